@@ -10,30 +10,13 @@ import (
 	"errors"
 	"net"
 	"net/http"
-	"regexp"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	clientv3 "go.etcd.io/etcd/client/v3"
 )
-
-// Cluster is a connection to a cluster with the rights of one user.
-type Cluster interface {
-	API() *clientv3.Client
-	// ListVersions returns the versions of a key that the cluster has.
-	ListVersions(ctx context.Context, key string) (*History, error)
-	// ReadStatus asks all members how they are.
-	ReadStatus(ctx context.Context) (*Status, error)
-	// Compare returns the lines that differ between two values, beginning with + or -.
-	Compare(before, after []byte) []string
-	// Command returns a command line of dolmen: the command with its flags, then the flags for the cluster, and the key if there is one. It returns ""
-	// if no command line can name the key.
-	Command(command string, key ...string) string
-	Close() error
-}
 
 // Config says which cluster a console shows.
 type Config struct {
@@ -133,7 +116,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	current := s.findSession(r)
 	if current == nil {
-		writePage(w, http.StatusForbidden, "closed", page{Title: "This browser has no session", Body: ownAddress(r)})
+		writePage(w, r, http.StatusForbidden, "closed", page{Title: "This browser has no session", Body: ownAddress(r)})
 		return
 	}
 	if r.Method == http.MethodPost {
@@ -178,7 +161,7 @@ func (s *Server) openSession(w http.ResponseWriter, r *http.Request, key string)
 			redirect(w, "keys")
 			return
 		}
-		writePage(w, http.StatusForbidden, "closed", page{Title: "This key was used or is wrong"})
+		writePage(w, r, http.StatusForbidden, "closed", page{Title: "This key was used or is wrong"})
 		return
 	}
 	s.PrintKey(next, false)
@@ -187,7 +170,7 @@ func (s *Server) openSession(w http.ResponseWriter, r *http.Request, key string)
 		Secure: s.HasTLS || r.TLS != nil || r.Header.Get("X-Forwarded-Proto") == "https",
 	})
 	// The next page is loaded by this one. After a redirect, a browser would not send the cookie if the address was opened from another site.
-	writePage(w, http.StatusOK, "opened", page{Title: "Dolmen"})
+	writePage(w, r, http.StatusOK, "opened", page{Title: "Dolmen"})
 }
 
 // findSession returns the session of a request, nil if it has none.
@@ -239,21 +222,6 @@ func (s *session) connection(connect func(name, password string) (Cluster, error
 	return s.cluster, s.signedIn, err
 }
 
-// ownPage matches the relative address of a page of the console.
-var ownPage = regexp.MustCompile(`^(keys|key|versions|live|edit|cluster|leases|lease|users)(\?[^#\\]*)?$`)
-
-// ownAddress returns the relative address of the requested page, or the first page if there is no such page.
-func ownAddress(r *http.Request) string {
-	address := r.URL.Path[strings.LastIndex(r.URL.Path, "/")+1:]
-	if r.URL.RawQuery != "" {
-		address += "?" + r.URL.RawQuery
-	}
-	if !ownPage.MatchString(address) {
-		return "keys"
-	}
-	return address
-}
-
 // signInOrOut handles the forms.
 func (s *Server) signInOrOut(w http.ResponseWriter, r *http.Request, current *session, name string) {
 	next := "keys"
@@ -273,7 +241,7 @@ func (s *Server) signInOrOut(w http.ResponseWriter, r *http.Request, current *se
 			}
 		}
 		if err != nil {
-			writePage(w, http.StatusForbidden, "sign-in", page{Title: "Sign in", Error: explain(err), Body: next})
+			writePage(w, r, http.StatusForbidden, "sign-in", page{Title: "Sign in", Error: explain(err), Body: next})
 			return
 		}
 	default:

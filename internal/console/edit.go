@@ -137,10 +137,10 @@ func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *sess
 		if rd.query.Has("write") {
 			p.Error += ". If the cluster has not answered, the value may have been written: see the versions of the key"
 		}
-		writePage(w, http.StatusBadGateway, "failed", p)
+		writePage(w, r, http.StatusBadGateway, "failed", p)
 	case isWritten:
 		redirect(w, rd.address("versions", "key", rd.query.Get("key")))
 	default:
-		writePage(w, http.StatusOK, "difference", p)
+		writePage(w, r, http.StatusOK, "difference", p)
 	}
 }

@@ -67,7 +67,7 @@ var templates = template.Must(template.New("").Funcs(template.FuncMap{
 }).ParseFS(pagesHTML, "pages.html"))
 
 // writePage writes a page with the template of that name.
-func writePage(w http.ResponseWriter, status int, name string, p page) {
+func writePage(w http.ResponseWriter, _ *http.Request, status int, name string, p page) {
 	var b bytes.Buffer
 	if err := templates.ExecuteTemplate(&b, name, p); err != nil {
 		http.Error(w, err.Error(), http.StatusInternalServerError)
@@ -89,7 +89,7 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 		redirect(w, "keys")
 		return
 	case name == "sign-in":
-		writePage(w, http.StatusOK, name, page{Title: "Sign in", Body: "keys"})
+		writePage(w, r, http.StatusOK, name, page{Title: "Sign in", Body: "keys"})
 		return
 	case read == nil:
 		http.NotFound(w, r)
@@ -107,13 +107,13 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 	}
 	switch {
 	case needsSignIn(err):
-		writePage(w, http.StatusForbidden, "sign-in", page{Title: "Sign in", Body: ownAddress(r)})
+		writePage(w, r, http.StatusForbidden, "sign-in", page{Title: "Sign in", Body: ownAddress(r)})
 		return
 	case err != nil:
 		name, status, p.Title, p.Error = "failed", http.StatusBadGateway, "This page cannot be shown", explain(err)
 	}
 	p.CanSignIn, p.Separator = !signedIn, rd.separator
-	writePage(w, status, name, p)
+	writePage(w, r, status, name, p)
 }
 
 // reader reads the pages about a cluster.
