@@ -25,6 +25,7 @@ type checks struct {
 	contents   *check.Contents
 	leases     *check.Leases
 	responses  responseChecker
+	repair     repairChecker
 	applyIndex uint64 // the newest that any member has applied
 }
 
@@ -36,6 +37,7 @@ func newChecks(w *world) checks {
 		contents:   check.NewContents(w.reportViolation),
 		leases:     check.NewLeases(w.reportViolation),
 		responses:  responseChecker{world: w, written: map[string][]string{}},
+		repair:     repairChecker{world: w},
 	}
 }
 
@@ -75,7 +77,10 @@ func (w *world) checkApplied(m *simMember, turn *state.ApplyResult) {
 	if err := w.revisions.CheckApplied(&m.who, m.state, m.revision, turn); err != nil {
 		m.reportFailure("read events", err)
 	}
-	w.applyIndex = max(w.applyIndex, turn.View.Applied.Index)
+	if turn.View.Applied.Index > w.applyIndex {
+		w.applyIndex = turn.View.Applied.Index
+		w.repair.checkMembers(turn.View.Members)
+	}
 	w.tracef("%s applies up to %d", m.name, turn.View.Applied.Index)
 }
 

@@ -214,6 +214,7 @@ func (w *world) loseData() {
 		w.memberLogs.ForgetMember(victim.id)
 		end := func() { w.endChange(time.Second, 5*time.Second) }
 		if w.chance(50) {
+			w.repair.begin(victim)
 			w.replaceLost(victim, w.newIdentity(true), end)
 			return
 		}

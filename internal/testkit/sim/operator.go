@@ -31,6 +31,7 @@ func (w *world) operatorAfterFunc(d time.Duration, run func()) {
 
 // changeMembership proposes a membership change through any member, again and again, until a member has applied it.
 func (w *world) changeMembership(c membership.Change, is func(*membership.View) bool, then func()) {
+	w.repair.checkChange(c)
 	m := w.pickRunning()
 	if m.up {
 		m.afterFunc(w.net.messageDelay(), func() {

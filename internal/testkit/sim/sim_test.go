@@ -228,6 +228,12 @@ var faults = map[string]broken{
 	"a forced member keeps what it knows":    {bugs{forceKnown: true}, 81, []string{"log", "revisions", "state", "lost write", "real time", "answers"}},
 	"a member without data trusts silence":   {bugs{trustSilence: true}, 28, []string{"log", "revisions", "state", "lost write"}},
 	"each renewal takes a round of its own":  {bugs{singleRenewal: true}, 3, []string{"leases"}},
+
+	"a repair begins while a voter is down":  {bugs{repair: beginsUnhealthy}, 21, []string{"repair: begin"}},
+	"a repair removes a copy that is needed": {bugs{repair: removesNeeded}, 91, []string{"repair: majority"}},
+	"a repair removes before it has a copy":  {bugs{repair: removesEarly}, 14, []string{"repair: copy"}},
+	"a repair promotes before it removes":    {bugs{repair: promotesFirst}, 14, []string{"repair: voters"}},
+	"a repair makes two changes at a time":   {bugs{repair: overlapsChanges}, 14, []string{"repair: order"}},
 }
 
 // TestCheckersNotice breaks a member or its disk on purpose, each time in one way, and holds that a checker notices, and

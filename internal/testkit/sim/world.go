@@ -52,6 +52,7 @@ type Options struct {
 // bugs are faults of a member or its disk that a correct one does not have. Tests use them to show that a checker notices.
 type bugs struct {
 	log           Faults
+	repair        repairBug
 	reorder       bool     // entries are applied in another order than they are in the log
 	staleReads    bool     // linearizable reads are served without a read index
 	trustLeader   bool     // a leader renews leases without asking whether it still leads
