@@ -62,7 +62,7 @@ COVERAGE ?= 75
 # The processor that `make static` builds for, as Go names it.
 GOARCH  ?= $(shell $(GO) env GOARCH)
 
-.PHONY: build static static-rocksdb release packages run cluster test race test-long asan cover etcdctl vet lint fuzz bench benchmarks floods bench-store profiles growth small-machines performance performance-page compat compat-cluster integration clients console interchange crash copies migrate metamorphic robustness formation leases locks replace36 s3 versitygw backup bigdata sim surface e2e docs chart clean
+.PHONY: build static static-rocksdb release packages run cluster test race test-long asan cover etcdctl vet lint fuzz bench benchmarks floods bench-store profiles growth small-machines performance performance-page compat compat-cluster integration clients console kubernetes interchange crash copies migrate metamorphic robustness formation leases locks replace36 s3 versitygw backup bigdata sim surface e2e docs chart clean
 
 build: ## bin/dolmen, and bin/etcd, bin/etcdctl and bin/etcdutl as links to it
 	$(GO) build -buildvcs=auto -tags "$(TAGS)" -o $(OUT)/dolmen ./cmd/dolmen
@@ -255,9 +255,13 @@ chart: ## the Helm chart with many values, and its pods as processes that are lo
 clients: ## smoke tests with clients in Node.js and Python, and REQUESTS of each; root on Debian gets what they need installed
 	@python=$$(.ci/clients) && cd tests && PYTHON=$$python $(GO) test -tags clients -count=1 -v -timeout 60m ./clients -args -requests $(REQUESTS)
 
-console: ## walks through the pages of dolmen console in Chromium, and saves screenshots in OUT/console; root on Debian gets Chromium installed
-	@command -v chromium >/dev/null || { apt-get update -qq && apt-get install -y -qq --no-install-recommends chromium fonts-dejavu-core; }
+console: ## walks through the pages of dolmen console in Chromium, and saves screenshots in OUT/console; root on Debian gets Chromium and a font for Chinese installed
+	@{ command -v chromium && fc-list :lang=zh | grep .; } >/dev/null || \
+		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends chromium fontconfig fonts-dejavu-core fonts-wqy-microhei; }
 	cd tests && $(GO) test -tags browser -count=1 -v -timeout 10m ./browser -args -shots "$(abspath $(OUT))/console"
+
+kubernetes: ## compares how the console decodes each kind of Kubernetes with Kubernetes' own types; ARGS=-update generates its table of fields anew
+	cd tests && $(GO) test -tags kubernetes -count=1 ./kubernetes -args $(ARGS)
 
 interchange: ## 100,000 keys from a real etcd to ours and back, on each engine
 	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 60m ./interchange -run ThereAndBack -args -keys 100000

@@ -18,6 +18,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/backup"
+	"github.com/dolmen-io/dolmen/internal/command/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/command/revert"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
@@ -84,17 +85,17 @@ func (f *pastFlags) parseSince(text string) (when.When, error) {
 
 // versionRecord is a version of a key, in JSON.
 type versionRecord struct {
-	Key            []byte            `json:"key"`
-	Revision       int64             `json:"revision"`
-	Time           time.Time         `json:"time,omitzero"`
-	history.Writer                   // set by "history" only
-	Deleted        bool              `json:"deleted,omitempty"`
-	CreateRevision int64             `json:"create_revision,omitempty"`
-	Version        int64             `json:"version,omitempty"`
-	Lease          int64             `json:"lease,omitempty"`
-	Size           int               `json:"size"`
-	Object         *kubernetesObject `json:"object,omitempty"`
-	Value          []byte            `json:"value,omitempty"` // with --values
+	Key            []byte             `json:"key"`
+	Revision       int64              `json:"revision"`
+	Time           time.Time          `json:"time,omitzero"`
+	history.Writer                    // set by "history" only
+	Deleted        bool               `json:"deleted,omitempty"`
+	CreateRevision int64              `json:"create_revision,omitempty"`
+	Version        int64              `json:"version,omitempty"`
+	Lease          int64              `json:"lease,omitempty"`
+	Size           int                `json:"size"`
+	Object         *kubernetes.Object `json:"object,omitempty"`
+	Value          []byte             `json:"value,omitempty"` // with --values
 }
 
 // newVersionRecord describes a version of a key. It returns nil if kv is nil, because the key does not exist.
@@ -104,7 +105,7 @@ func newVersionRecord(kv *mvccpb.KeyValue, withValue bool) *versionRecord {
 	}
 	r := &versionRecord{
 		Key: kv.Key, Revision: kv.ModRevision, CreateRevision: kv.CreateRevision, Version: kv.Version, Lease: kv.Lease,
-		Size: len(kv.Value), Object: decodeObject(kv.Value),
+		Size: len(kv.Value), Object: kubernetes.Identify(kv.Value),
 	}
 	if withValue {
 		r.Value = kv.Value

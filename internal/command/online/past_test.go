@@ -19,6 +19,7 @@ import (
 	"github.com/dolmen-io/dolmen/embed"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/backup"
+	"github.com/dolmen-io/dolmen/internal/command/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/command/revert"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
@@ -99,7 +100,7 @@ func TestPast(t *testing.T) {
 	require.Len(t, lines, 9)
 	var third versionRecord
 	require.NoError(t, json.Unmarshal([]byte(lines[2]), &third))
-	require.Equal(t, &kubernetesObject{"v1", "Pod", "web", "front"}, third.Object)
+	require.Equal(t, &kubernetes.Object{APIVersion: "v1", Kind: "Pod", Namespace: "web", Name: "front"}, third.Object)
 	require.Equal(t, pod("web", "front"), string(third.Value))
 	_, errs := run("", command.StatusFailed, "history", "app")
 	require.Equal(t, "Error: the history has no version of such a key\nThere is no key app, but keys begin with it: perhaps you meant --prefix app\n", errs)
@@ -305,7 +306,7 @@ func FuzzDecodeObject(f *testing.F) {
 	f.Add([]byte(`{"apiVersion":"v1","kind":"x\u001b"}`))
 	f.Add([]byte("k8s\x00\x0a\xff\xff\xff\xff\x0f"))
 	f.Fuzz(func(t *testing.T, value []byte) {
-		for _, line := range append(valueLines(value), decodeObject(value).String(), quoteKey(value)) {
+		for _, line := range append(valueLines(value), kubernetes.Identify(value).String(), quoteKey(value)) {
 			require.NotContains(t, line, "\x1b")
 			require.NotContains(t, line, "\n")
 		}

@@ -1,0 +1,218 @@
+package kubernetes
+
+import (
+	"bytes"
+	_ "embed" // for fields.txt
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// fieldTable has a line for each kind and each message of Kubernetes:
+//
+//	kind apps/v1 Deployment apps/v1.Deployment
+//	message apps/v1.DeploymentList 1:metadata:meta/v1.ListMeta 2:items:[]apps/v1.Deployment
+//
+// A field has its number, its name in JSON, and its type. A message field without a name is inlined. A type may begin with [] for a list, with {} for
+// a map, or with ? if JSON omits its zero value.
+//
+//go:embed fields.txt
+var fieldTable string
+
+// field describes a field of a message.
+type field struct {
+	name, kind               string
+	isList, isMap, omitsZero bool
+}
+
+// schema is the parsed fieldTable.
+type schema struct {
+	kinds    map[[2]string]string // the message of an API version and a kind
+	messages map[string]map[protowire.Number]field
+}
+
+// loadSchema parses the table when the first object is decoded, so other processes spend no memory on it.
+var loadSchema = sync.OnceValue(func() *schema {
+	s := &schema{kinds: map[[2]string]string{}, messages: map[string]map[protowire.Number]field{}}
+	for line := range strings.Lines(fieldTable) {
+		switch words := strings.Fields(line); words[0] {
+		case "kind":
+			s.kinds[[2]string{words[1], words[2]}] = words[3]
+		case "message":
+			s.messages[words[1]] = parseFields(words[2:])
+		}
+	}
+	return s
+})
+
+func parseFields(words []string) map[protowire.Number]field {
+	fields := map[protowire.Number]field{}
+	for _, word := range words {
+		parts := strings.Split(word, ":")
+		number, _ := strconv.Atoi(parts[0]) // the table is generated
+		f := field{name: parts[1]}
+		f.kind, f.isList = strings.CutPrefix(parts[2], "[]")
+		f.kind, f.isMap = strings.CutPrefix(f.kind, "{}")
+		f.kind, f.omitsZero = strings.CutPrefix(f.kind, "?")
+		fields[protowire.Number(number)] = f
+	}
+	return fields
+}
+
+// maxDepth bounds the nesting of messages. The kinds of Kubernetes need less than half of it.
+const maxDepth = 40
+
+var errDamaged = errors.New("the object is damaged")
+
+// Decode returns an object as JSON, with the fields that the API server would return. A field that is newer than the table is named by its number, as
+// in "#42". Of a kind that is newer than the table, only the metadata has names. Decode returns an error if the value is no object.
+func Decode(value []byte) ([]byte, error) {
+	o, message := openEnvelope(value)
+	if o == nil {
+		if Identify(value) == nil {
+			return nil, errors.New("the value is no object of Kubernetes")
+		}
+		return value, nil
+	}
+	s := loadSchema()
+	fields := s.messages[s.kinds[[2]string{o.APIVersion, o.Kind}]]
+	if fields == nil {
+		fields = map[protowire.Number]field{1: {name: "metadata", kind: "meta/v1.ObjectMeta"}}
+	}
+	object := map[string]any{}
+	if err := s.decodeMessage(object, fields, message, 0); err != nil {
+		return nil, err
+	}
+	object["apiVersion"], object["kind"] = o.APIVersion, o.Kind
+	var b bytes.Buffer
+	encoder := json.NewEncoder(&b)
+	encoder.SetEscapeHTML(false)
+	err := encoder.Encode(object)
+	return bytes.TrimSpace(b.Bytes()), err
+}
+
+// decodeMessage adds the fields of a message to an object.
+func (s *schema) decodeMessage(object map[string]any, fields map[protowire.Number]field, message []byte, depth int) error {
+	for len(message) > 0 {
+		r, rest, ok := cutRecord(message)
+		if !ok || depth > maxDepth {
+			return errDamaged
+		}
+		message = rest
+		f, isKnown := fields[r.number]
+		if !isKnown {
+			f = field{name: fmt.Sprintf("#%d", r.number), kind: "unknown", isList: true}
+		}
+		if err := s.decodeField(object, f, r, depth); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// decodeField adds one record of a field to an object.
+func (s *schema) decodeField(object map[string]any, f field, r record, depth int) error {
+	if f.name == "" {
+		return s.decodeMessage(object, s.messages[f.kind], r.bytes, depth+1)
+	}
+	entry := r.bytes
+	if f.isMap { // an entry is a message with the key as field 1, and the value as field 2
+		r = findRecord(entry, 2)
+	}
+	value, err := s.decodeValue(f.kind, r, depth)
+	switch {
+	case err != nil:
+		return err
+	case f.isMap:
+		entries, exists := object[f.name].(map[string]any)
+		if !exists {
+			entries = map[string]any{}
+			object[f.name] = entries
+		}
+		entries[string(findBytes(entry, 1))] = value
+	case f.isList:
+		list, _ := object[f.name].([]any) // nil for the first element
+		object[f.name] = append(list, value)
+	case value != nil && (!f.omitsZero || r.integer != 0 || len(r.bytes) > 0):
+		object[f.name] = value
+	}
+	return nil
+}
+
+// decodeValue returns the value of a record for encoding/json. Some messages of Kubernetes, such as times, are scalars in JSON.
+func (s *schema) decodeValue(kind string, r record, depth int) (any, error) {
+	switch kind {
+	case "string":
+		return string(r.bytes), nil
+	case "bytes":
+		return base64.StdEncoding.EncodeToString(r.bytes), nil
+	case "bool":
+		return r.integer != 0, nil
+	case "int":
+		return int64(r.integer), nil
+	case "unknown":
+		return guessValue(r), nil
+	case "time":
+		return formatTime(r.bytes, time.RFC3339), nil
+	case "microtime":
+		return formatTime(r.bytes, "2006-01-02T15:04:05.000000Z07:00"), nil
+	case "duration":
+		return time.Duration(findRecord(r.bytes, 1).integer).String(), nil
+	case "quantity":
+		return string(findBytes(r.bytes, 1)), nil
+	case "int-or-string":
+		if findRecord(r.bytes, 1).integer == 0 {
+			return int64(findRecord(r.bytes, 2).integer), nil
+		}
+		return string(findBytes(r.bytes, 3)), nil
+	case "json":
+		return embedJSON(findBytes(r.bytes, 1)), nil
+	case "strings":
+		list := []string{}
+		for item, rest, ok := cutRecord(r.bytes); ok; item, rest, ok = cutRecord(rest) {
+			list = append(list, string(item.bytes))
+		}
+		return list, nil
+	}
+	object := map[string]any{}
+	return object, s.decodeMessage(object, s.messages[kind], r.bytes, depth+1)
+}
+
+// guessValue returns the value of a field without a known type: a number, a text, or bytes.
+func guessValue(r record) any {
+	switch {
+	case !r.isBytes:
+		return int64(r.integer)
+	case telemetry.IsText(r.bytes):
+		return string(r.bytes)
+	}
+	return r.bytes
+}
+
+// formatTime returns the time in a message with seconds and nanoseconds. It returns nil for the zero time, whose message is empty.
+func formatTime(message []byte, layout string) any {
+	if len(message) == 0 {
+		return nil
+	}
+	return time.Unix(int64(findRecord(message, 1).integer), int64(findRecord(message, 2).integer)).UTC().Format(layout)
+}
+
+// embedJSON returns the content of a field that has any JSON value. Other content is returned as bytes.
+func embedJSON(content []byte) any {
+	switch {
+	case len(content) == 0:
+		return nil
+	case json.Valid(content):
+		return json.RawMessage(content)
+	}
+	return content
+}

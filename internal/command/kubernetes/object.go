@@ -1,0 +1,114 @@
+// Package kubernetes reads the objects that the API server of Kubernetes stores in a cluster: built-in kinds as protobuf, and custom resources as JSON.
+//
+// It decodes protobuf with a table of fields, which tests/kubernetes generates from the Go types of Kubernetes. Those types would make each member larger
+// and its start slower; docs/dependencies.md has the figures.
+package kubernetes
+
+import (
+	"bytes"
+	"encoding/json"
+
+	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// Object names an object of Kubernetes.
+type Object struct {
+	APIVersion string `json:"api_version"`
+	Kind       string `json:"kind"`
+	Namespace  string `json:"namespace,omitempty"`
+	Name       string `json:"name"`
+}
+
+// String returns "Pod kube-system/coredns".
+func (o *Object) String() string {
+	if o == nil {
+		return ""
+	}
+	name := o.Name
+	if o.Namespace != "" {
+		name = o.Namespace + "/" + name
+	}
+	return telemetry.QuoteUnprintable(o.Kind + " " + name)
+}
+
+// Identify returns the names in a value that the API server has written. It returns nil for other values.
+func Identify(value []byte) *Object {
+	if o, message := openEnvelope(value); o != nil {
+		metadata := findBytes(message, 1)
+		o.Name, o.Namespace = string(findBytes(metadata, 1)), string(findBytes(metadata, 3))
+		return o
+	}
+	if !bytes.HasPrefix(bytes.TrimLeft(value, " \t\r\n"), []byte("{")) {
+		return nil
+	}
+	var o struct {
+		APIVersion, Kind string
+		Metadata         struct{ Name, Namespace string }
+	}
+	if json.Unmarshal(value, &o) != nil || o.Kind == "" || o.APIVersion == "" {
+		return nil
+	}
+	return &Object{o.APIVersion, o.Kind, o.Metadata.Namespace, o.Metadata.Name}
+}
+
+// openEnvelope returns the kind and the message of an object in protobuf, and nil for other values. The envelope is runtime.Unknown: field 1 is the
+// type, and field 2 the object.
+func openEnvelope(value []byte) (o *Object, message []byte) {
+	envelope, found := bytes.CutPrefix(value, []byte("k8s\x00"))
+	if !found {
+		return nil, nil
+	}
+	kind := findBytes(envelope, 1)
+	o = &Object{APIVersion: string(findBytes(kind, 1)), Kind: string(findBytes(kind, 2))}
+	if o.Kind == "" {
+		return nil, nil
+	}
+	return o, findBytes(envelope, 2)
+}
+
+// record is one field in the encoding of a message.
+type record struct {
+	number  protowire.Number
+	isBytes bool
+	bytes   []byte
+	integer uint64
+}
+
+// cutRecord returns the first record of a message, and the rest. ok is false if the message is empty or damaged.
+func cutRecord(message []byte) (r record, rest []byte, ok bool) {
+	number, kind, n := protowire.ConsumeTag(message)
+	if n < 0 {
+		return r, nil, false
+	}
+	r.number, r.isBytes, message = number, kind == protowire.BytesType, message[n:]
+	switch kind {
+	case protowire.BytesType:
+		r.bytes, n = protowire.ConsumeBytes(message)
+	case protowire.VarintType:
+		r.integer, n = protowire.ConsumeVarint(message)
+	case protowire.Fixed64Type:
+		r.integer, n = protowire.ConsumeFixed64(message)
+	default:
+		n = protowire.ConsumeFieldValue(number, kind, message)
+	}
+	if n < 0 {
+		return r, nil, false
+	}
+	return r, message[n:], true
+}
+
+// findRecord returns the first record with a number in a message. It is empty if the message has none.
+func findRecord(message []byte, number protowire.Number) record {
+	for r, rest, ok := cutRecord(message); ok; r, rest, ok = cutRecord(rest) {
+		if r.number == number {
+			return r
+		}
+	}
+	return record{}
+}
+
+func findBytes(message []byte, number protowire.Number) []byte {
+	return findRecord(message, number).bytes
+}
