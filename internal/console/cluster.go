@@ -6,10 +6,13 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"time"
 
 	"go.etcd.io/etcd/api/v3/authpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/backup/writer"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // Status is what "dolmen status" shows.
@@ -22,10 +25,98 @@ type Status struct {
 type Problem struct{ Sentence, Advice, Command string }
 
 func (r *reader) readCluster(ctx context.Context) (page, error) {
-	p := page{Title: "Cluster", Command: r.cluster.Command("status")}
+	p := page{Title: "Members", Section: "cluster", Command: r.cluster.Command("status")}
 	found, err := r.cluster.ReadStatus(ctx)
 	p.Body = found
 	return p, err
+}
+
+// loadPage is the body of the page with the requests of the last minute.
+type loadPage struct {
+	*telemetry.TopPage
+	Busiest []busiestTable
+	Notable []notableTable
+}
+
+// busiestTable lists the names with the most requests.
+type busiestTable struct {
+	Title string
+	Rows  []busiestRow
+}
+
+// busiestRow is a name with its requests and bytes per second.
+type busiestRow struct {
+	Name     link
+	Requests string
+	Bytes    int64
+}
+
+// notableTable lists single requests.
+type notableTable struct {
+	Title string
+	Rows  []telemetry.RequestStats
+}
+
+// loadRows is how many rows each table of a loadPage has.
+const loadRows = 10
+
+func (r *reader) readLoad(ctx context.Context) (page, error) {
+	p := page{Title: "Load", Section: "cluster", Command: r.cluster.Command("top")}
+	top, err := r.cluster.ReadTop(ctx)
+	if err != nil {
+		return markUntold(p, err)
+	}
+	body, seconds := loadPage{TopPage: top}, max(top.Seconds, 1)
+	for _, list := range []struct {
+		Title     string
+		all       []telemetry.NameStats
+		hasPrefix bool
+	}{
+		{Title: "Busiest prefixes", all: top.Prefixes, hasPrefix: true}, {Title: "Busiest clients", all: top.Clients},
+		{Title: "Busiest users", all: top.Users}, {Title: "Busiest methods", all: top.Methods},
+	} {
+		table := busiestTable{Title: list.Title}
+		for _, s := range list.all[:min(len(list.all), loadRows)] {
+			name := link{Text: telemetry.QuoteUnprintable(s.Name)}
+			if list.hasPrefix {
+				name.Address = r.address("keys", "prefix", s.Name)
+			}
+			table.Rows = append(table.Rows, busiestRow{name, fmt.Sprintf("%.1f", float64(s.Requests)/float64(seconds)), s.Bytes / seconds})
+		}
+		body.Busiest = append(body.Busiest, table)
+	}
+	body.Notable = []notableTable{
+		{Title: "Slowest requests", Rows: top.Slowest[:min(len(top.Slowest), loadRows)]},
+		{Title: "Largest responses", Rows: top.Largest[:min(len(top.Largest), loadRows)]},
+	}
+	p.Body = body
+	return p, nil
+}
+
+// Backup is the state of the continuous backup.
+type Backup struct {
+	writer.Status
+	// List is the command that lists all states of the archive, and Fetch the one that writes the newest state to a file.
+	List, Fetch string
+}
+
+func (r *reader) readBackup(ctx context.Context) (page, error) {
+	p := page{Title: "Backup", Section: "cluster", Command: r.cluster.Command("backup status")}
+	found, err := r.cluster.ReadBackup(ctx)
+	if err != nil {
+		return markUntold(p, err)
+	}
+	p.Body = found
+	return p, nil
+}
+
+// markUntold returns a page without a body that says why members do not tell its content. It passes other errors on.
+func markUntold(p page, err error) (page, error) {
+	if !errors.Is(err, ErrNotDolmen) && !errors.Is(err, ErrNotAdministrator) {
+		return p, err
+	}
+	p.Error = err.Error()
+	return p, nil
 }
 
 const (
@@ -49,13 +140,12 @@ type leaseRow struct {
 }
 
 func (r *reader) readLeases(ctx context.Context) (page, error) {
-	p := page{Title: "Leases", Command: r.cluster.Command("ctl lease list")}
+	p := page{Title: "Leases", Section: "leases", Command: r.cluster.Command("ctl lease list")}
 	all, err := r.cluster.API().Leases(ctx)
 	if err != nil {
 		return p, err
 	}
-	from, _ := strconv.Atoi(r.query.Get("from")) // 0 without a number
-	from = min(max(from, 0), len(all.Leases))
+	from := int(min(r.number("from"), int64(len(all.Leases))))
 	body := leasesPage{Total: len(all.Leases)}
 	for _, l := range all.Leases[from:min(from+pageLeases, len(all.Leases))] {
 		body.Rows = append(body.Rows, leaseRow{int64(l.ID), r.readRemaining(ctx, l.ID), r.address("lease", "id", fmt.Sprintf("%x", l.ID))})
@@ -65,6 +155,22 @@ func (r *reader) readLeases(ctx context.Context) (page, error) {
 	}
 	p.Body = body
 	return p, nil
+}
+
+// readRemaining returns the remaining time of a lease. The user may lack the permission to see it, because the lease has other keys.
+func (r *reader) readRemaining(ctx context.Context, id clientv3.LeaseID) string {
+	lease, err := r.cluster.API().TimeToLive(ctx, id)
+	if err != nil {
+		return r.say("remaining time unknown: %s", r.say(explain(err)))
+	}
+	return r.describeRemaining(lease)
+}
+
+func (r *reader) describeRemaining(lease *clientv3.LeaseTimeToLiveResponse) string {
+	if lease.TTL < 0 {
+		return r.say("ended")
+	}
+	return r.say("%v left of %v", time.Duration(lease.TTL)*time.Second, time.Duration(lease.GrantedTTL)*time.Second)
 }
 
 // leasePage is the body of a page with a lease.
@@ -77,16 +183,16 @@ type leasePage struct {
 func (r *reader) readLease(ctx context.Context) (page, error) {
 	id, err := strconv.ParseInt(r.query.Get("id"), 16, 64)
 	if err != nil {
-		return page{}, fmt.Errorf("%q is no ID of a lease", r.query.Get("id"))
+		return page{}, errors.New("the address has no ID of a lease")
 	}
-	p := page{Title: fmt.Sprintf("Lease %016x", id), Command: r.cluster.Command(fmt.Sprintf("ctl lease timetolive --keys %x", id))}
+	p := page{Title: "Lease", Name: fmt.Sprintf("%016x", id), Section: "leases", Command: r.cluster.Command(fmt.Sprintf("ctl lease timetolive --keys %x", id))}
 	lease, err := r.cluster.API().TimeToLive(ctx, clientv3.LeaseID(id), clientv3.WithAttachedKeys())
 	if err != nil {
 		return p, err
 	}
-	body := leasePage{Remaining: describeRemaining(lease), MoreKeys: max(len(lease.Keys)-maxLeaseKeys, 0)}
+	body := leasePage{Remaining: r.describeRemaining(lease), MoreKeys: max(len(lease.Keys)-maxLeaseKeys, 0)}
 	for _, key := range lease.Keys[:min(len(lease.Keys), maxLeaseKeys)] {
-		body.Keys = append(body.Keys, link{Text: string(key), Address: r.address("key", "key", string(key))})
+		body.Keys = append(body.Keys, link{Text: telemetry.QuoteUnprintable(string(key)), Address: r.address("key", "key", string(key))})
 	}
 	p.Body = body
 	return p, nil
@@ -101,10 +207,11 @@ type usersPage struct {
 	MoreUsers, MoreRoles int
 }
 
-// userRow is a user with the names of the roles.
+// userRow is a user with the names of the roles, and with what the roles on the page allow.
 type userRow struct {
-	Name  string
-	Roles []string
+	Name        string
+	Roles       []string
+	Permissions []permission
 }
 
 // roleRow is a role with what it allows.
@@ -120,7 +227,7 @@ type permission struct {
 }
 
 func (r *reader) readUsers(ctx context.Context) (page, error) {
-	p := page{Title: "Users and roles", Command: r.cluster.Command("ctl user list")}
+	p := page{Title: "Users and roles", Section: "users", Command: r.cluster.Command("ctl user list")}
 	c := r.cluster.API()
 	var body usersPage
 	if status, err := c.AuthStatus(ctx); err == nil { // users without the role root may not be allowed to ask
@@ -135,7 +242,7 @@ func (r *reader) readUsers(ctx context.Context) (page, error) {
 			return p, err
 		}
 		users, roles = all.Users, list.Roles
-	case c.Username != "" && errors.Is(rpctypes.Error(err), rpctypes.ErrPermissionDenied):
+	case c.Username != "" && isDenied(err):
 		body.IsLimited = true
 		p.Command = r.cluster.Command("ctl user get", c.Username)
 	default:
@@ -147,7 +254,7 @@ func (r *reader) readUsers(ctx context.Context) (page, error) {
 		if err != nil {
 			return p, err
 		}
-		body.Users = append(body.Users, userRow{name, user.Roles})
+		body.Users = append(body.Users, userRow{Name: name, Roles: user.Roles})
 		if body.IsLimited {
 			roles = user.Roles
 		}
@@ -158,18 +265,30 @@ func (r *reader) readUsers(ctx context.Context) (page, error) {
 		if err != nil {
 			return p, err
 		}
-		body.Roles = append(body.Roles, roleRow{name, r.describePermissions(role.Perm)})
+		body.addRole(roleRow{name, r.describePermissions(name, role.Perm)})
 	}
 	p.Body = body
 	return p, nil
 }
 
-// describePermissions returns what a role allows, in the order of keys.
-func (r *reader) describePermissions(all []*authpb.Permission) (described []permission) {
-	access := map[authpb.Permission_Type]string{authpb.READ: "read", authpb.WRITE: "write", authpb.READWRITE: "read and write"}
-	for _, p := range all {
-		keys := r.describeRanges([]keyRange{permittedRange(string(p.Key), string(p.RangeEnd))})
-		described = append(described, permission{access[p.PermType], keys[0]})
+// addRole adds a role, and its permissions to the users that have it.
+func (p *usersPage) addRole(role roleRow) {
+	p.Roles = append(p.Roles, role)
+	for i, user := range p.Users {
+		if slices.Contains(user.Roles, role.Name) {
+			p.Users[i].Permissions = append(user.Permissions, role.Permissions...)
+		}
 	}
-	return slices.Clip(described)
+}
+
+// describePermissions returns what a role allows, in the order of keys.
+func (r *reader) describePermissions(role string, all []*authpb.Permission) (described []permission) {
+	access := map[authpb.Permission_Type]string{authpb.READ: r.say("read"), authpb.WRITE: r.say("write"), authpb.READWRITE: r.say("read and write")}
+	if role == "root" { // it needs no permissions
+		return []permission{{access[authpb.READWRITE], r.describeRange(keyRange{})}}
+	}
+	for _, p := range all {
+		described = append(described, permission{access[p.PermType], r.describeRange(parseRange(string(p.Key), string(p.RangeEnd)))})
+	}
+	return described
 }

@@ -100,9 +100,20 @@ func (b *browser) read(status int, res *http.Response) string {
 // follow opens the link with a text, and returns the page.
 func (b *browser) follow(page, text string) string {
 	b.t.Helper()
-	link := regexp.MustCompile(`<a href="([^"]*)"[^>]*>` + regexp.QuoteMeta(html.EscapeString(text)) + `</a>`).FindStringSubmatch(page)
+	link := regexp.MustCompile(`<a (?:class="[a-z]*" )?href="([^"]*)"[^>]*>` + regexp.QuoteMeta(html.EscapeString(text)) + `</a>`).FindStringSubmatch(page)
 	require.NotNil(b.t, link, "no link %q in %s", text, page)
 	return b.get(http.StatusOK, html.UnescapeString(link[1]))
+}
+
+// finishScan follows the pages of a search or a count, and returns them all.
+func (b *browser) finishScan(page string) string {
+	b.t.Helper()
+	all := page
+	for strings.Contains(page, ">Continue</a>") {
+		page = b.follow(page, "Continue")
+		all += page
+	}
+	return all
 }
 
 // entries returns the names in a tree.
@@ -114,8 +125,8 @@ func entries(page string) (names []string) {
 	return names
 }
 
-func newCluster(t *testing.T) (endpoint string, c *clientv3.Client) {
-	m := embedtest.Start(t)
+func newCluster(t *testing.T, flags ...string) (endpoint string, c *clientv3.Client) {
+	m := embedtest.Start(t, flags...)
 	c, err := clientv3.New(clientv3.Config{Endpoints: m.Endpoints()})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, c.Close()) })
@@ -143,7 +154,7 @@ func TestTree(t *testing.T) {
 
 	page := b.get(http.StatusOK, "keys")
 	require.Contains(t, page, "dolmen ctl get --prefix --keys-only --limit=100 --endpoints=")
-	require.Contains(t, b.follow(page, "Count the keys"), "Keys in all: 371")
+	require.Contains(t, b.finishScan(b.follow(page, "Count keys and bytes")), "Keys: 371 · 4.1 kB")
 	for folder, n := range map[string]int{"": 3, "big/": 250, "dirs/": 120} {
 		page := b.get(http.StatusOK, "keys?prefix=/a/"+folder)
 		names := entries(page)
@@ -178,7 +189,7 @@ func TestKey(t *testing.T) {
 	page := b.follow(folder, "config")
 	require.Contains(t, page, "color: blue\nsize: 1</pre>")
 	require.Regexp(t, fmt.Sprintf(`%016x</a>, 16m\d+s left of 16m40s`, lease.ID), page)
-	versions := b.follow(page, "versions")
+	versions := b.follow(page, "Versions")
 	require.Regexp(t, `(?s)Revision 3<.*<del>-color: red</del><ins>&#43;color: blue</ins></pre>.*Revision 2<.*<ins>&#43;color: red</ins>`, versions)
 	require.Contains(t, versions, "dolmen history --diff --endpoints=")
 	require.Contains(t, b.follow(versions, "Revision 2"), "color: red\nsize: 1</pre>")
@@ -187,7 +198,7 @@ func TestKey(t *testing.T) {
 	require.NotContains(t, page, "<img")
 	require.Contains(t, page, "00000010  ", "a binary value is shown as hex")
 	require.Contains(t, page, html.EscapeString(` $'/app/<img src=x>\x1b'`))
-	require.Contains(t, b.follow(page, "text"), "&lt;script&gt;alert(2)&lt;/script&gt;\uFFFD</pre>")
+	require.Contains(t, b.follow(page, "Text"), "&lt;script&gt;alert(2)&lt;/script&gt;\uFFFD</pre>")
 	require.Regexp(t, `value="dolmen ctl get .* -- -a"`, b.get(http.StatusOK, "key?key=-a"))
 	for _, address := range []string{"key?key=a%00b", "live?prefix=-a"} {
 		require.NotContains(t, b.get(http.StatusOK, address), "In a terminal", "no command line can name the key")
@@ -195,15 +206,15 @@ func TestKey(t *testing.T) {
 
 	page = b.get(http.StatusOK, "key?key=/app/object")
 	require.Contains(t, page, "There is no such key.")
-	require.Contains(t, b.follow(page, "See its earlier versions"), "<b>deleted</b>")
+	require.Contains(t, b.follow(b.follow(page, "See its earlier versions"), searchDeleted), "<b>deleted</b>")
 	require.Contains(t, b.get(http.StatusOK, "key?key=/app/object&revision=5"), "{\n  &#34;a&#34;: [\n    1,")
-	require.Regexp(t, `(?s)<details class="secret">.*hunter2</pre></details>`, b.get(http.StatusOK, "key?key=/app/secrets/a"))
+	require.NotContains(t, b.get(http.StatusOK, "key?key=/app/secrets/a"), "hunter2")
 	require.Contains(t, b.get(http.StatusBadGateway, "key?key=a&revision=99"), "required revision is a future revision")
-	require.Contains(t, b.get(http.StatusOK, "versions?key=none"), "The cluster has no version of this key.")
+	require.Contains(t, b.follow(b.get(http.StatusOK, "versions?key=none"), searchDeleted), "The history has no further version of this key.")
 
 	_, err = c.Compact(t.Context(), 3)
 	require.NoError(t, err)
-	require.Contains(t, b.get(http.StatusOK, "versions?key=/app/config"), "The history before revision 3 has been compacted.")
+	require.Contains(t, b.get(http.StatusOK, "versions?key=/app/config"), "The earlier history has been compacted.")
 }
 
 // TestUsers: users see the keys that their roles allow, and nothing else.
@@ -235,10 +246,19 @@ func TestUsers(t *testing.T) {
 	require.Contains(t, b.post(http.StatusOK, "sign-in", "name", "alice", "password", "secret", "to", "key?key=/app/a"), "value of /app/a")
 	page := b.post(http.StatusOK, "sign-in", "name", "alice", "password", "secret", "to", "//example.com/")
 	require.Contains(t, page, "<b>alice</b>")
-	require.Contains(t, page, "Your roles let you read ")
+	require.Contains(t, page, "Your roles let you read: ")
 	require.Equal(t, []string{"a", "b"}, entries(b.follow(page, "/app/*")))
 	require.Equal(t, []string{"two"}, entries(b.get(http.StatusOK, "keys?prefix=/db/")))
-	require.Contains(t, b.get(http.StatusOK, "keys?prefix=/&count=yes"), "Keys in all: 3 ")
+	require.Contains(t, b.finishScan(b.get(http.StatusOK, "size?prefix=/")), "Keys: 3 ")
+	require.Equal(t, []string{"/app/a", "/app/b", "/db/two"}, listRows(b.finishScan(b.get(http.StatusOK, "search?text=value"))))
+	require.Contains(t, b.get(http.StatusOK, "live"), "Your roles let you read: ")
+	for _, address := range []string{"live?prefix=/other/", "events?prefix=/other/", "versions?key=/other/a&deleted=yes"} {
+		require.Contains(t, b.get(http.StatusBadGateway, address), "permission denied")
+	}
+	for _, address := range []string{"load", "backup"} {
+		require.Contains(t, b.get(http.StatusOK, address), "members tell this only to administrators")
+	}
+	require.Contains(t, b.post(http.StatusBadGateway, "edit", "key", "/app/a", "value", "x", "revision", "2", "write", "yes"), "permission denied</p>")
 	require.Contains(t, b.get(http.StatusBadGateway, "key?key=/other/a"), "permission denied")
 	users := b.get(http.StatusOK, "users")
 	require.Contains(t, users, "Only administrators see other users.")
@@ -250,8 +270,8 @@ func TestUsers(t *testing.T) {
 	page = b.post(http.StatusOK, "sign-in", "name", "root", "password", "secret")
 	require.NotContains(t, page, "Your roles")
 	users = b.get(http.StatusOK, "users")
-	require.Regexp(t, `(?s)<td>alice</td><td>alice</td>.*<td>root</td><td>root</td>.*<div>read <a href="key\?key=%2Fdb%2Ftwo">/db/two</a></div>`, users)
-	require.Contains(t, b.get(http.StatusOK, "versions?key=/other/a"), "The users of these versions are unknown", "it was written while authentication was off")
+	require.Regexp(t, `(?s)<td>alice</td><td>alice</td><td><div>read .*<td>root</td><td>root</td><td><div>read and write .*<div>read <a href="key\?key=%2Fdb%2Ftwo">/db/two</a></div>`, users)
+	require.Contains(t, b.get(http.StatusOK, "versions?key=/other/a"), "users of these versions are unknown", "it was written while authentication was off")
 }
 
 // TestEdit: a value is written only if the key is still at the revision of the difference that the user saw. The key keeps its lease.
@@ -272,7 +292,7 @@ func TestEdit(t *testing.T) {
 	b := startConsole(t, "--endpoints="+endpoint)
 	b.open("")
 	for _, key := range []string{"/binary", "/windows", "/object"} {
-		require.NotContains(t, b.get(http.StatusOK, "key?key="+key), ">edit</a>")
+		require.NotContains(t, b.get(http.StatusOK, "key?key="+key), ">Edit</a>")
 		_, revision, _ := get(key)
 		b.get(http.StatusBadGateway, "edit?key="+key)
 		b.post(http.StatusBadGateway, "edit", "key", key, "value", "x", "revision", fmt.Sprint(revision), "write", "yes")
@@ -280,7 +300,7 @@ func TestEdit(t *testing.T) {
 		require.Equal(t, revision, after)
 	}
 
-	form := b.follow(b.get(http.StatusOK, "key?key=/a"), "edit")
+	form := b.follow(b.get(http.StatusOK, "key?key=/a"), "Edit")
 	require.Contains(t, form, "aria-label=\"Value\">\n\none\n&lt;two&gt;</textarea>")
 	require.Contains(t, form, `name="revision" value="2"`)
 	page := b.post(http.StatusOK, "edit", "key", "/a", "value", "\r\none\r\n2", "revision", "2")
@@ -301,7 +321,7 @@ func TestEdit(t *testing.T) {
 	value, _, kept := get("/a")
 	require.Equal(t, "\none\n2", value)
 	require.Equal(t, int64(lease.ID), kept)
-	require.Contains(t, b.follow(page, "restore"), ">\nother</textarea>")
+	require.Contains(t, b.follow(page, "Restore"), ">\nother</textarea>")
 	page = b.post(http.StatusOK, "edit", "key", "/a", "value", "\r\none\r\n2", "revision", "6", "write", "yes") // again, because the response was lost
 	require.Contains(t, page, "The key has this value already.")
 	require.NotContains(t, page, "Nothing was written")
@@ -351,7 +371,8 @@ func TestLive(t *testing.T) {
 		require.NoError(t, err)
 		require.NotContains(t, line, "/b")
 		require.True(t, line == "\n" || strings.HasPrefix(line, "data: "), line)
-		if strings.Contains(line, `/a/&lt;i&gt;</a> one event: two`) {
+		if strings.Contains(line, `/a/&lt;i&gt;</a>`) {
+			require.Contains(t, line, "<div>one  event: two <")
 			break
 		}
 	}
@@ -382,6 +403,8 @@ func TestCluster(t *testing.T) {
 	b.get(http.StatusBadGateway, "lease?id=none")
 	require.Contains(t, b.get(http.StatusOK, "lease?id=1"), "ended")
 	require.Contains(t, b.get(http.StatusOK, "users"), "Authentication is off")
+	require.Contains(t, b.get(http.StatusOK, "backup"), "The member has no continuous backup.")
+	require.Regexp(t, `(?s)Busiest prefixes.*Slowest requests.*<td>(Put|LeaseGrant|Range)</td><td>127\.0\.0\.1`, b.get(http.StatusOK, "load"))
 }
 
 // TestAccess: only browsers that were opened with a one-time key see the cluster, and no other site can use them.

@@ -1,145 +1,188 @@
 package console
 
 import (
-	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
-	"fmt"
 	"net/http"
 	"strconv"
 	"strings"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // editPage is the body of the pages that change a value: first the form with the value, and then the difference, with the button that writes.
 type editPage struct {
 	Address  string // of the form. It has the key, because browsers change line breaks and invalid UTF-8 in the fields of a form
+	Cancel   string // the address of the key
+	Reveal   string // the address of the form with a secret value, empty unless the value is hidden
 	Value    string
 	Revision int64    // of the version that the difference is shown to, 0 if the key does not exist
 	Changes  []string // the lines that differ
 	IsSame   bool
 }
 
-// maxEdit is the size of the largest value that can be changed, in bytes.
-const maxEdit = 256 << 10
-
-// checkEditable returns an error for values that a form would damage, and for objects of Kubernetes, which only its API server may write.
-func checkEditable(value []byte) error {
-	var object struct{ APIVersion, Kind string }
-	switch {
-	case len(value) > maxEdit:
-		return fmt.Errorf("the console changes no value above %d bytes", maxEdit)
-	case !telemetry.IsText(value) || bytes.ContainsRune(value, '\r'):
-		return errors.New("the console does not change this value, because it is no plain text")
-	case json.Unmarshal(value, &object) == nil && object.APIVersion != "" && object.Kind != "":
-		return errors.New("the console does not change objects of Kubernetes; use kubectl")
-	}
-	return nil
-}
-
-// readCurrent returns the current version of a key that can be changed. If the key does not exist, the version is empty.
-func (r *reader) readCurrent(ctx context.Context, key string) (*mvccpb.KeyValue, error) {
-	res, err := r.cluster.API().Get(ctx, key)
+// readEditable returns the version of a key at a revision, 0 for now. If the key does not exist, the version is empty. It is an error if the console does
+// not change such a value.
+func (r *reader) readEditable(ctx context.Context, key string, revision int64) (*mvccpb.KeyValue, error) {
+	res, err := r.cluster.API().Get(ctx, key, clientv3.WithRev(revision))
 	if err != nil || len(res.Kvs) == 0 {
 		return &mvccpb.KeyValue{}, err
 	}
-	return res.Kvs[0], checkEditable(res.Kvs[0].Value)
+	return res.Kvs[0], r.inspect(key, res.Kvs[0].Value).checkEditable()
+}
+
+// maxCommandValue is the size of the largest value that a command line has. Without a value, the command reads it from its input.
+const maxCommandValue = 1000
+
+// newEditPage returns a page that changes the current version of a key to a value.
+func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string) (page, *editPage) {
+	put, arguments := "ctl put", []string{key}
+	if current.Lease != 0 {
+		put += " --ignore-lease"
+	}
+	if len(value) <= maxCommandValue && !r.inspect(key, []byte(value)).IsSecret {
+		arguments = append(arguments, value)
+	}
+	p := r.newKeyPage(key, r.cluster.Command(put, arguments...))
+	body := &editPage{
+		Address: r.address("edit", "key", key, "reveal", r.query.Get("reveal")), Cancel: r.address("key", "key", key), Value: value, Revision: current.ModRevision,
+	}
+	if current.ModRevision > 0 && r.isHidden(r.inspect(key, current.Value)) {
+		body.Reveal = r.address("edit", "key", key, "reveal", "yes")
+	}
+	p.Body = body
+	return p, body
 }
 
 // readEdit returns the form with the current value, or with that of an earlier revision.
 func (r *reader) readEdit(ctx context.Context) (page, error) {
-	key := r.query.Get("key")
-	p := page{Title: key, Prefix: key, Parents: r.parents(key)}
-	current, err := r.readCurrent(ctx, key)
+	key, revision := r.query.Get("key"), r.number("revision")
+	current, err := r.readEditable(ctx, key, 0)
+	shown := current
+	if err == nil && revision > 0 {
+		if shown, err = r.readEditable(ctx, key, revision); err == nil && shown.ModRevision == 0 {
+			err = errors.New("the key did not exist at this revision")
+		}
+	}
 	if err != nil {
-		return p, err
+		return r.newKeyPage(key, ""), err
 	}
-	value := current.Value
-	if revision, _ := strconv.ParseInt(r.query.Get("revision"), 10, 64); revision > 0 {
-		res, err := r.cluster.API().Get(ctx, key, clientv3.WithRev(revision))
-		if err != nil {
-			return p, err
-		}
-		if len(res.Kvs) == 0 {
-			return p, fmt.Errorf("the key did not exist at revision %d", revision)
-		}
-		if value = res.Kvs[0].Value; checkEditable(value) != nil {
-			return p, checkEditable(value)
-		}
+	p, body := r.newEditPage(key, current, string(shown.Value))
+	if shown.ModRevision > 0 && r.isHidden(r.inspect(key, shown.Value)) {
+		body.Value, body.Reveal = "", r.address("edit", "key", key, "revision", formatNumber(revision), "reveal", "yes")
 	}
-	p.Body = editPage{Address: r.address("edit", "key", key), Value: string(value), Revision: current.ModRevision}
 	return p, nil
 }
 
-// edit handles the two forms. The first one leads to the difference between the new value and the current one. The second one writes, but only if the
-// current version is still the one of this difference. Otherwise the difference is shown again.
-func (r *reader) edit(ctx context.Context) (p page, isWritten bool, err error) {
-	key, value := r.query.Get("key"), strings.ReplaceAll(r.query.Get("value"), "\r\n", "\n") // browsers send all line breaks as \r\n
-	p = page{Title: key, Prefix: key, Parents: r.parents(key)}
-	shown, err := strconv.ParseInt(r.query.Get("revision"), 10, 64)
-	if err != nil || key == "" || !r.query.Has("value") {
-		return p, false, errors.New("the form is incomplete")
+// writeIfAt writes a key if its last change has a revision, or with revision 0, if it does not exist. It returns the revision of the write, 0 if the key
+// has changed meanwhile.
+func (r *reader) writeIfAt(ctx context.Context, key string, revision int64, write clientv3.Op) (int64, error) {
+	res, err := r.cluster.API().Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(key), "=", revision)).Then(write).Commit()
+	switch {
+	case isDenied(err) || needsSignIn(err):
+		return 0, err
+	case err != nil:
+		return 0, errors.New(r.say("%s. If the cluster has not answered, the value may have been written: see the versions of the key", r.say(explain(err))))
+	case !res.Succeeded:
+		return 0, nil
 	}
-	if err := checkEditable([]byte(value)); err != nil {
-		return p, false, err
-	}
-	current, err := r.readCurrent(ctx, key)
-	if err != nil {
-		return p, false, err
-	}
-	if r.query.Has("write") && current.ModRevision == shown {
-		options := []clientv3.OpOption{}
-		if shown > 0 {
-			options = append(options, clientv3.WithIgnoreLease()) // the key keeps its lease
-		}
-		res, err := r.cluster.API().Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(key), "=", shown)).Then(clientv3.OpPut(key, value, options...)).Commit()
-		if err != nil || res.Succeeded {
-			return p, err == nil, err
-		}
-		if current, err = r.readCurrent(ctx, key); err != nil {
-			return p, false, err
-		}
-	}
-	isSame := current.ModRevision > 0 && value == string(current.Value) // also if the form is sent again because the response was lost
-	if current.ModRevision != shown && !isSame {
-		p.Error = "The key has changed meanwhile. Nothing was written. This is the difference to its new value."
-	}
-	p.Body = editPage{
-		Address: r.address("edit", "key", key), Value: value, Revision: current.ModRevision, Changes: r.cluster.Compare(current.Value, []byte(value)),
-		IsSame: isSame,
-	}
-	return p, false, nil
+	return res.Header.Revision, nil
 }
 
-// serveEdit answers the forms that change a value. After a write, it leads to the versions of the key, where an earlier one can be restored.
+// edit handles the two forms. The first one leads to the difference between the new value and the current one. The second one writes, but only if the
+// current version is still the one of this difference. Otherwise the difference is shown again. written is the revision of the write, 0 without one.
+func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
+	key, value := r.query.Get("key"), strings.ReplaceAll(r.query.Get("value"), "\r\n", "\n") // browsers send all line breaks as \r\n
+	p = r.newKeyPage(key, "")
+	shown, err := strconv.ParseInt(r.query.Get("revision"), 10, 64)
+	if err != nil || key == "" || !r.query.Has("value") {
+		return p, 0, errors.New("the form is incomplete")
+	}
+	if err := r.inspect(key, []byte(value)).checkEditable(); err != nil {
+		return p, 0, err
+	}
+	current, err := r.readEditable(ctx, key, 0)
+	if err != nil {
+		return p, 0, err
+	}
+	if r.query.Has("write") && current.ModRevision == shown {
+		write := clientv3.OpPut(key, value)
+		if shown > 0 {
+			write = clientv3.OpPut(key, value, clientv3.WithIgnoreLease()) // the key keeps its lease
+		}
+		if written, err := r.writeIfAt(ctx, key, shown, write); err != nil || written > 0 {
+			return p, written, err
+		}
+		if current, err = r.readEditable(ctx, key, 0); err != nil {
+			return p, 0, err
+		}
+	}
+	p, body := r.newEditPage(key, current, value)
+	body.IsSame = current.ModRevision > 0 && value == string(current.Value) // also if the form is sent again because the response was lost
+	if current.ModRevision != shown && !body.IsSame {
+		p.Error = "The key has changed meanwhile. Nothing was written. This is the difference to its new value."
+	}
+	if body.Reveal == "" {
+		body.Changes = r.cluster.Compare(current.Value, []byte(value))
+	}
+	return p, 0, nil
+}
+
+// undo takes back the write of a revision, if that is still the last change of the key. It writes the value from before, or deletes a key that the write
+// has created. The key keeps its lease.
+func (r *reader) undo(ctx context.Context) error {
+	key, revision := r.query.Get("key"), r.number("undo")
+	changed := errors.New("the key has changed meanwhile, so nothing was undone")
+	current, err := r.readEditable(ctx, key, 0)
+	if err != nil {
+		return err
+	}
+	if revision == 0 || current.ModRevision != revision {
+		return changed
+	}
+	write := clientv3.OpDelete(key)
+	if current.Version > 1 {
+		before, err := r.readEditable(ctx, key, revision-1)
+		if err != nil {
+			return err
+		}
+		write = clientv3.OpPut(key, string(before.Value), clientv3.WithIgnoreLease())
+	}
+	written, err := r.writeIfAt(ctx, key, revision, write)
+	if err == nil && written == 0 {
+		return changed
+	}
+	return err
+}
+
+// serveEdit answers the forms that change a value. After a write, it leads to the versions of the key, which offer to undo it.
 func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *session) {
 	c, signedIn, err := current.connection(s.Connect)
 	if err == nil {
 		err = r.ParseForm()
 	}
-	p, isWritten := page{}, false
-	rd := newReader(c, r.Form)
+	p, written := page{}, int64(0)
+	rd := newReader(c, r.Form, chooseLanguage(r))
+	isUndo := rd.query.Has("undo")
 	if err == nil {
 		ctx, cancel := context.WithTimeout(r.Context(), pageTimeout)
 		defer cancel()
-		p, isWritten, err = rd.edit(ctx)
+		if isUndo {
+			p, err = rd.newKeyPage(rd.query.Get("key"), ""), rd.undo(ctx)
+		} else {
+			p, written, err = rd.edit(ctx)
+		}
 		p.User = c.API().Username
 	}
 	p.CanSignIn, p.Separator = !signedIn, rd.separator
 	switch {
 	case err != nil:
-		p.Title, p.Error = "The change has failed", explain(err)
-		if rd.query.Has("write") {
-			p.Error += ". If the cluster has not answered, the value may have been written: see the versions of the key"
-		}
+		p.Title = "The change has failed"
+		p.Error = explain(err)
 		writePage(w, r, http.StatusBadGateway, "failed", p)
-	case isWritten:
-		redirect(w, rd.address("versions", "key", rd.query.Get("key")))
+	case written > 0 || isUndo:
+		redirect(w, rd.address("versions", "key", rd.query.Get("key"), "written", formatNumber(written), "reveal", rd.query.Get("reveal")))
 	default:
 		writePage(w, r, http.StatusOK, "difference", p)
 	}

@@ -6,24 +6,40 @@ import (
 	"context"
 	"fmt"
 	"net/http"
-	"strings"
+	"reflect"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 // livePage is the body of a page that shows events as they happen.
 type livePage struct {
 	Events string // the address of the stream
+	Ranges []link // what the user may read, if these are not all keys with the prefix
 }
 
-func (r *reader) readLive(context.Context) (page, error) {
+func (r *reader) readLive(ctx context.Context) (page, error) {
 	prefix := r.query.Get("prefix")
-	return page{
-		Title: "Live: " + prefix, Prefix: prefix, Parents: r.parents(prefix), Command: r.cluster.Command("ctl watch --prefix", prefix),
-		Body: livePage{r.address("events", "prefix", prefix)},
-	}, nil
+	p := r.newKeyPage(prefix, r.cluster.Command("ctl watch --prefix", prefix))
+	p.Title = "Changes"
+	t, err := r.findWatchable(ctx, prefix)
+	if err == nil {
+		p.Body = livePage{r.address("events", "prefix", prefix), r.describeLimits(t)}
+	}
+	return p, err
+}
+
+// findWatchable returns a tree with the keys that the user may watch below a prefix. Members check a watch like a range, so it tries a range first.
+func (r *reader) findWatchable(ctx context.Context, prefix string) (*tree, error) {
+	return r.readTree(ctx, func(t *tree) error {
+		if len(t.below(prefix)) == 0 {
+			return rpctypes.ErrPermissionDenied
+		}
+		_, err := t.count(ctx, prefix)
+		return err
+	})
 }
 
 const (
@@ -32,94 +48,104 @@ const (
 	liveInterval, liveEvents = 250 * time.Millisecond, 50
 	// liveHeartbeat is the longest time without a message. Proxies end a silent stream: nginx does so after 60 seconds.
 	liveHeartbeat = 30 * time.Second
-	// livePreview is how many bytes of a value are shown.
-	livePreview = 200
 	// writeTimeout ends a stream whose browser reads nothing.
 	writeTimeout = 10 * time.Second
 )
 
 // liveMessage is what the browser gets at a time.
 type liveMessage struct {
-	Events []liveEvent
+	Events []keyRow
 	More   int
 	Error  string
 }
 
-// liveEvent is a change of a key.
-type liveEvent struct {
-	Key, Address, Preview string
-	Revision              int64
-	Size                  int
-	IsDeleted, IsSecret   bool
+// keyRow is a version of a key in a list, or its deletion.
+type keyRow struct {
+	Key, Address string
+	Revision     int64
+	IsDeleted    bool
+	Value        preview
 }
 
 // serveEvents sends the changes of the keys with a prefix until the browser leaves, as server-sent events. It ends with the session, too.
 func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *session) {
 	c, _, err := current.connection(s.Connect)
+	rd, prefix := newReader(c, r.URL.Query(), chooseLanguage(r)), r.URL.Query().Get("prefix")
+	var t *tree
+	if err == nil {
+		ctx, cancel := context.WithTimeout(r.Context(), pageTimeout)
+		t, err = rd.findWatchable(ctx, prefix)
+		cancel()
+	}
 	if err != nil {
 		http.Error(w, explain(err), http.StatusBadGateway)
 		return
 	}
 	w.Header().Set("Content-Type", "text/event-stream")
 	w.Header().Set("X-Accel-Buffering", "no") // nginx would keep the changes until its buffer is full
-	rd := newReader(c, r.URL.Query())
-	keys := withPrefix(r.URL.Query().Get("prefix"))
-	changes := c.API().Watch(clientv3.WithRequireLeader(r.Context()), cmp.Or(keys.Start, firstKey), clientv3.WithRange(cmp.Or(keys.End, firstKey)))
 	ticker := time.NewTicker(liveInterval)
 	defer ticker.Stop()
+	sources := []reflect.SelectCase{{Dir: reflect.SelectRecv, Chan: reflect.ValueOf(ticker.C)}} // and a watch for each range that the user may read
+	for _, keys := range t.below(prefix) {
+		changes := c.API().Watch(clientv3.WithRequireLeader(r.Context()), keys.Start, clientv3.WithRange(cmp.Or(keys.End, firstKey)))
+		sources = append(sources, reflect.SelectCase{Dir: reflect.SelectRecv, Chan: reflect.ValueOf(changes)})
+	}
+	rd.streamEvents(w, sources)
+}
+
+// streamEvents sends messages until the browser leaves or a watch ends. The first of the sources is a ticker, and the others are watches.
+func (r *reader) streamEvents(w http.ResponseWriter, sources []reflect.SelectCase) {
 	var message liveMessage
-	if !message.send(w) { // so that the browser knows that the stream has begun
+	if !message.send(w, r.language) { // so that the browser knows that the stream has begun
 		return
 	}
-	sent := time.Now()
-	for {
-		select {
-		case res, isOpen := <-changes:
-			if err := res.Err(); err != nil || !isOpen {
-				message.Error = "the stream has ended"
-				if err != nil {
-					message.Error = explain(err)
-				}
-				message.send(w)
-				return
+	for sent := time.Now(); ; {
+		_, received, isOpen := reflect.Select(sources)
+		res, isWatch := received.Interface().(clientv3.WatchResponse)
+		switch {
+		case res.Err() != nil:
+			message.Error = explain(res.Err())
+		case !isOpen:
+			message.Error = "the stream has ended"
+		case isWatch:
+			shown := min(len(res.Events), liveEvents-len(message.Events))
+			for _, e := range res.Events[:shown] {
+				message.Events = append(message.Events, r.describeEvent(e))
 			}
-			for _, e := range res.Events {
-				if len(message.Events) == liveEvents {
-					message.More++
-					continue
-				}
-				message.Events = append(message.Events, rd.describeEvent(e))
-			}
-		case <-ticker.C:
-			if len(message.Events) > 0 || time.Since(sent) > liveHeartbeat {
-				if !message.send(w) {
-					return
-				}
-				message, sent = liveMessage{}, time.Now()
-			}
+			message.More += len(res.Events) - shown
+			continue
+		case len(message.Events) == 0 && time.Since(sent) <= liveHeartbeat:
+			continue
 		}
+		if !message.send(w, r.language) || message.Error != "" {
+			return
+		}
+		message, sent = liveMessage{}, time.Now()
 	}
 }
 
-func (r *reader) describeEvent(e *mvccpb.Event) liveEvent {
+func (r *reader) describeEvent(e *mvccpb.Event) keyRow {
 	key := string(e.Kv.Key)
-	return liveEvent{
-		Key: key, Address: r.address("versions", "key", key), Revision: e.Kv.ModRevision, Size: len(e.Kv.Value),
-		Preview: strings.Join(strings.Fields(replaceHidden(e.Kv.Value[:min(len(e.Kv.Value), livePreview)])), " "), IsDeleted: e.Type == mvccpb.Event_DELETE, IsSecret: isSecret(key),
+	row := keyRow{Key: key, Address: r.address("versions", "key", key), Revision: e.Kv.ModRevision, IsDeleted: e.Type == mvccpb.Event_DELETE}
+	v := r.inspect(key, e.Kv.Value)
+	row.Value = preview{storedValue: v, Show: r.address("key", "key", key, "revision", formatNumber(row.Revision), "reveal", "yes")}
+	if !v.IsSecret && v.Object == "" && v.Encryption == "" {
+		row.Value.After = flatten(v.bytes, 0, previewBytes)
 	}
+	return row
 }
 
 // send sends a message, and reports whether the browser still reads.
-func (m *liveMessage) send(w http.ResponseWriter) bool {
+func (m *liveMessage) send(w http.ResponseWriter, l language) bool {
 	var b bytes.Buffer
-	if err := templates.ExecuteTemplate(&b, "events", m); err != nil {
+	if err := loadTemplates()[l].ExecuteTemplate(&b, "events", m); err != nil {
 		return false
 	}
 	control := http.NewResponseController(w)
 	if control.SetWriteDeadline(time.Now().Add(writeTimeout)) != nil {
 		return false
 	}
-	_, err := fmt.Fprintf(w, "data: %s\n\n", strings.Join(strings.Fields(b.String()), " ")) // a line break would end the field
+	_, err := fmt.Fprintf(w, "data: %s\n\n", lineBreaks.Replace(b.String())) // a line break would end the field
 	// The deadline must not pass between two messages, because net/http does not promise to extend it then.
 	return err == nil && control.Flush() == nil && control.SetWriteDeadline(time.Time{}) == nil
 }

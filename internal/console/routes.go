@@ -2,30 +2,63 @@ package console
 
 import (
 	"context"
+	"errors"
 	"net/http"
 	"regexp"
 	"strings"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// Cluster is a connection to a cluster with the rights of one user.
+// Cluster is a connection to a cluster with the rights of one user. It has what the console shares with the commands of dolmen.
 type Cluster interface {
 	API() *clientv3.Client
-	// ListVersions returns the versions of a key that the cluster has.
-	ListVersions(ctx context.Context, key string) (*History, error)
+	Close() error
+
+	// ListDeletions calls fn for the revisions that have deleted a key, from the compaction up to the revision last. It returns the revision of the
+	// compaction, 0 if there was none.
+	ListDeletions(ctx context.Context, key string, last int64, fn func(revision int64) error) (compacted int64, err error)
+	// FindOrigins returns the times and users of revisions, as far as members know them and tell them to this user.
+	FindOrigins(ctx context.Context, revisions []int64) map[int64]Origin
 	// ReadStatus asks all members how they are.
 	ReadStatus(ctx context.Context) (*Status, error)
+	// ReadTop returns what "dolmen top" shows. Its error may be ErrNotDolmen or ErrNotAdministrator.
+	ReadTop(ctx context.Context) (*telemetry.TopPage, error)
+	// ReadBackup returns what "dolmen backup status" shows. Its error may be ErrNotDolmen or ErrNotAdministrator.
+	ReadBackup(ctx context.Context) (*Backup, error)
+
 	// Compare returns the lines that differ between two values, beginning with + or -.
 	Compare(before, after []byte) []string
-	// Command returns a command line of dolmen: the command with its flags, then the flags for the cluster, and the key if there is one. It returns ""
-	// if no command line can name the key.
-	Command(command string, key ...string) string
-	Close() error
+	// IdentifyObject returns the kind of an object of Kubernetes, and a label with its kind and name. Both are empty for other values.
+	IdentifyObject(value []byte) (kind, label string)
+	// DecodeObject returns an object of Kubernetes as JSON.
+	DecodeObject(value []byte) ([]byte, error)
+
+	// Command returns a command line of dolmen: the command with its flags, then the flags for the cluster, and the arguments, such as a key. It returns
+	// "" if no command line can have these arguments.
+	Command(command string, arguments ...string) string
+	// Quote quotes a word for a shell.
+	Quote(word string) string
 }
 
-// ownPage matches the relative address of a page of the console.
-var ownPage = regexp.MustCompile(`^(keys|key|versions|live|edit|cluster|leases|lease|users)(\?[^#\\]*)?$`)
+// The errors of a Cluster for pages that it cannot fill.
+var (
+	ErrNotDolmen        = errors.New("members of etcd cannot tell this; members of Dolmen can")
+	ErrNotAdministrator = errors.New("members tell this only to administrators")
+)
+
+// pageReaders has the function that reads each page. The template of a page has the same name.
+var pageReaders = map[string]func(*reader, context.Context) (page, error){
+	"keys": (*reader).readKeys, "search": (*reader).readSearch, "size": (*reader).readSize, "live": (*reader).readLive,
+	"key": (*reader).readKey, "versions": (*reader).readVersions, "edit": (*reader).readEdit,
+	"cluster": (*reader).readCluster, "load": (*reader).readLoad, "backup": (*reader).readBackup,
+	"leases": (*reader).readLeases, "lease": (*reader).readLease, "users": (*reader).readUsers,
+}
+
+// ownPage matches the relative address of one of the pageReaders.
+var ownPage = regexp.MustCompile(`^(keys|search|size|live|key|versions|edit|cluster|load|backup|leases|lease|users)(\?[^#\\]*)?$`)
 
 // ownAddress returns the relative address of the requested page, or the first page if there is no such page.
 func ownAddress(r *http.Request) string {

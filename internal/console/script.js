@@ -1,43 +1,89 @@
-// Opens folders and further pages in place. Without this script, their links open pages of their own.
+// Loads folders, values and further pages in place. Without this script, their links open pages of their own.
 'use strict';
 
-// expand replaces the item of a link by the items of the list on the linked page.
-async function expand(link) {
-  const item = link.closest('li');
-  if (item.dataset.loading) return;
-  item.dataset.loading = 'yes';
-  const response = await fetch(link.href).catch(() => null);
-  const list = response?.ok && new DOMParser().parseFromString(await response.text(), 'text/html').querySelector('.tree');
-  if (!list) {
-    location = link.href; // which shows the reason
-    return;
-  }
-  const hadFocus = document.activeElement === link;
-  const items = [...list.children];
+const parse = text => new DOMParser().parseFromString(text, 'text/html');
+
+// fetchPart returns an element of a linked page. If the page has none, the browser goes there, which shows the reason.
+async function fetchPart(link, selector, signal) {
+  const text = await fetch(link.href, { signal }).then(response => response.ok && response.text()).catch(() => null);
+  const part = text && parse(text).querySelector(selector);
+  if (!part && !signal?.aborted) location = link.href;
+  return part;
+}
+
+// load replaces the item of a link by the content of the element that the link names.
+async function load(link) {
+  const item = link.closest('.more');
+  if (item.ariaBusy) return;
+  item.ariaBusy = 'true';
+  const part = await fetchPart(link, link.dataset.load);
+  if (!part) return;
+  const hadFocus = document.activeElement === link, items = [...part.children], focusable = 'summary, a[href], pre[tabindex]';
+  const first = part.querySelector(focusable);
   item.replaceWith(...items);
-  if (hadFocus) items[0]?.querySelector('summary, a')?.focus();
+  if (hadFocus) first?.focus();
+}
+
+// scan reads one page of a search or count after the other, until the user stops it. It also pauses after many results.
+async function scan(area) {
+  const maxFound = 500;
+  const next = area.querySelector('.next'), stop = area.querySelector('.stop'), found = area.querySelector('.found');
+  const stopping = new AbortController(), most = (found?.children.length ?? 0) + maxFound;
+  const swap = (shown, hidden) => {
+    const hadFocus = document.activeElement === hidden;
+    [shown.hidden, hidden.hidden] = [false, true];
+    if (hadFocus) shown.focus();
+  };
+  stop.onclick = () => stopping.abort();
+  swap(stop, next);
+  while (!found || found.children.length < most) {
+    const part = await fetchPart(next, '.scan', stopping.signal);
+    if (!part) break;
+    area.querySelector('.progress').replaceChildren(...part.querySelector('.progress').childNodes);
+    found?.append(...part.querySelector('.found').children);
+    const further = part.querySelector('.next');
+    if (!further) {
+      if (document.activeElement === stop) area.closest('summary')?.focus();
+      next.remove();
+      stop.remove();
+      return;
+    }
+    [next.href, next.textContent] = [further.getAttribute('href'), further.textContent];
+  }
+  swap(next, stop);
 }
 
 document.addEventListener('toggle', event => {
   const link = event.target.open && event.target.querySelector(':scope > ul > .more:only-child > a');
-  if (link) expand(link);
+  if (link) load(link);
 }, true);
 
 document.addEventListener('click', event => {
-  const link = event.target.closest('.tree .more > a');
-  if (!link || event.ctrlKey || event.metaKey || event.shiftKey) return;
+  const target = event.target.closest('a[data-load], .next, .copy');
+  if (!target || event.ctrlKey || event.metaKey || event.shiftKey) return;
   event.preventDefault();
-  expand(link);
+  if (target.matches('.next')) scan(target.closest('.scan'));
+  else if (target.matches('a')) load(target);
+  else {
+    const command = target.previousElementSibling;
+    command.select(); // without TLS, only pages on localhost may write to the clipboard
+    navigator.clipboard?.writeText(command.value).then(() => { target.textContent = target.dataset.done; }, () => {});
+  }
 });
+
+document.querySelectorAll('a[data-auto], [data-auto] .next').forEach(link => link.click());
+
+// An address that is shared must not show a secret by itself.
+if (location.search.includes('&reveal=')) history.replaceState(null, '', location.search.replace(/&reveal=[^&]*/, ''));
 
 document.addEventListener('focusin', event => {
-  if (event.target.matches('.command')) event.target.select();
+  if (event.target.matches('.command input')) event.target.select();
 });
 
-// "/" goes to the search, and the arrows move through the tree.
+// "/" goes to the search, and the arrows move through lists of keys.
 document.addEventListener('keydown', event => {
-  if (event.target.matches('input, textarea') || event.ctrlKey || event.metaKey || event.altKey) return;
-  const rows = [...document.querySelectorAll('.tree summary, .tree li > a')].filter(row => row.checkVisibility());
+  if (event.target.matches('input, textarea, select, pre') || event.ctrlKey || event.metaKey || event.altKey) return;
+  const rows = [...document.querySelectorAll('.tree summary, .tree li > a, .rows li > a')].filter(row => row.checkVisibility());
   const at = rows.indexOf(event.target.closest('summary, li > a'));
   const folder = event.target.closest('summary')?.parentElement;
   if (event.key === '/') document.querySelector('#search')?.focus();
@@ -53,26 +99,27 @@ document.addEventListener('keydown', event => {
 const live = document.querySelector('#live');
 if (live) {
   const pause = document.querySelector('#pause'), filter = document.querySelector('#filter'), state = document.querySelector('#state');
-  const maxRows = 1000;
-  let held = [];
-  const hide = row => { row.hidden = !row.textContent.includes(filter.value); };
+  const maxRows = 1000, source = new EventSource(live.dataset.events);
+  let held = [], isPaused = false;
+  const hide = row => { row.hidden = !row.textContent.toLowerCase().includes(filter.value.toLowerCase()); };
   const show = () => {
+    const texts = state.dataset;
+    state.textContent = [texts.again, isPaused ? `${texts.paused} ${held.length}` : texts.open, texts.ended][source.readyState];
+    if (isPaused) return;
     held.forEach(hide);
     live.prepend(...held.reverse());
     held = [];
     while (live.children.length > maxRows) live.lastChild.remove();
   };
-  const source = new EventSource(live.dataset.events);
-  source.onopen = () => { state.textContent = 'Waiting for changes'; };
-  source.onerror = () => { state.textContent = source.readyState === EventSource.CLOSED ? 'Ended: load the page again' : 'Connecting again'; };
+  source.onopen = source.onerror = show;
   source.onmessage = event => {
-    held.push(...new DOMParser().parseFromString(event.data, 'text/html').querySelectorAll('li'));
-    held = held.slice(-maxRows);
-    if (pause.textContent === 'Pause') show();
+    held = [...held, ...parse(event.data).querySelectorAll('li')].slice(-maxRows);
+    show();
   };
   pause.onclick = () => {
-    pause.textContent = pause.textContent === 'Pause' ? 'Continue' : 'Pause';
-    if (pause.textContent === 'Pause') show();
+    isPaused = !isPaused;
+    [pause.textContent, pause.dataset.other] = [pause.dataset.other, pause.textContent];
+    show();
   };
   filter.oninput = () => [...live.children].forEach(hide);
 }

@@ -21,7 +21,8 @@ const firstKey = "\x00"
 
 // withPrefix returns the range of the keys that begin with a prefix.
 func withPrefix(prefix string) keyRange {
-	return keyRange{prefix, strings.TrimSuffix(clientv3.GetPrefixRangeEnd(prefix), firstKey)}
+	request := clientv3.OpGet(prefix, clientv3.WithPrefix())
+	return parseRange(string(request.KeyBytes()), string(request.RangeBytes()))
 }
 
 // endsBefore reports whether the range has no key from start on.
@@ -38,7 +39,7 @@ func (r keyRange) intersect(other keyRange) keyRange {
 
 // get reads keys of the range from a key on.
 func (r keyRange) get(ctx context.Context, c clientv3.KV, from string, options ...clientv3.OpOption) (*clientv3.GetResponse, error) {
-	return c.Get(ctx, cmp.Or(max(r.Start, from), firstKey), append(options, clientv3.WithRange(cmp.Or(r.End, firstKey)))...)
+	return c.Get(ctx, max(r.Start, from, firstKey), append(options, clientv3.WithRange(cmp.Or(r.End, firstKey)))...)
 }
 
 // entry is a key, or a folder: all keys that begin with Key, which ends with the separator.
@@ -67,11 +68,20 @@ type tree struct {
 	until     time.Time  // when to end a page, even if it has few entries
 }
 
+// below returns the ranges of the tree's keys that begin with a prefix. None of them is empty.
+func (t *tree) below(prefix string) (all []keyRange) {
+	for _, allowed := range t.ranges {
+		if keys := allowed.intersect(withPrefix(prefix)); !keys.endsBefore(keys.Start) {
+			all = append(all, keys)
+		}
+	}
+	return all
+}
+
 // list returns up to most entries for the keys that begin with a prefix, from a key on. After each folder it continues behind the folder's last key,
 // so the size of the folder does not matter. next is where the next page begins, empty after the last one.
 func (t *tree) list(ctx context.Context, prefix, from string, most int) (entries []entry, next string, err error) {
-	for _, allowed := range t.ranges {
-		keys := allowed.intersect(withPrefix(prefix))
+	for _, keys := range t.below(prefix) {
 		for more := true; more && !keys.endsBefore(max(keys.Start, from)); {
 			if len(entries) > 0 && time.Now().After(t.until) {
 				return entries, max(keys.Start, from), nil
@@ -130,11 +140,7 @@ func (t *tree) listPage(ctx context.Context, prefix, from string) (entries []ent
 
 // count returns the number of keys that begin with a prefix.
 func (t *tree) count(ctx context.Context, prefix string) (n int64, err error) {
-	for _, allowed := range t.ranges {
-		keys := allowed.intersect(withPrefix(prefix))
-		if keys.endsBefore(keys.Start) {
-			continue
-		}
+	for _, keys := range t.below(prefix) {
 		res, err := keys.get(ctx, t.client, "", clientv3.WithCountOnly())
 		if err != nil {
 			return 0, err
@@ -144,20 +150,23 @@ func (t *tree) count(ctx context.Context, prefix string) (n int64, err error) {
 	return n, nil
 }
 
-// openTree lists the first entries below a prefix. If the user may not read all these keys, the tree is limited to the ranges that are allowed.
-func openTree(ctx context.Context, c *clientv3.Client, prefix, from, separator string) (t *tree, entries []entry, next string, err error) {
-	t = &tree{client: c, ranges: []keyRange{{}}, separator: separator, until: time.Now().Add(listTime)}
-	entries, next, err = t.listPage(ctx, prefix, from)
-	if c.Username == "" || !errors.Is(rpctypes.Error(err), rpctypes.ErrPermissionDenied) {
-		return t, entries, next, err
+// readTree calls read with the tree of all keys. If the user may not read the keys that it asks for, readTree calls it again, with a tree that is limited
+// to the allowed ranges. It returns the tree of the last call.
+func (r *reader) readTree(ctx context.Context, read func(*tree) error) (*tree, error) {
+	c := r.cluster.API()
+	t := &tree{client: c, ranges: []keyRange{{}}, separator: r.separator, until: time.Now().Add(listTime)}
+	err := read(t)
+	if c.Username == "" || !isDenied(err) {
+		return t, err
 	}
 	if t.ranges, err = readableRanges(ctx, c); err != nil {
-		return nil, nil, "", err
+		return nil, err
 	}
 	t.isLimited, t.until = true, time.Now().Add(listTime)
-	entries, next, err = t.listPage(ctx, prefix, from)
-	return t, entries, next, err
+	return t, read(t)
 }
+
+func isDenied(err error) bool { return errors.Is(rpctypes.Error(err), rpctypes.ErrPermissionDenied) }
 
 // readableRanges returns the ranges that the roles of the user allow to read, in order. It joins ranges that touch, because members accept requests
 // for keys of several ranges only then.
@@ -174,15 +183,15 @@ func readableRanges(ctx context.Context, c *clientv3.Client) ([]keyRange, error)
 		}
 		for _, p := range role.Perm {
 			if p.PermType != authpb.WRITE {
-				all = append(all, permittedRange(string(p.Key), string(p.RangeEnd)))
+				all = append(all, parseRange(string(p.Key), string(p.RangeEnd)))
 			}
 		}
 	}
 	return joinRanges(all), nil
 }
 
-// permittedRange returns the range of a permission, which has no end if it is for a single key.
-func permittedRange(key, end string) keyRange {
+// parseRange returns the range for a key and an end in etcd's API, where a single key has no end.
+func parseRange(key, end string) keyRange {
 	switch end {
 	case "":
 		return keyRange{key, key + "\x00"}

@@ -17,38 +17,20 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 )
 
-func TestShowValue(t *testing.T) {
-	for _, c := range []struct{ value, view, shown, text, note string }{
-		{"a\r\nb", "", viewText, "a\r\nb", ""},
-		{"", "", viewText, "", ""},
-		{"\u4f60\u3000\u597d", "", viewText, "\u4f60\u3000\u597d", ""},
-		{`{"a":1}`, "", viewJSON, "{\n  \"a\": 1\n}", ""},
-		{`{"a":1}`, viewText, viewText, `{"a":1}`, ""},
-		{"\xff\u202ea", "", viewHex, "00000000  ff e2 80 ae 61                                    |....a|\n", ""},
-		{"\xff\u202ea", viewText, viewText, "\uFFFD\uFFFDa", "replaced"},
-		{"{", viewJSON, viewJSON, "{", "no JSON"},
-		{strings.Repeat("[", 9000) + "1" + strings.Repeat(",1", 9000) + strings.Repeat("]", 9000), viewJSON, viewJSON, "", "too large"},
-		{strings.Repeat("\xff", maxHex+1), viewHex, viewHex, "", "first 65536 of 65537 bytes"},
-		{strings.Repeat("a", maxText+1), viewText, viewText, strings.Repeat("a", maxText), "first"},
-	} {
-		v := showValue([]byte(c.value), c.view)
-		if c.text != "" {
-			require.Equal(t, c.text, v.Text)
-		}
-		require.Contains(t, v.Note, c.note)
-		for _, view := range v.Views {
-			require.Equal(t, view.Text == c.shown, view.IsCurrent, "%.20q as %q", c.value, c.view)
-		}
-	}
-}
-
 func TestRanges(t *testing.T) {
 	require.Equal(t, []keyRange{{"a", "a\x00"}, {"b", "f"}, {"x", ""}}, joinRanges([]keyRange{
-		permittedRange("x", "\x00"), permittedRange("c", "d"), permittedRange("a", ""), permittedRange("b", "d"), permittedRange("d", "f"), permittedRange("y", "z"),
+		parseRange("x", "\x00"), parseRange("c", "d"), parseRange("a", ""), parseRange("b", "d"), parseRange("d", "f"), parseRange("y", "z"),
 	}))
 	require.Equal(t, keyRange{"b", "c"}, keyRange{"b", ""}.intersect(keyRange{"a", "c"}))
 	require.True(t, keyRange{"d", ""}.intersect(keyRange{"a", "c"}).endsBefore("d"))
 	require.Equal(t, keyRange{"\xff", ""}, withPrefix("\xff"))
+	require.Equal(t, keyRange{firstKey, ""}, withPrefix(""))
+	r := newReader(nil, nil, english)
+	for keys, want := range map[keyRange]string{
+		withPrefix(""): "all keys", withPrefix("a\n"): `"a\n"*`, parseRange("a", ""): "a", {"a", "c"}: "a to c", {"a", ""}: "a to the last key",
+	} {
+		require.Equal(t, want, r.describeRange(keys).Text)
+	}
 }
 
 // TestTreeOfFolders: after a folder the list goes on behind its last key, and a folder with a single folder is joined with it.
@@ -112,14 +94,22 @@ func (w *deadlineWriter) SetWriteDeadline(deadline time.Time) error {
 // TestLiveDeadline: a live view may wait longer for the next change than a write may take.
 func TestLiveDeadline(t *testing.T) {
 	w := &deadlineWriter{httptest.NewRecorder(), time.Now()}
-	require.True(t, (&liveMessage{}).send(w))
+	require.True(t, (&liveMessage{}).send(w, english))
 	require.Zero(t, w.deadline)
 }
 
 // quietCluster is a cluster in which no key changes.
 type quietCluster struct{ Cluster }
 
-func (quietCluster) API() *clientv3.Client { return &clientv3.Client{Watcher: quietWatcher{}} }
+func (quietCluster) API() *clientv3.Client {
+	return &clientv3.Client{KV: emptyKV{}, Watcher: quietWatcher{}}
+}
+
+type emptyKV struct{ clientv3.KV }
+
+func (emptyKV) Get(context.Context, string, ...clientv3.OpOption) (*clientv3.GetResponse, error) {
+	return &clientv3.GetResponse{}, nil
+}
 
 type quietWatcher struct{ clientv3.Watcher }
 

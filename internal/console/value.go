@@ -4,26 +4,78 @@ import (
 	"bytes"
 	"encoding/hex"
 	"encoding/json"
-	"fmt"
+	"errors"
+	"slices"
 	"strings"
 	"unicode"
+	"unicode/utf8"
 
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// shownValue is a value as a page shows it.
-type shownValue struct {
-	Text  string
-	Note  string // what the text does not show
-	Views []link
+// storedValue is the value of a key, with what the console knows about it.
+type storedValue struct {
+	bytes []byte
+	// Object has the kind and name of an object of Kubernetes, and Encryption the provider and key with which Kubernetes has encrypted the value. They
+	// are empty for other values.
+	Object, Encryption string
+	// IsSecret says that pages contain the value only after the user has asked for it.
+	IsSecret bool
+}
+
+// Size returns the size of the value in bytes.
+func (v storedValue) Size() int { return len(v.bytes) }
+
+// inspect finds out what a value is.
+func (r *reader) inspect(key string, value []byte) storedValue {
+	kind, label := r.cluster.IdentifyObject(value)
+	return storedValue{bytes: value, Object: label, Encryption: findEncryption(value), IsSecret: kind == "Secret" || strings.Contains(key, "/secrets/")}
+}
+
+// isHidden reports whether a page must not contain a value.
+func (r *reader) isHidden(v storedValue) bool { return v.IsSecret && !r.query.Has("reveal") }
+
+// findEncryption returns "aescbc:v1:key1" for a value that begins with "k8s:enc:aescbc:v1:key1:", and "" for a value that is not encrypted.
+func findEncryption(value []byte) string {
+	const maxLabel = 100
+	rest, isEncrypted := bytes.CutPrefix(value, []byte("k8s:enc:"))
+	if !isEncrypted {
+		return ""
+	}
+	parts := bytes.SplitN(rest[:min(len(rest), maxLabel)], []byte(":"), 4)
+	if len(parts) < 4 {
+		return "?"
+	}
+	return telemetry.QuoteUnprintable(string(bytes.Join(parts[:3], []byte(":"))))
+}
+
+// maxEdit is the size of the largest value that can be changed, in bytes.
+const maxEdit = 256 << 10
+
+// checkEditable returns an error for values that a form would damage, and for objects of Kubernetes, which only its API server may write.
+func (v storedValue) checkEditable() error {
+	switch {
+	case v.Object != "" || v.Encryption != "":
+		return errors.New("the console does not change objects of Kubernetes; use kubectl")
+	case len(v.bytes) > maxEdit:
+		return errors.New("the console changes no value above 256 KiB")
+	case !telemetry.IsText(v.bytes) || bytes.ContainsRune(v.bytes, '\r'):
+		return errors.New("the console does not change this value, because it is no plain text")
+	}
+	return nil
 }
 
 // The views of a value.
 const (
-	viewText = "text"
-	viewJSON = "json"
-	viewHex  = "hex"
+	viewObject = "object"
+	viewYAML   = "yaml"
+	viewJSON   = "json"
+	viewText   = "text"
+	viewHex    = "hex"
 )
+
+// viewNames has the text of the link to each view.
+var viewNames = map[string]string{viewObject: "Object", viewYAML: "YAML", viewJSON: "JSON", viewText: "Text", viewHex: "Hex"}
 
 const (
 	// maxText and maxHex are how many bytes of a value a page shows.
@@ -31,46 +83,114 @@ const (
 	indent          = "  "
 )
 
-// showValue returns a value in a view. Without a known view, it chooses the one that fits the value.
-func showValue(value []byte, view string) shownValue {
-	isText := telemetry.IsText(value)
-	isObject := json.Valid(value) && bytes.ContainsAny(value[:1], "{[")
-	if view != viewText && view != viewJSON && view != viewHex {
-		switch {
-		case isObject && isText:
-			view = viewJSON
-		case isText:
-			view = viewText
-		default:
-			view = viewHex
-		}
+// isJSON reports whether a value is an object or a list in JSON.
+func isJSON(value []byte) bool {
+	value = bytes.TrimLeft(value, " \t\r\n")
+	return len(value) > 0 && (value[0] == '{' || value[0] == '[') && utf8.Valid(value) && json.Valid(value)
+}
+
+// listViews returns the views that a value has, the best one first.
+func (v storedValue) listViews() []string {
+	switch {
+	case v.Object != "":
+		return []string{viewObject, viewYAML, viewJSON, viewText, viewHex}
+	case isJSON(v.bytes):
+		return []string{viewJSON, viewYAML, viewText, viewHex}
+	case telemetry.IsText(v.bytes):
+		return []string{viewText, viewHex}
 	}
-	var v shownValue
+	return []string{viewHex, viewText}
+}
+
+// shownValue is a value as a page shows it.
+type shownValue struct {
+	View, Text string
+	Notes      []string // what the text does not show
+}
+
+// show returns a value in a view. If the value has no such view, show chooses the best one.
+func (r *reader) show(v storedValue, view string) shownValue {
+	if views := v.listViews(); !slices.Contains(views, view) {
+		view = views[0]
+	}
+	shown := shownValue{View: view}
+	most := maxText
 	switch view {
 	case viewHex:
-		v.Text = hex.Dump(value[:min(len(value), maxHex)])
-		if len(value) > maxHex {
-			v.Note = fmt.Sprintf("These are the first %d of %d bytes.", maxHex, len(value))
+		most = maxHex
+		shown.Text = hex.Dump(v.bytes[:min(len(v.bytes), most)])
+	case viewObject, viewYAML, viewJSON:
+		if shown.Text = r.formatStructure(v, view); shown.Text != "" {
+			if view == viewObject {
+				shown.Notes = append(shown.Notes, r.say("As in kubectl, managedFields are left out. YAML and JSON have all fields."))
+			}
+			return shown
 		}
-	case viewJSON:
-		if v.Text = indentJSON(value); v.Text != "" {
-			break
-		}
-		v.Note = "The value is no JSON, or too large to be indented. "
+		shown.Notes = append(shown.Notes, r.say("The value is damaged, or too large to be formatted."))
 		fallthrough
 	default:
-		v.Text = replaceHidden(value[:min(len(value), maxText)])
-		if !isText {
-			v.Note += "Characters that cannot be shown are replaced by \uFFFD. "
-		}
-		if len(value) > maxText {
-			v.Note += fmt.Sprintf("These are the first %d of %d bytes.", maxText, len(value))
+		shown.Text = replaceHidden(v.bytes[:min(len(v.bytes), most)])
+		if !telemetry.IsText(v.bytes) {
+			shown.Notes = append(shown.Notes, r.say("Characters that cannot be shown are replaced by \uFFFD."))
 		}
 	}
-	for _, name := range []string{viewText, viewJSON, viewHex} {
-		v.Views = append(v.Views, link{Text: name, IsCurrent: name == view})
+	if len(v.bytes) > most {
+		shown.Notes = append(shown.Notes, r.say("These are the first %d of %d bytes.", most, len(v.bytes)))
 	}
-	return v
+	return shown
+}
+
+// formatStructure returns an object of Kubernetes or a JSON value in a view with indents. It returns "" if the value is damaged, or the text too long.
+func (r *reader) formatStructure(v storedValue, view string) string {
+	value := v.bytes
+	if v.Object != "" {
+		var err error
+		if value, err = r.cluster.DecodeObject(value); err != nil {
+			return ""
+		}
+	}
+	switch view {
+	case viewObject:
+		return formatYAML(value, "metadata", "managedFields")
+	case viewYAML:
+		return formatYAML(value)
+	}
+	return indentJSON(value)
+}
+
+// splitFields returns a value with a line for each field, so that a difference names the fields that have changed. Values without fields stay as they
+// are.
+func (r *reader) splitFields(v storedValue) []byte {
+	if view := v.listViews()[0]; view == viewObject || view == viewJSON {
+		if text := r.formatStructure(v, view); text != "" {
+			return []byte(text)
+		}
+	}
+	return v.bytes
+}
+
+// previewBytes is how many bytes of a value a row of a list shows.
+const previewBytes = 120
+
+// preview is a value in a row of a list.
+type preview struct {
+	storedValue
+	Before, Match, After string // a part of the value in one line. It is empty for secrets
+	Show                 string // the address of the whole value
+}
+
+var lineBreaks = strings.NewReplacer("\r", " ", "\n", " ")
+
+// flatten returns a part of a text in one line. It leaves out a character that the part cuts.
+func flatten(text []byte, from, to int) string {
+	from, to = max(from, 0), min(to, len(text))
+	for n := 1; n < utf8.UTFMax && from < to && !utf8.RuneStart(text[from]); n++ {
+		from++
+	}
+	for n := 1; n < utf8.UTFMax && from < to && to < len(text) && !utf8.RuneStart(text[to]); n++ {
+		to--
+	}
+	return lineBreaks.Replace(replaceHidden(text[from:to]))
 }
 
 // replaceHidden returns a text without characters that a browser would not show.

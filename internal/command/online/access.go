@@ -96,6 +96,14 @@ func repeatTLSFlags(flags *pflag.FlagSet) (text string) {
 	return text
 }
 
+// repeatUserFlag returns the flag for a user, quoted for a shell. The command then asks for the password.
+func repeatUserFlag(name string) string { return " --user=" + command.ShellQuote([]string{name}) }
+
+// commandLine returns a command of dolmen for the same endpoints. flags are the other flags for the access, quoted for a shell.
+func (a *access) commandLine(words, flags string) string {
+	return "dolmen " + words + " --endpoints=" + command.ShellQuote([]string{strings.Join(a.endpoints, ",")}) + flags
+}
+
 // credentials returns the user and the password. Without --user, the name is empty. As in etcdctl, the password may follow the user after a colon.
 // If there is no password, credentials asks for it with out and reads it from in.
 func (a *access) credentials(in io.Reader, out io.Writer) (name, password string, err error) {
@@ -274,6 +282,12 @@ func (m *memberClient) send(ctx context.Context, method, url string, body []byte
 	return m.client.Do(req)
 }
 
+// The errors of an HTTP page that a member does not have, or does not show to this user.
+var (
+	errNoPage          = errors.New("the member is etcd, or older than this program, or this is its peer port")
+	errNoAdministrator = errors.New("name an administrator with --user")
+)
+
 // decodeResponse reads the body of resp, closes it, and decodes it into answer. The error for a failed request says what
 // to do.
 func decodeResponse(url string, resp *http.Response, answer any) error {
@@ -287,9 +301,9 @@ func decodeResponse(url string, resp *http.Response, answer any) error {
 	case err != nil:
 		return err
 	case resp.StatusCode == http.StatusNotFound:
-		return fmt.Errorf("%s does not exist: the member is etcd, or older than this program, or this is its peer port", url)
+		return fmt.Errorf("%s does not exist: %w", url, errNoPage)
 	case resp.StatusCode == http.StatusForbidden:
-		return fmt.Errorf("%s: %s; name an administrator with --user", url, strings.TrimSpace(string(text)))
+		return fmt.Errorf("%s: %s; %w", url, strings.TrimSpace(string(text)), errNoAdministrator)
 	case resp.StatusCode != http.StatusOK:
 		return fmt.Errorf("%s: %s: %s", url, resp.Status, strings.TrimSpace(string(text)))
 	}

@@ -8,19 +8,13 @@ import (
 	"net"
 	"net/http"
 	neturl "net/url"
-	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
-	"go.etcd.io/etcd/api/v3/mvccpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/revert"
 	"github.com/dolmen-io/dolmen/internal/console"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // consoleCall is a call of "console".
@@ -131,145 +125,4 @@ func (c *consoleCall) connect(name, password string) (console.Cluster, error) {
 		return nil, errors.New(trimRPCPrefix(err))
 	}
 	return &consoleCluster{pastClient: client, tlsFlags: c.tlsFlags}, nil
-}
-
-// consoleCluster is the connection of a user of the console.
-type consoleCluster struct {
-	*pastClient
-	tlsFlags string
-	mu       sync.Mutex // held by ListVersions, because a pastClient serves one call at a time
-}
-
-// API implements console.Cluster.
-func (c *consoleCluster) API() *clientv3.Client { return c.Client.Client }
-
-// Compare implements console.Cluster.
-func (c *consoleCluster) Compare(before, after []byte) []string {
-	return diffValues(&mvccpb.KeyValue{Value: before}, &mvccpb.KeyValue{Value: after})
-}
-
-// ReadStatus implements console.Cluster.
-func (c *consoleCluster) ReadStatus(ctx context.Context) (*console.Status, error) {
-	a := *c.access
-	a.user, a.password, a.timeout = c.Username, c.Password, statusLoginTimeout
-	members, err := newMemberClient(&a, nil, nil)
-	if members == nil {
-		return nil, err
-	}
-	s := &statusCall{access: &a, client: members, timeout: surveyTimeout, flags: c.flags(), again: c.Command("status")}
-	cluster := s.survey(ctx)
-	found := &console.Status{Rows: tabulate(cluster.Members)}
-	for _, p := range s.report(cluster) {
-		found.Problems = append(found.Problems, console.Problem{Sentence: p.begin(), Advice: p.Advice, Command: p.Command})
-	}
-	return found, nil
-}
-
-// flags returns the flags for certificates and the user, quoted for a shell.
-func (c *consoleCluster) flags() string {
-	if c.Username == "" {
-		return c.tlsFlags
-	}
-	return c.tlsFlags + " --user=" + command.ShellQuote([]string{c.Username})
-}
-
-// Command implements console.Cluster.
-func (c *consoleCluster) Command(words string, key ...string) string {
-	text := "dolmen " + words + " --endpoints=" + command.ShellQuote([]string{strings.Join(c.access.endpoints, ",")}) + c.flags()
-	for _, k := range key {
-		isLikeFlag := strings.HasPrefix(k, "-")
-		if strings.Contains(k, "\x00") || isLikeFlag && strings.HasPrefix(words, "ctl watch") { // "watch" runs the words after -- as a command
-			return ""
-		}
-		if isLikeFlag {
-			text += " --"
-		}
-		text += " " + quoteBytes(k)
-	}
-	return text
-}
-
-// quoteBytes quotes a key for a shell. If it has characters that are not printable, the result is in the form of bash and zsh for bytes.
-func quoteBytes(key string) string {
-	if telemetry.QuoteUnprintable(key) == key {
-		return command.ShellQuote([]string{key})
-	}
-	var b strings.Builder
-	for _, c := range []byte(key) {
-		if c < ' ' || c > '~' || c == '\'' || c == '\\' {
-			fmt.Fprintf(&b, `\x%02x`, c)
-		} else {
-			b.WriteByte(c)
-		}
-	}
-	return "$'" + b.String() + "'"
-}
-
-const (
-	// The console shows the last versions of a key, up to shownVersions, and up to shownBytes of values. Of each version it shows up to shownChanges lines.
-	shownVersions, shownBytes, shownChanges = 100, 4 << 20, 200
-	// versionsTimeout bounds the time in which the console reads the history.
-	versionsTimeout = 6 * time.Second
-)
-
-// ListVersions implements console.Cluster.
-func (c *consoleCluster) ListVersions(ctx context.Context, key string) (*console.History, error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	found := &console.History{}
-	var events []*mvccpb.Event // one more than is shown, with which the first one is compared
-	size := 0
-	reading, cancel := context.WithTimeout(ctx, versionsTimeout)
-	defer cancel()
-	compacted, err := c.Client.ListVersions(reading, revert.Keys{Start: key}, revert.VersionOptions{}, func(e *mvccpb.Event) error {
-		events = append(events, e)
-		size += len(e.Kv.Value)
-		for len(events) > shownVersions+1 || size > shownBytes && len(events) > 2 {
-			size -= len(events[0].Kv.Value)
-			events, found.HasOlder = events[1:], true
-		}
-		return nil
-	})
-	switch {
-	case err == nil:
-	case reading.Err() == nil || ctx.Err() != nil:
-		return nil, err
-	case len(events) == 0:
-		return nil, fmt.Errorf("the cluster took longer than %v to search its history; the command below has no limit", versionsTimeout)
-	default:
-		found.IsIncomplete = true
-	}
-	found.Compacted, found.HasOlder = compacted, found.HasOlder || len(events) > shownVersions
-	c.describeVersions(ctx, found, events)
-	return found, nil
-}
-
-// describeVersions adds the versions of some events, which are in the order of revisions.
-func (c *consoleCluster) describeVersions(ctx context.Context, found *console.History, events []*mvccpb.Event) {
-	var revisions []int64
-	for _, e := range events {
-		revisions = append(revisions, e.Kv.ModRevision)
-	}
-	c.administrator, c.silent = nil, map[string]bool{} // the last token may have expired
-	times, writers := c.members.findTimes(ctx, revisions), c.findWriters(ctx, revisions)
-	var before *mvccpb.KeyValue
-	for i, e := range events {
-		if i > 0 || !found.HasOlder {
-			v := console.Version{
-				Revision: e.Kv.ModRevision, Lease: e.Kv.Lease, IsDeleted: e.Type == mvccpb.Event_DELETE, Size: len(e.Kv.Value), Changes: diffValues(before, e.Kv),
-			}
-			if written := times[v.Revision]; !written.IsZero() {
-				v.Time = nextSecond(written)
-			}
-			if w := writers[v.Revision]; w != nil && (w.User != "" || w.LeaseEnded) {
-				v.User = describeWriter(*w)
-			}
-			if more := len(v.Changes) - shownChanges; more > 0 {
-				v.Changes, v.MoreChanges = v.Changes[:shownChanges], more
-			}
-			found.Versions = append(found.Versions, v)
-		}
-		before = e.Kv
-	}
-	slices.Reverse(found.Versions)
 }

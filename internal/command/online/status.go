@@ -49,8 +49,7 @@ type statusCall struct {
 	access  *access
 	client  *memberClient
 	timeout time.Duration // of a survey
-	// again is this call without --watch, and flags are its flags for access, but not the endpoints. Both are quoted for a shell.
-	again, flags string
+	flags   string        // for the access, but not the endpoints, and quoted for a shell
 }
 
 // StatusCommand returns the command "status".
@@ -103,9 +102,8 @@ func (c *statusCall) connect(cmd *cobra.Command) (err error) {
 	c.access = a
 	c.flags = repeatTLSFlags(cmd.Flags())
 	if cmd.Flags().Changed("user") {
-		c.flags += " --user=" + command.ShellQuote([]string{a.user}) // the password is asked for
+		c.flags += repeatUserFlag(a.user)
 	}
-	c.again = "dolmen status --endpoints=" + command.ShellQuote([]string{strings.Join(a.endpoints, ",")}) + c.flags
 	began := time.Now()
 	c.client, err = newMemberClient(a, nil, nil)
 	c.timeout = min(surveyTimeout, statusTimeout-time.Since(began))
@@ -321,7 +319,7 @@ func (c *statusCall) report(cluster *telemetry.Cluster) []reportedProblem {
 		plain := func(s string) string { return s }
 		quoted := func(s string) string { return command.ShellQuote([]string{s}) }
 		r := reportedProblem{Problem: f.Key, Severity: f.Severity, Page: f.Page, Sentence: fill(f.Sentence, plain), Advice: fill(f.Advice, plain),
-			Command: cmp.Or(fill(f.Command, quoted), c.again)}
+			Command: cmp.Or(fill(f.Command, quoted), c.access.commandLine("status", c.flags))}
 		if !f.OfCluster {
 			r.Member = m.Name
 		}

@@ -29,10 +29,8 @@ type Keys struct{ Start, End string }
 
 // WithPrefix returns the keys that begin with a prefix. The empty prefix means all keys.
 func WithPrefix(prefix string) Keys {
-	if prefix == "" {
-		return Keys{"\x00", "\x00"}
-	}
-	return Keys{prefix, clientv3.GetPrefixRangeEnd(prefix)}
+	request := clientv3.OpGet(prefix, clientv3.WithPrefix())
+	return Keys{string(request.KeyBytes()), string(request.RangeBytes())}
 }
 
 // CompactedError says that a revision is no longer in the live history.

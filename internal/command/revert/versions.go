@@ -125,8 +125,25 @@ func (c *Client) ListDeleted(ctx context.Context, k Keys, after, last int64, fn 
 	if after >= last {
 		return 0, nil
 	}
-	r := &eventReader{client: c, keys: k, until: last, filters: []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_NOPUT}, next: after + 1,
-		fn: func(e *mvccpb.Event) error { fn(e.Kv.Key); return nil }}
+	return c.readDeletions(ctx, k, after+1, last, func(e *mvccpb.Event) error { fn(e.Kv.Key); return nil })
+}
+
+// ListDeletions calls fn for the revisions that have deleted a key, from the compaction up to the revision last. It returns the revision of the
+// compaction, 0 if there was none.
+func (c *Client) ListDeletions(ctx context.Context, key string, last int64, fn func(revision int64) error) (compacted int64, err error) {
+	for from := int64(1); from <= last; from = max(compacted, from+1) {
+		newer, err := c.readDeletions(ctx, Keys{Start: key}, from, last, func(e *mvccpb.Event) error { return fn(e.Kv.ModRevision) })
+		if err != nil || newer == 0 {
+			return compacted, err
+		}
+		compacted = newer
+	}
+	return compacted, nil
+}
+
+// readDeletions is like readEvents, but the member sends only deletions.
+func (c *Client) readDeletions(ctx context.Context, k Keys, from, to int64, fn func(*mvccpb.Event) error) (compacted int64, err error) {
+	r := &eventReader{client: c, keys: k, until: to, filters: []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_NOPUT}, fn: fn, next: from}
 	return r.read(ctx)
 }
 

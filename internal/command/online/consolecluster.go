@@ -1,0 +1,195 @@
+package online
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/command/kubernetes"
+	"github.com/dolmen-io/dolmen/internal/console"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// consoleCluster is the connection of a user of the console.
+type consoleCluster struct {
+	*pastClient
+	tlsFlags string
+
+	mu       sync.Mutex // guards the administrator of the pastClient, and what that knows about members
+	loggedIn time.Time  // when the administrator was opened
+}
+
+// tokenLifetime is how long the console uses a token for the HTTP pages of members. A login costs a member about as much as a page may take, and a token
+// expires after five minutes by default.
+const tokenLifetime = time.Minute
+
+// API implements console.Cluster.
+func (c *consoleCluster) API() *clientv3.Client { return c.Client.Client }
+
+// forgetOldLogin makes the next call of openAdministrator log in, if the token is old. The caller must hold c.mu.
+func (c *consoleCluster) forgetOldLogin() {
+	if time.Since(c.loggedIn) > tokenLifetime {
+		c.administrator, c.loggedIn = nil, time.Now()
+	}
+}
+
+// openMembers returns a client for the HTTP pages of members, with the rights of the user. Each caller gets its own copy.
+func (c *consoleCluster) openMembers() (*memberClient, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.forgetOldLogin()
+	m, err := c.openAdministrator()
+	if err != nil {
+		return nil, err
+	}
+	own := *m
+	own.urls = slices.Clone(m.urls)
+	return &own, nil
+}
+
+// FindOrigins implements console.Cluster.
+func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map[int64]console.Origin {
+	times := c.members.findTimes(ctx, revisions)
+	if times == nil { // members of etcd know no users either, so the login can be saved
+		return nil
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.forgetOldLogin()
+	clear(c.silent)
+	writers, found := c.findWriters(ctx, revisions), map[int64]console.Origin{}
+	for _, revision := range revisions {
+		var o console.Origin
+		if written := times[revision]; !written.IsZero() {
+			o.Time = nextSecond(written)
+		}
+		if w := writers[revision]; w != nil {
+			o.User, o.LeaseEnded = w.User, w.LeaseEnded
+		}
+		found[revision] = o
+	}
+	return found
+}
+
+// ReadStatus implements console.Cluster. Like the command, it goes on without a login if the cluster has no majority.
+func (c *consoleCluster) ReadStatus(ctx context.Context) (*console.Status, error) {
+	a := *c.access
+	a.user, a.password, a.timeout = c.Username, c.Password, statusLoginTimeout
+	members, err := newMemberClient(&a, nil, nil)
+	if members == nil {
+		return nil, err
+	}
+	s := &statusCall{access: &a, client: members, timeout: surveyTimeout, flags: c.flags()}
+	cluster := s.survey(ctx)
+	found := &console.Status{Rows: tabulate(cluster.Members)}
+	for _, p := range s.report(cluster) {
+		found.Problems = append(found.Problems, console.Problem{Sentence: p.begin(), Advice: p.Advice, Command: p.Command})
+	}
+	return found, nil
+}
+
+// ReadTop implements console.Cluster.
+func (c *consoleCluster) ReadTop(ctx context.Context) (*telemetry.TopPage, error) {
+	m, err := c.openMembers()
+	if err != nil {
+		return nil, err
+	}
+	page, err := m.fetchTop(ctx)
+	return page, classifyRefusal(err)
+}
+
+// ReadBackup implements console.Cluster.
+func (c *consoleCluster) ReadBackup(ctx context.Context) (*console.Backup, error) {
+	m, err := c.openMembers()
+	if err != nil {
+		return nil, err
+	}
+	found := &console.Backup{}
+	if err := m.requestJSON(ctx, http.MethodGet, httpapi.BackupStatusPath, nil, &found.Status); err != nil {
+		return nil, classifyRefusal(err)
+	}
+	found.List, found.Fetch = "dolmen backup list "+c.Quote(found.Target), "dolmen backup fetch "+c.Quote(found.Target)+" -o state.db"
+	if found.Line != "" { // the archive may have other clusters
+		found.Fetch += " --line=" + c.Quote(found.Line)
+	}
+	return found, nil
+}
+
+// classifyRefusal returns the error of the console for a page that a member does not have, or does not show to this user. It passes other errors on.
+func classifyRefusal(err error) error {
+	switch {
+	case errors.Is(err, errNoAdministrator):
+		return console.ErrNotAdministrator
+	case errors.Is(err, errNoPage):
+		return console.ErrNotDolmen
+	}
+	return err
+}
+
+// Compare implements console.Cluster.
+func (c *consoleCluster) Compare(before, after []byte) []string {
+	return diffValues(&mvccpb.KeyValue{Value: before}, &mvccpb.KeyValue{Value: after})
+}
+
+// IdentifyObject implements console.Cluster.
+func (c *consoleCluster) IdentifyObject(value []byte) (kind, label string) {
+	if o := kubernetes.Identify(value); o != nil {
+		return o.Kind, o.String()
+	}
+	return "", ""
+}
+
+// DecodeObject implements console.Cluster.
+func (c *consoleCluster) DecodeObject(value []byte) ([]byte, error) { return kubernetes.Decode(value) }
+
+// flags returns the flags for certificates and the user, quoted for a shell.
+func (c *consoleCluster) flags() string {
+	if c.Username == "" {
+		return c.tlsFlags
+	}
+	return c.tlsFlags + repeatUserFlag(c.Username)
+}
+
+// Command implements console.Cluster.
+func (c *consoleCluster) Command(words string, arguments ...string) string {
+	text := c.access.commandLine(words, c.flags())
+	if slices.ContainsFunc(arguments, func(a string) bool { return strings.HasPrefix(a, "-") }) {
+		if strings.HasPrefix(words, "ctl watch") { // it runs the words after -- as a command
+			return ""
+		}
+		text += " --"
+	}
+	for _, a := range arguments {
+		text += " " + c.Quote(a)
+	}
+	if slices.ContainsFunc(arguments, func(a string) bool { return strings.Contains(a, "\x00") }) {
+		return ""
+	}
+	return text
+}
+
+// Quote implements console.Cluster. If the word has characters that are not printable, the result is in the form of bash and zsh for bytes.
+func (c *consoleCluster) Quote(word string) string {
+	if telemetry.QuoteUnprintable(word) == word {
+		return command.ShellQuote([]string{word})
+	}
+	var b strings.Builder
+	for _, char := range []byte(word) {
+		if char < ' ' || char > '~' || char == '\'' || char == '\\' {
+			fmt.Fprintf(&b, `\x%02x`, char)
+		} else {
+			b.WriteByte(char)
+		}
+	}
+	return "$'" + b.String() + "'"
+}

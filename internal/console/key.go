@@ -1,0 +1,256 @@
+package console
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// keyPage is the body of a page with a key.
+type keyPage struct {
+	Key           *mvccpb.KeyValue // nil if the key does not exist
+	Revision      int64            // at which the key was read, 0 for now
+	Remaining     string           // until the lease ends
+	Value         storedValue
+	Shown         shownValue
+	Views         []link
+	Reveal        string // the address of this page with a secret value, empty unless the value is hidden
+	Now, Versions string // addresses
+	Edit          string // the address of the form that changes or creates the key, empty if the console does not change it
+	Longer        string // the address of the keys that begin with this name
+}
+
+func (r *reader) readKey(ctx context.Context) (page, error) {
+	key, revision, reveal := r.query.Get("key"), r.number("revision"), r.query.Get("reveal")
+	get := "ctl get"
+	if revision > 0 {
+		get += fmt.Sprintf(" --rev=%d", revision)
+	}
+	p := r.newKeyPage(key, r.cluster.Command(get, key))
+	res, err := r.cluster.API().Get(ctx, key, clientv3.WithRev(revision))
+	if err != nil {
+		return p, err
+	}
+	body := &keyPage{
+		Revision: revision, Now: r.address("key", "key", key), Versions: r.address("versions", "key", key, "reveal", reveal), Longer: r.address("keys", "prefix", key),
+	}
+	p.Body = body
+	if len(res.Kvs) > 0 {
+		body.Key = res.Kvs[0]
+		body.Value = r.inspect(key, body.Key.Value)
+	}
+	if revision == 0 && body.Value.checkEditable() == nil {
+		body.Edit = r.address("edit", "key", key, "reveal", reveal)
+	}
+	if body.Key == nil {
+		return p, nil
+	}
+	if body.Key.Lease != 0 && revision == 0 {
+		body.Remaining = r.readRemaining(ctx, clientv3.LeaseID(body.Key.Lease))
+	}
+	address := func(view, reveal string) string {
+		return r.address("key", "key", key, "revision", formatNumber(revision), "as", view, "reveal", reveal)
+	}
+	if r.isHidden(body.Value) {
+		body.Reveal, body.Views = address(r.query.Get("as"), "yes"), []link{{Text: r.say("Value"), Address: address("", ""), IsCurrent: true}}
+		p.Command = r.cluster.Command(get+" --keys-only", key)
+		return p, nil
+	}
+	body.Shown = r.show(body.Value, r.query.Get("as"))
+	for _, view := range body.Value.listViews() {
+		body.Views = append(body.Views, link{Text: r.say(viewNames[view]), Address: address(view, reveal), IsCurrent: view == body.Shown.View})
+	}
+	return p, nil
+}
+
+// Origin says when a revision was written, and by which user.
+type Origin struct {
+	Time       time.Time // zero if it is not known
+	User       string    // empty if it is not known
+	LeaseEnded bool      // the revision has deleted the keys of a lease that ended
+}
+
+// versionsPage is the body of a page with the versions of a key, newest first.
+type versionsPage struct {
+	Rows []*versionRow
+	// Older is the address of the next page. Deleted is the address of the page that searches the history for a deletion, because the key did not exist
+	// before the last row. At most one of them is set.
+	Older, Deleted string
+	IsCompacted    bool // older versions have been removed
+	IsIncomplete   bool // the search for deletions has reached its bound
+	HasTimes       bool
+	HasUsers       bool
+	Now            string // the address of the key
+	Reveal         string // the address of this page with secret values, empty unless some are hidden
+	Undo           string // the address of the form that undoes the first row, empty unless the user has just written it
+}
+
+// versionRow is a version of a key, or its deletion.
+type versionRow struct {
+	Origin
+	Revision, Lease int64
+	IsDeleted       bool
+	Value           storedValue
+	IsHidden        bool     // this version or the one before it is a hidden secret
+	Changes         []string // the lines that differ from the version before, beginning with + or -
+	MoreChanges     int      // how many further lines differ
+	Address         string
+	Restore         string // the address of the form with this value, empty for the newest version
+
+	readAt int64  // a revision at which the version was current
+	lines  []byte // the value as it is compared
+}
+
+const (
+	// A page has up to pageVersions versions, and stops reading after versionBytes of values. If it has minVersions, it also stops after listTime.
+	pageVersions, minVersions, versionBytes = 20, 5, 2 << 20
+	// A version shows up to maxChanges lines, with up to maxChange bytes each.
+	maxChanges, maxChange = 200, 1000
+	// deletionsTimeout and maxDeletions bound the watch that searches the history for deletions of a key.
+	deletionsTimeout, maxDeletions = 6 * time.Second, 100_000
+)
+
+// readVersions reads the versions of a key from a revision backwards, with one request for each. These requests do not depend on the length of the
+// history. Only a deletion has to be searched with a watch, for which a member may read its whole history. The page does that on request.
+func (r *reader) readVersions(ctx context.Context) (page, error) {
+	key, at := r.query.Get("key"), r.number("at")
+	p := r.newKeyPage(key, r.cluster.Command("history --diff", key))
+	body := &versionsPage{Now: r.address("key", "key", key, "reveal", r.query.Get("reveal"))}
+	var deletions []int64
+	var err error
+	if r.query.Has("deleted") {
+		deletions, err = r.findDeletions(ctx, body, key, at)
+	}
+	if err == nil {
+		err = r.walkVersions(ctx, body, key, at, deletions)
+	}
+	if err != nil {
+		return p, err
+	}
+	r.describeVersions(ctx, body, key)
+	if body.Reveal != "" {
+		p.Command = r.cluster.Command("history", key)
+	}
+	if at == 0 && len(body.Rows) > 0 && body.Rows[0].Revision == r.number("written") {
+		body.Undo = r.address("edit", "key", key)
+	}
+	p.Body = body
+	return p, nil
+}
+
+// findDeletions returns the last revisions that have deleted a key, up to the revision last, and in ascending order.
+func (r *reader) findDeletions(ctx context.Context, body *versionsPage, key string, last int64) (revisions []int64, err error) {
+	// The request checks the permission, and renews an expired token. A watch does not.
+	now, err := r.cluster.API().Get(ctx, key, clientv3.WithCountOnly())
+	if err != nil {
+		return nil, err
+	}
+	reading, cancel := context.WithTimeout(ctx, deletionsTimeout)
+	defer cancel()
+	found := 0
+	compacted, err := r.cluster.ListDeletions(reading, key, cmp.Or(last, now.Header.Revision), func(revision int64) error {
+		revisions = append(revisions[max(len(revisions)-pageVersions, 0):], revision) // enough for a page
+		if found++; found == maxDeletions {
+			cancel()
+		}
+		return reading.Err()
+	})
+	body.IsCompacted = compacted > 0
+	if body.IsIncomplete = err != nil && reading.Err() != nil && ctx.Err() == nil; body.IsIncomplete {
+		return revisions, nil
+	}
+	return revisions, err
+}
+
+// walkVersions adds the rows of a page, beginning with the version that was current at a revision, 0 for now. Where the key did not exist, it goes on
+// with the last of the deletions before.
+func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key string, at int64, deletions []int64) error {
+	next := func(deleted string) string {
+		return r.address("versions", "key", key, "at", formatNumber(at), "deleted", deleted, "reveal", r.query.Get("reveal"))
+	}
+	size, until := 0, time.Now().Add(listTime)
+	for {
+		res, err := r.cluster.API().Get(ctx, key, clientv3.WithRev(at))
+		if errors.Is(rpctypes.Error(err), rpctypes.ErrCompacted) {
+			body.IsCompacted = true
+			r.compareLast(body, &versionRow{})
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		at = cmp.Or(at, res.Header.Revision)
+		row := &versionRow{IsDeleted: len(res.Kvs) == 0, readAt: at}
+		if !row.IsDeleted {
+			row.Revision, row.Lease, row.Value = res.Kvs[0].ModRevision, res.Kvs[0].Lease, r.inspect(key, res.Kvs[0].Value)
+			row.lines = r.splitFields(row.Value)
+		}
+		r.compareLast(body, row)
+		if row.IsDeleted {
+			for len(deletions) > 0 && deletions[len(deletions)-1] > at {
+				deletions = deletions[:len(deletions)-1]
+			}
+			if len(deletions) == 0 {
+				if !r.query.Has("deleted") && at > 1 {
+					body.Deleted = next("yes")
+				}
+				return nil
+			}
+			row.Revision = deletions[len(deletions)-1]
+		}
+		size += row.Value.Size()
+		if n := len(body.Rows); n == pageVersions || n > 0 && size > versionBytes || n >= minVersions && time.Now().After(until) {
+			body.Older, body.IsCompacted = next(r.query.Get("deleted")), false
+			return nil
+		}
+		body.Rows, at = append(body.Rows, row), row.Revision-1
+	}
+}
+
+// compareLast sets the changes of the last row of a page, which follows an older version.
+func (r *reader) compareLast(body *versionsPage, older *versionRow) {
+	if len(body.Rows) == 0 {
+		return
+	}
+	row := body.Rows[len(body.Rows)-1]
+	if older.readAt != 0 { // otherwise the row's own revision may be compacted
+		row.readAt = row.Revision
+	}
+	if row.IsHidden = r.isHidden(row.Value) || r.isHidden(older.Value); row.IsHidden || row.Value.Encryption != "" {
+		return
+	}
+	changes := r.cluster.Compare(older.lines, row.lines)
+	row.MoreChanges = max(len(changes)-maxChanges, 0)
+	for _, line := range changes[:len(changes)-row.MoreChanges] {
+		if len(line) > maxChange {
+			line = flatten([]byte(line[:maxChange+1]), 0, maxChange) + "…"
+		}
+		row.Changes = append(row.Changes, line)
+	}
+}
+
+// describeVersions adds times, users and addresses to the rows of a page.
+func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key string) {
+	var revisions []int64
+	for _, row := range body.Rows {
+		revisions = append(revisions, row.Revision)
+	}
+	origins, reveal := r.cluster.FindOrigins(ctx, revisions), r.query.Get("reveal")
+	for i, row := range body.Rows {
+		row.Origin = origins[row.Revision]
+		body.HasTimes, body.HasUsers = body.HasTimes || !row.Time.IsZero(), body.HasUsers || row.User != ""
+		row.Address = r.address("key", "key", key, "revision", formatNumber(row.readAt), "reveal", reveal)
+		if isNewest := i == 0 && r.number("at") == 0; !isNewest && !row.IsDeleted && row.Value.checkEditable() == nil {
+			row.Restore = r.address("edit", "key", key, "revision", formatNumber(row.readAt), "reveal", reveal)
+		}
+		if row.IsHidden {
+			body.Reveal = r.address("versions", "key", key, "at", r.query.Get("at"), "deleted", r.query.Get("deleted"), "written", r.query.Get("written"), "reveal", "yes")
+		}
+	}
+}

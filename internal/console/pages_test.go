@@ -1,0 +1,252 @@
+package console_test
+
+import (
+	"bufio"
+	"fmt"
+	"html"
+	"net/http"
+	"net/http/httptest"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/protobuf/encoding/protowire"
+)
+
+const searchDeleted = "Search the history for deleted versions"
+
+// findAll returns the first group of each match in a page.
+func findAll(page, pattern string) (all []string) {
+	for _, found := range regexp.MustCompile(pattern).FindAllStringSubmatch(page, -1) {
+		all = append(all, html.UnescapeString(found[1]))
+	}
+	return all
+}
+
+// listRows returns the keys that a search has found.
+func listRows(page string) []string { return findAll(page, `<li><a href="[^"]*">([^<]*)</a>`) }
+
+// newObject returns a ConfigMap or Secret with the entry "entry", as the API server of Kubernetes stores it.
+func newObject(kind, value string) string {
+	field := func(number protowire.Number, parts ...string) string {
+		return string(protowire.AppendString(protowire.AppendTag(nil, number, protowire.BytesType), strings.Join(parts, "")))
+	}
+	metadata := field(1, field(1, "front"), field(3, "web"), field(17, field(1, "kubectl-edit")))
+	return "k8s\x00" + field(1, field(1, "v1"), field(2, kind)) + field(2, metadata, field(2, field(1, "entry"), field(2, value)))
+}
+
+// TestKubernetes: pages decode objects, and contain the values of Secrets only on request.
+func TestKubernetes(t *testing.T) {
+	endpoint, c := newCluster(t)
+	b := startConsole(t, "--endpoints="+endpoint)
+	b.open("")
+	res, err := b.Get(b.base + "events")
+	require.NoError(t, err)
+	defer func() { require.NoError(t, res.Body.Close()) }()
+	put(t, c, "/map", newObject("ConfigMap", "red"))
+	put(t, c, "/map", newObject("ConfigMap", "blue"))
+	put(t, c, "/encrypted", "k8s:enc:aescbc:v1:key1:text")
+	// "aHVudGVy" is "hunter" in base64. The last version of /was-secret is no Secret, but its difference has one.
+	secrets := [][2]string{
+		{"/secret", newObject("Secret", "hunter2")}, {"/json", `{"apiVersion":"v1","kind":"Secret","data":{"entry":"aHVudGVyMg=="}}`},
+		{"/secrets/text", "entry hunter2"}, {"/was-secret", newObject("Secret", "hunter2")},
+	}
+	for _, secret := range secrets {
+		put(t, c, secret[0], secret[1])
+	}
+	put(t, c, "/was-secret", "last")
+
+	page := b.get(http.StatusOK, "key?key=/map")
+	require.Contains(t, page, "apiVersion: v1\ndata:\n  entry: blue\nkind: ConfigMap\nmetadata:\n  name: front\n  namespace: web\n</pre>")
+	require.NotContains(t, page, ">Edit</a>")
+	require.Contains(t, b.follow(page, "YAML"), "- manager: kubectl-edit\n")
+	require.Contains(t, b.follow(page, "JSON"), html.EscapeString(`"entry": "blue"`))
+	require.Contains(t, b.follow(page, "Versions"), "<pre><del>-  entry: red</del><ins>&#43;  entry: blue</ins></pre>")
+	require.Contains(t, b.finishScan(b.get(http.StatusOK, "search?text=Entry:+b")), "<mark>entry: b</mark>lue")
+	for _, address := range []string{"key?key=/encrypted", "versions?key=/encrypted", "search?prefix=/encrypted&text=text"} {
+		page := b.get(http.StatusOK, address)
+		require.Contains(t, page, "encrypted by Kubernetes: aescbc:v1:key1")
+		require.NotContains(t, page, ">Edit</a>")
+	}
+
+	const secretValue = `hunter|aHVudGVy`
+	events := ""
+	for lines := bufio.NewScanner(res.Body); !strings.Contains(events, "last"); events += lines.Text() {
+		require.True(t, lines.Scan())
+	}
+	require.Contains(t, events, "ConfigMap web/front")
+	found := b.finishScan(b.get(http.StatusOK, "search?text=entry"))
+	require.Equal(t, []string{"/json", "/map", "/secret", "/secrets/text"}, listRows(found))
+	hidden := map[string]string{"events": events, "search": found}
+	for _, address := range []string{"key?key=/secret&as=text", "key?key=/json", "key?key=/secrets/text", "edit?key=/secrets/text"} {
+		hidden[address] = b.get(http.StatusOK, address)
+	}
+	for name, page := range hidden {
+		require.NotRegexp(t, secretValue, page, name)
+		require.Regexp(t, secretValue, b.follow(page, "Show the secret value"), name)
+	}
+	for _, secret := range secrets {
+		page := b.get(http.StatusOK, "versions?key="+secret[0])
+		require.NotRegexp(t, secretValue+"|--diff", page)
+		require.Regexp(t, secretValue, b.follow(page, "Show the secret changes"))
+	}
+	require.NotRegexp(t, secretValue, b.post(http.StatusOK, "edit", "key", "/secrets/text", "value", "new", "revision", "1"))
+	page = b.post(http.StatusOK, "edit?reveal=yes", "key", "/secrets/text", "value", "hunter3", "revision", "1")
+	require.Equal(t, []string{"/secrets/text"}, findAll(page, `value="dolmen ctl put --endpoints=\S* ([^"]*)"`), "the command has no secret value")
+}
+
+// TestSearch: the pages of a search have each match once, however they are cut.
+func TestSearch(t *testing.T) {
+	endpoint, c := newCluster(t)
+	var want []string
+	for first := 0; first < 4500; first += 100 { // more keys than one request lists
+		var ops []clientv3.Op
+		for i := first; i < first+100; i++ {
+			key, value := fmt.Sprintf("/k/%04d", i), "hay"
+			if i%20 == 0 {
+				value, want = "a <Needle>\n", append(want, key)
+			}
+			ops = append(ops, clientv3.OpPut(key, value))
+		}
+		_, err := c.Txn(t.Context()).Then(ops...).Commit()
+		require.NoError(t, err)
+	}
+	put(t, c, "/l", "needle")
+	b := startConsole(t, "--endpoints="+endpoint)
+	b.open("")
+	require.Empty(t, listRows(b.follow(b.get(http.StatusOK, "keys?prefix=/k/"), "Search here")))
+
+	page := b.get(http.StatusOK, "search?prefix=/k/&text=needle")
+	require.LessOrEqual(t, len(listRows(page)), 100)
+	require.Contains(t, page, " of 4,500.")
+	require.Contains(t, page, "a &lt;<mark>Needle</mark>&gt; ")
+	require.Contains(t, page, " /k/ | grep -a -i -F -e needle")
+	page = b.finishScan(page)
+	require.Equal(t, want, listRows(page))
+	require.Contains(t, page, "Found: 225. Keys searched: 4,500.")
+	require.Equal(t, []string{"/k/0499", "/k/1499", "/k/2499", "/k/3499", "/k/4499"}, listRows(b.finishScan(b.get(http.StatusOK, "search?in=names&text=499"))))
+	require.Contains(t, b.finishScan(b.get(http.StatusOK, "size?prefix=/k/")), "Keys: 4,500 · 47 kB<")
+}
+
+// TestVersions goes through the pages of a key that was deleted twice.
+func TestVersions(t *testing.T) {
+	endpoint, c := newCluster(t)
+	var want []string
+	for revision := 2; revision <= 50; revision++ {
+		if revision == 10 || revision == 45 {
+			_, err := c.Delete(t.Context(), "/a")
+			require.NoError(t, err)
+		} else {
+			put(t, c, "/a", fmt.Sprintf(`{"same":1,"n":%d}`, revision))
+		}
+		want = append([]string{fmt.Sprint(revision)}, want...)
+	}
+	put(t, c, "/long", strings.Repeat("a", 2000)+strings.Repeat("\n", 300)) // revision 51
+	b := startConsole(t, "--endpoints="+endpoint)
+	b.open("")
+	readAll := func() (all string) {
+		for page := b.get(http.StatusOK, "versions?key=/a"); ; {
+			require.LessOrEqual(t, strings.Count(page, `class="version"`), 20)
+			all += page
+			next := findAll(page, `data-load=".versions">([^<]*)`)
+			if next == nil {
+				return all
+			}
+			page = b.follow(page, next[0])
+		}
+	}
+	pages := readAll()
+	require.Equal(t, want, findAll(pages, `>Revision (\d+)`))
+	require.Equal(t, []string{"45", "10"}, findAll(pages, `Revision (\d+) <b>deleted`))
+	require.Len(t, findAll(pages, `(<pre><del>-  &#34;n&#34;: \d+</del><ins>&#43;  &#34;n&#34;: \d+</ins></pre>)`), 49-2-3, "also the last version of a page has its difference")
+	require.Contains(t, pages, "The history has no further version")
+	require.Regexp(t, `a{999}…</ins>.*and 100 more lines`, b.get(http.StatusOK, "versions?key=/long"))
+
+	_, err := c.Compact(t.Context(), 30)
+	require.NoError(t, err)
+	pages = readAll()
+	require.Equal(t, want[:21], findAll(pages, `>Revision (\d+)`))
+	require.Equal(t, 1, strings.Count(pages, "has been compacted"))
+	_, err = c.Compact(t.Context(), 51)
+	require.NoError(t, err)
+	require.Contains(t, b.follow(readAll(), "Revision 50"), "&#34;n&#34;: 50", "the version is older than the compaction")
+}
+
+// TestUndo: the page after a write takes it back, unless another client has written since.
+func TestUndo(t *testing.T) {
+	endpoint, c := newCluster(t)
+	lease, err := c.Grant(t.Context(), 1000)
+	require.NoError(t, err)
+	put(t, c, "/a", "old", clientv3.WithLease(lease.ID)) // revision 2
+	b := startConsole(t, "--endpoints="+endpoint)
+	b.open("")
+	write := func(key, revision string) (undo func(status int) string) {
+		page := b.post(http.StatusOK, "edit", "key", key, "value", "new", "revision", revision, "write", "yes")
+		action, written := findAll(page, `class="written" action="([^"]*)"`), findAll(page, `name="undo" value="(\d+)"`)
+		require.Len(t, written, 1)
+		return func(status int) string { return b.post(status, action[0], "undo", written[0]) }
+	}
+	read := func() (all []string) {
+		res, err := c.Get(t.Context(), "/", clientv3.WithPrefix())
+		require.NoError(t, err)
+		for _, kv := range res.Kvs {
+			all = append(all, fmt.Sprintf("%s %s %v", kv.Key, kv.Value, kv.Lease == int64(lease.ID)))
+		}
+		return all
+	}
+	require.Contains(t, b.post(http.StatusOK, "edit", "key", "/a", "value", "-x", "revision", "2"), "dolmen ctl put --ignore-lease --endpoints=")
+	require.NotContains(t, write("/a", "2")(http.StatusOK), ">Undo<")
+	write("/created", "0")(http.StatusOK)
+	require.Equal(t, []string{"/a old true"}, read())
+
+	undo := write("/a", "4")
+	put(t, c, "/a", "other")
+	require.Contains(t, undo(http.StatusBadGateway), "nothing was undone")
+	require.NotContains(t, b.get(http.StatusOK, "versions?key=/a&written=7"), ">Undo<")
+	put(t, c, "/a", "\x00")
+	put(t, c, "/a", "text") // revision 10
+	require.Contains(t, b.post(http.StatusBadGateway, "edit", "key", "/a", "undo", "10"), "no plain text")
+	require.Equal(t, []string{"/a text false"}, read())
+}
+
+// TestBackup reads the page of a member with an archive, and the pages of a server that has no paths of Dolmen.
+func TestBackup(t *testing.T) {
+	target := "file://" + t.TempDir()
+	endpoint, _ := newCluster(t, "--backup-to="+target)
+	res, err := http.Post("http://"+strings.TrimPrefix(endpoint, "http://")+"/backup/now", "", nil)
+	require.NoError(t, err)
+	require.NoError(t, res.Body.Close())
+	b := startConsole(t, "--endpoints="+endpoint)
+	b.open("")
+	page := b.get(http.StatusOK, "backup")
+	require.Contains(t, page, "Last full snapshot</th><td>revision 1, <time>")
+	require.Contains(t, page, "dolmen backup list "+target)
+
+	etcd := httptest.NewServer(http.NotFoundHandler())
+	defer etcd.Close()
+	b = startConsole(t, "--endpoints="+etcd.URL)
+	b.open("")
+	for _, address := range []string{"load", "backup"} {
+		require.Contains(t, b.get(http.StatusOK, address), "members of etcd cannot tell this")
+	}
+}
+
+// TestLanguages: the switch changes the language of all later pages, and each page can be shown in Chinese.
+func TestLanguages(t *testing.T) {
+	endpoint, c := newCluster(t)
+	put(t, c, "/Keys", "Keys")
+	b := startConsole(t, "--endpoints="+endpoint)
+	b.open("")
+	page := b.follow(b.get(http.StatusOK, "key?key=/Keys"), "中文")
+	require.Contains(t, page, "\nKeys</pre>", "stored text is not translated")
+	for _, name := range strings.Fields("keys search size live key versions edit cluster load backup leases lease users") {
+		page = b.get(http.StatusOK, name+"?key=/Keys&text=e&id=1")
+		require.Contains(t, page, `<html lang="zh-Hans">`)
+		require.Contains(t, page, "<footer><span>终端命令</span>", name)
+		require.NotContains(t, page, "%!", name)
+	}
+	require.Contains(t, b.get(http.StatusBadGateway, "lease"), "地址中没有租约 ID")
+	require.Contains(t, b.follow(page, "English"), "<h1>Users and roles</h1>")
+}

@@ -1,0 +1,139 @@
+package console
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode"
+)
+
+// formatYAML returns a JSON value as YAML. It omits the field at a path, if one is given. It returns "" if the value is no JSON, or if the text would
+// exceed maxText.
+//
+// sigs.k8s.io/yaml would sort fields, round large numbers and fold long lines, so the page would differ from the stored value.
+func formatYAML(value []byte, omitted ...string) string {
+	if !json.Valid(value) { // this also bounds the nesting
+		return ""
+	}
+	w := yamlWriter{tokens: json.NewDecoder(bytes.NewReader(value))}
+	w.tokens.UseNumber()
+	if w.writeValue(0, false, omitted) != nil {
+		return ""
+	}
+	return w.text.String()
+}
+
+// yamlWriter converts the tokens of JSON to YAML.
+type yamlWriter struct {
+	tokens *json.Decoder
+	text   strings.Builder
+}
+
+// writeValue writes the next value, with depth as the indent of its further lines. The line has been begun with a key or a dash.
+func (w *yamlWriter) writeValue(depth int, afterKey bool, omitted []string) error {
+	token, err := w.tokens.Token()
+	if err != nil {
+		return err
+	}
+	opening, isNested := token.(json.Delim)
+	if isNested && w.tokens.More() {
+		return w.writeItems(opening == '[', depth, afterKey, omitted)
+	}
+	if afterKey {
+		w.text.WriteByte(' ')
+	}
+	switch token := token.(type) {
+	case json.Delim:
+		closing, err := w.tokens.Token()
+		fmt.Fprintf(&w.text, "%v%v\n", token, closing)
+		return err
+	case string:
+		return w.writeString(token, max(depth, 1))
+	case nil:
+		w.text.WriteString("null\n")
+	default:
+		fmt.Fprintln(&w.text, token)
+	}
+	return nil
+}
+
+// writeItems writes the rest of a list or an object that is not empty.
+func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted []string) error {
+	if afterKey {
+		w.text.WriteByte('\n')
+		if isList { // as kubectl prints lists
+			depth--
+		}
+	}
+	for beginsLine := afterKey; w.tokens.More(); {
+		lead, inner := "- ", []string(nil)
+		if !isList {
+			key, err := w.tokens.Token()
+			if err != nil {
+				return err
+			}
+			name, _ := key.(string) // keys are strings
+			if lead = quoteYAML(name) + ":"; len(omitted) > 0 && name == omitted[0] {
+				if inner = omitted[1:]; len(inner) == 0 {
+					if err := w.tokens.Decode(new(json.RawMessage)); err != nil {
+						return err
+					}
+					continue
+				}
+			}
+		}
+		if beginsLine {
+			w.text.WriteString(strings.Repeat(indent, depth))
+		}
+		w.text.WriteString(lead)
+		if err := w.writeValue(depth+1, !isList, inner); err != nil {
+			return err
+		}
+		if beginsLine = true; w.text.Len() > maxText {
+			return bytes.ErrTooLarge
+		}
+	}
+	_, err := w.tokens.Token() // the closing bracket
+	return err
+}
+
+// writeString writes a text with several lines as a block, if a block can hold it without further marks.
+func (w *yamlWriter) writeString(s string, depth int) error {
+	body, endsLine := strings.CutSuffix(s, "\n")
+	if !strings.Contains(body, "\n") || strings.Trim(body, " \n") != body || strings.Contains(body, " \n") ||
+		strings.ContainsFunc(body, func(r rune) bool { return r != '\n' && !unicode.IsPrint(r) }) {
+		w.text.WriteString(quoteYAML(s) + "\n")
+		return nil
+	}
+	w.text.WriteByte('|')
+	if !endsLine {
+		w.text.WriteByte('-')
+	}
+	for line := range strings.SplitSeq(body, "\n") {
+		if w.text.WriteByte('\n'); line != "" {
+			w.text.WriteString(strings.Repeat(indent, depth) + line)
+		}
+		if w.text.Len() > maxText {
+			return bytes.ErrTooLarge
+		}
+	}
+	w.text.WriteByte('\n')
+	return nil
+}
+
+// quoteYAML returns a text as a scalar. It omits the quotes only if every version of YAML reads the text as a string.
+func quoteYAML(s string) string {
+	isPlain := strings.IndexFunc(s, func(r rune) bool { return unicode.IsLetter(r) || r == '/' }) == 0 &&
+		!strings.ContainsFunc(s, func(r rune) bool {
+			return !unicode.IsLetter(r) && !unicode.IsDigit(r) && !strings.ContainsRune(" -_./:@=+,()", r)
+		}) &&
+		!strings.Contains(s+" ", ": ") && !strings.HasSuffix(s, " ") &&
+		!slices.ContainsFunc([]string{"y", "n", "yes", "no", "on", "off", "true", "false", "null"}, func(word string) bool { return strings.EqualFold(word, s) })
+	if isPlain {
+		return s
+	}
+	return strconv.Quote(s) // YAML has all escape sequences of Go
+}
