@@ -337,6 +337,10 @@ peer-transport-security:
 # Serve Go profiles under /debug/pprof/ on client URLs, as --log-level=debug does too.
 #enable-pprof: false
 
+# Serve pages for browsers under /console/ on client URLs: 'off', 'read', or 'write' to allow editing too.
+# Dolmen only.
+#console: "off"
+
 # 'basic', or 'extensive' to add a latency histogram for each gRPC method.
 #metrics: basic
 

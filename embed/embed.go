@@ -61,7 +61,8 @@ type Config struct {
 	AdvertiseClientURLs, AdvertisePeerURLs []string
 
 	// Flags are further settings, as on the command line of dolmen, for example "--snapshot-count=1000". They take
-	// precedence over the fields above.
+	// precedence over the fields above. Start refuses --console, because the console would make the program much larger. The command "dolmen console"
+	// works with an embedded member.
 	Flags []string
 
 	// Logger receives the log of the member. If it is nil, nothing is logged. The error that stops a member is also

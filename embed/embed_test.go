@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 	"net/url"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -203,4 +204,14 @@ func TestStartEndsWithItsContext(t *testing.T) {
 	require.ErrorContains(t, err, cfg.DataDir)
 	require.NotZero(t, lines.Len())
 	require.NoError(t, m.Close(testContext(t)))
+}
+
+// TestNoConsole: an embedded member refuses --console, so that the program links neither its pages nor the libraries of the commands.
+func TestNoConsole(t *testing.T) {
+	_, err := embed.Start(t.Context(), &embed.Config{DataDir: t.TempDir(), Flags: []string{"--console=read"}})
+	require.ErrorContains(t, err, "remove the flag, and run dolmen console")
+	linked, err := exec.Command("go", "list", "-deps", ".").Output()
+	require.NoError(t, err)
+	require.Contains(t, string(linked), "/internal/server\n")
+	require.NotRegexp(t, `(?m)^k8s\.io/|/etcdctl/|/internal/console$|/internal/command`, string(linked))
 }

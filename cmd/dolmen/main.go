@@ -79,7 +79,7 @@ func run(p *command.Process) command.Outcome {
 	case isCommand(p):
 		return runCommand(p)
 	}
-	return daemon.RunMember(p, func() string { return suggestCtlCommand(p) })
+	return daemon.RunMember(p, func() string { return suggestCtlCommand(p) }, online.NewMemberConsole)
 }
 
 // takeProgramName makes "dolmen etcd --name=a" the same as "etcd --name=a", and so for the other programs of etcd. Container runtimes put the

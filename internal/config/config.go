@@ -167,6 +167,8 @@ type Config struct {
 
 	// EnableGRPCGateway serves the JSON gateway under /v3.
 	EnableGRPCGateway bool
+	// Console is ConsoleOff, ConsoleRead or ConsoleWrite. Dolmen's own.
+	Console string
 	// EnablePprof serves /debug/pprof on client URLs.
 	EnablePprof bool
 	// Metrics is "basic", or "extensive" to add latency histograms for every gRPC method.
@@ -322,6 +324,10 @@ const (
 	TransportDolmen = "dolmen"
 	TransportGRPCGo = "grpc-go"
 
+	ConsoleOff   = "off"
+	ConsoleRead  = "read"
+	ConsoleWrite = "write"
+
 	ClusterNew      = "new"
 	ClusterExisting = "existing"
 
@@ -393,6 +399,7 @@ func Default() *Config {
 		ShutdownTimeout:         30 * time.Second,
 		DowngradeCheckTime:      5 * time.Second,
 		SelfSignedCertValidity:  1,
+		Console:                 ConsoleOff,
 		TLSMinVersion:           "TLS1.2",
 		CORS:                    []string{"*"},
 		HostWhitelist:           []string{"*"},

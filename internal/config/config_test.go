@@ -153,7 +153,7 @@ func anotherValue(o *option) string {
 	if value, ok := map[string]string{
 		"listen-peer-urls": elsewhere, "listen-client-urls": elsewhere, "listen-client-http-urls": elsewhere, "listen-metrics-urls": elsewhere,
 		"initial-advertise-peer-urls": elsewhere, "advertise-client-urls": elsewhere, "join": elsewhere, "cors": elsewhere, "host-whitelist": "a",
-		"storage-engine": EngineMemory, "grpc-transport": TransportGRPCGo, "initial-cluster-state": ClusterExisting,
+		"storage-engine": EngineMemory, "grpc-transport": TransportGRPCGo, "console": ConsoleRead, "initial-cluster-state": ClusterExisting,
 		"audit-level": "all", "backup-s3-credentials": BackupCredentialsInstance, "audit-rules": "a=all,b=none", "audit-policy": AuditBlock, "discovery-fallback": fallbackProxy,
 		"feature-gates": "AllBeta=false", "initial-cluster": "a=" + elsewhere, "quota-backend-bytes": "7", "max-request-bytes": "7", "v2-deprecation": "gone",
 	}[o.Name]; ok {

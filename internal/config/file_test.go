@@ -115,3 +115,14 @@ func TestLiveOptions(t *testing.T) {
 		require.Equal(t, o.reloadable, !assert.ObjectsAreEqual(before, after), "--%s", o.Name)
 	}
 }
+
+// TestOffInFile: the choice "off" needs no quotes, although YAML reads it as a boolean.
+func TestOffInFile(t *testing.T) {
+	for text, want := range map[string]string{"console: off": ConsoleOff, "console: Write": ConsoleWrite} {
+		c := Default()
+		c.Console, c.File.Text = ConsoleRead, text
+		_, err := c.readFile(new(Notices))
+		require.NoError(t, err)
+		require.Equal(t, want, c.Console)
+	}
+}

@@ -395,7 +395,7 @@ type choiceValue struct {
 // Set implements flag.Value.
 func (v choiceValue) Set(text string) error {
 	for _, choice := range v.choices {
-		if strings.EqualFold(choice, trimQuotes(text)) {
+		if strings.EqualFold(choice, trimQuotes(text)) || choice == "off" && text == "false" { // YAML reads off as false
 			*v.p = choice
 			return nil
 		}

@@ -142,10 +142,10 @@ func (m *liveMessage) send(w http.ResponseWriter, l language) bool {
 		return false
 	}
 	control := http.NewResponseController(w)
-	if control.SetWriteDeadline(time.Now().Add(writeTimeout)) != nil {
+	if !setWriteDeadline(control, time.Now().Add(writeTimeout)) {
 		return false
 	}
 	_, err := fmt.Fprintf(w, "data: %s\n\n", lineBreaks.Replace(b.String())) // a line break would end the field
 	// The deadline must not pass between two messages, because net/http does not promise to extend it then.
-	return err == nil && control.Flush() == nil && control.SetWriteDeadline(time.Time{}) == nil
+	return err == nil && control.Flush() == nil && setWriteDeadline(control, time.Time{})
 }

@@ -110,7 +110,7 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 		name, status, p.Error = "failed", http.StatusBadGateway, explain(err)
 		p.Title = "This page cannot be shown"
 	}
-	p.CanSignIn, p.Separator = !signedIn, rd.separator
+	p.CanSignIn, p.Separator, p.IsReadOnly = !signedIn, rd.separator, s.IsReadOnly
 	writePage(w, r, status, name, p)
 }
 

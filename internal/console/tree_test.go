@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 )
 
@@ -124,7 +125,7 @@ func TestQuietLiveView(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		s := &Server{Config: Config{Connect: func(string, string) (Cluster, error) { return quietCluster{}, nil }}}
+		s := &Server{Config: Config{Connect: func(*host.Browser, string, string) (Cluster, error) { return quietCluster{}, nil }}}
 		w := &deadlineWriter{ResponseRecorder: httptest.NewRecorder()}
 		s.serveEvents(w, httptest.NewRequestWithContext(ctx, http.MethodGet, "/events", nil), &session{})
 		require.Equal(t, 3, strings.Count(w.Body.String(), "data: "), "at the beginning, after half a minute, and at the end")
@@ -136,7 +137,7 @@ func TestIdleSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var key string
 		s := New(Config{
-			Connect:  func(string, string) (Cluster, error) { return nil, errors.New("no cluster") },
+			Connect:  func(*host.Browser, string, string) (Cluster, error) { return nil, errors.New("no cluster") },
 			PrintKey: func(next string, _ bool) { key = next },
 			HasTLS:   true,
 		})
@@ -164,6 +165,6 @@ func TestIdleSession(t *testing.T) {
 		require.Equal(t, http.StatusForbidden, get("keys", cookie).Code)
 		get("?key=" + key)
 		s.Close()
-		require.Empty(t, s.sessions)
+		require.Empty(t, s.sessions.all)
 	})
 }

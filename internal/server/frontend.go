@@ -43,6 +43,7 @@ type frontend struct {
 	top      *telemetry.TopTable
 
 	handlers *httpapi.Handlers
+	console  *servedConsole // nil without --console
 	// peerServer serves HTTP on peer URLs.
 	peerServer http.Server
 	// serving has the goroutines of the listeners for clients and metrics, and servingPeers has those of the peer listeners.
@@ -121,6 +122,7 @@ func (f *frontend) servePeers(m *Member) {
 
 // serveClients starts to serve the listeners for metrics at once, and those for clients as soon as the member is ready.
 func (f *frontend) serveClients(m *Member) {
+	f.serveConsole(m)
 	for _, l := range f.Metrics {
 		// As in etcd, only these listeners compare the address of a client with its certificate.
 		ep := rpc.Endpoint{Listener: l, Plain: l.Plain, Handler: f.handlers.Metrics, Unlimited: true,
@@ -190,6 +192,7 @@ const peerShutdownTimeout = time.Second
 
 // shutdownClients refuses new requests of clients and waits for those in flight. It cuts them off when ctx ends.
 func (f *frontend) shutdownClients(ctx context.Context) error {
+	f.closeConsole()
 	f.coordination.Stop()
 	err := errors.Join(f.rpc.Shutdown(ctx), f.closeGateway(), closeAudit(f.audit), closeTracer(f.tracer))
 	f.serving.Wait()

@@ -118,7 +118,8 @@ func guardedRoutes() (client, metrics, peers []string, administrators map[string
 	}
 	client = append(slices.Clone(metrics), "/version", "/dolmen/version", "/revision", "/revision/writers", "/debug/vars", "/debug/top", "/backup/status", "/backup/now",
 		"/debug/pprof/", "/debug/pprof/profile", "/debug/pprof/symbol", "/debug/pprof/cmdline", "/debug/pprof/trace", // with --enable-pprof
-		"/v3/") // the methods of gRPC
+		"/console/", // with --console: a client of the other routes and of gRPC, with the browser's rights. Package console tests it
+		"/v3/")      // the methods of gRPC
 	peers = []string{
 		"/version", "/dolmen/version", "/members", "/members/hashkv", "/members/promote/", "/raft", "/raft/",
 		"/leases", "/leases/internal", "POST /dolmen/leases", "/downgrade/enabled", "GET /dolmen/joining", "GET /dolmen/candidate", "POST /dolmen/join", "GET /dolmen/backup", "POST /dolmen/disk",

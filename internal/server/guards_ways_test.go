@@ -37,6 +37,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
@@ -54,6 +55,13 @@ type guarded struct {
 	since   time.Time      // of the last prepare
 }
 
+// emptyConsole is a console without pages, because this package must not import the real one.
+type emptyConsole struct{ http.Handler }
+
+func newEmptyConsole(*host.Member) host.Console { return emptyConsole{http.NotFoundHandler()} }
+
+func (emptyConsole) Close() {}
+
 func newGuarded(t *testing.T) *guarded {
 	transports := []string{leading: config.TransportDolmen, following: config.TransportDolmen, onGRPCGo: config.TransportGRPCGo}
 	require.Subset(t, transports, config.Transports(), "a transport needs a member and its ways")
@@ -64,6 +72,7 @@ func newGuarded(t *testing.T) *guarded {
 		cfg.GRPC.Transport, cfg.UnsafeNoFsync, cfg.EnablePprof = transports[at], true, true
 		cfg.ListenClientURLs = []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}, {Scheme: "https", Host: "127.0.0.1:0"}} // on one port
 		cfg.ClientTLS.AutoTLS, cfg.Auth.BcryptCost, cfg.StrictReconfigCheck = true, 4, false
+		cfg.Console = config.ConsoleRead
 		cfg.HostWhitelist, cfg.CORS = []string{"127.0.0.1"}, []string{"http://friend.example"}
 		cfg.Audit.Path, cfg.Audit.Policy = filepath.Join(cfg.DataDir, "audit"), config.AuditBlock
 		if at != leading {

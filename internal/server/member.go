@@ -22,6 +22,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
@@ -108,10 +109,15 @@ type monitors struct {
 }
 
 // Open starts a member: it opens the data, binds the listeners and starts the goroutines. It returns before the member serves clients,
-// which Ready waits for. ctx bounds only the call. After an error nothing is left running.
+// which Ready waits for. ctx bounds only the call. After an error nothing is left running. Open refuses --console.
 func Open(ctx context.Context, cfg *config.Config, lg *zap.Logger) (*Member, error) {
+	return OpenWithConsole(ctx, cfg, lg, nil)
+}
+
+// OpenWithConsole is Open for a program that has a console. The console needs large libraries, which this package must not import.
+func OpenWithConsole(ctx context.Context, cfg *config.Config, lg *zap.Logger, newConsole host.NewConsole) (*Member, error) {
 	return openWith(ctx, cfg, lg, environment{
-		disk: openDirectory, resolver: net.DefaultResolver, memory: machine.ReadMemory(os.DirFS("/")),
+		disk: openDirectory, resolver: net.DefaultResolver, memory: machine.ReadMemory(os.DirFS("/")), newConsole: newConsole,
 	})
 }
 
@@ -124,6 +130,8 @@ type environment struct {
 	peers    member.Peers
 	resolver config.SRVResolver
 	memory   machine.Memory
+	// newConsole is nil if the program has no console.
+	newConsole host.NewConsole
 }
 
 // openWith is Open in a given environment. It opens the parts one after the other, and closes them all if one fails.
@@ -131,6 +139,9 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in enviro
 	m := &Member{
 		settings: settings{cfg: cfg, requestTimeout: member.RequestTimeout(cfg.ElectionTimeout)},
 		metrics:  metrics.NewRecorder(), peering: peering{peers: in.peers, resolver: in.resolver}, lifecycle: newLifecycle(lg),
+	}
+	if cfg.Console != config.ConsoleOff && in.newConsole == nil {
+		return nil, errNoConsole
 	}
 	settings, err := cfg.LiveSettings()
 	if err != nil {
@@ -164,6 +175,7 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in enviro
 		m.frontend.shutdownPeers()
 		return nil, errors.Join(err, m.abortOpen())
 	}
+	m.frontend.openConsole(m.cfg, in.newConsole)
 	m.startParts()
 	return m, nil
 }

@@ -97,7 +97,7 @@ func newFleetWith(t *testing.T, engineName string, n int, change func(*config.Co
 func (f *fleet) open(i int) {
 	f.t.Helper()
 	core, lines := observer.New(zapcore.InfoLevel)
-	m, err := Open(f.t.Context(), f.cfgs[i], zap.New(core))
+	m, err := OpenWithConsole(f.t.Context(), f.cfgs[i], zap.New(core), newEmptyConsole)
 	require.NoError(f.t, err)
 	f.members[i], f.lines[i] = m, lines
 }

@@ -129,7 +129,8 @@ func (s *Services) beginLine(ctx context.Context, method string, req any) (*audi
 	line := &auditLine{services: s, request: req, Record: audit.Record{Begun: time.Now(), Method: method, Operations: ops}}
 	line.identifyCaller(ctx)
 	if p, ok := peer.FromContext(ctx); ok {
-		line.Certificate, line.Address = commonName(p), rpc.ClientAddr(ctx, p)
+		line.Certificate, _ = certificateName(rpc.CallMetadataOf(ctx))
+		line.Address = rpc.ClientAddr(ctx, p)
 	}
 	return line, nil
 }
@@ -190,14 +191,6 @@ func (l *auditLine) addResponse(resp any) {
 func (l *auditLine) identifyCaller(ctx context.Context) {
 	who, err := l.services.identifyCaller(ctx, l.services.member.Users())
 	l.User, l.unidentified = who.User, err != nil
-}
-
-// commonName returns the common name of a verified client certificate, "" if there is none.
-func commonName(p *peer.Peer) string {
-	if chain := verifiedChain(p); len(chain) > 0 {
-		return chain[0].Subject.CommonName
-	}
-	return ""
 }
 
 // auditOperations returns the operations of a request for the audit log and its rules. There is at least one: a request that is not known here counts

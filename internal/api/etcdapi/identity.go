@@ -2,16 +2,13 @@ package etcdapi
 
 import (
 	"context"
-	"crypto/x509"
 	"errors"
 	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/peer"
 
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
@@ -116,29 +113,10 @@ func (s *Services) certificateIdentity(c rpc.CallMetadata, users *auth.View) aut
 	if _, gateway := c.Field(metadataGateway); gateway {
 		return auth.Identity{}
 	}
-	p := c.Peer()
-	if p == nil {
-		return auth.Identity{}
-	}
-	if chain := verifiedChain(p); len(chain) > 0 {
-		return users.Identity(chain[0].Subject.CommonName)
+	if name, found := certificateName(c); found {
+		return users.Identity(name)
 	}
 	return auth.Identity{}
-}
-
-// verifiedChain returns the verified certificate chain of a client, beginning with its own certificate. It returns nil
-// without TLS or without such a chain.
-func verifiedChain(p *peer.Peer) []*x509.Certificate {
-	info, ok := p.AuthInfo.(credentials.TLSInfo)
-	if !ok {
-		return nil
-	}
-	for _, chain := range info.State.VerifiedChains {
-		if len(chain) > 0 {
-			return chain
-		}
-	}
-	return nil
 }
 
 // caller returns the identity of the user that has sent a request, and the users and roles by which it was identified. See identifyCaller for the

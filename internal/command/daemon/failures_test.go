@@ -91,7 +91,7 @@ func TestHeadlines(t *testing.T) {
 			t.Run(fmt.Sprintf("%s as %s", tc.name, name), func(t *testing.T) {
 				v := invoke(t, name, append([]string{"--listen-peer-urls=" + free, "--initial-advertise-peer-urls=" + free,
 					"--listen-client-urls=" + free, "--advertise-client-urls=" + free, "--storage-engine=memory"}, tc.args...)...)
-				v.open = openMember
+				v.open = newOpener(nil)
 				require.NoError(t, os.WriteFile("bad.pem", []byte("no certificate"), 0o600))
 				require.NoError(t, os.Mkdir("other", 0o700))
 				require.NoError(t, os.WriteFile("other/member", nil, 0o600))

@@ -19,6 +19,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/peers"
@@ -37,10 +38,10 @@ type program struct {
 }
 
 // RunMember runs a member until it ends. The flags, the environment and the configuration file describe the member. suggest returns a hint to
-// append to the error for an unknown flag, or "" if there is none.
-func RunMember(process *command.Process, suggest func() string) command.Outcome {
+// append to the error for an unknown flag, or "" if there is none. newConsole creates the console, if the flags ask for one.
+func RunMember(process *command.Process, suggest func() string, newConsole host.NewConsole) command.Outcome {
 	p := &program{
-		Process: process, suggest: suggest, open: openMember,
+		Process: process, suggest: suggest, open: newOpener(newConsole),
 		newTriggers: func() reloadTriggers { return reloadTriggers{hangups: notifyHangups(), clock: time.Tick(pollInterval)} },
 	}
 	return p.run()
@@ -201,8 +202,15 @@ type noExitHook struct{}
 // OnWrite does nothing. zap's default hook exits after a fatal line.
 func (noExitHook) OnWrite(*zapcore.CheckedEntry, []zapcore.Field) {}
 
+// newOpener returns the opener of a real member.
+func newOpener(newConsole host.NewConsole) opener {
+	return func(ctx context.Context, cfg *config.Config, lg *zap.Logger) (runningMember, error) {
+		return openMember(ctx, cfg, lg, newConsole)
+	}
+}
+
 // openMember starts the member that the configuration describes.
-func openMember(ctx context.Context, cfg *config.Config, lg *zap.Logger) (runningMember, error) {
+func openMember(ctx context.Context, cfg *config.Config, lg *zap.Logger, newConsole host.NewConsole) (runningMember, error) {
 	machine.RaiseGOMAXPROCS()
 	tuneMemory(cfg, machine.ReadMemory(os.DirFS("/")), os.Environ(), lg)
 	if cfg.MemoryMlock {
@@ -214,7 +222,7 @@ func openMember(ctx context.Context, cfg *config.Config, lg *zap.Logger) (runnin
 		cfg.Program = path
 	}
 	peers.SetTimeouts(cfg.RaftReadTimeout, cfg.RaftWriteTimeout)
-	m, err := server.Open(ctx, cfg, lg)
+	m, err := server.OpenWithConsole(ctx, cfg, lg, newConsole)
 	if err != nil {
 		return nil, err // not m: a nil *Member in an interface is not nil
 	}

@@ -113,7 +113,7 @@ initial-cluster: a=http://127.0.0.1:0
 audit-log: audit.log
 audit-policy: block
 `
-	f := startWithFile(t, openMember, always)
+	f := startWithFile(t, newOpener(nil), always)
 	client, err := clientv3.New(clientv3.Config{
 		Endpoints: []string{f.awaitLine("serving client traffic insecurely; this is strongly discouraged!").Address}, Logger: zap.NewNop(),
 	})

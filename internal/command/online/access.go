@@ -29,6 +29,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/console/host"
 )
 
 // access has the endpoints, certificates and user with which a tool connects to a cluster.
@@ -41,6 +42,8 @@ type access struct {
 	dialTimeout, timeout time.Duration
 	// flagPrefix is the beginning of the flags' names, for errors: "from-" if they are --from-cacert and so on.
 	flagPrefix string
+	// browser carries all requests of the console of a member. It is nil for all other tools.
+	browser *host.Browser
 }
 
 // accessFlags returns the names of etcdctl's global flags for the access to a cluster.
@@ -107,6 +110,9 @@ func (a *access) commandLine(words, flags string) string {
 // credentials returns the user and the password. Without --user, the name is empty. As in etcdctl, the password may follow the user after a colon.
 // If there is no password, credentials asks for it with out and reads it from in.
 func (a *access) credentials(in io.Reader, out io.Writer) (name, password string, err error) {
+	if a.browser != nil && a.password == "" { // the browser's certificate names the user, so there is no login
+		return "", "", nil
+	}
 	if a.user == "" || a.password != "" {
 		return a.user, a.password, nil
 	}
@@ -152,6 +158,9 @@ func (a *access) clientConfig(in io.Reader, out io.Writer) (cfg clientv3.Config,
 	}
 	if a.token == "" {
 		cfg.Username, cfg.Password, err = a.credentials(in, out)
+	}
+	if a.browser != nil {
+		a.browser.Configure(&cfg)
 	}
 	return cfg, err
 }
@@ -207,6 +216,9 @@ func newMemberClient(a *access, in io.Reader, out io.Writer) (*memberClient, err
 		return nil, err
 	}
 	m := &memberClient{client: &http.Client{Transport: &http.Transport{TLSClientConfig: cfg, IdleConnTimeout: time.Minute}, Timeout: a.dialTimeout + a.timeout}, token: a.token}
+	if a.browser != nil {
+		m.client.Transport = a.browser
+	}
 	for _, endpoint := range a.endpoints {
 		if !strings.Contains(endpoint, "://") {
 			scheme := "http://"

@@ -15,12 +15,14 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/console"
+	"github.com/dolmen-io/dolmen/internal/console/host"
 )
 
 // consoleCall is a call of "console".
 type consoleCall struct {
 	*command.Process
 	listen, url string
+	noBrowser   bool
 	access      *access
 	tlsFlags    string // quoted for a shell
 }
@@ -51,6 +53,7 @@ func ConsoleCommand(p *command.Process) *cobra.Command {
 	addAccessFlags(cmd.Flags(), accessFlags()...)
 	cmd.Flags().StringVar(&c.listen, "listen", "localhost:2388", "address of the console. Pages and passwords are not encrypted")
 	cmd.Flags().StringVar(&c.url, "url", "", "URL of the console for browsers, if it is behind a proxy, as in https://example.com/console/")
+	cmd.Flags().BoolVar(&c.noBrowser, "no-browser", false, "only print the address. Otherwise a console in a terminal opens $BROWSER or the desktop's browser")
 	return cmd
 }
 
@@ -67,10 +70,11 @@ func (c *consoleCall) serve(ctx context.Context) error {
 	if err != nil {
 		return errors.Join(err, listener.Close())
 	}
+	var first string // the address with the first key
 	printKey := func(key string, isFirst bool) {
 		text := "For another browser:"
 		if isFirst {
-			text = "Open this address in a browser:"
+			text, first = "Open this address in a browser:", address.String()+"?key="+key
 		}
 		fmt.Fprintf(c.Stdout, "%s\n  %v?key=%s\n", text, address, key)
 	}
@@ -78,9 +82,7 @@ func (c *consoleCall) serve(ctx context.Context) error {
 		Connect: c.connect, PrintKey: printKey, Hosts: []string{address.Hostname()}, HasTLS: address.Scheme == "https",
 	})
 	defer handler.Close()
-	if connection := strings.Fields(command.Getenv(c.Environ, "SSH_CONNECTION")); len(connection) == 4 && c.url == "" {
-		fmt.Fprintf(c.Stdout, "To reach it from your own machine, first run there:\n  ssh -L %s:%s %s\n", address.Port(), address.Host, connection[2])
-	}
+	defer c.leadToConsole(address, first)()
 	server := &http.Server{Handler: handler, ReadHeaderTimeout: headerTimeout}
 	defer context.AfterFunc(ctx, func() { _ = server.Close() })()
 	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
@@ -99,23 +101,23 @@ func (c *consoleCall) findURL(listening net.Addr) (*neturl.URL, error) {
 		u.Path = strings.TrimSuffix(u.Path, "/") + "/"
 		return u, nil
 	}
-	host, _, err := net.SplitHostPort(c.listen)
+	name, _, err := net.SplitHostPort(c.listen)
 	if err != nil {
 		return nil, err
 	}
-	if ip := net.ParseIP(host); ip != nil && ip.IsUnspecified() {
-		host = ""
+	if ip := net.ParseIP(name); ip != nil && ip.IsUnspecified() {
+		name = ""
 	}
 	ip, port, err := net.SplitHostPort(listening.String()) // --listen may have port 0
 	// The name localhost has two addresses. On the other one, another user of the machine could receive the key.
-	if host == "localhost" {
-		host = ip
+	if name == "localhost" {
+		name = ip
 	}
-	return &neturl.URL{Scheme: "http", Host: net.JoinHostPort(cmp.Or(host, "localhost"), port), Path: "/"}, err
+	return &neturl.URL{Scheme: "http", Host: net.JoinHostPort(cmp.Or(name, "localhost"), port), Path: "/"}, err
 }
 
 // connect connects to the cluster as a user, or as the flags say if the name is empty.
-func (c *consoleCall) connect(name, password string) (console.Cluster, error) {
+func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.Cluster, error) {
 	a := *c.access
 	if name != "" {
 		a.user, a.password, a.token = name, password, ""

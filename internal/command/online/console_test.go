@@ -64,6 +64,6 @@ func TestConsoleCommandLine(t *testing.T) {
 	require.Equal(t, begin+` $'a\x01\x27'`, c.Command("ctl get", "a\x01'"))
 	require.Empty(t, c.Command("ctl get", "a\x00"))
 	require.Empty(t, c.Command("ctl watch", "-k"))
-	c.Username, c.tlsFlags = "alice", " --cacert=ca.crt"
+	c.Username, c.Password, c.tlsFlags = "alice", "secret", " --cacert=ca.crt"
 	require.Equal(t, begin+" --cacert=ca.crt --user=alice k", c.Command("ctl get", "k"))
 }

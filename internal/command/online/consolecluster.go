@@ -154,7 +154,7 @@ func (c *consoleCluster) DecodeObject(value []byte) ([]byte, error) { return kub
 
 // flags returns the flags for certificates and the user, quoted for a shell.
 func (c *consoleCluster) flags() string {
-	if c.Username == "" {
+	if c.Password == "" { // a certificate may name the user
 		return c.tlsFlags
 	}
 	return c.tlsFlags + repeatUserFlag(c.Username)

@@ -1,0 +1,197 @@
+// Package host connects a console to the member that serves it.
+//
+// The console is a client of its member, over connections in memory. Each request carries the address and the certificate of the browser for which it
+// is made, so permissions, audit log and limits apply to the browser. The package has no pages, so that programs that embed a member do not link them.
+package host
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync/atomic"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/rpc"
+)
+
+// Console is the HTTP handler of a console.
+type Console interface {
+	http.Handler
+	// Close ends all sessions and their streams, and refuses new ones.
+	Close()
+}
+
+// NewConsole returns the console for a member.
+type NewConsole func(*Member) Console
+
+// Member is a member that serves a console.
+type Member struct {
+	// URLs are its advertised client URLs. There is at least one.
+	URLs []string
+	// Hosts are the names under which browsers without TLS may reach it.
+	Hosts []string
+	// IsReadOnly says that the console changes no values.
+	IsReadOnly bool
+	// CertificateNames says that the common name of a client certificate is the name of a user.
+	CertificateNames bool
+	// Listener leads to its gRPC services, and Handler serves its HTTP paths.
+	Listener *Listener
+	Handler  http.Handler
+	// TLS returns the configuration for a connection to the client URL of another member, nil for Go's default.
+	TLS func() *tls.Config
+}
+
+// Listener accepts the in-memory connections of a console.
+type Listener struct{ *bufconn.Listener }
+
+// connectionBuffer is the capacity of each direction of a connection, in bytes. It is small, because each session has a connection.
+const connectionBuffer = 32 << 10
+
+// Listen returns a new Listener.
+func Listen() *Listener { return &Listener{bufconn.Listen(connectionBuffer)} }
+
+// Accept implements net.Listener.
+func (l *Listener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, net.ErrClosed // the only reason
+	}
+	return consoleConn{conn}, nil
+}
+
+// consoleConn is the member's end of a connection from its console.
+type consoleConn struct{ net.Conn }
+
+// RemoteAddr implements net.Conn.
+func (consoleConn) RemoteAddr() net.Addr { return etcdapi.ConsoleAddr{} }
+
+// ClientOf returns the client that has sent a request, as the member's limits name it: an IPv4 address or an IPv6 network.
+func ClientOf(r *http.Request) string {
+	return rpc.ClientID(rpc.CallMetadataOf(peer.NewContext(context.Background(), &peer.Peer{Addr: remoteAddr(r.RemoteAddr)})), nil)
+}
+
+// remoteAddr is the address from which an HTTP request has come.
+type remoteAddr string
+
+func (remoteAddr) Network() string  { return "tcp" }
+func (a remoteAddr) String() string { return string(a) }
+
+// CertificateOf returns the common name of the verified certificate with which a request was sent, "" if there is none.
+func CertificateOf(r *http.Request) string {
+	name, _ := etcdapi.CommonName(r.TLS)
+	return name
+}
+
+// Browser makes requests for one browser. It is safe for concurrent use.
+type Browser struct {
+	member      *Member
+	tls         *tls.ConnectionState // nil without TLS
+	certificate string               // the common name
+	address     atomic.Pointer[string]
+}
+
+// NewBrowser returns the Browser that has sent a request. It keeps the certificate of this request.
+func (m *Member) NewBrowser(r *http.Request) *Browser {
+	b := &Browser{member: m, tls: r.TLS, certificate: CertificateOf(r)}
+	b.SetAddress(r.RemoteAddr)
+	return b
+}
+
+// SetAddress sets the address of further requests.
+func (b *Browser) SetAddress(address string) { b.address.Store(&address) }
+
+// User returns the name of the user that the browser's certificate names, "" if there is none.
+func (b *Browser) User() string {
+	if !b.member.CertificateNames {
+		return ""
+	}
+	return b.certificate
+}
+
+// noUser is a token that is never valid. Other members may demand a certificate, and the console has only that of its member. Its common name may be
+// the name of a user. But members never take the user from the certificate if a request has a token, so each request to another member has one.
+const noUser = "none"
+
+// Configure completes the configuration of a gRPC client with one endpoint. If that is the URL of another member, the client cannot log in: it has the
+// rights of cfg.Token, or none.
+func (b *Browser) Configure(cfg *clientv3.Config) {
+	if !slices.Contains(b.member.URLs, cfg.Endpoints[0]) {
+		cfg.TLS, cfg.Username, cfg.Password = b.member.TLS(), "", ""
+		if cfg.Token == "" {
+			cfg.Token = noUser
+		}
+		return
+	}
+	cfg.DialOptions = append(cfg.DialOptions,
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return b.member.Listener.DialContext(ctx) }),
+		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithPerRPCCredentials(browserCredentials{b}))
+}
+
+// browserCredentials adds the address and the certificate of a browser to gRPC requests.
+type browserCredentials struct{ *Browser }
+
+// GetRequestMetadata implements credentials.PerRPCCredentials.
+func (c browserCredentials) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return etcdapi.ConsoleMetadata(*c.address.Load(), c.certificate), nil
+}
+
+// RequireTransportSecurity implements credentials.PerRPCCredentials.
+func (browserCredentials) RequireTransportSecurity() bool { return false }
+
+// RoundTrip implements http.RoundTripper for the HTTP paths of all members. It only reads.
+func (b *Browser) RoundTrip(r *http.Request) (*http.Response, error) {
+	if r.Method != http.MethodGet {
+		return nil, fmt.Errorf("the console of a member sends no %s requests", r.Method)
+	}
+	for _, own := range b.member.URLs {
+		if path, found := strings.CutPrefix(r.URL.String(), own+"/"); found {
+			return b.askOwnMember(r, "/"+path)
+		}
+	}
+	r = r.Clone(r.Context())
+	if r.Header.Get("Authorization") == "" {
+		r.Header.Set("Authorization", noUser)
+	}
+	return (&http.Transport{TLSClientConfig: b.member.TLS(), DisableKeepAlives: true}).RoundTrip(r)
+}
+
+// askOwnMember calls the member's handler as if the browser had requested the path.
+func (b *Browser) askOwnMember(r *http.Request, path string) (_ *http.Response, err error) {
+	defer rpc.CatchPanic(&err) // the caller may be a goroutine of its own, whose panic would end the member
+	// The values of r's context belong to the browser's request for a page. The handler must not take a token or a peer from them.
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	defer context.AfterFunc(r.Context(), cancel)()
+	inner, err := http.NewRequestWithContext(ctx, http.MethodGet, path, nil)
+	if err != nil {
+		return nil, err
+	}
+	inner.Header, inner.TLS, inner.RemoteAddr = r.Header.Clone(), b.tls, *b.address.Load()
+	w := &recorder{header: http.Header{}, status: http.StatusOK}
+	b.member.Handler.ServeHTTP(w, inner)
+	return &http.Response{
+		StatusCode: w.status, Status: fmt.Sprint(w.status, " ", http.StatusText(w.status)), Header: w.header, Body: io.NopCloser(&w.Buffer), Request: r,
+	}, nil
+}
+
+// recorder is an http.ResponseWriter that keeps the response.
+type recorder struct {
+	bytes.Buffer
+	header http.Header
+	status int
+}
+
+func (w *recorder) Header() http.Header    { return w.header }
+func (w *recorder) WriteHeader(status int) { w.status = status }

@@ -1,0 +1,210 @@
+package console
+
+import (
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/console/host"
+)
+
+const (
+	// idleTimeout is how long a session and its password are kept after the last request.
+	idleTimeout = 30 * time.Minute
+	// maxSessions bounds the memory of a console. A session has a connection to the cluster, with about 200 KiB of buffers.
+	maxSessions = 256
+)
+
+// errSessionEnded is the error of a request whose session has ended while it was served.
+var errSessionEnded = errors.New("the session has ended; load the page again")
+
+// sessionKey identifies a session.
+type sessionKey struct {
+	id     string // from the cookie. It is empty for a browser that has not signed in to the console of a member
+	client string // the address of a browser without an id
+	// certificate is the common name of the browser's certificate. So a cookie is worthless with the certificate of another user.
+	certificate string
+}
+
+// session has the connection of a browser to the cluster.
+type session struct {
+	key     sessionKey
+	owner   string        // the user, if it is known when the session begins
+	browser *host.Browser // nil unless a member serves the console
+
+	idle *time.Timer // ends the session
+	used uint64      // the value of sessions.uses at the last request
+
+	mu       sync.Mutex
+	cluster  Cluster // nil before the first page
+	signedIn bool    // with a password, and not by a certificate or the flags of the console
+	hasEnded bool
+}
+
+// replace closes the connection of a session and sets another one. A session that has ended closes that too.
+func (s *session) replace(c Cluster, signedIn bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.cluster != nil {
+		_ = s.cluster.Close() // a page that is still being read shows the error
+	}
+	s.cluster, s.signedIn = c, signedIn
+	if s.hasEnded && c != nil {
+		_ = c.Close() // it has no request in flight
+		s.cluster = nil
+	}
+}
+
+// end closes the connection of a session for good, and forgets its password.
+func (s *session) end() {
+	s.mu.Lock()
+	s.hasEnded = true
+	s.mu.Unlock()
+	s.replace(nil, false)
+}
+
+// connection returns the connection of a session. If it has none, connection connects without a password.
+func (s *session) connection(connect ConnectFunc) (c Cluster, signedIn bool, err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.hasEnded {
+		return nil, false, errSessionEnded
+	}
+	if s.cluster == nil {
+		if s.cluster, err = connect(s.browser, "", ""); err != nil {
+			s.cluster = nil // and not an interface with a nil pointer
+		}
+	}
+	return s.cluster, s.signedIn, err
+}
+
+// sessions are the sessions of a console. The zero value has none.
+type sessions struct {
+	mu       sync.Mutex
+	all      map[sessionKey]*session
+	uses     uint64 // counts the requests
+	isClosed bool
+}
+
+// find returns a session, nil if there is none. If isUsed is set, its idle time begins anew.
+func (t *sessions) find(key sessionKey, isUsed bool) *session {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	found := t.all[key]
+	if found != nil && isUsed {
+		t.uses++
+		found.used = t.uses
+		found.idle.Reset(idleTimeout)
+	}
+	return found
+}
+
+// add adds a new session and returns it. If there is one with the same key, add returns that instead. After close, the new session has ended.
+func (t *sessions) add(s *session) *session {
+	t.mu.Lock()
+	if t.isClosed {
+		t.mu.Unlock()
+		s.end()
+		return s
+	}
+	if found := t.all[s.key]; found != nil {
+		t.mu.Unlock()
+		return found
+	}
+	if t.all == nil {
+		t.all = map[sessionKey]*session{}
+	}
+	t.uses++
+	t.all[s.key], s.used, s.idle = s, t.uses, time.AfterFunc(idleTimeout, func() { t.end(s) })
+	var evicted *session
+	if len(t.all) > maxSessions {
+		evicted = t.chooseEvicted()
+		t.remove(evicted)
+	}
+	t.mu.Unlock()
+	if evicted != nil {
+		evicted.end()
+	}
+	return s
+}
+
+// chooseEvicted returns the least recently used session of the owners that have the most. So a user with many sessions ends only its own, and so do
+// browsers without a user. The caller must hold t.mu.
+func (t *sessions) chooseEvicted() (chosen *session) {
+	owned := map[string]int{}
+	for _, s := range t.all {
+		owned[s.owner]++
+	}
+	for _, s := range t.all {
+		if chosen == nil || owned[s.owner] > owned[chosen.owner] || owned[s.owner] == owned[chosen.owner] && s.used < chosen.used {
+			chosen = s
+		}
+	}
+	return chosen
+}
+
+// remove removes a session if it is still there. The caller must hold t.mu.
+func (t *sessions) remove(s *session) {
+	if t.all[s.key] == s {
+		delete(t.all, s.key)
+		s.idle.Stop()
+	}
+}
+
+// end ends a session.
+func (t *sessions) end(s *session) {
+	t.mu.Lock()
+	t.remove(s)
+	t.mu.Unlock()
+	s.end()
+}
+
+// close ends all sessions, and those that are added later.
+func (t *sessions) close() {
+	t.mu.Lock()
+	all := t.all
+	t.all, t.isClosed = nil, true
+	t.mu.Unlock()
+	for _, s := range all {
+		s.idle.Stop()
+		s.end()
+	}
+}
+
+const (
+	// A client may fail to sign in maxFailures times in each failurePeriod.
+	maxFailures, failurePeriod = 20, time.Minute
+	// maxCountedClients bounds the memory of the counts. Further clients are not refused, because an attacker with many addresses could then lock out all
+	// users. The member's queue of logins still bounds them.
+	maxCountedClients = 4096
+)
+
+// attempts counts for each client the attempts to sign in that have failed or are in flight. The zero value has none.
+type attempts struct {
+	mu     sync.Mutex
+	since  time.Time // the beginning of the period
+	counts map[string]int
+}
+
+// begin counts an attempt, and reports whether the client may make it.
+func (a *attempts) begin(client string, now time.Time) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if now.Sub(a.since) >= failurePeriod {
+		a.since, a.counts = now, map[string]int{}
+	}
+	n, isCounted := a.counts[client]
+	if n < maxFailures && (isCounted || len(a.counts) < maxCountedClients) {
+		a.counts[client]++
+	}
+	return n < maxFailures
+}
+
+// succeed takes back the count of an attempt that has succeeded.
+func (a *attempts) succeed(client string) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.counts[client] > 0 {
+		a.counts[client]--
+	}
+}

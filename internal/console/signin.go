@@ -1,0 +1,149 @@
+package console
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/subtle"
+	"errors"
+	"net/http"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/console/host"
+)
+
+// admit returns the session of a request for the page of that name. If it returns nil, it has answered the request.
+func (s *Server) admit(w http.ResponseWriter, r *http.Request, name string) *session {
+	if s.Member != nil {
+		return s.admitAtMember(w, r, name)
+	}
+	if key := r.URL.Query().Get("key"); name == "" && key != "" && r.Method == http.MethodGet {
+		s.redeemKey(w, r, key)
+		return nil
+	}
+	current := s.findSession(r, name)
+	if current == nil {
+		writePage(w, r, http.StatusForbidden, "closed", page{Title: "This browser has no session", Body: ownAddress(r)})
+	}
+	return current
+}
+
+// admitAtMember is admit for the console of a member, which is open to all its clients. Browsers that have not signed in get no cookie. They share a
+// session if they have the same address and certificate, because they then have the same rights.
+func (s *Server) admitAtMember(w http.ResponseWriter, r *http.Request, name string) *session {
+	// A browser sends its certificate with requests of other sites too, but not its cookie. Such a request reads nothing. If the user has followed a link,
+	// the response loads the page again, now from the console's own site.
+	if site := r.Header.Get("Sec-Fetch-Site"); site == "cross-site" || site == "same-site" {
+		writePage(w, r, http.StatusOK, "opened", page{Title: "Dolmen", Body: "./" + ownAddress(r)}) // without the dot, a colon would end a scheme
+		return nil
+	}
+	current := s.findSession(r, name)
+	if current == nil {
+		key := sessionKey{client: host.ClientOf(r), certificate: host.CertificateOf(r)}
+		if current = s.sessions.find(key, true); current == nil {
+			current = s.sessions.add(&session{key: key, owner: key.certificate, browser: s.Member.NewBrowser(r)})
+		}
+	}
+	current.browser.SetAddress(r.RemoteAddr)
+	return current
+}
+
+// findSession returns the session that the cookie of a request names, nil if there is none.
+func (s *Server) findSession(r *http.Request, name string) *session {
+	cookie, err := r.Cookie(s.cookie)
+	if err != nil || cookie.Value == "" {
+		return nil
+	}
+	// An open live view repeats its request by itself, so this is no sign of a user.
+	return s.sessions.find(sessionKey{id: cookie.Value, certificate: host.CertificateOf(r)}, name != "events")
+}
+
+// openSession adds a session under a new ID, and sets its cookie.
+func (s *Server) openSession(w http.ResponseWriter, r *http.Request, opened *session) {
+	opened.key = sessionKey{id: rand.Text(), certificate: host.CertificateOf(r)}
+	s.sessions.add(opened)
+	http.SetCookie(w, &http.Cookie{ // without a path, the browser takes the one that it sees, which a proxy may have changed
+		Name: s.cookie, Value: opened.key.id, HttpOnly: true, SameSite: http.SameSiteStrictMode,
+		Secure: s.HasTLS || r.TLS != nil || r.Header.Get("X-Forwarded-Proto") == "https",
+	})
+}
+
+// redeemKey opens a session if the one-time key is right, and prints the key for the next browser.
+func (s *Server) redeemKey(w http.ResponseWriter, r *http.Request, key string) {
+	s.mu.Lock()
+	isRight := subtle.ConstantTimeCompare([]byte(key), []byte(s.key)) == 1
+	if isRight {
+		s.key = rand.Text()
+	}
+	next := s.key
+	s.mu.Unlock()
+	switch {
+	case isRight:
+		s.PrintKey(next, false)
+		s.openSession(w, r, &session{})
+		// The next page is loaded by this one. After a redirect, a browser would not send the cookie if the address was opened from another site.
+		writePage(w, r, http.StatusOK, "opened", page{Title: "Dolmen", Body: "keys"})
+	case s.findSession(r, "") != nil: // the browser has used the key already, for example when a tab is restored
+		redirect(w, "keys")
+	default:
+		writePage(w, r, http.StatusForbidden, "closed", page{Title: "This key was used or is wrong"})
+	}
+}
+
+// serveSignIn answers the form with name and password. The user gets a new session, so that an ID that was known before is worthless.
+func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *session) {
+	next := "keys"
+	if to := r.PostFormValue("to"); ownPage.MatchString(to) {
+		next = to
+	}
+	refuse := func(status int, reason error) {
+		writePage(w, r, status, "sign-in", page{Title: "Sign in", Error: explain(reason), Body: next})
+	}
+	client := host.ClientOf(r)
+	if !s.attempts.begin(client, time.Now()) {
+		refuse(http.StatusTooManyRequests, errors.New("too many attempts from this address have failed; wait for a minute"))
+		return
+	}
+	opened := &session{owner: r.PostFormValue("name"), signedIn: true}
+	if s.Member != nil {
+		opened.browser = s.Member.NewBrowser(r)
+	}
+	var err error
+	if opened.cluster, err = s.logIn(r.Context(), opened.browser, opened.owner, r.PostFormValue("password")); err != nil {
+		refuse(http.StatusForbidden, err)
+		return
+	}
+	s.attempts.succeed(client)
+	if current.key.id != "" {
+		s.sessions.end(current)
+	}
+	s.openSession(w, r, opened)
+	redirect(w, next)
+}
+
+// logIn returns a connection with the rights of a user whose password the cluster has verified.
+func (s *Server) logIn(ctx context.Context, b *host.Browser, name, password string) (Cluster, error) {
+	if name == "" || password == "" { // the user would get the rights of the certificate or of the console's flags
+		return nil, errors.New("name and password are needed")
+	}
+	c, err := s.Connect(b, name, password)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, pageTimeout)
+	defer cancel()
+	if status, err := c.API().AuthStatus(ctx); err == nil && !status.Enabled { // etcd's client then accepts any password
+		_ = c.Close() // it has no request in flight
+		return nil, errors.New("authentication is off, so all pages are open without a user")
+	}
+	return c, nil
+}
+
+// signOut forgets the password of a session. Unless a member serves the console, the browser keeps its session, because a new one needs a one-time key.
+func (s *Server) signOut(current *session) {
+	switch {
+	case s.Member == nil:
+		current.replace(nil, false)
+	case current.key.id != "": // otherwise other browsers share the session, and it has no password
+		s.sessions.end(current)
+	}
+}

@@ -1,0 +1,76 @@
+package server
+
+import (
+	"crypto/tls"
+	"errors"
+	"net/http"
+	"net/url"
+	"slices"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/console/host"
+	"github.com/dolmen-io/dolmen/internal/rpc"
+)
+
+// consolePath is the path of the console on client URLs.
+const consolePath = "/console/"
+
+// errNoConsole is the error of Open for a configuration with --console.
+var errNoConsole = errors.New("--console: a member inside another program has no console; remove the flag, and run dolmen console")
+
+// servedConsole is the console of a member.
+type servedConsole struct {
+	host.Console
+	listener *host.Listener // of its connections to the gRPC server
+}
+
+// openConsole adds the console to the client URLs, if the flags ask for it. The HTTP handlers must exist.
+func (f *frontend) openConsole(cfg *config.Config, newConsole host.NewConsole) {
+	if cfg.Console == config.ConsoleOff {
+		return
+	}
+	m := &host.Member{
+		Hosts: slices.Clone(cfg.HostWhitelist), IsReadOnly: cfg.Console != config.ConsoleWrite, CertificateNames: cfg.ClientTLS.ClientCertAuth,
+		Listener: host.Listen(), Handler: f.handlers.Client.Mux, TLS: f.configForOtherMembers,
+	}
+	for _, u := range cfg.AdvertiseClientURLs {
+		m.URLs = append(m.URLs, u.String())
+	}
+	for _, u := range slices.Concat(cfg.AdvertiseClientURLs, cfg.ListenClientURLs, cfg.ListenClientHTTPURLs) {
+		m.Hosts = append(m.Hosts, u.Hostname())
+	}
+	f.console = &servedConsole{newConsole(m), m.Listener}
+	f.handlers.Client.Handle(consolePath, f.console)
+}
+
+// configForOtherMembers returns the TLS configuration with which the console asks other members how they are, nil if this member has no certificate.
+func (f *frontend) configForOtherMembers() *tls.Config {
+	if f.ClientTLS == nil {
+		return nil
+	}
+	cfg := f.ClientTLS.ClientConfig()
+	cfg.VerifyConnection = nil // it checks the names that are allowed for clients. The usual checks of a server remain
+	return cfg
+}
+
+// ServeHTTP implements http.Handler. It takes back the header of --cors, which by default lets the scripts of all sites read responses.
+func (c *servedConsole) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	w.Header().Del("Access-Control-Allow-Origin")
+	c.Console.ServeHTTP(w, r)
+}
+
+// serveConsole serves the gRPC requests of the console, if there is one.
+func (f *frontend) serveConsole(m *Member) {
+	if f.console == nil {
+		return
+	}
+	l := &listener{Listener: f.console.listener, URL: url.URL{Path: consolePath}}
+	f.goServe(&f.serving, m, l, func() error { return f.rpc.Serve(rpc.Endpoint{Listener: l, Plain: true, GRPC: true}) })
+}
+
+// closeConsole ends the sessions of the console, if there is one. Live views never end by themselves, so this must precede the wait for HTTP requests.
+func (f *frontend) closeConsole() {
+	if f.console != nil {
+		f.console.Close()
+	}
+}
