@@ -244,7 +244,7 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 			"raft.status":           func() any { return m.cons.Status() },
 			"file_descriptor_limit": func() any { return machine.OpenFileLimit() },
 		},
-		Top: func() any { return m.topPage(f.top) }, AuthorizeAdmin: services.AuthorizeAdminToken,
+		Top: func() any { return m.topPage(f.top) }, AuthorizeAdmin: services.AuthorizeAdminPath,
 		Backup:    &httpapi.Backup{Status: func() any { return m.archiving.status() }, Now: m.archiving.takeFull},
 		Revisions: m.history,
 		Pprof:     m.cfg.EnablePprof || f.lg.Core().Enabled(zap.DebugLevel),

@@ -8,6 +8,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
 	"github.com/dolmen-io/dolmen/internal/request"
@@ -169,12 +170,20 @@ func (s *Services) freshCaller(ctx context.Context) (auth.Identity, *auth.View, 
 	return who, users, err
 }
 
-// AuthorizeAdminToken returns an error unless the token belongs to an administrator or auth is off.
-func (s *Services) AuthorizeAdminToken(ctx context.Context, token string) error {
+// AuthorizeAdminPath returns an error unless the token of a request for an HTTP path belongs to an administrator or auth is off. The audit log records the
+// decision like a read, with the path as its method.
+func (s *Services) AuthorizeAdminPath(ctx context.Context, path, token string) error {
 	if token != "" {
 		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, token))
 	}
-	if err := s.authorizeAdmin(ctx); err != nil {
+	authorize := func(ctx context.Context, _ any) (any, error) { return nil, s.authorizeAdmin(ctx) }
+	var err error
+	if s.audit == nil {
+		_, err = authorize(ctx, nil)
+	} else {
+		_, err = s.auditUnary(ctx, nil, &grpc.UnaryServerInfo{FullMethod: path}, authorize)
+	}
+	if err != nil {
 		return errors.New(ErrorText(err))
 	}
 	return nil

@@ -48,8 +48,8 @@ type Config struct {
 	Vars map[string]func() any
 	// Top returns the response of /debug/top, which is encoded as JSON. If Top is nil, the path is not served.
 	Top func() any
-	// AuthorizeAdmin returns an error if the token of a request does not belong to an administrator.
-	AuthorizeAdmin func(ctx context.Context, token string) error
+	// AuthorizeAdmin returns an error if the token of a request for a path does not belong to an administrator.
+	AuthorizeAdmin func(ctx context.Context, path, token string) error
 	// Backup is the continuous backup. If it is nil, its paths are not served.
 	Backup *Backup
 	// Revisions answers /revision. If it is nil, the path is not served.

@@ -390,7 +390,7 @@ func TestOwnChecks(t *testing.T) {
 func TestTopIsForAdministrators(t *testing.T) {
 	f := newFixture(t, &member{}, func(c *Config) {
 		c.Top = func() any { return map[string]int{"seconds": 50} }
-		c.AuthorizeAdmin = func(_ context.Context, token string) error {
+		c.AuthorizeAdmin = func(_ context.Context, _, token string) error {
 			if token != "root.1" {
 				return errors.New("etcdserver: permission denied")
 			}
@@ -415,7 +415,7 @@ func TestTopIsForAdministrators(t *testing.T) {
 	// A client can also be identified by its certificate, over HTTP/1.1 too.
 	f = newFixture(t, &member{}, func(c *Config) {
 		c.Top = func() any { return 1 }
-		c.AuthorizeAdmin = func(ctx context.Context, _ string) error {
+		c.AuthorizeAdmin = func(ctx context.Context, _, _ string) error {
 			if p, ok := peer.FromContext(ctx); ok && p.AuthInfo.(credentials.TLSInfo).State.ServerName == "member" {
 				return nil
 			}

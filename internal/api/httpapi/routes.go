@@ -94,15 +94,25 @@ func serveTop(cfg Config) http.HandlerFunc {
 	return onlyAdministrators(cfg, func(w http.ResponseWriter, r *http.Request) { writeJSON(cfg, w, r, cfg.Top()) })
 }
 
-// withPeer returns the context of a request, in which the certificate of the client is where gRPC services look for it. The contexts of gRPC requests
-// have it there already.
-func withPeer(r *http.Request) context.Context {
+// WithPeer returns the context of a request, in which the address and the certificate of the client are where gRPC services look for them. The contexts
+// of gRPC requests have them there already.
+func WithPeer(r *http.Request) context.Context {
 	ctx := r.Context()
-	if _, known := peer.FromContext(ctx); known || r.TLS == nil {
+	if _, known := peer.FromContext(ctx); known {
 		return ctx
 	}
-	return peer.NewContext(ctx, &peer.Peer{AuthInfo: credentials.TLSInfo{State: *r.TLS}})
+	p := &peer.Peer{Addr: remoteAddr(r.RemoteAddr)}
+	if r.TLS != nil {
+		p.AuthInfo = credentials.TLSInfo{State: *r.TLS}
+	}
+	return peer.NewContext(ctx, p)
 }
+
+// remoteAddr is the address from which an HTTP request has come.
+type remoteAddr string
+
+func (remoteAddr) Network() string  { return "tcp" }
+func (a remoteAddr) String() string { return string(a) }
 
 // Paths of the continuous backup on client URLs. They are for administrators only.
 const (
@@ -139,7 +149,7 @@ func (b *Backup) installHandlers(mux *Mux, cfg Config) {
 // onlyAdministrators returns a handler that refuses requests that do not come from an administrator. While authentication is off, it refuses none.
 func onlyAdministrators(cfg Config, next http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		if err := cfg.AuthorizeAdmin(withPeer(r), strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer ")); err != nil {
+		if err := cfg.AuthorizeAdmin(WithPeer(r), r.URL.Path, strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer ")); err != nil {
 			http.Error(w, err.Error(), http.StatusForbidden)
 			return
 		}

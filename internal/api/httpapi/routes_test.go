@@ -20,7 +20,7 @@ import (
 func TestBackupPaths(t *testing.T) {
 	var refusal, failure error
 	f := newFixture(t, &member{}, func(cfg *Config) {
-		cfg.AuthorizeAdmin = func(context.Context, string) error { return refusal }
+		cfg.AuthorizeAdmin = func(context.Context, string, string) error { return refusal }
 		cfg.Backup = &Backup{
 			Status: func() any { return map[string]bool{"enabled": true} },
 			Now:    func(context.Context) (any, error) { return map[string]int{"index": 7}, failure },

@@ -19,10 +19,10 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
@@ -79,14 +79,8 @@ func (consoleConn) RemoteAddr() net.Addr { return etcdapi.ConsoleAddr{} }
 
 // ClientOf returns the client that has sent a request, as the member's limits name it: an IPv4 address or an IPv6 network.
 func ClientOf(r *http.Request) string {
-	return rpc.ClientID(rpc.CallMetadataOf(peer.NewContext(context.Background(), &peer.Peer{Addr: remoteAddr(r.RemoteAddr)})), nil)
+	return rpc.ClientID(rpc.CallMetadataOf(httpapi.WithPeer(r)), nil)
 }
-
-// remoteAddr is the address from which an HTTP request has come.
-type remoteAddr string
-
-func (remoteAddr) Network() string  { return "tcp" }
-func (a remoteAddr) String() string { return string(a) }
 
 // CertificateOf returns the common name of the verified certificate with which a request was sent, "" if there is none.
 func CertificateOf(r *http.Request) string {
