@@ -62,7 +62,7 @@ COVERAGE ?= 75
 # The processor that `make static` builds for, as Go names it.
 GOARCH  ?= $(shell $(GO) env GOARCH)
 
-.PHONY: build static static-rocksdb release packages run cluster test race test-long asan cover etcdctl vet lint fuzz bench benchmarks floods bench-store profiles growth small-machines performance performance-page compat compat-cluster integration clients console kubernetes interchange crash copies migrate metamorphic robustness formation leases locks replace36 s3 versitygw backup bigdata sim surface e2e docs chart clean
+.PHONY: build static static-rocksdb release packages run cluster test race test-long asan cover etcdctl vet lint fuzz bench benchmarks floods bench-console bench-store profiles growth small-machines performance performance-page compat compat-cluster integration clients console kubernetes interchange crash copies migrate metamorphic robustness formation leases locks replace36 s3 versitygw backup bigdata sim surface e2e docs chart clean
 
 build: ## bin/dolmen, and bin/etcd, bin/etcdctl and bin/etcdutl as links to it
 	$(GO) build -buildvcs=auto -tags "$(TAGS)" -o $(OUT)/dolmen ./cmd/dolmen
@@ -197,6 +197,9 @@ bench: ## requests to Dolmen and to etcd, in turns: how many, at what cost, how 
 
 floods: ## whether a client that asks for far too much holds up others; half a minute
 	cd bench && $(GO) run ./floods
+
+bench-console: build ## the times of the console's pages with a million keys, and whether a busy console holds up other clients; under 3 minutes
+	cd bench && $(GO) run ./console -dolmen "$(abspath $(OUT))/dolmen" $(ARGS)
 
 bench-store: ## storage of each engine against etcd's, as packages and as servers; ARGS="-help" lists its flags
 	@mkdir -p $(OUT)
