@@ -248,6 +248,7 @@ func (l *loop) executeEffects(eff effects) {
 	l.succession.update(l.now, l.core.soft.Lead, l.core.term, l.core.applied.appliedTerm)
 	n.settledTerm.Store(l.succession.settled)
 	l.publishStatus()
+	n.inbox.setAwaitsCommit(l.core.soft.RaftState == raft.StateLeader && l.core.commit < l.core.appended)
 	if full := l.core.storage.unflushed > n.cfg.MaxUnflushedBytes; full != l.full {
 		l.full = full
 		n.inbox.setFull(full)

@@ -243,6 +243,7 @@ func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 	if len(msgs) == 0 {
 		return nil
 	}
+	w.inbox.beginWrite()
 	var hs *raftpb.HardState
 	var ents []*raftpb.Entry
 	for _, m := range msgs {
@@ -411,14 +412,16 @@ func (w *logWriter) recordWrite(ents []*raftpb.Entry) {
 		return
 	}
 	g.expected = len(ents)
+	queued := w.inbox.pendingProposals() // those that were deferred
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, m := range w.mu.msgs {
 		if m.GetCommit() >= ents[len(ents)-1].GetIndex() {
 			return // a majority of other members was faster: the clients have their answers, and the queued entries are their next requests
 		}
-		g.expected += len(m.GetEntries())
+		queued += len(m.GetEntries())
 	}
+	g.expected += queued
 }
 
 // countQueuedEntries returns the number of queued entries, or the largest number if something is queued that must not wait.

@@ -1,6 +1,7 @@
 package consensus
 
 import (
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -100,6 +101,58 @@ func TestNoGroup(t *testing.T) {
 		}, func(func()) {})
 		require.Greater(t, writes, 0.97*writeLimit)
 	})
+}
+
+// TestDeferredProposals: the proposals that arrive during a write share a turn of the loop.
+func TestDeferredProposals(t *testing.T) {
+	testWrites(t, func(t *testing.T, m *runningNode, writeTime time.Duration) {
+		const perWrite = 20
+		_, entries := measureWrites(m, writeTime, func(propose func()) {
+			for range writeLimit * perWrite / 2 {
+				propose()
+				time.Sleep(writeTime / perWrite)
+			}
+		}, func(func()) {})
+		require.EqualValues(t, writeLimit*perWrite/2, entries)
+		require.Less(t, float64(m.Counters().Turns.Load()), entries/2)
+	})
+}
+
+// TestSlowLeaderDefersNothing: if the followers' disks are faster, proposals reach them without waiting for the leader's write.
+func TestSlowLeaderDefersNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const writeTime = 50 * time.Millisecond
+		var slow atomic.Uint64
+		_, nodes := startThreeAs(t, func(cfg *Config) {
+			id := cfg.ID
+			cfg.Log = hookedLog{&fakeLog{}, func() {
+				if slow.Load() == id {
+					time.Sleep(writeTime)
+				}
+			}}
+		})
+		time.Sleep(3 * time.Second) // the election
+		synctest.Wait()
+		m := nodes[leader(t, nodes, 0)]
+		slow.Store(m.Status().ID)
+		for range 10 {
+			before := m.Status().Commit
+			require.NoError(t, m.Propose(Proposal{Data: []byte("x")}))
+			time.Sleep(writeTime / 20)
+			require.Equal(t, before+1, m.Status().Commit)
+		}
+	})
+}
+
+// hookedLog calls a function before each append.
+type hookedLog struct {
+	*fakeLog
+	before func()
+}
+
+func (l hookedLog) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
+	l.before()
+	return l.fakeLog.Append(hs, ents)
 }
 
 // TestRareRequests: a request that came during the write of another client's is rarely delayed, although the log writer cannot know that no third
