@@ -75,7 +75,7 @@ type History interface {
 // Options holds the limits of a hub. Zero fields get their defaults.
 type Options struct {
 	// RingBytes bounds the memory of the newest events, from which watchers that are slightly behind are served without
-	// reading the engine. Default 32 MiB.
+	// reading the engine; see also keptRevisions. Default 32 MiB.
 	RingBytes int
 	// QueueResponses and QueueBytes bound the responses queued on one stream. A watch whose response does not fit reads the
 	// history later, at its client's pace. The defaults are 128, as in etcd, and 4 MiB. A single response in an empty queue
@@ -129,6 +129,9 @@ const (
 	// scanFactor times BatchRevisions is how many revisions one step of a catch-up reads, so that a watch of a rarely
 	// changed key does not delay the others on its stream.
 	scanFactor = 10
+	// keptRevisions is how many dispatched revisions the ring keeps while no watcher catches up. They serve watches that begin at a recent
+	// revision. With small values, a full ring has ten times as many, which every garbage collection would scan.
+	keptRevisions = 4096
 )
 
 // Hub delivers events to all watches of a member. Each event is delivered exactly once because of one rule: every watcher
@@ -215,8 +218,11 @@ func (h *Hub) dispatchPublished(ctx context.Context) error {
 	from := h.dispatchedTo() + 1
 	for ctx.Err() == nil {
 		groups, low, high := h.ring.read(from, maxDispatchRevisions, buf[:0])
-		if from > high {
-			return nil // everything is dispatched
+		if from > high { // everything is dispatched
+			if h.stats.slow.Load() == 0 {
+				h.ring.dropBelow(from - keptRevisions)
+			}
+			return nil
 		}
 		var last int64 // the revision up to which groups has all events
 		switch {

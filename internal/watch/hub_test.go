@@ -35,6 +35,37 @@ func TestUnwatchedEventsAreNotKept(t *testing.T) {
 	}
 }
 
+// TestRingKeepsWhatIsNeeded: the ring keeps more than keptRevisions only for a watcher that catches up.
+func TestRingKeepsWhatIsNeeded(t *testing.T) {
+	past := newHistory()
+	hub := New(past, Options{})
+	publish := func(revisions int) (kept int64) {
+		for range revisions {
+			events := past.commit("k=v")
+			hub.Publish(events, past.current)
+		}
+		if err := hub.dispatchPublished(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		_, low, high := hub.ring.read(0, 0, nil)
+		return high - low + 1
+	}
+	if kept := publish(keptRevisions + 10); kept != keptRevisions {
+		t.Errorf("%d revisions without a watcher", kept)
+	}
+	stream := hub.NewStream()
+	if err := stream.Create(t.Context(), CreateRequest{Key: []byte("k")}); err != nil {
+		t.Fatal(err)
+	}
+	if kept := publish(keptRevisions); kept != 2*keptRevisions {
+		t.Errorf("%d revisions with a watcher whose client reads nothing", kept)
+	}
+	stream.Close()
+	if kept := publish(1); kept != keptRevisions {
+		t.Errorf("%d revisions after the watcher has ended", kept)
+	}
+}
+
 // TestCatchingUpWhileTheHubReads: a watcher that catches up while the hub reads a newer revision for the live watchers still
 // gets the events of that revision.
 func TestCatchingUpWhileTheHubReads(t *testing.T) {

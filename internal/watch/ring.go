@@ -78,6 +78,15 @@ func (r *ring) append(events []Event, high int64) {
 	}
 }
 
+// dropBelow removes the revisions below rev.
+func (r *ring) dropBelow(rev int64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if n := min(rev, r.mu.high+1) - r.mu.low; n > 0 {
+		r.dropOldest(int(n))
+	}
+}
+
 // dropOldest removes the oldest n groups.
 func (r *ring) dropOldest(n int) {
 	for i := r.mu.head; i < r.mu.head+n; i++ {
