@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"os"
 	"strings"
 
@@ -153,6 +154,7 @@ func (s orderedFS) Remove(name string) error {
 	if s.retainer == nil {
 		return s.FS.Remove(name)
 	}
+	_ = files.OS().DropCache(name, math.MaxInt64) // only a copy of the directory may still read the file; after an error it stays cached
 	return s.retainFile(name)
 }
 
