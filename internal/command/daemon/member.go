@@ -22,6 +22,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/machine"
+	"github.com/dolmen-io/dolmen/internal/machine/sysmon"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -212,6 +213,9 @@ func newOpener(newConsole host.NewConsole) opener {
 // openMember starts the member that the configuration describes.
 func openMember(ctx context.Context, cfg *config.Config, lg *zap.Logger, newConsole host.NewConsole) (runningMember, error) {
 	machine.RaiseGOMAXPROCS()
+	if err := sysmon.Throttle(); err != nil {
+		lg.Debug("failed to throttle the monitor thread of Go; writes take more processor time", zap.Error(err))
+	}
 	tuneMemory(cfg, machine.ReadMemory(os.DirFS("/")), os.Environ(), lg)
 	if cfg.MemoryMlock {
 		if err := machine.LockMemory(); err != nil {
@@ -265,9 +269,9 @@ const (
 	// minMemoryLimit is the lowest limit, in bytes. With a limit that the heap cannot meet, the collector would run all the time.
 	minMemoryLimit = 64 << 20
 	// garbageShare is the part of the memory budget that may always be garbage: an eighth, but at most maxGarbage bytes. With 100,000 keys
-	// the collector then runs once in 30,000 puts.
+	// the collector then runs once in 20,000 puts.
 	garbageShare = 8
-	maxGarbage   = 64 << 20
+	maxGarbage   = 32 << 20
 )
 
 // memoryLimit returns the limit for Go's heap in bytes: the memory of the process without the part that the engine uses outside the heap.
