@@ -59,10 +59,18 @@ BASE    ?= 14475ba
 # The least statement coverage of a package, in percent.
 COVERAGE ?= 75
 
+# The profile with which the compiler optimizes releases and the program of `make bench`. It is not named default.pgo, because tests and linters
+# would then compile every package twice.
+PGO     ?= cmd/dolmen/cpu.pgo
+
 # The processor that `make static` builds for, as Go names it.
 GOARCH  ?= $(shell $(GO) env GOARCH)
 
+<<<<<<< Updated upstream
 .PHONY: build static static-rocksdb release packages run cluster test race test-long asan cover etcdctl vet lint fuzz bench benchmarks floods bench-console bench-store profiles growth small-machines performance performance-page compat compat-cluster integration clients console kubernetes interchange crash copies migrate metamorphic robustness formation leases locks replace36 s3 versitygw backup bigdata sim surface e2e docs chart clean
+=======
+.PHONY: build static static-rocksdb release packages run cluster test race test-long asan cover etcdctl vet lint fuzz bench benchmarks floods bench-store profiles pgo growth small-machines performance performance-page compat compat-cluster integration clients console kubernetes interchange crash copies migrate metamorphic robustness formation leases locks replace36 s3 versitygw backup bigdata sim surface e2e docs chart clean
+>>>>>>> Stashed changes
 
 build: ## bin/dolmen, and bin/etcd, bin/etcdctl and bin/etcdutl as links to it
 	$(GO) build -buildvcs=auto -tags "$(TAGS)" -o $(OUT)/dolmen ./cmd/dolmen
@@ -71,12 +79,12 @@ build: ## bin/dolmen, and bin/etcd, bin/etcdctl and bin/etcdutl as links to it
 # What is not the same for every machine stays out of the file: paths, the linker's identity, the C library. Time zones are in it, for images
 # that have no files of them. The etcd package's variable is what the line of a start shows as git-sha.
 static: ## bin/static/dolmen for Linux on GOARCH, without the C library: the same bytes from the same commit
-	CGO_ENABLED=0 GOOS=linux GOARCH=$(GOARCH) $(GO) build -trimpath -buildvcs=auto -tags timetzdata \
+	CGO_ENABLED=0 GOOS=linux GOARCH=$(GOARCH) $(GO) build -trimpath -buildvcs=auto -pgo=$(PGO) -tags timetzdata \
 		-ldflags "$(STATIC_LDFLAGS)" -o $(OUT)/static/dolmen ./cmd/dolmen
 
 # RocksDB and the C library are linked into the program, so that it runs on every distribution. Pebble brings zstd.
 static-rocksdb: ## bin/static/dolmen with the rocksdb engine, for this machine's processor; needs Debian's static libraries, and minutes
-	CGO_ENABLED=1 $(GO) build -trimpath -buildvcs=auto -tags timetzdata,netgo,osusergo,rocksdb \
+	CGO_ENABLED=1 $(GO) build -trimpath -buildvcs=auto -pgo=$(PGO) -tags timetzdata,netgo,osusergo,rocksdb \
 		-ldflags "$(STATIC_LDFLAGS) -linkmode=external -extldflags '-static -lsnappy -lz -lbz2 -llz4'" -o $(OUT)/static/dolmen ./cmd/dolmen
 
 STATIC_LDFLAGS = -s -w -buildid= -X go.etcd.io/etcd/api/v3/version.GitSHA=$$(git rev-parse --short=7 HEAD 2>/dev/null || echo unknown)
@@ -193,7 +201,8 @@ JSON    ?=
 bench: ## requests to Dolmen and to etcd, in turns: how many, at what cost, how fast; about 30 minutes; ARGS="-help" lists its flags
 	@mkdir -p $(OUT)
 	cd bench && $(GO) build -o ../$(OUT)/bench-requests ./requests
-	$(OUT)/bench-requests -json $(or $(JSON),$(OUT)/bench-requests.json) $(ARGS)
+	$(GO) build -pgo=$(PGO) -o $(OUT)/bench-dolmen ./cmd/dolmen
+	$(OUT)/bench-requests -dolmen $(OUT)/bench-dolmen -json $(or $(JSON),$(OUT)/bench-requests.json) $(ARGS)
 
 floods: ## whether a client that asks for far too much holds up others; half a minute
 	cd bench && $(GO) run ./floods
@@ -209,6 +218,10 @@ bench-store: ## storage of each engine against etcd's, as packages and as server
 profiles: ## how our server's processor time of a request divides among its parts, for docs/performance.md; about a minute
 	@$(MAKE) bench JSON=$(OUT)/profiles.json ARGS="-subjects dolmen -scenarios put,get,txn,page,watch -rounds 1 -time 5s \
 		-profile $(OUT)/profiles -parts docs/performance/profiles.json"
+
+pgo: ## records the profile PGO anew, which is due when the way of frequent requests has changed; about two minutes
+	@$(MAKE) bench PGO=off JSON=$(OUT)/pgo.json ARGS="-subjects dolmen -rounds 1 -time 4s -open 0 -profile $(OUT)/profiles -pgo $(PGO) \
+		-scenarios put,get,txn,page,put-tls,get-tls,put-15k,watch,delete,keep-alive,put-compaction,put-3,get-3"
 
 performance: ## the figures of docs/performance.md and docs/performance-storage.md, measured anew on this machine, which should do nothing else; about an hour
 	@$(MAKE) bench-store JSON=docs/performance/storage.json

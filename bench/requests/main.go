@@ -47,7 +47,7 @@ type options struct {
 	address              string
 	dir                  string
 	json                 string
-	profile, parts       string
+	profile, parts, pgo  string
 	dolmen, before, etcd string
 }
 
@@ -89,6 +89,7 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 	f.StringVar(&o.json, "json", o.json, "the file that the report is written to, besides the table on standard output")
 	f.StringVar(&o.profile, "profile", o.profile, "a directory for processor profiles of the servers; they cost some time")
 	f.StringVar(&o.parts, "parts", o.parts, "the file that gets how the time of our server divides, by its profiles; not of three members")
+	f.StringVar(&o.pgo, "pgo", o.pgo, "the file that gets all profiles of our server, merged for the compiler")
 	f.StringVar(&o.dolmen, "dolmen", o.dolmen, "our program; it is built if empty")
 	f.StringVar(&o.etcd, "etcd", o.etcd, "etcd's program; it is built if empty")
 }
@@ -128,6 +129,11 @@ func run(ctx context.Context, o options) (err error) {
 			return err
 		}
 	}
+	if o.pgo != "" {
+		if err := b.writeCompilerProfile(); err != nil {
+			return err
+		}
+	}
 	return b.report.Print(os.Stdout)
 }
 
@@ -141,8 +147,8 @@ func (o *options) validate() error {
 	if o.address != "" && len(o.subjects) != 1 {
 		return errors.New("say with -subjects which server has the address")
 	}
-	if o.parts != "" && (o.profile == "" || o.address != "" || !slices.Contains(o.subjects, ours)) {
-		return errors.New("-parts needs -profile, and our server as one that the run starts")
+	if (o.parts != "" || o.pgo != "") && (o.profile == "" || o.address != "" || !slices.Contains(o.subjects, ours)) {
+		return errors.New("-parts and -pgo need -profile, and our server as one that the run starts")
 	}
 	var err error
 	o.profile, err = measure.MakeDirectory(o.profile)

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -38,6 +39,53 @@ func (b *bench) profilePath(s *scenario, subject string, round int) string {
 	return filepath.Join(b.profile, fmt.Sprintf("%s-%s-%d.cpu", s.name, subject, round+1))
 }
 
+// readProfiles returns Dolmen's profiles of all rounds of a scenario.
+func (b *bench) readProfiles(s *scenario) (profiles []*profile.Profile, err error) {
+	for round := range b.rounds {
+		text, err := os.ReadFile(b.profilePath(s, ours, round))
+		if err != nil {
+			return nil, err
+		}
+		p, err := profile.ParseData(text)
+		if err != nil {
+			return nil, fmt.Errorf("read the profile of %s: %w", s.name, err)
+		}
+		profiles = append(profiles, p)
+	}
+	return profiles, nil
+}
+
+// writeCompilerProfile merges Dolmen's profiles of all scenarios into one for profile-guided optimization. It omits the paths of this machine, which
+// the compiler does not need.
+func (b *bench) writeCompilerProfile() error {
+	var all []*profile.Profile
+	for _, s := range scenarios() {
+		if b.report.FindRow(cpuGroup, s.title) == nil {
+			continue
+		}
+		profiles, err := b.readProfiles(&s)
+		if err != nil {
+			return err
+		}
+		all = append(all, profiles...)
+	}
+	merged, err := profile.Merge(all)
+	if err != nil {
+		return fmt.Errorf("merge the profiles: %w", err)
+	}
+	for _, m := range merged.Mapping {
+		m.File = ""
+	}
+	for _, f := range merged.Function {
+		f.Filename = ""
+	}
+	var encoded bytes.Buffer
+	if err := merged.Write(&encoded); err != nil {
+		return err
+	}
+	return os.WriteFile(b.pgo, encoded.Bytes(), 0o644)
+}
+
 // writeDivision writes the division of the processor time of Dolmen's requests. It omits scenarios with three members, for which
 // only one member has a profile.
 func (b *bench) writeDivision() error {
@@ -47,17 +95,9 @@ func (b *bench) writeDivision() error {
 		if row == nil || s.servers.members > 0 {
 			continue
 		}
-		var profiles []*profile.Profile
-		for round := range b.rounds {
-			text, err := os.ReadFile(b.profilePath(&s, ours, round))
-			if err != nil {
-				return err
-			}
-			p, err := profile.ParseData(text)
-			if err != nil {
-				return fmt.Errorf("read the profile of %s: %w", s.name, err)
-			}
-			profiles = append(profiles, p)
+		profiles, err := b.readProfiles(&s)
+		if err != nil {
+			return err
 		}
 		each, _ := row.Median(ours)
 		divided, err := parts.DivideTime(s.title, each, profiles...)

@@ -129,7 +129,7 @@ func reproduceCommand(args []string) string {
 			i++
 			value = args[i]
 		}
-		if !slices.Contains([]string{"json", "dir", "dolmen", "before", "etcd", "profile", "parts"}, name) {
+		if !slices.Contains([]string{"json", "dir", "dolmen", "before", "etcd", "profile", "parts", "pgo"}, name) {
 			if strings.Contains(value, " ") {
 				value = "'" + value + "'"
 			}

@@ -122,7 +122,7 @@ func TestSubjectOrder(t *testing.T) {
 	}
 }
 
-// The time of a request is divided in proportion to the profiles of all rounds.
+// The time of a request is divided in proportion to the profiles of all rounds. The compiler gets these profiles without paths.
 func TestDivide(t *testing.T) {
 	o := defaultOptions()
 	o.rounds, o.profile, o.parts = 2, t.TempDir(), filepath.Join(t.TempDir(), "parts.json")
@@ -130,10 +130,11 @@ func TestDivide(t *testing.T) {
 	put := &scenarios()[0]
 	for round, name := range []string{"syscall.write", "runtime.gcBgMarkWorker"} {
 		b.report.Add(cpuGroup, ours, measure.Figure{Name: put.title, Value: 20})
-		f := &profile.Function{ID: 1, Name: name}
+		f := &profile.Function{ID: 1, Name: name, Filename: "/home/user/file.go"}
 		l := &profile.Location{ID: 1, Line: []profile.Line{{Function: f}}}
 		p := &profile.Profile{
 			SampleType: []*profile.ValueType{{Type: "samples", Unit: "count"}}, Function: []*profile.Function{f}, Location: []*profile.Location{l},
+			PeriodType: &profile.ValueType{Type: "cpu"}, Mapping: []*profile.Mapping{{ID: 1, File: "/home/user/dolmen"}},
 			Sample: []*profile.Sample{{Value: []int64{int64(1 + 2*round)}, Location: []*profile.Location{l}}},
 		}
 		out, err := os.Create(b.profilePath(put, ours, round))
@@ -145,6 +146,15 @@ func TestDivide(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, r.Scenarios, 1)
 	require.Contains(t, r.Scenarios[0].Parts, parts.Part{Name: "garbage collection", Share: 0.75, Microseconds: 15})
+
+	b.pgo = filepath.Join(t.TempDir(), "cpu.pgo")
+	require.NoError(t, b.writeCompilerProfile())
+	text, err := os.ReadFile(b.pgo)
+	require.NoError(t, err)
+	merged, err := profile.ParseData(text)
+	require.NoError(t, err)
+	require.Len(t, merged.Sample, 2)
+	require.NotContains(t, merged.String(), "/home")
 }
 
 // liar is a server with a thousand keys whose responses can be made wrong.
