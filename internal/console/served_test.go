@@ -113,8 +113,14 @@ func enableUsers(t *testing.T, c *clientv3.Client) {
 	require.NoError(t, err)
 }
 
+// reply is a response without its body.
+type reply struct {
+	StatusCode int
+	Header     http.Header
+}
+
 // request sends a request with headers, which come in pairs of name and value.
-func (b *browser) request(method, address, body string, headers ...string) (*http.Response, string) {
+func (b *browser) request(method, address, body string, headers ...string) (reply, string) {
 	req, err := http.NewRequest(method, b.base+address, strings.NewReader(body))
 	require.NoError(b.t, err)
 	for i := 0; i < len(headers); i += 2 {
@@ -126,7 +132,7 @@ func (b *browser) request(method, address, body string, headers ...string) (*htt
 	text, err := io.ReadAll(res.Body)
 	require.NoError(b.t, err)
 	require.NoError(b.t, res.Body.Close())
-	return res, string(text)
+	return reply{res.StatusCode, res.Header}, string(text)
 }
 
 // TestServedCertificates: a browser has the rights of its own certificate, and never those of a member's. The members have different transports.
