@@ -77,7 +77,7 @@ document.querySelectorAll('a[data-auto], [data-auto] .next').forEach(link => lin
 if (location.search.includes('&reveal=')) history.replaceState(null, '', location.search.replace(/&reveal=[^&]*/, ''));
 
 document.addEventListener('focusin', event => {
-  if (event.target.matches('.command input')) event.target.select();
+  if (event.target.matches('.command input, #search')) event.target.select();
 });
 
 // "/" goes to the search, and the arrows move through lists of keys.

@@ -3,178 +3,82 @@
 package browser
 
 import (
-	"bufio"
-	"context"
-	"flag"
 	"fmt"
-	"os"
-	"os/exec"
-	"path/filepath"
+	"net/url"
 	"strings"
-	"sync"
-	"syscall"
 	"testing"
 	"time"
 
-	"github.com/chromedp/cdproto/runtime"
-	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-var shots = flag.String("shots", "", "directory for screenshots")
-
-// patience is how long a page may take on a busy machine.
-const patience = 20 * time.Second
-
-// browser is a tab of Chromium.
-type browser struct {
-	ctx  context.Context
-	t    *testing.T
-	base string // the address of the console
+// walk is the visit of one user to the console of one cluster.
+type walk struct {
+	*browser
+	client           *clientv3.Client // of root
+	user             string
+	isRoot, isDolmen bool
 }
 
-// do runs actions, such as a click.
-func (b *browser) do(actions ...chromedp.Action[chromedp.Void]) {
-	b.t.Helper()
-	ctx, cancel := context.WithTimeout(b.ctx, patience)
-	defer cancel()
-	require.NoError(b.t, chromedp.Do(ctx, actions...))
-}
-
-// open opens a page of the console.
-func (b *browser) open(address string) {
-	b.t.Helper()
-	b.do(chromedp.Navigate(b.base + address))
-}
-
-// await waits until an expression of JavaScript is true.
-func (b *browser) await(expression string) {
-	b.t.Helper()
-	require.Eventually(b.t, func() bool {
-		isTrue, err := chromedp.Run(b.ctx, chromedp.Evaluate[bool](expression)) // it fails while a page is replaced
-		return err == nil && isTrue
-	}, patience, 20*time.Millisecond, expression)
-}
-
-// click waits for an element, and clicks it.
-func (b *browser) click(selector string) {
-	b.t.Helper()
-	b.await(`(element => { element?.click(); return element !== null; })(document.querySelector('` + selector + `'))`)
-}
-
-func (b *browser) shoot(name string) {
-	if *shots == "" {
-		return
-	}
-	image, err := chromedp.Run(b.ctx, chromedp.CaptureScreenshot())
-	require.NoError(b.t, err)
-	require.NoError(b.t, os.MkdirAll(*shots, 0o755))
-	require.NoError(b.t, os.WriteFile(filepath.Join(*shots, filepath.Base(b.t.Name())+"-"+name+".png"), image, 0o644))
-}
-
-// startConsole runs a console until the test ends, and returns the address that it prints.
-func startConsole(t *testing.T, endpoint string) string {
-	dolmen, err := harness.DolmenPath()
-	require.NoError(t, err)
-	cmd := exec.Command(dolmen, "console", "--endpoints", endpoint, "--listen=127.0.0.1:0")
-	out, err := cmd.StdoutPipe()
-	require.NoError(t, err)
-	require.NoError(t, cmd.Start())
-	t.Cleanup(func() {
-		require.NoError(t, cmd.Process.Signal(syscall.SIGTERM))
-		require.NoError(t, cmd.Wait())
-	})
-	lines := bufio.NewScanner(out)
-	for lines.Scan() {
-		if address := strings.TrimSpace(lines.Text()); strings.HasPrefix(address, "http://") {
-			return address
-		}
-	}
-	require.Fail(t, "the console printed no address")
-	return ""
-}
-
-// startBrowser opens the printed address. It fails the test if a page has an error of JavaScript.
-func startBrowser(t *testing.T, address string) *browser {
-	base, _, _ := strings.Cut(address, "?")
-	options := append(chromedp.DefaultExecAllocatorOptions[:], chromedp.WindowSize(1000, 640), chromedp.Flag("disable-quic", true),
-		chromedp.Flag("disable-component-update", true), chromedp.Flag("host-resolver-rules", "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"))
-	if os.Geteuid() == 0 {
-		options = append(options, chromedp.NoSandbox) // Chromium does not start as root otherwise
-	}
-	allocator, end := chromedp.NewExecAllocator(context.Background(), options...)
-	var mu sync.Mutex
-	var faults []string
-	ctx, closeTab := chromedp.NewContext(allocator, chromedp.WithListener(func(event any) {
-		if e, ok := event.(*runtime.EventExceptionThrown); ok {
-			mu.Lock()
-			defer mu.Unlock()
-			faults = append(faults, fmt.Sprintf("%+v", e.ExceptionDetails))
-		}
-	}))
-	t.Cleanup(func() {
-		closeTab()
-		end()
-		mu.Lock()
-		defer mu.Unlock()
-		require.Empty(t, faults)
-	})
-	b := &browser{ctx: ctx, t: t, base: base}
-	require.NoError(t, chromedp.Do(ctx, chromedp.Navigate(address))) // the first call starts Chromium, which ends with the context
-	return b
-}
-
-// TestConsole does what docs/console.md describes, as a user with one prefix and as root.
+// TestConsole does what docs/console.md describes, as root and as a user that may read one prefix.
 func TestConsole(t *testing.T) {
-	for _, kind := range []harness.Kind{harness.Dolmen, harness.Etcd} {
-		t.Run(kind.String(), func(t *testing.T) {
-			// Unlike the member of harness.Start, this one advertises its own address. The page about the cluster asks the advertised addresses.
-			server := harness.StartCluster(t, kind, 1, harness.ClusterOptions{}).Members[0]
-			c, err := clientv3.New(clientv3.Config{Endpoints: []string{server.Endpoint()}})
-			require.NoError(t, err)
-			defer func() { require.NoError(t, c.Close()) }()
-			fill(t, c)
-			b := startBrowser(t, startConsole(t, server.Endpoint()))
+	for _, c := range []struct {
+		name     string
+		kind     harness.Kind
+		isServed bool // by the member, and not by "dolmen console"
+	}{{"dolmen", harness.Dolmen, false}, {"member", harness.Dolmen, true}, {"etcd", harness.Etcd, false}} {
+		for _, user := range []string{"root", "alice"} {
+			t.Run(c.name+"/"+user, func(t *testing.T) {
+				w := &walk{user: user, isRoot: user == "root", isDolmen: c.kind == harness.Dolmen}
+				var options harness.ClusterOptions
+				if w.isDolmen {
+					options.Args = []string{"--backup-to=file://" + t.TempDir(), "--console=write"}
+				}
+				// Unlike the member of harness.Start, this one advertises its own address. The page about the cluster asks the advertised addresses.
+				endpoint := harness.StartCluster(t, c.kind, 1, options).Members[0].Endpoint()
+				w.client = addUsers(t, endpoint)
+				address := &url.URL{Scheme: "http", Host: endpoint, Path: "/console/"}
+				if !c.isServed {
+					address = startConsole(t, endpoint)
+				}
+				w.browser = startBrowser(t, address)
+				w.visitAll()
+			})
+		}
+	}
+}
 
-			signIn := func(name string) {
-				b.await(`(form => {
-					if (!form) return false;
-					[form.elements.name.value, form.elements.password.value] = ['` + name + `', 'secret'];
-					form.requestSubmit();
-					return true;
-				})(document.querySelector('form[action=sign-in]'))`)
-				b.await(`document.querySelector('.user b')?.textContent === '` + name + `'`)
-			}
-			signIn("alice")
-			b.await(`document.body.innerText.includes('Your roles let you read /app/*')`)
-			b.shoot("limited")
-			b.click(`.user button`)
-			signIn("root")
-			walkTree(b)
-			editValue(b)
-			watchChanges(b)
-
-			b.open("cluster")
-			b.await(`document.querySelector('table').innerText.includes('leader') && !document.body.innerText.includes('does not answer')`)
-			b.shoot("cluster")
-			b.open("users")
-			b.await(`document.querySelector('main').innerText.includes('alice')`)
+func (w *walk) visitAll() {
+	w.fill()
+	w.signIn()
+	user := w.t
+	for _, task := range []struct {
+		name string
+		do   func()
+	}{
+		{"tree", w.walkTree}, {"search", w.search}, {"values", w.readValues}, {"odd", w.readOddValues}, {"versions", w.readVersions},
+		{"live", w.watchChanges}, {"edit", w.edit}, {"cluster", w.readCluster}, {"look", w.changeLook},
+	} {
+		user.Run(task.name, func(t *testing.T) {
+			w.t = t
+			task.do()
 		})
 	}
+	w.t = user
+	w.press("Sign out")
+	w.see("h1", "Sign in")
 }
 
-// fill writes keys, and turns authentication on.
-func fill(t *testing.T, c *clientv3.Client) {
-	ops := []clientv3.Op{clientv3.OpPut("/app/config", "\nfirst\n\n<b>\n"), clientv3.OpPut("/db/a", ""), clientv3.OpPut("/app/<script>throw 1</script>", "\xff\x00")}
-	for i := range 110 {
-		ops = append(ops, clientv3.OpPut(fmt.Sprintf("/many/%03d", i), ""))
-	}
-	_, err := c.Txn(t.Context()).Then(ops...).Commit()
+// addUsers turns authentication on, and returns a client of root. The user alice may read /prod/.
+func addUsers(t *testing.T, endpoint string) *clientv3.Client {
+	c, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}})
 	require.NoError(t, err)
+	defer c.Close()
 	for _, name := range []string{"root", "alice"} {
 		_, err := c.UserAdd(t.Context(), name, "secret")
 		require.NoError(t, err)
@@ -183,59 +87,325 @@ func fill(t *testing.T, c *clientv3.Client) {
 		_, err = c.UserGrantRole(t.Context(), name, name)
 		require.NoError(t, err)
 	}
-	_, err = c.RoleGrantPermission(t.Context(), "alice", "/app/", "/app0", clientv3.PermissionType(clientv3.PermReadWrite))
+	_, err = c.RoleGrantPermission(t.Context(), "alice", "/prod/", "/prod0", clientv3.PermissionType(clientv3.PermRead))
 	require.NoError(t, err)
 	_, err = c.AuthEnable(t.Context())
 	require.NoError(t, err)
+	root, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, Username: "root", Password: "secret"})
+	require.NoError(t, err)
+	t.Cleanup(func() { root.Close() })
+	return root
 }
 
-// walkTree opens folders with the keyboard, and loads a second page in place.
-func walkTree(b *browser) {
-	b.open("keys")
-	b.await(`document.querySelector('.tree summary') !== null`)
-	b.do(chromedp.KeyEvent(kb.ArrowDown), chromedp.KeyEvent(kb.ArrowRight))
-	b.await(`document.querySelectorAll('.tree ul summary').length === 3`)
-	b.do(chromedp.KeyEvent(kb.ArrowDown), chromedp.KeyEvent(kb.ArrowRight))
-	b.await(`document.querySelector('.tree ul ul').innerText.includes('config')`)
-	b.await(`performance.getEntriesByType('resource').every(r => r.name.startsWith(location.origin))`) // and nothing from the internet
-	b.shoot("tree")
-	b.do(chromedp.KeyEvent("/"))
-	b.await(`document.activeElement.id === 'search'`)
-	b.open("keys?prefix=/many/")
-	b.click(`.more a`)
-	b.await(`document.querySelectorAll('.tree .key').length === 110`)
+func field(number protowire.Number, parts ...string) string {
+	return string(protowire.AppendString(protowire.AppendTag(nil, number, protowire.BytesType), strings.Join(parts, "")))
 }
 
-// editValue adds a line to a value. All other characters stay the same.
-func editValue(b *browser) {
-	b.open("edit?key=/app/config")
-	b.await(`document.querySelector('textarea').value === '\nfirst\n\n<b>\n'`)
-	b.await(`(document.querySelector('textarea').value += 'last') !== ''`)
-	b.click(`form.edit button`)
-	b.await(`document.querySelector('pre')?.textContent === '+last'`)
-	b.shoot("difference")
-	b.click(`form.edit button`)
-	b.await(`document.querySelectorAll('.version').length === 2`)
-	b.shoot("versions")
-	b.open("edit?key=/app/config")
-	b.await(`document.querySelector('textarea').value === '\nfirst\n\n<b>\nlast'`)
+// newObject returns an object in the namespace shop, as the API server of Kubernetes stores it.
+func newObject(apiVersion, kind, name string, fields ...string) string {
+	return "k8s\x00" + field(1, field(1, apiVersion), field(2, kind)) + field(2, field(1, field(1, name), field(3, "shop"))+strings.Join(fields, ""))
 }
 
-// watchChanges looks at the live view of a prefix, while another page writes.
-func watchChanges(b *browser) {
-	b.open("live?prefix=/app/")
-	b.await(`document.querySelector('#state').textContent === 'Waiting for changes'`)
-	write := func(key string) {
-		b.await(`!!fetch('edit', {method: 'POST', body: new URLSearchParams({key: '` + key + `', value: 'a <i>value</i>', revision: 0, write: 'yes'})})`)
+func newDeployment(replicas byte, image string) string {
+	container := field(2, field(1, "web"), field(2, image), field(8, field(1, field(1, "memory"), field(2, field(1, "512Mi")))))
+	return newObject("apps/v1", "Deployment", "web", field(2, "\x08"+string(replicas), field(3, field(2, container))))
+}
+
+func newSecret(password string) string {
+	return newObject("v1", "Secret", "db", field(2, field(1, "password"), field(2, password)))
+}
+
+const (
+	configKey, config = "/prod/app/config", "\nfirst\n\n<b>\n"
+	deploymentKey     = "/prod/registry/deployments/shop/web"
+	secretKey         = "/prod/registry/secrets/shop/db"
+	secretValue       = "aHVudGVy" // "hunter" in base64
+	markup            = `</pre></textarea><script>throw 1</script><img src=x onerror="throw 2">`
+)
+
+// oddValues are keys and values that pages must show as text, with the name and the text that they show.
+var oddValues = []struct{ key, value, name, text string }{
+	{"<i>\"&amp;'", markup, "<i>\"&amp;'", markup},
+	{"control\x1b\n\u202e", "a\x00\x1b[31m\u202eb", `"control\x1b\n\u202e"`, "a\uFFFD\uFFFD[31m\uFFFDb"},
+	{"invalid\xff", "a\xff\xfeb", `"invalid\xff"`, "a\uFFFD\uFFFDb"},
+	{"large", strings.Repeat("1 MiB of <text>\n", 1<<16), "large", strings.Repeat("1 MiB of <text>\n", 1<<16)},
+}
+
+func (w *walk) put(key, value string, options ...clientv3.OpOption) {
+	w.t.Helper()
+	_, err := w.client.Put(w.t.Context(), key, value, options...)
+	require.NoError(w.t, err)
+}
+
+// fill writes keys. They contain "needle" in /prod/many/ and in /test/, which alice may not read.
+func (w *walk) fill() {
+	for first := 0; first < 300; first += 100 {
+		var ops []clientv3.Op
+		for i := first; i < first+100; i++ {
+			ops = append(ops, clientv3.OpPut(fmt.Sprintf("/prod/many/%03d", i), []string{"a needle in hay", "hay"}[i%2]))
+		}
+		_, err := w.client.Txn(w.t.Context()).Then(ops...).Commit()
+		require.NoError(w.t, err)
 	}
-	write("/app/1")
-	b.await(`document.querySelectorAll('#live li').length === 1 && document.querySelector('#live i') === null`)
-	b.click(`#pause`)
-	write("/app/2")
-	b.await(`document.querySelectorAll('#live li').length === 1`)
-	b.click(`#pause`)
-	b.await(`document.querySelector('#filter').focus() === undefined`)
-	b.do(chromedp.KeyEvent("app/2"))
-	b.await(`[...document.querySelectorAll('#live li')].filter(row => row.checkVisibility()).length === 1`)
-	b.shoot("live")
+	for _, odd := range oddValues {
+		w.put("/prod/odd/"+odd.key, odd.value)
+	}
+	lease, err := w.client.Grant(w.t.Context(), 3600)
+	require.NoError(w.t, err)
+	w.put(configKey, config, clientv3.WithLease(lease.ID))
+	for _, kv := range [][2]string{
+		{"/test/a", "needle"}, {"/prod/app/limits", `{"rate":100,"hosts":["a","b"]}`}, {"/prod/app/gone", "old value"},
+		{deploymentKey, newDeployment(2, "shop/web:1.4")}, {deploymentKey, newDeployment(2, "shop/web:1.5")}, {deploymentKey, newDeployment(6, "shop/web:1.5")},
+		{secretKey, newSecret("hunter1")}, {secretKey, newSecret("hunter2")}, {"/prod/registry/secrets/shop/tls", "k8s:enc:aescbc:v1:key1:\xff\x00"},
+	} {
+		w.put(kv[0], kv[1])
+	}
+	_, err = w.client.Delete(w.t.Context(), "/prod/app/gone")
+	require.NoError(w.t, err)
+}
+
+func (w *walk) signIn() {
+	w.await(`document.activeElement.name === 'name'`)
+	w.shoot("sign-in")
+	w.keys(w.user + kb.Tab + "secret" + kb.Enter)
+	w.see(".user b", w.user)
+	w.await(`document.body.innerText.includes('Your roles let you read: /prod/*') === %v`, !w.isRoot)
+	w.keys(kb.Tab)
+	w.see(":focus", "Go to the content")
+	if !w.isRoot {
+		w.open("key?key=/test/a")
+		w.see(".error", "permission denied")
+		w.shoot("denied")
+	}
+}
+
+// walkTree opens folders, counts keys, and loads further pages in place.
+func (w *walk) walkTree() {
+	w.open("keys?prefix=/prod/")
+	w.keys(kb.ArrowDown + kb.ArrowRight)
+	w.see(".tree ul", "config")
+	w.keys(strings.Repeat(kb.ArrowDown, 3) + kb.Tab + kb.Tab + kb.Enter) // the folder many/, its link, and the link that counts
+	w.see("summary", "Keys: 300 · 6.9 kB")
+	w.focus("summary a", "odd/")
+	w.keys(kb.ArrowRight)
+	w.see(".tree ul", "large")
+	w.await(`performance.getEntriesByType('resource').every(r => r.name.startsWith(%q))`, w.proxy.base) // and nothing from the internet
+	w.shoot("tree")
+	w.hit("/", "/", 191)
+	w.await(`document.activeElement.id === 'search'`)
+	w.keys("/prod/many/" + kb.Enter)
+	w.count(".tree .key", 100)
+	w.press("More")
+	w.count(".tree .key", 200)
+	w.see(":focus", "100")
+	w.await(`document.querySelector('footer input').value.startsWith('dolmen ctl get --prefix')`)
+}
+
+// search stops a search, and continues it to the end.
+func (w *walk) search() {
+	w.proxy.holdsScans.Store(true)
+	w.open("keys")
+	w.press("Search here")
+	w.await(`document.activeElement.name === 'text'`)
+	w.keys("NEEDLE" + kb.Enter)
+	w.count("progress", 1)
+	require.Eventually(w.t, func() bool { return w.proxy.held.Load() == 1 }, patience, 10*time.Millisecond)
+	w.shoot("search")
+	w.press("Stop")
+	require.Eventually(w.t, func() bool { return w.proxy.held.Load() == 0 }, patience, 10*time.Millisecond, "the browser cancels its request")
+	w.see(":focus", "Continue")
+	w.proxy.holdsScans.Store(false)
+	w.keys(kb.Enter)
+	found := map[bool]int{true: 151, false: 150}[w.isRoot]
+	w.see(".progress", fmt.Sprintf("Found: %d.", found))
+	w.count(".found li", found)
+	w.count(".stop, .next, progress", 0)
+
+	w.open("search?in=names&text=shop/")
+	w.count(".found li", 3)
+	w.open("search?text=image:+shop")
+	w.see(".found mark", "image: shop")
+	w.open("search?text=onerror")
+	w.see(".found li", `<img src=x onerror="throw 2">`)
+	w.open("search?text=password")
+	w.reveal("Show the secret value", ".found pre")
+	w.shoot("search-secret")
+}
+
+// reveal checks that a page has a secret value only after a link was pressed.
+func (w *walk) reveal(link, selector string) {
+	w.t.Helper()
+	w.see("a", link)
+	w.await(`!/hunter|%s/.test(document.documentElement.outerHTML)`, secretValue)
+	w.press(link)
+	w.see(selector, "password: "+secretValue)
+	w.await(`!location.href.includes('reveal') && !/hunter|%s/.test(document.querySelector('footer input').value)`, secretValue)
+}
+
+// readValues looks at values in each view.
+func (w *walk) readValues() {
+	w.open("key?key=/prod/app/limits")
+	w.see("pre", `"rate": 100`)
+	for _, view := range [][2]string{{"YAML", "hosts:\n- a\n- b"}, {"Text", `{"rate":100`}, {"Hex", "00000000  7b 22"}} {
+		w.press(view[0])
+		w.see("pre", view[1])
+	}
+	w.open("key?key=" + deploymentKey)
+	w.see("pre", "memory: \"512Mi\"")
+	w.count(".views a[href^=edit]", 0)
+	w.shoot("object")
+	w.open("key?key=" + secretKey)
+	w.shoot("secret")
+	w.reveal("Show the secret value", "pre")
+	w.open("key?key=/prod/registry/secrets/shop/tls")
+	w.see(".tag", "encrypted by Kubernetes: aescbc:v1:key1")
+	w.open("key?key=" + configKey)
+	w.see("dd", "left of 1h0m0s")
+	w.await(`document.querySelector('dd a').focus() === undefined`)
+	w.keys(kb.Enter)
+	w.see(".tree", configKey)
+}
+
+// readOddValues follows the links to keys with odd names. No value becomes an element.
+func (w *walk) readOddValues() {
+	for i, odd := range oddValues {
+		w.open("keys?prefix=/prod/odd/")
+		w.press(odd.name)
+		w.see("h1", strings.Trim(odd.name, `"`))
+		w.open("key?as=text&key=" + url.QueryEscape("/prod/odd/"+odd.key))
+		w.await(`document.querySelector('pre').textContent === %q`, odd.text)
+		w.await(`document.querySelector('main :is(i, img, script, text)') === null`)
+		w.shoot(fmt.Sprint("odd-", i))
+		w.press("Versions")
+		w.count(".version", 1)
+		w.await(`document.querySelector('main :is(i, img, script, text)') === null`)
+	}
+}
+
+// readVersions looks at differences, and finds a deleted key by its name.
+func (w *walk) readVersions() {
+	w.open("versions?key=" + deploymentKey)
+	w.see("del", "replicas: 2")
+	w.see("ins", "image: shop/web:1.5")
+	w.count(".facts strong", map[bool]int{true: 3}[w.isRoot && w.isDolmen])
+	if !w.isDolmen {
+		w.see(".origins", "members of etcd do not")
+	}
+	w.shoot("versions")
+	w.open("versions?key=" + secretKey)
+	w.reveal("Show the secret changes", "ins")
+	w.open("keys?prefix=/prod/app/gone")
+	w.press("Look for a deleted key with this name")
+	w.see(".version b", "deleted")
+	w.see("ins", "old value")
+	w.shoot("deleted")
+}
+
+// watchChanges pauses and filters the live view of all keys that the user may read.
+func (w *walk) watchChanges() {
+	w.open("keys")
+	w.press("Watch changes")
+	w.see("#state", "Waiting for changes")
+	w.put("/test/b", "")
+	for _, odd := range oddValues {
+		w.put("/prod/odd/"+odd.key, odd.value)
+	}
+	rows := len(oddValues) + map[bool]int{true: 1}[w.isRoot]
+	w.count("#live li", rows)
+	w.see("#live", markup)
+	w.press("Pause")
+	w.put(deploymentKey, newDeployment(7, "shop/web:1.5"))
+	w.put(secretKey, newSecret("hunter3"))
+	w.see("#state", "Paused. New changes: 2")
+	w.count("#live li", rows)
+	w.press("Continue")
+	w.count("#live li", rows+2)
+	w.shoot("live")
+	w.reveal("Show the secret value", "#live pre")
+	w.focus("#filter", "")
+	w.keys("deployment shop/")
+	w.count("#live li", 1)
+	w.press("Show the value")
+	w.see("#live pre", "replicas: 7")
+}
+
+// edit adds a line to a value while another client writes it, and undoes the change. A user that may only read changes nothing.
+func (w *walk) edit() {
+	check := func(want string) {
+		w.t.Helper()
+		res, err := w.client.Get(w.t.Context(), configKey)
+		require.NoError(w.t, err)
+		require.Equal(w.t, want, string(res.Kvs[0].Value))
+		require.NotZero(w.t, res.Kvs[0].Lease)
+	}
+	w.open("key?key=" + configKey)
+	w.press("Edit")
+	w.await(`(e => e.value === %q && (e.setSelectionRange(99, 99), true))(document.activeElement)`, config)
+	w.keys("last")
+	w.shoot("edit")
+	w.keys(kb.Tab + kb.Enter)
+	w.await(`document.querySelector('pre')?.textContent === '+last'`)
+	w.put(configKey, config+"other", clientv3.WithIgnoreLease())
+	w.press("Write this value")
+	w.see(".error", "The key has changed meanwhile")
+	w.see("del", "other")
+	w.shoot("conflict")
+	check(config + "other")
+	w.press("Write this value")
+	if !w.isRoot {
+		w.see(".error", "permission denied")
+		check(config + "other")
+		return
+	}
+	w.see(".written", "The value was written")
+	w.shoot("written")
+	check(config + "last")
+	w.press("Undo")
+	w.count(".version", 4)
+	check(config + "other")
+}
+
+// readCluster reads the pages about members, load, backup, leases and users.
+func (w *walk) readCluster() {
+	w.press("Cluster")
+	w.see("table", "leader")
+	w.await(`!document.body.innerText.includes('does not answer')`)
+	w.shoot("cluster")
+	for range 1000 { // the member counts one request in 64
+		_, err := w.client.Get(w.t.Context(), configKey)
+		require.NoError(w.t, err)
+	}
+	for _, page := range []struct{ name, selector, text string }{{"Load", ".columns", "/prod/app/"}, {"Backup", "table", "Can be restored up to\trevision"}} {
+		switch w.press(page.name); {
+		case !w.isDolmen:
+			page.selector, page.text = ".untold", "of etcd cannot tell this"
+		case !w.isRoot:
+			page.selector, page.text = ".untold", "only to administrators"
+		}
+		w.see(".views [aria-current]", page.name)
+		w.see(page.selector, page.text)
+		w.shoot(strings.ToLower(page.name))
+	}
+	w.press("Leases")
+	w.see("td", "left of 1h0m0s")
+	w.press("Users")
+	w.see("tr", "read /prod/*")
+	w.await(`document.querySelector('main').innerText.includes('read and write all keys') === %v`, w.isRoot)
+	w.shoot("users")
+}
+
+// changeLook looks at pages in the dark scheme and in Chinese.
+func (w *walk) changeLook() {
+	w.open("key?key=" + deploymentKey)
+	for _, scheme := range [][2]string{{"light", "rgb(255, 255, 255)"}, {"dark", "rgb(20, 24, 29)"}} {
+		w.chooseScheme(scheme[0])
+		w.await(`getComputedStyle(document.body).backgroundColor === %q`, scheme[1])
+	}
+	w.shoot("dark")
+	w.press("中文")
+	w.press("历史版本")
+	w.see("h2", "修订版本")
+	w.shoot("chinese")
+	w.press("English")
+	w.see("h2", "Revision")
 }
