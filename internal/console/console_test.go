@@ -372,7 +372,7 @@ func TestLive(t *testing.T) {
 		require.NotContains(t, line, "/b")
 		require.True(t, line == "\n" || strings.HasPrefix(line, "data: "), line)
 		if strings.Contains(line, `/a/&lt;i&gt;</a>`) {
-			require.Contains(t, line, "<div>one  event: two <")
+			require.Contains(t, line, "<div>one  event: two</div>")
 			break
 		}
 	}

@@ -31,13 +31,16 @@ func (r *reader) readLive(ctx context.Context) (page, error) {
 	return p, err
 }
 
-// findWatchable returns a tree with the keys that the user may watch below a prefix. Members check a watch like a range, so it tries a range first.
+// findWatchable returns a tree with the keys that the user may watch below a prefix. Members check a watch like a range. They also check the ranges
+// in a branch of a transaction that does not run, and then count no keys.
 func (r *reader) findWatchable(ctx context.Context, prefix string) (*tree, error) {
 	return r.readTree(ctx, func(t *tree) error {
-		if len(t.below(prefix)) == 0 {
+		ranges := t.below(prefix)
+		if len(ranges) == 0 {
 			return rpctypes.ErrPermissionDenied
 		}
-		_, err := t.count(ctx, prefix)
+		probe := clientv3.OpGet(ranges[0].Start, clientv3.WithRange(cmp.Or(ranges[0].End, firstKey)), clientv3.WithCountOnly())
+		_, err := t.client.Do(ctx, clientv3.OpTxn(nil, nil, []clientv3.Op{probe}))
 		return err
 	})
 }
@@ -128,9 +131,12 @@ func (r *reader) describeEvent(e *mvccpb.Event) keyRow {
 	key := string(e.Kv.Key)
 	row := keyRow{Key: key, Address: r.address("versions", "key", key), Revision: e.Kv.ModRevision, IsDeleted: e.Type == mvccpb.Event_DELETE}
 	v := r.inspect(key, e.Kv.Value)
-	row.Value = preview{storedValue: v, Show: r.address("key", "key", key, "revision", formatNumber(row.Revision), "reveal", "yes")}
+	row.Value = r.newPreview(key, row.Revision, v)
 	if !v.IsSecret && v.Object == "" && v.Encryption == "" {
 		row.Value.After = flatten(v.bytes, 0, previewBytes)
+		if v.Size() > previewBytes {
+			row.Value.After += "…"
+		}
 	}
 	return row
 }

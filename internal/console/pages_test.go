@@ -87,6 +87,8 @@ func TestKubernetes(t *testing.T) {
 		require.NotRegexp(t, secretValue, page, name)
 		require.Regexp(t, secretValue, b.follow(page, "Show the secret value"), name)
 	}
+	page = b.get(http.StatusOK, "search?in=names&text=secrets")
+	require.NotRegexp(t, secretValue, b.follow(page, "Show the value"), "only a link that names the secret shows it")
 	for _, secret := range secrets {
 		page := b.get(http.StatusOK, "versions?key="+secret[0])
 		require.NotRegexp(t, secretValue+"|--diff", page)
@@ -122,7 +124,7 @@ func TestSearch(t *testing.T) {
 	require.LessOrEqual(t, len(listRows(page)), 100)
 	require.Contains(t, page, " of 4,500.")
 	require.Contains(t, page, "a &lt;<mark>Needle</mark>&gt; ")
-	require.Contains(t, page, " /k/ | grep -a -i -F -e needle")
+	require.Contains(t, page, " /k/ | grep -a -i -F -B1 -e needle")
 	page = b.finishScan(page)
 	require.Equal(t, want, listRows(page))
 	require.Contains(t, page, "Found: 225. Keys searched: 4,500.")

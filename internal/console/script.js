@@ -101,7 +101,8 @@ if (live) {
   const pause = document.querySelector('#pause'), filter = document.querySelector('#filter'), state = document.querySelector('#state');
   const maxRows = 1000, source = new EventSource(live.dataset.events);
   let held = [], isPaused = false;
-  const hide = row => { row.hidden = !row.textContent.toLowerCase().includes(filter.value.toLowerCase()); };
+  const text = row => [...row.querySelectorAll(':scope > :not(small)')].map(part => part.textContent).join(' ').toLowerCase();
+  const hide = row => { row.hidden = row.children.length > 0 && !text(row).includes(filter.value.toLowerCase()); }; // notes stay
   const show = () => {
     const texts = state.dataset;
     state.textContent = [texts.again, isPaused ? `${texts.paused} ${held.length}` : texts.open, texts.ended][source.readyState];

@@ -3,6 +3,7 @@ package console
 import (
 	"bytes"
 	"context"
+	"math"
 	"slices"
 	"time"
 
@@ -11,8 +12,7 @@ import (
 )
 
 const (
-	// scanNames is how many keys a scan lists with one request. It reads their values with narrow ranges, because a member of etcd counts all keys up to
-	// the end of each range.
+	// scanNames is how many keys a scan lists with one request.
 	scanNames = 4000
 	// A request for values has between minScanValues and maxScanValues keys. The number doubles while responses are smaller than scanBytes.
 	minScanValues, maxScanValues, scanBytes = 4, 256, 1 << 20
@@ -21,15 +21,20 @@ const (
 )
 
 // scan reads keys in order for one page. The next page continues at from.
+//
+// A member of etcd counts all keys up to the end of each range, whatever the limit. With ranges that end at the last key, the time of a scan would be
+// quadratic. So each request asks only for a window: the keys that begin with the first bytes of from. The responses adjust its width.
 type scan struct {
 	withValues bool
 	visit      func(*mvccpb.KeyValue) (isFull bool) // isFull ends the page after this key
 
-	from   string
-	seen   int64 // how many keys were visited
-	values int   // how many keys the next request for values has
-	until  time.Time
-	isFull bool
+	from    string
+	shared  int   // how many bytes of from the keys in the window have; 0 for all keys
+	counted int64 // how many keys the first window has
+	seen    int64 // how many keys were visited
+	values  int   // how many keys the next request for values has
+	until   time.Time
+	isFull  bool
 }
 
 // endsPage reports whether the page must send no further request. Each page visits at least one key.
@@ -38,27 +43,51 @@ func (s *scan) endsPage() bool { return s.isFull || s.seen > 0 && time.Now().Aft
 // run visits the keys that begin with a prefix, and reports whether it has reached their end.
 func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, err error) {
 	for _, keys := range t.below(prefix) {
-		for more := true; more && !keys.endsBefore(s.from); {
+		for widen := 1; !keys.endsBefore(s.from); {
 			if s.endsPage() {
 				return false, nil
 			}
-			res, err := keys.get(ctx, t.client, s.from, clientv3.WithKeysOnly(), clientv3.WithLimit(scanNames))
+			from := max(s.from, keys.Start)
+			window := keys.intersect(withPrefix(from[:min(s.shared, len(from))]))
+			res, err := window.get(ctx, t.client, from, clientv3.WithKeysOnly(), clientv3.WithLimit(scanNames))
 			if err != nil {
 				return false, err
 			}
 			if s.seen == 0 {
-				s.until = time.Now().Add(scanTime)
+				s.until, s.counted = time.Now().Add(scanTime), res.Count
 			}
-			if len(res.Kvs) > 0 {
-				s.from = string(res.Kvs[0].Key)
+			if s.from = from; res.More {
+				s.shared, widen = narrowWindow(s.shared, res), 1
 			}
 			if rest, err := s.visitNames(ctx, t.client, res.Kvs); err != nil || len(rest) > 0 {
 				return false, err
 			}
-			more = res.More
+			if res.More {
+				continue
+			}
+			if window.End == keys.End {
+				break
+			}
+			s.from = window.End
+			if len(res.Kvs) < scanNames/8 { // the window was too narrow
+				s.shared, widen = max(min(s.shared, len(from))-widen, 0), 2*widen
+			}
 		}
 	}
 	return true, nil
+}
+
+// narrowWindow returns how many bytes the keys of the next window share, after a full response: as many as the keys of this response. If the window
+// was much too large, they share at least one more byte than before.
+func narrowWindow(before int, res *clientv3.GetResponse) (shared int) {
+	first, last := res.Kvs[0].Key, res.Kvs[len(res.Kvs)-1].Key
+	for shared < min(len(first), len(last)) && first[shared] == last[shared] {
+		shared++
+	}
+	if res.Count > 8*scanNames {
+		return max(shared, before+1)
+	}
+	return shared
 }
 
 // visitNames visits listed keys, and returns those that are left for the next page. Keys may be written or deleted before their values are read.
@@ -121,10 +150,14 @@ func (p progress) Percent() int64 { return min(100*p.Seen/max(p.Total, 1), 99) }
 // continueScan runs the scan of a page. It counts the keys if the first page does not reach their end.
 func (r *reader) continueScan(ctx context.Context, s *scan) (p progress, err error) {
 	prefix := r.query.Get("prefix")
-	s.from, p.Total = r.query.Get("from"), r.number("total")
+	s.from, s.shared, p.Total = r.query.Get("from"), int(min(r.number("shared"), math.MaxInt32)), r.number("total")
 	t, err := r.readTree(ctx, func(t *tree) (err error) {
-		if p.IsDone, err = s.run(ctx, t, prefix); err == nil && !p.IsDone && p.Total == 0 {
+		switch p.IsDone, err = s.run(ctx, t, prefix); {
+		case err != nil || p.IsDone || p.Total > 0:
+		case t.isLimited:
 			p.Total, err = t.count(ctx, prefix)
+		default: // the first window had all keys
+			p.Total = s.counted
 		}
 		return err
 	})
@@ -138,7 +171,8 @@ func (r *reader) continueScan(ctx context.Context, s *scan) (p progress, err err
 // linkNext sets the address of the next page of a scan, with further parameters as in reader.address.
 func (r *reader) linkNext(p *progress, s *scan, page string, pairs ...string) {
 	if !p.IsDone {
-		p.Next = r.address(page, append(pairs, "prefix", r.query.Get("prefix"), "from", s.from, "seen", formatNumber(p.Seen), "total", formatNumber(p.Total))...)
+		p.Next = r.address(page, append(pairs, "prefix", r.query.Get("prefix"), "from", s.from, "shared", formatNumber(int64(s.shared)),
+			"seen", formatNumber(p.Seen), "total", formatNumber(p.Total))...)
 	}
 }
 
@@ -176,9 +210,9 @@ type searchPage struct {
 func (r *reader) readSearch(ctx context.Context) (page, error) {
 	prefix := r.query.Get("prefix")
 	body := searchPage{Text: r.query.Get("text"), InNames: r.query.Get("in") == "names"}
-	get := "ctl get --prefix"
+	get, grep := "ctl get --prefix", "grep -a -i -F -B1" // the line before a value has its key
 	if body.InNames {
-		get += " --keys-only"
+		get, grep = get+" --keys-only", "grep -a -i -F"
 	}
 	p := r.newKeyPage(prefix, r.cluster.Command(get, prefix))
 	p.Title, p.Section, p.Body = "Search", "search", body
@@ -186,7 +220,7 @@ func (r *reader) readSearch(ctx context.Context) (page, error) {
 		return p, nil
 	}
 	if p.Command != "" {
-		p.Command += " | grep -a -i -F -e " + r.cluster.Quote(body.Text)
+		p.Command += " | " + grep + " -e " + r.cluster.Quote(body.Text)
 	}
 	wanted := lowerASCII([]byte(body.Text))
 	s := &scan{withValues: !body.InNames}
@@ -225,7 +259,7 @@ func (r *reader) match(kv *mvccpb.KeyValue, wanted []byte, inName bool) (row key
 		}
 	}
 	row = keyRow{Key: key, Address: r.address("key", "key", key), Revision: kv.ModRevision}
-	row.Value = preview{storedValue: v, Show: r.address("key", "key", key, "reveal", "yes")}
+	row.Value = r.newPreview(key, 0, v)
 	if end := at + len(wanted); !inName && !v.IsSecret {
 		row.Value.Before, row.Value.Match, row.Value.After = flatten(text, at-previewBytes/3, at), flatten(text, at, end), flatten(text, end, end+previewBytes/3)
 	}

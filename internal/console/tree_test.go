@@ -108,8 +108,8 @@ func (quietCluster) API() *clientv3.Client {
 
 type emptyKV struct{ clientv3.KV }
 
-func (emptyKV) Get(context.Context, string, ...clientv3.OpOption) (*clientv3.GetResponse, error) {
-	return &clientv3.GetResponse{}, nil
+func (emptyKV) Do(context.Context, clientv3.Op) (clientv3.OpResponse, error) {
+	return clientv3.OpResponse{}, nil
 }
 
 type quietWatcher struct{ clientv3.Watcher }

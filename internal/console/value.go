@@ -170,13 +170,22 @@ func (r *reader) splitFields(v storedValue) []byte {
 }
 
 // previewBytes is how many bytes of a value a row of a list shows.
-const previewBytes = 120
+const previewBytes = 100
 
 // preview is a value in a row of a list.
 type preview struct {
 	storedValue
 	Before, Match, After string // a part of the value in one line. It is empty for secrets
 	Show                 string // the address of the whole value
+}
+
+// newPreview returns the preview of a key's value at a revision, 0 for now, without its text. Only a link that says so leads to a secret value.
+func (r *reader) newPreview(key string, revision int64, v storedValue) preview {
+	reveal := ""
+	if v.IsSecret {
+		reveal = "yes"
+	}
+	return preview{storedValue: v, Show: r.address("key", "key", key, "revision", formatNumber(revision), "reveal", reveal)}
 }
 
 var lineBreaks = strings.NewReplacer("\r", " ", "\n", " ")

@@ -5,10 +5,13 @@ package browser
 import (
 	"fmt"
 	"net/url"
+	"os"
+	"os/exec"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -62,7 +65,7 @@ func (w *walk) visitAll() {
 		do   func()
 	}{
 		{"tree", w.walkTree}, {"search", w.search}, {"values", w.readValues}, {"odd", w.readOddValues}, {"versions", w.readVersions},
-		{"live", w.watchChanges}, {"edit", w.edit}, {"cluster", w.readCluster}, {"look", w.changeLook},
+		{"live", w.watchChanges}, {"edit", w.edit}, {"cluster", w.readCluster}, {"commands", w.runCommands}, {"look", w.changeLook},
 	} {
 		user.Run(task.name, func(t *testing.T) {
 			w.t = t
@@ -375,6 +378,9 @@ func (w *walk) readCluster() {
 		_, err := w.client.Get(w.t.Context(), configKey)
 		require.NoError(w.t, err)
 	}
+	if w.isDolmen && w.isRoot {
+		w.runInShell("dolmen backup now --user=root --endpoints=" + w.client.Endpoints()[0])
+	}
 	for _, page := range []struct{ name, selector, text string }{{"Load", ".columns", "/prod/app/"}, {"Backup", "table", "Can be restored up to\trevision"}} {
 		switch w.press(page.name); {
 		case !w.isDolmen:
@@ -392,6 +398,42 @@ func (w *walk) readCluster() {
 	w.see("tr", "read /prod/*")
 	w.await(`document.querySelector('main').innerText.includes('read and write all keys') === %v`, w.isRoot)
 	w.shoot("users")
+}
+
+// runInShell runs a command line with the password of the users, and returns what it prints.
+func (w *walk) runInShell(line string) string {
+	w.t.Helper()
+	dolmen, err := harness.DolmenPath()
+	require.NoError(w.t, err)
+	cmd := exec.CommandContext(w.t.Context(), "bash", "-c", `dolmen() { "$0" "$@"; }; `+line, dolmen)
+	cmd.Dir, cmd.Env = w.t.TempDir(), append(os.Environ(), "ETCDCTL_PASSWORD=secret")
+	out, err := cmd.CombinedOutput()
+	require.NoError(w.t, err, "%s\n%s", line, out)
+	return string(out)
+}
+
+// runCommands runs the commands of some pages. They print what the page shows, and no hidden secret.
+func (w *walk) runCommands() {
+	pages := [][2]string{
+		{"keys?prefix=/prod/app/", configKey}, {"size?prefix=/prod/many/", `"Count" : 300`}, {"search?prefix=/prod/app/&text=RATE", "/prod/app/limits"},
+		{"key?key=" + url.QueryEscape("/prod/odd/"+oddValues[0].key), markup}, {"key?key=/prod/odd/invalid%FF", oddValues[2].value},
+		{"versions?key=/prod/app/gone", "+old value"}, {"key?key=" + secretKey, secretKey}, {"versions?key=" + secretKey, "Secret shop/db"},
+		{"leases", "found 1 leases"}, {"users", "alice"},
+	}
+	if w.isRoot {
+		pages = append(pages, [2]string{"edit?key=/prod/app/limits", "OK"})
+	}
+	if w.isRoot && w.isDolmen {
+		pages = append(pages, [2]string{"load", "/prod/app/"}, [2]string{"backup", "REVISIONS"})
+	}
+	for _, page := range pages {
+		w.open(page[0])
+		lines, err := chromedp.Run(w.ctx, chromedp.Evaluate[[]string](`[...document.querySelectorAll('.command input')].map(e => e.value)`))
+		require.NoError(w.t, err)
+		out := w.runInShell(strings.Join(lines, " && "))
+		require.Contains(w.t, out, page[1])
+		require.NotContains(w.t, out, "hunter")
+	}
 }
 
 // changeLook looks at pages in the dark scheme and in Chinese.

@@ -14,6 +14,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/console"
@@ -36,25 +37,28 @@ const tokenLifetime = time.Minute
 // API implements console.Cluster.
 func (c *consoleCluster) API() *clientv3.Client { return c.Client.Client }
 
-// forgetOldLogin makes the next call of openAdministrator log in, if the token is old. The caller must hold c.mu.
-func (c *consoleCluster) forgetOldLogin() {
-	if time.Since(c.loggedIn) > tokenLifetime {
-		c.administrator, c.loggedIn = nil, time.Now()
-	}
-}
-
-// openMembers returns a client for the HTTP pages of members, with the rights of the user. Each caller gets its own copy.
+// openMembers returns a client for the HTTP pages of members, with the rights of the user. Each caller gets its own copy. If the login fails, as without
+// a majority, openMembers returns a client without a token beside the error.
 func (c *consoleCluster) openMembers() (*memberClient, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.forgetOldLogin()
-	m, err := c.openAdministrator()
-	if err != nil {
-		return nil, err
+	if time.Since(c.loggedIn) > tokenLifetime {
+		m, err := newMemberClient(c.userAccess(), nil, nil)
+		if err != nil {
+			return m, err
+		}
+		c.administrator, c.loggedIn = m, time.Now()
 	}
-	own := *m
-	own.urls = slices.Clone(m.urls)
+	own := *c.administrator
+	own.urls = slices.Clone(own.urls)
 	return &own, nil
+}
+
+// userAccess returns the access of the user, with the short timeout that "status" has for a login.
+func (c *consoleCluster) userAccess() *access {
+	a := *c.access
+	a.user, a.password, a.timeout = c.Username, c.Password, statusLoginTimeout
+	return &a
 }
 
 // FindOrigins implements console.Cluster.
@@ -63,11 +67,14 @@ func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map
 	if times == nil { // members of etcd know no users either, so the login can be saved
 		return nil
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.forgetOldLogin()
-	clear(c.silent)
-	writers, found := c.findWriters(ctx, revisions), map[int64]console.Origin{}
+	var writers map[int64]*history.Writer
+	if _, err := c.openMembers(); err == nil {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		clear(c.silent)
+		writers = c.findWriters(ctx, revisions)
+	}
+	found := map[int64]console.Origin{}
 	for _, revision := range revisions {
 		var o console.Origin
 		if written := times[revision]; !written.IsZero() {
@@ -83,13 +90,11 @@ func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map
 
 // ReadStatus implements console.Cluster. Like the command, it goes on without a login if the cluster has no majority.
 func (c *consoleCluster) ReadStatus(ctx context.Context) (*console.Status, error) {
-	a := *c.access
-	a.user, a.password, a.timeout = c.Username, c.Password, statusLoginTimeout
-	members, err := newMemberClient(&a, nil, nil)
+	members, err := c.openMembers()
 	if members == nil {
 		return nil, err
 	}
-	s := &statusCall{access: &a, client: members, timeout: surveyTimeout, flags: c.flags()}
+	s := &statusCall{access: c.userAccess(), client: members, timeout: surveyTimeout, flags: c.flags()}
 	cluster := s.survey(ctx)
 	found := &console.Status{Rows: tabulate(cluster.Members)}
 	for _, p := range s.report(cluster) {
