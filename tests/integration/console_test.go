@@ -95,7 +95,9 @@ func runConsole(t *testing.T, endpoint string) *url.URL {
 	require.NoError(t, cmd.Start())
 	t.Cleanup(func() { cmd.Wait() })
 	lines := bufio.NewScanner(out)
-	require.True(t, lines.Scan() && lines.Scan())
+	for range 2 { // a sentence, and the address
+		require.True(t, lines.Scan())
+	}
 	address, err := url.Parse(strings.TrimSpace(lines.Text()))
 	require.NoError(t, err)
 	return address

@@ -69,9 +69,9 @@ func TestRoundTrip(t *testing.T) {
 		require.Equal(t, http.StatusTeapot, res.StatusCode)
 		require.Equal(t, c.want, string(text))
 	}
-	_, err := client.Post(ownURL+"/backup/now", "", nil)
+	_, err := client.Post(ownURL+"/backup/now", "", nil) //nolint:bodyclose // there is no response
 	require.ErrorContains(t, err, "sends no POST requests")
-	_, err = client.Get(ownURL + "/panic")
+	_, err = client.Get(ownURL + "/panic") //nolint:bodyclose // there is no response
 	require.ErrorAs(t, err, new(*rpc.PanicError))
 }
 
