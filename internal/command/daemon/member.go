@@ -22,7 +22,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/machine"
-	"github.com/dolmen-io/dolmen/internal/machine/sysmon"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -213,9 +212,6 @@ func newOpener(newConsole host.NewConsole) opener {
 // openMember starts the member that the configuration describes.
 func openMember(ctx context.Context, cfg *config.Config, lg *zap.Logger, newConsole host.NewConsole) (runningMember, error) {
 	machine.RaiseGOMAXPROCS()
-	if err := sysmon.Throttle(); err != nil {
-		lg.Debug("failed to throttle the monitor thread of Go; writes take more processor time", zap.Error(err))
-	}
 	tuneMemory(cfg, machine.ReadMemory(os.DirFS("/")), os.Environ(), lg)
 	if cfg.MemoryMlock {
 		if err := machine.LockMemory(); err != nil {
