@@ -48,8 +48,6 @@ type System interface {
 	Space(name string) (size, free int64, err error)
 	// SyncVolume makes everything durable that was written to the volume of a directory, by any process.
 	SyncVolume(dir string) error
-	// DropCache removes the first size bytes of a file from the page cache, where the system allows it. It does not change the content.
-	DropCache(name string, size int64) error
 }
 
 // File is an open file.

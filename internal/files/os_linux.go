@@ -56,15 +56,3 @@ func (osSystem) SyncVolume(dir string) error {
 	}
 	return errors.Join(err, d.Close())
 }
-
-// DropCache implements System.
-func (osSystem) DropCache(name string, size int64) error {
-	f, err := os.Open(name)
-	if err != nil {
-		return err
-	}
-	if err = unix.Fadvise(int(f.Fd()), 0, size, unix.FADV_DONTNEED); err != nil {
-		err = &os.PathError{Op: "drop the cache of", Path: name, Err: err}
-	}
-	return errors.Join(err, f.Close())
-}

@@ -27,7 +27,6 @@ type appender struct {
 	noSync       bool   // Options.UnsafeNoFsync
 	segmentBytes int64  // a segment ends with the append that reaches this size
 	metadata     []byte // the encoded Metadata, which each segment repeats at its beginning
-	previous     string // the path of the segment that was cut last
 
 	encoder *encoder
 	state   *raftpb.HardState // the newest hard state in the log, which each segment repeats too
@@ -157,7 +156,7 @@ func (t *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 			return err
 		}
 		if !t.noSync {
-			t.pipeline.noteGrowth(begin, t.encoder.offset, t.previous)
+			t.pipeline.noteGrowth(begin, t.encoder.offset)
 			if err := t.encoder.writeZerosAhead(begin); err != nil {
 				return err
 			}
@@ -254,7 +253,6 @@ func (t *appender) cut(first uint64, s *walpb.Snapshot) error {
 	if err := t.sync(); err != nil {
 		return err
 	}
-	t.previous = t.encoder.path
 	return t.beginSegment(t.segments[len(t.segments)-1].seq+1, first, s)
 }
 

@@ -96,9 +96,6 @@ func lockSegment(fsys files.System, path string) (files.File, error) {
 // segmentPipeline creates the next segment in advance, while the log still writes to the one before. It does so on its own goroutine, because a file
 // system may take long to allocate the file, and appends must not wait for that. It also fills the next segment with zeros, as fast as the log
 // grows: see pageWriter.writeZerosAhead. With Options.Inline it has no goroutine, creates the segment when it is needed, and writes no zeros.
-//
-// At the same pace, it drops the previous segment from the page cache: only a start reads the log, and mostly its newest segment. The zeros then take
-// the pages that have just become free, which is faster than taking unused ones, above all in virtual machines.
 type segmentPipeline struct {
 	fsys  files.System
 	dir   string
@@ -106,15 +103,9 @@ type segmentPipeline struct {
 	next  int   // the number of the next segment, for its temporary name
 
 	made    chan spareSegment // unbuffered, so there is only one spare segment; nil with Options.Inline
-	grown   chan growth       // gets a value each time the log has grown by zeroBytes
+	grown   chan struct{}     // gets a value each time the log has grown by zeroBytes
 	cancel  context.CancelFunc
 	running sync.WaitGroup
-}
-
-// growth says that the segment in use has grown to a size.
-type growth struct {
-	size     int64
-	previous string // the path of the segment before it, empty if this process has not written one
 }
 
 // spareSegment is an empty locked file for the next segment, or the error that prevented its creation.
@@ -132,7 +123,7 @@ func newSegmentPipeline(opts Options, dir string) *segmentPipeline {
 		return s
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	s.made, s.grown, s.cancel = make(chan spareSegment), make(chan growth, 8), cancel
+	s.made, s.grown, s.cancel = make(chan spareSegment), make(chan struct{}, 8), cancel
 	s.running.Go(func() { s.run(ctx) })
 	return s
 }
@@ -152,11 +143,7 @@ func (s *segmentPipeline) run(ctx context.Context) {
 			select {
 			case s.made <- next:
 				taken = true
-			case g := <-s.grown:
-				if g.previous != "" {
-					// noteGrowth omits the end of a segment, so the pipeline works that far ahead. A released segment may be deleted already.
-					_ = s.fsys.DropCache(g.previous, g.size+quietBytes+zeroBytes)
-				}
+			case <-s.grown:
 				if err := next.writeZeros(s.bytes); err != nil {
 					next = s.replaceSegment(next)
 				}
@@ -192,15 +179,12 @@ func (s *segmentPipeline) replaceSegment(old spareSegment) spareSegment {
 	return s.createSegment()
 }
 
-// quietBytes is the end of a segment whose growth the pipeline ignores, so that it is not busy when the next segment is needed.
-const quietBytes = 2 * zeroBytes
-
 // noteGrowth tells the pipeline that the segment in use has grown from one size to another. For each zeroBytes of growth, the pipeline writes as many
-// zeros to the next segment. previous is as in growth.
-func (s *segmentPipeline) noteGrowth(from, to int64, previous string) {
-	for range min(to, s.bytes-quietBytes)/zeroBytes - from/zeroBytes {
+// zeros to the next segment. Growth at the end of a segment is ignored, so that the pipeline is not busy when the next segment is needed.
+func (s *segmentPipeline) noteGrowth(from, to int64) {
+	for range min(to, s.bytes-2*zeroBytes)/zeroBytes - from/zeroBytes {
 		select {
-		case s.grown <- growth{size: to, previous: previous}:
+		case s.grown <- struct{}{}:
 		default: // the pipeline is behind, or there is none (Options.Inline)
 		}
 	}
@@ -372,6 +356,7 @@ func (p *purger) discardSegment(s segment) error {
 		return err
 	}
 	p.retained = s.seq + 1
+	files.DropCache(path)
 	p.retainer.RemoveLater(path, info.Size())
 	return nil
 }

@@ -160,40 +160,6 @@ func TestZerosAhead(t *testing.T) {
 	require.Equal(t, int64(segment), info.Size())
 }
 
-// dropRecorder reports the calls of DropCache.
-type dropRecorder struct {
-	files.System
-	dropped chan growth
-}
-
-func (d dropRecorder) DropCache(name string, size int64) error {
-	err := d.System.DropCache(name, size)
-	if err == nil {
-		d.dropped <- growth{size: size, previous: name}
-	}
-	return err
-}
-
-// TestDropCache: a full segment leaves the page cache while the next one grows.
-func TestDropCache(t *testing.T) {
-	const segment = 3<<20 + 12345
-	smallSegments(t, segment)
-	recorder := dropRecorder{files.OS(), make(chan growth, 8)}
-	l, dir := create(t, Options{Files: recorder})
-	last := uint64(0)
-	for len(l.appender.segments) == 1 || l.appender.encoder.offset < zeroBytes {
-		last++
-		require.NoError(t, l.Append(hardState(1, 1, last-1), []*raftpb.Entry{{Index: &last, Term: new(uint64(1)), Data: make([]byte, 100_000)}}))
-	}
-	dropped := <-recorder.dropped
-	require.Equal(t, filepath.Join(dir, segmentName(0, 0)), dropped.previous)
-	require.Greater(t, dropped.size, int64(segment))
-	require.NoError(t, l.Close())
-	l, r := open(t, dir, 0, Options{})
-	require.Len(t, r.Entries, int(last))
-	require.NoError(t, l.Close())
-}
-
 func newSpare(t *testing.T, size int64) *files.PendingFile {
 	file, err := files.NewPendingFile(files.OS(), filepath.Join(t.TempDir(), "0.tmp"))
 	require.NoError(t, err)

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math"
 	"os"
 	"strings"
 
@@ -154,7 +153,7 @@ func (s orderedFS) Remove(name string) error {
 	if s.retainer == nil {
 		return s.FS.Remove(name)
 	}
-	_ = files.OS().DropCache(name, math.MaxInt64) // only a copy of the directory may still read the file; after an error it stays cached
+	files.DropCache(name)
 	return s.retainFile(name)
 }
 

@@ -335,6 +335,3 @@ func (i info) Sys() any           { return nil }
 
 // SyncVolume implements files.System. Only copies need it, and there are none here.
 func (f *FS) SyncVolume(string) error { return errors.ErrUnsupported }
-
-// DropCache implements files.System. There is no cache here.
-func (f *FS) DropCache(string, int64) error { return nil }

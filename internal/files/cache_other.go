@@ -1,0 +1,6 @@
+//go:build !linux
+
+package files
+
+// DropCache does nothing on this system.
+func DropCache(string) {}
