@@ -42,8 +42,6 @@ type core struct {
 	soft   raft.SoftState
 	term   uint64
 	commit uint64
-	// appended is the index of the last entry that raft has handed out for the log.
-	appended uint64
 
 	applied applyQueue
 	// conf is the configuration as raft has it. It can be ahead of applied.conf only while the entries of a
@@ -334,11 +332,8 @@ func (c *core) ready() effects {
 		if !raft.IsEmptyHardState(rd.HardState) {
 			c.term, c.commit = rd.GetTerm(), rd.GetCommit()
 		}
-		if len(rd.Entries) > 0 {
-			c.appended = LastIndex(rd.Entries)
-			if c.pendingConfIndex == noIndexYet {
-				c.pendingConfIndex = c.appended // these entries include the conf change that proposeEntries has just proposed
-			}
+		if n := len(rd.Entries); n > 0 && c.pendingConfIndex == noIndexYet {
+			c.pendingConfIndex = rd.Entries[n-1].GetIndex() // these entries include the conf change that proposeEntries has just proposed
 		}
 		eff.reads = append(eff.reads, rd.ReadStates...)
 		for _, m := range delayVoteRequests(rd.Messages) { // requests for votes are sent only after the log writer has stored the new term

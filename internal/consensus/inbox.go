@@ -2,6 +2,7 @@ package consensus
 
 import (
 	"sync"
+	"sync/atomic"
 
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
@@ -20,7 +21,8 @@ const (
 	maxQueuedCommands  = 1024
 )
 
-// From this many proposals or bytes on, a turn is worth its fixed cost, and should run while the log writer writes.
+// maxDeferredProposals and maxDeferredBytes bound the deferred proposals. A larger batch wakes the loop at once: its turn is worth the fixed cost, and
+// should overlap with the write.
 const maxDeferredProposals, maxDeferredBytes = 32, 64 << 10
 
 // arrivals is the loop's input since its last turn.
@@ -80,12 +82,18 @@ func (c command) aboutSnapshot() bool {
 	return c.kind == reportSnapshot || c.kind == retainEntries || c.kind == releaseEntries
 }
 
-// inbox holds all input of the loop. Adding to it never blocks, and wakes the loop unless the input is a deferred proposal. Input from clients and
-// other members is bounded here. The applier and the log writer only add answers to work that the loop gave them, which bounds their input.
+// inbox holds all input of the loop. Adding to it never blocks and wakes the loop. Input from clients and other members is
+// bounded here. The applier and the log writer only add answers to work that the loop gave them, which bounds their input.
+//
+// While the only voter writes its log, proposals are deferred: they do not wake the loop, but share the turn that the end of the write causes. They
+// could not be written earlier anyway. With several voters this would do harm, because followers could not tell how many entries to wait for, see
+// logWriter.awaitGroup.
 type inbox struct {
 	wake chan struct{} // of capacity 1: a token means that there is input for the loop
 	// maxProposals is the maximum number of queued proposals.
 	maxProposals int
+	// isSoleVoter is set by the loop.
+	isSoleVoter atomic.Bool
 
 	mu struct {
 		sync.Mutex
@@ -95,7 +103,7 @@ type inbox struct {
 		queued, queuedBytes, queuedReads int
 		stopped                          bool
 		full                             bool // proposals are refused until more of the log is flushed, see setFull
-		writing, awaitsCommit            bool // see defersProposalsLocked
+		writing                          bool // between beginWrite and addWritten
 		failure                          error
 	}
 }
@@ -122,35 +130,10 @@ func (in *inbox) addProposal(p Proposal) error {
 		return ErrBusy
 	}
 	in.mu.proposals = append(in.mu.proposals, p)
-	if !in.defersProposalsLocked() {
+	if isDeferred := in.mu.writing && in.isSoleVoter.Load() && in.mu.queued < maxDeferredProposals && in.mu.queuedBytes < maxDeferredBytes; !isDeferred {
 		in.wakeLoop()
 	}
 	return nil
-}
-
-// defersProposalsLocked reports whether the queued proposals can wait for a turn that other input causes. That is so on a leader with uncommitted
-// entries while its log writer writes: the end of the write causes a turn, and so do the answers of other members. So a proposal waits for
-// neither a slow disk nor a slow network alone. One turn for all proposals of that time saves a tenth of the processor time at 15,000 puts a second.
-func (in *inbox) defersProposalsLocked() bool {
-	return in.mu.writing && in.mu.awaitsCommit && in.mu.queued < maxDeferredProposals && in.mu.queuedBytes < maxDeferredBytes
-}
-
-// setAwaitsCommit records at the end of a turn whether this member leads and has uncommitted entries. If it has none any more, proposals that
-// were deferred during the turn get the next one.
-func (in *inbox) setAwaitsCommit(awaits bool) {
-	in.mu.Lock()
-	defer in.mu.Unlock()
-	in.mu.awaitsCommit = awaits
-	if !awaits && len(in.mu.proposals) > 0 {
-		in.wakeLoop()
-	}
-}
-
-// beginWrite records that the log writer has begun a write, which it ends with addWritten or setFailure.
-func (in *inbox) beginWrite() {
-	in.mu.Lock()
-	defer in.mu.Unlock()
-	in.mu.writing = true
 }
 
 // admitProposals reserves room in the queue for proposals that reached the loop without addProposal. It reports whether the bounds allow
@@ -229,10 +212,29 @@ func (in *inbox) addApplied(b Batch, changes []confchange.Change) {
 	in.wakeLoop()
 }
 
+// beginWrite records that the log writer has begun a write. The writer ends it with addWritten or setFailure, which both wake the loop.
+func (in *inbox) beginWrite() {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	in.mu.writing = true
+}
+
+// countDeferred returns the number of proposals that wait for the end of the write.
+func (in *inbox) countDeferred() int {
+	if !in.isSoleVoter.Load() {
+		return 0
+	}
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	return len(in.mu.proposals)
+}
+
+// addWritten tells the loop that messages of the log writer are durable.
 func (in *inbox) addWritten(msgs []*raftpb.Message) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	in.mu.written, in.mu.writing = append(in.mu.written, msgs...), false
+	in.mu.writing = false
+	in.mu.written = append(in.mu.written, msgs...)
 	in.wakeLoop()
 }
 

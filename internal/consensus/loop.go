@@ -238,6 +238,10 @@ func (l *loop) processArrivals(in *arrivals) error {
 		}
 	}
 	l.executeEffects(l.core.ready())
+	l.node.inbox.isSoleVoter.Store(isSoleVoter(l.core.conf, l.core.id))
+	if len(in.written) > 0 {
+		l.node.writer.resume()
+	}
 	return nil
 }
 
@@ -248,7 +252,6 @@ func (l *loop) executeEffects(eff effects) {
 	l.succession.update(l.now, l.core.soft.Lead, l.core.term, l.core.applied.appliedTerm)
 	n.settledTerm.Store(l.succession.settled)
 	l.publishStatus()
-	n.inbox.setAwaitsCommit(l.core.soft.RaftState == raft.StateLeader && l.core.commit < l.core.appended)
 	if full := l.core.storage.unflushed > n.cfg.MaxUnflushedBytes; full != l.full {
 		l.full = full
 		n.inbox.setFull(full)

@@ -1,7 +1,6 @@
 package consensus
 
 import (
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -118,41 +117,25 @@ func TestDeferredProposals(t *testing.T) {
 	})
 }
 
-// TestSlowLeaderDefersNothing: if the followers' disks are faster, proposals reach them without waiting for the leader's write.
-func TestSlowLeaderDefersNothing(t *testing.T) {
+// TestDeferredProposalsAreInTheNextWrite: also if a read has caused a turn during the write, so that some entries are queued before them.
+func TestDeferredProposalsAreInTheNextWrite(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const writeTime = 50 * time.Millisecond
-		var slow atomic.Uint64
-		_, nodes := startThreeAs(t, func(cfg *Config) {
-			id := cfg.ID
-			cfg.Log = hookedLog{&fakeLog{}, func() {
-				if slow.Load() == id {
-					time.Sleep(writeTime)
+		writeTime := writeTimes[0]
+		m := startSlow(t, writeTime)
+		sent := make(chan time.Time, 4*writeLimit)
+		var slowest time.Duration
+		measureWrites(m, writeTime, func(propose func()) {
+			for i := range cap(sent) {
+				sent <- time.Now()
+				propose()
+				if i%5 == 0 {
+					m.ReadIndex(func(uint64, error) {})
 				}
-			}}
-		})
-		time.Sleep(3 * time.Second) // the election
-		synctest.Wait()
-		m := nodes[leader(t, nodes, 0)]
-		slow.Store(m.Status().ID)
-		for range 10 {
-			before := m.Status().Commit
-			require.NoError(t, m.Propose(Proposal{Data: []byte("x")}))
-			time.Sleep(writeTime / 20)
-			require.Equal(t, before+1, m.Status().Commit)
-		}
+				time.Sleep(writeTime * 3 / 20)
+			}
+		}, func(func()) { slowest = max(slowest, time.Since(<-sent)) })
+		require.LessOrEqual(t, slowest, 2*writeTime+maxGroupWait(writeTime), "the rest of one write, and its own")
 	})
-}
-
-// hookedLog calls a function before each append.
-type hookedLog struct {
-	*fakeLog
-	before func()
-}
-
-func (l hookedLog) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
-	l.before()
-	return l.fakeLog.Append(hs, ents)
 }
 
 // TestRareRequests: a request that came during the write of another client's is rarely delayed, although the log writer cannot know that no third
@@ -208,7 +191,7 @@ func TestWhatWaitsForAGroup(t *testing.T) {
 				w := newLogWriter(&fakeLog{}, nil, 1, newInbox(1), &Counters{}, nil)
 				w.group.began = time.Now()
 				time.Sleep(writeTime)
-				w.recordWrite(c.written)
+				w.recordWrite(c.written, 0)
 				w.addMessages([]*raftpb.Message{c.queued})
 				began := time.Now()
 				w.awaitGroup()
