@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"hash"
 	"hash/crc32"
+	"slices"
 
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/watch"
@@ -28,21 +29,56 @@ func (v *View) ReadEvents(from, to int64, key, end []byte, fn func(watch.Event) 
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
 	sp := newSpan(key, end)
-	lo := Revision{Main: from}.EngineKey(false)
-	hi := Revision{Main: to + 1}.EngineKey(false)
 	var failed error
-	err = sn.Scan(lo, hi, false, func(k, value []byte) bool {
-		ev, ok, err := v.decodeEvent(sp, k, value)
-		if err != nil {
-			failed = err
-			return false
+	more := true
+	for _, r := range v.narrowRevisions(revisionRange{from, to}, key, end) {
+		err = sn.Scan(Revision{Main: r.first}.EngineKey(false), Revision{Main: r.last + 1}.EngineKey(false), false, func(k, value []byte) bool {
+			ev, ok, err := v.decodeEvent(sp, k, value)
+			failed, more = err, err == nil && (!ok || fn(ev))
+			return more
+		})
+		if err = errors.Join(err, failed); err != nil {
+			return fmt.Errorf("mvcc: history: %w", err)
 		}
-		return !ok || fn(ev)
-	})
-	if err = errors.Join(err, failed); err != nil {
-		return fmt.Errorf("mvcc: history: %w", err)
+		if !more {
+			break
+		}
 	}
 	return nil
+}
+
+// revisionRange is the main revisions from first to last, inclusive.
+type revisionRange struct{ first, last int64 }
+
+// seekCost is about how many revisions a scan reads in the time that it takes to begin another scan.
+const seekCost = 16
+
+// narrowRevisions returns the parts of a range of revisions that can have changes of the given keys, in order. For a single key, the index has these
+// revisions. The whole range is returned for several keys, and if the key has so many versions that one scan is cheaper.
+func (v *View) narrowRevisions(all revisionRange, key, end []byte) []revisionRange {
+	if len(end) > 0 {
+		return []revisionRange{all}
+	}
+	it := v.root.get(key)
+	if it == nil {
+		return nil
+	}
+	var parts []revisionRange // the newest first
+	budget := all.last - all.first
+	for ver := range it.versions {
+		if ver.main < all.first {
+			break
+		}
+		budget--
+		if ver.main <= all.last && (len(parts) == 0 || parts[len(parts)-1].first != ver.main) {
+			parts, budget = append(parts, revisionRange{ver.main, ver.main}), budget-seekCost
+		}
+		if budget < 0 {
+			return []revisionRange{all}
+		}
+	}
+	slices.Reverse(parts)
+	return parts
 }
 
 // decodeEvent returns the event of a stored revision, if its key is in the span.

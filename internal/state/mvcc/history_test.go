@@ -9,7 +9,49 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/memory"
+	"github.com/dolmen-io/dolmen/internal/watch"
 )
+
+// TestEventsOfOneKey: the index says which revisions have to be read for a key that changes rarely.
+func TestEventsOfOneKey(t *testing.T) {
+	w := newWorld(t, 1)
+	batch := &engine.Batch{}
+	w.store.BeginTurn(batch, 0)
+	rare := []byte("rare")
+	for rev := int64(2); rev <= 1000; rev++ {
+		txn := w.store.BeginTxn()
+		_, err := txn.Put([]byte("busy"), nil, 0)
+		require.NoError(t, err)
+		if rev == 300 || rev == 900 {
+			require.NoError(t, txn.DeleteRange(rare, nil, nil))
+		}
+		if rev == 100 || rev == 300 {
+			_, err = txn.Put(rare, nil, 0)
+			require.NoError(t, err)
+		}
+		require.Equal(t, rev, txn.End())
+	}
+	require.NoError(t, w.eng.Commit(batch))
+	v := w.store.Publish()
+	all := revisionRange{1, 1000}
+	require.Equal(t, []revisionRange{{100, 100}, {300, 300}, {900, 900}}, v.narrowRevisions(all, rare, nil))
+	require.Equal(t, []revisionRange{all}, v.narrowRevisions(all, []byte("busy"), nil))
+	require.Empty(t, v.narrowRevisions(all, []byte("never"), nil))
+
+	read := func(r revisionRange, end []byte, most int) (events []watch.Event) {
+		require.NoError(t, v.ReadEvents(r.first, r.last, rare, end, func(e watch.Event) bool {
+			events = append(events, e)
+			return len(events) < most
+		}))
+		return events
+	}
+	require.Len(t, read(all, nil, 10), 4)
+	for _, r := range []revisionRange{all, {100, 300}, {101, 899}, {300, 300}, {301, 899}, {900, 1000}} {
+		for _, most := range []int{1, 2, 10} {
+			require.Equal(t, read(r, []byte("rare\x00"), most), read(r, nil, most), "%v, at most %d", r, most)
+		}
+	}
+}
 
 // TestHashIgnoresHowFarRemovalIs compares a hash right after a compaction was accepted with the same
 // hash when everything it calls for is gone.
