@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
+	"path"
 	"strconv"
 	"strings"
 	"sync"
@@ -93,6 +94,9 @@ func (l language) linkOther(r *http.Request) link {
 		other, name = english, "English"
 	}
 	page, rawQuery, _ := strings.Cut(ownAddress(r), "?")
+	if path.Base(r.URL.Path) == "sign-in" {
+		page = "sign-in"
+	}
 	query, _ := url.ParseQuery(rawQuery) // without the parameters that are malformed
 	query.Set(languageParameter, string(other))
 	return link{Text: name, Address: page + "?" + query.Encode()}

@@ -142,4 +142,5 @@ func TestOwnPages(t *testing.T) {
 		require.Equal(t, name+"?key=%FF&language=zh-Hans", english.linkOther(httptest.NewRequest(http.MethodGet, "/a/"+name+"?key=%FF&language=en", nil)).Address)
 		require.NotNil(t, loadTemplates()[chinese].Lookup(name))
 	}
+	require.Equal(t, "sign-in?language=en", chinese.linkOther(httptest.NewRequest(http.MethodPost, "/sign-in", nil)).Address)
 }
