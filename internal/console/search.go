@@ -16,8 +16,8 @@ const (
 	scanNames = 4000
 	// A request for values has between minScanValues and maxScanValues keys. The number doubles while responses are smaller than scanBytes.
 	minScanValues, maxScanValues, scanBytes = 4, 256, 1 << 20
-	// scanTime is how long one page of a scan sends new requests after its first response.
-	scanTime = 50 * time.Millisecond
+	// scanTime is how long one page of a scan sends new requests.
+	scanTime = 60 * time.Millisecond
 )
 
 // scan reads keys in order for one page. The next page continues at from.
@@ -42,6 +42,7 @@ func (s *scan) endsPage() bool { return s.isFull || s.seen > 0 && time.Now().Aft
 
 // run visits the keys that begin with a prefix, and reports whether it has reached their end.
 func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, err error) {
+	s.until = time.Now().Add(scanTime)
 	for _, keys := range t.below(prefix) {
 		for widen := 1; !keys.endsBefore(s.from); {
 			if s.endsPage() {
@@ -54,7 +55,7 @@ func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, er
 				return false, err
 			}
 			if s.seen == 0 {
-				s.until, s.counted = time.Now().Add(scanTime), res.Count
+				s.counted = res.Count
 			}
 			if s.from = from; res.More {
 				s.shared, widen = narrowWindow(s.shared, res), 1
