@@ -2,6 +2,7 @@ package console
 
 import (
 	"encoding/json"
+	"runtime"
 	"strings"
 	"testing"
 	"unicode/utf8"
@@ -53,6 +54,16 @@ text: |
    b
 managedFields: "\u202e"
 `, formatYAML([]byte(value), "metadata", "managedFields"))
+}
+
+// TestDeepYAML: the indents of a small value that is deeply nested would need 100 MB.
+func TestDeepYAML(t *testing.T) {
+	deep := []byte(strings.Repeat(`{"a":`, 9999) + "1" + strings.Repeat("}", 9999))
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	require.Empty(t, formatYAML(deep))
+	runtime.ReadMemStats(&after)
+	require.Less(t, after.TotalAlloc-before.TotalAlloc, uint64(20*maxText))
 }
 
 // FuzzFormatYAML: a parser of YAML reads each text as the JSON has it.

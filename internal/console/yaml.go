@@ -20,7 +20,7 @@ func formatYAML(value []byte, omitted ...string) string {
 	}
 	w := yamlWriter{tokens: json.NewDecoder(bytes.NewReader(value))}
 	w.tokens.UseNumber()
-	if w.writeValue(0, false, omitted) != nil {
+	if w.writeValue(0, false, omitted) != nil || w.text.Len() > maxText {
 		return ""
 	}
 	return w.text.String()
@@ -88,13 +88,13 @@ func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted [
 		if beginsLine {
 			w.text.WriteString(strings.Repeat(indent, depth))
 		}
-		w.text.WriteString(lead)
+		if w.text.WriteString(lead); w.text.Len() > maxText { // before the value, because the indents of nested values grow quadratically
+			return bytes.ErrTooLarge
+		}
 		if err := w.writeValue(depth+1, !isList, inner); err != nil {
 			return err
 		}
-		if beginsLine = true; w.text.Len() > maxText {
-			return bytes.ErrTooLarge
-		}
+		beginsLine = true
 	}
 	_, err := w.tokens.Token() // the closing bracket
 	return err
