@@ -122,12 +122,20 @@ type reader struct {
 	separator string     // of the folders in the names of keys
 }
 
-const defaultSeparator = "/"
+const (
+	defaultSeparator = "/"
+	// maxSeparator is the length of the longest separator, in bytes.
+	maxSeparator = 32
+)
 
+// newReader returns a reader for the parameters of a page. It bounds those that all links of the page repeat.
 func newReader(c Cluster, query url.Values, l language) *reader {
 	r := &reader{language: l, cluster: c, query: query, separator: defaultSeparator}
-	if query.Has("separator") {
+	if query.Has("separator") && len(query.Get("separator")) <= maxSeparator {
 		r.separator = query.Get("separator")
+	}
+	if query.Has("reveal") {
+		query.Set("reveal", "yes")
 	}
 	return r
 }
@@ -165,10 +173,15 @@ func (r *reader) address(page string, pairs ...string) string {
 	return strings.TrimSuffix(page+"?"+values.Encode(), "?")
 }
 
+// A page links up to maxParents folders of a name, within its first maxParentBytes. Each link repeats the folders before it, so the size of all links is
+// quadratic.
+const maxParents, maxParentBytes = 32, 2048
+
 // parents returns links to the folders of a key or prefix, from the outermost on.
 func (r *reader) parents(name string) []link {
 	all := []link{{Text: r.say("All keys"), Address: r.address("keys")}}
-	for at := 0; r.separator != ""; {
+	name = name[:min(len(name), maxParentBytes)]
+	for at := 0; r.separator != "" && len(all) <= maxParents; {
 		n := strings.Index(name[at:], r.separator)
 		if n < 0 {
 			break

@@ -257,3 +257,16 @@ func TestServedOff(t *testing.T) {
 	res, _ := members[0].browse("").request(http.MethodGet, "keys", "")
 	require.Equal(t, http.StatusNotFound, res.StatusCode)
 }
+
+// TestServedLongAddress: the size of a page is in proportion to its address. Even a browser without a user can choose that.
+func TestServedLongAddress(t *testing.T) {
+	members, c := startServing(t, []string{"--console=read"})
+	for i := range 100 {
+		put(t, c, fmt.Sprint("/a/", i), "")
+		put(t, c, "/b", "")
+	}
+	b, long := members[0].browse(""), strings.Repeat("/", 4000)
+	for _, address := range []string{"keys?prefix=", "key?key=", "keys?prefix=/a/&separator=", "versions?key=/b&reveal="} {
+		require.Less(t, len(b.get(http.StatusOK, address+long)), 25*len(long), address)
+	}
+}
