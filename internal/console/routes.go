@@ -4,7 +4,8 @@ import (
 	"context"
 	"errors"
 	"net/http"
-	"regexp"
+	"net/url"
+	"slices"
 	"strings"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -57,16 +58,25 @@ var pageReaders = map[string]func(*reader, context.Context) (page, error){
 	"leases": (*reader).readLeases, "lease": (*reader).readLease, "users": (*reader).readUsers,
 }
 
-// ownPage matches the relative address of one of the pageReaders.
-var ownPage = regexp.MustCompile(`^(keys|search|size|live|key|versions|edit|cluster|load|backup|leases|lease|users)(\?[^#\\]*)?$`)
+// isOwnPage reports whether an address is the relative address of one of the pageReaders.
+func isOwnPage(address string) bool {
+	name, query, _ := strings.Cut(address, "?")
+	return pageReaders[name] != nil && !strings.ContainsAny(query, `#\`)
+}
 
-// ownAddress returns the relative address of the requested page, or the first page if there is no such page.
+// ownAddress returns the relative address of the requested page, or the first page if there is no such page. The address reveals no secret, because the
+// browser goes there without a click on the value: from another site, after a sign-in, or for another language.
 func ownAddress(r *http.Request) string {
+	parameters := slices.DeleteFunc(strings.Split(r.URL.RawQuery, "&"), func(parameter string) bool {
+		name, _, _ := strings.Cut(parameter, "=")
+		name, _ = url.QueryUnescape(name) // empty after an error
+		return name == "" || name == "reveal"
+	})
 	address := r.URL.Path[strings.LastIndex(r.URL.Path, "/")+1:]
-	if r.URL.RawQuery != "" {
-		address += "?" + r.URL.RawQuery
+	if len(parameters) > 0 {
+		address += "?" + strings.Join(parameters, "&")
 	}
-	if !ownPage.MatchString(address) {
+	if strings.Contains(r.URL.Path, "?") || !isOwnPage(address) { // an escaped ? would begin the parameters
 		return "keys"
 	}
 	return address

@@ -235,8 +235,8 @@ func TestServedReadOnly(t *testing.T) {
 		require.Empty(t, res.Header.Get("Access-Control-Allow-Origin"))
 	}
 	require.Empty(t, m.audited(func() {
-		_, page := b.request(http.MethodGet, "key?key=%2Fa:b&as=hex", "", "Sec-Fetch-Site", "cross-site")
-		require.Contains(t, page, `content="0; url=./key?key=%2Fa:b&amp;as=hex"`)
+		_, page := b.request(http.MethodGet, "key?%72eveal&key=%2Fa:b&reveal=yes&as=hex", "", "Sec-Fetch-Site", "cross-site")
+		require.Contains(t, page, `content="0; url=./key?key=%2Fa:b&amp;as=hex"`, "a link on another site reveals no secret")
 		res, _ := b.request(http.MethodPost, "sign-in", "", "Sec-Fetch-Site", "cross-site")
 		require.Equal(t, http.StatusForbidden, res.StatusCode)
 	}))

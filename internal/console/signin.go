@@ -92,7 +92,7 @@ func (s *Server) redeemKey(w http.ResponseWriter, r *http.Request, key string) {
 // serveSignIn answers the form with name and password. The user gets a new session, so that an ID that was known before is worthless.
 func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *session) {
 	next := "keys"
-	if to := r.PostFormValue("to"); ownPage.MatchString(to) {
+	if to := r.PostFormValue("to"); isOwnPage(to) {
 		next = to
 	}
 	refuse := func(status int, reason error) {
