@@ -4,14 +4,17 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/rand"
+	"errors"
 	"fmt"
 	"net/http"
-	"reflect"
+	"sync"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/metadata"
 )
 
 // livePage is the body of a page that shows events as they happen.
@@ -86,44 +89,76 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 	}
 	w.Header().Set("Content-Type", "text/event-stream")
 	w.Header().Set("X-Accel-Buffering", "no") // nginx would keep the changes until its buffer is full
-	ticker := time.NewTicker(liveInterval)
-	defer ticker.Stop()
-	sources := []reflect.SelectCase{{Dir: reflect.SelectRecv, Chan: reflect.ValueOf(ticker.C)}} // and a watch for each range that the user may read
+	var changes liveChanges
+	var watches sync.WaitGroup
+	defer watches.Wait()
+	// The watches of a client share a stream if they have the same metadata. A stream keeps its first token, which may have expired for a later view.
+	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(r.Context()), "dolmen-console-view", rand.Text()))
+	defer cancel()
 	for _, keys := range t.below(prefix) {
-		changes := c.API().Watch(clientv3.WithRequireLeader(r.Context()), keys.Start, clientv3.WithRange(cmp.Or(keys.End, firstKey)))
-		sources = append(sources, reflect.SelectCase{Dir: reflect.SelectRecv, Chan: reflect.ValueOf(changes)})
+		watch := c.API().Watch(ctx, keys.Start, clientv3.WithRange(cmp.Or(keys.End, firstKey)))
+		watches.Go(func() { changes.collect(watch) })
 	}
-	rd.streamEvents(w, sources)
+	rd.streamEvents(w, &changes)
 }
 
-// streamEvents sends messages until the browser leaves or a watch ends. The first of the sources is a ticker, and the others are watches.
-func (r *reader) streamEvents(w http.ResponseWriter, sources []reflect.SelectCase) {
-	var message liveMessage
-	if !message.send(w, r.language) { // so that the browser knows that the stream has begun
+// liveChanges has the events for the next message of a live view. It is safe for concurrent use.
+type liveChanges struct {
+	mu     sync.Mutex
+	events []*mvccpb.Event // at most liveEvents
+	more   int
+	ended  error // the reason why the first watch has ended
+}
+
+// collect reads a watch until it ends. It never waits for the browser, because etcd's client buffers unread events without a bound.
+func (c *liveChanges) collect(watch clientv3.WatchChan) {
+	for res := range watch {
+		c.add(res.Events, res.Err())
+	}
+	c.add(nil, errors.New("the stream has ended"))
+}
+
+// add adds events. ended is nil unless their watch has ended.
+func (c *liveChanges) add(events []*mvccpb.Event, ended error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	shown := min(len(events), liveEvents-len(c.events))
+	c.events, c.more, c.ended = append(c.events, events[:shown]...), c.more+len(events)-shown, cmp.Or(c.ended, ended)
+}
+
+// take removes the events, and returns them with the number of further ones.
+func (c *liveChanges) take() (events []*mvccpb.Event, more int, ended error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	events, more = c.events, c.more
+	c.events, c.more = nil, 0
+	return events, more, c.ended
+}
+
+// streamEvents sends messages until the browser leaves or a watch ends.
+func (r *reader) streamEvents(w http.ResponseWriter, changes *liveChanges) {
+	if !new(liveMessage).send(w, r.language) { // so that the browser knows that the stream has begun
 		return
 	}
+	ticker := time.NewTicker(liveInterval)
+	defer ticker.Stop()
 	for sent := time.Now(); ; {
-		_, received, isOpen := reflect.Select(sources)
-		res, isWatch := received.Interface().(clientv3.WatchResponse)
-		switch {
-		case res.Err() != nil:
-			message.Error = explain(res.Err())
-		case !isOpen:
-			message.Error = "the stream has ended"
-		case isWatch:
-			shown := min(len(res.Events), liveEvents-len(message.Events))
-			for _, e := range res.Events[:shown] {
-				message.Events = append(message.Events, r.describeEvent(e))
-			}
-			message.More += len(res.Events) - shown
-			continue
-		case len(message.Events) == 0 && time.Since(sent) <= liveHeartbeat:
+		<-ticker.C
+		events, more, ended := changes.take()
+		if len(events) == 0 && ended == nil && time.Since(sent) <= liveHeartbeat {
 			continue
 		}
-		if !message.send(w, r.language) || message.Error != "" {
+		message := liveMessage{More: more}
+		for _, e := range events {
+			message.Events = append(message.Events, r.describeEvent(e))
+		}
+		if ended != nil {
+			message.Error = explain(ended)
+		}
+		if !message.send(w, r.language) || ended != nil {
 			return
 		}
-		message, sent = liveMessage{}, time.Now()
+		sent = time.Now()
 	}
 }
 

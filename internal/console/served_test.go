@@ -1,6 +1,7 @@
 package console_test
 
 import (
+	"bufio"
 	"context"
 	"fmt"
 	"io"
@@ -268,5 +269,25 @@ func TestServedLongAddress(t *testing.T) {
 	b, long := members[0].browse(""), strings.Repeat("/", 4000)
 	for _, address := range []string{"keys?prefix=", "key?key=", "keys?prefix=/a/&separator=", "versions?key=/b&reveal="} {
 		require.Less(t, len(b.get(http.StatusOK, address+long)), 25*len(long), address)
+	}
+}
+
+// TestServedLiveViews: a live view works while an earlier one of the same session has a token that is no longer valid.
+func TestServedLiveViews(t *testing.T) {
+	members, c := startServing(t, []string{"--console=read"})
+	enableUsers(t, c)
+	b := members[0].browse("")
+	b.post(http.StatusOK, "sign-in", "name", "alice", "password", "secret")
+	for range 2 {
+		res, err := b.Get(b.base + "events?prefix=/app/")
+		require.NoError(t, err)
+		t.Cleanup(func() { require.NoError(t, res.Body.Close()) })
+		for lines := bufio.NewScanner(res.Body); !strings.Contains(lines.Text(), "changed"); {
+			put(t, c, "/app/a", "changed")
+			require.True(t, lines.Scan())
+			require.NotContains(t, lines.Text(), `class="error"`)
+		}
+		_, err = c.UserChangePassword(t.Context(), "alice", "secret") // her tokens end, as if they had expired
+		require.NoError(t, err)
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/console/host"
@@ -129,6 +130,51 @@ func TestQuietLiveView(t *testing.T) {
 		w := &deadlineWriter{ResponseRecorder: httptest.NewRecorder()}
 		s.serveEvents(w, httptest.NewRequestWithContext(ctx, http.MethodGet, "/events", nil), &session{})
 		require.Equal(t, 3, strings.Count(w.Body.String(), "data: "), "at the beginning, after half a minute, and at the end")
+	})
+}
+
+// busyCluster is a cluster whose watches have the responses of a channel.
+type busyCluster struct {
+	Cluster
+	clientv3.Watcher
+	changes chan clientv3.WatchResponse
+}
+
+func (c busyCluster) API() *clientv3.Client { return &clientv3.Client{KV: emptyKV{}, Watcher: c} }
+
+func (busyCluster) Close() error { return nil }
+
+func (busyCluster) IdentifyObject([]byte) (kind, label string) { return "", "" }
+
+func (c busyCluster) Watch(context.Context, string, ...clientv3.OpOption) clientv3.WatchChan {
+	return c.changes
+}
+
+// stalledWriter is a browser that reads nothing until resumed is closed.
+type stalledWriter struct {
+	*httptest.ResponseRecorder
+	resumed chan struct{}
+}
+
+func (w stalledWriter) Write(p []byte) (int, error) {
+	<-w.resumed
+	return w.ResponseRecorder.Write(p)
+}
+
+// TestStalledLiveView: a live view reads its watch while the browser reads nothing. Otherwise etcd's client would buffer all events.
+func TestStalledLiveView(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, w := busyCluster{changes: make(chan clientv3.WatchResponse)}, stalledWriter{httptest.NewRecorder(), make(chan struct{})}
+		go func() {
+			for range liveEvents + 7 {
+				c.changes <- clientv3.WatchResponse{Events: []*clientv3.Event{{Kv: &mvccpb.KeyValue{Key: []byte("a")}}}}
+			}
+			close(c.changes)
+			close(w.resumed)
+		}()
+		(&Server{}).serveEvents(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/events", nil), &session{cluster: c})
+		require.Equal(t, liveEvents, strings.Count(w.Body.String(), "Show the value"))
+		require.Regexp(t, "and 7 more changes.*the stream has ended", w.Body.String())
 	})
 }
 
