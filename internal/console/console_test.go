@@ -251,6 +251,9 @@ func TestUsers(t *testing.T) {
 	require.Equal(t, []string{"two"}, entries(b.get(http.StatusOK, "keys?prefix=/db/")))
 	require.Contains(t, b.finishScan(b.get(http.StatusOK, "size?prefix=/")), "Keys: 3 ")
 	require.Equal(t, []string{"/app/a", "/app/b", "/db/two"}, listRows(b.finishScan(b.get(http.StatusOK, "search?text=value"))))
+	for _, name := range []string{"keys", "live", "size", "search"} {
+		require.Contains(t, b.get(http.StatusOK, name+"?prefix=/a&text=x"), " --user=alice /app/", "the command asks for no more than the user may read")
+	}
 	require.Contains(t, b.get(http.StatusOK, "live"), "Your roles let you read: ")
 	for _, address := range []string{"live?prefix=/other/", "events?prefix=/other/", "versions?key=/other/a&deleted=yes"} {
 		require.Contains(t, b.get(http.StatusBadGateway, address), "permission denied")

@@ -25,10 +25,11 @@ type livePage struct {
 
 func (r *reader) readLive(ctx context.Context) (page, error) {
 	prefix := r.query.Get("prefix")
-	p := r.newKeyPage(prefix, r.cluster.Command("ctl watch --prefix", prefix))
+	p := r.newKeyPage(prefix, "")
 	p.Title = "Changes"
 	t, err := r.findWatchable(ctx, prefix)
 	if err == nil {
+		p.Command = r.cluster.Command("ctl watch --prefix", t.narrowPrefix(prefix))
 		p.Body = livePage{r.address("events", "prefix", prefix), r.describeLimits(t)}
 	}
 	return p, err

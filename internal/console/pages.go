@@ -211,7 +211,7 @@ type row struct {
 
 func (r *reader) readKeys(ctx context.Context) (page, error) {
 	prefix, from := r.query.Get("prefix"), r.query.Get("from")
-	p := r.newKeyPage(prefix, r.cluster.Command("ctl get --prefix --keys-only --limit=100", prefix))
+	p := r.newKeyPage(prefix, "")
 	p.Title = "Keys"
 	var entries []entry
 	var next string
@@ -222,6 +222,7 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	if err != nil {
 		return p, err
 	}
+	p.Command = r.cluster.Command("ctl get --prefix --keys-only --limit=100", t.narrowPrefix(prefix))
 	body := keysPage{
 		Live: r.address("live", "prefix", prefix), Size: r.address("size", "prefix", prefix), Search: r.address("search", "prefix", prefix),
 		Versions: r.address("versions", "key", prefix), Ranges: r.describeLimits(t),

@@ -143,6 +143,7 @@ type progress struct {
 	IsDone      bool
 	Next        string // the address of the next page, empty after the last one
 	Ranges      []link // what the user may read, if these are not all keys with the prefix
+	prefix      string // for the command of the page
 }
 
 // Percent returns the part of the keys that was read. It is below 100 before the end, although keys may have been added since they were counted.
@@ -165,7 +166,7 @@ func (r *reader) continueScan(ctx context.Context, s *scan) (p progress, err err
 	if err != nil {
 		return p, err
 	}
-	p.Seen, p.Ranges = r.number("seen")+s.seen, r.describeLimits(t)
+	p.Seen, p.Ranges, p.prefix = r.number("seen")+s.seen, r.describeLimits(t), t.narrowPrefix(prefix)
 	return p, nil
 }
 
@@ -184,8 +185,7 @@ type sizePage struct {
 }
 
 func (r *reader) readSize(ctx context.Context) (page, error) {
-	prefix := r.query.Get("prefix")
-	p := r.newKeyPage(prefix, r.cluster.Command("ctl get --prefix --count-only --write-out=fields", prefix))
+	p := r.newKeyPage(r.query.Get("prefix"), "")
 	p.Title = "Number and size of keys"
 	body := sizePage{Bytes: r.number("bytes")}
 	s := &scan{withValues: true, visit: func(kv *mvccpb.KeyValue) bool {
@@ -195,7 +195,9 @@ func (r *reader) readSize(ctx context.Context) (page, error) {
 	var err error
 	body.progress, err = r.continueScan(ctx, s)
 	r.linkNext(&body.progress, s, "size", "bytes", formatNumber(body.Bytes))
-	p.Body = body
+	if err == nil {
+		p.Body, p.Command = body, r.cluster.Command("ctl get --prefix --count-only --write-out=fields", body.prefix)
+	}
 	return p, err
 }
 
@@ -220,9 +222,6 @@ func (r *reader) readSearch(ctx context.Context) (page, error) {
 	if body.Text == "" {
 		return p, nil
 	}
-	if p.Command != "" {
-		p.Command += " | " + grep + " -e " + r.cluster.Quote(body.Text)
-	}
 	wanted := lowerASCII([]byte(body.Text))
 	s := &scan{withValues: !body.InNames}
 	s.visit = func(kv *mvccpb.KeyValue) bool {
@@ -232,11 +231,16 @@ func (r *reader) readSearch(ctx context.Context) (page, error) {
 		return len(body.Rows) == pageEntries || !body.InNames && s.endsPage() // decoding objects takes longer than reading them
 	}
 	var err error
-	body.progress, err = r.continueScan(ctx, s)
+	if body.progress, err = r.continueScan(ctx, s); err != nil {
+		return p, err
+	}
+	if p.Command = r.cluster.Command(get, body.prefix); p.Command != "" {
+		p.Command += " | " + grep + " -e " + r.cluster.Quote(body.Text)
+	}
 	body.Found = r.number("found") + int64(len(body.Rows))
 	r.linkNext(&body.progress, s, "search", "text", body.Text, "in", r.query.Get("in"), "found", formatNumber(body.Found))
 	p.Body = body
-	return p, err
+	return p, nil
 }
 
 // match returns the row of a key if its name or value contains a text in lower case. An object of Kubernetes is searched as the page of its key shows

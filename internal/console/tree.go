@@ -78,6 +78,15 @@ func (t *tree) below(prefix string) (all []keyRange) {
 	return all
 }
 
+// narrowPrefix returns the prefix for a command that reads the same keys as a page. It is longer than the page's if the user may read only one prefix
+// below that: a member would refuse the command otherwise.
+func (t *tree) narrowPrefix(prefix string) string {
+	if ranges := t.below(prefix); t.isLimited && len(ranges) == 1 && ranges[0] == withPrefix(ranges[0].Start) {
+		return ranges[0].Start
+	}
+	return prefix
+}
+
 // list returns up to most entries for the keys that begin with a prefix, from a key on. After each folder it continues behind the folder's last key,
 // so the size of the folder does not matter. next is where the next page begins, empty after the last one.
 func (t *tree) list(ctx context.Context, prefix, from string, most int) (entries []entry, next string, err error) {
