@@ -29,6 +29,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -207,7 +208,8 @@ func (c *statusCall) ask(ctx context.Context, url string) (a telemetry.Answer, l
 
 // readPages reads the metrics, the version and the busiest clients of a member, and when its certificate expires. Only the metrics are required: etcd has no
 // other page.
-func (c *statusCall) readPages(ctx context.Context, url string, a *telemetry.Answer) error {
+func (c *statusCall) readPages(ctx context.Context, url string, a *telemetry.Answer) (err error) {
+	defer rpc.CatchPanic(&err) // expfmt panics on some damaged pages, and this goroutine may be in a member that serves a console
 	resp, err := c.client.send(ctx, http.MethodGet, url+"/metrics", nil)
 	var invalid x509.CertificateInvalidError
 	if errors.As(err, &invalid) {

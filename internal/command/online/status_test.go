@@ -99,3 +99,12 @@ func TestStatusExplainsSilence(t *testing.T) {
 		require.Contains(t, c.Out.String(), "\nNo member answers at "+url+" ("+reason+").\n")
 	}
 }
+
+// TestStatusDamagedMetrics: a page that crashes the parser of metrics is an error. The console asks from within a member, which must not end.
+func TestStatusDamagedMetrics(t *testing.T) {
+	damaged := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "{} 1\n") }))
+	defer damaged.Close()
+	c := commandtest.New(t, "dolmen", "status", "--endpoints="+damaged.URL)
+	require.Equal(t, command.StatusFailed, c.Run(StatusCommand(&c.Process)).Status)
+	require.Contains(t, c.Out.String(), "No member answers at "+damaged.URL)
+}
