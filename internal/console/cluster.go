@@ -15,13 +15,13 @@ import (
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// Status is what "dolmen status" shows.
+// Status is the output of "dolmen status".
 type Status struct {
 	Rows     [][]string // the table of the members. The first row has the heads of the columns
 	Problems []Problem
 }
 
-// Problem says what is wrong, and what to do.
+// Problem is a fault of the cluster, with its remedy.
 type Problem struct{ Sentence, Advice, Command string }
 
 func (r *reader) readCluster(ctx context.Context) (page, error) {
@@ -122,7 +122,7 @@ func markUntold(p page, err error) (page, error) {
 const (
 	// pageLeases is how many leases a page shows, with a request for each.
 	pageLeases = 50
-	// maxLeaseKeys, maxUsers and maxRoles bound what a page shows.
+	// maxLeaseKeys, maxUsers and maxRoles bound the lists of a page.
 	maxLeaseKeys, maxUsers, maxRoles = 1000, 100, 100
 )
 
@@ -207,14 +207,14 @@ type usersPage struct {
 	MoreUsers, MoreRoles int
 }
 
-// userRow is a user with the names of the roles, and with what the roles on the page allow.
+// userRow is a user with the names of the roles, and with the permissions of those roles that are on the page.
 type userRow struct {
 	Name        string
 	Roles       []string
 	Permissions []permission
 }
 
-// roleRow is a role with what it allows.
+// roleRow is a role with its permissions.
 type roleRow struct {
 	Name        string
 	Permissions []permission
@@ -281,7 +281,7 @@ func (p *usersPage) addRole(role roleRow) {
 	}
 }
 
-// describePermissions returns what a role allows, in the order of keys.
+// describePermissions returns the permissions of a role, in the order of keys.
 func (r *reader) describePermissions(role string, all []*authpb.Permission) (described []permission) {
 	access := map[authpb.Permission_Type]string{authpb.READ: r.say("read"), authpb.WRITE: r.say("write"), authpb.READWRITE: r.say("read and write")}
 	if role == "root" { // it needs no permissions

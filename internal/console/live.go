@@ -20,7 +20,7 @@ import (
 // livePage is the body of a page that shows events as they happen.
 type livePage struct {
 	Events string // the address of the stream
-	Ranges []link // what the user may read, if these are not all keys with the prefix
+	Ranges []link // the readable keys; nil if the user may read all keys with the prefix
 }
 
 func (r *reader) readLive(ctx context.Context) (page, error) {
@@ -59,7 +59,7 @@ const (
 	writeTimeout = 10 * time.Second
 )
 
-// liveMessage is what the browser gets at a time.
+// liveMessage is one message of a live view.
 type liveMessage struct {
 	Events []keyRow
 	More   int

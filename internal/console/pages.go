@@ -18,7 +18,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// page is what the templates show.
+// page is the data of a template.
 type page struct {
 	Title, Error      string // in English; the templates translate them
 	Name              string // of the key or prefix that the page is about
@@ -199,7 +199,7 @@ type keysPage struct {
 	Next string // the address of the next page, empty after the last one
 	// The addresses of other pages about these keys. Versions is that of a key with the prefix as its whole name.
 	Live, Size, Search, Versions string
-	Ranges                       []link // what the user may read, if these are not all keys
+	Ranges                       []link // the readable keys; nil if the user may read all
 }
 
 // row is an entry with its name relative to the folder, and its address.

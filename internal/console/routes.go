@@ -13,7 +13,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// Cluster is a connection to a cluster with the rights of one user. It has what the console shares with the commands of dolmen.
+// Cluster is a connection to a cluster with the rights of one user. It has the functions that the console shares with the commands of dolmen.
 type Cluster interface {
 	API() *clientv3.Client
 	Close() error
@@ -25,9 +25,9 @@ type Cluster interface {
 	FindOrigins(ctx context.Context, revisions []int64) map[int64]Origin
 	// ReadStatus asks all members how they are.
 	ReadStatus(ctx context.Context) (*Status, error)
-	// ReadTop returns what "dolmen top" shows. Its error may be ErrNotDolmen or ErrNotAdministrator.
+	// ReadTop returns the data of "dolmen top". Its error may be ErrNotDolmen or ErrNotAdministrator.
 	ReadTop(ctx context.Context) (*telemetry.TopPage, error)
-	// ReadBackup returns what "dolmen backup status" shows. Its error may be ErrNotDolmen or ErrNotAdministrator.
+	// ReadBackup returns the data of "dolmen backup status". Its error may be ErrNotDolmen or ErrNotAdministrator.
 	ReadBackup(ctx context.Context) (*Backup, error)
 
 	// Compare returns the lines that differ between two values, beginning with + or -.

@@ -13,7 +13,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// storedValue is the value of a key, with what the console knows about it.
+// storedValue is the value of a key, with its labels.
 type storedValue struct {
 	bytes []byte
 	// Object has the kind and name of an object of Kubernetes, and Encryption the provider and key with which Kubernetes has encrypted the value. They
@@ -26,7 +26,7 @@ type storedValue struct {
 // Size returns the size of the value in bytes.
 func (v storedValue) Size() int { return len(v.bytes) }
 
-// inspect finds out what a value is.
+// inspect classifies a value.
 func (r *reader) inspect(key string, value []byte) storedValue {
 	kind, label := r.cluster.IdentifyObject(value)
 	return storedValue{bytes: value, Object: label, Encryption: findEncryption(value), IsSecret: kind == "Secret" || strings.Contains(key, "/secrets/")}
@@ -105,7 +105,7 @@ func (v storedValue) listViews() []string {
 // shownValue is a value as a page shows it.
 type shownValue struct {
 	View, Text string
-	Notes      []string // what the text does not show
+	Notes      []string // about the parts that the text omits or replaces
 }
 
 // show returns a value in a view. If the value has no such view, show chooses the best one.

@@ -26,7 +26,7 @@ type consoleCluster struct {
 	*pastClient
 	tlsFlags string
 
-	mu       sync.Mutex // guards the administrator of the pastClient, and what that knows about members
+	mu       sync.Mutex // guards the fields administrator, silent and tellsWriters of the pastClient
 	loggedIn time.Time  // when the administrator was opened
 }
 
