@@ -167,8 +167,8 @@ func (u *consoleUser) checkLists() {
 		{"size?prefix=/", "Range", "Keys: 2 "},
 		{"search?text=value", "Range", "/read/key"},
 		{"search?text=key&in=names", "Range", "/own/key"},
-		{"live?prefix=/", "Range", "data-events"},
-		{"events?prefix=/", "Range", "data: "},
+		{"live?prefix=/", "Txn", "data-events"}, // a transaction that reads nothing checks the permission
+		{"events?prefix=/", "Watch", "data: "},
 		{"versions?key=/own/none&deleted=yes", "Watch", ""},
 		{"cluster", "MemberList", "leader"},
 		{"load", "top", "only to administrators"},
