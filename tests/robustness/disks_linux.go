@@ -51,8 +51,19 @@ func (d *disks) launchCommand(i int, bytes int64) []string {
 // fillName is the name of the file in the data directory that takes the free space.
 const fillName = "filler"
 
-// fillDisk writes a file until at most leave bytes are free on the file system of a member's data.
-func fillDisk(dataDir string, leave int64) error {
+// fillDisk writes a file until at most leave bytes are free on the file system of a member's data. It tries again if the member has taken some
+// of the free space meanwhile.
+func fillDisk(dataDir string, leave int64) (err error) {
+	for range 100 {
+		if err = growFiller(dataDir, leave); !errors.Is(err, unix.ENOSPC) {
+			break
+		}
+	}
+	return err
+}
+
+// growFiller adds the space that is free now to the file of fillDisk, except leave bytes.
+func growFiller(dataDir string, leave int64) error {
 	var st unix.Statfs_t
 	if err := unix.Statfs(dataDir, &st); err != nil {
 		return os.NewSyscallError("statfs", err)
