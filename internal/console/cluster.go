@@ -192,7 +192,7 @@ func (r *reader) readLease(ctx context.Context) (page, error) {
 	}
 	body := leasePage{Remaining: r.describeRemaining(lease), MoreKeys: max(len(lease.Keys)-maxLeaseKeys, 0)}
 	for _, key := range lease.Keys[:min(len(lease.Keys), maxLeaseKeys)] {
-		body.Keys = append(body.Keys, link{Text: telemetry.QuoteUnprintable(string(key)), Address: r.address("key", "key", string(key))})
+		body.Keys = append(body.Keys, link{Text: formatName(string(key)), Address: r.address("key", "key", string(key))})
 	}
 	p.Body = body
 	return p, nil

@@ -168,9 +168,11 @@ func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *sess
 	if err == nil {
 		ctx, cancel := context.WithTimeout(r.Context(), pageTimeout)
 		defer cancel()
-		if isUndo {
+		switch err = rd.expandKey(ctx); {
+		case err != nil:
+		case isUndo:
 			p, err = rd.newKeyPage(rd.query.Get("key"), ""), rd.undo(ctx)
-		} else {
+		default:
 			p, written, err = rd.edit(ctx)
 		}
 		p.User = c.API().Username

@@ -38,7 +38,7 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 		return p, err
 	}
 	body := &keyPage{
-		Revision: revision, Now: r.address("key", "key", key), Versions: r.address("versions", "key", key, "reveal", reveal), Longer: r.address("keys", "prefix", key),
+		Revision: revision, Now: r.address("key", "key", key), Versions: r.address("versions", "key", key, "reveal", reveal), Longer: r.address("keys", "prefix", p.Prefix),
 	}
 	p.Body = body
 	if len(res.Kvs) > 0 {

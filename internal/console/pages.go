@@ -54,7 +54,7 @@ var loadTemplates = sync.OnceValue(func() map[language]*template.Template {
 			"count":    humanize.Comma,
 			"took":     func(d time.Duration) time.Duration { return d.Round(10 * time.Microsecond) },
 			"lease":    func(id int64) string { return fmt.Sprintf("%016x", id) },
-			"name":     telemetry.QuoteUnprintable,
+			"name":     formatName,
 			"time":     func(t time.Time) string { return t.Local().Format("2006-01-02 15:04:05 MST") },
 		}).ParseFS(pagesHTML, "*.html"))
 	}
@@ -99,7 +99,9 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 	var p page
 	status := http.StatusOK
 	if err == nil {
-		p, err = read(rd, ctx)
+		if err = rd.expandKey(ctx); err == nil {
+			p, err = read(rd, ctx)
+		}
 		p.User = c.API().Username
 	}
 	switch {
@@ -156,7 +158,7 @@ func formatNumber(n int64) string {
 
 // newKeyPage returns a page about a key or a prefix, without its body.
 func (r *reader) newKeyPage(name, command string) page {
-	return page{Name: name, Section: "keys", Prefix: name, Parents: r.parents(name), Command: command}
+	return page{Name: name, Section: "keys", Prefix: name[:min(len(name), maxWholeKey)], Parents: r.parents(name), Command: command}
 }
 
 // address returns the relative address of a page with parameters, which come in pairs of name and value. It leaves out empty ones.
@@ -167,20 +169,24 @@ func (r *reader) address(page string, pairs ...string) string {
 			values.Set(pairs[i], pairs[i+1])
 		}
 	}
+	if beginning, sum := abbreviateKey(values.Get("key")); sum != "" {
+		values.Set("key", beginning)
+		values.Set("sum", sum)
+	}
 	if r.separator != defaultSeparator {
 		values.Set("separator", r.separator)
 	}
 	return strings.TrimSuffix(page+"?"+values.Encode(), "?")
 }
 
-// A page links up to maxParents folders of a name, within its first maxParentBytes. Each link repeats the folders before it, so the size of all links is
+// A page links up to maxParents folders of a name, within its first maxWholeKey bytes. Each link repeats the folders before it, so the size of all links is
 // quadratic.
-const maxParents, maxParentBytes = 32, 2048
+const maxParents = 32
 
 // parents returns links to the folders of a key or prefix, from the outermost on.
 func (r *reader) parents(name string) []link {
 	all := []link{{Text: r.say("All keys"), Address: r.address("keys")}}
-	name = name[:min(len(name), maxParentBytes)]
+	name = name[:min(len(name), maxWholeKey)]
 	for at := 0; r.separator != "" && len(all) <= maxParents; {
 		n := strings.Index(name[at:], r.separator)
 		if n < 0 {

@@ -252,3 +252,32 @@ func TestLanguages(t *testing.T) {
 	require.Contains(t, b.get(http.StatusBadGateway, "lease"), "地址中没有租约 ID")
 	require.Contains(t, b.follow(page, "English"), "<h1>Users and roles</h1>")
 }
+
+// TestLongKeys: a key that fits into no address is read and changed through its beginning and its checksum.
+func TestLongKeys(t *testing.T) {
+	endpoint, c := newCluster(t)
+	beginning := "<i>" + strings.Repeat("é", 1<<18) // a write has the key twice
+	for _, end := range []string{"a", "b"} {
+		_, err := c.Put(t.Context(), beginning+end, "value of "+end)
+		require.NoError(t, err)
+	}
+	b := startConsole(t, "--endpoints="+endpoint)
+	b.open("")
+	list := b.get(http.StatusOK, "keys")
+	require.Less(t, len(list), 50_000)
+	require.Equal(t, beginning[:199]+"… (524 kB)", entries(list)[1])
+	address := findAll(list, `<li class="key"><a href="([^"]*)"`)[1]
+	page := b.get(http.StatusOK, address)
+	require.Contains(t, page, "value of b")
+	require.Less(t, len(page), 100_000)
+
+	edit := "edit" + strings.TrimPrefix(address, "key")
+	require.Contains(t, b.post(http.StatusOK, edit, "value", "new", "revision", "3", "write", "yes"), "Undo")
+	res, err := c.Delete(t.Context(), beginning+"b", clientv3.WithPrevKV())
+	require.NoError(t, err)
+	require.Equal(t, "new", string(res.PrevKvs[0].Value))
+	require.Contains(t, b.post(http.StatusBadGateway, edit, "value", "new", "revision", "0", "write", "yes"), "this long key was deleted")
+	left, err := c.Get(t.Context(), "<", clientv3.WithPrefix(), clientv3.WithCountOnly())
+	require.NoError(t, err)
+	require.EqualValues(t, 1, left.Count, "the beginning was not written as a key")
+}

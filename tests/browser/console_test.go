@@ -64,7 +64,8 @@ func (w *walk) visitAll() {
 		name string
 		do   func()
 	}{
-		{"tree", w.walkTree}, {"search", w.search}, {"values", w.readValues}, {"odd", w.readOddValues}, {"versions", w.readVersions},
+		{"tree", w.walkTree}, {"search", w.search}, {"values", w.readValues}, {"odd", w.readOddValues}, {"long", w.readLongKey},
+		{"versions", w.readVersions},
 		{"live", w.watchChanges}, {"edit", w.edit}, {"cluster", w.readCluster}, {"commands", w.runCommands}, {"look", w.changeLook},
 	} {
 		user.Run(task.name, func(t *testing.T) {
@@ -283,6 +284,20 @@ func (w *walk) readOddValues() {
 		w.count(".version", 1)
 		w.await(`document.querySelector('main :is(i, img, script, text)') === null`)
 	}
+}
+
+// readLongKey opens a key of 1 MiB, which fits into no address.
+func (w *walk) readLongKey() {
+	key := "/prod/long/" + strings.Repeat("1 MiB of <text> ", 1<<16)
+	w.put(key, "value of a long key")
+	w.open("keys?prefix=/prod/long/")
+	w.press(key[len("/prod/long/"):][:200] + "… (1.0 MB)")
+	w.see("h1", "1 MiB of <text>")
+	w.see("pre", "value of a long key")
+	w.await(`document.querySelector('main text') === null`)
+	w.shoot("long-key")
+	_, err := w.client.Delete(w.t.Context(), key)
+	require.NoError(w.t, err)
 }
 
 // readVersions looks at differences, and finds a deleted key by its name.

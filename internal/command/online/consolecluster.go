@@ -165,6 +165,9 @@ func (c *consoleCluster) flags() string {
 	return c.tlsFlags + repeatUserFlag(c.Username)
 }
 
+// maxArgument is the size in bytes from which on Linux refuses an argument of a program (MAX_ARG_STRLEN).
+const maxArgument = 128 << 10
+
 // Command implements console.Cluster.
 func (c *consoleCluster) Command(words string, arguments ...string) string {
 	text := c.access.commandLine(words, c.flags())
@@ -175,10 +178,10 @@ func (c *consoleCluster) Command(words string, arguments ...string) string {
 		text += " --"
 	}
 	for _, a := range arguments {
+		if strings.Contains(a, "\x00") || len(a) >= maxArgument {
+			return ""
+		}
 		text += " " + c.Quote(a)
-	}
-	if slices.ContainsFunc(arguments, func(a string) bool { return strings.Contains(a, "\x00") }) {
-		return ""
 	}
 	return text
 }

@@ -1,0 +1,63 @@
+package console
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"unicode/utf8"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+const (
+	// maxWholeKey is the length in bytes up to which pages and addresses have a whole key. Even with each byte escaped, such an address fits into the
+	// 8 KiB that proxies usually accept.
+	maxWholeKey = 2048
+	// shownOfLongKey is how many bytes of a longer key a page shows.
+	shownOfLongKey = 200
+	// maxCandidates is how many keys with the same beginning are read to find a long key.
+	maxCandidates = 32
+)
+
+// formatName returns a key or another name from the cluster as printable text. Of a long name, it returns the beginning and the size.
+func formatName(name string) string {
+	if len(name) <= maxWholeKey {
+		return telemetry.QuoteUnprintable(name)
+	}
+	end := shownOfLongKey
+	for end > shownOfLongKey-utf8.UTFMax && !utf8.RuneStart(name[end]) {
+		end--
+	}
+	return telemetry.QuoteUnprintable(name[:end]) + "… (" + formatSize(int64(len(name))) + ")"
+}
+
+// abbreviateKey returns the parameters that name a key in an address: the key itself, or the beginning of a long key and its checksum.
+func abbreviateKey(key string) (beginning, sum string) {
+	if len(key) <= maxWholeKey {
+		return key, ""
+	}
+	hash := sha256.Sum256([]byte(key))
+	return key[:maxWholeKey], hex.EncodeToString(hash[:])
+}
+
+// expandKey replaces the parameters of abbreviateKey by the whole key. It fails unless that key exists. No page may use the parameter "key" before.
+func (r *reader) expandKey(ctx context.Context) error {
+	sum := r.query.Get("sum")
+	if sum == "" {
+		return nil
+	}
+	res, err := withPrefix(r.query.Get("key")).get(ctx, r.cluster.API(), "", clientv3.WithKeysOnly(), clientv3.WithLimit(maxCandidates))
+	if err != nil {
+		return err
+	}
+	for _, kv := range res.Kvs {
+		if _, has := abbreviateKey(string(kv.Key)); has == sum {
+			r.query.Set("key", string(kv.Key))
+			return nil
+		}
+	}
+	return errors.New("this long key was deleted, or too many keys have the same beginning")
+}
