@@ -26,7 +26,7 @@ func ReadHeap() Heap {
 // SetMinGarbage makes Go's garbage collector wait until there are at least this number of bytes of garbage. By
 // default the collector starts when there is as much garbage as live memory. So with a small store under load it would
 // run many times a second, and take a third of the processor time of a put. The soft limit of Go's memory still
-// takes precedence.
+// takes precedence. A process that allocates less than this number of bytes in a second can afford more collections, and keeps less garbage.
 //
 // With a large store, the collector starts earlier than by default, to save memory: when the garbage is maxPercent of the live memory. The cost of a
 // collection depends on the memory with pointers, and values have none. So the garbage is also limited to maxScanShare times the memory with pointers,
@@ -35,7 +35,7 @@ func ReadHeap() Heap {
 // The setting holds until stop is called. It changes the whole process, so only the program's main function and its
 // commands should call SetMinGarbage.
 func SetMinGarbage(least int64) (stop func()) {
-	g := &gcTuner{least: uint64(least), percent: defaultGCPercent}
+	g := &gcTuner{least: uint64(least), percent: defaultGCPercent, at: time.Now()}
 	g.adjustPercent(true)
 	return func() {
 		g.stopped.Store(true)
@@ -57,7 +57,10 @@ const (
 type gcTuner struct {
 	least   uint64 // the argument of SetMinGarbage
 	percent int    // the percentage that was set last
-	stopped atomic.Bool
+	// at is the time of the last collection, and allocated the bytes of all allocations up to then.
+	at        time.Time
+	allocated uint64
+	stopped   atomic.Bool
 }
 
 // gcSentinel is an object to which nothing refers. So the next collection frees it, and the Go runtime then calls its cleanup function. Its pointer
@@ -70,14 +73,27 @@ func (g *gcTuner) adjustPercent(first bool) {
 	if g.stopped.Load() {
 		return
 	}
-	runtime.AddCleanup(&gcSentinel{}, g.adjustPercent, false)
-	sample := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/heap:bytes"}}
+	defer runtime.AddCleanup(&gcSentinel{}, g.adjustPercent, false) // last, so that two calls never overlap
+	sample := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/heap:bytes"}, {Name: "/gc/heap/allocs:bytes"}}
 	metrics.Read(sample)
-	percent := gcPercentFor(g.least, sample[0].Value.Uint64(), sample[1].Value.Uint64())
+	now, allocated := time.Now(), sample[2].Value.Uint64()
+	least := g.least
+	if !first {
+		least = scaleGarbage(least, allocated-g.allocated, now.Sub(g.at))
+	}
+	g.at, g.allocated = now, allocated
+	percent := gcPercentFor(least, sample[0].Value.Uint64(), sample[1].Value.Uint64())
 	if change := percent - g.percent; first || max(change, -change) > g.percent/minChangeShare {
 		g.percent = percent
 		debug.SetGCPercent(percent)
 	}
+}
+
+// scaleGarbage returns the least garbage for a process that has allocated some bytes in some time: what it allocates in a second, but at most the bytes
+// in busy, and at least half of them.
+func scaleGarbage(busy, allocated uint64, in time.Duration) uint64 {
+	perSecond := float64(allocated) / max(in, time.Millisecond).Seconds()
+	return max(busy/2, uint64(min(perSecond, float64(busy))))
 }
 
 // minLiveHeap is the smallest size of the live memory, in bytes, that the Go runtime assumes. Before the first collection

@@ -31,6 +31,14 @@ func TestGCPercentFor(t *testing.T) {
 
 // TestSetMinGarbage: the size of the live memory after a collection decides how much garbage the next collection waits
 // for.
+func TestScaleGarbage(t *testing.T) {
+	const busy = 64 << 20
+	require.EqualValues(t, busy/2, scaleGarbage(busy, busy, time.Minute))
+	require.EqualValues(t, 48<<20, scaleGarbage(busy, 96<<20, 2*time.Second))
+	require.EqualValues(t, busy, scaleGarbage(busy, busy, 100*time.Millisecond))
+	require.EqualValues(t, busy, scaleGarbage(busy, busy, 0))
+}
+
 func TestSetMinGarbage(t *testing.T) {
 	stop := SetMinGarbage(1 << 30)
 	defer stop()

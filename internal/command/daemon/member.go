@@ -265,9 +265,9 @@ const (
 	// minMemoryLimit is the lowest limit, in bytes. With a limit that the heap cannot meet, the collector would run all the time.
 	minMemoryLimit = 64 << 20
 	// garbageShare is the part of the memory budget that may always be garbage: an eighth, but at most maxGarbage bytes. With 100,000 keys
-	// the collector then runs once in 20,000 puts.
+	// the collector then runs once in 40,000 puts.
 	garbageShare = 8
-	maxGarbage   = 32 << 20
+	maxGarbage   = 64 << 20
 )
 
 // memoryLimit returns the limit for Go's heap in bytes: the memory of the process without the part that the engine uses outside the heap.
