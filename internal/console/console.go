@@ -3,7 +3,6 @@
 package console
 
 import (
-	"context"
 	"crypto/rand"
 	"embed"
 	"errors"
@@ -13,8 +12,6 @@ import (
 	"strings"
 	"sync"
 	"time"
-
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/rpc"
@@ -160,19 +157,4 @@ func redirect(w http.ResponseWriter, to string) {
 func setWriteDeadline(control *http.ResponseController, deadline time.Time) bool {
 	err := control.SetWriteDeadline(deadline)
 	return err == nil || errors.Is(err, http.ErrNotSupported)
-}
-
-// needsSignIn reports whether an error says that the cluster wants to know the user. The password of a session fails once it has been changed.
-func needsSignIn(err error) bool {
-	known := rpctypes.Error(err)
-	return errors.Is(known, rpctypes.ErrUserEmpty) || errors.Is(known, rpctypes.ErrInvalidAuthToken) || errors.Is(known, rpctypes.ErrAuthOldRevision) ||
-		errors.Is(known, rpctypes.ErrAuthFailed)
-}
-
-// explain returns the text of an error without the prefixes of gRPC.
-func explain(err error) string {
-	if errors.Is(err, context.DeadlineExceeded) {
-		return "the cluster does not answer in time"
-	}
-	return rpctypes.ErrorDesc(err)
 }

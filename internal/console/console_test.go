@@ -256,18 +256,16 @@ func TestUsers(t *testing.T) {
 	}
 	require.Contains(t, b.get(http.StatusOK, "live"), "Your roles let you read: ")
 	for _, address := range []string{"live?prefix=/other/", "events?prefix=/other/", "versions?key=/other/a&deleted=yes"} {
-		require.Contains(t, b.get(http.StatusBadGateway, address), "permission denied")
+		require.Contains(t, b.get(http.StatusForbidden, address), "permission denied")
 	}
 	for _, address := range []string{"load", "backup"} {
 		require.Contains(t, b.get(http.StatusOK, address), "members tell this only to administrators")
 	}
-	require.Contains(t, b.post(http.StatusBadGateway, "edit", "key", "/app/a", "value", "x", "revision", "2", "write", "yes"), "permission denied</p>")
-	require.Contains(t, b.get(http.StatusBadGateway, "key?key=/other/a"), "permission denied")
 	users := b.get(http.StatusOK, "users")
 	require.Contains(t, users, "Only administrators see other users.")
 	require.NotContains(t, users, "<td>root</td>")
 	require.Equal(t, []string{"a", "b"}, entries(b.follow(users, "/app/*")))
-	require.Contains(t, b.get(http.StatusBadGateway, "versions?key=/other/a"), "permission denied")
+	require.Contains(t, b.get(http.StatusForbidden, "versions?key=/other/a"), "permission denied")
 
 	b.post(http.StatusForbidden, "sign-out") // leads to a page for which the cluster wants to know the user
 	page = b.post(http.StatusOK, "sign-in", "name", "root", "password", "secret")

@@ -80,7 +80,9 @@ func (r *reader) readEdit(ctx context.Context) (page, error) {
 func (r *reader) writeIfAt(ctx context.Context, key string, revision int64, write clientv3.Op) (int64, error) {
 	res, err := r.cluster.API().Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(key), "=", revision)).Then(write).Commit()
 	switch {
-	case isDenied(err) || needsSignIn(err):
+	case isDenied(err):
+		return 0, errWriteDenied
+	case needsSignIn(err):
 		return 0, err
 	case err != nil:
 		return 0, errors.New(r.say("%s. If the cluster has not answered, the value may have been written: see the versions of the key", r.say(explain(err))))
@@ -133,13 +135,12 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 // has created. The key keeps its lease.
 func (r *reader) undo(ctx context.Context) error {
 	key, revision := r.query.Get("key"), r.number("undo")
-	changed := errors.New("the key has changed meanwhile, so nothing was undone")
 	current, err := r.readEditable(ctx, key, 0)
 	if err != nil {
 		return err
 	}
 	if revision == 0 || current.ModRevision != revision {
-		return changed
+		return errUndoConflict
 	}
 	write := clientv3.OpDelete(key)
 	if current.Version > 1 {
@@ -151,7 +152,7 @@ func (r *reader) undo(ctx context.Context) error {
 	}
 	written, err := r.writeIfAt(ctx, key, revision, write)
 	if err == nil && written == 0 {
-		return changed
+		return errUndoConflict
 	}
 	return err
 }
@@ -181,8 +182,7 @@ func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *sess
 	switch {
 	case err != nil:
 		p.Title = "The change has failed"
-		p.Error = explain(err)
-		writePage(w, r, http.StatusBadGateway, "failed", p)
+		writeFailure(w, r, p, err, rd.query.Get("value"))
 	case written > 0 || isUndo:
 		redirect(w, rd.address("versions", "key", rd.query.Get("key"), "written", formatNumber(written), "reveal", rd.query.Get("reveal")))
 	default:

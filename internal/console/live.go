@@ -85,7 +85,7 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 		cancel()
 	}
 	if err != nil {
-		http.Error(w, explain(err), http.StatusBadGateway)
+		http.Error(w, explain(err), chooseStatus(err))
 		return
 	}
 	w.Header().Set("Content-Type", "text/event-stream")

@@ -97,23 +97,22 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 	c, signedIn, err := current.connection(s.Connect)
 	rd := newReader(c, r.URL.Query(), chooseLanguage(r))
 	var p page
-	status := http.StatusOK
 	if err == nil {
 		if err = rd.expandKey(ctx); err == nil {
 			p, err = read(rd, ctx)
 		}
 		p.User = c.API().Username
 	}
+	p.CanSignIn, p.Separator, p.IsReadOnly = !signedIn, rd.separator, s.IsReadOnly
 	switch {
 	case needsSignIn(err):
 		writePage(w, r, http.StatusForbidden, "sign-in", page{Title: "Sign in", Body: ownAddress(r)})
-		return
 	case err != nil:
-		name, status, p.Error = "failed", http.StatusBadGateway, explain(err)
 		p.Title = "This page cannot be shown"
+		writeFailure(w, r, p, err, "")
+	default:
+		writePage(w, r, http.StatusOK, name, p)
 	}
-	p.CanSignIn, p.Separator, p.IsReadOnly = !signedIn, rd.separator, s.IsReadOnly
-	writePage(w, r, status, name, p)
 }
 
 // reader reads the pages about a cluster.

@@ -205,7 +205,7 @@ func TestUndo(t *testing.T) {
 
 	undo := write("/a", "4")
 	put(t, c, "/a", "other")
-	require.Contains(t, undo(http.StatusBadGateway), "nothing was undone")
+	require.Contains(t, undo(http.StatusConflict), "nothing was undone")
 	require.NotContains(t, b.get(http.StatusOK, "versions?key=/a&written=7"), ">Undo<")
 	put(t, c, "/a", "\x00")
 	put(t, c, "/a", "text") // revision 10

@@ -3,7 +3,6 @@ package console
 import (
 	"cmp"
 	"context"
-	"errors"
 	"slices"
 	"strings"
 	"time"
@@ -160,7 +159,7 @@ func (t *tree) count(ctx context.Context, prefix string) (n int64, err error) {
 }
 
 // readTree calls read with the tree of all keys. If the user may not read the keys that it asks for, readTree calls it again, with a tree that is limited
-// to the allowed ranges. It returns the tree of the last call.
+// to the allowed ranges. It returns the tree of the last call. It is an error if the user may read no key with the prefix of the page.
 func (r *reader) readTree(ctx context.Context, read func(*tree) error) (*tree, error) {
 	c := r.cluster.API()
 	t := &tree{client: c, ranges: []keyRange{{}}, separator: r.separator, until: time.Now().Add(listTime)}
@@ -171,11 +170,12 @@ func (r *reader) readTree(ctx context.Context, read func(*tree) error) (*tree, e
 	if t.ranges, err = readableRanges(ctx, c); err != nil {
 		return nil, err
 	}
+	if prefix := r.query.Get("prefix"); prefix != "" && len(t.below(prefix)) == 0 {
+		return nil, rpctypes.ErrPermissionDenied
+	}
 	t.isLimited, t.until = true, time.Now().Add(listTime)
 	return t, read(t)
 }
-
-func isDenied(err error) bool { return errors.Is(rpctypes.Error(err), rpctypes.ErrPermissionDenied) }
 
 // readableRanges returns the ranges that the roles of the user allow to read, in order. It joins ranges that touch, because members accept requests
 // for keys of several ranges only then.

@@ -1,0 +1,68 @@
+package console
+
+import (
+	"context"
+	"errors"
+	"net/http"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+)
+
+var (
+	// errWriteDenied tells a denied write from a denied read, for which the cluster has the same error.
+	errWriteDenied = errors.New("permission denied: your roles do not let you write this key")
+	// errUndoConflict is the error of an undo after another write.
+	errUndoConflict = errors.New("the key has changed meanwhile, so nothing was undone")
+)
+
+func isDenied(err error) bool { return errors.Is(rpctypes.Error(err), rpctypes.ErrPermissionDenied) }
+
+// isUnknownUser reports whether an error says that a certificate names no user. An unknown name with a password fails like a wrong password.
+func isUnknownUser(err error) bool { return errors.Is(rpctypes.Error(err), rpctypes.ErrUserNotFound) }
+
+// needsSignIn reports whether an error says that the cluster wants to know the user. The password of a session fails once it has been changed.
+func needsSignIn(err error) bool {
+	known := rpctypes.Error(err)
+	return errors.Is(known, rpctypes.ErrUserEmpty) || errors.Is(known, rpctypes.ErrInvalidAuthToken) || errors.Is(known, rpctypes.ErrAuthOldRevision) ||
+		errors.Is(known, rpctypes.ErrAuthFailed)
+}
+
+// explain returns the text of an error without the prefixes of gRPC.
+func explain(err error) string {
+	switch {
+	case errors.Is(err, context.DeadlineExceeded):
+		return "the cluster does not answer in time"
+	case errors.Is(rpctypes.Error(err), rpctypes.ErrAuthFailed):
+		return "the name or the password is wrong; try again, or ask an administrator for a new password"
+	case isUnknownUser(err):
+		return "the certificate names no user of the cluster; sign in, or ask an administrator to add a user with its common name"
+	}
+	return rpctypes.ErrorDesc(err)
+}
+
+// chooseStatus returns the HTTP status for an error.
+func chooseStatus(err error) int {
+	switch {
+	case isDenied(err) || errors.Is(err, errWriteDenied) || isUnknownUser(err) || needsSignIn(err):
+		return http.StatusForbidden
+	case errors.Is(err, errUndoConflict):
+		return http.StatusConflict
+	}
+	return http.StatusBadGateway
+}
+
+// failedPage is the body of the page with an error.
+type failedPage struct {
+	IsReadDenied bool   // the user may not read the requested keys
+	Unwritten    string // the value of a form, which the user would otherwise lose
+}
+
+// writeFailure answers with an error instead of the page p. unwritten is the value that the user has sent, if any.
+func writeFailure(w http.ResponseWriter, r *http.Request, p page, err error, unwritten string) {
+	body := failedPage{IsReadDenied: isDenied(err) && p.Parents != nil, Unwritten: unwritten} // only pages about keys have parents
+	p.Body, p.Error = body, explain(err)
+	if body.IsReadDenied {
+		p.Error = "permission denied: your roles do not let you read these keys"
+	}
+	writePage(w, r, chooseStatus(err), "failed", p)
+}
