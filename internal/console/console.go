@@ -18,7 +18,8 @@ import (
 )
 
 // ConnectFunc connects to the cluster as a user. Without a name, the connection has the rights of the browser's certificate if a member serves the
-// console, and otherwise those of the flags with which the console was started. b is nil in the second case.
+// console, and otherwise those of the flags with which the console was started. b is nil in the second case. The error for a wrong name or password is
+// rpctypes.ErrAuthFailed, and that for wrong flags is an EndpointError.
 type ConnectFunc func(b *host.Browser, name, password string) (Cluster, error)
 
 // Config says which cluster a console shows, and to which browsers.

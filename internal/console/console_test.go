@@ -241,7 +241,7 @@ func TestUsers(t *testing.T) {
 	b.open("")
 
 	require.Contains(t, b.get(http.StatusForbidden, "key?key=/app/a"), `name="to" value="key?key=/app/a"`)
-	require.Contains(t, b.post(http.StatusForbidden, "sign-in", "name", "alice", "password", "wrong"), "invalid user ID or password")
+	require.Contains(t, b.post(http.StatusForbidden, "sign-in", "name", "alice", "password", "wrong"), "the name or the password is wrong")
 	require.Contains(t, b.post(http.StatusForbidden, "sign-in", "name", "alice"), "name and password are needed")
 	require.Contains(t, b.post(http.StatusOK, "sign-in", "name", "alice", "password", "secret", "to", "key?key=/app/a"), "value of /app/a")
 	page := b.post(http.StatusOK, "sign-in", "name", "alice", "password", "secret", "to", "//example.com/")

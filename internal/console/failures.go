@@ -15,6 +15,22 @@ var (
 	errUndoConflict = errors.New("the key has changed meanwhile, so nothing was undone")
 )
 
+// EndpointError says that the flags of the console do not lead to a cluster.
+type EndpointError struct {
+	Endpoints   string // each with the cause, unless RefusedUser is set
+	RefusedUser string // the user of the flags, if the cluster has refused the password
+}
+
+// Error implements error.
+func (e *EndpointError) Error() string { return e.describe(english) }
+
+func (e *EndpointError) describe(l language) string {
+	if e.RefusedUser != "" {
+		return l.say("the cluster at %s refuses the user %s, because the name or the password is wrong; correct --user or --password", e.Endpoints, e.RefusedUser)
+	}
+	return l.say("no member answers at %s; correct the flags of dolmen console, or start the member", e.Endpoints)
+}
+
 func isDenied(err error) bool { return errors.Is(rpctypes.Error(err), rpctypes.ErrPermissionDenied) }
 
 // isUnknownUser reports whether an error says that a certificate names no user. An unknown name with a password fails like a wrong password.
@@ -61,8 +77,12 @@ type failedPage struct {
 func writeFailure(w http.ResponseWriter, r *http.Request, p page, err error, unwritten string) {
 	body := failedPage{IsReadDenied: isDenied(err) && p.Parents != nil, Unwritten: unwritten} // only pages about keys have parents
 	p.Body, p.Error = body, explain(err)
-	if body.IsReadDenied {
+	var endpoints *EndpointError
+	switch {
+	case body.IsReadDenied:
 		p.Error = "permission denied: your roles do not let you read these keys"
+	case errors.As(err, &endpoints):
+		p.Error = endpoints.describe(chooseLanguage(r))
 	}
 	writePage(w, r, chooseStatus(err), "failed", p)
 }

@@ -30,5 +30,6 @@ func TestDenied(t *testing.T) {
 	require.Contains(t, page, "\n&lt;my text&gt;</textarea>")
 	require.NotContains(t, page, readable)
 
+	require.Contains(t, b.post(http.StatusForbidden, "sign-in", "name", "alice", "password", "wrong"), ">the name or the password is wrong;")
 	require.Contains(t, members[0].browse("stranger").get(http.StatusForbidden, "keys"), "the certificate names no user of the cluster")
 }

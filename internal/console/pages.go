@@ -96,6 +96,9 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 	defer cancel()
 	c, signedIn, err := current.connection(s.Connect)
 	rd := newReader(c, r.URL.Query(), chooseLanguage(r))
+	if err == nil && needsConnection(name) {
+		err = c.CheckConnection(ctx)
+	}
 	var p page
 	if err == nil {
 		if err = rd.expandKey(ctx); err == nil {

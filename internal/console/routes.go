@@ -17,6 +17,8 @@ import (
 type Cluster interface {
 	API() *clientv3.Client
 	Close() error
+	// CheckConnection returns an EndpointError if no member can be reached. It returns at once while there is a connection.
+	CheckConnection(ctx context.Context) error
 
 	// ListDeletions calls fn for the revisions that have deleted a key, from the compaction up to the revision last. It returns the revision of the
 	// compaction, 0 if there was none.
@@ -56,6 +58,11 @@ var pageReaders = map[string]func(*reader, context.Context) (page, error){
 	"key": (*reader).readKey, "versions": (*reader).readVersions, "edit": (*reader).readEdit,
 	"cluster": (*reader).readCluster, "load": (*reader).readLoad, "backup": (*reader).readBackup,
 	"leases": (*reader).readLeases, "lease": (*reader).readLease, "users": (*reader).readUsers,
+}
+
+// needsConnection reports whether a page reads through gRPC. The other pages ask members over HTTP, and help most while the cluster is down.
+func needsConnection(name string) bool {
+	return name != "cluster" && name != "load" && name != "backup"
 }
 
 // isOwnPage reports whether an address is the relative address of one of the pageReaders.

@@ -165,6 +165,13 @@ func (a *access) clientConfig(in io.Reader, out io.Writer) (cfg clientv3.Config,
 	return cfg, err
 }
 
+// withoutUser returns a copy of the access that neither logs in nor has a token.
+func (a *access) withoutUser() *access {
+	anonymous := *a
+	anonymous.user, anonymous.token = "", ""
+	return &anonymous
+}
+
 // connect returns a client. With a user it logs in, which fails if no member answers.
 func (a *access) connect(in io.Reader, out io.Writer) (*clientv3.Client, error) {
 	cfg, err := a.clientConfig(in, out)
@@ -182,9 +189,7 @@ func (a *access) connect(in io.Reader, out io.Writer) (*clientv3.Client, error) 
 // logIn returns a token of a user, or "" while authentication is off. It logs in over gRPC, as etcdctl does: the JSON gateway may be off, and it
 // refuses clients whose certificates name a user.
 func (a *access) logIn(name, password string) (token string, err error) {
-	anonymous := *a
-	anonymous.user, anonymous.token = "", "" // a client that logs in by itself does not return its token
-	client, err := anonymous.connect(nil, nil)
+	client, err := a.withoutUser().connect(nil, nil) // a client that logs in by itself does not return its token
 	if err != nil {
 		return "", err
 	}

@@ -9,9 +9,11 @@ import (
 	"net/http"
 	neturl "net/url"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/console"
@@ -83,6 +85,11 @@ func (c *consoleCall) serve(ctx context.Context) error {
 	})
 	defer handler.Close()
 	defer c.leadToConsole(address, first)()
+	var checking sync.WaitGroup
+	defer checking.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	checking.Go(func() { c.warnOfAccess(ctx) })
 	server := &http.Server{Handler: handler, ReadHeaderTimeout: headerTimeout}
 	defer context.AfterFunc(ctx, func() { _ = server.Close() })()
 	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
@@ -122,9 +129,17 @@ func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.C
 	if name != "" {
 		a.user, a.password, a.token = name, password, ""
 	}
+	if a.user != "" { // a login at a wrong endpoint would only time out
+		if err := a.checkEndpoints(context.Background()); err != nil {
+			return nil, err
+		}
+	}
 	client, err := newPastClient(&a, nil, nil)
+	if name == "" && errors.Is(err, rpctypes.ErrAuthFailed) {
+		return nil, &console.EndpointError{Endpoints: strings.Join(a.endpoints, ","), RefusedUser: a.user}
+	}
 	if err != nil {
-		return nil, errors.New(trimRPCPrefix(err))
+		return nil, explainLogin(err)
 	}
 	return &consoleCluster{pastClient: client, tlsFlags: c.tlsFlags}, nil
 }

@@ -3,23 +3,32 @@ package online
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
+	"errors"
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptest"
+	neturl "net/url"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/revert"
+	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 )
 
-// TestConsoleServe opens the printed address, and ends the console.
+// TestConsoleServe opens the printed address while the cluster is down, and ends the console.
 func TestConsoleServe(t *testing.T) {
 	output, stdout := io.Pipe()
-	c := &consoleCall{Process: &command.Process{Stdout: stdout}, listen: "127.0.0.1:0", access: &access{endpoints: []string{"127.0.0.1:1"}}}
+	warnings, stderr := io.Pipe()
+	down := httptest.NewServer(nil)
+	down.Close()
+	c := &consoleCall{Process: &command.Process{Stdout: stdout, Stderr: stderr}, listen: "127.0.0.1:0", access: &access{endpoints: []string{down.URL}}}
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error, 1)
 	go func() { ended <- c.serve(ctx) }()
@@ -34,8 +43,64 @@ func TestConsoleServe(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, response.Body.Close())
 	require.NotEmpty(t, response.Cookies(), "the key opens a session")
+
+	cause := "no member answers at " + down.URL + " (connection refused)"
+	warning, err := bufio.NewReader(warnings).ReadString('\n')
+	require.NoError(t, err)
+	require.Contains(t, warning, cause)
+	for name, status := range map[string]int{"keys": http.StatusBadGateway, "cluster": http.StatusOK} {
+		request, err := http.NewRequest(http.MethodGet, strings.Split(address, "?")[0]+name, nil)
+		require.NoError(t, err)
+		request.AddCookie(response.Cookies()[0])
+		page, err := client.Do(request)
+		require.NoError(t, err)
+		text, err := io.ReadAll(page.Body)
+		require.NoError(t, errors.Join(err, page.Body.Close()))
+		require.Equal(t, status, page.StatusCode)
+		require.Contains(t, string(text), cause[1:])
+	}
 	cancel()
 	require.NoError(t, <-ended)
+}
+
+// TestConsoleWarnings: the console names each wrong endpoint with the cause, and a wrong password.
+func TestConsoleWarnings(t *testing.T) {
+	member := embedtest.Start(t, "--bcrypt-cost=4").Endpoints()[0]
+	warn := func(a access) string {
+		var out strings.Builder
+		a.dialTimeout = time.Minute
+		(&consoleCall{Process: &command.Process{Stderr: &out}, access: &a}).warnOfAccess(t.Context())
+		return out.String()
+	}
+	peer := httptest.NewServer(http.NotFoundHandler())
+	defer peer.Close()
+	address := peer.Listener.Addr().String()
+	for endpoint, cause := range map[string]string{
+		"127.0.0.1": "it has no port", "htp://" + address: "its scheme is unknown", address: peer.URL + " has no metrics: it may be a peer URL",
+		"https://" + address: "it has no TLS",
+	} {
+		a := access{endpoints: []string{endpoint}, user: "root", password: "secret"}
+		require.Contains(t, warn(a), "Warning: no member answers at "+endpoint+" ("+cause)
+		_, err := (&consoleCall{access: &a}).connect(nil, "", "")
+		require.ErrorContains(t, err, cause)
+	}
+	require.Equal(t, 1, strings.Count(warn(access{endpoints: []string{member, address}}), "Warning"))
+
+	c, err := clientv3.New(clientv3.Config{Endpoints: []string{member}})
+	require.NoError(t, err)
+	defer func() { require.NoError(t, c.Close()) }()
+	do := func(_ any, err error) { require.NoError(t, err) }
+	do(c.UserAdd(t.Context(), "root", "secret"))
+	do(c.UserGrantRole(t.Context(), "root", "root"))
+	do(c.AuthEnable(t.Context()))
+	require.Empty(t, warn(access{endpoints: []string{member}, user: "root", password: "secret"}))
+	require.Contains(t, warn(access{endpoints: []string{member}, user: "root", password: "wrong"}), member+" refuses the user root")
+}
+
+// TestExplainMissingCertificate: the alert of a member with --client-cert-auth leads to the flags.
+func TestExplainMissingCertificate(t *testing.T) {
+	alert := &neturl.Error{Err: &net.OpError{Op: "remote error", Err: tls.AlertError(116)}}
+	require.Equal(t, "it demands a certificate: give --cert and --key", explainSilence(alert))
 }
 
 func TestConsoleURL(t *testing.T) {

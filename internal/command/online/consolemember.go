@@ -1,7 +1,6 @@
 package online
 
 import (
-	"errors"
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/console"
@@ -18,7 +17,7 @@ func NewMemberConsole(m *host.Member) host.Console {
 			endpoints: m.URLs[:1], user: name, password: password, dialTimeout: memberDialTimeout, timeout: memberRequestTimeout, browser: b,
 		}, nil, nil)
 		if err != nil {
-			return nil, errors.New(trimRPCPrefix(err))
+			return nil, explainLogin(err)
 		}
 		if name == "" {
 			client.Username = b.User() // for the pages. Without a password, the client never logs in

@@ -94,9 +94,7 @@ func (f *pastFlags) openClient(cmd *cobra.Command, k revert.Keys) (*pastClient, 
 
 // newPastClient connects to the cluster. The times of revisions are requested without a login, which they do not need.
 func newPastClient(a *access, in io.Reader, out io.Writer) (*pastClient, error) {
-	anonymous := *a
-	anonymous.user, anonymous.token = "", ""
-	members, err := newMemberClient(&anonymous, nil, nil)
+	members, err := newMemberClient(a.withoutUser(), nil, nil)
 	if err != nil {
 		return nil, err
 	}

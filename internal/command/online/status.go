@@ -279,6 +279,8 @@ func explainSilence(err error) string {
 		return "it has no TLS: write http://"
 	case errors.As(err, &authority):
 		return "its certificate is of an unknown authority: give --cacert"
+	case strings.HasSuffix(err.Error(), "tls: certificate required"): // crypto/tls does not export the type of a received alert
+		return "it demands a certificate: give --cert and --key"
 	case errors.As(err, &call):
 		return call.Err.Error()
 	}

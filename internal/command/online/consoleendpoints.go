@@ -1,0 +1,141 @@
+package online
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	neturl "net/url"
+	"slices"
+	"strings"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/console"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// warnOfAccess prints each endpoint at which no member answers, and a password that the cluster refuses. The console runs anyway, because the cluster
+// may start later.
+func (c *consoleCall) warnOfAccess(ctx context.Context) {
+	warn := func(err error) {
+		if ctx.Err() == nil {
+			fmt.Fprintln(c.Stderr, "Warning:", command.PrintableLines(err.Error()))
+		}
+	}
+	isReachable := false
+	for _, endpoint := range c.access.endpoints {
+		one := *c.access
+		one.endpoints = []string{endpoint}
+		if err := one.checkEndpoints(ctx); err != nil {
+			warn(err)
+		} else {
+			isReachable = true
+		}
+	}
+	if !isReachable || c.access.user == "" || ctx.Err() != nil {
+		return
+	}
+	cluster, err := c.connect(nil, "", "")
+	if err != nil {
+		warn(err)
+		return
+	}
+	_ = cluster.Close() // no request is in flight
+}
+
+// explainLogin returns the error of the console for a client that has failed to connect or to log in.
+func explainLogin(err error) error {
+	if errors.Is(err, rpctypes.ErrAuthFailed) {
+		return rpctypes.ErrAuthFailed
+	}
+	return errors.New(trimRPCPrefix(err))
+}
+
+// CheckConnection implements console.Cluster.
+func (c *consoleCluster) CheckConnection(ctx context.Context) error {
+	if c.access.browser != nil { // the connection is in memory
+		return nil
+	}
+	return c.access.checkConnection(ctx, c.ActiveConnection())
+}
+
+// checkEndpoints is checkConnection with a new connection, which does not log in.
+func (a *access) checkEndpoints(ctx context.Context) error {
+	client, err := a.withoutUser().connect(nil, nil)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = client.Close() }() // no request is in flight
+	return a.checkConnection(ctx, client.ActiveConnection())
+}
+
+// checkConnection returns a console.EndpointError if conn reaches none of the endpoints. It sends requests only to find the causes, so a connection
+// that works adds nothing to the audit log.
+func (a *access) checkConnection(ctx context.Context, conn *grpc.ClientConn) error {
+	if a.awaitState(ctx, conn, connectivity.Ready, connectivity.TransientFailure) == connectivity.Ready {
+		return nil
+	}
+	conn.ResetConnectBackoff() // the cluster may be back, and the backoff grows to two minutes
+	causes, isAnswered, err := a.explainEndpoints(ctx)
+	if err != nil {
+		return err
+	}
+	if conn.GetState() == connectivity.Ready || isAnswered && a.awaitState(ctx, conn, connectivity.Ready) == connectivity.Ready {
+		return nil
+	}
+	return &console.EndpointError{Endpoints: strings.Join(causes, ", ")}
+}
+
+// awaitState waits until a connection has one of the states, at most for the timeout of a dial. It returns the last state.
+func (a *access) awaitState(ctx context.Context, conn *grpc.ClientConn, states ...connectivity.State) connectivity.State {
+	ctx, cancel := context.WithTimeout(ctx, max(a.dialTimeout, surveyTimeout))
+	defer cancel()
+	for {
+		conn.Connect()
+		if state := conn.GetState(); slices.Contains(states, state) || !conn.WaitForStateChange(ctx, state) {
+			return state
+		}
+	}
+}
+
+// explainEndpoints returns each endpoint with the cause for which gRPC cannot connect to it, as "status" finds it. isAnswered says that a member
+// has answered at one of them.
+func (a *access) explainEndpoints(ctx context.Context) (causes []string, isAnswered bool, err error) {
+	members, err := newMemberClient(a.withoutUser(), nil, nil)
+	if err != nil {
+		return nil, false, err
+	}
+	defer members.client.CloseIdleConnections()
+	urls := members.urls
+	members.urls = slices.DeleteFunc(slices.Clone(urls), func(url string) bool { return explainMalformed(url) != "" })
+	found := (&statusCall{access: a, client: members, timeout: surveyTimeout}).survey(ctx).Members
+	for i, url := range urls {
+		cause := explainMalformed(url)
+		if at := slices.IndexFunc(found, func(m *telemetry.Member) bool { return m.Address == url }); at >= 0 {
+			cause = found[at].Error
+		}
+		isAnswered = isAnswered || cause == ""
+		causes = append(causes, fmt.Sprintf("%s (%s)", a.endpoints[i], cmp.Or(cause, "it serves only HTTP: give one of the member's --listen-client-urls")))
+	}
+	return causes, isAnswered, nil
+}
+
+// explainMalformed returns the fault in the URL of an endpoint, "" if it has none. Unlike HTTP, gRPC has no default port.
+func explainMalformed(url string) string {
+	u, err := neturl.Parse(url)
+	switch {
+	case strings.HasPrefix(url, "unix"):
+		return "its socket accepts no connection"
+	case err != nil:
+		return "it is no address: write one as in 10.0.0.1:2379"
+	case u.Scheme != "http" && u.Scheme != "https":
+		return "its scheme is unknown: write http:// or https://"
+	case u.Port() == "":
+		return "it has no port: add one, usually :2379"
+	}
+	return ""
+}
