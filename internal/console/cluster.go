@@ -198,6 +198,9 @@ func (r *reader) readLease(ctx context.Context) (page, error) {
 	return p, nil
 }
 
+// rootRole may do everything. It needs no permissions, and users can have it although it was never added.
+const rootRole = "root"
+
 // usersPage is the body of the page with users and roles.
 type usersPage struct {
 	IsOff                bool // authentication is off, so that all clients may do everything
@@ -267,6 +270,10 @@ func (r *reader) readUsers(ctx context.Context) (page, error) {
 		}
 		body.addRole(roleRow{name, r.describePermissions(name, role.Perm)})
 	}
+	hasRoot := func(user userRow) bool { return slices.Contains(user.Roles, rootRole) }
+	if !slices.Contains(roles[:len(body.Roles)], rootRole) && slices.ContainsFunc(body.Users, hasRoot) {
+		body.addRole(roleRow{rootRole, r.describePermissions(rootRole, nil)})
+	}
 	p.Body = body
 	return p, nil
 }
@@ -284,7 +291,7 @@ func (p *usersPage) addRole(role roleRow) {
 // describePermissions returns the permissions of a role, in the order of keys.
 func (r *reader) describePermissions(role string, all []*authpb.Permission) (described []permission) {
 	access := map[authpb.Permission_Type]string{authpb.READ: r.say("read"), authpb.WRITE: r.say("write"), authpb.READWRITE: r.say("read and write")}
-	if role == "root" { // it needs no permissions
+	if role == rootRole {
 		return []permission{{access[authpb.READWRITE], r.describeRange(keyRange{})}}
 	}
 	for _, p := range all {

@@ -281,3 +281,15 @@ func TestLongKeys(t *testing.T) {
 	require.NoError(t, err)
 	require.EqualValues(t, 1, left.Count, "the beginning was not written as a key")
 }
+
+// TestRootRole: the role root may do everything, even if it was never added.
+func TestRootRole(t *testing.T) {
+	endpoint, c := newCluster(t)
+	_, err := c.UserAdd(t.Context(), "root", "secret")
+	require.NoError(t, err)
+	_, err = c.UserGrantRole(t.Context(), "root", "root")
+	require.NoError(t, err)
+	b := startConsole(t, "--endpoints="+endpoint)
+	b.open("")
+	require.Contains(t, b.get(http.StatusOK, "users"), `<td>root</td><td>root</td><td><div>read and write <a href="keys">all keys</a>`)
+}
