@@ -2,11 +2,14 @@ package console
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"net/http"
+	"slices"
 	"strconv"
 	"strings"
 
+	"go.etcd.io/etcd/api/v3/authpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
@@ -20,6 +23,10 @@ type editPage struct {
 	Revision int64    // of the version that the difference is shown to, 0 if the key does not exist
 	Changes  []string // the lines that differ
 	IsSame   bool
+
+	Restored    int64 // the revision of the earlier version that the form has, 0 if it has the current one
+	MayNotWrite bool  // the roles of the user do not allow to write the key
+	BreaksJSON  bool  // the current value is JSON, and the new one is not
 }
 
 // readEditable returns the version of a key at a revision, 0 for now. If the key does not exist, the version is empty. It is an error if the console does
@@ -72,7 +79,26 @@ func (r *reader) readEdit(ctx context.Context) (page, error) {
 	if shown.ModRevision > 0 && r.isHidden(r.inspect(key, shown.Value)) {
 		body.Value, body.Reveal = "", r.address("edit", "key", key, "revision", formatNumber(revision), "reveal", "yes")
 	}
+	if revision > 0 {
+		body.Restored = shown.ModRevision
+	}
+	body.MayNotWrite = r.lacksWritePermission(ctx, key)
 	return p, nil
+}
+
+// lacksWritePermission reports whether the roles of the user are known to forbid the write of a key. It only reads: a transaction that tests the
+// permission would go through the cluster's log.
+func (r *reader) lacksWritePermission(ctx context.Context, key string) bool {
+	c := r.cluster.API()
+	if c.Username == "" {
+		return false
+	}
+	ranges, err := readAllowedRanges(ctx, c, authpb.WRITE)
+	if err != nil || slices.ContainsFunc(ranges, func(keys keyRange) bool { return keys.Start <= key && !keys.endsBefore(key) }) {
+		return false
+	}
+	status, err := c.AuthStatus(ctx)
+	return isDenied(err) || err == nil && status.Enabled
 }
 
 // writeIfAt writes a key if its last change has a revision, or with revision 0, if it does not exist. It returns the revision of the write, 0 if the key
@@ -127,6 +153,7 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 	}
 	if body.Reveal == "" {
 		body.Changes = r.cluster.Compare(current.Value, []byte(value))
+		body.BreaksJSON = isJSON(current.Value) && !json.Valid([]byte(value))
 	}
 	return p, 0, nil
 }
@@ -184,7 +211,8 @@ func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *sess
 		p.Title = "The change has failed"
 		writeFailure(w, r, p, err, rd.query.Get("value"))
 	case written > 0 || isUndo:
-		redirect(w, rd.address("versions", "key", rd.query.Get("key"), "written", formatNumber(written), "reveal", rd.query.Get("reveal")))
+		redirect(w, rd.address("versions", "key", rd.query.Get("key"), "written", formatNumber(written), "undone", formatNumber(rd.number("undo")),
+			"reveal", rd.query.Get("reveal")))
 	default:
 		writePage(w, r, http.StatusOK, "difference", p)
 	}

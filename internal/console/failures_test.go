@@ -25,6 +25,9 @@ func TestDenied(t *testing.T) {
 	require.Contains(t, b.get(http.StatusOK, "keys?prefix=/read/"), "No key begins with /read/.")
 	require.NotContains(t, b.get(http.StatusBadGateway, "key?key=/app/a&revision=99"), readable)
 
+	require.Contains(t, b.get(http.StatusOK, "edit?key=/read/a"), "Your roles do not let you write")
+	require.NotContains(t, b.get(http.StatusOK, "edit?key=/app/a"), "Your roles do not let you write")
+	require.NotContains(t, members[0].browse("root").get(http.StatusOK, "edit?key=/read/a"), "Your roles do not let you write")
 	page := b.post(http.StatusForbidden, "edit", "key", "/read/a", "value", "<my text>", "revision", "0", "write", "yes")
 	require.Contains(t, page, "your roles do not let you write this key")
 	require.Contains(t, page, "\n&lt;my text&gt;</textarea>")

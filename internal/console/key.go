@@ -89,6 +89,7 @@ type versionsPage struct {
 	Now            string // the address of the key
 	Reveal         string // the address of this page with secret values, empty unless some are hidden
 	Undo           string // the address of the form that undoes the first row, empty unless the user has just written it
+	Undone         int64  // the revision that the user has just undone, 0 if there is none
 }
 
 // versionRow is a version of a key, or its deletion.
@@ -139,6 +140,9 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 	}
 	if at == 0 && len(body.Rows) > 0 && body.Rows[0].Revision == r.number("written") {
 		body.Undo = r.address("edit", "key", key)
+	}
+	if undone := r.number("undone"); at == 0 && (len(body.Rows) == 0 || body.Rows[0].Revision > undone) {
+		body.Undone = undone
 	}
 	p.Body = body
 	return p, nil

@@ -199,8 +199,11 @@ func TestUndo(t *testing.T) {
 		return all
 	}
 	require.Contains(t, b.post(http.StatusOK, "edit", "key", "/a", "value", "-x", "revision", "2"), "dolmen ctl put --ignore-lease --endpoints=")
-	require.NotContains(t, write("/a", "2")(http.StatusOK), ">Undo<")
-	write("/created", "0")(http.StatusOK)
+	page := write("/a", "2")(http.StatusOK)
+	require.NotContains(t, page, ">Undo<")
+	require.Contains(t, page, "The change of revision 3 was undone.")
+	require.Contains(t, b.follow(page, "Restore"), "This text is the value of revision 3.")
+	require.Contains(t, write("/created", "0")(http.StatusOK), "The change of revision 5 was undone.")
 	require.Equal(t, []string{"/a old true"}, read())
 
 	undo := write("/a", "4")
@@ -292,4 +295,19 @@ func TestRootRole(t *testing.T) {
 	b := startConsole(t, "--endpoints="+endpoint)
 	b.open("")
 	require.Contains(t, b.get(http.StatusOK, "users"), `<td>root</td><td>root</td><td><div>read and write <a href="keys">all keys</a>`)
+}
+
+// TestBrokenJSON: the difference warns if a change makes valid JSON invalid.
+func TestBrokenJSON(t *testing.T) {
+	endpoint, c := newCluster(t)
+	put(t, c, "/json", `{"a":1}`)
+	put(t, c, "/text", "{")
+	b := startConsole(t, "--endpoints="+endpoint)
+	b.open("")
+	warns := func(key, revision, value string) bool {
+		return strings.Contains(b.post(http.StatusOK, "edit", "key", key, "value", value, "revision", revision), "valid JSON, but the new one is not")
+	}
+	require.True(t, warns("/json", "2", `{"a":1,}`))
+	require.False(t, warns("/json", "2", `{"a":2}`))
+	require.False(t, warns("/text", "3", "{{"))
 }

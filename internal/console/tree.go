@@ -167,7 +167,7 @@ func (r *reader) readTree(ctx context.Context, read func(*tree) error) (*tree, e
 	if c.Username == "" || !isDenied(err) {
 		return t, err
 	}
-	if t.ranges, err = readableRanges(ctx, c); err != nil {
+	if t.ranges, err = readAllowedRanges(ctx, c, authpb.READ); err != nil {
 		return nil, err
 	}
 	if prefix := r.query.Get("prefix"); prefix != "" && len(t.below(prefix)) == 0 {
@@ -177,12 +177,15 @@ func (r *reader) readTree(ctx context.Context, read func(*tree) error) (*tree, e
 	return t, read(t)
 }
 
-// readableRanges returns the ranges that the roles of the user allow to read, in order. It joins ranges that touch, because members accept requests
-// for keys of several ranges only then.
-func readableRanges(ctx context.Context, c *clientv3.Client) ([]keyRange, error) {
+// readAllowedRanges returns the ranges for which the roles of the user allow an access, READ or WRITE, in order. It joins ranges that touch, because
+// members accept requests for keys of several ranges only then.
+func readAllowedRanges(ctx context.Context, c *clientv3.Client, access authpb.Permission_Type) ([]keyRange, error) {
 	user, err := c.UserGet(ctx, c.Username)
 	if err != nil {
 		return nil, err
+	}
+	if slices.Contains(user.Roles, rootRole) {
+		return []keyRange{{}}, nil
 	}
 	var all []keyRange
 	for _, name := range user.Roles {
@@ -191,7 +194,7 @@ func readableRanges(ctx context.Context, c *clientv3.Client) ([]keyRange, error)
 			return nil, err
 		}
 		for _, p := range role.Perm {
-			if p.PermType != authpb.WRITE {
+			if p.PermType == access || p.PermType == authpb.READWRITE {
 				all = append(all, parseRange(string(p.Key), string(p.RangeEnd)))
 			}
 		}

@@ -379,6 +379,7 @@ func (w *walk) edit() {
 	w.shoot("written")
 	check(config + "last")
 	w.press("Undo")
+	w.see(".written", "was undone")
 	w.count(".version", 4)
 	check(config + "other")
 }
