@@ -210,7 +210,7 @@ func TestKey(t *testing.T) {
 	require.Contains(t, b.get(http.StatusOK, "key?key=/app/object&revision=5"), "{\n  &#34;a&#34;: [\n    1,")
 	require.NotContains(t, b.get(http.StatusOK, "key?key=/app/secrets/a"), "hunter2")
 	require.Contains(t, b.get(http.StatusBadGateway, "key?key=a&revision=99"), "required revision is a future revision")
-	require.Contains(t, b.follow(b.get(http.StatusOK, "versions?key=none"), searchDeleted), "The history has no further version of this key.")
+	require.Contains(t, b.follow(b.get(http.StatusOK, "versions?key=none"), searchDeleted), "The history has no version of this key.")
 
 	_, err = c.Compact(t.Context(), 3)
 	require.NoError(t, err)
@@ -261,6 +261,7 @@ func TestUsers(t *testing.T) {
 	for _, address := range []string{"load", "backup"} {
 		require.Contains(t, b.get(http.StatusOK, address), "members tell this only to administrators")
 	}
+	require.Contains(t, b.get(http.StatusOK, "versions?key=/app/a"), "Only administrators see the users of these versions.")
 	users := b.get(http.StatusOK, "users")
 	require.Contains(t, users, "Only administrators see other users.")
 	require.NotContains(t, users, "<td>root</td>")

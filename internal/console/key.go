@@ -73,6 +73,7 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 type Origin struct {
 	Time       time.Time // zero if it is not known
 	User       string    // empty if it is not known
+	IsWithheld bool      // members tell the user only to administrators
 	LeaseEnded bool      // the revision has deleted the keys of a lease that ended
 }
 
@@ -86,6 +87,7 @@ type versionsPage struct {
 	IsIncomplete   bool // the search for deletions has reached its bound
 	HasTimes       bool
 	HasUsers       bool
+	IsFirstPage    bool   // the page begins with the present state
 	Now            string // the address of the key
 	Reveal         string // the address of this page with secret values, empty unless some are hidden
 	Undo           string // the address of the form that undoes the first row, empty unless the user has just written it
@@ -122,7 +124,7 @@ const (
 func (r *reader) readVersions(ctx context.Context) (page, error) {
 	key, at := r.query.Get("key"), r.number("at")
 	p := r.newKeyPage(key, r.cluster.Command("history --diff", key))
-	body := &versionsPage{Now: r.address("key", "key", key, "reveal", r.query.Get("reveal"))}
+	body := &versionsPage{IsFirstPage: at == 0, Now: r.address("key", "key", key, "reveal", r.query.Get("reveal"))}
 	var deletions []int64
 	var err error
 	if r.query.Has("deleted") {
@@ -202,6 +204,9 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 			}
 			if len(deletions) == 0 {
 				if !r.query.Has("deleted") && at > 1 {
+					if body.IsFirstPage && len(body.Rows) == 0 {
+						at = 0 // the next page has the first version, if there is one
+					}
 					body.Deleted = next("yes")
 				}
 				return nil

@@ -26,7 +26,7 @@ type consoleCluster struct {
 	*pastClient
 	tlsFlags string
 
-	mu       sync.Mutex // guards the fields administrator, silent and tellsWriters of the pastClient
+	mu       sync.Mutex // guards the fields administrator, silent, tellsWriters and withholdsWriters of the pastClient
 	loggedIn time.Time  // when the administrator was opened
 }
 
@@ -68,15 +68,18 @@ func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map
 		return nil
 	}
 	var writers map[int64]*history.Writer
+	isWithheld := false
 	if _, err := c.openMembers(); err == nil {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		clear(c.silent)
+		c.withholdsWriters = false
 		writers = c.findWriters(ctx, revisions)
+		isWithheld = c.withholdsWriters
 	}
 	found := map[int64]console.Origin{}
 	for _, revision := range revisions {
-		var o console.Origin
+		o := console.Origin{IsWithheld: isWithheld}
 		if written := times[revision]; !written.IsZero() {
 			o.Time = nextSecond(written)
 		}

@@ -62,11 +62,12 @@ type pastClient struct {
 	archive *pastArchive
 	members *memberClient // for the times of revisions, which etcd's API does not have
 	// administrator requests what members tell only administrators. It is nil until openAdministrator is called.
-	administrator *memberClient
-	tellsWriters  bool            // a member has answered findWriters
-	silent        map[string]bool // the URLs of members that have not answered findWriters; it does not ask them again
-	current       int64           // the cluster's revision when the client was opened, or when an archive was last read
-	clusterID     uint64          // the ID that raft uses for the cluster
+	administrator    *memberClient
+	tellsWriters     bool            // a member has answered findWriters
+	withholdsWriters bool            // a member has refused to tell them, because the user is no administrator
+	silent           map[string]bool // the URLs of members that have not answered findWriters; it does not ask them again
+	current          int64           // the cluster's revision when the client was opened, or when an archive was last read
+	clusterID        uint64          // the ID that raft uses for the cluster
 }
 
 // openClient connects to the cluster and reads its current revision. It reads the header of a request for k, because the user may have permission
@@ -267,8 +268,8 @@ func (c *pastClient) findWriters(ctx context.Context, revisions []int64) map[int
 			continue
 		}
 		var answer []httpapi.RevisionWriter
-		if m.getJSON(ctx, member+httpapi.WritersPath+"?"+url.Values{"of": formatRevisions(revisions)}.Encode(), &answer) != nil {
-			c.silent[member] = true
+		if err := m.getJSON(ctx, member+httpapi.WritersPath+"?"+url.Values{"of": formatRevisions(revisions)}.Encode(), &answer); err != nil {
+			c.silent[member], c.withholdsWriters = true, c.withholdsWriters || errors.Is(err, errNoAdministrator)
 			continue // the member is of etcd or of an older version, or the user is no administrator
 		}
 		revisions, c.tellsWriters = nil, true
