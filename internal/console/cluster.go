@@ -1,6 +1,7 @@
 package console
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -54,7 +55,26 @@ type busiestRow struct {
 // notableTable lists single requests.
 type notableTable struct {
 	Title string
-	Rows  []telemetry.RequestStats
+	Rows  []notableRow
+}
+
+// notableRow is a request with the name of its key or range.
+type notableRow struct {
+	telemetry.RequestStats
+	Name string
+}
+
+// describeRequests returns the rows for the first requests of a list.
+func (r *reader) describeRequests(all []telemetry.RequestStats) (rows []notableRow) {
+	for _, s := range all[:min(len(all), loadRows)] {
+		key, end := cmp.Or(string(s.KeyBytes), s.Key), cmp.Or(string(s.EndBytes), s.End)
+		row := notableRow{s, "-"}
+		if key != "" || end != "" {
+			row.Name = r.describeRange(parseRange(key, end)).Text
+		}
+		rows = append(rows, row)
+	}
+	return rows
 }
 
 // loadRows is how many rows each table of a loadPage has.
@@ -86,8 +106,8 @@ func (r *reader) readLoad(ctx context.Context) (page, error) {
 		body.Busiest = append(body.Busiest, table)
 	}
 	body.Notable = []notableTable{
-		{Title: "Slowest requests", Rows: top.Slowest[:min(len(top.Slowest), loadRows)]},
-		{Title: "Largest responses", Rows: top.Largest[:min(len(top.Largest), loadRows)]},
+		{Title: "Slowest requests", Rows: r.describeRequests(top.Slowest)},
+		{Title: "Largest responses", Rows: r.describeRequests(top.Largest)},
 	}
 	p.Body = body
 	return p, nil

@@ -85,6 +85,9 @@ type RequestStats struct {
 	Bytes  int64         `json:"bytes"`
 	Took   time.Duration `json:"took_ns"`
 	Ended  time.Time     `json:"ended"`
+	// KeyBytes and EndBytes are set if Key or End has replaced characters. They have the original bytes.
+	KeyBytes []byte `json:"key_bytes,omitempty"`
+	EndBytes []byte `json:"end_bytes,omitempty"`
 }
 
 // Report describes the last minute. Each list begins with the entry that has the most requests, or the slowest or largest
@@ -153,6 +156,7 @@ func (t *TopTable) Add(now time.Time, r TopRequest) {
 	}
 	one := RequestStats{Method: r.Method, Client: printableName([]byte(r.Client)), User: printableName([]byte(r.User)), Key: printableName(r.Key), End: printableName(r.End), Keys: r.Keys,
 		Bytes: r.Bytes, Took: r.Took, Ended: now}
+	one.KeyBytes, one.EndBytes = cloneIfReplaced(r.Key, one.Key), cloneIfReplaced(r.End, one.End)
 	s.slowest = insertRanked(s.slowest, one, bySlowest)
 	s.largest = insertRanked(s.largest, one, byLargest)
 	if len(s.slowest) == maxEntries { // both lists are full; from now on only requests are notable that would replace others
@@ -279,6 +283,14 @@ func KeyPrefix(key []byte) string {
 
 // printableName returns the first maxName bytes of a name, in a form that a terminal can show.
 func printableName(b []byte) string { return ReplaceUnprintable(string(b[:min(len(b), maxName)])) }
+
+// cloneIfReplaced returns a copy of the first maxName bytes of a name, nil if its printable form has the same bytes.
+func cloneIfReplaced(name []byte, printable string) []byte {
+	if name = name[:min(len(name), maxName)]; string(name) != printable {
+		return bytes.Clone(name)
+	}
+	return nil
+}
 
 // ReplaceUnprintable replaces the characters of a name that could move a terminal's cursor, color its screen or begin a new
 // column. This is necessary because clients choose the names.
