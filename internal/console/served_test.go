@@ -55,7 +55,7 @@ func startServing(t *testing.T, flags ...[]string) (members []*servingMember, c 
 		}, flags[i]...), nil, engines.DescribeAll())
 		require.NoError(t, err)
 		cfg.Complete(func() (string, error) { return "", nil })
-		core, lines := observer.New(zap.WarnLevel)
+		core, lines := observer.New(zap.InfoLevel)
 		m.lines = lines
 		members = append(members, m)
 		opened := make(chan error, 1) // the first members of a cluster wait for each other
@@ -257,6 +257,16 @@ func TestServedOff(t *testing.T) {
 	members, _ := startServing(t, nil)
 	res, _ := members[0].browse("").request(http.MethodGet, "keys", "")
 	require.Equal(t, http.StatusNotFound, res.StatusCode)
+	require.Empty(t, members[0].lines.FilterMessage("serving the console").All())
+}
+
+// TestServedURL: a member logs the URL of its console.
+func TestServedURL(t *testing.T) {
+	members, _ := startServing(t, []string{"--console=read"})
+	members[0].browse("").get(http.StatusOK, "keys")
+	lines := members[0].lines.FilterMessage("serving the console").All()
+	require.Len(t, lines, 1)
+	require.Regexp(t, "^https?://"+members[0].address+"/console/$", lines[0].ContextMap()["url"])
 }
 
 // TestServedLongAddress: the size of a page is in proportion to its address. Even a browser without a user can choose that.

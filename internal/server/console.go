@@ -7,6 +7,8 @@ import (
 	"net/url"
 	"slices"
 
+	"go.uber.org/zap"
+
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/rpc"
@@ -66,6 +68,14 @@ func (f *frontend) serveConsole(m *Member) {
 	}
 	l := &listener{Listener: f.console.listener, URL: url.URL{Path: consolePath}}
 	f.goServe(&f.serving, m, l, func() error { return f.rpc.Serve(rpc.Endpoint{Listener: l, Plain: true, GRPC: true}) })
+}
+
+// logConsole logs the URL of the console at a listener that serves HTTP to clients, if there is a console.
+func (f *frontend) logConsole(l *listener) {
+	if f.console != nil {
+		address := url.URL{Scheme: l.URL.Scheme, Host: l.Addr().String(), Path: consolePath}
+		f.lg.Info("serving the console", zap.String("url", address.String()))
+	}
 }
 
 // closeConsole ends the sessions of the console, if there is one. Live views never end by themselves, so this must precede the wait for HTTP requests.

@@ -170,6 +170,9 @@ func (f *frontend) serveWhenReady(m *Member, l *listener, traffic string, ep rpc
 		if l.Secure {
 			f.lg.Info("serving client traffic securely", fields...)
 		}
+		if ep.Handler != nil {
+			f.logConsole(l)
+		}
 		return f.rpc.Serve(ep)
 	})
 }
