@@ -64,6 +64,10 @@ const headerTimeout = 10 * time.Second
 
 // serve serves browsers until ctx ends.
 func (c *consoleCall) serve(ctx context.Context) error {
+	var err error
+	if c.listen, err = parseListen(c.listen); err != nil {
+		return err
+	}
 	listener, err := net.Listen("tcp", c.listen)
 	if err != nil {
 		return fmt.Errorf("%w; choose another address with --listen", err)
@@ -96,6 +100,18 @@ func (c *consoleCall) serve(ctx context.Context) error {
 		return err
 	}
 	return nil
+}
+
+// parseListen returns the host and port of --listen. It accepts a URL too, because the flags of a member have that form.
+func parseListen(flag string) (string, error) {
+	scheme, address, isURL := strings.Cut(flag, "://")
+	if !isURL {
+		return flag, nil
+	}
+	if address = strings.TrimSuffix(address, "/"); scheme != "http" || address == "" || strings.Contains(address, "/") {
+		return "", fmt.Errorf("--listen=%s: give a host and port, as in localhost:2388; for TLS or a path, use a proxy and --url", flag)
+	}
+	return address, nil
 }
 
 // findURL returns the URL for browsers, which ends with a slash.

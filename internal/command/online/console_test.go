@@ -103,6 +103,14 @@ func TestExplainMissingCertificate(t *testing.T) {
 	require.Equal(t, "it demands a certificate: give --cert and --key", explainSilence(alert))
 }
 
+func TestConsoleListen(t *testing.T) {
+	for flag, want := range map[string]string{":1": ":1", "http://a:1": "a:1", "http://[::1]:1/": "[::1]:1", "https://a:1": "", "http://a:1/b": "", "http://": ""} {
+		address, err := parseListen(flag)
+		require.Equal(t, want, address)
+		require.Equal(t, want == "", err != nil, flag)
+	}
+}
+
 func TestConsoleURL(t *testing.T) {
 	for _, test := range []struct{ listen, url, want string }{
 		{"localhost:2388", "", "http://127.0.0.1:41/"},
