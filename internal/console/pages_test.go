@@ -79,6 +79,7 @@ func TestKubernetes(t *testing.T) {
 	require.Contains(t, events, "ConfigMap web/front")
 	found := b.finishScan(b.get(http.StatusOK, "search?text=entry"))
 	require.Equal(t, []string{"/json", "/map", "/secret", "/secrets/text"}, listRows(found))
+	require.Contains(t, found, "the command below prints the values of Secrets")
 	hidden := map[string]string{"events": events, "search": found}
 	for _, address := range []string{"key?key=/secret&as=text", "key?key=/json", "key?key=/secrets/text", "edit?key=/secrets/text"} {
 		hidden[address] = b.get(http.StatusOK, address)
