@@ -208,7 +208,8 @@ func keysOf(req any) (key, end []byte) {
 // which is slow when requests are slow.
 type reportQueue struct {
 	queue   chan *report
-	omitted atomic.Int64 // slow requests that were not logged
+	drained chan struct{} // closed when writeReports has written the last report
+	omitted atomic.Int64  // slow requests that were not logged
 
 	mu struct {
 		sync.Mutex
@@ -257,6 +258,7 @@ func (q *reportQueue) enqueue(r *report) {
 // writeReports writes the reports of finished requests from the queue to the log, the tracer and the top table, until the server has stopped. At
 // intervals it also logs how many slow requests were not logged, and which limits on clients have refused requests.
 func (s *Server) writeReports() {
+	defer close(s.reports.drained)
 	ticker := time.NewTicker(summaryInterval)
 	defer ticker.Stop()
 	var told [limit.NumKinds]int64 // the numbers of refused requests that were logged so far

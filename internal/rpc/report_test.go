@@ -3,6 +3,7 @@ package rpc
 import (
 	"net"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -202,4 +203,19 @@ func TestStages(t *testing.T) {
 	stages.Raft = 2 * time.Second
 	require.Equal(t, []telemetry.Stage{{Name: "raft", Took: 2 * time.Second}, {Name: "read", Took: time.Second}, {Name: "send", Took: time.Second}},
 		listStages(stages, 4*time.Second))
+}
+
+// TestShutdownWritesReports: the member closes the tracer and the log after Shutdown, so no report may still be queued then.
+func TestShutdownWritesReports(t *testing.T) {
+	f := startBoth(t, func(*Config) {})
+	var written atomic.Int64
+	for range maxReports {
+		f.server.reports.enqueue(&report{CallMetadata: CallMetadataOf(t.Context()), describe: func() (req, resp any, stages request.Stages) {
+			<-f.server.stopped
+			written.Add(1)
+			return nil, nil, stages
+		}})
+	}
+	require.NoError(t, f.server.Shutdown(t.Context()))
+	require.EqualValues(t, maxReports, written.Load())
 }

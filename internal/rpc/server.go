@@ -147,7 +147,7 @@ func New(cfg Config) (*Server, error) {
 		health:   health.NewServer(),
 		metrics:  m,
 		streams:  newStreamSet(),
-		reports:  reportQueue{queue: make(chan *report, maxReports)},
+		reports:  reportQueue{queue: make(chan *report, maxReports), drained: make(chan struct{})},
 		stopping: make(chan struct{}),
 		stopped:  make(chan struct{}),
 	}
@@ -207,14 +207,20 @@ func (s *Server) SetServing(yes bool) {
 	s.health.SetServingStatus("", status)
 }
 
-// Shutdown refuses new requests, ends endless streams such as watches, and waits for the other requests in progress. At
+// Shutdown refuses new requests, ends endless streams such as watches, and waits for the other requests in progress and their reports. At
 // ctx's deadline it cuts the remaining requests and returns an error. Further calls do nothing.
 func (s *Server) Shutdown(ctx context.Context) error {
 	splits, web, first := s.beginShutdown()
 	if !first {
 		return nil
 	}
-	defer close(s.stopped)
+	defer func() {
+		close(s.stopped)
+		select {
+		case <-s.reports.drained:
+		case <-ctx.Done(): // the log may block
+		}
+	}()
 	s.health.Shutdown()
 	var errs []error
 	for _, split := range splits {
