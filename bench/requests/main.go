@@ -148,7 +148,7 @@ func (o *options) validate() error {
 		return errors.New("say with -subjects which server has the address")
 	}
 	if (o.parts != "" || o.pgo != "") && (o.profile == "" || o.address != "" || !slices.Contains(o.subjects, ours)) {
-		return errors.New("-parts and -pgo need -profile, and our server as one that the run starts")
+		return errors.New("-parts or -pgo needs -profile, and our server as one that the run starts")
 	}
 	var err error
 	o.profile, err = measure.MakeDirectory(o.profile)
