@@ -1,6 +1,7 @@
 package server
 
 import (
+	"context"
 	"reflect"
 	"testing"
 	"time"
@@ -127,7 +128,12 @@ func TestLeaseOfReplacedLeader(t *testing.T) {
 	require.NoError(t, err)
 	_, err = f.members[at].operator.Reconfigure(t.Context(), begin)
 	require.NoError(t, err)
-	require.NoError(t, f.members[at].operator.MoveLeader(t.Context(), next))
+	// raft ignores a transfer to a member that has not applied the change yet, and MoveLeader then waits until its context ends.
+	require.Eventually(t, func() bool {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		return f.members[at].operator.MoveLeader(ctx, next) == nil
+	}, time.Minute, time.Millisecond)
 	require.Equal(t, (at+1)%3, f.leader())
 	grant(t, f.members[at], 7, 60)
 	ttl, err := renew(t.Context(), f.members[at], 7)
