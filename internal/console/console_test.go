@@ -125,6 +125,18 @@ func entries(page string) (names []string) {
 	return names
 }
 
+// addRootAndAlice adds these two users. Each has the password "secret" and a role of the same name.
+func addRootAndAlice(t *testing.T, c *clientv3.Client) {
+	for _, name := range []string{"root", "alice"} {
+		_, err := c.UserAdd(t.Context(), name, "secret")
+		require.NoError(t, err)
+		_, err = c.RoleAdd(t.Context(), name)
+		require.NoError(t, err)
+		_, err = c.UserGrantRole(t.Context(), name, name)
+		require.NoError(t, err)
+	}
+}
+
 func newCluster(t *testing.T, flags ...string) (endpoint string, c *clientv3.Client) {
 	m := embedtest.Start(t, flags...)
 	c, err := clientv3.New(clientv3.Config{Endpoints: m.Endpoints()})
@@ -223,14 +235,7 @@ func TestUsers(t *testing.T) {
 	for _, key := range []string{"/app/a", "/app/b", "/db/one", "/db/two", "/other/a"} {
 		put(t, c, key, "value of "+key)
 	}
-	for _, name := range []string{"root", "alice"} {
-		_, err := c.UserAdd(t.Context(), name, "secret")
-		require.NoError(t, err)
-		_, err = c.RoleAdd(t.Context(), name)
-		require.NoError(t, err)
-		_, err = c.UserGrantRole(t.Context(), name, name)
-		require.NoError(t, err)
-	}
+	addRootAndAlice(t, c)
 	for _, r := range [][2]string{{"/app/", "/app0"}, {"/db/two", ""}} {
 		_, err := c.RoleGrantPermission(t.Context(), "alice", r[0], r[1], clientv3.PermissionType(clientv3.PermRead))
 		require.NoError(t, err)

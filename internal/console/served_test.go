@@ -100,14 +100,7 @@ func (m *servingMember) audited(run func()) string {
 func enableUsers(t *testing.T, c *clientv3.Client) {
 	put(t, c, "/app/a", "value of alice")
 	put(t, c, "/other", "value of root")
-	for _, name := range []string{"root", "alice"} {
-		_, err := c.UserAdd(t.Context(), name, "secret")
-		require.NoError(t, err)
-		_, err = c.RoleAdd(t.Context(), name)
-		require.NoError(t, err)
-		_, err = c.UserGrantRole(t.Context(), name, name)
-		require.NoError(t, err)
-	}
+	addRootAndAlice(t, c)
 	_, err := c.RoleGrantPermission(t.Context(), "alice", "/app/", "/app0", clientv3.PermissionType(clientv3.PermReadWrite))
 	require.NoError(t, err)
 	_, err = c.AuthEnable(t.Context())

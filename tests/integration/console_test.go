@@ -130,7 +130,7 @@ func prepareAlice(t *testing.T, member *harness.Server) (root *clientv3.Client) 
 	return root
 }
 
-// TestConsoleRights: each action of a console is in the audit log under the signed-in user, who sees and changes no more than with etcdctl.
+// TestConsoleRights: each action of a console is in the audit log under the signed-in user. The user sees and changes no more than with etcdctl.
 func TestConsoleRights(t *testing.T) {
 	t.Parallel()
 	for _, way := range []string{"member", "command"} {
