@@ -52,8 +52,8 @@ type Server struct {
 const (
 	// pageTimeout bounds the requests to the cluster for one page.
 	pageTimeout = 10 * time.Second
-	// maxForm is the size of the largest form with a value, and maxSignInForm that of the form to sign in, in bytes.
-	maxForm, maxSignInForm = 4 << 20, 128 << 10
+	// maxForm is the size of the largest form with a value, and maxSmallForm that of the other forms, in bytes.
+	maxForm, maxSmallForm = 4 << 20, 128 << 10
 )
 
 // New returns a console. Unless a member serves it, New prints its first key.
@@ -127,8 +127,11 @@ func (s *Server) serveForm(w http.ResponseWriter, r *http.Request, current *sess
 	case "edit":
 		r.Body = http.MaxBytesReader(w, r.Body, maxForm)
 		s.serveEdit(w, r, current)
+	case "key", "versions": // the button that reveals a secret
+		r.Body = http.MaxBytesReader(w, r.Body, maxSmallForm)
+		s.servePage(w, r, current, name)
 	case "sign-in":
-		r.Body = http.MaxBytesReader(w, r.Body, maxSignInForm)
+		r.Body = http.MaxBytesReader(w, r.Body, maxSmallForm)
 		s.serveSignIn(w, r, current)
 	case "sign-out":
 		s.signOut(current)

@@ -18,12 +18,13 @@ import (
 type editPage struct {
 	Address  string // of the form. It has the key, because browsers change line breaks and invalid UTF-8 in the fields of a form
 	Cancel   string // the address of the key
-	Reveal   string // the address of the form with a secret value, empty unless the value is hidden
+	Reveal   string // the address of the button that shows a secret value, empty unless the value is hidden
 	Value    string
 	Revision int64    // of the version that the difference is shown to, 0 if the key does not exist
 	Changes  []string // the lines that differ
 	IsSame   bool
 
+	IsRevealed  bool  // the user has asked for the secret value, so the form asks for the difference to it too
 	Restored    int64 // the revision of the earlier version that the form has, 0 if it has the current one
 	MayNotWrite bool  // the roles of the user do not allow to write the key
 	BreaksJSON  bool  // the current value is JSON, and the new one is not
@@ -53,10 +54,10 @@ func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string)
 	}
 	p := r.newKeyPage(key, r.cluster.Command(put, arguments...))
 	body := &editPage{
-		Address: r.address("edit", "key", key, "reveal", r.query.Get("reveal")), Cancel: r.address("key", "key", key), Value: value, Revision: current.ModRevision,
+		Address: r.address("edit", "key", key), Cancel: r.address("key", "key", key), Value: value, Revision: current.ModRevision, IsRevealed: r.isRevealed,
 	}
 	if current.ModRevision > 0 && r.isHidden(r.inspect(key, current.Value)) {
-		body.Reveal = r.address("edit", "key", key, "reveal", "yes")
+		body.Reveal = body.Address
 	}
 	p.Body = body
 	return p, body
@@ -77,7 +78,7 @@ func (r *reader) readEdit(ctx context.Context) (page, error) {
 	}
 	p, body := r.newEditPage(key, current, string(shown.Value))
 	if shown.ModRevision > 0 && r.isHidden(r.inspect(key, shown.Value)) {
-		body.Value, body.Reveal = "", r.address("edit", "key", key, "revision", formatNumber(revision), "reveal", "yes")
+		body.Value, body.Reveal = "", r.address("edit", "key", key, "revision", formatNumber(revision))
 	}
 	if revision > 0 {
 		body.Restored = shown.ModRevision
@@ -186,12 +187,12 @@ func (r *reader) undo(ctx context.Context) error {
 
 // serveEdit answers the forms that change a value. After a write, it leads to the versions of the key, which offer to undo it.
 func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *session) {
-	c, signedIn, err := current.connection(s.Connect)
-	if err == nil {
-		err = r.ParseForm()
+	rd, signedIn, err := s.openReader(r, current)
+	if err == nil && rd.isRevealed && len(r.PostForm) == 1 { // the button that reveals a secret leads to the first form
+		s.servePage(w, r, current, "edit")
+		return
 	}
 	p, written := page{}, int64(0)
-	rd := newReader(c, r.Form, chooseLanguage(r))
 	isUndo := rd.query.Has("undo")
 	if err == nil {
 		ctx, cancel := context.WithTimeout(r.Context(), pageTimeout)
@@ -203,7 +204,7 @@ func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *sess
 		default:
 			p, written, err = rd.edit(ctx)
 		}
-		p.User = c.API().Username
+		p.User = rd.cluster.API().Username
 	}
 	p.CanSignIn, p.Separator = !signedIn, rd.separator
 	switch {
@@ -211,8 +212,7 @@ func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *sess
 		p.Title = "The change has failed"
 		writeFailure(w, r, p, err, rd.query.Get("value"))
 	case written > 0 || isUndo:
-		redirect(w, rd.address("versions", "key", rd.query.Get("key"), "written", formatNumber(written), "undone", formatNumber(rd.number("undo")),
-			"reveal", rd.query.Get("reveal")))
+		redirect(w, rd.address("versions", "key", rd.query.Get("key"), "written", formatNumber(written), "undone", formatNumber(rd.number("undo"))))
 	default:
 		writePage(w, r, http.StatusOK, "difference", p)
 	}

@@ -20,14 +20,14 @@ type keyPage struct {
 	Value         storedValue
 	Shown         shownValue
 	Views         []link
-	Reveal        string // the address of this page with a secret value, empty unless the value is hidden
+	Reveal        string // the address of the button that shows a secret value, empty unless the value is hidden
 	Now, Versions string // addresses
 	Edit          string // the address of the form that changes or creates the key, empty if the console does not change it
 	Longer        string // the address of the keys that begin with this name
 }
 
 func (r *reader) readKey(ctx context.Context) (page, error) {
-	key, revision, reveal := r.query.Get("key"), r.number("revision"), r.query.Get("reveal")
+	key, revision := r.query.Get("key"), r.number("revision")
 	get := "ctl get"
 	if revision > 0 {
 		get += fmt.Sprintf(" --rev=%d", revision)
@@ -38,7 +38,7 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 		return p, err
 	}
 	body := &keyPage{
-		Revision: revision, Now: r.address("key", "key", key), Versions: r.address("versions", "key", key, "reveal", reveal), Longer: r.address("keys", "prefix", p.Prefix),
+		Revision: revision, Now: r.address("key", "key", key), Versions: r.address("versions", "key", key), Longer: r.address("keys", "prefix", p.Prefix),
 	}
 	p.Body = body
 	if len(res.Kvs) > 0 {
@@ -46,7 +46,7 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 		body.Value = r.inspect(key, body.Key.Value)
 	}
 	if revision == 0 && body.Value.checkEditable() == nil {
-		body.Edit = r.address("edit", "key", key, "reveal", reveal)
+		body.Edit = r.address("edit", "key", key)
 	}
 	if body.Key == nil {
 		return p, nil
@@ -54,17 +54,17 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 	if body.Key.Lease != 0 && revision == 0 {
 		body.Remaining = r.readRemaining(ctx, clientv3.LeaseID(body.Key.Lease))
 	}
-	address := func(view, reveal string) string {
-		return r.address("key", "key", key, "revision", formatNumber(revision), "as", view, "reveal", reveal)
+	address := func(view string) string {
+		return r.address("key", "key", key, "revision", formatNumber(revision), "as", view)
 	}
 	if r.isHidden(body.Value) {
-		body.Reveal, body.Views = address(r.query.Get("as"), "yes"), []link{{Text: r.say("Value"), Address: address("", ""), IsCurrent: true}}
+		body.Reveal, body.Views = address(r.query.Get("as")), []link{{Text: r.say("Value"), Address: address(""), IsCurrent: true}}
 		p.Command = r.cluster.Command(get+" --keys-only", key)
 		return p, nil
 	}
 	body.Shown = r.show(body.Value, r.query.Get("as"))
 	for _, view := range body.Value.listViews() {
-		body.Views = append(body.Views, link{Text: r.say(viewNames[view]), Address: address(view, reveal), IsCurrent: view == body.Shown.View})
+		body.Views = append(body.Views, link{Text: r.say(viewNames[view]), Address: address(view), IsCurrent: view == body.Shown.View})
 	}
 	return p, nil
 }
@@ -89,7 +89,7 @@ type versionsPage struct {
 	HasUsers       bool
 	IsFirstPage    bool   // the page begins with the present state
 	Now            string // the address of the key
-	Reveal         string // the address of this page with secret values, empty unless some are hidden
+	Reveal         string // the address of the button that shows secret values, empty unless some are hidden
 	Undo           string // the address of the form that undoes the first row, empty unless the user has just written it
 	Undone         int64  // the revision that the user has just undone, 0 if there is none
 }
@@ -124,7 +124,7 @@ const (
 func (r *reader) readVersions(ctx context.Context) (page, error) {
 	key, at := r.query.Get("key"), r.number("at")
 	p := r.newKeyPage(key, r.cluster.Command("history --diff", key))
-	body := &versionsPage{IsFirstPage: at == 0, Now: r.address("key", "key", key, "reveal", r.query.Get("reveal"))}
+	body := &versionsPage{IsFirstPage: at == 0, Now: r.address("key", "key", key)}
 	var deletions []int64
 	var err error
 	if r.query.Has("deleted") {
@@ -178,7 +178,7 @@ func (r *reader) findDeletions(ctx context.Context, body *versionsPage, key stri
 // with the last of the deletions before.
 func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key string, at int64, deletions []int64) error {
 	next := func(deleted string) string {
-		return r.address("versions", "key", key, "at", formatNumber(at), "deleted", deleted, "reveal", r.query.Get("reveal"))
+		return r.address("versions", "key", key, "at", formatNumber(at), "deleted", deleted)
 	}
 	size, until := 0, time.Now().Add(listTime)
 	for {
@@ -250,16 +250,16 @@ func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key s
 	for _, row := range body.Rows {
 		revisions = append(revisions, row.Revision)
 	}
-	origins, reveal := r.cluster.FindOrigins(ctx, revisions), r.query.Get("reveal")
+	origins := r.cluster.FindOrigins(ctx, revisions)
 	for i, row := range body.Rows {
 		row.Origin = origins[row.Revision]
 		body.HasTimes, body.HasUsers = body.HasTimes || !row.Time.IsZero(), body.HasUsers || row.User != ""
-		row.Address = r.address("key", "key", key, "revision", formatNumber(row.readAt), "reveal", reveal)
+		row.Address = r.address("key", "key", key, "revision", formatNumber(row.readAt))
 		if isNewest := i == 0 && r.number("at") == 0; !isNewest && !row.IsDeleted && row.Value.checkEditable() == nil {
-			row.Restore = r.address("edit", "key", key, "revision", formatNumber(row.readAt), "reveal", reveal)
+			row.Restore = r.address("edit", "key", key, "revision", formatNumber(row.readAt))
 		}
 		if row.IsHidden {
-			body.Reveal = r.address("versions", "key", key, "at", r.query.Get("at"), "deleted", r.query.Get("deleted"), "written", r.query.Get("written"), "reveal", "yes")
+			body.Reveal = r.address("versions", "key", key, "at", r.query.Get("at"), "deleted", r.query.Get("deleted"), "written", r.query.Get("written"))
 		}
 	}
 }

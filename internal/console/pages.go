@@ -2,6 +2,7 @@ package console
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"embed"
 	"fmt"
@@ -94,17 +95,16 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), pageTimeout)
 	defer cancel()
-	c, signedIn, err := current.connection(s.Connect)
-	rd := newReader(c, r.URL.Query(), chooseLanguage(r))
+	rd, signedIn, err := s.openReader(r, current)
 	if err == nil && needsConnection(name) {
-		err = c.CheckConnection(ctx)
+		err = rd.cluster.CheckConnection(ctx)
 	}
 	var p page
 	if err == nil {
 		if err = rd.expandKey(ctx); err == nil {
 			p, err = read(rd, ctx)
 		}
-		p.User = c.API().Username
+		p.User = rd.cluster.API().Username
 	}
 	p.CanSignIn, p.Separator, p.IsReadOnly = !signedIn, rd.separator, s.IsReadOnly
 	switch {
@@ -121,9 +121,20 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 // reader reads the pages about a cluster.
 type reader struct {
 	language
-	cluster   Cluster
-	query     url.Values // of the page's address
-	separator string     // of the folders in the names of keys
+	cluster    Cluster
+	query      url.Values // of the page's address and form
+	separator  string     // of the folders in the names of keys
+	isRevealed bool       // the user has asked for secret values
+}
+
+// openReader returns the reader for a request, with the connection of its session. After an error, the reader can only make addresses and texts.
+func (s *Server) openReader(r *http.Request, current *session) (rd *reader, signedIn bool, err error) {
+	malformed := r.ParseForm()
+	c, signedIn, err := current.connection(s.Connect)
+	rd = newReader(c, r.Form, chooseLanguage(r))
+	// Only the body of a POST counts. So no address reveals a secret, whether it is shared, bookmarked or linked from another site.
+	rd.isRevealed = r.PostForm.Has("reveal")
+	return rd, signedIn, cmp.Or(err, malformed)
 }
 
 const (
@@ -132,14 +143,11 @@ const (
 	maxSeparator = 32
 )
 
-// newReader returns a reader for the parameters of a page. It bounds those that all links of the page repeat.
+// newReader returns a reader for the parameters of a page. It bounds the separator, which all links of the page repeat.
 func newReader(c Cluster, query url.Values, l language) *reader {
 	r := &reader{language: l, cluster: c, query: query, separator: defaultSeparator}
 	if query.Has("separator") && len(query.Get("separator")) <= maxSeparator {
 		r.separator = query.Get("separator")
-	}
-	if query.Has("reveal") {
-		query.Set("reveal", "yes")
 	}
 	return r
 }

@@ -28,6 +28,15 @@ func findAll(page, pattern string) (all []string) {
 // listRows returns the keys that a search has found.
 func listRows(page string) []string { return findAll(page, `<li><a href="[^"]*">([^<]*)</a>`) }
 
+// reveal presses the first button with a text that shows a secret, and returns the page.
+func (b *browser) reveal(page, text string) string {
+	b.t.Helper()
+	addresses := findAll(page, `<button form="reveal" formaction="([^"]*)" name="reveal"[^>]*>`+text+`<`)
+	require.NotEmpty(b.t, addresses, "no button %q in %s", text, page)
+	require.Contains(b.t, b.get(http.StatusOK, addresses[0]), "Show the secret", "the address alone reveals nothing")
+	return b.post(http.StatusOK, addresses[0], "reveal", "")
+}
+
 // newObject returns a ConfigMap or Secret with the entry "entry", as the API server of Kubernetes stores it.
 func newObject(kind, value string) string {
 	field := func(number protowire.Number, parts ...string) string {
@@ -86,18 +95,47 @@ func TestKubernetes(t *testing.T) {
 	}
 	for name, page := range hidden {
 		require.NotRegexp(t, secretValue, page, name)
-		require.Regexp(t, secretValue, b.follow(page, "Show the secret value"), name)
+		require.Regexp(t, secretValue, b.reveal(page, "Show the secret value"), name)
 	}
 	page = b.get(http.StatusOK, "search?in=names&text=secrets")
-	require.NotRegexp(t, secretValue, b.follow(page, "Show the value"), "only a link that names the secret shows it")
+	require.NotRegexp(t, secretValue, b.follow(page, "Show the value"), "only a button that names the secret shows it")
 	for _, secret := range secrets {
 		page := b.get(http.StatusOK, "versions?key="+secret[0])
 		require.NotRegexp(t, secretValue+"|--diff", page)
-		require.Regexp(t, secretValue, b.follow(page, "Show the secret changes"))
+		require.Regexp(t, secretValue, b.reveal(page, "Show the secret changes"))
 	}
 	require.NotRegexp(t, secretValue, b.post(http.StatusOK, "edit", "key", "/secrets/text", "value", "new", "revision", "1"))
-	page = b.post(http.StatusOK, "edit?reveal=yes", "key", "/secrets/text", "value", "hunter3", "revision", "1")
+	page = b.post(http.StatusOK, "edit", "key", "/secrets/text", "value", "hunter3", "revision", "1", "reveal", "")
 	require.Equal(t, []string{"/secrets/text"}, findAll(page, `value="dolmen ctl put --endpoints=\S* ([^"]*)"`), "the command has no secret value")
+}
+
+// TestSharedSecret: no address reveals a secret, not even in the browser that has just shown it.
+func TestSharedSecret(t *testing.T) {
+	endpoint, c := newCluster(t)
+	put(t, c, "/secrets/a", "hunter1") // revision 2
+	put(t, c, "/secrets/a", "hunter2")
+	b := startConsole(t, "--endpoints="+endpoint)
+	b.open("")
+	const key = "key=/secrets/a&reveal=yes"
+	for _, address := range []string{"key?" + key, "key?revision=2&as=text&" + key, "versions?" + key, "edit?" + key, "edit?revision=2&" + key} {
+		require.NotContains(t, b.get(http.StatusOK, address), "hunter", address)
+		page := b.post(http.StatusOK, address, "reveal", "")
+		require.Contains(t, page, "hunter", address)
+		for _, link := range findAll(page, `<a (?:class="apart" )?href="((?:key|versions|edit)\?[^"]*)"`) {
+			require.NotContains(t, b.get(http.StatusOK, link), "hunter", link)
+		}
+	}
+	require.NotContains(t, b.post(http.StatusOK, "edit?"+key, "value", "new", "revision", "3"), "hunter")
+
+	const field = `<input type="hidden" name="reveal">`
+	require.Contains(t, b.post(http.StatusOK, "edit?key=/secrets/a", "reveal", ""), field, "the form leads to the difference")
+	page := b.post(http.StatusOK, "edit?key=/secrets/a", "value", "new", "revision", "3", "reveal", "")
+	require.Contains(t, page, "<del>-hunter2</del>")
+	require.Contains(t, page, field, "a conflict shows the next difference")
+	page = b.post(http.StatusOK, "edit?key=/secrets/a", "value", "new", "revision", "3", "reveal", "", "write", "yes")
+	require.Contains(t, page, "The value was written as revision 4.")
+	require.NotContains(t, page, "hunter")
+	require.NotContains(t, b.get(http.StatusOK, "edit?key=/secrets/new"), field, "another client may create the key before the difference is shown")
 }
 
 // TestSearch: the pages of a search have each match once, however they are cut.

@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"net/http"
-	"net/url"
-	"slices"
 	"strings"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -71,17 +69,11 @@ func isOwnPage(address string) bool {
 	return pageReaders[name] != nil && !strings.ContainsAny(query, `#\`)
 }
 
-// ownAddress returns the relative address of the requested page, or the first page if there is no such page. The address reveals no secret, because the
-// browser goes there without a click on the value: from another site, after a sign-in, or for another language.
+// ownAddress returns the relative address of the requested page, or the first page if there is no such page.
 func ownAddress(r *http.Request) string {
-	parameters := slices.DeleteFunc(strings.Split(r.URL.RawQuery, "&"), func(parameter string) bool {
-		name, _, _ := strings.Cut(parameter, "=")
-		name, _ = url.QueryUnescape(name) // empty after an error
-		return name == "" || name == "reveal"
-	})
 	address := r.URL.Path[strings.LastIndex(r.URL.Path, "/")+1:]
-	if len(parameters) > 0 {
-		address += "?" + strings.Join(parameters, "&")
+	if r.URL.RawQuery != "" {
+		address += "?" + r.URL.RawQuery
 	}
 	if strings.Contains(r.URL.Path, "?") || !isOwnPage(address) { // an escaped ? would begin the parameters
 		return "keys"

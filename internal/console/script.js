@@ -3,11 +3,12 @@
 
 const parse = text => new DOMParser().parseFromString(text, 'text/html');
 
-// fetchPart returns an element of a linked page. If the page has none, the browser goes there, which shows the reason.
+// fetchPart returns an element of the page to which a link or a button leads. If the page has none, the browser goes there, which shows the reason.
 async function fetchPart(link, selector, signal) {
-  const text = await fetch(link.href, { signal }).then(response => response.ok && response.text()).catch(() => null);
+  const address = link.href ?? link.formAction, form = link.href ? {} : { method: 'POST', body: new URLSearchParams({ [link.name]: link.value }) };
+  const text = await fetch(address, { signal, ...form }).then(response => response.ok && response.text()).catch(() => null);
   const part = text && parse(text).querySelector(selector);
-  if (!part && !signal?.aborted) location = link.href;
+  if (!part && !signal?.aborted) location = address;
   return part;
 }
 
@@ -18,7 +19,7 @@ async function load(link) {
   item.ariaBusy = 'true';
   const part = await fetchPart(link, link.dataset.load);
   if (!part) return;
-  const hadFocus = document.activeElement === link, items = [...part.children], focusable = 'summary, a[href], pre[tabindex]';
+  const hadFocus = document.activeElement === link, items = [...part.children], focusable = 'summary, a[href], pre[tabindex], [form=reveal]';
   const first = part.querySelector(focusable);
   item.replaceWith(...items);
   if (hadFocus) first?.focus();
@@ -59,11 +60,11 @@ document.addEventListener('toggle', event => {
 }, true);
 
 document.addEventListener('click', event => {
-  const target = event.target.closest('a[data-load], .next, .copy');
+  const target = event.target.closest('[data-load], .next, .copy');
   if (!target || event.ctrlKey || event.metaKey || event.shiftKey) return;
   event.preventDefault();
   if (target.matches('.next')) scan(target.closest('.scan'));
-  else if (target.matches('a')) load(target);
+  else if (target.matches('[data-load]')) load(target);
   else {
     const command = target.previousElementSibling;
     command.select(); // without TLS, only pages on localhost may write to the clipboard
@@ -73,8 +74,8 @@ document.addEventListener('click', event => {
 
 document.querySelectorAll('a[data-auto], [data-auto] .next').forEach(link => link.click());
 
-// An address that is shared must not show a secret by itself.
-if (location.search.includes('&reveal=')) history.replaceState(null, '', location.search.replace(/&reveal=[^&]*/, ''));
+// These pages may answer the form that reveals a secret. Reload and Back then hide the secret, and do not ask to send the form again.
+if (document.querySelector('.value, .versions, textarea[name]')) history.replaceState(null, '', location.href);
 
 document.addEventListener('focusin', event => {
   if (event.target.matches('.command input, #search')) event.target.select();

@@ -229,10 +229,12 @@ func TestServedReadOnly(t *testing.T) {
 		require.Empty(t, res.Header.Get("Access-Control-Allow-Origin"))
 	}
 	require.Empty(t, m.audited(func() {
-		_, page := b.request(http.MethodGet, "key?%72eveal&key=%2Fa:b&reveal=yes&as=hex", "", "Sec-Fetch-Site", "cross-site")
-		require.Contains(t, page, `content="0; url=./key?key=%2Fa:b&amp;as=hex"`, "a link on another site reveals no secret")
-		res, _ := b.request(http.MethodPost, "sign-in", "", "Sec-Fetch-Site", "cross-site")
-		require.Equal(t, http.StatusForbidden, res.StatusCode)
+		_, page := b.request(http.MethodGet, "key?key=%2Fa:b&as=hex", "", "Sec-Fetch-Site", "cross-site")
+		require.Contains(t, page, `content="0; url=./key?key=%2Fa:b&amp;as=hex"`)
+		for _, form := range []string{"sign-in", "key?key=/a"} {
+			res, _ := b.request(http.MethodPost, form, "", "Sec-Fetch-Site", "cross-site")
+			require.Equal(t, http.StatusForbidden, res.StatusCode)
+		}
 	}))
 
 	res, err := b.Get(b.base + "events?prefix=/")
@@ -267,10 +269,9 @@ func TestServedLongAddress(t *testing.T) {
 	members, c := startServing(t, []string{"--console=read"})
 	for i := range 100 {
 		put(t, c, fmt.Sprint("/a/", i), "")
-		put(t, c, "/b", "")
 	}
 	b, long := members[0].browse(""), strings.Repeat("/", 4000)
-	for _, address := range []string{"keys?prefix=", "key?key=", "keys?prefix=/a/&separator=", "versions?key=/b&reveal="} {
+	for _, address := range []string{"keys?prefix=", "key?key=", "keys?prefix=/a/&separator="} {
 		require.Less(t, len(b.get(http.StatusOK, address+long)), 25*len(long), address)
 	}
 }

@@ -33,7 +33,7 @@ func (r *reader) inspect(key string, value []byte) storedValue {
 }
 
 // isHidden reports whether a page must not contain a value.
-func (r *reader) isHidden(v storedValue) bool { return v.IsSecret && !r.query.Has("reveal") }
+func (r *reader) isHidden(v storedValue) bool { return v.IsSecret && !r.isRevealed }
 
 // findEncryption returns "aescbc:v1:key1" for a value that begins with "k8s:enc:aescbc:v1:key1:", and "" for a value that is not encrypted.
 func findEncryption(value []byte) string {
@@ -179,13 +179,9 @@ type preview struct {
 	Show                 string // the address of the whole value
 }
 
-// newPreview returns the preview of a key's value at a revision, 0 for now, without its text. Only a link that says so leads to a secret value.
+// newPreview returns the preview of a key's value at a revision, 0 for now, without its text.
 func (r *reader) newPreview(key string, revision int64, v storedValue) preview {
-	reveal := ""
-	if v.IsSecret {
-		reveal = "yes"
-	}
-	return preview{storedValue: v, Show: r.address("key", "key", key, "revision", formatNumber(revision), "reveal", reveal)}
+	return preview{storedValue: v, Show: r.address("key", "key", key, "revision", formatNumber(revision))}
 }
 
 var lineBreaks = strings.NewReplacer("\r", " ", "\n", " ")

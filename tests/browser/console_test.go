@@ -236,12 +236,12 @@ func (w *walk) search() {
 	w.shoot("search-secret")
 }
 
-// reveal checks that a page has a secret value only after a link was pressed.
-func (w *walk) reveal(link, selector string) {
+// reveal checks that a page has a secret value only after a button was pressed.
+func (w *walk) reveal(button, selector string) {
 	w.t.Helper()
-	w.see("a", link)
+	w.see("button", button)
 	w.await(`!/hunter|%s/.test(document.documentElement.outerHTML)`, secretValue)
-	w.press(link)
+	w.press(button)
 	w.see(selector, "password: "+secretValue)
 	w.await(`!location.href.includes('reveal') && !/hunter|%s/.test(document.querySelector('footer input').value)`, secretValue)
 }
@@ -261,6 +261,8 @@ func (w *walk) readValues() {
 	w.open("key?key=" + secretKey)
 	w.shoot("secret")
 	w.reveal("Show the secret value", "pre")
+	w.open("key?reveal=yes&key=" + secretKey)
+	w.see("button", "Show the secret value")
 	w.open("key?key=/prod/registry/secrets/shop/tls")
 	w.see(".tag", "encrypted by Kubernetes: aescbc:v1:key1")
 	w.open("key?key=" + configKey)
