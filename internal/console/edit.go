@@ -24,10 +24,9 @@ type editPage struct {
 	Changes  []string // the lines that differ
 	IsSame   bool
 
-	IsRevealed  bool  // the user has asked for the secret value, so the form asks for the difference to it too
-	Restored    int64 // the revision of the earlier version that the form has, 0 if it has the current one
-	MayNotWrite bool  // the roles of the user do not allow to write the key
-	BreaksJSON  bool  // the current value is JSON, and the new one is not
+	IsRevealed bool  // the user has asked for the secret value, so the form asks for the difference to it too
+	Restored   int64 // the revision of the earlier version that the form has, 0 if it has the current one
+	BreaksJSON bool  // the current value is JSON, and the new one is not
 }
 
 // readEditable returns the version of a key at a revision, 0 for now. If the key does not exist, the version is empty. It is an error if the console does
@@ -73,6 +72,9 @@ func (r *reader) readEdit(ctx context.Context) (page, error) {
 			err = errors.New("the key did not exist at this revision")
 		}
 	}
+	if err == nil && !r.mayWrite(ctx, key) {
+		err = errWriteDenied
+	}
 	if err != nil {
 		return r.newKeyPage(key, ""), err
 	}
@@ -83,23 +85,25 @@ func (r *reader) readEdit(ctx context.Context) (page, error) {
 	if revision > 0 {
 		body.Restored = shown.ModRevision
 	}
-	body.MayNotWrite = r.lacksWritePermission(ctx, key)
 	return p, nil
 }
 
-// lacksWritePermission reports whether the roles of the user are known to forbid the write of a key. It only reads: a transaction that tests the
-// permission would go through the cluster's log.
-func (r *reader) lacksWritePermission(ctx context.Context, key string) bool {
+// mayWrite reports whether pages offer to change a key. If the roles of the user are unknown, they do, and the cluster decides on the write.
+//
+// mayWrite reads the roles, because a transaction that tests the permission would be audited as a write. These reads go through the cluster's log, so
+// callers check their other conditions first.
+func (r *reader) mayWrite(ctx context.Context, key string) bool {
 	c := r.cluster.API()
-	if c.Username == "" {
-		return false
+	if r.isReadOnly || c.Username == "" {
+		return !r.isReadOnly
 	}
 	ranges, err := readAllowedRanges(ctx, c, authpb.WRITE)
 	if err != nil || slices.ContainsFunc(ranges, func(keys keyRange) bool { return keys.Start <= key && !keys.endsBefore(key) }) {
-		return false
+		return true
 	}
 	status, err := c.AuthStatus(ctx)
-	return isDenied(err) || err == nil && status.Enabled
+	isEnforced := isDenied(err) || err == nil && status.Enabled
+	return !isEnforced
 }
 
 // writeIfAt writes a key if its last change has a revision, or with revision 0, if it does not exist. It returns the revision of the write, 0 if the key

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -22,7 +23,7 @@ type keyPage struct {
 	Views         []link
 	Reveal        string // the address of the button that shows a secret value, empty unless the value is hidden
 	Now, Versions string // addresses
-	Edit          string // the address of the form that changes or creates the key, empty if the console does not change it
+	Edit          string // the address of the form that changes or creates the key, empty if the user cannot change it here
 	Longer        string // the address of the keys that begin with this name
 }
 
@@ -45,7 +46,7 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 		body.Key = res.Kvs[0]
 		body.Value = r.inspect(key, body.Key.Value)
 	}
-	if revision == 0 && body.Value.checkEditable() == nil {
+	if revision == 0 && body.Value.checkEditable() == nil && r.mayWrite(ctx, key) {
 		body.Edit = r.address("edit", "key", key)
 	}
 	if body.Key == nil {
@@ -104,7 +105,7 @@ type versionRow struct {
 	Changes         []string // the lines that differ from the version before, beginning with + or -
 	MoreChanges     int      // how many further lines differ
 	Address         string
-	Restore         string // the address of the form with this value, empty for the newest version
+	Restore         string // the address of the form with this value, empty for the newest version and if the user cannot write it here
 
 	readAt int64  // a revision at which the version was current
 	lines  []byte // the value as it is compared
@@ -140,9 +141,7 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 	if body.Reveal != "" {
 		p.Command = r.cluster.Command("history", key)
 	}
-	if at == 0 && len(body.Rows) > 0 && body.Rows[0].Revision == r.number("written") {
-		body.Undo = r.address("edit", "key", key)
-	}
+	r.offerChanges(ctx, body, key)
 	if undone := r.number("undone"); at == 0 && (len(body.Rows) == 0 || body.Rows[0].Revision > undone) {
 		body.Undone = undone
 	}
@@ -251,15 +250,25 @@ func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key s
 		revisions = append(revisions, row.Revision)
 	}
 	origins := r.cluster.FindOrigins(ctx, revisions)
-	for i, row := range body.Rows {
+	for _, row := range body.Rows {
 		row.Origin = origins[row.Revision]
 		body.HasTimes, body.HasUsers = body.HasTimes || !row.Time.IsZero(), body.HasUsers || row.User != ""
 		row.Address = r.address("key", "key", key, "revision", formatNumber(row.readAt))
-		if isNewest := i == 0 && r.number("at") == 0; !isNewest && !row.IsDeleted && row.Value.checkEditable() == nil {
-			row.Restore = r.address("edit", "key", key, "revision", formatNumber(row.readAt))
-		}
 		if row.IsHidden {
 			body.Reveal = r.address("versions", "key", key, "at", r.query.Get("at"), "deleted", r.query.Get("deleted"), "written", r.query.Get("written"))
+		}
+	}
+}
+
+// offerChanges adds the addresses that undo the newest version of a page and restore earlier ones, if the user may write the key.
+func (r *reader) offerChanges(ctx context.Context, body *versionsPage, key string) {
+	mayWrite := sync.OnceValue(func() bool { return r.mayWrite(ctx, key) })
+	for i, row := range body.Rows {
+		switch isNewest := i == 0 && body.IsFirstPage; {
+		case isNewest && row.Revision == r.number("written") && mayWrite():
+			body.Undo = r.address("edit", "key", key)
+		case !isNewest && !row.IsDeleted && row.Value.checkEditable() == nil && mayWrite():
+			row.Restore = r.address("edit", "key", key, "revision", formatNumber(row.readAt))
 		}
 	}
 }

@@ -30,7 +30,6 @@ type page struct {
 	Prefix, Separator string // for the form that goes to a prefix
 	Command           string // shows the same in a terminal
 	Parents           []link
-	IsReadOnly        bool // the page has no links to forms that change values
 	Body              any
 }
 
@@ -106,7 +105,7 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 		}
 		p.User = rd.cluster.API().Username
 	}
-	p.CanSignIn, p.Separator, p.IsReadOnly = !signedIn, rd.separator, s.IsReadOnly
+	p.CanSignIn, p.Separator = !signedIn, rd.separator
 	switch {
 	case needsSignIn(err):
 		writePage(w, r, http.StatusForbidden, "sign-in", page{Title: "Sign in", Body: ownAddress(r)})
@@ -125,6 +124,7 @@ type reader struct {
 	query      url.Values // of the page's address and form
 	separator  string     // of the folders in the names of keys
 	isRevealed bool       // the user has asked for secret values
+	isReadOnly bool       // the console changes no values
 }
 
 // openReader returns the reader for a request, with the connection of its session. After an error, the reader can only make addresses and texts.
@@ -132,6 +132,7 @@ func (s *Server) openReader(r *http.Request, current *session) (rd *reader, sign
 	malformed := r.ParseForm()
 	c, signedIn, err := current.connection(s.Connect)
 	rd = newReader(c, r.Form, chooseLanguage(r))
+	rd.isReadOnly = s.IsReadOnly
 	// Only the body of a POST counts. So no address reveals a secret, whether it is shared, bookmarked or linked from another site.
 	rd.isRevealed = r.PostForm.Has("reveal")
 	return rd, signedIn, cmp.Or(err, malformed)

@@ -349,7 +349,7 @@ func (w *walk) watchChanges() {
 	w.see("#live pre", "replicas: 7")
 }
 
-// edit adds a line to a value while another client writes it, and undoes the change. A user that may only read changes nothing.
+// edit adds a line to a value while another client writes it, and undoes the change. A user that may only read gets no form.
 func (w *walk) edit() {
 	check := func(want string) {
 		w.t.Helper()
@@ -359,6 +359,13 @@ func (w *walk) edit() {
 		require.NotZero(w.t, res.Kvs[0].Lease)
 	}
 	w.open("key?key=" + configKey)
+	if !w.isRoot {
+		w.see(".views", "Versions")
+		w.count("a[href^=edit]", 0)
+		w.open("edit?key=" + configKey)
+		w.see(".error", "permission denied")
+		return
+	}
 	w.press("Edit")
 	w.await(`(e => e.value === %q && (e.setSelectionRange(99, 99), true))(document.activeElement)`, config)
 	w.keys("last")
@@ -372,11 +379,6 @@ func (w *walk) edit() {
 	w.shoot("conflict")
 	check(config + "other")
 	w.press("Write this value")
-	if !w.isRoot {
-		w.see(".error", "permission denied")
-		check(config + "other")
-		return
-	}
 	w.see(".written", "The value was written")
 	w.shoot("written")
 	check(config + "last")
