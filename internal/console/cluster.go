@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"slices"
 	"strconv"
 	"time"
@@ -203,7 +204,7 @@ type leasePage struct {
 func (r *reader) readLease(ctx context.Context) (page, error) {
 	id, err := strconv.ParseInt(r.query.Get("id"), 16, 64)
 	if err != nil {
-		return page{}, errors.New("the address has no ID of a lease")
+		return page{}, refusal{http.StatusBadRequest, errors.New("the address has no ID of a lease; add id= with up to 16 hexadecimal digits")}
 	}
 	p := page{Title: "Lease", Name: fmt.Sprintf("%016x", id), Section: "leases", Command: r.cluster.Command(fmt.Sprintf("ctl lease timetolive --keys %x", id))}
 	lease, err := r.cluster.API().TimeToLive(ctx, clientv3.LeaseID(id), clientv3.WithAttachedKeys())

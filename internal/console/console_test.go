@@ -221,7 +221,6 @@ func TestKey(t *testing.T) {
 	require.Contains(t, b.follow(b.follow(page, "See its earlier versions"), searchDeleted), "<b>deleted</b>")
 	require.Contains(t, b.get(http.StatusOK, "key?key=/app/object&revision=5"), "{\n  &#34;a&#34;: [\n    1,")
 	require.NotContains(t, b.get(http.StatusOK, "key?key=/app/secrets/a"), "hunter2")
-	require.Contains(t, b.get(http.StatusBadGateway, "key?key=a&revision=99"), "required revision is a future revision")
 	require.Contains(t, b.follow(b.get(http.StatusOK, "versions?key=none"), searchDeleted), "The history has no version of this key.")
 
 	_, err = c.Compact(t.Context(), 3)
@@ -301,8 +300,8 @@ func TestEdit(t *testing.T) {
 	for _, key := range []string{"/binary", "/windows", "/object"} {
 		require.NotContains(t, b.get(http.StatusOK, "key?key="+key), ">Edit</a>")
 		_, revision, _ := get(key)
-		b.get(http.StatusBadGateway, "edit?key="+key)
-		b.post(http.StatusBadGateway, "edit", "key", key, "value", "x", "revision", fmt.Sprint(revision), "write", "yes")
+		b.get(http.StatusUnprocessableEntity, "edit?key="+key)
+		b.post(http.StatusUnprocessableEntity, "edit", "key", key, "value", "x", "revision", fmt.Sprint(revision), "write", "yes")
 		_, after, _ := get(key)
 		require.Equal(t, revision, after)
 	}
@@ -336,8 +335,8 @@ func TestEdit(t *testing.T) {
 	b.post(http.StatusOK, "edit", "key", "/new", "value", "x", "revision", "0", "write", "yes")
 	value, created, _ := get("/new")
 	require.Equal(t, "x", value)
-	b.post(http.StatusBadGateway, "edit", "key", "/new", "value", "y")
-	b.post(http.StatusBadGateway, "edit", "key", "/new", "revision", fmt.Sprint(created), "write", "yes")
+	b.post(http.StatusBadRequest, "edit", "key", "/new", "value", "y")
+	b.post(http.StatusBadRequest, "edit", "key", "/new", "revision", fmt.Sprint(created), "write", "yes")
 
 	page = b.post(http.StatusOK, "edit", "key", "/empty", "value", "", "revision", "0")
 	require.Contains(t, page, "The value is empty.")
@@ -407,7 +406,6 @@ func TestCluster(t *testing.T) {
 	require.NoError(t, err)
 	page = b.follow(b.get(http.StatusOK, "key?key=/a"), fmt.Sprintf("%016x", res.Kvs[0].Lease))
 	require.Contains(t, page, `<a href="key?key=%2Fa">/a</a>`)
-	b.get(http.StatusBadGateway, "lease?id=none")
 	require.Contains(t, b.get(http.StatusOK, "lease?id=1"), "ended")
 	require.Contains(t, b.get(http.StatusOK, "users"), "Authentication is off")
 	require.Contains(t, b.get(http.StatusOK, "backup"), "The member has no continuous backup.")

@@ -1,12 +1,12 @@
 package console
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"net/http"
 	"slices"
-	"strconv"
 	"strings"
 
 	"go.etcd.io/etcd/api/v3/authpb"
@@ -69,7 +69,7 @@ func (r *reader) readEdit(ctx context.Context) (page, error) {
 	shown := current
 	if err == nil && revision > 0 {
 		if shown, err = r.readEditable(ctx, key, revision); err == nil && shown.ModRevision == 0 {
-			err = errors.New("the key did not exist at this revision")
+			err = refusal{http.StatusNotFound, errors.New("the key did not exist at this revision")}
 		}
 	}
 	if err == nil && !r.mayWrite(ctx, key) {
@@ -113,9 +113,10 @@ func (r *reader) writeIfAt(ctx context.Context, key string, revision int64, writ
 	switch {
 	case isDenied(err):
 		return 0, errWriteDenied
-	case needsSignIn(err):
-		return 0, err
 	case err != nil:
+		if _, isRefused := findRefusal(err); isRefused { // nothing was written
+			return 0, err
+		}
 		return 0, errors.New(r.say("%s. If the cluster has not answered, the value may have been written: see the versions of the key", r.say(explain(err))))
 	case !res.Succeeded:
 		return 0, nil
@@ -128,11 +129,11 @@ func (r *reader) writeIfAt(ctx context.Context, key string, revision int64, writ
 func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 	key, value := r.query.Get("key"), strings.ReplaceAll(r.query.Get("value"), "\r\n", "\n") // browsers send all line breaks as \r\n
 	p = r.newKeyPage(key, "")
-	shown, err := strconv.ParseInt(r.query.Get("revision"), 10, 64)
-	if err != nil || key == "" || !r.query.Has("value") {
-		return p, 0, errors.New("the form is incomplete")
+	if r.query.Get("revision") == "" || !r.query.Has("value") {
+		return p, 0, refusal{http.StatusBadRequest, errors.New("the form is incomplete")}
 	}
-	if err := r.inspect(key, []byte(value)).checkEditable(); err != nil {
+	shown := r.number("revision")
+	if err := cmp.Or(r.badNumber, r.inspect(key, []byte(value)).checkEditable()); err != nil {
 		return p, 0, err
 	}
 	current, err := r.readEditable(ctx, key, 0)
@@ -167,6 +168,9 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 // has created. The key keeps its lease.
 func (r *reader) undo(ctx context.Context) error {
 	key, revision := r.query.Get("key"), r.number("undo")
+	if r.badNumber != nil {
+		return r.badNumber
+	}
 	current, err := r.readEditable(ctx, key, 0)
 	if err != nil {
 		return err

@@ -4,15 +4,22 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"strings"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
+// refusal is an error that the request has caused, and not the cluster.
+type refusal struct {
+	status int // of HTTP, 4xx
+	error
+}
+
 var (
 	// errWriteDenied tells a denied write from a denied read, for which the cluster has the same error.
-	errWriteDenied = errors.New("permission denied: your roles do not let you write this key")
+	errWriteDenied = refusal{http.StatusForbidden, errors.New("permission denied: your roles do not let you write this key")}
 	// errUndoConflict is the error of an undo after another write.
-	errUndoConflict = errors.New("the key has changed meanwhile, so nothing was undone")
+	errUndoConflict = refusal{http.StatusConflict, errors.New("the key has changed meanwhile, so nothing was undone")}
 )
 
 // EndpointError says that the flags of the console do not lead to a cluster.
@@ -43,26 +50,43 @@ func needsSignIn(err error) bool {
 		errors.Is(known, rpctypes.ErrAuthFailed)
 }
 
+// findRefusal returns the refusal for an error that the request has caused. ok is false if the cluster or the connection to it has failed.
+func findRefusal(err error) (found refusal, ok bool) {
+	switch known := rpctypes.Error(err); {
+	case errors.As(err, &found):
+	case errors.Is(known, rpctypes.ErrAuthFailed):
+		found = refusal{http.StatusForbidden, errors.New("the name or the password is wrong; try again, or ask an administrator for a new password")}
+	case isUnknownUser(err):
+		found = refusal{http.StatusForbidden, errors.New("the certificate names no user of the cluster; sign in, or ask an administrator to add a user with its common name")}
+	case isDenied(err) || needsSignIn(err):
+		found = refusal{http.StatusForbidden, known}
+	case errors.Is(known, rpctypes.ErrEmptyKey):
+		found = refusal{http.StatusBadRequest, errors.New("the address names no key; add key=NAME")}
+	case errors.Is(known, rpctypes.ErrFutureRev):
+		found = refusal{http.StatusNotFound, errors.New("the cluster has not reached this revision; choose an earlier one")}
+	case errors.Is(known, rpctypes.ErrCompacted):
+		found = refusal{http.StatusGone, errors.New("the required revision has been compacted, so the cluster no longer has it")}
+	case errors.Is(known, rpctypes.ErrRequestTooLarge) || strings.Contains(err.Error(), "message larger than max"): // gRPC has no sentinel for its limit
+		found = refusal{http.StatusRequestEntityTooLarge, errors.New("the request is too large for the cluster; shorten the key or the value")}
+	}
+	return found, found.error != nil
+}
+
 // explain returns the text of an error without the prefixes of gRPC.
 func explain(err error) string {
-	switch {
-	case errors.Is(err, context.DeadlineExceeded):
+	if found, ok := findRefusal(err); ok {
+		return found.Error()
+	}
+	if errors.Is(err, context.DeadlineExceeded) {
 		return "the cluster does not answer in time"
-	case errors.Is(rpctypes.Error(err), rpctypes.ErrAuthFailed):
-		return "the name or the password is wrong; try again, or ask an administrator for a new password"
-	case isUnknownUser(err):
-		return "the certificate names no user of the cluster; sign in, or ask an administrator to add a user with its common name"
 	}
 	return rpctypes.ErrorDesc(err)
 }
 
 // chooseStatus returns the HTTP status for an error.
 func chooseStatus(err error) int {
-	switch {
-	case isDenied(err) || errors.Is(err, errWriteDenied) || isUnknownUser(err) || needsSignIn(err):
-		return http.StatusForbidden
-	case errors.Is(err, errUndoConflict):
-		return http.StatusConflict
+	if found, ok := findRefusal(err); ok {
+		return found.status
 	}
 	return http.StatusBadGateway
 }

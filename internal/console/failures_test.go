@@ -2,8 +2,10 @@ package console_test
 
 import (
 	"net/http"
+	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
@@ -23,7 +25,7 @@ func TestDenied(t *testing.T) {
 	}
 	require.Contains(t, b.get(http.StatusOK, "keys?prefix=/re"), "There is no key here that you may read.")
 	require.Contains(t, b.get(http.StatusOK, "keys?prefix=/read/"), "No key begins with /read/.")
-	require.NotContains(t, b.get(http.StatusBadGateway, "key?key=/app/a&revision=99"), readable)
+	require.NotContains(t, b.get(http.StatusNotFound, "key?key=/app/a&revision=99"), readable)
 
 	page := b.post(http.StatusForbidden, "edit", "key", "/read/a", "value", "<my text>", "revision", "0", "write", "yes")
 	require.Contains(t, page, "your roles do not let you write this key")
@@ -59,4 +61,69 @@ func TestWriteOffers(t *testing.T) {
 	}
 	require.Contains(t, alice.get(http.StatusForbidden, "edit?key=/read/a"), "your roles do not let you write this key")
 	alice.get(http.StatusOK, "edit?key=/read/b")
+}
+
+// TestWrongInput: an error in an address or a form is no fault of the cluster. The page has a status of 4xx, and names the cause.
+func TestWrongInput(t *testing.T) {
+	endpoint, c := newCluster(t, "--max-request-bytes=100000")
+	for _, key := range []string{"/a", "/a", "/a", "/binary"} { // revisions 2 to 5
+		put(t, c, key, strings.Replace(key, "binary", "\x00", 1))
+	}
+	_, err := c.Compact(t.Context(), 4)
+	require.NoError(t, err)
+	b := startConsole(t, "--endpoints="+endpoint)
+	b.open("")
+	const future, compacted = "has not reached this revision", "has been compacted"
+	for _, c := range []struct {
+		address, form string // the request is a GET if there is no form
+		status        int
+		cause         string
+	}{
+		{"key", "", http.StatusBadRequest, "names no key"},
+		{"versions?key=&deleted=yes", "", http.StatusBadRequest, "names no key"},
+		{"edit", "", http.StatusBadRequest, "names no key"},
+		{"edit", "undo=4", http.StatusBadRequest, "names no key"},
+		{"keys?prefix=100%", "", http.StatusBadRequest, "invalid URL escape"},
+		{"edit?key=/a", "revision=4&value=%zz", http.StatusBadRequest, "invalid URL escape"},
+
+		{"key?key=/a&revision=x", "", http.StatusBadRequest, "the parameter revision must be"},
+		{"edit?key=/a&revision=-1", "", http.StatusBadRequest, "the parameter revision must be"},
+		{"versions?key=/a&at=99999999999999999999", "", http.StatusBadRequest, "the parameter at must be"},
+		{"size?seen=1.5", "", http.StatusBadRequest, "the parameter seen must be"},
+		{"leases?from=x", "", http.StatusBadRequest, "the parameter from must be"},
+		{"edit?key=/new", "revision=x&value=a&write=yes", http.StatusBadRequest, "the parameter revision must be"},
+		{"edit?key=/new", "revision=&value=a&write=yes", http.StatusBadRequest, "the form is incomplete"},
+		{"edit?key=/a", "undo=x", http.StatusBadRequest, "the parameter undo must be"},
+		{"lease?id=xyz", "", http.StatusBadRequest, "no ID of a lease"},
+
+		{"key?key=/a&revision=99", "", http.StatusNotFound, future},
+		{"edit?key=/a&revision=99", "", http.StatusNotFound, future},
+		{"versions?key=/a&at=99", "", http.StatusNotFound, future},
+		{"versions?key=/a&at=99&deleted=yes", "", http.StatusNotFound, future},
+		{"edit?key=/new&revision=4", "", http.StatusNotFound, "did not exist at this revision"},
+		{"key?key=/a&sum=00", "", http.StatusNotFound, "this long key was deleted"},
+		{"key?key=/a&revision=2", "", http.StatusGone, compacted},
+		{"edit?key=/a", "undo=4", http.StatusGone, compacted},
+
+		{"edit?key=/binary", "", http.StatusUnprocessableEntity, "no plain text"},
+		{"edit?key=/a", "revision=4&value=k8s:enc:", http.StatusUnprocessableEntity, "objects of Kubernetes"},
+		{"edit?key=/a", "revision=4&value=" + strings.Repeat("a", 300<<10), http.StatusUnprocessableEntity, "above 256 KiB"},
+		{"edit?key=/a", "revision=4&write=yes&value=" + strings.Repeat("a", 200<<10), http.StatusRequestEntityTooLarge, "too large for the cluster; "},
+		{"edit", "revision=0&value=&key=" + strings.Repeat("a", 1<<20), http.StatusRequestEntityTooLarge, "too large for the cluster; "},
+		{"edit", "revision=0&value=&key=" + strings.Repeat("a", 3<<20), http.StatusRequestEntityTooLarge, "too large for the cluster; "},
+		{"edit?key=/a", "revision=4&value=" + strings.Repeat("a", 4<<20), http.StatusRequestEntityTooLarge, "the form is too large"},
+	} {
+		method := http.MethodPost
+		if c.form == "" {
+			method = http.MethodGet
+		}
+		res, page := b.request(method, c.address, c.form, "Content-Type", "application/x-www-form-urlencoded")
+		shown := strings.Join(findAll(page, `role="alert">([^<]*)`), "")
+		assert.Equal(t, c.status, res.StatusCode, "%s %.50s: %s", c.address, c.form, shown)
+		assert.Contains(t, shown, c.cause, "%s %.50s", c.address, c.form)
+		assert.NotContains(t, shown, "may have been written")
+	}
+	res, err := c.Get(t.Context(), "/new")
+	require.NoError(t, err)
+	require.EqualValues(t, 5, res.Header.Revision, "nothing was written")
 }

@@ -159,7 +159,8 @@ func (r *reader) findDeletions(ctx context.Context, body *versionsPage, key stri
 	reading, cancel := context.WithTimeout(ctx, deletionsTimeout)
 	defer cancel()
 	found := 0
-	compacted, err := r.cluster.ListDeletions(reading, key, cmp.Or(last, now.Header.Revision), func(revision int64) error {
+	last = min(cmp.Or(last, now.Header.Revision), now.Header.Revision) // the watch would wait for a future revision
+	compacted, err := r.cluster.ListDeletions(reading, key, last, func(revision int64) error {
 		revisions = append(revisions[max(len(revisions)-pageVersions, 0):], revision) // enough for a page
 		if found++; found == maxDeletions {
 			cancel()

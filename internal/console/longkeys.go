@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
+	"net/http"
 	"unicode/utf8"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -59,5 +60,5 @@ func (r *reader) expandKey(ctx context.Context) error {
 			return nil
 		}
 	}
-	return errors.New("this long key was deleted, or too many keys have the same beginning")
+	return refusal{http.StatusNotFound, errors.New("this long key was deleted, or too many keys have the same beginning")}
 }

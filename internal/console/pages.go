@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"embed"
+	"errors"
 	"fmt"
 	"html/template"
 	"net/http"
@@ -102,6 +103,7 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 	if err == nil {
 		if err = rd.expandKey(ctx); err == nil {
 			p, err = read(rd, ctx)
+			err = cmp.Or(rd.badNumber, err)
 		}
 		p.User = rd.cluster.API().Username
 	}
@@ -125,17 +127,29 @@ type reader struct {
 	separator  string     // of the folders in the names of keys
 	isRevealed bool       // the user has asked for secret values
 	isReadOnly bool       // the console changes no values
+	badNumber  error      // see number
 }
 
 // openReader returns the reader for a request, with the connection of its session. After an error, the reader can only make addresses and texts.
 func (s *Server) openReader(r *http.Request, current *session) (rd *reader, signedIn bool, err error) {
-	malformed := r.ParseForm()
+	malformed := parseForm(r)
 	c, signedIn, err := current.connection(s.Connect)
 	rd = newReader(c, r.Form, chooseLanguage(r))
 	rd.isReadOnly = s.IsReadOnly
 	// Only the body of a POST counts. So no address reveals a secret, whether it is shared, bookmarked or linked from another site.
 	rd.isRevealed = r.PostForm.Has("reveal")
 	return rd, signedIn, cmp.Or(err, malformed)
+}
+
+// parseForm parses the address and the form of a request. Its error is a refusal.
+func parseForm(r *http.Request) error {
+	switch err := r.ParseForm(); {
+	case errors.As(err, new(*http.MaxBytesError)):
+		return refusal{http.StatusRequestEntityTooLarge, errors.New("the form is too large")}
+	case err != nil:
+		return refusal{http.StatusBadRequest, errors.New(chooseLanguage(r).say("the address or the form is malformed: %v", err))}
+	}
+	return nil
 }
 
 const (
@@ -153,10 +167,15 @@ func newReader(c Cluster, query url.Values, l language) *reader {
 	return r
 }
 
-// number returns a parameter of the page's address, 0 if it is no positive number.
+// number returns a parameter of the page's address or form, 0 if it is missing. If it is malformed or negative, number returns 0 and sets badNumber,
+// which servePage shows instead of the page. A caller that writes must check badNumber before.
 func (r *reader) number(name string) int64 {
-	n, _ := strconv.ParseInt(r.query.Get(name), 10, 64) // 0 without a number
-	return max(n, 0)
+	n, err := strconv.ParseInt(cmp.Or(r.query.Get(name), "0"), 10, 64)
+	if err != nil || n < 0 {
+		r.badNumber = refusal{http.StatusBadRequest, errors.New(r.say("the parameter %s must be a whole number from 0 to 2^63-1", name))}
+		return 0
+	}
+	return n
 }
 
 // formatNumber returns a number as a parameter of an address. It is empty for 0.

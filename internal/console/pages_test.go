@@ -251,7 +251,7 @@ func TestUndo(t *testing.T) {
 	require.NotContains(t, b.get(http.StatusOK, "versions?key=/a&written=7"), ">Undo<")
 	put(t, c, "/a", "\x00")
 	put(t, c, "/a", "text") // revision 10
-	require.Contains(t, b.post(http.StatusBadGateway, "edit", "key", "/a", "undo", "10"), "no plain text")
+	require.Contains(t, b.post(http.StatusUnprocessableEntity, "edit", "key", "/a", "undo", "10"), "no plain text")
 	require.Equal(t, []string{"/a text false"}, read())
 }
 
@@ -291,7 +291,7 @@ func TestLanguages(t *testing.T) {
 		require.Contains(t, page, "<footer><span>终端命令</span>", name)
 		require.NotContains(t, page, "%!", name)
 	}
-	require.Contains(t, b.get(http.StatusBadGateway, "lease"), "地址中没有租约 ID")
+	require.Contains(t, b.get(http.StatusBadRequest, "lease"), "地址中没有租约 ID")
 	require.Contains(t, b.follow(page, "English"), "<h1>Users and roles</h1>")
 }
 
@@ -318,7 +318,7 @@ func TestLongKeys(t *testing.T) {
 	res, err := c.Delete(t.Context(), beginning+"b", clientv3.WithPrevKV())
 	require.NoError(t, err)
 	require.Equal(t, "new", string(res.PrevKvs[0].Value))
-	require.Contains(t, b.post(http.StatusBadGateway, edit, "value", "new", "revision", "0", "write", "yes"), "this long key was deleted")
+	require.Contains(t, b.post(http.StatusNotFound, edit, "value", "new", "revision", "0", "write", "yes"), "this long key was deleted")
 	left, err := c.Get(t.Context(), "<", clientv3.WithPrefix(), clientv3.WithCountOnly())
 	require.NoError(t, err)
 	require.EqualValues(t, 1, left.Count, "the beginning was not written as a key")

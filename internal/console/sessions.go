@@ -2,6 +2,7 @@ package console
 
 import (
 	"errors"
+	"net/http"
 	"sync"
 	"time"
 
@@ -16,7 +17,7 @@ const (
 )
 
 // errSessionEnded is the error of a request whose session has ended while it was served.
-var errSessionEnded = errors.New("the session has ended; load the page again")
+var errSessionEnded = refusal{http.StatusForbidden, errors.New("the session has ended; load the page again")}
 
 // sessionKey identifies a session.
 type sessionKey struct {

@@ -5,6 +5,7 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"errors"
+	"net/http"
 	"slices"
 	"strings"
 	"unicode"
@@ -54,13 +55,14 @@ const maxEdit = 256 << 10
 
 // checkEditable returns an error for values that a form would damage, and for objects of Kubernetes, which only its API server may write.
 func (v storedValue) checkEditable() error {
+	const status = http.StatusUnprocessableEntity
 	switch {
 	case v.Object != "" || v.Encryption != "":
-		return errors.New("the console does not change objects of Kubernetes; use kubectl")
+		return refusal{status, errors.New("the console does not change objects of Kubernetes; use kubectl")}
 	case len(v.bytes) > maxEdit:
-		return errors.New("the console changes no value above 256 KiB")
+		return refusal{status, errors.New("the console changes no value above 256 KiB")}
 	case !telemetry.IsText(v.bytes) || bytes.ContainsRune(v.bytes, '\r'):
-		return errors.New("the console does not change this value, because it is no plain text")
+		return refusal{status, errors.New("the console does not change this value, because it is no plain text")}
 	}
 	return nil
 }
