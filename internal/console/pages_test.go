@@ -9,7 +9,9 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/protobuf/encoding/protowire"
@@ -267,6 +269,10 @@ func TestBackup(t *testing.T) {
 	page := b.get(http.StatusOK, "backup")
 	require.Contains(t, page, "Last full snapshot</th><td>revision 1, <time>")
 	require.Contains(t, page, "dolmen backup list "+target)
+	require.EventuallyWithT(t, func(c *assert.CollectT) { // the member answers /backup/now before it updates its status
+		_, page := b.request(http.MethodGet, "backup", "")
+		require.Regexp(c, `Can be restored from</th><td>revision 1, <time>.*\n.*Can be restored up to</th><td>revision 1, `, page)
+	}, 10*time.Second, 20*time.Millisecond)
 
 	etcd := httptest.NewServer(http.NotFoundHandler())
 	defer etcd.Close()

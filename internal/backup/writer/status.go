@@ -24,6 +24,9 @@ type Status struct {
 	// Archived is the last archived entry that this member knows of, and LastFull its newest full snapshot.
 	Archived *Point `json:"archived,omitempty"`
 	LastFull *Point `json:"last-full,omitempty"`
+	// Oldest is the oldest state of the timeline that can be restored: its first full snapshot. Gaps may follow it, and earlier timelines may have older
+	// states. It may have expired since this member has listed it.
+	Oldest *Point `json:"oldest,omitempty"`
 	// UploadingFull says that a full snapshot is under way.
 	UploadingFull bool `json:"uploading-full"`
 	// LagSeconds is how long the oldest change that cannot be restored from the archive has been missing there.
@@ -148,8 +151,9 @@ func (a *Archiver) updateStatus(err error) {
 		s.Writer, s.UploadingFull = a.wroteLast() && err == nil, a.fulls.job != nil
 		if a.line != nil {
 			s.Cluster, s.Line, s.Archived = a.line.origin.Cluster, a.line.end.Line, newPoint(a.line.end.Position)
+			s.Oldest = nil
 			if a.line.full != nil {
-				s.LastFull = newPoint(a.line.full.Position)
+				s.LastFull, s.Oldest = newPoint(a.line.full.Position), newPoint(a.oldestFull().Position)
 			}
 			// A drill passes the newest full snapshot on its way to the last entry. So it must wait if this snapshot is newer than the last segment.
 			if a.line.isReplayable && a.line.full.Index <= a.line.end.Index {

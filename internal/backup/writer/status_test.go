@@ -281,3 +281,33 @@ func TestRefusedFulls(t *testing.T) {
 	require.Zero(t, m.archiver.Status(c.now).LagSeconds)
 	c.requireArchived(1, 1)
 }
+
+// TestOldestState: all members report the oldest full snapshot of the timeline, also after older ones have expired.
+func TestOldestState(t *testing.T) {
+	c := newCluster(t)
+	all := []*member{c.addMember(true), c.addMember(false)}
+	for _, m := range all {
+		m.settings.FullEvery, m.settings.Keep = time.Minute, 2*time.Minute
+		require.Nil(t, m.archiver.Status(c.now).Oldest)
+	}
+	check := func() (oldest uint64) {
+		t.Helper()
+		want := newPoint(c.catalog().Lines[0].Ranges()[0].From)
+		for _, m := range all {
+			require.Equal(t, want, m.archiver.Status(c.now).Oldest)
+		}
+		return want.Index
+	}
+	var indexes []uint64
+	for range 6 { // ends before the second audit
+		c.write(5)
+		c.pass(90 * time.Second)
+		indexes = append(indexes, check())
+	}
+	require.Equal(t, indexes[0], indexes[1], "a newer full snapshot is not the oldest")
+	require.Greater(t, indexes[5], indexes[0], "the first one has expired")
+
+	delete(c.target.Objects, c.catalog().Lines[0].Fulls[0].Name()) // as "backup prune" does
+	c.pass(auditInterval + time.Minute)
+	require.Greater(t, check(), indexes[5])
+}

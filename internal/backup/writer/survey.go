@@ -117,6 +117,24 @@ type survey struct {
 	newestLine  time.Time     // when the newest timeline of the archive began, also if it belongs to another cluster; zero if there is none
 	mayHaveLine bool          // a timeline may belong to this cluster, but this member cannot tell
 	lostEnd     uint64        // see doubts
+
+	// oldest is the oldest full snapshot of the timeline, and newestFull the value of progress.Full, when all full snapshots were last listed.
+	oldest     archive.Full
+	newestFull uint64
+}
+
+// listsAllFulls reports whether a survey lists all full snapshots of the timeline, and not only the new ones. It does so if the oldest one may have
+// expired: members remove expired objects when they upload a full snapshot, and operators do so at any time.
+func (a *Archiver) listsAllFulls(isAudit bool) bool {
+	return isAudit || a.known.Full != a.survey.newestFull
+}
+
+// oldestFull returns the oldest full snapshot of the timeline, which must have one.
+func (a *Archiver) oldestFull() archive.Full {
+	if a.survey.oldest.Line != a.line.end.Line { // the timeline had none when they were listed
+		return *a.line.full
+	}
+	return a.survey.oldest
 }
 
 // auditInterval is how often findHole looks for missing segments. For each 10,000 segments that have to be listed, it waits so much longer.
@@ -134,6 +152,9 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 		ends, full = append(ends, a.line.later...), a.line.full
 	}
 	isAudit = now.Sub(a.survey.audited) >= a.survey.auditPause || now.Before(a.survey.audited)
+	if a.listsAllFulls(isAudit) {
+		full = nil
+	}
 	found, err = archive.ReadEnds(ctx, a.target, full, ends, isAudit)
 	if err != nil {
 		return nil, false, err
@@ -201,6 +222,9 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		if isAudit {
 			a.findHole(catalog.Lines[i], found)
 			a.survey.audited, a.survey.auditPause = now, auditInterval*time.Duration(1+len(catalog.Lines[i].Segments)/10_000)
+		}
+		if a.listsAllFulls(isAudit) && found.full != nil {
+			a.survey.oldest, a.survey.newestFull = catalog.Lines[i].Fulls[0], a.known.Full
 		}
 		found.later = nameLaterEnds(catalog, found.end.Line)
 		a.followLine()

@@ -132,6 +132,9 @@ func describeBackupStatus(s *writer.Status, address string) string {
 			line("cluster", "%s", s.Cluster)
 		}
 		line("line of history", "%s", s.Line)
+		if s.Oldest != nil {
+			line("oldest state", "%s", point(s.Oldest))
+		}
 		line("archived up to", "%s", point(s.Archived))
 	} else {
 		line("archived up to", "not known yet to this member; another one may be archiving")

@@ -55,10 +55,13 @@ func TestBackup(t *testing.T) {
 	require.Regexp(t, `archived up to +revision 7 of 2026-12-\d\d \d\d:\d\d:05 \S+\nbehind by +2.3s\nfull snapshot +none\n`, out)
 	require.Contains(t, out, "1 gaps, 0 failures")
 	require.Regexp(t, `verified +never\n`, out)
+	require.NotContains(t, out, "oldest state", "an older member does not tell it")
+	status.Oldest = &writer.Point{Index: 4, Revision: 2, Time: at}
 	status.Waiting = &writer.Wait{Until: at.Add(time.Minute), Reason: "another member may have them"}
 	status.Drill.Skipped, status.Drill.Verified = "no room", &writer.Restored{At: at.Add(time.Hour), Revision: 5, Time: at}
 	out, _ = run(command.StatusOK, "status")
 	require.Regexp(t, `verified +revision 5 of 2026-12-\d\d \d\d:\d\d:05 \S+, restored at 2026-12-\d\d \d\d:\d\d:05 \S+\nnot verified +no room\n`, out)
+	require.Regexp(t, `line of history +l\noldest state +revision 2 of `, out)
 	require.Regexp(t, `writes nothing +until 2026-12-\d\d \d\d:\d\d:05 \S+: another member may have them\n`, out)
 	out, _ = run(command.StatusOK, "now")
 	require.Contains(t, out, "Archived a full snapshot: revision 7 of 2026-12-")
