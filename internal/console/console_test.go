@@ -180,6 +180,7 @@ func TestTree(t *testing.T) {
 	require.Len(t, entries(b.get(http.StatusOK, "keys?prefix=/a/big/01")), 10, "a prefix may end within a name")
 	require.Equal(t, []string{"/a/big/000"}, entries(b.get(http.StatusOK, "keys?separator=&prefix=/a/"))[:1], "without a separator, there are no folders")
 	require.Contains(t, b.get(http.StatusOK, "keys?prefix=none"), "No key begins with none.")
+	require.Contains(t, b.get(http.StatusOK, "keys?prefix=/a/&from=/a/z"), "There are no further keys.")
 }
 
 // TestKey: a page has a value with its lease, its versions and their differences. Names and values are text, whatever they contain.

@@ -231,8 +231,9 @@ func (r *reader) parents(name string) []link {
 
 // keysPage is the body of a page with entries.
 type keysPage struct {
-	Rows []row
-	Next string // the address of the next page, empty after the last one
+	Rows        []row
+	Next        string // the address of the next page, empty after the last one
+	IsContinued bool   // the page is not the first one
 	// The addresses of other pages about these keys. Versions is that of a key with the prefix as its whole name.
 	Live, Size, Search, Versions string
 	Ranges                       []link // the readable keys; nil if the user may read all
@@ -252,6 +253,7 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	var entries []entry
 	var next string
 	t, err := r.readTree(ctx, func(t *tree) (err error) {
+		t.split = withPrefix(from[:min(r.number("shared"), int64(len(from)))]).End
 		entries, next, err = t.listPage(ctx, prefix, from)
 		return err
 	})
@@ -261,10 +263,10 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	p.Command = r.cluster.Command("ctl get --prefix --keys-only --limit=100", t.narrowPrefix(prefix))
 	body := keysPage{
 		Live: r.address("live", "prefix", prefix), Size: r.address("size", "prefix", prefix), Search: r.address("search", "prefix", prefix),
-		Versions: r.address("versions", "key", prefix), Ranges: r.describeLimits(t),
+		Versions: r.address("versions", "key", prefix), Ranges: r.describeLimits(t), IsContinued: from != "",
 	}
 	if next != "" {
-		body.Next = r.address("keys", "prefix", prefix, "from", next)
+		body.Next = r.address("keys", "prefix", prefix, "from", next, "shared", formatNumber(int64(guessShared(prefix, entries[0].Key, next))))
 	}
 	folder := 0 // the length of the folder's name. The prefix may go on with the beginning of a key
 	if at := strings.LastIndex(prefix, r.separator); at >= 0 && r.separator != "" {

@@ -54,7 +54,7 @@ const (
 	// requestKeys is how many keys one request reads, without their values. Small folders then need no request of their own. The last key says whether
 	// another page follows.
 	requestKeys = pageEntries + 1
-	// listTime is how long a page sends new requests. For each of them, a member of etcd counts all keys up to the end of the range.
+	// listTime is how long the requests of a page should take. For each of them, a member of etcd counts all keys up to the end of the range.
 	listTime = 100 * time.Millisecond
 )
 
@@ -65,7 +65,14 @@ type tree struct {
 	isLimited bool       // whether there are keys outside of ranges
 	separator string     // empty for a list without folders
 	until     time.Time  // when to end a page, even if it has few entries
+
+	slowest time.Duration // of the requests for the page
+	split   string        // a list asks for the keys before this one first, so that members count only those. Empty for none
 }
+
+// isLate reports whether a further request may end after the time of the page. Its range may have the same large folder as the slowest request so far.
+// So if counting a folder takes more than half of listTime, a page does it only once.
+func (t *tree) isLate() bool { return time.Now().Add(t.slowest).After(t.until) }
 
 // below returns the ranges of the tree's keys that begin with a prefix. None of them is empty.
 func (t *tree) below(prefix string) (all []keyRange) {
@@ -89,15 +96,17 @@ func (t *tree) narrowPrefix(prefix string) string {
 // list returns up to most entries for the keys that begin with a prefix, from a key on. After each folder it continues behind the folder's last key,
 // so the size of the folder does not matter. next is where the next page begins, empty after the last one.
 func (t *tree) list(ctx context.Context, prefix, from string, most int) (entries []entry, next string, err error) {
-	for _, keys := range t.below(prefix) {
+	for _, keys := range splitRanges(t.below(prefix), t.split) {
 		for more := true; more && !keys.endsBefore(max(keys.Start, from)); {
-			if len(entries) > 0 && time.Now().After(t.until) {
+			if len(entries) > 0 && t.isLate() {
 				return entries, max(keys.Start, from), nil
 			}
+			began := time.Now()
 			res, err := keys.get(ctx, t.client, from, clientv3.WithKeysOnly(), clientv3.WithLimit(requestKeys))
 			if err != nil {
 				return nil, "", err
 			}
+			t.slowest = max(t.slowest, time.Since(began))
 			for _, kv := range res.Kvs {
 				key := string(kv.Key)
 				if key < from { // in the last folder
@@ -124,6 +133,29 @@ func (t *tree) list(ctx context.Context, prefix, from string, most int) (entries
 	return entries, "", nil
 }
 
+// splitRanges splits ranges at a key, unless it is empty. Some parts of the result are empty.
+func splitRanges(all []keyRange, at string) (parts []keyRange) {
+	if at == "" {
+		return all
+	}
+	for _, keys := range all {
+		parts = append(parts, keys.intersect(keyRange{End: at}), keys.intersect(keyRange{Start: at}))
+	}
+	return parts
+}
+
+// guessShared returns how many bytes the keys of the next page probably share, which begins at next. The keys from first to next have filled a page, so
+// the keys that share one byte less usually fill many. The result is 0 if these are all keys with the prefix.
+func guessShared(prefix, first, next string) (shared int) {
+	for shared < min(len(first), len(next)) && first[shared] == next[shared] {
+		shared++
+	}
+	if shared-1 <= len(prefix) {
+		return 0
+	}
+	return shared - 1
+}
+
 // maxJoined is how many folders are joined to one entry.
 const maxJoined = 8
 
@@ -131,7 +163,7 @@ const maxJoined = 8
 func (t *tree) listPage(ctx context.Context, prefix, from string) (entries []entry, next string, err error) {
 	entries, next, err = t.list(ctx, prefix, from, pageEntries)
 	for range maxJoined {
-		if err != nil || from != "" || next != "" || len(entries) != 1 || !entries[0].IsFolder || time.Now().After(t.until) {
+		if err != nil || from != "" || next != "" || len(entries) != 1 || !entries[0].IsFolder || t.isLate() {
 			break
 		}
 		inner, rest, err := t.list(ctx, entries[0].Key, "", 1)

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"net/url"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -80,6 +82,70 @@ func TestTreeOfFolders(t *testing.T) {
 		require.Equal(t, want.names, names)
 		require.Equal(t, want.next, next)
 	}
+}
+
+// slowCounter is a cluster that takes some time for each key that it counts.
+type slowCounter struct {
+	Cluster
+	*countingKV
+	perKey time.Duration
+}
+
+func (c slowCounter) API() *clientv3.Client { return &clientv3.Client{KV: c} }
+
+func (slowCounter) Command(string, ...string) string { return "" }
+
+func (c slowCounter) Get(ctx context.Context, key string, options ...clientv3.OpOption) (*clientv3.GetResponse, error) {
+	res, err := c.countingKV.Get(ctx, key, options...)
+	time.Sleep(time.Duration(res.Count) * c.perKey)
+	return res, err
+}
+
+// TestLargeFolder: if counting a large folder takes long, as in etcd, a page counts it at most once. Further pages in the folder rarely count it at all.
+func TestLargeFolder(t *testing.T) {
+	const large, small = 100_000, 2 * requestKeys
+	kv := &countingKV{}
+	for _, folder := range []struct {
+		name string
+		keys int
+	}{{"/r/a/", small}, {"/r/b/", small}, {"/r/large/", large}, {"/r/z/", small}} {
+		for i := range folder.keys {
+			kv.keys = append(kv.keys, fmt.Sprintf("%s%06d", folder.name, i))
+		}
+	}
+	// list follows the pages of a prefix. It returns their entries, and how often each page has counted the large folder.
+	list := func(countTime time.Duration, prefix string, pages int) (names []string, counts []int) {
+		synctest.Test(t, func(t *testing.T) {
+			for query := "prefix=" + prefix; query != "" && len(counts) < pages; {
+				values, err := url.ParseQuery(query)
+				require.NoError(t, err)
+				kv.counted = 0
+				p, err := newReader(slowCounter{countingKV: kv, perKey: countTime / large}, values, english).readKeys(t.Context())
+				require.NoError(t, err)
+				for _, row := range p.Body.(keysPage).Rows {
+					names = append(names, row.Key)
+				}
+				counts, query = append(counts, (kv.counted+large/2)/large), strings.TrimPrefix(p.Body.(keysPage).Next, "keys?")
+			}
+		})
+		return names, counts
+	}
+	folders := []string{"/r/a/", "/r/b/", "/r/large/", "/r/z/"}
+	for _, countTime := range []time.Duration{60 * time.Millisecond, 99 * time.Millisecond, 200 * time.Millisecond} {
+		for prefix, want := range map[string][]string{"": {"/"}, "/": {"/r/"}, "/r/": folders, "/r/l": {"/r/large/"}} {
+			names, counts := list(countTime, prefix, 10)
+			require.Equal(t, want, names)
+			require.Equal(t, 1, slices.Max(counts), "%q, %v", prefix, countTime)
+		}
+		names, counts := list(countTime, "/r/large/", 120)
+		require.Equal(t, kv.keys[2*small:][:len(names)], names)
+		require.Greater(t, len(names), 11_000)
+		require.Equal(t, 1, slices.Max(counts))
+		require.Less(t, len(slices.DeleteFunc(counts, func(n int) bool { return n == 0 })), 15, "of 120 pages")
+	}
+	names, counts := list(time.Millisecond, "/r/", 10)
+	require.Equal(t, folders, names)
+	require.Len(t, counts, 1, "a member that counts quickly fills the page")
 }
 
 // deadlineWriter keeps the deadline that a handler has set.
