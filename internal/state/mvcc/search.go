@@ -82,21 +82,6 @@ func (n *node) childIndex(key []byte) int {
 	return lo + sort.Search(hi-lo, func(i int) bool { return string(key) < n.seps[lo+i] })
 }
 
-// findByHint returns the item that probably has the key. It does not read the item, which may be a cache miss, and only compares hints. It returns
-// nil if the tree certainly does not have the key.
-func (n *node) findByHint(key []byte) *item {
-	for !n.leaf() {
-		n = n.children[n.childIndex(key)]
-	}
-	if comparePrefix(key, n.prefix) != 0 || len(key) < len(n.prefix) {
-		return nil
-	}
-	if i, end := equalRange(n.hints, hint32(key[len(n.prefix):])); i < end {
-		return n.items[i]
-	}
-	return nil
-}
-
 // span is a range of keys as requests give it, in the form that comparisons need.
 type span struct {
 	lo, hi []byte // hi is not used when unbounded

@@ -110,55 +110,10 @@ type turn struct {
 	evicted        int // of changedItems, by EvictWritten
 }
 
-// prefetched has the item that each of the next transactions will probably look up first, nil for none.
-type prefetched struct {
-	items []*item
-	next  int // the index of the next transaction's
-}
-
 // BeginTurn starts a turn whose changes go into batch. The list of the turn's events is allocated for the expected number.
 func (s *Store) BeginTurn(batch *engine.Batch, expectedEvents int) {
 	s.batch, s.events, s.expectedEvents = batch, nil, expectedEvents
-	clear(s.prefetched.items[:cap(s.prefetched.items)]) // a compaction may have removed some of them from the index
-	s.prefetched.items = s.prefetched.items[:0]
-}
-
-// Prefetch looks up the first key of each of the next transactions, nil for none. A lookup follows three pointers from a leaf of the index to the
-// key, and each of them may be a cache miss. With many lookups in a loop, the processor waits for their misses at the same time.
-func (s *Store) Prefetch(keys [][]byte) {
-	s.prefetched.items, s.prefetched.next = s.prefetched.items[:0], 0
-	for _, key := range keys {
-		var it *item
-		if key != nil {
-			it = s.tree.root.findByHint(key)
-		}
-		s.prefetched.items = append(s.prefetched.items, it)
-	}
-	prefetchVersions(s.prefetched.items, (*item).newestVersion)
-}
-
-// newestVersion returns the newest version.
-func (it *item) newestVersion() *version { return it.head.Load() }
-
-// previousVersion returns the version that the current turn has replaced, nil if there is none.
-func (it *item) previousVersion() *version { return it.head.Load().prev.Load() }
-
-// prefetchVersions loads a version of each item into the processor's caches. For this it reads the first and the last byte of the version's data. The
-// sum only keeps the compiler from removing these reads.
-func prefetchVersions(items []*item, which func(*item) *version) (sum byte) {
-	for _, it := range items {
-		if it == nil {
-			continue
-		}
-		v := which(it)
-		if v == nil || v.size() == 0 || v.tombstone() {
-			continue
-		}
-		if data := v.data.Load(); *data != formSummary && *data != formCold {
-			sum += *byteAt(data, int(v.size())-1)
-		}
-	}
-	return sum
+	s.prefetched.forget() // a compaction may have removed some of the items from the index
 }
 
 // TurnEvents returns the turn's events in revision order. They belong to the caller, which may keep them for long. The slice is
@@ -174,6 +129,7 @@ func (s *Store) TurnEvents() []watch.Event {
 // and new values while the memory limit is exceeded: the engine has all of them.
 func (s *Store) Publish() *View {
 	prefetchVersions(s.changedItems, (*item).previousVersion) // packOverwritten reads them
+	prefetchPasts(s.changedItems)
 	for _, it := range s.changedItems {
 		it.packOverwritten(s.values)
 	}
@@ -209,9 +165,6 @@ func (s *Store) BeginTxn() *Txn {
 	s.txn = Txn{s: s, rev: Revision{Main: s.current + 1}, eventsDropped: s.noEvents}
 	return &s.txn
 }
-
-// AdvancePrefetch goes on to the prefetched item of the transaction after the next one.
-func (s *Store) AdvancePrefetch() { s.prefetched.next++ }
 
 // DropEvents leaves the changes of this transaction out of the turn's events. Watchers then read them from the engine. It is
 // for a transaction so large that its events would take too much memory.

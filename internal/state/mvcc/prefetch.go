@@ -1,0 +1,119 @@
+package mvcc
+
+// A lookup follows five pointers from the last inner node to the key, and each of them may be a cache miss. The functions in this file take one such step
+// for many keys in a short loop, so that the processor waits for their misses at the same time. Go has no instruction for prefetching. So they read
+// bytes, and return their sum only to keep the compiler from removing the reads.
+
+// prefetched has the item that each of the next transactions will probably look up first, nil for none.
+type prefetched struct {
+	items  []*item
+	next   int     // the index of the next transaction's
+	leaves []*node // a buffer of Prefetch
+}
+
+// forget drops the items.
+func (p *prefetched) forget() {
+	clear(p.items[:cap(p.items)])
+	p.items = p.items[:0]
+}
+
+// Prefetch looks up the first key of each of the next transactions, nil for none.
+func (s *Store) Prefetch(keys [][]byte) {
+	p := &s.prefetched
+	p.items, p.next, p.leaves = p.items[:0], 0, p.leaves[:0]
+	height := s.tree.root.height()
+	for _, key := range keys {
+		n := s.tree.root
+		for range height { // without reading the leaf
+			n = n.children[n.childIndex(key)]
+		}
+		p.leaves = append(p.leaves, n)
+	}
+	prefetchLeaves(p.leaves)
+	for i, key := range keys {
+		p.items = append(p.items, p.leaves[i].findByHint(key))
+	}
+	clear(p.leaves)
+	prefetchVersions(p.items, (*item).newestVersion)
+}
+
+// AdvancePrefetch goes on to the prefetched item of the transaction after the next one.
+func (s *Store) AdvancePrefetch() { s.prefetched.next++ }
+
+// height returns the number of inner nodes on the way to a leaf. It is the same for all leaves.
+func (n *node) height() (inner int) {
+	for ; !n.leaf(); n = n.children[0] {
+		inner++
+	}
+	return inner
+}
+
+// hintsPerLine is the number of hints in a cache line of 64 bytes.
+const hintsPerLine = 16
+
+// prefetchLeaves loads the prefixes and hints of leaves.
+//
+//go:noinline
+func prefetchLeaves(leaves []*node) (sum byte) {
+	for _, n := range leaves {
+		sum += byte(len(n.items) + len(n.hints))
+	}
+	for _, n := range leaves {
+		if n.prefix != "" {
+			sum += n.prefix[0]
+		}
+		for i := 0; i < len(n.hints); i += hintsPerLine {
+			sum += byte(n.hints[i])
+		}
+	}
+	return sum
+}
+
+// findByHint returns the item of a leaf that probably has the key. It only compares hints, and does not read the item. It returns nil if the leaf
+// certainly does not have the key, or if the key is nil.
+func (n *node) findByHint(key []byte) *item {
+	if key == nil || comparePrefix(key, n.prefix) != 0 || len(key) < len(n.prefix) {
+		return nil
+	}
+	if i, end := equalRange(n.hints, hint32(key[len(n.prefix):])); i < end {
+		return n.items[i]
+	}
+	return nil
+}
+
+// newestVersion returns the newest version.
+func (it *item) newestVersion() *version { return it.head.Load() }
+
+// previousVersion returns the version that the current turn has replaced, nil if there is none.
+func (it *item) previousVersion() *version { return it.head.Load().prev.Load() }
+
+// prefetchVersions loads a version of each item, with the first and the last byte of its data.
+//
+//go:noinline
+func prefetchVersions(items []*item, which func(*item) *version) (sum byte) {
+	for _, it := range items {
+		if it == nil {
+			continue
+		}
+		v := which(it)
+		if v == nil || v.size() == 0 || v.tombstone() {
+			continue
+		}
+		if data := v.data.Load(); *data != formSummary && *data != formCold {
+			sum += *byteAt(data, int(v.size())-1)
+		}
+	}
+	return sum
+}
+
+// prefetchPasts loads the end of each item's past, where the next record goes.
+//
+//go:noinline
+func prefetchPasts(items []*item) (sum byte) {
+	for _, it := range items {
+		if records := it.past.Load().records(); len(records) > 0 {
+			sum += records[len(records)-1]
+		}
+	}
+	return sum
+}
