@@ -131,10 +131,7 @@ const MaxGrantSize = 2 * (1 + binary.MaxVarintLen64)
 // AppendGrant appends a LeaseGrantRequest as protobuf encodes it.
 func AppendGrant(b []byte, r *pb.LeaseGrantRequest) []byte {
 	for i, v := range [...]int64{r.GetTTL(), r.GetID()} {
-		if v != 0 {
-			b = protowire.AppendTag(b, protowire.Number(1+i), protowire.VarintType)
-			b = protowire.AppendVarint(b, uint64(v))
-		}
+		b = appendVarintField(b, protowire.Number(1+i), uint64(v))
 	}
 	return b
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"unicode/utf8"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/membershippb"
@@ -56,6 +57,9 @@ func EncodeEntry(r *pb.InternalRaftRequest, body request.Body) ([]byte, error) {
 	if body.Buffer == nil {
 		return proto.Marshal(r)
 	}
+	if !utf8.ValidString(r.Header.GetUsername()) {
+		return nil, errors.New("the name of the user is not valid UTF-8") // protobuf could not decode the entry
+	}
 	var field protowire.Number
 	switch {
 	case r.Put != nil:
@@ -67,12 +71,29 @@ func EncodeEntry(r *pb.InternalRaftRequest, body request.Body) ([]byte, error) {
 	default:
 		field = fieldTxn
 	}
-	n, header := body.To-body.From, proto.Size(r.Header)
-	b := ensureRoom(body, 1+protowire.SizeVarint(uint64(n)), 2+protowire.SizeBytes(header))
+	var room [BodyTailroom]byte
+	n, header := body.To-body.From, appendHeader(room[:0], r.Header)
+	b := ensureRoom(body, 1+protowire.SizeVarint(uint64(n)), 2+protowire.SizeBytes(len(header)))
 	b = protowire.AppendVarint(protowire.AppendTag(b, field, protowire.BytesType), uint64(n))
 	b = b[:len(b)+n] // the body, which ensureRoom has left at this place
-	b = protowire.AppendVarint(protowire.AppendTag(b, fieldHeader, protowire.BytesType), uint64(header))
-	return proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(b, r.Header)
+	return protowire.AppendBytes(protowire.AppendTag(b, fieldHeader, protowire.BytesType), header), nil
+}
+
+// appendHeader appends the fields of a header, as protobuf does.
+func appendHeader(b []byte, h *pb.RequestHeader) []byte {
+	b = appendVarintField(b, fieldID, h.GetID())
+	if name := h.GetUsername(); name != "" {
+		b = protowire.AppendString(protowire.AppendTag(b, fieldUsername, protowire.BytesType), name)
+	}
+	return appendVarintField(b, fieldAuthRevision, h.GetAuthRevision())
+}
+
+// appendVarintField appends a field, unless it is 0.
+func appendVarintField(b []byte, field protowire.Number, v uint64) []byte {
+	if v == 0 {
+		return b
+	}
+	return protowire.AppendVarint(protowire.AppendTag(b, field, protowire.VarintType), v)
 }
 
 // EntryID returns the ID in the header of an encoded request, 0 if there is none. It does not decode the rest: a member looks for its own requests

@@ -207,6 +207,7 @@ func FuzzDecode(f *testing.F) {
 	f.Add(byte(4), protowire.AppendVarint([]byte{0x0a, 1, 'a', 0x38}, 1<<40), "", uint64(0))
 	f.Add(byte(0), []byte{0x0a, 0x81, 0x00, 'a'}, "u", uint64(3))
 	f.Add(byte(0), protowire.AppendVarint([]byte{0x0a, 1, 'a', 0x20}, 2), "u", uint64(1)<<40)
+	f.Add(byte(0), []byte{0x0a, 1, 'a'}, "\xff", uint64(1))
 	f.Add(byte(0), []byte{0x0a, 1, 'a', 0x78, 1}, "u", uint64(1)) // an unknown field
 	f.Add(byte(2), []byte{0x0a, 5, 0x1a, 1, 'k', 0x30, 0}, "u", uint64(1))
 	f.Add(byte(2), []byte{0x0a, 7, 0x1a, 1, 'k', 0x30, 0, 0x40, 0}, "u", uint64(1))
@@ -239,8 +240,10 @@ func FuzzDecode(f *testing.F) {
 			return // a read has no entry
 		}
 		entry, err := proto.Marshal(req)
-		if err != nil {
-			return // a name that is not UTF-8, which no user has
+		if err != nil { // the name is not UTF-8
+			_, err = state.EncodeEntry(req, request.Body{Buffer: b, To: len(b)})
+			require.Error(t, err)
+			return
 		}
 		around := bytes.Repeat([]byte{0xee}, state.BodyHeadroom+len(b)+state.BodyTailroom)
 		from := state.BodyHeadroom
