@@ -292,6 +292,7 @@ func TestAnAppendIsNoLine(t *testing.T) {
 			cfg.Log = slowLog{&fakeLog{}, time.Duration(4-cfg.ID) * time.Millisecond}
 		})
 		m := nodes[leader(t, nodes, 0)]
+		time.Sleep(time.Second) // a candidate with a slow log may still ask for votes, and the others log that
 		before := logs.Len()
 		for i := range 1000 {
 			require.NoError(t, m.Propose(Proposal{Data: fmt.Append(nil, i)}))
