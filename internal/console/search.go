@@ -12,12 +12,15 @@ import (
 )
 
 const (
-	// scanNames is how many keys a scan lists with one request.
-	scanNames = 4000
+	// scanNames is how many keys a scan lists with one request. They take about a millisecond, for which requests of other clients may wait for the processor.
+	scanNames = 1000
 	// A request for values has between minScanValues and maxScanValues keys. The number doubles while responses are smaller than scanBytes.
 	minScanValues, maxScanValues, scanBytes = 4, 256, 1 << 20
 	// scanTime is how long one page of a scan sends new requests.
 	scanTime = 60 * time.Millisecond
+	// After each request, a scan pauses pauseFactor times as long as it has worked, but at most maxPause. A request that takes longer has mostly waited for the
+	// network.
+	pauseFactor, maxPause = 2, 4 * time.Millisecond
 )
 
 // scan reads keys in order for one page. The next page continues at from.
@@ -34,7 +37,16 @@ type scan struct {
 	seen    int64 // how many keys were visited
 	values  int   // how many keys the next request for values has
 	until   time.Time
+	resumed time.Time // the end of the last pause; zero before the first request
 	isFull  bool
+}
+
+// pause precedes each request, and leaves the processors to other clients. A scan would otherwise keep one of them busy for as long as it runs.
+func (s *scan) pause() {
+	if !s.resumed.IsZero() {
+		time.Sleep(min(pauseFactor*time.Since(s.resumed), maxPause))
+	}
+	s.resumed = time.Now()
 }
 
 // endsPage reports whether the page must send no further request. Each page visits at least one key.
@@ -50,6 +62,7 @@ func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, er
 			}
 			from := max(s.from, keys.Start)
 			window := keys.intersect(withPrefix(from[:min(s.shared, len(from))]))
+			s.pause()
 			res, err := window.get(ctx, t.client, from, clientv3.WithKeysOnly(), clientv3.WithLimit(scanNames))
 			if err != nil {
 				return false, err
@@ -118,6 +131,7 @@ func (s *scan) visitNames(ctx context.Context, c clientv3.KV, names []*mvccpb.Ke
 func (s *scan) readValues(ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue) (part []*mvccpb.KeyValue, end string, err error) {
 	s.values = min(max(s.values, minScanValues), maxScanValues)
 	end = string(names[min(s.values, len(names))-1].Key) + "\x00"
+	s.pause()
 	res, err := keyRange{s.from, end}.get(ctx, c, "", clientv3.WithLimit(int64(s.values)))
 	if err != nil {
 		return nil, "", err

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -64,5 +66,35 @@ func TestScanIsLinear(t *testing.T) {
 		require.True(t, slices.Equal(c.keys, visited), name)
 		require.Less(t, c.counted, 12*len(c.keys), name)
 		require.Less(t, c.requests, 250, name)
+	}
+}
+
+// busyKV takes a time for each request.
+type busyKV struct {
+	countingKV
+	takes time.Duration
+}
+
+func (b *busyKV) Get(ctx context.Context, key string, options ...clientv3.OpOption) (*clientv3.GetResponse, error) {
+	<-time.After(b.takes)
+	return b.countingKV.Get(ctx, key, options...)
+}
+
+// TestScanPauses: a scan keeps a member busy for a third of the time. It loses little time if the member is far away.
+func TestScanPauses(t *testing.T) {
+	for takes, busyShare := range map[time.Duration]float64{time.Millisecond: 0.35, 20 * time.Millisecond: 0.85} {
+		for _, withValues := range []bool{false, true} {
+			synctest.Test(t, func(t *testing.T) {
+				b := &busyKV{takes: takes}
+				for i := range 50 * scanNames {
+					b.keys = append(b.keys, fmt.Sprintf("%07d", i))
+				}
+				s, began := &scan{withValues: withValues, visit: func(*mvccpb.KeyValue) bool { return false }}, time.Now()
+				isDone, err := s.run(t.Context(), &tree{client: b, ranges: []keyRange{{}}}, "")
+				require.NoError(t, err)
+				require.False(t, isDone)
+				require.InDelta(t, busyShare, float64(b.requests)*takes.Seconds()/time.Since(began).Seconds(), 0.05)
+			})
+		}
 	}
 }
