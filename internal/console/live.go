@@ -15,6 +15,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/metadata"
+
+	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
 // livePage is the body of a page that shows events as they happen.
@@ -94,7 +96,7 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 	var watches sync.WaitGroup
 	defer watches.Wait()
 	// The watches of a client share a stream if they have the same metadata. A stream keeps its first token, which may have expired for a later view.
-	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(r.Context()), "dolmen-console-view", rand.Text()))
+	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(r.Context()), rpc.LiveViewField, rand.Text()))
 	defer cancel()
 	for _, keys := range t.below(prefix) {
 		watch := c.API().Watch(ctx, keys.Start, clientv3.WithRange(cmp.Or(keys.End, firstKey)))

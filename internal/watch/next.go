@@ -53,6 +53,11 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 			s.mu.queued = false
 			s.dequeueResponses()
 			s.mu.Unlock()
+			s.dequeued = s.delay.joinResponses(s.dequeued)
+		case s.delay.isPauseDue:
+			s.delay.isPauseDue = false
+			s.mu.Unlock()
+			s.awaitWake(ctx, s.delay.pause) // the hub does not wake the stream, because mu.waiting is not set
 		default: // there is nothing to send
 			s.mu.waiting = true
 			var tick time.Duration

@@ -76,6 +76,7 @@ type Stream struct {
 	dequeued       []Response // responses taken from the queue; dequeued[returned:] are still to be returned
 	returned       int
 	hasReservation bool // mu.sending belongs to the response that was returned last
+	delay          eventDelay
 
 	mu struct {
 		sync.Mutex

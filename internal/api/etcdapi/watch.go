@@ -10,6 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/request"
@@ -180,6 +181,9 @@ func (m *watchMessage) AppendTo(b []byte) []byte {
 	return appendWatch(b, m.headerBytes, m.response, m.events, m.fragment)
 }
 
+// liveViewPause is how long the stream of a console's live view collects events. The browser gets them less often anyway.
+const liveViewPause = 50 * time.Millisecond
+
 // sendResponses sends the responses of a watch stream until the stream or ctx ends, or until the client cannot be reached. It always returns an error.
 func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, stream *watch.Stream) (err error) {
 	// r and m are reused for all responses of the stream, because SendMsg has encoded a message when it returns.
@@ -188,8 +192,10 @@ func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, 
 	if s, ok := call.(*grpc.GenericServerStream[pb.WatchRequest, pb.WatchResponse]); ok {
 		call = s.ServerStream // the stream of the transport, which TrySender needs
 	}
-	// While this goroutine waits for a response, the hub itself may send responses, if that does not block.
-	if try := rpc.TrySender(call); try != nil {
+	if len(metadata.ValueFromIncomingContext(ctx, rpc.LiveViewField)) > 0 {
+		stream.DelayEvents(liveViewPause)
+	} else if try := rpc.TrySender(call); try != nil {
+		// While this goroutine waits for a response, the hub itself may send responses, if that does not block.
 		stream.SetTrySend(func(next watch.Response) bool { return s.trySend(try, m, next) }, s.sentEvents.Send)
 	}
 	for n := 0; ; n++ {

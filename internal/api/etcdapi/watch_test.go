@@ -14,10 +14,12 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
@@ -289,4 +291,26 @@ func TestFragmentSendFails(t *testing.T) {
 	err := watchServer{Services: f.services}.sendResponse(d, &watchMessage{response: &watch.Response{Fragment: true, Events: []watch.Event{{KV: big}, {KV: big}}}}, func(int) {})
 	require.ErrorIs(t, err, io.ErrClosedPipe)
 	require.Len(t, d.sent, 1)
+}
+
+// TestLiveViewGetsFewResponses: the stream of a console's live view gets all events, in fewer responses than there were writes.
+func TestLiveViewGetsFewResponses(t *testing.T) {
+	f := newFixture(t)
+	s, err := f.watch.Watch(metadata.AppendToOutgoingContext(f.ctx, rpc.LiveViewField, "1"))
+	require.NoError(t, err)
+	sendAll(t, s, `create_request:{key:"a"}`)
+	expectWatch(t, s, &pb.WatchResponse{Header: f.header(1), Created: true})
+	for next, isJoined := int64(2), false; !isJoined; { // a slow machine may need longer than the pause for a put
+		require.Less(t, next, int64(100), "each event has a response of its own")
+		f.put("a", "1")
+		for last := f.put("a", "2"); next <= last; {
+			got, err := s.Recv()
+			require.NoError(t, err)
+			for _, e := range got.GetEvents() {
+				require.Equal(t, next, e.GetKv().GetModRevision())
+				next++
+			}
+			isJoined = isJoined || len(got.GetEvents()) > 1
+		}
+	}
 }
