@@ -24,14 +24,9 @@ type step struct {
 	more    int
 }
 
-// scans reports whether the page reads all keys of a folder, or the whole history.
-func (s step) scans() bool {
-	return strings.HasPrefix(s.address, "size?") || strings.HasPrefix(s.address, "search?") || strings.Contains(s.address, "deleted=yes")
-}
-
 // walk has each kind of page. A search or a count of sizes goes on until the user stops it, here after its third page.
 var walk = []step{
-	{"keys?prefix=/", "", "large/", 0},
+	{"keys?prefix=/", "", "busy/", 0},
 	{"keys?prefix=/large/", "", "0000099", 2},
 	{"keys?prefix=/large/0005", "", "0005099", 0},
 	{"keys?prefix=/busy/", "", "000/", 0},
@@ -58,7 +53,10 @@ var walk = []step{
 var continuation = regexp.MustCompile(`<a class="next" href="([^"]*from=[^"]*)"|<li class="more"><a href="([^"]*from=[^"]*)"`)
 
 // browser sends the requests of a browser.
-type browser struct{ base string }
+type browser struct {
+	base   string
+	client http.Client
+}
 
 // send sends the request of a step. The caller must close the body.
 func (b browser) send(ctx context.Context, s step) (io.ReadCloser, error) {
@@ -71,7 +69,7 @@ func (b browser) send(ctx context.Context, s step) (io.ReadCloser, error) {
 		return nil, err
 	}
 	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
-	res, err := http.DefaultClient.Do(req)
+	res, err := b.client.Do(req)
 	if err != nil {
 		return nil, err
 	}

@@ -12,7 +12,6 @@ import (
 	"io"
 	"os"
 	"os/signal"
-	"slices"
 	"text/tabwriter"
 	"time"
 
@@ -26,6 +25,9 @@ const (
 	maxPageTime, maxSlowdown = 200, 1.1
 	// rounds is how often the other clients are measured with and without a console, and pageRuns how often each page is.
 	rounds, pageRuns = 6, 5
+	// turnsPerRound is how often the console is turned on and off in a round. A machine's p99 changes from one second to the next, so one long turn is
+	// less exact than several short ones.
+	turnsPerRound = 6
 )
 
 var errMissed = errors.New("a figure misses its target")
@@ -33,6 +35,7 @@ var errMissed = errors.New("a figure misses its target")
 // options are the flags.
 type options struct {
 	program   string
+	etcd      bool
 	keys      int
 	long      time.Duration
 	rate      float64
@@ -42,8 +45,9 @@ type options struct {
 func main() {
 	var o options
 	flag.StringVar(&o.program, "dolmen", "", "our program")
+	flag.BoolVar(&o.etcd, "etcd", false, "measure only the pages, with dolmen console and a member of etcd, which is built first")
 	flag.IntVar(&o.keys, "keys", 1_000_000, "keys in the largest folder")
-	flag.DurationVar(&o.long, "time", 5*time.Second, "how long the other clients run in each of the three parts of a round; 0 measures only the pages")
+	flag.DurationVar(&o.long, "time", 2*time.Second, "how long the other clients run in each turn of a round; 0 measures only the pages")
 	flag.Float64Var(&o.rate, "rate", 4000, "requests of the other clients per second")
 	flag.Float64Var(&o.pagesRate, "pages", 4, "pages per second of the busy console")
 	flag.Parse()
@@ -66,7 +70,15 @@ func (o options) run(ctx context.Context, out io.Writer) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	member, err := server.New(o.program, dir, "--console=write")
+	program, args := o.program, []string{"--console=write"}
+	if o.etcd {
+		programs := server.Programs{Dolmen: o.program}
+		if err := programs.Build(ctx, ""); err != nil {
+			return err
+		}
+		program, args = programs.Etcd, nil
+	}
+	member, err := server.New(program, dir, args...)
 	if err != nil {
 		return err
 	}
@@ -79,13 +91,20 @@ func (o options) run(ctx context.Context, out io.Writer) (err error) {
 		return err
 	}
 	b := browser{base: "http://" + member.Address() + "/console/"}
+	if o.etcd {
+		var stop func()
+		if b, stop, err = startConsole(ctx, o.program, member.Address()); err != nil {
+			return err
+		}
+		defer stop()
+	}
 	recorded, missed, err := b.recordWalk(ctx, out)
-	if err == nil && o.long > 0 {
-		browsing := slices.DeleteFunc(slices.Clone(recorded), step.scans)
+	if err == nil && o.long > 0 && !o.etcd {
+		idle := func(context.Context) error { return nil }
 		err = o.measureOthers(ctx, out, member.Address(), []company{
-			{name: "none", run: func(context.Context) error { return nil }},
-			{name: "without scans", run: b.newReplay(browsing, o.pagesRate)},
-			{name: "all pages", run: b.newReplay(recorded, o.pagesRate)},
+			{name: "idle", run: idle},
+			{name: "busy", run: b.newReplay(recorded, o.pagesRate)},
+			{name: "idle again", run: idle, isControl: true},
 		})
 	}
 	if err == nil && missed {
@@ -94,15 +113,17 @@ func (o options) run(ctx context.Context, out io.Writer) (err error) {
 	return err
 }
 
-// company is what runs beside the other clients, with their p99 in each round.
+// company is what runs beside the other clients, with their latencies in each round.
 type company struct {
-	name string
-	run  func(context.Context) error // until the context ends
-	p99  map[*load.Method][]float64
+	name      string
+	run       func(context.Context) error // until the context ends
+	isControl bool                        // it only shows the noise of the measurement
+	latencies [rounds][len(otherMethods)]measure.Histogram
 }
 
-// measureOthers prints the p99 of the other clients in each company, and its ratio to that in the first one. The companies take turns to be first, because
-// the machine's speed drifts.
+var otherMethods = [...]*load.Method{methodRange, methodPut}
+
+// measureOthers measures the other clients in each company. The companies take turns to be first, because the machine's speed drifts.
 func (o options) measureOthers(ctx context.Context, out io.Writer, address string, all []company) (err error) {
 	clients, err := load.Dial(ctx, load.Config{Addresses: []string{address}, Callers: newCallers(), Independent: true})
 	if err != nil {
@@ -112,7 +133,7 @@ func (o options) measureOthers(ctx context.Context, out io.Writer, address strin
 	if _, err := clients.Run(o.long, o.rate); err != nil { // warms up
 		return err
 	}
-	for turn := range rounds * len(all) {
+	for turn := range rounds * turnsPerRound * len(all) {
 		c := &all[(turn+turn/len(all))%len(all)]
 		running, cancel := context.WithCancel(ctx)
 		ended := make(chan error, 1)
@@ -122,22 +143,26 @@ func (o options) measureOthers(ctx context.Context, out io.Writer, address strin
 		if err = errors.Join(err, <-ended); err != nil {
 			return err
 		}
-		if c.p99 == nil {
-			c.p99 = map[*load.Method][]float64{}
-		}
-		for method, latencies := range result.MethodLatencies {
-			c.p99[method] = append(c.p99[method], latencies.Quantile(0.99)/1000)
+		for i, method := range otherMethods {
+			c.latencies[turn/len(all)/turnsPerRound][i].Merge(result.MethodLatencies[method])
 		}
 	}
+	return printOthers(out, all)
+}
+
+// printOthers prints the p99 of the other clients in each company, and its ratio to that in the first one. Both are medians of the rounds.
+func printOthers(out io.Writer, all []company) (missed error) {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(w, "\nother clients\tconsole\tp99, ms\tratio\trounds")
-	var missed error
-	for _, method := range []*load.Method{methodRange, methodPut} {
-		for _, c := range all {
-			p99 := measure.Median(c.p99[method])
-			ratio := p99 / measure.Median(all[0].p99[method])
-			fmt.Fprintf(w, "%s\t%s\t%.2f\t%.2f\t%.2f\n", method.Path, c.name, p99, ratio, c.p99[method])
-			if ratio >= maxSlowdown {
+	fmt.Fprintln(w, "\nother clients\tconsole\tp99, ms\tratio\tratios of the rounds")
+	for i, method := range otherMethods {
+		for j := range all {
+			var p99s, ratios []float64
+			for round := range rounds {
+				p99 := all[j].latencies[round][i].Quantile(0.99)
+				p99s, ratios = append(p99s, p99/1000), append(ratios, p99/all[0].latencies[round][i].Quantile(0.99))
+			}
+			fmt.Fprintf(w, "%s\t%s\t%.2f\t%.2f\t%.2f\n", method.Path, all[j].name, measure.Median(p99s), measure.Median(ratios), ratios)
+			if measure.Median(ratios) >= maxSlowdown && !all[j].isControl {
 				missed = errMissed
 			}
 		}
