@@ -28,7 +28,7 @@ const (
 	methodKeepAlive = "/etcdserverpb.Lease/LeaseKeepAlive"
 )
 
-// LiveViewField is in the metadata of the watch stream of a console's live view. Its events may be delayed briefly.
+// LiveViewField is in the metadata of the watch stream of a console's live view. Its responses may be delayed briefly.
 const LiveViewField = "dolmen-console-view"
 
 // unknownVersion is the metrics label of clients that do not send the version of the API.

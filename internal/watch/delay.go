@@ -1,12 +1,14 @@
 package watch
 
 import (
+	"context"
 	"slices"
 	"time"
 )
 
 // DelayEvents makes the stream pause after it has sent events, and join the events of a watch that arrive meanwhile. Few large responses cost member
-// and client much less than one for each write. The first event after a quiet time is not delayed.
+// and client much less than one for each write. Other responses wait for the end of the pause too, but the first event after a quiet time does
+// not. The pause ends early when the queue is half full, so that no watch falls behind because of it.
 //
 // It must be called before Next, and in place of SetTrySend.
 func (s *Stream) DelayEvents(pause time.Duration) { s.delay.pause = pause }
@@ -18,21 +20,39 @@ type eventDelay struct {
 }
 
 // joinResponses joins successive responses with events of the same watch, in place. It schedules a pause if there are any events.
-func (c *eventDelay) joinResponses(all []Response) []Response {
-	if c.pause == 0 {
+//
+// It leaves responses alone that need values from the history, because the limits of the queue do not count these.
+func (d *eventDelay) joinResponses(all []Response) []Response {
+	if d.pause == 0 {
 		return all
 	}
-	joined := all[:0]
+	joined, canJoin := all[:0], false // canJoin: the last joined response is joinable
 	for _, r := range all {
-		c.isPauseDue = c.isPauseDue || len(r.Events) > 0
-		if last := len(joined) - 1; last >= 0 && joined[last].WatchID == r.WatchID && len(joined[last].Events) > 0 && len(r.Events) > 0 {
+		d.isPauseDue = d.isPauseDue || len(r.Events) > 0
+		isJoinable := len(r.Events) > 0 && !r.readsHistory()
+		if last := len(joined) - 1; canJoin && isJoinable && joined[last].WatchID == r.WatchID {
 			r.Events = append(joined[last].Events, r.Events...)
 			joined[last] = r
 			continue
 		}
 		r.Events = slices.Clip(r.Events) // other watches share them, so append must copy
-		joined = append(joined, r)
+		joined, canJoin = append(joined, r), isJoinable
 	}
 	clear(all[len(joined):])
 	return joined
+}
+
+// pause waits for the time of DelayEvents, unless the hub ends the pause early. Stream.mu is held, and pause unlocks it.
+func (s *Stream) pause(ctx context.Context) {
+	s.delay.isPauseDue, s.mu.isPausing = false, true
+	s.mu.Unlock()
+	s.awaitWake(ctx, s.delay.pause)
+	s.mu.Lock()
+	s.mu.isPausing = false
+	s.mu.Unlock()
+}
+
+// mustEndPause reports whether the stream pauses although its queue is half full. Stream.mu is held.
+func (s *Stream) mustEndPause() bool {
+	return s.mu.isPausing && (2*s.mu.responses >= s.hub.opts.QueueResponses || 2*s.mu.bytes >= s.hub.opts.QueueBytes)
 }

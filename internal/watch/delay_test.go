@@ -16,14 +16,14 @@ func TestDelayEvents(t *testing.T) {
 		keys         []string // each has a watch; only "k" is written
 		maxResponses int
 	}{
-		"one watch":      {keys: []string{"k"}, maxResponses: 21},
-		"an idle watch":  {keys: []string{"k", "idle"}, maxResponses: 21},
-		"two watches":    {keys: []string{"k", "k"}, maxResponses: 400},
-		"a queue of two": {keys: []string{"k"}, options: Options{QueueResponses: 2}, maxResponses: 61}, // after each pause two from the queue, and one that catches up,
+		"one watch":     {keys: []string{"k"}, maxResponses: 21},
+		"an idle watch": {keys: []string{"k", "idle"}, maxResponses: 21},
+		"two watches":   {keys: []string{"k", "k"}, maxResponses: 400},
+		"a short queue": {keys: []string{"k"}, options: Options{QueueResponses: 8}, maxResponses: 51}, // a watch that fell behind would get 9 for 10 writes
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				const pause, writes = 10 * time.Millisecond, 200
+				const pause, writes = 10*time.Millisecond + time.Microsecond, 200 // a pause never ends at the time of a write
 				s := newScenario(t, tc.options)
 				defer s.close()
 				st := s.hub.NewStream()
@@ -62,4 +62,16 @@ func TestDelayEvents(t *testing.T) {
 			})
 		})
 	}
+}
+
+// TestColdValuesAreNotJoined: a joined response reads no more from the history than a single one.
+func TestColdValuesAreNotJoined(t *testing.T) {
+	resident := Response{PrevKV: true, Events: []Event{{Prev: []byte("v")}}}
+	cold := Response{PrevKV: true, Events: []Event{{PrevRef: KVRef{Main: 1, Size: 1 << 20}}}}
+	d := eventDelay{pause: time.Second}
+	var lengths []int
+	for _, r := range d.joinResponses([]Response{resident, resident, cold, cold, resident, {}, resident}) {
+		lengths = append(lengths, len(r.Events))
+	}
+	require.Equal(t, []int{2, 1, 1, 1, 0, 1}, lengths)
 }

@@ -55,9 +55,7 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 			s.mu.Unlock()
 			s.dequeued = s.delay.joinResponses(s.dequeued)
 		case s.delay.isPauseDue:
-			s.delay.isPauseDue = false
-			s.mu.Unlock()
-			s.awaitWake(ctx, s.delay.pause) // the hub does not wake the stream, because mu.waiting is not set
+			s.pause(ctx)
 		default: // there is nothing to send
 			s.mu.waiting = true
 			var tick time.Duration

@@ -80,10 +80,11 @@ type Stream struct {
 
 	mu struct {
 		sync.Mutex
-		closed   bool
-		waiting  bool // Next is sleeping
-		watchers map[int64]*watcher
-		nextID   int64
+		closed    bool
+		waiting   bool // Next is sleeping
+		isPausing bool // Next is in a pause of DelayEvents
+		watchers  map[int64]*watcher
+		nextID    int64
 
 		queue          []queuedResponse // queue[head:] are the queued responses
 		head           int
@@ -408,8 +409,8 @@ func (s *Stream) queueEvents(w *watcher, rev int64, b *eventBatch) bool {
 	s.mu.responses++
 	s.hub.stats.pending.Add(int64(len(b.events)))
 	s.appendResponse(queuedResponse{Response: w.newResponse(rev, b.events), bytes: b.bytes})
-	if s.mu.waiting { // the hub wakes the stream after the whole revision is queued
-		s.mu.waiting = false
+	if s.mu.waiting || s.mustEndPause() { // the hub wakes the stream after the whole revision is queued
+		s.mu.waiting, s.mu.isPausing = false, false
 		s.hub.sleepingStreams = append(s.hub.sleepingStreams, s)
 	}
 	return true
