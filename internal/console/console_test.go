@@ -441,6 +441,7 @@ func TestAccess(t *testing.T) {
 	}{
 		{http.MethodGet, "rebound.example.com", "", http.StatusMisdirectedRequest, "does not know the host name"},
 		{http.MethodGet, "LOCALHOST:1", "cross-site", http.StatusForbidden, "continue to this page"}, // the browser has the cookie for 127.0.0.1
+		{http.MethodPut, "[::1]:1", "same-origin", http.StatusMethodNotAllowed, "only GET"},
 		{http.MethodPost, "[::1]:1", "cross-site", http.StatusForbidden, "cross-origin request"},
 	} {
 		req, err := http.NewRequest(c.method, b.base+"keys", nil)

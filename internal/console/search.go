@@ -12,15 +12,15 @@ import (
 )
 
 const (
-	// scanNames is how many keys a scan lists with one request. They take about a millisecond, for which requests of other clients may wait for the processor.
+	// scanNames is how many keys a scan lists with one request. Other clients may have to wait for the processor meanwhile, so it takes
+	// only about a millisecond.
 	scanNames = 1000
 	// A request for values has between minScanValues and maxScanValues keys. The number doubles while responses are smaller than scanBytes.
 	minScanValues, maxScanValues, scanBytes = 4, 256, 1 << 20
 	// scanTime is how long one page of a scan sends new requests.
 	scanTime = 60 * time.Millisecond
-	// After each request, a scan pauses pauseFactor times as long as it has worked, but at most maxPause. A request that takes longer has mostly waited for the
-	// network.
-	pauseFactor, maxPause = 2, 4 * time.Millisecond
+	// After each request, a scan pauses pauseFactor times as long as it has worked, but at most maxPause, so that pages stay quick.
+	pauseFactor, maxPause = 2, 20 * time.Millisecond
 )
 
 // scan reads keys in order for one page. The next page continues at from.

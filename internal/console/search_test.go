@@ -80,9 +80,9 @@ func (b *busyKV) Get(ctx context.Context, key string, options ...clientv3.OpOpti
 	return b.countingKV.Get(ctx, key, options...)
 }
 
-// TestScanPauses: a scan keeps a member busy for a third of the time. It loses little time if the member is far away.
+// TestScanPauses: a scan keeps a member busy for a third of the time. It pauses less after a slow request.
 func TestScanPauses(t *testing.T) {
-	for takes, busyShare := range map[time.Duration]float64{time.Millisecond: 0.35, 20 * time.Millisecond: 0.85} {
+	for takes, busyShare := range map[time.Duration]float64{time.Millisecond: 0.35, 50 * time.Millisecond: 0.83} {
 		for _, withValues := range []bool{false, true} {
 			synctest.Test(t, func(t *testing.T) {
 				b := &busyKV{takes: takes}
