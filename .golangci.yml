@@ -1,9 +1,6 @@
 # Rules that no general linter knows (order of folders, goroutine table) are Go tests in internal/testkit/lint.
 version: "2"
 
-run:
-  timeout: 10m
-
 linters:
   default: standard # errcheck, govet, ineffassign, staticcheck, unused
   enable:
