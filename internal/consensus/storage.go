@@ -171,7 +171,7 @@ func (t *raftStorage) compact(index, keep uint64) {
 	}
 	t.prev = position{index: to, term: t.entries[n-1].GetTerm()}
 	// Copy the rest to a new array. The old one can then be freed, and is unchanged as long as raft uses it. The new one has room for as many
-	// entries as the old one had, because so many come until the next flush.
+	// entries as the old one had, because about as many arrive before the next flush.
 	t.entries = append(make([]*raftpb.Entry, 0, len(t.entries)), t.entries[n:]...)
 }
 
