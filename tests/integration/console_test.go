@@ -198,7 +198,7 @@ func (u *consoleUser) checkKey(root *clientv3.Client, prefix string) {
 	require.Equal(u.t, slices.Contains([]string{"/own/", "/read/"}, prefix), mayRead)
 	for _, name := range []string{"key", "versions", "edit"} {
 		_, page := u.act(name+"?key="+key, "", "Range")
-		require.Equal(u.t, mayRead, strings.Contains(page, value), "%s of %s", name, key)
+		require.Equal(u.t, mayRead && (mayWrite || name != "edit"), strings.Contains(page, value), "%s of %s", name, key)
 	}
 	method := "Range"
 	if mayRead {
