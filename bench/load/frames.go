@@ -140,7 +140,9 @@ func (c *conn) processHeaders(t http2.FrameType, flags http2.Flags, id uint32, p
 // endStream processes the end of a stream.
 func (c *conn) endStream(call *call, fields *responseFields) error {
 	path := call.method.Path
+	isRefused := fields.status != "0" && fields.message == tooManyRequests && call.method.MayBeRefused
 	switch {
+	case isRefused:
 	case fields.status != "0":
 		return fmt.Errorf("%s: grpc-status %q, want 0: %s", path, fields.status, fields.message)
 	case call.method.Stream:
@@ -150,9 +152,16 @@ func (c *conn) endStream(call *call, fields *responseFields) error {
 	}
 	delete(c.mu.opened, call.id)
 	call.id, call.headerReceived, call.messages, call.received = 0, false, 0, 0
+	if isRefused {
+		c.replaceCall(call)
+		return nil
+	}
 	c.completeCall(call)
 	return nil
 }
+
+// tooManyRequests is the message with which a member of etcd refuses writes while it applies its log too slowly.
+const tooManyRequests = "etcdserver: too many requests"
 
 // processReset processes a reset. After a complete response it only means that the server does not need the rest of the request.
 func (c *conn) processReset(id uint32, payload []byte) error {

@@ -33,6 +33,13 @@ func (c *conn) completeCall(call *call) {
 	}
 }
 
+// replaceCall sends the caller's next request in the place of a refused one, whose time counts for its latency.
+func (c *conn) replaceCall(call *call) {
+	call.inFlight = false
+	c.mu.busy--
+	c.sendRequest(call, call.since)
+}
+
 // fractionWithin returns the fraction of a request's duration that lies before end. It is 1 if end is zero.
 func fractionWithin(since, until, end time.Time) float64 {
 	if end.IsZero() || !until.After(end) {
