@@ -26,7 +26,7 @@ type step struct {
 
 // walk has each kind of page. A search or a count of sizes goes on until the user stops it, here after its third page.
 var walk = []step{
-	{"keys?prefix=/", "", "busy/", 0},
+	{"keys?prefix=/", "", "large/", 0},
 	{"keys?prefix=/large/", "", "0000099", 2},
 	{"keys?prefix=/large/0005", "", "0005099", 0},
 	{"keys?prefix=/busy/", "", "000/", 0},
@@ -92,11 +92,18 @@ func (b browser) open(ctx context.Context, s step) (string, error) {
 	return string(page), errors.Join(err, body.Close())
 }
 
-// recordWalk goes through the walk, prints the times of its pages, and returns its requests. missed says that a page was too slow.
-func (b browser) recordWalk(ctx context.Context, out io.Writer) (recorded []step, missed bool, err error) {
+// etcdWalk returns the walk for a member of etcd. It counts the large folder so slowly that the first page ends before this folder.
+func etcdWalk() []step {
+	steps := slices.Clone(walk)
+	steps[0].shows = "busy/"
+	return steps
+}
+
+// recordWalk goes through a walk, prints the times of its pages, and returns its requests. missed says that a page was too slow.
+func (b browser) recordWalk(ctx context.Context, out io.Writer, steps []step) (recorded []step, missed bool, err error) {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(w, "page\tmedian, ms\tslowest")
-	for _, first := range walk {
+	for _, first := range steps {
 		var times []float64
 		for s, i := first, 0; i <= first.more && s.address != ""; i++ {
 			recorded = append(recorded, s)

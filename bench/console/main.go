@@ -90,15 +90,16 @@ func (o options) run(ctx context.Context, out io.Writer) (err error) {
 	if err := fill(ctx, member, o.keys); err != nil {
 		return err
 	}
-	b := browser{base: "http://" + member.Address() + "/console/"}
+	b, steps := browser{base: "http://" + member.Address() + "/console/"}, walk
 	if o.etcd {
 		var stop func()
 		if b, stop, err = startConsole(ctx, o.program, member.Address()); err != nil {
 			return err
 		}
 		defer stop()
+		steps = etcdWalk()
 	}
-	recorded, missed, err := b.recordWalk(ctx, out)
+	recorded, missed, err := b.recordWalk(ctx, out, steps)
 	if err == nil && o.long > 0 && !o.etcd {
 		idle := func(context.Context) error { return nil }
 		err = o.measureOthers(ctx, out, member.Address(), []company{

@@ -35,6 +35,8 @@ type conn struct {
 	net    net.Conn
 	window int64         // flow-control window that the server gets
 	idle   chan struct{} // receives a value when no request is in flight
+	// refusable is Config.Refusable.
+	refusable *Method
 	// arrival returns when the data of the last read arrived.
 	arrival func() time.Time
 	in      []byte // buffer for reads
@@ -84,7 +86,7 @@ type call struct {
 }
 
 func newConn(nc net.Conn, callers []Caller, config Config) *conn {
-	c := &conn{net: nc, window: int64(config.Window), idle: make(chan struct{}, 1), arrival: time.Now, in: make([]byte, readBuffer)}
+	c := &conn{net: nc, window: int64(config.Window), refusable: config.Refusable, idle: make(chan struct{}, 1), arrival: time.Now, in: make([]byte, readBuffer)}
 	if c.window == 0 {
 		c.window = wideWindow
 	}

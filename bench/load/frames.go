@@ -140,7 +140,7 @@ func (c *conn) processHeaders(t http2.FrameType, flags http2.Flags, id uint32, p
 // endStream processes the end of a stream.
 func (c *conn) endStream(call *call, fields *responseFields) error {
 	path := call.method.Path
-	isRefused := fields.status != "0" && fields.message == tooManyRequests && call.method.MayBeRefused
+	isRefused := fields.status != "0" && fields.message == tooManyRequests && call.method == c.refusable
 	switch {
 	case isRefused:
 	case fields.status != "0":

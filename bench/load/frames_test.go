@@ -165,20 +165,7 @@ func TestFrames(t *testing.T) {
 	require.Equal(t, 100, r.Latencies.Count())
 }
 
-// refusableCaller is a fixedCaller whose requests may be refused.
-type refusableCaller struct{ fixedCaller }
-
-var refusablePut = &Method{Path: put.Path, MayBeRefused: true}
-
-func (c *refusableCaller) NextRequest(b []byte) (*Method, []byte) {
-	method, b := c.fixedCaller.NextRequest(b)
-	if method != nil {
-		method = refusablePut
-	}
-	return method, b
-}
-
-// A refused request is not counted, and ends the run unless its method allows refusals.
+// A refused request is not counted, and ends the run unless its method is Config.Refusable.
 func TestRefusedRequests(t *testing.T) {
 	refuseHalf := func(p *peer, id uint32) {
 		if id%4 == 1 {
@@ -189,7 +176,7 @@ func TestRefusedRequests(t *testing.T) {
 		p.check(p.WriteData(id, false, message("answer")))
 		p.headers(id, true, "grpc-status", "0")
 	}
-	l := dial(t, Config{Addresses: []string{serveScript(t, nil, refuseHalf)}}, 1, 1, func() Caller { return &refusableCaller{fixedCaller{100, "answer"}} })
+	l := dial(t, Config{Addresses: []string{serveScript(t, nil, refuseHalf)}, Refusable: put}, 1, 1, func() Caller { return &fixedCaller{100, "answer"} })
 	r, err := l.Run(time.Minute, 0)
 	require.NoError(t, err)
 	require.Equal(t, 50, r.Latencies.Count())

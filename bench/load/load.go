@@ -33,8 +33,6 @@ type Method struct {
 	// Stream is set if a caller sends all its requests on one stream, which stays open. Each request gets one message as its
 	// response. A caller without a pending request may still get messages.
 	Stream bool
-	// MayBeRefused is set if the error "too many requests" does not end a run. Such a request is not counted, and its caller makes the next one at once.
-	MayBeRefused bool
 }
 
 // Caller makes requests one after the other and checks the responses. The callers of a connection are called one at a time.
@@ -61,6 +59,9 @@ type Config struct {
 	// Independent is set if requests are due at random times and on random connections, as those of independent clients are.
 	// Then every run needs a rate.
 	Independent bool
+	// Refusable, unless it is nil, is the method for which the error "too many requests" does not end a run. Such a request is not counted, and its
+	// caller makes the next one at once.
+	Refusable *Method
 }
 
 // Load is a set of connections with their callers.

@@ -14,7 +14,7 @@ import (
 // The gRPC methods that the callers use.
 var (
 	methodRange = &load.Method{Path: "/etcdserverpb.KV/Range"}
-	methodPut   = &load.Method{Path: "/etcdserverpb.KV/Put", MayBeRefused: true}
+	methodPut   = &load.Method{Path: "/etcdserverpb.KV/Put"}
 	methodTxn   = &load.Method{Path: "/etcdserverpb.KV/Txn"}
 )
 

@@ -9,6 +9,7 @@ import (
 	"golang.org/x/net/http2/hpack"
 
 	"github.com/dolmen-io/dolmen/bench/load"
+	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
 // scenario describes one kind of load.
@@ -139,6 +140,9 @@ func connectCallers(ctx context.Context, s *scenario, o *options, t *target, cal
 		}
 	}
 	config := load.Config{Addresses: t.addresses, Callers: all, Header: header, Independent: s.rate > 0}
+	if t.subject == measure.Reference { // on a slow machine, one of three members of etcd falls behind
+		config.Refusable = methodPut
+	}
 	if s.tls {
 		config.Addresses, config.Roots = t.tlsAddresses, t.certificate.Roots
 	}
