@@ -93,9 +93,12 @@ func (r *reader) readEdit(ctx context.Context) (page, error) {
 // mayWrite reads the roles, because a transaction that tests the permission would be audited as a write. These reads go through the cluster's log, so
 // callers check their other conditions first.
 func (r *reader) mayWrite(ctx context.Context, key string) bool {
+	if r.isReadOnly {
+		return false
+	}
 	c := r.cluster.API()
-	if r.isReadOnly || c.Username == "" {
-		return !r.isReadOnly
+	if c.Username == "" {
+		return true
 	}
 	ranges, err := readAllowedRanges(ctx, c, authpb.WRITE)
 	if err != nil || slices.ContainsFunc(ranges, func(keys keyRange) bool { return keys.Start <= key && !keys.endsBefore(key) }) {

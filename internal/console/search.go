@@ -12,8 +12,7 @@ import (
 )
 
 const (
-	// scanNames is how many keys a scan lists with one request. Other clients may have to wait for the processor meanwhile, so it takes
-	// only about a millisecond.
+	// scanNames is how many keys a scan lists with one request. Such a request takes about a millisecond, so it delays other clients only briefly.
 	scanNames = 1000
 	// A request for values has between minScanValues and maxScanValues keys. The number doubles while responses are smaller than scanBytes.
 	minScanValues, maxScanValues, scanBytes = 4, 256, 1 << 20
@@ -93,11 +92,8 @@ func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, er
 
 // narrowWindow returns how many bytes the keys of the next window share, after a full response: as many as the keys of this response. If the window
 // was much too large, they share at least one more byte than before.
-func narrowWindow(before int, res *clientv3.GetResponse) (shared int) {
-	first, last := res.Kvs[0].Key, res.Kvs[len(res.Kvs)-1].Key
-	for shared < min(len(first), len(last)) && first[shared] == last[shared] {
-		shared++
-	}
+func narrowWindow(before int, res *clientv3.GetResponse) int {
+	shared := commonPrefixLen(string(res.Kvs[0].Key), string(res.Kvs[len(res.Kvs)-1].Key))
 	if res.Count > 8*scanNames {
 		return max(shared, before+1)
 	}

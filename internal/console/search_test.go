@@ -20,6 +20,8 @@ type countingKV struct {
 	clientv3.KV
 	keys              []string
 	counted, requests int
+	// perRequest and perKey are the times that a request takes: a fixed one, and one for each key that it counts.
+	perRequest, perKey time.Duration
 }
 
 func (c *countingKV) Get(_ context.Context, key string, options ...clientv3.OpOption) (*clientv3.GetResponse, error) {
@@ -30,6 +32,7 @@ func (c *countingKV) Get(_ context.Context, key string, options ...clientv3.OpOp
 		end = len(c.keys)
 	}
 	c.counted, c.requests = c.counted+end-first, c.requests+1
+	<-time.After(c.perRequest + time.Duration(end-first)*c.perKey)
 	res := &clientv3.GetResponse{Count: int64(end - first), More: end-first > int(op.Limit())}
 	for _, key := range c.keys[first:min(end, first+int(op.Limit()))] {
 		res.Kvs = append(res.Kvs, &mvccpb.KeyValue{Key: []byte(key)})
@@ -69,23 +72,12 @@ func TestScanIsLinear(t *testing.T) {
 	}
 }
 
-// busyKV takes a time for each request.
-type busyKV struct {
-	countingKV
-	takes time.Duration
-}
-
-func (b *busyKV) Get(ctx context.Context, key string, options ...clientv3.OpOption) (*clientv3.GetResponse, error) {
-	<-time.After(b.takes)
-	return b.countingKV.Get(ctx, key, options...)
-}
-
 // TestScanPauses: a scan keeps a member busy for a third of the time. It pauses less after a slow request.
 func TestScanPauses(t *testing.T) {
 	for takes, busyShare := range map[time.Duration]float64{time.Millisecond: 0.35, 50 * time.Millisecond: 0.83} {
 		for _, withValues := range []bool{false, true} {
 			synctest.Test(t, func(t *testing.T) {
-				b := &busyKV{takes: takes}
+				b := &countingKV{perRequest: takes}
 				for i := range 50 * scanNames {
 					b.keys = append(b.keys, fmt.Sprintf("%07d", i))
 				}

@@ -144,16 +144,22 @@ func splitRanges(all []keyRange, at string) (parts []keyRange) {
 	return parts
 }
 
-// guessShared returns how many bytes the keys of the next page probably share, which begins at next. The keys from first to next have filled a page, so
-// the keys that share one byte less usually fill many. The result is 0 if these are all keys with the prefix.
-func guessShared(prefix, first, next string) (shared int) {
-	for shared < min(len(first), len(next)) && first[shared] == next[shared] {
-		shared++
-	}
-	if shared-1 <= len(prefix) {
+// guessShared estimates the length of a prefix that all keys of the next page have. first is the first key of this page, and next that of the next one.
+// Their common prefix has filled a page, so a prefix that is one byte shorter usually fills several. The result is 0 if that is no longer than prefix.
+func guessShared(prefix, first, next string) int {
+	shared := commonPrefixLen(first, next) - 1
+	if shared <= len(prefix) {
 		return 0
 	}
-	return shared - 1
+	return shared
+}
+
+// commonPrefixLen returns the length of the longest prefix of both keys.
+func commonPrefixLen(a, b string) (n int) {
+	for n < min(len(a), len(b)) && a[n] == b[n] {
+		n++
+	}
+	return n
 }
 
 // maxJoined is how many folders are joined to one entry.

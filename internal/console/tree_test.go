@@ -84,22 +84,15 @@ func TestTreeOfFolders(t *testing.T) {
 	}
 }
 
-// slowCounter is a cluster that takes some time for each key that it counts.
-type slowCounter struct {
+// countingCluster is a cluster that has only the keys of a countingKV.
+type countingCluster struct {
 	Cluster
-	*countingKV
-	perKey time.Duration
+	kv *countingKV
 }
 
-func (c slowCounter) API() *clientv3.Client { return &clientv3.Client{KV: c} }
+func (c countingCluster) API() *clientv3.Client { return &clientv3.Client{KV: c.kv} }
 
-func (slowCounter) Command(string, ...string) string { return "" }
-
-func (c slowCounter) Get(ctx context.Context, key string, options ...clientv3.OpOption) (*clientv3.GetResponse, error) {
-	res, err := c.countingKV.Get(ctx, key, options...)
-	time.Sleep(time.Duration(res.Count) * c.perKey)
-	return res, err
-}
+func (countingCluster) Command(string, ...string) string { return "" }
 
 // TestLargeFolder: if counting a large folder takes long, as in etcd, a page counts it at most once. Further pages in the folder rarely count it at all.
 func TestLargeFolder(t *testing.T) {
@@ -119,8 +112,8 @@ func TestLargeFolder(t *testing.T) {
 			for query := "prefix=" + prefix; query != "" && len(counts) < pages; {
 				values, err := url.ParseQuery(query)
 				require.NoError(t, err)
-				kv.counted = 0
-				p, err := newReader(slowCounter{countingKV: kv, perKey: countTime / large}, values, english).readKeys(t.Context())
+				kv.counted, kv.perKey = 0, countTime/large
+				p, err := newReader(countingCluster{kv: kv}, values, english).readKeys(t.Context())
 				require.NoError(t, err)
 				for _, row := range p.Body.(keysPage).Rows {
 					names = append(names, row.Key)
