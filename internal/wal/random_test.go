@@ -244,7 +244,11 @@ func (r *randomMember) reopen() {
 			applied = max(applied, m.base.Index)
 		}
 	}
-	log, got, err := Open(zap.NewNop(), randomDir, applied, randomOptions(r.fs))
+	opts := randomOptions(r.fs)
+	if opts.Retain = r.rng.IntN(2) == 0; opts.Retain {
+		opts.MaxWALs = 8 // so that the next start has segments to skip
+	}
+	log, got, err := Open(zap.NewNop(), randomDir, applied, opts)
 	if err != nil {
 		r.fail("%v", err)
 	}

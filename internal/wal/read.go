@@ -22,23 +22,25 @@ type logContents struct {
 }
 
 // readNeededSegments reads the part of a log that an engine needs which has applied all entries up to an index. It also returns the checkpoint after
-// which the engine needs the entries. To make a start faster, it skips old segments that exist only for programs that copy the directory
-// (Options.Retain).
+// which the engine needs the entries. To make the start of a member faster (Options.Retain), it skips older segments, which are not in the page cache.
 func readNeededSegments(dir string, applied uint64, opts Options) (*logContents, Checkpoint, error) {
 	all, err := listSegments(opts.Files, dir)
 	if err != nil {
 		return nil, Checkpoint{}, err
 	}
-	retained := min(countReleasable(all, applied), len(all)-int(opts.MaxWALs))
-	if opts.Retain && !opts.Copied && opts.MaxWALs > 0 && retained > 0 {
-		c, err := readSegments(dir, all[retained:], applied, opts)
-		if err == nil {
-			if checkpoint, err := c.chooseCheckpoint(applied); err == nil && c.checkReached(applied, opts.Reached) == nil {
-				return c, checkpoint, nil
-			}
+	older := 0
+	if opts.Retain && !opts.Copied {
+		older = countReleasable(all, applied)
+	}
+	// The engine may be ahead of its last checkpoint, which may then be in an older segment. So each attempt reads more of them.
+	for more := 0; more < older; more = 2*more + 1 {
+		c, err := readSegments(dir, all[older-more:], applied, opts)
+		if err != nil || c.checkReached(applied, opts.Reached) != nil {
+			break // the log is damaged, and reading all of it gives a better error
 		}
-		// The whole log is read if this fails. A crash may have come between a flush of the engine and its checkpoint, so that the last
-		// checkpoint is in an older segment. Or the log is damaged, and reading all of it gives a better error.
+		if checkpoint, err := c.chooseCheckpoint(applied); err == nil {
+			return c, checkpoint, nil
+		}
 	}
 	c, err := readSegments(dir, all, applied, opts)
 	if err != nil {

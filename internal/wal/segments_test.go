@@ -88,6 +88,33 @@ func TestRetainedSegments(t *testing.T) {
 	require.NoError(t, l.Close())
 }
 
+// TestStartSkipsOlderSegments: a start goes back only as far as the last checkpoint, however many segments the log keeps.
+func TestStartSkipsOlderSegments(t *testing.T) {
+	smallSegments(t, 4<<10)
+	opts := Options{Retain: true, MaxWALs: 100}
+	l, dir := create(t, opts)
+	const checkpoint, last = 2000, 2500
+	for i := uint64(1); i < last; i += 10 {
+		require.NoError(t, l.Append(hardState(1, 7, i-1), entries(1, i, i+9)))
+		if i == checkpoint+1 {
+			require.NoError(t, l.Checkpoint(checkpoint, 1, &raftpb.ConfState{Voters: []uint64{7}}))
+		}
+	}
+	require.NoError(t, l.Close())
+	all, err := findSegments(files.OS(), dir)
+	require.NoError(t, err)
+	require.Greater(t, countReleasable(all, last), countReleasable(all, checkpoint)+1)
+	require.NoError(t, os.WriteFile(filepath.Join(dir, all[1].name), []byte("reading this would fail"), 0o600))
+
+	for _, applied := range []uint64{checkpoint, last - 10} {
+		l, r := open(t, dir, applied, opts)
+		require.Equal(t, "2001-2500@1", indexes(r.Entries))
+		require.NoError(t, l.Close())
+	}
+	_, _, err = Open(zap.NewNop(), dir, checkpoint-1, sized(opts))
+	require.ErrorIs(t, err, ErrCorrupt)
+}
+
 // TestSegmentPipeline begins where another process has left files.
 func TestSegmentPipeline(t *testing.T) {
 	dir := t.TempDir()

@@ -82,6 +82,7 @@ type Options struct {
 	// deletes segments that a restart needs. 0 keeps all segments.
 	MaxWALs uint
 	// Retain keeps each released segment for files.RetainFor longer, for programs that copy the directory while the log is open.
+	// Open then reads only the segments that it needs.
 	Retain bool
 	// Copied says that the directory is a copy that was made while the log was open. The end of such a copy can have holes. So Open
 	// uses only the records before the first unsound one. They include everything that was acknowledged when the copying began.
