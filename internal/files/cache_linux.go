@@ -6,14 +6,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// DropCache removes a file of the operating system's file system from the page cache. It is for retained files, which only a copy of the directory
-// may still read. Their pages would count as memory of the container. New files also get freed pages faster than unused ones, above all in virtual
+// DropCache removes size bytes at an offset of a file of the operating system from the page cache. It is for files that will probably not
+// be read again. Their pages would count as memory of the container. New files also get freed pages faster than unused ones, above all in virtual
 // machines. After an error, the file stays cached.
-func DropCache(path string) {
+func DropCache(path string, offset, size int64) {
 	f, err := os.Open(path)
 	if err != nil {
 		return
 	}
-	_ = unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED)
+	_ = unix.Fadvise(int(f.Fd()), offset, size, unix.FADV_DONTNEED)
 	_ = f.Close() // nothing was written
 }

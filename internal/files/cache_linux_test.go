@@ -4,40 +4,34 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
-	"unsafe"
 
 	"github.com/stretchr/testify/require"
-	"golang.org/x/sys/unix"
+
+	"github.com/dolmen-io/dolmen/internal/testkit/pagecache"
 )
 
-// isCached reports whether the first page of a file is in the page cache.
-func isCached(t *testing.T, f *os.File) bool {
-	page, err := unix.Mmap(int(f.Fd()), 0, os.Getpagesize(), unix.PROT_READ, unix.MAP_SHARED)
-	require.NoError(t, err)
-	defer unix.Munmap(page)
-	var state byte
-	_, _, errno := unix.Syscall(unix.SYS_MINCORE, uintptr(unsafe.Pointer(&page[0])), uintptr(len(page)), uintptr(unsafe.Pointer(&state)))
-	require.Zero(t, errno)
-	return state&1 != 0
-}
-
 func TestDropCache(t *testing.T) {
-	f, err := os.Create(filepath.Join(t.TempDir(), "table"))
+	const part = 4 << 20 // larger than the kernel's largest group of pages
+	path := filepath.Join(t.TempDir(), "table")
+	f, err := os.Create(path)
 	require.NoError(t, err)
 	defer f.Close()
-	content := make([]byte, 1<<20)
+	content := make([]byte, 3*part)
 	content[0] = 1
 	_, err = f.Write(content)
 	require.NoError(t, err)
 	require.NoError(t, f.Sync())
-	require.True(t, isCached(t, f))
+	cached := func() []bool {
+		return []bool{pagecache.Has(t, path, 0), pagecache.Has(t, path, part), pagecache.Has(t, path, 2*part)}
+	}
 
-	DropCache(f.Name() + ".missing")
-	DropCache(f.Name())
-	var volume unix.Statfs_t
-	require.NoError(t, unix.Statfs(f.Name(), &volume))
-	require.Equal(t, volume.Type == unix.TMPFS_MAGIC, isCached(t, f), "only a file system without a disk keeps the pages")
-	read, err := os.ReadFile(f.Name())
+	keepsAll := pagecache.KeepsAll(t)
+	DropCache(path+".missing", 0, ToEnd)
+	DropCache(path, part, part)
+	require.Equal(t, []bool{true, keepsAll, true}, cached())
+	DropCache(path, 0, ToEnd)
+	require.Equal(t, []bool{keepsAll, keepsAll, keepsAll}, cached())
+	read, err := os.ReadFile(path)
 	require.NoError(t, err)
 	require.Equal(t, content, read)
 }

@@ -3,4 +3,4 @@
 package files
 
 // DropCache does nothing on this system.
-func DropCache(string) {}
+func DropCache(string, int64, int64) {}

@@ -71,6 +71,9 @@ type File interface {
 	SyncData() error
 }
 
+// ToEnd is the size with which DropCache goes on to the end of a file.
+const ToEnd = 0
+
 // Exists reports whether a file exists. It also returns true if that cannot be determined.
 func Exists(fsys System, name string) bool {
 	_, err := fsys.Stat(name)

@@ -37,6 +37,7 @@ type appender struct {
 	segments []segment
 	files    []files.File
 	pipeline *segmentPipeline
+	previous string // the path of the segment that this process wrote before the last one, empty if there is none
 }
 
 // newAppender returns an appender that has no segment yet. last is the index of the newest entry in the log. The caller then calls beginSegment for a
@@ -156,7 +157,7 @@ func (t *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 			return err
 		}
 		if !t.noSync {
-			t.pipeline.noteGrowth(begin, t.encoder.offset)
+			t.pipeline.noteGrowth(begin, t.encoder.offset, t.previous)
 			if err := t.encoder.writeZerosAhead(begin); err != nil {
 				return err
 			}
@@ -266,6 +267,7 @@ func (t *appender) beginSegment(seq, first uint64, s *walpb.Snapshot) error {
 	file := spare.file
 	next := segment{seq: seq, first: first, name: segmentName(seq, first)}
 	t.segments, t.files = append(t.segments, next), append(t.files, file)
+	t.previous = t.encoder.path
 	t.encoder.file, t.encoder.path, t.encoder.offset = file, filepath.Join(t.dir, next.name), 0
 	t.encoder.size, t.encoder.zeroed = t.segmentBytes, spare.zeroed
 	if err := t.writeHead(s); err != nil {

@@ -96,6 +96,9 @@ func lockSegment(fsys files.System, path string) (files.File, error) {
 // segmentPipeline creates the next segment in advance, while the log still writes to the one before. It does so on its own goroutine, because a file
 // system may take long to allocate the file, and appends must not wait for that. It also fills the next segment with zeros, as fast as the log
 // grows: see pageWriter.writeZerosAhead. With Options.Inline it has no goroutine, creates the segment when it is needed, and writes no zeros.
+//
+// Before it writes zeros, it removes as much of the previous segment from the page cache, so that the zeros get these pages. The segment in use stays
+// cached, because it is usually the only one that a restart reads.
 type segmentPipeline struct {
 	fsys  files.System
 	dir   string
@@ -103,7 +106,7 @@ type segmentPipeline struct {
 	next  int   // the number of the next segment, for its temporary name
 
 	made    chan spareSegment // unbuffered, so there is only one spare segment; nil with Options.Inline
-	grown   chan struct{}     // gets a value each time the log has grown by zeroBytes
+	grown   chan string       // gets the path of the previous segment each time the log has grown by zeroBytes
 	cancel  context.CancelFunc
 	running sync.WaitGroup
 }
@@ -123,7 +126,7 @@ func newSegmentPipeline(opts Options, dir string) *segmentPipeline {
 		return s
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	s.made, s.grown, s.cancel = make(chan spareSegment), make(chan struct{}, 8), cancel
+	s.made, s.grown, s.cancel = make(chan spareSegment), make(chan string, 8), cancel
 	s.running.Go(func() { s.run(ctx) })
 	return s
 }
@@ -143,7 +146,8 @@ func (s *segmentPipeline) run(ctx context.Context) {
 			select {
 			case s.made <- next:
 				taken = true
-			case <-s.grown:
+			case previous := <-s.grown:
+				files.DropCache(previous, next.zeroed, zeroBytes)
 				if err := next.writeZeros(s.bytes); err != nil {
 					next = s.replaceSegment(next)
 				}
@@ -181,10 +185,11 @@ func (s *segmentPipeline) replaceSegment(old spareSegment) spareSegment {
 
 // noteGrowth tells the pipeline that the segment in use has grown from one size to another. For each zeroBytes of growth, the pipeline writes as many
 // zeros to the next segment. Growth at the end of a segment is ignored, so that the pipeline is not busy when the next segment is needed.
-func (s *segmentPipeline) noteGrowth(from, to int64) {
+// previous is the path of the segment before the one in use, empty if there is none.
+func (s *segmentPipeline) noteGrowth(from, to int64, previous string) {
 	for range min(to, s.bytes-2*zeroBytes)/zeroBytes - from/zeroBytes {
 		select {
-		case s.grown <- struct{}{}:
+		case s.grown <- previous:
 		default: // the pipeline is behind, or there is none (Options.Inline)
 		}
 	}
@@ -356,7 +361,7 @@ func (p *purger) discardSegment(s segment) error {
 		return err
 	}
 	p.retained = s.seq + 1
-	files.DropCache(path)
+	files.DropCache(path, 0, files.ToEnd)
 	p.retainer.RemoveLater(path, info.Size())
 	return nil
 }

@@ -153,7 +153,7 @@ func (s orderedFS) Remove(name string) error {
 	if s.retainer == nil {
 		return s.FS.Remove(name)
 	}
-	files.DropCache(name)
+	files.DropCache(name, 0, files.ToEnd)
 	return s.retainFile(name)
 }
 
