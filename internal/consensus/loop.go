@@ -17,10 +17,6 @@ const (
 	// turns after it overlap with its fsync.
 	maxTurnBytes = 8 << 20
 
-	// maxKeptProposals is the largest capacity of the queue that is reused: as many proposals as a busy member has in
-	// flight.
-	maxKeptProposals = 4096
-
 	// readRetryInterval is etcd's interval after which an unanswered read-index round is repeated.
 	readRetryInterval = 500 * time.Millisecond
 
@@ -35,6 +31,7 @@ type loop struct {
 	now            uint64 // in ticks since Run
 	requestTimeout uint64 // the ticks that a proposal or a read may wait
 	waiting        []waitingProposal
+	spareEntries   []raftpb.Entry // a buffer of offerProposals
 	reads          readRounds
 	succession     succession
 	full           bool // the inbox was told to refuse proposals because too much of the log is not flushed

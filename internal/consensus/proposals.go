@@ -8,6 +8,8 @@ import (
 
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/dolmen-io/dolmen/internal/request"
 )
 
 // ProposalState is the state of one proposal. The proposer, which may time out, and the loop, which passes the proposal to raft,
@@ -98,21 +100,9 @@ func (l *loop) proposeWaiting() {
 			return
 		}
 	}
-	backing := make([]raftpb.Entry, len(taken))
-	ents := make([]*raftpb.Entry, len(taken))
-	bytes := 0
-	for i, p := range taken {
-		e := &backing[i]
-		if p.Type != raftpb.EntryNormal {
-			e.Type = p.Type.Enum()
-		}
-		e.Data = p.Data
-		ents[i] = e
-		bytes += len(p.Data)
-	}
 	// If raft panics, proposals that could be in the log must not be reported as dropped.
 	l.waiting = nil
-	v, replaced := l.core.proposeEntries(ents)
+	v, replaced, bytes := l.offerProposals(taken)
 	switch v {
 	case retry:
 		markWaiting(taken)
@@ -135,13 +125,34 @@ func (l *loop) proposeWaiting() {
 	count := len(taken) - len(replaced)
 	l.node.counters.Proposed.Add(uint64(count))
 	l.node.inbox.releaseRoom(count, bytes, 0)
-	if l.waiting = kept; kept == nil && cap(all) <= maxKeptProposals {
-		clear(all)
-		l.waiting = all[:0]
+	if l.waiting = kept; kept == nil {
+		l.waiting = request.Recycle(all)
 	}
 	if more {
 		l.node.inbox.wakeLoop()
 	}
+}
+
+// offerProposals is core.proposeEntries for proposals. It also returns the bytes of their data.
+func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, bytes int) {
+	backing := slices.Grow(l.spareEntries, len(ps))[:len(ps)]
+	l.spareEntries = nil
+	ents := make([]*raftpb.Entry, len(ps))
+	for i, p := range ps {
+		e := &backing[i]
+		if p.Type != raftpb.EntryNormal {
+			e.Type = p.Type.Enum()
+		}
+		e.Data = p.Data
+		ents[i] = e
+		bytes += len(p.Data)
+	}
+	leads := l.core.rn.BasicStatus().RaftState == raft.StateLeader
+	v, replaced = l.core.proposeEntries(ents)
+	if leads { // raft has copied the entries (raft.go: appendEntry). A follower keeps them for its message to the leader
+		l.spareEntries = request.Recycle(backing)
+	}
+	return v, replaced, bytes
 }
 
 // selectProposals splits the waiting proposals into those that are offered to raft in this turn and those that are kept. It takes no

@@ -3,6 +3,7 @@ package member
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -51,6 +53,7 @@ type Applier struct {
 	remover *remover
 	hasher  *hasher
 	members *membership.View // as last passed to UpdateMembers
+	entries []state.Entry    // a buffer of decodeEntries
 
 	installing atomic.Bool
 	// replacing is held while a snapshot replaces the engine and its state.
@@ -148,6 +151,7 @@ func (a *Applier) applyBatch(b consensus.Batch) error {
 		rest = rest[n:]
 	}
 	a.Flusher.noteApplied(len(entries), size)
+	a.entries = request.Recycle(entries)
 	return nil
 }
 
@@ -180,6 +184,7 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 		a.Consensus.BatchApplied(b, turn.ConfChanges)
 	}
 	a.Requests.pending.answerApplied(turn.Outcomes)
+	a.State.RecycleOutcomes(turn)
 	a.Requests.applied.Advance(index)
 	if slow := a.Live.Load().SlowApply; took > slow {
 		a.Logger.Warn("apply request took too long", zap.Duration("took", took), zap.Duration("expected-duration", slow),
@@ -236,7 +241,7 @@ func (a *Applier) updateMembers(v *membership.View) error {
 // decodeEntries converts entries of the log into entries of the state, and returns the size of their data. It decodes membership changes.
 // fillRequests sets the requests that this member has proposed itself, and the state decodes the others.
 func (a *Applier) decodeEntries(in []*raftpb.Entry) (out []state.Entry, size int, err error) {
-	out = make([]state.Entry, len(in))
+	out = slices.Grow(a.entries, len(in))[:len(in)]
 	for i, e := range in {
 		out[i] = state.Entry{Index: e.GetIndex(), Term: e.GetTerm(), Data: e.GetData()}
 		size += len(e.GetData())

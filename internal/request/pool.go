@@ -29,3 +29,16 @@ func (p *Pool[T]) Release(v *T) {
 	*v = zero
 	p.free.Put(v)
 }
+
+// maxRecycled is the largest capacity that Recycle keeps: as many requests as a busy member has in flight.
+const maxRecycled = 4096
+
+// Recycle clears a list with one element for each request of a turn, and returns its memory for the next turn. It returns nil for a very large list, and
+// in a build with the tag overwrite.
+func Recycle[T any](list []T) []T {
+	clear(list)
+	if overwrites || cap(list) > maxRecycled {
+		return nil
+	}
+	return list[:0]
+}

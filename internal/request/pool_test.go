@@ -48,3 +48,12 @@ func TestPool(t *testing.T) {
 	OverwriteBuffer(b)
 	require.Equal(t, overwrites, !strings.Contains(string(b), "x"))
 }
+
+func TestRecycle(t *testing.T) {
+	list := append(make([]*int, 0, 10), new(1), new(2))
+	next := Recycle(list)
+	require.Equal(t, []*int{nil, nil}, list, "it retains nothing")
+	require.Empty(t, next)
+	require.Equal(t, !overwrites, cap(next) == cap(list))
+	require.Nil(t, Recycle(make([]int, 1, maxRecycled+1)))
+}

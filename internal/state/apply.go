@@ -3,6 +3,7 @@ package state
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
@@ -24,7 +25,7 @@ import (
 func (s *State) Apply(entries []Entry) (*ApplyResult, error) {
 	t := &ApplyResult{}
 	if !s.cfg.Unobserved {
-		t.Outcomes = make([]Outcome, 0, len(entries))
+		t.Outcomes, s.spareOutcomes = slices.Grow(s.spareOutcomes, len(entries)), nil
 	}
 	if err := s.beginTurn(len(entries)); err != nil {
 		return nil, err
@@ -57,6 +58,11 @@ func (s *State) Apply(entries []Entry) (*ApplyResult, error) {
 	view, err := s.commitTurn()
 	t.View = view
 	return t, err
+}
+
+// RecycleOutcomes removes the outcomes from a result, so that the next call of Apply needs no new memory for its own. Nothing may refer to them any more.
+func (s *State) RecycleOutcomes(t *ApplyResult) {
+	s.spareOutcomes, t.Outcomes = request.Recycle(t.Outcomes), nil
 }
 
 // prefetchBatch is the number of entries whose keys are prefetched together. The parts of the index that are read for them fit into the cache of

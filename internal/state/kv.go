@@ -147,7 +147,7 @@ func (s *State) applyTxn(req *pb.TxnRequest) (request.Result, error) {
 	if err = classifyError(err); err != nil {
 		return request.Result{}, err
 	}
-	res, err := s.executeTxn(txn, p)
+	res, err := s.executeTxn(txn, &p)
 	if err != nil {
 		// Some operations may have been executed, and they cannot be undone.
 		return request.Result{}, fatalError{err}
@@ -174,7 +174,7 @@ func (s *State) executeTxn(txn *mvcc.Txn, p *txnPlan) (*TxnResponse, error) {
 		case *pb.RequestOp_RequestDeleteRange:
 			out.Delete, err = s.executeDelete(txn, t.RequestDeleteRange)
 		case *pb.RequestOp_RequestTxn:
-			out.Txn, err = s.executeTxn(txn, nested[0])
+			out.Txn, err = s.executeTxn(txn, &nested[0])
 			nested = nested[1:]
 		}
 		if err != nil {

@@ -80,6 +80,7 @@ type State struct {
 
 	compactionHashes []mvcc.Hash  // of the last compactions, oldest first; views share the slice, so it is replaced and never changed
 	batch            engine.Batch // the changes of the current turn
+	spareOutcomes    []Outcome    // see RecycleOutcomes
 	entry            entryInBatch
 	views            views
 	publishedLeases  atomic.Pointer[lease.Table] // content.leases, for all goroutines but the applier

@@ -23,7 +23,7 @@ type rangeReader interface {
 type txnPlan struct {
 	succeeded bool            // whether all compares hold
 	ops       []*pb.RequestOp // the operations of the chosen branch
-	nested    []*txnPlan      // for the nested transactions among ops, in order
+	nested    []txnPlan       // for the nested transactions among ops, in order
 	// ranges is the number of reads before the execution, for Metrics. checkOps adds the reads of keys whose value or lease a put keeps.
 	ranges int64
 }
@@ -31,20 +31,20 @@ type txnPlan struct {
 // totalRanges returns the number of ranges of a plan and its nested plans.
 func (p *txnPlan) totalRanges() int64 {
 	n := p.ranges
-	for _, in := range p.nested {
-		n += in.totalRanges()
+	for i := range p.nested {
+		n += p.nested[i].totalRanges()
 	}
 	return n
 }
 
 // planTxn evaluates the compares of a transaction and of the nested transactions on its path, and returns the plan.
-func planTxn(r rangeReader, req *pb.TxnRequest) (*txnPlan, error) {
-	p := &txnPlan{succeeded: true, ops: req.GetSuccess()}
+func planTxn(r rangeReader, req *pb.TxnRequest) (txnPlan, error) {
+	p := txnPlan{succeeded: true, ops: req.GetSuccess()}
 	for _, c := range req.GetCompare() {
 		p.ranges++
 		holds, err := compareHolds(r, c)
 		if err != nil {
-			return nil, err
+			return p, err
 		}
 		if !holds {
 			p.succeeded, p.ops = false, req.GetFailure()
@@ -55,7 +55,7 @@ func planTxn(r rangeReader, req *pb.TxnRequest) (*txnPlan, error) {
 		if t, ok := op.GetRequest().(*pb.RequestOp_RequestTxn); ok {
 			n, err := planTxn(r, t.RequestTxn)
 			if err != nil {
-				return nil, err
+				return p, err
 			}
 			p.nested = append(p.nested, n)
 		}
