@@ -85,7 +85,7 @@ func TestCloseWithStalledCompact(t *testing.T) {
 	t.Run("flushes fail", func(t *testing.T) {
 		disk := &fullDisk{FS: vfs.NewMem(), full: make(chan struct{})}
 		defer disk.hasRoom.Store(true) // ends Pebble's attempts
-		const memTables = memTableCount << 20
+		const memTables = minMemTables << 20
 		e, err := Open("engine", Options{FS: disk, Options: engine.Options{MemTables: memTables}})
 		require.NoError(t, err)
 		require.NoError(t, commitValue(e, make([]byte, memTables)))

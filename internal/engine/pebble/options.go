@@ -21,8 +21,8 @@ import (
 // Options configures an engine. Unflushed data takes up to MemTables bytes, and cached blocks take up to BlockCache bytes, or more while unflushed
 // data takes less.
 //
-// Pebble begins with a memtable of 256 KiB. The next memtable is twice as large if the last one was at least half full, up to 1/memTableCount of
-// MemTables. Pebble also keeps one memtable for reuse (v2.1.7, db.go: newMemTable, makeRoomForWrite). A batch of at least half a memtable becomes a
+// Pebble begins with a memtable of 256 KiB. The next memtable is twice as large if the last one was at least half full, up to a third of
+// MemTables or maxMemTableBytes. Pebble also keeps one memtable for reuse (v2.1.7, db.go: newMemTable, makeRoomForWrite). A batch of at least half a memtable becomes a
 // table of its own (open.go: largeBatchThreshold).
 type Options struct {
 	engine.Options
@@ -37,9 +37,9 @@ const (
 	// and compactions go past it.
 	defaultCacheBytes = 16 << 20
 
-	// DefaultMemTableBytes is the default size of a memtable. Larger ones did not make BenchmarkLoad faster with values of 256 bytes, nor did it write
-	// fewer bytes. A member flushes every 10,000 entries or 64 MiB of log in any case.
-	DefaultMemTableBytes = 8 << 20
+	// maxMemTableBytes is the largest and the default size of a memtable. Larger ones did not make BenchmarkLoad faster with values of 256 bytes, nor did
+	// it write fewer bytes. A member flushes every 10,000 entries or 64 MiB of log in any case. That many puts of this size just exceed 4 MiB.
+	maxMemTableBytes = 6 << 20
 
 	// formatVersion is the format that Pebble writes on disk. It is fixed so that a new Pebble does not silently make a
 	// directory unreadable for the previous Dolmen. This version has checksums in table footers. It is the last one before
@@ -48,9 +48,9 @@ const (
 	// in them.
 	formatVersion = pebble.FormatTableFormatV6
 
-	// memTableCount bounds the memory of unflushed data: one memtable is filled, one is flushed, and one
+	// minMemTables is the smallest number of memtables that share Options.MemTables: one is filled, one is flushed, and one
 	// may wait before commits do. Pebble counts their bytes, those of large batches included (v2.1.7, db.go: maybeInduceWriteStall).
-	memTableCount = 3
+	minMemTables = 3
 
 	// Block sizes, in bytes. A value that is not resident is read by exact revision, which reads a block, allocates and
 	// clears memory for it, and decodes it: one of 4 KiB in 11.6 us of a processor where one of 8 KiB takes 14.2 and one of 32 KiB 28
@@ -94,17 +94,18 @@ const (
 // pebbleOptions returns Pebble's options. There is no bloom filter: keys are read by exact revision,
 // nearly always one that is there, and an unknown one lies outside most tables' bounds.
 func (o Options) pebbleOptions(events *eventHandler) *pebble.Options {
-	memTable, cache := cmp.Or(o.MemTables/memTableCount, DefaultMemTableBytes), cmp.Or(o.BlockCache, defaultCacheBytes)
+	memTables, cache := cmp.Or(o.MemTables, minMemTables*maxMemTableBytes), cmp.Or(o.BlockCache, defaultCacheBytes)
+	memTable := min(memTables/minMemTables, maxMemTableBytes)
 	listener := events.newListener()
 	p := &pebble.Options{
 		FS: o.FS,
 		// Memtables are accounted to the cache and would push the blocks out of it.
-		CacheSize:                   cache + memTableCount*memTable,
+		CacheSize:                   cache + memTables,
 		DisableWAL:                  true,
 		DisableAutomaticCompactions: o.manualOnly,
 		FormatMajorVersion:          formatVersion,
 		MemTableSize:                uint64(memTable),
-		MemTableStopWritesThreshold: memTableCount,
+		MemTableStopWritesThreshold: int(memTables / memTable),
 		L0CompactionFileThreshold:   l0CompactionTables,
 		L0CompactionThreshold:       l0CompactionRuns,
 		L0StopWritesThreshold:       l0StopRuns,

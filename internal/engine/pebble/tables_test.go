@@ -94,7 +94,7 @@ func TestTablesApart(t *testing.T) {
 func TestOpensWhatWasWrittenBefore(t *testing.T) {
 	mem := vfs.NewMem()
 	before := pebble.PebbleOptions(pebble.Options{FS: mem, Options: engine.Options{BlockCache: 64 << 20, MemTables: 3 * (64 << 20)}})
-	before.Experimental.SpanPolicyFunc = nil
+	before.Experimental.SpanPolicyFunc, before.MemTableSize, before.MemTableStopWritesThreshold = nil, 64<<20, 3
 	for i := range before.Levels {
 		before.Levels[i].BlockSize = 32 << 10
 	}
@@ -219,7 +219,7 @@ type variant struct {
 }
 
 func (v variant) open(b *testing.B, dir string) *library.DB {
-	o := pebble.PebbleOptions(pebble.Options{FS: vfs.Default, Options: engine.Options{BlockCache: 4 << 20, MemTables: 3 * pebble.DefaultMemTableBytes}})
+	o := pebble.PebbleOptions(pebble.Options{FS: vfs.Default, Options: engine.Options{BlockCache: 4 << 20}})
 	v.change(o)
 	db, err := library.Open(dir, o)
 	require.NoError(b, err)

@@ -28,7 +28,7 @@ const (
 	// defaultCacheBytes holds the tables' indexes and the blocks around recent revisions.
 	defaultCacheBytes = 16 << 20
 
-	// DefaultMemTableBytes is what the pebble engine has: a member flushes every 10,000 entries or 64 MiB of log in
+	// DefaultMemTableBytes is the default size of a memtable. It is small, because a member flushes every 10,000 entries or 64 MiB of log in
 	// any case.
 	DefaultMemTableBytes = 8 << 20
 
