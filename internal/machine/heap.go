@@ -23,10 +23,10 @@ func ReadHeap() Heap {
 	return Heap{Collections: sample[0].Value.Uint64(), Live: sample[1].Value.Uint64(), Limit: sample[2].Value.Uint64()}
 }
 
-// SetMinGarbage makes Go's garbage collector wait until there are at least this number of bytes of garbage. By
+// SetMinGarbage makes Go's garbage collector wait until there are this number of bytes of garbage. By
 // default the collector starts when there is as much garbage as live memory. So with a small store under load it would
 // run many times a second, and take a third of the processor time of a put. The soft limit of Go's memory still
-// takes precedence. A process that allocates less than this number of bytes in a second can afford more collections, and keeps less garbage.
+// takes precedence. A process that spends little of its time on collections can afford more of them, and keeps less garbage, down to half.
 //
 // With a large store, the collector starts earlier than by default, to save memory: when the garbage is maxPercent of the live memory. The cost of a
 // collection depends on the memory with pointers, and values have none. So the garbage is also limited to maxScanShare times the memory with pointers,
@@ -34,8 +34,8 @@ func ReadHeap() Heap {
 //
 // The setting holds until stop is called. It changes the whole process, so only the program's main function and its
 // commands should call SetMinGarbage.
-func SetMinGarbage(least int64) (stop func()) {
-	g := &gcTuner{least: uint64(least), percent: defaultGCPercent, at: time.Now()}
+func SetMinGarbage(bytes int64) (stop func()) {
+	g := &gcTuner{most: uint64(bytes), least: uint64(bytes), percent: defaultGCPercent}
 	g.adjustPercent(true)
 	return func() {
 		g.stopped.Store(true)
@@ -51,16 +51,26 @@ const (
 	// maxPercent and maxScanShare: with a million keys, the collector runs once in 100,000 puts. That costs a microsecond per put.
 	maxPercent   = 50
 	maxScanShare = 5
+	// gcShare is the part of its processor time that a process may spend on collections to save memory.
+	gcShare = 0.1
+	// minBusyShare is the part of its processors that a process counts as using. An idle one would spend most of its time on rare collections.
+	minBusyShare = 0.05
 )
 
 // gcTuner sets the garbage collector's percentage (GOGC) anew after each collection, according to the size of the live memory.
 type gcTuner struct {
-	least   uint64 // the argument of SetMinGarbage
-	percent int    // the percentage that was set last
-	// at is the time of the last collection, and allocated the bytes of all allocations up to then.
-	at        time.Time
-	allocated uint64
-	stopped   atomic.Bool
+	most    uint64   // the argument of SetMinGarbage
+	least   uint64   // the present minimum of garbage
+	percent int      // the percentage that was set last
+	times   cpuTimes // up to the last collection
+	stopped atomic.Bool
+}
+
+// cpuTimes are seconds of processor time.
+type cpuTimes struct {
+	collecting float64 // also on processors that had nothing else to do, because operators see this time as well
+	working    float64 // in the program's own code
+	available  float64 // of all processors that Go may use
 }
 
 // gcSentinel is an object to which nothing refers. So the next collection frees it, and the Go runtime then calls its cleanup function. Its pointer
@@ -74,26 +84,43 @@ func (g *gcTuner) adjustPercent(first bool) {
 		return
 	}
 	defer runtime.AddCleanup(&gcSentinel{}, g.adjustPercent, false) // last, so that two calls never overlap
-	sample := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/heap:bytes"}, {Name: "/gc/heap/allocs:bytes"}}
-	metrics.Read(sample)
-	now, allocated := time.Now(), sample[2].Value.Uint64()
-	least := g.least
+	g.tune(first)
+}
+
+// tune does the work of adjustPercent.
+func (g *gcTuner) tune(first bool) {
+	live, scanned, times := readCollection()
 	if !first {
-		least = scaleGarbage(least, allocated-g.allocated, now.Sub(g.at))
+		g.scaleGarbage(times)
 	}
-	g.at, g.allocated = now, allocated
-	percent := gcPercentFor(least, sample[0].Value.Uint64(), sample[1].Value.Uint64())
+	g.times = times
+	percent := gcPercentFor(g.least, live, scanned)
 	if change := percent - g.percent; first || max(change, -change) > g.percent/minChangeShare {
 		g.percent = percent
 		debug.SetGCPercent(percent)
 	}
 }
 
-// scaleGarbage returns the least garbage for a process that has allocated some bytes in some time: what it allocates in a second, but at most the bytes
-// in busy, and at least half of them.
-func scaleGarbage(busy, allocated uint64, in time.Duration) uint64 {
-	perSecond := float64(allocated) / max(in, time.Millisecond).Seconds()
-	return max(busy/2, uint64(min(perSecond, float64(busy))))
+// readCollection returns the live bytes at the last collection, the bytes with pointers, and the times of the process up to then.
+func readCollection() (live, scanned uint64, t cpuTimes) {
+	sample := []metrics.Sample{
+		{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/heap:bytes"},
+		{Name: "/cpu/classes/gc/total:cpu-seconds"}, {Name: "/cpu/classes/user:cpu-seconds"}, {Name: "/cpu/classes/total:cpu-seconds"},
+	}
+	metrics.Read(sample)
+	t = cpuTimes{collecting: sample[2].Value.Float64(), working: sample[3].Value.Float64(), available: sample[4].Value.Float64()}
+	return sample[0].Value.Uint64(), sample[1].Value.Uint64(), t
+}
+
+// scaleGarbage sets the minimum of garbage after a collection, between half of most and most. It goes half of the way to the minimum with which
+// collections take gcShare, because single collections vary much.
+func (g *gcTuner) scaleGarbage(now cpuTimes) {
+	collecting := now.collecting - g.times.collecting
+	busy := max(collecting+now.working-g.times.working, minBusyShare*(now.available-g.times.available))
+	if busy > 0 {
+		wanted := float64(g.least) * collecting / busy / gcShare
+		g.least = min(max((g.least+uint64(wanted))/2, g.most/2), g.most)
+	}
 }
 
 // minLiveHeap is the smallest size of the live memory, in bytes, that the Go runtime assumes. Before the first collection

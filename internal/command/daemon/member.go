@@ -265,7 +265,7 @@ const (
 	// minMemoryLimit is the lowest limit, in bytes. With a limit that the heap cannot meet, the collector would run all the time.
 	minMemoryLimit = 64 << 20
 	// garbageShare is the part of the memory budget that may always be garbage: an eighth, but at most maxGarbage bytes. With 100,000 keys
-	// the collector then runs once in 40,000 puts.
+	// the collector then runs once in 30,000 to 60,000 puts.
 	garbageShare = 8
 	maxGarbage   = 64 << 20
 )
