@@ -87,7 +87,7 @@ func TestRevisionTimes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, d := quietConfig(t, config.EngineMemory), newCrashDisk(config.EngineMemory)
 		m := startMember(t, cfg, d)
-		m.history.sample(t.Context(), 0)
+		synctest.Wait() // the member takes the first sample at once, so that the first write has a time
 		res, err := m.Propose(t.Context(), put("a", "1"))
 		require.NoError(t, err)
 		require.NotNil(t, res)

@@ -83,6 +83,7 @@ func (r *revisionHistory) run(ctx context.Context) error {
 	defer ticker.Stop()
 	save := time.NewTicker(writersInterval)
 	defer save.Stop()
+	r.sample(ctx, 0) // waits for a leader, like the first writes. Without an earlier sample, their times would be unknown
 	for {
 		select {
 		case <-ctx.Done():
