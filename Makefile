@@ -203,7 +203,7 @@ bench: ## requests to Dolmen and to etcd, in turns: how many, at what cost, how 
 floods: ## whether a client that asks for far too much holds up others; half a minute
 	cd bench && $(GO) run ./floods
 
-bench-console: build ## the times of the console's pages with a million keys, and whether a busy console holds up other clients; 5 minutes
+bench-console: build ## the times of the console's pages with a million keys, and whether a busy console holds up other clients; 10 minutes
 	cd bench && $(GO) run ./console -dolmen "$(abspath $(OUT))/dolmen" $(ARGS)
 
 bench-store: ## storage of each engine against etcd's, as packages and as servers; ARGS="-help" lists its flags

@@ -26,8 +26,8 @@ const (
 	// rounds is how often the other clients are measured with and without a console, and pageRuns how often each page is.
 	rounds, pageRuns = 6, 5
 	// turnsPerRound is how often the console is turned on and off in a round. A machine's p99 changes from one second to the next, so one long turn is
-	// less exact than several short ones.
-	turnsPerRound = 6
+	// less exact than many short ones. With twelve seconds in a round, the noise was as large as maxSlowdown.
+	turnsPerRound = 30
 )
 
 var errMissed = errors.New("a figure misses its target")
@@ -47,7 +47,7 @@ func main() {
 	flag.StringVar(&o.program, "dolmen", "", "our program")
 	flag.BoolVar(&o.etcd, "etcd", false, "measure only the pages, with dolmen console and a member of etcd, which is built first")
 	flag.IntVar(&o.keys, "keys", 1_000_000, "keys in the largest folder")
-	flag.DurationVar(&o.long, "time", 2*time.Second, "how long the other clients run in each turn of a round; 0 measures only the pages")
+	flag.DurationVar(&o.long, "time", time.Second, "how long the other clients run in each turn of a round; 0 measures only the pages")
 	flag.Float64Var(&o.rate, "rate", 4000, "requests of the other clients per second")
 	flag.Float64Var(&o.pagesRate, "pages", 4, "pages per second of the busy console")
 	flag.Parse()
