@@ -8,7 +8,9 @@ import (
 	"net/http"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
+	"unicode"
 
 	"go.etcd.io/etcd/api/v3/authpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -99,7 +101,7 @@ func (r *reader) readLoad(ctx context.Context) (page, error) {
 		table := busiestTable{Title: list.Title}
 		for _, s := range list.all[:min(len(list.all), loadRows)] {
 			name := link{Text: telemetry.QuoteUnprintable(s.Name)}
-			if list.hasPrefix {
+			if list.hasPrefix && !strings.ContainsRune(s.Name, unicode.ReplacementChar) { // members replace what they cannot print
 				name.Address = r.address("keys", "prefix", s.Name)
 			}
 			table.Rows = append(table.Rows, busiestRow{name, fmt.Sprintf("%.1f", float64(s.Requests)/float64(seconds)), s.Bytes / seconds})
@@ -163,6 +165,9 @@ type leaseRow struct {
 func (r *reader) readLeases(ctx context.Context) (page, error) {
 	p := page{Title: "Leases", Section: "leases", Command: r.cluster.Command("ctl lease list")}
 	all, err := r.cluster.API().Leases(ctx)
+	if isDenied(err) {
+		return p, refusal{http.StatusForbidden, errors.New("permission denied: to list leases, your roles must let you read all their keys; open the lease of a key instead")}
+	}
 	if err != nil {
 		return p, err
 	}
@@ -189,7 +194,7 @@ func (r *reader) readRemaining(ctx context.Context, id clientv3.LeaseID) string 
 
 func (r *reader) describeRemaining(lease *clientv3.LeaseTimeToLiveResponse) string {
 	if lease.TTL < 0 {
-		return r.say("ended")
+		return r.say("ended, or never granted")
 	}
 	return r.say("%v left of %v", time.Duration(lease.TTL)*time.Second, time.Duration(lease.GrantedTTL)*time.Second)
 }
@@ -208,6 +213,9 @@ func (r *reader) readLease(ctx context.Context) (page, error) {
 	}
 	p := page{Title: "Lease", Name: fmt.Sprintf("%016x", id), Section: "leases", Command: r.cluster.Command(fmt.Sprintf("ctl lease timetolive --keys %x", id))}
 	lease, err := r.cluster.API().TimeToLive(ctx, clientv3.LeaseID(id), clientv3.WithAttachedKeys())
+	if isDenied(err) {
+		return p, refusal{http.StatusForbidden, errors.New("permission denied: this lease has keys that your roles do not let you read")}
+	}
 	if err != nil {
 		return p, err
 	}

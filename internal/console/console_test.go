@@ -179,6 +179,8 @@ func TestTree(t *testing.T) {
 	}
 	require.Len(t, entries(b.get(http.StatusOK, "keys?prefix=/a/big/01")), 10, "a prefix may end within a name")
 	require.Equal(t, []string{"/a/big/000"}, entries(b.get(http.StatusOK, "keys?separator=&prefix=/a/"))[:1], "without a separator, there are no folders")
+	require.Regexp(t, `dolmen ctl get --keys-only --limit=100 .* /a/big/100 /a/big0"`, b.follow(b.get(http.StatusOK, "keys?prefix=/a/big/"), "More"))
+	require.Regexp(t, `dolmen ctl get --from-key --keys-only --limit=100 .* /a/k"`, b.get(http.StatusOK, "keys?from=/a/k%00"))
 	require.Contains(t, b.get(http.StatusOK, "keys?prefix=none"), "No key begins with none.")
 	require.Contains(t, b.get(http.StatusOK, "keys?prefix=/a/&from=/a/z"), "There are no further keys.")
 }
@@ -288,7 +290,7 @@ func TestEdit(t *testing.T) {
 	require.NoError(t, err)
 	put(t, c, "/a", "\none\n<two>", clientv3.WithLease(lease.ID)) // revision 2
 	put(t, c, "/binary", "\x00")
-	put(t, c, "/windows", "a\r\nb")
+	put(t, c, "/mixed", "a\r\nb\n")
 	put(t, c, "/object", `{"apiVersion":"v1","kind":"Pod"}`)
 	get := func(key string) (value string, revision, lease int64) {
 		res, err := c.Get(t.Context(), key)
@@ -298,7 +300,7 @@ func TestEdit(t *testing.T) {
 	}
 	b := startConsole(t, "--endpoints="+endpoint)
 	b.open("")
-	for _, key := range []string{"/binary", "/windows", "/object"} {
+	for _, key := range []string{"/binary", "/mixed", "/object"} {
 		require.NotContains(t, b.get(http.StatusOK, "key?key="+key), ">Edit</a>")
 		_, revision, _ := get(key)
 		b.get(http.StatusUnprocessableEntity, "edit?key="+key)

@@ -27,7 +27,11 @@ type editPage struct {
 	IsRevealed bool  // the user has asked for the secret value, so the form asks for the difference to it too
 	Restored   int64 // the revision of the earlier version that the form has, 0 if it has the current one
 	BreaksJSON bool  // the current value is JSON, and the new one is not
+	ReadsInput bool  // the command of the page does not contain the value
 }
+
+// HasCRLF reports whether the lines of the value end in CR LF. The form then says so, because its text does not.
+func (p *editPage) HasCRLF() bool { return strings.Contains(p.Value, crlf) }
 
 // readEditable returns the version of a key at a revision, 0 for now. If the key does not exist, the version is empty. It is an error if the console does
 // not change such a value.
@@ -54,6 +58,7 @@ func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string)
 	p := r.newKeyPage(key, r.cluster.Command(put, arguments...))
 	body := &editPage{
 		Address: r.address("edit", "key", key), Cancel: r.address("key", "key", key), Value: value, Revision: current.ModRevision, IsRevealed: r.isRevealed,
+		ReadsInput: len(arguments) == 1 && p.Command != "",
 	}
 	if current.ModRevision > 0 && r.isHidden(r.inspect(key, current.Value)) {
 		body.Reveal = body.Address
@@ -130,7 +135,10 @@ func (r *reader) writeIfAt(ctx context.Context, key string, revision int64, writ
 // edit handles the two forms. The first one leads to the difference between the new value and the current one. The second one writes, but only if the
 // current version is still the one of this difference. Otherwise the difference is shown again. written is the revision of the write, 0 without one.
 func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
-	key, value := r.query.Get("key"), strings.ReplaceAll(r.query.Get("value"), "\r\n", "\n") // browsers send all line breaks as \r\n
+	key, value := r.query.Get("key"), strings.ReplaceAll(r.query.Get("value"), crlf, "\n")
+	if r.query.Has("crlf") {
+		value = strings.ReplaceAll(value, "\n", crlf)
+	}
 	p = r.newKeyPage(key, "")
 	if r.query.Get("revision") == "" || !r.query.Has("value") {
 		return p, 0, refusal{http.StatusBadRequest, errors.New("the form is incomplete")}
@@ -157,7 +165,11 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 	}
 	p, body := r.newEditPage(key, current, value)
 	body.IsSame = current.ModRevision > 0 && value == string(current.Value) // also if the form is sent again because the response was lost
-	if current.ModRevision != shown && !body.IsSame {
+	switch {
+	case current.ModRevision == shown || body.IsSame:
+	case current.ModRevision == 0:
+		p.Error = "The key was deleted meanwhile. Nothing was written."
+	default:
 		p.Error = "The key has changed meanwhile. Nothing was written. This is the difference to its new value."
 	}
 	if body.Reveal == "" {

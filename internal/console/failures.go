@@ -93,13 +93,15 @@ func chooseStatus(err error) int {
 
 // failedPage is the body of the page with an error.
 type failedPage struct {
-	IsReadDenied bool   // the user may not read the requested keys
-	Unwritten    string // the value of a form, which the user would otherwise lose
+	IsReadDenied   bool   // the user may not read the requested keys
+	IsClusterFault bool   // the cluster has failed, and the page is not one of those that say why
+	Unwritten      string // the value of a form, which the user would otherwise lose
 }
 
 // writeFailure answers with an error instead of the page p. unwritten is the value that the user has sent, if any.
 func writeFailure(w http.ResponseWriter, r *http.Request, p page, err error, unwritten string) {
 	body := failedPage{IsReadDenied: isDenied(err) && p.Parents != nil, Unwritten: unwritten} // only pages about keys have parents
+	body.IsClusterFault = chooseStatus(err) == http.StatusBadGateway && p.Section != "cluster"
 	p.Body, p.Error = body, explain(err)
 	var endpoints *EndpointError
 	switch {

@@ -1,6 +1,7 @@
 package console_test
 
 import (
+	"fmt"
 	"net/http"
 	"strings"
 	"testing"
@@ -31,6 +32,12 @@ func TestDenied(t *testing.T) {
 	require.Contains(t, page, "your roles do not let you write this key")
 	require.Contains(t, page, "\n&lt;my text&gt;</textarea>")
 	require.NotContains(t, page, readable)
+
+	lease, err := c.Grant(t.Context(), 1000)
+	require.NoError(t, err)
+	put(t, c, "/other", "", clientv3.WithLease(lease.ID))
+	require.Contains(t, b.get(http.StatusForbidden, "leases"), "your roles must let you read all their keys")
+	require.Contains(t, b.get(http.StatusForbidden, fmt.Sprintf("lease?id=%x", lease.ID)), "this lease has keys that your roles do not let you read")
 
 	require.Contains(t, b.post(http.StatusForbidden, "sign-in", "name", "alice", "password", "wrong"), ">the name or the password is wrong;")
 	require.Contains(t, members[0].browse("stranger").get(http.StatusForbidden, "keys"), "the certificate names no user of the cluster")

@@ -1,6 +1,7 @@
 package console
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -102,6 +103,7 @@ type versionRow struct {
 	IsDeleted       bool
 	Value           storedValue
 	IsHidden        bool     // this version or the one before it is a hidden secret
+	IsSame          bool     // the version before has the same value
 	Changes         []string // the lines that differ from the version before, beginning with + or -
 	MoreChanges     int      // how many further lines differ
 	Address         string
@@ -234,6 +236,7 @@ func (r *reader) compareLast(body *versionsPage, older *versionRow) {
 	if row.IsHidden = r.isHidden(row.Value) || r.isHidden(older.Value); row.IsHidden || row.Value.Encryption != "" {
 		return
 	}
+	row.IsSame = bytes.Equal(older.Value.bytes, row.Value.bytes)
 	changes := r.cluster.Compare(older.lines, row.lines)
 	row.MoreChanges = max(len(changes)-maxChanges, 0)
 	for _, line := range changes[:len(changes)-row.MoreChanges] {

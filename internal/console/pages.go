@@ -260,7 +260,7 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	if err != nil {
 		return p, err
 	}
-	p.Command = r.cluster.Command("ctl get --prefix --keys-only --limit=100", t.narrowPrefix(prefix))
+	p.Command = r.listCommand(t.narrowPrefix(prefix), from)
 	body := keysPage{
 		Live: r.address("live", "prefix", prefix), Size: r.address("size", "prefix", prefix), Search: r.address("search", "prefix", prefix),
 		Versions: r.address("versions", "key", prefix), Ranges: r.describeLimits(t), IsContinued: from != "",
@@ -284,6 +284,20 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	}
 	p.Body = body
 	return p, nil
+}
+
+// listCommand returns the command that lists keys with a prefix, from a key on.
+func (r *reader) listCommand(prefix, from string) string {
+	const flags = " --keys-only --limit=100"
+	from = strings.TrimRight(from, "\x00") // no command line can have this byte, so the list begins one key earlier
+	switch end := withPrefix(prefix).End; {
+	case from <= prefix:
+		return r.cluster.Command("ctl get --prefix"+flags, prefix)
+	case end == "":
+		return r.cluster.Command("ctl get --from-key"+flags, from)
+	default:
+		return r.cluster.Command("ctl get"+flags, from, end)
+	}
 }
 
 // describeLimits returns the ranges that the user may read, nil if the tree has all requested keys.

@@ -61,10 +61,21 @@ func (v storedValue) checkEditable() error {
 		return refusal{status, errors.New("the console does not change objects of Kubernetes; use kubectl")}
 	case len(v.bytes) > maxEdit:
 		return refusal{status, errors.New("the console changes no value above 256 KiB")}
-	case !telemetry.IsText(v.bytes) || bytes.ContainsRune(v.bytes, '\r'):
+	case !telemetry.IsText(v.bytes):
 		return refusal{status, errors.New("the console does not change this value, because it is no plain text")}
+	case hasMixedLineEnds(v.bytes):
+		return refusal{status, errors.New("the console does not change this value, because it has a carriage return, but not all its lines end in CR LF")}
 	}
 	return nil
+}
+
+// crlf is the line end of Windows. Browsers send all line ends of a form like this.
+const crlf = "\r\n"
+
+// hasMixedLineEnds reports whether the line ends of a text are neither all LF nor all CR LF.
+func hasMixedLineEnds(text []byte) bool {
+	cr := bytes.Count(text, []byte("\r"))
+	return cr > 0 && (cr != bytes.Count(text, []byte(crlf)) || cr != bytes.Count(text, []byte("\n")))
 }
 
 // The views of a value.

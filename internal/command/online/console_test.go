@@ -58,6 +58,7 @@ func TestConsoleServe(t *testing.T) {
 		require.NoError(t, errors.Join(err, page.Body.Close()))
 		require.Equal(t, status, page.StatusCode)
 		require.Contains(t, string(text), cause[1:])
+		require.Equal(t, name == "keys", strings.Contains(string(text), "See what is wrong with the cluster"))
 	}
 	cancel()
 	require.NoError(t, <-ended)
