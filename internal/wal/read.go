@@ -38,7 +38,8 @@ func readNeededSegments(dir string, applied uint64, opts Options) (*logContents,
 		if err != nil || c.checkReached(applied, opts.Reached) != nil {
 			break // the log is damaged, and reading all of it gives a better error
 		}
-		if checkpoint, err := c.chooseCheckpoint(applied); err == nil {
+		// A record for an earlier index may be that of an installed snapshot, and only an older segment would show it.
+		if checkpoint, err := c.chooseCheckpoint(applied); err == nil && checkpoint.Index >= all[older-more].first {
 			return c, checkpoint, nil
 		}
 	}

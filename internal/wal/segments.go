@@ -98,7 +98,7 @@ func lockSegment(fsys files.System, path string) (files.File, error) {
 // grows: see pageWriter.writeZerosAhead. With Options.Inline it has no goroutine, creates the segment when it is needed, and writes no zeros.
 //
 // Before it writes zeros, it removes as much of the previous segment from the page cache, so that the zeros get these pages. The segment in use stays
-// cached, because it is usually the only one that a restart reads.
+// cached, because a restart reads it.
 type segmentPipeline struct {
 	fsys  files.System
 	dir   string

@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/server/v3/storage/wal/walpb"
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 
@@ -113,6 +114,23 @@ func TestStartSkipsOlderSegments(t *testing.T) {
 	}
 	_, _, err = Open(zap.NewNop(), dir, checkpoint-1, sized(opts))
 	require.ErrorIs(t, err, ErrCorrupt)
+}
+
+// TestSkippedSegmentDecides: only the first segment shows that a snapshot record in the second one has replaced the log, as etcd writes it. The
+// replaced entries must not come back for an engine that is ahead of the log.
+func TestSkippedSegmentDecides(t *testing.T) {
+	l, dir := create(t, Options{})
+	a := l.appender
+	require.NoError(t, a.appendEntries(hardState(1, 0, 5), entries(1, 1, 9)))
+	require.NoError(t, a.cut(10, nil))
+	require.NoError(t, a.appendEntries(hardState(1, 0, 5), entries(1, 10, 20)))
+	require.NoError(t, a.encoder.encodeMessage(snapshotType, &walpb.Snapshot{Index: new(uint64(9)), Term: new(uint64(2)), ConfState: &raftpb.ConfState{}}))
+	require.NoError(t, a.appendEntries(hardState(2, 0, 9), nil))
+	require.NoError(t, l.Close())
+
+	l, r := open(t, dir, 15, Options{Retain: true})
+	require.Empty(t, r.Entries)
+	require.NoError(t, l.Close())
 }
 
 // TestSegmentPipeline begins where another process has left files.
