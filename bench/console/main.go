@@ -26,7 +26,7 @@ const (
 	// rounds is how often the other clients are measured with and without a console, and pageRuns how often each page is.
 	rounds, pageRuns = 6, 5
 	// turnsPerRound is how often the console is turned on and off in a round. A machine's p99 changes from one second to the next, so one long turn is
-	// less exact than many short ones. With twelve seconds in a round, the noise was as large as maxSlowdown.
+	// less exact than many short ones.
 	turnsPerRound = 30
 )
 

@@ -133,7 +133,7 @@ func (l *loop) proposeWaiting() {
 	}
 }
 
-// offerProposals is core.proposeEntries for proposals. It also returns the bytes of their data.
+// offerProposals makes entries of proposals and passes them to core.proposeEntries. It returns its results, and the size of the proposals' data.
 func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, bytes int) {
 	backing := slices.Grow(l.spareEntries, len(ps))[:len(ps)]
 	l.spareEntries = nil

@@ -30,7 +30,7 @@ type editPage struct {
 	ReadsInput bool  // the command of the page does not contain the value
 }
 
-// HasCRLF reports whether the lines of the value end in CR LF. The form then says so, because its text does not.
+// HasCRLF reports whether the lines of the value end in CR LF. The form then has the field crlf, because browsers send CR LF in any case.
 func (p *editPage) HasCRLF() bool { return strings.Contains(p.Value, crlf) }
 
 // readEditable returns the version of a key at a revision, 0 for now. If the key does not exist, the version is empty. It is an error if the console does

@@ -53,7 +53,7 @@ const (
 	maxScanShare = 5
 	// gcShare is the part of its processor time that a process may spend on collections to save memory.
 	gcShare = 0.1
-	// minBusyShare is the part of its processors that a process counts as using. An idle one would spend most of its time on rare collections.
+	// minBusyShare is the lowest use of the processors that the tuner assumes. Otherwise the rare collections of an idle process would exceed gcShare.
 	minBusyShare = 0.05
 )
 
@@ -87,7 +87,7 @@ func (g *gcTuner) adjustPercent(first bool) {
 	g.tune(first)
 }
 
-// tune does the work of adjustPercent.
+// tune updates the minimum of garbage and the percentage once. Unlike adjustPercent, it arranges no further call.
 func (g *gcTuner) tune(first bool) {
 	live, scanned, times := readCollection()
 	if !first {

@@ -22,7 +22,7 @@ type logContents struct {
 }
 
 // readNeededSegments reads the part of a log that an engine needs which has applied all entries up to an index. It also returns the checkpoint after
-// which the engine needs the entries. To make the start of a member faster (Options.Retain), it skips older segments, which are not in the page cache.
+// which the engine needs the entries. With Options.Retain, it skips older segments, so that a member starts faster.
 func readNeededSegments(dir string, applied uint64, opts Options) (*logContents, Checkpoint, error) {
 	all, err := listSegments(opts.Files, dir)
 	if err != nil {
@@ -38,7 +38,7 @@ func readNeededSegments(dir string, applied uint64, opts Options) (*logContents,
 		if err != nil || c.checkReached(applied, opts.Reached) != nil {
 			break // the log is damaged, and reading all of it gives a better error
 		}
-		// A record for an earlier index may be that of an installed snapshot, and only an older segment would show it.
+		// The checkpoint's own entry must be in these segments. Without it, an installed snapshot would look like a checkpoint.
 		if checkpoint, err := c.chooseCheckpoint(applied); err == nil && checkpoint.Index >= all[older-more].first {
 			return c, checkpoint, nil
 		}

@@ -38,7 +38,7 @@ const (
 	defaultCacheBytes = 16 << 20
 
 	// maxMemTableBytes is the largest and the default size of a memtable. Larger ones did not make BenchmarkLoad faster with values of 256 bytes, nor did
-	// it write fewer bytes. A member flushes every 10,000 entries or 64 MiB of log in any case. That many puts of this size just exceed 4 MiB.
+	// it write fewer bytes. A member flushes every 10,000 entries or 64 MiB of log in any case. 10,000 such puts need just over 4 MiB.
 	maxMemTableBytes = 6 << 20
 
 	// formatVersion is the format that Pebble writes on disk. It is fixed so that a new Pebble does not silently make a
