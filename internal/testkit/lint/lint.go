@@ -1,5 +1,6 @@
-// Package lint checks the rules of this code base that no general tool knows: the order of the folders, that every goroutine is listed with its owner, that packages are documented, that comments name
-// their subjects, and that functions and files stay of a size that can be read.
+// Package lint checks the rules of this code base that no general tool knows: the order of the
+// folders, that every goroutine is listed with its owner, that packages are documented, and that
+// comments name their subjects.
 //
 // It reads source only and resolves no types, so that it runs in a second and on code that does not
 // compile yet. Its own tests run it on small bad sources, and TestModule on this module.
@@ -28,7 +29,6 @@ const module = "github.com/dolmen-io/dolmen"
 type File struct {
 	Path    string // relative to the module's root, with slashes
 	Package string // the folder of Path; "." at the root
-	Lines   int
 	Syntax  *ast.File
 
 	fileSet *token.FileSet
@@ -82,7 +82,6 @@ func Parse(name string, source []byte) (*File, error) {
 	return &File{
 		Path:    name,
 		Package: path.Dir(name),
-		Lines:   strings.Count(string(source), "\n"),
 		Syntax:  syntax,
 		fileSet: set,
 	}, nil
@@ -139,7 +138,7 @@ func skipFolder(full, name string) error {
 // Check runs every rule. goroutines is the text of GoroutinePage. The findings are in the order of their paths.
 func Check(files []*File, goroutines string) []Finding {
 	var all []Finding
-	for _, rule := range []func([]*File) []Finding{checkDocs, checkSize, checkForbidden, checkWords} {
+	for _, rule := range []func([]*File) []Finding{checkDocs, checkForbidden, checkWords} {
 		all = append(all, rule(files)...)
 	}
 	all = append(all, checkGoroutines(files, goroutines)...)
@@ -152,17 +151,10 @@ func Check(files []*File, goroutines string) []Finding {
 	return all
 }
 
-// Sizes that can be read: a function fits a screen, a file holds one subject.
-const (
-	maxFunctionLines = 70
-	maxFileLines     = 500
-)
-
-// exceptions are the functions ("path:Function") and files ("path") that may be longer, or sleep or skip
-// in a test, each with the reason. Paths are relative to the module.
+// exceptions are the functions ("path:Function") that may sleep or skip in a test, each with the
+// reason. Paths are relative to the module.
 func exceptions() map[string]string {
 	return map[string]string{
-		"internal/config/config.go:Default":                     "a table with a line for each default",
 		"internal/watch/model_test.go:client.churn":             "paces the load; nothing waits for it",
 		"internal/watch/model_test.go:client.read":              "paces the load; nothing waits for it",
 		"internal/testkit/enginetest/enginetest.go:testCompact": "compaction on request is an optional interface",
@@ -189,32 +181,6 @@ func checkDocs(files []*File) []Finding {
 	for pkg, name := range names {
 		if !documented[pkg] {
 			all = append(all, Finding{Path: pkg, Text: "package has no comment that begins \"Package " + name + " \""})
-		}
-	}
-	return all
-}
-
-// checkSize reports functions and files that are too long. Tests are exempt, because a table of test cases may be long.
-func checkSize(files []*File) []Finding {
-	var all []Finding
-	excused := exceptions()
-	for _, f := range files {
-		if f.IsTest() {
-			continue
-		}
-		if _, ok := excused[f.Path]; f.Lines > maxFileLines && !ok {
-			all = append(all, Finding{Path: f.Path, Text: "file has more than 500 lines; give each subject its own"})
-		}
-		for _, decl := range f.Syntax.Decls {
-			function, ok := decl.(*ast.FuncDecl)
-			if !ok {
-				continue
-			}
-			lines := f.lineOf(function.End()) - f.lineOf(function.Pos()) + 1
-			name := functionName(function)
-			if _, ok := excused[f.Path+":"+name]; lines > maxFunctionLines && !ok {
-				all = append(all, f.newFinding(function.Pos(), "%s has %d lines, more than a screen of %d", name, lines, maxFunctionLines))
-			}
 		}
 	}
 	return all

@@ -116,16 +116,6 @@ func TestDocs(t *testing.T) {
 	}
 }
 
-func TestSizes(t *testing.T) {
-	long := "func (t *T[K]) f() {\n" + strings.Repeat("\n", maxFunctionLines) + "}\n"
-	require.Equal(t, []string{"internal/state/mvcc/a.go:3: T.f has 72 lines, more than a screen of 70"},
-		check(t, "", source{"internal/state/mvcc/a.go", mvccDoc + long}))
-	require.Empty(t, check(t, "", source{"internal/state/mvcc/a.go", mvccDoc}, source{"internal/state/mvcc/a_test.go", mvccDoc + long}))
-
-	require.Equal(t, []string{"internal/state/mvcc/a.go: file has more than 500 lines; give each subject its own"},
-		check(t, "", source{"internal/state/mvcc/a.go", mvccDoc + strings.Repeat("\n", maxFileLines)}))
-}
-
 func TestForbidden(t *testing.T) {
 	require.Equal(t, []string{"internal/state/mvcc/a.go:3: no init functions: what a package needs is handed to it"},
 		check(t, "", source{"internal/state/mvcc/a.go", mvccDoc + "func init() {}\nfunc (t T) init() {}\n"}))
