@@ -32,7 +32,7 @@ type Replacer struct {
 	NeedsSnapshot func(id uint64) bool
 
 	lostSince   map[uint64]time.Time // the disconnected voters
-	vacantSince time.Time            // when the replacement of a voter began; zero if there is none
+	vacantSince time.Time            // since when a lost voter has had no successor; zero if there is none
 	// lost and successor are the IDs of the voter that is being replaced and of the learner that takes its place. Every member knows them, so that the next
 	// leader can promote the learner if this one fails directly after the removal of the lost voter.
 	lost, successor uint64
@@ -46,7 +46,7 @@ func (r *Replacer) Run(ctx context.Context) error {
 	Every(ctx, replaceCheckInterval, func(time.Time) {
 		begun := r.findBegun(r.appliedMembers())
 		if !r.Requests.IsLeader() {
-			r.lostSince, r.matches = nil, nil
+			r.lostSince, r.matches, r.vacantSince = nil, nil, time.Time{}
 			return
 		}
 		ctx, cancel := context.WithTimeout(ctx, r.RequestTimeout)
@@ -86,6 +86,11 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 	}
 	for {
 		next, err := task.Next(members, func(id uint64) membership.Health { return r.health(members, id) })
+		if next.Kind != membership.AddLearnerNode {
+			// An operator may remove the learner, to make room for a machine at another address. The
+			// place must then be free for the whole time again.
+			r.vacantSince = time.Time{}
+		}
 		if err != nil {
 			return err
 		}
@@ -105,6 +110,7 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 		if members, err = r.Reconfigure(ctx, next); err != nil {
 			return err
 		}
+		r.vacantSince = time.Time{}
 		if next.Kind != membership.RemoveNode { // the promotion follows at once; all other changes need new matches
 			r.matches = nil
 			return nil

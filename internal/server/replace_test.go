@@ -140,3 +140,31 @@ func TestLeaseOfReplacedLeader(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, int64(60), ttl)
 }
+
+// TestPlaceStaysFreeForAnotherAddress: when an operator removes the learner that the leader has
+// added at the address of a lost member, the leader leaves time to add another one.
+func TestPlaceStaysFreeForAnotherAddress(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	const vacancy = 3 * time.Second
+	f := newFleetWith(t, config.EngineMemory, 3, func(c *config.Config) { c.ReplaceAfter = vacancy })
+	f.crash((f.leader() + 1) % 3)
+	awaitLearner := func() (m *Member, learner uint64) {
+		m = f.members[f.leader()]
+		require.Eventually(t, func() bool {
+			for _, other := range m.appliedMembers() {
+				if other.IsLearner {
+					learner = other.ID
+				}
+			}
+			return learner != 0
+		}, fleetPatience, 10*time.Millisecond)
+		return m, learner
+	}
+
+	m, learner := awaitLearner()
+	removed := time.Now()
+	_, err := m.operator.Reconfigure(t.Context(), membership.Change{Kind: membership.RemoveNode, ID: learner})
+	require.NoError(t, err)
+	awaitLearner()
+	require.GreaterOrEqual(t, time.Since(removed), vacancy)
+}
