@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"go.uber.org/zap"
@@ -94,6 +95,29 @@ func TestTakeOverThreeMembersOf35(t *testing.T) {
 			f.requireEqual()
 		})
 	}
+}
+
+// TestJoinAfterTakeOverOf35: a new member joins although one of the old members never answers.
+func TestJoinAfterTakeOverOf35(t *testing.T) {
+	f, dir := newEmptyFleet(t), t.TempDir()
+	unpackReleased(t, "etcd-3.5.21", dir)
+	t.Chdir(dir)                                   // for the sockets in the URLs
+	for _, name := range []string{"a", "b", "f"} { // f was added as a learner, and d is lost
+		cfg := f.configure(config.EngineMemory)
+		cfg.Name, cfg.DataDir = name, filepath.Join(dir, name)
+		cfg.ListenPeerURLs = []url.URL{{Scheme: "unix", Host: name + ":2380"}}
+		cfg.AdvertisePeerURLs = cfg.ListenPeerURLs
+	}
+	f.open(0)
+	f.open(1)
+	require.Eventually(t, func() bool {
+		return f.members[0].clusterVersion() == "3.6.0" && f.members[1].clusterVersion() == "3.6.0"
+	}, fleetPatience, 10*time.Millisecond)
+
+	f.cfgs[2].InitialCluster, f.cfgs[2].InitialClusterState = f.cluster()+",d=unix://d:2380", config.ClusterExisting
+	f.open(2)
+	f.awaitReady(2)
+	requireDataOf35(t, f.members[2])
 }
 
 // TestDataOfAPIv2 refuses members with keys of the API v2, whether these are in the snapshot or only in the log. After etcd has deleted the keys and

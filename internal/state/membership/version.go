@@ -3,6 +3,7 @@ package membership
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/coreos/go-semver/semver"
 )
@@ -87,6 +88,8 @@ func (v *View) NextVersion(servers []string) (string, error) {
 		return oldest.String(), nil
 	case v.version == "":
 		return MinVersion, nil
+	case !known && v.isLeftAtV2(servers):
+		return firstWithoutV2.String(), nil
 	case !known:
 		return "", nil
 	}
@@ -109,6 +112,16 @@ func (v *View) NextVersion(servers []string) (string, error) {
 		return oldest.String(), nil
 	}
 	return "", nil
+}
+
+// isLeftAtV2 reports whether the cluster still has a version before 3.6, although none of the
+// members that answer is that old. This is so after a takeover from etcd 3.5.
+//
+// No member can join such a cluster, so a lost member could never be replaced. The cluster need not
+// wait for its answer: it cannot come back with etcd 3.5, which forms no cluster with this program.
+func (v *View) isLeftAtV2(servers []string) bool {
+	isOld := func(server string) bool { return WritesV2Requests(server, "") }
+	return !v.downgrade.Enabled && WritesV2Requests("", v.version) && !slices.ContainsFunc(servers, isOld)
 }
 
 // DowngradeComplete reports whether a downgrade is under way and all members run its target version.

@@ -34,6 +34,9 @@ func TestNextVersion(t *testing.T) {
 		{"3.6.0", Downgrade{}, []string{"3.7.3", "3.6.1"}, "", nil},
 		{"3.6.0", Downgrade{}, []string{"3.7.3", "3.7.1"}, "3.7.0", nil},
 		{"3.6.0", Downgrade{}, []string{"3.7.3", "broken"}, "", nil},
+		{"3.5.0", Downgrade{}, []string{"3.7.3", "3.7.3", ""}, "3.6.0", nil},
+		{"3.5.0", Downgrade{}, []string{"3.7.3", "3.5.21", ""}, "", nil},
+		{MinVersion, Downgrade{}, []string{"3.7.3", ""}, "", nil},
 		{"3.7.0", Downgrade{}, []string{"3.6.0"}, "", nil}, // only an operator lowers it
 		{"3.7.0", Downgrade{}, []string{"4.0.0"}, "", nil},
 		{"3.7.0", down("3.6.0"), []string{"3.7.3", "3.7.0"}, "3.6.0", nil},
