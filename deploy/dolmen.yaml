@@ -144,6 +144,10 @@ socket-options:
 # one. Dolmen only.
 #expect: 0
 
+# Hexadecimal ID of a cluster whose members call this machine, which founds a new one by --join nevertheless.
+# Dolmen only.
+#ignore-cluster: 0
+
 # Join a running cluster by --join without a peer certificate, for networks that only members can reach. Dolmen
 # only.
 #insecure: false

@@ -278,19 +278,9 @@ var clockTime = regexp.MustCompile(`^\d{1,2}:\d\d(:\d\d([.,]\d+)?)?$`)
 // IsClockTime reports whether an argument is a time of day.
 func IsClockTime(arg string) bool { return clockTime.MatchString(arg) }
 
-// unquotedWord needs no quotes in a shell.
-var unquotedWord = regexp.MustCompile(`^[\w@%+=:,./-]+$`)
-
 // ShellQuote joins arguments and quotes them for a shell. It hides the passwords of flags, because messages get into logs.
 func ShellQuote(args []string) string {
-	words := make([]string, 0, len(args))
-	for _, arg := range config.HidePasswords(args) {
-		if !unquotedWord.MatchString(arg) {
-			arg = "'" + strings.ReplaceAll(telemetry.ReplaceUnprintable(arg), "'", `'\''`) + "'"
-		}
-		words = append(words, arg)
-	}
-	return strings.Join(words, " ")
+	return telemetry.ShellLine(config.HidePasswords(args)...)
 }
 
 // endpointList is a list of endpoints, separated by commas that may have spaces around them.

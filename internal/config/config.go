@@ -60,6 +60,9 @@ type Config struct {
 	Join []url.URL
 	// Expect is the number of machines in Join that found a cluster if there is none. If it is 0, the member only joins one. Dolmen's own.
 	Expect uint
+	// IgnoreCluster is the ID of a cluster whose calls do not keep this machine from founding a new
+	// one, or 0. Dolmen's own.
+	IgnoreCluster uint64
 	// Insecure lets the member join a running cluster over the network without a certificate. Dolmen's own.
 	Insecure bool
 	// ReplaceAfter is how long a voter must have been lost before the leader replaces it; 0 turns this off. Dolmen's own.

@@ -129,6 +129,8 @@ func (t *optionTable) addClusterOptions(c *Config) {
 	t.value(peerListValue{&c.Join}, "join", formList,
 		"Machines of the cluster, as in '10.0.0.1,10.0.0.2,10.0.0.3'; a member without data joins the cluster that one of them belongs to. Dolmen only.")
 	t.uint(&c.Expect, "expect", "Number of machines in --join that found a cluster if there is none; the same on all of them. 0 never founds one. Dolmen only.")
+	t.value(clusterIDValue{&c.IgnoreCluster}, "ignore-cluster", formNumber,
+		"Hexadecimal ID of a cluster whose members call this machine, which founds a new one by --join nevertheless. Dolmen only.")
 	t.bool(&c.Insecure, "insecure", "Join a running cluster by --join without a peer certificate, for networks that only members can reach. Dolmen only.")
 	t.duration(&c.ReplaceAfter, "replace-after", "Time after which the leader replaces a lost voter by a new member, at least 1m; 0 never does. Dolmen only.")
 	t.urls(&c.AdvertisePeerURLs, "initial-advertise-peer-urls", "This member's peer URLs, as other members reach them.")

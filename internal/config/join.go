@@ -72,6 +72,26 @@ func parsePeer(text string) (u url.URL, err error) {
 	return u, nil
 }
 
+// clusterIDValue is the ID of a cluster, in hexadecimal digits as logs show it.
+type clusterIDValue struct{ p *uint64 }
+
+// Set implements flag.Value.
+func (v clusterIDValue) Set(text string) error {
+	id, err := types.IDFromString(trimQuotes(text))
+	if err != nil {
+		return errors.New("give the ID of a cluster as the log shows it, such as cdf818194e3a8c32")
+	}
+	*v.p = uint64(id)
+	return nil
+}
+
+func (v clusterIDValue) String() string {
+	if v.p == nil {
+		return ""
+	}
+	return types.ID(*v.p).String()
+}
+
 // checkJoin checks the settings of a member that finds its cluster by --join.
 func (c *Config) checkJoin() error {
 	names := slices.ContainsFunc(c.Join, func(u url.URL) bool { _, err := netip.ParseAddr(u.Hostname()); return err != nil })

@@ -42,6 +42,8 @@ type HandlerConfig struct {
 	// Members returns the members by ascending ID. known is false until this member has applied the log that it had at its start: before that, the
 	// list may lack members, or show members as not started that have run before.
 	Members func() (members []membership.Member, known bool)
+	// HasUsers reports whether the cluster requires authentication.
+	HasUsers func() bool
 	// HashKV returns the checksum of the history up to a revision, and the current revision. The revision 0 stands for the current one. The
 	// error is mvcc.ErrCompacted, mvcc.ErrFuture or an error of the engine.
 	HashKV func(revision int64) (hash mvcc.Hash, current int64, err error)

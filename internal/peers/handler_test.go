@@ -157,7 +157,7 @@ func TestClockDifference(t *testing.T) {
 // TestServeMembers compares the response with that of etcd 3.7.3. A member that has not applied its log does not tell its members.
 func TestServeMembers(t *testing.T) {
 	known, mux := true, http.NewServeMux()
-	RegisterHandlers(mux.Handle, HandlerConfig{ClusterID: 0xcdf818194e3a8c32, Logger: zap.NewNop(), Members: func() ([]membership.Member, bool) {
+	RegisterHandlers(mux.Handle, HandlerConfig{ClusterID: 0xcdf818194e3a8c32, Logger: zap.NewNop(), HasUsers: func() bool { return false }, Members: func() ([]membership.Member, bool) {
 		return []membership.Member{{ID: 0x8e9e05c52164694d, PeerURLs: []string{"http://a"}, Name: "n", ClientURLs: []string{"http://c"}}}, known
 	}})
 	do := func(method string) *httptest.ResponseRecorder {

@@ -31,6 +31,10 @@ const (
 	// so its list of members is complete. Members of etcd and of older versions do not send this header, and may respond before they have applied
 	// their log.
 	LogAppliedHeader = "X-Dolmen-Log-Applied"
+	// usersHeader is a header of the response at membersPath if the cluster requires authentication.
+	usersHeader = "X-Dolmen-Users"
+	// URLsHeader has the peer URLs of the member that sends a request, separated by commas.
+	URLsHeader = "X-PeerURLs"
 )
 
 // Versions asks the member at some URLs for its own version and for the version of its cluster.
@@ -76,6 +80,8 @@ type Cluster struct {
 	Members []membership.Member
 	// LogApplied says that the member has reported that it has applied its log, see LogAppliedHeader.
 	LogApplied bool
+	// HasUsers says that the cluster requires authentication. etcd and older versions do not tell.
+	HasUsers bool
 }
 
 // Members asks the member at a peer URL for its cluster. The error is ErrStarting or that of the request.
@@ -89,7 +95,7 @@ func (c *Client) Members(ctx context.Context, url string) (Cluster, error) {
 	case r.status != http.StatusOK:
 		return Cluster{}, r.statusError()
 	}
-	cluster := Cluster{LogApplied: r.header.Get(LogAppliedHeader) != ""}
+	cluster := Cluster{LogApplied: r.header.Get(LogAppliedHeader) != "", HasUsers: r.header.Get(usersHeader) != ""}
 	if err := json.Unmarshal(r.body, &cluster.Members); err != nil {
 		return Cluster{}, fmt.Errorf("read members from %.80q: %w", r.body, err)
 	}
@@ -131,6 +137,17 @@ func (c *Client) Candidate(ctx context.Context, url string, candidate any) (clus
 	return r.clusterID()
 }
 
+// Announce tells the machine at a peer URL that the member with the peer URLs own belongs to a
+// cluster. Only a machine that looks for its cluster takes notice. Often no machine is there, so
+// Announce reports no error.
+func (c *Client) Announce(ctx context.Context, url string, cluster uint64, own []string) {
+	q := get(CandidatePath)
+	q.header = http.Header{}
+	q.header.Set(ClusterHeader, types.ID(cluster).String())
+	q.header.Set(URLsHeader, strings.Join(own, ","))
+	_, _ = c.askURL(ctx, url, q)
+}
+
 // serveMembers answers the request of Client.Members.
 func (h handler) serveMembers(w http.ResponseWriter, _ *http.Request) {
 	w.Header().Set(ClusterHeader, types.ID(h.ClusterID).String())
@@ -140,6 +157,9 @@ func (h handler) serveMembers(w http.ResponseWriter, _ *http.Request) {
 		return
 	}
 	w.Header().Set(LogAppliedHeader, "true")
+	if h.HasUsers() {
+		w.Header().Set(usersHeader, "true")
+	}
 	h.writeJSON(w, members)
 }
 
@@ -149,7 +169,12 @@ const joinPath = "/dolmen/join"
 // maxPeerURL is the maximum length of a peer URL in such a request.
 const maxPeerURL = 4 << 10
 
-// Join asks the member at some URLs to add this machine to its cluster, with the peer URL own. The request does nothing if the cluster has it already.
+// ErrJoinNeedsAdmin says that a cluster with users does not add a machine at its own request,
+// because it has not verified a certificate of the machine.
+var ErrJoinNeedsAdmin = errors.New("the cluster has users, and has verified no peer certificate of this machine")
+
+// Join asks the member at some URLs to add this machine to its cluster, with the peer URL own. The
+// request does nothing if the cluster has it already. One of the errors is ErrJoinNeedsAdmin.
 func (c *Client) Join(ctx context.Context, urls []string, own string) error {
 	r, err := c.ask(ctx, urls, post(joinPath, "text/plain", []byte(own)))
 	switch {
@@ -157,6 +182,8 @@ func (c *Client) Join(ctx context.Context, urls []string, own string) error {
 		return err
 	case r.status == http.StatusNotFound:
 		return errors.New("it runs etcd; add this machine with `etcdctl member add NAME --learner --peer-urls=" + own + "`")
+	case strings.Contains(string(r.body), rpctypes.ErrorDesc(rpctypes.ErrGRPCUserEmpty)):
+		return ErrJoinNeedsAdmin
 	case r.status != http.StatusOK:
 		return r.statusError()
 	}

@@ -8,7 +8,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -20,7 +19,6 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
@@ -43,6 +41,7 @@ func newFounders(t *testing.T, n int) *fleet {
 // TestJoinFounds: three machines with the same --join and --expect found a cluster, also if they have the same name and one of them was stopped while
 // it waited. Later they restart with the same flags.
 func TestJoinFounds(t *testing.T) {
+	t.Parallel() // it waits most of the time
 	f := newFounders(t, 3)
 	f.cfgs[1].Name = f.cfgs[0].Name
 	core, lines := observer.New(zapcore.InfoLevel)
@@ -102,35 +101,18 @@ func TestJoinLater(t *testing.T) {
 	// A machine that has lost its data says how to replace the member.
 	f.crash(2)
 	f.cfgs[2].DataDir = t.TempDir()
-	requireWaits(t, f.cfgs[2], "`dolmen cluster replace m2 --endpoints=http://")
-}
-
-// requireWaits checks that a machine finds no cluster, and that the reason in its log contains a text.
-func requireWaits(t *testing.T, cfg *config.Config, reason string) {
-	t.Helper()
-	core, lines := observer.New(zapcore.InfoLevel)
-	ctx, cancel := context.WithCancel(t.Context())
-	stopped := make(chan error, 1)
-	go func() {
-		_, err := Open(ctx, cfg, zap.New(core))
-		stopped <- err
-	}()
-	require.Eventually(t, func() bool {
-		waits := lines.FilterMessageSnippet("belongs to no cluster yet").All()
-		return len(waits) > 0 && strings.Contains(waits[len(waits)-1].ContextMap()["for"].(string), reason)
-	}, fleetPatience, 10*time.Millisecond)
-	cancel()
-	require.ErrorIs(t, <-stopped, context.Canceled)
+	f.seek(2).awaitReason("`dolmen cluster replace m2 --endpoints=http://")
 }
 
 // TestJoinWithBackup: machines without data do not found a cluster if there is a backup. Their logs have the command that restores it.
 func TestJoinWithBackup(t *testing.T) {
+	t.Parallel() // it waits most of the time
 	f := newFounders(t, 1)
 	dir := t.TempDir()
 	f.cfgs[0].Backup.To = "file://" + dir
 	require.NoError(t, os.MkdirAll(filepath.Join(dir, "lines", "20261219t090012z-9f3a1c02"), 0o755))
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "lines", "20261219t090012z-9f3a1c02", "x"), nil, 0o600))
-	requireWaits(t, f.cfgs[0], "dolmen snapshot restore file://"+dir+" --at latest --data-dir "+f.cfgs[0].DataDir+" --name m0 --initial-cluster m0=http://127.0.0.1")
+	f.seek(0).awaitReason("dolmen snapshot restore file://" + dir + " --at latest --data-dir " + f.cfgs[0].DataDir + " --name m0 --initial-cluster m0=http://127.0.0.1")
 }
 
 // TestMayVote: a learner gets a vote if the cluster is better off with it.
@@ -174,14 +156,29 @@ func TestJoinWithUsers(t *testing.T) {
 	f.open(2)
 	f.awaitReady(2)
 	require.Eventually(t, func() bool { return countLearners(f.members[0].appliedMembers()) == 0 }, fleetPatience, 10*time.Millisecond)
+}
 
-	f = newFounders(t, 1) // its members have no certificates
-	f.open(0)
-	f.awaitReady(0)
+// TestJoinWithUsersWithoutCertificates: the logs have the commands with which an administrator adds
+// and promotes a machine.
+func TestJoinWithUsersWithoutCertificates(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	f := newGrownFleet(t, 1, 1)
 	secure(t, f.members[0])
-	client := peers.NewClient(zap.NewNop(), testPatience, nil)
-	defer client.CloseIdleConnections()
-	require.ErrorContains(t, client.Join(t.Context(), []string{f.cfgs[0].Join[0].String()}, "http://127.0.0.1:1"), "user name is empty")
+	access := " --endpoints=" + f.members[0].appliedMembers()[0].ClientURLs[0] + " --user=root`"
+	for i := 1; i <= 2; i++ {
+		cfg := f.configure(config.EngineMemory)
+		cfg.InitialCluster, cfg.Join = "", f.cfgs[0].Join
+	}
+
+	s, own := f.seek(1), f.cfgs[1].AdvertisePeerURLs[0].String()
+	s.awaitReason("`dolmen ctl member add m1 --learner --peer-urls=" + own + access)
+	_, err := f.members[0].operator.Reconfigure(t.Context(), addition(membership.AddLearnerNode, 7, own))
+	require.NoError(t, err)
+	s.awaitMember()
+
+	f.seek(2) // with a third machine in sight, the second one wants its vote
+	promote := zap.String("advice", "run `dolmen ctl member promote 7"+access)
+	require.Eventually(t, func() bool { return f.lines[1].FilterField(promote).Len() > 0 }, fleetPatience, 10*time.Millisecond)
 }
 
 // growingName is DNS in which a name has three addresses, but shows only two of them at first.
@@ -200,6 +197,7 @@ func (n *growingName) LookupNetIP(context.Context, string, string) ([]netip.Addr
 
 // TestJoinByName: three machines found one cluster, although their common name shows only a part of them to each at first.
 func TestJoinByName(t *testing.T) {
+	t.Parallel() // it waits most of the time
 	f := newFounders(t, 3)
 	port := f.cfgs[0].ListenPeerURLs[0].Port()
 	for i, cfg := range f.cfgs {

@@ -256,6 +256,9 @@ func (m *Member) bootstrap(ctx context.Context, client *peers.Client, applied st
 			return from, err
 		}
 	}
+	if err := starter.CheckAlone(ctx, m.eng, from); err != nil {
+		return from, err
+	}
 	if m.forced, err = starter.ForceOnce(ctx, m.eng, &from); err != nil {
 		return from, err
 	}
@@ -357,6 +360,9 @@ func (m *Member) startParts() {
 	if m.cfg.ReplaceAfter > 0 {
 		r := &member.Replacer{Operator: m.operator, After: m.cfg.ReplaceAfter, NeedsSnapshot: m.network.sender.NeedsSnapshot}
 		m.startPart(&m.background, "replacement", r.Run)
+	}
+	if len(m.cfg.Join) > 0 {
+		m.startPart(&m.background, "calls to absent machines", m.callAbsent)
 	}
 	if m.candidate.Joins {
 		m.startPart(&m.background, "promotion", m.requestVote)

@@ -22,6 +22,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
@@ -234,7 +235,7 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 		AwaitCommitted: m.AwaitCommitted, Renew: m.renewForMember, TimeToLive: m.lessor.TimeToLiveLocally,
 		Downgrading: m.isDowngrading, JoinProgress: m.joinProgress, Candidate: m.candidate,
 		BackupReport: func() any { return m.archiving.report() }, ReceiveDiskReport: m.disks.Receive,
-		Promote: services.Promote, ErrorText: etcdapi.ErrorText,
+		HasUsers: m.hasUsers, Promote: services.Promote, ErrorText: etcdapi.ErrorText,
 		Join: func(ctx context.Context, isVerified bool, peerURL string) error {
 			m.lastJoinRequest.Store(time.Now().UnixNano())
 			if countLearners(m.appliedMembers()) >= m.cfg.MaxLearners { // machines ask every second, and each refusal would be in the raft log
@@ -280,6 +281,21 @@ func (m *Member) appliedMembers() []membership.Member {
 	v := m.state.AcquireView()
 	defer v.Release()
 	return v.Members.Members()
+}
+
+// hasUsers reports whether the cluster requires authentication.
+func (m *Member) hasUsers() bool {
+	v := m.state.AcquireView()
+	defer v.Release()
+	return v.Auth.Enabled()
+}
+
+// callAbsent runs start.Starter.CallAbsent.
+func (m *Member) callAbsent(ctx context.Context) error {
+	// Its own client does not count the answers of other clusters as mismatches.
+	client := peers.NewClient(m.lg, m.requestTimeout, m.frontend.PeerTLS)
+	start.Starter{Config: m.cfg, Client: client, Resolver: m.resolver}.CallAbsent(ctx, m.id.Cluster, m.appliedMembers)
+	return nil
 }
 
 // hashKV returns the checksum of the history up to a revision, and the current revision.

@@ -9,12 +9,14 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/membershippb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/etcd/api/v3/version"
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -170,7 +172,7 @@ func (m *Member) requestVote(ctx context.Context) error {
 			_, err := m.operator.PromoteByLeader(ctx, m.id.Member, auth.ForwardedCaller{User: auth.RootUser})
 			if err != nil && ctx.Err() == nil && err.Error() != logged {
 				logged = err.Error()
-				m.lg.Info("the leader has not promoted this learner yet; asking again", zap.Error(err))
+				m.logRefusedVote(err, members)
 			}
 		}
 		select {
@@ -180,6 +182,19 @@ func (m *Member) requestVote(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// logRefusedVote logs why the leader has not promoted this member.
+func (m *Member) logRefusedVote(err error, members []membership.Member) {
+	if !errors.Is(err, rpctypes.ErrGRPCUserEmpty) {
+		m.lg.Info("the leader has not promoted this learner yet; asking again", zap.Error(err))
+		return
+	}
+	voter := members[slices.IndexFunc(members, func(other membership.Member) bool { return !other.IsLearner })]
+	promote := start.Contact{Member: voter, HasUsers: true}.
+		Command(m.cfg, "ctl", "member", "promote", types.ID(m.id.Member).String())
+	m.lg.Warn("this learner has no peer certificate, so only an administrator can give it a vote",
+		zap.String("advice", "run "+promote))
 }
 
 // mayVote reports whether the cluster is better off if this learner gets a vote now. An even number of voters survives no more losses than one voter less.

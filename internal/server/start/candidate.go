@@ -24,8 +24,10 @@ import (
 // Machines may have different --join flags for a while, because an operator changes them one after the other. Two proposals cannot both be committed as
 // long as their lists have a common machine.
 //
-// There is no second cluster: a member of the first one either says that it belongs to a cluster, or does not answer. In both cases no other machine of
-// --join founds one. Machines that have all lost their disks look like new ones, so they look for a backup first.
+// There is no second cluster: a member of the first one either says that it belongs to a cluster,
+// or does not answer. In both cases no other machine of --join founds one. Machines that have all
+// lost their disks look like new ones, so they first listen for calls of other members (see
+// callers.go), and look for a backup.
 type Candidate struct {
 	// ID is random. A machine that has lost its disk gets another one.
 	ID   uint64 `json:"id"`
@@ -41,6 +43,8 @@ type Candidate struct {
 	Place Place `json:"place,omitzero"`
 	// Joins says that this machine has asked a running cluster to add it. It then also asks for its vote.
 	Joins bool `json:"joins,omitempty"`
+	// Callers are the members that have called this machine. It founds no cluster while it has any.
+	Callers []Caller `json:"callers,omitempty"`
 }
 
 // Proposal describes a new cluster.
@@ -80,6 +84,9 @@ type View struct {
 	Varies bool
 	// Answers has the present answers by address.
 	Answers map[string]Answer
+	// Listening says that a member of an existing cluster may still call, so that the candidate must
+	// not agree to a new one yet.
+	Listening bool
 }
 
 // Outlook says what a candidate does next, unless its proposal is committed.
@@ -125,9 +132,10 @@ func (p *Proposal) hasMachines(machines []Founder) bool {
 // holds reports whether the machine has made or adopted the proposal p.
 func (c Candidate) holds(p *Proposal) bool { return c.Proposal != nil && c.Proposal.Token == p.Token }
 
-// Addresses returns the addresses whose answers Step needs: those of --join and those of the proposal.
+// Addresses returns the addresses whose answers Step needs: those of --join, of the callers and of
+// the proposal.
 func (c Candidate) Addresses(join []string) []string {
-	all := slices.Clone(join)
+	all := slices.Concat(join, c.callerURLs())
 	if c.Proposal != nil {
 		for _, m := range c.Proposal.machines() {
 			all = append(all, m.URL)
@@ -135,6 +143,13 @@ func (c Candidate) Addresses(join []string) []string {
 	}
 	slices.Sort(all)
 	return slices.Compact(all)
+}
+
+func (c Candidate) callerURLs() (urls []string) {
+	for _, caller := range c.Callers {
+		urls = append(urls, caller.URL)
+	}
+	return urls
 }
 
 // Step returns the next state of the machine. newToken returns a random text. The caller must make the next state durable before it reports it to other
@@ -147,22 +162,23 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 	if c.Proposal != nil {
 		return c, Outlook{Wait: c.explainOpenProposal(answers)}
 	}
-	member := ""
-	for _, url := range join {
-		switch cluster := answers[url].Cluster; {
-		case cluster == 0:
-		case member == "":
-			member = url
-		case cluster != answers[member].Cluster:
-			return c, Outlook{Wait: "a --join with members of one cluster: " + member + " and " + url + " belong to different ones"}
+
+	// The operator has chosen the machines of --join, so their cluster comes before that of a caller.
+	for _, addresses := range [][]string{join, c.callerURLs()} {
+		if outlook, found := findMember(addresses, answers); found {
+			return c, outlook
 		}
 	}
-	if member != "" {
-		return c, Outlook{Join: member}
+	if len(c.Callers) > 0 {
+		return c, Outlook{Wait: explainSilentCaller(c.Callers[0])}
 	}
+
 	machines, wait := c.findMachines(v)
 	if wait != "" {
 		return c, Outlook{Wait: wait}
+	}
+	if v.Listening {
+		return c, Outlook{Wait: "a few seconds, in which members of an existing cluster can call it"}
 	}
 	first, founders := machines[0], machines[:c.Expect]
 	if first.ID != c.ID {
@@ -186,6 +202,24 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 	return c, Outlook{Founders: founders, Wait: c.explainOpenProposal(answers)}
 }
 
+// findMember returns the outlook for a candidate if a machine at one of the addresses belongs to a
+// cluster. found is false if none does.
+func findMember(addresses []string, answers map[string]Answer) (outlook Outlook, found bool) {
+	member := ""
+	for _, url := range addresses {
+		switch cluster := answers[url].Cluster; {
+		case cluster == 0:
+		case member == "":
+			member = url
+		case cluster != answers[member].Cluster:
+			return Outlook{
+				Wait: "a --join with members of one cluster: " + member + " and " + url + " belong to different ones",
+			}, true
+		}
+	}
+	return Outlook{Join: member}, member != ""
+}
+
 // learnOutcome commits or drops the proposal of c if its outcome is known.
 func (c Candidate) learnOutcome(v View) Candidate {
 	p := c.Proposal
@@ -198,7 +232,7 @@ func (c Candidate) learnOutcome(v View) Candidate {
 	if p.Proposer == c.ID {
 		return c.decide(v)
 	}
-	for _, url := range v.Join {
+	for _, url := range slices.Concat(v.Join, c.callerURLs()) {
 		if v.Answers[url].Cluster != 0 {
 			c.Proposal = nil // this machine joins that cluster
 			return c

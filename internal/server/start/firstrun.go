@@ -295,7 +295,7 @@ func mayBeCalled(cfg *config.Config, self membership.Member) bool {
 // checkCallers listens at the peer URLs for a moment, before this member founds a cluster of one member. If members of another cluster try to connect,
 // this member belongs to their cluster and must not found its own. The error is ErrAlreadyMember then.
 func (n Starter) checkCallers(ctx context.Context, t intent) error {
-	if !mayBeCalled(n.Config, t.Self) {
+	if len(n.Config.Join) > 0 || !mayBeCalled(n.Config, t.Self) { // with --join, gather has listened
 		return nil
 	}
 	for range callerRounds {
@@ -353,12 +353,18 @@ func readCaller(conn net.Conn) (running runningCluster, isMember bool) {
 		return running, false
 	}
 	_, _ = fmt.Fprint(conn, "HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
+	return parseCaller(r)
+}
+
+// parseCaller returns what the headers of a request tell about the cluster of its sender. isMember
+// is false if the sender belongs to none.
+func parseCaller(r *http.Request) (running runningCluster, isMember bool) {
 	cluster, err := types.IDFromString(r.Header.Get(peers.ClusterHeader))
 	if err != nil {
 		return running, false
 	}
 	caller, _ := types.IDFromString(r.Header.Get("X-Server-From")) // 0 without such a header
 	calledAs, _ := types.IDFromString(r.Header.Get("X-Raft-To"))
-	from := membership.Member{ID: uint64(caller), PeerURLs: strings.Split(r.Header.Get("X-PeerURLs"), ",")}
+	from := membership.Member{ID: uint64(caller), PeerURLs: strings.Split(r.Header.Get(peers.URLsHeader), ",")}
 	return runningCluster{id: uint64(cluster), members: []membership.Member{from}, isCaller: true, calledAs: uint64(calledAs)}, true
 }

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"net"
 	"net/http"
@@ -41,7 +42,9 @@ type gathering struct {
 	Starter
 	candidate Candidate
 	shown     atomic.Pointer[Candidate] // what other machines read: the candidate as it is on the disk
-	waits     string                    // the last logged reason to wait
+	cluster   uint64                    // the cluster that other machines are told; 0 except in CheckAlone
+	calls     callLog
+	waits     string // the last logged reason to wait
 	logged    time.Time
 }
 
@@ -76,6 +79,7 @@ func (n Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 	if err := g.save(next); err != nil {
 		return config.InitialCluster{}, err
 	}
+	g.calls.ignored, g.calls.quietSince = n.Config.IgnoreCluster, time.Now()
 	stop := g.serve()
 	found, err := g.run(ctx)
 	return found, errors.Join(err, stop())
@@ -96,8 +100,14 @@ func (g *gathering) save(next Candidate) error {
 // run asks the other machines for their states until the cluster is found.
 func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 	for interval := askInterval; ; {
-		v := g.look(ctx)
-		next, outlook := g.candidate.Step(v, newToken)
+		var v View
+		var failures map[string]error
+		v.Join, v.Varies = g.joinAddresses(ctx)
+		v.Answers, failures = g.askMachines(ctx, g.candidate.Addresses(v.Join))
+
+		next := g.candidate
+		next.Callers, v.Listening = g.calls.drain(next.Callers, v.Answers)
+		next, outlook := next.Step(v, newToken)
 		if err := ctx.Err(); err != nil { // the answers are incomplete
 			return config.InitialCluster{}, err
 		}
@@ -124,7 +134,11 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 			}
 			outlook.Wait, interval = wait, joinInterval
 		}
-		g.logWait(outlook.Wait)
+		var cause error
+		if outlook.Join == "" {
+			outlook.Wait, cause = explainFailures(outlook.Wait, failures)
+		}
+		g.logWait(outlook.Wait, cause)
 		if err := sleep(ctx, interval); err != nil {
 			return config.InitialCluster{}, err
 		}
@@ -212,8 +226,7 @@ func (g *gathering) joinRunning(ctx context.Context, address, own string) (found
 			continue
 		}
 		if m.HasRun() {
-			return found, fmt.Sprintf("`%s`: member %s had data at %s, which this machine lacks. If it has the data elsewhere, "+
-				"correct --data-dir", replaceCommand(m, running.members, address), types.ID(m.ID), own), nil
+			return found, g.explainLostMember(ctx, running, m, own), nil
 		}
 		if err := g.checkVersions(ctx, running.members, m.ID); err != nil { // a new cluster decides its version soon
 			return found, err.Error(), nil
@@ -230,31 +243,68 @@ func (g *gathering) joinRunning(ctx context.Context, address, own string) (found
 	}
 	isNamesake := func(m membership.Member) bool { return m.Name == g.Config.Name }
 	if lost := g.findSilent(ctx, running.members, isNamesake); lost != nil {
-		return found, fmt.Sprintf("%s at %s, which has the same name and does not answer. If this machine takes its place, run `%s --address=%s`, "+
-			"and otherwise start this one with another --name", lost.Name, strings.Join(lost.PeerURLs, ","), replaceCommand(*lost, running.members, address), own), nil
+		return found, fmt.Sprintf("%s at %s, which has the same name and does not answer. If this machine takes its "+
+			"place, run %s, and otherwise start this one with another --name",
+			lost.Name, strings.Join(lost.OriginalPeerURLs(), ","), g.replaceCommand(running, *lost, own)), nil
 	}
 	if u, err := url.Parse(address); err != nil || !g.Config.PeerTLS.HasCertificate() && !g.Config.Insecure && !config.IsLoopback(u.Hostname()) {
 		return found, "", cmp.Or(err, fmt.Errorf("%s belongs to a cluster, which this machine may join only with a certificate: give it --peer-cert-file, "+
-			"--peer-key-file and --peer-trusted-ca-file, or --insecure if nobody else can reach the network of the members", address))
+			"--peer-key-file and --peer-trusted-ca-file, or --insecure if nobody else can reach the network of the members%s",
+			address, g.ignoreAdvice(running)))
 	}
 	next := g.candidate
 	next.Joins = true
 	if err := g.save(next); err != nil {
 		return found, "", err
 	}
-	return found, g.askForPlace(ctx, address, own, running.members), nil
+	return found, g.askForPlace(ctx, running, own), nil
 }
 
-// replaceCommand returns the command that replaces a lost member. It connects to the member with the peer URL address, because this machine serves no
-// clients yet.
-func replaceCommand(lost membership.Member, members []membership.Member, address string) string {
-	command := "dolmen cluster replace " + cmp.Or(lost.Name, types.ID(lost.ID).String())
-	for _, m := range members {
-		if slices.Contains(m.PeerURLs, address) && len(m.ClientURLs) > 0 {
-			command += " --endpoints=" + m.ClientURLs[0]
+// ignoreAdvice returns the end of a message that says how to found a cluster instead of joining the
+// running one. It is empty unless only calls have led to that cluster.
+func (g *gathering) ignoreAdvice(running runningCluster) string {
+	isListed := slices.Contains(types.URLs(g.Config.Join).StringSlice(), running.url)
+	if g.candidate.Expect == 0 || isListed || !slices.Contains(g.candidate.callerURLs(), running.url) {
+		return ""
+	}
+	return ". To found a second cluster instead, add --ignore-cluster=" + types.ID(running.id).String()
+}
+
+// explainLostMember says how this machine returns to the cluster in which it was the member lost.
+// own is the peer URL of this machine.
+func (g *gathering) explainLostMember(
+	ctx context.Context, running runningCluster, lost membership.Member, own string,
+) string {
+	cause := fmt.Sprintf("member %s had data at %s, which this machine lacks. If it has the data elsewhere, "+
+		"correct --data-dir%s", types.ID(lost.ID), own, g.ignoreAdvice(running))
+
+	voters, answering := 0, 0
+	for _, m := range running.members {
+		if m.IsLearner {
+			continue
+		}
+		voters++
+		m.PeerURLs = m.OriginalPeerURLs()
+		if other, err := g.askMember(ctx, m); err == nil && other.id == running.id {
+			answering++
 		}
 	}
-	return command
+	if 2*answering <= voters { // no member can be replaced
+		return fmt.Sprintf("a majority of its cluster: %d of %d voters answer. Start the others. If their data is "+
+			"lost, %s says how to go on with --force-new-cluster. Also, %s",
+			answering, voters, running.contact(lost.ID).Command(g.Config, "status"), cause)
+	}
+	return g.replaceCommand(running, lost, own) + ": " + cause
+}
+
+// replaceCommand returns the command that replaces a lost member by this machine, which has the
+// peer URL own. It connects to another member, because this machine serves no clients yet.
+func (g *gathering) replaceCommand(running runningCluster, lost membership.Member, own string) string {
+	words := []string{"cluster", "replace", cmp.Or(lost.Name, types.ID(lost.ID).String())}
+	if !slices.Contains(lost.PeerURLs, own) {
+		words = append(words, "--address="+own)
+	}
+	return running.contact(lost.ID).Command(g.Config, words...)
 }
 
 // findSilent returns the first member that fits and does not answer, nil if there is none.
@@ -272,22 +322,33 @@ func (g *gathering) findSilent(ctx context.Context, members []membership.Member,
 
 // askForPlace asks the cluster to add this machine as a learner, and returns for what it waits. If the cluster has enough learners, they get the request
 // too, because they may wait for another machine before they ask for their votes.
-func (g *gathering) askForPlace(ctx context.Context, address, own string, members []membership.Member) (wait string) {
+func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own string) (wait string) {
 	client := g.Client.WithTimeout(joinTimeout)
-	err := client.Join(ctx, []string{address}, own)
+	err := client.Join(ctx, []string{running.url}, own)
 	if err == nil {
-		return address + " to add this machine"
+		return running.url + " to add this machine"
 	}
-	wait = fmt.Sprintf("%s to add it: %v", address, err)
-	if lost := g.findSilent(ctx, members, func(m membership.Member) bool { return !m.IsLearner }); lost != nil {
-		wait += fmt.Sprintf(". If this machine takes the place of %s, which does not answer, run `%s --address=%s`",
-			describeMember(*lost), replaceCommand(*lost, members, address), own)
+
+	wait = fmt.Sprintf("%s to add it: %v", running.url, err)
+	if errors.Is(err, peers.ErrJoinNeedsAdmin) {
+		running.hasUsers = true // older versions tell it only in this way
+		add := running.contact(0).Command(g.Config, "ctl", "member", "add", g.Config.Name, "--learner", "--peer-urls="+own)
+		wait = fmt.Sprintf("an administrator to add it, because %v: run %s", err, add)
 	}
-	for _, m := range members {
-		if m.IsLearner {
-			_ = client.Join(ctx, m.PeerURLs, own) // the next attempt shows whether it has helped
-			wait = fmt.Sprintf("its turn to join, after %s. If that is lost, run `dolmen ctl member remove %s`", describeMember(m), types.ID(m.ID))
+	lost := g.findSilent(ctx, running.members, func(m membership.Member) bool { return !m.IsLearner })
+	if lost != nil {
+		wait += fmt.Sprintf(". If this machine takes the place of %s, which does not answer, run %s",
+			lost.Label(), g.replaceCommand(running, *lost, own))
+	}
+
+	for _, m := range running.members {
+		// A learner that has never run only keeps the place of the lost member, and gives way.
+		if !m.IsLearner || lost != nil && lost.IsBeingReplaced() && !m.HasRun() {
+			continue
 		}
+		_ = client.Join(ctx, m.PeerURLs, own) // the next attempt shows whether it has helped
+		wait = fmt.Sprintf("its turn to join, after %s. If that is lost, run %s", describeMember(m),
+			running.contact(m.ID).Command(g.Config, "ctl", "member", "remove", types.ID(m.ID).String()))
 	}
 	return wait
 }
@@ -316,41 +377,67 @@ func (g *gathering) explainBackup(founders []Founder) string {
 		g.Config.Backup.To, g.Config.DataDir, g.Config.Backup.To, g.Config.DataDir, own.Name, strings.Join(cluster, ","), own.URL)
 }
 
-// look asks the machines of --join, and those of an open proposal, for their states.
-func (g *gathering) look(ctx context.Context) View {
-	v := View{Answers: map[string]Answer{}}
-	for _, u := range g.Config.Join {
-		machines := g.resolveMachines(ctx, u.Hostname())
+// joinAddresses returns the sorted addresses of --join. varies says that a name has several.
+func (n Starter) joinAddresses(ctx context.Context) (addresses []string, varies bool) {
+	for _, u := range n.Config.Join {
+		machines := n.resolveMachines(ctx, u.Hostname())
 		if len(machines) < 2 {
-			v.Join = append(v.Join, u.String()) // with its name, because that is in its certificate
+			addresses = append(addresses, u.String()) // with its name, because that is in its certificate
 			continue
 		}
-		v.Varies = true
+		varies = true
 		for _, ip := range machines {
 			u.Host = net.JoinHostPort(ip.String(), u.Port())
-			v.Join = append(v.Join, u.String())
+			addresses = append(addresses, u.String())
 		}
 	}
-	slices.Sort(v.Join)
-	v.Join = slices.Compact(v.Join)
-	client := g.Client.WithTimeout(newClusterTimeout)
+	slices.Sort(addresses)
+	return slices.Compact(addresses), varies
+}
+
+// askMachines asks machines for their states. Each address is in one of the two results.
+func (n Starter) askMachines(
+	ctx context.Context, addresses []string,
+) (answers map[string]Answer, failures map[string]error) {
+	answers, failures = map[string]Answer{}, map[string]error{}
+	client := n.Client.WithTimeout(newClusterTimeout)
 	var mu sync.Mutex
 	var asked sync.WaitGroup
-	for _, address := range g.candidate.Addresses(v.Join) {
+	for _, address := range addresses {
 		asked.Go(func() {
 			var a Answer
 			var err error
-			if a.Cluster, err = client.Candidate(ctx, address, &a.Candidate); err != nil {
-				g.Logger.Debug("a machine of --join does not answer", zap.String("address", address), zap.Error(err))
-				return
-			}
+			a.Cluster, err = client.Candidate(ctx, address, &a.Candidate)
+
 			mu.Lock()
 			defer mu.Unlock()
-			v.Answers[address] = a
+			if err != nil {
+				n.Logger.Debug("a machine of --join does not answer", zap.String("address", address), zap.Error(err))
+				failures[address] = err
+				return
+			}
+			answers[address] = a
 		})
 	}
 	asked.Wait()
-	return v
+	return answers, failures
+}
+
+// explainFailures returns for what a machine waits, and the error behind that, if any. That is wait,
+// unless another machine accepts connections but cannot be asked. Its port is open then, and the
+// settings for TLS do not fit.
+func explainFailures(wait string, failures map[string]error) (string, error) {
+	for _, address := range slices.Sorted(maps.Keys(failures)) {
+		err := failures[address]
+		var op *net.OpError
+		if errors.As(err, &op) && op.Op == "dial" || errors.Is(err, context.DeadlineExceeded) {
+			continue
+		}
+		return address + ", which accepts connections, but the request fails. Either all machines or none need " +
+			"--peer-cert-file, with a certificate that has the machine's address and is signed by the authority in " +
+			"--peer-trusted-ca-file of the others", err
+	}
+	return wait, nil
 }
 
 // resolveMachines returns the addresses of the machines that have a name. If there are addresses of IPv4, it returns only these, because a machine can
@@ -376,13 +463,14 @@ func (n Starter) resolveMachines(ctx context.Context, host string) []netip.Addr 
 	return all
 }
 
-// logWait logs for what this machine waits, if that has changed or was logged long ago.
-func (g *gathering) logWait(why string) {
+// logWait logs for what this machine waits, if that has changed or was logged long ago. cause may be
+// nil. It does not count as a change, because its text can have ports and times.
+func (g *gathering) logWait(why string, cause error) {
 	if why == g.waits && time.Since(g.logged) < waitLogInterval {
 		return
 	}
 	g.waits, g.logged = why, time.Now()
-	g.Logger.Info("this machine belongs to no cluster yet, and waits", zap.String("for", why))
+	g.Logger.Info("this machine belongs to no cluster yet, and waits", zap.String("for", why), zap.Error(cause))
 }
 
 // serve answers the questions of other machines on the peer listeners. The returned function ends that, and leaves the listeners open for the member.
@@ -408,9 +496,13 @@ func (g *gathering) serve() (stop func() error) {
 
 // answer responds with the state of this machine. All other requests are those of members, which try again later.
 func (g *gathering) answer(w http.ResponseWriter, r *http.Request) {
+	g.calls.record(r)
 	if r.URL.Path != peers.CandidatePath {
 		http.Error(w, "this machine looks for its cluster; try again", http.StatusServiceUnavailable)
 		return
+	}
+	if g.cluster != 0 {
+		w.Header().Set(peers.ClusterHeader, types.ID(g.cluster).String())
 	}
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(g.shown.Load()) // the other machine may be gone

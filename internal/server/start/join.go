@@ -194,6 +194,8 @@ type runningCluster struct {
 	members []membership.Member
 	// logApplied says that the other member has reported that it has applied its log.
 	logApplied bool
+	// hasUsers says that the cluster is known to require authentication.
+	hasUsers bool
 	// listComplete says that members can be trusted, because the other member has probably applied its log.
 	listComplete bool
 	// isCaller says that the other member has tried to connect to this one, which it knows as the member calledAs. Then members has only the caller.
@@ -206,7 +208,9 @@ func (n Starter) askCluster(ctx context.Context, url string, timeout time.Durati
 	c, err := n.Client.WithTimeout(timeout).Members(ctx, url)
 	// A member that knows of a member that has run has applied enough of its log.
 	listComplete := c.LogApplied || slices.ContainsFunc(c.Members, membership.Member.HasRun)
-	return runningCluster{url: url, id: c.ID, members: c.Members, logApplied: c.LogApplied, listComplete: listComplete}, err
+	return runningCluster{
+		url: url, id: c.ID, members: c.Members, logApplied: c.LogApplied, hasUsers: c.HasUsers, listComplete: listComplete,
+	}, err
 }
 
 // describeMember formats the ID, name and URLs of a member for an error.
@@ -281,6 +285,11 @@ func (f runningCluster) member(id uint64) (membership.Member, bool) {
 func (n Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 	if learners := (runningCluster{members: v.Members()}).learners(); learners > n.Config.MaxLearners {
 		return tooManyLearnersError(learners, n.Config.MaxLearners)
+	}
+	if founders := max(len(n.Config.Join), int(n.Config.Expect)); n.Config.Expect > 0 && 2*founders < len(v.Members()) &&
+		n.Config.InitialClusterState == config.ClusterNew {
+		n.Logger.Warn("the cluster has outgrown --join: if these machines lose their disks while no other member " +
+			"reaches them, they found a second cluster; list all members in --join, and remove --expect")
 	}
 	self, known := v.Member(id)
 	advertised := sortedURLs(types.URLs(n.Config.AdvertisePeerURLs).StringSlice())

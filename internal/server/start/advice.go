@@ -1,0 +1,76 @@
+package start
+
+import (
+	"cmp"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// Contact is a member to which an operator can send a command.
+type Contact struct {
+	Member membership.Member
+	// HasUsers says that the cluster requires authentication.
+	HasUsers bool
+}
+
+// Command returns a command of dolmen for the log, between backticks. It has the flags with which it
+// reaches the contact from the machine of the member that cfg describes.
+func (c Contact) Command(cfg *config.Config, words ...string) string {
+	words = slices.Concat([]string{"dolmen"}, words)
+	if len(c.Member.ClientURLs) > 0 {
+		endpoint := c.Member.ClientURLs[0]
+		words = append(words, "--endpoints="+endpoint)
+		if strings.HasPrefix(endpoint, "https:") {
+			words = append(words, clientTLSFlags(cfg)...)
+		}
+	}
+	if c.HasUsers {
+		words = append(words, "--user=root")
+	}
+	return "`" + telemetry.ShellLine(words...) + "`"
+}
+
+// clientTLSFlags returns the flags with which a tool uses the certificates of this member. It
+// assumes that the other members have the same authority, and the same rules for clients.
+func clientTLSFlags(cfg *config.Config) (flags []string) {
+	own := cfg.ClientTLS
+	switch authority := cmp.Or(own.TrustedCAFile, cfg.PeerTLS.TrustedCAFile); {
+	case own.AutoTLS && !own.HasCertificate():
+		flags = append(flags, "--insecure-skip-tls-verify")
+	case authority != "":
+		flags = append(flags, "--cacert="+absolute(authority))
+	}
+
+	if own.HasCertificate() && (own.ClientCertAuth || own.TrustedCAFile != "") {
+		flags = append(flags,
+			"--cert="+absolute(cmp.Or(own.ClientCertFile, own.CertFile)),
+			"--key="+absolute(cmp.Or(own.ClientKeyFile, own.KeyFile)))
+	}
+	return flags
+}
+
+// absolute returns a path that does not depend on the operator's working directory, if possible.
+func absolute(path string) string {
+	if full, err := filepath.Abs(path); err == nil {
+		return full
+	}
+	return path
+}
+
+// contact returns the member that has told about the cluster. If the cluster knows it by another
+// URL, or if it is a learner, which accepts no commands, contact returns a voter other than absent.
+func (f runningCluster) contact(absent uint64) Contact {
+	m, found := memberAt(f.members, f.url)
+	if !found || m.IsLearner {
+		isUsable := func(m membership.Member) bool { return m.ID != absent && !m.IsLearner && m.HasRun() }
+		if i := slices.IndexFunc(f.members, isUsable); i >= 0 {
+			m = f.members[i]
+		}
+	}
+	return Contact{Member: m, HasUsers: f.hasUsers}
+}

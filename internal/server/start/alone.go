@@ -1,0 +1,149 @@
+package start
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+
+	"go.etcd.io/etcd/client/pkg/v3/types"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/wal"
+)
+
+// CheckAlone returns datadir.ErrMismatch if the data belongs to a cluster of one member, but the
+// flags show that the operator takes the member for a part of another cluster. The usual cause is
+// a first start without settings. Each such machine would serve a cluster of its own.
+//
+// A cluster that ever had another member passes: it was shrunk or forced, and has kept its flags.
+func (n Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result) error {
+	listed := n.listedMembers()
+	if !from.Reopened || from.FirstRun != nil || len(n.Config.Join) == 0 && len(listed) < 2 {
+		return nil
+	}
+	self, alone, err := n.findLoneMember(eng, from)
+	if err != nil || !alone {
+		return err
+	}
+	unplanned, err := n.isUnplanned()
+	if err != nil {
+		return err
+	}
+
+	isListed := slices.ContainsFunc(self.PeerURLs, func(u string) bool {
+		return slices.Contains(slices.Concat(listed, types.URLs(n.Config.Join).StringSlice()), u)
+	})
+	flag, override := "--join", "start it without --join and --expect"
+	if len(n.Config.Join) == 0 {
+		flag, override = "--initial-cluster", "start it without --initial-cluster"
+	}
+	switch {
+	case unplanned && n.Config.Expect > 1:
+		return n.explainAlone(fmt.Sprintf("--expect=%d asks for a larger one", n.Config.Expect),
+			"start it with --expect=1")
+	case unplanned && len(n.Config.Join) == 0 && !isListed:
+		return n.explainAlone("--initial-cluster describes another one", override)
+	}
+
+	other, foundSelf, err := n.findOtherCluster(ctx, from.Cluster, listed)
+	switch {
+	case err != nil:
+		return err
+	case other != "":
+		return n.explainAlone(other+" of "+flag+" belongs to another one", override)
+	case unplanned && n.Config.Expect == 0 && !isListed && !foundSelf:
+		return n.explainAlone("--join has only other machines", override)
+	}
+	return nil
+}
+
+// listedMembers returns the peer URLs in --initial-cluster if that flag names several members.
+func (n Starter) listedMembers() []string {
+	flags, err := config.ReadInitialCluster(n.Config)
+	if err != nil || len(flags.Members) < 2 { // a member with data may have outdated flags
+		return nil
+	}
+	return slices.Concat(flags.Self.PeerURLs, otherURLs(flags))
+}
+
+// findLoneMember returns this member, and whether its cluster has never had another one.
+func (n Starter) findLoneMember(eng engine.Engine, from Result) (self membership.Member, alone bool, err error) {
+	c := from.Consensus
+	replayed, err := loadMembership(eng, n.Config.MaxLearners, from.Member, c)
+	if err != nil {
+		return self, false, err
+	}
+	if err := replayed.replayRange(c.Entries, c.Applied, consensus.LastIndex(c.Entries)); err != nil {
+		return self, false, err
+	}
+
+	view := replayed.table.CurrentView()
+	self, found := view.Member(from.Member)
+	return self, found && len(view.Members()) == 1 && len(view.RemovedIDs()) == 0, nil
+}
+
+// isUnplanned reports whether a cluster of one member is known to come from a plain first start.
+// A founder by --join and a restored member are instead meant to be joined by the other machines.
+func (n Starter) isUnplanned() (bool, error) {
+	fsys := n.Disk.FileSystem()
+	c, err := ReadCandidate(fsys, n.memberDir())
+	if err != nil || c.Committed {
+		return false, err
+	}
+
+	// A restore of one member, also by etcdutl, puts a checkpoint at the first entry. If the log no
+	// longer has its beginning, the origin is unknown.
+	checkpoints, err := wal.Checkpoints(datadir.WALDir(n.Config.DataDir, n.Config.WALDir), wal.Options{Files: fsys})
+	hasIndex := func(index uint64) bool {
+		return slices.ContainsFunc(checkpoints, func(c wal.Checkpoint) bool { return c.Index == index })
+	}
+	return hasIndex(0) && !hasIndex(1), err
+}
+
+// findOtherCluster asks the machines of --join and the listed ones. It returns the address of one
+// that belongs to a cluster, "" if there is none, and whether this machine is among them.
+//
+// The IDs of two clusters of one member can be equal, so this machine recognizes itself by a random
+// number. It answers meanwhile, so that machines that start at the same time see each other.
+func (n Starter) findOtherCluster(
+	ctx context.Context, cluster uint64, listed []string,
+) (other string, foundSelf bool, err error) {
+	g := &gathering{Starter: n, candidate: Candidate{ID: rand.Uint64()}, cluster: cluster}
+	g.shown.Store(&g.candidate)
+	stop := g.serve()
+	addresses, _ := n.joinAddresses(ctx)
+	answers, _ := n.askMachines(ctx, slices.Concat(addresses, listed))
+
+	for _, address := range slices.Sorted(maps.Keys(answers)) {
+		switch a := answers[address]; {
+		case a.ID == g.candidate.ID:
+			foundSelf = true
+		case a.Cluster != 0:
+			other = address
+		}
+	}
+	return other, foundSelf, errors.Join(ctx.Err(), stop())
+}
+
+// explainAlone returns the error of CheckAlone. conflict says what contradicts the data, and
+// override how the member starts nevertheless.
+func (n Starter) explainAlone(conflict, override string) error {
+	// The data directory itself may be a mount point, which cannot be renamed.
+	dir := absolute(n.memberDir())
+	move := telemetry.ShellLine("mv", dir, dir+".alone")
+	if n.Config.WALDir != "" {
+		log := absolute(n.Config.WALDir)
+		move = telemetry.ShellLine("mv", log, log+".alone") + " && " + move
+	}
+	return fmt.Errorf("%w: %s has a cluster of only this member, but %s. If you do not need its data, as after a "+
+		"first start without settings, run `%s` and start the member again. To keep it as a cluster of its own, %s",
+		datadir.ErrMismatch, n.Config.DataDir, conflict, move, override)
+}

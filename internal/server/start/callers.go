@@ -1,0 +1,131 @@
+package start
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"slices"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/client/pkg/v3/types"
+
+	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+// A cluster can outgrow the --join of its founders. If all machines of that list lose their disks,
+// they look like new ones to each other. Only the other members know better, and they call:
+//
+//   - A member calls the other members of its cluster, to exchange raft messages.
+//   - A member calls the machines of its own --join that are no members, see CallAbsent.
+//
+// So a machine listens before it founds a cluster, and treats a caller like an address of --join.
+
+const (
+	// listenTime is how long a machine must have had no call before it founds a cluster. A caller
+	// whose last attempt has met a machine that was switched off tries again after two seconds.
+	listenTime = 3 * time.Second
+	// absentCallInterval is how often CallAbsent calls a machine.
+	absentCallInterval = 500 * time.Millisecond
+	// maxCallers limits the callers that a machine remembers. One that answers is enough.
+	maxCallers = 16
+)
+
+// Caller is a member of a cluster that has called a machine without data.
+type Caller struct {
+	URL     string `json:"url"` // its peer URL
+	Cluster uint64 `json:"cluster"`
+}
+
+// callLog collects the calls that a machine gets. Any goroutine may use it.
+type callLog struct {
+	ignored uint64 // the cluster of --ignore-cluster
+
+	mu         sync.Mutex
+	callers    []Caller  // since the last call of drain
+	quietSince time.Time // the last call, or when the machine began to listen
+}
+
+// record notes a request if a member of a cluster has sent it.
+func (l *callLog) record(r *http.Request) {
+	running, isMember := parseCaller(r)
+	if !isMember || running.id == l.ignored {
+		return
+	}
+	urls, err := types.NewURLs(running.members[0].PeerURLs)
+	if err != nil {
+		return // each member names its URLs when it calls
+	}
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.quietSince = time.Now()
+	for _, u := range urls.StringSlice() {
+		l.callers = addCaller(l.callers, Caller{URL: u, Cluster: running.id})
+	}
+}
+
+// drain returns the known callers and those that have called since the last drain. It drops those
+// that have answered without a cluster, because they have lost their data too. listening says that
+// the machine has not been without calls for listenTime yet.
+func (l *callLog) drain(known []Caller, answers map[string]Answer) (callers []Caller, listening bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	for _, c := range slices.Concat(known, l.callers) {
+		a, answered := answers[c.URL]
+		if answered {
+			c.Cluster = a.Cluster
+		}
+		if c.Cluster != 0 && c.Cluster != l.ignored {
+			callers = addCaller(callers, c)
+		}
+	}
+	l.callers = nil
+	return callers, time.Since(l.quietSince) < listenTime
+}
+
+func addCaller(callers []Caller, c Caller) []Caller {
+	if len(callers) == maxCallers || slices.Contains(callers, c) {
+		return callers
+	}
+	return append(callers, c)
+}
+
+// explainSilentCaller says that a machine waits for a caller that does not answer.
+func explainSilentCaller(c Caller) string {
+	return fmt.Sprintf("%s, which has called this machine for cluster %[2]s and does not answer. Start it, and open "+
+		"its port. To found a new cluster although that one may still exist, add --ignore-cluster=%[2]s",
+		c.URL, types.ID(c.Cluster))
+}
+
+// CallAbsent calls the machines of --join that are no members of the cluster, until ctx ends. Such
+// a machine was removed, is being replaced, or was left out by a restore or by --force-new-cluster.
+// Without a call it could found a second cluster when it starts without data.
+func (n Starter) CallAbsent(ctx context.Context, cluster uint64, members func() []membership.Member) {
+	client := n.Client.WithTimeout(newClusterTimeout)
+	defer client.CloseIdleConnections()
+	own := types.URLs(n.Config.AdvertisePeerURLs).StringSlice()
+
+	member.Every(ctx, absentCallInterval, func(time.Time) {
+		addresses, _ := n.joinAddresses(ctx)
+		var calls sync.WaitGroup
+		for _, address := range addresses {
+			if _, isMember := memberAt(members(), address); !isMember {
+				calls.Go(func() { client.Announce(ctx, address, cluster, own) })
+			}
+		}
+		calls.Wait()
+	})
+}
+
+// memberAt returns the member that has a peer URL, and whether there is one.
+func memberAt(members []membership.Member, peerURL string) (membership.Member, bool) {
+	for _, m := range members {
+		if slices.Contains(m.PeerURLs, peerURL) {
+			return m, true
+		}
+	}
+	return membership.Member{}, false
+}
