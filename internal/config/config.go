@@ -29,6 +29,9 @@ type Config struct {
 	Name string
 	// DataDir is the data directory; empty until [Config.Complete] derives it from Name.
 	DataDir string
+	// IgnoredDataDir is the value of --data-dir or its variable if a configuration file has replaced
+	// the flags.
+	IgnoredDataDir string
 	// WALDir is a dedicated directory for the raft log; empty means inside DataDir.
 	WALDir string
 	// StorageEngine is the name of the storage engine. Dolmen's own.

@@ -1,10 +1,12 @@
 package config
 
 import (
+	"cmp"
 	"errors"
 	"flag"
 	"fmt"
 	"os"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"time"
@@ -58,8 +60,13 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 	}
 
 	if path != "" {
-		return parseFile(path, engines)
+		_, variable, _ := env.lookup("data-dir") // the variables have no effect, so they cannot conflict
+		ignored := cmp.Or(cfg.DataDir, trimQuotes(variable))
+		cfg, notices, err = parseFile(path, engines)
+		cfg.IgnoredDataDir = ignored
+		return cfg, notices, err
 	}
+	notices = env.notices
 	given, err := t.readEnvironment(&env, &notices)
 	cfg.normalizeFlags(given, &notices)
 	cfg.setDurationDefaults()
@@ -201,8 +208,9 @@ const (
 
 // environment has the environment variables with one of the two prefixes.
 type environment struct {
-	values map[string]string // by name
-	names  []string          // in the order of the environment
+	values  map[string]string // by name
+	names   []string          // in the order of the environment
+	notices Notices           // about comments in values
 }
 
 // load adds the variables with one of the two prefixes.
@@ -212,6 +220,8 @@ func (e *environment) load(environ []string) {
 		if !strings.HasPrefix(name, prefixDolmen) && !strings.HasPrefix(name, prefixEtcd) {
 			continue
 		}
+		value = e.cutComment(name, value)
+
 		// The value can consist of two quotes, from a line NAME="" in a file of variables. It then counts as unset. An exception is
 		// INITIAL_CLUSTER: if it counted as unset, the member would found a cluster of its own.
 		if trimQuotes(value) == "" && !strings.HasSuffix(name, "_INITIAL_CLUSTER") {
@@ -220,6 +230,34 @@ func (e *environment) load(environ []string) {
 		e.values[name] = value
 		e.names = append(e.names, name)
 	}
+}
+
+// trailingComment matches a comment after the value of a variable. systemd and Docker keep it in the
+// value. If the value is in quotes, systemd drops the spaces before the comment.
+var trailingComment = regexp.MustCompile(`\s+#.*|#\s.*`)
+
+// cutComment returns the value of a variable without a comment at its end. It keeps the comment
+// where a member may depend on it, because etcd and older versions have taken it for the value.
+func (e *environment) cutComment(name, value string) string {
+	_, suffix, _ := strings.Cut(name, "_")
+	flagName := strings.ToLower(strings.ReplaceAll(suffix, "_", "-"))
+	comment := trailingComment.FindStringIndex(strings.TrimSpace(value))
+	isQuoted := trimQuotes(value) != strings.TrimSpace(value)
+	if comment == nil || isQuoted || holdsPassword(flagName) {
+		return value
+	}
+
+	whole := strings.TrimSpace(value)
+	parent := filepath.Dir(whole)
+	isPath := pathExists(whole) || pathExists(whole+".etcd") || strings.Contains(parent, "#") && pathExists(parent)
+	// Other members have the same tokens, and the archive may be at this place.
+	isShared := strings.HasSuffix(flagName, "-token") || flagName == "backup-to"
+	if isPath || isShared || comment[0] == 0 && flagName == "initial-cluster" {
+		e.notices.warn("an environment variable seems to end with a comment, which is used as a part of its value",
+			zap.String("variable-name", name))
+		return value
+	}
+	return whole[:comment[0]]
 }
 
 // lookup returns the name and the value of the variable that sets a flag. Both are empty if there is none. It is an error if the two possible

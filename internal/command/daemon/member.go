@@ -132,7 +132,7 @@ func (p *program) runMember(cfg *config.Config, notices config.Notices, parseErr
 		when = p.newTriggers()
 	}
 	cfg.Complete(netutil.GetDefaultHost).Log(lg)
-	if err := inspectDataDir(cfg.DataDir, lg); err != nil {
+	if err := errors.Join(checkDefaultDataDir(&read, cfg.DataDir), inspectDataDir(cfg.DataDir, lg)); err != nil {
 		logFatal(lg, dataDirUnusable, zap.String("data-dir", cfg.DataDir), zap.Error(err))
 		return command.Outcome{Status: p.setupFailureStatus(err)}
 	}

@@ -1,0 +1,70 @@
+package daemon
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/files"
+)
+
+// packagedDataDir is the data directory of the systemd unit and of the container image. Both run the
+// member in the directory above it.
+const packagedDataDir = "/var/lib/dolmen/data"
+
+// checkDefaultDataDir returns an error if the member would begin a new store in its default data
+// directory, although its data is probably elsewhere. given has the settings as they were read, and
+// dir is the data directory that follows from them.
+func checkDefaultDataDir(given *config.Config, dir string) error {
+	if given.DataDir != "" || holdsMember(dir) {
+		return nil
+	}
+	setting := "give --data-dir="
+	if given.File.Path != "" {
+		setting = "add to " + given.File.Path + ", which replaces all flags and variables, the line data-dir: "
+	}
+
+	for _, other := range formerDataDirs(given) {
+		if holdsMember(other) {
+			return fmt.Errorf("the default data directory %[1]s is new, but %[2]s has the data of a member. "+
+				"To go on with that data, %[3]s%[2]s. To begin without it, name %[1]s in that way", dir, other, setting)
+		}
+	}
+	if given.File.Path != "" && strings.Trim(given.File.Text, " \t\r\n\ufeff") == "" {
+		return fmt.Errorf("the configuration file is empty, so the member would begin without data. "+
+			"Put its settings back. To begin a new member, %s%s", setting, dir)
+	}
+	return nil
+}
+
+// formerDataDirs returns the directories that this member may have used before its settings changed
+// or got lost. If the operator has named the member, other members may share its working directory.
+func formerDataDirs(given *config.Config) (dirs []string) {
+	if given.IgnoredDataDir != "" {
+		dirs = append(dirs, given.IgnoredDataDir)
+	}
+	if wd, err := os.Getwd(); err == nil && wd == filepath.Dir(packagedDataDir) {
+		dirs = append(dirs, packagedDataDir)
+	}
+
+	// With --join the default name is that of the host, which changes with each container. A file may
+	// have lost the name.
+	if given.Name == config.Default().Name && (len(given.Join) > 0 || given.File.Path != "") {
+		entries, _ := os.ReadDir(".") // the member needs no right to list its working directory
+		for _, e := range entries {
+			dirs = append(dirs, e.Name())
+		}
+	}
+	return dirs
+}
+
+// holdsMember reports whether Dolmen or etcd has used a data directory.
+func holdsMember(dir string) bool {
+	at := datadir.NewLayout(files.OS(), dir, "")
+	_, formatErr := os.Stat(at.Format)
+	_, databaseErr := os.Stat(at.EtcdDatabase)
+	return formatErr == nil || databaseErr == nil
+}

@@ -1,0 +1,73 @@
+package daemon
+
+import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+)
+
+// TestNoNewStoreBesideData: a member whose settings have changed by accident opens its data or
+// refuses to start. All other members start as before.
+func TestNoNewStoreBesideData(t *testing.T) {
+	host, err := os.Hostname()
+	require.NoError(t, err)
+	const join, file = "--join=127.0.0.1", "--config-file=file"
+
+	for name, tc := range map[string]struct {
+		data           string // a directory with a member
+		args           []string
+		variable, text string // of the environment, and of the file
+		opens, refusal string
+	}{
+		"another host name":    {data: "old.etcd", args: []string{join}, refusal: "--data-dir=old.etcd"},
+		"the same host name":   {data: host + ".etcd", args: []string{join}, opens: host + ".etcd"},
+		"a first start":        {args: []string{join}, opens: host + ".etcd"},
+		"a chosen name":        {data: "a.etcd", args: []string{join, "--name=b"}, opens: "b.etcd"},
+		"a chosen directory":   {data: "a.etcd", args: []string{join, "--data-dir=b"}, opens: "b"},
+		"no flags, as in etcd": {data: "a.etcd", opens: "default.etcd"},
+
+		"an empty file":           {args: []string{file}, text: "\r\n", refusal: "the configuration file is empty"},
+		"an empty file, as ever":  {data: "default.etcd", args: []string{file}, opens: "default.etcd"},
+		"only comments":           {args: []string{file}, text: "#name: a\n", opens: "default.etcd"},
+		"only comments, and data": {data: "data", args: []string{file}, text: "#name: a\n", refusal: "data-dir: data"},
+		"a file hides a variable": {
+			data: "x/y", args: []string{file}, variable: "DOLMEN_DATA_DIR=x/y", text: "name: a", refusal: "data-dir: x/y",
+		},
+		"a file hides a flag": {
+			data: "x/y", args: []string{file, "--data-dir=x/y"}, text: "name: a", refusal: "data-dir: x/y",
+		},
+
+		"a comment":              {data: "data", variable: "DOLMEN_DATA_DIR=data  # on the SSD", opens: "data"},
+		"a comment after quotes": {data: "data", variable: "DOLMEN_DATA_DIR=data# on the SSD", opens: "data"},
+		"a comment in the name":  {data: "a.etcd", variable: "ETCD_NAME=a\t#first", opens: "a.etcd"},
+		"a comment in use":       {data: "data # SSD", variable: "DOLMEN_DATA_DIR=data # SSD", opens: "data # SSD"},
+		"a parent with a hash":   {data: "disk #2/a", variable: "DOLMEN_DATA_DIR=disk #2/b", opens: "disk #2/b"},
+		"no comment":             {variable: "DOLMEN_DATA_DIR=disk#2", opens: "disk#2"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			v := invoke(t, "dolmen", tc.args...)
+			v.Environ = []string{tc.variable}
+			require.NoError(t, os.WriteFile("file", []byte(tc.text), 0o600))
+			if tc.data != "" {
+				require.NoError(t, os.MkdirAll(filepath.Join(tc.data, "member"), 0o700))
+				require.NoError(t, os.WriteFile(filepath.Join(tc.data, "member", "FORMAT"), nil, 0o600))
+			}
+
+			opened := ""
+			v.open = func(_ context.Context, cfg *config.Config, _ *zap.Logger) (runningMember, error) {
+				opened = cfg.DataDir
+				return nil, errors.New("enough")
+			}
+			v.run()
+			require.Equal(t, tc.opens, opened)
+			require.Contains(t, v.errs.String(), tc.refusal)
+		})
+	}
+}
