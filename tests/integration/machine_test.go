@@ -23,28 +23,25 @@ var settingLine = regexp.MustCompile(`^(?:set -a; \. \S+; set \+a|\w+\(\) \{ .* 
 var (
 	exampleHost    = regexp.MustCompile(`10\.0\.0\.(\d):(\d+)`)
 	advertisedHost = regexp.MustCompile(`(ADVERTISE_\w+=http://)10\.0\.0\.1`)
+	etcdSettings   = regexp.MustCompile("```ini\n([^`]*DOLMEN_INITIAL_CLUSTER=[^`]*)```")
 )
 
-// addMachines makes machines with the settings of install.md for one of three, each with its own name and address. Words with "=" are
-// further settings.
+// addMachines makes machines with the settings of install.md, each with its own name and address.
+// Words with "=" are further settings.
 func (r *reader) addMachines(words []string) {
 	r.t.Helper()
-	_, example, _ := strings.Cut(readText(r.t, docs+"install.md"), "```ini\n")
-	example, _, found := strings.Cut(example, "```")
-	require.True(r.t, found)
 	var more string
 	for _, word := range words {
 		if strings.Contains(word, "=") {
 			more += r.address(word) + "\n"
 		}
 	}
+
 	for i, name := range words {
 		if strings.Contains(name, "=") {
 			continue
 		}
-		host := fmt.Sprintf("10.0.0.%d", i+1)
-		env := strings.NewReplacer("_NAME=a\n", "_NAME="+name+"\n", "0.0.0.0", host).Replace(advertisedHost.ReplaceAllString(example, "${1}"+host))
-		env = exampleHost.ReplaceAllStringFunc(env, func(address string) string {
+		env := exampleHost.ReplaceAllStringFunc(r.machineSettings(name, i+1), func(address string) string {
 			parts := exampleHost.FindStringSubmatch(address)
 			return r.address("127.0.0.1:" + strings.TrimPrefix(parts[1], "1") + parts[2])
 		})
@@ -53,6 +50,30 @@ func (r *reader) addMachines(words []string) {
 		}
 		require.NoError(r.t, os.WriteFile(r.onMachine(name, machineConfig+"/dolmen.env"), []byte(env+more), 0o600))
 	}
+}
+
+// founders is the number of machines that found the cluster of a page.
+const founders = 3
+
+// machineSettings returns the dolmen.env of the machine at 10.0.0.number. A machine that is no
+// founder joins the first one, however the cluster was formed.
+func (r *reader) machineSettings(name string, number int) string {
+	r.t.Helper()
+	host := fmt.Sprintf("10.0.0.%d", number)
+
+	// All machines of a test share the host name and the address, so each needs a name and ports.
+	own := fmt.Sprintf("DOLMEN_NAME=%s\nDOLMEN_LISTEN_CLIENT_URLS=%s:2379\nDOLMEN_LISTEN_PEER_URLS=%[2]s:2380\n", name, host)
+	switch {
+	case number > founders:
+		return own + "DOLMEN_JOIN=10.0.0.1:2380\n"
+	case r.joins:
+		return own + "DOLMEN_JOIN=10.0.0.1:2380,10.0.0.2:2380,10.0.0.3:2380\nDOLMEN_EXPECT=3\n"
+	}
+
+	example := etcdSettings.FindStringSubmatch(readText(r.t, docs+"install.md"))
+	require.NotNil(r.t, example)
+	env := advertisedHost.ReplaceAllString(example[1], "${1}"+host)
+	return strings.NewReplacer("_NAME=a\n", "_NAME="+name+"\n", "0.0.0.0", host).Replace(env)
 }
 
 // onMachine puts the directories of a machine in the place of those that the page names.

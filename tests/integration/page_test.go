@@ -28,7 +28,10 @@ import (
 //	<!-- 14:03 is now -->               which stands for this moment in the commands that follow
 //	<!-- WORD was printed after TEXT -->
 //	                                    by the last commands; it stands for what they have printed
-//	<!-- machines a b NAME=VALUE -->    which have systemd and settings as install.md shows them, and these
+//	<!-- machines a b NAME=VALUE -->    which have systemd and settings as install.md shows them, and these. Such a page
+//	                                    runs twice: with the flags of etcd, and with --join and --expect
+//	<!-- only with --join -->, <!-- only without --join -->
+//	                                    the next block or comment is left out in the other run
 //	<!-- on a b -->                     the commands that follow are typed on these machines
 //	<!-- fails -->                      the last command of the next block is refused, and what is shown is the refusal
 //	<!-- not run -->                    the next block is for other machines; TestPagesNameWhatExists looks at it
@@ -70,6 +73,7 @@ type reader struct {
 	exports []string // variables that the page has exported
 	whose   string   // name of the member that ID on the page stands for
 	fails   bool
+	joins   bool // the machines form their cluster with --join and --expect
 	// machines are those on which commands are typed; the page has only one if its name is empty. shells has for each what was typed there and still
 	// counts.
 	machines []string
@@ -400,30 +404,41 @@ func TestPages(t *testing.T) {
 		if name == filepath.Base(jsonPage) || !strings.Contains(text, "```sh\n") {
 			continue
 		}
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			r := newReader(t, strings.Contains(text, "\netcd --"))
-			blocks, skip := 0, false
-			for _, step := range pageStep.FindAllStringSubmatch(text, -1) {
-				note, commands, want := step[1], step[2], step[3]
-				switch {
-				case note == notRunNote:
-					skip = true
-				case note != "":
-					r.followNote(note)
-				case skip:
-					blocks, skip = blocks+1, false
-				default:
-					blocks++
-					got := r.run(commands)
-					if want = r.onMachine(r.machines[0], r.address(want)); want != "" && !printedAs(want, got) {
-						t.Errorf("%s\nis said to print\n%s\nand printed\n%s", commands, want, got)
-					}
-				}
-			}
-			require.Equal(t, strings.Count(text, "```sh\n"), blocks)
-		})
+		t.Run(name, func(t *testing.T) { followPage(t, text, false) })
+		if strings.Contains(text, "<!-- machines ") {
+			t.Run(name+" with --join", func(t *testing.T) { followPage(t, text, true) })
+		}
 	}
+}
+
+// followPage does what a page says. joins says how its machines form their cluster.
+func followPage(t *testing.T, text string, joins bool) {
+	t.Parallel()
+	r := newReader(t, strings.Contains(text, "\netcd --"))
+	r.joins = joins
+
+	skipsNext := map[string]bool{notRunNote: true, "only with --join": !joins, "only without --join": joins}
+	blocks, skip := 0, false
+	for _, step := range pageStep.FindAllStringSubmatch(text, -1) {
+		note, commands, want := step[1], step[2], step[3]
+		if note == "" {
+			blocks++
+		}
+		switch skips, isCondition := skipsNext[note]; {
+		case isCondition:
+			skip = skips
+		case skip:
+			skip = false
+		case note != "":
+			r.followNote(note)
+		default:
+			got := r.run(commands)
+			if want = r.onMachine(r.machines[0], r.address(want)); want != "" && !printedAs(want, got) {
+				t.Errorf("%s\nis said to print\n%s\nand printed\n%s", commands, want, got)
+			}
+		}
+	}
+	require.Equal(t, strings.Count(text, "```sh\n"), blocks)
 }
 
 func TestPrintedAs(t *testing.T) {
