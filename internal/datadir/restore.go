@@ -30,14 +30,18 @@ type RestoreOptions struct {
 	SkipHashCheck bool
 	// BumpRevision is added to the revision. Unless it is 0, all earlier revisions are compacted.
 	BumpRevision int64
-	// Point identifies the point in time to which a backup archive was replayed, if Snapshot was made from an archive. Otherwise it is empty.
-	// The ID of the new cluster depends on it.
+	// Point is the point ID of the state, or empty if the restore has none. The ID of the new
+	// cluster depends on it.
 	Point string
-	// ArchivedCluster is the ID of the cluster in that archive, from whose history the new cluster branches off.
+	// ArchivedCluster is the ID of the cluster from whose history the new cluster branches off, if
+	// Snapshot was made from an archive. Otherwise it is empty.
 	ArchivedCluster string
 	// Members are the initial members of the new cluster, by ascending ID. Self is the one of them whose directory Restore creates.
 	Members []membership.Member
 	Self    membership.Member
+	// Founding returns the content of the FOUNDING file, given the members in the snapshot. It is nil
+	// unless the member runs with --join.
+	Founding func(former []membership.Member) any
 	// MaxLearners is the maximum number of learners in the cluster.
 	MaxLearners int
 	// Progress is called from time to time, and may be nil. done and total are in bytes; total is an estimate.
@@ -348,13 +352,18 @@ func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restor
 	if err := errors.Join(r.createLog(d, restored.Cluster), r.writeBackupNote()); err != nil {
 		return nil, err
 	}
+	if r.opts.Founding != nil {
+		if err := files.WriteJSON(r.Files, FoundingPath(r.buildDir()), r.opts.Founding(contents.MemberList)); err != nil {
+			return nil, err
+		}
+	}
 	return restored, d.writeFormat(Format{Product: product, Format: firstFormat, Engine: r.Engine, Log: r.note.ID})
 }
 
 // writeBackupNote records from which point of which archive the data was restored. The continuous backup of the new member reads this note. It
 // writes nothing if the snapshot is not from an archive.
 func (r *restore) writeBackupNote() error {
-	if r.opts.Point == "" {
+	if r.opts.ArchivedCluster == "" {
 		return nil
 	}
 	dir := filepath.Join(r.buildDir(), backupDir)

@@ -44,6 +44,8 @@ type Contents struct {
 	// Conf is the raft configuration, made from the list of members. Like etcd, Dolmen ignores the configuration in the file, because a restore
 	// leaves the old one there.
 	Conf *raftpb.ConfState
+	// MemberList has the members of the cluster in which the file was written.
+	MemberList []membership.Member
 	// RemovedIDs are the IDs of former members.
 	RemovedIDs []uint64
 }
@@ -159,6 +161,7 @@ func (c *Contents) CheckClusterVersion() error {
 func (c *Contents) SetMembers(v *membership.View) {
 	c.Members, c.Removed, c.RemovedIDs, c.ClusterVersion = 0, len(v.RemovedIDs()), v.RemovedIDs(), v.ClusterVersion()
 	c.Conf.Voters, c.Conf.Learners = nil, nil
+	c.MemberList = nil
 	for _, m := range v.Members() {
 		c.addMember(m)
 	}
@@ -167,6 +170,7 @@ func (c *Contents) SetMembers(v *membership.View) {
 // addMember adds a member to the contents.
 func (c *Contents) addMember(m membership.Member) {
 	c.Members++
+	c.MemberList = append(c.MemberList, m)
 	if m.IsLearner {
 		c.Conf.Learners = append(c.Conf.Learners, m.ID)
 	} else {

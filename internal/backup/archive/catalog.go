@@ -157,6 +157,17 @@ func (l *Line) Last() (Position, uint32) {
 	return last, sum
 }
 
+// HighestRevision returns the highest revision in the names of the timeline's objects.
+func (l *Line) HighestRevision() (highest int64) {
+	for _, f := range l.Fulls {
+		highest = max(highest, f.Revision)
+	}
+	for _, s := range l.Segments { // the revision of the last one may be unknown
+		highest = max(highest, s.Revision)
+	}
+	return highest
+}
+
 // lastKnown returns the index of the last entry that the timeline is known to have, and the last time at which it was written. Ends tell both, even if the
 // last segments are missing.
 func (l *Line) lastKnown() (index uint64, seen time.Time) {

@@ -126,35 +126,6 @@ func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Ch
 	return point, nil
 }
 
-const (
-	// revisionStep is the least that revisions are raised by. It is the number that etcd's documentation recommends.
-	revisionStep = 1_000_000_000
-	// unarchived is a bound for the writes that clients have seen and the archive has not.
-	unarchived = 100_000_000
-	// revisionsPerSecond is more than a cluster can write. Until the year 2255 its product with the Unix time is below 2^53, up to which
-	// programs that read numbers as floating point are exact.
-	revisionsPerSecond = 1_000_000
-)
-
-// chooseBump returns by how much a restore raises the revisions, so that the new cluster begins above all revisions that clients have seen.
-//
-// The archive does not have the revisions of a cluster that was restored earlier and had no backup. By the rule below, they began at the Unix time
-// of that restore times revisionsPerSecond, so those of a later restore are higher. The result is a multiple of revisionsPerSecond, which keeps the
-// last digits of revisions.
-func (a *Archive) chooseBump(revision int64, now time.Time) int64 {
-	highest := revision
-	for _, l := range a.Catalog.Lines {
-		for _, f := range l.Fulls {
-			highest = max(highest, f.Revision)
-		}
-		for _, s := range l.Segments { // the revision of the last one may be unknown
-			highest = max(highest, s.Revision)
-		}
-	}
-	lowest := max(revision+revisionStep, highest+unarchived, now.Unix()*revisionsPerSecond)
-	return ((lowest-revision)/revisionsPerSecond + 1) * revisionsPerSecond
-}
-
 // Restore writes the state of a point to a new snapshot file at path. It does not raise the revisions. scratch is a directory for temporary files.
 func (a *Archive) Restore(ctx context.Context, p *Point, scratch, path string) (*replay.Point, error) {
 	return a.replayPoint(ctx, p, func(plan *archive.Plan) (*replay.Point, error) {

@@ -83,9 +83,12 @@ func (s *Source) FindGivenFlag() string {
 // HasPoint reports whether --at was given.
 func (s *Source) HasPoint() bool { return s.at != "" }
 
+// At returns the value of --at.
+func (s *Source) At() string { return strings.TrimSpace(s.at) }
+
 // IsPointID reports whether --at is a point ID, which means the same state on every member.
 func (s *Source) IsPointID() bool {
-	_, err := archive.ParsePointID(strings.TrimSpace(s.at))
+	_, err := archive.ParsePointID(s.At())
 	return err == nil
 }
 
@@ -114,11 +117,6 @@ func (s *Source) writeExactTime(args []string, now time.Time) []string {
 		return args
 	}
 	return SetFlag(args, "at", at.String())
-}
-
-// CommandAt returns the command line of p with --at set to the ID of a point, as text to type.
-func (s *Source) CommandAt(p *command.Process, at *Point) string {
-	return "dolmen " + command.ShellQuote(SetFlag(p.Args, "at", at.ID.String()))
 }
 
 // openTarget opens the target at url with the settings of the command's flags. A flag that was not given takes its value

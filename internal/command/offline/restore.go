@@ -1,7 +1,6 @@
 package offline
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,6 +10,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/command"
@@ -32,9 +32,34 @@ type restoreFlags struct {
 	// source and keep are for a restore from an archive. keep says that the new cluster has the revisions of the archive, and does not raise them.
 	source backup.Source
 	keep   bool
+	// asMember, join and expect make the restore read the member's settings, see usesSettings.
+	asMember     bool
+	join, expect string
+	// emptyCluster says that --initial-cluster was given with an empty value.
+	emptyCluster bool
+	// wroteScratch says that the temporary snapshot file in the data directory belongs to this restore.
+	wroteScratch bool
 }
 
-// run restores a member. from is the path of a snapshot file, or the URL of an archive if --at is given.
+// forgetDefaults empties the flags that were not given, so that settings of the member can take their
+// place.
+func (f *restoreFlags) forgetDefaults(flags *pflag.FlagSet) {
+	f.emptyCluster = flags.Changed("initial-cluster") && f.cluster == ""
+	if !f.asMember && f.join == "" && f.expect == "" && !f.emptyCluster {
+		return
+	}
+	for name, value := range map[string]*string{
+		"name": &f.name, "initial-cluster": &f.cluster, "initial-cluster-token": &f.token,
+		"initial-advertise-peer-urls": &f.peerURLs, "storage-engine": &f.engine,
+	} {
+		if !flags.Changed(name) {
+			*value = ""
+		}
+	}
+}
+
+// run restores a member. from is the path of a snapshot file or of a member's data, or the URL of an
+// archive.
 func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string) error {
 	switch {
 	case (f.bump > 0) != f.compacted:
@@ -42,54 +67,95 @@ func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string)
 	case f.bump > math.MaxInt64:
 		return fmt.Errorf("--bump-revision %d is larger than any revision can be", f.bump)
 	}
-	cfg, err := f.config()
+	cfg, err := f.config(p.Environ)
 	if err != nil {
 		return err
 	}
-	restore := f.restore
-	if f.source.HasPoint() {
-		restore = f.restorePoint
-	}
-	return p.RunInterruptible(ctx, func(ctx context.Context) error { return restore(ctx, p, cfg, from) })
-}
 
-// restore makes the data directory of a member from a snapshot file, and prints what the member has and how to restore the others.
-func (f *restoreFlags) restore(ctx context.Context, p *command.Process, cfg *config.Config, file string) error {
-	bar := p.ProgressBar()
-	start := time.Now()
-	c, err := RestoreSnapshot(ctx, cfg, datadir.RestoreOptions{
-		Snapshot: file, SkipHashCheck: f.skipHash, BumpRevision: int64(f.bump), Progress: bar.ProgressFunc(),
+	return p.RunInterruptible(ctx, func(ctx context.Context) (err error) {
+		m, err := planMember(ctx, cfg)
+		if err != nil {
+			return err
+		}
+		if m.noFounder != nil && (!f.source.HasPoint() || f.source.IsPointID() || isFile(from) && !isLatest(f.source.At())) {
+			return f.skipMember(p, m)
+		}
+		if f.cluster == "" && !f.usesSettings(p.Environ) && f.format != command.FormatJSON {
+			fmt.Fprintln(p.Stderr, "Warning: --initial-cluster is empty, so this member becomes a cluster of its own. "+
+				"If the cluster has several members, restore each with the same --initial-cluster, or the same --join and --expect.")
+		}
+
+		// Temporary files are in the data directory. A failed restore leaves no trace of them.
+		isNew := !fileExists(m.cfg.DataDir)
+		defer func() {
+			if file := datadir.RestoreScratchPath(m.cfg.DataDir) + datadir.SnapshotSuffix; f.wroteScratch && fileExists(file) {
+				err = errors.Join(err, os.Remove(file))
+			}
+			if err != nil && isNew {
+				_ = os.Remove(m.cfg.DataDir) // this fails if the directory is not empty, which is intended
+			}
+		}()
+		if f.source.HasPoint() && !isFile(from) {
+			return f.restorePoint(ctx, p, m, from)
+		}
+		return f.restoreFile(ctx, p, m, from)
 	})
-	bar.Clear()
-	if err != nil {
-		return err
-	}
-	text := fmt.Sprintf("Restored %s to %s in %v: revision %d, %d keys, %d leases, %d users.\n",
-		file, cfg.DataDir, time.Since(start).Round(time.Millisecond), c.Revision, c.Keys, c.Leases, c.Users)
-	text += describeNewCluster(c, "from the same file in the same way, which must print the same ID")
-	if f.bump == 0 {
-		text += oldTokensText + "restore with --bump-revision and --mark-compacted.\n"
-	}
-	return f.format.Print(p.Stdout, newRestoredContents(file, cfg.DataDir, c), text)
 }
 
-// config returns the configuration of the restored member. As for a running member, an empty flag means the default, because scripts may fill it
-// from a variable that is not set.
-func (f *restoreFlags) config() (*config.Config, error) {
-	cfg := config.Default()
-	cfg.Name, cfg.InitialClusterToken = cmp.Or(f.name, cfg.Name), cmp.Or(f.token, cfg.InitialClusterToken)
-	cfg.WALDir, cfg.StorageEngine = f.walDir, cmp.Or(f.engine, cfg.StorageEngine)
-	cfg.DataDir = cmp.Or(f.dataDir, cfg.Name+".etcd")
-	if err := engines.DescribeAll().CheckAvailable(cfg.StorageEngine); err != nil {
-		return nil, err
+// isFile reports whether from is a snapshot file or the data of a member, and so no archive.
+func isFile(from string) bool {
+	info, err := os.Stat(from)
+	_, isMember := findMemberData(from)
+	return isMember || err == nil && !info.IsDir()
+}
+
+// prepareScratch returns the paths of a temporary directory and of a temporary snapshot file in the
+// member's data directory. It fails early if the data directory is not empty.
+func (f *restoreFlags) prepareScratch(m newMember) (dir, file string, err error) {
+	if err := datadir.CheckRestoreTarget(m.dirOptions()); err != nil {
+		return "", "", err
 	}
-	if err := cfg.SetPeers(f.cluster, cmp.Or(f.peerURLs, cfg.AdvertisePeerURLs[0].String())); err != nil {
-		return nil, err
+	f.wroteScratch = true
+	dir = datadir.RestoreScratchPath(m.cfg.DataDir)
+	file = dir + datadir.SnapshotSuffix
+	if err := os.Remove(file); err != nil && !errors.Is(err, os.ErrNotExist) { // left by an interrupted restore
+		return "", "", err
 	}
-	if f.cluster == "" {
-		cfg.InitialCluster = cfg.InitialClusterFromName()
+	return dir, file, nil
+}
+
+// skipMember ends the restore of a member that joins the restored cluster. Its directory must be
+// empty, or it would start with its old data.
+func (f *restoreFlags) skipMember(p *command.Process, m newMember) error {
+	if err := datadir.CheckRestoreTarget(m.dirOptions()); err != nil {
+		return err
 	}
-	return cfg, nil
+	record := struct {
+		DataDir string `json:"data_dir"`
+		Joins   bool   `json:"joins"`
+	}{m.cfg.DataDir, true}
+	return f.format.Print(p.Stdout, record, fmt.Sprintf("Nothing was restored here: %v.\n"+
+		"Restore the founders, and start this member with its empty directory: it gets the data from them.\n"+
+		"If no machine is a founder, first give all of them the same --join with their addresses, and --expect with their number.\n",
+		m.noFounder))
+}
+
+// needsPointID reports whether --at must be a point ID, because other machines need the same state.
+// The settings of one member do not show whether others have joined it.
+func (f *restoreFlags) needsPointID(m newMember) bool {
+	return f.asMember || len(m.cluster.Members) != 1
+}
+
+// demandPointID returns the error that names the point ID with which all machines are restored.
+func demandPointID(p *command.Process, state string, id fmt.Stringer) error {
+	return fmt.Errorf("all members must begin with the same state, but this --at may mean another state on each machine. "+
+		"On this machine it means %s. Restore every member, also those on other machines, with --at=%s; for this one type:\n  dolmen %s",
+		state, id, command.ShellQuote(backup.SetFlag(p.Args, "at", id.String())))
+}
+
+// othersAt says how the other members are restored from a point.
+func othersAt(id fmt.Stringer) string {
+	return fmt.Sprintf("with --at=%s, which must print the same ID of the cluster", id)
 }
 
 // restoreCommand returns the command "snapshot restore".
@@ -104,14 +170,20 @@ history, leases, users, roles and alarms are kept; the members are those of --in
 the new cluster is restored from the same file, with the same --initial-cluster and its own --name, and then
 started on its directory.
 
-With --at the data comes from the archive that members with --backup-to write, as of a time or a revision.
-Revisions are raised, so that no client sees an older one than before. The other members of the new cluster
-need the same state: restore them with the point ID that is printed.`,
+--as-member takes the settings from the variables with which the member starts, such as DOLMEN_JOIN and
+DOLMEN_EXPECT. With --join, the machines that would found a new cluster are restored, and the others join them.
+
+With --at the data comes from the archive that members with --backup-to write, as of a time or a revision. A
+file has only the state "latest". Revisions are raised, so that no client sees one twice. The other members of
+the new cluster need the same state: restore them with the point ID that is printed.
+
+With --skip-hash-check, FILE can be the data directory of a stopped member, or its member/snap/db.`,
 		Example: `  dolmen snapshot restore backup.db --data-dir default.etcd
   dolmen snapshot restore s3://bucket/prod --at 14:03 --data-dir default.etcd
   dolmen --data-dir default.etcd`,
 		Args: command.OneArgument("file"),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			f.forgetDefaults(cmd.Flags())
 			if err := f.checkPointFlags(args[0]); err != nil {
 				return err
 			}
@@ -125,8 +197,12 @@ need the same state: restore them with the point ID that is printed.`,
 	flags.StringVar(&f.token, "initial-cluster-token", def.InitialClusterToken, "token that keeps clusters apart")
 	flags.StringVar(&f.peerURLs, "initial-advertise-peer-urls", def.AdvertisePeerURLs[0].String(), "peer URLs of this member, as in --initial-cluster")
 	flags.StringVar(&f.name, "name", def.Name, "name of this member")
+	flags.BoolVar(&f.asMember, "as-member", false,
+		"take the settings that no flag gives from the member's variables or configuration file; --at must then be a point ID")
+	flags.StringVar(&f.join, "join", "", "instead of --initial-cluster: the member's --join; write https:// before the addresses if members use TLS")
+	flags.StringVar(&f.expect, "expect", "", "with --join: the member's --expect")
 	flags.StringVar(&f.engine, "storage-engine", def.StorageEngine, "engine that the member is to run with: "+command.JoinWithOr(engines.DescribeAll().Names()))
-	flags.BoolVar(&f.skipHash, "skip-hash-check", false, "accept a file without checksum, which a copy of an etcd member's own file is; with --at: accept data whose checksum differs from that of a member")
+	flags.BoolVar(&f.skipHash, "skip-hash-check", false, "accept data without a checksum: a member's directory, or an etcd member's own file; with --at: accept data whose checksum differs from that of a member")
 	flags.Uint64Var(&f.bump, "bump-revision", 0, "increase the revision by this number, so that no client sees an older one than before; needs --mark-compacted")
 	flags.BoolVar(&f.compacted, "mark-compacted", false, "compact all revisions before the bumped one; needs --bump-revision")
 	f.source.AddFlags(flags)
@@ -138,20 +214,16 @@ need the same state: restore them with the point ID that is printed.`,
 	return cmd
 }
 
-// describeNewCluster returns advice on the cluster of a restored member: how to clear its alarms, and how to restore its other members. others says
-// from what and with which flags.
-func describeNewCluster(r *datadir.Restored, others string) (text string) {
-	for _, name := range r.Contents.AlarmTypes {
+// describeAlarms says how to clear the alarms of a restored cluster.
+func describeAlarms(names []string) (text string) {
+	for _, name := range names {
 		refused := "requests"
 		if name == alarm.NoSpace.String() {
 			refused = "writes that add data"
 		}
 		text += fmt.Sprintf("The alarm %s is still raised: the cluster refuses %s until you type: dolmen ctl alarm disarm\n", name, refused)
 	}
-	if r.Members == 1 { // the operator may have wanted to restore only one member of a running cluster
-		return text + "It is the only member of a new cluster. A member of several is not restored but replaced: see \"dolmen ctl member remove\" and \"add\".\n"
-	}
-	return text + fmt.Sprintf("It is of cluster %x: restore each other member %s.\n", r.Cluster, others)
+	return text
 }
 
 // oldTokensText warns after a restore that has not raised the revisions. The caller appends how to raise them.
@@ -164,24 +236,25 @@ func RestoreSnapshot(ctx context.Context, cfg *config.Config, o datadir.RestoreO
 	if err != nil {
 		return nil, err
 	}
-	o.Members, o.Self, o.MaxLearners = members.Members, members.Self, cfg.MaxLearners
-	return datadir.Restore(ctx, dataDirOptions(cfg.DataDir, cfg.WALDir, cfg.StorageEngine), o)
+	return newMember{cfg: cfg, cluster: members}.restore(ctx, o)
 }
 
-// checkPointFlags refuses flags that do not fit the source of the data: an archive if --at is given, and otherwise a snapshot file.
+// checkPointFlags refuses flags that do not fit each other, or the source of the data.
 func (f *restoreFlags) checkPointFlags(from string) error {
-	if f.source.HasPoint() {
-		if f.bump > 0 || f.compacted {
-			return errors.New("--bump-revision and --mark-compacted are for snapshot files; " +
-				"with --at the revisions are raised by as much as is needed")
-		}
+	hasPoint := f.source.HasPoint()
+	switch {
+	case f.join != "" && f.cluster != "":
+		return errors.New("--join and --initial-cluster both name the members; give the one that the member runs with")
+	case hasPoint && (f.bump > 0 || f.compacted):
+		return errors.New("--bump-revision and --mark-compacted are for snapshot files without --at; " +
+			"with --at the revisions are raised by as much as is needed")
+	case hasPoint && !isFile(from):
 		return nil
-	}
-	if info, err := os.Stat(from); strings.Contains(from, "://") || err == nil && info.IsDir() {
+	case !isFile(from) && (strings.Contains(from, "://") || fileExists(from)):
 		return fmt.Errorf("%s is no snapshot file; if it is the target of a continuous backup, say which state to restore, as in --at=latest", from)
-	}
-	if f.keep {
-		return errors.New("--keep-revisions goes with --at; the revisions of a snapshot file stay unless --bump-revision is given")
+	case f.keep:
+		return errors.New("--keep-revisions goes with --at and a continuous backup; " +
+			"the revisions of a snapshot file stay unless --bump-revision or --at is given")
 	}
 	if name := f.source.FindGivenFlag(); name != "" {
 		return fmt.Errorf("--%s goes with --at, for a restore from a continuous backup; a snapshot file needs no such flag", name)
@@ -189,13 +262,10 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 	return nil
 }
 
-// restorePoint restores a state from the archive at a URL. It writes the state to a temporary snapshot file in the data directory, and restores the
-// member from that file. With several members in --initial-cluster, it requires a point ID, because a time may mean another state on each machine.
-func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, cfg *config.Config, url string) (err error) {
-	if err := datadir.CheckRestoreTarget(dataDirOptions(cfg.DataDir, cfg.WALDir, cfg.StorageEngine)); err != nil {
-		return err
-	}
-	members, err := config.InitialClusterForRestore(ctx, cfg, zap.NewNop())
+// restorePoint restores a state from the archive at a URL. It writes the state to a temporary snapshot
+// file in the data directory, and restores the member from that file.
+func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m newMember, url string) error {
+	scratch, file, err := f.prepareScratch(m)
 	if err != nil {
 		return err
 	}
@@ -205,19 +275,8 @@ func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, cfg
 	}
 	defer end()
 	a.AcceptsDifferences = f.skipHash
+
 	start := time.Now()
-	_, err = os.Stat(cfg.DataDir)
-	isNew := errors.Is(err, os.ErrNotExist)
-	scratch := datadir.RestoreScratchPath(cfg.DataDir)
-	file := scratch + datadir.SnapshotSuffix
-	defer func() {
-		if removed := os.Remove(file); !errors.Is(removed, os.ErrNotExist) {
-			err = errors.Join(err, removed)
-		}
-		if err != nil && isNew {
-			_ = os.Remove(cfg.DataDir) // this fails if the directory is not empty, which is intended
-		}
-	}()
 	point, err := f.source.Find(ctx, a, scratch)
 	if err != nil {
 		return err
@@ -226,27 +285,24 @@ func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, cfg
 		point.ID.Bump = 0 // do not raise the revisions
 	}
 	a.AnnounceState(point)
-	if len(members.Members) > 1 && !f.source.IsPointID() {
-		return fmt.Errorf("all %d members of --initial-cluster must begin with the same state, but this --at may mean another state on each machine. "+
-			"On this machine it means %s. Restore every member, also those on other machines, with --at=%s; for this one type:\n  %s",
-			len(members.Members), point, point.ID, f.source.CommandAt(p, point))
+	if f.needsPointID(m) && !f.source.IsPointID() {
+		return demandPointID(p, point.String(), point.ID)
 	}
-	if err := os.Remove(file); err != nil && !errors.Is(err, os.ErrNotExist) { // an interrupted restore may have left the file
-		return err
-	}
+	a.WarnOfUsedRevisions(point, time.Now())
+
 	replayed, err := a.Restore(ctx, point, scratch, file)
 	if err != nil {
 		return err
 	}
-	fmt.Fprintf(a.Notes, "It has %d keys, which %s gets now.\n", replayed.Keys, cfg.DataDir)
-	restored, err := RestoreSnapshot(ctx, cfg, datadir.RestoreOptions{
+	fmt.Fprintf(a.Notes, "It has %d keys, which %s gets now.\n", replayed.Keys, m.cfg.DataDir)
+	restored, err := m.restore(ctx, datadir.RestoreOptions{
 		Snapshot: file, BumpRevision: point.ID.Bump, Point: point.ID.String(), ArchivedCluster: point.Cluster.ID, Progress: a.Progress,
 	})
 	if err != nil {
 		return err
 	}
 	end() // erases the progress bar before the result is printed
-	return f.writeRestoredPoint(p, url, cfg.DataDir, point, restored, time.Since(start))
+	return f.writeRestoredPoint(p, url, m, point, restored, time.Since(start))
 }
 
 // restoredPoint is the result of a restore from an archive as JSON.
@@ -262,7 +318,8 @@ type restoredPoint struct {
 }
 
 // writeRestoredPoint prints the result of a restore from an archive, and how to restore the other members from the same state.
-func (f *restoreFlags) writeRestoredPoint(p *command.Process, url, dir string, point *backup.Point, r *datadir.Restored, took time.Duration) error {
+func (f *restoreFlags) writeRestoredPoint(p *command.Process, url string, m newMember, point *backup.Point, r *datadir.Restored, took time.Duration) error {
+	dir := m.cfg.DataDir
 	record := restoredPoint{contents: newRestoredContents(url, dir, r), Point: point.ID.String()}
 	record.Archived.Revision, record.Archived.Time = point.Revision, point.Time.Local()
 	record.Archived.Cluster, record.Archived.Label = point.Cluster.ID, point.Cluster.Label
@@ -270,7 +327,7 @@ func (f *restoreFlags) writeRestoredPoint(p *command.Process, url, dir string, p
 	if point.ID.Bump > 0 {
 		text += fmt.Sprintf("Revisions are raised by %d, to %d: clients read anew.\n", point.ID.Bump, r.Revision)
 	}
-	text += fmt.Sprintf("Point ID: %s\n", point.ID) + describeNewCluster(r, fmt.Sprintf("with --at=%s, which must print the same ID of the cluster", point.ID))
+	text += fmt.Sprintf("Point ID: %s\n", point.ID) + m.describeCluster(r, othersAt(point.ID))
 	if f.keep {
 		text += oldTokensText + "restore without --keep-revisions.\n"
 	}

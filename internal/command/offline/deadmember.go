@@ -1,0 +1,167 @@
+package offline
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/etcdfile"
+	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/wal"
+)
+
+// findMemberData returns the data directory that a path stands for: the directory itself, its
+// subdirectory member, or member/snap/db of a Dolmen member, which has no such database.
+func findMemberData(path string) (dir string, found bool) {
+	if dir, ours := databaseDataDir(filepath.Clean(path)); ours {
+		return dir, true
+	}
+	dir = filepath.Clean(path)
+	if parent := filepath.Dir(dir); datadir.MemberDir(parent) == dir && !fileExists(datadir.MemberDir(dir)) {
+		dir = parent
+	}
+	at := datadir.NewLayout(files.OS(), dir, "")
+	return dir, fileExists(at.Format) || fileExists(at.EtcdDatabase)
+}
+
+// exportMember writes the data of a stopped Dolmen member to a snapshot file without a checksum.
+//
+// After a crash, the last writes are only in the raft log. So exportMember recovers the member as a
+// start would. It does so on a copy in the directory scratch, which leaves the original unchanged.
+func exportMember(ctx context.Context, at datadir.Layout, scratch, file string) (err error) {
+	format, err := datadir.ReadFormat(files.OS(), at.Format)
+	if err != nil {
+		return err
+	}
+	if !wal.Exist(files.OS(), at.WAL) {
+		return fmt.Errorf("there is no raft log in %s, and the last writes are only in the log; "+
+			"if the member had --wal-dir, make this path a link to that directory", at.WAL)
+	}
+	unlock, err := lockAll(at)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+
+	if err := os.RemoveAll(scratch); err != nil { // left by an interrupted restore
+		return err
+	}
+	defer func() { err = errors.Join(err, os.RemoveAll(scratch)) }()
+	if err := copyTree(ctx, at.Member, datadir.MemberDir(scratch)); err != nil {
+		return err
+	}
+
+	o := dataDirOptions(scratch, "", format.Engine)
+	d, err := datadir.Open(ctx, o)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, d.Close()) }()
+	eng, err := d.OpenEngine(nil)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, eng.Close()) }()
+	if err := applyLog(ctx, d, eng); err != nil {
+		return err
+	}
+
+	sn, err := eng.Snapshot()
+	if err != nil {
+		return err
+	}
+	_, err = etcdfile.Export(ctx, sn, file)
+	return errors.Join(err, sn.Close())
+}
+
+// applyLog applies the entries of the raft log that the engine lacks. Like --force-new-cluster, it
+// includes entries that are not known to be committed, because a majority may have acknowledged them.
+func applyLog(ctx context.Context, d *datadir.Directory, eng engine.Engine) error {
+	st, err := openState(eng)
+	if err != nil {
+		return err
+	}
+	defer st.Close()
+	applied := st.Applied().Index
+	log, restored, err := d.OpenLog(applied)
+	if err != nil {
+		return err
+	}
+	if err := log.Close(); err != nil {
+		return err
+	}
+
+	var rest []state.Entry
+	for _, e := range restored.Entries {
+		if e.GetIndex() <= applied {
+			continue
+		}
+		entry := state.Entry{Index: e.GetIndex(), Term: e.GetTerm(), Data: e.GetData()}
+		if e.GetType() == raftpb.EntryConfChange {
+			entry.Data, entry.ConfChange = nil, &raftpb.ConfChange{}
+			if err := proto.Unmarshal(e.GetData(), entry.ConfChange); err != nil {
+				return fmt.Errorf("decode entry %d of the raft log: %w", e.GetIndex(), err)
+			}
+		}
+		rest = append(rest, entry)
+	}
+
+	for len(rest) > 0 && ctx.Err() == nil {
+		// A membership change must be the last entry of a turn.
+		end := slices.IndexFunc(rest, func(e state.Entry) bool { return e.ConfChange != nil }) + 1
+		turn, err := st.Apply(rest[:cmp.Or(end, len(rest))])
+		if err != nil {
+			return err
+		}
+		rest = rest[turn.AppliedEntries:]
+	}
+	return ctx.Err()
+}
+
+// copyTree copies a file or directory. It follows links, so that no change of the copy reaches the
+// original. It keeps the times of files, by which a start tells whether a member ran during a copy.
+func copyTree(ctx context.Context, from, to string) error {
+	info, err := os.Stat(from)
+	if err = cmp.Or(err, ctx.Err()); err != nil {
+		return err
+	}
+	if !info.IsDir() {
+		return errors.Join(copyFile(from, to), os.Chtimes(to, info.ModTime(), info.ModTime()))
+	}
+
+	entries, err := os.ReadDir(from)
+	if err = cmp.Or(err, os.MkdirAll(to, files.DirMode)); err != nil {
+		return err
+	}
+	for _, e := range entries {
+		if err := copyTree(ctx, filepath.Join(from, e.Name()), filepath.Join(to, e.Name())); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func copyFile(from, to string) (err error) {
+	in, err := os.Open(from)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, in.Close()) }()
+	out, err := os.OpenFile(to, os.O_WRONLY|os.O_CREATE|os.O_EXCL, files.FileMode)
+	if err != nil {
+		return err
+	}
+	_, err = io.Copy(out, in)
+	return errors.Join(err, out.Close())
+}

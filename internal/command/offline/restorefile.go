@@ -1,0 +1,158 @@
+package offline
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/command/backup"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/etcdfile"
+	"github.com/dolmen-io/dolmen/internal/files"
+)
+
+// filePoint is the point ID of a snapshot file: its data, and by how much a restore raises the revisions.
+type filePoint struct {
+	hash           uint32
+	revision, bump int64
+}
+
+const filePointFormat = "file-%08x.%d.%d"
+
+func (id filePoint) String() string {
+	return fmt.Sprintf(filePointFormat, id.hash, id.revision, id.bump)
+}
+
+// isLatest reports whether the value of --at asks for a new point ID of a file.
+func isLatest(at string) bool { return strings.EqualFold(at, "latest") || strings.EqualFold(at, "now") }
+
+// chooseFilePoint returns the point that --at names in a file with the contents c.
+func chooseFilePoint(c *etcdfile.Contents, at string, now time.Time) (filePoint, error) {
+	own := filePoint{hash: c.StateHash, revision: max(c.Revision, c.Scheduled, c.Finished)}
+	if isLatest(at) {
+		own.bump = backup.ChooseFileBump(own.revision, now)
+		return own, nil
+	}
+
+	var id filePoint
+	_, err := fmt.Sscanf(at, filePointFormat, &id.hash, &id.revision, &id.bump)
+	switch {
+	case err != nil || id.String() != at || id.bump < 0:
+		return id, fmt.Errorf("--at=%s is no point ID of a snapshot file, which has only one state; "+
+			"give --at=latest, or the whole ID that this has printed", at)
+	case id.hash != own.hash || id.revision != own.revision:
+		return id, fmt.Errorf("--at=%s is the ID of other data, at revision %d, and this file has revision %d; "+
+			"copy the same file to all machines", at, id.revision, own.revision)
+	}
+	return id, nil
+}
+
+// restoreFile makes the data directory of a member from a snapshot file, or from the data directory
+// of a stopped member. It prints what the member has, and how to restore the others.
+func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m newMember, from string) error {
+	start := time.Now()
+	file, err := f.prepareFile(ctx, m, from)
+	if err != nil {
+		return err
+	}
+
+	o := datadir.RestoreOptions{Snapshot: file, SkipHashCheck: f.skipHash, BumpRevision: int64(f.bump)}
+	others := "from the same file in the same way, which must print the same ID"
+	if f.source.HasPoint() {
+		id, err := f.findFilePoint(ctx, p, m, file)
+		if err != nil {
+			return err
+		}
+		o.BumpRevision, o.Point, others = id.bump, id.String(), othersAt(id)
+	} else {
+		f.noteFileRevisions(p)
+	}
+
+	bar := p.ProgressBar()
+	o.Progress = bar.ProgressFunc()
+	c, err := m.restore(ctx, o)
+	bar.Clear()
+	if err != nil {
+		return err
+	}
+
+	text := fmt.Sprintf("Restored %s to %s in %v: revision %d, %d keys, %d leases, %d users.\n",
+		from, m.cfg.DataDir, time.Since(start).Round(time.Millisecond), c.Revision, c.Keys, c.Leases, c.Users)
+	if o.Point != "" {
+		text += fmt.Sprintf("Point ID: %s\n", o.Point)
+	}
+	text += m.describeCluster(c, others)
+	if o.BumpRevision == 0 {
+		text += oldTokensText + "restore with --bump-revision and --mark-compacted.\n"
+	}
+	record := struct {
+		contents
+		Point string `json:"point_id,omitempty"`
+	}{newRestoredContents(from, m.cfg.DataDir, c), o.Point}
+	return f.format.Print(p.Stdout, record, text)
+}
+
+// findFilePoint returns the point that --at names in a snapshot file, and warns if its revisions may
+// have been used.
+func (f *restoreFlags) findFilePoint(ctx context.Context, p *command.Process, m newMember, file string) (filePoint, error) {
+	c, err := scanSnapshot(ctx, p, file, false)
+	if err != nil {
+		return filePoint{}, err
+	}
+	now := time.Now()
+	id, err := chooseFilePoint(c, f.source.At(), now)
+	if err != nil {
+		return id, err
+	}
+	if isLatest(f.source.At()) && f.needsPointID(m) {
+		return id, demandPointID(p, fmt.Sprintf("revision %d", id.revision), id)
+	}
+
+	if !backup.IsFresh(id.revision+id.bump, now) {
+		fmt.Fprintf(p.Stderr, "Warning: if a cluster has already run from this ID or a later one, this restore %s. "+
+			"For a new restore, get a fresh ID with --at=latest.\n", backup.RepeatsRevisions)
+	}
+	return id, nil
+}
+
+// noteFileRevisions says which revisions a restore without a point ID repeats. Nothing records
+// whether a file was restored before.
+func (f *restoreFlags) noteFileRevisions(p *command.Process) {
+	if f.format == command.FormatJSON {
+		return // scripts may read both streams as JSON
+	}
+	condition := "if the cluster went on after the file was saved"
+	if f.bump > 0 {
+		condition = "if a cluster has already run from a restore with this --bump-revision or a higher one"
+	}
+	fmt.Fprintf(p.Stderr, "Note: %s, this restore %s. \"dolmen snapshot restore --at=latest\" chooses unused revisions.\n",
+		condition, backup.RepeatsRevisions)
+}
+
+// prepareFile returns the path of a snapshot file with the data at from. For the directory of a Dolmen
+// member, it writes this file to the scratch path of the new member.
+func (f *restoreFlags) prepareFile(ctx context.Context, m newMember, from string) (string, error) {
+	dir, isMember := findMemberData(from)
+	if !isMember {
+		return from, nil
+	}
+	if !f.skipHash {
+		return "", fmt.Errorf("%s is the data of a member, which has no checksum and may lack the last writes of its cluster; "+
+			"to restore it nevertheless, add --skip-hash-check", from)
+	}
+	at := datadir.NewLayout(files.OS(), dir, "")
+	if !fileExists(at.Format) {
+		return at.EtcdDatabase, nil
+	}
+
+	scratch, file, err := f.prepareScratch(m)
+	if err != nil {
+		return "", err
+	}
+	if err := exportMember(ctx, at, scratch, file); err != nil {
+		return "", fmt.Errorf("read the member in %s: %w", dir, err)
+	}
+	return file, nil
+}

@@ -1,0 +1,183 @@
+package offline
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"go.etcd.io/etcd/client/pkg/v3/types"
+	"go.etcd.io/etcd/pkg/v3/netutil"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+// newMember is the member whose data directory a restore creates.
+type newMember struct {
+	cfg     *config.Config
+	cluster config.InitialCluster
+	// noFounder wraps start.ErrNoFounder if the member gets no data, because it joins the restored
+	// cluster. Otherwise it is nil.
+	noFounder error
+}
+
+// planMember finds the place of a member in its new cluster.
+func planMember(ctx context.Context, cfg *config.Config) (m newMember, err error) {
+	m.cfg = cfg
+	if len(m.cfg.Join) == 0 {
+		m.cluster, err = config.InitialClusterForRestore(ctx, m.cfg, zap.NewNop())
+		return m, err
+	}
+
+	local, err := localAddresses()
+	if err != nil {
+		return m, err
+	}
+	m.cluster, err = start.RestoredFounders(ctx, m.cfg, net.DefaultResolver, local)
+	if errors.Is(err, start.ErrNoFounder) {
+		m.noFounder, err = err, nil
+	}
+	return m, err
+}
+
+// localAddresses returns the addresses of this machine's network interfaces.
+func localAddresses() (local []netip.Addr, err error) {
+	all, err := net.InterfaceAddrs()
+	if err != nil {
+		return nil, fmt.Errorf("list the addresses of this machine: %w", err)
+	}
+	for _, address := range all {
+		if prefix, err := netip.ParsePrefix(address.String()); err == nil {
+			local = append(local, prefix.Addr())
+		}
+	}
+	return local, nil
+}
+
+// usesSettings reports whether the member's settings in the environment complete the flags.
+//
+// An empty --initial-cluster comes from a script whose variable is not set. If the environment names
+// the other members in another way, the default would make each machine a cluster of its own.
+func (f *restoreFlags) usesSettings(environ []string) bool {
+	isSet := func(flag string) bool {
+		_, value, err := config.LookupVariable(environ, flag)
+		return value != "" || err != nil
+	}
+	namesOthers := []string{"join", "initial-cluster", "discovery-srv", "discovery-endpoints", "config-file"}
+	return f.asMember || f.join != "" || f.expect != "" || f.emptyCluster && slices.ContainsFunc(namesOthers, isSet)
+}
+
+// config returns the configuration of the restored member. An empty flag counts as not given.
+func (f *restoreFlags) config(environ []string) (cfg *config.Config, err error) {
+	cfg = config.Default()
+	usesSettings := f.usesSettings(environ)
+	if usesSettings {
+		if cfg, err = f.readSettings(environ); err != nil {
+			return nil, err
+		}
+	}
+
+	cfg.Name, cfg.InitialClusterToken = cmp.Or(f.name, cfg.Name), cmp.Or(f.token, cfg.InitialClusterToken)
+	cfg.DataDir, cfg.WALDir = cmp.Or(f.dataDir, cfg.DataDir), cmp.Or(f.walDir, cfg.WALDir)
+	cfg.StorageEngine = cmp.Or(f.engine, cfg.StorageEngine)
+	if err := engines.DescribeAll().CheckAvailable(cfg.StorageEngine); err != nil {
+		return nil, err
+	}
+	if f.cluster != "" {
+		cfg.Join = nil
+	}
+	advertised := cmp.Or(f.peerURLs, types.URLs(cfg.AdvertisePeerURLs).String())
+	if err := cfg.SetPeers(cmp.Or(f.cluster, cfg.InitialCluster), advertised); err != nil {
+		return nil, err
+	}
+
+	switch {
+	case usesSettings && cfg.InitialCluster == "" && len(cfg.Join) == 0:
+		return nil, errors.New("the member finds the others by discovery, which a restore does not ask; " +
+			"list all members with --initial-cluster=NAME=URL,NAME=URL")
+	case usesSettings:
+		cfg.Complete(netutil.GetDefaultHost)
+	case f.cluster == "":
+		cfg.InitialCluster = cfg.InitialClusterFromName()
+	}
+	cfg.DataDir = cmp.Or(cfg.DataDir, cfg.Name+".etcd")
+	return cfg, nil
+}
+
+// readSettings returns the settings with which a member would start in an environment. --join and
+// --expect replace their variables.
+func (f *restoreFlags) readSettings(environ []string) (*config.Config, error) {
+	var args []string
+	for _, flag := range [][2]string{{"join", f.join}, {"expect", f.expect}} {
+		if flag[1] == "" {
+			continue
+		}
+		args = append(args, "--"+flag[0]+"="+flag[1])
+		name := strings.ToUpper(flag[0]) + "="
+		environ = slices.DeleteFunc(slices.Clone(environ), func(variable string) bool {
+			return strings.HasPrefix(variable, "DOLMEN_"+name) || strings.HasPrefix(variable, "ETCD_"+name)
+		})
+	}
+
+	cfg, _, err := config.Parse(args, environ, engines.DescribeAll())
+	switch {
+	case err != nil:
+		return nil, fmt.Errorf("read the settings of the member: %w", err)
+	case len(args) > 0 && cfg.File.Path != "":
+		return nil, fmt.Errorf("the member reads only %s; set join and expect there, and restore with --as-member", cfg.File.Path)
+	}
+	return cfg, nil
+}
+
+// dirOptions returns the options of the member's data directory.
+func (m newMember) dirOptions() datadir.Options {
+	return dataDirOptions(m.cfg.DataDir, m.cfg.WALDir, m.cfg.StorageEngine)
+}
+
+// restore creates the member's data directory from the snapshot that o names.
+func (m newMember) restore(ctx context.Context, o datadir.RestoreOptions) (*datadir.Restored, error) {
+	o.Members, o.Self, o.MaxLearners = m.cluster.Members, m.cluster.Self, m.cfg.MaxLearners
+	if len(m.cfg.Join) > 0 {
+		o.Founding = func(former []membership.Member) any { return start.RestoredCandidate(m.cfg.Name, m.cluster, former) }
+	}
+	return datadir.Restore(ctx, m.dirOptions(), o)
+}
+
+// describeCluster returns advice on the cluster of a restored member: how to clear its alarms, and how
+// to restore its other members. others says from what and with which flags.
+func (m newMember) describeCluster(r *datadir.Restored, others string) (text string) {
+	text = describeAlarms(r.AlarmTypes)
+	if before, now := listPeerURLs(r.MemberList), listPeerURLs(m.cluster.Members); len(r.MemberList) > 1 && before != now {
+		text += fmt.Sprintf("The backup had members at %s. The new cluster begins with %s, "+
+			"and no other machine may be restored with another list.\n", before, now)
+	}
+
+	switch {
+	case r.Members > 1:
+		return text + fmt.Sprintf("It is of cluster %x: restore each other member %s.\n", r.Cluster, others)
+	case len(m.cfg.Join) > 0:
+		return text + "It founds the new cluster alone. Other machines get the data when they start with --join and an empty directory.\n"
+	}
+	// The operator may have wanted to restore only one member of a running cluster.
+	return text + "It is the only member of a new cluster. A member of several is not restored but replaced: " +
+		"see \"dolmen ctl member remove\" and \"add\".\n"
+}
+
+// listPeerURLs returns the sorted peer URLs of members, as text.
+func listPeerURLs(members []membership.Member) string {
+	var urls []string
+	for _, m := range members {
+		urls = append(urls, m.PeerURLs...)
+	}
+	slices.Sort(urls)
+	return strings.Join(urls, ", ")
+}
