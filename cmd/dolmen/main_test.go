@@ -145,13 +145,13 @@ func TestVersion(t *testing.T) {
 	for _, arg := range []string{"--version", "version"} {
 		v := commandtest.New(t, "dolmen", arg)
 		require.Equal(t, command.Outcome{}, run(&v.Process))
-		require.Regexp(t, `^etcd Version: 3\.7\.3\nGit SHA: \S+\nGo Version: go\S+\nGo OS/Arch: \w+/\w+\nDolmen Version: \S+\n$`, v.Out.String())
+		require.Regexp(t, `^etcd Version: 3\.7\.5\nGit SHA: \S+\nGo Version: go\S+\nGo OS/Arch: \w+/\w+\nDolmen Version: \S+\n$`, v.Out.String())
 	}
 }
 
 // TestProgramOfEtcd: the first argument may name a program of etcd, as in a manifest for an image with an entry point.
 func TestProgramOfEtcd(t *testing.T) {
-	for name, want := range map[string]string{"etcd --version": "etcd Version: 3.7.3\n", "/usr/local/bin/etcd --version": "etcd Version: 3.7.3\n", "etcdutl version": "etcdutl version: 3.7.3\n"} {
+	for name, want := range map[string]string{"etcd --version": "etcd Version: 3.7.5\n", "/usr/local/bin/etcd --version": "etcd Version: 3.7.5\n", "etcdutl version": "etcdutl version: 3.7.5\n"} {
 		v := commandtest.New(t, "dolmen", strings.Fields(name)...)
 		require.Equal(t, command.Outcome{}, run(&v.Process), name)
 		require.Contains(t, v.Out.String(), want)

@@ -113,7 +113,7 @@ func TestDowngrade(t *testing.T) {
 				return false
 			}
 			st, err := pb.NewMaintenanceClient(r.conn).Status(r.ctx, &pb.StatusRequest{})
-			return err == nil && st.StorageVersion == storage && body == `{"etcdserver":"3.7.3","etcdcluster":"`+cluster+`","storage":"`+storage+`"}`
+			return err == nil && st.StorageVersion == storage && body == `{"etcdserver":"3.7.5","etcdcluster":"`+cluster+`","storage":"`+storage+`"}`
 		})
 	}
 	compare(t, harness.Options{}, func(r *Recorder) {

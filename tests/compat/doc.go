@@ -1,6 +1,6 @@
 // Package compat compares the responses of Dolmen and etcd, which must be equal.
 //
-// A scenario is a function that sends requests to a server through a Recorder. It runs once against etcd 3.7.3 and once
+// A scenario is a function that sends requests to a server through a Recorder. It runs once against etcd 3.7.5 and once
 // against Dolmen. Each run leaves a transcript of requests, responses and errors, and the two transcripts must be equal.
 // Scenarios use the raw gRPC stubs: a client library maps errors and hides fields. The oracle is the running etcd,
 // so a scenario states no expectations of its own.

@@ -36,10 +36,10 @@ var (
 	etcdutlBinary = sync.OnceValues(etcdutlProgram.build)
 )
 
-// EtcdPath returns the path of the real etcd 3.7.3.
+// EtcdPath returns the path of the real etcd 3.7.5.
 func EtcdPath() (string, error) { return etcdBinary() }
 
-// EtcdctlPath returns the path of the official etcdctl 3.7.3.
+// EtcdctlPath returns the path of the official etcdctl 3.7.5.
 func EtcdctlPath() (string, error) { return etcdctlBinary() }
 
 // QuickExit is an environment variable. Without it, a program with the race detector waits for a second before it exits.
@@ -49,7 +49,7 @@ const QuickExit = "GORACE=atexit_sleep_ms=0"
 // Give it QuickExit in its environment.
 func DolmenPath() (string, error) { return dolmenBinary() }
 
-// EtcdutlPath returns the path of the official etcdutl 3.7.3.
+// EtcdutlPath returns the path of the official etcdutl 3.7.5.
 func EtcdutlPath() (string, error) { return etcdutlBinary() }
 
 // RaceDetectorOn reports whether our program, and the tests, run under the race detector, which takes several times the memory.

@@ -1,4 +1,4 @@
-// Package harness runs real server processes for tests: ours and etcd 3.7.3.
+// Package harness runs real server processes for tests: ours and etcd 3.7.5.
 //
 // A Server is one member started from a binary on free loopback ports with a data directory of its own. It can be
 // killed with SIGKILL, started again on the same data, and stopped cleanly. Every server advertises the same peer and

@@ -26,7 +26,7 @@ type Kind int
 
 // The kinds of server.
 const (
-	Etcd   Kind = iota // etcd 3.7.3, the oracle
+	Etcd   Kind = iota // etcd 3.7.5, the oracle
 	Dolmen             // ours
 )
 

@@ -142,7 +142,7 @@ func TestEtcdutl(t *testing.T) {
 		{"snapshot restore x --mark-compacted", statusBadArgs, `^$`, "--mark-compacted required if --revision-bump > 0"},
 		{"hashkv " + file + " -w fields --timeout 0s", command.StatusOK, `^"Hash" : \d+\n"Hash revision" : 4\n"Compact revision" : -1\n$`, ""},
 		{"hashkv " + file + " --rev 3", command.StatusOK, `^\d+, 3, -1\n$`, ""},
-		{"version", command.StatusOK, `^etcdutl version: 3\.7\.3\nAPI version: 3\.7\n$`, ""},
+		{"version", command.StatusOK, `^etcdutl version: 3\.7\.5\nAPI version: 3\.7\n$`, ""},
 		{"defrag --data-dir a.etcd", command.StatusOK, `^$`, "Nothing to do: the Dolmen member of a.etcd frees space while it runs."},
 		{"defrag --data-dir absent", command.StatusFailed, `^$`, "Failed to defragment etcd data[absent]"},
 		{"migrate --data-dir a.etcd --target-version 3.7", command.StatusOK, `^$`, "Nothing to do: a.etcd is of a Dolmen member"},

@@ -31,7 +31,7 @@ func TestMigrate(t *testing.T) {
 	}
 
 	draft, _ := run(command.StatusOK, "plan")
-	require.Contains(t, draft, "# dolmen 3.7.3, leads\n- name: \"a2\"\n")
+	require.Contains(t, draft, "# dolmen 3.7.5, leads\n- name: \"a2\"\n")
 	_, rest, _ := strings.Cut(draft, "peer-urls: [")
 	peer, _, _ := strings.Cut(rest, "]")
 
@@ -53,7 +53,7 @@ func TestMigrate(t *testing.T) {
 
 	out, _ = run(command.StatusOK, "plan", "-f", file)
 	require.Contains(t, out, ", members: 1, voters that may fail: 0\n")
-	require.Regexp(t, `\na2 +dolmen +3.7.3 +leader .* in place\n`, out)
+	require.Regexp(t, `\na2 +dolmen +3.7.5 +leader .* in place\n`, out)
 	require.True(t, strings.HasSuffix(out, "\nSteps:\n  stop a\n"), out)
 
 	out, errs := run(command.StatusFailed, "run", "-f", file)
@@ -81,7 +81,7 @@ func TestForecastOfEtcd36(t *testing.T) {
 	old := migrate.PlannedMember{Name: "a", PeerURLs: []string{"http://127.0.0.1:1"}, ClientURLs: []string{"http://127.0.0.1:2"}}
 	joins := migrate.PlannedMember{Name: "a2", PeerURLs: []string{"http://127.0.0.1:3"}, ClientURLs: []string{"http://127.0.0.1:4"}}
 	p := &migrate.Plan{Members: []migrate.Replacement{{PlannedMember: old, Successor: joins}}}
-	for version, told := range map[string]bool{"3.6.5": true, "3.7.3": false} {
+	for version, told := range map[string]bool{"3.6.5": true, "3.7.5": false} {
 		c := &migrate.Cluster{Leader: 1, Members: []migrate.MemberState{{
 			ID: 1, Name: "a", PeerURLs: old.PeerURLs, ClientURLs: old.ClientURLs, Answers: true, Kind: migrate.Etcd,
 			MemberStatus: migrate.MemberStatus{Leader: 1, Version: version},
