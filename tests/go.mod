@@ -11,6 +11,7 @@ tool (
 replace github.com/dolmen-io/dolmen => ../
 
 require (
+	filippo.io/age v1.3.1
 	github.com/cert-manager/cert-manager v1.19.6
 	github.com/chromedp/cdproto v0.161.4
 	github.com/chromedp/chromedp v0.24.8
@@ -49,7 +50,6 @@ require (
 require (
 	cloud.google.com/go/compute/metadata v0.9.0 // indirect
 	dario.cat/mergo v1.0.1 // indirect
-	filippo.io/age v1.3.1 // indirect
 	filippo.io/hpke v0.4.0 // indirect
 	github.com/BurntSushi/toml v1.6.0 // indirect
 	github.com/DataDog/zstd v1.5.7 // indirect

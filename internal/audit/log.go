@@ -138,6 +138,9 @@ func (l *Log) AwaitRoom(ctx context.Context) error {
 	return nil
 }
 
+// IsBlocking reports whether requests that need a line have to wait, because lines cannot be written.
+func (l *Log) IsBlocking() bool { return !l.Off() && l.cfg.Block && l.roomSignal() != nil }
+
 // roomSignal returns nil if there is room for lines. Otherwise it returns a channel that is closed when there may be room
 // again, which is after the next successful write. There is no room if the last write has failed, the present write hangs, or
 // the queue is full.

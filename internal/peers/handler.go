@@ -60,6 +60,8 @@ type HandlerConfig struct {
 	Candidate any
 	// BackupReport returns the report of this member about the continuous backup. It must encode as JSON.
 	BackupReport func() any
+	// Settings returns the settings that the members share. They must encode as JSON.
+	Settings func() any
 	// ReceiveDiskReport records the report of another member and returns that of this one.
 	ReceiveDiskReport func(member.DiskReport) member.DiskReport
 	// Promote promotes a learner to a voting member on behalf of an administrator, and returns all members after that.
@@ -86,6 +88,7 @@ func RegisterHandlers(handle func(pattern string, h http.Handler), c HandlerConf
 	handle("GET "+CandidatePath, http.HandlerFunc(h.serveCandidate))
 	handle("POST "+joinPath, h.whenRunning(http.HandlerFunc(h.serveJoin)))
 	handle("GET "+backupPath, http.HandlerFunc(h.serveBackupReport))
+	handle("GET "+settingsPath, http.HandlerFunc(h.serveSettings))
 	handle("POST "+diskPath, http.HandlerFunc(h.serveDiskReport))
 }
 
@@ -156,7 +159,13 @@ const backupPath = "/dolmen/backup"
 // BackupReport asks another member for its report about the continuous backup, and decodes the answer from JSON into report. Members of etcd and of
 // older versions have no such report, and BackupReport then leaves report unchanged.
 func (c *Client) BackupReport(ctx context.Context, m membership.Member, report any) error {
-	r, err := c.ask(ctx, m.PeerURLs, get(backupPath))
+	return c.askOptional(ctx, m, backupPath, report)
+}
+
+// askOptional requests a path that members of etcd and of older versions lack, and decodes the
+// answer from JSON into report. If the member lacks the path, report stays unchanged.
+func (c *Client) askOptional(ctx context.Context, m membership.Member, path string, report any) error {
+	r, err := c.ask(ctx, m.PeerURLs, get(path))
 	switch {
 	case err != nil:
 		return err
@@ -166,13 +175,26 @@ func (c *Client) BackupReport(ctx context.Context, m membership.Member, report a
 		return r.statusError()
 	}
 	if err := json.Unmarshal(r.body, report); err != nil {
-		return fmt.Errorf("read what it knows of the backup: %w", err)
+		return fmt.Errorf("read the answer to %s: %w", path, err)
 	}
 	return nil
 }
 
 func (h handler) serveBackupReport(w http.ResponseWriter, _ *http.Request) {
 	h.writeJSON(w, h.BackupReport())
+}
+
+// settingsPath is the path at which a member reports the settings that the members share.
+const settingsPath = "/dolmen/settings"
+
+// Settings asks another member for the settings that the members share, and decodes them from JSON
+// into settings. Members of etcd and of older versions tell none, and settings then stays unchanged.
+func (c *Client) Settings(ctx context.Context, m membership.Member, settings any) error {
+	return c.askOptional(ctx, m, settingsPath, settings)
+}
+
+func (h handler) serveSettings(w http.ResponseWriter, _ *http.Request) {
+	h.writeJSON(w, h.Settings())
 }
 
 // diskPath is the path at which a member receives the disk report of another one. It responds with its own report.

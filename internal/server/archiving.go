@@ -7,7 +7,6 @@ import (
 	"math"
 	"math/rand/v2"
 	"os"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -79,7 +78,7 @@ func (a *archiving) open(logged []*raftpb.Entry, applied uint64) {
 	archiver := writer.NewArchiver(writer.ArchiverConfig{
 		Logger: m.lg, Member: a, Spool: spool, Files: m.disk.FileSystem(), Dir: datadir.BackupDir(m.cfg.DataDir),
 		OpenTarget: openBackupTarget, CreateTarget: func(b *live.Backup) error { return target.MakeDir(b.To) }, Settings: a.settings, Random: rand.Uint32,
-		AskMembers: a.askMembers, Clock: a.clock, Members: m.appliedMembers,
+		AskMembers: a.askMembers, OtherRecipients: m.shared.recipients, Clock: a.clock, Members: m.appliedMembers,
 		Header: archive.SegmentHeader{Cluster: m.id.Cluster, Member: m.id.Member, Program: httpapi.ReadDolmenVersion().Dolmen},
 	})
 	a.current.Store(&activeArchive{spool, archiver, a.newDriller(archiver)})
@@ -356,7 +355,7 @@ func (a *archiving) report() writer.DrillReport {
 func openBackupTarget(b *live.Backup) (archive.Target, error) {
 	o := target.Options{
 		Endpoint: b.S3.Endpoint, Region: b.S3.Region, PathStyle: b.S3.PathStyle, ServerEncryption: b.S3.Encryption, CAFile: b.S3.CAFile,
-		Recipients: strings.FieldsFunc(b.Recipients, func(c rune) bool { return c == ',' || c == ' ' }),
+		Recipients: writer.SplitRecipients(b.Recipients),
 	}
 	if b.S3.Credentials == config.BackupCredentialsInstance {
 		o.Credentials = target.InstanceCredentials
@@ -391,11 +390,17 @@ func hasBackup(ctx context.Context, b *live.Backup) (bool, error) {
 // checkBackupTarget returns an error if the address of the target or one of its settings is malformed. It does not look for credentials and
 // certificates, because a member must start without them: the archiver reads them later, and retries until it succeeds.
 func checkBackupTarget(b *live.Backup) error {
+	_, err := openTargetOffline(b)
+	return err
+}
+
+// openTargetOffline returns a target that is only good for its name, because it has neither
+// credentials nor certificates. It returns nil if the settings name no target.
+func openTargetOffline(b *live.Backup) (archive.Target, error) {
 	if b.To == "" {
-		return nil
+		return nil, nil
 	}
 	syntax := *b
 	syntax.S3.CAFile, syntax.S3.Credentials = "", config.BackupCredentialsInstance // these credentials are fetched only for the first request
-	_, err := openBackupTarget(&syntax)
-	return err
+	return openBackupTarget(&syntax)
 }

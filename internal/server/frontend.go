@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
@@ -69,7 +70,7 @@ func (f *frontend) buildServers(m *Member) (err error) {
 	if f.tracer, err = openTracer(&m.cfg.Tracing, f.lg); err != nil {
 		return err
 	}
-	services := etcdapi.New(m, m.lessor, m.operator, m.backups, m.hub, etcdapi.Options{
+	services := etcdapi.New(m, m.lessor, m.operator, currentBackup{m.backups, m}, m.hub, etcdapi.Options{
 		Live: m.live, SnapshotChunk: m.cfg.SnapshotChunkBytes, ResponseBudget: m.responseBudget, FreeMemory: machine.SpareMemory, StrictReconfig: m.cfg.StrictReconfigCheck,
 		Clients: m.clients, LeaseOwners: m.leaseOwners,
 	}, etcdapi.Credentials{
@@ -233,6 +234,7 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 	if err := f.openGateway(m); err != nil {
 		return err
 	}
+	run := rand.Text()
 	h, err := httpapi.New(httpapi.Config{
 		HealthConfig: httpapi.HealthConfig{
 			Alarms: m.alarms, HasLeader: m.KnowsLeader, IsLearner: m.IsLearner, Probe: m.probe, ProbeTimeout: m.requestTimeout, Checks: m.healthChecks(),
@@ -249,6 +251,7 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 		},
 		Top: func() any { return m.topPage(f.top) }, AuthorizeAdmin: services.AuthorizeAdminPath,
 		Backup:    &httpapi.Backup{Status: func() any { return m.archiving.status() }, Now: m.archiving.takeFull},
+		Status:    func(r *http.Request) any { return m.statusPage(r, services, run) },
 		Revisions: m.history,
 		Pprof:     m.cfg.EnablePprof || f.lg.Core().Enabled(zap.DebugLevel),
 		Gateway:   f.gateway,

@@ -116,13 +116,13 @@ func guardedRoutes() (client, metrics, peers []string, administrators map[string
 		"/readyz", "/readyz/data_corruption", "/readyz/serializable_read", "/readyz/linearizable_read", "/readyz/non_learner",
 		"/readyz/disk_stall", "/readyz/apply_lag", "/readyz/disk_space", "/readyz/leader", "/readyz/alarms", "/readyz/disks",
 	}
-	client = append(slices.Clone(metrics), "/version", "/dolmen/version", "/revision", "/revision/writers", "/debug/vars", "/debug/top", "/backup/status", "/backup/now",
+	client = append(slices.Clone(metrics), "/version", "/dolmen/version", "/dolmen/status", "/revision", "/revision/writers", "/debug/vars", "/debug/top", "/backup/status", "/backup/now",
 		"/debug/pprof/", "/debug/pprof/profile", "/debug/pprof/symbol", "/debug/pprof/cmdline", "/debug/pprof/trace", // with --enable-pprof
 		"/console/", // with --console: a client of the other routes and of gRPC, with the browser's rights. Package console tests it
 		"/v3/")      // the methods of gRPC
 	peers = []string{
 		"/version", "/dolmen/version", "/members", "/members/hashkv", "/members/promote/", "/raft", "/raft/",
-		"/leases", "/leases/internal", "POST /dolmen/leases", "/downgrade/enabled", "GET /dolmen/joining", "GET /dolmen/candidate", "POST /dolmen/join", "GET /dolmen/backup", "POST /dolmen/disk",
+		"/leases", "/leases/internal", "POST /dolmen/leases", "/downgrade/enabled", "GET /dolmen/joining", "GET /dolmen/candidate", "POST /dolmen/join", "GET /dolmen/backup", "GET /dolmen/settings", "POST /dolmen/disk",
 	}
 	return client, metrics, peers, map[string]bool{
 		"/debug/top": true, "/members/promote/": true, "/backup/status": true, "/backup/now": true, "/revision/writers": true,

@@ -98,6 +98,7 @@ type serving struct {
 	leaseOwners    *etcdapi.LeaseOwners
 	backups        *snapshots.Backup
 	archiving      *archiving
+	shared         *sharedSettings
 }
 
 // monitors compare this member with the others and with its limits.
@@ -204,6 +205,7 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 	if err != nil {
 		return err
 	}
+	m.shared = newSharedSettings(m)
 	m.archiving = newArchiving(m, from.Consensus.Entries, logTime, applied.Index)
 	m.peerClient = client.InCluster(m.id.Cluster, func(string, string) {})
 	if m.peers == nil { // not a test that replaces the network
@@ -338,6 +340,7 @@ func (m *Member) startParts() {
 		m.startPart(&m.background, "snapshots for members", m.network.sender.Run)
 		m.startPart(&m.background, "snapshots of members", m.network.receiver.Run)
 		m.startPart(&m.background, "clocks", m.compareClocks)
+		m.startPart(&m.background, "settings of the members", m.shared.run)
 	}
 	m.startPart(&m.core, "consensus", m.cons.Run)
 	m.startPart(&m.core, "applier", func(context.Context) error { return m.applier.Run() })

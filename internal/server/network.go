@@ -236,6 +236,7 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 		Downgrading: m.isDowngrading, JoinProgress: m.joinProgress, Candidate: m.candidate,
 		BackupReport: func() any { return m.archiving.report() }, ReceiveDiskReport: m.disks.Receive,
 		HasUsers: m.hasUsers, Promote: services.Promote, ErrorText: etcdapi.ErrorText,
+		Settings: func() any { return m.shared.own() },
 		Join: func(ctx context.Context, isVerified bool, peerURL string) error {
 			m.lastJoinRequest.Store(time.Now().UnixNano())
 			if countLearners(m.appliedMembers()) >= m.cfg.MaxLearners { // machines ask every second, and each refusal would be in the raft log

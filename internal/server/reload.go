@@ -23,6 +23,7 @@ func (m *Member) Reload(cfg *config.Config) error {
 		return err
 	}
 	m.live.Store(&settings)
+	m.shared.reload(cfg)
 	m.archiving.reload()
 	for _, store := range []*certs.Store{m.frontend.ClientTLS, m.frontend.PeerTLS} {
 		if store != nil {

@@ -22,9 +22,9 @@ import (
 )
 
 // topPage returns the content of /debug/top: the requests that keep this member busy, from table, and the numbers of watches.
-func (m *Member) topPage(table *telemetry.TopTable) any {
+func (m *Member) topPage(table *telemetry.TopTable) *telemetry.TopPage {
 	s := m.hub.Stats()
-	return telemetry.TopPage{Member: m.cfg.Name, MemberID: fmt.Sprintf("%x", m.id.Member), Report: table.Report(time.Now()),
+	return &telemetry.TopPage{Member: m.cfg.Name, MemberID: fmt.Sprintf("%x", m.id.Member), Report: table.Report(time.Now()),
 		Watches: telemetry.Watches{Streams: s.Streams, Watches: s.Watchers, Behind: s.Slow, Waiting: s.Pending}}
 }
 

@@ -1,6 +1,8 @@
 package telemetry
 
 import (
+	"cmp"
+	"maps"
 	"math"
 	"slices"
 	"strconv"
@@ -75,6 +77,8 @@ type Answer struct {
 	Address string `json:"address"`
 	// ID is hexadecimal. It is empty if the member does not say it.
 	ID string `json:"id"`
+	// Cluster is the hexadecimal ID of the member's cluster. It is empty if the member does not say it.
+	Cluster string `json:"cluster"`
 	// Build is the version of Dolmen, or "etcd" and that of etcd.
 	Build string `json:"build"`
 	// Error says why there is no answer.
@@ -84,8 +88,18 @@ type Answer struct {
 	// Unread says why the metrics of a member that answers cannot be read.
 	Unread string `json:"-"`
 
-	Metrics Metrics  `json:"-"`
-	Top     *TopPage `json:"-"` // nil without the permission to see it
+	// Serves says that a linearizable read has succeeded. Otherwise ReadError says why it has failed.
+	// A member that does not answer at all has neither, and a learner refuses such reads.
+	Serves    bool   `json:"serves"`
+	ReadError string `json:"-"`
+	// IsEndpoint says that the operator has named the address.
+	IsEndpoint bool `json:"-"`
+
+	// List has the members of the cluster, as this member knows them. It is nil if they are unknown.
+	List    []*pb.Member `json:"-"`
+	Page    *StatusPage  `json:"-"` // nil for members of etcd and of older versions
+	Metrics Metrics      `json:"-"`
+	Top     *TopPage     `json:"-"` // nil without the permission to see it
 	// CertificateEnd is when the certificate of this address expires, zero without TLS.
 	CertificateEnd time.Time `json:"-"`
 }
@@ -107,6 +121,12 @@ type Member struct {
 	CertificateFile string `json:"-"`
 	// Listed is the member in the cluster's list, nil for an address that is not in it.
 	Listed *pb.Member `json:"-"`
+	// IsForeign says that the member belongs to another cluster than the listed members.
+	IsForeign bool `json:"foreign"`
+	// isDisplaced says that a member of another cluster answers at the address of this one.
+	isDisplaced bool
+	// settings has what is known of the shared settings. Those of a lost member are its last ones.
+	settings Settings
 	// answersClients says that the member answers at a client URL that it advertises.
 	answersClients bool
 	// connected says that another member has a connection to this one.
@@ -141,23 +161,28 @@ func (m *Member) isBeingReplaced() bool {
 type Cluster struct {
 	Members []*Member `json:"members"`
 	alarms  []alarmOf
+	// isHidden says that the list of members is from metrics, and so has no addresses.
+	isHidden bool
 }
 
 type alarmOf struct{ member, kind string }
 
-// NewCluster assigns answers to the members in list. The list is nil if it is unknown. An answer of another member adds this member to the result.
-func NewCluster(list []*pb.Member, answers []Answer, now time.Time) *Cluster {
-	c := &Cluster{Members: []*Member{}}
-	for _, l := range list {
-		m := &Member{Name: l.GetName(), Listed: l, Answer: Answer{ID: types.ID(l.GetID()).String(), Error: "its client URL is unknown"}}
-		if m.Address = strings.Join(l.GetClientURLs(), ","); m.Address != "" {
-			m.Error = "another member answers there"
-		}
-		c.Members = append(c.Members, m)
+// NewCluster returns the cluster that most of the answers belong to. Members of other clusters
+// follow its members, and have no effect on their values.
+func NewCluster(answers []Answer, now time.Time) *Cluster {
+	answers = slices.Clone(answers)
+	for i := range answers {
+		answers[i].complete()
 	}
-	for _, a := range answers {
+	own, foreign := separateClusters(answers)
+
+	c := &Cluster{Members: []*Member{}}
+	c.addListed(own)
+	slices.SortFunc(own, func(a, b Answer) int { return cmp.Compare(a.Address, b.Address) })
+	for _, a := range own {
 		c.add(a)
 	}
+
 	c.readAlarms()
 	newest := unknown
 	for _, m := range c.Members {
@@ -166,23 +191,78 @@ func NewCluster(list []*pb.Member, answers []Answer, now time.Time) *Cluster {
 		}
 	}
 	for _, m := range c.Members {
-		m.connected = slices.ContainsFunc(c.Members, func(other *Member) bool {
-			return other.Metrics.Value("etcd_network_active_peers", "Remote", m.ID) > 0
-		})
+		m.connected = c.isConnected(m.ID)
+		m.settings = c.settingsOf(m)
 		m.describe(c, newest, now)
+	}
+
+	for _, a := range foreign {
+		c.addForeign(a, now)
 	}
 	return c
 }
 
-// add assigns an answer to its member. If the member was asked at several addresses, the first successful answer is kept. If only one address has
-// the metrics, the address of the other is kept, because gRPC is there.
-func (c *Cluster) add(a Answer) {
+// complete sets the fields that the page or the metrics of an answer have.
+func (a *Answer) complete() {
+	if a.Page != nil {
+		a.ID, a.Cluster = a.Page.Member, a.Page.Cluster
+		a.Top = cmp.Or(a.Top, a.Page.Top)
+	}
 	if series := a.Metrics["etcd_server_id"].GetMetric(); a.ID == "" && len(series) > 0 {
 		a.ID = labelOf(series[0], "server_id")
 	}
 	if series := a.Metrics["etcd_server_version"].GetMetric(); a.Build == "" && len(series) > 0 {
 		a.Build = "etcd " + labelOf(series[0], "server_version")
 	}
+}
+
+// addListed adds a member for each one in the list of the first answer that has a list. If the
+// operator may not see any list, the metrics still tell the IDs and names.
+func (c *Cluster) addListed(answers []Answer) {
+	list := slices.Clone(firstList(answers))
+	for _, a := range answers {
+		if list == nil {
+			list, c.isHidden = a.Metrics.members(), true
+		}
+	}
+	slices.SortFunc(list, func(a, b *pb.Member) int {
+		return cmp.Or(cmp.Compare(a.GetName(), b.GetName()), cmp.Compare(a.GetID(), b.GetID()))
+	})
+
+	for _, l := range list {
+		m := &Member{Name: l.GetName(), Listed: l}
+		m.ID, m.Address, m.Error = types.ID(l.GetID()).String(), strings.Join(l.GetClientURLs(), ","), "its client URL is unknown"
+		if m.Address != "" {
+			m.Error = "another member answers there"
+		}
+		c.Members = append(c.Members, m)
+	}
+}
+
+// members returns the members that the metrics mention, without addresses. It returns nil for none.
+func (f Metrics) members() (list []*pb.Member) {
+	for _, series := range f["etcd_network_known_peers"].GetMetric() {
+		text := labelOf(series, "Remote")
+		if id, err := types.IDFromString(text); err == nil && valueOf(series) > 0 {
+			list = append(list, &pb.Member{ID: uint64(id), Name: f.nameOf(text)})
+		}
+	}
+	return list
+}
+
+// nameOf returns the name that the metrics have for the member with an ID, "" if they have none.
+func (f Metrics) nameOf(id string) string {
+	for _, series := range f["dolmen_member_disk_level"].GetMetric() {
+		if labelOf(series, "server_id") == id {
+			return labelOf(series, "name")
+		}
+	}
+	return ""
+}
+
+// add assigns an answer to its member. If the member was asked at several addresses, the first successful answer is kept. If only one address has
+// the metrics, the address of the other is kept, because gRPC is there.
+func (c *Cluster) add(a Answer) {
 	at := slices.IndexFunc(c.Members, func(m *Member) bool {
 		return a.ID != "" && a.ID == m.ID || a.ID == "" && slices.Contains(m.Listed.GetClientURLs(), a.Address)
 	})
@@ -190,18 +270,85 @@ func (c *Cluster) add(a Answer) {
 		c.Members = append(c.Members, &Member{Answer: a})
 		return
 	}
+
 	m := c.Members[at]
 	m.answersClients = m.answersClients || a.Error == "" && slices.Contains(m.Listed.GetClientURLs(), a.Address)
 	a.ID = m.ID
+	serves := m.Serves || a.Serves
 	switch {
 	case m.Error != "":
 		m.Answer = a
 	case a.Unread != "":
-		m.Address = a.Address
+		m.Address, m.ReadError = a.Address, a.ReadError
 	case m.Unread != "" && a.Error == "":
-		a.Address = m.Address
+		a.Address, a.ReadError = m.Address, m.ReadError
 		m.Answer = a
+	case a.Serves && !m.Serves:
+		m.Address = a.Address
 	}
+	if m.Serves = serves; serves {
+		m.ReadError = ""
+	}
+}
+
+// addForeign adds the member of another cluster that has given an answer, unless it has answered at
+// another address too.
+func (c *Cluster) addForeign(a Answer, now time.Time) {
+	for _, m := range c.Members {
+		if m.Error != "" && slices.Contains(m.Listed.GetClientURLs(), a.Address) {
+			m.Error, m.isDisplaced, m.connected = "a member of another cluster answers there", true, false
+		}
+	}
+	if slices.ContainsFunc(c.Members, func(m *Member) bool { return m.IsForeign && m.isSameProcess(&a) }) {
+		return
+	}
+
+	m := &Member{Answer: a, IsForeign: true}
+	alone := &Cluster{Members: []*Member{m}}
+	alone.readAlarms()
+	m.describe(alone, unknown, now)
+	for _, l := range a.List {
+		if types.ID(l.GetID()).String() == a.ID {
+			m.Name = l.GetName()
+		}
+	}
+	c.Members = append(c.Members, m)
+}
+
+// own returns the members without those of other clusters.
+func (c *Cluster) own() []*Member {
+	return slices.DeleteFunc(slices.Clone(c.Members), func(m *Member) bool { return m.IsForeign })
+}
+
+// running returns the listed members that are known to run.
+func (c *Cluster) running() []*Member {
+	return slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Listed == nil || m.Error != "" && !m.connected })
+}
+
+// isConnected reports whether another member has a connection to the member with an ID. Members of
+// etcd and of older versions can count a connection that has ended, so they are only asked if there
+// are no others.
+func (c *Cluster) isConnected(id string) bool {
+	hasPages := slices.ContainsFunc(c.Members, func(m *Member) bool { return m.Page != nil })
+	return slices.ContainsFunc(c.Members, func(other *Member) bool {
+		return (other.Page != nil || !hasPages) && other.Metrics.Value("etcd_network_active_peers", "Remote", id) > 0
+	})
+}
+
+// settingsOf returns the settings of a member: from its own page, or else as another member knows
+// them. The list of members tells for all members whether they advertise TLS.
+func (c *Cluster) settingsOf(m *Member) Settings {
+	settings := Settings{}
+	if urls := m.Listed.GetClientURLs(); len(urls) > 0 {
+		settings["advertise-client-urls"] = strings.Join(urls, ",")
+	}
+	for _, teller := range slices.Concat([]*Member{m}, c.Members) {
+		if teller.Page != nil && teller.Page.Settings[m.ID] != nil {
+			maps.Copy(settings, teller.Page.Settings[m.ID])
+			break
+		}
+	}
+	return settings
 }
 
 // readAlarms reads the alarms from the metrics of one member, because all members have the same alarms.
@@ -221,11 +368,7 @@ func (c *Cluster) readAlarms() {
 // describe sets the fields that follow from the metrics of all members. newest is the index of the cluster's last committed entry.
 func (m *Member) describe(c *Cluster, newest Number, now time.Time) {
 	v := m.Metrics.Value
-	for _, series := range m.Metrics["dolmen_member_disk_level"].GetMetric() { // has names even if the list of members is unknown
-		if m.Name == "" && labelOf(series, "server_id") == m.ID {
-			m.Name = labelOf(series, "name")
-		}
-	}
+	m.Name = cmp.Or(m.Name, m.Metrics.nameOf(m.ID))
 	switch {
 	case v("etcd_server_is_leader") > 0:
 		m.Role = "leader"
@@ -283,31 +426,72 @@ func (c *Cluster) isListed() bool {
 	return slices.ContainsFunc(c.Members, func(m *Member) bool { return m.Listed != nil })
 }
 
+// hasRun reports whether a member is listed, and is not known to have never run.
+func (c *Cluster) hasRun(m *Member) bool {
+	return m.Listed != nil && (m.Listed.GetName() != "" || c.isHidden)
+}
+
 // isReplacing reports whether a member is being replaced.
 func (c *Cluster) isReplacing() bool {
 	return slices.ContainsFunc(c.Members, (*Member).isBeingReplaced)
 }
 
-// hasQuorum reports whether a majority of the voters runs, as far as is known.
-func (c *Cluster) hasQuorum() bool {
-	voters, running := 0, 0
-	for _, m := range c.Members {
-		if m.Metrics.Value("etcd_server_has_leader") > 0 {
-			return true // also if most members cannot be reached from here
+// Voters returns the listed members that have a vote.
+func (c *Cluster) Voters() []*Member {
+	return slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Listed == nil || m.Role == "learner" })
+}
+
+// HasQuorum reports whether a majority of the voters runs, as far as is known.
+func (c *Cluster) HasQuorum() bool {
+	if slices.ContainsFunc(c.own(), func(m *Member) bool { return m.Serves }) {
+		return true // also if most members cannot be reached from here
+	}
+	voters := len(c.Voters())
+	return voters == 0 || voters-len(c.Missing()) > voters/2
+}
+
+// Missing returns the voters that are not known to take part in the cluster.
+func (c *Cluster) Missing() []*Member {
+	return slices.DeleteFunc(c.Voters(), func(m *Member) bool { return m.runs() && !m.Hangs })
+}
+
+// lacksWriters reports whether the cluster serves reads, but too few voters can store new data.
+func (c *Cluster) lacksWriters() bool {
+	voters := c.Voters()
+	able, roomy := 0, 0
+	for _, m := range voters {
+		level := m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID)
+		takesPart := m.Serves || m.Error != "" && m.connected
+		if takesPart && !(level > 1) && !(m.Metrics.Value("dolmen_disk_stalled") > 0) {
+			able++
 		}
-		if m.Listed != nil && !m.Listed.GetIsLearner() {
-			voters++
-			if m.runs() && !m.Hangs {
-				running++
-			}
+		if !(level > 0) {
+			roomy++
 		}
 	}
-	return voters == 0 || running > voters/2
+	serves := slices.ContainsFunc(voters, func(m *Member) bool { return m.Serves })
+	return serves && len(voters) > 1 && min(able, roomy) <= len(voters)/2
+}
+
+// Contact returns the member to which commands for the cluster are sent, nil if none answers.
+func (c *Cluster) Contact() *Member { return ChooseContact(c.own()) }
+
+// ChooseContact returns the member that is best for requests, nil if none answers. It prefers members
+// that serve, then those with TLS, and then the leader.
+func ChooseContact(members []*Member) *Member {
+	answering := slices.DeleteFunc(slices.Clone(members), func(m *Member) bool { return m.Metrics == nil })
+	if len(answering) == 0 {
+		return nil
+	}
+	return slices.MaxFunc(answering, func(a, b *Member) int {
+		return cmp.Or(compareBool(a.Serves, b.Serves), cmp.Compare(encryptionOf(a.Address), encryptionOf(b.Address)),
+			compareBool(a.Role == "leader", b.Role == "leader"))
+	})
 }
 
 // mostCurrent returns the answering member that has applied most, nil if none answers.
 func (c *Cluster) mostCurrent() (best *Member) {
-	for _, m := range c.Members {
+	for _, m := range c.own() {
 		if m.Metrics != nil && (best == nil || m.Lag < best.Lag) {
 			best = m
 		}
@@ -318,10 +502,22 @@ func (c *Cluster) mostCurrent() (best *Member) {
 // haveDifferentBuilds reports whether the members run different programs.
 func (c *Cluster) haveDifferentBuilds() bool {
 	builds := map[string]bool{}
-	for _, m := range c.Members {
+	for _, m := range c.own() {
 		if m.Build != "" {
 			builds[m.Build] = true
 		}
 	}
 	return len(builds) > 1
+}
+
+// hidesDifferences reports whether the settings of members differ, but the operator may not see how.
+func (c *Cluster) hidesDifferences() bool {
+	differ := false
+	for _, m := range c.own() {
+		if m.Page != nil && m.Page.Settings != nil {
+			return false
+		}
+		differ = differ || m.Page != nil && m.Page.SettingsDiffer
+	}
+	return differ
 }

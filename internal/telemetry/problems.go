@@ -15,9 +15,11 @@ const (
 // Problem is something that can be wrong with a cluster. "dolmen status", the health checks, the alerts in deploy/prometheus and
 // docs/troubleshooting.md take their texts from it.
 //
-// In the texts, {member} stands for the member that has the problem, {url} for where it answers, {advertised} for where clients look for it, {id} for its ID,
+// In the texts, {member} stands for the member that has the problem, {url} for where it answers, {endpoints} for those of the caller, {advertised} for where clients look for it, {id} for its ID,
 // {name} for its name, {file} for the file with its certificate, {left} for the time until this expires, {client} for its busiest client, and {revision}
-// for the current revision. {flags} stands for the flags with which the caller reached the cluster, {access} for them and the endpoint of a member that
+// for the current revision. {peer} stands for its peer URLs, {settings} for what to change in its
+// settings, and {missing} for the voters that do not answer. {user} is the flag for a user if
+// {flags} has none. {flags} stands for the flags with which the caller reached the cluster, {access} for them and the endpoint of a member that
 // answers, and {ctl} for "dolmen ctl" with {access}.
 type Problem struct {
 	Key      string
@@ -34,23 +36,29 @@ type Problem struct {
 
 	// found reports whether a member has the problem. It is nil if only changes over time show it, which Prometheus sees.
 	found func(*Cluster, *Member) bool
+	// refine, if it is not nil, adapts a copy of the problem to the member that has it.
+	refine func(*Cluster, *Member, *Problem)
+	// ofForeign says that members of other clusters have the problem. They have no other problems.
+	ofForeign bool
 }
 
 // The keys of problems that other packages know.
 const (
-	NoMetrics   = "no-metrics"
-	NoLeader    = "no-leader"
-	AnyAlarm    = "alarm"
-	DiskFull    = "disk-full"
-	DiskLow     = "disk-low"
-	DiskStalled = "disk-stalled"
-	ApplyLag    = "apply-lag"
-	ApplyHang   = "apply-hang"
+	NoMetrics      = "no-metrics"
+	NoLeader       = "no-leader"
+	NoReads        = "no-reads"
+	SettingsDiffer = "settings-differ"
+	AnyAlarm       = "alarm"
+	DiskFull       = "disk-full"
+	DiskLow        = "disk-low"
+	DiskStalled    = "disk-stalled"
+	ApplyLag       = "apply-lag"
+	ApplyHang      = "apply-hang"
 )
 
 // Problems returns all problems. Those that an operator should solve first come first.
 func Problems() []Problem {
-	return slices.Concat(memberProblems(), diskProblems(), dataProblems(), loadProblems(), certificateProblems(), upgradeProblems(), backupProblems())
+	return slices.Concat(memberProblems(), diskProblems(), dataProblems(), settingsProblems(), loadProblems(), certificateProblems(), upgradeProblems(), backupProblems())
 }
 
 // Describe returns the sentence of a problem about a member, for example "this member".
@@ -73,10 +81,14 @@ type Finding struct {
 func (c *Cluster) Diagnose() (all []Finding) {
 	for _, p := range Problems() {
 		for _, m := range c.Members {
-			if p.found == nil || p.OfCluster && m.Metrics == nil || !p.found(c, m) {
+			if p.found == nil || p.ofForeign != m.IsForeign || p.OfCluster && m.Metrics == nil || !p.found(c, m) {
 				continue
 			}
-			all = append(all, Finding{p, m})
+			f := Finding{p, m}
+			if p.refine != nil {
+				p.refine(c, m, &f.Problem)
+			}
+			all = append(all, f)
 			if p.OfCluster {
 				break
 			}
@@ -101,6 +113,7 @@ const (
 	replaceIt   = "dolmen cluster replace {name} {access}"
 	timestamp   = "$(date +%Y%m%d-%H%M%S)" // so that no snapshot is overwritten
 	showTop     = "dolmen top --once --endpoints={url}{flags}"
+	showAsUser  = "dolmen status --endpoints={endpoints}{flags}{user}"
 	showBackup  = "dolmen backup status --endpoints={url}{flags}"
 	replacePage = "cluster.md#when-a-member-is-lost"
 	backupPage  = "backup.md#archive-every-change"
@@ -108,20 +121,43 @@ const (
 
 func memberProblems() []Problem {
 	return []Problem{{
+		Key: "several-clusters", Severity: Critical, Page: "troubleshooting.md#several-clusters", OfCluster: true,
+		Sentence: "several clusters serve clients at these addresses, each with its own data",
+		Advice: "If they should be one cluster, decide which data to keep, and stop the members of the others. " +
+			"The commands below are for the cluster of {member}",
+		found: func(c *Cluster, m *Member) bool {
+			return m.Serves && slices.ContainsFunc(c.Members, func(other *Member) bool { return other.IsForeign && other.Serves })
+		},
+	}, {
+		Key: "other-cluster", Severity: Warning, Page: "troubleshooting.md#several-clusters",
+		Sentence: "{member} at {url} belongs to another cluster",
+		Advice: "Correct --endpoints. If the machine should be in this cluster, stop its member, move its data directory away " +
+			"and keep it, and start the member as a new one",
+		ofForeign: true,
+		found:     func(*Cluster, *Member) bool { return true },
+	}, {
 		Key: "quorum-lost", Severity: Critical, Alert: "DolmenQuorumAtRisk", Page: "cluster.md#when-the-majority-is-lost", OfCluster: true,
 		Sentence: "too few members answer, so the cluster takes no writes",
-		Advice: "Start the others. Only if their data is gone for good, stop {member} and start it once with --force-new-cluster, which can " +
-			"lose the last writes",
+		Advice: "Start {missing}, or repair the network between the members. Only if their data is gone for good, make sure that they " +
+			"stay stopped, stop {member}, and start it once with --force-new-cluster (in /etc/dolmen/dolmen.env: " +
+			"DOLMEN_FORCE_NEW_CLUSTER=true), which can lose the last writes",
 		Command: "dolmen status --endpoints={url}{flags}",
-		found:   func(c *Cluster, m *Member) bool { return !c.hasQuorum() && m == c.mostCurrent() },
+		found:   func(c *Cluster, m *Member) bool { return !c.HasQuorum() && m == c.mostCurrent() },
+	}, {
+		Key: "no-writes", Severity: Critical, OfCluster: true,
+		Sentence: "too few members can store new data, so the cluster refuses writes",
+		Advice:   "Solve the problems of the single members",
+		found:    func(c *Cluster, _ *Member) bool { return c.lacksWriters() },
 	}, {
 		Key: "member-down", Severity: Warning, Alert: "DolmenMemberDown", Page: replacePage,
 		Sentence: "{member} does not answer",
-		Advice:   "Start it; the last lines of its log say why it stopped. If its data or its machine is lost, replace it",
-		Command:  replaceIt,
+		Advice: "Start it; the last lines of its log say why it stopped. If it runs, check the network and firewalls. " +
+			"Only if its data or its machine is lost, replace it",
+		Command: replaceIt,
 		found: func(c *Cluster, m *Member) bool {
-			return m.Listed.GetName() != "" && !m.runs() && c.hasQuorum() && !m.isBeingReplaced()
+			return c.hasRun(m) && !m.runs() && !m.isBeingReplaced()
 		},
+		refine: refineMemberDown,
 	}, {
 		Key: "no-answer", Severity: Warning,
 		Sentence: "no member answers at {url}",
@@ -130,37 +166,60 @@ func memberProblems() []Problem {
 	}, {
 		Key: "hangs", Severity: Warning,
 		Sentence: "{member} accepts connections, but does not answer",
-		Advice:   "If its log says that it waits, do what that says. Otherwise, look for a busy processor or disk, and restart the member",
-		found:    func(_ *Cluster, m *Member) bool { return m.Listed != nil && m.Hangs },
+		Advice: "If its log says that it waits, do what that says. Otherwise, check that the others reach its peer URL, " +
+			"look for a busy processor or disk, and restart the member",
+		found: func(_ *Cluster, m *Member) bool { return m.Listed != nil && m.Hangs },
 	}, {
-		Key: "unreachable", Severity: Note,
-		Sentence: "{member} runs, but does not answer at {advertised}, where clients look for it",
-		Advice:   "If clients cannot reach it either, correct its --listen-client-urls or --advertise-client-urls",
-		found: func(_ *Cluster, m *Member) bool {
-			return m.Listed.GetName() != "" && m.runs() && !m.Hangs && !m.answersClients && !(m.CertificateDays < 0)
+		Key: NoReads, Severity: Critical, Page: "troubleshooting.md#a-member-serves-no-reads",
+		Sentence: "{member} runs, but serves no linearizable reads",
+		Advice: "Check that the network and firewalls let the other members reach it at {peer}. It then catches up " +
+			"by itself. Otherwise, read its log",
+		found: func(c *Cluster, m *Member) bool {
+			isExplained := !c.HasQuorum() || m.Metrics.Value("etcd_server_has_leader") == 0 ||
+				m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID) == 2
+			return m.ReadError != "" && m.Role != "learner" && !isExplained
 		},
 	}, {
-		Key: NoMetrics, Severity: Note,
+		Key: "unreachable", Severity: Warning,
+		Sentence: "{member} runs, but does not answer at {advertised}, where clients look for it",
+		Advice: "Check the firewall. If clients cannot reach it either, correct its --listen-client-urls or " +
+			"--advertise-client-urls. If they reach it elsewhere, add that address to --endpoints",
+		found: func(c *Cluster, m *Member) bool {
+			return !c.isHidden && c.hasRun(m) && m.runs() && !m.Hangs && !m.answersClients && !(m.CertificateDays < 0)
+		},
+		refine: func(_ *Cluster, m *Member, p *Problem) {
+			if m.Error == "" { // it was checked at another address
+				p.Severity = Note
+			}
+		},
+	}, {
+		Key: "unchecked", Severity: Warning, Page: "users.md",
+		Sentence: "{member} was not checked, because only users may see its address",
+		Advice:   "Name a user, or give the addresses of all members as --endpoints",
+		Command:  showAsUser,
+		found:    func(c *Cluster, m *Member) bool { return c.isHidden && m.Listed != nil && m.Error != "" && m.runs() },
+	}, {
+		Key: NoMetrics, Severity: Warning,
 		Sentence: "the metrics of {member} cannot be read, so some of its problems are not shown",
-		Advice:   "If it has --listen-client-http-urls, add such a URL to --endpoints",
+		Advice:   "If it has --listen-client-http-urls, add such a URL to --endpoints. If it is only slow, try again",
 		found:    func(_ *Cluster, m *Member) bool { return m.Unread != "" },
 	}, {
-		Key: "other-cluster", Severity: Warning,
-		Sentence: "{member} belongs to another cluster",
-		Advice:   "Correct --endpoints, or the --initial-cluster of that member",
-		found:    func(c *Cluster, m *Member) bool { return m.Listed == nil && m.Error == "" && c.isListed() },
-	}, {
-		Key: "no-list", Severity: Note, Page: "users.md", OfCluster: true,
+		Key: "no-list", Severity: Warning, Page: "users.md", OfCluster: true,
 		Sentence: "only users may see all members",
 		Advice:   "Name a user",
-		Command:  "dolmen status --endpoints={url}{flags} --user=root",
-		found:    func(c *Cluster, _ *Member) bool { return !c.isListed() },
+		Command:  showAsUser,
+		found:    func(c *Cluster, _ *Member) bool { return c.isHidden && c.HasQuorum() },
+		refine: func(c *Cluster, _ *Member, p *Problem) {
+			if c.isListed() { // each member was checked, or has a problem of its own
+				p.Severity = Note
+			}
+		},
 	}, {
 		Key: NoLeader, Severity: Critical, Alert: "DolmenNoLeader", Check: "leader", Page: "troubleshooting.md#no-leader",
 		Sentence: "{member} knows no leader, so it takes no writes",
 		Advice:   "Check the network and firewalls between the peer URLs of the members",
 		found: func(c *Cluster, m *Member) bool {
-			return m.Metrics.Value("etcd_server_has_leader") == 0 && c.hasQuorum()
+			return m.Metrics.Value("etcd_server_has_leader") == 0 && !m.Serves && c.HasQuorum()
 		},
 	}, {
 		Key: "leader-changes", Severity: Warning, Alert: "DolmenLeaderChanges", Page: "troubleshooting.md#no-leader",
@@ -170,6 +229,37 @@ func memberProblems() []Problem {
 		Key: "peer-slow", Severity: Warning, Alert: "DolmenPeerSlow", Page: "troubleshooting.md#no-leader",
 		Sentence: "the network to {member} is slow",
 		Advice:   "Check the network. If the members are far apart, raise --election-timeout on all",
+	}}
+}
+
+// refineMemberDown adapts the advice for a member that cannot be replaced as usual.
+func refineMemberDown(c *Cluster, m *Member, p *Problem) {
+	switch {
+	case !c.HasQuorum():
+		p.Advice, p.Command = "Start it; the last lines of its log say why it stopped. If it runs, check the network and firewalls", ""
+	case m.Listed.GetIsLearner():
+		p.Advice = "Start it, or check the network and firewalls. It has no vote. Only if its data or its machine is lost, remove it"
+		p.Command = "{ctl} member remove {id}"
+	case m.isDisplaced:
+		p.Advice = "If its machine runs with the wrong data directory, correct that. If its data is lost, stop the member of the other " +
+			"cluster there, move that data directory away, and replace the member"
+	}
+}
+
+// settingsProblems has the differences between the settings of members.
+func settingsProblems() []Problem {
+	const page = "troubleshooting.md#settings-differ"
+	return []Problem{{
+		Key: SettingsDiffer, Severity: Warning, Page: page,
+		Sentence: "{member} has other settings than the rest of the cluster",
+		Advice:   "Unless you are changing all members one after the other, {settings}, and restart it",
+		found:    func(c *Cluster, m *Member) bool { return len(c.Corrections(m)) > 0 },
+	}, {
+		Key: "settings-hidden", Severity: Warning, Page: page, OfCluster: true,
+		Sentence: "the settings of the members differ, and only administrators may see how",
+		Advice:   "Name an administrator with --user",
+		Command:  showAsUser,
+		found:    func(c *Cluster, _ *Member) bool { return c.hidesDifferences() },
 	}}
 }
 
@@ -187,7 +277,7 @@ func upgradeProblems() []Problem {
 		Advice:   "Start it with --initial-cluster-state=existing. If it is not needed, remove it",
 		Command:  "{ctl} member remove {id}",
 		found: func(c *Cluster, m *Member) bool {
-			return m.Listed != nil && m.Listed.GetName() == "" && !c.isReplacing()
+			return m.Listed != nil && !c.hasRun(m) && !c.isReplacing()
 		},
 	}, {
 		Key: "learner", Severity: Note, Page: "cluster.md#one-more-member",
@@ -227,6 +317,11 @@ func diskProblems() []Problem {
 		Advice:   "Look for other programs that write to it, use a faster disk, or a separate one for --wal-dir",
 		found:    isAbove("dolmen_disk_slowest_write_seconds", 0.5),
 	}, {
+		Key: "audit-blocks", Severity: Critical, Page: "audit.md#when-lines-cannot-be-written",
+		Sentence: "{member} cannot write its audit log, and refuses the requests that need a line",
+		Advice:   "Free some space on the disk of its --audit-log. Its log has the error",
+		found:    func(_ *Cluster, m *Member) bool { return m.Page != nil && m.Page.AuditBlocks },
+	}, {
 		Key: "audit-loss", Severity: Warning, Alert: "DolmenAuditLoss", Page: "audit.md#when-lines-cannot-be-written",
 		Sentence: "{member} drops lines of its audit log",
 		Advice:   "The disk of the audit log is slow or full",
@@ -239,8 +334,17 @@ func dataProblems() []Problem {
 		Sentence: "the quota is used up (NOSPACE), so writes that add data are refused",
 		Advice: "Save a snapshot, remove old revisions, and allow writes again. If this does not last, delete keys, or raise --quota-backend-bytes on all " +
 			"members",
-		Command: "{ctl} snapshot save before-" + timestamp + ".db && {ctl} compact --physical {revision} && {ctl} alarm disarm",
+		// The compaction fails if another one has overtaken it, which must not leave the alarm raised.
+		Command: "{ctl} snapshot save before-" + timestamp + ".db && ({ctl} compact --physical {revision}; {ctl} alarm disarm)",
 		found:   hasAlarm("NOSPACE"),
+		refine: func(c *Cluster, _ *Member, p *Problem) {
+			v := c.Contact().Metrics.Value
+			if v("etcd_debugging_mvcc_compact_revision") >= v("etcd_debugging_mvcc_current_revision") {
+				p.Advice = "Old revisions are removed already. Allow writes again. If this does not last, delete keys, " +
+					"or raise --quota-backend-bytes on all members"
+				p.Command = "{ctl} alarm disarm"
+			}
+		},
 	}, {
 		Key: "corrupt", Severity: Critical, Page: "troubleshooting.md#corrupt-members-differ",
 		Sentence: "the data of {member} differs from that of the others (CORRUPT), so all writes are refused",
@@ -360,7 +464,7 @@ func backupProblems() []Problem {
 		Command:  "{ctl} snapshot save backup-" + timestamp + ".db",
 		found: func(c *Cluster, m *Member) bool {
 			return m.Metrics.Value("dolmen_backup_enabled") == 0 &&
-				!slices.ContainsFunc(c.Members, func(other *Member) bool { return other.Metrics.Value("dolmen_backup_enabled") > 0 })
+				!slices.ContainsFunc(c.own(), func(other *Member) bool { return other.Metrics.Value("dolmen_backup_enabled") > 0 })
 		},
 	}, {
 		Key: "backup-lags", Severity: Warning, Alert: "DolmenBackupLags", Page: backupPage,

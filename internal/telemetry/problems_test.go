@@ -42,7 +42,8 @@ func TestPages(t *testing.T) {
 		_, after, _ := strings.Cut(rest, "\n\n")
 		b := strings.Builder{}
 		for _, p := range Problems() {
-			advice := strings.NewReplacer("{member}", "a member", "{file}", "the file", "{client}", "that client").Replace(p.Advice)
+			advice := strings.NewReplacer("{member}", "a member", "{file}", "the file", "{client}", "that client",
+				"{missing}", "the others", "{peer}", "its peer URL", "{settings}", "give it the settings that `dolmen status` prints").Replace(p.Advice)
 			if page := strings.TrimPrefix(p.Page, "troubleshooting.md"); page != "" {
 				advice += fmt.Sprintf(". [More](%s)", page)
 			}
@@ -100,14 +101,19 @@ func testCluster(change func(answers []Answer, list []*pb.Member)) *Cluster {
 	for i, name := range []string{"a", "b", "c"} {
 		url := "http://" + name
 		list = append(list, &pb.Member{ID: uint64(i + 1), Name: name, ClientURLs: []string{url}})
-		answers = append(answers, Answer{Address: url, ID: fmt.Sprint(i + 1), Build: "v1.0.0", Metrics: NewMetrics(map[string]float64{
+		answers = append(answers, Answer{Address: url, ID: fmt.Sprint(i + 1), Build: "v1.0.0", Serves: true, IsEndpoint: true, Metrics: NewMetrics(map[string]float64{
 			"etcd_server_has_leader": 1, "etcd_server_proposals_committed_total": 10, "etcd_server_proposals_applied_total": 10, "dolmen_backup_enabled": 1,
 		})})
 	}
 	if change != nil {
 		change(answers, list)
 	}
-	return NewCluster(list, answers, time.Unix(0, 0))
+	for i := range answers {
+		if answers[i].Error == "" && answers[i].List == nil {
+			answers[i].List = list
+		}
+	}
+	return NewCluster(answers, time.Unix(0, 0))
 }
 
 func TestDiagnose(t *testing.T) {
@@ -119,9 +125,10 @@ func TestDiagnose(t *testing.T) {
 			gone(&a[1])
 			a[1].CertificateEnd = time.Unix(-1, 0)
 		},
-		"a: quorum-lost": func(a []Answer, _ []*pb.Member) {
+		"a: quorum-lost, b: member-down, c: member-down": func(a []Answer, _ []*pb.Member) {
 			gone(&a[1])
 			gone(&a[2])
+			a[0].Serves, a[0].ReadError = false, "timeout"
 			a[0].Metrics["etcd_server_has_leader"] = NewMetrics(map[string]float64{"x": 0})["x"]
 		},
 		"c: unreachable": func(a []Answer, _ []*pb.Member) { // as through a forwarded port
@@ -137,11 +144,23 @@ func TestDiagnose(t *testing.T) {
 			gone(&a[1])
 			gone(&a[2])
 			a[1].Hangs, a[2].Hangs = true, true
+			a[0].Serves, a[0].ReadError = false, "timeout"
 			a[0].Metrics["etcd_server_has_leader"] = NewMetrics(map[string]float64{"x": 0})["x"]
 		},
-		"b: no-metrics":                    func(a []Answer, _ []*pb.Member) { a[1].Unread = "EOF" },
-		"b: unreachable":                   func(a []Answer, _ []*pb.Member) { a[1].Address = "http://elsewhere" },
-		"c: member-down, 9: other-cluster": func(a []Answer, _ []*pb.Member) { a[2].ID = "9" },
+		"b: no-metrics":  func(a []Answer, _ []*pb.Member) { a[1].Unread = "EOF" },
+		"b: unreachable": func(a []Answer, _ []*pb.Member) { a[1].Address = "http://elsewhere" },
+		"a: several-clusters, 9: other-cluster, c: member-down": func(a []Answer, _ []*pb.Member) { a[2].ID = "9" },
+		"b: no-reads": func(a []Answer, _ []*pb.Member) { a[1].Serves, a[1].ReadError = false, "timeout" },
+		"b: no-leader": func(a []Answer, _ []*pb.Member) {
+			a[1].Serves, a[1].ReadError = false, "timeout"
+			a[1].Metrics["etcd_server_has_leader"] = series("x", 0)["x"]
+		},
+		"a: no-writes, c: member-down, b: disk-full": func(a []Answer, _ []*pb.Member) {
+			gone(&a[2])
+			a[1].Metrics["dolmen_member_disk_level"] = series("x", 2, "server_id", "2")["x"]
+		},
+		"b: audit-blocks":    func(a []Answer, _ []*pb.Member) { a[1].Page = &StatusPage{Member: "2", AuditBlocks: true} },
+		"a: settings-hidden": func(a []Answer, _ []*pb.Member) { a[1].Page = &StatusPage{Member: "2", SettingsDiffer: true} },
 	} {
 		var got []string
 		for _, f := range testCluster(change).Diagnose() {
@@ -159,11 +178,13 @@ func TestDiagnose(t *testing.T) {
 func TestMetricsElsewhere(t *testing.T) {
 	list := []*pb.Member{{ID: 1, Name: "a", ClientURLs: []string{"http://a:1"}}}
 	answers := []Answer{
-		{Address: "http://a:1", ID: "1", Unread: "EOF", Metrics: NewMetrics(map[string]float64{"etcd_server_has_leader": 1})},
-		{Address: "http://a:2", ID: "1", Metrics: NewMetrics(map[string]float64{"etcd_server_has_leader": 1, "process_resident_memory_bytes": 7})},
+		{Address: "http://a:1", ID: "1", List: list, Serves: true, Unread: "EOF", Metrics: NewMetrics(map[string]float64{"etcd_server_has_leader": 1})},
+		{Address: "http://a:2", ID: "1", ReadError: "no gRPC", Metrics: NewMetrics(map[string]float64{"etcd_server_has_leader": 1, "process_resident_memory_bytes": 7})},
 	}
 	for range 2 {
-		m := NewCluster(list, answers, time.Now()).Members[0]
+		m := NewCluster(answers, time.Now()).Members[0]
+		require.True(t, m.Serves)
+		require.Empty(t, m.ReadError)
 		require.Equal(t, "http://a:1", m.Address)
 		require.Empty(t, m.Unread)
 		require.InDelta(t, 7, float64(m.Memory), 0)
@@ -189,7 +210,6 @@ func TestDiagnoseMetrics(t *testing.T) {
 		value  float64
 		labels []string
 	}{
-		{"b: no-leader", "etcd_server_has_leader", 0, nil},
 		{"b: disk-full", "dolmen_member_disk_level", 2, []string{"server_id", "2"}},
 		{"b: disk-low", "dolmen_member_disk_level", 1, []string{"server_id", "2"}},
 		{"", "dolmen_member_disk_level", 2, []string{"server_id", "3"}},

@@ -115,21 +115,30 @@ func TestStatus(t *testing.T) {
 	}
 }
 
-// testFullDisk gives a member a small file system, which is full as long as the file "full" exists beside it.
-func testFullDisk(t *testing.T) {
+// smallDisk returns a launcher that gives a member a small file system at dir/data, which is full as
+// long as the file dir/full exists. The launcher is nil if the system does not allow that.
+func smallDisk(t *testing.T) (launcher []string, dir string) {
 	const own = "unshare --map-root-user --mount "
 	if err := exec.CommandContext(t.Context(), "sh", "-c", own+"mount -t tmpfs none /mnt").Run(); err != nil {
 		t.Log("no disk will be full, this system gives a process no mounts of its own:", err)
-		return
+		return nil, ""
 	}
-	dir := t.TempDir()
+	dir = t.TempDir()
 	fill := `mount -t tmpfs -o size=64m none "$0/data"
 		{ until [ -e "$0/full" ]; do [ -d "$0" ] || exit; sleep 0.1; done; cat /dev/zero >"$0/data/file"; while [ -e "$0/full" ]; do sleep 0.1; done; rm "$0/data/file"; } 2>/dev/null &
 		exec "$@"`
 	require.NoError(t, os.Mkdir(filepath.Join(dir, "data"), 0o700))
+	return append(strings.Fields(own), "sh", "-c", fill, dir), dir
+}
+
+func testFullDisk(t *testing.T) {
+	launcher, dir := smallDisk(t)
+	if launcher == nil {
+		return
+	}
 	_, o := startAlone(t, harness.ClusterOptions{
 		Options:  harness.Options{Args: []string{"--data-dir=" + filepath.Join(dir, "data")}},
-		Launcher: func(int) []string { return append(strings.Fields(own), "sh", "-c", fill, dir) },
+		Launcher: func(int) []string { return launcher },
 	})
 	full := filepath.Join(dir, "full")
 	require.NoError(t, os.WriteFile(full, nil, 0o600))

@@ -19,6 +19,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // Versions is the response of /version.
@@ -48,6 +49,9 @@ type Config struct {
 	Vars map[string]func() any
 	// Top returns the response of /debug/top, which is encoded as JSON. If Top is nil, the path is not served.
 	Top func() any
+	// Status returns the response to a request for telemetry.StatusPath, which is encoded as JSON. It
+	// checks the permissions itself. If Status is nil, the path is not served.
+	Status func(*http.Request) any
 	// AuthorizeAdmin returns an error if the token of a request for a path does not belong to an administrator.
 	AuthorizeAdmin func(ctx context.Context, path, token string) error
 	// Backup is the continuous backup. If it is nil, its paths are not served.
@@ -113,6 +117,11 @@ func New(cfg Config) (*Handlers, error) {
 	client.Handle("/debug/vars", onlyGET(serveVars(cfg)))
 	if cfg.Top != nil {
 		client.Handle("/debug/top", onlyGET(serveTop(cfg)))
+	}
+	if cfg.Status != nil {
+		client.Handle(telemetry.StatusPath, onlyGET(func(w http.ResponseWriter, r *http.Request) {
+			writeJSON(cfg, w, r, cfg.Status(r))
+		}))
 	}
 	if cfg.Backup != nil {
 		cfg.Backup.installHandlers(client, cfg)

@@ -6,6 +6,9 @@
 // these entries from their spools. Two writers at the same time do no harm: object names contain the writer, and each writer continues where the archive
 // ends.
 //
+// While the --backup-recipients of members differ, only members with those of the majority write.
+// After a change of these recipients, the archive gets a full snapshot. See electRecipients.
+//
 // # The spool
 //
 // The spool keeps applied raft entries until they are archived, so that any member can continue the archive. The applier queues its turns, the groups of
@@ -73,6 +76,9 @@ type ArchiverConfig struct {
 	Settings func() *live.Backup
 	// AskMembers returns what the other members know of the backup. The error names the members that do not answer.
 	AskMembers func(context.Context) ([]DrillReport, error)
+	// OtherRecipients returns the recipients of the other members that have the same target, or that
+	// do not answer. asked is false until all members were asked. It must not block.
+	OtherRecipients func() (others []Recipients, asked bool)
 	// Members returns the members of the cluster.
 	Members func() []membership.Member
 	// Header has the fields that are equal in all segments of this member: its ID, its version and the raft cluster ID.
@@ -196,7 +202,7 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	switch {
 	case a.isDue(now):
 		a.round.isShort = false // an ordinary round archives the full segment too
-	case !a.round.isShort || !a.Member.IsLeader():
+	case !a.round.isShort || !a.leads():
 		return nil
 	}
 	surveyErr := a.updateSurvey(ctx, now)
@@ -212,6 +218,7 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 		a.fulls.err = nil // full snapshots are the task of another member
 		return a.writeEndIfDue(ctx, now)
 	}
+	renewalErr := a.prepareRenewal(ctx) // without a majority it fails, which must not keep segments back
 	if err := a.writeSegments(ctx, now); err != nil {
 		if a.round.pause > 0 { // the last round failed too, perhaps because the target is full
 			a.makeRoom(ctx, a.line, now)
@@ -219,7 +226,7 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 		return err
 	}
 	a.startFull(ctx, now)
-	return a.writeEndIfDue(ctx, now)
+	return errors.Join(renewalErr, a.writeEndIfDue(ctx, now))
 }
 
 // connection is the target that the settings name. Opening it, rounds, full snapshots and ReadClock run beside each other, but each of them makes only one
@@ -267,7 +274,11 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	bound := func() *target.BoundedTarget { return target.NewBounded(t, target.NewCalls(1, a.reportSilence)) }
 	a.target, a.uploads = bound(), bound()
 	a.dated.Store(bound())
-	a.settings, a.known.progress, a.known.saved = *settings, known, known
+	saved := known
+	if a.known.Target == known.Target { // the file may be a minute old
+		known.Recipients, known.RenewAfter = a.known.Recipients, a.known.RenewAfter
+	}
+	a.settings, a.known.progress, a.known.saved = *settings, known, saved
 	a.line, a.survey, a.duty.leaderIdle = nil, survey{}, condition{}
 	return nil
 }
@@ -288,9 +299,9 @@ func (a *Archiver) ReadClock(ctx context.Context) (time.Time, error) {
 func (a *Archiver) isDue(now time.Time) bool {
 	since := now.Sub(a.survey.at)
 	hasFailed := a.round.pause > 0
-	if len(a.fulls.waiting) > 0 || hasFailed || since >= surveyInterval {
+	if len(a.fulls.waiting) > 0 || hasFailed || since >= surveyInterval || a.duty.unfit == reasonUnknownRecipients {
 		return true
 	}
 	// A member that writes also makes a round soon after new entries.
-	return now.Sub(a.round.whole) >= segmentInterval && (a.wroteLast() || a.Member.IsLeader()) && a.Spool.Extent().Last.Index > a.round.examined
+	return now.Sub(a.round.whole) >= segmentInterval && (a.wroteLast() || a.leads()) && a.Spool.Extent().Last.Index > a.round.examined
 }

@@ -140,7 +140,7 @@ func (m *member) start() {
 			}
 			return m.target, nil
 		},
-		AskMembers:   m.askOthers,
+		AskMembers: m.askOthers, OtherRecipients: m.otherRecipients,
 		Members:      func() []membership.Member { return []membership.Member{{ID: m.id, Name: "a"}} },
 		Clock:        m.agreed,
 		CreateTarget: func(*live.Backup) error { return nil },

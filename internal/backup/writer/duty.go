@@ -42,6 +42,8 @@ type duty struct {
 	leaderIdle condition // the leader has no target, and there is no timeline
 	wanted     condition // an administrator waits for a full snapshot, and there is no timeline
 	leaderless bool      // this member begins the timeline because no member leads, see lacksLeader
+	unfit      string    // why this member must not write with its recipients, "" if it may
+	standsIn   bool      // this member writes in place of a leader that lacks the recipients
 	waits      *Wait     // why this member leaves writing to others for a while, nil if it does not
 }
 
@@ -72,10 +74,17 @@ func (c *condition) update(isTrue bool, now time.Time) (since time.Time) {
 // several members did, the archive would seem to have several clusters. If the leader has not begun one after takeoverAfter, the request fails. If there is
 // no leader, this member then begins the timeline.
 func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Duration) (bool, error) {
-	leads, isWanted := a.Member.IsLeader(), len(a.fulls.waiting) > 0
+	a.checkRecipients()
+	leads, isWanted := a.leads(), len(a.fulls.waiting) > 0
 	wanted := a.duty.wanted.update(isWanted && a.line == nil, now)
 	a.duty.leaderless = false
 	switch {
+	case a.duty.unfit != "":
+		a.duty.waits = &Wait{Reason: a.duty.unfit}
+		if isWanted && a.duty.unfit == reasonOtherRecipients {
+			return false, errors.New(a.duty.unfit)
+		}
+		return false, nil
 	case a.mustYield(now):
 		if isWanted {
 			return false, errYields
@@ -93,6 +102,9 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 	}
 	return false, errNotShared
 }
+
+// leads reports whether this member has the leader's duty to write at once.
+func (a *Archiver) leads() bool { return a.Member.IsLeader() || a.duty.standsIn }
 
 // lacksLeader reports whether no member leads, for example because most members are lost.
 func (a *Archiver) lacksLeader(ctx context.Context) bool {
@@ -228,6 +240,7 @@ const (
 	dueAsBase    fullReason = "the archive has no full snapshot before its newest entries"
 	dueByTime    fullReason = "the last one is old"
 	dueByReplay  fullReason = "a restore would take too long to replay what follows the last one"
+	dueByKeys    fullReason = "the recipients have changed"
 	dueOnRequest fullReason = "an administrator has asked for it"
 )
 

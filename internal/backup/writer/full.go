@@ -67,8 +67,11 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	}
 	a.measureReplay()
 	reason := decideFull(a.line.first, a.line.end.Position, a.line.full, a.known.Size, a.settings.FullEvery, a.Clock.Time(now))
-	if len(a.fulls.waiting) > 0 {
+	switch {
+	case len(a.fulls.waiting) > 0:
 		reason = dueOnRequest
+	case a.needsRenewal() && a.line.end.Index > a.known.RenewAfter:
+		reason = dueByKeys
 	}
 	if reason == notDue {
 		return

@@ -67,7 +67,7 @@ type ClockStatus struct {
 
 // Wait is a time for which a member leaves the archive to others.
 type Wait struct {
-	Until  time.Time `json:"until"`
+	Until  time.Time `json:"until,omitzero"` // zero if only a change of settings ends the wait
 	Reason string    `json:"reason"`
 }
 

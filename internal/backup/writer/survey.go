@@ -27,6 +27,10 @@ type progress struct {
 	First   uint64 `json:"first"` // the index from which on the segments up to Last have no gap
 	Full    uint64 `json:"full"`  // the index of the newest full snapshot
 	Size    int64  `json:"size"`  // the size in bytes of the entries that this member has applied since that full snapshot
+	// Recipients is the last result of electRecipients. Earlier versions do not write it.
+	Recipients string `json:"recipients,omitempty"`
+	// RenewAfter is the last index at which objects may have been written for other recipients.
+	RenewAfter uint64 `json:"renew-after,omitempty"`
 }
 
 // readProgress returns what the member knows of a target. If the file is about another target, it is nothing.
@@ -53,7 +57,7 @@ type knownArchive struct {
 // finds the end of the timeline: the spool still has the last archived entry. During a long outage of the target, the spool may have to drop this entry. So
 // saveProgress is also called after a round that has failed.
 func (a *Archiver) saveProgress(now time.Time) error {
-	if a.known.Line == a.known.saved.Line && now.Sub(a.known.savedAt) < time.Minute {
+	if a.known.Line == a.known.saved.Line && a.known.Recipients == a.known.saved.Recipients && now.Sub(a.known.savedAt) < time.Minute {
 		return nil
 	}
 	return a.writeProgress(now)

@@ -158,7 +158,11 @@ func describeBackupStatus(s *writer.Status, address string) string {
 	} else if c != nil && math.Abs(c.AheadSeconds) > archive.ClockTolerance.Seconds() {
 		line("clock of member", "wrong by %v; the backup has the time of the other clocks", time.Duration(c.AheadSeconds)*time.Second)
 	}
-	if s.Waiting != nil {
+	switch {
+	case s.Waiting == nil:
+	case s.Waiting.Until.IsZero():
+		line("writes nothing", "%s", s.Waiting.Reason)
+	default:
 		line("writes nothing", "until %s: %s", when.When{Time: s.Waiting.Until.Local()}, s.Waiting.Reason)
 	}
 	line("waiting", "%s on the member's disk", command.FormatBytes(s.BacklogBytes))

@@ -33,6 +33,7 @@ const (
 func RunEtcdctl(p *command.Process) int {
 	cobra.EnablePrefixMatching = true // a global switch of cobra's, but this process runs no other command
 	root := etcdctlRoot()
+	warnOutdatedSnapshot(p, root)
 	root.SetArgs(p.Args)
 	if err := root.Execute(); err != nil {
 		return command.StatusFailed // cobra has printed it
@@ -122,6 +123,7 @@ func ctlRoot(p *command.Process, program *cobra.Command) *cobra.Command {
 	renameProgram(root)
 	addCtlJSONFlags(root)
 	warnExtraPutArgs(p, root)
+	warnOutdatedSnapshot(p, root)
 	root.PersistentPreRun = func(cmd *cobra.Command, _ []string) { dropShadowedVariables(cmd.Flags()) }
 	return root
 }

@@ -78,15 +78,15 @@ func removeMembers(ctx context.Context, client *clientv3.Client, timeout time.Du
 	fits := func(m *pb.Member, text string) bool {
 		return isNamed(membership.Member{ID: m.ID, Name: m.Name, PeerURLs: m.PeerURLs, ClientURLs: m.ClientURLs}, text)
 	}
-	staying := 0
+	var staying []string // a client URL of each voter that stays
 	for _, m := range list.Members {
 		if m.IsLearner || slices.ContainsFunc(names, func(text string) bool { return fits(m, text) }) {
 			continue
 		}
-		staying++
 		err := errors.New("it has never run")
 		for _, url := range m.ClientURLs {
 			if err = request(func(ctx context.Context) error { _, err := client.Status(ctx, url); return err }); err == nil {
+				staying = append(staying, url)
 				break
 			}
 		}
@@ -94,9 +94,13 @@ func removeMembers(ctx context.Context, client *clientv3.Client, timeout time.Du
 			return nil, fmt.Errorf("nothing is removed, because member %s does not answer; start or replace it first: %w", m.Name, err)
 		}
 	}
-	if staying == 0 {
+	if len(staying) == 0 {
 		return nil, errors.New("a cluster needs at least one voter, so leave out one of the members")
 	}
+
+	// A removed member stops, so it cannot take the next requests. It may be the only endpoint.
+	client.SetEndpoints(preferTLS(staying)...)
+
 	for _, text := range names {
 		i := slices.IndexFunc(list.Members, func(m *pb.Member) bool { return fits(m, text) })
 		if i < 0 {
@@ -115,4 +119,14 @@ func removeMembers(ctx context.Context, client *clientv3.Client, timeout time.Du
 		removed = append(removed, cmp.Or(list.Members[i].Name, text))
 	}
 	return removed, nil
+}
+
+// preferTLS returns those of the URLs that have TLS, or all if none has it. A client uses the same
+// kind of connection for all its endpoints.
+func preferTLS(urls []string) []string {
+	secure := slices.DeleteFunc(slices.Clone(urls), func(url string) bool { return !strings.HasPrefix(url, "https:") })
+	if len(secure) == 0 {
+		return urls
+	}
+	return secure
 }

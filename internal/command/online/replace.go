@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/client/pkg/v3/types"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/command"
@@ -67,8 +68,8 @@ func replaceCommand(p *command.Process) *cobra.Command {
 		Long: `Replaces a member that has lost its data or its machine. It prints the command that starts the new member, and waits
 until that has all data. Then the new member gets the vote of the lost one.
 
-MEMBER is the name, the ID or an address of the lost member. All other members must be healthy. Until the new one has
-all data, the lost one keeps its place if it comes back.
+MEMBER is the name, the ID or an address of the lost member. A majority of the members must be healthy. Until the new
+one has all data, the lost one keeps its place if it comes back.
 
 You can interrupt the command. The same command continues from there.`,
 		Example: "  dolmen cluster replace c\n  dolmen cluster replace c --address 10.0.0.9      the new member is on another machine",
@@ -104,7 +105,7 @@ func (v *clusterView) health(id uint64) membership.Health {
 
 func (v *clusterView) find(id uint64) *telemetry.Member {
 	for _, m := range v.Members {
-		if m.ID == types.ID(id).String() {
+		if m.ID == types.ID(id).String() && !m.IsForeign {
 			return m
 		}
 	}
@@ -115,24 +116,40 @@ func (v *clusterView) find(id uint64) *telemetry.Member {
 // etcd adds no member while one is down.
 func (c *replaceCall) look(ctx context.Context) (*clusterView, error) {
 	v := &clusterView{Cluster: c.survey(ctx)}
-	for _, m := range v.Members {
-		if m.Metrics != nil && !strings.HasPrefix(m.Build, "etcd ") && (v.contact == nil || m.Role == "leader") {
-			v.contact = m
-		}
+	if status.Code(c.loginErr) == codes.InvalidArgument { // a wrong password
+		return nil, finalError{c.loginErr}
 	}
-	if v.contact == nil {
-		return nil, errors.New("no member of Dolmen answers; check --endpoints, and see `dolmen status`")
+	if !v.HasQuorum() {
+		return nil, fmt.Errorf("no member can be replaced without a majority, which the cluster lacks without %s; start them, "+
+			"or if their data is lost, see `%s`", nameMembers(v.Missing()), c.access.commandLine("status", c.flags))
 	}
-	err := c.request(ctx, v, func(ctx context.Context, cluster pb.ClusterClient) ([]*pb.Member, error) {
+
+	v.contact = telemetry.ChooseContact(slices.DeleteFunc(v.Voters(), func(m *telemetry.Member) bool {
+		return strings.HasPrefix(m.Build, "etcd ")
+	}))
+	if v.contact == nil || !v.contact.Serves {
+		return nil, fmt.Errorf("no member of Dolmen serves requests; check --endpoints, and see `%s`", c.access.commandLine("status", c.flags))
+	}
+
+	list := func(ctx context.Context, cluster pb.ClusterClient) ([]*pb.Member, error) {
 		r, err := cluster.MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
 		return r.GetMembers(), err
-	})
-	if err != nil && c.access.user != "" { // the token may have expired
-		if client, loginErr := newMemberClient(c.access, nil, nil); loginErr == nil {
-			c.client = client
+	}
+	err := c.request(ctx, v, list)
+	if err != nil && c.access.user != "" { // there is no token yet, or it has expired
+		if err = c.logIn(v.contact.Address); err == nil {
+			err = c.request(ctx, v, list)
 		}
 	}
 	return v, err
+}
+
+// logIn gets a token from the member at a URL. The endpoints may include members of other clusters.
+func (c *replaceCall) logIn(url string) (err error) {
+	a := *c.access
+	a.endpoints, a.timeout = []string{url}, replaceTimeout
+	c.client.token, err = a.logIn(a.user, a.password)
+	return err
 }
 
 // request sends a request to the contact. The response has all members of the cluster, which request stores in v.
@@ -252,6 +269,8 @@ type replaceEvent struct {
 	// Command starts the new member, and Hint says more about that.
 	Command string `json:"command,omitempty"`
 	Hint    string `json:"-"`
+	// Environment has the settings of Command as lines of an environment file.
+	Environment []string `json:"environment,omitempty"`
 }
 
 // tell prints a message unless it was the last one.
@@ -288,7 +307,7 @@ func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) er
 		c.showProgress(ctx, v)
 		return err
 	case errors.Is(err, membership.ErrVoterDown):
-		return fmt.Errorf("%s; `dolmen status` says why; if it is lost too, remove it first", strings.TrimPrefix(err.Error(), "membership: "))
+		return fmt.Errorf("%s; `dolmen status` says why", strings.TrimPrefix(err.Error(), "membership: "))
 	case errors.Is(err, membership.ErrTooManyLearners):
 		return finalError{errors.New("there are several learners; name the address of the one that takes the place with --address")}
 	case !errors.Is(err, membership.ErrNotLost):
@@ -304,57 +323,6 @@ func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) er
 // describeMember returns the name, the ID and the peer URLs of a member.
 func describeMember(m membership.Member) string {
 	return fmt.Sprintf("%s (%s) at %s", cmp.Or(m.Name, "without a name"), types.ID(m.ID), strings.Join(m.PeerURLs, ", "))
-}
-
-// tellStart prints the command that starts the new member, unless that has started.
-func (c *replaceCall) tellStart(v *clusterView) {
-	if c.successor.HasRun() {
-		return
-	}
-	hint := ""
-	if slices.Equal(c.successor.PeerURLs, c.lost.OriginalPeerURLs()) {
-		hint = "With the flags of the lost member, add --initial-cluster-state=existing unless they have --join.\n"
-	}
-	if strings.HasPrefix(c.successor.PeerURLs[0], "https:") {
-		hint += "Add the flags for TLS that the other members have.\n"
-	}
-	c.tell(replaceEvent{Step: "start", Text: fmt.Sprintf("Start the new member %s with an empty data directory:", types.ID(c.successor.ID)),
-		Command: c.startCommand(v.members), Hint: hint + "This command waits until the new member has all data. You can interrupt and repeat it.\n"})
-}
-
-// startCommand returns the command line that starts the new member. The member knows its own address because it is one of --join.
-func (c *replaceCall) startCommand(members []membership.Member) string {
-	own, _ := neturl.Parse(c.successor.PeerURLs[0]) // the cluster has checked the URLs
-	client := neturl.URL{Scheme: own.Scheme, Host: net.JoinHostPort(own.Hostname(), "2379")}
-	if len(c.lost.ClientURLs) > 0 {
-		if old, err := neturl.Parse(c.lost.ClientURLs[0]); err == nil {
-			client = neturl.URL{Scheme: old.Scheme, Host: net.JoinHostPort(own.Hostname(), old.Port())}
-		}
-	}
-	var addresses []string
-	isUsualPort := true // the member listens at the port that all members have
-	for _, m := range members {
-		if u, err := neturl.Parse(m.PeerURLs[0]); err == nil && !m.IsBeingReplaced() {
-			addresses = append(addresses, strings.TrimSuffix(u.Host, ":2380"))
-			isUsualPort = isUsualPort && u.Port() == own.Port()
-		}
-	}
-	args := []string{"dolmen", "--name=" + cmp.Or(c.lost.Name, types.ID(c.successor.ID).String()), "--join=" + strings.Join(addresses, ",")}
-	if !isUsualPort {
-		args = append(args, "--listen-peer-urls="+listenURL(*own))
-	}
-	if client.Port() != "2379" {
-		args = append(args, "--listen-client-urls="+listenURL(client))
-	}
-	return command.ShellQuote(args)
-}
-
-// listenURL returns the URL at which a member listens that others reach at u. A member can listen only at IP addresses.
-func listenURL(u neturl.URL) string {
-	if net.ParseIP(u.Hostname()) == nil {
-		u.Host = net.JoinHostPort("0.0.0.0", u.Port())
-	}
-	return u.String()
 }
 
 // showProgress shows how much of the data the new member has: bytes of a snapshot, and then entries of the log.
@@ -378,6 +346,7 @@ func (c *replaceCall) showProgress(ctx context.Context, v *clusterView) {
 
 // choose finds the member that the operator has named, and the address of the new one.
 func (c *replaceCall) choose(v *clusterView, name string) error {
+	c.target.OthersMayBeDown = true
 	m, err := findMember(v.members, name)
 	if err != nil {
 		return err
@@ -391,6 +360,11 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 			m.Label(), types.ID(m.ID))
 	}
 	c.lost, c.target.Lost, c.begun = m, m.ID, m.IsBeingReplaced()
+	if at := slices.IndexFunc(v.members, membership.Member.IsBeingReplaced); at >= 0 && !c.begun {
+		first := v.members[at].Label()
+		return fmt.Errorf("members are replaced one after the other; first complete the replacement of %s with `%s`",
+			first, c.access.commandLine("cluster replace "+command.ShellQuote([]string{first}), c.flags))
+	}
 	if seen := v.find(m.ID); !c.begun && seen != nil && seen.Error == "" {
 		return fmt.Errorf("member %s runs, and answers at %s; stop it first if you want to replace it", m.Label(), seen.Address)
 	}
@@ -408,14 +382,13 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 	return nil
 }
 
-// findMember returns the member with a name, an ID or an address. If there is none, it returns the learner that may lack the vote of the member.
+// findMember returns the member with a name, an ID or an address.
 func findMember(members []membership.Member, text string) (membership.Member, error) {
 	text = strings.TrimSpace(text)
 	for _, fits := range []func(m membership.Member) bool{
 		func(m membership.Member) bool { return m.IsBeingReplaced() && isNamed(m, text) }, // the new member can have the same name
 		func(m membership.Member) bool { return m.Name == text },
 		func(m membership.Member) bool { return isNamed(m, text) },
-		func(m membership.Member) bool { return m.IsLearner && membership.MayLackVote(members) },
 	} {
 		found := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool { return !fits(m) })
 		switch len(found) {
@@ -426,11 +399,16 @@ func findMember(members []membership.Member, text string) (membership.Member, er
 		}
 		return membership.Member{}, fmt.Errorf("several members fit %q; give the ID of one, see `dolmen ctl member list`", text)
 	}
+
 	var names []string
+	hint := ""
 	for _, m := range members {
 		names = append(names, m.Label())
+		if m.IsLearner && membership.MayLackVote(members) {
+			hint = fmt.Sprintf("; if an interrupted replacement has removed the lost member, name the new one, %s, to give it the vote", m.Label())
+		}
 	}
-	return membership.Member{}, fmt.Errorf("no member is called %q; there are %s", text, strings.Join(names, ", "))
+	return membership.Member{}, fmt.Errorf("no member is called %q; there are %s%s", text, strings.Join(names, ", "), hint)
 }
 
 // isNamed reports whether a text is the name, the ID or an address of a member.

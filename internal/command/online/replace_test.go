@@ -9,6 +9,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 func TestFindMember(t *testing.T) {
@@ -37,9 +38,8 @@ func TestFindMember(t *testing.T) {
 	// The lost member was removed, but the new one has no vote yet.
 	members = members[:3]
 	members[2].IsLearner = true
-	m, err := findMember(members, "x")
-	require.NoError(t, err)
-	require.Equal(t, members[2].ID, m.ID)
+	_, err = findMember(members, "x")
+	require.ErrorContains(t, err, "name the new one, c, to give it the vote")
 }
 
 func TestCompleteAddress(t *testing.T) {
@@ -68,9 +68,17 @@ func TestStartCommand(t *testing.T) {
 			lost:      membership.Member{ID: 3, Name: "c", ClientURLs: []string{"http://node3:4001"}},
 			successor: membership.Member{ID: 4, PeerURLs: []string{own}},
 		}
-		require.Equal(t, want, c.startCommand(append(members, c.successor)))
+		line := func() string {
+			settings, _ := c.startSettings(&clusterView{Cluster: &telemetry.Cluster{}, members: append(members, c.successor)})
+			text := "dolmen"
+			for _, s := range settings {
+				text += " --" + s.Flag + "=" + s.Value
+			}
+			return text
+		}
+		require.Equal(t, want, line())
 		c.lost.ClientURLs = nil
-		require.NotContains(t, c.startCommand(append(members, c.successor)), "client")
+		require.NotContains(t, line(), "client")
 	}
 }
 
@@ -81,9 +89,10 @@ func TestExplainReplacement(t *testing.T) {
 	c := &replaceCall{statusCall: statusCall{Process: p}, bar: p.ProgressBar()}
 	c.lost = membership.Member{ID: 0xa1, Name: "a", PeerURLs: []string{"http://127.0.0.1:0", "http://127.0.0.1:0?https://10.0.0.1:2380"}}
 	c.successor = membership.Member{ID: 0xb2, PeerURLs: []string{"https://10.0.0.1:2380"}, IsLearner: true}
-	v := &clusterView{members: []membership.Member{c.lost, c.successor, {ID: 0xc3, Name: "c", PeerURLs: []string{"https://10.0.0.3:2380"}}}}
+	v := &clusterView{Cluster: &telemetry.Cluster{}, members: []membership.Member{c.lost, c.successor, {ID: 0xc3, Name: "c", PeerURLs: []string{"https://10.0.0.3:2380"}}}}
 	require.ErrorIs(t, c.explain(t.Context(), v, membership.ErrLearnerNotReady), membership.ErrLearnerNotReady)
-	require.Contains(t, stdout.String(), "dolmen --name=a --join=10.0.0.1,10.0.0.3\n")
+	require.Contains(t, stdout.String(), "dolmen --name=a --join=https://10.0.0.1,https://10.0.0.3 --listen-peer-urls=https://10.0.0.1:2380\n")
+	require.Contains(t, stdout.String(), "\n    DOLMEN_NAME=a\n")
 	require.Contains(t, stdout.String(), "--initial-cluster-state=existing")
 	require.Contains(t, stdout.String(), "flags for TLS")
 	require.ErrorIs(t, c.explain(t.Context(), v, membership.ErrReplaced), membership.ErrReplaced)

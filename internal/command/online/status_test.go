@@ -72,7 +72,7 @@ func TestStatus(t *testing.T) {
 	slices.SortFunc(page.Members, func(a, b map[string]any) int { return strings.Compare(b["id"].(string), a["id"].(string)) })
 	require.Equal(t, map[string]any{"name": "a member with a very long name", "address": member.URL, "id": "a1", "build": "etcd 3.7.3", "role": "leader",
 		"lag_entries": nil, "disk_free_bytes": nil, "memory_bytes": nil, "alarms": []any{"CORRUPT"}, "certificate_days": nil,
-		"clock_difference_seconds": nil, "backup_lag_seconds": nil}, page.Members[0])
+		"clock_difference_seconds": nil, "backup_lag_seconds": nil, "cluster": "", "serves": false, "foreign": false}, page.Members[0])
 	for _, name := range []string{"problem", "severity", "member", "sentence", "advice", "command", "page"} {
 		require.Contains(t, page.Problems[0], name)
 	}

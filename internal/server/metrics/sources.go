@@ -66,6 +66,7 @@ func (m *Recorder) Register(r prometheus.Registerer, s Sources) error {
 		func() float64 { return float64(s.Audit.Dropped()) })
 	if s.Transport != nil {
 		f.addNetwork(s.Transport, s.SnapshotReceiver)
+		f.add(activePeers(&s))
 	}
 	f.addInfoMetric("etcd_server_version", "server_version", version.Version)
 	f.addInfoMetric("etcd_server_go_version", "server_go_version", runtime.Version())
@@ -288,6 +289,25 @@ func knownPeers(s *Sources) seriesCollector {
 			defer v.Release()
 			for _, m := range v.Members.Members() {
 				add(1, types.ID(s.MemberID).String(), types.ID(m.ID).String())
+			}
+		},
+	}
+}
+
+// activePeers returns a metric with a series for each other member. It replaces that of rafthttp,
+// which counts a connection twice after the transport has reloaded its certificates.
+func activePeers(s *Sources) seriesCollector {
+	return seriesCollector{
+		prometheus.NewDesc("etcd_network_active_peers", "1 for each other member that is connected, otherwise 0.",
+			[]string{"Local", "Remote"}, nil),
+		func(add func(float64, ...string)) {
+			v := s.State.AcquireView()
+			defer v.Release()
+			for _, m := range v.Members.Members() {
+				if m.ID != s.MemberID {
+					isConnected := !s.Transport.ActiveSince(m.ID).IsZero()
+					add(boolValue(isConnected), types.ID(s.MemberID).String(), types.ID(m.ID).String())
+				}
 			}
 		},
 	}

@@ -6,6 +6,9 @@ import (
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/rsa"
+	"crypto/sha256"
+	"crypto/x509"
+	"encoding/hex"
 	"fmt"
 	"strconv"
 	"strings"
@@ -246,6 +249,18 @@ type keyFiles struct {
 
 func (f keyFiles) equal(g keyFiles) bool {
 	return bytes.Equal(f.public, g.public) && bytes.Equal(f.private, g.private)
+}
+
+// KeyFingerprint returns a text that is equal on members that accept each other's tokens. It has
+// only four bytes of a hash, so it does not identify a secret key.
+func (j *jwtTokens) KeyFingerprint() string {
+	verify := j.keys.Load().verify
+	key, isSecret := verify.([]byte)
+	if !isSecret {
+		key, _ = x509.MarshalPKIXPublicKey(verify) // it knows all kinds of keys that parseKeys returns
+	}
+	sum := sha256.Sum256(key)
+	return hex.EncodeToString(sum[:4])
 }
 
 // signingKeys sign and verify tokens. They never change. If sign is nil, this member only verifies tokens.

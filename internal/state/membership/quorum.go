@@ -55,13 +55,13 @@ func quorum(voters int) int { return voters/2 + 1 }
 // But a cluster of one member may always add the second one, as after a restore. self is this member, and ask returns the state of its connection to
 // another one.
 //
-// During a Replacement, a learner may be added if all voters except the lost one are connected, because it gets no vote before that one is removed.
+// During a Replacement, a learner may be added if a majority of the voters is connected, because it gets no vote before that one is removed.
 // In a cluster of three, etcd would refuse it.
 //
 // Errors: ErrNotEnoughStarted, only for a new voter; ErrUnhealthy.
 func (v *View) CheckAdd(isLearner bool, self uint64, ask func(id uint64) ConnectionState) error {
 	all, started := v.countVoters(0)
-	if isLearner && slices.ContainsFunc(v.members, Member.IsBeingReplaced) && v.countConnected(self, ask) >= all-1 {
+	if isLearner && slices.ContainsFunc(v.members, Member.IsBeingReplaced) && v.countConnected(self, ask) >= min(all-1, quorum(all)) {
 		return nil
 	}
 	isSecond := all == 1 && started == 1

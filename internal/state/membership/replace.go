@@ -23,6 +23,9 @@ type Replacement struct {
 	Lost uint64
 	// PeerURLs are those of the new member. If they are nil, the new member has those of the lost one.
 	PeerURLs []string
+	// OthersMayBeDown lets the replacement go on while other voters are down, if a majority is healthy.
+	// Only an operator can know that the lost member will not be needed.
+	OthersMayBeDown bool
 }
 
 // Health is what the caller of Replacement.Next knows about a member.
@@ -168,15 +171,28 @@ func (r Replacement) FindSuccessor(members []Member) (Member, error) {
 	return Member{}, ErrTooManyLearners
 }
 
-// checkVoters returns ErrVoterDown unless all voters except the lost one are healthy.
+// checkVoters returns ErrVoterDown unless all voters except the lost one are healthy. See also
+// OthersMayBeDown.
 func (r Replacement) checkVoters(members []Member, health func(id uint64) Health) error {
 	var names []string
+	voters, healthy, lagging := 0, 0, 0
 	for _, m := range members {
-		if !m.IsLearner && m.ID != r.Lost && health(m.ID) != Healthy {
+		if m.IsLearner {
+			continue
+		}
+		voters++
+		switch h := health(m.ID); {
+		case m.ID == r.Lost:
+		case h == Healthy:
+			healthy++
+		case h == Lagging:
+			lagging++
+			fallthrough
+		default:
 			names = append(names, m.Label())
 		}
 	}
-	if names == nil {
+	if names == nil || r.OthersMayBeDown && lagging == 0 && healthy >= quorum(voters) {
 		return nil
 	}
 	return fmt.Errorf("%w: %s", ErrVoterDown, strings.Join(names, ", "))

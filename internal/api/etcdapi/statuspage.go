@@ -1,0 +1,73 @@
+package etcdapi
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"strings"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/dolmen-io/dolmen/internal/state/auth"
+)
+
+// Standing says which parts of the status page the sender of a request may see.
+type Standing int
+
+// The values of Standing. While authentication is off, every client is an Administrator.
+const (
+	WrongPassword Standing = iota
+	Anonymous
+	User
+	Administrator
+)
+
+// StandingOf identifies the sender of a request for the status page by a password, a token or a
+// certificate. ctx must have the peer of the request.
+//
+// A password is verified by the users that this member has, without a login. So it works without a
+// majority and adds nothing to the raft log. The limits on passwords apply, and the audit log
+// records the attempt like a login.
+func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
+	users := s.member.Users()
+	if !users.Enabled() {
+		return Administrator
+	}
+
+	var who auth.Identity
+	var err error
+	if name, password, found := r.BasicAuth(); found {
+		who, err = users.Identity(name), s.verifyPassword(ctx, r.URL.Path, users, name, password)
+	} else {
+		if token := strings.TrimPrefix(r.Header.Get("Authorization"), bearer); token != "" {
+			ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, token))
+		}
+		who, users, err = s.freshCaller(ctx)
+	}
+
+	switch {
+	case errors.Is(err, auth.ErrInvalidCredentials), errors.Is(err, auth.ErrNoPasswordUser):
+		return WrongPassword
+	case err != nil, users.CheckAuthenticated(who) != nil:
+		return Anonymous
+	case users.CheckAdmin(who) != nil:
+		return User
+	}
+	return Administrator
+}
+
+// verifyPassword returns an error unless a user has this password. path is for the audit log.
+func (s *Services) verifyPassword(ctx context.Context, path string, users *auth.View, name, password string) error {
+	verify := func(ctx context.Context, _ any) (any, error) {
+		stored, err := users.PasswordHash(name)
+		if err != nil {
+			return nil, err
+		}
+		return nil, s.credentials.Passwords.Verify(ctx, authServer{Services: s}.passwordClient(ctx), name, stored, password)
+	}
+	_, err := s.auditUnary(ctx, &pb.AuthenticateRequest{Name: name}, &grpc.UnaryServerInfo{FullMethod: path}, verify)
+	return err
+}

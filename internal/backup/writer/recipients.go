@@ -1,0 +1,138 @@
+package writer
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"strings"
+	"unicode"
+)
+
+// Recipients is what another member with the same target has told about its --backup-recipients.
+type Recipients struct {
+	Member uint64
+	Leads  bool
+	// Keys has the public keys in the order of SplitRecipients, separated by commas.
+	Keys string
+	// IsSilent says that the member does not answer. Its target and its keys are unknown then.
+	IsSilent bool
+}
+
+// SplitRecipients returns the public keys in a value of --backup-recipients, sorted and each once.
+func SplitRecipients(text string) []string {
+	keys := strings.FieldsFunc(text, func(c rune) bool { return c == ',' || unicode.IsSpace(c) })
+	slices.Sort(keys)
+	return slices.Compact(keys)
+}
+
+// unencrypted stands for no recipients in progress.Recipients, where "" means that they are unknown.
+const unencrypted = "none"
+
+// electRecipients decides for which keys the archive is encrypted, so that one key file restores
+// it even while the settings of members differ. own has the keys of this member, and before is the
+// result of the last election, "" if there was none. The result is unencrypted or a list of keys.
+//
+// The keys of most members win. Members that do not answer count for the last result, which also
+// wins a tie. Members without keys count only if no answering member has any: a member that has
+// lost its flag must not reveal the data.
+func electRecipients(own, before string, others []Recipients) string {
+	votes, silent := map[string]int{cmp.Or(own, unencrypted): 1}, 0
+	for _, o := range others {
+		if o.IsSilent {
+			silent++
+		} else {
+			votes[cmp.Or(o.Keys, unencrypted)]++
+		}
+	}
+
+	if len(votes) > 1 {
+		delete(votes, unencrypted)
+	}
+	if before != "" && before != unencrypted && silent > 0 {
+		votes[before] += silent
+	}
+
+	candidates := slices.Sorted(maps.Keys(votes))
+	if votes[before] > 0 {
+		candidates = slices.Insert(candidates, 0, before) // MaxFunc returns the first of equals
+	}
+	return slices.MaxFunc(candidates, func(a, b string) int { return cmp.Compare(votes[a], votes[b]) })
+}
+
+// hasRecipients reports whether a member with some keys encrypts for all elected ones.
+func hasRecipients(keys, elected string) bool {
+	if elected == unencrypted {
+		return true
+	}
+	own := SplitRecipients(keys)
+	return !slices.ContainsFunc(SplitRecipients(elected), func(key string) bool { return !slices.Contains(own, key) })
+}
+
+// Why a member leaves archiving to others.
+const (
+	reasonOtherRecipients = "this member lacks the --backup-recipients of the others, and leaves archiving to them; " +
+		"see `dolmen status`"
+	reasonUnknownRecipients = "this member does not know yet which --backup-recipients the others have"
+)
+
+// checkRecipients decides whether this member has the recipients of the archive, and whether it
+// stands in for a leader that lacks them. It records both in the duty.
+func (a *Archiver) checkRecipients() {
+	own := strings.Join(SplitRecipients(a.settings.Recipients), ",")
+	others, asked := a.OtherRecipients()
+	a.duty.unfit, a.duty.standsIn = "", false
+
+	// A leader is connected to a majority, so it will soon have the answers that it needs.
+	silent := len(slices.DeleteFunc(slices.Clone(others), func(o Recipients) bool { return !o.IsSilent }))
+	isClueless := a.known.Recipients == "" && silent > 0 && silent == len(others) && !a.survey.newestLine.IsZero()
+	if !asked || isClueless && a.Member.IsLeader() {
+		a.duty.unfit = reasonUnknownRecipients
+		return
+	}
+
+	elected := electRecipients(own, a.known.Recipients, others)
+	if a.known.Recipients != "" && a.known.Recipients != elected {
+		a.known.RenewAfter = max(a.Spool.Extent().Last.Index, a.known.Full)
+		if a.line != nil {
+			a.known.RenewAfter = max(a.known.RenewAfter, a.line.end.Index)
+		}
+	}
+	a.known.Recipients = elected
+	if !hasRecipients(own, elected) {
+		a.duty.unfit = reasonOtherRecipients
+		return
+	}
+
+	isFirst := true
+	for _, o := range others {
+		switch {
+		case o.IsSilent:
+		case hasRecipients(o.Keys, elected):
+			isFirst = isFirst && o.Member > a.Header.Member
+		default:
+			a.duty.standsIn = a.duty.standsIn || o.Leads
+			if a.line != nil && a.line.end.Member == o.Member { // it may have written before it learnt of the change
+				a.known.RenewAfter = max(a.known.RenewAfter, a.line.end.Index)
+			}
+		}
+	}
+	a.duty.standsIn = a.duty.standsIn && isFirst
+}
+
+// needsRenewal reports whether the newest state cannot be restored with the present key alone,
+// because the newest full snapshot is from before a change of the recipients.
+func (a *Archiver) needsRenewal() bool {
+	return a.known.RenewAfter > 0 && a.line != nil && a.line.full != nil && a.line.full.Index <= a.known.RenewAfter
+}
+
+// prepareRenewal appends an entry to the raft log if a renewal is due, but nothing has changed since
+// the recipients did. The new full snapshot would otherwise have the name of the old one.
+func (a *Archiver) prepareRenewal(ctx context.Context) error {
+	if !a.needsRenewal() || a.Spool.Extent().Last.Index > a.known.RenewAfter {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
+	defer cancel()
+	return a.appendEntry(ctx)
+}

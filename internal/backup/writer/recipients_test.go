@@ -1,0 +1,139 @@
+package writer
+
+import (
+	"cmp"
+	"context"
+	"io"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/config/live"
+)
+
+// otherRecipients is ArchiverConfig.OtherRecipients.
+func (m *member) otherRecipients() (others []Recipients, asked bool) {
+	for _, o := range m.members {
+		isRemoved := o.archiver == nil && len(m.members) == 2 && m.leads // otherwise m could not lead
+		if o != m && !o.runsEtcd && !isRemoved {
+			others = append(others, Recipients{Member: o.id, Leads: o.leads, Keys: o.settings.Recipients, IsSilent: o.archiver == nil})
+		}
+	}
+	return others, true
+}
+
+// keyedTarget records for which recipients each object was written.
+type keyedTarget struct {
+	*memoryTarget
+	recipients string
+	keys       map[string]string // by the name of the object
+}
+
+func (k keyedTarget) Create(ctx context.Context, name string, r io.Reader) error {
+	err := k.memoryTarget.Create(ctx, name, r)
+	if err == nil {
+		k.mu.Lock()
+		defer k.mu.Unlock()
+		k.keys[name] = k.recipients
+	}
+	return err
+}
+
+// keyedCluster has three members with the same recipients. The first one leads.
+type keyedCluster struct {
+	*cluster
+	keys map[string]string
+}
+
+func newKeyedCluster(t *testing.T, recipients string) keyedCluster {
+	c := keyedCluster{newCluster(t), map[string]string{}}
+	for i := range 3 {
+		c.addMember(i == 0)
+	}
+	for _, m := range c.members {
+		c.restart(m, recipients)
+	}
+	c.work()
+	return c
+}
+
+// restart gives a member other recipients.
+func (c keyedCluster) restart(m *member, recipients string) {
+	m.settings.Recipients = recipients
+	m.start()
+	m.archiver.OpenTarget = func(b *live.Backup) (archive.Target, error) { return keyedTarget{c.target, b.Recipients, c.keys}, nil }
+}
+
+// work writes for a while, and then gives the archivers less time than a takeover needs.
+func (c keyedCluster) work() {
+	for range 3 {
+		c.write(3)
+		c.pass(10 * time.Second)
+	}
+}
+
+// requireRestorable checks that all changes are archived, and that a key restores the newest state.
+func (c keyedCluster) requireRestorable(key string) {
+	c.t.Helper()
+	lines := c.catalog().Lines
+	require.Len(c.t, lines, 1)
+	l := lines[0]
+	require.EqualValues(c.t, len(c.log), l.Segments[len(l.Segments)-1].Index)
+
+	full := l.Fulls[len(l.Fulls)-1]
+	require.Equal(c.t, key, c.keys[full.Name()], full.Name())
+	for _, s := range l.Segments {
+		if s.Index > full.Index {
+			require.Equal(c.t, key, c.keys[s.Name()], s.Name())
+		}
+	}
+}
+
+// TestLeaderWithOtherRecipients: the leader writes nothing, and another member takes over at once.
+func TestLeaderWithOtherRecipients(t *testing.T) {
+	for _, wrong := range []string{"", "other"} {
+		c := newKeyedCluster(t, "key")
+		leader := c.members[0]
+		c.restart(leader, wrong)
+		c.work()
+		c.requireRestorable("key")
+		require.Equal(t, reasonOtherRecipients, leader.archiver.Status(c.now).Waiting.Reason)
+
+		// It remembers the recipients while the others do not answer.
+		c.members[1].archiver, c.members[2].archiver = nil, nil
+		c.restart(leader, wrong)
+		c.work()
+		for name, key := range c.keys {
+			require.Equal(t, "key", key, name)
+		}
+	}
+}
+
+// TestRollingChangeOfRecipients changes one member after the other, beginning with each of them.
+func TestRollingChangeOfRecipients(t *testing.T) {
+	for _, change := range [][2]string{{"old", "new"}, {"", "new"}, {"old", ""}, {"old", "new,old"}} {
+		for first := range 3 {
+			t.Run(cmp.Or(change[0], "none")+" to "+cmp.Or(change[1], "none"), func(t *testing.T) {
+				c := newKeyedCluster(t, change[0])
+				for i := range 3 {
+					c.restart(c.members[(first+i)%3], change[1])
+					c.work()
+				}
+				c.requireRestorable(change[1])
+			})
+		}
+	}
+}
+
+// TestRecipientsChangeWithoutWrites: the new full snapshot needs a name of its own.
+func TestRecipientsChangeWithoutWrites(t *testing.T) {
+	c := keyedCluster{newCluster(t), map[string]string{}}
+	m := c.addMember(true)
+	c.restart(m, "old")
+	c.pass(20 * time.Second)
+	m.settings.Recipients = "new"
+	c.pass(20 * time.Second)
+	c.requireRestorable("new")
+}

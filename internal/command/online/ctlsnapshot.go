@@ -1,0 +1,59 @@
+package online
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/spf13/cobra"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+)
+
+// warnOutdatedSnapshot makes "snapshot save" warn if its member serves no linearizable reads. A
+// member without a majority sends its snapshot, and the protocol has no place for a warning.
+func warnOutdatedSnapshot(p *command.Process, root *cobra.Command) {
+	for _, group := range root.Commands() {
+		for _, cmd := range group.Commands() {
+			if group.Name() != "snapshot" || cmd.Name() != "save" {
+				continue
+			}
+			cmd.PreRun = func(cmd *cobra.Command, args []string) {
+				a, err := readAccess(cmd.Flags(), p.Environ)
+				if err != nil || len(args) != 1 || len(a.endpoints) != 1 || cmd.Flags().Changed("discovery-srv") {
+					return // the command reports what is wrong with its arguments
+				}
+				if err := checkCurrent(a); err != nil {
+					fmt.Fprintf(p.Stderr, "Warning: the member at %s cannot confirm that it has the last writes (%s), "+
+						"so a snapshot from it may lack them\n", a.endpoints[0], explainReadError(err))
+				}
+			}
+		}
+	}
+}
+
+// checkCurrent returns the error of a linearizable read at a member that answers other reads.
+func checkCurrent(a *access) error {
+	client, err := a.withoutUser().connect(nil, nil)
+	if err != nil {
+		return nil //nolint:nilerr // the command fails with the same error
+	}
+	defer func() { _ = client.Close() }() // no request is in flight
+	conn := client.ActiveConnection()
+
+	ctx, cancel := context.WithTimeout(context.Background(), a.dialTimeout)
+	defer cancel()
+	_, err = pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte(probeKey), CountOnly: true, Serializable: true})
+	if err != nil && !isRefusal(err) {
+		return nil
+	}
+
+	ctx, cancel = context.WithTimeout(context.Background(), statusTimeout)
+	defer cancel()
+	if err := tryRead(ctx, conn); !errors.Is(err, rpctypes.ErrGRPCNotSupportedForLearner) {
+		return err
+	}
+	return nil
+}

@@ -1,0 +1,102 @@
+package online
+
+import (
+	"cmp"
+	"fmt"
+	"net"
+	neturl "net/url"
+	"slices"
+	"strings"
+
+	"go.etcd.io/etcd/client/pkg/v3/types"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// tellStart prints how to start the new member, unless that has started.
+func (c *replaceCall) tellStart(v *clusterView) {
+	if c.successor.HasRun() {
+		return
+	}
+
+	settings, isComplete := c.startSettings(v)
+	args, lines := []string{"dolmen"}, []string{}
+	for _, s := range settings {
+		args, lines = append(args, "--"+s.Flag+"="+s.Value), append(lines, s.Line())
+	}
+
+	hint := "With systemd, put these lines into " + environmentFile + " in place of the lost member's, and run\n" +
+		"systemctl restart dolmen:\n\n    " + strings.Join(lines, "\n    ") + "\n\n"
+	if slices.ContainsFunc(settings, func(s telemetry.Setting) bool { return strings.HasSuffix(s.Flag, "-file") }) {
+		hint += "The machine needs these files, with certificates for its own address.\n"
+	}
+	if !isComplete {
+		hint += "The members do not tell their settings. Add their flags for TLS, tokens, quota and backup.\n"
+	}
+	if slices.Equal(c.successor.PeerURLs, c.lost.OriginalPeerURLs()) {
+		hint += "With the flags of the lost member, add --initial-cluster-state=existing unless they have --join.\n"
+	}
+
+	c.tell(replaceEvent{
+		Step: "start", Text: fmt.Sprintf("Start the new member %s with an empty data directory:", types.ID(c.successor.ID)),
+		Command: command.ShellQuote(args), Environment: lines,
+		Hint: hint + "This command waits until the new member has all data. You can interrupt and repeat it.\n",
+	})
+}
+
+// startSettings returns the settings of the new member: its name, its addresses, and the settings
+// that the other members share. isComplete is false if these do not tell theirs.
+func (c *replaceCall) startSettings(v *clusterView) (all []telemetry.Setting, isComplete bool) {
+	name := cmp.Or(c.lost.Name, types.ID(c.successor.ID).String())
+	shared, isComplete := v.SettingsFor(name, v.find(c.lost.ID))
+	schemeBy := func(flags ...string) string { // of URLs that the flags leave out
+		if slices.ContainsFunc(shared, func(s telemetry.Setting) bool { return slices.Contains(flags, s.Flag) }) {
+			return "https"
+		}
+		return "http"
+	}
+	peerScheme, clientScheme := schemeBy("peer-cert-file", "peer-auto-tls"), schemeBy("cert-file", "auto-tls")
+
+	// The member knows its own address because it is one of --join.
+	own, _ := neturl.Parse(c.successor.PeerURLs[0]) // the cluster has checked the URLs
+	var addresses []string
+	isUsual := own.Scheme == peerScheme // the member listens as all members do
+	for _, m := range v.members {
+		u, err := neturl.Parse(m.PeerURLs[0])
+		if err != nil || m.IsBeingReplaced() {
+			continue
+		}
+		address := strings.TrimSuffix(u.Host, ":2380")
+		if u.Scheme != peerScheme {
+			address = u.Scheme + "://" + address
+		}
+		addresses, isUsual = append(addresses, address), isUsual && u.Port() == own.Port()
+	}
+	all = []telemetry.Setting{telemetry.NewSetting("name", name), telemetry.NewSetting("join", strings.Join(addresses, ","))}
+	if !isUsual {
+		all = append(all, telemetry.NewSetting("listen-peer-urls", listenURL(*own)))
+	}
+
+	client := neturl.URL{Scheme: clientScheme, Host: net.JoinHostPort(own.Hostname(), "2379")}
+	if len(c.lost.ClientURLs) > 0 {
+		if old, err := neturl.Parse(c.lost.ClientURLs[0]); err == nil {
+			client = neturl.URL{Scheme: old.Scheme, Host: net.JoinHostPort(own.Hostname(), old.Port())}
+		}
+	}
+	if v.ServesClientsWithTLS() { // without certificates, the member then refuses to start
+		client.Scheme = "https"
+	}
+	if client.Port() != "2379" || client.Scheme != clientScheme {
+		all = append(all, telemetry.NewSetting("listen-client-urls", listenURL(client)))
+	}
+	return append(all, shared...), isComplete
+}
+
+// listenURL returns the URL at which a member listens that others reach at u. A member can listen only at IP addresses.
+func listenURL(u neturl.URL) string {
+	if net.ParseIP(u.Hostname()) == nil {
+		u.Host = net.JoinHostPort("0.0.0.0", u.Port())
+	}
+	return u.String()
+}

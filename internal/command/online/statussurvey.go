@@ -1,0 +1,337 @@
+package online
+
+import (
+	"context"
+	"crypto/x509"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptrace"
+	neturl "net/url"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/common/expfmt"
+	"github.com/prometheus/common/model"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"go.etcd.io/etcd/client/pkg/v3/types"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// survey asks each member of a cluster once. It writes nothing, unless a member needs a login.
+type survey struct {
+	*statusCall
+	anonymous *memberClient // for the pages that need no user
+	// logIn returns the token of the user, "" if there is none. It logs in at most once. Only members
+	// of etcd and of older versions need that: the others verify the password themselves.
+	logIn    func() string
+	requests sync.WaitGroup
+
+	mu struct {
+		sync.Mutex
+		asked    map[string]bool // by URL
+		answers  []telemetry.Answer
+		loginErr error
+	}
+}
+
+// survey asks all endpoints at once, and the other members as soon as an answer has listed them.
+// Each member has the whole timeout, so that a slow endpoint does not make the others look dead.
+func (c *statusCall) survey(ctx context.Context) *telemetry.Cluster {
+	s := &survey{statusCall: c, anonymous: &memberClient{client: c.client.client}}
+	s.mu.asked = map[string]bool{}
+	s.logIn = sync.OnceValue(s.fetchToken)
+	s.start(ctx, c.client.urls)
+	s.requests.Wait()
+
+	// A member that lags may not know the newest password.
+	c.loginErr = s.mu.loginErr
+	isRefused := func(a telemetry.Answer) bool { return a.Page != nil && a.Page.WrongPassword }
+	isAccepted := func(a telemetry.Answer) bool { return a.Page != nil && a.Page.Members != nil && a.Serves }
+	if slices.ContainsFunc(s.mu.answers, isRefused) && !slices.ContainsFunc(s.mu.answers, isAccepted) {
+		c.loginErr = fmt.Errorf("log in as %s: %w", c.access.user, rpctypes.ErrGRPCAuthFailed)
+	}
+	return telemetry.NewCluster(s.mu.answers, time.Now())
+}
+
+// start begins to ask the members at those URLs that were not asked yet.
+func (s *survey) start(ctx context.Context, urls []string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, url := range urls {
+		if s.mu.asked[url] {
+			continue
+		}
+		s.mu.asked[url] = true
+		s.requests.Go(func() {
+			a := s.ask(ctx, url)
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			s.mu.answers = append(s.mu.answers, a)
+		})
+	}
+}
+
+// fetchToken returns the token of the user. If there is none yet, it logs in.
+func (s *survey) fetchToken() string {
+	if s.client.token != "" || s.access.user == "" || s.access.browser != nil {
+		return s.client.token
+	}
+	client, err := newMemberClient(s.access, nil, nil)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.mu.loginErr = err; err != nil {
+		return ""
+	}
+	return client.token
+}
+
+// mayGetCredentials reports whether the password or the token may be sent to a URL. If the operator
+// has named only endpoints with TLS, a member that lacks it must not reveal them.
+func (s *survey) mayGetCredentials(url string) bool {
+	isPlain := func(url string) bool { return strings.HasPrefix(url, "http:") }
+	return !isPlain(url) || slices.ContainsFunc(s.client.urls, isPlain)
+}
+
+// ask asks the member at a URL about itself and its cluster, and tries a linearizable read there.
+func (s *survey) ask(whole context.Context, url string) (a telemetry.Answer) {
+	ctx, cancel := context.WithTimeout(whole, s.timeout)
+	defer cancel()
+	a.Address, a.IsEndpoint = url, slices.Contains(s.client.urls, url)
+
+	// The read needs no token, and a member that lags would wait for the login before it answers.
+	one := s.access.withoutUser()
+	one.endpoints = []string{url}
+	client, err := one.connect(nil, nil)
+	if err != nil {
+		a.Error = err.Error()
+		return a
+	}
+	defer func() { _ = client.Close() }() // this ends the read
+	conn := client.ActiveConnection()
+	read := make(chan error, 1)
+	s.requests.Go(func() { read <- tryRead(ctx, conn) })
+
+	s.describeMember(ctx, conn, &a)
+	if a.Error != "" {
+		return a
+	}
+	for _, m := range a.List {
+		s.start(whole, m.GetClientURLs())
+	}
+
+	if err := <-read; err != nil {
+		a.ReadError = explainReadError(err)
+	} else {
+		a.Serves = true
+	}
+	return a
+}
+
+// describeMember completes an answer with what the member at its address tells about itself.
+func (s *survey) describeMember(ctx context.Context, conn *grpc.ClientConn, a *telemetry.Answer) {
+	var connected atomic.Bool
+	failure := s.readPages(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		ConnectDone: func(_, _ string, err error) {
+			if err == nil {
+				connected.Store(true)
+			}
+		},
+		GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }, // also without a new connection
+	}), a.Address, a)
+
+	if failure != nil {
+		reason := explainSilence(failure)
+		if s.askOverGRPC(ctx, conn, a, true) != nil {
+			a.Error, a.Hangs = reason, reason == noResponse && connected.Load()
+		} else {
+			a.Unread = reason // a URL can serve gRPC without HTTP pages
+		}
+		return
+	}
+
+	switch err := s.readStatusPage(ctx, a); {
+	case errors.Is(err, errNoPage):
+		_ = s.askOverGRPC(ctx, conn, a, false) // it fails only if metrics are missing
+	case err != nil:
+		a.Unread = explainSilence(err)
+	}
+}
+
+// readStatusPage reads the status page of a member. The error is errNoPage if it has none.
+func (s *survey) readStatusPage(ctx context.Context, a *telemetry.Answer) error {
+	client, url := *s.anonymous, a.Address
+	switch {
+	case !s.mayGetCredentials(url):
+	case s.access.user != "" && s.access.token == "" && s.access.browser == nil && !strings.Contains(s.access.user, ":"):
+		client.token = "Basic " + base64.StdEncoding.EncodeToString([]byte(s.access.user+":"+s.access.password))
+	default:
+		client.token = s.logIn()
+	}
+
+	page := &telemetry.StatusPage{}
+	if err := client.getJSON(ctx, url+telemetry.StatusPath, page); err != nil {
+		return err
+	}
+	a.Page = page
+	for _, m := range page.Members {
+		a.List = append(a.List, &pb.Member{ID: m.ID, Name: m.Name, PeerURLs: m.PeerURLs, ClientURLs: m.ClientURLs, IsLearner: m.IsLearner})
+	}
+	return nil
+}
+
+// askOverGRPC asks a member without a status page for the list of members and its busiest clients.
+// If the member lacksMetrics, it asks for some of their values, and returns the error of this request.
+func (s *survey) askOverGRPC(ctx context.Context, conn *grpc.ClientConn, a *telemetry.Answer, lacksMetrics bool) error {
+	cluster := pb.NewClusterClient(conn)
+	list, err := cluster.MemberList(ctx, &pb.MemberListRequest{})
+
+	// Only a member that answers is worth a login.
+	token := ""
+	if isRefusal(err) && s.mayGetCredentials(a.Address) {
+		token = s.logIn()
+	}
+	if token != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, token)
+		list, _ = cluster.MemberList(ctx, &pb.MemberListRequest{}) // nil after an error
+	}
+	if list != nil {
+		a.List, a.Cluster = list.GetMembers(), types.ID(list.GetHeader().GetClusterId()).String()
+	}
+	if lacksMetrics {
+		return readStatus(ctx, conn, a)
+	}
+
+	top := &telemetry.TopPage{}
+	if (&memberClient{client: s.client.client, token: token}).getJSON(ctx, a.Address+"/debug/top", top) == nil {
+		a.Top = top // only administrators see it
+	}
+	return nil
+}
+
+// isRefusal reports whether a member has refused a request because of its user.
+func isRefusal(err error) bool {
+	refusals := []error{rpctypes.ErrUserEmpty, rpctypes.ErrPermissionDenied, rpctypes.ErrInvalidAuthToken, rpctypes.ErrAuthOldRevision}
+	return err != nil && slices.ContainsFunc(refusals, func(r error) bool { return errors.Is(rpctypes.Error(err), r) })
+}
+
+const (
+	// probeKey is the key that is read to see whether a member serves, as in "endpoint health".
+	probeKey = "health"
+	// readRetryDelay is the pause before tryRead repeats a read.
+	readRetryDelay = 100 * time.Millisecond
+)
+
+// tryRead makes a linearizable read, and repeats it if the leader changes. Members check permissions
+// after they have caught up with the leader, so a refusal for lack of them counts as a success.
+func tryRead(ctx context.Context, conn *grpc.ClientConn) error {
+	for {
+		_, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte(probeKey), CountOnly: true})
+		if err == nil || isRefusal(err) {
+			return nil
+		}
+		if !errors.Is(rpctypes.Error(err), rpctypes.ErrLeaderChanged) || !command.Sleep(ctx, readRetryDelay) {
+			return err
+		}
+	}
+}
+
+// explainReadError returns the reason for which tryRead has failed.
+func explainReadError(err error) string {
+	if status.Code(err) == codes.DeadlineExceeded {
+		return noResponse
+	}
+	return status.Convert(err).Message()
+}
+
+// readPages reads the metrics and the version of a member, and when its certificate expires. Only
+// the metrics are required: etcd has no other page.
+func (s *survey) readPages(ctx context.Context, url string, a *telemetry.Answer) (err error) {
+	defer rpc.CatchPanic(&err) // expfmt panics on some damaged pages, and this goroutine may be in a member that serves a console
+	resp, err := s.anonymous.send(ctx, http.MethodGet, url+"/metrics", nil)
+	var invalid x509.CertificateInvalidError
+	if errors.As(err, &invalid) {
+		a.CertificateEnd = invalid.Cert.NotAfter
+	}
+	if err != nil {
+		return err
+	}
+	defer func() { _ = resp.Body.Close() }() // it was read
+	if resp.TLS != nil {
+		a.CertificateEnd = resp.TLS.PeerCertificates[0].NotAfter
+	}
+	if resp.StatusCode != http.StatusOK {
+		return fmt.Errorf("%s has no metrics: it may be a peer URL", url)
+	}
+	parser := expfmt.NewTextParser(model.UTF8Validation)
+	if a.Metrics, err = parser.TextToMetricFamilies(resp.Body); err != nil {
+		return err
+	}
+	var version struct{ Dolmen string }
+	if s.anonymous.getJSON(ctx, url+peers.DolmenVersionPath, &version) == nil {
+		a.Build = version.Dolmen
+	}
+	return nil
+}
+
+// readStatus asks over gRPC for some of the values that the metrics have.
+func readStatus(ctx context.Context, conn *grpc.ClientConn, a *telemetry.Answer) error {
+	st, err := pb.NewMaintenanceClient(conn).Status(ctx, &pb.StatusRequest{})
+	if err != nil {
+		return err
+	}
+	one := func(is bool) float64 {
+		if is {
+			return 1
+		}
+		return 0
+	}
+	a.ID, a.Cluster = types.ID(st.GetHeader().GetMemberId()).String(), types.ID(st.GetHeader().GetClusterId()).String()
+	a.Metrics = telemetry.NewMetrics(map[string]float64{
+		"etcd_server_has_leader": one(st.GetLeader() != 0), "etcd_server_is_leader": one(st.GetLeader() == st.GetHeader().GetMemberId()),
+		"etcd_server_is_learner": one(st.GetIsLearner()), "etcd_server_proposals_committed_total": float64(st.GetRaftIndex()),
+		"etcd_server_proposals_applied_total": float64(st.GetRaftAppliedIndex()),
+	})
+	return nil
+}
+
+const noResponse = "no response in time"
+
+// explainSilence returns the reason of a failed request, without the URL, and which flag corrects it.
+func explainSilence(err error) string {
+	var request *neturl.Error
+	var call *os.SyscallError
+	var authority x509.UnknownAuthorityError
+	switch {
+	case !errors.As(err, &request):
+		return err.Error()
+	case request.Timeout():
+		return noResponse
+	case errors.Is(err, io.EOF) && strings.HasPrefix(request.URL, "http:"): // a port with TLS closes the connection
+		return "it may need TLS: write https:// and give --cacert"
+	case errors.Is(err, http.ErrSchemeMismatch):
+		return "it has no TLS: write http://"
+	case errors.As(err, &authority):
+		return "its certificate is of an unknown authority: give --cacert"
+	case strings.HasSuffix(err.Error(), "tls: certificate required"): // crypto/tls does not export the type of a received alert
+		return "it demands a certificate: give --cert and --key"
+	case errors.As(err, &call):
+		return call.Err.Error()
+	}
+	return request.Err.Error()
+}

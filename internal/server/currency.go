@@ -1,0 +1,81 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"go.uber.org/zap"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/dolmen-io/dolmen/internal/snapshots"
+)
+
+// currentBackup gives clients snapshots that have all acknowledged writes, if a majority can tell
+// which these are. It implements etcdapi.Backup.
+type currentBackup struct {
+	*snapshots.Backup
+	member *Member
+}
+
+// Snapshot waits until the member has applied all committed entries, and returns its data. If the
+// member cannot catch up, the error names a member that has the data. Without a majority, Snapshot
+// returns the data as it is, because there may be no better copy.
+func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, error) {
+	m := b.member
+	committed, isConfirmed := m.askCommitted(ctx)
+	if !isConfirmed {
+		m.lg.Warn("no majority confirms that this member has the last writes, so the snapshot for a client may lack them",
+			zap.Uint64("applied-index", m.state.AppliedIndex()))
+		return b.Backup.Snapshot(ctx)
+	}
+
+	if err := m.AwaitIndex(ctx, committed); err != nil && ctx.Err() == nil {
+		if advice := m.describeLag(committed); advice != "" {
+			return nil, status.Error(codes.FailedPrecondition, advice)
+		}
+	}
+	return b.Backup.Snapshot(ctx)
+}
+
+// askCommitted returns the index of the cluster's last committed entry. isConfirmed is false if no
+// majority answers within the time that an election takes.
+func (m *Member) askCommitted(ctx context.Context) (index uint64, isConfirmed bool) {
+	type answer struct {
+		index uint64
+		err   error
+	}
+	got := make(chan answer, 1)
+	m.cons.ReadIndex(func(index uint64, err error) { got <- answer{index, err} })
+
+	select {
+	case a := <-got:
+		return a.index, a.err == nil
+	case <-time.After(2 * m.cfg.ElectionTimeout):
+	case <-ctx.Done():
+	}
+	return 0, false
+}
+
+// describeLag returns the error text for a snapshot of this member, which lacks entries up to the
+// index committed. It returns "" if the member has them by now, or if it is the leader: then no
+// other member is known to have more.
+func (m *Member) describeLag(committed uint64) string {
+	applied, leader := m.state.AppliedIndex(), m.cons.Status().Lead
+	if applied >= committed || leader == m.id.Member {
+		return ""
+	}
+
+	cause, source := "", "another member"
+	if m.disks.IsHalted() {
+		cause = " because its disk is full"
+	}
+	for _, other := range m.otherMembers() {
+		if other.ID == leader && len(other.ClientURLs) > 0 {
+			source = "member " + other.Label() + " with --endpoints=" + other.ClientURLs[0]
+		}
+	}
+	return fmt.Sprintf("member %s is behind%s, so its snapshot would lack the last %d entries of the log; save the snapshot from %s",
+		m.cfg.Name, cause, committed-applied, source)
+}

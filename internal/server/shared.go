@@ -1,0 +1,168 @@
+package server
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"go.etcd.io/etcd/client/pkg/v3/types"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/backup/writer"
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+const (
+	// compareInterval is how often a member asks the others for their settings. With compareTimeout,
+	// it is shorter than the time after which another member takes over the backup.
+	compareInterval = 3 * time.Second
+	compareTimeout  = 2 * time.Second
+)
+
+// sharedSettings compares the settings that must be equal on all members.
+type sharedSettings struct {
+	member *Member
+	flags  atomic.Pointer[telemetry.Settings] // of this member
+	// others has an entry for each other member. It is nil until they were asked once. Only run
+	// replaces it, and the map never changes.
+	others atomic.Pointer[map[uint64]toldSettings]
+}
+
+// toldSettings is the result of asking another member for its settings.
+type toldSettings struct {
+	// settings are those of the last answer. Members of etcd and of older versions tell none.
+	settings telemetry.Settings
+	// answers says that the member has answered the last request.
+	answers bool
+	// logged has the names of the differing settings in the last log line about this member.
+	logged []string
+}
+
+func newSharedSettings(m *Member) *sharedSettings {
+	s := &sharedSettings{member: m}
+	s.reload(m.cfg)
+	return s
+}
+
+// reload takes the settings that can change at run time from cfg.
+func (s *sharedSettings) reload(cfg *config.Config) {
+	started := s.member.cfg
+	flags := telemetry.Settings(started.FlagValues(telemetry.SharedSettings(), cfg))
+
+	// The same setting must have the same text on all members, and addresses are never left out.
+	flags["listen-client-urls"] = types.URLs(started.ListenClientURLs).String()
+	flags["advertise-client-urls"] = types.URLs(started.AdvertiseClientURLs).String()
+	flags["listen-peer-urls"] = types.URLs(started.ListenPeerURLs).String()
+	flags["backup-recipients"] = strings.Join(writer.SplitRecipients(cfg.Backup.Recipients), ",")
+	if t, err := openTargetOffline(&cfg.Backup); err == nil && t != nil {
+		flags["backup-to"] = t.String()
+	}
+	s.flags.Store(&flags)
+}
+
+// own returns the settings of this member.
+func (s *sharedSettings) own() telemetry.Settings {
+	own := maps.Clone(*s.flags.Load())
+	if signed, ok := s.member.users.tokens.(interface{ KeyFingerprint() string }); ok {
+		own[telemetry.TokenKey] = signed.KeyFingerprint()
+	}
+	return own
+}
+
+// told returns the last results for the other members, nil before the first.
+func (s *sharedSettings) told() map[uint64]toldSettings {
+	if others := s.others.Load(); others != nil {
+		return *others
+	}
+	return nil
+}
+
+// all returns the settings of this member and the last known ones of the others, by hexadecimal ID.
+func (s *sharedSettings) all() map[string]telemetry.Settings {
+	all := map[string]telemetry.Settings{types.ID(s.member.id.Member).String(): s.own()}
+	for id, other := range s.told() {
+		if len(other.settings) > 0 {
+			all[types.ID(id).String()] = other.settings
+		}
+	}
+	return all
+}
+
+// differ reports whether a member that answers has other settings than this one.
+func (s *sharedSettings) differ() bool {
+	own := s.own()
+	for _, other := range s.told() {
+		if other.answers && len(own.Differing(other.settings)) > 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// run compares the settings at intervals until ctx ends.
+func (s *sharedSettings) run(ctx context.Context) error {
+	s.compare(ctx)
+	member.Every(ctx, compareInterval, func(time.Time) { s.compare(ctx) })
+	return nil
+}
+
+// compare asks all other members at once for their settings, and logs new differences.
+func (s *sharedSettings) compare(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
+	defer cancel()
+
+	members, before := s.member.otherMembers(), s.told()
+	results := make([]toldSettings, len(members))
+	var requests sync.WaitGroup
+	for i, other := range members {
+		requests.Go(func() { results[i] = s.ask(ctx, other, before[other.ID]) })
+	}
+	requests.Wait()
+
+	after := map[uint64]toldSettings{}
+	for i, other := range members {
+		after[other.ID] = results[i]
+	}
+	s.others.Store(&after)
+}
+
+// ask asks a member for its settings. before is the result of the last request.
+func (s *sharedSettings) ask(ctx context.Context, other membership.Member, before toldSettings) toldSettings {
+	told := toldSettings{answers: true}
+	if err := s.member.peerClient.Settings(ctx, other, &told.settings); err != nil {
+		before.answers = false
+		return before
+	}
+
+	told.logged = s.own().Differing(told.settings)
+	if len(told.logged) > 0 && !slices.Equal(told.logged, before.logged) {
+		s.member.lg.Warn("another member has other settings than this one; `dolmen status` says what to set where",
+			zap.String("member", other.Label()), zap.Strings("settings", told.logged))
+	}
+	return told
+}
+
+// recipients returns what the other members have told about their backups. asked is false until
+// all of them were asked.
+func (s *sharedSettings) recipients() (others []writer.Recipients, asked bool) {
+	told, target := s.told(), (*s.flags.Load())["backup-to"]
+	for _, other := range s.member.otherMembers() {
+		t, found := told[other.ID]
+		if !found && s.member.network != nil {
+			return nil, false
+		}
+		r := writer.Recipients{Member: other.ID, Leads: other.ID == s.member.cons.Status().Lead, IsSilent: !t.answers}
+		if r.IsSilent || t.settings["backup-to"] == target {
+			r.Keys = t.settings["backup-recipients"]
+			others = append(others, r)
+		}
+	}
+	return others, true
+}

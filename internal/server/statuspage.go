@@ -1,0 +1,35 @@
+package server
+
+import (
+	"net/http"
+
+	"go.etcd.io/etcd/client/pkg/v3/types"
+
+	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// statusPage returns the parts of the status page that the sender of a request may see. run is the
+// page's field Run.
+func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run string) *telemetry.StatusPage {
+	standing := services.StandingOf(httpapi.WithPeer(r), r)
+	page := &telemetry.StatusPage{
+		Cluster: types.ID(m.id.Cluster).String(), Member: types.ID(m.id.Member).String(), Run: run,
+		SettingsDiffer: m.shared.differ(), AuditBlocks: m.frontend.audit.IsBlocking(),
+		WrongPassword: standing == etcdapi.WrongPassword,
+	}
+
+	if standing >= etcdapi.User {
+		for _, l := range m.appliedMembers() {
+			page.Members = append(page.Members, telemetry.ListedMember{
+				ID: l.ID, Name: l.Name, PeerURLs: l.PeerURLs, ClientURLs: l.ClientURLs, IsLearner: l.IsLearner,
+			})
+		}
+	}
+
+	if standing == etcdapi.Administrator {
+		page.Settings, page.Top = m.shared.all(), m.topPage(m.frontend.top)
+	}
+	return page
+}

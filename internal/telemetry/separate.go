@@ -1,0 +1,121 @@
+package telemetry
+
+import (
+	"cmp"
+	"slices"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/client/pkg/v3/types"
+)
+
+// separateClusters divides answers into those of the cluster that the operator means, and those of
+// other clusters. The operator means the cluster with the most answering members among those that
+// answer at an endpoint. Addresses without an answer count as its own. In own, the most current
+// answers come first.
+func separateClusters(answers []Answer) (own, foreign []Answer) {
+	slices.SortStableFunc(answers, func(a, b Answer) int {
+		const applied = "etcd_server_proposals_applied_total"
+		return cmp.Or(compareBool(b.Serves, a.Serves), cmp.Compare(b.Metrics.Value(applied), a.Metrics.Value(applied)),
+			cmp.Compare(a.Address, b.Address))
+	})
+
+	var clusters [][]Answer
+	var silent []Answer
+	for _, a := range answers {
+		at := slices.IndexFunc(clusters, func(others []Answer) bool {
+			return !slices.ContainsFunc(others, func(other Answer) bool { return a.contradicts(&other) })
+		})
+		switch {
+		case a.ID == "":
+			silent = append(silent, a)
+		case at < 0:
+			clusters = append(clusters, []Answer{a})
+		default:
+			clusters[at] = append(clusters[at], a)
+		}
+	}
+	if len(clusters) == 0 {
+		return silent, nil
+	}
+
+	hasEndpoint := func(cluster []Answer) bool {
+		return slices.ContainsFunc(cluster, func(a Answer) bool { return a.IsEndpoint })
+	}
+	slices.SortStableFunc(clusters, func(a, b []Answer) int {
+		return cmp.Or(compareBool(hasEndpoint(b), hasEndpoint(a)), cmp.Compare(countMembers(b), countMembers(a)))
+	})
+	own, foreign = clusters[0], slices.Concat(clusters[1:]...)
+
+	// An address that only the list of another cluster has is no concern of this one.
+	list := firstList(own)
+	for _, a := range silent {
+		isListed := slices.ContainsFunc(list, func(l *pb.Member) bool { return slices.Contains(l.GetClientURLs(), a.Address) })
+		if a.IsEndpoint || isListed {
+			own = append(own, a)
+		}
+	}
+	return own, foreign
+}
+
+// firstList returns the list of members in the first answer that has one, or nil.
+func firstList(answers []Answer) []*pb.Member {
+	for _, a := range answers {
+		if a.List != nil {
+			return a.List
+		}
+	}
+	return nil
+}
+
+// countMembers returns the number of different members that have given the answers of one cluster.
+func countMembers(answers []Answer) int {
+	ids := map[string]bool{}
+	for _, a := range answers {
+		ids[a.ID] = true
+	}
+	return len(ids)
+}
+
+// contradicts reports whether two answers cannot be from the same cluster. Equal IDs do not prove
+// that they are: machines with the same flags, or restored from the same backup, get the same IDs.
+func (a *Answer) contradicts(b *Answer) bool {
+	switch {
+	case a.Cluster != "" && b.Cluster != "" && a.Cluster != b.Cluster:
+		return true
+	case a.ID == b.ID:
+		return !a.isSameProcess(b)
+	}
+	// The list of a member that serves no linearizable reads may be outdated.
+	aLacks, bLacks := a.lacks(b.ID), b.lacks(a.ID)
+	return aLacks && (a.Serves || bLacks) || bLacks && b.Serves
+}
+
+// isSameProcess reports whether one running member may have given both answers.
+func (a *Answer) isSameProcess(b *Answer) bool {
+	if a.Page != nil && b.Page != nil {
+		return a.Page.Run == b.Page.Run
+	}
+	const started = "process_start_time_seconds"
+	aStart, bStart := a.Metrics.Value(started), b.Metrics.Value(started)
+	return a.ID == b.ID && (aStart == bStart || !aStart.IsKnown() || !bStart.IsKnown())
+}
+
+// lacks reports whether the answering member knows its cluster, and no member with an ID in it.
+func (a *Answer) lacks(id string) bool {
+	list := a.List
+	if list == nil {
+		list = a.Metrics.members()
+	}
+	return list != nil && !slices.ContainsFunc(list, func(l *pb.Member) bool { return types.ID(l.GetID()).String() == id })
+}
+
+// compareBool orders false before true.
+func compareBool(a, b bool) int {
+	switch {
+	case a == b:
+		return 0
+	case a:
+		return 1
+	}
+	return -1
+}

@@ -1,0 +1,283 @@
+package telemetry
+
+import (
+	"cmp"
+	"net"
+	"net/url"
+	"slices"
+	"strings"
+)
+
+// Settings has the values of the flags that the members of a cluster share, by the flags' names.
+// A flag with its default has the value "". A flag that is missing is unknown, for example because
+// the member runs another version. No value is a secret: keys are only named by their files.
+type Settings map[string]string
+
+// TokenKey is the entry of Settings with a fingerprint of the key that signs tokens. It is no flag.
+const TokenKey = "auth-token-key"
+
+// settingRule says how members compare a setting.
+type settingRule struct {
+	flag string
+	// essence returns the part of a value that must be equal on all members. It is nil if the values
+	// may differ: then the setting is only passed on to a new member.
+	essence func(value string) string
+	// protects says that the setting protects data. A member that lacks it is the one to correct,
+	// even if most members lack it.
+	protects bool
+	// isAddress says that each member has its own URLs, of which only the scheme is shared.
+	isAddress bool
+	// manual says how to correct a setting that has no flag.
+	manual string
+}
+
+// settingRules returns the rules of all shared settings.
+func settingRules() (rules []settingRule) {
+	add := func(like settingRule, flags ...string) {
+		for _, like.flag = range flags {
+			rules = append(rules, like)
+		}
+	}
+	whole := func(value string) string { return value }
+
+	add(settingRule{essence: encryptionOf, protects: true, isAddress: true},
+		"listen-client-urls", "advertise-client-urls", "listen-peer-urls")
+	// The files of two members may have different names.
+	add(settingRule{essence: presenceOf, protects: true},
+		"cert-file", "key-file", "trusted-ca-file", "client-crl-file", "client-cert-allowed-hostname",
+		"peer-cert-file", "peer-key-file", "peer-trusted-ca-file", "peer-crl-file", "peer-cert-allowed-cn",
+		"peer-cert-allowed-hostname")
+	add(settingRule{essence: whole, protects: true},
+		"client-cert-auth", "peer-client-cert-auth", "tls-min-version", "audit-level", "audit-rules",
+		"backup-to", "backup-recipients", "backup-s3-encryption")
+	add(settingRule{essence: whole},
+		"auto-tls", "peer-auto-tls", "peer-skip-client-san-verification", "quota-backend-bytes", "max-request-bytes",
+		"max-txn-ops", "max-learners", "auto-compaction-mode", "auto-compaction-retention", "replace-after",
+		"backup-keep", "backup-s3-endpoint")
+	add(settingRule{essence: tokenKindOf}, "auth-token")
+	add(settingRule{essence: whole, manual: "give it the key files of --auth-token that the others have"}, TokenKey)
+	add(settingRule{
+		essence: presenceOf, protects: true,
+		manual: "give it the client-transport-security.allowed-cn of the others' configuration files",
+	}, "client-cert-allowed-cn")
+	add(settingRule{},
+		"client-cert-file", "client-key-file", "peer-client-cert-file", "peer-client-key-file", "cipher-suites",
+		"tls-max-version", "cors", "host-whitelist", "auth-token-ttl", "bcrypt-cost", "audit-log", "audit-policy",
+		"heartbeat-interval", "election-timeout", "max-response-bytes", "backup-full-every", "backup-verify-every",
+		"backup-backlog", "backup-s3-region", "backup-s3-path-style", "backup-s3-credentials", "backup-s3-ca-file")
+	return rules
+}
+
+// SharedSettings returns the names of all entries of Settings.
+func SharedSettings() (names []string) {
+	for _, rule := range settingRules() {
+		names = append(names, rule.flag)
+	}
+	return names
+}
+
+func presenceOf(value string) string {
+	if value == "" {
+		return ""
+	}
+	return "set"
+}
+
+// encryptionOf returns "tls" if all of some URLs have TLS, and otherwise "". URLs that only the
+// member's own machine reaches count only if there are no others.
+func encryptionOf(urls string) string {
+	all := strings.Split(urls, ",")
+	if remote := slices.DeleteFunc(slices.Clone(all), isLocalURL); len(remote) > 0 {
+		all = remote
+	}
+	for _, u := range all {
+		if !strings.HasPrefix(u, "https:") && !strings.HasPrefix(u, "unixs:") {
+			return ""
+		}
+	}
+	return "tls"
+}
+
+func isLocalURL(text string) bool {
+	u, err := url.Parse(text)
+	if err != nil {
+		return false
+	}
+	return strings.HasPrefix(u.Scheme, "unix") || u.Hostname() == "localhost" || net.ParseIP(u.Hostname()).IsLoopback()
+}
+
+// tokenKindOf returns the kind and the signing method in a value of --auth-token.
+func tokenKindOf(value string) string {
+	options := strings.Split(value, ",")
+	kind := options[0]
+	for _, option := range options[1:] {
+		if strings.HasPrefix(option, "sign-method=") {
+			kind += "," + option
+		}
+	}
+	return kind
+}
+
+// Differing returns the names of the settings that must be equal, but differ from those in other.
+func (s Settings) Differing(other Settings) (names []string) {
+	for _, rule := range settingRules() {
+		ours, weKnow := s[rule.flag]
+		theirs, theyKnow := other[rule.flag]
+		if rule.essence != nil && weKnow && theyKnow && rule.essence(ours) != rule.essence(theirs) {
+			names = append(names, rule.flag)
+		}
+	}
+	return names
+}
+
+// Setting is a value that a member should have.
+type Setting struct {
+	Flag string `json:"flag"`
+	// Variable is the flag's variable in the environment. It is empty if the setting has no flag.
+	Variable string `json:"variable"`
+	// Value is empty for the default.
+	Value string `json:"value"`
+	// Manual says what to do if the setting has no flag.
+	Manual string `json:"manual,omitempty"`
+}
+
+// NewSetting returns the setting that gives a flag a value.
+func NewSetting(flag, value string) Setting {
+	variable := "DOLMEN_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
+	return Setting{Flag: flag, Variable: variable, Value: value}
+}
+
+// Line returns the setting as a line of an environment file of systemd.
+func (s Setting) Line() string {
+	value := ReplaceUnprintable(s.Value)
+	if strings.ContainsAny(value, " \"'\\$`#;&|<>()*") {
+		value = `"` + strings.NewReplacer(`\`, `\\`, `"`, `\"`, `$`, `\$`, "`", "\\`").Replace(value) + `"`
+	}
+	return s.Variable + "=" + value
+}
+
+// prevailing returns the value of a setting that the members should have: that of most members.
+// If two values are equally frequent, it prefers one that is not the default, and then the first.
+// known is false if no member has told its value.
+func (rule settingRule) prevailing(members []*Member) (value string, known bool) {
+	essence := rule.essence
+	if essence == nil {
+		essence = func(value string) string { return value }
+	}
+
+	var values []string
+	votes := map[string]int{}
+	for _, m := range members {
+		if v, told := m.settings[rule.flag]; told {
+			values = append(values, v)
+			votes[essence(v)]++
+		}
+	}
+	if len(values) == 0 {
+		return "", false
+	}
+
+	if rule.protects {
+		votes[""] = 0
+	}
+	return slices.MaxFunc(values, func(a, b string) int {
+		a, b = essence(a), essence(b)
+		return cmp.Or(cmp.Compare(votes[a], votes[b]), cmp.Compare(presenceOf(a), presenceOf(b)))
+	}), true
+}
+
+// valueFor returns a member's own version of a value of another member, as far as it is known. An
+// operator usually names the files of a member after it, so the own name replaces that of the other.
+func (rule settingRule) valueFor(name, value string, others []*Member) string {
+	if !strings.HasSuffix(rule.flag, "-file") || name == "" {
+		return value
+	}
+
+	var owner string
+	values := map[string]bool{}
+	for _, m := range others {
+		v := m.settings[rule.flag]
+		if v == "" {
+			continue
+		}
+		values[v] = true
+		if v == value {
+			owner = m.Name
+		}
+	}
+	if len(values) == 1 || owner == "" {
+		return value
+	}
+
+	parts := strings.Split(value, "/")
+	for i, part := range parts {
+		rest, found := strings.CutPrefix(part, owner)
+		if found && (rest == "" || strings.ContainsAny(rest[:1], ".-_")) {
+			parts[i] = name + rest
+		}
+	}
+	return strings.Join(parts, "/")
+}
+
+// Corrections returns the settings that a running member needs to agree with the others.
+func (c *Cluster) Corrections(m *Member) (all []Setting) {
+	running := c.running()
+	if !slices.Contains(running, m) {
+		return nil
+	}
+
+	for _, rule := range settingRules() {
+		own, told := m.settings[rule.flag]
+		wanted, _ := rule.prevailing(running)
+		if rule.essence == nil || !told || rule.essence(own) == rule.essence(wanted) {
+			continue
+		}
+		switch {
+		case rule.manual != "":
+			all = append(all, Setting{Flag: rule.flag, Manual: rule.manual})
+		case rule.isAddress:
+			all = append(all, NewSetting(rule.flag, withTLS(own)))
+		default:
+			all = append(all, NewSetting(rule.flag, rule.valueFor(m.Name, wanted, running)))
+		}
+	}
+	return all
+}
+
+// withTLS returns URLs with https instead of http.
+func withTLS(urls string) string {
+	all := strings.Split(strings.ReplaceAll(urls, "http://", "https://"), ",")
+	slices.Sort(all)
+	return strings.Join(slices.Compact(all), ",")
+}
+
+// SettingsFor returns the flags that a new member with a name needs to agree with the running ones,
+// except its addresses. lost is the member that it replaces, or nil. known is false if no running
+// member has told its settings.
+func (c *Cluster) SettingsFor(name string, lost *Member) (all []Setting, known bool) {
+	running := c.running()
+	for _, rule := range settingRules() {
+		value, told := rule.prevailing(running)
+		known = known || told && !rule.isAddress
+		if value == "" || rule.isAddress || rule.manual != "" {
+			continue
+		}
+
+		value = rule.valueFor(name, value, running)
+		isUniform := !slices.ContainsFunc(running, func(m *Member) bool {
+			return m.settings[rule.flag] != "" && m.settings[rule.flag] != value
+		})
+		if !isUniform && lost != nil && strings.HasSuffix(rule.flag, "-file") {
+			value = cmp.Or(lost.settings[rule.flag], value) // each member has its own file
+		}
+		all = append(all, NewSetting(rule.flag, value))
+	}
+	return all, known
+}
+
+// ServesClientsWithTLS reports whether a running member accepts clients only with TLS.
+func (c *Cluster) ServesClientsWithTLS() bool {
+	return slices.ContainsFunc(c.running(), func(m *Member) bool {
+		return encryptionOf(m.settings["advertise-client-urls"]) != ""
+	})
+}

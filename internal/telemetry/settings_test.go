@@ -1,0 +1,74 @@
+package telemetry
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+)
+
+// clusterWith has the members a, b and c with these values of a flag. a tells them all.
+func clusterWith(flag string, values [3]string, change func([]Answer)) *Cluster {
+	return testCluster(func(a []Answer, _ []*pb.Member) {
+		a[0].Page = &StatusPage{Member: "1", Settings: map[string]Settings{
+			"1": {flag: values[0]}, "2": {flag: values[1]}, "3": {flag: values[2]},
+		}}
+		if change != nil {
+			change(a)
+		}
+	})
+}
+
+func TestCorrections(t *testing.T) {
+	for _, test := range []struct {
+		flag   string
+		values [3]string
+		want   string
+	}{
+		{"quota-backend-bytes", [3]string{"8", "", "8"}, "b: DOLMEN_QUOTA_BACKEND_BYTES=8"},
+		{"quota-backend-bytes", [3]string{"8", "", ""}, "a: DOLMEN_QUOTA_BACKEND_BYTES="},
+		{"client-cert-auth", [3]string{"", "", "true"}, "a: DOLMEN_CLIENT_CERT_AUTH=true, b: DOLMEN_CLIENT_CERT_AUTH=true"},
+		{"backup-recipients", [3]string{"y", "x", "x"}, "a: DOLMEN_BACKUP_RECIPIENTS=x"},
+		{"backup-to", [3]string{"/a $b", "/a $b", ""}, `c: DOLMEN_BACKUP_TO="/a \$b"`},
+		{"cert-file", [3]string{"/a.crt", "/b.crt", "/c.crt"}, ""},
+		{"cert-file", [3]string{"/all/a.crt", "/all/b.crt", ""}, "c: DOLMEN_CERT_FILE=/all/c.crt"},
+		{"auth-token", [3]string{"jwt,priv-key=a,sign-method=ES256", "jwt,sign-method=ES256,priv-key=b", ""},
+			"c: DOLMEN_AUTH_TOKEN=jwt,priv-key=a,sign-method=ES256"},
+		{"listen-client-urls", [3]string{"http://127.0.0.1:1,https://0.0.0.0:2", "https://0.0.0.0:2", "http://0.0.0.0:2,https://0.0.0.0:2"},
+			"c: DOLMEN_LISTEN_CLIENT_URLS=https://0.0.0.0:2"},
+		{"election-timeout", [3]string{"500", "", ""}, ""},
+	} {
+		c := clusterWith(test.flag, test.values, nil)
+		var got []string
+		for _, m := range c.Members {
+			for _, s := range c.Corrections(m) {
+				got = append(got, m.Name+": "+s.Line())
+			}
+		}
+		require.Equal(t, test.want, strings.Join(got, ", "), test.values)
+
+		differs := func(i int) bool {
+			return len(Settings{test.flag: test.values[0]}.Differing(Settings{test.flag: test.values[i]})) > 0
+		}
+		require.Equal(t, test.want != "", differs(1) || differs(2), test.values)
+	}
+}
+
+// TestSettingsFor: member c is lost.
+func TestSettingsFor(t *testing.T) {
+	for values, want := range map[[3]string]string{
+		{"/own.crt", "/own.crt", "/old.crt"}: "/own.crt",
+		{"/1.crt", "/2.crt", "/3.crt"}:       "/3.crt",
+		{"/a.crt", "/b.crt", ""}:             "/c.crt",
+	} {
+		c := clusterWith("cert-file", values, func(a []Answer) { a[2] = Answer{Address: a[2].Address, Error: "refused"} })
+		require.Empty(t, c.Corrections(c.Members[2]))
+		settings, known := c.SettingsFor("c", c.Members[2])
+		require.True(t, known)
+		require.Equal(t, []Setting{NewSetting("cert-file", want)}, settings)
+	}
+
+	_, known := testCluster(nil).SettingsFor("c", nil)
+	require.False(t, known)
+}

@@ -1,0 +1,36 @@
+package telemetry
+
+// StatusPath is the path of a member's StatusPage on its client URLs.
+const StatusPath = "/dolmen/status"
+
+// StatusPage is what a member tells "dolmen status" besides its metrics. The member answers from its
+// own state, so the page needs no majority and adds nothing to the raft log. IDs are hexadecimal.
+type StatusPage struct {
+	Cluster string `json:"cluster"`
+	Member  string `json:"member"`
+	// Run is random, and new at each start. It tells two members with the same ID apart.
+	Run string `json:"run"`
+	// SettingsDiffer says that another member has reported other settings than this one has.
+	SettingsDiffer bool `json:"settings_differ"`
+	// AuditBlocks says that the member refuses requests because it cannot write its audit log.
+	AuditBlocks bool `json:"audit_blocks"`
+	// WrongPassword says that the request had a name and a password of no user.
+	WrongPassword bool `json:"wrong_password,omitempty"`
+
+	// Members is the list of members. While authentication is on, only users get it.
+	Members []ListedMember `json:"members,omitempty"`
+
+	// Settings has the settings of this member, and the last known ones of the others, by member ID.
+	// While authentication is on, only administrators get Settings and Top.
+	Settings map[string]Settings `json:"settings,omitempty"`
+	Top      *TopPage            `json:"top,omitempty"`
+}
+
+// ListedMember is a member in the list of a StatusPage.
+type ListedMember struct {
+	ID         uint64   `json:"id,string"`
+	Name       string   `json:"name"`
+	PeerURLs   []string `json:"peer_urls"`
+	ClientURLs []string `json:"client_urls"`
+	IsLearner  bool     `json:"learner"`
+}
