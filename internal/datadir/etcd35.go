@@ -1,9 +1,12 @@
 package datadir
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"io"
 	"path/filepath"
+	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/snap"
@@ -69,6 +72,59 @@ func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.Fi
 		}
 	}
 	return table.CurrentView(), nil
+}
+
+// stopEtcd35 makes sure that etcd 3.5 does not start on a directory that was taken over from it.
+//
+// Later versions stop because the raft log has a checkpoint, for which they find no database. etcd
+// 3.5 ignores a checkpoint without a file *.snap, and builds a new database from the log. If the
+// cluster was once restored, the log lacks the restored keys, and etcd would serve without them.
+// So stopEtcd35 keeps the newest of etcd's files *.snap in member/snap.
+func (d *Directory) stopEtcd35(ctx context.Context) error {
+	entries, err := d.Files.ReadDir(d.memberDir)
+	if err != nil {
+		return err
+	}
+	var dir, newest string
+	for _, e := range entries {
+		if e.Name() != snapDir && !strings.HasPrefix(e.Name(), takenOverName) {
+			continue
+		}
+		snapshots, _ := d.Files.ReadDir(d.memberPath(e.Name())) // it may be the operator's archive of that directory
+		for _, s := range snapshots {
+			// The names begin with term and index. Of equal files, that in member/snap comes first.
+			if strings.HasSuffix(s.Name(), ".snap") && s.Name() > newest {
+				dir, newest = e.Name(), s.Name()
+			}
+		}
+	}
+	if newest == "" || dir == snapDir || isAfter35(ctx, filepath.Join(d.memberPath(dir), filepath.Base(etcdDatabase))) {
+		return nil
+	}
+
+	content, err := files.ReadFile(d.Files, filepath.Join(d.memberPath(dir), newest))
+	if err != nil {
+		return err
+	}
+	if err := files.MkdirAllDurably(d.Files, d.memberPath(snapDir)); err != nil {
+		return err
+	}
+	return files.WriteAtomic(d.Files, filepath.Join(d.memberPath(snapDir), newest), func(w io.Writer) error {
+		_, err := w.Write(content)
+		return err
+	}, nil)
+}
+
+// isAfter35 reports whether a database is known to be of etcd 3.6 or later. etcd 3.5 stops at the
+// version of such a cluster.
+func isAfter35(ctx context.Context, path string) bool {
+	file, err := etcdfile.Open(ctx, path)
+	if err != nil {
+		return false
+	}
+	defer func() { _ = file.Close() }() // it was only read
+	found, err := file.HasVersion()
+	return err == nil && found
 }
 
 // memberChange is an entry of the raft log that changes the membership. Exactly one of the pointers is set.

@@ -30,6 +30,7 @@ import (
 //  2. FORMAT is written. From here on the directory belongs to Dolmen.
 //  3. member/engine.import is renamed to member/engine.
 //  4. member/snap is renamed to member/snap.etcd. The operator may remove it.
+//  5. For etcd 3.5, the newest file *.snap is copied back to member/snap, see stopEtcd35.
 //
 // The log stays where it is. When the member opens it, it applies the entries that are newer than db.
 const (
@@ -85,11 +86,15 @@ func (d *Directory) importNewerEtcd(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	index, term, err := d.etcdPosition(ctx)
+	index, term, hasVersion, err := d.etcdPosition(ctx)
 	switch {
 	case err != nil:
 		return err
 	case index <= at.Index && term <= at.Term: // the engine has all of the database's data
+		return nil
+	case !hasVersion && wal.Verify(d.Files, d.logDir, at.Index) == nil:
+		// etcd 3.5 has built this database from the log alone, so it lacks the data of a restore. The
+		// log has all that etcd has added, and the member applies it to the engine.
 		return nil
 	case index <= at.Index || term < at.Term: // in one history, a newer entry cannot have a lower term
 		return fmt.Errorf("%w: %s is at index %d of term %d, and the engine beside it at %d of %d, so they are of different histories: "+
@@ -119,14 +124,18 @@ func (d *Directory) enginePosition() (state.Applied, error) {
 	return at, errors.Join(err, eng.Close())
 }
 
-// etcdPosition returns the index and the term of the last raft entry that etcd's database has applied, both 0 if it is empty.
-func (d *Directory) etcdPosition(ctx context.Context) (index, term uint64, err error) {
+// etcdPosition returns the index and the term of the last raft entry that etcd's database has
+// applied, both 0 if it is empty. hasVersion is false for a database of etcd 3.5.
+func (d *Directory) etcdPosition(ctx context.Context) (index, term uint64, hasVersion bool, err error) {
 	file, err := d.openEtcd(ctx)
 	if file == nil {
-		return 0, 0, err
+		return 0, 0, false, err
 	}
 	index, term, err = file.Position()
-	return index, term, errors.Join(err, file.Close())
+	if err == nil {
+		hasVersion, err = file.HasVersion()
+	}
+	return index, term, hasVersion, errors.Join(err, file.Close())
 }
 
 // renameEtcdFiles renames the directory of etcd's files to the first free name of snap.etcd, snap.etcd.2 and so on. It returns the new path.

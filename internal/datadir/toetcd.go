@@ -348,8 +348,8 @@ func (g *etcdConversion) commit() error {
 func (g *etcdConversion) placeFiles() error {
 	target := g.memberPath(snapDir)
 	if g.has(snapDir) {
-		// An etcd member has tried to start on Dolmen's directory, and has created member/snap. There is no database in it, because prepare renames
-		// member/snap if it has one.
+		// It is left from a takeover (stopEtcd35), or from an etcd that has tried to start. There is no
+		// database in it, because prepare renames member/snap if it has one.
 		if _, err := g.renameEtcdFiles(); err != nil {
 			return err
 		}

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/snap"
+	etcdwal "go.etcd.io/etcd/server/v3/storage/wal"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/config"
@@ -118,6 +120,39 @@ func TestJoinAfterTakeOverOf35(t *testing.T) {
 	f.open(2)
 	f.awaitReady(2)
 	requireDataOf35(t, f.members[2])
+}
+
+// TestEtcd35AfterTakeOver uses two directories of a member that etcd 3.5.21 has restored with the key
+// old1, and that then got the key "after". "restored" is as etcd has left it. In "rebuilt", Dolmen has
+// taken it over and written "dolmen". Then etcd has started again, without old1, and written "by35".
+func TestEtcd35AfterTakeOver(t *testing.T) {
+	for name, keys := range map[string][]string{
+		"restored": {"old1", "after"},
+		"rebuilt":  {"old1", "after", "dolmen", "by35"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			cfg, dir := quietConfig(t, config.EngineMemory), t.TempDir()
+			unpackReleased(t, "etcd-3.5-restored", dir)
+			cfg.DataDir = filepath.Join(dir, name)
+
+			for range 2 {
+				m := serve(t, cfg)
+				for _, key := range keys {
+					require.Equal(t, int64(1), versionOf(t, m, key), key)
+				}
+				stop(t, m)
+
+				// etcd 3.5 stops if it finds a snapshot in this way, and no database for it. It leaves
+				// an empty database.
+				marks, err := etcdwal.ValidSnapshotEntries(zap.NewNop(), walDirectory(cfg))
+				require.NoError(t, err)
+				_, err = snap.New(zap.NewNop(), filepath.Dir(databaseOf(cfg))).LoadNewestAvailable(marks)
+				require.NoError(t, err)
+				require.NoFileExists(t, databaseOf(cfg))
+				write(t, "", databaseOf(cfg))
+			}
+		})
+	}
 }
 
 // TestDataOfAPIv2 refuses members with keys of the API v2, whether these are in the snapshot or only in the log. After etcd has deleted the keys and
