@@ -151,7 +151,7 @@ func TestWipedFounder(t *testing.T) {
 }
 
 // TestWipedMajorityOfFounders: three founders of a cluster of five lose their disks, and found no
-// second cluster. One of them starts only when a survivor was forced, and is no member any more.
+// second cluster. A survivor can be forced while they wait, and then they join it.
 func TestWipedMajorityOfFounders(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	f := newGrownFleet(t, 3, 5)
@@ -166,23 +166,35 @@ func TestWipedMajorityOfFounders(t *testing.T) {
 	for _, s := range seekers {
 		s.awaitReason("2 of 5 voters answer")
 	}
-	for _, s := range seekers {
-		s.stop()
-	}
 
 	f.crash(3)
 	f.crash(4)
 	f.cfgs[3].ForceNewCluster = true
 	f.open(3)
 	f.awaitReady(3)
-	for i := range 3 {
-		f.cfgs[i].DataDir = t.TempDir() // so that the machine knows of no earlier call
-		seekers[i] = f.seek(i)
-	}
 	for _, s := range seekers {
 		s.awaitMember()
 		require.Equal(t, cluster, f.members[s.i].id.Cluster)
 	}
+}
+
+// TestWipedFounderAfterForce: the founder starts without data when it is no member any more, so that
+// no raft message is meant for it. It joins the forced member nevertheless.
+func TestWipedFounderAfterForce(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	f := newGrownFleet(t, 1, 1)
+	cfg := f.configure(config.EngineMemory)
+	cfg.InitialCluster, cfg.Join = "", f.cfgs[0].Join
+	f.open(1)
+	f.awaitReady(1)
+	f.wipe(0)
+	f.crash(1)
+
+	cfg.ForceNewCluster = true
+	f.open(1)
+	f.awaitReady(1)
+	f.seek(0).awaitMember()
+	require.Equal(t, f.members[1].id.Cluster, f.members[0].id.Cluster)
 }
 
 // TestIgnoreCluster: a machine founds a new cluster at the address of a member if the operator says so.

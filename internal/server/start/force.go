@@ -306,6 +306,9 @@ func (n Starter) requireDown(ctx context.Context, peerURL string, cluster uint64
 	if err := conn.Close(); err != nil {
 		return fmt.Errorf("may run: %w", err)
 	}
+	if id, err := n.Client.WithTimeout(downTimeout).Candidate(ctx, peerURL, &Candidate{}); err == nil && id == 0 {
+		return nil // the machine has lost its data, and waits for a cluster by --join
+	}
 	running, err := n.askCluster(ctx, peerURL, downTimeout)
 	switch {
 	case err != nil:
