@@ -1,10 +1,12 @@
 package integration
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -21,7 +23,7 @@ const (
 var settingLine = regexp.MustCompile(`^(?:set -a; \. \S+; set \+a|\w+\(\) \{ .* \})$`)
 
 var (
-	exampleHost    = regexp.MustCompile(`10\.0\.0\.(\d):(\d+)`)
+	exampleHost    = regexp.MustCompile(`10\.0\.0\.(\d)(?::(\d+))?`)
 	advertisedHost = regexp.MustCompile(`(ADVERTISE_\w+=http://)10\.0\.0\.1`)
 	etcdSettings   = regexp.MustCompile("```ini\n([^`]*DOLMEN_INITIAL_CLUSTER=[^`]*)```")
 )
@@ -41,15 +43,49 @@ func (r *reader) addMachines(words []string) {
 		if strings.Contains(name, "=") {
 			continue
 		}
-		env := exampleHost.ReplaceAllStringFunc(r.machineSettings(name, i+1), func(address string) string {
-			parts := exampleHost.FindStringSubmatch(address)
-			return r.address("127.0.0.1:" + strings.TrimPrefix(parts[1], "1") + parts[2])
-		})
+		env := r.machineAddresses(r.machineSettings(name, i+1))
 		for _, dir := range []string{machineConfig, machineState} {
 			require.NoError(r.t, os.MkdirAll(r.onMachine(name, dir), 0o755))
 		}
 		require.NoError(r.t, os.WriteFile(r.onMachine(name, machineConfig+"/dolmen.env"), []byte(env+more), 0o600))
 	}
+}
+
+// machineAddresses puts free ports of this machine in the place of the addresses 10.0.0.n. An address
+// without a port is that for members.
+func (r *reader) machineAddresses(text string) string {
+	return exampleHost.ReplaceAllStringFunc(text, func(address string) string {
+		parts := exampleHost.FindStringSubmatch(address)
+		return r.address("127.0.0.1:" + strings.TrimPrefix(parts[1], "1") + cmp.Or(parts[2], "2380"))
+	})
+}
+
+// removeMachines ends all members and removes their data. The page goes on without machines.
+func (r *reader) removeMachines() {
+	r.t.Helper()
+	for name := range r.members {
+		r.end(name, syscall.SIGKILL)
+		require.NoError(r.t, os.RemoveAll(filepath.Join(r.dir, name+".etcd")))
+	}
+	r.machines = []string{""}
+}
+
+// startOnMachines starts a member with a command line on each machine. Of the machine's settings, it
+// gets only the name and the ports. It returns the members to wait for.
+func (r *reader) startOnMachines(line string) (started []string) {
+	r.t.Helper()
+	for _, machine := range r.machines {
+		env := slices.DeleteFunc(r.readSettings(machine), func(setting string) bool {
+			return !strings.HasPrefix(setting, "DOLMEN_NAME=") && !strings.HasPrefix(setting, "DOLMEN_LISTEN_")
+		})
+		r.startProcess(machine, "dolmen", append(strings.Fields(line)[1:], "--log-format=json"), env...)
+	}
+	return r.machines
+}
+
+// readSettings returns the variables in the dolmen.env of a machine.
+func (r *reader) readSettings(machine string) []string {
+	return strings.Fields(readText(r.t, r.onMachine(machine, machineConfig+"/dolmen.env")))
 }
 
 // founders is the number of machines that found the cluster of a page.
@@ -100,8 +136,7 @@ func (r *reader) systemctl(verb string) (started []string) {
 	switch verb {
 	case "start dolmen":
 		for _, machine := range r.machines {
-			env := strings.Fields(readText(r.t, r.onMachine(machine, machineConfig+"/dolmen.env")))
-			env = append(env, "DOLMEN_DATA_DIR="+r.onMachine(machine, machineState+"/data"))
+			env := append(r.readSettings(machine), "DOLMEN_DATA_DIR="+r.onMachine(machine, machineState+"/data"))
 			r.startProcess(machine, "dolmen", []string{"--log-format=json"}, env...)
 		}
 		return r.machines
@@ -112,6 +147,9 @@ func (r *reader) systemctl(verb string) (started []string) {
 		for _, machine := range r.machines {
 			r.end(machine, 0)
 		}
+	case "restart dolmen":
+		r.systemctl("stop dolmen")
+		return r.systemctl("start dolmen")
 	default:
 		require.Fail(r.t, "the test does not know this call of systemctl", verb)
 	}

@@ -33,6 +33,8 @@ import (
 //	<!-- only with --join -->, <!-- only without --join -->
 //	                                    the next block or comment is left out in the other run
 //	<!-- on a b -->                     the commands that follow are typed on these machines
+//	<!-- machines are gone -->          with all members; the commands that follow are typed on one machine again
+//	<!-- until it prints this -->       the next block shows a state that takes a moment
 //	<!-- fails -->                      the last command of the next block is refused, and what is shown is the refusal
 //	<!-- not run -->                    the next block is for other machines; TestPagesNameWhatExists looks at it
 //	<!-- run ... -->                    commands that make what a reader of the page has already
@@ -73,6 +75,7 @@ type reader struct {
 	exports []string // variables that the page has exported
 	whose   string   // name of the member that ID on the page stands for
 	fails   bool
+	repeats bool // the next block is repeated until it prints what the page shows
 	joins   bool // the machines form their cluster with --join and --expect
 	// machines are those on which commands are typed; the page has only one if its name is empty. shells has for each what was typed there and still
 	// counts.
@@ -296,6 +299,13 @@ func (r *reader) run(block string) (printed string) {
 			r.exports = append(r.exports, export[1])
 			continue
 		}
+		if r.machines[0] != "" {
+			line = r.machineAddresses(line)
+		}
+		if r.machines[0] != "" && startMember.MatchString(line) {
+			started = append(started, r.startOnMachines(line)...)
+			continue
+		}
 		if startMember.MatchString(line) || clientStart.MatchString(line) && !strings.Contains(line, "--cut-over") {
 			started = append(started, r.start(line))
 			continue
@@ -353,6 +363,10 @@ func (r *reader) followNote(note string) {
 		cmd := r.members[words[0]]
 		delete(r.members, words[0])
 		require.NoError(r.t, cmd.Wait(), "member %s", words[0])
+	case note == "machines are gone":
+		r.removeMachines()
+	case note == "until it prints this":
+		r.repeats = true
 	case words[0] == "machines":
 		r.addMachines(words[1:])
 	case words[0] == "on":
@@ -433,7 +447,12 @@ func followPage(t *testing.T, text string, joins bool) {
 			r.followNote(note)
 		default:
 			got := r.run(commands)
-			if want = r.onMachine(r.machines[0], r.address(want)); want != "" && !printedAs(want, got) {
+			want = r.onMachine(r.machines[0], r.address(want))
+			for until := time.Now().Add(memberPatience); r.repeats && !printedAs(want, got) && time.Now().Before(until); {
+				got = r.run(commands)
+			}
+			r.repeats = false
+			if want != "" && !printedAs(want, got) {
 				t.Errorf("%s\nis said to print\n%s\nand printed\n%s", commands, want, got)
 			}
 		}
