@@ -1,4 +1,3 @@
-// Package slowdisk makes the disk of a process slow: each fsync takes at least as long as it is told. Only tests and benchmarks use it.
 package slowdisk
 
 import (
@@ -26,11 +25,18 @@ type Disk struct {
 
 	mu struct {
 		sync.Mutex
-		delay   time.Duration
-		changed chan struct{} // closed and replaced when delay changes
+		faults  faults
+		changed chan struct{} // closed and replaced when faults changes
 		err     error         // the first
 	}
 	running sync.WaitGroup
+}
+
+// faults says what is wrong with a Disk. The zero value is a sound disk.
+type faults struct {
+	delay      time.Duration // see SetDelay
+	held       string        // see HoldSyncs
+	unreadable string        // see FailReads
 }
 
 // New returns a Disk without a delay. It creates a Unix socket, whose path must be short.
@@ -58,17 +64,22 @@ func (d *Disk) Close() error {
 
 // SetDelay makes every sync take at least delay. For one that already waits, the new delay counts from its beginning.
 func (d *Disk) SetDelay(delay time.Duration) {
+	d.changeFaults(func(f *faults) { f.delay = delay })
+}
+
+// changeFaults changes the faults, and wakes the system calls that wait.
+func (d *Disk) changeFaults(change func(*faults)) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.mu.delay = delay
+	change(&d.mu.faults)
 	close(d.mu.changed)
 	d.mu.changed = make(chan struct{})
 }
 
-func (d *Disk) currentDelay() (time.Duration, <-chan struct{}) {
+func (d *Disk) currentFaults() (faults, <-chan struct{}) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.mu.delay, d.mu.changed
+	return d.mu.faults, d.mu.changed
 }
 
 func (d *Disk) recordError(err error) {
@@ -174,63 +185,75 @@ func (d *Disk) supervise(fd int) error {
 			return os.NewSyscallError("ioctl(SECCOMP_IOCTL_NOTIF_RECV)", errno)
 		}
 		d.calls.Add(1)
+
 		began := time.Now()
-		if delay, _ := d.currentDelay(); delay == 0 {
-			d.allowCall(fd, n.id)
-			continue
+		proceed := verdict{id: n.id, flags: goOn}
+		switch f, _ := d.currentFaults(); {
+		case n.isRead() && n.concerns(f.unreadable):
+			d.answerCall(fd, verdict{id: n.id, errno: -int32(unix.EIO)})
+		case n.isRead(), f.delay == 0 && f.held == "":
+			d.answerCall(fd, proceed)
+		default:
+			waiting.Go(func() {
+				d.delaySync(&n, began)
+				d.answerCall(fd, proceed)
+			})
 		}
-		waiting.Go(func() {
-			d.awaitDelay(began)
-			d.allowCall(fd, n.id)
-		})
 	}
 }
 
-// awaitDelay blocks until a system call that began at a time may continue.
-func (d *Disk) awaitDelay(began time.Time) {
+// delaySync blocks until a sync that began at a time may continue.
+func (d *Disk) delaySync(n *notification, began time.Time) {
 	for {
-		delay, changed := d.currentDelay()
-		timer := time.NewTimer(time.Until(began.Add(delay)))
+		f, changed := d.currentFaults()
+		var elapsed <-chan time.Time
+		if !n.concerns(f.held) {
+			elapsed = time.After(time.Until(began.Add(f.delay)))
+		}
 		select {
-		case <-timer.C:
+		case <-elapsed:
 			return
 		case <-changed:
-			timer.Stop()
 		case <-d.closed:
-			timer.Stop()
 			return
 		}
 	}
 }
 
-func (d *Disk) allowCall(fd int, id uint64) {
-	v := verdict{id: id, flags: goOn}
+func (d *Disk) answerCall(fd int, v verdict) {
 	_, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(fd), unix.SECCOMP_IOCTL_NOTIF_SEND, uintptr(unsafe.Pointer(&v)))
 	if errno != 0 && errno != unix.ENOENT { // ENOENT: the caller is gone
 		d.recordError(os.NewSyscallError("ioctl(SECCOMP_IOCTL_NOTIF_SEND)", errno))
 	}
 }
 
-// notifyFilter returns a seccomp filter. With it the kernel asks the filter's listener about each system call that makes data durable, and
-// allows all others.
-func notifyFilter() []unix.SockFilter {
+// notifyFilter returns a seccomp filter. With it the kernel asks the filter's listener about each
+// system call that makes data durable, and about pread if reads is set. It allows all other calls.
+func notifyFilter(reads bool) []unix.SockFilter {
 	const (
-		number   = 0 // offset of the call's number in the kernel's seccomp_data
-		load     = unix.BPF_LD | unix.BPF_W | unix.BPF_ABS
-		ifEqual  = unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K
-		answer   = unix.BPF_RET | unix.BPF_K
-		syncings = 3
+		number  = 0 // offset of the call's number in the kernel's seccomp_data
+		load    = unix.BPF_LD | unix.BPF_W | unix.BPF_ABS
+		ifEqual = unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K
+		answer  = unix.BPF_RET | unix.BPF_K
 	)
+	calls := []uint32{unix.SYS_FSYNC, unix.SYS_FDATASYNC, unix.SYS_SYNC_FILE_RANGE}
+	if reads {
+		calls = append(calls, unix.SYS_PREAD64)
+	}
+
 	filter := []unix.SockFilter{{Code: load, K: number}}
-	for i, call := range []uint32{unix.SYS_FSYNC, unix.SYS_FDATASYNC, unix.SYS_SYNC_FILE_RANGE} {
-		filter = append(filter, unix.SockFilter{Code: ifEqual, Jt: uint8(syncings - i), K: call})
+	for i, call := range calls {
+		filter = append(filter, unix.SockFilter{Code: ifEqual, Jt: uint8(len(calls) - i), K: call})
 	}
 	return append(filter, unix.SockFilter{Code: answer, K: unix.SECCOMP_RET_ALLOW},
 		unix.SockFilter{Code: answer, K: unix.SECCOMP_RET_USER_NOTIF})
 }
 
-// launchWord as the first argument makes a program the launcher of another one.
-const launchWord = "launch-on-slow-disk"
+// One of these words as the first argument makes a program the launcher of another one.
+const (
+	launchWord          = "launch-on-slow-disk"
+	launchWithReadsWord = "launch-on-slow-disk-with-reads"
+)
 
 // Launcher returns what precedes a command that is to use the disk. It starts the program of this process again, which must call ExecLaunched
 // before it does anything else.
@@ -238,23 +261,24 @@ func (d *Disk) Launcher() []string { return []string{os.Args[0], launchWord, d.s
 
 // ExecLaunched replaces this process by the command behind Launcher, if there is one.
 func ExecLaunched() {
-	if len(os.Args) > 3 && os.Args[1] == launchWord {
-		fmt.Fprintln(os.Stderr, "launch a program on a slow disk:", execOnDisk(os.Args[2], os.Args[3:]))
+	if len(os.Args) > 3 && (os.Args[1] == launchWord || os.Args[1] == launchWithReadsWord) {
+		err := execOnDisk(os.Args[2], os.Args[3:], os.Args[1] == launchWithReadsWord)
+		fmt.Fprintln(os.Stderr, "launch a program on a slow disk:", err)
 		os.Exit(1)
 	}
 }
 
 // execOnDisk replaces this process by a command, whose syncs wait for the Disk that listens at a socket. It returns only after an error.
-func execOnDisk(socket string, command []string) error {
+func execOnDisk(socket string, command []string, reads bool) error {
 	runtime.LockOSThread() // the filter is on this thread, which exec makes the whole process
-	if err := superviseSyncs(socket); err != nil {
+	if err := superviseCalls(socket, reads); err != nil {
 		return err
 	}
 	return syscall.Exec(command[0], command, os.Environ())
 }
 
-// superviseSyncs puts the calling thread under notifyFilter and sends the filter's listener to the Disk.
-func superviseSyncs(socket string) error {
+// superviseCalls puts the calling thread under notifyFilter and sends the filter's listener to the Disk.
+func superviseCalls(socket string, reads bool) error {
 	conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: socket})
 	if err != nil {
 		return err
@@ -263,7 +287,7 @@ func superviseSyncs(socket string) error {
 	if err := unix.Prctl(unix.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0); err != nil {
 		return os.NewSyscallError("prctl(PR_SET_NO_NEW_PRIVS)", err)
 	}
-	filter := notifyFilter()
+	filter := notifyFilter(reads)
 	program := unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]}
 	// The second flag keeps signals of Go's scheduler from restarting a system call that waits for the listener.
 	listener, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER,

@@ -5,6 +5,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"syscall"
 	"testing"
 	"time"
 
@@ -64,7 +65,7 @@ func TestThread(t *testing.T) {
 	took := make(chan time.Duration, 1)
 	go func() {
 		runtime.LockOSThread() // it ends with the goroutine, and the filter with it
-		if err := superviseSyncs(d.socket); err != nil {
+		if err := superviseCalls(d.socket, false); err != nil {
 			t.Error(err)
 		}
 		began := time.Now()
@@ -77,7 +78,58 @@ func TestThread(t *testing.T) {
 	require.EqualValues(t, 1, d.calls.Load())
 	require.NoError(t, d.Close())
 
-	require.ErrorContains(t, execOnDisk(d.socket, []string{"/bin/true"}), "connect")
+	require.ErrorContains(t, execOnDisk(d.socket, []string{"/bin/true"}, false), "connect")
 	_, err = New(filepath.Join(t.TempDir(), "none", "m"))
 	require.ErrorContains(t, err, "listen for the processes of a slow disk")
+}
+
+// TestTables: the faults of tables leave other files alone, and end when the test says so.
+func TestTables(t *testing.T) {
+	dir := t.TempDir()
+	d, err := New(filepath.Join(dir, "m"))
+	require.NoError(t, err)
+	create := func(name string) *os.File {
+		f, err := os.Create(filepath.Join(dir, name))
+		require.NoError(t, err)
+		t.Cleanup(func() { _ = f.Close() })
+		require.NoError(t, f.Truncate(1))
+		return f
+	}
+	table, log := create("000001.sst"), create("0.wal")
+
+	// onDisk runs a call on a thread that uses the disk. The thread ends with its goroutine.
+	onDisk := func(call func() error) <-chan error {
+		result := make(chan error, 1)
+		go func() {
+			runtime.LockOSThread()
+			err := superviseCalls(d.socket, true)
+			if err == nil {
+				err = call()
+			}
+			result <- err
+		}()
+		return result
+	}
+	read := func(f *os.File) error {
+		return <-onDisk(func() error {
+			_, err := f.ReadAt(make([]byte, 1), 0)
+			return err
+		})
+	}
+
+	d.FailReads(Tables)
+	require.ErrorIs(t, read(table), syscall.EIO)
+	require.NoError(t, read(log))
+	d.FailReads("")
+	require.NoError(t, read(table))
+
+	d.HoldSyncs(Tables)
+	calls := d.calls.Load()
+	held := onDisk(table.Sync)
+	require.Eventually(t, func() bool { return d.calls.Load() > calls }, 10*time.Second, time.Millisecond)
+	require.NoError(t, <-onDisk(log.Sync))
+	require.Empty(t, held)
+	d.HoldSyncs("")
+	require.NoError(t, <-held)
+	require.NoError(t, d.Close())
 }

@@ -25,3 +25,12 @@ func (*Disk) Close() error { return nil }
 
 // SetDelay does nothing.
 func (*Disk) SetDelay(time.Duration) {}
+
+// TableLauncher returns nothing.
+func (*Disk) TableLauncher() []string { return nil }
+
+// FailReads does nothing.
+func (*Disk) FailReads(string) {}
+
+// HoldSyncs does nothing.
+func (*Disk) HoldSyncs(string) {}
