@@ -46,17 +46,21 @@ type timeSpan struct {
 // TimeIndex maps times to revisions and back, from samples of the current revision. Its methods may be called from any goroutine.
 type TimeIndex struct {
 	mu    sync.Mutex
-	spans []timeSpan // by ascending times and revisions
+	spans []timeSpan // by ascending times; revisions never decrease
 	// latest is what Refresh was told since the last Add, zero if nothing. Its revision is not lower than that of the last span. Lookups use it, but it is not
 	// recorded.
 	latest timeSpan
 	behind int // consecutive samples that were dropped because their times were before the last one
+	// ended says that the last span must not be extended, because the member has restarted since. The same
+	// revision then does not prove that nothing was written meanwhile: --force-new-cluster, or an old copy
+	// of the data directory, takes the cluster back to it.
+	ended bool
 }
 
 // Add records a sample: revision is current at the time now. If Refresh was told a higher revision shortly before, that one is recorded.
 //
 // added is false if the sample was dropped, because the clock is behind the index. replaced is true if later samples were removed for this one: the store
-// has returned to an earlier revision, or the clock was set back for good.
+// has returned to an earlier revision, or the clock was set back for good. It is also true if the sample begins a second span of a revision.
 func (x *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -71,6 +75,7 @@ func (x *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 		x.spans = x.spans[:len(x.spans)-1]
 	}
 	replaced = len(x.spans) < before
+	x.ended = x.ended || replaced
 	// The clock may have been set back: by a little, or by so much that the sample is dropped until the clock counts as corrected.
 	if n := len(x.spans); n > 0 && at <= x.spans[n-1].to && at > x.spans[n-1].to-maxStep.Milliseconds() {
 		at = x.spans[n-1].to + 1
@@ -89,9 +94,14 @@ func (x *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 		replaced = true
 	}
 	x.behind = 0
+	ended := x.ended
+	x.ended = false
 	if n := len(x.spans); n > 0 && x.spans[n-1].revision == revision {
-		x.spans[n-1].to = at
-		return true, replaced
+		if !ended {
+			x.spans[n-1].to = at
+			return true, replaced
+		}
+		replaced = true
 	}
 	if len(x.spans) >= maxSpans {
 		x.spans = slices.Delete(x.spans, 0, maxSpans/4)
@@ -121,22 +131,26 @@ func (x *TimeIndex) Refresh(now time.Time, revision int64) {
 	}
 }
 
-// length returns the number of spans that lookups see: those that are recorded, and latest if it has a higher revision.
+// length returns the number of spans that lookups see: those that are recorded, and latest unless it extends the last one.
 func (x *TimeIndex) length() int {
-	n := len(x.spans)
-	if x.latest.revision == 0 || n > 0 && x.spans[n-1].revision == x.latest.revision {
-		return n
+	if x.latest.revision == 0 || x.latestExtends() {
+		return len(x.spans)
 	}
-	return n + 1
+	return len(x.spans) + 1
 }
 
-// span returns a span as lookups see it. The one behind the recorded spans is latest. If latest has the revision of a recorded span, it extends that span.
+// latestExtends reports whether latest continues the last recorded span.
+func (x *TimeIndex) latestExtends() bool {
+	return len(x.spans) > 0 && !x.ended && x.spans[len(x.spans)-1].revision == x.latest.revision
+}
+
+// span returns a span as lookups see it. The one behind the recorded spans is latest.
 func (x *TimeIndex) span(i int) timeSpan {
 	if i == len(x.spans) {
 		return x.latest
 	}
 	s := x.spans[i]
-	if s.revision == x.latest.revision {
+	if i == len(x.spans)-1 && x.latestExtends() {
 		s.to = max(s.to, x.latest.to)
 	}
 	return s
@@ -195,7 +209,8 @@ func formatTime(t time.Time) string { return t.Format("2006-01-02 15:04:05 MST")
 
 // A file begins with magic. Records of recordBytes follow: the time of a sample in Unix milliseconds, the revision, and the CRC-32C of
 // both, all big-endian. Later records replace earlier ones with a higher revision or a later time. Reading ends at the first damaged
-// record, which a crash may leave. The file is cut there.
+// record, which a crash may leave. The file is cut there. A record that repeats the one before ends a span, so that the
+// next one begins another span even with the same revision.
 const (
 	magic       = "DOLTIME1"
 	recordBytes = 20
@@ -226,6 +241,7 @@ func OpenTimes(fsys files.System, path string) (*TimeFile, error) {
 	if err := f.load(); err != nil {
 		return nil, errors.Join(fmt.Errorf("read the times of revisions: %w", err), file.Close())
 	}
+	f.ended = true
 	return f, nil
 }
 
@@ -268,6 +284,10 @@ const maxFileBytes = int64(len(magic)) + (2*maxSpans+spareRecords+2)*recordBytes
 // replay adds a record of the file to the index. A record with an earlier time than the last one was written after the clock had been corrected. So it
 // replaces later ones at once.
 func (f *TimeFile) replay(s timeSpan) {
+	if s == f.written {
+		f.ended = true
+		return
+	}
 	f.behind = resetAfter
 	f.TimeIndex.Add(time.UnixMilli(s.to), s.revision)
 	f.written = s
@@ -333,9 +353,12 @@ func (f *TimeFile) append(at, revision int64) error {
 func (f *TimeFile) rewrite() error {
 	f.mu.Lock()
 	content := []byte(magic)
-	for _, s := range f.spans {
+	for i, s := range f.spans {
 		content = encodeRecord(content, s.from, s.revision)
 		if s.to > s.from {
+			content = encodeRecord(content, s.to, s.revision)
+		}
+		if i+1 < len(f.spans) && f.spans[i+1].revision == s.revision {
 			content = encodeRecord(content, s.to, s.revision)
 		}
 	}

@@ -168,6 +168,31 @@ func TestTimeFile(t *testing.T) {
 	require.NoError(t, f.Close())
 }
 
+// The same revision after a restart says nothing about the downtime: the cluster may have gone on, and
+// have been taken back.
+func TestDowntimeStaysUnknown(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "TIMES")
+	for _, start := range []float64{0, 100, 200} {
+		f, err := OpenTimes(files.OS(), path)
+		require.NoError(t, err)
+		f.Refresh(at(start), 5)
+		requireRevisions(t, &f.TimeIndex, map[float64]int64{start - 50: 0, start: 5})
+
+		require.NoError(t, f.Add(at(start+1), 5))
+		require.NoError(t, f.Add(at(start+10), 5))
+		f.Refresh(at(start+11), 5)
+		requireRevisions(t, &f.TimeIndex, map[float64]int64{5: 5, 50: 0, 150: 0, start + 5: 5, start + 11: 5})
+		require.NoError(t, f.Close())
+	}
+
+	// The store returns to a revision that the index has.
+	var x TimeIndex
+	x.Add(at(0), 5)
+	x.Add(at(1), 25)
+	x.Add(at(100), 5)
+	requireRevisions(t, &x, map[float64]int64{0: 5, 50: 0, 100: 5})
+}
+
 // TestDamagedRecord: what follows a damaged record stays lost when another one is written in its place.
 func TestDamagedRecord(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "TIMES")
@@ -182,12 +207,13 @@ func TestDamagedRecord(t *testing.T) {
 	content[len(magic)+2*recordBytes+15]++ // the revision 7
 	require.NoError(t, os.WriteFile(path, content, 0o600))
 
-	for range 2 {
-		f, err = OpenTimes(files.OS(), path)
-		require.NoError(t, err)
-		require.NoError(t, f.Add(at(10), 20))
-		require.NoError(t, f.Close())
-	}
+	f, err = OpenTimes(files.OS(), path)
+	require.NoError(t, err)
+	require.NoError(t, f.Add(at(10), 20))
+	require.NoError(t, f.Close())
+	f, err = OpenTimes(files.OS(), path)
+	require.NoError(t, err)
+	require.NoError(t, f.Close())
 	require.Equal(t, []int64{5, 6, 20}, []int64{f.spans[0].revision, f.spans[1].revision, f.spans[2].revision})
 	require.Len(t, f.spans, 3)
 }
