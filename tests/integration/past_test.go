@@ -87,7 +87,7 @@ func TestPastTools(t *testing.T) {
 			require.Zero(t, status, errs)
 			require.True(t, strings.HasSuffix(out, fmt.Sprintf("\n+ app/new  5 B\n1 created, 0 changed, %d deleted\n", keys)), out)
 
-			out, errs, status = run("undo", "--prefix", "app/", "--to", from, "--yes")
+			out, errs, status = run("undo", "--prefix", "app/", "--to", from, "--yes", "--include-leased")
 			require.Zero(t, status, errs)
 			require.Contains(t, out, fmt.Sprintf("Restored %d and deleted 1 keys in 3 transactions", keys))
 			got, err := client.Get(ctx, "app/", clientv3.WithPrefix())

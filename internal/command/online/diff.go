@@ -73,7 +73,7 @@ func (f *pastFlags) printDiff(ctx context.Context, c *pastClient, k revert.Keys,
 	defer func() { err = errors.Join(err, after.close()) }()
 	fmt.Fprintf(f.format.Messages(f.Process), "From %v to %v:\n", before, after)
 	list := changeList{out: f.Stdout, asJSON: f.format == command.FormatJSON, values: f.values}
-	if err := c.Compare(ctx, k, before.state(), after.state(), func(c revert.Change) error { return list.printChange(c, "") }); err != nil {
+	if err := c.Compare(ctx, k, before.state(), after.state(), func(c revert.Change) error { return list.printStep(revert.Step{Change: c}) }); err != nil {
 		return err
 	}
 	if _, err := fmt.Fprintln(f.format.Messages(f.Process), list.summary()); err != nil {
@@ -100,8 +100,9 @@ type changeRecord struct {
 	After  *versionRecord `json:"after,omitempty"`
 }
 
-// printChange prints a change and counts it. skipped is the reason why "undo" leaves the key alone, or "" if it does not.
-func (l *changeList) printChange(c revert.Change, skipped string) error {
+// printStep prints a change with the remarks of "undo", and counts it.
+func (l *changeList) printStep(s revert.Step) error {
+	c, skipped := s.Change, s.Skipped
 	sign, what := "~", ""
 	switch {
 	case skipped != "":
@@ -124,6 +125,9 @@ func (l *changeList) printChange(c revert.Change, skipped string) error {
 	}
 	if skipped != "" {
 		what += "  skipped: " + skipped
+	}
+	if s.Note != "" {
+		what += "  " + s.Note
 	}
 	_, err := fmt.Fprintf(l.out, "%s %s  %s%s\n", sign, quoteKey(c.Key()), describeSizes(c), what)
 	if l.values {

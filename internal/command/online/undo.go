@@ -21,6 +21,7 @@ type undoFlags struct {
 	between      string
 	yes          bool
 	withoutLease bool
+	leased       bool
 	deletedOnly  bool
 }
 
@@ -36,6 +37,9 @@ of etcd know only revisions.
 
 --changed-between takes back only what has changed between two times or revisions. Keys that changed again later are
 listed and left alone.
+
+A key with a live lease belongs to its owner, and is left alone unless --include-leased is given. It may be a lock,
+which could get two holders.
 
 A key that changes while you read the list is left alone. So is one whose lease has ended, unless --without-lease is
 given. More than 100 keys or 1 MiB take several transactions, so that clients may see some of the changes before the
@@ -62,6 +66,7 @@ others. If the command is interrupted, the same command with the revision that i
 	cmd.Flags().BoolVarP(&f.yes, "yes", "y", false, "do not ask before the changes are written")
 	cmd.Flags().BoolVar(&f.deletedOnly, "deleted-only", false, "only bring back keys that were deleted, and leave those that exist as they are")
 	cmd.Flags().BoolVar(&f.withoutLease, "without-lease", false, "restore keys whose lease has ended without a lease, so that they stay")
+	cmd.Flags().BoolVar(&f.leased, "include-leased", false, "also write and delete keys with a live lease; a lock can then have two holders")
 	return cmd
 }
 
@@ -126,7 +131,7 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 	}
 	defer func() { err = errors.Join(err, goal.close()) }()
 	u := &revert.Undo{Client: c.Client, Keys: k, Preview: c.current, Target: goal.to.state(), DeletedOnly: f.deletedOnly, WithoutLease: f.withoutLease,
-		Dir: f.archive.scratch}
+		Leased: f.leased, Dir: f.archive.scratch}
 	if goal.end != nil {
 		u.Window = &revert.Window{End: goal.end.state(), ListDeleted: func(ctx context.Context, fn func(key []byte)) error {
 			return c.listDeleted(ctx, k, goal.end, fn)
@@ -158,13 +163,17 @@ func (f *undoFlags) preview(ctx context.Context, people io.Writer, u *revert.Und
 	list, left := &changeList{out: people, values: f.values}, map[string]int{}
 	if err := u.Steps(ctx, func(s revert.Step) error {
 		left[s.Skipped]++
-		return list.printChange(s.Change, s.Skipped)
+		return list.printStep(s)
 	}); err != nil {
 		return nil, err
 	}
 	fmt.Fprintln(people, list.summary())
 	if n := left[revert.ChangedAgain]; n > 0 {
 		fmt.Fprintf(people, "Left alone because of later changes: %d. To take one back with its later changes, give its name and --to %s\n", n, goal.to.exactName())
+	}
+	if n := left[revert.Leased]; n > 0 {
+		fmt.Fprintf(people, "Left alone because they have a live lease: %d. Such keys can be locks, which would get two holders. "+
+			"To write them too, add --include-leased.\n", n)
 	}
 	if list.created+list.changed+list.deleted == 0 {
 		fmt.Fprintln(people, "There is nothing to write.")

@@ -25,6 +25,9 @@ type Undo struct {
 	DeletedOnly bool
 	// WithoutLease restores keys without a lease if theirs has ended. Otherwise they are skipped.
 	WithoutLease bool
+	// Leased also changes keys that have a live lease, at the preview or in the target. Otherwise they are
+	// skipped: such a key can be a lock, and only its owner knows whether it holds the lock.
+	Leased bool
 	// Dir is the directory for a temporary file, which is made only for many changes. If it is empty, the system's directory is used.
 	Dir string
 
@@ -39,11 +42,13 @@ type Undo struct {
 type Step struct {
 	Change
 	Skipped string // why the key is not changed, empty if it is
+	Note    string // what happens to the lease of a key that is changed, empty if it has none
 }
 
 // The reasons to skip a key.
 const (
 	LeaseEnded   = "its lease has ended"
+	Leased       = "it belongs to the owner of its lease"
 	ChangedAgain = "it has changed again since"
 	// LeaseEndedLate is the reason for a key that Steps had not skipped.
 	LeaseEndedLate = "its lease has ended since the preview"
@@ -72,7 +77,7 @@ func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 				step.Skipped = ChangedAgain
 			}
 		}
-		if step.Skipped == "" && c.After != nil && c.After.Lease != 0 {
+		if step.Skipped == "" && (c.Before.GetLease() != 0 || c.After.GetLease() != 0) {
 			if err := u.checkLease(ctx, &step); err != nil {
 				return err
 			}
@@ -87,17 +92,28 @@ func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 	})
 }
 
-// checkLease looks whether the lease of the key to restore still exists. If it has ended, the key is restored without a lease or skipped, as
-// WithoutLease says.
-func (u *Undo) checkLease(ctx context.Context, s *Step) error {
-	exists, err := u.leaseExists(ctx, s.After.Lease)
-	if err != nil || exists {
-		return err
+// checkLease decides about a key that has a lease at the preview or in the target, as Leased and
+// WithoutLease say.
+func (u *Undo) checkLease(ctx context.Context, s *Step) (err error) {
+	keepsLease := false
+	if s.After.GetLease() != 0 {
+		if keepsLease, err = u.leaseExists(ctx, s.After.Lease); err != nil {
+			return err
+		}
 	}
-	if u.WithoutLease {
-		s.After.Lease = 0
-	} else {
+	hasEnded := s.After.GetLease() != 0 && !keepsLease
+
+	switch {
+	case !u.Leased && (keepsLease || s.Before.GetLease() != 0):
+		s.Skipped = Leased
+	case hasEnded && !u.WithoutLease:
 		s.Skipped = LeaseEnded
+	case hasEnded:
+		s.After.Lease, s.Note = 0, "without its lease, so it never expires"
+	case keepsLease:
+		s.Note = fmt.Sprintf("with lease %016x, whose owner is not asked", s.After.Lease)
+	default:
+		s.Note = fmt.Sprintf("taken from the owner of lease %016x", s.Before.Lease)
 	}
 	return nil
 }
