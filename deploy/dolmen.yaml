@@ -500,5 +500,8 @@ peer-transport-security:
 # Start as a cluster of one, dropping the other members.
 #force-new-cluster: false
 
+# With --force-new-cluster: start although the backup has changes that this member lacks. Dolmen only.
+#accept-data-loss: false
+
 # Do not wait for the disk. A crash loses acknowledged writes.
 #unsafe-no-fsync: false

@@ -72,6 +72,8 @@ type Config struct {
 	ReplaceAfter time.Duration
 	// ForceNewCluster removes all other members at start.
 	ForceNewCluster bool
+	// AcceptDataLoss lets ForceNewCluster drop changes that the backup has. Dolmen's own.
+	AcceptDataLoss bool
 	// StrictReconfigCheck refuses membership changes that would cost the quorum.
 	StrictReconfigCheck bool
 	// MaxLearners is the maximum number of learners in the cluster.

@@ -321,6 +321,8 @@ func (t *optionTable) addFeatureOptions(c *Config) {
 func (t *optionTable) addOtherOptions(c *Config) {
 	t.group = "Unsafe"
 	t.bool(&c.ForceNewCluster, "force-new-cluster", "Start as a cluster of one, dropping the other members.")
+	t.bool(&c.AcceptDataLoss, "accept-data-loss",
+		"With --force-new-cluster: start although the backup has changes that this member lacks. Dolmen only.")
 	t.bool(&c.UnsafeNoFsync, "unsafe-no-fsync", "Do not wait for the disk. A crash loses acknowledged writes.")
 
 	t.group = "Other"

@@ -18,6 +18,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/config/live"
@@ -241,7 +242,8 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 func (m *Member) bootstrap(ctx context.Context, client *peers.Client, applied state.Applied) (from start.Result, err error) {
 	starter := start.Starter{
 		Config: m.cfg, Logger: m.lg, Disk: m.disk, Client: client, Resolver: m.resolver, PeerListeners: m.frontend.PeerListeners(),
-		HasBackup: func(ctx context.Context) (bool, error) { return hasBackup(ctx, &m.live.Load().Backup) },
+		HasBackup:  func(ctx context.Context) (bool, error) { return hasBackup(ctx, &m.live.Load().Backup) },
+		OpenBackup: func() (archive.Target, error) { return openBackupTarget(&m.live.Load().Backup) },
 	}
 	if from, err = starter.OpenLog(ctx, applied); err != nil {
 		return from, err
@@ -261,7 +263,8 @@ func (m *Member) bootstrap(ctx context.Context, client *peers.Client, applied st
 	if err := starter.CheckAlone(ctx, m.eng, from); err != nil {
 		return from, err
 	}
-	if m.forced, err = starter.ForceOnce(ctx, m.eng, &from); err != nil {
+	revision, _ := m.state.Revisions()
+	if m.forced, err = starter.ForceOnce(ctx, m.eng, revision, &from); err != nil {
 		return from, err
 	}
 	committed := max(from.Consensus.HardState.GetCommit(), applied.Index)

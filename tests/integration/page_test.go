@@ -425,6 +425,22 @@ func TestPages(t *testing.T) {
 	}
 }
 
+// The steps for lost machines also work with TLS and host names, in a cluster that one machine has
+// founded and the others have joined.
+func TestRestorePageAfterGrowth(t *testing.T) {
+	_, steps, _ := strings.Cut(readText(t, docs+"restore.md"), "\n## Machines are gone\n")
+	steps, _, found := strings.Cut(steps, "\n## ")
+	require.True(t, found)
+
+	followPage(t, `
+<!-- machines a b c d DOLMEN_JOIN=localhost:2380 DOLMEN_EXPECT=1 DOLMEN_PEER_AUTO_TLS=true DOLMEN_BACKUP_TO=/mnt/backups/prod -->
+<!-- on a b c d -->
+<!-- run systemctl start dolmen -->
+<!-- on a -->
+<!-- run dolmen ctl put /app/color red && dolmen backup now -->
+`+steps+`<!-- run dolmen ctl member list | grep ' a, https://localhost:2380,' -->`, true)
+}
+
 // followPage does what a page says. joins says how its machines form their cluster.
 func followPage(t *testing.T, text string, joins bool) {
 	t.Parallel()

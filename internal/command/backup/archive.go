@@ -67,9 +67,10 @@ func (a *Archive) requireArchive() error {
 // Point is a state in an archive.
 type Point struct {
 	archive.Position
-	ID      archive.PointID
-	Cluster *archive.Cluster
-	isLast  bool // the archive has nothing after it, and changes that followed may be missing
+	ID       archive.PointID
+	Cluster  *archive.Cluster
+	isLast   bool // the archive has nothing after it, and changes that followed may be missing
+	isLatest bool // the user has asked for the newest state
 }
 
 // String returns the revision, the time and the zone.
@@ -110,7 +111,7 @@ func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Ch
 	if err := a.requireArchive(); err != nil {
 		return nil, err
 	}
-	point := &Point{}
+	point := &Point{isLatest: at == when.When{}}
 	err := a.replayState(ctx, at, choice, func(plan *archive.Plan) (err error) {
 		point.Cluster, point.ID.Line, point.isLast = plan.Cluster, plan.Line, plan.End != archive.Position{}
 		point.Position, err = replay.Locate(ctx, a.replayOptions(plan, scratch))

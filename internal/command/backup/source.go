@@ -334,6 +334,13 @@ func (a *Archive) AnnounceState(p *Point) {
 		text += fmt.Sprintf(" Newer changes, up to %s, are left out.", DescribeState(newest.Revision, newest.Time))
 	}
 	fmt.Fprintln(a.Notes, text)
+
+	if l := p.Cluster.FindAbandoned(p.ID.Line); l != nil && p.isLatest {
+		last, _ := l.Last()
+		fmt.Fprintf(a.Warnings, "Warning: this state lacks the last changes of the earlier timeline %s, up to %s. "+
+			"A restore or --force-new-cluster has left them behind. To take that state instead, add --line=%[1]s\n",
+			l.ID, DescribeState(l.HighestRevision(), last.Time))
+	}
 }
 
 // newestChange returns the position of the newest archived change of a cluster.

@@ -61,7 +61,7 @@ func (p *program) setupFailureStatus(err error) int {
 // may pass with time, such as a port that is in use, a name that is not resolved or a full disk.
 func (p *program) openFailureStatus(err error) int {
 	lasting := strings.Contains(err.Error(), "couldn't find local name") // in --initial-cluster; the text is etcd's
-	for _, known := range []error{datadir.ErrForeign, datadir.ErrMismatch, fs.ErrPermission, start.ErrRegistryFull} {
+	for _, known := range []error{datadir.ErrForeign, datadir.ErrMismatch, fs.ErrPermission, start.ErrRegistryFull, start.ErrBehindBackup} {
 		lasting = lasting || errors.Is(err, known)
 	}
 	if lasting {

@@ -36,8 +36,8 @@ const (
 // in the data directory remembers all this, see datadir.ForceRecord.
 //
 // forced says whether this start has forced the member. In this case ForceOnce has changed *from, which is the state from which the member starts. eng
-// has the data of the member.
-func (n Starter) ForceOnce(ctx context.Context, eng engine.Engine, from *Result) (forced bool, err error) {
+// has the data of the member, at a revision.
+func (n Starter) ForceOnce(ctx context.Context, eng engine.Engine, revision int64, from *Result) (forced bool, err error) {
 	record, err := datadir.ReadForceRecord(n.Disk.FileSystem(), n.memberDir())
 	if err != nil {
 		return false, err
@@ -66,6 +66,13 @@ func (n Starter) ForceOnce(ctx context.Context, eng engine.Engine, from *Result)
 		if err := n.requireOthersDown(ctx, eng, from, interrupted); err != nil {
 			return false, err
 		}
+		if !interrupted { // otherwise the first attempt has compared, and has changed the log since
+			if err := n.requireNotBehind(ctx, revision, from); err != nil {
+				return false, err
+			}
+		}
+		n.Logger.Warn("--force-new-cluster loses the writes that only other members had, and then hands out revisions again " +
+			"that clients may have seen; restart the clients, or their watches can miss events")
 		if from.Consensus, err = n.makeSole(eng, from); err != nil {
 			return false, err
 		}

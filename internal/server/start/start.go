@@ -30,6 +30,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -80,6 +81,8 @@ type Starter struct {
 	PeerListeners []PeerListener
 	// HasBackup reports whether the target of the continuous backup has data of a cluster.
 	HasBackup func(context.Context) (bool, error)
+	// OpenBackup returns the target of the continuous backup. It is called only if the flags name one.
+	OpenBackup func() (archive.Target, error)
 }
 
 // OpenLog opens the raft log. If there is none, it creates the log of a member that founds a cluster or joins one, as the flags say. applied is what

@@ -1,0 +1,53 @@
+package archive
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestCompareWithMember(t *testing.T) {
+	begin := time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC)
+	own := &Line{ID: "20261220t140000z-00000001", raft: 7, Segments: []Segment{
+		{Position: Position{Index: 10, Term: 2, Revision: 5, Time: begin}},
+		{Position: Position{Index: 20, Term: 3, Revision: 15, Time: begin}},
+		{Position: Position{Index: 22, Term: 3, Revision: 15, Time: begin.Add(time.Hour)}},
+	}}
+	restoredAt := func(id string, at time.Time) *Line {
+		return &Line{
+			ID: id, raft: 8, Origin: &Origin{From: PointID{Line: own.ID, Index: 10, Bump: 1000}, IsRestored: true},
+			Segments: []Segment{{Position: Position{Index: 4, Term: 2, Revision: 1006, Time: at}}},
+		}
+	}
+	restored := restoredAt("20261220t160000z-00000002", begin.Add(2*time.Hour))
+	copied := restoredAt("20261220t141000z-00000002", begin.Add(10*time.Minute))
+
+	complete := MemberLog{Raft: 7, Index: 22, Term: 3, Committed: 10, Revision: 5}
+	for name, tc := range map[string]struct {
+		log         MemberLog
+		later       []*Line
+		lacks, keys bool
+	}{
+		"the log has all, the engine has not": {log: complete},
+		"the log has a later term":            {log: MemberLog{Raft: 7, Index: 23, Term: 4}},
+		"the member was stopped":              {log: MemberLog{Raft: 7, Index: 12, Term: 3, Revision: 7}, lacks: true, keys: true},
+		"only entries without keys":           {log: MemberLog{Raft: 7, Index: 20, Term: 3, Revision: 5}, lacks: true},
+		"a deposed leader with a longer log":  {log: MemberLog{Raft: 7, Index: 30, Term: 2, Committed: 10}, lacks: true, keys: true},
+		"the cluster was restored since":      {log: complete, later: []*Line{restored}, lacks: true, keys: true},
+		"a copy of the cluster ran beside it": {log: complete, later: []*Line{copied}},
+	} {
+		lead, err := (&Catalog{Lines: append([]*Line{own}, tc.later...)}).Compare(tc.log)
+		require.NoError(t, err, name)
+		require.Equal(t, tc.lacks, lead.Line != "", name)
+		require.Equal(t, tc.keys, lead.ChangesKeys(), name)
+	}
+
+	_, err := (&Catalog{Lines: []*Line{own}}).Compare(MemberLog{Raft: 9})
+	require.ErrorContains(t, err, "no backup of this cluster")
+
+	cluster := &Cluster{Lines: []*Line{own, restored}}
+	require.Equal(t, own, cluster.FindAbandoned(restored.ID))
+	restored.Origin.From.Index = 20
+	require.Nil(t, cluster.FindAbandoned(restored.ID), "no change of a key was left behind")
+}

@@ -1,0 +1,117 @@
+package start
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/target"
+	"github.com/dolmen-io/dolmen/internal/when"
+)
+
+// ErrBehindBackup says that --force-new-cluster would drop changes that the continuous backup has.
+var ErrBehindBackup = errors.New("--force-new-cluster would lose writes that the backup has")
+
+// backupSilence is how long a forced start waits for an answer from the target of the backup. The
+// target may be lost together with the other members.
+const backupSilence = 10 * time.Second
+
+// requireNotBehind returns ErrBehindBackup if the archive has changes of keys that the member lacks,
+// unless --accept-data-loss is set. revision is that of the member's engine. The refusal is not
+// recorded, so the next start with the flag compares again.
+func (n Starter) requireNotBehind(ctx context.Context, revision int64, from *Result) error {
+	if n.Config.Backup.To == "" {
+		return nil
+	}
+	catalog, address, err := n.readBackup(ctx)
+	if ctx.Err() != nil {
+		return fmt.Errorf("--force-new-cluster: compare with the backup: %w", ctx.Err())
+	}
+
+	var lead archive.Lead
+	if err == nil {
+		lead, err = catalog.Compare(describeLog(revision, from))
+	}
+	switch {
+	case err != nil:
+		n.Logger.Warn("--force-new-cluster cannot compare this member with the backup, and goes on; the backup may have newer writes",
+			zap.String("target", address), zap.Error(err))
+		return nil
+	case lead.Line == "":
+		return nil
+	case !lead.ChangesKeys():
+		n.Logger.Warn("--force-new-cluster loses the last entries of the backup; they change no keys, but can change users, roles or leases",
+			zap.String("target", address), zap.String("line", lead.Line), zap.Time("until", lead.Last.Time))
+		return nil
+	}
+
+	lost := describeLead(lead)
+	if n.Config.AcceptDataLoss {
+		n.Logger.Warn("--force-new-cluster loses writes that the backup has, because of --accept-data-loss",
+			zap.String("target", address), zap.String("lost", lost))
+		return nil
+	}
+	return fmt.Errorf("%w: %s has %s. The member was not changed. To keep these writes, remove the flag and restore all members "+
+		`by the four steps of restore.md, "Machines are gone" (dolmen snapshot restore %[2]s --at latest). `+
+		"To lose them, add --accept-data-loss (DOLMEN_ACCEPT_DATA_LOSS=true) for this one start", ErrBehindBackup, address, lost)
+}
+
+// describeLog returns how far the data of a starting member reaches.
+func describeLog(revision int64, from *Result) archive.MemberLog {
+	c := from.Consensus
+	log := archive.MemberLog{
+		Raft: from.Cluster, Revision: revision, Committed: max(c.HardState.GetCommit(), c.Applied),
+		Index: c.PrevEntry.Index, Term: c.PrevEntry.Term,
+	}
+	if n := len(c.Entries); n > 0 {
+		log.Index, log.Term = c.Entries[n-1].GetIndex(), c.Entries[n-1].GetTerm()
+	}
+	return log
+}
+
+// describeLead names the changes that only the archive has.
+func describeLead(lead archive.Lead) string {
+	last := "later changes"
+	if lead.Last.Revision != 0 {
+		last = fmt.Sprintf("changes up to revision %d", lead.Last.Revision)
+	}
+	return fmt.Sprintf("%s of %s in timeline %s, and this member is known to have only those up to revision %d",
+		last, when.When{Time: lead.Last.Time.Local()}, lead.Line, lead.Shared)
+}
+
+// readBackup lists the archive, and returns its address without secrets. A large archive takes long
+// to list, so readBackup gives up only if the target is silent for backupSilence.
+func (n Starter) readBackup(ctx context.Context) (_ *archive.Catalog, address string, err error) {
+	t, err := n.OpenBackup()
+	if err != nil {
+		return nil, "", err
+	}
+
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	silence := time.AfterFunc(backupSilence, func() { cancel(fmt.Errorf("no answer for %v", backupSilence)) })
+	defer silence.Stop()
+
+	// The calls of a bounded target end with the context, even on a share that hangs.
+	bounded := target.NewBounded(watchedTarget{t, silence}, target.NewCalls(1, func() {}))
+	catalog, err := archive.ReadCatalog(ctx, bounded)
+	return catalog, t.String(), err
+}
+
+// watchedTarget is a target that restarts a timer with each object that it lists.
+type watchedTarget struct {
+	archive.Target
+	silence *time.Timer
+}
+
+// List implements archive.Target.
+func (t watchedTarget) List(ctx context.Context, prefix, after string, fn func(archive.Object) error) error {
+	return t.Target.List(ctx, prefix, after, func(o archive.Object) error {
+		t.silence.Reset(backupSilence)
+		return fn(o)
+	})
+}

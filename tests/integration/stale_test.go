@@ -1,0 +1,149 @@
+package integration
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"filippo.io/age"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
+
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
+	"github.com/dolmen-io/dolmen/tests/harness"
+)
+
+// mustRunDolmen runs a command that has to succeed, and returns both of its outputs.
+func mustRunDolmen(t *testing.T, args ...string) string {
+	t.Helper()
+	program, err := harness.DolmenPath()
+	require.NoError(t, err)
+	out, err := exec.CommandContext(t.Context(), program, args...).CombinedOutput()
+	require.NoError(t, err, "%v: %s", args, out)
+	return string(out)
+}
+
+// The majority is lost, and the remaining member lacks writes that the encrypted archive has.
+func TestForceStaleMember(t *testing.T) {
+	t.Parallel()
+	key, err := age.GenerateX25519Identity()
+	require.NoError(t, err)
+	target, identity := t.TempDir(), "--identity="+servertest.WriteFile(t, t.TempDir(), "key", []byte(key.String()))
+	args := []string{"--backup-to=" + target, "--backup-recipients=" + key.Recipient().String()}
+	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{Options: harness.Options{NoFsync: true, Args: args}})
+	stale, other := c.Members[0], c.Members[1]
+
+	// write returns the timeline that has archived the keys.
+	write := func(m *harness.Server, prefix string, keys int) string {
+		client, revision := clientOf(t, m.Endpoint()), int64(0)
+		for i := range keys {
+			require.Eventually(t, func() bool { // the leader may just have stopped
+				put, err := client.Put(testContext(t), fmt.Sprint(prefix, i), "v")
+				if err == nil {
+					revision = put.Header.Revision
+				}
+				return err == nil
+			}, memberPatience, 20*time.Millisecond)
+		}
+		return awaitStatus(t, m, func(s *backupStatus) bool { return s.Archived != nil && s.Archived.Revision >= revision }).Line
+	}
+	write(stale, "/old/", 1)
+	mustRunDolmen(t, "backup", "now", "--endpoints="+stale.Endpoint())
+	stale.Stop()
+	stopped := time.Now()
+	line := write(other, "/app/", 20)
+	require.Eventually(t, func() bool { return time.Since(stopped) > 4*time.Second }, memberPatience, 20*time.Millisecond,
+		"members ignore a shorter downtime")
+	complete := time.Now().Format(time.RFC3339Nano)
+	other.Kill()
+	c.Members[2].Kill()
+
+	args = append(args, "--force-new-cluster")
+	stale.SetArgs(args...)
+	for range 2 { // the refusal is not recorded
+		c.StartNoWait(0)
+		err := stale.Await()
+		if err == nil {
+			t.Error("the member has dropped archived writes")
+			stale.Stop()
+			break
+		}
+		require.Regexp(t, `would lose writes that the backup has: .* up to revision 2\d .* up to revision 2\. .*--at latest.*--accept-data-loss`,
+			stale.Log())
+	}
+	if !t.Failed() {
+		stale.SetArgs(append(args, "--accept-data-loss")...)
+	}
+	c.Restart(0)
+	assert.Regexp(t, `(?s)hands out revisions again.*forcing restart member`, stale.Log())
+
+	endpoints := "--endpoints=" + stale.Endpoint()
+	awaitStatus(t, stale, func(s *backupStatus) bool { return s.Line != "" && s.Line != line })
+	mustRunDolmen(t, "backup", "now", endpoints)
+	out := mustRunDolmen(t, "snapshot", "restore", target, identity, "--at=latest", "--data-dir="+filepath.Join(t.TempDir(), "data"))
+	assert.Contains(t, out, "add --line="+line)
+
+	out = mustRunDolmen(t, "undo", endpoints, "--backup="+target, identity, "--prefix=/app/", "--to="+complete, "--yes")
+	assert.Contains(t, out, "Restored 20 and deleted 0 keys")
+}
+
+// A backup that is gone or silent does not prevent a forced start.
+func TestForceWithoutBackup(t *testing.T) {
+	t.Parallel()
+	silent := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }))
+	t.Cleanup(silent.Close)
+
+	m := harness.Start(t, harness.Dolmen, harness.Options{
+		NoFsync: true, Env: []string{"AWS_ACCESS_KEY_ID=test", "AWS_SECRET_ACCESS_KEY=test"},
+	})
+	m.Stop()
+	m.SetArgs("--force-new-cluster", "--backup-to=s3://bucket/prod", "--backup-s3-endpoint="+silent.URL,
+		"--backup-s3-region=test", "--backup-s3-path-style")
+	m.Restart()
+	require.Regexp(t, "cannot compare this member with the backup.*no answer for 10s", m.Log())
+	m.Kill()
+}
+
+// An undo neither revives a released lock nor deletes a held one.
+func TestUndoLeavesLocks(t *testing.T) {
+	t.Parallel()
+	m := harness.Start(t, harness.Dolmen, harness.Options{NoFsync: true})
+	client := clientOf(t, m.Endpoint())
+	lock := func() *concurrency.Mutex {
+		session, err := concurrency.NewSession(client)
+		require.NoError(t, err)
+		t.Cleanup(session.Orphan)
+		mutex := concurrency.NewMutex(session, "/app/lock")
+		require.NoError(t, mutex.Lock(testContext(t)))
+		return mutex
+	}
+
+	first := lock()
+	released := first.Key()
+	good, err := client.Put(testContext(t), "/app/color", "red")
+	require.NoError(t, err)
+	require.NoError(t, first.Unlock(testContext(t)))
+	held := lock().Key()
+	_, err = client.Put(testContext(t), "/app/color", "blue")
+	require.NoError(t, err)
+
+	undo := []string{"undo", "--endpoints=" + m.Endpoint(), "--prefix=/app/", fmt.Sprint("--to=", good.Header.Revision), "--yes"}
+	out := mustRunDolmen(t, undo...)
+	locks, err := client.Get(testContext(t), "/app/lock", clientv3.WithPrefix())
+	require.NoError(t, err)
+	require.Len(t, locks.Kvs, 1)
+	require.Equal(t, held, string(locks.Kvs[0].Key))
+	require.Equal(t, 2, strings.Count(out, "skipped: it belongs to the owner of its lease"), out)
+	require.Contains(t, out, "Restored 1 and deleted 0 keys")
+
+	out = mustRunDolmen(t, append(undo, "--include-leased")...)
+	require.Contains(t, out, "+ "+released+"  0 B  with lease ")
+	require.Contains(t, out, "- "+held+"  0 B  taken from the owner of lease ")
+}
