@@ -41,11 +41,23 @@ type RestoreOptions struct {
 	Self    membership.Member
 	// Founding returns the content of the FOUNDING file, given the members in the snapshot. It is nil
 	// unless the member runs with --join.
-	Founding func(former []membership.Member) any
+	Founding func(former []membership.Member) Founding
 	// MaxLearners is the maximum number of learners in the cluster.
 	MaxLearners int
 	// Progress is called from time to time, and may be nil. done and total are in bytes; total is an estimate.
 	Progress func(step string, done, total int64)
+}
+
+// Founding has the fields of a start.Candidate that a restore writes. With them, the member advertises
+// its address in --join, as it would after founding the cluster.
+type Founding struct {
+	ID     uint64 `json:"id"`
+	Name   string `json:"name"`
+	Expect int    `json:"expect"`
+	Place  struct {
+		Name string `json:"name"`
+		URL  string `json:"url"`
+	} `json:"place"`
 }
 
 // Restored describes the data and the cluster of a restored member.

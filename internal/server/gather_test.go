@@ -112,7 +112,7 @@ func TestJoinWithBackup(t *testing.T) {
 	f.cfgs[0].Backup.To = "file://" + dir
 	require.NoError(t, os.MkdirAll(filepath.Join(dir, "lines", "20261219t090012z-9f3a1c02"), 0o755))
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "lines", "20261219t090012z-9f3a1c02", "x"), nil, 0o600))
-	f.seek(0).awaitReason("dolmen snapshot restore file://" + dir + " --at latest --data-dir " + f.cfgs[0].DataDir + " --name m0 --initial-cluster m0=http://127.0.0.1")
+	f.seek(0).awaitReason("dolmen snapshot restore file://" + dir + " --at latest --data-dir " + f.cfgs[0].DataDir + " --name m0 --join http://127.0.0.1")
 }
 
 // TestMayVote: a learner gets a vote if the cluster is better off with it.

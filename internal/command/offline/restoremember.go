@@ -17,7 +17,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
-	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -25,7 +24,7 @@ import (
 type newMember struct {
 	cfg     *config.Config
 	cluster config.InitialCluster
-	// noFounder wraps start.ErrNoFounder if the member gets no data, because it joins the restored
+	// noFounder wraps config.ErrNoFounder if the member gets no data, because it joins the restored
 	// cluster. Otherwise it is nil.
 	noFounder error
 }
@@ -42,8 +41,8 @@ func planMember(ctx context.Context, cfg *config.Config) (m newMember, err error
 	if err != nil {
 		return m, err
 	}
-	m.cluster, err = start.RestoredFounders(ctx, m.cfg, net.DefaultResolver, local)
-	if errors.Is(err, start.ErrNoFounder) {
+	m.cluster, err = cfg.RestoredFounders(ctx, net.DefaultResolver, local)
+	if errors.Is(err, config.ErrNoFounder) {
 		m.noFounder, err = err, nil
 	}
 	return m, err
@@ -147,7 +146,11 @@ func (m newMember) dirOptions() datadir.Options {
 func (m newMember) restore(ctx context.Context, o datadir.RestoreOptions) (*datadir.Restored, error) {
 	o.Members, o.Self, o.MaxLearners = m.cluster.Members, m.cluster.Self, m.cfg.MaxLearners
 	if len(m.cfg.Join) > 0 {
-		o.Founding = func(former []membership.Member) any { return start.RestoredCandidate(m.cfg.Name, m.cluster, former) }
+		o.Founding = func(former []membership.Member) datadir.Founding {
+			f := datadir.Founding{ID: o.Self.ID, Name: m.cfg.Name, Expect: len(o.Members)}
+			f.Place.Name, f.Place.URL = m.cfg.RestoredName(m.cluster, former), o.Self.PeerURLs[0]
+			return f
+		}
 	}
 	return datadir.Restore(ctx, m.dirOptions(), o)
 }

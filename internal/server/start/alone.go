@@ -119,7 +119,7 @@ func (n Starter) findOtherCluster(
 	g := &gathering{Starter: n, candidate: Candidate{ID: rand.Uint64()}, cluster: cluster}
 	g.shown.Store(&g.candidate)
 	stop := g.serve()
-	addresses, _ := n.joinAddresses(ctx)
+	addresses, _ := n.Config.JoinAddresses(ctx, n.Resolver)
 	answers, _ := n.askMachines(ctx, slices.Concat(addresses, listed))
 
 	for _, address := range slices.Sorted(maps.Keys(answers)) {

@@ -109,7 +109,7 @@ func (n Starter) CallAbsent(ctx context.Context, cluster uint64, members func() 
 	own := types.URLs(n.Config.AdvertisePeerURLs).StringSlice()
 
 	member.Every(ctx, absentCallInterval, func(time.Time) {
-		addresses, _ := n.joinAddresses(ctx)
+		addresses, _ := n.Config.JoinAddresses(ctx, n.Resolver)
 		var calls sync.WaitGroup
 		for _, address := range addresses {
 			if _, isMember := memberAt(members(), address); !isMember {

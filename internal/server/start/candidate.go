@@ -295,15 +295,6 @@ func (c Candidate) commit() Candidate {
 	return c
 }
 
-// uniqueName returns a name that is not taken: name itself, or name with a number.
-func uniqueName(name string, taken map[string]bool) string {
-	unique := name
-	for n := 2; taken[unique]; n++ {
-		unique = fmt.Sprintf("%s-%d", name, n)
-	}
-	return unique
-}
-
 // findMachines returns the machines of --join, if all of them answer and can found a cluster. Otherwise wait says what is missing.
 func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 	join := v.Join
@@ -331,7 +322,7 @@ func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 		case a.Expect != c.Expect:
 			return nil, fmt.Sprintf("the same --expect on all machines: %s has %d, this one has %d", url, a.Expect, c.Expect)
 		}
-		name := uniqueName(a.Name, names)
+		name := config.UniqueName(a.Name, names)
 		names[name], found[a.ID] = true, url
 		machines = append(machines, Founder{a.ID, Place{name, url}})
 	}

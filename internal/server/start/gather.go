@@ -11,7 +11,6 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/http"
-	"net/netip"
 	"net/url"
 	"reflect"
 	"slices"
@@ -102,7 +101,7 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 	for interval := askInterval; ; {
 		var v View
 		var failures map[string]error
-		v.Join, v.Varies = g.joinAddresses(ctx)
+		v.Join, v.Varies = g.Config.JoinAddresses(ctx, g.Resolver)
 		v.Answers, failures = g.askMachines(ctx, g.candidate.Addresses(v.Join))
 
 		next := g.candidate
@@ -211,7 +210,7 @@ func freeName(name string, members []membership.Member, id uint64) string {
 			taken[m.Name] = true
 		}
 	}
-	return uniqueName(name, taken)
+	return config.UniqueName(name, taken)
 }
 
 // joinRunning finds the place of this machine in the cluster of the member at an address, or asks for one. own is the peer URL of this machine. wait says
@@ -359,10 +358,11 @@ func newToken() string {
 
 // explainBackup says how to restore the backup of an earlier cluster on this machine. founders are the machines that could found a new one.
 func (g *gathering) explainBackup(founders []Founder) string {
-	var cluster []string
+	var cluster, join []string
 	var own Place
 	for _, f := range founders {
 		cluster = append(cluster, f.Name+"="+f.URL)
+		join = append(join, f.URL)
 		if f.ID == g.candidate.ID {
 			own = f.Place
 		}
@@ -371,28 +371,10 @@ func (g *gathering) explainBackup(founders []Founder) string {
 		return strings.Join(cluster, ", ") + " to restore the backup or to found a cluster"
 	}
 	return fmt.Sprintf("an operator: no machine of --join has data, but %s has the backup of a cluster. If that is this one, and no disk is missing, stop "+
-		"all machines, move %s away and run here: dolmen snapshot restore %s --at latest --data-dir %s --name %s --initial-cluster %s "+
+		"all machines, move %s away and run here: dolmen snapshot restore %s --at latest --data-dir %s --name %s --join %s --expect %d "+
 		"--initial-advertise-peer-urls %s; the first machine prints which --at you have to give on all, instead of latest; to found another cluster, set "+
 		"--backup-to only when it runs",
-		g.Config.Backup.To, g.Config.DataDir, g.Config.Backup.To, g.Config.DataDir, own.Name, strings.Join(cluster, ","), own.URL)
-}
-
-// joinAddresses returns the sorted addresses of --join. varies says that a name has several.
-func (n Starter) joinAddresses(ctx context.Context) (addresses []string, varies bool) {
-	for _, u := range n.Config.Join {
-		machines := n.resolveMachines(ctx, u.Hostname())
-		if len(machines) < 2 {
-			addresses = append(addresses, u.String()) // with its name, because that is in its certificate
-			continue
-		}
-		varies = true
-		for _, ip := range machines {
-			u.Host = net.JoinHostPort(ip.String(), u.Port())
-			addresses = append(addresses, u.String())
-		}
-	}
-	slices.Sort(addresses)
-	return slices.Compact(addresses), varies
+		g.Config.Backup.To, g.Config.DataDir, g.Config.Backup.To, g.Config.DataDir, g.Config.Name, strings.Join(join, ","), len(join), own.URL)
 }
 
 // askMachines asks machines for their states. Each address is in one of the two results.
@@ -438,29 +420,6 @@ func explainFailures(wait string, failures map[string]error) (string, error) {
 			"--peer-trusted-ca-file of the others", err
 	}
 	return wait, nil
-}
-
-// resolveMachines returns the addresses of the machines that have a name. If there are addresses of IPv4, it returns only these, because a machine can
-// have one of each kind.
-func (n Starter) resolveMachines(ctx context.Context, host string) []netip.Addr {
-	if _, err := netip.ParseAddr(host); err == nil || config.IsLoopback(host) || n.Resolver == nil {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, newClusterTimeout)
-	defer cancel()
-	all, err := n.Resolver.LookupNetIP(ctx, "ip", host)
-	if err != nil {
-		return nil // the name does not answer then either
-	}
-	for i := range all {
-		all[i] = all[i].Unmap()
-	}
-	slices.SortFunc(all, netip.Addr.Compare)
-	all = slices.Compact(all)
-	if v4 := slices.DeleteFunc(slices.Clone(all), netip.Addr.Is6); len(v4) > 0 {
-		return v4
-	}
-	return all
 }
 
 // logWait logs for what this machine waits, if that has changed or was logged long ago. cause may be

@@ -1,0 +1,178 @@
+package config
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"go.etcd.io/etcd/client/pkg/v3/types"
+
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+// machinesTimeout limits the lookup of a name in --join. A machine that waits for its cluster repeats it.
+const machinesTimeout = time.Second
+
+// JoinAddresses returns the sorted addresses of --join. varies says that a name has several.
+func (c *Config) JoinAddresses(ctx context.Context, resolver SRVResolver) (addresses []string, varies bool) {
+	for _, u := range c.Join {
+		machines := resolveMachines(ctx, resolver, u.Hostname())
+		if len(machines) < 2 {
+			addresses = append(addresses, u.String()) // with its name, because that is in its certificate
+			continue
+		}
+		varies = true
+		for _, ip := range machines {
+			u.Host = net.JoinHostPort(ip.String(), u.Port())
+			addresses = append(addresses, u.String())
+		}
+	}
+	slices.Sort(addresses)
+	return slices.Compact(addresses), varies
+}
+
+// resolveMachines returns the addresses of the machines that have a name. If there are addresses
+// of IPv4, it returns only these, because a machine can have one of each kind.
+func resolveMachines(ctx context.Context, resolver SRVResolver, host string) []netip.Addr {
+	if _, err := netip.ParseAddr(host); err == nil || IsLoopback(host) || resolver == nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, machinesTimeout)
+	defer cancel()
+	all, err := resolver.LookupNetIP(ctx, "ip", host)
+	if err != nil {
+		return nil // the name does not answer then either
+	}
+	for i := range all {
+		all[i] = all[i].Unmap()
+	}
+	slices.SortFunc(all, netip.Addr.Compare)
+	all = slices.Compact(all)
+	if v4 := slices.DeleteFunc(slices.Clone(all), netip.Addr.Is6); len(v4) > 0 {
+		return v4
+	}
+	return all
+}
+
+// UniqueName returns a name that is not taken: name itself, or name with a number.
+func UniqueName(name string, taken map[string]bool) string {
+	unique := name
+	for n := 2; taken[unique]; n++ {
+		unique = fmt.Sprintf("%s-%d", name, n)
+	}
+	return unique
+}
+
+// ErrNoFounder says that a machine with --join gets no data from a restore. It joins the restored
+// cluster, as it has joined the lost one.
+var ErrNoFounder = errors.New("this machine joins a cluster and does not found it")
+
+// RestoredFounders returns the initial members of a restored cluster whose machines run with --join.
+// They are the machines that would found a new cluster. No member runs during a restore, so each
+// machine derives them from its flags alone. local has the addresses of this machine.
+//
+// The members are named after their addresses until they start and publish their names. The error
+// wraps ErrNoFounder if this machine is not among them.
+func (c *Config) RestoredFounders(ctx context.Context, resolver SRVResolver, local []netip.Addr) (InitialCluster, error) {
+	addresses, varies := c.JoinAddresses(ctx, resolver)
+	expect := int(c.Expect)
+	switch {
+	case expect == 0:
+		return InitialCluster{}, fmt.Errorf("%w, because it has no --expect", ErrNoFounder)
+	case len(addresses) < expect, varies && len(addresses) >= 2*expect:
+		return InitialCluster{}, fmt.Errorf("--expect is %d, but --join stands for %s; correct the names in DNS, "+
+			"or list the machines in --join", expect, strings.Join(addresses, ", "))
+	}
+
+	founders, err := types.NewURLs(addresses[:expect])
+	if err != nil {
+		return InitialCluster{}, fmt.Errorf("--join: %w", err)
+	}
+	own, err := c.findOwnAddress(ctx, resolver, founders, local)
+	if err != nil {
+		return InitialCluster{}, err
+	}
+
+	urls := types.URLsMap{}
+	for _, u := range founders {
+		urls[u.Host] = types.URLs{u}
+	}
+	return NewInitialCluster(own.Host, urls, c.InitialClusterToken)
+}
+
+// findOwnAddress returns the founder's address at which this member is reached: the one that it
+// advertises, or else the one at which it listens.
+func (c *Config) findOwnAddress(ctx context.Context, resolver SRVResolver, founders types.URLs, local []netip.Addr) (url.URL, error) {
+	var own types.URLs
+	var unresolved error
+	for _, u := range founders {
+		if slices.ContainsFunc(c.AdvertisePeerURLs, func(a url.URL) bool { return strings.EqualFold(a.Host, u.Host) }) {
+			return u, nil
+		}
+		listens, err := c.listensAt(ctx, resolver, u, local)
+		if listens {
+			own = append(own, u)
+		}
+		unresolved = errors.Join(unresolved, err)
+	}
+
+	switch {
+	case len(own) == 1:
+		return own[0], nil
+	case len(own) > 1:
+		return url.URL{}, fmt.Errorf("--join has this machine more than once, as %s; correct --join", own)
+	case unresolved != nil:
+		return url.URL{}, fmt.Errorf("find this machine in --join: %w; correct the name, or give the address of this machine "+
+			"as --initial-advertise-peer-urls", unresolved)
+	}
+	return url.URL{}, fmt.Errorf("%w, because it is none of %s (if it is, give that address as --initial-advertise-peer-urls)",
+		ErrNoFounder, founders)
+}
+
+// listensAt reports whether a connection to u reaches one of this member's peer listeners.
+func (c *Config) listensAt(ctx context.Context, resolver SRVResolver, u url.URL, local []netip.Addr) (bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
+	defer cancel()
+	targets, err := resolver.LookupNetIP(ctx, "ip", u.Hostname())
+	if err != nil {
+		return false, err
+	}
+
+	for _, listen := range c.ListenPeerURLs {
+		if listen.Port() != u.Port() {
+			continue
+		}
+		bound, err := netip.ParseAddr(listen.Hostname())
+		bindsAll := err != nil || bound.IsUnspecified() // the only name in a listen URL is localhost
+		for _, target := range targets {
+			target = target.Unmap()
+			if target == bound || bindsAll && (target.IsLoopback() || slices.Contains(local, target)) {
+				return true, nil
+			}
+		}
+	}
+	return false, nil
+}
+
+// RestoredName returns the name under which a restored founder runs. It is --name, with a number if
+// the members in the backup, former, show that several machines have this name.
+func (c *Config) RestoredName(founders InitialCluster, former []membership.Member) string {
+	second := UniqueName(c.Name, map[string]bool{c.Name: true})
+	if !slices.ContainsFunc(former, func(m membership.Member) bool { return m.Name == second }) {
+		return c.Name
+	}
+
+	taken := map[string]bool{}
+	for _, m := range founders.Members {
+		if m.PeerURLs[0] < founders.Self.PeerURLs[0] {
+			taken[UniqueName(c.Name, taken)] = true
+		}
+	}
+	return UniqueName(c.Name, taken)
+}
