@@ -65,6 +65,7 @@ func addAccessFlags(flags *pflag.FlagSet, names ...string) {
 // readAccess reads the flags for the access to a cluster. A tool may have only some of them. As in etcdctl, a flag that was not given is
 // read from the environment, for example --endpoints from ETCDCTL_ENDPOINTS.
 func readAccess(flags *pflag.FlagSet, environ []string) (*access, error) {
+	completeUserFlag(flags, environ)
 	for _, name := range accessFlags() {
 		f, variable := flags.Lookup(name), envflags.FlagToEnv("ETCDCTL", name)
 		value := command.Getenv(environ, variable)
@@ -86,6 +87,19 @@ func readAccess(flags *pflag.FlagSet, environ []string) (*access, error) {
 	a.dialTimeout, _ = flags.GetDuration("dial-timeout")
 	a.timeout, _ = flags.GetDuration("command-timeout")
 	return a, nil
+}
+
+// completeUserFlag gives --user=NAME the password in ETCDCTL_USER=NAME:PASSWORD. The commands in a
+// member's log name the user, because the member does not know the operator's environment.
+func completeUserFlag(flags *pflag.FlagSet, environ []string) {
+	user := flags.Lookup("user")
+	if user == nil || !user.Changed || flags.Changed("password") || command.Getenv(environ, "ETCDCTL_PASSWORD") != "" {
+		return
+	}
+	variable := command.Getenv(environ, "ETCDCTL_USER")
+	if name, _, _ := strings.Cut(variable, ":"); name == user.Value.String() {
+		_ = user.Value.Set(variable) // the flag takes any text
+	}
 }
 
 // repeatTLSFlags returns the flags for certificates that were given, quoted for a shell, so that a message can name another command for the same

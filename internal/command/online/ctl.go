@@ -124,7 +124,10 @@ func ctlRoot(p *command.Process, program *cobra.Command) *cobra.Command {
 	addCtlJSONFlags(root)
 	warnExtraPutArgs(p, root)
 	warnOutdatedSnapshot(p, root)
-	root.PersistentPreRun = func(cmd *cobra.Command, _ []string) { dropShadowedVariables(cmd.Flags()) }
+	root.PersistentPreRun = func(cmd *cobra.Command, _ []string) {
+		completeUserFlag(cmd.Flags(), p.Environ)
+		dropShadowedVariables(cmd.Flags())
+	}
 	return root
 }
 

@@ -136,7 +136,8 @@ func (c *replaceCall) look(ctx context.Context) (*clusterView, error) {
 		return r.GetMembers(), err
 	}
 	err := c.request(ctx, v, list)
-	if err != nil && c.access.user != "" { // there is no token yet, or it has expired
+	// The token may have expired. Without one, a client certificate is enough for the list.
+	if c.access.user != "" && (err != nil || c.client.token == "") {
 		if err = c.logIn(v.contact.Address); err == nil {
 			err = c.request(ctx, v, list)
 		}
