@@ -28,6 +28,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // joinInterval is how often a machine asks a running cluster to add it.
@@ -102,7 +103,8 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 		var v View
 		var failures map[string]error
 		v.Join, v.Varies = g.Config.JoinAddresses(ctx, g.Resolver)
-		v.Answers, failures = g.askMachines(ctx, g.candidate.Addresses(v.Join))
+		asked := g.candidate.Addresses(v.Join)
+		v.Answers, failures = g.askMachines(ctx, asked)
 
 		next := g.candidate
 		next.Callers, v.Listening = g.calls.drain(next.Callers, v.Answers)
@@ -137,7 +139,10 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 		if outlook.Join == "" {
 			outlook.Wait, cause = explainFailures(outlook.Wait, failures)
 		}
-		g.logWait(outlook.Wait, cause)
+		// A caller that is new has not been asked yet, so the reason to wait may be wrong.
+		if !slices.ContainsFunc(next.Callers, func(c Caller) bool { return !slices.Contains(asked, c.URL) }) {
+			g.logWait(outlook.Wait, cause)
+		}
 		if err := sleep(ctx, interval); err != nil {
 			return config.InitialCluster{}, err
 		}
@@ -332,7 +337,8 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 	if errors.Is(err, peers.ErrJoinNeedsAdmin) {
 		running.hasUsers = true // older versions tell it only in this way
 		add := running.contact(0).Command(g.Config, "ctl", "member", "add", g.Config.Name, "--learner", "--peer-urls="+own)
-		wait = fmt.Sprintf("an administrator to add it, because %v: run %s", err, add)
+		wait = fmt.Sprintf("an administrator to add it, because %v: run %s. Repeat it after five seconds if it fails "+
+			"with \"unhealthy cluster\"", err, add)
 	}
 	lost := g.findSilent(ctx, running.members, func(m membership.Member) bool { return !m.IsLearner })
 	if lost != nil {
@@ -370,11 +376,14 @@ func (g *gathering) explainBackup(founders []Founder) string {
 	if own.URL == "" {
 		return strings.Join(cluster, ", ") + " to restore the backup or to found a cluster"
 	}
-	return fmt.Sprintf("an operator: no machine of --join has data, but %s has the backup of a cluster. If that is this one, and no disk is missing, stop "+
-		"all machines, move %s away and run here: dolmen snapshot restore %s --at latest --data-dir %s --name %s --join %s --expect %d "+
-		"--initial-advertise-peer-urls %s; the first machine prints which --at you have to give on all, instead of latest; to found another cluster, set "+
-		"--backup-to only when it runs",
-		g.Config.Backup.To, g.Config.DataDir, g.Config.Backup.To, g.Config.DataDir, g.Config.Name, strings.Join(join, ","), len(join), own.URL)
+
+	restore := telemetry.ShellLine("dolmen", "snapshot", "restore", g.Config.Backup.To, "--at", "latest",
+		"--data-dir", absolute(g.Config.DataDir), "--name", g.Config.Name, "--join", strings.Join(join, ","),
+		"--expect", strconv.Itoa(len(join)), "--initial-advertise-peer-urls", own.URL)
+	return fmt.Sprintf("an operator: no machine of --join has data, but %s has the backup of a cluster. If that is "+
+		"this one, and no disk is missing, stop all machines, move %s away and run here: %s; the first machine prints "+
+		"which --at you have to give on all, instead of latest; to found another cluster, set --backup-to only when it runs",
+		g.Config.Backup.To, g.Config.DataDir, restore)
 }
 
 // askMachines asks machines for their states. Each address is in one of the two results.

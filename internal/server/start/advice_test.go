@@ -1,0 +1,31 @@
+package start
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+func TestContactCommand(t *testing.T) {
+	served := config.TLS{CertFile: "/a.crt", KeyFile: "/a.key"}
+	verified := config.TLS{CertFile: "/a.crt", KeyFile: "/a.key", TrustedCAFile: "/my ca.crt"}
+	for _, tc := range []struct {
+		endpoint string
+		clients  config.TLS
+		hasUsers bool
+		flags    string
+	}{
+		{"http://b:1", verified, true, "--user=root"},
+		{"https://b:1", served, false, "--cacert=/peers.crt"},
+		{"https://b:1", verified, false, "'--cacert=/my ca.crt' --cert=/a.crt --key=/a.key"},
+		{"https://b:1", config.TLS{AutoTLS: true}, false, "--insecure-skip-tls-verify"},
+	} {
+		cfg := &config.Config{ClientTLS: tc.clients, PeerTLS: config.TLS{TrustedCAFile: "/peers.crt"}}
+		contact := Contact{Member: membership.Member{ClientURLs: []string{tc.endpoint}}, HasUsers: tc.hasUsers}
+		require.Equal(t, "`dolmen cluster replace 'a; b' --endpoints="+tc.endpoint+" "+tc.flags+"`",
+			contact.Command(cfg, "cluster", "replace", "a; b"))
+	}
+}
