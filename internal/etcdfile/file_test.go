@@ -255,9 +255,10 @@ func TestContents(t *testing.T) {
 		Checksums: c.Checksums, Revision: 51, Scheduled: 3, Finished: 2, EtcdKeys: len(live),
 		Inventory: Inventory{Revisions: revisions, Keys: len(live), Leases: 20, Users: 1, Roles: 1, Members: 3, Removed: 1, Alarms: 1, AlarmTypes: []string{"NOSPACE"}, AuthEnabled: true},
 		Size:      info.Size(), Bytes: c.Bytes, Version: "3.7.0", ClusterVersion: "3.7.0",
-		Index: 1234, Term: 5, Conf: c.Conf, RemovedIDs: []uint64{0xabc},
+		Index: 1234, Term: 5, Conf: c.Conf, MemberList: c.MemberList, RemovedIDs: []uint64{0xabc},
 	}
 	require.Equal(t, want, c)
+	require.Len(t, c.MemberList, 3)
 }
 
 // TestFreshEngine: a member into which nothing was applied makes a file that can be taken over.
