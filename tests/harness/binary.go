@@ -65,7 +65,7 @@ func (p program) build() (string, error) {
 		}
 		return ready, nil
 	}
-	module := moduleDir()
+	module := ModuleDir()
 	bin := filepath.Join(module, "bin")
 	if err := os.MkdirAll(bin, 0o755); err != nil {
 		return "", fmt.Errorf("make the directory of test binaries: %w", err)
@@ -97,9 +97,9 @@ func (p program) build() (string, error) {
 // workingDir is where the process was started: for a test the directory of its package.
 var workingDir, errWorkingDir = os.Getwd()
 
-// moduleDir returns the directory of the tests' module, which the process was started in. The names of source files would not tell it
+// ModuleDir returns the directory of the tests' module, which the process was started in. The names of source files would not tell it
 // where the tests are built with -trimpath.
-func moduleDir() string {
+func ModuleDir() string {
 	if errWorkingDir != nil {
 		panic(errWorkingDir)
 	}

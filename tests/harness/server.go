@@ -434,7 +434,7 @@ func (s *Server) cleanup() {
 
 // keepLog writes a log to a file that is kept after the test.
 func keepLog(name, text string) (path string, err error) {
-	dir := filepath.Join(moduleDir(), "bin", "logs")
+	dir := filepath.Join(ModuleDir(), "bin", "logs")
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return "", err
 	}

@@ -16,7 +16,7 @@ func CheckOut(tb testing.TB, commit string) (dir string) {
 	dir = filepath.Join(tb.TempDir(), "source")
 	worktree := func(args ...string) {
 		cmd := exec.Command("git", append([]string{"worktree"}, args...)...)
-		cmd.Dir = moduleDir()
+		cmd.Dir = ModuleDir()
 		if out, err := cmd.CombinedOutput(); err != nil {
 			tb.Fatalf("%v: %v\n%s", cmd.Args, err, out)
 		}

@@ -1,0 +1,297 @@
+//go:build outages
+
+package operator
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+)
+
+// pickMember returns a member without trouble. It prefers the oldest one, whose settings have founded
+// the cluster.
+func (o *operator) pickMember() *machine {
+	healthy := slices.DeleteFunc(slices.Clone(o.members), func(m *machine) bool { return m.trouble != nil })
+	if o.chance(2) {
+		return healthy[0]
+	}
+	return healthy[o.random.IntN(len(healthy))]
+}
+
+// strike lets a mishap strike a member, and repairs the cluster. A cluster of five, which survives
+// that, sometimes has a second mishap at the same time.
+func (o *operator) strike(mishap func(*machine)) {
+	mishap(o.pickMember())
+	if len(o.members) == 5 && o.chance(2) {
+		second := []func(*machine){o.killMember, o.wipeMember}[o.random.IntN(2)]
+		second(o.pickMember())
+	}
+	o.repair()
+}
+
+// needThree grows a cluster of one member.
+func (o *operator) needThree() {
+	if len(o.members) == 1 {
+		o.grow()
+		o.checkRepaired()
+	}
+}
+
+func (o *operator) kill() { o.strike(o.killMember) }
+
+func (o *operator) killMember(m *machine) {
+	o.must(m, "systemctl crash dolmen")
+	m.trouble = &trouble{advice: `(?i)\bstart\b`, cure: "systemctl start dolmen"}
+}
+
+func (o *operator) wipe() {
+	o.needThree()
+	o.strike(o.wipeMember)
+}
+
+// wipeMember gives a machine an empty disk. The member then starts again with its settings.
+func (o *operator) wipeMember(m *machine) {
+	o.must(m, "systemctl crash dolmen; rm -rf "+dataDir)
+	m.trouble = &trouble{}
+	o.start(m)
+}
+
+func (o *operator) fillDisk() {
+	o.strike(func(m *machine) {
+		m.Run("cat /dev/zero >/var/lib/dolmen/filler") // it fails when the disk is full
+		m.trouble = &trouble{advice: `Free some space`, cure: "rm /var/lib/dolmen/filler"}
+		o.await(goodAdvice, func() error {
+			if o.checkServing([]*machine{m}) == nil && len(o.status().about(m)) == 0 {
+				return errors.New(m.Name + " does not notice its full disk")
+			}
+			return nil
+		})
+		if len(o.members) > 1 {
+			o.writeMany(o.contact(), 20)
+		}
+		o.checkSnapshot(m)
+	})
+}
+
+// checkSnapshot checks that a snapshot from a member has all acknowledged writes, unless the command
+// fails or warns.
+func (o *operator) checkSnapshot(m *machine) {
+	due, file := o.ledger.newest(), o.newName("snapshot")+".db"
+	save := m.Run("dolmen ctl snapshot save " + file)
+	if save.Wait() != nil || regexp.MustCompile(`(?i)\b(behind|lacks?)\b`).MatchString(save.Output()) {
+		return
+	}
+
+	var saved struct{ Revision int64 }
+	output := o.must(m, "dolmen snapshot status --write-out=json "+file)
+	if err := json.Unmarshal([]byte(output), &saved); err != nil || saved.Revision < due {
+		o.violate(nothingLost, "revision %d was acknowledged before %s saved this snapshot without a warning: %s",
+			due, m.Name, output)
+	}
+}
+
+// firewall closes the peer port of a member, either only for incoming connections or in both
+// directions. Meanwhile the member misses so many writes that it needs a snapshot.
+func (o *operator) firewall() {
+	o.needThree()
+	o.strike(func(m *machine) {
+		rules := []string{"sport 2380 blackhole"}
+		if o.chance(2) {
+			rules = append(rules, "dport 2380 blackhole")
+		}
+		o.must(m, "systemctl stop dolmen")
+		o.must(m, "ip rule add "+strings.Join(rules, "\nip rule add "))
+		m.trouble = &trouble{
+			advice: `firewall`, cure: "ip rule delete " + strings.Join(rules, "\nip rule delete "), harmless: true,
+		}
+
+		o.writeMany(o.contact(), logEntries)
+		o.start(m)
+	})
+}
+
+// startStaleCopy starts a member on a copy of its directory that lacks acknowledged writes.
+func (o *operator) startStaleCopy() {
+	o.needThree()
+	o.strike(func(m *machine) {
+		o.must(m, "systemctl stop dolmen\ncp -a "+dataDir+" /var/lib/dolmen/copy")
+		o.start(m)
+		o.writeMany(m, 20)
+
+		m.trouble = &trouble{}
+		o.must(m, "systemctl crash dolmen\nrm -r "+dataDir+"\nmv /var/lib/dolmen/copy "+dataDir)
+		o.start(m)
+
+		// Only a leader that remembers the member's acknowledgements notices the loss. Otherwise the
+		// member catches up.
+		o.await(goodAdvice, func() error {
+			if strings.Contains(m.newLines(), "systemd: the member exited") {
+				o.requireAdvice(m.Name+"'s log", m.newLines(), "lost writes that it had acknowledged")
+				o.must(m, "systemctl stop dolmen")
+				return nil
+			}
+			err := o.checkServing([]*machine{m})
+			if err == nil {
+				m.trouble = nil
+			}
+			return err
+		})
+	})
+}
+
+// changeSettings restarts a member with a setting that differs from those of the others, and makes it
+// the leader.
+func (o *operator) changeSettings() {
+	o.needThree()
+	m := o.pickMember()
+	before := readSettings(m)
+
+	// The last change that applies to the set-up does the most harm, so it is drawn more often.
+	changes := []settings{{"QUOTA_BACKEND_BYTES": fmt.Sprint(2 * quota)}}
+	if o.backup != noBackup {
+		changes = append(changes, settings{"BACKUP_TO": "file:///mnt/backups/other"})
+	}
+	if o.tls {
+		changes = append(changes, settings{"CLIENT_CERT_AUTH": "", "TRUSTED_CA_FILE": ""})
+	}
+	if o.backup == encryptedBackup {
+		changes = append(changes, settings{"BACKUP_RECIPIENTS": ""})
+	}
+	change := changes[min(o.random.IntN(2*len(changes)), len(changes)-1)]
+
+	o.configure(m, before, change)
+	o.start(m)
+	o.awaitServing(m)
+	o.makeLeader(m)
+	if o.backup != noBackup {
+		m.Run("dolmen backup now") // the member may refuse it
+	}
+
+	var flags []string
+	for name := range maps.Keys(change) {
+		flags = append(flags, strings.ToLower(strings.ReplaceAll(name, "_", "-")))
+	}
+	m.trouble = &trouble{advice: strings.Join(flags, "|"), cure: before.writeCommand() + "\nsystemctl restart dolmen"}
+	o.repair()
+}
+
+// makeLeader moves the leadership to a member.
+func (o *operator) makeLeader(m *machine) {
+	o.site.Note("%s becomes the leader.", m.Name)
+	o.await(goodAdvice, func() error {
+		status, err := m.client.status()
+		if err != nil || status.Leader == status.Header.MemberId {
+			return err
+		}
+		for _, leader := range o.members { // all but one refuse it
+			_, _ = pb.NewMaintenanceClient(leader.client).MoveLeader(context.Background(),
+				&pb.MoveLeaderRequest{TargetID: status.Header.MemberId})
+		}
+		return errors.New(m.Name + " does not become the leader")
+	})
+}
+
+// fillQuota overwrites a large value until the quota is used up.
+func (o *operator) fillQuota() {
+	m := o.pickMember()
+	o.site.Note("A client overwrites a value of 1 MiB until the quota is used up.")
+	o.await(goodAdvice, func() error {
+		for range 2 * quota >> 20 {
+			if _, err := m.client.put("large", make([]byte, 1<<20)); errors.Is(rpctypes.Error(err), rpctypes.ErrNoSpace) {
+				return nil
+			}
+		}
+		return errors.New("the quota has no effect")
+	})
+	if o.chance(2) {
+		status, err := m.client.status()
+		if err == nil {
+			o.must(m, fmt.Sprint("dolmen ctl compact --physical ", status.Header.Revision))
+		}
+	}
+	o.checkDamaged()
+
+	var found *problem
+	o.await(trueStatus, func() error {
+		r := o.status()
+		if found = r.find("nospace"); found == nil {
+			return fmt.Errorf("status should report the quota, but says: %v", r)
+		}
+		return nil
+	})
+	o.must(o.contact(), found.Command)
+}
+
+// loseMajority destroys the data of most members. The survivors may have been down before, so that
+// they lack writes.
+func (o *operator) loseMajority() {
+	o.needThree()
+	var victims []*machine
+	for len(victims) <= len(o.members)/2 {
+		victims = append(victims, o.pickMember())
+		victims[len(victims)-1].trouble = &trouble{}
+	}
+	survivors := without(o.members, victims...)
+
+	behind := o.chance(2)
+	if behind {
+		for _, m := range survivors {
+			o.must(m, "systemctl stop dolmen")
+		}
+		o.writeMany(victims[0], 20)
+	}
+	var archived backupPoint
+	if o.backup != noBackup {
+		archived = o.saveBackup(victims[0])
+	}
+
+	for _, m := range victims {
+		o.must(m, "systemctl crash dolmen")
+	}
+	for _, m := range victims {
+		o.must(m, "rm -rf "+dataDir)
+	}
+	if behind {
+		o.start(survivors...)
+	}
+	if o.chance(2) {
+		o.start(victims...) // the machines are back, with empty disks
+	}
+
+	o.checkDamaged()
+	o.continueAlone(survivors, archived)
+}
+
+// loseAll destroys the data of all members, and sometimes their machines too.
+func (o *operator) loseAll() {
+	point := o.saveBackup(o.pickMember())
+	for _, m := range o.members {
+		o.must(m, "systemctl crash dolmen")
+	}
+	for _, m := range o.members {
+		o.must(m, "rm -rf "+dataDir)
+		m.trouble = &trouble{}
+	}
+
+	// cluster.md says that machines with --join and without a backup would found a new cluster.
+	switch {
+	case o.chance(3):
+		for _, m := range slices.Clone(o.members) {
+			o.retire(m)
+			o.members = append(o.members, o.newMachine())
+		}
+	case o.backup != noBackup || o.formation == byFlags:
+		o.start(o.members...)
+	}
+
+	o.checkDamaged()
+	o.restoreAll(point)
+}

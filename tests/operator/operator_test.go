@@ -1,0 +1,239 @@
+//go:build outages
+
+package operator
+
+import (
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/site"
+)
+
+// released is the commit from which the operator upgrades.
+const released = "69d9d9ba"
+
+var (
+	seedsFlag = flag.String("seeds", "covering", "the seeds, separated by commas; 'covering' is a set in which "+
+		"each pair of a choice and a step occurs, and 'fresh' as many random seeds")
+	stepsFlag = flag.String("steps", "", "the steps, separated by commas, instead of those of the seed")
+	oldFlag   = flag.Bool("old", false, "test the program and the pages of "+released+", to see what the test finds")
+
+	programFlag  = flag.String("program", "", "the program to test, instead of one built from this tree")
+	previousFlag = flag.String("previous", "", "the program of "+released+", instead of one built from that commit")
+	docsFlag     = flag.String("docs", "../../docs", "the directory of the pages")
+)
+
+// TestOperator plays the plans of seeds. Each seed has its own process and site, and -parallel says
+// how many run side by side.
+func TestOperator(t *testing.T) {
+	setups := allSetups()
+	seeds := parseSeeds(t, setups)
+	if site.IsInside() {
+		play(t, seeds[0], planOf(seeds[0], setups))
+		return
+	}
+
+	upgrades := slices.ContainsFunc(seeds, func(seed uint64) bool {
+		return slices.Contains(planOf(seed, setups).steps, stepUpgrade)
+	})
+	preparePrograms(t, upgrades)
+
+	for _, seed := range seeds {
+		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
+			t.Parallel()
+			out, err := site.Reenter(t, "-test.run=^TestOperator$", "-test.v", "-test.timeout=30m",
+				fmt.Sprint("-seeds=", seed), "-steps="+*stepsFlag,
+				"-program="+*programFlag, "-previous="+*previousFlag, "-docs="+*docsFlag).CombinedOutput()
+			t.Logf("%v\n%s", planOf(seed, setups), out)
+			require.NoError(t, err, "repeat it with: make test-operator OPERATOR_SEEDS=%d", seed)
+		})
+	}
+}
+
+func parseSeeds(t *testing.T, setups []setup) (seeds []uint64) {
+	for word := range strings.SplitSeq(*seedsFlag, ",") {
+		switch word {
+		case "covering":
+			seeds = append(seeds, coveringSeeds(setups)...)
+		case "fresh":
+			for range coveringSeeds(setups) {
+				seeds = append(seeds, rand.Uint64N(1e9))
+			}
+		default:
+			seed, err := strconv.ParseUint(word, 10, 64)
+			require.NoError(t, err, "-seeds")
+			seeds = append(seeds, seed)
+		}
+	}
+	return seeds
+}
+
+// planOf returns the plan of a seed, with the steps of -steps if there are any.
+func planOf(seed uint64, setups []setup) plan {
+	p := drawPlan(seed, setups)
+	if *stepsFlag != "" {
+		p.steps = nil
+		for name := range strings.SplitSeq(*stepsFlag, ",") {
+			p.steps = append(p.steps, step(name))
+		}
+	}
+	return p
+}
+
+// preparePrograms builds the programs that the flags do not name, and sets the flags.
+func preparePrograms(t *testing.T, upgrades bool) {
+	if *oldFlag || upgrades && *previousFlag == "" {
+		source := harness.CheckOut(t, released)
+		if *previousFlag == "" {
+			// The scripts of failures name this file, so it outlasts the test.
+			*previousFlag = filepath.Join(harness.ModuleDir(), "bin", "dolmen-"+released)
+			build := exec.CommandContext(t.Context(), "go", "build", "-o", *previousFlag, "./cmd/dolmen")
+			build.Dir = source
+			out, err := build.CombinedOutput()
+			require.NoError(t, err, "%s", out)
+		}
+		if *oldFlag {
+			*programFlag, *docsFlag = *previousFlag, filepath.Join(source, "docs")
+		}
+	}
+
+	if *programFlag == "" {
+		var err error
+		*programFlag, err = harness.DolmenPath()
+		require.NoError(t, err)
+	}
+}
+
+// operator runs one cluster through the steps of a plan.
+type operator struct {
+	setup
+	t      *testing.T
+	site   *site.Site
+	random *rand.Rand // draws the details of steps
+	pages  map[string]string
+
+	// machines has all machines that were ever created, and members those that should be voters now.
+	machines, members []*machine
+	ledger            *ledger
+	// recipient is the public key of an encrypted backup.
+	recipient string
+	// names counts the names that the operator has made up, such as those of files.
+	names int
+}
+
+// play plays a plan on a new site.
+func play(t *testing.T, seed uint64, p plan) {
+	o := &operator{
+		setup: p.setup, t: t, random: rand.New(rand.NewPCG(seed, 1)), ledger: newLedger(),
+		pages: map[string]string{},
+	}
+	for _, name := range []string{"restore.md", "backup.md", "tls.md"} {
+		text, err := os.ReadFile(filepath.Join(*docsFlag, name))
+		require.NoError(t, err)
+		o.pages[name] = string(text)
+	}
+	o.site = site.New(t)
+	o.site.Note("Seed %d: %v", seed, p)
+	t.Cleanup(o.reportFailure)
+
+	actions := map[step]func(){
+		stepKill: o.kill, stepWipe: o.wipe, stepFullDisk: o.fillDisk, stepFirewall: o.firewall,
+		stepLostMajority: o.loseMajority, stepAllLost: o.loseAll, stepStaleCopy: o.startStaleCopy,
+		stepOtherSettings: o.changeSettings, stepFullQuota: o.fillQuota,
+		stepGrow: o.grow, stepShrink: o.shrink, stepReplace: o.moveMember, stepRenew: o.renewCertificates,
+		stepUpgrade: o.upgrade, stepUndo: o.undo, stepRestore: o.restoreEarlierState,
+	}
+	o.runStep("install", o.install)
+	for _, name := range p.steps {
+		require.Contains(t, actions, name)
+		o.runStep(name, actions[name])
+	}
+}
+
+// runStep runs a step, and checks that it leaves a healthy cluster.
+func (o *operator) runStep(name step, action func()) {
+	began := time.Now()
+	o.site.Note("---- %s", name)
+	defer func() { o.t.Logf("%s: %.0f s, %d members", name, time.Since(began).Seconds(), len(o.members)) }()
+
+	action()
+	o.checkRepaired()
+	o.tidyUp()
+}
+
+// reportFailure prints the script and the ends of the members' logs if the test has failed.
+func (o *operator) reportFailure() {
+	if !o.t.Failed() {
+		return
+	}
+	for _, m := range o.machines {
+		if m.inUse {
+			o.t.Logf("%s has the settings\n%s\nand its log ends with\n%s", m.Name, m.Settings(), m.journalEnd())
+		}
+	}
+	o.t.Logf("the steps as a shell script:\n%s", o.site.Script())
+}
+
+// The checks of the package's comment, as failures name them.
+const (
+	oneCluster  = "check 1, one cluster"
+	nothingLost = "check 2, nothing lost"
+	trueStatus  = "check 3, a true status"
+	goodAdvice  = "check 4, advice that works"
+	equalGuards = "check 5, equal guards"
+)
+
+// violate ends the test because a check has failed.
+func (o *operator) violate(check, format string, args ...any) {
+	o.t.Helper()
+	o.t.Fatalf("FAILED %s: %s", check, fmt.Sprintf(format, args...))
+}
+
+const (
+	// patience is how long the operator waits for the effect of a command. The machine that runs the
+	// test may be very busy.
+	patience = time.Minute
+	// pollInterval is the pause between two looks at something that the operator waits for.
+	pollInterval = 500 * time.Millisecond
+)
+
+// poll calls look until it returns nil. After the timeout it returns the last error.
+func poll(timeout time.Duration, look func() error) error {
+	deadline := time.Now().Add(timeout)
+	for {
+		err := look()
+		if err == nil || time.Now().After(deadline) {
+			return err
+		}
+		<-time.After(pollInterval)
+	}
+}
+
+// await calls look until it returns nil. The check fails if that takes longer than patience.
+func (o *operator) await(check string, look func() error) {
+	o.t.Helper()
+	if err := poll(patience, look); err != nil {
+		o.violate(check, "after %v: %v", patience, err)
+	}
+}
+
+// chance returns true once in n times.
+func (o *operator) chance(n int) bool { return o.random.IntN(n) == 0 }
+
+// newName returns a name that the operator has not used before.
+func (o *operator) newName(prefix string) string {
+	o.names++
+	return fmt.Sprint(prefix, o.names)
+}

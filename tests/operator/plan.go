@@ -1,0 +1,175 @@
+package operator
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+)
+
+// The ways of forming a cluster.
+const (
+	byJoin   = "join"  // all machines have --join and --expect
+	byGrowth = "grown" // the first machine has --expect=1, and the others join it
+	byFlags  = "flags" // etcd's flags
+)
+
+// The kinds of continuous backup.
+const (
+	noBackup        = "none"
+	plainBackup     = "plain"
+	encryptedBackup = "encrypted"
+)
+
+// setup is how the operator installs the cluster.
+type setup struct {
+	formation, backup string
+	members           int
+
+	tls, users, audit, replaceAfter bool
+	// ranAlone says that the first machines ran once without settings, as after the installation of
+	// the package.
+	ranAlone bool
+}
+
+// choices returns a text for each choice of the set-up.
+func (s setup) choices() []string {
+	return []string{
+		"formation=" + s.formation, "backup=" + s.backup, fmt.Sprint("members=", s.members),
+		fmt.Sprint("tls=", s.tls), fmt.Sprint("users=", s.users), fmt.Sprint("audit=", s.audit),
+		fmt.Sprint("replace-after=", s.replaceAfter), fmt.Sprint("ran-alone=", s.ranAlone),
+	}
+}
+
+// allSetups returns every combination of choices.
+func allSetups() (all []setup) {
+	for _, formation := range []string{byJoin, byGrowth, byFlags} {
+		for _, backup := range []string{noBackup, plainBackup, encryptedBackup} {
+			for _, members := range []int{1, 3, 5} {
+				for bits := range 1 << 5 {
+					all = append(all, setup{
+						formation: formation, backup: backup, members: members,
+						tls: bits&1 != 0, users: bits&2 != 0, audit: bits&4 != 0,
+						replaceAfter: bits&8 != 0, ranAlone: bits&16 != 0,
+					})
+				}
+			}
+		}
+	}
+	return all
+}
+
+// step is a mishap with its repair, or a piece of ordinary work.
+type step string
+
+const (
+	stepKill          step = "kill"
+	stepWipe          step = "wipe"
+	stepFullDisk      step = "full-disk"
+	stepFirewall      step = "firewall"
+	stepLostMajority  step = "lost-majority"
+	stepAllLost       step = "all-lost"
+	stepStaleCopy     step = "stale-copy"
+	stepOtherSettings step = "other-settings"
+	stepFullQuota     step = "full-quota"
+
+	stepGrow    step = "grow"
+	stepShrink  step = "shrink"
+	stepReplace step = "replace"
+	stepRenew   step = "renew-certificates"
+	stepUpgrade step = "upgrade"
+	stepUndo    step = "undo"
+	stepRestore step = "restore"
+)
+
+// possibleSteps returns the steps that can happen to a set-up. A step that needs more or fewer
+// members first grows or shrinks the cluster.
+func (s setup) possibleSteps() []step {
+	steps := []step{
+		stepKill, stepWipe, stepFullDisk, stepFirewall, stepLostMajority, stepAllLost, stepStaleCopy,
+		stepOtherSettings, stepFullQuota, stepGrow, stepShrink, stepReplace, stepUpgrade, stepUndo,
+		stepRestore,
+	}
+	if s.tls {
+		steps = append(steps, stepRenew)
+	}
+	return steps
+}
+
+// stepsPerPlan is large enough for most steps to meet a cluster that earlier steps have changed, and
+// small enough for a plan to take a few minutes.
+const stepsPerPlan = 8
+
+// plan is what a seed means.
+type plan struct {
+	setup
+	steps []step
+}
+
+// drawPlan returns the plan of a seed.
+func drawPlan(seed uint64, setups []setup) plan {
+	random := rand.New(rand.NewPCG(seed, 0))
+	p := plan{setup: setups[random.IntN(len(setups))]}
+	p.steps = p.possibleSteps()
+	random.Shuffle(len(p.steps), func(i, j int) { p.steps[i], p.steps[j] = p.steps[j], p.steps[i] })
+	p.steps = p.steps[:stepsPerPlan]
+	return p
+}
+
+func (p plan) String() string { return fmt.Sprint(p.choices(), " ", p.steps) }
+
+// pair is a choice of the set-up together with a step.
+type pair struct {
+	choice string
+	step   step
+}
+
+func (p plan) pairs() (all []pair) {
+	for _, choice := range p.choices() {
+		for _, step := range p.steps {
+			all = append(all, pair{choice, step})
+		}
+	}
+	return all
+}
+
+// possiblePairs returns the set of all pairs that a plan can have.
+func possiblePairs(setups []setup) map[pair]bool {
+	all := map[pair]bool{}
+	for _, s := range setups {
+		for _, p := range (plan{s, s.possibleSteps()}).pairs() {
+			all[p] = true
+		}
+	}
+	return all
+}
+
+// coveringSeeds returns a few seeds whose plans together have every possible pair. It takes the seed
+// with the most missing pairs again and again.
+func coveringSeeds(setups []setup) (seeds []uint64) {
+	const candidates = 2000
+	pairsOf := make([][]pair, candidates)
+	for i := range pairsOf {
+		pairsOf[i] = drawPlan(uint64(i+1), setups).pairs()
+	}
+
+	for missing := possiblePairs(setups); len(missing) > 0; {
+		gains := make([]int, candidates)
+		for i, pairs := range pairsOf {
+			for _, p := range pairs {
+				if missing[p] {
+					gains[i]++
+				}
+			}
+		}
+		best := slices.Index(gains, slices.Max(gains))
+		if gains[best] == 0 {
+			panic(fmt.Sprint("no seed has the pairs ", missing))
+		}
+
+		seeds = append(seeds, uint64(best+1))
+		for _, p := range pairsOf[best] {
+			delete(missing, p)
+		}
+	}
+	return seeds
+}

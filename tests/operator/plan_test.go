@@ -1,0 +1,26 @@
+package operator
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestCoveringSeeds(t *testing.T) {
+	setups := allSetups()
+	seeds := coveringSeeds(setups)
+
+	covered := map[pair]bool{}
+	for _, seed := range seeds {
+		p := drawPlan(seed, setups)
+		t.Logf("seed %d: %v", seed, p)
+		for _, one := range p.pairs() {
+			covered[one] = true
+		}
+	}
+
+	// 19 choices and 16 steps, but no certificates to renew without TLS.
+	require.Len(t, covered, 19*16-1)
+	require.NotContains(t, covered, pair{"tls=false", stepRenew})
+	require.LessOrEqual(t, len(seeds), 12, "the run would take too long")
+}

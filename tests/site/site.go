@@ -1,0 +1,176 @@
+// Package site gives a test a network of machines, each in its own namespaces. The functions of
+// site.sh do all the work, so a test can print what it has done as a shell script.
+//
+// A site needs Linux, the rights of root, and the programs of iproute2 and util-linux.
+package site
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/tests/harness"
+)
+
+const (
+	// insideVariable is set in a test process that has namespaces of its own.
+	insideVariable = "DOLMEN_TEST_IN_SITE"
+	// root is $SITE of site.sh.
+	root = "/run/site"
+	// commandTimeout ends a command that hangs. It is longer than any wait of a command of Dolmen.
+	commandTimeout = 5 * time.Minute
+)
+
+// namespaces are the flags of unshare that give a process everything that a site needs.
+const namespaces = "--net --mount --pid --fork --mount-proc"
+
+// IsInside reports whether Reenter has started this process.
+func IsInside() bool { return os.Getenv(insideVariable) != "" }
+
+// Reenter returns a command that runs this test program with other arguments, in namespaces of its
+// own. All processes in these namespaces end with the program.
+func Reenter(t *testing.T, args ...string) *exec.Cmd {
+	// The shell is the first process of the namespace, which has to reap orphans.
+	words := append(strings.Fields(namespaces), "--kill-child", "sh", "-c", `"$@"; exit $?`, "sh", os.Args[0])
+	cmd := exec.CommandContext(t.Context(), "unshare", append(words, args...)...)
+	cmd.Env = append(os.Environ(), insideVariable+"=1")
+	cmd.SysProcAttr = harness.ChildAttributes()
+	return cmd
+}
+
+// Site is a network of machines. The test process has the address 192.0.2.254 in it.
+type Site struct {
+	t        *testing.T
+	library  string // the path of site.sh
+	machines int
+
+	mu struct {
+		sync.Mutex
+		script strings.Builder
+		last   time.Time // when the last command of script began or ended
+	}
+}
+
+// New creates a site without machines. A process that Reenter has started can call it once.
+func New(t *testing.T) *Site {
+	t.Helper()
+	require.True(t, IsInside(), "a site needs a process that Reenter has started")
+
+	tools := filepath.Join(harness.ModuleDir(), "site")
+	s := &Site{t: t, library: filepath.Join(tools, "site.sh")}
+	s.mu.last = time.Now()
+	s.Note("Run this as root: unshare %s bash FILE", namespaces)
+	s.record(". " + Quote(s.library))
+	s.Must("create_site " + Quote(tools))
+	return s
+}
+
+// Quote returns a text as one word of the shell.
+func Quote(text string) string { return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'" }
+
+// Script returns the commands that the site has run, with their pauses and the notes.
+func (s *Site) Script() string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.mu.script.String()
+}
+
+// Note adds a comment to the script.
+func (s *Site) Note(format string, args ...any) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for line := range strings.Lines(fmt.Sprintf(format, args...)) {
+		s.mu.script.WriteString("# " + strings.TrimSuffix(line, "\n") + "\n")
+	}
+}
+
+// record adds a command to the script, after the pause that has passed since the last one.
+func (s *Site) record(command string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if pause := time.Since(s.mu.last); pause > time.Second {
+		fmt.Fprintf(&s.mu.script, "sleep %.0f\n", pause.Seconds())
+	}
+	s.mu.last = time.Now()
+	s.mu.script.WriteString(command + "\n")
+}
+
+// Must runs commands outside the machines, with the functions of site.sh. They must all succeed.
+func (s *Site) Must(commands string) {
+	s.t.Helper()
+	s.record(commands)
+	job := s.start("set -e\n" + commands)
+	require.NoError(s.t, job.Wait(), "%s\n%s", commands, job.Output())
+}
+
+// start starts commands without recording them.
+func (s *Site) start(commands string) *Job {
+	cmd := exec.Command("timeout", fmt.Sprint(commandTimeout.Seconds()),
+		"bash", "-c", `. "$0"; eval "$1"`, s.library, commands)
+	job := &Job{cmd: cmd, done: make(chan struct{})}
+	cmd.Stdout, cmd.Stderr = &job.stdout, &job.stderr
+	if job.err = cmd.Start(); job.err != nil {
+		close(job.done)
+		return job
+	}
+	go func() {
+		defer close(job.done)
+		job.err = cmd.Wait()
+	}()
+	return job
+}
+
+// Job is a command that runs, or has ended.
+type Job struct {
+	cmd            *exec.Cmd
+	stdout, stderr lockedBuffer
+	done           chan struct{}
+	err            error // valid after done is closed
+}
+
+// Wait waits for the end of the command. It returns an error unless the exit status is 0.
+func (j *Job) Wait() error {
+	<-j.done
+	return j.err
+}
+
+// HasEnded reports whether Wait would return at once.
+func (j *Job) HasEnded() bool {
+	select {
+	case <-j.done:
+		return true
+	default:
+		return false
+	}
+}
+
+// Stdout returns the standard output so far.
+func (j *Job) Stdout() string { return j.stdout.String() }
+
+// Output returns the standard output so far, followed by the standard error.
+func (j *Job) Output() string { return j.stdout.String() + j.stderr.String() }
+
+type lockedBuffer struct {
+	mu   sync.Mutex
+	text bytes.Buffer
+}
+
+func (b *lockedBuffer) Write(p []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.Write(p)
+}
+
+func (b *lockedBuffer) String() string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.String()
+}
