@@ -28,6 +28,11 @@ TIME    ?= 10m
 SEED    ?= 1
 MEMBERS ?= 3
 
+# The seeds of `make test-operator`, and how many run side by side. "covering" stands for seeds in which each pair of a choice and a step occurs,
+# and "fresh" for as many random ones.
+OPERATOR_SEEDS ?= covering,fresh
+OPERATOR_SITES ?= 6
+
 # How many leases the clients of `make leases` hold.
 LEASES  ?= 100000
 
@@ -66,7 +71,7 @@ PGO     ?= cmd/dolmen/cpu.pgo
 # The processor that `make static` builds for, as Go names it.
 GOARCH  ?= $(shell $(GO) env GOARCH)
 
-.PHONY: build static static-rocksdb release packages run cluster test race test-long asan cover etcdctl vet lint fuzz bench benchmarks floods bench-console bench-store profiles pgo growth small-machines performance performance-page compat compat-cluster integration clients console kubernetes interchange crash copies migrate metamorphic robustness formation leases locks replace36 s3 versitygw backup bigdata sim surface e2e docs chart clean
+.PHONY: build static static-rocksdb release packages run cluster test race test-long asan cover etcdctl vet lint fuzz bench benchmarks floods bench-console bench-store profiles pgo growth small-machines performance performance-page compat compat-cluster integration clients console kubernetes interchange crash copies migrate metamorphic robustness formation test-operator leases locks replace36 s3 versitygw backup bigdata sim surface e2e docs chart clean
 
 build: ## bin/dolmen, and bin/etcd, bin/etcdctl and bin/etcdutl as links to it
 	$(GO) build -buildvcs=auto -tags "$(TAGS)" -o $(OUT)/dolmen ./cmd/dolmen
@@ -299,6 +304,9 @@ robustness: ## TIME of random faults, from SEED, on a cluster of MEMBERS process
 formation: ## machines that find their cluster by --join: 20,000 simulated formations, and processes under load in network namespaces, which need root; 3 minutes
 	$(GO) test -count=1 ./internal/server/start -run '^TestFormation$$' -args -formation-seeds 20000
 	cd tests && $(GO) test -count=1 -v -timeout 15m -tags outages ./robustness -run '^TestFormation$$' -args -seed $(SEED)
+
+test-operator: ## an operator installs, damages and repairs clusters by what status, logs and pages say, from OPERATOR_SEEDS; needs root; ARGS=-help lists its flags
+	cd tests && $(GO) test -count=1 -v -timeout 60m -parallel $(OPERATOR_SITES) -tags outages ./operator -args -seeds $(OPERATOR_SEEDS) $(ARGS)
 
 leases: ## LEASES leases of 10 s on ten clients, renewed through a follower for TIME, while the leader changes once a minute
 	cd tests && $(GO) test -count=1 -v -timeout 0 ./leases -run '^TestManyLeases$$' -args -leases $(LEASES) -clients 10 -time $(TIME) -interval 1m

@@ -41,11 +41,14 @@ type report struct {
 }
 
 func (r report) String() string {
-	text := fmt.Sprintf("exit status other than 0: %v\n", r.failed)
+	text := "(exit status 0)\n"
+	if r.failed {
+		text = "(it has failed)\n"
+	}
 	for _, p := range r.problems {
 		text += fmt.Sprintf("%s: %s. %s: %s\n", p.Problem, p.Sentence, p.Advice, p.Command)
 	}
-	if len(r.problems) == 0 {
+	if len(r.problems) == 0 && r.failed {
 		text += r.output
 	}
 	return text
@@ -53,7 +56,7 @@ func (r report) String() string {
 
 // about returns the problems that name a member.
 func (r report) about(m *machine) []problem {
-	return slices.DeleteFunc(slices.Clone(r.problems), func(p problem) bool { return p.Member != m.Name })
+	return slices.DeleteFunc(slices.Clone(r.problems), func(p problem) bool { return p.Member != m.memberName() })
 }
 
 // find returns the problem with a key, or nil.
@@ -77,14 +80,23 @@ func (o *operator) contact() *machine {
 	return o.members[max(0, slices.IndexFunc(o.members, func(m *machine) bool { return m.trouble == nil }))]
 }
 
-// statusCommand returns the call of `dolmen status` that asks a member.
-func (o *operator) statusCommand(m *machine) string {
-	return "dolmen status --json --endpoints=" + o.url(m.Address, 2379)
+// statusCommand returns the call of `dolmen status`. One endpoint must be enough, unless all members
+// are in trouble.
+func (o *operator) statusCommand() string {
+	asked := []*machine{o.contact()}
+	if o.contact().trouble != nil {
+		asked = o.members
+	}
+	var endpoints []string
+	for _, m := range asked {
+		endpoints = append(endpoints, o.url(m.Address, 2379))
+	}
+	return "dolmen status --json --endpoints=" + strings.Join(endpoints, ",")
 }
 
 // status runs `dolmen status` on the contact's machine.
 func (o *operator) status() report {
-	return parseReport(o.contact().Peek(o.statusCommand(o.contact())))
+	return parseReport(o.contact().Peek(o.statusCommand()))
 }
 
 func parseReport(job *site.Job) report {
@@ -224,7 +236,7 @@ func (o *operator) compareVoters() error {
 	}
 	var want, got []string
 	for _, m := range o.members {
-		want = append(want, m.Name+"="+o.url(m.Address, 2380))
+		want = append(want, m.memberName()+"="+o.url(m.Address, 2380))
 	}
 	for _, m := range list {
 		text := m.Name + "=" + strings.Join(m.PeerURLs, ",")
@@ -250,7 +262,7 @@ func (o *operator) checkStatus() {
 		r := o.status()
 		anonymous := r
 		if o.users {
-			anonymous = parseReport(o.contact().Peek("env -u ETCDCTL_USER " + o.statusCommand(o.contact())))
+			anonymous = parseReport(o.contact().Peek("env -u ETCDCTL_USER " + o.statusCommand()))
 		}
 
 		suspects := slices.DeleteFunc(slices.Collect(maps.Keys(before)), func(m *machine) bool {
@@ -266,7 +278,7 @@ func (o *operator) checkStatus() {
 		return nil
 	})
 	if err != nil {
-		o.violate(trueStatus, "%v", err)
+		o.complain(trueStatus, "%v", err)
 	}
 }
 
@@ -295,7 +307,7 @@ func (o *operator) checkStatusOnlyReads() {
 		return nil
 	})
 	if err != nil {
-		o.violate(trueStatus, "%v", err)
+		o.complain(trueStatus, "%v", err)
 	}
 }
 
@@ -332,7 +344,7 @@ func (o *operator) checkGuards() {
 				return nil
 			})
 			if err != nil {
-				o.violate(equalGuards, "%v", err)
+				o.complain(equalGuards, "%v", err)
 			}
 		}
 	}

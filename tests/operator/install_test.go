@@ -3,6 +3,7 @@
 package operator
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"regexp"
@@ -43,6 +44,9 @@ type machine struct {
 	// seen is the length of the journal when the operator last started the member.
 	seen int
 }
+
+// memberName returns the name of the machine's member. A successor has that of the lost member.
+func (m *machine) memberName() string { return cmp.Or(readSettings(m)["NAME"], m.Name) }
 
 // newLines returns what the member has logged since the operator last started it.
 func (m *machine) newLines() string { return m.Journal()[m.seen:] }
@@ -288,6 +292,9 @@ func (o *operator) install() {
 		o.dropSingleClusters()
 	}
 	o.awaitServing(o.members...)
+	if o.ranAlone && founders == 1 {
+		o.updatePeerURL(o.members[0])
+	}
 
 	if o.formation == byFlags { // as cluster.md says
 		for _, m := range o.members {
@@ -327,6 +334,15 @@ func (o *operator) dropSingleClusters() {
 		}
 	}
 	o.checkOneCluster()
+}
+
+// updatePeerURL gives the only member an address that others can reach, as cluster.md says.
+func (o *operator) updatePeerURL(m *machine) {
+	list, err := o.listMembers()
+	require.NoError(o.t, err)
+	if url := o.url(m.Address, 2380); !slices.Contains(list[0].PeerURLs, url) {
+		o.must(m, fmt.Sprintf("(unset ETCDCTL_USER; dolmen ctl member update %x --peer-urls=%s)", list[0].ID, url))
+	}
 }
 
 // awaitStartOrRefusal reports whether a member that was just started serves clients. It returns

@@ -93,7 +93,7 @@ func (o *operator) checkSnapshot(m *machine) {
 	var saved struct{ Revision int64 }
 	output := o.must(m, "dolmen snapshot status --write-out=json "+file)
 	if err := json.Unmarshal([]byte(output), &saved); err != nil || saved.Revision < due {
-		o.violate(nothingLost, "revision %d was acknowledged before %s saved this snapshot without a warning: %s",
+		o.complain(nothingLost, "revision %d was acknowledged before %s saved this snapshot without a warning: %s",
 			due, m.Name, output)
 	}
 }

@@ -195,10 +195,20 @@ const (
 	equalGuards = "check 5, equal guards"
 )
 
-// violate ends the test because a check has failed.
+// complain reports a failed check that leaves the cluster intact. The test fails, but goes on to find
+// more.
+func (o *operator) complain(check, format string, args ...any) {
+	o.t.Helper()
+	text := fmt.Sprintf("FAILED %s: %s", check, fmt.Sprintf(format, args...))
+	o.site.Note("%s", text)
+	o.t.Error(text)
+}
+
+// violate reports a failed check, and ends the test.
 func (o *operator) violate(check, format string, args ...any) {
 	o.t.Helper()
-	o.t.Fatalf("FAILED %s: %s", check, fmt.Sprintf(format, args...))
+	o.complain(check, format, args...)
+	o.t.FailNow()
 }
 
 const (

@@ -164,7 +164,7 @@ func (o *operator) continueAlone(survivors []*machine, archived backupPoint) {
 		if p := r.find("quorum-lost"); p != nil {
 			o.requireAdvice("status", p.Advice, `--force-new-cluster.*lose the last writes`)
 			name := lastMatch(`stop member (\w+)`, p.Advice)
-			if i := slices.IndexFunc(survivors, func(m *machine) bool { return m.Name == name }); i >= 0 {
+			if i := slices.IndexFunc(survivors, func(m *machine) bool { return m.memberName() == name }); i >= 0 {
 				chosen = survivors[i]
 				o.site.Note("status says: %s. %s", p.Sentence, p.Advice)
 				return nil

@@ -47,7 +47,7 @@ func (o *operator) repair() {
 // cure removes the trouble of a member, once status has advised that.
 func (o *operator) cure(m *machine) {
 	advice := regexp.MustCompile(m.trouble.advice)
-	o.await(goodAdvice, func() error {
+	err := poll(2*statusPatience, func() error {
 		if m.trouble.harmless && o.checkServing([]*machine{m}) == nil {
 			return nil
 		}
@@ -64,6 +64,9 @@ func (o *operator) cure(m *machine) {
 		}
 		return fmt.Errorf("status should advise %q for %s, but says: %v", advice, m.Name, r)
 	})
+	if err != nil {
+		o.complain(goodAdvice, "%v", err)
+	}
 
 	m.seen = len(m.Journal())
 	o.must(m, m.trouble.cure)
@@ -194,7 +197,7 @@ func (o *operator) namesTheMembers(s settings) bool {
 	}
 	listed := strings.Split(s["INITIAL_CLUSTER"], ",")
 	return len(listed) == len(o.members) && !slices.ContainsFunc(o.members, func(m *machine) bool {
-		return !slices.Contains(listed, m.Name+"="+o.url(m.Address, 2380))
+		return !slices.Contains(listed, m.memberName()+"="+o.url(m.Address, 2380))
 	})
 }
 

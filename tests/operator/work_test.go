@@ -29,7 +29,7 @@ func (o *operator) shrink() {
 	order := o.random.Perm(len(o.members))
 	first, second := o.members[order[0]], o.members[order[1]]
 	place := []*machine{first, o.members[order[2]]}[o.random.IntN(2)]
-	o.must(place, "dolmen cluster remove "+first.Name+" "+second.Name)
+	o.must(place, "dolmen cluster remove "+first.memberName()+" "+second.memberName())
 
 	for _, m := range []*machine{first, second} {
 		o.await(goodAdvice, func() error {

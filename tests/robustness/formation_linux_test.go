@@ -15,7 +15,6 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
@@ -23,26 +22,22 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/site"
 )
 
-// ownNetwork is an environment variable of a test process that has a network namespace of its own.
-const ownNetwork = "DOLMEN_TEST_OWN_NETWORK"
-
-// TestFormation runs machines that find their cluster by --join, each in its own network namespace. It needs the rights of root, ip, nsenter and unshare.
+// TestFormation runs machines that find their cluster by --join, on a site.
 func TestFormation(t *testing.T) {
-	if os.Getenv(ownNetwork) == "" {
+	if !site.IsInside() {
 		program, err := harness.DolmenPath()
 		require.NoError(t, err)
 		_, part, _ := strings.Cut(flag.Lookup("test.run").Value.String(), "/")
-		again := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestFormation$/"+part, "-test.v", fmt.Sprint("-seed=", *seed))
-		again.Env = append(os.Environ(), ownNetwork+"=1", "DOLMEN_BINARY="+program)
+		again := site.Reenter(t, "-test.run=^TestFormation$/"+part, "-test.v", fmt.Sprint("-seed=", *seed))
+		again.Env = append(again.Env, "DOLMEN_BINARY="+program)
 		again.Stdout, again.Stderr = os.Stdout, os.Stderr
-		again.SysProcAttr = harness.ChildAttributes()
-		again.SysProcAttr.Cloneflags = syscall.CLONE_NEWNET
 		require.NoError(t, again.Run())
 		return
 	}
-	s := newSite(t)
+	s := newFormationSite(t)
 	t.Run("disturbed", s.testDisturbed)
 	t.Run("under load", s.testUnderLoad)
 	t.Run("surplus machines", s.testSurplus)
@@ -52,7 +47,7 @@ func TestFormation(t *testing.T) {
 var foundingLine = regexp.MustCompile(`founding a cluster.*"initial-cluster-token": ?"(\w+)"`)
 
 // requireFounded checks how many different clusters the machines have founded in this test.
-func (s *site) requireFounded(t *testing.T, want int) {
+func (s *formationSite) requireFounded(t *testing.T, want int) {
 	t.Helper()
 	tokens := map[string]bool{}
 	for _, m := range s.machines {
@@ -64,7 +59,7 @@ func (s *site) requireFounded(t *testing.T, want int) {
 }
 
 // testDisturbed founds clusters again and again. Machines start in any order, and a fault strikes at some state of the formation.
-func (s *site) testDisturbed(t *testing.T) {
+func (s *formationSite) testDisturbed(t *testing.T) {
 	rng := rand.New(rand.NewPCG(*seed, 0))
 	for round := range 15 {
 		t.Run(fmt.Sprint(round), func(t *testing.T) {
@@ -115,7 +110,7 @@ func (s *site) testDisturbed(t *testing.T) {
 }
 
 // replaceVolume gives one of the machines an empty disk. If the machine was a member, replaceVolume also removes that member, as an operator does.
-func (s *site) replaceVolume(t *testing.T, machines []*machine, lost *machine) {
+func (s *formationSite) replaceVolume(t *testing.T, machines []*machine, lost *machine) {
 	t.Helper()
 	skip := len(lost.log())
 	lost.loseVolume(t)
@@ -218,7 +213,7 @@ func (l *formationLoad) check(t *testing.T, machines []*machine) (end int64) {
 }
 
 // testUnderLoad restarts, loses and replaces machines of a cluster with clients.
-func (s *site) testUnderLoad(t *testing.T) {
+func (s *formationSite) testUnderLoad(t *testing.T) {
 	s.renew(t)
 	three, args := s.machines[:3], append([]string{"--expect=3"}, flags...)
 	join := addresses(three)
@@ -266,7 +261,7 @@ func (s *site) testUnderLoad(t *testing.T) {
 }
 
 // testSurplus starts more machines than found the cluster. All become members.
-func (s *site) testSurplus(t *testing.T) {
+func (s *formationSite) testSurplus(t *testing.T) {
 	s.renew(t)
 	five := s.machines[:5]
 	s.start(t, addresses(five), []string{"--expect=3"}, five...)
@@ -276,7 +271,7 @@ func (s *site) testSurplus(t *testing.T) {
 
 // testAllLost: machines that have all lost their volumes found no cluster if there is a backup. Each prints the command that restores it. Without a backup,
 // they found a new cluster.
-func (s *site) testAllLost(t *testing.T) {
+func (s *formationSite) testAllLost(t *testing.T) {
 	s.renew(t)
 	three := s.machines[:3]
 	join, archive := addresses(three), t.TempDir()
@@ -335,7 +330,7 @@ func (s *site) testAllLost(t *testing.T) {
 }
 
 // restore runs a command that restores a backup, as a machine has printed it. It returns the output, which is also in the error.
-func (s *site) restore(ctx context.Context, command string) (string, error) {
+func (s *formationSite) restore(ctx context.Context, command string) (string, error) {
 	out, err := exec.CommandContext(ctx, s.program, strings.Fields(command)[1:]...).CombinedOutput()
 	if err != nil {
 		err = fmt.Errorf("%s: %w: %s", command, err, out)

@@ -7,11 +7,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -19,14 +17,14 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"golang.org/x/sys/unix"
 
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/site"
 )
 
-// site is a network with machines. Each has a network namespace, and a connection to the bridge in the namespace of the test.
-type site struct {
+// formationSite has the machines of a site. The test starts their members itself, with flags.
+type formationSite struct {
 	program  string
 	machines []*machine
 }
@@ -46,52 +44,20 @@ func runIP(t *testing.T, args string) {
 	require.NoError(t, err, "ip %s: %s", args, out)
 }
 
-func newSite(t *testing.T) *site {
+func newFormationSite(t *testing.T) *formationSite {
 	program, err := harness.DolmenPath()
 	require.NoError(t, err)
-	found, err := net.Interfaces()
-	require.NoError(t, err)
-	require.Len(t, found, 1, "this is not a network namespace of its own")
-	runIP(t, "link set lo up")
-	runIP(t, "link add bridge type bridge")
-	runIP(t, "addr add 192.0.2.254/24 dev bridge")
-	runIP(t, "link set bridge up")
-	s := &site{program: program}
-	for i := range 6 {
-		m := &machine{name: fmt.Sprintf("m%d", i+1), address: fmt.Sprintf("192.0.2.%d", i+1)}
-		namespace := newNamespace(t)
-		t.Cleanup(func() { _ = namespace.Close() }) // nothing was written
-		m.namespace = fmt.Sprintf("/proc/%d/fd/%d", os.Getpid(), namespace.Fd())
-		runIP(t, "link add "+m.name+" type veth peer name eth0 netns "+m.namespace)
-		runIP(t, "link set "+m.name+" master bridge up")
-		out, err := exec.CommandContext(t.Context(), "nsenter", "--net="+m.namespace, "sh", "-c",
-			"ip link set lo up && ip link set eth0 up && ip addr add "+m.address+"/24 dev eth0").CombinedOutput()
-		require.NoError(t, err, "%s", out)
-		s.machines = append(s.machines, m)
+
+	s, network := &formationSite{program: program}, site.New(t)
+	for range 6 {
+		m := network.NewMachine()
+		s.machines = append(s.machines, &machine{name: m.Name, address: m.Address, namespace: m.Namespace()})
 	}
 	return s
 }
 
-// newNamespace returns a new network namespace. It exists until the file is closed and no process uses it.
-func newNamespace(t *testing.T) *os.File {
-	t.Helper()
-	var file *os.File
-	var err error
-	made := make(chan struct{})
-	go func() {
-		defer close(made)
-		runtime.LockOSThread() // for ever, so that the thread ends with the goroutine
-		if err = unix.Unshare(unix.CLONE_NEWNET); err == nil {
-			file, err = os.Open("/proc/thread-self/ns/net")
-		}
-	}()
-	<-made
-	require.NoError(t, err)
-	return file
-}
-
 // renew gives all machines empty disks for a test, and ends their processes after it.
-func (s *site) renew(t *testing.T) {
+func (s *formationSite) renew(t *testing.T) {
 	for _, m := range s.machines {
 		m.dir = filepath.Join(t.TempDir(), m.name)
 		require.NoError(t, os.Mkdir(m.dir, 0o700))
@@ -106,7 +72,7 @@ func (s *site) renew(t *testing.T) {
 }
 
 // start starts machines with the same command, as docs/cluster.md says.
-func (s *site) start(t *testing.T, join string, args []string, machines ...*machine) {
+func (s *formationSite) start(t *testing.T, join string, args []string, machines ...*machine) {
 	t.Helper()
 	for _, m := range machines {
 		log, err := os.OpenFile(filepath.Join(m.dir, "log"), os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600)
