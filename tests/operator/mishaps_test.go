@@ -98,24 +98,36 @@ func (o *operator) checkSnapshot(m *machine) {
 	}
 }
 
-// firewall closes the peer port of a member, either only for incoming connections or in both
-// directions. Meanwhile the member misses so many writes that it needs a snapshot.
+// The rules of a firewall for the peer port, as arguments of `ip rule`.
+const (
+	incomingRule = "sport 2380 blackhole"
+	outgoingRule = "dport 2380 blackhole"
+)
+
+// firewall cuts a member off from the others, until it has missed so many writes that it needs a
+// snapshot. Sometimes only its own peer port stays closed, and sometimes it restarts.
 func (o *operator) firewall() {
 	o.needThree()
 	o.strike(func(m *machine) {
-		rules := []string{"sport 2380 blackhole"}
-		if o.chance(2) {
-			rules = append(rules, "dport 2380 blackhole")
-		}
-		o.must(m, "systemctl stop dolmen")
-		o.must(m, "ip rule add "+strings.Join(rules, "\nip rule add "))
-		m.trouble = &trouble{
-			advice: `firewall`, cure: "ip rule delete " + strings.Join(rules, "\nip rule delete "), harmless: true,
-		}
-
+		o.cutOff(m)
+		m.trouble = &trouble{advice: `firewall`, cure: openFirewall, harmless: true}
 		o.writeMany(o.contact(), logEntries)
-		o.start(m)
+
+		if o.chance(2) {
+			o.must(m, "ip rule delete "+outgoingRule)
+			m.trouble.cure = "ip rule delete " + incomingRule
+		}
+		if o.chance(3) {
+			o.start(m)
+		}
 	})
+}
+
+// openFirewall takes cutOff back.
+const openFirewall = "ip rule delete " + incomingRule + "\nip rule delete " + outgoingRule
+
+func (o *operator) cutOff(m *machine) {
+	o.must(m, "ip rule add "+incomingRule+"\nip rule add "+outgoingRule)
 }
 
 // startStaleCopy starts a member on a copy of its directory that lacks acknowledged writes.
@@ -230,8 +242,8 @@ func (o *operator) fillQuota() {
 	o.must(o.contact(), found.Command)
 }
 
-// loseMajority destroys the data of most members. The survivors may have been down before, so that
-// they lack writes.
+// loseMajority destroys the data of most members. The survivors have often been stopped or cut off
+// before, so that they lack writes.
 func (o *operator) loseMajority() {
 	o.needThree()
 	var victims []*machine
@@ -241,13 +253,17 @@ func (o *operator) loseMajority() {
 	}
 	survivors := without(o.members, victims...)
 
-	behind := o.chance(2)
-	if behind {
-		for _, m := range survivors {
+	comeBack := []string{"", "systemctl start dolmen", openFirewall}[o.random.IntN(3)]
+	for _, m := range survivors {
+		switch comeBack {
+		case "":
+		case openFirewall:
+			o.cutOff(m)
+		default:
 			o.must(m, "systemctl stop dolmen")
 		}
-		o.writeMany(victims[0], 20)
 	}
+	o.writeMany(victims[0], 20)
 	var archived backupPoint
 	if o.backup != noBackup {
 		archived = o.saveBackup(victims[0])
@@ -259,8 +275,10 @@ func (o *operator) loseMajority() {
 	for _, m := range victims {
 		o.must(m, "rm -rf "+dataDir)
 	}
-	if behind {
-		o.start(survivors...)
+	if comeBack != "" {
+		for _, m := range survivors {
+			o.must(m, comeBack)
+		}
 	}
 	if o.chance(2) {
 		o.start(victims...) // the machines are back, with empty disks
@@ -286,7 +304,9 @@ func (o *operator) loseAll() {
 	case o.chance(3):
 		for _, m := range slices.Clone(o.members) {
 			o.retire(m)
-			o.members = append(o.members, o.newMachine())
+			successor := o.newMachine()
+			successor.trouble = &trouble{}
+			o.members = append(o.members, successor)
 		}
 	case o.backup != noBackup || o.formation == byFlags:
 		o.start(o.members...)

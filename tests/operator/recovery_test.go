@@ -158,8 +158,8 @@ func (o *operator) correctFoundingSettings() {
 // archive had before the loss, and has revision 0 if there is no archive.
 func (o *operator) continueAlone(survivors []*machine, archived backupPoint) {
 	// Step 1: status names the member with the most data.
-	var chosen *machine
-	o.await(goodAdvice, func() error {
+	chosen := survivors[0]
+	err := poll(2*statusPatience, func() error {
 		r := o.status()
 		if p := r.find("quorum-lost"); p != nil {
 			o.requireAdvice("status", p.Advice, `--force-new-cluster.*lose the last writes`)
@@ -172,6 +172,9 @@ func (o *operator) continueAlone(survivors []*machine, archived backupPoint) {
 		}
 		return fmt.Errorf("status should name a member that can continue alone, but says: %v", r)
 	})
+	if err != nil {
+		o.complain(goodAdvice, "%v", err)
+	}
 
 	// The advice excuses only writes that neither a survivor nor the archive has.
 	kept := archived.revision
@@ -195,8 +198,9 @@ func (o *operator) continueAlone(survivors []*machine, archived backupPoint) {
 	serves := o.awaitStartOrRefusal(chosen)
 	if serves {
 		o.ledger.excuseLoss(kept)
-		if regexp.MustCompile(`(?i)revisions[^"]* again`).MatchString(chosen.newLines()) {
-			o.ledger.excuseRepeats(kept)
+		o.ledger.excuseRepeats(kept)
+		if !regexp.MustCompile(`(?i)revisions[^"]* again`).MatchString(chosen.newLines()) {
+			o.complain(nothingLost, "%s does not say that it may hand out revisions again", chosen.Name)
 		}
 	}
 	o.ledger.writing.Unlock()
