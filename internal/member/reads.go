@@ -79,6 +79,18 @@ func (t *Tracker) AwaitIndex(ctx context.Context, index uint64) error {
 	return t.awaitIndex(ctx, index)
 }
 
+// AwaitAcknowledged returns when the entry at an index is applied on this member, or when it is
+// certain that no member has acknowledged such an entry yet. It has the errors of AwaitIndex.
+func (t *Tracker) AwaitAcknowledged(ctx context.Context, index uint64) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, t.cfg.RequestTimeout, request.ErrTimeout)
+	defer cancel()
+
+	if index > t.cfg.Consensus.Status().Commit && t.ReadIndex(ctx) == nil {
+		return nil
+	}
+	return t.awaitIndex(ctx, index)
+}
+
 // awaitIndex returns when the entry at an index is applied. Errors: request.ErrTimeout, consensus.ErrDiskFull, consensus.ErrStopped or
 // the context's.
 func (t *Tracker) awaitIndex(ctx context.Context, index uint64) error {

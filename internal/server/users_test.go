@@ -130,7 +130,8 @@ func TestAwait(t *testing.T) {
 		v := m.state.AcquireView()
 		next := v.Applied.Index + 1
 		v.Release()
-		require.ErrorIs(t, m.AwaitIndex(t.Context(), next+1000), request.ErrTimeout, "a forged token names an index that never comes")
+		require.ErrorIs(t, m.AwaitIndex(t.Context(), next+1000), request.ErrTimeout, "the index never comes")
+		require.NoError(t, m.AwaitAcknowledged(t.Context(), next+1000), "a token from before a restore is refused at once")
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
 		require.ErrorIs(t, m.AwaitIndex(ctx, next+1000), context.Canceled)

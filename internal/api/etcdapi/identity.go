@@ -44,7 +44,8 @@ func tokenOf(c rpc.CallMetadata) (string, bool) {
 }
 
 // awaitToken waits until this member knows the token of a request. If another member has issued the token, this member knows it only after it has
-// applied the log entry of the login. If it does not apply the entry before the request times out, the token is invalid.
+// applied the log entry of the login. A token from before a restore can name an entry that the log does not have. It must be refused at once, because
+// a client logs in again only after a refusal, and not after a timeout.
 //
 // awaitToken must be called before the caller takes a view, for two reasons. The view must be new enough to have the user. And a request with a
 // forged token, which may wait until it times out, must not hold a view meanwhile.
@@ -59,7 +60,7 @@ func (s *Services) awaitToken(ctx context.Context) {
 		return
 	}
 	if _, err := s.credentials.Tokens.Identify(text, users.Revision(), time.Now()); err != nil {
-		_ = s.member.AwaitIndex(ctx, index) // after an error, the token is refused later
+		_ = s.member.AwaitAcknowledged(ctx, index) // an unknown token is refused later
 	}
 }
 

@@ -48,7 +48,7 @@ type Member interface {
 	TryPropose(request.Proposal) error
 	WriteStages(index uint64, begun time.Time) request.Stages
 	AwaitCompaction(ctx context.Context, revision int64) error
-	AwaitIndex(ctx context.Context, index uint64) error
+	AwaitAcknowledged(ctx context.Context, index uint64) error
 	Users() *auth.View
 	Status() request.MemberStatus
 }

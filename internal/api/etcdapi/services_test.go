@@ -58,7 +58,7 @@ type member struct {
 	compacted []int64
 	proposals error
 	awaited   []uint64
-	// catchUp runs at the beginning of AwaitIndex.
+	// catchUp runs at the beginning of AwaitAcknowledged.
 	catchUp func()
 	// beforeLogin runs before a login is applied.
 	beforeLogin func()
@@ -176,7 +176,7 @@ func (m *member) AwaitCompaction(_ context.Context, revision int64) error {
 	return nil
 }
 
-func (m *member) AwaitIndex(_ context.Context, index uint64) error {
+func (m *member) AwaitAcknowledged(_ context.Context, index uint64) error {
 	if m.catchUp != nil {
 		m.catchUp()
 	}
