@@ -47,10 +47,11 @@ func (s *Source) AddFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&s.credentials, flagPrefix+"credentials", "files",
 		"files: from AWS_ variables and files; instance: from the metadata service of the machine")
 	flags.StringVar(&o.CAFile, flagPrefix+"ca-file", "", "CA that signed the server's certificate")
+	// Commands that only list objects need no key. They accept one, so that all commands take the same flags for a target.
+	flags.StringVar(&o.IdentityFile, "identity", "", "file with the age key for an encrypted archive")
 }
 
-// AddPointFlags defines the flags that choose a state, and the flag with the key to decrypt it. Commands that only list objects do not need them,
-// because the names of objects are not encrypted. at is the default of --at.
+// AddPointFlags defines the flags that choose a state. at is the default of --at.
 func (s *Source) AddPointFlags(flags *pflag.FlagSet, at string) {
 	flags.StringVar(&s.at, "at", at, "the state to restore: "+when.Examples)
 	s.AddLineFlags(flags)
@@ -61,7 +62,6 @@ func (s *Source) AddLineFlags(flags *pflag.FlagSet) {
 	s.addClusterFlag(flags)
 	flags.StringVar(&s.line, "line", "", "the line of history, if the time or revision is in several")
 	flags.BoolVar(&s.allowMissing, "allow-missing", false, "if objects of the archive are missing: take the last state before them")
-	flags.StringVar(&s.options.IdentityFile, "identity", "", "file with the age key for an encrypted archive")
 }
 
 func (s *Source) addClusterFlag(flags *pflag.FlagSet) {
