@@ -158,10 +158,13 @@ func (f *frontend) goServe(group *sync.WaitGroup, m *Member, l *listener, serve 
 // protocols for log lines.
 func (f *frontend) serveWhenReady(m *Member, l *listener, traffic string, ep rpc.Endpoint) {
 	f.goServe(&f.serving, m, l, func() error {
+		if ep.Handler != nil {
+			ep.Listener = f.answerStatusUntilReady(m, l)
+		}
 		select {
 		case <-m.ready:
 		case <-m.stopping:
-			return l.Close()
+			return ep.Listener.Close()
 		}
 		fields := []zap.Field{zap.String("traffic", traffic), zap.String("address", l.Addr().String())}
 		f.lg.Info("ready to serve client requests", fields...)

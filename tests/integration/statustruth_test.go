@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"log"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
@@ -90,6 +91,32 @@ func TestStatusTriesReads(t *testing.T) {
 
 	muted.Store(nil)
 	o.awaitProblems(o.flags)
+}
+
+// TestStatusSeesRestartedSurvivor: a member that restarts without a majority serves no clients, but
+// status needs its answer. Clients that connect meanwhile are served later.
+func TestStatusSeesRestartedSurvivor(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{})
+	for _, m := range c.Members {
+		m.Kill()
+	}
+	c.StartNoWait(0)
+
+	o := newOperator(t, "--endpoints="+c.Endpoints()[0])
+	found := o.awaitProblems(o.flags, ": quorum-lost", "m1: member-down", "m2: member-down")
+	require.Contains(t, found[0].Advice, "stop member m0")
+
+	early, err := net.Dial("tcp", c.Endpoints()[0])
+	require.NoError(t, err)
+	defer early.Close()
+	_, err = io.WriteString(early, "GET /health HTTP/1.0\r\n\r\n")
+	require.NoError(t, err)
+
+	c.StartNoWait(1)
+	response, err := io.ReadAll(early)
+	require.NoError(t, err)
+	require.Contains(t, string(response), `"health":"true"`)
 }
 
 // findFollower returns the number and the ID of a member that does not lead.

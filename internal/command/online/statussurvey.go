@@ -1,7 +1,9 @@
 package online
 
 import (
+	"cmp"
 	"context"
+	"crypto/tls"
 	"crypto/x509"
 	"encoding/base64"
 	"errors"
@@ -53,7 +55,8 @@ type survey struct {
 // survey asks all endpoints at once, and the other members as soon as an answer has listed them.
 // Each member has the whole timeout, so that a slow endpoint does not make the others look dead.
 func (c *statusCall) survey(ctx context.Context) *telemetry.Cluster {
-	s := &survey{statusCall: c, anonymous: &memberClient{client: c.client.client}}
+	s := &survey{statusCall: c, anonymous: &memberClient{client: markForStatus(c.client.client)}}
+	defer s.anonymous.client.CloseIdleConnections()
 	s.mu.asked = map[string]bool{}
 	s.logIn = sync.OnceValue(s.fetchToken)
 	s.start(ctx, c.client.urls)
@@ -67,6 +70,29 @@ func (c *statusCall) survey(ctx context.Context) *telemetry.Cluster {
 		c.loginErr = fmt.Errorf("log in as %s: %w", c.access.user, rpctypes.ErrGRPCAuthFailed)
 	}
 	return telemetry.NewCluster(s.mu.answers, time.Now())
+}
+
+// markForStatus returns a copy of a client whose connections have telemetry.StatusMark. It returns
+// the client of a member's console unchanged, which has no network connections.
+func markForStatus(client *http.Client) *http.Client {
+	original, ok := client.Transport.(*http.Transport)
+	if !ok {
+		return client
+	}
+	transport := original.Clone()
+	transport.TLSClientConfig = cmp.Or(transport.TLSClientConfig, &tls.Config{})
+	transport.TLSClientConfig.NextProtos = []string{"http/1.1", telemetry.StatusMark}
+	return &http.Client{Transport: statusTransport{transport}, Timeout: client.Timeout}
+}
+
+// statusTransport sends telemetry.StatusMark as the user agent.
+type statusTransport struct{ *http.Transport }
+
+// RoundTrip implements http.RoundTripper.
+func (t statusTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	r = r.Clone(r.Context())
+	r.Header.Set("User-Agent", telemetry.StatusMark)
+	return t.Transport.RoundTrip(r)
 }
 
 // start begins to ask the members at those URLs that were not asked yet.

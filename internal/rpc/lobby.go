@@ -1,0 +1,175 @@
+package rpc
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"errors"
+	"net"
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+const (
+	// lobbySize is the number of connections that can wait. A new one displaces the oldest, whose
+	// client has probably given up.
+	lobbySize = 1024
+	// markBytes is how far a lobby looks for its mark. It is enough for the header of an HTTP request,
+	// and for the first message of TLS.
+	markBytes = 2048
+)
+
+// DeadlineListener is a listener whose Accept can be interrupted.
+type DeadlineListener interface {
+	net.Listener
+	SetDeadline(time.Time) error
+}
+
+// Lobby accepts connections, and lets them wait without reading from them. After Run has returned, it
+// is a listener that yields them, and then those of the underlying listener.
+type Lobby struct {
+	DeadlineListener
+	mark   []byte
+	marked *branchListener
+	plain  bool
+	secure *tls.Config
+
+	peeking sync.WaitGroup
+	mu      struct {
+		sync.Mutex
+		waiting []net.Conn // oldest first
+	}
+}
+
+// NewLobby returns a lobby that does not let connections wait if their first bytes contain mark. Such
+// connections may be without TLS if plain is true, and with TLS if secure is not nil.
+func NewLobby(ln DeadlineListener, mark string, plain bool, secure *tls.Config) *Lobby {
+	return &Lobby{
+		DeadlineListener: ln, mark: []byte(mark), marked: newBranchListener(ln.Addr()), plain: plain, secure: secure,
+	}
+}
+
+// Marked returns the listener that yields the connections with the mark. The caller must serve it
+// while Run runs, or close it.
+func (l *Lobby) Marked() net.Listener { return l.marked }
+
+// Run accepts connections until ctx ends. If the listener fails, for example for lack of file
+// descriptors, further connections wait in the operating system.
+func (l *Lobby) Run(ctx context.Context) {
+	interrupted := make(chan struct{})
+	context.AfterFunc(ctx, func() {
+		_ = l.SetDeadline(time.Now()) // it fails only if the listener is closed
+		close(interrupted)
+	})
+	for {
+		conn, err := l.DeadlineListener.Accept()
+		if err != nil {
+			break
+		}
+		l.admit(conn)
+	}
+	<-interrupted
+	_ = l.SetDeadline(time.Time{})
+
+	l.setReadDeadlines(time.Now())
+	l.peeking.Wait()
+	l.setReadDeadlines(time.Time{})
+}
+
+func (l *Lobby) setReadDeadlines(at time.Time) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, conn := range l.mu.waiting {
+		_ = conn.SetReadDeadline(at) // the server notices a broken connection later
+	}
+}
+
+// admit lets a connection wait, and passes it on to marked if its first bytes ask for that.
+func (l *Lobby) admit(conn net.Conn) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if len(l.mu.waiting) == lobbySize {
+		_ = l.mu.waiting[0].Close()
+		l.mu.waiting = l.mu.waiting[1:]
+	}
+	l.mu.waiting = append(l.mu.waiting, conn)
+
+	l.peeking.Go(func() {
+		first := peek(conn)
+		if !bytes.Contains(first, l.mark) {
+			return
+		}
+		hasTLS := first[0] == handshakeRecord
+		if hasTLS && l.secure == nil || !hasTLS && !l.plain || !l.remove(conn) {
+			return
+		}
+		if hasTLS {
+			conn = tls.Server(conn, l.secure)
+		}
+		if !l.marked.deliver(conn) {
+			_ = conn.Close() // nothing was written
+		}
+	})
+}
+
+// remove takes a connection out of the lobby. It returns false if another one has displaced it.
+func (l *Lobby) remove(conn net.Conn) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	i := slices.Index(l.mu.waiting, conn)
+	if i >= 0 {
+		l.mu.waiting = slices.Delete(l.mu.waiting, i, i+1)
+	}
+	return i >= 0
+}
+
+// Accept implements net.Listener.
+func (l *Lobby) Accept() (net.Conn, error) {
+	if conn := l.takeOldest(); conn != nil {
+		return conn, nil
+	}
+	return l.DeadlineListener.Accept()
+}
+
+// Close implements net.Listener. It also closes the connections that still wait.
+func (l *Lobby) Close() error {
+	for conn := l.takeOldest(); conn != nil; conn = l.takeOldest() {
+		_ = conn.Close() // nothing was written
+	}
+	return l.DeadlineListener.Close()
+}
+
+func (l *Lobby) takeOldest() net.Conn {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if len(l.mu.waiting) == 0 {
+		return nil
+	}
+	conn := l.mu.waiting[0]
+	l.mu.waiting = slices.Delete(l.mu.waiting, 0, 1)
+	return conn
+}
+
+// peek waits for the first bytes of a connection, and returns them without consuming them. It returns
+// nothing after an error.
+func peek(conn net.Conn) (first []byte) {
+	socket, ok := conn.(syscall.Conn)
+	if !ok {
+		return nil
+	}
+	raw, err := socket.SyscallConn()
+	if err != nil {
+		return nil
+	}
+	_ = raw.Read(func(fd uintptr) (done bool) {
+		buffer := make([]byte, markBytes)
+		n, _, err := unix.Recvfrom(int(fd), buffer, unix.MSG_PEEK)
+		first = buffer[:max(n, 0)]
+		return !errors.Is(err, unix.EAGAIN)
+	})
+	return first
+}

@@ -1,0 +1,84 @@
+package server
+
+import (
+	"context"
+	"io"
+	"log"
+	"net"
+	"net/http"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// As in etcd, a member serves clients only after it has reached a majority. Until then their
+// connections wait. But an operator needs `dolmen status` most when the majority is lost, and the
+// survivors may have been restarted by then. So the connections wait in a lobby, which picks out
+// those of `dolmen status`.
+
+// earlyTimeout limits a request of `dolmen status` to a member that is not ready.
+const earlyTimeout = 5 * time.Second
+
+// answerStatusUntilReady answers `dolmen status` on a client listener, and returns when the member is
+// ready or stops. The returned listener first yields the other connections that have arrived.
+func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
+	ln, ok := l.Listener.(rpc.DeadlineListener)
+	if !ok {
+		return l
+	}
+	waiting := rpc.NewLobby(ln, telemetry.StatusMark, l.Plain, f.ClientTLSConfig(l, false, protocolHTTP1))
+
+	server := &http.Server{
+		Handler:     m.earlyHandler(f.handlers.Client),
+		ReadTimeout: earlyTimeout, WriteTimeout: earlyTimeout,
+		ErrorLog: log.New(io.Discard, "", 0), // the command reports its own errors
+	}
+	server.SetKeepAlivesEnabled(false)
+
+	ctx, cancel := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	running.Go(func() { waiting.Run(ctx) })
+	running.Go(func() { _ = server.Serve(waiting.Marked()) }) // it ends with http.ErrServerClosed
+	select {
+	case <-m.ready:
+	case <-m.stopping:
+	}
+
+	// Requests in flight get a moment to finish.
+	cancel()
+	grace, endGrace := context.WithTimeout(context.Background(), time.Second)
+	defer endGrace()
+	if server.Shutdown(grace) != nil {
+		_ = server.Close()
+	}
+	running.Wait()
+	return waiting
+}
+
+// earlyHandler serves the pages of next that `dolmen status` reads. It does so only if the member has
+// applied its log, because users and roles decide what the pages show. A member without data has none
+// of these yet.
+func (m *Member) earlyHandler(next http.Handler) http.Handler {
+	pages := []string{"/metrics", peers.DolmenVersionPath, telemetry.StatusPath}
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		_, hasApplied := m.knownMembers()
+		if m.firstRun == nil && hasApplied && slices.Contains(pages, r.URL.Path) {
+			next.ServeHTTP(w, r)
+			return
+		}
+
+		// The command takes a member that does not answer in time for one that waits.
+		select {
+		case <-r.Context().Done():
+		case <-m.ready:
+			next.ServeHTTP(w, r)
+			return
+		case <-time.After(earlyTimeout):
+		}
+		panic(http.ErrAbortHandler)
+	})
+}
