@@ -324,12 +324,15 @@ func (o *operator) runAlone() {
 	}
 }
 
+// movePattern finds the command that moves a data directory away in a log.
+const movePattern = "`(mv [^`]*)`"
+
 // dropSingleClusters follows the logs of members that refuse the directories of runAlone.
 func (o *operator) dropSingleClusters() {
 	for _, m := range o.members {
 		if !o.awaitStartOrRefusal(m) {
-			o.requireAdvice(m.Name+"'s log", m.journalEnd(), `(?i)move \S.* away`)
-			o.moveDataAway(m)
+			o.requireAdvice(m.Name+"'s log", m.newLines(), movePattern)
+			o.must(m, lastMatch(movePattern, m.newLines()))
 			o.start(m)
 		}
 	}

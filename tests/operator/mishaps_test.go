@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"maps"
 	"regexp"
 	"slices"
 	"strings"
@@ -110,7 +109,7 @@ func (o *operator) firewall() {
 	o.needThree()
 	o.strike(func(m *machine) {
 		o.cutOff(m)
-		m.trouble = &trouble{advice: `firewall`, cure: openFirewall, harmless: true}
+		m.trouble = &trouble{advice: `firewall|reach its peer URL`, cure: openFirewall, harmless: true}
 		o.writeMany(o.contact(), logEntries)
 
 		if o.chance(2) {
@@ -187,11 +186,11 @@ func (o *operator) changeSettings() {
 		m.Run("dolmen backup now") // the member may refuse it
 	}
 
-	var flags []string
-	for name := range maps.Keys(change) {
-		flags = append(flags, strings.ToLower(strings.ReplaceAll(name, "_", "-")))
+	var advice []string
+	for name := range change {
+		advice = append(advice, regexp.QuoteMeta("DOLMEN_"+name+"="+before[name]))
 	}
-	m.trouble = &trouble{advice: strings.Join(flags, "|"), cure: before.writeCommand() + "\nsystemctl restart dolmen"}
+	m.trouble = &trouble{advice: strings.Join(advice, "|"), cure: before.writeCommand() + "\nsystemctl restart dolmen"}
 	o.repair()
 }
 

@@ -165,7 +165,7 @@ func play(t *testing.T, seed uint64, p plan) {
 // runStep runs a step, and checks that it leaves a healthy cluster.
 func (o *operator) runStep(name step, action func()) {
 	began := time.Now()
-	o.site.Note("---- %s", name)
+	o.site.Note("---- %s, at %s", name, began.UTC().Format(time.TimeOnly))
 	defer func() { o.t.Logf("%s: %.0f s, %d members", name, time.Since(began).Seconds(), len(o.members)) }()
 
 	action()

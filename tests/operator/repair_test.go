@@ -113,7 +113,7 @@ func (o *operator) replace(lost *machine) {
 
 	// A wiped member with --join takes its place by itself, so the command may end before it prints how
 	// to start one.
-	job := o.contact().Start(command)
+	job := o.contact().Start(withPassword(command))
 	defer o.site.NoteResult(job)
 	o.await(goodAdvice, func() error {
 		if !job.HasEnded() && lastMatch(startPattern, job.Stdout()) == "" {
@@ -301,11 +301,19 @@ func (o *operator) followJoinAdvice(machines []*machine) {
 	}
 }
 
+// withPassword answers the question of a command that names a user without a password.
+func withPassword(command string) string {
+	if strings.Contains(command, "--user=root") {
+		return command + " <<<" + rootPassword
+	}
+	return command
+}
+
 // mustPatiently is must for changes of the membership. cluster.md says to repeat them until the
 // members have been connected for long enough.
 func (o *operator) mustPatiently(m *machine, command string) (output string) {
 	o.await(goodAdvice, func() error {
-		job := m.Run(command)
+		job := m.Run(withPassword(command))
 		output = job.Output()
 		if job.Wait() == nil {
 			return nil

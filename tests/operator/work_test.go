@@ -102,6 +102,9 @@ func (o *operator) upgrade() {
 // undo deletes keys by mistake, and brings them back with the command of restore.md.
 func (o *operator) undo() {
 	m := o.pickMember()
+	if o.backup != noBackup {
+		o.saveBackup(m) // a new archive has no state yet
+	}
 	color := o.newName("color")
 	o.must(m, "dolmen ctl put /app/color "+color+"\ndolmen ctl put /app/size large")
 	want := o.readApp(m)
