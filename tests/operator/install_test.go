@@ -51,17 +51,6 @@ func (m *machine) memberName() string { return cmp.Or(readSettings(m)["NAME"], m
 // newLines returns what the member has logged since the operator last started it.
 func (m *machine) newLines() string { return m.Journal()[m.seen:] }
 
-// journalEnd returns the last lines of the journal.
-func (m *machine) journalEnd() string {
-	const lines, width = 25, 900
-	all := strings.Split(strings.TrimSpace(m.Journal()), "\n")
-	all = all[max(0, len(all)-lines):]
-	for i, line := range all {
-		all[i] = line[:min(len(line), width)]
-	}
-	return strings.Join(all, "\n")
-}
-
 func (m *machine) isRunning() bool { return m.Peek("systemctl is-active dolmen").Wait() == nil }
 
 // must types commands on a machine, and returns their output. They must all succeed.

@@ -17,6 +17,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/tests/harness"
 	"github.com/dolmen-io/dolmen/tests/site"
 )
@@ -173,17 +174,20 @@ func (o *operator) runStep(name step, action func()) {
 	o.tidyUp()
 }
 
-// reportFailure prints the script and the ends of the members' logs if the test has failed.
+// reportFailure prints the script and keeps the members' logs if the test has failed.
 func (o *operator) reportFailure() {
 	if !o.t.Failed() {
 		return
 	}
-	for _, m := range o.machines {
-		if m.inUse {
-			o.t.Logf("%s has the settings\n%s\nand its log ends with\n%s", m.Name, m.Settings(), m.journalEnd())
-		}
-	}
 	o.t.Logf("the steps as a shell script:\n%s", o.site.Script())
+
+	dir, err := os.MkdirTemp("", "dolmen-operator-")
+	require.NoError(o.t, err)
+	servertest.WriteFile(o.t, dir, "steps.sh", []byte(o.site.Script()))
+	for _, m := range o.machines {
+		servertest.WriteFile(o.t, dir, m.Name+".log", []byte(m.Journal()))
+	}
+	o.t.Logf("the script and the members' logs are in %s", dir)
 }
 
 // The checks of the package's comment, as failures name them.
