@@ -156,7 +156,9 @@ type watchMessage struct {
 	events      []watch.Event // the events in this message, which may be only some of those in response
 	fragment    bool          // another message with further events of response follows
 	size        int
-	batch       *request.ResponseBatch // collects messages that the hub sends itself; nil if the goroutine of the stream sends
+	// splits says that the client may have gRPC's default limit for messages, see sendRevisions.
+	splits bool
+	batch  *request.ResponseBatch // collects messages that the hub sends itself; nil if the goroutine of the stream sends
 }
 
 // setHeader encodes the header for the current response, unless the last one is the same.
@@ -188,7 +190,8 @@ const liveViewPause = 50 * time.Millisecond
 func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, stream *watch.Stream) (err error) {
 	// r and m are reused for all responses of the stream, because SendMsg has encoded a message when it returns.
 	r, resizeReservation := &watch.Response{}, stream.ResizeReservation
-	m := &watchMessage{response: r}
+	isClientV3 := len(metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataClientAPIVersionKey)) > 0
+	m := &watchMessage{response: r, splits: !isClientV3}
 	if s, ok := call.(*grpc.GenericServerStream[pb.WatchRequest, pb.WatchResponse]); ok {
 		call = s.ServerStream // the stream of the transport, which TrySender needs
 	}
@@ -224,7 +227,7 @@ const fragmentFlagSize = 2
 // goroutine, while the goroutine of the stream waits for a response. If trySend returns false, sendResponses sends the response. try is the result of
 // rpc.TrySender.
 func (s watchServer) trySend(try func(rpc.Marshaler) bool, m *watchMessage, next watch.Response) (sent bool) {
-	if next.Fragment && len(next.Events) > 1 {
+	if next.Fragment && len(next.Events) > 1 || m.mustSplit(&next) {
 		return false // it may need several messages
 	}
 	*m.response = next
@@ -249,6 +252,9 @@ func (s watchServer) trySend(try func(rpc.Marshaler) bool, m *watchMessage, next
 func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resizeReservation func(bytes int)) error {
 	r := m.response
 	events := r.Events
+	if m.mustSplit(r) {
+		return s.sendRevisions(call, m, resizeReservation)
+	}
 	if !r.Fragment || len(events) < 2 {
 		resizeReservation(0)
 		return s.sendEvents(call, m, events, false)
@@ -278,6 +284,50 @@ func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resiz
 		}
 		events = events[n:]
 	}
+}
+
+// maxSplitEventBytes is the size of the events in one message of sendRevisions. gRPC clients refuse
+// messages above 4 MiB by default. The rest is for the other fields, which take less than 100 bytes.
+const maxSplitEventBytes = 4<<20 - 256
+
+// mustSplit reports whether a response has to be sent with sendRevisions.
+func (m *watchMessage) mustSplit(r *watch.Response) bool {
+	return m.splits && !r.Fragment && len(r.Events) > 1 && eventsSize(r.Events, r.PrevKV) > maxSplitEventBytes
+}
+
+// sendRevisions sends the response in m as several complete responses, which a gRPC client with
+// default limits accepts. It never divides a revision, even one that is too large, because clients
+// rely on getting all its events together. clientv3 has no such limit, and gets one message as from
+// etcd. The arguments are those of sendResponse.
+func (s watchServer) sendRevisions(call grpc.ServerStream, m *watchMessage, resizeReservation func(bytes int)) error {
+	events, prevKV := m.response.Events, m.response.PrevKV
+	unsent := eventsSize(events, prevKV)
+	for len(events) > 0 {
+		n := countWholeRevisions(events, prevKV)
+		unsent -= eventsSize(events[:n], prevKV)
+		resizeReservation(unsent)
+		if err := s.sendEvents(call, m, events[:n], false); err != nil {
+			return err
+		}
+		events = events[n:]
+	}
+	return nil
+}
+
+// countWholeRevisions returns the number of events in the first revisions that together fit into
+// maxSplitEventBytes. The first revision always counts.
+func countWholeRevisions(events []watch.Event, prevKV bool) (n int) {
+	size := 0
+	for i := range events {
+		size += eventsSize(events[i:i+1], prevKV)
+		if size > maxSplitEventBytes && n > 0 {
+			break
+		}
+		if i+1 == len(events) || events[i+1].Main != events[i].Main {
+			n = i + 1
+		}
+	}
+	return n
 }
 
 // sendEvents sends a message with the given events, which are all or some of those in m.response. fragment says that another message follows with
