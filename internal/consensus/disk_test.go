@@ -23,6 +23,7 @@ type steppedCluster struct {
 	steppers map[uint64]*Stepper
 	lines    map[uint64]*observer.ObservedLogs
 	hangs    map[uint64]bool
+	stuck    map[uint64]bool // the applier takes no batch
 	cut      map[uint64]bool
 	deaf     bool // no member receives the request to take over leadership
 	sent     []*raftpb.Message
@@ -33,7 +34,7 @@ func (h *steppedCluster) Send(msgs []*raftpb.Message) { h.sent = append(h.sent, 
 
 func newSteppedCluster(t *testing.T, members int, change func(*Config)) *steppedCluster {
 	h := &steppedCluster{t: t, nodes: map[uint64]*Node{}, steppers: map[uint64]*Stepper{}, lines: map[uint64]*observer.ObservedLogs{},
-		hangs: map[uint64]bool{}, cut: map[uint64]bool{}}
+		hangs: map[uint64]bool{}, stuck: map[uint64]bool{}, cut: map[uint64]bool{}}
 	var peers []Peer
 	for id := range uint64(members) {
 		peers = append(peers, Peer{ID: id + 1})
@@ -74,7 +75,7 @@ func (h *steppedCluster) pump() {
 				require.NoError(h.t, hand.WriteLog())
 				busy = true
 			}
-			busy = h.apply(h.nodes[id]) || busy
+			busy = !h.stuck[id] && h.apply(h.nodes[id]) || busy
 		}
 		busy = busy || len(h.sent) > 0
 	}

@@ -59,7 +59,7 @@ type command struct {
 	member  uint64
 	members []uint64                       // handOver: one of them is to lead
 	failed  bool                           // reportSnapshot: the snapshot was not delivered
-	index   uint64                         // retainEntries: entries above this index are kept
+	index   uint64                         // retainEntries: entries above it are kept; reportCaughtUp: applied here
 	done    func(map[uint64]uint64, error) // queryMatches: receives the answer
 }
 
@@ -69,6 +69,7 @@ const (
 	transferLeader commandKind = iota
 	handOver
 	reportUnreachable
+	reportCaughtUp
 	reportSnapshot
 	queryMatches
 	retainEntries
@@ -321,7 +322,7 @@ func (c command) run(core *core) {
 			status = raft.SnapshotFailure
 		}
 		rn.ReportSnapshot(c.member, status)
-	case queryMatches: // the loop answers it
+	case queryMatches, reportCaughtUp: // the loop handles them
 	}
 }
 

@@ -38,7 +38,8 @@ type loop struct {
 	arrivals       arrivals
 
 	disk              stallDetector
-	nextStallTransfer uint64 // the first tick at which leadership may be transferred again because of the disk
+	applier           applierStall
+	nextStallTransfer uint64 // the first tick at which leadership may be transferred again because of a stall
 
 	matchQueries []func(map[uint64]uint64, error) // waiting requests for progress; they arrive as commands, which are bounded
 }
@@ -53,6 +54,7 @@ func newLoop(n *Node, c *core, firstRound uint64, hs *raftpb.HardState) *loop {
 	}
 	return &loop{node: n, core: c, requestTimeout: timeout, reads: readRounds{nextID: firstRound, retry: ticks(readRetryInterval), deadline: timeout},
 		succession: newSuccession(c.id, n.cfg.ElectionTicks, n.cfg.HeartbeatTicks),
+		applier:    applierStall{bound: applierStallElections * uint64(n.cfg.ElectionTicks)},
 		disk:       stallDetector{bound: uint64(stallTicks), recorded: termVoteOf(hs)}}
 }
 
@@ -155,7 +157,8 @@ func (l *loop) tick() {
 	l.now++
 	l.node.writer.tick()
 	l.checkDiskStall()
-	l.core.tick()
+	l.checkApplierStall()
+	l.tickRaft()
 	l.forgetSilentLeader()
 	l.transferIfStalled()
 	if l.core.hasLeader() {
@@ -209,6 +212,7 @@ func (l *loop) processArrivals(in *arrivals) error {
 			return err
 		}
 	}
+	l.updateApplierStall()
 	if cp := in.released; cp.index > 0 { // the engine is durable up to this index, so raft's storage can drop older entries
 		l.core.storage.markFlushed(cp.index)
 		l.core.storage.compact(l.core.compactableIndex(cp.index), cp.keep)
@@ -218,6 +222,9 @@ func (l *loop) processArrivals(in *arrivals) error {
 		c.run(l.core)
 		if c.kind == reportUnreachable {
 			l.succession.loseContact(c.member)
+		}
+		if c.kind == reportCaughtUp {
+			l.applier.addSuccessor(c.member, c.index)
 		}
 	}
 	for _, done := range l.matchQueries {
@@ -261,6 +268,11 @@ func (l *loop) executeEffects(eff effects) {
 			l.reads.restartRounds() // the previous leader will not answer
 		}
 	}
+	if n.cfg.OnLeaderAppend != nil && l.core.soft.RaftState == raft.StateLeader {
+		for _, m := range eff.write {
+			n.cfg.OnLeaderAppend(m.GetEntries(), l.core.applied.applied)
+		}
+	}
 	if len(eff.send) > 0 && n.cfg.Transport != nil {
 		n.cfg.Transport.Send(eff.send)
 	}
@@ -300,7 +312,7 @@ func (l *loop) publishStatus() {
 	c := l.core
 	s := Status{ID: c.id, Lead: c.soft.Lead, Term: c.term, Commit: c.commit, Applied: c.applied.applied,
 		RaftState: c.soft.RaftState, Voters: c.conf.GetVoters(), SoleMember: c.canReadLocally(), DiskStalled: c.disk.stalled,
-		LeaderSilent: l.succession.isSilent(l.now)}
+		LeaderSilent: l.succession.isSilent(l.now), ApplierStalled: l.applier.isStalled()}
 	for _, id := range c.conf.GetLearners() {
 		s.IsLearner = s.IsLearner || id == c.id
 	}

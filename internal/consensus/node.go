@@ -84,6 +84,11 @@ type Config struct {
 	// checkpoints, else nothing would ever ask for the next one. 0 is defaultMaxUnflushedBytes.
 	MaxUnflushedBytes uint64
 
+	// OnLeaderAppend, if not nil, gets the entries that this member appends to its log as the leader,
+	// before they can be committed, and the applied index. The loop calls it after it has published
+	// the Status of the entries' term. It must not block or change the entries.
+	OnLeaderAppend func(entries []*raftpb.Entry, applied uint64)
+
 	// Now, if not nil, is the clock of Status.LeaderSince and of EntryTimes.
 	Now func() time.Time
 

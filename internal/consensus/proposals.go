@@ -235,6 +235,9 @@ func (l *loop) dropProposals(ps []waitingProposal, err error) {
 func (l *loop) stepMessages(msgs []*raftpb.Message) {
 	for _, m := range msgs {
 		l.succession.hear(l.now, m.GetFrom())
+		if m.GetType() == raftpb.MsgTimeoutNow && l.applier.isStalled() {
+			continue // this member would be of no use as the leader
+		}
 		if m.GetType() == raftpb.MsgProp {
 			// A follower that knows the leader passes it on.
 			if st := l.core.rn.BasicStatus(); st.RaftState == raft.StateLeader || st.Lead == raft.None {

@@ -29,6 +29,10 @@ type Status struct {
 	// DiskStalled says that the raft log's disk does not come back from a write.
 	DiskStalled bool
 
+	// ApplierStalled says that the applier has had entries for two election timeouts and has
+	// completed none.
+	ApplierStalled bool
+
 	// LeaderSilent says that the leader, another member, has sent nothing for a while. Proposals wait for its next message or for the
 	// next leader.
 	LeaderSilent bool
@@ -39,6 +43,7 @@ type Status struct {
 func (s *Status) equal(t *Status) bool {
 	return s.Lead == t.Lead && s.Term == t.Term && s.Commit == t.Commit && s.Applied == t.Applied &&
 		s.RaftState == t.RaftState && s.IsLearner == t.IsLearner && s.SoleMember == t.SoleMember && s.DiskStalled == t.DiskStalled && s.LeaderSilent == t.LeaderSilent &&
+		s.ApplierStalled == t.ApplierStalled &&
 		len(s.Voters) == len(t.Voters) && (len(s.Voters) == 0 || &s.Voters[0] == &t.Voters[0])
 }
 

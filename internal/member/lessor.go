@@ -33,6 +33,8 @@ var ErrRunsEtcd = errors.New("is a member of etcd")
 type LessorConfig struct {
 	Config
 	Requests *Tracker
+	// Unapplied must get the entries of consensus.Config.OnLeaderAppend.
+	Unapplied *UnappliedLeases
 	// CheckInterval is how often expired leases are looked for.
 	CheckInterval time.Duration
 	// Stopping is closed when the member begins to stop.
@@ -45,8 +47,9 @@ type LessorConfig struct {
 type Lessor struct {
 	LessorConfig
 	// Expiry holds the expiry times.
-	Expiry  *lease.Expiry
-	primary atomic.Bool // whether Expiry keeps times
+	Expiry *lease.Expiry
+	// primaryTerm is the term for which Expiry keeps times, 0 while it keeps none.
+	primaryTerm atomic.Uint64
 	// allDolmen says that all members run Dolmen, as far as this member learned while it led.
 	allDolmen atomic.Bool
 	forwards  forwards
@@ -60,7 +63,7 @@ func NewLessor(c LessorConfig) *Lessor {
 }
 
 // IsPrimary reports whether this member keeps the expiry times of leases.
-func (l *Lessor) IsPrimary() bool { return l.primary.Load() }
+func (l *Lessor) IsPrimary() bool { return l.primaryTerm.Load() != 0 }
 
 // AllDolmen reports whether all members run Dolmen, as far as this member learned while it led.
 func (l *Lessor) AllDolmen() bool { return l.allDolmen.Load() }
@@ -80,7 +83,7 @@ func (l *Lessor) Run(ctx context.Context) error {
 			// This also applies if this member leads again in a later term: it does not know the renewals that another
 			// leader has granted in between.
 			term = 0
-			l.primary.Store(false)
+			l.primaryTerm.Store(0)
 			l.Expiry.Demote()
 		}
 		if term == 0 && leading != 0 && l.Requests.ReadIndex(ctx) == nil && l.Requests.LeadingTerm() == leading {
@@ -88,7 +91,7 @@ func (l *Lessor) Run(ctx context.Context) error {
 			// every checkpoint. If ReadIndex fails, the next iteration tries again.
 			term = leading
 			l.Expiry.Promote(time.Now(), l.ElectionTimeout)
-			l.primary.Store(true)
+			l.primaryTerm.Store(term)
 		}
 		select {
 		case <-ctx.Done():
@@ -98,7 +101,7 @@ func (l *Lessor) Run(ctx context.Context) error {
 			if term == 0 || l.isStopping() {
 				break
 			}
-			if guard.Check(now, l.Consensus.Status().Commit, l.State.AppliedIndex()) {
+			if guard.Check(now) {
 				l.Consensus.ReadIndex(func(_ uint64, err error) { confirmed <- err })
 			}
 			if l.allDolmen.Load() { // members of etcd treat checkpoints differently, see UpdateAllDolmen
@@ -116,44 +119,51 @@ func (l *Lessor) Run(ctx context.Context) error {
 // it with the next leader, or after this member has restarted.
 func (l *Lessor) isStopping() bool { return IsClosed(l.Stopping) }
 
-// RevocationGuard decides when a leader may revoke expired leases. It protects leases that have expired because the leader has refused to renew them. The
-// leader refuses renewals in two cases:
-//   - The other voters do not confirm that it still leads. So a lease is revoked only after a confirmation that was requested after its expiry.
-//   - It applies committed entries too late. A renewal that another member passes on waits until the leader has applied all entries committed before. If
-//     this takes longer than ApplyTimeout, the leader can refuse the renewal, see Tracker.AwaitCommitted.
+// RevocationGuard decides when a leader may revoke expired leases. A leader renews no lease unless
+// the other voters confirm that it still leads, and leases must not end for that reason. So a lease
+// is revoked only after a confirmation that was requested after its expiry. After a failed or slow
+// confirmation, revocations are postponed until clients have had time to retry.
 //
-// After both cases, no lease is revoked before clients have had time to retry.
+// A lag of the applier postpones nothing, because renewals do not wait for the applier.
 type RevocationGuard struct {
-	target    uint64    // the commit index at the time since
-	since     time.Time // both are set anew when the entries up to target are applied
 	requested time.Time // when the pending confirmation was requested; zero if there is none
 	// took is how long the last confirmation took. On an overloaded cluster, all of them take long.
-	took  time.Duration
-	until time.Time // until then, no lease may be revoked
+	took time.Duration
+	// Revocations are postponed without a break between these times.
+	since, until time.Time
 }
 
-// Check must be called at each check of the leases. commit and applied are the commit index and the applied index at the time now. If Check returns
-// true, the caller must request a read index, which confirms that this member still leads, and call Confirm with the result.
-func (g *RevocationGuard) Check(now time.Time, commit, applied uint64) (request bool) {
-	if applied >= g.target {
-		g.target, g.since = commit, now // measure next how long the entries up to the present commit index take
-	} else if now.Sub(g.since) >= ApplyTimeout {
-		g.until = now.Add(renewalRetry)
-	}
+// Check must be called at each check of the leases. If it returns true, the caller must request a
+// read index, which confirms that this member still leads, and call Confirm with the result.
+func (g *RevocationGuard) Check(now time.Time) (request bool) {
 	if request = g.requested.IsZero(); request {
 		g.requested = now
 	}
 	return request
 }
 
-// Confirm takes the result of the requested confirmation. If ok is true, the caller may revoke the leases that had expired by the returned time.
+// Confirm takes the result of the requested confirmation. If ok is true, the caller may revoke the
+// leases that had expired by the returned time.
 func (g *RevocationGuard) Confirm(now time.Time, electionTimeout time.Duration, err error) (expired time.Time, ok bool) {
 	expired, g.requested = g.requested, time.Time{}
-	usual := max(slowConfirmation, electionTimeout/4, 2*g.took) // a long election timeout is for networks with long round trips
+
+	// A long election timeout is for networks with long round trips.
+	usual := max(slowConfirmation, electionTimeout/4, 2*g.took)
 	if g.took = now.Sub(expired); err != nil || g.took > usual {
+		if expired.After(g.until) {
+			g.since = now
+		}
 		g.until = now.Add(renewalRetry)
 	}
-	return expired, !now.Before(g.until)
+	if !now.Before(g.until) {
+		return expired, true
+	}
+
+	// Slow confirmations may recur for as long as a cluster is overloaded, but abandoned leases must
+	// still end. The bound covers the longest time for which a member leads without a quorum, which
+	// is two election timeouts, and a retry.
+	expired = expired.Add(-(2*electionTimeout + renewalRetry))
+	return expired, err == nil && !expired.Before(g.since)
 }
 
 // revokeExpired proposes to revoke the leases that had expired at a time. It does not wait for the outcome: if a proposal is
@@ -189,7 +199,7 @@ func checkpointRequest(due []lease.Checkpoint) *pb.LeaseCheckpointRequest {
 // may renew leases meanwhile, which clears their checkpoints.
 func (l *Lessor) CheckpointAll() {
 	term := l.Requests.LeadingTerm()
-	if !l.primary.Load() || term == 0 {
+	if !l.IsPrimary() || term == 0 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 2*l.ElectionTimeout)

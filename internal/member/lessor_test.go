@@ -11,7 +11,11 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
 
+	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -77,36 +81,70 @@ func TestForwardsEndWithTheirLeader(t *testing.T) {
 	})
 }
 
-// TestRevocationGuard: while renewals are refused, and until clients have had time to retry, no lease may be revoked.
+// TestRevocationGuard: while renewals are refused, and until clients have had time to retry, no
+// lease may be revoked. But no lease waits longer than a bound.
 func TestRevocationGuard(t *testing.T) {
 	const electionTimeout = time.Second
+	const never = time.Duration(-1)
 	now := time.Unix(1, 0)
 	var g RevocationGuard
-	// check checks the leases after d. The confirmation takes a while and ends with err.
-	check := func(d time.Duration, commit, applied uint64, took time.Duration, err error) bool {
+
+	// check checks the leases after d. The confirmation takes a while and ends with err. The result
+	// says how long before the check a lease must have expired to be revoked.
+	check := func(d, took time.Duration, err error) time.Duration {
 		now = now.Add(d)
 		begun := now
-		require.True(t, g.Check(now, commit, applied))
+		require.True(t, g.Check(now))
 		now = now.Add(took)
-		require.False(t, g.Check(now, commit, applied), "a confirmation is pending")
+		require.False(t, g.Check(now), "a confirmation is pending")
 		expired, ok := g.Confirm(now, electionTimeout, err)
-		require.Equal(t, begun, expired)
-		return ok
+		if !ok {
+			return never
+		}
+		return begun.Sub(expired)
 	}
-	require.True(t, check(0, 10, 10, 0, nil))
-	require.True(t, check(ApplyTimeout/2, 20, 10, 0, nil))
-	require.True(t, check(ApplyTimeout/2, 30, 20, 0, nil), "it is behind, but not for long")
-	require.True(t, check(ApplyTimeout/2, 40, 29, 0, nil))
-	require.False(t, check(ApplyTimeout/2, 50, 29, 0, nil), "what was committed a second ago is not applied")
-	require.False(t, check(ApplyTimeout, 50, 50, 0, nil), "clients try again")
-	require.True(t, check(renewalRetry, 50, 50, 0, nil))
+	require.Zero(t, check(0, 0, nil))
+	require.Zero(t, check(time.Second, electionTimeout/4, nil))
+	require.Equal(t, never, check(time.Second, electionTimeout, nil), "there was no quorum for a while")
+	require.Equal(t, never, check(renewalRetry/2, 0, nil), "clients try again")
+	require.Zero(t, check(renewalRetry/2, 0, nil))
+	require.Equal(t, never, check(time.Second, 0, errors.New("no answer")))
 
-	require.True(t, check(time.Second, 50, 50, electionTimeout/4, nil))
-	require.False(t, check(time.Second, 50, 50, electionTimeout, nil), "there was no quorum for a while")
-	require.False(t, check(renewalRetry/2, 50, 50, 0, nil), "clients try again")
-	require.True(t, check(renewalRetry/2, 50, 50, 0, nil))
-	require.False(t, check(time.Second, 50, 50, 0, errors.New("no answer")))
+	require.Equal(t, never, check(renewalRetry, electionTimeout, nil))
+	require.Zero(t, check(renewalRetry, electionTimeout, nil), "leases end also in a cluster that is always slow")
 
-	require.False(t, check(renewalRetry, 50, 50, electionTimeout, nil))
-	require.True(t, check(renewalRetry, 50, 50, electionTimeout, nil), "leases end also in a cluster that is always slow")
+	for range 5 {
+		check(time.Second/2, 0, nil)
+		check(time.Second/2, electionTimeout, nil)
+	}
+	require.Equal(t, 4*time.Second, check(time.Second/2, 0, nil), "every second confirmation is slow")
+	require.Equal(t, never, check(time.Second/2, 0, errors.New("no answer")))
+}
+
+// TestUnappliedLeases: only an entry that contradicts the result of a renewal withholds it.
+func TestUnappliedLeases(t *testing.T) {
+	const later = lease.RenewLater
+	var u UnappliedLeases
+	record := func(term, index uint64, r *pb.InternalRaftRequest) {
+		r.Header = &pb.RequestHeader{ID: index}
+		data, err := proto.Marshal(r)
+		require.NoError(t, err)
+		u.Record([]*raftpb.Entry{{Term: &term, Index: &index, Data: data}}, 0)
+	}
+	record(1, 11, &pb.InternalRaftRequest{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 1}})
+	record(1, 12, &pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: -2, TTL: 5}})
+	record(1, 13, &pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte("k"), Lease: 3}})
+
+	check := func(applied uint64, ttls, want []int64, awaited uint64) {
+		t.Helper()
+		require.Equal(t, awaited, u.Since(applied).Withhold([]int64{1, -2, 3}, ttls))
+		require.Equal(t, want, ttls)
+	}
+	check(10, []int64{5, 0, 5}, []int64{later, later, 5}, 12)
+	check(10, []int64{0, 5, 0}, []int64{0, 5, 0}, 0)
+	check(11, []int64{5, 0, 5}, []int64{5, later, 5}, 12)
+	check(12, []int64{5, 0, 5}, []int64{5, 0, 5}, 0)
+
+	record(3, 12, &pb.InternalRaftRequest{}) // another leader has replaced the entries
+	check(10, []int64{5, 0, 5}, []int64{5, 0, 5}, 0)
 }

@@ -34,24 +34,30 @@ func (t *Tracker) Read(ctx context.Context, linearizable bool) (*state.View, err
 func (t *Tracker) ReadIndex(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, t.cfg.RequestTimeout, request.ErrTimeout)
 	defer cancel()
+	index, err := t.requestReadIndex(ctx)
+	if err != nil {
+		return err
+	}
+	return t.awaitIndex(ctx, index)
+}
+
+// requestReadIndex returns the commit index of the leader, after a quorum has confirmed that it
+// still leads. It does not wait for the applier. Consensus ends a round that takes too long.
+func (t *Tracker) requestReadIndex(ctx context.Context) (uint64, error) {
 	type position struct {
 		index uint64
 		err   error
 	}
 	got := make(chan position, 1)
 	t.cfg.Consensus.ReadIndex(func(index uint64, err error) { got <- position{index, err} })
-	var p position
 	select {
-	case p = <-got:
+	case p := <-got:
+		return p.index, readIndexError(p.err)
 	case <-ctx.Done():
-		return readContextError(ctx)
+		return 0, readContextError(ctx)
 	case <-t.halted:
-		return consensus.ErrStopped
+		return 0, consensus.ErrStopped
 	}
-	if p.err != nil {
-		return readIndexError(p.err)
-	}
-	return t.awaitIndex(ctx, p.index)
 }
 
 // readIndexError converts an error of consensus.Node.ReadIndex to one of Read.

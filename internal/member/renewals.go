@@ -26,28 +26,57 @@ func (l *Lessor) Renew(ctx context.Context, ids []int64) (ttls []int64, err erro
 	return ttls, err
 }
 
-// RenewLocally is Renew on the leader. It returns lease.ErrNotPrimary if this member does not keep the expiry times of leases, or not yet.
+// RenewLocally is Renew on the leader. It returns lease.ErrNotPrimary if this member does not keep
+// the expiry times of leases, or not yet.
+//
+// A lease must not end because the applier lags. So a renewal depends on the applier only if the
+// log has a grant or a revocation of its lease that is not applied yet.
 func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error) {
+	term := l.Requests.LeadingTerm()
+	if term == 0 {
+		return nil, lease.ErrNotPrimary
+	}
 	if err := l.confirmLeadership(ctx); err != nil {
 		return nil, err
 	}
-	term := l.Requests.LeadingTerm()
-	if term == 0 {
-		return nil, lease.ErrNotPrimary // Run will notice the lost leadership too
+
+	ttls, awaited, err := l.renewInTerm(ids, term)
+	if awaited != 0 {
+		// An applier usually lags by less than a sync. A longer wait would hold up the other leases.
+		waiting, cancel := context.WithTimeout(ctx, lease.RenewalRetry)
+		defer cancel()
+		if l.Requests.awaitIndex(waiting, awaited) == nil {
+			ttls, _, err = l.renewInTerm(ids, term)
+		}
 	}
-	ttls, stale, err := l.Expiry.RenewAll(ids, time.Now())
-	if err != nil {
-		return nil, err
-	}
+
 	for _, ttl := range ttls {
 		if ttl > 0 {
 			l.OnRenewed()
 		}
 	}
-	// The stored checkpoints are out of date and must not outlive the renewals. They are cleared in this term or not at all: the next
-	// leader reads the checkpoints when its own term begins.
+	return ttls, err
+}
+
+// renewInTerm renews leases after a quorum has confirmed that this member leads in a term. If some
+// results depend on entries that are not applied yet, awaited is the index of the last one.
+func (l *Lessor) renewInTerm(ids []int64, term uint64) (ttls []int64, awaited uint64, err error) {
+	// The entries are read before the term is checked, because a later term discards them.
+	isPrimary := l.primaryTerm.Load() == term
+	unapplied := l.Unapplied.Since(l.Requests.applied.Load())
+	if !isPrimary || l.Requests.LeadingTerm() != term {
+		return nil, 0, lease.ErrNotPrimary
+	}
+
+	ttls, stale, err := l.Expiry.RenewAll(ids, time.Now())
+	if err != nil {
+		return nil, 0, err
+	}
+
+	// The stored checkpoints are out of date and must not outlive the renewals. They are cleared in
+	// this term or not at all: the next leader reads the checkpoints when its own term begins.
 	l.proposeCheckpoints(stale, term)
-	return ttls, nil
+	return ttls, unapplied.Withhold(ids, ttls), nil
 }
 
 // confirmLeadership asks the other voters whether this member still leads. A leader that was deposed without knowing it
@@ -56,7 +85,7 @@ func (l *Lessor) confirmLeadership(ctx context.Context) error {
 	if l.Consensus.Status().SoleMember {
 		return nil
 	}
-	if err := l.Requests.ReadIndex(ctx); err != nil {
+	if _, err := l.Requests.requestReadIndex(ctx); err != nil {
 		return fmt.Errorf("%w: %w", lease.ErrNotPrimary, err)
 	}
 	return nil

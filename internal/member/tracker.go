@@ -8,6 +8,7 @@
 //   - Lessor renews leases, revokes expired ones, and checkpoints the remaining times of long ones. The leader does this work; the
 //     other members forward requests to it.
 //   - Operator changes the members of the cluster, transfers leadership, and reclaims disk space.
+//   - SuccessorFinder looks for a voter that can take over while the leader's applier is stalled.
 //   - VersionMonitor maintains the cluster version, which limits the features in use to those that all members support. The leader
 //     decides the version, and every member follows it.
 //   - RunAutoCompaction compacts by the policies of etcd's automatic compaction.

@@ -90,6 +90,13 @@ func (p *watermark) Reached(value uint64) bool {
 	return p.mu.reached >= value
 }
 
+// Load returns the number.
+func (p *watermark) Load() uint64 {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.mu.reached
+}
+
 // Advance raises the number to value, if it is lower, and wakes the goroutines that waited for it.
 func (p *watermark) Advance(value uint64) {
 	p.mu.Lock()

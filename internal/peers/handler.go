@@ -83,7 +83,7 @@ func RegisterHandlers(handle func(pattern string, h http.Handler), c HandlerConf
 	handle(renewPath, h.whenRunning(allowMethod(http.MethodPost, h.leaseHandler(h.renewLease))))
 	handle(timeToLivePath, h.whenRunning(allowMethod(http.MethodPost, h.leaseHandler(h.leaseTimeToLive))))
 	handle(promotePath, h.whenRunning(allowMethod(http.MethodPost, h.servePromotion)))
-	handle("/downgrade/enabled", allowMethod(http.MethodGet, h.serveDowngrading))
+	handle(downgradePath, allowMethod(http.MethodGet, h.serveDowngrading))
 	handle("GET "+JoinProgressPath, http.HandlerFunc(h.serveJoinProgress))
 	handle("GET "+CandidatePath, http.HandlerFunc(h.serveCandidate))
 	handle("POST "+joinPath, h.whenRunning(http.HandlerFunc(h.serveJoin)))

@@ -94,9 +94,9 @@ func (c *Client) requestLease(ctx context.Context, leader membership.Member, pat
 	return nil
 }
 
-// leaseHandler returns a handler for requests of other members about a lease. The handler reads the body of a request and passes it to answer, which
-// returns the response, or an error and its HTTP status. Before that, it waits until this member has applied all log entries that are committed,
-// because the lease may have been granted just before the request.
+// leaseHandler returns a handler for requests of other members about a lease. The handler reads the
+// body of a request and passes it to answer, which returns the response, or an error and its HTTP
+// status.
 func (h handler) leaseHandler(answer func(ctx context.Context, body []byte) (proto.Message, int, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxLeaseRequest))
@@ -107,10 +107,6 @@ func (h handler) leaseHandler(answer func(ctx context.Context, body []byte) (pro
 			return
 		case err != nil:
 			http.Error(w, "error reading body", http.StatusBadRequest)
-			return
-		}
-		if err := h.AwaitCommitted(r.Context()); err != nil {
-			http.Error(w, leaseBehind, http.StatusRequestTimeout)
 			return
 		}
 		res, status, err := answer(r.Context(), body)
@@ -169,11 +165,17 @@ func (h handler) awaitRenewal(ctx context.Context, id int64) (ttl int64, err err
 
 // leaseTimeToLive answers a request for the remaining time of a lease, which Client.TimeToLive or a member of etcd has sent. It is an argument of
 // leaseHandler.
-func (h handler) leaseTimeToLive(_ context.Context, body []byte) (proto.Message, int, error) {
+func (h handler) leaseTimeToLive(ctx context.Context, body []byte) (proto.Message, int, error) {
 	var req leasepb.LeaseInternalRequest
 	if err := proto.Unmarshal(body, &req); err != nil || req.GetLeaseTimeToLiveRequest() == nil {
 		return nil, http.StatusBadRequest, errBadRequest
 	}
+
+	// The lease may have been granted just before the request, or may have got a key.
+	if err := h.AwaitCommitted(ctx); err != nil {
+		return nil, http.StatusRequestTimeout, errors.New(leaseBehind)
+	}
+
 	asked := req.GetLeaseTimeToLiveRequest()
 	t, err := h.TimeToLive(asked.GetID())
 	switch {

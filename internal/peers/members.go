@@ -71,6 +71,20 @@ func (c *Client) RunsDolmen(ctx context.Context, m membership.Member) (bool, err
 	return r.status == http.StatusOK, nil
 }
 
+// downgradePath is the path at which a member tells whether its cluster is being downgraded.
+const downgradePath = "/downgrade/enabled"
+
+// AwaitCaughtUp returns nil when a member has applied all entries that were committed before the
+// call. It requests downgradePath, because etcd and all versions of Dolmen make a linearizable read
+// before they answer there.
+func (c *Client) AwaitCaughtUp(ctx context.Context, m membership.Member) error {
+	r, err := c.ask(ctx, m.PeerURLs, get(downgradePath))
+	if err == nil && r.status != http.StatusOK {
+		return r.statusError()
+	}
+	return err
+}
+
 // ErrStarting says that a member cannot tell the members of its cluster, because it is starting and has not applied its log yet.
 var ErrStarting = errors.New("the member is starting")
 

@@ -52,8 +52,10 @@ type Member struct {
 	cons    *consensus.Node
 	applier *member.Applier
 	lessor  *member.Lessor
-	metrics *metrics.Recorder
-	history *revisionHistory
+	// unappliedLeases is written by consensus and read by the lessor.
+	unappliedLeases member.UnappliedLeases
+	metrics         *metrics.Recorder
+	history         *revisionHistory
 }
 
 // settings are the configuration of a member.
@@ -284,6 +286,7 @@ func (m *Member) openConsensus(c consensus.Config) (err error) {
 	c.PreVote = m.cfg.PreVote
 	c.QueuedProposals = int(min(m.cfg.MaxQueuedRequests, math.MaxInt32))
 	c.Logger, c.Now, c.NewTimer = m.lg, time.Now, machine.NewExactTimer
+	c.OnLeaderAppend = m.unappliedLeases.Record
 	m.cons, err = consensus.Open(c)
 	return err
 }
@@ -312,7 +315,7 @@ func (m *Member) buildParts() (err error) {
 	m.operator = &member.Operator{Config: shared, Requests: m.Tracker, HeartbeatInterval: m.cfg.HeartbeatInterval, Defragmenter: m.defragmenter}
 	m.lessor = member.NewLessor(member.LessorConfig{
 		Config: shared, Requests: m.Tracker, CheckInterval: m.cfg.LeaseCheckInterval, Stopping: m.stopping,
-		OnRenewed: m.metrics.Leases.Renewed, OnExpired: m.metrics.Leases.Expired,
+		OnRenewed: m.metrics.Leases.Renewed, OnExpired: m.metrics.Leases.Expired, Unapplied: &m.unappliedLeases,
 	})
 	m.applier = m.newApplier(shared)
 	if !engines.IsInMemory(m.cfg.StorageEngine) {
@@ -344,6 +347,8 @@ func (m *Member) startParts() {
 		m.startPart(&m.background, "snapshots of members", m.network.receiver.Run)
 		m.startPart(&m.background, "clocks", m.compareClocks)
 		m.startPart(&m.background, "settings of the members", m.shared.run)
+		successors := &member.SuccessorFinder{Config: m.operator.Config, AwaitCaughtUp: m.peerClient.AwaitCaughtUp}
+		m.startPart(&m.background, "successors", successors.Run)
 	}
 	m.startPart(&m.core, "consensus", m.cons.Run)
 	m.startPart(&m.core, "applier", func(context.Context) error { return m.applier.Run() })

@@ -25,6 +25,7 @@ const (
 	fieldDelete = 5
 	fieldTxn    = 6
 	fieldGrant  = 8
+	fieldRevoke = 9
 	fieldHeader = 100
 
 	fieldID           = 1
@@ -126,6 +127,47 @@ func EntryID(b []byte) uint64 {
 		return id
 	}
 	return 0
+}
+
+// EntryLease returns the ID of the lease that an encoded request grants or revokes. ok is false for
+// all other requests. It does not decode them: a leader calls it for each entry.
+func EntryLease(b []byte) (id int64, revokes, ok bool) {
+	for len(b) > 0 {
+		num, typ, tagSize := protowire.ConsumeTag(b)
+		if tagSize < 0 {
+			break
+		}
+		b = b[tagSize:]
+
+		if typ == protowire.BytesType && (num == fieldGrant || num == fieldRevoke) {
+			body, _ := protowire.ConsumeBytes(b)
+			return decodeLeaseID(body, num == fieldRevoke)
+		}
+
+		size := protowire.ConsumeFieldValue(num, typ, b)
+		if size < 0 {
+			break
+		}
+		b = b[size:]
+	}
+	return 0, false, false
+}
+
+// decodeLeaseID returns the results of EntryLease for a LeaseGrantRequest or a LeaseRevokeRequest.
+func decodeLeaseID(body []byte, isRevocation bool) (id int64, revokes, ok bool) {
+	if isRevocation {
+		r := &pb.LeaseRevokeRequest{}
+		err := proto.Unmarshal(body, r)
+		return r.GetID(), true, err == nil
+	}
+
+	var ttl int64
+	if decodeInto(body, []any{1: &ttl, 2: &id}) {
+		return id, false, true
+	}
+	r := &pb.LeaseGrantRequest{} // it is not in canonical form
+	err := proto.Unmarshal(body, r)
+	return r.GetID(), false, err == nil
 }
 
 // DecodeFrequent decodes an entry if its request is a put, a delete, a transaction or a lease grant in canonical form. Otherwise it returns nil, and

@@ -65,7 +65,9 @@ type life struct {
 	hub     *watch.Hub
 	expiry  *lease.Expiry
 	guard   member.RevocationGuard
-	disks   diskMonitor
+	// unapplied has the grants and revocations that this member has appended as the leader.
+	unapplied *member.UnappliedLeases
+	disks     diskMonitor
 
 	turning, writing, applying, removing, flushing, stopping bool
 
@@ -177,6 +179,8 @@ func (m *simMember) openAndRun() error {
 	cfg.TickInterval, cfg.ElectionTicks, cfg.HeartbeatTicks = tickInterval, electionTicks, 1
 	cfg.PreVote, cfg.StallTicks = true, w.stallTicks()
 	cfg.Transport, cfg.Logger = memberTransport{m}, zap.NewNop()
+	m.unapplied = &member.UnappliedLeases{}
+	cfg.OnLeaderAppend = m.unapplied.Record
 	if m.node, err = consensus.Open(cfg); err != nil {
 		return err
 	}
@@ -317,6 +321,7 @@ func (m *simMember) tick() {
 	m.ticks++
 	m.state.DropOldRoots(m.now())
 	m.monitorDisk()
+	m.findSuccessors()
 	m.checkStep(m.stepper.Tick())
 	m.endLostRequests()
 	m.afterFunc(time.Duration(float64(tickInterval)/m.speed), m.tick)

@@ -149,7 +149,7 @@ func (m *simMember) manageLeases() {
 	if m.stopping && !m.world.options.bugs.drainFirst {
 		return // clients renew with the next leader
 	}
-	if m.guard.Check(m.now(), st.Commit, m.state.Applied().Index) {
+	if m.guard.Check(m.now()) {
 		m.node.ReadIndex(m.revokeExpired)
 	}
 	m.proposeCheckpoints(m.expiry.DueCheckpoints(m.now(), checkpointBatch), func() {})
@@ -253,13 +253,48 @@ func (m *simMember) renewLeases(ids []int64, done func(ttls []int64, err error))
 		done(nil, errNotLeader)
 		return
 	}
-	m.awaitReadIndex(!m.world.options.bugs.trustLeader, func(err error) {
+
+	renew := func(_ uint64, err error) {
+		if now := m.node.Status(); err == nil && (now.Lead != now.ID || now.Term != st.Term) {
+			err = errNotLeader
+		}
 		if err != nil {
 			done(nil, err)
 			return
 		}
 		ttls, stale, err := m.expiry.RenewAll(ids, m.now())
+		if err == nil && !m.world.options.bugs.trustApplier {
+			m.unapplied.Since(m.state.Applied().Index).Withhold(ids, ttls)
+		}
 		m.proposeCheckpoints(stale, func() {})
 		done(ttls, err)
-	})
+	}
+	if st.SoleMember || m.world.options.bugs.trustLeader {
+		renew(0, nil)
+		return
+	}
+	m.node.ReadIndex(renew)
+}
+
+// findSuccessors does what member.SuccessorFinder does.
+func (m *simMember) findSuccessors() {
+	w, st := m.world, m.node.Status()
+	if !st.ApplierStalled || st.Lead != st.ID || m.ticks%(electionTicks/2) != 0 {
+		return
+	}
+
+	for _, id := range st.Voters {
+		other := w.memberByID(id)
+		if other == nil || other == m || !other.up || w.net.isLost(m.id, id) {
+			continue
+		}
+		other.afterFunc(w.net.messageDelay(), func() {
+			other.awaitReadIndex(true, func(err error) {
+				if err == nil && m.up && !w.net.isLost(id, m.id) {
+					w.tracef("%s has applied more than its leader %s", other.name, m.name)
+					m.afterFunc(w.net.messageDelay(), func() { m.node.ReportCaughtUp(id, st.Applied) })
+				}
+			})
+		})
+	}
 }

@@ -56,6 +56,7 @@ type bugs struct {
 	reorder       bool     // entries are applied in another order than they are in the log
 	staleReads    bool     // linearizable reads are served without a read index
 	trustLeader   bool     // a leader renews leases without asking whether it still leads
+	trustApplier  bool     // a leader renews leases without regard to the entries that it has not applied
 	forgetLeases  bool     // a new leader does not know how much time leases have
 	forwardLeases bool     // what a leader says about leases may come into the log through the next leader
 	oldReader     bool     // the log is read as etcd reads it: replaced entries may come back

@@ -25,7 +25,7 @@ func (d *Disk) FailReads(pattern string) {
 // the syncs continue.
 //
 // With the pattern Tables, an engine completes no flush, while the raft log works as usual. The
-// engine's commits block as soon as its memtables are full. Pebble's take 18 MiB by default.
+// engine's commits block as soon as its memtables are full. They take up to 24 MiB.
 func (d *Disk) HoldSyncs(pattern string) {
 	d.changeFaults(func(f *faults) { f.held = pattern })
 }

@@ -1,0 +1,53 @@
+package member
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+// SuccessorFinder looks for voters that can take over from this leader while its applier is
+// stalled. Consensus decides whether to transfer leadership, see consensus.Node.ReportCaughtUp.
+type SuccessorFinder struct {
+	Config
+	// AwaitCaughtUp returns nil when another member has applied all entries that were committed
+	// before the call.
+	AwaitCaughtUp func(ctx context.Context, m membership.Member) error
+}
+
+// Run asks the other voters twice in each election timeout while this member leads and its applier
+// is stalled. It returns when ctx ends.
+func (f *SuccessorFinder) Run(ctx context.Context) error {
+	Every(ctx, f.ElectionTimeout/2, func(time.Time) { f.askVoters(ctx) })
+	return nil
+}
+
+// askVoters reports each voter to consensus as soon as it has caught up.
+func (f *SuccessorFinder) askVoters(ctx context.Context) {
+	st := f.Consensus.Status()
+	if !st.ApplierStalled || st.Lead != st.ID {
+		return
+	}
+
+	v := f.State.AcquireView()
+	members := v.Members.Members()
+	v.Release()
+
+	ctx, cancel := context.WithTimeout(ctx, f.RequestTimeout)
+	defer cancel()
+	var asking sync.WaitGroup
+	for _, m := range members {
+		if m.ID == st.ID || !slices.Contains(st.Voters, m.ID) {
+			continue
+		}
+		asking.Go(func() {
+			if f.AwaitCaughtUp(ctx, m) == nil {
+				f.Consensus.ReportCaughtUp(m.ID, st.Applied)
+			}
+		})
+	}
+	asking.Wait()
+}

@@ -1,0 +1,103 @@
+package member
+
+import (
+	"slices"
+	"sort"
+	"sync"
+
+	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/lease"
+)
+
+// UnappliedLeases has the grants and revocations of leases that this member has appended to the log
+// as the leader, and has not applied yet. Other members may have applied them, and may have told
+// their clients. For all other leases the leader's lease.Expiry is current, however far its applier
+// lags: the leader keeps expiry times only after it has applied the entries of earlier terms.
+//
+// Consensus bounds the entries that a leader has not applied. The zero value is ready to use, and
+// the methods are safe for concurrent use.
+type UnappliedLeases struct {
+	mu struct {
+		sync.Mutex
+		term    uint64
+		entries LeaseEntries // an element never changes, because Since shares the slice
+	}
+}
+
+// LeaseEntries are entries of the log that grant or revoke leases, ordered by index.
+type LeaseEntries []leaseEntry
+
+type leaseEntry struct {
+	index   uint64
+	id      int64
+	revokes bool // otherwise the entry grants the lease
+}
+
+// Record takes the entries that this member appends as the leader. It is the value of
+// consensus.Config.OnLeaderAppend.
+func (u *UnappliedLeases) Record(entries []*raftpb.Entry, applied uint64) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.mu.entries = u.mu.entries.after(applied)
+	for _, e := range entries {
+		if e.GetTerm() != u.mu.term {
+			// The entries of earlier terms are replaced, or are applied before a lease is renewed.
+			u.mu.term, u.mu.entries = e.GetTerm(), nil
+		}
+		if e.GetType() != raftpb.EntryNormal {
+			continue
+		}
+		if id, revokes, ok := state.EntryLease(e.GetData()); ok {
+			u.mu.entries = append(u.mu.entries, leaseEntry{index: e.GetIndex(), id: id, revokes: revokes})
+		}
+	}
+}
+
+// Since returns the entries after an applied index. lease.Expiry must have the changes up to that
+// index.
+func (u *UnappliedLeases) Since(applied uint64) LeaseEntries {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.mu.entries.after(applied)
+}
+
+func (entries LeaseEntries) after(index uint64) LeaseEntries {
+	return entries[sort.Search(len(entries), func(i int) bool { return entries[i].index > index }):]
+}
+
+// Withhold replaces each result of lease.Expiry.RenewAll that one of the entries contradicts by
+// lease.RenewLater. These are the times to live of leases that are being revoked, and the zeros of
+// leases that are being granted. The caller must get the entries before it calls RenewAll.
+//
+// Withhold returns the index of the last contradicting entry, 0 if there is none.
+func (entries LeaseEntries) Withhold(ids, ttls []int64) (last uint64) {
+	if len(entries) == 0 {
+		return 0
+	}
+
+	// The cost must not be the product of both lengths: each can be many thousands.
+	sorted := slices.Sorted(slices.Values(ids))
+	granted, revoked := map[int64]uint64{}, map[int64]uint64{}
+	for _, e := range entries {
+		switch _, isAsked := slices.BinarySearch(sorted, e.id); {
+		case !isAsked:
+		case e.revokes:
+			revoked[e.id] = e.index
+		default:
+			granted[e.id] = e.index
+		}
+	}
+
+	for i, id := range ids {
+		index := revoked[id]
+		if ttls[i] == 0 {
+			index = granted[id]
+		}
+		if index != 0 {
+			ttls[i], last = lease.RenewLater, max(last, index)
+		}
+	}
+	return last
+}
