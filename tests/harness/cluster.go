@@ -24,6 +24,9 @@ type ClusterOptions struct {
 	// Kinds are the kinds of the first members. The others have the kind of the cluster.
 	Kinds []Kind
 
+	// PeerTLS makes the peer URLs https. Args must then name the files.
+	PeerTLS bool
+
 	// Advertise returns the host:port that member i advertises to the others. The member listens at listens. It serves to put a
 	// proxy between the members. If it is nil, they connect directly.
 	Advertise func(i int, listens string) string
@@ -48,6 +51,7 @@ type memberPlace struct {
 	name         string
 	client, peer string // host:port that it listens at
 	advertised   string // host:port for the other members
+	peerScheme   string // "http://" or "https://"
 	launcher     []string
 
 	cluster, state      string // --initial-cluster and --initial-cluster-state
@@ -59,7 +63,7 @@ func (p *memberPlace) args(clientURL string) []string {
 	return []string{
 		"--name=" + p.name,
 		"--advertise-client-urls=" + clientURL,
-		"--initial-advertise-peer-urls=http://" + p.advertised,
+		"--initial-advertise-peer-urls=" + p.peerScheme + p.advertised,
 		"--initial-cluster=" + p.cluster,
 		"--initial-cluster-state=" + p.state,
 		fmt.Sprintf("--heartbeat-interval=%d", p.heartbeat.Milliseconds()),
@@ -106,7 +110,10 @@ func (c *Cluster) newMember(state string) *Server {
 	}
 	i := len(c.Members)
 	p := &memberPlace{name: fmt.Sprintf("m%d", i), client: ports[0], peer: ports[1], advertised: ports[1], state: state,
-		heartbeat: c.opts.Heartbeat, election: c.opts.Election}
+		heartbeat: c.opts.Heartbeat, election: c.opts.Election, peerScheme: "http://"}
+	if c.opts.PeerTLS {
+		p.peerScheme = "https://"
+	}
 	if c.opts.Advertise != nil {
 		p.advertised = c.opts.Advertise(i, p.peer)
 	}
@@ -118,7 +125,7 @@ func (c *Cluster) newMember(state string) *Server {
 		kind = c.opts.Kinds[i]
 	}
 	s := &Server{Kind: kind, DataDir: filepath.Join(c.tb.TempDir(), p.name), tb: c.tb, opts: c.opts.Options, place: p,
-		endpoint: p.client, peerURL: "http://" + p.peer, out: newOutput(0)}
+		endpoint: p.client, peerURL: p.peerScheme + p.peer, out: newOutput(0)}
 	c.tb.Cleanup(s.cleanup)
 	c.Members = append(c.Members, s)
 	return s
@@ -180,7 +187,7 @@ func (c *Cluster) initialCluster() string {
 		if m.place.removed {
 			continue
 		}
-		parts = append(parts, m.place.name+"=http://"+m.place.advertised)
+		parts = append(parts, m.place.name+"="+m.place.peerScheme+m.place.advertised)
 	}
 	return strings.Join(parts, ",")
 }
@@ -252,7 +259,7 @@ func (c *Cluster) PrepareMember() (i int, peerURL string) {
 	c.tb.Helper()
 	m := c.newMember("existing")
 	m.place.cluster = c.initialCluster()
-	return len(c.Members) - 1, "http://" + m.place.advertised
+	return len(c.Members) - 1, m.place.peerScheme + m.place.advertised
 }
 
 // MarkRemoved marks member i as removed, so that the next PrepareMember does not name it. The member must not run.

@@ -324,7 +324,7 @@ func (s *Server) spawnProcess(path string, lineAt int) (cmd *exec.Cmd, exited ch
 	s.endpoint, s.peerURL = servertest.Address(s.tb), "http://"+servertest.Address(s.tb)
 	command := append([]string{path}, s.args()...)
 	if s.place != nil {
-		s.endpoint, s.peerURL = s.place.client, "http://"+s.place.peer
+		s.endpoint, s.peerURL = s.place.client, s.place.peerScheme+s.place.peer
 		command = append(slices.Clone(s.place.launcher), append([]string{path}, s.args()...)...)
 	}
 	s.out = newOutput(lineAt)

@@ -1,10 +1,15 @@
 package robustness
 
 import (
+	"context"
+	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/testkit/clientcheck"
 )
@@ -89,4 +94,39 @@ func (p *leaseChecker) String() string {
 		}
 	}
 	return fmt.Sprintf("%d leases, %d of them revoked", len(p.mu.revoked), revoked)
+}
+
+// maxLeaseDelay is the longest time for which a lease may outlive its TTL in a cluster that has a
+// quorum. It allows for a silent connection, a change of the leader, which restarts the TTL, and
+// appliers that lag by some seconds.
+const maxLeaseDelay = 30 * time.Second
+
+// awaitLeaseEnd repeats f until it reports with nil that leases have ended. It fails the test if
+// that takes longer than their TTL, in seconds, and maxLeaseDelay.
+func (w *testCluster) awaitLeaseEnd(what string, ttl int64, f func(context.Context) error) {
+	w.tb.Helper()
+	began := time.Now()
+	w.eventually(what, f)
+	if took := time.Since(began); took > time.Duration(ttl)*time.Second+maxLeaseDelay {
+		w.tb.Errorf("leases: %s took %v, with a TTL of %d s", what, took, ttl)
+	}
+}
+
+// checkLeaseEnds grants a lease through member i, abandons it, and checks that it ends in time.
+func (w *testCluster) checkLeaseEnds(i int) {
+	w.tb.Helper()
+	var granted *clientv3.LeaseGrantResponse
+	w.eventually("the grant of a lease", func(ctx context.Context) (err error) {
+		granted, err = w.etcds[i].Grant(ctx, 1)
+		return err
+	})
+
+	// The member lists its leases without asking the leader, whose applier may lag.
+	w.awaitLeaseEnd("the end of an abandoned lease", granted.TTL, func(ctx context.Context) error {
+		resp, err := w.etcds[i].Leases(ctx)
+		if err == nil && slices.Contains(resp.Leases, clientv3.LeaseStatus{ID: granted.ID}) {
+			err = errors.New("it still exists")
+		}
+		return err
+	})
 }

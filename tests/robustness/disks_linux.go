@@ -16,7 +16,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/slowdisk"
 )
 
-// disks can slow down the fsyncs of each member.
+// disks can slow down the fsyncs of each member, and fail its reads.
 type disks struct {
 	tb  testing.TB
 	dir string
@@ -45,7 +45,7 @@ func (d *disks) launchCommand(i int, bytes int64) []string {
 		}
 		d.all[i] = slow
 	}
-	return append([]string{os.Args[0], launchWord, "-tmpfs=" + strconv.FormatInt(bytes, 10), "--"}, slow.Launcher()...)
+	return append([]string{os.Args[0], launchWord, "-tmpfs=" + strconv.FormatInt(bytes, 10), "--"}, slow.TableLauncher()...)
 }
 
 // fillName is the name of the file in the data directory that takes the free space.
@@ -114,3 +114,6 @@ func (d *disks) close() {
 
 // setDelay makes each fsync of member i take at least delay.
 func (d *disks) setDelay(i int, delay time.Duration) { d.all[i].SetDelay(delay) }
+
+// failReads makes a file of member i unreadable. An empty name ends the fault.
+func (d *disks) failReads(i int, name string) { d.all[i].FailReads(name) }

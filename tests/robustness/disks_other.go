@@ -17,6 +17,8 @@ func (*disks) launchCommand(int, int64) []string { return nil }
 
 func (*disks) setDelay(int, time.Duration) {}
 
+func (*disks) failReads(int, string) {}
+
 func fillDisk(string, int64) error { return errors.ErrUnsupported }
 
 func freeDisk(string) error { return nil }

@@ -1,4 +1,5 @@
-// Package robustness tests servers under load. It kills, stops and isolates them, and slows or fills their disks. Then it checks that all
+// Package robustness tests servers under load. It kills, stops and isolates them, and slows or fills their disks. It silences their
+// connections, renews their certificates, makes a table unreadable and lets their appliers lag. Then it checks that all
 // acknowledged writes are still there.
 //
 // A single server (TestKillUnderLoad): writers put unique values, write pairs of keys in one transaction, delete, and attach
@@ -15,7 +16,7 @@
 //	check_answers.go  each answer is what the store was at the revision that it names, and an order of the operations on each
 //	                  key explains all answers; each write happened once and as a whole
 //	watcher.go        watches tell of each revision once, in order, without a gap over lost connections
-//	check_lease.go    no lease ends before the time that was promised, and every one ends
+//	check_lease.go    no lease ends before the time that was promised, and every one ends within a bound
 //	final_checks.go   every member has the same HashKV and the same keys
 //
 // The rules for answers and leases are those of internal/testkit/clientcheck, which the simulator uses too.

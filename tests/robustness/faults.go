@@ -86,7 +86,49 @@ func faults() []fault {
 				w.fillDisk(v, leave)
 			}
 		}, (*testCluster).freeDisks},
+		{silentConnections, 6, func(w *testCluster, victims []int, _ *rand.Rand) {
+			for _, v := range victims {
+				w.proxies[v].silence()
+			}
+		}, func(*testCluster, []int) {}},
+		{renewedCertificates, 6, func(w *testCluster, _ []int, _ *rand.Rand) { w.certificates.renew() }, func(*testCluster, []int) {}},
+		{unreadableTable, 6, func(w *testCluster, victims []int, _ *rand.Rand) {
+			for _, v := range victims {
+				w.breakTable(v)
+			}
+		}, (*testCluster).repairTables},
+		{laggingAppliers, 6, func(w *testCluster, _ []int, _ *rand.Rand) { w.lagAppliers() }, func(w *testCluster, _ []int) { w.endLag() }},
 	}
+}
+
+// The cluster must grant and end leases while these faults last, see faultStep.servingMember.
+const (
+	silentConnections   = "silent connections"
+	renewedCertificates = "renewed certificates"
+	unreadableTable     = "unreadable table"
+	laggingAppliers     = "lagging appliers"
+)
+
+// servingMember returns one of n members that must serve clients while the faults of the step
+// last. ok is false if the faults may stop the cluster.
+func (s *faultStep) servingMember(n int) (member int, ok bool) {
+	broken := map[int]bool{}
+	for _, hit := range s.strikes {
+		switch hit.fault.name {
+		case silentConnections, renewedCertificates, laggingAppliers:
+		case unreadableTable:
+			for _, v := range hit.victims {
+				broken[v] = true
+			}
+		default:
+			return 0, false
+		}
+	}
+
+	for broken[member] {
+		member++
+	}
+	return member, 2*len(broken) < n
 }
 
 // These are the bytes that stay free on a disk that is filled. The reserve of a member is 192 MB: two log segments and a flush. Below half of it the
@@ -260,6 +302,9 @@ func (w *testCluster) runStep(s faultStep, rng *rand.Rand) {
 	w.tb.Logf("%6.1f s, the leader is %d: %s for %v, then rest for %v", w.journal.now().Seconds(), leader, strings.Join(told, " and "),
 		s.lasts.Round(time.Millisecond), s.rest.Round(time.Millisecond))
 	sleepContext(context.Background(), s.lasts)
+	if i, ok := s.servingMember(len(w.cluster.Members)); ok {
+		w.checkLeaseEnds(i)
+	}
 	w.freeDisks(w.otherMembers(nil)) // first: what starts needs room
 	for _, hit := range s.strikes {
 		hit.fault.heal(w, hit.victims)

@@ -45,7 +45,7 @@ func TestDraw(t *testing.T) {
 // TestFaultsMeet has every fault meet one that is drawn, on the same member, in a cluster without load.
 func TestFaultsMeet(t *testing.T) {
 	t.Parallel()
-	w := newTestCluster(t, clusterOptions{kind: harness.SubjectKind(), members: 3, seed: *seed})
+	w := newTestCluster(t, clusterOptions{kind: harness.SubjectKind(), members: 3, seed: *seed, peerTLS: true})
 	rng := rand.New(rand.NewPCG(*seed, 0))
 	all := faults()
 	for i, first := range all {
@@ -66,7 +66,7 @@ func TestFaultsMeet(t *testing.T) {
 // single store would not have told it, no acknowledged write is lost, and all members end with the same data.
 func TestRandomFaults(t *testing.T) {
 	withOwnDisks(t, func(size int64) {
-		w := newTestCluster(t, clusterOptions{kind: harness.SubjectKind(), members: *members, seed: *seed, diskSize: size})
+		w := newTestCluster(t, clusterOptions{kind: harness.SubjectKind(), members: *members, seed: *seed, diskSize: size, peerTLS: true})
 		t.Logf("seed %d", *seed)
 		defer w.logProgress()()
 		w.startLoad()

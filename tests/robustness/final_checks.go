@@ -18,7 +18,7 @@ func (w *testCluster) runFinalChecks() (acknowledged int) {
 	w.healAll()
 	w.endLoad()
 	w.load.Wait()
-	w.eventually("the end of all leases", func(ctx context.Context) error {
+	w.awaitLeaseEnd("the end of all leases", 2*heldSeconds, func(ctx context.Context) error {
 		resp, err := w.all.Get(ctx, leasePrefix, clientv3.WithPrefix(), clientv3.WithKeysOnly())
 		if err == nil && resp.Count > 0 {
 			err = fmt.Errorf("there are still %v", resp.Kvs)

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -21,6 +22,8 @@ type journal struct {
 	newest atomic.Int64 // revision that any client has seen
 	// mayBeFull says that the test has filled disks, so writes may be refused.
 	mayBeFull atomic.Bool
+	// mayFailReads says that the test has made tables unreadable, so requests may fail with EIO.
+	mayFailReads atomic.Bool
 	// losesTokens says that members may lose tokens, because snapshots do not contain them. etcd's client then logs in again. It fails if
 	// the next member does not know the new token yet.
 	losesTokens atomic.Bool
@@ -84,6 +87,7 @@ func (j *journal) countError(err error) {
 	text, retryable := classifyError(err)
 	j.mu.failed[text]++
 	retryable = retryable || j.mayBeFull.Load() && errors.Is(err, rpctypes.ErrNoSpace) ||
+		j.mayFailReads.Load() && strings.Contains(text, syscall.EIO.Error()) ||
 		j.losesTokens.Load() && strings.HasSuffix(text, rpctypes.ErrorDesc(rpctypes.ErrGRPCInvalidAuthToken))
 	if !retryable && len(j.mu.forbidden) < 10 {
 		j.mu.forbidden = append(j.mu.forbidden, text)

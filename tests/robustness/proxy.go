@@ -2,9 +2,11 @@ package robustness
 
 import (
 	"bytes"
+	"crypto/tls"
 	"fmt"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -29,6 +31,10 @@ type proxy struct {
 	target  string
 	l       net.Listener
 	closed  chan struct{}
+	// secure is nil unless the members talk TLS. The proxy then decrypts, to read the first request.
+	secure *tls.Config
+	// silences counts the calls of silence.
+	silences atomic.Int64
 
 	mu struct {
 		sync.Mutex
@@ -39,12 +45,12 @@ type proxy struct {
 }
 
 // newProxy listens on a free port for connections to the member at target.
-func newProxy(n *network, member, target string) (*proxy, error) {
+func newProxy(n *network, member, target string, secure *tls.Config) (*proxy, error) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return nil, fmt.Errorf("listen for connections to %s: %w", member, err)
 	}
-	p := &proxy{network: n, member: member, target: target, l: l, closed: make(chan struct{})}
+	p := &proxy{network: n, member: member, target: target, l: l, secure: secure, closed: make(chan struct{})}
 	p.mu.conns = map[net.Conn]bool{}
 	p.running.Go(p.accept)
 	return p, nil
@@ -72,6 +78,10 @@ func (p *proxy) reset() {
 		c.Close()
 	}
 }
+
+// silence makes all present connections lose their data and their ends for good, as a relay does
+// that has lost their state. New connections work.
+func (p *proxy) silence() { p.silences.Add(1) }
 
 // addConn adds a connection to those that reset closes. If there are too many, or the proxy is closing, it closes c and returns false.
 func (p *proxy) addConn(c net.Conn) bool {
@@ -107,11 +117,15 @@ func (p *proxy) accept() {
 // serve forwards one connection until either end of it is closed.
 func (p *proxy) serve(dialled net.Conn) {
 	defer p.closeConn(dialled)
-	head, dialler, err := readHead(dialled)
+	from := dialled
+	if p.secure != nil {
+		from = tls.Server(dialled, p.secure)
+	}
+	head, dialler, err := readHead(from)
 	if err != nil {
 		return
 	}
-	f := &forwarding{proxy: p, dialler: dialler, ended: make(chan struct{})}
+	f := &forwarding{proxy: p, dialler: dialler, silences: p.silences.Load(), ended: make(chan struct{})}
 	if !f.awaitDelivery(true, time.Now()) {
 		return
 	}
@@ -120,14 +134,18 @@ func (p *proxy) serve(dialled net.Conn) {
 		return
 	}
 	defer p.closeConn(target)
+	to := target
+	if p.secure != nil {
+		to = tls.Client(target, p.secure)
+	}
 	f.end = sync.OnceFunc(func() {
 		close(f.ended)
 		dialled.Close()
 		target.Close()
 	})
 	var back sync.WaitGroup
-	back.Go(func() { f.copyData(target, dialled, nil, false) })
-	f.copyData(dialled, target, head, true)
+	back.Go(func() { f.copyData(to, from, nil, false) })
+	f.copyData(from, to, head, true)
 	back.Wait()
 }
 
@@ -166,15 +184,18 @@ type forwarding struct {
 	dialler string        // the member that has dialled, by its id; "" if unknown
 	ended   chan struct{} // closed by end, which closes both ends
 	end     func()
+	// silences is the value of proxy.silences when the connection began.
+	silences int64
 }
 
+func (f *forwarding) isSilent() bool { return f.proxy.silences.Load() != f.silences }
+
 // copyData sends first, and then all data from from, to the other end. It returns when from is closed and all data has arrived, or when the
-// other end is closed. Then it ends the connection.
+// other end is closed. Then it ends the connection, unless that is silent.
 func (f *forwarding) copyData(from, to net.Conn, first []byte, toMember bool) {
 	way := make(chan chunk, chunksOnTheWay)
 	var reading sync.WaitGroup
 	defer reading.Wait()
-	defer f.end()
 	reading.Go(func() {
 		defer close(way)
 		for data := first; ; {
@@ -187,22 +208,32 @@ func (f *forwarding) copyData(from, to net.Conn, first []byte, toMember bool) {
 			}
 			buffer := make([]byte, chunkBytes)
 			n, err := from.Read(buffer)
-			if err != nil {
+			if n == 0 && err != nil { // TLS can return its last bytes together with the end
 				return
 			}
 			data = buffer[:n]
 		}
 	})
 	for c := range way {
+		if f.isSilent() {
+			continue
+		}
 		if !f.awaitDelivery(toMember, c.sent) {
+			f.end()
 			return
 		}
 		if _, err := to.Write(c.data); err != nil {
+			f.end()
 			return
 		}
 	}
+	if f.isSilent() {
+		return // the other member must notice it without help
+	}
+
 	// The end of the stream is held like its bytes: the receiver does not see it while the wire is cut.
 	f.awaitDelivery(toMember, time.Now())
+	f.end()
 }
 
 // awaitDelivery blocks until data that was sent at a time may arrive, and returns true. It returns false if the connection ends first.

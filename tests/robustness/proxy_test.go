@@ -30,7 +30,7 @@ func echo(t *testing.T, n *network, name string) *proxy {
 			}()
 		}
 	}()
-	p, err := newProxy(n, name, l.Addr().String())
+	p, err := newProxy(n, name, l.Addr().String(), nil)
 	require.NoError(t, err)
 	t.Cleanup(p.close)
 	return p

@@ -2,9 +2,11 @@ package robustness
 
 import (
 	"context"
+	"crypto/tls"
 	"fmt"
 	"math"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -18,25 +20,28 @@ import (
 // clusterOptions are the options of a testCluster.
 type clusterOptions struct {
 	kind     harness.Kind
+	kinds    []harness.Kind // of the first members, if they are of another kind
 	members  int
 	seed     uint64
 	args     []string // further flags of the members
 	diskSize int64    // size of a file system for each member; 0 = the members use the disk of the test
 	users    bool     // authentication is on
+	peerTLS  bool     // the members talk TLS to each other
 }
 
 // testCluster is a cluster of processes behind proxies and on disks that can be slow, with its load. Only the test's goroutine may call its
 // methods.
 type testCluster struct {
-	tb      testing.TB
-	options clusterOptions
-	cluster *harness.Cluster
-	user    string // the user name of the clients; "" = they do not log in
-	network *network
-	proxies []*proxy
-	disks   *disks
-	stopped map[int]bool // members that do not run
-	removed map[int]bool // members that were removed
+	tb           testing.TB
+	options      clusterOptions
+	cluster      *harness.Cluster
+	user         string // the user name of the clients; "" = they do not log in
+	network      *network
+	proxies      []*proxy
+	disks        *disks
+	certificates *peerCertificates // nil without peerTLS
+	stopped      map[int]bool      // members that do not run
+	removed      map[int]bool      // members that were removed
 
 	journal      *journal
 	eventLog     *eventLog
@@ -46,6 +51,9 @@ type testCluster struct {
 	watchers     []*watcher
 	started      atomic.Int64
 	clients      int
+
+	stopLag func() // ends the transactions of lagAppliers; nil while there are none
+	ballast int    // the number of keys that putBallast has put
 
 	endLoad, endWatches context.CancelFunc
 	watching            context.Context
@@ -67,8 +75,15 @@ func newTestCluster(tb testing.TB, options clusterOptions) *testCluster {
 		_ = tb.TempDir() // it is removed after what is mounted in it is gone
 		tb.Cleanup(w.unmount)
 	}
+	args := slices.Concat(flags, options.args)
+	if options.peerTLS {
+		w.certificates = newPeerCertificates(tb)
+		args = append(args, w.certificates.args()...)
+	}
 	w.cluster = harness.StartCluster(tb, options.kind, options.members, harness.ClusterOptions{
-		Options:   harness.Options{Args: append(flags[:len(flags):len(flags)], options.args...)},
+		Options:   harness.Options{Args: args},
+		Kinds:     options.kinds,
+		PeerTLS:   options.peerTLS,
 		Advertise: w.startProxy,
 		Launcher:  func(i int) []string { return w.disks.launchCommand(i, options.diskSize) },
 	})
@@ -104,7 +119,11 @@ func (w *testCluster) unmount() {
 
 // startProxy puts a proxy before a member.
 func (w *testCluster) startProxy(i int, listens string) string {
-	p, err := newProxy(w.network, memberName(i), listens)
+	var secure *tls.Config
+	if w.certificates != nil {
+		secure = w.certificates.proxyConfig()
+	}
+	p, err := newProxy(w.network, memberName(i), listens, secure)
 	if err != nil {
 		w.tb.Fatal(err)
 	}
@@ -219,6 +238,7 @@ func (w *testCluster) watchedRevision() (revision int64, slowest string) {
 func (w *testCluster) close() {
 	if w.endLoad != nil {
 		w.endLoad()
+		w.endLag()
 		w.endWatches()
 		w.load.Wait()
 		w.watches.Wait()

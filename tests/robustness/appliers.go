@@ -1,0 +1,108 @@
+package robustness
+
+import (
+	"context"
+	"fmt"
+	"io/fs"
+	"path/filepath"
+	"sync"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/testkit/slowdisk"
+	"github.com/dolmen-io/dolmen/tests/harness"
+)
+
+const (
+	// ballastPrefix is the prefix of the keys that expensive transactions compare.
+	ballastPrefix = "ballast/"
+	// maxTxnOps is the default of --max-txn-ops.
+	maxTxnOps = 128
+	// With these numbers the appliers lag by some seconds.
+	ballastKeys      = 80 * maxTxnOps
+	expensiveClients = 16
+)
+
+// lagAppliers makes the appliers of all members lag until endLag is called. Clients send
+// transactions that compare many keys many times, and change none.
+func (w *testCluster) lagAppliers() {
+	if w.stopLag != nil {
+		return
+	}
+	ctx, cancel := context.WithCancel(w.loading)
+	var sending sync.WaitGroup
+	w.stopLag = func() {
+		cancel()
+		sending.Wait()
+	}
+
+	compares := make([]clientv3.Cmp, maxTxnOps-1)
+	for i := range compares {
+		compares[i] = clientv3.Compare(clientv3.Value(ballastPrefix).WithPrefix(), "=", ownValue)
+	}
+	sending.Go(func() {
+		w.putBallast(ctx)
+		for range expensiveClients {
+			sending.Go(func() {
+				for ctx.Err() == nil {
+					// The put is never executed. Without it, the transaction would not enter the log.
+					_, err := w.all.Txn(ctx).If(compares...).Else(clientv3.OpPut(ballastPrefix, ownValue)).Commit()
+					if err != nil {
+						sleepContext(ctx, requestTimeout) // the transaction may still wait for the appliers
+					}
+				}
+			})
+		}
+	})
+}
+
+// putBallast puts those keys of lagAppliers that are still missing. It retries until ctx ends.
+func (w *testCluster) putBallast(ctx context.Context) {
+	for w.ballast < ballastKeys && ctx.Err() == nil {
+		puts := make([]clientv3.Op, maxTxnOps)
+		for i := range puts {
+			puts[i] = clientv3.OpPut(fmt.Sprint(ballastPrefix, w.ballast+i), ownValue)
+		}
+		if _, err := w.all.Txn(ctx).Then(puts...).Commit(); err != nil {
+			sleepContext(ctx, 100*time.Millisecond)
+			continue
+		}
+		w.ballast += len(puts)
+	}
+}
+
+// endLag ends the transactions of lagAppliers.
+func (w *testCluster) endLag() {
+	if w.stopLag != nil {
+		w.stopLag()
+		w.stopLag = nil
+	}
+}
+
+// breakTable makes the newest table of a member's engine unreadable, if it has a table. The next
+// compaction needs that one.
+func (w *testCluster) breakTable(i int) {
+	newest := ""
+	_ = filepath.WalkDir(w.cluster.Members[i].DataDir, func(_ string, file fs.DirEntry, err error) error {
+		if err != nil {
+			return nil //nolint:nilerr // the member has removed the file meanwhile
+		}
+		if isTable, _ := filepath.Match(slowdisk.Tables, file.Name()); isTable {
+			newest = max(newest, file.Name())
+		}
+		return nil
+	})
+	w.journal.mayFailReads.Store(true)
+	w.disks.failReads(i, newest)
+}
+
+// repairTables undoes breakTable, and restarts the members. A member may have stopped, or may be
+// about to stop, because it could not read its data.
+func (w *testCluster) repairTables(victims []int) {
+	w.endMembers(victims, (*harness.Server).Kill)
+	for _, v := range victims {
+		w.disks.failReads(v, "")
+	}
+	w.restartMembers(victims)
+}
