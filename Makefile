@@ -154,7 +154,7 @@ SHARED_PACKAGES := ./internal/audit ./internal/state/auth ./internal/consensus .
 	./internal/peers ./internal/rpc/transport ./internal/telemetry ./internal/watch
 
 # The tests with processes that `make test` runs.
-PROCESS_PACKAGES := ./backup ./compat ./conformance ./e2e ./harness ./integration ./leases ./locks ./surface
+PROCESS_PACKAGES := ./backup ./compat ./conformance ./e2e ./harness ./integration ./leases ./locks ./operator ./surface
 
 # What the tests of internal/testkit/sim measure: a checker is tested with members that are broken on purpose.
 SIM_COVERS := ./internal/testkit/sim,./internal/testkit/sim/check
