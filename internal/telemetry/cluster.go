@@ -192,6 +192,9 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 	}
 	for _, m := range c.Members {
 		m.connected = c.isConnected(m.ID)
+		if c.isHidden && m.Address == "" && !m.connected {
+			m.Error = "no other member is connected to it"
+		}
 		m.settings = c.settingsOf(m)
 		m.describe(c, newest, now)
 	}
@@ -509,6 +512,9 @@ func (c *Cluster) haveDifferentBuilds() bool {
 	}
 	return len(builds) > 1
 }
+
+// NeedsUser reports whether members have withheld something from the operator for lack of a user.
+func (c *Cluster) NeedsUser() bool { return c.isHidden || c.hidesDifferences() }
 
 // hidesDifferences reports whether the settings of members differ, but the operator may not see how.
 func (c *Cluster) hidesDifferences() bool {

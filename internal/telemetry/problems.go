@@ -15,12 +15,17 @@ const (
 // Problem is something that can be wrong with a cluster. "dolmen status", the health checks, the alerts in deploy/prometheus and
 // docs/troubleshooting.md take their texts from it.
 //
-// In the texts, {member} stands for the member that has the problem, {url} for where it answers, {endpoints} for those of the caller, {advertised} for where clients look for it, {id} for its ID,
-// {name} for its name, {file} for the file with its certificate, {left} for the time until this expires, {client} for its busiest client, and {revision}
-// for the current revision. {peer} stands for its peer URLs, {settings} for what to change in its
-// settings, and {missing} for the voters that do not answer. {user} is the flag for a user if
-// {flags} has none. {flags} stands for the flags with which the caller reached the cluster, {access} for them and the endpoint of a member that
-// answers, and {ctl} for "dolmen ctl" with {access}.
+// The texts have placeholders:
+//
+//   - {member} is the member that has the problem, {name} its name, and {id} its ID.
+//   - {url} is where it answers, {advertised} where clients look for it, and {peer} its peer URLs.
+//   - {file} has its certificate, and {left} is the time until this expires.
+//   - {client} is its busiest client, and {settings} says what to change in its settings.
+//   - {revision} is the current revision, and {missing} names the voters that do not answer.
+//   - {endpoints} and {flags} are those with which the caller reached the cluster. {user} is the flag
+//     for a user if the cluster needs one and the caller has named none.
+//   - {access} is the endpoint of a member that answers with {flags} and {user}, and {ctl} is
+//     "dolmen ctl" with {access}.
 type Problem struct {
 	Key      string
 	Severity string
@@ -112,9 +117,9 @@ func hasAlarm(kind string) func(*Cluster, *Member) bool {
 const (
 	replaceIt   = "dolmen cluster replace {name} {access}"
 	timestamp   = "$(date +%Y%m%d-%H%M%S)" // so that no snapshot is overwritten
-	showTop     = "dolmen top --once --endpoints={url}{flags}"
+	showTop     = "dolmen top --once --endpoints={url}{flags}{user}"
 	showAsUser  = "dolmen status --endpoints={endpoints}{flags}{user}"
-	showBackup  = "dolmen backup status --endpoints={url}{flags}"
+	showBackup  = "dolmen backup status --endpoints={url}{flags}{user}"
 	replacePage = "cluster.md#when-a-member-is-lost"
 	backupPage  = "backup.md#archive-every-change"
 )
@@ -159,10 +164,12 @@ func memberProblems() []Problem {
 		},
 		refine: refineMemberDown,
 	}, {
-		Key: "no-answer", Severity: Warning,
+		Key: "no-answer", Severity: Warning, Page: "cluster.md#when-the-majority-is-lost",
 		Sentence: "no member answers at {url}",
-		Advice:   "Correct --endpoints, or start the member. If it runs, start the others too, and read its log",
-		found:    func(_ *Cluster, m *Member) bool { return m.Listed == nil && (m.Hangs || !m.runs()) },
+		Advice: "Correct --endpoints, or start the member. If it runs, start the others too, and read its log: after a start, a member " +
+			"answers only when it has reached a majority. If the data of the majority is gone for good, continue with one member, or " +
+			"restore a backup",
+		found: func(_ *Cluster, m *Member) bool { return m.Listed == nil && (m.Hangs || !m.runs()) },
 	}, {
 		Key: "hangs", Severity: Warning,
 		Sentence: "{member} accepts connections, but does not answer",
@@ -484,7 +491,7 @@ func backupProblems() []Problem {
 		Key: "backup-unsound", Severity: Critical, Alert: "DolmenBackupUnsound", Page: "backup.md#drills", OfCluster: true,
 		Sentence: "a test restore of the backup has failed",
 		Advice:   "Write a new full snapshot. Then find out what changed the files",
-		Command:  "dolmen backup now --endpoints={url}{flags}",
+		Command:  "dolmen backup now --endpoints={url}{flags}{user}",
 		found:    isAbove("dolmen_backup_drill_failed", 0),
 	}, {
 		Key: "backup-unverified", Severity: Warning, Alert: "DolmenBackupNotVerified", Page: "backup.md#drills",

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"filippo.io/age"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
@@ -73,12 +74,11 @@ func (j *joined) wipe(i int) {
 // eventually repeats a command until it succeeds and prints a text.
 func (o *operator) eventually(command, text string) {
 	o.Helper()
-	out := ""
-	require.Eventually(o, func() bool {
-		var err error
-		out, err = o.run(command)
-		return err == nil && strings.Contains(out, text)
-	}, memberPatience, 200*time.Millisecond, "%s: %s", command, &out)
+	require.EventuallyWithT(o, func(t *assert.CollectT) {
+		out, err := o.run(command)
+		require.NoError(t, err, out)
+		require.Contains(t, out, text)
+	}, memberPatience, 200*time.Millisecond, command)
 }
 
 // TestReplaceKeepsSettings replaces a member of a cluster with TLS, users, signed tokens, a quota
@@ -109,7 +109,7 @@ func TestReplaceKeepsSettings(t *testing.T) {
 	// The member connects anew, which rafthttp counts as a second connection.
 	issue(0)
 	j.eventually("grep -c 'started stream reader with remote peer' m0.log | awk '$1 >= 8 { print \"again\" }'", "again")
-	j.eventually("dolmen status "+j.flags+" >/dev/null; dolmen status --json "+j.flags+" | grep -o '\"serves\": *true' | wc -l", "3")
+	j.eventually("dolmen ctl endpoint health --cluster "+j.flags, "is healthy")
 
 	j.wipe(2)
 	replacing := j.replace(j.advice("Member m2 does not answer"))
@@ -121,6 +121,7 @@ func TestReplaceKeepsSettings(t *testing.T) {
 	j.startCommand(2, start)
 	replacing.await("done")
 	require.NoError(t, replacing.cmd.Wait())
+	j.eventually("dolmen status --json "+j.flags+" | grep -o '\"serves\":true' | wc -l", "3")
 	out, _ := j.run("dolmen status --json " + j.flags)
 	require.NotContains(t, out, "settings-differ")
 

@@ -22,6 +22,7 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
@@ -162,7 +163,8 @@ func TestStatusWithUsers(t *testing.T) {
 	o.awaitProblems(one, "m1: unchecked", "m2: unchecked")
 
 	c.Members[2].Kill()
-	o.awaitProblems(one, "m2: member-down", "m1: unchecked")
+	down := o.awaitProblems(one, "m2: member-down", "m1: unchecked")[0]
+	require.Regexp(t, `^dolmen cluster replace m2 .* --user=root$`, down.Command)
 
 	c.Members[1].Kill()
 	for _, flags := range []string{one, one + root} {
@@ -178,9 +180,11 @@ func TestStatusWithUsers(t *testing.T) {
 // TestStatusKeepsClustersApart: members that were started alone have the same IDs.
 func TestStatusKeepsClustersApart(t *testing.T) {
 	t.Parallel()
-	a, b := harness.Start(t, harness.Dolmen, harness.Options{}), harness.Start(t, harness.Dolmen, harness.Options{})
-	o := newOperator(t, "")
-	o.awaitProblems("--endpoints="+a.Endpoint()+","+b.Endpoint(), ": several-clusters", "default: other-cluster")
+	peer := "http://" + servertest.Address(t)
+	same := harness.Options{Args: []string{"--initial-cluster=m0=" + peer, "--initial-advertise-peer-urls=" + peer}}
+	a, o := startAlone(t, harness.ClusterOptions{Options: same})
+	b, _ := startAlone(t, harness.ClusterOptions{Options: same})
+	o.awaitProblems("--endpoints="+a.Endpoints()[0]+","+b.Endpoints()[0], ": several-clusters", "m0: other-cluster")
 }
 
 // TestStatusBesideSecondCluster: a machine has founded a cluster of its own at the address of a member.
@@ -189,8 +193,8 @@ func TestStatusBesideSecondCluster(t *testing.T) {
 	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{})
 	c.Members[0].Kill()
 	require.NoError(t, os.RemoveAll(c.Members[0].DataDir))
-	c.Members[0].SetArgs("--initial-cluster=m0=http://127.0.0.1:1", "--initial-advertise-peer-urls=http://127.0.0.1:1",
-		"--listen-peer-urls=http://127.0.0.1:0")
+	peer := "http://" + servertest.Address(t)
+	c.Members[0].SetArgs("--initial-cluster=m0="+peer, "--initial-advertise-peer-urls="+peer, "--listen-peer-urls="+peer)
 	c.Restart(0)
 
 	o := newOperator(t, "--endpoints="+strings.Join(c.Endpoints(), ","))
@@ -238,6 +242,7 @@ func TestSnapshotOfMemberBehind(t *testing.T) {
 	require.NotContains(t, o.must("dolmen ctl"+save(2)), "Warning")
 
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "full"), nil, 0o600))
+	defer os.Remove(filepath.Join(dir, "full")) // this ends the launcher, for which the end of the member waits
 	o.awaitProblems(o.flags, "m2: disk-full")
 	require.Eventually(t, func() bool { _, err := o.run("dolmen ctl put k v " + o.flags); return err == nil }, memberPatience, time.Second)
 
@@ -253,4 +258,32 @@ func TestSnapshotOfMemberBehind(t *testing.T) {
 	c.Members[1].Kill()
 	require.Contains(t, o.must("dolmen ctl"+save(2)), "cannot confirm that it has the last writes")
 	o.must(etcdctl + save(2))
+}
+
+// TestReplaceUnknownName: a typing error gives no learner a vote.
+func TestReplaceUnknownName(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, harness.Dolmen, 2, harness.ClusterOptions{})
+	o := newOperator(t, "--endpoints="+c.Endpoints()[0])
+	i, peer := c.PrepareMember()
+	o.eventually("dolmen ctl member add m2 --learner --peer-urls="+peer+" "+o.flags, "added")
+	c.Restart(i)
+
+	out, err := o.run("dolmen cluster replace nosuchname " + o.flags)
+	require.Error(t, err, out)
+	require.Contains(t, out, `no member is called "nosuchname"`)
+	require.Contains(t, o.must("dolmen ctl member list "+o.flags), ", true\n")
+	require.Contains(t, o.must("dolmen cluster replace m2 "+o.flags), "has the vote")
+}
+
+// TestRemoveThroughRemovedMember: the only endpoint is the member that is removed first.
+func TestRemoveThroughRemovedMember(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{})
+	o := newOperator(t, "--endpoints="+c.Endpoints()[0])
+	require.Contains(t, o.must("dolmen cluster remove m1 m2 --endpoints="+c.Endpoints()[1]), "Removed m1, m2")
+	for _, removed := range c.Members[1:] {
+		_ = removed.Await() // it stops by itself
+	}
+	o.awaitProblems(o.flags)
 }

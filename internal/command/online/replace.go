@@ -15,7 +15,6 @@ import (
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/client/pkg/v3/types"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/command"
@@ -116,8 +115,8 @@ func (v *clusterView) find(id uint64) *telemetry.Member {
 // etcd adds no member while one is down.
 func (c *replaceCall) look(ctx context.Context) (*clusterView, error) {
 	v := &clusterView{Cluster: c.survey(ctx)}
-	if status.Code(c.loginErr) == codes.InvalidArgument { // a wrong password
-		return nil, finalError{c.loginErr}
+	if err := c.checkPassword(); err != nil {
+		return nil, finalError{err}
 	}
 	if !v.HasQuorum() {
 		return nil, fmt.Errorf("no member can be replaced without a majority, which the cluster lacks without %s; start them, "+

@@ -96,10 +96,18 @@ func (c *statusCall) connect(cmd *cobra.Command) (err error) {
 		c.flags += repeatUserFlag(a.user)
 	}
 	anonymous := *a
-	anonymous.user = ""
+	anonymous.user, anonymous.timeout = "", statusTimeout
 	c.client, err = newMemberClient(&anonymous, nil, nil)
 	c.timeout = statusTimeout
 	return err
+}
+
+// checkPassword returns an error if the last survey has found that the password is wrong.
+func (c *statusCall) checkPassword() error {
+	if status.Code(c.loginErr) == codes.InvalidArgument {
+		return c.loginErr
+	}
+	return nil
 }
 
 // run shows the cluster, and reports whether something is wrong.
@@ -107,12 +115,12 @@ func (c *statusCall) run(ctx context.Context) (wrong bool, err error) {
 	if window := command.WindowOf(c.Stdout); window != nil && c.watch && c.form != command.FormatJSON {
 		return false, refreshWindow(ctx, window, statusInterval, func(ctx context.Context, _, _ int) (string, error) {
 			cluster := c.survey(ctx)
-			return c.describe(cluster, c.report(cluster), false), nil
+			return c.describe(cluster, c.report(cluster), false), c.checkPassword()
 		})
 	}
 	cluster := c.survey(ctx)
-	if status.Code(c.loginErr) == codes.InvalidArgument { // a wrong password
-		return true, c.loginErr
+	if err := c.checkPassword(); err != nil {
+		return true, err
 	}
 	if c.loginErr != nil {
 		fmt.Fprintln(c.Stderr, "Without a login, less is shown:", command.PrintableLines(c.loginErr.Error()))
@@ -140,7 +148,7 @@ type reportedProblem struct {
 
 // report describes what is wrong with a cluster. The commands are complete.
 func (c *statusCall) report(cluster *telemetry.Cluster) []reportedProblem {
-	plain := func(s string) string { return telemetry.ReplaceUnprintable(s) }
+	plain := telemetry.ReplaceUnprintable
 	quoted := func(s string) string { return command.ShellQuote([]string{s}) }
 
 	all := []reportedProblem{}
@@ -175,16 +183,15 @@ func (c *statusCall) report(cluster *telemetry.Cluster) []reportedProblem {
 // placeholders returns the values of the placeholders in the texts of a problem that a member has.
 // quote prepares a word for the kind of text.
 func (c *statusCall) placeholders(cluster *telemetry.Cluster, m *telemetry.Member, quote func(string) string) *strings.Replacer {
-	contact := cmp.Or(cluster.Contact(), &telemetry.Member{})
-	access := "--endpoints=" + quote(contact.Address) + c.flags
-
 	client, user := "", ""
 	if m.Top != nil && len(m.Top.Clients) > 0 {
 		client = m.Top.Clients[0].Name
 	}
-	if c.access.user == "" {
+	if c.access.user == "" && cluster.NeedsUser() {
 		user = repeatUserFlag("root")
 	}
+	contact := cmp.Or(cluster.Contact(), &telemetry.Member{})
+	access := "--endpoints=" + quote(contact.Address) + c.flags + user
 
 	return strings.NewReplacer(
 		"{member}", "member "+quote(cmp.Or(m.Name, m.ID, m.Address)),
