@@ -214,7 +214,7 @@ func (a *Answer) complete() {
 	if series := a.Metrics["etcd_server_id"].GetMetric(); a.ID == "" && len(series) > 0 {
 		a.ID = labelOf(series[0], "server_id")
 	}
-	if series := a.Metrics["etcd_server_version"].GetMetric(); a.Build == "" && len(series) > 0 {
+	if series := a.Metrics["etcd_server_version"].GetMetric(); a.Build == "" && a.Unread == "" && len(series) > 0 {
 		a.Build = "etcd " + labelOf(series[0], "server_version")
 	}
 }

@@ -71,9 +71,7 @@ func TestReplace(t *testing.T) {
 	second := o.replace(replace + o.flags)
 	second.await("remove")
 	require.Error(t, second.cmd.Wait(), "the lost member keeps its place")
-	out, err = o.run("dolmen status " + o.flags)
-	require.NoError(t, err, out)
-	require.NotContains(t, out, "replace")
+	o.awaitProblems(o.flags)
 
 	lost.Kill()
 	old := filepath.Join(t.TempDir(), "old")

@@ -311,8 +311,7 @@ func testLosses(t *testing.T) {
 	lost.SetArgs("--initial-cluster-state=existing")
 	c.Restart(2)
 	require.NoError(t, replacing.cmd.Wait())
-	out, err := o.run("dolmen status " + o.flags)
-	require.NoError(t, err, out)
+	o.awaitProblems(o.flags)
 
 	c.Members[1].Kill()
 	c.Members[2].Kill()

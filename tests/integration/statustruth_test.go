@@ -282,8 +282,7 @@ func TestRemoveThroughRemovedMember(t *testing.T) {
 	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{})
 	o := newOperator(t, "--endpoints="+c.Endpoints()[0])
 	require.Contains(t, o.must("dolmen cluster remove m1 m2 --endpoints="+c.Endpoints()[1]), "Removed m1, m2")
-	for _, removed := range c.Members[1:] {
-		_ = removed.Await() // it stops by itself
-	}
+	c.MarkRemoved(1)
+	c.MarkRemoved(2)
 	o.awaitProblems(o.flags)
 }

@@ -151,9 +151,12 @@ func (s *survey) ask(whole context.Context, url string) (a telemetry.Answer) {
 	defer func() { _ = client.Close() }() // this ends the read
 	conn := client.ActiveConnection()
 	read := make(chan error, 1)
-	s.requests.Go(func() { read <- tryRead(ctx, conn) })
+	s.requests.Go(func() { read <- tryRead(whole, conn) })
 
-	s.describeMember(ctx, conn, &a)
+	// A member that has sent its metrics is not dead, so it gets new time for its other pages.
+	if s.askMetrics(ctx, conn, &a) {
+		s.askPages(whole, conn, &a)
+	}
 	if a.Error != "" {
 		return a
 	}
@@ -161,7 +164,7 @@ func (s *survey) ask(whole context.Context, url string) (a telemetry.Answer) {
 		s.start(whole, m.GetClientURLs())
 	}
 
-	if err := <-read; err != nil {
+	if err := awaitRead(ctx, read); err != nil {
 		a.ReadError = explainReadError(err)
 	} else {
 		a.Serves = true
@@ -169,10 +172,24 @@ func (s *survey) ask(whole context.Context, url string) (a telemetry.Answer) {
 	return a
 }
 
-// describeMember completes an answer with what the member at its address tells about itself.
-func (s *survey) describeMember(ctx context.Context, conn *grpc.ClientConn, a *telemetry.Answer) {
+// awaitRead returns the result of a read. It prefers a result that is there to the end of ctx.
+func awaitRead(ctx context.Context, read <-chan error) error {
+	if len(read) > 0 {
+		return <-read
+	}
+	select {
+	case err := <-read:
+		return err
+	case <-ctx.Done():
+		return status.FromContextError(ctx.Err()).Err()
+	}
+}
+
+// askMetrics adds the metrics of a member to its answer, or why they are missing. It reports whether
+// the address serves HTTP pages.
+func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *telemetry.Answer) bool {
 	var connected atomic.Bool
-	failure := s.readPages(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+	failure := s.readMetrics(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		ConnectDone: func(_, _ string, err error) {
 			if err == nil {
 				connected.Store(true)
@@ -188,10 +205,22 @@ func (s *survey) describeMember(ctx context.Context, conn *grpc.ClientConn, a *t
 		} else {
 			a.Unread = reason // a URL can serve gRPC without HTTP pages
 		}
-		return
+	}
+	return failure == nil
+}
+
+// askPages adds the version and the status page of a member to its answer. etcd has neither.
+func (s *survey) askPages(ctx context.Context, conn *grpc.ClientConn, a *telemetry.Answer) {
+	ctx, cancel := context.WithTimeout(ctx, s.timeout)
+	defer cancel()
+
+	var version struct{ Dolmen string }
+	err := s.anonymous.getJSON(ctx, a.Address+peers.DolmenVersionPath, &version)
+	if a.Build = version.Dolmen; err == nil {
+		err = s.readStatusPage(ctx, a)
 	}
 
-	switch err := s.readStatusPage(ctx, a); {
+	switch {
 	case errors.Is(err, errNoPage):
 		_ = s.askOverGRPC(ctx, conn, a, false) // it fails only if metrics are missing
 	case err != nil:
@@ -285,9 +314,8 @@ func explainReadError(err error) string {
 	return status.Convert(err).Message()
 }
 
-// readPages reads the metrics and the version of a member, and when its certificate expires. Only
-// the metrics are required: etcd has no other page.
-func (s *survey) readPages(ctx context.Context, url string, a *telemetry.Answer) (err error) {
+// readMetrics reads the metrics of a member, and when its certificate expires.
+func (s *survey) readMetrics(ctx context.Context, url string, a *telemetry.Answer) (err error) {
 	defer rpc.CatchPanic(&err) // expfmt panics on some damaged pages, and this goroutine may be in a member that serves a console
 	resp, err := s.anonymous.send(ctx, http.MethodGet, url+"/metrics", nil)
 	var invalid x509.CertificateInvalidError
@@ -305,14 +333,8 @@ func (s *survey) readPages(ctx context.Context, url string, a *telemetry.Answer)
 		return fmt.Errorf("%s has no metrics: it may be a peer URL", url)
 	}
 	parser := expfmt.NewTextParser(model.UTF8Validation)
-	if a.Metrics, err = parser.TextToMetricFamilies(resp.Body); err != nil {
-		return err
-	}
-	var version struct{ Dolmen string }
-	if s.anonymous.getJSON(ctx, url+peers.DolmenVersionPath, &version) == nil {
-		a.Build = version.Dolmen
-	}
-	return nil
+	a.Metrics, err = parser.TextToMetricFamilies(resp.Body)
+	return err
 }
 
 // readStatus asks over gRPC for some of the values that the metrics have.
