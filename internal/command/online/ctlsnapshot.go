@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
@@ -21,7 +22,7 @@ func warnOutdatedSnapshot(p *command.Process, root *cobra.Command) {
 				continue
 			}
 			cmd.PreRun = func(cmd *cobra.Command, args []string) {
-				a, err := readAccess(cmd.Flags(), p.Environ)
+				a, err := readAccess(copyAccessFlags(cmd.Flags()), p.Environ)
 				if err != nil || len(args) != 1 || len(a.endpoints) != 1 || cmd.Flags().Changed("discovery-srv") {
 					return // the command reports what is wrong with its arguments
 				}
@@ -32,6 +33,19 @@ func warnOutdatedSnapshot(p *command.Process, root *cobra.Command) {
 			}
 		}
 	}
+}
+
+// copyAccessFlags returns new flags for the access to a cluster, with the values that were given.
+// etcdctl's commands apply the environment to their flags themselves, and would get each endpoint twice.
+func copyAccessFlags(given *pflag.FlagSet) *pflag.FlagSet {
+	own := pflag.NewFlagSet("", pflag.ContinueOnError)
+	addAccessFlags(own, accessFlags()...)
+	own.VisitAll(func(f *pflag.Flag) {
+		if g := given.Lookup(f.Name); g != nil && g.Changed {
+			f.Value, f.Changed = g.Value, true
+		}
+	})
+	return own
 }
 
 // checkCurrent returns the error of a linearizable read at a member that answers other reads.
