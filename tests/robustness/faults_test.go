@@ -62,6 +62,23 @@ func TestFaultsMeet(t *testing.T) {
 	w.checkAlive()
 }
 
+// TestEnduredFaults: leases end in time during each fault that must not stop the cluster.
+func TestEnduredFaults(t *testing.T) {
+	t.Parallel()
+	w := newTestCluster(t, clusterOptions{kind: harness.SubjectKind(), members: 3, seed: *seed, peerTLS: true})
+	w.startLoad()
+	w.awaitWrites(500) // the engines have flushed a table by then
+
+	rng := rand.New(rand.NewPCG(*seed, 0))
+	for _, f := range faults() {
+		s := faultStep{strikes: []strike{{fault: f, whom: theLeader, victims: []int{0}}}, lasts: time.Second}
+		if _, ok := s.servingMember(3); ok {
+			w.runStep(s, rng)
+		}
+	}
+	w.runFinalChecks()
+}
+
 // TestRandomFaults: whatever happens to members, their disks and the wires between them, no client is told anything that a
 // single store would not have told it, no acknowledged write is lost, and all members end with the same data.
 func TestRandomFaults(t *testing.T) {
