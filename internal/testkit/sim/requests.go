@@ -254,6 +254,7 @@ func (m *simMember) renewLeases(ids []int64, done func(ttls []int64, err error))
 		return
 	}
 
+	successor := m.findLaterLeader(st.Term)
 	renew := func(_ uint64, err error) {
 		if now := m.node.Status(); err == nil && (now.Lead != now.ID || now.Term != st.Term) {
 			err = errNotLeader
@@ -263,6 +264,9 @@ func (m *simMember) renewLeases(ids []int64, done func(ttls []int64, err error))
 			return
 		}
 		ttls, stale, err := m.expiry.RenewAll(ids, m.now())
+		if err == nil && successor != nil {
+			m.world.leases.ReportDeposedRenewal(&m.who, &successor.who)
+		}
 		if err == nil && !m.world.options.bugs.trustApplier {
 			m.unapplied.Since(m.state.Applied().Index).Withhold(ids, ttls)
 		}
@@ -274,6 +278,20 @@ func (m *simMember) renewLeases(ids []int64, done func(ttls []int64, err error))
 		return
 	}
 	m.node.ReadIndex(renew)
+}
+
+// findLaterLeader returns a member that keeps the times of leases in a later term, nil if there is
+// none. Terms cannot be compared after a member was forced to begin a new cluster.
+func (m *simMember) findLaterLeader(term uint64) *simMember {
+	if m.world.result.Forced > 0 {
+		return nil
+	}
+	for _, other := range m.world.members {
+		if other.up && other.primary && other.node.Status().Term > term {
+			return other
+		}
+	}
+	return nil
 }
 
 // findSuccessors does what member.SuccessorFinder does.

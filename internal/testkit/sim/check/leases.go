@@ -80,6 +80,12 @@ func (c *Leases) RecordRefusal(m *membership.Member, id int64, now time.Duration
 	}
 }
 
+// ReportDeposedRenewal reports a member that has renewed leases although another member had taken
+// over before the request arrived. The other member does not know the promised times.
+func (c *Leases) ReportDeposedRenewal(m, successor *membership.Member) {
+	c.report(clientcheck.RuleLeases, "%s renews leases, although %s leads in a later term", m.Name, successor.Name)
+}
+
 // CheckExpiry checks a leader that has found that a lease has expired.
 func (c *Leases) CheckExpiry(m *membership.Member, id int64) {
 	if l := c.get(id); l.refusedBy == m.Name && !l.released {
