@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io/fs"
 	"path/filepath"
+	"slices"
 	"sync"
 	"time"
 
@@ -19,9 +20,11 @@ const (
 	ballastPrefix = "ballast/"
 	// maxTxnOps is the default of --max-txn-ops.
 	maxTxnOps = 128
-	// With these numbers the appliers lag by some seconds.
+	// With these numbers a fast machine can reach wantedLag.
 	ballastKeys      = 80 * maxTxnOps
 	expensiveClients = 16
+	// wantedLag is the time that an expensive transaction should take, with its wait for the others.
+	wantedLag = 2 * time.Second
 )
 
 // lagAppliers makes the appliers of all members lag until endLag is called. Clients send
@@ -37,24 +40,34 @@ func (w *testCluster) lagAppliers() {
 		sending.Wait()
 	}
 
-	compares := make([]clientv3.Cmp, maxTxnOps-1)
-	for i := range compares {
-		compares[i] = clientv3.Compare(clientv3.Value(ballastPrefix).WithPrefix(), "=", ownValue)
-	}
 	sending.Go(func() {
 		w.putBallast(ctx)
 		for range expensiveClients {
-			sending.Go(func() {
-				for ctx.Err() == nil {
-					// The put is never executed. Without it, the transaction would not enter the log.
-					_, err := w.all.Txn(ctx).If(compares...).Else(clientv3.OpPut(ballastPrefix, ownValue)).Commit()
-					if err != nil {
-						sleepContext(ctx, requestTimeout) // the transaction may still wait for the appliers
-					}
-				}
-			})
+			sending.Go(func() { w.sendExpensive(ctx) })
 		}
 	})
+}
+
+// sendExpensive sends one expensive transaction after the other until ctx ends. It adapts their
+// cost to the speed of the machine.
+func (w *testCluster) sendExpensive(ctx context.Context) {
+	compare := clientv3.Compare(clientv3.Value(ballastPrefix).WithPrefix(), "=", ownValue)
+	for n := 4; ctx.Err() == nil; {
+		// The put is never executed. Without it, the transaction would not enter the log.
+		txn := w.all.Txn(ctx).If(slices.Repeat([]clientv3.Cmp{compare}, n)...).Else(clientv3.OpPut(ballastPrefix, ownValue))
+		began := time.Now()
+		_, err := txn.Commit()
+
+		switch took := time.Since(began); {
+		case err != nil:
+			n = max(n/2, 1)
+			sleepContext(ctx, wantedLag) // the transaction may still wait for the appliers
+		case took < wantedLag:
+			n = min(2*n, maxTxnOps-1)
+		default:
+			n = max(n*3/4, 1)
+		}
+	}
 }
 
 // putBallast puts those keys of lagAppliers that are still missing. It retries until ctx ends.

@@ -68,10 +68,11 @@ func TestEnduredFaults(t *testing.T) {
 	w := newTestCluster(t, clusterOptions{kind: harness.SubjectKind(), members: 3, seed: *seed, peerTLS: true})
 	w.startLoad()
 	w.awaitWrites(500) // the engines have flushed a table by then
+	w.putBallast(t.Context())
 
 	rng := rand.New(rand.NewPCG(*seed, 0))
 	for _, f := range faults() {
-		s := faultStep{strikes: []strike{{fault: f, whom: theLeader, victims: []int{0}}}, lasts: time.Second}
+		s := faultStep{strikes: []strike{{fault: f, whom: theLeader, victims: []int{0}}}, lasts: 2 * wantedLag}
 		if _, ok := s.servingMember(3); ok {
 			w.runStep(s, rng)
 		}
