@@ -155,6 +155,15 @@ type authorities struct {
 	certs []*x509.Certificate
 }
 
+// vouchFor reports whether a certificate is one of the authorities, or was signed by one. So an
+// authority may be replaced by a new certificate with the same name and key.
+func (a *authorities) vouchFor(cert *x509.Certificate) bool {
+	return slices.ContainsFunc(a.certs, func(authority *x509.Certificate) bool {
+		return authority.Equal(cert) ||
+			bytes.Equal(authority.RawSubject, cert.RawIssuer) && cert.CheckSignatureFrom(authority) == nil
+	})
+}
+
 // revocations is a set of revoked serial numbers, as big-endian bytes. As in etcd, a number applies to the certificates of all
 // issuers. This may refuse too many certificates, but never too few.
 type revocations map[string]struct{}

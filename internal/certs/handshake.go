@@ -48,10 +48,7 @@ func (s *Store) ServerConfig(checkAddress bool, protocols ...string) *tls.Config
 					return err
 				}
 			}
-			if s.slots.revoked >= 0 {
-				return have.states[s.slots.revoked].value.(revocations).checkChain(cs.PeerCertificates)
-			}
-			return nil
+			return s.checkRevoked(have, cs.PeerCertificates)
 		}
 		return cfg, nil
 	}
@@ -69,19 +66,52 @@ func (s *Store) baseConfig() *tls.Config {
 
 func (s *Store) requiresClientCert() bool { return s.cfg.TrustedCAFile != "" || s.cfg.ClientCertAuth }
 
-// ClientConfig returns the TLS configuration for connections to servers of this role. It keeps the trusted authorities that the files contain now.
+// ClientConfig returns the TLS configuration for connections to servers of this role. It keeps the authorities and revocations that the files contain now.
 // So the caller needs a new configuration for each connection, or whenever Generation changes. The client certificate is always the newest one.
 // The caller must set ServerName if its dialer does not.
 func (s *Store) ClientConfig() *tls.Config {
 	cfg := s.baseConfig()
 	cfg.ServerName = s.cfg.ServerName
 	cfg.InsecureSkipVerify = s.cfg.TrustAnyServer //nolint:gosec // generated certificates cannot be verified
+	have := s.checkFiles()
 	if s.slots.trusted >= 0 {
-		cfg.RootCAs = s.checkFiles().states[s.slots.trusted].value.(*authorities).pool
+		cfg.RootCAs = have.states[s.slots.trusted].value.(*authorities).pool
 	}
 	cfg.GetClientCertificate = s.clientCertificate
-	cfg.VerifyConnection = func(cs tls.ConnectionState) error { return s.checkNames(cs.VerifiedChains) }
+	cfg.VerifyConnection = func(cs tls.ConnectionState) error {
+		if err := s.checkNames(cs.VerifiedChains); err != nil {
+			return err
+		}
+		return s.checkRevoked(have, cs.PeerCertificates)
+	}
 	return cfg
+}
+
+// checkRevoked returns an error if the other side has shown a revoked certificate.
+func (s *Store) checkRevoked(have *fileSet, shown []*x509.Certificate) error {
+	if s.slots.revoked < 0 {
+		return nil
+	}
+	return have.states[s.slots.revoked].value.(revocations).checkChain(shown)
+}
+
+// CheckStillTrusted compares an open connection with the files as they are now. It returns an error
+// if the other side's certificate was revoked since the handshake, or its authority removed. A
+// certificate that has expired since the handshake is no error.
+func (s *Store) CheckStillTrusted(cs tls.ConnectionState) error {
+	have := s.checkFiles()
+	if err := s.checkRevoked(have, cs.PeerCertificates); err != nil {
+		return err
+	}
+	if s.slots.trusted < 0 || len(cs.VerifiedChains) == 0 {
+		return nil
+	}
+
+	trusted := have.states[s.slots.trusted].value.(*authorities)
+	if slices.ContainsFunc(slices.Concat(cs.VerifiedChains...), trusted.vouchFor) {
+		return nil
+	}
+	return fmt.Errorf("the authority %q is no longer in %s", cs.PeerCertificates[0].Issuer, s.cfg.TrustedCAFile)
 }
 
 // LoopbackConfig returns the TLS configuration for connections of this member to itself. It accepts only the member's own

@@ -17,6 +17,7 @@ const (
 	GateLeaseCheckpointPersist = "LeaseCheckpointPersist"
 	GateCompactHashCheck       = "CompactHashCheck"
 	GateInitialCorruptCheck    = "InitialCorruptCheck"
+	GateSetMemberLocalAddr     = "SetMemberLocalAddr"
 )
 
 // FeatureGate is one of etcd's named switches.
@@ -42,7 +43,7 @@ func KnownGates() []FeatureGate {
 		{GateLeaseCheckpoint, "ALPHA", false, always},
 		{GateLeaseCheckpointPersist, "ALPHA", false, always},
 		{"PriorityRequest", "ALPHA", false, none},
-		{"SetMemberLocalAddr", "ALPHA", false, none},
+		{GateSetMemberLocalAddr, "ALPHA", false, ""},
 		{"StopGRPCServiceOnDefrag", "ALPHA", false, none},
 		{"TxnModeWriteWithSharedBuffer", "BETA", true, none},
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/netip"
 	"net/url"
 	"path/filepath"
 	"slices"
@@ -275,6 +276,25 @@ func BindAddress(u url.URL) string {
 		return u.Host + u.Path
 	}
 	return u.Host
+}
+
+// PeerSourceAddress returns the address from which this member connects to the others, or zero if
+// the system chooses it. With the gate SetMemberLocalAddr, it is the first IP address in the
+// advertised peer URLs. A loopback address counts only if there is no other.
+func (c *Config) PeerSourceAddress() (source netip.Addr) {
+	if !c.FeatureGates.Enabled(GateSetMemberLocalAddr) {
+		return source
+	}
+	for _, u := range c.AdvertisePeerURLs {
+		switch address, err := netip.ParseAddr(u.Hostname()); {
+		case err != nil || address.IsUnspecified() || isSocket(u):
+		case !address.IsLoopback():
+			return address
+		case !source.IsValid():
+			source = address
+		}
+	}
+	return source
 }
 
 // HasCertificate reports whether a certificate or key file is given.

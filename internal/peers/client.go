@@ -3,19 +3,17 @@ package peers
 import (
 	"bytes"
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
+	"net/netip"
 	"strings"
 	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/member"
 )
 
@@ -25,6 +23,7 @@ const maxResponseBytes = 64 << 20
 // Client makes HTTP requests to the peer URLs of other members.
 type Client struct {
 	http    *http.Client
+	dialer  *Dialer
 	lg      *zap.Logger
 	timeout time.Duration // of a request to one URL
 	// clusterID is the cluster whose responses are accepted, 0 for any cluster. onClusterMismatch is called for responses of other clusters.
@@ -32,10 +31,26 @@ type Client struct {
 	onClusterMismatch func(url, cluster string)
 }
 
-// NewClient returns a client whose requests to one URL have the given timeout. It accepts responses of any cluster. certificates has the certificates
-// of the --peer-* flags, and is nil without them.
-func NewClient(lg *zap.Logger, timeout time.Duration, certificates *certs.Store) *Client {
-	return &Client{http: newHTTPClient(certificates), lg: lg, timeout: timeout}
+// NewClient returns a client whose requests to one URL have the given timeout. It accepts responses
+// of any cluster, and follows no redirects. If dialer is nil, the client has no certificates.
+func NewClient(lg *zap.Logger, timeout time.Duration, dialer *Dialer) *Client {
+	if dialer == nil {
+		dialer = NewDialer(lg, nil, netip.Addr{})
+	}
+	return &Client{dialer: dialer, lg: lg, timeout: timeout, http: &http.Client{
+		Transport:     newPool(dialer, poolConfig{dialTimeout: max(timeout, minDialTimeout)}),
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+	}}
+}
+
+// minDialTimeout is the least time for opening a connection. WithTimeout may allow a request more
+// time than the client had at first.
+const minDialTimeout = 30 * time.Second
+
+// Probe returns an error unless a connection to a peer URL can be opened within the client's
+// timeout. It sends no data.
+func (c *Client) Probe(ctx context.Context, url string) error {
+	return c.dialer.probe(ctx, url, c.timeout)
 }
 
 // WithTimeout returns a copy of the client with another timeout. Both share their connections.
@@ -103,10 +118,11 @@ func (c *Client) ask(ctx context.Context, urls []string, q peerRequest) (r respo
 // askURL sends a request to one URL of a member and returns the response, whatever its status. It returns an error if a member of another cluster
 // responds.
 func (c *Client) askURL(ctx context.Context, url string, q peerRequest) (response, error) {
+	target := encodeSocketPath(url) + q.path
 	url += q.path
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, q.method, url, bytes.NewReader(q.body))
+	req, err := http.NewRequestWithContext(ctx, q.method, target, bytes.NewReader(q.body))
 	if err != nil {
 		return response{}, fmt.Errorf("ask another member: %w", err)
 	}
@@ -134,57 +150,4 @@ func (c *Client) checkCluster(url string, r response) error {
 	}
 	c.onClusterMismatch(url, theirs)
 	return fmt.Errorf("%w: %s is of cluster %s, this member of %s", member.ErrOtherCluster, url, theirs, ours)
-}
-
-const (
-	// maxIdleConns is how many unused connections to one member stay open, as in etcd. Members forward many concurrent lease requests to the leader.
-	// With Go's default of two, most of these requests would open a new connection, until the local ports run out.
-	maxIdleConns = 1024
-	// idleConnTimeout is how long an unused connection stays open. Clients renew most leases more often.
-	idleConnTimeout = time.Minute
-)
-
-// newHTTPClient returns an HTTP client for requests to other members. It does not follow redirects. certificates may be nil, see NewClient.
-func newHTTPClient(certificates *certs.Store) *http.Client {
-	return &http.Client{
-		Transport:     memberTransport{tcp: newHTTPTransport(certificates, "tcp"), unix: newHTTPTransport(certificates, "unix")},
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
-	}
-}
-
-// newHTTPTransport returns a transport for one network, "tcp" or "unix". For "unix", the host and port of a URL are the name of the socket. The
-// transport ignores the proxies of the environment, because these are not for traffic between members.
-func newHTTPTransport(certificates *certs.Store, network string) *http.Transport {
-	t := &http.Transport{MaxIdleConnsPerHost: maxIdleConns, IdleConnTimeout: idleConnTimeout}
-	t.DialContext = func(ctx context.Context, _, address string) (net.Conn, error) {
-		return (&net.Dialer{}).DialContext(ctx, network, address)
-	}
-	if certificates != nil {
-		t.DialTLSContext = func(ctx context.Context, _, address string) (net.Conn, error) {
-			// ClientConfig reads the certificate files as they are now.
-			return (&tls.Dialer{Config: certificates.ClientConfig()}).DialContext(ctx, network, address)
-		}
-	}
-	return t
-}
-
-// memberTransport also sends requests to URLs with the schemes unix and unixs, which http.Transport does not support.
-type memberTransport struct{ tcp, unix *http.Transport }
-
-// RoundTrip implements http.RoundTripper.
-func (t memberTransport) RoundTrip(req *http.Request) (*http.Response, error) {
-	if !strings.HasPrefix(req.URL.Scheme, "unix") {
-		return t.tcp.RoundTrip(req)
-	}
-	address := *req.URL
-	address.Scheme = strings.Replace(address.Scheme, "unix", "http", 1) // unix becomes http, and unixs becomes https
-	changed := req.WithContext(req.Context())                           // a RoundTripper must not modify the request
-	changed.URL = &address
-	return t.unix.RoundTrip(changed)
-}
-
-// CloseIdleConnections is called by http.Client.CloseIdleConnections.
-func (t memberTransport) CloseIdleConnections() {
-	t.tcp.CloseIdleConnections()
-	t.unix.CloseIdleConnections()
 }

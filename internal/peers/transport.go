@@ -2,7 +2,7 @@
 //
 // Transport carries raft messages and snapshots. It is a thin layer over etcd's rafthttp and uses etcd's protocol, so that members of Dolmen and etcd
 // can form one cluster. Client makes all other requests to members, and RegisterHandlers registers the handlers that answer them. Either side may be
-// a member of etcd.
+// a member of etcd. One Dialer opens the connections of both.
 package peers
 
 import (
@@ -12,14 +12,12 @@ import (
 	"io"
 	"net/http"
 	"os"
-	"reflect"
 	"slices"
+	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/version"
-	"go.etcd.io/etcd/client/pkg/v3/transport"
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/snap"
@@ -57,8 +55,8 @@ type TransportConfig struct {
 	MemberID, ClusterID uint64
 	// URLs are the peer URLs of this member. The transport tells them to the other members.
 	URLs []string
-	// TLS configures connections to other members. Its files are read when the transport starts and at each ReloadCertificates.
-	TLS transport.TLSInfo
+	// Dialer opens the connections to other members.
+	Dialer *Dialer
 	// DialTimeout limits the time to connect to another member.
 	DialTimeout time.Duration
 	// Dir is the directory for snapshots that are being received; it must exist.
@@ -69,9 +67,11 @@ type TransportConfig struct {
 
 // Transport sends and receives raft messages. All methods may be called from any goroutine. Send does not block.
 type Transport struct {
-	cfg     TransportConfig
-	current atomic.Pointer[running] // ReloadCertificates replaces it
-	removed chan error              // see RemovalReported
+	cfg         TransportConfig
+	inner       *rafthttp.Transport
+	pools       *raftPools
+	bodyTimeout time.Duration // see timeouts.body
+	removed     chan error    // see RemovalReported
 	// clusterChecker refuses, counts and logs requests from and to members of other clusters.
 	clusterChecker *clusterChecker
 
@@ -82,21 +82,33 @@ type Transport struct {
 	}
 }
 
-// running is a started rafthttp.Transport with its HTTP handler.
-type running struct {
-	*rafthttp.Transport
-	handler http.Handler
-}
-
-// NewTransport returns a transport without peers. It fails if the TLS files or the URLs are invalid.
+// NewTransport returns a transport without peers. It fails if the URLs are invalid.
 func NewTransport(cfg TransportConfig) (*Transport, error) {
-	t := &Transport{cfg: cfg, removed: make(chan error, 1), clusterChecker: newClusterChecker(cfg.Logger, cfg.MemberID, cfg.ClusterID)}
-	t.mu.peers = map[types.ID][]string{}
-	inner, err := t.startRafthttp()
+	urls, err := types.NewURLs(cfg.URLs)
 	if err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrBadURL, err)
+	}
+	excludeEtcd35()
+
+	limits := currentTimeouts()
+	t := &Transport{
+		cfg: cfg, pools: newRaftPools(cfg.Dialer, cfg.DialTimeout, limits), bodyTimeout: limits.body,
+		removed: make(chan error, 1), clusterChecker: newClusterChecker(cfg.Logger, cfg.MemberID, cfg.ClusterID),
+	}
+	t.mu.peers = map[types.ID][]string{}
+
+	id := types.ID(cfg.MemberID)
+	t.inner = &rafthttp.Transport{
+		Logger: t.clusterChecker.countingLogger(), ID: id, URLs: urls, ClusterID: types.ID(cfg.ClusterID),
+		Raft: inbound{t}, Snapshotter: snap.New(cfg.Logger, cfg.Dir), ErrorC: t.removed,
+		ServerStats: stats.NewServerStats("", id.String()), LeaderStats: stats.NewLeaderStats(cfg.Logger, id.String()),
+	}
+	if err := t.inner.Start(); err != nil {
+		return nil, fmt.Errorf("peers: start the transport: %w", err)
+	}
+	if err := t.pools.install(t.inner); err != nil {
 		return nil, err
 	}
-	t.current.Store(inner)
 	return t, nil
 }
 
@@ -104,52 +116,22 @@ func NewTransport(cfg TransportConfig) (*Transport, error) {
 // version in a global variable. Etcd 3.5 compares it too.
 var excludeEtcd35 = sync.OnceFunc(func() { version.MinClusterVersion = "3.6.0" })
 
-// startRafthttp starts a rafthttp.Transport without peers. It reads the TLS files, and ignores the HTTP proxies of the environment.
-func (t *Transport) startRafthttp() (*running, error) {
-	urls, err := types.NewURLs(t.cfg.URLs)
-	if err != nil {
-		return nil, fmt.Errorf("%w: %w", ErrBadURL, err)
-	}
-	excludeEtcd35()
-	id := types.ID(t.cfg.MemberID)
-	inner := &rafthttp.Transport{
-		Logger: t.clusterChecker.countingLogger(), DialTimeout: t.cfg.DialTimeout, TLSInfo: t.cfg.TLS,
-		ID: id, URLs: urls, ClusterID: types.ID(t.cfg.ClusterID),
-		Raft: inbound{t}, Snapshotter: snap.New(t.cfg.Logger, t.cfg.Dir),
-		ServerStats: stats.NewServerStats("", id.String()), LeaderStats: stats.NewLeaderStats(t.cfg.Logger, id.String()),
-		ErrorC: t.removed,
-	}
-	if err := inner.Start(); err != nil {
-		return nil, fmt.Errorf("peers: start the transport: %w", err)
-	}
-	if err := disableProxies(inner); err != nil {
-		return nil, err
-	}
-	return &running{inner, inner.Handler()}, nil
-}
-
-// ReloadCertificates makes the transport use the certificates and authorities that are on disk now. Because rafthttp reads these files only once,
-// ReloadCertificates replaces the rafthttp.Transport by a new one, which reconnects to all peers. After an error, the old one stays in use.
-func (t *Transport) ReloadCertificates() error {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.mu.stopped {
-		return ErrStopped
-	}
-	next, err := t.startRafthttp()
-	if err != nil {
-		return err
-	}
-	for id, urls := range t.mu.peers {
-		next.AddPeer(id, urls)
-	}
-	t.current.Swap(next).Stop()
-	return nil
-}
+// peerURLsHeader has the peer URLs of a request's sender. rafthttp answers an unknown member there.
+const peerURLsHeader = "X-PeerURLs"
 
 // Handler returns the handler for the paths below /raft, at which other members deliver raft messages and snapshots.
 func (t *Transport) Handler() http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { t.current.Load().handler.ServeHTTP(w, r) })
+	inner := t.inner.Handler()
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		r = r.Clone(r.Context())
+		if urls := r.Header.Get(peerURLsHeader); urls != "" {
+			r.Header.Set(peerURLsHeader, strings.Join(encodeSocketPaths(strings.Split(urls, ",")), ","))
+		}
+		if r.ContentLength != 0 {
+			r.Body = &limitedBody{ReadCloser: r.Body, control: http.NewResponseController(w), timeout: t.bodyTimeout}
+		}
+		inner.ServeHTTP(w, r)
+	})
 }
 
 // CarriesSnapshot reports whether a request for Handler carries a snapshot of another member.
@@ -189,7 +171,7 @@ func (t *Transport) Send(msgs []*raftpb.Message) {
 		}
 		msgs = slices.DeleteFunc(slices.Clone(msgs), isSnapshot)
 	}
-	t.current.Load().Send(msgs)
+	t.inner.Send(msgs)
 }
 
 func isSnapshot(m *raftpb.Message) bool { return m.GetType() == raftpb.MsgSnap }
@@ -198,7 +180,7 @@ func isSnapshot(m *raftpb.Message) bool { return m.GetType() == raftpb.MsgSnap }
 // closes body at the end. Then sent is called once with the outcome, in addition to Member.ReportSnapshot.
 func (t *Transport) SendSnapshot(m *raftpb.Message, body io.ReadCloser, size int64, sent func(ok bool)) {
 	msg := snap.NewMessage(m, body, size)
-	t.current.Load().SendSnapshot(msg)
+	t.inner.SendSnapshot(msg)
 	go func() { sent(<-msg.CloseNotify()) }()
 }
 
@@ -206,13 +188,12 @@ func (t *Transport) SendSnapshot(m *raftpb.Message, body io.ReadCloser, size int
 // can answer the client that has requested the removal.
 const disconnectDelay = time.Second
 
-// disconnect disconnects a removed member from the rafthttp.Transport in from. It does nothing if ReloadCertificates has replaced that transport
-// meanwhile, because the new one was never connected to the removed member.
-func (t *Transport) disconnect(from *running, id types.ID) {
+// disconnect disconnects a removed member.
+func (t *Transport) disconnect(id types.ID) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if !t.mu.stopped && t.current.Load() == from {
-		from.RemovePeer(id)
+	if !t.mu.stopped {
+		t.inner.RemovePeer(id)
 	}
 }
 
@@ -229,11 +210,10 @@ func (t *Transport) SetPeers(members map[uint64][]string) error {
 	if t.mu.stopped {
 		return ErrStopped
 	}
-	inner := t.current.Load()
 	for id := range t.mu.peers {
 		if _, stays := members[uint64(id)]; !stays {
 			delete(t.mu.peers, id)
-			time.AfterFunc(disconnectDelay, func() { t.disconnect(inner, id) })
+			time.AfterFunc(disconnectDelay, func() { t.disconnect(id) })
 		}
 	}
 	for member, urls := range members {
@@ -243,9 +223,9 @@ func (t *Transport) SetPeers(members map[uint64][]string) error {
 		case member == t.cfg.MemberID:
 			continue
 		case !found:
-			inner.AddPeer(id, urls)
+			t.inner.AddPeer(id, encodeSocketPaths(urls))
 		case !slices.Equal(oldURLs, urls):
-			inner.UpdatePeer(id, urls)
+			t.inner.UpdatePeer(id, encodeSocketPaths(urls))
 		}
 		t.mu.peers[id] = slices.Clone(urls)
 	}
@@ -258,14 +238,14 @@ func (t *Transport) UpdatePeer(member uint64, urls []string) {
 	defer t.mu.Unlock()
 	id := types.ID(member)
 	if old, found := t.mu.peers[id]; found && !t.mu.stopped && !slices.Equal(old, urls) {
-		t.current.Load().UpdatePeer(id, urls)
+		t.inner.UpdatePeer(id, encodeSocketPaths(urls))
 		t.mu.peers[id] = slices.Clone(urls)
 	}
 }
 
 // ActiveSince returns the time since which a peer has been connected, the zero time if it is not.
 func (t *Transport) ActiveSince(id uint64) time.Time {
-	return t.current.Load().ActiveSince(types.ID(id))
+	return t.inner.ActiveSince(types.ID(id))
 }
 
 // Stop closes all connections. Nothing is sent or received afterwards.
@@ -276,7 +256,8 @@ func (t *Transport) Stop() {
 		return
 	}
 	t.mu.stopped = true
-	t.current.Load().Stop()
+	t.inner.Stop()
+	t.pools.messages.CloseIdleConnections()
 }
 
 // inbound implements rafthttp.Raft, through which rafthttp calls the member.
@@ -291,7 +272,7 @@ func (in inbound) Process(ctx context.Context, m *raftpb.Message) error {
 	if m.GetType() != raftpb.MsgSnap {
 		return cfg.Member.Step(ctx, m)
 	}
-	path, err := in.t.current.Load().Snapshotter.DBFilePath(m.GetSnapshot().GetMetadata().GetIndex())
+	path, err := in.t.inner.Snapshotter.DBFilePath(m.GetSnapshot().GetMetadata().GetIndex())
 	if err != nil {
 		return fmt.Errorf("peers: receive a snapshot: %w", err)
 	}
@@ -313,25 +294,4 @@ func (in inbound) ReportUnreachable(id uint64) { in.t.cfg.Member.ReportUnreachab
 // ReportSnapshot implements rafthttp.Raft.
 func (in inbound) ReportSnapshot(id uint64, status raft.SnapshotStatus) {
 	in.t.cfg.Member.ReportSnapshot(id, status == raft.SnapshotFailure)
-}
-
-// disableProxies makes a rafthttp.Transport ignore the HTTP proxies of the environment. These are for traffic that leaves the site, and must not get
-// messages between members. rafthttp has no setting for this and keeps its HTTP transports in unexported fields, so disableProxies changes them by
-// reflection. t must be started and have no peers yet.
-func disableProxies(t *rafthttp.Transport) error {
-	for _, name := range []string{"streamRt", "pipelineRt"} {
-		field := reflect.ValueOf(t).Elem().FieldByName(name)
-		// A later version of rafthttp may have other fields.
-		if !field.IsValid() || field.Kind() != reflect.Interface || field.Elem().Type() != reflect.TypeFor[*http.Transport]() {
-			return fmt.Errorf("peers: this version of rafthttp keeps no HTTP client in %s", name)
-		}
-		(*http.Transport)(field.Elem().UnsafePointer()).Proxy = nil
-	}
-	return nil
-}
-
-// SetTimeouts sets the timeouts of each read and each write on connections between members. They apply to all members in this process, because
-// rafthttp keeps them in global variables. SetTimeouts must be called before the first Transport is created.
-func SetTimeouts(read, write time.Duration) {
-	rafthttp.ConnReadTimeout, rafthttp.ConnWriteTimeout = read, write
 }

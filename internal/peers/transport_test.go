@@ -17,7 +17,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"go.etcd.io/etcd/client/pkg/v3/transport"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
@@ -69,6 +68,10 @@ func (m *peerMember) ReportUnreachable(uint64) {}
 func (m *peerMember) ReportSnapshot(_ uint64, failed bool) { m.reports <- failed }
 
 func newMember(t *testing.T, id, cluster uint64) *peerMember {
+	return newLoggingMember(t, id, cluster, zap.NewNop())
+}
+
+func newLoggingMember(t *testing.T, id, cluster uint64, lg *zap.Logger) *peerMember {
 	m := &peerMember{t: t, messages: make(chan *raftpb.Message, 4096), snapshots: make(chan []byte, 8),
 		wanted: make(chan *raftpb.Message, 8), reports: make(chan bool, 8), removed: map[uint64]bool{}}
 	m.server = httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -77,7 +80,7 @@ func newMember(t *testing.T, id, cluster uint64) *peerMember {
 	url := "http://" + m.server.Listener.Addr().String()
 	var err error
 	m.transport, err = NewTransport(TransportConfig{MemberID: id, ClusterID: cluster, URLs: []string{url}, DialTimeout: time.Second, Dir: t.TempDir(),
-		Member: m, Logger: zap.NewNop()})
+		Dialer: plainDialer(), Member: m, Logger: lg})
 	require.NoError(t, err)
 	m.server.Start()
 	t.Cleanup(func() {
@@ -121,10 +124,6 @@ func TestMessagesBothWays(t *testing.T) {
 	require.False(t, a.transport.ActiveSince(2).IsZero())
 	require.True(t, a.transport.ActiveSince(1).IsZero(), "a member is no peer of itself")
 	require.True(t, a.transport.ActiveSince(9).IsZero())
-
-	require.NoError(t, a.transport.ReloadCertificates())
-	exchange(t, a, b, 5)
-	exchange(t, b, a, 6)
 }
 
 func snapshot(to uint64) *raftpb.Message {
@@ -171,7 +170,7 @@ func TestRemovedMembersAreRefused(t *testing.T) {
 	require.Error(t, inbound{b.transport}.Process(t.Context(), heartbeat(1, 2, 3)))
 	require.NoError(t, b.transport.SetPeers(map[uint64][]string{2: {b.server.URL}}))
 	// Member a learns of its removal from the members to which it connects.
-	require.NoError(t, a.transport.ReloadCertificates())
+	b.server.CloseClientConnections()
 	select {
 	case err := <-a.transport.RemovalReported():
 		require.Error(t, err)
@@ -191,7 +190,6 @@ func TestSetPeers(t *testing.T) {
 	a.transport.Stop()
 	a.transport.Stop()
 	require.ErrorIs(t, a.transport.SetPeers(nil), ErrStopped)
-	require.ErrorIs(t, a.transport.ReloadCertificates(), ErrStopped)
 }
 
 // Messages of a member of another cluster are refused.
@@ -231,9 +229,6 @@ func TestEtcd35IsRefused(t *testing.T) {
 func TestNewRefuses(t *testing.T) {
 	_, err := NewTransport(TransportConfig{MemberID: 1, URLs: []string{"x"}, Logger: zap.NewNop()})
 	require.ErrorIs(t, err, ErrBadURL)
-	_, err = NewTransport(TransportConfig{MemberID: 1, URLs: []string{"https://127.0.0.1:1"}, Logger: zap.NewNop(),
-		TLS: transport.TLSInfo{CertFile: "gone", KeyFile: "gone", TrustedCAFile: "gone"}})
-	require.Error(t, err)
 }
 
 // proxiedVariable marks the child process of the test: Go reads the proxies of the environment only once per process.
@@ -251,8 +246,6 @@ func TestProxiesAreForOthers(t *testing.T) {
 		require.NoError(t, a.transport.SetPeers(urls))
 		require.NoError(t, b.transport.SetPeers(urls))
 		exchange(t, a, b, 3)
-		require.NoError(t, a.transport.ReloadCertificates())
-		exchange(t, a, b, 4)
 		return
 	}
 	var asked atomic.Int64
@@ -337,10 +330,8 @@ func TestRequestsOfOtherClusters(t *testing.T) {
 // TestMembersOfTwoClusters: two members of different clusters try to connect to each other many times. Each counts the
 // attempts and logs them once.
 func TestMembersOfTwoClusters(t *testing.T) {
-	a, b := newMember(t, 1, 7), newMember(t, 2, 8)
 	core, lines := observer.New(zapcore.InfoLevel)
-	a.transport.clusterChecker.lg = zap.New(core)
-	require.NoError(t, a.transport.ReloadCertificates())
+	a, b := newLoggingMember(t, 1, 7, zap.New(core)), newMember(t, 2, 8)
 	guarded := httptest.NewServer(b.transport.CheckClusterID(b.transport.Handler()))
 	defer guarded.Close()
 	require.NoError(t, a.transport.SetPeers(map[uint64][]string{2: {guarded.URL}}))

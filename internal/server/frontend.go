@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"log"
-	"net"
 	"net/http"
 	"slices"
 	"sync"
@@ -24,6 +23,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/machine"
+	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
@@ -53,6 +53,10 @@ type frontend struct {
 
 // peerHeaderTimeout is the timeout for the header of a request on a peer URL.
 const peerHeaderTimeout = time.Minute
+
+// peerIdleTimeout is how long a connection on a peer URL stays open without a request. Members close
+// their unused connections earlier, but the end of a silent connection never arrives.
+const peerIdleTimeout = 2 * time.Minute
 
 // openFrontend binds all addresses. It accepts no connection yet.
 func openFrontend(cfg *config.Config, lg *zap.Logger) (f *frontend, err error) {
@@ -108,11 +112,14 @@ func (f *frontend) buildServers(m *Member) (err error) {
 // servePeers starts to accept connections of other members. Until startParts has started the member, the handlers refuse most of their requests.
 func (f *frontend) servePeers(m *Member) {
 	f.peerServer.ReadHeaderTimeout = peerHeaderTimeout
+	f.peerServer.IdleTimeout = peerIdleTimeout
+	f.peerServer.ConnState = f.PeerDialer.TrackAccepted
 	rpc.ReportEstablished(&f.peerServer)
 	f.peerServer.ErrorLog = log.New(io.Discard, "", 0) // rafthttp logs itself why it ends a connection, and then panics, which the server would log again
 	countEvicted := func(address string) { m.clients.CountRefusal(limit.SilentConnections, address) }
 	for _, l := range f.Peer {
-		var ln net.Listener = rpc.NewLimitListener(l, machine.MaxConnections(machine.OpenFileLimit()), countEvicted)
+		ln := peers.LimitWrites(l)
+		ln = rpc.NewLimitListener(ln, machine.MaxConnections(machine.OpenFileLimit()), countEvicted)
 		if l.Secure {
 			secure := f.PeerTLS.ServerConfig(!m.cfg.PeerTLS.SkipClientSANVerification, protocolHTTP2, protocolHTTP1)
 			ln = rpc.NewTLSListener(ln, secure, f.lg, "peer")

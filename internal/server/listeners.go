@@ -16,12 +16,12 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"go.etcd.io/etcd/client/pkg/v3/transport"
 	"go.uber.org/zap"
 	"golang.org/x/sys/unix"
 
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 )
 
@@ -34,8 +34,8 @@ type listeners struct {
 
 	// The certificates of the listeners with TLS; nil if there are none.
 	ClientTLS, PeerTLS *certs.Store
-	// generatedPeerTLS has the paths of the peer certificate and its key, if this start has generated them.
-	generatedPeerTLS config.TLS
+	// PeerDialer opens all connections to other members, with PeerTLS. LoadCertificates sets it.
+	PeerDialer *peers.Dialer
 }
 
 // listener is a bound address. Several client URLs may share it, with and without TLS.
@@ -189,6 +189,7 @@ func (l *listeners) LoadCertificates(cfg *config.Config) (err error) {
 	if cfg.PeerTLS.HasCertificate() || cfg.PeerTLS.AutoTLS {
 		l.PeerTLS, err = l.openCertificates(cfg, "peer", cfg.PeerTLS, hostsOf(cfg.ListenPeerURLs))
 	}
+	l.PeerDialer = peers.NewDialer(l.lg, l.PeerTLS, cfg.PeerSourceAddress())
 	return err
 }
 
@@ -212,9 +213,6 @@ func (l *listeners) openCertificates(cfg *config.Config, role string, t config.T
 		}
 		// No trusted authority is set, because the certificates of other members are self-signed too.
 		t = config.TLS{CertFile: certFile, KeyFile: keyFile}
-		if role == "peer" {
-			l.generatedPeerTLS = t
-		}
 	}
 	suites, err := cfg.CipherSuiteIDs()
 	if err != nil {
@@ -265,32 +263,6 @@ func (l *listeners) ClientTLSConfig(of *listener, checkAddress bool, protocols .
 		return nil
 	}
 	return l.ClientTLS.ServerConfig(checkAddress, protocols...)
-}
-
-// PeerTLSInfo returns the TLS configuration for connections to other members, in the form that etcd's transport takes.
-func (l *listeners) PeerTLSInfo(cfg *config.Config) (transport.TLSInfo, error) {
-	t := cfg.PeerTLS
-	if l.PeerTLS == nil {
-		return transport.TLSInfo{Logger: l.lg}, nil
-	}
-	generated := !t.HasCertificate()
-	if generated { // the certificates of all members are self-signed, so they cannot be verified
-		t = l.generatedPeerTLS
-	}
-	suites, err := cfg.CipherSuiteIDs()
-	if err != nil {
-		return transport.TLSInfo{}, err
-	}
-	lowest, highest, err := cfg.TLSVersions()
-	if err != nil {
-		return transport.TLSInfo{}, err
-	}
-	return transport.TLSInfo{
-		CertFile: t.CertFile, KeyFile: t.KeyFile, ClientCertFile: t.ClientCertFile, ClientKeyFile: t.ClientKeyFile,
-		TrustedCAFile: t.TrustedCAFile, InsecureSkipVerify: generated, ServerName: serverName(cfg, "peer"),
-		AllowedCNs: t.AllowedCNs, AllowedHostnames: t.AllowedHostnames,
-		CipherSuites: suites, MinVersion: lowest, MaxVersion: highest, Logger: l.lg,
-	}, nil
 }
 
 // WithBoundPorts returns a copy of the configuration in which no advertised URL has port 0. A listen URL with port 0 lets the system choose a port,

@@ -18,7 +18,6 @@ import (
 	"go.uber.org/zap/zapcore"
 	"go.uber.org/zap/zaptest/observer"
 
-	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
@@ -42,26 +41,6 @@ func TestSocketOptions(t *testing.T) {
 	_, err = listen(cfg, zap.NewNop())
 	require.ErrorContains(t, err, "address already in use")
 	require.NoError(t, first.Close())
-}
-
-// TestPeersThatAreCalledMustHaveAllowedNames: the names of --peer-cert-allowed-* are also required of members to which this
-// one connects.
-func TestPeersThatAreCalledMustHaveAllowedNames(t *testing.T) {
-	l := &listeners{lg: zap.NewNop(), PeerTLS: &certs.Store{}}
-	for name, files := range map[string]config.TLS{
-		"common names": {CertFile: "cert", KeyFile: "key", TrustedCAFile: "ca", AllowedCNs: []string{"member"}},
-		"host names":   {CertFile: "cert", KeyFile: "key", TrustedCAFile: "ca", AllowedHostnames: []string{"member.example"}},
-	} {
-		t.Run(name, func(t *testing.T) {
-			cfg := config.Default()
-			cfg.PeerTLS = files
-			info, err := l.PeerTLSInfo(cfg)
-			require.NoError(t, err)
-			require.Equal(t, files.AllowedCNs, info.AllowedCNs)
-			require.Equal(t, files.AllowedHostnames, info.AllowedHostnames)
-			require.False(t, info.InsecureSkipVerify)
-		})
-	}
 }
 
 // secureMember is a member that demands certificates of clients.

@@ -202,7 +202,7 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 	}
 	applied := m.state.Applied()
 	logTime := datadir.ReadLogTime(m.disk.FileSystem(), datadir.WALDir(m.cfg.DataDir, m.cfg.WALDir), time.Now()) // bootstrap changes it
-	client := peers.NewClient(m.lg, m.requestTimeout, m.frontend.PeerTLS)
+	client := peers.NewClient(m.lg, m.requestTimeout, m.frontend.PeerDialer)
 	defer client.CloseIdleConnections()
 	from, err := m.bootstrap(ctx, client, applied)
 	if err != nil {
@@ -341,7 +341,7 @@ func (m *Member) startParts() {
 	m.log = nil // consensus closes it
 	m.started.Store(true)
 	if m.network != nil {
-		m.startPart(&m.background, "certificates of peers", m.network.reloadCertificates)
+		m.startPart(&m.background, "certificates of peers", m.network.closeDistrusted)
 		m.startPart(&m.background, "removal", m.network.watchRemoval)
 		m.startPart(&m.background, "snapshots for members", m.network.sender.Run)
 		m.startPart(&m.background, "snapshots of members", m.network.receiver.Run)

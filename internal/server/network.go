@@ -28,8 +28,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// certificateCheckInterval is how often the certificates of --peer-* are checked for changes. Open connections keep using the old ones.
-const certificateCheckInterval = 10 * time.Second
+// certificateCheckInterval is how often the certificates of --peer-* are checked for changes.
+const certificateCheckInterval = time.Second
 
 // network connects a member with the others and handles their messages. It implements peers.Receiver and member.Peers.
 type network struct {
@@ -59,12 +59,10 @@ func (m *Member) openNetwork(client *peers.Client, initialMembers []membership.M
 	n := &network{
 		m: m, initialMembers: slices.Clone(initialMembers), removed: removed, selfRemoved: make(chan struct{}),
 	}
-	info, err := m.frontend.PeerTLSInfo(m.cfg)
-	if err != nil {
-		return err
-	}
+	var err error
 	n.transport, err = peers.NewTransport(peers.TransportConfig{
-		MemberID: m.id.Member, ClusterID: m.id.Cluster, URLs: types.URLs(m.cfg.AdvertisePeerURLs).StringSlice(), TLS: info,
+		MemberID: m.id.Member, ClusterID: m.id.Cluster, URLs: types.URLs(m.cfg.AdvertisePeerURLs).StringSlice(),
+		Dialer:      m.frontend.PeerDialer,
 		DialTimeout: time.Second + m.cfg.ElectionTimeout, // etcd's
 		Dir:         dir, Member: n, Logger: m.lg,
 	})
@@ -144,24 +142,12 @@ func (n *network) updatePeers(v *membership.View) error {
 	return err
 }
 
-// reloadCertificates checks the certificate files of --peer-* at intervals, and reconnects to the other members when a file has changed.
-func (n *network) reloadCertificates(ctx context.Context) error {
-	store := n.m.frontend.PeerTLS
-	if store == nil {
-		return nil
+// closeDistrusted checks the certificate files of --peer-* at intervals. It closes the connections
+// with members whose certificates these files no longer accept.
+func (n *network) closeDistrusted(ctx context.Context) error {
+	if n.m.frontend.PeerTLS != nil {
+		member.Every(ctx, certificateCheckInterval, func(time.Time) { n.m.frontend.PeerDialer.CloseDistrusted() })
 	}
-	used := store.Generation() // the generation of the certificates that the transport uses
-	member.Every(ctx, certificateCheckInterval, func(time.Time) {
-		next := store.Generation()
-		if next == used {
-			return
-		}
-		if err := n.transport.ReloadCertificates(); err != nil {
-			n.m.lg.Warn("could not load the changed certificates for connections to other members; the previous ones stay in use", zap.Error(err))
-			return
-		}
-		used = next
-	})
 	return nil
 }
 
@@ -294,7 +280,7 @@ func (m *Member) hasUsers() bool {
 // callAbsent runs start.Starter.CallAbsent.
 func (m *Member) callAbsent(ctx context.Context) error {
 	// Its own client does not count the answers of other clusters as mismatches.
-	client := peers.NewClient(m.lg, m.requestTimeout, m.frontend.PeerTLS)
+	client := peers.NewClient(m.lg, m.requestTimeout, m.frontend.PeerDialer)
 	start.Starter{Config: m.cfg, Client: client, Resolver: m.resolver}.CallAbsent(ctx, m.id.Cluster, m.appliedMembers)
 	return nil
 }

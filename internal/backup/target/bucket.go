@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"net"
 	"net/http"
 	"net/url"
 	"os"
@@ -25,6 +26,7 @@ import (
 	"github.com/minio/minio-go/v7/pkg/encrypt"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/deadline"
 )
 
 const (
@@ -71,7 +73,7 @@ func openBucket(address string, o Options) (*bucket, error) {
 	if o.PathStyle {
 		settings.BucketLookup = minio.BucketLookupPath
 	}
-	transport, err := newTransport(settings.Secure, o.CAFile)
+	transport, err := newTransport(settings.Secure, o.CAFile, cmp.Or(o.stallTimeout, timeout))
 	if err != nil {
 		return nil, err
 	}
@@ -109,13 +111,28 @@ func parseServerEncryption(text string) (encrypt.ServerSide, error) {
 	return nil, fmt.Errorf("the server's encryption of backups is AES256, aws:kms or aws:kms:KEY, not %q", text)
 }
 
-// newTransport returns a transport that also trusts the certificate authorities in caFile, if it is not empty.
-func newTransport(secure bool, caFile string) (*http.Transport, error) {
+// newTransport returns a transport that also trusts the certificate authorities in caFile, if it is
+// not empty. A request fails if the server accepts no data, or does not respond, for stallTimeout.
+// The upload of a snapshot has no other deadline.
+func newTransport(secure bool, caFile string, stallTimeout time.Duration) (*http.Transport, error) {
 	transport, err := minio.DefaultTransport(secure)
-	if err != nil || caFile == "" || !secure {
-		return transport, err
+	if err != nil {
+		return nil, err
 	}
-	transport.TLSClientConfig.RootCAs, err = readRoots(caFile)
+
+	transport.ResponseHeaderTimeout = stallTimeout
+	dial := transport.DialContext
+	transport.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
+		conn, err := dial(ctx, network, address)
+		if err != nil {
+			return nil, err
+		}
+		return deadline.Limits{Write: stallTimeout}.Apply(conn), nil
+	}
+
+	if caFile != "" && secure {
+		transport.TLSClientConfig.RootCAs, err = readRoots(caFile)
+	}
 	return transport, err
 }
 

@@ -2,19 +2,23 @@ package target
 
 import (
 	"bytes"
+	"context"
 	"encoding/pem"
 	"fmt"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
 // setCredentials has nothing of this machine count.
@@ -101,6 +105,33 @@ func TestIgnoredCondition(t *testing.T) {
 	require.NoError(t, err)
 	for _, size := range []int{1, partBytes + 1} {
 		require.ErrorIs(t, to.Create(t.Context(), "a", bytes.NewReader(make([]byte, size))), archive.ErrExists)
+	}
+}
+
+// TestSilentConnection: an upload whose connection goes silent continues on a new one. The small
+// object fits into the buffers of the connection, and the large one does not.
+func TestSilentConnection(t *testing.T) {
+	setCredentials(t, "key", "secret")
+	for _, size := range []int{1, partBytes - 1} {
+		var relay *servertest.Relay
+		var once sync.Once
+		server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if r.Method == http.MethodHead {
+				w.WriteHeader(http.StatusNotFound)
+				return
+			}
+			once.Do(relay.Silence)
+			_, _ = io.Copy(io.Discard, r.Body)
+		}))
+		t.Cleanup(server.Close)
+		relay = servertest.NewRelay(t, server.Listener.Addr().String())
+		server.Start()
+
+		to, err := Open("s3://bucket", Options{Endpoint: "http://" + relay.Address, Region: "here", stallTimeout: time.Second})
+		require.NoError(t, err)
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+		require.NoError(t, to.Create(ctx, "a", bytes.NewReader(make([]byte, size))))
+		cancel()
 	}
 }
 

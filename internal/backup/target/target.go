@@ -13,6 +13,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"time"
 
 	"filippo.io/age"
 
@@ -43,6 +44,9 @@ type Options struct {
 	Recipients []string
 	// IdentityFile has private keys of age, as age-keygen writes it. It is needed to read encrypted objects only.
 	IdentityFile string
+
+	// stallTimeout replaces the timeout of a silent S3 server in tests.
+	stallTimeout time.Duration
 }
 
 // addressForms is advice in errors about an address. These errors do not quote the address, because it may contain a secret.

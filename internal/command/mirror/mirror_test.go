@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/embed"
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
 // testTimeout is how long a test waits for what must happen.
@@ -153,6 +154,29 @@ func awaitCopy(t *testing.T, from, to *cluster) {
 	for i, kv := range want.Kvs {
 		require.True(t, proto.Equal(kv, got.Kvs[i]), "%v and %v", kv, got.Kvs[i])
 	}
+}
+
+// TestSilentConnections: the mirror continues when its connections to both clusters go silent.
+func TestSilentConnections(t *testing.T) {
+	t.Parallel()
+	from, to := startCluster(t), startCluster(t)
+	var relays []*servertest.Relay
+	mirrorOf(t, from, to, func(o *Options) {
+		for _, cfg := range []*clientv3.Config{&o.From, &o.To} {
+			relay := servertest.NewRelay(t, strings.TrimPrefix(cfg.Endpoints[0], "http://"))
+			cfg.Endpoints, relays = []string{relay.Address}, append(relays, relay)
+			cfg.DialKeepAliveTime, cfg.DialKeepAliveTimeout = 10*time.Second, 5*time.Second // as the command sets them
+		}
+	})
+	from.grantTo("before")
+	awaitCopy(t, from, to)
+
+	for _, relay := range relays {
+		relay.Silence()
+	}
+	from.grantTo("after")
+	from.put("k", "v")
+	awaitCopy(t, from, to)
 }
 
 // TestFollowAndCutOver begins with two empty clusters, ends and starts again, and cuts over.

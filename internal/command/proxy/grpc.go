@@ -128,7 +128,8 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 	useNamespace(client, cfg.Namespace)
 	ctx, cancel := context.WithCancel(context.Background())
 	p := &GRPCProxy{cfg: cfg, client: client, longLivedClient: lasting, own: ownClient{cfg: own}, stop: cancel, registry: prometheus.NewRegistry(),
-		web: &http.Client{Transport: &http.Transport{TLSClientConfig: cfg.Members.TLS.Clone()}}}
+		// Requests for metrics are rare, and a connection that is kept for them could go silent.
+		web: &http.Client{Transport: &http.Transport{TLSClientConfig: cfg.Members.TLS.Clone(), DisableKeepAlives: true}}}
 	if err := p.newServer(); err != nil {
 		cancel()
 		return nil, errors.Join(err, p.disconnect())
@@ -212,7 +213,6 @@ func (p *GRPCProxy) Shutdown(ctx context.Context) error {
 	p.stop()
 	p.background.Wait()
 	err := p.rpc.Shutdown(ctx)
-	p.web.CloseIdleConnections()
 	return errors.Join(err, p.disconnect())
 }
 

@@ -7,6 +7,7 @@ import (
 	"io"
 	"math/rand/v2"
 	"net"
+	"os"
 	"slices"
 	"strconv"
 	"sync"
@@ -20,6 +21,9 @@ import (
 const (
 	// dialTimeout limits the attempt to connect to one endpoint, whose machine may not respond at all.
 	dialTimeout = 5 * time.Second
+	// halfClosedTimeout is how long one side of a connection may be silent after the other side has
+	// ended. A member closes its side at once, unless the connection to it has gone silent.
+	halfClosedTimeout = time.Minute
 	// minAcceptBackoff and maxAcceptBackoff are the shortest and longest pause after a temporary error of Accept, such as a lack of file
 	// descriptors.
 	minAcceptBackoff = 5 * time.Millisecond
@@ -113,10 +117,17 @@ func (p *TCPProxy) forwardConn(ctx context.Context, client net.Conn) {
 }
 
 // copyAndClose copies data from one connection to the other, and then closes the write side of the target, so that it sees the end of the data.
-// After an error it closes both connections.
+// After an error it closes both connections. Otherwise it limits the silence of the other direction.
 func copyAndClose(to, from net.Conn) {
-	_, err := io.Copy(to, from)
+	n, err := io.Copy(to, from)
+	for n > 0 && errors.Is(err, os.ErrDeadlineExceeded) { // slow, but not silent
+		_ = from.SetReadDeadline(time.Now().Add(halfClosedTimeout)) // on a closed connection, Copy fails too
+		n, err = io.Copy(to, from)
+	}
+
 	if err == nil {
+		_ = to.SetReadDeadline(time.Now().Add(halfClosedTimeout))
+
 		closeWrite := to.Close
 		if half, ok := to.(interface{ CloseWrite() error }); ok {
 			closeWrite = half.CloseWrite

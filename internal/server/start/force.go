@@ -5,8 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"net/url"
-	"strings"
 	"syscall"
 	"time"
 
@@ -295,23 +293,11 @@ const downTimeout = 5 * time.Second
 // requireDown returns nil if no member of the cluster runs at a peer URL. Otherwise, or if it cannot find that out, it returns an error whose text
 // follows the name of the member, such as "still answers".
 func (n Starter) requireDown(ctx context.Context, peerURL string, cluster uint64) error {
-	u, err := url.Parse(peerURL)
-	if err != nil {
-		return fmt.Errorf("may run: %w", err)
-	}
-	network := "tcp"
-	if strings.HasPrefix(u.Scheme, "unix") {
-		network = "unix"
-	}
-	conn, err := (&net.Dialer{Timeout: downTimeout}).DialContext(ctx, network, u.Host)
-	if err != nil {
+	if err := n.Client.WithTimeout(downTimeout).Probe(ctx, peerURL); err != nil {
 		if isDownError(err) {
 			return nil
 		}
 		return fmt.Errorf("may run, since this machine cannot reach its network: %w", err)
-	}
-	if err := conn.Close(); err != nil {
-		return fmt.Errorf("may run: %w", err)
 	}
 	if id, err := n.Client.WithTimeout(downTimeout).Candidate(ctx, peerURL, &Candidate{}); err == nil && id == 0 {
 		return nil // the machine has lost its data, and waits for a cluster by --join
