@@ -158,21 +158,45 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 	if err != nil {
 		return "", err
 	}
-	var members []string
+
+	var services [2][]srvRecord
 	var failures []error
-	seen := map[string]bool{} // the advertised URLs of this member that the records list
-	for _, s := range []struct{ scheme, service string }{{"https", "etcd-server-ssl"}, {"http", "etcd-server"}} {
+	for i, s := range []struct{ scheme, service string }{{"https", "etcd-server-ssl"}, {"http", "etcd-server"}} {
 		if q.Suffix != "" {
 			s.service += "-" + q.Suffix
 		}
-		found, err := q.lookUpService(ctx, r, s.scheme, s.service, own, seen)
+		services[i], err = q.lookUpService(ctx, r, s.scheme, s.service, own)
 		lg.Info("get cluster for "+s.service+" SRV", zap.String("service-scheme", s.scheme), zap.String("service-name", s.service),
-			zap.String("server-name", q.Name), zap.String("discovery-srv", q.Domain), zap.Strings("found-cluster", found), zap.Error(err))
+			zap.String("server-name", q.Name), zap.String("discovery-srv", q.Domain), zap.Stringers("found-cluster", services[i]), zap.Error(err))
 		if errors.Is(err, errUnresolved) {
 			return "", err
 		}
-		members, failures = append(members, found...), append(failures, err)
+		failures = append(failures, err)
 	}
+
+	var members []string
+	seen := map[string]bool{} // the advertised URLs of this member that the records list
+	number := 0               // the name of the next other member
+	for _, records := range groupRecords(services[0], services[1]) {
+		name := q.Name
+		if !slices.ContainsFunc(records, srvRecord.isOwn) {
+			if strconv.Itoa(number) == q.Name { // this member already has the number as its name
+				number++
+			}
+			name = strconv.Itoa(number)
+			number++
+		}
+		for _, rec := range records {
+			if rec.isOwn() && !rec.isAdvertised() {
+				continue // lookUpService has reported the other scheme
+			}
+			if rec.isOwn() {
+				seen[rec.own.String()] = true
+			}
+			members = append(members, name+"="+rec.String())
+		}
+	}
+
 	cluster := strings.Join(members, ",")
 	switch {
 	case len(members) == 0:
@@ -234,46 +258,128 @@ func resolve(ctx context.Context, r config.SRVResolver, host, port string) (all 
 	return all, nil
 }
 
-// lookUpService returns the members that the records of one service list, as parts of --initial-cluster. own has the advertised URLs of this member,
-// and lookUpService adds those that the records list to seen. If a record of this member has another scheme than the advertised URL, lookUpService
-// leaves it out and also returns an error.
-func (q srvQuery) lookUpService(ctx context.Context, r config.SRVResolver, scheme, service string, own []advertisedURL, seen map[string]bool) ([]string, error) {
-	_, records, err := r.LookupSRV(ctx, service, "tcp", q.Domain)
+// srvRecord is a peer URL that an SRV record lists.
+type srvRecord struct {
+	scheme, hostPort string
+	addrs            []netip.AddrPort
+	// own is the advertised URL of this member with the same address and port, nil if there is none.
+	own *url.URL
+}
+
+// String returns the URL.
+func (r srvRecord) String() string { return r.scheme + "://" + r.hostPort }
+
+func (r srvRecord) isOwn() bool { return r.own != nil }
+
+// isAdvertised reports whether this member advertises the record's address with the record's scheme.
+func (r srvRecord) isAdvertised() bool { return r.isOwn() && r.own.Scheme == r.scheme }
+
+// sharesPort reports whether two records lead to the same listener.
+func (r srvRecord) sharesPort(other srvRecord) bool {
+	return slices.ContainsFunc(r.addrs, func(a netip.AddrPort) bool { return slices.Contains(other.addrs, a) })
+}
+
+// sharesMachine reports whether two records have an IP address in common.
+func (r srvRecord) sharesMachine(other srvRecord) bool {
+	return slices.ContainsFunc(r.addrs, func(a netip.AddrPort) bool {
+		return slices.ContainsFunc(other.addrs, func(b netip.AddrPort) bool { return a.Addr() == b.Addr() })
+	})
+}
+
+// lookUpService returns the records of one service. own has the advertised URLs of this member. If a
+// record of this member has another scheme than the advertised URL, lookUpService also returns an
+// error.
+func (q srvQuery) lookUpService(ctx context.Context, r config.SRVResolver, scheme, service string, own []advertisedURL) ([]srvRecord, error) {
+	_, answers, err := r.LookupSRV(ctx, service, "tcp", q.Domain)
 	if err != nil {
 		return nil, fmt.Errorf("error querying DNS SRV records for _%s %w", service, err)
 	}
 	// The resolver shuffles the records. They are sorted, so that the other members get the same numbers at each start.
-	records = slices.Clone(records)
-	slices.SortFunc(records, func(a, b *net.SRV) int {
+	answers = slices.Clone(answers)
+	slices.SortFunc(answers, func(a, b *net.SRV) int {
 		return cmp.Or(strings.Compare(a.Target, b.Target), cmp.Compare(a.Port, b.Port))
 	})
-	var members []string
+
+	var records []srvRecord
 	var failures []error
-	number := 0 // the name of the next other member
-	for _, rec := range records {
-		host, port := strings.TrimSuffix(rec.Target, "."), strconv.Itoa(int(rec.Port))
-		addrs, err := resolve(ctx, r, host, port)
-		if err != nil {
+	for _, answer := range answers {
+		host, port := strings.TrimSuffix(answer.Target, "."), strconv.Itoa(int(answer.Port))
+		rec := srvRecord{scheme: scheme, hostPort: net.JoinHostPort(host, port)}
+		if rec.addrs, err = resolve(ctx, r, host, port); err != nil {
 			return nil, fmt.Errorf("%w: _%s._tcp.%s lists %s:%s: %w", errUnresolved, service, q.Domain, host, port, err)
 		}
-		memberURL := scheme + "://" + net.JoinHostPort(host, port)
-		mine := slices.IndexFunc(own, func(a advertisedURL) bool { // -1 if the record is for another member
-			return slices.ContainsFunc(a.addrs, func(p netip.AddrPort) bool { return slices.Contains(addrs, p) })
-		})
-		switch {
-		case mine < 0:
-			if strconv.Itoa(number) == q.Name { // this member already has the number as its name
-				number++
-			}
-			members = append(members, strconv.Itoa(number)+"="+memberURL)
-			number++
-		case own[mine].url.Scheme != scheme:
+		mine := slices.IndexFunc(own, func(a advertisedURL) bool { return rec.sharesPort(srvRecord{addrs: a.addrs}) })
+		if mine >= 0 {
+			rec.own = &own[mine].url
+		}
+		if rec.isOwn() && !rec.isAdvertised() {
 			failures = append(failures, fmt.Errorf("bootstrap at %s from DNS for %s has scheme mismatch with expected peer %s",
-				memberURL, service, own[mine].url.String()))
+				rec, service, rec.own))
+		}
+		records = append(records, rec)
+	}
+	return records, errors.Join(failures...)
+}
+
+// groupRecords returns the records of each member, given the records of the services for https and
+// http. All members must come to the same result, because the IDs follow from the URLs.
+//
+// The records do not say whether a member that is in both services advertises both URLs. If this
+// member advertises only one of its two, the others are taken to do the same. One port never has
+// both schemes.
+func groupRecords(secure, plain []srvRecord) [][]srvRecord {
+	usesSecure := slices.ContainsFunc(secure, srvRecord.isAdvertised)
+	usesPlain := slices.ContainsFunc(plain, srvRecord.isAdvertised)
+	members := pairRecords(secure, plain, usesSecure && usesPlain)
+
+	hasUnusedRecord := slices.ContainsFunc(members, func(m []srvRecord) bool {
+		return len(m) == 2 && m[0].isAdvertised() != m[1].isAdvertised()
+	})
+	for i, m := range members {
+		switch {
+		case len(m) == 1 || !hasUnusedRecord && !m[0].sharesPort(m[1]):
+		case usesSecure:
+			members[i] = m[:1]
 		default:
-			seen[own[mine].url.String()] = true
-			members = append(members, q.Name+"="+memberURL)
+			members[i] = m[1:]
 		}
 	}
-	return members, errors.Join(failures...)
+	return members
+}
+
+// pairRecords returns one record for each member, or its two records with that for https first.
+// usesBoth says that this member advertises a URL of each service.
+func pairRecords(secure, plain []srvRecord, usesBoth bool) (members [][]srvRecord) {
+	for _, rec := range secure {
+		members = append(members, []srvRecord{rec})
+	}
+	rest := slices.Clone(plain)
+	pair := func(belong func(a, b srvRecord) bool) {
+		for i, m := range members {
+			at := slices.IndexFunc(rest, func(rec srvRecord) bool { return belong(m[0], rec) })
+			if len(m) == 1 && at >= 0 {
+				members[i] = append(m, rest[at])
+				rest = slices.Delete(rest, at, at+1)
+			}
+		}
+	}
+
+	pair(srvRecord.sharesPort)
+	pair(func(a, b srvRecord) bool { return a.isAdvertised() && b.isAdvertised() })
+
+	// If all members run on one machine, only their ports tell them apart.
+	all := slices.Concat(secure, plain)
+	if usesBoth || slices.ContainsFunc(all, func(rec srvRecord) bool { return !rec.sharesMachine(all[0]) }) {
+		pair(srvRecord.sharesMachine)
+	}
+
+	// Each scheme may have a network of its own. Then the order of the hosts pairs the records.
+	if usesBoth && len(secure) == len(plain) {
+		pair(func(_, _ srvRecord) bool { return true })
+	}
+
+	for _, rec := range rest {
+		members = append(members, []srvRecord{rec})
+	}
+	return members
 }

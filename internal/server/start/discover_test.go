@@ -98,7 +98,7 @@ func TestSRVRecords(t *testing.T) {
 		"with a suffix": {records: map[string][]*net.SRV{"_etcd-server-x._tcp.d": records("a.d", "b.d"), plain: records("c.d")}, suffix: "x",
 			self: []string{"http://b.d:2380"}, want: "0=http://a.d:2380,m=http://b.d:2380"},
 		"both services": {records: map[string][]*net.SRV{plain: records("b.d", "a.d"), secure: records("c.d")}, self: []string{"http://b.d:2380"},
-			want: "0=https://c.d:2380,0=http://a.d:2380,m=http://b.d:2380"},
+			want: "0=https://c.d:2380,1=http://a.d:2380,m=http://b.d:2380"},
 
 		"none": {self: []string{"http://b.d:2380"}, is: errNoSuchHost, text: "error querying DNS SRV records for _etcd-server-ssl"},
 		"not listed": {records: map[string][]*net.SRV{plain: records("a.d", "c.d")}, self: []string{"http://b.d:2380"}, is: ErrNotListed,

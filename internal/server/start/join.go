@@ -121,22 +121,39 @@ func (n Starter) matchMembers(ctx context.Context, flags config.InitialCluster, 
 		return self, fmt.Errorf("member count is unequal: %s says that the cluster has %d members, --initial-cluster has %d: %s",
 			running.url, len(running.members), len(flags.Members), running.describeDifference(flags))
 	}
-	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
-	defer cancel()
-	for _, m := range running.members {
-		var resolverErr error
-		at := slices.IndexFunc(flags.Members, func(listed membership.Member) bool {
-			same, err := netutil.URLStringsEqual(ctx, n.Logger, sortedURLs(m.PeerURLs), listed.PeerURLs)
-			resolverErr = err
-			return same
+
+	// Equal URLs are matched first, and leave both lists. So the name of a stopped member, which may
+	// be gone from DNS, is resolved only if the two lists have different URLs for that member.
+	unlisted, listed := slices.Clone(running.members), slices.Clone(flags.Members)
+	resolverErrs := map[uint64]error{} // by the ID of the running member
+	match := func(ctx context.Context) {
+		unlisted = slices.DeleteFunc(unlisted, func(m membership.Member) bool {
+			at := slices.IndexFunc(listed, func(l membership.Member) (same bool) {
+				same, resolverErrs[m.ID] = netutil.URLStringsEqual(ctx, n.Logger, sortedURLs(m.PeerURLs), l.PeerURLs)
+				return same
+			})
+			if at < 0 {
+				return false
+			}
+			if listed[at].Name == flags.Self.Name {
+				self = m
+			}
+			listed = slices.Delete(listed, at, at+1)
+			return true
 		})
-		if at < 0 {
-			return self, fmt.Errorf("unmatched member while checking PeerURLs: no match found for existing member (%s, %v), "+
-				"last resolver error (%v), as %s tells: %s", types.ID(m.ID), m.PeerURLs, resolverErr, running.url, running.describeDifference(flags))
-		}
-		if flags.Members[at].Name == flags.Self.Name {
-			self = m
-		}
+	}
+	literally, cancel := context.WithCancel(ctx)
+	cancel() // with an ended context, URLStringsEqual asks no resolver
+	match(literally)
+	resolving, cancel := context.WithTimeout(ctx, resolveTimeout)
+	defer cancel()
+	match(resolving)
+
+	if len(unlisted) > 0 {
+		m := unlisted[0]
+		return self, fmt.Errorf("unmatched member while checking PeerURLs: no match found for existing member (%s, %v), "+
+			"last resolver error (%v), as %s tells: %s", types.ID(m.ID), m.PeerURLs, resolverErrs[m.ID],
+			running.url, running.describeDifference(flags))
 	}
 	if self.ID == 0 {
 		return self, fmt.Errorf("unmatched member while checking PeerURLs: %s says that %s=%s is no member of the cluster: %s",
