@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"reflect"
 	"regexp"
 	"strings"
 	"time"
@@ -67,7 +68,9 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 		return cfg, notices, err
 	}
 	notices = env.notices
-	given, err := t.readEnvironment(&env, &notices)
+	given, err := t.readEnvironment(&env, &notices, func(name, value string) bool {
+		return repeatsFlag(args, engines, name, value)
+	})
 	cfg.normalizeFlags(given, &notices)
 	cfg.setDurationDefaults()
 	cfg.completeURLs()
@@ -294,15 +297,21 @@ func variableNames(flagName string) (ours, theirs string) {
 }
 
 // readEnvironment sets the options that the environment sets and the command line does not. It returns the names of all flags that were
-// set in either way.
-func (t *optionTable) readEnvironment(env *environment, notices *Notices) (map[string]bool, error) {
-	given, shadowed := map[string]bool{}, map[string]bool{}
+// set in either way. repeats reports whether a value is the one that the command line gives a flag.
+func (t *optionTable) readEnvironment(env *environment, notices *Notices, repeats func(name, value string) bool) (map[string]bool, error) {
+	given, shadowed, used := map[string]bool{}, map[string]bool{}, map[string]bool{}
 	t.flags.Visit(func(f *flag.Flag) {
 		given[f.Name] = true
 		ours, theirs := variableNames(f.Name)
-		shadowed[ours], shadowed[theirs] = true, true
+		for _, variable := range []string{ours, theirs} {
+			if value, found := env.values[variable]; found && repeats(f.Name, value) {
+				used[variable] = true
+			} else {
+				shadowed[variable] = true
+			}
+		}
 	})
-	used := map[string]bool{}
+
 	var failed error // the last error; notices are complete in spite of it
 	t.flags.VisitAll(func(f *flag.Flag) {
 		// Container images set ETCD_VERSION to the version of etcd in them. It does not stand for the flag --version.
@@ -336,8 +345,19 @@ func (t *optionTable) readEnvironment(env *environment, notices *Notices) (map[s
 	return given, failed
 }
 
-// checkUnused adds a notice for each variable that has set no flag, because it is unknown. If a flag is given on the command line and also as a
-// variable, checkUnused returns a ShadowedError, as etcd does. used and shadowed are names of variables.
+// repeatsFlag reports whether setting a flag to value, after the valid command line args, changes
+// no setting. So the value may be spelled differently there, as "1m" and "60s" are.
+func repeatsFlag(args []string, engines engine.Descriptions, name, value string) bool {
+	without, with := defaultWith(engines), defaultWith(engines)
+	changed := newOptionTable(with)
+	err := errors.Join(newOptionTable(without).flags.Parse(args), changed.flags.Parse(args), changed.flags.Set(name, value))
+
+	with.engines, without.engines = nil, nil // they cannot be compared
+	return err == nil && reflect.DeepEqual(with, without)
+}
+
+// checkUnused adds a notice for each variable that has set no flag, because it is unknown. If a flag is given on the command line and with another
+// value as a variable, checkUnused returns a ShadowedError, as etcd does. used and shadowed are names of variables.
 func (e *environment) checkUnused(used, shadowed map[string]bool, notices *Notices) error {
 	for _, name := range e.names {
 		value := e.values[name]
@@ -492,7 +512,7 @@ func (e *FileURLError) Error() string {
 // Unwrap returns what is wrong with the URL.
 func (e *FileURLError) Unwrap() error { return e.Err }
 
-// ShadowedError is an environment variable whose flag is also on the command line. The program logs
+// ShadowedError is an environment variable whose flag has another value on the command line. The program logs
 // it at fatal level with the variable as field "environment-variable" and exits with status 1.
 type ShadowedError struct {
 	Variable string // its name; flags made from several variables report the first

@@ -65,7 +65,7 @@ A setting is given in one of three ways:
 | as | example | rules |
 |---|---|---|
 | a flag | ` + "`--log-level=debug`" + ` | a first argument that is no flag names a [tool](tools.md) |
-| an environment variable | ` + "`DOLMEN_LOG_LEVEL=debug`" + `, ` + "`ETCD_LOG_LEVEL=debug`" + ` | refused if both are set to different values, or if the flag is on the command line too |
+| an environment variable | ` + "`DOLMEN_LOG_LEVEL=debug`" + `, ` + "`ETCD_LOG_LEVEL=debug`" + ` | refused if both are set to different values, or if the flag has another value on the command line |
 | a key in the file of ` + "`--config-file`" + ` | ` + "`log-level: debug`" + ` | YAML or JSON. All other flags and variables are ignored then. An unknown key has no effect, and the log names a similar one |
 
 A dot in a key of the file stands for a section: ` + "`client-transport-security.cert-file`" + ` is ` + "`cert-file`" + ` below ` + "`client-transport-security:`" + `.

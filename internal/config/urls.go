@@ -331,9 +331,6 @@ func (c *Config) checkTLS() error {
 	if highest != 0 && lowest > highest {
 		return fmt.Errorf("min version (%s) is greater than max version (%s)", c.TLSMinVersion, c.TLSMaxVersion)
 	}
-	if lowest == tls.VersionTLS13 && len(c.CipherSuites) > 0 {
-		return errors.New("cipher suites cannot be configured when only TLS1.3 is enabled")
-	}
 	if _, err := c.CipherSuiteIDs(); err != nil {
 		return err
 	}
@@ -364,6 +361,10 @@ func (c *Config) checkCertificates() error {
 
 // addTLSWarnings adds a notice for each TLS setting that has no effect because of another setting, or because a URL does not use TLS.
 func (c *Config) addTLSWarnings(notices *Notices) {
+	if lowest, _, err := c.TLSVersions(); err == nil && lowest == tls.VersionTLS13 && len(c.CipherSuites) > 0 {
+		notices.warn("--cipher-suites has no effect with --tls-min-version=TLS1.3, whose suites cannot be chosen; leave it out")
+	}
+
 	for _, one := range []struct {
 		role, scheme, flag, field string
 		tls                       *TLS

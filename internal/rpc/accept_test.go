@@ -354,11 +354,12 @@ func TestSecureFailures(t *testing.T) {
 	f := startSecure(t, false, web, nil)
 	cfg := &tls.Config{
 		MinVersion: tls.VersionTLS12, NextProtos: []string{"h2"}, Certificates: []tls.Certificate{f.ca.Issue("x", nil).TLSCertificate()},
-		CipherSuites: []uint16{tls.TLS_RSA_WITH_AES_256_CBC_SHA}, // a suite that HTTP/2 prohibits
 	}
 	for i := range 100 { // one kind of connection may fail before the next is served
-		err := f.server.Serve(Endpoint{Listener: listen(t), Plain: i%2 == 0, TLS: cfg, GRPC: true, Handler: web})
-		require.ErrorContains(t, err, "TLSConfig.CipherSuites is missing an HTTP/2-required")
+		ln := listen(t)
+		require.NoError(t, ln.Close())
+		err := f.server.Serve(Endpoint{Listener: ln, Plain: i%2 == 0, TLS: cfg, GRPC: true, Handler: web})
+		require.ErrorIs(t, err, net.ErrClosed)
 	}
 	ln := listen(t)
 	require.NoError(t, ln.Close())

@@ -172,6 +172,11 @@ func (s *Server) newHTTPServer(ep Endpoint) *http.Server {
 		// net/http logs mistakes of clients here. They help to debug a client, and would be noise for the operator.
 		ErrorLog: debugLog(s.cfg.Logger),
 	}
+	if web.TLSConfig != nil {
+		// net/http refuses a list without AES-128, which HTTP/2 names as mandatory. The listener makes
+		// the handshakes with ep.TLS, so the list stays in force.
+		web.TLSConfig.CipherSuites = nil
+	}
 	if k := s.cfg.KeepAlive; k.Pings() {
 		web.HTTP2.SendPingTimeout, web.HTTP2.PingTimeout = k.Interval, k.Timeout
 	}

@@ -281,8 +281,6 @@ func (f *clientTLSFlags) validateFlags() (err error) {
 		return fmt.Errorf("--tls-min-version=%s is above --tls-max-version=%s", f.minVersion, f.maxVersion)
 	case len(f.cipherSuites) == 0:
 		return nil
-	case f.certs.MinVersion == tls.VersionTLS13:
-		return errors.New("--listen-cipher-suites has no effect with TLS1.3 alone; leave it out, or lower --tls-min-version")
 	}
 	if f.certs.CipherSuites, err = tlsutil.GetCipherSuites(f.cipherSuites); err != nil {
 		return fmt.Errorf("--listen-cipher-suites: %w", err)
