@@ -16,7 +16,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// machinesTimeout limits the lookup of a name in --join. A machine that waits for its cluster repeats it.
+// machinesTimeout limits the lookup of a name in --join. A machine that waits for its cluster
+// repeats it.
 const machinesTimeout = time.Second
 
 // JoinAddresses returns the sorted addresses of --join. varies says that a name has several.
@@ -73,13 +74,15 @@ func UniqueName(name string, taken map[string]bool) string {
 // cluster, as it has joined the lost one.
 var ErrNoFounder = errors.New("this machine joins a cluster and does not found it")
 
-// RestoredFounders returns the initial members of a restored cluster whose machines run with --join.
-// They are the machines that would found a new cluster. No member runs during a restore, so each
-// machine derives them from its flags alone. local has the addresses of this machine.
+// RestoredFounders returns the initial members of a restored cluster whose machines run with
+// --join. They are the machines that would found a new cluster. No member runs during a restore, so
+// each machine derives them from its flags alone. local has the addresses of this machine.
 //
 // The members are named after their addresses until they start and publish their names. The error
 // wraps ErrNoFounder if this machine is not among them.
-func (c *Config) RestoredFounders(ctx context.Context, resolver SRVResolver, local []netip.Addr) (InitialCluster, error) {
+func (c *Config) RestoredFounders(
+	ctx context.Context, resolver SRVResolver, local []netip.Addr,
+) (InitialCluster, error) {
 	addresses, varies := c.JoinAddresses(ctx, resolver)
 	expect := int(c.Expect)
 	switch {
@@ -108,7 +111,9 @@ func (c *Config) RestoredFounders(ctx context.Context, resolver SRVResolver, loc
 
 // findOwnAddress returns the founder's address at which this member is reached: the one that it
 // advertises, or else the one at which it listens.
-func (c *Config) findOwnAddress(ctx context.Context, resolver SRVResolver, founders types.URLs, local []netip.Addr) (url.URL, error) {
+func (c *Config) findOwnAddress(
+	ctx context.Context, resolver SRVResolver, founders types.URLs, local []netip.Addr,
+) (url.URL, error) {
 	var own types.URLs
 	var unresolved error
 	for _, u := range founders {
@@ -128,10 +133,11 @@ func (c *Config) findOwnAddress(ctx context.Context, resolver SRVResolver, found
 	case len(own) > 1:
 		return url.URL{}, fmt.Errorf("--join has this machine more than once, as %s; correct --join", own)
 	case unresolved != nil:
-		return url.URL{}, fmt.Errorf("find this machine in --join: %w; correct the name, or give the address of this machine "+
-			"as --initial-advertise-peer-urls", unresolved)
+		return url.URL{}, fmt.Errorf("find this machine in --join: %w; correct the name, or give the address of "+
+			"this machine as --initial-advertise-peer-urls", unresolved)
 	}
-	return url.URL{}, fmt.Errorf("%w, because it is none of %s (if it is, give that address as --initial-advertise-peer-urls)",
+	return url.URL{}, fmt.Errorf("%w, because it is none of %s (if it is, give that address as "+
+		"--initial-advertise-peer-urls)",
 		ErrNoFounder, founders)
 }
 

@@ -39,8 +39,8 @@ type RestoreOptions struct {
 	// Members are the initial members of the new cluster, by ascending ID. Self is the one of them whose directory Restore creates.
 	Members []membership.Member
 	Self    membership.Member
-	// Founding returns the content of the FOUNDING file, given the members in the snapshot. It is nil
-	// unless the member runs with --join.
+	// Founding returns the content of the FOUNDING file, given the members in the snapshot. It is
+	// nil unless the member runs with --join.
 	Founding func(former []membership.Member) Founding
 	// MaxLearners is the maximum number of learners in the cluster.
 	MaxLearners int
@@ -48,8 +48,8 @@ type RestoreOptions struct {
 	Progress func(step string, done, total int64)
 }
 
-// Founding has the fields of a start.Candidate that a restore writes. With them, the member advertises
-// its address in --join, as it would after founding the cluster.
+// Founding has the fields of a start.Candidate that a restore writes. With them, the member
+// advertises its address in --join, as it would after founding the cluster.
 type Founding struct {
 	ID     uint64 `json:"id"`
 	Name   string `json:"name"`
@@ -365,7 +365,8 @@ func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restor
 		return nil, err
 	}
 	if r.opts.Founding != nil {
-		if err := files.WriteJSON(r.Files, FoundingPath(r.buildDir()), r.opts.Founding(contents.MemberList)); err != nil {
+		founding := r.opts.Founding(contents.MemberList)
+		if err := files.WriteJSON(r.Files, FoundingPath(r.buildDir()), founding); err != nil {
 			return nil, err
 		}
 	}

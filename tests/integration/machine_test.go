@@ -51,8 +51,8 @@ func (r *reader) addMachines(words []string) {
 	}
 }
 
-// machineAddresses puts free ports of this machine in the place of the addresses 10.0.0.n. An address
-// without a port is that for members.
+// machineAddresses puts free ports of this machine in the place of the addresses 10.0.0.n. An
+// address without a port is that for members.
 func (r *reader) machineAddresses(text string) string {
 	return exampleHost.ReplaceAllStringFunc(text, func(address string) string {
 		parts := exampleHost.FindStringSubmatch(address)
@@ -70,8 +70,8 @@ func (r *reader) removeMachines() {
 	r.machines = []string{""}
 }
 
-// startOnMachines starts a member with a command line on each machine. Of the machine's settings, it
-// gets only the name and the ports. It returns the members to wait for.
+// startOnMachines starts a member with a command line on each machine. Of the machine's settings,
+// it gets only the name and the ports. It returns the members to wait for.
 func (r *reader) startOnMachines(line string) (started []string) {
 	r.t.Helper()
 	for _, machine := range r.machines {
@@ -98,7 +98,8 @@ func (r *reader) machineSettings(name string, number int) string {
 	host := fmt.Sprintf("10.0.0.%d", number)
 
 	// All machines of a test share the host name and the address, so each needs a name and ports.
-	own := fmt.Sprintf("DOLMEN_NAME=%s\nDOLMEN_LISTEN_CLIENT_URLS=%s:2379\nDOLMEN_LISTEN_PEER_URLS=%[2]s:2380\n", name, host)
+	own := fmt.Sprintf("DOLMEN_NAME=%s\nDOLMEN_LISTEN_CLIENT_URLS=%s:2379\nDOLMEN_LISTEN_PEER_URLS=%[2]s:2380\n", name,
+		host)
 	switch {
 	case number > founders:
 		return own + "DOLMEN_JOIN=10.0.0.1:2380\n"

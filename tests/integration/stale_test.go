@@ -37,7 +37,8 @@ func TestForceStaleMember(t *testing.T) {
 	require.NoError(t, err)
 	target, identity := t.TempDir(), "--identity="+servertest.WriteFile(t, t.TempDir(), "key", []byte(key.String()))
 	args := []string{"--backup-to=" + target, "--backup-recipients=" + key.Recipient().String()}
-	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{Options: harness.Options{NoFsync: true, Args: args}})
+	c := harness.StartCluster(t, harness.Dolmen, 3,
+		harness.ClusterOptions{Options: harness.Options{NoFsync: true, Args: args}})
 	stale, other := c.Members[0], c.Members[1]
 
 	// write returns the timeline that has archived the keys.
@@ -52,14 +53,16 @@ func TestForceStaleMember(t *testing.T) {
 				return err == nil
 			}, memberPatience, 20*time.Millisecond)
 		}
-		return awaitStatus(t, m, func(s *backupStatus) bool { return s.Archived != nil && s.Archived.Revision >= revision }).Line
+		return awaitStatus(t, m,
+			func(s *backupStatus) bool { return s.Archived != nil && s.Archived.Revision >= revision }).Line
 	}
 	write(stale, "/old/", 1)
 	mustRunDolmen(t, "backup", "now", "--endpoints="+stale.Endpoint())
 	stale.Stop()
 	stopped := time.Now()
 	line := write(other, "/app/", 20)
-	require.Eventually(t, func() bool { return time.Since(stopped) > 4*time.Second }, memberPatience, 20*time.Millisecond,
+	require.Eventually(t, func() bool { return time.Since(stopped) > 4*time.Second }, memberPatience,
+		20*time.Millisecond,
 		"members ignore a shorter downtime")
 	complete := time.Now().Format(time.RFC3339Nano)
 	other.Kill()
@@ -87,7 +90,8 @@ func TestForceStaleMember(t *testing.T) {
 	endpoints := "--endpoints=" + stale.Endpoint()
 	awaitStatus(t, stale, func(s *backupStatus) bool { return s.Line != "" && s.Line != line })
 	mustRunDolmen(t, "backup", "now", endpoints)
-	out := mustRunDolmen(t, "snapshot", "restore", target, identity, "--at=latest", "--data-dir="+filepath.Join(t.TempDir(), "data"))
+	out := mustRunDolmen(t, "snapshot", "restore", target, identity, "--at=latest",
+		"--data-dir="+filepath.Join(t.TempDir(), "data"))
 	assert.Contains(t, out, "add --line="+line)
 
 	out = mustRunDolmen(t, "undo", endpoints, "--backup="+target, identity, "--prefix=/app/", "--to="+complete, "--yes")
@@ -97,7 +101,9 @@ func TestForceStaleMember(t *testing.T) {
 // A backup that is gone or silent does not prevent a forced start.
 func TestForceWithoutBackup(t *testing.T) {
 	t.Parallel()
-	silent := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }))
+	silent := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		<-r.Context().Done()
+	}))
 	t.Cleanup(silent.Close)
 
 	m := harness.Start(t, harness.Dolmen, harness.Options{
@@ -134,7 +140,8 @@ func TestUndoLeavesLocks(t *testing.T) {
 	_, err = client.Put(testContext(t), "/app/color", "blue")
 	require.NoError(t, err)
 
-	undo := []string{"undo", "--endpoints=" + m.Endpoint(), "--prefix=/app/", fmt.Sprint("--to=", good.Header.Revision), "--yes"}
+	undo := []string{"undo", "--endpoints=" + m.Endpoint(), "--prefix=/app/",
+		fmt.Sprint("--to=", good.Header.Revision), "--yes"}
 	out := mustRunDolmen(t, undo...)
 	locks, err := client.Get(testContext(t), "/app/lock", clientv3.WithPrefix())
 	require.NoError(t, err)

@@ -24,9 +24,9 @@ type Lead struct {
 // ChangesKeys reports whether the entries may have changed keys.
 func (l Lead) ChangesKeys() bool { return l.Last.Revision != l.Shared }
 
-// Compare returns the entries that the archive has beyond the log of a member. It uses only the names
-// of objects, so it needs no key for an encrypted archive. It fails if the archive has no timeline of
-// the member's cluster.
+// Compare returns the entries that the archive has beyond the log of a member. It uses only the
+// names of objects, so it needs no key for an encrypted archive. It fails if the archive has no
+// timeline of the member's cluster.
 func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 	var own *Line
 	for _, l := range c.Lines {
@@ -38,8 +38,8 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 		return Lead{}, errors.New("the target has no backup of this cluster")
 	}
 
-	// The cluster may have been restored since. A timeline that began while the member's own went on
-	// is that of a copy.
+	// The cluster may have been restored since. A timeline that began while the member's own went
+	// on is that of a copy.
 	newest := own
 	for _, l := range c.Lines {
 		if l.branchesOff(newest) && !newest.wentOnBeside(l) {
@@ -47,8 +47,8 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 		}
 	}
 
-	// Archived entries are committed. So the log has all of them if it ends in a later term. If it ends
-	// in an earlier one, its uncommitted entries may have been replaced.
+	// Archived entries are committed. So the log has all of them if it ends in a later term. If it
+	// ends in an earlier one, its uncommitted entries may have been replaced.
 	last, _ := newest.Last()
 	shared := log.Index
 	switch {
@@ -67,9 +67,9 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 	return lead, nil
 }
 
-// FindAbandoned returns the newest timeline before the given one whose last changes of keys no later
-// timeline has, nil if there is none. A restore of an earlier state leaves such a timeline behind, and
-// so does --force-new-cluster on a member that lagged.
+// FindAbandoned returns the newest timeline before the given one whose last changes of keys no
+// later timeline has, nil if there is none. A restore of an earlier state leaves such a timeline
+// behind, and so does --force-new-cluster on a member that lagged.
 func (c *Cluster) FindAbandoned(line string) *Line {
 	for _, l := range slices.Backward(c.Lines) {
 		if l.ID >= line {

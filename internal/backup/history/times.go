@@ -51,16 +51,17 @@ type TimeIndex struct {
 	// recorded.
 	latest timeSpan
 	behind int // consecutive samples that were dropped because their times were before the last one
-	// ended says that the last span must not be extended, because the member has restarted since. The same
-	// revision then does not prove that nothing was written meanwhile: --force-new-cluster, or an old copy
-	// of the data directory, takes the cluster back to it.
+	// ended says that the last span must not be extended, because the member has restarted since.
+	// The same revision then does not prove that nothing was written meanwhile:
+	// --force-new-cluster, or an old copy of the data directory, takes the cluster back to it.
 	ended bool
 }
 
 // Add records a sample: revision is current at the time now. If Refresh was told a higher revision shortly before, that one is recorded.
 //
-// added is false if the sample was dropped, because the clock is behind the index. replaced is true if later samples were removed for this one: the store
-// has returned to an earlier revision, or the clock was set back for good. It is also true if the sample begins a second span of a revision.
+// added is false if the sample was dropped, because the clock is behind the index. replaced is true
+// if later samples were removed for this one: the store has returned to an earlier revision, or the
+// clock was set back for good. It is also true if the sample begins a second span of a revision.
 func (x *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -131,7 +132,8 @@ func (x *TimeIndex) Refresh(now time.Time, revision int64) {
 	}
 }
 
-// length returns the number of spans that lookups see: those that are recorded, and latest unless it extends the last one.
+// length returns the number of spans that lookups see: those that are recorded, and latest unless
+// it extends the last one.
 func (x *TimeIndex) length() int {
 	if x.latest.revision == 0 || x.latestExtends() {
 		return len(x.spans)
@@ -207,10 +209,11 @@ func (x *TimeIndex) TimeOf(revision int64) (time.Time, error) {
 
 func formatTime(t time.Time) string { return t.Format("2006-01-02 15:04:05 MST") }
 
-// A file begins with magic. Records of recordBytes follow: the time of a sample in Unix milliseconds, the revision, and the CRC-32C of
-// both, all big-endian. Later records replace earlier ones with a higher revision or a later time. Reading ends at the first damaged
-// record, which a crash may leave. The file is cut there. A record that repeats the one before ends a span, so that the
-// next one begins another span even with the same revision.
+// A file begins with magic. Records of recordBytes follow: the time of a sample in Unix
+// milliseconds, the revision, and the CRC-32C of both, all big-endian. Later records replace
+// earlier ones with a higher revision or a later time. Reading ends at the first damaged record,
+// which a crash may leave. The file is cut there. A record that repeats the one before ends a span,
+// so that the next one begins another span even with the same revision.
 const (
 	magic       = "DOLTIME1"
 	recordBytes = 20

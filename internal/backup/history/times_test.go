@@ -168,8 +168,8 @@ func TestTimeFile(t *testing.T) {
 	require.NoError(t, f.Close())
 }
 
-// The same revision after a restart says nothing about the downtime: the cluster may have gone on, and
-// have been taken back.
+// The same revision after a restart says nothing about the downtime: the cluster may have gone on,
+// and have been taken back.
 func TestDowntimeStaysUnknown(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "TIMES")
 	for _, start := range []float64{0, 100, 200} {

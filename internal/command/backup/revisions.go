@@ -9,19 +9,22 @@ import (
 const RepeatsRevisions = "hands out revisions again that clients may have seen, so that their watches can miss events"
 
 const (
-	// revisionStep is the least that revisions are raised by. It is the number that etcd's documentation recommends.
+	// revisionStep is the least that revisions are raised by. It is the number that etcd's
+	// documentation recommends.
 	revisionStep = 1_000_000_000
 	// unarchived is a bound for the writes that clients have seen and the archive has not.
 	unarchived = 100_000_000
-	// revisionsPerSecond is more than a cluster can write. Until the year 2255 its product with the Unix time is below 2^53, up to which
-	// programs that read numbers as floating point are exact.
+	// revisionsPerSecond is more than a cluster can write. Until the year 2255 its product with the
+	// Unix time is below 2^53, up to which programs that read numbers as floating point are exact.
 	revisionsPerSecond = 1_000_000
 )
 
-// chooseBump returns by how much a restore raises the revisions, so that the new cluster begins above all revisions that clients have seen.
+// chooseBump returns by how much a restore raises the revisions, so that the new cluster begins
+// above all revisions that clients have seen.
 //
-// The archive does not have the revisions of a cluster that was restored earlier and had no backup. By the rule below, they began at the Unix time
-// of that restore times revisionsPerSecond, so those of a later restore are higher. The result is a multiple of revisionsPerSecond, which keeps the
+// The archive does not have the revisions of a cluster that was restored earlier and had no backup.
+// By the rule below, they began at the Unix time of that restore times revisionsPerSecond, so those
+// of a later restore are higher. The result is a multiple of revisionsPerSecond, which keeps the
 // last digits of revisions.
 func (a *Archive) chooseBump(revision int64, now time.Time) int64 {
 	lowest := max(revision+revisionStep, a.highestRevision()+unarchived, now.Unix()*revisionsPerSecond)
@@ -41,8 +44,8 @@ func (a *Archive) highestRevision() (highest int64) {
 	return highest
 }
 
-// ChooseFileBump is chooseBump for a snapshot file. Only the time tells two restores of a file apart,
-// so the new cluster begins at the revision for now, unless the file is ahead of it.
+// ChooseFileBump is chooseBump for a snapshot file. Only the time tells two restores of a file
+// apart, so the new cluster begins at the revision for now, unless the file is ahead of it.
 func ChooseFileBump(revision int64, now time.Time) int64 {
 	if lowest := now.Unix() * revisionsPerSecond; lowest > revision {
 		return bumpAbove(revision, lowest)
@@ -50,8 +53,8 @@ func ChooseFileBump(revision int64, now time.Time) int64 {
 	return bumpAbove(revision, revision+revisionStep)
 }
 
-// freshFor is how long the restores of all machines may take. An older point ID is probably that of an
-// earlier restore.
+// freshFor is how long the restores of all machines may take. An older point ID is probably that of
+// an earlier restore.
 const freshFor = time.Hour
 
 // IsFresh reports whether the first revision of a restored cluster was chosen shortly before now.
@@ -59,9 +62,9 @@ func IsFresh(first int64, now time.Time) bool {
 	return first > now.Add(-freshFor).Unix()*revisionsPerSecond
 }
 
-// WarnOfUsedRevisions warns if a cluster that is restored from a point would repeat revisions, and names
-// a fresh ID of the same state. It does not refuse, because a machine may be restored while the others
-// already run and archive.
+// WarnOfUsedRevisions warns if a cluster that is restored from a point would repeat revisions, and
+// names a fresh ID of the same state. It does not refuse, because a machine may be restored while
+// the others already run and archive.
 func (a *Archive) WarnOfUsedRevisions(p *Point, now time.Time) {
 	first, fresh := p.Revision+p.ID.Bump, p.ID
 	fresh.Bump = a.chooseBump(p.Revision, now)

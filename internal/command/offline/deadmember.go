@@ -86,7 +86,8 @@ func exportMember(ctx context.Context, at datadir.Layout, scratch, file string) 
 }
 
 // applyLog applies the entries of the raft log that the engine lacks. Like --force-new-cluster, it
-// includes entries that are not known to be committed, because a majority may have acknowledged them.
+// includes entries that are not known to be committed, because a majority may have acknowledged
+// them.
 func applyLog(ctx context.Context, d *datadir.Directory, eng engine.Engine) error {
 	st, err := openState(eng)
 	if err != nil {

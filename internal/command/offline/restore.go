@@ -37,12 +37,13 @@ type restoreFlags struct {
 	join, expect string
 	// emptyCluster says that --initial-cluster was given with an empty value.
 	emptyCluster bool
-	// wroteScratch says that the temporary snapshot file in the data directory belongs to this restore.
+	// wroteScratch says that the temporary snapshot file in the data directory belongs to this
+	// restore.
 	wroteScratch bool
 }
 
-// forgetDefaults empties the flags that were not given, so that settings of the member can take their
-// place.
+// forgetDefaults empties the flags that were not given, so that settings of the member can take
+// their place.
 func (f *restoreFlags) forgetDefaults(flags *pflag.FlagSet) {
 	f.emptyCluster = flags.Changed("initial-cluster") && f.cluster == ""
 	if !f.asMember && f.join == "" && f.expect == "" && !f.emptyCluster {
@@ -58,8 +59,8 @@ func (f *restoreFlags) forgetDefaults(flags *pflag.FlagSet) {
 	}
 }
 
-// run restores a member. from is the path of a snapshot file or of a member's data, or the URL of an
-// archive.
+// run restores a member. from is the path of a snapshot file or of a member's data, or the URL of
+// an archive.
 func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string) error {
 	switch {
 	case (f.bump > 0) != f.compacted:
@@ -77,18 +78,21 @@ func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string)
 		if err != nil {
 			return err
 		}
-		if m.noFounder != nil && (!f.source.HasPoint() || f.source.IsPointID() || isFile(from) && !isLatest(f.source.At())) {
+		choosesPoint := f.source.HasPoint() && !f.source.IsPointID() && (!isFile(from) || isLatest(f.source.At()))
+		if m.noFounder != nil && !choosesPoint {
 			return f.skipMember(p, m)
 		}
 		if f.cluster == "" && !f.usesSettings(p.Environ) && f.format != command.FormatJSON {
 			fmt.Fprintln(p.Stderr, "Warning: --initial-cluster is empty, so this member becomes a cluster of its own. "+
-				"If the cluster has several members, restore each with the same --initial-cluster, or the same --join and --expect.")
+				"If the cluster has several members, restore each with the same --initial-cluster, or the same "+
+				"--join and --expect.")
 		}
 
 		// Temporary files are in the data directory. A failed restore leaves no trace of them.
 		isNew := !fileExists(m.cfg.DataDir)
 		defer func() {
-			if file := datadir.RestoreScratchPath(m.cfg.DataDir) + datadir.SnapshotSuffix; f.wroteScratch && fileExists(file) {
+			file := datadir.RestoreScratchPath(m.cfg.DataDir) + datadir.SnapshotSuffix
+			if f.wroteScratch && fileExists(file) {
 				err = errors.Join(err, os.Remove(file))
 			}
 			if err != nil && isNew {
@@ -136,7 +140,8 @@ func (f *restoreFlags) skipMember(p *command.Process, m newMember) error {
 	}{m.cfg.DataDir, true}
 	return f.format.Print(p.Stdout, record, fmt.Sprintf("Nothing was restored here: %v.\n"+
 		"Restore the founders, and start this member with its empty directory: it gets the data from them.\n"+
-		"If no machine is a founder, first give all of them the same --join with their addresses, and --expect with their number.\n",
+		"If no machine is a founder, first give all of them the same --join with their addresses, and --expect "+
+		"with their number.\n",
 		m.noFounder))
 }
 
@@ -148,8 +153,9 @@ func (f *restoreFlags) needsPointID(m newMember) bool {
 
 // demandPointID returns the error that names the point ID with which all machines are restored.
 func demandPointID(p *command.Process, state string, id fmt.Stringer) error {
-	return fmt.Errorf("all members must begin with the same state, but this --at may mean another state on each machine. "+
-		"On this machine it means %s. Restore every member, also those on other machines, with --at=%s; for this one type:\n  dolmen %s",
+	return fmt.Errorf("all members must begin with the same state, but this --at may mean another state on "+
+		"each machine. On this machine it means %s. "+
+		"Restore every member, also those on other machines, with --at=%s; for this one type:\n  dolmen %s",
 		state, id, command.ShellQuote(backup.SetFlag(p.Args, "at", id.String())))
 }
 
@@ -198,11 +204,14 @@ With --skip-hash-check, FILE can be the data directory of a stopped member, or i
 	flags.StringVar(&f.peerURLs, "initial-advertise-peer-urls", def.AdvertisePeerURLs[0].String(), "peer URLs of this member, as in --initial-cluster")
 	flags.StringVar(&f.name, "name", def.Name, "name of this member")
 	flags.BoolVar(&f.asMember, "as-member", false,
-		"take the settings that no flag gives from the member's variables or configuration file; --at must then be a point ID")
-	flags.StringVar(&f.join, "join", "", "instead of --initial-cluster: the member's --join; write https:// before the addresses if members use TLS")
+		"take the settings that no flag gives from the member's variables or configuration file; --at must then be "+
+			"a point ID")
+	flags.StringVar(&f.join, "join", "",
+		"instead of --initial-cluster: the member's --join; write https:// before the addresses if members use TLS")
 	flags.StringVar(&f.expect, "expect", "", "with --join: the member's --expect")
 	flags.StringVar(&f.engine, "storage-engine", def.StorageEngine, "engine that the member is to run with: "+command.JoinWithOr(engines.DescribeAll().Names()))
-	flags.BoolVar(&f.skipHash, "skip-hash-check", false, "accept data without a checksum: a member's directory, or an etcd member's own file; with --at: accept data whose checksum differs from that of a member")
+	flags.BoolVar(&f.skipHash, "skip-hash-check", false, "accept data without a checksum: a member's directory, or "+
+		"an etcd member's own file; with --at: accept data whose checksum differs from that of a member")
 	flags.Uint64Var(&f.bump, "bump-revision", 0, "increase the revision by this number, so that no client sees an older one than before; needs --mark-compacted")
 	flags.BoolVar(&f.compacted, "mark-compacted", false, "compact all revisions before the bumped one; needs --bump-revision")
 	f.source.AddFlags(flags)
@@ -262,8 +271,8 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 	return nil
 }
 
-// restorePoint restores a state from the archive at a URL. It writes the state to a temporary snapshot
-// file in the data directory, and restores the member from that file.
+// restorePoint restores a state from the archive at a URL. It writes the state to a temporary
+// snapshot file in the data directory, and restores the member from that file.
 func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m newMember, url string) error {
 	scratch, file, err := f.prepareScratch(m)
 	if err != nil {
@@ -318,7 +327,9 @@ type restoredPoint struct {
 }
 
 // writeRestoredPoint prints the result of a restore from an archive, and how to restore the other members from the same state.
-func (f *restoreFlags) writeRestoredPoint(p *command.Process, url string, m newMember, point *backup.Point, r *datadir.Restored, took time.Duration) error {
+func (f *restoreFlags) writeRestoredPoint(
+	p *command.Process, url string, m newMember, point *backup.Point, r *datadir.Restored, took time.Duration,
+) error {
 	dir := m.cfg.DataDir
 	record := restoredPoint{contents: newRestoredContents(url, dir, r), Point: point.ID.String()}
 	record.Archived.Revision, record.Archived.Time = point.Revision, point.Time.Local()

@@ -13,7 +13,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// filePoint is the point ID of a snapshot file: its data, and by how much a restore raises the revisions.
+// filePoint is the point ID of a snapshot file: its data, and by how much a restore raises the
+// revisions.
 type filePoint struct {
 	hash           uint32
 	revision, bump int64
@@ -94,9 +95,11 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 	return f.format.Print(p.Stdout, record, text)
 }
 
-// findFilePoint returns the point that --at names in a snapshot file, and warns if its revisions may
-// have been used.
-func (f *restoreFlags) findFilePoint(ctx context.Context, p *command.Process, m newMember, file string) (filePoint, error) {
+// findFilePoint returns the point that --at names in a snapshot file, and warns if its revisions
+// may have been used.
+func (f *restoreFlags) findFilePoint(
+	ctx context.Context, p *command.Process, m newMember, file string,
+) (filePoint, error) {
 	c, err := scanSnapshot(ctx, p, file, false)
 	if err != nil {
 		return filePoint{}, err
@@ -127,20 +130,21 @@ func (f *restoreFlags) noteFileRevisions(p *command.Process) {
 	if f.bump > 0 {
 		condition = "if a cluster has already run from a restore with this --bump-revision or a higher one"
 	}
-	fmt.Fprintf(p.Stderr, "Note: %s, this restore %s. \"dolmen snapshot restore --at=latest\" chooses unused revisions.\n",
+	fmt.Fprintf(p.Stderr,
+		"Note: %s, this restore %s. \"dolmen snapshot restore --at=latest\" chooses unused revisions.\n",
 		condition, backup.RepeatsRevisions)
 }
 
-// prepareFile returns the path of a snapshot file with the data at from. For the directory of a Dolmen
-// member, it writes this file to the scratch path of the new member.
+// prepareFile returns the path of a snapshot file with the data at from. For the directory of a
+// Dolmen member, it writes this file to the scratch path of the new member.
 func (f *restoreFlags) prepareFile(ctx context.Context, m newMember, from string) (string, error) {
 	dir, isMember := findMemberData(from)
 	if !isMember {
 		return from, nil
 	}
 	if !f.skipHash {
-		return "", fmt.Errorf("%s is the data of a member, which has no checksum and may lack the last writes of its cluster; "+
-			"to restore it nevertheless, add --skip-hash-check", from)
+		return "", fmt.Errorf("%s is the data of a member, which has no checksum and may lack the last writes of "+
+			"its cluster; to restore it nevertheless, add --skip-hash-check", from)
 	}
 	at := datadir.NewLayout(files.OS(), dir, "")
 	if !fileExists(at.Format) {

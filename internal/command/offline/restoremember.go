@@ -64,8 +64,8 @@ func localAddresses() (local []netip.Addr, err error) {
 
 // usesSettings reports whether the member's settings in the environment complete the flags.
 //
-// An empty --initial-cluster comes from a script whose variable is not set. If the environment names
-// the other members in another way, the default would make each machine a cluster of its own.
+// An empty --initial-cluster comes from a script whose variable is not set. If the environment
+// names the other members in another way, the default would make each machine a cluster of its own.
 func (f *restoreFlags) usesSettings(environ []string) bool {
 	isSet := func(flag string) bool {
 		_, value, err := config.LookupVariable(environ, flag)
@@ -132,7 +132,8 @@ func (f *restoreFlags) readSettings(environ []string) (*config.Config, error) {
 	case err != nil:
 		return nil, fmt.Errorf("read the settings of the member: %w", err)
 	case len(args) > 0 && cfg.File.Path != "":
-		return nil, fmt.Errorf("the member reads only %s; set join and expect there, and restore with --as-member", cfg.File.Path)
+		return nil, fmt.Errorf("the member reads only %s; set join and expect there, and restore with --as-member",
+			cfg.File.Path)
 	}
 	return cfg, nil
 }
@@ -155,11 +156,12 @@ func (m newMember) restore(ctx context.Context, o datadir.RestoreOptions) (*data
 	return datadir.Restore(ctx, m.dirOptions(), o)
 }
 
-// describeCluster returns advice on the cluster of a restored member: how to clear its alarms, and how
-// to restore its other members. others says from what and with which flags.
+// describeCluster returns advice on the cluster of a restored member: how to clear its alarms, and
+// how to restore its other members. others says from what and with which flags.
 func (m newMember) describeCluster(r *datadir.Restored, others string) (text string) {
 	text = describeAlarms(r.AlarmTypes)
-	if before, now := listPeerURLs(r.MemberList), listPeerURLs(m.cluster.Members); len(r.MemberList) > 1 && before != now {
+	before, now := listPeerURLs(r.MemberList), listPeerURLs(m.cluster.Members)
+	if len(r.MemberList) > 1 && before != now {
 		text += fmt.Sprintf("The backup had members at %s. The new cluster begins with %s, "+
 			"and no other machine may be restored with another list.\n", before, now)
 	}
@@ -168,7 +170,8 @@ func (m newMember) describeCluster(r *datadir.Restored, others string) (text str
 	case r.Members > 1:
 		return text + fmt.Sprintf("It is of cluster %x: restore each other member %s.\n", r.Cluster, others)
 	case len(m.cfg.Join) > 0:
-		return text + "It founds the new cluster alone. Other machines get the data when they start with --join and an empty directory.\n"
+		return text + "It founds the new cluster alone. Other machines get the data when they start with --join " +
+			"and an empty directory.\n"
 	}
 	// The operator may have wanted to restore only one member of a running cluster.
 	return text + "It is the only member of a new cluster. A member of several is not restored but replaced: " +

@@ -36,7 +36,8 @@ func printedID(t *testing.T, c *commandtest.Call) string {
 	return found[1]
 }
 
-// Machines with --join and --expect are restored as one cluster, however the command learns of them.
+// Machines with --join and --expect are restored as one cluster, however the command learns of
+// them.
 func TestRestoreWithJoin(t *testing.T) {
 	file := snapshotFile(t)
 	const join = "localhost:7001,localhost:7002,localhost:7003"
@@ -49,9 +50,11 @@ func TestRestoreWithJoin(t *testing.T) {
 		{"--as-member"},
 	} {
 		listen := fmt.Sprintf("127.0.0.1:%d", 7001+i)
-		environ := []string{"DOLMEN_JOIN=" + join, "DOLMEN_EXPECT=3", "DOLMEN_PEER_AUTO_TLS=true", "DOLMEN_LISTEN_PEER_URLS=" + listen}
+		environ := []string{"DOLMEN_JOIN=" + join, "DOLMEN_EXPECT=3", "DOLMEN_PEER_AUTO_TLS=true",
+			"DOLMEN_LISTEN_PEER_URLS=" + listen}
 		if args[0] == "--as-member" {
-			text := fmt.Sprintf("join: %s\nexpect: 3\nlisten-peer-urls: %s\npeer-transport-security:\n  auto-tls: true\n", join, listen)
+			text := fmt.Sprintf("join: %s\nexpect: 3\nlisten-peer-urls: %s\npeer-transport-security:\n  auto-tls: "+
+				"true\n", join, listen)
 			require.NoError(t, os.WriteFile(settings, []byte(text), 0o600))
 			environ = []string{"DOLMEN_CONFIG_FILE=" + settings}
 		}
@@ -74,7 +77,8 @@ func TestRestoreOfLaterMachine(t *testing.T) {
 	dir, _ := recordArchive(t)
 	for _, from := range []string{dir, snapshotFile(t)} {
 		for _, expect := range []string{"", "1"} {
-			environ := []string{"DOLMEN_JOIN=127.0.0.1:7001", "DOLMEN_EXPECT=" + expect, "DOLMEN_LISTEN_PEER_URLS=127.0.0.1:7004"}
+			environ := []string{"DOLMEN_JOIN=127.0.0.1:7001", "DOLMEN_EXPECT=" + expect,
+				"DOLMEN_LISTEN_PEER_URLS=127.0.0.1:7004"}
 			id := printedID(t, restoreWith(t, command.StatusFailed, environ, from, "--as-member", "--at=latest"))
 			c := restoreWith(t, command.StatusOK, environ, from, "--as-member", "--at="+id)
 			require.Contains(t, c.Out.String(), "Nothing was restored here")
@@ -90,7 +94,8 @@ func TestRestoreWithEmptyCluster(t *testing.T) {
 	c := restoreWith(t, command.StatusOK, nil, snapshotFile(t), "--initial-cluster=")
 	require.Contains(t, c.Errs.String(), "--initial-cluster is empty, so this member becomes a cluster of its own")
 
-	c = restoreWith(t, command.StatusUsage, []string{"ETCD_DISCOVERY_SRV=example.test"}, snapshotFile(t), "--initial-cluster=")
+	c = restoreWith(t, command.StatusUsage, []string{"ETCD_DISCOVERY_SRV=example.test"}, snapshotFile(t),
+		"--initial-cluster=")
 	require.Contains(t, c.Errs.String(), "list all members with --initial-cluster")
 }
 
@@ -105,22 +110,27 @@ func TestPointRestoredBefore(t *testing.T) {
 	require.NoError(t, err)
 	const line = "20240507t000000z-00000001"
 	origin := archive.Origin{Line: line, Cluster: commandtest.Line, Raft: 2, From: id, IsRestored: true}
-	segment := archive.Segment{Line: line, First: 2, Position: archive.Position{Index: 2, Term: 2, Revision: id.Bump + 500, Time: time.Now()}}
+	segment := archive.Segment{Line: line, First: 2,
+		Position: archive.Position{Index: 2, Term: 2, Revision: id.Bump + 500, Time: time.Now()}}
 	for _, name := range []string{origin.Name(), segment.Name()} {
 		require.NoError(t, os.MkdirAll(filepath.Dir(filepath.Join(dir, name)), 0o700))
 		require.NoError(t, os.WriteFile(filepath.Join(dir, name), nil, 0o600))
 	}
 
 	again := restoreWith(t, command.StatusOK, nil, dir, "--at="+first)
-	require.Regexp(t, `(?s)restored before, as timeline `+line+`.* hands out revisions again.*gets now`, again.Errs.String())
+	require.Regexp(t, `(?s)restored before, as timeline `+line+`.* hands out revisions again.*gets now`,
+		again.Errs.String())
 	fresh, err := archive.ParsePointID(printedID(t, again))
 	require.NoError(t, err)
 	require.Greater(t, fresh.Bump, segment.Revision)
-	require.NotContains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+fresh.String()).Errs.String(), "revisions again")
+	require.NotContains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+fresh.String()).Errs.String(),
+		"revisions again")
 
 	id.Bump -= 1_000_000 // an ID that was chosen earlier, and never used
-	require.Contains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+id.String()).Errs.String(), "has reached revision")
-	require.Contains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+first, "--keep-revisions").Errs.String(), "revisions again")
+	require.Contains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+id.String()).Errs.String(),
+		"has reached revision")
+	require.Contains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+first, "--keep-revisions").Errs.String(),
+		"revisions again")
 }
 
 // A file is restored with unused revisions, or the command says that it may repeat some.
@@ -133,8 +143,10 @@ func TestFileRestoredBefore(t *testing.T) {
 	id := printedID(t, restoreWith(t, command.StatusFailed, nil, file, "--as-member", "--at=latest"))
 	require.Empty(t, restoreWith(t, command.StatusOK, nil, file, "--at="+id).Errs.String())
 	old := regexp.MustCompile(`\d+$`).ReplaceAllString(id, "1000000000")
-	require.Contains(t, restoreWith(t, command.StatusOK, nil, file, "--at="+old).Errs.String(), "hands out revisions again")
-	for at, want := range map[string]string{"file-00000001.4.1000000": "copy the same file", "14:03": "no point ID of a snapshot file"} {
+	require.Contains(t, restoreWith(t, command.StatusOK, nil, file, "--at="+old).Errs.String(),
+		"hands out revisions again")
+	for at, want := range map[string]string{"file-00000001.4.1000000": "copy the same file",
+		"14:03": "no point ID of a snapshot file"} {
 		require.Contains(t, restoreWith(t, command.StatusFailed, nil, file, "--at="+at).Errs.String(), want)
 	}
 

@@ -66,7 +66,8 @@ others. If the command is interrupted, the same command with the revision that i
 	cmd.Flags().BoolVarP(&f.yes, "yes", "y", false, "do not ask before the changes are written")
 	cmd.Flags().BoolVar(&f.deletedOnly, "deleted-only", false, "only bring back keys that were deleted, and leave those that exist as they are")
 	cmd.Flags().BoolVar(&f.withoutLease, "without-lease", false, "restore keys whose lease has ended without a lease, so that they stay")
-	cmd.Flags().BoolVar(&f.leased, "include-leased", false, "also write and delete keys with a live lease; a lock can then have two holders")
+	cmd.Flags().BoolVar(&f.leased, "include-leased", false,
+		"also write and delete keys with a live lease; a lock can then have two holders")
 	return cmd
 }
 
@@ -172,8 +173,9 @@ func (f *undoFlags) preview(ctx context.Context, people io.Writer, u *revert.Und
 		fmt.Fprintf(people, "Left alone because of later changes: %d. To take one back with its later changes, give its name and --to %s\n", n, goal.to.exactName())
 	}
 	if n := left[revert.Leased]; n > 0 {
-		fmt.Fprintf(people, "Left alone because they have a live lease: %d. Such keys can be locks, which would get two holders. "+
-			"To write them too, add --include-leased.\n", n)
+		fmt.Fprintf(people,
+			"Left alone because they have a live lease: %d. Such keys can be locks, which would get two holders. "+
+				"To write them too, add --include-leased.\n", n)
 	}
 	if list.created+list.changed+list.deleted == 0 {
 		fmt.Fprintln(people, "There is nothing to write.")

@@ -229,7 +229,8 @@ func TestUndo(t *testing.T) {
 	preview := put(t, c, "busy", "new")
 
 	put(t, c, "busy", "newer")
-	result, skipped := undo(t, &revert.Undo{Client: c, Keys: all, Preview: preview, Target: revert.State{Revision: target}, Leased: true})
+	result, skipped := undo(t,
+		&revert.Undo{Client: c, Keys: all, Preview: preview, Target: revert.State{Revision: target}, Leased: true})
 	require.ElementsMatch(t, []string{"busy: it has changed since the preview", "ended: its lease has ended"}, skipped)
 	require.Equal(t, 3, result.Restored)
 	require.Equal(t, 1, result.Deleted)
@@ -302,7 +303,8 @@ func TestUndoLeaseEnds(t *testing.T) {
 		put(t, c, "a", "old")
 		target := put(t, c, "leased", "old", clientv3.WithLease(lease.ID))
 		preview := remove(t, c, "\x00", clientv3.WithFromKey())
-		u := &revert.Undo{Client: c, Keys: revert.WithPrefix(""), Preview: preview, Target: revert.State{Revision: target}, WithoutLease: withoutLease,
+		u := &revert.Undo{Client: c, Keys: revert.WithPrefix(""), Preview: preview,
+			Target: revert.State{Revision: target}, WithoutLease: withoutLease,
 			Leased: true}
 		steps := 0
 		require.NoError(t, u.Steps(t.Context(), func(s revert.Step) error { steps++; require.Empty(t, s.Skipped); return nil }))

@@ -25,8 +25,9 @@ type Undo struct {
 	DeletedOnly bool
 	// WithoutLease restores keys without a lease if theirs has ended. Otherwise they are skipped.
 	WithoutLease bool
-	// Leased also changes keys that have a live lease, at the preview or in the target. Otherwise they are
-	// skipped: such a key can be a lock, and only its owner knows whether it holds the lock.
+	// Leased also changes keys that have a live lease, at the preview or in the target. Otherwise
+	// they are skipped: such a key can be a lock, and only its owner knows whether it holds the
+	// lock.
 	Leased bool
 	// Dir is the directory for a temporary file, which is made only for many changes. If it is empty, the system's directory is used.
 	Dir string

@@ -35,7 +35,9 @@ const (
 //
 // forced says whether this start has forced the member. In this case ForceOnce has changed *from, which is the state from which the member starts. eng
 // has the data of the member, at a revision.
-func (n Starter) ForceOnce(ctx context.Context, eng engine.Engine, revision int64, from *Result) (forced bool, err error) {
+func (n Starter) ForceOnce(
+	ctx context.Context, eng engine.Engine, revision int64, from *Result,
+) (forced bool, err error) {
 	record, err := datadir.ReadForceRecord(n.Disk.FileSystem(), n.memberDir())
 	if err != nil {
 		return false, err
@@ -69,8 +71,8 @@ func (n Starter) ForceOnce(ctx context.Context, eng engine.Engine, revision int6
 				return false, err
 			}
 		}
-		n.Logger.Warn("--force-new-cluster loses the writes that only other members had, and then hands out revisions again " +
-			"that clients may have seen; restart the clients, or their watches can miss events")
+		n.Logger.Warn("--force-new-cluster loses the writes that only other members had, and then hands out " +
+			"revisions again that clients may have seen; restart the clients, or their watches can miss events")
 		if from.Consensus, err = n.makeSole(eng, from); err != nil {
 			return false, err
 		}

@@ -20,9 +20,9 @@ var ErrBehindBackup = errors.New("--force-new-cluster would lose writes that the
 // target may be lost together with the other members.
 const backupSilence = 10 * time.Second
 
-// requireNotBehind returns ErrBehindBackup if the archive has changes of keys that the member lacks,
-// unless --accept-data-loss is set. revision is that of the member's engine. The refusal is not
-// recorded, so the next start with the flag compares again.
+// requireNotBehind returns ErrBehindBackup if the archive has changes of keys that the member
+// lacks, unless --accept-data-loss is set. revision is that of the member's engine. The refusal is
+// not recorded, so the next start with the flag compares again.
 func (n Starter) requireNotBehind(ctx context.Context, revision int64, from *Result) error {
 	if n.Config.Backup.To == "" {
 		return nil
@@ -38,13 +38,15 @@ func (n Starter) requireNotBehind(ctx context.Context, revision int64, from *Res
 	}
 	switch {
 	case err != nil:
-		n.Logger.Warn("--force-new-cluster cannot compare this member with the backup, and goes on; the backup may have newer writes",
+		n.Logger.Warn("--force-new-cluster cannot compare this member with the backup, and goes on; the backup may "+
+			"have newer writes",
 			zap.String("target", address), zap.Error(err))
 		return nil
 	case lead.Line == "":
 		return nil
 	case !lead.ChangesKeys():
-		n.Logger.Warn("--force-new-cluster loses the last entries of the backup; they change no keys, but can change users, roles or leases",
+		n.Logger.Warn("--force-new-cluster loses the last entries of the backup; they change no keys, but can "+
+			"change users, roles or leases",
 			zap.String("target", address), zap.String("line", lead.Line), zap.Time("until", lead.Last.Time))
 		return nil
 	}
@@ -55,9 +57,11 @@ func (n Starter) requireNotBehind(ctx context.Context, revision int64, from *Res
 			zap.String("target", address), zap.String("lost", lost))
 		return nil
 	}
-	return fmt.Errorf("%w: %s has %s. The member was not changed. To keep these writes, remove the flag and restore all members "+
-		`by the four steps of restore.md, "Machines are gone" (dolmen snapshot restore %[2]s --at latest). `+
-		"To lose them, add --accept-data-loss (DOLMEN_ACCEPT_DATA_LOSS=true) for this one start", ErrBehindBackup, address, lost)
+	return fmt.Errorf("%w: %s has %s. The member was not changed. To keep these writes, remove the flag and "+
+		`restore all members by the four steps of restore.md, "Machines are gone" `+
+		"(dolmen snapshot restore %[2]s --at latest). "+
+		"To lose them, add --accept-data-loss (DOLMEN_ACCEPT_DATA_LOSS=true) for this one start",
+		ErrBehindBackup, address, lost)
 }
 
 // describeLog returns how far the data of a starting member reaches.
