@@ -167,7 +167,7 @@ const startPattern = `(?m)^ +dolmen (--.*)\n`
 // startSuccessor starts a new member, either with the flags of the lost one or with those that
 // `dolmen cluster replace` has printed.
 func (o *operator) startSuccessor(lost, successor *machine, flags string) {
-	if successor == lost && o.namesTheMembers(readSettings(lost)) && o.chance(2) {
+	if successor == lost && (lost.waitsForPlace() || o.namesTheMembers(readSettings(lost)) && o.chance(2)) {
 		o.restartEmpty(lost)
 		return
 	}
@@ -201,10 +201,16 @@ func (o *operator) namesTheMembers(s settings) bool {
 	})
 }
 
+// waitsForPlace reports whether a machine has found its cluster by --join, and waits for the
+// replacement of its member. `dolmen cluster replace` says to leave such a machine alone.
+func (m *machine) waitsForPlace() bool {
+	return m.isRunning() && lastMatch(replacePattern, m.newLines()) != ""
+}
+
 // restartEmpty starts a member with its settings and without data, as cluster.md says.
 func (o *operator) restartEmpty(m *machine) {
-	if m.isRunning() && strings.Contains(m.newLines(), "belongs to no cluster yet") {
-		return // it waits for its place already
+	if m.waitsForPlace() {
+		return
 	}
 	o.moveDataAway(m)
 	if readSettings(m)["JOIN"] == "" {
@@ -235,7 +241,7 @@ func (o *operator) awaitLeaderReplaces(lost *machine) {
 // takePreparedPlace starts a new member on the machine of a lost one, for which the leader has
 // prepared a place.
 func (o *operator) takePreparedPlace(m *machine) {
-	if o.namesTheMembers(readSettings(m)) {
+	if m.waitsForPlace() || o.namesTheMembers(readSettings(m)) {
 		o.restartEmpty(m)
 	} else {
 		o.moveDataAway(m)
