@@ -227,7 +227,7 @@ func decodeHeader(b []byte, h *pb.RequestHeader) bool {
 }
 
 // Up to etcd 3.5, members published their attributes and the cluster's version as writes to etcd's v2 store. Such entries stay in the log after an
-// upgrade, so a leader may send them to a member that joins. etcd 3.6 translates them as well. etcd 3.7 stops at the first one.
+// upgrade, so a leader may send them to a member that joins. etcd 3.6 translates them as well. etcd 3.7.5 drops them.
 const (
 	v2VersionPath      = "/0/version"
 	v2MembersPath      = "/0/members/"
