@@ -170,7 +170,7 @@ func (u *consoleUser) checkLists() {
 		{"live?prefix=/", "Txn", "data-events"}, // a transaction that reads nothing checks the permission
 		{"events?prefix=/", "Watch", "data: "},
 		{"versions?key=/own/none&deleted=yes", "Watch", ""},
-		{"cluster", "MemberList", "leader"},
+		{"cluster", "status", "leader"},
 		{"load", "top", "only to administrators"},
 		{"backup", "status", "only to administrators"},
 		{"leases", "LeaseLeases", "permission denied"},

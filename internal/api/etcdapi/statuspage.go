@@ -30,7 +30,7 @@ const (
 //
 // A password is verified by the users that this member has, without a login. So it works without a
 // majority and adds nothing to the raft log. The limits on passwords apply, and the audit log
-// records the attempt like a login.
+// records the attempt like a login. It records other requests like reads.
 func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
 	users := s.member.Users()
 	if !users.Enabled() {
@@ -45,7 +45,10 @@ func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
 		if token := strings.TrimPrefix(r.Header.Get("Authorization"), bearer); token != "" {
 			ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, token))
 		}
-		who, users, err = s.freshCaller(ctx)
+		_, err = s.auditUnary(ctx, nil, &grpc.UnaryServerInfo{FullMethod: r.URL.Path}, func(ctx context.Context, _ any) (_ any, err error) {
+			who, users, err = s.freshCaller(ctx)
+			return nil, err
+		})
 	}
 
 	switch {

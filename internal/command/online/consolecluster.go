@@ -97,7 +97,7 @@ func (c *consoleCluster) ReadStatus(ctx context.Context) (*console.Status, error
 	if members == nil {
 		return nil, err
 	}
-	s := &statusCall{access: c.userAccess(), client: members, timeout: surveyTimeout, flags: c.flags()}
+	s := &statusCall{access: c.userAccess(), client: members, timeout: surveyTimeout, flags: c.flags(), prefersToken: true}
 	cluster := s.survey(ctx)
 	found := &console.Status{Rows: tabulate(cluster.Members)}
 	for _, p := range s.report(cluster) {

@@ -38,6 +38,9 @@ type statusCall struct {
 	client  *memberClient
 	timeout time.Duration // of the requests to one member
 	flags   string        // for the access, but not the endpoints, and quoted for a shell
+	// prefersToken says that all requests carry the token that the client has already. The audit log
+	// then names the user of a console in each line.
+	prefersToken bool
 	// loginErr says why the last survey could not use the user.
 	loginErr error
 }

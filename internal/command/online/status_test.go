@@ -50,7 +50,7 @@ func TestStatus(t *testing.T) {
 		c := commandtest.New(t, "dolmen", append([]string{"status", "--insecure-skip-tls-verify", "--user=root:secret", "--endpoints", member.URL + "," + silent.URL}, args...)...)
 		began := time.Now()
 		require.Equal(t, command.StatusFailed, c.Run(StatusCommand(&c.Process)).Status)
-		require.Less(t, time.Since(began), 3*time.Second)
+		require.Less(t, time.Since(began), 2*statusTimeout)
 		return c.Out.String()
 	}
 	out := run()

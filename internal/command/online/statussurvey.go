@@ -143,15 +143,21 @@ func (s *survey) ask(whole context.Context, url string) (a telemetry.Answer) {
 	// The read needs no token, and a member that lags would wait for the login before it answers.
 	one := s.access.withoutUser()
 	one.endpoints = []string{url}
+	if s.prefersToken && s.mayGetCredentials(url) {
+		one.token = s.client.token
+	}
 	client, err := one.connect(nil, nil)
 	if err != nil {
 		a.Error = err.Error()
 		return a
 	}
-	defer func() { _ = client.Close() }() // this ends the read
+	defer func() { _ = client.Close() }() // no request is in flight
 	conn := client.ActiveConnection()
+
+	reading, endRead := context.WithCancel(whole)
+	defer endRead()
 	read := make(chan error, 1)
-	s.requests.Go(func() { read <- tryRead(whole, conn) })
+	s.requests.Go(func() { read <- tryRead(reading, conn) })
 
 	// A member that has sent its metrics is not dead, so it gets new time for its other pages.
 	if s.askMetrics(ctx, conn, &a) {
@@ -233,6 +239,8 @@ func (s *survey) readStatusPage(ctx context.Context, a *telemetry.Answer) error 
 	client, url := *s.anonymous, a.Address
 	switch {
 	case !s.mayGetCredentials(url):
+	case s.prefersToken && s.client.token != "":
+		client.token = s.client.token
 	case s.access.user != "" && s.access.token == "" && s.access.browser == nil && !strings.Contains(s.access.user, ":"):
 		client.token = "Basic " + base64.StdEncoding.EncodeToString([]byte(s.access.user+":"+s.access.password))
 	default:
