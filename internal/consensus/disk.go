@@ -16,7 +16,8 @@ import (
 // member is then a slow one: it acknowledges nothing new, so the leader sends little more, and does not count it for a commit.
 //
 // It still writes what needs next to no room and never grows: terms, votes, and the first entry of a leader's term, which has no data. So a
-// majority of full disks can elect a leader, which serves reads.
+// majority of full disks can elect a leader, which serves reads. If that leader has entries that the full disks lack, it can commit
+// nothing, and makes way for a member with a shorter log; see loop.abdicateIfBlocked.
 
 // ErrDiskFull says that the disk has no room for more entries: ask another member.
 var ErrDiskFull = errors.New("consensus: the disk has no room for more entries")
@@ -28,6 +29,10 @@ func (n *Node) SetDiskFull(full, mayLead bool) {
 	n.yields.Store(full && !mayLead)
 	n.diskFull.Store(full)
 }
+
+// SetFullVoters names the other voters that are connected and have no room for more entries. The
+// caller must not change ids afterwards.
+func (n *Node) SetFullVoters(ids []uint64) { n.fullVoters.Store(&ids) }
 
 // HandOver transfers leadership to the active one of these voters that has most of the log. It does nothing if this member does not lead.
 func (n *Node) HandOver(to []uint64) {
@@ -41,18 +46,25 @@ type diskState struct {
 	yields  bool // the disk is full, and other members can lead
 	// matchedTerm is the term of the leader that knows up to which index this log equals its own; see core.fitToDisk.
 	matchedTerm uint64
+
+	// blockedTicks is how long full disks have kept this leader from committing its first entry.
+	blockedTicks uint64
+	// abdicationTicks is how long this member still leaves leadership to the others.
+	abdicationTicks uint64
 }
 
 // mayCampaign reports whether the disk would let this member lead.
-func (d *diskState) mayCampaign() bool { return !d.stalled && !d.yields }
+func (d *diskState) mayCampaign() bool { return !d.stalled && !d.yields && d.abdicationTicks == 0 }
 
-// fitToDisk returns the part of a message that raft may see, or nil. Unless the disk is full, that is the whole message.
+// fitToDisk returns the part of a message that raft may see, or nil. Unless a disk is full, that is the whole message.
 //
-// On a full disk, raft gets each MsgApp without its entries. Its answer tells the leader up to which index this log equals the leader's. Without this
+// On a full disk, raft gets each MsgApp without its data. Its answer tells the leader up to which index this log equals the leader's. Without this
 // answer, the leader would send the same megabyte of entries again with each heartbeat and each read. A leader that has the answer sends each further
 // entry once. These messages are dropped, because a rejection would make the leader begin again.
 func (c *core) fitToDisk(m *raftpb.Message) *raftpb.Message {
 	switch {
+	case c.disk.abdicationTicks > 0 && (m.GetType() == raftpb.MsgHeartbeatResp || m.GetType() == raftpb.MsgAppResp):
+		return nil // raft has no call to step down, but does so when it misses a quorum
 	case !c.disk.full:
 		c.disk.matchedTerm = 0
 		return m
@@ -61,15 +73,68 @@ func (c *core) fitToDisk(m *raftpb.Message) *raftpb.Message {
 	case m.GetType() != raftpb.MsgApp:
 		return m
 	}
+	var fitting []*raftpb.Entry
 	if c.hasEntry(m.GetIndex(), m.GetLogTerm()) {
 		c.disk.matchedTerm = m.GetTerm()
-		if m.GetIndex() == c.storage.lastIndex() && payloadSize(m.GetEntries()) == 0 {
-			return m // the first entry of a leader's term has no data, and fits
+		// The first entry of a leader's term has no data, and fits. It may replace entries of an
+		// earlier leader, and entries with data may follow it in the same message.
+		fitting = m.GetEntries()
+		if at := slices.IndexFunc(fitting, func(e *raftpb.Entry) bool { return len(e.GetData()) > 0 }); at >= 0 {
+			fitting = fitting[:at:at]
 		}
 	} else if c.disk.matchedTerm == m.GetTerm() {
 		return nil // a further entry, which follows on entries that were left out here
 	}
-	return &raftpb.Message{Type: m.Type, To: m.To, From: m.From, Term: m.Term, LogTerm: m.LogTerm, Index: m.Index, Commit: m.Commit}
+	return &raftpb.Message{
+		Type: m.Type, To: m.To, From: m.From, Term: m.Term, LogTerm: m.LogTerm, Index: m.Index, Commit: m.Commit,
+		Entries: fitting,
+	}
+}
+
+const (
+	// blockedElections is the number of election timeouts after which a blocked leader abdicates.
+	// Followers with its whole log have acknowledged its first entry long before.
+	blockedElections = 2
+	// abdicationElections is the number of election timeouts for which it then does not campaign: up
+	// to two until raft steps down, and the rest for the others to elect a leader.
+	abdicationElections = 10
+)
+
+// abdicateIfBlocked makes a leader step down if full disks keep it from committing the first entry
+// of its term, without which it serves no reads. The full members then elect the one of them with
+// the longest log. Its first entry replaces the entries that only members with room have. These were
+// never committed, because the new leader has the votes of a majority.
+func (l *loop) abdicateIfBlocked() {
+	d, election := &l.core.disk, uint64(l.node.cfg.ElectionTicks)
+	if d.abdicationTicks > 0 {
+		d.abdicationTicks--
+		return
+	}
+	if full := l.node.fullVoters.Load(); full == nil || !l.core.isBlockedBy(*full) {
+		d.blockedTicks = 0
+		return
+	}
+
+	if d.blockedTicks++; d.blockedTicks >= blockedElections*election {
+		d.blockedTicks, d.abdicationTicks = 0, abdicationElections*election
+		l.node.cfg.Logger.Warn("giving up leadership, because a majority has no room for the entries of this member; " +
+			"free some space on their disks")
+	}
+}
+
+// isBlockedBy reports whether this member leads, has committed no entry of its term, and the full
+// voters that lack a part of its log are a majority.
+func (c *core) isBlockedBy(full []uint64) bool {
+	if len(full) == 0 || !c.leadsIn(c.term) || c.applied.committedTerm == c.term {
+		return false
+	}
+	lacking := 0
+	c.rn.WithProgress(func(id uint64, _ raft.ProgressType, p tracker.Progress) {
+		if term, err := c.storage.Term(p.Match); slices.Contains(full, id) && (err != nil || term != c.term) {
+			lacking++
+		}
+	})
+	return lacking > len(c.conf.GetVoters())/2
 }
 
 // hasEntry reports whether the log has the entry with an index and a term.

@@ -449,3 +449,56 @@ func TestFullDiskVotes(t *testing.T) {
 	require.Equal(t, other, h.leader())
 	require.Equal(t, other, h.nodes[full].Status().Lead)
 }
+
+// TestLeaderMakesWayForFullDisks: a new leader with entries that no full disk has cannot commit, so
+// it leaves leadership to a member with a shorter log. That also helps if its own disk is full.
+func TestLeaderMakesWayForFullDisks(t *testing.T) {
+	for name, allFull := range map[string]bool{"two are full": false, "all are full": true} {
+		t.Run(name, func(t *testing.T) {
+			h := newSteppedCluster(t, 3, nil)
+			a := h.leader()
+			b, c := others(a, 3)[0], others(a, 3)[1]
+			for _, id := range []uint64{c, b} {
+				h.nodes[id].SetDiskFull(true, true)
+				h.tick(1)
+				h.propose(a)
+			}
+			h.nodes[a].SetDiskFull(allFull, true)
+			committed := h.nodes[a].Status().Commit
+
+			// Without c, only a can win the next election.
+			term := h.nodes[a].Status().Term
+			h.cut[b], h.cut[c] = true, true
+			h.tick(3 * steppedElectionTicks)
+			delete(h.cut, b)
+			h.tick(5 * steppedElectionTicks)
+			require.Equal(t, a, h.leader())
+			require.Greater(t, h.nodes[a].Status().Term, term)
+
+			delete(h.cut, c)
+			h.nodes[a].SetFullVoters([]uint64{b, c})
+			h.tick(30 * steppedElectionTicks)
+			var got []error
+			h.nodes[a].ReadIndex(func(_ uint64, err error) { got = append(got, err) })
+			h.tick(1)
+			require.Equal(t, []error{nil}, got)
+			require.Equal(t, b, h.leader())
+			require.Equal(t, committed+1, h.nodes[a].Status().Applied, "the first entry of b's term")
+		})
+	}
+}
+
+// TestLeaderThatHasCommittedStays: it serves reads, although the full disks lack its last entries.
+func TestLeaderThatHasCommittedStays(t *testing.T) {
+	h := newSteppedCluster(t, 3, nil)
+	lead := h.leader()
+	for _, id := range others(lead, 3) {
+		h.nodes[id].SetDiskFull(true, true)
+	}
+	h.nodes[lead].SetFullVoters(others(lead, 3))
+	h.tick(1)
+	h.propose(lead)
+	term := h.nodes[lead].Status().Term
+	h.tick(10 * steppedElectionTicks)
+	require.Equal(t, term, h.nodes[lead].Status().Term)
+}

@@ -160,6 +160,7 @@ func (l *loop) tick() {
 	l.checkApplierStall()
 	l.tickRaft()
 	l.forgetSilentLeader()
+	l.abdicateIfBlocked()
 	l.transferIfStalled()
 	if l.core.hasLeader() {
 		for _, id := range l.reads.overdueRounds(l.now) {

@@ -154,6 +154,8 @@ type Node struct {
 	started   atomic.Bool
 	// diskFull and yields are set by SetDiskFull.
 	diskFull, yields atomic.Bool
+	// fullVoters is set by SetFullVoters.
+	fullVoters atomic.Pointer[[]uint64]
 	// settledTerm is succession.settled.
 	settledTerm atomic.Uint64
 	counters    Counters

@@ -29,6 +29,9 @@ type Space struct {
 	// Free is the free space, and Reserve the space that must stay free. If the engine and the raft log are on different volumes, both values
 	// are those of the volume that has less left above its reserve.
 	Free, Reserve int64
+	// DataFree and DataReserve are the values of the engine's volume if Free and Reserve are those
+	// of the raft log's volume. Otherwise they are 0.
+	DataFree, DataReserve int64
 	// DataLow says that IsLow is true for the volume of the engine, even if Free and Reserve are those of the raft log's volume.
 	DataLow bool
 	// DataFull says that the volume of the engine may have no room for a flush.
@@ -45,6 +48,16 @@ func (s Space) IsLow() bool { return s.Free+s.ExportBytes < s.Reserve || s.IsFul
 
 // IsFull reports whether the next segment of the raft log and a flush may not fit. The member then accepts no more data.
 func (s Space) IsFull() bool { return s.Free < s.Reserve/fullShare }
+
+// FitsData reports whether so many bytes can be written to the data directory without filling a
+// volume. It is false if the volume of the raft log is full already.
+func (s Space) FitsData(bytes int64) bool {
+	data := Space{Free: s.Free - bytes, Reserve: s.Reserve}
+	if s.DataReserve > 0 {
+		data = Space{Free: s.DataFree - bytes, Reserve: s.DataReserve}
+	}
+	return !s.IsFull() && !data.IsFull()
+}
 
 // segmentBytes returns the size of the log's segments on a volume.
 func segmentBytes(volume int64) int64 {
@@ -79,6 +92,7 @@ func (o Options) Space() (Space, error) {
 	data.DataLow = data.IsLow()
 	log.DataLow = data.DataLow
 	if log.Free-log.Reserve < data.Free+data.ExportBytes-data.Reserve {
+		log.DataFree, log.DataReserve = data.Free, data.Reserve
 		return log, nil
 	}
 	return data, nil

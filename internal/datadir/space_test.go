@@ -161,3 +161,29 @@ func TestCheckRoom(t *testing.T) {
 	require.ErrorContains(t, err, "make room")
 	require.ErrorIs(t, CheckRoom(fsys, filepath.Join(t.TempDir(), "none"), 0), os.ErrNotExist)
 }
+
+// TestFitsData: data goes to the volume of the data directory, however small that of the log is.
+func TestFitsData(t *testing.T) {
+	for name, tc := range map[string]struct {
+		dataFree, logFree, bytes int64
+		fits                     bool
+	}{
+		"larger than the log's volume": {1 << 39, 50 * mib, 1 << 30, true},
+		"too large for both":           {1 << 30, 50 * mib, 1 << 30, false},
+		"the log's volume is full":     {1 << 39, mib, 0, false},
+		"the data's volume is tighter": {70 * mib, 90 * mib, 50 * mib, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			o := testOptions(t, config.EngineMemory)
+			o.WALDir = filepath.Join(t.TempDir(), "log")
+			o.Files = volumes{
+				files.OS(), map[string]int64{"": 1 << 40, "log": 100 * mib}, map[string]int64{"": tc.dataFree, "log": tc.logFree},
+			}
+			require.NoError(t, os.MkdirAll(o.WALDir, 0o700))
+			require.NoError(t, os.MkdirAll(MemberDir(o.DataDir), 0o700))
+			s, err := o.Space()
+			require.NoError(t, err)
+			require.Equal(t, tc.fits, s.FitsData(tc.bytes), "%+v", s)
+		})
+	}
+}

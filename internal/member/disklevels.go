@@ -123,6 +123,8 @@ type DiskDecision struct {
 	MayLead bool
 	// Successors are the connected voters that should lead in place of this member.
 	Successors []uint64
+	// FullVoters are the other voters that are connected and whose disks are full.
+	FullVoters []uint64
 }
 
 // Decide returns what this member does, depending on how full the disks of all voters are. Disconnected voters alone are no reason to refuse writes.
@@ -142,6 +144,9 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 		}
 		if level == DiskFull {
 			full++
+		}
+		if id != l.self && connected && level == DiskFull {
+			d.FullVoters = append(d.FullVoters, id)
 		}
 		if id != l.self && connected && level < own {
 			d.Successors = append(d.Successors, id)

@@ -29,6 +29,7 @@ const (
 type DiskConsensus interface {
 	Status() consensus.Status
 	SetDiskFull(full, mayLead bool)
+	SetFullVoters(ids []uint64)
 	HandOver(to []uint64)
 }
 
@@ -109,6 +110,7 @@ func (m *DiskMonitor) update(now time.Time) {
 		m.reportChange(before, own, err == nil)
 	}
 	m.cfg.Consensus.SetDiskFull(d.Halt, d.MayLead)
+	m.cfg.Consensus.SetFullVoters(d.FullVoters)
 	m.setHalted(d.Halt)
 	m.refusesUntilReconnect.Store(d.AwaitMembers)
 	m.refusesAll.Store(d.RefuseAll)
@@ -276,10 +278,11 @@ const (
 // snapshotPatience. Meanwhile the leader sends no other snapshot.
 func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
 	space, err := m.cfg.ReadSpace()
-	after := space
-	after.Free -= more
-	if err != nil || !after.IsFull() {
+	if err != nil || space.FitsData(more) {
 		return nil // an unknown space is no reason to refuse
+	}
+	if space.DataReserve > 0 && !space.IsFull() { // the messages name the volume that lacks the room
+		space.Free, space.Reserve = space.DataFree, space.DataReserve
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -294,9 +297,7 @@ func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
 
 // snapshotLacksSpaceLocked reports whether there is still no room for a snapshot that was refused. The caller holds m.mu.
 func (m *DiskMonitor) snapshotLacksSpaceLocked(s datadir.Space, now time.Time) bool {
-	after := s
-	after.Free -= m.mu.snapshotBytes
-	if now.After(m.mu.snapshotUntil) || !after.IsFull() { // snapshotUntil is zero if no snapshot was refused
+	if now.After(m.mu.snapshotUntil) || s.FitsData(m.mu.snapshotBytes) { // snapshotUntil is zero if no snapshot was refused
 		m.mu.snapshotBytes, m.mu.snapshotUntil = 0, time.Time{}
 		return false
 	}

@@ -46,6 +46,8 @@ func (c *fullDisks) SetDiskFull(full, _ bool) {
 	c.halted = full
 }
 
+func (*fullDisks) SetFullVoters([]uint64) {}
+
 func (c *fullDisks) HandOver(to []uint64) {
 	c.Lock()
 	defer c.Unlock()
@@ -202,6 +204,20 @@ func TestSnapshotWithoutRoom(t *testing.T) {
 	require.False(t, m.IsHalted(), "the leader may try again")
 }
 
+// TestSnapshotBesideASmallLogVolume: a snapshot needs room only in the data directory.
+func TestSnapshotBesideASmallLogVolume(t *testing.T) {
+	c, m := newFakeCluster()
+	c.space.DataFree, c.space.DataReserve = 100*reserve, reserve
+	require.NoError(t, m.AdmitSnapshot(10*reserve, 20*reserve))
+
+	require.ErrorContains(t, m.AdmitSnapshot(100*reserve, 200*reserve), "100000 bytes are free")
+	m.update(time.Now())
+	require.True(t, m.IsHalted())
+	c.space.DataFree = 201 * reserve
+	m.update(time.Now())
+	require.False(t, m.IsHalted())
+}
+
 const reserve = 1000
 
 func free(bytes int64) datadir.Space { return datadir.Space{Free: bytes, Reserve: reserve} }
@@ -251,11 +267,11 @@ func TestDecide(t *testing.T) {
 		"one is away":                {[]DiskLevel{DiskLow, away, DiskAmple}, DiskDecision{MayLead: true, Successors: []uint64{3}}},
 		"this disk is full":          {[]DiskLevel{DiskFull, DiskAmple, DiskAmple}, DiskDecision{Halt: true, Successors: []uint64{2, 3}}},
 		"others fill up":             {[]DiskLevel{DiskFull, DiskLow, DiskLow}, DiskDecision{RefuseData: true, Halt: true, Successors: []uint64{2, 3}}},
-		"another one is full, too":   {[]DiskLevel{DiskFull, DiskFull, DiskAmple}, DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true}},
+		"another one is full, too":   {[]DiskLevel{DiskFull, DiskFull, DiskAmple}, DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true, FullVoters: []uint64{2}}},
 		"and one is away":            {[]DiskLevel{DiskFull, away, DiskAmple}, DiskDecision{RefuseData: true, RefuseAll: true, AwaitMembers: true, Halt: true, MayLead: true}},
-		"another one is full":        {[]DiskLevel{DiskAmple, DiskFull, DiskAmple}, DiskDecision{MayLead: true}},
-		"one is full, one away":      {[]DiskLevel{DiskAmple, DiskFull, away}, DiskDecision{RefuseData: true, RefuseAll: true, AwaitMembers: true, MayLead: true}},
-		"two are full, one away":     {[]DiskLevel{DiskFull, DiskFull, away}, DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true}},
+		"another one is full":        {[]DiskLevel{DiskAmple, DiskFull, DiskAmple}, DiskDecision{MayLead: true, FullVoters: []uint64{2}}},
+		"one is full, one away":      {[]DiskLevel{DiskAmple, DiskFull, away}, DiskDecision{RefuseData: true, RefuseAll: true, AwaitMembers: true, MayLead: true, FullVoters: []uint64{2}}},
+		"two are full, one away":     {[]DiskLevel{DiskFull, DiskFull, away}, DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true, FullVoters: []uint64{2}}},
 		"two members":                {[]DiskLevel{DiskLow, DiskAmple}, DiskDecision{RefuseData: true, MayLead: true, Successors: []uint64{2}}},
 		"two members, one full":      {[]DiskLevel{DiskFull, DiskAmple}, DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true}},
 		"the only member":            {[]DiskLevel{DiskLow}, DiskDecision{RefuseData: true, MayLead: true}},
