@@ -14,6 +14,7 @@
 //   - RunAutoCompaction compacts by the policies of etcd's automatic compaction.
 //   - DataChecker compares the data of the members, as etcd does, and finds out which member's data is suspect. It raises an alarm only
 //     when two checks have found the same difference, because a CORRUPT alarm stops all writes of a cluster.
+//   - Forwarder passes the calls of clients on to another member while this one cannot serve them.
 //   - DiskMonitor reads the free space, tells other members of it, and carries out what DiskLevels decides.
 //
 // # Full disks

@@ -81,10 +81,10 @@ func (s *Server) checkMetadata(c CallMetadata, kind string, now time.Time) (need
 	if v, _ := c.Field(rpctypes.MetadataRequireLeaderKey); v != rpctypes.MetadataHasLeader {
 		return false, nil
 	}
-	if !s.cfg.Membership.HasLeader() {
-		return true, rpctypes.ErrGRPCNoLeader
+	if s.cfg.Membership.HasLeader() || kind == "unary" && s.cfg.Forwards != nil && s.cfg.Forwards() {
+		return true, nil
 	}
-	return true, nil
+	return true, rpctypes.ErrGRPCNoLeader
 }
 
 // checkStream is the interceptor that checks streams before their handlers run. It registers the streams that the server itself may end: those that

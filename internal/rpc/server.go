@@ -68,6 +68,8 @@ type Config struct {
 	Reports
 	// User returns the name of the user that makes a request. Limits per client apply to it. It may be nil without Reports.Top.
 	User func(CallMetadata) string
+	// Forwards reports whether unary calls reach a leader through another member. It may be nil.
+	Forwards func() bool
 	// Clients counts the resources that each client uses, for the limits in Live. If it is nil, the server creates its own.
 	Clients *limit.Clients
 

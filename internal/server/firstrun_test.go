@@ -10,6 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
+	"google.golang.org/grpc"
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -112,7 +113,7 @@ func TestLateFounder(t *testing.T) {
 // TestLateFounderWithoutEntries: one of three initial members comes late and cannot take any entry. So it does not know by itself that the others
 // have run. It must tell a member that has lost its data.
 func TestLateFounderWithoutEntries(t *testing.T) {
-	f := &sizedFleet{fleet: newEmptyFleet(t), clients: make([]pb.KVClient, 3)}
+	f := &sizedFleet{fleet: newEmptyFleet(t), clients: make([]pb.KVClient, 3), conns: make([]*grpc.ClientConn, 3)}
 	for range 3 {
 		f.configure(config.EngineMemory)
 		f.left = append(f.left, &atomic.Int64{})

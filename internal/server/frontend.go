@@ -36,6 +36,8 @@ type frontend struct {
 	rpc *rpc.Server
 	// coordination has the Lock and Election services.
 	coordination *locks.Services
+	// executor executes the calls that other members forward.
+	executor *etcdapi.Executor
 	// gateway calls the gRPC server through loopback. Both are nil without --enable-grpc-gateway.
 	gateway  *httpapi.Gateway
 	loopback io.Closer
@@ -76,7 +78,7 @@ func (f *frontend) buildServers(m *Member) (err error) {
 	}
 	services := etcdapi.New(m, m.lessor, m.operator, currentBackup{m.backups, m}, m.hub, etcdapi.Options{
 		Live: m.live, SnapshotChunk: m.cfg.SnapshotChunkBytes, ResponseBudget: m.responseBudget, FreeMemory: machine.SpareMemory, StrictReconfig: m.cfg.StrictReconfigCheck,
-		Clients: m.clients, LeaseOwners: m.leaseOwners,
+		Clients: m.clients, LeaseOwners: m.leaseOwners, Forwarder: m.forwarder,
 	}, etcdapi.Credentials{
 		Tokens: m.users.tokens, Passwords: m.users.passwords, CertificateNames: m.cfg.ClientTLS.ClientCertAuth,
 	}, f.audit)
@@ -94,7 +96,7 @@ func (f *frontend) buildServers(m *Member) (err error) {
 		Reports: rpc.Reports{
 			Tracer: f.tracer, Top: f.top, OnFinish: m.metrics.RecordRPC, ExtensiveMetrics: m.cfg.Metrics == config.MetricsExtensive,
 		},
-		User:   services.User,
+		User: services.User, Forwards: m.forwardsToLeader,
 		Logger: f.lg, Registry: f.registry, Membership: m.Tracker,
 		Unary: unary, Stream: stream,
 	})
@@ -106,6 +108,10 @@ func (f *frontend) buildServers(m *Member) (err error) {
 	f.coordination = locks.New(f.lg, m.CommitAsRoot)
 	services.Register(f.coordination)
 	f.coordination.Register(f.rpc)
+
+	needsCertificate := m.cfg.ClientTLS.ClientCertAuth || m.cfg.ClientTLS.TrustedCAFile != ""
+	f.executor = etcdapi.NewExecutor(services, needsCertificate, m.state.AppliedIndex)
+	f.coordination.Register(f.executor)
 	return f.buildHandlers(m, services)
 }
 
@@ -208,7 +214,9 @@ const peerShutdownTimeout = time.Second
 func (f *frontend) shutdownClients(ctx context.Context) error {
 	f.closeConsole()
 	f.coordination.Stop()
-	err := errors.Join(f.rpc.Shutdown(ctx), f.closeGateway(), closeAudit(f.audit), closeTracer(f.tracer))
+	err := f.rpc.Shutdown(ctx)
+	f.executor.Drain(ctx)
+	err = errors.Join(err, f.closeGateway(), closeAudit(f.audit), closeTracer(f.tracer))
 	f.serving.Wait()
 	return err
 }

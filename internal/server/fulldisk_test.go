@@ -22,6 +22,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/request"
 )
 
 // sizedDisk is a directory on a volume that has as much free space as a test says.
@@ -39,9 +40,10 @@ type sizedFleet struct {
 	*fleet
 	left    []*atomic.Int64
 	clients []pb.KVClient
+	conns   []*grpc.ClientConn
 }
 
-func newSizedFleet(t *testing.T, n int) *sizedFleet {
+func newSizedFleet(t *testing.T, n int, changes ...func(*config.Config)) *sizedFleet {
 	t.Helper()
 	f := &sizedFleet{fleet: newEmptyFleet(t)}
 	for range n {
@@ -49,12 +51,15 @@ func newSizedFleet(t *testing.T, n int) *sizedFleet {
 	}
 	for i := range n {
 		f.cfgs[i].InitialCluster = f.cluster()
+		for _, change := range changes {
+			change(f.cfgs[i])
+		}
 		left := &atomic.Int64{}
 		left.Store(reserve)
 		f.left = append(f.left, left)
 		f.open(i)
 	}
-	f.clients = make([]pb.KVClient, n)
+	f.clients, f.conns = make([]pb.KVClient, n), make([]*grpc.ClientConn, n)
 	for i := range n {
 		f.awaitReady(i)
 	}
@@ -77,7 +82,16 @@ func (f *sizedFleet) awaitReady(i int) {
 	conn, err := grpc.NewClient(clientAddress(f.members[i]), grpc.WithTransportCredentials(insecure.NewCredentials()))
 	require.NoError(f.t, err)
 	f.t.Cleanup(func() { require.NoError(f.t, conn.Close()) })
-	f.clients[i] = pb.NewKVClient(conn)
+	f.clients[i], f.conns[i] = pb.NewKVClient(conn), conn
+}
+
+// fill fills the disk of member i, and waits until the member has found one to forward requests to.
+func (f *sizedFleet) fill(i int) {
+	f.t.Helper()
+	f.left[i].Store(0)
+	require.Eventually(f.t, func() bool {
+		return f.members[i].disks.IsHalted() && f.members[i].forwarder.IsForwarding()
+	}, fleetPatience, time.Millisecond)
 }
 
 // write writes through member i as a client does: if the member is unavailable, through the next one. It returns the member that has taken
@@ -140,18 +154,13 @@ func TestOneDiskFills(t *testing.T) {
 	require.Empty(t, alarms(f.members[full]))
 	require.NoError(t, f.members[full].disks.Check(), "clients may use it")
 
-	// The disk is full: the member takes no more entries, and its clients write through the others.
-	f.left[full].Store(0)
-	require.Eventually(t, f.members[full].disks.IsHalted, fleetPatience, time.Millisecond)
+	// The disk is full: the member takes no more entries, and forwards the requests of its clients.
+	f.fill(full)
 	other := (full + 1) % 3
 	for n := range 200 { // more than the leader keeps for members that lag
-		require.NotEqual(t, full, f.write(n%3, fmt.Sprint("full-", n)))
+		f.write(n%3, fmt.Sprint("full-", n))
 	}
 	require.Less(t, f.members[full].state.AppliedIndex()+100, f.members[other].state.AppliedIndex())
-	_, err := f.clients[full].Range(t.Context(), &pb.RangeRequest{Key: []byte("full-199")})
-	require.Equal(t, codes.Unavailable, status.Code(err), "%v", err)
-	_, err = f.clients[full].Range(t.Context(), &pb.RangeRequest{Key: []byte("forwarded"), Serializable: true})
-	require.NoError(t, err)
 	require.ErrorContains(t, f.members[full].disks.Check(), "the disk of this member is full, so it takes no writes")
 	name := fmt.Sprintf("the disk of member m%d is full", full)
 	require.Eventually(t, func() bool { return slices.Equal([]string{name}, f.members[other].Status().DiskProblems) }, fleetPatience, time.Millisecond)
@@ -258,3 +267,37 @@ func TestRestartsBesideAFullDisk(t *testing.T) {
 		read(gone)
 	}
 }
+
+// TestRestartWithTwoFullDisks: the member with room has the longest log and wins the election, but
+// the full disks cannot take its entries.
+func TestRestartWithTwoFullDisks(t *testing.T) {
+	f := newSizedFleet(t, 3, func(cfg *config.Config) { cfg.StorageEngine = config.EnginePebble })
+	a := f.leader()
+	b, c := (a+1)%3, (a+2)%3
+	f.fill(c)
+	f.write(a, "c lacks this")
+	f.fill(b)
+	require.NoError(t, f.members[a].TryPropose(request.Proposal{
+		Request: &pb.InternalRaftRequest{Header: &pb.RequestHeader{}, Put: &pb.PutRequest{Key: []byte("only a has this")}}, Receiver: ignoredResult{},
+	}))
+	require.Eventually(t, func() bool {
+		matches, err := f.members[a].operator.Matches(t.Context())
+		return err == nil && matches[f.members[a].id.Member] > matches[f.members[b].id.Member]
+	}, fleetPatience, time.Millisecond)
+
+	for i := range 3 {
+		f.crash(i)
+	}
+	f.open(a)
+	f.open(b)
+	require.Eventually(t, f.members[a].IsLeader, fleetPatience, time.Millisecond)
+	f.open(c)
+	for _, i := range []int{a, b} {
+		require.Eventually(t, func() bool { return f.members[i].ReadIndex(t.Context()) == nil }, fleetPatience, time.Millisecond)
+		require.EqualValues(t, 1, versionOf(t, f.members[i], "c lacks this"))
+	}
+}
+
+type ignoredResult struct{}
+
+func (ignoredResult) Done(request.Result, error, *request.ResponseBatch) {}

@@ -123,6 +123,7 @@ func guardedRoutes() (client, metrics, peers []string, administrators map[string
 	peers = []string{
 		"/version", "/dolmen/version", "/members", "/members/hashkv", "/members/promote/", "/raft", "/raft/",
 		"/leases", "/leases/internal", "POST /dolmen/leases", "/downgrade/enabled", "GET /dolmen/joining", "GET /dolmen/candidate", "POST /dolmen/join", "GET /dolmen/backup", "GET /dolmen/settings", "POST /dolmen/disk",
+		"GET /dolmen/progress", "POST /dolmen/forward", // TestForwardedRights has the permissions of forwarded calls
 	}
 	return client, metrics, peers, map[string]bool{
 		"/debug/top": true, "/members/promote/": true, "/backup/status": true, "/backup/now": true, "/revision/writers": true,

@@ -96,6 +96,7 @@ type serving struct {
 	hub            *watch.Hub
 	users          *users
 	operator       *member.Operator
+	forwarder      *member.Forwarder
 	responseBudget *request.Budget
 	clients        *limit.Clients
 	leaseOwners    *etcdapi.LeaseOwners
@@ -310,6 +311,7 @@ func (m *Member) buildParts() (err error) {
 		Disks: m.disks, RequestTimeout: m.requestTimeout, ElectionTimeout: m.cfg.ElectionTimeout,
 	}
 	m.Tracker = member.NewTracker(shared, m.metrics.RecordProposal)
+	m.forwarder = m.newForwarder(shared)
 	m.defragmenter = member.NewDefragmenter(m.lg, m.eng)
 	m.history = newRevisionHistory(m)
 	m.operator = &member.Operator{Config: shared, Requests: m.Tracker, HeartbeatInterval: m.cfg.HeartbeatInterval, Defragmenter: m.defragmenter}
@@ -345,6 +347,7 @@ func (m *Member) startParts() {
 		m.startPart(&m.background, "removal", m.network.watchRemoval)
 		m.startPart(&m.background, "snapshots for members", m.network.sender.Run)
 		m.startPart(&m.background, "snapshots of members", m.network.receiver.Run)
+		m.startPart(&m.background, "forwarding", m.forwarder.Run)
 		m.startPart(&m.background, "clocks", m.compareClocks)
 		m.startPart(&m.background, "settings of the members", m.shared.run)
 		successors := &member.SuccessorFinder{Config: m.operator.Config, AwaitCaughtUp: m.peerClient.AwaitCaughtUp}

@@ -231,6 +231,7 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 			return services.Join(ctx, isVerified, peerURL)
 		},
 	})
+	m.registerForwarding(mux)
 	if m.network == nil {
 		return mux
 	}

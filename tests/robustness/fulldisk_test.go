@@ -5,12 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
@@ -52,12 +51,11 @@ func testFullDisks(t *testing.T, w *testCluster) {
 	w.eventually("a nearly full member takes writes", w.takesWrites(first))
 
 	w.fillDisk(first, 0)
-	w.eventually("a full member sends clients away", func(ctx context.Context) error {
-		_, err := w.etcds[first].Put(ctx, probeKey, ownValue)
-		if status.Code(err) != codes.Unavailable {
-			return fmt.Errorf("a write ended with %w", err)
+	w.eventually("a full member forwards writes", func(ctx context.Context) error {
+		if !strings.Contains(w.cluster.Members[first].Log(), "forwards the requests of its clients") {
+			return errors.New("it has not logged that it forwards")
 		}
-		return nil
+		return w.takesWrites(first)(ctx)
 	})
 	w.awaitWrites(500) // through the others
 	w.checkAlive()

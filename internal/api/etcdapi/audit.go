@@ -25,12 +25,16 @@ var (
 	errAuditedFailed = status.Error(codes.Internal, "dolmen: the request failed unexpectedly")
 )
 
-// Interceptors returns the interceptors that a gRPC server with these services must use. They write the audit log.
-func (s *Services) Interceptors() ([]grpc.UnaryServerInterceptor, []grpc.StreamServerInterceptor) {
-	if s.audit == nil {
-		return nil, nil
+// Interceptors returns the interceptors that a gRPC server with these services must use. They
+// forward calls and write the audit log, in this order: the member that executes a call audits it.
+func (s *Services) Interceptors() (unary []grpc.UnaryServerInterceptor, stream []grpc.StreamServerInterceptor) {
+	if s.options.Forwarder != nil {
+		unary = append(unary, s.forwardUnary)
 	}
-	return []grpc.UnaryServerInterceptor{s.auditUnary}, []grpc.StreamServerInterceptor{s.auditStream}
+	if s.audit != nil {
+		unary, stream = append(unary, s.auditUnary), append(stream, s.auditStream)
+	}
+	return unary, stream
 }
 
 // auditUnary is a grpc.UnaryServerInterceptor. It writes a line to the audit log for each request that the rules of the log select. If the line

@@ -9,8 +9,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
-// ConsoleAddr is the remote address of the in-memory connections from the console of this member. Only on these connections can a request name a
-// certificate in its metadata. The JSON gateway also connects in memory, but it passes on metadata that its clients have chosen.
+// ConsoleAddr is the remote address of the in-memory connections from the console of this member, and of forwarded calls. Only with this address can a
+// request name a certificate in its metadata.
+//
+// The JSON gateway also connects in memory, but it passes on metadata that its clients have chosen.
 type ConsoleAddr struct{}
 
 // Network implements net.Addr.

@@ -109,16 +109,21 @@ func (s *Services) User(c rpc.CallMetadata) string {
 // certificate, or if certificates do not identify users. It is also zero for requests through the JSON gateway, because their certificate is that of
 // the gateway.
 func (s *Services) certificateIdentity(c rpc.CallMetadata, users *auth.View) auth.Identity {
-	if !s.credentials.CertificateNames {
-		return auth.Identity{}
-	}
-	if _, gateway := c.Field(metadataGateway); gateway {
-		return auth.Identity{}
-	}
-	if name, found := certificateName(c); found {
+	if name, found := s.certificateUser(c); found {
 		return users.Identity(name)
 	}
 	return auth.Identity{}
+}
+
+// certificateUser returns the name for certificateIdentity, and whether there is one.
+func (s *Services) certificateUser(c rpc.CallMetadata) (name string, found bool) {
+	if !s.credentials.CertificateNames {
+		return "", false
+	}
+	if _, gateway := c.Field(metadataGateway); gateway {
+		return "", false
+	}
+	return certificateName(c)
 }
 
 // caller returns the identity of the user that has sent a request, and the users and roles by which it was identified. See identifyCaller for the

@@ -8,8 +8,10 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/config/limit"
+	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -213,6 +215,12 @@ func (k *keepAliveStream) countMessage(now time.Time) time.Duration {
 // answer renews the leases in due together, and answers their keep-alives. It returns the leases and the results of their renewals, for takeDue. If a
 // keep-alive is refused, answer still answers those before it, and then returns an error, with which the stream ends.
 func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]lease.KeepAlive, []int64, error) {
+	if k.lacksLogin(ctx) {
+		if ttls, err := k.forwardAll(ctx, due); !errors.Is(err, request.ErrNotForwarded) {
+			return due, ttls, err
+		}
+	}
+
 	due, refused := k.admit(ctx, due)
 	if len(due) == 0 {
 		return nil, nil, refused
@@ -242,6 +250,34 @@ func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]
 		}
 	}
 	return due, ttls, refused
+}
+
+// forwardAll has another member renew the leases in due, one after the other, and answers their
+// keep-alives. It is for a client whose login this member lacks. The renewals of other clients
+// reach the leader together, whatever trouble this member has. The error is request.ErrNotForwarded
+// only if no keep-alive was answered.
+func (k *keepAliveStream) forwardAll(ctx context.Context, due []lease.KeepAlive) (ttls []int64, err error) {
+	for i, l := range due {
+		res, err := k.forward(ctx, pb.Lease_LeaseKeepAlive_FullMethodName, &pb.LeaseKeepAliveRequest{ID: l.ID})
+		if errors.Is(err, request.ErrNotForwarded) && i > 0 {
+			err = request.ErrTimeoutConnectionLost
+		}
+		if err != nil {
+			return nil, err
+		}
+
+		renewed := &pb.LeaseKeepAliveResponse{}
+		err = proto.Unmarshal(res.AppendTo(nil), renewed)
+		res.reservation.Release()
+		for n := 0; err == nil && n < l.Requests; n++ {
+			err = k.stream.SendMsg(renewed)
+		}
+		if err != nil {
+			return nil, err
+		}
+		ttls = append(ttls, renewed.GetTTL())
+	}
+	return ttls, nil
 }
 
 // admit checks whether the client may renew the leases in due, and begins the audit lines of their keep-alives. If a keep-alive is refused, admit

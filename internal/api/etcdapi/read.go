@@ -95,6 +95,9 @@ func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 	if !state.DecodeRange(c.Message(), &r) || !isSmallRange(&r) || s.audit.Selects(audit.All, r.GetKey(), r.GetRangeEnd()) {
 		return false
 	}
+	if s.mustForward(c.Call, r.GetSerializable()) {
+		return false
+	}
 	v, err := s.rangeView(c.Call, &r)
 	if errors.Is(err, request.ErrWouldBlock) {
 		// With auth on, the handler does this: verifying a token can take longer than the read, and a single goroutine

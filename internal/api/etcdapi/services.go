@@ -96,6 +96,8 @@ type Options struct {
 	SnapshotChunk int64
 	// StrictReconfig refuses membership changes that could cost the cluster its majority.
 	StrictReconfig bool
+	// Forwarder passes on the calls that this member cannot serve; nil means that none is passed on.
+	Forwarder Forwarder
 }
 
 // Services are the gRPC services of one member.

@@ -33,6 +33,12 @@ const grpcOverheadBytes = 512 << 10
 func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	ctx, cancel := context.WithCancel(call.Context())
 	defer cancel()
+	stopFollowing, err := s.followChanges(ctx, cancel)
+	if err != nil {
+		return err
+	}
+	defer stopFollowing()
+
 	stream := s.hub.NewLimitedStream(&watchAllowance{s.Services, s.clientID(call.Context())})
 	defer stream.Close()
 	failed := make(chan error, 1)
@@ -42,7 +48,7 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 			cancel()
 		}
 	}()
-	err := s.sendResponses(ctx, call, stream)
+	err = s.sendResponses(ctx, call, stream)
 	select {
 	case err = <-failed: // receiveRequests has failed and ended ctx, so err is only the consequence
 		rpc.Repanic(err)
@@ -51,6 +57,9 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	if errors.Is(err, context.Canceled) || errors.Is(err, watch.ErrClosed) {
 		if cause := context.Cause(call.Context()); cause != nil && !errors.Is(cause, context.Canceled) {
 			return toStatus(cause) // the server has ended the stream for this reason
+		}
+		if !stopFollowing() {
+			return errNotFollowing
 		}
 		return rpctypes.ErrGRPCWatchCanceled
 	}

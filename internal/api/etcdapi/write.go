@@ -187,9 +187,9 @@ func (m *writeMemory[R]) release() { m.pool.Release(m) }
 const maxNonBlockingWrite = 32 << 10
 
 // tryHandle begins the write on the goroutine that reads its connection. It returns false if that would block, or if the write needs a line in the
-// audit log. The gRPC handler then executes the write.
+// audit log or must be forwarded. The gRPC handler then executes the write.
 func (w *earlyWrite) tryHandle() bool {
-	if !w.audit.Off() && w.mustAudit(auditOperations(w.protoRequest())) {
+	if w.isAudited(w.protoRequest()) || w.mustForward(w.call.Call, false) {
 		return false
 	}
 	err := w.prepare(w.call.Call)

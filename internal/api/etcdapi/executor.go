@@ -1,0 +1,183 @@
+package etcdapi
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/dolmen-io/dolmen/internal/request"
+	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
+	"github.com/dolmen-io/dolmen/internal/state/lease"
+)
+
+// maxExecuting limits the forwarded calls in flight, each of which has a connection and a goroutine.
+const maxExecuting = 16384
+
+// Executor executes the calls that other members forward, with the handlers that serve this
+// member's own clients. It never forwards a call again.
+type Executor struct {
+	services *Services
+	// needsCertificate says that this member's own clients need a certificate.
+	needsCertificate bool
+	appliedIndex     func() uint64
+	methods          map[string]unaryHandler
+	// slots has an element for each call in flight.
+	slots chan struct{}
+}
+
+// unaryHandler is a grpc.MethodHandler that is bound to its service.
+type unaryHandler func(context.Context, func(any) error, grpc.UnaryServerInterceptor) (any, error)
+
+// NewExecutor returns an Executor for the services. needsCertificate says that this member's own
+// clients need a certificate. appliedIndex returns the last log entry that this member has applied.
+func NewExecutor(s *Services, needsCertificate bool, appliedIndex func() uint64) *Executor {
+	e := &Executor{
+		services: s, needsCertificate: needsCertificate, appliedIndex: appliedIndex,
+		methods: map[string]unaryHandler{}, slots: make(chan struct{}, maxExecuting),
+	}
+	s.Register(e)
+
+	// A forwarded keep-alive is a single call and not a stream.
+	renew := unaryMethod(&pb.Lease_ServiceDesc, "LeaseKeepAlive", leaseServer.renewOnce)
+	e.addMethod(pb.Lease_LeaseKeepAlive_FullMethodName, renew, leaseServer{Services: s})
+	return e
+}
+
+// RegisterService implements grpc.ServiceRegistrar. It must not be called after the first Execute.
+func (e *Executor) RegisterService(desc *grpc.ServiceDesc, service any) {
+	for _, m := range desc.Methods {
+		if name := "/" + desc.ServiceName + "/" + m.MethodName; isForwardable(name) {
+			e.addMethod(name, m, service)
+		}
+	}
+}
+
+func (e *Executor) addMethod(name string, m grpc.MethodDesc, service any) {
+	e.methods[name] = func(ctx context.Context, decode func(any) error, i grpc.UnaryServerInterceptor) (any, error) {
+		return m.Handler(service, ctx, decode, i)
+	}
+}
+
+// Execute executes a call and passes its result to respond. It returns an error instead if it does
+// not begin the call. isVerified says that the sender has a certificate of the cluster's authority.
+//
+// The sender's word counts only if it is verified. Without that, the call has the rights of its
+// token, and it is refused if a client could not have made it without a certificate.
+func (e *Executor) Execute(
+	ctx context.Context, call *request.ForwardedCall, isVerified bool, respond func(request.ForwardedResult),
+) error {
+	handle, found := e.methods[call.Method]
+	switch {
+	case !found:
+		return fmt.Errorf("the method %.100q cannot be forwarded", call.Method)
+	case !isVerified && (e.needsCertificate || call.CertificateIsUser):
+		return errors.New("clients have certificates, so members need them too; set --peer-trusted-ca-file")
+	}
+	select {
+	case e.slots <- struct{}{}:
+		defer func() { <-e.slots }()
+	default:
+		return errors.New("this member stops, or has too many forwarded requests")
+	}
+
+	s, begun := e.services, false
+	decode := func(req any) error { return proto.Unmarshal(call.Message, req.(proto.Message)) }
+	intercept := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+		if call.Audited && !s.isAudited(req) {
+			return nil, errors.New("the audit log of this member would omit the request")
+		}
+		if err := s.member.AwaitAcknowledged(ctx, call.MinIndex); err != nil {
+			return nil, err
+		}
+		begun = true
+		return s.auditUnary(ctx, req, info, handler)
+	}
+	res, err := handle(clientContext(ctx, call, isVerified), decode, intercept)
+	if !begun {
+		return err
+	}
+
+	result := request.ForwardedResult{Applied: e.appliedIndex()}
+	if err == nil {
+		defer rpc.ReservationOf(res).Release()
+		result.Message, err = encodeResponse(res)
+	}
+	st := status.Convert(toStatus(err))
+	result.Code, result.Error = uint32(st.Code()), st.Message()
+	respond(result)
+	return nil
+}
+
+// Drain waits until the calls in flight have ended, or until ctx ends. Later calls are refused.
+func (e *Executor) Drain(ctx context.Context) {
+	for range maxExecuting {
+		select {
+		case e.slots <- struct{}{}:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// clientContext returns a context in which the services see the client of a forwarded call. Like
+// the console, the forwarding member speaks for a client whose connection it has.
+func clientContext(ctx context.Context, call *request.ForwardedCall, isVerified bool) context.Context {
+	certificate := ""
+	if isVerified {
+		certificate = call.Certificate
+	}
+	md := metadata.New(ConsoleMetadata(call.Address, certificate))
+	if !call.CertificateIsUser {
+		md.Set(metadataGateway, "forwarded") // the certificate is then only for the audit log
+	}
+	if call.Token != nil {
+		md.Set(rpctypes.TokenFieldNameGRPC, string(call.Token))
+	}
+	return peer.NewContext(metadata.NewIncomingContext(ctx, md), &peer.Peer{Addr: ConsoleAddr{}})
+}
+
+func encodeResponse(res any) ([]byte, error) {
+	if m, ok := res.(rpc.Marshaler); ok {
+		return m.AppendTo(make([]byte, 0, m.Size())), nil
+	}
+	return proto.Marshal(res.(proto.Message))
+}
+
+// renewOnce answers a forwarded keep-alive.
+func (s leaseServer) renewOnce(ctx context.Context, r *pb.LeaseKeepAliveRequest) (any, error) {
+	if err := s.authorizeLeases(ctx, auth.Write, r.GetID()); err != nil {
+		return nil, err
+	}
+	// The revision is read before the renewal, as in keepAliveStream.answer.
+	revision, err := s.currentRevision(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	for {
+		ttls, err := s.leases.Renew(ctx, []int64{r.GetID()})
+		if err != nil {
+			return nil, err
+		}
+		if ttls[0] != lease.RenewLater {
+			renewed := state.LeaseResponse{ID: r.GetID(), TTL: ttls[0]}
+			return &grantResponse{header: s.member.Header(), revision: revision, lease: renewed}, nil
+		}
+		select {
+		case <-time.After(lease.RenewalRetry):
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+}

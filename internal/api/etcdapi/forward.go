@@ -1,0 +1,244 @@
+package etcdapi
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/dolmen-io/dolmen/internal/request"
+	"github.com/dolmen-io/dolmen/internal/rpc"
+)
+
+// Forwarder passes calls on to another member while this one cannot serve them. *member.Forwarder
+// implements it, and its comments say what each method does.
+//
+// The decision is made before a call begins, so a write that this member has proposed is never
+// forwarded. The executing member identifies the user, checks the permissions and writes the audit
+// line; see Executor.
+type Forwarder interface {
+	IsForwarding() bool
+	MissingIndex() uint64
+	Following() context.Context
+	Forward(
+		ctx context.Context, call *request.ForwardedCall, mayWait bool, reserve func(bytes int64) error,
+	) (request.ForwardedResult, error)
+}
+
+// errNotFollowing ends a watch stream. After its code, clients resume their watches on another member.
+var errNotFollowing = status.Error(codes.Unavailable, "dolmen: this member receives no changes; use another member")
+
+// isForwardable reports whether any member can answer a method. Except for alarms, the Maintenance
+// service is about the member that the client has chosen.
+func isForwardable(method string) bool {
+	service, _, _ := strings.Cut(strings.TrimPrefix(method, "/"), "/")
+	switch service {
+	case "etcdserverpb.KV", "etcdserverpb.Lease", "etcdserverpb.Auth", "etcdserverpb.Cluster",
+		"v3lockpb.Lock", "v3electionpb.Election":
+		return true
+	}
+	return method == pb.Maintenance_Alarm_FullMethodName
+}
+
+// isLocalRead reports whether a request asks for the data as this member has it.
+func isLocalRead(req any) bool {
+	switch r := req.(type) {
+	case *pb.RangeRequest:
+		return r.GetSerializable()
+	case *pb.TxnRequest:
+		return isSerializable(r)
+	case *pb.MemberListRequest:
+		return !r.GetLinearizable()
+	}
+	return false
+}
+
+// mayWait reports whether a request may take any time.
+func mayWait(req any) bool {
+	switch r := req.(type) {
+	case *v3lockpb.LockRequest, *v3electionpb.CampaignRequest:
+		return true
+	case *pb.CompactionRequest:
+		return r.GetPhysical()
+	}
+	return false
+}
+
+// mustForward reports whether another member should execute a call. local is the result of
+// isLocalRead. Such a read is forwarded only if this member lacks the client's login, or a write
+// that the client may have seen through this member.
+func (s *Services) mustForward(ctx context.Context, local bool) bool {
+	f := s.options.Forwarder
+	switch {
+	case f == nil:
+		return false
+	case local:
+		return f.MissingIndex() != 0 || s.lacksLogin(ctx)
+	}
+	return f.IsForwarding()
+}
+
+// lacksLogin reports whether this member forwards calls and does not know the token of one.
+func (s *Services) lacksLogin(ctx context.Context) bool {
+	if f := s.options.Forwarder; f == nil || !f.IsForwarding() {
+		return false
+	}
+	_, err := s.identifyCaller(ctx, s.member.Users())
+	return err != nil
+}
+
+// forwardUnary is a grpc.UnaryServerInterceptor. If no other member accepts a call that should be
+// forwarded, this member answers it as well as it can.
+func (s *Services) forwardUnary(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
+	local := isLocalRead(req)
+	if !s.mustForward(ctx, local) || !isForwardable(info.FullMethod) {
+		return handler(ctx, req)
+	}
+
+	res, err := s.forward(ctx, info.FullMethod, req.(proto.Message))
+	switch {
+	case errors.Is(err, request.ErrNotForwarded):
+		return handler(ctx, req)
+	case err != nil:
+		return nil, toStatus(err)
+	}
+	return res, nil
+}
+
+// forward has another member execute a request. Errors: request.ErrNotForwarded, or the error for
+// the client.
+func (s *Services) forward(ctx context.Context, method string, req proto.Message) (_ *encodedResponse, err error) {
+	call, err := s.describeCall(ctx, method, req)
+	if err != nil {
+		return nil, err
+	}
+
+	// The executing member has applied its limit for the length of responses, which spares writes.
+	reserved := s.newReserver(ctx)
+	reserved.maxBytes = maxResponseSize
+	defer func() {
+		if err != nil {
+			reserved.reservation.Release()
+		}
+	}()
+	var refusal error
+	res, err := s.options.Forwarder.Forward(ctx, call, mayWait(req), func(bytes int64) error {
+		refusal = reserveForwarded(reserved, req, bytes)
+		return refusal
+	})
+
+	switch {
+	case refusal != nil, errors.Is(err, request.ErrNotForwarded):
+		return nil, err
+	case err != nil && isLocalRead(req) && ctx.Err() == nil:
+		return nil, request.ErrNotForwarded // this member's own data is still a valid answer
+	case err != nil:
+		return nil, s.reportUnknownOutcome(ctx, method, req)
+	case res.Code != uint32(codes.OK):
+		return nil, status.Error(codes.Code(res.Code), res.Error)
+	}
+	return s.adoptResponse(res.Message, reserved.reservationHolder)
+}
+
+// reserveForwarded reserves the memory for a response of another member. Only a read may be refused
+// for lack of memory, because other requests have already taken effect.
+func reserveForwarded(r *reserver, req any, bytes int64) error {
+	_, isRead := req.(*pb.RangeRequest)
+	if txn, ok := req.(*pb.TxnRequest); isRead || ok && IsReadOnly(txn) {
+		return r.Reserve(bytes, bytes)
+	}
+	return r.resizeToMessage(int(bytes))
+}
+
+// describeCall returns a request and its client, for the member that executes it.
+func (s *Services) describeCall(ctx context.Context, method string, req proto.Message) (*request.ForwardedCall, error) {
+	message, err := proto.Marshal(req)
+	if err != nil {
+		return nil, fmt.Errorf("encode the request for another member: %w", err)
+	}
+	call := &request.ForwardedCall{Method: method, Message: message, Audited: s.isAudited(req)}
+	if isLocalRead(req) {
+		call.MinIndex = max(s.options.Forwarder.MissingIndex(), 1)
+	}
+
+	c := rpc.CallMetadataOf(ctx)
+	call.Address = rpc.ClientAddr(ctx, c.Peer())
+	call.Certificate, _ = certificateName(c)
+	if token, given := tokenOf(c); given {
+		call.Token = append([]byte{}, token...) // an empty token is invalid, and differs from none
+	} else {
+		_, call.CertificateIsUser = s.certificateUser(c)
+	}
+	return call, nil
+}
+
+// isAudited reports whether a request needs a line in this member's audit log.
+func (s *Services) isAudited(req any) bool {
+	return !s.audit.Off() && s.mustAudit(auditOperations(req))
+}
+
+// reportUnknownOutcome returns the error for a forwarded request without an answer. It writes an
+// audit line, because the other member may never have received the request.
+func (s *Services) reportUnknownOutcome(ctx context.Context, method string, req any) error {
+	outcome := request.ErrTimeoutConnectionLost
+	if ctx.Err() != nil {
+		outcome = ctx.Err()
+	}
+	if s.isAudited(req) {
+		if line, _ := s.beginLine(ctx, method, req); line != nil {
+			_ = line.finish(ctx, nil, outcome) // the client gets an error anyway
+		}
+	}
+	return outcome
+}
+
+// adoptResponse returns the response of another member with the ID of this member in its header.
+// Clients use that ID to tell which member is behind an endpoint.
+func (s *Services) adoptResponse(message []byte, memory reservationHolder) (*encodedResponse, error) {
+	var header []byte
+	if field, kind, n := protowire.ConsumeTag(message); n > 0 && field == fieldHeader && kind == protowire.BytesType {
+		var theirs pb.ResponseHeader
+		encoded, length := protowire.ConsumeBytes(message[n:])
+		if length < 0 || proto.Unmarshal(encoded, &theirs) != nil {
+			return nil, status.Error(codes.Internal, "dolmen: the response of another member is damaged")
+		}
+		own := s.member.Header()
+		own.Term = theirs.GetRaftTerm()
+		header, message = appendHeader(nil, &own, theirs.GetRevision()), message[n+length:]
+	}
+	return &encodedResponse{reservationHolder: memory, size: len(header) + len(message), appendTo: func(b []byte) []byte {
+		return append(append(b, header...), message...)
+	}}, nil
+}
+
+// followChanges calls end when this member stops receiving changes while another member goes on.
+// If that is so already, it returns the error for a new watch stream. Otherwise the caller must
+// call stop, which returns false if end was called.
+func (s *Services) followChanges(ctx context.Context, end func()) (stop func() bool, err error) {
+	if s.options.Forwarder == nil {
+		return func() bool { return true }, nil
+	}
+	following := s.options.Forwarder.Following()
+	if following.Err() == nil {
+		return context.AfterFunc(following, end), nil
+	}
+
+	// A client that requires a leader wants an error rather than silence. After errNotFollowing,
+	// clientv3 would silently try again for ever if it has no other endpoint.
+	if v, _ := rpc.CallMetadataOf(ctx).Field(rpctypes.MetadataRequireLeaderKey); v == rpctypes.MetadataHasLeader {
+		return nil, rpctypes.ErrGRPCNoLeader
+	}
+	return nil, errNotFollowing
+}

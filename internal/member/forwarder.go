@@ -1,0 +1,270 @@
+package member
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/request"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+const (
+	// progressInterval is how often a member asks the others for their Progress, and how long it
+	// waits for the answers. It has to ask, because raft does not tell a follower how much it lacks.
+	progressInterval = time.Second
+	// lagRounds is the number of intervals after which a member must have applied the entries that
+	// another one had applied. It is well below the timeout of a request. An answer is valid as long.
+	lagRounds = 3
+)
+
+// Progress is a member's answer to the question whether it can execute forwarded calls.
+type Progress struct {
+	Member      uint64 `json:"member"`
+	Applied     uint64 `json:"applied"`
+	CanServe    bool   `json:"canServe"`
+	KnowsLeader bool   `json:"knowsLeader"`
+}
+
+// ForwarderConfig configures a Forwarder.
+type ForwarderConfig struct {
+	Config
+	// Stopping is closed when the member begins to stop.
+	Stopping <-chan struct{}
+	// OtherMembers returns the members besides this one.
+	OtherMembers func() []membership.Member
+	// AskProgress asks another member for its Progress. It is zero for members of etcd and of older
+	// versions.
+	AskProgress func(context.Context, membership.Member) (Progress, error)
+	// Send sends a call to another member; see Forwarder.Forward.
+	Send func(context.Context, membership.Member, *request.ForwardedCall, func(int64) error) (request.ForwardedResult, error)
+}
+
+// Forwarder decides whether this member passes the calls of its clients on, and to which member.
+// It does so while its disk is full, its raft log hangs, or it lags behind a member that has none
+// of these troubles. A lag that all members share is therefore no reason to forward.
+//
+// Its methods may be called from any goroutine.
+type Forwarder struct {
+	cfg ForwarderConfig
+	// view is the result of the last round of questions. Only Run replaces it.
+	view atomic.Pointer[forwardingView]
+	// shown is the newest log entry whose effect a client may have seen in a forwarded response.
+	shown atomic.Uint64
+}
+
+// forwardingView is immutable.
+type forwardingView struct {
+	// targets are the members that can execute calls, the best one first.
+	targets []target
+	lags    bool
+	// following ends when this member stops following the cluster's changes while a target goes on.
+	following context.Context
+	abandon   context.CancelFunc
+}
+
+// target is a member that can execute calls, according to its answer of age rounds ago.
+type target struct {
+	member   membership.Member
+	progress Progress
+	age      int
+}
+
+// NewForwarder returns a Forwarder that forwards nothing until Run has found a target.
+func NewForwarder(c ForwarderConfig) *Forwarder {
+	f, v := &Forwarder{cfg: c}, &forwardingView{}
+	v.following, v.abandon = context.WithCancel(context.Background())
+	f.view.Store(v)
+	return f
+}
+
+// Run compares this member with the others until ctx ends.
+func (f *Forwarder) Run(ctx context.Context) error {
+	var lag lagDetector
+	forwarded := false
+	round := func(time.Time) {
+		next := *f.view.Load()
+		next.targets = f.findTargets(ctx, next.targets)
+
+		var best uint64
+		for _, t := range next.targets {
+			best = max(best, t.progress.Applied)
+		}
+		var stands bool
+		next.lags, stands = lag.record(f.cfg.State.AppliedIndex(), best)
+
+		if len(next.targets) > 0 && (stands || f.cfg.Disks.IsLeftBehind()) {
+			next.abandon()
+		} else if next.following.Err() != nil {
+			next.following, next.abandon = context.WithCancel(context.Background())
+		}
+		f.view.Store(&next)
+
+		if now := f.IsForwarding(); now != forwarded && ctx.Err() == nil {
+			forwarded = now
+			f.logChange(now)
+		}
+	}
+
+	round(time.Now())
+	Every(ctx, progressInterval, round)
+	return nil
+}
+
+func (f *Forwarder) logChange(forwards bool) {
+	if !forwards {
+		f.cfg.Logger.Info("this member no longer forwards the requests of its clients")
+		return
+	}
+	f.cfg.Logger.Warn("this member forwards the requests of its clients to another member; check its disk and its network",
+		zap.Bool("disk-full", f.cfg.Disks.IsHalted()), zap.Bool("disk-stalled", f.cfg.Consensus.Status().DiskStalled),
+		zap.Uint64("applied-index", f.cfg.State.AppliedIndex()))
+}
+
+// findTargets asks all other members for their progress, and returns those that can execute calls.
+// A member that does not answer stays a target for some rounds if it is among the previous ones.
+func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target {
+	ctx, cancel := context.WithTimeout(ctx, progressInterval)
+	defer cancel()
+
+	members := f.cfg.OtherMembers()
+	targets := make([]target, len(members))
+	var asking sync.WaitGroup
+	for i, m := range members {
+		asking.Go(func() {
+			progress, err := f.cfg.AskProgress(ctx, m)
+			if err == nil {
+				targets[i] = target{member: m, progress: progress}
+			} else if at := slices.IndexFunc(previous, func(t target) bool { return t.member.ID == m.ID }); at >= 0 {
+				targets[i] = previous[at]
+				targets[i].age++
+			}
+		})
+	}
+	asking.Wait()
+	return rankTargets(targets)
+}
+
+// rankTargets removes the members that cannot execute calls, and sorts the others.
+func rankTargets(targets []target) []target {
+	targets = slices.DeleteFunc(targets, func(t target) bool {
+		// After a replacement, another member may answer at the same URL.
+		return !t.progress.CanServe || t.progress.Member != t.member.ID || t.age >= lagRounds
+	})
+	doubt := func(t target) int {
+		if !t.progress.KnowsLeader {
+			return t.age + lagRounds
+		}
+		return t.age
+	}
+	slices.SortFunc(targets, func(a, b target) int {
+		return cmp.Or(cmp.Compare(doubt(a), doubt(b)), cmp.Compare(b.progress.Applied, a.progress.Applied))
+	})
+	return targets
+}
+
+// lagDetector has the applied indexes of the last rounds, the oldest first. It counts rounds and
+// not time, so that a process that was suspended gets the time to catch up.
+type lagDetector struct {
+	rounds [lagRounds]struct{ own, best uint64 }
+}
+
+// record records the applied index of this member and the highest one of the targets. lags says
+// that this member lacks entries that a target had applied lagRounds ago. stands says that it has
+// also applied nothing since.
+func (d *lagDetector) record(own, best uint64) (lags, stands bool) {
+	oldest := d.rounds[0]
+	copy(d.rounds[:], d.rounds[1:])
+	d.rounds[lagRounds-1].own, d.rounds[lagRounds-1].best = own, best
+
+	lags = own < oldest.best
+	return lags, lags && own == oldest.own
+}
+
+func (f *Forwarder) isTroubled(v *forwardingView) bool {
+	return v.lags || f.cfg.Disks.IsHalted() || f.cfg.Consensus.Status().DiskStalled
+}
+
+// IsForwarding reports whether this member cannot serve calls that need the log, and another can.
+func (f *Forwarder) IsForwarding() bool {
+	v := f.view.Load()
+	return len(v.targets) > 0 && f.isTroubled(v)
+}
+
+// MissingIndex returns a log entry that this member has not applied, although a client may have
+// seen its effect in a forwarded response. It returns 0 if there is none.
+func (f *Forwarder) MissingIndex() uint64 {
+	if shown := f.shown.Load(); shown > f.cfg.State.AppliedIndex() {
+		return shown
+	}
+	return 0
+}
+
+// Following returns a context that has ended while this member learns of no changes and another
+// member does.
+func (f *Forwarder) Following() context.Context { return f.view.Load().following }
+
+// Progress returns the progress of this member.
+func (f *Forwarder) Progress() Progress {
+	st := f.cfg.Consensus.Status()
+	return Progress{
+		Member: st.ID, Applied: f.cfg.State.AppliedIndex(), KnowsLeader: st.Lead != 0,
+		CanServe: !f.isTroubled(f.view.Load()) && !st.IsLearner && !IsClosed(f.cfg.Stopping),
+	}
+}
+
+// Forward has another member execute a call. It tries the next member only if the call has
+// certainly not begun, so the call takes effect at most once. reserve is called with the size of
+// the response before it is read. mayWait says that the call has no timeout, like that of a lock.
+//
+// The error is request.ErrNotForwarded, the error of reserve, or any other if the outcome is unknown.
+func (f *Forwarder) Forward(
+	ctx context.Context, call *request.ForwardedCall, mayWait bool, reserve func(bytes int64) error,
+) (request.ForwardedResult, error) {
+	ctx, cancel := f.limitCall(ctx, mayWait)
+	defer cancel()
+
+	for _, t := range f.view.Load().targets {
+		res, err := f.cfg.Send(ctx, t.member, call, reserve)
+		if errors.Is(err, request.ErrNotForwarded) {
+			continue
+		}
+		// Serializable reads must not raise shown, or they would be forwarded as long as writes go on.
+		if err == nil && call.MinIndex == 0 {
+			f.raiseShown(res.Applied)
+		}
+		return res, err
+	}
+	return request.ForwardedResult{}, request.ErrNotForwarded
+}
+
+// limitCall returns the context for a forwarded call.
+func (f *Forwarder) limitCall(ctx context.Context, mayWait bool) (context.Context, context.CancelFunc) {
+	if !mayWait {
+		// The executing member times out first, and its error names the cause.
+		return context.WithTimeout(ctx, f.cfg.RequestTimeout+2*f.cfg.ElectionTimeout)
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	go func() {
+		defer cancel()
+		select {
+		case <-f.cfg.Stopping:
+		case <-ctx.Done():
+		}
+	}()
+	return ctx, cancel
+}
+
+func (f *Forwarder) raiseShown(index uint64) {
+	for {
+		if shown := f.shown.Load(); index <= shown || f.shown.CompareAndSwap(shown, index) {
+			return
+		}
+	}
+}

@@ -1,0 +1,181 @@
+package peers
+
+import (
+	"bytes"
+	"context"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptrace"
+	"strconv"
+	"sync/atomic"
+
+	"go.etcd.io/etcd/client/pkg/v3/types"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/request"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+const (
+	// progressPath is the path at which a member reports its member.Progress.
+	progressPath = "/dolmen/progress"
+	// forwardPath is the path at which a member executes the call of another member's client. The
+	// bodies are the gRPC messages.
+	forwardPath = "/dolmen/forward"
+	// callHeader has the other fields of the call or of its result, as JSON in base64.
+	callHeader = "X-Dolmen-Call"
+	// statusNotBegun is the HTTP status for a call that the member has not begun to execute.
+	statusNotBegun = http.StatusMisdirectedRequest
+)
+
+// Progress asks another member whether it can execute forwarded calls. The result is zero for
+// members of etcd and of older versions.
+func (c *Client) Progress(ctx context.Context, m membership.Member) (p member.Progress, err error) {
+	err = c.askOptional(ctx, m, progressPath, &p)
+	return p, err
+}
+
+// Forward has another member execute a call. reserve is called with the size of the response before
+// it is read. Only ctx limits the time. The error is request.ErrNotForwarded if the call has
+// certainly not begun.
+func (c *Client) Forward(
+	ctx context.Context, m membership.Member, call *request.ForwardedCall, reserve func(bytes int64) error,
+) (request.ForwardedResult, error) {
+	for _, url := range m.PeerURLs {
+		res, err := c.forwardToURL(ctx, url+forwardPath, call, reserve)
+		if !errors.Is(err, request.ErrNotForwarded) {
+			return res, err
+		}
+		c.lg.Debug("could not forward a request", zap.String("url", url), zap.Error(err))
+	}
+	return request.ForwardedResult{}, request.ErrNotForwarded
+}
+
+func (c *Client) forwardToURL(
+	ctx context.Context, url string, call *request.ForwardedCall, reserve func(bytes int64) error,
+) (result request.ForwardedResult, err error) {
+	var connected atomic.Bool
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		GotConn: func(httptrace.GotConnInfo) { connected.Store(true) },
+	})
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(call.Message))
+	if err != nil {
+		return result, fmt.Errorf("%w: %w", request.ErrNotForwarded, err)
+	}
+	req.Header.Set(ClusterHeader, types.ID(c.clusterID).String())
+	setCallHeader(req.Header, call)
+
+	// net/http repeats a POST only if it has written nothing of it.
+	res, err := c.http.Do(req)
+	switch {
+	case err != nil && !connected.Load():
+		return result, fmt.Errorf("%w: %w", request.ErrNotForwarded, err)
+	case err != nil:
+		return result, fmt.Errorf("forward a request: %w", err)
+	}
+	defer func() { _ = res.Body.Close() }()
+
+	switch res.StatusCode {
+	case statusNotBegun, http.StatusNotFound, http.StatusPreconditionFailed: // the last is of another cluster
+		reason, _ := io.ReadAll(io.LimitReader(res.Body, 1<<10)) // it is only for the log
+		return result, fmt.Errorf("%w: %s", request.ErrNotForwarded, reason)
+	}
+	if res.StatusCode != http.StatusOK || res.ContentLength < 0 || readCallHeader(res.Header, &result) != nil {
+		return result, fmt.Errorf("forward a request: %s answers %d without a result", url, res.StatusCode)
+	}
+
+	if err := reserve(res.ContentLength); err != nil {
+		return result, err
+	}
+	result.Message = make([]byte, res.ContentLength)
+	if _, err := io.ReadFull(res.Body, result.Message); err != nil {
+		return result, fmt.Errorf("read the answer of %s: %w", url, err)
+	}
+	return result, nil
+}
+
+func setCallHeader(h http.Header, fields any) {
+	text, _ := json.Marshal(fields) // it has only strings and numbers
+	h.Set(callHeader, base64.StdEncoding.EncodeToString(text))
+}
+
+func readCallHeader(h http.Header, fields any) error {
+	text, err := base64.StdEncoding.DecodeString(h.Get(callHeader))
+	if err != nil {
+		return err
+	}
+	return json.Unmarshal(text, fields)
+}
+
+// ForwardingConfig has the functions of this member that execute forwarded calls.
+type ForwardingConfig struct {
+	ClusterID uint64
+	Logger    *zap.Logger
+	Progress  func() member.Progress
+	// MaxMessageBytes returns the size of the largest request.
+	MaxMessageBytes func() int
+	// Execute executes a call and passes its result to respond. It returns an error instead if it
+	// does not begin the call. isVerified says that the sender has a certificate of the cluster's
+	// authority.
+	Execute func(ctx context.Context, call *request.ForwardedCall, isVerified bool, respond func(request.ForwardedResult)) error
+}
+
+// RegisterForwarding registers the handlers for Client.Progress and Client.Forward.
+func RegisterForwarding(handle func(pattern string, h http.Handler), c ForwardingConfig) {
+	handle("GET "+progressPath, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set(ClusterHeader, types.ID(c.ClusterID).String())
+		handler{HandlerConfig{Logger: c.Logger}}.writeJSON(w, c.Progress())
+	}))
+	handle("POST "+forwardPath, http.HandlerFunc(c.serveCall))
+}
+
+func (c ForwardingConfig) serveCall(w http.ResponseWriter, r *http.Request) {
+	call, err := c.readCall(w, r)
+	if err != nil {
+		http.Error(w, err.Error(), statusNotBegun)
+		return
+	}
+
+	defer func() {
+		if p := recover(); p != nil { // the server of the peer URLs logs no panics
+			c.Logger.Error("a request failed because its handler panicked; the member continues, please report this",
+				zap.String("method", call.Method), zap.Any("panic", p), zap.Stack("stack"))
+			panic(http.ErrAbortHandler)
+		}
+	}()
+	err = c.Execute(r.Context(), call, isVerified(r), func(res request.ForwardedResult) {
+		setCallHeader(w.Header(), res)
+		w.Header().Set("Content-Type", protobufType)
+		w.Header().Set("Content-Length", strconv.Itoa(len(res.Message)))
+		_, _ = w.Write(res.Message) // the caller may be gone
+	})
+	if err != nil {
+		http.Error(w, err.Error(), statusNotBegun)
+	}
+}
+
+// readCall returns the call in a request, or an error if this member must not execute it.
+func (c ForwardingConfig) readCall(w http.ResponseWriter, r *http.Request) (call *request.ForwardedCall, err error) {
+	// The body is read first. A response to an unread body would close the connection, and the
+	// sender might not learn that the call has not begun.
+	call = &request.ForwardedCall{}
+	if call.Message, err = io.ReadAll(http.MaxBytesReader(w, r.Body, int64(c.MaxMessageBytes()))); err != nil {
+		return nil, fmt.Errorf("read a forwarded request: %w", err)
+	}
+	if err := readCallHeader(r.Header, call); err != nil {
+		return nil, fmt.Errorf("read the header %s: %w", callHeader, err)
+	}
+
+	if r.Header.Get(ClusterHeader) != types.ID(c.ClusterID).String() {
+		return nil, errors.New("the request does not name the cluster of this member")
+	}
+	if !c.Progress().CanServe {
+		return nil, errors.New("this member cannot serve requests now")
+	}
+	return call, nil
+}

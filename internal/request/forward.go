@@ -1,0 +1,39 @@
+package request
+
+import "errors"
+
+// ErrNotForwarded says that no other member has begun to execute a forwarded call. The member that
+// has received the call from its client may still execute it.
+var ErrNotForwarded = errors.New("no other member has accepted the request")
+
+// ForwardedCall is a call of a client that one member passes on to another.
+type ForwardedCall struct {
+	// Method is the full name of the gRPC method, and Message its encoded request.
+	Method  string `json:"method"`
+	Message []byte `json:"-"`
+
+	// Token is the client's token, nil without one. The executing member verifies it, because the
+	// users and tokens of the forwarding member may be out of date.
+	Token []byte `json:"token"`
+	// Certificate is the common name of the client's verified certificate. CertificateIsUser says
+	// that the forwarding member accepts it as the name of a user.
+	Certificate       string `json:"certificate,omitempty"`
+	CertificateIsUser bool   `json:"certificateIsUser,omitempty"`
+	// Address is the client's address, for the audit log and for limits.
+	Address string `json:"address,omitempty"`
+
+	// Audited says that the forwarding member would write an audit line for the call.
+	Audited bool `json:"audited,omitempty"`
+	// MinIndex is the log entry that must be applied before a serializable read is answered.
+	MinIndex uint64 `json:"minIndex,omitempty"`
+}
+
+// ForwardedResult is the result of a ForwardedCall.
+type ForwardedResult struct {
+	// Code and Error are the gRPC status. Message is the encoded response if Code is 0.
+	Code    uint32 `json:"code,omitempty"`
+	Error   string `json:"error,omitempty"`
+	Message []byte `json:"-"`
+	// Applied is the last log entry that the executing member had applied after the call.
+	Applied uint64 `json:"applied"`
+}

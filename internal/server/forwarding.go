@@ -1,0 +1,36 @@
+package server
+
+import (
+	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/rpc"
+)
+
+// newForwarder returns the part that passes the calls of clients on while this member cannot serve
+// them. shared is the configuration that it shares with other parts.
+func (m *Member) newForwarder(shared member.Config) *member.Forwarder {
+	return member.NewForwarder(member.ForwarderConfig{
+		Config: shared, Stopping: m.stopping, OtherMembers: m.otherMembers,
+		AskProgress: m.peerClient.Progress, Send: m.peerClient.Forward,
+	})
+}
+
+// registerForwarding adds the routes at which this member executes the calls that others forward.
+func (m *Member) registerForwarding(mux *httpapi.Mux) {
+	peers.RegisterForwarding(mux.Handle, peers.ForwardingConfig{
+		ClusterID: m.id.Cluster, Logger: m.lg, Progress: m.progress, Execute: m.frontend.executor.Execute,
+		MaxMessageBytes: func() int { return rpc.MaxMessageBytes(m.live.Load()) },
+	})
+}
+
+// progress returns the progress of this member. It executes forwarded calls only while it serves
+// its own clients.
+func (m *Member) progress() member.Progress {
+	p := m.forwarder.Progress()
+	p.CanServe = p.CanServe && member.IsClosed(m.ready) && !member.IsClosed(m.Halted())
+	return p
+}
+
+// forwardsToLeader reports whether a call that requires a leader reaches one through another member.
+func (m *Member) forwardsToLeader() bool { return m.KnowsLeader() && m.forwarder.IsForwarding() }
