@@ -71,7 +71,7 @@ PGO     ?= cmd/dolmen/cpu.pgo
 # The processor that `make static` builds for, as Go names it.
 GOARCH  ?= $(shell $(GO) env GOARCH)
 
-.PHONY: build static static-rocksdb release packages run cluster test race test-long asan cover etcdctl vet lint fuzz bench benchmarks floods bench-console bench-store profiles pgo growth small-machines performance performance-page compat compat-cluster integration clients console kubernetes interchange crash copies migrate metamorphic robustness formation test-operator leases locks replace36 s3 versitygw backup bigdata sim surface e2e docs chart clean
+.PHONY: build static static-rocksdb release packages run cluster test race test-long test-troubles asan cover etcdctl vet lint fuzz bench benchmarks floods bench-console bench-store profiles pgo growth small-machines performance performance-page compat compat-cluster integration clients console kubernetes interchange crash copies migrate metamorphic robustness formation test-operator leases locks replace36 s3 versitygw backup bigdata sim surface e2e docs chart clean
 
 build: ## bin/dolmen, and bin/etcd, bin/etcdctl and bin/etcdutl as links to it
 	$(GO) build -buildvcs=auto -tags "$(TAGS)" -o $(OUT)/dolmen ./cmd/dolmen
@@ -297,6 +297,9 @@ migrate: ## three members of etcd replaced by ours and back, again and again, wi
 metamorphic: ## METAMORPHIC_SEEDS scripts from FIRST_SEED on, each on all engines, options and restarts, with equal answers
 	$(GO) test -tags "$$(.ci/rocksdb)" -count=1 -v -timeout 0 ./internal/testkit/metamorphic -run '^TestSeeds$$' \
 		-args -first-seed $(FIRST_SEED) -seeds $(METAMORPHIC_SEEDS) -operations $(OPERATIONS)
+
+test-troubles: ## nine troubles of one member of three, as leader and as follower, and that clients do not notice them; 2 minutes
+	cd tests && $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestTroubles$$'
 
 robustness: ## TIME of random faults, from SEED, on a cluster of MEMBERS processes under load, and whether all was right
 	cd tests && $(GO) test -count=1 -v -timeout 0 ./robustness -run '^TestRandomFaults$$' -args -time $(TIME) -seed $(SEED) -members $(MEMBERS)
