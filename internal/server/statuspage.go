@@ -17,7 +17,7 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run str
 	page := &telemetry.StatusPage{
 		Cluster: types.ID(m.id.Cluster).String(), Member: types.ID(m.id.Member).String(), Run: run,
 		SettingsDiffer: m.shared.differ(), AuditBlocks: m.frontend.audit.IsBlocking(),
-		WrongPassword: standing == etcdapi.WrongPassword,
+		Forwards: m.forwarder.IsForwarding(), WrongPassword: standing == etcdapi.WrongPassword,
 	}
 
 	if standing >= etcdapi.User {

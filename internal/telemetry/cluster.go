@@ -210,6 +210,9 @@ func (a *Answer) complete() {
 	if a.Page != nil {
 		a.ID, a.Cluster = a.Page.Member, a.Page.Cluster
 		a.Top = cmp.Or(a.Top, a.Page.Top)
+		if a.Page.Forwards && a.Serves { // clients notice nothing, but the cluster has one sound member less
+			a.Serves, a.ReadError = false, "it forwards them to another member"
+		}
 	}
 	if series := a.Metrics["etcd_server_id"].GetMetric(); a.ID == "" && len(series) > 0 {
 		a.ID = labelOf(series[0], "server_id")

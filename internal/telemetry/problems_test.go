@@ -286,3 +286,14 @@ func TestHealthOfWaitingMachine(t *testing.T) {
 		require.Equal(t, want, c.Members[2].Health())
 	}
 }
+
+// A read succeeds at a member that forwards it, although this member may never catch up.
+func TestForwardingMemberIsReported(t *testing.T) {
+	found := testCluster(func(a []Answer, _ []*pb.Member) {
+		a[1].Page = &StatusPage{Member: "2", Forwards: true}
+	}).Diagnose()
+
+	require.Len(t, found, 1)
+	require.Equal(t, NoReads, found[0].Key)
+	require.Equal(t, "b", found[0].Member.Name)
+}

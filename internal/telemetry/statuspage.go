@@ -19,6 +19,8 @@ type StatusPage struct {
 	SettingsDiffer bool `json:"settings_differ"`
 	// AuditBlocks says that the member refuses requests because it cannot write its audit log.
 	AuditBlocks bool `json:"audit_blocks"`
+	// Forwards says that the member has other members execute the requests of its clients.
+	Forwards bool `json:"forwards"`
 	// WrongPassword says that the request had a name and a password of no user.
 	WrongPassword bool `json:"wrong_password,omitempty"`
 

@@ -20,7 +20,7 @@ type trouble struct {
 	advice, cure string
 	// gone says that the machine is lost too, so the new member gets another one.
 	gone bool
-	// harmless says that the member may serve in spite of the trouble. Then status need not name it.
+	// harmless says that the member may catch up in spite of the trouble. Then status need not name it.
 	harmless bool
 }
 
@@ -47,9 +47,12 @@ func (o *operator) repair() {
 // cure removes the trouble of a member, once status has advised that.
 func (o *operator) cure(m *machine) {
 	advice := regexp.MustCompile(m.trouble.advice)
+	due := o.ledger.newest()
 	err := poll(2*statusPatience, func() error {
-		if m.trouble.harmless && o.checkServing([]*machine{m}) == nil {
-			return nil
+		if m.trouble.harmless {
+			if own, err := m.client.status(); err == nil && own.Header.Revision >= due {
+				return nil
+			}
 		}
 		r := o.status()
 		problems := r.about(m)
