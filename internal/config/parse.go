@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"reflect"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 
@@ -65,7 +66,7 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 		ignored := cmp.Or(cfg.DataDir, trimQuotes(variable))
 		cfg, notices, err = parseFile(path, engines)
 		cfg.IgnoredDataDir = ignored
-		return cfg, notices, err
+		return cfg, append(notices, env.notices...), err
 	}
 	notices = env.notices
 	given, err := t.readEnvironment(&env, &notices, func(name, value string) bool {
@@ -239,29 +240,49 @@ func (e *environment) load(environ []string) {
 // value. If the value is in quotes, systemd drops the spaces before the comment.
 var trailingComment = regexp.MustCompile(`\s+#.*|#\s.*`)
 
-// cutComment returns the value of a variable without a comment at its end. It keeps the comment
-// where a member may depend on it, because etcd and older versions have taken it for the value.
+// cutComment returns the value of a variable without a comment at its end, and warns. It keeps the
+// comment where a member may depend on it, because etcd and older versions take it for the value.
 func (e *environment) cutComment(name, value string) string {
+	whole := strings.TrimSpace(value)
+	comment := trailingComment.FindStringIndex(whole)
+	if comment == nil || trimQuotes(value) != whole {
+		return value
+	}
 	_, suffix, _ := strings.Cut(name, "_")
-	flagName := strings.ToLower(strings.ReplaceAll(suffix, "_", "-"))
-	comment := trailingComment.FindStringIndex(strings.TrimSpace(value))
-	isQuoted := trimQuotes(value) != strings.TrimSpace(value)
-	if comment == nil || isQuoted || holdsPassword(flagName) {
+	o := newOptionTable(Default()).find(strings.ToLower(strings.ReplaceAll(suffix, "_", "-")))
+	if o == nil || holdsPassword(o.Name) {
 		return value
 	}
 
-	whole := strings.TrimSpace(value)
-	parent := filepath.Dir(whole)
-	isPath := pathExists(whole) || pathExists(whole+".etcd") || strings.Contains(parent, "#") && pathExists(parent)
-	// Other members have the same tokens, and the archive may be at this place.
-	isShared := strings.HasSuffix(flagName, "-token") || flagName == "backup-to"
-	if isPath || isShared || comment[0] == 0 && flagName == "initial-cluster" {
+	if !o.excludesComment(whole) {
 		e.notices.warn("an environment variable seems to end with a comment, which is used as a part of its value",
 			zap.String("variable-name", name))
 		return value
 	}
+	e.notices.warn("an environment variable ends with a comment, which is dropped; put it on a line of its own",
+		zap.String("variable-name", name))
 	return whole[:comment[0]]
 }
+
+// excludesComment reports whether the comment in a value cannot be meant as a part of it. That is
+// never known for free text, such as a name.
+func (o *option) excludesComment(value string) bool {
+	if strings.HasSuffix(o.Name, "-dir") || strings.HasSuffix(o.Name, "-file") {
+		parent := filepath.Dir(value)
+		return !pathExists(value) && (!strings.Contains(parent, "#") || !pathExists(parent))
+	}
+
+	_, isChoice := o.Value.(choiceValue)
+	fixedForms := []form{formNumber, formBool, formDuration, formURLs, formBytes}
+	fixedWords := []string{
+		"join", "discovery-endpoints", "feature-gates", "auto-compaction-mode", "auto-compaction-retention",
+		"cipher-suites", "tls-min-version", "tls-max-version", "metrics", "logger", "log-level", "log-format",
+	}
+	return isChoice || slices.Contains(fixedForms, o.form) || slices.Contains(fixedWords, o.Name)
+}
+
+// CutComment returns a text without the comment that a variable may have left at its end.
+func CutComment(text string) string { return trailingComment.ReplaceAllLiteralString(text, "") }
 
 // lookup returns the name and the value of the variable that sets a flag. Both are empty if there is none. It is an error if the two possible
 // variables have different values.

@@ -83,7 +83,8 @@ Flags, variables and the file take the same forms of a value:
 | URLs | a list; ` + "`10.0.0.1:2379`" + ` without a scheme is served with TLS where certificates are given, and is otherwise http |
 
 Spaces and a pair of quotes around a value are not part of it, as in ` + "`NAME=\"value\"`" + ` in Docker's files of variables; passwords are taken as they are.
-A comment at the end of a variable (` + "`  # text`" + `) is dropped, except in passwords, tokens, ` + "`--backup-to`" + ` and paths that exist with the comment.
+A comment at the end of a variable (` + "`  # text`" + `) is dropped with a warning from numbers, durations, booleans, URLs, fixed words, and the paths of
+` + "`-dir` and `-file`" + ` flags that do not exist with the comment. Free text, such as a name, a token or ` + "`--initial-cluster`" + `, keeps it.
 In the file, a text that looks like a number or a boolean needs quotes: YAML reads 0123 as 83.
 
 The last column says how a change of the setting in the configuration file takes effect while the member runs:

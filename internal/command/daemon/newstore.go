@@ -50,6 +50,10 @@ func formerDataDirs(given *config.Config) (dirs []string) {
 		dirs = append(dirs, packagedDataDir)
 	}
 
+	if name := config.CutComment(given.Name); name != given.Name {
+		dirs = append(dirs, name+".etcd")
+	}
+
 	// With --join the default name is that of the host, which changes with each container. A file may
 	// have lost the name.
 	if given.Name == config.Default().Name && (len(given.Join) > 0 || given.File.Path != "") {

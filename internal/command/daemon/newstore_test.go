@@ -46,7 +46,8 @@ func TestNoNewStoreBesideData(t *testing.T) {
 
 		"a comment":              {data: "data", variable: "DOLMEN_DATA_DIR=data  # on the SSD", opens: "data"},
 		"a comment after quotes": {data: "data", variable: "DOLMEN_DATA_DIR=data# on the SSD", opens: "data"},
-		"a comment in the name":  {data: "a.etcd", variable: "ETCD_NAME=a\t#first", opens: "a.etcd"},
+		"a comment in the name":  {data: "a.etcd", variable: "ETCD_NAME=a\t#first", refusal: "--data-dir=a.etcd"},
+		"a name with a hash":     {variable: "ETCD_NAME=node #1", opens: "node #1.etcd"},
 		"a comment in use":       {data: "data # SSD", variable: "DOLMEN_DATA_DIR=data # SSD", opens: "data # SSD"},
 		"a parent with a hash":   {data: "disk #2/a", variable: "DOLMEN_DATA_DIR=disk #2/b", opens: "disk #2/b"},
 		"no comment":             {variable: "DOLMEN_DATA_DIR=disk#2", opens: "disk#2"},
