@@ -89,7 +89,8 @@ type Answer struct {
 	Unread string `json:"-"`
 
 	// Serves says that a linearizable read has succeeded. Otherwise ReadError says why it has failed.
-	// A member that does not answer at all has neither, and a learner refuses such reads.
+	// A member that does not answer at all has neither, nor has an address that serves only HTTP.
+	// A learner refuses such reads.
 	Serves    bool   `json:"serves"`
 	ReadError string `json:"-"`
 	// IsEndpoint says that the operator has named the address.

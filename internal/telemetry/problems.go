@@ -210,6 +210,11 @@ func memberProblems() []Problem {
 		Sentence: "the metrics of {member} cannot be read, so some of its problems are not shown",
 		Advice:   "If it has --listen-client-http-urls, add such a URL to --endpoints. If it is only slow, try again",
 		found:    func(_ *Cluster, m *Member) bool { return m.Unread != "" },
+		refine: func(_ *Cluster, m *Member, p *Problem) {
+			if m.Serves || m.Role == "learner" { // a learner refuses the read
+				p.Severity = Note
+			}
+		},
 	}, {
 		Key: "no-list", Severity: Warning, Page: "users.md", OfCluster: true,
 		Sentence: "only users may see all members",

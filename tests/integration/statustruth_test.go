@@ -286,3 +286,22 @@ func TestRemoveThroughRemovedMember(t *testing.T) {
 	c.MarkRemoved(2)
 	o.awaitProblems(o.flags)
 }
+
+// TestStatusWithHTTPURLs: a member that serves gRPC and HTTP at separate URLs is healthy at each.
+func TestStatusWithHTTPURLs(t *testing.T) {
+	t.Parallel()
+	free, err := harness.AllocateAddresses(1)
+	require.NoError(t, err)
+	pages := "http://" + free[0]
+	s := harness.Start(t, harness.Dolmen, harness.Options{Args: []string{"--listen-client-http-urls=" + pages}})
+	one, both := "--endpoints="+s.URL(), "--endpoints="+s.URL()+","+pages
+	o := newOperator(t, one)
+	require.Contains(t, strings.Join(strings.Fields(o.must("dolmen status "+one)), " "), "(it serves no HTTP pages)")
+	o.awaitProblems(both)
+
+	o.must("dolmen ctl " + one + " user add root:secret && dolmen ctl " + one + " auth enable")
+	for _, flags := range []string{one, both, both + " --user=root:secret"} {
+		o.awaitProblems(flags)
+	}
+	require.Contains(t, o.must("dolmen status "+both), "dolmen ctl "+one+" ")
+}

@@ -194,7 +194,13 @@ func (c *statusCall) placeholders(cluster *telemetry.Cluster, m *telemetry.Membe
 		user = repeatUserFlag("root")
 	}
 	contact := cmp.Or(cluster.Contact(), &telemetry.Member{})
-	access := "--endpoints=" + quote(contact.Address) + c.flags + user
+	address := contact.Address
+	for _, other := range cluster.Members {
+		if !contact.Serves && other.Serves && !other.IsForeign { // the metrics may be at a URL without gRPC
+			address = other.Address
+		}
+	}
+	access := "--endpoints=" + quote(address) + c.flags + user
 
 	return strings.NewReplacer(
 		"{member}", "member "+quote(cmp.Or(m.Name, m.ID, m.Address)),

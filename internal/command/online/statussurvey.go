@@ -160,7 +160,8 @@ func (s *survey) ask(whole context.Context, url string) (a telemetry.Answer) {
 	s.requests.Go(func() { read <- tryRead(reading, conn) })
 
 	// A member that has sent its metrics is not dead, so it gets new time for its other pages.
-	if s.askMetrics(ctx, conn, &a) {
+	servesHTTP := s.askMetrics(ctx, conn, &a)
+	if servesHTTP {
 		s.askPages(whole, conn, &a)
 	}
 	if a.Error != "" {
@@ -170,12 +171,19 @@ func (s *survey) ask(whole context.Context, url string) (a telemetry.Answer) {
 		s.start(whole, m.GetClientURLs())
 	}
 
-	if err := awaitRead(ctx, read); err != nil {
+	err = awaitRead(ctx, read)
+	a.Serves = err == nil
+	if err != nil && (!servesHTTP || !lacksGRPC(err)) {
 		a.ReadError = explainReadError(err)
-	} else {
-		a.Serves = true
 	}
 	return a
+}
+
+// lacksGRPC reports whether a call has failed because its address speaks HTTP, but not gRPC. gRPC
+// has no types for these errors.
+func lacksGRPC(err error) bool {
+	signs := []string{"looked like an HTTP/1.1 header", "unexpected HTTP status code", "unexpected content-type"}
+	return slices.ContainsFunc(signs, func(sign string) bool { return strings.Contains(err.Error(), sign) })
 }
 
 // awaitRead returns the result of a read. It prefers a result that is there to the end of ctx.
@@ -206,7 +214,7 @@ func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *telem
 
 	if failure != nil {
 		reason := explainSilence(failure)
-		if s.askOverGRPC(ctx, conn, a, true) != nil {
+		if err := s.askOverGRPC(ctx, conn, a, true); err != nil && !isRefusal(err) {
 			a.Error, a.Hangs = reason, reason == noResponse && connected.Load()
 		} else {
 			a.Unread = reason // a URL can serve gRPC without HTTP pages
@@ -386,6 +394,8 @@ func explainSilence(err error) string {
 		return "its certificate is of an unknown authority: give --cacert"
 	case strings.HasSuffix(err.Error(), "tls: certificate required"): // crypto/tls does not export the type of a received alert
 		return "it demands a certificate: give --cert and --key"
+	case strings.Contains(err.Error(), "malformed HTTP"): // the error quotes the bytes of HTTP/2
+		return "it serves no HTTP pages"
 	case errors.As(err, &call):
 		return call.Err.Error()
 	}
