@@ -35,6 +35,9 @@ const (
 	usersHeader = "X-Dolmen-Users"
 	// URLsHeader has the peer URLs of the member that sends a request, separated by commas.
 	URLsHeader = "X-PeerURLs"
+	// AnnounceHeader has the cluster ID in the request of Client.Announce. With ClusterHeader, a
+	// member without --join would take the request for a sign that it belongs to that cluster.
+	AnnounceHeader = "X-Dolmen-Announced-Cluster"
 )
 
 // Versions asks the member at some URLs for its own version and for the version of its cluster.
@@ -157,7 +160,7 @@ func (c *Client) Candidate(ctx context.Context, url string, candidate any) (clus
 func (c *Client) Announce(ctx context.Context, url string, cluster uint64, own []string) {
 	q := get(CandidatePath)
 	q.header = http.Header{}
-	q.header.Set(ClusterHeader, types.ID(cluster).String())
+	q.header.Set(AnnounceHeader, types.ID(cluster).String())
 	q.header.Set(URLsHeader, strings.Join(own, ","))
 	_, _ = c.askURL(ctx, url, q)
 }

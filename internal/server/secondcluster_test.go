@@ -151,7 +151,8 @@ func TestWipedFounder(t *testing.T) {
 }
 
 // TestWipedMajorityOfFounders: three founders of a cluster of five lose their disks, and found no
-// second cluster. A survivor can be forced while they wait, and then they join it.
+// second cluster. A survivor can be forced while they wait. They join it when one of them has
+// it in --join.
 func TestWipedMajorityOfFounders(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	f := newGrownFleet(t, 3, 5)
@@ -172,6 +173,10 @@ func TestWipedMajorityOfFounders(t *testing.T) {
 	f.cfgs[3].ForceNewCluster = true
 	f.open(3)
 	f.awaitReady(3)
+	seekers[0].awaitReason("add " + f.cfgs[3].ListenPeerURLs[0].String() + " to --join")
+	seekers[0].stop()
+	f.cfgs[0].Join = slices.Concat(f.cfgs[0].Join, f.cfgs[3].ListenPeerURLs)
+	seekers[0] = f.seek(0)
 	for _, s := range seekers {
 		s.awaitMember()
 		require.Equal(t, cluster, f.members[s.i].id.Cluster)
@@ -179,7 +184,7 @@ func TestWipedMajorityOfFounders(t *testing.T) {
 }
 
 // TestWipedFounderAfterForce: the founder starts without data when it is no member any more, so that
-// no raft message is meant for it. It joins the forced member nevertheless.
+// no raft message is meant for it. It neither founds a cluster nor joins the caller on its own.
 func TestWipedFounderAfterForce(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	f := newGrownFleet(t, 1, 1)
@@ -193,8 +198,15 @@ func TestWipedFounderAfterForce(t *testing.T) {
 	cfg.ForceNewCluster = true
 	f.open(1)
 	f.awaitReady(1)
+	s := f.seek(0)
+	reason := s.awaitReason("--ignore-cluster=" + types.ID(f.members[1].id.Cluster).String())["for"]
+	require.Contains(t, reason, "add "+cfg.ListenPeerURLs[0].String()+" to --join")
+	require.Len(t, f.members[1].appliedMembers(), 1)
+	s.stop()
+
+	f.cfgs[0].IgnoreCluster = f.members[1].id.Cluster
 	f.seek(0).awaitMember()
-	require.Equal(t, f.members[1].id.Cluster, f.members[0].id.Cluster)
+	require.NotEqual(t, f.members[1].id.Cluster, f.members[0].id.Cluster)
 }
 
 // TestIgnoreCluster: a machine founds a new cluster at the address of a member if the operator says so.
@@ -308,13 +320,22 @@ func TestLoneMemberWithJoin(t *testing.T) {
 	restart(0)
 }
 
-// TestRestoredMemberWithJoin: a cluster that was restored as one member starts with the flags of three.
+// TestRestoredMemberWithJoin: a cluster that was restored as one member does not start as one of
+// three that it knows nothing about. Otherwise it starts, also beside a member of another cluster.
 func TestRestoredMemberWithJoin(t *testing.T) {
+	t.Parallel() // it waits most of the time
 	f := newFounders(t, 3)
 	unpackReleased(t, "restored", f.cfgs[0].DataDir)
+	f.requireRefusal(0, "restore again with the member's --join and --expect")
+
+	f.cfgs[1].Join, f.cfgs[1].Expect = f.cfgs[1].ListenPeerURLs, 1
+	f.open(1)
+	f.awaitReady(1)
+	f.cfgs[0].Expect = 1 // as the refusal advises
 	for range 2 {
-		f.open(0)
-		f.awaitReady(0)
+		f.seek(0).awaitMember()
+		warnings := f.lines[0].FilterMessageSnippet("stop the member there")
+		require.Equal(t, 1, warnings.FilterField(zap.String("peer-url", f.cfgs[1].Join[0].String())).Len())
 		stop(t, f.members[0])
 		f.members[0] = nil
 	}

@@ -7,8 +7,10 @@ import (
 	"maps"
 	"math/rand/v2"
 	"slices"
+	"strings"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
+	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
@@ -33,13 +35,15 @@ func (n Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	if err != nil || !alone {
 		return err
 	}
-	unplanned, err := n.isUnplanned()
+	origin, err := n.findOrigin()
 	if err != nil {
 		return err
 	}
+	unplanned := origin == plainStart
 
+	join, _ := n.Config.JoinAddresses(ctx, n.Resolver)
 	isListed := slices.ContainsFunc(self.PeerURLs, func(u string) bool {
-		return slices.Contains(slices.Concat(listed, types.URLs(n.Config.Join).StringSlice()), u)
+		return slices.Contains(slices.Concat(listed, join, types.URLs(n.Config.Join).StringSlice()), u)
 	})
 	flag, override := "--join", "start it without --join and --expect"
 	if len(n.Config.Join) == 0 {
@@ -49,16 +53,24 @@ func (n Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	case unplanned && n.Config.Expect > 1:
 		return n.explainAlone(fmt.Sprintf("--expect=%d asks for a larger one", n.Config.Expect),
 			"start it with --expect=1")
+	case origin == plainRestore && n.Config.Expect > 1 && !isListed:
+		return fmt.Errorf("%w: %s was restored as a cluster of only this member, at %s, but --join lacks that address "+
+			"and --expect=%d asks for a larger cluster. On each machine, move the data directory away and restore again "+
+			"with the member's --join and --expect. To keep it as a cluster of its own, start it with --expect=1",
+			datadir.ErrMismatch, n.Config.DataDir, strings.Join(self.PeerURLs, ","), n.Config.Expect)
 	case unplanned && len(n.Config.Join) == 0 && !isListed:
 		return n.explainAlone("--initial-cluster describes another one", override)
 	}
 
-	other, foundSelf, err := n.findOtherCluster(ctx, from.Cluster, listed)
+	other, foundSelf, err := n.findOtherCluster(ctx, from.Cluster, slices.Concat(join, listed))
 	switch {
 	case err != nil:
 		return err
-	case other != "":
+	case other != "" && unplanned:
 		return n.explainAlone(other+" of "+flag+" belongs to another one", override)
+	case other != "": // as after a restore, while a member of the old cluster still runs
+		n.Logger.Warn("this member is a cluster of its own, but a machine in its flags belongs to another cluster; "+
+			"if that is the old one, stop the member there", zap.String("peer-url", other), zap.String("flag", flag))
 	case unplanned && n.Config.Expect == 0 && !isListed && !foundSelf:
 		return n.explainAlone("--join has only other machines", override)
 	}
@@ -90,13 +102,21 @@ func (n Starter) findLoneMember(eng engine.Engine, from Result) (self membership
 	return self, found && len(view.Members()) == 1 && len(view.RemovedIDs()) == 0, nil
 }
 
-// isUnplanned reports whether a cluster of one member is known to come from a plain first start.
-// A founder by --join and a restored member are instead meant to be joined by the other machines.
-func (n Starter) isUnplanned() (bool, error) {
+// loneOrigin says how a cluster of one member has begun.
+type loneOrigin int
+
+const (
+	otherOrigin  loneOrigin = iota // it was founded or restored with --join, or its origin is unknown
+	plainStart                     // a first start without --join
+	plainRestore                   // a restore without --join
+)
+
+// findOrigin returns the origin of this member's cluster, which has never had another member.
+func (n Starter) findOrigin() (loneOrigin, error) {
 	fsys := n.Disk.FileSystem()
 	c, err := ReadCandidate(fsys, n.memberDir())
 	if err != nil || c.Committed {
-		return false, err
+		return otherOrigin, err
 	}
 
 	// A restore of one member, also by etcdutl, puts a checkpoint at the first entry. If the log no
@@ -105,22 +125,27 @@ func (n Starter) isUnplanned() (bool, error) {
 	hasIndex := func(index uint64) bool {
 		return slices.ContainsFunc(checkpoints, func(c wal.Checkpoint) bool { return c.Index == index })
 	}
-	return hasIndex(0) && !hasIndex(1), err
+	switch {
+	case hasIndex(1) && c.ID == 0:
+		return plainRestore, err
+	case hasIndex(0) && !hasIndex(1):
+		return plainStart, err
+	}
+	return otherOrigin, err
 }
 
-// findOtherCluster asks the machines of --join and the listed ones. It returns the address of one
+// findOtherCluster asks the machines at some addresses. It returns the address of one
 // that belongs to a cluster, "" if there is none, and whether this machine is among them.
 //
 // The IDs of two clusters of one member can be equal, so this machine recognizes itself by a random
 // number. It answers meanwhile, so that machines that start at the same time see each other.
 func (n Starter) findOtherCluster(
-	ctx context.Context, cluster uint64, listed []string,
+	ctx context.Context, cluster uint64, addresses []string,
 ) (other string, foundSelf bool, err error) {
 	g := &gathering{Starter: n, candidate: Candidate{ID: rand.Uint64()}, cluster: cluster}
 	g.shown.Store(&g.candidate)
 	stop := g.serve()
-	addresses, _ := n.Config.JoinAddresses(ctx, n.Resolver)
-	answers, _ := n.askMachines(ctx, slices.Concat(addresses, listed))
+	answers, _ := n.askMachines(ctx, addresses)
 
 	for _, address := range slices.Sorted(maps.Keys(answers)) {
 		switch a := answers[address]; {

@@ -1,16 +1,19 @@
 package start
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/http"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -20,7 +23,8 @@ import (
 //   - A member calls the other members of its cluster, to exchange raft messages.
 //   - A member calls the machines of its own --join that are no members, see CallAbsent.
 //
-// So a machine listens before it founds a cluster, and treats a caller like an address of --join.
+// So a machine listens before it founds a cluster, and founds none while it has a caller. It joins
+// the caller's cluster only if that lists it already, because the address may have a new purpose.
 
 const (
 	// listenTime is how long a machine must have had no call before it founds a cluster. A caller
@@ -49,11 +53,11 @@ type callLog struct {
 
 // record notes a request if a member of a cluster has sent it.
 func (l *callLog) record(r *http.Request) {
-	running, isMember := parseCaller(r)
-	if !isMember || running.id == l.ignored {
+	cluster, err := types.IDFromString(cmp.Or(r.Header.Get(peers.AnnounceHeader), r.Header.Get(peers.ClusterHeader)))
+	if err != nil || uint64(cluster) == l.ignored {
 		return
 	}
-	urls, err := types.NewURLs(running.members[0].PeerURLs)
+	urls, err := types.NewURLs(strings.Split(r.Header.Get(peers.URLsHeader), ","))
 	if err != nil {
 		return // each member names its URLs when it calls
 	}
@@ -62,7 +66,7 @@ func (l *callLog) record(r *http.Request) {
 	defer l.mu.Unlock()
 	l.quietSince = time.Now()
 	for _, u := range urls.StringSlice() {
-		l.callers = addCaller(l.callers, Caller{URL: u, Cluster: running.id})
+		l.callers = addCaller(l.callers, Caller{URL: u, Cluster: uint64(cluster)})
 	}
 }
 
@@ -97,6 +101,13 @@ func addCaller(callers []Caller, c Caller) []Caller {
 func explainSilentCaller(c Caller) string {
 	return fmt.Sprintf("%s, which has called this machine for cluster %[2]s and does not answer. Start it, and open "+
 		"its port. To found a new cluster although that one may still exist, add --ignore-cluster=%[2]s",
+		c.URL, types.ID(c.Cluster))
+}
+
+// explainForeignCaller says that a machine waits because of a caller whose cluster does not list it.
+func explainForeignCaller(c Caller) string {
+	return fmt.Sprintf("an operator: %[1]s calls this machine for cluster %[2]s, of which this machine is no member. "+
+		"To join that cluster, add %[1]s to --join. To have another cluster here, add --ignore-cluster=%[2]s",
 		c.URL, types.ID(c.Cluster))
 }
 

@@ -353,12 +353,6 @@ func readCaller(conn net.Conn) (running runningCluster, isMember bool) {
 		return running, false
 	}
 	_, _ = fmt.Fprint(conn, "HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
-	return parseCaller(r)
-}
-
-// parseCaller returns what the headers of a request tell about the cluster of its sender. isMember
-// is false if the sender belongs to none.
-func parseCaller(r *http.Request) (running runningCluster, isMember bool) {
 	cluster, err := types.IDFromString(r.Header.Get(peers.ClusterHeader))
 	if err != nil {
 		return running, false

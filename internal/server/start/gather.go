@@ -129,7 +129,7 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 			return g.resumeGathered(next)
 		}
 		if outlook.Join != "" {
-			found, wait, err := g.joinRunning(ctx, outlook.Join, g.ownURL(v))
+			found, wait, err := g.joinRunning(ctx, outlook.Join, v)
 			if err != nil || wait == "" {
 				return found, err
 			}
@@ -218,9 +218,10 @@ func freeName(name string, members []membership.Member, id uint64) string {
 	return config.UniqueName(name, taken)
 }
 
-// joinRunning finds the place of this machine in the cluster of the member at an address, or asks for one. own is the peer URL of this machine. wait says
+// joinRunning finds the place of this machine in the cluster of the member at an address, or asks for one if that member is in --join. wait says
 // for what the machine has to wait. If it is empty, the result has the members of the cluster, and this one as the cluster knows it.
-func (g *gathering) joinRunning(ctx context.Context, address, own string) (found config.InitialCluster, wait string, err error) {
+func (g *gathering) joinRunning(ctx context.Context, address string, v View) (found config.InitialCluster, wait string, err error) {
+	own := g.ownURL(v)
 	running, err := g.askCluster(ctx, address, newClusterTimeout)
 	if err != nil || len(running.members) == 0 {
 		return found, address + " to read its raft log", nil
@@ -245,6 +246,9 @@ func (g *gathering) joinRunning(ctx context.Context, address, own string) (found
 		running.members[i].Name = g.Config.Name
 		return config.InitialCluster{Members: running.members, Self: running.members[i]}, "", err
 	}
+	if !slices.Contains(v.Join, address) {
+		return found, explainForeignCaller(Caller{URL: address, Cluster: running.id}), nil
+	}
 	isNamesake := func(m membership.Member) bool { return m.Name == g.Config.Name }
 	if lost := g.findSilent(ctx, running.members, isNamesake); lost != nil {
 		return found, fmt.Sprintf("%s at %s, which has the same name and does not answer. If this machine takes its "+
@@ -253,8 +257,7 @@ func (g *gathering) joinRunning(ctx context.Context, address, own string) (found
 	}
 	if u, err := url.Parse(address); err != nil || !g.Config.PeerTLS.HasCertificate() && !g.Config.Insecure && !config.IsLoopback(u.Hostname()) {
 		return found, "", cmp.Or(err, fmt.Errorf("%s belongs to a cluster, which this machine may join only with a certificate: give it --peer-cert-file, "+
-			"--peer-key-file and --peer-trusted-ca-file, or --insecure if nobody else can reach the network of the members%s",
-			address, g.ignoreAdvice(running)))
+			"--peer-key-file and --peer-trusted-ca-file, or --insecure if nobody else can reach the network of the members", address))
 	}
 	next := g.candidate
 	next.Joins = true
