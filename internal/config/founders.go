@@ -74,12 +74,16 @@ func UniqueName(name string, taken map[string]bool) string {
 // cluster, as it has joined the lost one.
 var ErrNoFounder = errors.New("this machine joins a cluster and does not found it")
 
+// ErrNotInJoin says that a machine with --expect finds itself at no address of --join. It may be a
+// founder nevertheless, such as behind NAT.
+var ErrNotInJoin = errors.New("this machine has --expect, but is at no address of --join")
+
 // RestoredFounders returns the initial members of a restored cluster whose machines run with
 // --join. They are the machines that would found a new cluster. No member runs during a restore, so
 // each machine derives them from its flags alone. local has the addresses of this machine.
 //
 // The members are named after their addresses until they start and publish their names. The error
-// wraps ErrNoFounder if this machine is not among them.
+// wraps ErrNoFounder or ErrNotInJoin if this machine is not among them.
 func (c *Config) RestoredFounders(
 	ctx context.Context, resolver SRVResolver, local []netip.Addr,
 ) (InitialCluster, error) {
@@ -93,11 +97,17 @@ func (c *Config) RestoredFounders(
 			"or list the machines in --join", expect, strings.Join(addresses, ", "))
 	}
 
-	founders, err := types.NewURLs(addresses[:expect])
+	machines, err := types.NewURLs(addresses)
 	if err != nil {
 		return InitialCluster{}, fmt.Errorf("--join: %w", err)
 	}
+	founders := machines[:expect]
 	own, err := c.findOwnAddress(ctx, resolver, founders, local)
+	if errors.Is(err, ErrNotInJoin) {
+		if _, err = c.findOwnAddress(ctx, resolver, machines, local); err == nil {
+			err = fmt.Errorf("%w, because it is none of %s", ErrNoFounder, founders)
+		}
+	}
 	if err != nil {
 		return InitialCluster{}, err
 	}
@@ -109,14 +119,14 @@ func (c *Config) RestoredFounders(
 	return NewInitialCluster(own.Host, urls, c.InitialClusterToken)
 }
 
-// findOwnAddress returns the founder's address at which this member is reached: the one that it
+// findOwnAddress returns the address among machines at which this member is reached: the one that it
 // advertises, or else the one at which it listens.
 func (c *Config) findOwnAddress(
-	ctx context.Context, resolver SRVResolver, founders types.URLs, local []netip.Addr,
+	ctx context.Context, resolver SRVResolver, machines types.URLs, local []netip.Addr,
 ) (url.URL, error) {
 	var own types.URLs
 	var unresolved error
-	for _, u := range founders {
+	for _, u := range machines {
 		if slices.ContainsFunc(c.AdvertisePeerURLs, func(a url.URL) bool { return strings.EqualFold(a.Host, u.Host) }) {
 			return u, nil
 		}
@@ -136,9 +146,9 @@ func (c *Config) findOwnAddress(
 		return url.URL{}, fmt.Errorf("find this machine in --join: %w; correct the name, or give the address of "+
 			"this machine as --initial-advertise-peer-urls", unresolved)
 	}
-	return url.URL{}, fmt.Errorf("%w, because it is none of %s (if it is, give that address as "+
-		"--initial-advertise-peer-urls)",
-		ErrNoFounder, founders)
+	return url.URL{}, fmt.Errorf("%w (%s). If the others reach it at one of them, add "+
+		"--initial-advertise-peer-urls with that address. If it only joins them, it needs no restore: remove its "+
+		"--expect, and start it with an empty directory", ErrNotInJoin, machines)
 }
 
 // listensAt reports whether a connection to u reaches one of this member's peer listeners.

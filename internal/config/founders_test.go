@@ -47,6 +47,8 @@ func TestRestoredFounders(t *testing.T) {
 		{join: "a,c,192.0.2.1", advertise: "192.0.2.1:2380", expect: 3, self: "http://192.0.2.1:2380"},
 		{join: "a,b,c", expect: 1, err: ErrNoFounder.Error()},
 		{join: "a,b,c", err: ErrNoFounder.Error()},
+		{join: "a,c,192.0.2.1", expect: 3, err: ErrNotInJoin.Error()},
+		{join: "a,c", expect: 1, err: ErrNotInJoin.Error()},
 		{join: "a,c,gone", expect: 3, err: "no such host"},
 		{join: "a,b,10.0.0.2", expect: 3, err: "more than once"},
 		{join: "all", expect: 5, err: "--expect is 5"},

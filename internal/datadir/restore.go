@@ -42,6 +42,8 @@ type RestoreOptions struct {
 	// Founding returns the content of the FOUNDING file, given the members in the snapshot. It is
 	// nil unless the member runs with --join.
 	Founding func(former []membership.Member) Founding
+	// CheckFormer may refuse the restore, given the members in the snapshot. It may be nil.
+	CheckFormer func(former []membership.Member) error
 	// MaxLearners is the maximum number of learners in the cluster.
 	MaxLearners int
 	// Progress is called from time to time, and may be nil. done and total are in bytes; total is an estimate.
@@ -122,6 +124,9 @@ func Restore(ctx context.Context, o Options, opts RestoreOptions) (_ *Restored, 
 		return nil, err
 	}
 	restored, err := r.buildMember(ctx, file)
+	if err == nil && opts.CheckFormer != nil {
+		err = opts.CheckFormer(restored.MemberList)
+	}
 	if err == nil {
 		err = r.commit()
 	}

@@ -438,6 +438,8 @@ func TestRestorePageAfterGrowth(t *testing.T) {
 <!-- run systemctl start dolmen -->
 <!-- on a -->
 <!-- run dolmen ctl put /app/color red && dolmen backup now -->
+<!-- on b c d -->
+<!-- run sed -i /DOLMEN_EXPECT/d /etc/dolmen/dolmen.env -->
 `+steps+`<!-- run dolmen ctl member list | grep ' a, https://localhost:2380,' -->`, true)
 }
 

@@ -8,6 +8,11 @@ import (
 // RepeatsRevisions is the part of a warning that names the harm of revisions that are used twice.
 const RepeatsRevisions = "hands out revisions again that clients may have seen, so that their watches can miss events"
 
+// UseOnceNote is printed for a given point ID that is not known to have been used. A restored
+// cluster may have left no trace of its run.
+const UseOnceNote = "Note: use a point ID for one restore of the cluster only. If a cluster has already run from " +
+	"this one, this restore " + RepeatsRevisions + "."
+
 const (
 	// revisionStep is the least that revisions are raised by. It is the number that etcd's
 	// documentation recommends.
@@ -64,12 +69,12 @@ func IsFresh(first int64, now time.Time) bool {
 
 // WarnOfUsedRevisions warns if a cluster that is restored from a point would repeat revisions, and
 // names a fresh ID of the same state. It does not refuse, because a machine may be restored while
-// the others already run and archive.
-func (a *Archive) WarnOfUsedRevisions(p *Point, now time.Time) {
+// the others already run and archive. isGiven says that the operator has supplied the point ID.
+func (a *Archive) WarnOfUsedRevisions(p *Point, isGiven bool, now time.Time) {
 	first, fresh := p.Revision+p.ID.Bump, p.ID
 	fresh.Bump = a.chooseBump(p.Revision, now)
 	if p.ID.Bump == 0 {
-		fmt.Fprintf(a.Notes, "Note: if the cluster went on after this state, this restore %s.\n", RepeatsRevisions)
+		fmt.Fprintf(a.Warnings, "Note: if the cluster went on after this state, this restore %s.\n", RepeatsRevisions)
 		return
 	}
 
@@ -86,8 +91,11 @@ func (a *Archive) WarnOfUsedRevisions(p *Point, now time.Time) {
 			reason = fmt.Sprintf("timeline %s has reached revision %d since this point ID was chosen", l.ID, highest)
 		}
 	}
-	if reason != "" {
+	switch {
+	case reason != "":
 		fmt.Fprintf(a.Warnings, "Warning: %s. Unless this machine completes that restore, it %s. "+
 			"For a new restore, give all machines the fresh ID --at=%s\n", reason, RepeatsRevisions, fresh)
+	case isGiven:
+		fmt.Fprintln(a.Warnings, UseOnceNote)
 	}
 }

@@ -78,11 +78,12 @@ func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string)
 		if err != nil {
 			return err
 		}
+		m.lacksSettings = f.asMember && f.cluster == "" && cfg.InitialClusterOmitted && len(cfg.Join) == 0
 		choosesPoint := f.source.HasPoint() && !f.source.IsPointID() && (!isFile(from) || isLatest(f.source.At()))
 		if m.noFounder != nil && !choosesPoint {
 			return f.skipMember(p, m)
 		}
-		if f.cluster == "" && !f.usesSettings(p.Environ) && f.format != command.FormatJSON {
+		if f.cluster == "" && !f.usesSettings(p.Environ) {
 			fmt.Fprintln(p.Stderr, "Warning: --initial-cluster is empty, so this member becomes a cluster of its own. "+
 				"If the cluster has several members, restore each with the same --initial-cluster, or the same "+
 				"--join and --expect.")
@@ -131,6 +132,9 @@ func (f *restoreFlags) prepareScratch(m newMember) (dir, file string, err error)
 // skipMember ends the restore of a member that joins the restored cluster. Its directory must be
 // empty, or it would start with its old data.
 func (f *restoreFlags) skipMember(p *command.Process, m newMember) error {
+	if errors.Is(m.noFounder, config.ErrNotInJoin) { // a founder that is skipped would begin without data
+		return m.noFounder
+	}
 	if err := datadir.CheckRestoreTarget(m.dirOptions()); err != nil {
 		return err
 	}
@@ -297,7 +301,7 @@ func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m n
 	if f.needsPointID(m) && !f.source.IsPointID() {
 		return demandPointID(p, point.String(), point.ID)
 	}
-	a.WarnOfUsedRevisions(point, time.Now())
+	a.WarnOfUsedRevisions(point, f.source.IsPointID(), time.Now())
 
 	replayed, err := a.Restore(ctx, point, scratch, file)
 	if err != nil {

@@ -113,9 +113,12 @@ func (f *restoreFlags) findFilePoint(
 		return id, demandPointID(p, fmt.Sprintf("revision %d", id.revision), id)
 	}
 
-	if !backup.IsFresh(id.revision+id.bump, now) {
+	switch {
+	case !backup.IsFresh(id.revision+id.bump, now):
 		fmt.Fprintf(p.Stderr, "Warning: if a cluster has already run from this ID or a later one, this restore %s. "+
 			"For a new restore, get a fresh ID with --at=latest.\n", backup.RepeatsRevisions)
+	case !isLatest(f.source.At()):
+		fmt.Fprintln(p.Stderr, backup.UseOnceNote)
 	}
 	return id, nil
 }
@@ -123,9 +126,6 @@ func (f *restoreFlags) findFilePoint(
 // noteFileRevisions says which revisions a restore without a point ID repeats. Nothing records
 // whether a file was restored before.
 func (f *restoreFlags) noteFileRevisions(p *command.Process) {
-	if f.format == command.FormatJSON {
-		return // scripts may read both streams as JSON
-	}
 	condition := "if the cluster went on after the file was saved"
 	if f.bump > 0 {
 		condition = "if a cluster has already run from a restore with this --bump-revision or a higher one"

@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/etcd/pkg/v3/netutil"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
@@ -24,9 +25,11 @@ import (
 type newMember struct {
 	cfg     *config.Config
 	cluster config.InitialCluster
-	// noFounder wraps config.ErrNoFounder if the member gets no data, because it joins the restored
-	// cluster. Otherwise it is nil.
+	// noFounder wraps config.ErrNoFounder or config.ErrNotInJoin if the member gets no data. It can
+	// still choose the state for the others.
 	noFounder error
+	// lacksSettings says that --as-member has found no settings that name a cluster.
+	lacksSettings bool
 }
 
 // planMember finds the place of a member in its new cluster.
@@ -42,7 +45,7 @@ func planMember(ctx context.Context, cfg *config.Config) (m newMember, err error
 		return m, err
 	}
 	m.cluster, err = cfg.RestoredFounders(ctx, net.DefaultResolver, local)
-	if errors.Is(err, config.ErrNoFounder) {
+	if errors.Is(err, config.ErrNoFounder) || errors.Is(err, config.ErrNotInJoin) {
 		m.noFounder, err = err, nil
 	}
 	return m, err
@@ -153,7 +156,23 @@ func (m newMember) restore(ctx context.Context, o datadir.RestoreOptions) (*data
 			return f
 		}
 	}
+	if m.lacksSettings {
+		o.CheckFormer = m.checkWasAlone
+	}
 	return datadir.Restore(ctx, m.dirOptions(), o)
+}
+
+// checkWasAlone returns an error if the backup has several members. Without their settings, each
+// machine would become a cluster of its own.
+func (m newMember) checkWasAlone(former []membership.Member) error {
+	if len(former) < 2 {
+		return nil
+	}
+	return fmt.Errorf("the backup had members at %s, but --as-member finds neither DOLMEN_JOIN nor "+
+		"DOLMEN_INITIAL_CLUSTER, so each machine would become a cluster of its own. Export the member's variables "+
+		"(sudo drops them), or give its --join and --expect, or its --name, --initial-cluster and "+
+		"--initial-advertise-peer-urls. For a cluster of only this member, add %s",
+		listPeerURLs(former), command.ShellQuote([]string{"--initial-cluster=" + m.cfg.InitialClusterFromName()}))
 }
 
 // describeCluster returns advice on the cluster of a restored member: how to clear its alarms, and

@@ -13,6 +13,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/files"
@@ -77,7 +78,7 @@ func TestRestoreOfLaterMachine(t *testing.T) {
 	dir, _ := recordArchive(t)
 	for _, from := range []string{dir, snapshotFile(t)} {
 		for _, expect := range []string{"", "1"} {
-			environ := []string{"DOLMEN_JOIN=127.0.0.1:7001", "DOLMEN_EXPECT=" + expect,
+			environ := []string{"DOLMEN_JOIN=127.0.0.1:7001,127.0.0.1:7004", "DOLMEN_EXPECT=" + expect,
 				"DOLMEN_LISTEN_PEER_URLS=127.0.0.1:7004"}
 			id := printedID(t, restoreWith(t, command.StatusFailed, environ, from, "--as-member", "--at=latest"))
 			c := restoreWith(t, command.StatusOK, environ, from, "--as-member", "--at="+id)
@@ -88,6 +89,32 @@ func TestRestoreOfLaterMachine(t *testing.T) {
 			require.Equal(t, command.Outcome{Status: command.StatusFailed}, run(c), "it would start with its old data")
 		}
 	}
+}
+
+// A founder that does not know its own address, as behind NAT, is not skipped.
+func TestRestoreAtUnknownAddress(t *testing.T) {
+	environ := []string{"DOLMEN_LISTEN_PEER_URLS=127.0.0.1:7004"}
+	args := []string{snapshotFile(t), "--join=127.0.0.1:7001,127.0.0.1:7002", "--expect=2"}
+	require.Contains(t, restoreWith(t, command.StatusFailed, environ, args...).Errs.String(),
+		"add --initial-advertise-peer-urls")
+
+	restoreWith(t, command.StatusOK, environ, append(args, "--initial-advertise-peer-urls=http://127.0.0.1:7002")...)
+	require.DirExists(t, "data/member")
+}
+
+// Without the member's variables, --as-member does not split a cluster into clusters of one.
+func TestRestoreWithoutSettings(t *testing.T) {
+	restoreWith(t, command.StatusOK, nil, snapshotFile(t), "--name=a",
+		"--initial-cluster=a=http://localhost:2380,b=http://localhost:7002")
+	member, err := filepath.Abs("data")
+	require.NoError(t, err)
+
+	args := []string{member, "--skip-hash-check", "--as-member"}
+	c := restoreWith(t, command.StatusFailed, nil, args...)
+	require.NoDirExists(t, "data")
+	override := regexp.MustCompile(`--initial-cluster=[^\s']+`).FindString(c.Errs.String())
+	require.NotEmpty(t, override, c.Errs.String())
+	restoreWith(t, command.StatusOK, nil, append(args, override)...)
 }
 
 func TestRestoreWithEmptyCluster(t *testing.T) {
@@ -103,7 +130,8 @@ func TestRestoreWithEmptyCluster(t *testing.T) {
 func TestPointRestoredBefore(t *testing.T) {
 	dir, _ := recordArchive(t)
 	first := printedID(t, restoreWith(t, command.StatusFailed, nil, dir, "--as-member", "--at=latest"))
-	require.NotContains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+first).Errs.String(), "revisions again")
+	require.Contains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+first, "--json").Errs.String(),
+		backup.UseOnceNote)
 
 	// The restored cluster begins its timeline.
 	id, err := archive.ParsePointID(first)
@@ -124,7 +152,7 @@ func TestPointRestoredBefore(t *testing.T) {
 	require.NoError(t, err)
 	require.Greater(t, fresh.Bump, segment.Revision)
 	require.NotContains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+fresh.String()).Errs.String(),
-		"revisions again")
+		"Warning")
 
 	id.Bump -= 1_000_000 // an ID that was chosen earlier, and never used
 	require.Contains(t, restoreWith(t, command.StatusOK, nil, dir, "--at="+id.String()).Errs.String(),
@@ -136,12 +164,13 @@ func TestPointRestoredBefore(t *testing.T) {
 // A file is restored with unused revisions, or the command says that it may repeat some.
 func TestFileRestoredBefore(t *testing.T) {
 	file := snapshotFile(t)
-	for _, args := range [][]string{{file}, {file, "--bump-revision=1000000000", "--mark-compacted"}} {
+	for _, args := range [][]string{{file}, {file, "--json"}, {file, "--bump-revision=1000000000", "--mark-compacted"}} {
 		require.Contains(t, restoreWith(t, command.StatusOK, nil, args...).Errs.String(), "hands out revisions again")
 	}
 
 	id := printedID(t, restoreWith(t, command.StatusFailed, nil, file, "--as-member", "--at=latest"))
-	require.Empty(t, restoreWith(t, command.StatusOK, nil, file, "--at="+id).Errs.String())
+	require.Equal(t, backup.UseOnceNote+"\n",
+		restoreWith(t, command.StatusOK, nil, file, "--at="+id, "--json").Errs.String())
 	old := regexp.MustCompile(`\d+$`).ReplaceAllString(id, "1000000000")
 	require.Contains(t, restoreWith(t, command.StatusOK, nil, file, "--at="+old).Errs.String(),
 		"hands out revisions again")
