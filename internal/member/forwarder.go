@@ -22,7 +22,16 @@ const (
 	// lagRounds is the number of intervals after which a member must have applied the entries that
 	// another one had applied. It is well below the timeout of a request. An answer is valid as long.
 	lagRounds = 3
+	// watchMoveTime is how long clients have to move their watches to another member.
+	watchMoveTime = 5 * time.Second
+	// maxRefusals limits the reasons that are remembered as logged. Other members choose their text.
+	maxRefusals = 16
 )
+
+// ForwardingSlots returns how many calls with a timeout a member forwards at once, if it may open
+// this number of files. As many calls without a timeout come on top. Each call takes a connection.
+// The upper bound protects an executing member that may open fewer files.
+func ForwardingSlots(openFiles int) int { return min(max(openFiles/16, 8), 64) }
 
 // Progress is a member's answer to the question whether it can execute forwarded calls.
 type Progress struct {
@@ -30,6 +39,8 @@ type Progress struct {
 	Applied     uint64 `json:"applied"`
 	CanServe    bool   `json:"canServe"`
 	KnowsLeader bool   `json:"knowsLeader"`
+	// Refusal is set if the member is sound, but takes no calls of the member that asks.
+	Refusal request.Refusal `json:"refusal,omitempty"`
 }
 
 // ForwarderConfig configures a Forwarder.
@@ -37,6 +48,8 @@ type ForwarderConfig struct {
 	Config
 	// Stopping is closed when the member begins to stop.
 	Stopping <-chan struct{}
+	// Slots is the result of ForwardingSlots.
+	Slots int
 	// OtherMembers returns the members besides this one.
 	OtherMembers func() []membership.Member
 	// AskProgress asks another member for its Progress. It is zero for members of etcd and of older
@@ -57,6 +70,15 @@ type Forwarder struct {
 	view atomic.Pointer[forwardingView]
 	// shown is the newest log entry whose effect a client may have seen in a forwarded response.
 	shown atomic.Uint64
+	// timed and waiting have an element for each call in flight. Calls that may wait have their own
+	// slots, so that they cannot starve the others.
+	timed, waiting chan struct{}
+
+	mu struct {
+		sync.Mutex
+		// logged has the refusals that are in the log.
+		logged []request.Refusal
+	}
 }
 
 // forwardingView is immutable.
@@ -64,12 +86,14 @@ type forwardingView struct {
 	// targets are the members that can execute calls, the best one first.
 	targets []target
 	lags    bool
-	// following ends when this member stops following the cluster's changes while a target goes on.
+	// following ends when this member stops following the cluster's changes while another goes on.
 	following context.Context
 	abandon   context.CancelFunc
+	// abandoned is when following has ended, zero before.
+	abandoned time.Time
 }
 
-// target is a member that can execute calls, according to its answer of age rounds ago.
+// target is a sound member, according to its answer of age rounds ago.
 type target struct {
 	member   membership.Member
 	progress Progress
@@ -79,6 +103,7 @@ type target struct {
 // NewForwarder returns a Forwarder that forwards nothing until Run has found a target.
 func NewForwarder(c ForwarderConfig) *Forwarder {
 	f, v := &Forwarder{cfg: c}, &forwardingView{}
+	f.timed, f.waiting = make(chan struct{}, c.Slots), make(chan struct{}, c.Slots)
 	v.following, v.abandon = context.WithCancel(context.Background())
 	f.view.Store(v)
 	return f
@@ -87,25 +112,36 @@ func NewForwarder(c ForwarderConfig) *Forwarder {
 // Run compares this member with the others until ctx ends.
 func (f *Forwarder) Run(ctx context.Context) error {
 	var lag lagDetector
+	var sound []target
 	forwarded := false
 	round := func(time.Time) {
 		next := *f.view.Load()
-		next.targets = f.findTargets(ctx, next.targets)
+		sound = f.findTargets(ctx, sound)
+		next.targets = slices.DeleteFunc(slices.Clone(sound), func(t target) bool { return !t.progress.CanServe })
 
+		// A member that refuses calls still shows that this one lags, and can take over its watches.
 		var best uint64
-		for _, t := range next.targets {
+		for _, t := range sound {
 			best = max(best, t.progress.Applied)
 		}
 		var stands bool
 		next.lags, stands = lag.record(f.cfg.State.AppliedIndex(), best)
 
-		if len(next.targets) > 0 && (stands || f.cfg.Disks.IsLeftBehind()) {
+		switch left := len(sound) > 0 && (stands || f.cfg.Disks.IsLeftBehind()); {
+		case left && next.abandoned.IsZero():
+			next.abandoned = time.Now()
 			next.abandon()
-		} else if next.following.Err() != nil {
+		case !left && !next.abandoned.IsZero():
+			next.abandoned = time.Time{}
 			next.following, next.abandon = context.WithCancel(context.Background())
 		}
 		f.view.Store(&next)
 
+		for _, t := range sound {
+			if t.progress.Refusal != "" && f.isTroubled(&next) {
+				f.logRefusal(t.member, t.progress.Refusal)
+			}
+		}
 		if now := f.IsForwarding(); now != forwarded && ctx.Err() == nil {
 			forwarded = now
 			f.logChange(now)
@@ -127,7 +163,18 @@ func (f *Forwarder) logChange(forwards bool) {
 		zap.Uint64("applied-index", f.cfg.State.AppliedIndex()))
 }
 
-// findTargets asks all other members for their progress, and returns those that can execute calls.
+// logRefusal logs each reason once.
+func (f *Forwarder) logRefusal(m membership.Member, reason request.Refusal) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if len(f.mu.logged) >= maxRefusals || slices.Contains(f.mu.logged, reason) {
+		return
+	}
+	f.mu.logged = append(f.mu.logged, reason)
+	f.cfg.Logger.Warn("cannot forward requests to another member", zap.String("member", m.Name), zap.Error(reason))
+}
+
+// findTargets asks all other members for their progress, and returns the sound ones.
 // A member that does not answer stays a target for some rounds if it is among the previous ones.
 func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target {
 	ctx, cancel := context.WithTimeout(ctx, progressInterval)
@@ -151,11 +198,11 @@ func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target
 	return rankTargets(targets)
 }
 
-// rankTargets removes the members that cannot execute calls, and sorts the others.
+// rankTargets removes the members that are not sound, and sorts the others.
 func rankTargets(targets []target) []target {
 	targets = slices.DeleteFunc(targets, func(t target) bool {
 		// After a replacement, another member may answer at the same URL.
-		return !t.progress.CanServe || t.progress.Member != t.member.ID || t.age >= lagRounds
+		return !t.progress.CanServe && t.progress.Refusal == "" || t.progress.Member != t.member.ID || t.age >= lagRounds
 	})
 	doubt := func(t target) int {
 		if !t.progress.KnowsLeader {
@@ -210,6 +257,19 @@ func (f *Forwarder) MissingIndex() uint64 {
 // member does.
 func (f *Forwarder) Following() context.Context { return f.view.Load().following }
 
+// IsMovingWatches reports whether the context of Following has ended less than watchMoveTime ago.
+func (f *Forwarder) IsMovingWatches() bool {
+	v := f.view.Load()
+	// Run ends the context before it publishes the time.
+	return v.following.Err() != nil && (v.abandoned.IsZero() || time.Since(v.abandoned) < watchMoveTime)
+}
+
+// Lacks reports whether this member has not applied a log entry, and is in a trouble that makes it
+// useless to wait for the entry.
+func (f *Forwarder) Lacks(index uint64) bool {
+	return index > f.cfg.State.AppliedIndex() && f.isTroubled(f.view.Load())
+}
+
 // Progress returns the progress of this member.
 func (f *Forwarder) Progress() Progress {
 	st := f.cfg.Consensus.Status()
@@ -221,17 +281,34 @@ func (f *Forwarder) Progress() Progress {
 
 // Forward has another member execute a call. It tries the next member only if the call has
 // certainly not begun, so the call takes effect at most once. reserve is called with the size of
-// the response before it is read. mayWait says that the call has no timeout, like that of a lock.
+// the response before it is read.
 //
-// The error is request.ErrNotForwarded, the error of reserve, or any other if the outcome is unknown.
+// The error is request.ErrNotForwarded, request.ErrNoSlot, the error of reserve,
+// or any other if the outcome is unknown.
 func (f *Forwarder) Forward(
-	ctx context.Context, call *request.ForwardedCall, mayWait bool, reserve func(bytes int64) error,
+	ctx context.Context, call *request.ForwardedCall, reserve func(bytes int64) error,
 ) (request.ForwardedResult, error) {
-	ctx, cancel := f.limitCall(ctx, mayWait)
+	ctx, cancel := f.limitCall(ctx, call.MayWait)
 	defer cancel()
+
+	slots := f.timed
+	if call.MayWait {
+		slots = f.waiting
+	}
+	select {
+	case slots <- struct{}{}:
+		defer func() { <-slots }()
+	case <-time.After(f.cfg.RequestTimeout):
+		return request.ForwardedResult{}, request.ErrNoSlot
+	case <-ctx.Done():
+		return request.ForwardedResult{}, ctx.Err()
+	}
 
 	for _, t := range f.view.Load().targets {
 		res, err := f.cfg.Send(ctx, t.member, call, reserve)
+		if refusal, ok := errors.AsType[request.Refusal](err); ok {
+			f.logRefusal(t.member, refusal)
+		}
 		if errors.Is(err, request.ErrNotForwarded) {
 			continue
 		}

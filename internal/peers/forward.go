@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/http/httptrace"
 	"strconv"
+	"strings"
 	"sync/atomic"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
@@ -31,7 +32,12 @@ const (
 	callHeader = "X-Dolmen-Call"
 	// statusNotBegun is the HTTP status for a call that the member has not begun to execute.
 	statusNotBegun = http.StatusMisdirectedRequest
+	// statusRefused is statusNotBegun for a request.Refusal, which is in the body.
+	statusRefused = http.StatusForbidden
 )
+
+const errClearText request.Refusal = "a password that has arrived with TLS is not forwarded without it; " +
+	"give the members https peer URLs"
 
 // Progress asks another member whether it can execute forwarded calls. The result is zero for
 // members of etcd and of older versions.
@@ -41,19 +47,28 @@ func (c *Client) Progress(ctx context.Context, m membership.Member) (p member.Pr
 }
 
 // Forward has another member execute a call. reserve is called with the size of the response before
-// it is read. Only ctx limits the time. The error is request.ErrNotForwarded if the call has
-// certainly not begun.
+// it is read. Only ctx limits the time, but a call that may wait also fails if its connection goes
+// silent. The error is request.ErrNotForwarded or a request.Refusal if the call has certainly not begun.
 func (c *Client) Forward(
 	ctx context.Context, m membership.Member, call *request.ForwardedCall, reserve func(bytes int64) error,
 ) (request.ForwardedResult, error) {
+	notBegun := request.ErrNotForwarded
 	for _, url := range m.PeerURLs {
-		res, err := c.forwardToURL(ctx, url+forwardPath, call, reserve)
+		if call.IsSecret && !strings.HasPrefix(url, "https:") && !strings.HasPrefix(url, "unix") {
+			notBegun = errClearText
+			continue
+		}
+
+		res, err := c.forwardToURL(ctx, url, call, reserve)
 		if !errors.Is(err, request.ErrNotForwarded) {
 			return res, err
 		}
+		if refusal, ok := errors.AsType[request.Refusal](err); ok {
+			notBegun = refusal
+		}
 		c.lg.Debug("could not forward a request", zap.String("url", url), zap.Error(err))
 	}
-	return request.ForwardedResult{}, request.ErrNotForwarded
+	return request.ForwardedResult{}, notBegun
 }
 
 func (c *Client) forwardToURL(
@@ -63,12 +78,18 @@ func (c *Client) forwardToURL(
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		GotConn: func(httptrace.GotConnInfo) { connected.Store(true) },
 	})
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(call.Message))
+	target := encodeSocketPath(url) + forwardPath
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, target, bytes.NewReader(call.Message))
 	if err != nil {
 		return result, fmt.Errorf("%w: %w", request.ErrNotForwarded, err)
 	}
 	req.Header.Set(ClusterHeader, types.ID(c.clusterID).String())
 	setCallHeader(req.Header, call)
+	if call.MayWait {
+		var stop func()
+		req, stop = withHeartbeats(req)
+		defer stop()
+	}
 
 	// net/http repeats a POST only if it has written nothing of it.
 	res, err := c.http.Do(req)
@@ -81,6 +102,9 @@ func (c *Client) forwardToURL(
 	defer func() { _ = res.Body.Close() }()
 
 	switch res.StatusCode {
+	case statusRefused:
+		reason, _ := io.ReadAll(io.LimitReader(res.Body, 1<<10)) // it is only for the log
+		return result, request.Refusal(bytes.TrimSpace(reason))
 	case statusNotBegun, http.StatusNotFound, http.StatusPreconditionFailed: // the last is of another cluster
 		reason, _ := io.ReadAll(io.LimitReader(res.Body, 1<<10)) // it is only for the log
 		return result, fmt.Errorf("%w: %s", request.ErrNotForwarded, reason)
@@ -116,7 +140,8 @@ func readCallHeader(h http.Header, fields any) error {
 type ForwardingConfig struct {
 	ClusterID uint64
 	Logger    *zap.Logger
-	Progress  func() member.Progress
+	// Progress returns the answer for a member. isVerified is as for Execute.
+	Progress func(isVerified bool) member.Progress
 	// MaxMessageBytes returns the size of the largest request.
 	MaxMessageBytes func() int
 	// Execute executes a call and passes its result to respond. It returns an error instead if it
@@ -127,9 +152,9 @@ type ForwardingConfig struct {
 
 // RegisterForwarding registers the handlers for Client.Progress and Client.Forward.
 func RegisterForwarding(handle func(pattern string, h http.Handler), c ForwardingConfig) {
-	handle("GET "+progressPath, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	handle("GET "+progressPath, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set(ClusterHeader, types.ID(c.ClusterID).String())
-		handler{HandlerConfig{Logger: c.Logger}}.writeJSON(w, c.Progress())
+		handler{HandlerConfig{Logger: c.Logger}}.writeJSON(w, c.Progress(isVerified(r)))
 	}))
 	handle("POST "+forwardPath, http.HandlerFunc(c.serveCall))
 }
@@ -137,8 +162,15 @@ func RegisterForwarding(handle func(pattern string, h http.Handler), c Forwardin
 func (c ForwardingConfig) serveCall(w http.ResponseWriter, r *http.Request) {
 	call, err := c.readCall(w, r)
 	if err != nil {
-		http.Error(w, err.Error(), statusNotBegun)
+		refuseCall(w, err)
 		return
+	}
+
+	ctx, endHeartbeats := r.Context(), func() {}
+	if call.MayWait {
+		echo := startEcho(w, r)
+		defer echo.finish()
+		ctx, endHeartbeats = echo.ctx, echo.mute
 	}
 
 	defer func() {
@@ -148,15 +180,29 @@ func (c ForwardingConfig) serveCall(w http.ResponseWriter, r *http.Request) {
 			panic(http.ErrAbortHandler)
 		}
 	}()
-	err = c.Execute(r.Context(), call, isVerified(r), func(res request.ForwardedResult) {
+	err = c.Execute(ctx, call, isVerified(r), func(res request.ForwardedResult) {
+		endHeartbeats()
 		setCallHeader(w.Header(), res)
 		w.Header().Set("Content-Type", protobufType)
 		w.Header().Set("Content-Length", strconv.Itoa(len(res.Message)))
 		_, _ = w.Write(res.Message) // the caller may be gone
 	})
 	if err != nil {
-		http.Error(w, err.Error(), statusNotBegun)
+		endHeartbeats()
+		refuseCall(w, err)
 	}
+}
+
+// refuseCall tells the sender that its call has not begun, and why.
+func refuseCall(w http.ResponseWriter, reason error) {
+	status := statusNotBegun
+	if _, lasts := errors.AsType[request.Refusal](reason); lasts {
+		status = statusRefused
+	}
+	// The length lets the sender read the whole response while it still sends heartbeats.
+	w.Header().Set("Content-Length", strconv.Itoa(len(reason.Error())))
+	w.WriteHeader(status)
+	_, _ = io.WriteString(w, reason.Error()) // the caller may be gone
 }
 
 // readCall returns the call in a request, or an error if this member must not execute it.
@@ -164,7 +210,11 @@ func (c ForwardingConfig) readCall(w http.ResponseWriter, r *http.Request) (call
 	// The body is read first. A response to an unread body would close the connection, and the
 	// sender might not learn that the call has not begun.
 	call = &request.ForwardedCall{}
-	if call.Message, err = io.ReadAll(http.MaxBytesReader(w, r.Body, int64(c.MaxMessageBytes()))); err != nil {
+	body := r.Body
+	if length, err := strconv.ParseInt(r.Header.Get(lengthHeader), 10, 64); err == nil {
+		call.MayWait, body = true, io.NopCloser(io.LimitReader(body, length))
+	}
+	if call.Message, err = io.ReadAll(http.MaxBytesReader(w, body, int64(c.MaxMessageBytes()))); err != nil {
 		return nil, fmt.Errorf("read a forwarded request: %w", err)
 	}
 	if err := readCallHeader(r.Header, call); err != nil {
@@ -174,7 +224,10 @@ func (c ForwardingConfig) readCall(w http.ResponseWriter, r *http.Request) (call
 	if r.Header.Get(ClusterHeader) != types.ID(c.ClusterID).String() {
 		return nil, errors.New("the request does not name the cluster of this member")
 	}
-	if !c.Progress().CanServe {
+	switch p := c.Progress(isVerified(r)); {
+	case p.Refusal != "":
+		return nil, p.Refusal
+	case !p.CanServe:
 		return nil, errors.New("this member cannot serve requests now")
 	}
 	return call, nil

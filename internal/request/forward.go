@@ -6,11 +6,28 @@ import "errors"
 // has received the call from its client may still execute it.
 var ErrNotForwarded = errors.New("no other member has accepted the request")
 
+// ErrNoSlot says that a call was not forwarded in time, because too many others were in flight.
+var ErrNoSlot = errors.New("too many forwarded requests are in flight")
+
+// Refusal is an ErrNotForwarded that lasts until an operator changes a setting. Its text names the
+// setting, and is the same for all calls.
+type Refusal string
+
+// Error implements error.
+func (r Refusal) Error() string { return string(r) }
+
+// Unwrap returns ErrNotForwarded.
+func (Refusal) Unwrap() error { return ErrNotForwarded }
+
 // ForwardedCall is a call of a client that one member passes on to another.
 type ForwardedCall struct {
 	// Method is the full name of the gRPC method, and Message its encoded request.
 	Method  string `json:"method"`
 	Message []byte `json:"-"`
+	// MayWait says that the call has no timeout, like that of a lock.
+	MayWait bool `json:"-"`
+	// IsSecret says that the message must not cross a network in clear text.
+	IsSecret bool `json:"-"`
 
 	// Token is the client's token, nil without one. The executing member verifies it, because the
 	// users and tokens of the forwarding member may be out of date.

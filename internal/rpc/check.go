@@ -81,7 +81,11 @@ func (s *Server) checkMetadata(c CallMetadata, kind string, now time.Time) (need
 	if v, _ := c.Field(rpctypes.MetadataRequireLeaderKey); v != rpctypes.MetadataHasLeader {
 		return false, nil
 	}
-	if s.cfg.Membership.HasLeader() || kind == "unary" && s.cfg.Forwards != nil && s.cfg.Forwards() {
+	isExempt := s.cfg.Forwards
+	if kind != "unary" {
+		isExempt = s.cfg.MovesWatches
+	}
+	if s.cfg.Membership.HasLeader() || isExempt != nil && isExempt() {
 		return true, nil
 	}
 	return true, rpctypes.ErrGRPCNoLeader

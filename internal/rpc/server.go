@@ -70,6 +70,9 @@ type Config struct {
 	User func(CallMetadata) string
 	// Forwards reports whether unary calls reach a leader through another member. It may be nil.
 	Forwards func() bool
+	// MovesWatches reports whether the member is sending its watchers to other members. Streams that
+	// require a leader then reach their handlers, whose error lets clients move. It may be nil.
+	MovesWatches func() bool
 	// Clients counts the resources that each client uses, for the limits in Live. If it is nil, the server creates its own.
 	Clients *limit.Clients
 

@@ -2,6 +2,7 @@ package server
 
 import (
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/rpc"
@@ -12,9 +13,14 @@ import (
 func (m *Member) newForwarder(shared member.Config) *member.Forwarder {
 	return member.NewForwarder(member.ForwarderConfig{
 		Config: shared, Stopping: m.stopping, OtherMembers: m.otherMembers,
+		Slots:       member.ForwardingSlots(machine.OpenFileLimit()),
 		AskProgress: m.peerClient.Progress, Send: m.peerClient.Forward,
 	})
 }
+
+// maxExecutedCalls returns how many forwarded calls this member executes at once. That is enough for
+// both kinds of calls of two members, and takes at most a quarter of a usual limit of open files.
+func maxExecutedCalls() int { return 4 * member.ForwardingSlots(machine.OpenFileLimit()) }
 
 // registerForwarding adds the routes at which this member executes the calls that others forward.
 func (m *Member) registerForwarding(mux *httpapi.Mux) {
@@ -25,10 +31,13 @@ func (m *Member) registerForwarding(mux *httpapi.Mux) {
 }
 
 // progress returns the progress of this member. It executes forwarded calls only while it serves
-// its own clients.
-func (m *Member) progress() member.Progress {
+// its own clients. isVerified says that the member that asks has a certificate of the cluster's authority.
+func (m *Member) progress(isVerified bool) member.Progress {
 	p := m.forwarder.Progress()
 	p.CanServe = p.CanServe && member.IsClosed(m.ready) && !member.IsClosed(m.Halted())
+	if refusal := m.frontend.executor.Refusal(isVerified); p.CanServe && refusal != "" {
+		p.CanServe, p.Refusal = false, refusal
+	}
 	return p
 }
 

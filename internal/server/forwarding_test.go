@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"net/url"
 	"os"
 	"path/filepath"
 	"strings"
@@ -12,21 +13,29 @@ import (
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
+	"go.uber.org/zap"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/machine"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
 // TestFullMemberForwards: a client that knows only a member with a full disk is served through it.
 func TestFullMemberForwards(t *testing.T) {
 	for _, transport := range config.Transports() {
 		t.Run(transport, func(t *testing.T) {
+			t.Parallel() // it waits most of the time
 			testFullMemberForwards(t, newSizedFleet(t, 3, func(cfg *config.Config) { cfg.GRPC.Transport = transport }))
 		})
 	}
@@ -43,13 +52,32 @@ func testFullMemberForwards(t *testing.T, f *sizedFleet) {
 	_, err = watch.Recv()
 	require.Equal(t, codes.Unavailable, status.Code(err), "clientv3 resumes the watch elsewhere: %v", err)
 
+	// A client that requires a leader gets time to move its watches, and only then the final error.
+	withLeader := metadata.AppendToOutgoingContext(ctx, rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader)
+	reopen := func() string {
+		watch, err := pb.NewWatchClient(conn).Watch(withLeader)
+		if err == nil {
+			_, err = watch.Recv()
+		}
+		return rpctypes.ErrorDesc(err)
+	}
+	require.Contains(t, reopen(), "receives no changes")
+	require.Eventually(t, func() bool { return strings.Contains(reopen(), "no leader") }, fleetPatience, 50*time.Millisecond)
+
+	// The read of "endpoint health" shows the trouble, even if the member lacks no write.
+	_, err = kv.Range(ctx, &pb.RangeRequest{Key: []byte("health")})
+	require.Equal(t, codes.Unavailable, status.Code(err), "%v", err)
+	_, err = kv.Range(ctx, &pb.RangeRequest{Key: []byte("health"), RangeEnd: []byte("i")})
+	require.NoError(t, err)
+
 	// A serializable read stays here until this member has answered with newer data.
 	f.write(f.leader(), "k")
 	got, err := kv.Range(ctx, &pb.RangeRequest{Key: key, Serializable: true})
 	require.NoError(t, err)
 	require.Empty(t, got.GetKvs())
+	_, err = kv.Range(ctx, &pb.RangeRequest{Key: []byte("health")})
+	require.ErrorContains(t, err, "disk of this member is full")
 
-	withLeader := metadata.AppendToOutgoingContext(ctx, rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader)
 	written, err := kv.Put(withLeader, &pb.PutRequest{Key: key, Value: make([]byte, 1<<20)})
 	require.NoError(t, err)
 	require.Equal(t, f.members[full].id.Member, written.GetHeader().GetMemberId())
@@ -172,4 +200,164 @@ func TestForwardedRights(t *testing.T) {
 	res, err := send(request.ForwardedCall{Method: pb.KV_Range_FullMethodName})
 	require.NoError(t, err)
 	require.Equal(t, rpctypes.ErrorDesc(rpctypes.ErrGRPCUserEmpty), res.Error)
+}
+
+// TestForwardedLocksAreBounded: waiting calls take only their own slots.
+func TestForwardedLocksAreBounded(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	f := newSizedFleet(t, 3)
+	full := (f.leader() + 1) % 3
+	f.fill(full)
+	ctx, cancel := context.WithTimeout(t.Context(), fleetPatience)
+	defer cancel()
+	lock := func(id int64) error {
+		_, err := pb.NewLeaseClient(f.conns[full]).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: id, TTL: 600})
+		if err == nil {
+			_, err = v3lockpb.NewLockClient(f.conns[full]).Lock(ctx, &v3lockpb.LockRequest{Name: []byte("lock"), Lease: id})
+		}
+		return err
+	}
+	require.NoError(t, lock(1))
+
+	const excess = 20
+	slots := member.ForwardingSlots(machine.OpenFileLimit())
+	results := make(chan error, slots+excess)
+	for i := range slots + excess {
+		go func() { results <- lock(int64(2 + i)) }()
+	}
+	for range excess {
+		require.ErrorIs(t, <-results, rpctypes.ErrGRPCRequestTooManyRequests)
+	}
+	queue, err := f.clients[full].Range(ctx, &pb.RangeRequest{Key: []byte("lock/"), RangeEnd: []byte("lock0")})
+	require.NoError(t, err)
+	require.Len(t, queue.GetKvs(), 1+slots)
+
+	_, err = pb.NewLeaseClient(f.conns[full]).LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: 1})
+	require.NoError(t, err)
+	require.NoError(t, <-results, "the next waiter has the lock")
+}
+
+// enableUsers adds root with the password "secret", and turns authentication on.
+func enableUsers(t *testing.T, conn *grpc.ClientConn) {
+	users := pb.NewAuthClient(conn)
+	_, err := users.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "root", Password: "secret"})
+	require.NoError(t, err)
+	_, err = users.UserGrantRole(t.Context(), &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"})
+	require.NoError(t, err)
+	_, err = users.AuthEnable(t.Context(), &pb.AuthEnableRequest{})
+	require.NoError(t, err)
+}
+
+// TestStatusWithForwardedLogin: a member answers for itself to a user whose login it lacks.
+func TestStatusWithForwardedLogin(t *testing.T) {
+	f := newSizedFleet(t, 3, func(cfg *config.Config) { cfg.Auth.BcryptCost = 4 })
+	lead := f.leader()
+	full := (lead + 1) % 3
+	enableUsers(t, f.conns[full])
+	f.fill(full)
+	ctx, cancel := context.WithTimeout(t.Context(), fleetPatience)
+	defer cancel()
+
+	endpoint, before := clientAddress(f.members[full]), f.members[lead].state.AppliedIndex()
+	c, err := clientv3.New(clientv3.Config{
+		Endpoints: []string{endpoint}, Username: "root", Password: "secret", Logger: zap.NewNop(),
+	})
+	require.NoError(t, err)
+	defer func() { _ = c.Close() }()
+	_, err = c.Status(ctx, endpoint)
+	require.NoError(t, err)
+	_, err = c.HashKV(ctx, endpoint, 0)
+	require.NoError(t, err)
+	_, err = c.Defragment(ctx, endpoint)
+	require.NoError(t, err)
+	require.Less(t, f.members[lead].state.AppliedIndex(), before+10, "no storm of logins")
+
+	statusWith := func(token string) error {
+		as := metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, token)
+		_, err := pb.NewMaintenanceClient(f.conns[full]).Status(as, &pb.StatusRequest{})
+		return err
+	}
+	require.ErrorIs(t, statusWith("unknown.1000"), rpctypes.ErrGRPCInvalidAuthToken)
+
+	login, err := c.Authenticate(ctx, "root", "secret")
+	require.NoError(t, err)
+	f.crash(lead)
+	f.crash((lead + 2) % 3)
+	require.ErrorContains(t, statusWith(login.Token), "cannot verify the login")
+}
+
+// TestForwardingWithClientTLS: forwarding gives up neither the secrecy of passwords nor the need for
+// a certificate, and the log says which setting keeps it from working.
+func TestForwardingWithClientTLS(t *testing.T) {
+	const warning = "cannot forward requests to another member"
+	ca := servertest.NewAuthority(t, "authority")
+
+	// start returns a fleet with users, its member with a full disk, and a function that connects to
+	// that member with the certificate of a user.
+	start := func(t *testing.T, certificates, peerTLS bool) (*sizedFleet, int, func(string) *grpc.ClientConn) {
+		f := newSizedFleet(t, 3, func(cfg *config.Config) {
+			dir := t.TempDir()
+			cfg.Auth.BcryptCost = 4
+			cfg.ListenClientURLs = append(cfg.ListenClientURLs, url.URL{Scheme: "https", Host: servertest.Address(t)})
+			cfg.ClientTLS.CertFile, cfg.ClientTLS.KeyFile = ca.Issue(cfg.Name, []string{"127.0.0.1"}).WriteFiles(dir, "member")
+			if certificates {
+				cfg.ClientTLS.ClientCertAuth, cfg.ClientTLS.TrustedCAFile = true, servertest.WriteFile(t, dir, "ca.crt", ca.PEM())
+			}
+			if peerTLS {
+				usePeerTLS(t, cfg, ca, "127.0.0.1")
+			}
+		})
+		full := (f.leader() + 1) % 3
+		enableUsers(t, f.conns[full])
+		f.left[full].Store(0)
+		require.Eventually(t, f.members[full].disks.IsHalted, fleetPatience, time.Millisecond)
+
+		return f, full, func(user string) *grpc.ClientConn {
+			secure := credentials.NewTLS(ca.ClientConfig(ca.Issue(user, nil)))
+			conn, err := grpc.NewClient(f.cfgs[full].ListenClientURLs[1].Host, grpc.WithTransportCredentials(secure))
+			require.NoError(t, err)
+			t.Cleanup(func() { require.NoError(t, conn.Close()) })
+			return conn
+		}
+	}
+	login := func(conn *grpc.ClientConn) error {
+		_, err := pb.NewAuthClient(conn).Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: "secret"})
+		return err
+	}
+	put := func(conn *grpc.ClientConn) error {
+		_, err := pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
+		return err
+	}
+	requireOneWarning := func(t *testing.T, f *sizedFleet, i int, advice string) {
+		lines := f.lines[i].FilterMessage(warning).All()
+		require.Len(t, lines, 1)
+		require.Contains(t, lines[0].ContextMap()["error"], advice)
+	}
+
+	t.Run("verified peers", func(t *testing.T) {
+		f, full, connect := start(t, true, true)
+		f.fill(full)
+		require.NoError(t, put(connect("root")))
+		require.ErrorIs(t, put(connect("stranger")), rpctypes.ErrGRPCPermissionDenied)
+		require.NoError(t, login(connect("stranger")))
+	})
+
+	t.Run("passwords and plain peers", func(t *testing.T) {
+		f, full, connect := start(t, false, false)
+		f.fill(full)
+		require.NoError(t, login(f.conns[full]), "this client has no TLS either")
+		require.ErrorContains(t, login(connect("root")), "disk of this member is full")
+		requireOneWarning(t, f, full, "https peer URLs")
+	})
+
+	t.Run("certificates and plain peers", func(t *testing.T) {
+		f, full, connect := start(t, true, false)
+		require.Eventually(t, func() bool {
+			following := f.members[full].forwarder.Following()
+			return following.Err() != nil && f.lines[full].FilterMessage(warning).Len() > 0
+		}, fleetPatience, time.Millisecond, "watches still move")
+		require.False(t, f.members[full].forwarder.IsForwarding())
+		require.ErrorContains(t, put(connect("root")), "disk of this member is full")
+		requireOneWarning(t, f, full, "--peer-trusted-ca-file")
+	})
 }

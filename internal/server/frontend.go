@@ -79,6 +79,7 @@ func (f *frontend) buildServers(m *Member) (err error) {
 	services := etcdapi.New(m, m.lessor, m.operator, currentBackup{m.backups, m}, m.hub, etcdapi.Options{
 		Live: m.live, SnapshotChunk: m.cfg.SnapshotChunkBytes, ResponseBudget: m.responseBudget, FreeMemory: machine.SpareMemory, StrictReconfig: m.cfg.StrictReconfigCheck,
 		Clients: m.clients, LeaseOwners: m.leaseOwners, Forwarder: m.forwarder,
+		HasClientTLS: m.cfg.ClientTLS.CertFile != "" || m.cfg.ClientTLS.AutoTLS,
 	}, etcdapi.Credentials{
 		Tokens: m.users.tokens, Passwords: m.users.passwords, CertificateNames: m.cfg.ClientTLS.ClientCertAuth,
 	}, f.audit)
@@ -96,7 +97,7 @@ func (f *frontend) buildServers(m *Member) (err error) {
 		Reports: rpc.Reports{
 			Tracer: f.tracer, Top: f.top, OnFinish: m.metrics.RecordRPC, ExtensiveMetrics: m.cfg.Metrics == config.MetricsExtensive,
 		},
-		User: services.User, Forwards: m.forwardsToLeader,
+		User: services.User, Forwards: m.forwardsToLeader, MovesWatches: m.forwarder.IsMovingWatches,
 		Logger: f.lg, Registry: f.registry, Membership: m.Tracker,
 		Unary: unary, Stream: stream,
 	})
@@ -110,7 +111,7 @@ func (f *frontend) buildServers(m *Member) (err error) {
 	f.coordination.Register(f.rpc)
 
 	needsCertificate := m.cfg.ClientTLS.ClientCertAuth || m.cfg.ClientTLS.TrustedCAFile != ""
-	f.executor = etcdapi.NewExecutor(services, needsCertificate, m.state.AppliedIndex)
+	f.executor = etcdapi.NewExecutor(services, needsCertificate, m.state.AppliedIndex, maxExecutedCalls())
 	f.coordination.Register(f.executor)
 	return f.buildHandlers(m, services)
 }

@@ -50,10 +50,12 @@ func newSizedFleet(t *testing.T, n int, changes ...func(*config.Config)) *sizedF
 		f.configure(config.EngineMemory)
 	}
 	for i := range n {
-		f.cfgs[i].InitialCluster = f.cluster()
 		for _, change := range changes {
 			change(f.cfgs[i])
 		}
+	}
+	for i := range n {
+		f.cfgs[i].InitialCluster = f.cluster()
 		left := &atomic.Int64{}
 		left.Store(reserve)
 		f.left = append(f.left, left)

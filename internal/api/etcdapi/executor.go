@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
@@ -21,8 +22,15 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 )
 
-// maxExecuting limits the forwarded calls in flight, each of which has a connection and a goroutine.
-const maxExecuting = 16384
+// identifyMethod returns the name of the user of a token. Only members call it, with an empty message.
+const identifyMethod = "/dolmen.Forwarding/Identify"
+
+const (
+	errUnverified request.Refusal = "clients have certificates, so members need them too; " +
+		"give all members https peer URLs and --peer-trusted-ca-file"
+	errNotAudited request.Refusal = "the audit log of the other member would omit a request; " +
+		"give all members the same audit settings"
+)
 
 // Executor executes the calls that other members forward, with the handlers that serve this
 // member's own clients. It never forwards a call again.
@@ -41,17 +49,32 @@ type unaryHandler func(context.Context, func(any) error, grpc.UnaryServerInterce
 
 // NewExecutor returns an Executor for the services. needsCertificate says that this member's own
 // clients need a certificate. appliedIndex returns the last log entry that this member has applied.
-func NewExecutor(s *Services, needsCertificate bool, appliedIndex func() uint64) *Executor {
+// maxCalls limits the calls in flight, each of which has a connection and a goroutine.
+func NewExecutor(s *Services, needsCertificate bool, appliedIndex func() uint64, maxCalls int) *Executor {
 	e := &Executor{
 		services: s, needsCertificate: needsCertificate, appliedIndex: appliedIndex,
-		methods: map[string]unaryHandler{}, slots: make(chan struct{}, maxExecuting),
+		methods: map[string]unaryHandler{}, slots: make(chan struct{}, maxCalls),
 	}
 	s.Register(e)
 
 	// A forwarded keep-alive is a single call and not a stream.
 	renew := unaryMethod(&pb.Lease_ServiceDesc, "LeaseKeepAlive", leaseServer.renewOnce)
 	e.addMethod(pb.Lease_LeaseKeepAlive_FullMethodName, renew, leaseServer{Services: s})
+	e.methods[identifyMethod] = func(
+		ctx context.Context, _ func(any) error, i grpc.UnaryServerInterceptor,
+	) (any, error) {
+		return i(ctx, nil, nil, s.nameCaller)
+	}
 	return e
+}
+
+// Refusal returns the reason for which all calls of a sender are refused, "" if there is none.
+// isVerified is as for Execute.
+func (e *Executor) Refusal(isVerified bool) request.Refusal {
+	if e.needsCertificate && !isVerified {
+		return errUnverified
+	}
+	return ""
 }
 
 // RegisterService implements grpc.ServiceRegistrar. It must not be called after the first Execute.
@@ -81,8 +104,8 @@ func (e *Executor) Execute(
 	switch {
 	case !found:
 		return fmt.Errorf("the method %.100q cannot be forwarded", call.Method)
-	case !isVerified && (e.needsCertificate || call.CertificateIsUser):
-		return errors.New("clients have certificates, so members need them too; set --peer-trusted-ca-file")
+	case e.Refusal(isVerified) != "", call.CertificateIsUser && !isVerified:
+		return errUnverified
 	}
 	select {
 	case e.slots <- struct{}{}:
@@ -95,12 +118,15 @@ func (e *Executor) Execute(
 	decode := func(req any) error { return proto.Unmarshal(call.Message, req.(proto.Message)) }
 	intercept := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 		if call.Audited && !s.isAudited(req) {
-			return nil, errors.New("the audit log of this member would omit the request")
+			return nil, errNotAudited
 		}
 		if err := s.member.AwaitAcknowledged(ctx, call.MinIndex); err != nil {
 			return nil, err
 		}
 		begun = true
+		if call.Method == identifyMethod { // the sender writes the audit line of the call that it serves
+			return handler(ctx, req)
+		}
 		return s.auditUnary(ctx, req, info, handler)
 	}
 	res, err := handle(clientContext(ctx, call, isVerified), decode, intercept)
@@ -121,7 +147,7 @@ func (e *Executor) Execute(
 
 // Drain waits until the calls in flight have ended, or until ctx ends. Later calls are refused.
 func (e *Executor) Drain(ctx context.Context) {
-	for range maxExecuting {
+	for range cap(e.slots) {
 		select {
 		case e.slots <- struct{}{}:
 		case <-ctx.Done():
@@ -152,6 +178,12 @@ func encodeResponse(res any) ([]byte, error) {
 		return m.AppendTo(make([]byte, 0, m.Size())), nil
 	}
 	return proto.Marshal(res.(proto.Message))
+}
+
+// nameCaller answers identifyMethod.
+func (s *Services) nameCaller(ctx context.Context, _ any) (any, error) {
+	who, _, err := s.caller(ctx)
+	return wrapperspb.Bytes([]byte(who.User)), err
 }
 
 // renewOnce answers a forwarded keep-alive.

@@ -12,12 +12,16 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
 // Forwarder passes calls on to another member while this one cannot serve them. *member.Forwarder
@@ -29,14 +33,35 @@ import (
 type Forwarder interface {
 	IsForwarding() bool
 	MissingIndex() uint64
+	Lacks(index uint64) bool
 	Following() context.Context
+	IsMovingWatches() bool
 	Forward(
-		ctx context.Context, call *request.ForwardedCall, mayWait bool, reserve func(bytes int64) error,
+		ctx context.Context, call *request.ForwardedCall, reserve func(bytes int64) error,
 	) (request.ForwardedResult, error)
 }
 
 // errNotFollowing ends a watch stream. After its code, clients resume their watches on another member.
 var errNotFollowing = status.Error(codes.Unavailable, "dolmen: this member receives no changes; use another member")
+
+// errUnknownLogin replaces auth.ErrInvalidToken for a token that may be valid. After that error,
+// clientv3 would log in again and again, and this member would know none of the new tokens.
+var errUnknownLogin = status.Error(codes.Unavailable,
+	"dolmen: this member lags and cannot verify the login; use another member")
+
+// errUnhealthy answers the read of "endpoint health" at a member that forwards.
+var errUnhealthy = status.Error(codes.Unavailable,
+	"dolmen: this member only forwards requests; check its disk and its network")
+
+// healthKey is the key that "endpoint health" reads to learn whether one member is sound.
+const healthKey = "health"
+
+// isHealthCheck reports whether a request is the read of "endpoint health". Operators rely on it
+// before they restart the next member, so another member must not answer it.
+func isHealthCheck(req any) bool {
+	r, ok := req.(*pb.RangeRequest)
+	return ok && string(r.GetKey()) == healthKey && len(r.GetRangeEnd()) == 0
+}
 
 // isForwardable reports whether any member can answer a method. Except for alarms, the Maintenance
 // service is about the member that the client has chosen.
@@ -93,8 +118,35 @@ func (s *Services) lacksLogin(ctx context.Context) bool {
 	if f := s.options.Forwarder; f == nil || !f.IsForwarding() {
 		return false
 	}
-	_, err := s.identifyCaller(ctx, s.member.Users())
+	users := s.member.Users()
+	if !users.Enabled() {
+		return false
+	}
+	_, err := s.identifyMetadata(rpc.CallMetadataOf(ctx), users)
 	return err != nil
+}
+
+// missesLogin reports whether the token of a call is of a login that this member will not apply soon.
+func (s *Services) missesLogin(ctx context.Context) bool {
+	token, _ := tokenOf(rpc.CallMetadataOf(ctx))
+	return s.options.Forwarder != nil && s.options.Forwarder.Lacks(s.credentials.Tokens.RequiredIndex(token))
+}
+
+// identifyElsewhere asks another member for the user of a call's token. Errors: auth.ErrInvalidToken,
+// errUnknownLogin.
+func (s *Services) identifyElsewhere(ctx context.Context, users *auth.View) (auth.Identity, error) {
+	token, _ := tokenOf(rpc.CallMetadataOf(ctx))
+	call := &request.ForwardedCall{Method: identifyMethod, Token: []byte(token), MinIndex: 1} // it shows no data
+	res, err := s.options.Forwarder.Forward(ctx, call, func(int64) error { return nil })
+
+	var name wrapperspb.BytesValue
+	switch {
+	case err == nil && res.Error == rpctypes.ErrorDesc(rpctypes.ErrGRPCInvalidAuthToken):
+		return auth.Identity{}, auth.ErrInvalidToken
+	case err != nil, proto.Unmarshal(res.Message, &name) != nil, len(name.GetValue()) == 0:
+		return auth.Identity{}, errUnknownLogin
+	}
+	return users.Identity(string(name.GetValue())), nil
 }
 
 // forwardUnary is a grpc.UnaryServerInterceptor. If no other member accepts a call that should be
@@ -105,6 +157,18 @@ func (s *Services) forwardUnary(
 	local := isLocalRead(req)
 	if !s.mustForward(ctx, local) || !isForwardable(info.FullMethod) {
 		return handler(ctx, req)
+	}
+	if isHealthCheck(req) {
+		// In an idle cluster, even a member with a full disk can read. "endpoint health" also takes
+		// a denied permission for a success.
+		res, err := handler(ctx, req)
+		if local || err != nil && !errors.Is(err, rpctypes.ErrGRPCPermissionDenied) {
+			return res, err
+		}
+		if err == nil {
+			rpc.ReservationOf(res).Release()
+		}
+		return nil, errUnhealthy
 	}
 
 	res, err := s.forward(ctx, info.FullMethod, req.(proto.Message))
@@ -134,7 +198,7 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 		}
 	}()
 	var refusal error
-	res, err := s.options.Forwarder.Forward(ctx, call, mayWait(req), func(bytes int64) error {
+	res, err := s.options.Forwarder.Forward(ctx, call, func(bytes int64) error {
 		refusal = reserveForwarded(reserved, req, bytes)
 		return refusal
 	})
@@ -144,6 +208,8 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 		return nil, err
 	case err != nil && isLocalRead(req) && ctx.Err() == nil:
 		return nil, request.ErrNotForwarded // this member's own data is still a valid answer
+	case errors.Is(err, request.ErrNoSlot):
+		return nil, rpctypes.ErrGRPCRequestTooManyRequests
 	case err != nil:
 		return nil, s.reportUnknownOutcome(ctx, method, req)
 	case res.Code != uint32(codes.OK):
@@ -168,13 +234,16 @@ func (s *Services) describeCall(ctx context.Context, method string, req proto.Me
 	if err != nil {
 		return nil, fmt.Errorf("encode the request for another member: %w", err)
 	}
-	call := &request.ForwardedCall{Method: method, Message: message, Audited: s.isAudited(req)}
+	call := &request.ForwardedCall{Method: method, Message: message, MayWait: mayWait(req), Audited: s.isAudited(req)}
 	if isLocalRead(req) {
 		call.MinIndex = max(s.options.Forwarder.MissingIndex(), 1)
 	}
 
 	c := rpc.CallMetadataOf(ctx)
 	call.Address = rpc.ClientAddr(ctx, c.Peer())
+	if r, ok := req.(interface{ GetPassword() string }); ok && r.GetPassword() != "" {
+		call.IsSecret = s.mayUseTLS(c.Peer())
+	}
 	call.Certificate, _ = certificateName(c)
 	if token, given := tokenOf(c); given {
 		call.Token = append([]byte{}, token...) // an empty token is invalid, and differs from none
@@ -182,6 +251,16 @@ func (s *Services) describeCall(ctx context.Context, method string, req proto.Me
 		_, call.CertificateIsUser = s.certificateUser(c)
 	}
 	return call, nil
+}
+
+// mayUseTLS reports whether the client behind a peer may have connected with TLS. The gateway and the
+// console do not say how their clients have connected.
+func (s *Services) mayUseTLS(p *peer.Peer) bool {
+	if p == nil || p.Addr == nil || p.Addr.Network() == rpc.LoopbackNetwork {
+		return s.options.HasClientTLS
+	}
+	_, secure := p.AuthInfo.(credentials.TLSInfo)
+	return secure
 }
 
 // isAudited reports whether a request needs a line in this member's audit log.
@@ -233,6 +312,12 @@ func (s *Services) followChanges(ctx context.Context, end func()) (stop func() b
 	following := s.options.Forwarder.Following()
 	if following.Err() == nil {
 		return context.AfterFunc(following, end), nil
+	}
+
+	// A client whose stream has just ended may come here again. ErrGRPCNoLeader would close all its
+	// watches, although other endpoints are sound.
+	if s.options.Forwarder.IsMovingWatches() {
+		return nil, errNotFollowing
 	}
 
 	// A client that requires a leader wants an error rather than silence. After errNotFollowing,

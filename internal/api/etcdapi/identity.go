@@ -56,7 +56,7 @@ func (s *Services) awaitToken(ctx context.Context) {
 	}
 	text, _ := tokenOf(rpc.CallMetadataOf(ctx))
 	index := s.credentials.Tokens.RequiredIndex(text)
-	if index == 0 {
+	if index == 0 || s.missesLogin(ctx) {
 		return
 	}
 	if _, err := s.credentials.Tokens.Identify(text, users.Revision(), time.Now()); err != nil {
@@ -75,6 +75,8 @@ func (s *Services) readView(ctx context.Context, linearizable bool) (*state.View
 //
 // Errors: auth.ErrInvalidToken, even if there is also a certificate. If the request must not block, the error is request.ErrWouldBlock instead,
 // because awaitToken has not waited for the token.
+//
+// A member in trouble asks another one about a login that it lacks; see identifyElsewhere.
 func (s *Services) identifyCaller(ctx context.Context, users *auth.View) (auth.Identity, error) {
 	if !users.Enabled() {
 		return auth.Identity{}, nil // returns before CallMetadataOf, which allocates
@@ -82,6 +84,9 @@ func (s *Services) identifyCaller(ctx context.Context, users *auth.View) (auth.I
 	who, err := s.identifyMetadata(rpc.CallMetadataOf(ctx), users)
 	if err != nil && !request.MayBlock(ctx) {
 		return who, request.ErrWouldBlock
+	}
+	if err != nil && s.missesLogin(ctx) {
+		return s.identifyElsewhere(ctx, users)
 	}
 	return who, err
 }

@@ -98,6 +98,8 @@ type Options struct {
 	StrictReconfig bool
 	// Forwarder passes on the calls that this member cannot serve; nil means that none is passed on.
 	Forwarder Forwarder
+	// HasClientTLS says that clients can connect with TLS.
+	HasClientTLS bool
 }
 
 // Services are the gRPC services of one member.

@@ -1,0 +1,112 @@
+package peers
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"net/http/httptrace"
+	"net/textproto"
+	"strconv"
+	"sync"
+	"time"
+)
+
+// A forwarded call that may wait has heartbeats in both directions, because a silent connection does
+// not tell one side that the other has given up. The sender appends a byte to the body at intervals.
+// The executing member answers each with the status 102.
+const (
+	// lengthHeader marks a request with heartbeats. It has the length of the message before them.
+	lengthHeader = "X-Dolmen-Length"
+
+	heartbeatInterval = time.Second
+	// maxSilence is the time without a heartbeat after which each side ends the call.
+	maxSilence = 5 * time.Second
+)
+
+// withHeartbeats returns a copy of a request that sends heartbeats, and is canceled if they get no
+// answer. The caller must call stop after it has read the response.
+func withHeartbeats(req *http.Request) (_ *http.Request, stop func()) {
+	ctx, cancel := context.WithCancel(req.Context())
+	silence := time.AfterFunc(maxSilence, cancel)
+	req = req.WithContext(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		Got1xxResponse: func(int, textproto.MIMEHeader) error {
+			silence.Reset(maxSilence)
+			return nil
+		},
+	}))
+
+	req.Header.Set(lengthHeader, strconv.FormatInt(req.ContentLength, 10))
+	req.Body = io.NopCloser(io.MultiReader(req.Body, heartbeats{ctx.Done()}))
+	req.ContentLength, req.GetBody = -1, nil
+	req.Close = true // otherwise a server reads the body to its end before it responds
+	return req, func() {
+		silence.Stop()
+		cancel()
+	}
+}
+
+// heartbeats is a reader that returns one byte in each heartbeatInterval until done is closed.
+type heartbeats struct{ done <-chan struct{} }
+
+// Read implements io.Reader.
+func (h heartbeats) Read(p []byte) (int, error) {
+	select {
+	case <-time.After(heartbeatInterval):
+		return copy(p, "."), nil
+	case <-h.done:
+		return 0, io.EOF
+	}
+}
+
+// echo answers the heartbeats of one request.
+type echo struct {
+	// ctx ends when the sender has gone or is silent.
+	ctx     context.Context
+	control *http.ResponseController
+	running sync.WaitGroup
+
+	mu struct {
+		sync.Mutex
+		muted bool
+	}
+}
+
+// startEcho answers the heartbeats of a request whose message was read. The handler must call mute
+// before it uses w, and finish before it returns.
+func startEcho(w http.ResponseWriter, r *http.Request) *echo {
+	ctx, cancel := context.WithCancel(r.Context())
+	e := &echo{ctx: ctx, control: http.NewResponseController(w)}
+	_ = e.control.EnableFullDuplex() // all servers of net/http can do it
+
+	e.running.Go(func() {
+		defer cancel()
+		for beats := make([]byte, 16); ; {
+			_ = e.control.SetReadDeadline(time.Now().Add(maxSilence)) // on a closed connection, Read fails too
+			if _, err := r.Body.Read(beats); err != nil {
+				return
+			}
+
+			e.mu.Lock()
+			if !e.mu.muted {
+				w.WriteHeader(http.StatusProcessing)
+			}
+			e.mu.Unlock()
+		}
+	})
+	return e
+}
+
+// mute ends the answers to heartbeats.
+func (e *echo) mute() {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.mu.muted = true
+}
+
+// finish sends the response, and waits until the sender has closed the connection or is silent. If
+// this side closed it first, a late heartbeat could reset it before the sender has the response.
+func (e *echo) finish() {
+	e.mute()
+	_ = e.control.Flush() // the sender may be gone
+	e.running.Wait()
+}
