@@ -294,7 +294,8 @@ func upgradeProblems() []Problem {
 	}, {
 		Key: "learner", Severity: Note, Page: "cluster.md#one-more-member",
 		Sentence: "{member} has all data, but no vote",
-		Advice:   "If it was started with --join, it gets one when another machine joins. Otherwise, give it one",
+		Advice:   "If it was started with --join, it gets one when another machine joins, " +
+			"unless its log asks for an administrator. Otherwise, give it one",
 		Command:  "{ctl} member promote {id}",
 		found:    func(c *Cluster, m *Member) bool { return m.Role == "learner" && m.Lag < maxLag && !c.isReplacing() },
 	}, {

@@ -287,11 +287,18 @@ func (o *operator) loseMajority() {
 	o.continueAlone(survivors, archived)
 }
 
-// loseAll destroys the data of all members, and sometimes their machines too.
+// loseAll destroys the data of all members, and sometimes their machines too. Without an archive, the
+// directory of one member is sometimes all that is left.
 func (o *operator) loseAll() {
-	point := o.saveBackup(o.pickMember())
+	last := o.pickMember()
+	point := o.saveBackup(last)
 	for _, m := range o.members {
 		o.must(m, "systemctl crash dolmen")
+	}
+	if o.backup == noBackup && o.chance(2) {
+		dir := o.newName("dead")
+		o.must(last, "cp -a "+dataDir+" "+dir)
+		point.file = dir + " --skip-hash-check"
 	}
 	for _, m := range o.members {
 		o.must(m, "rm -rf "+dataDir)

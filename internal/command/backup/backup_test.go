@@ -177,9 +177,9 @@ func TestRefusals(t *testing.T) {
 		require.NoFileExists(t, out)
 	}
 	require.Contains(t, refuse(t, command.StatusUsage, "prune", dir, "--keep=1h"), "give --dry-run")
-	require.Contains(t, refuse(t, command.StatusUsage, "list", dir, "--identity=key"), "unknown flag: --identity")
-	require.Contains(t, refuse(t, command.StatusUsage, "prune", dir, "--identity=key"), "unknown flag: --identity")
-	require.Contains(t, refuse(t, command.StatusFailed, "verify", dir, "--identity=none"), "read the private keys for backups")
+	for _, name := range []string{"list", "verify"} {
+		require.Contains(t, refuse(t, command.StatusFailed, name, dir, "--identity=none"), "read the private keys for backups")
+	}
 	for _, keep := range []string{"", "12:00", "2024-05-06 14:30", "now", "42", "0s"} {
 		require.Contains(t, refuse(t, command.StatusUsage, "prune", dir, "--dry-run", "--keep="+keep), "--keep="+keep+" is not a period")
 	}

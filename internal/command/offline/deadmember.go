@@ -142,7 +142,7 @@ func copyTree(ctx context.Context, from, to string) error {
 	}
 
 	entries, err := os.ReadDir(from)
-	if err = cmp.Or(err, os.MkdirAll(to, files.DirMode)); err != nil {
+	if err = cmp.Or(err, files.MkdirAllOwned(to, files.DirMode)); err != nil {
 		return err
 	}
 	for _, e := range entries {

@@ -237,16 +237,19 @@ func nameMembers(members []*telemetry.Member) string {
 
 // describeCorrections says how to give a member some settings, as a part of a sentence.
 func describeCorrections(settings []telemetry.Setting) string {
-	var lines, steps []string
+	var edits, steps []string
 	for _, s := range settings {
-		if s.Manual != "" {
+		switch {
+		case s.Manual != "":
 			steps = append(steps, s.Manual)
-		} else {
-			lines = append(lines, s.Line())
+		case s.Value == "":
+			edits = append(edits, "remove "+s.Variable)
+		default:
+			edits = append(edits, "set "+s.Line())
 		}
 	}
-	if len(lines) > 0 {
-		steps = slices.Insert(steps, 0, "set "+strings.Join(lines, " and ")+" in its "+environmentFile+" (or the flags of these names)")
+	if len(edits) > 0 {
+		steps = slices.Insert(steps, 0, strings.Join(edits, " and ")+" in its "+environmentFile+" (or the flags of these names)")
 	}
 	return strings.Join(steps, ", ")
 }

@@ -175,7 +175,8 @@ func (f *undoFlags) preview(ctx context.Context, people io.Writer, u *revert.Und
 	if n := left[revert.Leased]; n > 0 {
 		fmt.Fprintf(people,
 			"Left alone because they have a live lease: %d. Such keys can be locks, which would get two holders. "+
-				"To write them too, add --include-leased.\n", n)
+				"To write them too, add --include-leased. The owner of a deleted lock may not know of the deletion: "+
+				"restart it.\n", n)
 	}
 	if list.created+list.changed+list.deleted == 0 {
 		fmt.Fprintln(people, "There is nothing to write.")

@@ -58,8 +58,7 @@ func (n Starter) requireNotBehind(ctx context.Context, revision int64, from *Res
 		return nil
 	}
 	return fmt.Errorf("%w: %s has %s. The member was not changed. To keep these writes, remove the flag and "+
-		`restore all members by the four steps of restore.md, "Machines are gone" `+
-		"(dolmen snapshot restore %[2]s --at latest). "+
+		`restore all members by the four steps of restore.md, "Machines are gone". `+
 		"To lose them, add --accept-data-loss (DOLMEN_ACCEPT_DATA_LOSS=true) for this one start",
 		ErrBehindBackup, address, lost)
 }
