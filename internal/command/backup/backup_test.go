@@ -139,6 +139,21 @@ func TestClockAhead(t *testing.T) {
 	require.True(t, want.Time.Equal(printed.Time), "%v, not %v", printed.Time, want.Time)
 }
 
+// A later restore of a file gets higher revisions, unless IsAheadOfClock has the restore warn.
+func TestChooseFileBump(t *testing.T) {
+	noon := time.Date(2026, 12, 20, 12, 0, 0, 0, time.UTC)
+	require.False(t, IsAheadOfClock(40_000, noon))
+
+	for _, revision := range []int64{40_000, noon.UnixMicro(), noon.Add(20 * time.Minute).UnixMicro() + 7} {
+		highest := ChooseFileBump(revision, noon)
+		for now := noon.Add(time.Second); now.Before(noon.Add(time.Hour)); now = now.Add(time.Second) {
+			bump := ChooseFileBump(revision, now)
+			require.True(t, bump > highest || IsAheadOfClock(revision, now), "revision %d at %v", revision, now)
+			highest = max(highest, bump)
+		}
+	}
+}
+
 // TestChooseBump: revisions never go back, also if the cluster of an earlier restore had no backup, or the last segment has no revision.
 func TestChooseBump(t *testing.T) {
 	noon := time.Date(2026, 12, 20, 12, 0, 0, 0, time.UTC)

@@ -58,6 +58,12 @@ func ChooseFileBump(revision int64, now time.Time) int64 {
 	return bumpAbove(revision, revision+revisionStep)
 }
 
+// IsAheadOfClock reports whether ChooseFileBump may have given an earlier restore of a revision the
+// same or higher revisions than it gives one now. That is so for some minutes after a restore.
+func IsAheadOfClock(revision int64, now time.Time) bool {
+	return revision+revisionStep+revisionsPerSecond >= now.Unix()*revisionsPerSecond
+}
+
 // freshFor is how long the restores of all machines may take. An older point ID is probably that of
 // an earlier restore.
 const freshFor = time.Hour

@@ -194,7 +194,7 @@ func (m newMember) describeCluster(r *datadir.Restored, others string) (text str
 	}
 	// The operator may have wanted to restore only one member of a running cluster.
 	return text + "It is the only member of a new cluster. A member of several is not restored but replaced: " +
-		"see \"dolmen ctl member remove\" and \"add\".\n"
+		"see \"dolmen cluster replace\".\n"
 }
 
 // listPeerURLs returns the sorted peer URLs of members, as text.
