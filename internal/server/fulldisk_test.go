@@ -287,7 +287,8 @@ func TestRestartWithTwoFullDisks(t *testing.T) {
 		return err == nil && matches[f.members[a].id.Member] > matches[f.members[b].id.Member]
 	}, fleetPatience, time.Millisecond)
 
-	for i := range 3 {
+	// If a crashed first, the others could elect a leader, whose log would then be the newest.
+	for _, i := range []int{c, b, a} {
 		f.crash(i)
 	}
 	f.open(a)
