@@ -299,8 +299,8 @@ func (o *operator) followJoinAdvice(machines []*machine) {
 	err := poll(2*patience, func() error {
 		for _, m := range machines {
 			if command := lastMatch(joinPattern, m.newLines()); command != "" && !done[command] {
-				done[command] = true
-				o.mustPatiently(o.contact(), command)
+				_, err := o.tryChange(command)
+				done[command] = err == nil
 			}
 		}
 		return o.checkServing(machines)
@@ -318,27 +318,27 @@ func withPassword(command string) string {
 	return command
 }
 
-// mustPatiently is must for changes of the membership. cluster.md says to repeat them until the
-// members have been connected for long enough.
-func (o *operator) mustPatiently(m *machine, command string) (output string) {
-	o.await(goodAdvice, func() error {
-		job := m.Run(withPassword(command))
-		output = job.Output()
-		if job.Wait() == nil {
-			return nil
-		}
-		if !strings.Contains(output, "unhealthy cluster") {
-			o.violate(goodAdvice, "%s has failed:\n%s", command, output)
-		}
-		return errors.New(output)
-	})
-	return output
+// tryChange runs a command that changes the membership. The command may fail for the reasons for which
+// the log and cluster.md say to repeat it later. tryChange then returns an error.
+func (o *operator) tryChange(command string) (output string, err error) {
+	job := o.contact().Run(withPassword(command))
+	output = job.Output()
+	if job.Wait() == nil {
+		return output, nil
+	}
+	if !strings.Contains(output, "unhealthy cluster") && !strings.Contains(output, "too many learner members") {
+		o.violate(goodAdvice, "%s has failed:\n%s", command, output)
+	}
+	return output, errors.New(output)
 }
 
 // addByFlags adds a member with `member add`, and starts it with the settings that this prints.
 func (o *operator) addByFlags(m *machine) {
-	output := o.mustPatiently(o.contact(),
-		fmt.Sprintf("dolmen ctl member add %s --peer-urls=%s", m.Name, o.url(m.Address, 2380)))
+	var output string
+	o.await(goodAdvice, func() (err error) {
+		output, err = o.tryChange(fmt.Sprintf("dolmen ctl member add %s --peer-urls=%s", m.Name, o.url(m.Address, 2380)))
+		return err
+	})
 
 	printed := settings{}
 	for _, match := range regexp.MustCompile(`(?m)^ETCD_(\w+)="(.*)"$`).FindAllStringSubmatch(output, -1) {

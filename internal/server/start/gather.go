@@ -340,8 +340,9 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 	if errors.Is(err, peers.ErrJoinNeedsAdmin) {
 		running.hasUsers = true // older versions tell it only in this way
 		add := running.contact(0).Command(g.Config, "ctl", "member", "add", g.Config.Name, "--learner", "--peer-urls="+own)
-		wait = fmt.Sprintf("an administrator to add it, because %v: run %s. Repeat it after five seconds if it fails "+
-			"with \"unhealthy cluster\"", err, add)
+		wait = fmt.Sprintf("an administrator to add it, because %v: run %s. If it fails with \"unhealthy cluster\", "+
+			"repeat it after five seconds. If it fails with \"too many learner members\", first follow the log of the "+
+			"machine that was added before", err, add)
 	}
 	lost := g.findSilent(ctx, running.members, func(m membership.Member) bool { return !m.IsLearner })
 	if lost != nil {
