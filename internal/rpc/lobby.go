@@ -92,7 +92,7 @@ func (l *Lobby) setReadDeadlines(at time.Time) {
 func (l *Lobby) admit(conn net.Conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if len(l.mu.waiting) == lobbySize {
+	if len(l.mu.waiting) >= lobbySize {
 		_ = l.mu.waiting[0].Close()
 		l.mu.waiting = l.mu.waiting[1:]
 	}
@@ -107,11 +107,15 @@ func (l *Lobby) admit(conn net.Conn) {
 		if hasTLS && l.secure == nil || !hasTLS && !l.plain || !l.remove(conn) {
 			return
 		}
+
+		prepared := conn
 		if hasTLS {
-			conn = tls.Server(conn, l.secure)
+			prepared = tls.Server(conn, l.secure)
 		}
-		if !l.marked.deliver(conn) {
-			_ = conn.Close() // nothing was written
+		if !l.marked.deliver(prepared) { // the lobby is about to open
+			l.mu.Lock()
+			defer l.mu.Unlock()
+			l.mu.waiting = append(l.mu.waiting, conn)
 		}
 	})
 }

@@ -130,6 +130,9 @@ type Member struct {
 	settings Settings
 	// answersClients says that the member answers at a client URL that it advertises.
 	answersClients bool
+	// identified says that an answer had the ID of the member. An answer without one is assigned by its
+	// address, where a successor may run by now.
+	identified bool
 	// connected says that another member has a connection to this one.
 	connected bool
 	// corrupt says that the data of the member differs from that of the majority, or that no majority has equal data.
@@ -145,6 +148,8 @@ func (m *Member) Health() membership.Health {
 	applied := m.Metrics.Value("etcd_server_proposals_applied_total")
 	switch {
 	case !m.runs() || m.Hangs && !m.connected:
+		return membership.Down
+	case m.isBeingReplaced() && !m.identified && !m.connected:
 		return membership.Down
 	case m.Error == "" && m.Metrics.Value("etcd_server_has_leader") > 0 && m.Lag >= 0 && !m.corrupt &&
 		membership.HasCaughtUp(uint64(applied), uint64(applied+m.Lag)):
@@ -280,6 +285,7 @@ func (c *Cluster) add(a Answer) {
 
 	m := c.Members[at]
 	m.answersClients = m.answersClients || a.Error == "" && slices.Contains(m.Listed.GetClientURLs(), a.Address)
+	m.identified = m.identified || a.ID != ""
 	a.ID = m.ID
 	serves := m.Serves || a.Serves
 	switch {

@@ -297,3 +297,15 @@ func TestForwardingMemberIsReported(t *testing.T) {
 	require.Equal(t, NoReads, found[0].Key)
 	require.Equal(t, "b", found[0].Member.Name)
 }
+
+// The successor of a member can answer at its address without telling its ID, if the answer is a
+// refusal. The lost member has not come back then.
+func TestHealthOfReplacedMember(t *testing.T) {
+	for id, want := range map[string]membership.Health{"": membership.Down, "3": membership.Lagging} {
+		c := testCluster(func(a []Answer, list []*pb.Member) {
+			list[2].PeerURLs = []string{"http://127.0.0.1:0"}
+			a[2] = Answer{Address: a[2].Address, ID: id, Unread: "EOF"}
+		})
+		require.Equal(t, want, c.Members[2].Health(), id)
+	}
+}

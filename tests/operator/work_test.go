@@ -147,6 +147,10 @@ func (o *operator) readApp(m *machine) map[string]string {
 // that twice, with the same state.
 func (o *operator) restoreEarlierState() {
 	m := o.pickMember()
+	if o.backup != noBackup {
+		o.saveBackup(m) // a new timeline has no state yet
+		o.writeMany(m, 1)
+	}
 	point := o.saveBackup(m)
 	if point.file == "" {
 		point.at = fmt.Sprint(point.revision)
