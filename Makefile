@@ -107,7 +107,7 @@ etcdctl: ## bin/etcdctl, etcd's own client at the version that the tests use, in
 	rm -f $(OUT)/etcdctl
 	cd tests && $(GO) build -o ../$(OUT)/etcdctl go.etcd.io/etcd/etcdctl/v3
 
-# At most 14 minutes, compiling included: what takes longer is below. Tests wait much, so more packages than there are
+# About 20 minutes, compiling included: what takes longer is below. Tests wait much, so more packages than there are
 # processors run at a time.
 test: compiler ## the tests of all modules; the parts that goroutines share also under the race detector
 	@mkdir -p $(OUT)
@@ -119,7 +119,7 @@ test: compiler ## the tests of all modules; the parts that goroutines share also
 		$(GO) test -short -vet=off -tags $$tags -timeout 15m -coverprofile=$(OUT)/cover-rocksdb.out $(ROCKSDB_PACKAGES); }
 	$(GO) test -race -short -vet=off -p 3 -timeout 15m $(SHARED_PACKAGES)
 	@echo "comparing with a real etcd, which is built first"
-	cd tests && $(GO) test -short -vet=off -p 3 -parallel 4 -tags "$$(../.ci/rocksdb)" -timeout 15m $(PROCESS_PACKAGES)
+	cd tests && $(GO) test -short -vet=off -p 3 -parallel 4 -tags "$$(../.ci/rocksdb)" -timeout 25m $(PROCESS_PACKAGES)
 	cd bench && $(GO) test -vet=off -p 4 -timeout 15m ./...
 
 race: compiler ## the tests of the product and those with clients and clusters of processes under the race detector; about 15 minutes

@@ -129,6 +129,7 @@ func effects() map[string]string {
 		"AllBeta":                            "internal/config TestGates",
 		"CompactHashCheck":                   "internal/server TestChecks",
 		"InitialCorruptCheck":                "internal/server TestInitialCheck",
+		"SetMemberLocalAddr":                 "internal/server TestClustersFormOverAllPeerSettings",
 		"gateway":                            "tests/integration TestProxyRestarts",
 		"grpc-proxy":                         "tests/integration TestProxies",
 	}
