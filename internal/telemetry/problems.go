@@ -294,10 +294,10 @@ func upgradeProblems() []Problem {
 	}, {
 		Key: "learner", Severity: Note, Page: "cluster.md#one-more-member",
 		Sentence: "{member} has all data, but no vote",
-		Advice:   "If it was started with --join, it gets one when another machine joins, " +
+		Advice: "If it was started with --join, it gets one when another machine joins, " +
 			"unless its log asks for an administrator. Otherwise, give it one",
-		Command:  "{ctl} member promote {id}",
-		found:    func(c *Cluster, m *Member) bool { return m.Role == "learner" && m.Lag < maxLag && !c.isReplacing() },
+		Command: "{ctl} member promote {id}",
+		found:   func(c *Cluster, m *Member) bool { return m.Role == "learner" && m.Lag < maxLag && !c.isReplacing() },
 	}, {
 		Key: "upgrade", Severity: Note, Page: "upgrade.md", OfCluster: true,
 		Sentence: "an upgrade is under way: the members run different versions",

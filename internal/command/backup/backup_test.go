@@ -144,7 +144,7 @@ func TestChooseFileBump(t *testing.T) {
 	noon := time.Date(2026, 12, 20, 12, 0, 0, 0, time.UTC)
 	require.False(t, IsAheadOfClock(40_000, noon))
 
-	for _, revision := range []int64{40_000, noon.UnixMicro(), noon.Add(20 * time.Minute).UnixMicro() + 7} {
+	for _, revision := range []int64{40_000, noon.UnixMicro(), noon.Add(20*time.Minute).UnixMicro() + 7} {
 		highest := ChooseFileBump(revision, noon)
 		for now := noon.Add(time.Second); now.Before(noon.Add(time.Hour)); now = now.Add(time.Second) {
 			bump := ChooseFileBump(revision, now)
