@@ -79,7 +79,8 @@ func (a *archiving) open(logged []*raftpb.Entry, applied uint64) {
 		Logger: m.lg, Member: a, Spool: spool, Files: m.disk.FileSystem(), Dir: datadir.BackupDir(m.cfg.DataDir),
 		OpenTarget: openBackupTarget, CreateTarget: func(b *live.Backup) error { return target.MakeDir(b.To) }, Settings: a.settings, Random: rand.Uint32,
 		AskMembers: a.askMembers, OtherRecipients: m.shared.recipients, Clock: a.clock, Members: m.appliedMembers,
-		Header: archive.SegmentHeader{Cluster: m.id.Cluster, Member: m.id.Member, Program: httpapi.ReadDolmenVersion().Dolmen},
+		WasRemoved: m.wasRemoved,
+		Header:     archive.SegmentHeader{Cluster: m.id.Cluster, Member: m.id.Member, Program: httpapi.ReadDolmenVersion().Dolmen},
 	})
 	a.current.Store(&activeArchive{spool, archiver, a.newDriller(archiver)})
 }

@@ -191,9 +191,7 @@ func (n *network) Step(ctx context.Context, m *raftpb.Message) error {
 
 // Removed implements peers.Receiver.
 func (n *network) Removed(id uint64) bool {
-	v := n.m.state.AcquireView()
-	defer v.Release()
-	return v.Members.Removed(id) || slices.Contains(n.removed, id)
+	return n.m.wasRemoved(id) || slices.Contains(n.removed, id)
 }
 
 // SendSnapshot implements peers.Receiver.
@@ -269,6 +267,13 @@ func (m *Member) appliedMembers() []membership.Member {
 	v := m.state.AcquireView()
 	defer v.Release()
 	return v.Members.Members()
+}
+
+// wasRemoved reports whether this member has applied the removal of a member.
+func (m *Member) wasRemoved(id uint64) bool {
+	v := m.state.AcquireView()
+	defer v.Release()
+	return v.Members.Removed(id)
 }
 
 // hasUsers reports whether the cluster requires authentication.

@@ -81,6 +81,8 @@ type ArchiverConfig struct {
 	OtherRecipients func() (others []Recipients, asked bool)
 	// Members returns the members of the cluster.
 	Members func() []membership.Member
+	// WasRemoved reports whether the cluster has removed the member with an ID.
+	WasRemoved func(id uint64) bool
 	// Header has the fields that are equal in all segments of this member: its ID, its version and the raft cluster ID.
 	Header archive.SegmentHeader
 	// Random distinguishes timelines that begin in the same second.

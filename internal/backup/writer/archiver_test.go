@@ -91,6 +91,7 @@ type cluster struct {
 	members []*member
 	mu      sync.Mutex // guards the log, and what is applied, while archivers run
 	padding string     // at the end of each entry
+	removed uint64     // the ID of a member that was removed
 }
 
 func newCluster(t *testing.T) *cluster {
@@ -141,6 +142,7 @@ func (m *member) start() {
 			return m.target, nil
 		},
 		AskMembers: m.askOthers, OtherRecipients: m.otherRecipients,
+		WasRemoved:   func(id uint64) bool { return id == m.removed },
 		Members:      func() []membership.Member { return []membership.Member{{ID: m.id, Name: "a"}} },
 		Clock:        m.agreed,
 		CreateTarget: func(*live.Backup) error { return nil },

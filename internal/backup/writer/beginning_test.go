@@ -14,6 +14,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/testkit/crashfs"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
@@ -145,4 +146,27 @@ func TestFullWithoutBeginning(t *testing.T) {
 	require.Len(t, answer, 1)
 	require.ErrorIs(t, (<-answer).err, errNotShared)
 	require.Empty(t, c.target.Objects)
+}
+
+// TestOnlyWriterIsRemoved: a member joins by a snapshot, and the only member that knows the archive is
+// removed at once. The archive still has one cluster. Without the removal, the new member could belong
+// to another cluster with the same flags.
+func TestOnlyWriterIsRemoved(t *testing.T) {
+	for removed, clusters := range map[uint64]int{1: 1, 0: 2} {
+		c := newCluster(t)
+		first := c.addMember(true)
+		c.write(5)
+		c.pass(20 * time.Second)
+		first.archiver, first.leads, c.removed = nil, false, removed
+		c.write(5)
+
+		joined := c.addMember(true)
+		joined.applied, joined.files = len(c.log), crashfs.New(crashfs.Options{})
+		joined.start()
+		c.write(3)
+		c.pass(5 * time.Minute)
+
+		require.Len(t, c.catalog().Lines, 2)
+		require.Len(t, c.catalog().Clusters(), clusters)
+	}
 }

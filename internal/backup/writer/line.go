@@ -98,7 +98,7 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 }
 
 // findOrigin returns the origin of a new timeline: its cluster, and the point from which it branches off. It is the first to know of: the timeline that this
-// member's log continues, the last segment that this member has seen, the last segment that another member has seen, and the note that a restore has left.
+// member's log continues, the last segment that this member has seen, the last segment that another member has seen or a removed one has written, and the note that a restore has left.
 // If there is none, a new cluster begins. The raft cluster ID would not tell the cluster, because clusters with the same URLs and token have the same one.
 func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin, error) {
 	origin := archive.Origin{Line: line, Cluster: line, Raft: a.Header.Cluster}
@@ -112,6 +112,7 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 		origin.IsRestored = a.survey.lostEnd == 0 // the log does not continue the timeline, so the member's data was restored to an earlier state
 	default:
 		cluster = ""
+		origin.From = a.survey.orphan
 		others, _ := a.AskMembers(ctx) // a member that does not answer is no reason to wait: the others know the archive too
 		for _, o := range others {
 			if s, ok := archive.ParseSegment(o.Newest); ok && o.Target == a.target.String() && s.Line >= origin.From.Line {

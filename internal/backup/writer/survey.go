@@ -121,6 +121,8 @@ type survey struct {
 	newestLine  time.Time     // when the newest timeline of the archive began, also if it belongs to another cluster; zero if there is none
 	mayHaveLine bool          // a timeline may belong to this cluster, but this member cannot tell
 	lostEnd     uint64        // see doubts
+	// orphan is the end of the newest timeline if a removed member of this cluster has written it.
+	orphan archive.PointID
 
 	// oldest is the oldest full snapshot of the timeline, and newestFull the value of progress.Full, when all full snapshots were last listed.
 	oldest     archive.Full
@@ -218,8 +220,10 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 	if !a.round.isShort {
 		a.round.whole = now
 	}
+	a.survey.orphan = archive.PointID{}
 	if n := len(catalog.Lines); n > 0 {
 		a.survey.newestLine = catalog.Lines[n-1].Began()
+		a.survey.orphan = a.findOrphanedEnd(catalog.Lines[n-1])
 	}
 	if found != nil {
 		i := slices.IndexFunc(catalog.Lines, func(l *archive.Line) bool { return l.ID == found.end.Line })
@@ -387,4 +391,18 @@ func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 		found.full, found.isReplayable = &l.Fulls[n-1], n > 1
 	}
 	return found
+}
+
+// findOrphanedEnd returns the end of a timeline if a member that this cluster has removed wrote it, and
+// otherwise the zero value. The remaining members may all have joined by a snapshot, so that no log
+// shows that the timeline is theirs.
+func (a *Archiver) findOrphanedEnd(l *archive.Line) archive.PointID {
+	if len(l.Segments) == 0 || l.Origin == nil || l.Origin.Raft != a.Header.Cluster {
+		return archive.PointID{}
+	}
+	last := l.Segments[len(l.Segments)-1]
+	if !a.WasRemoved(last.Member) {
+		return archive.PointID{}
+	}
+	return archive.PointID{Line: l.ID, Index: last.Index}
 }
