@@ -170,7 +170,7 @@ const startPattern = `(?m)^ +dolmen (--.*)\n`
 // startSuccessor starts a new member, either with the flags of the lost one or with those that
 // `dolmen cluster replace` has printed.
 func (o *operator) startSuccessor(lost, successor *machine, flags string) {
-	if successor == lost && (lost.waitsForPlace() || o.namesTheMembers(readSettings(lost)) && o.chance(2)) {
+	if successor == lost && (o.waitsForPlace(lost) || o.namesTheMembers(readSettings(lost)) && o.chance(2)) {
 		o.restartEmpty(lost)
 		return
 	}
@@ -204,15 +204,18 @@ func (o *operator) namesTheMembers(s settings) bool {
 	})
 }
 
-// waitsForPlace reports whether a machine has found its cluster by --join, and waits for the
-// replacement of its member. `dolmen cluster replace` says to leave such a machine alone.
-func (m *machine) waitsForPlace() bool {
-	return m.isRunning() && lastMatch(replacePattern, m.newLines()) != ""
+// waitsForPlace reports whether a machine takes the place of its lost member by itself: it has found
+// its cluster by --join, or systemd restarts it with flags that fit. `dolmen cluster replace` says to
+// leave such a machine alone.
+func (o *operator) waitsForPlace(m *machine) bool {
+	s := readSettings(m)
+	fits := s["JOIN"] == "" && s["INITIAL_CLUSTER_STATE"] == "existing" && o.namesTheMembers(s)
+	return m.isRunning() && (fits || lastMatch(replacePattern, m.newLines()) != "")
 }
 
 // restartEmpty starts a member with its settings and without data, as cluster.md says.
 func (o *operator) restartEmpty(m *machine) {
-	if m.waitsForPlace() {
+	if o.waitsForPlace(m) {
 		return
 	}
 	o.moveDataAway(m)
@@ -244,7 +247,7 @@ func (o *operator) awaitLeaderReplaces(lost *machine) {
 // takePreparedPlace starts a new member on the machine of a lost one, for which the leader has
 // prepared a place.
 func (o *operator) takePreparedPlace(m *machine) {
-	if m.waitsForPlace() || o.namesTheMembers(readSettings(m)) {
+	if o.waitsForPlace(m) || o.namesTheMembers(readSettings(m)) {
 		o.restartEmpty(m)
 	} else {
 		o.moveDataAway(m)

@@ -26,7 +26,8 @@ func (c *replaceCall) tellStart(v *clusterView) {
 		args, lines = append(args, "--"+s.Flag+"="+s.Value), append(lines, s.Line())
 	}
 
-	hint := "If a machine with --join already waits at this address, leave it alone: it takes the place by itself.\n\n" +
+	hint := "If the machine already runs with an empty directory, leave it alone: it takes the place by itself. That\n" +
+		"is so if it waits with --join, or if systemd restarts it with flags that name the present members.\n\n" +
 		"With systemd, put these lines into " + environmentFile + " in place of the lost member's, and run\n" +
 		"systemctl restart dolmen:\n\n    " + strings.Join(lines, "\n    ") + "\n\n"
 	if slices.ContainsFunc(settings, func(s telemetry.Setting) bool { return strings.HasSuffix(s.Flag, "-file") }) {
