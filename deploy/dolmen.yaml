@@ -288,6 +288,9 @@ client-transport-security:
 # Host names allowed in HTTP requests without TLS; empty or * allows all.
 #host-whitelist: '*'
 
+# Be stricter than etcd about empty passwords, debug paths, expired certificates and watches. Dolmen only.
+#strict-security: false
+
 peer-transport-security:
 
   # Certificate of the peer listeners.

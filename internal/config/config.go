@@ -168,6 +168,9 @@ type Config struct {
 	// CORS and HostWhitelist are origins and Host headers allowed over HTTP; "*" allows all.
 	CORS          []string
 	HostWhitelist []string
+	// StrictSecurity refuses what etcd permits and its clients may rely on: empty passwords, debug
+	// paths for all clients, and access that outlasts a certificate or a permission. Dolmen's own.
+	StrictSecurity bool
 	// Auth configures tokens and passwords.
 	Auth Auth
 	// Discovery finds the other members through a running cluster or DNS.

@@ -191,6 +191,8 @@ func (t *optionTable) addSecurityOptions(c *Config) {
 	t.text(&c.TLSMaxVersion, "tls-max-version", "Highest TLS version: TLS1.2, TLS1.3, or empty for Go's.")
 	t.value(originListValue{&c.CORS}, "cors", formWords, "Origins allowed to call over HTTP from a browser; empty or * allows all.")
 	t.value(hostListValue{&c.HostWhitelist}, "host-whitelist", formWords, "Host names allowed in HTTP requests without TLS; empty or * allows all.")
+	t.bool(&c.StrictSecurity, "strict-security",
+		"Be stricter than etcd about empty passwords, debug paths, expired certificates and watches. Dolmen only.")
 }
 
 // fileOnlyOptions returns the options that can be set only in a configuration file, as in etcd.

@@ -49,7 +49,7 @@ func settingRules() (rules []settingRule) {
 		"peer-cert-allowed-hostname")
 	add(settingRule{essence: whole, protects: true},
 		"client-cert-auth", "peer-client-cert-auth", "tls-min-version", "audit-level", "audit-rules",
-		"backup-to", "backup-recipients", "backup-s3-encryption")
+		"backup-to", "backup-recipients", "backup-s3-encryption", "strict-security")
 	add(settingRule{essence: whole},
 		"auto-tls", "peer-auto-tls", "peer-skip-client-san-verification", "quota-backend-bytes", "max-request-bytes",
 		"max-txn-ops", "max-learners", "auto-compaction-mode", "auto-compaction-retention", "replace-after",
