@@ -164,10 +164,6 @@ func (a *authorities) vouchFor(cert *x509.Certificate) bool {
 	})
 }
 
-// revocations is a set of revoked serial numbers, as big-endian bytes. As in etcd, a number applies to the certificates of all
-// issuers. This may refuse too many certificates, but never too few.
-type revocations map[string]struct{}
-
 // parseKeyPair parses a certificate file and a key file. It returns a *keyPair.
 func parseKeyPair(paths []string, contents [][]byte) (any, error) {
 	chain, err := pemfile.ParseCertificates(contents[0])
@@ -221,42 +217,4 @@ func parseAuthorities(_ []string, contents [][]byte) (any, error) {
 		out.pool.AddCert(cert)
 	}
 	return out, nil
-}
-
-// parseRevocations parses a file with a single revocation list in DER, the only form that etcd accepts, or with any number of lists in PEM. It
-// returns revocations.
-func parseRevocations(_ []string, contents [][]byte) (any, error) {
-	lists := contents
-	if pemfile.HasBlock(contents[0]) {
-		blocks, err := pemfile.Decode(contents[0])
-		if err != nil {
-			return nil, err
-		}
-		lists = nil
-		for _, block := range blocks {
-			lists = append(lists, block.Bytes)
-		}
-	}
-	out := revocations{}
-	for _, der := range lists {
-		list, err := x509.ParseRevocationList(der)
-		if err != nil {
-			return nil, err
-		}
-		for _, entry := range list.RevokedCertificateEntries {
-			out[string(entry.SerialNumber.Bytes())] = struct{}{}
-		}
-	}
-	return out, nil
-}
-
-// checkChain refuses a chain that contains a revoked certificate, with etcd's text.
-func (r revocations) checkChain(chain []*x509.Certificate) error {
-	for _, cert := range chain {
-		serial := cert.SerialNumber.Bytes()
-		if _, found := r[string(serial)]; found {
-			return fmt.Errorf("transport: certificate serial %x revoked", serial)
-		}
-	}
-	return nil
 }

@@ -48,7 +48,7 @@ func (s *Store) ServerConfig(checkAddress bool, protocols ...string) *tls.Config
 					return err
 				}
 			}
-			return s.checkRevoked(have, cs.PeerCertificates)
+			return s.checkRevoked(have, cs.PeerCertificates, cs.VerifiedChains)
 		}
 		return cfg, nil
 	}
@@ -82,36 +82,9 @@ func (s *Store) ClientConfig() *tls.Config {
 		if err := s.checkNames(cs.VerifiedChains); err != nil {
 			return err
 		}
-		return s.checkRevoked(have, cs.PeerCertificates)
+		return s.checkRevoked(have, cs.PeerCertificates, cs.VerifiedChains)
 	}
 	return cfg
-}
-
-// checkRevoked returns an error if the other side has shown a revoked certificate.
-func (s *Store) checkRevoked(have *fileSet, shown []*x509.Certificate) error {
-	if s.slots.revoked < 0 {
-		return nil
-	}
-	return have.states[s.slots.revoked].value.(revocations).checkChain(shown)
-}
-
-// CheckStillTrusted compares an open connection with the files as they are now. It returns an error
-// if the other side's certificate was revoked since the handshake, or its authority removed. A
-// certificate that has expired since the handshake is no error.
-func (s *Store) CheckStillTrusted(cs tls.ConnectionState) error {
-	have := s.checkFiles()
-	if err := s.checkRevoked(have, cs.PeerCertificates); err != nil {
-		return err
-	}
-	if s.slots.trusted < 0 || len(cs.VerifiedChains) == 0 {
-		return nil
-	}
-
-	trusted := have.states[s.slots.trusted].value.(*authorities)
-	if slices.ContainsFunc(slices.Concat(cs.VerifiedChains...), trusted.vouchFor) {
-		return nil
-	}
-	return fmt.Errorf("the authority %q is no longer in %s", cs.PeerCertificates[0].Issuer, s.cfg.TrustedCAFile)
 }
 
 // LoopbackConfig returns the TLS configuration for connections of this member to itself. It accepts only the member's own

@@ -4,7 +4,8 @@
 // A [Store] has no goroutine. It checks its files whenever it is used: at each handshake, when its metrics are read, and
 // when it is asked for its generation. So a new certificate, authority or revocation applies to the next connection. If a
 // file cannot be read or parsed, for example because it is half written, the previous contents stay in use. One log line
-// reports the error, and a metric shows it until the file is valid again.
+// reports the error, and a metric shows it until the file is valid again. [Store.CloseDistrusted] applies a revocation to open
+// connections.
 package certs
 
 import (
@@ -37,6 +38,9 @@ type Config struct {
 	// TrustAnyServer disables the verification of servers to which this member connects. It is for generated certificates,
 	// which no authority has signed.
 	TrustAnyServer bool
+	// EndsWithAuthority makes CloseDistrusted close a connection when its authority leaves
+	// TrustedCAFile. EndsAtExpiry does so when its certificate expires.
+	EndsWithAuthority, EndsAtExpiry bool
 
 	// CipherSuites, MinVersion and MaxVersion are passed to crypto/tls. If MinVersion is 0, it is TLS 1.2. If MaxVersion is 0, it is
 	// the newest version that Go supports.
@@ -61,6 +65,9 @@ type Files struct {
 	TrustedCAFile string
 	// CRLFile holds revocation lists: one in DER, or several in PEM.
 	CRLFile string
+	// OtherCRLFile is the CRLFile of the other role. Its lists apply only to the certificates of the
+	// authorities that have signed them.
+	OtherCRLFile string
 }
 
 // Store holds the current contents of the files of a Config. Its methods may be called from many goroutines at any time. It
@@ -70,6 +77,7 @@ type Store struct {
 	units []unit
 	slots slots
 	desc  descriptions
+	open  openConns
 
 	// checkLock is a semaphore of size 1 for checking the files. After a change, a thousand concurrent handshakes read and parse
 	// the files once or twice, instead of a thousand times: see checkFiles.
@@ -96,7 +104,7 @@ type expiry struct {
 const expiryNotice = 30 * 24 * time.Hour
 
 // slots holds the indexes of the units in Store.units, -1 for files that are not configured.
-type slots struct{ server, client, trusted, revoked int }
+type slots struct{ server, client, trusted, revoked, otherRevoked int }
 
 // fileSet is the contents of all files at one check. It is immutable.
 type fileSet struct {
@@ -114,7 +122,11 @@ func Open(cfg Config) (*Store, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, fmt.Errorf("TLS for %ss: %w", cfg.Role, err)
 	}
-	s := &Store{cfg: cfg, checkLock: make(chan struct{}, 1), slots: slots{client: -1, trusted: -1, revoked: -1}, desc: newDescriptions(cfg.Role)}
+	s := &Store{
+		cfg: cfg, checkLock: make(chan struct{}, 1), desc: newDescriptions(cfg.Role),
+		slots: slots{client: -1, trusted: -1, revoked: -1, otherRevoked: -1},
+		open:  openConns{all: map[*trackedConn]struct{}{}},
+	}
 	add := func(u unit) int {
 		s.units = append(s.units, u)
 		return len(s.units) - 1
@@ -128,6 +140,9 @@ func Open(cfg Config) (*Store, error) {
 	}
 	if cfg.CRLFile != "" {
 		s.slots.revoked = add(unit{"revocation list", []string{cfg.CRLFile}, parseRevocations})
+	}
+	if cfg.OtherCRLFile != "" && cfg.OtherCRLFile != cfg.CRLFile {
+		s.slots.otherRevoked = add(unit{"revocation list", []string{cfg.OtherCRLFile}, parseRevocations})
 	}
 	first := &fileSet{states: make([]*unitState, len(s.units))}
 	s.expiries = make([][]expiry, len(s.units))
@@ -338,6 +353,6 @@ func sortByExpiry(value any) []*x509.Certificate {
 	case *authorities:
 		all = slices.Clone(v.certs)
 	}
-	slices.SortStableFunc(all, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })
+	slices.SortStableFunc(all, compareExpiry)
 	return all
 }

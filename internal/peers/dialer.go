@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"net/http"
 	"net/netip"
 	"net/url"
 	"strings"
@@ -24,29 +23,19 @@ import (
 // handshakeTimeout limits a TLS handshake with another member, as in etcd.
 const handshakeTimeout = 10 * time.Second
 
-// Dialer opens all connections to other members, for Transport and for Client. It also keeps track
-// of the connections with TLS in both directions, and closes those that lose their trust. Its
-// methods may be called from any goroutine.
+// Dialer opens all connections to other members, for Transport and for Client. Its methods may be
+// called from any goroutine.
 type Dialer struct {
 	lg           *zap.Logger
 	certificates *certs.Store // nil without the --peer-* certificates
 	source       netip.Addr
 	warnSource   sync.Once
-
-	mu struct {
-		sync.Mutex
-		// open has the connections with TLS. The value is the generation of the certificate files
-		// with which a connection was last compared.
-		open map[*tls.Conn]uint64
-	}
 }
 
 // NewDialer returns a dialer. certificates has the files of the --peer-* flags, and is nil without
 // them. Connections come from the address source. If it is zero, the system chooses the address.
 func NewDialer(lg *zap.Logger, certificates *certs.Store, source netip.Addr) *Dialer {
-	d := &Dialer{lg: lg, certificates: certificates, source: source}
-	d.mu.open = map[*tls.Conn]uint64{}
-	return d
+	return &Dialer{lg: lg, certificates: certificates, source: source}
 }
 
 // connect opens a connection without TLS. network is "tcp" or "unix", and address is the host of a
@@ -96,17 +85,14 @@ func (d *Dialer) secure(ctx context.Context, conn net.Conn, address string) (net
 		cfg.ServerName = serverName(address)
 	}
 
-	tracked := &trackedConn{Conn: conn, dialer: d}
-	tracked.secure = tls.Client(tracked, cfg)
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
-	if err := tracked.secure.HandshakeContext(ctx); err != nil {
+	secure, err := d.certificates.Handshake(ctx, conn, tls.Client, cfg)
+	if err != nil {
 		_ = conn.Close() // the error of the handshake says more
 		return nil, err
 	}
-
-	d.track(tracked.secure)
-	return tracked.secure, nil
+	return secure, nil
 }
 
 // serverName returns the name that the certificate of the member at address must have.
@@ -115,77 +101,6 @@ func serverName(address string) string {
 		return "localhost" // a path names no host
 	}
 	return (&url.URL{Host: address}).Hostname()
-}
-
-// trackedConn is the connection below secure. The dialer forgets secure when it is closed.
-type trackedConn struct {
-	net.Conn
-	dialer *Dialer
-	secure *tls.Conn
-}
-
-// Close implements net.Conn.
-func (c *trackedConn) Close() error {
-	c.dialer.forget(c.secure)
-	return c.Conn.Close()
-}
-
-// TrackAccepted is the ConnState function of the HTTP server on the peer URLs. It makes
-// CloseDistrusted check the connections that other members have opened. The listener must have
-// completed their handshakes.
-func (d *Dialer) TrackAccepted(conn net.Conn, state http.ConnState) {
-	secure, ok := conn.(*tls.Conn)
-	switch {
-	case !ok:
-	case state == http.StateNew:
-		d.track(secure)
-	case state == http.StateClosed || state == http.StateHijacked:
-		d.forget(secure)
-	}
-}
-
-// track records a connection with the first generation. So it is compared with the files even if
-// they have changed during its handshake.
-func (d *Dialer) track(conn *tls.Conn) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.mu.open[conn] = 0
-}
-
-func (d *Dialer) forget(conn *tls.Conn) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	delete(d.mu.open, conn)
-}
-
-// CloseDistrusted closes the connections on which the other side has shown a certificate that is
-// now revoked, or whose authority is no longer trusted. All other connections stay open, whatever
-// has changed in the files.
-func (d *Dialer) CloseDistrusted() {
-	if d.certificates == nil {
-		return
-	}
-	for _, conn := range d.takeUnchecked(d.certificates.Generation()) {
-		if err := d.certificates.CheckStillTrusted(conn.ConnectionState()); err != nil {
-			d.lg.Warn("closing a connection with another member, whose certificate is no longer trusted",
-				zap.Stringer("remote-addr", conn.RemoteAddr()), zap.Error(err))
-			_ = conn.NetConn().Close() // without TLS's close_notify, which could block
-		}
-	}
-}
-
-// takeUnchecked returns the connections that were not yet compared with a generation of the
-// certificate files, and marks them as compared.
-func (d *Dialer) takeUnchecked(generation uint64) (unchecked []*tls.Conn) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	for conn, checked := range d.mu.open {
-		if checked != generation {
-			d.mu.open[conn] = generation
-			unchecked = append(unchecked, conn)
-		}
-	}
-	return unchecked
 }
 
 // dialFunc is the type of the dial functions of an http.Transport.

@@ -86,7 +86,7 @@ func RegisterHandlers(handle func(pattern string, h http.Handler), c HandlerConf
 	handle(downgradePath, allowMethod(http.MethodGet, h.serveDowngrading))
 	handle("GET "+JoinProgressPath, http.HandlerFunc(h.serveJoinProgress))
 	handle("GET "+CandidatePath, http.HandlerFunc(h.serveCandidate))
-	handle("POST "+joinPath, h.whenRunning(http.HandlerFunc(h.serveJoin)))
+	handle("POST "+joinPath, h.whenRunning(&joinHandler{handler: h}))
 	handle("GET "+backupPath, http.HandlerFunc(h.serveBackupReport))
 	handle("GET "+settingsPath, http.HandlerFunc(h.serveSettings))
 	handle("POST "+diskPath, http.HandlerFunc(h.serveDiskReport))

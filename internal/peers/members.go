@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"strconv"
 	"strings"
@@ -180,45 +179,8 @@ func (h handler) serveMembers(w http.ResponseWriter, _ *http.Request) {
 	h.writeJSON(w, members)
 }
 
-// joinPath is the path at which a member adds the sender of a request to its cluster, as a learner. The request has the peer URL of the sender.
-const joinPath = "/dolmen/join"
-
-// maxPeerURL is the maximum length of a peer URL in such a request.
-const maxPeerURL = 4 << 10
-
-// ErrJoinNeedsAdmin says that a cluster with users does not add a machine at its own request,
-// because it has not verified a certificate of the machine.
-var ErrJoinNeedsAdmin = errors.New("the cluster has users, and has verified no peer certificate of this machine")
-
-// Join asks the member at some URLs to add this machine to its cluster, with the peer URL own. The
-// request does nothing if the cluster has it already. One of the errors is ErrJoinNeedsAdmin.
-func (c *Client) Join(ctx context.Context, urls []string, own string) error {
-	r, err := c.ask(ctx, urls, post(joinPath, "text/plain", []byte(own)))
-	switch {
-	case err != nil:
-		return err
-	case r.status == http.StatusNotFound:
-		return errors.New("it runs etcd; add this machine with `etcdctl member add NAME --learner --peer-urls=" + own + "`")
-	case strings.Contains(string(r.body), rpctypes.ErrorDesc(rpctypes.ErrGRPCUserEmpty)):
-		return ErrJoinNeedsAdmin
-	case r.status != http.StatusOK:
-		return r.statusError()
-	}
-	return nil
-}
-
-// serveJoin answers the request of Client.Join.
-func (h handler) serveJoin(w http.ResponseWriter, r *http.Request) {
-	own, err := io.ReadAll(io.LimitReader(r.Body, maxPeerURL))
-	if err == nil {
-		err = h.Join(r.Context(), isVerified(r), string(own))
-	}
-	if err != nil {
-		http.Error(w, h.ErrorText(err), http.StatusConflict)
-	}
-}
-
-// isVerified reports whether a request comes from a machine with a certificate of the cluster's authority.
+// isVerified reports whether a request comes from a machine with a certificate of the cluster's
+// authority. Such a machine counts as a member, because it can also send raft messages.
 func isVerified(r *http.Request) bool { return r.TLS != nil && len(r.TLS.VerifiedChains) > 0 }
 
 const promotePath = "/members/promote/"
@@ -283,12 +245,14 @@ func (h handler) servePromotion(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	members, err := h.Promote(r.Context(), administrator(r), id)
+	fields := append(senderFields(r), zap.Stringer("member-id", types.ID(id)))
 	if err != nil {
-		h.Logger.Warn("failed to promote a member", zap.Stringer("member-id", types.ID(id)), zap.Error(err))
+		h.Logger.Warn("failed to promote a member", append(fields, zap.Error(err))...)
 		code, text := h.promotionErrorStatus(err)
 		http.Error(w, text, code)
 		return
 	}
+	h.Logger.Info("promoted a learner at the request of another member", fields...)
 	h.writeJSON(w, members)
 }
 

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/certs"
 )
 
 const (
@@ -298,6 +300,7 @@ type TLSListener struct {
 	acceptor      *acceptor
 	ready         *branchListener
 	cfg           *tls.Config
+	certificates  *certs.Store // records the connections; may be nil
 	lg            *zap.Logger
 	rejectMessage string // the log message for a failed handshake
 
@@ -307,10 +310,10 @@ type TLSListener struct {
 
 // NewTLSListener wraps a listener, which is to be a LimitListener: that bounds the number of concurrent handshakes. role names
 // the other side in the log, "client" or "peer". NewTLSListener starts a goroutine that ends with Close or when the listener
-// fails.
-func NewTLSListener(ln net.Listener, cfg *tls.Config, lg *zap.Logger, role string) *TLSListener {
+// fails. certificates, if not nil, records the connections, to close them after a revocation.
+func NewTLSListener(ln net.Listener, cfg *tls.Config, certificates *certs.Store, lg *zap.Logger, role string) *TLSListener {
 	l := &TLSListener{
-		acceptor: newAcceptor(ln), ready: newBranchListener(ln.Addr()), cfg: cfg, lg: lg,
+		acceptor: newAcceptor(ln), ready: newBranchListener(ln.Addr()), cfg: cfg, certificates: certificates, lg: lg,
 		rejectMessage: "rejected connection on " + role + " endpoint", ended: make(chan struct{}),
 	}
 	go l.run()
@@ -323,17 +326,16 @@ func (l *TLSListener) run() {
 }
 
 func (l *TLSListener) handshake(ctx context.Context, conn net.Conn) {
-	secure := tls.Server(conn, l.cfg)
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
-	err := secure.HandshakeContext(ctx)
+	secure, err := l.certificates.Handshake(ctx, conn, tls.Server, l.cfg)
 	l.acceptor.untrackConn(conn)
 	if err != nil {
 		l.reject(secure, err)
 		return
 	}
 	if !l.ready.deliver(secure) {
-		_ = conn.Close() // without TLS's close_notify, which could block until the client reads
+		_ = secure.NetConn().Close() // without TLS's close_notify, which could block until the client reads
 	}
 }
 
@@ -346,15 +348,19 @@ func (l *TLSListener) reject(conn *tls.Conn, err error) {
 	}
 	state := conn.ConnectionState()
 	fields := []zap.Field{zap.String("remote-addr", conn.RemoteAddr().String()), zap.String("server-name", state.ServerName)}
-	if len(state.PeerCertificates) > 0 {
-		leaf := state.PeerCertificates[0]
+	shown := state.PeerCertificates
+	if invalid, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
+		shown = invalid.UnverifiedCertificates
+	}
+	if len(shown) > 0 {
+		leaf := shown[0]
 		addresses := make([]string, 0, len(leaf.IPAddresses))
 		for _, ip := range leaf.IPAddresses {
 			addresses = append(addresses, ip.String())
 		}
 		fields = append(fields, zap.Strings("ip-addresses", addresses), zap.Strings("dns-names", leaf.DNSNames))
 	}
-	log(l.rejectMessage, append(fields, zap.Error(err))...)
+	log(l.rejectMessage, append(fields, certs.LogField(shown), zap.Error(err))...)
 }
 
 // Accept implements net.Listener.

@@ -423,7 +423,7 @@ func tlsListening(t *testing.T, f func(t *testing.T, p *pipes, l *TLSListener, c
 		cfg := &tls.Config{MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{ca.Issue("s", []string{"s"}).TLSCertificate()}}
 		core, logs := observer.New(zapcore.DebugLevel)
 		p := newPipes()
-		l := NewTLSListener(p, cfg, zap.New(core), "peer")
+		l := NewTLSListener(p, cfg, nil, zap.New(core), "peer")
 		require.Equal(t, p.Addr(), l.Addr())
 		f(t, p, l, ca, logs)
 		require.NoError(t, l.Close())

@@ -37,6 +37,11 @@ const unknownVersion = "unknown"
 // errPanic is the error that a client gets for a panic in a handler.
 var errPanic = status.Error(codes.Internal, "dolmen: the request failed unexpectedly; the server's log says why")
 
+// ErrAccessLost ends a stream whose user has lost access to a part of it. After this code, clientv3
+// creates its watches again, and only the forbidden ones are refused. It would close a canceled
+// watch without an error, and all watches of the stream after PermissionDenied.
+var ErrAccessLost = status.Error(codes.Unavailable, "dolmen: the user was deleted or has lost a permission")
+
 // checkUnary is the interceptor that checks unary requests before their handlers run.
 func (s *Server) checkUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	if transport.Checked(ctx) { // the request began on its connection's reader, which has checked it

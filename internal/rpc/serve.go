@@ -82,7 +82,7 @@ func (s *Server) protocolServers(ep Endpoint, web *http.Server) (all []protocolS
 	overGRPC := func(ln net.Listener) error { return s.serveGRPC(ln, ep.Handler) }
 	if ep.TLS != nil {
 		all = append(all, protocolServer{protocols: []protocol{protocolTLS}, serve: func(ln net.Listener) error {
-			ln = NewTLSListener(ln, ep.TLS, s.cfg.Logger, "client")
+			ln = NewTLSListener(ln, ep.TLS, s.cfg.Certificates, s.cfg.Logger, "client")
 			switch {
 			case web == nil:
 				return s.serveGRPC(ln, nil)

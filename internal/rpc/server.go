@@ -24,6 +24,7 @@ import (
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/rpc/transport"
@@ -75,6 +76,8 @@ type Config struct {
 	MovesWatches func() bool
 	// Clients counts the resources that each client uses, for the limits in Live. If it is nil, the server creates its own.
 	Clients *limit.Clients
+	// Certificates records the connections with TLS, to close them after a revocation. It may be nil.
+	Certificates *certs.Store
 
 	Logger     *zap.Logger
 	Registry   prometheus.Registerer

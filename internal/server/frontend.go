@@ -33,7 +33,8 @@ import (
 // frontend has what faces the network: the listeners, the gRPC server and the HTTP servers.
 type frontend struct {
 	*listeners
-	rpc *rpc.Server
+	rpc      *rpc.Server
+	services *etcdapi.Services
 	// coordination has the Lock and Election services.
 	coordination *locks.Services
 	// executor executes the calls that other members forward.
@@ -78,11 +79,12 @@ func (f *frontend) buildServers(m *Member) (err error) {
 	}
 	services := etcdapi.New(m, m.lessor, m.operator, currentBackup{m.backups, m}, m.hub, etcdapi.Options{
 		Live: m.live, SnapshotChunk: m.cfg.SnapshotChunkBytes, ResponseBudget: m.responseBudget, FreeMemory: machine.SpareMemory, StrictReconfig: m.cfg.StrictReconfigCheck,
-		Clients: m.clients, LeaseOwners: m.leaseOwners, Forwarder: m.forwarder,
+		Clients: m.clients, LeaseOwners: m.leaseOwners, Forwarder: m.forwarder, StrictSecurity: m.cfg.StrictSecurity,
 		HasClientTLS: m.cfg.ClientTLS.CertFile != "" || m.cfg.ClientTLS.AutoTLS,
 	}, etcdapi.Credentials{
 		Tokens: m.users.tokens, Passwords: m.users.passwords, CertificateNames: m.cfg.ClientTLS.ClientCertAuth,
 	}, f.audit)
+	f.services = services
 	unary, stream := services.Interceptors()
 	f.rpc, err = rpc.New(rpc.Config{
 		Live:                 m.live,
@@ -94,6 +96,7 @@ func (f *frontend) buildServers(m *Member) (err error) {
 		},
 		ElectionTimeout: m.cfg.ElectionTimeout,
 		Clients:         m.clients,
+		Certificates:    f.ClientTLS,
 		Reports: rpc.Reports{
 			Tracer: f.tracer, Top: f.top, OnFinish: m.metrics.RecordRPC, ExtensiveMetrics: m.cfg.Metrics == config.MetricsExtensive,
 		},
@@ -120,7 +123,6 @@ func (f *frontend) buildServers(m *Member) (err error) {
 func (f *frontend) servePeers(m *Member) {
 	f.peerServer.ReadHeaderTimeout = peerHeaderTimeout
 	f.peerServer.IdleTimeout = peerIdleTimeout
-	f.peerServer.ConnState = f.PeerDialer.TrackAccepted
 	rpc.ReportEstablished(&f.peerServer)
 	f.peerServer.ErrorLog = log.New(io.Discard, "", 0) // rafthttp logs itself why it ends a connection, and then panics, which the server would log again
 	countEvicted := func(address string) { m.clients.CountRefusal(limit.SilentConnections, address) }
@@ -129,7 +131,7 @@ func (f *frontend) servePeers(m *Member) {
 		ln = rpc.NewLimitListener(ln, machine.MaxConnections(machine.OpenFileLimit()), countEvicted)
 		if l.Secure {
 			secure := f.PeerTLS.ServerConfig(!m.cfg.PeerTLS.SkipClientSANVerification, protocolHTTP2, protocolHTTP1)
-			ln = rpc.NewTLSListener(ln, secure, f.lg, "peer")
+			ln = rpc.NewTLSListener(ln, secure, f.PeerTLS, f.lg, "peer")
 		}
 		f.goServe(&f.servingPeers, m, l, func() error { return ignoreClosed(f.peerServer.Serve(ln)) })
 	}

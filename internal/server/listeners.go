@@ -230,11 +230,12 @@ func (l *listeners) openCertificates(cfg *config.Config, role string, t config.T
 		Role: role,
 		Files: certs.Files{
 			CertFile: t.CertFile, KeyFile: t.KeyFile, ClientCertFile: t.ClientCertFile, ClientKeyFile: t.ClientKeyFile,
-			TrustedCAFile: t.TrustedCAFile, CRLFile: t.CRLFile,
+			TrustedCAFile: t.TrustedCAFile, CRLFile: t.CRLFile, OtherCRLFile: otherCRLFile(cfg, role),
 		},
 		ClientCertAuth: t.ClientCertAuth,
 		AllowedCNs:     t.AllowedCNs, AllowedHostnames: t.AllowedHostnames,
 		TrustAnyServer: generated, ServerName: serverName(cfg, role),
+		EndsWithAuthority: role == "peer" || cfg.StrictSecurity, EndsAtExpiry: role == "client" && cfg.StrictSecurity,
 		CipherSuites: suites, MinVersion: lowest, MaxVersion: highest,
 		Logger: l.lg, Now: time.Now, Resolver: net.DefaultResolver,
 	})
@@ -245,6 +246,17 @@ func (l *listeners) openCertificates(cfg *config.Config, role string, t config.T
 		return nil, fmt.Errorf("register metrics of certificates: %w", err)
 	}
 	return store, nil
+}
+
+// otherCRLFile returns the file with the revocation lists of the other role, "" if that role uses none.
+func otherCRLFile(cfg *config.Config, role string) string {
+	switch {
+	case role == "client" && cfg.PeerTLS.HasCertificate():
+		return cfg.PeerTLS.CRLFile
+	case role == "peer" && cfg.ServesTLS() && cfg.ClientTLS.HasCertificate():
+		return cfg.ClientTLS.CRLFile
+	}
+	return ""
 }
 
 // serverName returns the name that must be in the certificates of other members. If it is "", the certificates must have the host of the member's

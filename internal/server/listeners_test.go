@@ -191,7 +191,7 @@ func TestSecureReload(t *testing.T) {
 		return err
 	}
 	require.NoError(t, get(s.ca.ClientConfig(alice)))
-	kept := s.client(t, s.ClientURLs()[0], s.ca.ClientConfig(alice))
+	kept := s.client(t, s.ClientURLs()[0], s.ca.ClientConfig(s.ca.Issue("carol", nil)))
 	_, err := kept.Put(ctx, "k", "v")
 	require.NoError(t, err)
 

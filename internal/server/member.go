@@ -343,7 +343,6 @@ func (m *Member) startParts() {
 	m.log = nil // consensus closes it
 	m.started.Store(true)
 	if m.network != nil {
-		m.startPart(&m.background, "certificates of peers", m.network.closeDistrusted)
 		m.startPart(&m.background, "removal", m.network.watchRemoval)
 		m.startPart(&m.background, "snapshots for members", m.network.sender.Run)
 		m.startPart(&m.background, "snapshots of members", m.network.receiver.Run)
@@ -381,6 +380,8 @@ func (m *Member) startParts() {
 	if m.candidate.Joins {
 		m.startPart(&m.background, "promotion", m.requestVote)
 	}
+	m.startPart(&m.background, "revoked certificates", m.frontend.closeDistrusted)
+	m.startPart(&m.background, "revoked watches", m.frontend.endRevokedWatches)
 	m.startPart(&m.background, "tokens", m.users.maintainTokens)
 	m.startPart(&m.background, "compaction hash", m.applier.RunHasher)
 	m.startPart(&m.background, "auto compaction", func(ctx context.Context) error { return m.RunAutoCompaction(ctx, m.cfg) })

@@ -28,9 +28,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// certificateCheckInterval is how often the certificates of --peer-* are checked for changes.
-const certificateCheckInterval = time.Second
-
 // network connects a member with the others and handles their messages. It implements peers.Receiver and member.Peers.
 type network struct {
 	*peers.Client
@@ -142,15 +139,6 @@ func (n *network) updatePeers(v *membership.View) error {
 	return err
 }
 
-// closeDistrusted checks the certificate files of --peer-* at intervals. It closes the connections
-// with members whose certificates these files no longer accept.
-func (n *network) closeDistrusted(ctx context.Context) error {
-	if n.m.frontend.PeerTLS != nil {
-		member.Every(ctx, certificateCheckInterval, func(time.Time) { n.m.frontend.PeerDialer.CloseDistrusted() })
-	}
-	return nil
-}
-
 // watchRemoval stops the member when it was removed from the cluster. The member applies its removal from its own log, or other members report
 // the removal when they refuse its messages.
 func (n *network) watchRemoval(ctx context.Context) error {
@@ -222,6 +210,9 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 		HasUsers: m.hasUsers, Promote: services.Promote, ErrorText: etcdapi.ErrorText,
 		Settings: func() any { return m.shared.own() },
 		Join: func(ctx context.Context, isVerified bool, peerURL string) error {
+			if err := m.peerClient.CheckJoiner(ctx, isVerified, peerURL); err != nil {
+				return err
+			}
 			m.lastJoinRequest.Store(time.Now().UnixNano())
 			if countLearners(m.appliedMembers()) >= m.cfg.MaxLearners { // machines ask every second, and each refusal would be in the raft log
 				return membership.ErrTooManyLearners

@@ -1,6 +1,7 @@
 package watch
 
 import (
+	"cmp"
 	"context"
 	"math"
 	"slices"
@@ -283,6 +284,33 @@ func (s *Stream) registerWatcher(w *watcher, current int64) {
 	}
 	w.nextRevision = max(current+1, w.startRevision)
 	h.mu.index.add(w)
+}
+
+// Range is the keys of a watch, in the form of a CreateRequest.
+type Range struct{ Key, End []byte }
+
+// Ranges returns the ranges of the watches that can still get events, by ascending watch ID.
+func (s *Stream) Ranges() (ranges []Range) {
+	s.mu.Lock()
+	watchers := make([]*watcher, 0, len(s.mu.watchers))
+	for _, w := range s.mu.watchers {
+		if w.state == live || w.state == lagging {
+			watchers = append(watchers, w)
+		}
+	}
+	s.mu.Unlock()
+
+	slices.SortFunc(watchers, func(a, b *watcher) int { return cmp.Compare(a.id, b.id) })
+	for _, w := range watchers {
+		r := Range{Key: []byte(w.span.lo)}
+		if w.span.open {
+			r.End = []byte{0}
+		} else if !w.span.single {
+			r.End = []byte(w.span.hi)
+		}
+		ranges = append(ranges, r)
+	}
+	return ranges
 }
 
 // Refuse responds to a request for a watch that the caller rejects, for example for lack of a permission. Errors: ErrClosed,

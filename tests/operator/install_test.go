@@ -146,10 +146,10 @@ func (o *operator) commonSettings() settings {
 	s := tuning()
 	s["QUOTA_BACKEND_BYTES"] = fmt.Sprint(quota)
 	if o.tls {
-		for _, side := range []string{"", "PEER_"} {
-			s[side+"CERT_FILE"] = "/etc/dolmen/member.crt"
-			s[side+"KEY_FILE"] = "/etc/dolmen/member.key"
-			s[side+"TRUSTED_CA_FILE"] = "/etc/dolmen/ca.crt"
+		for side, prefix := range map[string]string{"": "/etc/dolmen/", "PEER_": "/etc/dolmen/peer-"} {
+			s[side+"CERT_FILE"] = prefix + "member.crt"
+			s[side+"KEY_FILE"] = prefix + "member.key"
+			s[side+"TRUSTED_CA_FILE"] = prefix + "ca.crt"
 			s[side+"CLIENT_CERT_AUTH"] = "true"
 		}
 	}
@@ -222,7 +222,7 @@ func (o *operator) newMachine() *machine {
 	return m
 }
 
-// createAuthority creates the authority and the operator's certificate with the commands of tls.md.
+// createAuthority creates the authorities and the operator's certificate with the commands of tls.md.
 func (o *operator) createAuthority(m *machine) {
 	blocks := o.readBlocks("tls.md", "Certificates")
 	o.must(m, blocks[0])
@@ -230,11 +230,13 @@ func (o *operator) createAuthority(m *machine) {
 	o.must(m, strings.Replace(blocks[2], "/CN=root", "/CN=operator", 1))
 }
 
-// issueCertificate gives a machine a new certificate with the command of tls.md.
+// issueCertificate gives a machine new certificates with the commands of tls.md.
 func (o *operator) issueCertificate(m *machine) {
 	command := strings.NewReplacer("/CN=a", "/CN="+m.Name, "IP:127.0.0.1", "IP:127.0.0.1,IP:"+m.Address,
-		"-keyout a.key -out a.crt", "-keyout member.key -out member.crt").Replace(o.readBlocks("tls.md", "Certificates")[1])
-	o.must(m, command+"\ninstall -m 644 member.key member.crt ca.crt /etc/dolmen")
+		"-keyout a.key -out a.crt", "-keyout member.key -out member.crt",
+		"-keyout peer-a.key -out peer-a.crt", "-keyout peer-member.key -out peer-member.crt",
+	).Replace(o.readBlocks("tls.md", "Certificates")[1])
+	o.must(m, command+"\ninstall -m 644 member.key member.crt ca.crt peer-member.key peer-member.crt peer-ca.crt /etc/dolmen")
 }
 
 // readSection returns the text below a heading of the second level.

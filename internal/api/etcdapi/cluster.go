@@ -31,7 +31,7 @@ func (s clusterServer) MemberList(ctx context.Context, r *pb.MemberListRequest) 
 	defer v.Release()
 	who, err := s.identifyCaller(ctx, v.Auth)
 	if err == nil {
-		err = v.Auth.CheckAuthenticated(who)
+		err = s.checkSignedIn(v.Auth, who)
 	}
 	if err != nil {
 		return nil, toStatus(err)

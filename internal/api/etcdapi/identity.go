@@ -206,7 +206,7 @@ func (s *Services) authorizeSignedIn(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return users.CheckAuthenticated(who)
+	return s.checkSignedIn(users, who)
 }
 
 // authorizeRead returns the identity of the caller, and an error unless the caller may read a range. users has the users and roles of the view from
@@ -248,7 +248,7 @@ func (s *Services) leaseChecker(ctx context.Context, kind auth.Access) (check fu
 		return func(int64) error { return nil }, nil
 	}
 	if err == nil {
-		err = users.CheckAuthenticated(who)
+		err = s.checkSignedIn(users, who)
 	}
 	return func(id int64) error { return s.leases.CheckKeys(users, who, id, kind) }, err
 }

@@ -106,9 +106,15 @@ const defaultSnapshotChunk = 32 << 10
 // Snapshot implements pb.MaintenanceServer. It sends all data as a database file, and then the SHA-256 of the file, by which the client detects an
 // incomplete copy. As in etcd, the messages have no header.
 func (s maintenanceServer) Snapshot(_ *pb.SnapshotRequest, stream pb.Maintenance_SnapshotServer) (err error) {
-	if err := s.authorizeAdmin(stream.Context()); err != nil {
+	who, users, err := s.freshCaller(stream.Context())
+	if err == nil {
+		err = users.CheckAdmin(who)
+	}
+	if err != nil {
 		return toStatus(err)
 	}
+	user := s.newStreamUser(stream.Context(), who, users)
+
 	snapshot, err := s.backup.Snapshot(stream.Context())
 	if err != nil {
 		return toStatus(err)
@@ -120,6 +126,9 @@ func (s maintenanceServer) Snapshot(_ *pb.SnapshotRequest, stream pb.Maintenance
 	}()
 	sum := sha256.New()
 	for left := snapshot.Size; left > 0; {
+		if err := s.checkStillAdmin(&user); err != nil {
+			return err
+		}
 		// The transport may still use a message after Send returns, so each has its own buffer.
 		blob := make([]byte, min(left, s.options.SnapshotChunk))
 		if _, err := io.ReadFull(snapshot, blob); err != nil {

@@ -100,6 +100,8 @@ type Options struct {
 	Forwarder Forwarder
 	// HasClientTLS says that clients can connect with TLS.
 	HasClientTLS bool
+	// StrictSecurity is the value of --strict-security.
+	StrictSecurity bool
 }
 
 // Services are the gRPC services of one member.
@@ -119,6 +121,8 @@ type Services struct {
 	// sentEvents collects the events that the goroutine of the hub sends itself, so that each connection needs only one write. Only this goroutine
 	// uses it.
 	sentEvents request.ResponseBatch
+
+	watchGuards watchGuards
 }
 
 // New returns the services of a member. log is the audit log, or nil without one.

@@ -54,7 +54,7 @@ func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
 	switch {
 	case errors.Is(err, auth.ErrInvalidCredentials), errors.Is(err, auth.ErrNoPasswordUser):
 		return WrongPassword
-	case err != nil, users.CheckAuthenticated(who) != nil:
+	case err != nil, s.checkSignedIn(users, who) != nil:
 		return Anonymous
 	case users.CheckAdmin(who) != nil:
 		return User

@@ -31,9 +31,9 @@ const grpcOverheadBytes = 512 << 10
 // Watch implements pb.WatchServer. It serves one stream, which can have many watches. A separate goroutine reads the requests, so that a client that
 // does not read its events can still cancel a watch.
 func (s watchServer) Watch(call pb.Watch_WatchServer) error {
-	ctx, cancel := context.WithCancel(call.Context())
-	defer cancel()
-	stopFollowing, err := s.followChanges(ctx, cancel)
+	ctx, cancel := context.WithCancelCause(call.Context())
+	defer cancel(nil)
+	stopFollowing, err := s.followChanges(ctx, func() { cancel(nil) })
 	if err != nil {
 		return err
 	}
@@ -41,11 +41,15 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 
 	stream := s.hub.NewLimitedStream(&watchAllowance{s.Services, s.clientID(call.Context())})
 	defer stream.Close()
+	guard := &watchGuard{stream: stream, cancel: cancel}
+	s.watchGuards.add(guard)
+	defer s.watchGuards.remove(guard)
+
 	failed := make(chan error, 1)
 	go func() {
-		if err := s.receiveRequests(ctx, call, stream); err != nil {
+		if err := s.receiveRequests(ctx, call, guard); err != nil {
 			failed <- err
-			cancel()
+			cancel(nil)
 		}
 	}()
 	err = s.sendResponses(ctx, call, stream)
@@ -53,6 +57,9 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	case err = <-failed: // receiveRequests has failed and ended ctx, so err is only the consequence
 		rpc.Repanic(err)
 	default:
+	}
+	if errors.Is(context.Cause(ctx), rpc.ErrAccessLost) {
+		return rpc.ErrAccessLost
 	}
 	if errors.Is(err, context.Canceled) || errors.Is(err, watch.ErrClosed) {
 		if cause := context.Cause(call.Context()); cause != nil && !errors.Is(cause, context.Canceled) {
@@ -68,7 +75,7 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 
 // receiveRequests handles the requests of a stream. It returns nil when the client has closed its side, and an error if the stream must end. After
 // nil, the client still gets events.
-func (s watchServer) receiveRequests(ctx context.Context, call pb.Watch_WatchServer, stream *watch.Stream) (err error) {
+func (s watchServer) receiveRequests(ctx context.Context, call pb.Watch_WatchServer, guard *watchGuard) (err error) {
 	defer rpc.CatchPanic(&err)
 	for {
 		req, err := call.Recv()
@@ -77,7 +84,7 @@ func (s watchServer) receiveRequests(ctx context.Context, call pb.Watch_WatchSer
 		}
 		s.metrics.countFailure(call.Context(), receiving, apiWatch, err)
 		if err == nil {
-			err = s.handleRequest(ctx, stream, req)
+			err = s.handleRequest(ctx, guard, req)
 		}
 		if err != nil {
 			return err
@@ -86,54 +93,65 @@ func (s watchServer) receiveRequests(ctx context.Context, call pb.Watch_WatchSer
 }
 
 // handleRequest passes a request of the client to the hub's stream, which queues the response. An error ends the stream.
-func (s watchServer) handleRequest(ctx context.Context, stream *watch.Stream, req *pb.WatchRequest) error {
+func (s watchServer) handleRequest(ctx context.Context, guard *watchGuard, req *pb.WatchRequest) error {
 	switch r := req.GetRequestUnion().(type) {
 	case *pb.WatchRequest_CreateRequest:
 		if r.CreateRequest == nil {
 			return nil
 		}
-		return s.createWatch(ctx, stream, r.CreateRequest)
+		return s.createWatch(ctx, guard, r.CreateRequest)
 	case *pb.WatchRequest_CancelRequest:
 		if r.CancelRequest == nil {
 			return nil
 		}
-		return stream.Cancel(ctx, r.CancelRequest.GetWatchId())
+		return guard.stream.Cancel(ctx, r.CancelRequest.GetWatchId())
 	case *pb.WatchRequest_ProgressRequest:
-		return stream.RequestProgress(ctx)
+		return guard.stream.RequestProgress(ctx)
 	}
 	return nil
 }
 
 // createWatch adds a watch if the caller may read its range. Otherwise the client gets a response that refuses the watch. createWatch returns an
 // error only if the stream must end, because the hub is closed or the audit log cannot be written.
-func (s watchServer) createWatch(ctx context.Context, stream *watch.Stream, r *pb.WatchCreateRequest) error {
-	_, err := s.auditUnary(ctx, r, &watchInfo, s.authorizeWatch)
+func (s watchServer) createWatch(ctx context.Context, guard *watchGuard, r *pb.WatchCreateRequest) error {
+	var who auth.Identity
+	var users *auth.View
+	_, err := s.auditUnary(ctx, r, &watchInfo, func(ctx context.Context, _ any) (_ any, err error) {
+		who, users, err = s.authorizeWatch(ctx, r)
+		return nil, err
+	})
 	switch {
 	case errors.Is(err, errUnaudited) || errors.Is(err, errAuditedLate):
 		return err
 	case err != nil:
-		return stream.Refuse(ctx, watchRefusal(err))
+		return guard.stream.Refuse(ctx, watchRefusal(err))
 	}
-	return stream.Create(ctx, createRequest(r))
+
+	// The guard is told afterwards, so that its next check includes the watch.
+	if err := guard.stream.Create(ctx, createRequest(r)); err != nil || users == nil {
+		return err
+	}
+	guard.recordWatch(s.newStreamUser(ctx, who, users), users)
+	return nil
 }
 
 // watchInfo is an argument for auditUnary, which audits the creation of a watch like a unary call.
 var watchInfo = grpc.UnaryServerInfo{FullMethod: pb.Watch_Watch_FullMethodName}
 
-// authorizeWatch returns an error unless the caller of a WatchCreateRequest may read its range. It is a grpc.UnaryHandler, for auditUnary, and its
-// response is always nil.
-func (s watchServer) authorizeWatch(ctx context.Context, req any) (any, error) {
-	r := req.(*pb.WatchCreateRequest)
+// authorizeWatch returns an error unless the caller of a WatchCreateRequest may read its range. It also returns the caller, and the users and
+// roles that have decided. These are nil if the hub refuses the watch anyway.
+func (s watchServer) authorizeWatch(ctx context.Context, r *pb.WatchCreateRequest) (auth.Identity, *auth.View, error) {
 	if r.GetStartRevision() < 0 {
-		return nil, nil // the hub refuses the watch anyway
+		return auth.Identity{}, nil, nil
 	}
 	key := r.GetKey()
 	if len(key) == 0 {
 		key = []byte{0}
 	}
 	s.awaitToken(ctx)
-	_, err := s.authorizeRead(ctx, s.member.Users(), key, r.GetRangeEnd())
-	return nil, err
+	users := s.member.Users()
+	who, err := s.authorizeRead(ctx, users, key, r.GetRangeEnd())
+	return who, users, err
 }
 
 // createRequest converts a request of the client to one for the hub.

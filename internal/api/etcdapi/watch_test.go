@@ -166,8 +166,8 @@ func TestWatchPassesOverEmptyRequests(t *testing.T) {
 	s := f.member.hub.NewStream()
 	defer s.Close()
 	w := watchServer{Services: f.services}
-	require.NoError(t, w.handleRequest(f.ctx, s, &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{}}))
-	require.NoError(t, w.handleRequest(f.ctx, s, &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{}}))
+	require.NoError(t, w.handleRequest(f.ctx, &watchGuard{stream: s}, &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{}}))
+	require.NoError(t, w.handleRequest(f.ctx, &watchGuard{stream: s}, &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{}}))
 	require.Zero(t, f.member.hub.Stats().Watchers)
 }
 

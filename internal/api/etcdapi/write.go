@@ -69,7 +69,7 @@ func (w *write) validate(ctx context.Context) error {
 
 // prepareGrant completes the checks for a LeaseGrant. It chooses an ID for the lease if the client has not, and applies the limits on leases.
 func (w *write) prepareGrant(ctx context.Context, who auth.Identity, users *auth.View) (err error) {
-	if err := users.CheckAuthenticated(who); err != nil {
+	if err := w.checkSignedIn(users, who); err != nil {
 		return err
 	}
 	if grant := w.req.LeaseGrant; grant.GetID() == 0 {

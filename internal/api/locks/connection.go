@@ -2,6 +2,7 @@ package locks
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"path"
@@ -46,6 +47,8 @@ func (m *methodTable) addService(desc *grpc.ServiceDesc, service any) {
 type localConn struct {
 	methods *methodTable
 	streams sync.WaitGroup // the handlers of streams that are running
+	// endCall ends the call of Lock or Election for a reason.
+	endCall context.CancelCauseFunc
 }
 
 func unknownMethodError(method string) error {
@@ -110,6 +113,9 @@ func (c *localConn) NewStream(ctx context.Context, _ *grpc.StreamDesc, method st
 		defer cancel()
 		defer close(p.done)
 		p.err = c.methods.recoverPanics(path.Base(method), func() error { return handle(serverEnd{p}) })
+		if errors.Is(p.err, rpc.ErrAccessLost) { // the recipe would hide the reason from the caller
+			c.endCall(p.err)
+		}
 	})
 	return clientEnd{p}, nil
 }

@@ -23,6 +23,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/dolmen-io/dolmen/internal/lockqueue"
+	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
 // Services implements the Lock and Election services of one member.
@@ -60,12 +61,12 @@ func (s *Services) Register(r grpc.ServiceRegistrar) {
 // for ever. Their keys are removed.
 func (s *Services) Stop() { s.stop() }
 
-// newClient returns the etcd client for one call, and a function that closes it. ctx is the context of the call.
+// newClient returns the etcd client for one call, and a function that closes it. ctx is the context of the call, and cancel ends it.
 //
 // When a caller has given up, the recipes still remove its key, with the context of the client. So this context has the identity of the caller, but
 // does not end with ctx. The member itself limits how long each request takes.
-func (s *Services) newClient(ctx context.Context) (c *clientv3.Client, end func()) {
-	conn := &localConn{methods: s.methods}
+func (s *Services) newClient(ctx context.Context, cancel context.CancelCauseFunc) (c *clientv3.Client, end func()) {
+	conn := &localConn{methods: s.methods, endCall: cancel}
 	c = clientv3.NewCtxClient(context.WithoutCancel(ctx))
 	c.KV = clientv3.NewKVFromKVClient(pb.NewKVClient(conn), c)
 	c.Lease = unkeptLease{clientv3.NewLeaseFromLeaseClient(pb.NewLeaseClient(conn), c, time.Second)}
@@ -88,12 +89,12 @@ func (unkeptLease) KeepAlive(context.Context, clientv3.LeaseID) (<-chan *clientv
 }
 
 // withStop returns a context that ends when ctx ends or when Stop is called. The caller must call the returned function at the end.
-func (s *Services) withStop(ctx context.Context) (context.Context, func()) {
+func (s *Services) withStop(ctx context.Context) (context.Context, context.CancelCauseFunc) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	unregister := context.AfterFunc(s.running, func() { cancel(rpctypes.ErrGRPCStopped) })
-	return ctx, func() {
+	return ctx, func(cause error) {
 		unregister()
-		cancel(nil)
+		cancel(cause)
 	}
 }
 
@@ -105,8 +106,8 @@ const noLease = -1
 func runRecipe[T any](ctx context.Context, s *Services, lease int64, recipe func(context.Context, *concurrency.Session) (T, error)) (T, error) {
 	var none T
 	ctx, cancel := s.withStop(ctx)
-	defer cancel()
-	c, end := s.newClient(ctx)
+	defer cancel(nil)
+	c, end := s.newClient(ctx, cancel)
 	defer end()
 	session, err := concurrency.NewSession(c, concurrency.WithLease(clientv3.LeaseID(lease)), concurrency.WithContext(ctx))
 	if err != nil {
@@ -125,9 +126,9 @@ func runRecipe[T any](ctx context.Context, s *Services, lease int64, recipe func
 }
 
 // callError returns the error for the caller if a recipe has failed with err. If Stop has ended the call, the caller gets the error that the member
-// is stopping. ctx is a context from withStop.
+// is stopping. It also learns if its user has lost access. ctx is a context from withStop.
 func callError(ctx context.Context, err error) error {
-	if cause := context.Cause(ctx); errors.Is(cause, rpctypes.ErrGRPCStopped) {
+	if cause := context.Cause(ctx); errors.Is(cause, rpctypes.ErrGRPCStopped) || errors.Is(cause, rpc.ErrAccessLost) {
 		return cause
 	}
 	return err
@@ -156,8 +157,8 @@ func (s locks) Lock(ctx context.Context, r *v3lockpb.LockRequest) (*v3lockpb.Loc
 // Unlock implements v3lockpb.LockServer. It only deletes the key in the request, and does not check whether the caller holds the lock.
 func (s locks) Unlock(ctx context.Context, r *v3lockpb.UnlockRequest) (*v3lockpb.UnlockResponse, error) {
 	ctx, cancel := s.withStop(ctx)
-	defer cancel()
-	c, end := s.newClient(ctx)
+	defer cancel(nil)
+	c, end := s.newClient(ctx, cancel)
 	defer end()
 	res, err := c.Delete(ctx, string(r.GetKey()))
 	if err != nil {

@@ -151,9 +151,12 @@ func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, given bool) error 
 		return err
 	}
 	f.proxy.Members.Endpoints = f.endpoints
-	secure, err := f.clients.tlsConfig(f.listen, lg)
-	if err != nil {
+	if f.proxy.Certificates, err = f.clients.openCertificates(f.listen, lg); err != nil {
 		return err
+	}
+	var secure *tls.Config
+	if f.proxy.Certificates != nil {
+		secure = f.proxy.Certificates.ServerConfig(false, "h2", "http/1.1")
 	}
 	ln, err := listenTCP(ctx, "listen-addr", f.listen)
 	if err != nil {
@@ -288,9 +291,9 @@ func (f *clientTLSFlags) validateFlags() (err error) {
 	return nil
 }
 
-// tlsConfig returns the TLS configuration for clients at an address, or nil if the proxy serves without TLS. With --auto-tls, it generates a
+// openCertificates returns the certificates for clients at an address, or nil if the proxy serves without TLS. With --auto-tls, it generates a
 // certificate for the address unless the flags name one.
-func (f *clientTLSFlags) tlsConfig(address string, lg *zap.Logger) (*tls.Config, error) {
+func (f *clientTLSFlags) openCertificates(address string, lg *zap.Logger) (*certs.Store, error) {
 	c := f.certs
 	if c.CertFile == "" && c.KeyFile == "" && c.TrustedCAFile == "" {
 		if !f.auto {
@@ -303,9 +306,5 @@ func (f *clientTLSFlags) tlsConfig(address string, lg *zap.Logger) (*tls.Config,
 		}
 	}
 	c.Role, c.Logger, c.Now, c.Resolver = "client", lg, time.Now, net.DefaultResolver
-	store, err := certs.Open(c)
-	if err != nil {
-		return nil, err
-	}
-	return store.ServerConfig(false, "h2", "http/1.1"), nil
+	return certs.Open(c)
 }

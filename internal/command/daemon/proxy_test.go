@@ -164,7 +164,7 @@ func TestGatewayToItself(t *testing.T) {
 func TestAutoTLS(t *testing.T) {
 	dir := t.TempDir()
 	f := parseProxy(t, "--auto-tls", "--self-signed-cert-validity=3", "--data-dir="+dir, "--listen-addr=127.0.0.1:1")
-	_, err := f.clients.tlsConfig(f.listen, zap.NewNop())
+	_, err := f.clients.openCertificates(f.listen, zap.NewNop())
 	require.NoError(t, err)
 	pair := func() tls.Certificate {
 		made, err := tls.LoadX509KeyPair(filepath.Join(dir, "fixtures", "proxy", "cert.pem"), filepath.Join(dir, "fixtures", "proxy", "key.pem"))
@@ -174,7 +174,7 @@ func TestAutoTLS(t *testing.T) {
 	first := pair()
 	require.WithinDuration(t, time.Now().AddDate(3, 0, 0), first.Leaf.NotAfter, 48*time.Hour)
 	require.NoError(t, first.Leaf.VerifyHostname("127.0.0.1"))
-	_, err = f.clients.tlsConfig(f.listen, zap.NewNop())
+	_, err = f.clients.openCertificates(f.listen, zap.NewNop())
 	require.NoError(t, err)
 	require.Equal(t, first.Certificate, pair().Certificate)
 }
@@ -217,6 +217,30 @@ func TestPlainMetrics(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, conn.Close())
 	stop()
+}
+
+// TestProxyClosesRevokedConnections: a revocation also ends the connections that are open.
+func TestProxyClosesRevokedConnections(t *testing.T) {
+	ca, dir := servertest.NewAuthority(t, "authority"), t.TempDir()
+	cert, key := ca.Issue("proxy", []string{"127.0.0.1"}).WriteFiles(dir, "proxy")
+	address, stop := startProxy(t, GRPCCommand, "grpc-proxy", "--endpoints=127.0.0.1:1", "--cert-file="+cert, "--key-file="+key,
+		"--trusted-ca-file="+servertest.WriteFile(t, dir, "ca.crt", ca.PEM()),
+		"--client-crl-file="+servertest.WriteFile(t, dir, "crl", ca.RevocationList()))
+	defer stop()
+
+	alice := ca.Issue("alice", nil)
+	conn, err := tls.Dial("tcp", address, ca.ClientConfig(alice))
+	require.NoError(t, err)
+	defer conn.Close()
+	require.NoError(t, conn.SetDeadline(time.Now().Add(30*time.Second)))
+	_, err = io.WriteString(conn, "GET /none HTTP/1.1\r\nHost: proxy\r\n\r\n")
+	require.NoError(t, err)
+	_, err = conn.Read(make([]byte, 1))
+	require.NoError(t, err)
+
+	servertest.WriteFile(t, dir, "crl", ca.RevocationList(alice))
+	_, err = io.ReadAll(conn)
+	require.NotErrorIs(t, err, os.ErrDeadlineExceeded)
 }
 
 // servedAt reads a log up to the line that has the address for clients, and drops the rest.

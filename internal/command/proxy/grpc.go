@@ -33,7 +33,9 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
@@ -70,6 +72,8 @@ type GRPCConfig struct {
 	// MaxConcurrentStreams is the most concurrent calls of one client connection; 0 means no limit.
 	MaxConcurrentStreams uint32
 	KeepAlive            rpc.KeepAlive
+	// Certificates decides which clients with TLS stay connected after a revocation. It may be nil.
+	Certificates *certs.Store
 	// Pprof serves /debug/pprof to clients.
 	Pprof bool
 	// LogCalls logs every request and response.
@@ -137,6 +141,11 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 	if cfg.Registration.Prefix != "" {
 		p.background.Go(func() { p.keepRegistered(ctx) })
 	}
+	if cfg.Certificates != nil {
+		p.background.Go(func() {
+			member.Every(ctx, certs.CheckInterval, func(time.Time) { cfg.Certificates.CloseDistrusted() })
+		})
+	}
 	if cfg.SyncInterval > 0 {
 		p.background.Go(func() { p.followMembers(ctx) })
 	}
@@ -165,6 +174,7 @@ func (p *GRPCProxy) newServer() (err error) {
 		MaxConcurrentStreams: p.cfg.MaxConcurrentStreams,
 		KeepAlive:            p.cfg.KeepAlive,
 		ElectionTimeout:      leaderInterval,
+		Certificates:         p.cfg.Certificates,
 		Logger:               p.cfg.Logger, Registry: p.registry, Membership: proxyMembership{},
 	}
 	if p.cfg.LogCalls {

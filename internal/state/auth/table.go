@@ -114,7 +114,7 @@ func (t *Table) UserAdd(b *engine.Batch, name, password string, noPassword bool)
 	if found {
 		return ErrUserExists
 	}
-	u := &user{name: name, noPassword: noPassword, credentialsRevision: t.view.revision + 1}
+	u := &user{name: name, noPassword: noPassword, addedRevision: t.view.revision + 1, credentialsRevision: t.view.revision + 1}
 	if err := u.setPassword(password); err != nil {
 		return err
 	}

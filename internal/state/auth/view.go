@@ -30,6 +30,8 @@ type user struct {
 	// credentialsRevision is the revision at which the user was added or got the current password. It is not stored, so it is 0 if that was before the
 	// table was loaded.
 	credentialsRevision uint64
+	// addedRevision is the revision at which the user was added. It is not stored either.
+	addedRevision uint64
 	// lacksOptions says that an old version of etcd has written the record, without options. To keep the record the same on all members, it is also
 	// written back without them.
 	lacksOptions bool
@@ -115,13 +117,35 @@ func (u *user) allows(key, end []byte, access Access) bool {
 	return false
 }
 
-// CheckAuthenticated returns ErrUserEmpty if auth is on and the request is not authenticated. It is for requests that need no permission.
+// CheckAuthenticated returns an error if auth is on and the request is not authenticated. It is for
+// requests that need no permission. Its result can differ between members, so it must not decide
+// about a log entry.
+//
+// Errors: ErrUserEmpty; ErrOldRevision for the signed token of a deleted user, which etcd accepts.
 func (v *View) CheckAuthenticated(who Identity) error {
-	if v.enabled && who == (Identity{}) {
+	switch {
+	case !v.enabled:
+		return nil
+	case who == Identity{}:
 		return ErrUserEmpty
+	case v.WasDeleted(who):
+		return ErrOldRevision
 	}
 	return nil
 }
+
+// WasDeleted reports whether a user that existed at the revision of an identity was deleted since.
+// A new user with the same name is recognized only if it was added after the table was loaded.
+func (v *View) WasDeleted(who Identity) bool {
+	if who.Revision >= v.revision {
+		return false
+	}
+	u := v.findUser(who.User)
+	return u == nil || u.addedRevision > who.Revision
+}
+
+// HasUser reports whether a user exists.
+func (v *View) HasUser(name string) bool { return v.findUser(name) != nil }
 
 // CheckAdmin returns an error unless the user is an administrator. Unlike CheckAccess it accepts an identity from before the last change of users and
 // roles.

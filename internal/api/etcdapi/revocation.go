@@ -1,0 +1,159 @@
+package etcdapi
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"sync"
+
+	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
+	"github.com/dolmen-io/dolmen/internal/watch"
+)
+
+// A stream is authorized when it begins, but can outlast the rights of its user. It is judged by the
+// user's present rights, and not by its token. A token also ends when it expires or when unrelated
+// users change, and that takes nothing from the client.
+
+// streamUser is the user of a stream.
+type streamUser struct {
+	// name is empty if the stream has begun without a user, while authentication was off.
+	name string
+	// since is the auth revision at which the user was first seen to exist, 0 before that.
+	since uint64
+}
+
+// wasDeleted reports whether authentication is on and the user was deleted, even if a new user has
+// the same name.
+func (u *streamUser) wasDeleted(users *auth.View) bool {
+	if u.since == 0 && users.HasUser(u.name) {
+		u.since = users.Revision()
+	}
+	return users.Enabled() && u.since != 0 && users.WasDeleted(auth.Identity{User: u.name, Revision: u.since})
+}
+
+// newStreamUser returns the user of a stream that was authorized as who, by users.
+func (s *Services) newStreamUser(ctx context.Context, who auth.Identity, users *auth.View) streamUser {
+	if !users.Enabled() { // authentication may be turned on while the stream is open
+		who, _ = s.identifyMetadata(rpc.CallMetadataOf(ctx), users)
+	}
+	u := streamUser{name: who.User}
+	u.wasDeleted(users)
+	return u
+}
+
+// checkStillAdmin returns rpc.ErrAccessLost if the administrator of a stream was deleted. With
+// Options.StrictSecurity it also does so if the user is no longer an administrator.
+func (s *Services) checkStillAdmin(u *streamUser) error {
+	users := s.member.Users()
+	if u.wasDeleted(users) || s.options.StrictSecurity && users.CheckAdmin(users.Identity(u.name)) != nil {
+		return rpc.ErrAccessLost
+	}
+	return nil
+}
+
+// watchGuard ends a watch stream whose user has lost access.
+type watchGuard struct {
+	stream *watch.Stream
+	cancel context.CancelCauseFunc
+
+	mu   sync.Mutex
+	user streamUser
+	// checked has the users and roles that allow all watches of the stream. It is nil before the
+	// first watch.
+	checked *auth.View
+	// isStale says that the watches were authorized by different views.
+	isStale bool
+}
+
+// recordWatch records that a watch was added to the stream. users has authorized it for user.
+func (g *watchGuard) recordWatch(user streamUser, users *auth.View) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.user.name == "" {
+		g.user = user
+	}
+	if g.checked == nil {
+		g.checked = users
+	}
+	g.isStale = g.isStale || g.checked != users
+}
+
+// hasLostAccess returns the user of the stream, and whether the stream must end. currentUsers returns
+// the present users and roles. With isStrict, the user must still be allowed to read each range.
+func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View, isStrict bool) (user string, lost bool) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	users := currentUsers() // under the lock, so that it is not older than that of recordWatch
+	if g.checked == nil || g.checked == users && !g.isStale {
+		return "", false
+	}
+	g.checked, g.isStale = users, false
+
+	if g.user.wasDeleted(users) {
+		return g.user.name, true
+	}
+	if !isStrict || !users.Enabled() {
+		return "", false
+	}
+	who := users.Identity(g.user.name)
+	return g.user.name, slices.ContainsFunc(g.stream.Ranges(), func(r watch.Range) bool {
+		return users.CheckAccess(who, r.Key, r.End, auth.Read) != nil
+	})
+}
+
+// watchGuards has the guards of all open watch streams.
+type watchGuards struct {
+	mu  sync.Mutex
+	all map[*watchGuard]struct{}
+}
+
+func (s *watchGuards) add(g *watchGuard) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.all == nil {
+		s.all = map[*watchGuard]struct{}{}
+	}
+	s.all[g] = struct{}{}
+}
+
+func (s *watchGuards) remove(g *watchGuard) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.all, g)
+}
+
+func (s *watchGuards) list() []*watchGuard {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.AppendSeq(make([]*watchGuard, 0, len(s.all)), maps.Keys(s.all))
+}
+
+// EndRevokedWatches ends the watch streams of deleted users with rpc.ErrAccessLost. With
+// Options.StrictSecurity it also ends those with a watch that their user may no longer read. It
+// returns the number of ended streams by user. The member calls it at intervals.
+func (s *Services) EndRevokedWatches() map[string]int {
+	ended, currentUsers := map[string]int{}, s.member.Users
+	for _, g := range s.watchGuards.list() {
+		if user, lost := g.hasLostAccess(currentUsers, s.options.StrictSecurity); lost {
+			ended[user]++
+			s.watchGuards.remove(g)
+			g.cancel(rpc.ErrAccessLost)
+			g.stream.Close() // the handler may be blocked by a client that does not read
+		}
+	}
+	return ended
+}
+
+// checkSignedIn returns an error unless a caller may make requests that need no permission. As in
+// etcd, a certificate need not name a user for these, except with Options.StrictSecurity.
+func (s *Services) checkSignedIn(users *auth.View, who auth.Identity) error {
+	if err := users.CheckAuthenticated(who); err != nil {
+		return err
+	}
+	// A token of a later auth revision may name a user that this member does not know yet.
+	if s.options.StrictSecurity && users.Enabled() && who.Revision <= users.Revision() && !users.HasUser(who.User) {
+		return auth.ErrPermissionDenied
+	}
+	return nil
+}

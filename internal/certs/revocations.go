@@ -1,0 +1,89 @@
+package certs
+
+import (
+	"bytes"
+	"crypto/x509"
+	"fmt"
+
+	"github.com/dolmen-io/dolmen/internal/certs/pemfile"
+)
+
+// revocations has the lists that contain a serial number, by the number's big-endian bytes.
+type revocations map[string][]*x509.RevocationList
+
+// parseRevocations parses a file with a single revocation list in DER, the only form that etcd
+// accepts, or with any number of lists in PEM. It returns revocations.
+func parseRevocations(_ []string, contents [][]byte) (any, error) {
+	lists := contents
+	if pemfile.HasBlock(contents[0]) {
+		blocks, err := pemfile.Decode(contents[0])
+		if err != nil {
+			return nil, err
+		}
+		lists = nil
+		for _, block := range blocks {
+			lists = append(lists, block.Bytes)
+		}
+	}
+
+	out := revocations{}
+	for _, der := range lists {
+		list, err := x509.ParseRevocationList(der)
+		if err != nil {
+			return nil, err
+		}
+		for _, entry := range list.RevokedCertificateEntries {
+			serial := string(entry.SerialNumber.Bytes())
+			out[serial] = append(out[serial], list)
+		}
+		list.RevokedCertificateEntries, list.RevokedCertificates = nil, nil //nolint:staticcheck // frees their memory
+	}
+	return out, nil
+}
+
+// checkSerials refuses certificates if one has a revoked serial number. As in etcd, a number applies
+// to the certificates of all issuers. This may refuse too many certificates, but never too few.
+func (r revocations) checkSerials(shown []*x509.Certificate) error {
+	for _, cert := range shown {
+		if len(r[string(cert.SerialNumber.Bytes())]) > 0 {
+			return revokedError(cert)
+		}
+	}
+	return nil
+}
+
+// checkIssued refuses verified chains if a certificate is in a list that its own issuer has signed.
+// Two authorities may use the same serial numbers, and even the same name.
+func (r revocations) checkIssued(verified [][]*x509.Certificate) error {
+	for _, chain := range verified {
+		for i, cert := range chain {
+			issuer := chain[min(i+1, len(chain)-1)]
+			for _, list := range r[string(cert.SerialNumber.Bytes())] {
+				if bytes.Equal(list.RawIssuer, cert.RawIssuer) &&
+					issuer.CheckSignature(list.SignatureAlgorithm, list.RawTBSRevocationList, list.Signature) == nil {
+					return revokedError(cert)
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// revokedError returns the error for a revoked certificate, with etcd's text.
+func revokedError(cert *x509.Certificate) error {
+	return fmt.Errorf("transport: certificate serial %x revoked", cert.SerialNumber.Bytes())
+}
+
+// checkRevoked returns an error if the other side has shown a revoked certificate. verified are the
+// chains from that certificate to an authority.
+func (s *Store) checkRevoked(have *fileSet, shown []*x509.Certificate, verified [][]*x509.Certificate) error {
+	if s.slots.revoked >= 0 {
+		if err := have.states[s.slots.revoked].value.(revocations).checkSerials(shown); err != nil {
+			return err
+		}
+	}
+	if s.slots.otherRevoked < 0 {
+		return nil
+	}
+	return have.states[s.slots.otherRevoked].value.(revocations).checkIssued(verified)
+}

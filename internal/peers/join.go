@@ -1,0 +1,156 @@
+package peers
+
+import (
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"go.etcd.io/etcd/client/pkg/v3/types"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/certs"
+)
+
+const (
+	// joinPath is the path at which a member adds the sender of a request to its cluster, as a
+	// learner. The request has the peer URL of the sender.
+	joinPath = "/dolmen/join"
+	// maxPeerURL is the maximum length of a peer URL in such a request.
+	maxPeerURL = 4 << 10
+	// callBackTimeout limits the request to a joining machine, which itself waits for ten seconds.
+	callBackTimeout = 5 * time.Second
+	// maxCandidateBytes limits the answer to that request. It can list the founders of a cluster.
+	maxCandidateBytes = 1 << 20
+)
+
+// ErrJoinNeedsAdmin says that a cluster with users does not add a machine at its own request,
+// because it has not verified a certificate of the machine.
+var ErrJoinNeedsAdmin = errors.New("the cluster has users, and has verified no peer certificate of this machine")
+
+// Join asks the member at some URLs to add this machine to its cluster, with the peer URL own. The
+// machine must answer at CandidatePath of that URL meanwhile. One of the errors is ErrJoinNeedsAdmin.
+func (c *Client) Join(ctx context.Context, urls []string, own string) error {
+	r, err := c.ask(ctx, urls, post(joinPath, "text/plain", []byte(own)))
+	switch {
+	case err != nil:
+		return err
+	case r.status == http.StatusNotFound:
+		return errors.New("it runs etcd; add this machine with `etcdctl member add NAME --learner --peer-urls=" + own + "`")
+	case strings.Contains(string(r.body), rpctypes.ErrorDesc(rpctypes.ErrGRPCUserEmpty)):
+		return ErrJoinNeedsAdmin
+	case r.status != http.StatusOK:
+		return fmt.Errorf("the member answers %d: %.1000s", r.status, strings.TrimSpace(string(r.body)))
+	}
+	return nil
+}
+
+// CheckJoiner returns an error unless a machine that wants to join a cluster answers at a peer URL.
+// isVerified says that its request has come with a certificate, and the URL must then use TLS.
+//
+// A learner fetches the log over connections that it opens itself. So without this check, a
+// certificate that is valid only for clients would be enough to get all data.
+//
+// The joining machine logs the error, so its text must not vary between attempts. It must not quote
+// the answer either, because the requester has chosen the URL.
+func (c *Client) CheckJoiner(ctx context.Context, isVerified bool, peerURL string) error {
+	urls, err := types.NewURLs([]string{peerURL})
+	if err != nil {
+		return rpctypes.ErrGRPCMemberBadURLs
+	}
+	peerURL = urls[0].String()
+	if scheme := urls[0].Scheme; isVerified && scheme != "https" && scheme != "unixs" {
+		return fmt.Errorf("the members use TLS, but %s does not; give the machine https peer URLs", peerURL)
+	}
+
+	q := get(CandidatePath)
+	q.limit = maxCandidateBytes
+	r, err := c.WithTimeout(callBackTimeout).InCluster(0, nil).askURL(ctx, peerURL, q)
+	if invalid, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
+		reason, _, _ := strings.Cut(invalid.Err.Error(), ": current time")
+		return fmt.Errorf("%s shows no certificate of a member (%s); give the machine a --peer-cert-file that is "+
+			"valid for a server at that address", peerURL, reason)
+	}
+	if err != nil {
+		c.lg.Debug("cannot call a joining machine back", zap.String("peer-url", peerURL), zap.Error(err))
+		return fmt.Errorf("the member cannot call the machine back at %s; open that port, and check "+
+			"--initial-advertise-peer-urls, --listen-peer-urls and the peer certificates", peerURL)
+	}
+
+	// Another address of a member, or its client port, would have a valid certificate too.
+	var candidate struct {
+		Joins bool `json:"joins"`
+	}
+	isMember := r.header.Get(ClusterHeader) != ""
+	if r.status != http.StatusOK || isMember || json.Unmarshal(r.body, &candidate) != nil || !candidate.Joins {
+		return fmt.Errorf("the machine at %s does not ask to join; correct --initial-advertise-peer-urls", peerURL)
+	}
+	return nil
+}
+
+// joinHandler answers the request of Client.Join.
+type joinHandler struct {
+	handler
+	refusals recentRefusals
+}
+
+// ServeHTTP implements http.Handler.
+func (h *joinHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	own, err := io.ReadAll(io.LimitReader(r.Body, maxPeerURL))
+	if err == nil {
+		err = h.Join(r.Context(), isVerified(r), string(own))
+	}
+
+	fields := append(senderFields(r), zap.ByteString("peer-url", own))
+	if err == nil {
+		h.Logger.Info("added a machine as a learner at its own request", fields...)
+		return
+	}
+	text := h.ErrorText(err)
+	if h.refusals.add(certificateField(r).String+text, time.Now()) {
+		h.Logger.Warn("refused to add a machine at its own request", append(fields, zap.String("error", text))...)
+	}
+	http.Error(w, text, http.StatusConflict)
+}
+
+// senderFields returns the address and the certificate of a request's sender, for the log.
+func senderFields(r *http.Request) []zap.Field {
+	return []zap.Field{zap.String("remote-addr", r.RemoteAddr), certificateField(r)}
+}
+
+func certificateField(r *http.Request) zap.Field {
+	if r.TLS == nil {
+		return zap.Skip()
+	}
+	return certs.LogField(r.TLS.PeerCertificates)
+}
+
+// maxRecentRefusals bounds the memory of recentRefusals.
+const maxRecentRefusals = 256
+
+// recentRefusals has the refusals that were logged in the current minute. A refused machine asks
+// again every second.
+type recentRefusals struct {
+	mu     sync.Mutex
+	since  time.Time
+	logged map[string]bool
+}
+
+// add records a refusal, and reports whether it is new and must be logged.
+func (l *recentRefusals) add(refusal string, now time.Time) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if now.Sub(l.since) >= time.Minute || len(l.logged) >= maxRecentRefusals {
+		l.since, l.logged = now, map[string]bool{}
+	}
+	isNew := !l.logged[refusal]
+	l.logged[refusal] = true
+	return isNew
+}
