@@ -99,7 +99,7 @@ func newRootCommand(p *command.Process) *cobra.Command {
 	root := p.NewRootCommand()
 	root.AddCommand(
 		online.CtlCommand(p), online.StatusCommand(p), online.TopCommand(p), online.ClusterCommand(p), online.MigrateCommand(p), online.MirrorCommand(p),
-		online.HistoryCommand(p), online.DiffCommand(p), online.UndoCommand(p), online.ConsoleCommand(p),
+		online.HistoryCommand(p), online.DiffCommand(p), online.UndoCommand(p), online.ConsoleCommand(p), online.AuditCommand(p),
 		offline.CheckCommand(p), offline.WALCommand(p), offline.SnapshotCommand(p),
 		backup.NewCommand(p, online.BackupCommands(p)...),
 		daemon.GRPCCommand(p), daemon.GatewayCommand(p),

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -67,7 +68,7 @@ func TestLine(t *testing.T) {
 			{Member: 0xabc, URLs: []string{"http://a", "http://b"}}, {},
 		},
 	}
-	line := string(r.appendLine(nil))
+	line := string(r.appendLines(nil))
 	require.Equal(t, `{"time":"2026-01-02T03:04:05.000006Z","method":"/etcdserverpb.KV/Txn","user":"alice","certificate":"al\"ice",`+
 		`"address":"127.0.0.1:5","operations":[{"op":"put","key":"a/ü\u0000","lease":"ffffffffffffffff"},`+
 		`{"op":"delete","key_base64":"/w==","end":"\u0000","branch":"failure"},{"member":"abc","urls":["http://a","http://b"]},{}],`+
@@ -119,24 +120,31 @@ func open(t *testing.T, out *gated, block bool) *Log {
 	return New(Config{Rules: func() *Rules { return rules }, Block: block, MaxWait: 5 * time.Second, Out: out, Logger: zap.NewNop()})
 }
 
+// longSize is about the size of the line of a longRecord.
+const longSize = 48 * maxKey
+
+func longRecord() Record {
+	return Record{Method: "long", Operations: slices.Repeat([]Operation{{Key: bytes.Repeat([]byte("x"), maxKey)}}, 48)}
+}
+
 // TestDrop: while the output hangs, requests do not wait. Lines that do not fit into the queue are counted, and a line in
 // the log says how many.
 func TestDrop(t *testing.T) {
 	out := &gated{}
 	l := open(t, out, false)
 	out.held.Lock()
-	long := Record{Method: strings.Repeat("x", 1<<20)}
+	long := longRecord()
 	written := 0
 	for ; l.Dropped() < 3; written++ {
 		require.NoError(t, l.AwaitRoom(t.Context()))
 		require.NoError(t, l.Write(t.Context(), &long))
 	}
-	require.Less(t, written, 3*maxQueued>>20, "more waits than may")
+	require.Less(t, written, 3*maxQueued/longSize, "more waits than may")
 	out.held.Unlock()
 	require.NoError(t, l.Close(t.Context()))
 	lines := out.lines()
 	require.Len(t, lines, written-3+1)
-	require.Contains(t, lines[len(lines)-1], `"left_out":3}`)
+	require.Contains(t, lines[len(lines)-1], `"left_out":3,`)
 }
 
 // TestBlock: while the output hangs, a request that waits for its line gets an error, and new requests are not admitted
@@ -218,16 +226,17 @@ func TestFile(t *testing.T) {
 	open := func(path string) *Log {
 		return New(Config{
 			Rules: func() *Rules { return rules }, Block: true, MaxWait: time.Minute,
-			Out: File{Path: path, MaxSize: 1}.Writer(), Logger: zap.NewNop(),
+			File: File{Path: path, MaxSize: 1}, Logger: zap.NewNop(),
 		})
 	}
 	l := open(path)
 	require.NoFileExists(t, path, "nothing is to be written yet")
 	require.NoError(t, l.CheckWritable())
 	require.FileExists(t, path)
-	const lines = 25
+	const lines = 50
+	long := longRecord()
 	for range lines {
-		require.NoError(t, l.Write(t.Context(), &Record{Method: strings.Repeat("x", 100<<10)}))
+		require.NoError(t, l.Write(t.Context(), &long))
 	}
 	require.NoError(t, l.Close(t.Context()))
 	files, err := filepath.Glob(filepath.Join(filepath.Dir(path), "audit*.log"))

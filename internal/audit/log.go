@@ -1,31 +1,28 @@
 package audit
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"go.uber.org/zap"
-	"gopkg.in/natefinch/lumberjack.v2"
+
+	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/request"
 )
 
 const (
-	// maxQueued is the maximum size of the lines that wait to be written. It has room for about 30,000 short lines, which a busy
-	// member produces while a disk hangs for a moment.
+	// maxQueued is the maximum size of the lines that wait to be written. It has room for about 30,000
+	// short lines, which a busy member produces while a disk hangs for a moment.
 	maxQueued = 8 << 20
-	// maxWrite is the maximum size of one write, unless a single line is longer. It is small because one write to a
-	// rotated file must not exceed the file's maximum size.
-	maxWrite = 64 << 10
-	// stuckAfter is the duration of a write after which the log counts as stuck. Before that, new requests are admitted,
-	// although they may have to wait for their lines.
+	// stuckAfter is the duration of a write after which the log counts as stuck. Before that, new
+	// requests are admitted, although they may have to wait for their lines.
 	stuckAfter = time.Second
-	// retryAfter is the pause after a failed write. It is long because a full disk stays full for a while.
-	retryAfter = time.Second
 )
 
 // ErrStuck says that lines cannot be written, or not in time.
@@ -35,37 +32,35 @@ var ErrStuck = errors.New("audit: the log cannot be written")
 type Config struct {
 	// Rules returns the rules in force.
 	Rules func() *Rules
-	// Block makes requests wait until their lines are written. Otherwise lines that do not fit into the queue are dropped
-	// and counted.
+	// Block makes requests wait until their lines are written and synced. Otherwise lines that do not
+	// fit into the queue are dropped and counted.
 	Block bool
+	// NoSync omits all syncs, for --unsafe-no-fsync.
+	NoSync bool
 	// MaxWait is the longest time that a request waits.
 	MaxWait time.Duration
-	// Out receives the log. Each Write has one or several whole lines. If Out is an io.Closer, Close closes it.
-	Out    io.Writer
-	Logger *zap.Logger
-}
-
-// File describes a log file that is rotated.
-type File struct {
-	Path string
-	// MaxSize is in MB, MaxAge in days, and MaxBackups is the number of old files. If MaxAge and MaxBackups are 0, all
-	// old files are kept.
-	MaxSize, MaxAge, MaxBackups int
-}
-
-// Writer returns a writer that appends to the file. The first Write opens the file.
-func (f File) Writer() io.WriteCloser {
-	return &lumberjack.Logger{Filename: f.Path, MaxSize: f.MaxSize, MaxAge: f.MaxAge, MaxBackups: f.MaxBackups}
+	// File receives the log if it has a path. Otherwise Out does, in writes of whole lines.
+	File File
+	Out  io.Writer
+	// Member is the ID of the member.
+	Member uint64
+	// SavedPath is the file in Files that holds the member's Saved. Without Files, nothing is saved.
+	Files     files.System
+	SavedPath string
+	Logger    *zap.Logger
 }
 
 // Log writes lines on its own goroutine. A nil Log writes nothing.
 type Log struct {
-	cfg     Config
-	dropped atomic.Int64
+	cfg                 Config
+	saved               Saved // from the run before
+	dropped, summarized atomic.Int64
 
 	mu struct {
 		sync.Mutex
 		queue      *batch
+		quota      quota
+		head       string        // the last line that was written, see Head.String
 		unreported int64         // dropped lines that no line in the log reports yet
 		writeBegun time.Time     // when the present write began, zero if no write is running
 		failed     bool          // the last write has failed
@@ -75,22 +70,55 @@ type Log struct {
 	wake     chan struct{}
 	stopping chan struct{} // closed by Close
 	done     chan struct{} // closed when the goroutine has ended
+	closeErr error         // valid after done is closed
 }
 
-// batch has lines that are written together.
+// batch has lines that are written together. Log.mu protects it while it is the queue, and protects
+// waiters at all times.
 type batch struct {
 	lines   []byte
 	written chan struct{} // closed when the lines are written
+	waiters []Waiter
+	// timeout fails the waiters. It is nil until there is one.
+	timeout *time.Timer
+	// wakeDeferred says that a request.ResponseBatch will wake the log's goroutine.
+	wakeDeferred bool
 }
 
 func newBatch() *batch { return &batch{written: make(chan struct{})} }
 
-// New returns a log. The caller must close it.
+// Waiter is a request that waits for its line without occupying a goroutine.
+type Waiter interface {
+	// LineWritten is called once, with nil or ErrStuck, and must not block. responses collects the
+	// responses that are sent together.
+	LineWritten(err error, responses *request.ResponseBatch)
+}
+
+// New returns a log. It touches the output only when there is a line. The caller must close it.
 func New(cfg Config) *Log {
 	l := &Log{cfg: cfg, wake: make(chan struct{}, 1), stopping: make(chan struct{}), done: make(chan struct{})}
-	l.mu.queue, l.mu.room = newBatch(), make(chan struct{})
-	go l.writeLoop()
+	if cfg.Files != nil {
+		var err error
+		if l.saved, err = files.ReadJSON[Saved](cfg.Files, cfg.SavedPath); err != nil {
+			cfg.Logger.Warn("the saved head of the audit log cannot be read, and is ignored", zap.Error(err))
+		}
+	}
+
+	l.mu.queue, l.mu.room, l.mu.head = newBatch(), make(chan struct{}), l.saved.Head
+	l.mu.quota = newQuota(cfg.File.maxBytes(), time.Now())
+	go newWriter(l).run()
 	return l
+}
+
+// Saved returns what the member has saved about the log before this run. It is zero if the member
+// has never written a line with its data directory.
+func (l *Log) Saved() Saved { return l.saved }
+
+// Head returns the last line that was written, in the form of Head.String.
+func (l *Log) Head() string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.mu.head
 }
 
 // Off reports whether the rules in force select no request at all.
@@ -101,12 +129,29 @@ func (l *Log) Selects(level Level, key, end []byte) bool {
 	return l != nil && l.cfg.Rules().LevelOf(key, end) >= level
 }
 
-// CheckWritable returns an error if the log cannot be written at present. For a File, this opens the file.
+// CheckWritable returns an error if the file of the log cannot be opened. It creates the file.
 func (l *Log) CheckWritable() error {
-	if _, err := l.cfg.Out.Write(nil); err != nil {
+	if l.cfg.File.Path == "" {
+		return nil
+	}
+	// A named pipe would take the closing of the file for the end of the log.
+	if info, err := os.Stat(l.cfg.File.Path); err == nil && info.Mode()&os.ModeNamedPipe != 0 {
+		return nil
+	}
+
+	file, err := l.cfg.File.open()
+	if err != nil {
 		return fmt.Errorf("open the audit log: %w", err)
 	}
-	return nil
+	return file.Close()
+}
+
+// Summarized returns the number of requests without a login that were only counted since the start.
+func (l *Log) Summarized() int64 {
+	if l == nil {
+		return 0
+	}
+	return l.summarized.Load()
 }
 
 // Dropped returns the number of lines that were dropped since the start.
@@ -139,7 +184,7 @@ func (l *Log) AwaitRoom(ctx context.Context) error {
 }
 
 // IsBlocking reports whether requests that need a line have to wait, because lines cannot be written.
-func (l *Log) IsBlocking() bool { return !l.Off() && l.cfg.Block && l.roomSignal() != nil }
+func (l *Log) IsBlocking() bool { return l != nil && l.cfg.Block && l.roomSignal() != nil && !l.Off() }
 
 // roomSignal returns nil if there is room for lines. Otherwise it returns a channel that is closed when there may be room
 // again, which is after the next successful write. There is no room if the last write has failed, the present write hangs, or
@@ -173,82 +218,166 @@ func (l *Log) awaitSignal(ctx context.Context, timeout <-chan time.Time, signal 
 	return ErrStuck
 }
 
-// Write writes the line of a request. If Config.Block is set, it returns when the operating system has the line.
-// Otherwise it does not block, and drops the line if the queue is full. The error is ErrStuck or the error of ctx. After
-// an error the line may still be written.
+// Append queues a line and does not wait for it.
+func (l *Log) Append(r *Record) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.queueLine(r) {
+		l.wakeWriter()
+	}
+}
+
+// Write queues a line. If Config.Block is set, it returns when the line is written and synced. The
+// error is ErrStuck or the error of ctx. After an error the line may still be written.
 func (l *Log) Write(ctx context.Context, r *Record) error {
-	written := l.queueLine(r)
 	if !l.cfg.Block {
+		l.Append(r)
 		return nil
 	}
-	if written == nil {
-		return ErrStuck
+
+	l.mu.Lock()
+	queued, written := l.queueLine(r), l.mu.queue.written
+	l.mu.Unlock()
+	if !queued {
+		return unqueuedError(r)
 	}
+
+	l.wakeWriter()
 	timeout := time.NewTimer(l.cfg.MaxWait)
 	defer timeout.Stop()
 	return l.awaitSignal(ctx, timeout.C, written)
 }
 
-// queueLine queues a line. It returns a channel that is closed when the line is written, or nil if the line is dropped.
-func (l *Log) queueLine(r *Record) <-chan struct{} {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	q := l.mu.queue
-	// With Config.Block a line is never dropped: AwaitRoom has admitted its request, and the line needs no more memory
-	// than the request already holds.
-	if l.mu.closed || !l.cfg.Block && len(q.lines) >= maxQueued {
-		l.mu.unreported++
-		l.dropped.Add(1)
+// WriteBefore is Write for an event that the caller brings about only if the result is nil. If the
+// line is late, a second one with an error says that the event has not happened.
+func (l *Log) WriteBefore(ctx context.Context, r *Record) error {
+	if err := l.AwaitRoom(ctx); err != nil {
+		return err
+	}
+	err := l.Write(ctx, r)
+	if err != nil {
+		canceled := *r
+		canceled.Error = "not carried out, because its line was not written in time"
+		l.Append(&canceled)
+	}
+	return err
+}
+
+// WriteThen is Write for a caller that must not block. It passes the result to w, possibly before it
+// returns. turn, which may be nil, has the responses of the caller's turn. The lines of a turn are
+// written when these are sent, so that they share a sync.
+func (l *Log) WriteThen(r *Record, w Waiter, turn *request.ResponseBatch) {
+	if !l.cfg.Block {
+		l.Append(r)
+		w.LineWritten(nil, turn)
+		return
+	}
+	if !l.queueWaiter(r, w, turn) {
+		w.LineWritten(unqueuedError(r), turn)
+	}
+}
+
+// unqueuedError returns the result for a request whose line was not queued although Config.Block is
+// set. Either the request was only counted, or the log is closed.
+func unqueuedError(r *Record) error {
+	if r.Anonymous {
 		return nil
 	}
-	q.lines = r.appendLine(q.lines)
+	return ErrStuck
+}
+
+// queueWaiter queues a line and its waiter, and reports whether it has done so.
+func (l *Log) queueWaiter(r *Record, w Waiter, turn *request.ResponseBatch) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if !l.queueLine(r) {
+		return false
+	}
+
+	q := l.mu.queue
+	if len(q.waiters) == 0 {
+		q.timeout = time.AfterFunc(l.cfg.MaxWait, func() { l.notifyWaiters(q, ErrStuck) })
+	}
+	q.waiters = append(q.waiters, w)
+
+	switch {
+	case turn == nil:
+		l.wakeWriter()
+	case !q.wakeDeferred:
+		q.wakeDeferred = true
+		turn.Add(l.wakeWriter)
+	}
+	return true
+}
+
+// notifyWaiters passes a result to the waiters that a batch has now.
+func (l *Log) notifyWaiters(b *batch, err error) {
+	l.mu.Lock()
+	waiters := b.waiters
+	if b.waiters = nil; b.timeout != nil {
+		b.timeout.Stop()
+	}
+	l.mu.Unlock()
+
+	var responses request.ResponseBatch
+	for _, w := range waiters {
+		w.LineWritten(err, &responses)
+	}
+	responses.Send()
+}
+
+func (l *Log) wakeWriter() {
 	select {
 	case l.wake <- struct{}{}:
 	default:
 	}
-	return q.written
 }
 
-// writeLoop writes the queued lines until Close is called. It runs on the log's own goroutine.
-func (l *Log) writeLoop() {
-	defer close(l.done)
-	var spare []byte
-	for {
-		var stopping bool
-		select {
-		case <-l.wake:
-		case <-l.stopping:
-			stopping = true // Close has ended the adding of lines, so the next batch is the last
-		}
-		b := l.takeBatch(spare)
-		if !l.writeLines(b.lines) {
-			return
-		}
-		close(b.written)
-		l.recordResult(nil)
-		if spare = b.lines; cap(spare) > maxQueued/8 {
-			spare = nil // release a buffer that became large under load
-		}
-		if stopping {
-			return
-		}
+// queueLine queues a line, unless it is dropped or only counted. The caller must hold l.mu.
+func (l *Log) queueLine(r *Record) bool {
+	q := l.mu.queue
+
+	// Callers without a login must not take the room in the queue from others either.
+	if r.Anonymous && (!l.mu.quota.hasRoom(time.Now()) || len(q.lines) >= maxQueued/2) {
+		l.mu.quota.count(r.Address, time.Now())
+		l.summarized.Add(1)
+		return false
 	}
+
+	// With Config.Block a line is never dropped: AwaitRoom has admitted its request, and the line needs
+	// about as much memory as the request already holds.
+	if l.mu.closed || !l.cfg.Block && r.event == "" && len(q.lines) >= maxQueued {
+		l.mu.unreported++
+		l.dropped.Add(1)
+		return false
+	}
+
+	before := len(q.lines)
+	if q.lines = r.appendLines(q.lines); r.Anonymous {
+		l.mu.quota.charge(len(q.lines) - before)
+	}
+	return true
 }
 
-// takeBatch returns the queued lines for the next write, and replaces the queue by an empty one, which reuses the memory of spare. If lines were
-// dropped, it adds a line with their number.
-func (l *Log) takeBatch(spare []byte) *batch {
+// takeBatch returns the queued lines for the next write, and replaces the queue by an empty one,
+// which reuses the memory of spare. It adds the lines about requests that have none of their own.
+func (l *Log) takeBatch(spare []byte) (b *batch, isLast bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	b := l.mu.queue
+	b = l.mu.queue
 	l.mu.queue = newBatch()
 	l.mu.queue.lines = spare[:0]
+
+	now := time.Now()
 	if l.mu.unreported > 0 { // the queue was full when they were dropped, so their place is after all lines in it
-		b.lines = appendDropped(b.lines, time.Now(), l.mu.unreported)
+		b.lines = appendDropped(b.lines, now, l.mu.unreported)
 		l.mu.unreported = 0
 	}
-	l.mu.writeBegun = time.Now()
-	return b
+	if summary := l.mu.quota.takeSummary(now, l.mu.closed); summary != nil {
+		b.lines = summary.appendLines(b.lines)
+	}
+	l.mu.writeBegun = now
+	return b, l.mu.closed
 }
 
 // recordResult records that a write has ended, and its error. After a success it wakes the requests that wait for room. It logs the first of several
@@ -271,51 +400,9 @@ func (l *Log) recordResult(err error) {
 	}
 }
 
-// writeLines writes all lines, and retries after errors. It returns false if a write fails after Close was called. If a line was
-// written only in part, for example because the disk is full, writeLines ends that line and writes it again.
-func (l *Log) writeLines(lines []byte) bool {
-	cut := false // the output ends with a part of a line
-	for len(lines) > 0 {
-		var err error
-		if cut {
-			_, err = l.cfg.Out.Write([]byte{'\n'})
-			cut = err != nil
-		}
-		if err == nil {
-			var n int
-			n, err = l.cfg.Out.Write(lines[:wholeLinesSize(lines)])
-			whole := bytes.LastIndexByte(lines[:n], '\n') + 1
-			cut = whole < n
-			lines = lines[whole:]
-		}
-		if err == nil {
-			continue
-		}
-		l.recordResult(err)
-		select {
-		case <-time.After(retryAfter):
-		case <-l.stopping:
-			l.cfg.Logger.Error("the last lines of the audit log were not written", zap.Int("lines", bytes.Count(lines, []byte{'\n'})), zap.Error(err))
-			return false
-		}
-	}
-	return true
-}
-
-// wholeLinesSize returns the number of bytes that the next write takes from lines: at least one line, and otherwise as many whole lines as maxWrite
-// permits.
-func wholeLinesSize(lines []byte) int {
-	if len(lines) <= maxWrite {
-		return len(lines)
-	}
-	if n := bytes.LastIndexByte(lines[:maxWrite], '\n') + 1; n > 0 {
-		return n
-	}
-	return bytes.IndexByte(lines, '\n') + 1
-}
-
-// Close writes the queued lines and closes the output. If ctx ends first, Close returns an error, and the goroutine that
-// hangs in a write keeps the lines and the output. Close does nothing if the log is nil or already closed.
+// Close writes the queued lines and closes the output. If ctx ends first, Close returns an error, and
+// the goroutine that hangs in a write keeps the lines and the output. Close does nothing if the log
+// is nil or already closed.
 func (l *Log) Close(ctx context.Context) error {
 	if l == nil {
 		return nil
@@ -327,14 +414,12 @@ func (l *Log) Close(ctx context.Context) error {
 	if again {
 		return nil
 	}
+
 	close(l.stopping)
 	select {
 	case <-l.done:
+		return l.closeErr
 	case <-ctx.Done():
 		return fmt.Errorf("%w; its last lines may be missing", ErrStuck)
 	}
-	if c, ok := l.cfg.Out.(io.Closer); ok {
-		return c.Close()
-	}
-	return nil
 }

@@ -1,17 +1,11 @@
 package audit
 
 import (
-	"encoding/base64"
 	"encoding/json"
-	"strconv"
 	"time"
-	"unicode/utf8"
 )
 
-// lineTime is the format of timestamps. It is the same as in the member's log, in UTC.
-const lineTime = "2006-01-02T15:04:05.000000Z"
-
-// Record describes a request. Empty fields are not written.
+// Record describes a request, or an event of the member. Empty fields are not written.
 type Record struct {
 	Begun time.Time
 	Took  time.Duration
@@ -27,6 +21,52 @@ type Record struct {
 	Revision int64
 	// Code is the name of the gRPC status code, and Error the text of the error.
 	Code, Error string
+	// Begins says that the response is a stream that is about to begin. Another record follows at
+	// its end.
+	Begins bool
+
+	// Refused says that the request had no effect. Its line lists only the first operations.
+	Refused bool
+	// Anonymous says that the caller has no login and has changed nothing. Such lines have a quota.
+	Anonymous bool
+
+	// event and details are set by NewEvent.
+	event   Event
+	details json.RawMessage
+}
+
+// Event names something that a member does or learns, apart from requests.
+type Event string
+
+// The events. docs/audit.md lists their details.
+const (
+	Started          Event = "start"
+	Stopped          Event = "stop"
+	Restored         Event = "restore"
+	Forced           Event = "force-new-cluster"
+	SettingsChanged  Event = "settings"
+	MemberAdded      Event = "member-added"
+	MemberPromoted   Event = "member-promoted"
+	MemberUpdated    Event = "member-updated"
+	MemberRemoved    Event = "member-removed"
+	SnapshotSent     Event = "snapshot-to-member"
+	SnapshotReceived Event = "snapshot-from-member"
+	summarized       Event = "without-login"
+)
+
+// Details are the fields of an event. The values must encode as JSON, and must not be secrets.
+type Details map[string]any
+
+// NewEvent returns the record of an event that happens now. The log never drops such a record.
+func NewEvent(event Event, details Details) *Record {
+	r := &Record{Begun: time.Now(), event: event}
+	if len(details) > 0 {
+		r.details, _ = json.Marshal(details) // see Details
+	}
+	if len(r.details) > maxDetails {
+		r.details, _ = json.Marshal(Details{"cut": string(r.details[:maxKey])})
+	}
+	return r
 }
 
 // Operation describes the operation of a request, or one operation of a transaction.
@@ -57,142 +97,3 @@ func (p *Operation) AffectedRange() (key, end []byte) {
 	}
 	return p.Key, p.End
 }
-
-// jsonObject appends the fields of a JSON object to b. It omits empty fields.
-type jsonObject struct {
-	b         []byte
-	hasFields bool
-}
-
-// appendName begins a field.
-func (o *jsonObject) appendName(name string) {
-	if o.hasFields {
-		o.b = append(o.b, ',')
-	}
-	o.hasFields = true
-	o.b = append(o.b, '"')
-	o.b = append(o.b, name...)
-	o.b = append(o.b, '"', ':')
-}
-
-func (o *jsonObject) appendText(name, v string) {
-	if v != "" {
-		o.appendName(name)
-		o.b = appendString(o.b, v)
-	}
-}
-
-func (o *jsonObject) appendNumber(name string, v int64) {
-	if v != 0 {
-		o.appendName(name)
-		o.b = strconv.AppendInt(o.b, v, 10)
-	}
-}
-
-// appendID writes an ID in hexadecimal, as etcdctl shows it. It is a string, because many JSON decoders lose precision in
-// 64-bit numbers.
-func (o *jsonObject) appendID(name string, v uint64) {
-	if v != 0 {
-		o.appendText(name, strconv.FormatUint(v, 16))
-	}
-}
-
-// appendKey writes a key. If the key is not valid UTF-8, it is written in base64 and under another name.
-func (o *jsonObject) appendKey(name string, v []byte) {
-	if utf8.Valid(v) {
-		o.appendText(name, string(v))
-		return
-	}
-	o.appendName(name + "_base64")
-	o.b = append(o.b, '"')
-	o.b = base64.StdEncoding.AppendEncode(o.b, v)
-	o.b = append(o.b, '"')
-}
-
-// appendString appends v as a JSON string. It calls package json only if v has characters that may need an escape sequence.
-func appendString(b []byte, v string) []byte {
-	for i := range len(v) {
-		if c := v[i]; c < ' ' || c == '"' || c == '\\' || c >= utf8.RuneSelf {
-			quoted, _ := json.Marshal(v) // a string always encodes
-			return append(b, quoted...)
-		}
-	}
-	b = append(b, '"')
-	b = append(b, v...)
-	return append(b, '"')
-}
-
-// appendLine appends the record as one line.
-func (r *Record) appendLine(b []byte) []byte {
-	o := jsonObject{b: append(b, '{')}
-	o.appendTime(r.Begun)
-	o.appendText("method", r.Method)
-	o.appendText("user", r.User)
-	o.appendText("certificate", r.Certificate)
-	o.appendText("address", r.Address)
-	if len(r.Operations) > 0 {
-		o.appendName("operations")
-		o.b = append(o.b, '[')
-		for i := range r.Operations {
-			if i > 0 {
-				o.b = append(o.b, ',')
-			}
-			o.b = r.Operations[i].appendJSON(o.b)
-		}
-		o.b = append(o.b, ']')
-	}
-	if r.Succeeded != nil {
-		o.appendName("succeeded")
-		o.b = strconv.AppendBool(o.b, *r.Succeeded)
-	}
-	o.appendNumber("revision", r.Revision)
-	o.appendText("code", r.Code)
-	o.appendText("error", r.Error)
-	o.appendName("seconds")
-	o.b = strconv.AppendFloat(o.b, r.Took.Seconds(), 'f', 6, 64)
-	return append(o.b, '}', '\n')
-}
-
-func (o *jsonObject) appendTime(t time.Time) {
-	o.appendName("time")
-	o.b = append(o.b, '"')
-	o.b = t.UTC().AppendFormat(o.b, lineTime)
-	o.b = append(o.b, '"')
-}
-
-// appendJSON appends the operation as a JSON object.
-func (p *Operation) appendJSON(b []byte) []byte {
-	o := jsonObject{b: append(b, '{')}
-	o.appendText("op", p.Kind)
-	o.appendKey("key", p.Key)
-	o.appendKey("end", p.End)
-	if p.InFailureBranch {
-		o.appendText("branch", "failure")
-	}
-	o.appendID("lease", uint64(p.Lease))
-	o.appendID("member", p.Member)
-	o.appendNumber("compact", p.Compact)
-	o.appendText("user", p.User)
-	o.appendText("role", p.Role)
-	if len(p.URLs) > 0 {
-		o.appendName("urls")
-		for i, u := range p.URLs {
-			o.b = append(o.b, "[,"[min(i, 1)]) // a bracket before the first URL, a comma before the others
-			o.b = appendString(o.b, u)
-		}
-		o.b = append(o.b, ']')
-	}
-	return append(o.b, '}')
-}
-
-// appendDropped appends a line which says that n lines were dropped.
-func appendDropped(b []byte, now time.Time, n int64) []byte {
-	o := jsonObject{b: append(b, '{')}
-	o.appendTime(now)
-	o.appendNumber("left_out", n)
-	return append(o.b, '}', '\n')
-}
-
-// MaxLineSize returns an upper limit for the size of the line of a request whose message has n bytes. The line of a transaction with many short
-// operations can be ten times as large as the message.
-func MaxLineSize(n int64) int64 { return 10*n + 64<<10 }

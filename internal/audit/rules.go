@@ -1,6 +1,9 @@
 // Package audit writes an audit log: one line of JSON for each request that its rules select, with the client, the
 // operations, the time and the outcome. It does not depend on how requests arrive. The server passes a [Record] for each
-// of them.
+// of them, and for each [Event] of the member.
+//
+// The lines form a chain: each has a sequence number and the hash of the line before it. [Verify]
+// finds lines that are missing, changed or out of order.
 //
 // A line contains keys, but never values, passwords or tokens: a Record has no fields for these.
 package audit
@@ -21,7 +24,7 @@ type Level int
 // The levels and the operations that they add.
 const (
 	None  Level = iota
-	Auth        // logins, and changes of users, roles and authentication
+	Auth        // logins, changes of users, roles and authentication, and snapshots
 	Write       // all changes of keys, leases, members and the member itself
 	All         // also reads, watches and keep-alives of leases
 )

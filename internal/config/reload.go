@@ -119,7 +119,7 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 		if from == to {
 			continue
 		}
-		change := Change{Key: want.key, From: hidePassword(want.Name, from), To: hidePassword(want.Name, to)}
+		change := want.describeChange(from, to)
 		if !want.reloadable || want.Name == "max-request-bytes" && c.GRPC.Transport == TransportGRPCGo { // grpc-go cannot change this limit later
 			waiting = append(waiting, change)
 			continue
@@ -133,6 +133,22 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 		return nil, nil, nil, fmt.Errorf("the changes that need no restart conflict with the other settings of the running member: %w", err)
 	}
 	return next, changed, waiting, c.markReducedProtection(next, changed)
+}
+
+// LiveChanges returns the settings that differ in next and need no restart, without passwords.
+func (c *Config) LiveChanges(next *Config) (changes []Change) {
+	before, after := *c, *next // a table of options is bound to the fields of its Config
+	have := append(newOptionTable(&before).options, fileOnlyOptions(&before)...)
+	for i, want := range append(newOptionTable(&after).options, fileOnlyOptions(&after)...) {
+		if from, to := have[i].Value.String(), want.Value.String(); want.reloadable && from != to {
+			changes = append(changes, want.describeChange(from, to))
+		}
+	}
+	return changes
+}
+
+func (o *option) describeChange(from, to string) Change {
+	return Change{Key: o.key, From: hidePassword(o.Name, from), To: hidePassword(o.Name, to)}
 }
 
 // markReducedProtection sets ReducesProtection in the changes that lead from c to next.

@@ -349,10 +349,7 @@ func (c *Config) addWarnings(notices *Notices) {
 	}
 }
 
-// messageSlack is the number of bytes by which a message may exceed --max-request-bytes. Package rpc has the same constant.
-const messageSlack = 512 << 10
-
-// checkAudit checks the settings of the audit log. A file must have room for the longest possible line.
+// checkAudit checks the settings of the audit log.
 func (c *Config) checkAudit() error {
 	a := &c.Audit
 	rules, err := audit.ParseRules(a.Level, a.Rules)
@@ -365,9 +362,8 @@ func (c *Config) checkAudit() error {
 	if a.Path == "" {
 		return fmt.Errorf("--audit-log must be a file or %s", AuditStdout)
 	}
-	least := uint(audit.MaxLineSize(int64(c.MaxRequestBytes)+messageSlack)>>20) + 1
-	if a.MaxSize < least {
-		return fmt.Errorf("--audit-max-size=%d is too small: with --max-request-bytes=%d a line may need %d MB", a.MaxSize, c.MaxRequestBytes, least)
+	if a.MaxSize == 0 {
+		return errors.New("--audit-max-size=0 is too small; the least is 1")
 	}
 	return nil
 }

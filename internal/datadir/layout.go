@@ -20,6 +20,8 @@ import (
 //	<data-dir>/member/FORCED     whether --force-new-cluster took effect: see ForceRecord
 //	<data-dir>/member/FIRSTRUN   the member began without data, and the cluster has not confirmed yet that it never ran: see FirstRun
 //	<data-dir>/member/FOUNDING   what the member knew of its cluster before it had a raft log: see start.Candidate
+//	<data-dir>/member/RESTORED   a restore has made the directory: see RestoreRecord
+//	<data-dir>/member/AUDIT      the last line of the audit log: see audit.Saved
 //	<data-dir>/member/TIMES      which revision was current at which time: see package history
 //	<data-dir>/member/WRITERS    which user wrote which revision: see package history
 //	<data-dir>/member/engine/    the engine's files, or engine.<index>/ since a snapshot of another member replaced them
@@ -44,6 +46,12 @@ const (
 	firstRunFile = "FIRSTRUN"
 
 	foundingFile = "FOUNDING"
+
+	// restoredFile holds a [RestoreRecord].
+	restoredFile = "RESTORED"
+
+	// AuditFile is written by package audit. A member can do without it.
+	AuditFile = "AUDIT"
 
 	// TimesFile is written by package history. A member can do without it.
 	TimesFile = "TIMES"

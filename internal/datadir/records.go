@@ -6,6 +6,7 @@ import (
 	"io"
 	"io/fs"
 	"path/filepath"
+	"time"
 
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -67,6 +68,22 @@ func RemoveForceRecord(fsys files.System, dir string) error {
 		return fmt.Errorf("record that --force-new-cluster was left out: %w", err)
 	}
 	return nil
+}
+
+// RestoreRecord is the content of the RESTORED file. It describes the restore that has made the
+// directory of a member.
+type RestoreRecord struct {
+	Time time.Time `json:"time"`
+	// Snapshot is the path of the snapshot, empty after a restore from an archive.
+	Snapshot string `json:"snapshot,omitempty"`
+	// Point is as in RestoreOptions.
+	Point    string `json:"point,omitempty"`
+	Revision int64  `json:"revision"`
+}
+
+// ReadRestoreRecord returns the record in the directory of a member, zero if there is none.
+func ReadRestoreRecord(fsys files.System, dir string) (RestoreRecord, error) {
+	return files.ReadJSON[RestoreRecord](fsys, filepath.Join(dir, restoredFile))
 }
 
 // FirstRun is the content of the FIRSTRUN file. A member that begins without data, in a cluster with others, is either new or has lost its

@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -366,7 +367,7 @@ func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restor
 		former := slices.Concat(contents.Conf.GetVoters(), contents.Conf.GetLearners(), contents.RemovedIDs)
 		restored.Cluster = membership.RestoredClusterID(r.opts.Members, former, contents.Revision)
 	}
-	if err := errors.Join(r.createLog(d, restored.Cluster), r.writeBackupNote()); err != nil {
+	if err := errors.Join(r.createLog(d, restored.Cluster), r.writeBackupNote(), r.writeRecord(contents)); err != nil {
 		return nil, err
 	}
 	if r.opts.Founding != nil {
@@ -376,6 +377,15 @@ func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restor
 		}
 	}
 	return restored, d.writeFormat(Format{Product: product, Format: firstFormat, Engine: r.Engine, Log: r.note.ID})
+}
+
+// writeRecord records the restore for the audit log of the new member.
+func (r *restore) writeRecord(contents *etcdfile.Contents) error {
+	record := RestoreRecord{Time: time.Now().UTC(), Point: r.opts.Point, Revision: contents.Revision}
+	if r.opts.ArchivedCluster == "" { // otherwise the snapshot is a temporary file
+		record.Snapshot = r.opts.Snapshot
+	}
+	return files.WriteJSON(r.Files, filepath.Join(r.buildDir(), restoredFile), record)
 }
 
 // writeBackupNote records from which point of which archive the data was restored. The continuous backup of the new member reads this note. It

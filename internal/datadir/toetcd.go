@@ -154,7 +154,7 @@ func (d *Directory) finishConversion() error {
 		_, staged := stagedIndex(e.Name())
 		_, index := isIndex(e.Name())
 		isOurs := slices.Contains([]string{engineDir, importDir, exportDir, backupDir, ReceivedDir, forcedFile, firstRunFile, progressFile, TimesFile,
-			WritersFile}, e.Name())
+			WritersFile, restoredFile, AuditFile}, e.Name())
 		if staged || index || isOurs {
 			if err := d.Files.RemoveAll(d.memberPath(e.Name())); err != nil {
 				return fmt.Errorf("remove the engine of a directory that was given back to etcd: %w", err)

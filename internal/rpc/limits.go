@@ -50,20 +50,14 @@ func ClientID(c CallMetadata, user func(CallMetadata) string) string {
 			return "user " + name // with a space, so that no address can equal it
 		}
 	}
-	return hostOrSubnet(clientAddr(c))
+	return hostOrSubnet(ClientAddr(c))
 }
 
-// ClientAddr returns the address that a request comes from, as clientAddr does.
-func ClientAddr(ctx context.Context, p *peer.Peer) string {
-	return clientAddrOf(contextMetadata{ctx}, p)
-}
-
-// clientAddr returns the address that a request comes from, empty if that is not known.
-func clientAddr(c CallMetadata) string { return clientAddrOf(c, c.Peer()) }
-
-// clientAddrOf returns the address of the client behind a peer. If the peer is the JSON gateway, which runs in this process,
-// that is the last entry of x-forwarded-for: the gateway appends the client's address to the value that the client sent.
-func clientAddrOf(c CallMetadata, p *peer.Peer) string {
+// ClientAddr returns the address that a request comes from, empty if that is not known. If the peer
+// is the JSON gateway, which runs in this process, that is the last entry of x-forwarded-for: the
+// gateway appends the client's address to the value that the client sent.
+func ClientAddr(c CallMetadata) string {
+	p := c.Peer()
 	if p == nil || p.Addr == nil {
 		return ""
 	}

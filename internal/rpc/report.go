@@ -127,7 +127,7 @@ func (s *Server) writeReport(r *report) {
 		d.content = redactedText(req)
 	}
 	remote := "No remote client info."
-	if from := clientAddr(r.CallMetadata); from != "" {
+	if from := ClientAddr(r.CallMetadata); from != "" {
 		remote = from
 	}
 	if r.logged {

@@ -71,7 +71,7 @@ func openFrontend(cfg *config.Config, lg *zap.Logger) (f *frontend, err error) {
 // buildServers creates the gRPC server with its services, and the HTTP handlers. All other parts of the member must exist. serveClients and
 // servePeers start to serve.
 func (f *frontend) buildServers(m *Member) (err error) {
-	if f.audit, err = openAudit(&m.cfg.Audit, m.live, f.lg, m.requestTimeout); err != nil {
+	if err := m.openAudit(); err != nil {
 		return err
 	}
 	if f.tracer, err = openTracer(&m.cfg.Tracing, f.lg); err != nil {
@@ -219,7 +219,7 @@ func (f *frontend) shutdownClients(ctx context.Context) error {
 	f.coordination.Stop()
 	err := f.rpc.Shutdown(ctx)
 	f.executor.Drain(ctx)
-	err = errors.Join(err, f.closeGateway(), closeAudit(f.audit), closeTracer(f.tracer))
+	err = errors.Join(err, f.closeGateway(), closeTracer(f.tracer))
 	f.serving.Wait()
 	return err
 }
@@ -243,7 +243,7 @@ func (f *frontend) close() error {
 		_ = f.rpc.Shutdown(ctx)
 		errs = append(errs, f.closeGateway())
 	}
-	errs = append(errs, closeAudit(f.audit), closeTracer(f.tracer))
+	errs = append(errs, closeTracer(f.tracer))
 	return errors.Join(errs...)
 }
 

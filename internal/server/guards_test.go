@@ -114,7 +114,7 @@ func guardedRoutes() (client, metrics, peers []string, administrators map[string
 	metrics = []string{
 		"/metrics", "/health", "/livez", "/livez/serializable_read", "/livez/apply_hang",
 		"/readyz", "/readyz/data_corruption", "/readyz/serializable_read", "/readyz/linearizable_read", "/readyz/non_learner",
-		"/readyz/disk_stall", "/readyz/apply_lag", "/readyz/disk_space", "/readyz/leader", "/readyz/alarms", "/readyz/disks",
+		"/readyz/disk_stall", "/readyz/apply_lag", "/readyz/disk_space", "/readyz/leader", "/readyz/alarms", "/readyz/disks", "/readyz/audit_log",
 	}
 	client = append(slices.Clone(metrics), "/version", "/dolmen/version", "/dolmen/status", "/revision", "/revision/writers", "/debug/vars", "/debug/top", "/backup/status", "/backup/now",
 		"/debug/pprof/", "/debug/pprof/profile", "/debug/pprof/symbol", "/debug/pprof/cmdline", "/debug/pprof/trace", // with --enable-pprof

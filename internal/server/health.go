@@ -40,7 +40,7 @@ type healthMonitor struct {
 	status func() consensus.Status
 	// installingSnapshot reports whether a snapshot is replacing the state. This may take any time, so the applier does not count as hung then.
 	installingSnapshot func() bool
-	// checkLeftBehind returns an error if the disk of this member is full and the others go on without it.
+	// checkLeftBehind returns an error if a disk of this member is full and the others go on without it.
 	checkLeftBehind func() error
 	// setServing sets the status that gRPC's health service reports.
 	setServing func(bool)
@@ -177,11 +177,29 @@ func (m *Member) healthChecks() httpapi.Checks {
 	check := func(name string, run func() error) httpapi.Check {
 		return httpapi.Check{Name: name, Run: func(context.Context) error { return run() }}
 	}
+	auditLog := check("audit_log", m.checkAudit)
 	return httpapi.Checks{
-		Live:  []httpapi.Check{check("apply_hang", m.health.checkApplyHang)},
-		Ready: []httpapi.Check{check("disk_stall", m.health.checkDiskStall), check("apply_lag", m.health.checkApplyLag), check("disk_space", m.disks.Check)},
-		Named: []httpapi.Check{check("leader", m.checkLeader), check("alarms", m.checkAlarms), check("disks", m.disks.CheckAll)},
+		Live: []httpapi.Check{check("apply_hang", m.health.checkApplyHang)},
+		Ready: []httpapi.Check{
+			check("disk_stall", m.health.checkDiskStall), check("apply_lag", m.health.checkApplyLag),
+			check("disk_space", m.disks.Check), auditLog,
+		},
+		Health: []httpapi.Check{auditLog},
+		Named:  []httpapi.Check{check("leader", m.checkLeader), check("alarms", m.checkAlarms), check("disks", m.disks.CheckAll)},
 	}
+}
+
+// checkLeftBehind implements the field of healthMonitor.
+func (m *Member) checkLeftBehind() error {
+	return errors.Join(m.disks.CheckLeftBehind(), m.checkAudit())
+}
+
+// checkAudit returns an error while requests wait for the audit log, or are refused because of it.
+func (m *Member) checkAudit() error {
+	if m.frontend.audit.IsBlocking() {
+		return errors.New(telemetry.Describe(telemetry.AuditBlocks, thisMember))
+	}
+	return nil
 }
 
 func (m *Member) checkLeader() error {

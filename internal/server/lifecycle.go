@@ -161,6 +161,7 @@ func (m *Member) shutdown(failed bool) {
 				zap.String("data-dir", m.cfg.DataDir))
 			m.lateClose.Go(m.closeLate)
 			m.disconnectPeers()
+			m.closeAudit(failed)
 			return
 		}
 	} else {
@@ -176,6 +177,7 @@ func (m *Member) shutdown(failed bool) {
 		}
 	}
 	m.disconnectPeers()
+	m.closeAudit(failed)
 	if err := m.close(); err != nil {
 		m.fail(err)
 	}
@@ -240,6 +242,7 @@ func (m *Member) abortOpen() error {
 	if m.network != nil {
 		m.network.transport.Stop()
 	}
+	m.closeAudit(true)
 	return errors.Join(m.frontend.close(), m.close())
 }
 

@@ -63,6 +63,8 @@ type settings struct {
 	cfg *config.Config
 	// live has the settings that Reload changes.
 	live *live.Current
+	// reloaded is the configuration of the last Reload, or of the start. Only Reload uses it.
+	reloaded config.Config
 	// requestTimeout is the timeout of a request.
 	requestTimeout time.Duration
 	memory         machine.Budget
@@ -142,7 +144,7 @@ type environment struct {
 // openWith is Open in a given environment. It opens the parts one after the other, and closes them all if one fails.
 func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in environment) (*Member, error) {
 	m := &Member{
-		settings: settings{cfg: cfg, requestTimeout: member.RequestTimeout(cfg.ElectionTimeout)},
+		settings: settings{cfg: cfg, reloaded: *cfg, requestTimeout: member.RequestTimeout(cfg.ElectionTimeout)},
 		metrics:  metrics.NewRecorder(), peering: peering{peers: in.peers, resolver: in.resolver}, lifecycle: newLifecycle(lg),
 	}
 	if cfg.Console != config.ConsoleOff && in.newConsole == nil {
@@ -324,7 +326,7 @@ func (m *Member) buildParts() (err error) {
 		m.keyIndex = member.NewKeyIndexWriter(m.applier, m.disk.FileSystem(), m.disk.IndexFile, m.keyIndexRevision)
 	}
 	m.health = &healthMonitor{
-		lg: m.lg, status: m.cons.Status, installingSnapshot: m.applier.InstallingSnapshot, checkLeftBehind: m.disks.CheckLeftBehind,
+		lg: m.lg, status: m.cons.Status, installingSnapshot: m.applier.InstallingSnapshot, checkLeftBehind: m.checkLeftBehind,
 		setServing: func(ok bool) { m.frontend.rpc.SetServing(ok) }, maxLateChecks: int(m.requestTimeout / checkInterval),
 	}
 	m.clocks = newClocks(clocksConfig{

@@ -79,7 +79,7 @@ func (n *network) openSnapshots() error {
 	}
 	n.sender = snapshots.NewSender(snapshots.SenderConfig{
 		Source: n.m.snapshotSource(), MaxLearners: n.m.cfg.MaxLearners, Consensus: n.m.cons, Transport: n.transport,
-		CheckRunsDolmen: n.checkRunsDolmen, IsDiskFull: n.m.disks.IsFull,
+		CheckRunsDolmen: n.checkRunsDolmen, IsDiskFull: n.m.disks.IsFull, RecordExport: n.m.auditSentSnapshot,
 	})
 	n.receiver = snapshots.NewReceiver(snapshots.ReceiverConfig{
 		Logger: n.m.lg, MemberID: n.m.id.Member, State: n.m.state, Engine: n.m.eng, Disk: disk, Consensus: n.m.cons,
@@ -202,7 +202,7 @@ func (n *network) ActiveSince(id uint64) time.Time { return n.transport.ActiveSi
 // peerHandler returns the handler of the peer URLs. It adds two kinds of routes to mux: those for raft messages, and those for the other requests
 // that members make to each other.
 func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.Handler {
-	peers.RegisterHandlers(mux.Handle, peers.HandlerConfig{
+	registerAudited(mux, services, peers.HandlerConfig{
 		ClusterID: m.id.Cluster, Logger: m.lg, IsRunning: m.started.Load, Members: m.knownMembers, HashKV: m.hashKV,
 		AwaitCommitted: m.AwaitCommitted, Renew: m.renewForMember, TimeToLive: m.lessor.TimeToLiveLocally,
 		Downgrading: m.isDowngrading, JoinProgress: m.joinProgress, Candidate: m.candidate,

@@ -8,20 +8,20 @@ import (
 )
 
 // Reload applies those settings of cfg that may change while the member runs, and ignores the others. If it returns an error, it has changed
-// nothing.
+// nothing. Calls must not overlap.
 func (m *Member) Reload(cfg *config.Config) error {
 	settings, err := cfg.LiveSettings()
 	if err != nil {
 		return err
 	}
-	if m.frontend.audit.Off() && !settings.Audit.Off() { // the new settings turn the audit log on
-		if err := m.frontend.audit.CheckWritable(); err != nil {
-			return err
-		}
-	}
 	if err := checkBackupTarget(&settings.Backup); err != nil {
 		return err
 	}
+	if err := m.auditReload(cfg, settings.Audit); err != nil {
+		return err
+	}
+
+	m.reloaded = *cfg
 	m.live.Store(&settings)
 	m.shared.reload(cfg)
 	m.archiving.reload()

@@ -21,6 +21,8 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run str
 	}
 
 	if standing >= etcdapi.User {
+		head := m.frontend.audit.Head()
+		page.AuditHead = &head
 		for _, l := range m.appliedMembers() {
 			page.Members = append(page.Members, telemetry.ListedMember{
 				ID: l.ID, Name: l.Name, PeerURLs: l.PeerURLs, ClientURLs: l.ClientURLs, IsLearner: l.IsLearner,

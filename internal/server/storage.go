@@ -175,6 +175,9 @@ func (m *Member) newApplier(shared member.Config) *member.Applier {
 func (m *Member) turnApplied(entries []*raftpb.Entry, t *state.ApplyResult, now time.Time, took time.Duration) {
 	m.archiving.record(entries, t, now)
 	m.history.record(t)
+	if len(t.ConfChanges) > 0 {
+		m.auditMemberChanges(entries, t.ConfChanges)
+	}
 	if len(t.LeaseChanges) > 0 {
 		m.leaseOwners.RemoveRevoked(t.LeaseChanges)
 	}
@@ -185,6 +188,7 @@ func (m *Member) turnApplied(entries []*raftpb.Entry, t *state.ApplyResult, now 
 // stateReplaced tells the parts that follow the entries of the log that a snapshot from another member has replaced the state. The entries that
 // the snapshot covers are never applied here.
 func (m *Member) stateReplaced(v *state.View, now time.Time) {
+	m.auditReceivedSnapshot(v)
 	m.archiving.skip(v.Applied.Index)
 	m.history.writers.Skip(v.KV.CurrentRevision())
 	m.users.applyChanges(nil, v.Auth, now)

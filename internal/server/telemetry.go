@@ -2,9 +2,7 @@ package server
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"io"
 	"os"
 	"runtime"
 	"time"
@@ -13,9 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
-	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -58,38 +54,6 @@ func closeTracer(t *telemetry.Tracer) error {
 	ctx, cancel := context.WithTimeout(context.Background(), traceCloseTimeout)
 	defer cancel()
 	return t.Close(ctx)
-}
-
-// auditCloseTimeout is the timeout for writing the last lines of the audit log when the member stops.
-const auditCloseTimeout = 2 * time.Second
-
-// openAudit opens the audit log. If its rules select no requests, openAudit does not create the file. maxWait is how long a request may wait
-// until its line is written.
-func openAudit(cfg *config.Audit, current *live.Current, lg *zap.Logger, maxWait time.Duration) (*audit.Log, error) {
-	out := io.Writer(struct{ io.Writer }{os.Stdout}) // hides the method Close, so that closing the log does not close os.Stdout
-	if cfg.Path != config.AuditStdout {
-		out = audit.File{
-			Path: cfg.Path, MaxSize: int(cfg.MaxSize), MaxAge: int(cfg.MaxAge), MaxBackups: int(cfg.MaxBackups),
-		}.Writer()
-	}
-	log := audit.New(audit.Config{
-		Rules: func() *audit.Rules { return current.Load().Audit },
-		Block: cfg.Policy == config.AuditBlock, MaxWait: maxWait, Out: out, Logger: lg,
-	})
-	if log.Off() {
-		return log, nil
-	}
-	if err := log.CheckWritable(); err != nil {
-		return nil, errors.Join(err, closeAudit(log))
-	}
-	return log, nil
-}
-
-// closeAudit writes the last lines and closes the audit log. log may be nil. No request may be in flight.
-func closeAudit(log *audit.Log) error {
-	ctx, cancel := context.WithTimeout(context.Background(), auditCloseTimeout)
-	defer cancel()
-	return log.Close(ctx)
 }
 
 // logStart logs the settings of the member. The fields have the same names as in etcd, because tools read them.

@@ -38,6 +38,9 @@ type SenderConfig struct {
 	CheckRunsDolmen func(context.Context, membership.Member) error
 	// IsDiskFull reports whether the disk of another member has no room for a snapshot.
 	IsDiskFull func(id uint64) bool
+	// RecordExport is called before a snapshot at a log index leaves for a member. After an error the
+	// snapshot is not sent. It may be nil.
+	RecordExport func(ctx context.Context, to membership.Member, index uint64) error
 }
 
 // errDiskFull says that the receiver has no room for a snapshot.
@@ -198,6 +201,12 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 	content, err := s.OpenSnapshot(ctx, toDolmen)
 	if err != nil {
 		return err
+	}
+	if s.RecordExport != nil {
+		receiver.ID = to // the applied log may lack the member
+		if err := s.RecordExport(ctx, receiver, content.Message.GetMetadata().GetIndex()); err != nil {
+			return errors.Join(err, content.Close())
+		}
 	}
 	if err := s.checkLeadsIn(request); err != nil { // the leader may have changed while the snapshot was made
 		return errors.Join(err, content.Close())

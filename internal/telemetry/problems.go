@@ -59,6 +59,7 @@ const (
 	DiskStalled    = "disk-stalled"
 	ApplyLag       = "apply-lag"
 	ApplyHang      = "apply-hang"
+	AuditBlocks    = "audit-blocks"
 )
 
 // Problems returns all problems. Those that an operator should solve first come first.
@@ -330,7 +331,7 @@ func diskProblems() []Problem {
 		Advice:   "Look for other programs that write to it, use a faster disk, or a separate one for --wal-dir",
 		found:    isAbove("dolmen_disk_slowest_write_seconds", 0.5),
 	}, {
-		Key: "audit-blocks", Severity: Critical, Page: "audit.md#when-lines-cannot-be-written",
+		Key: AuditBlocks, Severity: Critical, Check: "audit_log", Page: "audit.md#when-lines-cannot-be-written",
 		Sentence: "{member} cannot write its audit log, and refuses the requests that need a line",
 		Advice:   "Free some space on the disk of its --audit-log. Its log has the error",
 		found:    func(_ *Cluster, m *Member) bool { return m.Page != nil && m.Page.AuditBlocks },

@@ -26,6 +26,9 @@ type StatusPage struct {
 
 	// Members is the list of members. While authentication is on, only users get it.
 	Members []ListedMember `json:"members,omitempty"`
+	// AuditHead identifies the last line of the audit log, and is "" if there is none. Only the clients
+	// that get Members get it.
+	AuditHead *string `json:"audit_head,omitempty"`
 
 	// Settings has the settings of this member, and the last known ones of the others, by member ID.
 	// While authentication is on, only administrators get Settings and Top.

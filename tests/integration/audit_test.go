@@ -33,6 +33,7 @@ const (
 // auditedLine is a line of the audit log, as far as the test looks at it.
 type auditedLine struct {
 	Method, User, Certificate, Address, Code, Error string
+	Event                                           string
 	Revision                                        int64
 	Operations                                      []struct{ Op, Key, End, Lease, User, Role, Member string }
 }
@@ -276,7 +277,7 @@ func checkAudit(t *testing.T, path string, seen []acknowledged) {
 		if l.mentions("json") && l.Address != "127.0.0.1" {
 			t.Errorf("the wrong address is in %s", text)
 		}
-		if l.Certificate != "machine" && l.Address != "127.0.0.1" {
+		if l.Certificate != "machine" && l.Address != "127.0.0.1" && l.Event == "" {
 			t.Errorf("no certificate is in %s", text)
 		}
 		method := strings.TrimPrefix(l.Method, "/etcdserverpb.")

@@ -3,19 +3,18 @@ package etcdapi
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
-	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
 // Errors for clients whose requests need a line in the audit log. errUnaudited and errAuditedLate mean that the audit log cannot be written.
@@ -65,8 +64,9 @@ func (s *Services) auditUnary(ctx context.Context, req any, info *grpc.UnaryServ
 	return resp, err
 }
 
-// auditStream is the equivalent of auditUnary for streams on which the client sends a single message. It writes the audit line when the stream ends.
-// On other streams each message is audited separately, by the services themselves.
+// auditStream is the equivalent of auditUnary for streams on which the client sends a single message.
+// It writes one line before the first response, and one when the stream ends. On other streams each
+// message is audited separately, by the services themselves.
 func (s *Services) auditStream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 	if info.IsClientStream || s.audit.Off() {
 		return handler(srv, stream)
@@ -91,8 +91,13 @@ type auditedStream struct {
 	last     any        // the last message that was sent to the client
 }
 
-// SendMsg implements grpc.ServerStream.
+// SendMsg implements grpc.ServerStream. It sends nothing before the audit log has a line.
 func (a *auditedStream) SendMsg(m any) error {
+	if a.line != nil && a.last == nil {
+		if err := a.line.announce(a.Context()); err != nil {
+			return err
+		}
+	}
 	a.last = m
 	return a.ServerStream.SendMsg(m)
 }
@@ -111,32 +116,55 @@ type auditLine struct {
 	services *Services
 	request  any
 	audit.Record
-	// unidentified says that the caller could not be identified. The login of its token may not have been applied on this
-	// member yet, so finish tries again.
+	// unidentified says that the caller could not be identified. The login of its token may not have
+	// been applied on this member yet, so complete tries again.
 	unidentified bool
+	// needsLogin says that authentication was on when the request began.
+	needsLogin bool
 }
 
-// beginLine returns the audit line for a request before it is executed, nil if no rule selects the request. The caller writes the line with finish.
-// If the queue of the audit log is full, beginLine waits. Errors: errUnaudited if the log cannot be written, or the error of ctx.
-func (s *Services) beginLine(ctx context.Context, method string, req any) (*auditLine, error) {
+// BackupNowPath is the HTTP path that exports all data to the continuous backup.
+const BackupNowPath = "/backup/now"
+
+// selectLine returns the audit line for a request, without its user. It returns nil if no rule
+// selects the request. It does not block.
+func (s *Services) selectLine(ctx context.Context, method string, req any) *auditLine {
+	if method == BackupNowPath {
+		req = &pb.SnapshotRequest{}
+	}
 	ops := auditOperations(req)
 	if !s.mustAudit(ops) {
+		return nil
+	}
+
+	line := &auditLine{services: s, request: req, needsLogin: s.member.Users().Enabled()}
+	line.Begun, line.Method, line.Operations = time.Now(), method, ops
+	c := rpc.CallMetadataOf(ctx)
+	line.Certificate, line.Address = auditedCertificate(c), rpc.ClientAddr(c)
+	return line
+}
+
+// beginLine returns the audit line for a request before it is executed, nil if no rule selects the
+// request. The caller writes the line with finish. If the audit log has no room, beginLine waits.
+// Errors: errUnaudited if the log cannot be written, or the error of ctx.
+func (s *Services) beginLine(ctx context.Context, method string, req any) (*auditLine, error) {
+	line := s.selectLine(ctx, method, req)
+	if line == nil {
 		return nil, nil
 	}
-	err := s.audit.AwaitRoom(ctx)
-	if errors.Is(err, audit.ErrStuck) {
-		return nil, errUnaudited
+	if err := auditStatus(s.audit.AwaitRoom(ctx), errUnaudited); err != nil {
+		return nil, err
 	}
-	if err != nil {
-		return nil, toStatus(err)
-	}
-	line := &auditLine{services: s, request: req, Record: audit.Record{Begun: time.Now(), Method: method, Operations: ops}}
 	line.identifyCaller(ctx)
-	if p, ok := peer.FromContext(ctx); ok {
-		line.Certificate, _ = certificateName(rpc.CallMetadataOf(ctx))
-		line.Address = rpc.ClientAddr(ctx, p)
-	}
 	return line, nil
+}
+
+// auditStatus converts an error of the audit log for the client. stuck replaces audit.ErrStuck.
+func auditStatus(err, stuck error) error {
+	if errors.Is(err, audit.ErrStuck) {
+		return stuck
+	}
+	return toStatus(err)
 }
 
 // mustAudit reports whether the rules of the audit log select one of the operations. A change of permissions also has keys, but a rule that excludes
@@ -152,23 +180,60 @@ func (s *Services) mustAudit(ops []audit.Operation) bool {
 	return false
 }
 
-// finish completes the line with the response or the error of the request, and writes it. Errors: errAuditedLate if the log cannot be written, or the
-// error of ctx.
+// announce writes the line of a stream before its first response. The errors are those of beginLine.
+func (l *auditLine) announce(ctx context.Context) error {
+	if l.unidentified {
+		l.identifyCaller(ctx)
+	}
+	first := l.Record
+	first.Begins, first.Took = true, time.Since(l.Begun)
+	return auditStatus(l.services.audit.Write(ctx, &first), errUnaudited)
+}
+
+// finish completes the line with the response or the error of the request, and writes it. Errors:
+// errAuditedLate if the log cannot be written, or the error of ctx.
 func (l *auditLine) finish(ctx context.Context, resp any, err error) error {
+	l.complete(ctx, resp, err)
+
+	// A renewal changes no data. The renewals of a stream are answered one after the other, so its
+	// leases could expire if each waited for a sync.
+	if l.Method == pb.Lease_LeaseKeepAlive_FullMethodName {
+		l.services.audit.Append(&l.Record)
+		return nil
+	}
+	return auditStatus(l.services.audit.Write(ctx, &l.Record), errAuditedLate)
+}
+
+// complete adds the response or the error of the request to the line.
+func (l *auditLine) complete(ctx context.Context, resp any, err error) {
 	l.Took = time.Since(l.Begun)
 	st := status.Convert(toStatus(err))
-	l.Code, l.Error = st.Code().String(), st.Message()
+	l.Code, l.Error, l.Refused = st.Code().String(), st.Message(), isRefusal(st.Code())
 	if err == nil {
 		l.addResponse(resp)
 	}
 	if l.unidentified {
 		l.identifyCaller(ctx)
 	}
-	err = l.services.audit.Write(ctx, &l.Record)
-	if errors.Is(err, audit.ErrStuck) {
-		return errAuditedLate
+
+	// Without authentication, a failed request may have changed something, and a certificate is the
+	// only login.
+	if l.needsLogin {
+		changes := slices.ContainsFunc(l.Operations, func(op audit.Operation) bool { return op.Level < audit.All })
+		l.Anonymous = l.User == "" && (err != nil || !changes)
+	} else {
+		l.Anonymous = l.Certificate == "" && l.Refused
 	}
-	return toStatus(err)
+}
+
+// isRefusal reports whether a request that ends with this code has certainly changed nothing.
+func isRefusal(code codes.Code) bool {
+	switch code {
+	case codes.InvalidArgument, codes.NotFound, codes.PermissionDenied, codes.FailedPrecondition, codes.OutOfRange,
+		codes.Unauthenticated:
+		return true
+	}
+	return false
 }
 
 // addResponse adds the fields that are only known from the response: the revision, the executed branches of a transaction, and IDs that the server
@@ -197,219 +262,42 @@ func (l *auditLine) identifyCaller(ctx context.Context) {
 	l.User, l.unidentified = who.User, err != nil
 }
 
-// auditOperations returns the operations of a request for the audit log and its rules. There is at least one: a request that is not known here counts
-// as a read without keys.
-func auditOperations(req any) []audit.Operation {
-	if t, ok := req.(*pb.TxnRequest); ok {
-		if ops := txnOperations(t, nil); len(ops) > 0 {
-			return ops
-		}
-	}
-	for _, describe := range []func(any) (audit.Operation, bool){keyOperation, leaseOperation, memberOperation, authOperation, lockOperation} {
-		if op, ok := describe(req); ok {
-			return []audit.Operation{op}
-		}
-	}
-	return []audit.Operation{{Level: audit.All}}
+// The methods in the lines of requests that arrive at the peer URLs.
+const (
+	joinMethod    = "/dolmen/join"
+	promoteMethod = "/members/promote"
+)
+
+// AuditJoin calls join, which adds a machine at its own request, and writes the line of the request.
+// ctx must have the peer of the request.
+func (s *Services) AuditJoin(ctx context.Context, peerURL string, join func() error) error {
+	return s.auditPeerRequest(ctx, joinMethod, &pb.MemberAddRequest{PeerURLs: []string{peerURL}}, "", join)
 }
 
-// txnOperations returns the comparisons of a transaction and the operations of both branches, including those of nested transactions. done is the
-// result of the transaction, nil if it is not executed yet.
-//
-// A line of the audit log has the field Succeeded for the outermost transaction, and each operation has the mark InFailureBranch. If done is nil,
-// this mark is true for operations in a failure branch. After the execution it is set so that a reader of the log needs no more than these two
-// values: an operation was executed if its mark differs from Succeeded. This is also true for operations of nested transactions, which may have had
-// another outcome than the outermost one.
-func txnOperations(t *pb.TxnRequest, done *state.TxnResponse) []audit.Operation {
-	d := txnAudit{done: done}
-	d.addTxn(t, done, false, false)
-	return d.ops
-}
-
-// txnAudit collects the operations for txnOperations.
-type txnAudit struct {
-	ops  []audit.Operation
-	done *state.TxnResponse // the result of the outermost transaction, nil if it is not executed yet
-}
-
-// addTxn adds the operations of a transaction, which may be nested. res is its result, nil if it was not executed. mark is the InFailureBranch of its
-// comparisons. inFailure says that the transaction is in a failure branch.
-func (d *txnAudit) addTxn(t *pb.TxnRequest, res *state.TxnResponse, mark, inFailure bool) {
-	for _, c := range t.GetCompare() {
-		d.ops = append(d.ops, audit.Operation{Level: audit.All, Kind: "compare", Key: c.GetKey(), End: c.GetRangeEnd(), InFailureBranch: mark})
+// AuditPromotion is AuditJoin for a promotion that another member has passed on.
+func (s *Services) AuditPromotion(ctx context.Context, by auth.ForwardedCaller, id uint64, promote func() error) error {
+	user := by.User
+	if users := s.member.Users(); by.Token != "" && users.Enabled() {
+		who, _ := s.credentials.Tokens.Identify(by.Token, users.Revision(), time.Now()) // zero if it is invalid
+		user = who.User
 	}
-	d.addBranch(t.GetSuccess(), res, res != nil && res.Succeeded, inFailure)
-	d.addBranch(t.GetFailure(), res, res != nil && !res.Succeeded, true)
+	return s.auditPeerRequest(ctx, promoteMethod, &pb.MemberPromoteRequest{ID: id}, user, promote)
 }
 
-// addBranch adds the operations of a branch. res is the result of its transaction. executed says whether the branch was executed, and inFailure
-// whether it is a failure branch or in one.
-func (d *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, executed, inFailure bool) {
-	mark := inFailure
-	if d.done != nil {
-		mark = executed != d.done.Succeeded // see txnOperations
+// auditPeerRequest is auditUnary for a request of another machine, whose certificate names no user.
+func (s *Services) auditPeerRequest(ctx context.Context, method string, req any, user string, run func() error) error {
+	line, err := s.beginLine(ctx, method, req)
+	if err != nil {
+		return err
 	}
-	for i, o := range ops {
-		var op audit.Operation
-		switch r := o.GetRequest().(type) {
-		case *pb.RequestOp_RequestRange:
-			op, _ = keyOperation(r.RequestRange)
-		case *pb.RequestOp_RequestPut:
-			op, _ = keyOperation(r.RequestPut)
-		case *pb.RequestOp_RequestDeleteRange:
-			op, _ = keyOperation(r.RequestDeleteRange)
-		case *pb.RequestOp_RequestTxn:
-			var inner *state.TxnResponse
-			if executed {
-				inner = res.Ops[i].Txn
-			}
-			d.addTxn(r.RequestTxn, inner, mark, inFailure)
-			continue
-		default:
-			continue
-		}
-		op.InFailureBranch = mark
-		d.ops = append(d.ops, op)
+	if line == nil {
+		return run()
 	}
-}
 
-// keyOperation describes a request about keys for the audit log. ok is false if req is another request. The functions leaseOperation,
-// memberOperation, authOperation and lockOperation do the same for other kinds of requests.
-//
-// A snapshot reads all keys, but its line names none. So the keys are in From and To, which only the rules of the log use.
-func keyOperation(req any) (op audit.Operation, ok bool) {
-	switch r := req.(type) {
-	case *pb.RangeRequest:
-		return audit.Operation{Level: audit.All, Kind: "range", Key: r.GetKey(), End: r.GetRangeEnd()}, true
-	case *pb.WatchCreateRequest:
-		return audit.Operation{Level: audit.All, Kind: "watch", Key: r.GetKey(), End: r.GetRangeEnd()}, true
-	case *pb.PutRequest:
-		return audit.Operation{Level: audit.Write, Kind: "put", Key: r.GetKey(), Lease: r.GetLease()}, true
-	case *pb.DeleteRangeRequest:
-		return audit.Operation{Level: audit.Write, Kind: "delete", Key: r.GetKey(), End: r.GetRangeEnd()}, true
-	case *pb.SnapshotRequest:
-		return audit.Operation{Level: audit.All, From: []byte{0}, To: []byte{0}}, true
-	case *pb.CompactionRequest:
-		return audit.Operation{Level: audit.Write, Compact: r.GetRevision()}, true
+	line.User, line.unidentified = user, false
+	err = run()
+	if auditErr := line.finish(ctx, nil, err); err == nil {
+		return auditErr
 	}
-	return op, false
-}
-
-// leaseOperation describes a request about a lease, see keyOperation.
-func leaseOperation(req any) (op audit.Operation, ok bool) {
-	switch r := req.(type) {
-	case *pb.LeaseGrantRequest:
-		return audit.Operation{Level: audit.Write, Lease: r.GetID()}, true
-	case *pb.LeaseRevokeRequest:
-		return audit.Operation{Level: audit.Write, Lease: r.GetID()}, true
-	case *pb.LeaseKeepAliveRequest:
-		return audit.Operation{Level: audit.All, Lease: r.GetID()}, true
-	case *pb.LeaseTimeToLiveRequest:
-		return audit.Operation{Level: audit.All, Lease: r.GetID()}, true
-	}
-	return op, false
-}
-
-// memberOperation describes a request that changes the members of the cluster or one member, see keyOperation.
-func memberOperation(req any) (op audit.Operation, ok bool) {
-	op.Level = audit.Write
-	switch r := req.(type) {
-	case *pb.MemberAddRequest:
-		op.URLs = r.GetPeerURLs()
-	case *pb.MemberUpdateRequest:
-		op.Member, op.URLs = r.GetID(), r.GetPeerURLs()
-	case *pb.MemberRemoveRequest:
-		op.Member = r.GetID()
-	case *pb.MemberPromoteRequest:
-		op.Member = r.GetID()
-	case *pb.MoveLeaderRequest:
-		op.Member = r.GetTargetID()
-	case *pb.AlarmRequest:
-		op.Member = r.GetMemberID()
-		if r.GetAction() == pb.AlarmRequest_GET {
-			op.Level = audit.All
-		}
-	case *pb.DefragmentRequest, *pb.DowngradeRequest:
-	default:
-		return op, false
-	}
-	return op, true
-}
-
-// authOperation describes a login, or a request that changes users, roles or authentication, see keyOperation.
-func authOperation(req any) (op audit.Operation, ok bool) {
-	op.Level = audit.Auth
-	switch r := req.(type) {
-	case *pb.AuthenticateRequest:
-		op.User = r.GetName()
-	case *pb.AuthUserAddRequest:
-		op.User = r.GetName()
-	case *pb.AuthUserDeleteRequest:
-		op.User = r.GetName()
-	case *pb.AuthUserChangePasswordRequest:
-		op.User = r.GetName()
-	case *pb.AuthUserGrantRoleRequest:
-		op.User, op.Role = r.GetUser(), r.GetRole()
-	case *pb.AuthUserRevokeRoleRequest:
-		op.User, op.Role = r.GetName(), r.GetRole()
-	case *pb.AuthRoleAddRequest:
-		op.Role = r.GetName()
-	case *pb.AuthRoleDeleteRequest:
-		op.Role = r.GetRole()
-	case *pb.AuthRoleGrantPermissionRequest:
-		op.Role, op.Key, op.End = r.GetName(), r.GetPerm().GetKey(), r.GetPerm().GetRangeEnd()
-		op.Kind = r.GetPerm().GetPermType().String()
-	case *pb.AuthRoleRevokePermissionRequest:
-		op.Role, op.Key, op.End = r.GetRole(), r.GetKey(), r.GetRangeEnd()
-	case *pb.AuthEnableRequest, *pb.AuthDisableRequest:
-	default:
-		return op, false
-	}
-	return op, true
-}
-
-// lockOperation describes a request about a lock or an election, see keyOperation. Such a request writes keys in the name of the caller.
-func lockOperation(req any) (op audit.Operation, ok bool) {
-	op.Level = audit.Write
-	switch r := req.(type) {
-	case *v3lockpb.LockRequest:
-		op.Lease = r.GetLease()
-		setKeysBelow(&op, r.GetName())
-	case *v3lockpb.UnlockRequest:
-		op.Key = r.GetKey()
-	case *v3electionpb.CampaignRequest:
-		op.Lease = r.GetLease()
-		setKeysBelow(&op, r.GetName())
-	case *v3electionpb.ProclaimRequest:
-		op.Key = r.GetLeader().GetKey()
-	case *v3electionpb.ResignRequest:
-		op.Key = r.GetLeader().GetKey()
-	case *v3electionpb.LeaderRequest:
-		op.Level = audit.All
-		setKeysBelow(&op, r.GetName())
-	default:
-		return op, false
-	}
-	return op, true
-}
-
-// setKeysBelow sets the keys that a request about a lock or an election uses. They begin with the name and a slash. The line of the audit log has
-// only the name, and the rules use the range of keys.
-func setKeysBelow(op *audit.Operation, name []byte) {
-	op.Key = name
-	op.From, op.To = append(name[:len(name):len(name)], '/'), append(name[:len(name):len(name)], '/'+1)
-}
-
-// addAssigned adds the IDs and keys that the server has chosen for the request. They are only in the response.
-func addAssigned(op *audit.Operation, resp any) {
-	switch r := resp.(type) {
-	case *grantResponse:
-		op.Lease = r.GetID()
-	case *pb.MemberAddResponse:
-		op.Member = r.GetMember().GetID()
-	case *v3lockpb.LockResponse:
-		op.Key = r.GetKey()
-	case *v3electionpb.CampaignResponse:
-		op.Key, op.Lease = r.GetLeader().GetKey(), r.GetLeader().GetLease()
-	}
+	return err
 }

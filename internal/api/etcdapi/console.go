@@ -45,6 +45,27 @@ func certificateName(c rpc.CallMetadata) (name string, found bool) {
 	return CommonName(&info.State)
 }
 
+// metadataGatewayCertificate is metadataCertificate for a client of the JSON gateway. The name is
+// only for the audit log, and never identifies a user.
+const metadataGatewayCertificate = "dolmen-gateway-certificate"
+
+// GatewayMetadata returns the metadata that the JSON gateway adds to each request, after any that
+// its client has chosen. state is that of the client's connection, nil without TLS.
+func GatewayMetadata(state *tls.ConnectionState) map[string]string {
+	name, _ := CommonName(state)
+	return map[string]string{metadataGatewayCertificate: url.QueryEscape(name)}
+}
+
+// auditedCertificate is certificateName for the audit log, which also knows the certificates of the
+// JSON gateway's clients.
+func auditedCertificate(c rpc.CallMetadata) string {
+	name, found := certificateName(c)
+	if p := c.Peer(); !found && p != nil && p.Addr != nil && p.Addr.Network() == rpc.LoopbackNetwork {
+		name, _ = url.QueryUnescape(c.LastField(metadataGatewayCertificate)) // empty after an error
+	}
+	return name
+}
+
 // CommonName returns the common name of the verified client certificate of a connection, and whether there is such a certificate. state is nil without
 // TLS.
 func CommonName(state *tls.ConnectionState) (name string, found bool) {

@@ -240,11 +240,11 @@ func (s *Services) describeCall(ctx context.Context, method string, req proto.Me
 	}
 
 	c := rpc.CallMetadataOf(ctx)
-	call.Address = rpc.ClientAddr(ctx, c.Peer())
+	call.Address = rpc.ClientAddr(c)
 	if r, ok := req.(interface{ GetPassword() string }); ok && r.GetPassword() != "" {
 		call.IsSecret = s.mayUseTLS(c.Peer())
 	}
-	call.Certificate, _ = certificateName(c)
+	call.Certificate = auditedCertificate(c)
 	if token, given := tokenOf(c); given {
 		call.Token = append([]byte{}, token...) // an empty token is invalid, and differs from none
 	} else {

@@ -166,7 +166,9 @@ type earlyWrite struct {
 	memory   interface{ release() } // a writeMemory that has this write
 	call     rpc.NonBlockingCall
 	proposed bool
-	index    uint64 // the index of the log entry, once it is applied
+	index    uint64     // the index of the log entry, once it is applied
+	line     *auditLine // nil if the write needs none
+	err      error      // the error for the client, while the write waits for its line
 }
 
 // writeMemory has an earlyWrite with its request.
@@ -186,13 +188,22 @@ func (m *writeMemory[R]) release() { m.pool.Release(m) }
 // of the connection.
 const maxNonBlockingWrite = 32 << 10
 
-// tryHandle begins the write on the goroutine that reads its connection. It returns false if that would block, or if the write needs a line in the
-// audit log or must be forwarded. The gRPC handler then executes the write.
+// tryHandle begins the write on the goroutine that reads its connection. It returns false if that would block, or if the write must be
+// forwarded. The gRPC handler then executes the write.
 func (w *earlyWrite) tryHandle() bool {
-	if w.isAudited(w.protoRequest()) || w.mustForward(w.call.Call, false) {
+	if w.mustForward(w.call.Call, false) {
 		return false
 	}
+	if !w.audit.Off() {
+		if w.line = w.selectLine(w.call.Call, w.method(), w.protoRequest()); w.line != nil && w.audit.IsBlocking() {
+			return false
+		}
+	}
+
 	err := w.prepare(w.call.Call)
+	if w.line != nil {
+		w.line.User, w.line.unidentified = w.header.Username, w.req.Header == nil
+	}
 	if err == nil {
 		err = w.tryPropose()
 	}
@@ -200,7 +211,7 @@ func (w *earlyWrite) tryHandle() bool {
 		return false
 	}
 	if err != nil {
-		w.call.Fail(toStatus(err), w)
+		w.end(w.call, err, nil)
 	}
 	return true
 }
@@ -225,7 +236,34 @@ func (w *earlyWrite) Done(res request.Result, err error, in *request.ResponseBat
 	c := w.call.WithBatch(in)
 	defer c.RecoverPanic()
 	w.index = res.Index
-	if err := w.setResponse(res, err); err != nil {
+	w.end(c, w.setResponse(res, err), in)
+}
+
+// end sends the response or the error, after the audit line if the write needs one.
+func (w *earlyWrite) end(c rpc.NonBlockingCall, err error, in *request.ResponseBatch) {
+	if w.line == nil {
+		w.respond(c, err)
+		return
+	}
+	w.err = err
+	w.line.complete(c.Call, w.response, err)
+	w.audit.WriteThen(&w.line.Record, w, in)
+}
+
+// LineWritten implements audit.Waiter.
+func (w *earlyWrite) LineWritten(err error, in *request.ResponseBatch) {
+	c := w.call.WithBatch(in)
+	defer c.RecoverPanic()
+	if err != nil && w.err == nil {
+		rpc.ReservationOf(w.response).Release()
+		w.err = errAuditedLate
+	}
+	w.respond(c, w.err)
+}
+
+// respond sends the response, or err if it is not nil. The write must not be used afterwards.
+func (w *earlyWrite) respond(c rpc.NonBlockingCall, err error) {
+	if err != nil {
 		c.Fail(toStatus(err), w)
 		return
 	}
@@ -258,6 +296,19 @@ func (w *write) protoRequest() any {
 		return w.req.Txn
 	}
 	return w.req.LeaseGrant
+}
+
+// method returns the full name of the request's gRPC method.
+func (w *write) method() string {
+	switch {
+	case w.req.Put != nil:
+		return pb.KV_Put_FullMethodName
+	case w.req.DeleteRange != nil:
+		return pb.KV_DeleteRange_FullMethodName
+	case w.req.Txn != nil:
+		return pb.KV_Txn_FullMethodName
+	}
+	return pb.Lease_LeaseGrant_FullMethodName
 }
 
 // writeDecoders returns the decoders of write requests, by method. They are faster than protobuf, but decode only requests in the usual encoding. A

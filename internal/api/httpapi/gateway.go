@@ -21,9 +21,11 @@ import (
 	lockgw "go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb/gw"
 	"golang.org/x/net/http/httpguts"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
@@ -65,7 +67,10 @@ func NewGateway(cfg GatewayConfig) (*Gateway, error) {
 		cfg.ResponseBudget = request.NewBudget(0)
 	}
 	conn := reservingConn{cfg.Conn, cfg.ResponseBudget}
-	g := &Gateway{maxBodyBytes: limit, mux: runtime.NewServeMux(runtime.WithMarshalerOption(runtime.MIMEWildcard, boundedMarshaler{
+	certificate := runtime.WithMetadata(func(_ context.Context, r *http.Request) metadata.MD {
+		return metadata.New(etcdapi.GatewayMetadata(r.TLS))
+	})
+	g := &Gateway{maxBodyBytes: limit, mux: runtime.NewServeMux(certificate, runtime.WithMarshalerOption(runtime.MIMEWildcard, boundedMarshaler{
 		Marshaler: &runtime.HTTPBodyMarshaler{Marshaler: &runtime.JSONPb{
 			MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
 			UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
@@ -265,7 +270,7 @@ func (g *Gateway) serveSocket(w http.ResponseWriter, r *http.Request) {
 	answer := &socketWriter{ctx: ctx, conn: conn, header: http.Header{}}
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, r.URL.String(), body)
 	if err == nil {
-		req.RemoteAddr = r.RemoteAddr
+		req.RemoteAddr, req.TLS = r.RemoteAddr, r.TLS
 		forwardHeaders(req.Header, r)
 		g.serveRequest(answer, req)
 		answer.finish()

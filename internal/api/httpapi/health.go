@@ -43,6 +43,8 @@ type Checks struct {
 	Live, Ready []Check
 	// Named checks are served only at /readyz/NAME and affect neither /livez nor /readyz.
 	Named []Check
+	// Health checks affect /health, unless it is asked with serializable=true, as liveness probes do.
+	Health []Check
 }
 
 // health serves /health, /livez and /readyz.
@@ -127,8 +129,8 @@ func (h *health) serveHealth(w http.ResponseWriter, r *http.Request) {
 	_, _ = w.Write(body) // it fails only if the client has gone
 }
 
-// unhealthyReason returns the reason why /health fails, or "" if the member is healthy. The texts are those of etcd. The query parameters exclude and
-// serializable leave out some checks.
+// unhealthyReason returns the reason why /health fails, or "" if the member is healthy. The texts of etcd's checks are etcd's. The query parameters
+// exclude and serializable leave out some checks.
 func (h *health) unhealthyReason(r *http.Request) string {
 	query := r.URL.Query()
 	for _, a := range h.cfg.Alarms() {
@@ -144,6 +146,11 @@ func (h *health) unhealthyReason(r *http.Request) string {
 	serializable := query.Get("serializable") == "true"
 	if !serializable && !h.cfg.HasLeader() {
 		return "RAFT NO LEADER"
+	}
+	for _, c := range excludeChecks(h.cfg.Checks.Health, query["exclude"]) {
+		if err := c.Run(r.Context()); err != nil && !serializable {
+			return c.Name + ": " + err.Error()
+		}
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), h.cfg.ProbeTimeout)
 	defer cancel()

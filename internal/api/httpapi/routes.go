@@ -23,6 +23,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
 
+	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/backup/history"
 )
 
@@ -120,7 +121,7 @@ const (
 	BackupStatusPath = "/backup/status"
 	// BackupNowPath answers POST with the position of a full snapshot, as soon as the snapshot is archived. The upload continues if the client leaves
 	// before.
-	BackupNowPath = "/backup/now"
+	BackupNowPath = etcdapi.BackupNowPath
 )
 
 // Backup has the functions of a member's continuous backup. Their results are encoded as JSON.

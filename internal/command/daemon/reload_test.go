@@ -162,11 +162,18 @@ audit-policy: block
 	require.NoError(t, err)
 	var keys []string
 	for line := range strings.Lines(string(text)) {
-		var audited struct{ Operations []struct{ Key string } }
+		var audited struct {
+			Event      string
+			Operations []struct{ Key string }
+		}
 		require.NoError(t, json.Unmarshal([]byte(line), &audited))
+		if audited.Event != "" {
+			keys = append(keys, audited.Event)
+			continue
+		}
 		keys = append(keys, audited.Operations[0].Key)
 	}
-	require.Equal(t, []string{"audited", "still audited", "kept/1"}, keys)
+	require.Equal(t, []string{"settings", "audited", "still audited", "settings", "kept/1", "stop"}, keys)
 }
 
 // TestReloadLooksTwice: a file that changes is left alone until it is the same at two looks, and is reloaded once.

@@ -80,7 +80,7 @@ type describingKV struct{ pb.UnimplementedKVServer }
 
 func (describingKV) Range(ctx context.Context, _ *pb.RangeRequest) (*pb.RangeResponse, error) {
 	p, _ := peer.FromContext(ctx)
-	return nil, fmt.Errorf("%v %s %s", p.Addr, rpc.ClientAddr(ctx, p), metadata.ValueFromIncomingContext(ctx, "dolmen-console-certificate"))
+	return nil, fmt.Errorf("%v %s %s", p.Addr, rpc.ClientAddr(rpc.CallMetadataOf(ctx)), metadata.ValueFromIncomingContext(ctx, "dolmen-console-certificate"))
 }
 
 // TestConfigure: requests to the own member stay in memory and have the browser's latest address. Other members get a token, and no password.

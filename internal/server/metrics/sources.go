@@ -64,6 +64,8 @@ func (m *Recorder) Register(r prometheus.Registerer, s Sources) error {
 	f.add(s.Applier.CompactionMetrics()...)
 	f.addCounterFunc("dolmen_audit_dropped_total", "Lines of the audit log that were dropped because its queue was full.",
 		func() float64 { return float64(s.Audit.Dropped()) })
+	f.addCounterFunc("dolmen_audit_summarized_total", "Requests without a login that the audit log has only counted.",
+		func() float64 { return float64(s.Audit.Summarized()) })
 	if s.Transport != nil {
 		f.addNetwork(s.Transport, s.SnapshotReceiver)
 		f.add(activePeers(&s))

@@ -1,0 +1,83 @@
+package audit
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"strings"
+
+	"github.com/dolmen-io/dolmen/internal/files"
+)
+
+// Saved is what a member keeps about its audit log in its data directory. With it the chain goes on
+// if the log cannot be read back, and lines that are removed while the member is stopped leave a gap.
+type Saved struct {
+	// Head is the last line that was written, in the form of Head.String.
+	Head string `json:"head"`
+	// Path is the file of the log, "" for standard output.
+	Path string `json:"path"`
+	// Closed says that the member has closed the log, and Off that it recorded nothing then.
+	Closed bool `json:"closed"`
+	Off    bool `json:"off"`
+}
+
+// resumeChain returns the state from which a run continues. last is the last line in the output,
+// zero if there is none or the output cannot be read.
+func resumeChain(saved Saved, last Head) (Head, marks) {
+	head, err := ParseHead(saved.Head)
+	switch {
+	case err != nil && last.Sequence == 0:
+		return Head{Chain: fmt.Sprintf("%0*x", chainDigits, rand.Uint64())}, marks{}
+	case err != nil: // the data directory is new, and the log has outlived the old one
+		return last, marks{}
+	case last.Chain != head.Chain:
+		return head, marks{AfterCrash: !saved.Closed, MayRepeat: !saved.Closed}
+	case last.Sequence > head.Sequence:
+		return last, marks{AfterCrash: true}
+	}
+	return head, marks{AfterCrash: !saved.Closed}
+}
+
+// headFile is the file with a Saved. The log overwrites it after each write, without a sync. So it
+// survives a kill, and may be out of date after a power cut.
+type headFile struct {
+	fsys files.System // nil if the head is not saved
+	path string
+	file files.File // nil before the first save
+	size int        // of the content
+}
+
+// save replaces the content of the file.
+func (h *headFile) save(s Saved) error {
+	if h.fsys == nil {
+		return nil
+	}
+	if h.file == nil {
+		file, err := h.fsys.OpenFile(h.path, os.O_WRONLY|os.O_CREATE, files.FileMode)
+		if err != nil {
+			return err
+		}
+		info, err := file.Stat()
+		if err != nil {
+			return errors.Join(err, file.Close())
+		}
+		h.file, h.size = file, int(info.Size())
+	}
+
+	// Spaces cover the end of a longer content, so that one write replaces all of it.
+	content, _ := json.Marshal(s) // strings always encode
+	content = append(content, strings.Repeat(" ", max(h.size-len(content), 0))...)
+	h.size = len(content)
+	_, err := h.file.WriteAt(content, 0)
+	return err
+}
+
+// close makes the file durable and closes it.
+func (h *headFile) close() error {
+	if h.file == nil {
+		return nil
+	}
+	return errors.Join(h.file.Sync(), h.file.Close())
+}

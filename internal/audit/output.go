@@ -1,0 +1,293 @@
+package audit
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/files"
+)
+
+// output is where the lines go: a stream or a rotatedFile. Only the log's goroutine uses it.
+type output interface {
+	// prepare makes the output ready for lines of this size. isEmpty says that they will be its first.
+	prepare(size int) (isEmpty bool, err error)
+	// write writes the beginning of lines: at least one whole line, unless it fails.
+	write(lines []byte) (int, error)
+	sync() error
+	// readLast returns the last line of a chain that earlier runs have written, zero if it finds none.
+	readLast() Head
+	close() error
+}
+
+// stream is an output that is neither rotated nor read back.
+type stream struct {
+	out     io.Writer
+	written bool
+}
+
+func (s *stream) prepare(int) (bool, error) { return !s.written, nil }
+func (s *stream) readLast() Head            { return Head{} }
+func (s *stream) close() error              { return nil }
+
+// atomicPipeWrite is the size up to which Linux does not mix a write to a pipe with other writes.
+const atomicPipeWrite = 4096
+
+func (s *stream) write(lines []byte) (int, error) {
+	s.written = true
+	return s.out.Write(lines[:wholeLinesSize(lines, atomicPipeWrite)])
+}
+
+func (s *stream) sync() error {
+	if file, ok := s.out.(interface{ Sync() error }); ok {
+		return ignoreUnsyncable(file.Sync())
+	}
+	return nil
+}
+
+// ignoreUnsyncable returns nil for the errors of a sync of a pipe, a socket or a terminal.
+func ignoreUnsyncable(err error) error {
+	for _, ignored := range []error{syscall.EINVAL, syscall.ENOTSUP, syscall.ENOTTY, syscall.EBADF} {
+		if errors.Is(err, ignored) {
+			return nil
+		}
+	}
+	return err
+}
+
+// wholeLinesSize returns the size of as many whole lines as fit into limit, but at least of one.
+func wholeLinesSize(lines []byte, limit int) int {
+	if len(lines) <= limit {
+		return len(lines)
+	}
+	if n := bytes.LastIndexByte(lines[:limit], '\n') + 1; n > 0 {
+		return n
+	}
+	return bytes.IndexByte(lines, '\n') + 1
+}
+
+// File describes a log file that is rotated.
+type File struct {
+	Path string
+	// MaxSize is in MB, MaxAge in days, and MaxBackups is the number of old files. If MaxAge and
+	// MaxBackups are 0, all old files are kept.
+	MaxSize, MaxAge, MaxBackups int
+}
+
+// maxBytes returns the size of a full file.
+func (f File) maxBytes() int64 {
+	if f.MaxSize <= 0 {
+		return 100 << 20
+	}
+	return int64(f.MaxSize) << 20
+}
+
+// open opens the file for appending. It creates the file and its directory if they are missing.
+func (f File) open() (*os.File, error) {
+	if err := os.MkdirAll(filepath.Dir(f.Path), 0o755); err != nil {
+		return nil, err
+	}
+	return os.OpenFile(f.Path, os.O_WRONLY|os.O_APPEND|os.O_CREATE, files.FileMode)
+}
+
+// backupTime is the format of the time in the name of an old file: audit-TIME.log for audit.log.
+const backupTime = "2006-01-02T15-04-05.000"
+
+// backup is an old file of the log.
+type backup struct {
+	path    string
+	rotated time.Time
+}
+
+// backups returns the old files, the newest first. It includes those that were compressed by gzip.
+func (f File) backups() (found []backup) {
+	dir, ext := filepath.Dir(f.Path), filepath.Ext(f.Path)
+	prefix := strings.TrimSuffix(filepath.Base(f.Path), ext) + "-"
+	entries, _ := os.ReadDir(dir) // files that cannot be listed are kept
+	for _, e := range slices.Backward(entries) {
+		rest, hasPrefix := strings.CutPrefix(e.Name(), prefix)
+		rest, hasSuffix := strings.CutSuffix(strings.TrimSuffix(rest, ".gz"), ext)
+		if rotated, err := time.Parse(backupTime, rest); hasPrefix && hasSuffix && err == nil && !e.IsDir() {
+			found = append(found, backup{filepath.Join(dir, e.Name()), rotated})
+		}
+	}
+	return found
+}
+
+// rotatedFile is the output of a File. It follows the path: if another program removes, renames or
+// empties the file, the next lines begin a new one.
+type rotatedFile struct {
+	File
+	lg *zap.Logger
+
+	file *os.File    // nil while no file is open
+	info fs.FileInfo // of file, when it was opened
+	// rotated describes the file that was rotated last, until the next one has got its mode and owner.
+	rotated fs.FileInfo
+	// unterminated says that the file ends with a part of a line from an earlier run.
+	unterminated bool
+	// nameSynced says that the file's name is durable.
+	nameSynced bool
+}
+
+func (f *rotatedFile) prepare(size int) (isEmpty bool, err error) {
+	info, err := os.Stat(f.Path)
+	if f.file != nil && (err != nil || !os.SameFile(info, f.info)) {
+		f.lg.Warn("the file of the audit log was removed or renamed; opening a new one", zap.String("path", f.Path))
+		_ = f.close() // its lines are out of reach anyway
+	}
+
+	if err == nil && info.Mode().IsRegular() && info.Size() > 0 && size > 0 && info.Size()+int64(size) > f.maxBytes() {
+		if err := f.rotate(info); err != nil {
+			return false, err
+		}
+	}
+	if f.file == nil {
+		if err := f.reopen(); err != nil {
+			return false, err
+		}
+		return f.info.Size() == 0, nil
+	}
+	return info.Size() == 0 && info.Mode().IsRegular(), nil
+}
+
+// rotate gives the file the name of an old one. info describes it.
+func (f *rotatedFile) rotate(info fs.FileInfo) error {
+	if err := f.close(); err != nil {
+		return err
+	}
+
+	// The names must keep their order even if the clock is set back, because the first are removed.
+	now := time.Now().UTC().Truncate(time.Millisecond)
+	if old := f.backups(); len(old) > 0 && !now.After(old[0].rotated) {
+		now = old[0].rotated.Add(time.Millisecond)
+	}
+	ext := filepath.Ext(f.Path)
+	if err := os.Rename(f.Path, strings.TrimSuffix(f.Path, ext)+"-"+now.Format(backupTime)+ext); err != nil {
+		return err
+	}
+	f.rotated = info
+	return nil
+}
+
+// reopen opens the file at the path. It first removes old files, which may make room.
+func (f *rotatedFile) reopen() error {
+	f.removeOld(time.Now())
+	file, err := f.open()
+	if err != nil {
+		return err
+	}
+	info, err := file.Stat()
+	if err != nil {
+		return errors.Join(err, file.Close())
+	}
+
+	// A log collector may read the files through their group. Not every member may set that.
+	if f.rotated != nil {
+		_ = file.Chmod(f.rotated.Mode())
+		if owner, ok := f.rotated.Sys().(*syscall.Stat_t); ok {
+			_ = file.Chown(int(owner.Uid), int(owner.Gid))
+		}
+	}
+
+	end := readEnd(f.Path, 1)
+	f.file, f.info, f.rotated = file, info, nil
+	f.unterminated, f.nameSynced = len(end) > 0 && end[0] != '\n', false
+	return nil
+}
+
+// removeOld removes the old files that are too many or too old.
+func (f *rotatedFile) removeOld(now time.Time) {
+	for i, old := range f.backups() {
+		if f.MaxBackups > 0 && i >= f.MaxBackups || f.MaxAge > 0 && old.rotated.Before(now.AddDate(0, 0, -f.MaxAge)) {
+			if err := os.Remove(old.path); err != nil {
+				f.lg.Warn("could not remove an old file of the audit log", zap.Error(err))
+			}
+		}
+	}
+}
+
+func (f *rotatedFile) write(lines []byte) (int, error) {
+	if f.unterminated {
+		if _, err := f.file.WriteString("\n"); err != nil {
+			return 0, err
+		}
+		f.unterminated = false
+	}
+	return f.file.Write(lines)
+}
+
+func (f *rotatedFile) sync() error {
+	if f.file == nil || !f.info.Mode().IsRegular() {
+		return nil
+	}
+	if err := f.file.Sync(); err != nil || f.nameSynced {
+		return err
+	}
+
+	// The directory may be new as well.
+	err := errors.Join(files.SyncParent(files.OS(), f.Path), files.SyncParent(files.OS(), filepath.Dir(f.Path)))
+	f.nameSynced = err == nil
+	return err
+}
+
+// readLast also reads the newest old file, because a run may have ended just after a rotation.
+func (f *rotatedFile) readLast() (last Head) {
+	paths := []string{f.Path}
+	if old := f.backups(); len(old) > 0 {
+		paths = append(paths, old[0].path)
+	}
+
+	for _, path := range paths {
+		// Lines that were written twice precede the end, so the last line is not always the newest.
+		for text := range bytes.Lines(readEnd(path, 4*maxChunk)) {
+			for line := range parseText(text) {
+				if line.kind == chained && (line.Chain != last.Chain || line.Sequence > last.Sequence) {
+					last = line.Head
+				}
+			}
+		}
+		if last.Sequence > 0 {
+			break
+		}
+	}
+	return last
+}
+
+func (f *rotatedFile) close() error {
+	file := f.file
+	if f.file = nil; file == nil {
+		return nil
+	}
+	if err := file.Close(); err != nil {
+		return fmt.Errorf("close the audit log: %w", err)
+	}
+	return nil
+}
+
+// readEnd returns up to n bytes from the end of a regular file, nil if it cannot be read.
+func readEnd(path string, n int64) []byte {
+	info, err := os.Stat(path)
+	if err != nil || !info.Mode().IsRegular() {
+		return nil
+	}
+	file, err := os.Open(path)
+	if err != nil {
+		return nil
+	}
+	defer func() { _ = file.Close() }()
+
+	end := make([]byte, min(n, info.Size()))
+	read, _ := file.ReadAt(end, info.Size()-int64(len(end)))
+	return end[:read]
+}

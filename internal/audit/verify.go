@@ -1,0 +1,357 @@
+package audit
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+)
+
+// ErrNoChain says that the files have no line that can be verified.
+var ErrNoChain = errors.New("the files have no line with a sequence number")
+
+// Expected is what the caller of Verify knows about a log from elsewhere.
+type Expected struct {
+	// Heads are lines that the files must have.
+	Heads []Head
+	// From is the sequence number from which the files must have all lines. If it is 0, they must
+	// begin where a file or the output of a process has begun.
+	From int64
+}
+
+// Report is the result of Verify.
+type Report struct {
+	// Sound says that there are no findings.
+	Sound  bool           `json:"sound"`
+	Chains []ChainSummary `json:"chains"`
+	// Findings show that lines are missing or were changed. Notes are no faults, but limit the proof.
+	// Each list has at most maxFindings entries, and Unlisted counts the others.
+	Findings []Finding `json:"findings"`
+	Notes    []Finding `json:"notes"`
+	Unlisted int       `json:"unlisted,omitempty"`
+}
+
+// ChainSummary describes the lines of one chain in the files.
+type ChainSummary struct {
+	Chain string `json:"chain"`
+	// Members has more than one ID if a member has continued the log of one that it has replaced.
+	Members   []string `json:"members"`
+	First     int64    `json:"first"`
+	Last      int64    `json:"last"`
+	FirstTime string   `json:"first_time"`
+	LastTime  string   `json:"last_time"`
+	// Head identifies the last line.
+	Head string `json:"head"`
+	// Confirmed is the newest line that equals one of Expected.Heads, 0 if there is none.
+	Confirmed int64 `json:"confirmed"`
+}
+
+// Finding is something that Verify has noticed.
+type Finding struct {
+	Kind string `json:"kind"`
+	// File and Line are the place in the text, if there is one.
+	File string `json:"file,omitempty"`
+	Line int64  `json:"line,omitempty"`
+	Text string `json:"text"`
+}
+
+const (
+	maxFindings = 100
+	// rememberedLines is the number of lines for which Verify recognizes a repetition. It covers a
+	// file of the default size that is given twice, for example compressed and not.
+	rememberedLines = 1 << 19
+)
+
+// Verify checks the chains in files, which may be given in any order. It reads each file once. The
+// error is ErrNoChain, or says that a file cannot be read.
+func Verify(sources []Source, expected Expected) (*Report, error) {
+	v := &verifier{Expected: expected, chains: map[string]*chainState{}, seenHeads: map[Head]bool{}}
+	v.report = Report{Chains: []ChainSummary{}, Findings: []Finding{}, Notes: []Finding{}}
+
+	// The first line of a chain in each file decides the order.
+	var unread []*fileState
+	for _, s := range sources {
+		r, err := openSource(s)
+		if err != nil {
+			return nil, err
+		}
+		f := &fileState{sourceReader: r}
+		if f.skipToChain() != nil {
+			unread = append(unread, f)
+		} else if err := v.finishFile(f); err != nil {
+			return nil, err
+		}
+	}
+	if len(unread) == 0 && len(expected.Heads) == 0 {
+		return nil, ErrNoChain
+	}
+
+	for len(unread) > 0 {
+		i := v.chooseNext(unread)
+		if err := v.readFile(unread[i]); err != nil {
+			return nil, err
+		}
+		unread = slices.Delete(unread, i, i+1)
+	}
+	v.finish()
+	return &v.report, nil
+}
+
+// verifier is the state of Verify.
+type verifier struct {
+	Expected
+	report    Report
+	chains    map[string]*chainState
+	order     []*chainState // by their first lines
+	seenHeads map[Head]bool
+}
+
+// chainState is what a verifier has read of a chain.
+type chainState struct {
+	ChainSummary
+	lastPlace place
+	hashes    map[int64]hash // of the last rememberedLines lines
+}
+
+// fileState is what a verifier has read of a file.
+type fileState struct {
+	*sourceReader
+	counts   [chained + 1]int64 // by lineKind
+	repeated int64
+	// running says that the last line of a chain in the file is not the end of a run.
+	running bool
+	// stray is the first line without a chain since then, if there is one.
+	stray place
+}
+
+func (v *verifier) add(list *[]Finding, kind string, at place, format string, args ...any) {
+	if len(*list) == maxFindings {
+		v.report.Unlisted++
+		return
+	}
+	*list = append(*list, Finding{Kind: kind, File: at.file, Line: at.line, Text: fmt.Sprintf(format, args...)})
+}
+
+func (v *verifier) addFinding(kind string, at place, format string, args ...any) {
+	v.add(&v.report.Findings, kind, at, format, args...)
+}
+
+func (v *verifier) addNote(kind string, at place, format string, args ...any) {
+	v.add(&v.report.Notes, kind, at, format, args...)
+}
+
+// skipToChain counts the lines before the next line of a chain, and returns that line without
+// consuming it. It returns nil at the end of the file.
+func (f *fileState) skipToChain() *parsedLine {
+	for ; ; f.advance() {
+		line := f.peek()
+		if line == nil || line.kind == chained {
+			return line
+		}
+		f.counts[line.kind]++
+		if line.kind == unchained && f.running && f.stray.line == 0 {
+			f.stray = f.place()
+		}
+	}
+}
+
+// chooseNext returns the index of the file to read next. Within a chain, lower numbers come first.
+// A file may end with the beginning of another chain, so a file with a gap before it has to wait.
+func (v *verifier) chooseNext(unread []*fileState) int {
+	lowest := map[string]int64{}
+	for _, f := range unread {
+		if line := f.peek(); lowest[line.Chain] == 0 || line.Sequence < lowest[line.Chain] {
+			lowest[line.Chain] = line.Sequence
+		}
+	}
+
+	oldest := -1
+	for i, f := range unread {
+		line := f.peek()
+		switch c := v.chains[line.Chain]; {
+		case line.Sequence != lowest[line.Chain]:
+		case line.Sequence == 1, c != nil && line.Sequence <= c.Last+1:
+			return i
+		case oldest < 0 || line.time < unread[oldest].peek().time:
+			oldest = i
+		}
+	}
+	return oldest
+}
+
+// readFile checks the rest of a file.
+func (v *verifier) readFile(f *fileState) error {
+	for line := f.skipToChain(); line != nil; line = f.skipToChain() {
+		// Between two runs, an older version may have written to the file.
+		if line.AfterCrash || line.event == Started {
+			f.stray = place{}
+		}
+		v.reportStray(f)
+		f.running = line.event != Stopped
+
+		f.counts[chained]++
+		if !v.checkLine(line, f.place()) {
+			f.repeated++
+		}
+		f.advance()
+	}
+	v.reportStray(f)
+	return v.finishFile(f)
+}
+
+func (v *verifier) reportStray(f *fileState) {
+	if f.stray.line != 0 {
+		v.addFinding("inserted", f.stray, "this line is not part of the chain; it was inserted or changed")
+		f.stray = place{}
+	}
+}
+
+// finishFile returns the error of reading a file, or notes what it has besides the lines of chains.
+func (v *verifier) finishFile(f *fileState) error {
+	if err := f.scanner.Err(); err != nil {
+		return fmt.Errorf("read %s after line %d: %w", f.name, f.number, err)
+	}
+
+	for _, other := range []struct {
+		kind, text string
+		count      int64
+	}{
+		{"unchained", "lines without a chain, as older versions write them; nothing shows that they are genuine", f.counts[unchained]},
+		{"cut-off", "lines that a full disk or a crash has cut off", f.counts[cutOff]},
+		{"repeated", "lines that occur twice", f.repeated},
+		{"other-output", "lines of other output", f.counts[foreign]},
+	} {
+		if other.count > 0 {
+			v.addNote(other.kind, place{file: f.name}, "skipped %s (%d)", other.text, other.count)
+		}
+	}
+	return nil
+}
+
+// checkLine checks a line against the earlier lines of its chain. It returns false if the line
+// repeats one of them.
+func (v *verifier) checkLine(line *parsedLine, at place) (isNew bool) {
+	c := v.chains[line.Chain]
+	switch {
+	case c == nil:
+		c = v.beginChain(line, at)
+	case c.hashes[line.Sequence] == line.Hash:
+		return false
+	default:
+		v.checkLink(c, line, at)
+	}
+
+	if line.dropped > 0 {
+		v.addFinding("dropped", at, "the member has dropped lines here (%d), because it could not write them in time "+
+			"and has --audit-policy=drop", line.dropped)
+	}
+	if line.AfterCrash {
+		v.addNote("crash", at, "the member was killed or failed before this line; with --audit-policy=drop, its last "+
+			"requests may have no lines")
+	}
+	v.compareWithHeads(c, line)
+
+	if !slices.Contains(c.Members, line.member) && len(c.Members) < maxFindings {
+		c.Members = append(c.Members, line.member)
+	}
+	c.Last, c.LastTime, c.lastPlace = line.Sequence, line.time, at
+	c.hashes[line.Sequence] = line.Hash
+	delete(c.hashes, line.Sequence-rememberedLines)
+	return true
+}
+
+// beginChain checks the first line that the files have of a chain.
+func (v *verifier) beginChain(line *parsedLine, at place) *chainState {
+	c := &chainState{hashes: map[int64]hash{}}
+	c.Chain, c.First, c.FirstTime = line.Chain, line.Sequence, line.time
+	v.chains[line.Chain], v.order = c, append(v.order, c)
+
+	switch {
+	case line.Sequence == 1:
+	case v.From > 0 && line.Sequence > v.From:
+		v.addFinding("missing", at, "%s missing before this line", describeRange(v.From, line.Sequence-1))
+	case v.From == 0 && !line.First:
+		v.addFinding("missing", at, "the beginning is missing, up to sequence %d; if you have left it out on purpose, "+
+			"add --from=%d", line.Sequence-1, line.Sequence)
+	default:
+		v.addNote("earlier-lines", at, "the lines before sequence %d are not in these files", line.Sequence)
+	}
+	return c
+}
+
+// checkLink checks that a line follows the last line of its chain.
+func (v *verifier) checkLink(c *chainState, line *parsedLine, at place) {
+	previous, isKnown := c.hashes[line.Sequence-1]
+	switch {
+	case line.Sequence <= c.Last && line.MayRepeat:
+		v.addNote("numbers-repeat", at, "the member has continued from its saved head; later lines prove nothing "+
+			"about the earlier lines with the sequences %d to %d", line.Sequence, c.Last)
+		maps.DeleteFunc(c.hashes, func(sequence int64, _ hash) bool { return sequence >= line.Sequence })
+	case line.Sequence <= c.Last:
+		v.addFinding("order", at, "sequence %d comes after %d; lines were reordered, inserted or changed",
+			line.Sequence, c.Last)
+	case !isKnown && line.AfterCrash:
+		v.addFinding("missing", at, "%s missing before this line; a power cut does that with --audit-policy=drop",
+			describeRange(c.Last+1, line.Sequence-1))
+	case !isKnown:
+		v.addFinding("missing", at, "%s missing before this line", describeRange(c.Last+1, line.Sequence-1))
+	}
+
+	if isKnown && previous != line.previous {
+		changed := at
+		if c.Last == line.Sequence-1 {
+			changed = c.lastPlace
+		}
+		v.addFinding("changed", changed, "the line with sequence %d does not have the hash that the next one names; "+
+			"one of the two was changed", line.Sequence-1)
+	}
+}
+
+// compareWithHeads checks a line against the expected heads that name it.
+func (v *verifier) compareWithHeads(c *chainState, line *parsedLine) {
+	for _, head := range v.Heads {
+		if head.Chain != line.Chain || head.Sequence != line.Sequence {
+			continue
+		}
+		if head.Hash == line.Hash {
+			c.Confirmed = line.Sequence
+		}
+		v.seenHeads[head] = v.seenHeads[head] || head.Hash == line.Hash
+	}
+}
+
+// finish reports the heads that the files lack, and completes the report.
+func (v *verifier) finish() {
+	for _, head := range v.Heads {
+		matches, isSeen := v.seenHeads[head]
+		switch c := v.chains[head.Chain]; {
+		case matches:
+		case isSeen:
+			v.addFinding("changed", place{}, "the line with sequence %d of chain %s differs from the head; it was "+
+				"changed, or the chain before it was computed anew", head.Sequence, head.Chain)
+		case c == nil:
+			v.addFinding("missing", place{}, "the files have no line of chain %s, whose head has sequence %d; they are "+
+				"those of another member, or were replaced", head.Chain, head.Sequence)
+		case c.Last < head.Sequence:
+			v.addFinding("missing-end", c.lastPlace, "the end is cut off, or its file was not given: %s missing after "+
+				"this line", describeRange(c.Last+1, head.Sequence))
+		default:
+			v.addFinding("missing", place{}, "the files lack the head's line, sequence %d of chain %s",
+				head.Sequence, head.Chain)
+		}
+	}
+
+	for _, c := range v.order {
+		c.Head = Head{Chain: c.Chain, Sequence: c.Last, Hash: c.hashes[c.Last]}.String()
+		v.report.Chains = append(v.report.Chains, c.ChainSummary)
+	}
+	v.report.Sound = len(v.report.Findings) == 0
+}
+
+// describeRange returns the subject and the verb of a sentence about some lines.
+func describeRange(first, last int64) string {
+	if first == last {
+		return fmt.Sprintf("sequence %d is", first)
+	}
+	return fmt.Sprintf("sequences %d to %d are", first, last)
+}

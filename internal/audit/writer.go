@@ -1,0 +1,235 @@
+package audit
+
+import (
+	"bytes"
+	"time"
+
+	"go.uber.org/zap"
+)
+
+const (
+	// maxChunk is the size of the lines that share a write and a sync. With the fields of the chain,
+	// they fit into the smallest file.
+	maxChunk = 256 << 10
+	// retryAfter is the pause after a failed write. It is long because a full disk stays full for a
+	// while.
+	retryAfter = time.Second
+	// idleInterval is how often an idle log looks whether its file still exists or a summary is due.
+	idleInterval = time.Second
+	// dropPause is the pause between two writes if requests do not wait. It saves system calls.
+	dropPause = 2 * time.Millisecond
+)
+
+// writer is the goroutine of a Log. It links the queued lines into the chain and writes them.
+type writer struct {
+	*Log
+	out      output
+	headFile headFile
+	chain    chain
+	// resumed says that this run has had a line, so that chain is valid.
+	resumed bool
+	linked  []byte // the memory of the last chunk
+	// saveFailed says that the last head could not be saved.
+	saveFailed bool
+}
+
+func newWriter(l *Log) *writer {
+	w := &writer{Log: l, out: &stream{out: l.cfg.Out}, chain: chain{member: l.cfg.Member}}
+	w.headFile = headFile{fsys: l.cfg.Files, path: l.cfg.SavedPath}
+	if l.cfg.File.Path != "" {
+		w.out = &rotatedFile{File: l.cfg.File, lg: l.cfg.Logger}
+	}
+	return w
+}
+
+// run writes the queued lines until Close is called.
+func (w *writer) run() {
+	defer close(w.done)
+	var spare []byte
+	var idle <-chan time.Time // nil until there was a line
+	for {
+		select {
+		case <-w.wake:
+		case <-idle:
+		case <-w.stopping:
+		}
+
+		b, isLast := w.takeBatch(spare)
+		if !w.writeBatch(b.lines) {
+			last, _ := w.takeBatch(nil)
+			w.notifyWaiters(b, ErrStuck)
+			w.notifyWaiters(last, ErrStuck)
+			w.closeOutput(false)
+			return
+		}
+		w.recordResult(nil)
+		close(b.written)
+		w.notifyWaiters(b, nil)
+		if isLast {
+			w.closeOutput(true)
+			return
+		}
+
+		if spare = b.lines; cap(spare) > maxQueued/8 {
+			spare = nil // release a buffer that became large under load
+		}
+		if idle == nil && w.resumed {
+			idle = time.Tick(idleInterval)
+		}
+		if !w.cfg.Block {
+			w.pause(dropPause)
+		}
+	}
+}
+
+// pause waits for some time. It returns false at once if Close is called.
+func (w *writer) pause(d time.Duration) bool {
+	select {
+	case <-time.After(d):
+		return true
+	case <-w.stopping:
+		return false
+	}
+}
+
+// writeBatch writes lines, and retries after errors. It returns false if a write fails after Close
+// was called. Without lines, it only opens a file again that was removed.
+func (w *writer) writeBatch(lines []byte) bool {
+	if len(lines) == 0 {
+		return !w.resumed || w.retry(nil, func() error { return w.prepare(0) })
+	}
+	if !w.resumed {
+		w.chain.head, w.chain.next = resumeChain(w.saved, w.out.readLast())
+		w.resumed = true
+	}
+
+	for len(lines) > 0 {
+		chunk := lines[:wholeLinesSize(lines, maxChunk)]
+		size := len(chunk) + maxChainFields*bytes.Count(chunk, []byte{'\n'})
+		if !w.retry(lines, func() error { return w.prepare(size) }) {
+			return false
+		}
+
+		w.linked = w.chain.appendLinked(w.linked[:0], chunk)
+		p := pendingWrite{all: w.linked, rest: w.linked}
+		if !w.retry(lines, func() error { return w.commit(&p) }) {
+			return false
+		}
+		w.publishHead()
+		lines = lines[len(chunk):]
+	}
+	return true
+}
+
+// prepare makes the output ready for lines of this size, and marks the next line if it is the first.
+func (w *writer) prepare(size int) (err error) {
+	w.chain.next.First, err = w.out.prepare(size)
+	return err
+}
+
+// retry calls attempt until it succeeds. It returns false if an attempt fails after Close was
+// called. unwritten are the lines that are lost then.
+func (w *writer) retry(unwritten []byte, attempt func() error) bool {
+	for {
+		err := attempt()
+		if err == nil {
+			return true
+		}
+		w.recordResult(err)
+
+		// Close ends the pause. One more attempt follows then, because the disk may have room again.
+		select {
+		case <-w.stopping:
+			w.cfg.Logger.Error("the last lines of the audit log were not written",
+				zap.Int("lines", bytes.Count(unwritten, []byte{'\n'})), zap.Error(err))
+			return false
+		default:
+			w.pause(retryAfter)
+		}
+	}
+}
+
+// pendingWrite is the progress of writing a chunk.
+type pendingWrite struct {
+	all, rest []byte
+	// cut says that the output ends with a part of the first line of rest.
+	cut bool
+	// isRetry says that an attempt has failed.
+	isRetry bool
+}
+
+// commit writes the rest of a chunk, and syncs it if requests wait for that. If a line was written
+// only in part, for example because the disk was full, commit ends that line and writes it again.
+func (w *writer) commit(p *pendingWrite) error {
+	if p.isRetry {
+		// An operator may have moved the file away to make room.
+		isEmpty, err := w.out.prepare(0)
+		if err != nil {
+			return err
+		}
+		if isEmpty {
+			p.rest, p.cut = p.all, false
+		}
+	}
+	p.isRetry = true
+
+	if p.cut {
+		if _, err := w.out.write([]byte{'\n'}); err != nil {
+			return err
+		}
+		p.cut = false
+	}
+	for len(p.rest) > 0 {
+		n, err := w.out.write(p.rest)
+		whole := bytes.LastIndexByte(p.rest[:n], '\n') + 1
+		if p.rest, p.cut = p.rest[whole:], whole < n; err != nil {
+			return err
+		}
+	}
+
+	if !w.cfg.Block || w.cfg.NoSync {
+		return nil
+	}
+	// After a failed sync, the system may have discarded the lines, and a second sync would succeed.
+	p.rest = p.all
+	return w.out.sync()
+}
+
+// publishHead reports the last written line, and saves it in the data directory.
+func (w *writer) publishHead() {
+	head := w.chain.head.String()
+	w.mu.Lock()
+	w.mu.head = head
+	w.mu.Unlock()
+	w.saveHead(Saved{Head: head, Path: w.cfg.File.Path})
+}
+
+// saveHead logs the first of several failures in a row. The log works without the saved head.
+func (w *writer) saveHead(s Saved) {
+	err := w.headFile.save(s)
+	if err != nil && !w.saveFailed {
+		w.cfg.Logger.Warn("could not save the head of the audit log in the data directory", zap.Error(err))
+	}
+	w.saveFailed = err != nil
+}
+
+// closeOutput closes the output and the saved head. isComplete says that all lines were written.
+func (w *writer) closeOutput(isComplete bool) {
+	if !w.resumed {
+		return
+	}
+	if isComplete && !w.cfg.NoSync {
+		w.closeErr = w.out.sync()
+	}
+	if err := w.out.close(); w.closeErr == nil {
+		w.closeErr = err
+	}
+
+	if isComplete && w.closeErr == nil {
+		w.saveHead(Saved{Head: w.Head(), Path: w.cfg.File.Path, Closed: true, Off: w.Off()})
+	}
+	if err := w.headFile.close(); err != nil {
+		w.cfg.Logger.Warn("could not save the head of the audit log in the data directory", zap.Error(err))
+	}
+	w.cfg.Logger.Info("closed the audit log", zap.String("head", w.Head()))
+}

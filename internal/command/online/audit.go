@@ -1,0 +1,245 @@
+package online
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/dolmen-io/dolmen/internal/audit"
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// statusUnverified is the exit status of "audit verify" if it cannot say whether a log is sound.
+const statusUnverified = 3
+
+// AuditCommand returns the command "audit".
+func AuditCommand(p *command.Process) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "audit COMMAND",
+		Short:   "Check that an audit log is complete and unchanged",
+		Example: "  dolmen audit verify /var/log/dolmen/audit*\n  dolmen audit head",
+		Args:    cobra.NoArgs,
+		RunE:    func(*cobra.Command, []string) error { return errors.New("a command is missing: verify or head") },
+	}
+	cmd.AddCommand(auditVerifyCommand(p), auditHeadCommand(p))
+	return cmd
+}
+
+func auditHeadCommand(p *command.Process) *cobra.Command {
+	var form command.Format
+	cmd := &cobra.Command{
+		Use:   "head",
+		Short: "Print the head of a member's audit log, which identifies its last line",
+		Long: "Prints one head for each endpoint. Keep it where the member's administrators cannot change it:\n" +
+			"`dolmen audit verify --head` then detects every later change of the lines up to it.\n" +
+			"Flags are etcdctl's, and so is the environment. While authentication is on, any user will do.",
+		Example: "  dolmen audit head\n  dolmen audit head --endpoints 10.0.0.1:2379,10.0.0.2:2379 --json",
+		Args:    command.OnlyFlags("endpoints"),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			heads, err := fetchHeads(p, cmd)
+			if err != nil {
+				return command.Failure(err)
+			}
+			var text strings.Builder
+			for _, h := range heads {
+				text.WriteString(h.Head + "\n")
+			}
+			return command.Failure(form.Print(p.Stdout, heads, text.String()))
+		},
+	}
+	addAccessFlags(cmd.Flags(), accessFlags()...)
+	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
+	return cmd
+}
+
+// memberHead is the head of the audit log of a member.
+type memberHead struct {
+	Endpoint string `json:"endpoint"`
+	Member   string `json:"member"`
+	Head     string `json:"head"`
+}
+
+// fetchHeads asks each endpoint in the flags of a command for its head.
+func fetchHeads(p *command.Process, cmd *cobra.Command) (heads []memberHead, err error) {
+	a, err := readAccess(cmd.Flags(), p.Environ)
+	if err != nil {
+		return nil, err
+	}
+	client, err := newMemberClient(a, cmd.InOrStdin(), p.Stderr)
+	if err != nil {
+		return nil, err
+	}
+	defer client.client.CloseIdleConnections()
+
+	for _, url := range client.urls {
+		var page telemetry.StatusPage
+		if err := client.getJSON(context.Background(), url+telemetry.StatusPath, &page); err != nil {
+			return nil, fmt.Errorf("ask for the head of the audit log: %w", err)
+		}
+		switch {
+		case page.AuditHead == nil && len(page.Members) == 0:
+			return nil, fmt.Errorf("%s tells the head of its audit log only to a user; name one with --user", url)
+		case page.AuditHead == nil:
+			return nil, fmt.Errorf("%s runs a version whose audit log has no chain; upgrade it", url)
+		case *page.AuditHead == "":
+			return nil, fmt.Errorf("%s has written no line of an audit log; set its --audit-level", url)
+		}
+		heads = append(heads, memberHead{Endpoint: url, Member: page.Member, Head: *page.AuditHead})
+	}
+	return heads, nil
+}
+
+func auditVerifyCommand(p *command.Process) *cobra.Command {
+	var (
+		form     command.Format
+		heads    []string
+		expected audit.Expected
+	)
+	cmd := &cobra.Command{
+		Use:   "verify FILE...",
+		Short: "Find missing, changed and reordered lines in the files of an audit log",
+		Long: "Checks the sequence numbers and hashes of the lines. The files may come in any order, from several\n" +
+			"members, and compressed by gzip or zstd; - is standard input. Other output between the lines is skipped.\n\n" +
+			"Only a head shows that the end is complete. With --endpoints, the command asks these members for\n" +
+			"theirs. It contacts no member without that flag.\n\n" +
+			"Exit status: 0 the log is sound; 1 it is not, and the findings say where; 2 the command is called\n" +
+			"wrongly; 3 nothing can be said, because a file or a head cannot be read, or no line has a chain.",
+		Example: "  dolmen audit verify /var/log/dolmen/audit*\n" +
+			"  dolmen audit verify --endpoints 10.0.0.1:2379 /var/log/dolmen/audit*\n" +
+			"  journalctl -u dolmen | dolmen audit verify -",
+		Args: func(cmd *cobra.Command, args []string) error {
+			if len(args) == 0 {
+				return fmt.Errorf("the files are missing; type:\n  %s FILE...", cmd.CommandPath())
+			}
+			return nil
+		},
+		RunE: func(cmd *cobra.Command, paths []string) error {
+			if expected.From < 0 {
+				return errors.New("--from must be a sequence number")
+			}
+			if err := addHeads(&expected, heads...); err != nil {
+				return fmt.Errorf("--head: %w", err)
+			}
+
+			report, err := verifyFiles(p, cmd, paths, expected)
+			if err == nil {
+				err = form.Print(p.Stdout, report, describeVerification(report))
+			}
+			switch {
+			case err != nil:
+				return command.NewExitError(statusUnverified, err)
+			case !report.Sound:
+				return command.NewExitError(command.StatusFailed, nil) // the report says why
+			}
+			return nil
+		},
+	}
+
+	addAccessFlags(cmd.Flags(), accessFlags()...)
+	endpoints := cmd.Flags().Lookup("endpoints")
+	endpoints.Usage, endpoints.DefValue = "the members whose heads the files must have", ""
+	cmd.Flags().StringSliceVar(&heads, "head", nil, "a head from 'dolmen audit head' that the files must have")
+	cmd.Flags().Int64Var(&expected.From, "from", 0, "the sequence number from which the files must have all lines")
+	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
+	return cmd
+}
+
+// addHeads parses heads and adds them to expected.
+func addHeads(expected *audit.Expected, texts ...string) error {
+	for _, text := range texts {
+		head, err := audit.ParseHead(text)
+		if err != nil {
+			return err
+		}
+		expected.Heads = append(expected.Heads, head)
+	}
+	return nil
+}
+
+// verifyFiles verifies files. It asks for the heads first, because the members go on writing.
+func verifyFiles(p *command.Process, cmd *cobra.Command, paths []string, expected audit.Expected) (*audit.Report, error) {
+	if cmd.Flags().Changed("endpoints") {
+		heads, err := fetchHeads(p, cmd)
+		for _, h := range heads {
+			err = cmp.Or(err, addHeads(&expected, h.Head))
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+
+	var sources []audit.Source
+	var opened []os.FileInfo
+	for _, path := range paths {
+		if path == "-" {
+			sources = append(sources, audit.Source{Name: "standard input", Reader: cmd.InOrStdin()})
+			continue
+		}
+		file, err := os.Open(path)
+		if err != nil {
+			return nil, err
+		}
+		defer func() { _ = file.Close() }() // it is only read
+
+		info, err := file.Stat()
+		switch {
+		case err != nil:
+			return nil, err
+		case info.IsDir():
+			return nil, fmt.Errorf("%s is a directory; give its files, as in: dolmen audit verify %s/*",
+				path, command.ShellQuote([]string{strings.TrimSuffix(path, "/")}))
+		case !slices.ContainsFunc(opened, func(other os.FileInfo) bool { return os.SameFile(info, other) }):
+			sources, opened = append(sources, audit.Source{Name: path, Reader: file}), append(opened, info)
+		}
+	}
+
+	report, err := audit.Verify(sources, expected)
+	if errors.Is(err, audit.ErrNoChain) {
+		err = fmt.Errorf("%w; they are empty, no audit log, or from a version that wrote no chain", err)
+	}
+	return report, err
+}
+
+// describeVerification returns a report as text.
+func describeVerification(r *audit.Report) string {
+	var text strings.Builder
+	for _, c := range r.Chains {
+		fmt.Fprintf(&text, "Chain %s of member %s: sequences %d to %d, from %s to %s\n  head: %s\n",
+			c.Chain, strings.Join(c.Members, ", then "), c.First, c.Last, c.FirstTime, c.LastTime, c.Head)
+		if c.Confirmed > 0 {
+			fmt.Fprintf(&text, "  sequence %d equals the expected head\n", c.Confirmed)
+		} else if r.Sound {
+			text.WriteString("  the end is not checked; to detect missing last lines, add --endpoints or --head\n")
+		}
+	}
+
+	list := func(label string, findings []audit.Finding) {
+		for _, f := range findings {
+			place := f.File
+			if f.Line > 0 {
+				place += fmt.Sprint(":", f.Line)
+			}
+			if place != "" {
+				place += ": "
+			}
+			fmt.Fprintf(&text, "%s: %s%s\n", label, place, f.Text)
+		}
+	}
+	list("Note", r.Notes)
+	list("Fault", r.Findings)
+	if r.Unlisted > 0 {
+		fmt.Fprintf(&text, "Further notes and faults: %d\n", r.Unlisted)
+	}
+
+	if r.Sound {
+		return text.String() + "The audit log is sound.\n"
+	}
+	return text.String() + "The audit log is incomplete or was changed.\n"
+}

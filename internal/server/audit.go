@@ -1,0 +1,229 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"os"
+	"path/filepath"
+	"time"
+
+	"go.etcd.io/etcd/client/pkg/v3/types"
+	"go.etcd.io/raft/v3/raftpb"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
+	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/audit"
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
+	"github.com/dolmen-io/dolmen/internal/state/confchange"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+// auditCloseTimeout is the timeout for writing the last lines of the audit log when the member stops.
+const auditCloseTimeout = 2 * time.Second
+
+// openAudit opens the audit log and records the start. It does not create the file if the rules
+// select no requests. It does not wait for the lines either: a member with a full disk can still vote.
+func (m *Member) openAudit() error {
+	cfg := &m.cfg.Audit
+	file := audit.File{Path: cfg.Path, MaxSize: int(cfg.MaxSize), MaxAge: int(cfg.MaxAge), MaxBackups: int(cfg.MaxBackups)}
+	if cfg.Path == config.AuditStdout {
+		file.Path = ""
+	}
+	log := audit.New(audit.Config{
+		Rules: func() *audit.Rules { return m.live.Load().Audit },
+		Block: cfg.Policy == config.AuditBlock, NoSync: m.cfg.UnsafeNoFsync, MaxWait: m.requestTimeout,
+		File: file, Out: os.Stdout, Member: m.id.Member, Logger: m.lg,
+		Files: m.disk.FileSystem(), SavedPath: filepath.Join(memberDirectory(m.cfg), datadir.AuditFile),
+	})
+	m.frontend.audit = log
+
+	if saved := log.Saved(); log.Off() {
+		if saved.Head == "" || saved.Off {
+			return nil
+		}
+		m.lg.Warn("this member records no audit log, although it did in an earlier run", zap.String("head", saved.Head))
+		if saved.Path == file.Path { // a line in another place would leave a gap in the chain
+			log.Append(m.startEvent())
+		}
+		return nil
+	}
+
+	if err := log.CheckWritable(); err != nil {
+		return errors.Join(err, log.Close(context.Background())) // it has no lines to wait for
+	}
+	m.auditRestore()
+	if m.forced {
+		log.Append(audit.NewEvent(audit.Forced, m.positionDetails()))
+	}
+	log.Append(m.startEvent())
+	return nil
+}
+
+// positionDetails returns the cluster of this member, and how far its data has come.
+func (m *Member) positionDetails() audit.Details {
+	revision, _ := m.state.Revisions()
+	return audit.Details{"cluster": types.ID(m.id.Cluster).String(), "revision": revision}
+}
+
+func (m *Member) startEvent() *audit.Record {
+	settings := m.shared.own()
+	maps.DeleteFunc(settings, func(_, value string) bool { return value == "" })
+	settings["audit-level"], settings["audit-policy"] = m.cfg.Audit.Level, m.cfg.Audit.Policy
+
+	details := m.positionDetails()
+	details["name"], details["version"] = m.cfg.Name, httpapi.ReadDolmenVersion().Dolmen
+	details["settings"] = settings
+	return audit.NewEvent(audit.Started, details)
+}
+
+// auditRestore records the restore that has made the data directory, unless an earlier run has.
+func (m *Member) auditRestore() {
+	if m.frontend.audit.Head() != "" {
+		return
+	}
+	r, err := datadir.ReadRestoreRecord(m.disk.FileSystem(), memberDirectory(m.cfg))
+	if err == nil && r.Time.IsZero() {
+		return
+	}
+
+	event := audit.NewEvent(audit.Restored, audit.Details{
+		"at": r.Time, "snapshot": r.Snapshot, "point": r.Point, "revision": r.Revision,
+		"cluster": types.ID(m.id.Cluster).String(),
+	})
+	if err != nil {
+		event.Error = err.Error()
+	}
+	m.frontend.audit.Append(event)
+}
+
+// closeAudit records the stop and closes the audit log, if it was opened. failed says that an error
+// stops the member.
+func (m *Member) closeAudit(failed bool) {
+	log := m.frontend.audit
+	if !log.Off() {
+		details := m.positionDetails()
+		details["failed"] = failed
+		log.Append(audit.NewEvent(audit.Stopped, details))
+	}
+
+	ctx, cancel := context.WithTimeout(context.Background(), auditCloseTimeout)
+	defer cancel()
+	if err := log.Close(ctx); err != nil {
+		m.lg.Warn("could not close the audit log", zap.Error(err))
+	}
+}
+
+// auditReload records the changes that a new configuration makes, before they take effect. rules are
+// its rules. After an error the caller must keep the old settings.
+func (m *Member) auditReload(cfg *config.Config, rules *audit.Rules) error {
+	log, changes := m.frontend.audit, audit.Details{}
+	for _, c := range m.reloaded.LiveChanges(cfg) {
+		changes[c.Key] = audit.Details{"from": c.From, "to": c.To}
+	}
+	if len(changes) == 0 || log.Off() && rules.Off() {
+		return nil
+	}
+	if log.Off() {
+		if err := log.CheckWritable(); err != nil {
+			return err
+		}
+		m.auditRestore()
+	}
+
+	event := audit.NewEvent(audit.SettingsChanged, changes)
+	if err := log.WriteBefore(context.Background(), event); err != nil {
+		return fmt.Errorf("%w, and --audit-policy=block allows no change of settings without a line; "+
+			"free some space for it and send SIGHUP, or restart the member", err)
+	}
+	return nil
+}
+
+// auditMemberChanges records the membership changes among the entries of a turn. The member that has
+// received a request for one also writes the line of that request.
+func (m *Member) auditMemberChanges(entries []*raftpb.Entry, changes []confchange.Change) {
+	if m.frontend.audit.Off() {
+		return
+	}
+	for _, e := range entries {
+		if e.GetType() != raftpb.EntryConfChange || len(changes) == 0 {
+			continue
+		}
+		cc := changes[0]
+		changes = changes[1:]
+		change, err := membership.ParseChange(membership.ChangeKind(cc.GetType()), cc.GetNodeId(), cc.GetContext())
+		if err == nil && !cc.Rejected { // the state has parsed it before
+			m.frontend.audit.Append(memberEvent(change, e.GetIndex()))
+		}
+	}
+}
+
+// memberEvent describes a membership change at an index of the raft log.
+func memberEvent(c membership.Change, index uint64) *audit.Record {
+	details := audit.Details{"id": types.ID(c.ID).String(), "index": index}
+	switch {
+	case c.Kind == membership.RemoveNode:
+		return audit.NewEvent(audit.MemberRemoved, details)
+	case c.Promote:
+		return audit.NewEvent(audit.MemberPromoted, details)
+	}
+
+	details["urls"] = c.Member.PeerURLs
+	if c.Kind == membership.UpdateNode {
+		return audit.NewEvent(audit.MemberUpdated, details)
+	}
+	details["learner"] = c.Kind == membership.AddLearnerNode
+	return audit.NewEvent(audit.MemberAdded, details)
+}
+
+// auditSentSnapshot implements snapshots.SenderConfig.RecordExport.
+func (m *Member) auditSentSnapshot(ctx context.Context, to membership.Member, index uint64) error {
+	if m.frontend.audit.Off() {
+		return nil
+	}
+	details := audit.Details{"id": types.ID(to.ID).String(), "urls": to.OriginalPeerURLs(), "index": index}
+	return m.frontend.audit.WriteBefore(ctx, audit.NewEvent(audit.SnapshotSent, details))
+}
+
+// auditReceivedSnapshot records that a snapshot has replaced the data. The line lists the members,
+// because this member never applies the changes that the snapshot covers.
+func (m *Member) auditReceivedSnapshot(v *state.View) {
+	if m.frontend.audit.Off() {
+		return
+	}
+	members := map[string][]string{}
+	for _, other := range v.Members.Members() {
+		members[types.ID(other.ID).String()] = other.PeerURLs
+	}
+	m.frontend.audit.Append(audit.NewEvent(audit.SnapshotReceived, audit.Details{
+		"index": v.Applied.Index, "revision": v.KV.CurrentRevision(), "members": members,
+	}))
+}
+
+// registerAudited is peers.RegisterHandlers, with lines in the audit log for joins and promotions.
+func registerAudited(mux *httpapi.Mux, services *etcdapi.Services, c peers.HandlerConfig) {
+	join, promote := c.Join, c.Promote
+	c.Join = func(ctx context.Context, isVerified bool, peerURL string) error {
+		return services.AuditJoin(ctx, peerURL, func() error { return join(ctx, isVerified, peerURL) })
+	}
+	c.Promote = func(ctx context.Context, by auth.ForwardedCaller, id uint64) (members []membership.Member, err error) {
+		err = services.AuditPromotion(ctx, by, id, func() (err error) {
+			members, err = promote(ctx, by, id)
+			return err
+		})
+		return members, err
+	}
+
+	peers.RegisterHandlers(func(pattern string, h http.Handler) {
+		mux.Handle(pattern, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			h.ServeHTTP(w, r.WithContext(httpapi.WithPeer(r)))
+		}))
+	}, c)
+}
