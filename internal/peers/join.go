@@ -29,14 +29,23 @@ const (
 	callBackTimeout = 5 * time.Second
 	// maxCandidateBytes limits the answer to that request. It can list the founders of a cluster.
 	maxCandidateBytes = 1 << 20
+	// callBackHeader marks a response whose body is a CallBackError.
+	callBackHeader = "X-Dolmen-Call-Back"
 )
 
 // ErrJoinNeedsAdmin says that a cluster with users does not add a machine at its own request,
 // because it has not verified a certificate of the machine.
 var ErrJoinNeedsAdmin = errors.New("the cluster has users, and has verified no peer certificate of this machine")
 
+// CallBackError says why a joining machine has failed the check of its peer URL, and what to do.
+type CallBackError string
+
+// Error implements error.
+func (e CallBackError) Error() string { return string(e) }
+
 // Join asks the member at some URLs to add this machine to its cluster, with the peer URL own. The
-// machine must answer at CandidatePath of that URL meanwhile. One of the errors is ErrJoinNeedsAdmin.
+// machine must answer at CandidatePath of that URL meanwhile. Errors include ErrJoinNeedsAdmin and
+// CallBackError.
 func (c *Client) Join(ctx context.Context, urls []string, own string) error {
 	r, err := c.ask(ctx, urls, post(joinPath, "text/plain", []byte(own)))
 	switch {
@@ -44,10 +53,12 @@ func (c *Client) Join(ctx context.Context, urls []string, own string) error {
 		return err
 	case r.status == http.StatusNotFound:
 		return errors.New("it runs etcd; add this machine with `etcdctl member add NAME --learner --peer-urls=" + own + "`")
+	case r.header.Get(callBackHeader) != "":
+		return CallBackError(fmt.Sprintf("%.1000s", strings.TrimSpace(string(r.body))))
 	case strings.Contains(string(r.body), rpctypes.ErrorDesc(rpctypes.ErrGRPCUserEmpty)):
 		return ErrJoinNeedsAdmin
 	case r.status != http.StatusOK:
-		return fmt.Errorf("the member answers %d: %.1000s", r.status, strings.TrimSpace(string(r.body)))
+		return r.statusError()
 	}
 	return nil
 }
@@ -67,7 +78,7 @@ func (c *Client) CheckJoiner(ctx context.Context, isVerified bool, peerURL strin
 	}
 	peerURL = urls[0].String()
 	if scheme := urls[0].Scheme; isVerified && scheme != "https" && scheme != "unixs" {
-		return fmt.Errorf("the members use TLS, but %s does not; give the machine https peer URLs", peerURL)
+		return CallBackError("the members use TLS, but " + peerURL + " does not; give the machine https peer URLs")
 	}
 
 	q := get(CandidatePath)
@@ -75,13 +86,13 @@ func (c *Client) CheckJoiner(ctx context.Context, isVerified bool, peerURL strin
 	r, err := c.WithTimeout(callBackTimeout).InCluster(0, nil).askURL(ctx, peerURL, q)
 	if invalid, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		reason, _, _ := strings.Cut(invalid.Err.Error(), ": current time")
-		return fmt.Errorf("%s shows no certificate of a member (%s); give the machine a --peer-cert-file that is "+
-			"valid for a server at that address", peerURL, reason)
+		return CallBackError(peerURL + " shows no certificate of a member (" + reason + "); give the machine a " +
+			"--peer-cert-file that is valid for a server at that address")
 	}
 	if err != nil {
 		c.lg.Debug("cannot call a joining machine back", zap.String("peer-url", peerURL), zap.Error(err))
-		return fmt.Errorf("the member cannot call the machine back at %s; open that port, and check "+
-			"--initial-advertise-peer-urls, --listen-peer-urls and the peer certificates", peerURL)
+		return CallBackError("the member cannot call the machine back at " + peerURL + "; open that port, and check " +
+			"--initial-advertise-peer-urls, --listen-peer-urls and the peer certificates")
 	}
 
 	// Another address of a member, or its client port, would have a valid certificate too.
@@ -90,7 +101,7 @@ func (c *Client) CheckJoiner(ctx context.Context, isVerified bool, peerURL strin
 	}
 	isMember := r.header.Get(ClusterHeader) != ""
 	if r.status != http.StatusOK || isMember || json.Unmarshal(r.body, &candidate) != nil || !candidate.Joins {
-		return fmt.Errorf("the machine at %s does not ask to join; correct --initial-advertise-peer-urls", peerURL)
+		return CallBackError("the machine at " + peerURL + " does not ask to join; correct --initial-advertise-peer-urls")
 	}
 	return nil
 }
@@ -116,6 +127,9 @@ func (h *joinHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	text := h.ErrorText(err)
 	if h.refusals.add(certificateField(r).String+text, time.Now()) {
 		h.Logger.Warn("refused to add a machine at its own request", append(fields, zap.String("error", text))...)
+	}
+	if _, failed := errors.AsType[CallBackError](err); failed {
+		w.Header().Set(callBackHeader, "failed")
 	}
 	http.Error(w, text, http.StatusConflict)
 }

@@ -47,6 +47,11 @@ func TestJoinNeedsMembersCertificate(t *testing.T) {
 		}, fleetPatience, time.Millisecond, message)
 	}
 
+	// The cluster keeps this learner, which must not hide the reason for which others are refused.
+	pair := ca.Issue("member", []string{"127.0.0.1"})
+	seek(pair, nil).awaitMember()
+	awaitLine("added a machine", pair)
+
 	onlyClient := func(c *x509.Certificate) { c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth} }
 	for _, tc := range []struct {
 		pair   *servertest.Pair
@@ -67,10 +72,6 @@ func TestJoinNeedsMembersCertificate(t *testing.T) {
 		s.awaitReason(tc.reason)
 		awaitLine("refused to add a machine", tc.pair)
 		s.stop()
-		require.Len(t, f.members[0].appliedMembers(), 1)
+		require.Len(t, f.members[0].appliedMembers(), 2)
 	}
-
-	pair := ca.Issue("member", []string{"127.0.0.1"})
-	seek(pair, nil).awaitMember()
-	awaitLine("added a machine", pair)
 }

@@ -337,6 +337,9 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 	}
 
 	wait = fmt.Sprintf("%s to add it: %v", running.url, err)
+	if _, failed := errors.AsType[peers.CallBackError](err); failed {
+		return wait // no change of the cluster would help
+	}
 	if errors.Is(err, peers.ErrJoinNeedsAdmin) {
 		running.hasUsers = true // older versions tell it only in this way
 		add := running.contact(0).Command(g.Config, "ctl", "member", "add", g.Config.Name, "--learner", "--peer-urls="+own)
