@@ -341,7 +341,7 @@ peer-transport-security:
 
 # ---- Profiling and Monitoring ----
 
-# Serve Go profiles under /debug/pprof/ on client URLs, as --log-level=debug does too.
+# Serve Go profiles under /debug/pprof/ on client URLs, as --log-level=debug does without --strict-security.
 #enable-pprof: false
 
 # Serve pages for browsers under /console/ on client URLs: 'off', 'read', or 'write' to allow editing too.

@@ -43,7 +43,7 @@ func main() {
 			return signals
 		},
 	}
-	os.Args = append(os.Args[:1:1], config.HidePasswords(p.Args)...) // the HTTP pages /debug/vars and /debug/pprof show os.Args
+	os.Args = append(os.Args[:1:1], config.HideSecrets(p.Args)...) // /debug/pprof of the proxy shows os.Args
 	exitProcess(run(p), signals)
 }
 

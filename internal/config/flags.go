@@ -234,7 +234,7 @@ func (t *optionTable) addMonitoringOptions(c *Config) {
 	t.duration(&c.Auth.TokenCleanupInterval, "auth-token-cleanup-interval", "How often expired tokens are removed and changed key files are reloaded.")
 
 	t.group = "Profiling and Monitoring"
-	t.bool(&c.EnablePprof, "enable-pprof", "Serve Go profiles under /debug/pprof/ on client URLs, as --log-level=debug does too.")
+	t.bool(&c.EnablePprof, "enable-pprof", "Serve Go profiles under /debug/pprof/ on client URLs, as --log-level=debug does without --strict-security.")
 	t.value(choiceValue{p: &c.Console, choices: []string{ConsoleOff, ConsoleRead, ConsoleWrite}}, "console", formText,
 		"Serve pages for browsers under /console/ on client URLs: 'off', 'read', or 'write' to allow editing too. Dolmen only.")
 	t.text(&c.Metrics, "metrics", "'basic', or 'extensive' to add a latency histogram for each gRPC method.")

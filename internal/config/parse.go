@@ -446,8 +446,8 @@ func hideVariable(name, value string) string {
 	return hideSecretKeys(value)
 }
 
-// HidePasswords returns the command-line arguments of a member or of a tool without the passwords in them. The program uses the result wherever it
-// shows arguments: in logs, in /debug/vars and in profiles.
+// HidePasswords returns the command-line arguments of a member or of a tool without the passwords in them. The program shows the result to
+// the operator, in logs and messages. Clients get that of HideSecrets.
 func HidePasswords(args []string) []string {
 	shown := make([]string, len(args))
 	before := "" // the flag to which the next argument may be the value

@@ -274,8 +274,10 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 		Backup:    &httpapi.Backup{Status: func() any { return m.archiving.status() }, Now: m.archiving.takeFull},
 		Status:    func(r *http.Request) any { return m.statusPage(r, services, run) },
 		Revisions: m.history,
-		Pprof:     m.cfg.EnablePprof || f.lg.Core().Enabled(zap.DebugLevel),
+		Pprof:     m.cfg.EnablePprof || f.lg.Core().Enabled(zap.DebugLevel) && !m.cfg.StrictSecurity,
 		Gateway:   f.gateway,
+
+		GuardsDebugPaths: m.cfg.StrictSecurity,
 	})
 	if err != nil {
 		return err

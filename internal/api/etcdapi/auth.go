@@ -2,14 +2,12 @@ package etcdapi
 
 import (
 	"context"
-	"encoding/base64"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/request"
-	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
@@ -55,11 +53,7 @@ func (s authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest)
 
 // login verifies the password in r by the given users, and then writes the login to the log. The response in the result is an auth.Login.
 func (s authServer) login(ctx context.Context, users *auth.View, r *pb.AuthenticateRequest) (request.Result, error) {
-	stored, err := users.PasswordHash(r.GetName())
-	if err != nil {
-		return request.Result{}, err
-	}
-	if err := s.credentials.Passwords.Verify(ctx, s.passwordClient(ctx), r.GetName(), stored, r.GetPassword()); err != nil {
+	if err := s.checkLogin(ctx, users, r.GetName(), r.GetPassword()); err != nil {
 		return request.Result{}, err
 	}
 	prefix, err := s.credentials.Tokens.NewPrefix()
@@ -69,12 +63,6 @@ func (s authServer) login(ctx context.Context, users *auth.View, r *pb.Authentic
 	return s.proposeUnnamed(ctx, &pb.InternalRaftRequest{
 		Authenticate: &pb.InternalAuthenticateRequest{Name: r.GetName(), SimpleToken: prefix},
 	})
-}
-
-// passwordClient returns the client that has sent a request, for the limits on how many passwords a client can have hashed.
-func (s authServer) passwordClient(ctx context.Context) auth.Client {
-	c := rpc.CallMetadataOf(ctx)
-	return auth.Client{Address: rpc.ClientID(c, nil), User: s.User(c)}
 }
 
 // propose is Services.propose for requests about users and roles. In addition it refuses old signed tokens, see freshCaller.
@@ -90,23 +78,6 @@ func (s authServer) propose(ctx context.Context, req *pb.InternalRaftRequest) (r
 func (s authServer) proposeChange(ctx context.Context, req *pb.InternalRaftRequest) (*pb.ResponseHeader, error) {
 	res, err := s.propose(ctx, req)
 	return s.responseHeader(res.Revision), toStatus(err)
-}
-
-// hashPassword returns the hash of a new password, in base64 for the log. It first checks that the caller is an administrator, because hashing takes
-// more processor time than any other request. As in etcd, the length is checked before that, so all callers can get the error for a password that is
-// too long.
-func (s authServer) hashPassword(ctx context.Context, password string) (string, error) {
-	if err := auth.ValidatePasswordLength(password); err != nil {
-		return "", err
-	}
-	if err := s.authorizeAdmin(ctx); err != nil {
-		return "", err
-	}
-	text, err := s.credentials.Passwords.Hash(ctx, s.passwordClient(ctx), password)
-	if err != nil {
-		return "", err
-	}
-	return base64.StdEncoding.EncodeToString(text), nil
 }
 
 // AuthEnable implements pb.AuthServer.
@@ -169,6 +140,8 @@ func (s authServer) UserChangePassword(
 			return nil, toStatus(err)
 		}
 		r.HashedPassword = hashed
+	} else if err := s.checkHashedPassword(ctx, r.GetName(), r.GetHashedPassword()); err != nil {
+		return nil, toStatus(err)
 	}
 	header, err := s.proposeChange(ctx, &pb.InternalRaftRequest{AuthUserChangePassword: r})
 	return &pb.AuthUserChangePasswordResponse{Header: header}, err

@@ -159,6 +159,7 @@ type metrics struct {
 	promotions        prometheus.Counter
 	refusedPromotions *prometheus.CounterVec
 	streamFailures    *prometheus.CounterVec
+	failedLogins      prometheus.Counter
 }
 
 const watchSampleRate = 16
@@ -186,13 +187,18 @@ func newMetrics() *metrics {
 		streamFailures: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "etcd_network_server_stream_failures_total", Help: "Streams that failed and were not ended by their clients.",
 		}, []string{"Type", "API"}),
+		failedLogins: prometheus.NewCounter(prometheus.CounterOpts{
+			Name: "dolmen_auth_failed_logins_total", Help: "Logins that were refused for a wrong name or password.",
+		}),
 	}
 }
 
 // Collectors returns the services' metrics.
 func (s *Services) Collectors() []prometheus.Collector {
 	m := s.metrics
-	return []prometheus.Collector{m.events, m.perEvent, m.control, m.progress, m.promotions, m.refusedPromotions, m.streamFailures}
+	return []prometheus.Collector{
+		m.events, m.perEvent, m.control, m.progress, m.promotions, m.refusedPromotions, m.streamFailures, m.failedLogins,
+	}
 }
 
 // observeSend records how long it took to send a watch response.

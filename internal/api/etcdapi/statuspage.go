@@ -2,7 +2,6 @@ package etcdapi
 
 import (
 	"context"
-	"errors"
 	"net/http"
 	"strings"
 
@@ -52,7 +51,7 @@ func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
 	}
 
 	switch {
-	case errors.Is(err, auth.ErrInvalidCredentials), errors.Is(err, auth.ErrNoPasswordUser):
+	case isWrongPassword(err):
 		return WrongPassword
 	case err != nil, s.checkSignedIn(users, who) != nil:
 		return Anonymous
@@ -65,11 +64,7 @@ func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
 // verifyPassword returns an error unless a user has this password. path is for the audit log.
 func (s *Services) verifyPassword(ctx context.Context, path string, users *auth.View, name, password string) error {
 	verify := func(ctx context.Context, _ any) (any, error) {
-		stored, err := users.PasswordHash(name)
-		if err != nil {
-			return nil, err
-		}
-		return nil, s.credentials.Passwords.Verify(ctx, authServer{Services: s}.passwordClient(ctx), name, stored, password)
+		return nil, s.checkLogin(ctx, users, name, password)
 	}
 	_, err := s.auditUnary(ctx, &pb.AuthenticateRequest{Name: name}, &grpc.UnaryServerInfo{FullMethod: path}, verify)
 	return err

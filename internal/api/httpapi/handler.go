@@ -9,7 +9,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"net/http/pprof"
 	"net/url"
 	"slices"
 	"strings"
@@ -60,6 +59,8 @@ type Config struct {
 	Revisions RevisionFinder
 	// Pprof enables /debug/pprof at the client URLs.
 	Pprof bool
+	// GuardsDebugPaths serves /debug/vars and /debug/pprof only to administrators.
+	GuardsDebugPaths bool
 	// Gateway serves /v3/. If it is nil, the path is not served.
 	Gateway *Gateway
 }
@@ -114,7 +115,7 @@ func New(cfg Config) (*Handlers, error) {
 	h.installHandlers(client)
 	client.Handle("/version", onlyGET(serveVersion(cfg)))
 	client.Handle(peers.DolmenVersionPath, onlyGET(serveDolmenVersion(cfg)))
-	client.Handle("/debug/vars", onlyGET(serveVars(cfg)))
+	installDebugPaths(client, cfg)
 	if cfg.Top != nil {
 		client.Handle("/debug/top", onlyGET(serveTop(cfg)))
 	}
@@ -129,9 +130,6 @@ func New(cfg Config) (*Handlers, error) {
 	if cfg.Revisions != nil {
 		client.Handle("/revision", onlyGET(serveRevisions(cfg)))
 		client.Handle(WritersPath, onlyGET(onlyAdministrators(cfg, serveWriters(cfg))))
-	}
-	if cfg.Pprof {
-		installPprof(client)
 	}
 	if cfg.Gateway != nil {
 		client.Handle("/v3/", cfg.Gateway)
@@ -180,15 +178,6 @@ func writeJSON(cfg Config, w http.ResponseWriter, r *http.Request, value any) {
 	if err := json.NewEncoder(w).Encode(value); err != nil {
 		cfg.Logger.Debug("could not answer a request", zap.String("path", r.URL.Path), zap.Error(err))
 	}
-}
-
-// installPprof registers the profiles of Go's runtime.
-func installPprof(mux *Mux) {
-	mux.Handle("/debug/pprof/", http.HandlerFunc(pprof.Index))
-	mux.Handle("/debug/pprof/profile", http.HandlerFunc(pprof.Profile))
-	mux.Handle("/debug/pprof/symbol", http.HandlerFunc(pprof.Symbol))
-	mux.Handle("/debug/pprof/cmdline", http.HandlerFunc(pprof.Cmdline))
-	mux.Handle("/debug/pprof/trace", http.HandlerFunc(pprof.Trace))
 }
 
 // AccessConfig says which clients may use the client URLs.

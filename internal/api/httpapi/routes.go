@@ -65,6 +65,8 @@ func serveVars(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) {
 		text := map[string]string{}
 		expvar.Do(func(kv expvar.KeyValue) { text[kv.Key] = kv.Value.String() })
+		args, _ := json.Marshal(commandLine()) // strings always encode
+		text["cmdline"] = string(args)
 		for name, value := range cfg.Vars {
 			encoded, err := json.Marshal(value())
 			if err != nil {

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 	"sync"
 
 	"golang.org/x/crypto/bcrypt"
@@ -131,6 +132,12 @@ func ValidatePasswordLength(password string) error {
 		return bcrypt.ErrPasswordTooLong
 	}
 	return nil
+}
+
+// IsEmptyPassword reports whether bcrypt takes a password for the empty one. bcrypt appends a zero
+// byte to a password and repeats the result, and it ignores what follows the first 72 bytes.
+func IsEmptyPassword(password string) bool {
+	return strings.Trim(password[:min(len(password), maxPassword)], "\x00") == ""
 }
 
 // Hash returns bcrypt's hash of a password, which is to be stored. It waits for its turn. Errors: ErrTooManyChecks; the context's; bcrypt's for a

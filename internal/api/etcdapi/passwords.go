@@ -1,0 +1,91 @@
+package etcdapi
+
+import (
+	"context"
+	"encoding/base64"
+	"errors"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/dolmen-io/dolmen/internal/rpc"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
+)
+
+var errEmptyPassword = status.Error(codes.InvalidArgument,
+	"dolmen: --strict-security refuses an empty password; give a password, or add the user with --no-password")
+
+// passwordClient returns the client that has sent a request, for the limits on how many passwords a
+// client can have hashed.
+func (s *Services) passwordClient(ctx context.Context) auth.Client {
+	c := rpc.CallMetadataOf(ctx)
+	return auth.Client{Address: rpc.ClientID(c, nil), User: s.User(c)}
+}
+
+// checkLogin returns an error unless a user has this password, and counts the failed logins.
+func (s *Services) checkLogin(ctx context.Context, users *auth.View, name, password string) error {
+	stored, err := users.PasswordHash(name)
+	switch {
+	case err != nil:
+	case s.options.StrictSecurity && auth.IsEmptyPassword(password):
+		err = auth.ErrInvalidCredentials // the caller must not learn that the password is right
+	default:
+		err = s.credentials.Passwords.Verify(ctx, s.passwordClient(ctx), name, stored, password)
+	}
+
+	if isWrongPassword(err) {
+		s.metrics.failedLogins.Inc()
+	}
+	return err
+}
+
+// isWrongPassword reports whether a login has failed because no user has its name and password.
+func isWrongPassword(err error) bool {
+	return errors.Is(err, auth.ErrInvalidCredentials) || errors.Is(err, auth.ErrNoPasswordUser)
+}
+
+// hashPassword returns the hash of a new password, in base64 for the log. It first checks that the
+// caller is an administrator, because hashing takes more processor time than any other request. As
+// in etcd, the length is checked before that, so all callers can get the error for a password that
+// is too long.
+func (s *Services) hashPassword(ctx context.Context, password string) (string, error) {
+	if err := auth.ValidatePasswordLength(password); err != nil {
+		return "", err
+	}
+	if err := s.authorizeAdmin(ctx); err != nil {
+		return "", err
+	}
+	if s.options.StrictSecurity && auth.IsEmptyPassword(password) {
+		return "", errEmptyPassword
+	}
+
+	text, err := s.credentials.Passwords.Hash(ctx, s.passwordClient(ctx), password)
+	if err != nil {
+		return "", err
+	}
+	return base64.StdEncoding.EncodeToString(text), nil
+}
+
+// checkHashedPassword returns an error if empty passwords are refused, and a client has sent no hash
+// or that of the empty password. hashed is in base64.
+func (s *Services) checkHashedPassword(ctx context.Context, name, hashed string) error {
+	if !s.options.StrictSecurity {
+		return nil
+	}
+	if err := s.authorizeAdmin(ctx); err != nil {
+		return err
+	}
+	if hashed == "" {
+		return errEmptyPassword
+	}
+
+	stored, _ := base64.StdEncoding.DecodeString(hashed) // the applier rejects other texts
+	err := s.credentials.Passwords.Verify(ctx, s.passwordClient(ctx), name, stored, "")
+	switch {
+	case err == nil:
+		return errEmptyPassword
+	case isWrongPassword(err):
+		return nil
+	}
+	return err
+}

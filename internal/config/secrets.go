@@ -1,0 +1,59 @@
+package config
+
+import (
+	"regexp"
+	"strings"
+)
+
+// secretFlag matches the names of flags whose values may be secrets. It goes by words and not by a
+// list, because a program that embeds a member has flags of its own.
+var secretFlag = regexp.MustCompile(`(?i)passw|passphrase|secret|(token|pass|key|credentials?|dsn)s?$`)
+
+// HideSecrets returns command-line arguments as clients of a member may see them. It hides what
+// HidePasswords hides, and also tokens, keys, and the credentials and parameters in URLs.
+func HideSecrets(args []string) []string {
+	shown := HidePasswords(args)
+
+	isSecret := false // the argument before is a flag that takes a secret
+	for i, arg := range shown {
+		name, value, hasValue := strings.Cut(arg, "=")
+		isFlag := strings.HasPrefix(arg, "-") && !strings.ContainsAny(name, "@?")
+		switch {
+		case isSecret:
+			shown[i] = hiddenPassword
+		case hasValue && secretFlag.MatchString(name):
+			shown[i] = hideURLSecrets(name) + "=" + hiddenPassword
+		case hasValue && isFlag:
+			shown[i] = name + "=" + hideURLSecrets(value)
+		default:
+			shown[i] = hideURLSecrets(arg)
+		}
+
+		// A secret may begin with a dash, so the next argument is hidden even if it looks like a flag.
+		isSecret = isFlag && !hasValue && secretFlag.MatchString(name)
+	}
+	return shown
+}
+
+// hideURLSecrets returns a text without the credentials and parameters of the URLs in it, which need
+// no scheme. A password may contain any character, so everything up to the last @ is hidden.
+func hideURLSecrets(text string) string {
+	query := strings.IndexByte(text, '?')
+	if at := strings.LastIndexByte(text, '@'); at >= 0 {
+		start := 0
+		if scheme := urlScheme.FindString(text); scheme != "" {
+			start = len(scheme)
+		}
+		if query >= 0 && query < at { // the @ may be in a parameter
+			return text[:start] + hiddenPassword
+		}
+		text = text[:start] + hiddenPassword + text[at:]
+	}
+
+	if address, _, found := strings.Cut(text, "?"); found {
+		return address + "?" + hiddenPassword
+	}
+	return text
+}
+
+var urlScheme = regexp.MustCompile(`^[\w+]+://`)
