@@ -32,6 +32,18 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run str
 
 	if standing == etcdapi.Administrator {
 		page.Settings, page.Top = m.shared.all(), m.topPage(m.frontend.top)
+		page.Security = m.securityFacts()
 	}
 	return page
+}
+
+// securityFacts returns what "dolmen status --security" cannot tell from the shared settings.
+func (m *Member) securityFacts() *telemetry.SecurityFacts {
+	clients, peers := m.frontend.ClientTLS, m.frontend.PeerTLS
+	return &telemetry.SecurityFacts{
+		Authentication:  m.hasUsers(),
+		SharedAuthority: clients != nil && peers != nil && peers.AcceptsCertificatesOf(clients),
+		HTTPURLs:        types.URLs(m.cfg.ListenClientHTTPURLs).StringSlice(),
+		MetricsURLs:     types.URLs(m.cfg.ListenMetricsURLs).StringSlice(),
+	}
 }

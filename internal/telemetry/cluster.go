@@ -124,6 +124,8 @@ type Member struct {
 	Listed *pb.Member `json:"-"`
 	// IsForeign says that the member belongs to another cluster than the listed members.
 	IsForeign bool `json:"foreign"`
+	// Probes is set only by "dolmen status --security".
+	Probes Probes `json:"-"`
 	// isDisplaced says that a member of another cluster answers at the address of this one.
 	isDisplaced bool
 	// settings has what is known of the shared settings. Those of a lost member are its last ones.

@@ -64,7 +64,8 @@ const (
 
 // Problems returns all problems. Those that an operator should solve first come first.
 func Problems() []Problem {
-	return slices.Concat(memberProblems(), diskProblems(), dataProblems(), settingsProblems(), loadProblems(), certificateProblems(), upgradeProblems(), backupProblems())
+	return slices.Concat(memberProblems(), diskProblems(), dataProblems(), settingsProblems(), loadProblems(), certificateProblems(),
+		upgradeProblems(), backupProblems(), securityProblems())
 }
 
 // Describe returns the sentence of a problem about a member, for example "this member".

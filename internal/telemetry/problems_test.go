@@ -33,8 +33,9 @@ func requireText(t *testing.T, path string, change func(text string) string) {
 	require.Equal(t, want, string(text), "make docs writes %s anew", path)
 }
 
-// TestPages: docs/troubleshooting.md has all problems.
+// TestPages: docs/troubleshooting.md has all problems, and docs/security.md all checks.
 func TestPages(t *testing.T) {
+	requireText(t, "../../docs/security.md", withSecurityChecks)
 	requireText(t, "../../docs/troubleshooting.md", func(text string) string {
 		const head = "| what is wrong | do | alert, health check |\n|---|---|---|\n"
 		before, rest, found := strings.Cut(text, head)

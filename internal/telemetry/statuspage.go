@@ -31,9 +31,10 @@ type StatusPage struct {
 	AuditHead *string `json:"audit_head,omitempty"`
 
 	// Settings has the settings of this member, and the last known ones of the others, by member ID.
-	// While authentication is on, only administrators get Settings and Top.
+	// While authentication is on, only administrators get Settings, Top and Security.
 	Settings map[string]Settings `json:"settings,omitempty"`
 	Top      *TopPage            `json:"top,omitempty"`
+	Security *SecurityFacts      `json:"security,omitempty"`
 }
 
 // ListedMember is a member in the list of a StatusPage.

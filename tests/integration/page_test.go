@@ -35,6 +35,7 @@ import (
 //	<!-- on a b -->                     the commands that follow are typed on these machines
 //	<!-- machines are gone -->          with all members; the commands that follow are typed on one machine again
 //	<!-- until it prints this -->       the next block shows a state that takes a moment
+//	<!-- in the background -->          the members of the next block are not awaited: they need those that start later
 //	<!-- fails -->                      the last command of the next block is refused, and what is shown is the refusal
 //	<!-- not run -->                    the next block is for other machines; TestPagesNameWhatExists looks at it
 //	<!-- run ... -->                    commands that make what a reader of the page has already
@@ -75,6 +76,7 @@ type reader struct {
 	exports []string // variables that the page has exported
 	whose   string   // name of the member that ID on the page stands for
 	fails   bool
+	goesOn  bool // the members of the next block are not awaited
 	repeats bool // the next block is repeated until it prints what the page shows
 	joins   bool // the machines form their cluster with --join and --expect
 	// machines are those on which commands are typed; the page has only one if its name is empty. shells has for each what was typed there and still
@@ -322,8 +324,10 @@ func (r *reader) run(block string) (printed string) {
 			}
 		}
 	}
-	r.awaitReady(started)
-	r.fails, r.printed = false, printed
+	if !r.goesOn {
+		r.awaitReady(started)
+	}
+	r.fails, r.goesOn, r.printed = false, false, printed
 	return printed
 }
 
@@ -378,6 +382,8 @@ func (r *reader) followNote(note string) {
 		r.words = append(r.words, words[0], r.awaitMoment().Format(time.RFC3339Nano))
 	case strings.HasPrefix(note, "ID is of "):
 		r.whose = words[3]
+	case note == "in the background":
+		r.goesOn = true
 	case note == "fails":
 		r.fails = true
 	default:

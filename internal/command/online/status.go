@@ -33,6 +33,9 @@ type statusCall struct {
 	*command.Process
 	form  command.Format
 	watch bool
+	// security and accepted are the flags --security and --accept.
+	security bool
+	accepted []string
 
 	access  *access
 	client  *memberClient
@@ -58,29 +61,49 @@ func StatusCommand(p *command.Process) *cobra.Command {
 			"Flags and environment are etcdctl's.\n\n" +
 			"LAG is in entries of the log, FREE the space on the disk, CERT the time until a certificate expires, CLOCK by how much\n" +
 			"the clock is ahead of others, and BACKUP for how long the oldest change is missing in the backup.\n\n" +
-			"The exit status is 1 if something is wrong or could not be checked. Notes, such as an upgrade that is under way, do not count.",
-		Example: "  dolmen status\n  dolmen status --endpoints 10.0.0.1:2379 --watch\n  dolmen status --json | jq .problems",
-		Args:    command.OnlyFlags("endpoints"),
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			if err := c.connect(cmd); err != nil {
-				return command.Failure(err)
-			}
-			wrong := false
-			err := p.RunInterruptible(cmd.Context(), func(ctx context.Context) (err error) {
-				wrong, err = c.run(ctx)
-				return err
-			})
-			if err == nil && wrong {
-				err = command.NewExitError(command.StatusFailed, nil)
-			}
-			return err
-		},
+			"The exit status is 1 if something is wrong or could not be checked. Notes, such as an upgrade that is under way, do not count.\n\n" +
+			"With --security it shows instead what is open to attackers, and the settings that close it. This needs an administrator.\n" +
+			"The exit status is then 1 if something is open, otherwise 3 if something could not be checked, and otherwise 0.",
+		Example: "  dolmen status\n  dolmen status --endpoints 10.0.0.1:2379 --watch\n  dolmen status --json | jq .problems\n" +
+			"  dolmen status --security --user=root",
+		Args: command.OnlyFlags("endpoints"),
+		RunE: func(cmd *cobra.Command, _ []string) error { return c.execute(cmd) },
 	}
 	names := accessFlags()
 	addAccessFlags(cmd.Flags(), names[:slices.Index(names, "dial-timeout")]...)
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	cmd.Flags().BoolVar(&c.watch, "watch", false, "show it again and again, until q or Ctrl-C; once if the output is no terminal")
+	cmd.Flags().BoolVar(&c.security, "security", false, "show what is open to attackers, and the settings that close it")
+	cmd.Flags().StringSliceVar(&c.accepted, "accept", nil, "checks of --security that may be open, as in metrics-tls")
 	return cmd
+}
+
+// execute runs the command. Its error has the exit status.
+func (c *statusCall) execute(cmd *cobra.Command) error {
+	if err := c.checkSecurityFlags(); err != nil {
+		return command.NewExitError(command.StatusUsage, err)
+	}
+	run, failed := c.run, command.StatusFailed
+	if c.security {
+		run, failed = c.runSecurity, statusUnchecked
+	}
+
+	exit := command.StatusOK
+	err := c.connect(cmd)
+	if err == nil {
+		err = c.RunInterruptible(cmd.Context(), func(ctx context.Context) (err error) {
+			exit, err = run(ctx)
+			return err
+		})
+	}
+
+	switch {
+	case err != nil:
+		return command.NewExitError(failed, err)
+	case exit != command.StatusOK:
+		return command.NewExitError(exit, nil)
+	}
+	return nil
 }
 
 // connect reads the flags. It does not log in, because a login is a write and needs a majority.
@@ -113,24 +136,36 @@ func (c *statusCall) checkPassword() error {
 	return nil
 }
 
-// run shows the cluster, and reports whether something is wrong.
-func (c *statusCall) run(ctx context.Context) (wrong bool, err error) {
-	if window := command.WindowOf(c.Stdout); window != nil && c.watch && c.form != command.FormatJSON {
-		return false, refreshWindow(ctx, window, statusInterval, func(ctx context.Context, _, _ int) (string, error) {
-			cluster := c.survey(ctx)
-			return c.describe(cluster, c.report(cluster), false), c.checkPassword()
-		})
-	}
+// surveyOnce asks the members. A wrong password is an error, and other failed logins get a warning.
+func (c *statusCall) surveyOnce(ctx context.Context) (*telemetry.Cluster, error) {
 	cluster := c.survey(ctx)
 	if err := c.checkPassword(); err != nil {
-		return true, err
+		return nil, err
 	}
 	if c.loginErr != nil {
 		fmt.Fprintln(c.Stderr, "Without a login, less is shown:", command.PrintableLines(c.loginErr.Error()))
 	}
+	return cluster, nil
+}
+
+// run shows the cluster, and returns the exit status.
+func (c *statusCall) run(ctx context.Context) (exit int, err error) {
+	if window := command.WindowOf(c.Stdout); window != nil && c.watch && c.form != command.FormatJSON {
+		return command.StatusOK, refreshWindow(ctx, window, statusInterval, func(ctx context.Context, _, _ int) (string, error) {
+			cluster := c.survey(ctx)
+			return c.describe(cluster, c.report(cluster), false), c.checkPassword()
+		})
+	}
+	cluster, err := c.surveyOnce(ctx)
+	if err != nil {
+		return command.StatusFailed, err
+	}
 
 	problems := c.report(cluster)
-	return slices.ContainsFunc(problems, func(p reportedProblem) bool { return p.Severity != telemetry.Note }), c.form.Print(c.Stdout, struct {
+	if slices.ContainsFunc(problems, func(p reportedProblem) bool { return p.Severity != telemetry.Note }) {
+		exit = command.StatusFailed
+	}
+	return exit, c.form.Print(c.Stdout, struct {
 		*telemetry.Cluster
 		Problems []reportedProblem `json:"problems"`
 	}{cluster, problems}, c.describe(cluster, problems, true))

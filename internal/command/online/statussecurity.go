@@ -1,0 +1,203 @@
+package online
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"text/tabwriter"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// statusUnchecked is the exit status of "status --security" if it has no result. As for "check", it
+// differs from that of a finding, so that a job can tell when to repeat the command.
+const statusUnchecked = 3
+
+// securityReport is the output of "status --security".
+type securityReport struct {
+	// State is the worst state of the checks that are not accepted.
+	State  telemetry.Exposure `json:"state"`
+	Checks []securityResult   `json:"checks"`
+	// Unchecked has the members for which a check has no result.
+	Unchecked []uncheckedMember `json:"unchecked"`
+}
+
+type securityResult struct {
+	telemetry.SecurityResult
+	// Accepted says that --accept names the check.
+	Accepted bool `json:"accepted"`
+}
+
+type uncheckedMember struct {
+	Member string `json:"member"`
+	Reason string `json:"reason"`
+}
+
+// checkSecurityFlags returns an error if the flags do not go together. It normalizes --accept.
+func (c *statusCall) checkSecurityFlags() error {
+	var keys []string
+	for _, check := range telemetry.SecurityChecks() {
+		keys = append(keys, check.Key)
+	}
+	for i, key := range c.accepted {
+		if c.accepted[i] = strings.ToLower(strings.TrimSpace(key)); !slices.Contains(keys, c.accepted[i]) {
+			return fmt.Errorf("--accept: there is no check %q; there are %s", key, strings.Join(keys, ", "))
+		}
+	}
+
+	switch {
+	case c.security && c.watch:
+		return errors.New("--security checks once; remove --watch")
+	case !c.security && len(c.accepted) > 0:
+		return errors.New("--accept names checks of --security; add that flag")
+	}
+	return nil
+}
+
+// runSecurity shows what is open, and returns the exit status.
+func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
+	cluster, err := c.surveyOnce(ctx)
+	if err != nil {
+		return statusUnchecked, err
+	}
+
+	var probes sync.WaitGroup
+	for _, m := range cluster.Members {
+		if !m.TellsSecurity() && !m.IsForeign && !cluster.WithholdsSecurity() {
+			probes.Go(func() { m.Probes = c.probe(ctx, m) })
+		}
+	}
+	probes.Wait()
+
+	report := newSecurityReport(cluster, c.accepted)
+	statuses := map[telemetry.Exposure]int{telemetry.Open: command.StatusFailed, telemetry.Unknown: statusUnchecked}
+	return statuses[report.State], c.form.Print(c.Stdout, report, report.describe())
+}
+
+// probe finds out from outside what a member does not tell. Its requests change nothing.
+func (c *statusCall) probe(ctx context.Context, m *telemetry.Member) (p telemetry.Probes) {
+	if m.Error != "" {
+		return p
+	}
+	p.Authentication = c.probeAuthentication(ctx, m.Address)
+
+	withCertificate, err := c.access.tlsConfig()
+	for _, url := range m.Listed.GetPeerURLs() {
+		switch {
+		case !strings.HasPrefix(url, "https:"):
+		case c.peerPortAnswers(ctx, url, &tls.Config{}):
+			p.PeersNeedNoCertificate = true
+		case err == nil && c.access.cert != "" && c.peerPortAnswers(ctx, url, withCertificate):
+			p.PeersAcceptClient = true
+		}
+	}
+	return p
+}
+
+// probeAuthentication reads with a token that no member has issued. A read without a token would
+// prove nothing, because the operator's certificate may name a user. AuthStatus would enter the log.
+func (c *statusCall) probeAuthentication(ctx context.Context, url string) telemetry.Exposure {
+	one := c.access.withoutUser()
+	one.endpoints, one.token = []string{url}, telemetry.StatusMark
+	client, err := one.connect(nil, nil)
+	if err != nil {
+		return telemetry.Unknown
+	}
+	defer func() { _ = client.Close() }() // no request is in flight
+
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	_, err = pb.NewKVClient(client.ActiveConnection()).Range(ctx, &pb.RangeRequest{Key: []byte(probeKey), CountOnly: true})
+	switch {
+	case err == nil:
+		return telemetry.Open
+	case isRefusal(err):
+		return telemetry.Closed
+	}
+	return telemetry.Unknown
+}
+
+// peerPortAnswers reports whether a peer URL tells its version on a connection with this configuration.
+func (c *statusCall) peerPortAnswers(ctx context.Context, url string, cfg *tls.Config) bool {
+	// The operator need not know the authority of the members, and the request has no secret.
+	cfg = cfg.Clone()
+	cfg.InsecureSkipVerify = true
+	transport := &http.Transport{TLSClientConfig: cfg, DisableKeepAlives: true}
+	client := memberClient{client: &http.Client{Transport: transport, Timeout: c.timeout}}
+
+	var version struct{}
+	return client.getJSON(ctx, url+"/version", &version) == nil
+}
+
+// newSecurityReport checks a cluster. accepted has the keys of the checks that may be open.
+func newSecurityReport(cluster *telemetry.Cluster, accepted []string) *securityReport {
+	report := &securityReport{State: telemetry.Closed, Unchecked: []uncheckedMember{}}
+	unknown := map[string]bool{}
+	for _, r := range cluster.CheckSecurity() {
+		result := securityResult{r, slices.Contains(accepted, r.Key)}
+		report.Checks = append(report.Checks, result)
+		for _, label := range r.Unknown {
+			unknown[label] = true
+		}
+
+		// To accept a finding is not to accept that members were not seen.
+		switch {
+		case r.State == telemetry.Open && !result.Accepted:
+			report.State = telemetry.Open
+		case report.State == telemetry.Closed && (r.State == telemetry.Unknown || len(r.Unknown) > 0):
+			report.State = telemetry.Unknown
+		}
+	}
+
+	for _, m := range cluster.Members {
+		if unknown[m.Label()] {
+			report.Unchecked = append(report.Unchecked, uncheckedMember{m.Label(), cluster.ExplainUnknown(m)})
+		}
+	}
+	return report
+}
+
+// describe returns a table of the checks, and what to do about those that are open or unknown.
+func (r *securityReport) describe() string {
+	names := func(labels []string) string {
+		if len(labels) == 0 {
+			return "-"
+		}
+		return telemetry.ReplaceUnprintable(strings.Join(labels, ","))
+	}
+
+	var text strings.Builder
+	table := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
+	fmt.Fprintln(table, "CHECK\tSTATE\tOPEN AT\tUNKNOWN AT")
+	for _, check := range r.Checks {
+		state := string(check.State)
+		if check.Accepted && check.State == telemetry.Open {
+			state = "accepted"
+		}
+		fmt.Fprintf(table, "%s\t%s\t%s\t%s\n", check.Key, state, names(check.Open), names(check.Unknown))
+	}
+	_ = table.Flush() // a strings.Builder does not fail
+
+	for _, check := range r.Checks {
+		if check.State == telemetry.Open && !check.Accepted {
+			fmt.Fprintf(&text, "\n%s: %s.\n%s\n", check.Key, check.Sentence, wrapText("  ", check.Advice+"."))
+		}
+	}
+	for _, m := range r.Unchecked {
+		sentence := fmt.Sprintf("Member %s was not fully checked: %s.", m.Member, m.Reason)
+		fmt.Fprintf(&text, "\n%s\n", wrapText("", telemetry.ReplaceUnprintable(sentence)))
+	}
+
+	if r.State == telemetry.Closed {
+		text.WriteString("\nAll members have passed.\n")
+	}
+	return text.String()
+}

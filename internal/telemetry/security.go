@@ -1,0 +1,316 @@
+package telemetry
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+)
+
+// SecurityFacts has what "dolmen status --security" needs to know of a member besides its Settings.
+type SecurityFacts struct {
+	// Authentication says that requests need a user.
+	Authentication bool `json:"authentication"`
+	// SharedAuthority says that the peer port accepts the certificates of clients.
+	SharedAuthority bool `json:"shared_authority"`
+	// HTTPURLs and MetricsURLs are those of --listen-client-http-urls and --listen-metrics-urls.
+	HTTPURLs    []string `json:"http_urls"`
+	MetricsURLs []string `json:"metrics_urls"`
+}
+
+// Probes has what the command has found out from outside about a member that tells no SecurityFacts.
+type Probes struct {
+	// Authentication is Open if the member ignores a wrong token, and Closed if it refuses one.
+	Authentication Exposure
+	// PeersNeedNoCertificate says that the peer port has answered a request without a certificate.
+	PeersNeedNoCertificate bool
+	// PeersAcceptClient says that the peer port has answered only with the operator's certificate.
+	PeersAcceptClient bool
+}
+
+// Exposure is the result of a SecurityCheck.
+type Exposure string
+
+// The values of Exposure. An empty one means Unknown.
+const (
+	Closed  Exposure = "closed"
+	Unknown Exposure = "unknown"
+	Open    Exposure = "open"
+)
+
+func openIf(isOpen bool) Exposure {
+	if isOpen {
+		return Open
+	}
+	return Closed
+}
+
+// seenOpenIf returns Open if something was seen to be open. Not seeing it proves nothing.
+func seenOpenIf(isOpen bool) Exposure {
+	if isOpen {
+		return Open
+	}
+	return Unknown
+}
+
+// SecurityCheck is a way in which a member can be open.
+type SecurityCheck struct {
+	Key string `json:"check"`
+	// Sentence says what is open.
+	Sentence string `json:"sentence"`
+	// Advice has the settings that close it.
+	Advice string `json:"advice"`
+	// Page is the section below docs that says more.
+	Page string `json:"page"`
+
+	// told returns the result for a member that has told its facts and settings.
+	told func(*Cluster, *Member, Settings, *SecurityFacts) Exposure
+	// seen returns the result for any other member. If it is nil, the result is Unknown.
+	seen func(*Member) Exposure
+}
+
+// SecurityChecks returns all checks of "dolmen status --security".
+func SecurityChecks() []SecurityCheck {
+	return slices.Concat(portChecks(), accessChecks(), recordChecks())
+}
+
+// bySettings returns a function for SecurityCheck.told that needs only the member's settings.
+func bySettings(isOpen func(Settings) bool) func(*Cluster, *Member, Settings, *SecurityFacts) Exposure {
+	return func(_ *Cluster, _ *Member, s Settings, _ *SecurityFacts) Exposure { return openIf(isOpen(s)) }
+}
+
+// hasPlainURL reports whether one of some lists of URLs has a TCP port without TLS. A socket file
+// does not count, because its mode protects it.
+func hasPlainURL(lists ...string) bool {
+	urls := strings.Split(strings.Join(lists, ","), ",")
+	return slices.ContainsFunc(urls, func(u string) bool { return strings.HasPrefix(u, "http:") })
+}
+
+func portChecks() []SecurityCheck {
+	return []SecurityCheck{{
+		Key: "client-tls", Page: "tls.md",
+		Sentence: "clients can connect without TLS, or cannot verify the member",
+		Advice:   "Set --cert-file and --key-file, and only https URLs in --listen-client-urls and --listen-client-http-urls",
+		told: func(_ *Cluster, _ *Member, s Settings, f *SecurityFacts) Exposure {
+			isGenerated := s["auto-tls"] != "" && s["cert-file"] == ""
+			return openIf(hasPlainURL(s["listen-client-urls"]) || hasPlainURL(f.HTTPURLs...) || isGenerated)
+		},
+		seen: func(m *Member) Exposure {
+			return seenOpenIf(hasPlainURL(m.Listed.GetClientURLs()...) || m.Error == "" && hasPlainURL(m.Address))
+		},
+	}, {
+		Key: "peer-tls", Page: "tls.md",
+		Sentence: "members can connect without TLS",
+		Advice:   "Set --peer-cert-file and --peer-key-file, and only https URLs in --listen-peer-urls",
+		told:     bySettings(func(s Settings) bool { return hasPlainURL(s["listen-peer-urls"]) }),
+		seen:     func(m *Member) Exposure { return seenOpenIf(hasPlainURL(m.Listed.GetPeerURLs()...)) },
+	}, {
+		Key: "metrics-tls", Page: "monitoring.md",
+		Sentence: "metrics and health checks are served without TLS",
+		Advice:   "Remove --listen-metrics-urls, or give it only https URLs",
+		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure {
+			return openIf(hasPlainURL(f.MetricsURLs...))
+		},
+	}, {
+		Key: "peer-certificates", Page: "tls.md#the-peer-port",
+		Sentence: "the peer port, which gives all data, needs no certificate of your authority",
+		Advice:   "Set --peer-trusted-ca-file, --peer-cert-file and --peer-key-file, and only https URLs in --listen-peer-urls",
+		told: bySettings(func(s Settings) bool {
+			verifies := s["peer-trusted-ca-file"] != "" && s["peer-cert-file"] != ""
+			return hasPlainURL(s["listen-peer-urls"]) || !verifies && strings.Contains(s["listen-peer-urls"], "https:")
+		}),
+		seen: func(m *Member) Exposure {
+			return seenOpenIf(hasPlainURL(m.Listed.GetPeerURLs()...) || m.Probes.PeersNeedNoCertificate)
+		},
+	}, {
+		Key: "shared-authority", Page: "tls.md#the-peer-port",
+		Sentence: "a client's certificate can be used at the peer port, which gives all data",
+		Advice: "Set --peer-trusted-ca-file to an authority that signs only the certificates of members, " +
+			"or --peer-cert-allowed-cn to the common names of members",
+		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure { return openIf(f.SharedAuthority) },
+		seen: func(m *Member) Exposure { return seenOpenIf(m.Probes.PeersAcceptClient) },
+	}}
+}
+
+func accessChecks() []SecurityCheck {
+	strict := func(key, sentence string) SecurityCheck {
+		return SecurityCheck{
+			Key: key, Sentence: sentence, Page: "security.md#stricter-than-etcd",
+			Advice: "Set --strict-security, which etcd and older versions lack",
+			told:   bySettings(func(s Settings) bool { return s["strict-security"] == "" }),
+			seen:   func(m *Member) Exposure { return seenOpenIf(m.isOlder()) },
+		}
+	}
+	return []SecurityCheck{
+		{
+			Key: "authentication", Page: "users.md#turn-it-on",
+			Sentence: "requests need no user, so each client can read and change everything",
+			Advice:   "Add the user root with the role root, and run dolmen ctl auth enable",
+			told: func(_ *Cluster, m *Member, _ Settings, f *SecurityFacts) Exposure {
+				// A member that is cut off may have missed that authentication was turned off, or that
+				// members were added.
+				if f.Authentication && !m.Serves && m.Role != "learner" {
+					return Unknown
+				}
+				return openIf(!f.Authentication)
+			},
+			seen: func(m *Member) Exposure { return m.Probes.Authentication },
+		},
+		strict("debug-paths", "all clients can read /debug/vars, and /debug/pprof if it is on"),
+		strict("empty-passwords", "users can have an empty password"),
+		strict("lasting-access", "open connections outlast an expired certificate, and watches a lost permission"),
+	}
+}
+
+func recordChecks() []SecurityCheck {
+	recordsWrites := func(level string) bool {
+		return slices.Contains([]string{"write", "all"}, strings.ToLower(strings.TrimSpace(level)))
+	}
+	return []SecurityCheck{{
+		Key: "audit-off", Page: "audit.md#which-requests",
+		Sentence: "changes get no line in an audit log",
+		Advice:   "Set --audit-level=write or --audit-level=all, which etcd lacks",
+		told:     bySettings(func(s Settings) bool { return !recordsWrites(s["audit-level"]) }),
+		seen:     func(m *Member) Exposure { return seenOpenIf(m.isEtcd()) },
+	}, {
+		Key: "audit-exceptions", Page: "audit.md#which-requests",
+		Sentence: "changes of some keys are exempt from the audit log",
+		Advice:   "Remove the rules with the levels none and auth from --audit-rules",
+		told: bySettings(func(s Settings) bool {
+			return slices.ContainsFunc(strings.Split(s["audit-rules"], ","), func(rule string) bool {
+				return strings.Contains(rule, "=") && !recordsWrites(rule[strings.LastIndex(rule, "=")+1:])
+			})
+		}),
+	}, {
+		Key: "audit-drops", Page: "audit.md#when-lines-cannot-be-written",
+		Sentence: "requests succeed although their audit lines are lost",
+		Advice:   "Set --audit-policy=block",
+		told:     bySettings(func(s Settings) bool { return s["audit-policy"] != "block" }),
+	}, {
+		Key: "backup-encryption", Page: "backup.md#encryption",
+		Sentence: "the continuous backup can be read without a private key",
+		Advice:   "Set --backup-recipients to a public key of age",
+		told:     bySettings(func(s Settings) bool { return s["backup-to"] != "" && s["backup-recipients"] == "" }),
+		seen: func(m *Member) Exposure {
+			if m.isEtcd() || m.Metrics.Value("dolmen_backup_enabled") == 0 { // it writes no backup
+				return Closed
+			}
+			return Unknown
+		},
+	}, {
+		Key: SettingsDiffer, Page: "troubleshooting.md#settings-differ",
+		Sentence: "the members have different settings",
+		Advice:   "Give them the settings that dolmen status prints",
+		told: func(c *Cluster, m *Member, _ Settings, _ *SecurityFacts) Exposure {
+			return openIf(len(c.Corrections(m)) > 0)
+		},
+	}}
+}
+
+// isEtcd reports whether the member has answered as a member of etcd.
+func (m *Member) isEtcd() bool { return strings.HasPrefix(m.Build, "etcd ") }
+
+// isOlder reports whether the member has answered, and runs a program without SecurityFacts.
+func (m *Member) isOlder() bool {
+	if m.Page != nil {
+		return m.Page.Settings != nil && m.Page.Security == nil
+	}
+	return m.Build != "" && m.Unread == ""
+}
+
+// TellsSecurity reports whether the member has told its SecurityFacts and its settings.
+func (m *Member) TellsSecurity() bool {
+	return m.Page != nil && m.Page.Security != nil && m.Page.Settings[m.ID] != nil
+}
+
+// WithholdsSecurity reports whether the members have answered that the operator is no administrator.
+func (c *Cluster) WithholdsSecurity() bool {
+	withholds := false
+	for _, m := range c.own() {
+		if m.Page != nil && m.Page.Settings != nil {
+			return false
+		}
+		withholds = withholds || m.Page != nil
+	}
+	return withholds
+}
+
+// SecurityResult is the result of a check for all members, which it lists by their labels.
+type SecurityResult struct {
+	SecurityCheck
+	// State is Open if a member is open, and Closed only if all are closed.
+	State   Exposure `json:"state"`
+	Open    []string `json:"open"`
+	Unknown []string `json:"unknown"`
+	Closed  []string `json:"closed"`
+}
+
+// Label returns the name of the member, or else its ID or its address.
+func (m *Member) Label() string { return cmp.Or(m.Name, m.ID, m.Address) }
+
+// CheckSecurity returns the results of all checks. Only a member's own answer can close a check.
+func (c *Cluster) CheckSecurity() (results []SecurityResult) {
+	for _, check := range SecurityChecks() {
+		r := SecurityResult{SecurityCheck: check, State: Unknown, Open: []string{}, Unknown: []string{}, Closed: []string{}}
+		for _, m := range c.Members {
+			switch c.exposureOf(m, &check) {
+			case Open:
+				r.Open = append(r.Open, m.Label())
+			case Closed:
+				r.Closed = append(r.Closed, m.Label())
+			default:
+				r.Unknown = append(r.Unknown, m.Label())
+			}
+		}
+
+		switch {
+		case len(r.Open) > 0:
+			r.State = Open
+		case len(r.Unknown) == 0 && c.isListed():
+			r.State = Closed
+		}
+		results = append(results, r)
+	}
+	return results
+}
+
+func (c *Cluster) exposureOf(m *Member, check *SecurityCheck) Exposure {
+	switch {
+	case m.IsForeign || c.WithholdsSecurity():
+		return Unknown
+	case m.TellsSecurity():
+		return check.told(c, m, m.Page.Settings[m.ID], m.Page.Security)
+	case check.seen != nil:
+		return check.seen(m)
+	}
+	return Unknown
+}
+
+// ExplainUnknown says why checks of a member have no result, and what to do.
+func (c *Cluster) ExplainUnknown(m *Member) string {
+	switch {
+	case m.IsForeign:
+		return "it belongs to another cluster. Correct --endpoints"
+	case c.WithholdsSecurity():
+		return "only administrators may see what is open. Name one with --user, or with --cert and --key"
+	case m.Error != "":
+		return "it does not answer (" + m.Error + "). Start it, or correct --endpoints"
+	case m.TellsSecurity():
+		return "it serves no linearizable reads, so its users may be outdated. dolmen status says more"
+	case m.isOlder():
+		return "it runs " + m.Build + ", which does not tell its settings. Check its flags yourself, or upgrade it"
+	case m.Unread != "":
+		return "its pages cannot be read (" + m.Unread + "). Add a URL of its --listen-client-http-urls to --endpoints"
+	}
+	return "it did not accept the administrator. It may lag, or lack TLS: a password never goes from https to http"
+}
+
+// securityProblems has what "dolmen status" and the alerts report even without --security.
+func securityProblems() []Problem {
+	return []Problem{{
+		Key: "shared-authority", Severity: Note, Page: "tls.md#the-peer-port", OfCluster: true,
+		Sentence: "a client's certificate can be used at the peer port, which gives all data",
+		Advice:   "See what is open, and which settings close it",
+		Command:  "dolmen status --security --endpoints={endpoints}{flags}{user}",
+		found:    func(_ *Cluster, m *Member) bool { return m.TellsSecurity() && m.Page.Security.SharedAuthority },
+	}}
+}

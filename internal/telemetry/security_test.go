@@ -1,0 +1,128 @@
+package telemetry
+
+import (
+	"fmt"
+	"maps"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+)
+
+// withSecurityChecks returns the text of docs/security.md with the present table of checks.
+func withSecurityChecks(text string) string {
+	const head = "| check | open if | to close it |\n|---|---|---|\n"
+	before, rest, _ := strings.Cut(text, head)
+	_, after, _ := strings.Cut(rest, "\n## ")
+
+	var rows strings.Builder
+	for _, c := range SecurityChecks() {
+		fmt.Fprintf(&rows, "| `%s` | %s | %s. [More](%s) |\n", c.Key, c.Sentence, c.Advice, strings.TrimPrefix(c.Page, "security.md"))
+	}
+	return before + head + rows.String() + "\n## " + after
+}
+
+// hardenedCluster has three members that pass all checks with these further settings. change alters
+// the answer and the entry of member b.
+func hardenedCluster(settings Settings, change func(*Answer, *pb.Member)) *Cluster {
+	return testCluster(func(answers []Answer, list []*pb.Member) {
+		for i := range answers {
+			a := &answers[i]
+			own := Settings{
+				"listen-client-urls": "https://0.0.0.0:1,unix:///run/s", "listen-peer-urls": "https://0.0.0.0:2",
+				"cert-file": "c", "peer-cert-file": "p", "peer-trusted-ca-file": "m", "strict-security": "true",
+				"audit-level": "write", "audit-policy": "block", "audit-rules": "/a=b/=all", "max-txn-ops": "",
+			}
+			maps.Copy(own, settings)
+			a.Address = "https://" + list[i].Name
+			list[i].ClientURLs = []string{a.Address}
+			a.Page = &StatusPage{Member: a.ID, Settings: map[string]Settings{a.ID: own}, Security: &SecurityFacts{Authentication: true}}
+		}
+		if change != nil {
+			change(&answers[1], list[1])
+		}
+	})
+}
+
+// checksWith returns the keys of the checks that have a state.
+func checksWith(c *Cluster, state Exposure) string {
+	var keys []string
+	for _, r := range c.CheckSecurity() {
+		if r.State == state {
+			keys = append(keys, r.Key)
+		}
+	}
+	return strings.Join(keys, " ")
+}
+
+func TestSecurityOfSettings(t *testing.T) {
+	for _, test := range []struct {
+		settings Settings
+		open     string
+	}{
+		{nil, ""},
+		{Settings{"listen-client-urls": "https://0.0.0.0:1,http://127.0.0.1:1"}, "client-tls"},
+		{Settings{"auto-tls": "true", "cert-file": ""}, "client-tls"},
+		{Settings{"listen-peer-urls": "https://0.0.0.0:1,http://0.0.0.0:2"}, "peer-tls peer-certificates"},
+		{Settings{"peer-trusted-ca-file": "", "peer-client-cert-auth": "true"}, "peer-certificates"},
+		{Settings{"peer-auto-tls": "true", "peer-cert-file": ""}, "peer-certificates"},
+		{Settings{"strict-security": ""}, "debug-paths empty-passwords lasting-access"},
+		{Settings{"audit-level": "auth"}, "audit-off"},
+		{Settings{"audit-rules": "/a=all,/=none"}, "audit-exceptions"},
+		{Settings{"audit-policy": ""}, "audit-drops"},
+		{Settings{"backup-to": "/b"}, "backup-encryption"},
+		{Settings{"backup-to": "/b", "backup-recipients": "age1"}, ""},
+	} {
+		c := hardenedCluster(test.settings, nil)
+		require.Equal(t, test.open, checksWith(c, Open), test.settings)
+		require.Empty(t, checksWith(c, Unknown), test.settings)
+	}
+}
+
+func TestSecurityOfOneMember(t *testing.T) {
+	for want, change := range map[string]func(*Answer, *pb.Member){
+		"client-tls":       func(a *Answer, _ *pb.Member) { a.Page.Security.HTTPURLs = []string{"http://b:1"} },
+		"metrics-tls":      func(a *Answer, _ *pb.Member) { a.Page.Security.MetricsURLs = []string{"http://b:1"} },
+		"shared-authority": func(a *Answer, _ *pb.Member) { a.Page.Security.SharedAuthority = true },
+		"authentication":   func(a *Answer, _ *pb.Member) { a.Page.Security.Authentication = false },
+		"settings-differ":  func(a *Answer, _ *pb.Member) { a.Page.Settings["2"]["max-txn-ops"] = "5" },
+
+		"debug-paths empty-passwords lasting-access": func(a *Answer, _ *pb.Member) { a.Page = nil },
+		"peer-tls peer-certificates debug-paths empty-passwords lasting-access audit-off": func(a *Answer, l *pb.Member) {
+			a.Page, a.Build, l.PeerURLs = nil, "etcd 3.7.3", []string{"http://b:2"}
+		},
+	} {
+		c := hardenedCluster(nil, change)
+		require.Equal(t, want, checksWith(c, Open))
+		for _, r := range c.CheckSecurity() {
+			require.Subset(t, []string{"b"}, r.Open)
+		}
+	}
+}
+
+// A member that does not tell its settings itself closes no check, even if the others know them.
+func TestUnseenMemberIsNeverClosed(t *testing.T) {
+	for reason, change := range map[string]func(*Answer, *pb.Member){
+		"does not answer (refused)": func(a *Answer, _ *pb.Member) { *a = Answer{Address: a.Address, Error: "refused"} },
+		"pages cannot be read":      func(a *Answer, _ *pb.Member) { a.Page, a.Unread = nil, "EOF" },
+		"did not accept":            func(a *Answer, _ *pb.Member) { a.Page = &StatusPage{Member: "2"} },
+		"it runs v1.0.0":            func(a *Answer, _ *pb.Member) { a.Page.Security = nil },
+	} {
+		c := hardenedCluster(nil, change)
+		c.Members[0].Page.Settings["2"] = c.Members[0].Page.Settings["1"]
+		require.Empty(t, checksWith(c, Closed), reason)
+		require.Contains(t, c.ExplainUnknown(c.Members[1]), reason)
+	}
+
+	cutOff := hardenedCluster(nil, func(a *Answer, _ *pb.Member) { a.Serves = false })
+	require.Equal(t, "authentication", checksWith(cutOff, Unknown))
+}
+
+func TestSharedAuthorityIsANote(t *testing.T) {
+	require.Empty(t, hardenedCluster(nil, nil).Diagnose())
+
+	found := hardenedCluster(nil, func(a *Answer, _ *pb.Member) { a.Page.Security.SharedAuthority = true }).Diagnose()
+	require.Len(t, found, 1)
+	require.Equal(t, Note, found[0].Severity)
+}
