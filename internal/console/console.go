@@ -103,7 +103,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	name := r.URL.Path[strings.LastIndex(r.URL.Path, "/")+1:]
-	if name == "style.css" || name == "script.js" {
+	if slices.Contains(assetNames, name) {
 		http.ServeFileFS(w, r, assets, name)
 		return
 	}
@@ -115,34 +115,13 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if current == nil {
 		return
 	}
-	if r.Method == http.MethodPost {
-		s.serveForm(w, r, current, name)
-		return
-	}
-	if name == "events" {
-		s.serveEvents(w, r, current)
-		return
-	}
-	s.servePage(w, r, current, name)
-}
-
-// serveForm answers a form.
-func (s *Server) serveForm(w http.ResponseWriter, r *http.Request, current *session, name string) {
-	switch name {
-	case "edit":
-		r.Body = http.MaxBytesReader(w, r.Body, maxForm)
-		s.serveEdit(w, r, current)
-	case "key", "versions": // the button that reveals a secret
-		r.Body = http.MaxBytesReader(w, r.Body, maxSmallForm)
-		s.servePage(w, r, current, name)
-	case "sign-in":
-		r.Body = http.MaxBytesReader(w, r.Body, maxSmallForm)
-		s.serveSignIn(w, r, current)
-	case "sign-out":
-		s.signOut(current)
-		redirect(w, "keys")
-	default:
+	switch serve := findHandler(r.Method, name); {
+	case serve != nil:
+		serve(s, w, r, current, name)
+	case r.Method == http.MethodPost:
 		http.Error(w, "there is no such form", http.StatusNotFound)
+	default:
+		http.NotFound(w, r)
 	}
 }
 

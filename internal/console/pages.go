@@ -82,17 +82,6 @@ func writePage(w http.ResponseWriter, r *http.Request, status int, name string, 
 // servePage answers with a page about the cluster. If the cluster wants to know the user, it answers with the form to sign in instead.
 func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *session, name string) {
 	read := pageReaders[name]
-	switch {
-	case name == "":
-		redirect(w, "keys")
-		return
-	case name == "sign-in":
-		writePage(w, r, http.StatusOK, name, page{Title: "Sign in", Body: "keys"})
-		return
-	case read == nil:
-		http.NotFound(w, r)
-		return
-	}
 	ctx, cancel := context.WithTimeout(r.Context(), pageTimeout)
 	defer cancel()
 	rd, signedIn, err := s.openReader(r, current)

@@ -3,7 +3,9 @@ package console
 import (
 	"context"
 	"errors"
+	"maps"
 	"net/http"
+	"slices"
 	"strings"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -56,6 +58,69 @@ var pageReaders = map[string]func(*reader, context.Context) (page, error){
 	"key": (*reader).readKey, "versions": (*reader).readVersions, "edit": (*reader).readEdit,
 	"cluster": (*reader).readCluster, "load": (*reader).readLoad, "backup": (*reader).readBackup,
 	"leases": (*reader).readLeases, "lease": (*reader).readLease, "users": (*reader).readUsers,
+}
+
+// handler answers a request of a session. name is the last part of the request's path.
+type handler func(s *Server, w http.ResponseWriter, r *http.Request, current *session, name string)
+
+// assetNames are the files that need no session.
+var assetNames = []string{"style.css", "script.js"}
+
+// otherPages has the handlers of GET and HEAD for the names that are no pageReaders.
+var otherPages = map[string]handler{
+	"": func(_ *Server, w http.ResponseWriter, _ *http.Request, _ *session, _ string) { redirect(w, "keys") },
+	"sign-in": func(_ *Server, w http.ResponseWriter, r *http.Request, _ *session, name string) {
+		writePage(w, r, http.StatusOK, name, page{Title: "Sign in", Body: "keys"})
+	},
+	"events": func(s *Server, w http.ResponseWriter, r *http.Request, current *session, _ string) {
+		s.serveEvents(w, r, current)
+	},
+}
+
+// forms has the handlers of POST.
+var forms = map[string]handler{
+	"edit": func(s *Server, w http.ResponseWriter, r *http.Request, current *session, _ string) {
+		r.Body = http.MaxBytesReader(w, r.Body, maxForm)
+		s.serveEdit(w, r, current)
+	},
+	"key": (*Server).serveReveal, "versions": (*Server).serveReveal,
+	"sign-in": func(s *Server, w http.ResponseWriter, r *http.Request, current *session, _ string) {
+		r.Body = http.MaxBytesReader(w, r.Body, maxSmallForm)
+		s.serveSignIn(w, r, current)
+	},
+	"sign-out": func(s *Server, w http.ResponseWriter, _ *http.Request, current *session, _ string) {
+		s.signOut(current)
+		redirect(w, "keys")
+	},
+}
+
+// serveReveal answers the button that reveals a secret.
+func (s *Server) serveReveal(w http.ResponseWriter, r *http.Request, current *session, name string) {
+	r.Body = http.MaxBytesReader(w, r.Body, maxSmallForm)
+	s.servePage(w, r, current, name)
+}
+
+// findHandler returns the handler of a request, nil if there is none.
+func findHandler(method, name string) handler {
+	switch {
+	case method == http.MethodPost:
+		return forms[name]
+	case pageReaders[name] != nil:
+		return (*Server).servePage
+	}
+	return otherPages[name]
+}
+
+// Routes returns the requests that a console answers, as in "GET keys", so that a test can check the
+// permissions of each.
+func Routes() (routes []string) {
+	for _, name := range slices.Concat(assetNames, slices.Collect(maps.Keys(pageReaders)), slices.Collect(maps.Keys(otherPages))) {
+		routes = append(routes, "GET "+name)
+	}
+	for name := range forms {
+		routes = append(routes, "POST "+name)
+	}
+	return routes
 }
 
 // needsConnection reports whether a page reads through gRPC. The other pages ask members over HTTP, and help most while the cluster is down.

@@ -1,8 +1,8 @@
 package server
 
 import (
+	"fmt"
 	"maps"
-	"net/http"
 	"slices"
 	"strings"
 	"testing"
@@ -16,7 +16,6 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 )
@@ -31,6 +30,50 @@ const (
 	administrators
 )
 
+// visitor is a client that tries all requests.
+type visitor struct {
+	name   string
+	rights caller
+	// user is the user that the visitor's token or certificate names.
+	user string
+	// certificate is the common name of its certificate. A visitor with a certificate has no token.
+	certificate string
+	isRevoked   bool // the certificate is in --client-crl-file
+	// refusal matches the reason for which the services refuse a request of the visitor.
+	refusal string
+}
+
+// deletedUser was an administrator, and still has its signed token and its session in the console.
+const deletedUser = "gone"
+
+// visitors returns all visitors of a member, which may have --strict-security.
+func visitors(isStrict bool) []visitor {
+	const denied = "permission denied"
+	stranger := visitor{
+		name: "a certificate of no user", rights: signedIn, user: "stranger", certificate: "stranger",
+		refusal: denied + "|user name not found",
+	}
+	if isStrict {
+		stranger.rights = nobody
+	}
+
+	return []visitor{
+		{name: "no login", rights: nobody, refusal: "user name is empty"},
+		{name: "a deleted user", rights: nobody, user: deletedUser, refusal: "revision of auth store is old|user name not found"},
+		{name: "a revoked certificate", rights: nobody, user: "root", certificate: "root", isRevoked: true},
+		stranger,
+		{name: "a client's certificate", rights: signedIn, user: "guest", certificate: "guest", refusal: denied},
+		{name: "a user without rights", rights: signedIn, user: "guest", refusal: denied},
+		{name: "the owner of the keys", rights: keyOwner, user: "owner", refusal: denied},
+		{name: "an administrator", rights: administrators, user: "root"},
+		{name: "an administrator's certificate", rights: administrators, user: "root", certificate: "root"},
+	}
+}
+
+// closedConnection matches the errors of a client whose certificate was refused. With TLS 1.3 the
+// client may write before it reads the alert.
+const closedConnection = "tls: |connection reset|broken pipe|EOF|closed|not be established"
+
 // guardedMethod is a request, and the least privileged caller that may make it.
 type guardedMethod struct {
 	method  string // of gRPC, without etcd's package
@@ -40,8 +83,7 @@ type guardedMethod struct {
 	fails string
 }
 
-// guardedMethods returns all gRPC methods. Each way calls them in this order, once by each caller up to the first that has the
-// permission.
+// guardedMethods returns all gRPC methods. Each visitor calls them in this order.
 func guardedMethods(peerURL string) []guardedMethod {
 	key, lease := []byte("a/key"), int64(guardedLease)
 	leader := &v3electionpb.LeaderKey{Name: []byte("a/election"), Key: []byte("a/election/7"), Lease: lease}
@@ -109,27 +151,6 @@ func guardedMethods(peerURL string) []guardedMethod {
 	}
 }
 
-// guardedRoutes has all routes of HTTP by the URLs that serve them, and those that only administrators may use.
-func guardedRoutes() (client, metrics, peers []string, administrators map[string]bool) {
-	metrics = []string{
-		"/metrics", "/health", "/livez", "/livez/serializable_read", "/livez/apply_hang",
-		"/readyz", "/readyz/data_corruption", "/readyz/serializable_read", "/readyz/linearizable_read", "/readyz/non_learner",
-		"/readyz/disk_stall", "/readyz/apply_lag", "/readyz/disk_space", "/readyz/leader", "/readyz/alarms", "/readyz/disks", "/readyz/audit_log",
-	}
-	client = append(slices.Clone(metrics), "/version", "/dolmen/version", "/dolmen/status", "/revision", "/revision/writers", "/debug/vars", "/debug/top", "/backup/status", "/backup/now",
-		"/debug/pprof/", "/debug/pprof/profile", "/debug/pprof/symbol", "/debug/pprof/cmdline", "/debug/pprof/trace", // with --enable-pprof
-		"/console/", // with --console: a client of the other routes and of gRPC, with the browser's rights. Package console tests it
-		"/v3/")      // the methods of gRPC
-	peers = []string{
-		"/version", "/dolmen/version", "/members", "/members/hashkv", "/members/promote/", "/raft", "/raft/",
-		"/leases", "/leases/internal", "POST /dolmen/leases", "/downgrade/enabled", "GET /dolmen/joining", "GET /dolmen/candidate", "POST /dolmen/join", "GET /dolmen/backup", "GET /dolmen/settings", "POST /dolmen/disk",
-		"GET /dolmen/progress", "POST /dolmen/forward", // TestForwardedRights has the permissions of forwarded calls
-	}
-	return client, metrics, peers, map[string]bool{
-		"/debug/top": true, "/members/promote/": true, "/backup/status": true, "/backup/now": true, "/revision/writers": true,
-	}
-}
-
 // limitOfRequests is a limit of the settings, and what it refuses.
 type limitOfRequests struct {
 	flag     string
@@ -164,8 +185,10 @@ func limitsOfRequests(peerURL string) []limitOfRequests {
 	}
 }
 
-// TestGuards calls all methods in all ways. A method, a route or a transport that is new needs an entry in the tables above.
+// TestGuards makes each request of each port as each visitor, and checks the answer and the audit log.
+// A new method, route, page or transport needs an entry in the tables.
 func TestGuards(t *testing.T) {
+	t.Parallel()
 	g := newGuarded(t)
 	listed := map[string]bool{}
 	for _, m := range guardedMethods(g.peerURL()) {
@@ -174,91 +197,75 @@ func TestGuards(t *testing.T) {
 	for _, m := range g.members {
 		require.ElementsMatch(t, slices.Collect(maps.Keys(listed)), m.frontend.rpc.Methods(), "each method needs an entry, and each entry a method")
 	}
-	t.Run("routes", g.testRoutes)
+
+	t.Run("client and metrics ports", g.testClientRoutes)
+	t.Run("peer port", g.testPeerRoutes)
+	t.Run("console", g.testConsole)
+	t.Run("browsers", g.testBrowsers)
 	for _, w := range ways() {
 		t.Run(w.name, func(t *testing.T) {
-			ask := w.connect(t, g.members[w.member])
-			g.testPermissions(t, w, ask)
-			g.testLimits(t, w, ask)
+			for _, v := range visitors(g.cfgs[w.member].StrictSecurity) {
+				// TLS demands a certificate, which is a login unless there is also a token.
+				if w.isSecure && v.user != "" || !w.isSecure && v.certificate == "" {
+					g.testMethods(t, w, v)
+				}
+			}
+			g.testLimits(t, w)
 		})
 	}
 }
 
-// testPermissions calls each method as every caller that lacks the permission, and as one that has it.
-func (g *guarded) testPermissions(t *testing.T, w way, ask askFunc) {
-	tokens := g.prepare(t)
+// testMethods calls all methods as one visitor.
+func (g *guarded) testMethods(t *testing.T, w way, v visitor) {
+	token, ask := g.prepare(t, nil)[v.user], g.connect(t, w, v)
+	if v.certificate != "" {
+		token = ""
+	}
+
 	for _, m := range guardedMethods(g.peerURL()) {
-		if !w.serves(m.descriptor(t)) {
+		d := m.descriptor(t)
+		if !w.serves(d) {
 			continue
 		}
-		for who := nobody; who < m.needs; who++ {
-			assert.Regexp(t, "user name is empty|permission denied|EOF", g.ask(t, ask, tokens[who], m), "%s by caller %d", m.method, who)
-		}
-		if refusal := g.ask(t, ask, tokens[m.needs], m); refusal != "" {
-			assert.True(t, m.fails != "" && strings.Contains(refusal, m.fails), "%s: %s", m.method, refusal)
+		log := g.followAudit(t, w.member, fmt.Sprintf("%s by %s", m.method, v.name))
+		refusal := g.ask(t, ask, token, m)
+
+		switch {
+		case v.isRevoked:
+			assert.Regexp(t, closedConnection, refusal, log.request)
+			log.expectNone(fullName(d))
+		case v.certificate != "" && w.isJSON: // as in etcd, the gateway cannot act for a certificate
+			assert.Contains(t, refusal, "CommonName of client", log.request)
+			log.expectNone(fullName(d))
+		case v.rights < m.needs:
+			assert.Regexp(t, v.refusal+"|^EOF$", refusal, log.request) // as in etcd, Observe just ends
+			log.expect(v, fullName(d), refusal == "EOF")
+		default:
+			assert.True(t, refusal == "" || m.fails != "" && strings.Contains(refusal, m.fails), "%s: %s", log.request, refusal)
+			log.expect(v, fullName(d), refusal == "")
 		}
 	}
-	g.requireAudited(t, w)
 }
 
 // testLimits sends requests that exceed a limit.
-func (g *guarded) testLimits(t *testing.T, w way, ask askFunc) {
-	tokens := g.prepare(t)
+func (g *guarded) testLimits(t *testing.T, w way) {
+	tokens, ask := g.prepare(t, nil), g.connect(t, w, visitor{})
 	for _, l := range limitsOfRequests(g.peerURL()) {
 		g.change(w.member, l.set, func() {
 			for _, m := range l.requests {
 				if !w.serves(m.descriptor(t)) {
 					continue
 				}
-				refusal := g.ask(t, ask, tokens[m.needs], m)
+				token := ""
+				if m.needs == keyOwner {
+					token = tokens["owner"]
+				}
+				refusal := g.ask(t, ask, token, m)
 				for n := 0; l.flag == "--max-client-requests" && !strings.Contains(refusal, l.refusal) && n < 10; n++ {
-					refusal = g.ask(t, ask, tokens[m.needs], m)
+					refusal = g.ask(t, ask, token, m)
 				}
 				assert.Contains(t, refusal, l.refusal, "%s: %s", l.flag, m.method)
 			}
 		})
-	}
-}
-
-// testRoutes requests routes that only administrators may use, and sends requests from origins that browsers must not use.
-func (g *guarded) testRoutes(t *testing.T) {
-	client, metrics, peers, forAdministrators := guardedRoutes()
-	for _, m := range g.members {
-		require.ElementsMatch(t, client, m.frontend.handlers.Client.Routes(), "client URLs: each route needs an entry")
-		require.ElementsMatch(t, metrics, m.frontend.handlers.Metrics.Routes(), "metrics URLs: each route needs an entry")
-		require.ElementsMatch(t, peers, m.frontend.handlers.Peer.Routes(), "peer URLs: each route needs an entry")
-	}
-	tokens := g.prepare(t)
-	for at, m := range g.members {
-		for _, http2 := range []bool{false, true} {
-			if http2 && g.cfgs[at].GRPC.Transport == config.TransportGRPCGo {
-				continue // it has HTTP/2 with TLS only
-			}
-			for _, path := range client {
-				header := http.Header{"Origin": {"http://other.example"}}
-				status, _, _ := fetch(t, http2, http.MethodOptions, "http://"+clientAddress(m)+path, "other.example", header)
-				require.Equal(t, http.StatusMisdirectedRequest, status, "--host-whitelist: %s", path)
-				_, got, _ := fetch(t, http2, http.MethodOptions, "http://"+clientAddress(m)+path, "", header)
-				require.Empty(t, got.Get("Access-Control-Allow-Origin"), "--cors: %s", path)
-			}
-		}
-		for _, r := range []struct{ route, method, url string }{
-			{"/debug/top", http.MethodGet, "http://" + clientAddress(m) + "/debug/top"},
-			{"/backup/status", http.MethodGet, "http://" + clientAddress(m) + "/backup/status"},
-			{"/backup/now", http.MethodPost, "http://" + clientAddress(m) + "/backup/now"},
-			{"/revision/writers", http.MethodGet, "http://" + clientAddress(m) + "/revision/writers?of=2"},
-			{"/members/promote/", http.MethodPost, g.cfgs[at].AdvertisePeerURLs[0].String() + "/members/promote/1"},
-		} {
-			require.True(t, forAdministrators[r.route])
-			for who, token := range tokens {
-				header := http.Header{}
-				if token != "" {
-					header.Set("Authorization", token)
-				}
-				_, _, body := fetch(t, false, r.method, r.url, "", header)
-				refused := strings.Contains(body, "user name is empty") || strings.Contains(body, "permission denied")
-				require.Equal(t, caller(who) < administrators, refused, "%s by caller %d: %s", r.route, who, body)
-			}
-		}
 	}
 }

@@ -19,6 +19,7 @@ import (
 	"go.uber.org/zap/zapcore"
 	"go.uber.org/zap/zaptest/observer"
 
+	"github.com/dolmen-io/dolmen/internal/command/online"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -97,7 +98,7 @@ func newFleetWith(t *testing.T, engineName string, n int, change func(*config.Co
 func (f *fleet) open(i int) {
 	f.t.Helper()
 	core, lines := observer.New(zapcore.InfoLevel)
-	m, err := OpenWithConsole(f.t.Context(), f.cfgs[i], zap.New(core), newEmptyConsole)
+	m, err := OpenWithConsole(f.t.Context(), f.cfgs[i], zap.New(core), online.NewMemberConsole)
 	require.NoError(f.t, err)
 	f.members[i], f.lines[i] = m, lines
 }
