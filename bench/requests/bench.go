@@ -51,7 +51,7 @@ func (b *bench) run(ctx context.Context) error {
 		}
 	}
 	for round := range b.rounds {
-		for _, kind := range []serverKind{{}, {alone: true}, {members: 3}, {onSlowDisk: true}} {
+		for _, kind := range []serverKind{{}, {audit: "drop"}, {audit: "block"}, {alone: true}, {members: 3}, {onSlowDisk: true}} {
 			chosen := slices.DeleteFunc(scenarios(), func(s scenario) bool {
 				return s.servers != kind || !slices.Contains(b.scenarios, s.name)
 			})
@@ -104,7 +104,7 @@ func subjectOrder(subjects []string, round int) []string {
 }
 
 // serverCommand returns the program of a target and its flags, except those for addresses.
-func (b *bench) serverCommand(t *target) (binary string, args []string) {
+func (b *bench) serverCommand(t *target, kind serverKind) (binary string, args []string) {
 	args = append(strings.Fields(serverFlags), strings.Fields(b.args)...)
 	if b.profile != "" {
 		args = append(args, "--enable-pprof")
@@ -113,6 +113,9 @@ func (b *bench) serverCommand(t *target) (binary string, args []string) {
 		return b.programs.Etcd, args
 	}
 	args = append(args, strings.Fields(b.serverArgs)...)
+	if kind.audit != "" {
+		args = append(args, "--audit-level=write", "--audit-policy="+kind.audit, "--audit-log="+filepath.Join(t.dir, "audit.log"))
+	}
 	switch t.subject {
 	case measure.Before:
 		return b.before, args
@@ -128,7 +131,7 @@ func (b *bench) startServers(ctx context.Context, t *target, kind serverKind) (e
 		if t.dir, err = os.MkdirTemp(b.dir, t.subject+"-"); err != nil {
 			return err
 		}
-		binary, args := b.serverCommand(t)
+		binary, args := b.serverCommand(t, kind)
 		if t.servers, err = server.NewCluster(max(kind.members, 1), binary, t.dir, args...); err != nil {
 			return err
 		}

@@ -9,6 +9,7 @@
 //
 //	bench-requests -scenarios put,get -subjects dolmen -rounds 1 -profile profiles
 //	bench-requests -scenarios put,get -subjects dolmen -rounds 6 -before dolmen-of-yesterday
+//	bench-requests -scenarios put,put-audit-drop,put-audit-block -subjects dolmen -open 0
 //	bench-requests -scenarios put -subjects dolmen,dolmen-backup -rounds 10 -warm 10s -time 10s -open 0
 //	bench-requests -scenarios put -subjects dolmen-backup -rounds 1 -rate 10000 -open 1m
 package main
@@ -159,7 +160,7 @@ func (o *options) validateScenarios() error {
 	var known, own []string // own are those that a running server cannot have
 	for _, s := range scenarios() {
 		known = append(known, s.name)
-		if s.tls || s.servers.alone || s.servers.onSlowDisk {
+		if s.tls || s.servers.alone || s.servers.onSlowDisk || s.servers.audit != "" {
 			own = append(own, s.name)
 		}
 	}

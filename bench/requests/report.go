@@ -107,6 +107,8 @@ func (o *options) describeConditions() []string {
 			func(s *scenario) bool { return strings.HasSuffix(s.name, "clientv3") }},
 		{fmt.Sprintf("In rows with a rate, the load generator sends that many requests, even if etcd cannot keep up. It sends them at random times, "+
 			"on %d connections.", independentConnections), func(s *scenario) bool { return s.rate > 0 }},
+		{"In audited rows, Dolmen has `--audit-level=write` and a file on the disk of its data. etcd has no audit log.",
+			func(s *scenario) bool { return s.servers.audit != "" }},
 		{"Rows with TLS use TLS 1.3. Both servers have the same certificate.", func(s *scenario) bool { return s.tls }},
 		{fmt.Sprintf("The %d values of 1 KiB that are not used for %v are read once each.", o.unusedKeys, o.unusedFor),
 			func(s *scenario) bool { return s.name == "get-cold" }},

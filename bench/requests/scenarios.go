@@ -50,6 +50,8 @@ type serverKind struct {
 	alone bool
 	// onSlowDisk: syncs take at least as long as the scenario says.
 	onSlowDisk bool
+	// audit is the policy with which Dolmen records all writes in a file; "" means no audit log.
+	audit string
 }
 
 // newSlowPut returns the scenario "put" on a disk that syncs in this time at least. It is not measured unless it is named.
@@ -105,6 +107,10 @@ func scenarios() []scenario {
 		{name: "put-compaction", title: "put during compactions", caller: newPutter, start: startCompaction},
 		{name: "get-cold", title: "get of a value not used for 30 s", start: startColdReads, cpuTarget: 5},
 		{name: "memory", title: "memory after puts", caller: newPutter, servers: serverKind{alone: true}, start: startLimited},
+		{name: "put-audit-drop", title: "put, audited with drop", caller: newPutter,
+			servers: serverKind{audit: "drop"}, without: "put", least: 0.7},
+		{name: "put-audit-block", title: "put, audited with block", caller: newPutter,
+			servers: serverKind{audit: "block"}, without: "put", least: 0.35},
 		{name: "put-3", title: "put, three members", servers: serverKind{members: 3}, caller: newPutter, rateTarget: 4},
 		{name: "get-3", title: "get, three members", servers: serverKind{members: 3}, caller: get, rateTarget: 4},
 		newSlowPut(time.Millisecond), newSlowPut(5 * time.Millisecond), newSlowPut(20 * time.Millisecond),
