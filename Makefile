@@ -71,7 +71,7 @@ PGO     ?= cmd/dolmen/cpu.pgo
 # The processor that `make static` builds for, as Go names it.
 GOARCH  ?= $(shell $(GO) env GOARCH)
 
-.PHONY: build static static-rocksdb release packages run cluster test race test-long test-troubles asan cover etcdctl vet lint fuzz bench benchmarks floods bench-console bench-store profiles pgo growth small-machines performance performance-page compat compat-cluster integration clients console kubernetes interchange crash copies migrate metamorphic robustness formation test-operator leases locks replace36 s3 versitygw backup bigdata sim surface e2e docs chart clean
+.PHONY: build static static-rocksdb release packages run cluster test race test-long test-troubles asan cover etcdctl vet lint audit fuzz bench benchmarks floods bench-console bench-store profiles pgo growth small-machines performance performance-page compat compat-cluster integration clients console kubernetes interchange crash copies migrate metamorphic robustness formation test-operator leases locks replace36 s3 versitygw backup bigdata sim surface e2e docs chart clean
 
 build: ## bin/dolmen, and bin/etcd, bin/etcdctl and bin/etcdutl as links to it
 	$(GO) build -buildvcs=auto -tags "$(TAGS)" -o $(OUT)/dolmen ./cmd/dolmen
@@ -310,6 +310,10 @@ formation: ## machines that find their cluster by --join: 20,000 simulated forma
 
 test-operator: ## an operator installs, damages and repairs clusters by what status, logs and pages say, from OPERATOR_SEEDS; needs root; ARGS=-help lists its flags
 	cd tests && $(GO) test -count=1 -v -timeout 60m -parallel $(OPERATOR_SITES) -tags outages ./operator -args -seeds $(OPERATOR_SEEDS) $(ARGS)
+
+audit: ## kills, full disks and rotations under a busy audit log, and damage to each line of random logs; 5 minutes
+	cd tests && $(GO) test -count=1 -v -timeout 0 ./integration -run '^TestAuditUnderFaults$$' -args -audit-rounds 90
+	$(GO) test -count=1 -timeout 0 ./internal/audit -run '^TestEveryDamageIsFound$$' -args -seeds 1000
 
 leases: ## LEASES leases of 10 s on ten clients, renewed through a follower for TIME, while the leader changes once a minute
 	cd tests && $(GO) test -count=1 -v -timeout 0 ./leases -run '^TestManyLeases$$' -args -leases $(LEASES) -clients 10 -time $(TIME) -interval 1m

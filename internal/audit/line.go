@@ -192,19 +192,26 @@ func (o *jsonObject) appendHash(name string, h *hash) {
 
 func (o *jsonObject) appendTime(t time.Time) {
 	o.appendName("time")
-	o.b = append(t.UTC().AppendFormat(append(o.b, '"'), lineTime), '"')
+
+	// The result has the format lineTime. Package time writes RFC 3339 several times faster.
+	o.b = t.UTC().AppendFormat(append(o.b, '"'), time.RFC3339)
+	o.b = appendMicroseconds(o.b[:len(o.b)-len("Z")], time.Duration(t.Nanosecond()))
+	o.b = append(o.b, 'Z', '"')
 }
 
 // appendSeconds writes a duration with six decimal places.
 func (o *jsonObject) appendSeconds(d time.Duration) {
-	const million = 1_000_000
-	micros := max(d.Microseconds(), 0)
+	d = max(d, 0)
 	o.appendName("seconds")
-	o.b = strconv.AppendInt(o.b, micros/million, 10)
+	o.b = appendMicroseconds(strconv.AppendInt(o.b, int64(d/time.Second), 10), d%time.Second)
+}
 
-	point := len(o.b)
-	o.b = strconv.AppendInt(o.b, million+micros%million, 10)
-	o.b[point] = '.' // replaces the leading 1, which has kept the zeros
+// appendMicroseconds appends a part of a second as a point and six digits.
+func appendMicroseconds(b []byte, d time.Duration) []byte {
+	point := len(b)
+	b = strconv.AppendInt(b, (time.Second + d).Microseconds(), 10)
+	b[point] = '.' // replaces the leading 1, which has kept the zeros
+	return b
 }
 
 // appendKey writes the first bytes of a key, up to limit. If the key is longer, it also writes the

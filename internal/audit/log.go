@@ -264,8 +264,8 @@ func (l *Log) WriteBefore(ctx context.Context, r *Record) error {
 }
 
 // WriteThen is Write for a caller that must not block. It passes the result to w, possibly before it
-// returns. turn, which may be nil, has the responses of the caller's turn. The lines of a turn are
-// written when these are sent, so that they share a sync.
+// returns, and does not keep r. turn, which may be nil, has the responses of the caller's turn. The
+// lines of a turn are written when these are sent, so that they share a sync.
 func (l *Log) WriteThen(r *Record, w Waiter, turn *request.ResponseBatch) {
 	if !l.cfg.Block {
 		l.Append(r)

@@ -116,6 +116,7 @@ type auditLine struct {
 	services *Services
 	request  any
 	audit.Record
+	single [1]audit.Operation // the memory of Operations if there is only one
 	// unidentified says that the caller could not be identified. The login of its token may not have
 	// been applied on this member yet, so complete tries again.
 	unidentified bool
@@ -132,13 +133,14 @@ func (s *Services) selectLine(ctx context.Context, method string, req any) *audi
 	if method == BackupNowPath {
 		req = &pb.SnapshotRequest{}
 	}
-	ops := auditOperations(req)
-	if !s.mustAudit(ops) {
+	line := s.auditLines.Acquire()
+	if line.Operations = auditOperations(line.single[:], req); !s.mustAudit(line.Operations) {
+		s.auditLines.Release(line)
 		return nil
 	}
 
-	line := &auditLine{services: s, request: req, needsLogin: s.member.Users().Enabled()}
-	line.Begun, line.Method, line.Operations = time.Now(), method, ops
+	line.services, line.request, line.needsLogin = s, req, s.member.Users().Enabled()
+	line.Begun, line.Method = time.Now(), method
 	c := rpc.CallMetadataOf(ctx)
 	line.Certificate, line.Address = auditedCertificate(c), rpc.ClientAddr(c)
 	return line

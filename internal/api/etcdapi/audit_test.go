@@ -3,8 +3,15 @@ package etcdapi
 import (
 	"bytes"
 	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"errors"
 	"fmt"
 	"io"
+	"net"
+	"regexp"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -16,10 +23,14 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // stuckOutput is an output whose writes block until the test releases them.
@@ -105,10 +116,10 @@ func TestRulesOfKeysThatAreNotNamed(t *testing.T) {
 		require.NoError(t, err)
 		s := &Services{audit: audit.New(audit.Config{Rules: func() *audit.Rules { return rules }, Out: io.Discard, Logger: zap.NewNop()})}
 		for _, req := range requests {
-			require.True(t, s.mustAudit(auditOperations(req)), "%T", req)
+			require.True(t, s.mustAudit(auditOperations(nil, req)), "%T", req)
 		}
-		require.False(t, s.mustAudit(auditOperations(&v3lockpb.LockRequest{Name: []byte("job")})))
-		require.False(t, s.mustAudit(auditOperations(&pb.StatusRequest{})))
+		require.False(t, s.mustAudit(auditOperations(nil, &v3lockpb.LockRequest{Name: []byte("job")})))
+		require.False(t, s.mustAudit(auditOperations(nil, &pb.StatusRequest{})))
 		require.NoError(t, s.audit.Close(t.Context()))
 	}
 }
@@ -143,4 +154,101 @@ func TestNestedOperations(t *testing.T) {
 			require.Equal(t, want, carriedOut, "%s %s", outer, inner)
 		}
 	}
+}
+
+// recordWrites gives the fixture an audit log with the level write and the policy block.
+func (f *fixture) recordWrites(out io.Writer, maxWait time.Duration) {
+	rules, err := audit.ParseRules("write", nil)
+	require.NoError(f.t, err)
+	f.services.audit = audit.New(audit.Config{
+		Rules: func() *audit.Rules { return rules }, Block: true, MaxWait: maxWait, Out: out, Logger: zap.NewNop(),
+	})
+	f.t.Cleanup(func() { require.NoError(f.t, f.services.audit.Close(context.Background())) })
+}
+
+// stableLines returns audit lines without the fields that differ between two runs.
+func stableLines(log *bytes.Buffer) []string {
+	varying := regexp.MustCompile(`"time":"[^"]*",|,"seconds".*`)
+	return strings.Split(strings.TrimSpace(varying.ReplaceAllString(log.String(), "")), "\n")
+}
+
+// TestAuditOfNonBlockingWrites: a write has the same line whether the connection's reader or the
+// handler executes it.
+func TestAuditOfNonBlockingWrites(t *testing.T) {
+	t.Parallel()
+	var got, want bytes.Buffer
+	direct, handled := newFixture(t), newFixture(t)
+	direct.recordWrites(&got, time.Minute)
+	handled.recordWrites(&want, time.Minute)
+	fast, member := direct.connected()
+	slow, other := handled.connected()
+	other.busy.Store(true)
+
+	for _, tc := range nonBlockingWrites {
+		before := member.writes.Load()
+		_, wantErr := do(t.Context(), slow, tc.request)
+		_, err := do(t.Context(), fast, tc.request)
+		require.Equal(t, fmt.Sprint(wantErr), fmt.Sprint(err))
+		require.Equal(t, tc.direct, member.writes.Load() > before, "%.60v", tc.request)
+	}
+
+	require.NoError(t, errors.Join(direct.services.audit.Close(t.Context()), handled.services.audit.Close(t.Context())))
+	require.Greater(t, len(stableLines(&want)), len(nonBlockingWrites)/2)
+	require.Equal(t, stableLines(&want), stableLines(&got))
+}
+
+// TestNoAnswerWithoutLine: while the log hangs, no write is acknowledged, no byte of a snapshot
+// leaves, and no machine is told that it has joined.
+func TestNoAnswerWithoutLine(t *testing.T) {
+	t.Parallel()
+	f, out := newFixture(t), &stuckOutput{until: make(chan struct{})}
+	f.recordWrites(out, 50*time.Millisecond)
+	defer close(out.until)
+	f.copies.data, f.copies.closed = []byte("data"), make(chan struct{}, 1)
+	conn, member := f.connected()
+
+	_, err := do(t.Context(), conn, &pb.PutRequest{Key: []byte("a")})
+	require.ErrorIs(t, err, errAuditedLate)
+	require.EqualValues(t, 1, member.writes.Load())
+
+	stream, err := pb.NewMaintenanceClient(conn).Snapshot(t.Context(), &pb.SnapshotRequest{})
+	require.NoError(t, err)
+	_, err = stream.Recv()
+	require.ErrorIs(t, err, errUnaudited)
+
+	err = f.services.AuditJoin(t.Context(), "http://a:2380", func() error { return nil })
+	require.Equal(t, codes.Unavailable, status.Code(err))
+}
+
+func TestAuditOfPeersAndStreams(t *testing.T) {
+	t.Parallel()
+	f, out := newFixture(t), &bytes.Buffer{}
+	f.recordWrites(out, time.Minute)
+	f.copies.data, f.copies.closed = []byte("data"), make(chan struct{}, 1)
+
+	// The certificate of a machine names no user.
+	certificate := &x509.Certificate{Subject: pkix.Name{CommonName: "root"}}
+	ctx := peer.NewContext(t.Context(), &peer.Peer{
+		Addr:     &net.TCPAddr{IP: net.IPv4(10, 0, 0, 7), Port: 5},
+		AuthInfo: credentials.TLSInfo{State: tls.ConnectionState{VerifiedChains: [][]*x509.Certificate{{certificate}}}},
+	})
+	require.NoError(t, f.services.AuditJoin(ctx, "http://a:2380", func() error { return nil }))
+	err := f.services.AuditPromotion(ctx, auth.ForwardedCaller{User: "admin"}, 0xab, func() error { return membership.ErrNotFound })
+	require.ErrorIs(t, err, membership.ErrNotFound)
+
+	conn, _ := f.connected()
+	stream, err := pb.NewMaintenanceClient(conn).Snapshot(t.Context(), &pb.SnapshotRequest{})
+	for err == nil {
+		_, err = stream.Recv()
+	}
+	require.ErrorIs(t, err, io.EOF)
+
+	require.NoError(t, f.services.audit.Close(t.Context()))
+	require.Equal(t, []string{
+		`{"method":"/dolmen/join","certificate":"root","address":"10.0.0.7:5","operations":[{"urls":["http://a:2380"]}],"code":"OK"`,
+		`{"method":"/members/promote","user":"admin","certificate":"root","address":"10.0.0.7:5","operations":[{"member":"ab"}],` +
+			`"code":"NotFound","error":"etcdserver: member not found"`,
+		`{"method":"/etcdserverpb.Maintenance/Snapshot","operations":[{}],"begins":true`,
+		`{"method":"/etcdserverpb.Maintenance/Snapshot","operations":[{}],"code":"OK"`,
+	}, stableLines(out))
 }

@@ -10,8 +10,8 @@ import (
 )
 
 // auditOperations returns the operations of a request for the audit log and its rules. There is at least one: a request that is not known here counts
-// as a read without keys.
-func auditOperations(req any) []audit.Operation {
+// as a read without keys. The result uses the memory of buffer if it fits, which may be nil.
+func auditOperations(buffer []audit.Operation, req any) []audit.Operation {
 	if t, ok := req.(*pb.TxnRequest); ok {
 		if ops := txnOperations(t, nil); len(ops) > 0 {
 			return ops
@@ -19,10 +19,10 @@ func auditOperations(req any) []audit.Operation {
 	}
 	for _, describe := range []func(any) (audit.Operation, bool){keyOperation, leaseOperation, memberOperation, authOperation, lockOperation} {
 		if op, ok := describe(req); ok {
-			return []audit.Operation{op}
+			return append(buffer[:0], op)
 		}
 	}
-	return []audit.Operation{{Level: audit.All}}
+	return append(buffer[:0], audit.Operation{Level: audit.All})
 }
 
 // txnOperations returns the comparisons of a transaction and the operations of both branches, including those of nested transactions. done is the

@@ -265,7 +265,7 @@ func (s *Services) mayUseTLS(p *peer.Peer) bool {
 
 // isAudited reports whether a request needs a line in this member's audit log.
 func (s *Services) isAudited(req any) bool {
-	return !s.audit.Off() && s.mustAudit(auditOperations(req))
+	return !s.audit.Off() && s.mustAudit(auditOperations(nil, req))
 }
 
 // reportUnknownOutcome returns the error for a forwarded request without an answer. It writes an

@@ -55,9 +55,10 @@ func (f *fixture) dial() (grpc.ClientConnInterface, *member, *prometheus.Registr
 func (f *fixture) newServer(grpcGo bool) (*rpc.Server, *member, *prometheus.Registry) {
 	f.t.Helper()
 	registry := prometheus.NewRegistry()
+	unary, stream := f.services.Interceptors()
 	server, err := rpc.New(rpc.Config{
 		Live: live.New(live.Settings{MaxRequestBytes: 1 << 20, SlowRequest: time.Hour}), ElectionTimeout: time.Hour, GRPCGo: grpcGo,
-		Logger: zap.NewNop(), Registry: registry, Membership: standing{},
+		Logger: zap.NewNop(), Registry: registry, Membership: standing{}, Unary: unary, Stream: stream,
 	})
 	require.NoError(f.t, err)
 	f.services.Register(server)

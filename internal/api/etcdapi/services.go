@@ -118,6 +118,8 @@ type Services struct {
 	// ranges has the memory of readRange's responses. respondRange releases those that the connection has copied. The garbage collector
 	// frees the others.
 	ranges *request.Pool[rangeResponse]
+	// auditLines has the memory of audit lines. Only earlyWrite.end releases those that were written.
+	auditLines request.Pool[auditLine]
 	// sentEvents collects the events that the goroutine of the hub sends itself, so that each connection needs only one write. Only this goroutine
 	// uses it.
 	sentEvents request.ResponseBatch

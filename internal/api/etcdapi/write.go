@@ -245,9 +245,12 @@ func (w *earlyWrite) end(c rpc.NonBlockingCall, err error, in *request.ResponseB
 		w.respond(c, err)
 		return
 	}
-	w.err = err
-	w.line.complete(c.Call, w.response, err)
-	w.audit.WriteThen(&w.line.Record, w, in)
+
+	s, line := w.Services, w.line // the log may answer and release the write at once
+	w.line, w.err = nil, err
+	line.complete(c.Call, w.response, err)
+	s.audit.WriteThen(&line.Record, w, in)
+	s.auditLines.Release(line)
 }
 
 // LineWritten implements audit.Waiter.

@@ -352,9 +352,10 @@ func TestOwnChecks(t *testing.T) {
 	bad := errors.New("bad")
 	f := newFixture(t, &member{}, func(c *Config) {
 		c.Checks = Checks{
-			Live:  []Check{check("lives", nil)},
-			Ready: []Check{check("good", nil), check("ill", bad)},
-			Named: []Check{check("apart", bad)},
+			Live:   []Check{check("lives", nil)},
+			Ready:  []Check{check("good", nil), check("ill", bad)},
+			Named:  []Check{check("apart", bad)},
+			Health: []Check{check("sick", bad)},
 		}
 	})
 	const etcds = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\n"
@@ -370,6 +371,9 @@ func TestOwnChecks(t *testing.T) {
 		{"/readyz/ill", 503, "[-]ill failed: bad\n\n"},
 		{"/readyz/good", 200, "ok\n"},
 		{"/readyz/apart", 503, "[-]apart failed: bad\n\n"},
+		{"/health", 503, `{"health":"false","reason":"sick: bad"}` + "\n"},
+		{"/health?exclude=sick", 200, `{"health":"true","reason":""}`},
+		{"/health?serializable=true", 200, `{"health":"true","reason":""}`},
 		{"/livez/ill", 404, "404 page not found\n"},
 	} {
 		w := do(f.Metrics, http.MethodGet, test.path)

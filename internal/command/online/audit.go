@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"slices"
 	"strings"
@@ -163,8 +164,16 @@ func addHeads(expected *audit.Expected, texts ...string) error {
 	return nil
 }
 
-// verifyFiles verifies files. It asks for the heads first, because the members go on writing.
+// verifyFiles verifies files. It asks for the heads before it reads, because the members go on writing.
 func verifyFiles(p *command.Process, cmd *cobra.Command, paths []string, expected audit.Expected) (*audit.Report, error) {
+	files := auditFiles{stdin: cmd.InOrStdin()}
+	defer files.close()
+	for _, path := range paths {
+		if err := files.add(path); err != nil {
+			return nil, err
+		}
+	}
+
 	if cmd.Flags().Changed("endpoints") {
 		heads, err := fetchHeads(p, cmd)
 		for _, h := range heads {
@@ -173,38 +182,59 @@ func verifyFiles(p *command.Process, cmd *cobra.Command, paths []string, expecte
 		if err != nil {
 			return nil, err
 		}
-	}
 
-	var sources []audit.Source
-	var opened []os.FileInfo
-	for _, path := range paths {
-		if path == "-" {
-			sources = append(sources, audit.Source{Name: "standard input", Reader: cmd.InOrStdin()})
-			continue
-		}
-		file, err := os.Open(path)
-		if err != nil {
-			return nil, err
-		}
-		defer func() { _ = file.Close() }() // it is only read
-
-		info, err := file.Stat()
-		switch {
-		case err != nil:
-			return nil, err
-		case info.IsDir():
-			return nil, fmt.Errorf("%s is a directory; give its files, as in: dolmen audit verify %s/*",
-				path, command.ShellQuote([]string{strings.TrimSuffix(path, "/")}))
-		case !slices.ContainsFunc(opened, func(other os.FileInfo) bool { return os.SameFile(info, other) }):
-			sources, opened = append(sources, audit.Source{Name: path, Reader: file}), append(opened, info)
+		// If a member has rotated its file meanwhile, its head is in the new one.
+		for _, path := range paths {
+			if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() && path != "-" {
+				_ = files.add(path) // the report then says that the end is missing
+			}
 		}
 	}
 
-	report, err := audit.Verify(sources, expected)
+	report, err := audit.Verify(files.sources, expected)
 	if errors.Is(err, audit.ErrNoChain) {
 		err = fmt.Errorf("%w; they are empty, no audit log, or from a version that wrote no chain", err)
 	}
 	return report, err
+}
+
+// auditFiles are the open files of "audit verify".
+type auditFiles struct {
+	stdin   io.Reader
+	sources []audit.Source
+	files   []*os.File
+	infos   []os.FileInfo
+}
+
+// add adds the file at a path, unless it is open already.
+func (a *auditFiles) add(path string) error {
+	if path == "-" {
+		a.sources = append(a.sources, audit.Source{Name: "standard input", Reader: a.stdin})
+		return nil
+	}
+	file, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	a.files = append(a.files, file)
+
+	info, err := file.Stat()
+	switch {
+	case err != nil:
+		return err
+	case info.IsDir():
+		return fmt.Errorf("%s is a directory; give its files, as in: dolmen audit verify %s/*",
+			path, command.ShellQuote([]string{strings.TrimSuffix(path, "/")}))
+	case !slices.ContainsFunc(a.infos, func(other os.FileInfo) bool { return os.SameFile(info, other) }):
+		a.sources, a.infos = append(a.sources, audit.Source{Name: path, Reader: file}), append(a.infos, info)
+	}
+	return nil
+}
+
+func (a *auditFiles) close() {
+	for _, file := range a.files {
+		_ = file.Close() // it was only read
+	}
 }
 
 // describeVerification returns a report as text.
