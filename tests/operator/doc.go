@@ -15,6 +15,8 @@
 //     of steps.
 //  5. No member serves with less TLS or authentication than the others, unless `dolmen status`
 //     reports it. An encrypted archive has no data in clear text.
+//  6. With an audit log, each change of members and each export of data has a line, and `dolmen audit
+//     verify` accepts the logs (audit_test.go).
 //
 // A failure prints the seed, and everything that was typed as a shell script. The script has no
 // clients, and it repeats the IDs that commands have printed, which differ in the next run.

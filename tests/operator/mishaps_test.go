@@ -85,6 +85,9 @@ func (o *operator) fillDisk() {
 func (o *operator) checkSnapshot(m *machine) {
 	due, file := o.ledger.newest(), o.newName("snapshot")+".db"
 	save := m.Run("dolmen ctl snapshot save " + file)
+	if save.Wait() == nil {
+		o.expectLine(m, auditedDownload)
+	}
 	if save.Wait() != nil || regexp.MustCompile(`(?i)\b(behind|lacks?)\b`).MatchString(save.Output()) {
 		return
 	}
@@ -182,8 +185,8 @@ func (o *operator) changeSettings() {
 	o.start(m)
 	o.awaitServing(m)
 	o.makeLeader(m)
-	if o.backup != noBackup {
-		m.Run("dolmen backup now") // the member may refuse it
+	if o.backup != noBackup && m.Run("dolmen backup now").Wait() == nil { // the member may refuse it
+		o.expectLine(m, auditedBackup)
 	}
 
 	var advice []string

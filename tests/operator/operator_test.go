@@ -128,6 +128,7 @@ type operator struct {
 	// machines has all machines that were ever created, and members those that should be voters now.
 	machines, members []*machine
 	ledger            *ledger
+	audited           auditState
 	// recipient is the public key of an encrypted backup.
 	recipient string
 	// names counts the names that the operator has made up, such as those of files.
@@ -138,7 +139,7 @@ type operator struct {
 func play(t *testing.T, seed uint64, p plan) {
 	o := &operator{
 		setup: p.setup, t: t, random: rand.New(rand.NewPCG(seed, 1)), ledger: newLedger(),
-		pages: map[string]string{},
+		pages: map[string]string{}, audited: newAuditState(),
 	}
 	for _, name := range []string{"restore.md", "backup.md", "tls.md"} {
 		text, err := os.ReadFile(filepath.Join(*docsFlag, name))
@@ -171,6 +172,7 @@ func (o *operator) runStep(name step, action func()) {
 
 	action()
 	o.checkRepaired()
+	o.checkAudit(name)
 	o.tidyUp()
 }
 
@@ -197,6 +199,7 @@ const (
 	trueStatus  = "check 3, a true status"
 	goodAdvice  = "check 4, advice that works"
 	equalGuards = "check 5, equal guards"
+	fullAudit   = "check 6, a full audit log"
 )
 
 // complain reports a failed check that leaves the cluster intact. The test fails, but goes on to find

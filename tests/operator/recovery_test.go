@@ -30,6 +30,7 @@ func (o *operator) saveBackup(m *machine) backupPoint {
 	if o.backup == noBackup {
 		point.file = o.newName("backup") + ".db"
 		o.must(m, "dolmen ctl snapshot save "+point.file)
+		o.expectLine(m, auditedDownload)
 		return point
 	}
 
@@ -107,6 +108,9 @@ func (o *operator) restoreAll(point backupPoint) {
 	// Step 4.
 	for _, m := range o.members {
 		m.seen, m.trouble = len(m.Journal()), nil
+		if m.Peek("test -e "+dataDir+"/member").Wait() == nil { // a machine that joins has restored nothing
+			o.expectLine(m, auditedRestore)
+		}
 		o.must(m, start)
 	}
 	o.followJoinAdvice(o.members)
@@ -197,6 +201,7 @@ func (o *operator) continueAlone(survivors []*machine, archived backupPoint) {
 	o.start(chosen)
 	serves := o.awaitStartOrRefusal(chosen)
 	if serves {
+		o.expectLine(chosen, auditedForce)
 		o.ledger.excuseLoss(kept)
 		o.ledger.excuseRepeats(kept)
 		if !regexp.MustCompile(`(?i)revisions[^"]* again`).MatchString(chosen.newLines()) {

@@ -35,6 +35,12 @@ func (m *Machine) Namespace() string { return filepath.Join(root, m.Name, "net")
 // Journal returns the output of all runs of the machine's member.
 func (m *Machine) Journal() string { return m.read("log/journal") }
 
+// AuditLog returns the content of /var/log/dolmen/audit.log, "" if there is no such file.
+func (m *Machine) AuditLog() string {
+	text, _ := os.ReadFile(filepath.Join(root, m.Name, "log/audit.log"))
+	return string(text)
+}
+
 // Settings returns the content of /etc/dolmen/dolmen.env.
 func (m *Machine) Settings() string { return m.read("etc/dolmen.env") }
 
