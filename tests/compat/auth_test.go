@@ -319,7 +319,8 @@ func TestOpenEndedRanges(t *testing.T) {
 	})
 }
 
-// TestWatchAfterRevocation: a watch is checked when it is created, and goes on.
+// TestWatchAfterRevocation: a watch is checked when it is created, and goes on without its permission.
+// Only in etcd does it also outlast its user.
 func TestWatchAfterRevocation(t *testing.T) {
 	compareFilled(t, func(w *realm) {
 		ctx := metadata.AppendToOutgoingContext(w.ctx, "token", w.token("reader"))
@@ -331,7 +332,7 @@ func TestWatchAfterRevocation(t *testing.T) {
 		w.callAllAs(root, forbid("reader", "a", "c"), put("a", "still seen"))
 		stream.Recv()
 		stream.CreateAndRecv(&pb.WatchCreateRequest{Key: []byte("a")})
-		w.callAllAs(root, userDelete("reader"), put("a", "seen by the deleted"))
+		w.callAllAs(root, revokeRole("reader", "reader"), put("a", "seen without a role"))
 		stream.Recv()
 		stream.CreateAndRecv(&pb.WatchCreateRequest{Key: []byte("a")})
 		stream.Cancel(0)
