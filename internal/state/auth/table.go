@@ -114,7 +114,7 @@ func (t *Table) UserAdd(b *engine.Batch, name, password string, noPassword bool)
 	if found {
 		return ErrUserExists
 	}
-	u := &user{name: name, noPassword: noPassword, addedRevision: t.view.revision + 1, credentialsRevision: t.view.revision + 1}
+	u := &user{name: name, noPassword: noPassword, earlierDeletion: t.view.lastDeletion, credentialsRevision: t.view.revision + 1}
 	if err := u.setPassword(password); err != nil {
 		return err
 	}
@@ -156,6 +156,7 @@ func (t *Table) UserDelete(b *engine.Batch, name string) error {
 	b.Delete(t.view.users[i].key())
 	next := *t.view
 	next.users = slices.Delete(slices.Clone(next.users), i, i+1)
+	next.lastDeletion = next.revision + 1
 	t.commit(b, &next)
 	t.credentialsChanged(name)
 	return nil

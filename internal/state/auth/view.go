@@ -17,8 +17,10 @@ type View struct {
 	revision uint64
 	// minTokenRevision is the revision at which the table was loaded, or auth was last turned off. Older signed tokens are refused, see CheckToken.
 	minTokenRevision uint64
-	users            []*user // by name
-	roles            []*role // by name
+	// lastDeletion is the revision at which a user was last deleted, 0 if none was since the table was loaded.
+	lastDeletion uint64
+	users        []*user // by name
+	roles        []*role // by name
 }
 
 // user and role are records that never change once a view holds them.
@@ -30,8 +32,9 @@ type user struct {
 	// credentialsRevision is the revision at which the user was added or got the current password. It is not stored, so it is 0 if that was before the
 	// table was loaded.
 	credentialsRevision uint64
-	// addedRevision is the revision at which the user was added. It is not stored either.
-	addedRevision uint64
+	// earlierDeletion is View.lastDeletion when the user was added. A former user with the same name
+	// existed only before that revision.
+	earlierDeletion uint64
 	// lacksOptions says that an old version of etcd has written the record, without options. To keep the record the same on all members, it is also
 	// written back without them.
 	lacksOptions bool
@@ -135,13 +138,13 @@ func (v *View) CheckAuthenticated(who Identity) error {
 }
 
 // WasDeleted reports whether a user that existed at the revision of an identity was deleted since.
-// A new user with the same name is recognized only if it was added after the table was loaded.
+// A new user with the same name is recognized only if the table was loaded before the deletion.
 func (v *View) WasDeleted(who Identity) bool {
 	if who.Revision >= v.revision {
 		return false
 	}
 	u := v.findUser(who.User)
-	return u == nil || u.addedRevision > who.Revision
+	return u == nil || u.earlierDeletion > who.Revision
 }
 
 // HasUser reports whether a user exists.
