@@ -64,7 +64,8 @@ func (q *quota) takeSummary(now time.Time, isLast bool) *Record {
 	if q.requests == 0 || !isLast && now.Sub(q.since) < summaryInterval {
 		return nil
 	}
-	r := NewEvent(summarized, Details{"since": q.since.UTC().Format(lineTime), "requests": q.requests, "hosts": q.hosts})
+	since := q.since.UTC().Format(lineTime)
+	r := NewEvent(summarized, Details{"since": since, "requests": q.requests, "hosts": q.hosts})
 	q.requests, q.hosts = 0, nil
 	return r
 }

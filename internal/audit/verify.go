@@ -216,7 +216,7 @@ func (v *verifier) finishFile(f *fileState) error {
 		kind, text string
 		count      int64
 	}{
-		{"unchained", "lines without a chain, as older versions write them; nothing shows that they are genuine", f.counts[unchained]},
+		{"unchained", "lines without a chain, which older versions write and nothing proves", f.counts[unchained]},
 		{"cut-off", "lines that a full disk or a crash has cut off", f.counts[cutOff]},
 		{"repeated", "lines that occur twice", f.repeated},
 		{"other-output", "lines of other output", f.counts[foreign]},
@@ -333,8 +333,8 @@ func (v *verifier) finish() {
 			v.addFinding("missing", place{}, "the files have no line of chain %s, whose head has sequence %d; they are "+
 				"those of another member, or were replaced", head.Chain, head.Sequence)
 		case c.Last < head.Sequence:
-			v.addFinding("missing-end", c.lastPlace, "the end is cut off, or its file was not given: %s missing after "+
-				"this line", describeRange(c.Last+1, head.Sequence))
+			v.addFinding("missing-end", c.lastPlace, "the end is cut off, or its file was not given: "+
+				"%s missing after this line", describeRange(c.Last+1, head.Sequence))
 		default:
 			v.addFinding("missing", place{}, "the files lack the head's line, sequence %d of chain %s",
 				head.Sequence, head.Chain)

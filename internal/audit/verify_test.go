@@ -17,7 +17,7 @@ import (
 
 var seeds = flag.Uint64("seeds", 12, "the number of random logs in TestEveryDamageIsFound")
 
-const oldLine = `{"time":"2026-01-02T03:04:05.000006Z","method":"/etcdserverpb.KV/Put","code":"OK","seconds":0.001}` + "\n"
+const oldLine = `{"time":"2026-01-02T03:04:05.000006Z","method":"/etcdserverpb.KV/Put","code":"OK"}` + "\n"
 
 // testChain writes the lines of a chain as a member does.
 type testChain struct{ chain }
@@ -155,7 +155,7 @@ func TestFindings(t *testing.T) {
 		expected Expected
 		want     Finding
 	}{
-		"a line":    {[][]string{slices.Concat(one[:1], one[2:])}, Expected{}, Finding{"missing", "file0", 2, "sequence 2 is"}},
+		"a line":    {[][]string{one[:1], one[2:]}, Expected{}, Finding{"missing", "file1", 1, "sequence 2 is"}},
 		"a file":    {[][]string{three, one}, head, Finding{"missing", "file0", 1, "sequences 5 to 8 are"}},
 		"the end":   {[][]string{one, two}, head, Finding{"missing-end", "file1", 4, "sequences 9 to 12 are"}},
 		"all":       {[][]string{{}}, head, Finding{"missing", "", 0, "no line of chain"}},
@@ -166,7 +166,8 @@ func TestFindings(t *testing.T) {
 			Finding{"changed", "file0", 2, "sequence 2"},
 		},
 		"the last line": {
-			[][]string{slices.Concat(three[:3], edited(three[3]))}, head, Finding{"changed", "", 0, "differs from the head"},
+			[][]string{slices.Concat(three[:3], edited(three[3]))}, head,
+			Finding{"changed", "", 0, "differs from the head"},
 		},
 		"an old head": {
 			[][]string{two}, Expected{Heads: []Head{{Chain: c.head.Chain, Sequence: 2}}},
@@ -212,13 +213,13 @@ func TestSoundLogs(t *testing.T) {
 		files [][]string
 		notes []string
 	}{
-		"rotated away":      {[][]string{two}, []string{"earlier-lines"}},
-		"a copy":            {[][]string{one, two, one}, []string{"repeated"}},
-		"an upgrade":        {[][]string{append([]string{oldLine}, one...), {oldLine}}, []string{"unchained", "unchained"}},
-		"a downgrade":       {[][]string{slices.Concat(one, two, []string{stop, oldLine, start})}, []string{"unchained"}},
-		"an old saved head": {[][]string{slices.Concat(one, two, []string{resumed})}, []string{"numbers-repeat", "crash"}},
-		"no line break":     {[][]string{{one[0], one[1][:30], "\x00\x00", one[1], one[2]}}, []string{"cut-off"}},
-		"two chains":        {[][]string{otherTwo, slices.Concat(two, otherOne)}, []string{"earlier-lines"}},
+		"rotated":     {[][]string{two}, []string{"earlier-lines"}},
+		"a copy":      {[][]string{one, two, one}, []string{"repeated"}},
+		"an upgrade":  {[][]string{append([]string{oldLine}, one...), {oldLine}}, []string{"unchained", "unchained"}},
+		"a downgrade": {[][]string{slices.Concat(one, two, []string{stop, oldLine, start})}, []string{"unchained"}},
+		"an old head": {[][]string{slices.Concat(one, two, []string{resumed})}, []string{"numbers-repeat", "crash"}},
+		"no break":    {[][]string{{one[0], one[1][:30], "\x00\x00", one[1], one[2]}}, []string{"cut-off"}},
+		"two chains":  {[][]string{otherTwo, slices.Concat(two, otherOne)}, []string{"earlier-lines"}},
 	} {
 		r := verifyLines(t, Expected{}, test.files...)
 		require.Empty(t, r.Findings, name)

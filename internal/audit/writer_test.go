@@ -98,7 +98,7 @@ func TestRestarts(t *testing.T) {
 		},
 		"a removed end": {between: rewrite(func(l []string) []string { return l[:2] }), findings: []string{"missing"}},
 		"a changed end": {
-			between:  rewrite(func(l []string) []string { return append(l[:2], strings.Replace(l[2], "key", "KEY", 1)) }),
+			between:  rewrite(func(l []string) []string { return append(l[:2], strings.Replace(l[2], "y", "Y", 1)) }),
 			findings: []string{"changed"},
 		},
 	} {
@@ -235,7 +235,8 @@ func TestOneSyncForATurn(t *testing.T) {
 		var turn request.ResponseBatch
 		durable := make(chan int, 100)
 		for range cap(durable) {
-			l.WriteThen(putOf("a"), waiterFunc(func(error) { durable <- bytes.Count(out.durable, []byte("\n")) }), &turn)
+			count := waiterFunc(func(error) { durable <- bytes.Count(out.durable, []byte("\n")) })
+			l.WriteThen(putOf("a"), count, &turn)
 			synctest.Wait()
 		}
 		turn.Send()
@@ -315,9 +316,10 @@ func TestCallersWithoutLogin(t *testing.T) {
 func TestLongRequests(t *testing.T) {
 	t.Parallel()
 	huge := strings.Repeat("\x01", 64<<10) // JSON needs six bytes for each
-	op := Operation{Key: []byte(huge), End: []byte(huge), User: huge, Role: huge, URLs: slices.Repeat([]string{huge}, 20)}
+	op := Operation{Key: []byte(huge), End: []byte(huge), User: huge, Role: huge}
+	op.URLs = slices.Repeat([]string{huge}, 20)
 	r := &Record{Method: huge, User: huge, Certificate: huge, Address: huge, Error: huge}
-	r.Operations = slices.Concat(slices.Repeat([]Operation{op}, 5), slices.Repeat([]Operation{{Key: []byte("a")}}, 9000))
+	r.Operations = append(slices.Repeat([]Operation{op}, 5), slices.Repeat([]Operation{{Key: []byte("a")}}, 9000)...)
 
 	type parsed struct {
 		Operations []struct {

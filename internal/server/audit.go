@@ -33,7 +33,9 @@ const auditCloseTimeout = 2 * time.Second
 // select no requests. It does not wait for the lines either: a member with a full disk can still vote.
 func (m *Member) openAudit() error {
 	cfg := &m.cfg.Audit
-	file := audit.File{Path: cfg.Path, MaxSize: int(cfg.MaxSize), MaxAge: int(cfg.MaxAge), MaxBackups: int(cfg.MaxBackups)}
+	file := audit.File{
+		Path: cfg.Path, MaxSize: int(cfg.MaxSize), MaxAge: int(cfg.MaxAge), MaxBackups: int(cfg.MaxBackups),
+	}
 	if cfg.Path == config.AuditStdout {
 		file.Path = ""
 	}

@@ -80,13 +80,16 @@ func TestAuditOfMembers(t *testing.T) {
 	for _, i := range []int{1, 2} {
 		own := f.cfgs[i].ListenPeerURLs[0].String()
 		awaitAudited(t, f.cfgs[0], `"/dolmen/join","address":"127.0.0.1:\d+".*"`+own+`"\]\}\],"code":"OK"`)
-		awaitAudited(t, f.cfgs[0], event("member-added", i), event("snapshot-to-member", i), event("member-promoted", i))
-		awaitAudited(t, f.cfgs[0], fmt.Sprintf(`"/members/promote".*"member":"%x"\}\],"code":"OK"`, f.members[i].id.Member))
+		awaitAudited(t, f.cfgs[0],
+			event("member-added", i), event("snapshot-to-member", i), event("member-promoted", i))
+		promotion := fmt.Sprintf(`"/members/promote".*"member":"%x"\}\],"code":"OK"`, f.members[i].id.Member)
+		awaitAudited(t, f.cfgs[0], promotion)
 		awaitAudited(t, f.cfgs[i], `"event":"start"`, `"event":"snapshot-from-member"`, event("member-promoted", i))
 	}
 
 	moved := membership.Member{ID: f.members[2].id.Member, PeerURLs: []string{"http://127.0.0.1:1"}}
-	_, err := f.members[0].operator.Reconfigure(t.Context(), membership.Change{Kind: membership.UpdateNode, ID: moved.ID, Member: moved})
+	change := membership.Change{Kind: membership.UpdateNode, ID: moved.ID, Member: moved}
+	_, err := f.members[0].operator.Reconfigure(t.Context(), change)
 	require.NoError(t, err)
 	awaitAudited(t, f.cfgs[1], event("member-updated", 2)+`.*"urls":\["http://127.0.0.1:1"\]`)
 

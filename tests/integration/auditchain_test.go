@@ -132,7 +132,7 @@ func (l *putLoad) start(t *testing.T, conn *grpc.ClientConn) (stop func()) {
 	for i := range 32 {
 		writers.Go(func() {
 			for ctx.Err() == nil {
-				// The handler executes a write with a long value, and the reader of the connection the others.
+				// A worker executes a long write, and the connection's reader the others.
 				put := &pb.PutRequest{Key: fmt.Appendf(nil, "%0900d", rand.Uint64())}
 				if i == 0 {
 					put.Value = make([]byte, 33<<10)
@@ -198,7 +198,8 @@ func TestAuditUnderFaults(t *testing.T) {
 	require.NoError(t, err)
 	require.GreaterOrEqual(t, len(paths), *auditFaultRounds, "the log was not rotated")
 	paths = append(disk.logs(), paths...)
-	out, status := runTool(t, append([]string{"audit", "verify", "--from=1", "--endpoints=" + member.Endpoint()}, paths...)...)
+	verify := []string{"audit", "verify", "--from=1", "--endpoints=" + member.Endpoint()}
+	out, status := runTool(t, append(verify, paths...)...)
 	require.Zero(t, status, out)
 	require.Contains(t, out, "equals the expected head")
 
@@ -251,7 +252,9 @@ func TestRefusedRequestsKeepAuditLines(t *testing.T) {
 		"--audit-level=write", "--audit-policy=block", "--audit-log=" + filepath.Join(dir, "audit.log"),
 		"--audit-max-size=21", "--audit-max-backups=1", "--bcrypt-cost=4",
 	}})
-	for _, words := range []string{"put precious 1", "user add root:secret", "user grant-role root root", "auth enable"} {
+	for _, words := range []string{
+		"put precious 1", "user add root:secret", "user grant-role root root", "auth enable",
+	} {
 		_, status := runTool(t, append([]string{"ctl", "--endpoints=" + s.Endpoint()}, strings.Fields(words)...)...)
 		require.Zero(t, status, words)
 	}

@@ -107,7 +107,7 @@ func auditVerifyCommand(p *command.Process) *cobra.Command {
 		Use:   "verify FILE...",
 		Short: "Find missing, changed and reordered lines in the files of an audit log",
 		Long: "Checks the sequence numbers and hashes of the lines. The files may come in any order, from several\n" +
-			"members, and compressed by gzip or zstd; - is standard input. Other output between the lines is skipped.\n\n" +
+			"members, and compressed by gzip or zstd; - is standard input. Other output is skipped.\n\n" +
 			"Only a head shows that the end is complete. With --endpoints, the command asks these members for\n" +
 			"theirs. It contacts no member without that flag.\n\n" +
 			"Exit status: 0 the log is sound; 1 it is not, and the findings say where; 2 the command is called\n" +
@@ -165,7 +165,9 @@ func addHeads(expected *audit.Expected, texts ...string) error {
 }
 
 // verifyFiles verifies files. It asks for the heads before it reads, because the members go on writing.
-func verifyFiles(p *command.Process, cmd *cobra.Command, paths []string, expected audit.Expected) (*audit.Report, error) {
+func verifyFiles(
+	p *command.Process, cmd *cobra.Command, paths []string, expected audit.Expected,
+) (*audit.Report, error) {
 	files := auditFiles{stdin: cmd.InOrStdin()}
 	defer files.close()
 	for _, path := range paths {

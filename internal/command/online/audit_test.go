@@ -45,7 +45,8 @@ func TestAuditVerify(t *testing.T) {
 	lines := slices.Collect(strings.Lines(string(content)))
 	short := servertest.WriteFile(t, dir, "short", []byte(strings.Join(lines[:len(lines)-1], "")))
 	runAudit(t, command.StatusOK, "verify", short)
-	require.Regexp(t, `Fault: .*short:\d+: the end is cut off`, runAudit(t, command.StatusFailed, "verify", endpoint, short))
+	out = runAudit(t, command.StatusFailed, "verify", endpoint, short)
+	require.Regexp(t, `Fault: .*short:\d+: the end is cut off`, out)
 
 	var report audit.Report
 	out = runAudit(t, command.StatusFailed, "verify", "--json", "--head="+strings.TrimSpace(head), short)
