@@ -69,7 +69,7 @@ func TestTryPropose(t *testing.T) {
 	settings.QuotaBytes = room
 	m.live.Store(&settings)
 	require.ErrorIs(t, write(1), request.ErrWouldBlock, "it might be the one that finds no room")
-	m.live.Store(&live.Settings{MaxRequestBytes: settings.MaxRequestBytes, QuotaBytes: -1})
+	m.live.Store(&live.Settings{MaxRequestBytes: settings.MaxRequestBytes, QuotaBytes: -1, Audit: settings.Audit})
 	stop(t, m)
 	require.Error(t, write(1), "stopped")
 	require.Empty(t, ended)
