@@ -77,7 +77,10 @@ func openBucket(address string, o Options) (*bucket, error) {
 	if err != nil {
 		return nil, err
 	}
-	settings.Transport = datedTransport{transport}
+	settings.Transport = datedTransport{regionalTransport{
+		RoundTripper: cmp.Or[http.RoundTripper](o.transport, transport),
+		credentials:  func() (credentials.Value, error) { return b.client.GetCreds() },
+	}}
 	if settings.Creds, err = findCredentials(o.Credentials); err != nil {
 		return nil, err
 	}
@@ -371,7 +374,8 @@ func findCredentials(source string) (*credentials.Credentials, error) {
 			return found, nil
 		}
 	}
-	const advice = "there are no credentials for S3; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them into ~/.aws/credentials"
+	const advice = "there are no credentials for S3; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them into ~/.aws/credentials; " +
+		"for the role of a machine or of a pod (IRSA, Pod Identity), set --backup-s3-credentials=instance"
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, fmt.Errorf("%s: %w", advice, err)
 	}

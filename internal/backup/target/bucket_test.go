@@ -163,7 +163,8 @@ func TestNoConnection(t *testing.T) {
 func TestCredentials(t *testing.T) {
 	setCredentials(t, "", "")
 	_, err := Open("s3://bucket", Options{})
-	require.EqualError(t, err, "there are no credentials for S3; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them into ~/.aws/credentials")
+	require.EqualError(t, err, "there are no credentials for S3; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them into ~/.aws/credentials; "+
+		"for the role of a machine or of a pod (IRSA, Pod Identity), set --backup-s3-credentials=instance")
 
 	file := os.Getenv("AWS_SHARED_CREDENTIALS_FILE")
 	require.NoError(t, os.WriteFile(file, []byte("[default]\naws_access_key_id = a\naws_secret_access_key = b\n"), 0o600))

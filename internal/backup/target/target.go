@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"net/http"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -47,6 +48,8 @@ type Options struct {
 
 	// stallTimeout replaces the timeout of a silent S3 server in tests.
 	stallTimeout time.Duration
+	// transport replaces the network in tests.
+	transport http.RoundTripper
 }
 
 // addressForms is advice in errors about an address. These errors do not quote the address, because it may contain a secret.

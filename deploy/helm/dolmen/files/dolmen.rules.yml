@@ -1,1 +1,0 @@
-../../../prometheus/dolmen.rules.yml
