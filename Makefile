@@ -71,7 +71,7 @@ PGO     ?= cmd/dolmen/cpu.pgo
 # The processor that `make static` builds for, as Go names it.
 GOARCH  ?= $(shell $(GO) env GOARCH)
 
-.PHONY: build static static-rocksdb release packages run cluster test race test-long test-troubles asan cover etcdctl vet lint audit fuzz bench benchmarks floods bench-console bench-store profiles pgo growth small-machines performance performance-page compat compat-cluster integration clients console kubernetes interchange crash copies migrate metamorphic robustness formation test-operator leases locks replace36 s3 versitygw backup bigdata sim surface e2e docs chart clean
+.PHONY: build static static-rocksdb release packages run cluster test race test-long test-troubles asan cover etcdctl vet lint audit fuzz bench benchmarks floods bench-console bench-store profiles pgo growth small-machines performance performance-page compat compat-cluster integration clients console kubernetes interchange crash copies migrate metamorphic robustness formation test-operator leases locks replace36 s3 versitygw backup bigdata sim surface e2e docs chart chart-short clean
 
 build: ## bin/dolmen, and bin/etcd, bin/etcdctl and bin/etcdutl as links to it
 	$(GO) build -buildvcs=auto -tags "$(TAGS)" -o $(OUT)/dolmen ./cmd/dolmen
@@ -175,14 +175,14 @@ cover: ## the statement coverage of each package in the last `make test`; fails 
 vet: ## go vet and the formatting of all modules
 	@unformatted=$$($$($(GO) env GOROOT)/bin/gofmt -l .); [ -z "$$unformatted" ] || { echo "not formatted by gofmt: $$unformatted" >&2; exit 1; }
 	$(GO) vet -tags s3 ./...
-	cd tests && $(GO) vet -tags clients,outages ./...
+	cd tests && $(GO) vet -tags chart,clients,outages ./...
 	cd bench && $(GO) vet ./...
 
 lint: ## the linters of .golangci.yml in all modules, go vet among them; builds them first, in three minutes
 	$(GO) tool -modfile=tools/go.mod golangci-lint run ./...
 	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
 		$(GO) tool -modfile=tools/go.mod golangci-lint run --build-tags $$tags ./internal/engine/rocksdb; }
-	cd tests && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml --build-tags clients,outages ./...
+	cd tests && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml --build-tags chart,clients,outages ./...
 	cd bench && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml ./...
 
 # Where goroutines take turns, an input does not cover the same twice, and making it smaller would take most of the time.
@@ -264,10 +264,17 @@ docs: ## what is written from the code: docs/configuration.md and deploy/dolmen.
 	$(GO) test -count=1 ./internal/testkit/lint -run '^TestLogPage$$' -args -update-docs
 	$(GO) test -count=1 ./internal/config -run '^TestReference$$' -args -update-docs
 	$(GO) test -count=1 ./internal/telemetry -run '^Test(Pages|Alerts)$$' -args -update-docs
-	cd tests && $(GO) test -tags "chart,$$(../.ci/rocksdb)" -count=1 ./integration -run '^Test(Monitoring|PlainManifest)$$' -args -update-docs
+	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 ./integration -run '^Test(Monitoring|ChartFiles)$$' -args -update-docs
+	.ci/chart-programs helm
+	cd tests && $(GO) test -tags chart -count=1 ./chart -run '^TestPlainManifest$$' -args -update-docs
 
-chart: ## the Helm chart with many values, and its pods as processes that are lost, replaced and scaled; 3 minutes with Helm to compile
-	cd tests && $(GO) test -tags chart -count=1 -v -timeout 10m ./integration -run '^Test(Chart|PlainManifest)'
+chart: ## the life of the Helm chart in a real control plane, with Helm 3, Helm 4 and kubectl apply; needs root and micromamba; about 10 minutes
+	.ci/chart-programs
+	cd tests && $(GO) test -tags chart,operators -count=1 -v -parallel 6 -timeout 60m ./chart
+
+chart-short: ## only the installation and an upgrade of the chart, its values, and the alerts with promtool; needs root and micromamba
+	.ci/chart-programs helm promtool
+	cd tests && $(GO) test -short -vet=off -tags "chart,$$(../.ci/rocksdb)" -count=1 -parallel 6 -timeout 10m ./chart
 
 clients: ## smoke tests with clients in Node.js and Python, and REQUESTS of each; root on Debian gets what they need installed
 	@python=$$(.ci/clients) && cd tests && PYTHON=$$python $(GO) test -tags clients -count=1 -v -timeout 60m ./clients -args -requests $(REQUESTS)

@@ -439,8 +439,8 @@ peer-transport-security:
 # Put the bucket into the path of URLs, not into the host name. Dolmen only. Changes while running.
 #backup-s3-path-style: false
 
-# 'files': from AWS_ variables and files; 'instance': from the metadata service of the machine. Dolmen only.
-# Changes while running.
+# 'files': from AWS_ variables and files; 'instance': from the role of the machine or pod (IRSA, Pod Identity).
+# Dolmen only. Changes while running.
 #backup-s3-credentials: files
 
 # Encryption by the server: AES256, or aws:kms with ':' and a key. Dolmen only. Changes while running.
@@ -448,6 +448,29 @@ peer-transport-security:
 
 # CA that signed the server's certificate. Dolmen only. Changes while running.
 #backup-s3-ca-file: ""
+
+
+# ---- Pods of the Helm chart ----
+
+# UID of this member's pod. A removed member joins again without its data, but only in another pod. Dolmen
+# only.
+#pod-uid: ""
+
+# Name of the release. A member that serves records in the ConfigMap NAME-founded that its cluster exists.
+# Dolmen only.
+#pod-release: ""
+
+# Point ID of a state that all pods restore, once. Dolmen only.
+#pod-restore-point: ""
+
+# Archive that has --pod-restore-point. Dolmen only.
+#pod-restore-from: ""
+
+# File with the age key of that archive. Dolmen only.
+#pod-restore-identity: ""
+
+# Point ID from which a cluster has run; it is not restored again. Dolmen only.
+#pod-restored: ""
 
 
 # ---- Distributed tracing ----

@@ -1,5 +1,40 @@
 # Written by make docs from deploy/helm/dolmen. docs/kubernetes.md says how to use it.
 
+# Nodes are drained one after the other, so that a majority of the members stays.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: dolmen
+  labels: {app: dolmen}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: dolmen}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: dolmen-member
+  labels: {app: dolmen}
+---
+# Members record in dolmen-founded that the cluster exists. They make dolmen-peers its owner, for which they need "get" and "delete".
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: dolmen-member
+  labels: {app: dolmen}
+rules:
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [dolmen-founded], verbs: [create, patch, delete]}
+  - {apiGroups: [""], resources: [services], resourceNames: [dolmen-peers], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: dolmen-member
+  labels: {app: dolmen}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: dolmen-member}
+subjects: [{kind: ServiceAccount, name: dolmen-member}]
+---
 # The members' names: dolmen-0.dolmen-peers and so on. DNS has them before a member is ready, because members need each other to become ready.
 apiVersion: v1
 kind: Service
@@ -26,23 +61,11 @@ spec:
   ports:
     - {name: client, port: 2379}
 ---
-# Nodes are drained one after the other, so that a majority of the members stays.
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: dolmen
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app: dolmen}
----
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: dolmen
   labels: {app: dolmen}
-  # At an upgrade, the chart compares it with the new number.
-  annotations: {dolmen/replicas: "3"}
 spec:
   serviceName: dolmen-peers
   replicas: 3
@@ -58,14 +81,16 @@ spec:
       terminationGracePeriodSeconds: 45
       # Kubernetes would set variables for the services, and they would look like flags.
       enableServiceLinks: false
-      automountServiceAccountToken: false
+      serviceAccountName: dolmen-member
+      automountServiceAccountToken: true
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -93,9 +118,16 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-          envFrom:
-            # It records that the cluster exists, so that members without data create no other cluster.
-            - configMapRef: {name: dolmen-founded, optional: true}
+            # These are variables and not flags, so that an older image still starts.
+            - name: DOLMEN_POD_UID
+              valueFrom: {fieldRef: {fieldPath: metadata.uid}}
+            - {name: DOLMEN_POD_RELEASE, value: "dolmen"}
+            # With the record, members without data create no other cluster, and restore no point a second time.
+            - name: DOLMEN_INITIAL_CLUSTER_STATE
+              valueFrom: {configMapKeyRef: {name: dolmen-founded, key: DOLMEN_INITIAL_CLUSTER_STATE, optional: true}}
+            - name: DOLMEN_POD_RESTORED
+              valueFrom: {configMapKeyRef: {name: dolmen-founded, key: DOLMEN_POD_RESTORED, optional: true}}
+          terminationMessagePolicy: FallbackToLogsOnError
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}

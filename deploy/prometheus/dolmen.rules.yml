@@ -1,16 +1,36 @@
 # Alerts for Dolmen. Those of etcd's mixin work too, unchanged; these say more where Dolmen knows more. They expect a scrape job whose
-# name contains "dolmen" or "etcd". docs/troubleshooting.md says what to do about each. make docs writes the summaries.
+# name contains "dolmen" or "etcd". docs/troubleshooting.md says what to do about each. make docs writes the summaries,
+# and copies this file into the Helm chart.
 groups:
   - name: dolmen
     rules:
       - alert: DolmenMemberDown
-        expr: up{job=~".*(dolmen|etcd).*"} == 0
+        # A pod without an address is no target. The other members miss it, and the Helm chart records how many pods it wants.
+        expr: |
+          up{job=~".*(dolmen|etcd).*"} == 0
+          or label_replace(
+            (
+              count by (job) (max by (job, Remote) (etcd_network_active_peers{job=~".*(dolmen|etcd).*"}) == 0)
+              or job:dolmen_pods:wanted{job=~".*(dolmen|etcd).*"} - on (job) count by (job) (up{job=~".*(dolmen|etcd).*"}) > 0
+            ) unless on (job) up == 0,
+            "instance", "a member of $1", "job", "(.*)"
+          )
         for: 3m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer"
       - alert: DolmenQuorumAtRisk
-        expr: sum by (job) (up{job=~".*(dolmen|etcd).*"} == bool 1) < (count by (job) (up{job=~".*(dolmen|etcd).*"}) + 1) / 2
+        # Half of the targets are down, or half of the members are no targets, or all targets are gone.
+        expr: |
+          sum by (job) (up{job=~".*(dolmen|etcd).*"}) <= count by (job) (up) / 2
+          or (
+            sum by (job) (up{job=~".*(dolmen|etcd).*"}) <= max by (job) (count by (job, instance) (etcd_network_known_peers)) / 2
+            unless on (job) etcd_server_has_leader == 1
+          )
+          or (
+            0 * max by (job) (job:dolmen_pods:wanted{job=~".*(dolmen|etcd).*"} or max_over_time(up{job=~".*(dolmen|etcd).*"}[1h]))
+            unless on (job) up
+          )
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -71,6 +91,7 @@ groups:
         expr: |
           sum by (job, grpc_service, grpc_method) (rate(grpc_server_handled_total{grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
             / sum by (job, grpc_service, grpc_method) (rate(grpc_server_handled_total[5m])) > 0.05
+            and on (job) etcd_server_has_leader
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -68,6 +68,8 @@ type Config struct {
 	IgnoreCluster uint64
 	// Insecure lets the member join a running cluster over the network without a certificate. Dolmen's own.
 	Insecure bool
+	// Pod has the settings of a member in a pod of the Helm chart.
+	Pod Pod
 	// ReplaceAfter is how long a voter must have been lost before the leader replaces it; 0 turns this off. Dolmen's own.
 	ReplaceAfter time.Duration
 	// ForceNewCluster removes all other members at start.

@@ -287,7 +287,7 @@ func (t *optionTable) addBackupOptions(b *live.Backup) {
 	t.text(&s.Region, "backup-s3-region", "Region of the bucket. Dolmen only.").reloads()
 	t.bool(&s.PathStyle, "backup-s3-path-style", "Put the bucket into the path of URLs, not into the host name. Dolmen only.").reloads()
 	t.value(choiceValue{p: &s.Credentials, choices: []string{BackupCredentialsFiles, BackupCredentialsInstance}}, "backup-s3-credentials", formText,
-		"'files': from AWS_ variables and files; 'instance': from the metadata service of the machine. Dolmen only.").reloads()
+		"'files': from AWS_ variables and files; 'instance': from the role of the machine or pod (IRSA, Pod Identity). Dolmen only.").reloads()
 	t.text(&s.Encryption, "backup-s3-encryption", "Encryption by the server: AES256, or aws:kms with ':' and a key. Dolmen only.").reloads()
 	t.text(&s.CAFile, "backup-s3-ca-file", "CA that signed the server's certificate. Dolmen only.").reloads()
 }

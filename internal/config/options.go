@@ -68,6 +68,7 @@ func newOptionTable(cfg *Config) *optionTable {
 	t.addLogOptions(cfg)
 	t.addAuditOptions(&cfg.Audit)
 	t.addBackupOptions(&cfg.Backup)
+	t.addPodOptions(&cfg.Pod)
 	t.addTracingOptions(&cfg.Tracing)
 	t.addFeatureOptions(cfg)
 	t.addOtherOptions(cfg)

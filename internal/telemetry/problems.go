@@ -95,6 +95,7 @@ func (c *Cluster) Diagnose() (all []Finding) {
 			if p.refine != nil {
 				p.refine(c, m, &f.Problem)
 			}
+			refineForPods(c, &f.Problem)
 			all = append(all, f)
 			if p.OfCluster {
 				break

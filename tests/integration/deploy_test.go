@@ -1,13 +1,9 @@
 package integration
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
-	"errors"
-	"fmt"
 	"net"
-	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -19,16 +15,11 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	apps "k8s.io/api/apps/v1"
-	batch "k8s.io/api/batch/v1"
-	core "k8s.io/api/core/v1"
-	policy "k8s.io/api/policy/v1"
-	"sigs.k8s.io/yaml"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// deploy has what the program is installed with: a unit, an image, a manifest.
+// deploy has what the program is installed with: a unit, an image, a chart.
 const deploy = "../../deploy/"
 
 // longestStop is how long a member may take to stop, in seconds; supervisors must give it more.
@@ -41,150 +32,19 @@ func readText(t *testing.T, path string) string {
 	return string(text)
 }
 
-// manifest has the objects of a manifest by their names.
-type manifest struct {
-	services map[string]core.Service
-	configs  map[string]core.ConfigMap
-	jobs     map[string]batch.Job
-	budget   policy.PodDisruptionBudget
-	set      apps.StatefulSet
-	others   map[string]any // objects of further kinds, which are only decoded
-}
-
-func newManifest() *manifest {
-	return &manifest{services: map[string]core.Service{}, configs: map[string]core.ConfigMap{}, jobs: map[string]batch.Job{}}
-}
-
-// readManifest returns the objects of deploy/kubernetes.yaml.
-func readManifest(t *testing.T) *manifest {
-	t.Helper()
-	m := newManifest()
-	m.add(t, readText(t, deploy+"kubernetes.yaml"))
-	return m
-}
-
-// add decodes the objects in a text. It knows every field of them, and refuses others.
-func (m *manifest) add(t *testing.T, text string) {
-	t.Helper()
-	for document := range strings.SplitSeq(text, "\n---\n") {
-		var kind struct{ Kind, APIVersion string }
-		require.NoError(t, yaml.Unmarshal([]byte(document), &kind), document)
-		var err error
-		switch kind.APIVersion + " " + kind.Kind {
-		case " ": // only comments
-		case "v1 Service":
-			err = decodeInto(m.services, document)
-		case "v1 ConfigMap":
-			err = decodeInto(m.configs, document)
-		case "batch/v1 Job":
-			err = decodeInto(m.jobs, document)
-		case "policy/v1 PodDisruptionBudget":
-			err = yaml.UnmarshalStrict([]byte(document), &m.budget)
-		case "apps/v1 StatefulSet":
-			err = yaml.UnmarshalStrict([]byte(document), &m.set)
-		default:
-			other := m.others[kind.APIVersion+" "+kind.Kind]
-			require.NotNil(t, other, "the test does not know %v", kind)
-			err = yaml.UnmarshalStrict([]byte(document), other)
-		}
-		require.NoError(t, err, document)
-	}
-}
-
-// decodeInto decodes an object, and adds it to the others of its kind. Objects of Helm's hooks can have the same name; the one with data stays.
-func decodeInto[T any](all map[string]T, document string) error {
-	var head struct{ Metadata struct{ Name string } }
-	var object T
-	if err := errors.Join(yaml.Unmarshal([]byte(document), &head), yaml.UnmarshalStrict([]byte(document), &object)); err != nil {
-		return err
-	}
-	if _, found := all[head.Metadata.Name]; !found || strings.Contains(document, "\ndata:") {
-		all[head.Metadata.Name] = object
-	}
-	return nil
-}
-
-// TestKubernetes starts the pods of the manifest as processes, where the names of the headless service lead to free ports,
-// and asks what the probes ask.
-func TestKubernetes(t *testing.T) {
+// TestChartFiles: the chart has copies of the alerts and the dashboard, because Flux drops links.
+func TestChartFiles(t *testing.T) {
 	t.Parallel()
-	startManifest(t)
-}
-
-// startManifest is TestKubernetes. It returns the pods, in which the key k has the value v, and their flags for a backup.
-func startManifest(t *testing.T) (r *reader, pods []string, archived string) {
-	t.Helper()
-	m := readManifest(t)
-	pod := m.set.Spec.Template
-	labels := pod.Labels
-	require.Equal(t, labels, m.set.Spec.Selector.MatchLabels)
-	require.Equal(t, labels, m.budget.Spec.Selector.MatchLabels)
-	require.Len(t, m.services, 2)
-	for name, service := range m.services {
-		require.Equal(t, labels, service.Spec.Selector, name)
-	}
-	names := m.services[m.set.Spec.ServiceName]
-	require.Equal(t, core.ClusterIPNone, names.Spec.ClusterIP)
-	require.True(t, names.Spec.PublishNotReadyAddresses, "members need each other before they are ready")
-	require.Greater(t, *pod.Spec.TerminationGracePeriodSeconds, int64(longestStop))
-	require.Len(t, pod.Spec.Containers, 1)
-	container := pod.Spec.Containers[0]
-
-	r = newReader(t, false)
-	at := r.podAddress
-	archived = " --backup-to " + filepath.Join(r.dir, "shared", "pods")
-	line := func(pod string) string { return "dolmen" + r.podArgs(m, container, pod) + archived }
-	for i := range int(*m.set.Spec.Replicas) {
-		pods = append(pods, fmt.Sprintf("%s-%d", m.set.Name, i))
-		r.start(line(pods[i]))
-	}
-	r.awaitReady(pods)
-	ports := map[string]string{}
-	for _, port := range container.Ports {
-		ports[port.Name] = strconv.Itoa(int(port.ContainerPort))
-	}
-	for _, probe := range []*core.Probe{container.StartupProbe, container.LivenessProbe, container.ReadinessProbe} {
-		for _, pod := range pods {
-			url := "http://" + at(pod, ports[probe.HTTPGet.Port.String()]) + probe.HTTPGet.Path
-			require.Eventually(t, func() bool {
-				response, err := http.Get(url)
-				if err != nil {
-					return false
-				}
-				defer response.Body.Close()
-				return response.StatusCode == http.StatusOK
-			}, memberPatience, 100*time.Millisecond, "%s of %s", probe.HTTPGet.Path, pod)
+	for _, original := range []string{"prometheus/dolmen.rules.yml", "grafana/dolmen.json"} {
+		text, copied := readText(t, deploy+original), deploy+"helm/dolmen/files/"+filepath.Base(original)
+		if *updateDocs {
+			require.NoError(t, os.WriteFile(copied, []byte(text), 0o644))
 		}
+		info, err := os.Lstat(copied)
+		require.NoError(t, err)
+		require.True(t, info.Mode().IsRegular(), "%s is a link", copied)
+		require.Equal(t, text, readText(t, copied), "make docs copies %s", original)
 	}
-
-	r.ports["2379"] = strings.TrimPrefix(at(pods[0], "2379"), "127.0.0.1:")
-	r.runClient("dolmen ctl put k v", false)
-	return r, pods, archived
-}
-
-// podAddress returns the address that stands for a port of a pod.
-func (r *reader) podAddress(pod, port string) string {
-	return r.address("127.0.0.1:" + pod[len(pod)-1:] + port)
-}
-
-// podArgs returns the arguments of a container in a pod, where the names of the headless service lead to free ports.
-func (r *reader) podArgs(m *manifest, c core.Container, pod string) (words string) {
-	r.t.Helper()
-	for _, arg := range c.Args {
-		arg = strings.NewReplacer("$(POD_NAME)", pod, "$(POD_NAMESPACE)", "space", c.VolumeMounts[0].MountPath, pod).Replace(arg)
-		words += " " + strings.Replace(r.resolvePods(m, arg, pod), "=", " ", 1)
-	}
-	require.NotContains(r.t, words, "$(")
-	return words
-}
-
-// resolvePods replaces the names of pods in URLs by free addresses. The host 0.0.0.0 means the given pod.
-func (r *reader) resolvePods(m *manifest, text, pod string) string {
-	host := regexp.MustCompile(fmt.Sprintf(`//(?:(%s-\d)\.%s(?:\.space\.svc)?|0\.0\.0\.0):(\d+)`, m.set.Name, m.set.Spec.ServiceName))
-	return host.ReplaceAllStringFunc(text, func(url string) string {
-		parts := host.FindStringSubmatch(url)
-		return "//" + r.podAddress(cmp.Or(parts[1], pod), parts[2])
-	})
 }
 
 // directives are the settings of a unit. One that is given several times keeps the last, but Environment, which adds up.

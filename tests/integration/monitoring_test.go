@@ -85,7 +85,7 @@ func (s series) find(selector *parser.VectorSelector) bool {
 			return true
 		}
 	}
-	return selector.Name == "up"
+	return selector.Name == "up" || selector.Name == "job:dolmen_pods:wanted" // which the Helm chart records
 }
 
 // requireAll parses a query and demands that each of its selectors finds something.

@@ -1,4 +1,4 @@
-# An image from deploy/Dockerfile, in a registry that the nodes reach.
+# An image from deploy/Dockerfile, in a registry that the nodes reach. Build it from the same version as this chart.
 image: dolmen
 
 # The number of members: 1, 3, 5 or 7.
@@ -29,8 +29,18 @@ tls:
 backup:
   # Such as s3://bucket/prod.
   to: ""
-  # A secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  # A secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. With IRSA or Pod Identity, set pod.serviceAccountName and
+  # flags.backup-s3-credentials=instance instead.
   secret: ""
+
+# A restore of all members, see docs/kubernetes.md. It happens once, so these values can stay.
+restore:
+  # The point ID that "dolmen backup verify" prints.
+  point: ""
+  # The backup, if it is not backup.to. It needs the same credentials.
+  from: ""
+  # For an encrypted backup: a secret with the key file as key.txt.
+  identitySecret: ""
 
 # Metrics, alerts and the dashboard, for the operator of Prometheus and for Grafana.
 monitoring:
@@ -41,8 +51,12 @@ monitoring:
 # A secret with ETCDCTL_USER=root:password. You need it to reduce replicas while authentication is on.
 userSecret: ""
 
-# Further fields of the pods, such as nodeSelector or tolerations.
+# A role with which members record that the cluster exists. Without it, create this record yourself, see docs/kubernetes.md.
+rbac: true
+
+# Further fields of the pods, such as nodeSelector, tolerations or serviceAccountName. A securityContext takes the place of the
+# user and the groups 65532; on OpenShift, give securityContext: {runAsNonRoot: true}.
 pod: {}
 
-# The directory of the data on the volume. Change it only for a restore.
+# The directory of the data on the volume. Keep it as it is.
 directory: data

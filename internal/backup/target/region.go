@@ -41,7 +41,8 @@ func (t regionalTransport) RoundTrip(request *http.Request) (*http.Response, err
 	region, moved := signed[1], request.Clone(request.Context())
 	moved.URL.Host = fallbackHost.ReplaceAllString(request.URL.Host, "${1}${2}"+region+"."+amazonDomain(region))
 	moved.Host = moved.URL.Host
-	return t.RoundTripper.RoundTrip(signer.SignV4(*moved, keys.AccessKeyID, keys.SecretAccessKey, keys.SessionToken, region))
+	moved = signer.SignV4(*moved, keys.AccessKeyID, keys.SecretAccessKey, keys.SessionToken, region)
+	return t.RoundTripper.RoundTrip(moved)
 }
 
 // amazonDomain returns the domain of a region's servers.

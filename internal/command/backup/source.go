@@ -45,7 +45,7 @@ func (s *Source) AddFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&o.Region, flagPrefix+"region", "", "region of the bucket")
 	flags.BoolVar(&o.PathStyle, flagPrefix+"path-style", false, "put the bucket into the path of URLs, not into the host name")
 	flags.StringVar(&s.credentials, flagPrefix+"credentials", "files",
-		"files: from AWS_ variables and files; instance: from the metadata service of the machine")
+		"files: from AWS_ variables and files; instance: from the role of the machine or pod")
 	flags.StringVar(&o.CAFile, flagPrefix+"ca-file", "", "CA that signed the server's certificate")
 	// Commands that only list objects need no key. They accept one, so that all commands take the same flags for a target.
 	flags.StringVar(&o.IdentityFile, "identity", "", "file with the age key for an encrypted archive")

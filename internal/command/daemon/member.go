@@ -41,7 +41,7 @@ type program struct {
 // append to the error for an unknown flag, or "" if there is none. newConsole creates the console, if the flags ask for one.
 func RunMember(process *command.Process, suggest func() string, newConsole host.NewConsole) command.Outcome {
 	p := &program{
-		Process: process, suggest: suggest, open: newOpener(newConsole),
+		Process: process, suggest: suggest, open: followPodRules(newOpener(newConsole), process.Environ),
 		newTriggers: func() reloadTriggers { return reloadTriggers{hangups: notifyHangups(), clock: time.Tick(pollInterval)} },
 	}
 	return p.run()

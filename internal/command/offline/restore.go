@@ -308,9 +308,7 @@ func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m n
 		return err
 	}
 	fmt.Fprintf(a.Notes, "It has %d keys, which %s gets now.\n", replayed.Keys, m.cfg.DataDir)
-	restored, err := m.restore(ctx, datadir.RestoreOptions{
-		Snapshot: file, BumpRevision: point.ID.Bump, Point: point.ID.String(), ArchivedCluster: point.Cluster.ID, Progress: a.Progress,
-	})
+	restored, err := m.restore(ctx, pointOptions(a, point, file))
 	if err != nil {
 		return err
 	}

@@ -24,16 +24,31 @@ const removePatience = 15 * time.Second
 // removeCommand returns the command "cluster remove".
 func removeCommand(p *command.Process) *cobra.Command {
 	var form command.Format
+	var ifNeeded bool
 	cmd := &cobra.Command{
 		Use:   "remove MEMBER...",
 		Short: "Remove members if all others answer",
 		Long: `Removes members, one after the other. If one of the other members does not answer, nothing is removed, because the cluster
 would then survive fewer losses or none.
 
-MEMBER is the name, the ID or an address of a member. You can repeat the command: it ignores members that do not exist.`,
+MEMBER is the name, the ID or an address of a member. You can repeat the command: it ignores members that do not exist.
+
+With --if-needed or ETCDCTL_IF_NEEDED=true, the command needs a healthy cluster and a user only if there is a member to remove. It
+also succeeds if no member answers, but only if each MEMBER is a URL whose host name does not exist.`,
 		Example: "  dolmen cluster remove d e\n  dolmen cluster remove 10.0.0.4",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, names []string) error {
+			const none = "There is no such member\n"
+			if ifNeeded || command.Getenv(p.Environ, ifNeededVariable) == "true" {
+				needed, err := needsRemoval(cmd.Context(), p, cmd, names)
+				if err != nil {
+					return command.Failure(err)
+				}
+				if !needed {
+					return form.Print(p.Stdout, map[string][]string{"removed": {}}, none)
+				}
+			}
+
 			a, err := readAccess(cmd.Flags(), p.Environ)
 			if err != nil {
 				return err
@@ -48,7 +63,7 @@ MEMBER is the name, the ID or an address of a member. You can repeat the command
 				removed, err = removeMembers(ctx, client, a.timeout, names)
 				return err
 			})
-			text := "There is no such member\n"
+			text := none
 			if len(removed) > 0 {
 				text = "Removed " + strings.Join(removed, ", ") + "\n"
 			}
@@ -59,6 +74,7 @@ MEMBER is the name, the ID or an address of a member. You can repeat the command
 		},
 	}
 	addAccessFlags(cmd.Flags(), accessFlags()...)
+	cmd.Flags().BoolVar(&ifNeeded, "if-needed", false, "first look whether there is such a member, as status does")
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd
 }

@@ -10,12 +10,11 @@
 
 {{- /* The security context of each pod, and that of each container. */}}
 {{- define "dolmen.podSecurity" -}}
-runAsNonRoot: true
-runAsUser: 65532
-runAsGroup: 65532
-fsGroup: 65532
-fsGroupChangePolicy: OnRootMismatch
-seccompProfile: {type: RuntimeDefault}
+{{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- range $field, $value := dig "securityContext" (dict "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532) .Values.pod }}
+{{- $_ := set $context $field $value }}
+{{- end }}
+{{- toYaml $context }}
 {{- end }}
 {{- define "dolmen.containerSecurity" -}}
 allowPrivilegeEscalation: false
@@ -30,38 +29,26 @@ capabilities: {drop: [ALL]}
 - {name: ETCDCTL_KEY, value: /etc/dolmen/tls/tls.key}
 {{- end }}
 
-{{- /* The pod of a job that runs one command of dolmen, with the members at the endpoints. */}}
-{{- define "dolmen.commandPod" -}}
-{{- $tls := eq (include "dolmen.scheme" .root) "https" -}}
-spec:
-  restartPolicy: {{ .restartPolicy }}
-  enableServiceLinks: false
-  automountServiceAccountToken: false
-  securityContext:
-    {{- include "dolmen.podSecurity" .root | nindent 4 }}
-  {{- with pick .root.Values.pod "imagePullSecrets" "nodeSelector" "tolerations" }}
-  {{- toYaml . | nindent 2 }}
-  {{- end }}
-  containers:
-    - name: dolmen
-      image: {{ .root.Values.image }}
-      args: {{ toJson .args }}
-      env:
-        - {name: ETCDCTL_ENDPOINTS, value: {{ join "," .endpoints | quote }}}
-        {{- if $tls }}
-        {{- include "dolmen.clientVariables" .root | nindent 8 }}
-        {{- end }}
-      {{- with .root.Values.userSecret }}
-      envFrom: [{secretRef: {name: {{ . }}}}]
-      {{- end }}
-      securityContext:
-        {{- include "dolmen.containerSecurity" .root | nindent 8 }}
-      {{- if $tls }}
-      volumeMounts:
-        - {name: tls, mountPath: /etc/dolmen/tls, readOnly: true}
-      {{- end }}
-  {{- if $tls }}
-  volumes:
-    - {name: tls, secret: {secretName: {{ include "dolmen.certificate" .root }}}}
-  {{- end }}
+{{- /*
+"true" if the members may write their record. Like each value that the first version of the chart lacked, rbac is missing after
+helm upgrade --reuse-values.
+*/}}
+{{- define "dolmen.rbac" -}}
+{{- ne (toString .Values.rbac) "false" }}
+{{- end }}
+
+{{- /* The service account of the members. A release that runs with the default one keeps it, because it may have secrets for images. */}}
+{{- define "dolmen.account" -}}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- $keepsDefault := and $set (eq "default" (dig "spec" "template" "spec" "serviceAccountName" "default" $set)) }}
+{{- $own := and (eq (include "dolmen.rbac" .) "true") (not $keepsDefault) }}
+{{- .Values.pod.serviceAccountName | default (ternary (printf "%s-member" .Release.Name) "default" $own) }}
+{{- end }}
+
+{{- /* The volumes of an earlier installation or of this one, as far as a template can look them up. */}}
+{{- define "dolmen.volumes" -}}
+{{- range until 7 }}
+{{- $claim := printf "data-%s-%d" $.Release.Name . }}
+{{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim }} {{ $claim }}{{ end }}
+{{- end }}
 {{- end }}

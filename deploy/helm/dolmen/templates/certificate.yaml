@@ -5,6 +5,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $name }}
+  labels: {app: {{ $name }}}
 spec:
   secretName: {{ include "dolmen.certificate" . }}
   issuerRef: {name: {{ .Values.tls.issuer }}, kind: {{ .Values.tls.issuerKind }}}

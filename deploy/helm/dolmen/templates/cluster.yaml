@@ -8,10 +8,50 @@
 {{- fail "tls cannot be switched on or off for a running cluster, because its members would lose each other; install another release, and copy the data with dolmen mirror" }}
 {{- end }}
 {{- end }}
+{{- $restore := .Values.restore | default dict }}
+{{- $point := $restore.point | default "" | trim }}
+{{- $from := $restore.from | default .Values.backup.to }}
+{{- if and $point (not (regexMatch "^[0-9]{8}t[0-9]{6}z-[0-9a-f]+\\.[1-9][0-9]*\\.[1-9][0-9]*$" $point)) }}
+{{- fail (printf "restore.point is %q, which is no point ID; a time could mean another state in each pod, so give the ID that dolmen backup verify prints" $point) }}
+{{- end }}
+{{- if and $point (not $from) }}
+{{- fail "restore.point needs a backup; set restore.from or backup.to" }}
+{{- end }}
+{{- $identity := and $point $restore.identitySecret }}
+{{- $rbac := eq (include "dolmen.rbac" .) "true" }}
+{{- $account := include "dolmen.account" . }}
 {{- /* The first three members create the cluster, and others join it. So the flags stay the same if the number of members changes between 3 and 7. */}}
 {{- $founders := list }}
 {{- range until (min 3 .Values.replicas | int) }}
 {{- $founders = append $founders (printf "%s://%s-%d.%s-peers:2380" $scheme $name . $name) }}
+{{- end }}
+{{- if $rbac }}
+{{- if eq $account (printf "%s-member" $name) | and (not .Values.pod.serviceAccountName) }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $account }}
+  labels: {app: {{ $name }}}
+---
+{{- end }}
+# Members record in {{ $name }}-founded that the cluster exists. They make {{ $name }}-peers its owner, for which they need "get" and "delete".
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}-member
+  labels: {app: {{ $name }}}
+rules:
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-founded], verbs: [create, patch, delete]}
+  - {apiGroups: [""], resources: [services], resourceNames: [{{ $name }}-peers], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $name }}-member
+  labels: {app: {{ $name }}}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-member}
+subjects: [{kind: ServiceAccount, name: {{ $account }}}]
+---
 {{- end }}
 # The members' names: {{ $name }}-0.{{ $name }}-peers and so on. DNS has them before a member is ready, because members need each other to become ready.
 apiVersion: v1
@@ -44,6 +84,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
+  labels: {app: {{ $name }}}
 spec:
   maxUnavailable: 1
   selector:
@@ -54,8 +95,6 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {app: {{ $name }}}
-  # At an upgrade, the chart compares it with the new number.
-  annotations: {dolmen/replicas: "{{ .Values.replicas }}"}
 spec:
   serviceName: {{ $name }}-peers
   replicas: {{ .Values.replicas }}
@@ -71,7 +110,8 @@ spec:
       terminationGracePeriodSeconds: 45
       # Kubernetes would set variables for the services, and they would look like flags.
       enableServiceLinks: false
-      automountServiceAccountToken: false
+      serviceAccountName: {{ $account }}
+      automountServiceAccountToken: {{ $rbac }}
       securityContext:
         {{- include "dolmen.podSecurity" . | nindent 8 }}
       affinity:
@@ -80,7 +120,7 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {app: {{ $name }}}
-      {{- with .Values.pod }}
+      {{- with omit .Values.pod "securityContext" "serviceAccountName" }}
       {{- toYaml . | nindent 6 }}
       {{- end }}
       containers:
@@ -95,9 +135,6 @@ spec:
             - --initial-advertise-peer-urls={{ $scheme }}://$(POD_NAME).{{ $name }}-peers:2380
             - --join={{ join "," $founders }}
             - --expect={{ len $founders }}
-            {{- if .Release.IsUpgrade }}
-            - --initial-cluster-state=existing
-            {{- end }}
             # For probes and Prometheus, always without TLS.
             - --listen-metrics-urls=http://0.0.0.0:2381
             {{- if $tls }}
@@ -109,6 +146,10 @@ spec:
             - --peer-key-file=/etc/dolmen/tls/tls.key
             - --peer-trusted-ca-file=/etc/dolmen/tls/ca.crt
             - --peer-client-cert-auth
+            {{- if not (pick .Values.flags "peer-cert-allowed-cn" "peer-cert-allowed-hostname") }}
+            # The certificates of clients are from the same authority, but lack this name.
+            - --peer-cert-allowed-hostname={{ $name }}-0.{{ $name }}-peers
+            {{- end }}
             # The address of a pod changes before DNS knows the new one.
             - --peer-skip-client-san-verification
             {{- else }}
@@ -118,6 +159,13 @@ spec:
             {{- with .Values.backup.to }}
             - --backup-to={{ . }}
             {{- end }}
+            {{- if $point }}
+            - --pod-restore-point={{ $point }}
+            - --pod-restore-from={{ $from }}
+            {{- end }}
+            {{- if $identity }}
+            - --pod-restore-identity=/etc/dolmen/identity/key.txt
+            {{- end }}
             {{- range $flag, $value := .Values.flags }}
             - {{ printf "--%s=%s" $flag (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
             {{- end }}
@@ -126,16 +174,26 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            # These are variables and not flags, so that an older image still starts.
+            - name: DOLMEN_POD_UID
+              valueFrom: {fieldRef: {fieldPath: metadata.uid}}
+            {{- if $rbac }}
+            - {name: DOLMEN_POD_RELEASE, value: {{ quote $name }}}
+            {{- end }}
+            # With the record, members without data create no other cluster, and restore no point a second time.
+            - name: DOLMEN_INITIAL_CLUSTER_STATE
+              valueFrom: {configMapKeyRef: {name: {{ $name }}-founded, key: DOLMEN_INITIAL_CLUSTER_STATE, optional: true}}
+            - name: DOLMEN_POD_RESTORED
+              valueFrom: {configMapKeyRef: {name: {{ $name }}-founded, key: DOLMEN_POD_RESTORED, optional: true}}
             {{- if $tls }}
             - {name: ETCDCTL_ENDPOINTS, value: "https://127.0.0.1:2379"}
             {{- include "dolmen.clientVariables" . | nindent 12 }}
             {{- end }}
+          {{- with .Values.backup.secret }}
           envFrom:
-            # It records that the cluster exists, so that members without data create no other cluster.
-            - configMapRef: {name: {{ $name }}-founded, optional: true}
-            {{- with .Values.backup.secret }}
             - secretRef: {name: {{ . }}}
-            {{- end }}
+          {{- end }}
+          terminationMessagePolicy: FallbackToLogsOnError
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -163,9 +221,18 @@ spec:
             {{- if $tls }}
             - {name: tls, mountPath: /etc/dolmen/tls, readOnly: true}
             {{- end }}
-      {{- if $tls }}
+            {{- if $identity }}
+            - {name: identity, mountPath: /etc/dolmen/identity, readOnly: true}
+            {{- end }}
+      {{- if or $tls $identity }}
       volumes:
+        {{- if $tls }}
         - {name: tls, secret: {secretName: {{ include "dolmen.certificate" . }}}}
+        {{- end }}
+        {{- if $identity }}
+        # You can delete the secret after the restore.
+        - {name: identity, secret: {secretName: {{ $identity }}, optional: true}}
+        {{- end }}
       {{- end }}
   volumeClaimTemplates:
     - metadata:

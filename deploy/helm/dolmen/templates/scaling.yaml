@@ -1,37 +1,74 @@
 {{- /*
-Before Helm reduces the number of pods, a job removes the members of the last pods. If the job fails, Helm changes nothing. The job names members by their
-addresses, because a member that has replaced another one can have a different name.
+Before the pods change, a job removes the members of all pods above replicas. Usually there are none. If the job fails, Helm and Argo CD
+change nothing. The job depends only on the values, because a rollback runs the job of an earlier revision, and Argo CD cannot look up
+the present number of pods. It names members by their addresses, because a member that has replaced another one can have another name.
 */}}
+{{- define "dolmen.removalPod" -}}
 {{- $name := .Release.Name }}
 {{- $scheme := include "dolmen.scheme" . }}
-{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- $before := dig "metadata" "annotations" "dolmen/replicas" (dig "spec" "replicas" .Values.replicas $set) $set | int }}
-{{- $after := int .Values.replicas }}
-{{- if lt $after $before }}
-{{- $removed := list }}
-{{- range untilStep $after $before 1 }}
-{{- $removed = prepend $removed (printf "%s://%s-%d.%s-peers:2380" $scheme $name . $name) }}
-{{- end }}
+{{- $tls := eq $scheme "https" }}
 {{- $endpoints := list }}
-{{- range until $after }}
+{{- range until (int .Values.replicas) }}
 {{- $endpoints = append $endpoints (printf "%s://%s-%d.%s-peers:2379" $scheme $name . $name) }}
+{{- end -}}
+restartPolicy: Never
+enableServiceLinks: false
+automountServiceAccountToken: false
+securityContext:
+  {{- include "dolmen.podSecurity" . | nindent 2 }}
+{{- with pick .Values.pod "imagePullSecrets" "nodeSelector" "priorityClassName" "serviceAccountName" "tolerations" }}
+{{ toYaml . }}
 {{- end }}
+containers:
+  - name: dolmen
+    image: {{ .Values.image }}
+    args:
+      - cluster
+      - remove
+      {{- range untilStep 6 (sub .Values.replicas 1 | int) -1 }}
+      - {{ $scheme }}://{{ $name }}-{{ . }}.{{ $name }}-peers:2380
+      {{- end }}
+    env:
+      - {name: ETCDCTL_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
+      - {name: ETCDCTL_IF_NEEDED, value: "true"}
+      {{- if $tls }}
+      {{- include "dolmen.clientVariables" . | nindent 6 }}
+      {{- end }}
+    {{- /* Argo CD runs the job before the first installation too, when the secrets may not exist. */}}
+    {{- with .Values.userSecret }}
+    envFrom: [{secretRef: {name: {{ . }}, optional: true}}]
+    {{- end }}
+    terminationMessagePolicy: FallbackToLogsOnError
+    securityContext:
+      {{- include "dolmen.containerSecurity" . | nindent 6 }}
+    {{- if $tls }}
+    volumeMounts:
+      - {name: tls, mountPath: /etc/dolmen/tls, readOnly: true}
+    {{- end }}
+{{- if $tls }}
+volumes:
+  - {name: tls, secret: {secretName: {{ include "dolmen.certificate" . }}, optional: true}}
+{{- end }}
+{{- end }}
+
+{{- if lt (int .Values.replicas) 7 }}
+{{- $pod := include "dolmen.removalPod" . }}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ $name }}-remove-members
+  {{- /* kubectl apply cannot change a job, so another pod gives another name. */}}
+  name: {{ .Release.Name | trunc 47 | trimSuffix "-" }}-remove-{{ printf "%s%s" .Release.Name $pod | sha256sum | trunc 8 }}
+  labels: {app: {{ .Release.Name }}}
   annotations:
-    helm.sh/hook: pre-upgrade
+    helm.sh/hook: pre-upgrade,pre-rollback
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     helm.sh/hook-output-log-policy: hook-failed
 spec:
-  backoffLimit: 2
+  backoffLimit: 1
+  # A job that starts late must not remove members that a later change has added.
+  activeDeadlineSeconds: 240
+  ttlSecondsAfterFinished: 3600
   template:
-    {{- include "dolmen.commandPod" (dict "root" . "restartPolicy" "Never" "endpoints" $endpoints "args" (concat (list "cluster" "remove") $removed)) | nindent 4 }}
-{{- end }}
-{{- range untilStep $before $after 1 }}
-{{- $claim := printf "data-%s-%d" $name . }}
-{{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim }}
-{{- fail (printf "the volume %s has the data of a removed member; delete it first: kubectl --namespace %s delete persistentvolumeclaim %s" $claim $.Release.Namespace $claim) }}
-{{- end }}
+    spec:
+      {{- $pod | nindent 6 }}
 {{- end }}

@@ -1,0 +1,174 @@
+# Alerts for Dolmen. Those of etcd's mixin work too, unchanged; these say more where Dolmen knows more. They expect a scrape job whose
+# name contains "dolmen" or "etcd". docs/troubleshooting.md says what to do about each. make docs writes the summaries,
+# and copies this file into the Helm chart.
+groups:
+  - name: dolmen
+    rules:
+      - alert: DolmenMemberDown
+        # A pod without an address is no target. The other members miss it, and the Helm chart records how many pods it wants.
+        expr: |
+          up{job=~".*(dolmen|etcd).*"} == 0
+          or label_replace(
+            (
+              count by (job) (max by (job, Remote) (etcd_network_active_peers{job=~".*(dolmen|etcd).*"}) == 0)
+              or job:dolmen_pods:wanted{job=~".*(dolmen|etcd).*"} - on (job) count by (job) (up{job=~".*(dolmen|etcd).*"}) > 0
+            ) unless on (job) up == 0,
+            "instance", "a member of $1", "job", "(.*)"
+          )
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer"
+      - alert: DolmenQuorumAtRisk
+        # Half of the targets are down, or half of the members are no targets, or all targets are gone.
+        expr: |
+          sum by (job) (up{job=~".*(dolmen|etcd).*"}) <= count by (job) (up) / 2
+          or (
+            sum by (job) (up{job=~".*(dolmen|etcd).*"}) <= max by (job) (count by (job, instance) (etcd_network_known_peers)) / 2
+            unless on (job) etcd_server_has_leader == 1
+          )
+          or (
+            0 * max by (job) (job:dolmen_pods:wanted{job=~".*(dolmen|etcd).*"} or max_over_time(up{job=~".*(dolmen|etcd).*"}[1h]))
+            unless on (job) up
+          )
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "too few members answer, so the cluster takes no writes"
+          description: "{{ $value }} members of {{ $labels.job }} answer"
+      - alert: DolmenNoLeader
+        expr: etcd_server_has_leader == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} knows no leader, so it takes no writes"
+      - alert: DolmenLeaderChanges
+        expr: increase(etcd_server_leader_changes_seen_total[15m]) >= 4
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the leader changes often"
+          description: "{{ $labels.instance }} has seen {{ $value }} changes in 15 minutes"
+      - alert: DolmenAlarm
+        expr: etcd_debugging_server_alarms > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "an alarm is raised, so writes are refused"
+          description: "alarm {{ $labels.alarm_type }} of member {{ $labels.server_id }}"
+      - alert: DolmenQuotaSoonFull
+        expr: etcd_mvcc_db_total_size_in_use_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.85
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "more than 85% of the quota is used"
+          description: "{{ $labels.instance }} uses {{ $value | humanizePercentage }}"
+      - alert: DolmenDiskStalled
+        expr: dolmen_disk_stalled == 1 or increase(dolmen_disk_stalls_total[10m]) > 2
+        labels: {severity: critical}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} does not complete a write"
+      - alert: DolmenDiskFills
+        expr: dolmen_disk_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} is nearly full"
+      - alert: DolmenSlowFsync
+        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} is slow"
+          description: "one fsync in a hundred takes {{ $value }} s"
+      - alert: DolmenSlowApply
+        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(etcd_server_apply_duration_seconds_bucket[5m]))) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} applies writes late"
+          description: "one entry in a hundred takes {{ $value }} s"
+      - alert: DolmenRequestsFail
+        expr: |
+          sum by (job, grpc_service, grpc_method) (rate(grpc_server_handled_total{grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
+            / sum by (job, grpc_service, grpc_method) (rate(grpc_server_handled_total[5m])) > 0.05
+            and on (job) etcd_server_has_leader
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "many requests fail"
+          description: "{{ $value | humanizePercentage }} of {{ $labels.grpc_method }}"
+      - alert: DolmenPanics
+        expr: increase(dolmen_server_handler_panics_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "requests to {{ $labels.instance }} fail because of a bug in Dolmen"
+      - alert: DolmenPeerSlow
+        expr: histogram_quantile(0.99, sum by (job, instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the network to member {{ $labels.To }} is slow"
+          description: "{{ $labels.instance }} waits {{ $value }} s for it"
+      - alert: DolmenClocksDiffer
+        expr: abs(dolmen_peer_clock_difference_seconds) > 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the clock of member {{ $labels.To }} differs from that of others"
+          description: "it is {{ $value }} s off that of {{ $labels.instance }}"
+      - alert: DolmenCertificateExpires
+        expr: dolmen_tls_certificate_expiry_seconds - time() < 30 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "a certificate of {{ $labels.instance }} expires in less than 30 days"
+          description: "{{ $labels.subject }} in {{ $labels.file }}, in {{ $value | humanizeDuration }}"
+      - alert: DolmenCertificateFileBad
+        expr: dolmen_tls_file_outdated == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot load a new TLS file, and uses the old one"
+          description: "{{ $labels.file }}"
+      - alert: DolmenAuditLoss
+        expr: increase(dolmen_audit_dropped_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} drops lines of its audit log"
+      - alert: DolmenBackupLags
+        expr: dolmen_backup_lag_seconds > 60
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "the backup lacks the last changes of {{ $labels.instance }}"
+          description: "since {{ $value | humanizeDuration }}"
+      - alert: DolmenBackupFails
+        expr: increase(dolmen_backup_failures_total[10m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write the backup"
+      - alert: DolmenBackupGap
+        expr: increase(dolmen_backup_gaps_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "changes are missing in the backup"
+          description: "of {{ $labels.instance }}"
+      - alert: DolmenBackupUnsound
+        expr: dolmen_backup_drill_failed > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "a test restore of the backup has failed"
+          description: "by {{ $labels.instance }}"
+      - alert: DolmenBackupNotVerified
+        expr: dolmen_backup_drill_skipped > 0
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot test whether the backup can be restored"
+      - alert: DolmenFewFilesLeft
+        expr: os_fd_used / os_fd_limit > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has opened nearly all files and connections that it may have"
+          description: "{{ $value | humanizePercentage }} are open"

@@ -1,0 +1,53 @@
+package daemon
+
+import (
+	"context"
+
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/command/pod"
+	"github.com/dolmen-io/dolmen/internal/config"
+)
+
+// followPodRules returns an opener that follows the rules of package pod if the flags name a pod.
+func followPodRules(open opener, environ []string) opener {
+	return func(ctx context.Context, cfg *config.Config, lg *zap.Logger) (runningMember, error) {
+		if cfg.Pod.UID == "" {
+			return open(ctx, cfg, lg)
+		}
+		p, err := pod.Prepare(ctx, cfg, lg, environ)
+		if err != nil {
+			return nil, err
+		}
+		m, err := open(ctx, cfg, lg)
+		if err != nil {
+			return nil, err
+		}
+
+		attending, cancel := context.WithCancel(context.Background())
+		attended := &podMember{runningMember: m, cancel: cancel, done: make(chan struct{})}
+		go func() {
+			defer close(attended.done)
+			if err := p.Attend(attending, m); err != nil {
+				lg.Warn("failed to note that the member was removed", zap.Error(err))
+			}
+		}()
+		return attended, nil
+	}
+}
+
+// podMember is a member in a pod. It is done when the pod has noted why it has stopped.
+type podMember struct {
+	runningMember
+	cancel context.CancelFunc
+	done   chan struct{}
+}
+
+// Done implements runningMember.
+func (m *podMember) Done() <-chan struct{} { return m.done }
+
+// Stop implements runningMember.
+func (m *podMember) Stop(ctx context.Context) error {
+	m.cancel()
+	return m.runningMember.Stop(ctx)
+}

@@ -1,0 +1,35 @@
+package offline
+
+import (
+	"context"
+	"errors"
+	"os"
+
+	"github.com/dolmen-io/dolmen/internal/command/backup"
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+)
+
+// RestoreFounder creates the data directory in cfg from a point of an archive, as "snapshot restore"
+// does for a member with --join. founders are the initial members of the new cluster.
+func RestoreFounder(
+	ctx context.Context, cfg *config.Config, founders config.InitialCluster, a *backup.Archive, point *backup.Point,
+) error {
+	m := newMember{cfg: cfg, cluster: founders}
+	scratch, file, err := new(restoreFlags).prepareScratch(m)
+	if err != nil {
+		return err
+	}
+	if _, err = a.Restore(ctx, point, scratch, file); err == nil {
+		_, err = m.restore(ctx, pointOptions(a, point, file))
+	}
+	return errors.Join(err, os.RemoveAll(file))
+}
+
+// pointOptions returns the options that restore a point from the snapshot file with its state.
+func pointOptions(a *backup.Archive, point *backup.Point, file string) datadir.RestoreOptions {
+	return datadir.RestoreOptions{
+		Snapshot: file, BumpRevision: point.ID.Bump, Point: point.ID.String(), ArchivedCluster: point.Cluster.ID,
+		Progress: a.Progress,
+	}
+}

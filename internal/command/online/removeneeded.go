@@ -1,0 +1,71 @@
+package online
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+// ifNeededVariable stands for the flag --if-needed. The Helm chart sets it instead of the flag,
+// because older programs ignore a variable.
+const ifNeededVariable = "ETCDCTL_IF_NEEDED"
+
+// needsRemoval reports whether a cluster may have one of the named members. It needs neither a
+// majority nor a user. If no member answers, it returns an error unless all names are URLs whose
+// hosts are unknown. So a hook can call it before each change, also before the first installation.
+func needsRemoval(ctx context.Context, p *command.Process, cmd *cobra.Command, names []string) (bool, error) {
+	var members []*telemetry.Member
+	status := &statusCall{Process: p}
+	err := status.connect(cmd)
+	if err == nil {
+		isUnlisted := func(m *telemetry.Member) bool { return m.Listed == nil }
+		members = slices.DeleteFunc(status.survey(ctx).Members, isUnlisted)
+		err = errors.New("no member answers at " + strings.Join(status.access.endpoints, ","))
+	}
+
+	for _, name := range names {
+		if len(members) == 0 && mayExist(ctx, name) {
+			return false, fmt.Errorf("nothing is removed, because %s may be a member, and the cluster cannot be "+
+				"asked; repair the cluster before you make it smaller: %w", name, err)
+		}
+		if slices.ContainsFunc(members, func(m *telemetry.Member) bool { return mayBeNamed(m, name) }) {
+			return true, nil
+		}
+	}
+	return false, nil
+}
+
+// mayExist returns false only for a URL whose host name is known not to exist.
+func mayExist(ctx context.Context, name string) bool {
+	u, err := url.Parse(name)
+	if err != nil || u.Hostname() == "" {
+		return true
+	}
+	_, err = net.DefaultResolver.LookupHost(ctx, u.Hostname())
+	var lookup *net.DNSError
+	return !errors.As(err, &lookup) || !lookup.IsNotFound
+}
+
+// mayBeNamed is isNamed for a member whose addresses may be hidden from the caller. It then assumes
+// that the member is named after its host, perhaps with a number.
+func mayBeNamed(m *telemetry.Member, text string) bool {
+	listed := membership.Member{
+		ID: m.Listed.ID, Name: m.Name, PeerURLs: m.Listed.PeerURLs, ClientURLs: m.Listed.ClientURLs,
+	}
+	u, err := url.Parse(text)
+	if err != nil || u.Hostname() == "" || len(listed.PeerURLs) > 0 {
+		return isNamed(listed, text)
+	}
+	host, _, _ := strings.Cut(u.Hostname(), ".")
+	return m.Name == host || strings.HasPrefix(m.Name, host+"-")
+}

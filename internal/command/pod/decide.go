@@ -1,0 +1,82 @@
+package pod
+
+import (
+	"slices"
+
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+// A restore has two phases, so that a rolling update can carry it through all pods:
+//
+//  1. Each pod stages the point beside its data, and does not start its member. It then reports that
+//     it is ready, so that Kubernetes goes on to the next pod. If staging fails, the update stops at
+//     the first pod, and the other members still serve.
+//  2. When all founders, the pods of --join, have staged the point, they start from it. The other
+//     pods then join them without data.
+//
+// A staged directory has the ID of a member, but none of its votes. So a founder starts from it only
+// if each other founder confirms that this member has never run.
+
+// verdict is what a pod does next about a restore.
+type verdict int
+
+const (
+	wait       verdict = iota
+	stage              // read the point from the archive
+	takeStaged         // start from the staged directory
+	startEmpty         // move the data away, and join the restored cluster
+	keepData           // start with the volume as it is
+)
+
+// founder is the answer of another pod of --join. Only url is set if it does not answer.
+type founder struct {
+	url       string
+	hasStaged bool
+	// cluster is the ID of the restored cluster if the pod is a member of that, and otherwise 0.
+	cluster uint64
+	// members is its list of members, nil while it cannot tell.
+	members []membership.Member
+}
+
+// situation is what a pod knows about a restore.
+type situation struct {
+	// self is the ID of this pod's member in the restored cluster, 0 if the pod is no founder.
+	self uint64
+	// dataCluster is the ID of the cluster to which the volume's data belongs, 0 for none.
+	dataCluster uint64
+	// clusters has the IDs that the restored cluster can have.
+	clusters  []uint64
+	hasStaged bool
+	// wasUsed says that the record or an archive knows of a cluster that has run from the point.
+	wasUsed bool
+	others  []founder
+}
+
+// decide returns the verdict. If that is wait, awaited has the peer URLs of the pods that it needs.
+func (s situation) decide() (_ verdict, awaited []string) {
+	runs := slices.ContainsFunc(s.others, func(f founder) bool { return f.cluster != 0 })
+	switch {
+	case slices.Contains(s.clusters, s.dataCluster):
+		return keepData, nil
+	case runs && (!s.hasStaged || s.self == 0):
+		return startEmpty, nil
+	case !s.hasStaged && s.wasUsed:
+		return keepData, nil
+	case !s.hasStaged:
+		return stage, nil
+	}
+
+	isNew := func(m membership.Member) bool { return m.ID == s.self && !m.HasRun() }
+	for _, f := range s.others {
+		switch {
+		case f.members != nil && !slices.ContainsFunc(f.members, isNew):
+			return startEmpty, nil
+		case s.self == 0 || f.members == nil && !f.hasStaged:
+			awaited = append(awaited, f.url)
+		}
+	}
+	if len(awaited) > 0 {
+		return wait, awaited
+	}
+	return takeStaged, nil
+}

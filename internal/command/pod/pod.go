@@ -1,0 +1,132 @@
+// Package pod has the rules that a member follows in a pod of the Helm chart. Helm, Argo CD and
+// kubectl differ in the hooks that they run and in what a template can look up. So the pods enforce
+// these rules themselves:
+//
+//   - A member that serves records that its cluster exists. Pods without data read this record, and
+//     found no second cluster.
+//   - A removed member joins again without its data, but only in a new pod. Its old pod is usually
+//     about to be deleted, and would leave a voter behind that does not answer.
+//   - A pod restores a point once, and never after the restored cluster has run.
+//   - A pod refuses a volume that was written with the other setting for TLS.
+package pod
+
+import (
+	"context"
+	"fmt"
+	"net/url"
+
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/server/start"
+)
+
+// Pod is the pod in which this process runs a member.
+type Pod struct {
+	cfg     *config.Config
+	lg      *zap.Logger
+	environ []string
+	volume  *volume
+	// accountDir has the token and the authority with which the pod reaches Kubernetes.
+	accountDir string
+}
+
+// Member is the member that runs in a pod.
+type Member interface {
+	// Ready is closed when the member serves clients, and Done when it has stopped.
+	Ready() <-chan struct{}
+	Done() <-chan struct{}
+	// Err is nil if the member was asked to stop, or was removed from its cluster.
+	Err() error
+}
+
+// Prepare makes the volume fit for the member that cfg describes, and may change cfg. It blocks
+// while the member must not start.
+func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, environ []string) (*Pod, error) {
+	v, err := openVolume(cfg)
+	if err != nil {
+		return nil, err
+	}
+	p := &Pod{cfg: cfg, lg: lg, environ: environ, volume: v, accountDir: accountDir}
+
+	if err := p.leaveRemovedMember(ctx); err != nil {
+		return nil, err
+	}
+	if cfg.Pod.RestorePoint != "" {
+		cfg.InitialClusterState = config.ClusterExisting // an empty cluster is never what a restore asks for
+		if err := p.restoreOnce(ctx); err != nil {
+			return nil, fmt.Errorf("restore %s: %w", cfg.Pod.RestorePoint, err)
+		}
+	}
+
+	if v.hasData() {
+		return p, p.checkScheme()
+	}
+	if name := cfg.Pod.Release; cfg.InitialClusterState == config.ClusterExisting && name != "" {
+		lg.Info("this pod has no data, and founds no cluster, because there has been one",
+			zap.String("advice", fmt.Sprintf("if all volumes are lost, set restore.point in the values to a new point "+
+				"ID. To begin without data instead, remove backup.to and restore.point, and run `kubectl delete "+
+				"configmap %s` and `kubectl delete pod --selector app=%s`", recordName(name), name)))
+	}
+	return p, nil
+}
+
+// leaveRemovedMember moves the data of a removed member away, so that the pod joins as a new one.
+// If the member has served in this pod, it blocks until ctx ends instead.
+func (p *Pod) leaveRemovedMember(ctx context.Context) error {
+	switch note := p.volume.note; {
+	case !note.Removed:
+		return nil
+	case note.ServedIn == p.cfg.Pod.UID:
+		p.lg.Warn("the member of this pod was removed from the cluster, and the pod waits to be deleted",
+			zap.String("advice", "to add the member again, run `kubectl delete pod "+p.cfg.Name+"`"))
+		<-ctx.Done()
+		return ctx.Err()
+	case p.cfg.WALDir != "":
+		return fmt.Errorf("the volume %s has the data of a removed member; delete the volume and the pod", p.claim())
+	}
+
+	p.lg.Info("moving the data of a removed member away, to join the cluster as a new member",
+		zap.String("to", p.volume.removedDir()))
+	return p.volume.moveRemoved()
+}
+
+// checkScheme returns an error if the volume was written with TLS and the flags have none, or the
+// other way round. The members would call each other at the URLs in their data, and never meet.
+func (p *Pod) checkScheme() error {
+	c, err := start.ReadCandidate(files.OS(), datadir.MemberDir(p.cfg.DataDir))
+	if err != nil || c.Place.URL == "" || len(p.cfg.Join) == 1 { // a single member calls no other
+		return err
+	}
+	had, err := url.Parse(c.Place.URL)
+	if err != nil || config.UsesTLS(*had) == config.UsesTLS(p.cfg.Join[0]) {
+		return err
+	}
+	return fmt.Errorf("%w: the volume %s has a member at %s, but TLS was switched on or off since. To keep the data, "+
+		"set tls in the values as it was. To begin without it, uninstall the release and delete all its volumes",
+		datadir.ErrMismatch, p.claim(), had)
+}
+
+// claim returns the name of this pod's PersistentVolumeClaim.
+func (p *Pod) claim() string { return "data-" + p.cfg.Name }
+
+// Attend writes the record when the member serves, and notes on the volume if the member is removed.
+// It returns when the member has stopped. The caller must end ctx before it stops the member.
+func (p *Pod) Attend(ctx context.Context, m Member) error {
+	select {
+	case <-m.Done():
+	case <-m.Ready():
+		if err := p.volume.update(func(n *note) { n.ServedIn = p.cfg.Pod.UID }); err != nil {
+			p.lg.Warn("failed to note that the member serves in this pod", zap.Error(err))
+		}
+		p.keepRecord(ctx, m.Done())
+		<-m.Done()
+	}
+
+	if ctx.Err() != nil || m.Err() != nil {
+		return nil
+	}
+	return p.volume.update(func(n *note) { n.Removed = true })
+}

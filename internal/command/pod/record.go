@@ -1,0 +1,166 @@
+package pod
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/config"
+)
+
+// The record is a ConfigMap, from which the chart gives variables to each new container. So a pod
+// needs the API of Kubernetes only to write it, and its member starts and serves without the API.
+// The headless service owns the record, which therefore ends with the release.
+
+const (
+	// accountDir is where Kubernetes mounts the files of the pod's service account.
+	accountDir = "/var/run/secrets/kubernetes.io/serviceaccount"
+	// apiTimeout limits a request to Kubernetes.
+	apiTimeout = 5 * time.Second
+	// The time between two attempts doubles up to maxRecordDelay. The first ones come soon, because
+	// a new role may be all that is missing.
+	minRecordDelay, maxRecordDelay = 250 * time.Millisecond, time.Minute
+	// maxResponseBytes limits how much of a response is read.
+	maxResponseBytes = 1 << 20
+)
+
+// recordName returns the name of a release's record.
+func recordName(release string) string { return release + "-founded" }
+
+// keepRecord tries to write the record until it succeeds, ctx ends or done is closed.
+func (p *Pod) keepRecord(ctx context.Context, done <-chan struct{}) {
+	if p.cfg.Pod.Release == "" {
+		return
+	}
+	name := zap.String("configmap", recordName(p.cfg.Pod.Release))
+	for delay := minRecordDelay; ; delay = min(2*delay, maxRecordDelay) {
+		err := p.writeRecord(ctx)
+		if err == nil {
+			p.lg.Info("recorded in Kubernetes that the cluster exists", name)
+			return
+		}
+		if ctx.Err() != nil {
+			return
+		}
+		p.lg.Warn("failed to record that the cluster exists, so pods that lose all volumes may found an empty one; "+
+			"let the pod reach the API of Kubernetes", name, zap.Error(err))
+
+		select {
+		case <-time.After(delay):
+		case <-done:
+			return
+		}
+	}
+}
+
+// object is a JSON object.
+type object = map[string]any
+
+// writeRecord records that the cluster exists, and from which point it has run.
+func (p *Pod) writeRecord(ctx context.Context) error {
+	api, err := p.connect()
+	if err != nil {
+		return err
+	}
+	defer api.client.CloseIdleConnections()
+
+	name, owner := recordName(p.cfg.Pod.Release), p.cfg.Pod.Release+"-peers"
+	var service struct{ Metadata struct{ UID string } }
+	if err := api.call(ctx, http.MethodGet, "services/"+owner, nil, &service); err != nil {
+		return err
+	}
+	owners := []object{{"apiVersion": "v1", "kind": "Service", "name": owner, "uid": service.Metadata.UID}}
+
+	// Each key has its own field manager, so that a pod without a point does not remove that of others.
+	for _, entry := range []struct{ manager, key, value string }{
+		{"dolmen", "DOLMEN_INITIAL_CLUSTER_STATE", config.ClusterExisting},
+		{"dolmen-restore", "DOLMEN_POD_RESTORED", p.cfg.Pod.RestorePoint},
+	} {
+		if entry.value == "" {
+			continue
+		}
+		record := object{
+			"apiVersion": "v1", "kind": "ConfigMap", "data": object{entry.key: entry.value},
+			"metadata": object{"name": name, "ownerReferences": owners},
+		}
+		path := "configmaps/" + name + "?force=true&fieldManager=" + entry.manager
+		if err := api.call(ctx, http.MethodPatch, path, record, &struct{}{}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// apiClient sends requests about the objects in the pod's namespace.
+type apiClient struct {
+	client      *http.Client
+	base, token string
+}
+
+// connect returns a client with the pod's service account. Kubernetes renews its token, so a client
+// must not be kept for long.
+func (p *Pod) connect() (*apiClient, error) {
+	account := map[string]string{}
+	for _, name := range []string{"ca.crt", "token", "namespace"} {
+		text, err := os.ReadFile(filepath.Join(p.accountDir, name))
+		if err != nil {
+			return nil, fmt.Errorf("read the service account: %w", err)
+		}
+		account[name] = strings.TrimSpace(string(text))
+	}
+
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM([]byte(account["ca.crt"])) // without any, the handshake reports an unknown authority
+	host := net.JoinHostPort(
+		command.Getenv(p.environ, "KUBERNETES_SERVICE_HOST"), command.Getenv(p.environ, "KUBERNETES_SERVICE_PORT"))
+	transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}}
+	return &apiClient{
+		client: &http.Client{Timeout: apiTimeout, Transport: transport},
+		base:   "https://" + host + "/api/v1/namespaces/" + account["namespace"] + "/",
+		token:  account["token"],
+	}, nil
+}
+
+// call sends a request, and decodes the response into result. patch is nil, or is applied by
+// the server.
+func (c *apiClient) call(ctx context.Context, method, path string, patch object, result any) (err error) {
+	var body []byte
+	if patch != nil {
+		if body, err = json.Marshal(patch); err != nil {
+			return err
+		}
+	}
+	request, err := http.NewRequestWithContext(ctx, method, c.base+path, bytes.NewReader(body))
+	if err != nil {
+		return err
+	}
+	request.Header.Set("Authorization", "Bearer "+c.token)
+	request.Header.Set("Content-Type", "application/apply-patch+yaml")
+
+	response, err := c.client.Do(request)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = response.Body.Close() }() // it was only read
+	decoder := json.NewDecoder(io.LimitReader(response.Body, maxResponseBytes))
+	if response.StatusCode < http.StatusMultipleChoices {
+		return decoder.Decode(result)
+	}
+
+	var status struct{ Message string }
+	_ = decoder.Decode(&status) // a proxy may answer in another form
+	return fmt.Errorf("%s %s: %s: %s", method, request.URL.Path, response.Status, status.Message)
+}

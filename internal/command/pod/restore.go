@@ -1,0 +1,184 @@
+package pod
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"go.etcd.io/etcd/client/pkg/v3/types"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/server"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+const (
+	// askInterval is how often a pod asks the founders.
+	askInterval = 250 * time.Millisecond
+	// stageInterval is the time between two attempts to read the archive, which can take long.
+	stageInterval = 10 * time.Second
+)
+
+// restore is the restore of a point in one pod. decide.go has its rules.
+type restore struct {
+	*Pod
+	point archive.PointID
+	// founders are the initial members of the restored cluster. Self is zero if this pod is none.
+	founders  config.InitialCluster
+	hasStaged atomic.Bool
+}
+
+// stagedAnswer is what a pod answers at peers.CandidatePath during a restore.
+type stagedAnswer struct {
+	Point string `json:"staged,omitempty"`
+}
+
+// restoreOnce blocks until the volume has the data with which the member starts.
+func (p *Pod) restoreOnce(ctx context.Context) (err error) {
+	text := p.cfg.Pod.RestorePoint
+	if p.volume.hasSettled(text) {
+		return nil
+	}
+	r := &restore{Pod: p}
+	if r.point, err = archive.ParsePointID(text); err != nil {
+		return err
+	}
+	s, err := r.plan()
+	if err != nil {
+		return err
+	}
+
+	standby, err := server.OpenStandby(p.cfg, p.lg, http.HandlerFunc(r.answerPeer), http.HandlerFunc(r.answerProbe))
+	if err != nil {
+		return err
+	}
+	v, err := r.awaitVerdict(ctx, standby.Client, s)
+	if err := errors.Join(err, standby.Close()); err != nil {
+		return err
+	}
+
+	if v == keepData {
+		p.lg.Warn("the point is not restored, because a cluster has already run from it or from a later one",
+			zap.String("point-id", text), zap.String("advice", "for another restore, set restore.point to a new "+
+				"point ID, which `dolmen backup verify` prints"))
+	} else {
+		p.lg.Info("starting in the restored cluster", zap.String("point-id", text),
+			zap.Bool("founder", v == takeStaged), zap.String("old-data", p.volume.beforeDir(text)))
+	}
+	return p.volume.settle(text, v)
+}
+
+// plan sets r.founders, and returns what the flags and the volume say about the restore.
+func (r *restore) plan() (s situation, err error) {
+	point := r.point.String()
+	s.dataCluster, s.wasUsed = r.volume.readCluster(), r.cfg.Pod.Restored == point
+	r.hasStaged.Store(files.Exists(r.volume.fsys, datadir.MemberDir(r.volume.stagedDir(point))))
+
+	// The cluster may have been restored with one member, and have grown since.
+	urls := types.URLsMap{}
+	for _, u := range r.cfg.Join {
+		urls[u.Host] = types.URLs{u}
+		if r.founders, err = config.NewInitialCluster(u.Host, urls, r.cfg.InitialClusterToken); err != nil {
+			return s, err
+		}
+		s.clusters = append(s.clusters, membership.PointClusterID(r.founders.Members, point))
+	}
+
+	r.founders.Self = membership.Member{}
+	for _, m := range r.founders.Members {
+		if m.PeerURLs[0] == r.cfg.AdvertisePeerURLs[0].String() {
+			r.founders.Self, s.self = m, m.ID
+		}
+	}
+	return s, nil
+}
+
+// awaitVerdict stages the point if that is needed, and returns the verdict with which the member
+// starts. The only error is that of ctx.
+func (r *restore) awaitVerdict(ctx context.Context, client *peers.Client, s situation) (verdict, error) {
+	var logged []string
+	var nextAttempt time.Time
+	for {
+		s.others, s.hasStaged = r.askFounders(ctx, client, s.clusters), r.hasStaged.Load()
+		if ctx.Err() != nil { // the answers are incomplete
+			return wait, ctx.Err()
+		}
+
+		switch v, awaited := s.decide(); {
+		case v != wait && v != stage:
+			return v, nil
+		case v == wait && !slices.Equal(awaited, logged):
+			logged = awaited
+			r.lg.Info("this pod is prepared for the restore, and waits for others", zap.Strings("for", awaited))
+		case v == stage && time.Now().After(nextAttempt):
+			err := r.stage(ctx)
+			s.wasUsed = errors.Is(err, errUsed)
+			r.hasStaged.Store(err == nil)
+			if err != nil && !s.wasUsed && ctx.Err() == nil {
+				r.lg.Warn("failed to read the point from the backup; trying again. The data of this pod is unchanged",
+					zap.Stringer("point-id", r.point), zap.Error(err))
+			}
+			nextAttempt = time.Now().Add(stageInterval)
+		}
+		command.Sleep(ctx, askInterval)
+	}
+}
+
+// askFounders asks the other pods of --join. clusters has the IDs that the restored cluster can have.
+func (r *restore) askFounders(ctx context.Context, client *peers.Client, clusters []uint64) (all []founder) {
+	for _, m := range r.founders.Members {
+		if m.ID == r.founders.Self.ID {
+			continue
+		}
+		f := founder{url: m.PeerURLs[0]}
+		var answer stagedAnswer
+		cluster, err := client.Candidate(ctx, f.url, &answer)
+		f.hasStaged = err == nil && answer.Point == r.point.String()
+
+		if slices.Contains(clusters, cluster) {
+			f.cluster = cluster
+			if known, err := client.Members(ctx, f.url); err == nil && known.ID == cluster && known.LogApplied {
+				f.members = known.Members
+			}
+		}
+		all = append(all, f)
+	}
+	return all
+}
+
+// answerPeer tells other pods whether this one has staged the point.
+func (r *restore) answerPeer(w http.ResponseWriter, request *http.Request) {
+	if request.URL.Path != peers.CandidatePath {
+		http.Error(w, "this pod restores a backup; try again", http.StatusServiceUnavailable)
+		return
+	}
+	var answer stagedAnswer
+	if r.hasStaged.Load() {
+		answer.Point = r.point.String()
+	}
+	_ = json.NewEncoder(w).Encode(answer) // the other pod may be gone
+}
+
+// answerProbe answers the probes of Kubernetes. The first pod is updated last, and is not ready
+// before its member is. So the update is complete only when the restored cluster serves.
+func (r *restore) answerProbe(w http.ResponseWriter, request *http.Request) {
+	isFirst := r.cfg.AdvertisePeerURLs[0].Host == r.cfg.Join[0].Host
+	switch path := strings.TrimSuffix(request.URL.Path, "/"); {
+	case path == "/livez", path == "/readyz" && r.hasStaged.Load() && !isFirst:
+		fmt.Fprintln(w, "ok")
+	default:
+		http.Error(w, "this pod restores a backup", http.StatusServiceUnavailable)
+	}
+}

@@ -1,0 +1,82 @@
+package pod
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strconv"
+
+	"github.com/spf13/pflag"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/command/backup"
+	"github.com/dolmen-io/dolmen/internal/command/offline"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+)
+
+// errUsed says that a restore of the point would hand out revisions a second time.
+var errUsed = errors.New("a cluster has run from the point, or from a later one")
+
+// stage restores the point to the staged directory. A pod that is no founder only checks that the
+// archive has the point. The error is errUsed if an archive shows that the point was restored before.
+func (r *restore) stage(ctx context.Context) error {
+	source, err := r.newSource()
+	if err != nil {
+		return err
+	}
+	process := &command.Process{Stderr: zap.NewStdLog(r.lg).Writer()}
+	from, err := source.Open(ctx, process, r.cfg.Pod.RestoreFrom)
+	if err != nil {
+		return err
+	}
+
+	// The restored cluster writes to --backup-to, which can be another archive.
+	lines := from.Catalog.Lines
+	if address := r.cfg.Backup.To; address != "" && address != r.cfg.Pod.RestoreFrom {
+		to, err := source.Open(ctx, process, address)
+		if err != nil {
+			return err
+		}
+		lines = slices.Concat(lines, to.Catalog.Lines)
+	}
+	// This comes before Find, because the point itself may have expired long ago.
+	if slices.ContainsFunc(lines, func(l *archive.Line) bool { return l.Before() == r.point }) {
+		return errUsed
+	}
+
+	staged := *r.cfg
+	staged.DataDir = r.volume.stagedDir(r.point.String())
+	point, err := source.Find(ctx, from, datadir.RestoreScratchPath(staged.DataDir))
+	if err != nil {
+		return err
+	}
+	repeats := func(l *archive.Line) bool { return l.HighestRevision() >= point.Revision+r.point.Bump }
+	switch {
+	case slices.ContainsFunc(slices.Concat(point.Cluster.Lines, lines[len(from.Catalog.Lines):]), repeats):
+		return errUsed
+	case r.founders.Self.ID == 0:
+		return nil
+	}
+
+	r.lg.Info("reading the point from the backup", zap.Stringer("point-id", r.point), zap.Stringer("state", point))
+	return offline.RestoreFounder(ctx, &staged, r.founders, from, point)
+}
+
+// newSource returns the source that chooses the point, with the member's settings for S3.
+func (r *restore) newSource() (*backup.Source, error) {
+	source, flags := &backup.Source{}, pflag.NewFlagSet("restore", pflag.ContinueOnError)
+	source.AddFlags(flags)
+	source.AddPointFlags(flags, r.point.String())
+
+	s3 := r.cfg.Backup.S3
+	return source, errors.Join(
+		flags.Set("identity", r.cfg.Pod.RestoreIdentity),
+		flags.Set("backup-s3-endpoint", s3.Endpoint),
+		flags.Set("backup-s3-region", s3.Region),
+		flags.Set("backup-s3-path-style", strconv.FormatBool(s3.PathStyle)),
+		flags.Set("backup-s3-credentials", s3.Credentials),
+		flags.Set("backup-s3-ca-file", s3.CAFile),
+	)
+}

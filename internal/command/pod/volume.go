@@ -1,0 +1,135 @@
+package pod
+
+import (
+	"errors"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/wal"
+)
+
+// volume is the volume of a pod. Its files are named after the data directory, here "data":
+//
+//	data.pod             the note
+//	data.staged-POINT    a restored data directory that has never run
+//	data.before-POINT    the data that a restore has replaced
+//	data.removed         the data of the last member that was removed
+type volume struct {
+	fsys        files.System
+	dir, logDir string
+	note        note
+}
+
+// note is what a pod remembers besides the data of its member.
+type note struct {
+	// Points are the point IDs that this volume never restores again.
+	Points []string `json:"points,omitempty"`
+	// ServedIn is the UID of the last pod in which the member has served clients.
+	ServedIn string `json:"served_in,omitempty"`
+	// Removed says that the data directory belongs to a member that its cluster has removed.
+	Removed bool `json:"removed,omitempty"`
+}
+
+// openVolume reads the note. It completes an interrupted call of settle, and removes what was
+// staged for a restore that the flags no longer ask for.
+func openVolume(cfg *config.Config) (v *volume, err error) {
+	v = &volume{fsys: files.OS(), dir: filepath.Clean(cfg.DataDir), logDir: datadir.WALDir(cfg.DataDir, cfg.WALDir)}
+	if v.note, err = files.ReadJSON[note](v.fsys, v.notePath()); err != nil {
+		return nil, fmt.Errorf("read %s: %w", v.notePath(), err)
+	}
+
+	entries, err := v.fsys.ReadDir(filepath.Dir(v.dir))
+	if err != nil {
+		return nil, fmt.Errorf("read the volume: %w", err)
+	}
+	for _, e := range entries {
+		switch point, isStaged := strings.CutPrefix(e.Name(), filepath.Base(v.stagedDir(""))); {
+		case !isStaged:
+		case v.hasSettled(point):
+			err = errors.Join(err, v.swap(point))
+		case point != cfg.Pod.RestorePoint:
+			err = errors.Join(err, v.fsys.RemoveAll(v.stagedDir(point)))
+		}
+	}
+	return v, err
+}
+
+func (v *volume) notePath() string              { return v.dir + ".pod" }
+func (v *volume) removedDir() string            { return v.dir + ".removed" }
+func (v *volume) stagedDir(point string) string { return v.dir + ".staged-" + point }
+func (v *volume) beforeDir(point string) string { return v.dir + ".before-" + point }
+
+func (v *volume) hasData() bool                { return wal.Exist(v.fsys, v.logDir) }
+func (v *volume) hasSettled(point string) bool { return slices.Contains(v.note.Points, point) }
+
+// readCluster returns the ID of the cluster to which the data belongs, 0 if there is no data or the
+// beginning of the log is damaged.
+func (v *volume) readCluster() (cluster uint64) {
+	found := errors.New("found")
+	_, _ = wal.Scan(v.logDir, wal.Options{Files: v.fsys}, func(r wal.Record) error {
+		if r.Metadata == nil {
+			return nil
+		}
+		cluster = r.Metadata.ClusterID
+		return found
+	})
+	return cluster
+}
+
+// update changes the note durably.
+func (v *volume) update(change func(*note)) error {
+	change(&v.note)
+	if err := files.WriteJSON(v.fsys, v.notePath(), v.note); err != nil {
+		return fmt.Errorf("write %s: %w", v.notePath(), err)
+	}
+	return nil
+}
+
+// moveRemoved moves the data of a removed member away.
+func (v *volume) moveRemoved() error {
+	if files.Exists(v.fsys, v.dir) {
+		if err := v.fsys.RemoveAll(v.removedDir()); err != nil {
+			return err
+		}
+		if err := files.RenameDurably(v.fsys, v.dir, v.removedDir()); err != nil {
+			return err
+		}
+	}
+	return v.update(func(n *note) { n.Removed, n.ServedIn = false, "" })
+}
+
+// settle ends the restore of a point on this volume, with the data that a verdict names. The note
+// commits this: if a crash follows, openVolume moves the directories.
+func (v *volume) settle(point string, by verdict) error {
+	staged := v.stagedDir(point)
+	if by != takeStaged {
+		if err := errors.Join(v.fsys.RemoveAll(staged), files.SyncParent(v.fsys, staged)); err != nil {
+			return err
+		}
+	}
+	if by == startEmpty {
+		if err := files.MkdirAllDurably(v.fsys, staged); err != nil {
+			return err
+		}
+	}
+
+	if err := v.update(func(n *note) { n.Points = append(n.Points, point) }); err != nil || by == keepData {
+		return err
+	}
+	return v.swap(point)
+}
+
+// swap makes the staged directory of a point the data directory. It retains the old one.
+func (v *volume) swap(point string) error {
+	if files.Exists(v.fsys, v.dir) {
+		if err := files.RenameDurably(v.fsys, v.dir, v.beforeDir(point)); err != nil {
+			return err
+		}
+	}
+	return files.RenameDurably(v.fsys, v.stagedDir(point), v.dir)
+}

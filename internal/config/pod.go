@@ -1,0 +1,47 @@
+package config
+
+import "errors"
+
+// Pod has the settings of a member in a pod of the Helm chart. All are Dolmen's own. Only the
+// program uses them, and not a member that is embedded.
+type Pod struct {
+	// UID identifies the pod. Without it, the member runs in no pod.
+	UID string
+	// Release is the name of the release whose record the member writes. It may be empty.
+	Release string
+	// RestorePoint is the point ID of the state that all pods restore from the archive at
+	// RestoreFrom. RestoreIdentity is the key file of that archive, if it is encrypted.
+	RestorePoint, RestoreFrom, RestoreIdentity string
+	// Restored is the point ID from which a cluster has run, according to the record.
+	Restored string
+}
+
+// addPodOptions adds the options that the Helm chart sets.
+func (t *optionTable) addPodOptions(p *Pod) {
+	t.group = "Pods of the Helm chart"
+	t.text(&p.UID, "pod-uid",
+		"UID of this member's pod. A removed member joins again without its data, but only in another pod. "+
+			"Dolmen only.")
+	t.text(&p.Release, "pod-release",
+		"Name of the release. A member that serves records in the ConfigMap NAME-founded that its cluster exists. "+
+			"Dolmen only.")
+	t.text(&p.RestorePoint, "pod-restore-point", "Point ID of a state that all pods restore, once. Dolmen only.")
+	t.text(&p.RestoreFrom, "pod-restore-from", "Archive that has --pod-restore-point. Dolmen only.")
+	t.text(&p.RestoreIdentity, "pod-restore-identity", "File with the age key of that archive. Dolmen only.")
+	t.text(&p.Restored, "pod-restored", "Point ID from which a cluster has run; it is not restored again. Dolmen only.")
+}
+
+// checkPod checks the settings of a member in a pod.
+func (c *Config) checkPod() error {
+	switch p := c.Pod; {
+	case p == Pod{}:
+		return nil
+	case p.UID == "" || len(c.Join) == 0:
+		return errors.New("the --pod- flags are for the Helm chart, and need --pod-uid and --join")
+	case p.RestorePoint != "" && p.RestoreFrom == "":
+		return errors.New("--pod-restore-point needs the address of the backup as --pod-restore-from")
+	case p.RestorePoint != "" && c.WALDir != "":
+		return errors.New("--pod-restore-point moves only the data directory; remove --wal-dir")
+	}
+	return nil
+}

@@ -1,0 +1,70 @@
+package server
+
+import (
+	"crypto/tls"
+	"errors"
+	"net"
+	"net/http"
+	"sync"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/peers"
+)
+
+// standbyTimeout limits the requests that a Standby sends and receives.
+const standbyTimeout = 2 * time.Second
+
+// Standby uses the peer URLs and the metrics URLs of a member that is not open yet, with the
+// member's certificates. It must be closed before the member is opened.
+type Standby struct {
+	// Client asks other members.
+	Client *peers.Client
+
+	servers []*http.Server
+	serving sync.WaitGroup
+}
+
+// OpenStandby serves one handler at the peer URLs, and another one at the metrics URLs without TLS.
+func OpenStandby(cfg *config.Config, lg *zap.Logger, peer, metrics http.Handler) (*Standby, error) {
+	withoutClients := *cfg
+	withoutClients.ListenClientURLs, withoutClients.ListenClientHTTPURLs = nil, nil
+	l, err := listen(&withoutClients, lg)
+	if err != nil {
+		return nil, err
+	}
+	if err := l.LoadCertificates(&withoutClients); err != nil {
+		return nil, errors.Join(err, l.Close())
+	}
+
+	s := &Standby{Client: peers.NewClient(lg, standbyTimeout, l.PeerDialer)}
+	for _, bound := range l.PeerListeners() {
+		if bound.TLS != nil {
+			bound.Listener = tls.NewListener(bound.Listener, bound.TLS)
+		}
+		s.serve(bound.Listener, peer)
+	}
+	for _, bound := range l.Metrics {
+		s.serve(bound.Listener, metrics)
+	}
+	return s, nil
+}
+
+func (s *Standby) serve(l net.Listener, handler http.Handler) {
+	server := &http.Server{Handler: handler, ReadHeaderTimeout: standbyTimeout, ErrorLog: zap.NewStdLog(zap.NewNop())}
+	s.servers = append(s.servers, server)
+	s.serving.Go(func() { _ = server.Serve(l) }) // it closes l, and ends with http.ErrServerClosed
+}
+
+// Close releases the addresses, and closes all connections.
+func (s *Standby) Close() error {
+	var errs []error
+	for _, server := range s.servers {
+		errs = append(errs, server.Close())
+	}
+	s.serving.Wait()
+	s.Client.CloseIdleConnections()
+	return errors.Join(errs...)
+}

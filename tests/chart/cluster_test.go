@@ -1,0 +1,89 @@
+//go:build chart
+
+package chart
+
+import (
+	"flag"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/tests/harness"
+	"github.com/dolmen-io/dolmen/tests/site"
+)
+
+const (
+	// firstChart is the commit of the first released chart, and firstImage stands for its program.
+	firstChart = "69d9d9ba"
+	firstImage = "dolmen:" + firstChart
+)
+
+var (
+	firstProgram = flag.String("first-program", "", "the program of "+firstChart+"; it is built if this is empty")
+	logDir       = flag.String("logs", "", "a directory that gets the output of all pods")
+)
+
+// TestCluster runs releases side by side in one Kubernetes cluster. With -short, it only installs
+// and upgrades.
+func TestCluster(t *testing.T) {
+	t.Parallel()
+	dolmen, err := harness.DolmenPath()
+	require.NoError(t, err)
+	if !site.IsInside() {
+		reenter(t, dolmen)
+		return
+	}
+
+	plane := startControlPlane(t, dolmen)
+	startObjectStore(t)
+	n := startNode(t, plane, map[string]string{"": dolmen, firstImage: *firstProgram})
+	run := func(name string, w way, scenario func(*release)) {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			scenario(newRelease(t, n, w))
+		})
+	}
+
+	run("upgrade-helm4", way{helm: helm4}, installAndUpgrade)
+	run("upgrade-apply-tls", way{helm: helm4, applies: true, tls: true}, installAndUpgrade)
+	if testing.Short() {
+		return
+	}
+
+	run("life-helm4", way{helm: helm4}, live)
+	run("life-helm3-tls", way{helm: helm3, tls: true}, live)
+	run("life-apply", way{helm: helm4, applies: true}, live)
+	run("life-apply-tls", way{helm: helm4, applies: true, tls: true}, live)
+	run("page", way{helm: helm4}, followPage)
+	run("first-helm4-tls", way{helm: helm4, tls: true}, upgradeFirstChart)
+	run("first-helm3", way{helm: helm3}, upgradeFirstChart)
+	run("first-apply", way{helm: helm4, applies: true}, upgradeFirstChart)
+	run("restores", way{helm: helm4, tls: true}, restoreRunningCluster)
+	run("refusals", way{helm: helm3}, refuseUnsafeChanges)
+}
+
+// reenter runs TestCluster in namespaces of its own. Programs are built before, because these have
+// no network.
+func reenter(t *testing.T, dolmen string) {
+	first := *firstProgram
+	if first == "" && !testing.Short() {
+		first = filepath.Join(t.TempDir(), "dolmen")
+		build := exec.CommandContext(t.Context(), "go", "build", "-o", first, "./cmd/dolmen")
+		build.Dir = harness.CheckOut(t, firstChart)
+		output, err := build.CombinedOutput()
+		require.NoError(t, err, "%s", output)
+	}
+
+	_, scenarios, _ := strings.Cut(flag.Lookup("test.run").Value.String(), "/")
+	cmd := site.Reenter(t, "-test.run=^TestCluster$/"+scenarios, "-first-program="+first,
+		fmt.Sprint("-test.short=", testing.Short()), fmt.Sprint("-test.v=", testing.Verbose()),
+		"-logs="+*logDir, "-test.parallel="+flag.Lookup("test.parallel").Value.String())
+	cmd.Env = append(cmd.Env, "DOLMEN_BINARY="+dolmen, "TMPDIR="+t.TempDir())
+	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
+	require.NoError(t, cmd.Run())
+}

@@ -1,0 +1,7 @@
+// Package chart tests the Helm chart with the real Helm, kubectl, kube-apiserver and
+// kube-controller-manager, and the alerts with promtool. Its tests have the build tag chart, and
+// .ci/chart-programs installs these programs.
+//
+// TestCluster runs in namespaces of its own, which have no route to other machines. It needs the
+// rights of root. A stand-in takes the place of scheduler, kubelet, DNS, kube-proxy and volumes.
+package chart

@@ -1,0 +1,114 @@
+//go:build chart
+
+package chart
+
+import (
+	"bytes"
+	"context"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+const (
+	// root is the root of the repository.
+	root     = "../../"
+	chartDir = root + "deploy/helm/dolmen"
+
+	// patience limits each wait. It suits a machine that is very busy.
+	patience       = 3 * time.Minute
+	requestTimeout = 2 * time.Second
+)
+
+// The programs in bin/programs.
+const (
+	helm4    = "kubernetes/bin/helm"
+	helm3    = "helm3/bin/helm"
+	kubectl  = "kubernetes/bin/kubectl"
+	promtool = "prometheus/usr/bin/promtool"
+)
+
+// program returns the absolute path of a program in bin/programs.
+func program(t *testing.T, name string) string {
+	path, err := filepath.Abs(root + "bin/programs/" + name)
+	require.NoError(t, err)
+	require.FileExists(t, path, ".ci/chart-programs installs it")
+	return path
+}
+
+func readText(t *testing.T, path string) string {
+	text, err := os.ReadFile(path)
+	require.NoError(t, err)
+	return string(text)
+}
+
+// pause waits for a time, or until ctx ends.
+func pause(ctx context.Context, d time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
+}
+
+// await calls check until it succeeds.
+func await(t *testing.T, what string, check func() error) {
+	t.Helper()
+	for began := time.Now(); ; pause(t.Context(), 300*time.Millisecond) {
+		err := check()
+		if err == nil {
+			return
+		}
+		if time.Since(began) > patience {
+			require.NoError(t, err, "waiting for %s", what)
+		}
+	}
+}
+
+// storeSection is the section of docs/kubernetes.md whose command starts kube-apiserver.
+const storeSection = "Dolmen as the store of Kubernetes"
+
+// readBlocks returns the blocks of commands in docs/kubernetes.md, by the heading of their section.
+func readBlocks(t *testing.T) map[string][]string {
+	blocks, heading := map[string][]string{}, ""
+	parts := regexp.MustCompile("(?ms)^#+ ([^\n]+)$|^```sh\n(.*?)^```$")
+	for _, found := range parts.FindAllStringSubmatch(readText(t, root+"docs/kubernetes.md"), -1) {
+		if found[1] != "" {
+			heading = found[1]
+		} else {
+			blocks[heading] = append(blocks[heading], found[2])
+		}
+	}
+	return blocks
+}
+
+// logBuffer collects output. Any goroutine may use it.
+type logBuffer struct {
+	mu   sync.Mutex
+	text bytes.Buffer
+	file *os.File // gets a copy; may be nil
+}
+
+func (b *logBuffer) Write(p []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.file.Write(p)
+	return b.text.Write(p)
+}
+
+func (b *logBuffer) String() string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.String()
+}
+
+// tail returns the last lines.
+func (b *logBuffer) tail(n int) string {
+	lines := strings.SplitAfter(b.String(), "\n")
+	return strings.Join(lines[max(0, len(lines)-n-1):], "")
+}

@@ -1,0 +1,195 @@
+//go:build chart
+
+package chart
+
+import (
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/tests/harness"
+)
+
+const (
+	setting     = "flags.max-txn-ops=200"
+	replaceLost = "kubectl delete persistentvolumeclaim/data-dolmen-1 pod/dolmen-1; " +
+		"kubectl exec dolmen-0 -- dolmen cluster replace dolmen-1"
+)
+
+// installAndUpgrade: pods restart after an upgrade. Without a backup, only the record keeps them from
+// founding a second cluster.
+func installAndUpgrade(r *release) {
+	// These are IDs as OpenShift chooses them.
+	r.create(pathOf(r.namespace, "serviceaccounts", ""), object{"metadata": object{"name": "own"}})
+	r.change("pod.securityContext.runAsUser=1000650000", "pod.securityContext.fsGroup=1000650000",
+		"pod.serviceAccountName=own")
+	r.change(setting)
+	if r.tls {
+		requirePeerPortClosed(r)
+	}
+	r.awaitRecord("DOLMEN_INITIAL_CLUSTER_STATE", "existing")
+	r.loseAllVolumes()
+}
+
+// requirePeerPortClosed: a client's certificate opens the port for clients, and not that for members.
+func requirePeerPortClosed(r *release) {
+	transport := &http.Transport{TLSClientConfig: r.clientTLS(), DisableKeepAlives: true}
+	client := &http.Client{Timeout: patience, Transport: transport}
+	for _, p := range r.listPods() {
+		response, err := client.Get("https://" + p.Status.PodIP + ":2379/version")
+		require.NoError(r.t, err)
+		response.Body.Close()
+
+		response, err = client.Get("https://" + p.Status.PodIP + ":2380/members")
+		if err == nil {
+			response.Body.Close()
+		}
+		require.Error(r.t, err)
+	}
+}
+
+// live takes a release through all changes, and rolls them back.
+func live(r *release) {
+	r.change(append(r.backupValues(), "replicas=1")...)
+	r.change(setting)
+	r.rollBack()
+
+	r.change("replicas=3")
+	if r.applies {
+		loseMajorityByScaling(r)
+		r.run("kubectl exec dolmen-0 -- dolmen cluster remove dolmen-2.dolmen-peers dolmen-1.dolmen-peers")
+		r.change("replicas=1")
+	} else {
+		r.rollBack()
+	}
+
+	// From here on, new pods find the volumes of removed members.
+	r.change("replicas=3")
+	r.change("replicas=5")
+	r.rollBack()
+	r.change("replicas=5")
+	if r.applies {
+		shrinkAsStatusSays(r)
+	} else {
+		r.change("replicas=3")
+	}
+	r.rollBack()
+	r.change("replicas=3")
+
+	r.run(replaceLost)
+	r.requireHealthy()
+
+	// The backup is asynchronous, so the client pauses until it has all writes.
+	r.client.writing.Lock()
+	point := r.choosePoint("")
+	r.loseAllVolumes()
+	r.client.writing.Unlock()
+	r.change("restore.point=" + point)
+
+	// The values stay. A pod without data must not return to the point.
+	r.run(replaceLost)
+	r.requireHealthy()
+	r.rollBack()
+	r.rollBack()
+
+	r.uninstall()
+	refuseOtherTLS(r)
+	r.change()
+}
+
+// loseMajorityByScaling goes from three pods to one with kubectl, which stops the pods at once. It
+// ends with three members.
+func loseMajorityByScaling(r *release) {
+	// With TLS, the job races with the end of the pods. Without, there is no job.
+	flags := " --no-hooks"
+	if r.tls {
+		flags = ""
+	}
+	r.run(r.deployCommand(r.values("replicas=1"), flags))
+	r.awaitPods(1)
+
+	await(r.t, "the advice", func() error {
+		output, _ := r.try("kubectl exec dolmen-0 -- dolmen status")
+		output = strings.Join(strings.Fields(output), " ")
+		if r.tls && r.client.checkVoters(1) == nil { // the job has won
+			return nil
+		}
+		advises := strings.Contains(output, "takes no writes. If replicas was reduced, set it back to 3")
+		return expect(advises && !strings.Contains(output, "force-new-cluster"), "status says: %s", output)
+	})
+	r.change()
+}
+
+// shrinkAsStatusSays goes from five pods to three without the job.
+func shrinkAsStatusSays(r *release) {
+	r.history = append(r.history, r.values("replicas=3"))
+	r.run(r.deployCommand(r.values(), " --no-hooks"))
+	r.awaitPods(3)
+
+	var remove string
+	await(r.t, "the advice", func() error {
+		output, _ := r.try("kubectl exec dolmen-0 -- dolmen status")
+		remove = regexp.MustCompile(`dolmen cluster remove \w+ \w+ .*`).FindString(output)
+		return expect(remove != "", "status says: %s", output)
+	})
+	r.run("kubectl exec dolmen-0 -- " + remove)
+	r.requireHealthy()
+}
+
+// refuseOtherTLS installs with the other setting for TLS, on the volumes of an uninstalled release.
+func refuseOtherTLS(r *release) {
+	other := r.values("tls.secret=certificate")
+	if r.tls {
+		delete(other, "tls.secret")
+	}
+	if !r.applies {
+		require.Contains(r.t, r.fail(r.deployCommand(other, "")),
+			"delete persistentvolumeclaim data-dolmen-0 data-dolmen-1 ")
+		return
+	}
+
+	refuses := r.expectLog("dolmen-1", "the volume data-dolmen-1 has a member at http")
+	r.run(r.deployCommand(other, ""))
+	refuses()
+	r.uninstall()
+}
+
+// upgradeFirstChart upgrades a release of the first chart: first the chart alone, and then the image.
+func upgradeFirstChart(r *release) {
+	repository := filepath.Dir(harness.ModuleDir())
+	require.NoError(r.t, os.Rename(r.dir+"/deploy", r.dir+"/present"))
+	r.run("git -C '" + repository + "' archive " + firstChart + " deploy | tar -x")
+	r.history = append(r.history, r.values(append(r.backupValues(), "image="+firstImage)...))
+	// That chart has no label on some objects, and two hooks with one name.
+	if r.applies {
+		r.run(strings.Replace(r.deployCommand(r.values(), " --no-hooks"), "--prune --selector app=dolmen ", "", 1))
+	} else {
+		r.run(r.deployCommand(r.values(), ""))
+	}
+	r.requireHealthy()
+
+	r.run("rm -r deploy; mv present deploy")
+	if r.applies {
+		r.deploy()
+	} else {
+		r.run("helm upgrade --reuse-values dolmen deploy/helm/dolmen") // it gives no defaults to new values
+		r.awaitRecord("DOLMEN_INITIAL_CLUSTER_STATE", "existing")
+	}
+	r.requireHealthy()
+	if r.tls {
+		requirePeerPortClosed(r)
+	}
+
+	r.change("image=dolmen")
+	r.awaitRecord("DOLMEN_INITIAL_CLUSTER_STATE", "existing")
+	if !r.applies {
+		require.Equal(r.t, "default", r.listPods()[0].Spec.ServiceAccountName)
+	}
+	r.rollBack()
+	r.change("image=dolmen", "replicas=5")
+	r.uninstall()
+}

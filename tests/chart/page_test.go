@@ -1,0 +1,72 @@
+//go:build chart
+
+package chart
+
+import (
+	"strings"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
+)
+
+// followPage runs each command in docs/kubernetes.md. The stand-in has the program for any image.
+func followPage(r *release) {
+	blocks := readBlocks(r.t)
+	blocks[storeSection] = blocks[storeSection][1:] // the control plane runs with it
+	next := func(section string) string {
+		require.NotEmpty(r.t, blocks[section], section)
+		block := blocks[section][0]
+		blocks[section] = blocks[section][1:]
+		return block
+	}
+	requireMembers := func(r *release, replicas string) {
+		r.t.Helper()
+		r.history = append(r.history, r.values("replicas="+replicas))
+		r.requireHealthy()
+	}
+
+	require.Contains(r.t, r.run(next("Dolmen in Kubernetes")), "dolmen-2")
+	requireMembers(r, "3")
+	r.run(next("Scaling"))
+	requireMembers(r, "5")
+	r.run(next("Scaling"))
+	requireMembers(r, "3")
+	r.run(next("A member lost its volume"))
+	r.requireHealthy()
+
+	r.run(next("Backup"))
+	r.requireHealthy()
+	r.run(next("Backup"))
+	require.FileExists(r.t, r.dir+"/backup.db")
+
+	r.client.writing.Lock()
+	r.run("kubectl exec dolmen-0 -- dolmen backup now")
+	verify := strings.Replace(next("Restore"), `"2026-12-19 14:03"`, "latest", 1)
+	_, printed, _ := strings.Cut(r.run(verify), "Point ID:")
+	point := pointID.FindString(printed)
+	r.run(pointID.ReplaceAllString(next("Restore"), point))
+	r.client.writing.Unlock()
+	r.requireHealthy()
+	r.awaitRecord("DOLMEN_POD_RESTORED", point)
+
+	r.run(next("Uninstall"))
+	r.awaitPods(0)
+	require.Empty(r.t, r.run("kubectl get persistentvolumeclaim --output name"))
+
+	r = newRelease(r.t, r.node, r.way, "without-helm")
+	servertest.WriteFile(r.t, r.dir, "deploy/kubernetes.yaml", []byte(readText(r.t, root+"deploy/kubernetes.yaml")))
+	r.run(next("Argo CD, Flux and kubectl"))
+	requireMembers(r, "3")
+	r.awaitRecord("DOLMEN_INITIAL_CLUSTER_STATE", "existing")
+	r.run(next("Argo CD, Flux and kubectl"))
+	requireMembers(r, "1")
+
+	r.run("kubectl delete configmap dolmen-founded")
+	r.run(next("The record"))
+	r.loseAllVolumes()
+
+	for section, left := range blocks {
+		require.Empty(r.t, left, "the test does not run these commands of %q", section)
+	}
+}

@@ -1,0 +1,186 @@
+//go:build chart
+
+package chart
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
+	"github.com/dolmen-io/dolmen/tests/site"
+)
+
+const (
+	// hostAddress is where the pods reach the control plane and the stand-in.
+	hostAddress = "10.244.0.1"
+	apiPort     = "6443"
+	apiURL      = "https://" + hostAddress + ":" + apiPort
+	adminToken  = "administrator"
+	// pki has the files that the command in docs/kubernetes.md names.
+	pki = "/etc/kubernetes/pki"
+)
+
+// controlPlane is a kube-apiserver on Dolmen, with a kube-controller-manager.
+type controlPlane struct {
+	t         *testing.T
+	authority *servertest.Authority
+	client    *http.Client
+}
+
+// startControlPlane creates the network, and starts the control plane in it.
+func startControlPlane(t *testing.T, dolmen string) *controlPlane {
+	site.New(t).Must(`
+		ip link set bridge address 02:00:00:00:00:01
+		ip address add ` + hostAddress + `/16 dev bridge
+		ip route add local 10.96.0.0/16 dev lo
+		ip route add local 10.0.0.0/24 dev lo
+		rm -f /etc/resolv.conf
+		printf 'nameserver ` + hostAddress + `\nsearch cluster.local\n' >/etc/resolv.conf
+		mkdir -p ` + pki + `/etcd`)
+
+	c := &controlPlane{t: t, authority: servertest.NewAuthority(t, "kubernetes")}
+	c.client = &http.Client{Transport: &http.Transport{
+		TLSClientConfig: &tls.Config{RootCAs: c.authority.CertPool()}, ForceAttemptHTTP2: true,
+	}}
+	ca := servertest.WriteFile(t, pki, "etcd/ca.crt", c.authority.PEM())
+	hosts := []string{hostAddress, "10.0.0.1", "10.0.0.2", "10.0.0.3"}
+	cert, key := c.authority.Issue("server", hosts).WriteFiles(pki, "server")
+	clientCert, clientKey := c.authority.Issue("apiserver", nil).WriteFiles(pki, "client")
+	require.NoError(t, os.Rename(clientCert, pki+"/apiserver-etcd-client.crt"))
+	require.NoError(t, os.Rename(clientKey, pki+"/apiserver-etcd-client.key"))
+	tokens := servertest.WriteFile(t, pki, "tokens", []byte(adminToken+",admin,1,system:masters\n"))
+
+	// One member has the three addresses of the page.
+	urls := "https://10.0.0.1:2379,https://10.0.0.2:2379,https://10.0.0.3:2379"
+	c.start(dolmen, "--data-dir=/var/lib/store", "--listen-client-urls="+urls, "--advertise-client-urls="+urls,
+		"--cert-file="+cert, "--key-file="+key, "--trusted-ca-file="+ca)
+
+	documented := strings.Fields(strings.ReplaceAll(readBlocks(t)[storeSection][0], "\\\n", ""))
+	c.start(program(t, "kubernetes/bin/"+documented[0]), append(documented[1:],
+		"--bind-address="+hostAddress, "--advertise-address="+hostAddress, "--secure-port="+apiPort,
+		"--tls-cert-file="+cert, "--tls-private-key-file="+key, "--token-auth-file="+tokens,
+		"--authorization-mode=RBAC", "--service-account-issuer="+apiURL,
+		"--service-account-key-file="+cert, "--service-account-signing-key-file="+key,
+		"--service-cluster-ip-range=10.96.0.0/16", "--kubelet-preferred-address-types=InternalIP",
+		"--enable-admission-plugins=OwnerReferencesPermissionEnforcement", // as on OpenShift
+		"--enable-priority-and-fairness=false")...)
+	await(t, "kube-apiserver", func() error { return c.call(http.MethodGet, "/readyz", nil, nil) })
+
+	c.start(program(t, "kubernetes/bin/kube-controller-manager"), "--kubeconfig="+c.writeConfig(pki, "default"),
+		"--leader-elect=false", "--secure-port=0", "--root-ca-file="+ca, "--kube-api-qps=200", "--kube-api-burst=400",
+		"--controllers=statefulset,job,garbagecollector,serviceaccount,pvc-protection,disruption,ttl-after-finished")
+	return c
+}
+
+// start runs a program until the test ends.
+func (c *controlPlane) start(path string, args ...string) {
+	cmd := exec.CommandContext(c.t.Context(), path, args...)
+	output := &logBuffer{}
+	cmd.Stdout, cmd.Stderr, cmd.Env = output, output, []string{"GOGC=300"}
+	require.NoError(c.t, cmd.Start())
+	c.t.Cleanup(func() {
+		_ = cmd.Wait() // it was killed
+		if c.t.Failed() {
+			c.t.Logf("%s:\n%s", filepath.Base(path), output.tail(5))
+		}
+	})
+}
+
+// writeConfig writes the configuration of an administrator into a directory, and returns its path.
+func (c *controlPlane) writeConfig(dir, namespace string) string {
+	return servertest.WriteFile(c.t, dir, "kubeconfig", fmt.Appendf(nil, `
+apiVersion: v1
+kind: Config
+current-context: test
+clusters: [{name: test, cluster: {server: %q, certificate-authority: %q}}]
+users: [{name: test, user: {token: %q}}]
+contexts: [{name: test, context: {cluster: test, user: test, namespace: %q}}]
+`, apiURL, pki+"/etcd/ca.crt", adminToken, namespace))
+}
+
+// object is a JSON object.
+type object = map[string]any
+
+var errNotFound = errors.New("not found")
+
+// send sends a request to kube-apiserver, and returns the body of a successful response.
+func (c *controlPlane) send(ctx context.Context, method, path string, body any) (io.ReadCloser, error) {
+	var text []byte
+	if body != nil {
+		text, _ = json.Marshal(body) // the tests send only plain values
+	}
+	request, err := http.NewRequestWithContext(ctx, method, apiURL+path, bytes.NewReader(text))
+	if err != nil {
+		return nil, err
+	}
+	request.Header.Set("Authorization", "Bearer "+adminToken)
+	request.Header.Set("Content-Type", "application/json")
+	if method == http.MethodPatch {
+		request.Header.Set("Content-Type", "application/merge-patch+json")
+	}
+
+	response, err := c.client.Do(request)
+	if err != nil {
+		return nil, err
+	}
+	if response.StatusCode < http.StatusMultipleChoices {
+		return response.Body, nil
+	}
+	defer response.Body.Close()
+	if response.StatusCode == http.StatusNotFound {
+		return nil, fmt.Errorf("%s: %w", path, errNotFound)
+	}
+	text, _ = io.ReadAll(response.Body)
+	return nil, fmt.Errorf("%s %s: %s", method, path, text)
+}
+
+// call sends a request, and decodes the response into result unless that is nil.
+func (c *controlPlane) call(method, path string, body, result any) error {
+	response, err := c.send(c.t.Context(), method, path, body)
+	if err != nil {
+		return err
+	}
+	defer response.Close()
+	if result == nil {
+		return nil
+	}
+	return json.NewDecoder(response).Decode(result)
+}
+
+// pathOf returns the path of an object of the core API, or of their list if name is empty.
+func pathOf(namespace, resource, name string) string {
+	return strings.TrimSuffix("/api/v1/namespaces/"+namespace+"/"+resource+"/"+name, "/")
+}
+
+// watch calls handle for each change of a resource in all namespaces, until the test ends. It must be
+// called before the objects of interest are created.
+func watch[T any](c *controlPlane, resource string, handle func(o *T, isGone bool)) {
+	events, err := c.send(c.t.Context(), http.MethodGet, "/api/v1/"+resource+"?watch=true&timeoutSeconds=7200", nil)
+	require.NoError(c.t, err)
+	go func() {
+		defer events.Close()
+		for decoder := json.NewDecoder(events); ; {
+			var event struct {
+				Type   string
+				Object T
+			}
+			if decoder.Decode(&event) != nil {
+				return
+			}
+			handle(&event.Object, event.Type == "DELETED")
+		}
+	}()
+}

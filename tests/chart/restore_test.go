@@ -1,0 +1,85 @@
+//go:build chart
+
+package chart
+
+import (
+	"strings"
+
+	"filippo.io/age"
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
+)
+
+// restoreRunningCluster restores five running members from an encrypted backup, with only a change
+// of the values.
+func restoreRunningCluster(r *release) {
+	key, err := age.GenerateX25519Identity()
+	require.NoError(r.t, err)
+	r.createSecret("identity", object{"key.txt": key.String()})
+	identity := " --identity " + servertest.WriteFile(r.t, r.dir, "key.txt", []byte(key.String()))
+	r.change(append(r.backupValues(), "replicas=5", "flags.backup-recipients="+key.Recipient().String())...)
+
+	r.client.writing.Lock()
+	point, kept := r.choosePoint(identity), len(r.client.keys())
+	r.client.writing.Unlock()
+
+	// A point that cannot be read stops the update at the first pod, which keeps its data.
+	fails := r.expectLog("dolmen-4", "failed to read the point from the backup")
+	r.deploy("restore.point=20200101t000000z-00000000" + point[strings.Index(point, "."):])
+	fails()
+	r.client.requireNothingLost()
+	r.rollBack()
+
+	// The restored cluster has no backup, so only the record knows that it has run.
+	r.client.writing.Lock()
+	dropped := r.client.forget(kept)
+	r.deploy("restore.point="+point, "restore.identitySecret=identity",
+		"restore.from="+r.values()["backup.to"], "backup.to=")
+	r.awaitRollout(5)
+	r.client.writing.Unlock()
+	r.requireHealthy()
+	stored := r.client.readKeys()
+	require.NotEmpty(r.t, dropped)
+	for _, key := range dropped {
+		require.False(r.t, stored[key], "%s is newer than the point", key)
+	}
+
+	r.awaitRecord("DOLMEN_POD_RESTORED", point)
+	refuses := r.expectLog("dolmen-0", "the point is not restored, because a cluster has already run")
+	r.loseAllVolumes()
+	refuses()
+
+	// No member can say whether the last pods have a vote.
+	require.Contains(r.t, r.fail(r.deployCommand(r.values("replicas=3"), "")), "the cluster cannot be asked")
+}
+
+// refuseUnsafeChanges: Helm changes nothing if the cluster would lose its majority. Its job needs a
+// user only to remove members.
+func refuseUnsafeChanges(r *release) {
+	r.change()
+	require.Contains(r.t, r.fail(r.deployCommand(r.values("tls.secret=certificate"), "")), "tls")
+
+	// A pod that stops keeps its member. This one then waits for its data.
+	waits := r.expectLog("dolmen-0", "cluster replace dolmen-0")
+	r.run("kubectl delete persistentvolumeclaim/data-dolmen-0 pod/dolmen-0")
+	waits()
+	require.Contains(r.t, r.fail(r.deployCommand(r.values("replicas=1"), "")), "nothing is removed")
+	require.NoError(r.t, r.client.checkVoters(3))
+	r.run("kubectl exec dolmen-1 -- dolmen cluster replace dolmen-0")
+	r.change()
+
+	r.client.writing.Lock()
+	r.run("kubectl exec dolmen-0 -- dolmen ctl user add root:secret; kubectl exec dolmen-0 -- dolmen ctl auth enable")
+	r.deploy(setting)
+	r.awaitRollout(3)
+	r.fail(r.deployCommand(r.values("replicas=1"), ""))
+	r.awaitRollout(3)
+
+	r.createSecret("user", object{"ETCDCTL_USER": "root:secret"})
+	r.deploy("replicas=1", "userSecret=user")
+	r.awaitRollout(1)
+	r.run("kubectl exec dolmen-0 -- dolmen ctl --user=root:secret auth disable")
+	r.client.writing.Unlock()
+	r.requireHealthy()
+}

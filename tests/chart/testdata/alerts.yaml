@@ -1,0 +1,397 @@
+# Cases for promtool, which TestAlerts completes. A series is named by the numbers of its pods ("other" is another program), its
+# metric and its own labels. Its values are in promtool's notation, one for each minute.
+#
+#   fires       whether the alert fires after 30 minutes
+#   long        the times are hours instead of minutes
+#   onlyChart   the case needs the rule that the chart adds
+
+- alert: DolmenMemberDown
+  name: all pods answer
+  fires: false
+  series:
+    012 up: "1x30"
+    01 etcd_network_active_peers{Remote="c"}: "1x30"
+    other up: "0x30"
+
+- alert: DolmenMemberDown
+  name: a pod restarts
+  fires: false
+  series:
+    01 up: "1x30"
+    2 up: "1x27 stale _ 1"
+    01 etcd_network_active_peers{Remote="c"}: "1x27 0 0 1"
+
+- alert: DolmenMemberDown
+  name: a pod does not answer
+  fires: true
+  series:
+    01 up: "1x30"
+    2 up: "0x30"
+
+- alert: DolmenMemberDown
+  name: the pod of a member is pending
+  fires: true
+  series:
+    01 up: "1x30"
+    2 up: "1x10 stale"
+    01 etcd_network_active_peers{Remote="c"}: "1x10 0x19"
+
+- alert: DolmenMemberDown
+  name: a new pod is pending, and is no member yet
+  fires: true
+  onlyChart: true
+  series:
+    01 up: "1x30"
+
+- alert: DolmenMemberDown
+  name: the cluster was made smaller
+  fires: false
+  series:
+    012 up: "1x30"
+    34 up: "1x10 stale"
+    012 etcd_network_active_peers{Remote="e"}: "1x10 stale"
+
+- alert: DolmenQuorumAtRisk
+  name: one of three pods is pending
+  fires: false
+  series:
+    01 up: "1x30"
+    2 up: "1x10 stale"
+    01 etcd_server_has_leader: "1x30"
+    01 etcd_network_known_peers{Remote="a"}: "1x30"
+    01 etcd_network_known_peers{Remote="b"}: "1x30"
+    01 etcd_network_known_peers{Remote="c"}: "1x30"
+    other up: "1x10 stale"
+
+- alert: DolmenQuorumAtRisk
+  name: the second member is a learner without a pod
+  fires: false
+  series:
+    0 up: "1x30"
+    0 etcd_server_has_leader: "1x30"
+    0 etcd_network_known_peers{Remote="a"}: "1x30"
+    0 etcd_network_known_peers{Remote="b"}: "1x30"
+
+- alert: DolmenQuorumAtRisk
+  name: two of three pods do not answer
+  fires: true
+  series:
+    0 up: "1x30"
+    12 up: "0x30"
+
+- alert: DolmenQuorumAtRisk
+  name: two of three pods are pending
+  fires: true
+  series:
+    0 up: "1x30"
+    12 up: "1x10 stale"
+    0 etcd_server_has_leader: "1x10 0x19"
+    0 etcd_network_known_peers{Remote="a"}: "1x30"
+    0 etcd_network_known_peers{Remote="b"}: "1x30"
+    0 etcd_network_known_peers{Remote="c"}: "1x30"
+
+- alert: DolmenQuorumAtRisk
+  name: all pods are gone
+  fires: true
+  series:
+    012 up: "1x10 stale"
+
+- alert: DolmenQuorumAtRisk
+  name: no pod has ever had an address
+  fires: true
+  onlyChart: true
+  series: {}
+
+- alert: DolmenNoLeader
+  name: for ten minutes
+  fires: true
+  series:
+    0 etcd_server_has_leader: "1x20 0x9"
+
+- alert: DolmenNoLeader
+  name: for a moment
+  fires: false
+  series:
+    0 etcd_server_has_leader: "1x29 0"
+
+- alert: DolmenLeaderChanges
+  name: each minute
+  fires: true
+  series:
+    0 etcd_server_leader_changes_seen_total: "0+1x30"
+
+- alert: DolmenLeaderChanges
+  name: once
+  fires: false
+  series:
+    0 etcd_server_leader_changes_seen_total: "1x20 2x9"
+
+- alert: DolmenAlarm
+  name: raised
+  fires: true
+  series:
+    0 etcd_debugging_server_alarms{alarm_type="NOSPACE",server_id="a"}: "1x30"
+
+- alert: DolmenAlarm
+  name: disarmed
+  fires: false
+  series:
+    0 etcd_debugging_server_alarms{alarm_type="NOSPACE",server_id="a"}: "1x20 0x9"
+
+- alert: DolmenQuotaSoonFull
+  name: 90% are used
+  fires: true
+  series:
+    0 etcd_mvcc_db_total_size_in_use_in_bytes: "900x30"
+    0 etcd_server_quota_backend_bytes: "1000x30"
+
+- alert: DolmenQuotaSoonFull
+  name: 80% are used
+  fires: false
+  series:
+    0 etcd_mvcc_db_total_size_in_use_in_bytes: "800x30"
+    0 etcd_server_quota_backend_bytes: "1000x30"
+
+- alert: DolmenDiskStalled
+  name: now
+  fires: true
+  series:
+    0 dolmen_disk_stalled: "0x29 1"
+
+- alert: DolmenDiskStalled
+  name: never
+  fires: false
+  series:
+    0 dolmen_disk_stalled: "0x30"
+
+- alert: DolmenDiskStalled
+  name: again and again
+  fires: true
+  series:
+    0 dolmen_disk_stalls_total: "0+1x30"
+
+- alert: DolmenDiskStalled
+  name: once
+  fires: false
+  series:
+    0 dolmen_disk_stalls_total: "0x25 1x4"
+
+- alert: DolmenDiskFills
+  name: nearly full
+  fires: true
+  series:
+    0 dolmen_disk_full: "1x30"
+
+- alert: DolmenDiskFills
+  name: room is left
+  fires: false
+  series:
+    0 dolmen_disk_full: "0x30"
+
+- alert: DolmenSlowFsync
+  name: one in ten is slow
+  fires: true
+  series:
+    0 etcd_disk_wal_fsync_duration_seconds_bucket{le="0.128"}: "0+90x30"
+    0 etcd_disk_wal_fsync_duration_seconds_bucket{le="2.048"}: "0+100x30"
+    0 etcd_disk_wal_fsync_duration_seconds_bucket{le="+Inf"}: "0+100x30"
+
+- alert: DolmenSlowFsync
+  name: all are fast
+  fires: false
+  series:
+    0 etcd_disk_wal_fsync_duration_seconds_bucket{le="0.128"}: "0+100x30"
+    0 etcd_disk_wal_fsync_duration_seconds_bucket{le="2.048"}: "0+100x30"
+    0 etcd_disk_wal_fsync_duration_seconds_bucket{le="+Inf"}: "0+100x30"
+
+- alert: DolmenSlowApply
+  name: one in ten is slow
+  fires: true
+  series:
+    0 etcd_server_apply_duration_seconds_bucket{le="0.128"}: "0+90x30"
+    0 etcd_server_apply_duration_seconds_bucket{le="2.048"}: "0+100x30"
+    0 etcd_server_apply_duration_seconds_bucket{le="+Inf"}: "0+100x30"
+
+- alert: DolmenSlowApply
+  name: all are fast
+  fires: false
+  series:
+    0 etcd_server_apply_duration_seconds_bucket{le="0.128"}: "0+100x30"
+    0 etcd_server_apply_duration_seconds_bucket{le="2.048"}: "0+100x30"
+    0 etcd_server_apply_duration_seconds_bucket{le="+Inf"}: "0+100x30"
+
+- alert: DolmenRequestsFail
+  name: one in ten fails
+  fires: true
+  series:
+    0 grpc_server_handled_total{grpc_service="etcdserverpb.KV",grpc_method="Put",grpc_code="OK"}: "0+100x30"
+    0 grpc_server_handled_total{grpc_service="etcdserverpb.KV",grpc_method="Put",grpc_code="Unavailable"}: "0+11x30"
+    0 etcd_server_has_leader: "1x30"
+
+- alert: DolmenRequestsFail
+  name: one in a hundred fails
+  fires: false
+  series:
+    0 grpc_server_handled_total{grpc_service="etcdserverpb.KV",grpc_method="Put",grpc_code="OK"}: "0+100x30"
+    0 grpc_server_handled_total{grpc_service="etcdserverpb.KV",grpc_method="Put",grpc_code="Unavailable"}: "0+1x30"
+    0 etcd_server_has_leader: "1x30"
+
+- alert: DolmenRequestsFail
+  name: requests of another program fail
+  fires: false
+  series:
+    other grpc_server_handled_total{grpc_service="etcdserverpb.KV",grpc_method="Put",grpc_code="OK"}: "0+100x30"
+    other grpc_server_handled_total{grpc_service="etcdserverpb.KV",grpc_method="Put",grpc_code="Unavailable"}: "0+100x30"
+    0 etcd_server_has_leader: "1x30"
+
+- alert: DolmenPanics
+  name: one
+  fires: true
+  series:
+    0 dolmen_server_handler_panics_total: "0x20 1x9"
+
+- alert: DolmenPanics
+  name: none
+  fires: false
+  series:
+    0 dolmen_server_handler_panics_total: "0x30"
+
+- alert: DolmenPeerSlow
+  name: one in ten is slow
+  fires: true
+  series:
+    0 etcd_network_peer_round_trip_time_seconds_bucket{To="b",le="0.128"}: "0+90x30"
+    0 etcd_network_peer_round_trip_time_seconds_bucket{To="b",le="2.048"}: "0+100x30"
+    0 etcd_network_peer_round_trip_time_seconds_bucket{To="b",le="+Inf"}: "0+100x30"
+
+- alert: DolmenPeerSlow
+  name: all are fast
+  fires: false
+  series:
+    0 etcd_network_peer_round_trip_time_seconds_bucket{To="b",le="0.128"}: "0+100x30"
+    0 etcd_network_peer_round_trip_time_seconds_bucket{To="b",le="2.048"}: "0+100x30"
+    0 etcd_network_peer_round_trip_time_seconds_bucket{To="b",le="+Inf"}: "0+100x30"
+
+- alert: DolmenClocksDiffer
+  name: two seconds behind
+  fires: true
+  series:
+    0 dolmen_peer_clock_difference_seconds{To="b"}: "-2+0x30"
+
+- alert: DolmenClocksDiffer
+  name: half a second ahead
+  fires: false
+  series:
+    0 dolmen_peer_clock_difference_seconds{To="b"}: "0.5x30"
+
+- alert: DolmenCertificateExpires
+  name: in 29 days
+  fires: true
+  series:
+    0 dolmen_tls_certificate_expiry_seconds{file="tls.crt",subject="dolmen"}: "2500000x30"
+
+- alert: DolmenCertificateExpires
+  name: in 31 days
+  fires: false
+  series:
+    0 dolmen_tls_certificate_expiry_seconds{file="tls.crt",subject="dolmen"}: "2700000x30"
+
+- alert: DolmenCertificateFileBad
+  name: for long
+  fires: true
+  series:
+    0 dolmen_tls_file_outdated{file="tls.crt"}: "1x30"
+
+- alert: DolmenCertificateFileBad
+  name: while the key is replaced
+  fires: false
+  series:
+    0 dolmen_tls_file_outdated{file="tls.crt"}: "0x28 1 1"
+
+- alert: DolmenAuditLoss
+  name: five minutes ago
+  fires: true
+  series:
+    0 dolmen_audit_dropped_total: "0x25 5x4"
+
+- alert: DolmenAuditLoss
+  name: half an hour ago
+  fires: false
+  series:
+    0 dolmen_audit_dropped_total: "0 5x29"
+
+- alert: DolmenBackupLags
+  name: more and more
+  fires: true
+  series:
+    0 dolmen_backup_lag_seconds: "0+60x30"
+
+- alert: DolmenBackupLags
+  name: by five seconds
+  fires: false
+  series:
+    0 dolmen_backup_lag_seconds: "5x30"
+
+- alert: DolmenBackupFails
+  name: each minute
+  fires: true
+  series:
+    0 dolmen_backup_failures_total: "0+1x30"
+
+- alert: DolmenBackupFails
+  name: once
+  fires: false
+  series:
+    0 dolmen_backup_failures_total: "0x25 1x4"
+
+- alert: DolmenBackupGap
+  name: one
+  fires: true
+  series:
+    0 dolmen_backup_gaps_total: "0x20 1x9"
+
+- alert: DolmenBackupGap
+  name: none
+  fires: false
+  series:
+    0 dolmen_backup_gaps_total: "0x30"
+
+- alert: DolmenBackupUnsound
+  name: the last drill has failed
+  fires: true
+  series:
+    0 dolmen_backup_drill_failed: "1x30"
+
+- alert: DolmenBackupUnsound
+  name: a later drill has passed
+  fires: false
+  series:
+    0 dolmen_backup_drill_failed: "1x20 0x9"
+
+- alert: DolmenBackupNotVerified
+  name: for more than a day
+  fires: true
+  long: true
+  series:
+    0 dolmen_backup_drill_skipped: "1x30"
+
+- alert: DolmenBackupNotVerified
+  name: for six hours
+  fires: false
+  long: true
+  series:
+    0 dolmen_backup_drill_skipped: "0x24 1x5"
+
+- alert: DolmenFewFilesLeft
+  name: 90% are open
+  fires: true
+  series:
+    0 os_fd_used: "900x30"
+    0 os_fd_limit: "1000x30"
+
+- alert: DolmenFewFilesLeft
+  name: 70% are open
+  fires: false
+  series:
+    0 os_fd_used: "700x30"
+    0 os_fd_limit: "1000x30"
