@@ -290,7 +290,7 @@ func (c *Cluster) ExplainUnknown(m *Member) string {
 	switch {
 	case m.IsForeign:
 		return "it belongs to another cluster. Correct --endpoints"
-	case c.WithholdsSecurity():
+	case c.WithholdsSecurity() || c.isHidden && c.isListed():
 		return "only administrators may see what is open. Name one with --user, or with --cert and --key"
 	case m.Error != "":
 		return "it does not answer (" + m.Error + "). Start it, or correct --endpoints"
@@ -312,5 +312,9 @@ func securityProblems() []Problem {
 		Advice:   "See what is open, and which settings close it",
 		Command:  "dolmen status --security --endpoints={endpoints}{flags}{user}",
 		found:    func(_ *Cluster, m *Member) bool { return m.TellsSecurity() && m.Page.Security.SharedAuthority },
+	}, {
+		Key: "failed-logins", Severity: Warning, Alert: "DolmenFailedLogins", Page: "users.md#many-wrong-passwords",
+		Sentence: "many logins fail at {member}",
+		Advice:   "A client has an outdated password, or guesses passwords. The audit log has its address and the user",
 	}}
 }
