@@ -29,7 +29,7 @@ func knownFlags(t *testing.T) map[string]bool {
 	known := map[string]bool{"help": true, "now": true, "no-block": true, "filter": true} // the last three are systemctl's and split's
 	texts := config.Help(engines.DescribeAll())
 	for _, command := range []string{"ctl options", "help ctl get", "help ctl member add", "help ctl role grant-permission",
-		"help ctl endpoint status", "help ctl compaction", "help top", "help status", "help ctl user add", "help check", "help wal dump", "help snapshot restore", "help snapshot status", "help mirror",
+		"help ctl endpoint status", "help ctl compaction", "help top", "help status", "help audit verify", "help ctl user add", "help check", "help wal dump", "help snapshot restore", "help snapshot status", "help mirror",
 		"help history", "help diff", "help undo", "help cluster replace", "help console", "help backup prune", "help backup verify", "help migrate plan", "help migrate run", "help migrate status", "help grpc-proxy start", "help gateway start"} {
 		text, status := runTool(t, strings.Fields(command)...)
 		require.Zero(t, status, command)
