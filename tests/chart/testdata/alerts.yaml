@@ -395,3 +395,15 @@
   series:
     0 os_fd_used: "700x30"
     0 os_fd_limit: "1000x30"
+
+- alert: DolmenFailedLogins
+  name: a client guesses passwords
+  fires: true
+  series:
+    0 dolmen_auth_failed_logins_total: 0x20 0+10x9
+
+- alert: DolmenFailedLogins
+  name: a few typing errors
+  fires: false
+  series:
+    0 dolmen_auth_failed_logins_total: 0x24 3x5

@@ -102,6 +102,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "requests to {{ $labels.instance }} fail because of a bug in Dolmen"
+      - alert: DolmenFailedLogins
+        expr: increase(dolmen_auth_failed_logins_total[10m]) > 20
+        labels: {severity: warning}
+        annotations:
+          summary: "many logins fail at {{ $labels.instance }}"
       - alert: DolmenPeerSlow
         expr: histogram_quantile(0.99, sum by (job, instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
         for: 10m
