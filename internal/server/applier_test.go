@@ -80,6 +80,7 @@ func grantRequest(id, ttl int64) *pb.InternalRaftRequest {
 // TestLeaderWithHangingEngineHandsOver: the other members go on without a leader that cannot
 // commit, and that member does not take the leadership back.
 func TestLeaderWithHangingEngineHandsOver(t *testing.T) {
+	t.Parallel()
 	f, gates := newFleetWithHangingEngines(t)
 	at := f.leader()
 	stuck, healthy := f.members[at], f.members[(at+1)%3]

@@ -54,6 +54,7 @@ func (f *fleet) openTogether(resolver config.SRVResolver) {
 
 // TestDiscovery: three members find each other through a fourth, which is not needed any more then.
 func TestDiscovery(t *testing.T) {
+	t.Parallel()
 	service := newFleet(t, config.EngineMemory, 1)
 	service.put(0, "/_etcd/registry/t/_config/size", "3")
 	f := &fleet{t: t}

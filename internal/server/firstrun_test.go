@@ -39,6 +39,7 @@ func (f *fleet) awaitRefusal(i int) {
 // TestLostMemberDoesNotVote: a member whose data is lost starts while none of the others runs. It must not elect one that lags, because a
 // write that both have acknowledged would be lost.
 func TestLostMemberDoesNotVote(t *testing.T) {
+	t.Parallel()
 	for name, restarts := range map[string]int{"at its first start": 0, "after it was stopped": 2} {
 		t.Run(name, func(t *testing.T) {
 			f := newFleet(t, config.EngineMemory, 3)
@@ -69,6 +70,7 @@ func TestLostMemberDoesNotVote(t *testing.T) {
 // TestLateFounder: one of three initial members comes when the others have data, and after restarts of all. It takes part when both say that it
 // never ran. One alone may have been away while it ran, and it may have lost its data since.
 func TestLateFounder(t *testing.T) {
+	t.Parallel()
 	f := newEmptyFleet(t)
 	for range 3 {
 		f.configure(config.EngineMemory)
@@ -169,6 +171,7 @@ func TestLostMemberCannotFoundAgain(t *testing.T) {
 // TestLostMemberFoundsNoClusterOfItsOwn: a member whose data is lost, and whose flags do not name its cluster, hears from
 // the others that it has one.
 func TestLostMemberFoundsNoClusterOfItsOwn(t *testing.T) {
+	t.Parallel()
 	f := newFleet(t, config.EngineMemory, 3)
 	f.crash(1)
 	short := config.Default()

@@ -41,6 +41,7 @@ func (f *fleet) stopClean(i int) {
 
 // TestForceNewCluster: two of three members are gone for good, and the third goes on by itself.
 func TestForceNewCluster(t *testing.T) {
+	t.Parallel()
 	for _, engineName := range engines.DescribeAll().BuiltNames() {
 		t.Run(engineName, func(t *testing.T) {
 			f := newFleet(t, engineName, 3)
@@ -173,6 +174,7 @@ func cut(t *testing.T, path string, offset, torn int64) {
 // TestForceNewClusterAfterCrash begins at each state that a crash leaves while the log is written: after each record,
 // and in the middle of it.
 func TestForceNewClusterAfterCrash(t *testing.T) {
+	t.Parallel()
 	cfg, hash := survivor(t)
 	before := ends(t, cfg.DataDir)
 	whole := copyDirectory(t, cfg.DataDir)
@@ -233,6 +235,7 @@ func requireForced(t *testing.T, cfg *config.Config, hash string) {
 // TestForceNewClusterLeftInTheUnit: the flag is refused while other members answer, takes effect once, and can be used again
 // after a start without it.
 func TestForceNewClusterLeftInTheUnit(t *testing.T) {
+	t.Parallel()
 	f := newFleet(t, config.EngineMemory, 3)
 	f.put(0, "k", "v")
 	f.stopClean(0)

@@ -111,6 +111,7 @@ func TestGiveBackKilled(t *testing.T) {
 // TestGiveBackAfterCrash begins at each state that a crash in the middle leaves: the call can be repeated, and ours
 // can be started.
 func TestGiveBackAfterCrash(t *testing.T) {
+	t.Parallel()
 	give := func(cfg *config.Config, fsys files.System) error {
 		o := dataDirOptions(cfg, zap.NewNop())
 		o.Files = fsys
@@ -149,6 +150,7 @@ func TestGiveBackAfterCrash(t *testing.T) {
 
 // TestGiveBackRefused: each directory is left as it was.
 func TestGiveBackRefused(t *testing.T) {
+	t.Parallel()
 	for name, tc := range map[string]struct {
 		spoil func(t *testing.T, cfg *config.Config)
 		is    error

@@ -205,6 +205,7 @@ func (f *fleet) requireEqual() {
 }
 
 func TestThreeMembers(t *testing.T) {
+	t.Parallel()
 	for _, engineName := range engines.DescribeAll().BuiltNames() {
 		t.Run(engineName, func(t *testing.T) {
 			f := newFleet(t, engineName, 3)
@@ -253,6 +254,7 @@ func TestLeasesOnFollowers(t *testing.T) {
 
 // TestLeaderAloneRenewsNothing: without a quorum a leader does not know whether it still is one.
 func TestLeaderAloneRenewsNothing(t *testing.T) {
+	t.Parallel()
 	f := newFleet(t, config.EngineMemory, 3)
 	at := f.leader()
 	grant(t, f.members[at], 7, 60)
@@ -278,6 +280,7 @@ func (f *fleet) add(engineName string, kind membership.ChangeKind) (i int) {
 }
 
 func TestAddAndRemoveMembers(t *testing.T) {
+	t.Parallel()
 	f := newFleet(t, config.EngineMemory, 3)
 	f.put(0, "before", "v")
 	at := f.add(config.EngineMemory, membership.AddNode)
@@ -350,6 +353,7 @@ func TestLearner(t *testing.T) {
 
 // TestLeaderRemovesItself: a leader that is asked to remove itself responds before it stops.
 func TestLeaderRemovesItself(t *testing.T) {
+	t.Parallel()
 	for _, n := range []int{2, 2, 2, 3, 3} {
 		f := newFleet(t, config.EngineMemory, n)
 		f.put(0, "k", "v")
@@ -434,6 +438,7 @@ func TestNoConnectionOutlivesAMember(t *testing.T) {
 
 // TestFiveMembers lose two and write on, lose a third and answer serializable reads only, and are well when one returns.
 func TestFiveMembers(t *testing.T) {
+	t.Parallel()
 	f := newFleet(t, config.EngineMemory, 5)
 	f.put(0, "k", "five")
 	f.require("k", "five")

@@ -32,6 +32,7 @@ func undone(t *testing.T, engine string) (cfg *config.Config, snapshot string) {
 
 // TestOldLogDoesNotUndoRestore starts a restored member with the --wal-dir that it had before.
 func TestOldLogDoesNotUndoRestore(t *testing.T) {
+	t.Parallel()
 	for name, walDir := range map[string]string{
 		"log in the data directory": "", "log elsewhere": filepath.Join(t.TempDir(), "new"),
 	} {
@@ -164,6 +165,7 @@ func requireNewMember(t *testing.T, cfg *config.Config) {
 // TestKilledRestore kills a restore after each of its changes: no start founds an empty cluster then, and a restore that is
 // repeated makes a whole member.
 func TestKilledRestore(t *testing.T) {
+	t.Parallel()
 	_, snapshot := undone(t, config.EngineMemory)
 	for name, walDir := range map[string]func(cfg *config.Config) string{
 		"log in the data directory": func(*config.Config) string { return "" },

@@ -61,6 +61,7 @@ func saveFrom(t *testing.T, m *Member) string {
 }
 
 func TestRestore(t *testing.T) {
+	t.Parallel()
 	file := saved(t)
 	for _, engine := range engines.DescribeAll().BuiltNames() {
 		for _, elsewhere := range []bool{false, true} {
@@ -289,6 +290,7 @@ func TestRestoreSparesOthers(t *testing.T) {
 
 // TestRestoredDataIsInNoLog: a member whose data came from a file, and are gone or older than its log, does not start with less.
 func TestRestoredDataIsInNoLog(t *testing.T) {
+	t.Parallel()
 	file := saved(t)
 	for _, engine := range engines.DescribeAll().BuiltNames() {
 		t.Run(engine, func(t *testing.T) {

@@ -176,6 +176,7 @@ func TestDataDirectoriesThatCannotBeUsed(t *testing.T) {
 
 // TestLock starts a member on the data directory of one that runs.
 func TestLock(t *testing.T) {
+	t.Parallel()
 	cfg := quietConfig(t, config.EngineMemory)
 	first := serve(t, cfg)
 

@@ -157,6 +157,7 @@ func TestTakeOverAfterCrash(t *testing.T) {
 
 // TestDirectoriesNotTakenOver: each is left as it was.
 func TestDirectoriesNotTakenOver(t *testing.T) {
+	t.Parallel()
 	for name, tc := range map[string]struct {
 		spoil func(t *testing.T, cfg *config.Config)
 		is    error

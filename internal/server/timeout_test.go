@@ -137,6 +137,7 @@ func TestTimeoutOfAFollowerWhoseLeaderIsLost(t *testing.T) {
 
 // TestOwnDeadlineWithoutALeader: a client that waits for ever is answered all the same.
 func TestOwnDeadlineWithoutALeader(t *testing.T) {
+	t.Parallel()
 	f := newFleet(t, config.EngineMemory, 2)
 	f.put(0, "k", "v")
 	lead := f.leader()
@@ -156,6 +157,7 @@ func TestOwnDeadlineWithoutALeader(t *testing.T) {
 // TestDeadlineWithoutAQuorum: a request is answered at the deadline that it names, whether the member still takes a lost leader
 // for the leader or knows that there is none. The client is no gRPC library, which would not wait for the answer.
 func TestDeadlineWithoutAQuorum(t *testing.T) {
+	t.Parallel()
 	const timeout = 500 * time.Millisecond
 	h2 := &http.Transport{Protocols: new(http.Protocols)}
 	h2.Protocols.SetUnencryptedHTTP2(true)
