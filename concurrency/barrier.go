@@ -13,8 +13,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/lockqueue"
 )
 
-// Barrier makes its waiters wait while at least one participant holds it up. Any number of participants can raise it,
-// each with its own [Hold]. The barrier is down when all of these are released or their sessions have ended.
+// Barrier makes its waiters wait while at least one participant holds it up. Any number of
+// participants can raise it, each with its own [Hold]. The barrier is down when all of these are
+// released or their sessions have ended.
 type Barrier struct {
 	session *Session
 	prefix  string
@@ -23,8 +24,8 @@ type Barrier struct {
 // NewBarrier returns the barrier called name. Its keys are below name and a slash.
 func NewBarrier(s *Session, name string) *Barrier { return &Barrier{session: s, prefix: name + "/"} }
 
-// Raise holds the barrier up until the returned Hold is released or the session ends. It does not wait for other
-// participants.
+// Raise holds the barrier up until the returned Hold is released or the session ends. It does not
+// wait for other participants.
 func (b *Barrier) Raise(ctx context.Context) (h *Hold, err error) {
 	err = b.session.runInSession(ctx, b.prefix, func(ctx context.Context) error {
 		t, _, err := b.session.createTicket(ctx, b.prefix, "", nil, clientv3.OpGet(b.prefix, clientv3.WithCountOnly()))
@@ -36,9 +37,9 @@ func (b *Barrier) Raise(ctx context.Context) (h *Hold, err error) {
 	return h, describe(err, "raise barrier %s", b.prefix)
 }
 
-// Wait returns when every Hold that kept the barrier up at the time of the call has ended. It does not wait for a Hold
-// that is taken later, and returns at once if the barrier is down. If ctx or the session ends first, the error says
-// which.
+// Wait returns when every Hold that kept the barrier up at the time of the call has ended. It does
+// not wait for a Hold that is taken later, and returns at once if the barrier is down. If ctx or
+// the session ends first, the error says which.
 func (b *Barrier) Wait(ctx context.Context) error {
 	err := b.session.runInSession(ctx, b.prefix, func(ctx context.Context) error {
 		return lockqueue.AwaitDeletes(ctx, b.session.client, b.prefix, 0, 0)
@@ -46,29 +47,31 @@ func (b *Barrier) Wait(ctx context.Context) error {
 	return describe(err, "wait for barrier %s", b.prefix)
 }
 
-// MaxParticipants is the largest number of participants of a DoubleBarrier. It is limited because each participant reads
-// the keys of all others when it enters.
+// MaxParticipants is the largest number of participants of a DoubleBarrier. It is limited because
+// each participant reads the keys of all others when it enters.
 const MaxParticipants = 1024
 
-// DoubleBarrier lets a fixed number of participants begin together and end together. It can be used for any number of
-// rounds.
+// DoubleBarrier lets a fixed number of participants begin together and end together. It can be used
+// for any number of rounds.
 //
-// Each participant owns a key. The participant that completes the number writes the door's key, and the modification
-// revision of that key is the end of a round. A round consists of the participants that arrived after the end of the
-// previous round. The door's value lists the ends of earlier rounds for as long as participants of these remain. So a
-// participant that reads the door late still finds its own round, and a door left behind by participants that died admits
-// no others.
+// Each participant owns a key. The participant that completes the number writes the door's key, and
+// the modification revision of that key is the end of a round. A round consists of the participants
+// that arrived after the end of the previous round. The door's value lists the ends of earlier
+// rounds for as long as participants of these remain. So a participant that reads the door late
+// still finds its own round, and a door left behind by participants that died admits no others.
 type DoubleBarrier struct {
 	session                    *Session
 	participantPrefix, doorKey string
 	n                          int
 }
 
-// NewDoubleBarrier returns the barrier called name for n participants. All participants must pass the same n. The error
-// is ErrInvalid if n is not between 1 and MaxParticipants. The barrier's keys are below name and a slash.
+// NewDoubleBarrier returns the barrier called name for n participants. All participants must pass
+// the same n. The error is ErrInvalid if n is not between 1 and MaxParticipants. The barrier's keys
+// are below name and a slash.
 func NewDoubleBarrier(s *Session, name string, n int) (*DoubleBarrier, error) {
 	if n < 1 || n > MaxParticipants {
-		return nil, fmt.Errorf("double barrier %s: %w: %d participants; give 1 to %d", quotePrefix(name), ErrInvalid, n, MaxParticipants)
+		return nil, fmt.Errorf("double barrier %s: %w: %d participants; give 1 to %d", quotePrefix(name), ErrInvalid, n,
+			MaxParticipants)
 	}
 	if err := checkPrefix(name + "/"); err != nil {
 		return nil, fmt.Errorf("double barrier: %w", err)
@@ -86,16 +89,18 @@ type Entry struct {
 // Context returns a context that ends when the participant leaves or the session ends.
 func (e *Entry) Context() context.Context { return e.hold.Context() }
 
-// Token returns the revision at which the barrier opened. It is the same for all participants of a round, and greater
-// than the tokens of earlier rounds.
+// Token returns the revision at which the barrier opened. It is the same for all participants of a
+// round, and greater than the tokens of earlier rounds.
 func (e *Entry) Token() int64 { return e.round.end }
 
-// Enter waits until n participants are waiting, including the caller. Participants whose sessions end while they wait do
-// not count. More than n participants may enter if they arrive at the same time. If ctx or the session ends first, Enter
-// withdraws the caller, and the error says which of the two ended.
+// Enter waits until n participants are waiting, including the caller. Participants whose sessions
+// end while they wait do not count. More than n participants may enter if they arrive at the same
+// time. If ctx or the session ends first, Enter withdraws the caller, and the error says which of
+// the two ended.
 func (b *DoubleBarrier) Enter(ctx context.Context) (e *Entry, err error) {
 	err = b.session.runInSession(ctx, "", func(ctx context.Context) error {
-		t, _, err := b.session.createTicket(ctx, b.participantPrefix, "", b.removeDoor, clientv3.OpGet(b.doorKey, clientv3.WithKeysOnly()))
+		t, _, err := b.session.createTicket(ctx, b.participantPrefix, "", b.removeDoor,
+			clientv3.OpGet(b.doorKey, clientv3.WithKeysOnly()))
 		if err != nil {
 			return err
 		}
@@ -110,15 +115,17 @@ func (b *DoubleBarrier) Enter(ctx context.Context) (e *Entry, err error) {
 	return e, describe(err, "enter barrier %s", b.participantPrefix)
 }
 
-// awaitRound waits until the door opens for the participant t, and returns the round of t. If t completes the number of participants,
-// awaitRound itself opens the door, by writing the door's key.
+// awaitRound waits until the door opens for the participant t, and returns the round of t. If t
+// completes the number of participants, awaitRound itself opens the door, by writing the door's
+// key.
 func (b *DoubleBarrier) awaitRound(ctx context.Context, t *ticket) (round, error) {
 	client := b.session.client
 	watches := lockqueue.NewWatches(client)
 	for {
 		resp, err := lockqueue.Retry(ctx, func() (*clientv3.TxnResponse, error) {
 			return client.Txn(ctx).If(t.ExistsCmp()).Then(
-				clientv3.OpGet(b.doorKey), clientv3.OpGet(b.participantPrefix, clientv3.WithPrefix(), clientv3.WithKeysOnly())).Commit()
+				clientv3.OpGet(b.doorKey),
+				clientv3.OpGet(b.participantPrefix, clientv3.WithPrefix(), clientv3.WithKeysOnly())).Commit()
 		})
 		if err != nil {
 			return round{}, err
@@ -134,9 +141,11 @@ func (b *DoubleBarrier) awaitRound(ctx context.Context, t *ticket) (round, error
 		if countWaiting(in, last, t.Revision) < b.n {
 			err = watches.AwaitEvent(ctx, b.doorKey, resp.Header.Revision+1, clientv3.WithFilterDelete())
 		} else {
-			isUnchanged := clientv3.Compare(clientv3.ModRevision(b.doorKey), "=", last) // no other participant has opened the door meanwhile
+			// no other participant has opened the door meanwhile
+			isUnchanged := clientv3.Compare(clientv3.ModRevision(b.doorKey), "=", last)
 			_, err = lockqueue.Retry(ctx, func() (*clientv3.TxnResponse, error) {
-				return client.Txn(ctx).If(t.ExistsCmp(), isUnchanged).Then(clientv3.OpPut(b.doorKey, rounds.pruneEnds(in).String())).Commit()
+				return client.Txn(ctx).If(t.ExistsCmp(),
+					isUnchanged).Then(clientv3.OpPut(b.doorKey, rounds.pruneEnds(in).String())).Commit()
 			})
 		}
 		if err != nil {
@@ -145,8 +154,9 @@ func (b *DoubleBarrier) awaitRound(ctx context.Context, t *ticket) (round, error
 	}
 }
 
-// countWaiting counts the participants that arrived after the revision at which the last round ended, up to and including the
-// revision last. So of the participants that complete the number, the last to arrive counts all the others.
+// countWaiting counts the participants that arrived after the revision at which the last round
+// ended, up to and including the revision last. So of the participants that complete the number,
+// the last to arrive counts all the others.
 func countWaiting(in []*mvccpb.KeyValue, ended, last int64) (n int) {
 	for _, kv := range in {
 		if kv.CreateRevision > ended && kv.CreateRevision <= last {
@@ -156,15 +166,16 @@ func countWaiting(in []*mvccpb.KeyValue, ended, last int64) (n int) {
 	return n
 }
 
-// Leave waits until all participants of the round have left or their sessions have ended. The caller counts as having
-// left as soon as it calls Leave. If ctx or the session ends first, the error says which, and Leave may be called again
-// to wait for the others.
+// Leave waits until all participants of the round have left or their sessions have ended. The
+// caller counts as having left as soon as it calls Leave. If ctx or the session ends first, the
+// error says which, and Leave may be called again to wait for the others.
 func (e *Entry) Leave(ctx context.Context) error {
 	b := e.barrier
 	err := b.session.runInSession(ctx, "", func(ctx context.Context) error {
 		e.hold.cancel(ErrReleased)
 		b.session.removeKey(ctx, "", e.hold.ticket.remove)
-		if err := lockqueue.AwaitDeletes(ctx, b.session.client, b.participantPrefix, e.round.after, e.round.end); err != nil {
+		if err := lockqueue.AwaitDeletes(ctx, b.session.client, b.participantPrefix, e.round.after,
+			e.round.end); err != nil {
 			return err
 		}
 		b.session.removeKey(ctx, "", b.removeDoor) // the participant that would have removed the door may have died
@@ -180,16 +191,16 @@ func (b *DoubleBarrier) removeDoor(ctx context.Context) (found bool, err error) 
 	return err == nil && resp.Succeeded, err
 }
 
-// round is one round of a DoubleBarrier. Its participants are those whose keys were created after the revision after and
-// before the revision end, at which the door opened for them.
+// round is one round of a DoubleBarrier. Its participants are those whose keys were created after
+// the revision after and before the revision end, at which the door opened for them.
 type round struct{ after, end int64 }
 
-// rounds lists the revisions at which rounds ended, in ascending order. The last element is the end of the last round.
-// Earlier ends are kept only if they limit a round that still has participants.
+// rounds lists the revisions at which rounds ended, in ascending order. The last element is the end
+// of the last round. Earlier ends are kept only if they limit a round that still has participants.
 type rounds []int64
 
-// parseRounds reads the rounds from the door's key, if it exists. The key's modification revision is the end of the last
-// round, and its value lists the earlier ends.
+// parseRounds reads the rounds from the door's key, if it exists. The key's modification revision
+// is the end of the last round, and its value lists the earlier ends.
 func parseRounds(door []*mvccpb.KeyValue) rounds {
 	var r rounds
 	for _, kv := range door {
@@ -211,7 +222,8 @@ func (r rounds) lastEnd() int64 {
 	return r[len(r)-1]
 }
 
-// roundOf returns the round of a participant whose key was created at the given revision, if that round has ended.
+// roundOf returns the round of a participant whose key was created at the given revision, if that
+// round has ended.
 func (r rounds) roundOf(created int64) (found round, ended bool) {
 	i, _ := slices.BinarySearch(r, created)
 	if i == len(r) {
@@ -235,8 +247,8 @@ func (r rounds) pruneEnds(in []*mvccpb.KeyValue) rounds {
 	return slices.DeleteFunc(slices.Clone(r), func(end int64) bool { return !needed[end] })
 }
 
-// String encodes the rounds as the value of the door's key. The last end is included, because it is an earlier one when
-// the key is written.
+// String encodes the rounds as the value of the door's key. The last end is included, because it is
+// an earlier one when the key is written.
 func (r rounds) String() string {
 	fields := make([]string, len(r))
 	for i, end := range r {

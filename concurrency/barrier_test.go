@@ -73,7 +73,8 @@ func newDoubleBarrier(t *testing.T, n int) (*concurrency.DoubleBarrier, *concurr
 	return b, s
 }
 
-// TestRounds: in each round, Enter returns only after all participants have called it, and so does Leave.
+// TestRounds: in each round, Enter returns only after all participants have called it, and so does
+// Leave.
 func TestRounds(t *testing.T) {
 	const participants, rounds = 4, 5
 	t.Parallel()
@@ -120,8 +121,8 @@ func TestRounds(t *testing.T) {
 	awaitKeys(t, dial(t, endpoint), t.Name()+"/", 0)
 }
 
-// TestParticipantDies: a participant that dies while it waits does not count, and Leave does not wait for one that dies
-// inside. A door that is left behind by dead participants admits no others.
+// TestParticipantDies: a participant that dies while it waits does not count, and Leave does not
+// wait for one that dies inside. A door that is left behind by dead participants admits no others.
 func TestParticipantDies(t *testing.T) {
 	t.Parallel()
 	ctx := testContext(t)

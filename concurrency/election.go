@@ -11,8 +11,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/lockqueue"
 )
 
-// Election elects one leader from its candidates, in the order in which they arrive. The leader publishes a value, such
-// as its address, which other clients can read and observe.
+// Election elects one leader from its candidates, in the order in which they arrive. The leader
+// publishes a value, such as its address, which other clients can read and observe.
 type Election struct {
 	session *Session
 	prefix  string
@@ -21,15 +21,16 @@ type Election struct {
 // NewElection returns the election called name. Its keys are below name and a slash.
 func NewElection(s *Session, name string) *Election { return &Election{session: s, prefix: name + "/"} }
 
-// Term is the time during which one candidate is the leader. Its Token is the fencing token, and its Context ends with
-// the term.
+// Term is the time during which one candidate is the leader. Its Token is the fencing token, and
+// its Context ends with the term.
 type Term struct {
 	*Hold
 	modRevision atomic.Int64 // the last known modification revision of the leader's key, see tryProclaim
 }
 
-// Campaign waits until the caller is elected, and publishes value as the leader's value. If ctx or the session ends
-// first, Campaign withdraws the candidate, and the error says which of the two ended.
+// Campaign waits until the caller is elected, and publishes value as the leader's value. If ctx or
+// the session ends first, Campaign withdraws the candidate, and the error says which of the two
+// ended.
 func (e *Election) Campaign(ctx context.Context, value string) (*Term, error) {
 	h, err := e.session.acquire(ctx, e.prefix, e.prefix, value)
 	if err != nil {
@@ -40,8 +41,8 @@ func (e *Election) Campaign(ctx context.Context, value string) (*Term, error) {
 	return t, nil
 }
 
-// Proclaim replaces the leader's value. The error is ErrNotHeld if the term is over. After any other error the value may
-// still change, but not after a later Proclaim has succeeded.
+// Proclaim replaces the leader's value. The error is ErrNotHeld if the term is over. After any
+// other error the value may still change, but not after a later Proclaim has succeeded.
 func (t *Term) Proclaim(ctx context.Context, value string) error {
 	s := t.ticket.session
 	err := s.runInSession(ctx, "", func(ctx context.Context) error {
@@ -56,11 +57,13 @@ func (t *Term) Proclaim(ctx context.Context, value string) error {
 	return describe(err, "proclaim %s", t.Key())
 }
 
-// tryProclaim replaces the leader's value, but only if the modification revision of the leader's key is still the last known
-// one. Otherwise it updates the known revision and returns false, and the caller tries again.
+// tryProclaim replaces the leader's value, but only if the modification revision of the leader's
+// key is still the last known one. Otherwise it updates the known revision and returns false, and
+// the caller tries again.
 //
-// The condition protects a later Proclaim from an earlier one whose request got no answer: the servers may apply that
-// request late. By then the revision has changed, so the late request has no effect.
+// The condition protects a later Proclaim from an earlier one whose request got no answer: the
+// servers may apply that request late. By then the revision has changed, so the late request has no
+// effect.
 func (t *Term) tryProclaim(ctx context.Context, value string) (proclaimed bool, err error) {
 	s, known := t.ticket.session, t.modRevision.Load()
 	resp, err := s.client.Txn(ctx).
@@ -82,8 +85,8 @@ func (t *Term) tryProclaim(ctx context.Context, value string) (proclaimed bool, 
 	return resp.Succeeded, nil
 }
 
-// Resign ends the term, as Release does, and the next candidate in the queue is elected. A term also ends with its
-// session.
+// Resign ends the term, as Release does, and the next candidate in the queue is elected. A term
+// also ends with its session.
 func (t *Term) Resign(ctx context.Context) error { return t.Release(ctx) }
 
 // Leader describes the leader of an election. The zero Leader means that there is no leader.
@@ -105,7 +108,8 @@ func (e *Election) Leader(ctx context.Context) (Leader, error) {
 	return leader, describe(err, "leader of %s", e.prefix)
 }
 
-// readLeader returns the present leader, or the zero Leader if there is none, and the store revision at which it was read.
+// readLeader returns the present leader, or the zero Leader if there is none, and the store
+// revision at which it was read.
 func (e *Election) readLeader(ctx context.Context) (leader Leader, revision int64, err error) {
 	err = e.session.runInSession(ctx, e.prefix, func(ctx context.Context) error {
 		resp, err := lockqueue.Retry(ctx, func() (*clientv3.GetResponse, error) {
@@ -123,9 +127,10 @@ func (e *Election) readLeader(ctx context.Context) (leader Leader, revision int6
 	return leader, revision, err
 }
 
-// Observe sends the present leader and then each change: another leader, another value, or no leader (the zero Leader).
-// Changes are not queued: a slow receiver gets the newest state and misses those in between. The channel is closed when
-// ctx or the session ends, or when the store can no longer be read. In the last case the caller may call Observe again.
+// Observe sends the present leader and then each change: another leader, another value, or no
+// leader (the zero Leader). Changes are not queued: a slow receiver gets the newest state and
+// misses those in between. The channel is closed when ctx or the session ends, or when the store
+// can no longer be read. In the last case the caller may call Observe again.
 func (e *Election) Observe(ctx context.Context) (<-chan Leader, error) {
 	leader, revision, err := e.readLeader(ctx)
 	if err != nil {
@@ -141,7 +146,8 @@ func (e *Election) Observe(ctx context.Context) (<-chan Leader, error) {
 	return o.out, nil
 }
 
-// observation is the state of one call to Observe. Its goroutine sends the leader to out whenever it changes.
+// observation is the state of one call to Observe. Its goroutine sends the leader to out whenever
+// it changes.
 type observation struct {
 	election *Election
 	out      chan Leader
@@ -154,8 +160,8 @@ func leaderOf(kv *mvccpb.KeyValue) Leader {
 	return Leader{Key: string(kv.Key), Value: string(kv.Value), Token: kv.CreateRevision, Revision: kv.ModRevision}
 }
 
-// run sends each change of the leader until ctx ends or the store can no longer be read. It watches the leader's key, and reads
-// the leader again whenever another one may have been elected.
+// run sends each change of the leader until ctx ends or the store can no longer be read. It watches
+// the leader's key, and reads the leader again whenever another one may have been elected.
 func (o *observation) run(ctx context.Context) {
 	watches := lockqueue.NewWatches(o.election.session.client)
 	for {
@@ -177,8 +183,9 @@ func (o *observation) setLeader(leader Leader) {
 	o.leader = leader
 }
 
-// watchLeader watches the leader's key, or all keys of the election if there is no leader, and sends each change. It always returns an error:
-// lockqueue.ErrReread if another leader may have been elected. If a member without a leader caused the error, watchLeader can be called again.
+// watchLeader watches the leader's key, or all keys of the election if there is no leader, and
+// sends each change. It always returns an error: lockqueue.ErrReread if another leader may have
+// been elected. If a member without a leader caused the error, watchLeader can be called again.
 func (o *observation) watchLeader(ctx context.Context, watches *lockqueue.Watches) error {
 	key, opts := o.leader.Key, []clientv3.OpOption(nil)
 	if key == "" {
@@ -210,8 +217,8 @@ func (o *observation) watchLeader(ctx context.Context, watches *lockqueue.Watche
 	}
 }
 
-// handleEvents applies events to the observation. It stops and returns true at the first event after which another leader may
-// be elected.
+// handleEvents applies events to the observation. It stops and returns true at the first event
+// after which another leader may be elected.
 func (o *observation) handleEvents(events []*clientv3.Event) bool {
 	for _, ev := range events {
 		if o.leader.Token == 0 || ev.Type == clientv3.EventTypeDelete {

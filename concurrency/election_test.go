@@ -74,8 +74,8 @@ func TestElection(t *testing.T) {
 	untilClosed(t, leaders)
 }
 
-// TestSlowObserver: an observer that does not receive in time gets the newest value, and its channel is still closed when
-// the session ends.
+// TestSlowObserver: an observer that does not receive in time gets the newest value, and its
+// channel is still closed when the session ends.
 func TestSlowObserver(t *testing.T) {
 	t.Parallel()
 	ctx := testContext(t)
@@ -99,9 +99,13 @@ func TestSlowObserver(t *testing.T) {
 // TestObserverEnds: whatever ends it closes the channel, with a leader and without.
 func TestObserverEnds(t *testing.T) {
 	tests := map[string]func(t *testing.T, s *concurrency.Session, cancel func()){
-		"cancelled":      func(_ *testing.T, _ *concurrency.Session, cancel func()) { cancel() },
-		"session closed": func(t *testing.T, s *concurrency.Session, _ func()) { require.NoError(t, s.Close(testContext(t))) },
-		"client closed":  func(t *testing.T, s *concurrency.Session, _ func()) { require.NoError(t, s.Client().Close()) },
+		"cancelled": func(_ *testing.T, _ *concurrency.Session, cancel func()) { cancel() },
+		"session closed": func(t *testing.T, s *concurrency.Session, _ func()) {
+			require.NoError(t, s.Close(testContext(t)))
+		},
+		"client closed": func(t *testing.T, s *concurrency.Session, _ func()) {
+			require.NoError(t, s.Client().Close())
+		},
 	}
 	for name, end := range tests {
 		for _, elected := range []bool{false, true} {
@@ -155,7 +159,8 @@ func TestWithEtcdsElection(t *testing.T) {
 	awaitKeys(t, s.Client(), name+"/", 2)
 	leader, err := e.Leader(ctx)
 	require.NoError(t, err)
-	require.Equal(t, concurrency.Leader{Key: first.Key(), Value: "theirs", Token: first.Rev(), Revision: first.Rev()}, leader)
+	require.Equal(t, concurrency.Leader{Key: first.Key(), Value: "theirs", Token: first.Rev(), Revision: first.Rev()},
+		leader)
 	seen := first.Observe(ctx)
 	require.Equal(t, "theirs", string(receive(t, seen).Kvs[0].Value))
 	require.NoError(t, first.Resign(ctx))

@@ -18,7 +18,8 @@ func must(err error) {
 	}
 }
 
-// release releases a hold. It uses a context of its own, because the context of the work may have ended by then.
+// release releases a hold. It uses a context of its own, because the context of the work may have
+// ended by then.
 func release(held interface {
 	Release(ctx context.Context) error
 }) {
@@ -54,8 +55,8 @@ func ExampleSession() {
 	// the session is closed
 }
 
-// Work under a lock uses the context of the hold, and guards its writes. When the lock is lost, the work is cancelled,
-// and a write that is in flight is refused.
+// Work under a lock uses the context of the hold, and guards its writes. When the lock is lost, the
+// work is cancelled, and a write that is in flight is refused.
 func ExampleMutex() {
 	ctx := context.Background()
 	s, closeAll := open(ctx)
@@ -80,8 +81,8 @@ func ExampleMutex() {
 	// released
 }
 
-// A resource outside of the store compares fencing tokens. So it refuses the writes of a holder that has lost the lock
-// and does not know it yet.
+// A resource outside of the store compares fencing tokens. So it refuses the writes of a holder
+// that has lost the lock and does not know it yet.
 func ExampleHold_Token() {
 	ctx := context.Background()
 	s, closeAll := open(ctx)
@@ -159,7 +160,8 @@ func ExampleSemaphore() {
 	// one out, one in
 }
 
-// Other processes wait until the preparation is over or the session of the preparing process has ended.
+// Other processes wait until the preparation is over or the session of the preparing process has
+// ended.
 func ExampleBarrier() {
 	ctx := context.Background()
 	s, closeAll := open(ctx)

@@ -96,18 +96,22 @@ func TestLateWrite(t *testing.T) {
 				made := make(chan struct{}, 1)
 				var n atomic.Int64
 				kv := s.Client().KV
-				s.Client().KV = &faulty{kv, func(ctx context.Context, commit func() (*clientv3.TxnResponse, error)) (*clientv3.TxnResponse, error) {
-					if n.Add(1) != int64(late) {
-						return commit()
-					}
-					cancel()
-					<-ctx.Done()
-					time.AfterFunc(300*time.Millisecond, func() {
-						_, _ = commit()
-						made <- struct{}{}
-					})
-					return nil, ctx.Err()
-				}}
+				s.Client().KV = &faulty{
+					kv, func(
+						ctx context.Context, commit func() (*clientv3.TxnResponse, error),
+					) (*clientv3.TxnResponse, error) {
+						if n.Add(1) != int64(late) {
+							return commit()
+						}
+						cancel()
+						<-ctx.Done()
+						time.AfterFunc(300*time.Millisecond, func() {
+							_, _ = commit()
+							made <- struct{}{}
+						})
+						return nil, ctx.Err()
+					},
+				}
 				err := take(ctx, s, t.Name())
 				if n.Load() < int64(late) {
 					require.NoError(t, err)
@@ -127,7 +131,9 @@ type countingLease struct {
 	asked chan struct{}
 }
 
-func (l *countingLease) TimeToLive(ctx context.Context, id clientv3.LeaseID, opts ...clientv3.LeaseOption) (*clientv3.LeaseTimeToLiveResponse, error) {
+func (l *countingLease) TimeToLive(
+	ctx context.Context, id clientv3.LeaseID, opts ...clientv3.LeaseOption,
+) (*clientv3.LeaseTimeToLiveResponse, error) {
 	select {
 	case l.asked <- struct{}{}:
 		return l.Lease.TimeToLive(ctx, id, opts...)
@@ -136,7 +142,8 @@ func (l *countingLease) TimeToLive(ctx context.Context, id clientv3.LeaseID, opt
 	}
 }
 
-// TestLooksBeforeItDeletes: a key that is not there costs one write, however often it is looked for.
+// TestLooksBeforeItDeletes: a key that is not there costs one write, however often it is looked
+// for.
 func TestLooksBeforeItDeletes(t *testing.T) {
 	t.Parallel()
 	client := dial(t, endpoint)
@@ -146,14 +153,17 @@ func TestLooksBeforeItDeletes(t *testing.T) {
 	ctx, cancel := context.WithCancel(testContext(t))
 	defer cancel()
 	var writes atomic.Int64
-	client.KV = &faulty{client.KV, func(_ context.Context, commit func() (*clientv3.TxnResponse, error)) (*clientv3.TxnResponse, error) {
-		if ctx.Err() == nil {
-			cancel()
-			return nil, rpctypes.ErrTimeout
-		}
-		writes.Add(1)
-		return commit()
-	}}
+	client.KV = &faulty{
+		client.KV,
+		func(_ context.Context, commit func() (*clientv3.TxnResponse, error)) (*clientv3.TxnResponse, error) {
+			if ctx.Err() == nil {
+				cancel()
+				return nil, rpctypes.ErrTimeout
+			}
+			writes.Add(1)
+			return commit()
+		},
+	}
 	require.ErrorIs(t, errorOf(concurrency.NewMutex(s, t.Name()).TryLock(ctx)), context.Canceled)
 	for range 5 {
 		receive(t, lease.asked)
@@ -161,7 +171,8 @@ func TestLooksBeforeItDeletes(t *testing.T) {
 	require.EqualValues(t, 1, writes.Load())
 }
 
-// TestCleanUpWhileDown: a call ends when no server answers, also for its clean-up. The session makes up for it later.
+// TestCleanUpWhileDown: a call ends when no server answers, also for its clean-up. The session
+// makes up for it later.
 func TestCleanUpWhileDown(t *testing.T) {
 	t.Parallel()
 	for kind, take := range acquirers() {
@@ -172,16 +183,20 @@ func TestCleanUpWhileDown(t *testing.T) {
 			defer cancel()
 			var up atomic.Bool
 			kv := s.Client().KV
-			s.Client().KV = &faulty{kv, func(_ context.Context, commit func() (*clientv3.TxnResponse, error)) (*clientv3.TxnResponse, error) {
-				if up.Load() {
-					return commit()
-				}
-				if ctx.Err() == nil {
-					_, _ = commit() // the server goes down before it can answer
-				}
-				cancel()
-				return nil, rpctypes.ErrTimeout
-			}}
+			s.Client().KV = &faulty{
+				kv, func(
+					_ context.Context, commit func() (*clientv3.TxnResponse, error),
+				) (*clientv3.TxnResponse, error) {
+					if up.Load() {
+						return commit()
+					}
+					if ctx.Err() == nil {
+						_, _ = commit() // the server goes down before it can answer
+					}
+					cancel()
+					return nil, rpctypes.ErrTimeout
+				},
+			}
 			require.ErrorIs(t, take(ctx, s, t.Name()), context.Canceled)
 			up.Store(true)
 			awaitKeys(t, dial(t, endpoint), t.Name()+"/", 0)
@@ -189,7 +204,8 @@ func TestCleanUpWhileDown(t *testing.T) {
 	}
 }
 
-// TestKeepsItsPlace: while there is no quorum, waiters stay in the line, and calls that begin wait for the quorum.
+// TestKeepsItsPlace: while there is no quorum, waiters stay in the line, and calls that begin wait
+// for the quorum.
 func TestKeepsItsPlace(t *testing.T) {
 	forHolders(t, func(t *testing.T, take func(*concurrency.Session) func() (*concurrency.Hold, error)) {
 		held, err := take(ownSession(t, ttl))()
@@ -197,13 +213,17 @@ func TestKeepsItsPlace(t *testing.T) {
 		var lost atomic.Int64
 		noQuorum := func(s *concurrency.Session, from int64) {
 			var n atomic.Int64
-			s.Client().KV = &faulty{s.Client().KV, func(_ context.Context, commit func() (*clientv3.TxnResponse, error)) (*clientv3.TxnResponse, error) {
-				if i := n.Add(1); i >= from && i < from+4 {
-					lost.Add(1)
-					return nil, rpctypes.ErrTimeout
-				}
-				return commit()
-			}}
+			s.Client().KV = &faulty{
+				s.Client().KV, func(
+					_ context.Context, commit func() (*clientv3.TxnResponse, error),
+				) (*clientv3.TxnResponse, error) {
+					if i := n.Add(1); i >= from && i < from+4 {
+						lost.Add(1)
+						return nil, rpctypes.ErrTimeout
+					}
+					return commit()
+				},
+			}
 		}
 		client := dial(t, endpoint)
 		first, next, last := ownSession(t, ttl), ownSession(t, ttl), ownSession(t, ttl)
@@ -226,7 +246,8 @@ func TestKeepsItsPlace(t *testing.T) {
 	})
 }
 
-// TestReleaseAfterCancel: what is released with a context that has ended is released, at once or later.
+// TestReleaseAfterCancel: what is released with a context that has ended is released, at once or
+// later.
 func TestReleaseAfterCancel(t *testing.T) {
 	forHolders(t, func(t *testing.T, take func(*concurrency.Session) func() (*concurrency.Hold, error)) {
 		s := ownSession(t, ttl)
@@ -241,20 +262,23 @@ func TestReleaseAfterCancel(t *testing.T) {
 		require.NoError(t, err)
 		var down atomic.Bool
 		down.Store(true)
-		s.Client().KV = &faulty{s.Client().KV, func(_ context.Context, commit func() (*clientv3.TxnResponse, error)) (*clientv3.TxnResponse, error) {
-			if down.Load() {
-				return nil, rpctypes.ErrTimeout
-			}
-			return commit()
-		}}
+		s.Client().KV = &faulty{
+			s.Client().KV,
+			func(_ context.Context, commit func() (*clientv3.TxnResponse, error)) (*clientv3.TxnResponse, error) {
+				if down.Load() {
+					return nil, rpctypes.ErrTimeout
+				}
+				return commit()
+			},
+		}
 		require.ErrorIs(t, held.Release(ended), rpctypes.ErrTimeout)
 		down.Store(false)
 		awaitKeys(t, s.Client(), t.Name()+"/", 0)
 	})
 }
 
-// TestSlowParticipant: a participant that looks long after the door has opened is in the round in which it was let in.
-// Later rounds do not wait for it.
+// TestSlowParticipant: a participant that looks long after the door has opened is in the round in
+// which it was let in. Later rounds do not wait for it.
 func TestSlowParticipant(t *testing.T) {
 	t.Parallel()
 	ctx := testContext(t)
@@ -303,11 +327,13 @@ func TestLateProclaim(t *testing.T) {
 	require.NoError(t, err)
 	kv := s.Client().KV
 	var late func() (*clientv3.TxnResponse, error)
-	s.Client().KV = &faulty{kv, func(ctx context.Context, commit func() (*clientv3.TxnResponse, error)) (*clientv3.TxnResponse, error) {
-		late = commit
-		<-ctx.Done()
-		return nil, ctx.Err()
-	}}
+	s.Client().KV = &faulty{
+		kv, func(ctx context.Context, commit func() (*clientv3.TxnResponse, error)) (*clientv3.TxnResponse, error) {
+			late = commit
+			<-ctx.Done()
+			return nil, ctx.Err()
+		},
+	}
 	short, cancel := context.WithTimeout(testContext(t), 10*time.Millisecond)
 	defer cancel()
 	require.ErrorIs(t, term.Proclaim(short, "old"), context.DeadlineExceeded)
@@ -319,10 +345,12 @@ func TestLateProclaim(t *testing.T) {
 	require.Equal(t, "new", leader.Value)
 
 	// One that is made before the next one is replaced.
-	s.Client().KV = &faulty{kv, func(_ context.Context, commit func() (*clientv3.TxnResponse, error)) (*clientv3.TxnResponse, error) {
-		_, _ = commit()
-		return nil, errors.New("lost")
-	}}
+	s.Client().KV = &faulty{
+		kv, func(_ context.Context, commit func() (*clientv3.TxnResponse, error)) (*clientv3.TxnResponse, error) {
+			_, _ = commit()
+			return nil, errors.New("lost")
+		},
+	}
 	require.ErrorContains(t, term.Proclaim(testContext(t), "unheard"), "lost")
 	s.Client().KV = kv
 	require.NoError(t, term.Proclaim(testContext(t), "newest"))
@@ -352,7 +380,8 @@ func TestNames(t *testing.T) {
 				require.NoError(t, err, "%s of a name with %d bytes", kind, len(name))
 			}
 			require.NoError(t, s.Close(testContext(t)))
-			// The door of a double barrier has no lease, and would stand in the line of the next kind.
+			// The door of a double barrier has no lease, and would stand in the line of the next
+			// kind.
 			_, err = s.Client().Delete(testContext(t), name+"/", clientv3.WithPrefix())
 			require.NoError(t, err)
 		}

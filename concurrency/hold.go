@@ -24,23 +24,24 @@ func newHold(t *ticket) *Hold {
 	return h
 }
 
-// Token returns the fencing token. It is greater than the token of every earlier holder, unless a backup was restored
-// since. The package comment says how to use it.
+// Token returns the fencing token. It is greater than the token of every earlier holder, unless a
+// backup was restored since. The package comment says how to use it.
 func (h *Hold) Token() int64 { return h.ticket.Revision }
 
 // Key returns the key that represents the hold in the store.
 func (h *Hold) Key() string { return h.ticket.Key }
 
-// Context returns a context that ends with the hold. Its context.Cause is ErrReleased, ErrSessionLost or
-// ErrSessionClosed. The context does not end if another client deletes the key. Guard and Release detect that.
+// Context returns a context that ends with the hold. Its context.Cause is ErrReleased,
+// ErrSessionLost or ErrSessionClosed. The context does not end if another client deletes the key.
+// Guard and Release detect that.
 func (h *Hold) Context() context.Context { return h.ctx }
 
 // Guard returns a condition for a transaction that must be committed only while the hold lasts.
 func (h *Hold) Guard() clientv3.Cmp { return h.ticket.ExistsCmp() }
 
-// Release ends the hold's context and then deletes its key. If ctx has already ended, Release still tries for one second.
-// The error is ErrNotHeld if the hold was already over. After any other error the session retries the release in the
-// background until it succeeds or the session ends.
+// Release ends the hold's context and then deletes its key. If ctx has already ended, Release still
+// tries for one second. The error is ErrNotHeld if the hold was already over. After any other error
+// the session retries the release in the background until it succeeds or the session ends.
 func (h *Hold) Release(ctx context.Context) error {
 	h.cancel(ErrReleased)
 	return describe(h.ticket.release(ctx), "release %s", h.ticket.Key)
@@ -85,8 +86,10 @@ func notFound(found bool, err error) error {
 // acquire creates a key below prefix and waits until no key below ahead is older.
 func (s *Session) acquire(ctx context.Context, prefix, ahead, value string) (h *Hold, err error) {
 	err = s.runInSession(ctx, ahead, func(ctx context.Context) error {
-		// The same transaction reads the oldest key, so that one request is enough if there is no contention.
-		t, oldest, err := s.createTicket(ctx, prefix, value, nil, clientv3.OpGet(ahead, append(clientv3.WithFirstCreate(), clientv3.WithKeysOnly())...))
+		// The same transaction reads the oldest key, so that one request is enough if there is no
+		// contention.
+		t, oldest, err := s.createTicket(ctx, prefix, value, nil,
+			clientv3.OpGet(ahead, append(clientv3.WithFirstCreate(), clientv3.WithKeysOnly())...))
 		if err != nil {
 			return err
 		}
@@ -123,15 +126,19 @@ type ticket struct {
 	cleanup removeFunc // removes what else may remain after the key is removed; nil if there is nothing else
 }
 
-// newKey returns a key that was never used before: lease ids are not reused, and a session counts its keys.
+// newKey returns a key that was never used before: lease ids are not reused, and a session counts
+// its keys.
 func (s *Session) newKey(prefix string) string {
 	return fmt.Sprintf("%s%x-%x", prefix, int64(s.Lease()), s.keyCount.Add(1))
 }
 
-// createTicket creates a key below prefix if the conditions are true. Otherwise the error is ErrLocked. The same transaction executes
-// read, and createTicket returns its response. If a request is not answered, createTicket retries it with another key. cleanup is a
-// field of the ticket.
-func (s *Session) createTicket(ctx context.Context, prefix, value string, cleanup removeFunc, read clientv3.Op, conditions ...clientv3.Cmp) (*ticket, *clientv3.GetResponse, error) {
+// createTicket creates a key below prefix if the conditions are true. Otherwise the error is
+// ErrLocked. The same transaction executes read, and createTicket returns its response. If a
+// request is not answered, createTicket retries it with another key. cleanup is a field of the
+// ticket.
+func (s *Session) createTicket(
+	ctx context.Context, prefix, value string, cleanup removeFunc, read clientv3.Op, conditions ...clientv3.Cmp,
+) (*ticket, *clientv3.GetResponse, error) {
 	var created *ticket // by the last attempt
 	resp, err := lockqueue.Retry(ctx, func() (*clientv3.TxnResponse, error) {
 		t := &ticket{session: s, QueueKey: lockqueue.QueueKey{Key: s.newKey(prefix)}, cleanup: cleanup}
@@ -151,7 +158,8 @@ func (s *Session) createTicket(ctx context.Context, prefix, value string, cleanu
 	return created, (*clientv3.GetResponse)(resp.Responses[1].GetResponseRange()), nil
 }
 
-// remove deletes the ticket's key. Unlike QueueKey.Remove, it does not need to know the key's revision.
+// remove deletes the ticket's key. Unlike QueueKey.Remove, it does not need to know the key's
+// revision.
 func (t *ticket) remove(ctx context.Context) (found bool, err error) {
 	resp, err := t.session.client.Delete(ctx, t.Key)
 	if err == nil && t.cleanup != nil {
@@ -160,8 +168,8 @@ func (t *ticket) remove(ctx context.Context) (found bool, err error) {
 	return err == nil && resp.Deleted > 0, err
 }
 
-// awaitTurn returns when no key below prefix is older than the ticket. The error is ErrNotHeld if the ticket's key was
-// deleted meanwhile.
+// awaitTurn returns when no key below prefix is older than the ticket. The error is ErrNotHeld if
+// the ticket's key was deleted meanwhile.
 func (t *ticket) awaitTurn(ctx context.Context, prefix string) error {
 	_, err := t.AwaitFirst(ctx, t.session.client, prefix)
 	return err

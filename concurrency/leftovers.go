@@ -12,29 +12,33 @@ import (
 )
 
 const (
-	// gracePeriod is how long a request continues after its caller has given up. By then its outcome is usually known, and
-	// the key that it created can be removed at once.
+	// gracePeriod is how long a request continues after its caller has given up. By then its
+	// outcome is usually known, and the key that it created can be removed at once.
 	gracePeriod = time.Second
-	// lateWriteWindow is how long after a failed request its write may still be applied. Servers give up on a write after
-	// seconds. The rest allows for a member that was suspended while it held the write.
+	// lateWriteWindow is how long after a failed request its write may still be applied. Servers
+	// give up on a write after seconds. The rest allows for a member that was suspended while it
+	// held the write.
 	lateWriteWindow = 10 * time.Minute
-	// removalTimeout ends a background request to a server that does not respond, so that the next request is sent to
-	// another server.
+	// removalTimeout ends a background request to a server that does not respond, so that the next
+	// request is sent to another server.
 	removalTimeout = 5 * time.Second
-	// unansweredPause is the pause before the next background request if no server has answered the last one.
+	// unansweredPause is the pause before the next background request if no server has answered the
+	// last one.
 	unansweredPause = 250 * time.Millisecond
-	// shortestPause is the shortest pause before the session looks again for a key that did not exist.
+	// shortestPause is the shortest pause before the session looks again for a key that did not
+	// exist.
 	shortestPause = 20 * time.Millisecond
 )
 
-// removeFunc deletes the key that a call has created, and reports whether the key existed. It may be repeated.
+// removeFunc deletes the key that a call has created, and reports whether the key existed. It may
+// be repeated.
 type removeFunc func(ctx context.Context) (found bool, err error)
 
 // leftover is a key that a call may have created and that has no holder.
 //
-// Each key is created by exactly one request. So once the key was found and deleted, it cannot come back. If the key is
-// not found and the outcome of that request is unknown, the request may still be applied, and the session has to look for
-// the key again.
+// Each key is created by exactly one request. So once the key was found and deleted, it cannot come
+// back. If the key is not found and the outcome of that request is unknown, the request may still
+// be applied, and the session has to look for the key again.
 type leftover struct {
 	remove  removeFunc
 	lateKey string // the key, if the request that creates it may still be applied, else ""
@@ -42,16 +46,19 @@ type leftover struct {
 	nextTry time.Time
 }
 
-// leftovers are the keys that a session removes in the background. A goroutine runs while there are any.
+// leftovers are the keys that a session removes in the background. A goroutine runs while there are
+// any.
 type leftovers struct {
 	mu   sync.Mutex
 	keys []*leftover
 	more chan struct{} // receives a value when keys are added; its capacity is 1
 }
 
-// createKey commits a transaction that creates a key bound to the session's lease. If ctx has ended or the outcome is
-// unknown, it returns an error and the key is removed.
-func (s *Session) createKey(ctx context.Context, key string, txn func(context.Context) clientv3.Txn, remove removeFunc) (*clientv3.TxnResponse, error) {
+// createKey commits a transaction that creates a key bound to the session's lease. If ctx has ended
+// or the outcome is unknown, it returns an error and the key is removed.
+func (s *Session) createKey(
+	ctx context.Context, key string, txn func(context.Context) clientv3.Txn, remove removeFunc,
+) (*clientv3.TxnResponse, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
@@ -87,9 +94,10 @@ func (s *Session) graceContext(ctx context.Context) (context.Context, context.Ca
 	}
 }
 
-// removeKey removes the key that a failed call has left. late is that key if the request that creates it may still be
-// applied, else "". removeKey returns when the key is removed, or gracePeriod after ctx has ended. In the second case the
-// session removes the key in the background.
+// removeKey removes the key that a failed call has left. late is that key if the request that
+// creates it may still be applied, else "". removeKey returns when the key is removed, or
+// gracePeriod after ctx has ended. In the second case the session removes the key in the
+// background.
 func (s *Session) removeKey(ctx context.Context, late string, remove removeFunc) {
 	since := time.Now()
 	lasting, done := s.graceContext(ctx)
@@ -100,8 +108,8 @@ func (s *Session) removeKey(ctx context.Context, late string, remove removeFunc)
 	}
 }
 
-// removeLater removes a key in the background. It stops when the session ends, because the key is then removed with the
-// lease.
+// removeLater removes a key in the background. It stops when the session ends, because the key is
+// then removed with the lease.
 func (s *Session) removeLater(l *leftover) {
 	if s.ctx.Err() != nil {
 		return
@@ -144,9 +152,10 @@ func (s *Session) removeLeftovers() {
 	}
 }
 
-// dueKeys drops the keys that are done, and returns the keys to look for now and the time at which the next key is due. That
-// time is zero if no keys remain, and the goroutine must then end. To look for many keys with one request, dueKeys also
-// returns keys for which about half of the pause is over.
+// dueKeys drops the keys that are done, and returns the keys to look for now and the time at which
+// the next key is due. That time is zero if no keys remain, and the goroutine must then end. To
+// look for many keys with one request, dueKeys also returns keys for which about half of the pause
+// is over.
 func (l *leftovers) dueKeys(now time.Time) (due []*leftover, next time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -168,9 +177,9 @@ func (l *leftovers) dueKeys(now time.Time) (due []*leftover, next time.Time) {
 	return due, next
 }
 
-// removeDue removes the keys that are due, and sets when to look for each of them again. A key that may be created late is
-// deleted only if it exists, because after an outage there can be thousands that were never created. removeDue returns false
-// if the servers do not answer.
+// removeDue removes the keys that are due, and sets when to look for each of them again. A key that
+// may be created late is deleted only if it exists, because after an outage there can be thousands
+// that were never created. removeDue returns false if the servers do not answer.
 func (s *Session) removeDue(due []*leftover) (answered bool) {
 	var present map[string]bool // nil if they were not listed: no key needs it, or the server refuses
 	if slices.ContainsFunc(due, func(l *leftover) bool { return l.lateKey != "" }) {
@@ -195,7 +204,8 @@ func (s *Session) removeDue(due []*leftover) (answered bool) {
 	return true
 }
 
-// attachedKeys returns the keys that are bound to the session's lease, or nil if the server refuses to list them.
+// attachedKeys returns the keys that are bound to the session's lease, or nil if the server refuses
+// to list them.
 func (s *Session) attachedKeys() (keys map[string]bool, answered bool) {
 	ctx, cancel := context.WithTimeout(s.ctx, removalTimeout)
 	defer cancel()
@@ -210,15 +220,15 @@ func (s *Session) attachedKeys() (keys map[string]bool, answered bool) {
 	return keys, true
 }
 
-// scheduleNext sets when to look for the key again after a removal with this outcome. If the key is certainly gone, the time is
-// zero.
+// scheduleNext sets when to look for the key again after a removal with this outcome. If the key is
+// certainly gone, the time is zero.
 func (l *leftover) scheduleNext(found bool, err error) {
 	age := time.Since(l.since)
 	if err == nil && (found || l.lateKey == "" || age > lateWriteWindow) {
 		l.nextTry = time.Time{}
 		return
 	}
-	// The pause grows with the age, so that a key costs few requests. A key that is created late exists for at most half
-	// of the time that it took to create.
+	// The pause grows with the age, so that a key costs few requests. A key that is created late
+	// exists for at most half of the time that it took to create.
 	l.nextTry = time.Now().Add(max(age/2, shortestPause))
 }

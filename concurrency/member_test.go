@@ -30,8 +30,8 @@ const (
 	shortTTL = 2 * time.Second
 )
 
-// endpoint is what all tests and examples talk to. The environment variable ENDPOINT names another server,
-// such as etcd; without it, a member is started.
+// endpoint is what all tests and examples talk to. The environment variable ENDPOINT names another
+// server, such as etcd; without it, a member is started.
 var endpoint = os.Getenv("ENDPOINT")
 
 func TestMain(m *testing.M) {

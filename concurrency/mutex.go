@@ -13,8 +13,8 @@ type Mutex struct {
 // NewMutex returns the lock called name. Its keys are below name and a slash.
 func NewMutex(s *Session, name string) *Mutex { return &Mutex{session: s, prefix: name + "/"} }
 
-// Lock waits until it has acquired the lock. If ctx or the session ends first, Lock leaves the queue, and the error says
-// which of the two ended.
+// Lock waits until it has acquired the lock. If ctx or the session ends first, Lock leaves the
+// queue, and the error says which of the two ended.
 func (m *Mutex) Lock(ctx context.Context) (*Hold, error) {
 	h, err := m.session.acquire(ctx, m.prefix, m.prefix, "")
 	return h, describe(err, "lock %s", m.prefix)
@@ -26,8 +26,9 @@ func (m *Mutex) TryLock(ctx context.Context) (*Hold, error) {
 	return h, describe(err, "try to lock %s", m.prefix)
 }
 
-// RWMutex is a lock that is held by one writer or by any number of readers. Readers and writers share one queue: a reader
-// waits for the writers before it, and a writer waits for everything before it. So neither can starve the other.
+// RWMutex is a lock that is held by one writer or by any number of readers. Readers and writers
+// share one queue: a reader waits for the writers before it, and a writer waits for everything
+// before it. So neither can starve the other.
 type RWMutex struct {
 	session                         *Session
 	prefix, readPrefix, writePrefix string
@@ -38,27 +39,29 @@ func NewRWMutex(s *Session, name string) *RWMutex {
 	return &RWMutex{session: s, prefix: name + "/", readPrefix: name + "/read/", writePrefix: name + "/write/"}
 }
 
-// Lock waits until it has acquired the lock for writing. If ctx or the session ends first, Lock leaves the queue, and the
-// error says which of the two ended.
+// Lock waits until it has acquired the lock for writing. If ctx or the session ends first, Lock
+// leaves the queue, and the error says which of the two ended.
 func (m *RWMutex) Lock(ctx context.Context) (*Hold, error) {
 	h, err := m.acquire(ctx, m.writePrefix, m.prefix)
 	return h, describe(err, "lock %s for writing", m.prefix)
 }
 
-// RLock waits until it has acquired the lock for reading. If ctx or the session ends first, RLock leaves the queue, and
-// the error says which of the two ended.
+// RLock waits until it has acquired the lock for reading. If ctx or the session ends first, RLock
+// leaves the queue, and the error says which of the two ended.
 func (m *RWMutex) RLock(ctx context.Context) (*Hold, error) {
 	h, err := m.acquire(ctx, m.readPrefix, m.writePrefix)
 	return h, describe(err, "lock %s for reading", m.prefix)
 }
 
-// TryLock acquires the lock for writing if it is free and has no waiters. Otherwise the error is ErrLocked.
+// TryLock acquires the lock for writing if it is free and has no waiters. Otherwise the error is
+// ErrLocked.
 func (m *RWMutex) TryLock(ctx context.Context) (*Hold, error) {
 	h, err := m.tryAcquire(ctx, m.writePrefix, m.prefix)
 	return h, describe(err, "try to lock %s for writing", m.prefix)
 }
 
-// TryRLock acquires the lock for reading if no writer holds it or waits for it. Otherwise the error is ErrLocked.
+// TryRLock acquires the lock for reading if no writer holds it or waits for it. Otherwise the error
+// is ErrLocked.
 func (m *RWMutex) TryRLock(ctx context.Context) (*Hold, error) {
 	h, err := m.tryAcquire(ctx, m.readPrefix, m.writePrefix)
 	return h, describe(err, "try to lock %s for reading", m.prefix)

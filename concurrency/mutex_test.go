@@ -40,7 +40,9 @@ var holders = map[string]func(ctx context.Context, s *concurrency.Session, name 
 }
 
 // forHolders runs a test with each of them.
-func forHolders(t *testing.T, test func(t *testing.T, take func(*concurrency.Session) func() (*concurrency.Hold, error))) {
+func forHolders(
+	t *testing.T, test func(t *testing.T, take func(*concurrency.Session) func() (*concurrency.Hold, error)),
+) {
 	t.Parallel()
 	for kind, hold := range holders {
 		t.Run(kind, func(t *testing.T) {
@@ -53,8 +55,8 @@ func forHolders(t *testing.T, test func(t *testing.T, take func(*concurrency.Ses
 	}
 }
 
-// TestOrder: waiters get it in the order of arrival, with growing tokens, and each of them watches one
-// key, which only one waiter does.
+// TestOrder: waiters get it in the order of arrival, with growing tokens, and each of them watches
+// one key, which only one waiter does.
 func TestOrder(t *testing.T) {
 	const waiters = 6
 	forHolders(t, func(t *testing.T, take func(*concurrency.Session) func() (*concurrency.Hold, error)) {
@@ -109,8 +111,8 @@ func TestKilled(t *testing.T) {
 	})
 }
 
-// TestWaiterEnds: a waiter leaves the line, in the middle of it, whatever ends it, and those around it
-// do not notice.
+// TestWaiterEnds: a waiter leaves the line, in the middle of it, whatever ends it, and those around
+// it do not notice.
 func TestWaiterEnds(t *testing.T) {
 	tests := []struct {
 		name string
@@ -118,13 +120,17 @@ func TestWaiterEnds(t *testing.T) {
 		want error
 	}{
 		{"cancelled", func(_ *testing.T, _ *concurrency.Session, cancel func()) { cancel() }, context.Canceled},
-		{"session closed", func(t *testing.T, s *concurrency.Session, _ func()) { require.NoError(t, s.Close(testContext(t))) }, concurrency.ErrSessionClosed},
+		{"session closed", func(t *testing.T, s *concurrency.Session, _ func()) {
+			require.NoError(t, s.Close(testContext(t)))
+		}, concurrency.ErrSessionClosed},
 		{"session revoked", func(t *testing.T, s *concurrency.Session, _ func()) {
 			client := dial(t, endpoint)
 			_, err := client.Revoke(testContext(t), s.Lease())
 			require.NoError(t, err)
 		}, concurrency.ErrSessionLost},
-		{"client closed", func(t *testing.T, s *concurrency.Session, _ func()) { require.NoError(t, s.Client().Close()) }, concurrency.ErrSessionLost},
+		{"client closed", func(t *testing.T, s *concurrency.Session, _ func()) {
+			require.NoError(t, s.Client().Close())
+		}, concurrency.ErrSessionLost},
 	}
 	t.Parallel()
 	for kind, hold := range holders {
@@ -230,8 +236,8 @@ func TestRelease(t *testing.T) {
 	})
 }
 
-// TestLostAnswer: a transaction is made and its answer lost, at every step; the call fails and leaves
-// no key behind.
+// TestLostAnswer: a transaction is made and its answer lost, at every step; the call fails and
+// leaves no key behind.
 func TestLostAnswer(t *testing.T) {
 	lost := errors.New("lost")
 	forHolders(t, func(t *testing.T, take func(*concurrency.Session) func() (*concurrency.Hold, error)) {

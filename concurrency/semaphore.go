@@ -10,24 +10,26 @@ import (
 	"github.com/dolmen-io/dolmen/internal/lockqueue"
 )
 
-// MaxSlots is the largest number of slots of a semaphore. It is limited because the first waiter reads one key for each
-// slot that is taken.
+// MaxSlots is the largest number of slots of a semaphore. It is limited because the first waiter
+// reads one key for each slot that is taken.
 const MaxSlots = 4096
 
-// Semaphore is a lock that a limited number of holders share. Waiters acquire its slots in the order in which they
-// arrive.
+// Semaphore is a lock that a limited number of holders share. Waiters acquire its slots in the
+// order in which they arrive.
 //
-// Holders release their slots in any order, so a waiter cannot wait for one particular holder. A semaphore therefore has
-// two kinds of keys: a queue, in which each waiter watches the key before its own, and one key for each taken slot, which
-// only the first waiter watches. A slot's key can exist only once, so there are never more holders than slots.
+// Holders release their slots in any order, so a waiter cannot wait for one particular holder. A
+// semaphore therefore has two kinds of keys: a queue, in which each waiter watches the key before
+// its own, and one key for each taken slot, which only the first waiter watches. A slot's key can
+// exist only once, so there are never more holders than slots.
 type Semaphore struct {
 	session                 *Session
 	queuePrefix, slotPrefix string
 	n                       int
 }
 
-// NewSemaphore returns the semaphore called name with n slots. All users of the semaphore must pass the same n. The error
-// is ErrInvalid if n is not between 1 and MaxSlots. The semaphore's keys are below name and a slash.
+// NewSemaphore returns the semaphore called name with n slots. All users of the semaphore must pass
+// the same n. The error is ErrInvalid if n is not between 1 and MaxSlots. The semaphore's keys are
+// below name and a slash.
 func NewSemaphore(s *Session, name string, n int) (*Semaphore, error) {
 	if n < 1 || n > MaxSlots {
 		return nil, fmt.Errorf("semaphore %s: %w: %d slots; give 1 to %d", quotePrefix(name), ErrInvalid, n, MaxSlots)
@@ -38,10 +40,11 @@ func NewSemaphore(s *Session, name string, n int) (*Semaphore, error) {
 	return &Semaphore{session: s, queuePrefix: name + "/wait/", slotPrefix: name + "/slot/", n: n}, nil
 }
 
-// Acquire waits until it has acquired a slot. If ctx or the session ends first, Acquire leaves the queue, and the error
-// says which of the two ended.
+// Acquire waits until it has acquired a slot. If ctx or the session ends first, Acquire leaves the
+// queue, and the error says which of the two ended.
 func (s *Semaphore) Acquire(ctx context.Context) (*Hold, error) {
-	first, err := s.session.acquire(ctx, s.queuePrefix, s.queuePrefix, "") // waits until the caller is the first in the queue
+	// waits until the caller is the first in the queue
+	first, err := s.session.acquire(ctx, s.queuePrefix, s.queuePrefix, "")
 	if err != nil {
 		return nil, describe(err, "acquire %s", s.slotPrefix)
 	}
@@ -51,7 +54,8 @@ func (s *Semaphore) Acquire(ctx context.Context) (*Hold, error) {
 		for slot.Revision == 0 {
 			_, err := lockqueue.Retry(ctx, func() (bool, error) { return true, s.moveToSlot(ctx, watches, t, slot) })
 			if err != nil {
-				// A request of moveToSlot that is still in flight has no effect once the waiter's key is gone.
+				// A request of moveToSlot that is still in flight has no effect once the waiter's
+				// key is gone.
 				s.session.removeKey(ctx, "", func(ctx context.Context) (bool, error) { return s.leaveQueue(ctx, t) })
 				return err
 			}
@@ -64,9 +68,10 @@ func (s *Semaphore) Acquire(ctx context.Context) (*Hold, error) {
 	return newHold(slot), nil
 }
 
-// moveToSlot moves t, the first waiter of the queue, into a free slot, and sets slot to it. If no slot is free, moveToSlot waits until
-// one is released. It then leaves slot.Revision at 0, and the caller tries again. It can also be repeated after an error: the waiter is
-// then still in the queue, or already in its slot.
+// moveToSlot moves t, the first waiter of the queue, into a free slot, and sets slot to it. If no
+// slot is free, moveToSlot waits until one is released. It then leaves slot.Revision at 0, and the
+// caller tries again. It can also be repeated after an error: the waiter is then still in the
+// queue, or already in its slot.
 func (s *Semaphore) moveToSlot(ctx context.Context, watches *lockqueue.Watches, t, slot *ticket) error {
 	client := s.session.client
 	resp, err := client.Txn(ctx).If(t.ExistsCmp()).Then(s.takenSlotsOp()).Else(s.slotOwnersOp()).Commit()
@@ -84,7 +89,8 @@ func (s *Semaphore) moveToSlot(ctx context.Context, watches *lockqueue.Watches, 
 	}
 	slot.Key = s.freeSlot(slots)
 	if slot.Key == "" {
-		return watches.AwaitEvent(ctx, s.slotPrefix, resp.Header.Revision+1, clientv3.WithPrefix(), clientv3.WithFilterPut())
+		return watches.AwaitEvent(ctx, s.slotPrefix, resp.Header.Revision+1, clientv3.WithPrefix(),
+			clientv3.WithFilterPut())
 	}
 	// slot.Revision is 0, so its condition is that the slot is still free.
 	moved, err := client.Txn(ctx).If(t.ExistsCmp(), slot.ExistsCmp()).
@@ -95,8 +101,8 @@ func (s *Semaphore) moveToSlot(ctx context.Context, watches *lockqueue.Watches, 
 	return err
 }
 
-// slotOf returns the slot that the waiter t has acquired. The value of a slot's key is the key that its holder had in the
-// queue.
+// slotOf returns the slot that the waiter t has acquired. The value of a slot's key is the key that
+// its holder had in the queue.
 func slotOf(t *ticket, slots []*mvccpb.KeyValue) (slot lockqueue.QueueKey, found bool) {
 	for _, kv := range slots {
 		if string(kv.Value) == t.Key {
@@ -106,9 +112,11 @@ func slotOf(t *ticket, slots []*mvccpb.KeyValue) (slot lockqueue.QueueKey, found
 	return lockqueue.QueueKey{}, false
 }
 
-// leaveQueue removes the waiter t from the queue, or from the slot that it acquired if the response to that request was lost.
+// leaveQueue removes the waiter t from the queue, or from the slot that it acquired if the response
+// to that request was lost.
 func (s *Semaphore) leaveQueue(ctx context.Context, t *ticket) (found bool, err error) {
-	resp, err := s.session.client.Txn(ctx).If(t.ExistsCmp()).Then(clientv3.OpDelete(t.Key)).Else(s.slotOwnersOp()).Commit()
+	resp, err := s.session.client.Txn(ctx).If(t.ExistsCmp()).Then(clientv3.OpDelete(t.Key)).
+		Else(s.slotOwnersOp()).Commit()
 	if err != nil || resp.Succeeded {
 		return err == nil, err
 	}
@@ -119,7 +127,8 @@ func (s *Semaphore) leaveQueue(ctx context.Context, t *ticket) (found bool, err 
 	return slot.Remove(ctx, s.session.client)
 }
 
-// TryAcquire acquires a slot if one is free and the semaphore has no waiters. Otherwise the error is ErrLocked.
+// TryAcquire acquires a slot if one is free and the semaphore has no waiters. Otherwise the error
+// is ErrLocked.
 func (s *Semaphore) TryAcquire(ctx context.Context) (*Hold, error) {
 	slot := &ticket{session: s.session}
 	err := s.session.runInSession(ctx, "", func(ctx context.Context) error {
@@ -136,7 +145,8 @@ func (s *Semaphore) TryAcquire(ctx context.Context) (*Hold, error) {
 	return newHold(slot), nil
 }
 
-// trySlot acquires a free slot. If another client was faster, it leaves slot.Revision at 0, and the caller tries again.
+// trySlot acquires a free slot. If another client was faster, it leaves slot.Revision at 0, and the
+// caller tries again.
 func (s *Semaphore) trySlot(ctx context.Context, slot *ticket) error {
 	idle := clientv3.Compare(clientv3.CreateRevision(s.queuePrefix), "=", 0).WithPrefix()
 	resp, err := s.session.client.Txn(ctx).If(idle).Then(s.takenSlotsOp()).Commit()
@@ -150,11 +160,14 @@ func (s *Semaphore) trySlot(ctx context.Context, slot *ticket) error {
 	if slot.Key == "" {
 		return ErrLocked
 	}
-	key, owner := slot.Key, s.session.newKey(s.queuePrefix) // owner distinguishes this call's slot from the slots of other calls
+	// owner distinguishes this call's slot from the slots of other calls
+	key, owner := slot.Key, s.session.newKey(s.queuePrefix)
 	taken, err := s.session.createKey(ctx, key, func(ctx context.Context) clientv3.Txn {
-		return s.session.client.Txn(ctx).If(idle, slot.ExistsCmp()).Then(clientv3.OpPut(key, owner, clientv3.WithLease(s.session.Lease())))
+		return s.session.client.Txn(ctx).If(idle,
+			slot.ExistsCmp()).Then(clientv3.OpPut(key, owner, clientv3.WithLease(s.session.Lease())))
 	}, func(ctx context.Context) (bool, error) {
-		resp, err := s.session.client.Txn(ctx).If(clientv3.Compare(clientv3.Value(key), "=", owner)).Then(clientv3.OpDelete(key)).Commit()
+		resp, err := s.session.client.Txn(ctx).If(clientv3.Compare(clientv3.Value(key), "=", owner)).
+			Then(clientv3.OpDelete(key)).Commit()
 		return err == nil && resp.Succeeded, err
 	})
 	if err == nil && taken.Succeeded {

@@ -37,7 +37,8 @@ func TestSlots(t *testing.T) {
 	for i := range n {
 		other := ownSession(t, ttl)
 		keys := watched(other.Client())
-		waiting = append(waiting, start(func() (*concurrency.Hold, error) { return newSemaphore(t, other, n).Acquire(ctx) }))
+		waiting = append(waiting,
+			start(func() (*concurrency.Hold, error) { return newSemaphore(t, other, n).Acquire(ctx) }))
 		key := receive(t, keys)
 		if i == 0 {
 			require.Equal(t, t.Name()+"/slot/", key, "the first of the line watches the slots")

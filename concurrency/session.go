@@ -1,56 +1,62 @@
-// Package concurrency provides locks, elections and barriers between processes. Their state is kept in Dolmen or in etcd.
+// Package concurrency provides locks, elections and barriers between processes. Their state is kept
+// in Dolmen or in etcd.
 //
-// A [Session] is a lease that is kept alive. Everything acquired through a session is released when its lease ends. So if
-// a process dies, other processes can acquire what it held after the session's time to live. [Mutex], [RWMutex],
-// [Semaphore] and [Election] return a [Hold], which has a context. The context ends when the hold is released or the
-// session is lost, and context.Cause says which of the two happened. Pass this context to the work that the hold
-// protects.
+// A [Session] is a lease that is kept alive. Everything acquired through a session is released when
+// its lease ends. So if a process dies, other processes can acquire what it held after the
+// session's time to live. [Mutex], [RWMutex], [Semaphore] and [Election] return a [Hold], which has
+// a context. The context ends when the hold is released or the session is lost, and context.Cause
+// says which of the two happened. Pass this context to the work that the hold protects.
 //
 // # Waiting
 //
-// Waiters queue in arrival order. Each waiter owns one key under the lock's name, bound to the lease of its session, and watches one other
-// key: the one that it waits for. So a release wakes one waiter, or several if they can all continue, such as readers or the waiters of a
-// [Barrier], which own no keys. No lock is re-entrant: a second Lock waits for the first one, even on the same session. All types are safe
-// for concurrent use.
+// Waiters queue in arrival order. Each waiter owns one key under the lock's name, bound to the
+// lease of its session, and watches one other key: the one that it waits for. So a release wakes
+// one waiter, or several if they can all continue, such as readers or the waiters of a [Barrier],
+// which own no keys. No lock is re-entrant: a second Lock waits for the first one, even on the same
+// session. All types are safe for concurrent use.
 //
-// While no server answers, or the cluster has no leader, calls retry their requests until their context or the session
-// ends, and waiters keep their place in the queue. A call that fails removes its key from the queue. It returns at most
-// two seconds after its context has ended. If the key may still exist by then, the session continues to remove it in the
-// background.
+// While no server answers, or the cluster has no leader, calls retry their requests until their
+// context or the session ends, and waiters keep their place in the queue. A call that fails removes
+// its key from the queue. It returns at most two seconds after its context has ended. If the key
+// may still exist by then, the session continues to remove it in the background.
 //
-// A server refuses watches with an old token, for example after users or roles have changed. Etcd's client (3.7.3) may then
-// stop serving some of its watches. Waiters and observers notice that, and go on with new ones. But the client's Close may
-// block from then on, so a process that ends must not wait for it.
+// A server refuses watches with an old token, for example after users or roles have changed. Etcd's
+// client (3.7.3) may then stop serving some of its watches. Waiters and observers notice that, and
+// go on with new ones. But the client's Close may block from then on, so a process that ends must
+// not wait for it.
 //
-// Mutex and Election share their queue with the types of go.etcd.io/etcd/client/v3/concurrency, with "etcdctl lock" and
-// "etcdctl elect", and with the Lock and Election services, if these use the same name. Each lock, election or barrier
-// needs its own name. A name must not be another name followed by a slash and more: the keys of "a/b" would be in the
-// queue of "a".
+// Mutex and Election share their queue with the types of go.etcd.io/etcd/client/v3/concurrency,
+// with "etcdctl lock" and "etcdctl elect", and with the Lock and Election services, if these use
+// the same name. Each lock, election or barrier needs its own name. A name must not be another name
+// followed by a slash and more: the keys of "a/b" would be in the queue of "a".
 //
 // # Fencing
 //
-// A lock across machines does not protect a resource on its own. A process can be paused for longer than its time to
-// live, by the garbage collector, a debugger or a suspended machine. When it resumes, it can write before it notices that
-// it lost the lock. A client that is cut off from the servers may notice seconds after the server has given the lock to
-// another client: it counts the time to live from the last response that it received, and waits for the first response
-// for five seconds, or for its dial timeout plus one second. The fencing token, [Hold.Token], closes this gap. It is the
-// create revision of the key that represents the hold, so it is greater than the token of every earlier holder under the
-// same name:
+// A lock across machines does not protect a resource on its own. A process can be paused for longer
+// than its time to live, by the garbage collector, a debugger or a suspended machine. When it
+// resumes, it can write before it notices that it lost the lock. A client that is cut off from the
+// servers may notice seconds after the server has given the lock to another client: it counts the
+// time to live from the last response that it received, and waits for the first response for five
+// seconds, or for its dial timeout plus one second. The fencing token, [Hold.Token], closes this
+// gap. It is the create revision of the key that represents the hold, so it is greater than the
+// token of every earlier holder under the same name:
 //
-//   - Send the token with each write to the protected resource. The resource remembers the greatest token it has
-//     seen, and refuses a write with a smaller one.
-//   - If the resource is a key in the same store, add [Hold.Guard] to the transaction instead. The store then refuses
-//     the write if the hold is over.
-//   - Readers of an RWMutex overlap, and their tokens are not in the order of their reads. The resource must compare a
-//     reader's token only with the tokens of writers.
-//   - Tokens are revisions, and the restore of a backup sets these back, unless it raises them as with --bump-revision.
-//     Afterwards tokens are smaller than before, and holders from before the restore can have greater ones than new
-//     holders. The resource then refuses the new holders until its greatest token is reset.
+//   - Send the token with each write to the protected resource. The resource remembers the greatest
+//     token it has seen, and refuses a write with a smaller one.
+//   - If the resource is a key in the same store, add [Hold.Guard] to the transaction instead. The
+//     store then refuses the write if the hold is over.
+//   - Readers of an RWMutex overlap, and their tokens are not in the order of their reads. The
+//     resource must compare a reader's token only with the tokens of writers.
+//   - Tokens are revisions, and the restore of a backup sets these back, unless it raises them as
+//     with --bump-revision. Afterwards tokens are smaller than before, and holders from before the
+//     restore can have greater ones than new holders. The resource then refuses the new holders
+//     until its greatest token is reset.
 //
 // # Errors
 //
-// Errors wrap one of the sentinel errors of this package, the error of the caller's context, or an error of the client.
-// If a call fails because the session has ended, its error wraps [ErrSessionLost] or [ErrSessionClosed].
+// Errors wrap one of the sentinel errors of this package, the error of the caller's context, or an
+// error of the client. If a call fails because the session has ended, its error wraps
+// [ErrSessionLost] or [ErrSessionClosed].
 package concurrency
 
 import (
@@ -69,8 +75,9 @@ import (
 )
 
 var (
-	// ErrSessionLost says that the session's lease has expired or was revoked, or that the client could not keep it
-	// alive. Other clients can acquire what the session held. To continue, open a new session.
+	// ErrSessionLost says that the session's lease has expired or was revoked, or that the client
+	// could not keep it alive. Other clients can acquire what the session held. To continue, open a
+	// new session.
 	ErrSessionLost = errors.New("the session is lost: its lease has ended or was not kept alive")
 	// ErrSessionClosed says that Session.Close was called.
 	ErrSessionClosed = errors.New("the session is closed")
@@ -78,8 +85,8 @@ var (
 	ErrLocked = errors.New("held by another")
 	// ErrReleased is the cause with which the context of a Hold ends when the hold is released.
 	ErrReleased = errors.New("released")
-	// ErrNotHeld says that the key of a hold or of a waiter no longer exists: it was released, another client deleted it,
-	// or the session's lease has ended.
+	// ErrNotHeld says that the key of a hold or of a waiter no longer exists: it was released,
+	// another client deleted it, or the session's lease has ended.
 	ErrNotHeld = lockqueue.ErrGone
 	// ErrNoLeader says that the election has no leader.
 	ErrNoLeader = errors.New("nobody is elected")
@@ -87,13 +94,13 @@ var (
 	ErrInvalid = errors.New("invalid argument")
 )
 
-// maxPrefix limits the length of a name. Each request contains the name at least twice, and by default servers accept
-// messages of up to 2 MiB.
+// maxPrefix limits the length of a name. Each request contains the name at least twice, and by
+// default servers accept messages of up to 2 MiB.
 const maxPrefix = 1 << 20
 
-// minTTL is the smallest ttl that NewSession takes as a duration. A smaller one is a number of seconds. The limit is
-// low, because the time that is left until a deadline may be any duration, and high enough for 10,000 seconds (2.7
-// hours).
+// minTTL is the smallest ttl that NewSession takes as a duration. A smaller one is a number of
+// seconds. The limit is low, because the time that is left until a deadline may be any duration,
+// and high enough for 10,000 seconds (2.7 hours).
 const minTTL = 10 * time.Microsecond
 
 // Session is a lease that is kept alive until Close is called or the client cannot keep it alive.
@@ -107,11 +114,12 @@ type Session struct {
 	leftovers leftovers
 }
 
-// NewSession opens a session. If its process dies, other clients wait for ttl until they can acquire what the session
-// held. The ttl is rounded up to seconds, and a server may grant a longer one. With a short ttl other clients wait less,
-// but the session tolerates only shorter interruptions: it is lost when no keep-alive succeeds for that long. A ttl below 10
-// microseconds is a number of seconds, as in etcd's clients: 60 is a minute. ctx limits only the call itself. The error
-// is ErrInvalid, the error of ctx, or an error of the client.
+// NewSession opens a session. If its process dies, other clients wait for ttl until they can
+// acquire what the session held. The ttl is rounded up to seconds, and a server may grant a longer
+// one. With a short ttl other clients wait less, but the session tolerates only shorter
+// interruptions: it is lost when no keep-alive succeeds for that long. A ttl below 10 microseconds
+// is a number of seconds, as in etcd's clients: 60 is a minute. ctx limits only the call itself.
+// The error is ErrInvalid, the error of ctx, or an error of the client.
 func NewSession(ctx context.Context, client *clientv3.Client, ttl time.Duration) (*Session, error) {
 	if ttl > 0 && ttl < minTTL {
 		ttl *= time.Second
@@ -146,9 +154,10 @@ func NewSession(ctx context.Context, client *clientv3.Client, ttl time.Duration)
 	return s, nil
 }
 
-// Context returns a context that ends with the session. Its context.Cause is then ErrSessionLost or ErrSessionClosed. If
-// another client revokes the lease, the session notices at its next keep-alive, after a third of the time to live. The
-// lease of a lost session is revoked in the background.
+// Context returns a context that ends with the session. Its context.Cause is then ErrSessionLost or
+// ErrSessionClosed. If another client revokes the lease, the session notices at its next
+// keep-alive, after a third of the time to live. The lease of a lost session is revoked in the
+// background.
 func (s *Session) Context() context.Context { return s.ctx }
 
 // Client returns the client that the session uses.
@@ -160,9 +169,9 @@ func (s *Session) Lease() clientv3.LeaseID { return s.inner.Lease() }
 // TTL returns the time to live that the server granted.
 func (s *Session) TTL() time.Duration { return s.ttl }
 
-// Close ends the session and its context, and releases everything that it holds, so that other clients can acquire it at
-// once. After an error the lease may remain until it expires, and Close may be called again. Close does nothing if the
-// session is already lost or closed.
+// Close ends the session and its context, and releases everything that it holds, so that other
+// clients can acquire it at once. After an error the lease may remain until it expires, and Close
+// may be called again. Close does nothing if the session is already lost or closed.
 func (s *Session) Close(ctx context.Context) error {
 	s.cancel(ErrSessionClosed)
 	if s.lost() {
@@ -186,9 +195,9 @@ func (s *Session) joinContext(ctx context.Context) (context.Context, context.Can
 	}
 }
 
-// revokeLost revokes the lease of a lost session. The servers may not know that the session is lost, because a new leader
-// gives each lease its full time to live again after an outage. revokeLost retries for the time to live, or until the
-// client is closed.
+// revokeLost revokes the lease of a lost session. The servers may not know that the session is
+// lost, because a new leader gives each lease its full time to live again after an outage.
+// revokeLost retries for the time to live, or until the client is closed.
 func (s *Session) revokeLost() {
 	ctx, cancel := context.WithTimeout(s.client.Ctx(), s.ttl)
 	defer cancel()
@@ -206,9 +215,9 @@ func (s *Session) revokeLost() {
 // lost reports whether the session has ended without a call to Close.
 func (s *Session) lost() bool { return errors.Is(context.Cause(s.ctx), ErrSessionLost) }
 
-// runInSession calls f with a context that ends with ctx or with the session. If that context ends, the error says which of the
-// two ended. runInSession refuses a prefix that is too long for a request. The prefix is "" if the caller has checked it
-// already.
+// runInSession calls f with a context that ends with ctx or with the session. If that context ends,
+// the error says which of the two ended. runInSession refuses a prefix that is too long for a
+// request. The prefix is "" if the caller has checked it already.
 func (s *Session) runInSession(ctx context.Context, prefix string, f func(context.Context) error) error {
 	if err := checkPrefix(prefix); err != nil {
 		return err
@@ -241,7 +250,8 @@ func checkPrefix(prefix string) error {
 	return nil
 }
 
-// describe wraps an error with text, which says what has failed and has a %s for the prefix. It returns nil if err is nil.
+// describe wraps an error with text, which says what has failed and has a %s for the prefix. It
+// returns nil if err is nil.
 func describe(err error, text, prefix string) error {
 	if err == nil {
 		return nil

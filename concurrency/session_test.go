@@ -24,12 +24,14 @@ func TestSessionEnds(t *testing.T) {
 		end  func(t *testing.T, s *concurrency.Session)
 		want error
 	}{
-		{"closed", func(t *testing.T, s *concurrency.Session) { require.NoError(t, s.Close(testContext(t))) }, concurrency.ErrSessionClosed},
+		{"closed", func(t *testing.T, s *concurrency.Session) { require.NoError(t, s.Close(testContext(t))) },
+			concurrency.ErrSessionClosed},
 		{"lease revoked by another", func(t *testing.T, s *concurrency.Session) {
 			_, err := s.Client().Revoke(testContext(t), s.Lease())
 			require.NoError(t, err)
 		}, concurrency.ErrSessionLost},
-		{"client closed", func(t *testing.T, s *concurrency.Session) { require.NoError(t, s.Client().Close()) }, concurrency.ErrSessionLost},
+		{"client closed", func(t *testing.T, s *concurrency.Session) { require.NoError(t, s.Client().Close()) },
+			concurrency.ErrSessionLost},
 	}
 	t.Parallel()
 	for _, tt := range tests {
@@ -62,8 +64,8 @@ func TestSessionEnds(t *testing.T) {
 	}
 }
 
-// TestCutOff: a holder whose network fails learns that its session is lost, the next one gets the lock
-// after the time to live, and the late writes of the first are refused by their guard.
+// TestCutOff: a holder whose network fails learns that its session is lost, the next one gets the
+// lock after the time to live, and the late writes of the first are refused by their guard.
 func TestCutOff(t *testing.T) {
 	t.Parallel()
 	ctx, name := testContext(t), t.Name()
@@ -103,7 +105,8 @@ func (u *unkept) KeepAlive(context.Context, clientv3.LeaseID) (<-chan *clientv3.
 	return u.answers, nil
 }
 
-// TestLostIsRevoked: the servers would keep the lease of a lost session for much longer, and others get what it held.
+// TestLostIsRevoked: the servers would keep the lease of a lost session for much longer, and others
+// get what it held.
 func TestLostIsRevoked(t *testing.T) {
 	t.Parallel()
 	ctx, client := testContext(t), dial(t, endpoint)
@@ -163,7 +166,8 @@ func TestTTLOfAMoment(t *testing.T) {
 	}
 }
 
-// refuser is the watch service of a member. It sends the contexts of its streams, and refuses the watches of the next one once refuse is set.
+// refuser is the watch service of a member. It sends the contexts of its streams, and refuses the
+// watches of the next one once refuse is set.
 type refuser struct {
 	pb.WatchClient
 	streams chan context.Context
@@ -179,7 +183,8 @@ func (r *refuser) Watch(ctx context.Context, opts ...grpc.CallOption) (pb.Watch_
 	return r.WatchClient.Watch(ctx, opts...)
 }
 
-// refusedStream refuses two watches. delivered is closed when the client has received both refusals.
+// refusedStream refuses two watches. delivered is closed when the client has received both
+// refusals.
 type refusedStream struct {
 	pb.Watch_WatchClient
 	ctx       context.Context
@@ -200,12 +205,17 @@ func (s *refusedStream) Recv() (*pb.WatchResponse, error) {
 	}
 	s.received++
 	<-s.created
-	return &pb.WatchResponse{Header: &pb.ResponseHeader{}, WatchId: clientv3.InvalidWatchID, Created: true, Canceled: true,
-		CancelReason: rpctypes.ErrGRPCInvalidAuthToken.Error()}, nil
+	return &pb.WatchResponse{
+		Header:       &pb.ResponseHeader{},
+		WatchId:      clientv3.InvalidWatchID,
+		Created:      true,
+		Canceled:     true,
+		CancelReason: rpctypes.ErrGRPCInvalidAuthToken.Error(),
+	}, nil
 }
 
-// slowContext is the context of a watch whose goroutine in the client does not run before both refusals have arrived. The client calls Done once
-// before that goroutine exists.
+// slowContext is the context of a watch whose goroutine in the client does not run before both
+// refusals have arrived. The client calls Done once before that goroutine exists.
 type slowContext struct {
 	context.Context
 	first     sync.Once
@@ -221,7 +231,8 @@ func (c *slowContext) Done() <-chan struct{} {
 	return c.Context.Done()
 }
 
-// blockedWatcher is a watcher that has stopped serving the stream that waiters share at present. It signals the watches that are opened.
+// blockedWatcher is a watcher that has stopped serving the stream that waiters share at present. It
+// signals the watches that are opened.
 type blockedWatcher struct {
 	clientv3.Watcher
 	opened chan struct{}
@@ -238,7 +249,10 @@ func (w *blockedWatcher) Close() error { return nil }
 // blockWatcher gives a client a watcher that does not serve waiters any more.
 func blockWatcher(t *testing.T, client *clientv3.Client) *blockedWatcher {
 	ctx := testContext(t)
-	service := &refuser{WatchClient: pb.NewWatchClient(client.ActiveConnection()), streams: make(chan context.Context, 100)}
+	service := &refuser{
+		WatchClient: pb.NewWatchClient(client.ActiveConnection()),
+		streams:     make(chan context.Context, 100),
+	}
 	watcher := &blockedWatcher{clientv3.NewWatchFromWatchClient(service, client), make(chan struct{}, 100)}
 	client.Watcher = watcher
 
@@ -257,7 +271,10 @@ func blockWatcher(t *testing.T, client *clientv3.Client) *blockedWatcher {
 	service.refuse.Store(refused)
 	md, _ := metadata.FromOutgoingContext(shared)
 	for range 2 {
-		go watcher.Watcher.Watch(&slowContext{Context: metadata.NewOutgoingContext(ctx, md), delivered: refused.delivered}, "x")
+		go watcher.Watcher.Watch(&slowContext{
+			Context:   metadata.NewOutgoingContext(ctx, md),
+			delivered: refused.delivered,
+		}, "x")
 	}
 	receive(t, refused.delivered)
 	for len(watcher.opened) > 0 {
@@ -266,8 +283,8 @@ func blockWatcher(t *testing.T, client *clientv3.Client) *blockedWatcher {
 	return watcher
 }
 
-// TestBlockedClient: after two watches on one stream were refused together, etcd's client serves no other watch on that stream. Waiters still
-// get what others release.
+// TestBlockedClient: after two watches on one stream were refused together, etcd's client serves no
+// other watch on that stream. Waiters still get what others release.
 func TestBlockedClient(t *testing.T) {
 	forHolders(t, func(t *testing.T, take func(*concurrency.Session) func() (*concurrency.Hold, error)) {
 		client := dial(t, endpoint)
@@ -281,7 +298,8 @@ func TestBlockedClient(t *testing.T) {
 	})
 }
 
-// expiredWatcher refuses the watches on the stream of the first one, as a member does when the token of that stream has expired.
+// expiredWatcher refuses the watches on the stream of the first one, as a member does when the
+// token of that stream has expired.
 type expiredWatcher struct {
 	clientv3.Watcher
 	first atomic.Pointer[string]
@@ -299,8 +317,8 @@ func (w *expiredWatcher) Watch(ctx context.Context, key string, opts ...clientv3
 	return refused
 }
 
-// TestObserverOfRefusedWatches: an observer sees the next leader although the server has refused its watch, or etcd's client has stopped
-// serving the stream.
+// TestObserverOfRefusedWatches: an observer sees the next leader although the server has refused
+// its watch, or etcd's client has stopped serving the stream.
 func TestObserverOfRefusedWatches(t *testing.T) {
 	for name, refuse := range map[string]func(*testing.T, *clientv3.Client){
 		"expired": func(_ *testing.T, c *clientv3.Client) { c.Watcher = &expiredWatcher{Watcher: c.Watcher} },

@@ -1,5 +1,5 @@
-// Package embed runs a member inside another Go program. It is the same member that the command dolmen runs. It has its
-// own listeners, so any etcd client can use it.
+// Package embed runs a member inside another Go program. It is the same member that the command
+// dolmen runs. It has its own listeners, so any etcd client can use it.
 //
 //	cfg := embed.NewConfig()
 //	cfg.DataDir = "/var/lib/app/metadata"
@@ -12,8 +12,9 @@
 //	...
 //	_, err = client.Put(ctx, "key", "value")
 //
-// A program may run any number of members, each with its own data directory. The package has no global state. It reads
-// neither the command line of the program nor environment variables, handles no signals, and never ends the process.
+// A program may run any number of members, each with its own data directory. The package has no
+// global state. It reads neither the command line of the program nor environment variables, handles
+// no signals, and never ends the process.
 package embed
 
 import (
@@ -43,35 +44,36 @@ const (
 type Config struct {
 	// Name is the member's name.
 	Name string
-	// DataDir is the directory in which the member stores everything. It is created if it does not exist. A member that
-	// is started on an existing data directory continues from its content.
+	// DataDir is the directory in which the member stores everything. It is created if it does not
+	// exist. A member that is started on an existing data directory continues from its content.
 	DataDir string
-	// StorageEngine is EnginePebble, EngineMemory or EngineRocksDB. EnginePebble keeps data on disk. EngineMemory keeps
-	// all data in memory and writes full copies to disk. EngineRocksDB keeps data on disk, and needs the RocksDB library
-	// and the build tag rocksdb. None of them loses an acknowledged write. The engine of a data directory cannot be
-	// changed.
+	// StorageEngine is EnginePebble, EngineMemory or EngineRocksDB. EnginePebble keeps data on
+	// disk. EngineMemory keeps all data in memory and writes full copies to disk. EngineRocksDB
+	// keeps data on disk, and needs the RocksDB library and the build tag rocksdb. None of them
+	// loses an acknowledged write. The engine of a data directory cannot be changed.
 	StorageEngine string
 
-	// ListenClientURLs and ListenPeerURLs are the URLs at which the member listens, for example "http://127.0.0.1:2379".
-	// If the port is 0, the system chooses a port, and the advertised URL uses it too. Member.Endpoints returns the
-	// resulting client URLs.
+	// ListenClientURLs and ListenPeerURLs are the URLs at which the member listens, for example
+	// "http://127.0.0.1:2379". If the port is 0, the system chooses a port, and the advertised URL
+	// uses it too. Member.Endpoints returns the resulting client URLs.
 	ListenClientURLs, ListenPeerURLs []string
-	// AdvertiseClientURLs and AdvertisePeerURLs are the URLs that the member tells clients and other members. By default
-	// they are the URLs at which it listens.
+	// AdvertiseClientURLs and AdvertisePeerURLs are the URLs that the member tells clients and
+	// other members. By default they are the URLs at which it listens.
 	AdvertiseClientURLs, AdvertisePeerURLs []string
 
-	// Flags are further settings, as on the command line of dolmen, for example "--snapshot-count=1000". They take
-	// precedence over the fields above. Start refuses --console, because the console would make the program much larger. The command "dolmen console"
-	// works with an embedded member.
+	// Flags are further settings, as on the command line of dolmen, for example
+	// "--snapshot-count=1000". They take precedence over the fields above. Start refuses --console,
+	// because the console would make the program much larger. The command "dolmen console" works
+	// with an embedded member.
 	Flags []string
 
-	// Logger receives the log of the member. If it is nil, nothing is logged. The error that stops a member is also
-	// returned by Start or Member.Err.
+	// Logger receives the log of the member. If it is nil, nothing is logged. The error that stops
+	// a member is also returned by Start or Member.Err.
 	Logger *zap.Logger
 }
 
-// NewConfig returns the configuration of a member named "default" with the pebble engine. The member listens on
-// 127.0.0.1, at ports that the system chooses. The caller must set DataDir.
+// NewConfig returns the configuration of a member named "default" with the pebble engine. The
+// member listens on 127.0.0.1, at ports that the system chooses. The caller must set DataDir.
 func NewConfig() *Config {
 	return &Config{
 		Name:             "default",
@@ -87,9 +89,10 @@ var ErrNoDataDir = errors.New("embed: no data directory: set Config.DataDir")
 // Member is a running member.
 type Member struct{ node *server.Member }
 
-// Start starts a member and returns when it serves clients. ctx limits only the start, which may have to wait until
-// another process releases the data directory. After an error no part of the member is left running. The error is the
-// error of an invalid setting, the error of ctx, or says what is wrong with the data directory.
+// Start starts a member and returns when it serves clients. ctx limits only the start, which may
+// have to wait until another process releases the data directory. After an error no part of the
+// member is left running. The error is the error of an invalid setting, the error of ctx, or says
+// what is wrong with the data directory.
 func Start(ctx context.Context, cfg *Config) (*Member, error) {
 	if cfg.DataDir == "" {
 		return nil, ErrNoDataDir
@@ -118,7 +121,8 @@ func Start(ctx context.Context, cfg *Config) (*Member, error) {
 	case <-m.Done():
 		return nil, fmt.Errorf("embed: start: %w", m.Err())
 	case <-ctx.Done():
-		// The member does not serve clients yet, so it can stop at once. Start must not return before it has stopped.
+		// The member does not serve clients yet, so it can stop at once. Start must not return
+		// before it has stopped.
 		return nil, fmt.Errorf("embed: start: %w", errors.Join(ctx.Err(), m.Stop(context.WithoutCancel(ctx))))
 	}
 }
@@ -135,9 +139,9 @@ func (m *Member) Endpoints() []string {
 	return all
 }
 
-// Client returns a new client of this member. The caller must close it. The client connects in the background. Over TLS
-// it accepts only this member's certificate, and presents the certificate of --client-cert-file, or else that of
-// --cert-file.
+// Client returns a new client of this member. The caller must close it. The client connects in the
+// background. Over TLS it accepts only this member's certificate, and presents the certificate of
+// --client-cert-file, or else that of --cert-file.
 func (m *Member) Client() (*clientv3.Client, error) {
 	cfg := clientv3.Config{Logger: zap.NewNop()}
 	// A client speaks TLS with all of its endpoints or with none.
@@ -155,13 +159,14 @@ func (m *Member) Client() (*clientv3.Client, error) {
 // Done returns a channel that is closed when the member has stopped for any reason.
 func (m *Member) Done() <-chan struct{} { return m.node.Done() }
 
-// Err returns the error that stopped the member or that occurred while it stopped. It is nil if Close has stopped the
-// member and nothing failed. It must not be called before Done is closed.
+// Err returns the error that stopped the member or that occurred while it stopped. It is nil if
+// Close has stopped the member and nothing failed. It must not be called before Done is closed.
 func (m *Member) Err() error { return m.node.Err() }
 
-// Close stops the member. The member refuses new requests, finishes those in flight, and makes all data durable. Close
-// returns when the member has stopped, with the error of Err. If ctx ends first, Close returns the error of ctx, and the
-// member continues to stop. Close may be called again.
+// Close stops the member. The member refuses new requests, finishes those in flight, and makes all
+// data durable. Close returns when the member has stopped, with the error of Err. If ctx ends
+// first, Close returns the error of ctx, and the member continues to stop. Close may be called
+// again.
 func (m *Member) Close(ctx context.Context) error {
 	if err := m.node.Stop(ctx); err != nil {
 		return fmt.Errorf("embed: close: %w", err)
@@ -169,7 +174,8 @@ func (m *Member) Close(ctx context.Context) error {
 	return nil
 }
 
-// withDefaults returns a copy of the configuration in which empty fields have the values of NewConfig.
+// withDefaults returns a copy of the configuration in which empty fields have the values of
+// NewConfig.
 func (c *Config) withDefaults() *Config {
 	full, def := *c, NewConfig()
 	full.Name = cmp.Or(c.Name, def.Name)
@@ -189,7 +195,8 @@ func (c *Config) withDefaults() *Config {
 	return &full
 }
 
-// args returns the configuration as a command line, so that it passes the same checks as one. No field may be empty.
+// args returns the configuration as a command line, so that it passes the same checks as one. No
+// field may be empty.
 func (c *Config) args() []string {
 	args := []string{
 		"--name=" + c.Name,
@@ -213,8 +220,8 @@ func (c *Config) soloCluster() string {
 	return strings.Join(members, ",")
 }
 
-// clientURL returns the URL at which clients on this machine reach a listener. If the listener is bound to all addresses,
-// it is a loopback address.
+// clientURL returns the URL at which clients on this machine reach a listener. If the listener is
+// bound to all addresses, it is a loopback address.
 func clientURL(bound string) string {
 	scheme, addr, found := strings.Cut(bound, "://")
 	if !found {

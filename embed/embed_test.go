@@ -82,7 +82,8 @@ func TestMember(t *testing.T) {
 	}
 }
 
-// TestEmptyFields: only the data directory is required, and all other fields can also be given as flags.
+// TestEmptyFields: only the data directory is required, and all other fields can also be given as
+// flags.
 func TestEmptyFields(t *testing.T) {
 	for name, flags := range map[string][]string{
 		"nothing": nil,
@@ -170,11 +171,17 @@ func TestRefusals(t *testing.T) {
 		want   string
 	}{
 		{"no data directory", func(c *embed.Config) { c.DataDir = "" }, "embed: no data directory: set Config.DataDir"},
-		{"an unknown engine", func(c *embed.Config) { c.StorageEngine = "rocks" }, `embed: configuration: invalid value "rocks" for flag -storage-engine`},
-		{"an unknown flag", func(c *embed.Config) { c.Flags = []string{"--no-such-flag"} }, "embed: configuration: flag provided but not defined: -no-such-flag"},
-		{"a name to bind", func(c *embed.Config) { c.ListenClientURLs = []string{"http://example.com:0"} }, "expected IP in URL for binding"},
-		{"a port in use", func(c *embed.Config) { c.ListenClientURLs = []string{"http://" + taken.Addr().String()} }, "embed: start: listen on http://" + taken.Addr().String()},
-		{"no initial cluster with this member", func(c *embed.Config) { c.Flags = []string{"--initial-cluster=other=http://127.0.0.1:1"} }, `couldn't find local name "default"`},
+		{"an unknown engine", func(c *embed.Config) { c.StorageEngine = "rocks" },
+			`embed: configuration: invalid value "rocks" for flag -storage-engine`},
+		{"an unknown flag", func(c *embed.Config) { c.Flags = []string{"--no-such-flag"} },
+			"embed: configuration: flag provided but not defined: -no-such-flag"},
+		{"a name to bind", func(c *embed.Config) { c.ListenClientURLs = []string{"http://example.com:0"} },
+			"expected IP in URL for binding"},
+		{"a port in use", func(c *embed.Config) { c.ListenClientURLs = []string{"http://" + taken.Addr().String()} },
+			"embed: start: listen on http://" + taken.Addr().String()},
+		{"no initial cluster with this member", func(c *embed.Config) {
+			c.Flags = []string{"--initial-cluster=other=http://127.0.0.1:1"}
+		}, `couldn't find local name "default"`},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -206,7 +213,8 @@ func TestStartEndsWithItsContext(t *testing.T) {
 	require.NoError(t, m.Close(testContext(t)))
 }
 
-// TestNoConsole: an embedded member refuses --console, so that the program links neither its pages nor the libraries of the commands.
+// TestNoConsole: an embedded member refuses --console, so that the program links neither its pages
+// nor the libraries of the commands.
 func TestNoConsole(t *testing.T) {
 	_, err := embed.Start(t.Context(), &embed.Config{DataDir: t.TempDir(), Flags: []string{"--console=read"}})
 	require.ErrorContains(t, err, "remove the flag, and run dolmen console")

@@ -16,7 +16,8 @@ import (
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
-// step is a page that the user opens. The browser then follows the link that continues the page, up to more times.
+// step is a page that the user opens. The browser then follows the link that continues the page, up
+// to more times.
 type step struct {
 	address string
 	form    string // is sent with POST, unless it is empty
@@ -24,7 +25,8 @@ type step struct {
 	more    int
 }
 
-// walk has each kind of page. A search or a count of sizes goes on until the user stops it, here after its third page.
+// walk has each kind of page. A search or a count of sizes goes on until the user stops it, here
+// after its third page.
 var walk = []step{
 	{"keys?prefix=/", "", "large/", 0},
 	{"keys?prefix=/large/", "", "0000099", 2},
@@ -50,7 +52,8 @@ var walk = []step{
 }
 
 // continuation matches the link with which a page goes on.
-var continuation = regexp.MustCompile(`<a class="next" href="([^"]*from=[^"]*)"|<li class="more"><a href="([^"]*from=[^"]*)"`)
+var continuation = regexp.MustCompile(
+	`<a class="next" href="([^"]*from=[^"]*)"|<li class="more"><a href="([^"]*from=[^"]*)"`)
 
 // browser sends the requests of a browser.
 type browser struct {
@@ -92,15 +95,19 @@ func (b browser) open(ctx context.Context, s step) (string, error) {
 	return string(page), errors.Join(err, body.Close())
 }
 
-// etcdWalk returns the walk for a member of etcd. It counts the large folder so slowly that the first page ends before this folder.
+// etcdWalk returns the walk for a member of etcd. It counts the large folder so slowly that the
+// first page ends before this folder.
 func etcdWalk() []step {
 	steps := slices.Clone(walk)
 	steps[0].shows = "busy/"
 	return steps
 }
 
-// recordWalk goes through a walk, prints the times of its pages, and returns its requests. missed says that a page was too slow.
-func (b browser) recordWalk(ctx context.Context, out io.Writer, steps []step) (recorded []step, missed bool, err error) {
+// recordWalk goes through a walk, prints the times of its pages, and returns its requests. missed
+// says that a page was too slow.
+func (b browser) recordWalk(
+	ctx context.Context, out io.Writer, steps []step,
+) (recorded []step, missed bool, err error) {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(w, "page\tmedian, ms\tslowest")
 	for _, first := range steps {
@@ -126,13 +133,15 @@ func (b browser) recordWalk(ctx context.Context, out io.Writer, steps []step) (r
 	return recorded, missed, w.Flush()
 }
 
-// newReplay returns a function that repeats recorded requests at a rate until its context ends. Each call goes on where the last one has ended.
+// newReplay returns a function that repeats recorded requests at a rate until its context ends.
+// Each call goes on where the last one has ended.
 func (b browser) newReplay(recorded []step, rate float64) func(context.Context) error {
 	n := 0
 	return func(ctx context.Context) error {
 		return b.whileWatching(ctx, func() error {
 			_, err := measure.MeasurePaced(ctx, time.Duration(float64(time.Second)/rate), func() error {
-				_, err := b.open(context.WithoutCancel(ctx), recorded[n%len(recorded)]) // a page that is cut off would go on in the next part of the round
+				// a page that is cut off would go on in the next part of the round
+				_, err := b.open(context.WithoutCancel(ctx), recorded[n%len(recorded)])
 				n++
 				return err
 			}, nil)
@@ -141,7 +150,8 @@ func (b browser) newReplay(recorded []step, rate float64) func(context.Context) 
 	}
 }
 
-// whileWatching calls run, which must end with ctx. Meanwhile a live view shows the writes of the other clients.
+// whileWatching calls run, which must end with ctx. Meanwhile a live view shows the writes of the
+// other clients.
 func (b browser) whileWatching(ctx context.Context, run func() error) error {
 	events, err := b.send(ctx, step{address: "events?prefix=/busy/"})
 	if err != nil {

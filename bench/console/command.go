@@ -10,7 +10,8 @@ import (
 	"strings"
 )
 
-// startConsole starts the command dolmen console for an endpoint, and returns a browser that has opened it. stop ends the command.
+// startConsole starts the command dolmen console for an endpoint, and returns a browser that has
+// opened it. stop ends the command.
 func startConsole(ctx context.Context, program, endpoint string) (b browser, stop func(), err error) {
 	cmd := exec.CommandContext(ctx, program, "console", "--no-browser", "--listen=127.0.0.1:0", "--endpoints="+endpoint)
 	cmd.Stderr = os.Stderr

@@ -14,7 +14,8 @@ import (
 )
 
 const (
-	// busyKeys is how many keys the other clients read and write. They are below /busy/, in folders of ten.
+	// busyKeys is how many keys the other clients read and write. They are below /busy/, in folders
+	// of ten.
 	busyKeys = 10_000
 	// versions is how often the key /config is written, and leases how many leases there are.
 	versions, leases = 200, 200
@@ -25,8 +26,9 @@ func busyKey(i int) []byte { return fmt.Appendf(nil, "/busy/%03d/%d", i/10, i%10
 // valueOf returns a value of 256 bytes of JSON.
 func valueOf(i int) []byte { return fmt.Appendf(nil, `{"number":"%08d","text":"%0225d"}`, i, 0) }
 
-// fill writes the keys of the walk and of the other clients. The folder /large/ gets so many keys. Versions and deletions come before them, so that the
-// whole history lies between them and the present.
+// fill writes the keys of the walk and of the other clients. The folder /large/ gets so many keys.
+// Versions and deletions come before them, so that the whole history lies between them and the
+// present.
 func fill(ctx context.Context, member *server.Server, keys int) (err error) {
 	conn, err := member.Dial()
 	if err != nil {

@@ -1,5 +1,6 @@
-// Command console measures the console of a member with a million keys: how long each page takes, and by how much a busy console slows down the member's
-// other clients. It exits with status 1 if a figure misses its target.
+// Command console measures the console of a member with a million keys: how long each page takes,
+// and by how much a busy console slows down the member's other clients. It exits with status 1 if a
+// figure misses its target.
 //
 //	go run ./console
 package main
@@ -21,12 +22,14 @@ import (
 )
 
 const (
-	// maxPageTime and maxSlowdown are the targets: the time of each page in milliseconds, and the ratio of the other clients' p99 with and without a console.
+	// maxPageTime and maxSlowdown are the targets: the time of each page in milliseconds, and the
+	// ratio of the other clients' p99 with and without a console.
 	maxPageTime, maxSlowdown = 200, 1.1
-	// rounds is how often the other clients are measured with and without a console, and pageRuns how often each page is.
+	// rounds is how often the other clients are measured with and without a console, and pageRuns
+	// how often each page is.
 	rounds, pageRuns = 6, 5
-	// turnsPerRound is how often the console is turned on and off in a round. A machine's p99 changes from one second to the next, so one long turn is
-	// less exact than many short ones.
+	// turnsPerRound is how often the console is turned on and off in a round. A machine's p99
+	// changes from one second to the next, so one long turn is less exact than many short ones.
 	turnsPerRound = 30
 )
 
@@ -45,9 +48,11 @@ type options struct {
 func main() {
 	var o options
 	flag.StringVar(&o.program, "dolmen", "", "our program")
-	flag.BoolVar(&o.etcd, "etcd", false, "measure only the pages, with dolmen console and a member of etcd, which is built first")
+	flag.BoolVar(&o.etcd, "etcd", false,
+		"measure only the pages, with dolmen console and a member of etcd, which is built first")
 	flag.IntVar(&o.keys, "keys", 1_000_000, "keys in the largest folder")
-	flag.DurationVar(&o.long, "time", time.Second, "how long the other clients run in each turn of a round; 0 measures only the pages")
+	flag.DurationVar(&o.long, "time", time.Second,
+		"how long the other clients run in each turn of a round; 0 measures only the pages")
 	flag.Float64Var(&o.rate, "rate", 4000, "requests of the other clients per second")
 	flag.Float64Var(&o.pagesRate, "pages", 4, "pages per second of the busy console")
 	flag.Parse()
@@ -124,7 +129,8 @@ type company struct {
 
 var otherMethods = [...]*load.Method{methodRange, methodPut}
 
-// measureOthers measures the other clients in each company. The companies take turns to be first, because the machine's speed drifts.
+// measureOthers measures the other clients in each company. The companies take turns to be first,
+// because the machine's speed drifts.
 func (o options) measureOthers(ctx context.Context, out io.Writer, address string, all []company) (err error) {
 	clients, err := load.Dial(ctx, load.Config{Addresses: []string{address}, Callers: newCallers(), Independent: true})
 	if err != nil {
@@ -151,7 +157,8 @@ func (o options) measureOthers(ctx context.Context, out io.Writer, address strin
 	return printOthers(out, all)
 }
 
-// printOthers prints the p99 of the other clients in each company, and its ratio to that in the first one. Both are medians of the rounds.
+// printOthers prints the p99 of the other clients in each company, and its ratio to that in the
+// first one. Both are medians of the rounds.
 func printOthers(out io.Writer, all []company) (missed error) {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(w, "\nother clients\tconsole\tp99, ms\tratio\tratios of the rounds")
@@ -162,7 +169,8 @@ func printOthers(out io.Writer, all []company) (missed error) {
 				p99 := all[j].latencies[round][i].Quantile(0.99)
 				p99s, ratios = append(p99s, p99/1000), append(ratios, p99/all[0].latencies[round][i].Quantile(0.99))
 			}
-			fmt.Fprintf(w, "%s\t%s\t%.2f\t%.2f\t%.2f\n", method.Path, all[j].name, measure.Median(p99s), measure.Median(ratios), ratios)
+			fmt.Fprintf(w, "%s\t%s\t%.2f\t%.2f\t%.2f\n", method.Path, all[j].name, measure.Median(p99s),
+				measure.Median(ratios), ratios)
 			if measure.Median(ratios) >= maxSlowdown && !all[j].isControl {
 				missed = errMissed
 			}

@@ -1,5 +1,6 @@
-// Command floods measures whether a client that makes far too many requests slows down the others. It compares the latency
-// of a modest client while a greedy one floods a member with limits with its latency on an idle member.
+// Command floods measures whether a client that makes far too many requests slows down the others.
+// It compares the latency of a modest client while a greedy one floods a member with limits with
+// its latency on an idle member.
 //
 //	go run ./floods
 package main
@@ -35,16 +36,18 @@ const (
 	modestAddress = "127.0.0.3"
 	greedyAddress = "127.0.0.2"
 
-	// modestInterval is the interval between requests of the modest client, floodInterval that between attempts of the greedy one: ten
-	// times as many as its limit allows. A higher rate would measure the load that the greedy client itself puts on the
-	// machine.
+	// modestInterval is the interval between requests of the modest client, floodInterval that
+	// between attempts of the greedy one: ten times as many as its limit allows. A higher rate
+	// would measure the load that the greedy client itself puts on the machine.
 	modestInterval = 10 * time.Millisecond
 	floodInterval  = 500 * time.Microsecond
 )
 
-// memberFlags are the flags with the limits per client. The greedy client makes ten times as many requests, and tries to hold any
-// number of the other resources.
-var memberFlags = []string{"--max-client-requests=200", "--max-client-connections=20", "--max-client-watches=100", "--max-client-leases=100"}
+// memberFlags are the flags with the limits per client. The greedy client makes ten times as many
+// requests, and tries to hold any number of the other resources.
+var memberFlags = []string{
+	"--max-client-requests=200", "--max-client-connections=20", "--max-client-watches=100", "--max-client-leases=100",
+}
 
 func main() {
 	long := flag.Duration("time", 3*time.Second, "how long each flood lasts, in each of three rounds")
@@ -99,7 +102,8 @@ func run(ctx context.Context, out io.Writer, binary string, long time.Duration) 
 	fmt.Fprintf(w, "flood\tasked\trefused\tp99 of another client\tagainst none\n")
 	for i := range results {
 		r := &results[i]
-		fmt.Fprintf(w, "%s\t%d\t%d\t%.2f ms\t%.2f\n", all[i].name, r.asked.Load(), r.refused.Load(), r.median(), r.median()/results[0].median())
+		fmt.Fprintf(w, "%s\t%d\t%d\t%.2f ms\t%.2f\n", all[i].name, r.asked.Load(), r.refused.Load(), r.median(),
+			r.median()/results[0].median())
 	}
 	return w.Flush()
 }
@@ -115,8 +119,11 @@ type result struct {
 
 func (r *result) median() float64 { return slices.Sorted(slices.Values(r.p99))[len(r.p99)/2] }
 
-// measureDuring returns the 99th percentile of the modest client's latency, in milliseconds, while flood runs.
-func measureDuring(ctx context.Context, address string, long time.Duration, flood func(context.Context)) (p99 float64, err error) {
+// measureDuring returns the 99th percentile of the modest client's latency, in milliseconds, while
+// flood runs.
+func measureDuring(
+	ctx context.Context, address string, long time.Duration, flood func(context.Context),
+) (p99 float64, err error) {
 	conn, err := dialFrom(address, modestAddress)
 	if err != nil {
 		return 0, err
@@ -140,8 +147,8 @@ func measureDuring(ctx context.Context, address string, long time.Duration, floo
 	return took.Quantile(0.99) / 1000, err
 }
 
-// flood is a resource that a client requests far too often. run calls tried with the outcome of each attempt, and returns
-// when its context ends.
+// flood is a resource that a client requests far too often. run calls tried with the outcome of
+// each attempt, and returns when its context ends.
 type flood struct {
 	name string
 	run  func(ctx context.Context, address string, tried func(error))
@@ -193,7 +200,9 @@ func floodWatches(ctx context.Context, address string, tried func(error)) {
 		return
 	}
 	_, _ = measure.MeasurePaced(ctx, floodInterval, func() error {
-		return stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("modest")}}})
+		return stream.Send(&pb.WatchRequest{
+			RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("modest")}},
+		})
 	}, func() error {
 		resp, err := stream.Recv()
 		for err == nil && !resp.GetCreated() {
@@ -209,8 +218,8 @@ func floodWatches(ctx context.Context, address string, tried func(error)) {
 	})
 }
 
-// floodConnections opens connections at intervals, sends a request on each, and keeps them open until ctx ends. It calls tried with the
-// outcome of each attempt.
+// floodConnections opens connections at intervals, sends a request on each, and keeps them open
+// until ctx ends. It calls tried with the outcome of each attempt.
 func floodConnections(ctx context.Context, address string, tried func(error)) {
 	d := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(greedyAddress)}}
 	var open []net.Conn
@@ -242,8 +251,14 @@ func tryRequest(c net.Conn) error {
 	}
 	var block bytes.Buffer
 	enc := hpack.NewEncoder(&block)
-	for _, f := range [][2]string{{":method", "POST"}, {":scheme", "http"}, {":path", pb.Maintenance_Status_FullMethodName}, {":authority", "a"},
-		{"content-type", "application/grpc"}, {"te", "trailers"}} {
+	for _, f := range [][2]string{
+		{":method", "POST"},
+		{":scheme", "http"},
+		{":path", pb.Maintenance_Status_FullMethodName},
+		{":authority", "a"},
+		{"content-type", "application/grpc"},
+		{"te", "trailers"},
+	} {
 		if err := enc.WriteField(hpack.HeaderField{Name: f[0], Value: f[1]}); err != nil {
 			return err
 		}
@@ -272,5 +287,7 @@ func tryRequest(c net.Conn) error {
 func dialFrom(address, from string) (*grpc.ClientConn, error) {
 	d := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(from)}}
 	return grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithContextDialer(func(ctx context.Context, to string) (net.Conn, error) { return d.DialContext(ctx, "tcp", to) }))
+		grpc.WithContextDialer(func(ctx context.Context, to string) (net.Conn, error) {
+			return d.DialContext(ctx, "tcp", to)
+		}))
 }

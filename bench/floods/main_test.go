@@ -9,7 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestFloods: attempts of each flood are refused, and the other client is still served. The test does not judge latencies.
+// TestFloods: attempts of each flood are refused, and the other client is still served. The test
+// does not judge latencies.
 func TestFloods(t *testing.T) {
 	var out bytes.Buffer
 	require.NoError(t, run(t.Context(), &out, "", 300*time.Millisecond))

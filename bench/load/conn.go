@@ -16,21 +16,23 @@ import (
 
 const (
 	frameHeader = 9
-	// messageHeader is the length of the prefix of a gRPC message: a compression flag and the message's length.
+	// messageHeader is the length of the prefix of a gRPC message: a compression flag and the
+	// message's length.
 	messageHeader = 5
-	// maxFrame is the largest frame that each side may send unless SETTINGS allow more (RFC 9113, 6.5.2), which neither
-	// side's do.
+	// maxFrame is the largest frame that each side may send unless SETTINGS allow more (RFC 9113,
+	// 6.5.2), which neither side's do.
 	maxFrame = 16384
-	// initialWindow is the initial window of a connection, and that of a stream unless SETTINGS change it (RFC 9113, 6.9.2).
+	// initialWindow is the initial window of a connection, and that of a stream unless SETTINGS
+	// change it (RFC 9113, 6.9.2).
 	initialWindow = 65535
 	wideWindow    = 1 << 30
-	// readBuffer is the size of the read buffer. It exceeds the responses that the 64 streams of a connection have at once,
-	// except for large ranges.
+	// readBuffer is the size of the read buffer. It exceeds the responses that the 64 streams of a
+	// connection have at once, except for large ranges.
 	readBuffer = 256 << 10
 )
 
-// conn is one connection. Its reader goroutine processes frames and calls the callers. The lock protects it against the
-// goroutines that start runs and add requests that are due.
+// conn is one connection. Its reader goroutine processes frames and calls the callers. The lock
+// protects it against the goroutines that start runs and add requests that are due.
 type conn struct {
 	net    net.Conn
 	window int64         // flow-control window that the server gets
@@ -86,7 +88,14 @@ type call struct {
 }
 
 func newConn(nc net.Conn, callers []Caller, config Config) *conn {
-	c := &conn{net: nc, window: int64(config.Window), refusable: config.Refusable, idle: make(chan struct{}, 1), arrival: time.Now, in: make([]byte, readBuffer)}
+	c := &conn{
+		net:       nc,
+		window:    int64(config.Window),
+		refusable: config.Refusable,
+		idle:      make(chan struct{}, 1),
+		arrival:   time.Now,
+		in:        make([]byte, readBuffer),
+	}
 	if c.window == 0 {
 		c.window = wideWindow
 	}
@@ -100,7 +109,10 @@ func newConn(nc net.Conn, callers []Caller, config Config) *conn {
 	m.nextID, m.quota = 1, quota{connection: initialWindow, stream: initialWindow}
 	m.out = append(m.out, http2.ClientPreface...)
 	m.out = appendHeader(m.out, 2*6, http2.FrameSettings, 0, 0)
-	for id, value := range map[http2.SettingID]uint32{http2.SettingEnablePush: 0, http2.SettingInitialWindowSize: uint32(c.window)} {
+	for id, value := range map[http2.SettingID]uint32{
+		http2.SettingEnablePush:        0,
+		http2.SettingInitialWindowSize: uint32(c.window),
+	} {
 		m.out = binary.BigEndian.AppendUint16(m.out, uint16(id))
 		m.out = binary.BigEndian.AppendUint32(m.out, value)
 	}
@@ -121,7 +133,8 @@ func appendNumber(b []byte, t http2.FrameType, id, n uint32) []byte {
 	return binary.BigEndian.AppendUint32(appendHeader(b, 4, t, 0, id), n)
 }
 
-// startRun starts a run. In a closed loop all callers send a request now; otherwise due triggers the requests.
+// startRun starts a run. In a closed loop all callers send a request now; otherwise due triggers
+// the requests.
 func (c *conn) startRun(closed bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -146,7 +159,8 @@ func (c *conn) startRun(closed bool) {
 	c.flush()
 }
 
-// sendDue makes n requests that were due at a time. Requests for which no caller is free are sent when one is.
+// sendDue makes n requests that were due at a time. Requests for which no caller is free are sent
+// when one is.
 func (c *conn) sendDue(when time.Time, n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -175,7 +189,8 @@ func (c *conn) isIdle() bool {
 	return c.mu.busy == 0
 }
 
-// collectResults adds the latencies of the run to all, and returns how many requests were answered within the run.
+// collectResults adds the latencies of the run to all, and returns how many requests were answered
+// within the run.
 func (c *conn) collectResults(all map[*Method]*measure.Histogram) (answered float64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -221,7 +236,8 @@ func (c *conn) read() error {
 	return nil
 }
 
-// processFrames processes all complete frames, and sends the requests that result. It returns the number of bytes processed.
+// processFrames processes all complete frames, and sends the requests that result. It returns the
+// number of bytes processed.
 func (c *conn) processFrames(b []byte) (used int, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -236,7 +252,8 @@ func (c *conn) processFrames(b []byte) (used int, err error) {
 			break
 		}
 		id := binary.BigEndian.Uint32(head[5:]) & (1<<31 - 1)
-		if err := c.processFrame(http2.FrameType(head[3]), http2.Flags(head[4]), id, head[frameHeader:frameHeader+length]); err != nil {
+		if err := c.processFrame(http2.FrameType(head[3]), http2.Flags(head[4]), id,
+			head[frameHeader:frameHeader+length]); err != nil {
 			return used, err
 		}
 		used += frameHeader + length
@@ -251,9 +268,9 @@ func (c *conn) processFrames(b []byte) (used int, err error) {
 	return used, nil
 }
 
-// flush writes the collected frames. Called with the lock. It cannot block for long, because a server continues to read
-// while it cannot write, and so accepts all data that fits its windows. A write error is ignored, because reading fails too
-// and returns the reason.
+// flush writes the collected frames. Called with the lock. It cannot block for long, because a
+// server continues to read while it cannot write, and so accepts all data that fits its windows. A
+// write error is ignored, because reading fails too and returns the reason.
 func (c *conn) flush() {
 	if len(c.mu.out) > 0 {
 		_, _ = c.net.Write(c.mu.out)

@@ -8,7 +8,8 @@ import (
 	"golang.org/x/net/http2"
 )
 
-// processFrame processes one frame of the server. It is called with the lock, like all functions below.
+// processFrame processes one frame of the server. It is called with the lock, like all functions
+// below.
 func (c *conn) processFrame(t http2.FrameType, flags http2.Flags, id uint32, payload []byte) error {
 	if c.mu.block.open && (t != http2.FrameContinuation || id != c.mu.block.id) {
 		return fmt.Errorf("a frame of type %v within a header block", t)
@@ -160,10 +161,12 @@ func (c *conn) endStream(call *call, fields *responseFields) error {
 	return nil
 }
 
-// tooManyRequests is the message with which a member of etcd refuses writes while it applies its log too slowly.
+// tooManyRequests is the message with which a member of etcd refuses writes while it applies its
+// log too slowly.
 const tooManyRequests = "etcdserver: too many requests"
 
-// processReset processes a reset. After a complete response it only means that the server does not need the rest of the request.
+// processReset processes a reset. After a complete response it only means that the server does not
+// need the rest of the request.
 func (c *conn) processReset(id uint32, payload []byte) error {
 	if len(payload) != 4 {
 		return errShort
@@ -172,7 +175,8 @@ func (c *conn) processReset(id uint32, payload []byte) error {
 	if call == nil {
 		return nil
 	}
-	return fmt.Errorf("%s: the server has reset the stream: %v", call.method.Path, http2.ErrCode(binary.BigEndian.Uint32(payload)))
+	return fmt.Errorf("%s: the server has reset the stream: %v", call.method.Path,
+		http2.ErrCode(binary.BigEndian.Uint32(payload)))
 }
 
 func (c *conn) processSettings(flags http2.Flags, payload []byte) error {

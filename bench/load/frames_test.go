@@ -23,7 +23,8 @@ type peer struct {
 	acks    []http2.FrameType
 }
 
-// serveScript accepts a connection and calls answer for each request. An invalid frame of the client fails the test.
+// serveScript accepts a connection and calls answer for each request. An invalid frame of the
+// client fails the test.
 func serveScript(t *testing.T, settings []http2.Setting, answer func(p *peer, id uint32)) string {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
@@ -79,7 +80,8 @@ func (p *peer) serve(answer func(p *peer, id uint32)) {
 
 // check is for errors of writes, which are expected after the client has closed the connection.
 func (p *peer) check(err error) {
-	if err != nil && !strings.Contains(err.Error(), "closed") && !strings.Contains(err.Error(), "reset") && !strings.Contains(err.Error(), "pipe") {
+	if err != nil && !strings.Contains(err.Error(), "closed") && !strings.Contains(err.Error(), "reset") &&
+		!strings.Contains(err.Error(), "pipe") {
 		p.t.Error(err)
 	}
 }
@@ -94,7 +96,12 @@ func (p *peer) fields(pairs ...string) []byte {
 }
 
 func (p *peer) headers(id uint32, end bool, pairs ...string) {
-	p.check(p.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: p.fields(pairs...), EndHeaders: true, EndStream: end}))
+	p.check(p.WriteHeaders(http2.HeadersFrameParam{
+		StreamID:      id,
+		BlockFragment: p.fields(pairs...),
+		EndHeaders:    true,
+		EndStream:     end,
+	}))
 }
 
 // message returns a message with its gRPC prefix.
@@ -124,7 +131,9 @@ func (w *fixedCaller) CheckResponse(answer []byte) error {
 }
 
 func runScript(t *testing.T, callers int, settings []http2.Setting, answer func(p *peer, id uint32)) (Result, error) {
-	l := dial(t, Config{Addresses: []string{serveScript(t, settings, answer)}}, 1, callers, func() Caller { return &fixedCaller{100, "answer"} })
+	l := dial(t, Config{Addresses: []string{serveScript(t, settings, answer)}}, 1, callers, func() Caller {
+		return &fixedCaller{100, "answer"}
+	})
 	return l.Run(time.Minute, 0)
 }
 
@@ -176,7 +185,9 @@ func TestRefusedRequests(t *testing.T) {
 		p.check(p.WriteData(id, false, message("answer")))
 		p.headers(id, true, "grpc-status", "0")
 	}
-	l := dial(t, Config{Addresses: []string{serveScript(t, nil, refuseHalf)}, Refusable: put}, 1, 1, func() Caller { return &fixedCaller{100, "answer"} })
+	l := dial(t, Config{Addresses: []string{serveScript(t, nil, refuseHalf)}, Refusable: put}, 1, 1, func() Caller {
+		return &fixedCaller{100, "answer"}
+	})
 	r, err := l.Run(time.Minute, 0)
 	require.NoError(t, err)
 	require.Equal(t, 50, r.Latencies.Count())
@@ -230,19 +241,34 @@ func TestBrokenServers(t *testing.T) {
 			p.check(p.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: []byte{0x88}}))
 			p.check(p.WritePing(false, [8]byte{}))
 		},
-		"CONTINUATION without HEADERS": func(p *peer, id uint32) { p.check(p.WriteContinuation(id, true, []byte{0x88})) },
+		"CONTINUATION without HEADERS": func(p *peer, id uint32) {
+			p.check(p.WriteContinuation(id, true, []byte{0x88}))
+		},
 		"decode a header block": func(p *peer, id uint32) {
-			p.check(p.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: []byte{0xc0}, EndHeaders: true}))
+			p.check(p.WriteHeaders(http2.HeadersFrameParam{
+				StreamID:      id,
+				BlockFragment: []byte{0xc0},
+				EndHeaders:    true,
+			}))
 		},
 		"more padding than": func(p *peer, id uint32) {
 			begin(p, id)
 			p.check(p.WriteRawFrame(http2.FrameData, http2.FlagDataPadded, id, []byte{9, 1}))
 		},
-		"a frame of 16385 bytes": func(p *peer, id uint32) { p.check(p.WriteRawFrame(0xbe, 0, id, make([]byte, maxFrame+1))) },
-		"the server pushes": func(p *peer, id uint32) {
-			p.check(p.WritePushPromise(http2.PushPromiseParam{StreamID: id, PromiseID: 2, BlockFragment: []byte{0x88}, EndHeaders: true}))
+		"a frame of 16385 bytes": func(p *peer, id uint32) {
+			p.check(p.WriteRawFrame(0xbe, 0, id, make([]byte, maxFrame+1)))
 		},
-		"a frame is too short": func(p *peer, id uint32) { p.check(p.WriteRawFrame(http2.FrameWindowUpdate, 0, 0, []byte{1})) },
+		"the server pushes": func(p *peer, id uint32) {
+			p.check(p.WritePushPromise(http2.PushPromiseParam{
+				StreamID:      id,
+				PromiseID:     2,
+				BlockFragment: []byte{0x88},
+				EndHeaders:    true,
+			}))
+		},
+		"a frame is too short": func(p *peer, id uint32) {
+			p.check(p.WriteRawFrame(http2.FrameWindowUpdate, 0, 0, []byte{1}))
+		},
 	} {
 		_, err := runScript(t, 1, nil, answer)
 		require.ErrorContains(t, err, want)
@@ -256,7 +282,8 @@ type sink struct{ net.Conn }
 
 func (sink) Write(b []byte) (int, error) { return len(b), nil }
 
-// answered returns a connection with callers, and a function that delivers the responses to all their requests in one read.
+// answered returns a connection with callers, and a function that delivers the responses to all
+// their requests in one read.
 func answered(callers int) (*conn, func() error) {
 	var all []Caller
 	for range callers {
@@ -267,7 +294,8 @@ func answered(callers int) (*conn, func() error) {
 	for range callers {
 		b = append(appendHeader(b, 1, http2.FrameHeaders, http2.FlagHeadersEndHeaders, 0), 0x88)
 		b = append(appendHeader(b, 11, http2.FrameData, 0, 0), message("answer")...)
-		b = append(appendHeader(b, 1, http2.FrameHeaders, http2.FlagHeadersEndHeaders|http2.FlagHeadersEndStream, 0), 0xbe)
+		b = append(appendHeader(b, 1, http2.FrameHeaders, http2.FlagHeadersEndHeaders|http2.FlagHeadersEndStream, 0),
+			0xbe)
 	}
 	// The first response adds its status to the HPACK table, and the others refer to that entry.
 	if _, err := c.mu.answers.decode(append([]byte{0x40, 11}, "grpc-status\x010"...)); err != nil {

@@ -10,8 +10,9 @@ import (
 	"golang.org/x/net/http2/hpack"
 )
 
-// isIndexed reports whether a header block consists only of one-byte table references (RFC 7541, 6.1). Such a block does not
-// change the table, so it decodes to the same fields until another block changes the table.
+// isIndexed reports whether a header block consists only of one-byte table references (RFC 7541,
+// 6.1). Such a block does not change the table, so it decodes to the same fields until another
+// block changes the table.
 func isIndexed(block []byte) bool {
 	for _, b := range block {
 		if b < 0x81 || b == 0xff {
@@ -40,12 +41,15 @@ func newRequestHeaders(config Config) requestHeaders {
 		scheme = "https"
 	}
 	return requestHeaders{buffer: buffer, encoder: hpack.NewEncoder(buffer), common: slices.Concat([]hpack.HeaderField{
-		{Name: ":method", Value: "POST"}, {Name: ":scheme", Value: scheme}, {Name: ":authority", Value: config.Addresses[0]},
-		{Name: "content-type", Value: "application/grpc"}, {Name: "user-agent", Value: "dolmen-bench"}, {Name: "te", Value: "trailers"},
+		{Name: ":method", Value: "POST"}, {Name: ":scheme", Value: scheme},
+		{Name: ":authority", Value: config.Addresses[0]},
+		{Name: "content-type", Value: "application/grpc"}, {Name: "user-agent", Value: "dolmen-bench"},
+		{Name: "te", Value: "trailers"},
 	}, config.Header)}
 }
 
-// encode returns the header block of a request. The block must be sent before the next one is encoded.
+// encode returns the header block of a request. The block must be sent before the next one is
+// encoded.
 func (h *requestHeaders) encode(method *Method) []byte {
 	for i := range h.known {
 		if h.known[i].method == method {
@@ -127,7 +131,8 @@ type knownBlock struct {
 	fields responseFields
 }
 
-// maxKnownBlocks is the size of the cache. It exceeds what a server needs: two blocks per kind of response.
+// maxKnownBlocks is the size of the cache. It exceeds what a server needs: two blocks per kind of
+// response.
 const maxKnownBlocks = 16
 
 func newResponseHeaders() responseHeaders {

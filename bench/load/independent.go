@@ -16,8 +16,9 @@ type dueRequest struct {
 // slot is the resolution of due times. It limits how often the process has to wake up.
 const slot = 100 * time.Microsecond
 
-// independentRequests returns requests that are due at random times on random connections, as those of independent clients are:
-// the intervals have an exponential distribution. Equal arguments give equal requests.
+// independentRequests returns requests that are due at random times on random connections, as those
+// of independent clients are: the intervals have an exponential distribution. Equal arguments give
+// equal requests.
 func independentRequests(long time.Duration, rate float64, connections int) iter.Seq[dueRequest] {
 	return func(yield func(dueRequest) bool) {
 		random := rand.New(rand.NewPCG(1, 1))

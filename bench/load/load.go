@@ -1,14 +1,16 @@
-// Package load generates gRPC requests with so little processor time that it can share a small machine with the server.
+// Package load generates gRPC requests with so little processor time that it can share a small
+// machine with the server.
 //
-// It implements HTTP/2 itself. One read of a connection receives all available responses, and one write sends the next
-// requests of all callers that got a response:
+// It implements HTTP/2 itself. One read of a connection receives all available responses, and one
+// write sends the next requests of all callers that got a response:
 //
 //	socket -> read buffer -> frames -> Caller.CheckResponse, in place
 //	                                        | the next request
 //	socket <- one write <- frames <- Caller.NextRequest
 //
-// A request allocates nothing, and HPACK is decoded only for header blocks that were not seen before. All responses are
-// checked: the status by this package, the message by the Caller. The first wrong response ends the run.
+// A request allocates nothing, and HPACK is decoded only for header blocks that were not seen
+// before. All responses are checked: the status by this package, the message by the Caller. The
+// first wrong response ends the run.
 package load
 
 import (
@@ -30,16 +32,20 @@ import (
 type Method struct {
 	// Path is the path of the HTTP/2 request: /package.Service/Method.
 	Path string
-	// Stream is set if a caller sends all its requests on one stream, which stays open. Each request gets one message as its
-	// response. A caller without a pending request may still get messages.
+	// Stream is set if a caller sends all its requests on one stream, which stays open. Each
+	// request gets one message as its response. A caller without a pending request may still get
+	// messages.
 	Stream bool
 }
 
-// Caller makes requests one after the other and checks the responses. The callers of a connection are called one at a time.
+// Caller makes requests one after the other and checks the responses. The callers of a connection
+// are called one at a time.
 type Caller interface {
-	// NextRequest appends the message of the next request to b. The method is nil if there is no further request.
+	// NextRequest appends the message of the next request to b. The method is nil if there is no
+	// further request.
 	NextRequest(b []byte) (*Method, []byte)
-	// CheckResponse returns an error if the message of a response is wrong. It must not keep the message.
+	// CheckResponse returns an error if the message of a response is wrong. It must not keep the
+	// message.
 	CheckResponse(answer []byte) error
 }
 
@@ -51,16 +57,17 @@ type Config struct {
 	Callers [][]Caller
 	// Header is sent with all requests, in addition to the fields that gRPC requires.
 	Header []hpack.HeaderField
-	// Window is the flow-control window in bytes, of each stream and of the connection. 0 means 1 GiB, so that the server
-	// hardly ever waits.
+	// Window is the flow-control window in bytes, of each stream and of the connection. 0 means 1
+	// GiB, so that the server hardly ever waits.
 	Window uint32
-	// Roots, unless it is nil, has the authorities of the servers' certificates. Connections use TLS 1.3 then.
+	// Roots, unless it is nil, has the authorities of the servers' certificates. Connections use
+	// TLS 1.3 then.
 	Roots *x509.CertPool
-	// Independent is set if requests are due at random times and on random connections, as those of independent clients are.
-	// Then every run needs a rate.
+	// Independent is set if requests are due at random times and on random connections, as those of
+	// independent clients are. Then every run needs a rate.
 	Independent bool
-	// Refusable, unless it is nil, is the method for which the error "too many requests" does not end a run. Such a request is not counted, and its
-	// caller makes the next one at once.
+	// Refusable, unless it is nil, is the method for which the error "too many requests" does not
+	// end a run. Such a request is not counted, and its caller makes the next one at once.
 	Refusable *Method
 }
 
@@ -75,21 +82,22 @@ type Load struct {
 
 // Result is the outcome of a run.
 type Result struct {
-	// Rate is the number of responses per second. A request that is in flight at the end of a closed loop counts in part,
-	// because slow requests may all end together.
+	// Rate is the number of responses per second. A request that is in flight at the end of a
+	// closed loop counts in part, because slow requests may all end together.
 	Rate float64
-	// Latencies has the latency of every request, measured from the time it was due or, in a closed loop, from the time it
-	// was sent.
+	// Latencies has the latency of every request, measured from the time it was due or, in a closed
+	// loop, from the time it was sent.
 	Latencies measure.Histogram
 	// MethodLatencies has them for each method, except those of a Pool.
 	MethodLatencies map[*Method]*measure.Histogram
-	// Late has how long after they were due requests of independent clients were sent, not counting those that waited for a
-	// caller. It is part of their latency.
+	// Late has how long after they were due requests of independent clients were sent, not counting
+	// those that waited for a caller. It is part of their latency.
 	Late measure.Histogram
 }
 
-// drainTimeout is how long a server may take to answer the requests in flight at the end of a run. After that they count as
-// lost. 512 pages take etcd seven seconds, and three times as long on a machine that is in use.
+// drainTimeout is how long a server may take to answer the requests in flight at the end of a run.
+// After that they count as lost. 512 pages take etcd seven seconds, and three times as long on a
+// machine that is in use.
 const drainTimeout = 2 * time.Minute
 
 // errClosed is the cause of the end of a Load that was closed without a failure.
@@ -149,7 +157,11 @@ func startTLS(ctx context.Context, nc net.Conn, address string, roots *x509.Cert
 		return nil, errors.Join(err, nc.Close())
 	}
 	encrypted := tls.Client(nc, &tls.Config{
-		ServerName: host, RootCAs: roots, MinVersion: tls.VersionTLS13, NextProtos: []string{http2.NextProtoTLS}, DynamicRecordSizingDisabled: true,
+		ServerName:                  host,
+		RootCAs:                     roots,
+		MinVersion:                  tls.VersionTLS13,
+		NextProtos:                  []string{http2.NextProtoTLS},
+		DynamicRecordSizingDisabled: true,
 	})
 	if err := encrypted.HandshakeContext(ctx); err != nil {
 		return nil, errors.Join(err, nc.Close())
@@ -157,7 +169,8 @@ func startTLS(ctx context.Context, nc net.Conn, address string, roots *x509.Cert
 	return encrypted, nil
 }
 
-// Context returns a context that is cancelled when a connection fails, with the reason as its cause.
+// Context returns a context that is cancelled when a connection fails, with the reason as its
+// cause.
 func (l *Load) Context() context.Context { return l.ctx }
 
 // Close closes the connections, including requests in flight.
@@ -175,10 +188,11 @@ func (l *Load) Close() error {
 	return err
 }
 
-// Run makes requests for some time and returns when all have been answered. If rate is 0, it is a closed loop: each caller
-// sends its next request as soon as it has a response, and the run ends early if no caller has more requests. Otherwise rate
-// requests are due per second, however long responses take. A request for which no caller is free is sent later, and its
-// latency counts from the time it was due.
+// Run makes requests for some time and returns when all have been answered. If rate is 0, it is a
+// closed loop: each caller sends its next request as soon as it has a response, and the run ends
+// early if no caller has more requests. Otherwise rate requests are due per second, however long
+// responses take. A request for which no caller is free is sent later, and its latency counts from
+// the time it was due.
 func (l *Load) Run(long time.Duration, rate float64) (r Result, err error) {
 	began := time.Now()
 	for _, c := range l.conns {

@@ -30,7 +30,8 @@ import (
 	"github.com/dolmen-io/dolmen/bench/server"
 )
 
-// service responds to a put with its value and to a keep-alive with the lease's ID, and counts puts.
+// service responds to a put with its value and to a keep-alive with the lease's ID, and counts
+// puts.
 type service struct {
 	pb.UnimplementedKVServer
 	pb.UnimplementedLeaseServer
@@ -191,8 +192,8 @@ func TestNothingLeft(t *testing.T) {
 	require.Zero(t, r.Latencies.Count())
 }
 
-// At a given rate exactly that many requests are made. A slow request delays those behind it, whose latencies count from
-// their due times.
+// At a given rate exactly that many requests are made. A slow request delays those behind it, whose
+// latencies count from their due times.
 func TestRate(t *testing.T) {
 	var first atomic.Bool
 	first.Store(true)
@@ -222,7 +223,9 @@ func TestFlowControl(t *testing.T) {
 	_, address := serve(t, s, grpc.InitialWindowSize(64<<10), grpc.InitialConnWindowSize(64<<10))
 	for _, window := range []uint32{0, 5000, 70_000} {
 		s.puts.Store(0)
-		l := dial(t, Config{Addresses: []string{address}, Window: window}, 2, 5, func() Caller { return newEcho(t, 70_000, 4) })
+		l := dial(t, Config{Addresses: []string{address}, Window: window}, 2, 5, func() Caller {
+			return newEcho(t, 70_000, 4)
+		})
 		r, err := l.Run(time.Minute, 0)
 		require.NoError(t, err)
 		require.Equal(t, 2*5*4, r.Latencies.Count())

@@ -18,12 +18,14 @@ import (
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
-// poller sends the requests of independent clients and reads the responses on a single thread. It wakes up only to send
-// requests, and reads what has arrived until then: the kernel knows when that was.
+// poller sends the requests of independent clients and reads the responses on a single thread. It
+// wakes up only to send requests, and reads what has arrived until then: the kernel knows when that
+// was.
 //
-// Measured once beside Dolmen, on a virtual machine with two processors: a request takes 27 us of this process's time at 15,000
-// puts a second, and 10 us at 80,000 gets. Half of the requests are sent at most 25 us late, and 99% at most 5 ms and 1.4 ms.
-// With a goroutine for each connection a put took 37 us, because every response woke up the process.
+// Measured once beside Dolmen, on a virtual machine with two processors: a request takes 27 us of
+// this process's time at 15,000 puts a second, and 10 us at 80,000 gets. Half of the requests are
+// sent at most 25 us late, and 99% at most 5 ms and 1.4 ms. With a goroutine for each connection a
+// put took 37 us, because every response woke up the process.
 type poller struct {
 	epoll  int
 	conns  []*conn
@@ -48,7 +50,8 @@ func (p *poller) add(s *socket, c *conn) error {
 	c.arrival = func() time.Time { return s.arrived }
 	s.waits = false
 	p.conns = append(p.conns, c)
-	return unix.EpollCtl(p.epoll, unix.EPOLL_CTL_ADD, s.fd, &unix.EpollEvent{Events: unix.EPOLLIN, Fd: int32(len(p.conns) - 1)})
+	return unix.EpollCtl(p.epoll, unix.EPOLL_CTL_ADD, s.fd,
+		&unix.EpollEvent{Events: unix.EPOLLIN, Fd: int32(len(p.conns) - 1)})
 }
 
 func (p *poller) close() error { return unix.Close(p.epoll) }
@@ -60,8 +63,8 @@ func (p *poller) run(ctx context.Context, requests iter.Seq[dueRequest], late *m
 	if err := unix.Prctl(unix.PR_SET_TIMERSLACK, 1, 0, 0, 0); err != nil { // otherwise sleeps last 50 us longer
 		return fmt.Errorf("set the timer slack: %w", err)
 	}
-	// Clients on other machines do not wait for the server's processors. Without the permission for this, half of the requests are
-	// more than 1 ms late at 80,000 a second.
+	// Clients on other machines do not wait for the server's processors. Without the permission for
+	// this, half of the requests are more than 1 ms late at 80,000 a second.
 	_ = unix.Setpriority(unix.PRIO_PROCESS, unix.Gettid(), highPriority)
 	began, reached := time.Now(), time.Duration(0)
 	for r := range requests {
@@ -141,7 +144,8 @@ func (p *poller) receive(wait time.Duration) error {
 	return nil
 }
 
-// socket is a TCP connection of which Go's own poller does not know. It does not wait for data, and says when data arrived.
+// socket is a TCP connection of which Go's own poller does not know. It does not wait for data, and
+// says when data arrived.
 type socket struct {
 	net.Conn // closed; only its addresses are used
 	fd       int
@@ -201,7 +205,8 @@ func (s *socket) setArrival(control []byte) {
 	s.arrived = time.Now()
 	if at := unix.CmsgLen(0); len(control) >= at+16 {
 		seconds, nanoseconds := binary.NativeEndian.Uint64(control[at:]), binary.NativeEndian.Uint64(control[at+8:])
-		s.arrived = s.arrived.Add(time.Unix(int64(seconds), int64(nanoseconds)).Sub(s.arrived.Round(0))) // keeps the monotonic clock
+		// keeps the monotonic clock
+		s.arrived = s.arrived.Add(time.Unix(int64(seconds), int64(nanoseconds)).Sub(s.arrived.Round(0)))
 	}
 }
 

@@ -8,8 +8,8 @@ import (
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
-// Pool makes requests by calling functions, for other clients than this package's. Each call of a function is one request. A
-// function is never called concurrently with itself.
+// Pool makes requests by calling functions, for other clients than this package's. Each call of a
+// function is one request. A function is never called concurrently with itself.
 type Pool struct {
 	ctx   context.Context
 	calls []func(context.Context) error
@@ -30,7 +30,8 @@ func (p *Pool) Run(long time.Duration, rate float64) (r Result, err error) {
 		now := time.Now()
 		return now, now.Sub(began) < long
 	}
-	due := make(chan time.Time, int(rate*(long.Seconds()+1))+1) // has room for all requests, since the workers may have failed and read nothing
+	// has room for all requests, since the workers may have failed and read nothing
+	due := make(chan time.Time, int(rate*(long.Seconds()+1))+1)
 	if rate > 0 {
 		next = func() (time.Time, bool) {
 			when, more := <-due
@@ -72,7 +73,9 @@ type worker struct {
 }
 
 // callRepeatedly makes requests until next returns false. It counts the responses until end.
-func (w *worker) callRepeatedly(ctx context.Context, call func(context.Context) error, next func() (time.Time, bool), end time.Time) error {
+func (w *worker) callRepeatedly(
+	ctx context.Context, call func(context.Context) error, next func() (time.Time, bool), end time.Time,
+) error {
 	for {
 		since, more := next()
 		if !more || ctx.Err() != nil {

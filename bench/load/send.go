@@ -33,14 +33,16 @@ func (c *conn) completeCall(call *call) {
 	}
 }
 
-// replaceCall sends the caller's next request in the place of a refused one, whose time counts for its latency.
+// replaceCall sends the caller's next request in the place of a refused one, whose time counts for
+// its latency.
 func (c *conn) replaceCall(call *call) {
 	call.inFlight = false
 	c.mu.busy--
 	c.sendRequest(call, call.since)
 }
 
-// fractionWithin returns the fraction of a request's duration that lies before end. It is 1 if end is zero.
+// fractionWithin returns the fraction of a request's duration that lies before end. It is 1 if end
+// is zero.
 func fractionWithin(since, until, end time.Time) float64 {
 	if end.IsZero() || !until.After(end) {
 		return 1
@@ -65,7 +67,8 @@ func (c *conn) sendRequest(call *call, since time.Time) {
 		call.id, call.window = m.nextID, m.quota.stream
 		m.nextID += 2
 		m.opened[call.id] = call
-		m.out = append(appendHeader(m.out, len(block), http2.FrameHeaders, http2.FlagHeadersEndHeaders, call.id), block...)
+		m.out = append(appendHeader(m.out, len(block), http2.FrameHeaders, http2.FlagHeadersEndHeaders, call.id),
+			block...)
 	}
 	if n := int64(len(message)); len(m.quota.waiting) == 0 && n <= min(m.quota.connection, call.window, maxFrame) {
 		c.appendData(call, message, true)

@@ -8,8 +8,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// ticker ticks at an interval. It uses a timer of the kernel, because Go's timers can be up to a millisecond late on an idle
-// process, which is longer than many responses take.
+// ticker ticks at an interval. It uses a timer of the kernel, because Go's timers can be up to a
+// millisecond late on an idle process, which is longer than many responses take.
 type ticker struct{ file *os.File }
 
 func newTicker(interval time.Duration) (*ticker, error) {

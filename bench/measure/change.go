@@ -36,8 +36,8 @@ func (r *Report) changesTable(subject string) table {
 	return t
 }
 
-// formatChange formats how many times better than Before a subject is: the median of the rounds' ratios, and their quartiles.
-// If 1 lies between the quartiles, the difference is noise.
+// formatChange formats how many times better than Before a subject is: the median of the rounds'
+// ratios, and their quartiles. If 1 lies between the quartiles, the difference is noise.
 func (r *Row) formatChange(subject string) string {
 	var ratios []float64
 	before, later := r.Values[Before], r.Values[subject]
@@ -54,5 +54,6 @@ func (r *Row) formatChange(subject string) string {
 	if len(ratios) == 0 {
 		return "-"
 	}
-	return fmt.Sprintf("%s (%s to %s)", FormatNumber(Median(ratios)), FormatNumber(Quantile(ratios, 0.25)), FormatNumber(Quantile(ratios, 0.75)))
+	return fmt.Sprintf("%s (%s to %s)", FormatNumber(Median(ratios)), FormatNumber(Quantile(ratios, 0.25)),
+		FormatNumber(Quantile(ratios, 0.75)))
 }

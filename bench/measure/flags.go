@@ -17,8 +17,8 @@ func (l *List) Set(text string) error {
 	return nil
 }
 
-// MakeDirectory creates the directory that a flag names and returns its absolute path, for processes with another working
-// directory. It does nothing for an empty path.
+// MakeDirectory creates the directory that a flag names and returns its absolute path, for
+// processes with another working directory. It does nothing for an empty path.
 func MakeDirectory(path string) (string, error) {
 	if path == "" {
 		return "", nil

@@ -6,18 +6,19 @@ import (
 	"time"
 )
 
-// Histogram counts latencies in buckets, so that its memory does not grow. Quantiles have an error of less than 1 %. The
-// zero value is ready for use.
+// Histogram counts latencies in buckets, so that its memory does not grow. Quantiles have an error
+// of less than 1 %. The zero value is ready for use.
 type Histogram struct {
 	buckets [(64 - fineBits + 1) << fineBits]uint32
 	count   int
 }
 
-// fineBits is how many bits of a latency after the highest one select its bucket: there are 64 buckets between two powers of
-// two.
+// fineBits is how many bits of a latency after the highest one select its bucket: there are 64
+// buckets between two powers of two.
 const fineBits = 6
 
-// bucketOf returns the bucket of a latency in nanoseconds. Each latency below 64 ns has its own bucket.
+// bucketOf returns the bucket of a latency in nanoseconds. Each latency below 64 ns has its own
+// bucket.
 func bucketOf(ns uint64) int {
 	coarse := max(bits.Len64(ns)-fineBits-1, 0)
 	return coarse<<fineBits + int(ns>>coarse)

@@ -26,9 +26,10 @@ func (l *Latencies) Quantile(q float64) float64 {
 	return float64(sorted[min(max(i, 0), len(sorted)-1)].Nanoseconds()) / 1000
 }
 
-// MeasurePaced calls fn at a fixed interval until ctx ends or fn fails. It measures each call from the time at which it was due, so
-// a slow call also adds to the latency of the calls that it delays. between, unless it is nil, is called after each call of
-// fn; its duration counts only for the calls that it delays.
+// MeasurePaced calls fn at a fixed interval until ctx ends or fn fails. It measures each call from
+// the time at which it was due, so a slow call also adds to the latency of the calls that it
+// delays. between, unless it is nil, is called after each call of fn; its duration counts only for
+// the calls that it delays.
 func MeasurePaced(ctx context.Context, interval time.Duration, fn, between func() error) (l Latencies, err error) {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
@@ -59,20 +60,22 @@ func MeasurePaced(ctx context.Context, interval time.Duration, fn, between func(
 // Clock returns the time that has passed since a fixed moment.
 type Clock func() time.Duration
 
-// WallClock returns a clock of elapsed time. SelfCPU, in contrast, is a clock of this process's processor time.
+// WallClock returns a clock of elapsed time. SelfCPU, in contrast, is a clock of this process's
+// processor time.
 func WallClock() Clock {
 	began := time.Now()
 	return func() time.Duration { return time.Since(began) }
 }
 
-// MeasureCall returns the mean duration of a call of fn in microseconds. It repeats fn for at least the given time, after one
-// call that does not count.
+// MeasureCall returns the mean duration of a call of fn in microseconds. It repeats fn for at least
+// the given time, after one call that does not count.
 func MeasureCall(clock Clock, least time.Duration, fn func() error) (float64, error) {
 	if err := fn(); err != nil {
 		return 0, err
 	}
 	start := clock()
-	for calls, group := 0, 1; ; group = min(2*group, 1000) { // in groups, because reading the clock may take longer than a call
+	// in groups, because reading the clock may take longer than a call
+	for calls, group := 0, 1; ; group = min(2*group, 1000) {
 		for range group {
 			if err := fn(); err != nil {
 				return 0, err

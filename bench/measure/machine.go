@@ -21,8 +21,8 @@ type Machine struct {
 	Go     string  `json:"go"`
 	// Load is the load average over a minute at the start. Building the benchmark increases it too.
 	Load float64 `json:"load"`
-	// Busy is the fraction of the processors, from 0 to 1, that other programs used when the run began. It is nil in older
-	// reports and on systems without /proc/stat.
+	// Busy is the fraction of the processors, from 0 to 1, that other programs used when the run
+	// began. It is nil in older reports and on systems without /proc/stat.
 	Busy *float64 `json:"busy,omitempty"`
 }
 
@@ -34,11 +34,12 @@ func (m Machine) CheckQuiet() error {
 	if m.Busy == nil || *m.Busy < busyLimit {
 		return nil
 	}
-	return fmt.Errorf("other programs used %.0f%% of the processors when the run began: measure again on a machine that does nothing else", *m.Busy*100)
+	return fmt.Errorf(
+		"other programs used %.0f%% of the processors when the run began: measure again on a machine that does nothing else", *m.Busy*100)
 }
 
-// WatchIdle measures for one second how much of the processors is in use, and sets Machine.Busy. The benchmark must be idle
-// meanwhile. It returns the error of CheckQuiet.
+// WatchIdle measures for one second how much of the processors is in use, and sets Machine.Busy.
+// The benchmark must be idle meanwhile. It returns the error of CheckQuiet.
 func (r *Report) WatchIdle() error {
 	idle, all := processorTicks()
 	<-time.After(time.Second)
@@ -50,8 +51,9 @@ func (r *Report) WatchIdle() error {
 	return r.Machine.CheckQuiet()
 }
 
-// processorTicks returns the idle time and the total time of all processors since the machine started, in ticks. Idle time
-// includes waiting for disks. Both are 0 on systems without /proc/stat.
+// processorTicks returns the idle time and the total time of all processors since the machine
+// started, in ticks. Idle time includes waiting for disks. Both are 0 on systems without
+// /proc/stat.
 func processorTicks() (idle, all float64) {
 	text, err := os.ReadFile("/proc/stat")
 	if err != nil {
@@ -76,7 +78,8 @@ func ThisMachine() Machine {
 	if name := procField("/proc/cpuinfo", "model name"); name != "" {
 		m.CPU = name
 	}
-	if kib, err := strconv.ParseFloat(strings.TrimSuffix(procField("/proc/meminfo", "MemTotal"), " kB"), 64); err == nil {
+	if kib, err := strconv.ParseFloat(strings.TrimSuffix(procField("/proc/meminfo", "MemTotal"), " kB"),
+		64); err == nil {
 		m.Memory = kib / (1 << 20)
 	}
 	if text, err := os.ReadFile("/proc/sys/kernel/osrelease"); err == nil {
@@ -115,7 +118,8 @@ func procField(path, name string) string {
 	return ""
 }
 
-// ResidentMemory returns the resident memory of a process in bytes: anonymous memory, and pages of mapped files.
+// ResidentMemory returns the resident memory of a process in bytes: anonymous memory, and pages of
+// mapped files.
 func ResidentMemory(pid int) (anon, file float64, err error) {
 	path := fmt.Sprintf("/proc/%d/status", pid)
 	for name, value := range map[string]*float64{"RssAnon": &anon, "RssFile": &file} {
@@ -128,7 +132,8 @@ func ResidentMemory(pid int) (anon, file float64, err error) {
 	return anon, file, nil
 }
 
-// ticksPerSecond is the number of ticks per second in which /proc counts processor time, on every platform that Go supports.
+// ticksPerSecond is the number of ticks per second in which /proc counts processor time, on every
+// platform that Go supports.
 const ticksPerSecond = 100
 
 // ProcessCPU returns the processor time that a process has used.
@@ -138,7 +143,8 @@ func ProcessCPU(pid int) (time.Duration, error) {
 	if err != nil {
 		return 0, err
 	}
-	// The program's name may contain any character and ends at the last parenthesis. The times are the 14th and 15th fields.
+	// The program's name may contain any character and ends at the last parenthesis. The times are
+	// the 14th and 15th fields.
 	fields := strings.Fields(string(text[bytes.LastIndexByte(text, ')')+1:]))
 	var sum time.Duration
 	for _, i := range []int{14, 15} {
@@ -151,8 +157,8 @@ func ProcessCPU(pid int) (time.Duration, error) {
 	return sum, nil
 }
 
-// DiskBytes returns the disk space of the files below a directory: allocated blocks if these are known, otherwise the file
-// sizes.
+// DiskBytes returns the disk space of the files below a directory: allocated blocks if these are
+// known, otherwise the file sizes.
 func DiskBytes(dir string) (sum float64) {
 	_ = filepath.WalkDir(dir, func(_ string, d fs.DirEntry, err error) error {
 		if err != nil {

@@ -121,7 +121,15 @@ func TestOneRound(t *testing.T) {
 
 func TestNumber(t *testing.T) {
 	for v, want := range map[float64]string{
-		0.01234: "0.0123", 0.5: "0.5", 1: "1.00", 12.34: "12.3", 123.4: "123", 1234: "1234", 12345: "12.3k", 123456: "123k", 0: "0",
+		0.01234: "0.0123",
+		0.5:     "0.5",
+		1:       "1.00",
+		12.34:   "12.3",
+		123.4:   "123",
+		1234:    "1234",
+		12345:   "12.3k",
+		123456:  "123k",
+		0:       "0",
 	} {
 		require.Equal(t, want, FormatNumber(v))
 	}
@@ -156,8 +164,8 @@ func TestLatencies(t *testing.T) {
 	}
 }
 
-// A slow call also adds to the latency of the calls that it delays. The time between calls counts only for the calls that it
-// delays.
+// A slow call also adds to the latency of the calls that it delays. The time between calls counts
+// only for the calls that it delays.
 func TestPaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 95*time.Millisecond)
@@ -262,7 +270,9 @@ func TestHistogram(t *testing.T) {
 	var h Histogram
 	require.Zero(t, h.Quantile(0.5))
 	var l Latencies
-	for _, d := range []time.Duration{0, 1, 63, 64, 127, 128, 1000, 12_345, 777_777, time.Millisecond, time.Second, 20 * time.Second, time.Hour} {
+	for _, d := range []time.Duration{
+		0, 1, 63, 64, 127, 128, 1000, 12_345, 777_777, time.Millisecond, time.Second, 20 * time.Second, time.Hour,
+	} {
 		h.Add(d)
 		l.Add(d)
 	}
@@ -289,7 +299,8 @@ func TestBeside(t *testing.T) {
 	r.Columns = []Column{{Group: "rate", Ratio: true}, {Group: "p99"}, {Group: "none", Ratio: true}}
 	for _, name := range []string{"put", "get"} {
 		for i, subject := range r.Subjects {
-			r.Add("rate", subject, Figure{Name: name, Unit: "/s", HigherIsBetter: true, Value: float64(1 + 2*i), Target: 4})
+			r.Add("rate", subject,
+				Figure{Name: name, Unit: "/s", HigherIsBetter: true, Value: float64(1 + 2*i), Target: 4})
 			r.Add("p99", subject, Figure{Name: name, Unit: "us", Value: float64(4 - i)})
 		}
 	}
@@ -316,12 +327,14 @@ func TestBeside(t *testing.T) {
 `, tables)
 	var text strings.Builder
 	require.NoError(t, r.Print(&text))
-	require.Contains(t, collapseSpaces(text.String()), "ratio goal\nput 1.00 / 3.00 3.00 (4.00 wanted) 4.00 / 3.00 - - rate 4x\n"+
-		"get 1.00 / 3.00 3.00 (4.00 wanted) 4.00 / 3.00 (2.00 wanted) - - rate 4x, p99 at most 2 us\n"+
-		"odd - - 5.00 / - - - -\n")
+	require.Contains(t, collapseSpaces(text.String()),
+		"ratio goal\nput 1.00 / 3.00 3.00 (4.00 wanted) 4.00 / 3.00 - - rate 4x\n"+
+			"get 1.00 / 3.00 3.00 (4.00 wanted) 4.00 / 3.00 (2.00 wanted) - - rate 4x, p99 at most 2 us\n"+
+			"odd - - 5.00 / - - - -\n")
 }
 
-// A report with an earlier version has the ratio of each round and their spread. Without etcd it has no ratios to it.
+// A report with an earlier version has the ratio of each round and their spread. Without etcd it
+// has no ratios to it.
 func TestChanges(t *testing.T) {
 	r := NewReport("requests", time.Now(), 5, "dolmen", Before)
 	r.Columns = []Column{{Group: "rate", Ratio: true}, {Group: "p99", Ratio: true}, {Group: "none"}}

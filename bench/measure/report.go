@@ -1,5 +1,6 @@
-// Package measure has what the benchmarks share: reports with figures of several rounds and their medians, which are stored
-// as JSON and shown as tables; latencies; and the resources that processes and directories use.
+// Package measure has what the benchmarks share: reports with figures of several rounds and their
+// medians, which are stored as JSON and shown as tables; latencies; and the resources that
+// processes and directories use.
 package measure
 
 import (
@@ -31,9 +32,11 @@ type Report struct {
 	Rounds  int     `json:"rounds"`
 	// Conditions are sentences that describe what was the same for all subjects.
 	Conditions []string `json:"conditions"`
-	// Subjects are the names of what was measured, in the order of the columns. One of them is Reference.
+	// Subjects are the names of what was measured, in the order of the columns. One of them is
+	// Reference.
 	Subjects []string `json:"subjects"`
-	// Columns lists groups that have the same rows. They are shown as columns of one table, which comes first.
+	// Columns lists groups that have the same rows. They are shown as columns of one table, which
+	// comes first.
 	Columns []Column `json:"beside,omitempty"`
 	Rows    []*Row   `json:"rows"`
 }
@@ -46,30 +49,40 @@ type Column struct {
 
 // NewReport returns a report without rows, for a run that begins at this time.
 func NewReport(title string, began time.Time, rounds int, subjects ...string) *Report {
-	return &Report{Title: title, Date: began.Format(time.DateOnly), Machine: ThisMachine(), Rounds: rounds, Subjects: subjects}
+	return &Report{
+		Title:    title,
+		Date:     began.Format(time.DateOnly),
+		Machine:  ThisMachine(),
+		Rounds:   rounds,
+		Subjects: subjects,
+	}
 }
 
 // Row holds the values of one scenario.
 type Row struct {
-	// Group is shared by scenarios that were measured in the same way. The rows of a group are adjacent.
+	// Group is shared by scenarios that were measured in the same way. The rows of a group are
+	// adjacent.
 	Group string `json:"group"`
 	Name  string `json:"name"`
 	Unit  string `json:"unit"`
 	// HigherIsBetter is set if a larger value is better.
 	HigherIsBetter bool `json:"more,omitempty"`
-	// Target is the smallest ratio that is considered good enough, 0 for none. It applies to the subjects in TargetOf, or to
-	// all if that is empty.
+	// Target is the smallest ratio that is considered good enough, 0 for none. It applies to the
+	// subjects in TargetOf, or to all if that is empty.
 	Target   float64  `json:"target,omitempty"`
 	TargetOf []string `json:"target_of,omitempty"`
-	// Least is the smallest value that is considered good enough for subjects other than the reference, 0 for none.
+	// Least is the smallest value that is considered good enough for subjects other than the
+	// reference, 0 for none.
 	Least float64 `json:"least,omitempty"`
-	// Most is the largest value that is considered good enough for subjects other than the reference, 0 for none.
+	// Most is the largest value that is considered good enough for subjects other than the
+	// reference, 0 for none.
 	Most float64 `json:"most,omitempty"`
 	// Values are the values of the rounds, by subject.
 	Values map[string][]float64 `json:"values"`
 }
 
-// Figure is one measured value. The other fields are used to create the row when the figure is its first one.
+// Figure is one measured value. The other fields are used to create the row when the figure is its
+// first one.
 type Figure struct {
 	Name           string   `json:"name"`
 	Unit           string   `json:"unit"`
@@ -84,7 +97,16 @@ type Figure struct {
 func (r *Report) Add(group, subject string, f Figure) {
 	row := r.FindRow(group, f.Name)
 	if row == nil {
-		row = &Row{Group: group, Name: f.Name, Unit: f.Unit, HigherIsBetter: f.HigherIsBetter, Target: f.Target, TargetOf: f.TargetOf, Most: f.Most, Values: map[string][]float64{}}
+		row = &Row{
+			Group:          group,
+			Name:           f.Name,
+			Unit:           f.Unit,
+			HigherIsBetter: f.HigherIsBetter,
+			Target:         f.Target,
+			TargetOf:       f.TargetOf,
+			Most:           f.Most,
+			Values:         map[string][]float64{},
+		}
 		at := len(r.Rows)
 		for i, other := range r.Rows {
 			if other.Group == group {
@@ -108,7 +130,9 @@ func (r *Report) FindRow(group, name string) *Row {
 // ColumnRowNames returns the names of the rows in the groups of Columns.
 func (r *Report) ColumnRowNames() (all []string) {
 	for _, row := range r.Rows {
-		if !slices.Contains(all, row.Name) && slices.ContainsFunc(r.Columns, func(c Column) bool { return c.Group == row.Group }) {
+		if !slices.Contains(all, row.Name) && slices.ContainsFunc(r.Columns, func(c Column) bool {
+			return c.Group == row.Group
+		}) {
 			all = append(all, row.Name)
 		}
 	}
@@ -128,8 +152,8 @@ func (r *Row) Median(subject string) (median float64, ok bool) {
 	return Median(r.Values[subject]), true
 }
 
-// Ratio returns how many times better than the reference a subject is. A value above 1 is better, whether or not HigherIsBetter is
-// set.
+// Ratio returns how many times better than the reference a subject is. A value above 1 is better,
+// whether or not HigherIsBetter is set.
 func (r *Row) Ratio(subject string) (ratio float64, ok bool) {
 	etcd, known := r.Median(Reference)
 	ours, measured := r.Median(subject)
@@ -154,7 +178,8 @@ func (r *Row) MissesTarget(subject string) bool {
 // Median returns the median of the values, 0 if there are none.
 func Median(values []float64) float64 { return Quantile(values, 0.5) }
 
-// Quantile returns the q-quantile of the values, 0 if there are none. It interpolates between two values.
+// Quantile returns the q-quantile of the values, 0 if there are none. It interpolates between two
+// values.
 func Quantile(values []float64, q float64) float64 {
 	sorted := slices.Sorted(slices.Values(values))
 	if len(sorted) == 0 {

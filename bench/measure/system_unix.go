@@ -8,7 +8,8 @@ import (
 	"time"
 )
 
-// allocatedBytes returns the disk space of a file. It differs from the file's size if the file has holes or preallocated blocks.
+// allocatedBytes returns the disk space of a file. It differs from the file's size if the file has
+// holes or preallocated blocks.
 func allocatedBytes(info fs.FileInfo) int64 {
 	if s, ok := info.Sys().(*syscall.Stat_t); ok {
 		return s.Blocks * 512 // st_blocks counts units of 512 bytes, whatever the file system's block size is

@@ -32,8 +32,8 @@ type table struct {
 	rows  [][]string
 }
 
-// tables returns the tables of the report: first the one of the groups in Columns, if there are any, then one for each other
-// group.
+// tables returns the tables of the report: first the one of the groups in Columns, if there are
+// any, then one for each other group.
 func (r *Report) tables() (all []table) {
 	if len(r.Columns) > 0 {
 		all = append(all, r.columnsTable())
@@ -60,8 +60,8 @@ func (r *Report) tables() (all []table) {
 	return all
 }
 
-// columnsTable returns the table of the groups in Columns, with a row for each scenario and a column for each group. A cell has the
-// values of all subjects.
+// columnsTable returns the table of the groups in Columns, with a row for each scenario and a
+// column for each group. A cell has the values of all subjects.
 func (r *Report) columnsTable() table {
 	t := table{title: strings.Join(r.Subjects, " / ")}
 	for _, name := range r.ColumnRowNames() {
@@ -139,8 +139,8 @@ func withUnit(name, unit string) string {
 	return name + " [" + unit + "]"
 }
 
-// formatRow returns the cells of a row: the scenario, the median of the reference, and the median and ratio of each other
-// subject.
+// formatRow returns the cells of a row: the scenario, the median of the reference, and the median
+// and ratio of each other subject.
 func (r *Report) formatRow(row *Row) []string {
 	all := []string{withUnit(row.Name, row.Unit), row.formatMedian(Reference)}
 	for _, subject := range r.ComparedSubjects() {
@@ -200,7 +200,8 @@ func (r *Report) eachGroup(fn func(group string, rows []*Row)) {
 
 // Print writes the report as a table for terminals.
 func (r *Report) Print(out io.Writer) error {
-	fmt.Fprintf(out, "%s: %s; a ratio above 1 is better than %s\n%s\n", r.Title, r.describeMedians(), Reference, r.Machine)
+	fmt.Fprintf(out, "%s: %s; a ratio above 1 is better than %s\n%s\n", r.Title, r.describeMedians(),
+		Reference, r.Machine)
 	for _, c := range r.Conditions {
 		fmt.Fprintln(out, "*", c)
 	}
@@ -215,8 +216,8 @@ func (r *Report) Print(out io.Writer) error {
 	return w.Flush()
 }
 
-// withoutTargets returns a copy of the report without targets, which are only for developers. Groups with a Least go too: they repeat other
-// figures to hold them to it.
+// withoutTargets returns a copy of the report without targets, which are only for developers.
+// Groups with a Least go too: they repeat other figures to hold them to it.
 func (r *Report) withoutTargets() *Report {
 	plain := *r
 	plain.Rows = nil
@@ -231,8 +232,8 @@ func (r *Report) withoutTargets() *Report {
 	return &plain
 }
 
-// Markdown returns the report as a section of a page: the command, the machine, the conditions, and a table for each group,
-// without targets.
+// Markdown returns the report as a section of a page: the command, the machine, the conditions, and
+// a table for each group, without targets.
 func (r *Report) Markdown() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "    %s\n\n%s, %s, %s.\n", r.Command, r.Date, r.describeMedians(), r.Machine)
@@ -243,7 +244,8 @@ func (r *Report) Markdown() string {
 		fmt.Fprintf(&b, "* %s\n", c)
 	}
 	for _, t := range r.withoutTargets().tables() {
-		fmt.Fprintf(&b, "\n| %s | %s |\n|---|%s\n", t.title, strings.Join(t.head, " | "), strings.Repeat("--:|", len(t.head)))
+		fmt.Fprintf(&b, "\n| %s | %s |\n|---|%s\n", t.title, strings.Join(t.head, " | "),
+			strings.Repeat("--:|", len(t.head)))
 		for _, row := range t.rows {
 			fmt.Fprintf(&b, "| %s |\n", strings.Join(row, " | "))
 		}

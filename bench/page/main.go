@@ -1,5 +1,6 @@
-// Command page inserts the reports below docs/performance into a page, such as docs/performance.md, and draws their plots. The
-// figures of the page must not be edited by hand; a test compares them with the reports.
+// Command page inserts the reports below docs/performance into a page, such as docs/performance.md,
+// and draws their plots. The figures of the page must not be edited by hand; a test compares them
+// with the reports.
 //
 // A report is inserted between two marks in the page:
 //
@@ -86,7 +87,8 @@ func generatePage(page string) (map[string][]byte, error) {
 	return files, nil
 }
 
-// profilesFile is the file name of the report on processor time, which package parts reads. It has no plot.
+// profilesFile is the file name of the report on processor time, which package parts reads. It has
+// no plot.
 const profilesFile = "profiles.json"
 
 // checkPublishable returns an error if the machine was busy when the run began.
@@ -97,8 +99,9 @@ func checkPublishable(name string, m measure.Machine) error {
 	return nil
 }
 
-// renderReport returns the text of a report for the page, and adds the report's plot to files. Conditions that an earlier report of the
-// page has stated are omitted; those of this one are added to them.
+// renderReport returns the text of a report for the page, and adds the report's plot to files.
+// Conditions that an earlier report of the page has stated are omitted; those of this one are added
+// to them.
 func renderReport(dir, name string, stated map[string]bool, files map[string][]byte) (string, error) {
 	if filepath.Base(name) == profilesFile {
 		report, err := parts.ReadReport(filepath.Join(dir, name))

@@ -22,7 +22,8 @@ func TestPagesAreOfTheirReports(t *testing.T) {
 		for path, want := range files {
 			got, err := os.ReadFile(path)
 			require.NoError(t, err)
-			require.True(t, string(want) == string(got), "%s differs from what the reports give: run make performance-page", path)
+			require.True(t, string(want) == string(got),
+				"%s differs from what the reports give: run make performance-page", path)
 		}
 	}
 }
@@ -55,7 +56,8 @@ func TestRepeatedFigures(t *testing.T) {
 		{"restart with a million keys, in seconds", "storage", "servers", "restart after a stop", "pebble"},
 	} {
 		etcd, ours := f.medians(t)
-		require.Contains(t, string(readme), "| "+f.label+" | "+measure.FormatNumber(etcd)+" | "+measure.FormatNumber(ours)+" |\n")
+		require.Contains(t, string(readme),
+			"| "+f.label+" | "+measure.FormatNumber(etcd)+" | "+measure.FormatNumber(ours)+" |\n")
 	}
 	hardware, err := os.ReadFile(filepath.Join("..", "..", "docs", "hardware.md"))
 	require.NoError(t, err)
@@ -68,7 +70,8 @@ func TestRepeatedFigures(t *testing.T) {
 		{"keep-alive of a lease", "requests", "server's CPU", "keep-alive of a lease", "dolmen"},
 	} {
 		_, micros := f.medians(t)
-		require.Contains(t, string(hardware), "| "+f.label+" | "+measure.FormatNumber(micros)+" | "+measure.FormatNumber(1e6/micros)+" |\n")
+		require.Contains(t, string(hardware),
+			"| "+f.label+" | "+measure.FormatNumber(micros)+" | "+measure.FormatNumber(1e6/micros)+" |\n")
 	}
 }
 
@@ -88,7 +91,8 @@ func TestGenerate(t *testing.T) {
 	require.NoError(t, run(page))
 	end := "\n![storage, ratios](data/a.svg)\n<!-- end of report -->\n"
 	want := "# Title\n\n<!-- report: data/a.json -->\n" + r.Markdown() + end + "\nText.\n" +
-		"<!-- report: data/a.json -->\n" + strings.Replace(r.Markdown(), "* fsync is on.\n\n", "", 1) + end // conditions are stated once
+		// conditions are stated once
+		"<!-- report: data/a.json -->\n" + strings.Replace(r.Markdown(), "* fsync is on.\n\n", "", 1) + end
 	for range 2 { // a second run changes nothing
 		text, err := os.ReadFile(page)
 		require.NoError(t, err)

@@ -1,4 +1,5 @@
-// Package parts divides the processor time of a request among the parts of Dolmen, based on CPU profiles.
+// Package parts divides the processor time of a request among the parts of Dolmen, based on CPU
+// profiles.
 package parts
 
 import (
@@ -15,9 +16,9 @@ import (
 
 const internal = "github.com/dolmen-io/dolmen/internal/"
 
-// parts are in the order of the table: those that a request passes, then those of the Go runtime. A sample belongs to a part
-// if the name of its function begins with one of the part's words. A function that belongs to no part, such as an allocation
-// or a copy, counts for its caller.
+// parts are in the order of the table: those that a request passes, then those of the Go runtime. A
+// sample belongs to a part if the name of its function begins with one of the part's words. A
+// function that belongs to no part, such as an allocation or a copy, counts for its caller.
 var parts = []struct {
 	name  string
 	words []string
@@ -30,10 +31,11 @@ var parts = []struct {
 	{"state and index", []string{internal + "state", internal + "mvcc", internal + "lease", internal + "auth"}},
 	{"watch", []string{internal + "watch"}},
 	{"engine", []string{internal + "engine", "github.com/cockroachdb/pebble/"}},
-	{"garbage collection", []string{"runtime.gc", "runtime._GC", "runtime.(*gcWork)", "runtime.wbBufFlush", "runtime.(*sweep",
-		"runtime.sweepone", "runtime.bgsweep", "runtime.bgscavenge"}},
-	// Waking a goroutine runs on the stack of the goroutine that wakes it. The rest of the scheduler runs on stacks that
-	// contain no other part.
+	{"garbage collection",
+		[]string{"runtime.gc", "runtime._GC", "runtime.(*gcWork)", "runtime.wbBufFlush", "runtime.(*sweep",
+			"runtime.sweepone", "runtime.bgsweep", "runtime.bgscavenge"}},
+	// Waking a goroutine runs on the stack of the goroutine that wakes it. The rest of the
+	// scheduler runs on stacks that contain no other part.
 	{"scheduling and the rest", []string{"runtime.ready", "runtime.wakep", "runtime.startm"}},
 }
 
@@ -47,7 +49,8 @@ type Report struct {
 // Scenario is the division for the requests of one scenario.
 type Scenario struct {
 	Name string `json:"scenario"`
-	// Samples is the number of samples in the profiles. With few samples the shares are not reliable.
+	// Samples is the number of samples in the profiles. With few samples the shares are not
+	// reliable.
 	Samples int    `json:"samples"`
 	Parts   []Part `json:"parts"`
 }
@@ -59,7 +62,8 @@ type Part struct {
 	Microseconds float64 `json:"microseconds"`
 }
 
-// DivideTime divides the duration of a request, in microseconds, in proportion to the samples of the profiles.
+// DivideTime divides the duration of a request, in microseconds, in proportion to the samples of
+// the profiles.
 func DivideTime(name string, microseconds float64, profiles ...*profile.Profile) (Scenario, error) {
 	s := Scenario{Name: name}
 	counts := make([]int, len(parts))
@@ -80,12 +84,15 @@ func DivideTime(name string, microseconds float64, profiles ...*profile.Profile)
 	return s, nil
 }
 
-// partOf returns the index of the part that the deepest matching frame belongs to, or the last part if no frame matches.
+// partOf returns the index of the part that the deepest matching frame belongs to, or the last part
+// if no frame matches.
 func partOf(sample *profile.Sample) int {
 	for _, location := range sample.Location { // the deepest frame comes first, also among inlined functions
 		for _, line := range location.Line {
 			for i, part := range parts {
-				if slices.ContainsFunc(part.words, func(word string) bool { return strings.HasPrefix(line.Function.Name, word) }) {
+				if slices.ContainsFunc(part.words, func(word string) bool {
+					return strings.HasPrefix(line.Function.Name, word)
+				}) {
 					return i
 				}
 			}

@@ -14,7 +14,8 @@ import (
 func stack(samples int64, functions ...string) *profile.Sample {
 	s := &profile.Sample{Value: []int64{samples, samples * 10_000_000}}
 	for _, name := range functions {
-		s.Location = append(s.Location, &profile.Location{Line: []profile.Line{{Function: &profile.Function{Name: name}}}})
+		s.Location = append(s.Location,
+			&profile.Location{Line: []profile.Line{{Function: &profile.Function{Name: name}}}})
 	}
 	return s
 }
@@ -23,7 +24,8 @@ func sample(t *testing.T) Scenario {
 	serve := internal + "rpc/transport.(*conn).serve"
 	inlined := stack(5, "", serve)
 	inlined.Location[0].Line = []profile.Line{
-		{Function: &profile.Function{Name: "sort.Find"}}, {Function: &profile.Function{Name: internal + "mvcc.(*node).find"}},
+		{Function: &profile.Function{Name: "sort.Find"}},
+		{Function: &profile.Function{Name: internal + "mvcc.(*node).find"}},
 		{Function: &profile.Function{Name: internal + "etcdapi.(*Services).read"}},
 	}
 	s, err := DivideTime("put", 50, &profile.Profile{Sample: []*profile.Sample{
@@ -44,8 +46,15 @@ func sample(t *testing.T) Scenario {
 
 func TestDivide(t *testing.T) {
 	s := sample(t)
-	want := map[string]float64{"kernel: network, disk": 0.2, "transport": 0.1, "consensus": 0.2, "state and index": 0.05, "engine": 0.1,
-		"garbage collection": 0.2, "scheduling and the rest": 0.15}
+	want := map[string]float64{
+		"kernel: network, disk":   0.2,
+		"transport":               0.1,
+		"consensus":               0.2,
+		"state and index":         0.05,
+		"engine":                  0.1,
+		"garbage collection":      0.2,
+		"scheduling and the rest": 0.15,
+	}
 	sum := 0.
 	for _, part := range s.Parts {
 		require.InDelta(t, want[part.Name], part.Share, 1e-9, part.Name)
@@ -60,7 +69,11 @@ func TestDivide(t *testing.T) {
 func TestTable(t *testing.T) {
 	other := sample(t)
 	other.Name = "get"
-	r := &Report{Date: "2026-01-02", Machine: measure.Machine{CPU: "a processor", Cores: 2}, Scenarios: []Scenario{sample(t), other}}
+	r := &Report{
+		Date:      "2026-01-02",
+		Machine:   measure.Machine{CPU: "a processor", Cores: 2},
+		Scenarios: []Scenario{sample(t), other},
+	}
 	path := filepath.Join(t.TempDir(), "a.json")
 	require.NoError(t, r.WriteFile(path))
 	got, err := ReadReport(path)

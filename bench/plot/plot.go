@@ -1,5 +1,6 @@
-// Package plot draws the ratios of a benchmark report as SVG. It has a bar for each scenario and subject, on a logarithmic
-// axis. If the report has groups in Columns, there is a bar for each of these groups.
+// Package plot draws the ratios of a benchmark report as SVG. It has a bar for each scenario and
+// subject, on a logarithmic axis. If the report has groups in Columns, there is a bar for each of
+// these groups.
 package plot
 
 import (
@@ -22,7 +23,8 @@ const (
 	groupGap   = 26
 )
 
-// colours has the colours of the subjects, which colour-blind readers can distinguish (Okabe and Ito's palette).
+// colours has the colours of the subjects, which colour-blind readers can distinguish (Okabe and
+// Ito's palette).
 var colours = [...]string{"#0072b2", "#e69f00", "#009e73", "#cc79a7"}
 
 // line is a scenario with its ratios; 0 means that there is none.
@@ -47,8 +49,9 @@ func plotLines(r *measure.Report) (legend []string, all []line) {
 	return r.ComparedSubjects(), all
 }
 
-// columnLines is plotLines for a report with Columns. For each compared subject it returns one line for each row name. A line has one bar
-// for each column with ratios, and the legend names these columns.
+// columnLines is plotLines for a report with Columns. For each compared subject it returns one line
+// for each row name. A line has one bar for each column with ratios, and the legend names these
+// columns.
 func columnLines(r *measure.Report) (legend []string, all []line) {
 	for _, column := range r.Columns {
 		if column.Ratio {
@@ -94,7 +97,8 @@ func DrawRatios(r *measure.Report) string {
 	}
 	bottom := d.y
 	var out strings.Builder
-	fmt.Fprintf(&out, `<svg xmlns="http://www.w3.org/2000/svg" width="%d" height="%d" font-family="sans-serif" font-size="12">`+"\n",
+	fmt.Fprintf(&out,
+		`<svg xmlns="http://www.w3.org/2000/svg" width="%d" height="%d" font-family="sans-serif" font-size="12">`+"\n",
 		labelWidth+barsWidth+valueWidth, bottom+12)
 	out.WriteString(`<rect width="100%" height="100%" fill="white"/>` + "\n")
 	body := d.b.String()
@@ -138,8 +142,10 @@ func (d *drawing) drawHeader(title string, bottom int) {
 		if math.Abs(math.Log10(at)) < 0.01 {
 			line = "#333"
 		}
-		fmt.Fprintf(&d.b, `<line x1="%.1f" y1="%d" x2="%.1f" y2="%d" stroke="%s"/>`+"\n", d.ratioPosition(at), headHeight, d.ratioPosition(at), bottom, line)
-		d.drawText(int(d.ratioPosition(at)), headHeight-6, `text-anchor="middle" fill="#555"`, fmt.Sprintf("%g", math.Round(at*1e6)/1e6))
+		fmt.Fprintf(&d.b, `<line x1="%.1f" y1="%d" x2="%.1f" y2="%d" stroke="%s"/>`+"\n", d.ratioPosition(at),
+			headHeight, d.ratioPosition(at), bottom, line)
+		d.drawText(int(d.ratioPosition(at)), headHeight-6, `text-anchor="middle" fill="#555"`,
+			fmt.Sprintf("%g", math.Round(at*1e6)/1e6))
 	}
 }
 

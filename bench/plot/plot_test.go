@@ -13,7 +13,8 @@ import (
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
-// The plot is well-formed XML, has a bar for each ratio, to the right of 1 if the subject is better, and escapes names.
+// The plot is well-formed XML, has a bar for each ratio, to the right of 1 if the subject is
+// better, and escapes names.
 func TestRatios(t *testing.T) {
 	r := measure.NewReport("a & b", time.Now(), 1, "etcd", "pebble", "memory")
 	for subject, value := range map[string]float64{"etcd": 100, "pebble": 1, "memory": 200} {

@@ -63,8 +63,9 @@ func findField(message []byte, number protowire.Number) (f fieldIterator, ok boo
 	return f, false
 }
 
-// witness holds the newest revision that the responses of a connection have had. A request that is sent after a response
-// must not get an older revision than that response. Concurrent requests may be answered in any order.
+// witness holds the newest revision that the responses of a connection have had. A request that is
+// sent after a response must not get an older revision than that response. Concurrent requests may
+// be answered in any order.
 type witness struct{ revision uint64 }
 
 // revisionCheck is the state of one caller for that check.
@@ -75,8 +76,8 @@ type revisionCheck struct {
 
 func (t *revisionCheck) beginRequest() { t.before = t.revision }
 
-// checkHeader checks the header of a response. written is set if the request has written something; then its revision must be
-// newer than all before.
+// checkHeader checks the header of a response. written is set if the request has written something;
+// then its revision must be newer than all before.
 func (t *revisionCheck) checkHeader(header []byte, written bool) error {
 	least := t.before
 	if written {

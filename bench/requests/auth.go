@@ -11,8 +11,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// Users of the scenario with a token. The load does not use root, because root may do everything and its permissions are not
-// looked up.
+// Users of the scenario with a token. The load does not use root, because root may do everything
+// and its permissions are not looked up.
 const (
 	root       = "root"
 	readerUser = "reader"
@@ -53,7 +53,8 @@ func enableAuth(ctx context.Context, t *target) (token string, err error) {
 		func() error { _, err := client.UserAdd(ctx, readerUser, password); return err },
 		func() error { _, err := client.RoleAdd(ctx, readerUser); return err },
 		func() error {
-			_, err := client.RoleGrantPermission(ctx, readerUser, string(pods), string(pods.rangeEnd()), clientv3.PermissionType(clientv3.PermRead))
+			_, err := client.RoleGrantPermission(ctx, readerUser, string(pods), string(pods.rangeEnd()),
+				clientv3.PermissionType(clientv3.PermRead))
 			return err
 		},
 		func() error { _, err := client.UserGrantRole(ctx, readerUser, readerUser); return err },

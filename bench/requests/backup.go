@@ -14,20 +14,24 @@ import (
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
-// archived is the name of Dolmen with a continuous backup among the subjects. The backup is a directory on the disk of the data.
+// archived is the name of Dolmen with a continuous backup among the subjects. The backup is a
+// directory on the disk of the data.
 const archived = "dolmen-backup"
 
 const (
-	// lagGroup has how far the backup was behind at most, and backupGroup how a scenario with a backup compares with the same without it.
+	// lagGroup has how far the backup was behind at most, and backupGroup how a scenario with a
+	// backup compares with the same without it.
 	lagGroup, backupGroup = "lag of the backup", "with a backup, against none"
-	// maxLag and leastWithBackup are the goals: a backup that is at most 15 seconds behind, and takes at most 3% of the requests.
+	// maxLag and leastWithBackup are the goals: a backup that is at most 15 seconds behind, and
+	// takes at most 3% of the requests.
 	maxLag, leastWithBackup = 15, 0.97
 )
 
 // lagInterval is how often the lag is read.
 const lagInterval = time.Second
 
-// watchLag reads how far the backup is behind until ctx ends. The result gets one value, the largest.
+// watchLag reads how far the backup is behind until ctx ends. The result gets one value, the
+// largest.
 func (t *target) watchLag(ctx context.Context) <-chan lagResult {
 	result := make(chan lagResult, 1)
 	go func() {
@@ -36,7 +40,8 @@ func (t *target) watchLag(ctx context.Context) <-chan lagResult {
 		defer ticker.Stop()
 		for r.err == nil {
 			var lag float64
-			if lag, r.err = readMetric("http://"+t.addresses[0]+"/metrics", "dolmen_backup_lag_seconds"); lag > r.seconds {
+			if lag, r.err = readMetric("http://"+t.addresses[0]+"/metrics",
+				"dolmen_backup_lag_seconds"); lag > r.seconds {
 				r.seconds = lag
 			}
 			select {
@@ -76,8 +81,9 @@ func findMetric(page io.Reader, name string) (float64, error) {
 	return 0, errors.Join(lines.Err(), fmt.Errorf("the server has no metric %s", name))
 }
 
-// compareBackup adds the ratio of each scenario's rate with a backup to that without it, round by round. If the load generator used too much of
-// the machine, the server's processor time counts instead.
+// compareBackup adds the ratio of each scenario's rate with a backup to that without it, round by
+// round. If the load generator used too much of the machine, the server's processor time counts
+// instead.
 func (b *bench) compareBackup(s *scenario, busy bool) {
 	group, isCost := rateGroup, false
 	if busy {
@@ -93,7 +99,8 @@ func (b *bench) compareBackup(s *scenario, busy bool) {
 		if isCost {
 			ratio = 1 / ratio
 		}
-		b.report.Add(backupGroup, archived, measure.Figure{Name: s.title + ", " + group, HigherIsBetter: true, Value: ratio})
+		b.report.Add(backupGroup, archived,
+			measure.Figure{Name: s.title + ", " + group, HigherIsBetter: true, Value: ratio})
 	}
 	b.report.FindRow(backupGroup, s.title+", "+group).Least = leastWithBackup
 }

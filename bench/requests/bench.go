@@ -27,7 +27,8 @@ type bench struct {
 func newBench(o options) *bench {
 	b := &bench{options: o, began: time.Now(), programs: server.Programs{Dolmen: o.dolmen, Etcd: o.etcd}}
 	b.report = measure.NewReport("requests", b.began, o.rounds, o.subjects...)
-	b.report.Command, b.report.Conditions, b.report.Columns = reproduceCommand(os.Args[1:]), o.describeConditions(), reportColumns
+	b.report.Command, b.report.Conditions, b.report.Columns = reproduceCommand(os.Args[1:]),
+		o.describeConditions(), reportColumns
 	return b
 }
 
@@ -51,7 +52,14 @@ func (b *bench) run(ctx context.Context) error {
 		}
 	}
 	for round := range b.rounds {
-		for _, kind := range []serverKind{{}, {audit: "drop"}, {audit: "block"}, {alone: true}, {members: 3}, {onSlowDisk: true}} {
+		for _, kind := range []serverKind{
+			{},
+			{audit: "drop"},
+			{audit: "block"},
+			{alone: true},
+			{members: 3},
+			{onSlowDisk: true},
+		} {
 			chosen := slices.DeleteFunc(scenarios(), func(s scenario) bool {
 				return s.servers != kind || !slices.Contains(b.scenarios, s.name)
 			})
@@ -77,7 +85,13 @@ func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen
 	}()
 	for _, subject := range subjectOrder(b.subjects, round) {
 		b.logProgress("round %d of %d: start %s with %d keys", round+1, b.rounds, subject, b.keys)
-		t := &target{dataset: b.dataset, subject: subject, addresses: []string{b.address}, certificate: b.certificate, created: map[space]int{}}
+		t := &target{
+			dataset:     b.dataset,
+			subject:     subject,
+			addresses:   []string{b.address},
+			certificate: b.certificate,
+			created:     map[space]int{},
+		}
 		targets = append(targets, t)
 		if err := b.startServers(ctx, t, kind); err != nil {
 			return fmt.Errorf("%s: %w", subject, err)
@@ -92,8 +106,9 @@ func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen
 	return nil
 }
 
-// subjectOrder returns the subjects in the order in which a round starts and measures them. Two subjects have both orders equally
-// often in an even number of rounds, and three have all six in six rounds.
+// subjectOrder returns the subjects in the order in which a round starts and measures them. Two
+// subjects have both orders equally often in an even number of rounds, and three have all six in
+// six rounds.
 func subjectOrder(subjects []string, round int) []string {
 	n := round / 2 % len(subjects)
 	order := slices.Concat(subjects[n:], subjects[:n])
@@ -114,7 +129,8 @@ func (b *bench) serverCommand(t *target, kind serverKind) (binary string, args [
 	}
 	args = append(args, strings.Fields(b.serverArgs)...)
 	if kind.audit != "" {
-		args = append(args, "--audit-level=write", "--audit-policy="+kind.audit, "--audit-log="+filepath.Join(t.dir, "audit.log"))
+		args = append(args, "--audit-level=write", "--audit-policy="+kind.audit,
+			"--audit-log="+filepath.Join(t.dir, "audit.log"))
 	}
 	switch t.subject {
 	case measure.Before:
@@ -125,7 +141,8 @@ func (b *bench) serverCommand(t *target, kind serverKind) (binary string, args [
 	return b.programs.Dolmen, args
 }
 
-// startServers starts the servers of a target, unless the flag -address names a running one, and fills them with keys.
+// startServers starts the servers of a target, unless the flag -address names a running one, and
+// fills them with keys.
 func (b *bench) startServers(ctx context.Context, t *target, kind serverKind) (err error) {
 	if b.address == "" {
 		if t.dir, err = os.MkdirTemp(b.dir, t.subject+"-"); err != nil {
@@ -159,8 +176,9 @@ func (b *bench) startServers(ctx context.Context, t *target, kind serverKind) (e
 // serverFlags are the flags of all servers. The quota is large enough for all writes of a run.
 const serverFlags = "--quota-backend-bytes=8589934592"
 
-// measureScenario runs a scenario on all targets: first a closed loop on each, then requests at a rate derived from the baseline's
-// result. A scenario with a rate of its own has a single run, at that rate.
+// measureScenario runs a scenario on all targets: first a closed loop on each, then requests at a
+// rate derived from the baseline's result. A scenario with a rate of its own has a single run, at
+// that rate.
 func (b *bench) measureScenario(ctx context.Context, round int, s *scenario, targets []*target) (err error) {
 	var all []*session
 	defer func() {
@@ -203,7 +221,8 @@ func (b *bench) measureScenario(ctx context.Context, round int, s *scenario, tar
 	return nil
 }
 
-// baseline returns the subject whose requests per second determine the rate for latencies: etcd, or else the earlier build.
+// baseline returns the subject whose requests per second determine the rate for latencies: etcd, or
+// else the earlier build.
 func (b *bench) baseline() string {
 	if slices.Contains(b.subjects, measure.Reference) {
 		return measure.Reference

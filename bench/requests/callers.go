@@ -24,7 +24,8 @@ type dataset struct {
 	valueSize int
 }
 
-// callerState is the context of a caller: its number, the revisions seen on its connection, and its own random numbers.
+// callerState is the context of a caller: its number, the revisions seen on its connection, and its
+// own random numbers.
 type callerState struct {
 	revisionCheck
 	number int
@@ -73,7 +74,8 @@ func newGetter(serializable bool) func(dataset, callerState) load.Caller {
 	}
 }
 
-// newPager returns a caller that reads the first page of all pods, as a client does that begins to list them.
+// newPager returns a caller that reads the first page of all pods, as a client does that begins to
+// list them.
 func newPager(size int) func(dataset, callerState) load.Caller {
 	return func(d dataset, p callerState) load.Caller {
 		request := &pb.RangeRequest{Key: []byte(pods), RangeEnd: pods.rangeEnd(), Limit: int64(size)}

@@ -57,14 +57,16 @@ func TestPutter(t *testing.T) {
 	}
 	require.Greater(t, len(seen), 370) // of 1000 keys, and no value is repeated
 	nextRequest(t, p, methodPut, &pb.PutRequest{})
-	require.EqualError(t, p.CheckResponse(encode(t, &pb.PutResponse{Header: header(201)})), "revision 201, want at least 202")
+	require.EqualError(t, p.CheckResponse(encode(t, &pb.PutResponse{Header: header(201)})),
+		"revision 201, want at least 202")
 	require.ErrorIs(t, p.CheckResponse(encode(t, &pb.PutResponse{})), errNoHeader)
-	require.ErrorContains(t, p.CheckResponse(encode(t, &pb.PutResponse{Header: &pb.ResponseHeader{RaftTerm: 1}})), "no revision")
+	require.ErrorContains(t, p.CheckResponse(encode(t, &pb.PutResponse{Header: &pb.ResponseHeader{RaftTerm: 1}})),
+		"no revision")
 	require.ErrorContains(t, p.CheckResponse([]byte{0x0a, 7, 1}), "no message")
 }
 
-// Concurrent requests may be answered in any order, but no response may be older than one that arrived before its request
-// was sent.
+// Concurrent requests may be answered in any order, but no response may be older than one that
+// arrived before its request was sent.
 func TestRevisions(t *testing.T) {
 	first := newCallerState()
 	second := first
@@ -91,12 +93,20 @@ func TestReaders(t *testing.T) {
 		require.Empty(t, r.RangeEnd)
 		right := &mvccpb.KeyValue{Key: r.Key, Value: value}
 		for want, answer := range map[string]*pb.RangeResponse{
-			"":                      {Header: header(5), Kvs: []*mvccpb.KeyValue{right}, Count: 1},
-			"0 keys, want 1":        {Header: header(5), Count: 1},
-			"count 2, want 1":       {Header: header(5), Kvs: []*mvccpb.KeyValue{right}, Count: 2},
-			"no header":             {Kvs: []*mvccpb.KeyValue{right}, Count: 1},
-			"want \"/registry":      {Header: header(5), Kvs: []*mvccpb.KeyValue{{Key: []byte("k"), Value: value}}, Count: 1},
-			"a value of 1 bytes of": {Header: header(5), Kvs: []*mvccpb.KeyValue{{Key: r.Key, Value: []byte("v")}}, Count: 1},
+			"":                {Header: header(5), Kvs: []*mvccpb.KeyValue{right}, Count: 1},
+			"0 keys, want 1":  {Header: header(5), Count: 1},
+			"count 2, want 1": {Header: header(5), Kvs: []*mvccpb.KeyValue{right}, Count: 2},
+			"no header":       {Kvs: []*mvccpb.KeyValue{right}, Count: 1},
+			"want \"/registry": {
+				Header: header(5),
+				Kvs:    []*mvccpb.KeyValue{{Key: []byte("k"), Value: value}},
+				Count:  1,
+			},
+			"a value of 1 bytes of": {
+				Header: header(5),
+				Kvs:    []*mvccpb.KeyValue{{Key: r.Key, Value: []byte("v")}},
+				Count:  1,
+			},
 		} {
 			requireAnswer(t, g, encode(t, answer), want)
 		}
@@ -113,7 +123,8 @@ func TestReaders(t *testing.T) {
 		require.Positive(t, bytes.Compare(r.RangeEnd, pods.key(n)))
 	}
 	requireAnswer(t, p, encode(t, &pb.RangeResponse{Header: header(5), Kvs: pairs, Count: 1000, More: true}), "")
-	requireAnswer(t, p, encode(t, &pb.RangeResponse{Header: header(5), Kvs: pairs[1:], Count: 1000, More: true}), "499 keys, want 500")
+	requireAnswer(t, p, encode(t, &pb.RangeResponse{Header: header(5), Kvs: pairs[1:], Count: 1000, More: true}),
+		"499 keys, want 500")
 	c := newCounter(smallDataset, newCallerState())
 	require.True(t, nextRequest(t, c, methodRange, &pb.RangeRequest{}).CountOnly)
 	requireAnswer(t, c, encode(t, &pb.RangeResponse{Header: header(5), Count: 1000}), "")
@@ -156,8 +167,8 @@ func TestMixer(t *testing.T) {
 	require.InDelta(t, 300, puts, 60)
 }
 
-// An update has the revision of the last response, whatever its encoded length. Only the first update of a key may fail, and
-// returns the revision.
+// An update has the revision of the last response, whatever its encoded length. Only the first
+// update of a key may fail, and returns the revision.
 func TestUpdater(t *testing.T) {
 	u := newUpdater(smallDataset, newCallerState())
 	known := map[string]int64{}
@@ -203,7 +214,8 @@ func TestLeases(t *testing.T) {
 	for range 2 {
 		require.EqualValues(t, 9, nextRequest(t, k, methodKeepAlive, &pb.LeaseKeepAliveRequest{}).ID)
 		requireAnswer(t, k, encode(t, &pb.LeaseKeepAliveResponse{Header: header(5), ID: 9, TTL: leaseTTL}), "")
-		requireAnswer(t, k, encode(t, &pb.LeaseKeepAliveResponse{Header: header(5), ID: 8, TTL: leaseTTL}), "lease 8, want 9")
+		requireAnswer(t, k, encode(t, &pb.LeaseKeepAliveResponse{Header: header(5), ID: 8, TTL: leaseTTL}),
+			"lease 8, want 9")
 	}
 	g := newGranter(smallDataset, newCallerState())
 	nextRequest(t, g, methodGrant, &pb.LeaseGrantRequest{})
@@ -246,7 +258,8 @@ func TestWatcher(t *testing.T) {
 	require.Len(t, f.all, 1)
 	requireAnswer(t, w, one, "an event has come twice")
 	require.EqualValues(t, 6, f.revision.Load())
-	requireAnswer(t, w, encode(t, &pb.WatchResponse{Events: []*mvccpb.Event{event(7, 20)}}), "revision 7 among those of 6")
+	requireAnswer(t, w, encode(t, &pb.WatchResponse{Events: []*mvccpb.Event{event(7, 20)}}),
+		"revision 7 among those of 6")
 	requireAnswer(t, w, encode(t, &pb.WatchResponse{Events: []*mvccpb.Event{event(6, 21)}}), "a value of 21 bytes")
 	requireAnswer(t, w, encode(t, &pb.WatchResponse{Events: []*mvccpb.Event{event(6, 20), event(6, 20)}}), "2 events")
 	requireAnswer(t, w, encode(t, &pb.WatchResponse{}), "0 events")

@@ -28,9 +28,11 @@ type clientv3Load struct {
 	clients []*clientv3.Client
 }
 
-// clientCall makes a request with a client. least is the newest revision that the caller has seen; the response must not be
-// older. It returns the response's revision.
-type clientCall func(ctx context.Context, client *clientv3.Client, d dataset, p *callerState, least int64) (revision int64, err error)
+// clientCall makes a request with a client. least is the newest revision that the caller has seen;
+// the response must not be older. It returns the response's revision.
+type clientCall func(
+	ctx context.Context, client *clientv3.Client, d dataset, p *callerState, least int64,
+) (revision int64, err error)
 
 func startClientv3(call clientCall) func(context.Context, *scenario, *options, *target) (runner, error) {
 	return func(ctx context.Context, _ *scenario, o *options, t *target) (runner, error) {

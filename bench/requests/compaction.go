@@ -9,7 +9,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// compactionLoad is a load that runs while superseded revisions are compacted, in one compaction after the other.
+// compactionLoad is a load that runs while superseded revisions are compacted, in one compaction
+// after the other.
 type compactionLoad struct {
 	plainLoad
 	t      *target
@@ -28,8 +29,9 @@ func startCompaction(ctx context.Context, s *scenario, o *options, t *target) (r
 	return c, err
 }
 
-// supersededPerSecond is the number of revisions to remove for each second of a run. It is more than a server removes in that time,
-// so that one compaction lasts for the whole run. etcd removes at most a thousand in ten milliseconds.
+// supersededPerSecond is the number of revisions to remove for each second of a run. It is more
+// than a server removes in that time, so that one compaction lasts for the whole run. etcd removes
+// at most a thousand in ten milliseconds.
 const supersededPerSecond = 100_000
 
 // Prepare overwrites keys, and starts to compact the superseded revisions.

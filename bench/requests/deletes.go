@@ -11,7 +11,8 @@ import (
 	"github.com/dolmen-io/dolmen/bench/load"
 )
 
-// keyPool is the range of keys that exist and can be deleted, from next to end. All connections share it.
+// keyPool is the range of keys that exist and can be deleted, from next to end. All connections
+// share it.
 type keyPool struct{ next, end atomic.Int64 }
 
 func (p *keyPool) takeKey() (n int, ok bool) {
@@ -74,7 +75,8 @@ func startDeletes(ctx context.Context, s *scenario, o *options, t *target) (runn
 	return r, err
 }
 
-// maxDeleteRate is a rate of deletes per second that no server is expected to reach. If one does, the run ends early.
+// maxDeleteRate is a rate of deletes per second that no server is expected to reach. If one does,
+// the run ends early.
 const maxDeleteRate = 100_000
 
 // Prepare creates the keys to be deleted.

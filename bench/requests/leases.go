@@ -14,7 +14,8 @@ var (
 	methodKeepAlive = &load.Method{Path: "/etcdserverpb.Lease/LeaseKeepAlive", Stream: true}
 )
 
-// leaseTTL is the TTL of leases in seconds. It is longer than a run, so that no lease expires during other measurements.
+// leaseTTL is the TTL of leases in seconds. It is longer than a run, so that no lease expires
+// during other measurements.
 const leaseTTL = 3600
 
 // granter grants leases.

@@ -1,9 +1,11 @@
-// Command requests measures the cost of requests. It runs the same load on Dolmen and on etcd, in turns, on one machine.
+// Command requests measures the cost of requests. It runs the same load on Dolmen and on etcd, in
+// turns, on one machine.
 //
-// Every server is a separate process that syncs its log. In a round both have the same keys, and while one is measured the
-// other is suspended. A scenario runs twice. The first run is a closed loop, in which every caller sends its next request as
-// soon as it has a response; it gives the requests per second and the processor time. In the second run requests are due at
-// a rate that both servers can handle; it gives the latencies.
+// Every server is a separate process that syncs its log. In a round both have the same keys, and
+// while one is measured the other is suspended. A scenario runs twice. The first run is a closed
+// loop, in which every caller sends its next request as soon as it has a response; it gives the
+// requests per second and the processor time. In the second run requests are due at a rate that
+// both servers can handle; it gives the latencies.
 //
 // A scenario with a rate of its own has only one run, with the requests of independent clients.
 //
@@ -69,27 +71,34 @@ func defaultOptions() options {
 
 func (o *options) registerFlags(f *flag.FlagSet) {
 	f.Var(&o.scenarios, "scenarios", "what to measure, with commas between them")
-	f.Var(&o.subjects, "subjects", "which servers to measure, with a comma between them; dolmen-backup is ours with a continuous backup")
-	f.StringVar(&o.before, "before", o.before, "a program of an earlier version of ours, which is measured too, as the subject before")
+	f.Var(&o.subjects, "subjects",
+		"which servers to measure, with a comma between them; dolmen-backup is ours with a continuous backup")
+	f.StringVar(&o.before, "before", o.before,
+		"a program of an earlier version of ours, which is measured too, as the subject before")
 	f.IntVar(&o.rounds, "rounds", o.rounds, "how often everything is measured; the medians count")
 	f.DurationVar(&o.warm, "warm", o.warm, "how long a load runs before it counts")
 	f.DurationVar(&o.time, "time", o.time, "how long requests are made as fast as they are answered")
 	f.DurationVar(&o.openTime, "open", o.openTime, "how long requests are made at a rate, for latencies")
-	f.Float64Var(&o.rate, "rate", o.rate, "that rate, a second; 0 is 70% of what etcd has answered just before, without etcd of what -before has, or none")
+	f.Float64Var(&o.rate, "rate", o.rate,
+		"that rate, a second; 0 is 70% of what etcd has answered just before, without etcd of what -before has, or none")
 	f.IntVar(&o.connections, "connections", o.connections, "connections of a load, where the scenario does not say")
 	f.IntVar(&o.streams, "streams", o.streams, "requests under way on each")
 	f.IntVar(&o.keys, "keys", o.keys, "keys that there are")
 	f.IntVar(&o.valueSize, "value-size", o.valueSize, "bytes of a value")
 	f.IntVar(&o.unusedKeys, "cold-keys", o.unusedKeys, "keys with values of 1 KiB for the scenario get-cold")
-	f.DurationVar(&o.unusedFor, "cold-after", o.unusedFor, "how long the server runs in that scenario before they are read")
+	f.DurationVar(&o.unusedFor, "cold-after", o.unusedFor,
+		"how long the server runs in that scenario before they are read")
 	f.IntVar(&o.memoryPuts, "memory-puts", o.memoryPuts, "puts in the scenario memory")
 	f.StringVar(&o.serverArgs, "server-args", o.serverArgs, "further flags of our server, with spaces between them")
 	f.StringVar(&o.args, "args", o.args, "further flags of all servers, with spaces between them")
-	f.StringVar(&o.address, "address", o.address, "a server that runs already, as host:port, instead of new ones; it gets the keys too")
+	f.StringVar(&o.address, "address", o.address,
+		"a server that runs already, as host:port, instead of new ones; it gets the keys too")
 	f.StringVar(&o.dir, "dir", o.dir, "where the data is made and removed again; a temporary directory if empty")
 	f.StringVar(&o.json, "json", o.json, "the file that the report is written to, besides the table on standard output")
-	f.StringVar(&o.profile, "profile", o.profile, "a directory for processor profiles of the servers; they cost some time")
-	f.StringVar(&o.parts, "parts", o.parts, "the file that gets how the time of our server divides, by its profiles; not of three members")
+	f.StringVar(&o.profile, "profile", o.profile,
+		"a directory for processor profiles of the servers; they cost some time")
+	f.StringVar(&o.parts, "parts", o.parts,
+		"the file that gets how the time of our server divides, by its profiles; not of three members")
 	f.StringVar(&o.pgo, "pgo", o.pgo, "the file that gets all profiles of our server, merged for the compiler")
 	f.StringVar(&o.dolmen, "dolmen", o.dolmen, "our program; it is built if empty")
 	f.StringVar(&o.etcd, "etcd", o.etcd, "etcd's program; it is built if empty")

@@ -10,7 +10,8 @@ import (
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
-// residentGroup has the memory after a number of puts that is the same for all subjects. Elsewhere a faster one has made more.
+// residentGroup has the memory after a number of puts that is the same for all subjects. Elsewhere
+// a faster one has made more.
 const residentGroup = "resident memory"
 
 // limited is a caller of a load with a limited number of requests.
@@ -30,7 +31,9 @@ func (l *limited) NextRequest(b []byte) (*load.Method, []byte) {
 func startLimited(ctx context.Context, s *scenario, o *options, t *target) (runner, error) {
 	left := &atomic.Int64{}
 	left.Store(int64(o.memoryPuts))
-	return connectCallers(ctx, s, o, t, func(d dataset, p callerState) load.Caller { return &limited{s.caller(d, p), left} })
+	return connectCallers(ctx, s, o, t, func(d dataset, p callerState) load.Caller {
+		return &limited{s.caller(d, p), left}
+	})
 }
 
 // measureMemory makes the puts and reads the resident memory right after them.
@@ -49,6 +52,11 @@ func (r *session) measureMemory() error {
 	}
 	r.logProgress("  %s: %.0f MiB", r.target.subject, memory/(1<<20))
 	r.report.Add(residentGroup, r.target.subject,
-		measure.Figure{Name: fmt.Sprintf("after %d puts", r.memoryPuts), Unit: "MiB", Value: memory / (1 << 20), Target: 1.3})
+		measure.Figure{
+			Name:   fmt.Sprintf("after %d puts", r.memoryPuts),
+			Unit:   "MiB",
+			Value:  memory / (1 << 20),
+			Target: 1.3,
+		})
 	return nil
 }

@@ -15,8 +15,8 @@ import (
 	"github.com/dolmen-io/dolmen/bench/parts"
 )
 
-// startProfile records a CPU profile of a target's first server during the measurement. The channel receives the outcome.
-// Without a directory for profiles nothing is recorded.
+// startProfile records a CPU profile of a target's first server during the measurement. The channel
+// receives the outcome. Without a directory for profiles nothing is recorded.
 func (b *bench) startProfile(ctx context.Context, s *scenario, round int, t *target) <-chan error {
 	done := make(chan error, 1)
 	if b.profile == "" {
@@ -55,8 +55,8 @@ func (b *bench) readProfiles(s *scenario) (profiles []*profile.Profile, err erro
 	return profiles, nil
 }
 
-// writeCompilerProfile merges Dolmen's profiles of all scenarios into one for profile-guided optimization. It omits the paths of this machine, which
-// the compiler does not need.
+// writeCompilerProfile merges Dolmen's profiles of all scenarios into one for profile-guided
+// optimization. It omits the paths of this machine, which the compiler does not need.
 func (b *bench) writeCompilerProfile() error {
 	var all []*profile.Profile
 	for _, s := range scenarios() {
@@ -86,8 +86,8 @@ func (b *bench) writeCompilerProfile() error {
 	return os.WriteFile(b.pgo, encoded.Bytes(), 0o644)
 }
 
-// writeDivision writes the division of the processor time of Dolmen's requests. It omits scenarios with three members, for which
-// only one member has a profile.
+// writeDivision writes the division of the processor time of Dolmen's requests. It omits scenarios
+// with three members, for which only one member has a profile.
 func (b *bench) writeDivision() error {
 	r := parts.Report{Date: b.report.Date, Machine: b.report.Machine}
 	for _, s := range scenarios() {

@@ -27,13 +27,14 @@ var reportColumns = []measure.Column{
 const (
 	// latencyRateShare is the fraction of etcd's rate at which latencies are measured.
 	latencyRateShare = 0.7
-	// busyClient is the share of the processors, in percent, above which the load generator itself limits the requests per
-	// second.
+	// busyClient is the share of the processors, in percent, above which the load generator itself
+	// limits the requests per second.
 	busyClient = 40
 )
 
-// setTargets selects, after all measurements, the figures to which the targets apply. If the load generator used too much of the
-// machine, that is the server's processor time instead of the requests per second.
+// setTargets selects, after all measurements, the figures to which the targets apply. If the load
+// generator used too much of the machine, that is the server's processor time instead of the
+// requests per second.
 func (b *bench) setTargets() {
 	for _, s := range scenarios() {
 		rate, cpu := b.report.FindRow(rateGroup, s.title), b.report.FindRow(cpuGroup, s.title)
@@ -54,8 +55,8 @@ func (b *bench) setTargets() {
 	}
 }
 
-// compareWithout adds the ratio of a scenario's rate to that of the scenario named by its field without, which differs in
-// one aspect.
+// compareWithout adds the ratio of a scenario's rate to that of the scenario named by its field
+// without, which differs in one aspect.
 func (b *bench) compareWithout(s *scenario, busy bool) {
 	i := slices.IndexFunc(scenarios(), func(other scenario) bool { return other.name == s.without })
 	title := scenarios()[i].title
@@ -83,12 +84,15 @@ func (b *bench) compareWithout(s *scenario, busy bool) {
 	}
 }
 
-// describeConditions describes the sizes of this run, and what the chosen scenarios need. docs/performance.md has the conditions of all runs.
+// describeConditions describes the sizes of this run, and what the chosen scenarios need.
+// docs/performance.md has the conditions of all runs.
 func (o *options) describeConditions() []string {
 	conditions := []string{
 		fmt.Sprintf("There are %d keys of %d bytes, with random values of %d bytes.", o.keys, keySize, o.valueSize),
-		fmt.Sprintf("Unless a row says otherwise, %d connections have %d concurrent requests each, for random keys.", o.connections, o.streams),
-		fmt.Sprintf("After a warm-up of %v, requests are counted for %v. Then latencies are measured for %v.", o.warm, o.time, o.openTime),
+		fmt.Sprintf("Unless a row says otherwise, %d connections have %d concurrent requests each, for random keys.",
+			o.connections, o.streams),
+		fmt.Sprintf("After a warm-up of %v, requests are counted for %v. Then latencies are measured for %v.", o.warm,
+			o.time, o.openTime),
 		"Above 4,000 requests per second, the load generator sends several at once, every 250 us.",
 	}
 	if o.serverArgs != "" {
@@ -98,15 +102,20 @@ func (o *options) describeConditions() []string {
 		text  string
 		holds func(*scenario) bool
 	}{
-		{"In rows with \"one connection\", it has 64 concurrent requests.", func(s *scenario) bool { return s.connections == 1 && s.streams > 1 }},
+		{"In rows with \"one connection\", it has 64 concurrent requests.", func(s *scenario) bool {
+			return s.connections == 1 && s.streams > 1
+		}},
 		{"In rows with requests \"in flight\", each request has its own connection.",
 			func(s *scenario) bool { return s.connections > 1 && s.streams == 1 && s.start == nil }},
 		{fmt.Sprintf("A put to %d watchers ends when all have its event. The server's CPU is per event.", watchers),
 			func(s *scenario) bool { return s.events > 0 }},
 		{"Watchers of clientv3 share one connection. Their latency is the time until one watcher has the event.",
 			func(s *scenario) bool { return strings.HasSuffix(s.name, "clientv3") }},
-		{fmt.Sprintf("In rows with a rate, the load generator sends that many requests, even if etcd cannot keep up. It sends them at random times, "+
-			"on %d connections.", independentConnections), func(s *scenario) bool { return s.rate > 0 }},
+		{
+			fmt.Sprintf(
+				"In rows with a rate, the load generator sends that many requests, even if etcd cannot keep up. It sends them at random times, "+
+					"on %d connections.", independentConnections), func(s *scenario) bool { return s.rate > 0 },
+		},
 		{"In audited rows, Dolmen has `--audit-level=write` and a file on the disk of its data. etcd has no audit log.",
 			func(s *scenario) bool { return s.servers.audit != "" }},
 		{"Rows with TLS use TLS 1.3. Both servers have the same certificate.", func(s *scenario) bool { return s.tls }},
@@ -115,14 +124,17 @@ func (o *options) describeConditions() []string {
 		{"\"Syncs of 5ms\" means that each fsync of both servers takes at least 5ms.",
 			func(s *scenario) bool { return s.servers.onSlowDisk }},
 	} {
-		if slices.ContainsFunc(scenarios(), func(s scenario) bool { return slices.Contains(o.scenarios, s.name) && c.holds(&s) }) {
+		if slices.ContainsFunc(scenarios(), func(s scenario) bool {
+			return slices.Contains(o.scenarios, s.name) && c.holds(&s)
+		}) {
 			conditions = append(conditions, c.text)
 		}
 	}
 	return conditions
 }
 
-// reproduceCommand returns the command that reproduces the report, with the given flags except those that name paths.
+// reproduceCommand returns the command that reproduces the report, with the given flags except
+// those that name paths.
 func reproduceCommand(args []string) string {
 	kept := ""
 	for i := 0; i < len(args); i++ {

@@ -81,7 +81,8 @@ func TestRun(t *testing.T) {
 // A single server can be measured, at a fixed rate and with profiles.
 func TestOneServer(t *testing.T) {
 	o := shortOptions(t)
-	o.subjects, o.scenarios, o.rate, o.profile = measure.List{ours}, measure.List{"get", "put"}, 1000, filepath.Join(t.TempDir(), "profiles")
+	o.subjects, o.scenarios, o.rate, o.profile = measure.List{ours}, measure.List{"get", "put"}, 1000,
+		filepath.Join(t.TempDir(), "profiles")
 	o.serverArgs = "--grpc-transport=dolmen"
 	require.NoError(t, run(t.Context(), o))
 	for _, name := range []string{"put-dolmen-1.cpu", "get-dolmen-1.cpu"} {
@@ -91,7 +92,8 @@ func TestOneServer(t *testing.T) {
 	require.ErrorContains(t, run(t.Context(), o), "no-such-flag")
 }
 
-// An earlier build is measured beside the present one, and determines the rate for latencies if etcd is not measured.
+// An earlier build is measured beside the present one, and determines the rate for latencies if
+// etcd is not measured.
 func TestBefore(t *testing.T) {
 	var p server.Programs
 	require.NoError(t, p.Build(t.Context(), ""))
@@ -122,7 +124,8 @@ func TestSubjectOrder(t *testing.T) {
 	}
 }
 
-// The time of a request is divided in proportion to the profiles of all rounds. The compiler gets these profiles without paths.
+// The time of a request is divided in proportion to the profiles of all rounds. The compiler gets
+// these profiles without paths.
 func TestDivide(t *testing.T) {
 	o := defaultOptions()
 	o.rounds, o.profile, o.parts = 2, t.TempDir(), filepath.Join(t.TempDir(), "parts.json")
@@ -133,9 +136,12 @@ func TestDivide(t *testing.T) {
 		f := &profile.Function{ID: 1, Name: name, Filename: "/home/user/file.go"}
 		l := &profile.Location{ID: 1, Line: []profile.Line{{Function: f}}}
 		p := &profile.Profile{
-			SampleType: []*profile.ValueType{{Type: "samples", Unit: "count"}}, Function: []*profile.Function{f}, Location: []*profile.Location{l},
-			PeriodType: &profile.ValueType{Type: "cpu"}, Mapping: []*profile.Mapping{{ID: 1, File: "/home/user/dolmen"}},
-			Sample: []*profile.Sample{{Value: []int64{int64(1 + 2*round)}, Location: []*profile.Location{l}}},
+			SampleType: []*profile.ValueType{{Type: "samples", Unit: "count"}},
+			Function:   []*profile.Function{f},
+			Location:   []*profile.Location{l},
+			PeriodType: &profile.ValueType{Type: "cpu"},
+			Mapping:    []*profile.Mapping{{ID: 1, File: "/home/user/dolmen"}},
+			Sample:     []*profile.Sample{{Value: []int64{int64(1 + 2*round)}, Location: []*profile.Location{l}}},
 		}
 		out, err := os.Create(b.profilePath(put, ours, round))
 		require.NoError(t, err)
@@ -182,7 +188,11 @@ func (l *liar) Txn(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error) {
 }
 
 func (l *liar) Range(_ context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
-	return &pb.RangeResponse{Header: l.next(), Count: l.count, Kvs: []*mvccpb.KeyValue{{Key: r.Key, Value: make([]byte, l.size)}}}, nil
+	return &pb.RangeResponse{
+		Header: l.next(),
+		Count:  l.count,
+		Kvs:    []*mvccpb.KeyValue{{Key: r.Key, Value: make([]byte, l.size)}},
+	}, nil
 }
 
 // A server that is already running is measured without a start, and a wrong response ends the run.
@@ -222,7 +232,8 @@ func TestOptions(t *testing.T) {
 	o := defaultOptions()
 	f := flag.NewFlagSet("", flag.ContinueOnError)
 	o.registerFlags(f)
-	require.NoError(t, f.Parse([]string{"-scenarios", "get,put", "-subjects=etcd", "-rounds", "7", "-server-args", "--a --b=1"}))
+	require.NoError(t,
+		f.Parse([]string{"-scenarios", "get,put", "-subjects=etcd", "-rounds", "7", "-server-args", "--a --b=1"}))
 	require.Equal(t, measure.List{"get", "put"}, o.scenarios)
 	require.NoError(t, o.validate())
 	require.Contains(t, strings.Join(o.describeConditions(), "\n"), "`--a --b=1`")
@@ -246,12 +257,14 @@ func TestOptions(t *testing.T) {
 	}
 }
 
-// If the load generator uses much of the machine, the target applies to the server's processor time.
+// If the load generator uses much of the machine, the target applies to the server's processor
+// time.
 func TestJudge(t *testing.T) {
 	for _, client := range []float64{39, 41} {
 		b := newBench(defaultOptions())
 		add := func(group, title, subject string, more bool, value, target float64) {
-			b.report.Add(group, subject, measure.Figure{Name: title, HigherIsBetter: more, Value: value, Target: target})
+			b.report.Add(group, subject,
+				measure.Figure{Name: title, HigherIsBetter: more, Value: value, Target: target})
 		}
 		for _, title := range []string{"linearizable get", "get with a token"} {
 			for _, subject := range b.subjects {

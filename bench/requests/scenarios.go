@@ -26,19 +26,20 @@ type scenario struct {
 	caller func(dataset, callerState) load.Caller
 	// start creates the load; nil means startPlain.
 	start func(context.Context, *scenario, *options, *target) (runner, error)
-	// rate is the number of requests that are due per second, as those of independent clients are. 0 means a closed loop,
-	// followed by latencies at a rate that etcd can handle.
+	// rate is the number of requests that are due per second, as those of independent clients are.
+	// 0 means a closed loop, followed by latencies at a rate that etcd can handle.
 	rate float64
-	// rateTarget, cpuTarget and p99Target are the wanted ratios of the requests per second, of the processor time and of the
-	// 99th percentile of the latencies. 0 means none, for p99Target 1.
+	// rateTarget, cpuTarget and p99Target are the wanted ratios of the requests per second, of the
+	// processor time and of the 99th percentile of the latencies. 0 means none, for p99Target 1.
 	rateTarget, cpuTarget, p99Target float64
-	// p99Limit and cpuLimit are the wanted 99th percentile of Dolmen's latencies and its processor time; 0 means none.
+	// p99Limit and cpuLimit are the wanted 99th percentile of Dolmen's latencies and its processor
+	// time; 0 means none.
 	p99Limit, cpuLimit time.Duration
 	syncTime           time.Duration // see serverKind
 	// events is the number of events per request, if the processor time is given per event.
 	events int
-	// without names a scenario that differs in one aspect. least is the fraction of that scenario's requests per second that
-	// Dolmen has to reach.
+	// without names a scenario that differs in one aspect. least is the fraction of that scenario's
+	// requests per second that Dolmen has to reach.
 	without string
 	least   float64
 }
@@ -54,15 +55,22 @@ type serverKind struct {
 	audit string
 }
 
-// newSlowPut returns the scenario "put" on a disk that syncs in this time at least. It is not measured unless it is named.
+// newSlowPut returns the scenario "put" on a disk that syncs in this time at least. It is not
+// measured unless it is named.
 func newSlowPut(syncTime time.Duration) scenario {
-	return scenario{name: "put-sync-" + syncTime.String(), title: fmt.Sprintf("put, syncs of %v", syncTime), caller: newPutter,
-		servers: serverKind{onSlowDisk: true}, syncTime: syncTime}
+	return scenario{
+		name:     "put-sync-" + syncTime.String(),
+		title:    fmt.Sprintf("put, syncs of %v", syncTime),
+		caller:   newPutter,
+		servers:  serverKind{onSlowDisk: true},
+		syncTime: syncTime,
+	}
 }
 
 // runner is a load that is connected to a target.
 type runner interface {
-	// Prepare creates what a run of this duration needs, at a rate or in a closed loop (0). It may be called again.
+	// Prepare creates what a run of this duration needs, at a rate or in a closed loop (0). It may
+	// be called again.
 	Prepare(long time.Duration, rate float64) error
 	// Run makes requests, as load.Load.Run does.
 	Run(long time.Duration, rate float64) (load.Result, error)
@@ -75,7 +83,14 @@ func scenarios() []scenario {
 		{name: "put", title: "put", caller: newPutter, rateTarget: 5},
 		{name: "get-serializable", title: "serializable get", caller: newGetter(true), rateTarget: 6},
 		{name: "get", title: "linearizable get", caller: get, rateTarget: 6},
-		{name: "get-token", title: "get with a token", caller: get, start: startAuthorized, without: "get", least: 0.95},
+		{
+			name:    "get-token",
+			title:   "get with a token",
+			caller:  get,
+			start:   startAuthorized,
+			without: "get",
+			least:   0.95,
+		},
 		{name: "txn", title: "txn that updates a key", caller: newUpdater, cpuTarget: 6},
 		{name: "page", title: "page of 500 of all keys", caller: newPager(500), cpuTarget: 60},
 		{name: "count", title: "count of all keys", caller: newCounter, rateTarget: 1000},
@@ -84,29 +99,85 @@ func scenarios() []scenario {
 		{name: "get-tls", title: "linearizable get, TLS", caller: get, tls: true},
 		{name: "put-1k", title: "1,000 puts a second", caller: newPutter, rate: 1000},
 		{name: "put-5k", title: "5,000 puts a second", caller: newPutter, rate: 5000},
-		{name: "put-15k", title: "15,000 puts a second", caller: newPutter, rate: 15_000, cpuTarget: 2.2, p99Limit: 7 * time.Millisecond},
+		{
+			name:      "put-15k",
+			title:     "15,000 puts a second",
+			caller:    newPutter,
+			rate:      15_000,
+			cpuTarget: 2.2,
+			p99Limit:  7 * time.Millisecond,
+		},
 		{name: "put-15k-tls", title: "15,000 puts a second, TLS", caller: newPutter, rate: 15_000, tls: true},
 		{name: "get-80k", title: "80,000 gets a second", caller: get, rate: 80_000, p99Limit: 7 * time.Millisecond},
-		{name: "put-15k-get-80k", title: "15,000 puts and 80,000 gets a second", caller: newPutGetMixer(15, 80), rate: 95_000, p99Limit: 7 * time.Millisecond},
-		{name: "put-8x1", title: "put, 8 in flight", caller: newPutter, connections: 8, streams: 1, cpuLimit: 80 * time.Microsecond},
-		{name: "put-16x1", title: "put, 16 in flight", caller: newPutter, connections: 16, streams: 1, cpuLimit: 50 * time.Microsecond},
+		{
+			name:     "put-15k-get-80k",
+			title:    "15,000 puts and 80,000 gets a second",
+			caller:   newPutGetMixer(15, 80),
+			rate:     95_000,
+			p99Limit: 7 * time.Millisecond,
+		},
+		{
+			name:        "put-8x1",
+			title:       "put, 8 in flight",
+			caller:      newPutter,
+			connections: 8,
+			streams:     1,
+			cpuLimit:    80 * time.Microsecond,
+		},
+		{
+			name:        "put-16x1",
+			title:       "put, 16 in flight",
+			caller:      newPutter,
+			connections: 16,
+			streams:     1,
+			cpuLimit:    50 * time.Microsecond,
+		},
 		{name: "put-1x1", title: "put, one at a time", caller: newPutter, connections: 1, streams: 1, rateTarget: 1.3},
 		{name: "get-1x1", title: "get, one at a time", caller: get, connections: 1, streams: 1, rateTarget: 2},
 		{name: "put-1x64", title: "put, one connection", caller: newPutter, connections: 1, streams: 64},
 		{name: "get-1x64", title: "get, one connection", caller: get, connections: 1, streams: 64},
 		{name: "put-clientv3", title: "put by clientv3", start: startClientv3(clientv3Put)},
 		{name: "get-clientv3", title: "get by clientv3", start: startClientv3(clientv3Get)},
-		{name: "watch", title: "put to 1,000 watchers", connections: 5, streams: 20, start: startFanOut, events: watchers, cpuTarget: 5},
-		{name: "watch-10", title: "put to 1,000 watchers on 10 streams", connections: 10, streams: 1, start: startFanOut, events: watchers, cpuTarget: 6},
-		{name: "watch-clientv3", title: "put to 1,000 watchers of clientv3 on 10 streams", streams: 10, start: startClientv3FanOut, cpuTarget: 6, p99Target: 3},
+		{
+			name:        "watch",
+			title:       "put to 1,000 watchers",
+			connections: 5,
+			streams:     20,
+			start:       startFanOut,
+			events:      watchers,
+			cpuTarget:   5,
+		},
+		{
+			name:        "watch-10",
+			title:       "put to 1,000 watchers on 10 streams",
+			connections: 10,
+			streams:     1,
+			start:       startFanOut,
+			events:      watchers,
+			cpuTarget:   6,
+		},
+		{
+			name:      "watch-clientv3",
+			title:     "put to 1,000 watchers of clientv3 on 10 streams",
+			streams:   10,
+			start:     startClientv3FanOut,
+			cpuTarget: 6,
+			p99Target: 3,
+		},
 		{name: "delete", title: "delete", start: startDeletes},
 		{name: "keep-alive", title: "keep-alive of a lease", caller: newKeeper},
 		{name: "grant", title: "grant of a lease", caller: newGranter, rateTarget: 3},
-		// Only a scenario that begins with a long pause may follow this one on the same servers, because much of what it compacts
-		// is removed after it has ended.
+		// Only a scenario that begins with a long pause may follow this one on the same servers,
+		// because much of what it compacts is removed after it has ended.
 		{name: "put-compaction", title: "put during compactions", caller: newPutter, start: startCompaction},
 		{name: "get-cold", title: "get of a value not used for 30 s", start: startColdReads, cpuTarget: 5},
-		{name: "memory", title: "memory after puts", caller: newPutter, servers: serverKind{alone: true}, start: startLimited},
+		{
+			name:    "memory",
+			title:   "memory after puts",
+			caller:  newPutter,
+			servers: serverKind{alone: true},
+			start:   startLimited,
+		},
 		{name: "put-audit-drop", title: "put, audited with drop", caller: newPutter,
 			servers: serverKind{audit: "drop"}, without: "put", least: 0.7},
 		{name: "put-audit-block", title: "put, audited with block", caller: newPutter,
@@ -117,7 +188,8 @@ func scenarios() []scenario {
 	}
 }
 
-// newRandom returns random numbers that depend only on the seed, so they are the same in every run and for every subject.
+// newRandom returns random numbers that depend only on the seed, so they are the same in every run
+// and for every subject.
 func newRandom(seed int) *rand.PCG { return rand.NewPCG(uint64(seed), 1) }
 
 // plainLoad is a load that needs no preparation.
@@ -129,7 +201,10 @@ func (plainLoad) Prepare(time.Duration, float64) error { return nil }
 const independentConnections, independentStreams = 64, 8
 
 // connectCallers connects the callers of a scenario to a target.
-func connectCallers(ctx context.Context, s *scenario, o *options, t *target, caller func(dataset, callerState) load.Caller, header ...hpack.HeaderField) (plainLoad, error) {
+func connectCallers(
+	ctx context.Context, s *scenario, o *options, t *target, caller func(dataset, callerState) load.Caller,
+	header ...hpack.HeaderField,
+) (plainLoad, error) {
 	connections, streams := s.connections, s.streams
 	switch {
 	case s.rate > 0:
@@ -142,7 +217,8 @@ func connectCallers(ctx context.Context, s *scenario, o *options, t *target, cal
 		seen := &witness{}
 		for j := range streams {
 			number := i*streams + j
-			all[i] = append(all[i], caller(t.dataset, callerState{revisionCheck: revisionCheck{witness: seen}, random: newRandom(number), number: number}))
+			all[i] = append(all[i], caller(t.dataset,
+				callerState{revisionCheck: revisionCheck{witness: seen}, random: newRandom(number), number: number}))
 		}
 	}
 	config := load.Config{Addresses: t.addresses, Callers: all, Header: header, Independent: s.rate > 0}
@@ -156,7 +232,8 @@ func connectCallers(ctx context.Context, s *scenario, o *options, t *target, cal
 	return plainLoad{l}, err
 }
 
-// startPlain starts a scenario that has only callers: it connects them to the target. It is the default of scenario.start.
+// startPlain starts a scenario that has only callers: it connects them to the target. It is the
+// default of scenario.start.
 func startPlain(ctx context.Context, s *scenario, o *options, t *target) (runner, error) {
 	return connectCallers(ctx, s, o, t, s.caller)
 }

@@ -54,8 +54,8 @@ func (r *session) cpuUsed() (u cpuTimes, err error) {
 	return u, err
 }
 
-// measureCost measures the responses per second, which it returns, and the processor time. That is in a closed loop, or at the
-// rate of the scenario; then it measures the latencies too.
+// measureCost measures the responses per second, which it returns, and the processor time. That is
+// in a closed loop, or at the rate of the scenario; then it measures the latencies too.
 func (r *session) measureCost(ctx context.Context, round int) (float64, error) {
 	if err := r.Prepare(r.warm+r.time, r.scenario.rate); err != nil {
 		return 0, err
@@ -86,21 +86,36 @@ func (r *session) measureCost(ctx context.Context, round int) (float64, error) {
 	}
 	client := (after.client - before.client).Seconds()
 	each := (after.server - before.server).Seconds() * 1e6 / all / float64(max(r.scenario.events, 1))
-	r.logProgress("  %s: %.0f/s, %.1f us of its processor time, %.2f of the load generator's", r.target.subject, result.Rate, each, client*1e6/all)
+	r.logProgress("  %s: %.0f/s, %.1f us of its processor time, %.2f of the load generator's", r.target.subject,
+		result.Rate, each, client*1e6/all)
 	for _, f := range []struct {
 		group string
 		measure.Figure
 	}{
-		{rateGroup, measure.Figure{Unit: "/s", HigherIsBetter: true, Value: result.Rate, Target: r.scenario.rateTarget}},
-		{cpuGroup, measure.Figure{Unit: "us", Value: each, Target: r.scenario.cpuTarget, Most: float64(r.scenario.cpuLimit.Microseconds())}},
+		{rateGroup, measure.Figure{
+			Unit:           "/s",
+			HigherIsBetter: true,
+			Value:          result.Rate,
+			Target:         r.scenario.rateTarget,
+		}},
+		{cpuGroup, measure.Figure{
+			Unit:   "us",
+			Value:  each,
+			Target: r.scenario.cpuTarget,
+			Most:   float64(r.scenario.cpuLimit.Microseconds()),
+		}},
 		{memoryGroup, measure.Figure{Unit: "MiB", Value: memory / (1 << 20)}},
-		{clientGroup, measure.Figure{Unit: "%", Value: 100 * client / after.at.Sub(before.at).Seconds() / float64(runtime.NumCPU())}},
+		{clientGroup, measure.Figure{
+			Unit:  "%",
+			Value: 100 * client / after.at.Sub(before.at).Seconds() / float64(runtime.NumCPU()),
+		}},
 	} {
 		f.Name = r.scenario.title
 		r.report.Add(f.group, r.target.subject, f.Figure)
 	}
 	if r.scenario.rate > 0 {
-		r.logProgress("  sent later than due: p50 %.0f us, p99 %.0f us", result.Late.Quantile(0.5), result.Late.Quantile(0.99))
+		r.logProgress("  sent later than due: p50 %.0f us, p99 %.0f us", result.Late.Quantile(0.5),
+			result.Late.Quantile(0.99))
 		r.addLatencies(&result.Latencies, r.scenario.rate)
 		r.addMethodLatencies(result.MethodLatencies)
 	}
@@ -124,7 +139,8 @@ func (r *session) measurePaced(rate float64) error {
 		return err
 	}
 	r.logProgress("  %s at %.0f/s: its backup was %.1f s behind at most", r.target.subject, rate, lag.seconds)
-	r.report.Add(lagGroup, archived, measure.Figure{Name: r.scenario.title, Unit: "s", Value: lag.seconds, Most: maxLag})
+	r.report.Add(lagGroup, archived,
+		measure.Figure{Name: r.scenario.title, Unit: "s", Value: lag.seconds, Most: maxLag})
 	return nil
 }
 
@@ -149,7 +165,13 @@ func (r *session) addLatencies(l *measure.Histogram, rate float64) {
 		{p999Group, 0.999, 0, 0},
 	} {
 		r.report.Add(f.group, r.target.subject,
-			measure.Figure{Name: r.scenario.title, Unit: "us", Value: l.Quantile(f.share), Target: f.target, Most: f.most})
+			measure.Figure{
+				Name:   r.scenario.title,
+				Unit:   "us",
+				Value:  l.Quantile(f.share),
+				Target: f.target,
+				Most:   f.most,
+			})
 	}
 }
 
@@ -160,6 +182,11 @@ func (r *session) addMethodLatencies(all map[*load.Method]*measure.Histogram) {
 	}
 	for _, method := range []*load.Method{methodPut, methodRange} {
 		r.report.Add(r.scenario.title, r.target.subject,
-			measure.Figure{Name: "p99 of " + path.Base(method.Path), Unit: "us", Value: all[method].Quantile(0.99), Target: 1})
+			measure.Figure{
+				Name:   "p99 of " + path.Base(method.Path),
+				Unit:   "us",
+				Value:  all[method].Quantile(0.99),
+				Target: 1,
+			})
 	}
 }

@@ -71,7 +71,8 @@ func (t *target) checkRunning() (err error) {
 	return err
 }
 
-// pause suspends the servers while others are measured, so that their background work does not disturb these.
+// pause suspends the servers while others are measured, so that their background work does not
+// disturb these.
 func (t *target) pause() (err error) {
 	for _, s := range t.servers {
 		err = errors.Join(err, s.Pause())
@@ -100,7 +101,8 @@ func (t *target) killServers() (err error) {
 	return err
 }
 
-// makerConnections is the number of concurrent transactions that create keys, each on its own connection.
+// makerConnections is the number of concurrent transactions that create keys, each on its own
+// connection.
 const makerConnections = 8
 
 // makeKeys creates keys in a space until it has this many.
@@ -109,7 +111,15 @@ func (t *target) makeKeys(ctx context.Context, s space, until int) (err error) {
 	next.Store(int64(t.created[s]))
 	callers := make([][]load.Caller, makerConnections)
 	for i := range callers {
-		callers[i] = []load.Caller{&keyMaker{revisionCheck: revisionCheck{witness: &witness{}}, dataset: t.dataset, space: s, next: &next, end: until}}
+		callers[i] = []load.Caller{
+			&keyMaker{
+				revisionCheck: revisionCheck{witness: &witness{}},
+				dataset:       t.dataset,
+				space:         s,
+				next:          &next,
+				end:           until,
+			},
+		}
 	}
 	l, err := load.Dial(ctx, load.Config{Addresses: t.addresses[:1], Callers: callers})
 	if err != nil {

@@ -8,8 +8,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// space is a set of keys with a common prefix and a number of eight digits. Keys have 40 bytes, like those of Kubernetes
-// pods with a short namespace.
+// space is a set of keys with a common prefix and a number of eight digits. Keys have 40 bytes,
+// like those of Kubernetes pods with a short namespace.
 type space string
 
 const (
@@ -52,7 +52,8 @@ type template struct {
 	value   []byte
 }
 
-// newTemplate encodes a request that contains the first key of a space and, if value is not nil, that value.
+// newTemplate encodes a request that contains the first key of a space and, if value is not nil,
+// that value.
 func newTemplate(m proto.Message, s space, value []byte) template {
 	message, err := proto.Marshal(m)
 	if err != nil {

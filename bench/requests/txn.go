@@ -14,8 +14,9 @@ import (
 	"github.com/dolmen-io/dolmen/bench/load"
 )
 
-// updater updates its own keys as Kubernetes' API server does: a transaction puts the key if its revision is the known one,
-// and reads it otherwise. So every update must succeed, except the first one of a key that already existed.
+// updater updates its own keys as Kubernetes' API server does: a transaction puts the key if its
+// revision is the known one, and reads it otherwise. So every update must succeed, except the first
+// one of a key that already existed.
 type updater struct {
 	callerState
 	*update
@@ -26,7 +27,8 @@ type updater struct {
 	chosen    int
 }
 
-// update is an encoded request in which the revision can be replaced by another one of the same encoded length.
+// update is an encoded request in which the revision can be replaced by another one of the same
+// encoded length.
 type update struct {
 	template
 	revision []byte
@@ -36,7 +38,12 @@ type update struct {
 const ownKeys = 64
 
 func newUpdater(d dataset, p callerState) load.Caller {
-	return &updater{callerState: p, valueSize: d.valueSize, first: p.number * ownKeys, revisions: make([]uint64, ownKeys)}
+	return &updater{
+		callerState: p,
+		valueSize:   d.valueSize,
+		first:       p.number * ownKeys,
+		revisions:   make([]uint64, ownKeys),
+	}
 }
 
 func (u *updater) NextRequest(b []byte) (*load.Method, []byte) {
@@ -58,11 +65,16 @@ func (u *updater) encodeUpdate(revision uint64) *update {
 	value, key := make([]byte, u.valueSize), leases.key(0)
 	fillRandom(value, u.random)
 	made := &update{template: newTemplate(&pb.TxnRequest{
-		Compare: []*pb.Compare{{Target: pb.Compare_MOD, Key: key, TargetUnion: &pb.Compare_ModRevision{ModRevision: int64(revision)}}},
-		Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key, Value: value}}}},
+		Compare: []*pb.Compare{
+			{Target: pb.Compare_MOD, Key: key, TargetUnion: &pb.Compare_ModRevision{ModRevision: int64(revision)}},
+		},
+		Success: []*pb.RequestOp{
+			{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key, Value: value}}},
+		},
 		Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: key}}}},
 	}, leases, value)}
-	behind := made.keys[0][keySize:cap(made.keys[0])] // the key is followed by the tag of mod_revision and by the revision
+	// the key is followed by the tag of mod_revision and by the revision
+	behind := made.keys[0][keySize:cap(made.keys[0])]
 	made.revision = behind[1 : 1+protowire.SizeVarint(revision)]
 	return made
 }
@@ -90,7 +102,8 @@ func (u *updater) CheckResponse(answer []byte) error {
 		if known := u.revisions[u.chosen]; known != 0 {
 			return fmt.Errorf("the update of %q at revision %d failed", u.keys[0], known)
 		}
-		// The operation's response contains that of the range, which contains the key-value with its revision.
+		// The operation's response contains that of the range, which contains the key-value with
+		// its revision.
 		got, _ := findField(response, 1)
 		pair, _ := findField(got.bytes, 2)
 		head = pair.bytes
@@ -103,7 +116,8 @@ func (u *updater) CheckResponse(answer []byte) error {
 	return nil
 }
 
-// keyMaker creates the keys of a space, many in each transaction. All makers of a load share the counter next.
+// keyMaker creates the keys of a space, many in each transaction. All makers of a load share the
+// counter next.
 type keyMaker struct {
 	revisionCheck
 	dataset

@@ -14,7 +14,8 @@ import (
 // unusedValueSize is the size of the values that are read after a pause, in bytes.
 const unusedValueSize = 1 << 10
 
-// coldReads is a load that reads values which no request has used for a while. Prepare creates them and waits.
+// coldReads is a load that reads values which no request has used for a while. Prepare creates them
+// and waits.
 type coldReads struct {
 	plainLoad
 	ctx      context.Context
@@ -36,7 +37,8 @@ func startColdReads(ctx context.Context, s *scenario, o *options, t *target) (ru
 	return c, err
 }
 
-// Prepare creates the values, and lets the server run without requests. Later runs read values that are left.
+// Prepare creates the values, and lets the server run without requests. Later runs read values that
+// are left.
 func (c *coldReads) Prepare(time.Duration, float64) error {
 	if c.prepared {
 		return nil
@@ -55,7 +57,8 @@ func (c *coldReads) Prepare(time.Duration, float64) error {
 	}
 }
 
-// coldReader reads the keys in a random order that all callers share. A key is read again only after all others.
+// coldReader reads the keys in a random order that all callers share. A key is read again only
+// after all others.
 type coldReader struct {
 	*reader
 	order []int

@@ -15,12 +15,14 @@ import (
 	"github.com/dolmen-io/dolmen/bench/load"
 )
 
-// watchers is the number of watchers of a put. They are distributed over the streams of the scenario, and all watch the same prefix.
+// watchers is the number of watchers of a put. They are distributed over the streams of the
+// scenario, and all watch the same prefix.
 const watchers = 1000
 
 var methodWatch = &load.Method{Path: "/etcdserverpb.Watch/Watch", Stream: true}
 
-// fanOut is a load that makes one put at a time. A put counts as answered when all watchers have its event.
+// fanOut is a load that makes one put at a time. A put counts as answered when all watchers have
+// its event.
 type fanOut struct {
 	*load.Pool
 	watching *load.Load
@@ -34,7 +36,11 @@ type fanOut struct {
 }
 
 func startFanOut(ctx context.Context, s *scenario, _ *options, t *target) (runner, error) {
-	f := &fanOut{all: make(chan struct{}, 1), value: make([]byte, t.valueSize), each: watchers / (s.connections * s.streams)}
+	f := &fanOut{
+		all:   make(chan struct{}, 1),
+		value: make([]byte, t.valueSize),
+		each:  watchers / (s.connections * s.streams),
+	}
 	callers := make([][]load.Caller, s.connections)
 	for i := range callers {
 		for range s.streams {

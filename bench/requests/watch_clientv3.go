@@ -17,8 +17,8 @@ import (
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
-// clientv3FanOut is a load that makes one put at a time, to the watchers of one clientv3. That client multiplexes them over a few
-// streams of one connection.
+// clientv3FanOut is a load that makes one put at a time, to the watchers of one clientv3. That
+// client multiplexes them over a few streams of one connection.
 type clientv3FanOut struct {
 	*load.Pool
 	putting, watching *clientv3.Client
@@ -40,7 +40,11 @@ type arrival struct {
 }
 
 func startClientv3FanOut(ctx context.Context, s *scenario, _ *options, t *target) (runner, error) {
-	f := &clientv3FanOut{all: make(chan struct{}, 1), value: make([]byte, t.valueSize), arrivals: make([]arrival, watchers)}
+	f := &clientv3FanOut{
+		all:      make(chan struct{}, 1),
+		value:    make([]byte, t.valueSize),
+		arrivals: make([]arrival, watchers),
+	}
 	ctx, f.stop = context.WithCancelCause(ctx)
 	f.Pool = load.NewPool(ctx, f.putAndAwait)
 	var err error
@@ -51,7 +55,8 @@ func startClientv3FanOut(ctx context.Context, s *scenario, _ *options, t *target
 		return nil, errors.Join(err, f.putting.Close())
 	}
 	for i := range f.arrivals {
-		// clientv3 opens a stream for each different metadata. Watch returns when the server has created the watch.
+		// clientv3 opens a stream for each different metadata. Watch returns when the server has
+		// created the watch.
 		of := metadata.AppendToOutgoingContext(ctx, "stream", strconv.Itoa(i%s.streams))
 		responses := f.watching.Watch(of, string(events), clientv3.WithPrefix())
 		f.receiving.Go(func() { f.stop(f.receiveEvents(i, responses)) })
@@ -83,7 +88,8 @@ func (f *clientv3FanOut) receiveEvents(i int, responses clientv3.WatchChan) erro
 			return err
 		}
 		if len(r.Events) != 1 || len(r.Events[0].Kv.Value) != len(f.value) {
-			return fmt.Errorf("%d events in a response of a watcher, want one with a value of %d bytes", len(r.Events), len(f.value))
+			return fmt.Errorf("%d events in a response of a watcher, want one with a value of %d bytes",
+				len(r.Events), len(f.value))
 		}
 		f.arrivals[i] = arrival{time.Now(), r.Events[0].Kv.ModRevision}
 		switch left := f.left.Add(-1); {

@@ -1,4 +1,5 @@
-// Package server builds Dolmen and etcd, runs them as processes with the same flags, and fills them with keys.
+// Package server builds Dolmen and etcd, runs them as processes with the same flags, and fills them
+// with keys.
 package server
 
 import (
@@ -13,8 +14,8 @@ import (
 // Programs holds the paths of the two programs.
 type Programs struct{ Dolmen, Etcd string }
 
-// Build builds the programs that have no path yet, in the module of the benchmarks: Dolmen with build tags, and etcd from
-// the version that this module requires.
+// Build builds the programs that have no path yet, in the module of the benchmarks: Dolmen with
+// build tags, and etcd from the version that this module requires.
 func (p *Programs) Build(ctx context.Context, tags string) error {
 	module, err := findModule()
 	if err != nil {
@@ -42,8 +43,8 @@ func (p *Programs) Build(ctx context.Context, tags string) error {
 	return nil
 }
 
-// findModule returns the directory of the benchmarks' module, which is below the working directory or above it. The names of source files would
-// not tell it in a build with -trimpath.
+// findModule returns the directory of the benchmarks' module, which is below the working directory
+// or above it. The names of source files would not tell it in a build with -trimpath.
 func findModule() (string, error) {
 	dir, err := os.Getwd()
 	for ; err == nil; dir = filepath.Dir(dir) {
@@ -58,8 +59,9 @@ func findModule() (string, error) {
 	return "", err
 }
 
-// buildOnce builds a program. A lock file keeps other processes from building the same program meanwhile, because packages
-// are tested in parallel. go build leaves a program that is up to date unchanged.
+// buildOnce builds a program. A lock file keeps other processes from building the same program
+// meanwhile, because packages are tested in parallel. go build leaves a program that is up to date
+// unchanged.
 func buildOnce(ctx context.Context, out, where string, args ...string) (err error) {
 	if err := os.MkdirAll(filepath.Dir(out), 0o755); err != nil {
 		return err

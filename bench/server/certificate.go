@@ -22,7 +22,8 @@ type Certificate struct {
 func NewCertificate(dir string) (*Certificate, error) {
 	c := &Certificate{Roots: x509.NewCertPool()}
 	var err error
-	if c.File, c.KeyFile, err = certs.GenerateSelfSigned(dir, []string{"127.0.0.1"}, 1, time.Now(), zap.NewNop()); err != nil {
+	if c.File, c.KeyFile, err = certs.GenerateSelfSigned(dir, []string{"127.0.0.1"}, 1, time.Now(),
+		zap.NewNop()); err != nil {
 		return nil, err
 	}
 	text, err := os.ReadFile(c.File)

@@ -5,9 +5,9 @@ import (
 	"syscall"
 )
 
-// ChildAttributes returns attributes that kill a child process when this process ends, so that an interrupted run leaves no
-// process behind. The child gets its own process group: when a shell exits, the kernel sends SIGHUP to orphaned groups that
-// have a suspended process.
+// ChildAttributes returns attributes that kill a child process when this process ends, so that an
+// interrupted run leaves no process behind. The child gets its own process group: when a shell
+// exits, the kernel sends SIGHUP to orphaned groups that have a suspended process.
 func ChildAttributes() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
 }

@@ -16,9 +16,11 @@ const (
 	streams     = 32
 )
 
-// PutKeys puts n keys, each with its own request. get returns the key and value with index i. progress is called after each
-// tenth of the keys.
-func (s *Server) PutKeys(ctx context.Context, n int, get func(i int) (key, value []byte), progress func(done int)) error {
+// PutKeys puts n keys, each with its own request. get returns the key and value with index i.
+// progress is called after each tenth of the keys.
+func (s *Server) PutKeys(
+	ctx context.Context, n int, get func(i int) (key, value []byte), progress func(done int),
+) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var next, done atomic.Int64

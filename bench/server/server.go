@@ -39,7 +39,8 @@ type Server struct {
 	log                  *os.File
 }
 
-// New prepares a cluster of one member, with its data and log below dir. It does not start the process.
+// New prepares a cluster of one member, with its data and log below dir. It does not start the
+// process.
 func New(binary, dir string, args ...string) (*Server, error) {
 	all, err := NewCluster(1, binary, dir, args...)
 	if err != nil {
@@ -48,8 +49,8 @@ func New(binary, dir string, args ...string) (*Server, error) {
 	return all[0], nil
 }
 
-// NewCluster prepares the members of a cluster. It does not start them. Start must be called for all of them concurrently,
-// because no member responds before most of them run.
+// NewCluster prepares the members of a cluster. It does not start them. Start must be called for
+// all of them concurrently, because no member responds before most of them run.
 func NewCluster(members int, binary, dir string, args ...string) (all []*Server, err error) {
 	var cluster []string
 	for i := range members {
@@ -76,7 +77,8 @@ func NewCluster(members int, binary, dir string, args ...string) (all []*Server,
 // startTimeout is how long a start may take; it allows for a million keys on a busy machine.
 const startTimeout = 5 * time.Minute
 
-// Start starts the process and waits until it responds to a linearizable read. It returns the time that this took.
+// Start starts the process and waits until it responds to a linearizable read. It returns the time
+// that this took.
 func (s *Server) Start(ctx context.Context) (ready time.Duration, err error) {
 	if s.log, err = os.Create(s.DataDir + ".log"); err != nil {
 		return 0, err
@@ -176,7 +178,8 @@ func (s *Server) CheckRunning() error {
 // Address returns the address for clients without TLS.
 func (s *Server) Address() string { return s.client }
 
-// TLSAddress returns the address for clients with TLS, at which a server with a certificate listens.
+// TLSAddress returns the address for clients with TLS, at which a server with a certificate
+// listens.
 func (s *Server) TLSAddress() string { return s.secure }
 
 // Pid returns the ID of the running process.
@@ -213,7 +216,8 @@ func (s *Server) lastLine() string {
 	return lines[len(lines)-1]
 }
 
-// plainEnvironment returns the environment without variables that the servers read as configuration.
+// plainEnvironment returns the environment without variables that the servers read as
+// configuration.
 func plainEnvironment() (plain []string) {
 	for _, variable := range os.Environ() {
 		if !strings.HasPrefix(variable, "ETCD") && !strings.HasPrefix(variable, "DOLMEN_") {

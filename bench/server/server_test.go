@@ -28,7 +28,9 @@ func TestServers(t *testing.T) {
 				require.Positive(t, ready)
 				if again == 0 {
 					var most atomic.Int64
-					err = s.PutKeys(t.Context(), n, func(i int) ([]byte, []byte) { return []byte{byte(i), byte(i >> 8)}, []byte("v") },
+					err = s.PutKeys(t.Context(), n, func(i int) ([]byte, []byte) {
+						return []byte{byte(i), byte(i >> 8)}, []byte("v")
+					},
 						func(done int) { most.Store(max(most.Load(), int64(done))) })
 					require.NoError(t, err)
 					require.EqualValues(t, n, most.Load())
@@ -66,7 +68,8 @@ func TestServers(t *testing.T) {
 		_, err = s.Start(t.Context())
 		require.NoError(t, err)
 		require.NoError(t, s.Kill())
-		require.ErrorContains(t, s.PutKeys(t.Context(), 10, func(int) ([]byte, []byte) { return []byte("k"), nil }, func(int) {}), "put: ")
+		require.ErrorContains(t, s.PutKeys(t.Context(), 10, func(int) ([]byte, []byte) { return []byte("k"), nil },
+			func(int) {}), "put: ")
 	})
 }
 
@@ -92,7 +95,9 @@ func TestCluster(t *testing.T) {
 		}
 	}()
 	for i, s := range members {
-		require.NoError(t, s.PutKeys(t.Context(), 10, func(n int) ([]byte, []byte) { return []byte{byte(i), byte(n)}, nil }, func(int) {}))
+		require.NoError(t, s.PutKeys(t.Context(), 10, func(n int) ([]byte, []byte) {
+			return []byte{byte(i), byte(n)}, nil
+		}, func(int) {}))
 	}
 	for _, s := range members {
 		require.Contains(t, s.Address(), "127.0.0.1:")

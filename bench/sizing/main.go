@@ -1,5 +1,6 @@
-// Command sizing measures how much memory and disk space a member needs for keys, connections and watches. Its output is in
-// docs/hardware.md. Memory does not depend on the speed of the machine, so the machine may be busy.
+// Command sizing measures how much memory and disk space a member needs for keys, connections and
+// watches. Its output is in docs/hardware.md. Memory does not depend on the speed of the machine,
+// so the machine may be busy.
 //
 //	go run ./sizing
 package main
@@ -48,7 +49,8 @@ func main() {
 	}
 }
 
-// run measures one resource after the other on a single member, and writes a row of a Markdown table for each.
+// run measures one resource after the other on a single member, and writes a row of a Markdown
+// table for each.
 func run(ctx context.Context, out io.Writer, o options) (err error) {
 	programs := server.Programs{Dolmen: o.binary}
 	if err := programs.Build(ctx, ""); err != nil {
@@ -68,7 +70,8 @@ func run(ctx context.Context, out io.Writer, o options) (err error) {
 	}
 	defer func() { _ = member.Kill() }()
 
-	fmt.Fprintf(out, "Measured on %s, engine %s.\n\n| | memory [MiB] | each [KiB] |\n|---|--:|--:|\n", measure.ThisMachine(), o.engine)
+	fmt.Fprintf(out, "Measured on %s, engine %s.\n\n| | memory [MiB] | each [KiB] |\n|---|--:|--:|\n",
+		measure.ThisMachine(), o.engine)
 	before, err := o.measureMemory(ctx, member)
 	if err != nil {
 		return err
@@ -80,7 +83,8 @@ func run(ctx context.Context, out io.Writer, o options) (err error) {
 			var after float64
 			after, err = o.measureMemory(ctx, member)
 			more := after - before
-			fmt.Fprintf(out, "| %d %s | %.0f | %.2f |\n", load.number, load.name, more/(1<<20), more/1024/float64(load.number))
+			fmt.Fprintf(out, "| %d %s | %.0f | %.2f |\n", load.number, load.name, more/(1<<20),
+				more/1024/float64(load.number))
 			before = after
 		}
 		for _, conn := range closers {
@@ -94,7 +98,8 @@ func run(ctx context.Context, out io.Writer, o options) (err error) {
 	return nil
 }
 
-// measureMemory waits for the time settle and returns the member's resident memory in bytes, including mapped files.
+// measureMemory waits for the time settle and returns the member's resident memory in bytes,
+// including mapped files.
 func (o options) measureMemory(ctx context.Context, member *server.Server) (bytes float64, err error) {
 	select {
 	case <-ctx.Done():
@@ -162,7 +167,8 @@ func (o options) createWatches(ctx context.Context, member *server.Server) (all 
 		}
 		for i := range o.watches / 10 {
 			create := &pb.WatchCreateRequest{Key: fmt.Appendf(nil, "/watched/%d", i)}
-			if err := stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
+			if err := stream.Send(
+				&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
 				return all, err
 			}
 			if _, err := stream.Recv(); err != nil {

@@ -34,7 +34,8 @@ func newBench(o options) *bench {
 	return &bench{options: o, began: began, report: r}
 }
 
-// reproduceCommand returns the command that reproduces the report, with the given flags except those that name paths.
+// reproduceCommand returns the command that reproduces the report, with the given flags except
+// those that name paths.
 func reproduceCommand(args []string) string {
 	kept := ""
 	for i := 0; i < len(args); i++ {
@@ -78,7 +79,13 @@ func (b *bench) run() error {
 	for _, g := range []struct {
 		name string
 		run  func() error
-	}{{groupReads, b.measureReads}, {groupWhole, b.measureStores}, {groupCompaction, b.measureCompactions}, {groupServers, b.measureServers}, {groupGrowth, b.measureGrowth}} {
+	}{
+		{groupReads, b.measureReads},
+		{groupWhole, b.measureStores},
+		{groupCompaction, b.measureCompactions},
+		{groupServers, b.measureServers},
+		{groupGrowth, b.measureGrowth},
+	} {
 		if !slices.Contains(b.groups, g.name) {
 			continue
 		}
@@ -95,7 +102,8 @@ func (b *bench) subjectOrder(round int) []string {
 	return slices.Concat(b.report.Subjects[n:], b.report.Subjects[:n])
 }
 
-// eachSubject calls fn for each subject in each round, with a new directory that is removed afterwards.
+// eachSubject calls fn for each subject in each round, with a new directory that is removed
+// afterwards.
 func (b *bench) eachSubject(what string, fn func(subject, dir string) error) error {
 	for round := range b.rounds {
 		for _, subject := range b.subjectOrder(round) {
@@ -130,21 +138,28 @@ const (
 
 // growthColumns are the columns of the table of the group growth.
 func growthColumns() []measure.Column {
-	return []measure.Column{{Group: pieceCPUGroup, Ratio: true}, {Group: pieceMemoryGroup, Ratio: true}, {Group: pieceGrowthGroup}}
+	return []measure.Column{
+		{Group: pieceCPUGroup, Ratio: true},
+		{Group: pieceMemoryGroup, Ratio: true},
+		{Group: pieceGrowthGroup},
+	}
 }
 
 // measureStores measures the load of each store in one process and its restart in another.
 func (b *bench) measureStores() error {
 	return b.eachSubject(fmt.Sprintf("load and restart with %d keys", b.keys), func(subject, dir string) error {
-		err := b.runWorker(subject, dir, wholeGroup, order{Do: "load", Keys: b.keys}, order{Do: "held", Name: "the load", Keys: b.keys})
+		err := b.runWorker(subject, dir, wholeGroup, order{Do: "load", Keys: b.keys},
+			order{Do: "held", Name: "the load", Keys: b.keys})
 		if err != nil {
 			return err
 		}
-		return b.runWorker(subject, dir, wholeGroup, order{Do: "open", Keys: b.keys}, order{Do: "held", Name: "a restart", Keys: b.keys})
+		return b.runWorker(subject, dir, wholeGroup, order{Do: "open", Keys: b.keys},
+			order{Do: "held", Name: "a restart", Keys: b.keys})
 	})
 }
 
-// measureCompactions measures latencies with and without a compaction. The stores are prepared once, and each round uses a copy.
+// measureCompactions measures latencies with and without a compaction. The stores are prepared
+// once, and each round uses a copy.
 func (b *bench) measureCompactions() error {
 	prepared := map[string]string{}
 	for _, subject := range b.report.Subjects {
@@ -154,7 +169,8 @@ func (b *bench) measureCompactions() error {
 			return err
 		}
 		prepared[subject] = dir
-		if err := b.runWorker(subject, dir, compactionGroup, order{Do: "overwrite", Keys: b.compactKeys, Times: b.overwrites}); err != nil {
+		if err := b.runWorker(subject, dir, compactionGroup,
+			order{Do: "overwrite", Keys: b.compactKeys, Times: b.overwrites}); err != nil {
 			return fmt.Errorf("%s: %w", subject, err)
 		}
 	}
@@ -231,8 +247,15 @@ func (b *bench) startWorker(subject, dir string) (*process, error) {
 	if err != nil {
 		return nil, err
 	}
-	text, err := json.Marshal(workerConfig{Subject: subject, Dir: filepath.Clean(dir), ValueSize: b.valueSize, Profiles: b.profiles,
-		Quiet: b.quiet, Call: b.call, CPU: b.cpu})
+	text, err := json.Marshal(workerConfig{
+		Subject:   subject,
+		Dir:       filepath.Clean(dir),
+		ValueSize: b.valueSize,
+		Profiles:  b.profiles,
+		Quiet:     b.quiet,
+		Call:      b.call,
+		CPU:       b.cpu,
+	})
 	if err != nil {
 		return nil, err
 	}

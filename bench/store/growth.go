@@ -19,7 +19,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 )
 
-// growthLoad is a kind of work that a server gets in two amounts: number pieces at the whole size, and a tenth of them.
+// growthLoad is a kind of work that a server gets in two amounts: number pieces at the whole size,
+// and a tenth of them.
 type growthLoad struct {
 	name   string // of the pieces
 	number int
@@ -35,7 +36,8 @@ func (b *bench) growthLoads() []growthLoad {
 		{"leases with a key", 1_000_000, (*grownServer).grantLeases},
 		{"leases that expire together", 1_000_000, (*grownServer).awaitExpiry},
 		{"keys", 10_000_000, func(g *grownServer, ctx context.Context, n int) error {
-			return g.PutKeys(ctx, n, func(i int) ([]byte, []byte) { return keyName(i), randomValue(i, 0, b.valueSize) }, func(int) {})
+			return g.PutKeys(ctx, n, func(i int) ([]byte, []byte) { return keyName(i), randomValue(i, 0, b.valueSize) },
+				func(int) {})
 		}},
 		{"operations in a transaction", 120, (*grownServer).putInOneTxn},
 		{"KiB in a value", 1400, (*grownServer).putLargeValue},
@@ -66,9 +68,11 @@ func (b *bench) measureGrowth() error {
 	return nil
 }
 
-// growServer gives all loads to a new server, and returns the processor time of a piece of each. tenth has those of the smaller size,
-// nil while that is measured.
-func (b *bench) growServer(ctx context.Context, programs server.Programs, subject string, scale float64, tenth map[string]float64) (
+// growServer gives all loads to a new server, and returns the processor time of a piece of each.
+// tenth has those of the smaller size, nil while that is measured.
+func (b *bench) growServer(
+	ctx context.Context, programs server.Programs, subject string, scale float64, tenth map[string]float64,
+) (
 	each map[string]float64, err error) {
 	s, err := b.newServer(programs, subject, "--quota-backend-bytes=-1")
 	if err != nil {
@@ -94,7 +98,8 @@ func (b *bench) growServer(ctx context.Context, programs server.Programs, subjec
 		}
 		each[load.name] = cpu
 		add := func(group, unit string, value float64) {
-			b.report.Add(group, subject, measure.Figure{Name: fmt.Sprintf("%d %s", n, load.name), Unit: unit, Value: value})
+			b.report.Add(group, subject,
+				measure.Figure{Name: fmt.Sprintf("%d %s", n, load.name), Unit: unit, Value: value})
 		}
 		add(pieceCPUGroup, "us", cpu)
 		if memory > 0 { // leases that expire free some
@@ -113,7 +118,8 @@ func (b *bench) measureGrownRestart(ctx context.Context, s *loadedServer, scale 
 	}
 	took, err := s.Start(ctx)
 	if err == nil {
-		b.report.Add(grownRestartGroup, s.subject, measure.Figure{Name: fmt.Sprintf("at scale %g", scale), Unit: "s", Value: took.Seconds()})
+		b.report.Add(grownRestartGroup, s.subject,
+			measure.Figure{Name: fmt.Sprintf("at scale %g", scale), Unit: "s", Value: took.Seconds()})
 	}
 	return err
 }
@@ -121,11 +127,12 @@ func (b *bench) measureGrownRestart(ctx context.Context, s *loadedServer, scale 
 const (
 	// growthSettle is how long a server may return memory after a load.
 	growthSettle = 10 * time.Second
-	// minLeaseRate is how many leases a second a server grants at least, each with a put. So many expire together. expiryTimeout is how long
-	// they may take for that.
+	// minLeaseRate is how many leases a second a server grants at least, each with a put. So many
+	// expire together. expiryTimeout is how long they may take for that.
 	minLeaseRate  = 3000
 	expiryTimeout = 5 * time.Minute
-	// watchesPerStream and callers divide the work: clientv3 has one stream for all watches of a client.
+	// watchesPerStream and callers divide the work: clientv3 has one stream for all watches of a
+	// client.
 	watchesPerStream = 1000
 	callers          = 128
 )
@@ -139,7 +146,8 @@ type grownServer struct {
 	expireAt time.Time // when the leases expire
 }
 
-// measureLoad returns the server's processor time in us for each piece of a load, and the memory in bytes that each takes.
+// measureLoad returns the server's processor time in us for each piece of a load, and the memory in
+// bytes that each takes.
 func (g *grownServer) measureLoad(ctx context.Context, load growthLoad, n int) (cpu, memory float64, err error) {
 	anonBefore, _, err := measure.ResidentMemory(g.Pid())
 	if err != nil {
@@ -229,7 +237,8 @@ func (g *grownServer) createWatches(ctx context.Context, n int) error {
 		}
 		for i := from; i < min(n, from+watchesPerStream); i++ {
 			create := &pb.WatchCreateRequest{Key: watchedKey(i)}
-			if err := stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
+			if err := stream.Send(
+				&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
 				return err
 			}
 			if _, err := stream.Recv(); err != nil {
@@ -248,7 +257,8 @@ func (g *grownServer) createWatches(ctx context.Context, n int) error {
 }
 
 func (g *grownServer) putWatched(ctx context.Context, n int) error {
-	return g.PutKeys(ctx, n, func(i int) ([]byte, []byte) { return watchedKey(i % g.watched), []byte("value") }, func(int) {})
+	return g.PutKeys(ctx, n, func(i int) ([]byte, []byte) { return watchedKey(i % g.watched), []byte("value") },
+		func(int) {})
 }
 
 // grantLeases grants leases that expire at the same time, and puts a key with each.
@@ -268,7 +278,11 @@ func (g *grownServer) grantLeases(ctx context.Context, n int) error {
 		if err != nil {
 			return err
 		}
-		_, err = kv.Put(ctx, &pb.PutRequest{Key: fmt.Appendf(nil, "/leased/%08d", i), Value: []byte("value"), Lease: lease.ID})
+		_, err = kv.Put(ctx, &pb.PutRequest{
+			Key:   fmt.Appendf(nil, "/leased/%08d", i),
+			Value: []byte("value"),
+			Lease: lease.ID,
+		})
 		return err
 	})
 }
@@ -283,7 +297,11 @@ func (g *grownServer) awaitExpiry(ctx context.Context, _ int) error {
 	poll := time.NewTicker(time.Second)
 	defer poll.Stop()
 	for {
-		res, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte("/leased/"), RangeEnd: []byte("/leased0"), CountOnly: true})
+		res, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{
+			Key:       []byte("/leased/"),
+			RangeEnd:  []byte("/leased0"),
+			CountOnly: true,
+		})
 		if err != nil || res.GetCount() == 0 {
 			return err
 		}

@@ -1,8 +1,10 @@
-// Command store measures storage. It compares Dolmen's key space on each of its engines with etcd's, as packages without a
-// network, a log or a cluster. It also measures whole servers: their restart, and their memory with a million keys.
+// Command store measures storage. It compares Dolmen's key space on each of its engines with
+// etcd's, as packages without a network, a log or a cluster. It also measures whole servers: their
+// restart, and their memory with a million keys.
 //
-// In each round the subjects take turns, and the report has the medians of the rounds. Each store runs in its own process,
-// which receives orders from this one, so that no store pays for the garbage of another.
+// In each round the subjects take turns, and the report has the medians of the rounds. Each store
+// runs in its own process, which receives orders from this one, so that no store pays for the
+// garbage of another.
 package main
 
 import (
@@ -59,8 +61,10 @@ func allGroups() []string { return append(defaultOptions().groups, groupGrowth) 
 func defaultOptions() options {
 	return options{
 		keys: 1_000_000, readKeys: 100_000, compactKeys: 100_000, overwrites: 10, serverKeys: 1_000_000, valueSize: 256,
-		rounds: 3, engines: engines.DescribeAll().BuiltNames(), groups: measure.List{groupWhole, groupReads, groupCompaction, groupServers},
-		idle: time.Minute, quiet: 5 * time.Second, call: 100 * time.Millisecond, scale: 1,
+		rounds:  3,
+		engines: engines.DescribeAll().BuiltNames(),
+		groups:  measure.List{groupWhole, groupReads, groupCompaction, groupServers},
+		idle:    time.Minute, quiet: 5 * time.Second, call: 100 * time.Millisecond, scale: 1,
 	}
 }
 
@@ -78,10 +82,12 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 	f.DurationVar(&o.idle, "idle", o.idle, "how long a loaded server is left alone before its memory is read")
 	f.DurationVar(&o.quiet, "quiet", o.quiet, "how long latencies are measured without a compaction")
 	f.DurationVar(&o.call, "call", o.call, "how long each kind of read is repeated in a round")
-	f.BoolVar(&o.cpu, "cpu", o.cpu, "measure reads in processor time, with that of the collector: for a machine that others use")
+	f.BoolVar(&o.cpu, "cpu", o.cpu,
+		"measure reads in processor time, with that of the collector: for a machine that others use")
 	f.StringVar(&o.dir, "dir", o.dir, "where the data is made and removed again; a temporary directory if empty")
 	f.StringVar(&o.json, "json", o.json, "the file that the report is written to, besides the table on standard output")
-	f.StringVar(&o.profiles, "profiles", o.profiles, "a directory for profiles of all that stores do; they cost some time")
+	f.StringVar(&o.profiles, "profiles", o.profiles,
+		"a directory for profiles of all that stores do; they cost some time")
 	f.StringVar(&o.dolmen, "dolmen", o.dolmen, "our program; it is built if empty")
 	f.Var(&o.serverFlags, "server-flags", "further flags of all servers, with commas between them")
 	f.StringVar(&o.etcd, "etcd", o.etcd, "etcd's program; it is built if empty")
@@ -128,7 +134,8 @@ func run(o options) (err error) {
 	if o.dir, err = os.MkdirTemp(o.dir, "dolmen-bench-"); err != nil {
 		return err
 	}
-	// A signal ends this process, and with it the servers and workers. Their files are removed before.
+	// A signal ends this process, and with it the servers and workers. Their files are removed
+	// before.
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
 	defer signal.Stop(signals)
@@ -186,17 +193,22 @@ func (o *options) describeConditions() []string {
 		}
 	}
 	return []string{
-		fmt.Sprintf("Keys have %d bytes, and values have %d random bytes. All stores get the same data in the same random order.",
+		fmt.Sprintf(
+			"Keys have %d bytes, and values have %d random bytes. All stores get the same data in the same random order.",
 			keySize, o.valueSize),
-		fmt.Sprintf("A store is the package `mvcc` of Dolmen or etcd %s, with a server's settings. It runs in its own process, without a raft log.",
+		fmt.Sprintf(
+			"A store is the package `mvcc` of Dolmen or etcd %s, with a server's settings. It runs in its own process, without a raft log.",
 			etcdVersion()),
 		"The memory of a store is measured after a garbage collection, and includes the benchmark's.",
 		"For each page or count, etcd goes through the whole range. etcd's store returns decoded messages, and Dolmen's store encoded ones.",
-		fmt.Sprintf("For latencies, the benchmark makes a put every %v and reads %d keys every %v. Latencies count from the time when a request "+
-			"was due.", putInterval, pageSize, rangeInterval),
-		fmt.Sprintf("Before the compaction, each key was overwritten %d times. The compaction removes %d revisions, at the pace of a server.",
+		fmt.Sprintf(
+			"For latencies, the benchmark makes a put every %v and reads %d keys every %v. Latencies count from the time when a request "+
+				"was due.", putInterval, pageSize, rangeInterval),
+		fmt.Sprintf(
+			"Before the compaction, each key was overwritten %d times. The compaction removes %d revisions, at the pace of a server.",
 			o.overwrites, o.compactKeys*o.overwrites),
-		fmt.Sprintf("Servers have %s. They are loaded with single puts, and their memory is measured %v later.", flags, o.idle),
+		fmt.Sprintf("Servers have %s. They are loaded with single puts, and their memory is measured %v later.",
+			flags, o.idle),
 		"A restart of a server ends with the first linearizable response.",
 	}
 }

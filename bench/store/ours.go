@@ -26,7 +26,8 @@ func openEngine(name, dir string) (engine.Engine, error) {
 // memoryShares returns the division of this machine's memory that a member uses.
 func memoryShares() machine.Budget { return machine.DivideMemory(0, machine.ReadMemory(os.DirFS("/"))) }
 
-// loadStore builds the store as a member does: from the engine's data and from the key index that was written at the last close.
+// loadStore builds the store as a member does: from the engine's data and from the key index that
+// was written at the last close.
 func loadStore(eng engine.Engine, index string) (_ *mvcc.Store, err error) {
 	o := mvcc.LoadOptions{Parts: runtime.GOMAXPROCS(0), Run: runConcurrently}
 	o.MaxValueBytes = memoryShares().Values
@@ -58,8 +59,9 @@ func runConcurrently(tasks []func()) {
 	all.Wait()
 }
 
-// Values that a member uses: the number of transactions in a turn under load, and the pace of a compaction.
-// As in a member, this engine syncs only on request, while the store of etcd syncs every 100 ms.
+// Values that a member uses: the number of transactions in a turn under load, and the pace of a
+// compaction. As in a member, this engine syncs only on request, while the store of etcd syncs
+// every 100 ms.
 const (
 	turnSize    = 100
 	removeBatch = 1000
@@ -163,8 +165,8 @@ func (o *dolmenStore) rangeKeys(r mvcc.RangeOptions) (mvcc.RangeResult, error) {
 	return o.view.Load().Range(r)
 }
 
-// compact compacts as a member does: a goroutine computes the checksum of the compacted revisions, and the store's owner
-// removes some revisions at intervals between its turns.
+// compact compacts as a member does: a goroutine computes the checksum of the compacted revisions,
+// and the store's owner removes some revisions at intervals between its turns.
 func (o *dolmenStore) compact() (step func() (bool, error), err error) {
 	if err := o.store.Compact(o.store.CurrentRevision()); err != nil {
 		return nil, err

@@ -11,7 +11,8 @@ import (
 // pageSize is the page size of Kubernetes' clients.
 const pageSize = 500
 
-// readKind is one kind of read. target is the wanted ratio; it applies to reads at the current revision only.
+// readKind is one kind of read. target is the wanted ratio; it applies to reads at the current
+// revision only.
 type readKind struct {
 	name   string
 	target float64
@@ -31,8 +32,8 @@ const (
 	longAgo  = ", long ago"
 )
 
-// createHistory creates a new store with keys, some of which change later. So there are two older revisions to read at: for the
-// store, one of them is older than a minute and the other is not.
+// createHistory creates a new store with keys, some of which change later. So there are two older
+// revisions to read at: for the store, one of them is older than a minute and the other is not.
 func (w *worker) createHistory(keys int) (err error) {
 	if w.s, err = openStore(w.Subject, w.Dir); err != nil {
 		return err
@@ -60,7 +61,8 @@ func (w *worker) createHistory(keys int) (err error) {
 
 // readNames returns the names of all reads of a store with this many keys.
 func readNames(keys int) (names []string) {
-	for _, r := range readsAt(nil, sortedKeys(keys), readPoint{name: recently, revision: 1}, readPoint{name: longAgo, revision: 1}) {
+	for _, r := range readsAt(nil, sortedKeys(keys), readPoint{name: recently, revision: 1},
+		readPoint{name: longAgo, revision: 1}) {
 		names = append(names, r.name)
 	}
 	return names
@@ -74,7 +76,8 @@ func readsAt(s store, sorted [][]byte, moments ...readPoint) (all []readKind) {
 	return all
 }
 
-// readsOf returns the reads at one read point. A read fails if the response has a wrong number of keys.
+// readsOf returns the reads at one read point. A read fails if the response has a wrong number of
+// keys.
 func readsOf(s store, m readPoint, sorted [][]byte) []readKind {
 	all := len(sorted)
 	size := min(pageSize, all)
@@ -84,7 +87,9 @@ func readsOf(s store, m readPoint, sorted [][]byte) []readKind {
 			return expectCounts(1, 1)(s.readRange(keyRange{from: m.changed[rng.IntN(len(m.changed))]}, m.revision, 0))
 		}},
 		{fmt.Sprintf("range of %d keys", size), 0, func() error { return readSpan(s, sorted, rng, m.revision) }},
-		{fmt.Sprintf("first %d of %d", size, all), 30, func() error { return expectCounts(size, all)(s.readRange(allKeys, m.revision, size)) }},
+		{fmt.Sprintf("first %d of %d", size, all), 30, func() error {
+			return expectCounts(size, all)(s.readRange(allKeys, m.revision, size))
+		}},
 		{fmt.Sprintf("next %d of %d", size, all), 0, func() error {
 			// A client that reads a range in pages requests the rest of the range each time.
 			from := rng.IntN(all - size + 1)

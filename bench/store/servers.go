@@ -15,7 +15,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 )
 
-// loadedServer is a server with keys. The channel memory receives its resident memory after an idle time.
+// loadedServer is a server with keys. The channel memory receives its resident memory after an idle
+// time.
 type loadedServer struct {
 	*server.Server
 	subject string
@@ -28,8 +29,8 @@ type memoryUse struct {
 	err        error
 }
 
-// measureServers measures whole servers: it loads and restarts them. Each round loads them one after the other. While one is idle
-// before its memory is read, the next one is loaded.
+// measureServers measures whole servers: it loads and restarts them. Each round loads them one
+// after the other. While one is idle before its memory is read, the next one is loaded.
 func (b *bench) measureServers() error {
 	b.logProgress("build the servers")
 	ctx := context.Background()
@@ -72,8 +73,18 @@ func (b *bench) serverRound(ctx context.Context, programs server.Programs, round
 		for _, f := range []measure.Figure{
 			{Name: "RssAnon", Unit: "B/key", Value: m.anon / n},
 			{Name: "RssFile", Unit: "B/key", Value: m.file / n},
-			{Name: "RssAnon and RssFile", Unit: "B/key", Value: (m.anon + m.file) / n, Target: 1, TargetOf: []string{config.EnginePebble}},
-			{Name: "data directory", Unit: "B per byte of data", Value: measure.DiskBytes(s.DataDir) / n / float64(keySize+b.valueSize)},
+			{
+				Name:     "RssAnon and RssFile",
+				Unit:     "B/key",
+				Value:    (m.anon + m.file) / n,
+				Target:   1,
+				TargetOf: []string{config.EnginePebble},
+			},
+			{
+				Name:  "data directory",
+				Unit:  "B per byte of data",
+				Value: measure.DiskBytes(s.DataDir) / n / float64(keySize+b.valueSize),
+			},
 		} {
 			b.report.Add(serversGroup, s.subject, f)
 		}
@@ -113,7 +124,9 @@ func (b *bench) loadServer(ctx context.Context, s *loadedServer) error {
 	}
 	order := rand.New(rand.NewPCG(1, 0)).Perm(b.serverKeys)
 	began := time.Now()
-	err := s.PutKeys(ctx, b.serverKeys, func(i int) ([]byte, []byte) { return keyName(order[i]), randomValue(order[i], 0, b.valueSize) },
+	err := s.PutKeys(ctx, b.serverKeys, func(i int) ([]byte, []byte) {
+		return keyName(order[i]), randomValue(order[i], 0, b.valueSize)
+	},
 		func(done int) {
 			b.logProgress("  %d keys, %.0f a second", done, float64(done)/time.Since(began).Seconds())
 		})
@@ -143,8 +156,10 @@ func (b *bench) measureRestart(ctx context.Context, s *loadedServer) error {
 		if n, err := s.CountKeys(ctx); err != nil || n != int64(b.serverKeys) {
 			return fmt.Errorf("%d keys after %s, want %d: %w", n, after, b.serverKeys, err)
 		}
-		b.report.Add(serversGroup, s.subject, measure.Figure{Name: "restart after " + after, Unit: "s", Value: took.Seconds(), Target: 1})
-		b.report.Add(serversGroup, s.subject, measure.Figure{Name: "CPU of a restart after " + after, Unit: "s", Value: cpu.Seconds()})
+		b.report.Add(serversGroup, s.subject,
+			measure.Figure{Name: "restart after " + after, Unit: "s", Value: took.Seconds(), Target: 1})
+		b.report.Add(serversGroup, s.subject,
+			measure.Figure{Name: "CPU of a restart after " + after, Unit: "s", Value: cpu.Seconds()})
 		if err := s.Stop(); err != nil {
 			return err
 		}

@@ -36,7 +36,8 @@ func shortOptions(t *testing.T) options {
 	o := defaultOptions()
 	o.keys, o.readKeys, o.compactKeys, o.overwrites, o.serverKeys = 2000, 2000, 500, 3, 500
 	o.rounds, o.idle, o.quiet, o.call = 2, 10*time.Millisecond, 50*time.Millisecond, time.Millisecond
-	o.dir, o.json, o.profiles = t.TempDir(), filepath.Join(t.TempDir(), "report.json"), filepath.Join(t.TempDir(), "profiles")
+	o.dir, o.json, o.profiles = t.TempDir(), filepath.Join(t.TempDir(), "report.json"),
+		filepath.Join(t.TempDir(), "profiles")
 	return o
 }
 
@@ -64,15 +65,21 @@ func TestRun(t *testing.T) {
 	}
 }
 
-// TestGrowth: each load has its figures at two sizes, and what a server cannot do in time is left out.
+// TestGrowth: each load has its figures at two sizes, and what a server cannot do in time is left
+// out.
 func TestGrowth(t *testing.T) {
 	o := shortOptions(t)
 	o.groups, o.engines, o.rounds, o.scale = measure.List{groupGrowth}, measure.List{"pebble"}, 1, 0.0005
 	require.NoError(t, run(o))
 	r, err := measure.ReadReport(o.json)
 	require.NoError(t, err)
-	for name, group := range map[string]string{"5 connections": pieceCPUGroup, "50 watches of distinct keys": pieceCPUGroup, "5000 keys": pieceCPUGroup,
-		"500 leases that expire together": pieceGrowthGroup, "at scale 5e-05": grownRestartGroup} {
+	for name, group := range map[string]string{
+		"5 connections":                   pieceCPUGroup,
+		"50 watches of distinct keys":     pieceCPUGroup,
+		"5000 keys":                       pieceCPUGroup,
+		"500 leases that expire together": pieceGrowthGroup,
+		"at scale 5e-05":                  grownRestartGroup,
+	} {
 		row := r.FindRow(group, name)
 		require.NotNil(t, row, name)
 		require.Len(t, row.Values["pebble"], 1, name)
@@ -81,13 +88,21 @@ func TestGrowth(t *testing.T) {
 	require.ErrorIs(t, repeat(t.Context(), 3, func(context.Context, int) error { return errTooSlow }), errTooSlow)
 }
 
-// All stores have the same keys and return the same results, now and at older revisions. So the benchmark compares equal
-// work.
+// All stores have the same keys and return the same results, now and at older revisions. So the
+// benchmark compares equal work.
 func TestStoresAgree(t *testing.T) {
 	const n = 2000
 	workers := map[string]*worker{}
 	for _, subject := range subjects() {
-		w := &worker{workerConfig: workerConfig{Subject: subject, Dir: t.TempDir(), ValueSize: 16, Call: time.Microsecond, CPU: true}}
+		w := &worker{
+			workerConfig: workerConfig{
+				Subject:   subject,
+				Dir:       t.TempDir(),
+				ValueSize: 16,
+				Call:      time.Microsecond,
+				CPU:       true,
+			},
+		}
 		require.NoError(t, w.createHistory(n))
 		for _, name := range readNames(n) {
 			f, err := w.measureRead(name)
@@ -150,7 +165,8 @@ func TestWrongAnswers(t *testing.T) {
 	_, err := w.measureLoad(100)
 	require.NoError(t, err)
 	require.ErrorContains(t, w.checkCount(101), "100 keys, want 101")
-	for _, r := range readsAt(w.s, sortedKeys(200), readPoint{name: recently, revision: 50, changed: [][]byte{[]byte("none")}}) {
+	for _, r := range readsAt(w.s, sortedKeys(200),
+		readPoint{name: recently, revision: 50, changed: [][]byte{[]byte("none")}}) {
 		if r.name == "get" {
 			continue // a get of a key that may exist
 		}
@@ -190,7 +206,8 @@ func TestOptions(t *testing.T) {
 	require.Equal(t, []string{"pebble", "etcd", "memory"}, b.subjectOrder(5))
 	require.Equal(t, "3.7.5", etcdVersion())
 	require.Equal(t, "make performance", reproduceCommand([]string{"-json=a", "-dir", "b"}))
-	require.Equal(t, `make bench-store ARGS="-cpu -rounds 1 --groups=reads"`, reproduceCommand([]string{"-cpu", "-rounds", "1", "--etcd", "x", "--groups=reads"}))
+	require.Equal(t, `make bench-store ARGS="-cpu -rounds 1 --groups=reads"`,
+		reproduceCommand([]string{"-cpu", "-rounds", "1", "--etcd", "x", "--groups=reads"}))
 
 	for complaint, change := range map[string]func(*options){
 		`no group "a"`:  func(o *options) { o.groups = measure.List{"a"} },
@@ -222,7 +239,8 @@ func TestWorkerProcess(t *testing.T) {
 	require.NoError(t, cmd.Start())
 	p := &process{cmd, in, json.NewEncoder(in), json.NewDecoder(out), "none"}
 	for range 2 {
-		require.ErrorContains(t, p.execute(nil, "", order{Do: "load", Keys: 1}), "--storage-engine=none is not an engine")
+		require.ErrorContains(t, p.execute(nil, "", order{Do: "load", Keys: 1}),
+			"--storage-engine=none is not an engine")
 	}
 	_, err = in.Write([]byte("nonsense\n"))
 	require.NoError(t, err)

@@ -8,8 +8,8 @@ import (
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
-// store is the interface of the measured key spaces. One goroutine uses all methods; another one may call count and read
-// concurrently.
+// store is the interface of the measured key spaces. One goroutine uses all methods; another one
+// may call count and read concurrently.
 type store interface {
 	// put stores a value in its own transaction. The store may retain key and value.
 	put(key, value []byte) error
@@ -25,11 +25,13 @@ type store interface {
 	revision() int64
 	// count returns the number of keys in a range at a revision, 0 for the current one.
 	count(in keyRange, revision int64) (int, error)
-	// readRange reads the first limit keys of a range at a revision, or all if limit is 0. Like a Range request it also
-	// determines whether there are more keys, and the count of the whole range.
+	// readRange reads the first limit keys of a range at a revision, or all if limit is 0. Like a
+	// Range request it also determines whether there are more keys, and the count of the whole
+	// range.
 	readRange(in keyRange, revision int64, limit int) (keys, count int, err error)
-	// compact makes all revisions before the current one unreadable. They are removed in the background, or by step, which
-	// the caller must call between its other calls until it returns true.
+	// compact makes all revisions before the current one unreadable. They are removed in the
+	// background, or by step, which the caller must call between its other calls until it returns
+	// true.
 	compact() (step func() (done bool, err error), err error)
 	close() error
 }
@@ -47,8 +49,8 @@ func openStore(subject, dir string) (store, error) {
 	return openDolmen(subject, dir)
 }
 
-// randomValue returns a random value, which no engine can compress. It depends only on the arguments, so all stores get the same
-// values.
+// randomValue returns a random value, which no engine can compress. It depends only on the
+// arguments, so all stores get the same values.
 func randomValue(key int, generation uint64, size int) []byte {
 	rng := rand.NewPCG(uint64(key), generation)
 	v := make([]byte, 0, size+8)
@@ -88,7 +90,8 @@ func putKeys(s store, n, valueSize int, generation uint64) error {
 	return s.commit()
 }
 
-// changeKeys overwrites a twentieth of n keys, and deletes every fourth of these before. It returns the changed keys.
+// changeKeys overwrites a twentieth of n keys, and deletes every fourth of these before. It returns
+// the changed keys.
 func changeKeys(s store, n, valueSize int, generation uint64) ([][]byte, error) {
 	rng := rand.New(rand.NewPCG(2, generation))
 	changed := make([][]byte, 0, n/20+1)

@@ -27,7 +27,8 @@ type workerConfig struct {
 	Profiles string
 	// Quiet is how long latencies are measured without a compaction.
 	Quiet time.Duration
-	// Call is how long each kind of read is repeated. CPU selects processor time instead of elapsed time.
+	// Call is how long each kind of read is repeated. CPU selects processor time instead of elapsed
+	// time.
 	Call time.Duration
 	CPU  bool
 }
@@ -37,7 +38,8 @@ type order struct {
 	// Do selects the action, see worker.execute. Keys is the number of keys of the store.
 	Do   string
 	Keys int
-	// Name selects the kind of read, or names the moment of a measurement. Times is how often everything is overwritten.
+	// Name selects the kind of read, or names the moment of a measurement. Times is how often
+	// everything is overwritten.
 	Name  string
 	Times int
 }
@@ -78,7 +80,8 @@ func serveOrders(w *worker, in io.Reader, out io.Writer) error {
 	}
 }
 
-// executeProfiled executes an order, and records profiles of it if the worker has a directory for them.
+// executeProfiled executes an order, and records profiles of it if the worker has a directory for
+// them.
 func (w *worker) executeProfiled(o order) (_ []measure.Figure, err error) {
 	if w.Profiles == "" {
 		return w.execute(o)
@@ -168,7 +171,8 @@ func (w *worker) checkCount(keys int) error {
 	return nil
 }
 
-// measureMemory measures the memory of the process after a garbage collection, the duration of a collection, and the disk space.
+// measureMemory measures the memory of the process after a garbage collection, the duration of a
+// collection, and the disk space.
 func (w *worker) measureMemory(when string, keys int) ([]measure.Figure, error) {
 	if err := w.s.dropHistory(); err != nil {
 		return nil, err
@@ -206,16 +210,18 @@ func (w *worker) overwriteKeys(keys, times int) (err error) {
 	return w.s.flush()
 }
 
-// Intervals of the load while latencies are measured. They match a busy Kubernetes cluster, and are below the capacity of
-// every store.
+// Intervals of the load while latencies are measured. They match a busy Kubernetes cluster, and are
+// below the capacity of every store.
 const (
 	putInterval   = time.Millisecond
 	rangeInterval = 10 * time.Millisecond
 )
 
-// measureLatencies measures puts, and concurrent ranges of 500 keys, until ctx ends or between returns true. The writer calls
-// between after each put.
-func (w *worker) measureLatencies(ctx context.Context, keys int, between func() (bool, error)) (puts, ranges measure.Latencies, err error) {
+// measureLatencies measures puts, and concurrent ranges of 500 keys, until ctx ends or between
+// returns true. The writer calls between after each put.
+func (w *worker) measureLatencies(
+	ctx context.Context, keys int, between func() (bool, error),
+) (puts, ranges measure.Latencies, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	failed := make(chan error, 1)
@@ -282,8 +288,11 @@ func (w *worker) measureCompaction(keys int) ([]measure.Figure, error) {
 	f := latencyFigures("during", puts, ranges)
 	for i, without := range w.quietFigures {
 		if strings.Contains(without.Name, "p99") {
-			f = append(f, measure.Figure{Name: strings.Replace(without.Name, "without", "during / without", 1), Unit: "times",
-				Value: f[i].Value / without.Value})
+			f = append(f, measure.Figure{
+				Name:  strings.Replace(without.Name, "without", "during / without", 1),
+				Unit:  "times",
+				Value: f[i].Value / without.Value,
+			})
 		}
 	}
 	return append(f, measure.Figure{Name: "duration of the compaction", Unit: "s", Value: took},

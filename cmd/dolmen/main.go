@@ -1,8 +1,8 @@
 // Command dolmen runs one member of an etcd-compatible metadata store.
 //
-// Without a command it runs a member and takes etcd's flags. The commands are clients of a cluster, or tools for the files of
-// a member. Through a link named "etcd", "etcdctl" or "etcdutl" it behaves like that program of etcd, including the log
-// format.
+// Without a command it runs a member and takes etcd's flags. The commands are clients of a cluster,
+// or tools for the files of a member. Through a link named "etcd", "etcdctl" or "etcdutl" it
+// behaves like that program of etcd, including the log format.
 package main
 
 import (
@@ -26,7 +26,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 )
 
-// signalTimeout is how long exitProcess waits until the process is ended by the signal that it sends to itself. This normally takes microseconds.
+// signalTimeout is how long exitProcess waits until the process is ended by the signal that it
+// sends to itself. This normally takes microseconds.
 const signalTimeout = time.Second
 
 func main() {
@@ -47,9 +48,10 @@ func main() {
 	exitProcess(run(p), signals)
 }
 
-// exitProcess ends the process with the status in o. If a signal has stopped the member, exitProcess ends the process by the same signal, as if the
-// member had not handled it, so that a supervisor sees the reason. The first process of a container cannot end itself by a signal, and exits with
-// status 0 instead.
+// exitProcess ends the process with the status in o. If a signal has stopped the member,
+// exitProcess ends the process by the same signal, as if the member had not handled it, so that a
+// supervisor sees the reason. The first process of a container cannot end itself by a signal, and
+// exits with status 0 instead.
 func exitProcess(o command.Outcome, signals chan os.Signal) {
 	if o.Signal == 0 {
 		os.Exit(o.Status)
@@ -62,8 +64,8 @@ func exitProcess(o command.Outcome, signals chan os.Signal) {
 	if err := syscall.Kill(os.Getpid(), o.Signal); err != nil {
 		os.Exit(128 + int(o.Signal))
 	}
-	// The signal does not end the process if it was started with this signal ignored. A shell without job control starts background processes in this
-	// way.
+	// The signal does not end the process if it was started with this signal ignored. A shell
+	// without job control starts background processes in this way.
 	<-time.After(signalTimeout)
 	os.Exit(128 + int(o.Signal))
 }
@@ -82,8 +84,9 @@ func run(p *command.Process) command.Outcome {
 	return daemon.RunMember(p, func() string { return suggestCtlCommand(p) }, online.NewMemberConsole)
 }
 
-// takeProgramName makes "dolmen etcd --name=a" the same as "etcd --name=a", and so for the other programs of etcd. Container runtimes put the
-// arguments of a container after the entry point of the image, and manifests for etcd's image begin these with a program.
+// takeProgramName makes "dolmen etcd --name=a" the same as "etcd --name=a", and so for the other
+// programs of etcd. Container runtimes put the arguments of a container after the entry point of
+// the image, and manifests for etcd's image begin these with a program.
 func takeProgramName(p *command.Process) {
 	programs := []string{command.EtcdName, online.EtcdctlName, offline.EtcdutlName}
 	if len(p.Args) == 0 || slices.Contains(programs, p.Name) {
@@ -98,8 +101,10 @@ func takeProgramName(p *command.Process) {
 func newRootCommand(p *command.Process) *cobra.Command {
 	root := p.NewRootCommand()
 	root.AddCommand(
-		online.CtlCommand(p), online.StatusCommand(p), online.TopCommand(p), online.ClusterCommand(p), online.MigrateCommand(p), online.MirrorCommand(p),
-		online.HistoryCommand(p), online.DiffCommand(p), online.UndoCommand(p), online.ConsoleCommand(p), online.AuditCommand(p),
+		online.CtlCommand(p), online.StatusCommand(p), online.TopCommand(p), online.ClusterCommand(p),
+		online.MigrateCommand(p), online.MirrorCommand(p),
+		online.HistoryCommand(p), online.DiffCommand(p), online.UndoCommand(p), online.ConsoleCommand(p),
+		online.AuditCommand(p),
 		offline.CheckCommand(p), offline.WALCommand(p), offline.SnapshotCommand(p),
 		backup.NewCommand(p, online.BackupCommands(p)...),
 		daemon.GRPCCommand(p), daemon.GatewayCommand(p),
@@ -112,8 +117,9 @@ func newRootCommand(p *command.Process) *cobra.Command {
 // etcdCommands returns the commands of the etcd program, which otherwise takes only flags.
 func etcdCommands() []string { return []string{"gateway", "grpc-proxy"} }
 
-// isCommand reports whether the arguments begin with a command, and are not the flags of a member. If the program was started as etcd, only etcd's
-// own commands count. Other words are then errors of the flags.
+// isCommand reports whether the arguments begin with a command, and are not the flags of a member.
+// If the program was started as etcd, only etcd's own commands count. Other words are then errors
+// of the flags.
 func isCommand(p *command.Process) bool {
 	if len(p.Args) == 0 || strings.HasPrefix(p.Args[0], "-") {
 		return false
@@ -121,11 +127,13 @@ func isCommand(p *command.Process) bool {
 	return p.Name != command.EtcdName || slices.Contains(etcdCommands(), p.Args[0])
 }
 
-// runCommand runs the command that the arguments name. If they name none, it prints an error with a suggestion.
+// runCommand runs the command that the arguments name. If they name none, it prints an error with a
+// suggestion.
 func runCommand(p *command.Process) command.Outcome {
 	root := newRootCommand(p)
 	args := p.Args
-	if args[0] == "help" && len(args) > 1 && args[1] == online.CtlName { // dolmen ctl has its own tree of commands, and its own command help
+	// dolmen ctl has its own tree of commands, and its own command help
+	if args[0] == "help" && len(args) > 1 && args[1] == online.CtlName {
 		args = append([]string{online.CtlName, "help"}, args[2:]...)
 	}
 	if suggestion := suggestCommand(p, root); suggestion != "" {
@@ -156,8 +164,9 @@ func versionCommand(p *command.Process) *cobra.Command {
 	return cmd
 }
 
-// suggestCommand returns an error text if the arguments, after an optional "help", name no command. The text suggests the command line that was
-// probably meant. If the arguments name a command, the text is empty.
+// suggestCommand returns an error text if the arguments, after an optional "help", name no command.
+// The text suggests the command line that was probably meant. If the arguments name a command, the
+// text is empty.
 func suggestCommand(p *command.Process, root *cobra.Command) string {
 	if p.Name == command.EtcdName {
 		return "" // etcd's commands print the same errors as in etcd
@@ -176,30 +185,36 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 		group = found
 		words = len(args) - len(rest) + 1
 		if err != nil || len(rest) == 0 || args[words-1] != rest[0] || rest[0] == "-h" || rest[0] == "--help" {
-			return "" // cobra runs the command, or prints its help or error; args[words-1] differs if a flag comes between the words
+			// cobra runs the command, or prints its help or error; args[words-1] differs if a flag
+			// comes between the words
+			return ""
 		}
 	}
 	switch {
 	case isCtlCommand(p, args[:words]):
-		return fmt.Sprintf("%q is a command of dolmen ctl; type:\n  dolmen %s%s", strings.Join(args[:words], " "), help, ctlCommandLine(args))
+		return fmt.Sprintf("%q is a command of dolmen ctl; type:\n  dolmen %s%s", strings.Join(args[:words], " "), help,
+			ctlCommandLine(args))
 	case group != root && group.HasSubCommands():
 		return unknownSubcommand(group, args[words-1:])
 	case group != root: // it is a command, and the next word is its argument
 		return ""
 	case slices.Contains([]string{"start", "run", "serve", "server"}, args[0]):
-		return fmt.Sprintf("a member needs no command; type:\n  %s", strings.TrimSpace("dolmen "+command.ShellQuote(args[1:])))
+		return fmt.Sprintf("a member needs no command; type:\n  %s",
+			strings.TrimSpace("dolmen "+command.ShellQuote(args[1:])))
 	}
 	return unknownCommand(root, args[0])
 }
 
-// isCtlCommand reports whether words name a command of dolmen ctl, which has the commands of etcdctl.
+// isCtlCommand reports whether words name a command of dolmen ctl, which has the commands of
+// etcdctl.
 func isCtlCommand(p *command.Process, words []string) bool {
 	cmd, rest := online.FindCtlCommand(p, words)
 	return cmd != nil && len(rest) == 0
 }
 
-// suggestCtlCommand returns the end of an error text for a member whose flags cannot be parsed. If the arguments contain a command of dolmen ctl, the
-// text suggests that command. Otherwise it is empty.
+// suggestCtlCommand returns the end of an error text for a member whose flags cannot be parsed. If
+// the arguments contain a command of dolmen ctl, the text suggests that command. Otherwise it is
+// empty.
 func suggestCtlCommand(p *command.Process) string {
 	cmd, _ := online.FindCtlCommand(p, p.Args)
 	if cmd == nil || p.Name == command.EtcdName {
@@ -208,8 +223,8 @@ func suggestCtlCommand(p *command.Process) string {
 	return fmt.Sprintf("; %q is a command of dolmen ctl; type:\n  dolmen %s", cmd.Name(), ctlCommandLine(p.Args))
 }
 
-// ctlCommandLine returns the command line of dolmen ctl with the given arguments, for an error text. It leaves out the arguments of the command
-// "user", because they may contain a password.
+// ctlCommandLine returns the command line of dolmen ctl with the given arguments, for an error
+// text. It leaves out the arguments of the command "user", because they may contain a password.
 func ctlCommandLine(args []string) string {
 	if at := slices.Index(args, "user"); at >= 0 {
 		return online.CtlName + " " + command.ShellQuote(args[:at+1]) + " ..."
@@ -217,18 +232,21 @@ func ctlCommandLine(args []string) string {
 	return online.CtlName + " " + command.ShellQuote(args)
 }
 
-// suggestCtlSubcommand returns an error text if the arguments of dolmen ctl name a group of commands, such as "snapshot", and then a word that is no
-// command of this group. The text suggests the command that was probably meant, or lists the commands of the group.
+// suggestCtlSubcommand returns an error text if the arguments of dolmen ctl name a group of
+// commands, such as "snapshot", and then a word that is no command of this group. The text suggests
+// the command that was probably meant, or lists the commands of the group.
 //
-// etcdctl does not report an error for such arguments. It prints the help of the group and exits with status 0. A script with "etcdctl snapshot
-// restore", for example, would go on as if it had restored a backup.
+// etcdctl does not report an error for such arguments. It prints the help of the group and exits
+// with status 0. A script with "etcdctl snapshot restore", for example, would go on as if it had
+// restored a backup.
 func suggestCtlSubcommand(p *command.Process, root *cobra.Command, args []string) string {
 	group, rest := online.FindCtlGroup(p, args) // rest begins with the unknown word
 	if group == nil {
 		return ""
 	}
-	path := append(strings.Fields(group.CommandPath())[2:], rest[0])                        // without "dolmen ctl"
-	if own, left, err := root.Find(path); err == nil && own.HasParent() && len(left) == 0 { // dolmen itself has such a command
+	path := append(strings.Fields(group.CommandPath())[2:], rest[0]) // without "dolmen ctl"
+	// dolmen itself has such a command
+	if own, left, err := root.Find(path); err == nil && own.HasParent() && len(left) == 0 {
 		return fmt.Sprintf("%q is no command of dolmen ctl; type:\n  %s", strings.Join(path, " "),
 			strings.TrimSpace(own.CommandPath()+" "+command.ShellQuote(rest[1:])))
 	}
@@ -241,8 +259,9 @@ func suggestCtlSubcommand(p *command.Process, root *cobra.Command, args []string
 	return unknownSubcommand(group, rest)
 }
 
-// unknownSubcommand returns the error text for a word that is no command of a group. args begins with this word. The text lists the commands of the
-// group, and suggests a similar one if there is any.
+// unknownSubcommand returns the error text for a word that is no command of a group. args begins
+// with this word. The text lists the commands of the group, and suggests a similar one if there is
+// any.
 func unknownSubcommand(group *cobra.Command, args []string) string {
 	var names []string
 	for _, child := range group.Commands() {
@@ -251,26 +270,33 @@ func unknownSubcommand(group *cobra.Command, args []string) string {
 		}
 	}
 	if strings.HasPrefix(args[0], "-") && len(names) == 1 {
-		return fmt.Sprintf("the command is missing; type:\n  %s %s %s", group.CommandPath(), names[0], command.ShellQuote(args))
+		return fmt.Sprintf("the command is missing; type:\n  %s %s %s", group.CommandPath(), names[0],
+			command.ShellQuote(args))
 	}
 	text := fmt.Sprintf("%s has no command %q; it has %s", group.CommandPath(), args[0], strings.Join(names, ", "))
 	group.SuggestionsMinimumDistance = suggestionDistance
 	if similar := group.SuggestionsFor(args[0]); len(similar) > 0 {
-		text += fmt.Sprintf(". Type:\n  %s %s", group.CommandPath(), command.ShellQuote(append(similar[:1], args[1:]...)))
+		text += fmt.Sprintf(". Type:\n  %s %s", group.CommandPath(),
+			command.ShellQuote(append(similar[:1], args[1:]...)))
 	}
 	return text
 }
 
-// isKnownCommand reports whether word is a command of dolmen, or one that cobra adds for the completion of command lines.
+// isKnownCommand reports whether word is a command of dolmen, or one that cobra adds for the
+// completion of command lines.
 func isKnownCommand(root *cobra.Command, word string) bool {
 	return word == cobra.ShellCompRequestCmd || word == cobra.ShellCompNoDescRequestCmd ||
-		slices.ContainsFunc(root.Commands(), func(c *cobra.Command) bool { return c.Name() == word || c.HasAlias(word) })
+		slices.ContainsFunc(root.Commands(), func(c *cobra.Command) bool {
+			return c.Name() == word || c.HasAlias(word)
+		})
 }
 
-// suggestionDistance is how many letters may differ between a word and the suggested command. It is cobra's default.
+// suggestionDistance is how many letters may differ between a word and the suggested command. It is
+// cobra's default.
 const suggestionDistance = 2
 
-// unknownCommand returns the error text for a word that is no command of dolmen. It suggests similar commands.
+// unknownCommand returns the error text for a word that is no command of dolmen. It suggests
+// similar commands.
 func unknownCommand(root *cobra.Command, word string) string {
 	var text strings.Builder
 	fmt.Fprintf(&text, "there is no command %q\n", word)

@@ -26,8 +26,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// endVariable makes this test binary end as exitProcess ends a program: by the signal it names, or with
-// status 3.
+// endVariable makes this test binary end as exitProcess ends a program: by the signal it names, or
+// with status 3.
 const endVariable = "DOLMEN_TEST_END"
 
 // programVariable makes this test binary the program itself.
@@ -75,7 +75,8 @@ func TestFinishWithSignalIgnored(t *testing.T) {
 	require.Equal(t, 128+int(syscall.SIGINT), exit.ExitCode())
 }
 
-// TestCommands runs commands in this process: each file is a list of them with what they print and how they end.
+// TestCommands runs commands in this process: each file is a list of them with what they print and
+// how they end.
 func TestCommands(t *testing.T) {
 	datadriven.RunTest(t, "testdata/commands", func(t *testing.T, d *datadriven.TestData) string {
 		v := commandtest.New(t, "dolmen", strings.Fields(d.Input)...)
@@ -94,11 +95,13 @@ func makeFixture(t *testing.T, what string) {
 	switch what {
 	case "member": // that was killed before its engine was flushed
 		require.NoError(t, os.MkdirAll(member, 0o700))
-		require.NoError(t, os.WriteFile(filepath.Join(member, "FORMAT"), []byte(`{"product":"dolmen","format":1,"engine":"pebble"}`), 0o600))
+		require.NoError(t, os.WriteFile(filepath.Join(member, "FORMAT"),
+			[]byte(`{"product":"dolmen","format":1,"engine":"pebble"}`), 0o600))
 		require.NoError(t, writeLog(t, filepath.Join(member, "wal")).Close())
 	case "running":
 		log := writeLog(t, filepath.Join(member, "wal"))
-		require.NoError(t, os.WriteFile(filepath.Join(member, "FORMAT"), []byte(`{"product":"dolmen","format":1,"engine":"pebble"}`), 0o600))
+		require.NoError(t, os.WriteFile(filepath.Join(member, "FORMAT"),
+			[]byte(`{"product":"dolmen","format":1,"engine":"pebble"}`), 0o600))
 		t.Cleanup(func() { require.NoError(t, log.Close()) })
 	case "damaged":
 		content, err := os.ReadFile(segment)
@@ -108,7 +111,8 @@ func makeFixture(t *testing.T, what string) {
 	case "torn":
 		require.NoError(t, os.Truncate(segment, 140))
 	case "newer":
-		require.NoError(t, os.WriteFile(filepath.Join(member, "FORMAT"), []byte(`{"product":"dolmen","format":3,"engine":"pebble"}`), 0o600))
+		require.NoError(t, os.WriteFile(filepath.Join(member, "FORMAT"),
+			[]byte(`{"product":"dolmen","format":3,"engine":"pebble"}`), 0o600))
 	default:
 		t.Fatalf("nothing is prepared for %q", what)
 	}
@@ -118,14 +122,18 @@ func makeFixture(t *testing.T, what string) {
 func writeLog(t *testing.T, dir string) *wal.Log {
 	t.Helper()
 	require.NoError(t, os.MkdirAll(filepath.Dir(dir), 0o700))
-	log, err := wal.Create(zap.NewNop(), dir, wal.Metadata{NodeID: 0xa, ClusterID: 0xb}, wal.Options{UnsafeNoFsync: true})
+	log, err := wal.Create(zap.NewNop(), dir, wal.Metadata{NodeID: 0xa, ClusterID: 0xb},
+		wal.Options{UnsafeNoFsync: true})
 	require.NoError(t, err)
-	put, err := proto.Marshal(&etcdserverpb.InternalRaftRequest{Put: &etcdserverpb.PutRequest{Key: []byte("k"), Value: []byte("v")}})
+	put, err := proto.Marshal(&etcdserverpb.InternalRaftRequest{
+		Put: &etcdserverpb.PutRequest{Key: []byte("k"), Value: []byte("v")},
+	})
 	require.NoError(t, err)
 	one := uint64(1)
-	require.NoError(t, log.Append(&raftpb.HardState{Term: &one, Vote: new(uint64(0xa)), Commit: new(uint64(2))}, []*raftpb.Entry{
-		{Index: &one, Term: &one}, {Index: new(uint64(2)), Term: &one, Data: put},
-	}))
+	require.NoError(t, log.Append(&raftpb.HardState{Term: &one, Vote: new(uint64(0xa)), Commit: new(uint64(2))},
+		[]*raftpb.Entry{
+			{Index: &one, Term: &one}, {Index: new(uint64(2)), Term: &one, Data: put},
+		}))
 	return log
 }
 
@@ -145,21 +153,28 @@ func TestVersion(t *testing.T) {
 	for _, arg := range []string{"--version", "version"} {
 		v := commandtest.New(t, "dolmen", arg)
 		require.Equal(t, command.Outcome{}, run(&v.Process))
-		require.Regexp(t, `^etcd Version: 3\.7\.5\nGit SHA: \S+\nGo Version: go\S+\nGo OS/Arch: \w+/\w+\nDolmen Version: \S+\n$`, v.Out.String())
+		require.Regexp(t,
+			`^etcd Version: 3\.7\.5\nGit SHA: \S+\nGo Version: go\S+\nGo OS/Arch: \w+/\w+\nDolmen Version: \S+\n$`,
+			v.Out.String())
 	}
 }
 
-// TestProgramOfEtcd: the first argument may name a program of etcd, as in a manifest for an image with an entry point.
+// TestProgramOfEtcd: the first argument may name a program of etcd, as in a manifest for an image
+// with an entry point.
 func TestProgramOfEtcd(t *testing.T) {
-	for name, want := range map[string]string{"etcd --version": "etcd Version: 3.7.5\n", "/usr/local/bin/etcd --version": "etcd Version: 3.7.5\n", "etcdutl version": "etcdutl version: 3.7.5\n"} {
+	for name, want := range map[string]string{
+		"etcd --version":                "etcd Version: 3.7.5\n",
+		"/usr/local/bin/etcd --version": "etcd Version: 3.7.5\n",
+		"etcdutl version":               "etcdutl version: 3.7.5\n",
+	} {
 		v := commandtest.New(t, "dolmen", strings.Fields(name)...)
 		require.Equal(t, command.Outcome{}, run(&v.Process), name)
 		require.Contains(t, v.Out.String(), want)
 	}
 }
 
-// TestMisunderstood: under the name etcd there are only etcd's commands. Under the name dolmen, the error for wrong arguments suggests the
-// command line that was probably meant.
+// TestMisunderstood: under the name etcd there are only etcd's commands. Under the name dolmen, the
+// error for wrong arguments suggests the command line that was probably meant.
 func TestMisunderstood(t *testing.T) {
 	for _, tc := range []struct {
 		name, args string
@@ -172,14 +187,17 @@ func TestMisunderstood(t *testing.T) {
 		{"etcd", "check", 1, `"check\" is not a valid flag`},
 		{"etcd", "completion bash", 1, `"completion\" is not a valid flag`},
 		{"dolmen", "etcd check", 1, `"check\" is not a valid flag`},
-		{"etcd", "gateway start --nonsense", 1, "Error: unknown flag: --nonsense\nRun 'etcd gateway start --help' for what it takes.\n"},
+		{"etcd", "gateway start --nonsense", 1,
+			"Error: unknown flag: --nonsense\nRun 'etcd gateway start --help' for what it takes.\n"},
 		{"etcd", "--endpoints=10.0.0.1:2379 get a", 2, "flag provided but not defined: -endpoints\n"},
 		{"dolmen", "--endpoints=10.0.0.1:2379 get a$b", 2,
 			"flag provided but not defined: -endpoints; \"get\" is a command of dolmen ctl; type:\n  dolmen ctl --endpoints=10.0.0.1:2379 get 'a$b'\n"},
 		{"dolmen", "server --discovery-user=root:secret --discovery-password secret --name=a", 2,
 			"Error: a member needs no command; type:\n  dolmen '--discovery-user=***' --discovery-password '***' --name=a\n"},
-		{"dolmen", "get a --user=root:secret", 2, "Error: \"get\" is a command of dolmen ctl; type:\n  dolmen ctl get a '--user=***'\n"},
-		{"dolmen", "user add root:secret", 2, "Error: \"user\" is a command of dolmen ctl; type:\n  dolmen ctl user ...\n"},
+		{"dolmen", "get a --user=root:secret", 2,
+			"Error: \"get\" is a command of dolmen ctl; type:\n  dolmen ctl get a '--user=***'\n"},
+		{"dolmen", "user add root:secret", 2,
+			"Error: \"user\" is a command of dolmen ctl; type:\n  dolmen ctl user ...\n"},
 		{"dolmen", "--user root:secret get a", 2,
 			"flag provided but not defined: -user; \"get\" is a command of dolmen ctl; type:\n  dolmen ctl --user '***' get a\n"},
 	} {
@@ -196,7 +214,8 @@ func TestMisunderstood(t *testing.T) {
 	}
 }
 
-// TestEveryCommandExplainsItself: a newcomer finds in the help of each command what it does, and an example.
+// TestEveryCommandExplainsItself: a newcomer finds in the help of each command what it does, and an
+// example.
 func TestEveryCommandExplainsItself(t *testing.T) {
 	root := newRootCommand(&commandtest.New(t, "dolmen").Process)
 	var check func(cmd *cobra.Command)
@@ -213,7 +232,8 @@ func TestEveryCommandExplainsItself(t *testing.T) {
 	check(root)
 }
 
-// TestCompletion: dolmen ctl prints the same script as dolmen. TestScripts of package completion checks what is in it.
+// TestCompletion: dolmen ctl prints the same script as dolmen. TestScripts of package completion
+// checks what is in it.
 func TestCompletion(t *testing.T) {
 	for _, shell := range []string{"bash", "zsh", "fish", "powershell"} {
 		v := commandtest.New(t, "dolmen", "completion", shell)
@@ -238,8 +258,9 @@ func runProgram(stdin string, args ...string) (stdout, stderr string, status int
 	return out.String(), errs.String(), cmd.ProcessState.ExitCode()
 }
 
-// TestCtl runs etcdctl's commands as the program runs them, since they use its streams and end it. The log of the client is left out: how many
-// lines it has depends on the time that a command takes.
+// TestCtl runs etcdctl's commands as the program runs them, since they use its streams and end it.
+// The log of the client is left out: how many lines it has depends on the time that a command
+// takes.
 func TestCtl(t *testing.T) {
 	datadriven.RunTest(t, "testdata/ctl", func(_ *testing.T, d *datadriven.TestData) string {
 		stdout, stderr, status := runProgram("", append([]string{online.CtlName}, strings.Fields(d.Input)...)...)
@@ -293,7 +314,8 @@ func TestCtlCompletes(t *testing.T) {
 	require.Contains(t, v.Out.String(), "grant\tCreates leases\n")
 }
 
-// TestCtlForms: etcdctl's commands and our own take --json, before the command or after it, and a list of endpoints as people write one.
+// TestCtlForms: etcdctl's commands and our own take --json, before the command or after it, and a
+// list of endpoints as people write one.
 func TestCtlForms(t *testing.T) {
 	endpoint := embedtest.Start(t).Endpoints()[0]
 	t.Setenv("ETCDCTL_ENDPOINTS", strings.TrimPrefix(endpoint, "http://")+", "+endpoint+" ,")
@@ -309,12 +331,14 @@ func TestCtlForms(t *testing.T) {
 	}
 }
 
-// TestCtlFlagsWin: a flag wins over its variable in the environment, which etcdctl refuses with a stack trace.
+// TestCtlFlagsWin: a flag wins over its variable in the environment, which etcdctl refuses with a
+// stack trace.
 func TestCtlFlagsWin(t *testing.T) {
 	t.Setenv("ETCDCTL_ENDPOINTS", "127.0.0.1:1")
 	t.Setenv("ETCDCTL_WRITE_OUT", "nonsense")
 	t.Setenv("ETCDCTL_COMMAND_TIMEOUT", "x")
-	out, errs, status := runProgram("", "ctl", "--endpoints", embedtest.Start(t).Endpoints()[0], "put", "a", "b", "-w", "json", "--command-timeout=10s")
+	out, errs, status := runProgram("", "ctl", "--endpoints", embedtest.Start(t).Endpoints()[0], "put", "a", "b", "-w",
+		"json", "--command-timeout=10s")
 	require.Zero(t, status, errs)
 	require.Contains(t, out, `{"header":{`)
 	require.NotContains(t, errs, "stacktrace")

@@ -18,8 +18,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 )
 
-// TestCompletionInShells types the beginning of a call and the tab key in each shell that is installed, without any settings. The call
-// can only work if the shell has completed it.
+// TestCompletionInShells types the beginning of a call and the tab key in each shell that is
+// installed, without any settings. The call can only work if the shell has completed it.
 func TestCompletionInShells(t *testing.T) {
 	bin := t.TempDir()
 	program, err := filepath.Abs(os.Args[0])
@@ -30,14 +30,17 @@ func TestCompletionInShells(t *testing.T) {
 		name, file, settings, has string
 		args                      []string
 	}{
-		{"bash", "rc", fmt.Sprintf(load, "bash"), "\n    __dolmen_words\n", []string{"--noprofile", "--rcfile", "rc", "-i"}},
+		{"bash", "rc", fmt.Sprintf(load, "bash"), "\n    __dolmen_words\n",
+			[]string{"--noprofile", "--rcfile", "rc", "-i"}},
 		{"zsh", ".zshrc", fmt.Sprintf(load, "zsh"), "autoload -Uz compinit", []string{"-i"}},
-		{"fish", "rc", "dolmen completion fish | source\nfunction fish_prompt; echo 'ready> '; end\n", "complete -c dolmen", []string{"--no-config", "-C", "source rc", "-i"}},
+		{"fish", "rc", "dolmen completion fish | source\nfunction fish_prompt; echo 'ready> '; end\n",
+			"complete -c dolmen", []string{"--no-config", "-C", "source rc", "-i"}},
 	} {
 		script, _, status := runProgram("", "completion", shell.name)
 		require.Zero(t, status)
 		require.Contains(t, script, shell.has)
-		require.NotRegexp(t, `\b_init_completion|_get_comp_words_by_ref|\b_filedir`, script, "of a package that may be missing")
+		require.NotRegexp(t, `\b_init_completion|_get_comp_words_by_ref|\b_filedir`, script,
+			"of a package that may be missing")
 		path, err := exec.LookPath(shell.name)
 		if err != nil {
 			continue
@@ -56,7 +59,10 @@ func TestCompletionInShells(t *testing.T) {
 				term := commandtest.OpenTerminal(t, 200, 50)
 				cmd := exec.Command(path, shell.args...)
 				cmd.Dir = home
-				cmd.Env = []string{"PATH=" + bin + ":" + os.Getenv("PATH"), "HOME=" + home, "ZDOTDIR=" + home, "TERM=xterm", programVariable + "=1", "GORACE=atexit_sleep_ms=0"}
+				cmd.Env = []string{
+					"PATH=" + bin + ":" + os.Getenv("PATH"), "HOME=" + home, "ZDOTDIR=" + home, "TERM=xterm",
+					programVariable + "=1", "GORACE=atexit_sleep_ms=0",
+				}
 				term.Start(cmd)
 				require.NoError(t, term.TTY.Close())
 				term.WaitFor("ready> ")
@@ -69,11 +75,15 @@ func TestCompletionInShells(t *testing.T) {
 	}
 }
 
-// TestTopInWindow: a page stays within a small window, and q ends the program and gives the terminal back.
+// TestTopInWindow: a page stays within a small window, and q ends the program and gives the
+// terminal back.
 func TestTopInWindow(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		hot := make([]telemetry.NameStats, 10)
-		_ = json.NewEncoder(w).Encode(telemetry.TopPage{Member: "a", Report: &telemetry.Report{Seconds: 50, Prefixes: hot, Clients: hot}})
+		_ = json.NewEncoder(w).Encode(telemetry.TopPage{
+			Member: "a",
+			Report: &telemetry.Report{Seconds: 50, Prefixes: hot, Clients: hot},
+		})
 	}))
 	defer server.Close()
 	const width, height = 40, 6
@@ -91,5 +101,6 @@ func TestTopInWindow(t *testing.T) {
 	require.Equal(t, before, after)
 	require.Contains(t, screen, "KEYS BELOW")
 	require.Less(t, strings.Count(screen, "\n"), height)
-	require.Less(t, strings.Index(screen, "\x1b[?7l"), strings.Index(screen, "KEYS BELOW"), "longer lines end at the edge")
+	require.Less(t, strings.Index(screen, "\x1b[?7l"), strings.Index(screen, "KEYS BELOW"),
+		"longer lines end at the edge")
 }

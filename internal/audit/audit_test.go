@@ -62,21 +62,30 @@ func TestLine(t *testing.T) {
 	yes := true
 	r := Record{
 		Begun: time.Date(2026, 1, 2, 3, 4, 5, 6000, time.UTC), Took: 1500 * time.Microsecond,
-		User: "alice", Certificate: "al\"ice", Address: "127.0.0.1:5", Method: "/etcdserverpb.KV/Txn", Revision: 7, Code: "OK", Succeeded: &yes,
+		User:        "alice",
+		Certificate: "al\"ice",
+		Address:     "127.0.0.1:5",
+		Method:      "/etcdserverpb.KV/Txn",
+		Revision:    7,
+		Code:        "OK",
+		Succeeded:   &yes,
 		Operations: []Operation{
-			{Kind: "put", Key: []byte("a/ü\x00"), Lease: -1}, {Kind: "delete", Key: []byte("\xff"), End: []byte{0}, InFailureBranch: true},
+			{Kind: "put", Key: []byte("a/ü\x00"), Lease: -1},
+			{Kind: "delete", Key: []byte("\xff"), End: []byte{0}, InFailureBranch: true},
 			{Member: 0xabc, URLs: []string{"http://a", "http://b"}}, {},
 		},
 	}
 	line := string(r.appendLines(nil))
-	require.Equal(t, `{"time":"2026-01-02T03:04:05.000006Z","method":"/etcdserverpb.KV/Txn","user":"alice","certificate":"al\"ice",`+
-		`"address":"127.0.0.1:5","operations":[{"op":"put","key":"a/ü\u0000","lease":"ffffffffffffffff"},`+
-		`{"op":"delete","key_base64":"/w==","end":"\u0000","branch":"failure"},{"member":"abc","urls":["http://a","http://b"]},{}],`+
-		`"succeeded":true,"revision":7,"code":"OK","seconds":0.001500}`+"\n", line)
+	require.Equal(t,
+		`{"time":"2026-01-02T03:04:05.000006Z","method":"/etcdserverpb.KV/Txn","user":"alice","certificate":"al\"ice",`+
+			`"address":"127.0.0.1:5","operations":[{"op":"put","key":"a/ü\u0000","lease":"ffffffffffffffff"},`+
+			`{"op":"delete","key_base64":"/w==","end":"\u0000","branch":"failure"},{"member":"abc","urls":["http://a","http://b"]},{}],`+
+			`"succeeded":true,"revision":7,"code":"OK","seconds":0.001500}`+"\n", line)
 	require.True(t, json.Valid([]byte(line)))
 }
 
-// gated is an output whose writes block while held is locked. While err is set, each write fails after half of its bytes.
+// gated is an output whose writes block while held is locked. While err is set, each write fails
+// after half of its bytes.
 type gated struct {
 	held sync.Mutex
 	mu   sync.Mutex
@@ -117,7 +126,13 @@ func canceled(t *testing.T) context.Context {
 func open(t *testing.T, out *gated, block bool) *Log {
 	rules, err := ParseRules("all", nil)
 	require.NoError(t, err)
-	return New(Config{Rules: func() *Rules { return rules }, Block: block, MaxWait: 5 * time.Second, Out: out, Logger: zap.NewNop()})
+	return New(Config{
+		Rules:   func() *Rules { return rules },
+		Block:   block,
+		MaxWait: 5 * time.Second,
+		Out:     out,
+		Logger:  zap.NewNop(),
+	})
 }
 
 // longSize is about the size of the line of a longRecord.
@@ -127,8 +142,8 @@ func longRecord() Record {
 	return Record{Method: "long", Operations: slices.Repeat([]Operation{{Key: bytes.Repeat([]byte("x"), maxKey)}}, 48)}
 }
 
-// TestDrop: while the output hangs, requests do not wait. Lines that do not fit into the queue are counted, and a line in
-// the log says how many.
+// TestDrop: while the output hangs, requests do not wait. Lines that do not fit into the queue are
+// counted, and a line in the log says how many.
 func TestDrop(t *testing.T) {
 	out := &gated{}
 	l := open(t, out, false)
@@ -147,15 +162,21 @@ func TestDrop(t *testing.T) {
 	require.Contains(t, lines[len(lines)-1], `"left_out":3,`)
 }
 
-// TestBlock: while the output hangs, a request that waits for its line gets an error, and new requests are not admitted
-// until lines are written.
+// TestBlock: while the output hangs, a request that waits for its line gets an error, and new
+// requests are not admitted until lines are written.
 func TestBlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		hang := make(chan struct{})
 		out := &hanging{until: hang}
 		rules, err := ParseRules("all", nil)
 		require.NoError(t, err)
-		l := New(Config{Rules: func() *Rules { return rules }, Block: true, MaxWait: 5 * time.Second, Out: out, Logger: zap.NewNop()})
+		l := New(Config{
+			Rules:   func() *Rules { return rules },
+			Block:   true,
+			MaxWait: 5 * time.Second,
+			Out:     out,
+			Logger:  zap.NewNop(),
+		})
 		require.NoError(t, l.AwaitRoom(t.Context()))
 		require.ErrorIs(t, l.Write(t.Context(), &Record{Method: "first"}), ErrStuck)
 		begun := time.Now()
@@ -167,7 +188,8 @@ func TestBlock(t *testing.T) {
 		close(hang)
 		require.NoError(t, <-admitted)
 		require.NoError(t, l.Write(t.Context(), &Record{Method: "second"}))
-		require.Equal(t, 2, bytes.Count(out.got.Bytes(), []byte{'\n'}), "the second line was not there when Write returned")
+		require.Equal(t, 2, bytes.Count(out.got.Bytes(), []byte{'\n'}),
+			"the second line was not there when Write returned")
 		require.Zero(t, l.Dropped())
 		require.NoError(t, l.Close(t.Context()))
 	})
@@ -184,7 +206,8 @@ func (h *hanging) Write(p []byte) (int, error) {
 	return h.got.Write(p)
 }
 
-// TestFullDisk: for a while each write fails in the middle of a line. In the end the log has every line.
+// TestFullDisk: for a while each write fails in the middle of a line. In the end the log has every
+// line.
 func TestFullDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		out := &gated{err: errors.New("no space left")}

@@ -64,12 +64,13 @@ func isPosition(chain string, sequence int64) bool {
 
 // marks are the fields that only some lines of a chain have.
 type marks struct {
-	// First marks the first line of a file, or the first that a process writes to its standard output.
+	// First marks the first line of a file, or the first that a process writes to its standard
+	// output.
 	First bool `json:"first"`
 	// AfterCrash marks the first line of a run if the run before did not close the log.
 	AfterCrash bool `json:"after_crash"`
-	// MayRepeat says that the member could not read its last line after the crash. It continues from
-	// its saved head, which may be some lines older.
+	// MayRepeat says that the member could not read its last line after the crash. It continues
+	// from its saved head, which may be some lines older.
 	MayRepeat bool `json:"may_repeat"`
 }
 
@@ -128,7 +129,8 @@ type parsedLine struct {
 	dropped int64
 }
 
-// lineStart begins each line. It occurs nowhere else in a line, because strings escape their quotes.
+// lineStart begins each line. It occurs nowhere else in a line, because strings escape their
+// quotes.
 const lineStart = `{"time":"`
 
 // parseText returns the audit lines in one line of text. It skips a prefix, such as a byte order

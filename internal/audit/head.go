@@ -12,7 +12,8 @@ import (
 )
 
 // Saved is what a member keeps about its audit log in its data directory. With it the chain goes on
-// if the log cannot be read back, and lines that are removed while the member is stopped leave a gap.
+// if the log cannot be read back, and lines that are removed while the member is stopped leave a
+// gap.
 type Saved struct {
 	// Head is the last line that was written, in the form of Head.String.
 	Head string `json:"head"`

@@ -19,8 +19,8 @@ const lineTime = "2006-01-02T15:04:05.000000Z"
 const (
 	// maxLine is the size of the longest line, with the fields of the chain.
 	maxLine = 64 << 10
-	// maxOperationsEnd is the offset in a line at which its operations must end. The fields after them
-	// fit into the rest.
+	// maxOperationsEnd is the offset in a line at which its operations must end. The fields after
+	// them fit into the rest.
 	maxOperationsEnd = maxLine - 4<<10
 	// maxRefusedEnd replaces maxOperationsEnd for a refused request.
 	maxRefusedEnd = 2 << 10
@@ -263,7 +263,8 @@ func cutLength[T string | []byte](v T, limit int) int {
 func appendString[T string | []byte](b []byte, v T) []byte {
 	for i := range len(v) {
 		if c := v[i]; c < ' ' || c == '"' || c == '\\' || c >= utf8.RuneSelf {
-			// A string always encodes. The copy keeps the caller's record from escaping to the heap.
+			// A string always encodes. The copy keeps the caller's record from escaping to the
+			// heap.
 			quoted, _ := json.Marshal(strings.Clone(string(v)))
 			return append(b, quoted...)
 		}

@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	// maxQueued is the maximum size of the lines that wait to be written. It has room for about 30,000
-	// short lines, which a busy member produces while a disk hangs for a moment.
+	// maxQueued is the maximum size of the lines that wait to be written. It has room for about
+	// 30,000 short lines, which a busy member produces while a disk hangs for a moment.
 	maxQueued = 8 << 20
 	// stuckAfter is the duration of a write after which the log counts as stuck. Before that, new
 	// requests are admitted, although they may have to wait for their lines.
@@ -32,8 +32,8 @@ var ErrStuck = errors.New("audit: the log cannot be written")
 type Config struct {
 	// Rules returns the rules in force.
 	Rules func() *Rules
-	// Block makes requests wait until their lines are written and synced. Otherwise lines that do not
-	// fit into the queue are dropped and counted.
+	// Block makes requests wait until their lines are written and synced. Otherwise lines that do
+	// not fit into the queue are dropped and counted.
 	Block bool
 	// NoSync omits all syncs, for --unsafe-no-fsync.
 	NoSync bool
@@ -44,7 +44,8 @@ type Config struct {
 	Out  io.Writer
 	// Member is the ID of the member.
 	Member uint64
-	// SavedPath is the file in Files that holds the member's Saved. Without Files, nothing is saved.
+	// SavedPath is the file in Files that holds the member's Saved. Without Files, nothing is
+	// saved.
 	Files     files.System
 	SavedPath string
 	Logger    *zap.Logger
@@ -162,9 +163,9 @@ func (l *Log) Dropped() int64 {
 	return l.dropped.Load()
 }
 
-// AwaitRoom waits until there is room for the line of another request. The server calls it before it executes a request, so that no
-// request takes effect without a line. If Config.Block is not set, AwaitRoom returns at once. The error is ErrStuck after
-// Config.MaxWait, or the error of ctx.
+// AwaitRoom waits until there is room for the line of another request. The server calls it before
+// it executes a request, so that no request takes effect without a line. If Config.Block is not
+// set, AwaitRoom returns at once. The error is ErrStuck after Config.MaxWait, or the error of ctx.
 func (l *Log) AwaitRoom(ctx context.Context) error {
 	if !l.cfg.Block {
 		return nil
@@ -183,12 +184,13 @@ func (l *Log) AwaitRoom(ctx context.Context) error {
 	return nil
 }
 
-// IsBlocking reports whether requests that need a line have to wait, because lines cannot be written.
+// IsBlocking reports whether requests that need a line have to wait, because lines cannot be
+// written.
 func (l *Log) IsBlocking() bool { return l != nil && l.cfg.Block && l.roomSignal() != nil && !l.Off() }
 
-// roomSignal returns nil if there is room for lines. Otherwise it returns a channel that is closed when there may be room
-// again, which is after the next successful write. There is no room if the last write has failed, the present write hangs, or
-// the queue is full.
+// roomSignal returns nil if there is room for lines. Otherwise it returns a channel that is closed
+// when there may be room again, which is after the next successful write. There is no room if the
+// last write has failed, the present write hangs, or the queue is full.
 func (l *Log) roomSignal() <-chan struct{} {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -199,8 +201,8 @@ func (l *Log) roomSignal() <-chan struct{} {
 	return nil
 }
 
-// awaitSignal waits until the channel signal is closed. It returns the error of ctx if that ends first, and ErrStuck if the timeout or the end of the
-// log's goroutine comes first.
+// awaitSignal waits until the channel signal is closed. It returns the error of ctx if that ends
+// first, and ErrStuck if the timeout or the end of the log's goroutine comes first.
 func (l *Log) awaitSignal(ctx context.Context, timeout <-chan time.Time, signal <-chan struct{}) error {
 	select {
 	case <-signal:
@@ -263,9 +265,9 @@ func (l *Log) WriteBefore(ctx context.Context, r *Record) error {
 	return err
 }
 
-// WriteThen is Write for a caller that must not block. It passes the result to w, possibly before it
-// returns, and does not keep r. turn, which may be nil, has the responses of the caller's turn. The
-// lines of a turn are written when these are sent, so that they share a sync.
+// WriteThen is Write for a caller that must not block. It passes the result to w, possibly before
+// it returns, and does not keep r. turn, which may be nil, has the responses of the caller's turn.
+// The lines of a turn are written when these are sent, so that they share a sync.
 func (l *Log) WriteThen(r *Record, w Waiter, turn *request.ResponseBatch) {
 	if !l.cfg.Block {
 		l.Append(r)
@@ -344,8 +346,8 @@ func (l *Log) queueLine(r *Record) bool {
 		return false
 	}
 
-	// With Config.Block a line is never dropped: AwaitRoom has admitted its request, and the line needs
-	// about as much memory as the request already holds.
+	// With Config.Block a line is never dropped: AwaitRoom has admitted its request, and the line
+	// needs about as much memory as the request already holds.
 	if l.mu.closed || !l.cfg.Block && r.event == "" && len(q.lines) >= maxQueued {
 		l.mu.unreported++
 		l.dropped.Add(1)
@@ -380,8 +382,8 @@ func (l *Log) takeBatch(spare []byte) (b *batch, isLast bool) {
 	return b, l.mu.closed
 }
 
-// recordResult records that a write has ended, and its error. After a success it wakes the requests that wait for room. It logs the first of several
-// failures in a row, and the success after them.
+// recordResult records that a write has ended, and its error. After a success it wakes the requests
+// that wait for room. It logs the first of several failures in a row, and the success after them.
 func (l *Log) recordResult(err error) {
 	l.mu.Lock()
 	failedBefore := l.mu.failed
@@ -394,15 +396,16 @@ func (l *Log) recordResult(err error) {
 	l.mu.Unlock()
 	switch {
 	case err != nil && !failedBefore:
-		l.cfg.Logger.Error("the audit log cannot be written; retrying every second", zap.Bool("requests-wait", l.cfg.Block), zap.Error(err))
+		l.cfg.Logger.Error("the audit log cannot be written; retrying every second",
+			zap.Bool("requests-wait", l.cfg.Block), zap.Error(err))
 	case err == nil && failedBefore:
 		l.cfg.Logger.Info("the audit log can be written again")
 	}
 }
 
-// Close writes the queued lines and closes the output. If ctx ends first, Close returns an error, and
-// the goroutine that hangs in a write keeps the lines and the output. Close does nothing if the log
-// is nil or already closed.
+// Close writes the queued lines and closes the output. If ctx ends first, Close returns an error,
+// and the goroutine that hangs in a write keeps the lines and the output. Close does nothing if the
+// log is nil or already closed.
 func (l *Log) Close(ctx context.Context) error {
 	if l == nil {
 		return nil

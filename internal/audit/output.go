@@ -20,12 +20,14 @@ import (
 
 // output is where the lines go: a stream or a rotatedFile. Only the log's goroutine uses it.
 type output interface {
-	// prepare makes the output ready for lines of this size. isEmpty says that they will be its first.
+	// prepare makes the output ready for lines of this size. isEmpty says that they will be its
+	// first.
 	prepare(size int) (isEmpty bool, err error)
 	// write writes the beginning of lines: at least one whole line, unless it fails.
 	write(lines []byte) (int, error)
 	sync() error
-	// readLast returns the last line of a chain that earlier runs have written, zero if it finds none.
+	// readLast returns the last line of a chain that earlier runs have written, zero if it finds
+	// none.
 	readLast() Head
 	close() error
 }
@@ -132,7 +134,8 @@ type rotatedFile struct {
 
 	file *os.File    // nil while no file is open
 	info fs.FileInfo // of file, when it was opened
-	// rotated describes the file that was rotated last, until the next one has got its mode and owner.
+	// rotated describes the file that was rotated last, until the next one has got its mode and
+	// owner.
 	rotated fs.FileInfo
 	// unterminated says that the file ends with a part of a line from an earlier run.
 	unterminated bool

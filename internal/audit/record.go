@@ -9,7 +9,8 @@ import (
 type Record struct {
 	Begun time.Time
 	Took  time.Duration
-	// User is the authenticated user. Certificate is the common name of the client's verified certificate.
+	// User is the authenticated user. Certificate is the common name of the client's verified
+	// certificate.
 	User, Certificate string
 	Address           string
 	// Method is the full name of the gRPC method.
@@ -73,14 +74,15 @@ func NewEvent(event Event, details Details) *Record {
 type Operation struct {
 	// Level is the lowest level at which the operation is written.
 	Level Level
-	// Kind is range, put, delete, compare or watch. It is empty if the name of the method already contains the kind.
+	// Kind is range, put, delete, compare or watch. It is empty if the name of the method already
+	// contains the kind.
 	Kind string
 	// Key and End are the range, as in etcd's requests.
 	Key, End []byte
 	// InFailureBranch says that the operation belongs to the failure branch of a transaction.
 	InFailureBranch bool
-	// From and To are the range of keys that the operation affects, if that is not the range from Key to End. The rules use
-	// them, but they are not written.
+	// From and To are the range of keys that the operation affects, if that is not the range from
+	// Key to End. The rules use them, but they are not written.
 	From, To []byte
 
 	Lease      int64

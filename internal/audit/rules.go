@@ -1,6 +1,6 @@
-// Package audit writes an audit log: one line of JSON for each request that its rules select, with the client, the
-// operations, the time and the outcome. It does not depend on how requests arrive. The server passes a [Record] for each
-// of them, and for each [Event] of the member.
+// Package audit writes an audit log: one line of JSON for each request that its rules select, with
+// the client, the operations, the time and the outcome. It does not depend on how requests arrive.
+// The server passes a [Record] for each of them, and for each [Event] of the member.
 //
 // The lines form a chain: each has a sequence number and the hash of the line before it. [Verify]
 // finds lines that are missing, changed or out of order.
@@ -32,7 +32,8 @@ const (
 // LevelNames returns the names of the levels in ascending order.
 func LevelNames() []string { return []string{"none", "auth", "write", "all"} }
 
-// Rules select the operations to write. They have a general level, and levels for keys with certain prefixes.
+// Rules select the operations to write. They have a general level, and levels for keys with certain
+// prefixes.
 type Rules struct {
 	general  Level
 	prefixes []prefixRule // the shortest first
@@ -46,8 +47,8 @@ type prefixRule struct {
 	level Level
 }
 
-// ParseRules parses the general level, and rules of the form "prefix=level". A prefix may contain "=", because the last one in the rule
-// separates prefix and level.
+// ParseRules parses the general level, and rules of the form "prefix=level". A prefix may contain
+// "=", because the last one in the rule separates prefix and level.
 func ParseRules(general string, prefixes []string) (*Rules, error) {
 	r := &Rules{}
 	var err error
@@ -100,8 +101,8 @@ func prefixEnd(prefix []byte) []byte {
 	return nil
 }
 
-// LowersPrefix reports whether the keys with some prefix have a lower level in r than in before. It compares the prefixes for which r or before has a
-// rule, and not the general levels.
+// LowersPrefix reports whether the keys with some prefix have a lower level in r than in before. It
+// compares the prefixes for which r or before has a rule, and not the general levels.
 func (r *Rules) LowersPrefix(before *Rules) bool {
 	return slices.ContainsFunc(slices.Concat(before.prefixes, r.prefixes), func(p prefixRule) bool {
 		return r.LevelOf(p.prefix, nil) < before.LevelOf(p.prefix, nil)
@@ -113,9 +114,10 @@ func (r *Rules) Off() bool {
 	return r.general == None && !slices.ContainsFunc(r.prefixes, func(p prefixRule) bool { return p.level > None })
 }
 
-// LevelOf returns the level for a key or a range, which are given as in etcd's requests: an empty end means a single key, and
-// an end of one zero byte means that the range has no end. The longest matching prefix wins. For a range, the result is
-// the highest level that any key in it can have. For an operation without a key, it is the general level.
+// LevelOf returns the level for a key or a range, which are given as in etcd's requests: an empty
+// end means a single key, and an end of one zero byte means that the range has no end. The longest
+// matching prefix wins. For a range, the result is the highest level that any key in it can have.
+// For an operation without a key, it is the general level.
 func (r *Rules) LevelOf(key, end []byte) Level {
 	if len(key) == 0 && len(end) == 0 {
 		return r.general
@@ -125,9 +127,11 @@ func (r *Rules) LevelOf(key, end []byte) Level {
 	for i := range r.prefixes {
 		p := &r.prefixes[i]
 		switch {
-		case bytes.HasPrefix(key, p.prefix) && !open && (len(end) == 0 || bytes.HasPrefix(end, p.prefix) || bytes.Equal(end, p.next)):
+		case bytes.HasPrefix(key, p.prefix) && !open &&
+			(len(end) == 0 || bytes.HasPrefix(end, p.prefix) || bytes.Equal(end, p.next)):
 			level = p.level // the whole range has the prefix, which is longer than those of earlier rules
-		case len(end) > 0 && (open || bytes.Compare(end, p.prefix) > 0) && (p.next == nil || bytes.Compare(key, p.next) < 0):
+		case len(end) > 0 && (open || bytes.Compare(end, p.prefix) > 0) &&
+			(p.next == nil || bytes.Compare(key, p.next) < 0):
 			within = max(within, p.level) // some keys in the range have the prefix
 		}
 	}

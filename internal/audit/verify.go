@@ -24,8 +24,8 @@ type Report struct {
 	// Sound says that there are no findings.
 	Sound  bool           `json:"sound"`
 	Chains []ChainSummary `json:"chains"`
-	// Findings show that lines are missing or were changed. Notes are no faults, but limit the proof.
-	// Each list has at most maxFindings entries, and Unlisted counts the others.
+	// Findings show that lines are missing or were changed. Notes are no faults, but limit the
+	// proof. Each list has at most maxFindings entries, and Unlisted counts the others.
 	Findings []Finding `json:"findings"`
 	Notes    []Finding `json:"notes"`
 	Unlisted int       `json:"unlisted,omitempty"`
@@ -330,8 +330,9 @@ func (v *verifier) finish() {
 			v.addFinding("changed", place{}, "the line with sequence %d of chain %s differs from the head; it was "+
 				"changed, or the chain before it was computed anew", head.Sequence, head.Chain)
 		case c == nil:
-			v.addFinding("missing", place{}, "the files have no line of chain %s, whose head has sequence %d; they are "+
-				"those of another member, or were replaced", head.Chain, head.Sequence)
+			v.addFinding("missing", place{},
+				"the files have no line of chain %s, whose head has sequence %d; they are "+
+					"those of another member, or were replaced", head.Chain, head.Sequence)
 		case c.Last < head.Sequence:
 			v.addFinding("missing-end", c.lastPlace, "the end is cut off, or its file was not given: "+
 				"%s missing after this line", describeRange(c.Last+1, head.Sequence))

@@ -8,13 +8,14 @@ import (
 )
 
 const (
-	// maxChunk is the size of the lines that share a write and a sync. With the fields of the chain,
-	// they fit into the smallest file.
+	// maxChunk is the size of the lines that share a write and a sync. With the fields of the
+	// chain, they fit into the smallest file.
 	maxChunk = 256 << 10
 	// retryAfter is the pause after a failed write. It is long because a full disk stays full for a
 	// while.
 	retryAfter = time.Second
-	// idleInterval is how often an idle log looks whether its file still exists or a summary is due.
+	// idleInterval is how often an idle log looks whether its file still exists or a summary is
+	// due.
 	idleInterval = time.Second
 	// dropPause is the pause between two writes if requests do not wait. It saves system calls.
 	dropPause = 2 * time.Millisecond
@@ -121,7 +122,8 @@ func (w *writer) writeBatch(lines []byte) bool {
 	return true
 }
 
-// prepare makes the output ready for lines of this size, and marks the next line if it is the first.
+// prepare makes the output ready for lines of this size, and marks the next line if it is the
+// first.
 func (w *writer) prepare(size int) (err error) {
 	w.chain.next.First, err = w.out.prepare(size)
 	return err
@@ -137,7 +139,8 @@ func (w *writer) retry(unwritten []byte, attempt func() error) bool {
 		}
 		w.recordResult(err)
 
-		// Close ends the pause. One more attempt follows then, because the disk may have room again.
+		// Close ends the pause. One more attempt follows then, because the disk may have room
+		// again.
 		select {
 		case <-w.stopping:
 			w.cfg.Logger.Error("the last lines of the audit log were not written",
@@ -190,7 +193,8 @@ func (w *writer) commit(p *pendingWrite) error {
 	if !w.cfg.Block || w.cfg.NoSync {
 		return nil
 	}
-	// After a failed sync, the system may have discarded the lines, and a second sync would succeed.
+	// After a failed sync, the system may have discarded the lines, and a second sync would
+	// succeed.
 	p.rest = p.all
 	return w.out.sync()
 }

@@ -271,7 +271,8 @@ func TestOneSyncForATurn(t *testing.T) {
 	})
 }
 
-// TestCallersWithoutLogin: a flood of refused requests fills a tenth of a file, and is then counted.
+// TestCallersWithoutLogin: a flood of refused requests fills a tenth of a file, and is then
+// counted.
 func TestCallersWithoutLogin(t *testing.T) {
 	cfg := configIn(t, t.TempDir())
 	synctest.Test(t, func(t *testing.T) {
@@ -312,7 +313,8 @@ func TestCallersWithoutLogin(t *testing.T) {
 	})
 }
 
-// TestLongRequests: no request has a long line, and one that was carried out has all its operations.
+// TestLongRequests: no request has a long line, and one that was carried out has all its
+// operations.
 func TestLongRequests(t *testing.T) {
 	t.Parallel()
 	huge := strings.Repeat("\x01", 64<<10) // JSON needs six bytes for each

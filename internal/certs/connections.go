@@ -49,8 +49,8 @@ func (c *trackedConn) Close() error {
 }
 
 // Handshake makes a TLS handshake on conn, and records the connection for CloseDistrusted. side is
-// tls.Server or tls.Client. A nil Store records nothing. Handshake also returns the connection after
-// an error, and the caller must always close it or its NetConn.
+// tls.Server or tls.Client. A nil Store records nothing. Handshake also returns the connection
+// after an error, and the caller must always close it or its NetConn.
 func (s *Store) Handshake(
 	ctx context.Context, conn net.Conn, side func(net.Conn, *tls.Config) *tls.Conn, cfg *tls.Config,
 ) (*tls.Conn, error) {
@@ -99,7 +99,8 @@ func (s *Store) CloseDistrusted() {
 
 		fields := []zap.Field{zap.Stringer("remote-addr", conn.RemoteAddr()), LogField(conn.shown), zap.Error(err)}
 		if s.cfg.Role == "peer" {
-			s.cfg.Logger.Warn("closing a connection with another member, whose certificate is no longer trusted", fields...)
+			s.cfg.Logger.Warn("closing a connection with another member, whose certificate is no longer trusted",
+				fields...)
 		} else {
 			s.cfg.Logger.Warn("closing a connection with a client, whose certificate is no longer trusted", fields...)
 		}

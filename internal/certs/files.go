@@ -19,11 +19,12 @@ import (
 )
 
 const (
-	// maxFileSize is the maximum size of a file. Bundles of authorities are far smaller, and the revocation lists of public authorities are
-	// smaller too.
+	// maxFileSize is the maximum size of a file. Bundles of authorities are far smaller, and the
+	// revocation lists of public authorities are smaller too.
 	maxFileSize = 16 << 20
-	// minMtimeAge is the minimum age of a file's last change at which its modification time is reliable. After a newer change, the file can
-	// change again without another modification time, because the clocks of file systems are coarse. That of FAT counts in steps of two seconds.
+	// minMtimeAge is the minimum age of a file's last change at which its modification time is
+	// reliable. After a newer change, the file can change again without another modification time,
+	// because the clocks of file systems are coarse. That of FAT counts in steps of two seconds.
 	minMtimeAge = 2 * time.Second
 )
 
@@ -38,10 +39,12 @@ func (u unit) String() string { return u.name + " " + strings.Join(u.paths, " an
 
 // unitState is the result of checking a unit. It is immutable.
 type unitState struct {
-	// value is the newest valid contents of the files. good is the digest of the files at that time.
+	// value is the newest valid contents of the files. good is the digest of the files at that
+	// time.
 	value any
 	good  [sha256.Size]byte
-	// seen is the digest of the files at the last check. failure is the error if they could not be read or parsed then, "" if there was none.
+	// seen is the digest of the files at the last check. failure is the error if they could not be
+	// read or parsed then, "" if there was none.
 	seen    [sha256.Size]byte
 	failure string
 	stamps  []fileStamp // of each file at the last check
@@ -59,8 +62,9 @@ func (s fileStamp) matches(now os.FileInfo) bool {
 		s.info.Size() == now.Size() && s.info.ModTime().Equal(now.ModTime())
 }
 
-// loadState checks the files of the unit and returns its new state. It reads and parses the files only if necessary. last is the state after the
-// previous check, nil at the first check. If the files are unchanged, loadState returns last itself. If they are invalid, the new state keeps the
+// loadState checks the files of the unit and returns its new state. It reads and parses the files
+// only if necessary. last is the state after the previous check, nil at the first check. If the
+// files are unchanged, loadState returns last itself. If they are invalid, the new state keeps the
 // value of last.
 func (u unit) loadState(last *unitState, now func() time.Time) *unitState {
 	if last != nil && u.unchanged(last) {
@@ -96,7 +100,8 @@ func (u unit) loadState(last *unitState, now func() time.Time) *unitState {
 	return next
 }
 
-// unchanged reports whether the files are certainly unchanged since the state last, so that they need not be read.
+// unchanged reports whether the files are certainly unchanged since the state last, so that they
+// need not be read.
 func (u unit) unchanged(last *unitState) bool {
 	if len(last.stamps) != len(u.paths) {
 		return false
@@ -132,7 +137,8 @@ func readFile(path string, now func() time.Time) ([]byte, fileStamp, error) {
 	return content, fileStamp{info: info, mtimeReliable: begin.Sub(info.ModTime()) > minMtimeAge}, nil
 }
 
-// digest returns a checksum of the contents. It is never the zero value, which stands for files that could not be read.
+// digest returns a checksum of the contents. It is never the zero value, which stands for files
+// that could not be read.
 func digest(contents [][]byte) (sum [sha256.Size]byte) {
 	h := sha256.New()
 	for _, content := range contents {
@@ -184,8 +190,9 @@ func parseKeyPair(paths []string, contents [][]byte) (any, error) {
 	return out, nil
 }
 
-// orderChain returns the certificates in the order that TLS requires: first the certificate that belongs to the key, then its issuer, the issuer of
-// that one, and so on. Some files have another order. A chain that already begins with the key's certificate is not changed.
+// orderChain returns the certificates in the order that TLS requires: first the certificate that
+// belongs to the key, then its issuer, the issuer of that one, and so on. Some files have another
+// order. A chain that already begins with the key's certificate is not changed.
 func orderChain(chain []*x509.Certificate, key crypto.PublicKey) ([]*x509.Certificate, error) {
 	own := slices.IndexFunc(chain, func(c *x509.Certificate) bool {
 		public, ok := c.PublicKey.(interface{ Equal(crypto.PublicKey) bool })
@@ -201,7 +208,9 @@ func orderChain(chain []*x509.Certificate, key crypto.PublicKey) ([]*x509.Certif
 	for next := own; next >= 0; {
 		last := rest[next]
 		ordered, rest = append(ordered, last), slices.Delete(rest, next, next+1)
-		next = slices.IndexFunc(rest, func(c *x509.Certificate) bool { return bytes.Equal(c.RawSubject, last.RawIssuer) })
+		next = slices.IndexFunc(rest, func(c *x509.Certificate) bool {
+			return bytes.Equal(c.RawSubject, last.RawIssuer)
+		})
 	}
 	return append(ordered, rest...), nil
 }

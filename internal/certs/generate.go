@@ -30,10 +30,13 @@ const (
 	serialBits = 128
 )
 
-// GenerateSelfSigned creates a self-signed certificate for --auto-tls. hosts are those of the listen URLs, with or without a port, and years is the
-// validity. GenerateSelfSigned writes the certificate and its key to cert.pem and key.pem in dir. It reuses existing files until the certificate
-// expires.
-func GenerateSelfSigned(dir string, hosts []string, years uint, now time.Time, lg *zap.Logger) (certFile, keyFile string, err error) {
+// GenerateSelfSigned creates a self-signed certificate for --auto-tls. hosts are those of the
+// listen URLs, with or without a port, and years is the validity. GenerateSelfSigned writes the
+// certificate and its key to cert.pem and key.pem in dir. It reuses existing files until the
+// certificate expires.
+func GenerateSelfSigned(
+	dir string, hosts []string, years uint, now time.Time, lg *zap.Logger,
+) (certFile, keyFile string, err error) {
 	if years == 0 {
 		// The text is etcd's.
 		return "", "", errors.New("selfSignedCertValidity is invalid,it should be greater than 0")
@@ -58,7 +61,10 @@ func GenerateSelfSigned(dir string, hosts []string, years uint, now time.Time, l
 		kind, path string
 		content    []byte
 	}{{"key", keyFile, keyPEM}, {"cert", certFile, certPEM}} {
-		if err := files.WriteAtomic(files.OS(), file.path, func(w io.Writer) error { _, err := w.Write(file.content); return err }, nil); err != nil {
+		if err := files.WriteAtomic(files.OS(), file.path, func(w io.Writer) error {
+			_, err := w.Write(file.content)
+			return err
+		}, nil); err != nil {
 			return "", "", fmt.Errorf("generate a certificate: %w", err)
 		}
 		lg.Info("created "+file.kind+" file", zap.String("path", file.path))
@@ -72,7 +78,8 @@ func isUsablePair(certFile, keyFile string, now time.Time) bool {
 	return err == nil && pair.Leaf != nil && now.Before(pair.Leaf.NotAfter)
 }
 
-// createSelfSigned returns a new certificate and its key in PEM. The certificate has the same properties as one of etcd.
+// createSelfSigned returns a new certificate and its key in PEM. The certificate has the same
+// properties as one of etcd.
 func createSelfSigned(hosts []string, now, expiry time.Time) (certPEM, keyPEM []byte, err error) {
 	serial, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), serialBits))
 	if err != nil {

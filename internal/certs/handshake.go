@@ -15,12 +15,13 @@ import (
 // errNotAllowed is etcd's text for a certificate without an allowed name.
 var errNotAllowed = errors.New("client certificate authentication failed")
 
-// errNotOwnCertificate is the error of a connection to this member's own address on which the server shows another certificate.
+// errNotOwnCertificate is the error of a connection to this member's own address on which the
+// server shows another certificate.
 var errNotOwnCertificate = errors.New("certs: the server does not show this member's own certificate")
 
-// ServerConfig returns the TLS configuration of a listener. protocols are those that it offers, the most preferred first. Each handshake uses
-// the contents that the files have when it begins. With checkAddress, a client's certificate must also match the address from which the client
-// connects.
+// ServerConfig returns the TLS configuration of a listener. protocols are those that it offers, the
+// most preferred first. Each handshake uses the contents that the files have when it begins. With
+// checkAddress, a client's certificate must also match the address from which the client connects.
 func (s *Store) ServerConfig(checkAddress bool, protocols ...string) *tls.Config {
 	base := s.baseConfig()
 	base.NextProtos = protocols
@@ -35,7 +36,8 @@ func (s *Store) ServerConfig(checkAddress bool, protocols ...string) *tls.Config
 		if s.slots.trusted >= 0 {
 			cfg.ClientCAs = have.states[s.slots.trusted].value.(*authorities).pool
 		}
-		// crypto/tls also calls VerifyConnection when a session is resumed. So a revocation applies to resumed sessions too.
+		// crypto/tls also calls VerifyConnection when a session is resumed. So a revocation applies
+		// to resumed sessions too.
 		cfg.VerifyConnection = func(cs tls.ConnectionState) error {
 			if len(cs.PeerCertificates) == 0 {
 				return nil // the configuration requires no certificate
@@ -61,14 +63,20 @@ func (s *Store) baseConfig() *tls.Config {
 	if lowest == 0 {
 		lowest = tls.VersionTLS12
 	}
-	return &tls.Config{MinVersion: lowest, MaxVersion: s.cfg.MaxVersion, CipherSuites: s.cfg.CipherSuites, Time: s.cfg.Now}
+	return &tls.Config{
+		MinVersion:   lowest,
+		MaxVersion:   s.cfg.MaxVersion,
+		CipherSuites: s.cfg.CipherSuites,
+		Time:         s.cfg.Now,
+	}
 }
 
 func (s *Store) requiresClientCert() bool { return s.cfg.TrustedCAFile != "" || s.cfg.ClientCertAuth }
 
-// ClientConfig returns the TLS configuration for connections to servers of this role. It keeps the authorities and revocations that the files contain now.
-// So the caller needs a new configuration for each connection, or whenever Generation changes. The client certificate is always the newest one.
-// The caller must set ServerName if its dialer does not.
+// ClientConfig returns the TLS configuration for connections to servers of this role. It keeps the
+// authorities and revocations that the files contain now. So the caller needs a new configuration
+// for each connection, or whenever Generation changes. The client certificate is always the newest
+// one. The caller must set ServerName if its dialer does not.
 func (s *Store) ClientConfig() *tls.Config {
 	cfg := s.baseConfig()
 	cfg.ServerName = s.cfg.ServerName
@@ -87,8 +95,8 @@ func (s *Store) ClientConfig() *tls.Config {
 	return cfg
 }
 
-// LoopbackConfig returns the TLS configuration for connections of this member to itself. It accepts only the member's own
-// certificate, whatever its names and authority are.
+// LoopbackConfig returns the TLS configuration for connections of this member to itself. It accepts
+// only the member's own certificate, whatever its names and authority are.
 func (s *Store) LoopbackConfig() *tls.Config {
 	cfg := s.baseConfig()
 	cfg.InsecureSkipVerify = true //nolint:gosec // VerifyConnection compares the certificate
@@ -103,7 +111,8 @@ func (s *Store) LoopbackConfig() *tls.Config {
 	return cfg
 }
 
-// clientCertificate returns the newest certificate for outgoing connections. crypto/tls calls it at each handshake.
+// clientCertificate returns the newest certificate for outgoing connections. crypto/tls calls it at
+// each handshake.
 func (s *Store) clientCertificate(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 	slot := s.slots.server
 	if s.slots.client >= 0 {
@@ -140,8 +149,8 @@ func (s *Store) checkAddress(ctx context.Context, leaf *x509.Certificate, remote
 	return checkAddress(ctx, s.cfg.Resolver, leaf, tcp.IP.String())
 }
 
-// maxNames is the number of DNS names in a client's certificate that are checked. Looking up a name can take seconds, so a certificate with many
-// names would block the handshake.
+// maxNames is the number of DNS names in a client's certificate that are checked. Looking up a name
+// can take seconds, so a certificate with many names would block the handshake.
 const maxNames = 100
 
 // Resolver finds the names of addresses and the addresses of names, as *net.Resolver does.
@@ -150,8 +159,9 @@ type Resolver interface {
 	LookupHost(ctx context.Context, host string) (addresses []string, err error)
 }
 
-// checkAddress returns an error if a certificate has addresses or names and none of them matches the IP address. A
-// certificate without any is accepted from every address. The rules and error texts are etcd's.
+// checkAddress returns an error if a certificate has addresses or names and none of them matches
+// the IP address. A certificate without any is accepted from every address. The rules and error
+// texts are etcd's.
 func checkAddress(ctx context.Context, r Resolver, leaf *x509.Certificate, ip string) error {
 	if len(leaf.IPAddresses) > 0 {
 		err := leaf.VerifyHostname(ip)
@@ -172,8 +182,9 @@ func checkAddress(ctx context.Context, r Resolver, leaf *x509.Certificate, ip st
 	return fmt.Errorf("tls: %q does not match any of DNSNames %q", ip, leaf.DNSNames)
 }
 
-// matchesAddress reports whether one of the allowed names belongs to the IP address. It first looks up the names of the address, which can match
-// wildcards such as *.example.com, and then the addresses of each name. The error is that of the last failed lookup.
+// matchesAddress reports whether one of the allowed names belongs to the IP address. It first looks
+// up the names of the address, which can match wildcards such as *.example.com, and then the
+// addresses of each name. The error is that of the last failed lookup.
 func matchesAddress(ctx context.Context, r Resolver, ip string, allowed []string) (found bool, err error) {
 	var names, suffixes []string
 	for _, name := range allowed {
@@ -186,7 +197,8 @@ func matchesAddress(ctx context.Context, r Resolver, ip string, allowed []string
 	reverse, err := r.LookupAddr(ctx, ip)
 	for _, name := range reverse {
 		name = strings.TrimSuffix(name, ".")
-		if slices.Contains(names, name) || slices.ContainsFunc(suffixes, func(s string) bool { return strings.HasSuffix(name, s) }) {
+		if slices.Contains(names, name) ||
+			slices.ContainsFunc(suffixes, func(s string) bool { return strings.HasSuffix(name, s) }) {
 			return true, nil
 		}
 	}

@@ -37,7 +37,8 @@ func (h hosts) LookupHost(_ context.Context, name string) ([]string, error) {
 	return []string{h[name]}, nil
 }
 
-// fixture is a store with its directory of files and the authority that has signed the certificates.
+// fixture is a store with its directory of files and the authority that has signed the
+// certificates.
 type fixture struct {
 	*Store
 	ca   *servertest.Authority
@@ -54,7 +55,8 @@ func newConfig(t *testing.T) (Config, *observer.ObservedLogs) {
 	return Config{Role: "client", Logger: zap.New(core), Now: time.Now, Resolver: hosts{}}, logs
 }
 
-// open creates a store with a certificate for 127.0.0.1. change modifies its Config; files that it adds must exist.
+// open creates a store with a certificate for 127.0.0.1. change modifies its Config; files that it
+// adds must exist.
 func open(t *testing.T, change func(*fixture, *Config)) *fixture {
 	t.Helper()
 	f := &fixture{ca: servertest.NewAuthority(t, "authority"), dir: t.TempDir()}
@@ -103,7 +105,8 @@ func shake(t *testing.T, server, client *tls.Config) (state tls.ConnectionState,
 	}()
 	conn, clientErr := tls.Dial("tcp", ln.Addr().String(), client)
 	if clientErr == nil {
-		// With TLS 1.3 a client learns of a refusal only when it reads. An accepted client reads session tickets.
+		// With TLS 1.3 a client learns of a refusal only when it reads. An accepted client reads
+		// session tickets.
 		var n int
 		if n, clientErr = conn.Read(make([]byte, 1)); n == 1 {
 			clientErr = nil // the connection may end after that
@@ -153,7 +156,9 @@ func TestHandshakes(t *testing.T) {
 		return f.ca.ClientConfig(servertest.NewAuthority(t, "another").Issue("stranger", nil))
 	}
 	expired := func(f *fixture) *tls.Config {
-		return f.ca.ClientConfig(f.ca.Issue("late", nil, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) }))
+		return f.ca.ClientConfig(f.ca.Issue("late", nil, func(c *x509.Certificate) {
+			c.NotAfter = time.Now().Add(-time.Minute)
+		}))
 	}
 	version := func(v uint16) func(*fixture) *tls.Config {
 		return func(f *fixture) *tls.Config {
@@ -187,25 +192,32 @@ func TestHandshakes(t *testing.T) {
 		"the system's authorities, none shown": {
 			func(_ *fixture, cfg *Config) { cfg.ClientCertAuth = true }, nobody, false, noCertificate},
 
-		"an allowed name":      {trusting(func(c *Config) { c.AllowedCNs = []string{"a", "b"} }), as("b"), false, ""},
-		"a name not allowed":   {trusting(func(c *Config) { c.AllowedCNs = []string{"a", "b"} }), as("c"), false, notAllowed},
-		"an allowed host":      {trusting(func(c *Config) { c.AllowedHostnames = []string{"x", "y.z"} }), as("a", "*.z"), false, ""},
-		"a host not allowed":   {trusting(func(c *Config) { c.AllowedHostnames = []string{"x"} }), as("x", "y"), false, notAllowed},
+		"an allowed name": {trusting(func(c *Config) { c.AllowedCNs = []string{"a", "b"} }), as("b"), false, ""},
+		"a name not allowed": {trusting(func(c *Config) { c.AllowedCNs = []string{"a", "b"} }), as("c"),
+			false, notAllowed},
+		"an allowed host": {trusting(func(c *Config) { c.AllowedHostnames = []string{"x", "y.z"} }),
+			as("a", "*.z"), false, ""},
+		"a host not allowed": {trusting(func(c *Config) { c.AllowedHostnames = []string{"x"} }), as("x", "y"),
+			false, notAllowed},
 		"names without demand": {func(_ *fixture, c *Config) { c.AllowedCNs = []string{"a"} }, nobody, false, ""},
 
-		"its address":            {trusting(nil), as("a", addressed...), true, ""},
-		"no address at all":      {trusting(nil), as("a"), true, ""},
-		"nobody has no address":  {nil, nobody, true, ""},
-		"another address":        {trusting(nil), as("a", "127.0.0.9"), true, "x509: certificate is valid for 127.0.0.9, not 127.0.0.1"},
+		"its address":           {trusting(nil), as("a", addressed...), true, ""},
+		"no address at all":     {trusting(nil), as("a"), true, ""},
+		"nobody has no address": {nil, nobody, true, ""},
+		"another address": {trusting(nil), as("a", "127.0.0.9"), true,
+			"x509: certificate is valid for 127.0.0.9, not 127.0.0.1"},
 		"addresses do not count": {trusting(nil), as("a", "127.0.0.9"), false, ""},
 		"another name": {trusting(nil), as("a", "b.test"), true,
 			`tls: "127.0.0.1" does not match any of DNSNames ["b.test"] (no such host)`},
-		"its name": {trusting(func(c *Config) { c.Resolver = hosts{"a.test": "127.0.0.1"} }), as("a", "a.test"), true, ""},
+		"its name": {trusting(func(c *Config) { c.Resolver = hosts{"a.test": "127.0.0.1"} }),
+			as("a", "a.test"), true, ""},
 
-		"TLS 1.2":          {nil, version(tls.VersionTLS12), false, ""},
-		"TLS 1.3":          {nil, version(tls.VersionTLS13), false, ""},
-		"below the lowest": {func(_ *fixture, c *Config) { c.MinVersion = tls.VersionTLS13 }, version(tls.VersionTLS12), false, "unsupported versions"},
-		"above the highest": {func(_ *fixture, c *Config) { c.MaxVersion = tls.VersionTLS12 }, version(tls.VersionTLS13), false,
+		"TLS 1.2": {nil, version(tls.VersionTLS12), false, ""},
+		"TLS 1.3": {nil, version(tls.VersionTLS13), false, ""},
+		"below the lowest": {func(_ *fixture, c *Config) { c.MinVersion = tls.VersionTLS13 }, version(tls.VersionTLS12),
+			false, "unsupported versions"},
+		"above the highest": {func(_ *fixture, c *Config) { c.MaxVersion = tls.VersionTLS12 },
+			version(tls.VersionTLS13), false,
 			"unsupported versions"},
 		"TLS 1.1": {nil, version(tls.VersionTLS11), false, "unsupported versions"},
 		"a listed suite": {
@@ -249,7 +261,9 @@ func TestRevocation(t *testing.T) {
 				trust(f, cfg)
 				cfg.CRLFile = servertest.WriteFile(t, f.dir, crlFile, write(f.ca))
 			})
-			good, bad := f.ca.Issue("good", nil), f.ca.Issue("bad", nil, func(c *x509.Certificate) { c.SerialNumber.SetInt64(0xabcdef) })
+			good, bad := f.ca.Issue("good", nil), f.ca.Issue("bad", nil, func(c *x509.Certificate) {
+				c.SerialNumber.SetInt64(0xabcdef)
+			})
 			f.accepts(t, f.ca.ClientConfig(bad))
 			servertest.WriteFile(t, f.dir, crlFile, write(f.ca, bad))
 			f.refuses(t, f.ca.ClientConfig(bad), "transport: certificate serial abcdef revoked")
@@ -258,7 +272,8 @@ func TestRevocation(t *testing.T) {
 	}
 }
 
-// TestResumption: a TLS session cannot be resumed if the files have changed so that a new handshake would fail.
+// TestResumption: a TLS session cannot be resumed if the files have changed so that a new handshake
+// would fail.
 func TestResumption(t *testing.T) {
 	for name, change := range map[string]func(f *fixture, pair *servertest.Pair){
 		"authority": func(f *fixture, _ *servertest.Pair) {
@@ -322,8 +337,8 @@ func TestCallingServers(t *testing.T) {
 	}
 }
 
-// TestShownCertificate: a client shows its own certificate if one is configured, otherwise the server's, and always the
-// newest version.
+// TestShownCertificate: a client shows its own certificate if one is configured, otherwise the
+// server's, and always the newest version.
 func TestShownCertificate(t *testing.T) {
 	for _, own := range []bool{false, true} {
 		f := open(t, func(f *fixture, cfg *Config) {
@@ -374,7 +389,8 @@ func TestCheckAddress(t *testing.T) {
 		{"10.0.0.1", []string{"*.two.test"}, `tls: "10.0.0.1" does not match any of DNSNames ["*.two.test"]`},
 		{"10.0.0.2", []string{"unknown.test", "b.test"}, ""},
 		{"10.0.0.3", []string{"b.test"}, `tls: "10.0.0.3" does not match any of DNSNames ["b.test"]`},
-		{"10.0.0.3", []string{"b.test", "c.test"}, `tls: "10.0.0.3" does not match any of DNSNames ["b.test" "c.test"] (no such host)`},
+		{"10.0.0.3", []string{"b.test", "c.test"},
+			`tls: "10.0.0.3" does not match any of DNSNames ["b.test" "c.test"] (no such host)`},
 	} {
 		err := checkAddress(t.Context(), resolver, ca.Issue("x", test.hosts).Certificate, test.ip)
 		if test.refused == "" {

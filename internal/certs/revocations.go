@@ -41,8 +41,9 @@ func parseRevocations(_ []string, contents [][]byte) (any, error) {
 	return out, nil
 }
 
-// checkSerials refuses certificates if one has a revoked serial number. As in etcd, a number applies
-// to the certificates of all issuers. This may refuse too many certificates, but never too few.
+// checkSerials refuses certificates if one has a revoked serial number. As in etcd, a number
+// applies to the certificates of all issuers. This may refuse too many certificates, but never too
+// few.
 func (r revocations) checkSerials(shown []*x509.Certificate) error {
 	for _, cert := range shown {
 		if len(r[string(cert.SerialNumber.Bytes())]) > 0 {

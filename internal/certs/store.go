@@ -1,11 +1,13 @@
-// Package certs manages the certificates of a member. It loads certificates with their keys, trusted authorities and
-// revocation lists, notices when a file changes, and decides at each handshake whether to accept the other side.
+// Package certs manages the certificates of a member. It loads certificates with their keys,
+// trusted authorities and revocation lists, notices when a file changes, and decides at each
+// handshake whether to accept the other side.
 //
-// A [Store] has no goroutine. It checks its files whenever it is used: at each handshake, when its metrics are read, and
-// when it is asked for its generation. So a new certificate, authority or revocation applies to the next connection. If a
-// file cannot be read or parsed, for example because it is half written, the previous contents stay in use. One log line
-// reports the error, and a metric shows it until the file is valid again. [Store.CloseDistrusted] applies a revocation to open
-// connections.
+// A [Store] has no goroutine. It checks its files whenever it is used: at each handshake, when its
+// metrics are read, and when it is asked for its generation. So a new certificate, authority or
+// revocation applies to the next connection. If a file cannot be read or parsed, for example
+// because it is half written, the previous contents stay in use. One log line reports the error,
+// and a metric shows it until the file is valid again. [Store.CloseDistrusted] applies a revocation
+// to open connections.
 package certs
 
 import (
@@ -27,51 +29,54 @@ type Config struct {
 	// Role names the other side, "client" or "peer", in log lines and as a label of metrics.
 	Role string
 	Files
-	// ClientCertAuth requires client certificates. Without TrustedCAFile, they must be signed by an authority that the system trusts.
+	// ClientCertAuth requires client certificates. Without TrustedCAFile, they must be signed by an
+	// authority that the system trusts.
 	ClientCertAuth bool
-	// AllowedCNs and AllowedHostnames restrict the names in the other side's certificate: it must have one of these names. Only
-	// one of the two lists may be set.
+	// AllowedCNs and AllowedHostnames restrict the names in the other side's certificate: it must
+	// have one of these names. Only one of the two lists may be set.
 	AllowedCNs, AllowedHostnames []string
-	// ServerName, if not empty, is the name that certificates of servers must have when this member connects to them,
-	// instead of the host in the URL.
+	// ServerName, if not empty, is the name that certificates of servers must have when this member
+	// connects to them, instead of the host in the URL.
 	ServerName string
-	// TrustAnyServer disables the verification of servers to which this member connects. It is for generated certificates,
-	// which no authority has signed.
+	// TrustAnyServer disables the verification of servers to which this member connects. It is for
+	// generated certificates, which no authority has signed.
 	TrustAnyServer bool
 	// EndsWithAuthority makes CloseDistrusted close a connection when its authority leaves
 	// TrustedCAFile. EndsAtExpiry does so when its certificate expires.
 	EndsWithAuthority, EndsAtExpiry bool
 
-	// CipherSuites, MinVersion and MaxVersion are passed to crypto/tls. If MinVersion is 0, it is TLS 1.2. If MaxVersion is 0, it is
-	// the newest version that Go supports.
+	// CipherSuites, MinVersion and MaxVersion are passed to crypto/tls. If MinVersion is 0, it is
+	// TLS 1.2. If MaxVersion is 0, it is the newest version that Go supports.
 	CipherSuites           []uint16
 	MinVersion, MaxVersion uint16
 
 	Logger *zap.Logger
-	// Now is the clock. The store compares it with the times of files, to find recent changes, and with the expiry of
-	// certificates.
+	// Now is the clock. The store compares it with the times of files, to find recent changes, and
+	// with the expiry of certificates.
 	Now func() time.Time
-	// Resolver looks up names and addresses, to compare a client's certificate with the client's address. *net.Resolver implements it.
+	// Resolver looks up names and addresses, to compare a client's certificate with the client's
+	// address. *net.Resolver implements it.
 	Resolver Resolver
 }
 
 // Files names the files of a Config. Only the certificate of the server and its key are required.
 type Files struct {
-	// CertFile and KeyFile hold the server's certificate. ClientCertFile and ClientKeyFile hold the certificate for outgoing
-	// connections; if they are empty, the server's is used.
+	// CertFile and KeyFile hold the server's certificate. ClientCertFile and ClientKeyFile hold the
+	// certificate for outgoing connections; if they are empty, the server's is used.
 	CertFile, KeyFile             string
 	ClientCertFile, ClientKeyFile string
-	// TrustedCAFile is a bundle of authorities in PEM. If it is set, clients must have a certificate signed by one of them.
+	// TrustedCAFile is a bundle of authorities in PEM. If it is set, clients must have a
+	// certificate signed by one of them.
 	TrustedCAFile string
 	// CRLFile holds revocation lists: one in DER, or several in PEM.
 	CRLFile string
-	// OtherCRLFile is the CRLFile of the other role. Its lists apply only to the certificates of the
-	// authorities that have signed them.
+	// OtherCRLFile is the CRLFile of the other role. Its lists apply only to the certificates of
+	// the authorities that have signed them.
 	OtherCRLFile string
 }
 
-// Store holds the current contents of the files of a Config. Its methods may be called from many goroutines at any time. It
-// is a prometheus.Collector for the expiry of its certificates.
+// Store holds the current contents of the files of a Config. Its methods may be called from many
+// goroutines at any time. It is a prometheus.Collector for the expiry of its certificates.
 type Store struct {
 	cfg   Config
 	units []unit
@@ -79,28 +84,32 @@ type Store struct {
 	desc  descriptions
 	open  openConns
 
-	// checkLock is a semaphore of size 1 for checking the files. After a change, a thousand concurrent handshakes read and parse
-	// the files once or twice, instead of a thousand times: see checkFiles.
+	// checkLock is a semaphore of size 1 for checking the files. After a change, a thousand
+	// concurrent handshakes read and parse the files once or twice, instead of a thousand times:
+	// see checkFiles.
 	checkLock chan struct{}
-	// checksBegun counts the checks of the files. checksBegun and latest are changed only by the holder of checkLock.
+	// checksBegun counts the checks of the files. checksBegun and latest are changed only by the
+	// holder of checkLock.
 	checksBegun atomic.Uint64
 	latest      atomic.Pointer[fileSet]
-	// expiries has the certificates of each unit, ordered by their expiry. Only the holder of checkLock uses it.
+	// expiries has the certificates of each unit, ordered by their expiry. Only the holder of
+	// checkLock uses it.
 	expiries [][]expiry
 }
 
 // expiry is a certificate, and records which log lines about its expiry were written.
 type expiry struct {
 	*x509.Certificate
-	// isOwn says that this is the member's own certificate, which all connections need. The others are certificates of authorities, of which
-	// connections need only some.
+	// isOwn says that this is the member's own certificate, which all connections need. The others
+	// are certificates of authorities, of which connections need only some.
 	isOwn bool
 	// announced says that the coming expiry was logged, expired that the expiry itself was logged.
 	announced, expired bool
 }
 
-// expiryNotice is the remaining validity at which the coming expiry of a certificate is logged. Most certificates are renewed earlier: by ACME
-// clients after 60 of 90 days, by kubeadm at each upgrade.
+// expiryNotice is the remaining validity at which the coming expiry of a certificate is logged.
+// Most certificates are renewed earlier: by ACME clients after 60 of 90 days, by kubeadm at each
+// upgrade.
 const expiryNotice = 30 * 24 * time.Hour
 
 // slots holds the indexes of the units in Store.units, -1 for files that are not configured.
@@ -174,12 +183,14 @@ func (c *Config) validate() error {
 	return nil
 }
 
-// Generation returns a number that changes whenever the contents in use change. A caller that keeps a connection, or a
-// configuration from ClientConfig, compares the number with an earlier one to know when to make a new one.
+// Generation returns a number that changes whenever the contents in use change. A caller that keeps
+// a connection, or a configuration from ClientConfig, compares the number with an earlier one to
+// know when to make a new one.
 func (s *Store) Generation() uint64 { return s.checkFiles().generation }
 
-// checkFiles checks the files for changes and returns the contents in use. Goroutines that call it at the same time share one check. It must have
-// begun after the call, so that the caller sees every earlier change.
+// checkFiles checks the files for changes and returns the contents in use. Goroutines that call it
+// at the same time share one check. It must have begun after the call, so that the caller sees
+// every earlier change.
 func (s *Store) checkFiles() *fileSet {
 	checksBefore := s.checksBegun.Load()
 	s.checkLock <- struct{}{}
@@ -207,17 +218,20 @@ func (s *Store) checkFiles() *fileSet {
 	return have
 }
 
-// trackExpiry records the certificates of a unit for warnExpired. The caller calls it whenever the unit has new contents.
+// trackExpiry records the certificates of a unit for warnExpired. The caller calls it whenever the
+// unit has new contents.
 func (s *Store) trackExpiry(unit int, is *unitState) {
 	s.expiries[unit] = nil
 	pair, _ := is.value.(*keyPair)
 	for _, cert := range sortByExpiry(is.value) {
-		s.expiries[unit] = append(s.expiries[unit], expiry{Certificate: cert, isOwn: pair != nil && cert == pair.chain[0]})
+		s.expiries[unit] = append(s.expiries[unit],
+			expiry{Certificate: cert, isOwn: pair != nil && cert == pair.chain[0]})
 	}
 }
 
-// warnExpired logs once if a certificate expires soon, and once if it has expired. An expired certificate stays in use, because this machine's
-// clock may be wrong. If the clock is right, the other side refuses the certificate.
+// warnExpired logs once if a certificate expires soon, and once if it has expired. An expired
+// certificate stays in use, because this machine's clock may be wrong. If the clock is right, the
+// other side refuses the certificate.
 func (s *Store) warnExpired() {
 	now := s.cfg.Now()
 	for i, u := range s.units {
@@ -238,7 +252,8 @@ func (s *Store) warnExpired() {
 	}
 }
 
-// logExpired logs once that a certificate in the files of a unit has expired. The log line says which connections fail.
+// logExpired logs once that a certificate in the files of a unit has expired. The log line says
+// which connections fail.
 func (s *Store) logExpired(u unit, e *expiry) {
 	if e.expired {
 		return
@@ -247,13 +262,16 @@ func (s *Store) logExpired(u unit, e *expiry) {
 	fields := []zap.Field{zap.String("role", s.cfg.Role), zap.String("kind", u.name), zap.Strings("files", u.paths),
 		zap.Stringer("subject", e.Subject), zap.Time("expired", e.NotAfter)}
 	if e.isOwn {
-		s.cfg.Logger.Warn("a certificate has expired, and connections will fail; replace its file, which needs no restart", fields...)
+		s.cfg.Logger.Warn(
+			"a certificate has expired, and connections will fail; replace its file, which needs no restart", fields...)
 		return
 	}
-	s.cfg.Logger.Warn("an authority's certificate has expired, and connections that depend on it will fail; renew or remove it, which needs no restart", fields...)
+	s.cfg.Logger.Warn(
+		"an authority's certificate has expired, and connections that depend on it will fail; renew or remove it, which needs no restart", fields...)
 }
 
-// logChanges logs the changes that a check has found: new contents, new errors, and errors that have ended.
+// logChanges logs the changes that a check has found: new contents, new errors, and errors that
+// have ended.
 func (s *Store) logChanges(have, next *fileSet) {
 	for i, u := range s.units {
 		was, is := have.states[i], next.states[i]
@@ -278,7 +296,8 @@ func (s *fileSet) certificateAt(slot int) *tls.Certificate {
 	return s.states[slot].value.(*keyPair).tls
 }
 
-// maxSeries is the maximum number of certificates of one file in the metrics. The metrics include those that expire first.
+// maxSeries is the maximum number of certificates of one file in the metrics. The metrics include
+// those that expire first.
 const maxSeries = 100
 
 type descriptions struct{ expiry, outdated *prometheus.Desc }
@@ -314,13 +333,15 @@ func (s *Store) Collect(out chan<- prometheus.Metric) {
 				continue // the file is used for two purposes, or has the certificate twice
 			}
 			seen[labels] = true
-			out <- prometheus.MustNewConstMetric(s.desc.expiry, prometheus.GaugeValue, float64(cert.NotAfter.Unix()), labels[:]...)
+			out <- prometheus.MustNewConstMetric(s.desc.expiry, prometheus.GaugeValue,
+				float64(cert.NotAfter.Unix()), labels[:]...)
 		}
 	}
 	s.collectOutdated(have, out)
 }
 
-// collectOutdated sends a metric for each file, which is 1 if the file cannot be loaded. A file can belong to several units; one failure is enough.
+// collectOutdated sends a metric for each file, which is 1 if the file cannot be loaded. A file can
+// belong to several units; one failure is enough.
 func (s *Store) collectOutdated(have *fileSet, out chan<- prometheus.Metric) {
 	files := map[string]float64{}
 	for i, u := range s.units {
@@ -344,7 +365,8 @@ func firstToExpire(value any) []*x509.Certificate {
 	return all[:min(len(all), maxSeries)]
 }
 
-// sortByExpiry returns the certificates in the value of a unit, ordered by their expiry. A revocation list has none.
+// sortByExpiry returns the certificates in the value of a unit, ordered by their expiry. A
+// revocation list has none.
 func sortByExpiry(value any) []*x509.Certificate {
 	var all []*x509.Certificate
 	switch v := value.(type) {

@@ -26,27 +26,39 @@ func TestOpenRefuses(t *testing.T) {
 		change func(*fixture, *Config)
 		text   string
 	}{
-		"no key":            {func(_ *fixture, c *Config) { c.KeyFile = "" }, "KeyFile and CertFile must both be present[key: , cert: "},
-		"no certificate":    {func(_ *fixture, c *Config) { c.CertFile = "" }, "KeyFile and CertFile must both be present[key: "},
-		"half a client":     {func(_ *fixture, c *Config) { c.ClientCertFile = "x" }, "ClientKeyFile and ClientCertFile must both be present or both absent: key: , cert: x]"},
-		"two kinds of name": {func(_ *fixture, c *Config) { c.AllowedCNs, c.AllowedHostnames = []string{"a"}, []string{"b"} }, `AllowedCNs and AllowedHostnames are mutually exclusive (cns=["a"], hostnames=["b"])`},
-		"a missing file":    {func(_ *fixture, c *Config) { c.TrustedCAFile = "/nowhere/ca" }, "cannot load the trusted authorities /nowhere/ca: open /nowhere/ca: no such file or directory"},
+		"no key": {func(_ *fixture, c *Config) { c.KeyFile = "" },
+			"KeyFile and CertFile must both be present[key: , cert: "},
+		"no certificate": {func(_ *fixture, c *Config) { c.CertFile = "" },
+			"KeyFile and CertFile must both be present[key: "},
+		"half a client": {func(_ *fixture, c *Config) { c.ClientCertFile = "x" },
+			"ClientKeyFile and ClientCertFile must both be present or both absent: key: , cert: x]"},
+		"two kinds of name": {func(_ *fixture, c *Config) {
+			c.AllowedCNs, c.AllowedHostnames = []string{"a"}, []string{"b"}
+		}, `AllowedCNs and AllowedHostnames are mutually exclusive (cns=["a"], hostnames=["b"])`},
+		"a missing file": {func(_ *fixture, c *Config) { c.TrustedCAFile = "/nowhere/ca" },
+			"cannot load the trusted authorities /nowhere/ca: open /nowhere/ca: no such file or directory"},
 		"another key": {func(f *fixture, c *Config) {
 			c.KeyFile = servertest.WriteFile(f.ca.TB(), f.dir, "other.key", f.ca.Issue("x", nil).KeyPEM)
 		}, "private key does not match public key"},
 		"an encrypted key": {func(f *fixture, c *Config) {
-			c.KeyFile = servertest.WriteFile(f.ca.TB(), f.dir, "encrypted.key", []byte("-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n"))
+			c.KeyFile = servertest.WriteFile(f.ca.TB(), f.dir, "encrypted.key",
+				[]byte("-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n"))
 		}, "encrypted.key: its key is encrypted"},
 		"a damaged certificate": {func(f *fixture, c *Config) {
 			c.CertFile = servertest.WriteFile(f.ca.TB(), f.dir, "damaged.crt", f.own.PEM[:len(f.own.PEM)/2])
 		}, "damaged.crt: 1 of its 1 PEM blocks are damaged or incomplete"},
-		"an empty bundle": {func(f *fixture, c *Config) { c.TrustedCAFile = servertest.WriteFile(f.ca.TB(), f.dir, caFile, nil) }, "it holds no PEM block"},
+		"an empty bundle": {func(f *fixture, c *Config) {
+			c.TrustedCAFile = servertest.WriteFile(f.ca.TB(), f.dir, caFile, nil)
+		}, "it holds no PEM block"},
 		"a key in a bundle": {func(f *fixture, c *Config) {
 			c.TrustedCAFile = servertest.WriteFile(f.ca.TB(), f.dir, caFile, f.own.KeyPEM)
 		}, "it holds no certificate, but a block"},
-		"no list": {func(f *fixture, c *Config) { c.CRLFile = servertest.WriteFile(f.ca.TB(), f.dir, crlFile, []byte("x")) }, "cannot load the revocation list"},
+		"no list": {func(f *fixture, c *Config) {
+			c.CRLFile = servertest.WriteFile(f.ca.TB(), f.dir, crlFile, []byte("x"))
+		}, "cannot load the revocation list"},
 		"a bad block in a list": {func(f *fixture, c *Config) {
-			c.CRLFile = servertest.WriteFile(f.ca.TB(), f.dir, crlFile, append(f.ca.RevocationListPEM(), "-----BEGIN X509 CRL-----\n"...))
+			c.CRLFile = servertest.WriteFile(f.ca.TB(), f.dir, crlFile,
+				append(f.ca.RevocationListPEM(), "-----BEGIN X509 CRL-----\n"...))
 		}, "1 of its 2 PEM blocks are damaged or incomplete"},
 		"too large": {func(f *fixture, c *Config) {
 			c.CRLFile = servertest.WriteFile(f.ca.TB(), f.dir, crlFile, make([]byte, maxFileSize+1))
@@ -122,7 +134,8 @@ func TestReload(t *testing.T) {
 	}
 }
 
-// TestBadFilesChangeNothing: if a file becomes invalid, connections continue to work, and one line is logged.
+// TestBadFilesChangeNothing: if a file becomes invalid, connections continue to work, and one line
+// is logged.
 func TestBadFilesChangeNothing(t *testing.T) {
 	const complaint = "cannot reload a TLS file; its previous content stays in use"
 	for _, file := range []string{"server.crt", "server.key", caFile, crlFile} {
@@ -139,7 +152,8 @@ func TestBadFilesChangeNothing(t *testing.T) {
 			t.Run(file+" "+name, func(t *testing.T) {
 				f := open(t, func(f *fixture, cfg *Config) {
 					// Two authorities: half of the file still is a good one.
-					cfg.TrustedCAFile = servertest.WriteFile(t, f.dir, caFile, slices.Concat(servertest.NewAuthority(t, "first").PEM(), f.ca.PEM()))
+					cfg.TrustedCAFile = servertest.WriteFile(t, f.dir, caFile,
+						slices.Concat(servertest.NewAuthority(t, "first").PEM(), f.ca.PEM()))
 					cfg.CRLFile = servertest.WriteFile(t, f.dir, crlFile, f.ca.RevocationList(f.own))
 				})
 				path := filepath.Join(f.dir, file)
@@ -200,8 +214,8 @@ func TestQuickChange(t *testing.T) {
 	f.accepts(t, f.ca.ClientConfig(next.Issue("client", nil)))
 }
 
-// TestUnchangedFilesAreNotRead: a file whose last change is older than minMtimeAge is not read again while its modification time
-// stays.
+// TestUnchangedFilesAreNotRead: a file whose last change is older than minMtimeAge is not read
+// again while its modification time stays.
 func TestUnchangedFilesAreNotRead(t *testing.T) {
 	clock := time.Now().Add(time.Hour)
 	f := open(t, func(_ *fixture, cfg *Config) { cfg.Now = func() time.Time { return clock } })
@@ -233,7 +247,8 @@ func TestLooksAtOnce(t *testing.T) {
 	require.Equal(t, 20, f.logs.FilterMessage("reloaded a TLS file").Len())
 }
 
-// TestCrowdReadsOnce: callers that arrive during a check of the files wait, and share the next check.
+// TestCrowdReadsOnce: callers that arrive during a check of the files wait, and share the next
+// check.
 func TestCrowdReadsOnce(t *testing.T) {
 	f := open(t, trust)
 	synctest.Test(t, func(t *testing.T) {
@@ -252,7 +267,8 @@ func TestCrowdReadsOnce(t *testing.T) {
 		servertest.WriteFile(t, f.dir, caFile, second.PEM()) // after the check that waits has read
 		for range 1000 {
 			go func() {
-				assert.True(t, f.checkFiles().states[f.slots.trusted].value.(*authorities).certs[0].Equal(second.Certificate))
+				assert.True(t,
+					f.checkFiles().states[f.slots.trusted].value.(*authorities).certs[0].Equal(second.Certificate))
 			}()
 		}
 		synctest.Wait()
@@ -315,7 +331,8 @@ func TestExpiredCertificateIsToldOf(t *testing.T) {
 	require.Equal(t, 1, f.logs.FilterMessage(line).Len())
 }
 
-// TestExpiredAuthorities: expired authorities that no connection needs do not hide the expiry of the member's certificate.
+// TestExpiredAuthorities: expired authorities that no connection needs do not hide the expiry of
+// the member's certificate.
 func TestExpiredAuthorities(t *testing.T) {
 	const own = "a certificate has expired, and connections will fail; replace its file, which needs no restart"
 	const authority = "an authority's certificate has expired, and connections that depend on it will fail; renew or remove it, which needs no restart"
@@ -428,8 +445,8 @@ func parsePair(certFile, keyFile string) (*parsed, error) {
 	return &parsed{chain, chain[0].PublicKey.(*ecdsa.PublicKey).Curve.Params().Name}, nil
 }
 
-// TestForeignFirst serves a file that begins with certificates of others: the member's own comes first on the wire, then the authority that
-// signed it.
+// TestForeignFirst serves a file that begins with certificates of others: the member's own comes
+// first on the wire, then the authority that signed it.
 func TestForeignFirst(t *testing.T) {
 	f := open(t, func(f *fixture, cfg *Config) {
 		other := servertest.NewAuthority(t, "other")

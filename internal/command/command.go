@@ -1,5 +1,5 @@
-// Package command has the parts that all commands of the program share: the process in which they run, exit statuses, output formats, and
-// checks of arguments.
+// Package command has the parts that all commands of the program share: the process in which they
+// run, exit statuses, output formats, and checks of arguments.
 package command
 
 import (
@@ -34,11 +34,13 @@ type Process struct {
 	Environ        []string
 	Stdout, Stderr io.Writer
 	Terminal       bool // whether Stderr is a terminal
-	// StopSignals returns a channel for the signals that stop a command. Before the first call, these signals end the process at once.
+	// StopSignals returns a channel for the signals that stop a command. Before the first call,
+	// these signals end the process at once.
 	StopSignals func() <-chan os.Signal
 }
 
-// Getenv returns the value of an environment variable, or "" if environ lacks it. If environ has the variable several times, the last value counts.
+// Getenv returns the value of an environment variable, or "" if environ lacks it. If environ has
+// the variable several times, the last value counts.
 func Getenv(environ []string, variable string) (value string) {
 	for _, pair := range environ {
 		if name, set, _ := strings.Cut(pair, "="); name == variable {
@@ -48,7 +50,8 @@ func Getenv(environ []string, variable string) (value string) {
 	return value
 }
 
-// ProgramName returns the name of the program for texts about gateway and grpc-proxy, the two commands that etcd has too.
+// ProgramName returns the name of the program for texts about gateway and grpc-proxy, the two
+// commands that etcd has too.
 func (p *Process) ProgramName() string {
 	if p.Name == EtcdName {
 		return EtcdName
@@ -56,15 +59,19 @@ func (p *Process) ProgramName() string {
 	return "dolmen"
 }
 
-// RunInterruptible calls run and waits until it returns. A signal cancels the context of run. An error of run becomes an [ExitError].
+// RunInterruptible calls run and waits until it returns. A signal cancels the context of run. An
+// error of run becomes an [ExitError].
 func (p *Process) RunInterruptible(ctx context.Context, run func(context.Context) error) error {
 	_, err := p.RunUntilSignal(ctx, func(os.Signal) {}, run)
 	return Failure(err)
 }
 
-// RunUntilSignal calls run and waits until it returns. If a signal arrives meanwhile, RunUntilSignal calls announce with it, cancels the context of
-// run, and returns the signal as stopped. Otherwise stopped is 0.
-func (p *Process) RunUntilSignal(ctx context.Context, announce func(os.Signal), run func(context.Context) error) (stopped syscall.Signal, err error) {
+// RunUntilSignal calls run and waits until it returns. If a signal arrives meanwhile,
+// RunUntilSignal calls announce with it, cancels the context of run, and returns the signal as
+// stopped. Otherwise stopped is 0.
+func (p *Process) RunUntilSignal(
+	ctx context.Context, announce func(os.Signal), run func(context.Context) error,
+) (stopped syscall.Signal, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	result := make(chan error, 1)
@@ -97,8 +104,8 @@ const (
 	StatusOK     = 0
 	StatusFailed = 1
 	StatusUsage  = 2
-	// StatusAmbiguous says that a command has changed nothing, because its arguments may mean several clusters or timelines. Status 3 belongs to
-	// "check".
+	// StatusAmbiguous says that a command has changed nothing, because its arguments may mean
+	// several clusters or timelines. Status 3 belongs to "check".
 	StatusAmbiguous = 4
 )
 
@@ -117,8 +124,8 @@ type ExitError struct {
 // NewExitError returns an [ExitError].
 func NewExitError(status int, err error) error { return &ExitError{Status: status, Err: err} }
 
-// Failure returns the [ExitError] of a command that was called correctly and has failed, or nil if err is nil. For an [ExitError], Run prints no
-// advice on the arguments.
+// Failure returns the [ExitError] of a command that was called correctly and has failed, or nil if
+// err is nil. For an [ExitError], Run prints no advice on the arguments.
 func Failure(err error) error {
 	if err == nil {
 		return nil
@@ -149,8 +156,9 @@ type SignalError syscall.Signal
 
 func (e SignalError) Error() string { return "stopped by a signal: " + syscall.Signal(e).String() }
 
-// Run runs the command of the tree below root that args name, prints its error, and returns how the process is to end. Any error that is neither a
-// [SignalError] nor an [ExitError] is about wrong arguments.
+// Run runs the command of the tree below root that args name, prints its error, and returns how the
+// process is to end. Any error that is neither a [SignalError] nor an [ExitError] is about wrong
+// arguments.
 func (p *Process) Run(root *cobra.Command, args []string) Outcome {
 	root.SetArgs(args)
 	cmd, err := root.ExecuteC()
@@ -179,8 +187,8 @@ func (p *Process) ProgressBar() *ProgressBar {
 	return &ProgressBar{Out: p.Stderr, Terminal: p.Terminal}
 }
 
-// NewRootCommand returns the root of the tree of commands, without subcommands. The flags of a member are not in the tree, because they are
-// parsed as etcd parses them.
+// NewRootCommand returns the root of the tree of commands, without subcommands. The flags of a
+// member are not in the tree, because they are parsed as etcd parses them.
 func (p *Process) NewRootCommand() *cobra.Command {
 	root := &cobra.Command{
 		Use:   p.ProgramName(),
@@ -202,8 +210,8 @@ func (p *Process) NewRootCommand() *cobra.Command {
 	return root
 }
 
-// suggestFlag completes the error about an unknown flag with the name of the flag that was probably meant. It returns all other errors unchanged,
-// also those about one-letter flags.
+// suggestFlag completes the error about an unknown flag with the name of the flag that was probably
+// meant. It returns all other errors unchanged, also those about one-letter flags.
 func suggestFlag(cmd *cobra.Command, err error) error {
 	var unknown *pflag.NotExistError
 	if !errors.As(err, &unknown) || unknown.GetSpecifiedShortnames() != "" {
@@ -218,7 +226,8 @@ func suggestFlag(cmd *cobra.Command, err error) error {
 	return config.SuggestFlag(err, unknown.GetSpecifiedName(), names)
 }
 
-// usageTemplate is a shorter form of cobra's template. For the root command, it also shows how to run a member.
+// usageTemplate is a shorter form of cobra's template. For the root command, it also shows how to
+// run a member.
 const usageTemplate = `Usage:{{if .HasParent}}{{if and .Runnable (not .HasAvailableSubCommands)}}
   {{.UseLine}}{{end}}{{if .HasAvailableSubCommands}}
   {{.CommandPath}} COMMAND{{end}}{{else}}
@@ -237,7 +246,8 @@ Flags:
 {{.LocalFlags.FlagUsages | trimTrailingWhitespaces}}{{end}}
 `
 
-// OnlyFlags refuses positional arguments. The error shows the call with the first argument as the value of the first flag, and so on.
+// OnlyFlags refuses positional arguments. The error shows the call with the first argument as the
+// value of the first flag, and so on.
 func OnlyFlags(flags ...string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if len(args) == 0 {
@@ -266,7 +276,8 @@ func OneArgument(what string) cobra.PositionalArgs {
 		if IsClockTime(args[len(args)-1]) { // the rest of a time, as in: --at 2026-12-19 14:03
 			return ErrUnquotedTime
 		}
-		return fmt.Errorf("%s takes one %s at a time; type:\n  %s %s", cmd.CommandPath(), what, cmd.CommandPath(), ShellQuote(args[:1]))
+		return fmt.Errorf("%s takes one %s at a time; type:\n  %s %s", cmd.CommandPath(), what, cmd.CommandPath(),
+			ShellQuote(args[:1]))
 	}
 }
 
@@ -278,7 +289,8 @@ var clockTime = regexp.MustCompile(`^\d{1,2}:\d\d(:\d\d([.,]\d+)?)?$`)
 // IsClockTime reports whether an argument is a time of day.
 func IsClockTime(arg string) bool { return clockTime.MatchString(arg) }
 
-// ShellQuote joins arguments and quotes them for a shell. It hides the passwords of flags, because messages get into logs.
+// ShellQuote joins arguments and quotes them for a shell. It hides the passwords of flags, because
+// messages get into logs.
 func ShellQuote(args []string) string {
 	return telemetry.ShellLine(config.HidePasswords(args)...)
 }
@@ -322,7 +334,8 @@ func (f *Format) AddFlags(cmd *cobra.Command, formats ...string) {
 	list := JoinWithOr(formats)
 	cmd.Flags().StringVarP((*string)(f), "write-out", "w", formats[0], "format: "+list)
 	AddJSONFlag(cmd.Flags(), cmd.Flags())
-	if err := cmd.RegisterFlagCompletionFunc("write-out", cobra.FixedCompletions(formats, cobra.ShellCompDirectiveNoFileComp)); err != nil {
+	if err := cmd.RegisterFlagCompletionFunc("write-out",
+		cobra.FixedCompletions(formats, cobra.ShellCompDirectiveNoFileComp)); err != nil {
 		panic(err) // only without the flag above
 	}
 	cmd.PreRunE = func(*cobra.Command, []string) error {
@@ -333,8 +346,8 @@ func (f *Format) AddFlags(cmd *cobra.Command, formats ...string) {
 	}
 }
 
-// Messages returns where a command writes texts for people that are not part of its result: standard error if the result is JSON, so that programs
-// can read standard output.
+// Messages returns where a command writes texts for people that are not part of its result:
+// standard error if the result is JSON, so that programs can read standard output.
 func (f *Format) Messages(p *Process) io.Writer {
 	if *f == FormatJSON {
 		return p.Stderr
@@ -357,7 +370,8 @@ func JoinWithOr(words []string) string {
 	return strings.Join(words[:last], ", ") + " or " + words[last]
 }
 
-// AddJSONFlag adds the flag --json to flags. It is short for --write-out=json, and sets the flag --write-out of formats.
+// AddJSONFlag adds the flag --json to flags. It is short for --write-out=json, and sets the flag
+// --write-out of formats.
 func AddJSONFlag(flags, formats *pflag.FlagSet) {
 	flags.BoolFunc(FormatJSON, "the same as --write-out=json", func(text string) error {
 		on, err := strconv.ParseBool(text)

@@ -24,8 +24,10 @@ func TestRun(t *testing.T) {
 		{"dolmen", NewExitError(3, errors.New("a\x1b[2J")), Outcome{Status: 3}, "Error: a�[2J\n"},
 		{"dolmen", NewExitError(3, nil), Outcome{Status: 3}, ""},
 		{"dolmen", SignalError(syscall.SIGTERM), Outcome{Signal: syscall.SIGTERM}, ""},
-		{"dolmen", errors.New("no such flag"), Outcome{Status: StatusUsage}, "Error: no such flag\nRun 'dolmen do --help' for what it takes.\n"},
-		{EtcdName, errors.New("no such flag"), Outcome{Status: StatusFailed}, "Error: no such flag\nRun 'etcd do --help' for what it takes.\n"},
+		{"dolmen", errors.New("no such flag"), Outcome{Status: StatusUsage},
+			"Error: no such flag\nRun 'dolmen do --help' for what it takes.\n"},
+		{EtcdName, errors.New("no such flag"), Outcome{Status: StatusFailed},
+			"Error: no such flag\nRun 'etcd do --help' for what it takes.\n"},
 	} {
 		var errs bytes.Buffer
 		p := &Process{Name: tc.name, Stderr: &errs}
@@ -70,7 +72,8 @@ func TestInterruptible(t *testing.T) {
 	require.NoError(t, p.RunInterruptible(t.Context(), func(context.Context) error { return nil }))
 }
 
-// TestFlags: --json is short for a format, other formats are refused, and a list of endpoints may have spaces.
+// TestFlags: --json is short for a format, other formats are refused, and a list of endpoints may
+// have spaces.
 func TestFlags(t *testing.T) {
 	parse := func(args ...string) (form Format, endpoints []string, err error) {
 		cmd := &cobra.Command{}
@@ -95,11 +98,13 @@ func TestFlags(t *testing.T) {
 	require.EqualError(t, err, "--write-out=xml is not a format; give simple, table or json")
 }
 
-// TestArguments: the error for a misplaced argument shows the command line that was probably meant, without passwords.
+// TestArguments: the error for a misplaced argument shows the command line that was probably meant,
+// without passwords.
 func TestArguments(t *testing.T) {
 	cmd := &cobra.Command{Use: "do"}
 	require.NoError(t, OnlyFlags("file")(cmd, nil))
-	require.EqualError(t, OnlyFlags("file")(cmd, []string{"a b", "c"}), "do takes flags and nothing else; type:\n  do --file 'a b'")
+	require.EqualError(t, OnlyFlags("file")(cmd, []string{"a b", "c"}),
+		"do takes flags and nothing else; type:\n  do --file 'a b'")
 	require.EqualError(t, OnlyFlags()(cmd, []string{"help"}), "help is a flag here")
 	require.NoError(t, OneArgument("file")(cmd, []string{"a"}))
 	require.EqualError(t, OneArgument("file")(cmd, nil), "the file is missing; type:\n  do FILE")

@@ -19,7 +19,8 @@ import (
 // Window is a terminal on which a command redraws its output.
 type Window struct{ *os.File }
 
-// WindowOf returns the terminal to which a command writes, or nil if it does not write to a terminal.
+// WindowOf returns the terminal to which a command writes, or nil if it does not write to a
+// terminal.
 func WindowOf(out io.Writer) *Window {
 	if file, ok := out.(*os.File); ok && term.IsTerminal(int(file.Fd())) {
 		return &Window{file}
@@ -40,13 +41,14 @@ func (w *Window) Size() (width, height int) {
 }
 
 const (
-	// These escape sequences make a terminal go to the first line, clear the rest of a line or of the window, and cut lines at the edge or wrap
-	// them.
+	// These escape sequences make a terminal go to the first line, clear the rest of a line or of
+	// the window, and cut lines at the edge or wrap them.
 	goHome, clearLine, clearRest = "\x1b[H", "\x1b[K", "\x1b[J"
 	cutLines, wrapLines          = "\x1b[?7l", "\x1b[?7h"
 )
 
-// Draw replaces the content of the window by the first lines of a text. It truncates lines at the edge.
+// Draw replaces the content of the window by the first lines of a text. It truncates lines at the
+// edge.
 func (w *Window) Draw(text string, height int) error {
 	lines := strings.Split(strings.TrimSuffix(text, "\n"), "\n")
 	lines = lines[:min(len(lines), height)]
@@ -55,15 +57,17 @@ func (w *Window) Draw(text string, height int) error {
 	return err
 }
 
-// In raw mode, the program itself has to handle these keys. Ctrl-C and Ctrl-D quit, and Ctrl-Z suspends the program until its shell resumes it.
+// In raw mode, the program itself has to handle these keys. Ctrl-C and Ctrl-D quit, and Ctrl-Z
+// suspends the program until its shell resumes it.
 const (
 	ctrlC = 0x03
 	ctrlD = 0x04
 	ctrlZ = 0x1a
 )
 
-// QuitByKey calls quit when q, Ctrl-C or Ctrl-D is pressed. It puts the terminal into raw mode, in which keys arrive without Enter, and restore
-// restores the previous mode. If the file in is no terminal, QuitByKey does nothing.
+// QuitByKey calls quit when q, Ctrl-C or Ctrl-D is pressed. It puts the terminal into raw mode, in
+// which keys arrive without Enter, and restore restores the previous mode. If the file in is no
+// terminal, QuitByKey does nothing.
 func QuitByKey(in *os.File, quit context.CancelFunc) (restore func(), err error) {
 	fd := int(in.Fd())
 	if !term.IsTerminal(fd) {
@@ -93,7 +97,8 @@ func QuitByKey(in *os.File, quit context.CancelFunc) (restore func(), err error)
 	return func() { _ = term.Restore(fd, before) }, nil
 }
 
-// RedrawLine replaces the line on which the cursor of a terminal is. It truncates a text at the edge, because one that wraps could not be replaced.
+// RedrawLine replaces the line on which the cursor of a terminal is. It truncates a text at the
+// edge, because one that wraps could not be replaced.
 func RedrawLine(out io.Writer, text string) {
 	if w := WindowOf(out); w != nil {
 		width, _ := w.Size()
@@ -103,7 +108,8 @@ func RedrawLine(out io.Writer, text string) {
 	fmt.Fprint(out, "\r"+text+clearLine)
 }
 
-// ProgressBar shows on a terminal how far a command is. If Out is no terminal, it writes lines or nothing.
+// ProgressBar shows on a terminal how far a command is. If Out is no terminal, it writes lines or
+// nothing.
 type ProgressBar struct {
 	Out      io.Writer
 	Terminal bool // whether Out is a terminal
@@ -127,8 +133,8 @@ const (
 	lineInterval = 10 * time.Second
 )
 
-// ProgressFunc returns the function that a command calls with its progress, and that draws the bar or writes the lines. It returns nil if nothing
-// is to be written.
+// ProgressFunc returns the function that a command calls with its progress, and that draws the bar
+// or writes the lines. It returns nil if nothing is to be written.
 func (b *ProgressBar) ProgressFunc() func(step string, done, total int64) {
 	interval, template := barInterval, barTemplate
 	switch {
@@ -147,7 +153,8 @@ func (b *ProgressBar) ProgressFunc() func(step string, done, total int64) {
 		if b.Entries {
 			amount = fmt.Sprintf("%d entries", total)
 		}
-		text := pb.New64(total).SetCurrent(min(done, total)).SetWidth(barWidth).SetTemplateString(template).Set("step", step).Set("total", amount).String()
+		text := pb.New64(total).SetCurrent(min(done, total)).SetWidth(barWidth).SetTemplateString(template).Set("step",
+			step).Set("total", amount).String()
 		if b.Terminal {
 			RedrawLine(b.Out, text)
 			b.shown = true
@@ -171,8 +178,8 @@ func (b *ProgressBar) Clear() {
 	}
 }
 
-// PrintableLines removes the characters from a text that could move the cursor or color the screen. This is necessary because clients
-// choose the names of keys and members.
+// PrintableLines removes the characters from a text that could move the cursor or color the screen.
+// This is necessary because clients choose the names of keys and members.
 func PrintableLines(text string) string {
 	lines := strings.Split(text, "\n")
 	for i, line := range lines {

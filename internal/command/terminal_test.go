@@ -12,7 +12,8 @@ import (
 
 func TestPrintableLines(t *testing.T) {
 	require.Equal(t, "a b\n�[2Jc", PrintableLines("a\tb\n\x1b[2Jc"))
-	require.Equal(t, "\u4f60\u3000\u597d", PrintableLines("\u4f60\u3000\u597d"), "Chinese texts have a space of their own")
+	require.Equal(t, "\u4f60\u3000\u597d", PrintableLines("\u4f60\u3000\u597d"),
+		"Chinese texts have a space of their own")
 }
 
 func TestProgressBar(t *testing.T) {

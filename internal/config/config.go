@@ -1,10 +1,11 @@
 // Package config turns command-line flags, environment variables and a configuration file into one
 // validated [Config].
 //
-// Names, defaults, precedence and error texts are those of etcd, because scripts, unit files and operators
-// depend on them. Settings that etcd does not have are marked with "Dolmen's own". The package opens no listener,
-// writes no log line and never exits. It returns log lines as [Notices], which the program writes when it has a
-// logger. The type of an error determines the exit status of the program.
+// Names, defaults, precedence and error texts are those of etcd, because scripts, unit files and
+// operators depend on them. Settings that etcd does not have are marked with "Dolmen's own". The
+// package opens no listener, writes no log line and never exits. It returns log lines as [Notices],
+// which the program writes when it has a logger. The type of an error determines the exit status of
+// the program.
 package config
 
 import (
@@ -19,24 +20,26 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
-// Config has all settings of a member. The zero value is not usable: start from [Default] or [Parse], and call
-// [Config.Validate] after changing a field.
+// Config has all settings of a member. The zero value is not usable: start from [Default] or
+// [Parse], and call [Config.Validate] after changing a field.
 type Config struct {
-	// File is the configuration file from which the settings were read. It is empty if they come from flags.
+	// File is the configuration file from which the settings were read. It is empty if they come
+	// from flags.
 	File File
 
 	// Name is the member's name inside InitialCluster.
 	Name string
 	// DataDir is the data directory; empty until [Config.Complete] derives it from Name.
 	DataDir string
-	// IgnoredDataDir is the value of --data-dir or its variable if a configuration file has replaced
-	// the flags.
+	// IgnoredDataDir is the value of --data-dir or its variable if a configuration file has
+	// replaced the flags.
 	IgnoredDataDir string
 	// WALDir is a dedicated directory for the raft log; empty means inside DataDir.
 	WALDir string
 	// StorageEngine is the name of the storage engine. Dolmen's own.
 	StorageEngine string
-	// engines are the valid storage engines. It is nil unless Parse or FromFile has made the configuration.
+	// engines are the valid storage engines. It is nil unless Parse or FromFile has made the
+	// configuration.
 	engines engine.Descriptions
 
 	// ListenPeerURLs and ListenClientURLs are bound at start. If ListenClientHTTPURLs is not empty,
@@ -50,27 +53,33 @@ type Config struct {
 	AdvertisePeerURLs   []url.URL
 	AdvertiseClientURLs []url.URL
 
-	// InitialCluster has the members of a new cluster, as "name=url,name=url". A member with several URLs is
-	// listed once for each. It is ignored if the data directory has a raft log. See InitialMembers.
+	// InitialCluster has the members of a new cluster, as "name=url,name=url". A member with
+	// several URLs is listed once for each. It is ignored if the data directory has a raft log. See
+	// InitialMembers.
 	InitialCluster string
 	// InitialClusterOmitted is set by [Config.Complete] if InitialCluster was left at its default.
 	InitialClusterOmitted bool
 	// InitialClusterState is ClusterNew or ClusterExisting.
 	InitialClusterState string
-	// InitialClusterToken distinguishes clusters with the same addresses. The IDs of members depend on it.
+	// InitialClusterToken distinguishes clusters with the same addresses. The IDs of members depend
+	// on it.
 	InitialClusterToken string
-	// Join has addresses of other members, by which a member without data finds its cluster. Dolmen's own.
+	// Join has addresses of other members, by which a member without data finds its cluster.
+	// Dolmen's own.
 	Join []url.URL
-	// Expect is the number of machines in Join that found a cluster if there is none. If it is 0, the member only joins one. Dolmen's own.
+	// Expect is the number of machines in Join that found a cluster if there is none. If it is 0,
+	// the member only joins one. Dolmen's own.
 	Expect uint
 	// IgnoreCluster is the ID of a cluster whose calls do not keep this machine from founding a new
 	// one, or 0. Dolmen's own.
 	IgnoreCluster uint64
-	// Insecure lets the member join a running cluster over the network without a certificate. Dolmen's own.
+	// Insecure lets the member join a running cluster over the network without a certificate.
+	// Dolmen's own.
 	Insecure bool
 	// Pod has the settings of a member in a pod of the Helm chart.
 	Pod Pod
-	// ReplaceAfter is how long a voter must have been lost before the leader replaces it; 0 turns this off. Dolmen's own.
+	// ReplaceAfter is how long a voter must have been lost before the leader replaces it; 0 turns
+	// this off. Dolmen's own.
 	ReplaceAfter time.Duration
 	// ForceNewCluster removes all other members at start.
 	ForceNewCluster bool
@@ -89,13 +98,14 @@ type Config struct {
 	InitialElectionTickAdvance bool
 	// PreVote asks for votes before raising the term.
 	PreVote bool
-	// RaftReadTimeout and RaftWriteTimeout bound one read or write on a peer connection; at least 5 s.
+	// RaftReadTimeout and RaftWriteTimeout bound one read or write on a peer connection; at least 5
+	// s.
 	RaftReadTimeout  time.Duration
 	RaftWriteTimeout time.Duration
 
 	// SnapshotCount is the number of applied entries after which the engine is flushed and a
-	// snapshot record is written. SnapshotCatchUpEntries is the number of entries before this record that stay in
-	// the log, for slow members.
+	// snapshot record is written. SnapshotCatchUpEntries is the number of entries before this
+	// record that stay in the log, for slow members.
 	SnapshotCount          uint64
 	SnapshotCatchUpEntries uint64
 	// MaxWALs is the number of raft log files to keep; 0 keeps all. MaxSnapshots has no effect.
@@ -108,24 +118,31 @@ type Config struct {
 	// Backend tunes etcd's bbolt file, which Dolmen does not have: accepted and without effect.
 	Backend Backend
 
-	// QuotaBackendBytes limits the size of the stored data. 0 is the default, 2 GiB, and a negative value means no limit.
+	// QuotaBackendBytes limits the size of the stored data. 0 is the default, 2 GiB, and a negative
+	// value means no limit.
 	QuotaBackendBytes int64
-	// MemoryBudget is the memory, in bytes, for the engine, resident values and responses in flight together. 0 selects a
-	// part of the machine's memory. Other values must be at least machine.MinBudget. Dolmen's own.
+	// MemoryBudget is the memory, in bytes, for the engine, resident values and responses in flight
+	// together. 0 selects a part of the machine's memory. Other values must be at least
+	// machine.MinBudget. Dolmen's own.
 	MemoryBudget int64
-	// MaxTxnOps is the maximum number of operations in a transaction, MaxRequestBytes the maximum size of a request.
+	// MaxTxnOps is the maximum number of operations in a transaction, MaxRequestBytes the maximum
+	// size of a request.
 	MaxTxnOps       uint
 	MaxRequestBytes uint
-	// MaxQueuedRequests is the number of requests that may wait to enter the raft log. Further requests are refused. Dolmen's own.
+	// MaxQueuedRequests is the number of requests that may wait to enter the raft log. Further
+	// requests are refused. Dolmen's own.
 	MaxQueuedRequests uint
 	// ClientLimits limits what clients may use, such as connections and watches. Dolmen's own.
 	ClientLimits limit.Limits
-	// MaxResponseBytes is the maximum size of a response. 0 is the limit of gRPC, 2 GiB. Dolmen's own.
+	// MaxResponseBytes is the maximum size of a response. 0 is the limit of gRPC, 2 GiB. Dolmen's
+	// own.
 	MaxResponseBytes int64
-	// WatchQueueBytes is the maximum size of the events that are queued for one watch stream. If a client is slower, the member
-	// reads the other events from the engine when the client is ready for them. Dolmen's own.
+	// WatchQueueBytes is the maximum size of the events that are queued for one watch stream. If a
+	// client is slower, the member reads the other events from the engine when the client is ready
+	// for them. Dolmen's own.
 	WatchQueueBytes int64
-	// SnapshotChunkBytes is the size of the parts in which a snapshot is sent to a client. Dolmen's own.
+	// SnapshotChunkBytes is the size of the parts in which a snapshot is sent to a client. Dolmen's
+	// own.
 	SnapshotChunkBytes int64
 	// GRPC configures the connections of clients.
 	GRPC GRPC
@@ -133,25 +150,27 @@ type Config struct {
 	SocketReusePort    bool
 	SocketReuseAddress bool
 
-	// AutoCompactionMode is "periodic" or "revision". AutoCompactionRetention is the history to keep: a duration (a number
-	// without a unit is in hours), or in mode "revision" a number of revisions. "0" turns automatic compaction off.
+	// AutoCompactionMode is "periodic" or "revision". AutoCompactionRetention is the history to
+	// keep: a duration (a number without a unit is in hours), or in mode "revision" a number of
+	// revisions. "0" turns automatic compaction off.
 	AutoCompactionMode      string
 	AutoCompactionRetention string
-	// CompactionBatchLimit is the maximum number of revisions that a compaction deletes between two pauses, and
-	// CompactionSleepInterval the length of a pause. 0 selects the default of each.
+	// CompactionBatchLimit is the maximum number of revisions that a compaction deletes between two
+	// pauses, and CompactionSleepInterval the length of a pause. 0 selects the default of each.
 	CompactionBatchLimit    int
 	CompactionSleepInterval time.Duration
-	// CorruptCheckTime is the interval at which members compare all data; 0 turns this off. CompactHashCheckTime is the
-	// interval at which they compare compacted data; it must be above 0.
+	// CorruptCheckTime is the interval at which members compare all data; 0 turns this off.
+	// CompactHashCheckTime is the interval at which they compare compacted data; it must be
+	// above 0.
 	CorruptCheckTime     time.Duration
 	CompactHashCheckTime time.Duration
-	// WatchProgressNotifyInterval is the idle time after which a watch gets a progress notification, if its client has
-	// requested them. 0 selects the default, 10 minutes.
+	// WatchProgressNotifyInterval is the idle time after which a watch gets a progress
+	// notification, if its client has requested them. 0 selects the default, 10 minutes.
 	WatchProgressNotifyInterval time.Duration
 	// LeaseCheckInterval is the interval at which the leader revokes expired leases. Dolmen's own.
 	LeaseCheckInterval time.Duration
-	// ShutdownTimeout is the maximum time that a member takes to stop. Then the process exits in any case. No acknowledged
-	// write is lost, because the raft log has all of them. Dolmen's own.
+	// ShutdownTimeout is the maximum time that a member takes to stop. Then the process exits in
+	// any case. No acknowledged write is lost, because the raft log has all of them. Dolmen's own.
 	ShutdownTimeout time.Duration
 	// DowngradeCheckTime is the period of the downgrade status check.
 	DowngradeCheckTime time.Duration
@@ -163,7 +182,8 @@ type Config struct {
 	PeerTLS   TLS
 	// SelfSignedCertValidity is in years.
 	SelfSignedCertValidity uint
-	// CipherSuites are Go's names; TLSMinVersion and TLSMaxVersion are "TLS1.2", "TLS1.3" or "" (Go's).
+	// CipherSuites are Go's names; TLSMinVersion and TLSMaxVersion are "TLS1.2", "TLS1.3" or ""
+	// (Go's).
 	CipherSuites  []string
 	TLSMinVersion string
 	TLSMaxVersion string
@@ -190,7 +210,8 @@ type Config struct {
 	Log Log
 	// Backup configures the continuous backup. Dolmen's own.
 	Backup live.Backup
-	// Program is the path of the running program, if it has Dolmen's commands. It is not a setting; the program sets it.
+	// Program is the path of the running program, if it has Dolmen's commands. It is not a setting;
+	// the program sets it.
 	Program string
 	// Audit configures the audit log.
 	Audit Audit
@@ -213,13 +234,15 @@ type GRPC struct {
 	MaxConcurrentStreams uint32
 	// KeepAliveMinTime is the minimum interval at which a client may send pings.
 	KeepAliveMinTime time.Duration
-	// KeepAliveInterval is the idle time after which the server sends a ping; 0 turns pings off. KeepAliveTimeout is the
-	// time that the server waits for the answer before it closes the connection.
+	// KeepAliveInterval is the idle time after which the server sends a ping; 0 turns pings off.
+	// KeepAliveTimeout is the time that the server waits for the answer before it closes the
+	// connection.
 	KeepAliveInterval time.Duration
 	KeepAliveTimeout  time.Duration
 }
 
-// TLS names the certificate files of one kind of listener and the client certificates that it accepts.
+// TLS names the certificate files of one kind of listener and the client certificates that it
+// accepts.
 type TLS struct {
 	CertFile, KeyFile             string
 	ClientCertFile, ClientKeyFile string
@@ -237,8 +260,8 @@ type Auth struct {
 	BcryptCost uint
 	// TokenTTL is the time in seconds after which an unused simple token expires.
 	TokenTTL uint
-	// TokenCleanupInterval is the interval at which expired tokens are removed and changed key files are reloaded.
-	// Dolmen's own.
+	// TokenCleanupInterval is the interval at which expired tokens are removed and changed key
+	// files are reloaded. Dolmen's own.
 	TokenCleanupInterval time.Duration
 }
 
@@ -278,8 +301,9 @@ type Log struct {
 	Format string
 	// Outputs are "default" (stderr), "stderr", "stdout", "systemd/journal" or file paths.
 	Outputs []string
-	// Rotate turns on the rotation of the log file; Outputs must then have exactly one file. RotationJSON configures
-	// the rotation, with the fields maxsize in MB, maxage in days, maxbackups, localtime and compress.
+	// Rotate turns on the rotation of the log file; Outputs must then have exactly one file.
+	// RotationJSON configures the rotation, with the fields maxsize in MB, maxage in days,
+	// maxbackups, localtime and compress.
 	Rotate       bool
 	RotationJSON string
 }
@@ -294,15 +318,16 @@ const (
 
 // Audit configures the audit log: which requests it records, and where. etcd has no such log.
 type Audit struct {
-	// Level is none, auth, write or all. Rules are levels for keys with a prefix, as "prefix=level".
+	// Level is none, auth, write or all. Rules are levels for keys with a prefix, as
+	// "prefix=level".
 	Level string
 	Rules []string
 	// Path is a file, or AuditStdout.
 	Path string
 	// Policy says what happens to requests if lines cannot be written: AuditDrop or AuditBlock.
 	Policy string
-	// MaxSize is the maximum size of a file in MB. Old files are removed after MaxAge days, or if there are more than
-	// MaxBackups. 0 for either turns that rule off.
+	// MaxSize is the maximum size of a file in MB. Old files are removed after MaxAge days, or if
+	// there are more than MaxBackups. 0 for either turns that rule off.
 	MaxSize, MaxAge, MaxBackups uint
 }
 
@@ -329,7 +354,8 @@ type Tracing struct {
 
 // Values of fields that are one of a few words.
 const (
-	// The storage engines for which package embed has constants. internal/engine/engines lists all engines.
+	// The storage engines for which package embed has constants. internal/engine/engines lists all
+	// engines.
 	EnginePebble  = "pebble"
 	EngineMemory  = "memory"
 	EngineRocksDB = "rocksdb"
@@ -363,13 +389,15 @@ const (
 	defaultName      = "default"
 	defaultPeerURL   = "http://localhost:2380"
 	defaultClientURL = "http://localhost:2379"
-	// minRaftTimeout prevents that a connection between members is closed while it sends a large part of a snapshot.
+	// minRaftTimeout prevents that a connection between members is closed while it sends a large
+	// part of a snapshot.
 	minRaftTimeout              = 5 * time.Second
 	defaultUnaryRequestDuration = 300 * time.Millisecond
 	defaultRotationJSON         = `{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}`
 )
 
-// Default returns the configuration of a member that is started without flags. The defaults are those of etcd 3.7.
+// Default returns the configuration of a member that is started without flags. The defaults are
+// those of etcd 3.7.
 func Default() *Config {
 	return &Config{
 		Name:                       defaultName,
@@ -416,21 +444,39 @@ func Default() *Config {
 		TLSMinVersion:           "TLS1.2",
 		CORS:                    []string{"*"},
 		HostWhitelist:           []string{"*"},
-		Auth:                    Auth{Token: "simple", BcryptCost: 10, TokenTTL: 300, TokenCleanupInterval: time.Second},
+		Auth: Auth{
+			Token:                "simple",
+			BcryptCost:           10,
+			TokenTTL:             300,
+			TokenCleanupInterval: time.Second,
+		},
 		Discovery: Discovery{
-			DialTimeout: 2 * time.Second, RequestTimeout: 5 * time.Second, KeepAliveTime: 2 * time.Second, KeepAliveTimeout: 6 * time.Second,
+			DialTimeout:       2 * time.Second,
+			RequestTimeout:    5 * time.Second,
+			KeepAliveTime:     2 * time.Second,
+			KeepAliveTimeout:  6 * time.Second,
 			InsecureTransport: true, Fallback: fallbackExit,
 		},
 		EnableGRPCGateway: true,
 		Metrics:           "basic",
 		Audit:             Audit{Level: "none", Path: AuditStdout, Policy: AuditDrop, MaxSize: 100, MaxBackups: 10},
 		Backup: live.Backup{
-			FullEvery: 6 * time.Hour, Keep: 30 * 24 * time.Hour, VerifyEvery: 7 * 24 * time.Hour, Backlog: 1 << 30, S3: live.S3{Credentials: BackupCredentialsFiles},
+			FullEvery:   6 * time.Hour,
+			Keep:        30 * 24 * time.Hour,
+			VerifyEvery: 7 * 24 * time.Hour,
+			Backlog:     1 << 30,
+			S3:          live.S3{Credentials: BackupCredentialsFiles},
 		},
 		WarningApplyDuration:        100 * time.Millisecond,
 		WarningUnaryRequestDuration: defaultUnaryRequestDuration,
 		Tracing:                     Tracing{Address: "localhost:4317", ServiceName: "etcd"},
-		Log:                         Log{Logger: "zap", Level: "info", Format: FormatAuto, Outputs: []string{logDefault}, RotationJSON: defaultRotationJSON},
+		Log: Log{
+			Logger:       "zap",
+			Level:        "info",
+			Format:       FormatAuto,
+			Outputs:      []string{logDefault},
+			RotationJSON: defaultRotationJSON,
+		},
 	}
 }
 
@@ -450,7 +496,8 @@ func (c *Config) InitialMembers() (types.URLsMap, error) {
 	return types.NewURLsMap(c.InitialCluster)
 }
 
-// ElectionTicks returns the election timeout as a number of heartbeat intervals. It is at least 5 in a valid configuration.
+// ElectionTicks returns the election timeout as a number of heartbeat intervals. It is at least 5
+// in a valid configuration.
 func (c *Config) ElectionTicks() int {
 	return int(c.ElectionTimeout / c.HeartbeatInterval)
 }

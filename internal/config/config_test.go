@@ -21,9 +21,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 )
 
-// TestParse runs command lines. Every line of the input is an argument, a variable if it begins with
-// "env ", or a line of the configuration file if it begins with "file ". The output is what differs
-// from the defaults, then the notices, then the error and what the program owes for it.
+// TestParse runs command lines. Every line of the input is an argument, a variable if it begins
+// with "env ", or a line of the configuration file if it begins with "file ". The output is what
+// differs from the defaults, then the notices, then the error and what the program owes for it.
 func TestParse(t *testing.T) {
 	datadriven.Walk(t, filepath.Join("testdata", "parse"), func(t *testing.T, path string) {
 		datadriven.RunTest(t, path, func(t *testing.T, d *datadriven.TestData) string {
@@ -49,7 +49,8 @@ func parseCase(t *testing.T, input string) string {
 		require.NoError(t, os.WriteFile(path, []byte(strings.Join(file, "\n")), 0o600))
 		args = append(args, "--config-file", path)
 	}
-	cfg, notices, err := Parse(args, environ, engine.Descriptions{{Name: "pebble"}, {Name: "memory"}, {Name: "rocksdb"}})
+	cfg, notices, err := Parse(args, environ,
+		engine.Descriptions{{Name: "pebble"}, {Name: "memory"}, {Name: "rocksdb"}})
 	var b strings.Builder
 	if err == nil {
 		b.WriteString(differences(cfg))
@@ -131,8 +132,9 @@ func TestDefaultIsValid(t *testing.T) {
 func TestOrigins(t *testing.T) {
 	for text, want := range map[string][]string{
 		"": {"*"}, "*": {"*"}, "http://a:80,https://b:444": {"http://a:80", "https://b:444"},
-		"https://app.example.com": {"https://app.example.com:443"}, " http://a/ , https://[::1]": {"http://a:80", "https://[::1]:443"},
-		"a.example.com": nil, "https://": nil, "https://a/path": nil,
+		"https://app.example.com":    {"https://app.example.com:443"},
+		" http://a/ , https://[::1]": {"http://a:80", "https://[::1]:443"},
+		"a.example.com":              nil, "https://": nil, "https://a/path": nil,
 	} {
 		var got []string
 		if err := (originListValue{&got}).Set(text); want == nil {
@@ -151,15 +153,39 @@ func anotherValue(o *option) string {
 	}
 	const elsewhere = "http://127.0.0.1:7"
 	if value, ok := map[string]string{
-		"listen-peer-urls": elsewhere, "listen-client-urls": elsewhere, "listen-client-http-urls": elsewhere, "listen-metrics-urls": elsewhere,
-		"initial-advertise-peer-urls": elsewhere, "advertise-client-urls": elsewhere, "join": elsewhere, "cors": elsewhere, "host-whitelist": "a",
-		"storage-engine": EngineMemory, "grpc-transport": TransportGRPCGo, "console": ConsoleRead, "initial-cluster-state": ClusterExisting,
-		"audit-level": "all", "backup-s3-credentials": BackupCredentialsInstance, "audit-rules": "a=all,b=none", "audit-policy": AuditBlock, "discovery-fallback": fallbackProxy,
-		"feature-gates": "AllBeta=false", "initial-cluster": "a=" + elsewhere, "quota-backend-bytes": "7", "max-request-bytes": "7", "v2-deprecation": "gone",
+		"listen-peer-urls":            elsewhere,
+		"listen-client-urls":          elsewhere,
+		"listen-client-http-urls":     elsewhere,
+		"listen-metrics-urls":         elsewhere,
+		"initial-advertise-peer-urls": elsewhere,
+		"advertise-client-urls":       elsewhere,
+		"join":                        elsewhere,
+		"cors":                        elsewhere,
+		"host-whitelist":              "a",
+		"storage-engine":              EngineMemory,
+		"grpc-transport":              TransportGRPCGo,
+		"console":                     ConsoleRead,
+		"initial-cluster-state":       ClusterExisting,
+		"audit-level":                 "all",
+		"backup-s3-credentials":       BackupCredentialsInstance,
+		"audit-rules":                 "a=all,b=none",
+		"audit-policy":                AuditBlock,
+		"discovery-fallback":          fallbackProxy,
+		"feature-gates":               "AllBeta=false",
+		"initial-cluster":             "a=" + elsewhere,
+		"quota-backend-bytes":         "7",
+		"max-request-bytes":           "7",
+		"v2-deprecation":              "gone",
 	}[o.Name]; ok {
 		return value
 	}
-	return map[form]string{formText: "other", formNumber: "7", formDuration: "7h0m0s", formList: "a,b", formBytes: "7M"}[o.form]
+	return map[form]string{
+		formText:     "other",
+		formNumber:   "7",
+		formDuration: "7h0m0s",
+		formList:     "a,b",
+		formBytes:    "7M",
+	}[o.form]
 }
 
 // TestEveryFlagReachesConfig sets each flag to another value and expects a different Config.
@@ -254,7 +280,8 @@ func TestValidateProgrammaticValues(t *testing.T) {
 		{"bind without port", func(c *Config) { c.ListenPeerURLs[0].Host = "x" }, "address x: missing port in address"},
 		{"advertise without port", func(c *Config) { c.AdvertisePeerURLs[0].Host = "x" },
 			`--initial-advertise-peer-urls "http://x" must be "host:port" (address x: missing port in address)`},
-		{"negative heartbeat", func(c *Config) { c.HeartbeatInterval = -time.Second }, "--heartbeat-interval must be >0 (set to -1000ms)"},
+		{"negative heartbeat", func(c *Config) { c.HeartbeatInterval = -time.Second },
+			"--heartbeat-interval must be >0 (set to -1000ms)"},
 		{"sampling", func(c *Config) { c.Tracing.Enabled, c.Tracing.SamplingRate = true, -1 },
 			"distributed tracing configurition is not valid: (tracing sampling rate must be positive)"},
 		{"sampling above", func(c *Config) { c.Tracing.Enabled, c.Tracing.SamplingRate = true, 1000001 },
@@ -272,8 +299,16 @@ func TestValidateProgrammaticValues(t *testing.T) {
 // TestSizes are written as people do.
 func TestSizes(t *testing.T) {
 	for text, want := range map[string]int64{
-		"0": 0, "1073741824": 1 << 30, "0x10": 16, "8G": 8 << 30, "8GiB": 8 << 30, "512Mi": 512 << 20, "1.5GiB": 3 << 29, "2gb": 2 << 30, "2 GB": 2 << 30,
-		"100k": 100 << 10, "1T": 1 << 40, " 5M ": 5 << 20, "7B": 7,
+		"0":          0,
+		"1073741824": 1 << 30,
+		"0x10":       16,
+		"8G":         8 << 30,
+		"8GiB":       8 << 30,
+		"512Mi":      512 << 20,
+		"1.5GiB":     3 << 29,
+		"2gb":        2 << 30,
+		"2 GB":       2 << 30,
+		"100k":       100 << 10, "1T": 1 << 40, " 5M ": 5 << 20, "7B": 7,
 		"": -1, "G": -1, "-1": -1, "1.5.5G": -1, "1P": -1, "5Mb/s": -1, "9999999T": -1, "1e3": -1, "1ii": -1,
 	} {
 		got := int64(-1)
@@ -283,7 +318,8 @@ func TestSizes(t *testing.T) {
 	}
 }
 
-// TestForms gives settings as people type them, as a flag, as a variable and in the file, and expects the same of each.
+// TestForms gives settings as people type them, as a flag, as a variable and in the file, and
+// expects the same of each.
 func TestForms(t *testing.T) {
 	const gib = 1 << 30
 	for _, tt := range []struct {
@@ -318,12 +354,16 @@ func TestForms(t *testing.T) {
 		{"name", "a", []string{"a", `"a"`, "'a'", "a\r"}},
 		{"name", `"a`, []string{`"a`}},
 		{"listen-metrics-urls", "http://127.0.0.1:1,http://127.0.0.1:2", []string{
-			"http://127.0.0.1:1,http://127.0.0.1:2", "127.0.0.1:2, 127.0.0.1:1", `"http://127.0.0.1:2/" ,"127.0.0.1:1"`}},
-		{"listen-metrics-urls", "", []string{"127.0.0.1", "ftp://127.0.0.1:1", "127.0.0.1:http", "http://127.0.0.1:1/x"}},
+			"http://127.0.0.1:1,http://127.0.0.1:2", "127.0.0.1:2, 127.0.0.1:1",
+			`"http://127.0.0.1:2/" ,"127.0.0.1:1"`}},
+		{"listen-metrics-urls", "",
+			[]string{"127.0.0.1", "ftp://127.0.0.1:1", "127.0.0.1:http", "http://127.0.0.1:1/x"}},
 		{"initial-advertise-peer-urls", "http://a:1", []string{"a:1", "http://a:1/"}},
 		{"discovery-endpoints", "a:1,http://b:1", []string{"a:1,http://b:1", "http://b:1, a:1"}},
-		{"initial-cluster", "a=http://a:1,b=https://b:1", []string{"a=http://a:1,b=https://b:1", `"a=a:1, b=https://b:1/"`}},
-		{"distributed-tracing-address", "collector:4317", []string{"collector:4317", "http://collector:4317/", `"collector:4317"`}},
+		{"initial-cluster", "a=http://a:1,b=https://b:1",
+			[]string{"a=http://a:1,b=https://b:1", `"a=a:1, b=https://b:1/"`}},
+		{"distributed-tracing-address", "collector:4317",
+			[]string{"collector:4317", "http://collector:4317/", `"collector:4317"`}},
 		{"feature-gates", "CompactHashCheck=false", []string{"CompactHashCheck=false", `"CompactHashCheck=no"`}},
 	} {
 		for _, text := range tt.text {
@@ -355,17 +395,20 @@ func TestForms(t *testing.T) {
 	}
 }
 
-// TestQuotedDirectory has a member find data that etcd, or an earlier version, has stored below a name with quotes.
+// TestQuotedDirectory has a member find data that etcd, or an earlier version, has stored below a
+// name with quotes.
 func TestQuotedDirectory(t *testing.T) {
 	t.Chdir(t.TempDir())
 	require.NoError(t, os.Mkdir(`"a".etcd`, 0o700))
 	require.NoError(t, os.Mkdir(`"data"`, 0o700))
-	cfg, _, err := Parse(nil, []string{`ETCD_NAME="a"`, `ETCD_DATA_DIR="data"`, `ETCD_WAL_DIR="wal"`}, engines.DescribeAll())
+	cfg, _, err := Parse(nil, []string{`ETCD_NAME="a"`, `ETCD_DATA_DIR="data"`, `ETCD_WAL_DIR="wal"`},
+		engines.DescribeAll())
 	require.NoError(t, err)
 	require.Equal(t, []string{`"a"`, `"data"`, "wal"}, []string{cfg.Name, cfg.DataDir, cfg.WALDir})
 }
 
-// TestEmptyInitialCluster: members whose template had an empty variable must not found a cluster each.
+// TestEmptyInitialCluster: members whose template had an empty variable must not found a cluster
+// each.
 func TestEmptyInitialCluster(t *testing.T) {
 	none := func() (string, error) { return "", errors.New("no route") }
 	tests := []struct{ args, environ, file []string }{

@@ -16,8 +16,9 @@ import (
 	"sigs.k8s.io/yaml"
 )
 
-// readFile sets the fields of c from the YAML or JSON in c.File. It returns the names of the options that the file sets. Like etcd, it ignores
-// unknown keys, because etcd's sample file contains some. It adds a notice for each of them.
+// readFile sets the fields of c from the YAML or JSON in c.File. It returns the names of the
+// options that the file sets. Like etcd, it ignores unknown keys, because etcd's sample file
+// contains some. It adds a notice for each of them.
 func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 	path := c.File.Path
 	keys, err := flattenSettings([]byte(c.File.Text))
@@ -28,7 +29,8 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 	options := append(newOptionTable(c).options, fileOnlyOptions(c)...)
 	noteUnknown(keys, options, notices)
 	if line := c.File.unreadLine(); line > 0 {
-		notices.warn("the configuration file is not read to its end, and the rest has no effect; begin all settings in the same column, and have no --- between them",
+		notices.warn(
+			"the configuration file is not read to its end, and the rest has no effect; begin all settings in the same column, and have no --- between them",
 			zap.String("path", path), zap.Int("first-unread-line", line))
 	}
 	for _, o := range options {
@@ -60,8 +62,9 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 	return given, nil
 }
 
-// unreadLine returns the number of the first line that the YAML parser does not read, 0 if it reads the whole file. It reads only the first document.
-// A document ends at a line that begins further left than the first setting, or at "---".
+// unreadLine returns the number of the first line that the YAML parser does not read, 0 if it reads
+// the whole file. It reads only the first document. A document ends at a line that begins further
+// left than the first setting, or at "---".
 func (f File) unreadLine() int {
 	column, number := -1, 0
 	for line := range strings.Lines(f.Text) {
@@ -104,8 +107,8 @@ func noteUnknown(keys map[string]json.RawMessage, options []*option, notices *No
 	}
 }
 
-// noteSeconds adds a notice if a duration in the file is an integer without a unit. Dolmen reads a small number as seconds, but etcd reads it as
-// nanoseconds.
+// noteSeconds adds a notice if a duration in the file is an integer without a unit. Dolmen reads a
+// small number as seconds, but etcd reads it as nanoseconds.
 func noteSeconds(o *option, raw json.RawMessage, notices *Notices) {
 	value := o.Value
 	if former, ok := value.(formerValue); ok {
@@ -114,7 +117,8 @@ func noteSeconds(o *option, raw json.RawMessage, notices *Notices) {
 	_, isDuration := value.(durationValue)
 	n, err := strconv.ParseInt(string(raw), 10, 64)
 	if isDuration && err == nil && n != 0 && -minNanoseconds < n && n < minNanoseconds {
-		notices.warn("a number without a unit in the configuration file is read as seconds, where etcd reads nanoseconds; give it a unit",
+		notices.warn(
+			"a number without a unit in the configuration file is read as seconds, where etcd reads nanoseconds; give it a unit",
 			zap.String("key", o.key), zap.Stringer("value", value))
 	}
 }
@@ -129,12 +133,13 @@ func isSection(key string) bool {
 	return false
 }
 
-// flattenSettings returns the settings in a configuration file by their path. A path contains the names of the sections, as in
-// "discovery-config.client.secure".
+// flattenSettings returns the settings in a configuration file by their path. A path contains the
+// names of the sections, as in "discovery-config.client.secure".
 func flattenSettings(content []byte) (map[string]json.RawMessage, error) {
 	asJSON, err := yaml.YAMLToJSON(content)
 	if err != nil && strings.Contains(err.Error(), "yaml: line ") {
-		return nil, fmt.Errorf("%w; look there for a line that begins with a space or a tab too much or too little, or for a missing quote", err)
+		return nil, fmt.Errorf(
+			"%w; look there for a line that begins with a space or a tab too much or too little, or for a missing quote", err)
 	}
 	if err != nil {
 		return nil, err
@@ -143,7 +148,8 @@ func flattenSettings(content []byte) (map[string]json.RawMessage, error) {
 	return flat, flattenInto(flat, "", asJSON)
 }
 
-// flattenInto adds the settings of the section raw to flat. prefix is the path of the section with a dot at its end, or empty for the whole file.
+// flattenInto adds the settings of the section raw to flat. prefix is the path of the section with
+// a dot at its end, or empty for the whole file.
 func flattenInto(flat map[string]json.RawMessage, prefix string, raw json.RawMessage) error {
 	if string(bytes.TrimSpace(raw)) == "null" {
 		return nil
@@ -198,7 +204,8 @@ func (o *option) setFromFile(raw json.RawMessage) error {
 	return nil
 }
 
-// formatValue converts a value of the configuration file to the text that the flag would have. So the file accepts the same values as the flag.
+// formatValue converts a value of the configuration file to the text that the flag would have. So
+// the file accepts the same values as the flag.
 func (f form) formatValue(decoded any) (string, error) {
 	switch v := decoded.(type) {
 	case []any:
@@ -220,8 +227,9 @@ func (f form) formatValue(decoded any) (string, error) {
 	return "", errors.New("want one value")
 }
 
-// emptyIsUnset reports whether an option of this form keeps its default if the value in the file is empty. "initial-cluster" (formWords) does not.
-// Its default is a cluster of only this member. So each member whose file was made with an empty variable would found its own cluster.
+// emptyIsUnset reports whether an option of this form keeps its default if the value in the file is
+// empty. "initial-cluster" (formWords) does not. Its default is a cluster of only this member. So
+// each member whose file was made with an empty variable would found its own cluster.
 func (f form) emptyIsUnset() bool {
 	return f == formList || f == formURLs || f == formDuration || f == formBytes
 }
@@ -230,8 +238,9 @@ func (f form) isList() bool { return f == formList || f == formWords || f == for
 
 var errList = errors.New("want a list of words without commas")
 
-// formatScalar returns a single value as text. The value may be a number although the option is a name, because YAML reads the name 12 as a number.
-// formatScalar returns false for lists, sections and null.
+// formatScalar returns a single value as text. The value may be a number although the option is a
+// name, because YAML reads the name 12 as a number. formatScalar returns false for lists, sections
+// and null.
 func formatScalar(decoded any) (string, bool) {
 	switch v := decoded.(type) {
 	case string:
@@ -270,9 +279,10 @@ func joinPairs(pairs map[string]any) (string, error) {
 	return joinWords(words)
 }
 
-// noteUnquoted adds a notice for each unquoted text that YAML reads as a number or a boolean, and thereby changes: 0123 becomes 83, and yes becomes
-// true. The member uses the changed text, as all released versions have done. Otherwise a new version could read another cluster token, and the ID of
-// a cluster depends on its token. Etcd refuses such a file.
+// noteUnquoted adds a notice for each unquoted text that YAML reads as a number or a boolean, and
+// thereby changes: 0123 becomes 83, and yes becomes true. The member uses the changed text, as all
+// released versions have done. Otherwise a new version could read another cluster token, and the ID
+// of a cluster depends on its token. Etcd refuses such a file.
 func (f File) noteUnquoted(o *option, raw json.RawMessage, notices *Notices) {
 	decoder := json.NewDecoder(bytes.NewReader(raw))
 	decoder.UseNumber()
@@ -283,7 +293,8 @@ func (f File) noteUnquoted(o *option, raw json.RawMessage, notices *Notices) {
 	note := func(value any, linePrefix string) {
 		_, isText := value.(string)
 		if text, ok := formatScalar(value); ok && !isText {
-			notices.warn("an unquoted text in the configuration file is read as a number or a boolean; write it in quotes, in the form that is in use now",
+			notices.warn(
+				"an unquoted text in the configuration file is read as a number or a boolean; write it in quotes, in the form that is in use now",
 				zap.String("key", o.key), zap.String("quoted", linePrefix+`"`+hidePassword(o.Name, text)+`"`))
 		}
 	}
@@ -298,7 +309,8 @@ func (f File) noteUnquoted(o *option, raw json.RawMessage, notices *Notices) {
 	}
 }
 
-// hasValue reports whether the file contains a line with this setting and this unquoted value. Then YAML has not changed the text.
+// hasValue reports whether the file contains a line with this setting and this unquoted value. Then
+// YAML has not changed the text.
 func (f File) hasValue(key, value string) bool {
 	line := `(?im)\b` + regexp.QuoteMeta(lastSegment(key)) + `["']?\s*:\s*` + regexp.QuoteMeta(value) + `\s*([,}#]|$)`
 	return regexp.MustCompile(line).MatchString(f.Text)

@@ -13,8 +13,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 )
 
-// TestUnquotedTexts: a text that YAML reads as a number or a boolean keeps the value that it has always had, and a notice gives the form with
-// quotes.
+// TestUnquotedTexts: a text that YAML reads as a number or a boolean keeps the value that it has
+// always had, and a notice gives the form with quotes.
 func TestUnquotedTexts(t *testing.T) {
 	for _, tc := range []struct{ file, value, quoted string }{
 		{"initial-cluster-token: 0123", "83", `initial-cluster-token: "83"`},
@@ -53,54 +53,57 @@ func TestUnquotedTexts(t *testing.T) {
 	}
 }
 
-// TestAdopt reloads configuration files: lines of the first one begin with "was ", of the second with "now ".
+// TestAdopt reloads configuration files: lines of the first one begin with "was ", of the second
+// with "now ".
 func TestAdopt(t *testing.T) {
-	datadriven.RunTest(t, filepath.Join("testdata", "adopt", "adopt"), func(t *testing.T, d *datadriven.TestData) string {
-		var was, now strings.Builder
-		for line := range strings.Lines(d.Input + "\n") {
-			if rest, ok := strings.CutPrefix(line, "was "); ok {
-				was.WriteString(rest)
-			} else {
-				now.WriteString(strings.TrimPrefix(line, "now "))
+	datadriven.RunTest(t, filepath.Join("testdata", "adopt", "adopt"),
+		func(t *testing.T, d *datadriven.TestData) string {
+			var was, now strings.Builder
+			for line := range strings.Lines(d.Input + "\n") {
+				if rest, ok := strings.CutPrefix(line, "was "); ok {
+					was.WriteString(rest)
+				} else {
+					now.WriteString(strings.TrimPrefix(line, "now "))
+				}
 			}
-		}
-		running, _, err := FromFile(File{"conf.yml", was.String()}, engines.DescribeAll())
-		require.NoError(t, err)
-		before := differences(running)
-		file, notices, err := FromFile(File{"conf.yml", now.String()}, engines.DescribeAll())
-		var b strings.Builder
-		for _, n := range notices {
-			fmt.Fprintf(&b, "%s: %s%s\n", n.Level, n.Message, fieldsText(n.Fields))
-		}
-		if err != nil {
-			fmt.Fprintf(&b, "bad file: %v\n", err)
-			return b.String()
-		}
-		next, changed, waiting, err := running.MergeFile(file)
-		require.Equal(t, before, differences(running), "the running configuration is not touched")
-		if err != nil {
-			fmt.Fprintf(&b, "refused: %v\n", err)
-			return b.String()
-		}
-		for _, c := range changed {
-			weaker := ""
-			if c.ReducesProtection {
-				weaker = " (weaker)"
+			running, _, err := FromFile(File{"conf.yml", was.String()}, engines.DescribeAll())
+			require.NoError(t, err)
+			before := differences(running)
+			file, notices, err := FromFile(File{"conf.yml", now.String()}, engines.DescribeAll())
+			var b strings.Builder
+			for _, n := range notices {
+				fmt.Fprintf(&b, "%s: %s%s\n", n.Level, n.Message, fieldsText(n.Fields))
 			}
-			fmt.Fprintf(&b, "changed%s: %v\n", weaker, c)
-		}
-		for _, c := range waiting {
-			fmt.Fprintf(&b, "needs a restart: %v\n", c)
-		}
-		_, again, left, err := next.MergeFile(file)
-		require.NoError(t, err)
-		require.Empty(t, again)
-		require.Equal(t, waiting, left)
-		return b.String()
-	})
+			if err != nil {
+				fmt.Fprintf(&b, "bad file: %v\n", err)
+				return b.String()
+			}
+			next, changed, waiting, err := running.MergeFile(file)
+			require.Equal(t, before, differences(running), "the running configuration is not touched")
+			if err != nil {
+				fmt.Fprintf(&b, "refused: %v\n", err)
+				return b.String()
+			}
+			for _, c := range changed {
+				weaker := ""
+				if c.ReducesProtection {
+					weaker = " (weaker)"
+				}
+				fmt.Fprintf(&b, "changed%s: %v\n", weaker, c)
+			}
+			for _, c := range waiting {
+				fmt.Fprintf(&b, "needs a restart: %v\n", c)
+			}
+			_, again, left, err := next.MergeFile(file)
+			require.NoError(t, err)
+			require.Empty(t, again)
+			require.Equal(t, waiting, left)
+			return b.String()
+		})
 }
 
-// TestLiveOptions holds the marks of the options against LiveSettings: what is marked is there, and what is not marked is not.
+// TestLiveOptions holds the marks of the options against LiveSettings: what is marked is there, and
+// what is not marked is not.
 func TestLiveOptions(t *testing.T) {
 	before, err := Default().LiveSettings()
 	require.NoError(t, err)

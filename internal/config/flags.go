@@ -16,18 +16,24 @@ const (
 	noWait      = "a single member leads at once, and members of a cluster wait as usual"
 )
 
-// addMemberOptions adds the options of the member itself. As in all functions below, each option is bound to a field of the Config.
+// addMemberOptions adds the options of the member itself. As in all functions below, each option is
+// bound to a field of the Config.
 func (t *optionTable) addMemberOptions(c *Config) {
 	t.group = "Member"
 	t.text(&c.Name, "name", "Name of this member, unique in the cluster.")
 	t.text(&c.DataDir, "data-dir", "Directory for everything this member stores.").withHelpDefault("${name}.etcd")
 	t.text(&c.WALDir, "wal-dir", "Separate directory for the raft log, best on its own disk.")
-	t.value(choiceValue{p: &c.StorageEngine, choices: c.engines.Names()}, "storage-engine", formText, engineUsage(c.engines))
+	t.value(choiceValue{p: &c.StorageEngine, choices: c.engines.Names()}, "storage-engine", formText,
+		engineUsage(c.engines))
 	t.urls(&c.ListenPeerURLs, "listen-peer-urls", "Where to listen for other members.")
-	t.urls(&c.ListenClientURLs, "listen-client-urls", "Where to listen for clients: gRPC, and HTTP unless --listen-client-http-urls is set.")
-	t.urls(&c.ListenClientHTTPURLs, "listen-client-http-urls", "Where to listen for HTTP clients only; takes HTTP away from --listen-client-urls.")
-	t.uint64(&c.SnapshotCount, "snapshot-count", "Applied entries after which the store is flushed and the raft log truncated.")
-	t.value(millisValue{&c.HeartbeatInterval}, "heartbeat-interval", formNumber, "Milliseconds between the leader's heartbeats.")
+	t.urls(&c.ListenClientURLs, "listen-client-urls",
+		"Where to listen for clients: gRPC, and HTTP unless --listen-client-http-urls is set.")
+	t.urls(&c.ListenClientHTTPURLs, "listen-client-http-urls",
+		"Where to listen for HTTP clients only; takes HTTP away from --listen-client-urls.")
+	t.uint64(&c.SnapshotCount, "snapshot-count",
+		"Applied entries after which the store is flushed and the raft log truncated.")
+	t.value(millisValue{&c.HeartbeatInterval}, "heartbeat-interval", formNumber,
+		"Milliseconds between the leader's heartbeats.")
 	t.value(millisValue{&c.ElectionTimeout}, "election-timeout", formNumber,
 		"Milliseconds without a leader after which a member campaigns; at least 5 heartbeats.")
 	t.bool(&c.InitialElectionTickAdvance, "initial-election-tick-advance", "No effect: "+noWait+".").noEffect(noWait)
@@ -38,13 +44,16 @@ func (t *optionTable) addMemberOptions(c *Config) {
 	t.duration(&c.Backend.BatchInterval, "backend-batch-interval", "No effect: "+noBbolt+".").noEffect(noBbolt)
 	t.int(&c.Backend.BatchLimit, "backend-batch-limit", "No effect: "+noBbolt+".").noEffect(noBbolt)
 	t.bool(&c.EnableGRPCGateway, "enable-grpc-gateway", "Serve the JSON gateway under /v3.")
-	t.duration(&c.RaftReadTimeout, "raft-read-timeout", "Longest read on a connection between members; raised to 5s if shorter.").flagOnly()
-	t.duration(&c.RaftWriteTimeout, "raft-write-timeout", "Longest write on a connection between members; raised to 5s if shorter.").flagOnly()
+	t.duration(&c.RaftReadTimeout, "raft-read-timeout",
+		"Longest read on a connection between members; raised to 5s if shorter.").flagOnly()
+	t.duration(&c.RaftWriteTimeout, "raft-write-timeout",
+		"Longest write on a connection between members; raised to 5s if shorter.").flagOnly()
 	t.value(&c.FeatureGates, "feature-gates", formWords, "Named switches, 'A=true,B=false'; --help lists them.")
 }
 
-// engineUsage returns the help text of --storage-engine, such as "Where applied data is kept: 'pebble' or 'rocksdb' on disk, 'memory' in memory". It
-// names engines together that store their data in the same place.
+// engineUsage returns the help text of --storage-engine, such as "Where applied data is kept:
+// 'pebble' or 'rocksdb' on disk, 'memory' in memory". It names engines together that store their
+// data in the same place.
 func engineUsage(engines engine.Descriptions) string {
 	var places, optional []string
 	names := map[string][]string{}
@@ -61,7 +70,8 @@ func engineUsage(engines engine.Descriptions) string {
 	for i, place := range places {
 		places[i] = strings.Join(names[place], " or ") + " " + place
 	}
-	return "Where applied data is kept: " + strings.Join(places, ", ") + ". " + strings.Join(optional, "") + "Dolmen only."
+	return "Where applied data is kept: " + strings.Join(places, ", ") + ". " + strings.Join(optional, "") +
+		"Dolmen only."
 }
 
 // addLimitOptions adds the limits of requests, memory and connections.
@@ -72,7 +82,8 @@ func (t *optionTable) addLimitOptions(c *Config) {
 		"Memory for the engine, resident values and responses in flight, in bytes or as in 512M or 2GiB; "+
 			"0 is a share of the memory of the machine. Dolmen only.")
 	t.uint(&c.MaxTxnOps, "max-txn-ops", "Most operations in one transaction.").reloads()
-	t.value(etcdSizeValue[uint]{&c.MaxRequestBytes}, "max-request-bytes", formBytes, "Largest request, in bytes or as in 1.5M.").reloads()
+	t.value(etcdSizeValue[uint]{&c.MaxRequestBytes}, "max-request-bytes", formBytes,
+		"Largest request, in bytes or as in 1.5M.").reloads()
 	t.uint(&c.MaxQueuedRequests, "max-queued-requests",
 		"Most requests that may wait to enter the raft log; more are refused with 'too many requests'. Dolmen only.")
 	t.value(sizeValue{&c.WatchQueueBytes}, "watch-queue-size", formBytes,
@@ -82,19 +93,25 @@ func (t *optionTable) addLimitOptions(c *Config) {
 		"Size of a message when a client saves a snapshot, in bytes or as in 32K. Dolmen only.")
 	t.value(choiceValue{p: &c.GRPC.Transport, choices: Transports()}, "grpc-transport", formText,
 		"gRPC server for clients: 'grpc-go', or 'dolmen', which is faster. Dolmen only.")
-	t.value(intValue[uint32]{&c.GRPC.MaxConcurrentStreams}, "max-concurrent-streams", formNumber, "Most streams that one connection may hold open.")
+	t.value(intValue[uint32]{&c.GRPC.MaxConcurrentStreams}, "max-concurrent-streams", formNumber,
+		"Most streams that one connection may hold open.")
 	t.duration(&c.GRPC.KeepAliveMinTime, "grpc-keepalive-min-time", "Shortest interval at which a client may ping.")
-	t.duration(&c.GRPC.KeepAliveInterval, "grpc-keepalive-interval", "Idle time after which the server pings a connection; 0 turns it off.")
-	t.duration(&c.GRPC.KeepAliveTimeout, "grpc-keepalive-timeout", "Time to wait for the answer to a ping before closing the connection.")
+	t.duration(&c.GRPC.KeepAliveInterval, "grpc-keepalive-interval",
+		"Idle time after which the server pings a connection; 0 turns it off.")
+	t.duration(&c.GRPC.KeepAliveTimeout, "grpc-keepalive-timeout",
+		"Time to wait for the answer to a ping before closing the connection.")
 	t.duration(&c.LeaseCheckInterval, "lease-check-interval",
 		"How often the leader revokes expired leases; a lease may live this much longer than its TTL. Dolmen only.")
 	t.duration(&c.ShutdownTimeout, "shutdown-timeout",
 		"Longest time for a clean stop; then the process ends anyway. No acknowledged write is lost. Dolmen only.")
-	t.bool(&c.SocketReusePort, "socket-reuse-port", "Set SO_REUSEPORT on listeners.").withKey("socket-options.reuse-port")
-	t.bool(&c.SocketReuseAddress, "socket-reuse-address", "Set SO_REUSEADDR on listeners.").withKey("socket-options.reuse-address")
+	t.bool(&c.SocketReusePort, "socket-reuse-port",
+		"Set SO_REUSEPORT on listeners.").withKey("socket-options.reuse-port")
+	t.bool(&c.SocketReuseAddress, "socket-reuse-address",
+		"Set SO_REUSEADDR on listeners.").withKey("socket-options.reuse-address")
 }
 
-// addClientOptions adds the options that limit clients. A client is a user, or an address while authentication is off.
+// addClientOptions adds the options that limit clients. A client is a user, or an address while
+// authentication is off.
 func (t *optionTable) addClientOptions(c *Config) {
 	t.group = "Clients"
 	for _, l := range clientLimits() {
@@ -128,39 +145,57 @@ func (t *optionTable) addClusterOptions(c *Config) {
 	t.group = "Clustering"
 	t.value(peerListValue{&c.Join}, "join", formList,
 		"Machines of the cluster, as in '10.0.0.1,10.0.0.2,10.0.0.3'; a member without data joins the cluster that one of them belongs to. Dolmen only.")
-	t.uint(&c.Expect, "expect", "Number of machines in --join that found a cluster if there is none; the same on all of them. 0 never founds one. Dolmen only.")
+	t.uint(&c.Expect, "expect",
+		"Number of machines in --join that found a cluster if there is none; the same on all of them. 0 never founds one. Dolmen only.")
 	t.value(clusterIDValue{&c.IgnoreCluster}, "ignore-cluster", formNumber,
 		"Hexadecimal ID of a cluster whose members call this machine, which founds a new one by --join nevertheless. Dolmen only.")
-	t.bool(&c.Insecure, "insecure", "Join a running cluster by --join without a peer certificate, for networks that only members can reach. Dolmen only.")
-	t.duration(&c.ReplaceAfter, "replace-after", "Time after which the leader replaces a lost voter by a new member, at least 1m; 0 never does. Dolmen only.")
+	t.bool(&c.Insecure, "insecure",
+		"Join a running cluster by --join without a peer certificate, for networks that only members can reach. Dolmen only.")
+	t.duration(&c.ReplaceAfter, "replace-after",
+		"Time after which the leader replaces a lost voter by a new member, at least 1m; 0 never does. Dolmen only.")
 	t.urls(&c.AdvertisePeerURLs, "initial-advertise-peer-urls", "This member's peer URLs, as other members reach them.")
-	t.value(textValue{&c.InitialCluster}, "initial-cluster", formWords, "Members at bootstrap, 'name=peer-url,name=peer-url'.")
-	t.value(choiceValue{p: &c.InitialClusterState, choices: []string{ClusterNew, ClusterExisting}}, "initial-cluster-state", formText,
+	t.value(textValue{&c.InitialCluster}, "initial-cluster", formWords,
+		"Members at bootstrap, 'name=peer-url,name=peer-url'.")
+	t.value(choiceValue{p: &c.InitialClusterState, choices: []string{ClusterNew, ClusterExisting}},
+		"initial-cluster-state", formText,
 		"'new' to bootstrap a cluster, 'existing' to join one; ignored once the member has data.")
-	t.text(&c.InitialClusterToken, "initial-cluster-token", "Distinguishes clusters that are bootstrapped on the same addresses.")
-	t.urls(&c.AdvertiseClientURLs, "advertise-client-urls", "This member's client URLs, as clients reach them. Required with --listen-client-urls.")
+	t.text(&c.InitialClusterToken, "initial-cluster-token",
+		"Distinguishes clusters that are bootstrapped on the same addresses.")
+	t.urls(&c.AdvertiseClientURLs, "advertise-client-urls",
+		"This member's client URLs, as clients reach them. Required with --listen-client-urls.")
 	t.bool(&c.StrictReconfigCheck, "strict-reconfig-check", "Refuse membership changes that would lose the quorum.")
-	t.bool(&c.PreVote, "pre-vote", "Ask for votes before raising the term, so that a returning member does not interrupt the leader.")
-	t.text(&c.AutoCompactionRetention, "auto-compaction-retention", "History to keep: '5m', hours without a unit, or a number of revisions; 0 keeps all.")
-	t.text(&c.AutoCompactionMode, "auto-compaction-mode", "How to read --auto-compaction-retention: periodic or revision.")
+	t.bool(&c.PreVote, "pre-vote",
+		"Ask for votes before raising the term, so that a returning member does not interrupt the leader.")
+	t.text(&c.AutoCompactionRetention, "auto-compaction-retention",
+		"History to keep: '5m', hours without a unit, or a number of revisions; 0 keeps all.")
+	t.text(&c.AutoCompactionMode, "auto-compaction-mode",
+		"How to read --auto-compaction-retention: periodic or revision.")
 	t.value(v2StagesValue{}, "v2-deprecation", formText, "No effect. Deprecated.").withHelpDefault("write-only")
 }
 
 // addDiscoveryOptions adds the options for finding the other members.
 func (t *optionTable) addDiscoveryOptions(d *Discovery) {
 	const in = "discovery-config."
-	t.text(&d.Token, "discovery-token", "Name of the cluster to be formed in the discovery service.").withKey(in + "token")
-	t.value(sortedListValue{&d.Endpoints}, "discovery-endpoints", formList, "gRPC endpoints of the discovery service.").withKey(in + "client.endpoints")
-	t.duration(&d.DialTimeout, "discovery-dial-timeout", "Longest connect to discovery.").withKey(in + "client.dial-timeout")
-	t.duration(&d.RequestTimeout, "discovery-request-timeout", "Longest request to discovery.").withKey(in + "client.request-timeout")
-	t.duration(&d.KeepAliveTime, "discovery-keepalive-time", "Idle time before pinging discovery.").withKey(in + "client.keepalive-time")
-	t.duration(&d.KeepAliveTimeout, "discovery-keepalive-timeout", "Wait for the answer to that ping.").withKey(in + "client.keepalive-timeout")
-	t.bool(&d.InsecureTransport, "discovery-insecure-transport", "Talk to discovery without TLS.").withKey(in + "client.secure.insecure-transport")
+	t.text(&d.Token, "discovery-token",
+		"Name of the cluster to be formed in the discovery service.").withKey(in + "token")
+	t.value(sortedListValue{&d.Endpoints}, "discovery-endpoints", formList,
+		"gRPC endpoints of the discovery service.").withKey(in + "client.endpoints")
+	t.duration(&d.DialTimeout, "discovery-dial-timeout",
+		"Longest connect to discovery.").withKey(in + "client.dial-timeout")
+	t.duration(&d.RequestTimeout, "discovery-request-timeout",
+		"Longest request to discovery.").withKey(in + "client.request-timeout")
+	t.duration(&d.KeepAliveTime, "discovery-keepalive-time",
+		"Idle time before pinging discovery.").withKey(in + "client.keepalive-time")
+	t.duration(&d.KeepAliveTimeout, "discovery-keepalive-timeout",
+		"Wait for the answer to that ping.").withKey(in + "client.keepalive-timeout")
+	t.bool(&d.InsecureTransport, "discovery-insecure-transport",
+		"Talk to discovery without TLS.").withKey(in + "client.secure.insecure-transport")
 	t.bool(&d.InsecureSkipVerify, "discovery-insecure-skip-tls-verify",
 		"Do not verify discovery's certificate; for tests.").withKey(in + "client.secure.insecure-skip-tls-verify")
 	t.text(&d.CertFile, "discovery-cert", "Client certificate for discovery.").withKey(in + "client.secure.cert")
 	t.text(&d.KeyFile, "discovery-key", "Key of that certificate.").withKey(in + "client.secure.key")
-	t.text(&d.CAFile, "discovery-cacert", "CA that signed discovery's certificate.").withKey(in + "client.secure.cacert")
+	t.text(&d.CAFile, "discovery-cacert",
+		"CA that signed discovery's certificate.").withKey(in + "client.secure.cacert")
 	t.text(&d.User, "discovery-user", "User, or user:password, at discovery.").withKey(in + "client.auth.username")
 	t.text(&d.Password, "discovery-password", "Password at discovery.").withKey(in + "client.auth.password")
 	t.value(choiceValue{p: &d.Fallback, choices: []string{fallbackExit, fallbackProxy}},
@@ -177,20 +212,27 @@ func (t *optionTable) addSecurityOptions(c *Config) {
 	t.text(&s.CertFile, "cert-file", "Certificate of the client listeners.").withKey(in + "cert-file").reloadsFiles()
 	t.text(&s.KeyFile, "key-file", "Key of that certificate.").withKey(in + "key-file").reloadsFiles()
 	t.text(&s.ClientCertFile, "client-cert-file",
-		"Certificate this member uses as a client of itself; else --cert-file.").withKey(in + "client-cert-file").reloadsFiles()
-	t.text(&s.ClientKeyFile, "client-key-file", "Key of that certificate.").withKey(in + "client-key-file").reloadsFiles()
-	t.bool(&s.ClientCertAuth, "client-cert-auth", "Require a certificate from clients.").withKey(in + "client-cert-auth")
+		"Certificate this member uses as a client of itself; else --cert-file.").withKey(in + "client-cert-file").
+		reloadsFiles()
+	t.text(&s.ClientKeyFile, "client-key-file",
+		"Key of that certificate.").withKey(in + "client-key-file").reloadsFiles()
+	t.bool(&s.ClientCertAuth, "client-cert-auth",
+		"Require a certificate from clients.").withKey(in + "client-cert-auth")
 	t.text(&s.CRLFile, "client-crl-file", "Revoked client certificates.").flagOnly().reloadsFiles()
 	t.value(listValue{&s.AllowedHostnames}, "client-cert-allowed-hostname", formList,
 		"Host names that a client's certificate may carry.").withKey(in + "allowed-hostname")
-	t.text(&s.TrustedCAFile, "trusted-ca-file", "CA that signs clients' certificates.").withKey(in + "trusted-ca-file").reloadsFiles()
+	t.text(&s.TrustedCAFile, "trusted-ca-file",
+		"CA that signs clients' certificates.").withKey(in + "trusted-ca-file").reloadsFiles()
 	t.bool(&s.AutoTLS, "auto-tls", "Serve clients with a generated certificate.").withKey(in + "auto-tls")
 	t.uint(&c.SelfSignedCertValidity, "self-signed-cert-validity", "Years that a generated certificate is valid.")
-	t.value(listValue{&c.CipherSuites}, "cipher-suites", formList, "TLS cipher suites by Go's names; empty leaves the choice to Go.")
+	t.value(listValue{&c.CipherSuites}, "cipher-suites", formList,
+		"TLS cipher suites by Go's names; empty leaves the choice to Go.")
 	t.text(&c.TLSMinVersion, "tls-min-version", "Lowest TLS version: TLS1.2 or TLS1.3.")
 	t.text(&c.TLSMaxVersion, "tls-max-version", "Highest TLS version: TLS1.2, TLS1.3, or empty for Go's.")
-	t.value(originListValue{&c.CORS}, "cors", formWords, "Origins allowed to call over HTTP from a browser; empty or * allows all.")
-	t.value(hostListValue{&c.HostWhitelist}, "host-whitelist", formWords, "Host names allowed in HTTP requests without TLS; empty or * allows all.")
+	t.value(originListValue{&c.CORS}, "cors", formWords,
+		"Origins allowed to call over HTTP from a browser; empty or * allows all.")
+	t.value(hostListValue{&c.HostWhitelist}, "host-whitelist", formWords,
+		"Host names allowed in HTTP requests without TLS; empty or * allows all.")
 	t.bool(&c.StrictSecurity, "strict-security",
 		"Be stricter than etcd about empty passwords, debug paths, expired certificates and watches. Dolmen only.")
 }
@@ -202,7 +244,8 @@ func fileOnlyOptions(c *Config) []*option {
 	t.value(listValue{&c.ClientTLS.AllowedCNs}, "client-cert-allowed-cn", formList,
 		"Common names that a client's certificate may carry.").withKey(in + "allowed-cn")
 	t.bool(&c.ClientTLS.SkipClientSANVerification, "client-skip-client-san-verification",
-		"Do not compare the certificate of a client of the metrics URLs with its address.").withKey(in + "skip-client-san-verification")
+		"Do not compare the certificate of a client of the metrics URLs with its address.").
+		withKey(in + "skip-client-san-verification")
 	return t.options
 }
 
@@ -213,13 +256,18 @@ func (t *optionTable) addPeerTLSOptions(s *TLS) {
 	t.text(&s.KeyFile, "peer-key-file", "Key of that certificate.").withKey(in + "key-file").reloadsFiles()
 	t.text(&s.ClientCertFile, "peer-client-cert-file",
 		"Certificate for calling other members; else --peer-cert-file.").withKey(in + "client-cert-file").reloadsFiles()
-	t.text(&s.ClientKeyFile, "peer-client-key-file", "Key of that certificate.").withKey(in + "client-key-file").reloadsFiles()
-	t.bool(&s.ClientCertAuth, "peer-client-cert-auth", "Require a certificate from other members.").withKey(in + "client-cert-auth")
-	t.text(&s.TrustedCAFile, "peer-trusted-ca-file", "CA that signs members' certificates.").withKey(in + "trusted-ca-file").reloadsFiles()
-	t.value(listValue{&s.AllowedCNs}, "peer-cert-allowed-cn", formList, "Common names that a member's certificate may carry.").withKey(in + "allowed-cn")
+	t.text(&s.ClientKeyFile, "peer-client-key-file",
+		"Key of that certificate.").withKey(in + "client-key-file").reloadsFiles()
+	t.bool(&s.ClientCertAuth, "peer-client-cert-auth",
+		"Require a certificate from other members.").withKey(in + "client-cert-auth")
+	t.text(&s.TrustedCAFile, "peer-trusted-ca-file",
+		"CA that signs members' certificates.").withKey(in + "trusted-ca-file").reloadsFiles()
+	t.value(listValue{&s.AllowedCNs}, "peer-cert-allowed-cn", formList,
+		"Common names that a member's certificate may carry.").withKey(in + "allowed-cn")
 	t.value(listValue{&s.AllowedHostnames}, "peer-cert-allowed-hostname", formList,
 		"Host names that a member's certificate may carry.").withKey(in + "allowed-hostname")
-	t.bool(&s.AutoTLS, "peer-auto-tls", "Use a generated certificate for connections between members.").withKey(in + "auto-tls")
+	t.bool(&s.AutoTLS, "peer-auto-tls",
+		"Use a generated certificate for connections between members.").withKey(in + "auto-tls")
 	t.text(&s.CRLFile, "peer-crl-file", "Revoked member certificates.").flagOnly().reloadsFiles()
 	t.bool(&s.SkipClientSANVerification, "peer-skip-client-san-verification",
 		"Do not compare a member's certificate with its address.").withKey(in + "skip-client-san-verification")
@@ -230,15 +278,19 @@ func (t *optionTable) addMonitoringOptions(c *Config) {
 	t.group = "Auth"
 	t.text(&c.Auth.Token, "auth-token", "Kind of token and its options: simple, or jwt,...").reloadsFiles()
 	t.uint(&c.Auth.BcryptCost, "bcrypt-cost", "Cost factor of password hashes.")
-	t.value(secondsValue{&c.Auth.TokenTTL}, "auth-token-ttl", formNumber, "Seconds that a simple token lives without being used.")
-	t.duration(&c.Auth.TokenCleanupInterval, "auth-token-cleanup-interval", "How often expired tokens are removed and changed key files are reloaded.")
+	t.value(secondsValue{&c.Auth.TokenTTL}, "auth-token-ttl", formNumber,
+		"Seconds that a simple token lives without being used.")
+	t.duration(&c.Auth.TokenCleanupInterval, "auth-token-cleanup-interval",
+		"How often expired tokens are removed and changed key files are reloaded.")
 
 	t.group = "Profiling and Monitoring"
-	t.bool(&c.EnablePprof, "enable-pprof", "Serve Go profiles under /debug/pprof/ on client URLs, as --log-level=debug does without --strict-security.")
+	t.bool(&c.EnablePprof, "enable-pprof",
+		"Serve Go profiles under /debug/pprof/ on client URLs, as --log-level=debug does without --strict-security.")
 	t.value(choiceValue{p: &c.Console, choices: []string{ConsoleOff, ConsoleRead, ConsoleWrite}}, "console", formText,
 		"Serve pages for browsers under /console/ on client URLs: 'off', 'read', or 'write' to allow editing too. Dolmen only.")
 	t.text(&c.Metrics, "metrics", "'basic', or 'extensive' to add a latency histogram for each gRPC method.")
-	t.urls(&c.ListenMetricsURLs, "listen-metrics-urls", "Where else to serve /metrics and health, without client traffic.")
+	t.urls(&c.ListenMetricsURLs, "listen-metrics-urls",
+		"Where else to serve /metrics and health, without client traffic.")
 }
 
 // addLogOptions adds the options of the log.
@@ -246,12 +298,16 @@ func (t *optionTable) addLogOptions(c *Config) {
 	t.group = "Logging"
 	l := &c.Log
 	t.text(&l.Logger, "logger", "Only zap.")
-	t.value(sortedListValue{&l.Outputs}, "log-outputs", formList, "Comma list of stderr, stdout, systemd/journal or file paths; default is stderr.")
+	t.value(sortedListValue{&l.Outputs}, "log-outputs", formList,
+		"Comma list of stderr, stdout, systemd/journal or file paths; default is stderr.")
 	t.text(&l.Level, "log-level", "Lowest level written: debug, info, warn, error, panic, fatal.").reloads()
-	t.text(&l.Format, "log-format", "json, console, or auto: console on a terminal and json elsewhere (always json when called etcd).")
+	t.text(&l.Format, "log-format",
+		"json, console, or auto: console on a terminal and json elsewhere (always json when called etcd).")
 	t.bool(&l.Rotate, "enable-log-rotation", "Rotate the one log file of --log-outputs.")
-	t.text(&l.RotationJSON, "log-rotation-config-json", "When to rotate: maxsize in MB, maxage in days, maxbackups, localtime, compress.")
-	t.duration(&c.WarningUnaryRequestDuration, "warning-unary-request-duration", "Log requests slower than this.").reloads()
+	t.text(&l.RotationJSON, "log-rotation-config-json",
+		"When to rotate: maxsize in MB, maxage in days, maxbackups, localtime, compress.")
+	t.duration(&c.WarningUnaryRequestDuration, "warning-unary-request-duration",
+		"Log requests slower than this.").reloads()
 }
 
 // addAuditOptions adds the options of the audit log.
@@ -274,21 +330,28 @@ func (t *optionTable) addBackupOptions(b *live.Backup) {
 	t.group = "Backup"
 	t.text(&b.To, "backup-to",
 		"Where to archive all changes: a directory that the members share, 'file:///mnt/backups', or 's3://bucket/prefix'. Dolmen only.").reloads()
-	t.duration(&b.FullEvery, "backup-full-every", "Time between two full snapshots, while there are changes. Dolmen only.").reloads()
+	t.duration(&b.FullEvery, "backup-full-every",
+		"Time between two full snapshots, while there are changes. Dolmen only.").reloads()
 	t.duration(&b.Keep, "backup-keep",
-		"For how long every state stays restorable, as in 30d; what is older is removed. 0 keeps all. Dolmen only.").reloads()
+		"For how long every state stays restorable, as in 30d; what is older is removed. 0 keeps all. Dolmen only.").
+		reloads()
 	t.duration(&b.VerifyEvery, "backup-verify-every",
 		"Time between two drills, which restore the archive and compare it with what members had. 0 for none. Dolmen only.").reloads()
 	t.value(sizeValue{&b.Backlog}, "backup-backlog", formBytes,
-		"Most that a member keeps on its disk while the archive cannot be written, in bytes or as in 1G. Dolmen only.").reloads()
-	t.text(&b.Recipients, "backup-recipients", "Public keys of age (age1...) to encrypt the archive for, separated by commas. Dolmen only.").reloads()
+		"Most that a member keeps on its disk while the archive cannot be written, in bytes or as in 1G. Dolmen only.").
+		reloads()
+	t.text(&b.Recipients, "backup-recipients",
+		"Public keys of age (age1...) to encrypt the archive for, separated by commas. Dolmen only.").reloads()
 	s := &b.S3
 	t.text(&s.Endpoint, "backup-s3-endpoint", "URL of an S3 server other than that of AWS. Dolmen only.").reloads()
 	t.text(&s.Region, "backup-s3-region", "Region of the bucket. Dolmen only.").reloads()
-	t.bool(&s.PathStyle, "backup-s3-path-style", "Put the bucket into the path of URLs, not into the host name. Dolmen only.").reloads()
-	t.value(choiceValue{p: &s.Credentials, choices: []string{BackupCredentialsFiles, BackupCredentialsInstance}}, "backup-s3-credentials", formText,
+	t.bool(&s.PathStyle, "backup-s3-path-style",
+		"Put the bucket into the path of URLs, not into the host name. Dolmen only.").reloads()
+	t.value(choiceValue{p: &s.Credentials, choices: []string{BackupCredentialsFiles, BackupCredentialsInstance}},
+		"backup-s3-credentials", formText,
 		"'files': from AWS_ variables and files; 'instance': from the role of the machine or pod (IRSA, Pod Identity). Dolmen only.").reloads()
-	t.text(&s.Encryption, "backup-s3-encryption", "Encryption by the server: AES256, or aws:kms with ':' and a key. Dolmen only.").reloads()
+	t.text(&s.Encryption, "backup-s3-encryption",
+		"Encryption by the server: AES256, or aws:kms with ':' and a key. Dolmen only.").reloads()
 	t.text(&s.CAFile, "backup-s3-ca-file", "CA that signed the server's certificate. Dolmen only.").reloads()
 }
 
@@ -306,20 +369,26 @@ func (t *optionTable) addTracingOptions(c *Tracing) {
 func (t *optionTable) addFeatureOptions(c *Config) {
 	t.group = "Features"
 	t.duration(&c.CorruptCheckTime, "corrupt-check-time", "Period of comparing data between members; 0 turns it off.")
-	t.duration(&c.CompactHashCheckTime, "compact-hash-check-time", "Period of comparing compacted data between members.")
-	t.int(&c.CompactionBatchLimit, "compaction-batch-limit", "Revisions deleted between two pauses of a compaction; 0 is the default of 1000.")
+	t.duration(&c.CompactHashCheckTime, "compact-hash-check-time",
+		"Period of comparing compacted data between members.")
+	t.int(&c.CompactionBatchLimit, "compaction-batch-limit",
+		"Revisions deleted between two pauses of a compaction; 0 is the default of 1000.")
 	t.value(pauseValue{&c.CompactionSleepInterval}, "compaction-sleep-interval", formDuration,
 		"Length of those pauses; 0 is the default of 10ms, and a number without a unit is nanoseconds: 1 is no pause.")
 	t.duration(&c.WatchProgressNotifyInterval, "watch-progress-notify-interval",
 		"Idle time after which a watch gets a progress notification; 0 is the default of 10m.")
-	t.duration(&c.WarningApplyDuration, "warning-apply-duration", "Log entries that take longer than this to apply.").reloads()
-	t.uint(&c.Backend.DefragThreshold, "bootstrap-defrag-threshold-megabytes", "No effect: "+noBbolt+".").noEffect(noBbolt)
+	t.duration(&c.WarningApplyDuration, "warning-apply-duration",
+		"Log entries that take longer than this to apply.").reloads()
+	t.uint(&c.Backend.DefragThreshold, "bootstrap-defrag-threshold-megabytes",
+		"No effect: "+noBbolt+".").noEffect(noBbolt)
 	t.int(&c.MaxLearners, "max-learners", "Most learners in the cluster.")
 	t.duration(&c.DowngradeCheckTime, "downgrade-check-time", "Period of checking a running downgrade.")
-	t.uint64(&c.SnapshotCatchUpEntries, "snapshot-catchup-entries", "Entries kept in the log behind a snapshot for slow members.")
+	t.uint64(&c.SnapshotCatchUpEntries, "snapshot-catchup-entries",
+		"Entries kept in the log behind a snapshot for slow members.")
 }
 
-// addOtherOptions adds unsafe options, those that are no settings of the member, and flags of old versions of etcd, which are accepted and ignored.
+// addOtherOptions adds unsafe options, those that are no settings of the member, and flags of old
+// versions of etcd, which are accepted and ignored.
 func (t *optionTable) addOtherOptions(c *Config) {
 	t.group = "Unsafe"
 	t.bool(&c.ForceNewCluster, "force-new-cluster", "Start as a cluster of one, dropping the other members.")

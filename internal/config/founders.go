@@ -119,8 +119,8 @@ func (c *Config) RestoredFounders(
 	return NewInitialCluster(own.Host, urls, c.InitialClusterToken)
 }
 
-// findOwnAddress returns the address among machines at which this member is reached: the one that it
-// advertises, or else the one at which it listens.
+// findOwnAddress returns the address among machines at which this member is reached: the one that
+// it advertises, or else the one at which it listens.
 func (c *Config) findOwnAddress(
 	ctx context.Context, resolver SRVResolver, machines types.URLs, local []netip.Addr,
 ) (url.URL, error) {

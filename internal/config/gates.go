@@ -25,12 +25,14 @@ type FeatureGate struct {
 	Name    string
 	Stage   string // "ALPHA" or "BETA", as the metric etcd_server_feature_enabled spells it
 	Default bool
-	// InertReason says why the gate has no effect, although both of its values are accepted. It is empty for a gate with an effect.
+	// InertReason says why the gate has no effect, although both of its values are accepted. It is
+	// empty for a gate with an effect.
 	InertReason string
 }
 
-// KnownGates returns the feature gates of etcd 3.7, by name. CompactHashCheck and InitialCorruptCheck are on by default, unlike in etcd, because
-// these checks cost very little in Dolmen.
+// KnownGates returns the feature gates of etcd 3.7, by name. CompactHashCheck and
+// InitialCorruptCheck are on by default, unlike in etcd, because these checks cost very little in
+// Dolmen.
 func KnownGates() []FeatureGate {
 	const (
 		always = "remaining times of leases are always kept"
@@ -49,11 +51,13 @@ func KnownGates() []FeatureGate {
 	}
 }
 
-// FeatureGates has the values of the feature gates. It is a [flag.Value] for texts such as "A=true,B=false". AllAlpha and AllBeta stand for all gates
-// of that stage that are not set by name. Gates that are not set have their defaults, so the zero value has only defaults.
+// FeatureGates has the values of the feature gates. It is a [flag.Value] for texts such as
+// "A=true,B=false". AllAlpha and AllBeta stand for all gates of that stage that are not set by
+// name. Gates that are not set have their defaults, so the zero value has only defaults.
 type FeatureGates struct {
 	set map[string]bool // the values that were set, by the name of the gate
-	// byFlag has the names in set that come from a flag of their own, such as --experimental-initial-corrupt-check, and not from --feature-gates.
+	// byFlag has the names in set that come from a flag of their own, such as
+	// --experimental-initial-corrupt-check, and not from --feature-gates.
 	byFlag map[string]bool
 }
 
@@ -82,7 +86,8 @@ func StageGateName(stage string) string {
 	return "AllAlpha"
 }
 
-// Set adds the gates in text, such as "A=true,B=false". A value replaces an earlier one of the same gate. After an error nothing has changed.
+// Set adds the gates in text, such as "A=true,B=false". A value replaces an earlier one of the same
+// gate. After an error nothing has changed.
 func (g *FeatureGates) Set(text string) error {
 	parsed := map[string]bool{}
 	for pair := range strings.SplitSeq(trimQuotes(text), ",") {
@@ -116,10 +121,11 @@ func (g *FeatureGates) Set(text string) error {
 	return nil
 }
 
-var errGateTwice = errors.New("the feature gate is also set by a flag of an older version of etcd; please just use --feature-gates")
+var errGateTwice = errors.New(
+	"the feature gate is also set by a flag of an older version of etcd; please just use --feature-gates")
 
-// setByFlag sets a gate for a flag of an older version of etcd, which had its own flag for each gate. Like etcd, it does not accept both forms
-// together.
+// setByFlag sets a gate for a flag of an older version of etcd, which had its own flag for each
+// gate. Like etcd, it does not accept both forms together.
 func (g *FeatureGates) setByFlag(name string, on bool) error {
 	if _, set := g.set[name]; set && !g.byFlag[name] {
 		return errGateTwice
@@ -151,7 +157,8 @@ func (g *FeatureGates) String() string {
 	return strings.Join(pairs, ",")
 }
 
-// noteInertGates adds a notice for each gate that has no effect in Dolmen, if its value is not the default.
+// noteInertGates adds a notice for each gate that has no effect in Dolmen, if its value is not the
+// default.
 func (c *Config) noteInertGates(notices *Notices) {
 	for _, gate := range KnownGates() {
 		if on := c.FeatureGates.Enabled(gate.Name); gate.InertReason != "" && on != gate.Default {
@@ -161,14 +168,17 @@ func (c *Config) noteInertGates(notices *Notices) {
 	}
 }
 
-// formerFlag is a flag of etcd 3.5 or 3.6 that etcd 3.7 has removed or renamed. Dolmen still accepts it in command lines, environments and files.
+// formerFlag is a flag of etcd 3.5 or 3.6 that etcd 3.7 has removed or renamed. Dolmen still
+// accepts it in command lines, environments and files.
 type formerFlag struct {
 	name string
-	// flag is the flag that has replaced the former one. gate is the feature gate that has replaced it. At most one of them is set.
+	// flag is the flag that has replaced the former one. gate is the feature gate that has replaced
+	// it. At most one of them is set.
 	flag, gate string
 	// key is the key in the configuration file, "" if that is the name.
 	key string
-	// refusal is the error for a flag that turns on a removed function. off is a value of the flag that leaves the function off, and so is accepted.
+	// refusal is the error for a flag that turns on a removed function. off is a value of the flag
+	// that leaves the function off, and so is accepted.
 	refusal, off string
 	// boolean says that the command line may have the flag without a value.
 	boolean bool
@@ -195,25 +205,34 @@ func formerFlags() []formerFlag {
 		{name: experimental + "initial-corrupt-check", gate: GateInitialCorruptCheck},
 		{name: experimental + "stop-grpc-service-on-defrag", gate: "StopGRPCServiceOnDefrag"},
 		{name: experimental + "txn-mode-write-with-shared-buffer", gate: "TxnModeWriteWithSharedBuffer"},
-		{name: experimental + "snapshot-catchup-entries", flag: "snapshot-catchup-entries", key: experimental + "snapshot-catch-up-entries"},
+		{
+			name: experimental + "snapshot-catchup-entries",
+			flag: "snapshot-catchup-entries",
+			key:  experimental + "snapshot-catch-up-entries",
+		},
 	}
 	for _, name := range []string{
-		"bootstrap-defrag-threshold-megabytes", "compact-hash-check-time", "compaction-batch-limit", "compaction-sleep-interval", "corrupt-check-time",
-		"distributed-tracing-address", "distributed-tracing-instance-id", "distributed-tracing-sampling-rate", "distributed-tracing-service-name",
-		"downgrade-check-time", "enable-distributed-tracing", "memory-mlock", "peer-skip-client-san-verification", "warning-apply-duration",
+		"bootstrap-defrag-threshold-megabytes", "compact-hash-check-time", "compaction-batch-limit",
+		"compaction-sleep-interval", "corrupt-check-time",
+		"distributed-tracing-address", "distributed-tracing-instance-id", "distributed-tracing-sampling-rate",
+		"distributed-tracing-service-name",
+		"downgrade-check-time", "enable-distributed-tracing", "memory-mlock", "peer-skip-client-san-verification",
+		"warning-apply-duration",
 		"warning-unary-request-duration", "watch-progress-notify-interval",
 	} {
 		all = append(all, formerFlag{name: experimental + name, flag: name})
 	}
 	for _, name := range []string{
-		"discovery-proxy", "proxy-dial-timeout", "proxy-failure-wait", "proxy-read-timeout", "proxy-refresh-interval", "proxy-write-timeout",
+		"discovery-proxy", "proxy-dial-timeout", "proxy-failure-wait", "proxy-read-timeout", "proxy-refresh-interval",
+		"proxy-write-timeout",
 	} {
 		all = append(all, formerFlag{name: name})
 	}
 	return all
 }
 
-// replacement returns the flag that an operator must use instead, without its value. It is "" if no flag has replaced this one.
+// replacement returns the flag that an operator must use instead, without its value. It is "" if no
+// flag has replaced this one.
 func (f formerFlag) replacement() string {
 	switch {
 	case f.gate != "":
@@ -224,8 +243,8 @@ func (f formerFlag) replacement() string {
 	return ""
 }
 
-// addFormerOptions adds the former flags as hidden options. A former flag sets the option that has replaced it, so the caller adds all other options
-// first.
+// addFormerOptions adds the former flags as hidden options. A former flag sets the option that has
+// replaced it, so the caller adds all other options first.
 func (t *optionTable) addFormerOptions(gates *FeatureGates) {
 	for _, f := range formerFlags() {
 		v, kind := formerValue{formerFlag: f, gates: gates}, formText
@@ -254,8 +273,8 @@ func (v formerValue) IsBoolFlag() bool {
 	return v.boolean || v.gate != "" || ok && boolean.IsBoolFlag()
 }
 
-// Set sets the flag or the gate that has replaced the former flag. If there is none, Set returns the refusal, unless the value turns the function
-// off.
+// Set sets the flag or the gate that has replaced the former flag. If there is none, Set returns
+// the refusal, unless the value turns the function off.
 func (v formerValue) Set(text string) error {
 	switch {
 	case v.by != nil:
@@ -278,8 +297,8 @@ func (v formerValue) Set(text string) error {
 // String returns "", because the setting is shown under its present name.
 func (formerValue) String() string { return "" }
 
-// replaceFormer adds the replacement of each former flag in given to given, so that later code need not know the former flags. It is an error if both
-// a former flag and its replacement are given.
+// replaceFormer adds the replacement of each former flag in given to given, so that later code need
+// not know the former flags. It is an error if both a former flag and its replacement are given.
 func replaceFormer(given map[string]bool) error {
 	for _, f := range formerFlags() {
 		if f.flag == "" || !given[f.name] {
@@ -299,9 +318,11 @@ func noteFormer(given map[string]bool, notices *Notices) {
 		switch by := f.replacement(); {
 		case !given[f.name]:
 		case by != "":
-			notices.warn("the flag is of an older version of etcd; use the one that has taken its place", zap.String("flag", f.name), zap.String("replacement", by))
+			notices.warn("the flag is of an older version of etcd; use the one that has taken its place",
+				zap.String("flag", f.name), zap.String("replacement", by))
 		default:
-			notices.warn("the flag is of an older version of etcd and has no effect; leave it out", zap.String("flag", f.name))
+			notices.warn("the flag is of an older version of etcd and has no effect; leave it out",
+				zap.String("flag", f.name))
 		}
 	}
 }

@@ -62,7 +62,10 @@ func TestFlagsOfOlderVersions(t *testing.T) {
 			values[f.name] = "false"
 		}
 	}
-	for version, names := range map[string]string{"3.5": flagsOf35And36 + flagsOf35, "3.6": flagsOf35And36 + flagsOf36} {
+	for version, names := range map[string]string{
+		"3.5": flagsOf35And36 + flagsOf35,
+		"3.6": flagsOf35And36 + flagsOf36,
+	} {
 		known := strings.Fields(names)
 		require.Greater(t, len(known), 100)
 		for _, name := range known {
@@ -77,13 +80,20 @@ func TestFlagsOfOlderVersions(t *testing.T) {
 	}
 }
 
-// TestFormerFlags: a flag that etcd 3.7 has removed does what its replacement does, as a flag, a variable and a key of the file, and a warning
-// names that.
+// TestFormerFlags: a flag that etcd 3.7 has removed does what its replacement does, as a flag, a
+// variable and a key of the file, and a warning names that.
 func TestFormerFlags(t *testing.T) {
 	values := map[string]string{
-		"bootstrap-defrag-threshold-megabytes": "7", "compaction-batch-limit": "7", "distributed-tracing-address": "collector:4317",
-		"distributed-tracing-instance-id": "a", "distributed-tracing-sampling-rate": "7", "distributed-tracing-service-name": "a", "enable-distributed-tracing": "true",
-		"memory-mlock": "true", "peer-skip-client-san-verification": "true", "snapshot-catchup-entries": "7",
+		"bootstrap-defrag-threshold-megabytes": "7",
+		"compaction-batch-limit":               "7",
+		"distributed-tracing-address":          "collector:4317",
+		"distributed-tracing-instance-id":      "a",
+		"distributed-tracing-sampling-rate":    "7",
+		"distributed-tracing-service-name":     "a",
+		"enable-distributed-tracing":           "true",
+		"memory-mlock":                         "true",
+		"peer-skip-client-san-verification":    "true",
+		"snapshot-catchup-entries":             "7",
 	}
 	for _, f := range formerFlags() {
 		now, value := f.replacement()+"=", "7m"
@@ -116,13 +126,15 @@ func TestFormerFlags(t *testing.T) {
 		before := "--" + f.name + "=" + value
 		if f.gate == GateLeaseCheckpointPersist { // which requires the other one
 			together = append(together, "--feature-gates="+GateLeaseCheckpoint+"=true")
-			require.NoError(t, os.WriteFile(file, []byte(key+": true\nexperimental-enable-lease-checkpoint: true"), 0o600))
+			require.NoError(t, os.WriteFile(file, []byte(key+": true\nexperimental-enable-lease-checkpoint: true"),
+				0o600))
 		}
 		want, _, err := Parse(together, nil, engines.DescribeAll())
 		require.NoError(t, err)
 		variable := "ETCD_" + strings.ToUpper(strings.ReplaceAll(f.name, "-", "_")) + "=" + value
 		for _, way := range []struct{ args, environ []string }{
-			{append([]string{before}, together[1:]...), nil}, {together[1:], []string{variable}}, {[]string{"--config-file", file}, nil},
+			{append([]string{before}, together[1:]...), nil}, {together[1:], []string{variable}},
+			{[]string{"--config-file", file}, nil},
 		} {
 			cfg, notices, err := Parse(way.args, way.environ, engines.DescribeAll())
 			require.NoError(t, err, way)
@@ -145,7 +157,9 @@ func TestFormerFlags(t *testing.T) {
 
 // TestFormerBooleans: as before, they need no value.
 func TestFormerBooleans(t *testing.T) {
-	cfg, _, err := Parse([]string{"--experimental-initial-corrupt-check", "--experimental-memory-mlock", "--name", "a", "--proxy", "off"}, nil, engines.DescribeAll())
+	cfg, _, err := Parse([]string{
+		"--experimental-initial-corrupt-check", "--experimental-memory-mlock", "--name", "a", "--proxy", "off",
+	}, nil, engines.DescribeAll())
 	require.NoError(t, err)
 	require.Equal(t, "a", cfg.Name)
 	require.True(t, cfg.MemoryMlock)

@@ -37,7 +37,8 @@ First steps, the second and third in another terminal:
 `)
 }
 
-// Help returns the list of all flags with their defaults, in groups. engines are the storage engines that the program contains.
+// Help returns the list of all flags with their defaults, in groups. engines are the storage
+// engines that the program contains.
 func Help(engines engine.Descriptions) string {
 	var b strings.Builder
 	group := ""
@@ -69,7 +70,8 @@ type Flag struct {
 	Choices []string
 }
 
-// Flags returns the flags that Help lists, in its order. engines are the storage engines that the program contains.
+// Flags returns the flags that Help lists, in its order. engines are the storage engines that the
+// program contains.
 func Flags(engines engine.Descriptions) []Flag {
 	var all []Flag
 	for _, o := range newOptionTable(defaultWith(engines)).options {
@@ -85,8 +87,9 @@ func Flags(engines engine.Descriptions) []Flag {
 	return all
 }
 
-// closestName returns the known name that was probably meant by a mistyped one, "" if none is similar. A name is similar if it differs in few
-// letters, or if it is the same key in another section of the configuration file.
+// closestName returns the known name that was probably meant by a mistyped one, "" if none is
+// similar. A name is similar if it differs in few letters, or if it is the same key in another
+// section of the configuration file.
 func closestName(key string, known []string) string {
 	best, least := "", max(2, len(key)/4)+1 // least is the number of different letters, which must be lower than this
 	for _, k := range known {
@@ -104,7 +107,8 @@ func closestName(key string, known []string) string {
 // lastSegment returns the part of a key after its last section.
 func lastSegment(key string) string { return key[strings.LastIndexByte(key, '.')+1:] }
 
-// editDistance returns the number of letters that must be inserted, deleted or replaced to turn a into b (Levenshtein distance).
+// editDistance returns the number of letters that must be inserted, deleted or replaced to turn a
+// into b (Levenshtein distance).
 func editDistance(a, b string) int {
 	row := make([]int, len(b)+1) // the distances of the first i letters of a to each beginning of b
 	for j := range row {

@@ -22,8 +22,9 @@ import (
 // resolveTimeout is the timeout for resolving host names while URLs are compared.
 const resolveTimeout = 30 * time.Second
 
-// InitialCluster has the initial members of a new cluster, by ascending ID. They come from --initial-cluster, or from a discovery service or DNS. As
-// in etcd, each member writes the first entries of its log by itself. So all members must know the same initial members.
+// InitialCluster has the initial members of a new cluster, by ascending ID. They come from
+// --initial-cluster, or from a discovery service or DNS. As in etcd, each member writes the first
+// entries of its log by itself. So all members must know the same initial members.
 type InitialCluster struct {
 	Members []membership.Member
 	Self    membership.Member // this member
@@ -39,7 +40,8 @@ func ReadInitialCluster(cfg *Config) (InitialCluster, error) {
 	return NewInitialCluster(cfg.Name, urls, cfg.InitialClusterToken)
 }
 
-// NewInitialCluster returns the initial cluster for the peer URLs of its members, by member name. name is the name of this member.
+// NewInitialCluster returns the initial cluster for the peer URLs of its members, by member name.
+// name is the name of this member.
 func NewInitialCluster(name string, urls types.URLsMap, token string) (f InitialCluster, err error) {
 	f.Token = token
 	for named, peers := range urls {
@@ -77,7 +79,8 @@ func (f InitialCluster) CheckDuplicates() error {
 	for _, m := range f.Members {
 		for _, u := range m.PeerURLs {
 			if other, found := seen[u]; found {
-				return fmt.Errorf("initial cluster %s has duplicate url: %s is that of %q and of %q; each member needs one of its own",
+				return fmt.Errorf(
+					"initial cluster %s has duplicate url: %s is that of %q and of %q; each member needs one of its own",
 					f, u, other, m.Name)
 			}
 			seen[u] = m.Name
@@ -86,8 +89,9 @@ func (f InitialCluster) CheckDuplicates() error {
 	return nil
 }
 
-// CheckAdvertised returns an error if the advertised peer URLs differ from this member's URLs in the initial cluster,
-// because the other members would then compute another ID for this one. Host names are resolved before URLs are compared.
+// CheckAdvertised returns an error if the advertised peer URLs differ from this member's URLs in
+// the initial cluster, because the other members would then compute another ID for this one. Host
+// names are resolved before URLs are compared.
 func (f InitialCluster) CheckAdvertised(ctx context.Context, cfg *Config, lg *zap.Logger) error {
 	advertised := types.URLs(cfg.AdvertisePeerURLs).StringSlice()
 	slices.Sort(advertised)
@@ -113,7 +117,8 @@ func (f InitialCluster) CheckAdvertised(ctx context.Context, cfg *Config, lg *za
 		return fmt.Errorf("--initial-advertise-peer-urls has %s but missing from --initial-cluster=%s; %s",
 			strings.Join(missing, ","), named(f.Self.PeerURLs), advice)
 	}
-	return fmt.Errorf("failed to resolve %s to match --initial-cluster=%s (%w); %s", strings.Join(advertised, ","), named(f.Self.PeerURLs), reason, advice)
+	return fmt.Errorf("failed to resolve %s to match --initial-cluster=%s (%w); %s", strings.Join(advertised, ","),
+		named(f.Self.PeerURLs), reason, advice)
 }
 
 // missingURLs returns the strings of list that other lacks.
@@ -126,8 +131,8 @@ func missingURLs(list, other []string) (left []string) {
 	return left
 }
 
-// InitialClusterForRestore reads --initial-cluster of the command that restores a snapshot, and makes the same checks as the start of a member of a
-// new cluster.
+// InitialClusterForRestore reads --initial-cluster of the command that restores a snapshot, and
+// makes the same checks as the start of a member of a new cluster.
 func InitialClusterForRestore(ctx context.Context, cfg *Config, lg *zap.Logger) (InitialCluster, error) {
 	initial, err := ReadInitialCluster(cfg)
 	if err == nil {
@@ -168,8 +173,9 @@ type SRVResolver interface {
 	LookupNetIP(ctx context.Context, network, host string) ([]netip.Addr, error)
 }
 
-// LookUpSRV returns the client endpoints that DNS lists for a domain, in the records of the services _etcd-client-ssl._tcp and _etcd-client._tcp. If
-// suffix is not empty, the names of the services end with a dash and the suffix. LookUpSRV fails if neither service has a record.
+// LookUpSRV returns the client endpoints that DNS lists for a domain, in the records of the
+// services _etcd-client-ssl._tcp and _etcd-client._tcp. If suffix is not empty, the names of the
+// services end with a dash and the suffix. LookUpSRV fails if neither service has a record.
 func LookUpSRV(ctx context.Context, r SRVResolver, domain, suffix string) (all []SRVEndpoint, err error) {
 	var failures []error
 	for _, s := range []struct {

@@ -31,7 +31,8 @@ func TestInitialMembers(t *testing.T) {
 	}{
 		{"one", "a=http://h:1", "a", peer("h:1"), "", 1},
 		{"two, in any order of URLs", "b=http://h:3,a=http://h:2,a=http://h:1", "a", peer("h:2", "h:1"), "", 2},
-		{"no such name", "a=http://h:1", "b", peer("h:1"), `couldn't find local name "b" in the initial cluster configuration`, 0},
+		{"no such name", "a=http://h:1", "b", peer("h:1"),
+			`couldn't find local name "b" in the initial cluster configuration`, 0},
 		{"no member", "", "a", peer("h:1"), `couldn't find local name "a" in the initial cluster configuration`, 0},
 		{"no URL", "a=h:1", "a", peer("h:1"), "read --initial-cluster: ", 0},
 	}
@@ -49,7 +50,9 @@ func TestInitialMembers(t *testing.T) {
 			require.Len(t, told.Members, tt.members)
 			require.Equal(t, "a", told.Self.Name)
 			require.Contains(t, told.Members, told.Self)
-			require.True(t, slices.IsSortedFunc(told.Members, func(a, b membership.Member) int { return cmp.Compare(a.ID, b.ID) }))
+			require.True(t, slices.IsSortedFunc(told.Members, func(a, b membership.Member) int {
+				return cmp.Compare(a.ID, b.ID)
+			}))
 			require.NoError(t, told.CheckDuplicates())
 		})
 	}
@@ -63,8 +66,10 @@ func TestRestored(t *testing.T) {
 	}{
 		{"a=" + one + ",b=" + other, one, ""},
 		{"a=" + one + ",b=" + one, one, "has duplicate url: " + one + ` is that of "a" and of "b"`},
-		{"a=" + one, other, "--initial-cluster has a=" + one + " but missing from --initial-advertise-peer-urls=" + other},
-		{"a=" + one, one + "," + other, "--initial-advertise-peer-urls has " + other + " but missing from --initial-cluster=a=" + one},
+		{"a=" + one, other,
+			"--initial-cluster has a=" + one + " but missing from --initial-advertise-peer-urls=" + other},
+		{"a=" + one, one + "," + other,
+			"--initial-advertise-peer-urls has " + other + " but missing from --initial-cluster=a=" + one},
 	} {
 		cfg := Default()
 		cfg.Name = "a"

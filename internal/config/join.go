@@ -19,8 +19,9 @@ const (
 	clientPort = "2379"
 )
 
-// peerListValue is a comma-separated list of the addresses of other members, in any order. An address may lack its scheme, which Config.completeURLs
-// adds later, and its port, which is 2380 then.
+// peerListValue is a comma-separated list of the addresses of other members, in any order. An
+// address may lack its scheme, which Config.completeURLs adds later, and its port, which is 2380
+// then.
 type peerListValue struct{ p *[]url.URL }
 
 // Set replaces the list.
@@ -46,8 +47,8 @@ func (v peerListValue) Set(text string) error {
 
 func (v peerListValue) String() string { return urlListValue(v).String() }
 
-// parsePeer parses the address of another member. The same address in another spelling has the same result, because the founders of a cluster compare
-// their lists.
+// parsePeer parses the address of another member. The same address in another spelling has the same
+// result, because the founders of a cluster compare their lists.
 func parsePeer(text string) (u url.URL, err error) {
 	address := strings.TrimRight(strings.ToLower(text), "/")
 	if scheme, rest, found := strings.Cut(address, "://"); found {
@@ -62,11 +63,13 @@ func parsePeer(text string) (u url.URL, err error) {
 		host = ip.Unmap().String()
 	}
 	host = strings.TrimSuffix(host, ".")
-	isWrongIP := ipErr != nil && strings.Contains(host, ".") && strings.Trim(host, "0123456789.") == "" // as without a comma between two
+	// as without a comma between two
+	isWrongIP := ipErr != nil && strings.Contains(host, ".") && strings.Trim(host, "0123456789.") == ""
 	_, portErr := strconv.ParseUint(port, 10, 16)
 	if portErr != nil || host == "" || isWrongIP || ipErr != nil && strings.ContainsAny(host, ":/?#@[]%") ||
 		!slices.Contains([]string{"", "http", "https"}, u.Scheme) {
-		return u, fmt.Errorf("%q is no address of a machine; write it as 10.0.0.1, 10.0.0.1:2380, node1 or https://node1:2380", text)
+		return u, fmt.Errorf(
+			"%q is no address of a machine; write it as 10.0.0.1, 10.0.0.1:2380, node1 or https://node1:2380", text)
 	}
 	u.Host = net.JoinHostPort(host, port)
 	return u, nil
@@ -94,7 +97,10 @@ func (v clusterIDValue) String() string {
 
 // checkJoin checks the settings of a member that finds its cluster by --join.
 func (c *Config) checkJoin() error {
-	names := slices.ContainsFunc(c.Join, func(u url.URL) bool { _, err := netip.ParseAddr(u.Hostname()); return err != nil })
+	names := slices.ContainsFunc(c.Join, func(u url.URL) bool {
+		_, err := netip.ParseAddr(u.Hostname())
+		return err != nil
+	})
 	isForClients := func(u url.URL) bool {
 		return slices.ContainsFunc(c.ListenClientURLs, func(l url.URL) bool { return l.Port() == u.Port() })
 	}
@@ -104,17 +110,21 @@ func (c *Config) checkJoin() error {
 	case len(c.Join) == 0:
 		return nil
 	case c.InitialCluster != "" || c.Discovery.SRVDomain != "" || len(c.Discovery.Endpoints) > 0:
-		return errors.New("--join finds the other members by itself; remove --initial-cluster and the --discovery flags, or remove --join")
+		return errors.New(
+			"--join finds the other members by itself; remove --initial-cluster and the --discovery flags, or remove --join")
 	case slices.ContainsFunc(c.Join, isForClients):
-		return errors.New("--join has a port of --listen-client-urls; it needs the port for members, which is " + peerPort + " by default")
+		return errors.New("--join has a port of --listen-client-urls; it needs the port for members, which is " +
+			peerPort + " by default")
 	case c.Expect > uint(len(c.Join)) && !names: // a name can have several addresses
-		return fmt.Errorf("--expect=%d needs the addresses of as many machines, with this one, but --join has %d", c.Expect, len(c.Join))
+		return fmt.Errorf("--expect=%d needs the addresses of as many machines, with this one, but --join has %d",
+			c.Expect, len(c.Join))
 	}
 	return nil
 }
 
-// completeJoin sets the defaults of a member that finds its cluster by --join. Unless all given machines are this one, the member listens at all its
-// addresses. Package start replaces the host 0.0.0.0 in advertised URLs by the address at which other members reach this one.
+// completeJoin sets the defaults of a member that finds its cluster by --join. Unless all given
+// machines are this one, the member listens at all its addresses. Package start replaces the host
+// 0.0.0.0 in advertised URLs by the address at which other members reach this one.
 func (c *Config) completeJoin() {
 	if host, err := os.Hostname(); c.Name == defaultName && err == nil {
 		c.Name = host

@@ -18,7 +18,8 @@ func parseJoin(t *testing.T, args ...string) *Config {
 	return cfg
 }
 
-// TestJoinAddresses: an address can be written in many ways, and the result does not depend on them.
+// TestJoinAddresses: an address can be written in many ways, and the result does not depend on
+// them.
 func TestJoinAddresses(t *testing.T) {
 	const want = "http://10.0.0.1:2380,http://10.0.0.2:2380,http://[fd00::1]:2380,http://node1:2380,http://node2:5380"
 	for _, text := range []string{
@@ -27,9 +28,15 @@ func TestJoinAddresses(t *testing.T) {
 	} {
 		require.Equal(t, want, joinURLs(parseJoin(t, "--join="+text).Join))
 	}
-	require.Equal(t, "https://10.0.0.1:2380", joinURLs(parseJoin(t, "--join=10.0.0.1", "--peer-cert-file=a", "--peer-key-file=b").Join))
+	require.Equal(t, "https://10.0.0.1:2380",
+		joinURLs(parseJoin(t, "--join=10.0.0.1", "--peer-cert-file=a", "--peer-key-file=b").Join))
 	for text, want := range map[string]string{
-		"10.0.0.1 10.0.0.2": "put commas between them", "10.0.0.110.0.0.2": "is no address", "a:b": "is no address of a machine", "ftp://a": "is no address", "a/b": "is no address", "a:99999": "is no address",
+		"10.0.0.1 10.0.0.2": "put commas between them",
+		"10.0.0.110.0.0.2":  "is no address",
+		"a:b":               "is no address of a machine",
+		"ftp://a":           "is no address",
+		"a/b":               "is no address",
+		"a:99999":           "is no address",
 	} {
 		_, _, err := Parse([]string{"--join", text}, nil, engines.DescribeAll())
 		require.ErrorContains(t, err, want)
@@ -64,7 +71,8 @@ func TestJoinDefaults(t *testing.T) {
 		require.Equal(t, "http://0.0.0.0:2379", one(urls))
 	}
 
-	cfg = parseJoin(t, "--join=127.0.0.1:2380", "--listen-peer-urls=http://127.0.0.1:12380", "--listen-client-urls=http://127.0.0.1:12379", "--name=b")
+	cfg = parseJoin(t, "--join=127.0.0.1:2380", "--listen-peer-urls=http://127.0.0.1:12380",
+		"--listen-client-urls=http://127.0.0.1:12379", "--name=b")
 	require.Equal(t, "b", cfg.Name)
 	require.Equal(t, "http://127.0.0.1:12380", one(cfg.AdvertisePeerURLs))
 	require.Equal(t, "http://127.0.0.1:12379", one(cfg.AdvertiseClientURLs))

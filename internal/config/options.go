@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// option is one setting. It can be set by a flag, by an environment variable whose name is made from that of the flag, or by a key of the
-// configuration file.
+// option is one setting. It can be set by a flag, by an environment variable whose name is made
+// from that of the flag, or by a key of the configuration file.
 type option struct {
 	*flag.Flag
 	group string // the heading in the help text
@@ -20,11 +20,13 @@ type option struct {
 	helpDefault string
 	// inertReason says why the option has no effect. It is "" for all options that have one.
 	inertReason string
-	// hidden says that the option is not documented. It is accepted because old command lines contain it.
+	// hidden says that the option is not documented. It is accepted because old command lines
+	// contain it.
 	hidden bool
 	// reloadable says that the option may change while a member runs, see Config.LiveSettings.
 	reloadable bool
-	// filesReloaded says that the option names a file whose content is reloaded while a member runs.
+	// filesReloaded says that the option names a file whose content is reloaded while a member
+	// runs.
 	filesReloaded bool
 }
 
@@ -42,19 +44,21 @@ const (
 	formBytes                // an integer, or a string with a unit
 )
 
-// optionTable has all options in the order of the help text. Each option is bound to a field of a Config, so that setting the option changes the
-// field.
+// optionTable has all options in the order of the help text. Each option is bound to a field of a
+// Config, so that setting the option changes the field.
 type optionTable struct {
 	flags   *flag.FlagSet
 	options []*option
 	group   string // of the options that are added next
 
-	// configFile and version are the values of --config-file and --version, which are no settings of the member.
+	// configFile and version are the values of --config-file and --version, which are no settings
+	// of the member.
 	configFile string
 	version    bool
 }
 
-// newOptionTable returns the table of all options, bound to the fields of cfg. The present values of the fields are the defaults.
+// newOptionTable returns the table of all options, bound to the fields of cfg. The present values
+// of the fields are the defaults.
 func newOptionTable(cfg *Config) *optionTable {
 	t := emptyOptionTable()
 	t.addMemberOptions(cfg)
@@ -76,7 +80,8 @@ func newOptionTable(cfg *Config) *optionTable {
 	return t
 }
 
-// emptyOptionTable returns a table without options. Its flag set prints nothing, because the program reports errors itself.
+// emptyOptionTable returns a table without options. Its flag set prints nothing, because the
+// program reports errors itself.
 func emptyOptionTable() *optionTable {
 	t := &optionTable{flags: flag.NewFlagSet("dolmen", flag.ContinueOnError)}
 	t.flags.SetOutput(io.Discard)
@@ -159,7 +164,8 @@ func (o *option) reloads() *option {
 	return o
 }
 
-// reloadsFiles says that the files which the option names are read again when they change while a member runs.
+// reloadsFiles says that the files which the option names are read again when they change while a
+// member runs.
 func (o *option) reloadsFiles() *option {
 	o.filesReloaded = true
 	return o

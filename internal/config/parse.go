@@ -19,20 +19,22 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
-// Parse returns the configuration for a command line and an environment. args has no program name, and environ consists of
-// "NAME=value" texts.
+// Parse returns the configuration for a command line and an environment. args has no program name,
+// and environ consists of "NAME=value" texts.
 //
-// A setting comes from its flag. Without the flag, it comes from the variable DOLMEN_NAME or ETCD_NAME, in which dashes become
-// underscores. An empty variable counts as unset. If the flags or variables name a configuration file, Parse reads only this
-// file and ignores all other flags and variables.
+// A setting comes from its flag. Without the flag, it comes from the variable DOLMEN_NAME or
+// ETCD_NAME, in which dashes become underscores. An empty variable counts as unset. If the flags or
+// variables name a configuration file, Parse reads only this file and ignores all other flags and
+// variables.
 //
-// The result is valid, see [Config.Validate]. After an error, it has the settings that were read before the error, so that the
-// caller can report the error according to the Log settings.
+// The result is valid, see [Config.Validate]. After an error, it has the settings that were read
+// before the error, so that the caller can report the error according to the Log settings.
 //
 // engines are the storage engines that the program contains, the default first.
 //
-// The error is [ErrHelp], [ErrVersion], [*UsageError], [*FileURLError] or [*ShadowedError]. The program reports any other error as
-// "failed to verify flags" with exit status 1. The caller logs the notices, also after an error.
+// The error is [ErrHelp], [ErrVersion], [*UsageError], [*FileURLError] or [*ShadowedError]. The
+// program reports any other error as "failed to verify flags" with exit status 1. The caller logs
+// the notices, also after an error.
 func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notices, error) {
 	var notices Notices
 	cfg := defaultWith(engines)
@@ -104,8 +106,8 @@ func parseFile(path string, engines engine.Descriptions) (*Config, Notices, erro
 	return cfg, notices, nil
 }
 
-// suggestFlag adds the name of the flag that was probably meant to the error of package flag about an unknown flag. It returns other errors
-// unchanged.
+// suggestFlag adds the name of the flag that was probably meant to the error of package flag about
+// an unknown flag. It returns other errors unchanged.
 func (t *optionTable) suggestFlag(err error) error {
 	typed, unknown := strings.CutPrefix(err.Error(), "flag provided but not defined: -")
 	if !unknown {
@@ -120,7 +122,8 @@ func (t *optionTable) suggestFlag(err error) error {
 	return SuggestFlag(err, typed, names)
 }
 
-// SuggestFlag adds a suggestion to the error about an unknown flag: the name in names that is most similar to the typed one, if there is one.
+// SuggestFlag adds a suggestion to the error about an unknown flag: the name in names that is most
+// similar to the typed one, if there is one.
 func SuggestFlag(err error, typed string, names []string) error {
 	if like := closestName(strings.ToLower(strings.ReplaceAll(typed, "_", "-")), names); like != "" {
 		return fmt.Errorf("%w; did you mean --%s?", err, like)
@@ -128,7 +131,8 @@ func SuggestFlag(err error, typed string, names []string) error {
 	return err
 }
 
-// filePath returns the path of the configuration file from --config-file or its environment variable, "" if neither is set.
+// filePath returns the path of the configuration file from --config-file or its environment
+// variable, "" if neither is set.
 func (t *optionTable) filePath(env *environment) (string, error) {
 	if t.configFile != "" {
 		return t.configFile, nil
@@ -141,8 +145,8 @@ func (t *optionTable) filePath(env *environment) (string, error) {
 	return t.configFile, err
 }
 
-// joinBooleans replaces "--pre-vote false" by "--pre-vote=false". Package flag does not accept the first form: it would take "false" for the end of
-// the flags.
+// joinBooleans replaces "--pre-vote false" by "--pre-vote=false". Package flag does not accept the
+// first form: it would take "false" for the end of the flags.
 func (t *optionTable) joinBooleans(args []string) []string {
 	joined := make([]string, 0, len(args))
 	for i := 0; i < len(args); i++ {
@@ -166,14 +170,15 @@ func (t *optionTable) joinBooleans(args []string) []string {
 	return joined
 }
 
-// normalizeFlags sets the defaults that depend on which flags were given, and raises the raft timeouts to their minimum. As in etcd, these rules do
-// not apply to a configuration file.
+// normalizeFlags sets the defaults that depend on which flags were given, and raises the raft
+// timeouts to their minimum. As in etcd, these rules do not apply to a configuration file.
 func (c *Config) normalizeFlags(given map[string]bool, notices *Notices) {
 	if given["listen-client-urls"] && !given["advertise-client-urls"] && len(c.Join) == 0 {
 		c.AdvertiseClientURLs = nil
 	}
 	d := &c.Discovery
-	if (d.SRVDomain != "" || d.SRVServiceName != "" || len(d.Endpoints) > 0 || len(c.Join) > 0) && !given["initial-cluster"] {
+	if (d.SRVDomain != "" || d.SRVServiceName != "" || len(d.Endpoints) > 0 || len(c.Join) > 0) &&
+		!given["initial-cluster"] {
 		c.InitialCluster = ""
 	}
 	for _, raised := range []struct {
@@ -194,7 +199,8 @@ func noteIneffective(given map[string]bool, notices *Notices) {
 		notices.warn("--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.")
 	}
 	if given["v2-deprecation"] {
-		notices.warn("--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is enforced, ignoring user input.")
+		notices.warn(
+			"--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is enforced, ignoring user input.")
 	}
 	for _, o := range newOptionTable(Default()).options {
 		if o.inertReason != "" && given[o.Name] {
@@ -203,8 +209,8 @@ func noteIneffective(given map[string]bool, notices *Notices) {
 	}
 }
 
-// prefixDolmen and prefixEtcd are the prefixes of environment variables that set flags. Both have the same effect. That of etcd lets existing unit
-// files work.
+// prefixDolmen and prefixEtcd are the prefixes of environment variables that set flags. Both have
+// the same effect. That of etcd lets existing unit files work.
 const (
 	prefixDolmen = "DOLMEN_"
 	prefixEtcd   = "ETCD_"
@@ -226,8 +232,9 @@ func (e *environment) load(environ []string) {
 		}
 		value = e.cutComment(name, value)
 
-		// The value can consist of two quotes, from a line NAME="" in a file of variables. It then counts as unset. An exception is
-		// INITIAL_CLUSTER: if it counted as unset, the member would found a cluster of its own.
+		// The value can consist of two quotes, from a line NAME="" in a file of variables. It then
+		// counts as unset. An exception is INITIAL_CLUSTER: if it counted as unset, the member
+		// would found a cluster of its own.
 		if trimQuotes(value) == "" && !strings.HasSuffix(name, "_INITIAL_CLUSTER") {
 			value = ""
 		}
@@ -236,8 +243,8 @@ func (e *environment) load(environ []string) {
 	}
 }
 
-// trailingComment matches a comment after the value of a variable. systemd and Docker keep it in the
-// value. If the value is in quotes, systemd drops the spaces before the comment.
+// trailingComment matches a comment after the value of a variable. systemd and Docker keep it in
+// the value. If the value is in quotes, systemd drops the spaces before the comment.
 var trailingComment = regexp.MustCompile(`\s+#.*|#\s.*`)
 
 // cutComment returns the value of a variable without a comment at its end, and warns. It keeps the
@@ -284,14 +291,15 @@ func (o *option) excludesComment(value string) bool {
 // CutComment returns a text without the comment that a variable may have left at its end.
 func CutComment(text string) string { return trailingComment.ReplaceAllLiteralString(text, "") }
 
-// lookup returns the name and the value of the variable that sets a flag. Both are empty if there is none. It is an error if the two possible
-// variables have different values.
+// lookup returns the name and the value of the variable that sets a flag. Both are empty if there
+// is none. It is an error if the two possible variables have different values.
 func (e *environment) lookup(flagName string) (variable, value string, err error) {
 	ours, theirs := variableNames(flagName)
 	a, b := e.values[ours], e.values[theirs]
 	if a != "" && b != "" && trimQuotes(a) != trimQuotes(b) {
-		return "", "", fmt.Errorf("environment variables %s=%q and %s=%q set the same flag to different values; unset one",
-			ours, hidePassword(flagName, a), theirs, hidePassword(flagName, b))
+		return "", "",
+			fmt.Errorf("environment variables %s=%q and %s=%q set the same flag to different values; unset one",
+				ours, hidePassword(flagName, a), theirs, hidePassword(flagName, b))
 	}
 	if a != "" {
 		return ours, a, nil
@@ -302,8 +310,8 @@ func (e *environment) lookup(flagName string) (variable, value string, err error
 	return "", "", nil
 }
 
-// LookupVariable returns the environment variable that sets a flag of members, and its value. Both are empty if none does. It is an error
-// if the two names of the flag have different values.
+// LookupVariable returns the environment variable that sets a flag of members, and its value. Both
+// are empty if none does. It is an error if the two names of the flag have different values.
 func LookupVariable(environ []string, flagName string) (variable, value string, err error) {
 	env := environment{values: map[string]string{}}
 	env.load(environ)
@@ -317,9 +325,12 @@ func variableNames(flagName string) (ours, theirs string) {
 	return prefixDolmen + name, prefixEtcd + name
 }
 
-// readEnvironment sets the options that the environment sets and the command line does not. It returns the names of all flags that were
-// set in either way. repeats reports whether a value is the one that the command line gives a flag.
-func (t *optionTable) readEnvironment(env *environment, notices *Notices, repeats func(name, value string) bool) (map[string]bool, error) {
+// readEnvironment sets the options that the environment sets and the command line does not. It
+// returns the names of all flags that were set in either way. repeats reports whether a value is
+// the one that the command line gives a flag.
+func (t *optionTable) readEnvironment(
+	env *environment, notices *Notices, repeats func(name, value string) bool,
+) (map[string]bool, error) {
 	given, shadowed, used := map[string]bool{}, map[string]bool{}, map[string]bool{}
 	t.flags.Visit(func(f *flag.Flag) {
 		given[f.Name] = true
@@ -335,7 +346,8 @@ func (t *optionTable) readEnvironment(env *environment, notices *Notices, repeat
 
 	var failed error // the last error; notices are complete in spite of it
 	t.flags.VisitAll(func(f *flag.Flag) {
-		// Container images set ETCD_VERSION to the version of etcd in them. It does not stand for the flag --version.
+		// Container images set ETCD_VERSION to the version of etcd in them. It does not stand for
+		// the flag --version.
 		if given[f.Name] || f.Name == "version" {
 			return
 		}
@@ -371,14 +383,16 @@ func (t *optionTable) readEnvironment(env *environment, notices *Notices, repeat
 func repeatsFlag(args []string, engines engine.Descriptions, name, value string) bool {
 	without, with := defaultWith(engines), defaultWith(engines)
 	changed := newOptionTable(with)
-	err := errors.Join(newOptionTable(without).flags.Parse(args), changed.flags.Parse(args), changed.flags.Set(name, value))
+	err := errors.Join(newOptionTable(without).flags.Parse(args), changed.flags.Parse(args),
+		changed.flags.Set(name, value))
 
 	with.engines, without.engines = nil, nil // they cannot be compared
 	return err == nil && reflect.DeepEqual(with, without)
 }
 
-// checkUnused adds a notice for each variable that has set no flag, because it is unknown. If a flag is given on the command line and with another
-// value as a variable, checkUnused returns a ShadowedError, as etcd does. used and shadowed are names of variables.
+// checkUnused adds a notice for each variable that has set no flag, because it is unknown. If a
+// flag is given on the command line and with another value as a variable, checkUnused returns a
+// ShadowedError, as etcd does. used and shadowed are names of variables.
 func (e *environment) checkUnused(used, shadowed map[string]bool, notices *Notices) error {
 	for _, name := range e.names {
 		value := e.values[name]
@@ -388,10 +402,12 @@ func (e *environment) checkUnused(used, shadowed map[string]bool, notices *Notic
 			return &ShadowedError{Variable: name}
 		case name == prefixEtcd+"VERSION" || name == prefixDolmen+"VERSION":
 			if value != "" {
-				notices.warn("cannot set special environment variable", zap.String("key", name), zap.String("value", value))
+				notices.warn("cannot set special environment variable", zap.String("key", name),
+					zap.String("value", value))
 			}
 		default:
-			notices.warn("unrecognized environment variable", zap.String("environment-variable", name+"="+hideVariable(name, value)))
+			notices.warn("unrecognized environment variable",
+				zap.String("environment-variable", name+"="+hideVariable(name, value)))
 		}
 	}
 	return nil
@@ -400,13 +416,15 @@ func (e *environment) checkUnused(used, shadowed map[string]bool, notices *Notic
 // hiddenPassword replaces a password wherever settings are shown.
 const hiddenPassword = "***"
 
-// holdsPassword reports whether the value of a flag is a password or may contain one, as in user:password. The flag may be that of a member or of a
-// tool.
+// holdsPassword reports whether the value of a flag is a password or may contain one, as in
+// user:password. The flag may be that of a member or of a tool.
 func holdsPassword(flagName string) bool {
-	return strings.HasSuffix(flagName, "password") || strings.HasSuffix(flagName, "user") || flagName == "auth-jwt-token"
+	return strings.HasSuffix(flagName, "password") || strings.HasSuffix(flagName, "user") ||
+		flagName == "auth-jwt-token"
 }
 
-// hidePassword returns the value of a flag for a log line, without passwords and other secrets in it.
+// hidePassword returns the value of a flag for a log line, without passwords and other secrets in
+// it.
 func hidePassword(flagName, value string) string {
 	switch {
 	case holdsPassword(flagName):
@@ -417,15 +435,16 @@ func hidePassword(flagName, value string) string {
 	return hideSecretKeys(value)
 }
 
-// secretKey matches private keys of age. An operator may give one by mistake instead of a public key. The member refuses it, but logs the flags
-// before.
+// secretKey matches private keys of age. An operator may give one by mistake instead of a public
+// key. The member refuses it, but logs the flags before.
 var secretKey = regexp.MustCompile(`(?i)AGE-SECRET-[^\s,]*`)
 
 func hideSecretKeys(text string) string {
 	return secretKey.ReplaceAllLiteralString(text, hiddenPassword)
 }
 
-// hideURLUser returns a URL without the credentials in it. The member refuses a URL with credentials, but logs the flags before.
+// hideURLUser returns a URL without the credentials in it. The member refuses a URL with
+// credentials, but logs the flags before.
 func hideURLUser(address string) string {
 	scheme, rest, found := strings.Cut(address, "://")
 	at := strings.LastIndexByte(rest, '@')
@@ -435,8 +454,8 @@ func hideURLUser(address string) string {
 	return scheme + "://" + hiddenPassword + rest[at:]
 }
 
-// hideVariable is hidePassword for environment variables that Dolmen does not read. Some images pass passwords to their start scripts in
-// such variables.
+// hideVariable is hidePassword for environment variables that Dolmen does not read. Some images
+// pass passwords to their start scripts in such variables.
 func hideVariable(name, value string) string {
 	for _, word := range []string{"PASSWORD", "PASSWD", "SECRET"} {
 		if strings.Contains(strings.ToUpper(name), word) {
@@ -446,8 +465,9 @@ func hideVariable(name, value string) string {
 	return hideSecretKeys(value)
 }
 
-// HidePasswords returns the command-line arguments of a member or of a tool without the passwords in them. The program shows the result to
-// the operator, in logs and messages. Clients get that of HideSecrets.
+// HidePasswords returns the command-line arguments of a member or of a tool without the passwords
+// in them. The program shows the result to the operator, in logs and messages. Clients get that of
+// HideSecrets.
 func HidePasswords(args []string) []string {
 	shown := make([]string, len(args))
 	before := "" // the flag to which the next argument may be the value
@@ -493,13 +513,15 @@ func (n *Notices) warn(message string, fields ...zap.Field) {
 	*n = append(*n, Notice{zapcore.WarnLevel, message, fields})
 }
 
-// ErrHelp and ErrVersion say that the command line has --help or --version. The program prints the text and exits with status 0.
+// ErrHelp and ErrVersion say that the command line has --help or --version. The program prints the
+// text and exits with status 0.
 var (
 	ErrHelp    = errors.New("help requested")
 	ErrVersion = errors.New("version requested")
 )
 
-// ErrAdvertiseClientURLs is the validation error for listening somewhere without telling clients where.
+// ErrAdvertiseClientURLs is the validation error for listening somewhere without telling clients
+// where.
 var ErrAdvertiseClientURLs = errors.New(
 	"--advertise-client-urls is required when --listen-client-urls is set explicitly")
 
@@ -533,8 +555,9 @@ func (e *FileURLError) Error() string {
 // Unwrap returns what is wrong with the URL.
 func (e *FileURLError) Unwrap() error { return e.Err }
 
-// ShadowedError is an environment variable whose flag has another value on the command line. The program logs
-// it at fatal level with the variable as field "environment-variable" and exits with status 1.
+// ShadowedError is an environment variable whose flag has another value on the command line. The
+// program logs it at fatal level with the variable as field "environment-variable" and exits with
+// status 1.
 type ShadowedError struct {
 	Variable string // its name; flags made from several variables report the first
 }

@@ -15,15 +15,33 @@ import (
 )
 
 func TestHidePasswords(t *testing.T) {
-	args := []string{"--name", "a", "--discovery-user=root:pw", "-discovery-password", "pw", "--discovery-password=pw=pw", "--discovery-token=t"}
-	require.Equal(t, []string{"--name", "a", "--discovery-user=***", "-discovery-password", "***", "--discovery-password=***", "--discovery-token=t"},
+	args := []string{
+		"--name", "a", "--discovery-user=root:pw", "-discovery-password", "pw", "--discovery-password=pw=pw",
+		"--discovery-token=t",
+	}
+	require.Equal(t, []string{
+		"--name", "a", "--discovery-user=***", "-discovery-password", "***", "--discovery-password=***",
+		"--discovery-token=t",
+	},
 		HidePasswords(args))
-	require.Equal(t, []string{"--user", "***", "--from-user=***", "--dest-password=***", "--auth-jwt-token=***", "get", "a"},
-		HidePasswords([]string{"--user", "root:pw", "--from-user=root:pw", "--dest-password=pw", "--auth-jwt-token=t", "get", "a"}))
-	require.Equal(t, []string{"--backup-to=s3://***@bucket/prod", "--backup-s3-endpoint", "https://***@host:1", "--backup-to", "s3://bucket"},
-		HidePasswords([]string{"--backup-to=s3://KEY:SEC/RET@bucket/prod", "--backup-s3-endpoint", "https://KEY:SECRET@host:1", "--backup-to", "s3://bucket"}))
+	require.Equal(t, []string{
+		"--user", "***", "--from-user=***", "--dest-password=***", "--auth-jwt-token=***", "get", "a",
+	},
+		HidePasswords([]string{
+			"--user", "root:pw", "--from-user=root:pw", "--dest-password=pw", "--auth-jwt-token=t", "get", "a",
+		}))
+	require.Equal(t, []string{
+		"--backup-to=s3://***@bucket/prod", "--backup-s3-endpoint", "https://***@host:1", "--backup-to", "s3://bucket",
+	},
+		HidePasswords([]string{
+			"--backup-to=s3://KEY:SEC/RET@bucket/prod", "--backup-s3-endpoint", "https://KEY:SECRET@host:1",
+			"--backup-to", "s3://bucket",
+		}))
 	require.Equal(t, []string{"--backup-recipients=***", "--backup-recipients", "age1x,***,age1y", "***"},
-		HidePasswords([]string{"--backup-recipients=AGE-SECRET-KEY-1Q", "--backup-recipients", "age1x,age-secret-key-pq-1q,age1y", "AGE-SECRET-KEY-1Q"}))
+		HidePasswords([]string{
+			"--backup-recipients=AGE-SECRET-KEY-1Q", "--backup-recipients", "age1x,age-secret-key-pq-1q,age1y",
+			"AGE-SECRET-KEY-1Q",
+		}))
 	require.Equal(t, "--discovery-user=root:pw", args[2], "the caller's are as they were")
 }
 
@@ -40,9 +58,13 @@ func TestVariablesWithPasswords(t *testing.T) {
 	}
 }
 
-// TestLongRetention: hours that no duration holds are refused. 5124096 hours would become 25 minutes.
+// TestLongRetention: hours that no duration holds are refused. 5124096 hours would become 25
+// minutes.
 func TestLongRetention(t *testing.T) {
-	for _, args := range [][]string{{"--auto-compaction-retention=2562047"}, {"--auto-compaction-retention=5124096", "--auto-compaction-mode=revision"}} {
+	for _, args := range [][]string{
+		{"--auto-compaction-retention=2562047"},
+		{"--auto-compaction-retention=5124096", "--auto-compaction-mode=revision"},
+	} {
 		cfg, _, err := Parse(args, nil, engines.DescribeAll())
 		require.NoError(t, err)
 		retention, err := cfg.CompactionRetention()
@@ -55,23 +77,34 @@ func TestLongRetention(t *testing.T) {
 	}
 }
 
-// TestSeparators: a list with something else than commas between its entries is refused, with the right form, and not taken for one entry.
+// TestSeparators: a list with something else than commas between its entries is refused, with the
+// right form, and not taken for one entry.
 func TestSeparators(t *testing.T) {
 	for flag, right := range map[string]string{
-		"audit-rules": "/a/=all,/b/=none", "host-whitelist": "a.example.com,b.example.com", "discovery-endpoints": "10.0.0.1:2379,10.0.0.2:2379",
-		"log-outputs": "stderr,/var/log/dolmen.log", "client-cert-allowed-hostname": "a.example.com,b.example.com",
-		"peer-cert-allowed-hostname": "a.example.com,b.example.com", "cipher-suites": "TLS_RSA_WITH_AES_128_CBC_SHA,TLS_RSA_WITH_AES_256_CBC_SHA",
-		"initial-cluster": "a=http://10.0.0.1:2380,b=http://10.0.0.2:2380", "listen-client-urls": "http://127.0.0.1:2379,http://127.0.0.1:2479",
-		"advertise-client-urls": "10.0.0.1:2379,10.0.0.2:2379", "cors": "https://a.example.com,https://b.example.com", "backup-recipients": "age1a,age1b",
+		"audit-rules":                  "/a/=all,/b/=none",
+		"host-whitelist":               "a.example.com,b.example.com",
+		"discovery-endpoints":          "10.0.0.1:2379,10.0.0.2:2379",
+		"log-outputs":                  "stderr,/var/log/dolmen.log",
+		"client-cert-allowed-hostname": "a.example.com,b.example.com",
+		"peer-cert-allowed-hostname":   "a.example.com,b.example.com",
+		"cipher-suites":                "TLS_RSA_WITH_AES_128_CBC_SHA,TLS_RSA_WITH_AES_256_CBC_SHA",
+		"initial-cluster":              "a=http://10.0.0.1:2380,b=http://10.0.0.2:2380",
+		"listen-client-urls":           "http://127.0.0.1:2379,http://127.0.0.1:2479",
+		"advertise-client-urls":        "10.0.0.1:2379,10.0.0.2:2379",
+		"cors":                         "https://a.example.com,https://b.example.com",
+		"backup-recipients":            "age1a,age1b",
 	} {
 		for _, wrong := range []string{";", " ", "; ", "\n", "|"} {
-			_, _, err := Parse([]string{"--" + flag + "=" + strings.ReplaceAll(right, ",", wrong)}, nil, engines.DescribeAll())
+			_, _, err := Parse([]string{"--" + flag + "=" + strings.ReplaceAll(right, ",", wrong)}, nil,
+				engines.DescribeAll())
 			require.ErrorContains(t, err, fmt.Sprintf("put commas between them, as in %q", right), flag)
 		}
 	}
 	for _, valid := range []string{
-		"--audit-rules=/a b;c/=all", "--audit-rules=/a=all/=write", "--log-outputs=/var/my logs/dolmen.log", "--audit-rules=/a/=all, /b/=all",
-		"--listen-client-urls=http://127.0.0.1:2379, http://127.0.0.1:2479 ", "--peer-cert-allowed-cn=Member A,Member B",
+		"--audit-rules=/a b;c/=all", "--audit-rules=/a=all/=write", "--log-outputs=/var/my logs/dolmen.log",
+		"--audit-rules=/a/=all, /b/=all",
+		"--listen-client-urls=http://127.0.0.1:2379, http://127.0.0.1:2479 ",
+		"--peer-cert-allowed-cn=Member A,Member B",
 	} {
 		_, _, err := Parse([]string{valid, "--advertise-client-urls=http://10.0.0.1:2379"}, nil, engines.DescribeAll())
 		require.NoError(t, err, valid)
@@ -91,7 +124,8 @@ func TestEngines(t *testing.T) {
 func TestAnotherEngine(t *testing.T) {
 	errMissing := errors.New("build it with granite")
 	offered := engine.Descriptions{
-		{Name: "pebble", Storage: "on disk"}, {Name: "memory", Storage: "in memory"}, {Name: "slate", Storage: "on disk"},
+		{Name: "pebble", Storage: "on disk"}, {Name: "memory", Storage: "in memory"},
+		{Name: "slate", Storage: "on disk"},
 		{Name: "granite", Storage: "on stone", BuildTag: "granite", Missing: errMissing},
 	}
 	cfg, _, err := Parse([]string{"--storage-engine=Slate"}, nil, offered)
@@ -107,8 +141,9 @@ func TestAnotherEngine(t *testing.T) {
 
 	_, _, err = Parse([]string{"--storage-engine=rocksdb"}, nil, offered)
 	require.ErrorContains(t, err, "must be one of pebble, memory, slate, granite")
-	require.Contains(t, Help(offered), "Where applied data is kept: 'pebble' or 'slate' on disk, 'memory' in memory, 'granite' on stone. "+
-		"'granite' is part of programs that were built with it. Dolmen only.\n")
+	require.Contains(t, Help(offered),
+		"Where applied data is kept: 'pebble' or 'slate' on disk, 'memory' in memory, 'granite' on stone. "+
+			"'granite' is part of programs that were built with it. Dolmen only.\n")
 	for _, f := range Flags(offered) {
 		if f.Name == "storage-engine" {
 			require.Equal(t, offered.Names(), f.Choices)
@@ -127,7 +162,10 @@ func TestAudit(t *testing.T) {
 		{[]string{"--audit-level=some"}, "must be one of none, auth, write, all"},
 		{[]string{"--audit-policy=wait"}, "must be one of drop, block"},
 		{[]string{"--audit-level=all", "--audit-log="}, "--audit-log must be a file or stdout"},
-		{[]string{"--audit-rules=/a=all", "--audit-log=a.log", "--audit-max-size=0"}, "--audit-max-size=0 is too small"},
+		{
+			[]string{"--audit-rules=/a=all", "--audit-log=a.log", "--audit-max-size=0"},
+			"--audit-max-size=0 is too small",
+		},
 	} {
 		_, _, err := Parse(c.args, nil, engines.DescribeAll())
 		if c.err == "" {

@@ -17,9 +17,13 @@ import (
 
 var updateDocs = flag.Bool("update-docs", false, "write docs/configuration.md and deploy/dolmen.yaml anew")
 
-// TestReference holds the page that lists all settings, and the sample file, against the flags, in both directions.
+// TestReference holds the page that lists all settings, and the sample file, against the flags, in
+// both directions.
 func TestReference(t *testing.T) {
-	for path, want := range map[string]string{"docs/configuration.md": renderReference(), "deploy/dolmen.yaml": renderSample()} {
+	for path, want := range map[string]string{
+		"docs/configuration.md": renderReference(),
+		"deploy/dolmen.yaml":    renderSample(),
+	} {
 		path = filepath.Join("..", "..", path)
 		if *updateDocs {
 			require.NoError(t, os.MkdirAll(filepath.Dir(path), 0o755))
@@ -31,7 +35,8 @@ func TestReference(t *testing.T) {
 	}
 }
 
-// TestSample: the sample is taken as it is and with every setting in it, and says what the defaults are.
+// TestSample: the sample is taken as it is and with every setting in it, and says what the defaults
+// are.
 func TestSample(t *testing.T) {
 	var all strings.Builder
 	for line := range strings.Lines(renderSample()) {
@@ -58,33 +63,44 @@ func TestSample(t *testing.T) {
 
 const referenceHead = `# Configuration
 
-Every setting of a member. ` + "`make docs`" + ` writes this page from the program's flags, and a test holds it against them.
+Every setting of a member. ` + "`make docs`" +
+	` writes this page from the program's flags, and a test holds it against them.
 
 A setting is given in one of three ways:
 
 | as | example | rules |
 |---|---|---|
 | a flag | ` + "`--log-level=debug`" + ` | a first argument that is no flag names a [tool](tools.md) |
-| an environment variable | ` + "`DOLMEN_LOG_LEVEL=debug`" + `, ` + "`ETCD_LOG_LEVEL=debug`" + ` | refused if both are set to different values, or if the flag has another value on the command line |
-| a key in the file of ` + "`--config-file`" + ` | ` + "`log-level: debug`" + ` | YAML or JSON. All other flags and variables are ignored then. An unknown key has no effect, and the log names a similar one |
+| an environment variable | ` + "`DOLMEN_LOG_LEVEL=debug`" + `, ` + "`ETCD_LOG_LEVEL=debug`" +
+	` | refused if both are set to different values, or if the flag has another value on the command line |
+| a key in the file of ` + "`--config-file`" + ` | ` + "`log-level: debug`" +
+	` | YAML or JSON. All other flags and variables are ignored then. An unknown key has no effect, and the log names a similar one |
 
-A dot in a key of the file stands for a section: ` + "`client-transport-security.cert-file`" + ` is ` + "`cert-file`" + ` below ` + "`client-transport-security:`" + `.
+A dot in a key of the file stands for a section: ` + "`client-transport-security.cert-file`" + ` is ` + "`cert-file`" +
+	` below ` + "`client-transport-security:`" + `.
 [deploy/dolmen.yaml](../deploy/dolmen.yaml) has all settings with their defaults.
 
 Flags, variables and the file take the same forms of a value:
 
 | type | forms |
 |---|---|
-| duration | ` + "`1h30m`, `10s`, `100ms`, `2 days`" + `; a number without a unit means seconds, and from 1,000,000 on nanoseconds as in etcd's files |
+| duration | ` + "`1h30m`, `10s`, `100ms`, `2 days`" +
+	`; a number without a unit means seconds, and from 1,000,000 on nanoseconds as in etcd's files |
 | size | bytes, or ` + "`512K`, `64M`, `64Mi`, `1.5GiB`, `2gb`" + `; a unit is 1024 of the one before |
 | number | a whole number; a setting in milliseconds or seconds also takes a duration with a unit |
-| true or false | also ` + "`yes`, `no`, `on`, `off`, `1`, `0`" + `; on the command line ` + "`--pre-vote=false` or `--pre-vote false`" + ` |
-| list | words with commas between them; in the file also a YAML list, and for members and feature gates ` + "`name: value`" + ` |
-| URLs | a list; ` + "`10.0.0.1:2379`" + ` without a scheme is served with TLS where certificates are given, and is otherwise http |
+| true or false | also ` + "`yes`, `no`, `on`, `off`, `1`, `0`" + `; on the command line ` +
+	"`--pre-vote=false` or `--pre-vote false`" + ` |
+| list | words with commas between them; in the file also a YAML list, and for members and feature gates ` +
+	"`name: value`" + ` |
+| URLs | a list; ` + "`10.0.0.1:2379`" +
+	` without a scheme is served with TLS where certificates are given, and is otherwise http |
 
-Spaces and a pair of quotes around a value are not part of it, as in ` + "`NAME=\"value\"`" + ` in Docker's files of variables; passwords are taken as they are.
-A comment at the end of a variable (` + "`  # text`" + `) is dropped with a warning from numbers, durations, booleans, URLs, fixed words, and the paths of
-` + "`-dir` and `-file`" + ` flags that do not exist with the comment. Free text, such as a name, a token or ` + "`--initial-cluster`" + `, keeps it.
+Spaces and a pair of quotes around a value are not part of it, as in ` + "`NAME=\"value\"`" +
+	` in Docker's files of variables; passwords are taken as they are.
+A comment at the end of a variable (` + "`  # text`" +
+	`) is dropped with a warning from numbers, durations, booleans, URLs, fixed words, and the paths of
+` + "`-dir` and `-file`" + ` flags that do not exist with the comment. Free text, such as a name, a token or ` +
+	"`--initial-cluster`" + `, keeps it.
 In the file, a text that looks like a number or a boolean needs quotes: YAML reads 0123 as 83.
 
 The last column says how a change of the setting in the configuration file takes effect while the member runs:
@@ -106,21 +122,27 @@ func renderReference() string {
 		}
 		if o.group != group {
 			group = o.group
-			fmt.Fprintf(&b, "\n## %s\n\n| flag | type | default | what it does | environment | in the file | while running |\n|---|---|---|---|---|---|---|\n", group)
+			fmt.Fprintf(&b,
+				"\n## %s\n\n| flag | type | default | what it does | environment | in the file | while running |\n|---|---|---|---|---|---|---|\n", group)
 		}
 		variable, _ := variableNames(o.Name)
 		if o.Name == "version" {
 			variable = ""
 		}
-		fmt.Fprintf(&b, "| `--%s` | %s | %s | %s | %s | %s | %s |\n", o.Name, kindCell(o), codeSpan(defaultOf(o)), o.Usage, codeSpan(variable), codeSpan(o.key), reloadCell(o))
+		fmt.Fprintf(&b, "| `--%s` | %s | %s | %s | %s | %s | %s |\n", o.Name, kindCell(o), codeSpan(defaultOf(o)),
+			o.Usage, codeSpan(variable), codeSpan(o.key), reloadCell(o))
 	}
-	b.WriteString("\n## Only in the file\n\n| in the file | type | default | what it does | while running |\n|---|---|---|---|---|\n")
+	b.WriteString(
+		"\n## Only in the file\n\n| in the file | type | default | what it does | while running |\n|---|---|---|---|---|\n")
 	for _, o := range fileOnlyOptions(Default()) {
-		fmt.Fprintf(&b, "| `%s` | %s | %s | %s | %s |\n", o.key, kindCell(o), codeSpan(o.DefValue), o.Usage, reloadCell(o))
+		fmt.Fprintf(&b, "| `%s` | %s | %s | %s | %s |\n", o.key, kindCell(o), codeSpan(o.DefValue), o.Usage,
+			reloadCell(o))
 	}
-	b.WriteString("\n## Feature gates\n\nFor `--feature-gates`, as in `A=true,B=false`. Either value of each is taken.\n\n| gate | stage | default | no effect, because |\n|---|---|---|---|\n")
+	b.WriteString(
+		"\n## Feature gates\n\nFor `--feature-gates`, as in `A=true,B=false`. Either value of each is taken.\n\n| gate | stage | default | no effect, because |\n|---|---|---|---|\n")
 	for _, gate := range KnownGates() {
-		fmt.Fprintf(&b, "| `%s` | %s | `%t` | %s |\n", gate.Name, strings.ToLower(gate.Stage), gate.Default, gate.InertReason)
+		fmt.Fprintf(&b, "| `%s` | %s | `%t` | %s |\n", gate.Name, strings.ToLower(gate.Stage), gate.Default,
+			gate.InertReason)
 	}
 	writeFormer(&b)
 	writeWithoutEffect(&b)
@@ -129,8 +151,9 @@ func renderReference() string {
 
 // writeFormer lists the flags of older versions of etcd.
 func writeFormer(b *strings.Builder) {
-	b.WriteString("\n## Flags of etcd 3.5 and 3.6\n\nThese flags are gone since etcd 3.7. They still work, as variables and in the file too, and the log names what has taken their place. " +
-		"It is refused to give both.\n\n| flag | now |\n|---|---|\n")
+	b.WriteString(
+		"\n## Flags of etcd 3.5 and 3.6\n\nThese flags are gone since etcd 3.7. They still work, as variables and in the file too, and the log names what has taken their place. " +
+			"It is refused to give both.\n\n| flag | now |\n|---|---|\n")
 	for _, f := range formerFlags() {
 		now := codeSpan(f.replacement())
 		switch {
@@ -145,7 +168,8 @@ func writeFormer(b *strings.Builder) {
 	}
 }
 
-// writeWithoutEffect lists what etcd has an option for and Dolmen has not. TestEtcdsOptions in tests/integration reads it.
+// writeWithoutEffect lists what etcd has an option for and Dolmen has not. TestEtcdsOptions in
+// tests/integration reads it.
 func writeWithoutEffect(b *strings.Builder) {
 	var names []string
 	for _, o := range newOptionTable(Default()).options {
@@ -158,7 +182,8 @@ func writeWithoutEffect(b *strings.Builder) {
 			names = append(names, codeSpan(gate.Name))
 		}
 	}
-	fmt.Fprintf(b, "\n## Options of etcd without effect\n\nTheir values are checked and change nothing; the tables above say why.\n\n")
+	fmt.Fprintf(b,
+		"\n## Options of etcd without effect\n\nTheir values are checked and change nothing; the tables above say why.\n\n")
 	for _, name := range names {
 		fmt.Fprintf(b, "* %s\n", name)
 	}
@@ -194,7 +219,14 @@ func kindCell(o *option) string {
 		return "`" + strings.Join(one.choices, "`, `") + "`"
 	}
 	return map[form]string{
-		formText: "text", formNumber: "number", formBool: "true or false", formDuration: "duration", formList: "list", formWords: "list", formURLs: "URLs", formBytes: "size",
+		formText:     "text",
+		formNumber:   "number",
+		formBool:     "true or false",
+		formDuration: "duration",
+		formList:     "list",
+		formWords:    "list",
+		formURLs:     "URLs",
+		formBytes:    "size",
 	}[o.form]
 }
 
@@ -208,7 +240,8 @@ const sampleHead = `# A configuration file with every setting and its default: d
 
 // renderSample is a configuration file with all that has an effect.
 func renderSample() string {
-	options := slices.DeleteFunc(append(newOptionTable(defaultWith(engines.DescribeAll())).options, fileOnlyOptions(Default())...), func(o *option) bool {
+	options := slices.DeleteFunc(append(newOptionTable(defaultWith(engines.DescribeAll())).options,
+		fileOnlyOptions(Default())...), func(o *option) bool {
 		return o.key == "" || o.hidden || o.inertReason != "" || strings.HasSuffix(o.Usage, "Deprecated.")
 	})
 	var b strings.Builder

@@ -19,8 +19,8 @@ import (
 // defaultQuota is etcd's quota when none is given.
 const defaultQuota = 2 << 30
 
-// LiveSettings returns the settings that may change while a member runs. It does not include the log level, which the code that has made the
-// logger changes itself.
+// LiveSettings returns the settings that may change while a member runs. It does not include the
+// log level, which the code that has made the logger changes itself.
 func (c *Config) LiveSettings() (live.Settings, error) {
 	rules, err := audit.ParseRules(c.Audit.Level, c.Audit.Rules)
 	if err != nil {
@@ -46,12 +46,14 @@ func (c *Config) LiveSettings() (live.Settings, error) {
 // Change is a setting whose value in a configuration file differs from that of the running member.
 type Change struct {
 	Key, From, To string
-	// ReducesProtection says that the change weakens a protection: the audit log records less, a limit is higher, or the backup keeps or checks less.
-	// The member logs such a change as a warning.
+	// ReducesProtection says that the change weakens a protection: the audit log records less, a
+	// limit is higher, or the backup keeps or checks less. The member logs such a change as a
+	// warning.
 	ReducesProtection bool
 }
 
-// reducesProtection computes the field ReducesProtection. before and after are the settings of the member.
+// reducesProtection computes the field ReducesProtection. before and after are the settings of the
+// member.
 func (c Change) reducesProtection(before, after *live.Settings) bool {
 	switch c.Key {
 	case "audit-level":
@@ -69,7 +71,8 @@ func (c Change) reducesProtection(before, after *live.Settings) bool {
 	return isLimit && limitValue(c.Key, c.To) > limitValue(c.Key, c.From)
 }
 
-// limitValue converts the text of a limit to a number, so that two limits can be compared. No limit is the largest number.
+// limitValue converts the text of a limit to a number, so that two limits can be compared. No limit
+// is the largest number.
 func limitValue(key, text string) int64 {
 	var n int64
 	if err := (sizeValue{&n}).Set(text); err != nil {
@@ -96,23 +99,28 @@ func quoteEmpty(value string) string {
 	return value
 }
 
-// MergeFile computes how a changed configuration file affects a running member. c is the present configuration, and file the one that the file
-// describes. next is the configuration that the member uses from now on: c with those changes that need no restart. changed lists these
-// changes, and waiting lists the changes that need a restart.
+// MergeFile computes how a changed configuration file affects a running member. c is the present
+// configuration, and file the one that the file describes. next is the configuration that the
+// member uses from now on: c with those changes that need no restart. changed lists these changes,
+// and waiting lists the changes that need a restart.
 //
-// MergeFile returns an error if next is invalid, because changes that need no restart conflict with present settings. It also returns an error if
-// the file has lost settings because it was emptied, or because YAML would not read it to its end.
+// MergeFile returns an error if next is invalid, because changes that need no restart conflict with
+// present settings. It also returns an error if the file has lost settings because it was emptied,
+// or because YAML would not read it to its end.
 func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Change, err error) {
 	if c.File.hasSettings() && !file.File.hasSettings() {
 		return nil, nil, nil, errors.New("there are no settings in it any more")
 	}
 	if line := file.File.unreadLine(); line > 0 && c.File.unreadLine() == 0 {
-		return nil, nil, nil, fmt.Errorf("it would be read up to line %d only; begin all settings in the same column, and have no --- between them", line-1)
+		return nil, nil, nil,
+			fmt.Errorf(
+				"it would be read up to line %d only; begin all settings in the same column, and have no --- between them", line-1)
 	}
 	running := *c
 	next = &running
 	next.File = file.File
-	// The options in have are bound to the fields of next, so that setting an option changes next. Both lists have the same order.
+	// The options in have are bound to the fields of next, so that setting an option changes next.
+	// Both lists have the same order.
 	have := append(newOptionTable(next).options, fileOnlyOptions(next)...)
 	for i, want := range append(newOptionTable(file).options, fileOnlyOptions(file)...) {
 		from, to := have[i].Value.String(), want.Value.String()
@@ -120,7 +128,8 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 			continue
 		}
 		change := want.describeChange(from, to)
-		if !want.reloadable || want.Name == "max-request-bytes" && c.GRPC.Transport == TransportGRPCGo { // grpc-go cannot change this limit later
+		// grpc-go cannot change this limit later
+		if !want.reloadable || want.Name == "max-request-bytes" && c.GRPC.Transport == TransportGRPCGo {
 			waiting = append(waiting, change)
 			continue
 		}
@@ -130,7 +139,8 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 		changed = append(changed, change)
 	}
 	if err := next.validate(false); err != nil {
-		return nil, nil, nil, fmt.Errorf("the changes that need no restart conflict with the other settings of the running member: %w", err)
+		return nil, nil, nil, fmt.Errorf(
+			"the changes that need no restart conflict with the other settings of the running member: %w", err)
 	}
 	return next, changed, waiting, c.markReducedProtection(next, changed)
 }
@@ -167,8 +177,9 @@ func (c *Config) markReducedProtection(next *Config, changed []Change) error {
 	return nil
 }
 
-// FromFile returns the configuration that a configuration file describes. Settings that are not in the file have their defaults. The caller logs the
-// notices, also after an error. engines are the storage engines that the program contains.
+// FromFile returns the configuration that a configuration file describes. Settings that are not in
+// the file have their defaults. The caller logs the notices, also after an error. engines are the
+// storage engines that the program contains.
 func FromFile(file File, engines engine.Descriptions) (*Config, Notices, error) {
 	cfg, _, notices, err := fromFile(file, engines)
 	return cfg, notices, err
@@ -201,7 +212,8 @@ func (c *Config) setDurationDefaults() {
 // Complete sets the defaults that depend on the machine and on other settings:
 //
 //   - The data directory is named after the member.
-//   - A member that listens on 0.0.0.0 advertises this machine's address instead of localhost. host returns this address.
+//   - A member that listens on 0.0.0.0 advertises this machine's address instead of localhost. host
+//     returns this address.
 //   - The initial cluster consists of this member, under its name.
 //   - With --join, see completeJoin.
 func (c *Config) Complete(host func() (string, error)) Notices {
@@ -231,17 +243,20 @@ func (c *Config) Complete(host func() (string, error)) Notices {
 	return notices
 }
 
-// replaceDefaultHost replaces the host of the advertised URL by address, and reports whether it has done so. It changes nothing unless the URL still
-// has its default, and the first listen URL is that of all addresses.
+// replaceDefaultHost replaces the host of the advertised URL by address, and reports whether it has
+// done so. It changes nothing unless the URL still has its default, and the first listen URL is
+// that of all addresses.
 func replaceDefaultHost(advertised *[]url.URL, defaultURL string, listen []url.URL, address string) bool {
-	if len(*advertised) != 1 || (*advertised)[0].String() != defaultURL || len(listen) == 0 || listen[0].Hostname() != "0.0.0.0" {
+	if len(*advertised) != 1 || (*advertised)[0].String() != defaultURL || len(listen) == 0 ||
+		listen[0].Hostname() != "0.0.0.0" {
 		return false
 	}
 	*advertised = []url.URL{{Scheme: (*advertised)[0].Scheme, Host: fmt.Sprintf("%s:%s", address, listen[0].Port())}}
 	return true
 }
 
-// InitialClusterFromName returns the value of --initial-cluster for a cluster of only this member, with its advertised peer URLs.
+// InitialClusterFromName returns the value of --initial-cluster for a cluster of only this member,
+// with its advertised peer URLs.
 func (c *Config) InitialClusterFromName() string {
 	name := c.Name
 	if name == "" {

@@ -9,7 +9,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 )
 
-// TestSameValueAsFlagAndVariable: a variable conflicts with its flag only if it means something else.
+// TestSameValueAsFlagAndVariable: a variable conflicts with its flag only if it means something
+// else.
 func TestSameValueAsFlagAndVariable(t *testing.T) {
 	conflicts := func(name, asFlag, asVariable string) bool {
 		ours, theirs := variableNames(name)

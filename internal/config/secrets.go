@@ -29,14 +29,15 @@ func HideSecrets(args []string) []string {
 			shown[i] = hideURLSecrets(arg)
 		}
 
-		// A secret may begin with a dash, so the next argument is hidden even if it looks like a flag.
+		// A secret may begin with a dash, so the next argument is hidden even if it looks like a
+		// flag.
 		isSecret = isFlag && !hasValue && secretFlag.MatchString(name)
 	}
 	return shown
 }
 
-// hideURLSecrets returns a text without the credentials and parameters of the URLs in it, which need
-// no scheme. A password may contain any character, so everything up to the last @ is hidden.
+// hideURLSecrets returns a text without the credentials and parameters of the URLs in it, which
+// need no scheme. A password may contain any character, so everything up to the last @ is hidden.
 func hideURLSecrets(text string) string {
 	query := strings.IndexByte(text, '?')
 	if at := strings.LastIndexByte(text, '@'); at >= 0 {

@@ -3,8 +3,8 @@ package config
 import "slices"
 
 // FlagValues returns the values of some flags as a command line would have them. A flag with its
-// default has the value "", and an unknown name has no entry. reloaded has the present values of the
-// settings that can change at run time.
+// default has the value "", and an unknown name has no entry. reloaded has the present values of
+// the settings that can change at run time.
 func (c *Config) FlagValues(names []string, reloaded *Config) map[string]string {
 	optionsOf := func(cfg Config) []*option {
 		if cfg.QuotaBackendBytes == defaultQuota {

@@ -11,7 +11,8 @@ import (
 func TestFlagValues(t *testing.T) {
 	started, reloaded := Default(), Default()
 	started.ClientTLS.ClientCertAuth, started.Backup.To = true, "/old"
-	reloaded.ClientTLS.CertFile, reloaded.Backup.To, reloaded.QuotaBackendBytes = "needs a restart", "/new", defaultQuota
+	reloaded.ClientTLS.CertFile, reloaded.Backup.To, reloaded.QuotaBackendBytes = "needs a restart",
+		"/new", defaultQuota
 
 	values := started.FlagValues(telemetry.SharedSettings(), reloaded)
 	for _, name := range telemetry.SharedSettings() {

@@ -20,11 +20,12 @@ import (
 	"github.com/dolmen-io/dolmen/internal/audit"
 )
 
-// urlListValue is a comma-separated list of URLs, sorted and without repetitions. A URL may lack its scheme, as in "10.0.0.1:2379";
-// Config.completeURLs adds it later.
+// urlListValue is a comma-separated list of URLs, sorted and without repetitions. A URL may lack
+// its scheme, as in "10.0.0.1:2379"; Config.completeURLs adds it later.
 type urlListValue struct{ p *[]url.URL }
 
-// Set replaces the list. An empty text changes nothing, as in etcd, because unit files pass --listen-metrics-urls="" if a variable is unset.
+// Set replaces the list. An empty text changes nothing, as in etcd, because unit files pass
+// --listen-metrics-urls="" if a variable is unset.
 func (v urlListValue) Set(text string) error {
 	if text = trimQuotes(text); text == "" {
 		return nil
@@ -81,8 +82,9 @@ func isAddress(text string) bool {
 	return err == nil
 }
 
-// completeURLs adds the scheme to URLs that lack one. A listen URL uses https if the member has certificates. An advertised URL gets the
-// scheme of the listen URLs, and the members of a new cluster get the scheme of this one.
+// completeURLs adds the scheme to URLs that lack one. A listen URL uses https if the member has
+// certificates. An advertised URL gets the scheme of the listen URLs, and the members of a new
+// cluster get the scheme of this one.
 func (c *Config) completeURLs() {
 	client, peer := c.ClientTLS.urlScheme(), c.PeerTLS.urlScheme()
 	for _, list := range []*[]url.URL{&c.ListenClientURLs, &c.ListenClientHTTPURLs, &c.ListenMetricsURLs} {
@@ -95,7 +97,8 @@ func (c *Config) completeURLs() {
 	c.InitialCluster = completeMembers(c.InitialCluster, schemeOf(c.AdvertisePeerURLs, peer))
 }
 
-// urlScheme returns the scheme of URLs that are served with these certificates: https if there are any.
+// urlScheme returns the scheme of URLs that are served with these certificates: https if there are
+// any.
 func (t *TLS) urlScheme() string {
 	if t.HasCertificate() || t.AutoTLS {
 		return "https"
@@ -103,7 +106,8 @@ func (t *TLS) urlScheme() string {
 	return "http"
 }
 
-// schemeOf returns the scheme of the first URL in the list that is not a socket file. If there is none, it returns fallback.
+// schemeOf returns the scheme of the first URL in the list that is not a socket file. If there is
+// none, it returns fallback.
 func schemeOf(list []url.URL, fallback string) string {
 	for _, u := range list {
 		if !isSocket(u) {
@@ -127,7 +131,8 @@ func completeSchemes(list *[]url.URL, scheme string) {
 	*list = sortURLs(all)
 }
 
-// completeMembers adds the scheme to the URLs that lack one in a list of the form "name=url,name=url". It does not change parts that it cannot parse.
+// completeMembers adds the scheme to the URLs that lack one in a list of the form
+// "name=url,name=url". It does not change parts that it cannot parse.
 func completeMembers(text, scheme string) string {
 	members := strings.Split(trimQuotes(text), ",")
 	for i, member := range members {
@@ -143,7 +148,8 @@ func completeMembers(text, scheme string) string {
 	return strings.Join(members, ",")
 }
 
-// SetPeers sets the initial members and this member's peer URLs, in the same forms as --initial-cluster and --initial-advertise-peer-urls.
+// SetPeers sets the initial members and this member's peer URLs, in the same forms as
+// --initial-cluster and --initial-advertise-peer-urls.
 func (c *Config) SetPeers(initialCluster, advertised string) error {
 	if err := (urlListValue{&c.AdvertisePeerURLs}).Set(advertised); err != nil {
 		return fmt.Errorf("--initial-advertise-peer-urls: %w", err)
@@ -163,7 +169,8 @@ func (v hostPortValue) Set(text string) error {
 
 func (v hostPortValue) String() string { return textValue(v).String() }
 
-// originListValue is a comma-separated list of origins for --cors. An origin is the scheme, host and port of a web page.
+// originListValue is a comma-separated list of origins for --cors. An origin is the scheme, host
+// and port of a web page.
 type originListValue struct{ p *[]string }
 
 // Set replaces the list. "*" and an empty text allow all origins.
@@ -187,8 +194,8 @@ func (v originListValue) Set(text string) error {
 	return nil
 }
 
-// completeOrigin adds the default port to an origin without one, such as https://app.example.com/. Browsers show origins in this form, but etcd's
-// flag requires a port.
+// completeOrigin adds the default port to an origin without one, such as https://app.example.com/.
+// Browsers show origins in this form, but etcd's flag requires a port.
 func completeOrigin(text string) string {
 	text = trimURL(text)
 	scheme, host, _ := strings.Cut(text, "://")
@@ -201,10 +208,12 @@ func completeOrigin(text string) string {
 
 func (v originListValue) String() string { return listValue(v).String() }
 
-// CheckSeparators returns an error if an entry of a list consists of several entries, because they were separated by spaces, semicolons or bars
-// instead of commas. Without this check, such an entry would often be valid but have no effect.
+// CheckSeparators returns an error if an entry of a list consists of several entries, because they
+// were separated by spaces, semicolons or bars instead of commas. Without this check, such an entry
+// would often be valid but have no effect.
 //
-// isEntry reports whether a part of an entry is an entry by itself. It is nil if entries never contain these separators.
+// isEntry reports whether a part of an entry is an entry by itself. It is nil if entries never
+// contain these separators.
 func CheckSeparators(list []string, isEntry func(part string) bool) error {
 	for _, entry := range list {
 		parts := strings.FieldsFunc(entry, func(r rune) bool { return r == ';' || r == '|' || unicode.IsSpace(r) })
@@ -213,13 +222,15 @@ func CheckSeparators(list []string, isEntry func(part string) bool) error {
 			entries = slices.DeleteFunc(slices.Clone(parts), func(part string) bool { return !isEntry(part) })
 		}
 		if len(entries) > 1 {
-			return fmt.Errorf("%q has several entries; put commas between them, as in %q", entry, strings.Join(parts, ","))
+			return fmt.Errorf("%q has several entries; put commas between them, as in %q", entry,
+				strings.Join(parts, ","))
 		}
 	}
 	return nil
 }
 
-// checkSeparators calls CheckSeparators for all settings that are lists, unless their Set method has already done so.
+// checkSeparators calls CheckSeparators for all settings that are lists, unless their Set method
+// has already done so.
 func (c *Config) checkSeparators() error {
 	for _, l := range []struct {
 		flag    string
@@ -232,7 +243,9 @@ func (c *Config) checkSeparators() error {
 		{"client-cert-allowed-hostname", c.ClientTLS.AllowedHostnames, nil},
 		{"discovery-endpoints", c.Discovery.Endpoints, nil},
 		{"host-whitelist", c.HostWhitelist, nil},
-		{"initial-cluster", strings.Split(c.InitialCluster, ","), func(part string) bool { return strings.Contains(part, "=") }},
+		{"initial-cluster", strings.Split(c.InitialCluster, ","), func(part string) bool {
+			return strings.Contains(part, "=")
+		}},
 		{"log-outputs", c.Log.Outputs, isLogOutput},
 		{"peer-cert-allowed-hostname", c.PeerTLS.AllowedHostnames, nil},
 	} {
@@ -243,13 +256,15 @@ func (c *Config) checkSeparators() error {
 	return nil
 }
 
-// isAuditRule reports whether a text has the form prefix=level. The prefix may contain any characters.
+// isAuditRule reports whether a text has the form prefix=level. The prefix may contain any
+// characters.
 func isAuditRule(part string) bool {
 	at := strings.LastIndexByte(part, '=')
 	return at > 0 && slices.Contains(audit.LevelNames(), part[at+1:])
 }
 
-// isLogOutput reports whether a text is a valid log output: one of a few words, or an absolute path.
+// isLogOutput reports whether a text is a valid log output: one of a few words, or an absolute
+// path.
 func isLogOutput(part string) bool {
 	return slices.Contains([]string{logDefault, logStderr, logStdout, logJournal}, part) || filepath.IsAbs(part)
 }
@@ -257,12 +272,13 @@ func isLogOutput(part string) bool {
 // isURL reports whether a text is a URL or an address.
 func isURL(part string) bool { return strings.Contains(part, "://") || isAddress(part) }
 
-// noteSemicolons adds a notice for each allowed common name that contains a semicolon. Certificates may have such names, but more likely the operator
-// has separated two names by a semicolon.
+// noteSemicolons adds a notice for each allowed common name that contains a semicolon. Certificates
+// may have such names, but more likely the operator has separated two names by a semicolon.
 func (c *Config) noteSemicolons(notices *Notices) {
 	for _, name := range slices.Concat(c.ClientTLS.AllowedCNs, c.PeerTLS.AllowedCNs) {
 		if strings.Contains(name, ";") {
-			notices.warn("an allowed common name has a semicolon in it; put commas between names", zap.String("name", name))
+			notices.warn("an allowed common name has a semicolon in it; put commas between names",
+				zap.String("name", name))
 		}
 	}
 }
@@ -270,7 +286,8 @@ func (c *Config) noteSemicolons(notices *Notices) {
 // UsesTLS reports whether a URL asks for TLS.
 func UsesTLS(u url.URL) bool { return u.Scheme == "https" || u.Scheme == "unixs" }
 
-// BindAddress returns the address to which a listen URL is bound: host and port, or the path of a socket file.
+// BindAddress returns the address to which a listen URL is bound: host and port, or the path of a
+// socket file.
 func BindAddress(u url.URL) string {
 	if isSocket(u) {
 		return u.Host + u.Path
@@ -305,7 +322,8 @@ func (c *Config) ServesTLS() bool {
 	return slices.ContainsFunc(slices.Concat(c.ListenClientURLs, c.ListenClientHTTPURLs, c.ListenMetricsURLs), UsesTLS)
 }
 
-// TLSVersions returns the lowest and the highest TLS version as constants of crypto/tls. 0 leaves the choice to crypto/tls.
+// TLSVersions returns the lowest and the highest TLS version as constants of crypto/tls. 0 leaves
+// the choice to crypto/tls.
 func (c *Config) TLSVersions() (lowest, highest uint16, err error) {
 	if lowest, err = tlsutil.GetTLSVersion(c.TLSMinVersion); err != nil {
 		return 0, 0, err
@@ -322,7 +340,8 @@ func (c *Config) CipherSuiteIDs() ([]uint16, error) {
 	return tlsutil.GetCipherSuites(c.CipherSuites)
 }
 
-// checkTLS returns an error if the TLS versions, cipher suites or certificates contradict each other or the URLs.
+// checkTLS returns an error if the TLS versions, cipher suites or certificates contradict each
+// other or the URLs.
 func (c *Config) checkTLS() error {
 	lowest, highest, err := c.TLSVersions()
 	if err != nil {
@@ -337,12 +356,15 @@ func (c *Config) checkTLS() error {
 	return c.checkCertificates()
 }
 
-// checkCertificates returns an error if a listen URL requires TLS but the member has no certificate for it. The texts are those of etcd.
+// checkCertificates returns an error if a listen URL requires TLS but the member has no certificate
+// for it. The texts are those of etcd.
 func (c *Config) checkCertificates() error {
 	if !c.ClientTLS.HasCertificate() && !c.ClientTLS.AutoTLS {
 		for _, u := range slices.Concat(c.ListenClientURLs, c.ListenClientHTTPURLs) {
 			if UsesTLS(u) {
-				return fmt.Errorf("TLS key/cert (--cert-file, --key-file) must be provided for client url %s with HTTPS scheme", u.String())
+				return fmt.Errorf(
+					"TLS key/cert (--cert-file, --key-file) must be provided for client url %s with HTTPS scheme",
+					u.String())
 			}
 		}
 		if slices.ContainsFunc(c.ListenMetricsURLs, UsesTLS) {
@@ -359,10 +381,12 @@ func (c *Config) checkCertificates() error {
 	return nil
 }
 
-// addTLSWarnings adds a notice for each TLS setting that has no effect because of another setting, or because a URL does not use TLS.
+// addTLSWarnings adds a notice for each TLS setting that has no effect because of another setting,
+// or because a URL does not use TLS.
 func (c *Config) addTLSWarnings(notices *Notices) {
 	if lowest, _, err := c.TLSVersions(); err == nil && lowest == tls.VersionTLS13 && len(c.CipherSuites) > 0 {
-		notices.warn("--cipher-suites has no effect with --tls-min-version=TLS1.3, whose suites cannot be chosen; leave it out")
+		notices.warn(
+			"--cipher-suites has no effect with --tls-min-version=TLS1.3, whose suites cannot be chosen; leave it out")
 	}
 
 	for _, one := range []struct {
@@ -371,25 +395,29 @@ func (c *Config) addTLSWarnings(notices *Notices) {
 		urls                      []url.URL
 	}{
 		{"peer", "HTTP", "--peer-client-cert-auth", "peer-url", &c.PeerTLS, c.ListenPeerURLs},
-		{"client", "http or unix", "--client-cert-auth", "client-url", &c.ClientTLS, slices.Concat(c.ListenClientURLs, c.ListenClientHTTPURLs)},
+		{"client", "http or unix", "--client-cert-auth", "client-url", &c.ClientTLS,
+			slices.Concat(c.ListenClientURLs, c.ListenClientHTTPURLs)},
 	} {
 		switch {
 		case one.tls.AutoTLS && one.tls.HasCertificate():
 			notices.warn("ignoring " + one.role + " auto TLS since certs given")
 		case one.tls.AutoTLS && one.tls.restrictsClients():
-			notices.warn("a generated certificate serves everybody: ignoring authorities, allowed names and revocations of "+
-				one.role+" TLS; to demand certificates give the member its own", zap.String("role", one.role))
+			notices.warn(
+				"a generated certificate serves everybody: ignoring authorities, allowed names and revocations of "+
+					one.role+" TLS; to demand certificates give the member its own", zap.String("role", one.role))
 		}
 		for _, u := range one.urls {
 			if UsesTLS(u) {
 				continue
 			}
 			if one.tls.HasCertificate() || one.tls.AutoTLS {
-				notices.warn("scheme is "+one.scheme+" while key and cert files are present; ignoring key and cert files",
+				notices.warn("scheme is "+one.scheme+
+					" while key and cert files are present; ignoring key and cert files",
 					zap.String(one.field, u.String()))
 			}
 			if one.tls.ClientCertAuth {
-				notices.warn("scheme is "+one.scheme+" while "+one.flag+" is enabled; ignoring client cert auth for this URL",
+				notices.warn("scheme is "+one.scheme+" while "+one.flag+
+					" is enabled; ignoring client cert auth for this URL",
 					zap.String(one.field, u.String()))
 			}
 		}
@@ -397,5 +425,6 @@ func (c *Config) addTLSWarnings(notices *Notices) {
 }
 
 func (t *TLS) restrictsClients() bool {
-	return t.ClientCertAuth || t.TrustedCAFile != "" || t.CRLFile != "" || len(t.AllowedCNs) > 0 || len(t.AllowedHostnames) > 0
+	return t.ClientCertAuth || t.TrustedCAFile != "" || t.CRLFile != "" || len(t.AllowedCNs) > 0 ||
+		len(t.AllowedHostnames) > 0
 }

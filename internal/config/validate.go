@@ -23,34 +23,40 @@ const (
 	fallbackExit  = "exit"
 	fallbackProxy = "proxy"
 
-	// maxElectionTimeout is that of etcd. With a longer timeout, a cluster that has lost its leader would be unavailable for too long.
+	// maxElectionTimeout is that of etcd. With a longer timeout, a cluster that has lost its leader
+	// would be unavailable for too long.
 	maxElectionTimeout = 50 * time.Second
 	// minReplaceAfter is longer than a restart, and than it usually takes to mount a disk.
 	minReplaceAfter = time.Minute
 	// minWatchQueue has room for some events of the usual size.
 	minWatchQueue = 64 << 10
-	// minSnapshotChunk avoids messages that cost more than their content. maxSnapshotChunk is below 4 MiB, which is the largest message that many
-	// clients accept.
+	// minSnapshotChunk avoids messages that cost more than their content. maxSnapshotChunk is below
+	// 4 MiB, which is the largest message that many clients accept.
 	minSnapshotChunk = 1 << 10
 	maxSnapshotChunk = 2 << 20
-	// minLeaseCheck is short enough, because times to live of leases are whole seconds. A shorter interval would only cost processor time.
+	// minLeaseCheck is short enough, because times to live of leases are whole seconds. A shorter
+	// interval would only cost processor time.
 	minLeaseCheck = 10 * time.Millisecond
 	maxLeaseCheck = 10 * time.Second
 	// maxSamplingRate samples every span, because the rate is per million.
 	maxSamplingRate = 1000000
 )
 
-// Validate returns an error, with etcd's text, for the first setting that is invalid or contradicts another one.
+// Validate returns an error, with etcd's text, for the first setting that is invalid or contradicts
+// another one.
 func (c *Config) Validate() error { return c.validate(true) }
 
-// validate implements Validate. fromFlags says that the settings come from flags and not from a configuration file, which accepts one value more.
+// validate implements Validate. fromFlags says that the settings come from flags and not from a
+// configuration file, which accepts one value more.
 func (c *Config) validate(fromFlags bool) error {
 	if fromFlags && c.Discovery.Fallback == fallbackProxy {
 		return fmt.Errorf("v2 proxy is deprecated, and --discovery-fallback can't be configured as %q", fallbackProxy)
 	}
 	for _, check := range []func() error{
-		c.checkSeparators, c.Log.validate, c.checkListen, c.checkAdvertise, c.checkJoin, c.checkBootstrap, c.checkTiming,
-		c.checkCompaction, c.checkGates, c.checkTLS, c.checkInitialMembers, c.checkEngine, c.checkBounds, c.checkAudit, c.checkBackup,
+		c.checkSeparators, c.Log.validate, c.checkListen, c.checkAdvertise, c.checkJoin, c.checkBootstrap,
+		c.checkTiming,
+		c.checkCompaction, c.checkGates, c.checkTLS, c.checkInitialMembers, c.checkEngine, c.checkBounds, c.checkAudit,
+		c.checkBackup,
 		c.checkPod,
 	} {
 		if err := check(); err != nil {
@@ -109,8 +115,9 @@ func (l *Log) validate() error {
 	return err
 }
 
-// checkEngine returns an error if the program does not contain the storage engine. If the configuration was made without Parse or FromFile, the
-// engines are unknown here, and the name is checked when the engine is opened.
+// checkEngine returns an error if the program does not contain the storage engine. If the
+// configuration was made without Parse or FromFile, the engines are unknown here, and the name is
+// checked when the engine is opened.
 func (c *Config) checkEngine() error {
 	if c.engines == nil {
 		return nil
@@ -118,9 +125,12 @@ func (c *Config) checkEngine() error {
 	return c.engines.CheckAvailable(c.StorageEngine)
 }
 
-// checkListen returns an error if a listen URL is invalid, or if gRPC and HTTP are to use the same address although they have separate URLs.
+// checkListen returns an error if a listen URL is invalid, or if gRPC and HTTP are to use the same
+// address although they have separate URLs.
 func (c *Config) checkListen() error {
-	for _, list := range [][]url.URL{c.ListenPeerURLs, c.ListenClientURLs, c.ListenClientHTTPURLs, c.ListenMetricsURLs} {
+	for _, list := range [][]url.URL{
+		c.ListenPeerURLs, c.ListenClientURLs, c.ListenClientHTTPURLs, c.ListenMetricsURLs,
+	} {
 		if err := checkBind(list); err != nil {
 			return err
 		}
@@ -128,15 +138,17 @@ func (c *Config) checkListen() error {
 	for _, a := range c.ListenClientURLs {
 		for _, b := range c.ListenClientHTTPURLs {
 			if BindAddress(a) == BindAddress(b) {
-				return fmt.Errorf("cannot bind both --listen-client-urls and --listen-client-http-urls on the same url %s", b.String())
+				return fmt.Errorf(
+					"cannot bind both --listen-client-urls and --listen-client-http-urls on the same url %s",
+					b.String())
 			}
 		}
 	}
 	return nil
 }
 
-// checkBind returns an error if a listen URL has a host name instead of an IP address, because a name could belong to another machine. localhost is
-// accepted.
+// checkBind returns an error if a listen URL has a host name instead of an IP address, because a
+// name could belong to another machine. localhost is accepted.
 func checkBind(list []url.URL) error {
 	return checkEachHost(list, func(u url.URL, host string) error {
 		if host != "localhost" && net.ParseIP(host) == nil {
@@ -146,7 +158,8 @@ func checkBind(list []url.URL) error {
 	})
 }
 
-// checkEachHost calls check with the host of each URL, except socket files. It returns the first error, or an error for a URL without a port.
+// checkEachHost calls check with the host of each URL, except socket files. It returns the first
+// error, or an error for a URL without a port.
 func checkEachHost(list []url.URL, check func(u url.URL, host string) error) error {
 	for _, u := range list {
 		if isSocket(u) {
@@ -168,7 +181,8 @@ func isSocket(u url.URL) bool { return u.Scheme == "unix" || u.Scheme == "unixs"
 // checkAdvertise returns an error if an advertised URL lacks its host or port.
 func (c *Config) checkAdvertise() error {
 	if err := checkHosts(c.AdvertisePeerURLs); err != nil {
-		return fmt.Errorf(`--initial-advertise-peer-urls %q must be "host:port" (%w)`, joinURLs(c.AdvertisePeerURLs), err)
+		return fmt.Errorf(`--initial-advertise-peer-urls %q must be "host:port" (%w)`,
+			joinURLs(c.AdvertisePeerURLs), err)
 	}
 	if err := checkHosts(c.AdvertiseClientURLs); err != nil {
 		return fmt.Errorf(`--advertise-client-urls %q must be in the format "host:port", "unix:/path/to/socket" `+
@@ -187,8 +201,8 @@ func checkHosts(list []url.URL) error {
 	})
 }
 
-// checkBootstrap checks the settings by which a new member finds its cluster. At most one of --initial-cluster, DNS and
-// a discovery service may be used.
+// checkBootstrap checks the settings by which a new member finds its cluster. At most one of
+// --initial-cluster, DNS and a discovery service may be used.
 func (c *Config) checkBootstrap() error {
 	if c.InitialClusterState != ClusterNew && c.InitialClusterState != ClusterExisting {
 		return fmt.Errorf("unexpected clusterState %q", c.InitialClusterState)
@@ -216,8 +230,8 @@ func (c *Config) checkBootstrap() error {
 	return nil
 }
 
-// checkTiming checks the heartbeat interval and the election timeout. It also checks the advertised client URLs, because etcd does so at this point,
-// and the first error must be the same.
+// checkTiming checks the heartbeat interval and the election timeout. It also checks the advertised
+// client URLs, because etcd does so at this point, and the first error must be the same.
 func (c *Config) checkTiming() error {
 	beat, election := c.HeartbeatInterval.Milliseconds(), c.ElectionTimeout.Milliseconds()
 	switch {
@@ -226,9 +240,11 @@ func (c *Config) checkTiming() error {
 	case election <= 0:
 		return fmt.Errorf("--election-timeout must be >0 (set to %dms)", election)
 	case beat > election/5:
-		return fmt.Errorf("--election-timeout[%vms] should be at least as 5 times as --heartbeat-interval[%vms]", election, beat)
+		return fmt.Errorf("--election-timeout[%vms] should be at least as 5 times as --heartbeat-interval[%vms]",
+			election, beat)
 	case c.ElectionTimeout > maxElectionTimeout:
-		return fmt.Errorf("--election-timeout[%vms] is too long, and should be set less than %vms", election, maxElectionTimeout.Milliseconds())
+		return fmt.Errorf("--election-timeout[%vms] is too long, and should be set less than %vms", election,
+			maxElectionTimeout.Milliseconds())
 	case c.ReplaceAfter != 0 && c.ReplaceAfter < minReplaceAfter:
 		return fmt.Errorf("--replace-after must be at least %v, or 0 (set to %v)", minReplaceAfter, c.ReplaceAfter)
 	case len(c.ListenClientURLs) > 0 && len(c.AdvertiseClientURLs) == 0:
@@ -237,7 +253,8 @@ func (c *Config) checkTiming() error {
 	return nil
 }
 
-// checkCompaction checks the settings of automatic compaction, and two intervals of background jobs.
+// checkCompaction checks the settings of automatic compaction, and two intervals of background
+// jobs.
 func (c *Config) checkCompaction() error {
 	switch c.AutoCompactionMode {
 	case CompactionPeriodic, CompactionRevision:
@@ -263,7 +280,8 @@ func (c *Config) checkCompaction() error {
 	return nil
 }
 
-// minResponse is the minimum of --max-response-bytes. It has room for a key-value of the largest size that etcd recommends.
+// minResponse is the minimum of --max-response-bytes. It has room for a key-value of the largest
+// size that etcd recommends.
 const minResponse = 2 << 20
 
 // checkBounds returns an error for a limit with which a member could not work.
@@ -275,16 +293,19 @@ func (c *Config) checkBounds() error {
 	case c.MaxQueuedRequests == 0:
 		return errors.New("--max-queued-requests must be >0: every write would be refused")
 	case c.WatchQueueBytes < minWatchQueue:
-		return fmt.Errorf("--watch-queue-size=%s is too small; the least is %s", formatBytes(c.WatchQueueBytes), formatBytes(minWatchQueue))
+		return fmt.Errorf("--watch-queue-size=%s is too small; the least is %s", formatBytes(c.WatchQueueBytes),
+			formatBytes(minWatchQueue))
 	case c.SnapshotChunkBytes < minSnapshotChunk || c.SnapshotChunkBytes > maxSnapshotChunk:
 		return fmt.Errorf("--snapshot-chunk-size=%s must be between %s and %s",
 			formatBytes(c.SnapshotChunkBytes), formatBytes(minSnapshotChunk), formatBytes(maxSnapshotChunk))
 	case c.LeaseCheckInterval < minLeaseCheck || c.LeaseCheckInterval > maxLeaseCheck:
-		return fmt.Errorf("--lease-check-interval=%v must be between %v and %v", c.LeaseCheckInterval, minLeaseCheck, maxLeaseCheck)
+		return fmt.Errorf("--lease-check-interval=%v must be between %v and %v", c.LeaseCheckInterval, minLeaseCheck,
+			maxLeaseCheck)
 	case c.ShutdownTimeout <= 0:
 		return fmt.Errorf("--shutdown-timeout must be >0 (set to %v)", c.ShutdownTimeout)
 	case c.MaxResponseBytes < 0 || c.MaxResponseBytes > 0 && c.MaxResponseBytes < minResponse:
-		return fmt.Errorf("--max-response-bytes=%s is too small; the least is %s", formatBytes(c.MaxResponseBytes), formatBytes(minResponse))
+		return fmt.Errorf("--max-response-bytes=%s is too small; the least is %s", formatBytes(c.MaxResponseBytes),
+			formatBytes(minResponse))
 	}
 	for _, l := range clientLimits() {
 		if n := c.ClientLimits[l.kind]; n < 0 {
@@ -297,8 +318,9 @@ func (c *Config) checkBounds() error {
 // maxRetentionHours is the largest number of hours in a time.Duration.
 const maxRetentionHours = int(math.MaxInt64 / time.Hour)
 
-// CompactionRetention returns the parsed --auto-compaction-retention. In periodic mode it is a duration. In revision mode it is the number of
-// revisions to keep, as a number of nanoseconds, like in etcd. 0 means no automatic compaction.
+// CompactionRetention returns the parsed --auto-compaction-retention. In periodic mode it is a
+// duration. In revision mode it is the number of revisions to keep, as a number of nanoseconds,
+// like in etcd. 0 means no automatic compaction.
 func (c *Config) CompactionRetention() (time.Duration, error) {
 	text := trimQuotes(c.AutoCompactionRetention)
 	n, err := strconv.Atoi(text)
@@ -306,7 +328,8 @@ func (c *Config) CompactionRetention() (time.Duration, error) {
 	case err != nil || n < 0: // not a plain number
 		d, err := parseLooseDuration(text)
 		if err != nil {
-			err = fmt.Errorf("%q: give a duration such as 30m, a number of hours, or with --auto-compaction-mode=revision one of revisions", text)
+			err = fmt.Errorf(
+				"%q: give a duration such as 30m, a number of hours, or with --auto-compaction-mode=revision one of revisions", text)
 		}
 		return d, err
 	case c.AutoCompactionMode == CompactionRevision:
@@ -324,7 +347,9 @@ func (c *Config) checkGates() error {
 		return errors.New("distributed tracing configurition is not valid: (tracing sampling rate must be positive)")
 	}
 	if c.Tracing.Enabled && c.Tracing.SamplingRate > maxSamplingRate {
-		return fmt.Errorf("distributed tracing configurition is not valid: (tracing sampling rate must be less than %d)", maxSamplingRate)
+		return fmt.Errorf(
+			"distributed tracing configurition is not valid: (tracing sampling rate must be less than %d)",
+			maxSamplingRate)
 	}
 	if c.FeatureGates.Enabled(GateLeaseCheckpointPersist) && !c.FeatureGates.Enabled(GateLeaseCheckpoint) {
 		return errors.New("enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint")
@@ -341,7 +366,8 @@ func (c *Config) addWarnings(notices *Notices) {
 		notices.warn("Running http and grpc server on single port. This is not recommended for production.")
 	}
 	if c.FeatureGates.Enabled(GateLeaseCheckpoint) && !c.FeatureGates.Enabled(GateLeaseCheckpointPersist) {
-		notices.warn("Detected that checkpointing is enabled without persistence. Consider enabling feature gate LeaseCheckpointPersist")
+		notices.warn(
+			"Detected that checkpointing is enabled without persistence. Consider enabling feature gate LeaseCheckpointPersist")
 	}
 	if c.Name == defaultName && len(c.Join) == 0 {
 		notices.warn("it isn't recommended to use default name, please set a value for --name. "+
@@ -372,7 +398,8 @@ func (c *Config) checkAudit() error {
 // minBacklog has room for some seconds of writes, in files of 8 MiB.
 const minBacklog = 64 << 20
 
-// minFullEvery and minVerifyEvery leave time between two full snapshots and between two drills, because each of them reads all data.
+// minFullEvery and minVerifyEvery leave time between two full snapshots and between two drills,
+// because each of them reads all data.
 const (
 	minFullEvery   = time.Minute
 	minVerifyEvery = time.Minute
@@ -387,9 +414,11 @@ func (c *Config) checkBackup() error {
 	case b.Keep < 0:
 		return errors.New("--backup-keep must be >=0; 0 keeps all")
 	case b.VerifyEvery != 0 && b.VerifyEvery < minVerifyEvery:
-		return fmt.Errorf("--backup-verify-every=%v is too short; the least is %v, and 0 is for no drills", b.VerifyEvery, minVerifyEvery)
+		return fmt.Errorf("--backup-verify-every=%v is too short; the least is %v, and 0 is for no drills",
+			b.VerifyEvery, minVerifyEvery)
 	case b.Backlog < minBacklog:
-		return fmt.Errorf("--backup-backlog=%s is too small; the least is %s", formatBytes(b.Backlog), formatBytes(minBacklog))
+		return fmt.Errorf("--backup-backlog=%s is too small; the least is %s", formatBytes(b.Backlog),
+			formatBytes(minBacklog))
 	}
 	return nil
 }

@@ -14,17 +14,20 @@ import (
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
-// Flags accept every form of a value that has only one meaning. These errors are for all other forms and say which ones are valid.
+// Flags accept every form of a value that has only one meaning. These errors are for all other
+// forms and say which ones are valid.
 var (
 	errRange    = errors.New("value out of range")
 	errNumber   = errors.New("give a whole number")
 	errBoolean  = errors.New("give true or false")
-	errDuration = errors.New("give a duration such as 100ms, 10s or 1h30m, or a number: seconds, from 1,000,000 on nanoseconds")
-	errSize     = errors.New("give bytes, or a number with a unit as in 512M, 512Mi or 1.5GiB")
+	errDuration = errors.New(
+		"give a duration such as 100ms, 10s or 1h30m, or a number: seconds, from 1,000,000 on nanoseconds")
+	errSize = errors.New("give bytes, or a number with a unit as in 512M, 512Mi or 1.5GiB")
 )
 
-// trimQuotes removes the spaces around a value, and one pair of quotes. Such quotes come from NAME="value" in a file of variables, if a container
-// runtime reads the file, or from --name="value" in the list of arguments of a Kubernetes pod.
+// trimQuotes removes the spaces around a value, and one pair of quotes. Such quotes come from
+// NAME="value" in a file of variables, if a container runtime reads the file, or from
+// --name="value" in the list of arguments of a Kubernetes pod.
 func trimQuotes(text string) string {
 	text = strings.TrimSpace(text)
 	if n := len(text); n >= 2 && (text[0] == '"' || text[0] == '\'') && strings.IndexByte(text[1:], text[0]) == n-2 {
@@ -88,8 +91,8 @@ func (v intValue[T]) String() string {
 	return strconv.FormatUint(uint64(*v.p), 10)
 }
 
-// parseInteger parses a number in Go's notation, such as 10 or 0x1f. The error is errRange if the number does not fit
-// into T, else errNumber.
+// parseInteger parses a number in Go's notation, such as 10 or 0x1f. The error is errRange if the
+// number does not fit into T, else errNumber.
 func parseInteger[T int | int64 | uint | uint32 | uint64](text string) (n T, err error) {
 	var fits bool
 	if n--; n > 0 { // 0-1 is positive only in unsigned types
@@ -131,8 +134,9 @@ func (v durationValue) String() string {
 	return v.p.String()
 }
 
-// pauseValue is a duration of which operators need very short values. A number without a unit is in nanoseconds, as in etcd's configuration files.
-// There, 0 selects the default, so operators write 1 for no pause.
+// pauseValue is a duration of which operators need very short values. A number without a unit is in
+// nanoseconds, as in etcd's configuration files. There, 0 selects the default, so operators write 1
+// for no pause.
 type pauseValue struct{ p *time.Duration }
 
 // Set implements flag.Value.
@@ -147,8 +151,9 @@ func (v pauseValue) Set(text string) error {
 
 func (v pauseValue) String() string { return durationValue(v).String() }
 
-// minNanoseconds is the smallest number without a unit that means nanoseconds. In etcd's configuration files all integers are nanoseconds. But no
-// setting except pauseValue has a use for less than a millisecond, so smaller numbers mean seconds.
+// minNanoseconds is the smallest number without a unit that means nanoseconds. In etcd's
+// configuration files all integers are nanoseconds. But no setting except pauseValue has a use for
+// less than a millisecond, so smaller numbers mean seconds.
 const minNanoseconds = 1_000_000
 
 // parseDuration parses a duration with units, or a number without a unit: see minNanoseconds.
@@ -168,7 +173,8 @@ func parseDuration(text string) (time.Duration, error) {
 	return time.Duration(n), nil
 }
 
-// parseLooseDuration parses a duration in Go's form, or with days and words: "1d12h", "10 min", "2 hours".
+// parseLooseDuration parses a duration in Go's form, or with days and words: "1d12h", "10 min", "2
+// hours".
 func parseLooseDuration(text string) (time.Duration, error) {
 	if d, err := time.ParseDuration(text); err == nil {
 		return d, nil
@@ -213,14 +219,15 @@ func (v secondsValue) Set(text string) error {
 
 func (v secondsValue) String() string { return intValue[uint](v).String() }
 
-// parseUnitCount parses a time as a number of units, which are milliseconds or seconds. The text is this number, or a duration that is a multiple of
-// unit.
+// parseUnitCount parses a time as a number of units, which are milliseconds or seconds. The text is
+// this number, or a duration that is a multiple of unit.
 func parseUnitCount(text string, unit time.Duration) (uint64, error) {
 	n, err := parseInteger[uint64](trimQuotes(text))
 	if errors.Is(err, errNumber) {
 		var d time.Duration
 		if d, err = parseLooseDuration(trimQuotes(text)); err != nil || d < 0 || d%unit != 0 {
-			return 0, errors.New("give a whole number of " + map[time.Duration]string{time.Millisecond: "milliseconds", time.Second: "seconds"}[unit] +
+			return 0, errors.New("give a whole number of " +
+				map[time.Duration]string{time.Millisecond: "milliseconds", time.Second: "seconds"}[unit] +
 				", or a duration with a unit such as 5s")
 		}
 		n = uint64(d / unit)
@@ -231,10 +238,12 @@ func parseUnitCount(text string, unit time.Duration) (uint64, error) {
 	return n, err
 }
 
-// sizeValue is a size in bytes, which may be written with a unit: "1073741824", "1024M", "512Mi", "1.5GiB", "2 gb".
+// sizeValue is a size in bytes, which may be written with a unit: "1073741824", "1024M", "512Mi",
+// "1.5GiB", "2 gb".
 type sizeValue struct{ p *int64 }
 
-// byteUnits has the letters of the units. Each unit is 1024 times the one before, also if it is written as MB.
+// byteUnits has the letters of the units. Each unit is 1024 times the one before, also if it is
+// written as MB.
 const byteUnits = "KMGT"
 
 var sizeWithUnit = regexp.MustCompile(`^([0-9]+(?:\.[0-9]+)?) ?(?:([KMGT])I?)?B?$`)
@@ -295,11 +304,12 @@ func formatBytes(n int64) string {
 	return text
 }
 
-// etcdSizeValue is a size in bytes for settings that etcd has too. Unlike sizeValue it is shown as a plain number, as in etcd, and may be negative if
-// T is signed.
+// etcdSizeValue is a size in bytes for settings that etcd has too. Unlike sizeValue it is shown as
+// a plain number, as in etcd, and may be negative if T is signed.
 type etcdSizeValue[T int64 | uint] struct{ p *T }
 
-// Set accepts a plain number of type T, which may be negative, or a size with a unit as sizeValue does.
+// Set accepts a plain number of type T, which may be negative, or a size with a unit as sizeValue
+// does.
 func (v etcdSizeValue[T]) Set(text string) error {
 	n, err := parseInteger[T](trimQuotes(text))
 	if errors.Is(err, errNumber) {
@@ -318,8 +328,8 @@ func (v etcdSizeValue[T]) String() string { return intValue[T](v).String() }
 // textValue is a text: a name, a path or an address.
 type textValue struct{ p *string }
 
-// Set removes quotes around the text. It keeps them if a file or data directory exists whose name includes the quotes: etcd does not remove quotes
-// from names, so it may have stored data there.
+// Set removes quotes around the text. It keeps them if a file or data directory exists whose name
+// includes the quotes: etcd does not remove quotes from names, so it may have stored data there.
 func (v textValue) Set(text string) error {
 	if plain := trimQuotes(text); plain != text && !pathExists(text) && !pathExists(text+".etcd") {
 		text = plain
@@ -395,7 +405,8 @@ type choiceValue struct {
 // Set implements flag.Value.
 func (v choiceValue) Set(text string) error {
 	for _, choice := range v.choices {
-		if strings.EqualFold(choice, trimQuotes(text)) || choice == "off" && text == "false" { // YAML reads off as false
+		// YAML reads off as false
+		if strings.EqualFold(choice, trimQuotes(text)) || choice == "off" && text == "false" {
 			*v.p = choice
 			return nil
 		}
@@ -405,21 +416,24 @@ func (v choiceValue) Set(text string) error {
 
 func (v choiceValue) String() string { return textValue{v.p}.String() }
 
-// ignoredValue is the value of a flag that older versions of etcd had. The flag is accepted and has no effect.
+// ignoredValue is the value of a flag that older versions of etcd had. The flag is accepted and has
+// no effect.
 type ignoredValue struct{}
 
 func (ignoredValue) IsBoolFlag() bool { return true }
 func (ignoredValue) Set(string) error { return nil }
 func (ignoredValue) String() string   { return "" }
 
-// v2StagesValue is the value of --v2-deprecation, a comma-separated list of stages. It has no effect, because etcd 3.7 always uses the default.
+// v2StagesValue is the value of --v2-deprecation, a comma-separated list of stages. It has no
+// effect, because etcd 3.7 always uses the default.
 type v2StagesValue struct{}
 
 // Set returns an error for an unknown stage, as etcd does.
 func (v2StagesValue) Set(text string) error {
 	for stage := range strings.SplitSeq(trimQuotes(text), ",") {
 		switch stage {
-		case "not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone": // the first is the default of etcd 3.5
+		case "not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone":
+			// the first is the default of etcd 3.5
 		default:
 			return fmt.Errorf("invalid value %q", stage)
 		}

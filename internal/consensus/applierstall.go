@@ -22,8 +22,8 @@ const (
 	applierStallElections = 2
 
 	// campaignDelayElections is the number of election timeouts without a leader for which a member
-	// with a stalled applier leaves elections to the others. It must campaign eventually, because it
-	// may be the only running member whose log is complete.
+	// with a stalled applier leaves elections to the others. It must campaign eventually, because
+	// it may be the only running member whose log is complete.
 	campaignDelayElections = 3
 )
 

@@ -8,16 +8,19 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/confchange"
 )
 
-// Batch is a run of committed entries for the applier. Their indexes ascend without a gap, also from one batch to the next. A conf change entry is
-// always the last of its batch. The entries are shared and must not be changed.
+// Batch is a run of committed entries for the applier. Their indexes ascend without a gap, also
+// from one batch to the next. A conf change entry is always the last of its batch. The entries are
+// shared and must not be changed.
 //
-// A batch with a Snapshot has no entries. The applier must replace the state by this snapshot, which another member has sent. The snapshot is already
-// durable and recorded in the log. The entries of the next batch follow on it.
+// A batch with a Snapshot has no entries. The applier must replace the state by this snapshot,
+// which another member has sent. The snapshot is already durable and recorded in the log. The
+// entries of the next batch follow on it.
 type Batch struct {
 	Entries  []*raftpb.Entry
 	Snapshot *raftpb.SnapshotMetadata
-	// ConfState is the configuration before the first entry. If the last entry is a conf change, confchange.NextConfState computes the configuration
-	// after it. The applier must not modify ConfState.
+	// ConfState is the configuration before the first entry. If the last entry is a conf change,
+	// confchange.NextConfState computes the configuration after it. The applier must not modify
+	// ConfState.
 	ConfState *raftpb.ConfState
 
 	responses []*raftpb.Message // messages that raft gets when the batch is applied
@@ -44,13 +47,15 @@ func (b Batch) endsWithConfChange() bool {
 
 func (b Batch) isEmpty() bool { return len(b.Entries) == 0 && b.Snapshot == nil }
 
-// applyQueue holds the committed entries that are not applied yet, and cuts them into batches for the applier. The entries take at most
-// maxApplyingBytes: raft hands out further ones only when it is told that some are applied.
+// applyQueue holds the committed entries that are not applied yet, and cuts them into batches for
+// the applier. The entries take at most maxApplyingBytes: raft hands out further ones only when it
+// is told that some are applied.
 type applyQueue struct {
 	msgs     []*raftpb.Message // MsgStorageApply messages with entries that are in no batch yet
 	consumed int               // the number of entries of msgs[0] that are in a batch already
 
-	// snapshot waits until the entries of the first beforeSnapshot messages of msgs are in batches. The other messages follow on the snapshot.
+	// snapshot waits until the entries of the first beforeSnapshot messages of msgs are in batches.
+	// The other messages follow on the snapshot.
 	snapshot       *raftpb.SnapshotMetadata
 	beforeSnapshot int
 	// replacedResponses are the responses of messages that addSnapshot has dropped.
@@ -59,13 +64,15 @@ type applyQueue struct {
 	inFlight     []uint64 // last index of each batch that the applier has not acknowledged yet, in order
 	awaitingConf bool     // the newest of these batches changes the configuration, so no further batch can be made
 
-	// conf is the configuration after the last acknowledged batch, and applied the index of the last entry of that batch.
+	// conf is the configuration after the last acknowledged batch, and applied the index of the
+	// last entry of that batch.
 	conf        *raftpb.ConfState
 	applied     uint64
 	appliedTerm uint64 // of the entry at applied; zero until the first batch
 
-	// committedTerm is the term of the newest committed entry that raft has handed out. When committedTerm equals the leader's term, the leader has
-	// committed an entry of that term. Only then does its commit index cover everything that was ever committed.
+	// committedTerm is the term of the newest committed entry that raft has handed out. When
+	// committedTerm equals the leader's term, the leader has committed an entry of that term. Only
+	// then does its commit index cover everything that was ever committed.
 	committedTerm uint64
 }
 
@@ -76,9 +83,10 @@ func (q *applyQueue) addCommitted(m *raftpb.Message) {
 	}
 }
 
-// addSnapshot queues a snapshot that another member has sent, behind the entries that wait. If an earlier snapshot still waits, the new one replaces
-// it and the entries that follow on it, because it includes them. raft still gets the responses of these entries, when the new snapshot is applied:
-// it limits the entries whose responses are missing.
+// addSnapshot queues a snapshot that another member has sent, behind the entries that wait. If an
+// earlier snapshot still waits, the new one replaces it and the entries that follow on it, because
+// it includes them. raft still gets the responses of these entries, when the new snapshot is
+// applied: it limits the entries whose responses are missing.
 func (q *applyQueue) addSnapshot(meta *raftpb.SnapshotMetadata) {
 	if q.snapshot != nil {
 		for _, m := range q.msgs[q.beforeSnapshot:] {
@@ -98,8 +106,9 @@ func (q *applyQueue) snapshotBatch() Batch {
 	return b
 }
 
-// nextBatch returns the next batch for the applier: all entries that wait, up to the first conf change or snapshot. It returns false if there is no
-// batch now. That is so after a conf change until the applier has acknowledged it, because the ConfState of the next batch depends on it.
+// nextBatch returns the next batch for the applier: all entries that wait, up to the first conf
+// change or snapshot. It returns false if there is no batch now. That is so after a conf change
+// until the applier has acknowledged it, because the ConfState of the next batch depends on it.
 func (q *applyQueue) nextBatch() (Batch, bool) {
 	if !q.awaitingConf && q.snapshot != nil && q.beforeSnapshot == 0 {
 		return q.snapshotBatch(), true
@@ -119,12 +128,15 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 		}
 		q.consumed += len(ents)
 		if b.Entries == nil {
-			b.Entries = ents[:len(ents):len(ents)] // without spare capacity, so that append copies the slice, which belongs to raft
+			// without spare capacity, so that append copies the slice, which belongs to raft
+			b.Entries = ents[:len(ents):len(ents)]
 		} else {
 			b.Entries = append(b.Entries, ents...)
 		}
 		if q.consumed < len(m.GetEntries()) {
-			break // the batch ends at a conf change; the responses belong to the batch with the last entry of the message
+			// the batch ends at a conf change; the responses belong to the batch with the last
+			// entry of the message
+			break
 		}
 		b.responses = append(b.responses, m.GetResponses()...)
 		q.msgs[0], q.msgs, q.consumed = nil, q.msgs[1:], 0
@@ -134,12 +146,14 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 	return b, true
 }
 
-// ackBatch records that the applier has applied a batch. changes holds the applier's decision on the conf change at the end of the batch, and is
-// empty if there is none. ackBatch fails if the batch is not the next one in order or if the decision is missing: the applier's state is then
+// ackBatch records that the applier has applied a batch. changes holds the applier's decision on
+// the conf change at the end of the batch, and is empty if there is none. ackBatch fails if the
+// batch is not the next one in order or if the decision is missing: the applier's state is then
 // unknown.
 func (q *applyQueue) ackBatch(b Batch, changes []confchange.Change) error {
 	if b.isEmpty() || len(q.inFlight) == 0 || q.inFlight[0] != b.lastIndex() {
-		return fmt.Errorf("%w: a batch of %d entries came back from the applier that was not the next one expected (applied: %d)",
+		return fmt.Errorf(
+			"%w: a batch of %d entries came back from the applier that was not the next one expected (applied: %d)",
 			ErrImpossible, len(b.Entries), q.applied)
 	}
 	want := 0
@@ -160,7 +174,8 @@ func (q *applyQueue) ackBatch(b Batch, changes []confchange.Change) error {
 	q.inFlight = q.inFlight[1:]
 	q.applied = b.lastIndex()
 	if b.Snapshot != nil {
-		q.appliedTerm, q.conf, q.awaitingConf = b.Snapshot.GetTerm(), confchange.CloneConfState(b.Snapshot.GetConfState()), false
+		q.appliedTerm, q.conf, q.awaitingConf = b.Snapshot.GetTerm(),
+			confchange.CloneConfState(b.Snapshot.GetConfState()), false
 		return nil
 	}
 	q.appliedTerm = b.Entries[len(b.Entries)-1].GetTerm()

@@ -11,29 +11,35 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/confchange"
 )
 
-// raft's limits. Together they bound the entries that a member has between their proposal and their apply. No entry is refused after it is committed.
+// raft's limits. Together they bound the entries that a member has between their proposal and their
+// apply. No entry is refused after it is committed.
 const (
-	// maxSizePerMsg is the size of the entries in one message to another member; etcd's figure. It is large enough to amortise a round trip, small
-	// enough that a lost or probing message costs little, and below the 64 MiB that rafthttp reads at most.
+	// maxSizePerMsg is the size of the entries in one message to another member; etcd's figure. It
+	// is large enough to amortise a round trip, small enough that a lost or probing message costs
+	// little, and below the 64 MiB that rafthttp reads at most.
 	maxSizePerMsg = 1 << 20
 
-	// maxInflightMsgs is the number of messages with entries that are on their way to one member; etcd's figure (4096/8).
+	// maxInflightMsgs is the number of messages with entries that are on their way to one member;
+	// etcd's figure (4096/8).
 	maxInflightMsgs = 512
 
-	// maxInflightBytes bounds the entries that are kept in memory for a slow member. With a round trip of 100 ms it still allows 640 MB/s.
+	// maxInflightBytes bounds the entries that are kept in memory for a slow member. With a round
+	// trip of 100 ms it still allows 640 MB/s.
 	maxInflightBytes = 64 << 20
 
-	// maxApplyingBytes bounds the entries that the applier has received, or that wait for it, and that are not applied yet. It is large enough that
-	// the applier always finds a full batch, and small enough that the batch is applied well within an election timeout.
+	// maxApplyingBytes bounds the entries that the applier has received, or that wait for it, and
+	// that are not applied yet. It is large enough that the applier always finds a full batch, and
+	// small enough that the batch is applied well within an election timeout.
 	maxApplyingBytes = 16 << 20
 
-	// maxUncommittedBytes bounds the entries of a leader that are not applied yet. Further proposals wait in the queue. It exceeds maxApplyingBytes,
-	// so that the leader appends entries while the applier is busy.
+	// maxUncommittedBytes bounds the entries of a leader that are not applied yet. Further
+	// proposals wait in the queue. It exceeds maxApplyingBytes, so that the leader appends entries
+	// while the applier is busy.
 	maxUncommittedBytes = 64 << 20
 )
 
-// core is raft with the additional state that this package keeps for it. It has no goroutine, clock, disk or network: its
-// methods take events as input, and ready returns the effects.
+// core is raft with the additional state that this package keeps for it. It has no goroutine,
+// clock, disk or network: its methods take events as input, and ready returns the effects.
 type core struct {
 	id      uint64
 	rn      *raft.RawNode
@@ -44,30 +50,32 @@ type core struct {
 	commit uint64
 
 	applied applyQueue
-	// conf is the configuration as raft has it. It can be ahead of applied.conf only while the entries of a
-	// bootstrap are applied, or those before a snapshot.
+	// conf is the configuration as raft has it. It can be ahead of applied.conf only while the
+	// entries of a bootstrap are applied, or those before a snapshot.
 	conf *raftpb.ConfState
 
-	// othersApplied is the commit index at which this member became the only one. The removed members may have applied the entries up to it, and may
-	// have told clients about them.
+	// othersApplied is the commit index at which this member became the only one. The removed
+	// members may have applied the entries up to it, and may have told clients about them.
 	othersApplied uint64
 
-	// snapshotIndex is the index of the newest snapshot that raft has taken. From then on raft's configuration is that of
-	// the snapshot, also while changes before it are still applied.
+	// snapshotIndex is the index of the newest snapshot that raft has taken. From then on raft's
+	// configuration is that of the snapshot, also while changes before it are still applied.
 	snapshotIndex uint64
 
-	// campaignAt is the applied index from which on a sole voter campaigns at once. Before it, raft might have a
-	// configuration change to apply and would refuse. Afterwards it is hasCampaigned.
+	// campaignAt is the applied index from which on a sole voter campaigns at once. Before it, raft
+	// might have a configuration change to apply and would refuse. Afterwards it is hasCampaigned.
 	campaignAt uint64
 
-	// pendingConfIndex is the index up to which entries must be applied before conf changes are proposed again. raft keeps
-	// one conf change pending at a time and replaces a second one by an empty entry. Only a leader holds conf changes back.
+	// pendingConfIndex is the index up to which entries must be applied before conf changes are
+	// proposed again. raft keeps one conf change pending at a time and replaces a second one by an
+	// empty entry. Only a leader holds conf changes back.
 	pendingConfIndex uint64
 
 	proposed proposedData
 	disk     diskState
 
-	// resigned counts how often this leader has tried in a term to transfer leadership before it leaves the cluster.
+	// resigned counts how often this leader has tried in a term to transfer leadership before it
+	// leaves the cluster.
 	resigned struct {
 		term  uint64
 		times int
@@ -79,11 +87,13 @@ const hasCampaigned = math.MaxUint64
 
 // proposedData is the data of the proposals that raft has accepted.
 type proposedData struct {
-	// uncommitted is the size of the data that raft has accepted as the leader of term and that is not applied yet. raft counts the same, but not the
-	// data that detach removes. It logs a warning for each proposal above its limit, so proposalRoom must refuse such proposals before.
+	// uncommitted is the size of the data that raft has accepted as the leader of term and that is
+	// not applied yet. raft counts the same, but not the data that detach removes. It logs a
+	// warning for each proposal above its limit, so proposalRoom must refuse such proposals before.
 	uncommitted uint64
 	term        uint64
-	// detached is the data of entries that raft has taken since the last ready, in order; see detach.
+	// detached is the data of entries that raft has taken since the last ready, in order; see
+	// detach.
 	detached [][]byte
 }
 
@@ -96,8 +106,9 @@ type effects struct {
 	reads         []raft.ReadState
 }
 
-// newCore creates raft from the state that a member had at its last stop, which is in storage. cfg.Bootstrap must be empty unless the log has no hard
-// state. raft panics if the state contradicts itself; newCore returns an error instead.
+// newCore creates raft from the state that a member had at its last stop, which is in storage.
+// cfg.Bootstrap must be empty unless the log has no hard state. raft panics if the state
+// contradicts itself; newCore returns an error instead.
 func newCore(cfg Config, storage *raftStorage) (c *core, err error) {
 	defer func() {
 		if r := recover(); r != nil {
@@ -135,8 +146,9 @@ func newCore(cfg Config, storage *raftStorage) (c *core, err error) {
 	return c, nil
 }
 
-// bootstrap begins the log of a new cluster with a conf change entry for each initial member, at term 1, as etcd does. raft counts these members as
-// voters at once, before the entries are applied.
+// bootstrap begins the log of a new cluster with a conf change entry for each initial member, at
+// term 1, as etcd does. raft counts these members as voters at once, before the entries are
+// applied.
 func (c *core) bootstrap(peers []raft.Peer) error {
 	if err := c.rn.Bootstrap(peers); err != nil {
 		return fmt.Errorf("bootstrap the raft log: %w", err)
@@ -150,8 +162,9 @@ func (c *core) bootstrap(peers []raft.Peer) error {
 	return nil
 }
 
-// tick advances raft's clock. The clock makes a leader send heartbeats, and other members campaign. While the state of its disk forbids this member
-// to campaign, its clock therefore stands still unless it leads.
+// tick advances raft's clock. The clock makes a leader send heartbeats, and other members campaign.
+// While the state of its disk forbids this member to campaign, its clock therefore stands still
+// unless it leads.
 func (c *core) tick() {
 	if !c.disk.mayCampaign() && c.rn.BasicStatus().RaftState != raft.StateLeader {
 		return
@@ -159,9 +172,10 @@ func (c *core) tick() {
 	c.rn.Tick()
 }
 
-// maybeCampaign makes a sole voter the leader after a start without waiting for an election timeout, because no other member can be the leader. As in
-// etcd, --initial-election-tick-advance does not matter. Each turn calls maybeCampaign, but it acts only once, when the entries up to campaignAt are
-// applied.
+// maybeCampaign makes a sole voter the leader after a start without waiting for an election
+// timeout, because no other member can be the leader. As in etcd, --initial-election-tick-advance
+// does not matter. Each turn calls maybeCampaign, but it acts only once, when the entries up to
+// campaignAt are applied.
 func (c *core) maybeCampaign() error {
 	if c.applied.applied < c.campaignAt {
 		return nil
@@ -176,8 +190,9 @@ func (c *core) maybeCampaign() error {
 	return nil
 }
 
-// step passes raft a message from another member or from this one. It ignores raft's errors: they only say that the message
-// came too late or from an unknown member. A proposal that cannot be forwarded is lost, and its client times out.
+// step passes raft a message from another member or from this one. It ignores raft's errors: they
+// only say that the message came too late or from an unknown member. A proposal that cannot be
+// forwarded is lost, and its client times out.
 func (c *core) step(m *raftpb.Message) {
 	if m.GetType() == raftpb.MsgProp {
 		_ = c.stepProposal(m)
@@ -198,8 +213,8 @@ func (c *core) step(m *raftpb.Message) {
 	_ = c.rn.Step(m)
 }
 
-// proposalRoom returns how many bytes of proposals raft accepts at the moment. raft limits them only on a leader. If all earlier ones are applied, it
-// accepts a proposal of any size.
+// proposalRoom returns how many bytes of proposals raft accepts at the moment. raft limits them
+// only on a leader. If all earlier ones are applied, it accepts a proposal of any size.
 func (c *core) proposalRoom() uint64 {
 	st := c.rn.BasicStatus()
 	if st.GetTerm() != c.proposed.term {
@@ -212,8 +227,8 @@ func (c *core) proposalRoom() uint64 {
 	return maxUncommittedBytes - min(c.proposed.uncommitted, maxUncommittedBytes)
 }
 
-// stepProposal passes a MsgProp to raft. If raft has no room for the entries, it returns raft.ErrProposalDropped without asking raft, which would log
-// a warning.
+// stepProposal passes a MsgProp to raft. If raft has no room for the entries, it returns
+// raft.ErrProposalDropped without asking raft, which would log a warning.
 func (c *core) stepProposal(m *raftpb.Message) error {
 	if payloadSize(m.GetEntries()) > c.proposalRoom() {
 		return raft.ErrProposalDropped
@@ -239,15 +254,17 @@ func payloadSize(ents []*raftpb.Entry) uint64 {
 	return n
 }
 
-// compactableIndex returns the index up to which the storage may drop entries when the engine is durable up to the given index. The engine may be
-// ahead of raft, which learns that entries are applied only when all entries of their message are. Before it campaigns, raft reads all entries that
-// it does not know as applied.
+// compactableIndex returns the index up to which the storage may drop entries when the engine is
+// durable up to the given index. The engine may be ahead of raft, which learns that entries are
+// applied only when all entries of their message are. Before it campaigns, raft reads all entries
+// that it does not know as applied.
 func (c *core) compactableIndex(durable uint64) uint64 {
 	return min(durable, c.rn.BasicStatus().Applied)
 }
 
-// finishAppend processes a MsgStorageAppend when its entries, hard state and snapshot are durable: the storage gets the entries, and raft the
-// responses. The log writer sends the responses to other members.
+// finishAppend processes a MsgStorageAppend when its entries, hard state and snapshot are durable:
+// the storage gets the entries, and raft the responses. The log writer sends the responses to other
+// members.
 func (c *core) finishAppend(m *raftpb.Message) error {
 	if meta := m.GetSnapshot().GetMetadata(); meta.GetIndex() > 0 {
 		c.installSnapshot(meta)
@@ -263,16 +280,18 @@ func (c *core) finishAppend(m *raftpb.Message) error {
 	return nil
 }
 
-// installSnapshot lets the log in memory begin after a durable snapshot of another member, and queues the snapshot for the applier. raft counts the
-// snapshot as applied when it gets the responses of the MsgStorageAppend.
+// installSnapshot lets the log in memory begin after a durable snapshot of another member, and
+// queues the snapshot for the applier. raft counts the snapshot as applied when it gets the
+// responses of the MsgStorageAppend.
 func (c *core) installSnapshot(meta *raftpb.SnapshotMetadata) {
 	c.storage.resetAfter(position{meta.GetIndex(), meta.GetTerm()})
 	c.applied.addSnapshot(meta)
 	c.conf = confchange.CloneConfState(meta.GetConfState())
 }
 
-// finishApply tells raft that a batch is applied. changes is as for ackBatch. raft gets the conf change at the end of the batch first, and then the
-// responses, by which it learns that the entries are applied: it relies on having the configuration of all applied entries.
+// finishApply tells raft that a batch is applied. changes is as for ackBatch. raft gets the conf
+// change at the end of the batch first, and then the responses, by which it learns that the entries
+// are applied: it relies on having the configuration of all applied entries.
 func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 	if err := c.applied.ackBatch(b, changes); err != nil {
 		return err
@@ -292,7 +311,8 @@ func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 			c.conf = got
 		}
 		if isSoleMember(c.conf, c.id) && !isSoleMember(was, c.id) {
-			c.othersApplied = c.rn.BasicStatus().GetCommit() // a read without a round must wait for this index, see canReadLocally
+			// a read without a round must wait for this index, see canReadLocally
+			c.othersApplied = c.rn.BasicStatus().GetCommit()
 		}
 	}
 	for _, m := range b.responses {
@@ -313,8 +333,8 @@ func (c *core) leadsIn(term uint64) bool {
 	return st.RaftState == raft.StateLeader && st.GetTerm() == term
 }
 
-// ready returns the effects of all input since the last call, and updates the state that core copies from raft, such as the leader. It is called at
-// the end of a turn.
+// ready returns the effects of all input since the last call, and updates the state that core
+// copies from raft, such as the leader. It is called at the end of a turn.
 func (c *core) ready() effects {
 	var eff effects
 	for c.rn.HasReady() {
@@ -333,10 +353,12 @@ func (c *core) ready() effects {
 			c.term, c.commit = rd.GetTerm(), rd.GetCommit()
 		}
 		if n := len(rd.Entries); n > 0 && c.pendingConfIndex == noIndexYet {
-			c.pendingConfIndex = rd.Entries[n-1].GetIndex() // these entries include the conf change that proposeEntries has just proposed
+			// these entries include the conf change that proposeEntries has just proposed
+			c.pendingConfIndex = rd.Entries[n-1].GetIndex()
 		}
 		eff.reads = append(eff.reads, rd.ReadStates...)
-		for _, m := range delayVoteRequests(rd.Messages) { // requests for votes are sent only after the log writer has stored the new term
+		// requests for votes are sent only after the log writer has stored the new term
+		for _, m := range delayVoteRequests(rd.Messages) {
 			switch m.GetTo() {
 			case raft.LocalAppendThread:
 				c.snapshotIndex = max(c.snapshotIndex, m.GetSnapshot().GetMetadata().GetIndex())
@@ -352,15 +374,18 @@ func (c *core) ready() effects {
 	return eff
 }
 
-// delayVoteRequests delays the requests for votes (MsgVote) among the messages of one Ready until the term in which this member campaigns is durable.
-// It moves them to the responses of the MsgStorageAppend that writes the term.
+// delayVoteRequests delays the requests for votes (MsgVote) among the messages of one Ready until
+// the term in which this member campaigns is durable. It moves them to the responses of the
+// MsgStorageAppend that writes the term.
 //
-// With AsyncStorageWrites, raft itself sends MsgVote at once and withholds only this member's own vote (send and campaign in raft.go of raft v3.7.0,
-// etcd-io/raft#551). The votes of the others can be enough to win. If the new leader then crashed before its term is durable, it could be elected again in
-// the same term, and write other entries with the same index and term. The members would have different data from then on, because raft compares only
-// index and term.
+// With AsyncStorageWrites, raft itself sends MsgVote at once and withholds only this member's own
+// vote (send and campaign in raft.go of raft v3.7.0, etcd-io/raft#551). The votes of the others can
+// be enough to win. If the new leader then crashed before its term is durable, it could be elected
+// again in the same term, and write other entries with the same index and term. The members would
+// have different data from then on, because raft compares only index and term.
 //
-// A campaign changes the term, so there is always a MsgStorageAppend. A MsgPreVote does not change the term and need not wait.
+// A campaign changes the term, so there is always a MsgStorageAppend. A MsgPreVote does not change
+// the term and need not wait.
 func delayVoteRequests(msgs []*raftpb.Message) []*raftpb.Message {
 	isRequest := func(m *raftpb.Message) bool { return m.GetType() == raftpb.MsgVote }
 	if !slices.ContainsFunc(msgs, isRequest) {
@@ -378,15 +403,19 @@ func delayVoteRequests(msgs []*raftpb.Message) []*raftpb.Message {
 	return slices.DeleteFunc(msgs, isRequest)
 }
 
-// raft copies every proposal with its data. In a cluster of one member, this takes some percent of the processor time of a put. raft needs the data of
-// ordinary entries only to limit their size, and here core.proposalRoom does that. So the leader of such a cluster proposes entries without their data
-// (detach). The entries that raft creates from the proposals get the data back before they are written (reattach).
+// raft copies every proposal with its data. In a cluster of one member, this takes some percent of
+// the processor time of a put. raft needs the data of ordinary entries only to limit their size,
+// and here core.proposalRoom does that. So the leader of such a cluster proposes entries without
+// their data (detach). The entries that raft creates from the proposals get the data back before
+// they are written (reattach).
 
-// withoutData stands for data that was detached. It is empty but not nil, unlike the data of the entry with which a leader begins its term.
+// withoutData stands for data that was detached. It is empty but not nil, unlike the data of the
+// entry with which a leader begins its term.
 var withoutData = []byte{}
 
-// detach removes the data from ordinary entries before raft gets them, if this member leads and is the only one. Otherwise it does nothing. The
-// caller must then call restore, which puts the data back into ents. taken says that raft has accepted the entries: the data is then kept for
+// detach removes the data from ordinary entries before raft gets them, if this member leads and is
+// the only one. Otherwise it does nothing. The caller must then call restore, which puts the data
+// back into ents. taken says that raft has accepted the entries: the data is then kept for
 // reattach.
 func (c *core) detach(ents []*raftpb.Entry) (restore func(taken bool)) {
 	if c.rn.BasicStatus().RaftState != raft.StateLeader || !isSoleMember(c.conf, c.id) {
@@ -415,8 +444,8 @@ func (c *core) detach(ents []*raftpb.Entry) (restore func(taken bool)) {
 	}
 }
 
-// reattach puts the data that detach has removed into the entries that raft has made of the proposals. ready calls it before any other code sees
-// them.
+// reattach puts the data that detach has removed into the entries that raft has made of the
+// proposals. ready calls it before any other code sees them.
 func (c *core) reattach(ents []*raftpb.Entry) {
 	if len(c.proposed.detached) == 0 {
 		return // another member's entries may have empty data that is not nil, and keep it

@@ -18,8 +18,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/confchange"
 )
 
-// simulated is a member of a cluster in memory: a core, its disk, and what is on its way between its parts. A crash
-// forgets all but disk and engine.
+// simulated is a member of a cluster in memory: a core, its disk, and what is on its way between
+// its parts. A crash forgets all but disk and engine.
 type simulated struct {
 	*core
 	disk struct {
@@ -130,8 +130,16 @@ func (c *cluster) open(d *datadriven.TestData, id uint64) {
 	if old != nil {
 		m.disk, m.engine = old.disk, old.engine
 	}
-	cfg := Config{ID: id, Log: &fakeLog{}, Logger: zap.NewNop(), TickInterval: 1, ElectionTicks: 10, HeartbeatTicks: 1, PreVote: true,
-		Restored: Restored{HardState: m.disk.hs, Entries: m.disk.ents, Applied: m.engine.applied}}
+	cfg := Config{
+		ID:             id,
+		Log:            &fakeLog{},
+		Logger:         zap.NewNop(),
+		TickInterval:   1,
+		ElectionTicks:  10,
+		HeartbeatTicks: 1,
+		PreVote:        true,
+		Restored:       Restored{HardState: m.disk.hs, Entries: m.disk.ents, Applied: m.engine.applied},
+	}
 	hs, err := cfg.validate()
 	if err != nil {
 		c.printf("%v\n", err)
@@ -148,7 +156,8 @@ func (c *cluster) open(d *datadriven.TestData, id uint64) {
 	c.members[id] = m
 }
 
-// propose takes words; +n, -n and ~n are conf changes that add a voter, remove it, or add a learner.
+// propose takes words; +n, -n and ~n are conf changes that add a voter, remove it, or add a
+// learner.
 func (c *cluster) propose(m *simulated, words []string) {
 	var ents []*raftpb.Entry
 	for _, w := range words {
@@ -254,7 +263,8 @@ func (c *cluster) apply(id uint64, print bool) bool {
 		c.printf("voters %v -> %v, learners %v\n", b.ConfState.GetVoters(), conf.GetVoters(), conf.GetLearners())
 	}
 	_, early := m.applied.nextBatch()
-	require.False(c.t, early && b.endsWithConfChange(), "a batch was handed out before the conf change ahead of it was taken")
+	require.False(c.t, early && b.endsWithConfChange(),
+		"a batch was handed out before the conf change ahead of it was taken")
 	m.engine.applied, m.engine.conf = b.lastIndex(), conf
 	require.NoError(c.t, m.finishApply(b, changes))
 	return true
@@ -300,7 +310,8 @@ func (c *cluster) stabilize() {
 func (c *cluster) status() {
 	for _, id := range c.ids() {
 		m := c.members[id]
-		c.printf("%d: %v lead=%d term=%d commit=%d applied=%d last=%d voters=%v sole=%v\n", id, m.soft.RaftState, m.soft.Lead, m.term,
+		c.printf("%d: %v lead=%d term=%d commit=%d applied=%d last=%d voters=%v sole=%v\n", id, m.soft.RaftState,
+			m.soft.Lead, m.term,
 			m.commit, m.applied.applied, m.storage.lastIndex(), m.conf.GetVoters(), m.canReadLocally())
 	}
 }
@@ -320,8 +331,9 @@ func describe(e *raftpb.Entry) string {
 	return fmt.Sprintf("%d/%d %s", e.GetTerm(), e.GetIndex(), what)
 }
 
-// TestAloneNothingIsCopied: the log of a member without others has the very bytes that were proposed, also beside a change of
-// the configuration, and from the first learner on raft has them, too.
+// TestAloneNothingIsCopied: the log of a member without others has the very bytes that were
+// proposed, also beside a change of the configuration, and from the first learner on raft has them,
+// too.
 func TestAloneNothingIsCopied(t *testing.T) {
 	m := start(t, nil)
 	m.applier.wait(t, "") // the leader's first entry
@@ -338,7 +350,8 @@ func TestAloneNothingIsCopied(t *testing.T) {
 		seen := 0
 		for _, e := range m.applier.upTo(1 << 60) {
 			var i int
-			if _, err := fmt.Sscanf(string(e.GetData()), "%d", &i); err != nil || e.GetType() != raftpb.EntryNormal || i < from {
+			if _, err := fmt.Sscanf(string(e.GetData()), "%d", &i); err != nil ||
+				e.GetType() != raftpb.EntryNormal || i < from {
 				continue
 			}
 			require.Equal(t, from+seen, i, "in order")
@@ -352,7 +365,10 @@ func TestAloneNothingIsCopied(t *testing.T) {
 	}
 	propose(0, 50)
 	require.Equal(t, 50, shared(0, 50))
-	require.NoError(t, m.Propose(Proposal{Type: raftpb.EntryConfChange, Data: newConfChange(t, raftpb.ConfChangeAddLearnerNode, 2)}))
+	require.NoError(t, m.Propose(Proposal{
+		Type: raftpb.EntryConfChange,
+		Data: newConfChange(t, raftpb.ConfChangeAddLearnerNode, 2),
+	}))
 	propose(50, 100)
 	shared(50, 100)
 	require.Eventually(t, func() bool { return m.Status().Applied >= uint64(103) }, 10*time.Second, time.Millisecond)
@@ -369,8 +385,8 @@ func (t *messageTypes) Send(msgs []*raftpb.Message) {
 	}
 }
 
-// TestVotesAreAskedForInADurableTerm: a member that asked for votes in a term that a crash makes it forget could lead twice
-// in that term, and write two entries of the same index and term.
+// TestVotesAreAskedForInADurableTerm: a member that asked for votes in a term that a crash makes it
+// forget could lead twice in that term, and write two entries of the same index and term.
 func TestVotesAreAskedForInADurableTerm(t *testing.T) {
 	log, out := &fakeLog{}, &messageTypes{}
 	n, h := openStepped(t, Config{Log: log, Transport: out, Bootstrap: []Peer{{ID: 1}, {ID: 2}, {ID: 3}}})
@@ -408,7 +424,9 @@ func TestApplyQueueRefusesWrongAnswers(t *testing.T) {
 	require.True(t, ok)
 	require.Len(t, b.responses, 1)
 	require.ErrorContains(t, q.ackBatch(b, nil), "decided on 0 conf changes in the batch up to index 2, which has 1")
-	all := confchange.Change{ConfChange: &raftpb.ConfChange{Type: raftpb.ConfChangeRemoveNode.Enum(), NodeId: proto.Uint64(1)}}
+	all := confchange.Change{
+		ConfChange: &raftpb.ConfChange{Type: raftpb.ConfChangeRemoveNode.Enum(), NodeId: proto.Uint64(1)},
+	}
 	require.ErrorContains(t, q.ackBatch(b, []confchange.Change{all}), "conf change at index 2: next configuration")
 	all.Rejected = true
 	require.NoError(t, q.ackBatch(b, []confchange.Change{all}))

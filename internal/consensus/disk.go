@@ -12,19 +12,22 @@ import (
 	"go.uber.org/zap"
 )
 
-// A member whose disk has no room for more entries drops those that the leader sends, as if the network had lost them. For the cluster the
-// member is then a slow one: it acknowledges nothing new, so the leader sends little more, and does not count it for a commit.
+// A member whose disk has no room for more entries drops those that the leader sends, as if the
+// network had lost them. For the cluster the member is then a slow one: it acknowledges nothing
+// new, so the leader sends little more, and does not count it for a commit.
 //
-// It still writes what needs next to no room and never grows: terms, votes, and the first entry of a leader's term, which has no data. So a
-// majority of full disks can elect a leader, which serves reads. If that leader has entries that the full disks lack, it can commit
-// nothing, and makes way for a member with a shorter log; see loop.abdicateIfBlocked.
+// It still writes what needs next to no room and never grows: terms, votes, and the first entry of
+// a leader's term, which has no data. So a majority of full disks can elect a leader, which serves
+// reads. If that leader has entries that the full disks lack, it can commit nothing, and makes way
+// for a member with a shorter log; see loop.abdicateIfBlocked.
 
 // ErrDiskFull says that the disk has no room for more entries: ask another member.
 var ErrDiskFull = errors.New("consensus: the disk has no room for more entries")
 
-// SetDiskFull says whether the disk has no room for more entries. As long as it has none, Propose refuses, and the node drops entries and
-// snapshots of the leader from its next turn on. The log gets what the node had accepted before. The member does not campaign either, unless
-// mayLead is set, because a leader has to write.
+// SetDiskFull says whether the disk has no room for more entries. As long as it has none, Propose
+// refuses, and the node drops entries and snapshots of the leader from its next turn on. The log
+// gets what the node had accepted before. The member does not campaign either, unless mayLead is
+// set, because a leader has to write.
 func (n *Node) SetDiskFull(full, mayLead bool) {
 	n.yields.Store(full && !mayLead)
 	n.diskFull.Store(full)
@@ -34,7 +37,8 @@ func (n *Node) SetDiskFull(full, mayLead bool) {
 // caller must not change ids afterwards.
 func (n *Node) SetFullVoters(ids []uint64) { n.fullVoters.Store(&ids) }
 
-// HandOver transfers leadership to the active one of these voters that has most of the log. It does nothing if this member does not lead.
+// HandOver transfers leadership to the active one of these voters that has most of the log. It does
+// nothing if this member does not lead.
 func (n *Node) HandOver(to []uint64) {
 	_ = n.inbox.addCommand(command{kind: handOver, members: to}) // the caller sees that this member still leads
 }
@@ -44,7 +48,8 @@ type diskState struct {
 	stalled bool // the disk hangs; the loop sets it, because core has no clock
 	full    bool // the disk has no room for entries; see Node.SetDiskFull
 	yields  bool // the disk is full, and other members can lead
-	// matchedTerm is the term of the leader that knows up to which index this log equals its own; see core.fitToDisk.
+	// matchedTerm is the term of the leader that knows up to which index this log equals its own;
+	// see core.fitToDisk.
 	matchedTerm uint64
 
 	// blockedTicks is how long full disks have kept this leader from committing its first entry.
@@ -56,11 +61,14 @@ type diskState struct {
 // mayCampaign reports whether the disk would let this member lead.
 func (d *diskState) mayCampaign() bool { return !d.stalled && !d.yields && d.abdicationTicks == 0 }
 
-// fitToDisk returns the part of a message that raft may see, or nil. Unless a disk is full, that is the whole message.
+// fitToDisk returns the part of a message that raft may see, or nil. Unless a disk is full, that is
+// the whole message.
 //
-// On a full disk, raft gets each MsgApp without its data. Its answer tells the leader up to which index this log equals the leader's. Without this
-// answer, the leader would send the same megabyte of entries again with each heartbeat and each read. A leader that has the answer sends each further
-// entry once. These messages are dropped, because a rejection would make the leader begin again.
+// On a full disk, raft gets each MsgApp without its data. Its answer tells the leader up to which
+// index this log equals the leader's. Without this answer, the leader would send the same megabyte
+// of entries again with each heartbeat and each read. A leader that has the answer sends each
+// further entry once. These messages are dropped, because a rejection would make the leader begin
+// again.
 func (c *core) fitToDisk(m *raftpb.Message) *raftpb.Message {
 	switch {
 	case c.disk.abdicationTicks > 0 && (m.GetType() == raftpb.MsgHeartbeatResp || m.GetType() == raftpb.MsgAppResp):
@@ -95,15 +103,15 @@ const (
 	// blockedElections is the number of election timeouts after which a blocked leader abdicates.
 	// Followers with its whole log have acknowledged its first entry long before.
 	blockedElections = 2
-	// abdicationElections is the number of election timeouts for which it then does not campaign: up
-	// to two until raft steps down, and the rest for the others to elect a leader.
+	// abdicationElections is the number of election timeouts for which it then does not campaign:
+	// up to two until raft steps down, and the rest for the others to elect a leader.
 	abdicationElections = 10
 )
 
 // abdicateIfBlocked makes a leader step down if full disks keep it from committing the first entry
 // of its term, without which it serves no reads. The full members then elect the one of them with
-// the longest log. Its first entry replaces the entries that only members with room have. These were
-// never committed, because the new leader has the votes of a majority.
+// the longest log. Its first entry replaces the entries that only members with room have. These
+// were never committed, because the new leader has the votes of a majority.
 func (l *loop) abdicateIfBlocked() {
 	d, election := &l.core.disk, uint64(l.node.cfg.ElectionTicks)
 	if d.abdicationTicks > 0 {
@@ -143,16 +151,17 @@ func (c *core) hasEntry(index, term uint64) bool {
 	return index <= c.commit || err == nil && got == term
 }
 
-// forgetSilentLeader makes raft forget a leader that has sent nothing for an election timeout, if the disk of this member is full. Otherwise this
-// member would not vote for another leader: raft notices a silent leader by its clock, which stands still on this member (see core.tick).
+// forgetSilentLeader makes raft forget a leader that has sent nothing for an election timeout, if
+// the disk of this member is full. Otherwise this member would not vote for another leader: raft
+// notices a silent leader by its clock, which stands still on this member (see core.tick).
 func (l *loop) forgetSilentLeader() {
 	if l.core.disk.yields && !l.core.disk.stalled && l.succession.silentFor(l.now) >= uint64(l.node.cfg.ElectionTicks) {
 		_ = l.core.rn.ForgetLeader() // it does nothing on a leader
 	}
 }
 
-// handOver implements Node.HandOver. A voter that is not in StateReplicate lags behind, or its position in the log is unknown, so it cannot take
-// over.
+// handOver implements Node.HandOver. A voter that is not in StateReplicate lags behind, or its
+// position in the log is unknown, so it cannot take over.
 func (c *core) handOver(to []uint64) {
 	next := c.mostCurrentVoter(func(id uint64, p tracker.Progress) bool {
 		return slices.Contains(to, id) && p.State == tracker.StateReplicate
@@ -162,8 +171,9 @@ func (c *core) handOver(to []uint64) {
 	}
 }
 
-// mostCurrentVoter returns the active voter besides this leader that has most of its log, of those that eligible accepts. It returns None
-// if there is none, if this member does not lead, or if it is transferring leadership already.
+// mostCurrentVoter returns the active voter besides this leader that has most of its log, of those
+// that eligible accepts. It returns None if there is none, if this member does not lead, or if it
+// is transferring leadership already.
 func (c *core) mostCurrentVoter(eligible func(id uint64, p tracker.Progress) bool) uint64 {
 	st := c.rn.BasicStatus()
 	if st.RaftState != raft.StateLeader || st.LeadTransferee != raft.None {
@@ -173,27 +183,30 @@ func (c *core) mostCurrentVoter(eligible func(id uint64, p tracker.Progress) boo
 	c.rn.WithProgress(func(id uint64, kind raft.ProgressType, p tracker.Progress) {
 		switch {
 		case id == c.id, kind != raft.ProgressTypePeer, !p.RecentActive, !eligible(id, p):
-		case best == raft.None, p.Match > match, p.Match == match && id < best: // the lowest ID, because WithProgress has no fixed order
+		case best == raft.None, p.Match > match, p.Match == match && id < best:
+			// the lowest ID, because WithProgress has no fixed order
 			best, match = id, p.Match
 		}
 	})
 	return best
 }
 
-// Ticks and other members do not wait for this member's disk: a leader whose disk hangs continues to send entries and
-// heartbeats, and the other members commit without it. Only the clients of this member and lease work wait, and the whole
-// cluster does once one more member fails.
-// A leader whose log writer has been silent for an election timeout therefore transfers leadership to a member that has
-// proved that it can write. An election timeout is also how long members tolerate a leader that they do not hear.
-// A member whose disk hangs does not campaign. It could win with the votes of the others before its own is durable, and
-// would forget the term in a crash.
+// Ticks and other members do not wait for this member's disk: a leader whose disk hangs continues
+// to send entries and heartbeats, and the other members commit without it. Only the clients of this
+// member and lease work wait, and the whole cluster does once one more member fails.
+// A leader whose log writer has been silent for an election timeout therefore transfers leadership
+// to a member that has proved that it can write. An election timeout is also how long members
+// tolerate a leader that they do not hear. A member whose disk hangs does not campaign. It could
+// win with the votes of the others before its own is durable, and would forget the term in a crash.
 
-// stallTransferPause is the number of election timeouts between two transfers of leadership because of the disk. It bounds how
-// often leadership moves when all disks are bad. It also bounds the time in which proposals are refused if the other member
-// does not take over: raft aborts a transfer after one election timeout.
+// stallTransferPause is the number of election timeouts between two transfers of leadership because
+// of the disk. It bounds how often leadership moves when all disks are bad. It also bounds the time
+// in which proposals are refused if the other member does not take over: raft aborts a transfer
+// after one election timeout.
 const stallTransferPause = 10
 
-// stallDetector measures how long the log writer has been silent while messages wait for it. It is pure; time is in ticks.
+// stallDetector measures how long the log writer has been silent while messages wait for it. It is
+// pure; time is in ticks.
 type stallDetector struct {
 	bound    uint64 // the ticks of silence after which the disk counts as stalled
 	waiting  []*raftpb.Message
@@ -201,9 +214,10 @@ type stallDetector struct {
 	recorded termVote
 }
 
-// addWrites records the messages that the log writer is given. A message that only moves the commit index does not count,
-// because it may wait for the next entries. A checkpoint does not count either, because nothing waits for it. Messages that
-// wait behind a checkpoint that hangs count from when they were queued.
+// addWrites records the messages that the log writer is given. A message that only moves the commit
+// index does not count, because it may wait for the next entries. A checkpoint does not count
+// either, because nothing waits for it. Messages that wait behind a checkpoint that hangs count
+// from when they were queued.
 func (s *stallDetector) addWrites(now uint64, msgs []*raftpb.Message) {
 	if len(s.waiting) == 0 {
 		s.since = now
@@ -215,7 +229,8 @@ func (s *stallDetector) addWrites(now uint64, msgs []*raftpb.Message) {
 	}
 }
 
-// completeWrites records the messages that have become durable, in the order in which they were queued.
+// completeWrites records the messages that have become durable, in the order in which they were
+// queued.
 func (s *stallDetector) completeWrites(now uint64, msgs []*raftpb.Message) {
 	s.since = now
 	for _, m := range msgs {
@@ -230,7 +245,8 @@ func (s *stallDetector) isStalled(now uint64) bool {
 	return len(s.waiting) > 0 && now-s.since >= s.bound
 }
 
-// checkDiskStall notes in the core and in the server's log when the disk begins to stall and when it writes again.
+// checkDiskStall notes in the core and in the server's log when the disk begins to stall and when
+// it writes again.
 func (l *loop) checkDiskStall() {
 	stalled := l.disk.isStalled(l.now)
 	if stalled == l.core.disk.stalled {
@@ -238,11 +254,13 @@ func (l *loop) checkDiskStall() {
 	}
 	l.core.disk.stalled = stalled
 	if !stalled {
-		l.node.cfg.Logger.Info("the disk of the raft log completes writes again", zap.Uint64("stalls", l.node.counters.DiskStalls.Load()))
+		l.node.cfg.Logger.Info("the disk of the raft log completes writes again",
+			zap.Uint64("stalls", l.node.counters.DiskStalls.Load()))
 		return
 	}
 	l.node.counters.DiskStalls.Add(1)
-	l.node.cfg.Logger.Warn("the disk of the raft log does not complete a write; until it does, this member transfers leadership and does not campaign",
+	l.node.cfg.Logger.Warn(
+		"the disk of the raft log does not complete a write; until it does, this member transfers leadership and does not campaign",
 		zap.Duration("since", l.durationOf(l.now-l.disk.since)), zap.Int("writes-waiting", len(l.disk.waiting)))
 }
 
@@ -262,13 +280,14 @@ func (l *loop) transferIfStalled() {
 	l.nextStallTransfer = l.now + stallTransferPause*uint64(l.node.cfg.ElectionTicks)
 	l.node.counters.StallTransfers.Add(1)
 	l.node.cfg.Logger.Warn("transferring leadership because the disk stalls",
-		zap.Duration("since", l.durationOf(l.now-l.disk.since)), zap.String("transferee-member-id", strconv.FormatUint(to, 16)))
+		zap.Duration("since", l.durationOf(l.now-l.disk.since)),
+		zap.String("transferee-member-id", strconv.FormatUint(to, 16)))
 	l.core.rn.TransferLeader(to)
 }
 
-// pickTransferee returns the voter that should lead if this leader's disk hangs, or None if no other voter could do better. The
-// other members must have committed entries that are not durable here: this proves that a quorum of them can write and elect
-// a leader.
+// pickTransferee returns the voter that should lead if this leader's disk hangs, or None if no
+// other voter could do better. The other members must have committed entries that are not durable
+// here: this proves that a quorum of them can write and elect a leader.
 func (c *core) pickTransferee() uint64 {
 	commit := c.rn.BasicStatus().GetCommit()
 	if commit <= c.storage.lastIndex() {

@@ -16,7 +16,8 @@ import (
 
 const steppedElectionTicks = 10
 
-// steppedCluster is a cluster of nodes that Steppers drive. Messages arrive at once, and disks hang on request.
+// steppedCluster is a cluster of nodes that Steppers drive. Messages arrive at once, and disks hang
+// on request.
 type steppedCluster struct {
 	t        *testing.T
 	nodes    map[uint64]*Node
@@ -33,16 +34,32 @@ type steppedCluster struct {
 func (h *steppedCluster) Send(msgs []*raftpb.Message) { h.sent = append(h.sent, msgs...) }
 
 func newSteppedCluster(t *testing.T, members int, change func(*Config)) *steppedCluster {
-	h := &steppedCluster{t: t, nodes: map[uint64]*Node{}, steppers: map[uint64]*Stepper{}, lines: map[uint64]*observer.ObservedLogs{},
-		hangs: map[uint64]bool{}, stuck: map[uint64]bool{}, cut: map[uint64]bool{}}
+	h := &steppedCluster{
+		t:        t,
+		nodes:    map[uint64]*Node{},
+		steppers: map[uint64]*Stepper{},
+		lines:    map[uint64]*observer.ObservedLogs{},
+		hangs:    map[uint64]bool{},
+		stuck:    map[uint64]bool{},
+		cut:      map[uint64]bool{},
+	}
 	var peers []Peer
 	for id := range uint64(members) {
 		peers = append(peers, Peer{ID: id + 1})
 	}
 	for _, p := range peers {
 		watched, lines := observer.New(zapcore.InfoLevel)
-		cfg := Config{ID: p.ID, Log: &fakeLog{}, Bootstrap: peers, TickInterval: time.Second, ElectionTicks: steppedElectionTicks,
-			HeartbeatTicks: 1, PreVote: true, Transport: h, Logger: zap.New(watched)}
+		cfg := Config{
+			ID:             p.ID,
+			Log:            &fakeLog{},
+			Bootstrap:      peers,
+			TickInterval:   time.Second,
+			ElectionTicks:  steppedElectionTicks,
+			HeartbeatTicks: 1,
+			PreVote:        true,
+			Transport:      h,
+			Logger:         zap.New(watched),
+		}
 		if change != nil {
 			change(&cfg)
 		}
@@ -183,13 +200,15 @@ func TestLeaderWhoseDiskStallsHandsOver(t *testing.T) {
 	require.Equal(t, lead, h.leader(), "it is as good as any")
 }
 
-// TestHandsOverOnlyWhereItHelps checks that a leader keeps its office if the other members that can write are no quorum.
-// None of them could take over, and this leader at least answers reads.
+// TestHandsOverOnlyWhereItHelps checks that a leader keeps its office if the other members that can
+// write are no quorum. None of them could take over, and this leader at least answers reads.
 func TestHandsOverOnlyWhereItHelps(t *testing.T) {
 	for name, also := range map[string]func(h *steppedCluster, other uint64){
-		"another disk hangs":   func(h *steppedCluster, other uint64) { h.hangs[other] = true },
-		"another one is away":  func(h *steppedCluster, other uint64) { h.cut[other] = true },
-		"nothing is committed": func(h *steppedCluster, other uint64) { h.hangs[other], h.hangs[6-other-h.leader()] = true, true },
+		"another disk hangs":  func(h *steppedCluster, other uint64) { h.hangs[other] = true },
+		"another one is away": func(h *steppedCluster, other uint64) { h.cut[other] = true },
+		"nothing is committed": func(h *steppedCluster, other uint64) {
+			h.hangs[other], h.hangs[6-other-h.leader()] = true, true
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			h := newSteppedCluster(t, 3, nil)
@@ -208,7 +227,9 @@ func TestHandsOverOnlyWhereItHelps(t *testing.T) {
 
 // TestHandOversAreBounded covers a transfer that the other member does not accept.
 func TestHandOversAreBounded(t *testing.T) {
-	h := newSteppedCluster(t, 3, func(cfg *Config) { cfg.ElectionTicks, cfg.StallTicks = steppedElectionTicks, 2*steppedElectionTicks })
+	h := newSteppedCluster(t, 3, func(cfg *Config) {
+		cfg.ElectionTicks, cfg.StallTicks = steppedElectionTicks, 2*steppedElectionTicks
+	})
 	lead := h.leader()
 	h.hangs[lead] = true
 	h.propose(lead)
@@ -261,11 +282,17 @@ func TestStallCountsWhatTheWriterWrites(t *testing.T) {
 	require.False(t, s.isStalled(200), "what moves the commit index wakes no writer")
 }
 
-// TestCommitIndexAfterAStart checks that a write that only moves the commit index does not count as waiting, from the start
-// on.
+// TestCommitIndexAfterAStart checks that a write that only moves the commit index does not count as
+// waiting, from the start on.
 func TestCommitIndexAfterAStart(t *testing.T) {
 	hs := &raftpb.HardState{Term: new(uint64(5)), Vote: new(uint64(2)), Commit: new(uint64(1))}
-	n := open(t, Config{Restored: Restored{HardState: hs, Entries: newEntries(5, 1, 1), ConfState: &raftpb.ConfState{Voters: []uint64{1, 2, 3}}}})
+	n := open(t, Config{
+		Restored: Restored{
+			HardState: hs,
+			Entries:   newEntries(5, 1, 1),
+			ConfState: &raftpb.ConfState{Voters: []uint64{1, 2, 3}},
+		},
+	})
 	s := &n.loop.disk
 	moved := &raftpb.Message{Term: hs.Term, Vote: hs.Vote, Commit: new(uint64(2))}
 	s.addWrites(1, []*raftpb.Message{moved})
@@ -280,7 +307,8 @@ func TestCommitIndexAfterAStart(t *testing.T) {
 	require.Empty(t, s.waiting)
 }
 
-// TestFullDiskOfAFollower: the member acknowledges nothing, does not hold up the others, does not campaign, and catches up.
+// TestFullDiskOfAFollower: the member acknowledges nothing, does not hold up the others, does not
+// campaign, and catches up.
 func TestFullDiskOfAFollower(t *testing.T) {
 	h := newSteppedCluster(t, 3, nil)
 	lead := h.leader()
@@ -322,14 +350,18 @@ func TestFullDiskOfAFollower(t *testing.T) {
 	require.GreaterOrEqual(t, n.Status().Applied, before+51)
 }
 
-// TestFullDiskOfTheLeader: it hands over. Its own proposals are refused, and those of other members wait for the next leader.
+// TestFullDiskOfTheLeader: it hands over. Its own proposals are refused, and those of other members
+// wait for the next leader.
 func TestFullDiskOfTheLeader(t *testing.T) {
 	h := newSteppedCluster(t, 3, nil)
 	lead := h.leader()
 	next, other := others(lead, 3)[0], others(lead, 3)[1]
 	n := h.nodes[lead]
 	var dropped []error
-	require.NoError(t, n.Propose(Proposal{Data: []byte("late"), Dropped: func(_ uint64, err error) { dropped = append(dropped, err) }}))
+	require.NoError(t, n.Propose(Proposal{
+		Data:    []byte("late"),
+		Dropped: func(_ uint64, err error) { dropped = append(dropped, err) },
+	}))
 	n.SetDiskFull(true, false)
 	h.pump()
 	require.Equal(t, []error{ErrDiskFull}, dropped)
@@ -341,7 +373,8 @@ func TestFullDiskOfTheLeader(t *testing.T) {
 	n.HandOver([]uint64{next})
 	h.tick(1)
 	require.Equal(t, next, h.leader())
-	require.Equal(t, applied+2, h.nodes[other].Status().Applied, "the first entry of the term, and the proposal that was forwarded")
+	require.Equal(t, applied+2, h.nodes[other].Status().Applied,
+		"the first entry of the term, and the proposal that was forwarded")
 	require.Equal(t, applied+1, n.Status().Applied, "the first entry of the term, which has no data")
 }
 
@@ -360,7 +393,8 @@ func (s *sentData) Send(msgs []*raftpb.Message) {
 	s.Transport.Send(msgs)
 }
 
-// TestFullDiskIsSentNoDataAgain: a new leader does not send what the member drops again with each heartbeat and each read.
+// TestFullDiskIsSentNoDataAgain: a new leader does not send what the member drops again with each
+// heartbeat and each read.
 func TestFullDiskIsSentNoDataAgain(t *testing.T) {
 	sent := &sentData{}
 	h := newSteppedCluster(t, 3, func(c *Config) {
@@ -414,7 +448,8 @@ func TestHandOver(t *testing.T) {
 	require.Equal(t, other, h.leader())
 }
 
-// TestFullDisksOfAMajority: the members can still elect a leader, with which reads go on, and nothing else is written.
+// TestFullDisksOfAMajority: the members can still elect a leader, with which reads go on, and
+// nothing else is written.
 func TestFullDisksOfAMajority(t *testing.T) {
 	h := newSteppedCluster(t, 3, nil)
 	lead := h.leader()
@@ -437,7 +472,8 @@ func TestFullDisksOfAMajority(t *testing.T) {
 	require.Equal(t, before, h.nodes[full].Status().Applied)
 }
 
-// TestFullDiskVotes: a member that leaves leadership to the others does not stand in their way when the leader is gone.
+// TestFullDiskVotes: a member that leaves leadership to the others does not stand in their way when
+// the leader is gone.
 func TestFullDiskVotes(t *testing.T) {
 	h := newSteppedCluster(t, 3, nil)
 	lead := h.leader()

@@ -8,33 +8,38 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// Clients that are answered together send their next requests at nearly the same time. If the log writer wrote the first of these at once, the
-// others would wait for its sync and then for their own. It therefore waits briefly until all these requests have come, and writes them with one
+// Clients that are answered together send their next requests at nearly the same time. If the log
+// writer wrote the first of these at once, the others would wait for its sync and then for their
+// own. It therefore waits briefly until all these requests have come, and writes them with one
 // sync. On a slow disk this saves time, and on a fast one the processor time of writes.
 //
-// Leader and followers do the same. The leader sends entries before they are durable, so all members wait at the same time, and their waits do
-// not add up.
+// Leader and followers do the same. The leader sends entries before they are durable, so all
+// members wait at the same time, and their waits do not add up.
 
 const (
-	// minGroupWrite is the duration of a write from which on the next one may wait. hungWrite is the duration above which it does not: the disk
-	// was held up.
+	// minGroupWrite is the duration of a write from which on the next one may wait. hungWrite is
+	// the duration above which it does not: the disk was held up.
 	minGroupWrite, hungWrite = 50 * time.Microsecond, 100 * time.Millisecond
-	// A write waits at most as long as the last one took, but not longer than fullGroupWait, within which clients on the same network send their next
-	// requests. After a slow write, it waits up to 1/groupWaitShare of the time of that write, if this is longer.
+	// A write waits at most as long as the last one took, but not longer than fullGroupWait, within
+	// which clients on the same network send their next requests. After a slow write, it waits up
+	// to 1/groupWaitShare of the time of that write, if this is longer.
 	fullGroupWait  = 500 * time.Microsecond
 	groupWaitShare = 4
-	// maxGroupBytes is the data from which on a write takes its time for the data and not for the sync. The next one then does not wait.
+	// maxGroupBytes is the data from which on a write takes its time for the data and not for the
+	// sync. The next one then does not wait.
 	maxGroupBytes = 1 << 20
 	// maxSkippedWaits bounds how many waits are left out after some that were in vain.
 	maxSkippedWaits = 64
 )
 
-// groupCommit is what the log writer knows of its last write with entries, to decide whether the next one waits for more entries.
+// groupCommit is what the log writer knows of its last write with entries, to decide whether the
+// next one waits for more entries.
 type groupCommit struct {
 	began    time.Time // of the write under way; zero with a Stepper, which reads no clock
 	took     time.Duration
 	expected int // the entries that the next write waits for
-	// skip is the number of waits that are still left out. skipped is how many were left out after the last wait in vain; it doubles with each.
+	// skip is the number of waits that are still left out. skipped is how many were left out after
+	// the last wait in vain; it doubles with each.
 	skip, skipped int
 }
 
@@ -43,8 +48,9 @@ func maxGroupWait(took time.Duration) time.Duration {
 	return max(took/groupWaitShare, min(took, fullGroupWait))
 }
 
-// awaitGroup delays the next write until the expected entries are queued, so that one sync covers them all. It waits at most for maxGroupWait. If
-// that was in vain, it does not delay some of the following writes. The timer wakes the writer, as new entries do.
+// awaitGroup delays the next write until the expected entries are queued, so that one sync covers
+// them all. It waits at most for maxGroupWait. If that was in vain, it does not delay some of the
+// following writes. The timer wakes the writer, as new entries do.
 func (w *logWriter) awaitGroup() {
 	g := &w.group
 	if g.took < minGroupWrite || g.took > hungWrite {
@@ -77,8 +83,9 @@ func (w *logWriter) awaitGroup() {
 	g.skipped = 0
 }
 
-// recordWrite records the duration of a write of entries, and how many entries the next write waits for: as many again, because the clients of these
-// entries send their next requests, and those that other clients have queued meanwhile, including the deferred proposals. It is called before raft
+// recordWrite records the duration of a write of entries, and how many entries the next write waits
+// for: as many again, because the clients of these entries send their next requests, and those that
+// other clients have queued meanwhile, including the deferred proposals. It is called before raft
 // or another member learns of the write.
 func (w *logWriter) recordWrite(ents []*raftpb.Entry, deferred int) {
 	g := &w.group
@@ -97,13 +104,16 @@ func (w *logWriter) recordWrite(ents []*raftpb.Entry, deferred int) {
 	defer w.mu.Unlock()
 	for _, m := range w.mu.msgs {
 		if m.GetCommit() >= ents[len(ents)-1].GetIndex() {
-			return // a majority of other members was faster: the clients have their answers, and the queued entries are their next requests
+			// a majority of other members was faster: the clients have their answers, and the
+			// queued entries are their next requests
+			return
 		}
 		g.expected += len(m.GetEntries())
 	}
 }
 
-// countQueuedEntries returns the number of queued entries, or the largest number if something is queued that must not wait.
+// countQueuedEntries returns the number of queued entries, or the largest number if something is
+// queued that must not wait.
 func (w *logWriter) countQueuedEntries() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -121,8 +131,9 @@ func (w *logWriter) countEntriesLocked() (count int) {
 	return count
 }
 
-// isUrgent reports whether a MsgStorageAppend has more than entries of clients: a snapshot, the empty entry with which a leader begins its term,
-// a vote, a request for votes, or the rejection of entries.
+// isUrgent reports whether a MsgStorageAppend has more than entries of clients: a snapshot, the
+// empty entry with which a leader begins its term, a vote, a request for votes, or the rejection of
+// entries.
 func isUrgent(m *raftpb.Message) bool {
 	if ents := m.GetEntries(); m.GetSnapshot() != nil || len(ents) > 0 && len(ents[0].GetData()) == 0 {
 		return true

@@ -11,8 +11,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/confchange"
 )
 
-// Bounds of the queues in front of the loop. etcd refuses proposals when more than 5000 entries are committed and not
-// applied. This package counts proposals that are not in the log yet, and its bound must not be tighter than etcd's.
+// Bounds of the queues in front of the loop. etcd refuses proposals when more than 5000 entries are
+// committed and not applied. This package counts proposals that are not in the log yet, and its
+// bound must not be tighter than etcd's.
 const (
 	maxQueuedProposals = 16384    // by default
 	maxQueuedBytes     = 64 << 20 // one maxUncommittedBytes; a single larger proposal is taken if it is alone
@@ -21,8 +22,8 @@ const (
 	maxQueuedCommands  = 1024
 )
 
-// maxDeferredProposals and maxDeferredBytes bound the deferred proposals. A larger batch wakes the loop at once: its turn is worth the fixed cost, and
-// should overlap with the write.
+// maxDeferredProposals and maxDeferredBytes bound the deferred proposals. A larger batch wakes the
+// loop at once: its turn is worth the fixed cost, and should overlap with the write.
 const maxDeferredProposals, maxDeferredBytes = 32, 64 << 10
 
 // arrivals is the loop's input since its last turn.
@@ -76,18 +77,20 @@ const (
 	releaseEntries
 )
 
-// aboutSnapshot reports whether the command concerns a snapshot for another member. Such commands are accepted beyond any
-// bound, because they are not repeated if they are lost. Their number is small: a few for each snapshot, and a member is
-// sent one snapshot at a time.
+// aboutSnapshot reports whether the command concerns a snapshot for another member. Such commands
+// are accepted beyond any bound, because they are not repeated if they are lost. Their number is
+// small: a few for each snapshot, and a member is sent one snapshot at a time.
 func (c command) aboutSnapshot() bool {
 	return c.kind == reportSnapshot || c.kind == retainEntries || c.kind == releaseEntries
 }
 
-// inbox holds all input of the loop. Adding to it never blocks and wakes the loop. Input from clients and other members is
-// bounded here. The applier and the log writer only add answers to work that the loop gave them, which bounds their input.
+// inbox holds all input of the loop. Adding to it never blocks and wakes the loop. Input from
+// clients and other members is bounded here. The applier and the log writer only add answers to
+// work that the loop gave them, which bounds their input.
 //
-// While the only voter writes its log, proposals are deferred: they do not wake the loop, but share the turn that the end of the write causes. They
-// could not be written earlier anyway. With several voters this would do harm, because followers could not tell how many entries to wait for, see
+// While the only voter writes its log, proposals are deferred: they do not wake the loop, but share
+// the turn that the end of the write causes. They could not be written earlier anyway. With several
+// voters this would do harm, because followers could not tell how many entries to wait for, see
 // logWriter.awaitGroup.
 type inbox struct {
 	wake chan struct{} // of capacity 1: a token means that there is input for the loop
@@ -99,8 +102,8 @@ type inbox struct {
 	mu struct {
 		sync.Mutex
 		arrivals
-		// The number of proposals, their bytes and the number of reads that wait here or in the loop and are not in raft
-		// yet.
+		// The number of proposals, their bytes and the number of reads that wait here or in the
+		// loop and are not in raft yet.
 		queued, queuedBytes, queuedReads int
 		stopped                          bool
 		full                             bool // proposals are refused until more of the log is flushed, see setFull
@@ -120,7 +123,8 @@ func (in *inbox) wakeLoop() {
 	}
 }
 
-// addProposal queues a proposal. It returns ErrBusy if the queue has no room, and ErrStopped after stop.
+// addProposal queues a proposal. It returns ErrBusy if the queue has no room, and ErrStopped after
+// stop.
 func (in *inbox) addProposal(p Proposal) error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -131,22 +135,23 @@ func (in *inbox) addProposal(p Proposal) error {
 		return ErrBusy
 	}
 	in.mu.proposals = append(in.mu.proposals, p)
-	if isDeferred := in.mu.writing && in.isSoleVoter.Load() && in.mu.queued < maxDeferredProposals && in.mu.queuedBytes < maxDeferredBytes; !isDeferred {
+	if isDeferred := in.mu.writing && in.isSoleVoter.Load() && in.mu.queued < maxDeferredProposals &&
+		in.mu.queuedBytes < maxDeferredBytes; !isDeferred {
 		in.wakeLoop()
 	}
 	return nil
 }
 
-// admitProposals reserves room in the queue for proposals that reached the loop without addProposal. It reports whether the bounds allow
-// it.
+// admitProposals reserves room in the queue for proposals that reached the loop without
+// addProposal. It reports whether the bounds allow it.
 func (in *inbox) admitProposals(proposals, bytes int) bool {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return in.admitLocked(proposals, bytes)
 }
 
-// admitLocked reserves room in the queue, or returns false if there is none. Unless full is set, an empty queue takes a
-// proposal of any size.
+// admitLocked reserves room in the queue, or returns false if there is none. Unless full is set, an
+// empty queue takes a proposal of any size.
 func (in *inbox) admitLocked(proposals, bytes int) bool {
 	if in.mu.full || in.mu.queued >= in.maxProposals || in.mu.queued > 0 && in.mu.queuedBytes+bytes > maxQueuedBytes {
 		return false
@@ -156,7 +161,8 @@ func (in *inbox) admitLocked(proposals, bytes int) bool {
 	return true
 }
 
-// addRead queues a linearizable read, whose done the loop calls with its index. It returns ErrBusy if too many reads wait, and ErrStopped after stop.
+// addRead queues a linearizable read, whose done the loop calls with its index. It returns ErrBusy
+// if too many reads wait, and ErrStopped after stop.
 func (in *inbox) addRead(done func(uint64, error)) error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -172,7 +178,8 @@ func (in *inbox) addRead(done func(uint64, error)) error {
 	return nil
 }
 
-// addMessage queues a message of another member. It returns ErrBusy if too many messages wait, and ErrStopped after stop.
+// addMessage queues a message of another member. It returns ErrBusy if too many messages wait, and
+// ErrStopped after stop.
 func (in *inbox) addMessage(m *raftpb.Message) error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -187,7 +194,8 @@ func (in *inbox) addMessage(m *raftpb.Message) error {
 	return nil
 }
 
-// addCommand queues a command. It returns ErrBusy if too many commands wait, and ErrStopped after stop.
+// addCommand queues a command. It returns ErrBusy if too many commands wait, and ErrStopped after
+// stop.
 func (in *inbox) addCommand(c command) error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -213,7 +221,8 @@ func (in *inbox) addApplied(b Batch, changes []confchange.Change) {
 	in.wakeLoop()
 }
 
-// beginWrite records that the log writer has begun a write. The writer ends it with addWritten or setFailure, which both wake the loop.
+// beginWrite records that the log writer has begun a write. The writer ends it with addWritten or
+// setFailure, which both wake the loop.
 func (in *inbox) beginWrite() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -260,7 +269,8 @@ func (in *inbox) setFailure(err error) {
 	in.wakeLoop()
 }
 
-// takeArrivals returns all arrivals and the failure, if any. It reuses the memory of spare, which the caller must not use any more.
+// takeArrivals returns all arrivals and the failure, if any. It reuses the memory of spare, which
+// the caller must not use any more.
 func (in *inbox) takeArrivals(spare arrivals) (arrivals, error) {
 	spare.reset()
 	in.mu.Lock()
@@ -326,8 +336,8 @@ func (c command) run(core *core) {
 	}
 }
 
-// matchIndexes returns for each member the index up to which its log is known to equal this member's. It returns nil unless this
-// member leads.
+// matchIndexes returns for each member the index up to which its log is known to equal this
+// member's. It returns nil unless this member leads.
 func matchIndexes(rn *raft.RawNode) map[uint64]uint64 {
 	if rn.BasicStatus().RaftState != raft.StateLeader {
 		return nil

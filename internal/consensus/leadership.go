@@ -8,14 +8,17 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// succession follows the leaders of this member. It decides two questions about proposals: whether to pass them on to the leader now,
-// and from when on those that were passed on to an earlier leader are lost. It is pure; time is in ticks.
+// succession follows the leaders of this member. It decides two questions about proposals: whether
+// to pass them on to the leader now, and from when on those that were passed on to an earlier
+// leader are lost. It is pure; time is in ticks.
 //
-// A proposal is never passed on twice, because both leaders could append it. If it is missing when the first entry of the next leader is
-// applied here, the entry that the earlier leader may have appended is replaced and does not come back. Only a message that the earlier
-// leader has not processed yet can still bring the proposal into the log, because a deposed leader forwards it to the next one. A leader
-// that transfers leadership does that at once, so its proposals get one more election timeout. A leader that has fallen silent does it
-// when it comes back. Nothing waits for that: the outcome of the proposal is unknown.
+// A proposal is never passed on twice, because both leaders could append it. If it is missing when
+// the first entry of the next leader is applied here, the entry that the earlier leader may have
+// appended is replaced and does not come back. Only a message that the earlier leader has not
+// processed yet can still bring the proposal into the log, because a deposed leader forwards it to
+// the next one. A leader that transfers leadership does that at once, so its proposals get one more
+// election timeout. A leader that has fallen silent does it when it comes back. Nothing waits for
+// that: the outcome of the proposal is unknown.
 type succession struct {
 	self    uint64
 	silence uint64 // the ticks without a message after which a leader counts as silent
@@ -24,11 +27,14 @@ type succession struct {
 	leader      uint64
 	heard       uint64 // when the leader sent its last message, or when the leader changed
 	unreachable bool   // a message to the leader was lost since then
-	handsOver   bool   // the previous leader was alive to the end, so it may still pass on proposals that it did not append
+	// the previous leader was alive to the end, so it may still pass on proposals that it did not
+	// append
+	handsOver bool
 
 	appliedTerm      uint64 // the newest term of which an entry is applied
 	appliedTermSince uint64 // when the first entry of appliedTerm was applied
-	// settled is the term before which no proposal is open: each proposal that raft accepted in an earlier term is either applied or lost.
+	// settled is the term before which no proposal is open: each proposal that raft accepted in an
+	// earlier term is either applied or lost.
 	settled uint64
 }
 
@@ -43,15 +49,17 @@ func (s *succession) hear(now, from uint64) {
 	}
 }
 
-// loseContact records that a message to a member was not delivered. If the leader is dead, this is known long before it is missed.
+// loseContact records that a message to a member was not delivered. If the leader is dead, this is
+// known long before it is missed.
 func (s *succession) loseContact(to uint64) {
 	if to == s.leader {
 		s.unreachable = true
 	}
 }
 
-// isSilent reports whether the leader, another member, has sent nothing for a while, or nothing since a message to it was lost. Proposals
-// wait then for its next message or for the next leader: they would be lost with a leader that does not come back.
+// isSilent reports whether the leader, another member, has sent nothing for a while, or nothing
+// since a message to it was lost. Proposals wait then for its next message or for the next leader:
+// they would be lost with a leader that does not come back.
 func (s *succession) isSilent(now uint64) bool {
 	return s.unreachable || s.silentFor(now) >= s.silence
 }
@@ -72,9 +80,10 @@ func (s *succession) leaderlessFor(now uint64) uint64 {
 	return now - s.heard
 }
 
-// update is called at the end of each turn with the leader, the current term, and the term of the newest applied entry. It records a change of the
-// leader, and decides whether the proposals of earlier terms are settled (see succession). They are settled as soon as an entry of the current term
-// is applied, or a grace time later if the previous leader was alive to the end.
+// update is called at the end of each turn with the leader, the current term, and the term of the
+// newest applied entry. It records a change of the leader, and decides whether the proposals of
+// earlier terms are settled (see succession). They are settled as soon as an entry of the current
+// term is applied, or a grace time later if the previous leader was alive to the end.
 func (s *succession) update(now, leader, term, applied uint64) {
 	if leader != s.leader {
 		if s.leader != raft.None {
@@ -93,36 +102,40 @@ func (s *succession) update(now, leader, term, applied uint64) {
 	}
 }
 
-// leaderlessElections is the number of election timeouts without a leader after which this member counts as cut off: the others, if
-// they are a majority, have elected the next leader by then.
+// leaderlessElections is the number of election timeouts without a leader after which this member
+// counts as cut off: the others, if they are a majority, have elected the next leader by then.
 const leaderlessElections = 2
 
-// endForLackOfLeader ends requests that have waited for leaderlessElections election timeouts, because this member may be cut off from a leader that
-// the others have. It is called at each tick without a leader.
+// endForLackOfLeader ends requests that have waited for leaderlessElections election timeouts,
+// because this member may be cut off from a leader that the others have. It is called at each tick
+// without a leader.
 func (l *loop) endForLackOfLeader() {
 	patience := leaderlessElections * uint64(l.node.cfg.ElectionTicks)
 	if l.succession.leaderlessFor(l.now) >= patience {
 		l.failReads(l.reads.abandonRounds(), ErrLeaderChanged) // their clients can ask another member
 	}
-	// A proposal that another member has forwarded must not enter the log this late. That member has told its client by now that the outcome is
-	// unknown, and the client may have written something newer.
+	// A proposal that another member has forwarded must not enter the log this late. That member
+	// has told its client by now that the outcome is unknown, and the client may have written
+	// something newer.
 	l.dropIf(func(p waitingProposal) bool { return p.forwarded && l.now-p.since >= patience }, ErrLeaderChanged)
 }
 
-// maxResignations is how often a leader tries in a term to hand over before it proposes its own removal: the other member may
-// still have to apply an earlier change of the membership.
+// maxResignations is how often a leader tries in a term to hand over before it proposes its own
+// removal: the other member may still have to apply an earlier change of the membership.
 const maxResignations = 3
 
-// resignBeforeRemoval transfers leadership before this leader, one of two voters, proposes its own removal. It reports whether a transfer
-// has begun. The proposal then waits for the next leader. If the other voter does not take over, this leader proposes its
-// removal itself.
+// resignBeforeRemoval transfers leadership before this leader, one of two voters, proposes its own
+// removal. It reports whether a transfer has begun. The proposal then waits for the next leader. If
+// the other voter does not take over, this leader proposes its removal itself.
 //
-// A leader that commits its own removal steps down, and can no longer send entries that other members have missed. Two or more remaining members
-// elect another leader. A single remaining member may not know yet that the removal is committed, and then waits for the vote of a member that no
-// longer exists.
+// A leader that commits its own removal steps down, and can no longer send entries that other
+// members have missed. Two or more remaining members elect another leader. A single remaining
+// member may not know yet that the removal is committed, and then waits for the vote of a member
+// that no longer exists.
 func (c *core) resignBeforeRemoval(ents []*raftpb.Entry) bool {
 	st, voters := c.rn.BasicStatus(), c.conf.GetVoters()
-	if st.RaftState != raft.StateLeader || st.LeadTransferee != raft.None || len(voters) != 2 || !slices.ContainsFunc(ents, c.removesSelf) {
+	if st.RaftState != raft.StateLeader || st.LeadTransferee != raft.None || len(voters) != 2 ||
+		!slices.ContainsFunc(ents, c.removesSelf) {
 		return false
 	}
 	if c.resigned.term != st.GetTerm() {

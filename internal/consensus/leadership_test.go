@@ -9,7 +9,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// TestSuccession lets leaders come and go, as member 1 with an election timeout of 10 ticks sees them.
+// TestSuccession lets leaders come and go, as member 1 with an election timeout of 10 ticks sees
+// them.
 func TestSuccession(t *testing.T) {
 	type turn struct {
 		now, from             uint64 // from has sent a message
@@ -85,14 +86,18 @@ func TestReadsAreAskedAgain(t *testing.T) {
 	})
 }
 
-// TestALeaderOfTwoResignsBeforeItLeaves: the other one leads and has committed the removal, without an election timeout.
+// TestALeaderOfTwoResignsBeforeItLeaves: the other one leads and has committed the removal, without
+// an election timeout.
 func TestALeaderOfTwoResignsBeforeItLeaves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, nodes := startThree(t)
 		first := leader(t, nodes, 0)
 		second, third := first%3+1, (first+1)%3+1
 		for _, gone := range []uint64{third, first} {
-			require.NoError(t, nodes[first].Propose(Proposal{Type: raftpb.EntryConfChange, Data: newConfChange(t, raftpb.ConfChangeRemoveNode, gone)}))
+			require.NoError(t, nodes[first].Propose(Proposal{
+				Type: raftpb.EntryConfChange,
+				Data: newConfChange(t, raftpb.ConfChangeRemoveNode, gone),
+			}))
 			synctest.Wait() // no time passes
 		}
 		last := nodes[second].Status()

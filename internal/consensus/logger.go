@@ -7,16 +7,19 @@ import (
 	"go.uber.org/zap/zapcore"
 )
 
-// raftLogger is raft.Logger over zap. Tools wait for raft's lines ("became leader at term 2"), so they keep their
-// text and level, under etcd's logger name.
+// raftLogger is raft.Logger over zap. Tools wait for raft's lines ("became leader at term 2"), so
+// they keep their text and level, under etcd's logger name.
 type raftLogger struct{ lg *zap.Logger }
 
-// impossibleState is what raft's own panics are turned into: the loop recovers it and stops the member with its text.
+// impossibleState is what raft's own panics are turned into: the loop recovers it and stops the
+// member with its text.
 type impossibleState struct{ text string }
 
-// lostEntries is the value with which raft panics if the leader says that entries are committed which this member's log does not have. A leader says
-// so only of entries that this member has acknowledged in the leader's term (bcastHeartbeat and sendHeartbeat in raft.go of raft v3.7.0). So raft is
-// not to blame: the member was started on an old copy of its directory, or its disk has lost data.
+// lostEntries is the value with which raft panics if the leader says that entries are committed
+// which this member's log does not have. A leader says so only of entries that this member has
+// acknowledged in the leader's term (bcastHeartbeat and sendHeartbeat in raft.go of raft v3.7.0).
+// So raft is not to blame: the member was started on an old copy of its directory, or its disk has
+// lost data.
 type lostEntries struct{ committed, last any }
 
 // lostEntriesFormat is the text of that panic (commitTo in log.go of raft v3.7.0).
@@ -41,9 +44,9 @@ func (l raftLogger) logf(level zapcore.Level, format string, v []any) {
 	}
 }
 
-// infoLevel returns the level for an info message of raft. The message about entries that are acknowledged again while they
-// are in the log already is for debugging. With asynchronous storage writes it comes with every other append. etcd does not
-// use them and never prints it.
+// infoLevel returns the level for an info message of raft. The message about entries that are
+// acknowledged again while they are in the log already is for debugging. With asynchronous storage
+// writes it comes with every other append. etcd does not use them and never prints it.
 func infoLevel(format string) zapcore.Level {
 	if format == "entry at index %d missing from unstable log; ignoring" {
 		return zapcore.DebugLevel
@@ -67,8 +70,9 @@ func (l raftLogger) Error(v ...any) { l.log(zapcore.ErrorLevel, v) }
 
 func (l raftLogger) Errorf(format string, v ...any) { l.logf(zapcore.ErrorLevel, format, v) }
 
-// Fatal implements raft.Logger, as do the methods below. raft calls them when its state is impossible. They do not end the
-// process: the panic ends the loop, whose owner stops the other parts of the member in order.
+// Fatal implements raft.Logger, as do the methods below. raft calls them when its state is
+// impossible. They do not end the process: the panic ends the loop, whose owner stops the other
+// parts of the member in order.
 func (l raftLogger) Fatal(v ...any) { panic(impossibleState{fmt.Sprint(v...)}) }
 
 func (l raftLogger) Fatalf(format string, v ...any) {
@@ -88,9 +92,10 @@ func (l raftLogger) Panicf(format string, v ...any) {
 func panicError(r any) error {
 	switch p := r.(type) {
 	case lostEntries:
-		return fmt.Errorf("%w: its raft log ends at index %d, the leader has its acknowledgement for %d. It runs on an older copy of its "+
-			"data directory, or its disk has lost what was synced: start it on its newest directory, or remove it from the cluster and "+
-			"add it again empty", ErrLostEntries, p.last, p.committed)
+		return fmt.Errorf(
+			"%w: its raft log ends at index %d, the leader has its acknowledgement for %d. It runs on an older copy of its "+
+				"data directory, or its disk has lost what was synced: start it on its newest directory, or remove it from the cluster and "+
+				"add it again empty", ErrLostEntries, p.last, p.committed)
 	case impossibleState:
 		return fmt.Errorf("%w: %s", ErrImpossible, p.text)
 	}

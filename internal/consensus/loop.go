@@ -13,18 +13,20 @@ import (
 )
 
 const (
-	// maxTurnBytes bounds what one turn gives to raft. A turn that writes this much gains nothing from more, and the
-	// turns after it overlap with its fsync.
+	// maxTurnBytes bounds what one turn gives to raft. A turn that writes this much gains nothing
+	// from more, and the turns after it overlap with its fsync.
 	maxTurnBytes = 8 << 20
 
 	// readRetryInterval is etcd's interval after which an unanswered read-index round is repeated.
 	readRetryInterval = 500 * time.Millisecond
 
-	// baseRequestTimeout and two election timeouts are what a request may wait for a leader or an answer, as in etcd.
+	// baseRequestTimeout and two election timeouts are what a request may wait for a leader or an
+	// answer, as in etcd.
 	baseRequestTimeout = 5 * time.Second
 )
 
-// loop owns raft. All its methods run on one goroutine: that of Node.Run, or the caller of the Stepper.
+// loop owns raft. All its methods run on one goroutine: that of Node.Run, or the caller of the
+// Stepper.
 type loop struct {
 	node           *Node
 	core           *core
@@ -41,10 +43,12 @@ type loop struct {
 	applier           applierStall
 	nextStallTransfer uint64 // the first tick at which leadership may be transferred again because of a stall
 
-	matchQueries []func(map[uint64]uint64, error) // waiting requests for progress; they arrive as commands, which are bounded
+	// waiting requests for progress; they arrive as commands, which are bounded
+	matchQueries []func(map[uint64]uint64, error)
 }
 
-// newLoop returns the loop of a node. firstRound is the ID of its first read-index round, and hs the hard state in the log.
+// newLoop returns the loop of a node. firstRound is the ID of its first read-index round, and hs
+// the hard state in the log.
 func newLoop(n *Node, c *core, firstRound uint64, hs *raftpb.HardState) *loop {
 	ticks := func(d time.Duration) uint64 { return max(1, uint64(d/n.cfg.TickInterval)) }
 	timeout := ticks(baseRequestTimeout) + 2*uint64(n.cfg.ElectionTicks)
@@ -52,14 +56,20 @@ func newLoop(n *Node, c *core, firstRound uint64, hs *raftpb.HardState) *loop {
 	if stallTicks == 0 {
 		stallTicks = n.cfg.ElectionTicks
 	}
-	return &loop{node: n, core: c, requestTimeout: timeout, reads: readRounds{nextID: firstRound, retry: ticks(readRetryInterval), deadline: timeout},
-		succession: newSuccession(c.id, n.cfg.ElectionTicks, n.cfg.HeartbeatTicks),
-		applier:    applierStall{bound: applierStallElections * uint64(n.cfg.ElectionTicks)},
-		disk:       stallDetector{bound: uint64(stallTicks), recorded: termVoteOf(hs)}}
+	return &loop{
+		node:           n,
+		core:           c,
+		requestTimeout: timeout,
+		reads:          readRounds{nextID: firstRound, retry: ticks(readRetryInterval), deadline: timeout},
+		succession:     newSuccession(c.id, n.cfg.ElectionTicks, n.cfg.HeartbeatTicks),
+		applier:        applierStall{bound: applierStallElections * uint64(n.cfg.ElectionTicks)},
+		disk:           stallDetector{bound: uint64(stallTicks), recorded: termVoteOf(hs)},
+	}
 }
 
-// Run runs the loop and the log writer until ctx ends or one of them fails. It returns nil in the first case, and the error in the second. By then
-// both have stopped, everything queued for the log is written, and the Log and the channel of Committed are closed. Run can be called once.
+// Run runs the loop and the log writer until ctx ends or one of them fails. It returns nil in the
+// first case, and the error in the second. By then both have stopped, everything queued for the log
+// is written, and the Log and the channel of Committed are closed. Run can be called once.
 func (n *Node) Run(ctx context.Context) error {
 	if !n.started.CompareAndSwap(false, true) {
 		return errors.New("run consensus: it runs or ran already")
@@ -75,7 +85,8 @@ func (n *Node) Run(ctx context.Context) error {
 	err := n.loop.run(ctx)
 	n.loop.stop()
 	n.writer.stop()
-	if werr := <-written; !errors.Is(err, werr) { // often the loop has returned the log writer's error, which setFailure passes to it
+	// often the loop has returned the log writer's error, which setFailure passes to it
+	if werr := <-written; !errors.Is(err, werr) {
 		err = errors.Join(err, werr)
 	}
 	if cerr := n.cfg.Log.Close(); cerr != nil {
@@ -96,7 +107,9 @@ func (l *loop) run(ctx context.Context) (err error) {
 	defer l.node.recoverPanic(&err)
 	ticker := time.NewTicker(l.node.cfg.TickInterval)
 	defer ticker.Stop()
-	l.node.inbox.wakeLoop() // the first turn needs no input: it can write the first entries of a new log, or make a sole voter the leader
+	// the first turn needs no input: it can write the first entries of a new log, or make a sole
+	// voter the leader
+	l.node.inbox.wakeLoop()
 	ticked := time.Now()
 	for {
 		select {
@@ -115,8 +128,8 @@ func (l *loop) run(ctx context.Context) (err error) {
 	}
 }
 
-// reportLateHeartbeats counts and logs heartbeats that a leader sends late. Ticks send the heartbeats, so they are late if a tick is. after is the
-// time since the previous tick.
+// reportLateHeartbeats counts and logs heartbeats that a leader sends late. Ticks send the
+// heartbeats, so they are late if a tick is. after is the time since the previous tick.
 func (l *loop) reportLateHeartbeats(after time.Duration) {
 	s, interval := l.node.status.Load(), l.node.cfg.TickInterval*time.Duration(l.node.cfg.HeartbeatTicks)
 	others := len(s.Voters) - 1
@@ -125,7 +138,8 @@ func (l *loop) reportLateHeartbeats(after time.Duration) {
 	}
 	l.node.counters.LateHeartbeats.Add(uint64(others))
 	l.node.cfg.Logger.Warn("leader failed to send out heartbeat on time; it had too little processor time",
-		zap.Duration("heartbeat-interval", interval), zap.Duration("expected-duration", 2*interval), zap.Duration("took", after))
+		zap.Duration("heartbeat-interval", interval), zap.Duration("expected-duration", 2*interval),
+		zap.Duration("took", after))
 }
 
 // recoverPanic turns a panic of raft or of the log writer into the error that stops the member.
@@ -151,8 +165,9 @@ func (l *loop) runTurn() error {
 	return l.processArrivals(&in)
 }
 
-// tick advances raft's clock and the loop's own. It does everything that depends on time: it looks for a stalled disk, repeats read-index rounds
-// without an answer, and ends requests that have waited too long.
+// tick advances raft's clock and the loop's own. It does everything that depends on time: it looks
+// for a stalled disk, repeats read-index rounds without an answer, and ends requests that have
+// waited too long.
 func (l *loop) tick() {
 	l.now++
 	l.node.writer.tick()
@@ -181,8 +196,9 @@ func (l *loop) tick() {
 	}
 }
 
-// queueRequests moves the requests that need an answer from the arrivals to the queues of the loop. A turn does this first, before anything can fail,
-// so that stop finds all requests and answers them.
+// queueRequests moves the requests that need an answer from the arrivals to the queues of the loop.
+// A turn does this first, before anything can fail, so that stop finds all requests and answers
+// them.
 func (l *loop) queueRequests(in *arrivals) {
 	for _, p := range in.proposals {
 		l.waiting = append(l.waiting, waitingProposal{Proposal: p, since: l.now})
@@ -195,8 +211,9 @@ func (l *loop) queueRequests(in *arrivals) {
 	}
 }
 
-// processArrivals passes the arrivals of a turn and the waiting requests to raft, and carries out the effects. Finished writes and applied batches
-// come first, because they make room for further proposals.
+// processArrivals passes the arrivals of a turn and the waiting requests to raft, and carries out
+// the effects. Finished writes and applied batches come first, because they make room for further
+// proposals.
 func (l *loop) processArrivals(in *arrivals) error {
 	l.node.counters.Turns.Add(1)
 	if len(in.written) > 0 {
@@ -214,7 +231,8 @@ func (l *loop) processArrivals(in *arrivals) error {
 		}
 	}
 	l.updateApplierStall()
-	if cp := in.released; cp.index > 0 { // the engine is durable up to this index, so raft's storage can drop older entries
+	// the engine is durable up to this index, so raft's storage can drop older entries
+	if cp := in.released; cp.index > 0 {
 		l.core.storage.markFlushed(cp.index)
 		l.core.storage.compact(l.core.compactableIndex(cp.index), cp.keep)
 	}
@@ -250,8 +268,8 @@ func (l *loop) processArrivals(in *arrivals) error {
 	return nil
 }
 
-// executeEffects carries out the effects of a turn. It publishes the status first: an effect must not reveal a change that the
-// status does not show yet.
+// executeEffects carries out the effects of a turn. It publishes the status first: an effect must
+// not reveal a change that the status does not show yet.
 func (l *loop) executeEffects(eff effects) {
 	n := l.node
 	l.succession.update(l.now, l.core.soft.Lead, l.core.term, l.core.applied.appliedTerm)
@@ -298,8 +316,8 @@ func (l *loop) executeEffects(eff effects) {
 			}
 		}
 	}
-	// Requests may have waited for an event of this turn: a leader, the first commit of its term, or the end of a read-index round. They need another
-	// turn.
+	// Requests may have waited for an event of this turn: a leader, the first commit of its term,
+	// or the end of a read-index round. They need another turn.
 	if len(l.reads.waiting) > 0 && len(l.reads.rounds) < maxReadRounds && l.core.canRead() {
 		n.inbox.wakeLoop()
 	}
@@ -311,9 +329,19 @@ func (l *loop) executeEffects(eff effects) {
 // publishStatus stores the status if it has changed.
 func (l *loop) publishStatus() {
 	c := l.core
-	s := Status{ID: c.id, Lead: c.soft.Lead, Term: c.term, Commit: c.commit, Applied: c.applied.applied,
-		RaftState: c.soft.RaftState, Voters: c.conf.GetVoters(), SoleMember: c.canReadLocally(), DiskStalled: c.disk.stalled,
-		LeaderSilent: l.succession.isSilent(l.now), ApplierStalled: l.applier.isStalled()}
+	s := Status{
+		ID:             c.id,
+		Lead:           c.soft.Lead,
+		Term:           c.term,
+		Commit:         c.commit,
+		Applied:        c.applied.applied,
+		RaftState:      c.soft.RaftState,
+		Voters:         c.conf.GetVoters(),
+		SoleMember:     c.canReadLocally(),
+		DiskStalled:    c.disk.stalled,
+		LeaderSilent:   l.succession.isSilent(l.now),
+		ApplierStalled: l.applier.isStalled(),
+	}
 	for _, id := range c.conf.GetLearners() {
 		s.IsLearner = s.IsLearner || id == c.id
 	}
@@ -330,7 +358,8 @@ func (l *loop) publishStatus() {
 	}
 }
 
-// stop answers all waiting requests with ErrStopped, after the last turn. The inbox refuses further ones.
+// stop answers all waiting requests with ErrStopped, after the last turn. The inbox refuses further
+// ones.
 func (l *loop) stop() {
 	in := l.node.inbox.stop()
 	l.queueRequests(&in)
@@ -346,11 +375,12 @@ func (l *loop) stop() {
 	l.failReads(waiting, ErrStopped)
 }
 
-// Stepper drives a Node in place of Run, one step at a time: a tick, a turn of the loop, a write of the log. The steps are
-// those that Run takes. Nothing happens between two calls, no clock is read and no method blocks, so the caller decides the
-// order of events. It is for simulations.
+// Stepper drives a Node in place of Run, one step at a time: a tick, a turn of the loop, a write of
+// the log. The steps are those that Run takes. Nothing happens between two calls, no clock is read
+// and no method blocks, so the caller decides the order of events. It is for simulations.
 //
-// All methods must be called from one goroutine. The first error that a method returns is final, like an error of Run.
+// All methods must be called from one goroutine. The first error that a method returns is final,
+// like an error of Run.
 type Stepper struct{ node *Node }
 
 // NewStepper returns a Stepper for the node. It fails if Run was called; Run fails afterwards.
@@ -369,7 +399,8 @@ func (s *Stepper) Tick() (err error) {
 	return s.node.loop.runTurn()
 }
 
-// RunTurn runs a turn of the loop if there is input for it, and reports whether it did. Committed may hold a batch afterwards.
+// RunTurn runs a turn of the loop if there is input for it, and reports whether it did. Committed
+// may hold a batch afterwards.
 func (s *Stepper) RunTurn() (took bool, err error) {
 	defer s.node.recoverPanic(&err)
 	select {
@@ -383,8 +414,8 @@ func (s *Stepper) RunTurn() (took bool, err error) {
 // LogWritePending reports whether something is queued that the log writer would write at once.
 func (s *Stepper) LogWritePending() bool { return len(s.node.writer.wake) > 0 }
 
-// AppendPending reports whether the log writer's queue holds messages that raft or another member waits for, and not only a
-// checkpoint or a new commit index.
+// AppendPending reports whether the log writer's queue holds messages that raft or another member
+// waits for, and not only a checkpoint or a new commit index.
 func (s *Stepper) AppendPending() bool {
 	w := s.node.writer
 	w.mu.Lock()
@@ -392,7 +423,8 @@ func (s *Stepper) AppendPending() bool {
 	return len(w.mu.msgs) > 1 || len(w.mu.msgs) == 1 && !w.mu.idle
 }
 
-// WriteLog writes everything that is queued for the log, and sends the responses that had to wait for the write.
+// WriteLog writes everything that is queued for the log, and sends the responses that had to wait
+// for the write.
 func (s *Stepper) WriteLog() error {
 	select {
 	case <-s.node.writer.wake:

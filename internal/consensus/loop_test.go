@@ -24,7 +24,10 @@ func TestLogFailureEndsRun(t *testing.T) {
 	m.applier.wait(t, "a")
 	broken := errors.New("disk on fire")
 	m.log.fail(broken)
-	require.NoError(t, m.Propose(Proposal{Data: []byte("b"), Dropped: func(uint64, error) { t.Error("the log may hold it") }}))
+	require.NoError(t, m.Propose(Proposal{
+		Data:    []byte("b"),
+		Dropped: func(uint64, error) { t.Error("the log may hold it") },
+	}))
 	<-m.ended
 	err := m.stop()
 	require.ErrorIs(t, err, broken)
@@ -90,7 +93,8 @@ func TestFailedMarkEndsRun(t *testing.T) {
 	require.ErrorContains(t, m.stop(), "record in the raft log that the engine is durable up to index 2: disk on fire")
 }
 
-// TestSlowLog holds the disk up. The loop must go on ticking and answering, batch what waits, and apply nothing.
+// TestSlowLog holds the disk up. The loop must go on ticking and answering, batch what waits, and
+// apply nothing.
 func TestSlowLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := &fakeLog{gate: make(chan struct{})}
@@ -125,13 +129,20 @@ func TestNoLeader(t *testing.T) {
 		m := start(t, func(cfg *Config) { cfg.Bootstrap = []raft.Peer{{ID: 1}, {ID: 2}} })
 		began := time.Now()
 		dropped := make(chan error, 1)
-		require.NoError(t, m.Propose(Proposal{Data: []byte("a"), Dropped: func(_ uint64, err error) { dropped <- err }}))
+		require.NoError(t, m.Propose(Proposal{
+			Data:    []byte("a"),
+			Dropped: func(_ uint64, err error) { dropped <- err },
+		}))
 		_, err := m.read(t)
 		require.ErrorIs(t, err, ErrTimeout)
 		require.ErrorIs(t, <-dropped, ErrTimeout)
-		require.InDelta(t, 7*time.Second, time.Since(began), float64(200*time.Millisecond), "5 s and two election timeouts, as in etcd")
+		require.InDelta(t, 7*time.Second, time.Since(began), float64(200*time.Millisecond),
+			"5 s and two election timeouts, as in etcd")
 
-		require.NoError(t, m.Propose(Proposal{Data: []byte("b"), Dropped: func(_ uint64, err error) { dropped <- err }}))
+		require.NoError(t, m.Propose(Proposal{
+			Data:    []byte("b"),
+			Dropped: func(_ uint64, err error) { dropped <- err },
+		}))
 		require.Equal(t, 1, m.ProposalsPending())
 		require.NoError(t, m.stop())
 		require.ErrorIs(t, <-dropped, ErrStopped)
@@ -159,8 +170,8 @@ func TestMessagesAndCommandsAreBounded(t *testing.T) {
 	require.ErrorContains(t, n.Step(context.Background(), &raftpb.Message{}), "step a message from member 0")
 }
 
-// TestSnapshotReportsAreNotLost checks that reports on snapshots are accepted beyond the bound: without one raft waits for
-// the end of a snapshot for ever.
+// TestSnapshotReportsAreNotLost checks that reports on snapshots are accepted beyond the bound:
+// without one raft waits for the end of a snapshot for ever.
 func TestSnapshotReportsAreNotLost(t *testing.T) {
 	n := open(t, Config{})
 	for range 2 * maxQueuedCommands {
@@ -179,14 +190,19 @@ func TestSnapshotReportsAreNotLost(t *testing.T) {
 func TestMemberChangesThroughANode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, nil)
-		require.ErrorContains(t, m.Propose(Proposal{Type: raftpb.EntryConfChange, Data: []byte("?")}), "propose a conf change")
+		require.ErrorContains(t, m.Propose(Proposal{Type: raftpb.EntryConfChange, Data: []byte("?")}),
+			"propose a conf change")
 		require.ErrorContains(t, m.Propose(Proposal{Type: raftpb.EntryConfChangeV2}), "not in use")
 		for id := uint64(2); id <= 6; id++ {
-			require.NoError(t, m.Propose(Proposal{Type: raftpb.EntryConfChange, Data: newConfChange(t, raftpb.ConfChangeAddLearnerNode, id)}))
+			require.NoError(t, m.Propose(Proposal{
+				Type: raftpb.EntryConfChange,
+				Data: newConfChange(t, raftpb.ConfChangeAddLearnerNode, id),
+			}))
 			require.NoError(t, m.Propose(Proposal{Data: fmt.Append(nil, id)}))
 		}
 		synctest.Wait()
-		require.Equal(t, []uint64{2, 3, 4, 5, 6}, m.applier.mu.conf.GetLearners(), "each waits for the one before, none is lost")
+		require.Equal(t, []uint64{2, 3, 4, 5, 6}, m.applier.mu.conf.GetLearners(),
+			"each waits for the one before, none is lost")
 		require.Equal(t, []uint64{1}, m.Status().Voters)
 	})
 }
@@ -270,7 +286,8 @@ func leader(t *testing.T, nodes map[uint64]*runningNode, not uint64) uint64 {
 	return 0
 }
 
-// slowLog is a log that takes a while to make entries durable, but not for a commit index. Where the others are faster than the leader, entries commit before it has them.
+// slowLog is a log that takes a while to make entries durable, but not for a commit index. Where
+// the others are faster than the leader, entries commit before it has them.
 type slowLog struct {
 	*fakeLog
 	late time.Duration
@@ -334,15 +351,24 @@ func TestThreeNodesLoseTheirLeader(t *testing.T) {
 		synctest.Wait()
 		nodes[first].applier.wait(t, "b")
 
-		// During a leadership transfer proposals wait, and those that are bound to the term are dropped.
+		// During a leadership transfer proposals wait, and those that are bound to the term are
+		// dropped.
 		w.cut(first, true) // the transfer does not come to an end
 		dropped := make(chan error, 1)
 		nodes[second].TransferLeader(first)
 		synctest.Wait()
 		term := nodes[second].Status().Term
-		require.NoError(t, nodes[second].Propose(Proposal{Data: []byte("bound"), Term: term, Dropped: func(_ uint64, err error) { dropped <- err }}))
+		require.NoError(t, nodes[second].Propose(Proposal{
+			Data:    []byte("bound"),
+			Term:    term,
+			Dropped: func(_ uint64, err error) { dropped <- err },
+		}))
 		require.ErrorIs(t, <-dropped, raft.ErrProposalDropped)
-		require.NoError(t, nodes[second].Propose(Proposal{Data: []byte("c"), State: &ProposalState{}, Dropped: func(_ uint64, err error) { t.Error(err) }}))
+		require.NoError(t, nodes[second].Propose(Proposal{
+			Data:    []byte("c"),
+			State:   &ProposalState{},
+			Dropped: func(_ uint64, err error) { t.Error(err) },
+		}))
 		nodes[second].applier.wait(t, "c")
 		w.cut(first, false)
 		nodes[second].ReportUnreachable(first)
@@ -368,13 +394,21 @@ func TestApplierOutOfOrderEndsRun(t *testing.T) {
 	require.ErrorIs(t, m.stop(), ErrImpossible)
 }
 
-// TestStalledApplierIsNotOfferedMore fills raft while nothing is applied. raft logs a warning for each proposal over
-// its bound, so it must see none.
+// TestStalledApplierIsNotOfferedMore fills raft while nothing is applied. raft logs a warning for
+// each proposal over its bound, so it must see none.
 func TestStalledApplierIsNotOfferedMore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		obs, logs := observer.New(zap.WarnLevel)
-		n, err := Open(Config{ID: 1, Log: &fakeLog{}, Bootstrap: []raft.Peer{{ID: 1}}, TickInterval: 100 * time.Millisecond,
-			ElectionTicks: 10, HeartbeatTicks: 1, PreVote: true, Logger: zap.New(obs)})
+		n, err := Open(Config{
+			ID:             1,
+			Log:            &fakeLog{},
+			Bootstrap:      []raft.Peer{{ID: 1}},
+			TickInterval:   100 * time.Millisecond,
+			ElectionTicks:  10,
+			HeartbeatTicks: 1,
+			PreVote:        true,
+			Logger:         zap.New(obs),
+		})
 		require.NoError(t, err)
 		ctx, cancel := context.WithCancel(context.Background())
 		ran := make(chan error, 1)
@@ -407,11 +441,13 @@ func TestStalledApplierIsNotOfferedMore(t *testing.T) {
 	})
 }
 
-// TestCheckpointAmidAnApply makes durable what raft has not heard of yet, keeps nothing, and lets raft campaign.
+// TestCheckpointAmidAnApply makes durable what raft has not heard of yet, keeps nothing, and lets
+// raft campaign.
 func TestCheckpointAmidAnApply(t *testing.T) {
 	ents := newEntries(1, 1, 6)
 	for _, i := range []uint64{3, 5} {
-		ents[i-1].Type, ents[i-1].Data = raftpb.EntryConfChange.Enum(), newConfChange(t, raftpb.ConfChangeAddLearnerNode, i)
+		ents[i-1].Type, ents[i-1].Data = raftpb.EntryConfChange.Enum(),
+			newConfChange(t, raftpb.ConfChangeAddLearnerNode, i)
 	}
 	hs := &raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(0)), Commit: new(uint64(6))}
 	c, err := newCore(Config{ID: 1, ElectionTicks: 10, HeartbeatTicks: 1, PreVote: true, Logger: zap.NewNop()},
@@ -530,14 +566,25 @@ func TestStepper(t *testing.T) {
 	require.Equal(t, "b", string(log.mu.ents[len(log.mu.ents)-1].GetData()), "what is queued for the log is written")
 }
 
-// TestCommitIndexOfAQuietLog: the log learns that its last entry was committed although none follows, and once.
+// TestCommitIndexOfAQuietLog: the log learns that its last entry was committed although none
+// follows, and once.
 func TestCommitIndexOfAQuietLog(t *testing.T) {
 	log := &fakeLog{}
-	n, h := openStepped(t, Config{Log: log,
-		Restored: Restored{HardState: &raftpb.HardState{Term: new(uint64(5)), Vote: new(uint64(2)), Commit: new(uint64(0))},
-			Entries: newEntries(5, 1, 2), ConfState: &raftpb.ConfState{Voters: []uint64{1, 2, 3}}}})
-	require.NoError(t, n.Step(t.Context(), &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(2)), To: new(uint64(1)),
-		Term: new(uint64(5)), Commit: new(uint64(2))}))
+	n, h := openStepped(t, Config{
+		Log: log,
+		Restored: Restored{
+			HardState: &raftpb.HardState{Term: new(uint64(5)), Vote: new(uint64(2)), Commit: new(uint64(0))},
+			Entries:   newEntries(5, 1, 2),
+			ConfState: &raftpb.ConfState{Voters: []uint64{1, 2, 3}},
+		},
+	})
+	require.NoError(t, n.Step(t.Context(), &raftpb.Message{
+		Type:   raftpb.MsgHeartbeat.Enum(),
+		From:   new(uint64(2)),
+		To:     new(uint64(1)),
+		Term:   new(uint64(5)),
+		Commit: new(uint64(2)),
+	}))
 	_, err := h.RunTurn()
 	require.NoError(t, err)
 	require.False(t, h.LogWritePending(), "entries that come at once take it along")
@@ -585,7 +632,9 @@ func TestRaftLogger(t *testing.T) {
 		got = append(got, e.Level.String()+" "+e.Message)
 	}
 	require.Equal(t, []string{"info became leader", "info at term 2", "warn w", "warn w1", "error e", "error e1"}, got)
-	for _, f := range []func(){func() { l.Fatal("x") }, func() { l.Fatalf("x") }, func() { l.Panic("x") }, func() { l.Panicf("x") }} {
+	for _, f := range []func(){func() { l.Fatal("x") }, func() { l.Fatalf("x") }, func() { l.Panic("x") }, func() {
+		l.Panicf("x")
+	}} {
 		require.PanicsWithValue(t, impossibleState{"x"}, f)
 	}
 	require.EqualError(t, panicError(errors.New("other")), "consensus: impossible state: other")

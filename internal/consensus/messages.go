@@ -12,8 +12,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// validateMessage returns an error for a message of another member on which raft would panic, or which it must not see. Only a broken member sends
-// such messages, and it must not break this one.
+// validateMessage returns an error for a message of another member on which raft would panic, or
+// which it must not see. Only a broken member sends such messages, and it must not break this one.
 func validateMessage(m *raftpb.Message) error {
 	switch {
 	case m == nil:
@@ -50,7 +50,8 @@ func validateMessage(m *raftpb.Message) error {
 	return nil
 }
 
-// validateProposals checks entries that another member has forwarded. raft panics on a malformed conf change.
+// validateProposals checks entries that another member has forwarded. raft panics on a malformed
+// conf change.
 func validateProposals(ents []*raftpb.Entry) error {
 	if len(ents) == 0 {
 		return errors.New("proposal without entries")
@@ -74,17 +75,21 @@ func validateProposals(ents []*raftpb.Entry) error {
 	return nil
 }
 
-// ErrUnconfirmed says that a snapshot is refused because its sender is not among the ConfirmedPeers.
+// ErrUnconfirmed says that a snapshot is refused because its sender is not among the
+// ConfirmedPeers.
 var ErrUnconfirmed = errors.New("consensus: its sender has not said yet whether this member has run before")
 
-// ConfirmedPeers are the peers with which a member that has begun without data exchanges messages. The zero value has none.
+// ConfirmedPeers are the peers with which a member that has begun without data exchanges messages.
+// The zero value has none.
 //
-// A majority may count on votes and acknowledgements of a member that has lost its data since. With an empty log the member would
-// vote for a leader that lacks what it had acknowledged. So it exchanges nothing with a peer until the peer has confirmed that the
-// member never ran. Until then, the peer is unreachable for raft.
+// A majority may count on votes and acknowledgements of a member that has lost its data since. With
+// an empty log the member would vote for a leader that lacks what it had acknowledged. So it
+// exchanges nothing with a peer until the peer has confirmed that the member never ran. Until then,
+// the peer is unreachable for raft.
 //
-// Peers are never removed. A response that waits for the disk is therefore for a peer that is still confirmed when it is sent, and
-// a member's own vote is only counted together with those of confirmed peers.
+// Peers are never removed. A response that waits for the disk is therefore for a peer that is still
+// confirmed when it is sent, and a member's own vote is only counted together with those of
+// confirmed peers.
 type ConfirmedPeers struct {
 	everyone atomic.Bool
 	mu       struct {

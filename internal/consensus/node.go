@@ -1,20 +1,23 @@
-// Package consensus is the loop around go.etcd.io/raft: it turns proposals into an ordered, durable, committed log.
+// Package consensus is the loop around go.etcd.io/raft: it turns proposals into an ordered,
+// durable, committed log.
 //
-// One turn of the loop takes everything that waits (proposals, reads, peers' messages, finished writes, applied
-// batches), steps it through raft, and hands out what follows from it:
+// One turn of the loop takes everything that waits (proposals, reads, peers' messages, finished
+// writes, applied batches), steps it through raft, and hands out what follows from it:
 //
 //	Propose, ReadIndex, Step, BatchApplied ──> inbox ──> loop ──┬──> log writer: one Log.Append for all that waits
 //	                                             ^               ├──> Transport.Send (before our own fsync ends)
 //	                                             │               └──> Committed(): batches for the applier
 //	                                             └── written, applied ──┘
 //
-// Two goroutines run here: the loop owns raft (core, storage, queues), the log writer owns the Log. The applier is the
-// caller's: it pulls batches from Committed, applies them and says so with BatchApplied; it never waits for the loop.
+// Two goroutines run here: the loop owns raft (core, storage, queues), the log writer owns the Log.
+// The applier is the caller's: it pulls batches from Committed, applies them and says so with
+// BatchApplied; it never waits for the loop.
 //
-// A Stepper drives the same two without goroutines, clock or waiting, for a simulation of many members in one goroutine.
+// A Stepper drives the same two without goroutines, clock or waiting, for a simulation of many
+// members in one goroutine.
 //
-// raft runs with asynchronous storage writes, so only entries that are in our own durable log are ever applied. A
-// single voter is a cluster of one through the same code.
+// raft runs with asynchronous storage writes, so only entries that are in our own durable log are
+// ever applied. A single voter is a cluster of one through the same code.
 package consensus
 
 import (
@@ -43,69 +46,77 @@ var (
 	ErrBusy = errors.New("consensus: too many requests are waiting")
 	// ErrStopped says that the node does not run any more.
 	ErrStopped = errors.New("consensus: stopped")
-	// ErrLeaderChanged says that the leader whose term a proposal was bound to is leader no more, or that the leader that was asked for a
-	// read index was lost and no other one is known: ask again.
+	// ErrLeaderChanged says that the leader whose term a proposal was bound to is leader no more,
+	// or that the leader that was asked for a read index was lost and no other one is known: ask
+	// again.
 	ErrLeaderChanged = errors.New("consensus: the leader changed")
-	// ErrTimeout says that something waited for a leader or for an answer longer than a request may.
+	// ErrTimeout says that something waited for a leader or for an answer longer than a request
+	// may.
 	ErrTimeout = errors.New("consensus: timed out")
-	// ErrLostEntries says that the log lacks entries that this member has acknowledged to the leader: the member stops.
+	// ErrLostEntries says that the log lacks entries that this member has acknowledged to the
+	// leader: the member stops.
 	ErrLostEntries = errors.New("this member has lost writes that it had acknowledged")
-	// ErrImpossible says that raft, or the applier, is in a state that must not be: the member stops.
+	// ErrImpossible says that raft, or the applier, is in a state that must not be: the member
+	// stops.
 	ErrImpossible = errors.New("consensus: impossible state")
 )
 
-// Peer is a member of an initial cluster: its ID, and the context of the conf change entry that adds it.
+// Peer is a member of an initial cluster: its ID, and the context of the conf change entry that
+// adds it.
 type Peer = raft.Peer
 
-// Config is the configuration of a Node. The content of the durable log is passed as values; the node only writes to the
-// Log.
+// Config is the configuration of a Node. The content of the durable log is passed as values; the
+// node only writes to the Log.
 type Config struct {
 	ID  uint64 // of this member, not 0
 	Log Log
 
 	Restored
 
-	// Bootstrap is the initial cluster for a member of a new one. It is used only if the log has no hard state: it is
-	// new, or its very first write was torn by a crash (its entries are then written again).
+	// Bootstrap is the initial cluster for a member of a new one. It is used only if the log has no
+	// hard state: it is new, or its very first write was torn by a crash (its entries are then
+	// written again).
 	Bootstrap []Peer
 
 	TickInterval   time.Duration
 	ElectionTicks  int // at least HeartbeatTicks+1
 	HeartbeatTicks int // at least 1
 	PreVote        bool
-	// StallTicks is for how long the Log may be silent before this member neither leads nor campaigns if it can be
-	// helped. 0 is ElectionTicks.
+	// StallTicks is for how long the Log may be silent before this member neither leads nor
+	// campaigns if it can be helped. 0 is ElectionTicks.
 	StallTicks int
 
 	// QueuedProposals is how many proposals may wait for the loop; 0 is 16,384.
 	QueuedProposals int
-	// MaxUnflushedBytes bounds the log's data above the newest checkpoint, which is in memory: beyond it Propose
-	// refuses, because flushing the engine hangs or is too slow. It must be well above what is applied between two
-	// checkpoints, else nothing would ever ask for the next one. 0 is defaultMaxUnflushedBytes.
+	// MaxUnflushedBytes bounds the log's data above the newest checkpoint, which is in memory:
+	// beyond it Propose refuses, because flushing the engine hangs or is too slow. It must be well
+	// above what is applied between two checkpoints, else nothing would ever ask for the next one.
+	// 0 is defaultMaxUnflushedBytes.
 	MaxUnflushedBytes uint64
 
-	// OnLeaderAppend, if not nil, gets the entries that this member appends to its log as the leader,
-	// before they can be committed, and the applied index. The loop calls it after it has published
-	// the Status of the entries' term. It must not block or change the entries.
+	// OnLeaderAppend, if not nil, gets the entries that this member appends to its log as the
+	// leader, before they can be committed, and the applied index. The loop calls it after it has
+	// published the Status of the entries' term. It must not block or change the entries.
 	OnLeaderAppend func(entries []*raftpb.Entry, applied uint64)
 
 	// Now, if not nil, is the clock of Status.LeaderSince and of EntryTimes.
 	Now func() time.Time
 
-	// NewTimer returns the timer of the log writer, whose waits can be shorter than 100 us. nil is machine.NewTimer, which tests with a clock of
-	// their own need.
+	// NewTimer returns the timer of the log writer, whose waits can be shorter than 100 us. nil is
+	// machine.NewTimer, which tests with a clock of their own need.
 	NewTimer func(f func()) machine.Timer
 
 	Transport Transport // nil for a single member
-	// ConfirmedPeers, if not nil, are the only peers with which messages are exchanged: they have confirmed that this member never ran before.
+	// ConfirmedPeers, if not nil, are the only peers with which messages are exchanged: they have
+	// confirmed that this member never ran before.
 	ConfirmedPeers *ConfirmedPeers
 	Logger         *zap.Logger
 }
 
 // Restored is what a member begins with after a restart. It is empty for a new one.
 type Restored struct {
-	// HardState and Entries are what the log held, the entries following on PrevEntry without a gap. PrevEntry is the
-	// checkpoint at which the log was opened, zero for a new log.
+	// HardState and Entries are what the log held, the entries following on PrevEntry without a
+	// gap. PrevEntry is the checkpoint at which the log was opened, zero for a new log.
 	HardState *raftpb.HardState
 	Entries   []*raftpb.Entry
 	PrevEntry PrevEntry
@@ -115,8 +126,9 @@ type Restored struct {
 	ConfState *raftpb.ConfState
 }
 
-// defaultMaxUnflushedBytes must not be reached by any sound policy of flushing. The laziest one writes an engine in
-// memory as a whole when a quarter of it has changed: 2 GiB of log at 8 GiB, the largest database that etcd advises.
+// defaultMaxUnflushedBytes must not be reached by any sound policy of flushing. The laziest one
+// writes an engine in memory as a whole when a quarter of it has changed: 2 GiB of log at 8 GiB,
+// the largest database that etcd advises.
 const defaultMaxUnflushedBytes = 4 << 30
 
 // PrevEntry is the position before the first entry.
@@ -126,23 +138,25 @@ type PrevEntry struct{ Index, Term uint64 }
 type Proposal struct {
 	Type raftpb.EntryType // EntryNormal, or EntryConfChange with an encoded raftpb.ConfChange
 	Data []byte
-	// Term, if not 0, is the only term in which the proposal may enter the log, and only through this member as its
-	// leader: it rests on what no other leader vouches for. Without it a proposal waits for any leader and is
-	// forwarded.
+	// Term, if not 0, is the only term in which the proposal may enter the log, and only through
+	// this member as its leader: it rests on what no other leader vouches for. Without it a
+	// proposal waits for any leader and is forwarded.
 	Term uint64
-	// Dropped, if not nil, is called at most once, by the loop, and must not block. It is called only if the proposal
-	// certainly never entered the log: with raft.ErrProposalDropped during a leader transfer, ErrTimeout if no leader
-	// appeared in time, ErrLeaderChanged if Term is over, ErrDiskFull, ErrStopped. If it is not called, the entry may still be lost,
-	// because a leader that loses its office may lose the entry too.
+	// Dropped, if not nil, is called at most once, by the loop, and must not block. It is called
+	// only if the proposal certainly never entered the log: with raft.ErrProposalDropped during a
+	// leader transfer, ErrTimeout if no leader appeared in time, ErrLeaderChanged if Term is over,
+	// ErrDiskFull, ErrStopped. If it is not called, the entry may still be lost, because a leader
+	// that loses its office may lose the entry too.
 	Dropped func(id uint64, err error)
 	// ID is passed to Dropped, so that all proposals can share one function.
 	ID uint64
-	// State, if not nil, lets the proposer take the proposal back. It belongs to this proposal alone.
+	// State, if not nil, lets the proposer take the proposal back. It belongs to this proposal
+	// alone.
 	State *ProposalState
 }
 
-// Node is one member's part in the consensus. All methods may be called by any goroutine and none of them blocks,
-// except Run.
+// Node is one member's part in the consensus. All methods may be called by any goroutine and none
+// of them blocks, except Run.
 type Node struct {
 	cfg       Config
 	loop      *loop
@@ -179,7 +193,8 @@ func Open(cfg Config) (*Node, error) {
 	if cfg.Transport != nil && cfg.ConfirmedPeers != nil {
 		cfg.Transport = confirmedTransport{cfg.Transport, cfg.ConfirmedPeers}
 	}
-	t := newRaftStorage(hs, confchange.CloneConfState(cfg.ConfState), position{cfg.PrevEntry.Index, cfg.PrevEntry.Term}, cfg.Entries)
+	t := newRaftStorage(hs, confchange.CloneConfState(cfg.ConfState),
+		position{cfg.PrevEntry.Index, cfg.PrevEntry.Term}, cfg.Entries)
 	t.markFlushed(cfg.Applied) // the engine has these entries on disk
 	t.sendsSnapshots = cfg.Transport != nil
 	t.setSnapshotMeta(cfg.Applied, t.conf)
@@ -191,16 +206,20 @@ func Open(cfg Config) (*Node, error) {
 	if _, err := rand.Read(seed[:]); err != nil {
 		return nil, fmt.Errorf("open consensus: %w", err)
 	}
-	// Committed has capacity 1: one batch waits while another is applied. Entries that are committed meanwhile enlarge the
-	// next batch.
-	n := &Node{cfg: cfg, inbox: newInbox(cmp.Or(cfg.QueuedProposals, maxQueuedProposals)), committed: make(chan Batch, 1)}
+	// Committed has capacity 1: one batch waits while another is applied. Entries that are
+	// committed meanwhile enlarge the next batch.
+	n := &Node{
+		cfg:       cfg,
+		inbox:     newInbox(cmp.Or(cfg.QueuedProposals, maxQueuedProposals)),
+		committed: make(chan Batch, 1),
+	}
 	n.writer = newLogWriter(cfg.Log, cfg.Transport, cfg.ID, n.inbox, &n.counters, hs)
 	n.writer.now, n.writer.durable = cfg.Now, &n.entryTimes.Durable
 	if cfg.NewTimer != nil {
 		n.writer.newTimer = cfg.NewTimer
 	}
-	// The IDs of read-index rounds begin at a random number. Otherwise, an answer to a round from before a restart could be taken for the answer to a
-	// new round.
+	// The IDs of read-index rounds begin at a random number. Otherwise, an answer to a round from
+	// before a restart could be taken for the answer to a new round.
 	n.loop = newLoop(n, c, binary.BigEndian.Uint64(seed[:])>>1, hs)
 	changed := make(chan struct{})
 	n.leader.Store(&changed)
@@ -208,8 +227,9 @@ func Open(cfg Config) (*Node, error) {
 	return n, nil
 }
 
-// validate checks the configuration, and that log and engine fit together. It returns the hard state to start from: that of the log, with a commit
-// index that is at least the engine's applied index. After a crash, the log may have an older commit index.
+// validate checks the configuration, and that log and engine fit together. It returns the hard
+// state to start from: that of the log, with a commit index that is at least the engine's applied
+// index. After a crash, the log may have an older commit index.
 func (cfg *Config) validate() (*raftpb.HardState, error) {
 	switch {
 	case cfg.ID == raft.None, raft.IsLocalMsgTarget(cfg.ID):
@@ -222,7 +242,8 @@ func (cfg *Config) validate() (*raftpb.HardState, error) {
 	last := cfg.PrevEntry.Index
 	for _, e := range cfg.Entries {
 		if e.GetIndex() != last+1 {
-			return nil, fmt.Errorf("open consensus: the raft log has entry %d where %d is expected: it is corrupted; %s",
+			return nil, fmt.Errorf(
+				"open consensus: the raft log has entry %d where %d is expected: it is corrupted; %s",
 				e.GetIndex(), last+1, files.ReplaceAdvice)
 		}
 		last++
@@ -239,15 +260,17 @@ func (cfg *Config) validate() (*raftpb.HardState, error) {
 			return nil, fmt.Errorf("open consensus: the engine has applied index %d but the raft log has no state: "+
 				"the log was lost or belongs to another member; %s", cfg.Applied, files.ReplaceAdvice)
 		case len(cfg.Entries) > 0 && len(cfg.Bootstrap) == 0:
-			return nil, errors.New("open consensus: the raft log has entries but no state, as after a crash in its first write; " +
-				"start the member with its initial cluster again, or remove its data directory")
+			return nil, errors.New(
+				"open consensus: the raft log has entries but no state, as after a crash in its first write; " +
+					"start the member with its initial cluster again, or remove its data directory")
 		}
 		return hs, nil
 	}
 	switch {
 	case cfg.PrevEntry.Index > cfg.Applied:
-		return nil, fmt.Errorf("open consensus: the raft log begins after index %d but the engine has applied only up to %d: "+
-			"the engine is older than the log; restore both together", cfg.PrevEntry.Index, cfg.Applied)
+		return nil, fmt.Errorf(
+			"open consensus: the raft log begins after index %d but the engine has applied only up to %d: "+
+				"the engine is older than the log; restore both together", cfg.PrevEntry.Index, cfg.Applied)
 	case last < cfg.Applied:
 		return nil, fmt.Errorf("open consensus: the raft log ends at index %d but the engine has applied up to %d: "+
 			"the log has lost its end; %s", last, cfg.Applied, files.ReplaceAdvice)
@@ -256,15 +279,17 @@ func (cfg *Config) validate() (*raftpb.HardState, error) {
 			"it is corrupted; %s", last, cfg.HardState.GetCommit(), files.ReplaceAdvice)
 	}
 	if lastTerm > hs.GetTerm() {
-		// A crash has interrupted an append after its entries and before its hard state. The member was already in the term of the last entry, but
-		// had sent no message in it, so it has not voted in this term.
+		// A crash has interrupted an append after its entries and before its hard state. The member
+		// was already in the term of the last entry, but had sent no message in it, so it has not
+		// voted in this term.
 		hs.Term, hs.Vote = &lastTerm, new(uint64)
 	}
 	return hs, nil
 }
 
-// Propose queues an entry for the log. Without a leader, proposals wait for one. It returns ErrBusy if too many proposals wait or too much of the log
-// is not flushed, ErrDiskFull (see SetDiskFull), ErrStopped after the end of Run, or another error for a malformed proposal. Dropped is then not
+// Propose queues an entry for the log. Without a leader, proposals wait for one. It returns ErrBusy
+// if too many proposals wait or too much of the log is not flushed, ErrDiskFull (see SetDiskFull),
+// ErrStopped after the end of Run, or another error for a malformed proposal. Dropped is then not
 // called.
 func (n *Node) Propose(p Proposal) error {
 	switch p.Type {
@@ -286,39 +311,49 @@ func (n *Node) Propose(p Proposal) error {
 	return err
 }
 
-// ReadIndex asks for an index such that a state that has applied it reflects every write acknowledged before the
-// call. done is called exactly once: by the loop, when it must not block, or before ReadIndex returns. Its error is
-// ErrBusy, ErrLeaderChanged, ErrTimeout or ErrStopped.
+// ReadIndex asks for an index such that a state that has applied it reflects every write
+// acknowledged before the call. done is called exactly once: by the loop, when it must not block,
+// or before ReadIndex returns. Its error is ErrBusy, ErrLeaderChanged, ErrTimeout or ErrStopped.
 func (n *Node) ReadIndex(done func(index uint64, err error)) {
 	if err := n.inbox.addRead(done); err != nil {
 		done(0, err)
 	}
 }
 
-// Committed returns the channel of batches to apply, in order. It is closed when Run ends. The bytes of all batches
-// that were received or wait are bounded by maxApplyingBytes, except that a single entry may be larger.
+// Committed returns the channel of batches to apply, in order. It is closed when Run ends. The
+// bytes of all batches that were received or wait are bounded by maxApplyingBytes, except that a
+// single entry may be larger.
 func (n *Node) Committed() <-chan Batch { return n.committed }
 
-// BatchApplied reports to the node that a batch is applied. Batches must be returned in the order in which they came. changes
-// holds the decision on the conf change at the end of the batch, and is empty if there is none.
+// BatchApplied reports to the node that a batch is applied. Batches must be returned in the order
+// in which they came. changes holds the decision on the conf change at the end of the batch, and is
+// empty if there is none.
 func (n *Node) BatchApplied(b Batch, changes []confchange.Change) { n.inbox.addApplied(b, changes) }
 
-// Checkpoint says that the engine is durable up to index. term is the term of the entry at index, and cs the configuration after it. The log writer
-// records the checkpoint and releases the log below it. The last keep entries up to index stay in memory for members that lag. If the checkpoint
-// cannot be recorded, Run fails. Checkpoints that are queued when Run's context ends are still recorded.
+// Checkpoint says that the engine is durable up to index. term is the term of the entry at index,
+// and cs the configuration after it. The log writer records the checkpoint and releases the log
+// below it. The last keep entries up to index stay in memory for members that lag. If the
+// checkpoint cannot be recorded, Run fails. Checkpoints that are queued when Run's context ends are
+// still recorded.
 func (n *Node) Checkpoint(index, term uint64, cs *raftpb.ConfState, keep uint64) {
-	n.writer.queueCheckpoint(checkpoint{position: position{index: index, term: term}, conf: confchange.CloneConfState(cs), keep: keep})
+	n.writer.queueCheckpoint(checkpoint{
+		position: position{index: index, term: term},
+		conf:     confchange.CloneConfState(cs),
+		keep:     keep,
+	})
 }
 
-// Release frees the memory of entries as Checkpoint does, and leaves them in the log until a Checkpoint.
+// Release frees the memory of entries as Checkpoint does, and leaves them in the log until a
+// Checkpoint.
 func (n *Node) Release(index, keep uint64) {
 	n.inbox.setReleased(checkpoint{position: position{index: index}, keep: keep})
 }
 
-// Step queues a message of another member for raft. Before the call with a MsgSnap, its snapshot must be durable beside the log. If raft accepts the
-// snapshot, the applier gets it as a Batch. Step ignores messages of peers that are not among Config.ConfirmedPeers, and returns ErrUnconfirmed for
-// their snapshots. Other errors: ErrBusy if too many messages wait, ErrStopped, the context's error, and the fault of a message that no correct
-// member sends.
+// Step queues a message of another member for raft. Before the call with a MsgSnap, its snapshot
+// must be durable beside the log. If raft accepts the snapshot, the applier gets it as a Batch.
+// Step ignores messages of peers that are not among Config.ConfirmedPeers, and returns
+// ErrUnconfirmed for their snapshots. Other errors: ErrBusy if too many messages wait, ErrStopped,
+// the context's error, and the fault of a message that no correct member sends.
 func (n *Node) Step(ctx context.Context, m *raftpb.Message) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -335,14 +370,16 @@ func (n *Node) Step(ctx context.Context, m *raftpb.Message) error {
 	return nil
 }
 
-// TransferLeader asks raft to hand leadership to a member. Status and LeaderChanged tell whether it did.
+// TransferLeader asks raft to hand leadership to a member. Status and LeaderChanged tell whether it
+// did.
 func (n *Node) TransferLeader(id uint64) {
 	_ = n.inbox.addCommand(command{kind: transferLeader, member: id})
 }
 
-// Matches asks up to which index each member's log is known to match this one's; the answer is nil unless this member
-// leads. The node has processed all earlier messages and applied batches by then. done is called once, by the loop,
-// when it must not block, or before Matches returns. Its error is ErrBusy or ErrStopped.
+// Matches asks up to which index each member's log is known to match this one's; the answer is nil
+// unless this member leads. The node has processed all earlier messages and applied batches by
+// then. done is called once, by the loop, when it must not block, or before Matches returns. Its
+// error is ErrBusy or ErrStopped.
 func (n *Node) Matches(done func(matches map[uint64]uint64, err error)) {
 	if err := n.inbox.addCommand(command{kind: queryMatches, done: done}); err != nil {
 		done(nil, err)
@@ -359,8 +396,9 @@ func (n *Node) ReportSnapshot(id uint64, failed bool) {
 	_ = n.inbox.addCommand(command{kind: reportSnapshot, member: id, failed: failed})
 }
 
-// RetainEntries keeps the entries above index in memory, whatever Checkpoint says, until ReleaseEntries: a snapshot that ends at index
-// is on its way to a member, and what follows on it must be there when it has arrived.
+// RetainEntries keeps the entries above index in memory, whatever Checkpoint says, until
+// ReleaseEntries: a snapshot that ends at index is on its way to a member, and what follows on it
+// must be there when it has arrived.
 func (n *Node) RetainEntries(member, index uint64) {
 	_ = n.inbox.addCommand(command{kind: retainEntries, member: member, index: index}) // nothing is sent after the end
 }
@@ -373,8 +411,8 @@ func (n *Node) ReleaseEntries(member uint64) {
 // Status returns the newest published status: one atomic load.
 func (n *Node) Status() Status { return *n.status.Load() }
 
-// LeaderChanged returns a channel that is closed at the next change of the leader, to another or to none. Status
-// knows of the change by then.
+// LeaderChanged returns a channel that is closed at the next change of the leader, to another or to
+// none. Status knows of the change by then.
 func (n *Node) LeaderChanged() <-chan struct{} { return *n.leader.Load() }
 
 // Counters returns the node's counters.
@@ -383,15 +421,16 @@ func (n *Node) Counters() *Counters { return &n.counters }
 // ProposalsPending returns the number of proposals that wait to enter the log.
 func (n *Node) ProposalsPending() int { return n.inbox.pendingProposals() }
 
-// IsLost reports whether a proposal is lost unless it is among the entries that were received from Committed: it was passed to an earlier
-// leader, and the first entry of the present one is applied. If the earlier leader comes back, it may still pass the proposal on. So the
-// outcome is unknown.
+// IsLost reports whether a proposal is lost unless it is among the entries that were received from
+// Committed: it was passed to an earlier leader, and the first entry of the present one is applied.
+// If the earlier leader comes back, it may still pass the proposal on. So the outcome is unknown.
 func (n *Node) IsLost(p *ProposalState) bool { return p.submittedBefore(n.settledTerm.Load()) }
 
 type lostSignalKey struct{}
 
-// WithLostSignal returns a context for a write whose result matters even if it comes late. When the write is lost with the leader, it does not end:
-// signal is called, perhaps several times, and must not block. A leader that was silent can still pass the write on when it comes back.
+// WithLostSignal returns a context for a write whose result matters even if it comes late. When the
+// write is lost with the leader, it does not end: signal is called, perhaps several times, and must
+// not block. A leader that was silent can still pass the write on when it comes back.
 func WithLostSignal(ctx context.Context, signal func()) context.Context {
 	return context.WithValue(ctx, lostSignalKey{}, signal)
 }

@@ -22,7 +22,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// fakeLog is a Log in memory. Append waits for gate if there is one, and fails with err if there is one.
+// fakeLog is a Log in memory. Append waits for gate if there is one, and fails with err if there is
+// one.
 type fakeLog struct {
 	mu struct {
 		sync.Mutex
@@ -252,8 +253,16 @@ func openStepped(t testing.TB, cfg Config) (*Node, *Stepper) {
 func start(t testing.TB, change func(*Config)) *runningNode {
 	t.Helper()
 	log := &fakeLog{}
-	cfg := Config{ID: 1, Log: log, Bootstrap: []raft.Peer{{ID: 1, Context: []byte("one")}}, TickInterval: 100 * time.Millisecond,
-		ElectionTicks: 10, HeartbeatTicks: 1, PreVote: true, Logger: zaptest.NewLogger(t)}
+	cfg := Config{
+		ID:             1,
+		Log:            log,
+		Bootstrap:      []raft.Peer{{ID: 1, Context: []byte("one")}},
+		TickInterval:   100 * time.Millisecond,
+		ElectionTicks:  10,
+		HeartbeatTicks: 1,
+		PreVote:        true,
+		Logger:         zaptest.NewLogger(t),
+	}
 	if change != nil {
 		change(&cfg)
 	}
@@ -354,7 +363,8 @@ func TestMatches(t *testing.T) {
 		learner := newConfChange(t, raftpb.ConfChangeAddLearnerNode, 2)
 		require.NoError(t, m.Propose(Proposal{Type: raftpb.EntryConfChange, Data: learner}))
 		m.applier.wait(t, string(learner))
-		// The applier has just handed the change over; a request for progress from now on sees raft with it.
+		// The applier has just handed the change over; a request for progress from now on sees raft
+		// with it.
 		synctest.Wait()
 		got := m.matches()
 		require.NoError(t, got.err)
@@ -401,26 +411,44 @@ func TestOpenRefuses(t *testing.T) {
 		return &raftpb.HardState{Term: proto.Uint64(1), Vote: proto.Uint64(1), Commit: &commit}
 	}
 	for want, change := range map[string]func(*Config){
-		"0 cannot be a member id":            func(c *Config) { c.ID = 0 },
-		"a log and a logger are needed":      func(c *Config) { c.Log = nil },
-		"tick interval is 0s":                func(c *Config) { c.TickInterval = 0 },
-		"election tick must be greater":      func(c *Config) { c.ElectionTicks = 1 },
-		"has entry 3 where 2 is expected":    func(c *Config) { c.HardState, c.Entries = hs(0), append(newEntries(1, 1, 1), newEntries(1, 3, 3)...) },
-		"up to 4: the engine is older":       func(c *Config) { c.HardState, c.PrevEntry, c.Applied = hs(5), PrevEntry{5, 1}, 4 },
-		"ends at index 3 but the engine":     func(c *Config) { c.HardState, c.Entries, c.Applied = hs(3), newEntries(1, 1, 3), 4 },
-		"says that it is committed up to 4":  func(c *Config) { c.HardState, c.Entries, c.Applied = hs(4), newEntries(1, 1, 3), 3 },
-		"the log was lost":                   func(c *Config) { c.Applied = 3 },
-		"entries but no state":               func(c *Config) { c.Entries = newEntries(1, 1, 1) },
-		"open consensus: start raft: consen": func(c *Config) { c.ConfState = &raftpb.ConfState{LearnersNext: []uint64{4}} },
+		"0 cannot be a member id":       func(c *Config) { c.ID = 0 },
+		"a log and a logger are needed": func(c *Config) { c.Log = nil },
+		"tick interval is 0s":           func(c *Config) { c.TickInterval = 0 },
+		"election tick must be greater": func(c *Config) { c.ElectionTicks = 1 },
+		"has entry 3 where 2 is expected": func(c *Config) {
+			c.HardState, c.Entries = hs(0), append(newEntries(1, 1, 1), newEntries(1, 3, 3)...)
+		},
+		"up to 4: the engine is older": func(c *Config) {
+			c.HardState, c.PrevEntry, c.Applied = hs(5), PrevEntry{5, 1}, 4
+		},
+		"ends at index 3 but the engine": func(c *Config) {
+			c.HardState, c.Entries, c.Applied = hs(3), newEntries(1, 1, 3), 4
+		},
+		"says that it is committed up to 4": func(c *Config) {
+			c.HardState, c.Entries, c.Applied = hs(4), newEntries(1, 1, 3), 3
+		},
+		"the log was lost":     func(c *Config) { c.Applied = 3 },
+		"entries but no state": func(c *Config) { c.Entries = newEntries(1, 1, 1) },
+		"open consensus: start raft: consen": func(c *Config) {
+			c.ConfState = &raftpb.ConfState{LearnersNext: []uint64{4}}
+		},
 	} {
-		cfg := Config{ID: 1, Log: &fakeLog{}, TickInterval: time.Second, ElectionTicks: 10, HeartbeatTicks: 1, Logger: zap.NewNop()}
+		cfg := Config{
+			ID:             1,
+			Log:            &fakeLog{},
+			TickInterval:   time.Second,
+			ElectionTicks:  10,
+			HeartbeatTicks: 1,
+			Logger:         zap.NewNop(),
+		}
 		change(&cfg)
 		_, err := Open(cfg)
 		require.ErrorContains(t, err, want)
 	}
 }
 
-// TestTornBootstrapIsRepeated starts with the entries of a first write whose hard state a crash has lost.
+// TestTornBootstrapIsRepeated starts with the entries of a first write whose hard state a crash has
+// lost.
 func TestTornBootstrapIsRepeated(t *testing.T) {
 	log := &fakeLog{}
 	log.mu.ents = newEntries(1, 1, 1)
@@ -431,10 +459,13 @@ func TestTornBootstrapIsRepeated(t *testing.T) {
 	require.Equal(t, raftpb.EntryConfChange, log.mu.ents[0].GetType())
 }
 
-// TestAppendTornBeforeItsHardState restarts from entries of a term that the hard state does not know.
+// TestAppendTornBeforeItsHardState restarts from entries of a term that the hard state does not
+// know.
 func TestAppendTornBeforeItsHardState(t *testing.T) {
-	cfg := Config{ID: 1, Log: &fakeLog{}, Logger: zap.NewNop(), TickInterval: 1, Restored: Restored{Entries: newEntries(5, 1, 3),
-		HardState: &raftpb.HardState{Term: new(uint64(4)), Vote: new(uint64(2)), Commit: new(uint64(1))}}}
+	cfg := Config{ID: 1, Log: &fakeLog{}, Logger: zap.NewNop(), TickInterval: 1, Restored: Restored{
+		Entries:   newEntries(5, 1, 3),
+		HardState: &raftpb.HardState{Term: new(uint64(4)), Vote: new(uint64(2)), Commit: new(uint64(1))},
+	}}
 	hs, err := cfg.validate()
 	require.NoError(t, err)
 	require.Equal(t, []uint64{5, 0, 1}, []uint64{hs.GetTerm(), hs.GetVote(), hs.GetCommit()})
@@ -444,15 +475,24 @@ func TestAppendTornBeforeItsHardState(t *testing.T) {
 	require.Equal(t, []uint64{4, 2, 1}, []uint64{hs.GetTerm(), hs.GetVote(), hs.GetCommit()})
 }
 
-// TestMemberWithoutItsNewestEntries starts a member on an older copy of its log. The leader has its acknowledgements.
+// TestMemberWithoutItsNewestEntries starts a member on an older copy of its log. The leader has its
+// acknowledgements.
 func TestMemberWithoutItsNewestEntries(t *testing.T) {
 	m := start(t, func(cfg *Config) {
 		cfg.HardState = &raftpb.HardState{Term: proto.Uint64(1), Vote: proto.Uint64(0), Commit: proto.Uint64(0)}
-		cfg.Entries = []*raftpb.Entry{{Index: proto.Uint64(1), Term: proto.Uint64(1)}, {Index: proto.Uint64(2), Term: proto.Uint64(1)}}
+		cfg.Entries = []*raftpb.Entry{
+			{Index: proto.Uint64(1), Term: proto.Uint64(1)},
+			{Index: proto.Uint64(2), Term: proto.Uint64(1)},
+		}
 		cfg.ConfState = &raftpb.ConfState{Voters: []uint64{1, 2}}
 	})
-	require.NoError(t, m.Step(context.Background(), &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: proto.Uint64(2),
-		To: proto.Uint64(1), Term: proto.Uint64(5), Commit: proto.Uint64(99)}))
+	require.NoError(t, m.Step(context.Background(), &raftpb.Message{
+		Type:   raftpb.MsgHeartbeat.Enum(),
+		From:   proto.Uint64(2),
+		To:     proto.Uint64(1),
+		Term:   proto.Uint64(5),
+		Commit: proto.Uint64(99),
+	}))
 	<-m.ended
 	err := m.stop()
 	require.ErrorIs(t, err, ErrLostEntries)
@@ -471,7 +511,10 @@ func TestIndexTimes(t *testing.T) {
 	}
 	last := uint64(30 * maxIndexTimes)
 	for index, want := range map[uint64]int{
-		last: 3*maxIndexTimes - 1, last - 9: 3*maxIndexTimes - 1, last - 10: 3*maxIndexTimes - 2, last - 55: 3*maxIndexTimes - 6,
+		last:      3*maxIndexTimes - 1,
+		last - 9:  3*maxIndexTimes - 1,
+		last - 10: 3*maxIndexTimes - 2,
+		last - 55: 3*maxIndexTimes - 6,
 	} {
 		at, known := p.TimeOf(index)
 		require.True(t, known)
@@ -483,9 +526,10 @@ func TestIndexTimes(t *testing.T) {
 	require.False(t, known, "not any more")
 }
 
-// TestAcknowledgedSurvivesACopyOfTheLog copies the log of a member under load, as it is at that moment, and starts a
-// member on the copy with an empty engine: all that was applied before the copy began must be applied again, in the
-// same order. It does so again with the copy, so that logs with several lives are covered.
+// TestAcknowledgedSurvivesACopyOfTheLog copies the log of a member under load, as it is at that
+// moment, and starts a member on the copy with an empty engine: all that was applied before the
+// copy began must be applied again, in the same order. It does so again with the copy, so that logs
+// with several lives are covered.
 func TestAcknowledgedSurvivesACopyOfTheLog(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "wal")
 	before := []string{}
@@ -538,8 +582,8 @@ func copySegments(t *testing.T, from, to string) {
 	}
 }
 
-// betweenAppends is a log that can be copied. A copy made while the file is written could hold the end of an append and not its middle, in
-// pieces that no disk leaves behind.
+// betweenAppends is a log that can be copied. A copy made while the file is written could hold the
+// end of an append and not its middle, in pieces that no disk leaves behind.
 type betweenAppends struct {
 	Log
 	sync.Mutex
@@ -563,7 +607,8 @@ func openOnLog(t *testing.T, dir string) (*Node, *betweenAppends) {
 		require.NoError(t, err)
 		cfg.HardState, cfg.Entries, cfg.PrevEntry = r.HardState, r.Entries, PrevEntry(r.Checkpoint)
 	} else {
-		log, err = wal.Create(zap.NewNop(), dir, wal.Metadata{NodeID: 1, ClusterID: 1}, wal.Options{SegmentBytes: 1 << 20})
+		log, err = wal.Create(zap.NewNop(), dir, wal.Metadata{NodeID: 1, ClusterID: 1},
+			wal.Options{SegmentBytes: 1 << 20})
 		require.NoError(t, err)
 	}
 	copied := &betweenAppends{Log: log}
@@ -605,7 +650,8 @@ func (a *appliedData) run(t *testing.T, n *Node) {
 	}
 }
 
-// BenchmarkPropose measures proposals through a single voter and a log on disk, with a number of them outstanding.
+// BenchmarkPropose measures proposals through a single voter and a log on disk, with a number of
+// them outstanding.
 func BenchmarkPropose(b *testing.B) {
 	for _, fsync := range []bool{true, false} {
 		for _, outstanding := range []int{1, 16, 512} {
@@ -652,7 +698,8 @@ func benchmarkPropose(b *testing.B, outstanding int, opts wal.Options) {
 	running.Wait()
 }
 
-// applyAll takes a token back for each entry with data, and makes a checkpoint every 100000 entries.
+// applyAll takes a token back for each entry with data, and makes a checkpoint every 100000
+// entries.
 func applyAll(b *testing.B, n *Node, tokens <-chan struct{}) {
 	marked := uint64(0)
 	for batch := range n.Committed() {

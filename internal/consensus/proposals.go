@@ -12,12 +12,14 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
-// ProposalState is the state of one proposal. The proposer, which may time out, and the loop, which passes the proposal to raft,
-// share it. A proposal that raft has accepted may enter the log at any later time, and a client that retries it would write
-// twice. A proposer that times out therefore has to know whether raft has the proposal. The zero value is a proposal that
-// raft does not have yet.
+// ProposalState is the state of one proposal. The proposer, which may time out, and the loop, which
+// passes the proposal to raft, share it. A proposal that raft has accepted may enter the log at any
+// later time, and a client that retries it would write twice. A proposer that times out therefore
+// has to know whether raft has the proposal. The zero value is a proposal that raft does not have
+// yet.
 type ProposalState struct {
-	// submitted is the term in which raft got the proposal, or is about to get it, or one of the values below.
+	// submitted is the term in which raft got the proposal, or is about to get it, or one of the
+	// values below.
 	submitted atomic.Uint64
 }
 
@@ -26,8 +28,9 @@ const (
 	proposalWithdrawn = math.MaxUint64 // raft will never get the proposal
 )
 
-// Withdraw withdraws the proposal and reports whether it was in time. If it was, the proposal never enters the log. Dropped
-// may still be called for a withdrawn proposal. Any goroutine may call Withdraw.
+// Withdraw withdraws the proposal and reports whether it was in time. If it was, the proposal never
+// enters the log. Dropped may still be called for a withdrawn proposal. Any goroutine may call
+// Withdraw.
 func (s *ProposalState) Withdraw() bool {
 	return s.submitted.CompareAndSwap(proposalWaiting, proposalWithdrawn) || s.submitted.Load() == proposalWithdrawn
 }
@@ -38,8 +41,9 @@ func (s *ProposalState) submittedBefore(term uint64) bool {
 	return got != proposalWaiting && got < term
 }
 
-// markSubmitted is called just before raft gets proposals. It marks them as submitted in this term, after which their proposers cannot withdraw them.
-// It returns them in offered, and separately those that were withdrawn before. ps is copied only if there are withdrawn ones.
+// markSubmitted is called just before raft gets proposals. It marks them as submitted in this term,
+// after which their proposers cannot withdraw them. It returns them in offered, and separately
+// those that were withdrawn before. ps is copied only if there are withdrawn ones.
 func markSubmitted(ps []waitingProposal, term uint64) (offered, withdrawn []waitingProposal) {
 	late := func(p waitingProposal) bool {
 		return p.State != nil && !p.State.submitted.CompareAndSwap(proposalWaiting, term)
@@ -60,7 +64,8 @@ func markSubmitted(ps []waitingProposal, term uint64) (offered, withdrawn []wait
 	return offered, withdrawn
 }
 
-// markWaiting marks proposals that raft did not accept as waiting: they can be withdrawn or submitted again.
+// markWaiting marks proposals that raft did not accept as waiting: they can be withdrawn or
+// submitted again.
 func markWaiting(ps []waitingProposal) {
 	for _, p := range ps {
 		if p.State != nil {
@@ -72,12 +77,14 @@ func markWaiting(ps []waitingProposal) {
 type waitingProposal struct {
 	Proposal
 	since uint64
-	// forwarded marks a proposal of another member, which would not learn that the proposal was dropped.
+	// forwarded marks a proposal of another member, which would not learn that the proposal was
+	// dropped.
 	forwarded bool
 }
 
-// proposeWaiting passes waiting proposals to raft in one message, once in each turn and up to the limits of a turn. Proposals that raft does not
-// accept now stay in l.waiting or are dropped. All wait while no leader is known or the leader is silent.
+// proposeWaiting passes waiting proposals to raft in one message, once in each turn and up to the
+// limits of a turn. Proposals that raft does not accept now stay in l.waiting or are dropped. All
+// wait while no leader is known or the leader is silent.
 func (l *loop) proposeWaiting() {
 	l.dropStaleProposals()
 	if l.core.disk.full { // proposals that other members have forwarded wait for the next leader
@@ -115,7 +122,8 @@ func (l *loop) proposeWaiting() {
 		l.dropProposals(dropped, raft.ErrProposalDropped)
 		return
 	}
-	// raft has replaced further conf changes by empty entries, because it accepts one at a time. They wait again, before the other proposals.
+	// raft has replaced further conf changes by empty entries, because it accepts one at a time.
+	// They wait again, before the other proposals.
 	for i := len(replaced) - 1; i >= 0; i-- {
 		p := taken[replaced[i]]
 		bytes -= len(p.Data)
@@ -133,7 +141,8 @@ func (l *loop) proposeWaiting() {
 	}
 }
 
-// offerProposals makes entries of proposals and passes them to core.proposeEntries. It returns its results, and the size of the proposals' data.
+// offerProposals makes entries of proposals and passes them to core.proposeEntries. It returns its
+// results, and the size of the proposals' data.
 func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, bytes int) {
 	backing := slices.Grow(l.spareEntries, len(ps))[:len(ps)]
 	l.spareEntries = nil
@@ -149,16 +158,19 @@ func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, 
 	}
 	leads := l.core.rn.BasicStatus().RaftState == raft.StateLeader
 	v, replaced = l.core.proposeEntries(ents)
-	if leads { // raft has copied the entries (raft.go: appendEntry). A follower keeps them for its message to the leader
+	// raft has copied the entries (raft.go: appendEntry). A follower keeps them for its message to
+	// the leader
+	if leads {
 		l.spareEntries = request.Recycle(backing)
 	}
 	return v, replaced, bytes
 }
 
-// selectProposals splits the waiting proposals into those that are offered to raft in this turn and those that are kept. It takes no
-// more bytes than raft has room for, which grows with the next apply, and at most one conf change: raft accepts no second
-// one before the first is applied. more says that a turn should follow at once. If taken is empty, kept may be incomplete
-// and must be ignored.
+// selectProposals splits the waiting proposals into those that are offered to raft in this turn and
+// those that are kept. It takes no more bytes than raft has room for, which grows with the next
+// apply, and at most one conf change: raft accepts no second one before the first is applied. more
+// says that a turn should follow at once. If taken is empty, kept may be incomplete and must be
+// ignored.
 func (l *loop) selectProposals() (taken, kept []waitingProposal, more bool) {
 	conf, room := !l.core.hasPendingConfChange(), l.core.proposalRoom()
 	if l.allWaitingFit(min(room, maxTurnBytes)) {
@@ -185,7 +197,8 @@ func (l *loop) selectProposals() (taken, kept []waitingProposal, more bool) {
 	return taken, kept, false
 }
 
-// allWaitingFit reports whether all waiting proposals can be offered at once: they hold no conf change and at most this many bytes.
+// allWaitingFit reports whether all waiting proposals can be offered at once: they hold no conf
+// change and at most this many bytes.
 func (l *loop) allWaitingFit(most uint64) bool {
 	bytes := uint64(0)
 	for i := range l.waiting {
@@ -196,7 +209,8 @@ func (l *loop) allWaitingFit(most uint64) bool {
 	return true
 }
 
-// dropStaleProposals drops the proposals that are bound to a term in which this member does not lead.
+// dropStaleProposals drops the proposals that are bound to a term in which this member does not
+// lead.
 func (l *loop) dropStaleProposals() {
 	l.dropIf(func(p waitingProposal) bool { return p.Term != 0 && !l.core.leadsIn(p.Term) }, ErrLeaderChanged)
 }
@@ -249,9 +263,10 @@ func (l *loop) stepMessages(msgs []*raftpb.Message) {
 	}
 }
 
-// proposeForwarded proposes the entries that followers forward to this member as their leader. Entries that raft does not
-// accept now wait with this member's own proposals, also during a leader transfer and while there is no leader. The follower
-// would not learn that an entry was dropped, and its client would wait until the request times out.
+// proposeForwarded proposes the entries that followers forward to this member as their leader.
+// Entries that raft does not accept now wait with this member's own proposals, also during a leader
+// transfer and while there is no leader. The follower would not learn that an entry was dropped,
+// and its client would wait until the request times out.
 func (l *loop) proposeForwarded(ents []*raftpb.Entry) {
 	v, replaced := l.core.proposeEntries(ents)
 	switch v {
@@ -264,20 +279,23 @@ func (l *loop) proposeForwarded(ents []*raftpb.Entry) {
 	}
 }
 
-// queueForwarded queues forwarded proposals if the bounds allow it. Proposals beyond the bounds are lost.
+// queueForwarded queues forwarded proposals if the bounds allow it. Proposals beyond the bounds are
+// lost.
 func (l *loop) queueForwarded(ents []*raftpb.Entry) {
 	if !l.node.inbox.admitProposals(len(ents), int(payloadSize(ents))) {
 		l.node.counters.ProposalsRefused.Add(uint64(len(ents)))
 		return
 	}
 	for _, e := range ents {
-		l.waiting = append(l.waiting, waitingProposal{Proposal: Proposal{Type: e.GetType(), Data: e.GetData()}, since: l.now, forwarded: true})
+		l.waiting = append(l.waiting,
+			waitingProposal{Proposal: Proposal{Type: e.GetType(), Data: e.GetData()}, since: l.now, forwarded: true})
 	}
 }
 
-// splitRefused splits proposals that raft has refused into those that wait for another turn and those that are dropped.
-// Proposals of other members always wait. This member's own wait while it transfers leadership, unless they are bound to its
-// term: the next leader gets them, or this member if the transfer fails.
+// splitRefused splits proposals that raft has refused into those that wait for another turn and
+// those that are dropped. Proposals of other members always wait. This member's own wait while it
+// transfers leadership, unless they are bound to its term: the next leader gets them, or this
+// member if the transfer fails.
 func splitRefused(all []waitingProposal, transfers bool) (staying, dropped []waitingProposal) {
 	for _, p := range all {
 		if p.forwarded || transfers && p.Term == 0 {
@@ -298,9 +316,9 @@ const (
 	refused                 // it is not: a leader transfer is under way, or this member was removed
 )
 
-// proposeEntries offers entries to raft in one message. It returns the verdict on all of them, and the positions of those
-// accepted ones that raft turned into empty entries because another conf change is pending; these may be offered
-// again when hasPendingConfChange returns false.
+// proposeEntries offers entries to raft in one message. It returns the verdict on all of them, and
+// the positions of those accepted ones that raft turned into empty entries because another conf
+// change is pending; these may be offered again when hasPendingConfChange returns false.
 func (c *core) proposeEntries(ents []*raftpb.Entry) (verdict, []int) {
 	if c.resignBeforeRemoval(ents) {
 		return refused, nil

@@ -15,12 +15,21 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 )
 
-// TestForwardedProposalsWait sends a leader forwarded proposals that it cannot accept: data while its uncommitted entries
-// are at their bound, and conf changes while one is pending. They wait like the leader's own, and none is lost.
+// TestForwardedProposalsWait sends a leader forwarded proposals that it cannot accept: data while
+// its uncommitted entries are at their bound, and conf changes while one is pending. They wait like
+// the leader's own, and none is lost.
 func TestForwardedProposalsWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n, err := Open(Config{ID: 1, Log: &fakeLog{}, Bootstrap: []raft.Peer{{ID: 1}}, TickInterval: 100 * time.Millisecond,
-			ElectionTicks: 10, HeartbeatTicks: 1, PreVote: true, Logger: zap.NewNop()})
+		n, err := Open(Config{
+			ID:             1,
+			Log:            &fakeLog{},
+			Bootstrap:      []raft.Peer{{ID: 1}},
+			TickInterval:   100 * time.Millisecond,
+			ElectionTicks:  10,
+			HeartbeatTicks: 1,
+			PreVote:        true,
+			Logger:         zap.NewNop(),
+		})
 		require.NoError(t, err)
 		ctx, cancel := context.WithCancel(context.Background())
 		ran := make(chan error, 1)
@@ -42,10 +51,18 @@ func TestForwardedProposalsWait(t *testing.T) {
 			apply(<-n.Committed())
 		}
 		forward := func(ents ...*raftpb.Entry) error {
-			return n.Step(ctx, &raftpb.Message{Type: raftpb.MsgProp.Enum(), From: new(uint64(2)), To: new(uint64(1)), Entries: ents})
+			return n.Step(ctx, &raftpb.Message{
+				Type:    raftpb.MsgProp.Enum(),
+				From:    new(uint64(2)),
+				To:      new(uint64(1)),
+				Entries: ents,
+			})
 		}
 		learner := func(id uint64) *raftpb.Entry {
-			return &raftpb.Entry{Type: raftpb.EntryConfChange.Enum(), Data: newConfChange(t, raftpb.ConfChangeAddLearnerNode, id)}
+			return &raftpb.Entry{
+				Type: raftpb.EntryConfChange.Enum(),
+				Data: newConfChange(t, raftpb.ConfChangeAddLearnerNode, id),
+			}
 		}
 		for range maxUncommittedBytes >> 20 {
 			require.NoError(t, n.Propose(Proposal{Data: make([]byte, 1<<20)}))
@@ -77,8 +94,8 @@ func TestForwardedProposalsWait(t *testing.T) {
 	})
 }
 
-// TestForwardedProposalsOutliveATransfer checks that a leader queues forwarded proposals during a transfer. The follower
-// would otherwise only notice the loss when the request times out.
+// TestForwardedProposalsOutliveATransfer checks that a leader queues forwarded proposals during a
+// transfer. The follower would otherwise only notice the loss when the request times out.
 func TestForwardedProposalsOutliveATransfer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w, nodes := startThree(t)
@@ -97,8 +114,8 @@ func TestForwardedProposalsOutliveATransfer(t *testing.T) {
 	})
 }
 
-// TestForwardedProposalsWaitForALeader checks that a forwarded proposal is not lost if it arrives when its leader has lost
-// its office and knows no new leader yet.
+// TestForwardedProposalsWaitForALeader checks that a forwarded proposal is not lost if it arrives
+// when its leader has lost its office and knows no new leader yet.
 func TestForwardedProposalsWaitForALeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w, nodes := startThree(t)
@@ -109,8 +126,12 @@ func TestForwardedProposalsWaitForALeader(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 			synctest.Wait()
 		}
-		require.NoError(t, nodes[first].Step(t.Context(), &raftpb.Message{Type: raftpb.MsgProp.Enum(), From: new(first%3 + 1),
-			To: &first, Entries: []*raftpb.Entry{{Data: []byte("forwarded")}}}))
+		require.NoError(t, nodes[first].Step(t.Context(), &raftpb.Message{
+			Type:    raftpb.MsgProp.Enum(),
+			From:    new(first%3 + 1),
+			To:      &first,
+			Entries: []*raftpb.Entry{{Data: []byte("forwarded")}},
+		}))
 		synctest.Wait()
 		w.cut(first, false)
 		nodes[first].applier.wait(t, "forwarded")
@@ -125,7 +146,11 @@ func TestBoundToATerm(t *testing.T) {
 		term := nodes[lead].Status().Term
 		propose := func(at uint64, data string, term uint64) <-chan error {
 			dropped := make(chan error, 1)
-			require.NoError(t, nodes[at].Propose(Proposal{Data: []byte(data), Term: term, Dropped: func(_ uint64, err error) { dropped <- err }}))
+			require.NoError(t, nodes[at].Propose(Proposal{
+				Data:    []byte(data),
+				Term:    term,
+				Dropped: func(_ uint64, err error) { dropped <- err },
+			}))
 			return dropped
 		}
 		propose(lead, "a", term)
@@ -151,7 +176,8 @@ func TestBoundToATerm(t *testing.T) {
 	})
 }
 
-// TestWithdraw: what is withdrawn before raft has it never enters the log, and what raft has cannot be withdrawn.
+// TestWithdraw: what is withdrawn before raft has it never enters the log, and what raft has cannot
+// be withdrawn.
 func TestWithdraw(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := &fakeLog{gate: make(chan struct{})}
@@ -159,7 +185,11 @@ func TestWithdraw(t *testing.T) {
 		dropped := make(chan error, 3)
 		offers := make([]ProposalState, 3)
 		for i := range offers {
-			require.NoError(t, m.Propose(Proposal{Data: fmt.Append(nil, i), State: &offers[i], Dropped: func(_ uint64, err error) { dropped <- err }}))
+			require.NoError(t, m.Propose(Proposal{
+				Data:    fmt.Append(nil, i),
+				State:   &offers[i],
+				Dropped: func(_ uint64, err error) { dropped <- err },
+			}))
 		}
 		synctest.Wait()
 		require.True(t, offers[0].Withdraw())
@@ -207,7 +237,8 @@ func TestQueuesAreBounded(t *testing.T) {
 		require.Equal(t, maxQueuedProposals, n)
 		require.GreaterOrEqual(t, n, 5000, "no tighter than etcd")
 		time.Sleep(10 * time.Second) // they time out
-		require.NoError(t, m.Propose(Proposal{Data: make([]byte, maxQueuedBytes+1)}), "one alone may be larger than the bound")
+		require.NoError(t, m.Propose(Proposal{Data: make([]byte, maxQueuedBytes+1)}),
+			"one alone may be larger than the bound")
 		require.ErrorIs(t, m.Propose(Proposal{}), ErrBusy)
 
 		reads := 0
@@ -253,12 +284,14 @@ func TestLargeProposals(t *testing.T) {
 	})
 }
 
-// TestForwardedProposalsHaveRoomToo steps another member's proposals into a leader that holds all it may.
+// TestForwardedProposalsHaveRoomToo steps another member's proposals into a leader that holds all
+// it may.
 func TestForwardedProposalsHaveRoomToo(t *testing.T) {
 	obs, logs := observer.New(zap.WarnLevel)
 	cs := &raftpb.ConfState{Voters: []uint64{1}}
 	hs := &raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(0)), Commit: new(uint64(0))}
-	c, err := newCore(Config{ID: 1, ElectionTicks: 10, HeartbeatTicks: 1, Logger: zap.New(obs)}, newRaftStorage(hs, cs, position{}, nil))
+	c, err := newCore(Config{ID: 1, ElectionTicks: 10, HeartbeatTicks: 1, Logger: zap.New(obs)},
+		newRaftStorage(hs, cs, position{}, nil))
 	require.NoError(t, err)
 	require.NoError(t, c.maybeCampaign())
 	for _, m := range c.ready().write {
@@ -269,9 +302,17 @@ func TestForwardedProposalsHaveRoomToo(t *testing.T) {
 	v, _ := c.proposeEntries(big)
 	require.Equal(t, accepted, v)
 	require.Equal(t, uint64(1), c.proposalRoom())
-	c.step(&raftpb.Message{Type: raftpb.MsgProp.Enum(), From: new(uint64(2)), Entries: []*raftpb.Entry{{Data: make([]byte, 2)}}})
+	c.step(&raftpb.Message{
+		Type:    raftpb.MsgProp.Enum(),
+		From:    new(uint64(2)),
+		Entries: []*raftpb.Entry{{Data: make([]byte, 2)}},
+	})
 	require.Equal(t, uint64(1), c.proposalRoom())
-	c.step(&raftpb.Message{Type: raftpb.MsgProp.Enum(), From: new(uint64(2)), Entries: []*raftpb.Entry{{Data: make([]byte, 1)}}})
+	c.step(&raftpb.Message{
+		Type:    raftpb.MsgProp.Enum(),
+		From:    new(uint64(2)),
+		Entries: []*raftpb.Entry{{Data: make([]byte, 1)}},
+	})
 	require.Zero(t, c.proposalRoom())
 	v, _ = c.proposeEntries([]*raftpb.Entry{{Data: []byte("x")}})
 	require.Equal(t, retry, v)

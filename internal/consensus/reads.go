@@ -6,8 +6,8 @@ import (
 	"go.etcd.io/raft/v3"
 )
 
-// readRounds batches linearizable reads: all reads that wait in a turn share one read-index round, in which the leader confirms that it still leads.
-// It is pure; time is in ticks.
+// readRounds batches linearizable reads: all reads that wait in a turn share one read-index round,
+// in which the leader confirms that it still leads. It is pure; time is in ticks.
 type readRounds struct {
 	nextID   uint64
 	waiting  []pendingRead // reads that are in no round yet, in the order of their arrival
@@ -16,8 +16,8 @@ type readRounds struct {
 	deadline uint64        // ticks after which a read fails
 }
 
-// maxReadRounds bounds the rounds under way. If there could be only one, a read that arrives during a round would wait for two. More than a few
-// rounds only cause more heartbeats.
+// maxReadRounds bounds the rounds under way. If there could be only one, a read that arrives during
+// a round would wait for two. More than a few rounds only cause more heartbeats.
 const maxReadRounds = 4
 
 type pendingRead struct {
@@ -37,8 +37,8 @@ func (r *readRounds) addReads(now uint64, done []func(uint64, error)) {
 	}
 }
 
-// startRound starts a round for all waiting reads and returns its ID, with which the caller asks the leader. It returns false if no read waits, or if
-// maxReadRounds are under way.
+// startRound starts a round for all waiting reads and returns its ID, with which the caller asks
+// the leader. It returns false if no read waits, or if maxReadRounds are under way.
 func (r *readRounds) startRound(now uint64) (uint64, bool) {
 	if len(r.waiting) == 0 || len(r.rounds) >= maxReadRounds {
 		return 0, false
@@ -50,7 +50,8 @@ func (r *readRounds) startRound(now uint64) (uint64, bool) {
 	return id, true
 }
 
-// completeRound removes a round that got its answer, and returns its reads. Earlier rounds stay: if their answers were lost, they are repeated.
+// completeRound removes a round that got its answer, and returns its reads. Earlier rounds stay: if
+// their answers were lost, they are repeated.
 func (r *readRounds) completeRound(id uint64) []pendingRead {
 	for i := range r.rounds {
 		if r.rounds[i].id == id {
@@ -62,7 +63,8 @@ func (r *readRounds) completeRound(id uint64) []pendingRead {
 	return nil
 }
 
-// overdueRounds returns the IDs of the rounds that have waited too long for an answer. The caller asks the leader again, so they count as sent now.
+// overdueRounds returns the IDs of the rounds that have waited too long for an answer. The caller
+// asks the leader again, so they count as sent now.
 func (r *readRounds) overdueRounds(now uint64) []uint64 {
 	var ids []uint64
 	for i := range r.rounds {
@@ -74,7 +76,8 @@ func (r *readRounds) overdueRounds(now uint64) []uint64 {
 	return ids
 }
 
-// removeExpired removes and returns the reads that have waited until the deadline. A round without reads ends.
+// removeExpired removes and returns the reads that have waited until the deadline. A round without
+// reads ends.
 func (r *readRounds) removeExpired(now uint64) []pendingRead {
 	var out []pendingRead
 	cut := func(rs []pendingRead) []pendingRead { // the oldest reads come first
@@ -96,12 +99,14 @@ func (r *readRounds) removeExpired(now uint64) []pendingRead {
 	return out
 }
 
-// restartRounds ends all rounds under way, because there is another leader. Their reads wait for the next round.
+// restartRounds ends all rounds under way, because there is another leader. Their reads wait for
+// the next round.
 func (r *readRounds) restartRounds() {
 	r.waiting = append(r.abandonRounds(), r.waiting...)
 }
 
-// abandonRounds ends all rounds under way and returns their reads. Reads that are in no round yet continue to wait.
+// abandonRounds ends all rounds under way and returns their reads. Reads that are in no round yet
+// continue to wait.
 func (r *readRounds) abandonRounds() []pendingRead {
 	var out []pendingRead
 	for _, round := range r.rounds {
@@ -111,25 +116,29 @@ func (r *readRounds) abandonRounds() []pendingRead {
 	return out
 }
 
-// canRead reports whether a read-index round can be answered: a leader is known, and if this member leads, an entry of its
-// own term is committed. raft itself checks the latter only if there are other voters. But the commit index of a sole voter
-// that has restarted can also be lower than what was acknowledged before, until it has committed an entry of its new term.
+// canRead reports whether a read-index round can be answered: a leader is known, and if this member
+// leads, an entry of its own term is committed. raft itself checks the latter only if there are
+// other voters. But the commit index of a sole voter that has restarted can also be lower than what
+// was acknowledged before, until it has committed an entry of its new term.
 func (c *core) canRead() bool {
 	return c.hasLeader() && (c.soft.Lead != c.id || c.applied.committedTerm == c.term)
 }
 
-// answersReads reports whether raft may see the read-index request of another member. As the only voter it would answer at
-// once, from a commit index that may still lie behind what was acknowledged before a restart, see canRead. With other voters
-// it waits by itself (raft.go, committedEntryInCurrentTerm), and a member that does not lead passes the request on.
+// answersReads reports whether raft may see the read-index request of another member. As the only
+// voter it would answer at once, from a commit index that may still lie behind what was
+// acknowledged before a restart, see canRead. With other voters it waits by itself (raft.go,
+// committedEntryInCurrentTerm), and a member that does not lead passes the request on.
 func (c *core) answersReads() bool {
 	st := c.rn.BasicStatus()
 	return st.RaftState != raft.StateLeader || c.applied.committedTerm == st.GetTerm() || !isSoleVoter(c.conf, c.id)
 }
 
-// canReadLocally reports whether a read needs no round: we lead, there is no other member, and everything acknowledged before is
-// applied. Any other member, a learner too, may have applied an entry earlier than this one, and answered for it.
+// canReadLocally reports whether a read needs no round: we lead, there is no other member, and
+// everything acknowledged before is applied. Any other member, a learner too, may have applied an
+// entry earlier than this one, and answered for it.
 func (c *core) canReadLocally() bool {
-	return c.soft.RaftState == raft.StateLeader && isSoleMember(c.conf, c.id) && c.applied.appliedTerm == c.term && c.applied.applied >= c.othersApplied
+	return c.soft.RaftState == raft.StateLeader && isSoleMember(c.conf, c.id) && c.applied.appliedTerm == c.term &&
+		c.applied.applied >= c.othersApplied
 }
 
 // readIndex starts or repeats the read-index round with this id.

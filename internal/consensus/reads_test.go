@@ -16,9 +16,10 @@ type outbox []*raftpb.Message
 // Send implements Transport.
 func (o *outbox) Send(msgs []*raftpb.Message) { *o = append(*o, msgs...) }
 
-// TestReadIndexOfARestartedSoleVoter has a learner ask the only voter of a cluster for a read index after a restart. The log
-// may not say that its last entries are committed, although they were acknowledged. The voter must not answer before it
-// has committed an entry of its new term, from which that follows.
+// TestReadIndexOfARestartedSoleVoter has a learner ask the only voter of a cluster for a read index
+// after a restart. The log may not say that its last entries are committed, although they were
+// acknowledged. The voter must not answer before it has committed an entry of its new term, from
+// which that follows.
 func TestReadIndexOfARestartedSoleVoter(t *testing.T) {
 	const self, learner, acknowledged, known = 1, 2, 5, 2
 	sent := &outbox{}
@@ -27,8 +28,15 @@ func TestReadIndexOfARestartedSoleVoter(t *testing.T) {
 	log.mu.ents = entries
 	n, h := openStepped(t, Config{
 		Log: log, Transport: sent,
-		Restored: Restored{HardState: &raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(self)), Commit: new(uint64(known))},
-			Entries: entries, Applied: known, ConfState: &raftpb.ConfState{Voters: []uint64{self}, Learners: []uint64{learner}}},
+		Restored: Restored{
+			HardState: &raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(self)), Commit: new(uint64(known))},
+			Entries:   entries,
+			Applied:   known,
+			ConfState: &raftpb.ConfState{
+				Voters:   []uint64{self},
+				Learners: []uint64{learner},
+			},
+		},
 	})
 	answers := func() (indexes []uint64) {
 		ask := &raftpb.Message{Type: raftpb.MsgReadIndex.Enum(), From: new(uint64(learner)), To: new(uint64(self)),

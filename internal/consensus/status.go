@@ -13,7 +13,8 @@ import (
 type Status struct {
 	ID   uint64
 	Lead uint64 // 0 if unknown
-	// LeaderSince is when this member learnt of the newest leader, also if that is known no more. Zero before the first.
+	// LeaderSince is when this member learnt of the newest leader, also if that is known no more.
+	// Zero before the first.
 	LeaderSince time.Time
 	Term        uint64
 	Commit      uint64
@@ -22,8 +23,9 @@ type Status struct {
 	IsLearner   bool
 	Voters      []uint64 // ascending; must not be changed
 
-	// SoleMember says that a linearizable read needs no round: this member leads, is the only one, and what was
-	// acknowledged before its term or by members that have gone is applied. It must be read before the state is.
+	// SoleMember says that a linearizable read needs no round: this member leads, is the only one,
+	// and what was acknowledged before its term or by members that have gone is applied. It must be
+	// read before the state is.
 	SoleMember bool
 
 	// DiskStalled says that the raft log's disk does not come back from a write.
@@ -33,16 +35,17 @@ type Status struct {
 	// completed none.
 	ApplierStalled bool
 
-	// LeaderSilent says that the leader, another member, has sent nothing for a while. Proposals wait for its next message or for the
-	// next leader.
+	// LeaderSilent says that the leader, another member, has sent nothing for a while. Proposals
+	// wait for its next message or for the next leader.
 	LeaderSilent bool
 }
 
-// equal reports whether nothing has changed between two statuses of a member. It compares only the addresses of Voters, because each new
-// configuration has a slice of its own.
+// equal reports whether nothing has changed between two statuses of a member. It compares only the
+// addresses of Voters, because each new configuration has a slice of its own.
 func (s *Status) equal(t *Status) bool {
 	return s.Lead == t.Lead && s.Term == t.Term && s.Commit == t.Commit && s.Applied == t.Applied &&
-		s.RaftState == t.RaftState && s.IsLearner == t.IsLearner && s.SoleMember == t.SoleMember && s.DiskStalled == t.DiskStalled && s.LeaderSilent == t.LeaderSilent &&
+		s.RaftState == t.RaftState && s.IsLearner == t.IsLearner && s.SoleMember == t.SoleMember &&
+		s.DiskStalled == t.DiskStalled && s.LeaderSilent == t.LeaderSilent &&
 		s.ApplierStalled == t.ApplierStalled &&
 		len(s.Voters) == len(t.Voters) && (len(s.Voters) == 0 || &s.Voters[0] == &t.Voters[0])
 }
@@ -65,7 +68,8 @@ type Counters struct {
 	SlowestWrite     RecentMax     // of the log, its sync included
 }
 
-// RecentMax is the longest of the durations that were added in the last ten seconds. The zero value is ready to use.
+// RecentMax is the longest of the durations that were added in the last ten seconds. The zero value
+// is ready to use.
 type RecentMax struct {
 	mu            sync.Mutex
 	begun         time.Time // when now began to count
@@ -87,9 +91,10 @@ func (m *RecentMax) Add(at time.Time, took time.Duration) time.Duration {
 	return max(m.now, m.lastHalf)
 }
 
-// IndexTimes records when the entries of the log reached a certain stage, for example when they became durable. The time of a single entry explains
-// later why a request was slow. There is one note for all entries of a turn, so that the cost does not depend on their number, and only the latest
-// notes are kept.
+// IndexTimes records when the entries of the log reached a certain stage, for example when they
+// became durable. The time of a single entry explains later why a request was slow. There is one
+// note for all entries of a turn, so that the cost does not depend on their number, and only the
+// latest notes are kept.
 type IndexTimes struct {
 	mu struct {
 		sync.Mutex
@@ -114,7 +119,8 @@ func (p *IndexTimes) Record(index uint64, at time.Time) {
 	p.mu.notes[p.mu.last] = indexTime{index, at}
 }
 
-// TimeOf returns when the entry at index reached the stage. known is false if it has not reached the stage yet, or if its note was overwritten.
+// TimeOf returns when the entry at index reached the stage. known is false if it has not reached
+// the stage yet, or if its note was overwritten.
 func (p *IndexTimes) TimeOf(index uint64) (at time.Time, known bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -128,7 +134,8 @@ func (p *IndexTimes) TimeOf(index uint64) (at time.Time, known bool) {
 	return time.Time{}, false // the note of the entry may have been overwritten
 }
 
-// EntryTimes are the times at which entries reach the stages before they are applied on this member.
+// EntryTimes are the times at which entries reach the stages before they are applied on this
+// member.
 type EntryTimes struct {
 	Accepted IndexTimes // raft has accepted the entry
 	Durable  IndexTimes
@@ -137,7 +144,8 @@ type EntryTimes struct {
 // EntryTimes returns the recorded times. Nothing is recorded without Config.Now.
 func (n *Node) EntryTimes() *EntryTimes { return &n.entryTimes }
 
-// recordLast records that the entries in MsgStorageAppend messages reach the stage now. Without entries or without a clock it does nothing.
+// recordLast records that the entries in MsgStorageAppend messages reach the stage now. Without
+// entries or without a clock it does nothing.
 func (p *IndexTimes) recordLast(msgs []*raftpb.Message, now func() time.Time) {
 	if now == nil {
 		return

@@ -35,7 +35,8 @@ func TestRaftStorage(t *testing.T) {
 	require.Equal(t, uint64(6*(10+entryOverhead)), tail.bytes)
 	require.Equal(t, uint64(1), held[5].GetTerm(), "what was read before stays")
 	require.Equal(t, uint64(1), first[5].GetTerm())
-	require.ErrorContains(t, tail.append(newEntries(2, 18, 18)), "append entry 18 to a log of entries 11 to 16: out of order")
+	require.ErrorContains(t, tail.append(newEntries(2, 18, 18)),
+		"append entry 18 to a log of entries 11 to 16: out of order")
 	require.Error(t, tail.append(newEntries(2, 10, 10)))
 	require.NoError(t, tail.append(nil))
 
@@ -92,11 +93,12 @@ func TestRaftStorageBoundsItsBytes(t *testing.T) {
 	tail := newRaftStorage(nil, nil, position{}, ents)
 	tail.markFlushed(8)
 	tail.compact(8, 8)
-	require.Equal(t, uint64(5), tail.prev.index, "three of a quarter each, with what an entry costs beside, are below the bound")
+	require.Equal(t, uint64(5), tail.prev.index,
+		"three of a quarter each, with what an entry costs beside, are below the bound")
 }
 
-// TestSnapshotForAMemberThatWasAway has the log move on while a member is away. It comes back through a snapshot,
-// goes on from there, and finds itself again in its log after a restart.
+// TestSnapshotForAMemberThatWasAway has the log move on while a member is away. It comes back
+// through a snapshot, goes on from there, and finds itself again in its log after a restart.
 func TestSnapshotForAMemberThatWasAway(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w, nodes := startThree(t)
@@ -134,22 +136,36 @@ func TestSnapshotForAMemberThatWasAway(t *testing.T) {
 		}
 
 		at := away.log.mu.installed[0]
-		again, err := Open(Config{ID: away.cfg.ID, Log: &fakeLog{}, Restored: Restored{HardState: away.log.mu.hs, Entries: away.log.mu.ents,
-			PrevEntry: PrevEntry{Index: at.index, Term: at.term}, Applied: at.index, ConfState: &raftpb.ConfState{Voters: []uint64{1, 2, 3}}},
-			TickInterval: time.Second, ElectionTicks: 10, HeartbeatTicks: 1, Logger: away.cfg.Logger})
+		again, err := Open(Config{
+			ID:  away.cfg.ID,
+			Log: &fakeLog{},
+			Restored: Restored{HardState: away.log.mu.hs, Entries: away.log.mu.ents,
+				PrevEntry: PrevEntry{Index: at.index, Term: at.term}, Applied: at.index, ConfState: &raftpb.ConfState{
+					Voters: []uint64{1, 2, 3},
+				}},
+			TickInterval:   time.Second,
+			ElectionTicks:  10,
+			HeartbeatTicks: 1,
+			Logger:         away.cfg.Logger,
+		})
 		require.NoError(t, err)
 		require.Equal(t, away.Status().Commit, again.Status().Commit)
 	})
 }
 
-// TestInstallOrder hands a snapshot out behind what was committed before it and before what follows on it.
+// TestInstallOrder hands a snapshot out behind what was committed before it and before what follows
+// on it.
 func TestInstallOrder(t *testing.T) {
 	apply := func(from, to uint64) *raftpb.Message {
 		return &raftpb.Message{Type: raftpb.MsgStorageApply.Enum(), Entries: newEntries(1, from, to)}
 	}
 	q := applyQueue{conf: &raftpb.ConfState{Voters: []uint64{1}}}
 	q.addCommitted(apply(1, 3))
-	q.addSnapshot(&raftpb.SnapshotMetadata{Index: proto.Uint64(9), Term: proto.Uint64(2), ConfState: &raftpb.ConfState{Voters: []uint64{1, 2}}})
+	q.addSnapshot(&raftpb.SnapshotMetadata{
+		Index:     proto.Uint64(9),
+		Term:      proto.Uint64(2),
+		ConfState: &raftpb.ConfState{Voters: []uint64{1, 2}},
+	})
 	q.addCommitted(apply(10, 12))
 	b, ok := q.nextBatch()
 	require.True(t, ok)
@@ -171,15 +187,20 @@ func TestInstallOrder(t *testing.T) {
 	require.False(t, ok)
 }
 
-// TestSecondSnapshot queues a snapshot while another one waits for the applier. What followed the first is in the second: it is
-// not applied, but raft hears that it was, or it would hand out no more entries.
+// TestSecondSnapshot queues a snapshot while another one waits for the applier. What followed the
+// first is in the second: it is not applied, but raft hears that it was, or it would hand out no
+// more entries.
 func TestSecondSnapshot(t *testing.T) {
 	apply := func(from, to uint64) *raftpb.Message {
 		return &raftpb.Message{Type: raftpb.MsgStorageApply.Enum(), Entries: newEntries(1, from, to),
 			Responses: []*raftpb.Message{{Type: raftpb.MsgStorageApplyResp.Enum(), Entries: newEntries(1, from, to)}}}
 	}
 	snapshot := func(index uint64) *raftpb.SnapshotMetadata {
-		return &raftpb.SnapshotMetadata{Index: &index, Term: proto.Uint64(2), ConfState: &raftpb.ConfState{Voters: []uint64{1, 2}}}
+		return &raftpb.SnapshotMetadata{
+			Index:     &index,
+			Term:      proto.Uint64(2),
+			ConfState: &raftpb.ConfState{Voters: []uint64{1, 2}},
+		}
 	}
 	q := applyQueue{conf: &raftpb.ConfState{Voters: []uint64{1}}}
 	q.addCommitted(apply(1, 3))
@@ -257,8 +278,8 @@ func TestCheckpointFromBeforeASnapshot(t *testing.T) {
 	require.Zero(t, log.mu.mark, "the log begins behind it")
 }
 
-// TestConfChangeFromBeforeASnapshot applies a conf change when raft has already taken a snapshot that ends behind it,
-// and that holds what became of it.
+// TestConfChangeFromBeforeASnapshot applies a conf change when raft has already taken a snapshot
+// that ends behind it, and that holds what became of it.
 func TestConfChangeFromBeforeASnapshot(t *testing.T) {
 	for name, installed := range map[string]bool{"while it is written": false, "when it is in the log": true} {
 		t.Run(name, func(t *testing.T) {
@@ -269,7 +290,8 @@ func TestConfChangeFromBeforeASnapshot(t *testing.T) {
 			ents[1].Type, ents[1].Data = raftpb.EntryConfChange.Enum(), data
 			before := &raftpb.ConfState{Voters: []uint64{1, 2}}
 			hs := &raftpb.HardState{Term: proto.Uint64(1), Vote: proto.Uint64(0), Commit: proto.Uint64(2)}
-			c, err := newCore(Config{ID: 1, ElectionTicks: 10, HeartbeatTicks: 1, Logger: zap.NewNop()}, newRaftStorage(hs, before, position{}, ents))
+			c, err := newCore(Config{ID: 1, ElectionTicks: 10, HeartbeatTicks: 1, Logger: zap.NewNop()},
+				newRaftStorage(hs, before, position{}, ents))
 			require.NoError(t, err)
 			c.ready()
 			change, ok := c.applied.nextBatch()
@@ -278,8 +300,15 @@ func TestConfChangeFromBeforeASnapshot(t *testing.T) {
 
 			// Member 3 has been removed again, and 4 came in its place.
 			after := &raftpb.ConfState{Voters: []uint64{1, 2, 4}}
-			c.step(&raftpb.Message{Type: raftpb.MsgSnap.Enum(), From: proto.Uint64(2), To: proto.Uint64(1), Term: proto.Uint64(1),
-				Snapshot: &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{Index: proto.Uint64(9), Term: proto.Uint64(1), ConfState: after}}})
+			c.step(&raftpb.Message{
+				Type: raftpb.MsgSnap.Enum(),
+				From: proto.Uint64(2),
+				To:   proto.Uint64(1),
+				Term: proto.Uint64(1),
+				Snapshot: &raftpb.Snapshot{
+					Metadata: &raftpb.SnapshotMetadata{Index: proto.Uint64(9), Term: proto.Uint64(1), ConfState: after},
+				},
+			})
 			write := c.ready().write
 			if installed {
 				for _, m := range write {
@@ -289,7 +318,8 @@ func TestConfChangeFromBeforeASnapshot(t *testing.T) {
 			}
 			require.NoError(t, c.finishApply(change, []confchange.Change{{ConfChange: cc}}))
 			require.Equal(t, uint64(2), c.applied.applied)
-			require.Equal(t, []uint64{1, 2, 3}, c.applied.conf.GetVoters(), "the applier goes on from what it has applied")
+			require.Equal(t, []uint64{1, 2, 3}, c.applied.conf.GetVoters(),
+				"the applier goes on from what it has applied")
 			if !installed {
 				for _, m := range write {
 					require.NoError(t, c.finishAppend(m))

@@ -10,44 +10,48 @@ import (
 	"github.com/dolmen-io/dolmen/internal/machine"
 )
 
-// Log is the durable raft log as the log writer needs it. Only the log writer calls it, one call at a time, from
-// Run's start until Run returns. Any error is final: the log writer calls nothing but Close after one, and the
-// member stops, because what is on disk is no longer known.
+// Log is the durable raft log as the log writer needs it. Only the log writer calls it, one call at
+// a time, from Run's start until Run returns. Any error is final: the log writer calls nothing but
+// Close after one, and the member stops, because what is on disk is no longer known.
 //
 // Entries and hard states are shared with raft: they must not be changed, and may be kept.
 type Log interface {
-	// Append writes a hard state (nil if it has not changed) and entries in ascending order of index without a gap.
-	// The first entry may lie at or below the last one appended before: it then replaces everything from its index
-	// on. When Append returns nil, everything that raft needs durable is durable: entries, term and vote. A hard
-	// state that only moves the commit index may be written later.
+	// Append writes a hard state (nil if it has not changed) and entries in ascending order of
+	// index without a gap. The first entry may lie at or below the last one appended before: it
+	// then replaces everything from its index on. When Append returns nil, everything that raft
+	// needs durable is durable: entries, term and vote. A hard state that only moves the commit
+	// index may be written later.
 	Append(hs *raftpb.HardState, ents []*raftpb.Entry) error
 
 	// Sync makes everything appended durable, also the commit index.
 	Sync() error
 
-	// Checkpoint records durably that the state up to index is durable in the engine, with the entry's term and the
-	// configuration at that index. A restart reads the log from its newest checkpoint that is not above the engine's
-	// applied index.
+	// Checkpoint records durably that the state up to index is durable in the engine, with the
+	// entry's term and the configuration at that index. A restart reads the log from its newest
+	// checkpoint that is not above the engine's applied index.
 	Checkpoint(index, term uint64, cs *raftpb.ConfState) error
 
-	// Install durably records that a snapshot of another member replaces everything up to index. term is the term of the
-	// entry at index, and cs the configuration after it. The snapshot itself must be durable already, and index is
-	// committed. All entries that the log held before are void, also those above index: the next entry follows on index. A
-	// crash before Install returns leaves the log as it was, or installed.
+	// Install durably records that a snapshot of another member replaces everything up to index.
+	// term is the term of the entry at index, and cs the configuration after it. The snapshot
+	// itself must be durable already, and index is committed. All entries that the log held before
+	// are void, also those above index: the next entry follows on index. A crash before Install
+	// returns leaves the log as it was, or installed.
 	Install(index, term uint64, cs *raftpb.ConfState) error
 
-	// Release gives back the space of entries at or below index; the log may keep more than that. Never past the
-	// last Checkpoint.
+	// Release gives back the space of entries at or below index; the log may keep more than that.
+	// Never past the last Checkpoint.
 	Release(index uint64) error
 
-	// Close makes everything appended durable and releases the files. It is called once, also after an error.
+	// Close makes everything appended durable and releases the files. It is called once, also after
+	// an error.
 	Close() error
 }
 
-// Transport carries messages to other members. It is called by the loop and by the log writer, possibly at once.
+// Transport carries messages to other members. It is called by the loop and by the log writer,
+// possibly at once.
 type Transport interface {
-	// Send queues messages, each for the member in its To field, and never blocks: raft bears lost messages, and a
-	// message that cannot be queued is dropped. The messages must not be changed.
+	// Send queues messages, each for the member in its To field, and never blocks: raft bears lost
+	// messages, and a message that cannot be queued is dropped. The messages must not be changed.
 	Send(msgs []*raftpb.Message)
 }
 
@@ -58,11 +62,11 @@ type checkpoint struct {
 	keep uint64 // entries to keep in memory below index
 }
 
-// logWriter owns the Log. One goroutine writes the messages that the loop queues, all queued ones at once, and returns them
-// through the inbox when they are durable.
+// logWriter owns the Log. One goroutine writes the messages that the loop queues, all queued ones
+// at once, and returns them through the inbox when they are durable.
 //
-// Its queue needs no bound of its own: raft hands out a leader's entries only up to maxUncommittedBytes, and a follower's
-// only in answer to messages, whose number is bounded.
+// Its queue needs no bound of its own: raft hands out a leader's entries only up to
+// maxUncommittedBytes, and a follower's only in answer to messages, whose number is bounded.
 type logWriter struct {
 	log            Log
 	transport      Transport // nil with one member
@@ -91,12 +95,13 @@ type logWriter struct {
 	}
 }
 
-// quietTicks is the number of ticks without a message after which the commit index is made durable. This costs one fsync
-// each time the log falls silent, and none while it is busy.
+// quietTicks is the number of ticks without a message after which the commit index is made durable.
+// This costs one fsync each time the log falls silent, and none while it is busy.
 const quietTicks = 2
 
-// tick is called at each tick. If no message has come for quietTicks, it makes the writer sync the newest commit index. Otherwise the log would not
-// record that the last entries are committed until further entries come. A member needs this when it starts as a new cluster after all members have
+// tick is called at each tick. If no message has come for quietTicks, it makes the writer sync the
+// newest commit index. Otherwise the log would not record that the last entries are committed until
+// further entries come. A member needs this when it starts as a new cluster after all members have
 // crashed.
 func (w *logWriter) tick() {
 	w.mu.Lock()
@@ -108,20 +113,30 @@ func (w *logWriter) tick() {
 	}
 }
 
-func newLogWriter(log Log, transport Transport, self uint64, in *inbox, counters *Counters, hs *raftpb.HardState) *logWriter {
-	w := &logWriter{log: log, transport: transport, self: self, inbox: in, counters: counters, wake: make(chan struct{}, 1), newTimer: machine.NewTimer}
+func newLogWriter(
+	log Log, transport Transport, self uint64, in *inbox, counters *Counters, hs *raftpb.HardState,
+) *logWriter {
+	w := &logWriter{
+		log:       log,
+		transport: transport,
+		self:      self,
+		inbox:     in,
+		counters:  counters,
+		wake:      make(chan struct{}, 1),
+		newTimer:  machine.NewTimer,
+	}
 	w.mu.recorded = termVoteOf(hs)
 	return w
 }
 
-// termVote is the term and vote that the log has or was given. The log writer and the stall detection derive from it whether
-// a write is awaited or only moves the commit index.
+// termVote is the term and vote that the log has or was given. The log writer and the stall
+// detection derive from it whether a write is awaited or only moves the commit index.
 type termVote struct{ term, vote uint64 }
 
 func termVoteOf(hs *raftpb.HardState) termVote { return termVote{hs.GetTerm(), hs.GetVote()} }
 
-// onlyMovesCommit updates r with a MsgStorageAppend and reports whether the message only moves the commit index, so that neither raft
-// nor another member waits for it.
+// onlyMovesCommit updates r with a MsgStorageAppend and reports whether the message only moves the
+// commit index, so that neither raft nor another member waits for it.
 func (r *termVote) onlyMovesCommit(m *raftpb.Message) bool {
 	idle := len(m.GetEntries()) == 0 && len(m.GetResponses()) == 0 && m.GetSnapshot() == nil &&
 		m.GetTerm() == r.term && m.GetVote() == r.vote
@@ -138,8 +153,9 @@ func (w *logWriter) wakeWriter() {
 	}
 }
 
-// addMessages queues MsgStorageAppend messages for the writer. A message that only moves the commit index does not wake the writer, because writing
-// it together with the next entries costs nothing. If no entries come, tick wakes the writer.
+// addMessages queues MsgStorageAppend messages for the writer. A message that only moves the commit
+// index does not wake the writer, because writing it together with the next entries costs nothing.
+// If no entries come, tick wakes the writer.
 func (w *logWriter) addMessages(msgs []*raftpb.Message) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -180,8 +196,9 @@ func (w *logWriter) stop() {
 	w.wakeWriter()
 }
 
-// pause holds back the next write until resume, so that it includes the proposals that were deferred during the last one. They would otherwise wait
-// for two writes if other entries are queued already.
+// pause holds back the next write until resume, so that it includes the proposals that were
+// deferred during the last one. They would otherwise wait for two writes if other entries are
+// queued already.
 func (w *logWriter) pause() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -205,8 +222,8 @@ func (w *logWriter) isPaused() bool {
 	return w.mu.paused && !w.mu.stopped
 }
 
-// takeQueued returns everything that is queued, and whether it must be synced although no message waits for it. It reuses the
-// memory of spare for the next messages.
+// takeQueued returns everything that is queued, and whether it must be synced although no message
+// waits for it. It reuses the memory of spare for the next messages.
 func (w *logWriter) takeQueued(spare []*raftpb.Message) (msgs []*raftpb.Message, cp checkpoint, sync, stopped bool) {
 	clear(spare)
 	w.mu.Lock()
@@ -219,7 +236,8 @@ func (w *logWriter) takeQueued(spare []*raftpb.Message) (msgs []*raftpb.Message,
 	return msgs, cp, sync, stopped
 }
 
-// run writes until stop or an error of the log. Before a write, it can wait briefly for more entries, to sync them together.
+// run writes until stop or an error of the log. Before a write, it can wait briefly for more
+// entries, to sync them together.
 func (w *logWriter) run() error {
 	defer func() {
 		if w.timer != nil {
@@ -264,8 +282,9 @@ func (w *logWriter) writeQueued() (stopped bool, err error) {
 	return stopped, nil
 }
 
-// writeMessages makes the content of MsgStorageAppend messages durable, and then sends their responses. Messages whose entries are contiguous share
-// one Append. A snapshot in a message has been written before, beside the log; the log only records it.
+// writeMessages makes the content of MsgStorageAppend messages durable, and then sends their
+// responses. Messages whose entries are contiguous share one Append. A snapshot in a message has
+// been written before, beside the log; the log only records it.
 func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 	if len(msgs) == 0 {
 		return nil
@@ -282,7 +301,8 @@ func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 			if err := w.log.Install(meta.GetIndex(), meta.GetTerm(), meta.GetConfState()); err != nil {
 				return fmt.Errorf("record in the raft log a snapshot at index %d: %w", meta.GetIndex(), err)
 			}
-			// A queued checkpoint below the snapshot's index is of the engine that the snapshot replaces, and must not be written.
+			// A queued checkpoint below the snapshot's index is of the engine that the snapshot
+			// replaces, and must not be written.
 			w.lastCheckpoint.position = position{meta.GetIndex(), meta.GetTerm()}
 		}
 		next := m.GetEntries()
@@ -346,7 +366,8 @@ func (w *logWriter) sendResponses(msgs []*raftpb.Message) {
 	}
 }
 
-// writeCheckpoint records a checkpoint in the log, releases the log below it, and tells the loop, which frees the memory of these entries.
+// writeCheckpoint records a checkpoint in the log, releases the log below it, and tells the loop,
+// which frees the memory of these entries.
 func (w *logWriter) writeCheckpoint(cp checkpoint) error {
 	if err := w.log.Checkpoint(cp.index, cp.term, cp.conf); err != nil {
 		return fmt.Errorf("record in the raft log that the engine is durable up to index %d: %w", cp.index, err)

@@ -17,9 +17,12 @@ var writeTimes = []time.Duration{20 * time.Millisecond, 200 * time.Microsecond}
 // writeLimit is how many writes of one entry each fit into a measurement.
 const writeLimit = 1000
 
-// measureWrites returns how many writes of the log a member that leads makes in the time of writeLimit writes, and how many entries it applies.
-// load is called once at the beginning, applied for each entry.
-func measureWrites(m *runningNode, writeTime time.Duration, load func(propose func()), applied func(propose func())) (writes, entries float64) {
+// measureWrites returns how many writes of the log a member that leads makes in the time of
+// writeLimit writes, and how many entries it applies. load is called once at the beginning, applied
+// for each entry.
+func measureWrites(
+	m *runningNode, writeTime time.Duration, load func(propose func()), applied func(propose func()),
+) (writes, entries float64) {
 	time.Sleep(3 * time.Second) // the election
 	synctest.Wait()
 	propose := func() { _ = m.Propose(Proposal{Data: []byte("x")}) } // the last ones come after the end
@@ -72,23 +75,26 @@ func TestGroupCommit(t *testing.T) {
 	})
 }
 
-// TestGroupCommitOfThree: the followers write them together too, also a follower that is slower than the others. An answer would otherwise wait
-// for two writes of a follower.
+// TestGroupCommitOfThree: the followers write them together too, also a follower that is slower
+// than the others. An answer would otherwise wait for two writes of a follower.
 func TestGroupCommitOfThree(t *testing.T) {
 	for _, writeTime := range writeTimes {
 		t.Run(writeTime.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				_, nodes := startThreeAs(t, func(cfg *Config) {
-					cfg.Log, cfg.Logger = slowLog{&fakeLog{}, writeTime + writeTime/20*time.Duration(cfg.ID)}, zap.NewNop()
+					cfg.Log, cfg.Logger = slowLog{&fakeLog{}, writeTime + writeTime/20*time.Duration(cfg.ID)},
+						zap.NewNop()
 				})
-				_, entries := measureWrites(nodes[leader(t, nodes, 0)], writeTime, startClients(writeTime), sendNext(writeTime))
+				_, entries := measureWrites(nodes[leader(t, nodes, 0)], writeTime, startClients(writeTime),
+					sendNext(writeTime))
 				require.Greater(t, entries, 0.8*clients*writeLimit)
 			})
 		})
 	}
 }
 
-// TestNoGroup: on a slow disk, requests that come by themselves are written as soon as the disk is free.
+// TestNoGroup: on a slow disk, requests that come by themselves are written as soon as the disk is
+// free.
 func TestNoGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		writeTime := writeTimes[0]
@@ -117,7 +123,8 @@ func TestDeferredProposals(t *testing.T) {
 	})
 }
 
-// TestDeferredProposalsAreInTheNextWrite: also if a read has caused a turn during the write, so that some entries are queued before them.
+// TestDeferredProposalsAreInTheNextWrite: also if a read has caused a turn during the write, so
+// that some entries are queued before them.
 func TestDeferredProposalsAreInTheNextWrite(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		writeTime := writeTimes[0]
@@ -138,8 +145,8 @@ func TestDeferredProposalsAreInTheNextWrite(t *testing.T) {
 	})
 }
 
-// TestRareRequests: a request that came during the write of another client's is rarely delayed, although the log writer cannot know that no third
-// one follows.
+// TestRareRequests: a request that came during the write of another client's is rarely delayed,
+// although the log writer cannot know that no third one follows.
 func TestRareRequests(t *testing.T) {
 	testWrites(t, func(t *testing.T, m *runningNode, writeTime time.Duration) {
 		sent := make(chan time.Time, writeLimit)
@@ -156,11 +163,13 @@ func TestRareRequests(t *testing.T) {
 			took += time.Since(<-sent)
 		})
 		require.EqualValues(t, 2*writeLimit/5, entries)
-		require.Less(t, took.Seconds()/entries, 1.3*writeTime.Seconds(), "one write, and for every second one half a write more")
+		require.Less(t, took.Seconds()/entries, 1.3*writeTime.Seconds(),
+			"one write, and for every second one half a write more")
 	})
 }
 
-// TestWhatWaitsForAGroup writes two entries on a slow disk, queues less, and measures how long the next write waits.
+// TestWhatWaitsForAGroup writes two entries on a slow disk, queues less, and measures how long the
+// next write waits.
 func TestWhatWaitsForAGroup(t *testing.T) {
 	const writeTime = 20 * time.Millisecond
 	entry := func(index uint64, size int) *raftpb.Entry {
@@ -183,8 +192,13 @@ func TestWhatWaitsForAGroup(t *testing.T) {
 		"a request for votes":         {written, with(raftpb.MsgVote, false), 0},
 		"a snapshot":                  {written, &raftpb.Message{Snapshot: &raftpb.Snapshot{}}, 0},
 		"the first entry of a leader": {written, &raftpb.Message{Entries: []*raftpb.Entry{entry(3, 0)}}, 0},
-		"an answer without entries":   {written, &raftpb.Message{Responses: with(raftpb.MsgAppResp, false).GetResponses()}, 0},
-		"an entry after much data":    {[]*raftpb.Entry{entry(1, 1), entry(2, maxGroupBytes)}, &raftpb.Message{Entries: one}, 0},
+		"an answer without entries": {written,
+			&raftpb.Message{Responses: with(raftpb.MsgAppResp, false).GetResponses()}, 0},
+		"an entry after much data": {
+			[]*raftpb.Entry{entry(1, 1), entry(2, maxGroupBytes)},
+			&raftpb.Message{Entries: one},
+			0,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -203,12 +217,19 @@ func TestWhatWaitsForAGroup(t *testing.T) {
 
 func TestMaxGroupWait(t *testing.T) {
 	const us = time.Microsecond
-	for took, want := range map[time.Duration]time.Duration{50 * us: 50 * us, 300 * us: 300 * us, 1000 * us: 500 * us, 2000 * us: 500 * us, 20000 * us: 5000 * us} {
+	for took, want := range map[time.Duration]time.Duration{
+		50 * us:    50 * us,
+		300 * us:   300 * us,
+		1000 * us:  500 * us,
+		2000 * us:  500 * us,
+		20000 * us: 5000 * us,
+	} {
 		require.Equal(t, want, maxGroupWait(took), took)
 	}
 }
 
-// TestAwaitedEntries: while the log writer waits for entries, it sleeps until all are there, or something that must not wait.
+// TestAwaitedEntries: while the log writer waits for entries, it sleeps until all are there, or
+// something that must not wait.
 func TestAwaitedEntries(t *testing.T) {
 	w := newLogWriter(&fakeLog{}, nil, 1, newInbox(1), &Counters{}, nil)
 	w.mu.awaited = 3
@@ -226,7 +247,9 @@ func TestAwaitedEntries(t *testing.T) {
 	<-w.wake
 	w.takeQueued(nil)
 	w.mu.awaited = 3
-	w.addMessages([]*raftpb.Message{{Entries: newEntries(1, 1, 1), Responses: []*raftpb.Message{{Type: raftpb.MsgVoteResp.Enum()}}}})
+	w.addMessages([]*raftpb.Message{
+		{Entries: newEntries(1, 1, 1), Responses: []*raftpb.Message{{Type: raftpb.MsgVoteResp.Enum()}}},
+	})
 	require.Len(t, w.wake, 1, "a vote")
 }
 
@@ -261,7 +284,10 @@ func TestLogWriterMergesWhatFollows(t *testing.T) {
 	log := &recordingLog{}
 	sent := &sentMessages{}
 	w := newLogWriter(log, sent, 1, newInbox(maxQueuedProposals), &Counters{}, nil)
-	w.addMessages([]*raftpb.Message{message(1, newEntries(1, 1, 3), 1), message(0, newEntries(1, 4, 4), 0), message(2, newEntries(2, 3, 5), 2), message(0, nil, 1)})
+	w.addMessages([]*raftpb.Message{
+		message(1, newEntries(1, 1, 3), 1), message(0, newEntries(1, 4, 4), 0), message(2, newEntries(2, 3, 5), 2),
+		message(0, nil, 1),
+	})
 	w.stop()
 	require.NoError(t, w.run())
 	require.Equal(t, [][2]uint64{{1, 4}, {3, 5}}, log.calls, "a suffix that is overwritten is written first")
@@ -269,7 +295,8 @@ func TestLogWriterMergesWhatFollows(t *testing.T) {
 	require.Equal(t, 4, sent.n)
 	require.Len(t, w.inbox.mu.written, 4)
 
-	// Messages that only move the commit index do not wake the writer, and the last one replaces those before it.
+	// Messages that only move the commit index do not wake the writer, and the last one replaces
+	// those before it.
 	<-drained(w.wake)
 	w.addMessages([]*raftpb.Message{message(2, nil, 0)})
 	w.addMessages([]*raftpb.Message{message(2, nil, 0)})

@@ -101,10 +101,12 @@ func (r *reader) readLoad(ctx context.Context) (page, error) {
 		table := busiestTable{Title: list.Title}
 		for _, s := range list.all[:min(len(list.all), loadRows)] {
 			name := link{Text: telemetry.QuoteUnprintable(s.Name)}
-			if list.hasPrefix && !strings.ContainsRune(s.Name, unicode.ReplacementChar) { // members replace what they cannot print
+			// members replace what they cannot print
+			if list.hasPrefix && !strings.ContainsRune(s.Name, unicode.ReplacementChar) {
 				name.Address = r.address("keys", "prefix", s.Name)
 			}
-			table.Rows = append(table.Rows, busiestRow{name, fmt.Sprintf("%.1f", float64(s.Requests)/float64(seconds)), s.Bytes / seconds})
+			table.Rows = append(table.Rows,
+				busiestRow{name, fmt.Sprintf("%.1f", float64(s.Requests)/float64(seconds)), s.Bytes / seconds})
 		}
 		body.Busiest = append(body.Busiest, table)
 	}
@@ -119,7 +121,8 @@ func (r *reader) readLoad(ctx context.Context) (page, error) {
 // Backup is the state of the continuous backup.
 type Backup struct {
 	writer.Status
-	// List is the command that lists all states of the archive, and Fetch the one that writes the newest state to a file.
+	// List is the command that lists all states of the archive, and Fetch the one that writes the
+	// newest state to a file.
 	List, Fetch string
 }
 
@@ -133,7 +136,8 @@ func (r *reader) readBackup(ctx context.Context) (page, error) {
 	return p, nil
 }
 
-// markUntold returns a page without a body that says why members do not tell its content. It passes other errors on.
+// markUntold returns a page without a body that says why members do not tell its content. It passes
+// other errors on.
 func markUntold(p page, err error) (page, error) {
 	if !errors.Is(err, ErrNotDolmen) && !errors.Is(err, ErrNotAdministrator) {
 		return p, err
@@ -166,7 +170,11 @@ func (r *reader) readLeases(ctx context.Context) (page, error) {
 	p := page{Title: "Leases", Section: "leases", Command: r.cluster.Command("ctl lease list")}
 	all, err := r.cluster.API().Leases(ctx)
 	if isDenied(err) {
-		return p, refusal{http.StatusForbidden, errors.New("permission denied: to list leases, your roles must let you read all their keys; open the lease of a key instead")}
+		return p, refusal{
+			http.StatusForbidden,
+			errors.New(
+				"permission denied: to list leases, your roles must let you read all their keys; open the lease of a key instead"),
+		}
 	}
 	if err != nil {
 		return p, err
@@ -174,7 +182,8 @@ func (r *reader) readLeases(ctx context.Context) (page, error) {
 	from := int(min(r.number("from"), int64(len(all.Leases))))
 	body := leasesPage{Total: len(all.Leases)}
 	for _, l := range all.Leases[from:min(from+pageLeases, len(all.Leases))] {
-		body.Rows = append(body.Rows, leaseRow{int64(l.ID), r.readRemaining(ctx, l.ID), r.address("lease", "id", fmt.Sprintf("%x", l.ID))})
+		body.Rows = append(body.Rows,
+			leaseRow{int64(l.ID), r.readRemaining(ctx, l.ID), r.address("lease", "id", fmt.Sprintf("%x", l.ID))})
 	}
 	if from+pageLeases < len(all.Leases) {
 		body.Next = r.address("leases", "from", strconv.Itoa(from+pageLeases))
@@ -183,7 +192,8 @@ func (r *reader) readLeases(ctx context.Context) (page, error) {
 	return p, nil
 }
 
-// readRemaining returns the remaining time of a lease. The user may lack the permission to see it, because the lease has other keys.
+// readRemaining returns the remaining time of a lease. The user may lack the permission to see it,
+// because the lease has other keys.
 func (r *reader) readRemaining(ctx context.Context, id clientv3.LeaseID) string {
 	lease, err := r.cluster.API().TimeToLive(ctx, id)
 	if err != nil {
@@ -209,25 +219,38 @@ type leasePage struct {
 func (r *reader) readLease(ctx context.Context) (page, error) {
 	id, err := strconv.ParseInt(r.query.Get("id"), 16, 64)
 	if err != nil {
-		return page{}, refusal{http.StatusBadRequest, errors.New("the address has no ID of a lease; add id= with up to 16 hexadecimal digits")}
+		return page{}, refusal{
+			http.StatusBadRequest,
+			errors.New("the address has no ID of a lease; add id= with up to 16 hexadecimal digits"),
+		}
 	}
-	p := page{Title: "Lease", Name: fmt.Sprintf("%016x", id), Section: "leases", Command: r.cluster.Command(fmt.Sprintf("ctl lease timetolive --keys %x", id))}
+	p := page{
+		Title:   "Lease",
+		Name:    fmt.Sprintf("%016x", id),
+		Section: "leases",
+		Command: r.cluster.Command(fmt.Sprintf("ctl lease timetolive --keys %x", id)),
+	}
 	lease, err := r.cluster.API().TimeToLive(ctx, clientv3.LeaseID(id), clientv3.WithAttachedKeys())
 	if isDenied(err) {
-		return p, refusal{http.StatusForbidden, errors.New("permission denied: this lease has keys that your roles do not let you read")}
+		return p, refusal{
+			http.StatusForbidden,
+			errors.New("permission denied: this lease has keys that your roles do not let you read"),
+		}
 	}
 	if err != nil {
 		return p, err
 	}
 	body := leasePage{Remaining: r.describeRemaining(lease), MoreKeys: max(len(lease.Keys)-maxLeaseKeys, 0)}
 	for _, key := range lease.Keys[:min(len(lease.Keys), maxLeaseKeys)] {
-		body.Keys = append(body.Keys, link{Text: formatName(string(key)), Address: r.address("key", "key", string(key))})
+		body.Keys = append(body.Keys,
+			link{Text: formatName(string(key)), Address: r.address("key", "key", string(key))})
 	}
 	p.Body = body
 	return p, nil
 }
 
-// rootRole may do everything. It needs no permissions, and users can have it although it was never added.
+// rootRole may do everything. It needs no permissions, and users can have it although it was never
+// added.
 const rootRole = "root"
 
 // usersPage is the body of the page with users and roles.
@@ -239,7 +262,8 @@ type usersPage struct {
 	MoreUsers, MoreRoles int
 }
 
-// userRow is a user with the names of the roles, and with the permissions of those roles that are on the page.
+// userRow is a user with the names of the roles, and with the permissions of those roles that are
+// on the page.
 type userRow struct {
 	Name        string
 	Roles       []string
@@ -319,12 +343,17 @@ func (p *usersPage) addRole(role roleRow) {
 
 // describePermissions returns the permissions of a role, in the order of keys.
 func (r *reader) describePermissions(role string, all []*authpb.Permission) (described []permission) {
-	access := map[authpb.Permission_Type]string{authpb.READ: r.say("read"), authpb.WRITE: r.say("write"), authpb.READWRITE: r.say("read and write")}
+	access := map[authpb.Permission_Type]string{
+		authpb.READ:      r.say("read"),
+		authpb.WRITE:     r.say("write"),
+		authpb.READWRITE: r.say("read and write"),
+	}
 	if role == rootRole {
 		return []permission{{access[authpb.READWRITE], r.describeRange(keyRange{})}}
 	}
 	for _, p := range all {
-		described = append(described, permission{access[p.PermType], r.describeRange(parseRange(string(p.Key), string(p.RangeEnd)))})
+		described = append(described,
+			permission{access[p.PermType], r.describeRange(parseRange(string(p.Key), string(p.RangeEnd)))})
 	}
 	return described
 }

@@ -1,5 +1,5 @@
-// Package console shows the keys of a cluster in a browser. It reads them through etcd's API, with the rights of the signed-in user, so permissions,
-// audit log and limits apply as for any client.
+// Package console shows the keys of a cluster in a browser. It reads them through etcd's API, with
+// the rights of the signed-in user, so permissions, audit log and limits apply as for any client.
 package console
 
 import (
@@ -17,19 +17,23 @@ import (
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
-// ConnectFunc connects to the cluster as a user. Without a name, the connection has the rights of the browser's certificate if a member serves the
-// console, and otherwise those of the flags with which the console was started. b is nil in the second case. The error for a wrong name or password is
-// rpctypes.ErrAuthFailed, and that for wrong flags is an EndpointError.
+// ConnectFunc connects to the cluster as a user. Without a name, the connection has the rights of
+// the browser's certificate if a member serves the console, and otherwise those of the flags with
+// which the console was started. b is nil in the second case. The error for a wrong name or
+// password is rpctypes.ErrAuthFailed, and that for wrong flags is an EndpointError.
 type ConnectFunc func(b *host.Browser, name, password string) (Cluster, error)
 
 // Config says which cluster a console shows, and to which browsers.
 type Config struct {
 	Connect ConnectFunc
-	// Member is the member that serves the console. If it is nil, the console is a program of its own, and each browser needs a one-time key.
+	// Member is the member that serves the console. If it is nil, the console is a program of its
+	// own, and each browser needs a one-time key.
 	Member *host.Member
-	// PrintKey shows a one-time key in the terminal. The first key opens the first browser. When a key was used, the next one is printed.
+	// PrintKey shows a one-time key in the terminal. The first key opens the first browser. When a
+	// key was used, the next one is printed.
 	PrintKey func(key string, isFirst bool)
-	// Hosts are the names under which browsers find the console, besides localhost and IP addresses.
+	// Hosts are the names under which browsers find the console, besides localhost and IP
+	// addresses.
 	Hosts []string
 	// HasTLS says that browsers reach the console through a proxy with TLS.
 	HasTLS bool
@@ -37,7 +41,8 @@ type Config struct {
 	IsReadOnly bool
 }
 
-// Server is the HTTP handler of a console. It works below any path, because it looks only at the last segment of a path, and all links are relative.
+// Server is the HTTP handler of a console. It works below any path, because it looks only at the
+// last segment of a path, and all links are relative.
 type Server struct {
 	Config
 	protection *http.CrossOriginProtection
@@ -52,13 +57,19 @@ type Server struct {
 const (
 	// pageTimeout bounds the requests to the cluster for one page.
 	pageTimeout = 10 * time.Second
-	// maxForm is the size of the largest form with a value, and maxSmallForm that of the other forms, in bytes.
+	// maxForm is the size of the largest form with a value, and maxSmallForm that of the other
+	// forms, in bytes.
 	maxForm, maxSmallForm = 4 << 20, 128 << 10
 )
 
 // New returns a console. Unless a member serves it, New prints its first key.
 func New(cfg Config) *Server {
-	s := &Server{Config: cfg, protection: http.NewCrossOriginProtection(), cookie: "dolmen-" + rand.Text()[:8], key: rand.Text()}
+	s := &Server{
+		Config:     cfg,
+		protection: http.NewCrossOriginProtection(),
+		cookie:     "dolmen-" + rand.Text()[:8],
+		key:        rand.Text(),
+	}
 	if s.Member == nil {
 		s.PrintKey(s.key, true)
 	}
@@ -68,8 +79,9 @@ func New(cfg Config) *Server {
 // Close ends all sessions and their streams, and refuses new ones.
 func (s *Server) Close() { s.sessions.close() }
 
-// securityHeaders are the headers of all responses. The referrer is not hidden from the console itself, because browsers would then send forms with
-// the origin "null", which looks like another site.
+// securityHeaders are the headers of all responses. The referrer is not hidden from the console
+// itself, because browsers would then send forms with the origin "null", which looks like another
+// site.
 var securityHeaders = map[string]string{
 	"Content-Security-Policy": "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
 	"X-Content-Type-Options":  "nosniff",
@@ -125,23 +137,27 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// isKnownHost reports whether the Host header of a request names the console. Otherwise, the page of another site may have made its name point to this
-// address, to read the console with the browser's help. That needs a name, so IP addresses are always accepted. With TLS, the browser has compared the name
-// with the member's certificate.
+// isKnownHost reports whether the Host header of a request names the console. Otherwise, the page
+// of another site may have made its name point to this address, to read the console with the
+// browser's help. That needs a name, so IP addresses are always accepted. With TLS, the browser has
+// compared the name with the member's certificate.
 func (s *Server) isKnownHost(r *http.Request) bool {
 	name := rpc.StripPort(r.Host)
 	return r.TLS != nil || net.ParseIP(strings.Trim(name, "[]")) != nil ||
-		slices.ContainsFunc(append([]string{"localhost"}, s.Hosts...), func(known string) bool { return strings.EqualFold(known, name) })
+		slices.ContainsFunc(append([]string{"localhost"}, s.Hosts...), func(known string) bool {
+			return strings.EqualFold(known, name)
+		})
 }
 
-// redirect answers with another page of the console. http.Redirect would make the address absolute, which is wrong behind a proxy that changes paths.
+// redirect answers with another page of the console. http.Redirect would make the address absolute,
+// which is wrong behind a proxy that changes paths.
 func redirect(w http.ResponseWriter, to string) {
 	w.Header().Set("Location", to)
 	w.WriteHeader(http.StatusSeeOther)
 }
 
-// setWriteDeadline sets the deadline of a response, and reports whether the response can go on. A member's HTTP/2 has no deadlines, and disconnects a
-// client that reads nothing by itself.
+// setWriteDeadline sets the deadline of a response, and reports whether the response can go on. A
+// member's HTTP/2 has no deadlines, and disconnects a client that reads nothing by itself.
 func setWriteDeadline(control *http.ResponseController, deadline time.Time) bool {
 	err := control.SetWriteDeadline(deadline)
 	return err == nil || errors.Is(err, http.ErrNotSupported)

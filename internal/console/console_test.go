@@ -100,7 +100,8 @@ func (b *browser) read(status int, res *http.Response) string {
 // follow opens the link with a text, and returns the page.
 func (b *browser) follow(page, text string) string {
 	b.t.Helper()
-	link := regexp.MustCompile(`<a (?:class="[a-z]*" )?href="([^"]*)"[^>]*>` + regexp.QuoteMeta(html.EscapeString(text)) + `</a>`).FindStringSubmatch(page)
+	link := regexp.MustCompile(`<a (?:class="[a-z]*" )?href="([^"]*)"[^>]*>` +
+		regexp.QuoteMeta(html.EscapeString(text)) + `</a>`).FindStringSubmatch(page)
 	require.NotNil(b.t, link, "no link %q in %s", text, page)
 	return b.get(http.StatusOK, html.UnescapeString(link[1]))
 }
@@ -119,7 +120,8 @@ func (b *browser) finishScan(page string) string {
 // entries returns the names in a tree.
 func entries(page string) (names []string) {
 	_, tree, _ := strings.Cut(page, `<ul class="tree">`)
-	for _, found := range regexp.MustCompile(`(?:<summary>|<li class="key">)<a href="[^"]*">([^<]*)</a>`).FindAllStringSubmatch(tree, -1) {
+	for _, found := range regexp.MustCompile(`(?:<summary>|<li class="key">)<a href="[^"]*">([^<]*)</a>`).
+		FindAllStringSubmatch(tree, -1) {
 		names = append(names, html.UnescapeString(found[1]))
 	}
 	return names
@@ -151,7 +153,8 @@ func put(t *testing.T, c *clientv3.Client, key, value string, options ...clientv
 	require.NoError(t, err)
 }
 
-// TestTree goes through folders, some of which have more keys than a page. A page may have fewer entries if the machine is busy.
+// TestTree goes through folders, some of which have more keys than a page. A page may have fewer
+// entries if the machine is busy.
 func TestTree(t *testing.T) {
 	endpoint, c := newCluster(t)
 	for i := range 250 {
@@ -178,14 +181,18 @@ func TestTree(t *testing.T) {
 		require.IsIncreasing(t, names)
 	}
 	require.Len(t, entries(b.get(http.StatusOK, "keys?prefix=/a/big/01")), 10, "a prefix may end within a name")
-	require.Equal(t, []string{"/a/big/000"}, entries(b.get(http.StatusOK, "keys?separator=&prefix=/a/"))[:1], "without a separator, there are no folders")
-	require.Regexp(t, `dolmen ctl get --keys-only --limit=100 .* /a/big/100 /a/big0"`, b.follow(b.get(http.StatusOK, "keys?prefix=/a/big/"), "More"))
-	require.Regexp(t, `dolmen ctl get --from-key --keys-only --limit=100 .* /a/k"`, b.get(http.StatusOK, "keys?from=/a/k%00"))
+	require.Equal(t, []string{"/a/big/000"}, entries(b.get(http.StatusOK, "keys?separator=&prefix=/a/"))[:1],
+		"without a separator, there are no folders")
+	require.Regexp(t, `dolmen ctl get --keys-only --limit=100 .* /a/big/100 /a/big0"`,
+		b.follow(b.get(http.StatusOK, "keys?prefix=/a/big/"), "More"))
+	require.Regexp(t, `dolmen ctl get --from-key --keys-only --limit=100 .* /a/k"`,
+		b.get(http.StatusOK, "keys?from=/a/k%00"))
 	require.Contains(t, b.get(http.StatusOK, "keys?prefix=none"), "No key begins with none.")
 	require.Contains(t, b.get(http.StatusOK, "keys?prefix=/a/&from=/a/z"), "There are no further keys.")
 }
 
-// TestKey: a page has a value with its lease, its versions and their differences. Names and values are text, whatever they contain.
+// TestKey: a page has a value with its lease, its versions and their differences. Names and values
+// are text, whatever they contain.
 func TestKey(t *testing.T) {
 	endpoint, c := newCluster(t)
 	lease, err := c.Grant(t.Context(), 1000)
@@ -205,7 +212,8 @@ func TestKey(t *testing.T) {
 	require.Contains(t, page, "color: blue\nsize: 1</pre>")
 	require.Regexp(t, fmt.Sprintf(`%016x</a>, 16m\d+s left of 16m40s`, lease.ID), page)
 	versions := b.follow(page, "Versions")
-	require.Regexp(t, `(?s)Revision 3<.*<del>-color: red</del><ins>&#43;color: blue</ins></pre>.*Revision 2<.*<ins>&#43;color: red</ins>`, versions)
+	require.Regexp(t,
+		`(?s)Revision 3<.*<del>-color: red</del><ins>&#43;color: blue</ins></pre>.*Revision 2<.*<ins>&#43;color: red</ins>`, versions)
 	require.Contains(t, versions, "dolmen history --diff --endpoints=")
 	require.Contains(t, b.follow(versions, "Revision 2"), "color: red\nsize: 1</pre>")
 
@@ -224,7 +232,8 @@ func TestKey(t *testing.T) {
 	require.Contains(t, b.follow(b.follow(page, "See its earlier versions"), searchDeleted), "<b>deleted</b>")
 	require.Contains(t, b.get(http.StatusOK, "key?key=/app/object&revision=5"), "{\n  &#34;a&#34;: [\n    1,")
 	require.NotContains(t, b.get(http.StatusOK, "key?key=/app/secrets/a"), "hunter2")
-	require.Contains(t, b.follow(b.get(http.StatusOK, "versions?key=none"), searchDeleted), "The history has no version of this key.")
+	require.Contains(t, b.follow(b.get(http.StatusOK, "versions?key=none"), searchDeleted),
+		"The history has no version of this key.")
 
 	_, err = c.Compact(t.Context(), 3)
 	require.NoError(t, err)
@@ -248,27 +257,34 @@ func TestUsers(t *testing.T) {
 	b.open("")
 
 	require.Contains(t, b.get(http.StatusForbidden, "key?key=/app/a"), `name="to" value="key?key=/app/a"`)
-	require.Contains(t, b.post(http.StatusForbidden, "sign-in", "name", "alice", "password", "wrong"), "the name or the password is wrong")
+	require.Contains(t, b.post(http.StatusForbidden, "sign-in", "name", "alice", "password", "wrong"),
+		"the name or the password is wrong")
 	require.Contains(t, b.post(http.StatusForbidden, "sign-in", "name", "alice"), "name and password are needed")
-	require.Contains(t, b.post(http.StatusOK, "sign-in", "name", "alice", "password", "secret", "to", "key?key=/app/a"), "value of /app/a")
+	require.Contains(t, b.post(http.StatusOK, "sign-in", "name", "alice", "password", "secret", "to", "key?key=/app/a"),
+		"value of /app/a")
 	page := b.post(http.StatusOK, "sign-in", "name", "alice", "password", "secret", "to", "//example.com/")
 	require.Contains(t, page, "<b>alice</b>")
 	require.Contains(t, page, "Your roles let you read: ")
 	require.Equal(t, []string{"a", "b"}, entries(b.follow(page, "/app/*")))
 	require.Equal(t, []string{"two"}, entries(b.get(http.StatusOK, "keys?prefix=/db/")))
 	require.Contains(t, b.finishScan(b.get(http.StatusOK, "size?prefix=/")), "Keys: 3 ")
-	require.Equal(t, []string{"/app/a", "/app/b", "/db/two"}, listRows(b.finishScan(b.get(http.StatusOK, "search?text=value"))))
+	require.Equal(t, []string{"/app/a", "/app/b", "/db/two"},
+		listRows(b.finishScan(b.get(http.StatusOK, "search?text=value"))))
 	for _, name := range []string{"keys", "live", "size", "search"} {
-		require.Contains(t, b.get(http.StatusOK, name+"?prefix=/a&text=x"), " --user=alice /app/", "the command asks for no more than the user may read")
+		require.Contains(t, b.get(http.StatusOK, name+"?prefix=/a&text=x"), " --user=alice /app/",
+			"the command asks for no more than the user may read")
 	}
 	require.Contains(t, b.get(http.StatusOK, "live"), "Your roles let you read: ")
-	for _, address := range []string{"live?prefix=/other/", "events?prefix=/other/", "versions?key=/other/a&deleted=yes"} {
+	for _, address := range []string{
+		"live?prefix=/other/", "events?prefix=/other/", "versions?key=/other/a&deleted=yes",
+	} {
 		require.Contains(t, b.get(http.StatusForbidden, address), "permission denied")
 	}
 	for _, address := range []string{"load", "backup"} {
 		require.Contains(t, b.get(http.StatusOK, address), "members tell this only to administrators")
 	}
-	require.Contains(t, b.get(http.StatusOK, "versions?key=/app/a"), "Only administrators see the users of these versions.")
+	require.Contains(t, b.get(http.StatusOK, "versions?key=/app/a"),
+		"Only administrators see the users of these versions.")
 	users := b.get(http.StatusOK, "users")
 	require.Contains(t, users, "Only administrators see other users.")
 	require.NotContains(t, users, "<td>root</td>")
@@ -279,11 +295,14 @@ func TestUsers(t *testing.T) {
 	page = b.post(http.StatusOK, "sign-in", "name", "root", "password", "secret")
 	require.NotContains(t, page, "Your roles")
 	users = b.get(http.StatusOK, "users")
-	require.Regexp(t, `(?s)<td>alice</td><td>alice</td><td><div>read .*<td>root</td><td>root</td><td><div>read and write .*<div>read <a href="key\?key=%2Fdb%2Ftwo">/db/two</a></div>`, users)
-	require.Contains(t, b.get(http.StatusOK, "versions?key=/other/a"), "users of these versions are unknown", "it was written while authentication was off")
+	require.Regexp(t,
+		`(?s)<td>alice</td><td>alice</td><td><div>read .*<td>root</td><td>root</td><td><div>read and write .*<div>read <a href="key\?key=%2Fdb%2Ftwo">/db/two</a></div>`, users)
+	require.Contains(t, b.get(http.StatusOK, "versions?key=/other/a"), "users of these versions are unknown",
+		"it was written while authentication was off")
 }
 
-// TestEdit: a value is written only if the key is still at the revision of the difference that the user saw. The key keeps its lease.
+// TestEdit: a value is written only if the key is still at the revision of the difference that the
+// user saw. The key keeps its lease.
 func TestEdit(t *testing.T) {
 	endpoint, c := newCluster(t)
 	lease, err := c.Grant(t.Context(), 1000)
@@ -304,7 +323,8 @@ func TestEdit(t *testing.T) {
 		require.NotContains(t, b.get(http.StatusOK, "key?key="+key), ">Edit</a>")
 		_, revision, _ := get(key)
 		b.get(http.StatusUnprocessableEntity, "edit?key="+key)
-		b.post(http.StatusUnprocessableEntity, "edit", "key", key, "value", "x", "revision", fmt.Sprint(revision), "write", "yes")
+		b.post(http.StatusUnprocessableEntity, "edit", "key", key, "value", "x", "revision", fmt.Sprint(revision),
+			"write", "yes")
 		_, after, _ := get(key)
 		require.Equal(t, revision, after)
 	}
@@ -331,7 +351,8 @@ func TestEdit(t *testing.T) {
 	require.Equal(t, "\none\n2", value)
 	require.Equal(t, int64(lease.ID), kept)
 	require.Contains(t, b.follow(page, "Restore"), ">\nother</textarea>")
-	page = b.post(http.StatusOK, "edit", "key", "/a", "value", "\r\none\r\n2", "revision", "6", "write", "yes") // again, because the response was lost
+	// again, because the response was lost
+	page = b.post(http.StatusOK, "edit", "key", "/a", "value", "\r\none\r\n2", "revision", "6", "write", "yes")
 	require.Contains(t, page, "The key has this value already.")
 	require.NotContains(t, page, "Nothing was written")
 
@@ -355,7 +376,8 @@ func TestEdit(t *testing.T) {
 	for _, step := range []string{"compare", "write"} {
 		action := regexp.MustCompile(`<form class="edit" action="([^"]*)"`).FindStringSubmatch(page)
 		require.NotNil(t, action, page)
-		page = b.post(http.StatusOK, html.UnescapeString(action[1]), "value", "2", "revision", fmt.Sprint(revision), step, "yes")
+		page = b.post(http.StatusOK, html.UnescapeString(action[1]), "value", "2", "revision",
+			fmt.Sprint(revision), step, "yes")
 	}
 	value, _, _ = get(odd)
 	require.Equal(t, "2", value)
@@ -366,7 +388,8 @@ func TestLive(t *testing.T) {
 	endpoint, c := newCluster(t)
 	b := startConsole(t, "--endpoints="+endpoint)
 	b.open("")
-	require.Contains(t, b.follow(b.get(http.StatusOK, "keys?prefix=/a/"), "Watch changes"), `data-events="events?prefix=%2Fa%2F"`)
+	require.Contains(t, b.follow(b.get(http.StatusOK, "keys?prefix=/a/"), "Watch changes"),
+		`data-events="events?prefix=%2Fa%2F"`)
 	res, err := b.Get(b.base + "events?prefix=/a/")
 	require.NoError(t, err)
 	defer func() { require.NoError(t, res.Body.Close()) }()
@@ -412,10 +435,12 @@ func TestCluster(t *testing.T) {
 	require.Contains(t, b.get(http.StatusOK, "lease?id=1"), "ended")
 	require.Contains(t, b.get(http.StatusOK, "users"), "Authentication is off")
 	require.Contains(t, b.get(http.StatusOK, "backup"), "The member has no continuous backup.")
-	require.Regexp(t, `(?s)Busiest prefixes.*Slowest requests.*<td>(Put|LeaseGrant|Range)</td><td>127\.0\.0\.1`, b.get(http.StatusOK, "load"))
+	require.Regexp(t, `(?s)Busiest prefixes.*Slowest requests.*<td>(Put|LeaseGrant|Range)</td><td>127\.0\.0\.1`,
+		b.get(http.StatusOK, "load"))
 }
 
-// TestAccess: only browsers that were opened with a one-time key see the cluster, and no other site can use them.
+// TestAccess: only browsers that were opened with a one-time key see the cluster, and no other site
+// can use them.
 func TestAccess(t *testing.T) {
 	endpoint, _ := newCluster(t)
 	b := startConsole(t, "--endpoints="+endpoint)
@@ -432,9 +457,11 @@ func TestAccess(t *testing.T) {
 
 	other := *b
 	other.Client = newClient(t)
-	require.Contains(t, other.get(http.StatusForbidden, strings.TrimPrefix(first, b.base)), "This key was used or is wrong")
+	require.Contains(t, other.get(http.StatusForbidden, strings.TrimPrefix(first, b.base)),
+		"This key was used or is wrong")
 	other.open("") // with the key that was printed after the first one was used
-	require.Regexp(t, `^http://(127\.0\.0\.1|\[::1\]):`, <-startConsole(t, "--endpoints="+endpoint, "--listen=localhost:0").printed)
+	require.Regexp(t, `^http://(127\.0\.0\.1|\[::1\]):`,
+		<-startConsole(t, "--endpoints="+endpoint, "--listen=localhost:0").printed)
 
 	for _, c := range []struct {
 		method, host, site string
@@ -442,7 +469,8 @@ func TestAccess(t *testing.T) {
 		text               string
 	}{
 		{http.MethodGet, "rebound.example.com", "", http.StatusMisdirectedRequest, "does not know the host name"},
-		{http.MethodGet, "LOCALHOST:1", "cross-site", http.StatusForbidden, "continue to this page"}, // the browser has the cookie for 127.0.0.1
+		// the browser has the cookie for 127.0.0.1
+		{http.MethodGet, "LOCALHOST:1", "cross-site", http.StatusForbidden, "continue to this page"},
 		{http.MethodPut, "[::1]:1", "same-origin", http.StatusMethodNotAllowed, "only GET"},
 		{http.MethodPost, "[::1]:1", "cross-site", http.StatusForbidden, "cross-origin request"},
 	} {

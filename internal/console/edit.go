@@ -14,9 +14,12 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// editPage is the body of the pages that change a value: first the form with the value, and then the difference, with the button that writes.
+// editPage is the body of the pages that change a value: first the form with the value, and then
+// the difference, with the button that writes.
 type editPage struct {
-	Address  string // of the form. It has the key, because browsers change line breaks and invalid UTF-8 in the fields of a form
+	// of the form. It has the key, because browsers change line breaks and invalid UTF-8 in the
+	// fields of a form
+	Address  string
 	Cancel   string // the address of the key
 	Reveal   string // the address of the button that shows a secret value, empty unless the value is hidden
 	Value    string
@@ -30,11 +33,12 @@ type editPage struct {
 	ReadsInput bool  // the command of the page does not contain the value
 }
 
-// HasCRLF reports whether the lines of the value end in CR LF. The form then has the field crlf, because browsers send CR LF in any case.
+// HasCRLF reports whether the lines of the value end in CR LF. The form then has the field crlf,
+// because browsers send CR LF in any case.
 func (p *editPage) HasCRLF() bool { return strings.Contains(p.Value, crlf) }
 
-// readEditable returns the version of a key at a revision, 0 for now. If the key does not exist, the version is empty. It is an error if the console does
-// not change such a value.
+// readEditable returns the version of a key at a revision, 0 for now. If the key does not exist,
+// the version is empty. It is an error if the console does not change such a value.
 func (r *reader) readEditable(ctx context.Context, key string, revision int64) (*mvccpb.KeyValue, error) {
 	res, err := r.cluster.API().Get(ctx, key, clientv3.WithRev(revision))
 	if err != nil || len(res.Kvs) == 0 {
@@ -43,7 +47,8 @@ func (r *reader) readEditable(ctx context.Context, key string, revision int64) (
 	return res.Kvs[0], r.inspect(key, res.Kvs[0].Value).checkEditable()
 }
 
-// maxCommandValue is the size of the largest value that a command line has. Without a value, the command reads it from its input.
+// maxCommandValue is the size of the largest value that a command line has. Without a value, the
+// command reads it from its input.
 const maxCommandValue = 1000
 
 // newEditPage returns a page that changes the current version of a key to a value.
@@ -57,7 +62,11 @@ func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string)
 	}
 	p := r.newKeyPage(key, r.cluster.Command(put, arguments...))
 	body := &editPage{
-		Address: r.address("edit", "key", key), Cancel: r.address("key", "key", key), Value: value, Revision: current.ModRevision, IsRevealed: r.isRevealed,
+		Address:    r.address("edit", "key", key),
+		Cancel:     r.address("key", "key", key),
+		Value:      value,
+		Revision:   current.ModRevision,
+		IsRevealed: r.isRevealed,
 		ReadsInput: len(arguments) == 1 && p.Command != "",
 	}
 	if current.ModRevision > 0 && r.isHidden(r.inspect(key, current.Value)) {
@@ -93,10 +102,11 @@ func (r *reader) readEdit(ctx context.Context) (page, error) {
 	return p, nil
 }
 
-// mayWrite reports whether pages offer to change a key. If the roles of the user are unknown, they do, and the cluster decides on the write.
+// mayWrite reports whether pages offer to change a key. If the roles of the user are unknown, they
+// do, and the cluster decides on the write.
 //
-// mayWrite reads the roles, because a transaction that tests the permission would be audited as a write. These reads go through the cluster's log, so
-// callers check their other conditions first.
+// mayWrite reads the roles, because a transaction that tests the permission would be audited as a
+// write. These reads go through the cluster's log, so callers check their other conditions first.
 func (r *reader) mayWrite(ctx context.Context, key string) bool {
 	if r.isReadOnly {
 		return false
@@ -106,7 +116,9 @@ func (r *reader) mayWrite(ctx context.Context, key string) bool {
 		return true
 	}
 	ranges, err := readAllowedRanges(ctx, c, authpb.WRITE)
-	if err != nil || slices.ContainsFunc(ranges, func(keys keyRange) bool { return keys.Start <= key && !keys.endsBefore(key) }) {
+	if err != nil || slices.ContainsFunc(ranges, func(keys keyRange) bool {
+		return keys.Start <= key && !keys.endsBefore(key)
+	}) {
 		return true
 	}
 	status, err := c.AuthStatus(ctx)
@@ -114,10 +126,11 @@ func (r *reader) mayWrite(ctx context.Context, key string) bool {
 	return !isEnforced
 }
 
-// writeIfAt writes a key if its last change has a revision, or with revision 0, if it does not exist. It returns the revision of the write, 0 if the key
-// has changed meanwhile.
+// writeIfAt writes a key if its last change has a revision, or with revision 0, if it does not
+// exist. It returns the revision of the write, 0 if the key has changed meanwhile.
 func (r *reader) writeIfAt(ctx context.Context, key string, revision int64, write clientv3.Op) (int64, error) {
-	res, err := r.cluster.API().Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(key), "=", revision)).Then(write).Commit()
+	res, err := r.cluster.API().Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(key), "=", revision)).
+		Then(write).Commit()
 	switch {
 	case isDenied(err):
 		return 0, errWriteDenied
@@ -125,15 +138,19 @@ func (r *reader) writeIfAt(ctx context.Context, key string, revision int64, writ
 		if _, isRefused := findRefusal(err); isRefused { // nothing was written
 			return 0, err
 		}
-		return 0, errors.New(r.say("%s. If the cluster has not answered, the value may have been written: see the versions of the key", r.say(explain(err))))
+		return 0,
+			errors.New(
+				r.say("%s. If the cluster has not answered, the value may have been written: see the versions of the key", r.say(explain(err))))
 	case !res.Succeeded:
 		return 0, nil
 	}
 	return res.Header.Revision, nil
 }
 
-// edit handles the two forms. The first one leads to the difference between the new value and the current one. The second one writes, but only if the
-// current version is still the one of this difference. Otherwise the difference is shown again. written is the revision of the write, 0 without one.
+// edit handles the two forms. The first one leads to the difference between the new value and the
+// current one. The second one writes, but only if the current version is still the one of this
+// difference. Otherwise the difference is shown again. written is the revision of the write, 0
+// without one.
 func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 	key, value := r.query.Get("key"), strings.ReplaceAll(r.query.Get("value"), crlf, "\n")
 	if r.query.Has("crlf") {
@@ -164,7 +181,8 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 		}
 	}
 	p, body := r.newEditPage(key, current, value)
-	body.IsSame = current.ModRevision > 0 && value == string(current.Value) // also if the form is sent again because the response was lost
+	// also if the form is sent again because the response was lost
+	body.IsSame = current.ModRevision > 0 && value == string(current.Value)
 	switch {
 	case current.ModRevision == shown || body.IsSame:
 	case current.ModRevision == 0:
@@ -179,8 +197,8 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 	return p, 0, nil
 }
 
-// undo takes back the write of a revision, if that is still the last change of the key. It writes the value from before, or deletes a key that the write
-// has created. The key keeps its lease.
+// undo takes back the write of a revision, if that is still the last change of the key. It writes
+// the value from before, or deletes a key that the write has created. The key keeps its lease.
 func (r *reader) undo(ctx context.Context) error {
 	key, revision := r.query.Get("key"), r.number("undo")
 	if r.badNumber != nil {
@@ -208,7 +226,8 @@ func (r *reader) undo(ctx context.Context) error {
 	return err
 }
 
-// serveEdit answers the forms that change a value. After a write, it leads to the versions of the key, which offer to undo it.
+// serveEdit answers the forms that change a value. After a write, it leads to the versions of the
+// key, which offer to undo it.
 func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *session) {
 	rd, signedIn, err := s.openReader(r, current)
 	if err == nil && rd.isRevealed && len(r.PostForm) == 1 { // the button that reveals a secret leads to the first form
@@ -235,7 +254,8 @@ func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *sess
 		p.Title = "The change has failed"
 		writeFailure(w, r, p, err, rd.query.Get("value"))
 	case written > 0 || isUndo:
-		redirect(w, rd.address("versions", "key", rd.query.Get("key"), "written", formatNumber(written), "undone", formatNumber(rd.number("undo"))))
+		redirect(w, rd.address("versions", "key", rd.query.Get("key"), "written", formatNumber(written), "undone",
+			formatNumber(rd.number("undo"))))
 	default:
 		writePage(w, r, http.StatusOK, "difference", p)
 	}

@@ -8,7 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestEditKeepsLineEnds: browsers send CR LF for every line end, so the form says which one the value has.
+// TestEditKeepsLineEnds: browsers send CR LF for every line end, so the form says which one the
+// value has.
 func TestEditKeepsLineEnds(t *testing.T) {
 	const marked = `<input type="hidden" name="crlf">`
 	endpoint, c := newCluster(t)
@@ -36,7 +37,8 @@ func TestEditKeepsLineEnds(t *testing.T) {
 	require.Equal(t, "one\r\ntwo\r\n", value())
 }
 
-// TestEditExplains: pages say why a version shows no lines, why a write was not made, and where the command gets its value.
+// TestEditExplains: pages say why a version shows no lines, why a write was not made, and where the
+// command gets its value.
 func TestEditExplains(t *testing.T) {
 	const input = "The command below reads the value from its input."
 	endpoint, c := newCluster(t)
@@ -46,12 +48,15 @@ func TestEditExplains(t *testing.T) {
 	b := startConsole(t, "--endpoints="+endpoint)
 	b.open("")
 	require.Equal(t, []string{"Only spaces", "The value is the same", "The value is empty"},
-		findAll(b.get(http.StatusOK, "versions?key=/a"), `class="note">(Only spaces|The value is the same|The value is empty)`))
+		findAll(b.get(http.StatusOK, "versions?key=/a"),
+			`class="note">(Only spaces|The value is the same|The value is empty)`))
 
 	require.NotContains(t, b.post(http.StatusOK, "edit", "key", "/a", "value", "short", "revision", "5"), input)
-	require.Contains(t, b.post(http.StatusOK, "edit", "key", "/a", "value", strings.Repeat("long", 1000), "revision", "5"), input)
+	require.Contains(t, b.post(http.StatusOK, "edit", "key", "/a", "value", strings.Repeat("long", 1000),
+		"revision", "5"), input)
 
 	_, err := c.Delete(t.Context(), "/a")
 	require.NoError(t, err)
-	require.Contains(t, b.post(http.StatusOK, "edit", "key", "/a", "value", "new", "revision", "5", "write", "yes"), "The key was deleted meanwhile.")
+	require.Contains(t, b.post(http.StatusOK, "edit", "key", "/a", "value", "new", "revision", "5", "write", "yes"),
+		"The key was deleted meanwhile.")
 }

@@ -16,8 +16,11 @@ type refusal struct {
 }
 
 var (
-	// errWriteDenied tells a denied write from a denied read, for which the cluster has the same error.
-	errWriteDenied = refusal{http.StatusForbidden, errors.New("permission denied: your roles do not let you write this key")}
+	// errWriteDenied tells a denied write from a denied read, for which the cluster has the same
+	// error.
+	errWriteDenied = refusal{
+		http.StatusForbidden, errors.New("permission denied: your roles do not let you write this key"),
+	}
 	// errUndoConflict is the error of an undo after another write.
 	errUndoConflict = refusal{http.StatusConflict, errors.New("the key has changed meanwhile, so nothing was undone")}
 )
@@ -33,41 +36,61 @@ func (e *EndpointError) Error() string { return e.describe(english) }
 
 func (e *EndpointError) describe(l language) string {
 	if e.RefusedUser != "" {
-		return l.say("the cluster at %s refuses the user %s, because the name or the password is wrong; correct --user or --password", e.Endpoints, e.RefusedUser)
+		return l.say(
+			"the cluster at %s refuses the user %s, because the name or the password is wrong; correct --user or --password", e.Endpoints, e.RefusedUser)
 	}
 	return l.say("no member answers at %s; correct the flags of dolmen console, or start the member", e.Endpoints)
 }
 
 func isDenied(err error) bool { return errors.Is(rpctypes.Error(err), rpctypes.ErrPermissionDenied) }
 
-// isUnknownUser reports whether an error says that a certificate names no user. An unknown name with a password fails like a wrong password.
+// isUnknownUser reports whether an error says that a certificate names no user. An unknown name
+// with a password fails like a wrong password.
 func isUnknownUser(err error) bool { return errors.Is(rpctypes.Error(err), rpctypes.ErrUserNotFound) }
 
-// needsSignIn reports whether an error says that the cluster wants to know the user. The password of a session fails once it has been changed.
+// needsSignIn reports whether an error says that the cluster wants to know the user. The password
+// of a session fails once it has been changed.
 func needsSignIn(err error) bool {
 	known := rpctypes.Error(err)
-	return errors.Is(known, rpctypes.ErrUserEmpty) || errors.Is(known, rpctypes.ErrInvalidAuthToken) || errors.Is(known, rpctypes.ErrAuthOldRevision) ||
+	return errors.Is(known, rpctypes.ErrUserEmpty) || errors.Is(known, rpctypes.ErrInvalidAuthToken) ||
+		errors.Is(known, rpctypes.ErrAuthOldRevision) ||
 		errors.Is(known, rpctypes.ErrAuthFailed)
 }
 
-// findRefusal returns the refusal for an error that the request has caused. ok is false if the cluster or the connection to it has failed.
+// findRefusal returns the refusal for an error that the request has caused. ok is false if the
+// cluster or the connection to it has failed.
 func findRefusal(err error) (found refusal, ok bool) {
 	switch known := rpctypes.Error(err); {
 	case errors.As(err, &found):
 	case errors.Is(known, rpctypes.ErrAuthFailed):
-		found = refusal{http.StatusForbidden, errors.New("the name or the password is wrong; try again, or ask an administrator for a new password")}
+		found = refusal{
+			http.StatusForbidden,
+			errors.New("the name or the password is wrong; try again, or ask an administrator for a new password"),
+		}
 	case isUnknownUser(err):
-		found = refusal{http.StatusForbidden, errors.New("the certificate names no user of the cluster; sign in, or ask an administrator to add a user with its common name")}
+		found = refusal{
+			http.StatusForbidden,
+			errors.New(
+				"the certificate names no user of the cluster; sign in, or ask an administrator to add a user with its common name"),
+		}
 	case isDenied(err) || needsSignIn(err):
 		found = refusal{http.StatusForbidden, known}
 	case errors.Is(known, rpctypes.ErrEmptyKey):
 		found = refusal{http.StatusBadRequest, errors.New("the address names no key; add key=NAME")}
 	case errors.Is(known, rpctypes.ErrFutureRev):
-		found = refusal{http.StatusNotFound, errors.New("the cluster has not reached this revision; choose an earlier one")}
+		found = refusal{
+			http.StatusNotFound, errors.New("the cluster has not reached this revision; choose an earlier one"),
+		}
 	case errors.Is(known, rpctypes.ErrCompacted):
-		found = refusal{http.StatusGone, errors.New("the required revision has been compacted, so the cluster no longer has it")}
-	case errors.Is(known, rpctypes.ErrRequestTooLarge) || strings.Contains(err.Error(), "message larger than max"): // gRPC has no sentinel for its limit
-		found = refusal{http.StatusRequestEntityTooLarge, errors.New("the request is too large for the cluster; shorten the key or the value")}
+		found = refusal{
+			http.StatusGone, errors.New("the required revision has been compacted, so the cluster no longer has it"),
+		}
+	case errors.Is(known, rpctypes.ErrRequestTooLarge) || strings.Contains(err.Error(), "message larger than max"):
+		// gRPC has no sentinel for its limit
+		found = refusal{
+			http.StatusRequestEntityTooLarge,
+			errors.New("the request is too large for the cluster; shorten the key or the value"),
+		}
 	}
 	return found, found.error != nil
 }
@@ -98,9 +121,11 @@ type failedPage struct {
 	Unwritten      string // the value of a form, which the user would otherwise lose
 }
 
-// writeFailure answers with an error instead of the page p. unwritten is the value that the user has sent, if any.
+// writeFailure answers with an error instead of the page p. unwritten is the value that the user
+// has sent, if any.
 func writeFailure(w http.ResponseWriter, r *http.Request, p page, err error, unwritten string) {
-	body := failedPage{IsReadDenied: isDenied(err) && p.Parents != nil, Unwritten: unwritten} // only pages about keys have parents
+	// only pages about keys have parents
+	body := failedPage{IsReadDenied: isDenied(err) && p.Parents != nil, Unwritten: unwritten}
 	body.IsClusterFault = chooseStatus(err) == http.StatusBadGateway && p.Section != "cluster"
 	p.Body, p.Error = body, explain(err)
 	var endpoints *EndpointError

@@ -11,15 +11,19 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// TestDenied: a page says which right the user lacks. Only a denied read leads to the readable keys, and a denied write keeps the text.
+// TestDenied: a page says which right the user lacks. Only a denied read leads to the readable
+// keys, and a denied write keeps the text.
 func TestDenied(t *testing.T) {
 	const readable = "Show the keys that you may read"
 	members, c := startServing(t, []string{"--console=write"})
 	enableUsers(t, c)
-	_, err := c.RoleGrantPermission(t.Context(), "alice", "/read/", "/read0", clientv3.PermissionType(clientv3.PermRead))
+	_, err := c.RoleGrantPermission(t.Context(), "alice", "/read/", "/read0",
+		clientv3.PermissionType(clientv3.PermRead))
 	require.NoError(t, err)
 	b := members[0].browse("alice")
-	for _, address := range []string{"keys?prefix=/other/", "search?prefix=/other/&text=a", "size?prefix=/other/", "key?key=/other"} {
+	for _, address := range []string{
+		"keys?prefix=/other/", "search?prefix=/other/&text=a", "size?prefix=/other/", "key?key=/other",
+	} {
 		page := b.get(http.StatusForbidden, address)
 		require.Contains(t, page, "your roles do not let you read these keys", address)
 		require.Contains(t, page, readable, address)
@@ -28,7 +32,8 @@ func TestDenied(t *testing.T) {
 	require.Contains(t, b.get(http.StatusOK, "keys?prefix=/read/"), "No key begins with /read/.")
 	require.NotContains(t, b.get(http.StatusNotFound, "key?key=/app/a&revision=99"), readable)
 
-	page := b.post(http.StatusForbidden, "edit", "key", "/read/a", "value", "<my text>", "revision", "0", "write", "yes")
+	page := b.post(http.StatusForbidden, "edit", "key", "/read/a", "value", "<my text>", "revision", "0",
+		"write", "yes")
 	require.Contains(t, page, "your roles do not let you write this key")
 	require.Contains(t, page, "\n&lt;my text&gt;</textarea>")
 	require.NotContains(t, page, readable)
@@ -37,10 +42,13 @@ func TestDenied(t *testing.T) {
 	require.NoError(t, err)
 	put(t, c, "/other", "", clientv3.WithLease(lease.ID))
 	require.Contains(t, b.get(http.StatusForbidden, "leases"), "your roles must let you read all their keys")
-	require.Contains(t, b.get(http.StatusForbidden, fmt.Sprintf("lease?id=%x", lease.ID)), "this lease has keys that your roles do not let you read")
+	require.Contains(t, b.get(http.StatusForbidden, fmt.Sprintf("lease?id=%x", lease.ID)),
+		"this lease has keys that your roles do not let you read")
 
-	require.Contains(t, b.post(http.StatusForbidden, "sign-in", "name", "alice", "password", "wrong"), ">the name or the password is wrong;")
-	require.Contains(t, members[0].browse("stranger").get(http.StatusForbidden, "keys"), "the certificate names no user of the cluster")
+	require.Contains(t, b.post(http.StatusForbidden, "sign-in", "name", "alice", "password", "wrong"),
+		">the name or the password is wrong;")
+	require.Contains(t, members[0].browse("stranger").get(http.StatusForbidden, "keys"),
+		"the certificate names no user of the cluster")
 }
 
 // TestWriteOffers: pages offer to change a key only to users that may write it.
@@ -50,9 +58,11 @@ func TestWriteOffers(t *testing.T) {
 		put(t, c, key, "")
 	}
 	alice, root := members[0].browse("alice"), members[0].browse("root")
-	require.Contains(t, alice.get(http.StatusOK, "key?key=/read/a"), ">Edit<", "without authentication, the certificate's name does not matter")
+	require.Contains(t, alice.get(http.StatusOK, "key?key=/read/a"), ">Edit<",
+		"without authentication, the certificate's name does not matter")
 	enableUsers(t, c)
-	_, err := c.RoleGrantPermission(t.Context(), "alice", "/read/", "/read0", clientv3.PermissionType(clientv3.PermRead))
+	_, err := c.RoleGrantPermission(t.Context(), "alice", "/read/", "/read0",
+		clientv3.PermissionType(clientv3.PermRead))
 	require.NoError(t, err)
 	_, err = c.RoleGrantPermission(t.Context(), "alice", "/read/b", "", clientv3.PermissionType(clientv3.PermWrite))
 	require.NoError(t, err)
@@ -70,7 +80,8 @@ func TestWriteOffers(t *testing.T) {
 	alice.get(http.StatusOK, "edit?key=/read/b")
 }
 
-// TestWrongInput: an error in an address or a form is no fault of the cluster. The page has a status of 4xx, and names the cause.
+// TestWrongInput: an error in an address or a form is no fault of the cluster. The page has a
+// status of 4xx, and names the cause.
 func TestWrongInput(t *testing.T) {
 	endpoint, c := newCluster(t, "--max-request-bytes=100000")
 	for _, key := range []string{"/a", "/a", "/a", "/binary"} { // revisions 2 to 5
@@ -114,11 +125,16 @@ func TestWrongInput(t *testing.T) {
 
 		{"edit?key=/binary", "", http.StatusUnprocessableEntity, "no plain text"},
 		{"edit?key=/a", "revision=4&value=k8s:enc:", http.StatusUnprocessableEntity, "objects of Kubernetes"},
-		{"edit?key=/a", "revision=4&value=" + strings.Repeat("a", 300<<10), http.StatusUnprocessableEntity, "above 256 KiB"},
-		{"edit?key=/a", "revision=4&write=yes&value=" + strings.Repeat("a", 200<<10), http.StatusRequestEntityTooLarge, "too large for the cluster; "},
-		{"edit", "revision=0&value=&key=" + strings.Repeat("a", 1<<20), http.StatusRequestEntityTooLarge, "too large for the cluster; "},
-		{"edit", "revision=0&value=&key=" + strings.Repeat("a", 3<<20), http.StatusRequestEntityTooLarge, "too large for the cluster; "},
-		{"edit?key=/a", "revision=4&value=" + strings.Repeat("a", 4<<20), http.StatusRequestEntityTooLarge, "the form is too large"},
+		{"edit?key=/a", "revision=4&value=" + strings.Repeat("a", 300<<10), http.StatusUnprocessableEntity,
+			"above 256 KiB"},
+		{"edit?key=/a", "revision=4&write=yes&value=" + strings.Repeat("a", 200<<10), http.StatusRequestEntityTooLarge,
+			"too large for the cluster; "},
+		{"edit", "revision=0&value=&key=" + strings.Repeat("a", 1<<20), http.StatusRequestEntityTooLarge,
+			"too large for the cluster; "},
+		{"edit", "revision=0&value=&key=" + strings.Repeat("a", 3<<20), http.StatusRequestEntityTooLarge,
+			"too large for the cluster; "},
+		{"edit?key=/a", "revision=4&value=" + strings.Repeat("a", 4<<20), http.StatusRequestEntityTooLarge,
+			"the form is too large"},
 	} {
 		method := http.MethodPost
 		if c.form == "" {

@@ -24,8 +24,10 @@ type keyPage struct {
 	Views         []link
 	Reveal        string // the address of the button that shows a secret value, empty unless the value is hidden
 	Now, Versions string // addresses
-	Edit          string // the address of the form that changes or creates the key, empty if the user cannot change it here
-	Longer        string // the address of the keys that begin with this name
+	// the address of the form that changes or creates the key, empty if the user cannot change it
+	// here
+	Edit   string
+	Longer string // the address of the keys that begin with this name
 }
 
 func (r *reader) readKey(ctx context.Context) (page, error) {
@@ -40,7 +42,10 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 		return p, err
 	}
 	body := &keyPage{
-		Revision: revision, Now: r.address("key", "key", key), Versions: r.address("versions", "key", key), Longer: r.address("keys", "prefix", p.Prefix),
+		Revision: revision,
+		Now:      r.address("key", "key", key),
+		Versions: r.address("versions", "key", key),
+		Longer:   r.address("keys", "prefix", p.Prefix),
 	}
 	p.Body = body
 	if len(res.Kvs) > 0 {
@@ -60,13 +65,16 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 		return r.address("key", "key", key, "revision", formatNumber(revision), "as", view)
 	}
 	if r.isHidden(body.Value) {
-		body.Reveal, body.Views = address(r.query.Get("as")), []link{{Text: r.say("Value"), Address: address(""), IsCurrent: true}}
+		body.Reveal, body.Views = address(r.query.Get("as")), []link{
+			{Text: r.say("Value"), Address: address(""), IsCurrent: true},
+		}
 		p.Command = r.cluster.Command(get+" --keys-only", key)
 		return p, nil
 	}
 	body.Shown = r.show(body.Value, r.query.Get("as"))
 	for _, view := range body.Value.listViews() {
-		body.Views = append(body.Views, link{Text: r.say(viewNames[view]), Address: address(view), IsCurrent: view == body.Shown.View})
+		body.Views = append(body.Views,
+			link{Text: r.say(viewNames[view]), Address: address(view), IsCurrent: view == body.Shown.View})
 	}
 	return p, nil
 }
@@ -82,8 +90,9 @@ type Origin struct {
 // versionsPage is the body of a page with the versions of a key, newest first.
 type versionsPage struct {
 	Rows []*versionRow
-	// Older is the address of the next page. Deleted is the address of the page that searches the history for a deletion, because the key did not exist
-	// before the last row. At most one of them is set.
+	// Older is the address of the next page. Deleted is the address of the page that searches the
+	// history for a deletion, because the key did not exist before the last row. At most one of
+	// them is set.
 	Older, Deleted string
 	IsCompacted    bool // older versions have been removed
 	IsIncomplete   bool // the search for deletions has reached its bound
@@ -92,8 +101,9 @@ type versionsPage struct {
 	IsFirstPage    bool   // the page begins with the present state
 	Now            string // the address of the key
 	Reveal         string // the address of the button that shows secret values, empty unless some are hidden
-	Undo           string // the address of the form that undoes the first row, empty unless the user has just written it
-	Undone         int64  // the revision that the user has just undone, 0 if there is none
+	// the address of the form that undoes the first row, empty unless the user has just written it
+	Undo   string
+	Undone int64 // the revision that the user has just undone, 0 if there is none
 }
 
 // versionRow is a version of a key, or its deletion.
@@ -107,23 +117,28 @@ type versionRow struct {
 	Changes         []string // the lines that differ from the version before, beginning with + or -
 	MoreChanges     int      // how many further lines differ
 	Address         string
-	Restore         string // the address of the form with this value, empty for the newest version and if the user cannot write it here
+	// the address of the form with this value, empty for the newest version and if the user cannot
+	// write it here
+	Restore string
 
 	readAt int64  // a revision at which the version was current
 	lines  []byte // the value as it is compared
 }
 
 const (
-	// A page has up to pageVersions versions, and stops reading after versionBytes of values. If it has minVersions, it also stops after listTime.
+	// A page has up to pageVersions versions, and stops reading after versionBytes of values. If it
+	// has minVersions, it also stops after listTime.
 	pageVersions, minVersions, versionBytes = 20, 5, 2 << 20
 	// A version shows up to maxChanges lines, with up to maxChange bytes each.
 	maxChanges, maxChange = 200, 1000
-	// deletionsTimeout and maxDeletions bound the watch that searches the history for deletions of a key.
+	// deletionsTimeout and maxDeletions bound the watch that searches the history for deletions of
+	// a key.
 	deletionsTimeout, maxDeletions = 6 * time.Second, 100_000
 )
 
-// readVersions reads the versions of a key from a revision backwards, with one request for each. These requests do not depend on the length of the
-// history. Only a deletion has to be searched with a watch, for which a member may read its whole history. The page does that on request.
+// readVersions reads the versions of a key from a revision backwards, with one request for each.
+// These requests do not depend on the length of the history. Only a deletion has to be searched
+// with a watch, for which a member may read its whole history. The page does that on request.
 func (r *reader) readVersions(ctx context.Context) (page, error) {
 	key, at := r.query.Get("key"), r.number("at")
 	p := r.newKeyPage(key, r.cluster.Command("history --diff", key))
@@ -151,8 +166,11 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 	return p, nil
 }
 
-// findDeletions returns the last revisions that have deleted a key, up to the revision last, and in ascending order.
-func (r *reader) findDeletions(ctx context.Context, body *versionsPage, key string, last int64) (revisions []int64, err error) {
+// findDeletions returns the last revisions that have deleted a key, up to the revision last, and in
+// ascending order.
+func (r *reader) findDeletions(
+	ctx context.Context, body *versionsPage, key string, last int64,
+) (revisions []int64, err error) {
 	// The request checks the permission, and renews an expired token. A watch does not.
 	now, err := r.cluster.API().Get(ctx, key, clientv3.WithCountOnly())
 	if err != nil {
@@ -176,8 +194,8 @@ func (r *reader) findDeletions(ctx context.Context, body *versionsPage, key stri
 	return revisions, err
 }
 
-// walkVersions adds the rows of a page, beginning with the version that was current at a revision, 0 for now. Where the key did not exist, it goes on
-// with the last of the deletions before.
+// walkVersions adds the rows of a page, beginning with the version that was current at a revision,
+// 0 for now. Where the key did not exist, it goes on with the last of the deletions before.
 func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key string, at int64, deletions []int64) error {
 	next := func(deleted string) string {
 		return r.address("versions", "key", key, "at", formatNumber(at), "deleted", deleted)
@@ -196,7 +214,8 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 		at = cmp.Or(at, res.Header.Revision)
 		row := &versionRow{IsDeleted: len(res.Kvs) == 0, readAt: at}
 		if !row.IsDeleted {
-			row.Revision, row.Lease, row.Value = res.Kvs[0].ModRevision, res.Kvs[0].Lease, r.inspect(key, res.Kvs[0].Value)
+			row.Revision, row.Lease, row.Value = res.Kvs[0].ModRevision, res.Kvs[0].Lease,
+				r.inspect(key, res.Kvs[0].Value)
 			row.lines = r.splitFields(row.Value)
 		}
 		r.compareLast(body, row)
@@ -216,7 +235,8 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 			row.Revision = deletions[len(deletions)-1]
 		}
 		size += row.Value.Size()
-		if n := len(body.Rows); n == pageVersions || n > 0 && size > versionBytes || n >= minVersions && time.Now().After(until) {
+		if n := len(body.Rows); n == pageVersions || n > 0 && size > versionBytes ||
+			n >= minVersions && time.Now().After(until) {
 			body.Older, body.IsCompacted = next(r.query.Get("deleted")), false
 			return nil
 		}
@@ -259,12 +279,14 @@ func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key s
 		body.HasTimes, body.HasUsers = body.HasTimes || !row.Time.IsZero(), body.HasUsers || row.User != ""
 		row.Address = r.address("key", "key", key, "revision", formatNumber(row.readAt))
 		if row.IsHidden {
-			body.Reveal = r.address("versions", "key", key, "at", r.query.Get("at"), "deleted", r.query.Get("deleted"), "written", r.query.Get("written"))
+			body.Reveal = r.address("versions", "key", key, "at", r.query.Get("at"), "deleted", r.query.Get("deleted"),
+				"written", r.query.Get("written"))
 		}
 	}
 }
 
-// offerChanges adds the addresses that undo the newest version of a page and restore earlier ones, if the user may write the key.
+// offerChanges adds the addresses that undo the newest version of a page and restore earlier ones,
+// if the user may write the key.
 func (r *reader) offerChanges(ctx context.Context, body *versionsPage, key string) {
 	mayWrite := sync.OnceValue(func() bool { return r.mayWrite(ctx, key) })
 	for i, row := range body.Rows {

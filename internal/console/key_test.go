@@ -33,12 +33,14 @@ func (h endlessHistory) ListDeletions(_ context.Context, _ string, _ int64, fn f
 	}
 }
 
-// TestDeletionsAreBounded: the search in the history ends after a time and after a number of events, and keeps only enough of them for a page.
+// TestDeletionsAreBounded: the search in the history ends after a time and after a number of
+// events, and keeps only enough of them for a page.
 func TestDeletionsAreBounded(t *testing.T) {
 	for pause, last := range map[time.Duration]int64{0: maxDeletions, 70 * time.Millisecond: 86} {
 		synctest.Test(t, func(t *testing.T) {
 			var body versionsPage
-			found, err := newReader(endlessHistory{pause: pause}, nil, english).findDeletions(t.Context(), &body, "a", 0)
+			found, err := newReader(endlessHistory{pause: pause}, nil, english).findDeletions(t.Context(),
+				&body, "a", 0)
 			require.NoError(t, err)
 			require.True(t, body.IsIncomplete)
 			require.Len(t, found, pageVersions+1)

@@ -19,7 +19,8 @@ const (
 	chinese language = "zh-Hans"
 )
 
-// languageParameter chooses a language in the address of any page. languageCookie then keeps the choice.
+// languageParameter chooses a language in the address of any page. languageCookie then keeps the
+// choice.
 const languageParameter, languageCookie = "language", "dolmen-language"
 
 // chineseTable has a line for each text: the English text, " => ", and its translation.
@@ -37,8 +38,8 @@ var loadChinese = sync.OnceValue(func() map[string]string {
 	return texts
 })
 
-// say translates an English text, and formats it like fmt.Sprintf if there are values. A text without a translation, such as an error of the cluster,
-// stays English.
+// say translates an English text, and formats it like fmt.Sprintf if there are values. A text
+// without a translation, such as an error of the cluster, stays English.
 func (l language) say(text string, values ...any) string {
 	if l == chinese {
 		if translation, found := loadChinese()[text]; found {
@@ -51,13 +52,15 @@ func (l language) say(text string, values ...any) string {
 	return fmt.Sprintf(text, values...)
 }
 
-// parseLanguage returns the language for a tag such as zh-CN, or "" if the console does not have it.
+// parseLanguage returns the language for a tag such as zh-CN, or "" if the console does not have
+// it.
 func parseLanguage(tag string) language {
 	primary, _, _ := strings.Cut(strings.ToLower(strings.TrimSpace(tag)), "-")
 	return map[string]language{"en": english, "zh": chinese}[primary]
 }
 
-// chooseLanguage returns the language that the user has chosen, or else the one that the browser prefers.
+// chooseLanguage returns the language that the user has chosen, or else the one that the browser
+// prefers.
 func chooseLanguage(r *http.Request) language {
 	if l := parseLanguage(r.URL.Query().Get(languageParameter)); l != "" {
 		return l
@@ -70,7 +73,8 @@ func chooseLanguage(r *http.Request) language {
 		tag, quality, hasQuality := strings.Cut(accepted, ";")
 		weight := 1.0
 		if hasQuality {
-			weight, _ = strconv.ParseFloat(strings.TrimPrefix(strings.TrimSpace(quality), "q="), 64) // 0 without a number
+			// 0 without a number
+			weight, _ = strconv.ParseFloat(strings.TrimPrefix(strings.TrimSpace(quality), "q="), 64)
 		}
 		if l := parseLanguage(tag); l != "" && weight > bestWeight {
 			best, bestWeight = l, weight
@@ -83,7 +87,13 @@ func chooseLanguage(r *http.Request) language {
 func rememberLanguage(w http.ResponseWriter, r *http.Request) {
 	const year = 365 * 24 * 60 * 60
 	if l := parseLanguage(r.URL.Query().Get(languageParameter)); l != "" {
-		w.Header().Add("Set-Cookie", (&http.Cookie{Name: languageCookie, Value: string(l), MaxAge: year, HttpOnly: true, SameSite: http.SameSiteStrictMode}).String())
+		w.Header().Add("Set-Cookie", (&http.Cookie{
+			Name:     languageCookie,
+			Value:    string(l),
+			MaxAge:   year,
+			HttpOnly: true,
+			SameSite: http.SameSiteStrictMode,
+		}).String())
 	}
 }
 

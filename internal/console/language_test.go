@@ -34,7 +34,8 @@ func readSources(t *testing.T, pattern string) map[string]string {
 	return all
 }
 
-// listGoTexts returns the literals that Go code passes to pages: as an argument of say or errors.New, as a Title or Error, or as the result of explain.
+// listGoTexts returns the literals that Go code passes to pages: as an argument of say or
+// errors.New, as a Title or Error, or as the result of explain.
 func listGoTexts(t *testing.T) (texts []string) {
 	add := func(n ast.Node) bool {
 		if literal, ok := n.(*ast.BasicLit); ok && literal.Kind == token.STRING {
@@ -80,19 +81,23 @@ func listGoTexts(t *testing.T) (texts []string) {
 	return slices.DeleteFunc(texts, func(text string) bool { return text == "" })
 }
 
-// TestTranslations: each text of the pages has a translation with the same values, and each translation has a text.
+// TestTranslations: each text of the pages has a translation with the same values, and each
+// translation has a text.
 func TestTranslations(t *testing.T) {
 	texts := slices.AppendSeq(listGoTexts(t), maps.Values(viewNames))
-	action, shown := regexp.MustCompile(`(?s){{.*?}}`), regexp.MustCompile(`>[^<]*|(?:title|placeholder|aria-label|alt)="[^"]*`)
+	action, shown := regexp.MustCompile(`(?s){{.*?}}`),
+		regexp.MustCompile(`>[^<]*|(?:title|placeholder|aria-label|alt)="[^"]*`)
 	for name, source := range readSources(t, "*.html") {
 		for _, found := range regexp.MustCompile(`[{(]t "([^"]*)"`).FindAllStringSubmatch(source, -1) {
 			texts = append(texts, found[1])
 		}
 		for _, text := range shown.FindAllString(action.ReplaceAllString(source, ""), -1) {
-			require.NotRegexp(t, `[>"].*\pL`, strings.NewReplacer("\n", " ", ">Dolmen", ">").Replace(text), "%s has a text without t", name)
+			require.NotRegexp(t, `[>"].*\pL`, strings.NewReplacer("\n", " ", ">Dolmen", ">").Replace(text),
+				"%s has a text without t", name)
 		}
 	}
-	heads := regexp.MustCompile(`{"NAME", .*"}`).FindString(readSources(t, "../command/online/status.go")["../command/online/status.go"])
+	heads := regexp.MustCompile(`{"NAME", .*"}`).
+		FindString(readSources(t, "../command/online/status.go")["../command/online/status.go"])
 	texts = append(texts, regexp.MustCompile(`[A-Z]+`).FindAllString(heads, -1)...)
 
 	verbs := func(text string) (all []string) {
@@ -139,8 +144,10 @@ func TestChooseLanguage(t *testing.T) {
 // TestOwnPages: after a sign-in or a change of the language, the browser can return to each page.
 func TestOwnPages(t *testing.T) {
 	for name := range pageReaders {
-		require.Equal(t, name+"?key=%FF&language=zh-Hans", english.linkOther(httptest.NewRequest(http.MethodGet, "/a/"+name+"?key=%FF&language=en", nil)).Address)
+		require.Equal(t, name+"?key=%FF&language=zh-Hans",
+			english.linkOther(httptest.NewRequest(http.MethodGet, "/a/"+name+"?key=%FF&language=en", nil)).Address)
 		require.NotNil(t, loadTemplates()[chinese].Lookup(name))
 	}
-	require.Equal(t, "sign-in?language=en", chinese.linkOther(httptest.NewRequest(http.MethodPost, "/sign-in", nil)).Address)
+	require.Equal(t, "sign-in?language=en",
+		chinese.linkOther(httptest.NewRequest(http.MethodPost, "/sign-in", nil)).Address)
 }

@@ -37,25 +37,29 @@ func (r *reader) readLive(ctx context.Context) (page, error) {
 	return p, err
 }
 
-// findWatchable returns a tree with the keys that the user may watch below a prefix. Members check a watch like a range. They also check the ranges
-// in a branch of a transaction that does not run, and then count no keys.
+// findWatchable returns a tree with the keys that the user may watch below a prefix. Members check
+// a watch like a range. They also check the ranges in a branch of a transaction that does not run,
+// and then count no keys.
 func (r *reader) findWatchable(ctx context.Context, prefix string) (*tree, error) {
 	return r.readTree(ctx, func(t *tree) error {
 		ranges := t.below(prefix)
 		if len(ranges) == 0 {
 			return rpctypes.ErrPermissionDenied
 		}
-		probe := clientv3.OpGet(ranges[0].Start, clientv3.WithRange(cmp.Or(ranges[0].End, firstKey)), clientv3.WithCountOnly())
+		probe := clientv3.OpGet(ranges[0].Start, clientv3.WithRange(cmp.Or(ranges[0].End, firstKey)),
+			clientv3.WithCountOnly())
 		_, err := t.client.Do(ctx, clientv3.OpTxn(nil, nil, []clientv3.Op{probe}))
 		return err
 	})
 }
 
 const (
-	// liveInterval is the time between two messages of a stream, and liveEvents how many events a message has. The browser gets only the number of
-	// further events, so a busy prefix needs no more memory.
+	// liveInterval is the time between two messages of a stream, and liveEvents how many events a
+	// message has. The browser gets only the number of further events, so a busy prefix needs no
+	// more memory.
 	liveInterval, liveEvents = 250 * time.Millisecond, 50
-	// liveHeartbeat is the longest time without a message. Proxies end a silent stream: nginx does so after 60 seconds.
+	// liveHeartbeat is the longest time without a message. Proxies end a silent stream: nginx does
+	// so after 60 seconds.
 	liveHeartbeat = 30 * time.Second
 	// writeTimeout ends a stream whose browser reads nothing.
 	writeTimeout = 10 * time.Second
@@ -76,7 +80,8 @@ type keyRow struct {
 	Value        preview
 }
 
-// serveEvents sends the changes of the keys with a prefix until the browser leaves, as server-sent events. It ends with the session, too.
+// serveEvents sends the changes of the keys with a prefix until the browser leaves, as server-sent
+// events. It ends with the session, too.
 func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *session) {
 	c, _, err := current.connection(s.Connect)
 	rd, prefix := newReader(c, r.URL.Query(), chooseLanguage(r)), r.URL.Query().Get("prefix")
@@ -95,8 +100,10 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 	var changes liveChanges
 	var watches sync.WaitGroup
 	defer watches.Wait()
-	// The watches of a client share a stream if they have the same metadata. A stream keeps its first token, which may have expired for a later view.
-	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(r.Context()), rpc.LiveViewField, rand.Text()))
+	// The watches of a client share a stream if they have the same metadata. A stream keeps its
+	// first token, which may have expired for a later view.
+	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(r.Context()),
+		rpc.LiveViewField, rand.Text()))
 	defer cancel()
 	for _, keys := range t.below(prefix) {
 		watch := c.API().Watch(ctx, keys.Start, clientv3.WithRange(cmp.Or(keys.End, firstKey)))
@@ -113,7 +120,8 @@ type liveChanges struct {
 	ended  error // the reason why the first watch has ended
 }
 
-// collect reads a watch until it ends. It never waits for the browser, because etcd's client buffers unread events without a bound.
+// collect reads a watch until it ends. It never waits for the browser, because etcd's client
+// buffers unread events without a bound.
 func (c *liveChanges) collect(watch clientv3.WatchChan) {
 	for res := range watch {
 		c.add(res.Events, res.Err())
@@ -167,7 +175,12 @@ func (r *reader) streamEvents(w http.ResponseWriter, changes *liveChanges) {
 
 func (r *reader) describeEvent(e *mvccpb.Event) keyRow {
 	key := string(e.Kv.Key)
-	row := keyRow{Key: key, Address: r.address("versions", "key", key), Revision: e.Kv.ModRevision, IsDeleted: e.Type == mvccpb.Event_DELETE}
+	row := keyRow{
+		Key:       key,
+		Address:   r.address("versions", "key", key),
+		Revision:  e.Kv.ModRevision,
+		IsDeleted: e.Type == mvccpb.Event_DELETE,
+	}
 	v := r.inspect(key, e.Kv.Value)
 	row.Value = r.newPreview(key, row.Revision, v)
 	if !v.IsSecret && v.Object == "" && v.Encryption == "" {
@@ -190,6 +203,7 @@ func (m *liveMessage) send(w http.ResponseWriter, l language) bool {
 		return false
 	}
 	_, err := fmt.Fprintf(w, "data: %s\n\n", lineBreaks.Replace(b.String())) // a line break would end the field
-	// The deadline must not pass between two messages, because net/http does not promise to extend it then.
+	// The deadline must not pass between two messages, because net/http does not promise to extend
+	// it then.
 	return err == nil && control.Flush() == nil && setWriteDeadline(control, time.Time{})
 }

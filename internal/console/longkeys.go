@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// maxWholeKey is the length in bytes up to which pages and addresses have a whole key. Even with each byte escaped, such an address fits into the
-	// 8 KiB that proxies usually accept.
+	// maxWholeKey is the length in bytes up to which pages and addresses have a whole key. Even
+	// with each byte escaped, such an address fits into the 8 KiB that proxies usually accept.
 	maxWholeKey = 2048
 	// shownOfLongKey is how many bytes of a longer key a page shows.
 	shownOfLongKey = 200
@@ -23,7 +23,8 @@ const (
 	maxCandidates = 32
 )
 
-// formatName returns a key or another name from the cluster as printable text. Of a long name, it returns the beginning and the size.
+// formatName returns a key or another name from the cluster as printable text. Of a long name, it
+// returns the beginning and the size.
 func formatName(name string) string {
 	if len(name) <= maxWholeKey {
 		return telemetry.QuoteUnprintable(name)
@@ -35,7 +36,8 @@ func formatName(name string) string {
 	return telemetry.QuoteUnprintable(name[:end]) + "… (" + formatSize(int64(len(name))) + ")"
 }
 
-// abbreviateKey returns the parameters that name a key in an address: the key itself, or the beginning of a long key and its checksum.
+// abbreviateKey returns the parameters that name a key in an address: the key itself, or the
+// beginning of a long key and its checksum.
 func abbreviateKey(key string) (beginning, sum string) {
 	if len(key) <= maxWholeKey {
 		return key, ""
@@ -44,13 +46,15 @@ func abbreviateKey(key string) (beginning, sum string) {
 	return key[:maxWholeKey], hex.EncodeToString(hash[:])
 }
 
-// expandKey replaces the parameters of abbreviateKey by the whole key. It fails unless that key exists. No page may use the parameter "key" before.
+// expandKey replaces the parameters of abbreviateKey by the whole key. It fails unless that key
+// exists. No page may use the parameter "key" before.
 func (r *reader) expandKey(ctx context.Context) error {
 	sum := r.query.Get("sum")
 	if sum == "" {
 		return nil
 	}
-	res, err := withPrefix(r.query.Get("key")).get(ctx, r.cluster.API(), "", clientv3.WithKeysOnly(), clientv3.WithLimit(maxCandidates))
+	res, err := withPrefix(r.query.Get("key")).get(ctx, r.cluster.API(), "", clientv3.WithKeysOnly(),
+		clientv3.WithLimit(maxCandidates))
 	if err != nil {
 		return err
 	}
@@ -60,5 +64,7 @@ func (r *reader) expandKey(ctx context.Context) error {
 			return nil
 		}
 	}
-	return refusal{http.StatusNotFound, errors.New("this long key was deleted, or too many keys have the same beginning")}
+	return refusal{
+		http.StatusNotFound, errors.New("this long key was deleted, or too many keys have the same beginning"),
+	}
 }

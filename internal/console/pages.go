@@ -43,7 +43,8 @@ type link struct {
 //go:embed *.html
 var pagesHTML embed.FS
 
-// loadTemplates returns the templates for each language. It parses them for the first page, so a member without a console spends no memory on them.
+// loadTemplates returns the templates for each language. It parses them for the first page, so a
+// member without a console spends no memory on them.
 var loadTemplates = sync.OnceValue(func() map[language]*template.Template {
 	all := map[language]*template.Template{}
 	for _, l := range []language{english, chinese} {
@@ -79,7 +80,8 @@ func writePage(w http.ResponseWriter, r *http.Request, status int, name string, 
 	_, _ = w.Write(b.Bytes()) // it fails if the browser has left
 }
 
-// servePage answers with a page about the cluster. If the cluster wants to know the user, it answers with the form to sign in instead.
+// servePage answers with a page about the cluster. If the cluster wants to know the user, it
+// answers with the form to sign in instead.
 func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *session, name string) {
 	read := pageReaders[name]
 	ctx, cancel := context.WithTimeout(r.Context(), pageTimeout)
@@ -119,13 +121,15 @@ type reader struct {
 	badNumber  error      // see number
 }
 
-// openReader returns the reader for a request, with the connection of its session. After an error, the reader can only make addresses and texts.
+// openReader returns the reader for a request, with the connection of its session. After an error,
+// the reader can only make addresses and texts.
 func (s *Server) openReader(r *http.Request, current *session) (rd *reader, signedIn bool, err error) {
 	malformed := parseForm(r)
 	c, signedIn, err := current.connection(s.Connect)
 	rd = newReader(c, r.Form, chooseLanguage(r))
 	rd.isReadOnly = s.IsReadOnly
-	// Only the body of a POST counts. So no address reveals a secret, whether it is shared, bookmarked or linked from another site.
+	// Only the body of a POST counts. So no address reveals a secret, whether it is shared,
+	// bookmarked or linked from another site.
 	rd.isRevealed = r.PostForm.Has("reveal")
 	return rd, signedIn, cmp.Or(err, malformed)
 }
@@ -136,7 +140,9 @@ func parseForm(r *http.Request) error {
 	case errors.As(err, new(*http.MaxBytesError)):
 		return refusal{http.StatusRequestEntityTooLarge, errors.New("the form is too large")}
 	case err != nil:
-		return refusal{http.StatusBadRequest, errors.New(chooseLanguage(r).say("the address or the form is malformed: %v", err))}
+		return refusal{
+			http.StatusBadRequest, errors.New(chooseLanguage(r).say("the address or the form is malformed: %v", err)),
+		}
 	}
 	return nil
 }
@@ -147,7 +153,8 @@ const (
 	maxSeparator = 32
 )
 
-// newReader returns a reader for the parameters of a page. It bounds the separator, which all links of the page repeat.
+// newReader returns a reader for the parameters of a page. It bounds the separator, which all links
+// of the page repeat.
 func newReader(c Cluster, query url.Values, l language) *reader {
 	r := &reader{language: l, cluster: c, query: query, separator: defaultSeparator}
 	if query.Has("separator") && len(query.Get("separator")) <= maxSeparator {
@@ -156,12 +163,15 @@ func newReader(c Cluster, query url.Values, l language) *reader {
 	return r
 }
 
-// number returns a parameter of the page's address or form, 0 if it is missing. If it is malformed or negative, number returns 0 and sets badNumber,
-// which servePage shows instead of the page. A caller that writes must check badNumber before.
+// number returns a parameter of the page's address or form, 0 if it is missing. If it is malformed
+// or negative, number returns 0 and sets badNumber, which servePage shows instead of the page. A
+// caller that writes must check badNumber before.
 func (r *reader) number(name string) int64 {
 	n, err := strconv.ParseInt(cmp.Or(r.query.Get(name), "0"), 10, 64)
 	if err != nil || n < 0 {
-		r.badNumber = refusal{http.StatusBadRequest, errors.New(r.say("the parameter %s must be a whole number from 0 to 2^63-1", name))}
+		r.badNumber = refusal{
+			http.StatusBadRequest, errors.New(r.say("the parameter %s must be a whole number from 0 to 2^63-1", name)),
+		}
 		return 0
 	}
 	return n
@@ -177,10 +187,17 @@ func formatNumber(n int64) string {
 
 // newKeyPage returns a page about a key or a prefix, without its body.
 func (r *reader) newKeyPage(name, command string) page {
-	return page{Name: name, Section: "keys", Prefix: name[:min(len(name), maxWholeKey)], Parents: r.parents(name), Command: command}
+	return page{
+		Name:    name,
+		Section: "keys",
+		Prefix:  name[:min(len(name), maxWholeKey)],
+		Parents: r.parents(name),
+		Command: command,
+	}
 }
 
-// address returns the relative address of a page with parameters, which come in pairs of name and value. It leaves out empty ones.
+// address returns the relative address of a page with parameters, which come in pairs of name and
+// value. It leaves out empty ones.
 func (r *reader) address(page string, pairs ...string) string {
 	values := url.Values{}
 	for i := 0; i < len(pairs); i += 2 {
@@ -198,8 +215,8 @@ func (r *reader) address(page string, pairs ...string) string {
 	return strings.TrimSuffix(page+"?"+values.Encode(), "?")
 }
 
-// A page links up to maxParents folders of a name, within its first maxWholeKey bytes. Each link repeats the folders before it, so the size of all links is
-// quadratic.
+// A page links up to maxParents folders of a name, within its first maxWholeKey bytes. Each link
+// repeats the folders before it, so the size of all links is quadratic.
 const maxParents = 32
 
 // parents returns links to the folders of a key or prefix, from the outermost on.
@@ -223,7 +240,8 @@ type keysPage struct {
 	Rows        []row
 	Next        string // the address of the next page, empty after the last one
 	IsContinued bool   // the page is not the first one
-	// The addresses of other pages about these keys. Versions is that of a key with the prefix as its whole name.
+	// The addresses of other pages about these keys. Versions is that of a key with the prefix as
+	// its whole name.
 	Live, Size, Search, Versions string
 	Ranges                       []link // the readable keys; nil if the user may read all
 }
@@ -251,11 +269,14 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	}
 	p.Command = r.listCommand(t.narrowPrefix(prefix), from)
 	body := keysPage{
-		Live: r.address("live", "prefix", prefix), Size: r.address("size", "prefix", prefix), Search: r.address("search", "prefix", prefix),
+		Live:     r.address("live", "prefix", prefix),
+		Size:     r.address("size", "prefix", prefix),
+		Search:   r.address("search", "prefix", prefix),
 		Versions: r.address("versions", "key", prefix), Ranges: r.describeLimits(t), IsContinued: from != "",
 	}
 	if next != "" {
-		body.Next = r.address("keys", "prefix", prefix, "from", next, "shared", formatNumber(int64(guessShared(prefix, entries[0].Key, next))))
+		body.Next = r.address("keys", "prefix", prefix, "from", next, "shared",
+			formatNumber(int64(guessShared(prefix, entries[0].Key, next))))
 	}
 	folder := 0 // the length of the folder's name. The prefix may go on with the beginning of a key
 	if at := strings.LastIndex(prefix, r.separator); at >= 0 && r.separator != "" {

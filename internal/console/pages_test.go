@@ -39,13 +39,16 @@ func (b *browser) reveal(page, text string) string {
 	return b.post(http.StatusOK, addresses[0], "reveal", "")
 }
 
-// newObject returns a ConfigMap or Secret with the entry "entry", as the API server of Kubernetes stores it.
+// newObject returns a ConfigMap or Secret with the entry "entry", as the API server of Kubernetes
+// stores it.
 func newObject(kind, value string) string {
 	field := func(number protowire.Number, parts ...string) string {
-		return string(protowire.AppendString(protowire.AppendTag(nil, number, protowire.BytesType), strings.Join(parts, "")))
+		return string(protowire.AppendString(protowire.AppendTag(nil, number, protowire.BytesType),
+			strings.Join(parts, "")))
 	}
 	metadata := field(1, field(1, "front"), field(3, "web"), field(17, field(1, "kubectl-edit")))
-	return "k8s\x00" + field(1, field(1, "v1"), field(2, kind)) + field(2, metadata, field(2, field(1, "entry"), field(2, value)))
+	return "k8s\x00" + field(1, field(1, "v1"), field(2, kind)) +
+		field(2, metadata, field(2, field(1, "entry"), field(2, value)))
 }
 
 // TestKubernetes: pages decode objects, and contain the values of Secrets only on request.
@@ -59,9 +62,11 @@ func TestKubernetes(t *testing.T) {
 	put(t, c, "/map", newObject("ConfigMap", "red"))
 	put(t, c, "/map", newObject("ConfigMap", "blue"))
 	put(t, c, "/encrypted", "k8s:enc:aescbc:v1:key1:text")
-	// "aHVudGVy" is "hunter" in base64. The last version of /was-secret is no Secret, but its difference has one.
+	// "aHVudGVy" is "hunter" in base64. The last version of /was-secret is no Secret, but its
+	// difference has one.
 	secrets := [][2]string{
-		{"/secret", newObject("Secret", "hunter2")}, {"/json", `{"apiVersion":"v1","kind":"Secret","data":{"entry":"aHVudGVyMg=="}}`},
+		{"/secret", newObject("Secret", "hunter2")},
+		{"/json", `{"apiVersion":"v1","kind":"Secret","data":{"entry":"aHVudGVyMg=="}}`},
 		{"/secrets/text", "entry hunter2"}, {"/was-secret", newObject("Secret", "hunter2")},
 	}
 	for _, secret := range secrets {
@@ -70,13 +75,16 @@ func TestKubernetes(t *testing.T) {
 	put(t, c, "/was-secret", "last")
 
 	page := b.get(http.StatusOK, "key?key=/map")
-	require.Contains(t, page, "apiVersion: v1\ndata:\n  entry: blue\nkind: ConfigMap\nmetadata:\n  name: front\n  namespace: web\n</pre>")
+	require.Contains(t, page,
+		"apiVersion: v1\ndata:\n  entry: blue\nkind: ConfigMap\nmetadata:\n  name: front\n  namespace: web\n</pre>")
 	require.NotContains(t, page, ">Edit</a>")
 	require.Contains(t, b.follow(page, "YAML"), "- manager: kubectl-edit\n")
 	require.Contains(t, b.follow(page, "JSON"), html.EscapeString(`"entry": "blue"`))
 	require.Contains(t, b.follow(page, "Versions"), "<pre><del>-  entry: red</del><ins>&#43;  entry: blue</ins></pre>")
 	require.Contains(t, b.finishScan(b.get(http.StatusOK, "search?text=Entry:+b")), "<mark>entry: b</mark>lue")
-	for _, address := range []string{"key?key=/encrypted", "versions?key=/encrypted", "search?prefix=/encrypted&text=text"} {
+	for _, address := range []string{
+		"key?key=/encrypted", "versions?key=/encrypted", "search?prefix=/encrypted&text=text",
+	} {
 		page := b.get(http.StatusOK, address)
 		require.Contains(t, page, "encrypted by Kubernetes: aescbc:v1:key1")
 		require.NotContains(t, page, ">Edit</a>")
@@ -92,7 +100,9 @@ func TestKubernetes(t *testing.T) {
 	require.Equal(t, []string{"/json", "/map", "/secret", "/secrets/text"}, listRows(found))
 	require.Contains(t, found, "the command below prints the values of Secrets")
 	hidden := map[string]string{"events": events, "search": found}
-	for _, address := range []string{"key?key=/secret&as=text", "key?key=/json", "key?key=/secrets/text", "edit?key=/secrets/text"} {
+	for _, address := range []string{
+		"key?key=/secret&as=text", "key?key=/json", "key?key=/secrets/text", "edit?key=/secrets/text",
+	} {
 		hidden[address] = b.get(http.StatusOK, address)
 	}
 	for name, page := range hidden {
@@ -106,9 +116,11 @@ func TestKubernetes(t *testing.T) {
 		require.NotRegexp(t, secretValue+"|--diff", page)
 		require.Regexp(t, secretValue, b.reveal(page, "Show the secret changes"))
 	}
-	require.NotRegexp(t, secretValue, b.post(http.StatusOK, "edit", "key", "/secrets/text", "value", "new", "revision", "1"))
+	require.NotRegexp(t, secretValue,
+		b.post(http.StatusOK, "edit", "key", "/secrets/text", "value", "new", "revision", "1"))
 	page = b.post(http.StatusOK, "edit", "key", "/secrets/text", "value", "hunter3", "revision", "1", "reveal", "")
-	require.Equal(t, []string{"/secrets/text"}, findAll(page, `value="dolmen ctl put --endpoints=\S* ([^"]*)"`), "the command has no secret value")
+	require.Equal(t, []string{"/secrets/text"}, findAll(page, `value="dolmen ctl put --endpoints=\S* ([^"]*)"`),
+		"the command has no secret value")
 }
 
 // TestSharedSecret: no address reveals a secret, not even in the browser that has just shown it.
@@ -119,7 +131,9 @@ func TestSharedSecret(t *testing.T) {
 	b := startConsole(t, "--endpoints="+endpoint)
 	b.open("")
 	const key = "key=/secrets/a&reveal=yes"
-	for _, address := range []string{"key?" + key, "key?revision=2&as=text&" + key, "versions?" + key, "edit?" + key, "edit?revision=2&" + key} {
+	for _, address := range []string{
+		"key?" + key, "key?revision=2&as=text&" + key, "versions?" + key, "edit?" + key, "edit?revision=2&" + key,
+	} {
 		require.NotContains(t, b.get(http.StatusOK, address), "hunter", address)
 		page := b.post(http.StatusOK, address, "reveal", "")
 		require.Contains(t, page, "hunter", address)
@@ -130,14 +144,16 @@ func TestSharedSecret(t *testing.T) {
 	require.NotContains(t, b.post(http.StatusOK, "edit?"+key, "value", "new", "revision", "3"), "hunter")
 
 	const field = `<input type="hidden" name="reveal">`
-	require.Contains(t, b.post(http.StatusOK, "edit?key=/secrets/a", "reveal", ""), field, "the form leads to the difference")
+	require.Contains(t, b.post(http.StatusOK, "edit?key=/secrets/a", "reveal", ""), field,
+		"the form leads to the difference")
 	page := b.post(http.StatusOK, "edit?key=/secrets/a", "value", "new", "revision", "3", "reveal", "")
 	require.Contains(t, page, "<del>-hunter2</del>")
 	require.Contains(t, page, field, "a conflict shows the next difference")
 	page = b.post(http.StatusOK, "edit?key=/secrets/a", "value", "new", "revision", "3", "reveal", "", "write", "yes")
 	require.Contains(t, page, "The value was written as revision 4.")
 	require.NotContains(t, page, "hunter")
-	require.NotContains(t, b.get(http.StatusOK, "edit?key=/secrets/new"), field, "another client may create the key before the difference is shown")
+	require.NotContains(t, b.get(http.StatusOK, "edit?key=/secrets/new"), field,
+		"another client may create the key before the difference is shown")
 }
 
 // TestSearch: the pages of a search have each match once, however they are cut.
@@ -169,7 +185,8 @@ func TestSearch(t *testing.T) {
 	page = b.finishScan(page)
 	require.Equal(t, want, listRows(page))
 	require.Contains(t, page, "Found: 225. Keys searched: 4,500.")
-	require.Equal(t, []string{"/k/0499", "/k/1499", "/k/2499", "/k/3499", "/k/4499"}, listRows(b.finishScan(b.get(http.StatusOK, "search?in=names&text=499"))))
+	require.Equal(t, []string{"/k/0499", "/k/1499", "/k/2499", "/k/3499", "/k/4499"},
+		listRows(b.finishScan(b.get(http.StatusOK, "search?in=names&text=499"))))
 	require.Contains(t, b.finishScan(b.get(http.StatusOK, "size?prefix=/k/")), "Keys: 4,500 · 47 kB<")
 }
 
@@ -203,7 +220,8 @@ func TestVersions(t *testing.T) {
 	pages := readAll()
 	require.Equal(t, want, findAll(pages, `>Revision (\d+)`))
 	require.Equal(t, []string{"45", "10"}, findAll(pages, `Revision (\d+) <b>deleted`))
-	require.Len(t, findAll(pages, `(<pre><del>-  &#34;n&#34;: \d+</del><ins>&#43;  &#34;n&#34;: \d+</ins></pre>)`), 49-2-3, "also the last version of a page has its difference")
+	require.Len(t, findAll(pages, `(<pre><del>-  &#34;n&#34;: \d+</del><ins>&#43;  &#34;n&#34;: \d+</ins></pre>)`),
+		49-2-3, "also the last version of a page has its difference")
 	require.Contains(t, pages, "The history has no further version")
 	require.Regexp(t, `a{999}…</ins>.*and 100 more lines`, b.get(http.StatusOK, "versions?key=/long"))
 
@@ -214,7 +232,8 @@ func TestVersions(t *testing.T) {
 	require.Equal(t, 1, strings.Count(pages, "has been compacted"))
 	_, err = c.Compact(t.Context(), 51)
 	require.NoError(t, err)
-	require.Contains(t, b.follow(readAll(), "Revision 50"), "&#34;n&#34;: 50", "the version is older than the compaction")
+	require.Contains(t, b.follow(readAll(), "Revision 50"), "&#34;n&#34;: 50",
+		"the version is older than the compaction")
 }
 
 // TestUndo: the page after a write takes it back, unless another client has written since.
@@ -239,7 +258,8 @@ func TestUndo(t *testing.T) {
 		}
 		return all
 	}
-	require.Contains(t, b.post(http.StatusOK, "edit", "key", "/a", "value", "-x", "revision", "2"), "dolmen ctl put --ignore-lease --endpoints=")
+	require.Contains(t, b.post(http.StatusOK, "edit", "key", "/a", "value", "-x", "revision", "2"),
+		"dolmen ctl put --ignore-lease --endpoints=")
 	page := write("/a", "2")(http.StatusOK)
 	require.NotContains(t, page, ">Undo<")
 	require.Contains(t, page, "The change of revision 3 was undone.")
@@ -257,7 +277,8 @@ func TestUndo(t *testing.T) {
 	require.Equal(t, []string{"/a text false"}, read())
 }
 
-// TestBackup reads the page of a member with an archive, and the pages of a server that has no paths of Dolmen.
+// TestBackup reads the page of a member with an archive, and the pages of a server that has no
+// paths of Dolmen.
 func TestBackup(t *testing.T) {
 	target := "file://" + t.TempDir()
 	endpoint, _ := newCluster(t, "--backup-to="+target)
@@ -271,7 +292,8 @@ func TestBackup(t *testing.T) {
 	require.Contains(t, page, "dolmen backup list "+target)
 	require.EventuallyWithT(t, func(c *assert.CollectT) { // the member answers /backup/now before it updates its status
 		_, page := b.request(http.MethodGet, "backup", "")
-		require.Regexp(c, `Can be restored from</th><td>revision 1, <time>.*\n.*Can be restored up to</th><td>revision 1, `, page)
+		require.Regexp(c,
+			`Can be restored from</th><td>revision 1, <time>.*\n.*Can be restored up to</th><td>revision 1, `, page)
 	}, 10*time.Second, 20*time.Millisecond)
 
 	etcd := httptest.NewServer(http.NotFoundHandler())
@@ -283,7 +305,8 @@ func TestBackup(t *testing.T) {
 	}
 }
 
-// TestLanguages: the switch changes the language of all later pages, and each page can be shown in Chinese.
+// TestLanguages: the switch changes the language of all later pages, and each page can be shown in
+// Chinese.
 func TestLanguages(t *testing.T) {
 	endpoint, c := newCluster(t)
 	put(t, c, "/Keys", "Keys")
@@ -291,7 +314,8 @@ func TestLanguages(t *testing.T) {
 	b.open("")
 	page := b.follow(b.get(http.StatusOK, "key?key=/Keys"), "中文")
 	require.Contains(t, page, "\nKeys</pre>", "stored text is not translated")
-	for _, name := range strings.Fields("keys search size live key versions edit cluster load backup leases lease users") {
+	for _, name := range strings.Fields(
+		"keys search size live key versions edit cluster load backup leases lease users") {
 		page = b.get(http.StatusOK, name+"?key=/Keys&text=e&id=1")
 		require.Contains(t, page, `<html lang="zh-Hans">`)
 		require.Contains(t, page, "<footer><span>终端命令</span>", name)
@@ -301,7 +325,8 @@ func TestLanguages(t *testing.T) {
 	require.Contains(t, b.follow(page, "English"), "<h1>Users and roles</h1>")
 }
 
-// TestLongKeys: a key that fits into no address is read and changed through its beginning and its checksum.
+// TestLongKeys: a key that fits into no address is read and changed through its beginning and its
+// checksum.
 func TestLongKeys(t *testing.T) {
 	endpoint, c := newCluster(t)
 	beginning := "<i>" + strings.Repeat("é", 1<<18) // a write has the key twice
@@ -324,7 +349,8 @@ func TestLongKeys(t *testing.T) {
 	res, err := c.Delete(t.Context(), beginning+"b", clientv3.WithPrevKV())
 	require.NoError(t, err)
 	require.Equal(t, "new", string(res.PrevKvs[0].Value))
-	require.Contains(t, b.post(http.StatusNotFound, edit, "value", "new", "revision", "0", "write", "yes"), "this long key was deleted")
+	require.Contains(t, b.post(http.StatusNotFound, edit, "value", "new", "revision", "0", "write", "yes"),
+		"this long key was deleted")
 	left, err := c.Get(t.Context(), "<", clientv3.WithPrefix(), clientv3.WithCountOnly())
 	require.NoError(t, err)
 	require.EqualValues(t, 1, left.Count, "the beginning was not written as a key")
@@ -339,7 +365,8 @@ func TestRootRole(t *testing.T) {
 	require.NoError(t, err)
 	b := startConsole(t, "--endpoints="+endpoint)
 	b.open("")
-	require.Contains(t, b.get(http.StatusOK, "users"), `<td>root</td><td>root</td><td><div>read and write <a href="keys">all keys</a>`)
+	require.Contains(t, b.get(http.StatusOK, "users"),
+		`<td>root</td><td>root</td><td><div>read and write <a href="keys">all keys</a>`)
 }
 
 // TestBrokenJSON: the difference warns if a change makes valid JSON invalid.
@@ -350,7 +377,8 @@ func TestBrokenJSON(t *testing.T) {
 	b := startConsole(t, "--endpoints="+endpoint)
 	b.open("")
 	warns := func(key, revision, value string) bool {
-		return strings.Contains(b.post(http.StatusOK, "edit", "key", key, "value", value, "revision", revision), "valid JSON, but the new one is not")
+		return strings.Contains(b.post(http.StatusOK, "edit", "key", key, "value", value, "revision", revision),
+			"valid JSON, but the new one is not")
 	}
 	require.True(t, warns("/json", "2", `{"a":1,}`))
 	require.False(t, warns("/json", "2", `{"a":2}`))

@@ -13,34 +13,43 @@ import (
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// Cluster is a connection to a cluster with the rights of one user. It has the functions that the console shares with the commands of dolmen.
+// Cluster is a connection to a cluster with the rights of one user. It has the functions that the
+// console shares with the commands of dolmen.
 type Cluster interface {
 	API() *clientv3.Client
 	Close() error
-	// CheckConnection returns an EndpointError if no member can be reached. It returns at once while there is a connection.
+	// CheckConnection returns an EndpointError if no member can be reached. It returns at once
+	// while there is a connection.
 	CheckConnection(ctx context.Context) error
 
-	// ListDeletions calls fn for the revisions that have deleted a key, from the compaction up to the revision last. It returns the revision of the
-	// compaction, 0 if there was none.
-	ListDeletions(ctx context.Context, key string, last int64, fn func(revision int64) error) (compacted int64, err error)
-	// FindOrigins returns the times and users of revisions, as far as members know them and tell them to this user.
+	// ListDeletions calls fn for the revisions that have deleted a key, from the compaction up to
+	// the revision last. It returns the revision of the compaction, 0 if there was none.
+	ListDeletions(
+		ctx context.Context, key string, last int64, fn func(revision int64) error,
+	) (compacted int64, err error)
+	// FindOrigins returns the times and users of revisions, as far as members know them and tell
+	// them to this user.
 	FindOrigins(ctx context.Context, revisions []int64) map[int64]Origin
 	// ReadStatus asks all members how they are.
 	ReadStatus(ctx context.Context) (*Status, error)
-	// ReadTop returns the data of "dolmen top". Its error may be ErrNotDolmen or ErrNotAdministrator.
+	// ReadTop returns the data of "dolmen top". Its error may be ErrNotDolmen or
+	// ErrNotAdministrator.
 	ReadTop(ctx context.Context) (*telemetry.TopPage, error)
-	// ReadBackup returns the data of "dolmen backup status". Its error may be ErrNotDolmen or ErrNotAdministrator.
+	// ReadBackup returns the data of "dolmen backup status". Its error may be ErrNotDolmen or
+	// ErrNotAdministrator.
 	ReadBackup(ctx context.Context) (*Backup, error)
 
 	// Compare returns the lines that differ between two values, beginning with + or -.
 	Compare(before, after []byte) []string
-	// IdentifyObject returns the kind of an object of Kubernetes, and a label with its kind and name. Both are empty for other values.
+	// IdentifyObject returns the kind of an object of Kubernetes, and a label with its kind and
+	// name. Both are empty for other values.
 	IdentifyObject(value []byte) (kind, label string)
 	// DecodeObject returns an object of Kubernetes as JSON.
 	DecodeObject(value []byte) ([]byte, error)
 
-	// Command returns a command line of dolmen: the command with its flags, then the flags for the cluster, and the arguments, such as a key. It returns
-	// "" if no command line can have these arguments.
+	// Command returns a command line of dolmen: the command with its flags, then the flags for the
+	// cluster, and the arguments, such as a key. It returns "" if no command line can have these
+	// arguments.
 	Command(command string, arguments ...string) string
 	// Quote quotes a word for a shell.
 	Quote(word string) string
@@ -111,10 +120,11 @@ func findHandler(method, name string) handler {
 	return otherPages[name]
 }
 
-// Routes returns the requests that a console answers, as in "GET keys", so that a test can check the
-// permissions of each.
+// Routes returns the requests that a console answers, as in "GET keys", so that a test can check
+// the permissions of each.
 func Routes() (routes []string) {
-	for _, name := range slices.Concat(assetNames, slices.Collect(maps.Keys(pageReaders)), slices.Collect(maps.Keys(otherPages))) {
+	for _, name := range slices.Concat(assetNames, slices.Collect(maps.Keys(pageReaders)),
+		slices.Collect(maps.Keys(otherPages))) {
 		routes = append(routes, "GET "+name)
 	}
 	for name := range forms {
@@ -123,7 +133,8 @@ func Routes() (routes []string) {
 	return routes
 }
 
-// needsConnection reports whether a page reads through gRPC. The other pages ask members over HTTP, and help most while the cluster is down.
+// needsConnection reports whether a page reads through gRPC. The other pages ask members over HTTP,
+// and help most while the cluster is down.
 func needsConnection(name string) bool {
 	return name != "cluster" && name != "load" && name != "backup"
 }
@@ -134,7 +145,8 @@ func isOwnPage(address string) bool {
 	return pageReaders[name] != nil && !strings.ContainsAny(query, `#\`)
 }
 
-// ownAddress returns the relative address of the requested page, or the first page if there is no such page.
+// ownAddress returns the relative address of the requested page, or the first page if there is no
+// such page.
 func ownAddress(r *http.Request) string {
 	address := r.URL.Path[strings.LastIndex(r.URL.Path, "/")+1:]
 	if r.URL.RawQuery != "" {

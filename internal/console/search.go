@@ -12,20 +12,24 @@ import (
 )
 
 const (
-	// scanNames is how many keys a scan lists with one request. Such a request takes about a millisecond, so it delays other clients only briefly.
+	// scanNames is how many keys a scan lists with one request. Such a request takes about a
+	// millisecond, so it delays other clients only briefly.
 	scanNames = 1000
-	// A request for values has between minScanValues and maxScanValues keys. The number doubles while responses are smaller than scanBytes.
+	// A request for values has between minScanValues and maxScanValues keys. The number doubles
+	// while responses are smaller than scanBytes.
 	minScanValues, maxScanValues, scanBytes = 4, 256, 1 << 20
 	// scanTime is how long one page of a scan sends new requests.
 	scanTime = 60 * time.Millisecond
-	// After each request, a scan pauses pauseFactor times as long as it has worked, but at most maxPause, so that pages stay quick.
+	// After each request, a scan pauses pauseFactor times as long as it has worked, but at most
+	// maxPause, so that pages stay quick.
 	pauseFactor, maxPause = 2, 20 * time.Millisecond
 )
 
 // scan reads keys in order for one page. The next page continues at from.
 //
-// A member of etcd counts all keys up to the end of each range, whatever the limit. With ranges that end at the last key, the time of a scan would be
-// quadratic. So each request asks only for a window: the keys that begin with the first bytes of from. The responses adjust its width.
+// A member of etcd counts all keys up to the end of each range, whatever the limit. With ranges
+// that end at the last key, the time of a scan would be quadratic. So each request asks only for a
+// window: the keys that begin with the first bytes of from. The responses adjust its width.
 type scan struct {
 	withValues bool
 	visit      func(*mvccpb.KeyValue) (isFull bool) // isFull ends the page after this key
@@ -40,7 +44,8 @@ type scan struct {
 	isFull  bool
 }
 
-// pause precedes each request, and leaves the processors to other clients. A scan would otherwise keep one of them busy for as long as it runs.
+// pause precedes each request, and leaves the processors to other clients. A scan would otherwise
+// keep one of them busy for as long as it runs.
 func (s *scan) pause() {
 	if !s.resumed.IsZero() {
 		time.Sleep(min(pauseFactor*time.Since(s.resumed), maxPause))
@@ -48,7 +53,8 @@ func (s *scan) pause() {
 	s.resumed = time.Now()
 }
 
-// endsPage reports whether the page must send no further request. Each page visits at least one key.
+// endsPage reports whether the page must send no further request. Each page visits at least one
+// key.
 func (s *scan) endsPage() bool { return s.isFull || s.seen > 0 && time.Now().After(s.until) }
 
 // run visits the keys that begin with a prefix, and reports whether it has reached their end.
@@ -90,8 +96,9 @@ func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, er
 	return true, nil
 }
 
-// narrowWindow returns how many bytes the keys of the next window share, after a full response: as many as the keys of this response. If the window
-// was much too large, they share at least one more byte than before.
+// narrowWindow returns how many bytes the keys of the next window share, after a full response: as
+// many as the keys of this response. If the window was much too large, they share at least one more
+// byte than before.
 func narrowWindow(before int, res *clientv3.GetResponse) int {
 	shared := commonPrefixLen(string(res.Kvs[0].Key), string(res.Kvs[len(res.Kvs)-1].Key))
 	if res.Count > 8*scanNames {
@@ -100,8 +107,11 @@ func narrowWindow(before int, res *clientv3.GetResponse) int {
 	return shared
 }
 
-// visitNames visits listed keys, and returns those that are left for the next page. Keys may be written or deleted before their values are read.
-func (s *scan) visitNames(ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue) (rest []*mvccpb.KeyValue, err error) {
+// visitNames visits listed keys, and returns those that are left for the next page. Keys may be
+// written or deleted before their values are read.
+func (s *scan) visitNames(
+	ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue,
+) (rest []*mvccpb.KeyValue, err error) {
 	for len(names) > 0 && !s.endsPage() {
 		part, end := names, string(names[len(names)-1].Key)+"\x00"
 		if s.withValues {
@@ -117,14 +127,18 @@ func (s *scan) visitNames(ctx context.Context, c clientv3.KV, names []*mvccpb.Ke
 			}
 		}
 		s.from = end
-		at, _ := slices.BinarySearchFunc(names, []byte(end), func(kv *mvccpb.KeyValue, key []byte) int { return bytes.Compare(kv.Key, key) })
+		at, _ := slices.BinarySearchFunc(names, []byte(end), func(kv *mvccpb.KeyValue, key []byte) int {
+			return bytes.Compare(kv.Key, key)
+		})
 		names = names[at:]
 	}
 	return names, nil
 }
 
 // readValues reads the first of the listed keys with their values. It has read all keys before end.
-func (s *scan) readValues(ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue) (part []*mvccpb.KeyValue, end string, err error) {
+func (s *scan) readValues(
+	ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue,
+) (part []*mvccpb.KeyValue, end string, err error) {
 	s.values = min(max(s.values, minScanValues), maxScanValues)
 	end = string(names[min(s.values, len(names))-1].Key) + "\x00"
 	s.pause()
@@ -147,7 +161,8 @@ func (s *scan) readValues(ctx context.Context, c clientv3.KV, names []*mvccpb.Ke
 	return res.Kvs, end, nil
 }
 
-// progress says how far a scan over several pages is. The console keeps nothing between these pages: their addresses have the numbers.
+// progress says how far a scan over several pages is. The console keeps nothing between these
+// pages: their addresses have the numbers.
 type progress struct {
 	Seen, Total int64
 	IsDone      bool
@@ -156,10 +171,12 @@ type progress struct {
 	prefix      string // for the command of the page
 }
 
-// Percent returns the part of the keys that was read. It is below 100 before the end, although keys may have been added since they were counted.
+// Percent returns the part of the keys that was read. It is below 100 before the end, although keys
+// may have been added since they were counted.
 func (p progress) Percent() int64 { return min(100*p.Seen/max(p.Total, 1), 99) }
 
-// continueScan runs the scan of a page. It counts the keys if the first page does not reach their end.
+// continueScan runs the scan of a page. It counts the keys if the first page does not reach their
+// end.
 func (r *reader) continueScan(ctx context.Context, s *scan) (p progress, err error) {
 	prefix := r.query.Get("prefix")
 	s.from, s.shared, p.Total = r.query.Get("from"), int(min(r.number("shared"), math.MaxInt32)), r.number("total")
@@ -180,11 +197,13 @@ func (r *reader) continueScan(ctx context.Context, s *scan) (p progress, err err
 	return p, nil
 }
 
-// linkNext sets the address of the next page of a scan, with further parameters as in reader.address.
+// linkNext sets the address of the next page of a scan, with further parameters as in
+// reader.address.
 func (r *reader) linkNext(p *progress, s *scan, page string, pairs ...string) {
 	if !p.IsDone {
-		p.Next = r.address(page, append(pairs, "prefix", r.query.Get("prefix"), "from", s.from, "shared", formatNumber(int64(s.shared)),
-			"seen", formatNumber(p.Seen), "total", formatNumber(p.Total))...)
+		p.Next = r.address(page,
+			append(pairs, "prefix", r.query.Get("prefix"), "from", s.from, "shared", formatNumber(int64(s.shared)),
+				"seen", formatNumber(p.Seen), "total", formatNumber(p.Total))...)
 	}
 }
 
@@ -238,7 +257,8 @@ func (r *reader) readSearch(ctx context.Context) (page, error) {
 		if row, isMatch := r.match(kv, wanted, body.InNames); isMatch {
 			body.Rows = append(body.Rows, row)
 		}
-		return len(body.Rows) == pageEntries || !body.InNames && s.endsPage() // decoding objects takes longer than reading them
+		// decoding objects takes longer than reading them
+		return len(body.Rows) == pageEntries || !body.InNames && s.endsPage()
 	}
 	var err error
 	if body.progress, err = r.continueScan(ctx, s); err != nil {
@@ -248,13 +268,14 @@ func (r *reader) readSearch(ctx context.Context) (page, error) {
 		p.Command += " | " + grep + " -e " + r.cluster.Quote(body.Text)
 	}
 	body.Found = r.number("found") + int64(len(body.Rows))
-	r.linkNext(&body.progress, s, "search", "text", body.Text, "in", r.query.Get("in"), "found", formatNumber(body.Found))
+	r.linkNext(&body.progress, s, "search", "text", body.Text, "in", r.query.Get("in"), "found",
+		formatNumber(body.Found))
 	p.Body = body
 	return p, nil
 }
 
-// match returns the row of a key if its name or value contains a text in lower case. An object of Kubernetes is searched as the page of its key shows
-// it, and then as it is stored.
+// match returns the row of a key if its name or value contains a text in lower case. An object of
+// Kubernetes is searched as the page of its key shows it, and then as it is stored.
 func (r *reader) match(kv *mvccpb.KeyValue, wanted []byte, inName bool) (row keyRow, isMatch bool) {
 	key, text := string(kv.Key), kv.Key
 	var v storedValue
@@ -276,12 +297,14 @@ func (r *reader) match(kv *mvccpb.KeyValue, wanted []byte, inName bool) (row key
 	row = keyRow{Key: key, Address: r.address("key", "key", key), Revision: kv.ModRevision}
 	row.Value = r.newPreview(key, 0, v)
 	if end := at + len(wanted); !inName && !v.IsSecret {
-		row.Value.Before, row.Value.Match, row.Value.After = flatten(text, at-previewBytes/3, at), flatten(text, at, end), flatten(text, end, end+previewBytes/3)
+		row.Value.Before, row.Value.Match, row.Value.After = flatten(text, at-previewBytes/3, at),
+			flatten(text, at, end), flatten(text, end, end+previewBytes/3)
 	}
 	return row, true
 }
 
-// lowerASCII returns a text with the letters of ASCII in lower case. Unlike bytes.ToLower, it keeps the position of each byte.
+// lowerASCII returns a text with the letters of ASCII in lower case. Unlike bytes.ToLower, it keeps
+// the position of each byte.
 func lowerASCII(text []byte) []byte {
 	lower := bytes.Clone(text)
 	for i, c := range lower {

@@ -15,12 +15,14 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// countingKV has sorted keys, and adds up how many keys a member of etcd would count for the requests.
+// countingKV has sorted keys, and adds up how many keys a member of etcd would count for the
+// requests.
 type countingKV struct {
 	clientv3.KV
 	keys              []string
 	counted, requests int
-	// perRequest and perKey are the times that a request takes: a fixed one, and one for each key that it counts.
+	// perRequest and perKey are the times that a request takes: a fixed one, and one for each key
+	// that it counts.
 	perRequest, perKey time.Duration
 }
 
@@ -40,7 +42,8 @@ func (c *countingKV) Get(_ context.Context, key string, options ...clientv3.OpOp
 	return res, nil
 }
 
-// TestScanIsLinear: a scan visits each key once, with few requests. Ranges up to the last key would count each of these keys 25 times.
+// TestScanIsLinear: a scan visits each key once, with few requests. Ranges up to the last key would
+// count each of these keys 25 times.
 func TestScanIsLinear(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for name, newKey := range map[string]func(i int) string{
@@ -48,7 +51,9 @@ func TestScanIsLinear(t *testing.T) {
 		"bytes": func(i int) string {
 			return string([]byte{byte(255 - random.IntN(64)), byte(i), byte(i >> 8), byte(i >> 16)})
 		},
-		"folders": func(i int) string { return fmt.Sprintf("/%d/%s/%x", i%13, strings.Repeat("long", 20), random.Uint64()) },
+		"folders": func(i int) string {
+			return fmt.Sprintf("/%d/%s/%x", i%13, strings.Repeat("long", 20), random.Uint64())
+		},
 	} {
 		c := &countingKV{}
 		for i := range 50 * scanNames {
@@ -72,7 +77,8 @@ func TestScanIsLinear(t *testing.T) {
 	}
 }
 
-// TestScanPauses: a scan keeps a member busy for a third of the time. It pauses less after a slow request.
+// TestScanPauses: a scan keeps a member busy for a third of the time. It pauses less after a slow
+// request.
 func TestScanPauses(t *testing.T) {
 	for takes, busyShare := range map[time.Duration]float64{time.Millisecond: 0.35, 50 * time.Millisecond: 0.83} {
 		for _, withValues := range []bool{false, true} {
@@ -81,7 +87,8 @@ func TestScanPauses(t *testing.T) {
 				for i := range 50 * scanNames {
 					b.keys = append(b.keys, fmt.Sprintf("%07d", i))
 				}
-				s, began := &scan{withValues: withValues, visit: func(*mvccpb.KeyValue) bool { return false }}, time.Now()
+				s, began := &scan{withValues: withValues, visit: func(*mvccpb.KeyValue) bool { return false }},
+					time.Now()
 				isDone, err := s.run(t.Context(), &tree{client: b, ranges: []keyRange{{}}}, "")
 				require.NoError(t, err)
 				require.False(t, isDone)

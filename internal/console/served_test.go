@@ -34,7 +34,8 @@ type servingMember struct {
 	lines     *observer.ObservedLogs
 }
 
-// startServing starts a cluster with a member for each list of flags, and returns a client. Certificates name users, and that of the members names root.
+// startServing starts a cluster with a member for each list of flags, and returns a client.
+// Certificates name users, and that of the members names root.
 func startServing(t *testing.T, flags ...[]string) (members []*servingMember, c *clientv3.Client) {
 	authority, dir := servertest.NewAuthority(t, "authority"), t.TempDir()
 	cert, key := authority.Issue("root", []string{"127.0.0.1"}).WriteFiles(dir, "member")
@@ -44,13 +45,21 @@ func startServing(t *testing.T, flags ...[]string) (members []*servingMember, c 
 		cluster = append(cluster, fmt.Sprintf("m%d=%s", i, peers[i]))
 	}
 	for i := range flags {
-		m := &servingMember{t: t, address: servertest.Address(t), auditPath: filepath.Join(dir, fmt.Sprint("audit", i)), authority: authority}
+		m := &servingMember{
+			t:         t,
+			address:   servertest.Address(t),
+			auditPath: filepath.Join(dir, fmt.Sprint("audit", i)),
+			authority: authority,
+		}
 		cfg, _, err := config.Parse(append([]string{
-			fmt.Sprint("--name=m", i), "--data-dir=" + t.TempDir(), "--storage-engine=memory", "--unsafe-no-fsync", "--bcrypt-cost=4",
+			fmt.Sprint("--name=m", i), "--data-dir=" + t.TempDir(), "--storage-engine=memory", "--unsafe-no-fsync",
+			"--bcrypt-cost=4",
 			"--heartbeat-interval=50", "--election-timeout=500", "--initial-cluster=" + strings.Join(cluster, ","),
 			"--listen-peer-urls=" + peers[i], "--initial-advertise-peer-urls=" + peers[i],
-			"--listen-client-urls=http://" + m.address + ",https://" + m.address, "--advertise-client-urls=https://" + m.address,
-			"--cert-file=" + cert, "--key-file=" + key, "--client-cert-auth", "--trusted-ca-file=" + servertest.WriteFile(t, dir, "ca.crt", authority.PEM()),
+			"--listen-client-urls=http://" + m.address + ",https://" + m.address,
+			"--advertise-client-urls=https://" + m.address,
+			"--cert-file=" + cert, "--key-file=" + key, "--client-cert-auth",
+			"--trusted-ca-file=" + servertest.WriteFile(t, dir, "ca.crt", authority.PEM()),
 			"--audit-level=all", "--audit-policy=block", "--audit-log=" + m.auditPath,
 		}, flags[i]...), nil, engines.DescribeAll())
 		require.NoError(t, err)
@@ -70,18 +79,23 @@ func startServing(t *testing.T, flags ...[]string) (members []*servingMember, c 
 			<-m.Ready()
 		}()
 	}
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{"https://" + members[0].address}, TLS: authority.ClientConfig(authority.Issue("root", nil))})
+	c, err := clientv3.New(clientv3.Config{
+		Endpoints: []string{"https://" + members[0].address},
+		TLS:       authority.ClientConfig(authority.Issue("root", nil)),
+	})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, c.Close()) })
 	return members, c
 }
 
-// browse returns a browser with a certificate of that name, which uses HTTP/2. Without a name, the browser uses no TLS.
+// browse returns a browser with a certificate of that name, which uses HTTP/2. Without a name, the
+// browser uses no TLS.
 func (m *servingMember) browse(certificate string) *browser {
 	b := &browser{Client: newClient(m.t), t: m.t, base: "http://" + m.address + "/console/"}
 	transport := &http.Transport{ForceAttemptHTTP2: true}
 	if certificate != "" {
-		b.base, transport.TLSClientConfig = "https://"+m.address+"/console/", m.authority.ClientConfig(m.authority.Issue(certificate, nil))
+		b.base, transport.TLSClientConfig = "https://"+m.address+"/console/",
+			m.authority.ClientConfig(m.authority.Issue(certificate, nil))
 	}
 	b.Transport = transport
 	m.t.Cleanup(transport.CloseIdleConnections)
@@ -96,12 +110,14 @@ func (m *servingMember) audited(run func()) string {
 	return string(after[len(before):])
 }
 
-// enableUsers turns authentication on. alice may read and write the keys below /app/. All passwords are "secret".
+// enableUsers turns authentication on. alice may read and write the keys below /app/. All passwords
+// are "secret".
 func enableUsers(t *testing.T, c *clientv3.Client) {
 	put(t, c, "/app/a", "value of alice")
 	put(t, c, "/other", "value of root")
 	addRootAndAlice(t, c)
-	_, err := c.RoleGrantPermission(t.Context(), "alice", "/app/", "/app0", clientv3.PermissionType(clientv3.PermReadWrite))
+	_, err := c.RoleGrantPermission(t.Context(), "alice", "/app/", "/app0",
+		clientv3.PermissionType(clientv3.PermReadWrite))
 	require.NoError(t, err)
 	_, err = c.AuthEnable(t.Context())
 	require.NoError(t, err)
@@ -129,7 +145,8 @@ func (b *browser) request(method, address, body string, headers ...string) (repl
 	return reply{res.StatusCode, res.Header}, string(text)
 }
 
-// TestServedCertificates: a browser has the rights of its own certificate, and never those of a member's. The members have different transports.
+// TestServedCertificates: a browser has the rights of its own certificate, and never those of a
+// member's. The members have different transports.
 func TestServedCertificates(t *testing.T) {
 	members, c := startServing(t, []string{"--console=write"}, []string{"--console=WRITE", "--grpc-transport=grpc-go"})
 	enableUsers(t, c)
@@ -138,7 +155,8 @@ func TestServedCertificates(t *testing.T) {
 		lines := m.audited(func() {
 			require.Contains(t, alice.get(http.StatusOK, "key?key=/app/a"), "value of alice")
 			require.Contains(t, alice.get(http.StatusOK, "keys"), "Your roles let you read")
-			alice.post(http.StatusOK, "edit", "key", fmt.Sprint("/app/new", i), "value", "x", "revision", "0", "write", "yes")
+			alice.post(http.StatusOK, "edit", "key", fmt.Sprint("/app/new", i), "value", "x", "revision", "0",
+				"write", "yes")
 		})
 		for line := range strings.Lines(lines) {
 			require.Regexp(t, `"user":"alice","certificate":"alice","address":"127\.0\.0\.1:\d+"`, line)
@@ -148,8 +166,10 @@ func TestServedCertificates(t *testing.T) {
 			_, page := b.request(http.MethodGet, "key?key=/other", "")
 			require.Regexp(t, "permission denied|Use a name and password", page)
 		}
-		require.Contains(t, m.browse("root").get(http.StatusOK, fmt.Sprint("versions?key=/app/new", i)), "alice", "the HTTP paths know the certificate")
-		require.NotContains(t, m.browse("root").get(http.StatusOK, "key?key=/other"), "--user", "the command would ask for a password")
+		require.Contains(t, m.browse("root").get(http.StatusOK, fmt.Sprint("versions?key=/app/new", i)), "alice",
+			"the HTTP paths know the certificate")
+		require.NotContains(t, m.browse("root").get(http.StatusOK, "key?key=/other"), "--user",
+			"the command would ask for a password")
 
 		var page string
 		lines = members[1-i].audited(func() { page = alice.get(http.StatusOK, "cluster") })
@@ -158,11 +178,14 @@ func TestServedCertificates(t *testing.T) {
 		require.Contains(t, lines, `"certificate":"root"`)
 		require.NotContains(t, lines, `"user":`, "the member's certificate opens the connection, but names no user")
 
-		_, page = plain.request(http.MethodPost, "../v3/kv/range", `{"key":"L290aGVy"}`, "Grpc-Metadata-Dolmen-Console-Certificate", "root")
+		_, page = plain.request(http.MethodPost, "../v3/kv/range", `{"key":"L290aGVy"}`,
+			"Grpc-Metadata-Dolmen-Console-Certificate", "root")
 		require.Contains(t, page, "user name is empty", "only the console may name a certificate")
 
-		// A password takes the place of the certificate. Its cookie is worthless with another certificate.
-		require.Contains(t, alice.post(http.StatusOK, "sign-in", "name", "root", "password", "secret", "to", "key?key=/other"), "value of root")
+		// A password takes the place of the certificate. Its cookie is worthless with another
+		// certificate.
+		require.Contains(t, alice.post(http.StatusOK, "sign-in", "name", "root", "password", "secret", "to",
+			"key?key=/other"), "value of root")
 		thief := m.browse("stranger")
 		thief.Jar = alice.Jar
 		_, page = thief.request(http.MethodGet, "key?key=/other", "")
@@ -176,7 +199,8 @@ func TestServedPasswords(t *testing.T) {
 	members, c := startServing(t, []string{"--console=write"})
 	m := members[0]
 	b, other := m.browse(""), m.browse("")
-	require.Contains(t, b.post(http.StatusForbidden, "sign-in", "name", "root", "password", "any"), "authentication is off")
+	require.Contains(t, b.post(http.StatusForbidden, "sign-in", "name", "root", "password", "any"),
+		"authentication is off")
 	b.get(http.StatusOK, "")
 	enableUsers(t, c)
 	b.get(http.StatusForbidden, "keys")
@@ -184,7 +208,8 @@ func TestServedPasswords(t *testing.T) {
 	lines := m.audited(func() {
 		b.post(http.StatusOK, "sign-in", "name", "alice", "password", "secret", "to", "key?key=/app/a")
 	})
-	require.Regexp(t, `(?s)Auth/Authenticate","address":"127\.0\.0\.1:.*KV/Range","user":"alice","address":"127\.0\.0\.1:`, lines)
+	require.Regexp(t,
+		`(?s)Auth/Authenticate","address":"127\.0\.0\.1:.*KV/Range","user":"alice","address":"127\.0\.0\.1:`, lines)
 	other.get(http.StatusForbidden, "key?key=/app/a") // from the same address
 	base, err := url.Parse(b.base)
 	require.NoError(t, err)
@@ -200,7 +225,8 @@ func TestServedPasswords(t *testing.T) {
 
 	secure := m.browse("stranger")
 	secure.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	res, _ := secure.request(http.MethodPost, "sign-in", "name=alice&password=new", "Content-Type", "application/x-www-form-urlencoded")
+	res, _ := secure.request(http.MethodPost, "sign-in", "name=alice&password=new", "Content-Type",
+		"application/x-www-form-urlencoded")
 	require.Regexp(t, `^dolmen-\w+=\w{26}; HttpOnly; Secure; SameSite=Strict$`, res.Header.Get("Set-Cookie"))
 
 	for range 19 { // the first attempt of the test has failed too
@@ -209,21 +235,30 @@ func TestServedPasswords(t *testing.T) {
 	b.post(http.StatusTooManyRequests, "sign-in", "name", "root", "password", "secret")
 }
 
-// TestServedReadOnly: the console changes nothing, and other sites cannot read it. A live view does not delay the stop of the member.
+// TestServedReadOnly: the console changes nothing, and other sites cannot read it. A live view does
+// not delay the stop of the member.
 func TestServedReadOnly(t *testing.T) {
-	members, c := startServing(t, []string{"--console=read", "--advertise-client-urls=https://127.0.0.1:1,https://store.example:1"})
+	members, c := startServing(t, []string{
+		"--console=read", "--advertise-client-urls=https://127.0.0.1:1,https://store.example:1",
+	})
 	m := members[0]
 	put(t, c, "/a", "one")
 	put(t, c, "/a", "two") // revision 3
 	b, plain := m.browse("alice"), m.browse("")
-	for _, address := range []string{"keys", "key?key=/a", "key?key=/none", "versions?key=/a", "versions?key=/a&written=3"} {
+	for _, address := range []string{
+		"keys", "key?key=/a", "key?key=/none", "versions?key=/a", "versions?key=/a&written=3",
+	} {
 		require.NotContains(t, b.get(http.StatusOK, address), `"edit`, address)
 	}
 	b.get(http.StatusForbidden, "edit?key=/a")
 	b.post(http.StatusForbidden, "edit", "key", "/a", "value", "three", "revision", "3", "write", "yes")
 	require.Contains(t, b.get(http.StatusOK, "key?key=/a"), "two")
 
-	for name, status := range map[string]int{"rebound.example": http.StatusMisdirectedRequest, "store.example:1": http.StatusOK, "localhost": http.StatusOK} {
+	for name, status := range map[string]int{
+		"rebound.example": http.StatusMisdirectedRequest,
+		"store.example:1": http.StatusOK,
+		"localhost":       http.StatusOK,
+	} {
 		res, _ := plain.request(http.MethodGet, "keys", "", "Host", name, "Origin", "http://other.example")
 		require.Equal(t, status, res.StatusCode, name)
 		require.Empty(t, res.Header.Get("Access-Control-Allow-Origin"))
@@ -264,7 +299,8 @@ func TestServedURL(t *testing.T) {
 	require.Regexp(t, "^https?://"+members[0].address+"/console/$", lines[0].ContextMap()["url"])
 }
 
-// TestServedLongAddress: the size of a page is in proportion to its address. Even a browser without a user can choose that.
+// TestServedLongAddress: the size of a page is in proportion to its address. Even a browser without
+// a user can choose that.
 func TestServedLongAddress(t *testing.T) {
 	members, c := startServing(t, []string{"--console=read"})
 	for i := range 100 {
@@ -276,7 +312,8 @@ func TestServedLongAddress(t *testing.T) {
 	}
 }
 
-// TestServedLiveViews: a live view works while an earlier one of the same session has a token that is no longer valid.
+// TestServedLiveViews: a live view works while an earlier one of the same session has a token that
+// is no longer valid.
 func TestServedLiveViews(t *testing.T) {
 	members, c := startServing(t, []string{"--console=read"})
 	enableUsers(t, c)

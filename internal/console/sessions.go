@@ -12,7 +12,8 @@ import (
 const (
 	// idleTimeout is how long a session and its password are kept after the last request.
 	idleTimeout = 30 * time.Minute
-	// maxSessions bounds the memory of a console. A session has a connection to the cluster, with about 200 KiB of buffers.
+	// maxSessions bounds the memory of a console. A session has a connection to the cluster, with
+	// about 200 KiB of buffers.
 	maxSessions = 256
 )
 
@@ -23,7 +24,8 @@ var errSessionEnded = refusal{http.StatusForbidden, errors.New("the session has 
 type sessionKey struct {
 	id     string // from the cookie. It is empty for a browser that has not signed in to the console of a member
 	client string // the address of a browser without an id
-	// certificate is the common name of the browser's certificate. So a cookie is worthless with the certificate of another user.
+	// certificate is the common name of the browser's certificate. So a cookie is worthless with
+	// the certificate of another user.
 	certificate string
 }
 
@@ -42,7 +44,8 @@ type session struct {
 	hasEnded bool
 }
 
-// replace closes the connection of a session and sets another one. A session that has ended closes that too.
+// replace closes the connection of a session and sets another one. A session that has ended closes
+// that too.
 func (s *session) replace(c Cluster, signedIn bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -64,7 +67,8 @@ func (s *session) end() {
 	s.replace(nil, false)
 }
 
-// connection returns the connection of a session. If it has none, connection connects without a password.
+// connection returns the connection of a session. If it has none, connection connects without a
+// password.
 func (s *session) connection(connect ConnectFunc) (c Cluster, signedIn bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -100,7 +104,8 @@ func (t *sessions) find(key sessionKey, isUsed bool) *session {
 	return found
 }
 
-// add adds a new session and returns it. If there is one with the same key, add returns that instead. After close, the new session has ended.
+// add adds a new session and returns it. If there is one with the same key, add returns that
+// instead. After close, the new session has ended.
 func (t *sessions) add(s *session) *session {
 	t.mu.Lock()
 	if t.isClosed {
@@ -129,15 +134,17 @@ func (t *sessions) add(s *session) *session {
 	return s
 }
 
-// chooseEvicted returns the least recently used session of the owners that have the most. So a user with many sessions ends only its own, and so do
-// browsers without a user. The caller must hold t.mu.
+// chooseEvicted returns the least recently used session of the owners that have the most. So a user
+// with many sessions ends only its own, and so do browsers without a user. The caller must hold
+// t.mu.
 func (t *sessions) chooseEvicted() (chosen *session) {
 	owned := map[string]int{}
 	for _, s := range t.all {
 		owned[s.owner]++
 	}
 	for _, s := range t.all {
-		if chosen == nil || owned[s.owner] > owned[chosen.owner] || owned[s.owner] == owned[chosen.owner] && s.used < chosen.used {
+		if chosen == nil || owned[s.owner] > owned[chosen.owner] ||
+			owned[s.owner] == owned[chosen.owner] && s.used < chosen.used {
 			chosen = s
 		}
 	}
@@ -175,12 +182,14 @@ func (t *sessions) close() {
 const (
 	// A client may fail to sign in maxFailures times in each failurePeriod.
 	maxFailures, failurePeriod = 20, time.Minute
-	// maxCountedClients bounds the memory of the counts. Further clients are not refused, because an attacker with many addresses could then lock out all
-	// users. The member's queue of logins still bounds them.
+	// maxCountedClients bounds the memory of the counts. Further clients are not refused, because
+	// an attacker with many addresses could then lock out all users. The member's queue of logins
+	// still bounds them.
 	maxCountedClients = 4096
 )
 
-// attempts counts for each client the attempts to sign in that have failed or are in flight. The zero value has none.
+// attempts counts for each client the attempts to sign in that have failed or are in flight. The
+// zero value has none.
 type attempts struct {
 	mu     sync.Mutex
 	since  time.Time // the beginning of the period

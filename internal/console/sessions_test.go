@@ -27,7 +27,8 @@ func addSession(all *sessions, id, owner string) (*session, *closingCluster) {
 	return all.add(&session{key: sessionKey{id: id}, owner: owner, cluster: c}), c
 }
 
-// TestEndedSession: a session that has ended by its idle time has closed its connection, and opens no new one.
+// TestEndedSession: a session that has ended by its idle time has closed its connection, and opens
+// no new one.
 func TestEndedSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var all sessions
@@ -36,7 +37,9 @@ func TestEndedSession(t *testing.T) {
 		synctest.Wait()
 		require.Nil(t, all.find(s.key, true))
 		require.True(t, c.isClosed)
-		_, _, err := s.connection(func(*host.Browser, string, string) (Cluster, error) { return &closingCluster{}, nil })
+		_, _, err := s.connection(func(*host.Browser, string, string) (Cluster, error) {
+			return &closingCluster{}, nil
+		})
 		require.ErrorIs(t, err, errSessionEnded, "nothing would close a new connection")
 	})
 }

@@ -11,7 +11,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/console/host"
 )
 
-// admit returns the session of a request for the page of that name. If it returns nil, it has answered the request.
+// admit returns the session of a request for the page of that name. If it returns nil, it has
+// answered the request.
 func (s *Server) admit(w http.ResponseWriter, r *http.Request, name string) *session {
 	if s.Member != nil {
 		return s.admitAtMember(w, r, name)
@@ -27,13 +28,16 @@ func (s *Server) admit(w http.ResponseWriter, r *http.Request, name string) *ses
 	return current
 }
 
-// admitAtMember is admit for the console of a member, which is open to all its clients. Browsers that have not signed in get no cookie. They share a
-// session if they have the same address and certificate, because they then have the same rights.
+// admitAtMember is admit for the console of a member, which is open to all its clients. Browsers
+// that have not signed in get no cookie. They share a session if they have the same address and
+// certificate, because they then have the same rights.
 func (s *Server) admitAtMember(w http.ResponseWriter, r *http.Request, name string) *session {
-	// A browser sends its certificate with requests of other sites too, but not its cookie. Such a request reads nothing. If the user has followed a link,
-	// the response loads the page again, now from the console's own site.
+	// A browser sends its certificate with requests of other sites too, but not its cookie. Such a
+	// request reads nothing. If the user has followed a link, the response loads the page again,
+	// now from the console's own site.
 	if site := r.Header.Get("Sec-Fetch-Site"); site == "cross-site" || site == "same-site" {
-		writePage(w, r, http.StatusOK, "opened", page{Title: "Dolmen", Body: "./" + ownAddress(r)}) // without the dot, a colon would end a scheme
+		// without the dot, a colon would end a scheme
+		writePage(w, r, http.StatusOK, "opened", page{Title: "Dolmen", Body: "./" + ownAddress(r)})
 		return nil
 	}
 	current := s.findSession(r, name)
@@ -61,7 +65,8 @@ func (s *Server) findSession(r *http.Request, name string) *session {
 func (s *Server) openSession(w http.ResponseWriter, r *http.Request, opened *session) {
 	opened.key = sessionKey{id: rand.Text(), certificate: host.CertificateOf(r)}
 	s.sessions.add(opened)
-	http.SetCookie(w, &http.Cookie{ // without a path, the browser takes the one that it sees, which a proxy may have changed
+	// without a path, the browser takes the one that it sees, which a proxy may have changed
+	http.SetCookie(w, &http.Cookie{
 		Name: s.cookie, Value: opened.key.id, HttpOnly: true, SameSite: http.SameSiteStrictMode,
 		Secure: s.HasTLS || r.TLS != nil || r.Header.Get("X-Forwarded-Proto") == "https",
 	})
@@ -80,7 +85,8 @@ func (s *Server) redeemKey(w http.ResponseWriter, r *http.Request, key string) {
 	case isRight:
 		s.PrintKey(next, false)
 		s.openSession(w, r, &session{})
-		// The next page is loaded by this one. After a redirect, a browser would not send the cookie if the address was opened from another site.
+		// The next page is loaded by this one. After a redirect, a browser would not send the
+		// cookie if the address was opened from another site.
 		writePage(w, r, http.StatusOK, "opened", page{Title: "Dolmen", Body: "keys"})
 	case s.findSession(r, "") != nil: // the browser has used the key already, for example when a tab is restored
 		redirect(w, "keys")
@@ -89,7 +95,8 @@ func (s *Server) redeemKey(w http.ResponseWriter, r *http.Request, key string) {
 	}
 }
 
-// serveSignIn answers the form with name and password. The user gets a new session, so that an ID that was known before is worthless.
+// serveSignIn answers the form with name and password. The user gets a new session, so that an ID
+// that was known before is worthless.
 func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *session) {
 	next := "keys"
 	if to := r.PostFormValue("to"); isOwnPage(to) {
@@ -100,7 +107,8 @@ func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *se
 	}
 	client := host.ClientOf(r)
 	if !s.attempts.begin(client, time.Now()) {
-		refuse(http.StatusTooManyRequests, errors.New("too many attempts from this address have failed; wait for a minute"))
+		refuse(http.StatusTooManyRequests,
+			errors.New("too many attempts from this address have failed; wait for a minute"))
 		return
 	}
 	opened := &session{owner: r.PostFormValue("name"), signedIn: true}
@@ -108,7 +116,8 @@ func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *se
 		opened.browser = s.Member.NewBrowser(r)
 	}
 	var err error
-	if opened.cluster, err = s.logIn(r.Context(), opened.browser, opened.owner, r.PostFormValue("password")); err != nil {
+	if opened.cluster, err = s.logIn(r.Context(), opened.browser, opened.owner,
+		r.PostFormValue("password")); err != nil {
 		refuse(http.StatusForbidden, err)
 		return
 	}
@@ -131,14 +140,16 @@ func (s *Server) logIn(ctx context.Context, b *host.Browser, name, password stri
 	}
 	ctx, cancel := context.WithTimeout(ctx, pageTimeout)
 	defer cancel()
-	if status, err := c.API().AuthStatus(ctx); err == nil && !status.Enabled { // etcd's client then accepts any password
+	// etcd's client then accepts any password
+	if status, err := c.API().AuthStatus(ctx); err == nil && !status.Enabled {
 		_ = c.Close() // it has no request in flight
 		return nil, errors.New("authentication is off, so all pages are open without a user")
 	}
 	return c, nil
 }
 
-// signOut forgets the password of a session. Unless a member serves the console, the browser keeps its session, because a new one needs a one-time key.
+// signOut forgets the password of a session. Unless a member serves the console, the browser keeps
+// its session, because a new one needs a one-time key.
 func (s *Server) signOut(current *session) {
 	switch {
 	case s.Member == nil:

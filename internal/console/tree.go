@@ -12,7 +12,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// keyRange is the keys from Start on that are before End. An empty End means all keys from Start on.
+// keyRange is the keys from Start on that are before End. An empty End means all keys from Start
+// on.
 type keyRange struct{ Start, End string }
 
 // In etcd's API, firstKey is the lowest key, and the end of a range that includes the last key.
@@ -27,7 +28,8 @@ func withPrefix(prefix string) keyRange {
 // endsBefore reports whether the range has no key from start on.
 func (r keyRange) endsBefore(start string) bool { return r.End != "" && r.End <= start }
 
-// intersect returns the keys that are in both ranges. The result may be empty, with an End that is not after Start.
+// intersect returns the keys that are in both ranges. The result may be empty, with an End that is
+// not after Start.
 func (r keyRange) intersect(other keyRange) keyRange {
 	both := keyRange{max(r.Start, other.Start), r.End}
 	if r.End == "" || other.End != "" && other.End < r.End {
@@ -37,7 +39,9 @@ func (r keyRange) intersect(other keyRange) keyRange {
 }
 
 // get reads keys of the range from a key on.
-func (r keyRange) get(ctx context.Context, c clientv3.KV, from string, options ...clientv3.OpOption) (*clientv3.GetResponse, error) {
+func (r keyRange) get(
+	ctx context.Context, c clientv3.KV, from string, options ...clientv3.OpOption,
+) (*clientv3.GetResponse, error) {
 	return c.Get(ctx, max(r.Start, from, firstKey), append(options, clientv3.WithRange(cmp.Or(r.End, firstKey)))...)
 }
 
@@ -51,10 +55,11 @@ type entry struct {
 const (
 	// pageEntries is how many entries a page shows.
 	pageEntries = 100
-	// requestKeys is how many keys one request reads, without their values. Small folders then need no request of their own. The last key says whether
-	// another page follows.
+	// requestKeys is how many keys one request reads, without their values. Small folders then need
+	// no request of their own. The last key says whether another page follows.
 	requestKeys = pageEntries + 1
-	// listTime is how long the requests of a page should take. For each of them, a member of etcd counts all keys up to the end of the range.
+	// listTime is how long the requests of a page should take. For each of them, a member of etcd
+	// counts all keys up to the end of the range.
 	listTime = 100 * time.Millisecond
 )
 
@@ -67,11 +72,14 @@ type tree struct {
 	until     time.Time  // when to end a page, even if it has few entries
 
 	slowest time.Duration // of the requests for the page
-	split   string        // a list asks for the keys before this one first, so that members count only those. Empty for none
+	// a list asks for the keys before this one first, so that members count only those. Empty for
+	// none
+	split string
 }
 
-// isLate reports whether a further request may end after the time of the page. Its range may have the same large folder as the slowest request so far.
-// So if counting a folder takes more than half of listTime, a page does it only once.
+// isLate reports whether a further request may end after the time of the page. Its range may have
+// the same large folder as the slowest request so far. So if counting a folder takes more than half
+// of listTime, a page does it only once.
 func (t *tree) isLate() bool { return time.Now().Add(t.slowest).After(t.until) }
 
 // below returns the ranges of the tree's keys that begin with a prefix. None of them is empty.
@@ -84,8 +92,9 @@ func (t *tree) below(prefix string) (all []keyRange) {
 	return all
 }
 
-// narrowPrefix returns the prefix for a command that reads the same keys as a page. It is longer than the page's if the user may read only one prefix
-// below that: a member would refuse the command otherwise.
+// narrowPrefix returns the prefix for a command that reads the same keys as a page. It is longer
+// than the page's if the user may read only one prefix below that: a member would refuse the
+// command otherwise.
 func (t *tree) narrowPrefix(prefix string) string {
 	if ranges := t.below(prefix); t.isLimited && len(ranges) == 1 && ranges[0] == withPrefix(ranges[0].Start) {
 		return ranges[0].Start
@@ -93,8 +102,9 @@ func (t *tree) narrowPrefix(prefix string) string {
 	return prefix
 }
 
-// list returns up to most entries for the keys that begin with a prefix, from a key on. After each folder it continues behind the folder's last key,
-// so the size of the folder does not matter. next is where the next page begins, empty after the last one.
+// list returns up to most entries for the keys that begin with a prefix, from a key on. After each
+// folder it continues behind the folder's last key, so the size of the folder does not matter. next
+// is where the next page begins, empty after the last one.
 func (t *tree) list(ctx context.Context, prefix, from string, most int) (entries []entry, next string, err error) {
 	for _, keys := range splitRanges(t.below(prefix), t.split) {
 		for more := true; more && !keys.endsBefore(max(keys.Start, from)); {
@@ -144,8 +154,10 @@ func splitRanges(all []keyRange, at string) (parts []keyRange) {
 	return parts
 }
 
-// guessShared estimates the length of a prefix that all keys of the next page have. first is the first key of this page, and next that of the next one.
-// Their common prefix has filled a page, so a prefix that is one byte shorter usually fills several. The result is 0 if that is no longer than prefix.
+// guessShared estimates the length of a prefix that all keys of the next page have. first is the
+// first key of this page, and next that of the next one. Their common prefix has filled a page, so
+// a prefix that is one byte shorter usually fills several. The result is 0 if that is no longer
+// than prefix.
 func guessShared(prefix, first, next string) int {
 	shared := commonPrefixLen(first, next) - 1
 	if shared <= len(prefix) {
@@ -165,7 +177,8 @@ func commonPrefixLen(a, b string) (n int) {
 // maxJoined is how many folders are joined to one entry.
 const maxJoined = 8
 
-// listPage returns a page of entries. If there is only one folder, which has only one folder, and so on, these are joined to one entry.
+// listPage returns a page of entries. If there is only one folder, which has only one folder, and
+// so on, these are joined to one entry.
 func (t *tree) listPage(ctx context.Context, prefix, from string) (entries []entry, next string, err error) {
 	entries, next, err = t.list(ctx, prefix, from, pageEntries)
 	for range maxJoined {
@@ -196,8 +209,9 @@ func (t *tree) count(ctx context.Context, prefix string) (n int64, err error) {
 	return n, nil
 }
 
-// readTree calls read with the tree of all keys. If the user may not read the keys that it asks for, readTree calls it again, with a tree that is limited
-// to the allowed ranges. It returns the tree of the last call. It is an error if the user may read no key with the prefix of the page.
+// readTree calls read with the tree of all keys. If the user may not read the keys that it asks
+// for, readTree calls it again, with a tree that is limited to the allowed ranges. It returns the
+// tree of the last call. It is an error if the user may read no key with the prefix of the page.
 func (r *reader) readTree(ctx context.Context, read func(*tree) error) (*tree, error) {
 	c := r.cluster.API()
 	t := &tree{client: c, ranges: []keyRange{{}}, separator: r.separator, until: time.Now().Add(listTime)}
@@ -215,8 +229,9 @@ func (r *reader) readTree(ctx context.Context, read func(*tree) error) (*tree, e
 	return t, read(t)
 }
 
-// readAllowedRanges returns the ranges for which the roles of the user allow an access, READ or WRITE, in order. It joins ranges that touch, because
-// members accept requests for keys of several ranges only then.
+// readAllowedRanges returns the ranges for which the roles of the user allow an access, READ or
+// WRITE, in order. It joins ranges that touch, because members accept requests for keys of several
+// ranges only then.
 func readAllowedRanges(ctx context.Context, c *clientv3.Client, access authpb.Permission_Type) ([]keyRange, error) {
 	user, err := c.UserGet(ctx, c.Username)
 	if err != nil {

@@ -23,7 +23,8 @@ import (
 
 func TestRanges(t *testing.T) {
 	require.Equal(t, []keyRange{{"a", "a\x00"}, {"b", "f"}, {"x", ""}}, joinRanges([]keyRange{
-		parseRange("x", "\x00"), parseRange("c", "d"), parseRange("a", ""), parseRange("b", "d"), parseRange("d", "f"), parseRange("y", "z"),
+		parseRange("x", "\x00"), parseRange("c", "d"), parseRange("a", ""), parseRange("b", "d"), parseRange("d", "f"),
+		parseRange("y", "z"),
 	}))
 	require.Equal(t, keyRange{"b", "c"}, keyRange{"b", ""}.intersect(keyRange{"a", "c"}))
 	require.True(t, keyRange{"d", ""}.intersect(keyRange{"a", "c"}).endsBefore("d"))
@@ -31,13 +32,18 @@ func TestRanges(t *testing.T) {
 	require.Equal(t, keyRange{firstKey, ""}, withPrefix(""))
 	r := newReader(nil, nil, english)
 	for keys, want := range map[keyRange]string{
-		withPrefix(""): "all keys", withPrefix("a\n"): `"a\n"*`, parseRange("a", ""): "a", {"a", "c"}: "a to c", {"a", ""}: "a to the last key",
+		withPrefix(""):      "all keys",
+		withPrefix("a\n"):   `"a\n"*`,
+		parseRange("a", ""): "a",
+		{"a", "c"}:          "a to c",
+		{"a", ""}:           "a to the last key",
 	} {
 		require.Equal(t, want, r.describeRange(keys).Text)
 	}
 }
 
-// TestTreeOfFolders: after a folder the list goes on behind its last key, and a folder with a single folder is joined with it.
+// TestTreeOfFolders: after a folder the list goes on behind its last key, and a folder with a
+// single folder is joined with it.
 func TestTreeOfFolders(t *testing.T) {
 	m := embedtest.Start(t)
 	c, err := clientv3.New(clientv3.Config{Endpoints: m.Endpoints()})
@@ -94,7 +100,8 @@ func (c countingCluster) API() *clientv3.Client { return &clientv3.Client{KV: c.
 
 func (countingCluster) Command(string, ...string) string { return "" }
 
-// TestLargeFolder: if counting a large folder takes long, as in etcd, a page counts it at most once. Further pages in the folder rarely count it at all.
+// TestLargeFolder: if counting a large folder takes long, as in etcd, a page counts it at most
+// once. Further pages in the folder rarely count it at all.
 func TestLargeFolder(t *testing.T) {
 	const large, small = 100_000, 2 * requestKeys
 	kv := &countingKV{}
@@ -106,7 +113,8 @@ func TestLargeFolder(t *testing.T) {
 			kv.keys = append(kv.keys, fmt.Sprintf("%s%06d", folder.name, i))
 		}
 	}
-	// list follows the pages of a prefix. It returns their entries, and how often each page has counted the large folder.
+	// list follows the pages of a prefix. It returns their entries, and how often each page has
+	// counted the large folder.
 	list := func(countTime time.Duration, prefix string, pages int) (names []string, counts []int) {
 		synctest.Test(t, func(t *testing.T) {
 			for query := "prefix=" + prefix; query != "" && len(counts) < pages; {
@@ -118,7 +126,8 @@ func TestLargeFolder(t *testing.T) {
 				for _, row := range p.Body.(keysPage).Rows {
 					names = append(names, row.Key)
 				}
-				counts, query = append(counts, (kv.counted+large/2)/large), strings.TrimPrefix(p.Body.(keysPage).Next, "keys?")
+				counts, query = append(counts, (kv.counted+large/2)/large),
+					strings.TrimPrefix(p.Body.(keysPage).Next, "keys?")
 			}
 		})
 		return names, counts
@@ -185,10 +194,15 @@ func TestQuietLiveView(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		s := &Server{Config: Config{Connect: func(*host.Browser, string, string) (Cluster, error) { return quietCluster{}, nil }}}
+		s := &Server{
+			Config: Config{Connect: func(*host.Browser, string, string) (Cluster, error) {
+				return quietCluster{}, nil
+			}},
+		}
 		w := &deadlineWriter{ResponseRecorder: httptest.NewRecorder()}
 		s.serveEvents(w, httptest.NewRequestWithContext(ctx, http.MethodGet, "/events", nil), &session{})
-		require.Equal(t, 3, strings.Count(w.Body.String(), "data: "), "at the beginning, after half a minute, and at the end")
+		require.Equal(t, 3, strings.Count(w.Body.String(), "data: "),
+			"at the beginning, after half a minute, and at the end")
 	})
 }
 
@@ -220,10 +234,12 @@ func (w stalledWriter) Write(p []byte) (int, error) {
 	return w.ResponseRecorder.Write(p)
 }
 
-// TestStalledLiveView: a live view reads its watch while the browser reads nothing. Otherwise etcd's client would buffer all events.
+// TestStalledLiveView: a live view reads its watch while the browser reads nothing. Otherwise
+// etcd's client would buffer all events.
 func TestStalledLiveView(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, w := busyCluster{changes: make(chan clientv3.WatchResponse)}, stalledWriter{httptest.NewRecorder(), make(chan struct{})}
+		c, w := busyCluster{changes: make(chan clientv3.WatchResponse)},
+			stalledWriter{httptest.NewRecorder(), make(chan struct{})}
 		go func() {
 			for range liveEvents + 7 {
 				c.changes <- clientv3.WatchResponse{Events: []*clientv3.Event{{Kv: &mvccpb.KeyValue{Key: []byte("a")}}}}
@@ -231,7 +247,8 @@ func TestStalledLiveView(t *testing.T) {
 			close(c.changes)
 			close(w.resumed)
 		}()
-		(&Server{}).serveEvents(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/events", nil), &session{cluster: c})
+		(&Server{}).serveEvents(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/events", nil),
+			&session{cluster: c})
 		require.Equal(t, liveEvents, strings.Count(w.Body.String(), "Show the value"))
 		require.Regexp(t, "and 7 more changes.*the stream has ended", w.Body.String())
 	})

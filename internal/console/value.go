@@ -17,8 +17,8 @@ import (
 // storedValue is the value of a key, with its labels.
 type storedValue struct {
 	bytes []byte
-	// Object has the kind and name of an object of Kubernetes, and Encryption the provider and key with which Kubernetes has encrypted the value. They
-	// are empty for other values.
+	// Object has the kind and name of an object of Kubernetes, and Encryption the provider and key
+	// with which Kubernetes has encrypted the value. They are empty for other values.
 	Object, Encryption string
 	// IsSecret says that pages contain the value only after the user has asked for it.
 	IsSecret bool
@@ -30,13 +30,19 @@ func (v storedValue) Size() int { return len(v.bytes) }
 // inspect classifies a value.
 func (r *reader) inspect(key string, value []byte) storedValue {
 	kind, label := r.cluster.IdentifyObject(value)
-	return storedValue{bytes: value, Object: label, Encryption: findEncryption(value), IsSecret: kind == "Secret" || strings.Contains(key, "/secrets/")}
+	return storedValue{
+		bytes:      value,
+		Object:     label,
+		Encryption: findEncryption(value),
+		IsSecret:   kind == "Secret" || strings.Contains(key, "/secrets/"),
+	}
 }
 
 // isHidden reports whether a page must not contain a value.
 func (r *reader) isHidden(v storedValue) bool { return v.IsSecret && !r.isRevealed }
 
-// findEncryption returns "aescbc:v1:key1" for a value that begins with "k8s:enc:aescbc:v1:key1:", and "" for a value that is not encrypted.
+// findEncryption returns "aescbc:v1:key1" for a value that begins with "k8s:enc:aescbc:v1:key1:",
+// and "" for a value that is not encrypted.
 func findEncryption(value []byte) string {
 	const maxLabel = 100
 	rest, isEncrypted := bytes.CutPrefix(value, []byte("k8s:enc:"))
@@ -53,7 +59,8 @@ func findEncryption(value []byte) string {
 // maxEdit is the size of the largest value that can be changed, in bytes.
 const maxEdit = 256 << 10
 
-// checkEditable returns an error for values that a form would damage, and for objects of Kubernetes, which only its API server may write.
+// checkEditable returns an error for values that a form would damage, and for objects of
+// Kubernetes, which only its API server may write.
 func (v storedValue) checkEditable() error {
 	const status = http.StatusUnprocessableEntity
 	switch {
@@ -64,7 +71,11 @@ func (v storedValue) checkEditable() error {
 	case !telemetry.IsText(v.bytes):
 		return refusal{status, errors.New("the console does not change this value, because it is no plain text")}
 	case hasMixedLineEnds(v.bytes):
-		return refusal{status, errors.New("the console does not change this value, because it has a carriage return, but not all its lines end in CR LF")}
+		return refusal{
+			status,
+			errors.New(
+				"the console does not change this value, because it has a carriage return, but not all its lines end in CR LF"),
+		}
 	}
 	return nil
 }
@@ -88,7 +99,13 @@ const (
 )
 
 // viewNames has the text of the link to each view.
-var viewNames = map[string]string{viewObject: "Object", viewYAML: "YAML", viewJSON: "JSON", viewText: "Text", viewHex: "Hex"}
+var viewNames = map[string]string{
+	viewObject: "Object",
+	viewYAML:   "YAML",
+	viewJSON:   "JSON",
+	viewText:   "Text",
+	viewHex:    "Hex",
+}
 
 const (
 	// maxText and maxHex are how many bytes of a value a page shows.
@@ -135,7 +152,8 @@ func (r *reader) show(v storedValue, view string) shownValue {
 	case viewObject, viewYAML, viewJSON:
 		if shown.Text = r.formatStructure(v, view); shown.Text != "" {
 			if view == viewObject {
-				shown.Notes = append(shown.Notes, r.say("As in kubectl, managedFields are left out. YAML and JSON have all fields."))
+				shown.Notes = append(shown.Notes,
+					r.say("As in kubectl, managedFields are left out. YAML and JSON have all fields."))
 			}
 			return shown
 		}
@@ -153,7 +171,8 @@ func (r *reader) show(v storedValue, view string) shownValue {
 	return shown
 }
 
-// formatStructure returns an object of Kubernetes or a JSON value in a view with indents. It returns "" if the value is damaged, or the text too long.
+// formatStructure returns an object of Kubernetes or a JSON value in a view with indents. It
+// returns "" if the value is damaged, or the text too long.
 func (r *reader) formatStructure(v storedValue, view string) string {
 	value := v.bytes
 	if v.Object != "" {
@@ -171,8 +190,8 @@ func (r *reader) formatStructure(v storedValue, view string) string {
 	return indentJSON(value)
 }
 
-// splitFields returns a value with a line for each field, so that a difference names the fields that have changed. Values without fields stay as they
-// are.
+// splitFields returns a value with a line for each field, so that a difference names the fields
+// that have changed. Values without fields stay as they are.
 func (r *reader) splitFields(v storedValue) []byte {
 	if view := v.listViews()[0]; view == viewObject || view == viewJSON {
 		if text := r.formatStructure(v, view); text != "" {
@@ -221,8 +240,8 @@ func replaceHidden(text []byte) string {
 	}, string(text))
 }
 
-// indentJSON returns a JSON value with line breaks. It returns "" if the value is no JSON, or if its text would exceed maxText: a small value that is
-// deeply nested may need gigabytes.
+// indentJSON returns a JSON value with line breaks. It returns "" if the value is no JSON, or if
+// its text would exceed maxText: a small value that is deeply nested may need gigabytes.
 func indentJSON(value []byte) string {
 	size, depth, inString := len(value), 0, false
 	for i := 0; i < len(value) && size <= maxText; i++ {

@@ -68,7 +68,10 @@ func TestDeepYAML(t *testing.T) {
 
 // FuzzFormatYAML: a parser of YAML reads each text as the JSON has it.
 func FuzzFormatYAML(f *testing.F) {
-	for _, text := range []string{"", "a b", "a: b", "a:", "a ", "No", "1e3", "~", "<<", "- a", "a #b", "a\nb", "a\nb\n", "a\n\n", " a\nb", "a\n\tb", "a\n \nb", "\x00\u0085", "键/值"} {
+	for _, text := range []string{
+		"", "a b", "a: b", "a:", "a ", "No", "1e3", "~", "<<", "- a", "a #b", "a\nb", "a\nb\n", "a\n\n", " a\nb",
+		"a\n\tb", "a\n \nb", "\x00\u0085", "键/值",
+	} {
 		f.Add(text)
 	}
 	f.Fuzz(func(t *testing.T, text string) {
@@ -82,7 +85,11 @@ func FuzzFormatYAML(f *testing.F) {
 }
 
 func TestFindEncryption(t *testing.T) {
-	for value, want := range map[string]string{"k8s:enc:aescbc:v1:key1:\xff:": "aescbc:v1:key1", "k8s:enc:\xff": "?", "k8s\x00": ""} {
+	for value, want := range map[string]string{
+		"k8s:enc:aescbc:v1:key1:\xff:": "aescbc:v1:key1",
+		"k8s:enc:\xff":                 "?",
+		"k8s\x00":                      "",
+	} {
 		require.Equal(t, want, findEncryption([]byte(value)))
 	}
 }

@@ -10,10 +10,11 @@ import (
 	"unicode"
 )
 
-// formatYAML returns a JSON value as YAML. It omits the field at a path, if one is given. It returns "" if the value is no JSON, or if the text would
-// exceed maxText.
+// formatYAML returns a JSON value as YAML. It omits the field at a path, if one is given. It
+// returns "" if the value is no JSON, or if the text would exceed maxText.
 //
-// sigs.k8s.io/yaml would sort fields, round large numbers and fold long lines, so the page would differ from the stored value.
+// sigs.k8s.io/yaml would sort fields, round large numbers and fold long lines, so the page would
+// differ from the stored value.
 func formatYAML(value []byte, omitted ...string) string {
 	if !json.Valid(value) { // this also bounds the nesting
 		return ""
@@ -32,7 +33,8 @@ type yamlWriter struct {
 	text   strings.Builder
 }
 
-// writeValue writes the next value, with depth as the indent of its further lines. The line has been begun with a key or a dash.
+// writeValue writes the next value, with depth as the indent of its further lines. The line has
+// been begun with a key or a dash.
 func (w *yamlWriter) writeValue(depth int, afterKey bool, omitted []string) error {
 	token, err := w.tokens.Token()
 	if err != nil {
@@ -88,7 +90,8 @@ func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted [
 		if beginsLine {
 			w.text.WriteString(strings.Repeat(indent, depth))
 		}
-		if w.text.WriteString(lead); w.text.Len() > maxText { // before the value, because the indents of nested values grow quadratically
+		// before the value, because the indents of nested values grow quadratically
+		if w.text.WriteString(lead); w.text.Len() > maxText {
 			return bytes.ErrTooLarge
 		}
 		if err := w.writeValue(depth+1, !isList, inner); err != nil {
@@ -100,7 +103,8 @@ func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted [
 	return err
 }
 
-// writeString writes a text with several lines as a block, if a block can hold it without further marks.
+// writeString writes a text with several lines as a block, if a block can hold it without further
+// marks.
 func (w *yamlWriter) writeString(s string, depth int) error {
 	body, endsLine := strings.CutSuffix(s, "\n")
 	if !strings.Contains(body, "\n") || strings.Trim(body, " \n") != body || strings.Contains(body, " \n") ||
@@ -124,14 +128,16 @@ func (w *yamlWriter) writeString(s string, depth int) error {
 	return nil
 }
 
-// quoteYAML returns a text as a scalar. It omits the quotes only if every version of YAML reads the text as a string.
+// quoteYAML returns a text as a scalar. It omits the quotes only if every version of YAML reads the
+// text as a string.
 func quoteYAML(s string) string {
 	isPlain := strings.IndexFunc(s, func(r rune) bool { return unicode.IsLetter(r) || r == '/' }) == 0 &&
 		!strings.ContainsFunc(s, func(r rune) bool {
 			return !unicode.IsLetter(r) && !unicode.IsDigit(r) && !strings.ContainsRune(" -_./:@=+,()", r)
 		}) &&
 		!strings.Contains(s+" ", ": ") && !strings.HasSuffix(s, " ") &&
-		!slices.ContainsFunc([]string{"y", "n", "yes", "no", "on", "off", "true", "false", "null"}, func(word string) bool { return strings.EqualFold(word, s) })
+		!slices.ContainsFunc([]string{"y", "n", "yes", "no", "on", "off", "true", "false", "null"},
+			func(word string) bool { return strings.EqualFold(word, s) })
 	if isPlain {
 		return s
 	}

@@ -20,22 +20,26 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// Some programs copy the data directory of a running member file by file: "kubeadm upgrade" uses "cp -r". A member must be able to start on such
-// a copy, although the copy has its files in the states of different moments.
+// Some programs copy the data directory of a running member file by file: "kubeadm upgrade" uses
+// "cp -r". A member must be able to start on such a copy, although the copy has its files in the
+// states of different moments.
 //
-// The copy contains everything that was acknowledged before the copying began, because a running member retains obsolete files for
-// files.RetainFor. But the files need not fit together:
+// The copy contains everything that was acknowledged before the copying began, because a running
+// member retains obsolete files for files.RetainFor. But the files need not fit together:
 //
 //   - The end of the raft log can have holes. The log is cut off at the first hole.
-//   - The engine can lack its newest files. It opens in an earlier state, and the member applies the missing entries from the log.
-//   - The engine can be newer than the log, if it was copied later. Entries that it has applied are then missing in the log, or the log has
-//     other entries in their place, which were never committed. The log restarts after the last entry in the engine.
+//   - The engine can lack its newest files. It opens in an earlier state, and the member applies
+//     the missing entries from the log.
+//   - The engine can be newer than the log, if it was copied later. Entries that it has applied are
+//     then missing in the log, or the log has other entries in their place, which were never
+//     committed. The log restarts after the last entry in the engine.
 //
-// In a directory that is no copy, all this is damage, and the member does not start. It does not start on a copy either if the log ends before
-// the index in PROGRESS, or if the copy was made while a snapshot of another member replaced the engine.
+// In a directory that is no copy, all this is damage, and the member does not start. It does not
+// start on a copy either if the log ends before the index in PROGRESS, or if the copy was made
+// while a snapshot of another member replaced the engine.
 
-// startProgress records in PROGRESS that a member runs on the directory, and keeps the file up to date. If the directory is a copy, the caller
-// has repaired it before.
+// startProgress records in PROGRESS that a member runs on the directory, and keeps the file up to
+// date. If the directory is a copy, the caller has repaired it before.
 func (d *Directory) startProgress(log *wal.Log) error {
 	if d.lock == nil || d.WAL.Inline {
 		return nil // the directory is being restored, or belongs to a simulation
@@ -51,7 +55,8 @@ func (d *Directory) startProgress(log *wal.Log) error {
 	if d.WAL.UnsafeNoFsync {
 		w.committed = func() uint64 { return 0 } // a crash of the machine may lose any part of the log
 	}
-	// The member starts in spite of errors from here on: on a full volume, only a running member lets the operator delete keys.
+	// The member starts in spite of errors from here on: on a full volume, only a running member
+	// lets the operator delete keys.
 	id := filepath.Join(d.logDir, idFile)
 	if !hasContentTime(d.Files, id) {
 		w.logFailure(d.writeLogID(d.format.Log))
@@ -65,24 +70,29 @@ func (d *Directory) startProgress(log *wal.Log) error {
 	return nil
 }
 
-// copyOpener is implemented by Engines that can open an engine that was copied while a member used it.
+// copyOpener is implemented by Engines that can open an engine that was copied while a member used
+// it.
 type copyOpener interface {
-	// OpenCopy opens the engine in the newest state of which all files exist. Before it changes anything, it calls check with the engine in
-	// that state, or with nil if there is no such state. If check returns an error, OpenCopy returns this error.
+	// OpenCopy opens the engine in the newest state of which all files exist. Before it changes
+	// anything, it calls check with the engine in that state, or with nil if there is no such
+	// state. If check returns an error, OpenCopy returns this error.
 	OpenCopy(name, path string, check func(engine.Engine) error, fatal func(error)) (engine.Engine, error)
 }
 
-// openEngineFiles opens the engine in the subdirectory name of the member's directory. If the directory is a copy, the engine may open in an
-// earlier state.
+// openEngineFiles opens the engine in the subdirectory name of the member's directory. If the
+// directory is a copy, the engine may open in an earlier state.
 func (d *Directory) openEngineFiles(name string, fatal func(error)) (engine.Engine, error) {
 	if engines, able := d.Engines.(copyOpener); able && d.condition.Copied {
-		return engines.OpenCopy(d.Engine, d.memberPath(name), func(eng engine.Engine) error { return d.checkCopy(name, eng) }, fatal)
+		return engines.OpenCopy(d.Engine, d.memberPath(name), func(eng engine.Engine) error {
+			return d.checkCopy(name, eng)
+		}, fatal)
 	}
 	return d.Engines.Open(d.Engine, d.memberPath(name), fatal)
 }
 
-// checkCopy returns an error if a copied engine, in the state in which it would open, is unusable: it lacks a part of the snapshot with which it
-// began, or the raft log no longer has all entries that it needs. eng is nil if the engine would be empty.
+// checkCopy returns an error if a copied engine, in the state in which it would open, is unusable:
+// it lacks a part of the snapshot with which it began, or the raft log no longer has all entries
+// that it needs. eng is nil if the engine would be empty.
 func (d *Directory) checkCopy(name string, eng engine.Engine) error {
 	var at state.Applied
 	if eng != nil {
@@ -97,32 +107,43 @@ func (d *Directory) checkCopy(name string, eng engine.Engine) error {
 	return wal.VerifyWith(d.logDir, at.Index, d.logOptions())
 }
 
-// CheckStaged returns an error if an engine that began with a snapshot of another member (see staged.go) does not contain the whole snapshot. path is
-// the engine's directory, whose name contains the index of the snapshot. applied is the index that the engine has applied.
+// CheckStaged returns an error if an engine that began with a snapshot of another member (see
+// staged.go) does not contain the whole snapshot. path is the engine's directory, whose name
+// contains the index of the snapshot. applied is the index that the engine has applied.
 func CheckStaged(path string, applied uint64) error {
 	if snapshot, staged := stagedIndex(filepath.Base(path)); staged && applied < snapshot {
-		return fmt.Errorf("%w: it is at index %d; if the directory is a copy, copy it again", errStagedIncomplete, applied)
+		return fmt.Errorf("%w: it is at index %d; if the directory is a copy, copy it again",
+			errStagedIncomplete, applied)
 	}
 	return nil
 }
 
-// repairCopiedLog makes a copied raft log fit the engine. at is the last entry that the engine has applied. If the engine was copied after the log,
-// the log can lack this entry, or have another, uncommitted entry at its index. repairCopiedLog then restarts the log after this entry, as
-// after a snapshot, and changes r accordingly.
+// repairCopiedLog makes a copied raft log fit the engine. at is the last entry that the engine has
+// applied. If the engine was copied after the log, the log can lack this entry, or have another,
+// uncommitted entry at its index. repairCopiedLog then restarts the log after this entry, as after
+// a snapshot, and changes r accordingly.
 func (d *Directory) repairCopiedLog(log *wal.Log, r *wal.Restored, at state.Applied) error {
 	term, found := r.Term(at.Index)
 	if found && term == at.Term {
 		return nil // the log has the entry
 	}
 	if found && r.HardState.GetCommit() >= at.Index {
-		return fmt.Errorf("%w: entry %d is of term %d in the raft log and of term %d in the engine, so they are of different members",
+		return fmt.Errorf(
+			"%w: entry %d is of term %d in the raft log and of term %d in the engine, so they are of different members",
 			ErrMismatch, at.Index, term, at.Term)
 	}
 	if at.PartialRevision != 0 { // the rest of the request is only in the missing entry
-		return errors.New("the copy of the engine holds a part of a request that the copy of the raft log lacks; copy the directory again")
+		return errors.New(
+			"the copy of the engine holds a part of a request that the copy of the raft log lacks; copy the directory again")
 	}
-	d.Logger.Info("the copied raft log ends before the last entry in the copied engine; the log restarts after that entry", zap.Uint64("index", at.Index))
-	hs := &raftpb.HardState{Term: new(r.HardState.GetTerm()), Vote: new(r.HardState.GetVote()), Commit: new(r.HardState.GetCommit())}
+	d.Logger.Info(
+		"the copied raft log ends before the last entry in the copied engine; the log restarts after that entry",
+		zap.Uint64("index", at.Index))
+	hs := &raftpb.HardState{
+		Term:   new(r.HardState.GetTerm()),
+		Vote:   new(r.HardState.GetVote()),
+		Commit: new(r.HardState.GetCommit()),
+	}
 	if at.Term > hs.GetTerm() { // the log must know the term of its last entry; the vote in the log is of an older term
 		hs.Term, hs.Vote = new(at.Term), new(uint64)
 		if err := log.Append(hs, nil); err != nil {
@@ -137,7 +158,8 @@ func (d *Directory) repairCopiedLog(log *wal.Log, r *wal.Restored, at state.Appl
 	return nil
 }
 
-// dirSize returns the total size of the files in a directory, without subdirectories. It is 0 if there is no directory.
+// dirSize returns the total size of the files in a directory, without subdirectories. It is 0 if
+// there is no directory.
 func (d *Directory) dirSize(path string) (bytes int64, err error) {
 	entries, err := d.Files.ReadDir(path)
 	for _, e := range entries {
@@ -151,8 +173,8 @@ func (d *Directory) dirSize(path string) (bytes int64, err error) {
 	return bytes, err
 }
 
-// removeLater removes an obsolete file or directory after files.RetainFor, so that a program that copies the directory still finds it. Without a
-// retainer it removes the file at once.
+// removeLater removes an obsolete file or directory after files.RetainFor, so that a program that
+// copies the directory still finds it. Without a retainer it removes the file at once.
 func (d *Directory) removeLater(name string) error {
 	path := d.memberPath(name)
 	if d.retainer == nil {
@@ -175,11 +197,12 @@ func (d *Directory) removeLater(name string) error {
 	return nil
 }
 
-// The file PROGRESS contains an index that the raft log has reached. With this index a start notices that the end of the log is missing, which the
-// log itself cannot show.
+// The file PROGRESS contains an index that the raft log has reached. With this index a start
+// notices that the end of the log is missing, which the log itself cannot show.
 //
-// PROGRESS also reveals a copy that was made while a member ran. A member sets the modification time of the file to a value that it computes from the
-// content (contentTime). "cp -r" does not keep this time. The file ID of the raft log has such a time too, because the log can be copied
+// PROGRESS also reveals a copy that was made while a member ran. A member sets the modification
+// time of the file to a value that it computes from the content (contentTime). "cp -r" does not
+// keep this time. The file ID of the raft log has such a time too, because the log can be copied
 // separately if it is outside the data directory.
 
 // progress is the content of PROGRESS.
@@ -188,33 +211,38 @@ type progress struct {
 	Running bool `json:"running"`
 	// Committed is an index that the raft log had reached when the file was written.
 	Committed uint64 `json:"committed"`
-	// Before is the value that Committed had files.RetainFor ago, or when the member started. A copy takes at most that long, so the log of
-	// every copy reaches this index, even if the log was copied long before PROGRESS.
+	// Before is the value that Committed had files.RetainFor ago, or when the member started. A
+	// copy takes at most that long, so the log of every copy reaches this index, even if the log
+	// was copied long before PROGRESS.
 	Before uint64 `json:"before"`
 }
 
 // Condition is the state in which the last run or a copying program has left a directory.
 type Condition struct {
-	// Copied says that the directory was copied while a member ran on it. LogCopied says the same of the raft log, which can be elsewhere.
+	// Copied says that the directory was copied while a member ran on it. LogCopied says the same
+	// of the raft log, which can be elsewhere.
 	Copied, LogCopied bool
 	// Reached is an index that the raft log or the engine must reach. Otherwise writes are missing.
 	Reached uint64
 }
 
-// contentTime returns the modification time that a member gives to the files PROGRESS and ID if they have this content. The time is in the year
-// 2000, which no normal file has. It depends on the content, because rsync skips files with the same time and size. It has whole seconds,
-// because some programs keep no fractions.
+// contentTime returns the modification time that a member gives to the files PROGRESS and ID if
+// they have this content. The time is in the year 2000, which no normal file has. It depends on the
+// content, because rsync skips files with the same time and size. It has whole seconds, because
+// some programs keep no fractions.
 func contentTime(content []byte) time.Time {
 	const seconds = 365 * 24 * 60 * 60
 	return time.Date(2000, 1, 1, 0, 0, int(crc32.ChecksumIEEE(content)%seconds), 0, time.UTC)
 }
 
-// writeDated replaces a short file and sets its modification time to contentTime, which reveals later copies.
+// writeDated replaces a short file and sets its modification time to contentTime, which reveals
+// later copies.
 func writeDated(fsys files.System, path string, content []byte) error {
 	return files.WriteWithModTime(fsys, path, content, contentTime(content))
 }
 
-// hasContentTime reports whether a file has the modification time that contentTime returns for its content. If not, the file is a copy.
+// hasContentTime reports whether a file has the modification time that contentTime returns for its
+// content. If not, the file is a copy.
 func hasContentTime(fsys files.System, path string) bool {
 	info, err := fsys.Stat(path)
 	if err != nil {
@@ -224,8 +252,9 @@ func hasContentTime(fsys files.System, path string) bool {
 	return err == nil && info.ModTime().Equal(contentTime(content))
 }
 
-// ReadCondition reads the condition of the directory. It fails with ErrForeign if a part of the directory is missing. To start the
-// member all the same, and accept that writes are missing, the operator replaces the content of PROGRESS by {}.
+// ReadCondition reads the condition of the directory. It fails with ErrForeign if a part of the
+// directory is missing. To start the member all the same, and accept that writes are missing, the
+// operator replaces the content of PROGRESS by {}.
 func (l Layout) ReadCondition(fsys files.System) (c Condition, err error) {
 	format, err := ReadFormat(fsys, l.Format)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -251,17 +280,20 @@ func (l Layout) ReadCondition(fsys files.System) (c Condition, err error) {
 	case !p.Running: // the member was stopped, or its file system does not store modification times
 		return Condition{Reached: p.Committed}, nil
 	case hasContentTime(fsys, path):
-		// The member has crashed. Or the directory is a copy whose files kept their times, and the log may have been copied before PROGRESS.
+		// The member has crashed. Or the directory is a copy whose files kept their times, and the
+		// log may have been copied before PROGRESS.
 		return Condition{Reached: p.Before}, nil
 	}
-	return Condition{Copied: true, LogCopied: !hasContentTime(fsys, filepath.Join(l.WAL, idFile)), Reached: p.Before}, nil
+	return Condition{Copied: true, LogCopied: !hasContentTime(fsys, filepath.Join(l.WAL, idFile)),
+		Reached: p.Before}, nil
 }
 
-// progressWriteInterval is the interval at which PROGRESS is written while the log grows. If the end of the log is lost, a start does not notice the
-// loss of writes that are newer than PROGRESS.
+// progressWriteInterval is the interval at which PROGRESS is written while the log grows. If the
+// end of the log is lost, a start does not notice the loss of writes that are newer than PROGRESS.
 const progressWriteInterval = 10 * time.Second
 
-// maxProgressHistory is the length of progressWriter.history. The oldest index in a full history is at least as old as files.RetainFor.
+// maxProgressHistory is the length of progressWriter.history. The oldest index in a full history is
+// at least as old as files.RetainFor.
 const maxProgressHistory = int(files.RetainFor/progressWriteInterval) + 2
 
 // progressWriter keeps PROGRESS up to date while a member runs.
@@ -273,8 +305,8 @@ type progressWriter struct {
 	committed func() uint64
 	// history has an index for each progressWriteInterval, the oldest first.
 	history []uint64
-	// running becomes progress.Running. It is also false if the file system does not store modification times: a start would otherwise take the
-	// directory for a copy.
+	// running becomes progress.Running. It is also false if the file system does not store
+	// modification times: a start would otherwise take the directory for a copy.
 	running bool
 	written *progress // the content of PROGRESS, nil before the first write
 	failed  bool      // the last write has failed
@@ -283,8 +315,9 @@ type progressWriter struct {
 	loop   sync.WaitGroup
 }
 
-// start writes PROGRESS and keeps it up to date until stop is called. keepsTimes says that the file system of the raft log stores modification
-// times. start checks itself whether that of PROGRESS does.
+// start writes PROGRESS and keeps it up to date until stop is called. keepsTimes says that the file
+// system of the raft log stores modification times. start checks itself whether that of PROGRESS
+// does.
 func (w *progressWriter) start(keepsTimes bool) {
 	w.running = keepsTimes
 	w.writeCurrent()
@@ -308,8 +341,8 @@ func (w *progressWriter) start(keepsTimes bool) {
 	})
 }
 
-// writeCurrent writes the current index to PROGRESS, if anything has changed. After an error the file has an older index, which the log has
-// reached too.
+// writeCurrent writes the current index to PROGRESS, if anything has changed. After an error the
+// file has an older index, which the log has reached too.
 func (w *progressWriter) writeCurrent() {
 	if w.history = append(w.history, w.committed()); len(w.history) > maxProgressHistory {
 		w.history = w.history[1:]
@@ -324,7 +357,8 @@ func (w *progressWriter) writeCurrent() {
 // logFailure logs the first of several errors in a row.
 func (w *progressWriter) logFailure(err error) {
 	if err != nil && !w.failed {
-		w.logger.Warn("cannot record the last index of the raft log; until this succeeds, a copy of the data directory may be refused or may lack writes without a warning",
+		w.logger.Warn(
+			"cannot record the last index of the raft log; until this succeeds, a copy of the data directory may be refused or may lack writes without a warning",
 			zap.String("path", w.path), zap.Error(err))
 	}
 	w.failed = err != nil

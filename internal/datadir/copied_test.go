@@ -164,7 +164,8 @@ func TestCopyWithANewerEngine(t *testing.T) {
 	})
 }
 
-// TestCopyWithAReplacedTail copies the log before another leader replaces entries, and the engine when it has applied theirs.
+// TestCopyWithAReplacedTail copies the log before another leader replaces entries, and the engine
+// when it has applied theirs.
 func TestCopyWithAReplacedTail(t *testing.T) {
 	eachEngine(t, func(t *testing.T, engineName string) {
 		r := newRunning(t, engineName)
@@ -183,13 +184,14 @@ func TestCopyWithAReplacedTail(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, wal.Checkpoint{Index: 25, Term: 4}, restored.Checkpoint)
 			require.Empty(t, restored.Entries)
-			require.Equal(t, []uint64{4, 0, 25}, []uint64{restored.HardState.GetTerm(), restored.HardState.GetVote(), restored.HardState.GetCommit()})
+			require.Equal(t, []uint64{4, 0, 25},
+				[]uint64{restored.HardState.GetTerm(), restored.HardState.GetVote(), restored.HardState.GetCommit()})
 		}
 	})
 }
 
-// TestIncompleteCopy copies the directory of a member that was killed, and loses what was acknowledged. "cp -r" leaves no sign that the
-// member did not run any more.
+// TestIncompleteCopy copies the directory of a member that was killed, and loses what was
+// acknowledged. "cp -r" leaves no sign that the member did not run any more.
 func TestIncompleteCopy(t *testing.T) {
 	newest := func(r *running) string {
 		segments, err := wal.SegmentFiles(files.OS(), r.inCopy(walDir))
@@ -238,7 +240,8 @@ func TestIncompleteCopy(t *testing.T) {
 	}
 }
 
-// TestCopyDuringASnapshot copies the engine before a snapshot of another member replaces it, and all else afterwards.
+// TestCopyDuringASnapshot copies the engine before a snapshot of another member replaces it, and
+// all else afterwards.
 func TestCopyDuringASnapshot(t *testing.T) {
 	eachEngine(t, func(t *testing.T, engineName string) {
 		r := newRunning(t, engineName)
@@ -282,7 +285,8 @@ func image(t *testing.T, dir string) map[string]string {
 	return all
 }
 
-// TestCopyWithoutBackup: the entries that wait for the backup can be newer than the raft log in a copy, and are not used.
+// TestCopyWithoutBackup: the entries that wait for the backup can be newer than the raft log in a
+// copy, and are not used.
 func TestCopyWithoutBackup(t *testing.T) {
 	for _, times := range []bool{false, true} {
 		t.Run(fmt.Sprintf("times kept: %t", times), func(t *testing.T) {
@@ -290,7 +294,8 @@ func TestCopyWithoutBackup(t *testing.T) {
 			fill(t, r.eng, 5)
 			r.write(10)
 			require.NoError(t, os.Mkdir(r.dir.memberPath(backupDir), 0o700))
-			require.NoError(t, os.WriteFile(filepath.Join(r.dir.memberPath(backupDir), "0000000000000001.log"), []byte("entries"), 0o600))
+			require.NoError(t, os.WriteFile(filepath.Join(r.dir.memberPath(backupDir), "0000000000000001.log"),
+				[]byte("entries"), 0o600))
 			r.copied(engineDir, walDir, formatFile, progressFile, backupDir)
 			r.stop()
 			if times {
@@ -319,7 +324,8 @@ func TestLogTime(t *testing.T) {
 	require.Equal(t, now, ReadLogTime(files.OS(), t.TempDir(), now))
 }
 
-// TestCopyBesideItsLog puts a copy of the data directory beside the log that has gone on elsewhere. That log is no copy.
+// TestCopyBesideItsLog puts a copy of the data directory beside the log that has gone on elsewhere.
+// That log is no copy.
 func TestCopyBesideItsLog(t *testing.T) {
 	r := &running{t: t, copy: testOptions(t, config.EngineMemory)}
 	o := testOptions(t, config.EngineMemory)
@@ -339,7 +345,8 @@ func TestCopyBesideItsLog(t *testing.T) {
 	require.Equal(t, before, image(t, o.WALDir))
 }
 
-// syncedVolumes is a file system that takes note of the volumes that are synced before PROGRESS is written.
+// syncedVolumes is a file system that takes note of the volumes that are synced before PROGRESS is
+// written.
 type syncedVolumes struct {
 	files.System
 	t      *testing.T
@@ -380,7 +387,8 @@ func TestCopyOverTheOriginal(t *testing.T) {
 	r.stop()
 }
 
-// TestContentTime: rsync leaves out files whose time and size have not changed, so another content has another time.
+// TestContentTime: rsync leaves out files whose time and size have not changed, so another content
+// has another time.
 func TestContentTime(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "f")
 	require.False(t, hasContentTime(files.OS(), path))
@@ -409,10 +417,16 @@ func (s timeless) OpenFile(name string, flag int, perm os.FileMode) (files.File,
 	return timelessFile{f}, err
 }
 
-// TestProgressWithoutTimes: where a file system keeps no times, no directory is taken for a copy, and PROGRESS is there at once.
+// TestProgressWithoutTimes: where a file system keeps no times, no directory is taken for a copy,
+// and PROGRESS is there at once.
 func TestProgressWithoutTimes(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "PROGRESS")
-	w := &progressWriter{fsys: timeless{files.OS()}, logger: zap.NewNop(), path: path, committed: func() uint64 { return 0 }}
+	w := &progressWriter{
+		fsys:      timeless{files.OS()},
+		logger:    zap.NewNop(),
+		path:      path,
+		committed: func() uint64 { return 0 },
+	}
 	w.start(true)
 	content, err := os.ReadFile(path)
 	require.NoError(t, err)

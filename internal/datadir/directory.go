@@ -1,7 +1,9 @@
-// Package datadir manages the data directory of a member: its layout and formats, its lock, and the engine and the raft log in
-// it. It also restores a directory from a snapshot, takes over the directory of an etcd member, and gives a directory back to etcd.
+// Package datadir manages the data directory of a member: its layout and formats, its lock, and the
+// engine and the raft log in it. It also restores a directory from a snapshot, takes over the
+// directory of an etcd member, and gives a directory back to etcd.
 //
-// The package runs no member. A crash may interrupt each of its operations at any point: the next start completes the operation.
+// The package runs no member. A crash may interrupt each of its operations at any point: the next
+// start completes the operation.
 package datadir
 
 import (
@@ -31,7 +33,8 @@ var (
 	ErrMismatch = errors.New("the data directory does not fit the configuration")
 	// ErrRunning says that a member has the data directory open.
 	ErrRunning = errors.New("a member is running on the data directory; stop it first")
-	// ErrSealed says that the directory cannot be given back to etcd after "dolmen ctl cluster seal".
+	// ErrSealed says that the directory cannot be given back to etcd after "dolmen ctl cluster
+	// seal".
 	ErrSealed = errors.New("the cluster is sealed")
 	// ErrNoRoom says that the disk is too full for a copy of the data.
 	ErrNoRoom = errors.New("the disk is too full for a copy of the data")
@@ -55,7 +58,8 @@ type Options struct {
 type Engines interface {
 	// Check returns an error if this program does not contain the engine.
 	Check(name string) error
-	// Open opens or creates the engine in a directory. The engine calls fatal, from any goroutine, when it cannot go on.
+	// Open opens or creates the engine in a directory. The engine calls fatal, from any goroutine,
+	// when it cannot go on.
 	Open(name, path string, fatal func(error)) (engine.Engine, error)
 }
 
@@ -64,12 +68,15 @@ type Directory struct {
 	Options
 	memberDir, logDir string
 	lock              files.File
-	// condition is the state in which the last run has left the directory. progress writes the state of the current run.
+	// condition is the state in which the last run has left the directory. progress writes the
+	// state of the current run.
 	condition Condition
 	progress  *progressWriter
-	// copiedApplied is the last entry that the engine has applied. It is set only if the directory is a copy, see copied.go.
+	// copiedApplied is the last entry that the engine has applied. It is set only if the directory
+	// is a copy, see copied.go.
 	copiedApplied state.Applied
-	// retainer removes replaced engines after files.RetainFor. If it is nil, they are removed at once.
+	// retainer removes replaced engines after files.RetainFor. If it is nil, they are removed at
+	// once.
 	retainer *files.Retainer
 
 	mu     sync.Mutex
@@ -77,7 +84,8 @@ type Directory struct {
 }
 
 const (
-	// lockWarnAfter is the time after which a start warns that another process still holds the directory.
+	// lockWarnAfter is the time after which a start warns that another process still holds the
+	// directory.
 	lockWarnAfter = 10 * time.Second
 	// lockPoll is the interval at which a start tries to lock the directory.
 	lockPoll = 50 * time.Millisecond
@@ -89,8 +97,8 @@ func newDirectory(o Options) *Directory {
 	return &Directory{Options: o, memberDir: MemberDir(o.DataDir), logDir: WALDir(o.DataDir, o.WALDir)}
 }
 
-// Open creates or checks a data directory and locks it. While another process holds the lock, usually the previous
-// member that is shutting down, Open waits until ctx ends.
+// Open creates or checks a data directory and locks it. While another process holds the lock,
+// usually the previous member that is shutting down, Open waits until ctx ends.
 func Open(ctx context.Context, o Options) (*Directory, error) {
 	d := newDirectory(o)
 	if err := CheckAccess(o.Files, o.DataDir, o.WALDir); err != nil {
@@ -113,7 +121,8 @@ func Open(ctx context.Context, o Options) (*Directory, error) {
 		return nil, errors.Join(err, d.Close())
 	}
 	if d.condition.Copied {
-		o.Logger.Info("the data directory is a copy that was made while a member ran on it", zap.String("path", d.memberDir))
+		o.Logger.Info("the data directory is a copy that was made while a member ran on it",
+			zap.String("path", d.memberDir))
 	}
 	if !o.WAL.Inline {
 		d.retainer = files.NewRetainer(o.Logger, o.Files.RemoveAll, o.FreeBytes)
@@ -129,7 +138,8 @@ func (d *Directory) warnIfReadable() {
 	for _, path := range []string{d.DataDir, d.memberDir} {
 		info, err := d.Files.Stat(path)
 		if err == nil && info.Mode().Perm()&^files.DirMode != 0 {
-			d.Logger.Warn("check file permission: other users of this machine may read the data", zap.String("path", path),
+			d.Logger.Warn("check file permission: other users of this machine may read the data",
+				zap.String("path", path),
 				zap.Stringer("mode", info.Mode()), zap.Stringer("recommended", fs.ModeDir|files.DirMode))
 		}
 	}
@@ -149,8 +159,8 @@ func (d *Directory) Close() error {
 	return d.lock.Close()
 }
 
-// prepare brings a locked directory into the form that OpenEngine expects. It completes operations that a crash has interrupted, and
-// takes over the directory of an etcd member.
+// prepare brings a locked directory into the form that OpenEngine expects. It completes operations
+// that a crash has interrupted, and takes over the directory of an etcd member.
 func (d *Directory) prepare(ctx context.Context) error {
 	if err := d.finishConversion(); err != nil {
 		return err
@@ -165,8 +175,10 @@ func (d *Directory) prepare(ctx context.Context) error {
 		return err
 	}
 	if d.condition.Copied {
-		// In a copy, the key index and the entries for the backup can be newer than the raft log. A member can do without both.
-		if err := errors.Join(d.Files.RemoveAll(d.IndexFile()), d.Files.RemoveAll(d.memberPath(backupDir))); err != nil {
+		// In a copy, the key index and the entries for the backup can be newer than the raft log. A
+		// member can do without both.
+		if err := errors.Join(d.Files.RemoveAll(d.IndexFile()),
+			d.Files.RemoveAll(d.memberPath(backupDir))); err != nil {
 			return err
 		}
 	}
@@ -192,10 +204,11 @@ func (d *Directory) memberPath(name string) string { return filepath.Join(d.memb
 // has reports whether the member's directory has a file or directory.
 func (d *Directory) has(name string) bool { return files.Exists(d.Files, d.memberPath(name)) }
 
-// checkForeign returns ErrForeign for the directory of an etcd proxy, for one in which a restore was interrupted, and for one that
-// has lost its FORMAT file. This file is written before all others, and removed after all others when a directory is given back
-// to etcd. So Dolmen's files without FORMAT are incomplete or of unknown origin. Only an etcd directory that is being taken over
-// has an engine before it has the file.
+// checkForeign returns ErrForeign for the directory of an etcd proxy, for one in which a restore
+// was interrupted, and for one that has lost its FORMAT file. This file is written before all
+// others, and removed after all others when a directory is given back to etcd. So Dolmen's files
+// without FORMAT are incomplete or of unknown origin. Only an etcd directory that is being taken
+// over has an engine before it has the file.
 func (d *Directory) checkForeign() error {
 	switch _, err := d.Files.Stat(filepath.Join(d.DataDir, "proxy")); {
 	case err == nil:
@@ -207,19 +220,22 @@ func (d *Directory) checkForeign() error {
 		return nil
 	}
 	if left := d.findRestore(); len(left) > 0 {
-		return fmt.Errorf("%w: a restore into %s has not ended, or was interrupted: wait for it, call it again, or remove %s to begin without the data",
+		return fmt.Errorf(
+			"%w: a restore into %s has not ended, or was interrupted: wait for it, call it again, or remove %s to begin without the data",
 			ErrForeign, d.DataDir, strings.Join(left, " and "))
 	}
 	if d.has(etcdDatabase) && !d.has(engineDir) {
 		return nil // the directory of an etcd member, which takeOver converts
 	}
 	if d.HasLog() {
-		return fmt.Errorf("%w: %s is a raft log, but %s has no %s file, which says what wrote it, and no database of etcd: "+
-			"if the log is this member's, put back what is missing; if it is another's, name another --data-dir or --wal-dir",
+		return fmt.Errorf(
+			"%w: %s is a raft log, but %s has no %s file, which says what wrote it, and no database of etcd: "+
+				"if the log is this member's, put back what is missing; if it is another's, name another --data-dir or --wal-dir",
 			ErrForeign, d.logDir, d.memberDir, formatFile)
 	}
 	if d.has(engineDir) {
-		return fmt.Errorf("%w: %s is there but %s has no %s file that says what wrote it; restore the file, or start with another --data-dir",
+		return fmt.Errorf(
+			"%w: %s is there but %s has no %s file that says what wrote it; restore the file, or start with another --data-dir",
 			ErrForeign, d.memberPath(engineDir), d.memberDir, formatFile)
 	}
 	return nil
@@ -246,7 +262,8 @@ func (d *Directory) sameFile(a, b string) bool {
 	return errA == nil && errB == nil && os.SameFile(x, y)
 }
 
-// tryLock locks the data directory. It fails at once with files.ErrLocked if another process holds the lock.
+// tryLock locks the data directory. It fails at once with files.ErrLocked if another process holds
+// the lock.
 func (d *Directory) tryLock() (err error) {
 	path := d.memberPath(lockFile)
 	d.lock, err = d.Files.Lock(path, os.O_WRONLY|os.O_CREATE, files.FileMode)
@@ -256,7 +273,8 @@ func (d *Directory) tryLock() (err error) {
 	return nil
 }
 
-// waitForLock locks the data directory. While another process holds the lock, it tries again until ctx ends.
+// waitForLock locks the data directory. While another process holds the lock, it tries again until
+// ctx ends.
 func (d *Directory) waitForLock(ctx context.Context) error {
 	path := zap.String("path", d.memberPath(lockFile))
 	start, warned := time.Now(), false
@@ -271,7 +289,8 @@ func (d *Directory) waitForLock(ctx context.Context) error {
 		}
 		if waited := time.Since(start); !warned && waited >= lockWarnAfter {
 			warned = true
-			d.Logger.Warn("the data directory is still locked by another process; stop it, or start with another --data-dir",
+			d.Logger.Warn(
+				"the data directory is still locked by another process; stop it, or start with another --data-dir",
 				path, zap.Duration("waited", waited))
 		}
 		select {
@@ -282,8 +301,9 @@ func (d *Directory) waitForLock(ctx context.Context) error {
 	}
 }
 
-// FreeBytes returns how many bytes can still be written to the data directory. The engine and the raft log may be on different
-// volumes; FreeBytes then returns the lower number. The error is errors.ErrUnsupported where the free space is not known.
+// FreeBytes returns how many bytes can still be written to the data directory. The engine and the
+// raft log may be on different volumes; FreeBytes then returns the lower number. The error is
+// errors.ErrUnsupported where the free space is not known.
 func (o Options) FreeBytes() (int64, error) {
 	_, member, err := o.Files.Space(MemberDir(o.DataDir))
 	if err != nil {
@@ -299,15 +319,17 @@ func (d *Directory) openEngineIn(name string, fatal func(error)) (engine.Engine,
 	if err != nil {
 		return nil, fmt.Errorf("open the %s engine in %s: %w", d.Engine, d.memberPath(name), err)
 	}
-	if err := d.Files.SyncDir(d.memberDir); err != nil { // an engine syncs its own files, but not the name of its directory
+	// an engine syncs its own files, but not the name of its directory
+	if err := d.Files.SyncDir(d.memberDir); err != nil {
 		return nil, errors.Join(err, eng.Close())
 	}
 	return eng, nil
 }
 
-// CheckAccess returns an error if this process may not read a part of the data, such as a file that root has left in the directory of another
-// user. The rest of the program would report such a part as missing or damaged. log is the directory of the raft log if that is outside the
-// data directory, otherwise empty.
+// CheckAccess returns an error if this process may not read a part of the data, such as a file that
+// root has left in the directory of another user. The rest of the program would report such a part
+// as missing or damaged. log is the directory of the raft log if that is outside the data
+// directory, otherwise empty.
 func CheckAccess(fsys files.System, dataDir, log string) error {
 	if err := checkReadable(fsys, MemberDir(dataDir)); err != nil {
 		return err
@@ -318,8 +340,8 @@ func CheckAccess(fsys files.System, dataDir, log string) error {
 	return checkReadable(fsys, log)
 }
 
-// checkReadable returns the permission error of the first file in a directory, or below it, that cannot be read. Other errors are left to the
-// code that needs the file.
+// checkReadable returns the permission error of the first file in a directory, or below it, that
+// cannot be read. Other errors are left to the code that needs the file.
 func checkReadable(fsys files.System, dir string) error {
 	entries, err := fsys.ReadDir(dir)
 	if errors.Is(err, fs.ErrPermission) {
@@ -345,8 +367,8 @@ func checkReadable(fsys files.System, dir string) error {
 	return nil
 }
 
-// isOwn reports whether a file belongs to the user of this process. checkReadable does not open such a file, because an engine can have
-// thousands of files.
+// isOwn reports whether a file belongs to the user of this process. checkReadable does not open
+// such a file, because an engine can have thousands of files.
 func isOwn(e fs.DirEntry) bool {
 	info, err := e.Info()
 	if err != nil {

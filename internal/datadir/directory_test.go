@@ -25,13 +25,17 @@ func TestReadersAreNamed(t *testing.T) {
 		core, lines := observer.New(zap.WarnLevel)
 		require.NoError(t, os.MkdirAll(dir, 0o700))
 		require.NoError(t, os.Chmod(dir, mode))
-		d := &Directory{Options: Options{Files: files.OS(), Logger: zap.New(core), DataDir: dir}, memberDir: filepath.Join(dir, "member")}
+		d := &Directory{
+			Options:   Options{Files: files.OS(), Logger: zap.New(core), DataDir: dir},
+			memberDir: filepath.Join(dir, "member"),
+		}
 		d.warnIfReadable()
 		require.Equal(t, warnings, lines.Len(), mode)
 	}
 }
 
-// TestExportsOfACrash: files that were being sent when the member ended are removed at the next start.
+// TestExportsOfACrash: files that were being sent when the member ended are removed at the next
+// start.
 func TestExportsOfACrash(t *testing.T) {
 	o := testOptions(t, config.EngineMemory)
 	d, err := Open(t.Context(), o)
@@ -46,7 +50,8 @@ func TestExportsOfACrash(t *testing.T) {
 	require.NoError(t, d.Close())
 }
 
-// TestUnfinishedRestore: no member starts where a restore from an archive is still preparing its snapshot.
+// TestUnfinishedRestore: no member starts where a restore from an archive is still preparing its
+// snapshot.
 func TestUnfinishedRestore(t *testing.T) {
 	for _, suffix := range []string{"", SnapshotSuffix} {
 		o := testOptions(t, config.EngineMemory)
@@ -113,8 +118,8 @@ type foreignInfo struct{ fs.FileInfo }
 
 func (foreignInfo) Sys() any { return nil }
 
-// TestUnreadableFiles: whichever part of the data this process may not read, a start says so, and not that the part is missing, damaged or
-// another member's.
+// TestUnreadableFiles: whichever part of the data this process may not read, a start says so, and
+// not that the part is missing, damaged or another member's.
 func TestUnreadableFiles(t *testing.T) {
 	r := newRunning(t, config.EngineMemory)
 	r.write(5)
@@ -186,7 +191,12 @@ func TestForceRecord(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, ForceRecord(""), got)
 	require.Error(t, RemoveForceRecord(fsys, dir), "there is none")
-	for record, interrupted := range map[ForceRecord]bool{ForceFollowed: false, ForceRefused: false, ForceBegun: true, ForceSuspended: true} {
+	for record, interrupted := range map[ForceRecord]bool{
+		ForceFollowed:  false,
+		ForceRefused:   false,
+		ForceBegun:     true,
+		ForceSuspended: true,
+	} {
 		require.NoError(t, record.Write(fsys, dir))
 		got, err = ReadForceRecord(fsys, dir)
 		require.NoError(t, err)

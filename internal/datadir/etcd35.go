@@ -22,11 +22,13 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// EtcdMembers returns the membership after the last entry that is applied in an etcd member's database. It returns nil if the database has the right
-// membership itself, as since etcd 3.6, or if there is no raft log.
+// EtcdMembers returns the membership after the last entry that is applied in an etcd member's
+// database. It returns nil if the database has the right membership itself, as since etcd 3.6, or
+// if there is no raft log.
 //
-// The database of etcd 3.5 can have promoted learners as learners, and members that were removed (etcd#19557). That version takes the membership from
-// its v2 store. A file *.snap has this store for each checkpoint of the raft log. EtcdMembers applies the later changes in the log to it.
+// The database of etcd 3.5 can have promoted learners as learners, and members that were removed
+// (etcd#19557). That version takes the membership from its v2 store. A file *.snap has this store
+// for each checkpoint of the raft log. EtcdMembers applies the later changes in the log to it.
 //
 // The error is etcdfile.ErrV2Keys if clients have stored data in the v2 store.
 func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.File) (*membership.View, error) {
@@ -127,15 +129,17 @@ func isAfter35(ctx context.Context, path string) bool {
 	return err == nil && found
 }
 
-// memberChange is an entry of the raft log that changes the membership. Exactly one of the pointers is set.
+// memberChange is an entry of the raft log that changes the membership. Exactly one of the pointers
+// is set.
 type memberChange struct {
 	index   uint64
 	conf    *raftpb.ConfChange
 	request *pb.InternalRaftRequest // sets the cluster version, or the name and client URLs of a member
 }
 
-// readMemberChanges returns the changes of the membership in the entries of a log after one index, up to another one. The error is
-// etcdfile.ErrV2Keys if any entry after the first index is a client's request of the API v2.
+// readMemberChanges returns the changes of the membership in the entries of a log after one index,
+// up to another one. The error is etcdfile.ErrV2Keys if any entry after the first index is a
+// client's request of the API v2.
 func readMemberChanges(fsys files.System, dir string, after, last uint64) (changes []memberChange, err error) {
 	_, err = wal.Scan(dir, wal.Options{Files: fsys}, func(r wal.Record) error {
 		if r.Entry == nil || r.Entry.GetIndex() <= after {
@@ -157,7 +161,8 @@ func readMemberChanges(fsys files.System, dir string, after, last uint64) (chang
 	return changes, err
 }
 
-// decodeMemberChange decodes an entry. For an entry that does not change the membership, both pointers of the result are nil.
+// decodeMemberChange decodes an entry. For an entry that does not change the membership, both
+// pointers of the result are nil.
 func decodeMemberChange(e *raftpb.Entry) (c memberChange, err error) {
 	c.index = e.GetIndex()
 	if e.GetType() != raftpb.EntryNormal {
@@ -183,12 +188,14 @@ func decodeMemberChange(e *raftpb.Entry) (c memberChange, err error) {
 	return c, nil
 }
 
-// apply applies the change to a table. As in etcd, a change of the raft configuration that is impossible has no effect.
+// apply applies the change to a table. As in etcd, a change of the raft configuration that is
+// impossible has no effect.
 func (c memberChange) apply(t *membership.Table) error {
 	var unused engine.Batch // the caller stores the whole table later
 	switch {
 	case c.conf != nil:
-		change, err := membership.ParseChange(membership.ChangeKind(c.conf.GetType()), c.conf.GetNodeId(), c.conf.GetContext())
+		change, err := membership.ParseChange(membership.ChangeKind(c.conf.GetType()), c.conf.GetNodeId(),
+			c.conf.GetContext())
 		if err == nil && t.Check(change) == nil {
 			err = t.Apply(&unused, change)
 		}
@@ -197,5 +204,6 @@ func (c memberChange) apply(t *membership.Table) error {
 		return t.SetVersion(&unused, c.request.ClusterVersionSet.GetVer())
 	}
 	set := c.request.ClusterMemberAttrSet
-	return t.SetAttributes(&unused, set.GetMember_ID(), set.GetMemberAttributes().GetName(), set.GetMemberAttributes().GetClientUrls())
+	return t.SetAttributes(&unused, set.GetMember_ID(), set.GetMemberAttributes().GetName(),
+		set.GetMemberAttributes().GetClientUrls())
 }

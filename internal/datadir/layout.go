@@ -62,10 +62,12 @@ const (
 	// ReceivedDir holds snapshots of other members while they arrive. The next start removes it.
 	ReceivedDir = "received"
 
-	// formatVersion is increased by each change after which older versions cannot read the directory.
+	// formatVersion is increased by each change after which older versions cannot read the
+	// directory.
 	formatVersion = 2
 
-	// firstFormat is written as long as the engine is in member/engine. Older versions can read such a directory.
+	// firstFormat is written as long as the engine is in member/engine. Older versions can read
+	// such a directory.
 	firstFormat = 1
 
 	// product is the name of this program in the FORMAT file.
@@ -78,7 +80,8 @@ func MemberDir(dataDir string) string { return filepath.Join(dataDir, "member") 
 // FoundingPath returns the path of the start.Candidate in the directory of a member.
 func FoundingPath(dir string) string { return filepath.Join(dir, foundingFile) }
 
-// WALDir returns the directory of the raft log. log is that directory if it is outside the data directory, otherwise empty.
+// WALDir returns the directory of the raft log. log is that directory if it is outside the data
+// directory, otherwise empty.
 func WALDir(dataDir, log string) string {
 	if log != "" {
 		return log
@@ -105,8 +108,9 @@ type Layout struct {
 	EtcdDatabase string
 }
 
-// NewLayout returns the layout of a data directory. log is the directory of the raft log if that is outside the data directory, otherwise
-// empty. If the FORMAT file cannot be read, Engine is the default directory.
+// NewLayout returns the layout of a data directory. log is the directory of the raft log if that is
+// outside the data directory, otherwise empty. If the FORMAT file cannot be read, Engine is the
+// default directory.
 func NewLayout(fsys files.System, dataDir, log string) Layout {
 	member := MemberDir(dataDir)
 	eng := engineDir
@@ -131,7 +135,8 @@ type Format struct {
 	Product string `json:"product"`
 	Format  int    `json:"format"`
 	Engine  string `json:"engine"`
-	// Directory is the name of the engine's directory. It is empty for member/engine, which a member uses until it receives a snapshot.
+	// Directory is the name of the engine's directory. It is empty for member/engine, which a
+	// member uses until it receives a snapshot.
 	Directory string `json:"directory,omitempty"`
 	// Log is the identity of the raft log that belongs to the data, empty if there is none yet.
 	Log string `json:"log,omitempty"`
@@ -139,8 +144,8 @@ type Format struct {
 	Progress bool `json:"progress,omitempty"`
 }
 
-// ReadFormat reads the FORMAT file. Errors: ErrForeign if another program or a newer version wrote it, and those of
-// the file system. For a newer version it also returns the content.
+// ReadFormat reads the FORMAT file. Errors: ErrForeign if another program or a newer version wrote
+// it, and those of the file system. For a newer version it also returns the content.
 func ReadFormat(fsys files.System, path string) (Format, error) {
 	b, err := files.ReadFile(fsys, path)
 	if err != nil {
@@ -151,14 +156,15 @@ func ReadFormat(fsys files.System, path string) (Format, error) {
 	case err != nil || got.Product != product:
 		return Format{}, fmt.Errorf("%w: %s does not say that dolmen wrote it, it says %.80q", ErrForeign, path, b)
 	case got.Format > formatVersion:
-		return got, fmt.Errorf("%w: %s says format %d, this version knows up to %d; start the version that wrote it, or a newer one",
+		return got, fmt.Errorf(
+			"%w: %s says format %d, this version knows up to %d; start the version that wrote it, or a newer one",
 			ErrForeign, path, got.Format, formatVersion)
 	}
 	return got, nil
 }
 
-// loadFormat sets d.format to the content of the FORMAT file. In a new directory it writes the file. It returns ErrMismatch if the
-// directory belongs to another engine than d.Engine.
+// loadFormat sets d.format to the content of the FORMAT file. In a new directory it writes the
+// file. It returns ErrMismatch if the directory belongs to another engine than d.Engine.
 func (d *Directory) loadFormat() error {
 	got, err := ReadFormat(d.Files, d.memberPath(formatFile))
 	switch {
@@ -201,11 +207,12 @@ func (d *Directory) writeFormat(f Format) error {
 // indexSuffix follows the name of an engine's directory in the name of its key index.
 const indexSuffix = ".index"
 
-// IndexFile returns the path of the file for the key index of the engine in use. Any goroutine may call it.
+// IndexFile returns the path of the file for the key index of the engine in use. Any goroutine may
+// call it.
 func (d *Directory) IndexFile() string { return d.memberPath(d.engineDirName()) + indexSuffix }
 
-// OpenIndex opens the file of a key index, and returns it as a File, which the caller closes, and as a reader of all its bytes. Both results are
-// nil if there is no file.
+// OpenIndex opens the file of a key index, and returns it as a File, which the caller closes, and
+// as a reader of all its bytes. Both results are nil if there is no file.
 func OpenIndex(fsys files.System, path string) (files.File, *io.SectionReader, error) {
 	file, err := files.Open(fsys, path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -221,7 +228,8 @@ func OpenIndex(fsys files.System, path string) (files.File, *io.SectionReader, e
 	return file, io.NewSectionReader(file, 0, info.Size()), nil
 }
 
-// isIndex reports whether a file is a key index, or the temporary file of one, and returns the name of the engine's directory.
+// isIndex reports whether a file is a key index, or the temporary file of one, and returns the name
+// of the engine's directory.
 func isIndex(name string) (engine string, ok bool) {
 	for _, suffix := range []string{indexSuffix, indexSuffix + ".tmp"} {
 		if engine, ok := strings.CutSuffix(name, suffix); ok && engine != "" {

@@ -20,13 +20,15 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// A raft log and the data in the engine belong together. With another log, a member would lose newer writes, or repeat writes that
-// a restore has undone. The IDs of member and cluster do not distinguish such logs. So FORMAT and the file ID in the log's directory
-// contain the same random identity, and a start compares them.
+// A raft log and the data in the engine belong together. With another log, a member would lose
+// newer writes, or repeat writes that a restore has undone. The IDs of member and cluster do not
+// distinguish such logs. So FORMAT and the file ID in the log's directory contain the same random
+// identity, and a start compares them.
 //
-// The identity is written when the log is created. Logs of etcd and of older versions of Dolmen have none; they get one when they are
-// opened for the first time. The file ID is written before FORMAT, so FORMAT never names a log that does not exist. As long as there
-// is no identity, checkLogOrigin checks whether the log can have produced the data.
+// The identity is written when the log is created. Logs of etcd and of older versions of Dolmen
+// have none; they get one when they are opened for the first time. The file ID is written before
+// FORMAT, so FORMAT never names a log that does not exist. As long as there is no identity,
+// checkLogOrigin checks whether the log can have produced the data.
 const (
 	idFile  = "ID"
 	idBytes = 16
@@ -53,7 +55,8 @@ func readLogID(fsys files.System, dir string) (string, error) {
 	return id.ID, nil
 }
 
-// writeLogID writes the identity of the raft log. The modification time of the file reveals copies: see copied.go.
+// writeLogID writes the identity of the raft log. The modification time of the file reveals copies:
+// see copied.go.
 func (d *Directory) writeLogID(id string) error {
 	b, err := json.Marshal(logID{ID: id})
 	if err == nil {
@@ -65,8 +68,8 @@ func (d *Directory) writeLogID(id string) error {
 	return nil
 }
 
-// ReadLogTime returns when the raft log in a directory was last written, or now if that is not known. A start calls it before it opens the
-// log, to learn when the member was last running.
+// ReadLogTime returns when the raft log in a directory was last written, or now if that is not
+// known. A start calls it before it opens the log, to learn when the member was last running.
 func ReadLogTime(fsys files.System, dir string, now time.Time) time.Time {
 	segments, err := wal.SegmentFiles(fsys, dir)
 	if err != nil || len(segments) == 0 {
@@ -88,10 +91,12 @@ func newLogID() (string, error) {
 	return hex.EncodeToString(id), nil
 }
 
-// CheckLog returns ErrMismatch if the raft log belongs to other data, or if there was a log and it is missing. It writes nothing.
+// CheckLog returns ErrMismatch if the raft log belongs to other data, or if there was a log and it
+// is missing. It writes nothing.
 func (o Options) CheckLog() error { return newDirectory(o).checkLog() }
 
-// checkLog implements Options.CheckLog. It compares the identity in the FORMAT file (format.Log) with that of the log.
+// checkLog implements Options.CheckLog. It compares the identity in the FORMAT file (format.Log)
+// with that of the log.
 func (d *Directory) checkLog() error {
 	format, err := ReadFormat(d.Files, d.memberPath(formatFile))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -106,8 +111,10 @@ func (d *Directory) checkLog() error {
 		return err
 	}
 	if !d.HasLog() {
-		if format.Log != "" || format.Directory != "" || len(staged) > 0 { // only a member with a log receives snapshots
-			return fmt.Errorf("%w: there is no raft log in %s, though this data has one: mount its disk, or give the --wal-dir that the member had",
+		// only a member with a log receives snapshots
+		if format.Log != "" || format.Directory != "" || len(staged) > 0 {
+			return fmt.Errorf(
+				"%w: there is no raft log in %s, though this data has one: mount its disk, or give the --wal-dir that the member had",
 				ErrMismatch, d.logDir)
 		}
 		return nil
@@ -117,11 +124,13 @@ func (d *Directory) checkLog() error {
 	case err != nil:
 		return err
 	case format.Log != "" && id == "":
-		return fmt.Errorf("%w; if it is this data's log and was copied there, copy its file %s too", d.logMismatchError(), idFile)
+		return fmt.Errorf("%w; if it is this data's log and was copied there, copy its file %s too",
+			d.logMismatchError(), idFile)
 	case format.Log != "" && id != format.Log:
 		return d.logMismatchError()
 	case !isDolmen && id != "":
-		return fmt.Errorf("%w; if it is this data's log, which an etcd has used since, remove its file %s", d.logMismatchError(), idFile)
+		return fmt.Errorf("%w; if it is this data's log, which an etcd has used since, remove its file %s",
+			d.logMismatchError(), idFile)
 	case format.Log == "" && d.hasRestoredLog():
 		return fmt.Errorf("%w; this data was restored, and %s is its log", d.logMismatchError(), d.memberPath(walDir))
 	}
@@ -133,11 +142,13 @@ func (d *Directory) logMismatchError() error {
 		"give the --wal-dir that this data had, or that it was restored with", ErrMismatch, d.logDir, d.memberDir)
 }
 
-// hasRestoredLog reports whether --wal-dir names another log than the one that a restore has written into the member's directory. Restores by
-// etcdutl and by older versions of Dolmen always write the log there.
+// hasRestoredLog reports whether --wal-dir names another log than the one that a restore has
+// written into the member's directory. Restores by etcdutl and by older versions of Dolmen always
+// write the log there.
 //
-// The log of a restore has no entries but those that add the initial members. A log with other entries in the member's directory is ignored:
-// the operator has copied it to --wal-dir and left the original behind.
+// The log of a restore has no entries but those that add the initial members. A log with other
+// entries in the member's directory is ignored: the operator has copied it to --wal-dir and left
+// the original behind.
 func (d *Directory) hasRestoredLog() bool {
 	own := d.memberPath(walDir)
 	if d.sameFile(d.logDir, own) || !wal.Exist(d.Files, own) {
@@ -153,11 +164,13 @@ func (d *Directory) hasRestoredLog() bool {
 	return err == nil
 }
 
-// checkLogOrigin returns ErrMismatch if the log cannot have produced the data in the engine. applied is the index up to which the engine has
-// applied the log, and revision is its newest revision.
+// checkLogOrigin returns ErrMismatch if the log cannot have produced the data in the engine.
+// applied is the index up to which the engine has applied the log, and revision is its newest
+// revision.
 //
-// Data begins at revision 1, and an entry adds at most one revision. So data with more revisions than entries began with a restored
-// snapshot, and the log that belongs to it has a checkpoint for this snapshot.
+// Data begins at revision 1, and an entry adds at most one revision. So data with more revisions
+// than entries began with a restored snapshot, and the log that belongs to it has a checkpoint for
+// this snapshot.
 func (d *Directory) checkLogOrigin(applied uint64, revision int64) error {
 	if revision <= 1 || uint64(revision-1) <= applied {
 		return nil
@@ -172,7 +185,8 @@ func (d *Directory) checkLogOrigin(applied uint64, revision int64) error {
 	return d.logMismatchError()
 }
 
-// checkUnidentifiedLog calls checkLogOrigin if the log has no identity yet. Otherwise checkLog has compared the identities.
+// checkUnidentifiedLog calls checkLogOrigin if the log has no identity yet. Otherwise checkLog has
+// compared the identities.
 func (d *Directory) checkUnidentifiedLog(eng engine.Engine, applied uint64) error {
 	if d.format.Log != "" || !d.HasLog() {
 		return nil
@@ -192,7 +206,8 @@ func newestRevision(eng engine.Engine) (revision int64, err error) {
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
 	var parseErr error
-	err = sn.Scan(nil, engine.RevisionsEnd, true, func(key, _ []byte) bool { // in reverse order, so the first key is the newest revision
+	// in reverse order, so the first key is the newest revision
+	err = sn.Scan(nil, engine.RevisionsEnd, true, func(key, _ []byte) bool {
 		var r mvcc.Revision
 		r, _, parseErr = mvcc.ParseEngineKey(key)
 		revision = r.Main
@@ -201,7 +216,8 @@ func newestRevision(eng engine.Engine) (revision int64, err error) {
 	return revision, errors.Join(err, parseErr)
 }
 
-// assignLogID writes the same new identity to the raft log and to FORMAT, unless FORMAT has one already.
+// assignLogID writes the same new identity to the raft log and to FORMAT, unless FORMAT has one
+// already.
 func (d *Directory) assignLogID() error {
 	format := d.format
 	if format.Log != "" {
@@ -241,7 +257,8 @@ func (d *Directory) CreateLog(md wal.Metadata) (*wal.Log, error) {
 	return log, nil
 }
 
-// logOptions returns the options of the raft log, with a segment size that suits its volume and the condition in which the last run has left the log.
+// logOptions returns the options of the raft log, with a segment size that suits its volume and the
+// condition in which the last run has left the log.
 func (d *Directory) logOptions() wal.Options {
 	o := d.WAL
 	o.Retain, o.Copied, o.Reached = !o.Inline, d.condition.LogCopied, d.condition.Reached
@@ -251,8 +268,9 @@ func (d *Directory) logOptions() wal.Options {
 	return o
 }
 
-// OpenLog opens the raft log and reads it from the newest checkpoint that is not above applied, the index that the engine has
-// applied. It repairs a copied log, records in FORMAT which log belongs to the data, and starts to write PROGRESS.
+// OpenLog opens the raft log and reads it from the newest checkpoint that is not above applied, the
+// index that the engine has applied. It repairs a copied log, records in FORMAT which log belongs
+// to the data, and starts to write PROGRESS.
 func (d *Directory) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 	log, restored, err := wal.Open(d.Logger, d.logDir, applied, d.logOptions())
 	if err != nil {

@@ -12,25 +12,28 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// ForceRecord is the content of the FORCED file in the directory of a member. It records whether --force-new-cluster took effect or was
-// refused.
+// ForceRecord is the content of the FORCED file in the directory of a member. It records whether
+// --force-new-cluster took effect or was refused.
 //
-// With this record, only the first of several starts with the flag obeys it. Otherwise a flag that stays in the unit file would remove the
-// members that were added since, or split the cluster if they cannot be reached at that moment. Etcd has this problem. A start without the
-// flag removes the file, so that the flag can be used again.
+// With this record, only the first of several starts with the flag obeys it. Otherwise a flag that
+// stays in the unit file would remove the members that were added since, or split the cluster if
+// they cannot be reached at that moment. Etcd has this problem. A start without the flag removes
+// the file, so that the flag can be used again.
 type ForceRecord string
 
 const (
 	ForceFollowed ForceRecord = "--force-new-cluster was followed\n"
 	ForceRefused  ForceRecord = "--force-new-cluster was refused\n"
-	// ForceBegun is written before the entries that remove the other members. The log may have a part of these entries, so the
-	// member can no longer rejoin its old cluster.
+	// ForceBegun is written before the entries that remove the other members. The log may have a
+	// part of these entries, so the member can no longer rejoin its old cluster.
 	ForceBegun ForceRecord = "--force-new-cluster has begun\n"
-	// ForceSuspended replaces ForceBegun if a later start is refused because another member of the old cluster runs.
+	// ForceSuspended replaces ForceBegun if a later start is refused because another member of the
+	// old cluster runs.
 	ForceSuspended ForceRecord = "--force-new-cluster has begun and was then refused\n"
 )
 
-// Interrupted reports whether --force-new-cluster was interrupted: the member has left its old cluster, and its new cluster is not complete.
+// Interrupted reports whether --force-new-cluster was interrupted: the member has left its old
+// cluster, and its new cluster is not complete.
 func (r ForceRecord) Interrupted() bool { return r == ForceBegun || r == ForceSuspended }
 
 // ForceRecordPath returns the path of the record in the directory of a member.
@@ -86,11 +89,12 @@ func ReadRestoreRecord(fsys files.System, dir string) (RestoreRecord, error) {
 	return files.ReadJSON[RestoreRecord](fsys, filepath.Join(dir, restoredFile))
 }
 
-// FirstRun is the content of the FIRSTRUN file. A member that begins without data, in a cluster with others, is either new or has lost its
-// data. It must not take part in the cluster until the other members have confirmed that it never ran.
+// FirstRun is the content of the FIRSTRUN file. A member that begins without data, in a cluster
+// with others, is either new or has lost its data. It must not take part in the cluster until the
+// other members have confirmed that it never ran.
 //
-// The file is written before the raft log is created, and removed after the confirmation. If the member stops before that, the file makes
-// the next start ask the other members again.
+// The file is written before the raft log is created, and removed after the confirmation. If the
+// member stops before that, the file makes the next start ask the other members again.
 type FirstRun struct {
 	// Members are the members of the cluster that were known when the log was created.
 	Members []membership.Member `json:"members"`

@@ -25,8 +25,8 @@ import (
 
 // RestoreOptions are the snapshot and the new cluster for Restore.
 type RestoreOptions struct {
-	// Snapshot is the path of a snapshot of Dolmen or etcd. With SkipHashCheck it can also be a copy of an etcd member's database file, which
-	// has no checksum.
+	// Snapshot is the path of a snapshot of Dolmen or etcd. With SkipHashCheck it can also be a
+	// copy of an etcd member's database file, which has no checksum.
 	Snapshot      string
 	SkipHashCheck bool
 	// BumpRevision is added to the revision. Unless it is 0, all earlier revisions are compacted.
@@ -37,7 +37,8 @@ type RestoreOptions struct {
 	// ArchivedCluster is the ID of the cluster from whose history the new cluster branches off, if
 	// Snapshot was made from an archive. Otherwise it is empty.
 	ArchivedCluster string
-	// Members are the initial members of the new cluster, by ascending ID. Self is the one of them whose directory Restore creates.
+	// Members are the initial members of the new cluster, by ascending ID. Self is the one of them
+	// whose directory Restore creates.
 	Members []membership.Member
 	Self    membership.Member
 	// Founding returns the content of the FOUNDING file, given the members in the snapshot. It is
@@ -47,7 +48,8 @@ type RestoreOptions struct {
 	CheckFormer func(former []membership.Member) error
 	// MaxLearners is the maximum number of learners in the cluster.
 	MaxLearners int
-	// Progress is called from time to time, and may be nil. done and total are in bytes; total is an estimate.
+	// Progress is called from time to time, and may be nil. done and total are in bytes; total is
+	// an estimate.
 	Progress func(step string, done, total int64)
 }
 
@@ -66,7 +68,8 @@ type Founding struct {
 // Restored describes the data and the cluster of a restored member.
 type Restored struct {
 	*etcdfile.Contents
-	// Cluster is the ID of the new cluster. Members with different cluster IDs do not exchange messages.
+	// Cluster is the ID of the new cluster. Members with different cluster IDs do not exchange
+	// messages.
 	Cluster uint64
 }
 
@@ -79,9 +82,10 @@ type Restored struct {
 //
 // No member starts from the files of an interrupted restore, and the next restore removes them.
 //
-// The directory of the log may be the root of a volume, which cannot be renamed. So the log is built in a subdirectory, and its files are moved up
-// just before the last step. The file ID with the identity is moved first. So the next restore can distinguish these log files from those of
-// a member, and removes only log files beside the identity in RESTORE.
+// The directory of the log may be the root of a volume, which cannot be renamed. So the log is
+// built in a subdirectory, and its files are moved up just before the last step. The file ID with
+// the identity is moved first. So the next restore can distinguish these log files from those of a
+// member, and removes only log files beside the identity in RESTORE.
 const (
 	restoringDir = "member.restoring"
 	restoreFile  = "RESTORE"
@@ -92,12 +96,14 @@ const (
 	restoredTerm = 1
 )
 
-// Restore creates the data directory of a member of a new cluster that begins with the data of a snapshot. The data directory and
-// the directory of the log must be empty or not exist. After an error Restore removes the files of the member, unless the member was
-// already complete and only the clean-up has failed.
+// Restore creates the data directory of a member of a new cluster that begins with the data of a
+// snapshot. The data directory and the directory of the log must be empty or not exist. After an
+// error Restore removes the files of the member, unless the member was already complete and only
+// the clean-up has failed.
 //
-// Each member of the new cluster is restored separately, by Dolmen or by etcdutl. Both programs give the data the same raft index, which is the
-// number of initial members. So members that were restored by either program form one cluster, unless the new cluster has the members of the old
+// Each member of the new cluster is restored separately, by Dolmen or by etcdutl. Both programs
+// give the data the same raft index, which is the number of initial members. So members that were
+// restored by either program form one cluster, unless the new cluster has the members of the old
 // one: see membership.RestoredClusterID.
 func Restore(ctx context.Context, o Options, opts RestoreOptions) (_ *Restored, err error) {
 	file, err := etcdfile.Open(ctx, opts.Snapshot)
@@ -109,8 +115,9 @@ func Restore(ctx context.Context, o Options, opts RestoreOptions) (_ *Restored, 
 		return nil, err
 	}
 	if !opts.SkipHashCheck && !file.HasTrailer() {
-		return nil, fmt.Errorf("%s: snapshot missing hash but --skip-hash-check=false: only what was saved as a snapshot has one, "+
-			"a copy of a member's own file has not; if this is such a copy, give --skip-hash-check", opts.Snapshot)
+		return nil, fmt.Errorf(
+			"%s: snapshot missing hash but --skip-hash-check=false: only what was saved as a snapshot has one, "+
+				"a copy of a member's own file has not; if this is such a copy, give --skip-hash-check", opts.Snapshot)
 	}
 	if !opts.SkipHashCheck {
 		if err := file.VerifyTrailer(ctx, opts.progressFunc("checking", file.Size())); err != nil {
@@ -137,7 +144,8 @@ func Restore(ctx context.Context, o Options, opts RestoreOptions) (_ *Restored, 
 	return restored, nil
 }
 
-// progressFunc returns a function that reports the progress of one step, nil if there is no Progress.
+// progressFunc returns a function that reports the progress of one step, nil if there is no
+// Progress.
 func (o RestoreOptions) progressFunc(name string, total int64) func(int64) {
 	if o.Progress == nil {
 		return nil
@@ -150,7 +158,8 @@ type restore struct {
 	Options
 	opts RestoreOptions
 	note restoreNote
-	// relativeLogDir is the path of the log's directory within the member's directory, empty if the log is outside.
+	// relativeLogDir is the path of the log's directory within the member's directory, empty if the
+	// log is outside.
 	relativeLogDir string
 
 	createdDirs []string // the directories that this restore has created, each before its parent
@@ -158,21 +167,25 @@ type restore struct {
 	lock        files.File
 }
 
-// restoreNote is the content of the RESTORE file. Released versions have written only the path of the log.
+// restoreNote is the content of the RESTORE file. Released versions have written only the path of
+// the log.
 type restoreNote struct {
-	// WAL is the absolute path of the log's directory, empty if that is within the member's directory.
+	// WAL is the absolute path of the log's directory, empty if that is within the member's
+	// directory.
 	WAL string `json:"wal"`
 	// ID is the identity of the log, see log.go.
 	ID string `json:"id"`
 }
 
-// newRestore prepares a restore without changing files. It decides whether the raft log is within the member's directory or outside.
+// newRestore prepares a restore without changing files. It decides whether the raft log is within
+// the member's directory or outside.
 func newRestore(o Options, opts RestoreOptions) (r *restore, err error) {
 	r = &restore{Options: o, opts: opts, relativeLogDir: walDir}
 	if r.note.ID, err = newLogID(); err != nil || o.WALDir == "" {
 		return r, err
 	}
-	// The paths in the note are absolute, because the next call may be made from another working directory.
+	// The paths in the note are absolute, because the next call may be made from another working
+	// directory.
 	log, err := filepath.Abs(o.WALDir)
 	if err != nil {
 		return nil, err
@@ -192,13 +205,14 @@ func newRestore(o Options, opts RestoreOptions) (r *restore, err error) {
 // SnapshotSuffix follows [RestoreScratchPath] in the name of the prepared snapshot.
 const SnapshotSuffix = ".db"
 
-// RestoreScratchPath returns a path at which a caller of Restore can prepare the snapshot. It is in the data directory, so the snapshot is on the
-// volume of the member. Restore ignores files whose names begin with this path. No member starts on the directory while a file exists at the
-// path, or at the path with SnapshotSuffix.
+// RestoreScratchPath returns a path at which a caller of Restore can prepare the snapshot. It is in
+// the data directory, so the snapshot is on the volume of the member. Restore ignores files whose
+// names begin with this path. No member starts on the directory while a file exists at the path, or
+// at the path with SnapshotSuffix.
 func RestoreScratchPath(dataDir string) string { return filepath.Join(dataDir, buildPrefix+"snapshot") }
 
-// CheckRestoreTarget returns the error that Restore returns for a directory that is not empty. With it a command can fail before it reads a backup
-// archive for a long time.
+// CheckRestoreTarget returns the error that Restore returns for a directory that is not empty. With
+// it a command can fail before it reads a backup archive for a long time.
 func CheckRestoreTarget(o Options) error {
 	r, err := newRestore(o, RestoreOptions{})
 	if err != nil {
@@ -223,8 +237,9 @@ func (r *restore) buildLogDir() string {
 	return filepath.Join(r.note.WAL, buildPrefix+r.note.ID)
 }
 
-// prepareTarget creates the directory in which the member is built, and locks it. Then it removes the files of an interrupted restore and
-// checks that the data directory and the directory of the log are empty.
+// prepareTarget creates the directory in which the member is built, and locks it. Then it removes
+// the files of an interrupted restore and checks that the data directory and the directory of the
+// log are empty.
 func (r *restore) prepareTarget() (err error) {
 	if !files.Exists(r.Files, r.buildDir()) {
 		if err := r.checkEmpty("data-dir", r.DataDir); err != nil {
@@ -262,7 +277,8 @@ func (r *restore) prepareTarget() (err error) {
 	return files.WriteJSON(r.Files, filepath.Join(r.buildDir(), restoreFile), r.note)
 }
 
-// makeDir makes a directory and its missing parents. It records them in createdDirs, so that finish can remove them after a failure.
+// makeDir makes a directory and its missing parents. It records them in createdDirs, so that finish
+// can remove them after a failure.
 func (r *restore) makeDir(path string) error {
 	var missing []string
 	for dir := filepath.Clean(path); !files.Exists(r.Files, dir); dir = filepath.Dir(dir) {
@@ -272,8 +288,9 @@ func (r *restore) makeDir(path string) error {
 	return files.MkdirAllDurably(r.Files, path)
 }
 
-// checkEmpty returns an error if a directory is not empty. It accepts a missing directory, and ignores lost+found, the files of a restore, and a
-// directory that contains the directory of the log. flag is the name of the command's flag for this directory.
+// checkEmpty returns an error if a directory is not empty. It accepts a missing directory, and
+// ignores lost+found, the files of a restore, and a directory that contains the directory of the
+// log. flag is the name of the command's flag for this directory.
 func (r *restore) checkEmpty(flag, dir string) error {
 	entries, err := r.Files.ReadDir(dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -286,20 +303,24 @@ func (r *restore) checkEmpty(flag, dir string) error {
 	for _, e := range entries {
 		withinEntry := filepath.Join(absolute, e.Name()) + string(filepath.Separator)
 		holdsLog := strings.HasPrefix(r.note.WAL+string(filepath.Separator), withinEntry)
-		if e.Name() != restoringDir && e.Name() != lostAndFound && !strings.HasPrefix(e.Name(), buildPrefix) && !holdsLog {
-			return fmt.Errorf("%s %q not empty or could not be read: it holds %s; give a directory that is empty or not there",
+		if e.Name() != restoringDir && e.Name() != lostAndFound &&
+			!strings.HasPrefix(e.Name(), buildPrefix) && !holdsLog {
+			return fmt.Errorf(
+				"%s %q not empty or could not be read: it holds %s; give a directory that is empty or not there",
 				flag, dir, e.Name())
 		}
 	}
 	return nil
 }
 
-// removeInterrupted removes the files of an interrupted restore: its log, and everything in the build directory except the lock.
+// removeInterrupted removes the files of an interrupted restore: its log, and everything in the
+// build directory except the lock.
 func (r *restore) removeInterrupted() error {
 	var interrupted restoreNote
 	b, err := files.ReadFile(r.Files, filepath.Join(r.buildDir(), restoreFile))
 	if err == nil {
-		_ = json.Unmarshal(b, &interrupted) // if the note is incomplete, the restore was interrupted before it created a log
+		// if the note is incomplete, the restore was interrupted before it created a log
+		_ = json.Unmarshal(b, &interrupted)
 	} else if !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
@@ -310,7 +331,8 @@ func (r *restore) removeInterrupted() error {
 	if err != nil {
 		return err
 	}
-	// The note is removed last, because it says where the log is. If the removal is interrupted too, the next restore needs it.
+	// The note is removed last, because it says where the log is. If the removal is interrupted
+	// too, the next restore needs it.
 	for _, e := range entries {
 		if e.Name() != lockFile && e.Name() != restoreFile {
 			if err := r.Files.RemoveAll(filepath.Join(r.buildDir(), e.Name())); err != nil {
@@ -321,8 +343,9 @@ func (r *restore) removeInterrupted() error {
 	return r.Files.RemoveAll(filepath.Join(r.buildDir(), restoreFile))
 }
 
-// removeLog removes the log of an incomplete restore, whose RESTORE file contains note. A log within the build directory is removed with that
-// directory. removeLog only removes a log with the identity in the note, so never that of a member.
+// removeLog removes the log of an incomplete restore, whose RESTORE file contains note. A log
+// within the build directory is removed with that directory. removeLog only removes a log with the
+// identity in the note, so never that of a member.
 func (r *restore) removeLog(note restoreNote) error {
 	if note.WAL == "" || note.ID == "" {
 		return nil
@@ -347,8 +370,8 @@ func (r *restore) removeLog(note restoreNote) error {
 	return errors.Join(r.Files.SyncDir(note.WAL), r.Files.Remove(filepath.Join(note.WAL, idFile)))
 }
 
-// buildMember writes all files of the member into the build directories. It chooses the ID of the new cluster from the members and the data,
-// so that all restored members choose the same.
+// buildMember writes all files of the member into the build directories. It chooses the ID of the
+// new cluster from the members and the data, so that all restored members choose the same.
 func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restored, error) {
 	d := newDirectory(r.Options)
 	d.memberDir, d.logDir = r.buildDir(), r.buildLogDir()
@@ -388,8 +411,9 @@ func (r *restore) writeRecord(contents *etcdfile.Contents) error {
 	return files.WriteJSON(r.Files, filepath.Join(r.buildDir(), restoredFile), record)
 }
 
-// writeBackupNote records from which point of which archive the data was restored. The continuous backup of the new member reads this note. It
-// writes nothing if the snapshot is not from an archive.
+// writeBackupNote records from which point of which archive the data was restored. The continuous
+// backup of the new member reads this note. It writes nothing if the snapshot is not from an
+// archive.
 func (r *restore) writeBackupNote() error {
 	if r.opts.ArchivedCluster == "" {
 		return nil
@@ -399,11 +423,17 @@ func (r *restore) writeBackupNote() error {
 	return errors.Join(r.makeDir(dir), files.WriteJSON(r.Files, filepath.Join(dir, archive.RestoreNoteFile), note))
 }
 
-// importSnapshot copies the data of the snapshot into the engine, and adds the initial members instead of the old ones.
-func (r *restore) importSnapshot(ctx context.Context, file *etcdfile.File, eng engine.Engine) (*etcdfile.Contents, error) {
+// importSnapshot copies the data of the snapshot into the engine, and adds the initial members
+// instead of the old ones.
+func (r *restore) importSnapshot(
+	ctx context.Context, file *etcdfile.File, eng engine.Engine,
+) (*etcdfile.Contents, error) {
 	at := state.Applied{Index: uint64(len(r.opts.Members)), Term: restoredTerm, ConfState: r.confState()}
 	contents, err := file.Import(ctx, eng, etcdfile.ImportOptions{
-		Position: &at, NewCluster: true, BumpRevision: r.opts.BumpRevision, Progress: r.opts.progressFunc("restoring", file.Size()),
+		Position:     &at,
+		NewCluster:   true,
+		BumpRevision: r.opts.BumpRevision,
+		Progress:     r.opts.progressFunc("restoring", file.Size()),
 	})
 	if err != nil {
 		return nil, err
@@ -435,8 +465,9 @@ func (r *restore) confState() *raftpb.ConfState {
 	return cs
 }
 
-// createLog writes the raft log of the new cluster. The log has no entries. Like the log of a member that has received a snapshot, it begins with
-// a snapshot record for the restored data. So the member never expects to find this data in log entries.
+// createLog writes the raft log of the new cluster. The log has no entries. Like the log of a
+// member that has received a snapshot, it begins with a snapshot record for the restored data. So
+// the member never expects to find this data in log entries.
 func (r *restore) createLog(d *Directory, cluster uint64) error {
 	if err := errors.Join(r.makeDir(filepath.Dir(d.logDir)), r.makeDir(d.logDir)); err != nil {
 		return fmt.Errorf("make the directory of the raft log: %w", err)
@@ -451,8 +482,8 @@ func (r *restore) createLog(d *Directory, cluster uint64) error {
 	return files.WriteJSON(r.Files, filepath.Join(d.logDir, idFile), logID{ID: r.note.ID})
 }
 
-// writeLog writes the first hard state and the snapshot record. All restored members write the same: a vote for the first member in
-// restoredTerm.
+// writeLog writes the first hard state and the snapshot record. All restored members write the
+// same: a vote for the first member in restoredTerm.
 func (r *restore) writeLog(log *wal.Log) error {
 	hs := &raftpb.HardState{Term: new(uint64(restoredTerm)), Vote: new(r.opts.Members[0].ID), Commit: new(uint64(0))}
 	if err := log.Append(hs, nil); err != nil {
@@ -461,7 +492,8 @@ func (r *restore) writeLog(log *wal.Log) error {
 	return log.Install(uint64(len(r.opts.Members)), restoredTerm, r.confState())
 }
 
-// commit moves the log and then the directory of the member to their final places. From then on a member can start.
+// commit moves the log and then the directory of the member to their final places. From then on a
+// member can start.
 func (r *restore) commit() error {
 	if r.note.WAL != "" {
 		if err := r.placeLog(); err != nil {
@@ -476,10 +508,12 @@ func (r *restore) commit() error {
 	return r.Files.Remove(filepath.Join(MemberDir(r.DataDir), restoreFile))
 }
 
-// placeLog moves the files of a log outside the member's directory from the build directory to the final one. The identity comes first. If a crash
-// interrupts placeLog, the next restore recognizes the other files by it.
+// placeLog moves the files of a log outside the member's directory from the build directory to the
+// final one. The identity comes first. If a crash interrupts placeLog, the next restore recognizes
+// the other files by it.
 func (r *restore) placeLog() error {
-	if err := r.checkEmpty("wal-dir", r.note.WAL); err != nil { // a restore into another data directory may have written its log there meanwhile
+	// a restore into another data directory may have written its log there meanwhile
+	if err := r.checkEmpty("wal-dir", r.note.WAL); err != nil {
 		return err
 	}
 	from := r.buildLogDir()
@@ -502,7 +536,8 @@ func segmentPaths(segments []wal.SegmentFile) (all []string) {
 	return all
 }
 
-// finish unlocks the build directory. After a failed restore it also removes the files, unless the member is already complete.
+// finish unlocks the build directory. After a failed restore it also removes the files, unless the
+// member is already complete.
 func (r *restore) finish(failed bool) error {
 	var errs []error
 	if failed && !r.committed {

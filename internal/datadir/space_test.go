@@ -14,7 +14,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// volumes is a file system on which sizes and free space are as a test says, by the name of a directory; "" is for all others.
+// volumes is a file system on which sizes and free space are as a test says, by the name of a
+// directory; "" is for all others.
 type volumes struct {
 	files.System
 	size, free map[string]int64
@@ -65,7 +66,8 @@ func (v *writtenTo) Space(string) (size, free int64, err error) {
 
 const mib = 1 << 20
 
-// TestSpaceDuringWrites: the reserve of a volume for both data and log does not depend on writes between two measurements.
+// TestSpaceDuringWrites: the reserve of a volume for both data and log does not depend on writes
+// between two measurements.
 func TestSpaceDuringWrites(t *testing.T) {
 	o := testOptions(t, config.EngineMemory)
 	o.Files = &writtenTo{files.OS(), 180 * mib}
@@ -83,17 +85,83 @@ func TestSpace(t *testing.T) {
 		low        bool
 		dataLow    bool
 	}{
-		"small volume, as good as empty":   {map[string]int64{"": 200 * mib}, map[string]int64{"": 100 * mib}, 0, false, false},
-		"small volume, full":               {map[string]int64{"": 200 * mib}, map[string]int64{"": 30 * mib}, 0, true, true},
-		"large volume":                     {map[string]int64{"": 1 << 40}, map[string]int64{"": 193 * mib}, 0, false, false},
-		"large volume, full":               {map[string]int64{"": 1 << 40}, map[string]int64{"": 180 * mib}, 0, true, true},
-		"large volume, full by a copy":     {map[string]int64{"": 1 << 40}, map[string]int64{"": 180 * mib}, 20 * mib, false, false},
-		"no room even without the copy":    {map[string]int64{"": 1 << 40}, map[string]int64{"": 20 * mib}, 500 * mib, true, true},
-		"the log's own volume is small":    {map[string]int64{"": 1 << 40, "log": 100 * mib}, map[string]int64{"": 1 << 39, "log": 50 * mib}, 0, false, false},
-		"the log's own volume is full":     {map[string]int64{"": 1 << 40, "log": 100 * mib}, map[string]int64{"": 1 << 39, "log": 10 * mib}, 0, true, false},
-		"the data's volume is full, alone": {map[string]int64{"": 1 << 40, "log": 1 << 30}, map[string]int64{"": 50 * mib, "log": 1 << 29}, 0, true, true},
-		"the log has a volume as large":    {map[string]int64{"": 1 << 40, "log": 1 << 40}, map[string]int64{"": 150 * mib, "log": 1 << 39}, 0, false, false},
-		"both are full, the log's more":    {map[string]int64{"": 1 << 40, "log": 1 << 40}, map[string]int64{"": 60 * mib, "log": 60*mib - 1}, 0, true, true},
+		"small volume, as good as empty": {
+			map[string]int64{"": 200 * mib},
+			map[string]int64{"": 100 * mib},
+			0,
+			false,
+			false,
+		},
+		"small volume, full": {
+			map[string]int64{"": 200 * mib},
+			map[string]int64{"": 30 * mib},
+			0,
+			true,
+			true,
+		},
+		"large volume": {
+			map[string]int64{"": 1 << 40},
+			map[string]int64{"": 193 * mib},
+			0,
+			false,
+			false,
+		},
+		"large volume, full": {
+			map[string]int64{"": 1 << 40},
+			map[string]int64{"": 180 * mib},
+			0,
+			true,
+			true,
+		},
+		"large volume, full by a copy": {
+			map[string]int64{"": 1 << 40},
+			map[string]int64{"": 180 * mib},
+			20 * mib,
+			false,
+			false,
+		},
+		"no room even without the copy": {
+			map[string]int64{"": 1 << 40},
+			map[string]int64{"": 20 * mib},
+			500 * mib,
+			true,
+			true,
+		},
+		"the log's own volume is small": {
+			map[string]int64{"": 1 << 40, "log": 100 * mib},
+			map[string]int64{"": 1 << 39, "log": 50 * mib},
+			0,
+			false,
+			false,
+		},
+		"the log's own volume is full": {
+			map[string]int64{"": 1 << 40, "log": 100 * mib},
+			map[string]int64{"": 1 << 39, "log": 10 * mib},
+			0,
+			true,
+			false,
+		},
+		"the data's volume is full, alone": {
+			map[string]int64{"": 1 << 40, "log": 1 << 30},
+			map[string]int64{"": 50 * mib, "log": 1 << 29},
+			0,
+			true,
+			true,
+		},
+		"the log has a volume as large": {
+			map[string]int64{"": 1 << 40, "log": 1 << 40},
+			map[string]int64{"": 150 * mib, "log": 1 << 39},
+			0,
+			false,
+			false,
+		},
+		"both are full, the log's more": {
+			map[string]int64{"": 1 << 40, "log": 1 << 40},
+			map[string]int64{"": 60 * mib, "log": 60*mib - 1},
+			0,
+			true,
+			true,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			o := testOptions(t, config.EngineMemory)
@@ -177,7 +245,8 @@ func TestFitsData(t *testing.T) {
 			o := testOptions(t, config.EngineMemory)
 			o.WALDir = filepath.Join(t.TempDir(), "log")
 			o.Files = volumes{
-				files.OS(), map[string]int64{"": 1 << 40, "log": 100 * mib}, map[string]int64{"": tc.dataFree, "log": tc.logFree},
+				files.OS(), map[string]int64{"": 1 << 40, "log": 100 * mib},
+				map[string]int64{"": tc.dataFree, "log": tc.logFree},
 			}
 			require.NoError(t, os.MkdirAll(o.WALDir, 0o700))
 			require.NoError(t, os.MkdirAll(MemberDir(o.DataDir), 0o700))

@@ -15,19 +15,21 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// A member that lags receives a snapshot: all data of another member at a raft index. It writes the snapshot into a second engine, the
-// staged engine, and then replaces the engine in use by it:
+// A member that lags receives a snapshot: all data of another member at a raft index. It writes the
+// snapshot into a second engine, the staged engine, and then replaces the engine in use by it:
 //
 //  1. The snapshot is written to member/engine.<index> and synced.
 //  2. The raft log records that the snapshot replaces all entries up to index.
 //  3. The FORMAT file names engine.<index> as the engine in use. The previous engine is removed.
 //
-// If a crash comes after step 2, the next start completes step 3. If it comes earlier, the next start removes the staged engine.
+// If a crash comes after step 2, the next start completes step 3. If it comes earlier, the next
+// start removes the staged engine.
 
 // stagedName returns the directory name of the staged engine for the snapshot at an index.
 func stagedName(index uint64) string { return engineDir + "." + strconv.FormatUint(index, 10) }
 
-// stagedIndex reports whether a name is the directory name of a staged engine, and returns the index in it.
+// stagedIndex reports whether a name is the directory name of a staged engine, and returns the
+// index in it.
 func stagedIndex(name string) (uint64, bool) {
 	text, found := strings.CutPrefix(name, engineDir+".")
 	index, err := strconv.ParseUint(text, 10, 64)
@@ -53,7 +55,8 @@ func (d *Directory) OpenStaged(index uint64, fatal func(error)) (engine.Engine, 
 	return d.openEngineIn(stagedName(index), fatal)
 }
 
-// SyncStaged makes the directory of a staged engine durable. The engine syncs its files, not the names above them.
+// SyncStaged makes the directory of a staged engine durable. The engine syncs its files, not the
+// names above them.
 func (d *Directory) SyncStaged(index uint64) error {
 	return errors.Join(d.Files.SyncDir(d.memberPath(stagedName(index))), d.Files.SyncDir(d.memberDir))
 }
@@ -63,8 +66,9 @@ func (d *Directory) RemoveStaged(index uint64) error {
 	return d.Files.RemoveAll(d.memberPath(stagedName(index)))
 }
 
-// SwitchToStaged records in FORMAT that the staged engine of an index is now the engine in use. The next start opens it. The caller calls remove
-// after it has closed the previous engine, to remove its files.
+// SwitchToStaged records in FORMAT that the staged engine of an index is now the engine in use. The
+// next start opens it. The caller calls remove after it has closed the previous engine, to remove
+// its files.
 func (d *Directory) SwitchToStaged(index uint64) (remove func() error, err error) {
 	previous := d.engineDirName()
 	f := d.format
@@ -77,9 +81,10 @@ func (d *Directory) SwitchToStaged(index uint64) (remove func() error, err error
 	}, nil
 }
 
-// OpenEngine opens the engine in use, and removes all others. The engine in use is the one that FORMAT names, with one exception: if the raft log has
-// recorded the snapshot of another member, but a crash came before FORMAT was written, OpenEngine writes FORMAT and opens the engine with the
-// snapshot.
+// OpenEngine opens the engine in use, and removes all others. The engine in use is the one that
+// FORMAT names, with one exception: if the raft log has recorded the snapshot of another member,
+// but a crash came before FORMAT was written, OpenEngine writes FORMAT and opens the engine with
+// the snapshot.
 func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
 	staged, err := d.otherStaged()
 	if err != nil {
@@ -123,12 +128,13 @@ func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
 // errStagedIncomplete says that a staged engine does not contain the whole snapshot.
 var errStagedIncomplete = errors.New("the staged engine was not completed")
 
-// finishInstall completes the installation of a snapshot that the raft log has recorded, but FORMAT has not. It returns the staged engine, which is
-// now in use.
+// finishInstall completes the installation of a snapshot that the raft log has recorded, but FORMAT
+// has not. It returns the staged engine, which is now in use.
 //
-// It fails with errStagedIncomplete if the staged engine is incomplete although the log has recorded the snapshot. This can happen only after
-// older versions of Dolmen, which could lose the commit index of this record in a crash. The member then received the same snapshot again,
-// and another crash interrupted that.
+// It fails with errStagedIncomplete if the staged engine is incomplete although the log has
+// recorded the snapshot. This can happen only after older versions of Dolmen, which could lose the
+// commit index of this record in a crash. The member then received the same snapshot again, and
+// another crash interrupted that.
 func (d *Directory) finishInstall(index uint64, fatal func(error)) (engine.Engine, error) {
 	eng, err := d.openEngineIn(stagedName(index), fatal)
 	if err != nil {
@@ -144,7 +150,8 @@ func (d *Directory) finishInstall(index uint64, fatal func(error)) (engine.Engin
 	if err != nil {
 		return nil, errors.Join(err, eng.Close())
 	}
-	d.Logger.Info("installed a snapshot from another member, which the last stop had interrupted", zap.Uint64("snapshot-index", index))
+	d.Logger.Info("installed a snapshot from another member, which the last stop had interrupted",
+		zap.Uint64("snapshot-index", index))
 	return eng, nil
 }
 
@@ -162,10 +169,12 @@ func (d *Directory) otherStaged() (staged []uint64, err error) {
 	return staged, nil
 }
 
-// recordedInstall returns the index of a staged engine that must replace the engine in use: the newest one whose snapshot the raft log has recorded.
-// staged are the indexes of all staged engines, and applied is the index that the engine in use has applied.
+// recordedInstall returns the index of a staged engine that must replace the engine in use: the
+// newest one whose snapshot the raft log has recorded. staged are the indexes of all staged
+// engines, and applied is the index that the engine in use has applied.
 //
-// The log records installed snapshots and flushes of the engine in the same way, as checkpoints. Those of flushes are not above applied.
+// The log records installed snapshots and flushes of the engine in the same way, as checkpoints.
+// Those of flushes are not above applied.
 func (d *Directory) recordedInstall(staged []uint64, applied uint64) (index uint64, found bool, err error) {
 	if !d.HasLog() || !slices.ContainsFunc(staged, func(i uint64) bool { return i > applied }) {
 		return 0, false, nil
@@ -182,8 +191,9 @@ func (d *Directory) recordedInstall(staged []uint64, applied uint64) (index uint
 	return index, found, nil
 }
 
-// removeUnusedEngines removes all engines except the one in use, with their key indexes. Without a raft log it removes nothing, because only the
-// log shows which staged engine has to replace the engine in use.
+// removeUnusedEngines removes all engines except the one in use, with their key indexes. Without a
+// raft log it removes nothing, because only the log shows which staged engine has to replace the
+// engine in use.
 func (d *Directory) removeUnusedEngines() error {
 	if !d.HasLog() {
 		return nil

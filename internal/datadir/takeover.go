@@ -18,21 +18,25 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// The data directory of a stopped etcd member, or one that "etcdutl snapshot restore" has written, contains:
+// The data directory of a stopped etcd member, or one that "etcdutl snapshot restore" has written,
+// contains:
 //
 //	<data-dir>/member/snap/db    the applied data, up to some raft index
 //	<data-dir>/member/snap/*     other files of etcd, such as the membership, which db has too
 //	<data-dir>/member/wal/       the raft log, in the format that Dolmen uses too
 //
-// The first start of Dolmen on such a directory takes it over, which means that it converts the directory. A crash may come after each step:
+// The first start of Dolmen on such a directory takes it over, which means that it converts the
+// directory. A crash may come after each step:
 //
-//  1. db is copied into the new engine member/engine.import. As long as there is no FORMAT file, the next start repeats this step.
+//  1. db is copied into the new engine member/engine.import. As long as there is no FORMAT file,
+//     the next start repeats this step.
 //  2. FORMAT is written. From here on the directory belongs to Dolmen.
 //  3. member/engine.import is renamed to member/engine.
 //  4. member/snap is renamed to member/snap.etcd. The operator may remove it.
 //  5. For etcd 3.5, the newest file *.snap is copied back to member/snap, see stopEtcd35.
 //
-// The log stays where it is. When the member opens it, it applies the entries that are newer than db.
+// The log stays where it is. When the member opens it, it applies the entries that are newer than
+// db.
 const (
 	snapDir       = "snap"
 	importDir     = "engine.import"
@@ -43,8 +47,8 @@ const (
 // ProgressLogInterval is the time between two log lines about an import.
 const ProgressLogInterval = 5 * time.Second
 
-// takeOver converts the data directory of an etcd member. It does steps 1 and 2 at the beginning of this file; finishTakeOver does the others. In
-// other directories it does nothing.
+// takeOver converts the data directory of an etcd member. It does steps 1 and 2 at the beginning of
+// this file; finishTakeOver does the others. In other directories it does nothing.
 func (d *Directory) takeOver(ctx context.Context) error {
 	if d.has(formatFile) || !d.has(etcdDatabase) {
 		return nil
@@ -56,8 +60,9 @@ func (d *Directory) takeOver(ctx context.Context) error {
 	return d.loadFormat() // writes the FORMAT file, because there is none yet
 }
 
-// finishTakeOver renames the imported engine and then the directory of etcd's files (steps 3 and 4), unless an earlier start has done it. If an
-// etcd member has run on the directory after an earlier takeover, finishTakeOver first imports its newer data.
+// finishTakeOver renames the imported engine and then the directory of etcd's files (steps 3 and
+// 4), unless an earlier start has done it. If an etcd member has run on the directory after an
+// earlier takeover, finishTakeOver first imports its newer data.
 func (d *Directory) finishTakeOver(ctx context.Context) error {
 	if d.has(importDir) && !d.has(engineDir) && d.engineDirName() == engineDir {
 		if err := files.RenameDurably(d.Files, d.memberPath(importDir), d.memberPath(engineDir)); err != nil {
@@ -79,8 +84,9 @@ func (d *Directory) finishTakeOver(ctx context.Context) error {
 	return nil
 }
 
-// importNewerEtcd replaces the engine by etcd's database if the database is newer. That is so if an etcd member has run on the directory after Dolmen
-// had taken it over. It compares the last raft entries that both have applied.
+// importNewerEtcd replaces the engine by etcd's database if the database is newer. That is so if an
+// etcd member has run on the directory after Dolmen had taken it over. It compares the last raft
+// entries that both have applied.
 func (d *Directory) importNewerEtcd(ctx context.Context) error {
 	at, err := d.enginePosition()
 	if err != nil {
@@ -93,17 +99,20 @@ func (d *Directory) importNewerEtcd(ctx context.Context) error {
 	case index <= at.Index && term <= at.Term: // the engine has all of the database's data
 		return nil
 	case !hasVersion && wal.Verify(d.Files, d.logDir, at.Index) == nil:
-		// etcd 3.5 has built this database from the log alone, so it lacks the data of a restore. The
-		// log has all that etcd has added, and the member applies it to the engine.
+		// etcd 3.5 has built this database from the log alone, so it lacks the data of a restore.
+		// The log has all that etcd has added, and the member applies it to the engine.
 		return nil
 	case index <= at.Index || term < at.Term: // in one history, a newer entry cannot have a lower term
-		return fmt.Errorf("%w: %s is at index %d of term %d, and the engine beside it at %d of %d, so they are of different histories: "+
-			"move the one away that is not this member's", ErrMismatch, d.memberPath(etcdDatabase), index, term, at.Index, at.Term)
+		return fmt.Errorf(
+			"%w: %s is at index %d of term %d, and the engine beside it at %d of %d, so they are of different histories: "+
+				"move the one away that is not this member's", ErrMismatch, d.memberPath(etcdDatabase), index, term,
+			at.Index, at.Term)
 	}
 	if err := d.importEtcd(ctx); err != nil {
 		return err
 	}
-	// The imported engine becomes the engine in use in the same way as a snapshot of another member, see staged.go.
+	// The imported engine becomes the engine in use in the same way as a snapshot of another
+	// member, see staged.go.
 	if err := d.RemoveStaged(index); err != nil {
 		return err
 	}
@@ -138,7 +147,8 @@ func (d *Directory) etcdPosition(ctx context.Context) (index, term uint64, hasVe
 	return index, term, hasVersion, errors.Join(err, file.Close())
 }
 
-// renameEtcdFiles renames the directory of etcd's files to the first free name of snap.etcd, snap.etcd.2 and so on. It returns the new path.
+// renameEtcdFiles renames the directory of etcd's files to the first free name of snap.etcd,
+// snap.etcd.2 and so on. It returns the new path.
 func (d *Directory) renameEtcdFiles() (string, error) {
 	name := takenOverName
 	for n := 2; d.has(name); n++ {
@@ -147,12 +157,14 @@ func (d *Directory) renameEtcdFiles() (string, error) {
 	return d.memberPath(name), files.RenameDurably(d.Files, d.memberPath(snapDir), d.memberPath(name))
 }
 
-// importEtcd copies etcd's database into the new engine member/engine.import, and checks that the raft log fits the data. It does not
-// change etcd's files. If the database is empty, it creates no engine: the member then begins with an empty one.
+// importEtcd copies etcd's database into the new engine member/engine.import, and checks that the
+// raft log fits the data. It does not change etcd's files. If the database is empty, it creates no
+// engine: the member then begins with an empty one.
 func (d *Directory) importEtcd(ctx context.Context) (err error) {
 	start := time.Now()
 	target := d.memberPath(importDir)
-	if err := d.Files.RemoveAll(target); err != nil { // an incomplete engine, if a crash has interrupted an earlier import
+	// an incomplete engine, if a crash has interrupted an earlier import
+	if err := d.Files.RemoveAll(target); err != nil {
 		return err
 	}
 	file, err := d.openEtcd(ctx)
@@ -165,7 +177,8 @@ func (d *Directory) importEtcd(ctx context.Context) (err error) {
 		return nil // etcd had neither founded nor joined a cluster
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
-	d.Logger.Info("taking over the directory of an etcd member", zap.String("path", file.Path()), zap.Int64("bytes", file.Size()),
+	d.Logger.Info("taking over the directory of an etcd member", zap.String("path", file.Path()),
+		zap.Int64("bytes", file.Size()),
 		zap.String("engine", d.Engine))
 	defer func() {
 		if err != nil {
@@ -194,8 +207,9 @@ func (d *Directory) importEtcd(ctx context.Context) (err error) {
 	if err := errors.Join(d.Files.SyncDir(target), d.Files.SyncDir(d.memberDir)); err != nil {
 		return err
 	}
-	d.Logger.Info("took over the directory of an etcd member", append(ContentFields(contents), zap.String("path", file.Path()),
-		zap.Duration("took", time.Since(start)))...)
+	d.Logger.Info("took over the directory of an etcd member",
+		append(ContentFields(contents), zap.String("path", file.Path()),
+			zap.Duration("took", time.Since(start)))...)
 	return nil
 }
 
@@ -203,14 +217,15 @@ func (d *Directory) importEtcd(ctx context.Context) (err error) {
 func ContentFields(c *etcdfile.Contents) []zap.Field {
 	return []zap.Field{
 		zap.Int("keys", c.Keys), zap.Int("revisions", c.Revisions), zap.Int64("current-revision", c.Revision),
-		zap.Int("leases", c.Leases), zap.Int("users", c.Users), zap.Int("roles", c.Roles), zap.Int("members", c.Members),
+		zap.Int("leases", c.Leases), zap.Int("users", c.Users), zap.Int("roles", c.Roles),
+		zap.Int("members", c.Members),
 		zap.Int("alarms", c.Alarms), zap.Int64("bytes", c.Bytes), zap.Uint64("applied-index", c.Index),
 		zap.Uint64("applied-term", c.Term), zap.String("storage-version", c.Version),
 	}
 }
 
-// openEtcd opens etcd's database. If an etcd member has the database open, openEtcd waits until that member ends, or ctx does. The result is nil if
-// the database is empty.
+// openEtcd opens etcd's database. If an etcd member has the database open, openEtcd waits until
+// that member ends, or ctx does. The result is nil if the database is empty.
 func (d *Directory) openEtcd(ctx context.Context) (*etcdfile.File, error) {
 	info, err := d.Files.Stat(d.memberPath(etcdDatabase))
 	if err != nil || info.Size() == 0 {
@@ -226,7 +241,8 @@ func (d *Directory) openEtcd(ctx context.Context) (*etcdfile.File, error) {
 	return file, nil
 }
 
-// waitForEtcd opens etcd's database. If an etcd member has the database open, waitForEtcd logs that it waits, and after lockWarnAfter a warning.
+// waitForEtcd opens etcd's database. If an etcd member has the database open, waitForEtcd logs that
+// it waits, and after lockWarnAfter a warning.
 func (d *Directory) waitForEtcd(ctx context.Context) (*etcdfile.File, error) {
 	path := d.memberPath(etcdDatabase)
 	now, cancel := context.WithCancel(ctx)
@@ -235,18 +251,21 @@ func (d *Directory) waitForEtcd(ctx context.Context) (*etcdfile.File, error) {
 	if !errors.Is(err, etcdfile.ErrLocked) || ctx.Err() != nil {
 		return file, err
 	}
-	d.Logger.Info("waiting for an etcd member to release the data directory; stop it, or start with another --data-dir", zap.String("path", path))
+	d.Logger.Info("waiting for an etcd member to release the data directory; stop it, or start with another --data-dir",
+		zap.String("path", path))
 	patient, cancel := context.WithTimeout(ctx, lockWarnAfter)
 	defer cancel()
 	file, err = etcdfile.Open(patient, path)
 	if !errors.Is(err, etcdfile.ErrLocked) || ctx.Err() != nil {
 		return file, err
 	}
-	d.Logger.Warn("the data directory is still in use by an etcd member; stop it, or start with another --data-dir", zap.String("path", path))
+	d.Logger.Warn("the data directory is still in use by an etcd member; stop it, or start with another --data-dir",
+		zap.String("path", path))
 	return etcdfile.Open(ctx, path)
 }
 
-// copyInto imports etcd's database into an engine. members is the result of EtcdMembers. copyInto logs the progress every ProgressLogInterval.
+// copyInto imports etcd's database into an engine. members is the result of EtcdMembers. copyInto
+// logs the progress every ProgressLogInterval.
 func (d *Directory) copyInto(
 	ctx context.Context, file *etcdfile.File, eng engine.Engine, members *membership.View,
 ) (*etcdfile.Contents, error) {
@@ -262,20 +281,22 @@ func (d *Directory) copyInto(
 	}})
 }
 
-// checkEtcdLog returns an error if the raft log does not fit the database c. Then etcd can still start on the directory, because the takeover has
-// not changed etcd's files yet.
+// checkEtcdLog returns an error if the raft log does not fit the database c. Then etcd can still
+// start on the directory, because the takeover has not changed etcd's files yet.
 func (d *Directory) checkEtcdLog(c *etcdfile.Contents) error {
 	if !d.HasLog() {
 		return fmt.Errorf("%w: there is no raft log in %s; give the --wal-dir that the etcd member had, "+
-			`or make a new member of %s alone with "dolmen snapshot restore --skip-hash-check"`, ErrMismatch, d.logDir, d.memberPath(etcdDatabase))
+			`or make a new member of %s alone with "dolmen snapshot restore --skip-hash-check"`, ErrMismatch, d.logDir,
+			d.memberPath(etcdDatabase))
 	}
 	received, err := d.receivedSnapshot()
 	if err != nil {
 		return err
 	}
 	if received > c.Index {
-		return fmt.Errorf("%w: etcd was stopped while it took over a snapshot of its leader: %s is at index %d, the snapshot at %d; "+
-			"start etcd once more and stop it", ErrMismatch, d.memberPath(etcdDatabase), c.Index, received)
+		return fmt.Errorf(
+			"%w: etcd was stopped while it took over a snapshot of its leader: %s is at index %d, the snapshot at %d; "+
+				"start etcd once more and stop it", ErrMismatch, d.memberPath(etcdDatabase), c.Index, received)
 	}
 	if err := wal.Verify(d.Files, d.logDir, c.Index); err != nil {
 		return err
@@ -283,8 +304,8 @@ func (d *Directory) checkEtcdLog(c *etcdfile.Contents) error {
 	return d.checkLogOrigin(c.Index, c.Revision)
 }
 
-// receivedSnapshot returns the index of the newest snapshot that etcd has received from a leader but not installed yet, 0 if there is none. Etcd
-// stores such a snapshot as snap/<index>.snap.db.
+// receivedSnapshot returns the index of the newest snapshot that etcd has received from a leader
+// but not installed yet, 0 if there is none. Etcd stores such a snapshot as snap/<index>.snap.db.
 func (d *Directory) receivedSnapshot() (newest uint64, err error) {
 	entries, err := d.Files.ReadDir(d.memberPath(snapDir))
 	if err != nil {

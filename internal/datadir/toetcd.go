@@ -23,40 +23,46 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// ConvertToEtcd gives the data directory of a stopped Dolmen member back to etcd. It is the reverse of a takeover (takeover.go). A crash may come
-// after each step:
+// ConvertToEtcd gives the data directory of a stopped Dolmen member back to etcd. It is the reverse
+// of a takeover (takeover.go). A crash may come after each step:
 //
-//  1. The raft log gets a snapshot record at the engine's applied index, from which etcd will read the log. Dolmen can read the log from there too.
-//  2. member/export/snap gets etcd's database file, made from the engine, and etcd's file of the membership. After a crash, the next start
-//     of Dolmen or the next call of ConvertToEtcd removes these files.
-//  3. member/export/snap is renamed to member/snap. If FORMAT still exists at the next start of Dolmen, that start renames it to
-//     member/snap.etcd.
+//  1. The raft log gets a snapshot record at the engine's applied index, from which etcd will read
+//     the log. Dolmen can read the log from there too.
+//  2. member/export/snap gets etcd's database file, made from the engine, and etcd's file of the
+//     membership. After a crash, the next start of Dolmen or the next call of ConvertToEtcd removes
+//     these files.
+//  3. member/export/snap is renamed to member/snap. If FORMAT still exists at the next start of
+//     Dolmen, that start renames it to member/snap.etcd.
 //  4. FORMAT is renamed to FORMAT.back. From here on the directory belongs to etcd.
-//  5. The engine is removed, then FORMAT.back. After a crash, the next call completes this step. So does a start of Dolmen, which then takes
-//     the directory over again.
+//  5. The engine is removed, then FORMAT.back. After a crash, the next call completes this step. So
+//     does a start of Dolmen, which then takes the directory over again.
 const convertedFile = formatFile + ".back"
 
 // errStaysSealed refuses to give a member of a sealed cluster back to etcd.
-var errStaysSealed = fmt.Errorf("%w: other members may send it what etcd cannot read; save a snapshot of the cluster and restore it with etcdutl",
+var errStaysSealed = fmt.Errorf(
+	"%w: other members may send it what etcd cannot read; save a snapshot of the cluster and restore it with etcdutl",
 	ErrSealed)
 
 // ConvertOptions are the options of ConvertToEtcd.
 type ConvertOptions struct {
-	// Progress is called from time to time, and may be nil. done and total are in bytes; total is an estimate.
+	// Progress is called from time to time, and may be nil. done and total are in bytes; total is
+	// an estimate.
 	Progress func(step string, done, total int64)
 }
 
 // EtcdData describes the data from which etcd starts.
 type EtcdData struct {
 	*etcdfile.Contents // of etcd's database
-	// Ahead is the number of requests that are in the raft log but not in the database, after a crash or because they were in flight
-	// when the member stopped. Etcd applies the committed ones when it starts.
+	// Ahead is the number of requests that are in the raft log but not in the database, after a
+	// crash or because they were in flight when the member stopped. Etcd applies the committed ones
+	// when it starts.
 	Ahead int
 }
 
-// ConvertToEtcd converts the data directory of a stopped member to one from which etcd starts, as the same member of the same
-// cluster. o.Engine is not used: the FORMAT file names the engine. After an error or a crash, either the directory is still that of
-// a Dolmen member, or it belongs to etcd. In the second case, another call completes the clean-up.
+// ConvertToEtcd converts the data directory of a stopped member to one from which etcd starts, as
+// the same member of the same cluster. o.Engine is not used: the FORMAT file names the engine.
+// After an error or a crash, either the directory is still that of a Dolmen member, or it belongs
+// to etcd. In the second case, another call completes the clean-up.
 func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *EtcdData, err error) {
 	d := newDirectory(o)
 	if err := CheckAccess(o.Files, o.DataDir, o.WALDir); err != nil {
@@ -79,7 +85,8 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 		return nil, err
 	}
 	if err := d.Engines.Check(format.Engine); err != nil {
-		return nil, fmt.Errorf("%w: %s was written by an engine that is not built in: %w", ErrMismatch, d.memberDir, err)
+		return nil, fmt.Errorf("%w: %s was written by an engine that is not built in: %w", ErrMismatch,
+			d.memberDir, err)
 	}
 	d.Engine = format.Engine
 	if err := d.prepare(ctx); err != nil {
@@ -89,11 +96,13 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 	if err != nil {
 		return nil, err
 	}
-	d.condition.Reached = condition.Reached // Copied stays unset, so an inconsistent copy fails here; Dolmen has to start on it once first
+	// Copied stays unset, so an inconsistent copy fails here; Dolmen has to start on it once first
+	d.condition.Reached = condition.Reached
 	g := &etcdConversion{Directory: d, opts: opts}
 	data, err := g.buildFiles(ctx)
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("give %s back to etcd, which is left as it was: %w", d.memberDir, err), d.removeExports())
+		return nil, errors.Join(fmt.Errorf("give %s back to etcd, which is left as it was: %w", d.memberDir, err),
+			d.removeExports())
 	}
 	if err := g.commit(); err != nil {
 		return nil, fmt.Errorf("give %s back to etcd: %w", d.memberDir, err)
@@ -101,8 +110,9 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 	return data, nil
 }
 
-// checkConvertible returns an error unless the directory belongs to a Dolmen member, or an earlier call of ConvertToEtcd was interrupted. It only
-// looks at which files exist, so that an unsuitable directory is not changed.
+// checkConvertible returns an error unless the directory belongs to a Dolmen member, or an earlier
+// call of ConvertToEtcd was interrupted. It only looks at which files exist, so that an unsuitable
+// directory is not changed.
 func (d *Directory) checkConvertible() error {
 	_, err := ReadFormat(d.Files, d.memberPath(formatFile))
 	switch {
@@ -113,14 +123,17 @@ func (d *Directory) checkConvertible() error {
 	case d.has(etcdDatabase) && !d.has(engineDir):
 		return fmt.Errorf("%w: %s already belongs to etcd; start etcd on it", ErrForeign, d.memberDir)
 	case d.has(engineDir) || wal.Exist(d.Files, d.logDir):
-		return fmt.Errorf("%w: %s has no %s file that says what wrote it; restore the file, or restore the member from a backup",
+		return fmt.Errorf(
+			"%w: %s has no %s file that says what wrote it; restore the file, or restore the member from a backup",
 			ErrForeign, d.memberDir, formatFile)
 	}
-	return fmt.Errorf("%w: there is no member in %s; give the --data-dir that it had", ErrForeign, filepath.Dir(d.memberDir))
+	return fmt.Errorf("%w: there is no member in %s; give the --data-dir that it had", ErrForeign,
+		filepath.Dir(d.memberDir))
 }
 
-// resumeConversion completes a call of ConvertToEtcd that was interrupted after step 4. The directory already belongs to etcd, so only Dolmen's files
-// remain to be removed. The result has no Ahead.
+// resumeConversion completes a call of ConvertToEtcd that was interrupted after step 4. The
+// directory already belongs to etcd, so only Dolmen's files remain to be removed. The result has no
+// Ahead.
 func (d *Directory) resumeConversion(ctx context.Context) (_ *EtcdData, err error) {
 	if err := d.finishConversion(); err != nil {
 		return nil, err
@@ -136,8 +149,8 @@ func (d *Directory) resumeConversion(ctx context.Context) (_ *EtcdData, err erro
 	return &EtcdData{Contents: contents}, err
 }
 
-// finishConversion removes Dolmen's files from a directory that was given back to etcd (step 5). It does nothing in other directories, so a start can
-// always call it.
+// finishConversion removes Dolmen's files from a directory that was given back to etcd (step 5). It
+// does nothing in other directories, so a start can always call it.
 func (d *Directory) finishConversion() error {
 	mark := d.memberPath(convertedFile)
 	if d.has(formatFile) || !d.has(convertedFile) {
@@ -153,30 +166,36 @@ func (d *Directory) finishConversion() error {
 	for _, e := range entries {
 		_, staged := stagedIndex(e.Name())
 		_, index := isIndex(e.Name())
-		isOurs := slices.Contains([]string{engineDir, importDir, exportDir, backupDir, ReceivedDir, forcedFile, firstRunFile, progressFile, TimesFile,
-			WritersFile, restoredFile, AuditFile}, e.Name())
+		isOurs := slices.Contains([]string{
+			engineDir, importDir, exportDir, backupDir, ReceivedDir, forcedFile, firstRunFile, progressFile, TimesFile,
+			WritersFile, restoredFile, AuditFile,
+		}, e.Name())
 		if staged || index || isOurs {
 			if err := d.Files.RemoveAll(d.memberPath(e.Name())); err != nil {
 				return fmt.Errorf("remove the engine of a directory that was given back to etcd: %w", err)
 			}
 		}
 	}
-	// FORMAT.back is removed last. Without it, the next start would not know that the remaining files of Dolmen are obsolete.
-	if err := errors.Join(d.Files.SyncDir(d.memberDir), d.Files.Remove(mark), d.Files.SyncDir(d.memberDir)); err != nil {
+	// FORMAT.back is removed last. Without it, the next start would not know that the remaining
+	// files of Dolmen are obsolete.
+	if err := errors.Join(d.Files.SyncDir(d.memberDir), d.Files.Remove(mark),
+		d.Files.SyncDir(d.memberDir)); err != nil {
 		return fmt.Errorf("remove what is left of a directory that was given back to etcd: %w", err)
 	}
 	return nil
 }
 
-// removeLogID removes the file with Dolmen's identity from the raft log of a directory that was given back. mark is the path of FORMAT.back, which
-// contains the same identity. A log with another identity belongs to other data and is not changed.
+// removeLogID removes the file with Dolmen's identity from the raft log of a directory that was
+// given back. mark is the path of FORMAT.back, which contains the same identity. A log with another
+// identity belongs to other data and is not changed.
 func (d *Directory) removeLogID(mark string) error {
 	back, err := ReadFormat(d.Files, mark)
 	if err != nil || back.Log == "" {
 		return err
 	}
 	if !d.HasLog() {
-		return fmt.Errorf("%w: there is no raft log in %s; mount its disk, or give the --wal-dir that the member had", ErrMismatch, d.logDir)
+		return fmt.Errorf("%w: there is no raft log in %s; mount its disk, or give the --wal-dir that the member had",
+			ErrMismatch, d.logDir)
 	}
 	id, err := readLogID(d.Files, d.logDir)
 	if err != nil || id != back.Log {
@@ -192,10 +211,12 @@ type etcdConversion struct {
 	at   state.Applied // the last entry that the engine, and so etcd's database, has applied
 }
 
-// buildDir returns the directory in which etcd's files are built. If they are not completed, the next start of Dolmen removes it.
+// buildDir returns the directory in which etcd's files are built. If they are not completed, the
+// next start of Dolmen removes it.
 func (g *etcdConversion) buildDir() string { return filepath.Join(g.memberPath(exportDir), snapDir) }
 
-// buildFiles prepares the raft log and builds etcd's files (steps 1 and 2). The engine stays, and the directory still belongs to Dolmen.
+// buildFiles prepares the raft log and builds etcd's files (steps 1 and 2). The engine stays, and
+// the directory still belongs to Dolmen.
 func (g *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err error) {
 	eng, err := g.OpenEngine(nil)
 	if err != nil {
@@ -225,11 +246,13 @@ func (g *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err er
 	return data, err
 }
 
-// markLog writes a snapshot record for the last entry that etcd's database will contain. Etcd reads the log from this record on. markLog returns how
-// many requests follow it. If no entry was ever applied, etcd reads the log from its beginning and needs no record.
+// markLog writes a snapshot record for the last entry that etcd's database will contain. Etcd reads
+// the log from this record on. markLog returns how many requests follow it. If no entry was ever
+// applied, etcd reads the log from its beginning and needs no record.
 func (g *etcdConversion) markLog() (ahead int, err error) {
 	if !g.HasLog() {
-		return 0, fmt.Errorf("%w: there is no raft log in %s; give the --wal-dir that the member had", ErrMismatch, g.logDir)
+		return 0, fmt.Errorf("%w: there is no raft log in %s; give the --wal-dir that the member had",
+			ErrMismatch, g.logDir)
 	}
 	if err := wal.Verify(g.Files, g.logDir, g.at.Index); err != nil {
 		return 0, err
@@ -248,7 +271,8 @@ func (g *etcdConversion) markLog() (ahead int, err error) {
 	return ahead, errors.Join(err, log.Close())
 }
 
-// requestsAfter returns how many requests follow an index, and whether one of them seals the cluster. Etcd could not apply that request.
+// requestsAfter returns how many requests follow an index, and whether one of them seals the
+// cluster. Etcd could not apply that request.
 func requestsAfter(entries []*raftpb.Entry, index uint64) (n int, sealed bool) {
 	for _, e := range entries {
 		if e.GetIndex() <= index || len(e.GetData()) == 0 { // a new leader's first entry is empty
@@ -263,9 +287,11 @@ func requestsAfter(entries []*raftpb.Entry, index uint64) (n int, sealed bool) {
 	return n, sealed
 }
 
-// exportDatabase writes etcd's files from a snapshot of the engine, reads the database back and compares its checksum. estimate is the approximate
-// size in bytes, for the progress.
-func (g *etcdConversion) exportDatabase(ctx context.Context, sn engine.Snapshot, estimate int64) (*etcdfile.Contents, error) {
+// exportDatabase writes etcd's files from a snapshot of the engine, reads the database back and
+// compares its checksum. estimate is the approximate size in bytes, for the progress.
+func (g *etcdConversion) exportDatabase(
+	ctx context.Context, sn engine.Snapshot, estimate int64,
+) (*etcdfile.Contents, error) {
 	read := &countingSnapshot{Snapshot: sn, report: g.progressFunc("reading", estimate)}
 	sum, err := etcdfile.Hash(ctx, read)
 	if err != nil {
@@ -298,8 +324,9 @@ func (g *etcdConversion) progressFunc(name string, total int64) func(int64) {
 	return func(done int64) { g.opts.Progress(name, done, max(done, total)) }
 }
 
-// saveMembers writes a raft snapshot file, which has the raft index of the database and the list of members. Etcd 3.6 needs this file. Later
-// versions read both from the database, but still write such files.
+// saveMembers writes a raft snapshot file, which has the raft index of the database and the list of
+// members. Etcd 3.6 needs this file. Later versions read both from the database, but still write
+// such files.
 func (g *etcdConversion) saveMembers(sn engine.Snapshot) error {
 	table, err := membership.Load(sn, 0)
 	if err != nil {
@@ -314,9 +341,12 @@ func (g *etcdConversion) saveMembers(sn engine.Snapshot) error {
 	}})
 }
 
-// verifyDatabase reads etcd's database back and checks that it has the same data as the engine, because the engine will be removed. sum is the
-// checksum of the engine's data. size is only for the progress.
-func (g *etcdConversion) verifyDatabase(ctx context.Context, path string, sum uint32, size int64) (_ *etcdfile.Contents, err error) {
+// verifyDatabase reads etcd's database back and checks that it has the same data as the engine,
+// because the engine will be removed. sum is the checksum of the engine's data. size is only for
+// the progress.
+func (g *etcdConversion) verifyDatabase(
+	ctx context.Context, path string, sum uint32, size int64,
+) (_ *etcdfile.Contents, err error) {
 	file, err := etcdfile.Open(ctx, path)
 	if err != nil {
 		return nil, err
@@ -327,8 +357,10 @@ func (g *etcdConversion) verifyDatabase(ctx context.Context, path string, sum ui
 		return nil, err
 	}
 	if c.StateHash != sum || c.Index != g.at.Index || c.Term != g.at.Term {
-		return nil, fmt.Errorf("%w: it reads back with checksum %08x at index %d of term %d, the engine has %08x at %d of %d; "+
-			"the disk or the memory of this machine is at fault", etcdfile.ErrDamaged, c.StateHash, c.Index, c.Term, sum, g.at.Index, g.at.Term)
+		return nil, fmt.Errorf(
+			"%w: it reads back with checksum %08x at index %d of term %d, the engine has %08x at %d of %d; "+
+				"the disk or the memory of this machine is at fault", etcdfile.ErrDamaged, c.StateHash, c.Index, c.Term,
+			sum, g.at.Index, g.at.Term)
 	}
 	return c, nil
 }
@@ -348,8 +380,8 @@ func (g *etcdConversion) commit() error {
 func (g *etcdConversion) placeFiles() error {
 	target := g.memberPath(snapDir)
 	if g.has(snapDir) {
-		// It is left from a takeover (stopEtcd35), or from an etcd that has tried to start. There is no
-		// database in it, because prepare renames member/snap if it has one.
+		// It is left from a takeover (stopEtcd35), or from an etcd that has tried to start. There
+		// is no database in it, because prepare renames member/snap if it has one.
 		if _, err := g.renameEtcdFiles(); err != nil {
 			return err
 		}

@@ -27,7 +27,9 @@ func TestSealInTheLog(t *testing.T) {
 		require.NoError(t, err)
 		return data
 	}
-	seal := encoded(&pb.InternalRaftRequest{DowngradeInfoSet: &membershippb.DowngradeInfoSetRequest{Ver: membership.SealMark}})
+	seal := encoded(&pb.InternalRaftRequest{
+		DowngradeInfoSet: &membershippb.DowngradeInfoSetRequest{Ver: membership.SealMark},
+	})
 	entries := []*raftpb.Entry{
 		{Index: new(uint64(7)), Data: encoded(&pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte("a")}})},
 		{Index: new(uint64(8))}, {Index: new(uint64(9)), Data: seal},
@@ -41,7 +43,8 @@ func TestSealInTheLog(t *testing.T) {
 	require.False(t, sealed)
 }
 
-// TestGiveBackVoidEntries: the log holds entries that an installed snapshot has made void. etcd must not see them.
+// TestGiveBackVoidEntries: the log holds entries that an installed snapshot has made void. etcd
+// must not see them.
 func TestGiveBackVoidEntries(t *testing.T) {
 	d := newDirectory(testOptions(t, config.EngineMemory))
 	conf := &raftpb.ConfState{Voters: []uint64{1}}
@@ -49,9 +52,10 @@ func TestGiveBackVoidEntries(t *testing.T) {
 	log, err := d.CreateLog(wal.Metadata{NodeID: 1, ClusterID: 2})
 	require.NoError(t, err)
 	term := uint64(1)
-	require.NoError(t, log.Append(&raftpb.HardState{Term: &term, Vote: new(uint64(1)), Commit: new(uint64(0))}, []*raftpb.Entry{
-		{Term: &term, Index: new(uint64(1))}, {Term: &term, Index: new(uint64(2))},
-	}))
+	require.NoError(t, log.Append(&raftpb.HardState{Term: &term, Vote: new(uint64(1)), Commit: new(uint64(0))},
+		[]*raftpb.Entry{
+			{Term: &term, Index: new(uint64(1))}, {Term: &term, Index: new(uint64(2))},
+		}))
 	require.NoError(t, log.Install(1, 2, conf))
 	require.NoError(t, log.Close())
 	g := &etcdConversion{Directory: d, at: state.Applied{Index: 1, Term: 2, ConfState: conf}}

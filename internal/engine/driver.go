@@ -13,15 +13,16 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// Driver describes and opens one implementation of Engine. The package of each implementation has a function Driver that returns it;
-// internal/engine/engines lists them.
+// Driver describes and opens one implementation of Engine. The package of each implementation has a
+// function Driver that returns it; internal/engine/engines lists them.
 type Driver struct {
 	Description
-	// Open opens the engine in dir, which it creates if need be and locks against other processes. The error wraps
-	// ErrCorrupt if what it reads is damaged.
+	// Open opens the engine in dir, which it creates if need be and locks against other processes.
+	// The error wraps ErrCorrupt if what it reads is damaged.
 	Open func(dir string, o Options) (Engine, error)
-	// OpenReadOnly opens the engine in dir to look at it: nothing is written and no lock is taken. Commit and Flush fail
-	// with ErrReadOnly. The error wraps fs.ErrNotExist if there is no engine in dir.
+	// OpenReadOnly opens the engine in dir to look at it: nothing is written and no lock is taken.
+	// Commit and Flush fail with ErrReadOnly. The error wraps fs.ErrNotExist if there is no engine
+	// in dir.
 	OpenReadOnly func(dir string, o Options) (Engine, error)
 }
 
@@ -43,38 +44,45 @@ func NewDriver[E Engine](d Description, open, openReadOnly func(dir string, o Op
 type Options struct {
 	// Logger gets the messages of the engine; nil discards them.
 	Logger *zap.Logger
-	// BlockCache and MemTables bound the memory for blocks of files and for unflushed data, in bytes. 0 is the
-	// engine's default.
+	// BlockCache and MemTables bound the memory for blocks of files and for unflushed data, in
+	// bytes. 0 is the engine's default.
 	BlockCache, MemTables int64
-	// Files is the file system with the engine's directory; nil means that of the operating system, which libraries always use.
+	// Files is the file system with the engine's directory; nil means that of the operating system,
+	// which libraries always use.
 	Files files.System
-	// Fatal is called once, from any goroutine, if the engine must stop because of an error, such as a failed flush or damaged data. From then on every
-	// call of the engine returns this error. Fatal must end the process soon, and must not call the engine. It may be nil.
+	// Fatal is called once, from any goroutine, if the engine must stop because of an error, such
+	// as a failed flush or damaged data. From then on every call of the engine returns this error.
+	// Fatal must end the process soon, and must not call the engine. It may be nil.
 	Fatal func(error)
-	// Retain keeps each file for files.RetainFor after the engine has stopped needing it, for programs that copy the
-	// directory meanwhile. Free returns the free bytes under the directory; nil means that there is room.
+	// Retain keeps each file for files.RetainFor after the engine has stopped needing it, for
+	// programs that copy the directory meanwhile. Free returns the free bytes under the directory;
+	// nil means that there is room.
 	Retain bool
 	Free   func() (int64, error)
-	// Copied says that the directory is such a copy. It is opened at the newest state of which all files are there.
+	// Copied says that the directory is such a copy. It is opened at the newest state of which all
+	// files are there.
 	Copied bool
 }
 
 // Description describes an engine that is not open.
 type Description struct {
-	// Name chooses the engine with --storage-engine and stands in the FORMAT file of its data directories.
+	// Name chooses the engine with --storage-engine and stands in the FORMAT file of its data
+	// directories.
 	Name string
 	// Storage says in the help text where the data is, as in "on disk".
 	Storage string
-	// BuildTag is the build tag that adds the engine to a program, empty if every program has it. Missing is set where
-	// the program was built without it, and says how to build one that has it.
+	// BuildTag is the build tag that adds the engine to a program, empty if every program has it.
+	// Missing is set where the program was built without it, and says how to build one that has it.
 	BuildTag string
 	Missing  error
-	// InMemory says that the engine holds all data in Go's heap. It has no block cache and no memtables, and as it reads
-	// everything when it opens, a file with the index of keys would save a start nothing.
+	// InMemory says that the engine holds all data in Go's heap. It has no block cache and no
+	// memtables, and as it reads everything when it opens, a file with the index of keys would save
+	// a start nothing.
 	InMemory bool
 }
 
-// Descriptions are the engines that an operator can choose from, the default first. Some may be missing in this program.
+// Descriptions are the engines that an operator can choose from, the default first. Some may be
+// missing in this program.
 type Descriptions []Description
 
 // Names returns the names of all engines.
@@ -119,8 +127,8 @@ type advisedError struct{ error }
 
 func (a advisedError) Unwrap() error { return a.error }
 
-// WithAdvice adds to an error what the operator can do about it. It returns the error unchanged if it has advice already, or if there is none for
-// this kind of error.
+// WithAdvice adds to an error what the operator can do about it. It returns the error unchanged if
+// it has advice already, or if there is none for this kind of error.
 func WithAdvice(err error) error {
 	if errors.As(err, new(advisedError)) {
 		return err
@@ -137,11 +145,16 @@ func addAdvice(err error) error {
 	case errors.Is(err, ErrCorrupt):
 		return fmt.Errorf("%w; what this member has on disk is damaged: %s", err, files.ReplaceAdvice)
 	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
-		return fmt.Errorf("%w; the disk is full: make room on it and start the member again, nothing that was acknowledged is lost", err)
+		return fmt.Errorf(
+			"%w; the disk is full: make room on it and start the member again, nothing that was acknowledged is lost",
+			err)
 	case errors.Is(err, syscall.EIO):
-		return fmt.Errorf("%w; the disk reports errors: check the log of the machine, and start the member again when the disk works", err)
+		return fmt.Errorf(
+			"%w; the disk reports errors: check the log of the machine, and start the member again when the disk works",
+			err)
 	case errors.Is(err, fs.ErrPermission):
-		return fmt.Errorf("%w; start the member as the user that owns the files, or change their owner with chown -R", err)
+		return fmt.Errorf("%w; start the member as the user that owns the files, or change their owner with chown -R",
+			err)
 	default:
 		return err
 	}

@@ -1,12 +1,14 @@
-// Package engine defines the interface between Dolmen and its storage engines: an ordered map of byte keys that commits
-// whole batches one after the other. After a crash it opens with a prefix of the committed batches.
+// Package engine defines the interface between Dolmen and its storage engines: an ordered map of
+// byte keys that commits whole batches one after the other. After a crash it opens with a prefix of
+// the committed batches.
 //
-// An engine has no log of its own, because the raft log serves as one. Every batch carries the raft index that it was made
-// from. After a crash the engine lacks the last batches, and the member replays exactly those from the raft log. The
-// contract below therefore speaks of durable prefixes and never of the durability of a single batch.
+// An engine has no log of its own, because the raft log serves as one. Every batch carries the raft
+// index that it was made from. After a crash the engine lacks the last batches, and the member
+// replays exactly those from the raft log. The contract below therefore speaks of durable prefixes
+// and never of the durability of a single batch.
 //
-// The suite in enginetest checks that each implementation keeps this contract. A program finds the implementations through
-// their [Driver].
+// The suite in enginetest checks that each implementation keeps this contract. A program finds the
+// implementations through their [Driver].
 package engine
 
 import (
@@ -18,7 +20,8 @@ var (
 	ErrNotFound = errors.New("engine: key not found")
 	// ErrClosed says that the engine or the snapshot was used after Close.
 	ErrClosed = errors.New("engine: closed")
-	// ErrCorrupt says that bytes on disk are not those that were written. The wrapping error names the file. The member must stop.
+	// ErrCorrupt says that bytes on disk are not those that were written. The wrapping error names
+	// the file. The member must stop.
 	ErrCorrupt = errors.New("engine: corrupt data")
 	// ErrReadOnly says that the engine was opened with OpenReadOnly and takes no writes.
 	ErrReadOnly = errors.New("the engine is open for reading only")
@@ -26,39 +29,46 @@ var (
 
 // Engine is an ordered map from byte keys to byte values, compared bytewise.
 //
-// Concurrency: Commit has a single caller at a time. All other methods may be called from any goroutine at any time, also
-// while a Commit or a Flush runs.
+// Concurrency: Commit has a single caller at a time. All other methods may be called from any
+// goroutine at any time, also while a Commit or a Flush runs.
 //
-// Ownership of bytes: keys and values passed to Commit belong to the engine from then on, and neither side modifies them.
-// Bytes that Get and GetDurable return are immutable and stay valid after Close.
+// Ownership of bytes: keys and values passed to Commit belong to the engine from then on, and
+// neither side modifies them. Bytes that Get and GetDurable return are immutable and stay valid
+// after Close.
 //
-// Crashes: a crash leaves the effect of the first n committed batches, for some n that is at least the number of batches
-// committed before the last Flush returned. It never leaves a part of a batch, or a later batch without an earlier one.
+// Crashes: a crash leaves the effect of the first n committed batches, for some n that is at least
+// the number of batches committed before the last Flush returned. It never leaves a part of a
+// batch, or a later batch without an earlier one.
 //
-// After an error other than ErrNotFound and ErrClosed, the engine must not be written again, and the member must stop.
+// After an error other than ErrNotFound and ErrClosed, the engine must not be written again, and
+// the member must stop.
 type Engine interface {
-	// Commit applies the batch as a whole. When it returns, reads see it; it is durable only after a
-	// Flush that starts later. The caller may Reset and reuse the batch, but not the bytes put into it.
+	// Commit applies the batch as a whole. When it returns, reads see it; it is durable only after
+	// a Flush that starts later. The caller may Reset and reuse the batch, but not the bytes put
+	// into it.
 	Commit(b *Batch) error
 
 	// Get returns the value of key as of the last Commit, or ErrNotFound.
 	Get(key []byte) ([]byte, error)
 
-	// Snapshot returns a view of everything committed so far. It must be closed; it holds resources.
+	// Snapshot returns a view of everything committed so far. It must be closed; it holds
+	// resources.
 	Snapshot() (Snapshot, error)
 
-	// Flush makes every batch committed before the call durable. Commits go on meanwhile. Calls that
-	// overlap may share one flush.
+	// Flush makes every batch committed before the call durable. Commits go on meanwhile. Calls
+	// that overlap may share one flush.
 	Flush() error
 
-	// GetDurable returns the value that Get would return after a crash at this moment, or ErrNotFound. It reads only data that is synced to disk.
+	// GetDurable returns the value that Get would return after a crash at this moment, or
+	// ErrNotFound. It reads only data that is synced to disk.
 	GetDurable(key []byte) ([]byte, error)
 
 	// Stats returns sizes, cheaply enough to be called for every status request.
 	Stats() Stats
 
-	// Close flushes, then releases files and locks. Snapshots must have been closed before; using one
-	// afterwards is ErrClosed. It waits for calls under way, so it must not be called within a Scan.
+	// Close flushes, then releases files and locks. Snapshots must have been closed before; using
+	// one afterwards is ErrClosed. It waits for calls under way, so it must not be called within a
+	// Scan.
 	Close() error
 }
 
@@ -67,10 +77,10 @@ type Snapshot interface {
 	// Get returns the value of key in this view, or ErrNotFound.
 	Get(key []byte) ([]byte, error)
 
-	// Scan calls fn for every key in [lo, hi) in ascending order, or descending when reverse is set,
-	// until fn returns false or the range is exhausted. A nil hi means no upper limit. The slices given
-	// to fn are valid only until it returns and must not be modified. fn may call the engine and this
-	// snapshot.
+	// Scan calls fn for every key in [lo, hi) in ascending order, or descending when reverse is
+	// set, until fn returns false or the range is exhausted. A nil hi means no upper limit. The
+	// slices given to fn are valid only until it returns and must not be modified. fn may call the
+	// engine and this snapshot.
 	Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) bool) error
 
 	// Close releases the view.
@@ -83,30 +93,35 @@ type Compactor interface {
 	Compact() error
 }
 
-// StableScanner is implemented by engines that may keep their data in memory as it was committed. StableScan reports whether the
-// slices that Scan passes to fn stay valid and unchanged for ever, so that the caller can keep them without a copy.
+// StableScanner is implemented by engines that may keep their data in memory as it was committed.
+// StableScan reports whether the slices that Scan passes to fn stay valid and unchanged for ever,
+// so that the caller can keep them without a copy.
 type StableScanner interface {
 	StableScan() bool
 }
 
-// Replaceable is implemented by an engine that can be replaced by another one at run time. PinCurrent returns the engine that is
-// in use now; it stays open until release is called.
+// Replaceable is implemented by an engine that can be replaced by another one at run time.
+// PinCurrent returns the engine that is in use now; it stays open until release is called.
 type Replaceable interface {
 	PinCurrent() (current Engine, release func())
 }
 
 // Stats are sizes in bytes.
 type Stats struct {
-	// DiskBytes is the size of all files of the engine, obsolete ones included, but without RetainedBytes.
+	// DiskBytes is the size of all files of the engine, obsolete ones included, but without
+	// RetainedBytes.
 	DiskBytes int64
-	// RetainedBytes is the size of the obsolete files that are only retained for copies, see Options.Retain. They take space on the disk, but
-	// do not count as the size of the database, which alerts compare with the quota.
+	// RetainedBytes is the size of the obsolete files that are only retained for copies, see
+	// Options.Retain. They take space on the disk, but do not count as the size of the database,
+	// which alerts compare with the quota.
 	RetainedBytes int64
-	// LiveBytes is DiskBytes less what is known to be reclaimable, an estimate. LiveBytes <= DiskBytes.
+	// LiveBytes is DiskBytes less what is known to be reclaimable, an estimate. LiveBytes <=
+	// DiskBytes.
 	LiveBytes int64
 	// MemoryBytes is what the engine holds in memory for data not yet flushed and for caches.
 	MemoryBytes int64
-	// GarbageBytes is the memory of data that was removed or overwritten since the last Flush. The next Flush frees it.
+	// GarbageBytes is the memory of data that was removed or overwritten since the last Flush. The
+	// next Flush frees it.
 	GarbageBytes int64
 }
 
@@ -126,12 +141,13 @@ type Op struct {
 	Value []byte
 }
 
-// opOverhead is the memory of an operation besides its bytes: two slice headers and the kind. Without it a batch of many empty values would
-// count as empty.
+// opOverhead is the memory of an operation besides its bytes: two slice headers and the kind.
+// Without it a batch of many empty values would count as empty.
 const opOverhead = 56
 
-// Batch is an ordered list of operations that take effect together. Later operations win over earlier
-// ones on the same key. The zero value is an empty batch. A Batch keeps the slices it is given.
+// Batch is an ordered list of operations that take effect together. Later operations win over
+// earlier ones on the same key. The zero value is an empty batch. A Batch keeps the slices it is
+// given.
 type Batch struct {
 	ops   []Op
 	bytes int
@@ -150,8 +166,8 @@ func (b *Batch) appendOp(op Op) {
 
 func (op *Op) memorySize() int { return len(op.Key) + len(op.Value) + opOverhead }
 
-// MoveTo moves the operations for which match returns true to the end of another batch. match gets the operation's index and key. The order of
-// operations does not change in either batch.
+// MoveTo moves the operations for which match returns true to the end of another batch. match gets
+// the operation's index and key. The order of operations does not change in either batch.
 func (b *Batch) MoveTo(into *Batch, match func(i int, key []byte) bool) {
 	kept := b.ops[:0]
 	b.bytes = 0
@@ -176,7 +192,8 @@ func (b *Batch) Len() int { return len(b.ops) }
 // ByteSize returns the memory that the operations refer to, in bytes.
 func (b *Batch) ByteSize() int { return b.bytes }
 
-// maxKeptOps limits the slice that a batch keeps for reuse, so that a single large turn does not occupy its memory for ever.
+// maxKeptOps limits the slice that a batch keeps for reuse, so that a single large turn does not
+// occupy its memory for ever.
 const maxKeptOps = 16384
 
 // Reset empties the batch for reuse.
@@ -195,9 +212,9 @@ func (b *Batch) Reset() {
 //	| main, 8 B BE | '_' | sub, 8 B BE | 't' or -- |
 //	+--------------+-----+-------------+-----------+
 //
-// and since a revision is a positive int64 their first byte is below 0x80. Everything else lives in a
-// table whose first byte is 0x80 or above, so the two never meet and an export of the revisions is a
-// plain copy.
+// and since a revision is a positive int64 their first byte is below 0x80. Everything else lives in
+// a table whose first byte is 0x80 or above, so the two never meet and an export of the revisions
+// is a plain copy.
 const (
 	// TableMeta holds the applied index and what belongs to it.
 	TableMeta byte = 0x80 + iota
@@ -233,15 +250,15 @@ func TableRange(table byte) (lo, hi []byte) { return []byte{table}, []byte{table
 
 // Monitored is implemented by engines that have metrics besides Stats.
 type Monitored interface {
-	// Metrics returns the present values, nothing once the engine is closed or has stopped. It may take the engine's locks
-	// for as long as Stats does.
+	// Metrics returns the present values, nothing once the engine is closed or has stopped. It may
+	// take the engine's locks for as long as Stats does.
 	Metrics() []Metric
 }
 
 // Metric is a value that an engine exports.
 type Metric struct {
-	// Name is that of the exported metric without "dolmen_engine_", the same in each engine that has it. Bytes and seconds
-	// are its units.
+	// Name is that of the exported metric without "dolmen_engine_", the same in each engine that
+	// has it. Bytes and seconds are its units.
 	Name, Help string
 	// Level is the level of the tree that the value is of, NoLevel if it is of the whole engine.
 	Level int

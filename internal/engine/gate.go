@@ -10,8 +10,9 @@ import (
 // closedBit of Gate.state says that the gate is closed; the other bits count the calls inside.
 const closedBit = 1 << 62
 
-// Gate admits calls of an engine until it is closed, and reports when the last call has left. Engines need it because their libraries crash if they
-// are used after Close. An RWMutex would cause a deadlock: a call within a scan would wait for Close, and Close for the scan.
+// Gate admits calls of an engine until it is closed, and reports when the last call has left.
+// Engines need it because their libraries crash if they are used after Close. An RWMutex would
+// cause a deadlock: a call within a scan would wait for Close, and Close for the scan.
 type Gate struct {
 	state atomic.Int64
 	once  sync.Once
@@ -62,8 +63,8 @@ type Failure struct {
 	err    error
 }
 
-// NewFailure returns a Failure without an error. fatal is called once, with the first error that comes after MarkServing; it may
-// be nil.
+// NewFailure returns a Failure without an error. fatal is called once, with the first error that
+// comes after MarkServing; it may be nil.
 func NewFailure(fatal func(error)) *Failure {
 	return &Failure{fatal: fatal, failed: make(chan struct{})}
 }
@@ -74,7 +75,8 @@ func (f *Failure) MarkServing() { f.serving.Store(true) }
 // IsServing reports whether MarkServing was called.
 func (f *Failure) IsServing() bool { return f.serving.Load() }
 
-// RecordError records an error, with advice for the operator, if it is the first one. If the engine is open, it also calls fatal.
+// RecordError records an error, with advice for the operator, if it is the first one. If the engine
+// is open, it also calls fatal.
 func (f *Failure) RecordError(err error) {
 	f.once.Do(func() {
 		err = WithAdvice(err)
@@ -99,8 +101,9 @@ func (f *Failure) Err() error {
 // Failed returns a channel that is closed when the engine has stopped.
 func (f *Failure) Failed() <-chan struct{} { return f.failed }
 
-// EnterUnlessFailed is Enter for an engine that f may have stopped. It returns an error if the gate is closed or f has an error. Otherwise the caller
-// must call Leave at its end. engineName and op are for the error's text.
+// EnterUnlessFailed is Enter for an engine that f may have stopped. It returns an error if the gate
+// is closed or f has an error. Otherwise the caller must call Leave at its end. engineName and op
+// are for the error's text.
 func (g *Gate) EnterUnlessFailed(f *Failure, engineName, op string) error {
 	if !g.Enter() {
 		return fmt.Errorf("%s: %s: %w", engineName, op, ErrClosed)
@@ -112,8 +115,8 @@ func (g *Gate) EnterUnlessFailed(f *Failure, engineName, op string) error {
 	return nil
 }
 
-// statsAge is how old cached stats may be. To compute them engines take their main lock and look at each level or file:
-// some tens of microseconds.
+// statsAge is how old cached stats may be. To compute them engines take their main lock and look at
+// each level or file: some tens of microseconds.
 const statsAge = 200 * time.Millisecond
 
 // StatsCache caches the stats of an engine, which many callers request. The zero value is empty.
@@ -124,8 +127,9 @@ type timedStats struct {
 	taken time.Time
 }
 
-// Get returns stats that are at most statsAge old. If the cached ones are older, Get calls measure for new ones. It first calls enter, which must
-// enter the gate. If enter returns an error, because the engine is closed or has stopped, Get returns the last stats.
+// Get returns stats that are at most statsAge old. If the cached ones are older, Get calls measure
+// for new ones. It first calls enter, which must enter the gate. If enter returns an error, because
+// the engine is closed or has stopped, Get returns the last stats.
 func (c *StatsCache) Get(g *Gate, enter func(op string) error, measure func() Stats) Stats {
 	last := c.newest.Load()
 	if last != nil && time.Since(last.taken) < statsAge {

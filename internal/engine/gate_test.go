@@ -38,7 +38,8 @@ func TestGateWithNobodyInside(t *testing.T) {
 	<-g.Drained()
 }
 
-// TestGateUnderLoad closes the gate while calls enter and leave: no call is inside when Drained is closed.
+// TestGateUnderLoad closes the gate while calls enter and leave: no call is inside when Drained is
+// closed.
 func TestGateUnderLoad(t *testing.T) {
 	g := NewGate()
 	var inside atomic.Int64
@@ -99,7 +100,8 @@ func TestFailureOfOpen(t *testing.T) {
 	require.EqualError(t, f.Err(), "while it opens")
 }
 
-// TestStatsCache: stats are taken anew when they are old, and stay as they were once the engine is closed.
+// TestStatsCache: stats are taken anew when they are old, and stay as they were once the engine is
+// closed.
 func TestStatsCache(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g, f, taken := NewGate(), StatsCache{}, int64(0)

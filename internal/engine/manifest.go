@@ -18,32 +18,38 @@ const (
 
 // ManifestResult describes the first corrupt chunk of a manifest and the data after it.
 type ManifestResult struct {
-	// CorruptOffset is the offset of the first chunk that is not as it was written, -1 if there is none.
+	// CorruptOffset is the offset of the first chunk that is not as it was written, -1 if there is
+	// none.
 	CorruptOffset int64
-	// StartsWithZeros says that the corrupt chunk begins with zeros, like data that a power cut has lost.
+	// StartsWithZeros says that the corrupt chunk begins with zeros, like data that a power cut has
+	// lost.
 	StartsWithZeros bool
 	// RecordsAfter is the number of records that begin after the corrupt chunk.
 	RecordsAfter int
 }
 
-// FindManifestCorruption reads a manifest and finds its first corrupt chunk. With the result, the caller can distinguish a manifest that is damaged
-// from one whose end was lost in a power cut, which is harmless.
+// FindManifestCorruption reads a manifest and finds its first corrupt chunk. With the result, the
+// caller can distinguish a manifest that is damaged from one whose end was lost in a power cut,
+// which is harmless.
 //
-// Pebble and RocksDB list their tables in a manifest. It has the log format that LevelDB defined: records in blocks of 32 KiB. A record consists of
-// one or more chunks, and a chunk never crosses blocks:
+// Pebble and RocksDB list their tables in a manifest. It has the log format that LevelDB defined:
+// records in blocks of 32 KiB. A record consists of one or more chunks, and a chunk never crosses
+// blocks:
 //
 //	+-----------+-------------+----------+--------------+
 //	| crc, 4 B  | length, 2 B | type, 1 B| length bytes |    crc: CRC-32C of type and bytes, masked; integers little-endian
 //	+-----------+-------------+----------+--------------+
 //
-// A record begins wherever a header fits. If only the header fits, its first chunk is empty. Fewer than 7 bytes at the end
-// of a block are zeros. Checked in Pebble v2.1.7 (record/record.go: Writer.Next, singleWriter.Write) and RocksDB
-// (db/log_writer.cc at 02fd86f2: Writer::AddRecord).
+// A record begins wherever a header fits. If only the header fits, its first chunk is empty. Fewer
+// than 7 bytes at the end of a block are zeros. Checked in Pebble v2.1.7 (record/record.go:
+// Writer.Next, singleWriter.Write) and RocksDB (db/log_writer.cc at 02fd86f2: Writer::AddRecord).
 //
-// After a power cut, any part of the data that was written since the last sync may be lost, and reads as zeros. Pebble syncs after each record
-// (version_set.go: UpdateVersionLocked). So if a record begins after a corrupt chunk, the chunk was synced, and the manifest is damaged. RocksDB
-// syncs after each change, which can have several records (db/version_set.cc: VersionSet::ProcessManifestWrites). A chunk that continues a record
-// proves nothing. Damage in the data that was written last cannot be distinguished from a lost write.
+// After a power cut, any part of the data that was written since the last sync may be lost, and
+// reads as zeros. Pebble syncs after each record (version_set.go: UpdateVersionLocked). So if a
+// record begins after a corrupt chunk, the chunk was synced, and the manifest is damaged. RocksDB
+// syncs after each change, which can have several records (db/version_set.cc:
+// VersionSet::ProcessManifestWrites). A chunk that continues a record proves nothing. Damage in the
+// data that was written last cannot be distinguished from a lost write.
 func FindManifestCorruption(r io.Reader) (ManifestResult, error) {
 	buf := make([]byte, blockSize)
 	res := ManifestResult{CorruptOffset: -1}
@@ -74,7 +80,8 @@ func FindManifestCorruption(r io.Reader) (ManifestResult, error) {
 	}
 }
 
-// skipValidChunks returns the offset of the first corrupt chunk in a block, or the block's size if there is none.
+// skipValidChunks returns the offset of the first corrupt chunk in a block, or the block's size if
+// there is none.
 func skipValidChunks(block []byte) int {
 	at := 0
 	for blockSize-at >= headerSize && at < len(block) {
@@ -89,7 +96,8 @@ func skipValidChunks(block []byte) int {
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// chunkSize returns the size of the chunk at an offset of a block, including its header. It returns 0 if there is no valid chunk.
+// chunkSize returns the size of the chunk at an offset of a block, including its header. It returns
+// 0 if there is no valid chunk.
 func chunkSize(block []byte, at int) int {
 	c := block[at:]
 	if len(c) < headerSize {

@@ -43,11 +43,13 @@ func TestFindCorruption(t *testing.T) {
 	for i, at := range begin {
 		flipped := bytes.Clone(content)
 		flipped[at+10] ^= 1
-		require.Equal(t, engine.ManifestResult{CorruptOffset: at, RecordsAfter: len(begin) - 1 - i}, check(t, flipped), "record %d", i)
+		require.Equal(t, engine.ManifestResult{CorruptOffset: at, RecordsAfter: len(begin) - 1 - i}, check(t, flipped),
+			"record %d", i)
 
 		lost := bytes.Clone(content)
 		clear(lost[at:])
-		require.Equal(t, engine.ManifestResult{CorruptOffset: at, StartsWithZeros: true}, check(t, lost), "record %d", i)
+		require.Equal(t, engine.ManifestResult{CorruptOffset: at, StartsWithZeros: true}, check(t, lost),
+			"record %d", i)
 	}
 }
 

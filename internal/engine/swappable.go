@@ -18,8 +18,9 @@ type Observer interface {
 	CompactionStarted() (done func())
 }
 
-// Swappable is an Engine that passes all calls on to the current engine, which Replace can replace. Users of an engine are running calls, open
-// snapshots and callers of PinCurrent. A replaced engine stays open until its last user has ended.
+// Swappable is an Engine that passes all calls on to the current engine, which Replace can replace.
+// Users of an engine are running calls, open snapshots and callers of PinCurrent. A replaced engine
+// stays open until its last user has ended.
 type Swappable struct {
 	observer Observer
 	current  atomic.Pointer[refCounted]
@@ -68,8 +69,8 @@ func newRefCounted(eng Engine, o Observer) *refCounted {
 	return h
 }
 
-// acquireCurrent returns the current engine, which stays open until release. If the engine is replaced and unused before its users are counted,
-// acquireCurrent tries again with the next one.
+// acquireCurrent returns the current engine, which stays open until release. If the engine is
+// replaced and unused before its users are counted, acquireCurrent tries again with the next one.
 func (e *Swappable) acquireCurrent() *refCounted {
 	for {
 		h := e.current.Load()
@@ -91,8 +92,8 @@ func (e *Swappable) PinCurrent() (current Engine, release func()) {
 	return h, sync.OnceFunc(h.release)
 }
 
-// Replace makes another engine the current one, and does not wait for the users of the previous engine. closed is called when the previous engine was
-// closed, with the error of Close.
+// Replace makes another engine the current one, and does not wait for the users of the previous
+// engine. closed is called when the previous engine was closed, with the error of Close.
 func (e *Swappable) Replace(next Engine, closed func(error)) {
 	old := e.current.Swap(newRefCounted(next, e.observer))
 	old.release()
@@ -125,8 +126,8 @@ func (e *Swappable) Snapshot() (Snapshot, error) {
 	return h.Snapshot()
 }
 
-// Snapshot implements engine.Engine. The snapshot is a further user of the engine. The caller must be a user too, so that the engine is not closed
-// meanwhile.
+// Snapshot implements engine.Engine. The snapshot is a further user of the engine. The caller must
+// be a user too, so that the engine is not closed meanwhile.
 func (h *refCounted) Snapshot() (Snapshot, error) {
 	sn, err := h.Engine.Snapshot()
 	if err != nil {
@@ -186,7 +187,9 @@ var errNoCompactor = errors.New("the engine reclaims space by itself")
 // Compact implements engine.Compactor.
 func (e *Swappable) Compact() error {
 	h := e.acquireCurrent()
-	h.release() // so that a long compaction does not keep a replaced engine open: closing the engine ends the compaction
+	// so that a long compaction does not keep a replaced engine open: closing the engine ends the
+	// compaction
+	h.release()
 	c, ok := h.Engine.(Compactor)
 	if !ok {
 		return errNoCompactor
@@ -195,7 +198,8 @@ func (e *Swappable) Compact() error {
 	return c.Compact()
 }
 
-// StableScan implements engine.StableScanner. The result does not change when the engine is replaced, because a member has engines of one kind only.
+// StableScan implements engine.StableScanner. The result does not change when the engine is
+// replaced, because a member has engines of one kind only.
 func (e *Swappable) StableScan() bool { return e.current.Load().StableScan() }
 
 // Metrics implements engine.Monitored.
@@ -208,7 +212,8 @@ func (e *Swappable) Metrics() []Metric {
 	return nil
 }
 
-// Close implements engine.Engine. It also waits until the engines that were replaced are unused and closed.
+// Close implements engine.Engine. It also waits until the engines that were replaced are unused and
+// closed.
 func (e *Swappable) Close() error {
 	e.mu.Lock()
 	defer e.mu.Unlock()

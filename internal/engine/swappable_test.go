@@ -23,8 +23,8 @@ func openMemory(t *testing.T, value string) engine.Engine {
 	return eng
 }
 
-// TestReplace replaces an engine under a reader: what was begun on the old one ends on it, what begins later is the
-// new one's.
+// TestReplace replaces an engine under a reader: what was begun on the old one ends on it, what
+// begins later is the new one's.
 func TestReplace(t *testing.T) {
 	old := openMemory(t, "old")
 	s := engine.NewSwappable(old, engine.NopObserver{})
@@ -64,7 +64,8 @@ func TestReplace(t *testing.T) {
 func TestStableScan(t *testing.T) {
 	eng := openMemory(t, "0")
 	require.True(t, engine.NewSwappable(eng, engine.NopObserver{}).StableScan())
-	require.False(t, engine.NewSwappable(struct{ engine.Engine }{eng}, engine.NopObserver{}).StableScan(), "an engine that says nothing")
+	require.False(t, engine.NewSwappable(struct{ engine.Engine }{eng}, engine.NopObserver{}).StableScan(),
+		"an engine that says nothing")
 	require.NoError(t, eng.Close())
 }
 

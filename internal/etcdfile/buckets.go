@@ -25,8 +25,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// bucket is a bucket of etcd's file, with the engine table that holds the same records. Its check function returns an error for an invalid
-// record. The text of the error continues a sentence that begins with the record's key: "key 00ff is 2 bytes long, want 8".
+// bucket is a bucket of etcd's file, with the engine table that holds the same records. Its check
+// function returns an error for an invalid record. The text of the error continues a sentence that
+// begins with the record's key: "key 00ff is 2 bytes long, want 8".
 type bucket struct {
 	name  string
 	table byte // 0 for the revisions, which have none
@@ -70,9 +71,10 @@ func (b bucket) engineKey(key []byte) []byte {
 	return engine.TableKey(b.table, key)
 }
 
-// fileKey returns the key that a record has in a file. bbolt limits keys to 32 KiB (v1.5.0, bucket.go: Bucket.Put). Names of users and
-// roles can be longer if they were added before auth.MaxNameBytes existed. fileKey replaces the end of a longer name by a checksum.
-// That loses nothing, because the value has the name too: wholeKey and etcd read it there.
+// fileKey returns the key that a record has in a file. bbolt limits keys to 32 KiB (v1.5.0,
+// bucket.go: Bucket.Put). Names of users and roles can be longer if they were added before
+// auth.MaxNameBytes existed. fileKey replaces the end of a longer name by a checksum. That loses
+// nothing, because the value has the name too: wholeKey and etcd read it there.
 func fileKey(key []byte) []byte {
 	if len(key) <= bbolt.MaxKeySize {
 		return key
@@ -84,9 +86,10 @@ func fileKey(key []byte) []byte {
 // keptKeyBytes is the number of bytes that fileKey keeps of a key that is too long.
 const keptKeyBytes = bbolt.MaxKeySize - sha256.Size
 
-// fileSorter replaces the keys of an engine by those of a file, and passes the records to fn in the order of the new keys. Keys that fileKey
-// shortens can change places, but only among keys that begin with the same keptKeyBytes. So fileSorter holds such records back until a
-// key with another beginning follows, and then sorts them.
+// fileSorter replaces the keys of an engine by those of a file, and passes the records to fn in the
+// order of the new keys. Keys that fileKey shortens can change places, but only among keys that
+// begin with the same keptKeyBytes. So fileSorter holds such records back until a key with another
+// beginning follows, and then sorts them.
 type fileSorter struct {
 	fn   func(key, value []byte) error
 	held []record
@@ -118,8 +121,9 @@ func (o *fileSorter) flush() error {
 	return nil
 }
 
-// wholeKey returns the original key of a record that was read from a file. It is the reverse of fileKey: a key that may have been shortened,
-// which only happens to users and roles, is replaced by the name in the value. The record was checked before.
+// wholeKey returns the original key of a record that was read from a file. It is the reverse of
+// fileKey: a key that may have been shortened, which only happens to users and roles, is replaced
+// by the name in the value. The record was checked before.
 func (b bucket) wholeKey(key, value []byte) []byte {
 	if len(key) < bbolt.MaxKeySize || b.table != engine.TableAuthUser && b.table != engine.TableAuthRole {
 		return key
@@ -143,8 +147,9 @@ func decodeAccount(table byte, value []byte) (account, error) {
 	return a, proto.Unmarshal(value, a)
 }
 
-// checkAccount returns the check function for a bucket of users or roles. kind names them in errors. The key of a record must be the name of the user
-// or role, or its shortened form, which fileKey returns for a long name.
+// checkAccount returns the check function for a bucket of users or roles. kind names them in
+// errors. The key of a record must be the name of the user or role, or its shortened form, which
+// fileKey returns for a long name.
 func checkAccount(table byte, kind string) func(key, value []byte) error {
 	return func(key, value []byte) error {
 		a, err := decodeAccount(table, value)
@@ -175,10 +180,12 @@ const (
 	finishedKey       = "finishedCompactRev"
 )
 
-// errUnknownRecord refuses a record that a later version may have written. Dropping the record could break a promise to a client.
+// errUnknownRecord refuses a record that a later version may have written. Dropping the record
+// could break a promise to a client.
 var errUnknownRecord = errors.New("is a record this version does not know")
 
-// checkRevision checks a record of the bucket "key": one revision of one key, which is a put or a delete (tombstone).
+// checkRevision checks a record of the bucket "key": one revision of one key, which is a put or a
+// delete (tombstone).
 func checkRevision(key, value []byte) error {
 	rev, tombstone, err := mvcc.ParseEngineKey(key)
 	if err != nil {
@@ -197,7 +204,8 @@ func checkRevision(key, value []byte) error {
 	case len(kv.Key) == 0:
 		return errors.New("holds no key")
 	case kv.ModRevision != rev.Main || kv.Version <= 0 || kv.CreateRevision <= 0 || kv.CreateRevision > kv.ModRevision:
-		return fmt.Errorf("holds key %q modified at %d, created at %d, version %d", kv.Key, kv.ModRevision, kv.CreateRevision, kv.Version)
+		return fmt.Errorf("holds key %q modified at %d, created at %d, version %d", kv.Key, kv.ModRevision,
+			kv.CreateRevision, kv.Version)
 	}
 	return nil
 }
@@ -283,7 +291,8 @@ func checkRemoved(key, _ []byte) error {
 	return err
 }
 
-// checkCluster checks a record of the bucket "cluster", which has the version of the cluster and Dolmen's seal.
+// checkCluster checks a record of the bucket "cluster", which has the version of the cluster and
+// Dolmen's seal.
 func checkCluster(key, value []byte) error {
 	switch string(key) {
 	case clusterVersionKey:
@@ -310,7 +319,8 @@ func checkVersion(value []byte) error {
 	return nil
 }
 
-// checkMeta checks a record of the bucket "meta": the position in the raft log, the storage version or a compaction mark.
+// checkMeta checks a record of the bucket "meta": the position in the raft log, the storage version
+// or a compaction mark.
 func checkMeta(key, value []byte) error {
 	switch string(key) {
 	case indexKey, termKey:
@@ -330,7 +340,8 @@ func checkMeta(key, value []byte) error {
 	return errUnknownRecord
 }
 
-// checkFields returns errUnknownRecord if a record has fields that this version does not know. Only a newer etcd writes them.
+// checkFields returns errUnknownRecord if a record has fields that this version does not know. Only
+// a newer etcd writes them.
 func checkFields(bucket string, key, value []byte) error {
 	var m proto.Message
 	switch {
@@ -370,7 +381,8 @@ func checkJSONFields(value []byte, v any) error {
 	return nil
 }
 
-// hasUnknownFields reports whether a message, or one inside it, has fields that its type does not have.
+// hasUnknownFields reports whether a message, or one inside it, has fields that its type does not
+// have.
 func hasUnknownFields(m protoreflect.Message) bool {
 	found := len(m.GetUnknown()) > 0
 	m.Range(func(d protoreflect.FieldDescriptor, v protoreflect.Value) bool {

@@ -27,22 +27,26 @@ import (
 type Contents struct {
 	Checksums
 	Inventory
-	// EtcdKeys is the number of keys as etcdutl counts them. A restore with --bump-revision adds a revision without a key, which etcdutl counts
-	// too.
+	// EtcdKeys is the number of keys as etcdutl counts them. A restore with --bump-revision adds a
+	// revision without a key, which etcdutl counts too.
 	EtcdKeys int
-	// Revision is the revision of the newest change. Scheduled is the revision of the last requested compaction, and Finished that of the last
-	// completed one. Each is 0 if there was none.
+	// Revision is the revision of the newest change. Scheduled is the revision of the last
+	// requested compaction, and Finished that of the last completed one. Each is 0 if there was
+	// none.
 	Revision, Scheduled, Finished int64
-	// Size is the size of the file in bytes, without unused pages at its end and without a trailer. Bytes is the size of all records.
+	// Size is the size of the file in bytes, without unused pages at its end and without a trailer.
+	// Bytes is the size of all records.
 	Size, Bytes int64
-	// Version is the version of the file's format. It is empty before etcd 3.6, which was the first to write it.
+	// Version is the version of the file's format. It is empty before etcd 3.6, which was the first
+	// to write it.
 	Version string
 	// ClusterVersion is the version of the cluster, empty if the members had not agreed on one yet.
 	ClusterVersion string
-	// Index and Term are those of the last raft entry that is applied in the file, 0 if the file does not contain them.
+	// Index and Term are those of the last raft entry that is applied in the file, 0 if the file
+	// does not contain them.
 	Index, Term uint64
-	// Conf is the raft configuration, made from the list of members. Like etcd, Dolmen ignores the configuration in the file, because a restore
-	// leaves the old one there.
+	// Conf is the raft configuration, made from the list of members. Like etcd, Dolmen ignores the
+	// configuration in the file, because a restore leaves the old one there.
 	Conf *raftpb.ConfState
 	// MemberList has the members of the cluster in which the file was written.
 	MemberList []membership.Member
@@ -54,11 +58,11 @@ type Contents struct {
 type Checksums struct {
 	// Hash is etcd's checksum over all buckets.
 	Hash uint32
-	// StateHash leaves out the position in the raft log and the version of the format. The function Hash returns the same checksum for an engine
-	// with the same data.
+	// StateHash leaves out the position in the raft log and the version of the format. The function
+	// Hash returns the same checksum for an engine with the same data.
 	StateHash uint32
-	// TablesHash also leaves out the revisions of keys and the compaction marks. HashTables returns the same checksum for an engine with the same
-	// data.
+	// TablesHash also leaves out the revisions of keys and the compaction marks. HashTables returns
+	// the same checksum for an engine with the same data.
 	TablesHash uint32
 }
 
@@ -79,8 +83,8 @@ type Inventory struct {
 var (
 	// newestVersion is the newest version of etcd whose records are all known.
 	newestVersion = semver.Version{Major: 3, Minor: 7}
-	// nextVersion is the newest storage version that can be read. A file of this version is refused if it contains anything that newestVersion does not
-	// know, see checkFields.
+	// nextVersion is the newest storage version that can be read. A file of this version is refused
+	// if it contains anything that newestVersion does not know, see checkFields.
 	nextVersion = semver.Version{Major: 3, Minor: 8}
 )
 
@@ -90,18 +94,26 @@ func isNewer(version string) bool {
 	return err == nil && newestVersion.LessThan(semver.Version{Major: v.Major, Minor: v.Minor})
 }
 
-// Scan reads the whole file and checks each page and each record. It calls fn, which may be nil, for each record in the order of the
-// file. table is the record's table in an engine, 0 for a revision. key and value are valid only within the call. Scan calls progress,
-// which may be nil, about once per MiB with the bytes of all records so far. Errors wrap ErrDamaged or ErrVersion, or come from fn, ctx
-// or the file system.
-func (f *File) Scan(ctx context.Context, progress func(bytes int64), fn func(table byte, key, value []byte) error) (_ *Contents, err error) {
+// Scan reads the whole file and checks each page and each record. It calls fn, which may be nil,
+// for each record in the order of the file. table is the record's table in an engine, 0 for a
+// revision. key and value are valid only within the call. Scan calls progress, which may be nil,
+// about once per MiB with the bytes of all records so far. Errors wrap ErrDamaged or ErrVersion, or
+// come from fn, ctx or the file system.
+func (f *File) Scan(
+	ctx context.Context, progress func(bytes int64), fn func(table byte, key, value []byte) error,
+) (_ *Contents, err error) {
 	defer func() { err = wrapPath(f.path, err) }()
 	if err := f.verifyPages(); err != nil {
 		return nil, err
 	}
 	s := &scanner{
-		ctx: ctx, fn: fn, progress: progress, unchecked: checkEvery, liveKeys: map[string]struct{}{}, missing: allBuckets(),
-		crc: crc32.New(crc32.MakeTable(crc32.Castagnoli)), stateCRC: crc32.New(crc32.MakeTable(crc32.Castagnoli)),
+		ctx:       ctx,
+		fn:        fn,
+		progress:  progress,
+		unchecked: checkEvery,
+		liveKeys:  map[string]struct{}{},
+		missing:   allBuckets(),
+		crc:       crc32.New(crc32.MakeTable(crc32.Castagnoli)), stateCRC: crc32.New(crc32.MakeTable(crc32.Castagnoli)),
 		tablesCRC: crc32.New(crc32.MakeTable(crc32.Castagnoli)),
 		contents:  Contents{Size: f.used, Conf: &raftpb.ConfState{AutoLeave: new(bool)}},
 	}
@@ -118,7 +130,8 @@ func (f *File) Scan(ctx context.Context, progress func(bytes int64), fn func(tab
 	c.EtcdKeys = len(s.liveKeys)
 	delete(s.liveKeys, "") // the revision without a key that EtcdKeys includes
 	c.Keys = len(s.liveKeys)
-	// The file has the members in the order of their IDs as text, without leading zeros. That is not the numerical order.
+	// The file has the members in the order of their IDs as text, without leading zeros. That is
+	// not the numerical order.
 	slices.Sort(c.Conf.Voters)
 	slices.Sort(c.Conf.Learners)
 	if err := c.checkFormatVersion(); err != nil {
@@ -127,13 +140,16 @@ func (f *File) Scan(ctx context.Context, progress func(bytes int64), fn func(tab
 	return c, nil
 }
 
-// checkFormatVersion returns ErrVersion for a file from before etcd 3.5 or from a newer etcd than this program knows.
+// checkFormatVersion returns ErrVersion for a file from before etcd 3.5 or from a newer etcd than
+// this program knows.
 func (c *Contents) checkFormatVersion() error {
 	if c.Version == "" {
-		// etcd before 3.6 wrote no version, and before 3.5 no term either. A file without any data is accepted, because
-		// it looks the same in every version.
+		// etcd before 3.6 wrote no version, and before 3.5 no term either. A file without any data
+		// is accepted, because it looks the same in every version.
 		if c.Term == 0 && (c.Index != 0 || c.Revisions > 0) {
-			return fmt.Errorf("%w: it says neither its version nor its term, as before etcd 3.5; start it once with etcd 3.5 and 3.6", ErrVersion)
+			return fmt.Errorf(
+				"%w: it says neither its version nor its term, as before etcd 3.5; start it once with etcd 3.5 and 3.6",
+				ErrVersion)
 		}
 		return nil
 	}
@@ -142,22 +158,26 @@ func (c *Contents) checkFormatVersion() error {
 		return fmt.Errorf("%w: version %q: %w", ErrDamaged, c.Version, err)
 	}
 	if nextVersion.LessThan(semver.Version{Major: v.Major, Minor: v.Minor}) {
-		return fmt.Errorf("%w: it says version %s, this program reads up to %d.%d; use a newer one, or let etcd downgrade first",
+		return fmt.Errorf(
+			"%w: it says version %s, this program reads up to %d.%d; use a newer one, or let etcd downgrade first",
 			ErrVersion, c.Version, nextVersion.Major, nextVersion.Minor)
 	}
 	return nil
 }
 
-// CheckClusterVersion returns ErrVersion if the cluster of the file has a newer version than this program, so that a member cannot start with it.
+// CheckClusterVersion returns ErrVersion if the cluster of the file has a newer version than this
+// program, so that a member cannot start with it.
 func (c *Contents) CheckClusterVersion() error {
 	if !isNewer(c.ClusterVersion) {
 		return nil
 	}
-	return fmt.Errorf("%w: the cluster has version %s; use a newer program, or first run `etcdctl downgrade enable %d.%d`",
+	return fmt.Errorf(
+		"%w: the cluster has version %s; use a newer program, or first run `etcdctl downgrade enable %d.%d`",
 		ErrVersion, c.ClusterVersion, newestVersion.Major, newestVersion.Minor)
 }
 
-// SetMembers replaces what the contents say about the members, the removed members and the cluster version.
+// SetMembers replaces what the contents say about the members, the removed members and the cluster
+// version.
 func (c *Contents) SetMembers(v *membership.View) {
 	c.Members, c.Removed, c.RemovedIDs, c.ClusterVersion = 0, len(v.RemovedIDs()), v.RemovedIDs(), v.ClusterVersion()
 	c.Conf.Voters, c.Conf.Learners = nil, nil
@@ -186,9 +206,11 @@ type scanner struct {
 	// crc, stateCRC and tablesCRC become the three Checksums of the contents.
 	crc, stateCRC, tablesCRC hash.Hash32
 	liveKeys                 map[string]struct{} // the keys that exist at the revision reached
-	// newer says that the file has a newer version than newestVersion, so that its records can have unknown fields.
+	// newer says that the file has a newer version than newestVersion, so that its records can have
+	// unknown fields.
 	newer bool
-	// unchecked is the number of bytes that were read since ctx was last checked and progress reported, see recordCost.
+	// unchecked is the number of bytes that were read since ctx was last checked and progress
+	// reported, see recordCost.
 	unchecked int
 	contents  Contents
 	missing   []bucket // the buckets that have not been found yet
@@ -212,12 +234,14 @@ func (s *scanner) scanTx(tx *bbolt.Tx) error {
 	return s.checkComplete()
 }
 
-// beginBucket returns the description of the next bucket in the file. A file must have exactly the buckets of allBuckets, so the error is
-// ErrDamaged if one is missing, and ErrVersion if there is an unknown one. The caller passes all buckets in the order of their names, and
-// then calls checkComplete.
+// beginBucket returns the description of the next bucket in the file. A file must have exactly the
+// buckets of allBuckets, so the error is ErrDamaged if one is missing, and ErrVersion if there is
+// an unknown one. The caller passes all buckets in the order of their names, and then calls
+// checkComplete.
 func (s *scanner) beginBucket(name []byte) (bucket, error) {
 	if len(s.missing) == 0 || s.missing[0].name != string(name) {
-		if len(s.missing) > 0 && s.missing[0].name < string(name) { // the expected bucket would have come before this one
+		// the expected bucket would have come before this one
+		if len(s.missing) > 0 && s.missing[0].name < string(name) {
 			return bucket{}, missingBucketError(s.missing[0].name)
 		}
 		return bucket{}, fmt.Errorf("%w: bucket %q %w; use a newer version", ErrVersion, name, errUnknownRecord)
@@ -244,8 +268,8 @@ func missingBucketError(name string) error {
 	return fmt.Errorf("%w: bucket %q is missing; the file is not of an etcd member, or was cut", ErrDamaged, name)
 }
 
-// scanRecord checks a record, adds it to the checksums and the contents, and passes it to fn. Now and then it also checks ctx and reports
-// the progress.
+// scanRecord checks a record, adds it to the checksums and the contents, and passes it to fn. Now
+// and then it also checks ctx and reports the progress.
 func (s *scanner) scanRecord(kind bucket, key, value []byte) error {
 	if s.unchecked += recordCost + len(key) + len(value); s.unchecked >= checkEvery {
 		s.unchecked = 0
@@ -295,7 +319,8 @@ func formatKey(key []byte) string {
 	return fmt.Sprintf("%q", key)
 }
 
-// countRecord adds a record to the contents. It ignores errors of decoding, because the record was checked before.
+// countRecord adds a record to the contents. It ignores errors of decoding, because the record was
+// checked before.
 func (s *scanner) countRecord(bucket string, key, value []byte) {
 	c := &s.contents
 	switch bucket {
@@ -335,7 +360,8 @@ func (s *scanner) countRecord(bucket string, key, value []byte) {
 	}
 }
 
-// countRevision adds a record of the bucket "key" to the contents: a put, or a delete (tombstone). Records come in the order of revisions.
+// countRevision adds a record of the bucket "key" to the contents: a put, or a delete (tombstone).
+// Records come in the order of revisions.
 func (s *scanner) countRevision(key, value []byte) {
 	rev, tombstone, _ := mvcc.ParseEngineKey(key) // scanRecord has checked key and value
 	kv, _ := mvcc.DecodeKeyValue(value)
@@ -375,14 +401,17 @@ func decodeConfState(value []byte) (*raftpb.ConfState, error) {
 	return cs, nil
 }
 
-// HashKV returns the checksum over the file's history up to a revision, or up to the newest one if revision is 0. Members return the same
-// checksum for the same history, so a file can be compared with a cluster.
+// HashKV returns the checksum over the file's history up to a revision, or up to the newest one if
+// revision is 0. Members return the same checksum for the same history, so a file can be compared
+// with a cluster.
 //
-// HashKV checks all pages first. It needs as much memory as the key index of a member with the same data. Errors: mvcc.ErrCompacted,
-// mvcc.ErrFuture, ErrDamaged, ErrVersion for a packed file, those of the file system.
+// HashKV checks all pages first. It needs as much memory as the key index of a member with the same
+// data. Errors: mvcc.ErrCompacted, mvcc.ErrFuture, ErrDamaged, ErrVersion for a packed file, those
+// of the file system.
 func (f *File) HashKV(revision int64) (hash mvcc.Hash, err error) {
 	defer func() {
-		if !errors.Is(err, mvcc.ErrCompacted) && !errors.Is(err, mvcc.ErrFuture) { // these errors concern the revision, not the file
+		// these errors concern the revision, not the file
+		if !errors.Is(err, mvcc.ErrCompacted) && !errors.Is(err, mvcc.ErrFuture) {
 			err = wrapPath(f.path, err)
 		}
 	}()
@@ -398,7 +427,8 @@ func (f *File) HashKV(revision int64) (hash mvcc.Hash, err error) {
 				return missingBucketError(name)
 			}
 		}
-		// With the lowest limit, Load keeps no values in memory. HashByRev then reads them from the file.
+		// With the lowest limit, Load keeps no values in memory. HashByRev then reads them from the
+		// file.
 		store, err := mvcc.Load(history{tx: tx}, mvcc.LoadOptions{MaxValueBytes: 1})
 		if err != nil {
 			return err
@@ -409,8 +439,8 @@ func (f *File) HashKV(revision int64) (hash mvcc.Hash, err error) {
 	return hash, err
 }
 
-// history presents a file to package mvcc as an engine with revisions and compaction marks. It implements only Snapshot, because mvcc.Load
-// and View.HashByRev call no other method of an engine.
+// history presents a file to package mvcc as an engine with revisions and compaction marks. It
+// implements only Snapshot, because mvcc.Load and View.HashByRev call no other method of an engine.
 type history struct {
 	engine.Engine // nil
 	tx            *bbolt.Tx

@@ -37,40 +37,51 @@ func TestDamagedRecords(t *testing.T) {
 		cause      error
 		text       string
 	}{
-		"key length":         {"key", []byte("zz"), nil, ErrDamaged, `bucket "key": key "zz" mvcc: revision key 7a7a is 2 bytes long, want 17 or 18`},
-		"separator":          {"key", []byte("0123456789abcdefg"), nil, ErrDamaged, "no separator"},
-		"negative":           {"key", mvcc.Revision{Main: -1}.EngineKey(false), nil, ErrDamaged, "is negative"},
-		"value":              {"key", rev, []byte{0xff}, ErrDamaged, "not an encoded KeyValue"},
-		"other revision":     {"key", rev, (&mvcc.KeyValue{Key: []byte("a"), CreateRevision: 1, ModRevision: 499, Version: 1}).Encode(), ErrDamaged, `holds key "a" modified at 499`},
-		"no key":             {"key", rev, (&mvcc.KeyValue{CreateRevision: 1, ModRevision: 500, Version: 1}).Encode(), ErrDamaged, "holds no key"},
-		"delete of no key":   {"key", mvcc.Revision{Main: 500}.EngineKey(true), nil, ErrDamaged, "is a delete of no key"},
-		"lease key":          {"lease", []byte{1}, nil, ErrDamaged, `bucket "lease": key 01 is 1 bytes long, want 8`},
-		"lease value":        {"lease", []byte("12345678"), []byte{8, 1}, ErrDamaged, "holds lease 0000000000000001"},
-		"lease proto":        {"lease", []byte("12345678"), []byte{0xff}, ErrDamaged, "holds no lease"},
-		"alarm":              {"alarm", []byte{8, 1}, nil, ErrDamaged, "is no raised alarm"},
-		"alarm proto":        {"alarm", []byte{0xff}, nil, ErrDamaged, "is no alarm"},
-		"auth enabled":       {"auth", []byte(authEnabledKey), []byte{2}, ErrDamaged, "neither 00 nor 01"},
-		"auth revision":      {"auth", []byte(authRevisionKey), []byte{2}, ErrDamaged, "want 8"},
-		"auth unknown":       {"auth", []byte("quota"), nil, ErrVersion, `bucket "auth": key "quota" is a record this version does not know`},
-		"user":               {"authUsers", []byte("eve"), []byte("\x0a\x04mary"), ErrDamaged, `key "eve" holds user "mary"`},
-		"user proto":         {"authUsers", []byte("eve"), []byte{0xff}, ErrDamaged, "holds no user"},
-		"role":               {"authRoles", []byte("eve"), []byte("\x0a\x04mary"), ErrDamaged, `key "eve" holds role "mary"`},
-		"role proto":         {"authRoles", []byte("eve"), []byte{0xff}, ErrDamaged, "holds no role"},
-		"member key":         {"members", []byte("0a"), nil, ErrDamaged, "is not a member's ID"},
-		"member json":        {"members", []byte("a"), nil, ErrDamaged, "holds no member"},
-		"member id":          {"members", []byte("a"), []byte(`{"id":11}`), ErrDamaged, "holds member b"},
-		"removed":            {"members_removed", []byte("Z"), nil, ErrDamaged, "is not a member's ID"},
-		"cluster version":    {"cluster", []byte(clusterVersionKey), []byte("3"), ErrDamaged, "holds no version"},
-		"downgrade":          {"cluster", []byte(downgradeKey), nil, ErrDamaged, "holds no downgrade"},
-		"downgrade target":   {"cluster", []byte(downgradeKey), []byte(`{"enabled":true}`), ErrDamaged, "holds no version"},
-		"cluster unknown":    {"cluster", []byte("x"), nil, ErrVersion, "does not know"},
-		"index":              {"meta", []byte(indexKey), []byte{1}, ErrDamaged, "want 8"},
-		"conf state":         {"meta", []byte(confStateKey), []byte("{"), ErrDamaged, "holds no configuration"},
-		"compaction":         {"meta", []byte(finishedKey), []byte{1}, ErrDamaged, "1 bytes long"},
-		"compaction, delete": {"meta", []byte(finishedKey), mvcc.Revision{Main: 5}.EngineKey(true), ErrDamaged, "revision of a delete"},
-		"meta unknown":       {"meta", []byte("x"), nil, ErrVersion, "does not know"},
-		"newer version":      {"meta", []byte(storageVersionKey), []byte("3.9.0"), ErrVersion, "it says version 3.9.0, this program reads up to 3.8"},
-		"bad version":        {"meta", []byte(storageVersionKey), []byte("new"), ErrDamaged, "holds no version"},
+		"key length": {"key", []byte("zz"), nil, ErrDamaged,
+			`bucket "key": key "zz" mvcc: revision key 7a7a is 2 bytes long, want 17 or 18`},
+		"separator": {"key", []byte("0123456789abcdefg"), nil, ErrDamaged, "no separator"},
+		"negative":  {"key", mvcc.Revision{Main: -1}.EngineKey(false), nil, ErrDamaged, "is negative"},
+		"value":     {"key", rev, []byte{0xff}, ErrDamaged, "not an encoded KeyValue"},
+		"other revision": {"key", rev,
+			(&mvcc.KeyValue{Key: []byte("a"), CreateRevision: 1, ModRevision: 499, Version: 1}).Encode(), ErrDamaged,
+			`holds key "a" modified at 499`},
+		"no key": {"key", rev, (&mvcc.KeyValue{CreateRevision: 1, ModRevision: 500, Version: 1}).Encode(),
+			ErrDamaged, "holds no key"},
+		"delete of no key": {"key", mvcc.Revision{Main: 500}.EngineKey(true), nil, ErrDamaged,
+			"is a delete of no key"},
+		"lease key":     {"lease", []byte{1}, nil, ErrDamaged, `bucket "lease": key 01 is 1 bytes long, want 8`},
+		"lease value":   {"lease", []byte("12345678"), []byte{8, 1}, ErrDamaged, "holds lease 0000000000000001"},
+		"lease proto":   {"lease", []byte("12345678"), []byte{0xff}, ErrDamaged, "holds no lease"},
+		"alarm":         {"alarm", []byte{8, 1}, nil, ErrDamaged, "is no raised alarm"},
+		"alarm proto":   {"alarm", []byte{0xff}, nil, ErrDamaged, "is no alarm"},
+		"auth enabled":  {"auth", []byte(authEnabledKey), []byte{2}, ErrDamaged, "neither 00 nor 01"},
+		"auth revision": {"auth", []byte(authRevisionKey), []byte{2}, ErrDamaged, "want 8"},
+		"auth unknown": {"auth", []byte("quota"), nil, ErrVersion,
+			`bucket "auth": key "quota" is a record this version does not know`},
+		"user": {"authUsers", []byte("eve"), []byte("\x0a\x04mary"), ErrDamaged,
+			`key "eve" holds user "mary"`},
+		"user proto": {"authUsers", []byte("eve"), []byte{0xff}, ErrDamaged, "holds no user"},
+		"role": {"authRoles", []byte("eve"), []byte("\x0a\x04mary"), ErrDamaged,
+			`key "eve" holds role "mary"`},
+		"role proto":      {"authRoles", []byte("eve"), []byte{0xff}, ErrDamaged, "holds no role"},
+		"member key":      {"members", []byte("0a"), nil, ErrDamaged, "is not a member's ID"},
+		"member json":     {"members", []byte("a"), nil, ErrDamaged, "holds no member"},
+		"member id":       {"members", []byte("a"), []byte(`{"id":11}`), ErrDamaged, "holds member b"},
+		"removed":         {"members_removed", []byte("Z"), nil, ErrDamaged, "is not a member's ID"},
+		"cluster version": {"cluster", []byte(clusterVersionKey), []byte("3"), ErrDamaged, "holds no version"},
+		"downgrade":       {"cluster", []byte(downgradeKey), nil, ErrDamaged, "holds no downgrade"},
+		"downgrade target": {"cluster", []byte(downgradeKey), []byte(`{"enabled":true}`), ErrDamaged,
+			"holds no version"},
+		"cluster unknown": {"cluster", []byte("x"), nil, ErrVersion, "does not know"},
+		"index":           {"meta", []byte(indexKey), []byte{1}, ErrDamaged, "want 8"},
+		"conf state":      {"meta", []byte(confStateKey), []byte("{"), ErrDamaged, "holds no configuration"},
+		"compaction":      {"meta", []byte(finishedKey), []byte{1}, ErrDamaged, "1 bytes long"},
+		"compaction, delete": {"meta", []byte(finishedKey), mvcc.Revision{Main: 5}.EngineKey(true), ErrDamaged,
+			"revision of a delete"},
+		"meta unknown": {"meta", []byte("x"), nil, ErrVersion, "does not know"},
+		"newer version": {"meta", []byte(storageVersionKey), []byte("3.9.0"), ErrVersion,
+			"it says version 3.9.0, this program reads up to 3.8"},
+		"bad version": {"meta", []byte(storageVersionKey), []byte("new"), ErrDamaged, "holds no version"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			path := edit(t, func(tx *bbolt.Tx) error { return tx.Bucket([]byte(tc.bucket)).Put(tc.key, tc.value) })
@@ -136,12 +147,14 @@ func TestOlderVersions(t *testing.T) {
 	require.ErrorContains(t, err, "as before etcd 3.5")
 }
 
-// TestNextVersion reads a file of the version after the newest known one, unless it has anything that is not known.
+// TestNextVersion reads a file of the version after the newest known one, unless it has anything
+// that is not known.
 func TestNextVersion(t *testing.T) {
 	newer := func(bucket string, key, value []byte) error {
 		path := edit(t, func(tx *bbolt.Tx) error {
 			return errors.Join(tx.Bucket([]byte(bucketMeta)).Put([]byte(storageVersionKey), []byte("3.8.0")),
-				tx.Bucket([]byte("cluster")).Put([]byte(clusterVersionKey), []byte("3.8.0")), tx.Bucket([]byte(bucket)).Put(key, value))
+				tx.Bucket([]byte("cluster")).Put([]byte(clusterVersionKey), []byte("3.8.0")),
+				tx.Bucket([]byte(bucket)).Put(key, value))
 		})
 		eng := newEngine(t, "memory")
 		c, err := open(t, path).Import(t.Context(), eng, ImportOptions{NewCluster: true, Position: &state.Applied{}})
@@ -154,19 +167,27 @@ func TestNextVersion(t *testing.T) {
 	}
 	unknown := []byte("\xfa\x01\x01x") // field 31
 	role := []byte("\x0a\x01r")
-	revision, kv := mvcc.Revision{Main: 500}, mvcc.KeyValue{Key: []byte("a"), CreateRevision: 500, ModRevision: 500, Version: 1}
+	revision, kv := mvcc.Revision{Main: 500}, mvcc.KeyValue{
+		Key:            []byte("a"),
+		CreateRevision: 500,
+		ModRevision:    500,
+		Version:        1,
+	}
 	for name, tc := range map[string]struct {
 		bucket         string
 		key            []byte
 		known, unknown []byte
 	}{
-		"key-value":  {"key", revision.EngineKey(false), kv.Encode(), append(kv.Encode(), unknown...)},
-		"lease":      {"lease", []byte("\x00\x00\x00\x00\x00\x00\x00\x07"), []byte{8, 7}, append([]byte{8, 7}, unknown...)},
-		"user":       {"authUsers", []byte("r"), role, append(role, unknown...)},
-		"role":       {"authRoles", []byte("r"), role, append(role, unknown...)},
-		"permission": {"authRoles", []byte("r"), role, append(role, append([]byte{0x12, byte(len(unknown))}, unknown...)...)},
-		"member":     {"members", []byte("a"), []byte(`{"id":10}`), []byte(`{"id":10,"zone":"b"}`)},
-		"downgrade":  {"cluster", []byte(downgradeKey), []byte(`{"enabled":false}`), []byte(`{"enabled":false,"by":"b"}`)},
+		"key-value": {"key", revision.EngineKey(false), kv.Encode(), append(kv.Encode(), unknown...)},
+		"lease": {"lease", []byte("\x00\x00\x00\x00\x00\x00\x00\x07"), []byte{8, 7},
+			append([]byte{8, 7}, unknown...)},
+		"user": {"authUsers", []byte("r"), role, append(role, unknown...)},
+		"role": {"authRoles", []byte("r"), role, append(role, unknown...)},
+		"permission": {"authRoles", []byte("r"), role,
+			append(role, append([]byte{0x12, byte(len(unknown))}, unknown...)...)},
+		"member": {"members", []byte("a"), []byte(`{"id":10}`), []byte(`{"id":10,"zone":"b"}`)},
+		"downgrade": {"cluster", []byte(downgradeKey), []byte(`{"enabled":false}`),
+			[]byte(`{"enabled":false,"by":"b"}`)},
 	} {
 		require.NoError(t, newer(tc.bucket, tc.key, tc.known), name)
 		err := newer(tc.bucket, tc.key, tc.unknown)
@@ -198,7 +219,8 @@ func scan(t testing.TB, path string, content []byte) error {
 	return err
 }
 
-// TestCutOff cuts a file at every page and within one: nothing of it may be believed, and nothing may crash.
+// TestCutOff cuts a file at every page and within one: nothing of it may be believed, and nothing
+// may crash.
 func TestCutOff(t *testing.T) {
 	whole, path := sampleFile(t, 12, 60), filepath.Join(t.TempDir(), "cut")
 	for n := 0; n < len(whole); n += 2048 {
@@ -206,8 +228,9 @@ func TestCutOff(t *testing.T) {
 	}
 }
 
-// TestFlippedBits flips bits in the structure of every page, some hundred of them. A file may read as another
-// one than it was only in the bytes of a record; whatever happens, nothing crashes, and each refusal names the file.
+// TestFlippedBits flips bits in the structure of every page, some hundred of them. A file may read
+// as another one than it was only in the bytes of a record; whatever happens, nothing crashes, and
+// each refusal names the file.
 func TestFlippedBits(t *testing.T) {
 	whole, path := sampleFile(t, 13, 15), filepath.Join(t.TempDir(), "bad")
 	refused, bits := 0, 0
@@ -221,7 +244,8 @@ func TestFlippedBits(t *testing.T) {
 			bad[page*4096+at] ^= 1 << (at % 8)
 			if err := scan(t, path, bad); err != nil {
 				refused++
-				require.True(t, errors.Is(err, ErrDamaged) || errors.Is(err, ErrVersion), "page %d, byte %d: %v", page, at, err)
+				require.True(t, errors.Is(err, ErrDamaged) || errors.Is(err, ErrVersion), "page %d, byte %d: %v",
+					page, at, err)
 			}
 		}
 	}
@@ -267,8 +291,8 @@ func freelistOf(b []byte) []byte {
 	return b[binary.NativeEndian.Uint64(b[newest+16+32:])*4096:]
 }
 
-// FuzzRecords: a check never panics, and what passes is loaded by the packages that own the records, so that a
-// member which has taken a file over also opens it.
+// FuzzRecords: a check never panics, and what passes is loaded by the packages that own the
+// records, so that a member which has taken a file over also opens it.
 func FuzzRecords(f *testing.F) {
 	for i, b := range allBuckets() {
 		f.Add(uint8(i), []byte("0123456789abcdefg"), []byte(b.name))
@@ -301,7 +325,8 @@ func FuzzRecords(f *testing.F) {
 	})
 }
 
-// TestUncheckedReads: what is read of a file before its pages are checked ends with an error if the page is damaged or missing.
+// TestUncheckedReads: what is read of a file before its pages are checked ends with an error if the
+// page is damaged or missing.
 func TestUncheckedReads(t *testing.T) {
 	sound, err := os.ReadFile(edit(t, func(*bbolt.Tx) error { return nil }))
 	require.NoError(t, err)

@@ -33,7 +33,9 @@ func byBolt(t testing.TB, sn engine.Snapshot) string {
 			if err != nil {
 				return err
 			}
-			complete, err := e.exportBucket(b, func(key, value []byte) error { return into.Put(key, bytes.Clone(value)) })
+			complete, err := e.exportBucket(b, func(key, value []byte) error {
+				return into.Put(key, bytes.Clone(value))
+			})
 			if err != nil || !complete {
 				return fmt.Errorf("complete: %v, %w", complete, err)
 			}
@@ -47,7 +49,8 @@ func byBolt(t testing.TB, sn engine.Snapshot) string {
 // openAsEtcd opens a file as a member of etcd does, to write to it.
 func openAsEtcd(t testing.TB, path string) *bbolt.DB {
 	t.Helper()
-	db, err := bbolt.Open(path, 0o600, &bbolt.Options{NoSync: true, NoFreelistSync: true, FreelistType: bbolt.FreelistMapType})
+	db, err := bbolt.Open(path, 0o600,
+		&bbolt.Options{NoSync: true, NoFreelistSync: true, FreelistType: bbolt.FreelistMapType})
 	require.NoError(t, err)
 	return db
 }
@@ -147,8 +150,8 @@ func change(t testing.TB, path string, rnd *rand.Rand) {
 	require.NoError(t, db.Close())
 }
 
-// TestDatabaseIsBolts: whatever the sizes of records are, bbolt finds the file sound, reads in it what it would have written itself, and
-// can go on writing.
+// TestDatabaseIsBolts: whatever the sizes of records are, bbolt finds the file sound, reads in it
+// what it would have written itself, and can go on writing.
 func TestDatabaseIsBolts(t *testing.T) {
 	const whole = pageBytes - pageHeader // of a page, for elements with keys and values
 	kinds := map[string]func(*rand.Rand) int{
@@ -178,8 +181,8 @@ func TestDatabaseIsBolts(t *testing.T) {
 	}
 }
 
-// TestEveryBranchHasTwoChildren: bbolt ends the process when it merges a page whose parent has no other. The numbers of leaves lie around
-// those at which a branch is full.
+// TestEveryBranchHasTwoChildren: bbolt ends the process when it merges a page whose parent has no
+// other. The numbers of leaves lie around those at which a branch is full.
 func TestEveryBranchHasTwoChildren(t *testing.T) {
 	const full = (pageBytes - pageHeader) * 5 / (5*(elementSize+17) + 1) // the key of every fifth is a byte longer
 	for _, c := range []struct{ leaves, branches int }{
@@ -189,7 +192,8 @@ func TestEveryBranchHasTwoChildren(t *testing.T) {
 		sizes := slices.Repeat([]int{3700}, c.leaves) // one has a page
 		put(t, eng, rand.New(rand.NewPCG(1, 4)), sizes)
 		path := requireSame(t, eng)
-		require.Equal(t, int64(firstPage+len(allBuckets())+c.leaves+c.branches), must(os.Stat(path)).Size()/pageBytes, c)
+		require.Equal(t, int64(firstPage+len(allBuckets())+c.leaves+c.branches),
+			must(os.Stat(path)).Size()/pageBytes, c)
 		db := openAsEtcd(t, path)
 		for range c.leaves { // one after the other, from the end
 			require.NoError(t, db.Update(func(tx *bbolt.Tx) error {
@@ -219,7 +223,8 @@ func TestDeepTree(t *testing.T) {
 	}
 }
 
-// TestDatabaseReader reads a file that is longer than what is made at a time in pieces of all sizes, and while the engine goes on.
+// TestDatabaseReader reads a file that is longer than what is made at a time in pieces of all
+// sizes, and while the engine goes on.
 func TestDatabaseReader(t *testing.T) {
 	for _, kind := range []string{"memory", "pebble"} {
 		eng := newEngine(t, kind)
@@ -306,7 +311,13 @@ func TestStopScanAmongLargeRecords(t *testing.T) {
 	eng := newEngine(t, "memory")
 	var b engine.Batch
 	for main := int64(2); main < 42; main++ {
-		kv := mvcc.KeyValue{Key: fmt.Append(nil, main), Value: make([]byte, 256<<10), CreateRevision: main, ModRevision: main, Version: 1}
+		kv := mvcc.KeyValue{
+			Key:            fmt.Append(nil, main),
+			Value:          make([]byte, 256<<10),
+			CreateRevision: main,
+			ModRevision:    main,
+			Version:        1,
+		}
 		b.Put(mvcc.Revision{Main: main}.EngineKey(false), kv.Encode())
 	}
 	require.NoError(t, eng.Commit(&b))

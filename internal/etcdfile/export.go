@@ -30,8 +30,9 @@ const defaultVersion = "3.7.0"
 // firstVersioned is the first version of etcd that stores the storage version in its file.
 var firstVersioned = semver.Version{Major: 3, Minor: 6}
 
-// An exporter and a scanner check their context each time they have read checkEvery bytes of records. Each record counts recordCost bytes
-// in addition to its size, because many small records take long too.
+// An exporter and a scanner check their context each time they have read checkEvery bytes of
+// records. Each record counts recordCost bytes in addition to its size, because many small records
+// take long too.
 const (
 	checkEvery = 1 << 20
 	recordCost = 100
@@ -43,16 +44,20 @@ type exporter struct {
 	sn  engine.Snapshot
 	// unchecked is the number of bytes read since ctx was last checked.
 	unchecked int
-	// packed is for a packed file, which only members of Dolmen read. It includes records that etcd does not know.
+	// packed is for a packed file, which only members of Dolmen read. It includes records that etcd
+	// does not know.
 	packed bool
-	// shouldPause, if set, is called after each record. If it returns true, exportBucket returns early.
+	// shouldPause, if set, is called after each record. If it returns true, exportBucket returns
+	// early.
 	shouldPause func() bool
-	// resumeKey is the engine key at which the next call of exportBucket continues. It is nil unless exportBucket has paused.
+	// resumeKey is the engine key at which the next call of exportBucket continues. It is nil
+	// unless exportBucket has paused.
 	resumeKey []byte
 }
 
-// exportBucket calls fn for each record of a bucket, in the order of the file. The bytes are valid only within the call. complete is false if
-// the exporter has paused, see shouldPause. The caller then calls exportBucket again for the following records of the same bucket.
+// exportBucket calls fn for each record of a bucket, in the order of the file. The bytes are valid
+// only within the call. complete is false if the exporter has paused, see shouldPause. The caller
+// then calls exportBucket again for the following records of the same bucket.
 func (e *exporter) exportBucket(b bucket, fn func(key, value []byte) error) (complete bool, err error) {
 	if b.name != bucketMeta {
 		if err := e.exportTable(b, fn); err != nil || e.resumeKey != nil {
@@ -71,15 +76,16 @@ func (e *exporter) exportBucket(b bucket, fn func(key, value []byte) error) (com
 	return true, nil
 }
 
-// exportTable calls fn for the records of the bucket's table in the engine. It begins at resumeKey if that is set. If it pauses, it sets
-// resumeKey.
+// exportTable calls fn for the records of the bucket's table in the engine. It begins at resumeKey
+// if that is set. If it pauses, it sets resumeKey.
 func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error {
 	prefix := 1 // the length of the table's byte, with which an engine key begins
 	lo, hi := b.engineRange()
 	if b.table == 0 {
 		prefix = 0
 		var err error
-		// The engine may already hold a part of the next raft entry, which does not belong to the file.
+		// The engine may already hold a part of the next raft entry, which does not belong to the
+		// file.
 		if hi, err = state.AppliedRevisionsEnd(e.sn); err != nil {
 			return err
 		}
@@ -115,8 +121,9 @@ func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error
 	return ordered.flush()
 }
 
-// withFullTTL returns an encoded lease without its remaining time to live. By default etcd does not store remaining times, and so never
-// updates or removes one that it finds. It would end the lease that time after each renewal, instead of after the full time to live.
+// withFullTTL returns an encoded lease without its remaining time to live. By default etcd does not
+// store remaining times, and so never updates or removes one that it finds. It would end the lease
+// that time after each renewal, instead of after the full time to live.
 func withFullTTL(value []byte) []byte {
 	var l leasepb.Lease
 	if err := proto.Unmarshal(value, &l); err != nil || l.RemainingTTL == 0 {
@@ -130,14 +137,15 @@ func withFullTTL(value []byte) []byte {
 	return whole
 }
 
-// extraRecords returns the records that etcd needs in a bucket and that the engine does not store, or stores in another form. They follow the
-// records of the bucket's table.
+// extraRecords returns the records that etcd needs in a bucket and that the engine does not store,
+// or stores in another form. They follow the records of the bucket's table.
 func (e *exporter) extraRecords(b bucket) ([]record, error) {
 	switch b.name {
 	case bucketMeta:
 		return e.metaRecords()
 	case "auth":
-		// A new cluster has auth revision 1. Etcd stores it at once, an engine only after the first change of users or roles.
+		// A new cluster has auth revision 1. Etcd stores it at once, an engine only after the first
+		// change of users or roles.
 		_, err := e.sn.Get(engine.TableKey(b.table, []byte(authRevisionKey)))
 		if errors.Is(err, engine.ErrNotFound) {
 			return []record{{[]byte(authRevisionKey), binary.BigEndian.AppendUint64(nil, 1)}}, nil
@@ -147,8 +155,8 @@ func (e *exporter) extraRecords(b bucket) ([]record, error) {
 	return nil, nil
 }
 
-// metaRecords returns the records of etcd's bucket "meta", in the order of their keys: the position in the raft log, the raft configuration,
-// the version of the format and the compaction marks.
+// metaRecords returns the records of etcd's bucket "meta", in the order of their keys: the position
+// in the raft log, the raft configuration, the version of the format and the compaction marks.
 func (e *exporter) metaRecords() ([]record, error) {
 	at, err := state.SnapshotApplied(e.sn)
 	if err != nil {
@@ -182,8 +190,9 @@ func (e *exporter) metaRecords() ([]record, error) {
 	return out, nil
 }
 
-// StorageVersion returns the version of the format for a file that is made from this view. It is the version of the cluster, so that after a
-// downgrade an older etcd accepts the file. If the cluster has no version yet, or one outside 3.6 to 3.7, it is defaultVersion.
+// StorageVersion returns the version of the format for a file that is made from this view. It is
+// the version of the cluster, so that after a downgrade an older etcd accepts the file. If the
+// cluster has no version yet, or one outside 3.6 to 3.7, it is defaultVersion.
 func StorageVersion(sn engine.Snapshot) (string, error) {
 	value, err := sn.Get(engine.TableKey(engine.TableCluster, []byte(clusterVersionKey)))
 	if errors.Is(err, engine.ErrNotFound) {
@@ -203,14 +212,15 @@ func StorageVersion(sn engine.Snapshot) (string, error) {
 	return v.String(), nil
 }
 
-// Hash returns etcd's checksum over all buckets of the file that would be made from this view. Like etcd, it leaves out the position in the
-// raft log and the storage version. It writes no file.
+// Hash returns etcd's checksum over all buckets of the file that would be made from this view. Like
+// etcd, it leaves out the position in the raft log and the storage version. It writes no file.
 func Hash(ctx context.Context, sn engine.Snapshot) (uint32, error) {
 	return hashBuckets(ctx, sn, allBuckets())
 }
 
-// HashTables returns a checksum over all buckets except "key" and "meta". It is equal to Checksums.TablesHash of a file that is made from this
-// view. Unlike Hash, it does not depend on how much of a compaction is done.
+// HashTables returns a checksum over all buckets except "key" and "meta". It is equal to
+// Checksums.TablesHash of a file that is made from this view. Unlike Hash, it does not depend on
+// how much of a compaction is done.
 func HashTables(ctx context.Context, sn engine.Snapshot) (uint32, error) {
 	return hashBuckets(ctx, sn, slices.DeleteFunc(allBuckets(), func(b bucket) bool { return !isTable(b.name) }))
 }
@@ -218,8 +228,8 @@ func HashTables(ctx context.Context, sn engine.Snapshot) (uint32, error) {
 // isTable reports whether a bucket is one of those that HashTables covers.
 func isTable(name string) bool { return name != bucketKey && name != bucketMeta }
 
-// hashBuckets returns a CRC-32C over the names and the records of some buckets. It leaves out the position in the raft log and the storage version,
-// which are not part of the state.
+// hashBuckets returns a CRC-32C over the names and the records of some buckets. It leaves out the
+// position in the raft log and the storage version, which are not part of the state.
 func hashBuckets(ctx context.Context, sn engine.Snapshot, buckets []bucket) (uint32, error) {
 	e := &exporter{ctx: ctx, sn: sn}
 	h := crc32.New(crc32.MakeTable(crc32.Castagnoli))
@@ -240,13 +250,14 @@ func hashBuckets(ctx context.Context, sn engine.Snapshot, buckets []bucket) (uin
 	return h.Sum32(), nil
 }
 
-// isPosition reports whether a record holds the position in the raft log or the storage version, and so is not part of the state.
+// isPosition reports whether a record holds the position in the raft log or the storage version,
+// and so is not part of the state.
 func isPosition(bucket, key string) bool {
 	return bucket == bucketMeta && (key == indexKey || key == termKey || key == storageVersionKey)
 }
 
-// Export writes a view of an engine to a new file at path and returns its size in bytes. The file is not synced. After an error there is
-// no file.
+// Export writes a view of an engine to a new file at path and returns its size in bytes. The file
+// is not synced. After an error there is no file.
 func Export(ctx context.Context, sn engine.Snapshot, path string) (size int64, err error) {
 	f, err := files.OS().OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, files.FileMode)
 	if errors.Is(err, os.ErrExist) {

@@ -1,8 +1,9 @@
-// Package etcdfile turns a member's engine into the file in which etcd keeps its data, and back: for
-// backups, for taking over an etcd member's directory, and for what members of both kinds send each other.
+// Package etcdfile turns a member's engine into the file in which etcd keeps its data, and back:
+// for backups, for taking over an etcd member's directory, and for what members of both kinds send
+// each other.
 //
-// The file is a bbolt database with ten buckets. An engine stores the same records in tables, byte for byte. So the
-// package copies records and converts few of them:
+// The file is a bbolt database with ten buckets. An engine stores the same records in tables, byte
+// for byte. So the package copies records and converts few of them:
 //
 //	bucket            engine                  record
 //	key               revisions, as they are  revision -> mvccpb.KeyValue
@@ -16,12 +17,12 @@
 //	alarm             TableAlarm              AlarmMember -> nothing
 //	meta              TableMeta, in part      how far compaction has come
 //
-// Only the bucket meta differs. An engine stores the applied index, its term and the raft configuration in one record,
-// etcd in three. Etcd also stores the version of its format.
+// Only the bucket meta differs. An engine stores the applied index, its term and the raft
+// configuration in one record, etcd in three. Etcd also stores the version of its format.
 //
-// A file can come from anywhere, and can be damaged. bbolt has no checksums of its pages, and a wrong reference between
-// pages can crash the process. So pages.go follows every reference before bbolt reads the file, and buckets.go checks
-// every record before it is used.
+// A file can come from anywhere, and can be damaged. bbolt has no checksums of its pages, and a
+// wrong reference between pages can crash the process. So pages.go follows every reference before
+// bbolt reads the file, and buckets.go checks every record before it is used.
 package etcdfile
 
 import (
@@ -53,15 +54,18 @@ var (
 	errPacked = fmt.Errorf("%w: it is a packed snapshot, which only members of Dolmen exchange", ErrVersion)
 )
 
-// File is an opened database file of etcd. It is the database of a member, or a snapshot, which has a trailer:
+// File is an opened database file of etcd. It is the database of a member, or a snapshot, which has
+// a trailer:
 //
 //	+-----------------------------------+-----------------------------+
 //	| bbolt file, pages of 4 KiB mostly | SHA-256 of the file, 32 B   |
 //	+-----------------------------------+-----------------------------+
 //
-// Snapshots that Dolmen members send each other can also be packed files, see packed.go. These have no pages.
+// Snapshots that Dolmen members send each other can also be packed files, see packed.go. These have
+// no pages.
 //
-// A File is read only. While it is open, a process that respects bbolt's locks does not write to it.
+// A File is read only. While it is open, a process that respects bbolt's locks does not write to
+// it.
 type File struct {
 	path   string
 	f      *os.File
@@ -74,14 +78,16 @@ type File struct {
 	used int64
 }
 
-// sectorSize divides the size of every bbolt file, whatever its page size. A remainder therefore reveals the trailer.
+// sectorSize divides the size of every bbolt file, whatever its page size. A remainder therefore
+// reveals the trailer.
 const sectorSize = 512
 
 // lockPoll is the interval at which opening a locked file is retried.
 const lockPoll = 100 * time.Millisecond
 
-// Open opens a file. If another process has the file open for writing, Open waits until that process closes the file. When ctx ends
-// first, the error is ErrLocked. With a ctx that has already ended, Open tries once.
+// Open opens a file. If another process has the file open for writing, Open waits until that
+// process closes the file. When ctx ends first, the error is ErrLocked. With a ctx that has already
+// ended, Open tries once.
 func Open(ctx context.Context, path string) (_ *File, err error) {
 	defer func() { err = wrapPath(path, err) }()
 	f, err := os.Open(path)
@@ -157,13 +163,15 @@ func (f *File) Close() error {
 // Path returns the file's path as given.
 func (f *File) Path() string { return f.path }
 
-// Size returns the file's size in bytes without the trailer. For a packed file it is the size of all records.
+// Size returns the file's size in bytes without the trailer. For a packed file it is the size of
+// all records.
 func (f *File) Size() int64 { return f.size }
 
 // HasTrailer reports whether the file ends with a checksum of its content.
 func (f *File) HasTrailer() bool { return f.trailer != 0 }
 
-// CheckLength returns an error if the file is shorter than its header says, such as after an incomplete copy. It reads only the header.
+// CheckLength returns an error if the file is shorter than its header says, such as after an
+// incomplete copy. It reads only the header.
 func (f *File) CheckLength() error {
 	if f.db == nil {
 		return nil // the header of a packed file does not have its length; a missing end is found when the file is read
@@ -172,12 +180,15 @@ func (f *File) CheckLength() error {
 	return wrapPath(f.path, err)
 }
 
-// VerifyTrailer reads the whole file and compares it with the checksum at its end. It returns ErrDamaged if they differ or if there is no
-// checksum. It calls progress, which may be nil, now and then with the number of bytes read.
+// VerifyTrailer reads the whole file and compares it with the checksum at its end. It returns
+// ErrDamaged if they differ or if there is no checksum. It calls progress, which may be nil, now
+// and then with the number of bytes read.
 func (f *File) VerifyTrailer(ctx context.Context, progress func(bytes int64)) error {
 	if f.trailer == 0 {
-		return wrapPath(f.path, fmt.Errorf("%w: there is no checksum at its end, so it is not what was saved as a snapshot, "+
-			"or its end is missing; a copy of a member's own file has none and is read with --skip-hash-check", ErrDamaged))
+		return wrapPath(f.path,
+			fmt.Errorf("%w: there is no checksum at its end, so it is not what was saved as a snapshot, "+
+				"or its end is missing; a copy of a member's own file has none and is read with --skip-hash-check",
+				ErrDamaged))
 	}
 	want := make([]byte, f.trailer)
 	if _, err := f.f.ReadAt(want, f.size); err != nil {
@@ -189,7 +200,9 @@ func (f *File) VerifyTrailer(ctx context.Context, progress func(bytes int64)) er
 		return wrapPath(f.path, err)
 	}
 	if got := h.Sum(nil); string(got) != string(want) {
-		return wrapPath(f.path, fmt.Errorf("%w: its SHA-256 is %x, its checksum says %x; take another copy of the snapshot", ErrDamaged, got, want))
+		return wrapPath(f.path,
+			fmt.Errorf("%w: its SHA-256 is %x, its checksum says %x; take another copy of the snapshot",
+				ErrDamaged, got, want))
 	}
 	return nil
 }
@@ -218,8 +231,8 @@ func (c *progressReader) Read(b []byte) (int, error) {
 // maxPageErrors limits the findings of bbolt's own check in an error text.
 const maxPageErrors = 5
 
-// verifyPages checks all pages, first with pageChecker and then with bbolt's own check, which would crash on some damaged files.
-// It also sets f.used.
+// verifyPages checks all pages, first with pageChecker and then with bbolt's own check, which would
+// crash on some damaged files. It also sets f.used.
 func (f *File) verifyPages() error {
 	if f.db == nil {
 		f.used = f.size
@@ -253,7 +266,8 @@ func (f *File) verifyPages() error {
 // errFoundRecord ends the iteration of IsEmpty at the first record.
 var errFoundRecord = errors.New("there is a record")
 
-// IsEmpty reports whether the file holds no record. etcd leaves such a database if it has found no cluster to start or join.
+// IsEmpty reports whether the file holds no record. etcd leaves such a database if it has found no
+// cluster to start or join.
 func (f *File) IsEmpty() (bool, error) {
 	if f.db == nil {
 		return false, nil // members pack only databases that have records
@@ -269,13 +283,15 @@ func (f *File) IsEmpty() (bool, error) {
 	return err == nil, err
 }
 
-// viewUnchecked calls read, which reads a few records, without checking all pages of the file first. If bbolt meets a damaged page, it
-// panics or reads beyond the file; viewUnchecked then returns ErrDamaged.
+// viewUnchecked calls read, which reads a few records, without checking all pages of the file
+// first. If bbolt meets a damaged page, it panics or reads beyond the file; viewUnchecked then
+// returns ErrDamaged.
 func (f *File) viewUnchecked(read func(*bbolt.Tx) error) (err error) {
 	if err := f.CheckLength(); err != nil {
 		return err
 	}
-	// bbolt maps the file into memory. Reading beyond the file would end the process; with this setting it is a panic.
+	// bbolt maps the file into memory. Reading beyond the file would end the process; with this
+	// setting it is a panic.
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if p := recover(); p != nil {
@@ -285,20 +301,22 @@ func (f *File) viewUnchecked(read func(*bbolt.Tx) error) (err error) {
 	return wrapPath(f.path, f.db.View(read))
 }
 
-// Position returns the index and the term of the last raft entry that is applied in the database of an etcd member, 0 if they are
-// unknown. It does not check the whole file.
+// Position returns the index and the term of the last raft entry that is applied in the database of
+// an etcd member, 0 if they are unknown. It does not check the whole file.
 func (f *File) Position() (index, term uint64, err error) {
 	c, err := f.readMeta()
 	return c.Index, c.Term, err
 }
 
-// HasVersion reports whether the database of an etcd member says its storage version. Databases of etcd 3.5 do not.
+// HasVersion reports whether the database of an etcd member says its storage version. Databases of
+// etcd 3.5 do not.
 func (f *File) HasVersion() (bool, error) {
 	c, err := f.readMeta()
 	return c.Version != "", err
 }
 
-// readMeta returns the position in the raft log and the storage version, without checking the whole file.
+// readMeta returns the position in the raft log and the storage version, without checking the whole
+// file.
 func (f *File) readMeta() (c Contents, err error) {
 	if f.db == nil {
 		return c, nil // a packed file is no member's database
@@ -322,9 +340,9 @@ func (f *File) readMeta() (c Contents, err error) {
 // defragmentBytes is the number of bytes that one transaction copies.
 const defragmentBytes = 64 << 20
 
-// Defragment replaces the database of a stopped etcd member by a copy without unused pages. If another process has the file
-// open, Defragment waits until ctx ends. After an error the file is unchanged. Errors: ErrLocked, ErrDamaged, ErrVersion for a packed
-// file, those of the file system.
+// Defragment replaces the database of a stopped etcd member by a copy without unused pages. If
+// another process has the file open, Defragment waits until ctx ends. After an error the file is
+// unchanged. Errors: ErrLocked, ErrDamaged, ErrVersion for a packed file, those of the file system.
 func Defragment(ctx context.Context, path string) (err error) {
 	defer func() { err = wrapPath(path, err) }()
 	if err := checkDatabase(ctx, path); err != nil {
@@ -335,7 +353,8 @@ func Defragment(ctx context.Context, path string) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, from.Close()) }()
-	f, err := os.CreateTemp(filepath.Dir(path), "db.tmp.*") // if this process crashes, the next start of etcd removes files of this name
+	// if this process crashes, the next start of etcd removes files of this name
+	f, err := os.CreateTemp(filepath.Dir(path), "db.tmp.*")
 	if err != nil {
 		return err
 	}
@@ -365,9 +384,11 @@ func checkDatabase(ctx context.Context, path string) error {
 	return errors.Join(err, file.Close())
 }
 
-// copyDatabase copies the records of a database to the empty file at path, and makes the copy durable.
+// copyDatabase copies the records of a database to the empty file at path, and makes the copy
+// durable.
 func copyDatabase(path string, from *bbolt.DB) error {
-	to, err := bbolt.Open(path, 0o600, &bbolt.Options{NoSync: true, NoFreelistSync: true, FreelistType: bbolt.FreelistMapType})
+	to, err := bbolt.Open(path, 0o600,
+		&bbolt.Options{NoSync: true, NoFreelistSync: true, FreelistType: bbolt.FreelistMapType})
 	if err != nil {
 		return err
 	}

@@ -54,8 +54,8 @@ func encode(t testing.TB, m proto.Message) []byte {
 	return b
 }
 
-// sample is a state with something in every bucket: puts, overwrites and deletes under some keys, and what
-// belongs to a member.
+// sample is a state with something in every bucket: puts, overwrites and deletes under some keys,
+// and what belongs to a member.
 func sample(t testing.TB, seed uint64, changes int) map[string][]byte {
 	t.Helper()
 	rnd := rand.New(rand.NewPCG(seed, 1))
@@ -83,7 +83,13 @@ func sample(t testing.TB, seed uint64, changes int) map[string][]byte {
 			for i := range value {
 				value[i] = byte(rnd.Uint32())
 			}
-			kv := mvcc.KeyValue{Key: []byte(key), Value: value, CreateRevision: lives[key].create, ModRevision: main, Version: lives[key].version}
+			kv := mvcc.KeyValue{
+				Key:            []byte(key),
+				Value:          value,
+				CreateRevision: lives[key].create,
+				ModRevision:    main,
+				Version:        lives[key].version,
+			}
 			if rnd.IntN(3) == 0 {
 				kv.LeaseID = rnd.Int64N(20) + 1
 			}
@@ -91,11 +97,13 @@ func sample(t testing.TB, seed uint64, changes int) map[string][]byte {
 		}
 	}
 	for id := int64(1); id <= 20; id++ {
-		table(engine.TableLease, string(binary.BigEndian.AppendUint64(nil, uint64(id))), encode(t, &leasepb.Lease{ID: id, TTL: 60 + id}))
+		table(engine.TableLease, string(binary.BigEndian.AppendUint64(nil, uint64(id))),
+			encode(t, &leasepb.Lease{ID: id, TTL: 60 + id}))
 	}
 	table(engine.TableAuth, authEnabledKey, []byte{1})
 	table(engine.TableAuth, authRevisionKey, binary.BigEndian.AppendUint64(nil, 7))
-	table(engine.TableAuthUser, "root", encode(t, &authpb.User{Name: []byte("root"), Password: []byte("$2a$"), Roles: []string{"root"}}))
+	table(engine.TableAuthUser, "root",
+		encode(t, &authpb.User{Name: []byte("root"), Password: []byte("$2a$"), Roles: []string{"root"}}))
 	table(engine.TableAuthRole, "root", encode(t, &authpb.Role{Name: []byte("root")}))
 	for i, m := range []membership.Member{
 		{ID: 0x22, PeerURLs: []string{"http://two"}, Name: "two"}, {ID: 0x111, PeerURLs: []string{"http://one"}},
@@ -108,7 +116,8 @@ func sample(t testing.TB, seed uint64, changes int) map[string][]byte {
 	table(engine.TableMemberRemoved, "abc", []byte("removed"))
 	table(engine.TableCluster, clusterVersionKey, []byte("3.7.0"))
 	table(engine.TableCluster, downgradeKey, []byte(`{"target-version":"","enabled":false}`))
-	table(engine.TableAlarm, string(encode(t, &etcdserverpb.AlarmMember{MemberID: 0x22, Alarm: etcdserverpb.AlarmType_NOSPACE})), []byte{})
+	table(engine.TableAlarm,
+		string(encode(t, &etcdserverpb.AlarmMember{MemberID: 0x22, Alarm: etcdserverpb.AlarmType_NOSPACE})), []byte{})
 	table(engine.TableMeta, scheduledKey, mvcc.Revision{Main: 3}.EngineKey(false))
 	table(engine.TableMeta, finishedKey, mvcc.Revision{Main: 2}.EngineKey(false))
 	return out
@@ -212,7 +221,8 @@ func TestOtherMetaStaysHome(t *testing.T) {
 func TestWholeLeases(t *testing.T) {
 	eng := newEngine(t, "memory")
 	records := sample(t, 1, 10)
-	records[string(engine.TableKey(engine.TableLease, binary.BigEndian.AppendUint64(nil, 99)))] = encode(t, &leasepb.Lease{ID: 99, TTL: 60, RemainingTTL: 5})
+	records[string(engine.TableKey(engine.TableLease, binary.BigEndian.AppendUint64(nil, 99)))] = encode(t,
+		&leasepb.Lease{ID: 99, TTL: 60, RemainingTTL: 5})
 	fill(t, eng, records)
 	leases := 0
 	_, err := open(t, export(t, eng)).Scan(t.Context(), nil, func(table byte, _, value []byte) error {
@@ -253,8 +263,19 @@ func TestContents(t *testing.T) {
 	maps.DeleteFunc(live, func(_ string, there bool) bool { return !there })
 	want := &Contents{
 		Checksums: c.Checksums, Revision: 51, Scheduled: 3, Finished: 2, EtcdKeys: len(live),
-		Inventory: Inventory{Revisions: revisions, Keys: len(live), Leases: 20, Users: 1, Roles: 1, Members: 3, Removed: 1, Alarms: 1, AlarmTypes: []string{"NOSPACE"}, AuthEnabled: true},
-		Size:      info.Size(), Bytes: c.Bytes, Version: "3.7.0", ClusterVersion: "3.7.0",
+		Inventory: Inventory{
+			Revisions:   revisions,
+			Keys:        len(live),
+			Leases:      20,
+			Users:       1,
+			Roles:       1,
+			Members:     3,
+			Removed:     1,
+			Alarms:      1,
+			AlarmTypes:  []string{"NOSPACE"},
+			AuthEnabled: true,
+		},
+		Size: info.Size(), Bytes: c.Bytes, Version: "3.7.0", ClusterVersion: "3.7.0",
 		Index: 1234, Term: 5, Conf: c.Conf, MemberList: c.MemberList, RemovedIDs: []uint64{0xabc},
 	}
 	require.Equal(t, want, c)
@@ -267,14 +288,21 @@ func TestFreshEngine(t *testing.T) {
 	c, err := open(t, export(t, from)).Import(t.Context(), to, ImportOptions{})
 	require.NoError(t, err)
 	require.Equal(t, "3.7.0", c.Version)
-	require.Equal(t, map[string]string{string(engine.TableKey(engine.TableAuth, []byte(authRevisionKey))): "\x00\x00\x00\x00\x00\x00\x00\x01"}, dump(t, to))
+	require.Equal(t, map[string]string{
+		string(engine.TableKey(engine.TableAuth, []byte(authRevisionKey))): "\x00\x00\x00\x00\x00\x00\x00\x01",
+	}, dump(t, to))
 }
 
 func TestNewCluster(t *testing.T) {
 	from, to := newEngine(t, "memory"), newEngine(t, "memory")
 	fill(t, from, sample(t, 4, 30))
-	at := state.Applied{Index: 3, Term: 1, ConfState: &raftpb.ConfState{Voters: []uint64{1, 2, 3}, AutoLeave: new(bool)}}
-	c, err := open(t, export(t, from)).Import(t.Context(), to, ImportOptions{Position: &at, NewCluster: true, BumpRevision: 1000})
+	at := state.Applied{
+		Index:     3,
+		Term:      1,
+		ConfState: &raftpb.ConfState{Voters: []uint64{1, 2, 3}, AutoLeave: new(bool)},
+	}
+	c, err := open(t, export(t, from)).Import(t.Context(), to,
+		ImportOptions{Position: &at, NewCluster: true, BumpRevision: 1000})
 	require.NoError(t, err)
 	require.Equal(t, int64(1031), c.Revision)
 	got := dump(t, to)
@@ -297,7 +325,8 @@ func TestNewCluster(t *testing.T) {
 	require.Equal(t, []int64{1031, 1031}, []int64{current, compacted})
 
 	third := newEngine(t, "memory")
-	_, err = open(t, export(t, from)).Import(t.Context(), third, ImportOptions{NewCluster: true, BumpRevision: 1<<63 - 1})
+	_, err = open(t, export(t, from)).Import(t.Context(), third,
+		ImportOptions{NewCluster: true, BumpRevision: 1<<63 - 1})
 	require.ErrorContains(t, err, "the sum is too large")
 	_, err = open(t, export(t, from)).Import(t.Context(), to, ImportOptions{})
 	require.ErrorIs(t, err, ErrNotEmpty)
@@ -325,7 +354,8 @@ func TestHash(t *testing.T) {
 		return tx.ForEach(func(name []byte, b *bbolt.Bucket) error {
 			_, _ = h.Write(name)
 			return b.ForEach(func(k, v []byte) error {
-				if string(name) != bucketMeta || !slices.Contains([]string{indexKey, termKey, storageVersionKey}, string(k)) {
+				if string(name) != bucketMeta ||
+					!slices.Contains([]string{indexKey, termKey, storageVersionKey}, string(k)) {
 					_, _ = h.Write(append(bytes.Clone(k), v...))
 				}
 				return nil
@@ -363,17 +393,26 @@ func TestCanceled(t *testing.T) {
 }
 
 func TestStorageVersion(t *testing.T) {
-	for text, want := range map[string]string{"": "3.7.0", "3.6.0": "3.6.0", "3.7.0": "3.7.0", "3.5.0": "3.7.0", "3.8.0": "3.7.0"} {
+	for text, want := range map[string]string{
+		"":      "3.7.0",
+		"3.6.0": "3.6.0",
+		"3.7.0": "3.7.0",
+		"3.5.0": "3.7.0",
+		"3.8.0": "3.7.0",
+	} {
 		eng := newEngine(t, "memory")
 		if text != "" {
-			fill(t, eng, map[string][]byte{string(engine.TableKey(engine.TableCluster, []byte(clusterVersionKey))): []byte(text)})
+			fill(t, eng, map[string][]byte{
+				string(engine.TableKey(engine.TableCluster, []byte(clusterVersionKey))): []byte(text),
+			})
 		}
 		got, err := StorageVersion(snapshot(t, eng))
 		require.NoError(t, err)
 		require.Equal(t, want, got, text)
 	}
 	eng := newEngine(t, "memory")
-	fill(t, eng, map[string][]byte{string(engine.TableKey(engine.TableCluster, []byte(clusterVersionKey))): []byte("new")})
+	fill(t, eng,
+		map[string][]byte{string(engine.TableKey(engine.TableCluster, []byte(clusterVersionKey))): []byte("new")})
 	_, err := StorageVersion(snapshot(t, eng))
 	require.ErrorIs(t, err, engine.ErrCorrupt)
 }
@@ -470,14 +509,18 @@ func TestPartOfAnEntry(t *testing.T) {
 	}
 }
 
-// TestLongNames: an engine can hold users and roles whose names bbolt takes no key of. A file has them, and they come back whole.
+// TestLongNames: an engine can hold users and roles whose names bbolt takes no key of. A file has
+// them, and they come back whole.
 func TestLongNames(t *testing.T) {
 	require.Equal(t, bbolt.MaxKeySize, auth.MaxNameBytes)
 	eng := newEngine(t, "memory")
 	records := sample(t, 1, 20)
 	for _, length := range []int{bbolt.MaxKeySize, bbolt.MaxKeySize + 1, 100_000} {
 		name := bytes.Repeat([]byte("n"), length)
-		records[string(engine.TableKey(engine.TableAuthUser, name))] = encode(t, &authpb.User{Name: name, Roles: []string{string(name)}})
+		records[string(engine.TableKey(engine.TableAuthUser, name))] = encode(t, &authpb.User{
+			Name:  name,
+			Roles: []string{string(name)},
+		})
 		records[string(engine.TableKey(engine.TableAuthRole, name))] = encode(t, &authpb.Role{Name: name})
 	}
 	fill(t, eng, records)

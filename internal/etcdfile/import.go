@@ -20,24 +20,29 @@ const importBatch = 4 << 20
 
 // ImportOptions are the options of Import.
 type ImportOptions struct {
-	// Position, if set, replaces the position in the raft log that the file contains. It is for a restore, which begins a new log.
+	// Position, if set, replaces the position in the raft log that the file contains. It is for a
+	// restore, which begins a new log.
 	Position *state.Applied
-	// NewCluster leaves out the members, the removed members and the seal: the data begins a new cluster.
+	// NewCluster leaves out the members, the removed members and the seal: the data begins a new
+	// cluster.
 	NewCluster bool
-	// Members, if set, replaces the members, the removed members and the cluster version of the file. It is for files of etcd 3.5, see DecodeMembers.
+	// Members, if set, replaces the members, the removed members and the cluster version of the
+	// file. It is for files of etcd 3.5, see DecodeMembers.
 	Members *membership.View
-	// BumpRevision raises the revision by this number and marks all earlier revisions as compacted. So clients never see a
-	// lower revision after a restore than before it. Watches that resume at an older revision are canceled.
+	// BumpRevision raises the revision by this number and marks all earlier revisions as compacted.
+	// So clients never see a lower revision after a restore than before it. Watches that resume at
+	// an older revision are canceled.
 	BumpRevision int64
 	// Progress, which may be nil, is called now and then with the bytes of the records so far.
 	Progress func(bytes int64)
 }
 
-// Import copies the content of the file into an engine, which must be empty, and makes it durable. After an error the engine holds a part
-// of the content and must be discarded.
+// Import copies the content of the file into an engine, which must be empty, and makes it durable.
+// After an error the engine holds a part of the content and must be discarded.
 //
-// Import copies leases unchanged. If the time to live of a lease is below the minimum of this member, the member raises it when it loads the
-// lease. A compaction that was requested but not completed continues when the engine is opened.
+// Import copies leases unchanged. If the time to live of a lease is below the minimum of this
+// member, the member raises it when it loads the lease. A compaction that was requested but not
+// completed continues when the engine is opened.
 func (f *File) Import(ctx context.Context, eng engine.Engine, opts ImportOptions) (*Contents, error) {
 	if err := requireEmpty(eng); err != nil {
 		return nil, wrapPath(f.path, err)
@@ -87,9 +92,10 @@ type importer struct {
 	members    *membership.View // see ImportOptions.Members
 }
 
-// add writes a record of the file to the engine. It skips the position in the raft log, which finish writes, and the version of etcd's
-// format, which an engine does not have. For a new cluster it also skips the membership, the seal, and a cluster version with which this program could
-// not start.
+// add writes a record of the file to the engine. It skips the position in the raft log, which
+// finish writes, and the version of etcd's format, which an engine does not have. For a new cluster
+// it also skips the membership, the seal, and a cluster version with which this program could not
+// start.
 func (in *importer) add(table byte, key, value []byte) error {
 	switch table {
 	case engine.TableMember, engine.TableMemberRemoved:
@@ -98,7 +104,8 @@ func (in *importer) add(table byte, key, value []byte) error {
 		}
 	case engine.TableCluster:
 		isVersion := string(key) == clusterVersionKey
-		if in.newCluster && (string(key) == sealKey || isVersion && isNewer(string(value))) || in.members != nil && isVersion {
+		if in.newCluster && (string(key) == sealKey || isVersion && isNewer(string(value))) ||
+			in.members != nil && isVersion {
 			return nil
 		}
 	case engine.TableMeta:
@@ -123,8 +130,9 @@ func (in *importer) commit() error {
 	return nil
 }
 
-// finish writes the remaining records: those for ImportOptions.BumpRevision, and the position in the raft log. The position comes last,
-// because an engine without it counts as empty. So an interrupted import is never used.
+// finish writes the remaining records: those for ImportOptions.BumpRevision, and the position in
+// the raft log. The position comes last, because an engine without it counts as empty. So an
+// interrupted import is never used.
 func (in *importer) finish(c *Contents, opts ImportOptions) error {
 	at := opts.Position
 	if at == nil {
@@ -138,7 +146,8 @@ func (in *importer) finish(c *Contents, opts ImportOptions) error {
 		if bumped.Main < c.Revision {
 			return fmt.Errorf("revision %d cannot be raised by %d: the sum is too large", c.Revision, opts.BumpRevision)
 		}
-		// As in etcd, a record without a key sets the revision, and a requested compaction covers everything before it.
+		// As in etcd, a record without a key sets the revision, and a requested compaction covers
+		// everything before it.
 		in.batch.Put(bumped.EngineKey(false), []byte{})
 		in.batch.Put(engine.TableKey(engine.TableMeta, []byte(scheduledKey)), bumped.EngineKey(false))
 		c.Revision, c.Scheduled = bumped.Main, bumped.Main

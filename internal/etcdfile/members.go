@@ -16,7 +16,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// storeNode is a key of etcd's v2 store (the key-value store of etcd 2), or a directory if it has Children.
+// storeNode is a key of etcd's v2 store (the key-value store of etcd 2), or a directory if it has
+// Children.
 type storeNode struct {
 	Path                        string
 	CreatedIndex, ModifiedIndex uint64
@@ -25,13 +26,14 @@ type storeNode struct {
 	Children                    map[string]*storeNode
 }
 
-// v2Store is the JSON form of etcd's v2 store, in which etcd still encodes the membership. Counters and the empty history are left
-// out; etcd creates them when it reads the store.
+// v2Store is the JSON form of etcd's v2 store, in which etcd still encodes the membership. Counters
+// and the empty history are left out; etcd creates them when it reads the store.
 type v2Store struct {
 	Root           *storeNode
 	CurrentIndex   uint64
 	CurrentVersion int
-	// Dolmen has additional data that only Dolmen members write and read. Members of etcd ignore the field.
+	// Dolmen has additional data that only Dolmen members write and read. Members of etcd ignore
+	// the field.
 	Dolmen *dolmenExtras `json:",omitempty"`
 }
 
@@ -68,17 +70,20 @@ func (s *v2Store) set(key, value string) {
 	}
 }
 
-// EncodeMembers encodes the members, the IDs of removed members, and the cluster's version as a v2 store. Etcd expects this encoding as
-// the data of a raft snapshot, both in the message that announces a snapshot to a member, and in the snapshot file of a member.
+// EncodeMembers encodes the members, the IDs of removed members, and the cluster's version as a v2
+// store. Etcd expects this encoding as the data of a raft snapshot, both in the message that
+// announces a snapshot to a member, and in the snapshot file of a member.
 //
-// A database file follows the message to a member. sum is the SHA-256 of this file, with which the receiver checks it. A zero sum is left
-// out. Members of etcd ignore the sum.
+// A database file follows the message to a member. sum is the SHA-256 of this file, with which the
+// receiver checks it. A zero sum is left out. Members of etcd ignore the sum.
 func EncodeMembers(v *membership.View, sum [sha256.Size]byte) ([]byte, error) {
 	return encodeMembers(v.Members(), v.RemovedIDs(), v.ClusterVersion(), sum)
 }
 
 // encodeMembers implements EncodeMembers for given lists, so that tests need no membership.View.
-func encodeMembers(members []membership.Member, removed []uint64, version string, sum [sha256.Size]byte) ([]byte, error) {
+func encodeMembers(
+	members []membership.Member, removed []uint64, version string, sum [sha256.Size]byte,
+) ([]byte, error) {
 	s := &v2Store{Root: newDirectory("/"), CurrentVersion: storeVersion}
 	if sum != [sha256.Size]byte{} {
 		s.Dolmen = &dolmenExtras{SHA256: hex.EncodeToString(sum[:])}
@@ -124,8 +129,9 @@ func encodeMembers(members []membership.Member, removed []uint64, version string
 var ErrV2Keys = errors.New("clients have stored data with etcd's API v2, which Dolmen does not have; " +
 	"delete this data with etcd 3.5 and start that once with --snapshot-count=1, or leave it out with `dolmen snapshot restore`")
 
-// DecodeMembers returns the membership in a raft snapshot of etcd 3.5 or 3.6. The data of such a snapshot is a v2 store, see EncodeMembers. The error
-// is ErrV2Keys if the store also has data of clients. If snapshot is nil, there are no members yet.
+// DecodeMembers returns the membership in a raft snapshot of etcd 3.5 or 3.6. The data of such a
+// snapshot is a v2 store, see EncodeMembers. The error is ErrV2Keys if the store also has data of
+// clients. If snapshot is nil, there are no members yet.
 func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
 	s := v2Store{Root: newDirectory("/")}
 	if snapshot != nil {
@@ -153,7 +159,8 @@ func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
 		if err != nil {
 			return nil, fmt.Errorf("%w: member %q: %w", ErrDamagedMessage, name, err)
 		}
-		// The store can be wrong here: before 3.5.36, "member update" made a voter of each learner in the store, but not in raft.
+		// The store can be wrong here: before 3.5.36, "member update" made a voter of each learner
+		// in the store, but not in raft.
 		m.ID, m.IsLearner = uint64(id), slices.Contains(snapshot.GetMetadata().GetConfState().GetLearners(), uint64(id))
 		members = append(members, m)
 	}
@@ -171,10 +178,12 @@ func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
 	return membership.NewTable(etcd35MaxLearners, members, removed, version)
 }
 
-// etcd35MaxLearners is the maximum number of learners in a cluster of etcd 3.5. Members reject a further one when they apply the change.
+// etcd35MaxLearners is the maximum number of learners in a cluster of etcd 3.5. Members reject a
+// further one when they apply the change.
 const etcd35MaxLearners = 1
 
-// children returns the keys in a directory of the membership, which is below /0. name is empty for /0 itself.
+// children returns the keys in a directory of the membership, which is below /0. name is empty for
+// /0 itself.
 func (s *v2Store) children(name string) map[string]*storeNode {
 	node := s.Root.Children["0"]
 	if node != nil && name != "" {
@@ -186,8 +195,8 @@ func (s *v2Store) children(name string) map[string]*storeNode {
 	return node.Children
 }
 
-// hasClientData reports whether clients have stored keys, which are below /1, or users and roles, which are below /2. Etcd itself creates empty
-// directories for users and roles.
+// hasClientData reports whether clients have stored keys, which are below /1, or users and roles,
+// which are below /2. Etcd itself creates empty directories for users and roles.
 func (s *v2Store) hasClientData() bool {
 	for name, dir := range s.Root.Children {
 		for _, node := range dir.Children {
@@ -202,8 +211,9 @@ func (s *v2Store) hasClientData() bool {
 // ErrDamagedMessage is returned for a snapshot message whose data cannot be decoded.
 var ErrDamagedMessage = errors.New("the message of the snapshot is damaged")
 
-// DecodeChecksum returns the SHA-256 in the data of a snapshot message, see EncodeMembers. found is false if there is none. Dolmen always
-// sends one, so a message without it comes from a member of etcd.
+// DecodeChecksum returns the SHA-256 in the data of a snapshot message, see EncodeMembers. found is
+// false if there is none. Dolmen always sends one, so a message without it comes from a member of
+// etcd.
 func DecodeChecksum(data []byte) (sum [sha256.Size]byte, found bool, err error) {
 	var s struct{ Dolmen *dolmenExtras }
 	if err := json.Unmarshal(data, &s); err != nil {

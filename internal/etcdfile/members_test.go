@@ -51,7 +51,10 @@ func TestDecodeMembers(t *testing.T) {
 	}
 	b, err := encodeMembers(members, []uint64{12, 1 << 63}, "3.5.0", [sha256.Size]byte{})
 	require.NoError(t, err)
-	snapshot := &raftpb.Snapshot{Data: b, Metadata: &raftpb.SnapshotMetadata{ConfState: &raftpb.ConfState{Voters: []uint64{10}, Learners: []uint64{11}}}}
+	snapshot := &raftpb.Snapshot{
+		Data:     b,
+		Metadata: &raftpb.SnapshotMetadata{ConfState: &raftpb.ConfState{Voters: []uint64{10}, Learners: []uint64{11}}},
+	}
 	table, err := DecodeMembers(snapshot)
 	require.NoError(t, err)
 	members[1].IsLearner = true
@@ -90,7 +93,9 @@ func TestDecodeChecksum(t *testing.T) {
 	_, found, err = DecodeChecksum([]byte(`{"Root":{"Path":"/"},"Stats":{"getSuccess":1},"CurrentVersion":2}`))
 	require.NoError(t, err)
 	require.False(t, found, "etcd writes none")
-	for _, text := range []string{"", "{", `{"Dolmen":{}}`, `{"Dolmen":{"SHA256":"00"}}`, `{"Dolmen":{"SHA256":"zz"}}`, `{"Dolmen":1}`} {
+	for _, text := range []string{
+		"", "{", `{"Dolmen":{}}`, `{"Dolmen":{"SHA256":"00"}}`, `{"Dolmen":{"SHA256":"zz"}}`, `{"Dolmen":1}`,
+	} {
 		_, _, err := DecodeChecksum([]byte(text))
 		require.ErrorIs(t, err, ErrDamagedMessage, text)
 	}

@@ -15,8 +15,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// A packed file has the records of etcd's file without its pages. Dolmen members send each other such files once their cluster is
-// sealed: they are smaller, and are written and read in one pass.
+// A packed file has the records of etcd's file without its pages. Dolmen members send each other
+// such files once their cluster is sealed: they are smaller, and are written and read in one pass.
 //
 //	+----------+--------------------------------+------------------------------------------+
 //	| "DOLMEN" | version | bytes of all records | one zstd frame, with its checksum:       |
@@ -34,8 +34,8 @@ const (
 	maxPackedPart = 1 << 30 // the largest key or value that is read, in bytes; requests are far smaller
 )
 
-// Pack writes the content of a view of an engine to a packed file, which must not exist, and returns its size in bytes. After an error
-// there is no file.
+// Pack writes the content of a view of an engine to a packed file, which must not exist, and
+// returns its size in bytes. After an error there is no file.
 func Pack(ctx context.Context, sn engine.Snapshot, path string) (size int64, err error) {
 	f, err := files.OS().OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, files.FileMode)
 	if err != nil {
@@ -46,15 +46,18 @@ func Pack(ctx context.Context, sn engine.Snapshot, path string) (size int64, err
 			size, err = 0, errors.Join(fmt.Errorf("write the packed file %s: %w", path, err), os.Remove(path))
 		}
 	}()
-	if _, err := f.Write(make([]byte, packedHeader)); err != nil { // a placeholder, because the header contains the size of all records
+	// a placeholder, because the header contains the size of all records
+	if _, err := f.Write(make([]byte, packedHeader)); err != nil {
 		return 0, err
 	}
-	z, err := zstd.NewWriter(f, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1), zstd.WithEncoderCRC(true))
+	z, err := zstd.NewWriter(f, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1),
+		zstd.WithEncoderCRC(true))
 	if err != nil {
 		return 0, err
 	}
 	p := &packer{w: bufio.NewWriterSize(z, packedBuffer)}
-	if err := errors.Join(p.writeBuckets(&exporter{ctx: ctx, sn: sn, packed: true}), p.w.Flush(), z.Close()); err != nil {
+	if err := errors.Join(p.writeBuckets(&exporter{ctx: ctx, sn: sn, packed: true}), p.w.Flush(),
+		z.Close()); err != nil {
 		return 0, err
 	}
 	if _, err := f.WriteAt(binary.BigEndian.AppendUint64([]byte(packedMagic), uint64(p.bytes)), 0); err != nil {
@@ -92,7 +95,8 @@ func (p *packer) writeBuckets(e *exporter) error {
 	return p.writePart(0, nil)
 }
 
-// writePart writes the number n as a varint, and then b. n is the length of b, or one more for a key.
+// writePart writes the number n as a varint, and then b. n is the length of b, or one more for a
+// key.
 func (p *packer) writePart(n int, b []byte) error {
 	_, err := p.w.Write(binary.AppendUvarint(p.w.AvailableBuffer(), uint64(n)))
 	if err == nil {
@@ -118,7 +122,8 @@ type unpacker struct {
 
 // scanPacked reads a packed file of size bytes. It passes each record to s.scanRecord.
 func (s *scanner) scanPacked(f io.ReaderAt, size int64) error {
-	z, err := zstd.NewReader(io.NewSectionReader(f, int64(packedHeader), size-int64(packedHeader)), zstd.WithDecoderConcurrency(1),
+	z, err := zstd.NewReader(io.NewSectionReader(f, int64(packedHeader), size-int64(packedHeader)),
+		zstd.WithDecoderConcurrency(1),
 		zstd.WithDecoderMaxWindow(64<<20))
 	if err != nil {
 		return err
@@ -162,9 +167,10 @@ func (u *unpacker) readRecords(fn func(key, value []byte) error) (err error) {
 	}
 }
 
-// readPart reads what writePart has written: a number and then bytes. added is the difference between the number and the length of the
-// bytes: 1 for a key, otherwise 0. With added 1, the number 0 marks the end of a bucket, and readPart returns nil. The result reuses the
-// memory of b if that is large enough.
+// readPart reads what writePart has written: a number and then bytes. added is the difference
+// between the number and the length of the bytes: 1 for a key, otherwise 0. With added 1, the
+// number 0 marks the end of a bucket, and readPart returns nil. The result reuses the memory of b
+// if that is large enough.
 func (u *unpacker) readPart(b []byte, added uint64) ([]byte, error) {
 	n, err := binary.ReadUvarint(u.r)
 	switch {

@@ -67,15 +67,26 @@ func BenchmarkSnapshot(b *testing.B) {
 	records := sample(b, 1, 1)
 	for i := range int64(100_000) {
 		key, rev := fmt.Sprintf("/registry/pods/default/pod-%d", i), mvcc.Revision{Main: i + 9}
-		value := fmt.Appendf(nil, `{"kind":"Pod","metadata":{"name":"pod-%d","uid":"%x"},"spec":{"containers":[`, i, sha256.Sum256([]byte(key)))
+		value := fmt.Appendf(nil, `{"kind":"Pod","metadata":{"name":"pod-%d","uid":"%x"},"spec":{"containers":[`, i,
+			sha256.Sum256([]byte(key)))
 		for c := range 5 {
-			value = fmt.Appendf(value, `{"name":"c%d","image":"example/app:%d","resources":{"limits":{"cpu":"%dm","memory":"512Mi"}},"ports":[{"containerPort":%d}]},`,
+			value = fmt.Appendf(value,
+				`{"name":"c%d","image":"example/app:%d","resources":{"limits":{"cpu":"%dm","memory":"512Mi"}},"ports":[{"containerPort":%d}]},`,
 				c, i%50, i%1000, 8000+c)
 		}
-		records[string(rev.EngineKey(false))] = (&mvcc.KeyValue{Key: []byte(key), CreateRevision: rev.Main, ModRevision: rev.Main, Version: 1, Value: value}).Encode()
+		records[string(rev.EngineKey(false))] = (&mvcc.KeyValue{
+			Key:            []byte(key),
+			CreateRevision: rev.Main,
+			ModRevision:    rev.Main,
+			Version:        1,
+			Value:          value,
+		}).Encode()
 	}
 	fill(b, eng, records)
-	for name, write := range map[string]func(context.Context, engine.Snapshot, string) (int64, error){"etcd": Export, "packed": Pack} {
+	for name, write := range map[string]func(context.Context, engine.Snapshot, string) (int64, error){
+		"etcd":   Export,
+		"packed": Pack,
+	} {
 		b.Run(name, func(b *testing.B) {
 			var size int64
 			for b.Loop() {

@@ -9,7 +9,8 @@ import (
 	"io"
 )
 
-// The layout of a bbolt file: pages, of which some span several. Numbers are in the machine's order.
+// The layout of a bbolt file: pages, of which some span several. Numbers are in the machine's
+// order.
 //
 //	page    | id 8 B | flags 2 B | count 2 B | overflow 4 B | ... |
 //	meta    | page | magic 4 B | version 4 B | page size 4 B | flags 4 B | root 16 B | freelist 8 B |
@@ -35,16 +36,19 @@ const (
 )
 
 const (
-	// maxPageBytes limits the memory for one page with the pages that it spans. A page spans others for a record that is
-	// larger than a page. A record is at most as large as a request, which is far below this limit.
+	// maxPageBytes limits the memory for one page with the pages that it spans. A page spans others
+	// for a record that is larger than a page. A record is at most as large as a request, which is
+	// far below this limit.
 	maxPageBytes = 256 << 20
-	// maxDepth limits the levels of a tree. A valid tree has fewer, because each branch has at least two children.
+	// maxDepth limits the levels of a tree. A valid tree has fewer, because each branch has at
+	// least two children.
 	maxDepth = 64
 )
 
-// pageChecker checks the references in a bbolt file before bbolt follows them. Each must lead to a page of the expected kind, no two may
-// lead to the same page, and no record may reach beyond its page. bbolt maps the file into memory and does not check this, so one
-// flipped bit could crash the process.
+// pageChecker checks the references in a bbolt file before bbolt follows them. Each must lead to a
+// page of the expected kind, no two may lead to the same page, and no record may reach beyond its
+// page. bbolt maps the file into memory and does not check this, so one flipped bit could crash the
+// process.
 type pageChecker struct {
 	r        io.ReaderAt
 	size     int64 // of the file, in bytes
@@ -56,11 +60,13 @@ type pageChecker struct {
 
 // pageError returns an error that says which page is damaged, and where.
 func (p *pageChecker) pageError(id uint64, format string, args ...any) error {
-	return fmt.Errorf("%w: page %d at offset %d: %s", ErrDamaged, id, int64(id)*p.pageSize, fmt.Sprintf(format, args...))
+	return fmt.Errorf("%w: page %d at offset %d: %s", ErrDamaged, id, int64(id)*p.pageSize,
+		fmt.Sprintf(format, args...))
 }
 
-// readLayout reads the meta pages. It returns the IDs of the root page and of the page with the list of free pages, and the number of
-// bytes in use. If the file is shorter than that, the error is ErrDamaged.
+// readLayout reads the meta pages. It returns the IDs of the root page and of the page with the
+// list of free pages, and the number of bytes in use. If the file is shorter than that, the error
+// is ErrDamaged.
 func (p *pageChecker) readLayout() (root, freelist uint64, used int64, err error) {
 	if root, freelist, err = p.readMeta(); err != nil {
 		return 0, 0, 0, err
@@ -72,8 +78,8 @@ func (p *pageChecker) readLayout() (root, freelist uint64, used int64, err error
 	return root, freelist, used, nil
 }
 
-// checkPages checks all pages that are in use, beginning at the root page, and returns their total size in bytes. The caller must call it before
-// bbolt reads the file.
+// checkPages checks all pages that are in use, beginning at the root page, and returns their total
+// size in bytes. The caller must call it before bbolt reads the file.
 func checkPages(r io.ReaderAt, size int64, pageSize int) (int64, error) {
 	p := &pageChecker{r: r, size: size, pageSize: int64(pageSize)}
 	root, freelist, used, err := p.readLayout()
@@ -91,8 +97,9 @@ func checkPages(r io.ReaderAt, size int64, pageSize int) (int64, error) {
 	return used, p.checkTree(root, 0, true, new([]byte))
 }
 
-// readMeta returns the references in the newer meta page, and sets p.end. bbolt writes the two meta pages alternately, so if one of them
-// is damaged, the other one is valid. The layout at the beginning of this file shows the offsets.
+// readMeta returns the references in the newer meta page, and sets p.end. bbolt writes the two meta
+// pages alternately, so if one of them is damaged, the other one is valid. The layout at the
+// beginning of this file shows the offsets.
 func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
 	var newest uint64
 	found := false
@@ -125,7 +132,8 @@ func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
 	return root, freelist, nil
 }
 
-// maxFileBytes limits the size of a file, so that offsets cannot overflow. bbolt's own limit is lower.
+// maxFileBytes limits the size of a file, so that offsets cannot overflow. bbolt's own limit is
+// lower.
 const maxFileBytes = 1 << 50
 
 // markSeen marks a page as seen, and reports whether it was marked before.
@@ -136,8 +144,9 @@ func (p *pageChecker) markSeen(id uint64) bool {
 	return before
 }
 
-// readPage reads the page that a reference leads to, together with the following pages that it spans. It returns an error if the header
-// is wrong, or if an earlier reference led to one of these pages. The bytes are valid until the next call.
+// readPage reads the page that a reference leads to, together with the following pages that it
+// spans. It returns an error if the header is wrong, or if an earlier reference led to one of these
+// pages. The bytes are valid until the next call.
 func (p *pageChecker) readPage(id uint64) ([]byte, error) {
 	if id < 2 || id >= p.end {
 		return nil, fmt.Errorf("%w: page %d is referred to, of %d pages", ErrDamaged, id, p.end)
@@ -167,8 +176,8 @@ func (p *pageChecker) readPage(id uint64) ([]byte, error) {
 	return p.buf, err
 }
 
-// checkFreelist checks the page with the list of free pages. It does not check that the free pages are unreferenced; bbolt's own check
-// does.
+// checkFreelist checks the page with the list of free pages. It does not check that the free pages
+// are unreferenced; bbolt's own check does.
 func (p *pageChecker) checkFreelist(id uint64) error {
 	b, err := p.readPage(id)
 	if err != nil {
@@ -193,8 +202,9 @@ func (p *pageChecker) checkFreelist(id uint64) error {
 	return nil
 }
 
-// checkTree checks a page and its subtree, and all buckets below it. top says that the page belongs to the root bucket, in which all
-// values are buckets. last is the largest key found in the bucket so far, nil before the first one; checkTree updates it.
+// checkTree checks a page and its subtree, and all buckets below it. top says that the page belongs
+// to the root bucket, in which all values are buckets. last is the largest key found in the bucket
+// so far, nil before the first one; checkTree updates it.
 func (p *pageChecker) checkTree(id uint64, depth int, top bool, last *[]byte) error {
 	if depth > maxDepth {
 		return p.pageError(id, "it is %d levels deep", depth)
@@ -249,8 +259,8 @@ func (p *pageChecker) checkBranch(id uint64, b []byte) ([]uint64, error) {
 	return children, nil
 }
 
-// elementBytes returns n bytes that begin offset bytes after the element at the position at. It returns false if b ends
-// before.
+// elementBytes returns n bytes that begin offset bytes after the element at the position at. It
+// returns false if b ends before.
 func elementBytes(b []byte, at int, offset, n uint32) ([]byte, bool) {
 	from := uint64(at) + uint64(offset)
 	to := from + uint64(n)
@@ -260,9 +270,9 @@ func elementBytes(b []byte, at int, offset, n uint32) ([]byte, bool) {
 	return b[from:to], true
 }
 
-// checkLeaf checks the records of the leaf page id, whose bytes are b. Their keys must be larger than last, which checkLeaf updates. top
-// says that all records are buckets; checkLeaf then returns their root pages. A small bucket has none, because its only page is inside
-// its record.
+// checkLeaf checks the records of the leaf page id, whose bytes are b. Their keys must be larger
+// than last, which checkLeaf updates. top says that all records are buckets; checkLeaf then returns
+// their root pages. A small bucket has none, because its only page is inside its record.
 func (p *pageChecker) checkLeaf(id uint64, b []byte, top bool, last *[]byte) (roots []uint64, err error) {
 	n := binary.NativeEndian
 	count := int(n.Uint16(b[10:]))
@@ -285,7 +295,8 @@ func (p *pageChecker) checkLeaf(id uint64, b []byte, top bool, last *[]byte) (ro
 		}
 		*last = append((*last)[:0], key...)
 		if isBucket := n.Uint32(b[at:])&flagBucketLeaf != 0; isBucket != top {
-			return nil, p.pageError(id, "record %d, key %q, is a bucket where a record must be, or the other way round", i, key)
+			return nil, p.pageError(id, "record %d, key %q, is a bucket where a record must be, or the other way round",
+				i, key)
 		}
 		if !top {
 			continue
@@ -302,7 +313,8 @@ func (p *pageChecker) checkLeaf(id uint64, b []byte, top bool, last *[]byte) (ro
 	return roots, nil
 }
 
-// checkInlineBucket checks a small bucket whose only page, b, is stored inside the bucket's record on page id.
+// checkInlineBucket checks a small bucket whose only page, b, is stored inside the bucket's record
+// on page id.
 func (p *pageChecker) checkInlineBucket(id uint64, name, b []byte) error {
 	if len(b) < pageHeader || binary.NativeEndian.Uint16(b[8:]) != flagLeaf {
 		return p.pageError(id, "bucket %q has no page", name)

@@ -1,8 +1,10 @@
-// Package files is the file system on which a member stores its data. Code that must survive a crash takes a System as an
-// argument, so that tests and simulations can run it on a file system that loses unsynced data.
+// Package files is the file system on which a member stores its data. Code that must survive a
+// crash takes a System as an argument, so that tests and simulations can run it on a file system
+// that loses unsynced data.
 //
-// Calls behave like those of package os, and return the same errors. A file's content survives a crash only after Sync or SyncData of the
-// file. The creation, renaming or removal of a file survives only after SyncDir of its directory.
+// Calls behave like those of package os, and return the same errors. A file's content survives a
+// crash only after Sync or SyncData of the file. The creation, renaming or removal of a file
+// survives only after SyncDir of its directory.
 package files
 
 import (
@@ -18,7 +20,8 @@ import (
 // ErrLocked says that another process, or another open file of this one, holds the lock of a file.
 var ErrLocked = errors.New("the file is locked by another process")
 
-// FileMode and DirMode are the permissions of the files and directories that a member creates. Other users cannot read them.
+// FileMode and DirMode are the permissions of the files and directories that a member creates.
+// Other users cannot read them.
 const (
 	FileMode fs.FileMode = 0o600
 	DirMode  fs.FileMode = 0o700
@@ -28,8 +31,8 @@ const (
 type System interface {
 	// OpenFile opens a file with the flags of package os.
 	OpenFile(name string, flag int, perm fs.FileMode) (File, error)
-	// Lock opens a file like OpenFile and locks it until it is closed. flag must open the file for writing. Lock does not wait for a lock that
-	// another process holds, but fails with ErrLocked.
+	// Lock opens a file like OpenFile and locks it until it is closed. flag must open the file for
+	// writing. Lock does not wait for a lock that another process holds, but fails with ErrLocked.
 	Lock(name string, flag int, perm fs.FileMode) (File, error)
 	// Mkdir makes a directory whose parent exists.
 	Mkdir(name string, perm fs.FileMode) error
@@ -43,10 +46,11 @@ type System interface {
 	RemoveAll(name string) error
 	// SyncDir makes the names of the files in a directory durable.
 	SyncDir(name string) error
-	// Space returns the size of the volume that holds the file, and how much can still be written to it, in bytes. The
-	// error is errors.ErrUnsupported where that is not known.
+	// Space returns the size of the volume that holds the file, and how much can still be written
+	// to it, in bytes. The error is errors.ErrUnsupported where that is not known.
 	Space(name string) (size, free int64, err error)
-	// SyncVolume makes everything durable that was written to the volume of a directory, by any process.
+	// SyncVolume makes everything durable that was written to the volume of a directory, by any
+	// process.
 	SyncVolume(dir string) error
 }
 
@@ -61,7 +65,8 @@ type File interface {
 	Name() string
 	Stat() (fs.FileInfo, error)
 	Truncate(size int64) error
-	// Preallocate allocates disk space for the first size bytes of the file. If the file is shorter, Preallocate extends it with zeros.
+	// Preallocate allocates disk space for the first size bytes of the file. If the file is
+	// shorter, Preallocate extends it with zeros.
 	Preallocate(size int64) error
 	// SetModTime sets the modification time of the file. The next write changes it again.
 	SetModTime(t time.Time) error
@@ -96,8 +101,9 @@ func ReadFile(fsys System, name string) ([]byte, error) {
 	return b, nil
 }
 
-// WriteAtomic atomically and durably replaces a file by the output of write. It calls ready, which may be nil, when the new content is
-// durable but the old file still exists. If ready returns an error, the old file remains.
+// WriteAtomic atomically and durably replaces a file by the output of write. It calls ready, which
+// may be nil, when the new content is durable but the old file still exists. If ready returns an
+// error, the old file remains.
 func WriteAtomic(fsys System, path string, write func(io.Writer) error, ready func() error) error {
 	tmp := path + ".tmp"
 	f, err := newUnnamed(fsys, tmp)
@@ -120,7 +126,8 @@ func WriteAtomic(fsys System, path string, write func(io.Writer) error, ready fu
 	return fsys.SyncDir(parentDir(path))
 }
 
-// WriteWithModTime is WriteAtomic for a short content. It also sets the modification time of the file, if the file system supports that.
+// WriteWithModTime is WriteAtomic for a short content. It also sets the modification time of the
+// file, if the file system supports that.
 func WriteWithModTime(fsys System, path string, content []byte, modified time.Time) error {
 	return WriteAtomic(fsys, path, func(w io.Writer) error {
 		if _, err := w.Write(content); err != nil {
@@ -131,8 +138,9 @@ func WriteWithModTime(fsys System, path string, content []byte, modified time.Ti
 	}, nil)
 }
 
-// writeNamed is WriteAtomic for file systems without unnamed files. It writes the content to the file tmp, and then renames this file to path. ready is
-// called just before the rename, and may be nil. If it returns an error, the old file at path remains.
+// writeNamed is WriteAtomic for file systems without unnamed files. It writes the content to the
+// file tmp, and then renames this file to path. ready is called just before the rename, and may be
+// nil. If it returns an error, the old file at path remains.
 func writeNamed(fsys System, tmp, path string, write func(io.Writer) error, ready func() error) (err error) {
 	f, err := fsys.OpenFile(tmp, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, FileMode)
 	if err != nil {
@@ -153,7 +161,8 @@ func writeNamed(fsys System, tmp, path string, write func(io.Writer) error, read
 	return RenameDurably(fsys, tmp, path)
 }
 
-// RenameDurably renames a file or directory within its directory, and returns when the new name survives a crash.
+// RenameDurably renames a file or directory within its directory, and returns when the new name
+// survives a crash.
 func RenameDurably(fsys System, from, to string) error {
 	if err := fsys.Rename(from, to); err != nil {
 		return err
@@ -161,8 +170,9 @@ func RenameDurably(fsys System, from, to string) error {
 	return fsys.SyncDir(parentDir(to))
 }
 
-// MkdirAllDurably makes a directory and its missing parents, and makes their names durable. If the directory exists, it still syncs the
-// name, because the process that has made the directory may have ended before it could do so.
+// MkdirAllDurably makes a directory and its missing parents, and makes their names durable. If the
+// directory exists, it still syncs the name, because the process that has made the directory may
+// have ended before it could do so.
 func MkdirAllDurably(fsys System, path string) error {
 	above := parentDir(path)
 	info, err := fsys.Stat(path)
@@ -182,9 +192,10 @@ func MkdirAllDurably(fsys System, path string) error {
 	return SyncParent(fsys, path)
 }
 
-// SyncParent makes the name of a directory durable. It ignores the error if this process may not read the parent directory, or if the file system of
-// the parent cannot sync directories. In both cases the directory is the root of a volume, and existed before. Linux returns EINVAL for file systems
-// such as squashfs (fs/sync.c: vfs_fsync_range of v6.1).
+// SyncParent makes the name of a directory durable. It ignores the error if this process may not
+// read the parent directory, or if the file system of the parent cannot sync directories. In both
+// cases the directory is the root of a volume, and existed before. Linux returns EINVAL for file
+// systems such as squashfs (fs/sync.c: vfs_fsync_range of v6.1).
 func SyncParent(fsys System, dir string) error {
 	err := fsys.SyncDir(parentDir(dir))
 	for _, ignored := range []error{fs.ErrPermission, syscall.EINVAL, syscall.ENOTSUP, syscall.EROFS} {
@@ -195,24 +206,26 @@ func SyncParent(fsys System, dir string) error {
 	return err
 }
 
-// ReplaceAdvice is the advice at the end of errors that say that the data of a member is damaged or incomplete. Only a member without others may be
-// restored from a backup. Otherwise it would become a second cluster beside the other members.
+// ReplaceAdvice is the advice at the end of errors that say that the data of a member is damaged or
+// incomplete. Only a member without others may be restored from a backup. Otherwise it would become
+// a second cluster beside the other members.
 const ReplaceAdvice = "if the cluster has other members, move this directory away and run `dolmen cluster replace` on another machine; otherwise " +
 	"restore it from a backup"
 
-// unnamer is implemented by a System that can make files without a name. A program that copies the directory does not see such a file, and the file
-// vanishes in a crash.
+// unnamer is implemented by a System that can make files without a name. A program that copies the
+// directory does not see such a file, and the file vanishes in a crash.
 type unnamer interface {
-	// CreateUnnamed makes an empty, locked file on the volume of a directory. The error is errors.ErrUnsupported if the file system cannot make
-	// files without a name.
+	// CreateUnnamed makes an empty, locked file on the volume of a directory. The error is
+	// errors.ErrUnsupported if the file system cannot make files without a name.
 	CreateUnnamed(dir string) (File, error)
 	// Link gives an unnamed file a name, which no other file may have.
 	Link(f File, name string) error
 }
 
-// PendingFile is a new file that gets its final name only after its content is complete. Before that, it has no name if the file system
-// supports unnamed files, and a temporary name otherwise. A temporary name can disturb a program that copies the directory of a running member: the
-// program lists the name, and then does not find the file.
+// PendingFile is a new file that gets its final name only after its content is complete. Before
+// that, it has no name if the file system supports unnamed files, and a temporary name otherwise. A
+// temporary name can disturb a program that copies the directory of a running member: the program
+// lists the name, and then does not find the file.
 type PendingFile struct {
 	File
 	fsys System
@@ -221,8 +234,9 @@ type PendingFile struct {
 	unnamed   unnamer // nil if the file has its temporary name
 }
 
-// NewPendingFile makes an empty, locked file. temporary is its temporary name, in the directory of the final name. If the file system needs this
-// name, NewPendingFile replaces an older file with the same name.
+// NewPendingFile makes an empty, locked file. temporary is its temporary name, in the directory of
+// the final name. If the file system needs this name, NewPendingFile replaces an older file with
+// the same name.
 func NewPendingFile(fsys System, temporary string) (*PendingFile, error) {
 	if d, err := newUnnamed(fsys, temporary); !errors.Is(err, errors.ErrUnsupported) {
 		return d, err
@@ -234,7 +248,8 @@ func NewPendingFile(fsys System, temporary string) (*PendingFile, error) {
 	return &PendingFile{File: f, fsys: fsys, temporary: temporary}, nil
 }
 
-// newUnnamed makes a PendingFile without a name. The error is errors.ErrUnsupported if the file system cannot do that.
+// newUnnamed makes a PendingFile without a name. The error is errors.ErrUnsupported if the file
+// system cannot do that.
 func newUnnamed(fsys System, temporary string) (*PendingFile, error) {
 	u, able := fsys.(unnamer)
 	if !able {
@@ -247,7 +262,8 @@ func newUnnamed(fsys System, temporary string) (*PendingFile, error) {
 	return &PendingFile{File: f, fsys: fsys, temporary: temporary, unnamed: u}, nil
 }
 
-// Publish gives the file its final name, which no other file may have. The name is durable after SyncDir.
+// Publish gives the file its final name, which no other file may have. The name is durable after
+// SyncDir.
 func (d *PendingFile) Publish(name string) error {
 	if d.unnamed == nil {
 		return d.fsys.Rename(d.temporary, name)
@@ -258,7 +274,8 @@ func (d *PendingFile) Publish(name string) error {
 	return d.syncNamed()
 }
 
-// Replace gives the file its final name, and replaces any other file with this name. The name is durable after SyncDir.
+// Replace gives the file its final name, and replaces any other file with this name. The name is
+// durable after SyncDir.
 func (d *PendingFile) Replace(name string) error {
 	if d.unnamed == nil {
 		return d.fsys.Rename(d.temporary, name)
@@ -276,8 +293,9 @@ func (d *PendingFile) Replace(name string) error {
 	return d.syncNamed()
 }
 
-// syncNamed syncs a file again after it got its name. Btrfs needs this: if the file was synced only before it had a name, it is empty after SyncDir
-// and a power cut. On other file systems the additional sync makes the following SyncDir faster.
+// syncNamed syncs a file again after it got its name. Btrfs needs this: if the file was synced only
+// before it had a name, it is empty after SyncDir and a power cut. On other file systems the
+// additional sync makes the following SyncDir faster.
 func (d *PendingFile) syncNamed() error { return d.Sync() }
 
 // Discard closes and removes a file that has no final name yet.
@@ -295,7 +313,8 @@ func removeIfExists(fsys System, name string) error {
 	return nil
 }
 
-// ReadJSON returns the value in a file that WriteJSON has written, and the zero value if there is no file.
+// ReadJSON returns the value in a file that WriteJSON has written, and the zero value if there is
+// no file.
 func ReadJSON[T any](fsys System, path string) (T, error) {
 	var value, none T
 	content, err := ReadFile(fsys, path)

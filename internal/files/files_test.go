@@ -41,7 +41,8 @@ func TestMkdirAllDurably(t *testing.T) {
 	require.NoError(t, files.MkdirAllDurably(files.OS(), path), "it is there")
 	require.DirExists(t, path)
 	require.NoError(t, os.WriteFile(filepath.Join(path, "file"), nil, 0o600))
-	require.ErrorContains(t, files.MkdirAllDurably(files.OS(), filepath.Join(path, "file")), filepath.Join(path, "file"))
+	require.ErrorContains(t, files.MkdirAllDurably(files.OS(), filepath.Join(path, "file")),
+		filepath.Join(path, "file"))
 	require.Error(t, files.MkdirAllDurably(files.OS(), filepath.Join(path, "file", "c")))
 }
 
@@ -77,7 +78,8 @@ func TestPreallocate(t *testing.T) {
 	require.GreaterOrEqual(t, size, free)
 }
 
-// rootOnly is a file system of which only the root cannot be synced, as the one that a volume is mounted on.
+// rootOnly is a file system of which only the root cannot be synced, as the one that a volume is
+// mounted on.
 type rootOnly struct {
 	files.System
 	root string
@@ -172,7 +174,8 @@ func TestWriteWithModTime(t *testing.T) {
 	}
 }
 
-// forgetful is a file system like Btrfs: what was synced before a file had a name does not survive a power cut.
+// forgetful is a file system like Btrfs: what was synced before a file had a name does not survive
+// a power cut.
 type forgetful struct {
 	files.System
 	last *forgetfulFile
@@ -201,7 +204,9 @@ func (s *forgetful) Link(_ files.File, name string) error {
 
 func TestPendingFileIsSyncedWithItsName(t *testing.T) {
 	fsys, path := &forgetful{System: files.OS()}, filepath.Join(t.TempDir(), "file")
-	for _, publish := range []func(*files.PendingFile, string) error{(*files.PendingFile).Publish, (*files.PendingFile).Replace} {
+	for _, publish := range []func(*files.PendingFile, string) error{
+		(*files.PendingFile).Publish, (*files.PendingFile).Replace,
+	} {
 		d, err := files.NewPendingFile(fsys, path+".tmp")
 		require.NoError(t, err)
 		require.NoError(t, d.Sync())

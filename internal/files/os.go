@@ -17,7 +17,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// OS returns the file system of the operating system. If root creates files, they get the owner of their directory: see InheritOwner.
+// OS returns the file system of the operating system. If root creates files, they get the owner of
+// their directory: see InheritOwner.
 func OS() System { return osSystem{} }
 
 type osSystem struct{}
@@ -38,8 +39,9 @@ func (osSystem) OpenFile(name string, flag int, perm fs.FileMode) (File, error) 
 	return osFile{f}, nil
 }
 
-// lockTimeout is the time for which Lock retries. A file that this process has just closed may still be locked for a moment: if the process starts a
-// child at the same time, the child shares all open files, and their locks, from fork until it runs its own program.
+// lockTimeout is the time for which Lock retries. A file that this process has just closed may
+// still be locked for a moment: if the process starts a child at the same time, the child shares
+// all open files, and their locks, from fork until it runs its own program.
 const lockTimeout = time.Second
 
 // Lock implements System.
@@ -108,8 +110,8 @@ func (f osFile) SetModTime(t time.Time) error {
 // Preallocate implements File.
 func (f osFile) Preallocate(size int64) error { return fileutil.Preallocate(f.File, size, true) }
 
-// SyncData implements File. It repeats the call after EINTR, like os.File.Sync. Network and FUSE file systems may return EINTR, which does
-// not mean that writing has failed.
+// SyncData implements File. It repeats the call after EINTR, like os.File.Sync. Network and FUSE
+// file systems may return EINTR, which does not mean that writing has failed.
 func (f osFile) SyncData() error {
 	for {
 		if err := fileutil.Fdatasync(f.File); !errors.Is(err, syscall.EINTR) {
@@ -130,18 +132,21 @@ func (osSystem) Space(name string) (size, free int64, err error) {
 	return bytes(st.Blocks), bytes(st.Bavail), nil
 }
 
-// OnSameDevice reports whether two files are on the same device. It returns false if that is not known.
+// OnSameDevice reports whether two files are on the same device. It returns false if that is not
+// known.
 func OnSameDevice(a, b fs.FileInfo) bool {
 	first, known := a.Sys().(*syscall.Stat_t)
 	second, bothKnown := b.Sys().(*syscall.Stat_t)
 	return known && bothKnown && first.Dev == second.Dev
 }
 
-// InheritOwner gives a file or directory that root has created the owner and the group of its parent directory. Otherwise a command that an operator
-// runs as root would leave files that the user of the service cannot read.
+// InheritOwner gives a file or directory that root has created the owner and the group of its
+// parent directory. Otherwise a command that an operator runs as root would leave files that the
+// user of the service cannot read.
 //
-// InheritOwner does nothing if the process does not run as root, or if the parent directory belongs to root. It reports no errors, because some file
-// systems have no owners, and root may lack the permission in a container. The file then still belongs to root.
+// InheritOwner does nothing if the process does not run as root, or if the parent directory belongs
+// to root. It reports no errors, because some file systems have no owners, and root may lack the
+// permission in a container. The file then still belongs to root.
 func InheritOwner(path string) {
 	uid, gid, other := heir(filepath.Dir(filepath.Clean(path)))
 	var file unix.Stat_t
@@ -154,8 +159,8 @@ func InheritOwner(path string) {
 	_ = unix.Lchown(path, uid, gid)
 }
 
-// heir returns the owner and the group that a new file in dir must get. other is false if nothing has to change, because the process does not run as
-// root or the directory belongs to root.
+// heir returns the owner and the group that a new file in dir must get. other is false if nothing
+// has to change, because the process does not run as root or the directory belongs to root.
 func heir(dir string) (uid, gid int, other bool) {
 	if os.Geteuid() != 0 {
 		return 0, 0, false
@@ -165,7 +170,8 @@ func heir(dir string) (uid, gid int, other bool) {
 	return int(info.Uid), int(info.Gid), err == nil && info.Uid != 0
 }
 
-// InheritOwners is InheritOwner for all files in a directory. It is for libraries that create files by themselves.
+// InheritOwners is InheritOwner for all files in a directory. It is for libraries that create files
+// by themselves.
 func InheritOwners(dir string) {
 	if _, _, other := heir(dir); !other {
 		return
@@ -197,8 +203,9 @@ type explainedError struct{ error }
 
 func (e explainedError) Unwrap() error { return e.error }
 
-// ExplainAccess extends a permission error if the file belongs to another user: it names the owner and the user of this process, and says what to do.
-// It returns other errors unchanged, and also an error that it has already extended.
+// ExplainAccess extends a permission error if the file belongs to another user: it names the owner
+// and the user of this process, and says what to do. It returns other errors unchanged, and also an
+// error that it has already extended.
 func ExplainAccess(err error) error {
 	var refused *fs.PathError
 	if errors.As(err, new(explainedError)) || !errors.As(err, &refused) || !errors.Is(refused.Err, fs.ErrPermission) {
@@ -217,7 +224,10 @@ func ExplainAccess(err error) error {
 			return err
 		}
 		owner, self := userName(int(stat.Uid)), userName(os.Geteuid())
-		return explainedError{fmt.Errorf("%w; %s belongs to %s, and this process runs as %s: start it as %s, or give %s what it needs with chown", err, path, owner, self, owner, self)}
+		return explainedError{
+			fmt.Errorf(
+				"%w; %s belongs to %s, and this process runs as %s: start it as %s, or give %s what it needs with chown", err, path, owner, self, owner, self),
+		}
 	}
 }
 

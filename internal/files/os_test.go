@@ -29,7 +29,8 @@ func TestWriteAtomicWithNames(t *testing.T) {
 		}
 	}
 	require.NoError(t, files.WriteAtomic(fsys, path, write("first"), nil))
-	require.ErrorIs(t, files.WriteAtomic(fsys, path, write("second"), func() error { return io.ErrUnexpectedEOF }), io.ErrUnexpectedEOF)
+	require.ErrorIs(t, files.WriteAtomic(fsys, path, write("second"), func() error { return io.ErrUnexpectedEOF }),
+		io.ErrUnexpectedEOF)
 	content, err := files.ReadFile(fsys, path)
 	require.NoError(t, err)
 	require.Equal(t, "first", string(content))
@@ -88,14 +89,15 @@ func TestExplain(t *testing.T) {
 	err := files.ExplainAccess(fmt.Errorf("lock: %w", refused))
 	require.ErrorIs(t, err, fs.ErrPermission)
 	require.Contains(t, err.Error(), "permission denied; "+path+" belongs to "+of+", and this process runs as ")
-	require.Equal(t, err, files.ExplainAccess(fmt.Errorf("start: %w", err)).(interface{ Unwrap() error }).Unwrap(), "once")
+	require.Equal(t, err, files.ExplainAccess(fmt.Errorf("start: %w", err)).(interface{ Unwrap() error }).Unwrap(),
+		"once")
 	refused.Path = t.TempDir()
 	require.Equal(t, refused, files.ExplainAccess(refused), "it is our own")
 	require.Equal(t, os.ErrNotExist, files.ExplainAccess(os.ErrNotExist))
 }
 
-// TestInherit: what root creates belongs to the owner of the directory, with all that is below a new one. Another user's files and links
-// stay as they are.
+// TestInherit: what root creates belongs to the owner of the directory, with all that is below a
+// new one. Another user's files and links stay as they are.
 func TestInherit(t *testing.T) {
 	const service = 4000000
 	dir := t.TempDir()

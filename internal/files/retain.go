@@ -12,17 +12,20 @@ import (
 )
 
 const (
-	// RetainFor is the minimum time for which a member keeps an obsolete file, for programs that copy the data directory of a running member.
-	// "kubeadm upgrade" does that with "cp -r", which first lists the files, and fails if one of them is removed before it is copied. So RetainFor is
-	// also the maximum duration of such a copy. A disk with 100 MB/s copies 18 GB in this time.
+	// RetainFor is the minimum time for which a member keeps an obsolete file, for programs that
+	// copy the data directory of a running member. "kubeadm upgrade" does that with "cp -r", which
+	// first lists the files, and fails if one of them is removed before it is copied. So RetainFor
+	// is also the maximum duration of such a copy. A disk with 100 MB/s copies 18 GB in this time.
 	RetainFor = 3 * time.Minute
-	// maxRetention is the maximum time for which a file is kept. Any removal can make a copy in progress fail. So files are removed rarely, and
-	// many at a time.
+	// maxRetention is the maximum time for which a file is kept. Any removal can make a copy in
+	// progress fail. So files are removed rarely, and many at a time.
 	maxRetention = time.Hour
-	// maxRetainedBytes is the total size above which a Retainer removes all files that are older than RetainFor, before maxRetention. Each copy
-	// includes the retained files, which takes another 20 seconds at 100 MB/s.
+	// maxRetainedBytes is the total size above which a Retainer removes all files that are older
+	// than RetainFor, before maxRetention. Each copy includes the retained files, which takes
+	// another 20 seconds at 100 MB/s.
 	maxRetainedBytes = 2 << 30
-	// retainShare limits the retained files to an eighth of the free space, because the copy needs space too.
+	// retainShare limits the retained files to an eighth of the free space, because the copy needs
+	// space too.
 	retainShare = 8
 	// retainPoll is the interval at which a Retainer checks the time and the free space.
 	retainPoll = time.Second
@@ -30,8 +33,9 @@ const (
 	retryRemoval = time.Minute
 )
 
-// Retainer removes obsolete files, but only after RetainFor, and many at a time. It removes them earlier if they take more than an eighth of the free
-// space. Close does not remove the remaining files. The owner of the files removes them at its next start.
+// Retainer removes obsolete files, but only after RetainFor, and many at a time. It removes them
+// earlier if they take more than an eighth of the free space. Close does not remove the remaining
+// files. The owner of the files removes them at its next start.
 type Retainer struct {
 	lg     *zap.Logger
 	remove func(path string) error
@@ -46,7 +50,8 @@ type Retainer struct {
 		files []retainedFile // the oldest first
 		bytes int64          // the total size of files
 	}
-	// pausedUntil is the time until which nothing is removed, after an error. Only the goroutine uses it.
+	// pausedUntil is the time until which nothing is removed, after an error. Only the goroutine
+	// uses it.
 	pausedUntil time.Time
 }
 
@@ -57,14 +62,15 @@ type retainedFile struct {
 	since time.Time // when it became obsolete
 }
 
-// NewRetainer returns a Retainer that removes files with the function remove. free returns the free space. If free is nil or returns an error, the
-// Retainer assumes that there is enough. If a file cannot be removed, the Retainer removes the others first and tries again later.
+// NewRetainer returns a Retainer that removes files with the function remove. free returns the free
+// space. If free is nil or returns an error, the Retainer assumes that there is enough. If a file
+// cannot be removed, the Retainer removes the others first and tries again later.
 func NewRetainer(lg *zap.Logger, remove func(path string) error, free func() (int64, error)) *Retainer {
 	return newRetainer(lg, remove, free, false).start()
 }
 
-// NewOrderedRetainer returns a Retainer that removes files only in the order of the calls of RemoveLater. If a file cannot be removed, the later ones
-// wait. Otherwise it is like NewRetainer.
+// NewOrderedRetainer returns a Retainer that removes files only in the order of the calls of
+// RemoveLater. If a file cannot be removed, the later ones wait. Otherwise it is like NewRetainer.
 func NewOrderedRetainer(lg *zap.Logger, remove func(path string) error, free func() (int64, error)) *Retainer {
 	return newRetainer(lg, remove, free, true).start()
 }
@@ -121,8 +127,9 @@ func (r *Retainer) run(ctx context.Context) {
 	}
 }
 
-// removeDue removes files if it is time to do so, see removalDue. It then removes all files that are older than RetainFor. If the other files take
-// too much space, it also removes the oldest of them.
+// removeDue removes files if it is time to do so, see removalDue. It then removes all files that
+// are older than RetainFor. If the other files take too much space, it also removes the oldest of
+// them.
 func (r *Retainer) removeDue(now time.Time) {
 	if !now.After(r.pausedUntil) || !r.removalDue(now) {
 		return
@@ -147,7 +154,8 @@ func (r *Retainer) removeDue(now time.Time) {
 	}
 }
 
-// removalDue reports whether it is time to remove files: the oldest has reached maxRetention, or all of them take too much space.
+// removalDue reports whether it is time to remove files: the oldest has reached maxRetention, or
+// all of them take too much space.
 func (r *Retainer) removalDue(now time.Time) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -157,7 +165,8 @@ func (r *Retainer) removalDue(now time.Time) bool {
 	return now.Sub(r.mu.files[0].since) >= maxRetention || r.mu.bytes > maxRetainedBytes || !r.hasRoom(r.mu.bytes)
 }
 
-// nextDue returns the oldest file, and whether it must be removed now. A file whose removal has just failed has the time now, and is not due.
+// nextDue returns the oldest file, and whether it must be removed now. A file whose removal has
+// just failed has the time now, and is not due.
 func (r *Retainer) nextDue(now time.Time) (f retainedFile, due bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -176,7 +185,8 @@ func (r *Retainer) dropOldest() {
 	r.mu.files = r.mu.files[1:]
 }
 
-// hasRoom reports whether the retained files may take so many bytes, see retainShare. It returns true if the free space is not known.
+// hasRoom reports whether the retained files may take so many bytes, see retainShare. It returns
+// true if the free space is not known.
 func (r *Retainer) hasRoom(bytes int64) bool {
 	if r.free == nil {
 		return true
@@ -185,8 +195,9 @@ func (r *Retainer) hasRoom(bytes int64) bool {
 	return err != nil || bytes <= free/retainShare
 }
 
-// RemoveLater truncates a file of the operating system's file system at once, to free its space. It removes the empty file after RetainFor, so that a
-// program that copies the directory still finds the name.
+// RemoveLater truncates a file of the operating system's file system at once, to free its space. It
+// removes the empty file after RetainFor, so that a program that copies the directory still finds
+// the name.
 func RemoveLater(path string) error {
 	if err := os.Truncate(path, 0); err != nil {
 		return err
@@ -196,8 +207,10 @@ func RemoveLater(path string) error {
 		return err
 	}
 	time.AfterFunc(RetainFor, func() {
-		// Another file may have got the name meanwhile. It can even have the same inode number, so the modification time is compared too.
-		if now, err := os.Stat(path); err == nil && os.SameFile(now, emptied) && now.ModTime().Equal(emptied.ModTime()) {
+		// Another file may have got the name meanwhile. It can even have the same inode number, so
+		// the modification time is compared too.
+		if now, err := os.Stat(path); err == nil && os.SameFile(now, emptied) &&
+			now.ModTime().Equal(emptied.ModTime()) {
 			_ = os.Remove(path) // if this fails, the next start removes the file
 		}
 	})

@@ -1,6 +1,7 @@
-// Package lockqueue implements the queue on which all locks and elections in the store are built. Waiters queue in the order
-// in which they arrive. Each waiter waits for the deletion of an older key, and keeps its place while the servers do not
-// answer. The package concurrency and the Lock and Election services use it.
+// Package lockqueue implements the queue on which all locks and elections in the store are built.
+// Waiters queue in the order in which they arrive. Each waiter waits for the deletion of an older
+// key, and keeps its place while the servers do not answer. The package concurrency and the Lock
+// and Election services use it.
 package lockqueue
 
 import (
@@ -19,14 +20,16 @@ import (
 // ErrGone says that the key of a waiter or holder is no longer in its queue.
 var ErrGone = errors.New("not held: its key is gone from the store")
 
-// QueueKey is a key in a queue. All keys of a queue have the same prefix and are ordered by their create revisions. No two
-// keys have the same create revision, because each one is created by its own transaction.
+// QueueKey is a key in a queue. All keys of a queue have the same prefix and are ordered by their
+// create revisions. No two keys have the same create revision, because each one is created by its
+// own transaction.
 type QueueKey struct {
 	Key      string
 	Revision int64 // the key's create revision
 }
 
-// ExistsCmp returns the condition that the key still exists. If Revision is 0, it is the condition that there is no such key.
+// ExistsCmp returns the condition that the key still exists. If Revision is 0, it is the condition
+// that there is no such key.
 func (p QueueKey) ExistsCmp() clientv3.Cmp {
 	return clientv3.Compare(clientv3.CreateRevision(p.Key), "=", p.Revision)
 }
@@ -37,8 +40,8 @@ func (p QueueKey) Remove(ctx context.Context, client *Client) (found bool, err e
 	return err == nil && resp.Succeeded, err
 }
 
-// AwaitFirst waits until no key below prefix is older than p. It returns the header of the response that showed this.
-// The error is ErrGone if p was deleted meanwhile.
+// AwaitFirst waits until no key below prefix is older than p. It returns the header of the response
+// that showed this. The error is ErrGone if p was deleted meanwhile.
 func (p QueueKey) AwaitFirst(ctx context.Context, client *Client, prefix string) (*pb.ResponseHeader, error) {
 	last := append(clientv3.WithLastCreate(), clientv3.WithMaxCreateRev(p.Revision-1), clientv3.WithKeysOnly())
 	watches := NewWatches(client)
@@ -56,18 +59,20 @@ func (p QueueKey) AwaitFirst(ctx context.Context, client *Client, prefix string)
 		if len(older) == 0 {
 			return resp.Header, nil
 		}
-		if err := watches.AwaitEvent(ctx, string(older[0].Key), resp.Header.Revision+1, clientv3.WithFilterPut()); err != nil {
+		if err := watches.AwaitEvent(ctx, string(older[0].Key), resp.Header.Revision+1,
+			clientv3.WithFilterPut()); err != nil {
 			return nil, err
 		}
 	}
 }
 
-// AwaitDeletes waits until no key below prefix has a create revision greater than after and at most upTo. If upTo is 0, it
-// stands for the revision at the time of the call.
+// AwaitDeletes waits until no key below prefix has a create revision greater than after and at most
+// upTo. If upTo is 0, it stands for the revision at the time of the call.
 func AwaitDeletes(ctx context.Context, client *Client, prefix string, after, upTo int64) error {
 	watches := NewWatches(client)
 	for {
-		last := append(clientv3.WithLastCreate(), clientv3.WithMinCreateRev(after+1), clientv3.WithMaxCreateRev(upTo), clientv3.WithKeysOnly())
+		last := append(clientv3.WithLastCreate(), clientv3.WithMinCreateRev(after+1), clientv3.WithMaxCreateRev(upTo),
+			clientv3.WithKeysOnly())
 		resp, err := Retry(ctx, func() (*clientv3.GetResponse, error) { return client.Get(ctx, prefix, last...) })
 		if err != nil {
 			return err
@@ -78,26 +83,27 @@ func AwaitDeletes(ctx context.Context, client *Client, prefix string, after, upT
 		if upTo == 0 {
 			upTo = resp.Header.Revision
 		}
-		if err := watches.AwaitEvent(ctx, string(resp.Kvs[0].Key), resp.Header.Revision+1, clientv3.WithFilterPut()); err != nil {
+		if err := watches.AwaitEvent(ctx, string(resp.Kvs[0].Key), resp.Header.Revision+1,
+			clientv3.WithFilterPut()); err != nil {
 			return err
 		}
 	}
 }
 
-// The pause between two attempts grows from minBackoff to maxBackoff. The first pauses are short enough to notice a
-// new leader at once. The later ones are long enough that a thousand waiters do not overload a cluster that has just
-// recovered.
+// The pause between two attempts grows from minBackoff to maxBackoff. The first pauses are short
+// enough to notice a new leader at once. The later ones are long enough that a thousand waiters do
+// not overload a cluster that has just recovered.
 const (
 	minBackoff = 20 * time.Millisecond
 	maxBackoff = time.Second
 )
 
-// raftDropped is the text of the error with which a server refuses a write while its leader steps down. This error has no
-// code of its own.
+// raftDropped is the text of the error with which a server refuses a write while its leader steps
+// down. This error has no code of its own.
 const raftDropped = "raft proposal dropped"
 
-// Retry calls f until it succeeds, fails with an error that is not temporary, or ctx ends. It returns the last result of
-// f. A call of f may have taken effect even if it failed.
+// Retry calls f until it succeeds, fails with an error that is not temporary, or ctx ends. It
+// returns the last result of f. A call of f may have taken effect even if it failed.
 func Retry[T any](ctx context.Context, f func() (T, error)) (T, error) {
 	for pause := minBackoff; ; pause = min(2*pause, maxBackoff) {
 		result, err := f()
@@ -110,7 +116,8 @@ func Retry[T any](ctx context.Context, f func() (T, error)) (T, error) {
 	}
 }
 
-// sleep waits for a random part of a pause, at least half of it. If ctx ends first, sleep returns its error.
+// sleep waits for a random part of a pause, at least half of it. If ctx ends first, sleep returns
+// its error.
 func sleep(ctx context.Context, pause time.Duration) error {
 	timer := time.NewTimer(pause/2 + rand.N(pause/2))
 	defer timer.Stop()
@@ -122,8 +129,8 @@ func sleep(ctx context.Context, pause time.Duration) error {
 	}
 }
 
-// IsTemporary reports whether an error is temporary: the server is down or too busy, or the cluster has no leader. The same
-// request may succeed later.
+// IsTemporary reports whether an error is temporary: the server is down or too busy, or the cluster
+// has no leader. The same request may succeed later.
 func IsTemporary(err error) bool {
 	switch grpcCode(err) {
 	case codes.Unavailable, codes.DeadlineExceeded:
@@ -136,7 +143,8 @@ func IsTemporary(err error) bool {
 	return false
 }
 
-// IsRefused reports whether an error says that a write was not applied and will not be applied later.
+// IsRefused reports whether an error says that a write was not applied and will not be applied
+// later.
 func IsRefused(err error) bool {
 	switch grpcCode(err) {
 	case codes.InvalidArgument, codes.NotFound, codes.PermissionDenied, codes.Unauthenticated, codes.FailedPrecondition:
@@ -145,8 +153,9 @@ func IsRefused(err error) bool {
 	return false
 }
 
-// IsFinal reports whether the outcome of a write is final: it was applied or refused, and will not be applied later. A
-// server that runs out of space may return an error for a write that it has applied.
+// IsFinal reports whether the outcome of a write is final: it was applied or refused, and will not
+// be applied later. A server that runs out of space may return an error for a write that it has
+// applied.
 func IsFinal(err error) bool {
 	if err == nil || IsRefused(err) {
 		return true
@@ -155,8 +164,8 @@ func IsFinal(err error) bool {
 	return code == codes.ResourceExhausted || code == codes.DataLoss
 }
 
-// grpcCode returns the gRPC code of an error. It returns OK for errors that come neither from a server nor from a
-// connection, such as the error of a context.
+// grpcCode returns the gRPC code of an error. It returns OK for errors that come neither from a
+// server nor from a connection, such as the error of a context.
 func grpcCode(err error) codes.Code {
 	var known rpctypes.EtcdError
 	if errors.As(err, &known) {

@@ -110,7 +110,8 @@ func TestWithoutLeader(t *testing.T) {
 	require.Less(t, watches.streams.Load(), int64(10))
 }
 
-// expired refuses the watches of the first stream, as a member does when the stream's token has expired.
+// expired refuses the watches of the first stream, as a member does when the stream's token has
+// expired.
 type expired struct {
 	clientv3.Watcher
 	first string
@@ -163,7 +164,8 @@ func TestRetry(t *testing.T) {
 	} {
 		require.Equal(t, tt.passing, lockqueue.IsTemporary(tt.err), "%v", tt.err)
 		require.Equal(t, tt.refused, lockqueue.IsRefused(tt.err), "%v", tt.err)
-		answered := tt.refused || tt.err == nil || errors.Is(tt.err, rpctypes.ErrNoSpace) || errors.Is(tt.err, rpctypes.ErrTooManyRequests)
+		answered := tt.refused || tt.err == nil || errors.Is(tt.err, rpctypes.ErrNoSpace) ||
+			errors.Is(tt.err, rpctypes.ErrTooManyRequests)
 		require.Equal(t, answered, lockqueue.IsFinal(tt.err), "%v", tt.err)
 		n := 0
 		got, err := lockqueue.Retry(t.Context(), func() (int, error) {
@@ -211,7 +213,8 @@ func (v *vanishing) Get(context.Context, string, ...clientv3.OpOption) (*clientv
 	return &clientv3.GetResponse{Header: &pb.ResponseHeader{}, Kvs: []*mvccpb.KeyValue{{Key: []byte("l/a")}}}, nil
 }
 
-// TestReadsAgain: a waiter whose watch stays silent reads the store again after a time, but not often.
+// TestReadsAgain: a waiter whose watch stays silent reads the store again after a time, but not
+// often.
 func TestReadsAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 24*time.Hour)

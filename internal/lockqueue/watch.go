@@ -16,29 +16,34 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// Etcd's client sends the watches of contexts with equal metadata over one gRPC stream. A stream keeps the token with which it was opened.
-// If the server refuses the last two watches of a stream at the same time, the client stops serving the stream, but does not forget it
-// (client 3.7.3, watchGRPCStream.run). From then on each Watch on it blocks, a watch that was to resume on it stays silent, and closing the
-// client blocks. So no waiter relies on a stream for long:
+// Etcd's client sends the watches of contexts with equal metadata over one gRPC stream. A stream
+// keeps the token with which it was opened. If the server refuses the last two watches of a stream
+// at the same time, the client stops serving the stream, but does not forget it (client 3.7.3,
+// watchGRPCStream.run). From then on each Watch on it blocks, a watch that was to resume on it
+// stays silent, and closing the client blocks. So no waiter relies on a stream for long:
 //
-//   - Watches share a stream only with those that are opened in the same streamPeriod. So its token is fresh, too.
-//   - After a watch was refused, or not created in openTimeout, no other watch of the Client uses its stream, and the waiter has streams of
-//     its own.
+//   - Watches share a stream only with those that are opened in the same streamPeriod. So its token
+//     is fresh, too.
+//   - After a watch was refused, or not created in openTimeout, no other watch of the Client uses
+//     its stream, and the waiter has streams of its own.
 //   - After rereadInterval the waiter reads the store again.
 const (
 	streamPeriod = time.Minute
-	// openTimeout is much longer than a server takes to create a watch. It doubles with each failure, up to maxOpenTimeout, because the
-	// server may be overloaded.
+	// openTimeout is much longer than a server takes to create a watch. It doubles with each
+	// failure, up to maxOpenTimeout, because the server may be overloaded.
 	openTimeout    = 2 * time.Second
 	maxOpenTimeout = time.Minute
-	// rereadInterval is how long a waiter waits for an event, at least half of it. 10,000 waiters read 110 keys a second.
+	// rereadInterval is how long a waiter waits for an event, at least half of it. 10,000 waiters
+	// read 110 keys a second.
 	rereadInterval = 2 * time.Minute
-	// streamField is the metadata field that gives watches a stream of their own. Servers ignore it.
+	// streamField is the metadata field that gives watches a stream of their own. Servers ignore
+	// it.
 	streamField = "dolmen-stream"
 )
 
 var (
-	// ErrReread says that a watch cannot tell whether its keys have changed. The caller must read them, and can then open the next watch.
+	// ErrReread says that a watch cannot tell whether its keys have changed. The caller must read
+	// them, and can then open the next watch.
 	ErrReread = errors.New("the watch has ended; the keys must be read again")
 	// errClosed ends a wait if the client is closed.
 	errClosed = errors.New("the client is closed")
@@ -64,14 +69,16 @@ type stream struct {
 	fail   context.CancelFunc
 }
 
-// newStream returns a stream with a name that is made from a number. Watches of equal names share a stream.
+// newStream returns a stream with a name that is made from a number. Watches of equal names share a
+// stream.
 func newStream(name, period int64) *stream {
 	s := &stream{name: strconv.FormatInt(name, 36), period: period}
 	s.failed, s.fail = context.WithCancel(context.Background())
 	return s
 }
 
-// sharedStream returns the stream for watches that are opened now. All clients of a process begin a period with the same one.
+// sharedStream returns the stream for watches that are opened now. All clients of a process begin a
+// period with the same one.
 func (c *Client) sharedStream() *stream {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -103,21 +110,25 @@ type Watch struct {
 	ctx  context.Context
 }
 
-// Open opens a watch of the events from a revision on, and returns when the server has created it. If the server refuses the token or does not
-// answer in time, the error is ErrReread. Reading then shows whether the caller still has access.
+// Open opens a watch of the events from a revision on, and returns when the server has created it.
+// If the server refuses the token or does not answer in time, the error is ErrReread. Reading then
+// shows whether the caller still has access.
 func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...clientv3.OpOption) (*Watch, error) {
 	on := w.nextStream()
 	// Without WithRequireLeader, a member that is cut off from the others would not end the watch.
-	own, cancel := context.WithCancelCause(metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(ctx), streamField, on.name))
+	own, cancel := context.WithCancelCause(metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(ctx),
+		streamField, on.name))
 	reread := func() { cancel(ErrReread) }
-	// Until the watch is created, it ends after a timeout, or if another watch fails on the same stream.
+	// Until the watch is created, it ends after a timeout, or if another watch fails on the same
+	// stream.
 	timer := time.AfterFunc(min(openTimeout<<min(w.failures, 8), maxOpenTimeout), reread)
 	ignoreFailure := context.AfterFunc(on.failed, reread)
 	o := &Watch{ctx: own, Stop: func() {
 		timer.Stop()
 		cancel(nil)
 	}}
-	o.Responses = w.client.Watch(own, key, slices.Concat(opts, []clientv3.OpOption{clientv3.WithRev(revision), clientv3.WithCreatedNotify()})...)
+	o.Responses = w.client.Watch(own, key,
+		slices.Concat(opts, []clientv3.OpOption{clientv3.WithRev(revision), clientv3.WithCreatedNotify()})...)
 	first, ok := <-o.Responses
 	ignoreFailure()
 	err := o.Check(first, ok)
@@ -140,7 +151,8 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 	return nil, err
 }
 
-// nextStream returns the stream for the next watch. Once a watch of the waiter has failed, each further one gets a new stream.
+// nextStream returns the stream for the next watch. Once a watch of the waiter has failed, each
+// further one gets a new stream.
 func (w *Watches) nextStream() *stream {
 	if w.ownStreams {
 		return newStream(rand.Int64(), 0)
@@ -148,8 +160,9 @@ func (w *Watches) nextStream() *stream {
 	return w.client.sharedStream()
 }
 
-// Check returns the reason for the end of the watch, nil if it goes on. response and ok are what the caller has received from Responses. The
-// error is ErrReread if the watch has lasted long enough or its revision was compacted.
+// Check returns the reason for the end of the watch, nil if it goes on. response and ok are what
+// the caller has received from Responses. The error is ErrReread if the watch has lasted long
+// enough or its revision was compacted.
 func (o *Watch) Check(response clientv3.WatchResponse, ok bool) error {
 	switch err := response.Err(); {
 	case errors.Is(context.Cause(o.ctx), ErrReread), errors.Is(err, rpctypes.ErrCompacted):
@@ -162,7 +175,8 @@ func (o *Watch) Check(response clientv3.WatchResponse, ok bool) error {
 	return errClosed // only a closed client ends a watch without an error
 }
 
-// AwaitEvent waits for the first event of a key from a revision on. It may also return without an event, so the caller must read the store.
+// AwaitEvent waits for the first event of a key from a revision on. It may also return without an
+// event, so the caller must read the store.
 func (w *Watches) AwaitEvent(ctx context.Context, key string, revision int64, opts ...clientv3.OpOption) error {
 	_, err := Retry(ctx, func() (struct{}, error) { return struct{}{}, w.awaitEvent(ctx, key, revision, opts) })
 	if errors.Is(err, ErrReread) {
@@ -171,7 +185,8 @@ func (w *Watches) AwaitEvent(ctx context.Context, key string, revision int64, op
 	return err
 }
 
-// awaitEvent is AwaitEvent without retries. It returns ErrReread if the caller must read the store again.
+// awaitEvent is AwaitEvent without retries. It returns ErrReread if the caller must read the store
+// again.
 func (w *Watches) awaitEvent(ctx context.Context, key string, revision int64, opts []clientv3.OpOption) error {
 	o, err := w.Open(ctx, key, revision, opts...)
 	if err != nil {
@@ -186,10 +201,13 @@ func (w *Watches) awaitEvent(ctx context.Context, key string, revision int64, op
 	}
 }
 
-// tokenRefused reports whether a watch was refused because of its token, or for lack of one on a stream that was opened while authentication
-// was off. It compares texts, because the client does not keep the error code.
+// tokenRefused reports whether a watch was refused because of its token, or for lack of one on a
+// stream that was opened while authentication was off. It compares texts, because the client does
+// not keep the error code.
 func tokenRefused(err error) bool {
-	return slices.ContainsFunc([]error{rpctypes.ErrInvalidAuthToken, rpctypes.ErrAuthOldRevision, rpctypes.ErrUserEmpty}, func(known error) bool {
+	return slices.ContainsFunc([]error{
+		rpctypes.ErrInvalidAuthToken, rpctypes.ErrAuthOldRevision, rpctypes.ErrUserEmpty,
+	}, func(known error) bool {
 		return strings.Contains(err.Error(), known.Error())
 	})
 }

@@ -13,22 +13,23 @@ package machine
 // #endif
 import "C"
 
-// TuneMalloc makes the C allocator return freed memory to the system. It reports whether this is possible, which is
-// only the case with glibc. In a program built with cgo, the blocks and memtables of Pebble and RocksDB are in memory of
-// the C allocator.
+// TuneMalloc makes the C allocator return freed memory to the system. It reports whether this is
+// possible, which is only the case with glibc. In a program built with cgo, the blocks and
+// memtables of Pebble and RocksDB are in memory of the C allocator.
 //
-// Allocations above a threshold come directly from the system, and go back to it when they are freed. All others come from
-// arenas, and an arena cannot shrink below its highest block in use. By default glibc raises the threshold up to 32 MiB when a
-// large allocation is freed, so that later memtables come from arenas. It also makes eight arenas for each processor.
+// Allocations above a threshold come directly from the system, and go back to it when they are
+// freed. All others come from arenas, and an arena cannot shrink below its highest block in use. By
+// default glibc raises the threshold up to 32 MiB when a large allocation is freed, so that later
+// memtables come from arenas. It also makes eight arenas for each processor.
 //
 // TuneMalloc changes the whole process, so only the program's main function should call it.
 func TuneMalloc() bool { return C.settle(directBytes, arenas) != 0 }
 
 const (
-	// directBytes is the threshold above which allocations come directly from the system. It is the size of Pebble's smallest memtable,
-	// and larger than any block.
+	// directBytes is the threshold above which allocations come directly from the system. It is the
+	// size of Pebble's smallest memtable, and larger than any block.
 	directBytes = 256 << 10
-	// arenas is the number of arenas for smaller allocations. Two are enough: unpacking a block takes longer than
-	// allocating it, so readers seldom contend for an arena.
+	// arenas is the number of arenas for smaller allocations. Two are enough: unpacking a block
+	// takes longer than allocating it, so readers seldom contend for an arena.
 	arenas = 2
 )

@@ -18,22 +18,28 @@ type Heap struct {
 
 // ReadHeap returns the state of this process's heap.
 func ReadHeap() Heap {
-	sample := []metrics.Sample{{Name: "/gc/cycles/total:gc-cycles"}, {Name: "/gc/heap/live:bytes"}, {Name: "/gc/gomemlimit:bytes"}}
+	sample := []metrics.Sample{
+		{Name: "/gc/cycles/total:gc-cycles"},
+		{Name: "/gc/heap/live:bytes"},
+		{Name: "/gc/gomemlimit:bytes"},
+	}
 	metrics.Read(sample)
 	return Heap{Collections: sample[0].Value.Uint64(), Live: sample[1].Value.Uint64(), Limit: sample[2].Value.Uint64()}
 }
 
-// SetMinGarbage makes Go's garbage collector wait until there are this number of bytes of garbage. By
-// default the collector starts when there is as much garbage as live memory. So with a small store under load it would
-// run many times a second, and take a third of the processor time of a put. The soft limit of Go's memory still
-// takes precedence. A process that spends little of its time on collections can afford more of them, and keeps less garbage, down to half.
+// SetMinGarbage makes Go's garbage collector wait until there are this number of bytes of garbage.
+// By default the collector starts when there is as much garbage as live memory. So with a small
+// store under load it would run many times a second, and take a third of the processor time of a
+// put. The soft limit of Go's memory still takes precedence. A process that spends little of its
+// time on collections can afford more of them, and keeps less garbage, down to half.
 //
-// With a large store, the collector starts earlier than by default, to save memory: when the garbage is maxPercent of the live memory. The cost of a
-// collection depends on the memory with pointers, and values have none. So the garbage is also limited to maxScanShare times the memory with pointers,
-// which depends on the number of keys and not on the size of their values.
+// With a large store, the collector starts earlier than by default, to save memory: when the
+// garbage is maxPercent of the live memory. The cost of a collection depends on the memory with
+// pointers, and values have none. So the garbage is also limited to maxScanShare times the memory
+// with pointers, which depends on the number of keys and not on the size of their values.
 //
-// The setting holds until stop is called. It changes the whole process, so only the program's main function and its
-// commands should call SetMinGarbage.
+// The setting holds until stop is called. It changes the whole process, so only the program's main
+// function and its commands should call SetMinGarbage.
 func SetMinGarbage(bytes int64) (stop func()) {
 	g := &gcTuner{most: uint64(bytes), least: uint64(bytes), percent: defaultGCPercent}
 	g.adjustPercent(true)
@@ -45,19 +51,23 @@ func SetMinGarbage(bytes int64) (stop func()) {
 
 const (
 	defaultGCPercent = 100 // Go's default
-	// minChangeShare limits how often the percentage is set, because setting it stops the program for a moment. It is set only if it
-	// changes by more than an eighth.
+	// minChangeShare limits how often the percentage is set, because setting it stops the program
+	// for a moment. It is set only if it changes by more than an eighth.
 	minChangeShare = 8
-	// maxPercent and maxScanShare: with a million keys, the collector runs once in 100,000 puts. That costs a microsecond per put.
+	// maxPercent and maxScanShare: with a million keys, the collector runs once in 100,000 puts.
+	// That costs a microsecond per put.
 	maxPercent   = 50
 	maxScanShare = 5
-	// gcShare is the part of its processor time that a process may spend on collections to save memory.
+	// gcShare is the part of its processor time that a process may spend on collections to save
+	// memory.
 	gcShare = 0.1
-	// minBusyShare is the lowest use of the processors that the tuner assumes. Otherwise the rare collections of an idle process would exceed gcShare.
+	// minBusyShare is the lowest use of the processors that the tuner assumes. Otherwise the rare
+	// collections of an idle process would exceed gcShare.
 	minBusyShare = 0.05
 )
 
-// gcTuner sets the garbage collector's percentage (GOGC) anew after each collection, according to the size of the live memory.
+// gcTuner sets the garbage collector's percentage (GOGC) anew after each collection, according to
+// the size of the live memory.
 type gcTuner struct {
 	most    uint64   // the argument of SetMinGarbage
 	least   uint64   // the present minimum of garbage
@@ -73,12 +83,14 @@ type cpuTimes struct {
 	available  float64 // of all processors that Go may use
 }
 
-// gcSentinel is an object to which nothing refers. So the next collection frees it, and the Go runtime then calls its cleanup function. Its pointer
-// field prevents Go from allocating it in one block with other small objects.
+// gcSentinel is an object to which nothing refers. So the next collection frees it, and the Go
+// runtime then calls its cleanup function. Its pointer field prevents Go from allocating it in one
+// block with other small objects.
 type gcSentinel struct{ _ *gcTuner }
 
-// adjustPercent sets the percentage if it has changed enough. The Go runtime calls it after each collection, because each call leaves a new
-// gcSentinel. first says that SetMinGarbage has called it directly.
+// adjustPercent sets the percentage if it has changed enough. The Go runtime calls it after each
+// collection, because each call leaves a new gcSentinel. first says that SetMinGarbage has called
+// it directly.
 func (g *gcTuner) adjustPercent(first bool) {
 	if g.stopped.Load() {
 		return
@@ -87,7 +99,8 @@ func (g *gcTuner) adjustPercent(first bool) {
 	g.tune(first)
 }
 
-// tune updates the minimum of garbage and the percentage once. Unlike adjustPercent, it arranges no further call.
+// tune updates the minimum of garbage and the percentage once. Unlike adjustPercent, it arranges no
+// further call.
 func (g *gcTuner) tune(first bool) {
 	live, scanned, times := readCollection()
 	if !first {
@@ -101,19 +114,26 @@ func (g *gcTuner) tune(first bool) {
 	}
 }
 
-// readCollection returns the live bytes at the last collection, the bytes with pointers, and the times of the process up to then.
+// readCollection returns the live bytes at the last collection, the bytes with pointers, and the
+// times of the process up to then.
 func readCollection() (live, scanned uint64, t cpuTimes) {
 	sample := []metrics.Sample{
 		{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/heap:bytes"},
-		{Name: "/cpu/classes/gc/total:cpu-seconds"}, {Name: "/cpu/classes/user:cpu-seconds"}, {Name: "/cpu/classes/total:cpu-seconds"},
+		{Name: "/cpu/classes/gc/total:cpu-seconds"}, {Name: "/cpu/classes/user:cpu-seconds"},
+		{Name: "/cpu/classes/total:cpu-seconds"},
 	}
 	metrics.Read(sample)
-	t = cpuTimes{collecting: sample[2].Value.Float64(), working: sample[3].Value.Float64(), available: sample[4].Value.Float64()}
+	t = cpuTimes{
+		collecting: sample[2].Value.Float64(),
+		working:    sample[3].Value.Float64(),
+		available:  sample[4].Value.Float64(),
+	}
 	return sample[0].Value.Uint64(), sample[1].Value.Uint64(), t
 }
 
-// scaleGarbage sets the minimum of garbage after a collection, between half of most and most. It goes half of the way to the minimum with which
-// collections take gcShare, because single collections vary much.
+// scaleGarbage sets the minimum of garbage after a collection, between half of most and most. It
+// goes half of the way to the minimum with which collections take gcShare, because single
+// collections vary much.
 func (g *gcTuner) scaleGarbage(now cpuTimes) {
 	collecting := now.collecting - g.times.collecting
 	busy := max(collecting+now.working-g.times.working, minBusyShare*(now.available-g.times.available))
@@ -123,23 +143,25 @@ func (g *gcTuner) scaleGarbage(now cpuTimes) {
 	}
 }
 
-// minLiveHeap is the smallest size of the live memory, in bytes, that the Go runtime assumes. Before the first collection
-// the runtime reports 0.
+// minLiveHeap is the smallest size of the live memory, in bytes, that the Go runtime assumes.
+// Before the first collection the runtime reports 0.
 const minLiveHeap = 4 << 20
 
-// gcPercentFor returns how much garbage there should be before the next collection, in percent of the live memory. It is at least the number of bytes
-// in least. With more live memory, it is maxPercent, or less if only a small part of the live memory has pointers. scanned is the size of that part.
+// gcPercentFor returns how much garbage there should be before the next collection, in percent of
+// the live memory. It is at least the number of bytes in least. With more live memory, it is
+// maxPercent, or less if only a small part of the live memory has pointers. scanned is the size of
+// that part.
 func gcPercentFor(least, live, scanned uint64) int {
 	live = max(live, minLiveHeap)
 	garbage := max(least, min(live/100*maxPercent, maxScanShare*scanned))
 	return int(min(max(100*garbage/live, 1), math.MaxInt32))
 }
 
-// Trimmer returns unused memory to the operating system once the process has become idle. Go does so by itself only after the next
-// collection, and an idle process has none for two minutes.
+// Trimmer returns unused memory to the operating system once the process has become idle. Go does
+// so by itself only after the next collection, and an idle process has none for two minutes.
 //
-// Use NewTrimmer to make one. It affects the whole process. So Dolmen's program runs one Trimmer, but a member that is embedded in another program
-// runs none.
+// Use NewTrimmer to make one. It affects the whole process. So Dolmen's program runs one Trimmer,
+// but a member that is embedded in another program runs none.
 type Trimmer struct {
 	readHeap   func() heapUse
 	freeMemory func()
@@ -158,11 +180,12 @@ type heapUse struct {
 
 const (
 	checkInterval = time.Second
-	// A process is idle if it has allocated at most quietBytes before each of idleChecks successive checks. Some hundred requests allocate that much.
+	// A process is idle if it has allocated at most quietBytes before each of idleChecks successive
+	// checks. Some hundred requests allocate that much.
 	quietBytes = 1 << 20
 	idleChecks = 5
-	// minUnusedBytes is the minimum of unused memory for which a collection is worthwhile. With much live memory, a collection costs more, and the
-	// minimum is a quarter of the live memory.
+	// minUnusedBytes is the minimum of unused memory for which a collection is worthwhile. With
+	// much live memory, a collection costs more, and the minimum is a quarter of the live memory.
 	minUnusedBytes = 24 << 20
 	minUnusedShare = 4
 )
@@ -184,7 +207,8 @@ func (t *Trimmer) Run(done <-chan struct{}) {
 	}
 }
 
-// check returns unused memory to the operating system if the process is idle, and if there is enough unused memory to be worth a collection.
+// check returns unused memory to the operating system if the process is idle, and if there is
+// enough unused memory to be worth a collection.
 func (t *Trimmer) check() {
 	use := t.readHeap()
 	sinceLast := use.allocated - t.allocated
@@ -206,7 +230,8 @@ func (t *Trimmer) check() {
 func readHeapUse() heapUse {
 	sample := []metrics.Sample{
 		{Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/heap/live:bytes"},
-		{Name: "/memory/classes/heap/objects:bytes"}, {Name: "/memory/classes/heap/unused:bytes"}, {Name: "/memory/classes/heap/free:bytes"},
+		{Name: "/memory/classes/heap/objects:bytes"}, {Name: "/memory/classes/heap/unused:bytes"},
+		{Name: "/memory/classes/heap/free:bytes"},
 	}
 	metrics.Read(sample)
 	n := func(i int) uint64 { return sample[i].Value.Uint64() }

@@ -31,11 +31,14 @@ func TestGCPercentFor(t *testing.T) {
 
 func TestScaleGarbage(t *testing.T) {
 	const most = 64 << 20
-	// collect returns the garbage after some collections. Between two of them, the program works one second for each MiB of garbage.
+	// collect returns the garbage after some collections. Between two of them, the program works
+	// one second for each MiB of garbage.
 	collect := func(n int, garbage uint64, collecting, available float64) uint64 {
 		g := &gcTuner{most: most, least: garbage}
 		for range n {
-			now := cpuTimes{g.times.collecting + collecting, g.times.working + float64(g.least>>20), g.times.available + available}
+			now := cpuTimes{
+				g.times.collecting + collecting, g.times.working + float64(g.least>>20), g.times.available + available,
+			}
 			g.scaleGarbage(now)
 			g.times = now
 		}
@@ -53,7 +56,8 @@ func TestScaleGarbage(t *testing.T) {
 	require.EqualValues(t, 40<<20, g.least, "no time has passed")
 }
 
-// TestTunerReadsTimes: the tuner uses the times of this process. After much work, it lowers the garbage.
+// TestTunerReadsTimes: the tuner uses the times of this process. After much work, it lowers the
+// garbage.
 func TestTunerReadsTimes(t *testing.T) {
 	defer debug.SetGCPercent(debug.SetGCPercent(defaultGCPercent))
 	runtime.GC()
@@ -67,8 +71,8 @@ func TestTunerReadsTimes(t *testing.T) {
 	require.GreaterOrEqual(t, g.times.collecting, times.collecting)
 }
 
-// TestSetMinGarbage: the size of the live memory after a collection decides how much garbage the next collection waits
-// for.
+// TestSetMinGarbage: the size of the live memory after a collection decides how much garbage the
+// next collection waits for.
 func TestSetMinGarbage(t *testing.T) {
 	stop := SetMinGarbage(1 << 30)
 	defer stop()

@@ -8,15 +8,16 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// RaiseGOMAXPROCS lets Go run one more goroutine at a time than there are processors. A goroutine that returns from a long
-// system call, such as the log writer from its sync, needs a free slot in Go's scheduler to continue. Without a free slot
-// it queues behind all runnable goroutines, and every request that waits for the log waits too. With a spare slot the
-// operating system divides the processors, and prefers threads that have waited to threads that have just run.
+// RaiseGOMAXPROCS lets Go run one more goroutine at a time than there are processors. A goroutine
+// that returns from a long system call, such as the log writer from its sync, needs a free slot in
+// Go's scheduler to continue. Without a free slot it queues behind all runnable goroutines, and
+// every request that waits for the log waits too. With a spare slot the operating system divides
+// the processors, and prefers threads that have waited to threads that have just run.
 //
 // A number that the operator has set in the environment stays.
 //
-// RaiseGOMAXPROCS changes the whole process, so only the program's main function should call it. Afterwards Go no longer
-// follows changes of the control group's processor limit.
+// RaiseGOMAXPROCS changes the whole process, so only the program's main function should call it.
+// Afterwards Go no longer follows changes of the control group's processor limit.
 func RaiseGOMAXPROCS() {
 	if os.Getenv("GOMAXPROCS") != "" {
 		return
@@ -25,11 +26,13 @@ func RaiseGOMAXPROCS() {
 	runtime.GOMAXPROCS(runtime.GOMAXPROCS(0) + 1)
 }
 
-// reservedFiles is the number of file descriptors that a member needs besides the connections of a listener. As in etcd, 150 are for segments of the
-// log, other listeners and peers. Up to 500 are for files that the engine keeps open.
+// reservedFiles is the number of file descriptors that a member needs besides the connections of a
+// listener. As in etcd, 150 are for segments of the log, other listeners and peers. Up to 500 are
+// for files that the engine keeps open.
 const reservedFiles = 150 + 500
 
-// minReservedFiles is the reserve if the process may open only few files. It has room for a small engine, which has one file per 64 MiB.
+// minReservedFiles is the reserve if the process may open only few files. It has room for a small
+// engine, which has one file per 64 MiB.
 const minReservedFiles = 150
 
 // OpenFileLimit returns how many descriptors the process may open, 0 if that is not known.
@@ -41,7 +44,8 @@ func OpenFileLimit() int {
 	return int(min(l.Cur, math.MaxInt32))
 }
 
-// CountOpenFiles returns how many descriptors the process has open, 0 if that is not known. Its cost grows with their number.
+// CountOpenFiles returns how many descriptors the process has open, 0 if that is not known. Its
+// cost grows with their number.
 func CountOpenFiles() int {
 	dir, err := os.Open("/proc/self/fd")
 	if err != nil {
@@ -52,18 +56,20 @@ func CountOpenFiles() int {
 	return max(len(names)-1, 0) // without the descriptor of the directory itself
 }
 
-// MaxConnections returns how many connections a listener may have, if the process may open this number of descriptors. The result 0 means no limit.
+// MaxConnections returns how many connections a listener may have, if the process may open this
+// number of descriptors. The result 0 means no limit.
 func MaxConnections(descriptors int) int {
 	reserved := min(max(descriptors/4, minReservedFiles), reservedFiles)
 	return max(descriptors-reserved, 0)
 }
 
-// Budget is the memory budget of a member and its parts, in bytes. The parts add up to less than Total. The rest is for memory that is
-// not accounted for, such as buffers of connections and entries of the log. The key index is not in the budget: its size depends on
-// the keys alone.
+// Budget is the memory budget of a member and its parts, in bytes. The parts add up to less than
+// Total. The rest is for memory that is not accounted for, such as buffers of connections and
+// entries of the log. The key index is not in the budget: its size depends on the keys alone.
 type Budget struct {
 	Total int64
-	// BlockCache is for blocks of the engine's files, MemTables for what the engine has not flushed.
+	// BlockCache is for blocks of the engine's files, MemTables for what the engine has not
+	// flushed.
 	BlockCache, MemTables int64
 	// Values is for the newest values of keys.
 	Values int64
@@ -71,35 +77,38 @@ type Budget struct {
 	Responses int64
 }
 
-// MinBudget is the smallest memory budget, in bytes. It gives the engine memtables that hold a request of the largest usual size
-// beside others, and a small block cache.
+// MinBudget is the smallest memory budget, in bytes. It gives the engine memtables that hold a
+// request of the largest usual size beside others, and a small block cache.
 const MinBudget = 64 << 20
 
 const (
-	// limitShare: the budget is half of the control group's limit, which is for this process alone. The other half is for the key index and
-	// garbage. With a limit of 4 GiB, the budget is 2 GiB, and an index of 10 million keys takes 1.2 GiB of the rest.
+	// limitShare: the budget is half of the control group's limit, which is for this process alone.
+	// The other half is for the key index and garbage. With a limit of 4 GiB, the budget is 2 GiB,
+	// and an index of 10 million keys takes 1.2 GiB of the rest.
 	limitShare = 2
-	// machineShare: without a limit, the budget is a quarter of the machine's memory, which other processes and cached files need too.
+	// machineShare: without a limit, the budget is a quarter of the machine's memory, which other
+	// processes and cached files need too.
 	machineShare = 4
 	// unknownMemory is the budget if the size of the memory is unknown, in bytes.
 	unknownMemory = 512 << 20
 
-	// Values get half of the budget, because resident values make reads fast. The block cache is less useful: the system already caches the
-	// same files in compressed form, and a value that was read from a block is in memory twice. It only needs room for the indexes of some
-	// tables.
+	// Values get half of the budget, because resident values make reads fast. The block cache is
+	// less useful: the system already caches the same files in compressed form, and a value that
+	// was read from a block is in memory twice. It only needs room for the indexes of some tables.
 	valuesShare     = 2
 	responsesShare  = 8
 	blockCacheShare = 8
 	maxBlockCache   = 64 << 20
-	// An idle engine keeps two memtables, one of them for reuse. Memtables above 8 MiB made no load faster (BenchmarkLoad of the pebble
-	// engine). In a memtable below 4 MiB, a single request of 1.5 MiB would take a large part.
+	// An idle engine keeps two memtables, one of them for reuse. Memtables above 8 MiB made no load
+	// faster (BenchmarkLoad of the pebble engine). In a memtable below 4 MiB, a single request of
+	// 1.5 MiB would take a large part.
 	memTablesShare = 16
 	minMemTables   = 12 << 20
 	maxMemTables   = 24 << 20
 )
 
-// DivideMemory divides a memory budget, in bytes, into its parts. If budget is 0, DivideMemory chooses it according to the memory that the process
-// has.
+// DivideMemory divides a memory budget, in bytes, into its parts. If budget is 0, DivideMemory
+// chooses it according to the memory that the process has.
 func DivideMemory(budget int64, has Memory) Budget {
 	if budget == 0 {
 		switch {

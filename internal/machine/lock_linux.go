@@ -7,12 +7,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// errLockLimit says that the limit for locked memory is finite. The process would end as soon as it needed more.
-var errLockLimit = errors.New("lock memory: the process may not lock all that it will need; give it LimitMEMLOCK=infinity, " +
-	"'ulimit -l unlimited' or the capability CAP_IPC_LOCK, or leave --memory-mlock out")
+// errLockLimit says that the limit for locked memory is finite. The process would end as soon as it
+// needed more.
+var errLockLimit = errors.New(
+	"lock memory: the process may not lock all that it will need; give it LimitMEMLOCK=infinity, " +
+		"'ulimit -l unlimited' or the capability CAP_IPC_LOCK, or leave --memory-mlock out")
 
-// LockMemory keeps every page that the process uses, now or later, in memory, so that none is swapped out. It changes the
-// whole process, so only the program's main function should call it.
+// LockMemory keeps every page that the process uses, now or later, in memory, so that none is
+// swapped out. It changes the whole process, so only the program's main function should call it.
 func LockMemory() error {
 	var limit unix.Rlimit
 	if err := unix.Getrlimit(unix.RLIMIT_MEMLOCK, &limit); err != nil {

@@ -1,5 +1,6 @@
-// Package machine finds out which resources a process may use, and configures the process for them. It reads the files of a
-// Linux system, such as /proc/meminfo, or a copy of them. On other systems the resources are unknown.
+// Package machine finds out which resources a process may use, and configures the process for them.
+// It reads the files of a Linux system, such as /proc/meminfo, or a copy of them. On other systems
+// the resources are unknown.
 package machine
 
 import (
@@ -21,12 +22,13 @@ import (
 type Memory struct {
 	// Total is the memory of the machine.
 	Total int64
-	// Limit is the lowest limit of the control groups of the process. It is 0 if no limit is below Total.
+	// Limit is the lowest limit of the control groups of the process. It is 0 if no limit is below
+	// Total.
 	Limit int64
 }
 
-// Available returns the memory that the process can use at most: the limit of its control groups, or without a limit the memory of the
-// machine. It is 0 if both are unknown.
+// Available returns the memory that the process can use at most: the limit of its control groups,
+// or without a limit the memory of the machine. It is 0 if both are unknown.
 func (m Memory) Available() int64 {
 	if m.Limit > 0 {
 		return m.Limit
@@ -34,12 +36,13 @@ func (m Memory) Available() int64 {
 	return m.Total
 }
 
-// ReadMemory reads the memory of the machine and the limit of the process from the files of a system. root is the root of
-// its file system, for example os.DirFS("/"). A file that cannot be read counts as no limit.
+// ReadMemory reads the memory of the machine and the limit of the process from the files of a
+// system. root is the root of its file system, for example os.DirFS("/"). A file that cannot be
+// read counts as no limit.
 //
-// Control groups of version 2 have two limits: above memory.max the process is killed, and above memory.high it is slowed
-// down until it hardly makes progress. Version 1 has memory.limit_in_bytes. The limits of a group also apply to the
-// groups below it.
+// Control groups of version 2 have two limits: above memory.max the process is killed, and above
+// memory.high it is slowed down until it hardly makes progress. Version 1 has
+// memory.limit_in_bytes. The limits of a group also apply to the groups below it.
 func ReadMemory(root fs.FS) Memory {
 	m := Memory{Total: readMeminfo(root, "MemTotal:")}
 	limit := int64(math.MaxInt64)
@@ -61,7 +64,8 @@ func readLines(root fs.FS, name string) []string {
 	return strings.Split(string(content), "\n")
 }
 
-// readMeminfo returns a value in /proc/meminfo in bytes, or 0 if there is none. The lines have the form "MemTotal:       24538172 kB".
+// readMeminfo returns a value in /proc/meminfo in bytes, or 0 if there is none. The lines have the
+// form "MemTotal: 24538172 kB".
 func readMeminfo(root fs.FS, key string) int64 {
 	for _, line := range readLines(root, "proc/meminfo") {
 		if fields := strings.Fields(line); len(fields) == 3 && fields[0] == key {
@@ -73,8 +77,9 @@ func readMeminfo(root fs.FS, key string) int64 {
 	return 0
 }
 
-// processCgroups returns the control group of the process for each controller. Version 2 has one group for all controllers, under the name "". The
-// lines of the file have the form "4:memory:/a/b" in version 1, and "0::/a/b" in version 2.
+// processCgroups returns the control group of the process for each controller. Version 2 has one
+// group for all controllers, under the name "". The lines of the file have the form "4:memory:/a/b"
+// in version 1, and "0::/a/b" in version 2.
 func processCgroups(root fs.FS) map[string]string {
 	groups := map[string]string{}
 	for _, line := range readLines(root, "proc/self/cgroup") {
@@ -97,7 +102,8 @@ type cgroupMount struct {
 	options string
 }
 
-// cgroupMounts returns the mounted hierarchies of control groups from /proc/self/mountinfo, whose lines are
+// cgroupMounts returns the mounted hierarchies of control groups from /proc/self/mountinfo, whose
+// lines are
 //
 //	35 31 0:32 / /sys/fs/cgroup/memory rw,relatime shared:1 - cgroup cgroup rw,memory
 //	           |          |                                      |            |
@@ -129,10 +135,12 @@ func (m cgroupMount) hasController(controller string) bool {
 	return false
 }
 
-// relativePath returns the path of the process's group relative to the top of the mount, which is m.root.
+// relativePath returns the path of the process's group relative to the top of the mount, which is
+// m.root.
 //
-// In a container, the top is often the process's group itself. It can also be a group to which the path in /proc/self/cgroup does not lead. In both
-// cases the process sees only the group at the top, and relativePath returns "/" or "".
+// In a container, the top is often the process's group itself. It can also be a group to which the
+// path in /proc/self/cgroup does not lead. In both cases the process sees only the group at the
+// top, and relativePath returns "/" or "".
 func (m cgroupMount) relativePath(group string) string {
 	if m.root == "/" {
 		return group
@@ -151,8 +159,16 @@ type memoryFiles struct {
 }
 
 var (
-	memoryFiles1 = memoryFiles{[]string{"memory.limit_in_bytes"}, "memory.usage_in_bytes", []string{"total_inactive_file", "total_active_file"}}
-	memoryFiles2 = memoryFiles{[]string{"memory.max", "memory.high"}, "memory.current", []string{"inactive_file", "active_file"}}
+	memoryFiles1 = memoryFiles{
+		[]string{"memory.limit_in_bytes"},
+		"memory.usage_in_bytes",
+		[]string{"total_inactive_file", "total_active_file"},
+	}
+	memoryFiles2 = memoryFiles{
+		[]string{"memory.max", "memory.high"},
+		"memory.current",
+		[]string{"inactive_file", "active_file"},
+	}
 )
 
 // memoryGroup is a control group that limits the memory of the process.
@@ -161,8 +177,8 @@ type memoryGroup struct {
 	memoryFiles
 }
 
-// memoryGroups returns the control groups that limit the memory of the process: its own group and all groups above it that are visible. Both versions
-// can be mounted at the same time.
+// memoryGroups returns the control groups that limit the memory of the process: its own group and
+// all groups above it that are visible. Both versions can be mounted at the same time.
 func memoryGroups(root fs.FS) (all []memoryGroup) {
 	groups := processCgroups(root)
 	for _, mount := range cgroupMounts(root) {
@@ -189,7 +205,8 @@ func memoryGroups(root fs.FS) (all []memoryGroup) {
 func (g *memoryGroup) readLimit(root fs.FS) int64 {
 	lowest := int64(math.MaxInt64)
 	for _, name := range g.limits {
-		// Without a limit, the file contains "max" in version 2, which readNumber returns as 0, and a number close to the largest int64 in version 1.
+		// Without a limit, the file contains "max" in version 2, which readNumber returns as 0, and
+		// a number close to the largest int64 in version 1.
 		if n := g.readNumber(root, name); n > 0 {
 			lowest = min(lowest, n)
 		}
@@ -210,8 +227,9 @@ func (g *memoryGroup) readNumber(root fs.FS, name string) int64 {
 	return n
 }
 
-// readFree returns the difference between the group's limit and its memory in use, math.MaxInt64 if one of them is not known. Cached files do not
-// count as in use, because the system drops them when it needs memory.
+// readFree returns the difference between the group's limit and its memory in use, math.MaxInt64 if
+// one of them is not known. Cached files do not count as in use, because the system drops them when
+// it needs memory.
 func (g *memoryGroup) readFree(root fs.FS) int64 {
 	limit, usage := g.readLimit(root), g.readNumber(root, g.usage)
 	if limit == math.MaxInt64 || usage == 0 {
@@ -226,8 +244,9 @@ func (g *memoryGroup) readFree(root fs.FS) int64 {
 	return limit - usage
 }
 
-// ReadFreeMemory returns how many bytes the process and its children can still allocate, within the memory of the machine and the limits of their
-// control groups. The memory of cached files counts as free. The result is math.MaxInt64 if nothing is known.
+// ReadFreeMemory returns how many bytes the process and its children can still allocate, within the
+// memory of the machine and the limits of their control groups. The memory of cached files counts
+// as free. The result is math.MaxInt64 if nothing is known.
 func ReadFreeMemory(root fs.FS) int64 {
 	free := int64(math.MaxInt64)
 	if available := readMeminfo(root, "MemAvailable:"); available > 0 {
@@ -239,15 +258,17 @@ func ReadFreeMemory(root fs.FS) int64 {
 	return free
 }
 
-// spareShare is the part of the free memory that SpareMemory leaves to other requests: a quarter. Without this reserve the process could come close
-// to its soft memory limit, where the garbage collector runs all the time.
+// spareShare is the part of the free memory that SpareMemory leaves to other requests: a quarter.
+// Without this reserve the process could come close to its soft memory limit, where the garbage
+// collector runs all the time.
 const spareShare = 4
 
-// SpareMemory returns how many bytes one request may allocate, so that the process stays below the soft limit of Go's memory, the limits of its
-// control groups, and the memory of the machine.
+// SpareMemory returns how many bytes one request may allocate, so that the process stays below the
+// soft limit of Go's memory, the limits of its control groups, and the memory of the machine.
 //
-// Garbage counts as memory in use. With collect, SpareMemory first runs a garbage collection, for which the caller may have to wait some seconds. If
-// ctx ends before the collection begins, SpareMemory returns the context's error.
+// Garbage counts as memory in use. With collect, SpareMemory first runs a garbage collection, for
+// which the caller may have to wait some seconds. If ctx ends before the collection begins,
+// SpareMemory returns the context's error.
 func SpareMemory(ctx context.Context, collect bool) (int64, error) {
 	if collect {
 		if err := requested.collect(ctx); err != nil {
@@ -257,29 +278,33 @@ func SpareMemory(ctx context.Context, collect bool) (int64, error) {
 	return readSpareMemory(os.DirFS("/"), readGoMemory(), debug.SetMemoryLimit(-1)), nil
 }
 
-// requested runs the garbage collections of SpareMemory. It is a global variable because the process has only one garbage collector.
+// requested runs the garbage collections of SpareMemory. It is a global variable because the
+// process has only one garbage collector.
 var requested = newCollector(runtime.GC)
 
 const (
-	// collectorShare limits requested collections to a tenth of the time. With ten million keys, a collection takes a second.
+	// collectorShare limits requested collections to a tenth of the time. With ten million keys, a
+	// collection takes a second.
 	collectorShare = 10
 	// maxCollectorPause is the maximum pause between two requested collections.
 	maxCollectorPause = 10 * time.Second
 )
 
-// collector runs garbage collections that requests need. It pauses between two of them, so that many such requests do not slow down all others.
+// collector runs garbage collections that requests need. It pauses between two of them, so that
+// many such requests do not slow down all others.
 type collector struct {
 	run   func()
 	begun atomic.Uint64 // the number of collections that have begun
-	// lock is a semaphore of size 1 for running a collection. Only its holder uses next, the earliest time for another collection.
+	// lock is a semaphore of size 1 for running a collection. Only its holder uses next, the
+	// earliest time for another collection.
 	lock chan struct{}
 	next time.Time
 }
 
 func newCollector(run func()) *collector { return &collector{run: run, lock: make(chan struct{}, 1)} }
 
-// collect waits for a garbage collection that begins after the call. Goroutines that call it at the same time share one collection. If ctx ends first,
-// collect returns the context's error.
+// collect waits for a garbage collection that begins after the call. Goroutines that call it at the
+// same time share one collection. If ctx ends first, collect returns the context's error.
 func (c *collector) collect(ctx context.Context) error {
 	before := c.begun.Load()
 	select {
@@ -319,8 +344,8 @@ func readGoMemory() goMemory {
 	return goMemory{used: n(0) - n(1) - n(2) - n(3), unused: n(2) + n(3)}
 }
 
-// readSpareMemory computes the result of SpareMemory. limit is the soft limit of Go's memory. The runtime's unused memory is free for Go, although
-// the operating system counts it as in use.
+// readSpareMemory computes the result of SpareMemory. limit is the soft limit of Go's memory. The
+// runtime's unused memory is free for Go, although the operating system counts it as in use.
 func readSpareMemory(root fs.FS, has goMemory, limit int64) int64 {
 	spare := limit - has.used
 	if free := ReadFreeMemory(root); free < math.MaxInt64-has.unused {

@@ -31,9 +31,12 @@ func TestReadMemory(t *testing.T) {
 	}{
 		{"nothing", nil, Memory{}},
 		{"no groups", map[string]string{"proc/meminfo": meminfo}, Memory{Total: total24}},
-		{"not a number", map[string]string{"proc/meminfo": "MemTotal: x kB\nMemTotal: 9223372036854775807 kB\n"}, Memory{}},
+		{"not a number", map[string]string{"proc/meminfo": "MemTotal: x kB\nMemTotal: 9223372036854775807 kB\n"},
+			Memory{}},
 		{"a service", map[string]string{
-			"proc/meminfo": meminfo, "proc/self/mountinfo": unified, "proc/self/cgroup": "0::/system.slice/dolmen.service\n",
+			"proc/meminfo":        meminfo,
+			"proc/self/mountinfo": unified,
+			"proc/self/cgroup":    "0::/system.slice/dolmen.service\n",
 			"sys/fs/cgroup/system.slice/dolmen.service/memory.max": "4294967296\n",
 		}, Memory{Total: total24, Limit: 4 << 30}},
 		{"the group above", map[string]string{
@@ -62,7 +65,9 @@ func TestReadMemory(t *testing.T) {
 			"sys/fs/cgroup/memory.max": "536870912\n",
 		}, Memory{Total: total24, Limit: 512 << 20}},
 		{"version 1", map[string]string{
-			"proc/meminfo": meminfo, "proc/self/mountinfo": hybrid, "proc/self/cgroup": "4:memory:/x/y\n1:cpu:/\n0::/z\n",
+			"proc/meminfo":        meminfo,
+			"proc/self/mountinfo": hybrid,
+			"proc/self/cgroup":    "4:memory:/x/y\n1:cpu:/\n0::/z\n",
 			"sys/fs/cgroup/memory/memory.limit_in_bytes":     "9223372036854771712\n",
 			"sys/fs/cgroup/memory/x/y/memory.limit_in_bytes": "1073741824\n",
 			"sys/fs/cgroup/cpu/x/y/memory.limit_in_bytes":    "1\n",
@@ -83,7 +88,9 @@ func TestReadMemory(t *testing.T) {
 			"sys/fs/cgroup/memory.max": "1073741824\n",
 		}, Memory{Total: total24, Limit: 1 << 30}},
 		{"the machine's memory unknown", map[string]string{
-			"proc/self/mountinfo": unified, "proc/self/cgroup": "nonsense\n0::/a\n", "sys/fs/cgroup/a/memory.max": "1073741824\n",
+			"proc/self/mountinfo":        unified,
+			"proc/self/cgroup":           "nonsense\n0::/a\n",
+			"sys/fs/cgroup/a/memory.max": "1073741824\n",
 		}, Memory{Limit: 1 << 30}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
@@ -102,8 +109,8 @@ func TestAvailable(t *testing.T) {
 	require.Zero(t, Memory{}.Available())
 }
 
-// TestReadMemoryHere reads the files of a real system. Unlike those of a copy, some are symbolic links or have the size
-// 0.
+// TestReadMemoryHere reads the files of a real system. Unlike those of a copy, some are symbolic
+// links or have the size 0.
 func TestReadMemoryHere(t *testing.T) {
 	if _, err := os.Stat("/proc/meminfo"); err == nil {
 		require.Greater(t, ReadMemory(os.DirFS("/")).Available(), int64(1<<20))
@@ -135,8 +142,9 @@ func TestReadFreeMemory(t *testing.T) {
 		}, 100},
 		{"version 1", map[string]string{
 			"proc/self/mountinfo": hybrid, "proc/self/cgroup": "4:memory:/x\n0::/z\n",
-			"sys/fs/cgroup/memory/x/memory.limit_in_bytes": "1000\n", "sys/fs/cgroup/memory/x/memory.usage_in_bytes": "700\n",
-			"sys/fs/cgroup/memory/x/memory.stat": "inactive_file 1\ntotal_inactive_file 100\n",
+			"sys/fs/cgroup/memory/x/memory.limit_in_bytes": "1000\n",
+			"sys/fs/cgroup/memory/x/memory.usage_in_bytes": "700\n",
+			"sys/fs/cgroup/memory/x/memory.stat":           "inactive_file 1\ntotal_inactive_file 100\n",
 		}, 400},
 	} {
 		t.Run(test.name, func(t *testing.T) {
@@ -185,7 +193,8 @@ func TestCollector(t *testing.T) {
 func TestSpareMemory(t *testing.T) {
 	has := goMemory{used: 300 << 20, unused: 50 << 20}
 	root := fstest.MapFS{"proc/meminfo": {Data: []byte("MemAvailable:    102400 kB\n")}}
-	require.EqualValues(t, 150<<20*3/4, readSpareMemory(root, has, math.MaxInt64), "what the machine has, and what Go has not returned")
+	require.EqualValues(t, 150<<20*3/4, readSpareMemory(root, has, math.MaxInt64),
+		"what the machine has, and what Go has not returned")
 	require.EqualValues(t, 100<<20*3/4, readSpareMemory(root, has, 400<<20), "the soft limit")
 	require.Zero(t, readSpareMemory(root, has, 200<<20))
 	require.Greater(t, readSpareMemory(fstest.MapFS{}, has, math.MaxInt64), int64(1<<62), "nothing is known")

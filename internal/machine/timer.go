@@ -7,8 +7,8 @@ import (
 
 // Timer calls a function when a time has passed. The function must not block.
 type Timer interface {
-	// Set makes the timer call its function once after d, and not at the time that was set before. 0 only stops the timer. A call that has
-	// begun may end after Set.
+	// Set makes the timer call its function once after d, and not at the time that was set before.
+	// 0 only stops the timer. A call that has begun may end after Set.
 	Set(d time.Duration)
 	// Close stops the timer and releases it.
 	Close()

@@ -7,7 +7,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// NewExactTimer returns a timer that is late by some tens of microseconds at most, if the operating system has one.
+// NewExactTimer returns a timer that is late by some tens of microseconds at most, if the operating
+// system has one.
 func NewExactTimer(f func()) Timer {
 	fd, err := unix.TimerfdCreate(unix.CLOCK_MONOTONIC, unix.TFD_NONBLOCK|unix.TFD_CLOEXEC)
 	if err != nil {
@@ -18,7 +19,8 @@ func NewExactTimer(f func()) Timer {
 	return t
 }
 
-// kernelTimer is a timer of the kernel. It wakes up Go's scheduler like data on a socket, and the timer slack of threads does not apply to it.
+// kernelTimer is a timer of the kernel. It wakes up Go's scheduler like data on a socket, and the
+// timer slack of threads does not apply to it.
 type kernelTimer struct {
 	fd    int
 	file  *os.File // owns fd

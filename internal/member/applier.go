@@ -22,13 +22,14 @@ import (
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
-// ApplierConfig configures an Applier. The applier calls the functions one at a time and in log order. No write is applied while one of them
-// runs.
+// ApplierConfig configures an Applier. The applier calls the functions one at a time and in log
+// order. No write is applied while one of them runs.
 type ApplierConfig struct {
 	Config
 	Engine  engine.Engine
 	Flusher *Flusher
-	// Requests has the requests of this member, Expiry the times at which leases expire, and Hub the watches.
+	// Requests has the requests of this member, Expiry the times at which leases expire, and Hub
+	// the watches.
 	Requests *Tracker
 	Expiry   *lease.Expiry
 	Hub      *watch.Hub
@@ -37,13 +38,15 @@ type ApplierConfig struct {
 	// ReplayEnd is the index of the last entry that the log had at the start.
 	ReplayEnd uint64
 
-	// TurnApplied is called when readers can see a turn, before its requests are answered. entries are those of the log that the turn has
-	// applied. They are shared and must not be changed.
+	// TurnApplied is called when readers can see a turn, before its requests are answered. entries
+	// are those of the log that the turn has applied. They are shared and must not be changed.
 	TurnApplied func(entries []*raftpb.Entry, t *state.ApplyResult, now time.Time, took time.Duration)
-	// InstallSnapshot replaces the engine in use by that of a snapshot, and StateReplaced is called when the state has followed.
+	// InstallSnapshot replaces the engine in use by that of a snapshot, and StateReplaced is called
+	// when the state has followed.
 	InstallSnapshot func(b consensus.Batch) error
 	StateReplaced   func(v *state.View, now time.Time)
-	// UpdateMembers is called with the current members at the start, and whenever they or the cluster version change.
+	// UpdateMembers is called with the current members at the start, and whenever they or the
+	// cluster version change.
 	UpdateMembers func(v *membership.View) error
 }
 
@@ -65,28 +68,37 @@ func NewApplier(c ApplierConfig) *Applier {
 	pace := c.Pace.withDefaults()
 	h := newHasher(c.State, pace)
 	return &Applier{ApplierConfig: c, hasher: h, remover: &remover{
-		lg: c.Logger, state: c.State, eng: c.Engine, hasher: h, pace: pace, metrics: newCompactionMetrics(), removed: c.Requests.removed,
+		lg:      c.Logger,
+		state:   c.State,
+		eng:     c.Engine,
+		hasher:  h,
+		pace:    pace,
+		metrics: newCompactionMetrics(),
+		removed: c.Requests.removed,
 	}}
 }
 
 // CompactionMetrics returns etcd's metrics about compactions.
 func (a *Applier) CompactionMetrics() []prometheus.Collector { return a.remover.metrics.collectors() }
 
-// InstallingSnapshot reports whether a snapshot is replacing the state. The time that takes grows with the data.
+// InstallingSnapshot reports whether a snapshot is replacing the state. The time that takes grows
+// with the data.
 func (a *Applier) InstallingSnapshot() bool { return a.installing.Load() }
 
 // RunHasher computes the checksums of compactions until ctx ends.
 func (a *Applier) RunHasher(ctx context.Context) error { return a.hasher.run(ctx) }
 
-// dropRootsInterval is how often the state releases the data that it retains for reads at recent revisions. It is short
-// compared with the minute for which the data is retained.
+// dropRootsInterval is how often the state releases the data that it retains for reads at recent
+// revisions. It is short compared with the minute for which the data is retained.
 const dropRootsInterval = 5 * time.Second
 
 // Run applies committed entries until consensus closes the queue.
 //
-// It also carries out compactions: between the batches, it removes the revisions that a compaction has made unreadable, a few in each step. The
-// hasher computes a checksum of the store for each compaction, by which members compare their data, and needs the same revisions for it. So the
-// removal begins when the hasher has taken a snapshot of them, and the compaction is complete when the checksum has arrived too.
+// It also carries out compactions: between the batches, it removes the revisions that a compaction
+// has made unreadable, a few in each step. The hasher computes a checksum of the store for each
+// compaction, by which members compare their data, and needs the same revisions for it. So the
+// removal begins when the hasher has taken a snapshot of them, and the compaction is complete when
+// the checksum has arrived too.
 func (a *Applier) Run() error {
 	dropRoots := time.NewTicker(dropRootsInterval)
 	defer dropRoots.Stop()
@@ -133,8 +145,8 @@ func (a *Applier) Run() error {
 	}
 }
 
-// applyBatch applies a batch from consensus: it installs the snapshot, or applies the entries in as many turns as they need. The Flusher then counts
-// the entries, to flush the engine in time.
+// applyBatch applies a batch from consensus: it installs the snapshot, or applies the entries in as
+// many turns as they need. The Flusher then counts the entries, to flush the engine in time.
 func (a *Applier) applyBatch(b consensus.Batch) error {
 	if b.Snapshot != nil {
 		return a.replaceState(b)
@@ -155,9 +167,10 @@ func (a *Applier) applyBatch(b consensus.Batch) error {
 	return nil
 }
 
-// applyTurn applies as many of the entries as fit in one turn, and returns their number. entries are those of the batch that earlier turns have not
-// applied. When the new state can be read, applyTurn informs the parts of the member that depend on it, and answers the clients whose requests were
-// applied.
+// applyTurn applies as many of the entries as fit in one turn, and returns their number. entries
+// are those of the batch that earlier turns have not applied. When the new state can be read,
+// applyTurn informs the parts of the member that depend on it, and answers the clients whose
+// requests were applied.
 func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, error) {
 	start := time.Now()
 	turn, err := a.State.Apply(entries)
@@ -173,13 +186,15 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 	if len(turn.LeaseChanges) > 0 {
 		a.Expiry.ApplyChanges(turn.LeaseChanges, now)
 	}
-	a.Hub.Publish(turn.Events, turn.View.KV.CurrentRevision()) // also without events: progress notifications need the revision
-	// An entry that the log had at the start has raised its alarm before, and the alarm may have been disarmed since.
+	// also without events: progress notifications need the revision
+	a.Hub.Publish(turn.Events, turn.View.KV.CurrentRevision())
+	// An entry that the log had at the start has raised its alarm before, and the alarm may have
+	// been disarmed since.
 	if turn.OverQuotaIndex > a.ReplayEnd {
 		a.Requests.quota.reportExceeded()
 	}
-	// This comes before the answers: a client with the answer to a membership change may ask at once whether raft has
-	// applied it.
+	// This comes before the answers: a client with the answer to a membership change may ask at
+	// once whether raft has applied it.
 	if turn.AppliedEntries == len(entries) {
 		a.Consensus.BatchApplied(b, turn.ConfChanges)
 	}
@@ -187,13 +202,15 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 	a.State.RecycleOutcomes(turn)
 	a.Requests.applied.Advance(index)
 	if slow := a.Live.Load().SlowApply; took > slow {
-		a.Logger.Warn("apply request took too long", zap.Duration("took", took), zap.Duration("expected-duration", slow),
+		a.Logger.Warn("apply request took too long", zap.Duration("took", took),
+			zap.Duration("expected-duration", slow),
 			zap.Int("entries", turn.AppliedEntries), zap.Uint64("index", index))
 	}
 	return turn.AppliedEntries, a.updateMembers(turn.View.Members)
 }
 
-// replaceState installs the snapshot of another member and resets everything that is derived from the state.
+// replaceState installs the snapshot of another member and resets everything that is derived from
+// the state.
 func (a *Applier) replaceState(b consensus.Batch) error {
 	start := time.Now()
 	a.installing.Store(true)
@@ -213,13 +230,14 @@ func (a *Applier) replaceState(b consensus.Batch) error {
 		return err
 	}
 	a.Flusher.RequestFlush() // after it, the log from before the snapshot can be cut
-	a.Logger.Info("applied snapshot", zap.Uint64("snapshot-index", view.Applied.Index), zap.Uint64("snapshot-term", view.Applied.Term),
+	a.Logger.Info("applied snapshot", zap.Uint64("snapshot-index", view.Applied.Index),
+		zap.Uint64("snapshot-term", view.Applied.Term),
 		zap.Int64("current-revision", view.KV.CurrentRevision()), zap.Duration("took", time.Since(start)))
 	return nil
 }
 
-// installSnapshot replaces the engine by that of a snapshot, and loads the state from it. The lock ensures that KeyIndexWriter gets an engine and a
-// state that belong together.
+// installSnapshot replaces the engine by that of a snapshot, and loads the state from it. The lock
+// ensures that KeyIndexWriter gets an engine and a state that belong together.
 func (a *Applier) installSnapshot(b consensus.Batch) (*state.View, error) {
 	a.replacing.Lock()
 	defer a.replacing.Unlock()
@@ -229,7 +247,8 @@ func (a *Applier) installSnapshot(b consensus.Batch) (*state.View, error) {
 	return a.State.Reload()
 }
 
-// updateMembers calls UpdateMembers if the members of the cluster or the cluster version have changed: v is then another pointer.
+// updateMembers calls UpdateMembers if the members of the cluster or the cluster version have
+// changed: v is then another pointer.
 func (a *Applier) updateMembers(v *membership.View) error {
 	if v == a.members {
 		return nil
@@ -238,8 +257,9 @@ func (a *Applier) updateMembers(v *membership.View) error {
 	return a.UpdateMembers(v)
 }
 
-// decodeEntries converts entries of the log into entries of the state, and returns the size of their data. It decodes membership changes.
-// fillRequests sets the requests that this member has proposed itself, and the state decodes the others.
+// decodeEntries converts entries of the log into entries of the state, and returns the size of
+// their data. It decodes membership changes. fillRequests sets the requests that this member has
+// proposed itself, and the state decodes the others.
 func (a *Applier) decodeEntries(in []*raftpb.Entry) (out []state.Entry, size int, err error) {
 	out = slices.Grow(a.entries, len(in))[:len(in)]
 	for i, e := range in {
@@ -253,7 +273,8 @@ func (a *Applier) decodeEntries(in []*raftpb.Entry) (out []state.Entry, size int
 			}
 			out[i].ConfChange = cc
 		case e.GetType() != raftpb.EntryNormal:
-			return nil, 0, fmt.Errorf("entry %d is of type %v, which no member of this kind writes", e.GetIndex(), e.GetType())
+			return nil, 0, fmt.Errorf("entry %d is of type %v, which no member of this kind writes",
+				e.GetIndex(), e.GetType())
 		}
 	}
 	a.Requests.pending.fillRequests(out)

@@ -55,7 +55,8 @@ func (i *installer) InstallSnapshot(consensus.Batch) error {
 	return nil
 }
 
-// TestReplace replaces the state by a snapshot while a client reads its history and a compaction is under way.
+// TestReplace replaces the state by a snapshot while a client reads its history and a compaction is
+// under way.
 func TestReplace(t *testing.T) {
 	for name, tc := range map[string]struct {
 		compact int64
@@ -79,9 +80,12 @@ func TestReplace(t *testing.T) {
 
 			a := NewApplier(ApplierConfig{
 				Config: Config{Logger: zap.NewNop(), State: s, Consensus: newNode(t, &sentMessages{})}, Engine: i.eng,
-				Flusher: NewFlusher(zap.NewNop(), i.eng, nil, FlushPolicy{}), Requests: &Tracker{applied: newWatermark(0), removed: newWatermark(0)},
-				Expiry: lease.NewExpiry(lease.Options{}, time.Now()), Hub: watch.New(s, watch.Options{}),
-				InstallSnapshot: i.InstallSnapshot, StateReplaced: func(*state.View, time.Time) {}, UpdateMembers: func(*membership.View) error { return nil },
+				Flusher:  NewFlusher(zap.NewNop(), i.eng, nil, FlushPolicy{}),
+				Requests: &Tracker{applied: newWatermark(0), removed: newWatermark(0)},
+				Expiry:   lease.NewExpiry(lease.Options{}, time.Now()), Hub: watch.New(s, watch.Options{}),
+				InstallSnapshot: i.InstallSnapshot,
+				StateReplaced:   func(*state.View, time.Time) {},
+				UpdateMembers:   func(*membership.View) error { return nil },
 			})
 			ctx, cancel := context.WithCancel(t.Context())
 			hashed := make(chan error)

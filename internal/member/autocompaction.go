@@ -12,7 +12,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// RunAutoCompaction compacts by the policy of --auto-compaction-* while this member leads, until ctx ends.
+// RunAutoCompaction compacts by the policy of --auto-compaction-* while this member leads, until
+// ctx ends.
 func (t *Tracker) RunAutoCompaction(ctx context.Context, cfg *config.Config) error {
 	retention, err := cfg.CompactionRetention()
 	if err != nil || retention <= 0 {
@@ -40,7 +41,8 @@ func (t *Tracker) RunAutoCompaction(ctx context.Context, cfg *config.Config) err
 				zap.Duration("retry-interval", policy.Interval()), zap.Error(err))
 			return
 		}
-		t.cfg.Logger.Info("completed auto "+mode+" compaction", zap.Int64("revision", revision), kept, zap.Duration("took", time.Since(now)))
+		t.cfg.Logger.Info("completed auto "+mode+" compaction", zap.Int64("revision", revision), kept,
+			zap.Duration("took", time.Since(now)))
 		policy.CompactionDone(time.Now(), revision)
 	})
 	return nil
@@ -59,28 +61,33 @@ func (t *Tracker) Compact(ctx context.Context, revision int64) error {
 type compactionPolicy interface {
 	// Interval returns the interval at which CompactionDue must be called.
 	Interval() time.Duration
-	// CompactionDue gets the time and the current revision, and returns the revision to compact to, if a compaction is due. It is due only on the
-	// leader. The other members call CompactionDue too, so that they know the earlier revisions if they become the leader.
+	// CompactionDue gets the time and the current revision, and returns the revision to compact to,
+	// if a compaction is due. It is due only on the leader. The other members call CompactionDue
+	// too, so that they know the earlier revisions if they become the leader.
 	CompactionDue(now time.Time, current int64, isLeader bool) (revision int64, due bool)
-	// CompactionDone records that the store is compacted up to revision. It is not called for a failed compaction, so that the next
-	// CompactionDue tries again.
+	// CompactionDone records that the store is compacted up to revision. It is not called for a
+	// failed compaction, so that the next CompactionDue tries again.
 	CompactionDone(now time.Time, revision int64)
 }
 
 const (
 	// samplesPerWindow is how many times per window the revision is recorded; etcd's figure.
 	samplesPerWindow = 10
-	// maxWindow is the longest time between two compactions, however long revisions are kept; etcd's figure.
+	// maxWindow is the longest time between two compactions, however long revisions are kept;
+	// etcd's figure.
 	maxWindow = time.Hour
-	// minInterval is the shortest interval, so that a retention of nanoseconds does not keep a processor busy.
+	// minInterval is the shortest interval, so that a retention of nanoseconds does not keep a
+	// processor busy.
 	minInterval = time.Millisecond
-	// revisionInterval is the interval of the policy that keeps a number of revisions; etcd's figure.
+	// revisionInterval is the interval of the policy that keeps a number of revisions; etcd's
+	// figure.
 	revisionInterval = 5 * time.Minute
 )
 
-// periodicCompaction keeps the revisions of the last period. It records the current revision ten times per window, which is the period
-// but at most an hour. Once per window it compacts to the revision that was recorded one period ago. The first compaction
-// comes after a whole period, since nothing is known of the time before the start.
+// periodicCompaction keeps the revisions of the last period. It records the current revision ten
+// times per window, which is the period but at most an hour. Once per window it compacts to the
+// revision that was recorded one period ago. The first compaction comes after a whole period, since
+// nothing is known of the time before the start.
 type periodicCompaction struct {
 	period, interval time.Duration
 	maxSamples       int // number of samples to keep
@@ -90,8 +97,8 @@ type periodicCompaction struct {
 	done             int64         // the revision of that compaction
 }
 
-// newPeriodicCompaction returns the policy for a period above 0. It starts at the time now, when the store was at the revision
-// current.
+// newPeriodicCompaction returns the policy for a period above 0. It starts at the time now, when
+// the store was at the revision current.
 func newPeriodicCompaction(period time.Duration, now time.Time, current int64) *periodicCompaction {
 	every := max(min(period, maxWindow)/samplesPerWindow, minInterval)
 	return &periodicCompaction{
@@ -103,7 +110,8 @@ func newPeriodicCompaction(period time.Duration, now time.Time, current int64) *
 // Interval implements compactionPolicy.
 func (p *periodicCompaction) Interval() time.Duration { return p.interval }
 
-// CompactionDue implements compactionPolicy. Each call records a sample. The oldest one is the revision to compact to.
+// CompactionDue implements compactionPolicy. Each call records a sample. The oldest one is the
+// revision to compact to.
 func (p *periodicCompaction) CompactionDue(now time.Time, current int64, isLeader bool) (revision int64, due bool) {
 	revision = p.samples[0]
 	due = isLeader && now.Sub(p.last) >= p.wait && revision != p.done

@@ -21,14 +21,14 @@ type CompactionPace struct {
 }
 
 const (
-	// sliceRevisions is how many revisions and keys are examined between two checks of the clock. They take about 125 µs
-	// of processor time.
+	// sliceRevisions is how many revisions and keys are examined between two checks of the clock.
+	// They take about 125 µs of processor time.
 	sliceRevisions = 100
-	// maxStepTime ends a step before its batch is complete. Writes wait while a step runs; compared with the sync of the
-	// log this delay is small.
+	// maxStepTime ends a step before its batch is complete. Writes wait while a step runs; compared
+	// with the sync of the log this delay is small.
 	maxStepTime = 500 * time.Microsecond
-	// removalShare limits removal to 1/removalShare of the applier's time. If steps take long, because the processors or
-	// the engine are busy, the pauses grow with them.
+	// removalShare limits removal to 1/removalShare of the applier's time. If steps take long,
+	// because the processors or the engine are busy, the pauses grow with them.
 	removalShare = 5
 )
 
@@ -54,8 +54,9 @@ func (p CompactionPace) withDefaults() CompactionPace {
 	return p
 }
 
-// remover executes compactions, one at a time and in steps between the applier's turns. It belongs to the applier. A
-// compaction is finished when nothing is left to remove and the hasher has computed its checksum.
+// remover executes compactions, one at a time and in steps between the applier's turns. It belongs
+// to the applier. A compaction is finished when nothing is left to remove and the hasher has
+// computed its checksum.
 type remover struct {
 	lg      *zap.Logger
 	state   *state.State
@@ -87,15 +88,16 @@ const (
 	removalEmpty
 )
 
-// hashBegun allows the removal to begin, because the hasher has a snapshot of the revisions that it reads.
+// hashBegun allows the removal to begin, because the hasher has a snapshot of the revisions that it
+// reads.
 func (r *remover) hashBegun() {
 	if r.phase == removalWaiting {
 		r.phase = removalRunning
 	}
 }
 
-// hashChannels returns the channels of the current hash job: begun receives when the removal may begin, and done when the checksum is known. They are
-// nil if there is no job.
+// hashChannels returns the channels of the current hash job: begun receives when the removal may
+// begin, and done when the checksum is known. They are nil if there is no job.
 func (r *remover) hashChannels() (begun <-chan struct{}, done <-chan mvcc.Hash) {
 	if r.phase == removalIdle {
 		return nil, nil
@@ -111,8 +113,8 @@ func (r *remover) abandonCompaction() {
 	}
 }
 
-// startNext starts the next compaction whose log entry was applied, unless one is under way. The removal itself begins when the hasher is ready; see
-// hashBegun.
+// startNext starts the next compaction whose log entry was applied, unless one is under way. The
+// removal itself begins when the hasher is ready; see hashBegun.
 func (r *remover) startNext() {
 	if r.phase != removalIdle {
 		return
@@ -132,8 +134,8 @@ func (r *remover) resumeInterrupted() {
 	}
 }
 
-// removedUpTo converts the revision of a compaction into the value of a watermark. Revision 0 is a valid one, and -1 stands for
-// none.
+// removedUpTo converts the revision of a compaction into the value of a watermark. Revision 0 is a
+// valid one, and -1 stands for none.
 func removedUpTo(revision int64) uint64 { return uint64(revision + 1) }
 
 // stepDue reports whether step has work to do.
@@ -141,7 +143,8 @@ func (r *remover) stepDue() bool {
 	return r.phase == removalRunning || r.phase == removalEmpty && r.hash != nil
 }
 
-// stepPause returns the time to wait before the next step. The last step removes nothing and needs no pause.
+// stepPause returns the time to wait before the next step. The last step removes nothing and needs
+// no pause.
 func (r *remover) stepPause() time.Duration {
 	if r.phase == removalEmpty {
 		return 0
@@ -149,8 +152,9 @@ func (r *remover) stepPause() time.Duration {
 	return r.nextPause
 }
 
-// step carries out the next step of the compaction: it removes some revisions, up to pace.Batch or for maxStepTime. When nothing is left to remove
-// and the checksum is known, it records the compaction as complete.
+// step carries out the next step of the compaction: it removes some revisions, up to pace.Batch or
+// for maxStepTime. When nothing is left to remove and the checksum is known, it records the
+// compaction as complete.
 func (r *remover) step() error {
 	if !r.stepDue() {
 		return nil // a snapshot has replaced the state since the step was planned
@@ -191,7 +195,8 @@ func (r *remover) step() error {
 	return nil
 }
 
-// finishCompaction logs a complete compaction with etcd's messages, and wakes the requests that wait for it.
+// finishCompaction logs a complete compaction with etcd's messages, and wakes the requests that
+// wait for it.
 func (r *remover) finishCompaction(revision int64) {
 	took, files, live := time.Since(r.began), r.eng.Stats().DiskBytes, r.state.QuotaBytes()
 	r.metrics.observeCompaction(took, time.Now())
@@ -202,29 +207,31 @@ func (r *remover) finishCompaction(revision int64) {
 		r.lg.Info("storing new hash", zap.Uint32("hash", r.hash.Sum), zap.Int64("revision", r.hash.Revision),
 			zap.Int64("compact-revision", r.hash.Compacted))
 	} else {
-		r.lg.Info("previous compaction was interrupted, skip storing compaction hash value", zap.Int64("compact-revision", revision))
+		r.lg.Info("previous compaction was interrupted, skip storing compaction hash value",
+			zap.Int64("compact-revision", revision))
 	}
 	r.removed.Advance(removedUpTo(revision))
 }
 
-// hasher computes the checksum of a compaction from an engine snapshot while the applier removes revisions. It reads the
-// same data as etcd's compaction, at the same pace, and delays no request.
+// hasher computes the checksum of a compaction from an engine snapshot while the applier removes
+// revisions. It reads the same data as etcd's compaction, at the same pace, and delays no request.
 type hasher struct {
 	state *state.State
 	pace  CompactionPace
-	// jobs holds the next job. There is one job at a time, but an abandoned one may still be running.
+	// jobs holds the next job. There is one job at a time, but an abandoned one may still be
+	// running.
 	jobs chan *hashJob
 }
 
 // hashJob is the computation of one compaction's checksum.
 type hashJob struct {
 	mvcc.Compaction
-	// begun receives a value when the applier may begin to remove, done when the checksum is known. Both are buffered,
-	// so that the hasher never blocks.
+	// begun receives a value when the applier may begin to remove, done when the checksum is known.
+	// Both are buffered, so that the hasher never blocks.
 	begun chan struct{}
 	done  chan mvcc.Hash
-	// abandoned says that the state was replaced. The checksum is then useless, and an error while computing it is
-	// ignored.
+	// abandoned says that the state was replaced. The checksum is then useless, and an error while
+	// computing it is ignored.
 	abandoned atomic.Bool
 }
 
@@ -232,7 +239,8 @@ func newHasher(s *state.State, p CompactionPace) *hasher {
 	return &hasher{state: s, pace: p, jobs: make(chan *hashJob, 1)}
 }
 
-// startJob starts a job. It is called by the applier, which has abandoned the previous job or has its checksum.
+// startJob starts a job. It is called by the applier, which has abandoned the previous job or has
+// its checksum.
 func (h *hasher) startJob(c mvcc.Compaction) *hashJob {
 	job := &hashJob{Compaction: c, begun: make(chan struct{}, 1), done: make(chan mvcc.Hash, 1)}
 	select {
@@ -243,7 +251,8 @@ func (h *hasher) startJob(c mvcc.Compaction) *hashJob {
 	return job
 }
 
-// run computes the checksums of all jobs until ctx ends. An error stops the member, unless the job was abandoned.
+// run computes the checksums of all jobs until ctx ends. An error stops the member, unless the job
+// was abandoned.
 func (h *hasher) run(ctx context.Context) error {
 	for {
 		select {
@@ -257,8 +266,8 @@ func (h *hasher) run(ctx context.Context) error {
 	}
 }
 
-// computeHash computes the checksum of a job in batches, with pauses. It signals job.begun as soon as it no longer needs
-// the revisions that the applier removes.
+// computeHash computes the checksum of a job in batches, with pauses. It signals job.begun as soon
+// as it no longer needs the revisions that the applier removes.
 func (h *hasher) computeHash(ctx context.Context, job *hashJob) (err error) {
 	v := h.state.AcquireView()
 	sum, err := v.KV.NewCompactionHash(job.Compaction)
@@ -291,8 +300,8 @@ func (h *hasher) computeHash(ctx context.Context, job *hashJob) (err error) {
 	}
 }
 
-// compactionMetrics are etcd's metrics of compactions. A step here compacts the index and the engine together, so both pauses have
-// the same value.
+// compactionMetrics are etcd's metrics of compactions. A step here compacts the index and the
+// engine together, so both pauses have the same value.
 type compactionMetrics struct {
 	indexPause, pause, total prometheus.Histogram
 	last                     prometheus.Gauge
@@ -310,9 +319,11 @@ func newCompactionMetrics() *compactionMetrics {
 			"How long writes waited for a step of compaction, which takes from index and engine at once.", 0.5, 14),
 		pause: histogram("db_compaction_pause_duration_milliseconds",
 			"How long writes waited for a step of compaction, which takes from index and engine at once.", 1, 13),
-		total: histogram("db_compaction_total_duration_milliseconds", "How long compactions took, pauses included.", 100, 14),
+		total: histogram("db_compaction_total_duration_milliseconds",
+			"How long compactions took, pauses included.", 100, 14),
 		last: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "etcd_debugging_mvcc_db_compaction_last", Help: "When the last compaction finished, in seconds since 1970.",
+			Name: "etcd_debugging_mvcc_db_compaction_last",
+			Help: "When the last compaction finished, in seconds since 1970.",
 		}),
 		keys: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "etcd_debugging_mvcc_db_compaction_keys_total", Help: "Revisions that compaction has removed.",

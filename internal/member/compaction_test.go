@@ -7,7 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestStepAfterASnapshot: a step that was due before a snapshot replaced the state does not change the new state.
+// TestStepAfterASnapshot: a step that was due before a snapshot replaced the state does not change
+// the new state.
 func TestStepAfterASnapshot(t *testing.T) {
 	for _, phase := range []removalPhase{removalIdle, removalWaiting} {
 		r := &remover{phase: phase} // it has no state to touch
@@ -16,8 +17,8 @@ func TestStepAfterASnapshot(t *testing.T) {
 	}
 }
 
-// TestPauseAfterAStep: the pause is proportional to the examined part of a batch, and steps take at most a fifth of the
-// time.
+// TestPauseAfterAStep: the pause is proportional to the examined part of a batch, and steps take at
+// most a fifth of the time.
 func TestPauseAfterAStep(t *testing.T) {
 	p := CompactionPace{Batch: 1000, Pause: 10 * time.Millisecond}
 	for _, test := range []struct {
@@ -33,9 +34,12 @@ func TestPauseAfterAStep(t *testing.T) {
 	}
 }
 
-// runPolicy calls CompactionDue once per Interval for some time, in which one revision is written each second. It returns the revisions
-// that were due, by seconds since the start. It reports each as done, unless fails returns true for it.
-func runPolicy(p compactionPolicy, total time.Duration, may func(time.Duration) bool, fails func(time.Duration) bool) map[int64]int64 {
+// runPolicy calls CompactionDue once per Interval for some time, in which one revision is written
+// each second. It returns the revisions that were due, by seconds since the start. It reports each
+// as done, unless fails returns true for it.
+func runPolicy(
+	p compactionPolicy, total time.Duration, may func(time.Duration) bool, fails func(time.Duration) bool,
+) map[int64]int64 {
 	start := time.Unix(0, 0)
 	due := map[int64]int64{}
 	for at := p.Interval(); at <= total; at += p.Interval() {

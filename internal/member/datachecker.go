@@ -26,8 +26,8 @@ type DataHash struct {
 	mvcc.Hash
 	// CurrentRevision is the member's revision when it computed the checksum.
 	CurrentRevision int64
-	// CompactionFinished says that the compaction which the checksum takes into account has finished. It is set only in this
-	// member's own answers.
+	// CompactionFinished says that the compaction which the checksum takes into account has
+	// finished. It is set only in this member's own answers.
 	CompactionFinished bool
 }
 
@@ -39,31 +39,36 @@ type PeerHash struct {
 	Err error
 }
 
-// DataCheckerConfig gives the checks access to this member and the others. The functions may block. They are called from one goroutine at a time.
+// DataCheckerConfig gives the checks access to this member and the others. The functions may block.
+// They are called from one goroutine at a time.
 type DataCheckerConfig struct {
 	Logger   *zap.Logger
 	MemberID uint64
 	// PeerCount returns the number of other members.
 	PeerCount func() int
-	// LocalHash computes this member's checksum up to a revision. The revision 0 is the current one.
+	// LocalHash computes this member's checksum up to a revision. The revision 0 is the current
+	// one.
 	LocalHash func(revision int64) (DataHash, error)
-	// CompactionHashes returns the checksums of this member's last compactions, oldest first. All of these compactions have
-	// finished.
+	// CompactionHashes returns the checksums of this member's last compactions, oldest first. All
+	// of these compactions have finished.
 	CompactionHashes func() []mvcc.Hash
-	// FetchPeerHashes asks all other members for their checksum up to a revision. The result has an entry for each of them.
+	// FetchPeerHashes asks all other members for their checksum up to a revision. The result has an
+	// entry for each of them.
 	FetchPeerHashes func(ctx context.Context, revision int64) []PeerHash
-	// AwaitCommitted returns when this member has applied all entries that were committed before the call.
+	// AwaitCommitted returns when this member has applied all entries that were committed before
+	// the call.
 	AwaitCommitted func(ctx context.Context) error
-	// RaiseAlarm raises the CORRUPT alarm for a member. The ID 0 means that the corrupt member is unknown. An alarm that is
-	// already raised does not change.
+	// RaiseAlarm raises the CORRUPT alarm for a member. The ID 0 means that the corrupt member is
+	// unknown. An alarm that is already raised does not change.
 	RaiseAlarm func(ctx context.Context, member uint64) error
 }
 
 // DataChecker runs the checks. Only one goroutine may use it at a time.
 type DataChecker struct {
 	DataCheckerConfig
-	// lastEqual is the revision of the last compaction at which all members were equal. mismatches has the differences found at
-	// later compactions, by revision. It has at most as many entries as CompactionHashes returns.
+	// lastEqual is the revision of the last compaction at which all members were equal. mismatches
+	// has the differences found at later compactions, by revision. It has at most as many entries
+	// as CompactionHashes returns.
 	lastEqual  int64
 	mismatches map[int64]hashMismatch
 }
@@ -76,9 +81,9 @@ func NewDataChecker(c DataCheckerConfig) *DataChecker {
 // hexID formats a member's ID for log lines and errors.
 func hexID(id uint64) string { return strconv.FormatUint(id, 16) }
 
-// InitialCheck compares this member's data with the data of the others before this member serves requests. Members that do not
-// answer or whose checksum cannot be compared do not make the check fail. The error is ErrInconsistent or the error of
-// LocalHash.
+// InitialCheck compares this member's data with the data of the others before this member serves
+// requests. Members that do not answer or whose checksum cannot be compared do not make the check
+// fail. The error is ErrInconsistent or the error of LocalHash.
 func (c *DataChecker) InitialCheck(ctx context.Context) error {
 	if c.PeerCount() == 0 {
 		return nil
@@ -91,7 +96,8 @@ func (c *DataChecker) InitialCheck(ctx context.Context) error {
 	}
 	different := false
 	for _, p := range c.FetchPeerHashes(ctx, own.Revision) {
-		fields := append(localFields(c.MemberID, own), zap.String("remote-peer-id", hexID(p.ID)), zap.Strings("remote-peer-endpoints", p.URLs))
+		fields := append(localFields(c.MemberID, own), zap.String("remote-peer-id", hexID(p.ID)),
+			zap.Strings("remote-peer-endpoints", p.URLs))
 		if p.Err != nil {
 			c.Logger.Warn(fetchErrorText(p.Err), append(fields, zap.Error(p.Err))...)
 			continue
@@ -122,7 +128,8 @@ func localFields(self uint64, own DataHash) []zap.Field {
 	}
 }
 
-// fetchErrorText returns etcd's log message for a member whose checksum could not be fetched because of err.
+// fetchErrorText returns etcd's log message for a member whose checksum could not be fetched
+// because of err.
 func fetchErrorText(err error) string {
 	switch {
 	case errors.Is(err, mvcc.ErrFuture):
@@ -142,8 +149,9 @@ type difference struct {
 	compacted int64
 }
 
-// PeriodicCheck compares this member, which must be the leader, with the others at the current revision. If it finds a
-// difference, it checks a second time, and raises the alarm if the same difference is still there at the same compaction.
+// PeriodicCheck compares this member, which must be the leader, with the others at the current
+// revision. If it finds a difference, it checks a second time, and raises the alarm if the same
+// difference is still there at the same compaction.
 func (c *DataChecker) PeriodicCheck(ctx context.Context) error {
 	first, err := c.findDifferences(ctx)
 	if err != nil || len(first) == 0 {
@@ -163,8 +171,9 @@ func (c *DataChecker) PeriodicCheck(ctx context.Context) error {
 	return nil
 }
 
-// findDifferences compares this member, the leader, with all others once. It computes its own checksum before and after it asks them. The first one
-// has the revision that the others are asked for. The second one shows whether this member's own data has changed without a write.
+// findDifferences compares this member, the leader, with all others once. It computes its own
+// checksum before and after it asks them. The first one has the revision that the others are asked
+// for. The second one shows whether this member's own data has changed without a write.
 func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, err error) {
 	before, err := c.LocalHash(0)
 	if err != nil {
@@ -199,7 +208,8 @@ func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, 
 			zap.String("follower-peer-id", hexID(p.ID)), zap.Int64("follower-revision", p.CurrentRevision),
 			zap.Int64("follower-compact-revision", p.Compacted), zap.Uint32("follower-hash", p.Sum),
 		}
-		// This member is the leader and has applied all committed entries since, so no follower can have applied more.
+		// This member is the leader and has applied all committed entries since, so no follower can
+		// have applied more.
 		if p.CurrentRevision > after.CurrentRevision {
 			suspect("revision from follower must be less than or equal to leader's", p.ID, fields...)
 		}
@@ -220,7 +230,8 @@ func sortIDs(ids []uint64) []uint64 {
 	return ids
 }
 
-// hashMismatch is a difference between the members' checksums of one compaction. It has the members by checksum.
+// hashMismatch is a difference between the members' checksums of one compaction. It has the members
+// by checksum.
 type hashMismatch struct {
 	hash    mvcc.Hash // the checksum of this member
 	members map[uint32][]uint64
@@ -230,8 +241,9 @@ func (f hashMismatch) equal(g hashMismatch) bool {
 	return f.hash == g.hash && maps.EqualFunc(f.members, g.members, slices.Equal[[]uint64])
 }
 
-// suspectIDs returns the members whose checksum differs from that of the majority. If no checksum has a majority of the cluster's members, the
-// corrupt ones cannot be identified, and the only ID is 0.
+// suspectIDs returns the members whose checksum differs from that of the majority. If no checksum
+// has a majority of the cluster's members, the corrupt ones cannot be identified, and the only ID
+// is 0.
 func (f hashMismatch) suspectIDs(clusterSize int) (ids []uint64) {
 	majority, found := uint32(0), false
 	for sum, group := range f.members {
@@ -250,10 +262,11 @@ func (f hashMismatch) suspectIDs(clusterSize int) (ids []uint64) {
 	return sortIDs(ids)
 }
 
-// CompactHashCheck compares the checksums that the members took at the same compactions, newest first, until all members are
-// equal at one. All members compact to the same revisions, so no checksum has to be computed for this check. Members that
-// do not answer or have not finished a compaction are skipped. The alarm is raised if two checks in a row find the same
-// difference at the same compaction.
+// CompactHashCheck compares the checksums that the members took at the same compactions, newest
+// first, until all members are equal at one. All members compact to the same revisions, so no
+// checksum has to be computed for this check. Members that do not answer or have not finished a
+// compaction are skipped. The alarm is raised if two checks in a row find the same difference at
+// the same compaction.
 func (c *DataChecker) CompactHashCheck(ctx context.Context) error {
 	others := c.PeerCount()
 	if others == 0 {
@@ -276,8 +289,8 @@ func (c *DataChecker) CompactHashCheck(ctx context.Context) error {
 	return nil
 }
 
-// uncheckedHashes returns the checksums of the compactions after the last one at which all members were equal, newest first. It drops the mismatches
-// that were found at other compactions.
+// uncheckedHashes returns the checksums of the compactions after the last one at which all members
+// were equal, newest first. It drops the mismatches that were found at other compactions.
 func (c *DataChecker) uncheckedHashes() []mvcc.Hash {
 	hashes := slices.Clone(c.CompactionHashes())
 	slices.Reverse(hashes)
@@ -288,8 +301,9 @@ func (c *DataChecker) uncheckedHashes() []mvcc.Hash {
 	return hashes
 }
 
-// compareCompaction compares the checksums of all members at one compaction; own is this member's. If the previous check has found the same mismatch,
-// it raises the alarm. stop says that older compactions need not be compared: all members are equal here, or the alarm is raised.
+// compareCompaction compares the checksums of all members at one compaction; own is this member's.
+// If the previous check has found the same mismatch, it raises the alarm. stop says that older
+// compactions need not be compared: all members are equal here, or the alarm is raised.
 func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (stop bool, err error) {
 	fields := []zap.Field{
 		zap.String("leader-id", hexID(c.MemberID)), zap.Int64("leader-revision", own.Revision),
@@ -314,14 +328,16 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 				append(fields, zap.Int("number-of-peers-checked", checked), zap.Int("number-of-peers", len(peers)))...)
 			return false, nil
 		}
-		c.Logger.Info("successfully checked hash on whole cluster", append(fields, zap.Int("number-of-peers-checked", checked))...)
+		c.Logger.Info("successfully checked hash on whole cluster",
+			append(fields, zap.Int("number-of-peers-checked", checked))...)
 		c.lastEqual = max(c.lastEqual, own.Revision)
 		return true, nil
 	}
 	before, again := c.mismatches[own.Revision]
 	c.mismatches[own.Revision] = now
 	if !again || !before.equal(now) {
-		c.Logger.Warn("Detected compaction hash mismatch; it will be looked at again", append(fields, zap.Any("members", formatMembers(now)))...)
+		c.Logger.Warn("Detected compaction hash mismatch; it will be looked at again",
+			append(fields, zap.Any("members", formatMembers(now)))...)
 		return false, nil
 	}
 	return true, c.raiseAlarms(ctx, now, len(peers)+1, fields)

@@ -26,8 +26,16 @@ type fakeCluster struct {
 }
 
 func (f *fakeCluster) checker(lg *zap.Logger) *DataChecker {
-	return NewDataChecker(DataCheckerConfig{Logger: lg, MemberID: 1, PeerCount: f.PeerCount, LocalHash: f.LocalHash, CompactionHashes: f.CompactionHashes,
-		FetchPeerHashes: f.FetchPeerHashes, AwaitCommitted: f.AwaitCommitted, RaiseAlarm: f.RaiseAlarm})
+	return NewDataChecker(DataCheckerConfig{
+		Logger:           lg,
+		MemberID:         1,
+		PeerCount:        f.PeerCount,
+		LocalHash:        f.LocalHash,
+		CompactionHashes: f.CompactionHashes,
+		FetchPeerHashes:  f.FetchPeerHashes,
+		AwaitCommitted:   f.AwaitCommitted,
+		RaiseAlarm:       f.RaiseAlarm,
+	})
 }
 
 func (f *fakeCluster) PeerCount() int {
@@ -63,7 +71,11 @@ func (f *fakeCluster) RaiseAlarm(_ context.Context, id uint64) error {
 }
 
 func answer(sum uint32, compacted, revision int64) DataHash {
-	return DataHash{Hash: mvcc.Hash{Sum: sum, Compacted: compacted, Revision: revision}, CurrentRevision: revision, CompactionFinished: true}
+	return DataHash{
+		Hash:               mvcc.Hash{Sum: sum, Compacted: compacted, Revision: revision},
+		CurrentRevision:    revision,
+		CompactionFinished: true,
+	}
 }
 
 // always returns the same answers to every request.
@@ -80,14 +92,25 @@ func TestInitialCheck(t *testing.T) {
 		lines []string
 		fails bool
 	}{
-		"equal":     {peers: []PeerHash{peer(2, own), peer(3, own)}},
-		"different": {peers: []PeerHash{peer(2, own), peer(3, answer(8, 3, 10))}, fails: true, lines: []string{"found different hash values from remote peer"}},
+		"equal": {peers: []PeerHash{peer(2, own), peer(3, own)}},
+		"different": {
+			peers: []PeerHash{peer(2, own), peer(3, answer(8, 3, 10))},
+			fails: true,
+			lines: []string{"found different hash values from remote peer"},
+		},
 		"at another compaction": {peers: []PeerHash{peer(2, answer(8, 4, 10))},
 			lines: []string{"found different compact revision values from remote peer"}},
 		"no answers": {
-			peers: []PeerHash{{ID: 2, Err: mvcc.ErrFuture}, {ID: 3, Err: mvcc.ErrCompacted}, {ID: 4, Err: ErrOtherCluster}, {ID: 5, Err: errors.New("refused")}},
-			lines: []string{"cannot fetch hash from slow remote peer", "cannot fetch hash from remote peer; local member is behind",
-				"cluster ID mismatch", "cannot fetch hash from remote peer"},
+			peers: []PeerHash{
+				{ID: 2, Err: mvcc.ErrFuture},
+				{ID: 3, Err: mvcc.ErrCompacted},
+				{ID: 4, Err: ErrOtherCluster},
+				{ID: 5, Err: errors.New("refused")},
+			},
+			lines: []string{
+				"cannot fetch hash from slow remote peer", "cannot fetch hash from remote peer; local member is behind",
+				"cluster ID mismatch", "cannot fetch hash from remote peer",
+			},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -133,18 +156,55 @@ func TestPeriodicCheck(t *testing.T) {
 		suspect []uint64
 		looks   int
 	}{
-		"equal":                     {own: []DataHash{own}, peers: always(peer(2, own)), looks: 1},
-		"alone":                     {own: []DataHash{own}, peers: always(), looks: 1},
-		"different":                 {own: []DataHash{own}, peers: always(peer(2, own), peer(3, answer(8, 3, 10))), suspect: []uint64{3}, looks: 2},
-		"different once":            {own: []DataHash{own}, peers: once(peer(2, answer(8, 3, 10)), peer(2, own)), looks: 2},
-		"another member next":       {own: []DataHash{own}, peers: once(peer(2, answer(8, 3, 10)), peer(3, answer(8, 3, 10))), looks: 2},
-		"two are different":         {own: []DataHash{own}, peers: always(peer(2, answer(8, 3, 10)), peer(3, answer(9, 3, 10))), suspect: []uint64{2}, looks: 2},
-		"compacted less":            {own: []DataHash{own}, peers: always(peer(2, answer(8, 2, 10))), looks: 1},
-		"compacted more":            {own: []DataHash{own}, peers: always(peer(2, answer(8, 4, 10))), suspect: []uint64{2}, looks: 2},
-		"ahead of the leader":       {own: []DataHash{own}, peers: always(peer(2, ahead)), suspect: []uint64{2}, looks: 2},
-		"no answer":                 {own: []DataHash{own}, peers: always(PeerHash{ID: 2, Err: mvcc.ErrFuture}), looks: 1},
-		"own hash changes":          {own: []DataHash{own, answer(8, 3, 10)}, peers: always(), looks: 2},
-		"own hash changes always":   {own: []DataHash{own, answer(8, 3, 10), own, answer(8, 3, 10)}, peers: always(), suspect: []uint64{1}, looks: 2},
+		"equal": {own: []DataHash{own}, peers: always(peer(2, own)), looks: 1},
+		"alone": {own: []DataHash{own}, peers: always(), looks: 1},
+		"different": {
+			own:     []DataHash{own},
+			peers:   always(peer(2, own), peer(3, answer(8, 3, 10))),
+			suspect: []uint64{3},
+			looks:   2,
+		},
+		"different once": {
+			own:   []DataHash{own},
+			peers: once(peer(2, answer(8, 3, 10)), peer(2, own)),
+			looks: 2,
+		},
+		"another member next": {
+			own:   []DataHash{own},
+			peers: once(peer(2, answer(8, 3, 10)), peer(3, answer(8, 3, 10))),
+			looks: 2,
+		},
+		"two are different": {
+			own:     []DataHash{own},
+			peers:   always(peer(2, answer(8, 3, 10)), peer(3, answer(9, 3, 10))),
+			suspect: []uint64{2},
+			looks:   2,
+		},
+		"compacted less": {own: []DataHash{own}, peers: always(peer(2, answer(8, 2, 10))), looks: 1},
+		"compacted more": {
+			own:     []DataHash{own},
+			peers:   always(peer(2, answer(8, 4, 10))),
+			suspect: []uint64{2},
+			looks:   2,
+		},
+		"ahead of the leader": {
+			own:     []DataHash{own},
+			peers:   always(peer(2, ahead)),
+			suspect: []uint64{2},
+			looks:   2,
+		},
+		"no answer": {
+			own:   []DataHash{own},
+			peers: always(PeerHash{ID: 2, Err: mvcc.ErrFuture}),
+			looks: 1,
+		},
+		"own hash changes": {own: []DataHash{own, answer(8, 3, 10)}, peers: always(), looks: 2},
+		"own hash changes always": {
+			own:     []DataHash{own, answer(8, 3, 10), own, answer(8, 3, 10)},
+			peers:   always(),
+			suspect: []uint64{1},
+			looks:   2,
+		},
 		"a compaction is under way": {own: []DataHash{unfinished}, peers: always(peer(2, answer(8, 3, 10))), looks: 1},
 		"compacted between looks": {own: []DataHash{own, own, answer(9, 5, 10)},
 			peers: once(peer(2, answer(8, 3, 10)), peer(2, answer(8, 5, 10))), looks: 2},
@@ -170,22 +230,29 @@ func hash(sum uint32, compacted, revision int64) mvcc.Hash {
 	return mvcc.Hash{Sum: sum, Compacted: compacted, Revision: revision}
 }
 
-// TestCompactionsNeedsTwoFindings: the right members are suspected, and only after the second check.
+// TestCompactionsNeedsTwoFindings: the right members are suspected, and only after the second
+// check.
 func TestCompactionsNeedsTwoFindings(t *testing.T) {
 	at := func(sum uint32) DataHash { return answer(sum, 3, 10) }
 	for name, tc := range map[string]struct {
 		peers   []PeerHash
 		suspect []uint64
 	}{
-		"equal":                       {peers: []PeerHash{peer(2, at(7)), peer(3, at(7))}},
-		"one other":                   {peers: []PeerHash{peer(2, at(7)), peer(3, at(8))}, suspect: []uint64{3}},
-		"this one":                    {peers: []PeerHash{peer(2, at(8)), peer(3, at(8))}, suspect: []uint64{1}},
-		"two of five":                 {peers: []PeerHash{peer(5, at(9)), peer(4, at(8)), peer(2, at(7)), peer(3, at(7))}, suspect: []uint64{4, 5}},
-		"no majority":                 {peers: []PeerHash{peer(2, at(8)), peer(3, at(9))}, suspect: []uint64{0}},
-		"two members":                 {peers: []PeerHash{peer(2, at(8))}, suspect: []uint64{0}},
-		"silent members are no votes": {peers: []PeerHash{peer(2, at(8)), {ID: 3, Err: mvcc.ErrFuture}}, suspect: []uint64{0}},
-		"not compacted there":         {peers: []PeerHash{peer(2, answer(8, 10, 10)), peer(3, at(7))}},
-		"no answers":                  {peers: []PeerHash{{ID: 2, Err: mvcc.ErrCompacted}}},
+		"equal":     {peers: []PeerHash{peer(2, at(7)), peer(3, at(7))}},
+		"one other": {peers: []PeerHash{peer(2, at(7)), peer(3, at(8))}, suspect: []uint64{3}},
+		"this one":  {peers: []PeerHash{peer(2, at(8)), peer(3, at(8))}, suspect: []uint64{1}},
+		"two of five": {
+			peers:   []PeerHash{peer(5, at(9)), peer(4, at(8)), peer(2, at(7)), peer(3, at(7))},
+			suspect: []uint64{4, 5},
+		},
+		"no majority": {peers: []PeerHash{peer(2, at(8)), peer(3, at(9))}, suspect: []uint64{0}},
+		"two members": {peers: []PeerHash{peer(2, at(8))}, suspect: []uint64{0}},
+		"silent members are no votes": {
+			peers:   []PeerHash{peer(2, at(8)), {ID: 3, Err: mvcc.ErrFuture}},
+			suspect: []uint64{0},
+		},
+		"not compacted there": {peers: []PeerHash{peer(2, answer(8, 10, 10)), peer(3, at(7))}},
+		"no answers":          {peers: []PeerHash{{ID: 2, Err: mvcc.ErrCompacted}}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := &fakeCluster{hashes: []mvcc.Hash{hash(7, 3, 10)}, peers: always(tc.peers...)}
@@ -196,7 +263,8 @@ func TestCompactionsNeedsTwoFindings(t *testing.T) {
 			require.Equal(t, tc.suspect, f.suspect)
 		})
 	}
-	require.NoError(t, (&fakeCluster{hashes: []mvcc.Hash{hash(7, 3, 10)}}).checker(zap.NewNop()).CompactHashCheck(t.Context()), "alone")
+	require.NoError(t, (&fakeCluster{hashes: []mvcc.Hash{hash(7, 3, 10)}}).checker(zap.NewNop()).
+		CompactHashCheck(t.Context()), "alone")
 }
 
 // TestCompactionsChangingFinding: two findings that differ do not raise an alarm.
@@ -216,8 +284,8 @@ func TestCompactionsChangingFinding(t *testing.T) {
 	require.Equal(t, []uint64{2}, f.suspect)
 }
 
-// TestCompactionsGoOn compacts between the checks. A finding is confirmed at its own compaction, and compactions at which
-// all members were equal are not checked again.
+// TestCompactionsGoOn compacts between the checks. A finding is confirmed at its own compaction,
+// and compactions at which all members were equal are not checked again.
 func TestCompactionsGoOn(t *testing.T) {
 	f := &fakeCluster{hashes: []mvcc.Hash{hash(1, -1, 10), hash(2, 10, 20)}}
 	bad := map[int64]bool{20: true}

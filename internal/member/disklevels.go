@@ -20,9 +20,11 @@ type DiskLevel int
 const (
 	// DiskAmple says that there is room.
 	DiskAmple DiskLevel = iota
-	// DiskLow says that less than the reserve is free. The member goes on, and another one should lead.
+	// DiskLow says that less than the reserve is free. The member goes on, and another one should
+	// lead.
 	DiskLow
-	// DiskFull says that the next segment of the raft log and a flush of the engine do not fit. The member takes no more data.
+	// DiskFull says that the next segment of the raft log and a flush of the engine do not fit. The
+	// member takes no more data.
 	DiskFull
 )
 
@@ -46,12 +48,14 @@ type DiskReport struct {
 const (
 	// ReportInterval is how often a member whose disk is not DiskAmple tells the others.
 	ReportInterval = time.Second
-	// reportLifetime is how long a report counts. A member that cannot be heard may have room by now.
+	// reportLifetime is how long a report counts. A member that cannot be heard may have room by
+	// now.
 	reportLifetime = 5 * ReportInterval
 )
 
-// DiskLevels has what a member knows about the disks of its cluster. Members that have not reported count as DiskAmple: those of etcd and of older
-// versions never do. DiskLevels knows no clock, and it is not safe for concurrent use.
+// DiskLevels has what a member knows about the disks of its cluster. Members that have not reported
+// count as DiskAmple: those of etcd and of older versions never do. DiskLevels knows no clock, and
+// it is not safe for concurrent use.
 type DiskLevels struct {
 	self     uint64
 	measured DiskLevel // of this member's disk
@@ -79,8 +83,8 @@ func (l *DiskLevels) Own() DiskLevel {
 	return l.measured
 }
 
-// Measure sets the level of this member's disk. A disk that was full counts as full until the whole reserve is free. Otherwise the member
-// would stop and go on again for each segment.
+// Measure sets the level of this member's disk. A disk that was full counts as full until the whole
+// reserve is free. Otherwise the member would stop and go on again for each segment.
 func (l *DiskLevels) Measure(s datadir.Space) {
 	next := levelOf(s)
 	if next == DiskLow && l.measured == DiskFull {
@@ -111,15 +115,18 @@ func (l *DiskLevels) Of(id uint64, now time.Time) DiskLevel {
 
 // DiskDecision is what a member does about the disks of its cluster.
 type DiskDecision struct {
-	// RefuseData says that writes that add data are refused, because too few voters have room for them.
+	// RefuseData says that writes that add data are refused, because too few voters have room for
+	// them.
 	RefuseData bool
-	// RefuseAll says that all writes are refused, because full disks leave no majority that could take them.
+	// RefuseAll says that all writes are refused, because full disks leave no majority that could
+	// take them.
 	RefuseAll bool
 	// AwaitMembers says that there will be such a majority when disconnected members are back.
 	AwaitMembers bool
 	// Halt says that this member takes no more data, because its disk is full.
 	Halt bool
-	// MayLead says that this member may lead. With a full disk it may only if the other members are no majority, so that the cluster can serve reads.
+	// MayLead says that this member may lead. With a full disk it may only if the other members are
+	// no majority, so that the cluster can serve reads.
 	MayLead bool
 	// Successors are the connected voters that should lead in place of this member.
 	Successors []uint64
@@ -127,13 +134,16 @@ type DiskDecision struct {
 	FullVoters []uint64
 }
 
-// Decide returns what this member does, depending on how full the disks of all voters are. Disconnected voters alone are no reason to refuse writes.
+// Decide returns what this member does, depending on how full the disks of all voters are.
+// Disconnected voters alone are no reason to refuse writes.
 func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, now time.Time) (d DiskDecision) {
 	if len(voters) == 0 { // a member that starts, and has not applied its own addition
 		voters = []uint64{l.self}
 	}
 	own := l.Own()
-	room, able, full := 0, 0, 0 // the numbers of voters with room for data, of those that are connected and not full, and of those that are full
+	// the numbers of voters with room for data, of those that are connected and not full, and of
+	// those that are full
+	room, able, full := 0, 0, 0
 	for _, id := range voters {
 		level, connected := l.Of(id, now), id == l.self || isConnected(id)
 		if level < DiskLow {
@@ -152,7 +162,9 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 			d.Successors = append(d.Successors, id)
 		}
 	}
-	if len(voters) == 1 && voters[0] == l.self { // no other member can take over, so deletes and compactions, which make room, must stay possible
+	// no other member can take over, so deletes and compactions, which make room, must stay
+	// possible
+	if len(voters) == 1 && voters[0] == l.self {
 		return DiskDecision{RefuseData: room == 0, MayLead: true}
 	}
 	quorum := len(voters)/2 + 1
@@ -175,8 +187,8 @@ func (l DiskLevel) describe(member string) string {
 	return telemetry.Describe(telemetry.DiskLow, member)
 }
 
-// RunReports tells the other members about this member's disk while that is not DiskAmple, until ctx ends. A cluster with room exchanges
-// nothing.
+// RunReports tells the other members about this member's disk while that is not DiskAmple, until
+// ctx ends. A cluster with room exchanges nothing.
 func (m *DiskMonitor) RunReports(ctx context.Context) error {
 	ticker := time.NewTicker(ReportInterval)
 	defer ticker.Stop()
@@ -202,8 +214,8 @@ func (m *DiskMonitor) ownReport() DiskReport {
 	return DiskReport{m.cfg.MemberID, m.mu.levels.Own()}
 }
 
-// sendReports sends a report to all other members and waits for their answers. Members that do not answer learn of it later, or from this
-// member's silence.
+// sendReports sends a report to all other members and waits for their answers. Members that do not
+// answer learn of it later, or from this member's silence.
 func (m *DiskMonitor) sendReports(ctx context.Context, own DiskReport) {
 	var sending sync.WaitGroup
 	for _, member := range m.cfg.Members() {
@@ -213,7 +225,8 @@ func (m *DiskMonitor) sendReports(ctx context.Context, own DiskReport) {
 		sending.Go(func() {
 			answer, err := m.cfg.SendReport(ctx, member, own)
 			if err != nil {
-				m.cfg.Logger.Debug("could not tell another member about the disk", zap.Stringer("remote-member-id", types.ID(member.ID)), zap.Error(err))
+				m.cfg.Logger.Debug("could not tell another member about the disk",
+					zap.Stringer("remote-member-id", types.ID(member.ID)), zap.Error(err))
 				return
 			}
 			if answer.Member == member.ID { // a member of etcd or of an older version says nothing
@@ -234,7 +247,8 @@ func (m *DiskMonitor) Receive(r DiskReport) DiskReport {
 	return m.ownReport()
 }
 
-// record records the report of another member. If that member's disk has become fuller, it logs a warning.
+// record records the report of another member. If that member's disk has become fuller, it logs a
+// warning.
 func (m *DiskMonitor) record(from membership.Member, r DiskReport) {
 	now := time.Now()
 	m.mu.Lock()
@@ -242,7 +256,8 @@ func (m *DiskMonitor) record(from membership.Member, r DiskReport) {
 	m.mu.levels.Record(r, now)
 	m.mu.Unlock()
 	if r.Level > before {
-		m.cfg.Logger.Warn("the disk of another member fills up; free some space on it", zap.String("remote-member-name", from.Name),
+		m.cfg.Logger.Warn("the disk of another member fills up; free some space on it",
+			zap.String("remote-member-name", from.Name),
 			zap.Stringer("remote-member-id", types.ID(from.ID)), zap.Bool("takes-writes", r.Level < DiskFull))
 	}
 }

@@ -18,10 +18,12 @@ import (
 )
 
 const (
-	// pollInterval is how often the free space is checked. Less than half the reserve can be written to a disk in that time.
+	// pollInterval is how often the free space is checked. Less than half the reserve can be
+	// written to a disk in that time.
 	pollInterval = 250 * time.Millisecond
-	// handOverPause is the number of election timeouts between two attempts to hand leadership over, and fullHandOverPause that of a member
-	// that cannot write. raft gives up an attempt after one.
+	// handOverPause is the number of election timeouts between two attempts to hand leadership
+	// over, and fullHandOverPause that of a member that cannot write. raft gives up an attempt
+	// after one.
 	handOverPause, fullHandOverPause = 10, 2
 )
 
@@ -39,8 +41,8 @@ type DiskMonitorConfig struct {
 	MemberID        uint64
 	Consensus       DiskConsensus
 	ElectionTimeout time.Duration
-	// ReadSpace returns the free space of the disk. RequestFlush asks for a flush of the engine, after which the log is cut, and does not
-	// block.
+	// ReadSpace returns the free space of the disk. RequestFlush asks for a flush of the engine,
+	// after which the log is cut, and does not block.
 	ReadSpace    func() (datadir.Space, error)
 	RequestFlush func()
 	// Members returns all members of the cluster.
@@ -51,7 +53,8 @@ type DiskMonitorConfig struct {
 	SendReport func(context.Context, membership.Member, DiskReport) (DiskReport, error)
 }
 
-// DiskMonitor monitors the free space of a member and of the others. Its methods may be called from any goroutine.
+// DiskMonitor monitors the free space of a member and of the others. Its methods may be called from
+// any goroutine.
 type DiskMonitor struct {
 	cfg     DiskMonitorConfig
 	changed chan struct{} // of capacity 1: the level of this member's disk has changed
@@ -67,14 +70,15 @@ type DiskMonitor struct {
 	mu struct {
 		sync.Mutex
 		levels *DiskLevels
-		// A snapshot of another member was refused for lack of space. It needs snapshotBytes, and counts until a time.
+		// A snapshot of another member was refused for lack of space. It needs snapshotBytes, and
+		// counts until a time.
 		snapshotBytes int64
 		snapshotUntil time.Time
 	}
 }
 
-// NewDiskMonitor returns a DiskMonitor that has checked the free space once, so that a member with a full disk takes no entries from the start. Run and
-// RunReports start it.
+// NewDiskMonitor returns a DiskMonitor that has checked the free space once, so that a member with
+// a full disk takes no entries from the start. Run and RunReports start it.
 func NewDiskMonitor(c DiskMonitorConfig) *DiskMonitor {
 	m := &DiskMonitor{cfg: c, changed: make(chan struct{}, 1)}
 	m.mu.levels = NewDiskLevels(c.MemberID)
@@ -90,7 +94,8 @@ func (m *DiskMonitor) Run(ctx context.Context) error {
 	return nil
 }
 
-// update checks the free space, and carries out what DiskLevels.Decide says. If the free space cannot be read, the disk counts as having room.
+// update checks the free space, and carries out what DiskLevels.Decide says. If the free space
+// cannot be read, the disk counts as having room.
 func (m *DiskMonitor) update(now time.Time) {
 	space, err := m.cfg.ReadSpace()
 	if err == nil {
@@ -129,8 +134,9 @@ func (m *DiskMonitor) update(now time.Time) {
 	}
 }
 
-// reportChange logs a new level of this member's disk, and wakes RunReports. If the disk has become fuller, it asks for a flush of the engine, after
-// which the raft log can be cut. known says that the free space could be read.
+// reportChange logs a new level of this member's disk, and wakes RunReports. If the disk has become
+// fuller, it asks for a flush of the engine, after which the raft log can be cut. known says that
+// the free space could be read.
 func (m *DiskMonitor) reportChange(before, own DiskLevel, known bool) {
 	Wake(m.changed)
 	free, reserve := zap.Int64("free-bytes", m.free.Load()), zap.Int64("reserve-bytes", m.reserve.Load())
@@ -138,14 +144,17 @@ func (m *DiskMonitor) reportChange(before, own DiskLevel, known bool) {
 	case own > before:
 		m.cfg.RequestFlush()
 		if before == DiskAmple {
-			m.cfg.Logger.Warn("the disk is nearly full; free some space on it: when it is full, this member takes no more writes", free, reserve)
+			m.cfg.Logger.Warn(
+				"the disk is nearly full; free some space on it: when it is full, this member takes no more writes",
+				free, reserve)
 		}
 	case own == DiskAmple && known:
 		m.cfg.Logger.Info("the disk has enough free space again", free, reserve)
 	}
 }
 
-// setHalted closes the channel of Halted when this member stops taking entries, and replaces it by an open one when this member takes entries again.
+// setHalted closes the channel of Halted when this member stops taking entries, and replaces it by
+// an open one when this member takes entries again.
 func (m *DiskMonitor) setHalted(halt bool) {
 	if m.IsHalted() == halt {
 		return
@@ -154,8 +163,9 @@ func (m *DiskMonitor) setHalted(halt bool) {
 	if halt {
 		m.nextHandOver = time.Time{} // hand over leadership at once, without the pause after the last attempt
 		close(*m.halted.Load())
-		m.cfg.Logger.Warn("the disk is full: this member takes no more writes and sends clients to other members; free some space on it, "+
-			"and this member catches up by itself", free, reserve)
+		m.cfg.Logger.Warn(
+			"the disk is full: this member takes no more writes and sends clients to other members; free some space on it, "+
+				"and this member catches up by itself", free, reserve)
 		return
 	}
 	next := make(chan struct{})
@@ -165,30 +175,35 @@ func (m *DiskMonitor) setHalted(halt bool) {
 
 func (m *DiskMonitor) logRefusal(refused bool) {
 	if refused {
-		m.cfg.Logger.Warn("writes are refused because a majority of the members has no room on their disks; free some space there; "+
-			"reads and deletes continue", zap.Strings("problems", m.Problems()))
+		m.cfg.Logger.Warn(
+			"writes are refused because a majority of the members has no room on their disks; free some space there; "+
+				"reads and deletes continue", zap.Strings("problems", m.Problems()))
 		return
 	}
 	m.cfg.Logger.Info("writes are accepted again: a majority of the members has room on their disks")
 }
 
-// RefusesData reports whether writes that add data are refused because a majority of the members has no room for them.
+// RefusesData reports whether writes that add data are refused because a majority of the members
+// has no room for them.
 func (m *DiskMonitor) RefusesData() bool { return m.refusesData.Load() }
 
-// RefusesAll reports whether all writes are refused, because full disks leave no majority that could take them.
+// RefusesAll reports whether all writes are refused, because full disks leave no majority that
+// could take them.
 func (m *DiskMonitor) RefusesAll() bool { return m.refusesAll.Load() }
 
-// RefusesUntilReconnect reports whether writes are refused only until members are back that are not connected now.
+// RefusesUntilReconnect reports whether writes are refused only until members are back that are not
+// connected now.
 func (m *DiskMonitor) RefusesUntilReconnect() bool { return m.refusesUntilReconnect.Load() }
 
-// Halted returns a channel that is closed while this member takes no more entries. It applies the remaining entries only
-// when its disk has room.
+// Halted returns a channel that is closed while this member takes no more entries. It applies the
+// remaining entries only when its disk has room.
 func (m *DiskMonitor) Halted() <-chan struct{} { return *m.halted.Load() }
 
 // IsHalted reports whether this member takes no more entries.
 func (m *DiskMonitor) IsHalted() bool { return IsClosed(m.Halted()) }
 
-// IsFull reports whether the disk of a member is full. The member cannot lead then, nor store a snapshot.
+// IsFull reports whether the disk of a member is full. The member cannot lead then, nor store a
+// snapshot.
 func (m *DiskMonitor) IsFull(id uint64) bool { return m.level(id) == DiskFull }
 
 func (m *DiskMonitor) level(id uint64) DiskLevel {
@@ -209,7 +224,8 @@ func (m *DiskMonitor) Usage() DiskUsage {
 	return DiskUsage{Free: m.free.Load(), Reserve: m.reserve.Load(), Low: m.level(m.cfg.MemberID) != DiskAmple}
 }
 
-// IsLeftBehind reports whether the others go on without this member, because its disk is full. Clients should use them.
+// IsLeftBehind reports whether the others go on without this member, because its disk is full.
+// Clients should use them.
 func (m *DiskMonitor) IsLeftBehind() bool { return m.IsHalted() && !m.RefusesAll() }
 
 // Check returns an error if clients should use other members because of this member's disk.
@@ -266,16 +282,18 @@ func (m *DiskMonitor) EachLevel(fn func(member membership.Member, level DiskLeve
 }
 
 const (
-	// snapshotPatience is how long a member that has refused a snapshot for lack of space counts as full. After that the leader sends
-	// another one, which may be smaller, or the entries.
+	// snapshotPatience is how long a member that has refused a snapshot for lack of space counts as
+	// full. After that the leader sends another one, which may be smaller, or the entries.
 	snapshotPatience = 5 * time.Minute
-	// snapshotStep is how many bytes of a snapshot are written between two checks of the free space.
+	// snapshotStep is how many bytes of a snapshot are written between two checks of the free
+	// space.
 	snapshotStep = 4 << 20
 )
 
-// AdmitSnapshot is called before more bytes of another member's snapshot are written. It returns datadir.ErrNoRoom if they would fill the disk. total
-// is the space that the snapshot needs, as far as this is known. After a refusal, this member counts as full until so much is free, but at most for
-// snapshotPatience. Meanwhile the leader sends no other snapshot.
+// AdmitSnapshot is called before more bytes of another member's snapshot are written. It returns
+// datadir.ErrNoRoom if they would fill the disk. total is the space that the snapshot needs, as far
+// as this is known. After a refusal, this member counts as full until so much is free, but at most
+// for snapshotPatience. Meanwhile the leader sends no other snapshot.
 func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
 	space, err := m.cfg.ReadSpace()
 	if err != nil || space.FitsData(more) {
@@ -289,22 +307,27 @@ func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
 	first := m.mu.snapshotUntil.IsZero()
 	m.mu.snapshotBytes, m.mu.snapshotUntil = max(m.mu.snapshotBytes, total), time.Now().Add(snapshotPatience)
 	if first { // members of etcd and of older versions go on sending snapshots
-		m.cfg.Logger.Warn("refused a snapshot from another member, because the disk has no room for it; free some space",
+		m.cfg.Logger.Warn(
+			"refused a snapshot from another member, because the disk has no room for it; free some space",
 			zap.Int64("free-bytes", space.Free), zap.Int64("reserve-bytes", space.Reserve))
 	}
-	return fmt.Errorf("%w of another member: %d bytes are free, and %d should be; free some space", datadir.ErrNoRoom, space.Free, space.Reserve)
+	return fmt.Errorf("%w of another member: %d bytes are free, and %d should be; free some space", datadir.ErrNoRoom,
+		space.Free, space.Reserve)
 }
 
-// snapshotLacksSpaceLocked reports whether there is still no room for a snapshot that was refused. The caller holds m.mu.
+// snapshotLacksSpaceLocked reports whether there is still no room for a snapshot that was refused.
+// The caller holds m.mu.
 func (m *DiskMonitor) snapshotLacksSpaceLocked(s datadir.Space, now time.Time) bool {
-	if now.After(m.mu.snapshotUntil) || s.FitsData(m.mu.snapshotBytes) { // snapshotUntil is zero if no snapshot was refused
+	// snapshotUntil is zero if no snapshot was refused
+	if now.After(m.mu.snapshotUntil) || s.FitsData(m.mu.snapshotBytes) {
 		m.mu.snapshotBytes, m.mu.snapshotUntil = 0, time.Time{}
 		return false
 	}
 	return true
 }
 
-// LimitSnapshot returns a reader of a snapshot of another member, which is written to the disk. It fails before the disk is full.
+// LimitSnapshot returns a reader of a snapshot of another member, which is written to the disk. It
+// fails before the disk is full.
 func (m *DiskMonitor) LimitSnapshot(body io.ReadCloser) io.ReadCloser {
 	return &limitedSnapshot{ReadCloser: body, monitor: m}
 }
@@ -315,7 +338,8 @@ type limitedSnapshot struct {
 	read, checked int64
 }
 
-// Read implements io.Reader. The snapshot needs its size twice: for its file, and for the engine that is made from it.
+// Read implements io.Reader. The snapshot needs its size twice: for its file, and for the engine
+// that is made from it.
 func (l *limitedSnapshot) Read(p []byte) (int, error) {
 	if l.read-l.checked >= snapshotStep {
 		l.checked = l.read

@@ -20,7 +20,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// fullDisks is what a DiskMonitor of member 1 sees: its disk, and members 2 and 3. The mutex guards all fields while the monitor runs.
+// fullDisks is what a DiskMonitor of member 1 sees: its disk, and members 2 and 3. The mutex guards
+// all fields while the monitor runs.
 type fullDisks struct {
 	sync.Mutex
 	space    datadir.Space
@@ -68,7 +69,11 @@ func (c *fullDisks) requestFlush() {
 
 func newFakeCluster() (*fullDisks, *DiskMonitor) {
 	core, lines := observer.New(zapcore.InfoLevel)
-	c := &fullDisks{space: free(reserve), status: consensus.Status{ID: 1, Lead: 1, Voters: []uint64{1, 2, 3}}, lines: lines}
+	c := &fullDisks{
+		space:  free(reserve),
+		status: consensus.Status{ID: 1, Lead: 1, Voters: []uint64{1, 2, 3}},
+		lines:  lines,
+	}
 	return c, NewDiskMonitor(DiskMonitorConfig{
 		Logger: zap.New(core), MemberID: 1, Consensus: c, ElectionTimeout: time.Second,
 		ReadSpace: c.readSpace, RequestFlush: c.requestFlush,
@@ -124,7 +129,8 @@ func TestMonitor(t *testing.T) {
 		wait(2 * time.Second)
 		require.True(t, m.RefusesData())
 		require.ErrorContains(t, m.Check(), "writes are refused")
-		require.Equal(t, []string{"the disk of member a is nearly full", "the disk of member b is nearly full"}, m.Problems())
+		require.Equal(t, []string{"the disk of member a is nearly full", "the disk of member b is nearly full"},
+			m.Problems())
 		require.Equal(t, 1, c.said("the disk of another member fills up"))
 
 		c.answer, c.status.Lead = DiskAmple, 2
@@ -147,7 +153,8 @@ func TestMonitor(t *testing.T) {
 		wait(10 * time.Second)
 		require.Len(t, c.sent, n)
 		for _, line := range []string{
-			"the disk is nearly full; free some space on it", "a majority of the members has room on their disks", "sends clients to other members", "takes writes again",
+			"the disk is nearly full; free some space on it", "a majority of the members has room on their disks",
+			"sends clients to other members", "takes writes again",
 			"the disk has enough free space again",
 		} {
 			require.Equal(t, 1, c.said(line), line)
@@ -176,7 +183,8 @@ func TestReceive(t *testing.T) {
 	require.EqualError(t, m.CheckAll(), "the disk of member b is full")
 }
 
-// TestSnapshotWithoutRoom: a member that lacks the room for a snapshot counts as full until there is enough, or for some minutes.
+// TestSnapshotWithoutRoom: a member that lacks the room for a snapshot counts as full until there
+// is enough, or for some minutes.
 func TestSnapshotWithoutRoom(t *testing.T) {
 	c, m := newFakeCluster()
 	now := time.Now()
@@ -229,7 +237,8 @@ func TestMeasure(t *testing.T) {
 		free int64
 		want DiskLevel
 	}{
-		{reserve, DiskAmple}, {reserve - 1, DiskLow}, {reserve / 2, DiskLow}, {reserve/2 - 1, DiskFull}, {reserve - 1, DiskFull}, {reserve, DiskAmple}, {reserve - 1, DiskLow},
+		{reserve, DiskAmple}, {reserve - 1, DiskLow}, {reserve / 2, DiskLow}, {reserve/2 - 1, DiskFull},
+		{reserve - 1, DiskFull}, {reserve, DiskAmple}, {reserve - 1, DiskLow},
 		{0, DiskFull}, {reserve - 1, DiskFull}, {reserve, DiskAmple},
 	} {
 		l.Measure(free(step.free))
@@ -259,21 +268,63 @@ func TestDecide(t *testing.T) {
 		disks []DiskLevel // of the voters, this member first
 		want  DiskDecision
 	}{
-		"there is room":              {[]DiskLevel{DiskAmple, DiskAmple, DiskAmple}, DiskDecision{MayLead: true}},
-		"this disk fills up":         {[]DiskLevel{DiskLow, DiskAmple, DiskAmple}, DiskDecision{MayLead: true, Successors: []uint64{2, 3}}},
-		"another one does too":       {[]DiskLevel{DiskLow, DiskLow, DiskAmple}, DiskDecision{RefuseData: true, MayLead: true, Successors: []uint64{3}}},
-		"two others do":              {[]DiskLevel{DiskAmple, DiskLow, DiskLow}, DiskDecision{RefuseData: true, MayLead: true}},
-		"two of five":                {[]DiskLevel{DiskLow, DiskLow, DiskAmple, DiskAmple, DiskAmple}, DiskDecision{MayLead: true, Successors: []uint64{3, 4, 5}}},
-		"one is away":                {[]DiskLevel{DiskLow, away, DiskAmple}, DiskDecision{MayLead: true, Successors: []uint64{3}}},
-		"this disk is full":          {[]DiskLevel{DiskFull, DiskAmple, DiskAmple}, DiskDecision{Halt: true, Successors: []uint64{2, 3}}},
-		"others fill up":             {[]DiskLevel{DiskFull, DiskLow, DiskLow}, DiskDecision{RefuseData: true, Halt: true, Successors: []uint64{2, 3}}},
-		"another one is full, too":   {[]DiskLevel{DiskFull, DiskFull, DiskAmple}, DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true, FullVoters: []uint64{2}}},
-		"and one is away":            {[]DiskLevel{DiskFull, away, DiskAmple}, DiskDecision{RefuseData: true, RefuseAll: true, AwaitMembers: true, Halt: true, MayLead: true}},
-		"another one is full":        {[]DiskLevel{DiskAmple, DiskFull, DiskAmple}, DiskDecision{MayLead: true, FullVoters: []uint64{2}}},
-		"one is full, one away":      {[]DiskLevel{DiskAmple, DiskFull, away}, DiskDecision{RefuseData: true, RefuseAll: true, AwaitMembers: true, MayLead: true, FullVoters: []uint64{2}}},
-		"two are full, one away":     {[]DiskLevel{DiskFull, DiskFull, away}, DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true, FullVoters: []uint64{2}}},
-		"two members":                {[]DiskLevel{DiskLow, DiskAmple}, DiskDecision{RefuseData: true, MayLead: true, Successors: []uint64{2}}},
-		"two members, one full":      {[]DiskLevel{DiskFull, DiskAmple}, DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true}},
+		"there is room": {[]DiskLevel{DiskAmple, DiskAmple, DiskAmple}, DiskDecision{MayLead: true}},
+		"this disk fills up": {
+			[]DiskLevel{DiskLow, DiskAmple, DiskAmple},
+			DiskDecision{MayLead: true, Successors: []uint64{2, 3}},
+		},
+		"another one does too": {
+			[]DiskLevel{DiskLow, DiskLow, DiskAmple},
+			DiskDecision{RefuseData: true, MayLead: true, Successors: []uint64{3}},
+		},
+		"two others do": {
+			[]DiskLevel{DiskAmple, DiskLow, DiskLow},
+			DiskDecision{RefuseData: true, MayLead: true},
+		},
+		"two of five": {
+			[]DiskLevel{DiskLow, DiskLow, DiskAmple, DiskAmple, DiskAmple},
+			DiskDecision{MayLead: true, Successors: []uint64{3, 4, 5}},
+		},
+		"one is away": {
+			[]DiskLevel{DiskLow, away, DiskAmple},
+			DiskDecision{MayLead: true, Successors: []uint64{3}},
+		},
+		"this disk is full": {
+			[]DiskLevel{DiskFull, DiskAmple, DiskAmple},
+			DiskDecision{Halt: true, Successors: []uint64{2, 3}},
+		},
+		"others fill up": {
+			[]DiskLevel{DiskFull, DiskLow, DiskLow},
+			DiskDecision{RefuseData: true, Halt: true, Successors: []uint64{2, 3}},
+		},
+		"another one is full, too": {
+			[]DiskLevel{DiskFull, DiskFull, DiskAmple},
+			DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true, FullVoters: []uint64{2}},
+		},
+		"and one is away": {
+			[]DiskLevel{DiskFull, away, DiskAmple},
+			DiskDecision{RefuseData: true, RefuseAll: true, AwaitMembers: true, Halt: true, MayLead: true},
+		},
+		"another one is full": {
+			[]DiskLevel{DiskAmple, DiskFull, DiskAmple},
+			DiskDecision{MayLead: true, FullVoters: []uint64{2}},
+		},
+		"one is full, one away": {
+			[]DiskLevel{DiskAmple, DiskFull, away},
+			DiskDecision{RefuseData: true, RefuseAll: true, AwaitMembers: true, MayLead: true, FullVoters: []uint64{2}},
+		},
+		"two are full, one away": {
+			[]DiskLevel{DiskFull, DiskFull, away},
+			DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true, FullVoters: []uint64{2}},
+		},
+		"two members": {
+			[]DiskLevel{DiskLow, DiskAmple},
+			DiskDecision{RefuseData: true, MayLead: true, Successors: []uint64{2}},
+		},
+		"two members, one full": {
+			[]DiskLevel{DiskFull, DiskAmple},
+			DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true},
+		},
 		"the only member":            {[]DiskLevel{DiskLow}, DiskDecision{RefuseData: true, MayLead: true}},
 		"the only member, full":      {[]DiskLevel{DiskFull}, DiskDecision{RefuseData: true, MayLead: true}},
 		"the only member, with room": {[]DiskLevel{DiskAmple}, DiskDecision{MayLead: true}},
@@ -301,5 +352,6 @@ func TestDecideOfALearner(t *testing.T) {
 	l := NewDiskLevels(9)
 	l.measured = DiskFull
 	connected := func(uint64) bool { return true }
-	require.Equal(t, DiskDecision{Halt: true, Successors: []uint64{1}}, l.Decide([]uint64{1}, connected, time.Unix(0, 0)))
+	require.Equal(t, DiskDecision{Halt: true, Successors: []uint64{1}},
+		l.Decide([]uint64{1}, connected, time.Unix(0, 0)))
 }

@@ -18,8 +18,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// Flusher makes the engine durable from time to time and has the raft log cut below that point. This limits the size of
-// the log on disk and in memory.
+// Flusher makes the engine durable from time to time and has the raft log cut below that point.
+// This limits the size of the log on disk and in memory.
 type Flusher struct {
 	lg     *zap.Logger
 	eng    engine.Engine
@@ -27,27 +27,30 @@ type Flusher struct {
 	policy FlushPolicy
 	wake   chan struct{}
 
-	// entries and bytes belong to the applier and count what was applied since it last asked for a flush.
+	// entries and bytes belong to the applier and count what was applied since it last asked for a
+	// flush.
 	entries uint64
 	bytes   int
 	// appliedBytes is the total of bytes applied since the start.
 	appliedBytes atomic.Int64
-	// checkpointIndex is the index of the newest checkpoint. It belongs to the goroutine that flushes.
+	// checkpointIndex is the index of the newest checkpoint. It belongs to the goroutine that
+	// flushes.
 	checkpointIndex uint64
 }
 
-// CutLog cuts the raft log after a flush, as consensus.Node.Checkpoint does: the engine durably holds everything up to index. The last
-// keep entries before it stay in memory.
+// CutLog cuts the raft log after a flush, as consensus.Node.Checkpoint does: the engine durably
+// holds everything up to index. The last keep entries before it stay in memory.
 type CutLog func(index, term uint64, members *raftpb.ConfState, keep uint64)
 
-// FlushPolicy says when a flush is due: after Entries entries or Bytes bytes of log, whichever comes first.
+// FlushPolicy says when a flush is due: after Entries entries or Bytes bytes of log, whichever
+// comes first.
 type FlushPolicy struct {
 	Entries uint64
 	Bytes   int
 	// CatchUpEntries is how many entries before a checkpoint stay in memory for members that lag.
 	CatchUpEntries uint64
-	// HasRoom reports whether a flush fits the disk. A flush that does not waits, because an engine cannot go on after one that fails. nil
-	// means that there is always room.
+	// HasRoom reports whether a flush fits the disk. A flush that does not waits, because an engine
+	// cannot go on after one that fails. nil means that there is always room.
 	HasRoom func() bool
 }
 
@@ -57,17 +60,19 @@ func NewFlusher(lg *zap.Logger, eng engine.Engine, cutLog CutLog, p FlushPolicy)
 }
 
 const (
-	// FlushBytes is the most log that is kept before a flush, in bytes, if the disk has room for it.
+	// FlushBytes is the most log that is kept before a flush, in bytes, if the disk has room for
+	// it.
 	FlushBytes = 64 << 20
-	// A member without writes for idleAfter flushes if at least idleBytes of log were applied since the last flush.
-	// Otherwise the log and the engine would keep them in memory.
+	// A member without writes for idleAfter flushes if at least idleBytes of log were applied since
+	// the last flush. Otherwise the log and the engine would keep them in memory.
 	idleAfter = 20 * time.Second
 	idleBytes = 1 << 20
 	// roomPoll is how often a flush that waits for room looks for it.
 	roomPoll = time.Second
 )
 
-// noteApplied counts applied entries and asks for a flush when one is due. It is called by the applier.
+// noteApplied counts applied entries and asks for a flush when one is due. It is called by the
+// applier.
 func (f *Flusher) noteApplied(entries, bytes int) {
 	f.entries += uint64(entries)
 	f.bytes += bytes
@@ -79,8 +84,8 @@ func (f *Flusher) noteApplied(entries, bytes int) {
 	f.RequestFlush()
 }
 
-// noteRemoved asks for a flush if the engine holds much removed data in memory. The log does not show that: the entry of
-// a compaction is small, but it may remove the writes of a long time.
+// noteRemoved asks for a flush if the engine holds much removed data in memory. The log does not
+// show that: the entry of a compaction is small, but it may remove the writes of a long time.
 func (f *Flusher) noteRemoved() {
 	if f.eng.Stats().GarbageBytes >= int64(f.policy.Bytes) {
 		f.RequestFlush()
@@ -92,7 +97,8 @@ func (f *Flusher) RequestFlush() {
 	Wake(f.wake)
 }
 
-// Run flushes the engine until ctx ends: when RequestFlush was called, and when there were no writes for a while.
+// Run flushes the engine until ctx ends: when RequestFlush was called, and when there were no
+// writes for a while.
 func (f *Flusher) Run(ctx context.Context) error {
 	idle := time.NewTicker(idleAfter)
 	defer idle.Stop()
@@ -119,7 +125,8 @@ func (f *Flusher) Run(ctx context.Context) error {
 	}
 }
 
-// awaitRoom waits until a flush fits the disk. It returns false if ctx ends before. The log is not cut meanwhile.
+// awaitRoom waits until a flush fits the disk. It returns false if ctx ends before. The log is not
+// cut meanwhile.
 func (f *Flusher) awaitRoom(ctx context.Context) bool {
 	if f.policy.HasRoom == nil || f.policy.HasRoom() {
 		return true
@@ -137,7 +144,8 @@ func (f *Flusher) awaitRoom(ctx context.Context) bool {
 	return true
 }
 
-// Flush makes the engine durable and cuts the log below that point. It must not be called while Run runs.
+// Flush makes the engine durable and cuts the log below that point. It must not be called while Run
+// runs.
 func (f *Flusher) Flush() error {
 	start := time.Now()
 	if err := f.eng.Flush(); err != nil {
@@ -161,8 +169,8 @@ func (f *Flusher) Flush() error {
 	return nil
 }
 
-// Defragmenter lets the engine reclaim space in the background. A request during a compaction of the engine is ignored:
-// a second one would gain nothing.
+// Defragmenter lets the engine reclaim space in the background. A request during a compaction of
+// the engine is ignored: a second one would gain nothing.
 type Defragmenter struct {
 	lg  *zap.Logger
 	eng engine.Engine
@@ -213,12 +221,14 @@ func (d *Defragmenter) compact(c engine.Compactor) {
 		d.lg.Warn("failed to defragment", zap.Error(err))
 		return
 	}
-	d.lg.Info("finished defragmenting directory", zap.Int64("current-db-size-bytes-diff", d.eng.Stats().DiskBytes-before),
+	d.lg.Info("finished defragmenting directory",
+		zap.Int64("current-db-size-bytes-diff", d.eng.Stats().DiskBytes-before),
 		zap.Int64("current-db-size-bytes", d.eng.Stats().DiskBytes), zap.Duration("took", time.Since(begun)))
 	d.lg.Info("finished defragment")
 }
 
-// Stop turns later calls of Start into no-ops. A running compaction ends when the engine closes; Wait waits for it.
+// Stop turns later calls of Start into no-ops. A running compaction ends when the engine closes;
+// Wait waits for it.
 func (d *Defragmenter) Stop() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -228,8 +238,9 @@ func (d *Defragmenter) Stop() {
 // Wait returns when no compaction is running.
 func (d *Defragmenter) Wait() { d.running.Wait() }
 
-// KeyIndexWriter writes the index of keys into a file beside the engine, when the member stops and at intervals. The next
-// start reads this file and the revisions after it instead of the whole history.
+// KeyIndexWriter writes the index of keys into a file beside the engine, when the member stops and
+// at intervals. The next start reads this file and the revisions after it instead of the whole
+// history.
 type KeyIndexWriter struct {
 	applier *Applier
 	files   files.System
@@ -240,16 +251,19 @@ type KeyIndexWriter struct {
 	savedPath     string
 }
 
-// NewKeyIndexWriter returns a KeyIndexWriter. written is the revision of the existing file, 0 if there is none.
+// NewKeyIndexWriter returns a KeyIndexWriter. written is the revision of the existing file, 0 if
+// there is none.
 func NewKeyIndexWriter(a *Applier, fsys files.System, path func() string, written int64) *KeyIndexWriter {
 	return &KeyIndexWriter{applier: a, files: fsys, path: path, savedRevision: written, savedPath: path()}
 }
 
 const (
-	// indexCheckInterval is how often Run checks whether the file should be renewed, and so the least time between two files.
+	// indexCheckInterval is how often Run checks whether the file should be renewed, and so the
+	// least time between two files.
 	indexCheckInterval = time.Minute
-	// minIndexChanges is the least number of new revisions for which the file is renewed: a start reads that many in a
-	// fraction of a second. In a large store, 1/indexShare of the keys must have changed.
+	// minIndexChanges is the least number of new revisions for which the file is renewed: a start
+	// reads that many in a fraction of a second. In a large store, 1/indexShare of the keys must
+	// have changed.
 	minIndexChanges = 100_000
 	indexShare      = 4
 )
@@ -264,7 +278,8 @@ func (k *KeyIndexWriter) Run(ctx context.Context) error {
 	return nil
 }
 
-// isDue reports whether a new file would shorten the next start enough. A file older than the last compaction is useless.
+// isDue reports whether a new file would shorten the next start enough. A file older than the last
+// compaction is useless.
 func (k *KeyIndexWriter) isDue() bool {
 	v := k.applier.State.AcquireView()
 	defer v.Release()
@@ -281,8 +296,8 @@ func (k *KeyIndexWriter) fileRevision() int64 {
 	return k.savedRevision
 }
 
-// Write renews the file if there are new revisions. Failing to write it is logged and is no failure of the member: the
-// next start just takes longer.
+// Write renews the file if there are new revisions. Failing to write it is logged and is no failure
+// of the member: the next start just takes longer.
 func (k *KeyIndexWriter) Write() {
 	start := time.Now()
 	k.applier.replacing.Lock() // the view must belong to the engine beside which the file is written
@@ -294,7 +309,8 @@ func (k *KeyIndexWriter) Write() {
 	case errors.Is(err, mvcc.ErrCompacting):
 		// The next call tries again.
 	case err != nil:
-		k.applier.Logger.Warn("could not save the key index; the next start reads all revisions instead", zap.String("path", path), zap.Error(err))
+		k.applier.Logger.Warn("could not save the key index; the next start reads all revisions instead",
+			zap.String("path", path), zap.Error(err))
 	case revision != 0:
 		k.savedRevision, k.savedPath = revision, path
 		k.applier.Logger.Info("saved the key index", zap.String("path", path), zap.Int64("revision", revision),
@@ -302,8 +318,8 @@ func (k *KeyIndexWriter) Write() {
 	}
 }
 
-// writeTo writes the key index of a view to a file, unless the existing file has the same revision. It returns the revision of the new file and its
-// size in bytes, or 0 if it wrote none.
+// writeTo writes the key index of a view to a file, unless the existing file has the same revision.
+// It returns the revision of the new file and its size in bytes, or 0 if it wrote none.
 func (k *KeyIndexWriter) writeTo(path string, v *state.View) (revision, size int64, err error) {
 	if v.KV.CurrentRevision() == k.fileRevision() {
 		return 0, 0, nil

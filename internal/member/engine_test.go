@@ -30,7 +30,12 @@ import (
 func TestFlushWhenIdle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		eng := &flushCounter{}
-		f := &Flusher{lg: zap.NewNop(), eng: eng, wake: make(chan struct{}, 1), policy: FlushPolicy{Entries: 1e6, Bytes: 1 << 30}}
+		f := &Flusher{
+			lg:     zap.NewNop(),
+			eng:    eng,
+			wake:   make(chan struct{}, 1),
+			policy: FlushPolicy{Entries: 1e6, Bytes: 1 << 30},
+		}
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan error)
 		go func() { ended <- f.Run(ctx) }()
@@ -125,18 +130,23 @@ type heldEngine struct {
 
 func (h heldEngine) Stats() engine.Stats { return engine.Stats{GarbageBytes: h.bytes} }
 
-// TestFlushAfterRemoval: a compaction adds little to the log, but the data it removes must not stay in memory until the
-// log has grown.
+// TestFlushAfterRemoval: a compaction adds little to the log, but the data it removes must not stay
+// in memory until the log has grown.
 func TestFlushAfterRemoval(t *testing.T) {
 	for held, due := range map[int64]int{0: 0, 999: 0, 1000: 1} {
-		f := &Flusher{eng: heldEngine{bytes: held}, wake: make(chan struct{}, 1), policy: FlushPolicy{Entries: 100, Bytes: 1000}}
+		f := &Flusher{
+			eng:    heldEngine{bytes: held},
+			wake:   make(chan struct{}, 1),
+			policy: FlushPolicy{Entries: 100, Bytes: 1000},
+		}
 		f.noteRemoved()
 		f.noteRemoved()
 		require.Len(t, f.wake, due, "%d bytes held", held)
 	}
 }
 
-// slowEngine is an engine whose compactions end when the test tells them to, or when the engine closes.
+// slowEngine is an engine whose compactions end when the test tells them to, or when the engine
+// closes.
 type slowEngine struct {
 	engine.Engine
 	end chan error
@@ -205,7 +215,8 @@ func newIndexed(t *testing.T) *indexed {
 func (x *indexed) put(keys ...string) {
 	var entries []state.Entry
 	for _, k := range keys {
-		entries = append(entries, x.entry(&pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte(k), Value: make([]byte, 100)}}))
+		entries = append(entries,
+			x.entry(&pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte(k), Value: make([]byte, 100)}}))
 	}
 	_, err := x.state.Apply(entries)
 	require.NoError(x.t, err)
@@ -233,7 +244,8 @@ func TestKeyIndex(t *testing.T) {
 	file, section, err := datadir.OpenIndex(files.OS(), x.path)
 	require.NoError(t, err)
 	defer file.Close()
-	_, err = state.Open(x.eng, state.Config{LoadOptions: mvcc.LoadOptions{IndexFile: section, IndexRefused: func(err error) { t.Error(err) }}})
+	_, err = state.Open(x.eng,
+		state.Config{LoadOptions: mvcc.LoadOptions{IndexFile: section, IndexRefused: func(err error) { t.Error(err) }}})
 	require.NoError(t, err)
 
 	x.keeper.Write()
@@ -253,7 +265,8 @@ func TestKeyIndex(t *testing.T) {
 	require.Zero(t, x.keeper.fileRevision(), "beside another engine there is none yet")
 }
 
-// TestKeyIndexIsDue: the file is renewed when a start would have to read too many revisions without it.
+// TestKeyIndexIsDue: the file is renewed when a start would have to read too many revisions without
+// it.
 func TestKeyIndexIsDue(t *testing.T) {
 	x := newIndexed(t)
 	for i := 0; i <= minIndexChanges; i += 1000 {
@@ -269,7 +282,9 @@ func TestKeyIndexIsDue(t *testing.T) {
 	x.put("one", "more")
 	require.False(t, x.keeper.isDue())
 	current := x.state.AcquireView().KV.CurrentRevision()
-	_, err := x.state.Apply([]state.Entry{x.entry(&pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: current}})})
+	_, err := x.state.Apply([]state.Entry{
+		x.entry(&pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: current}}),
+	})
 	require.NoError(t, err)
 	require.True(t, x.keeper.isDue(), "one that is older than the last compaction is of no use")
 }

@@ -9,37 +9,44 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
-// Evictor evicts values when the memory for them runs out, those first that were not used for the longest time. The memory runs out when
-// little is left of their share of the memory budget, or of Go's memory limit.
+// Evictor evicts values when the memory for them runs out, those first that were not used for the
+// longest time. The memory runs out when little is left of their share of the memory budget, or of
+// Go's memory limit.
 //
-// It goes through the keys in rounds, like the hand of a clock. The hand removes the mark of use from each value that it passes, and
-// a value that has none when the hand comes back was not used for a round. Such values are evicted if there is little room left.
+// It goes through the keys in rounds, like the hand of a clock. The hand removes the mark of use
+// from each value that it passes, and a value that has none when the hand comes back was not used
+// for a round. Such values are evicted if there is little room left.
 type Evictor struct {
 	state    *state.State
 	readHeap func() machine.Heap
 	nextKey  []byte // the position of the hand, nil for the first key
 
-	// heapBound is how many bytes of values the heap had room for after its last garbage collection, and collections the number of that.
+	// heapBound is how many bytes of values the heap had room for after its last garbage
+	// collection, and collections the number of that.
 	heapBound   int64
 	collections uint64
 }
 
 const (
 	evictInterval = time.Second
-	// The hand stands still while less than one part in restShare of the memory for values is in use. Above it a round takes about
-	// roundSteps intervals. If the memory runs out earlier, the hand goes on as fast as need be.
+	// The hand stands still while less than one part in restShare of the memory for values is in
+	// use. Above it a round takes about roundSteps intervals. If the memory runs out earlier, the
+	// hand goes on as fast as need be.
 	restShare  = 2
 	roundSteps = 60
-	// maxScannedKeys is the most keys scanned in an interval, which takes about 20 ms. lowMemoryKeys is how many are scanned at a time
-	// before the room is looked at again: each may free more than a MiB.
+	// maxScannedKeys is the most keys scanned in an interval, which takes about 20 ms.
+	// lowMemoryKeys is how many are scanned at a time before the room is looked at again: each may
+	// free more than a MiB.
 	maxScannedKeys = 250_000
 	lowMemoryKeys  = 16
 	// spareShare is the part of the memory for values that is kept free for new ones.
 	spareShare = 8
-	// garbageShare is the part of Go's memory limit that is kept free for garbage. With less the collector runs ever more often.
+	// garbageShare is the part of Go's memory limit that is kept free for garbage. With less the
+	// collector runs ever more often.
 	garbageShare = 4
-	// heapStepShare is the part of the values that may be evicted for the heap after a collection. Only the next one shows what that has
-	// freed. minValuesShare of the memory for values is theirs even if the heap stays too large, because then other data fills it.
+	// heapStepShare is the part of the values that may be evicted for the heap after a collection.
+	// Only the next one shows what that has freed. minValuesShare of the memory for values is
+	// theirs even if the heap stays too large, because then other data fills it.
 	heapStepShare  = 8
 	minValuesShare = 8
 )
@@ -55,7 +62,8 @@ func (c *Evictor) Run(ctx context.Context) error {
 	return nil
 }
 
-// advance moves the hand on by as many keys as are due, and evicts unused values until there is room.
+// advance moves the hand on by as many keys as are due, and evicts unused values until there is
+// room.
 func (c *Evictor) advance() {
 	v := c.state.AcquireView()
 	defer v.Release()
@@ -75,9 +83,9 @@ func (c *Evictor) advance() {
 	}
 }
 
-// boundByHeap returns how many bytes of values may stay in memory so that Go's memory limit leaves room for garbage. resident is the size of the
-// values in memory, and limit the memory for values. The bound changes only after a garbage collection, which shows what earlier evictions have
-// freed.
+// boundByHeap returns how many bytes of values may stay in memory so that Go's memory limit leaves
+// room for garbage. resident is the size of the values in memory, and limit the memory for values.
+// The bound changes only after a garbage collection, which shows what earlier evictions have freed.
 func (c *Evictor) boundByHeap(resident, limit int64) int64 {
 	heap := c.readHeap()
 	if heap.Collections == c.collections {

@@ -31,7 +31,9 @@ func newLimitedState(t *testing.T, most int64) *limitedState {
 }
 
 func (s *limitedState) putValue(t *testing.T, key, size int) {
-	e := s.entry(&pb.InternalRaftRequest{Put: &pb.PutRequest{Key: fmt.Appendf(nil, "k%03d", key), Value: make([]byte, size)}})
+	e := s.entry(&pb.InternalRaftRequest{
+		Put: &pb.PutRequest{Key: fmt.Appendf(nil, "k%03d", key), Value: make([]byte, size)},
+	})
 	_, err := s.state.Apply([]state.Entry{e})
 	require.NoError(t, err)
 }
@@ -53,7 +55,8 @@ func isNearlyFull(v *state.View) bool {
 	return resident > most-most/8
 }
 
-// TestEvictorKeepsValues: values that are not used stay in memory as long as there is room for them.
+// TestEvictorKeepsValues: values that are not used stay in memory as long as there is room for
+// them.
 func TestEvictorKeepsValues(t *testing.T) {
 	const size = 1 << 20
 	s := newLimitedState(t, 100*size)
@@ -68,8 +71,8 @@ func TestEvictorKeepsValues(t *testing.T) {
 	}
 }
 
-// TestEvictorOldestFirst: when the memory runs out, values that were not used for long are evicted, wherever their keys are, and
-// only as many as need be.
+// TestEvictorOldestFirst: when the memory runs out, values that were not used for long are evicted,
+// wherever their keys are, and only as many as need be.
 func TestEvictorOldestFirst(t *testing.T) {
 	const size = 1 << 20
 	s := newLimitedState(t, 100*size)
@@ -104,7 +107,8 @@ func TestEvictorOldestFirst(t *testing.T) {
 	require.NoError(t, s.read(0, mvcc.ColdLoad))
 }
 
-// TestEvictorWhenMemoryIsShort: while memory is short, the evictor does not wait for the next round.
+// TestEvictorWhenMemoryIsShort: while memory is short, the evictor does not wait for the next
+// round.
 func TestEvictorWhenMemoryIsShort(t *testing.T) {
 	x := newIndexed(t)
 	for range 3 {
@@ -128,8 +132,8 @@ func TestEvictorWhenMemoryIsShort(t *testing.T) {
 	require.Greater(t, resident, most/4, "what is enough is enough")
 }
 
-// TestEvictorLeavesRoomForGarbage: when live memory comes near Go's memory limit, values are evicted a few at a time after each
-// collection, until there is room or few are left.
+// TestEvictorLeavesRoomForGarbage: when live memory comes near Go's memory limit, values are
+// evicted a few at a time after each collection, until there is room or few are left.
 func TestEvictorLeavesRoomForGarbage(t *testing.T) {
 	const size, keys = 16 << 10, 600
 	s := newLimitedState(t, 1000*size)

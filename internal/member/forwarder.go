@@ -17,14 +17,17 @@ import (
 
 const (
 	// progressInterval is how often a member asks the others for their Progress, and how long it
-	// waits for the answers. It has to ask, because raft does not tell a follower how much it lacks.
+	// waits for the answers. It has to ask, because raft does not tell a follower how much it
+	// lacks.
 	progressInterval = time.Second
 	// lagRounds is the number of intervals after which a member must have applied the entries that
-	// another one had applied. It is well below the timeout of a request. An answer is valid as long.
+	// another one had applied. It is well below the timeout of a request. An answer is valid as
+	// long.
 	lagRounds = 3
 	// watchMoveTime is how long clients have to move their watches to another member.
 	watchMoveTime = 5 * time.Second
-	// maxRefusals limits the reasons that are remembered as logged. Other members choose their text.
+	// maxRefusals limits the reasons that are remembered as logged. Other members choose their
+	// text.
 	maxRefusals = 16
 )
 
@@ -56,7 +59,9 @@ type ForwarderConfig struct {
 	// versions.
 	AskProgress func(context.Context, membership.Member) (Progress, error)
 	// Send sends a call to another member; see Forwarder.Forward.
-	Send func(context.Context, membership.Member, *request.ForwardedCall, func(int64) error) (request.ForwardedResult, error)
+	Send func(
+		context.Context, membership.Member, *request.ForwardedCall, func(int64) error,
+	) (request.ForwardedResult, error)
 }
 
 // Forwarder decides whether this member passes the calls of its clients on, and to which member.
@@ -119,7 +124,8 @@ func (f *Forwarder) Run(ctx context.Context) error {
 		sound = f.findTargets(ctx, sound)
 		next.targets = slices.DeleteFunc(slices.Clone(sound), func(t target) bool { return !t.progress.CanServe })
 
-		// A member that refuses calls still shows that this one lags, and can take over its watches.
+		// A member that refuses calls still shows that this one lags, and can take over its
+		// watches.
 		var best uint64
 		for _, t := range sound {
 			best = max(best, t.progress.Applied)
@@ -158,7 +164,8 @@ func (f *Forwarder) logChange(forwards bool) {
 		f.cfg.Logger.Info("this member no longer forwards the requests of its clients")
 		return
 	}
-	f.cfg.Logger.Warn("this member forwards the requests of its clients to another member; check its disk and its network",
+	f.cfg.Logger.Warn(
+		"this member forwards the requests of its clients to another member; check its disk and its network",
 		zap.Bool("disk-full", f.cfg.Disks.IsHalted()), zap.Bool("disk-stalled", f.cfg.Consensus.Status().DiskStalled),
 		zap.Uint64("applied-index", f.cfg.State.AppliedIndex()))
 }
@@ -202,7 +209,8 @@ func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target
 func rankTargets(targets []target) []target {
 	targets = slices.DeleteFunc(targets, func(t target) bool {
 		// After a replacement, another member may answer at the same URL.
-		return !t.progress.CanServe && t.progress.Refusal == "" || t.progress.Member != t.member.ID || t.age >= lagRounds
+		return !t.progress.CanServe && t.progress.Refusal == "" || t.progress.Member != t.member.ID ||
+			t.age >= lagRounds
 	})
 	doubt := func(t target) int {
 		if !t.progress.KnowsLeader {
@@ -312,7 +320,8 @@ func (f *Forwarder) Forward(
 		if errors.Is(err, request.ErrNotForwarded) {
 			continue
 		}
-		// Serializable reads must not raise shown, or they would be forwarded as long as writes go on.
+		// Serializable reads must not raise shown, or they would be forwarded as long as writes go
+		// on.
 		if err == nil && call.MinIndex == 0 {
 			f.raiseShown(res.Applied)
 		}

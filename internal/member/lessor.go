@@ -18,11 +18,12 @@ const (
 	maxRevokeRate = 1000
 	// checkpointBatch is the most remaining times in one entry, as in etcd.
 	checkpointBatch = 1000
-	// renewalRetry is the time within which a refused renewal is repeated: clients and other members retry at least
-	// twice a second.
+	// renewalRetry is the time within which a refused renewal is repeated: clients and other
+	// members retry at least twice a second.
 	renewalRetry = 2 * time.Second
-	// slowConfirmation is the time after which a leader that still has no confirmation may have been without a quorum. It is longer than a round trip
-	// around the world, and no longer than the time after which consensus repeats a read-index round whose messages were lost.
+	// slowConfirmation is the time after which a leader that still has no confirmation may have
+	// been without a quorum. It is longer than a round trip around the world, and no longer than
+	// the time after which consensus repeats a read-index round whose messages were lost.
 	slowConfirmation = 400 * time.Millisecond
 )
 
@@ -39,7 +40,8 @@ type LessorConfig struct {
 	CheckInterval time.Duration
 	// Stopping is closed when the member begins to stop.
 	Stopping <-chan struct{}
-	// OnRenewed and OnExpired are called for each lease that was renewed or has expired while this member led.
+	// OnRenewed and OnExpired are called for each lease that was renewed or has expired while this
+	// member led.
 	OnRenewed, OnExpired func()
 }
 
@@ -68,8 +70,8 @@ func (l *Lessor) IsPrimary() bool { return l.primaryTerm.Load() != 0 }
 // AllDolmen reports whether all members run Dolmen, as far as this member learned while it led.
 func (l *Lessor) AllDolmen() bool { return l.allDolmen.Load() }
 
-// Run revokes expired leases and checkpoints the remaining times of long ones while this member leads. It returns when
-// ctx ends.
+// Run revokes expired leases and checkpoints the remaining times of long ones while this member
+// leads. It returns when ctx ends.
 func (l *Lessor) Run(ctx context.Context) error {
 	ticker := time.NewTicker(l.CheckInterval)
 	defer ticker.Stop()
@@ -80,15 +82,16 @@ func (l *Lessor) Run(ctx context.Context) error {
 		changed := l.Consensus.LeaderChanged()
 		leading := l.Requests.LeadingTerm()
 		if term != 0 && leading != term {
-			// This also applies if this member leads again in a later term: it does not know the renewals that another
-			// leader has granted in between.
+			// This also applies if this member leads again in a later term: it does not know the
+			// renewals that another leader has granted in between.
 			term = 0
 			l.primaryTerm.Store(0)
 			l.Expiry.Demote()
 		}
 		if term == 0 && leading != 0 && l.Requests.ReadIndex(ctx) == nil && l.Requests.LeadingTerm() == leading {
-			// ReadIndex returns when this leader has applied all entries committed before its term: Promote must know
-			// every checkpoint. If ReadIndex fails, the next iteration tries again.
+			// ReadIndex returns when this leader has applied all entries committed before its term:
+			// Promote must know every checkpoint. If ReadIndex fails, the next iteration tries
+			// again.
 			term = leading
 			l.Expiry.Promote(time.Now(), l.ElectionTimeout)
 			l.primaryTerm.Store(term)
@@ -115,8 +118,8 @@ func (l *Lessor) Run(ctx context.Context) error {
 	}
 }
 
-// isStopping reports whether the member has begun to stop. From then on it revokes no lease: the client may be about to renew
-// it with the next leader, or after this member has restarted.
+// isStopping reports whether the member has begun to stop. From then on it revokes no lease: the
+// client may be about to renew it with the next leader, or after this member has restarted.
 func (l *Lessor) isStopping() bool { return IsClosed(l.Stopping) }
 
 // RevocationGuard decides when a leader may revoke expired leases. A leader renews no lease unless
@@ -144,7 +147,9 @@ func (g *RevocationGuard) Check(now time.Time) (request bool) {
 
 // Confirm takes the result of the requested confirmation. If ok is true, the caller may revoke the
 // leases that had expired by the returned time.
-func (g *RevocationGuard) Confirm(now time.Time, electionTimeout time.Duration, err error) (expired time.Time, ok bool) {
+func (g *RevocationGuard) Confirm(
+	now time.Time, electionTimeout time.Duration, err error,
+) (expired time.Time, ok bool) {
 	expired, g.requested = g.requested, time.Time{}
 
 	// A long election timeout is for networks with long round trips.
@@ -159,15 +164,15 @@ func (g *RevocationGuard) Confirm(now time.Time, electionTimeout time.Duration, 
 		return expired, true
 	}
 
-	// Slow confirmations may recur for as long as a cluster is overloaded, but abandoned leases must
-	// still end. The bound covers the longest time for which a member leads without a quorum, which
-	// is two election timeouts, and a retry.
+	// Slow confirmations may recur for as long as a cluster is overloaded, but abandoned leases
+	// must still end. The bound covers the longest time for which a member leads without a quorum,
+	// which is two election timeouts, and a retry.
 	expired = expired.Add(-(2*electionTimeout + renewalRetry))
 	return expired, err == nil && !expired.Before(g.since)
 }
 
-// revokeExpired proposes to revoke the leases that had expired at a time. It does not wait for the outcome: if a proposal is
-// lost, Expiry returns the lease again later.
+// revokeExpired proposes to revoke the leases that had expired at a time. It does not wait for the
+// outcome: if a proposal is lost, Expiry returns the lease again later.
 func (l *Lessor) revokeExpired(at time.Time, term uint64) {
 	most := max(int(maxRevokeRate*l.CheckInterval/time.Second), 1)
 	for _, id := range l.Expiry.ExpiredLeases(at, most) {
@@ -176,12 +181,15 @@ func (l *Lessor) revokeExpired(at time.Time, term uint64) {
 	}
 }
 
-// proposeCheckpoints proposes to record the remaining times of leases, up to checkpointBatch in an entry. It does not wait for the outcome.
+// proposeCheckpoints proposes to record the remaining times of leases, up to checkpointBatch in an
+// entry. It does not wait for the outcome.
 func (l *Lessor) proposeCheckpoints(due []lease.Checkpoint, term uint64) {
 	for len(due) > 0 {
 		n := min(len(due), checkpointBatch)
 		batch := due[:n]
-		l.Requests.ProposeAsLeader(&pb.InternalRaftRequest{LeaseCheckpoint: checkpointRequest(batch)}, term, func() { l.Expiry.CheckpointsDropped(batch) })
+		l.Requests.ProposeAsLeader(&pb.InternalRaftRequest{LeaseCheckpoint: checkpointRequest(batch)}, term, func() {
+			l.Expiry.CheckpointsDropped(batch)
+		})
 		due = due[n:]
 	}
 }
@@ -194,8 +202,9 @@ func checkpointRequest(due []lease.Checkpoint) *pb.LeaseCheckpointRequest {
 	return req
 }
 
-// CheckpointAll checkpoints the remaining times of all leases before a leader stops. Otherwise the next leader, for example after a restart of the
-// cluster, would give each lease its whole time to live again. It returns when the checkpoints are applied, or after two election timeouts. Clients
+// CheckpointAll checkpoints the remaining times of all leases before a leader stops. Otherwise the
+// next leader, for example after a restart of the cluster, would give each lease its whole time to
+// live again. It returns when the checkpoints are applied, or after two election timeouts. Clients
 // may renew leases meanwhile, which clears their checkpoints.
 func (l *Lessor) CheckpointAll() {
 	term := l.Requests.LeadingTerm()
@@ -213,30 +222,34 @@ func (l *Lessor) CheckpointAll() {
 	}
 	l.proposeCheckpoints(due, term)
 	// The empty request follows the others in the log: once it is applied, so are they.
-	if _, err := l.Requests.proposeInTerm(ctx, &pb.InternalRaftRequest{LeaseCheckpoint: checkpointRequest(nil)}, term); err != nil {
-		l.Logger.Warn("could not save the remaining times of all leases; the next leader gives some leases their whole time to live", zap.Error(err))
+	if _, err := l.Requests.proposeInTerm(ctx, &pb.InternalRaftRequest{LeaseCheckpoint: checkpointRequest(nil)},
+		term); err != nil {
+		l.Logger.Warn(
+			"could not save the remaining times of all leases; the next leader gives some leases their whole time to live", zap.Error(err))
 	}
 }
 
-// NewID returns an ID for a lease whose client left the choice to the server. It is positive, and no other member returns it. The IDs of
-// a member ascend, so that the engine appends its leases.
+// NewID returns an ID for a lease whose client left the choice to the server. It is positive, and
+// no other member returns it. The IDs of a member ascend, so that the engine appends its leases.
 func (l *Lessor) NewID() int64 { return l.Requests.nextLeaseID() }
 
 // IDs returns the IDs of all leases, ordered by remaining time.
 func (l *Lessor) IDs() []int64 { return l.Expiry.IDsByExpiry() }
 
-// CheckKeys checks whether a user may access every key that is attached to a lease now. Errors: those of auth.View.CheckAccess.
+// CheckKeys checks whether a user may access every key that is attached to a lease now. Errors:
+// those of auth.View.CheckAccess.
 func (l *Lessor) CheckKeys(users *auth.View, who auth.Identity, id int64, kind auth.Access) error {
 	return l.State.CheckLeaseKeys(users, who, id, kind)
 }
 
-// updateAllDolmenTimeout is how long UpdateAllDolmen may wait for the other members before this member stops.
+// updateAllDolmenTimeout is how long UpdateAllDolmen may wait for the other members before this
+// member stops.
 const updateAllDolmenTimeout = time.Second
 
-// UpdateAllDolmen checks, on a leader, whether all members run Dolmen. If one runs etcd, no remaining times are checkpointed
-// and existing checkpoints are cleared. By default etcd neither writes nor clears checkpoints: as leader it would
-// give a lease only the checkpointed time at each renewal, not its whole time to live. If a member does not answer, the
-// previous result is kept.
+// UpdateAllDolmen checks, on a leader, whether all members run Dolmen. If one runs etcd, no
+// remaining times are checkpointed and existing checkpoints are cleared. By default etcd neither
+// writes nor clears checkpoints: as leader it would give a lease only the checkpointed time at each
+// renewal, not its whole time to live. If a member does not answer, the previous result is kept.
 func (l *Lessor) UpdateAllDolmen(ctx context.Context, patience time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()

@@ -19,7 +19,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// leaderOfLeases is a leader that takes a while to renew leases. Each has its ID as its time to live.
+// leaderOfLeases is a leader that takes a while to renew leases. Each has its ID as its time to
+// live.
 type leaderOfLeases struct {
 	Peers
 	mu    sync.Mutex
@@ -43,7 +44,12 @@ func TestForwardedTogether(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const streams, leases = 300, 10
 		leader := &leaderOfLeases{}
-		l := &Lessor{LessorConfig: LessorConfig{Config: Config{Peers: leader, ElectionTimeout: time.Second}, Requests: &Tracker{}}}
+		l := &Lessor{
+			LessorConfig: LessorConfig{
+				Config:   Config{Peers: leader, ElectionTimeout: time.Second},
+				Requests: &Tracker{},
+			},
+		}
 		to := leadership{changed: make(chan struct{})}
 		var renewing sync.WaitGroup
 		for stream := range int64(streams) {
@@ -64,10 +70,16 @@ func TestForwardedTogether(t *testing.T) {
 	})
 }
 
-// TestForwardsEndWithTheirLeader: a request to a leader that has fallen silent ends when another member leads.
+// TestForwardsEndWithTheirLeader: a request to a leader that has fallen silent ends when another
+// member leads.
 func TestForwardsEndWithTheirLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := &Lessor{LessorConfig: LessorConfig{Config: Config{Peers: &leaderOfLeases{}, ElectionTimeout: 10 * time.Millisecond}, Requests: &Tracker{}}}
+		l := &Lessor{
+			LessorConfig: LessorConfig{
+				Config:   Config{Peers: &leaderOfLeases{}, ElectionTimeout: 10 * time.Millisecond},
+				Requests: &Tracker{},
+			},
+		}
 		changed := make(chan struct{})
 		to := leadership{changed: changed}
 		begun := time.Now()

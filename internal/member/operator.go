@@ -35,9 +35,9 @@ func (o *Operator) Defragment() { o.Defragmenter.Start() }
 // steadyAfter is how long a connection must have held to count for a quorum, as in etcd.
 const steadyAfter = 5 * time.Second
 
-// Reconfigure proposes a membership change and returns all members after it. It waits until the change is applied on this member, by
-// raft too. An impossible change is rejected with the errors of membership.Table.Check; other errors are those of
-// Tracker.Propose.
+// Reconfigure proposes a membership change and returns all members after it. It waits until the
+// change is applied on this member, by raft too. An impossible change is rejected with the errors
+// of membership.Table.Check; other errors are those of Tracker.Propose.
 func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]membership.Member, error) {
 	if ctx.Err() != nil {
 		return nil, o.Requests.contextError(ctx, time.Now(), false)
@@ -62,8 +62,8 @@ func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]memb
 	if err != nil {
 		return nil, err
 	}
-	// Raft applies the change shortly after the state does, and refuses another change until then. readMatches returns
-	// after that.
+	// Raft applies the change shortly after the state does, and refuses another change until then.
+	// readMatches returns after that.
 	if _, err := o.readMatches(ctx); err != nil {
 		return nil, err
 	}
@@ -72,8 +72,9 @@ func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]memb
 	return res.Response.(state.MembersResponse).Members, nil
 }
 
-// readMatches returns, for each member, the index up to which its log matches the leader's. It returns nil unless this member leads. The loop of
-// consensus answers after it has processed everything that was queued before, such as applied entries.
+// readMatches returns, for each member, the index up to which its log matches the leader's. It
+// returns nil unless this member leads. The loop of consensus answers after it has processed
+// everything that was queued before, such as applied entries.
 func (o *Operator) readMatches(ctx context.Context) (map[uint64]uint64, error) {
 	type answer struct {
 		matches map[uint64]uint64
@@ -89,8 +90,9 @@ func (o *Operator) readMatches(ctx context.Context) (map[uint64]uint64, error) {
 	}
 }
 
-// Matches returns, for each member, the index up to which its log is known to match this one's. It returns nil if this member does not
-// lead. Errors: request.ErrApplyTimeout, consensus.ErrBusy, consensus.ErrStopped or the context's.
+// Matches returns, for each member, the index up to which its log is known to match this one's. It
+// returns nil if this member does not lead. Errors: request.ErrApplyTimeout, consensus.ErrBusy,
+// consensus.ErrStopped or the context's.
 func (o *Operator) Matches(ctx context.Context) (map[uint64]uint64, error) {
 	begun := time.Now()
 	err := o.Requests.AwaitCommitted(ctx)
@@ -106,13 +108,19 @@ func (o *Operator) Matches(ctx context.Context) (map[uint64]uint64, error) {
 // Connected returns the state of the connection to another member.
 func (o *Operator) Connected(id uint64) membership.ConnectionState {
 	since := o.Peers.ActiveSince(id)
-	return membership.ConnectionState{Connected: !since.IsZero(), Stable: !since.IsZero() && time.Since(since) > steadyAfter}
+	return membership.ConnectionState{
+		Connected: !since.IsZero(),
+		Stable:    !since.IsZero() && time.Since(since) > steadyAfter,
+	}
 }
 
-// PromoteByLeader asks the leader, another member, to promote a learner in the name of an administrator. As in etcd it retries with
-// the current leader until the request times out, unless the error concerns the learner itself. It returns request.ErrNoLeader if there
-// is no leader in time.
-func (o *Operator) PromoteByLeader(ctx context.Context, id uint64, by auth.ForwardedCaller) ([]membership.Member, error) {
+// PromoteByLeader asks the leader, another member, to promote a learner in the name of an
+// administrator. As in etcd it retries with the current leader until the request times out, unless
+// the error concerns the learner itself. It returns request.ErrNoLeader if there is no leader in
+// time.
+func (o *Operator) PromoteByLeader(
+	ctx context.Context, id uint64, by auth.ForwardedCaller,
+) ([]membership.Member, error) {
 	ctx, cancel := context.WithTimeout(ctx, o.RequestTimeout)
 	defer cancel()
 	ticker := time.NewTicker(LeaderPoll)
@@ -142,12 +150,13 @@ func (o *Operator) PromoteByLeader(ctx context.Context, id uint64, by auth.Forwa
 	}
 }
 
-// FinalPromotionErrors returns the errors of a promotion that stay the same if the leader is asked again. The leader may also say that it
-// knows no such member.
+// FinalPromotionErrors returns the errors of a promotion that stay the same if the leader is asked
+// again. The leader may also say that it knows no such member.
 func FinalPromotionErrors() []error {
 	return []error{
 		rpctypes.ErrGRPCLearnerNotReady, rpctypes.ErrGRPCMemberNotLearner,
-		rpctypes.ErrGRPCUserEmpty, rpctypes.ErrGRPCUserNotFound, rpctypes.ErrGRPCPermissionDenied, rpctypes.ErrGRPCInvalidAuthToken,
+		rpctypes.ErrGRPCUserEmpty, rpctypes.ErrGRPCUserNotFound, rpctypes.ErrGRPCPermissionDenied,
+		rpctypes.ErrGRPCInvalidAuthToken,
 		rpctypes.ErrGRPCAuthOldRevision,
 	}
 }
@@ -156,8 +165,11 @@ func isFinalPromotionError(err error) bool {
 	return errors.Is(err, membership.ErrNotFound) || slices.Contains(FinalPromotionErrors(), err)
 }
 
-// askToPromote asks the leader once, and not for longer than it leads. found is false if there is none.
-func (o *Operator) askToPromote(ctx context.Context, id uint64, by auth.ForwardedCaller) (members []membership.Member, found bool, err error) {
+// askToPromote asks the leader once, and not for longer than it leads. found is false if there is
+// none.
+func (o *Operator) askToPromote(
+	ctx context.Context, id uint64, by auth.ForwardedCaller,
+) (members []membership.Member, found bool, err error) {
 	changed := o.Consensus.LeaderChanged()
 	leader, found := o.Requests.Leader()
 	if !found {
@@ -166,7 +178,8 @@ func (o *Operator) askToPromote(ctx context.Context, id uint64, by auth.Forwarde
 	ctx, end := o.Requests.whileLeading(ctx, changed)
 	defer end()
 	if members, err = o.Peers.Promote(ctx, leader, id, by); err != nil {
-		o.Logger.Debug("the leader did not promote a member", zap.Stringer("leader", types.ID(leader.ID)), zap.Error(err))
+		o.Logger.Debug("the leader did not promote a member", zap.Stringer("leader", types.ID(leader.ID)),
+			zap.Error(err))
 	}
 	return members, true, err
 }
@@ -181,7 +194,8 @@ func (o *Operator) members(ctx context.Context) ([]membership.Member, error) {
 	return v.Members.Members(), nil
 }
 
-// CheckAllDolmen returns an error that names the members that run etcd or do not answer, nil if all of them run Dolmen.
+// CheckAllDolmen returns an error that names the members that run etcd or do not answer, nil if all
+// of them run Dolmen.
 func (c *Config) CheckAllDolmen(ctx context.Context, members []membership.Member) error {
 	var errs []error
 	for _, m := range members {
@@ -192,7 +206,8 @@ func (c *Config) CheckAllDolmen(ctx context.Context, members []membership.Member
 	return errors.Join(errs...)
 }
 
-// CheckRunsDolmen returns nil only if a member reports that it runs Dolmen. The error is ErrRunsEtcd if it runs etcd.
+// CheckRunsDolmen returns nil only if a member reports that it runs Dolmen. The error is
+// ErrRunsEtcd if it runs etcd.
 func CheckRunsDolmen(ctx context.Context, peers Peers, m membership.Member) error {
 	own, err := peers.RunsDolmen(ctx, m)
 	switch {
@@ -210,8 +225,9 @@ var errTransfereeGone = errors.New("the transferee disconnected during the trans
 // errNoneConnected is returned if no other voter can take over.
 var errNoneConnected = errors.New("unhealthy cluster: no other voting member is connected")
 
-// MoveLeader transfers leadership from this member to another voter, and returns when that member leads. As in etcd, it waits until the
-// client's context ends. Errors: request.ErrTransferTimeout when the context ends, consensus.ErrStopped.
+// MoveLeader transfers leadership from this member to another voter, and returns when that member
+// leads. As in etcd, it waits until the client's context ends. Errors: request.ErrTransferTimeout
+// when the context ends, consensus.ErrStopped.
 func (o *Operator) MoveLeader(ctx context.Context, target uint64) error {
 	done := o.startTransfer(target)
 	for {
@@ -230,24 +246,28 @@ func (o *Operator) MoveLeader(ctx context.Context, target uint64) error {
 	}
 }
 
-// startTransfer begins to transfer leadership from this member to another voter, and logs that. When the transfer has succeeded, the caller must call
-// done with the new leader, which logs the end.
+// startTransfer begins to transfer leadership from this member to another voter, and logs that.
+// When the transfer has succeeded, the caller must call done with the new leader, which logs the
+// end.
 func (o *Operator) startTransfer(target uint64) (done func(leader uint64)) {
 	self, begun := types.ID(o.MemberID), time.Now()
-	o.Logger.Info("leadership transfer starting", zap.Stringer("local-member-id", self), zap.Stringer("current-leader-member-id", self),
+	o.Logger.Info("leadership transfer starting", zap.Stringer("local-member-id", self),
+		zap.Stringer("current-leader-member-id", self),
 		zap.Stringer("transferee-member-id", types.ID(target)))
 	o.Consensus.TransferLeader(target)
 	return func(leader uint64) {
-		o.Logger.Info("leadership transfer finished", zap.Stringer("local-member-id", self), zap.Stringer("old-leader-member-id", self),
+		o.Logger.Info("leadership transfer finished", zap.Stringer("local-member-id", self),
+			zap.Stringer("old-leader-member-id", self),
 			zap.Stringer("new-leader-member-id", types.ID(leader)), zap.Duration("took", time.Since(begun)))
 	}
 }
 
-// ResignLeadership transfers leadership to another voter if this member leads. It tries the connected voters in turn, the one with
-// the oldest connection first.
+// ResignLeadership transfers leadership to another voter if this member leads. It tries the
+// connected voters in turn, the one with the oldest connection first.
 func (o *Operator) ResignLeadership() {
 	st := o.Consensus.Status()
-	self, leader := zap.Stringer("local-member-id", types.ID(st.ID)), zap.Stringer("current-leader-member-id", types.ID(st.Lead))
+	self, leader := zap.Stringer("local-member-id", types.ID(st.ID)),
+		zap.Stringer("current-leader-member-id", types.ID(st.Lead))
 	if st.Lead != st.ID {
 		o.Logger.Info("skipped leadership transfer; local server is not leader", self, leader)
 		return
@@ -268,8 +288,8 @@ func (o *Operator) ResignLeadership() {
 	o.Logger.Warn("leadership transfer failed", self, zap.Error(err))
 }
 
-// transferCandidates returns the other voters that are connected, the one with the oldest connection first. Those whose disks are full come
-// last, because they do not take over.
+// transferCandidates returns the other voters that are connected, the one with the oldest
+// connection first. Those whose disks are full come last, because they do not take over.
 func (o *Operator) transferCandidates(st consensus.Status) (ids []uint64) {
 	since := map[uint64]time.Time{}
 	for _, id := range st.Voters {
@@ -290,8 +310,9 @@ func (o *Operator) transferCandidates(st consensus.Status) (ids []uint64) {
 	return ids
 }
 
-// transferLeadership transfers leadership to a voter. It returns nil if any other member leads after that. It waits for two election
-// timeouts: raft aborts a transfer after one, and the transferee may need one to win.
+// transferLeadership transfers leadership to a voter. It returns nil if any other member leads
+// after that. It waits for two election timeouts: raft aborts a transfer after one, and the
+// transferee may need one to win.
 func (o *Operator) transferLeadership(target uint64) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*o.ElectionTimeout)
 	defer cancel()

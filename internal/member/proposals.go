@@ -19,15 +19,17 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// Propose proposes a request and returns the result of applying it. The request's header names the user; Propose sets its ID. The request
-// must not be changed afterwards. If the request was rejected, the result's Err says why. A returned error means that the result is
-// unknown or that there is none: request.ErrTooLarge, consensus.ErrBusy, consensus.ErrDiskFull, request.ErrTimeout and the errors that
-// wrap it, request.ErrCanceled, consensus.ErrStopped, or context.DeadlineExceeded without a leader.
+// Propose proposes a request and returns the result of applying it. The request's header names the
+// user; Propose sets its ID. The request must not be changed afterwards. If the request was
+// rejected, the result's Err says why. A returned error means that the result is unknown or that
+// there is none: request.ErrTooLarge, consensus.ErrBusy, consensus.ErrDiskFull, request.ErrTimeout
+// and the errors that wrap it, request.ErrCanceled, consensus.ErrStopped, or
+// context.DeadlineExceeded without a leader.
 func (t *Tracker) Propose(ctx context.Context, req *pb.InternalRaftRequest) (request.Result, error) {
 	res, err := t.proposeInTerm(ctx, req, 0)
 	if err == nil && errors.Is(res.Err, state.ErrNoSpace) {
-		// The write may have been applied in excess of the quota. The alarm must be raised before the client learns of
-		// the error.
+		// The write may have been applied in excess of the quota. The alarm must be raised before
+		// the client learns of the error.
 		t.quota.raiseAlarm(ctx, t.quota.anyAlarmRaised)
 	}
 	return res, err
@@ -44,8 +46,8 @@ func (t *Tracker) CommitAsRoot(ctx context.Context, r *pb.TxnRequest) error {
 	return t.Commit(ctx, &pb.InternalRaftRequest{Header: t.rootHeader(), Txn: r})
 }
 
-// proposeInTerm is like Propose, but raises no alarm. If term is not 0, the entry is only accepted while this member leads
-// in that term.
+// proposeInTerm is like Propose, but raises no alarm. If term is not 0, the entry is only accepted
+// while this member leads in that term.
 func (t *Tracker) proposeInTerm(ctx context.Context, req *pb.InternalRaftRequest, term uint64) (request.Result, error) {
 	if ctx.Err() != nil {
 		return request.Result{}, t.contextError(ctx, time.Now(), false)
@@ -60,10 +62,11 @@ func (t *Tracker) proposeInTerm(ctx context.Context, req *pb.InternalRaftRequest
 	return t.proposeEntry(ctx, id, req, consensus.Proposal{Type: raftpb.EntryNormal, Data: data, Term: term})
 }
 
-// ProposeAsLeader proposes a request as the leader of a term and does not wait for its result. The request is made in
-// the name of root, because permissions must not stop the work of the member itself. The proposal is dropped if
-// leadership moves before it is in the log, because it depends on the expiry times that this member keeps. dropped, if
-// not nil, is called if the entry never gets into the log.
+// ProposeAsLeader proposes a request as the leader of a term and does not wait for its result. The
+// request is made in the name of root, because permissions must not stop the work of the member
+// itself. The proposal is dropped if leadership moves before it is in the log, because it depends
+// on the expiry times that this member keeps. dropped, if not nil, is called if the entry never
+// gets into the log.
 func (t *Tracker) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, dropped func()) {
 	req.Header = t.rootHeader()
 	req.Header.ID = t.nextRequestID()
@@ -83,9 +86,10 @@ func (t *Tracker) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, drop
 	}
 }
 
-// TryPropose proposes a request and does not wait for the result. If it returns an error, the request was not proposed, and the proposal's Receiver
-// is not called. The error is request.ErrWouldBlock if there is no leader, or consensus.ErrBusy, for example. If it returns nil, Receiver gets the
-// result, or an error of Propose if there is no result or it is unknown.
+// TryPropose proposes a request and does not wait for the result. If it returns an error, the
+// request was not proposed, and the proposal's Receiver is not called. The error is
+// request.ErrWouldBlock if there is no leader, or consensus.ErrBusy, for example. If it returns
+// nil, Receiver gets the result, or an error of Propose if there is no result or it is unknown.
 func (t *Tracker) TryPropose(p request.Proposal) error {
 	if st := t.cfg.Consensus.Status(); st.Lead == 0 || st.LeaderSilent {
 		return request.ErrWouldBlock // a request that waits for a leader must be withdrawn when its client gives up
@@ -99,7 +103,8 @@ func (t *Tracker) TryPropose(p request.Proposal) error {
 	return t.submitEntry(id, c, consensus.Proposal{Type: raftpb.EntryNormal, Data: data})
 }
 
-// encodeRequest assigns an ID to a request and returns its entry. body is passed to state.EncodeEntry.
+// encodeRequest assigns an ID to a request and returns its entry. body is passed to
+// state.EncodeEntry.
 func (t *Tracker) encodeRequest(req *pb.InternalRaftRequest, body request.Body) (id uint64, entry []byte, err error) {
 	id = t.ids.Next()
 	req.Header.ID = id
@@ -112,9 +117,11 @@ func (t *Tracker) encodeRequest(req *pb.InternalRaftRequest, body request.Body) 
 	return id, entry, nil
 }
 
-// proposeEntry proposes an entry with the request ID and waits for its result. req is the request in the entry, nil for a
-// membership change.
-func (t *Tracker) proposeEntry(ctx context.Context, id uint64, req *pb.InternalRaftRequest, p consensus.Proposal) (request.Result, error) {
+// proposeEntry proposes an entry with the request ID and waits for its result. req is the request
+// in the entry, nil for a membership change.
+func (t *Tracker) proposeEntry(
+	ctx context.Context, id uint64, req *pb.InternalRaftRequest, p consensus.Proposal,
+) (request.Result, error) {
 	ended := make(resultChan, 1)
 	c := &call{data: p.Data, request: req, begun: time.Now(), ctx: ctx, proposer: ended}
 	if err := t.submitEntry(id, c, p); err != nil {
@@ -135,8 +142,8 @@ func (t *Tracker) proposeEntry(ctx context.Context, id uint64, req *pb.InternalR
 	return request.Result{}, t.contextError(ctx, c.begun, !c.proposalState.Withdraw())
 }
 
-// submitEntry proposes an entry with the request ID. If it returns nil, the call's proposer gets the result of the entry, or an error if
-// there is none or it is unknown.
+// submitEntry proposes an entry with the request ID. If it returns nil, the call's proposer gets
+// the result of the entry, or an error if there is none or it is unknown.
 func (t *Tracker) submitEntry(id uint64, c *call, p consensus.Proposal) error {
 	if err := t.pending.add(id, c); err != nil {
 		return err
@@ -148,7 +155,8 @@ func (t *Tracker) submitEntry(id uint64, c *call, p consensus.Proposal) error {
 	return nil
 }
 
-// dropCall ends the call with a request ID, if it has not ended, because its entry never got into the log.
+// dropCall ends the call with a request ID, if it has not ended, because its entry never got into
+// the log.
 func (t *Tracker) dropCall(id uint64, err error) {
 	c := t.pending.remove(id)
 	if c == nil {
@@ -160,7 +168,8 @@ func (t *Tracker) dropCall(id uint64, err error) {
 	t.failCall(c, err)
 }
 
-// recordUnanswered reports a proposed request that did not get into the log, or whose result is unknown.
+// recordUnanswered reports a proposed request that did not get into the log, or whose result is
+// unknown.
 func (t *Tracker) recordUnanswered(c *call) {
 	if c.request != nil {
 		t.pending.ended(c.request, false, time.Since(c.begun))
@@ -184,7 +193,8 @@ func RequestTimeout(electionTimeout time.Duration) time.Duration {
 // timeoutPoll is how often RunTimeouts looks for requests that have timed out or are lost.
 const timeoutPoll = 100 * time.Millisecond
 
-// RunTimeouts ends requests that have timed out, and those that are lost with an earlier leader, until ctx ends.
+// RunTimeouts ends requests that have timed out, and those that are lost with an earlier leader,
+// until ctx ends.
 func (t *Tracker) RunTimeouts(ctx context.Context) error {
 	Every(ctx, timeoutPoll, func(now time.Time) {
 		t.readQueue.endExpired(now)
@@ -202,7 +212,8 @@ func (t *Tracker) RunTimeouts(ctx context.Context) error {
 	return nil
 }
 
-// contextError returns the error of a request that began at begun and whose context has ended. taken is as for proposalTimeoutError.
+// contextError returns the error of a request that began at begun and whose context has ended.
+// taken is as for proposalTimeoutError.
 func (t *Tracker) contextError(ctx context.Context, begun time.Time, taken bool) error {
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return request.ErrCanceled
@@ -210,8 +221,9 @@ func (t *Tracker) contextError(ctx context.Context, begun time.Time, taken bool)
 	return t.proposalTimeoutError(begun, taken)
 }
 
-// proposalTimeoutError returns the error of a request that began at begun and has timed out; taken says that raft has accepted it. A
-// request that was not accepted and has no leader gets DeadlineExceeded, because etcd does not propose it at all.
+// proposalTimeoutError returns the error of a request that began at begun and has timed out; taken
+// says that raft has accepted it. A request that was not accepted and has no leader gets
+// DeadlineExceeded, because etcd does not propose it at all.
 func (t *Tracker) proposalTimeoutError(begun time.Time, taken bool) error {
 	st := t.cfg.Consensus.Status()
 	if !taken && st.Lead == 0 {
@@ -222,10 +234,11 @@ func (t *Tracker) proposalTimeoutError(begun time.Time, taken bool) error {
 	return timeoutCause(begun, &st, t.cfg.ElectionTimeout, v.Members.Members(), t.cfg.Peers.ActiveSince)
 }
 
-// timeoutCause returns the error for the likely cause of a timeout, by etcd's rules. ErrTimeoutLeaderFail means that the
-// request began less than two election timeouts before the current leader was elected. ErrTimeoutConnectionLost means
-// that a connection has not held since the request began: on a follower the one to the leader, and on the leader so many
-// that the others and itself are no majority of all members.
+// timeoutCause returns the error for the likely cause of a timeout, by etcd's rules.
+// ErrTimeoutLeaderFail means that the request began less than two election timeouts before the
+// current leader was elected. ErrTimeoutConnectionLost means that a connection has not held since
+// the request began: on a follower the one to the leader, and on the leader so many that the others
+// and itself are no majority of all members.
 func timeoutCause(begun time.Time, st *consensus.Status, election time.Duration, members []membership.Member,
 	activeSince func(id uint64) time.Time,
 ) error {
@@ -256,9 +269,10 @@ func timeoutCause(begun time.Time, st *consensus.Status, election time.Duration,
 	return request.ErrTimeout
 }
 
-// WriteStages returns how long each stage of a write took that began at begun and has the entry at index. An index of 0 means that the
-// request has no result yet: all its time is attributed to the queue if there is no leader, and to raft otherwise. Stages that were
-// passed too many turns ago are unknown and stay 0.
+// WriteStages returns how long each stage of a write took that began at begun and has the entry at
+// index. An index of 0 means that the request has no result yet: all its time is attributed to the
+// queue if there is no leader, and to raft otherwise. Stages that were passed too many turns ago
+// are unknown and stay 0.
 func (t *Tracker) WriteStages(index uint64, begun time.Time) (s request.Stages) {
 	if index == 0 {
 		waits := &s.Raft
@@ -272,8 +286,14 @@ func (t *Tracker) WriteStages(index uint64, begun time.Time) (s request.Stages) 
 	for _, stage := range []struct {
 		when func(uint64) (time.Time, bool)
 		took *time.Duration
-	}{{log.Accepted.TimeOf, &s.Queue}, {log.Durable.TimeOf, &s.Fsync}, {t.applyStarted.TimeOf, &s.Raft}, {t.applyFinished.TimeOf, &s.Apply}} {
-		// An entry that another member proposed does not pass the stages of this member's log in this order.
+	}{
+		{log.Accepted.TimeOf, &s.Queue},
+		{log.Durable.TimeOf, &s.Fsync},
+		{t.applyStarted.TimeOf, &s.Raft},
+		{t.applyFinished.TimeOf, &s.Apply},
+	} {
+		// An entry that another member proposed does not pass the stages of this member's log in
+		// this order.
 		if at, known := stage.when(index); known && at.After(last) {
 			*stage.took, last = at.Sub(last), at
 		}
@@ -284,17 +304,20 @@ func (t *Tracker) WriteStages(index uint64, begun time.Time) (s request.Stages) 
 // call is a request that this member has proposed and that has not ended.
 type call struct {
 	proposalState consensus.ProposalState
-	// data is the encoded entry, and request the request in it, nil for a membership change. Both are immutable until proposer has the result.
+	// data is the encoded entry, and request the request in it, nil for a membership change. Both
+	// are immutable until proposer has the result.
 	data    []byte
 	request *pb.InternalRaftRequest
-	// inApplier says that the applier has received the entry. In rare cases two members use the same request ID: the
-	// outcome of the other member's entry must not end this call, because the applier may still have to read request.
+	// inApplier says that the applier has received the entry. In rare cases two members use the
+	// same request ID: the outcome of the other member's entry must not end this call, because the
+	// applier may still have to read request.
 	inApplier bool
 	begun     time.Time
 	// deadline is the client's deadline for a call that no goroutine waits for; zero for none.
 	deadline time.Time
-	// ctx is the context of the goroutine that waits, nil if none does. Only a lost call is asked for its consensus.LostSignal, because
-	// looking up a value that is not there allocates in the transport.
+	// ctx is the context of the goroutine that waits, nil if none does. Only a lost call is asked
+	// for its consensus.LostSignal, because looking up a value that is not there allocates in the
+	// transport.
 	ctx context.Context
 	// proposer is called once, with the result or with an error.
 	proposer request.ResultReceiver
@@ -313,12 +336,13 @@ func (p resultChan) Done(res request.Result, err error, _ *request.ResponseBatch
 	p <- callResult{res, err}
 }
 
-// pendingCalls holds the calls of this member by request ID. Consensus limits their number: each is in its queue, in the log,
-// or about to be applied. The code that removes a call must also end it.
+// pendingCalls holds the calls of this member by request ID. Consensus limits their number: each is
+// in its queue, in the log, or about to be applied. The code that removes a call must also end it.
 type pendingCalls struct {
 	ended func(*pb.InternalRaftRequest, bool, time.Duration)
-	// memory has that of the calls of TryPropose. Only those are returned to it that are answered with a result: their entries were in the log,
-	// so consensus does not read their ProposalStates any more.
+	// memory has that of the calls of TryPropose. Only those are returned to it that are answered
+	// with a result: their entries were in the log, so consensus does not read their ProposalStates
+	// any more.
 	memory request.Pool[call]
 
 	mu struct {
@@ -354,8 +378,8 @@ func (p *pendingCalls) add(id uint64, c *call) error {
 	return nil
 }
 
-// remove removes a call whose proposer has stopped waiting, or whose entry never got into the log. It returns nil if the
-// call has ended.
+// remove removes a call whose proposer has stopped waiting, or whose entry never got into the log.
+// It returns nil if the call has ended.
 func (p *pendingCalls) remove(id uint64) *call {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -364,8 +388,8 @@ func (p *pendingCalls) remove(id uint64) *call {
 	return c
 }
 
-// fillRequests finds the calls of entries that this member has proposed, and sets the decoded requests of these entries.
-// Only the applier may call fillRequests and answerApplied.
+// fillRequests finds the calls of entries that this member has proposed, and sets the decoded
+// requests of these entries. Only the applier may call fillRequests and answerApplied.
 func (p *pendingCalls) fillRequests(entries []state.Entry) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -378,15 +402,16 @@ func (p *pendingCalls) fillRequests(entries []state.Entry) {
 		if e.ConfChange == nil {
 			id = state.EntryID(e.Data)
 		}
-		// Only one entry gets the request, because its proposer may use the memory again once that is applied.
+		// Only one entry gets the request, because its proposer may use the memory again once that
+		// is applied.
 		if c := p.mu.calls[id]; c != nil && !c.inApplier && bytes.Equal(c.data, e.Data) {
 			c.inApplier, e.Request = true, c.request
 		}
 	}
 }
 
-// answerBatch is how many answers are collected before connections send them. Collecting that many takes about 0.1
-// ms.
+// answerBatch is how many answers are collected before connections send them. Collecting that many
+// takes about 0.1 ms.
 const answerBatch = 128
 
 // answerApplied ends the calls whose entries were applied in a turn.
@@ -418,15 +443,17 @@ func (p *pendingCalls) answerApplied(outcomes []state.Outcome) {
 	p.finished = p.finished[:0]
 }
 
-// removeTimedOut removes and returns the calls that have waited for patience, or whose deadline has passed.
+// removeTimedOut removes and returns the calls that have waited for patience, or whose deadline has
+// passed.
 func (p *pendingCalls) removeTimedOut(now time.Time, patience time.Duration) []*call {
 	return p.removeIf(func(c *call) bool {
 		return now.Sub(c.begun) >= patience || !c.deadline.IsZero() && !now.Before(c.deadline)
 	})
 }
 
-// removeLost removes and returns the calls whose proposals are lost. A call whose context has a consensus.LostSignal gets that signal instead, and goes
-// on waiting. isLost is consensus.Node.IsLost, which does not know what the applier has received.
+// removeLost removes and returns the calls whose proposals are lost. A call whose context has a
+// consensus.LostSignal gets that signal instead, and goes on waiting. isLost is
+// consensus.Node.IsLost, which does not know what the applier has received.
 func (p *pendingCalls) removeLost(isLost func(*consensus.ProposalState) bool) []*call {
 	return p.removeIf(func(c *call) bool {
 		if c.inApplier || !isLost(&c.proposalState) {
@@ -455,7 +482,8 @@ func (p *pendingCalls) removeIf(condition func(*call) bool) (all []*call) {
 	return all
 }
 
-// stop ends all calls with an error, and makes later calls of add return it. Proposals that raft does not have yet are withdrawn.
+// stop ends all calls with an error, and makes later calls of add return it. Proposals that raft
+// does not have yet are withdrawn.
 func (p *pendingCalls) stop(err error) {
 	p.mu.Lock()
 	p.mu.stopped = err

@@ -17,13 +17,14 @@ import (
 // largeQuota is the quota in bytes above which etcd logs a warning.
 const largeQuota = 8 << 30
 
-// quota raises the NOSPACE alarm when this member's live bytes reach the limit. The alarm then makes the state refuse
-// writes on all members.
+// quota raises the NOSPACE alarm when this member's live bytes reach the limit. The alarm then
+// makes the state refuse writes on all members.
 type quota struct {
 	Config
 	// propose proposes to activate the alarm and returns when that is applied.
 	propose func(context.Context, *pb.InternalRaftRequest) error
-	// wake holds one wake-up. It is sent when the applier has applied a write that exceeds the quota.
+	// wake holds one wake-up. It is sent when the applier has applied a write that exceeds the
+	// quota.
 	wake chan struct{}
 
 	mu struct {
@@ -49,14 +50,16 @@ func (q *quota) logStart() {
 	q.Logger.Info("enabled backend quota", size)
 }
 
-// ampleQuota is how many bytes of the quota must be left to admit a write on the non-blocking path. It is more than the
-// writes in flight can have, so none of them exceeds the quota and has to wait for the alarm.
+// ampleQuota is how many bytes of the quota must be left to admit a write on the non-blocking path.
+// It is more than the writes in flight can have, so none of them exceeds the quota and has to wait
+// for the alarm.
 const ampleQuota = 256 << 20
 
-// Admit returns state.ErrNoSpace if there is no room for the data that a request adds. If the space quota is exceeded, this member's
-// alarm has been raised by then. If the context must not block, Admit returns request.ErrWouldBlock unless there is so much room that
-// none of the requests in flight can be refused for lack of it. It returns request.ErrNoLeader while writes are refused only until
-// disconnected members are back.
+// Admit returns state.ErrNoSpace if there is no room for the data that a request adds. If the space
+// quota is exceeded, this member's alarm has been raised by then. If the context must not block,
+// Admit returns request.ErrWouldBlock unless there is so much room that none of the requests in
+// flight can be refused for lack of it. It returns request.ErrNoLeader while writes are refused
+// only until disconnected members are back.
 func (t *Tracker) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 	switch {
 	case t.cfg.Disks.RefusesUntilReconnect():
@@ -89,8 +92,8 @@ func (q *quota) reportExceeded() {
 	Wake(q.wake)
 }
 
-// run raises the alarm when the applier reports an exceeded quota. The proposer of the write cannot be relied on to do
-// so: it may have timed out or be another member.
+// run raises the alarm when the applier reports an exceeded quota. The proposer of the write cannot
+// be relied on to do so: it may have timed out or be another member.
 func (q *quota) run(ctx context.Context) error {
 	for {
 		select {
@@ -102,13 +105,15 @@ func (q *quota) run(ctx context.Context) error {
 	}
 }
 
-// ownAlarmRaised reports whether this member has raised the alarm, anyAlarmRaised whether any member has.
+// ownAlarmRaised reports whether this member has raised the alarm, anyAlarmRaised whether any
+// member has.
 func (q *quota) ownAlarmRaised() bool { return q.State.Alarms().IsRaised(q.MemberID, alarm.NoSpace) }
 
 func (q *quota) anyAlarmRaised() bool { return q.State.Alarms().NoSpace }
 
-// raiseAlarm raises this member's NOSPACE alarm and waits until that is applied. It does nothing if isRaised, which is ownAlarmRaised or
-// anyAlarmRaised, returns true. Concurrent calls share one proposal.
+// raiseAlarm raises this member's NOSPACE alarm and waits until that is applied. It does nothing if
+// isRaised, which is ownAlarmRaised or anyAlarmRaised, returns true. Concurrent calls share one
+// proposal.
 func (q *quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 	if isRaised() {
 		return
@@ -143,6 +148,7 @@ func (q *quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 		Action: pb.AlarmRequest_ACTIVATE, MemberID: q.MemberID, Alarm: pb.AlarmType_NOSPACE,
 	}})
 	if err != nil && ctx.Err() == nil && !errors.Is(err, consensus.ErrStopped) {
-		q.Logger.Warn("could not raise the NOSPACE alarm; the next write that exceeds the quota retries it", zap.Error(err))
+		q.Logger.Warn("could not raise the NOSPACE alarm; the next write that exceeds the quota retries it",
+			zap.Error(err))
 	}
 }

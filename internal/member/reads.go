@@ -12,8 +12,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
-// Read returns the newest view, which the caller must release. A linearizable read sees every write that any member acknowledged before
-// the call. Errors: request.ErrTimeout, consensus.ErrLeaderChanged, consensus.ErrStopped or the context's, and request.ErrWouldBlock if
+// Read returns the newest view, which the caller must release. A linearizable read sees every write
+// that any member acknowledged before the call. Errors: request.ErrTimeout,
+// consensus.ErrLeaderChanged, consensus.ErrStopped or the context's, and request.ErrWouldBlock if
 // the context must not block and the read has to wait.
 func (t *Tracker) Read(ctx context.Context, linearizable bool) (*state.View, error) {
 	if linearizable && !t.cfg.Consensus.Status().SoleMember {
@@ -30,7 +31,8 @@ func (t *Tracker) Read(ctx context.Context, linearizable bool) (*state.View, err
 	return t.cfg.State.AcquireView(), nil
 }
 
-// ReadIndex returns when this member has applied everything that was acknowledged to clients before the call.
+// ReadIndex returns when this member has applied everything that was acknowledged to clients before
+// the call.
 func (t *Tracker) ReadIndex(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, t.cfg.RequestTimeout, request.ErrTimeout)
 	defer cancel()
@@ -68,8 +70,8 @@ func readIndexError(err error) error {
 	return err
 }
 
-// readContextError returns the error of a read that has waited until ctx ended. As in etcd, it is the context's own error if
-// the client's deadline has passed.
+// readContextError returns the error of a read that has waited until ctx ended. As in etcd, it is
+// the context's own error if the client's deadline has passed.
 func readContextError(ctx context.Context) error {
 	if errors.Is(context.Cause(ctx), request.ErrTimeout) {
 		return request.ErrTimeout
@@ -77,8 +79,8 @@ func readContextError(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// AwaitIndex returns when the entry at an index is applied on this member. Errors: request.ErrTimeout, consensus.ErrStopped or the
-// context's.
+// AwaitIndex returns when the entry at an index is applied on this member. Errors:
+// request.ErrTimeout, consensus.ErrStopped or the context's.
 func (t *Tracker) AwaitIndex(ctx context.Context, index uint64) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, t.cfg.RequestTimeout, request.ErrTimeout)
 	defer cancel()
@@ -97,8 +99,8 @@ func (t *Tracker) AwaitAcknowledged(ctx context.Context, index uint64) error {
 	return t.awaitIndex(ctx, index)
 }
 
-// awaitIndex returns when the entry at an index is applied. Errors: request.ErrTimeout, consensus.ErrDiskFull, consensus.ErrStopped or
-// the context's.
+// awaitIndex returns when the entry at an index is applied. Errors: request.ErrTimeout,
+// consensus.ErrDiskFull, consensus.ErrStopped or the context's.
 func (t *Tracker) awaitIndex(ctx context.Context, index uint64) error {
 	if t.applied.Reached(index) {
 		return nil
@@ -120,9 +122,9 @@ func (t *Tracker) awaitIndex(ctx context.Context, index uint64) error {
 // ApplyTimeout is how long AwaitCommitted waits for the applier, as in etcd.
 const ApplyTimeout = time.Second
 
-// AwaitCommitted waits until this member, the leader, has applied all entries committed before the call. Other members may have
-// applied more entries than the leader, and may have told their clients about leases that it does not know yet. Error:
-// request.ErrApplyTimeout.
+// AwaitCommitted waits until this member, the leader, has applied all entries committed before the
+// call. Other members may have applied more entries than the leader, and may have told their
+// clients about leases that it does not know yet. Error: request.ErrApplyTimeout.
 func (t *Tracker) AwaitCommitted(ctx context.Context) error {
 	waiting, cancel := context.WithTimeout(ctx, ApplyTimeout)
 	defer cancel()
@@ -133,8 +135,8 @@ func (t *Tracker) AwaitCommitted(ctx context.Context) error {
 	return err
 }
 
-// AwaitCompaction returns when the compaction at revision is complete, for clients that ask for a physical compaction. Errors: consensus.ErrStopped
-// or the context's.
+// AwaitCompaction returns when the compaction at revision is complete, for clients that ask for a
+// physical compaction. Errors: consensus.ErrStopped or the context's.
 func (t *Tracker) AwaitCompaction(ctx context.Context, revision int64) error {
 	reached, forget := t.removed.Wait(removedUpTo(revision))
 	defer forget()
@@ -148,8 +150,9 @@ func (t *Tracker) AwaitCompaction(ctx context.Context, revision int64) error {
 	}
 }
 
-// TryRead begins a linearizable read without blocking. It calls done.Done when the read may be answered from the newest view, or with an error of
-// Read. It returns false, and does not call done, if too many reads are waiting.
+// TryRead begins a linearizable read without blocking. It calls done.Done when the read may be
+// answered from the newest view, or with an error of Read. It returns false, and does not call
+// done, if too many reads are waiting.
 func (t *Tracker) TryRead(done request.WaitingRead) bool {
 	read := t.readQueue.admit(done)
 	if read == nil {
@@ -159,11 +162,13 @@ func (t *Tracker) TryRead(done request.WaitingRead) bool {
 	return true
 }
 
-// maxQueuedReads is the most reads that may wait in readQueue. Further reads wait on their own goroutines.
+// maxQueuedReads is the most reads that may wait in readQueue. Further reads wait on their own
+// goroutines.
 const maxQueuedReads = 16384
 
-// readQueue answers linearizable reads that have to wait for the leader or for the applier. One goroutine serves them
-// all, so a waiting read needs no stack, and the answers to all reads of one read-index round are sent together.
+// readQueue answers linearizable reads that have to wait for the leader or for the applier. One
+// goroutine serves them all, so a waiting read needs no stack, and the answers to all reads of one
+// read-index round are sent together.
 type readQueue struct {
 	applied        *watermark
 	requestTimeout time.Duration
@@ -193,7 +198,8 @@ func newReadQueue(applied *watermark, patience time.Duration, halted func() <-ch
 	return &readQueue{applied: applied, requestTimeout: patience, halted: halted, wake: make(chan struct{}, 1)}
 }
 
-// admit registers a read, for which the caller must arrange a call of setIndex. It returns nil if too many reads wait.
+// admit registers a read, for which the caller must arrange a call of setIndex. It returns nil if
+// too many reads wait.
 func (r *readQueue) admit(done request.WaitingRead) *queuedRead {
 	read := &queuedRead{begun: time.Now(), deadline: done.Deadline(), done: done}
 	r.mu.Lock()
@@ -207,8 +213,8 @@ func (r *readQueue) admit(done request.WaitingRead) *queuedRead {
 	return read
 }
 
-// setIndex is called with the result of a read's read-index round: the index that must be applied before the read is answered, or an error. It passes
-// the read to run.
+// setIndex is called with the result of a read's read-index round: the index that must be applied
+// before the read is answered, or an error. It passes the read to run.
 func (r *readQueue) setIndex(read *queuedRead, index uint64, err error) {
 	read.index, read.err = index, readIndexError(err)
 	r.mu.Lock()
@@ -224,8 +230,8 @@ func (r *readQueue) setIndex(read *queuedRead, index uint64, err error) {
 	Wake(r.wake)
 }
 
-// answerRead ends a read, unless it has ended. If err is nil, the client is answered from the newest view. batch collects the response; it may be
-// nil.
+// answerRead ends a read, unless it has ended. If err is nil, the client is answered from the
+// newest view. batch collects the response; it may be nil.
 func (r *readQueue) answerRead(read *queuedRead, err error, batch *request.ResponseBatch) {
 	r.mu.Lock()
 	done := r.closeLocked(read)
@@ -235,8 +241,8 @@ func (r *readQueue) answerRead(read *queuedRead, err error, batch *request.Respo
 	}
 }
 
-// closeLocked removes a read from r.mu.open and returns its callback, or nil if the read has ended. The caller holds
-// r.mu.
+// closeLocked removes a read from r.mu.open and returns its callback, or nil if the read has ended.
+// The caller holds r.mu.
 func (r *readQueue) closeLocked(read *queuedRead) (done request.WaitingRead) {
 	if read.at < 0 {
 		return nil
@@ -276,7 +282,8 @@ func (r *readQueue) takeReady(spare []*queuedRead) []*queuedRead {
 	return got
 }
 
-// run answers the reads whose index is known, each when that index is applied. It returns when ctx ends.
+// run answers the reads whose index is known, each when that index is applied. It returns when ctx
+// ends.
 func (r *readQueue) run(ctx context.Context) error {
 	defer r.stop()
 	var batch []*queuedRead
@@ -305,8 +312,9 @@ func (r *readQueue) run(ctx context.Context) error {
 	}
 }
 
-// awaitIndex returns when a read's index is applied. run can wait for one read after the other without delaying any: they come in the order of their
-// rounds, and a later round has the same index or a higher one. Before awaitIndex waits, it sends the responses that are ready.
+// awaitIndex returns when a read's index is applied. run can wait for one read after the other
+// without delaying any: they come in the order of their rounds, and a later round has the same
+// index or a higher one. Before awaitIndex waits, it sends the responses that are ready.
 func (r *readQueue) awaitIndex(ctx context.Context, read *queuedRead, answers *request.ResponseBatch) error {
 	if r.applied.Reached(read.index) {
 		return nil

@@ -43,7 +43,8 @@ func (h recordedRead) Done(err error, _ *request.ResponseBatch) {
 // neverHalted is DiskMonitor.Halted of a member whose disk has room.
 func neverHalted() <-chan struct{} { return nil }
 
-// TestReadQueue: each read ends exactly once: when its index is applied, when it times out, or when the member stops.
+// TestReadQueue: each read ends exactly once: when its index is applied, when it times out, or when
+// the member stops.
 func TestReadQueue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		applied, said := newWatermark(5), &notes{}
@@ -93,7 +94,8 @@ func TestReadQueue(t *testing.T) {
 		add("behind it", 9, nil)
 		cancel()
 		require.NoError(t, <-done)
-		expect("interrupted: "+consensus.ErrStopped.Error(), "behind it: "+consensus.ErrStopped.Error(), "without an index: "+consensus.ErrStopped.Error())
+		expect("interrupted: "+consensus.ErrStopped.Error(), "behind it: "+consensus.ErrStopped.Error(),
+			"without an index: "+consensus.ErrStopped.Error())
 		require.Nil(t, r.admit(recordedRead{}))
 		r.setIndex(last, 5, nil)
 		expect()
@@ -146,7 +148,8 @@ func TestWatermark(t *testing.T) {
 	require.Empty(t, p.mu.waiting)
 }
 
-// TestWatermarkInAnyOrder: in any order of calls, exactly those goroutines wait whose value is not reached yet.
+// TestWatermarkInAnyOrder: in any order of calls, exactly those goroutines wait whose value is not
+// reached yet.
 func TestWatermarkInAnyOrder(t *testing.T) {
 	rng := rand.New(rand.NewPCG(3, 5))
 	type waiting struct {

@@ -13,8 +13,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// Renew renews leases and returns the time to live of each in seconds, 0 if the lease does not exist. lease.RenewLater stands for a
-// lease that cannot be renewed yet. The caller asks for it again after lease.RenewalRetry, so that it does not hold up the others.
+// Renew renews leases and returns the time to live of each in seconds, 0 if the lease does not
+// exist. lease.RenewLater stands for a lease that cannot be renewed yet. The caller asks for it
+// again after lease.RenewalRetry, so that it does not hold up the others.
 func (l *Lessor) Renew(ctx context.Context, ids []int64) (ttls []int64, err error) {
 	err = l.withLeader(ctx, func(ctx context.Context) error {
 		ttls, err = l.RenewLocally(ctx, ids)
@@ -42,7 +43,8 @@ func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error)
 
 	ttls, awaited, err := l.renewInTerm(ids, term)
 	if awaited != 0 {
-		// An applier usually lags by less than a sync. A longer wait would hold up the other leases.
+		// An applier usually lags by less than a sync. A longer wait would hold up the other
+		// leases.
 		waiting, cancel := context.WithTimeout(ctx, lease.RenewalRetry)
 		defer cancel()
 		if l.Requests.awaitIndex(waiting, awaited) == nil {
@@ -79,8 +81,8 @@ func (l *Lessor) renewInTerm(ids []int64, term uint64) (ttls []int64, awaited ui
 	return ttls, unapplied.Withhold(ids, ttls), nil
 }
 
-// confirmLeadership asks the other voters whether this member still leads. A leader that was deposed without knowing it
-// must not renew leases. Error: lease.ErrNotPrimary.
+// confirmLeadership asks the other voters whether this member still leads. A leader that was
+// deposed without knowing it must not renew leases. Error: lease.ErrNotPrimary.
 func (l *Lessor) confirmLeadership(ctx context.Context) error {
 	if l.Consensus.Status().SoleMember {
 		return nil
@@ -92,13 +94,15 @@ func (l *Lessor) confirmLeadership(ctx context.Context) error {
 }
 
 const (
-	// maxForwards is how many requests with renewals are under way to the leader. With one, a renewal that just misses it waits for two.
+	// maxForwards is how many requests with renewals are under way to the leader. With one, a
+	// renewal that just misses it waits for two.
 	maxForwards = 4
 	// maxForwarded is the most leases in one of them.
 	maxForwarded = 8192
 )
 
-// forwards are the renewals that are passed on to the leader. Those of all streams that wait go together in one request.
+// forwards are the renewals that are passed on to the leader. Those of all streams that wait go
+// together in one request.
 type forwards struct {
 	sync.Mutex
 	waiting  []*forwardedRenewals
@@ -114,15 +118,16 @@ type forwardedRenewals struct {
 	err  error
 }
 
-// add adds renewals to the last request that waits, or to a new one. at is the index of their results, and start says that the caller must
-// start sendForwards.
+// add adds renewals to the last request that waits, or to a new one. at is the index of their
+// results, and start says that the caller must start sendForwards.
 func (f *forwards) add(to leadership, ids []int64) (r *forwardedRenewals, at int, start bool) {
 	f.Lock()
 	defer f.Unlock()
 	if n := len(f.waiting); n > 0 {
 		r = f.waiting[n-1]
 	}
-	if r == nil || r.to.changed != to.changed || len(r.ids)+len(ids) > maxForwarded { // none, for an earlier leader, or full
+	// none, for an earlier leader, or full
+	if r == nil || r.to.changed != to.changed || len(r.ids)+len(ids) > maxForwarded {
 		r = &forwardedRenewals{to: to, done: make(chan struct{})}
 		f.waiting = append(f.waiting, r)
 	}
@@ -134,7 +139,8 @@ func (f *forwards) add(to leadership, ids []int64) (r *forwardedRenewals, at int
 	return r, at, start
 }
 
-// next returns the next request to send. If there is none, it returns nil and no longer counts the caller, sendForwards, which must end.
+// next returns the next request to send. If there is none, it returns nil and no longer counts the
+// caller, sendForwards, which must end.
 func (f *forwards) next() *forwardedRenewals {
 	f.Lock()
 	defer f.Unlock()
@@ -147,7 +153,8 @@ func (f *forwards) next() *forwardedRenewals {
 	return r
 }
 
-// forwardRenewals asks the leader to renew leases, in one request with the renewals of other streams that wait.
+// forwardRenewals asks the leader to renew leases, in one request with the renewals of other
+// streams that wait.
 func (l *Lessor) forwardRenewals(ctx context.Context, to leadership, ids []int64) ([]int64, error) {
 	r, at, start := l.forwards.add(to, ids)
 	if start {
@@ -167,7 +174,8 @@ func (l *Lessor) forwardRenewals(ctx context.Context, to leadership, ids []int64
 // sendForwards sends renewals to the leader until none waits.
 func (l *Lessor) sendForwards() {
 	for r := l.forwards.next(); r != nil; r = l.forwards.next() {
-		// A request without an answer for that long has lost its connection. Its callers repeat it on another one.
+		// A request without an answer for that long has lost its connection. Its callers repeat it
+		// on another one.
 		ctx, cancel := context.WithTimeout(context.Background(), 2*l.ElectionTimeout)
 		leading, end := l.Requests.whileLeading(ctx, r.to.changed)
 		r.ttls, r.err = l.Peers.Renew(leading, r.to.Member, r.ids)
@@ -186,12 +194,15 @@ type leadership struct {
 	changed <-chan struct{} // closed when it ends
 }
 
-// withLeader executes a request that only the leader can answer: with local if this member leads, and otherwise with remote, which asks the leader.
-// The context of remote ends when the leader changes, because a leader that was replaced may never answer.
+// withLeader executes a request that only the leader can answer: with local if this member leads,
+// and otherwise with remote, which asks the leader. The context of remote ends when the leader
+// changes, because a leader that was replaced may never answer.
 //
-// It retries while there is no leader, after lease.ErrNotPrimary of local, and after each error of remote except lease.ErrNotFound, until the request
-// times out.
-func (l *Lessor) withLeader(ctx context.Context, local func(context.Context) error, remote func(context.Context, leadership) error) error {
+// It retries while there is no leader, after lease.ErrNotPrimary of local, and after each error of
+// remote except lease.ErrNotFound, until the request times out.
+func (l *Lessor) withLeader(
+	ctx context.Context, local func(context.Context) error, remote func(context.Context, leadership) error,
+) error {
 	if l.Requests.IsLeader() { // the usual case on a leader, without the cost of a timeout: local has its own
 		if err := local(ctx); !errors.Is(err, lease.ErrNotPrimary) {
 			return err
@@ -244,7 +255,8 @@ func (l *Lessor) leaderTimeoutError(ctx context.Context, err error) error {
 	return l.Requests.timeoutError(ctx)
 }
 
-// TimeToLive returns the remaining time and the keys of a lease. Error: lease.ErrNotFound, and those of a request to the leader.
+// TimeToLive returns the remaining time and the keys of a lease. Error: lease.ErrNotFound, and
+// those of a request to the leader.
 func (l *Lessor) TimeToLive(ctx context.Context, id int64) (t lease.TimeToLive, err error) {
 	err = l.withLeader(ctx, func(ctx context.Context) error {
 		if err := l.Requests.AwaitCommitted(ctx); err != nil {
@@ -259,8 +271,8 @@ func (l *Lessor) TimeToLive(ctx context.Context, id int64) (t lease.TimeToLive, 
 	return t, err
 }
 
-// TimeToLiveLocally returns the granted and the remaining time of a lease as this member knows them, and the keys of the lease. Errors:
-// lease.ErrNotFound, lease.ErrNotPrimary.
+// TimeToLiveLocally returns the granted and the remaining time of a lease as this member knows
+// them, and the keys of the lease. Errors: lease.ErrNotFound, lease.ErrNotPrimary.
 func (l *Lessor) TimeToLiveLocally(id int64) (lease.TimeToLive, error) {
 	left, granted, err := l.Expiry.RemainingTTL(id, time.Now())
 	if err != nil {

@@ -17,13 +17,14 @@ import (
 const (
 	// replaceCheckInterval is how often the leader looks for lost voters.
 	replaceCheckInterval = time.Second
-	// vacancyTime is how long the place of a lost voter is free for a machine that waits to join the cluster. Then a new member at the address of the lost one
-	// gets it.
+	// vacancyTime is how long the place of a lost voter is free for a machine that waits to join
+	// the cluster. Then a new member at the address of the lost one gets it.
 	vacancyTime = 10 * time.Second
 )
 
-// Replacer replaces lost voters while this member leads, see membership.Replacement. It remembers only in memory how long they have been lost. So each
-// leader counts anew, and nothing about it enters the log. Members of etcd in the cluster turn it off.
+// Replacer replaces lost voters while this member leads, see membership.Replacement. It remembers
+// only in memory how long they have been lost. So each leader counts anew, and nothing about it
+// enters the log. Members of etcd in the cluster turn it off.
 type Replacer struct {
 	*Operator
 	// After is how long a voter must have been disconnected from the leader before it is replaced.
@@ -33,10 +34,12 @@ type Replacer struct {
 
 	lostSince   map[uint64]time.Time // the disconnected voters
 	vacantSince time.Time            // since when a lost voter has had no successor; zero if there is none
-	// lost and successor are the IDs of the voter that is being replaced and of the learner that takes its place. Every member knows them, so that the next
-	// leader can promote the learner if this one fails directly after the removal of the lost voter.
+	// lost and successor are the IDs of the voter that is being replaced and of the learner that
+	// takes its place. Every member knows them, so that the next leader can promote the learner if
+	// this one fails directly after the removal of the lost voter.
 	lost, successor uint64
-	// matches and earlier are the results of Operator.Matches at the last two checks. They are nil while nothing is to be replaced.
+	// matches and earlier are the results of Operator.Matches at the last two checks. They are nil
+	// while nothing is to be replaced.
 	matches, earlier map[uint64]uint64
 	logged           string // the last logged error
 }
@@ -65,7 +68,8 @@ func (r *Replacer) Run(ctx context.Context) error {
 	return nil
 }
 
-// check makes the changes of the membership that are due. task is the result of findBegun. The error says why check cannot make the next change.
+// check makes the changes of the membership that are due. task is the result of findBegun. The
+// error says why check cannot make the next change.
 func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Replacement) error {
 	lost := r.findLost(now)
 	if task.Lost = cmp.Or(task.Lost, lost); task.Lost == 0 {
@@ -87,8 +91,8 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 	for {
 		next, err := task.Next(members, func(id uint64) membership.Health { return r.health(members, id) })
 		if next.Kind != membership.AddLearnerNode {
-			// An operator may remove the learner, to make room for a machine at another address. The
-			// place must then be free for the whole time again.
+			// An operator may remove the learner, to make room for a machine at another address.
+			// The place must then be free for the whole time again.
 			r.vacantSince = time.Time{}
 		}
 		if err != nil {
@@ -101,11 +105,14 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 			next.Member = membership.NewMember("", next.Member.PeerURLs, "", true, &now)
 			next.ID = next.Member.ID
 		}
-		others := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool { return m.ID == task.Lost || !m.HasRun() })
+		others := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool {
+			return m.ID == task.Lost || !m.HasRun()
+		})
 		if err := r.CheckAllDolmen(ctx, others); err != nil {
 			return err
 		}
-		r.Logger.Info("replacing a lost member", zap.Stringer("lost-member-id", types.ID(task.Lost)), zap.Stringer("changed-member-id", types.ID(next.ID)),
+		r.Logger.Info("replacing a lost member", zap.Stringer("lost-member-id", types.ID(task.Lost)),
+			zap.Stringer("changed-member-id", types.ID(next.ID)),
 			zap.Strings("peer-urls", next.Member.PeerURLs), zap.Bool("promotes", next.Promote))
 		if members, err = r.Reconfigure(ctx, next); err != nil {
 			return err
@@ -128,8 +135,8 @@ func (r *Replacer) appliedMembers() *membership.View {
 	return v.Members
 }
 
-// findBegun returns the replacement that has begun and is not complete, the zero value if there is none. It leaves alone the learners that an operator has
-// added for another purpose.
+// findBegun returns the replacement that has begun and is not complete, the zero value if there is
+// none. It leaves alone the learners that an operator has added for another purpose.
 func (r *Replacer) findBegun(v *membership.View) membership.Replacement {
 	members := v.Members()
 	if i := slices.IndexFunc(members, membership.Member.IsBeingReplaced); i >= 0 {
@@ -145,7 +152,8 @@ func (r *Replacer) findBegun(v *membership.View) membership.Replacement {
 	return membership.Replacement{}
 }
 
-// findLost returns the ID of a voter that has been disconnected for long enough to replace it, 0 if there is none.
+// findLost returns the ID of a voter that has been disconnected for long enough to replace it, 0 if
+// there is none.
 func (r *Replacer) findLost(now time.Time) (lost uint64) {
 	since := map[uint64]time.Time{}
 	for _, m := range r.appliedMembers().Members() {
@@ -171,8 +179,9 @@ func (r *Replacer) health(members []membership.Member, id uint64) membership.Hea
 	case id == r.MemberID:
 		return membership.Lagging
 	case members[i].IsBeingReplaced():
-		// This member cannot connect to it. But if it runs, it connects to this one, and acknowledges entries. One of them is the change of its URLs. If the
-		// log no longer has the entries, it needs a snapshot first.
+		// This member cannot connect to it. But if it runs, it connects to this one, and
+		// acknowledges entries. One of them is the change of its URLs. If the log no longer has the
+		// entries, it needs a snapshot first.
 		if match == last || match > r.earlier[id] || r.NeedsSnapshot(id) {
 			return membership.Healthy
 		}
@@ -185,8 +194,8 @@ func (r *Replacer) health(members []membership.Member, id uint64) membership.Hea
 	return membership.Lagging
 }
 
-// isCorrupt reports whether the data of a member differs from that of the majority, or no majority has equal data. The copy of a lost member may then be
-// the correct one.
+// isCorrupt reports whether the data of a member differs from that of the majority, or no majority
+// has equal data. The copy of a lost member may then be the correct one.
 func (r *Replacer) isCorrupt(id uint64) bool {
 	v := r.State.AcquireView()
 	defer v.Release()

@@ -9,7 +9,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// TestReplacerFindsBegun: a member knows which learner takes the place of a lost voter, also after the removal of that one, and when there are others.
+// TestReplacerFindsBegun: a member knows which learner takes the place of a lost voter, also after
+// the removal of that one, and when there are others.
 func TestReplacerFindsBegun(t *testing.T) {
 	var members []membership.Member
 	for id, url := range []string{"http://a:1", "http://b:1", "http://c:1"} {
@@ -24,7 +25,11 @@ func TestReplacerFindsBegun(t *testing.T) {
 		return r.findBegun(table.CurrentView())
 	}
 	add := func(id uint64, url string) membership.Change {
-		return membership.Change{Kind: membership.AddLearnerNode, ID: id, Member: membership.Member{ID: id, PeerURLs: []string{url}, IsLearner: true}}
+		return membership.Change{
+			Kind:   membership.AddLearnerNode,
+			ID:     id,
+			Member: membership.Member{ID: id, PeerURLs: []string{url}, IsLearner: true},
+		}
 	}
 	next, err := membership.Replacement{Lost: 1}.Next(members, func(id uint64) membership.Health {
 		if id == 1 {
@@ -44,6 +49,7 @@ func TestReplacerFindsBegun(t *testing.T) {
 	promotion := membership.Change{Kind: membership.AddNode, ID: 4, Member: membership.Member{ID: 4}, Promote: true}
 	require.Zero(t, apply(promotion))
 
-	// There are two voters and a learner now, as in the middle of a replacement. But the operator has made them.
+	// There are two voters and a learner now, as in the middle of a replacement. But the operator
+	// has made them.
 	require.Zero(t, apply(membership.Change{Kind: membership.RemoveNode, ID: 2}))
 }

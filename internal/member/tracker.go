@@ -1,27 +1,31 @@
 // Package member has the work of a running member between its services and the raft log.
 //
-//   - Tracker proposes writes and delivers their results. It delays linearizable reads until the state is recent enough, and refuses
-//     writes while space is short.
-//   - Applier applies committed entries to the state and reports the results. It also does the work that follows: removal after
-//     compactions and their checksums, flushes that allow the raft log to be cut, defragmentation, the key index file beside the
-//     engine, and the eviction of unused values from memory.
-//   - Lessor renews leases, revokes expired ones, and checkpoints the remaining times of long ones. The leader does this work; the
-//     other members forward requests to it.
+//   - Tracker proposes writes and delivers their results. It delays linearizable reads until the
+//     state is recent enough, and refuses writes while space is short.
+//   - Applier applies committed entries to the state and reports the results. It also does the work
+//     that follows: removal after compactions and their checksums, flushes that allow the raft log
+//     to be cut, defragmentation, the key index file beside the engine, and the eviction of unused
+//     values from memory.
+//   - Lessor renews leases, revokes expired ones, and checkpoints the remaining times of long ones.
+//     The leader does this work; the other members forward requests to it.
 //   - Operator changes the members of the cluster, transfers leadership, and reclaims disk space.
 //   - SuccessorFinder looks for a voter that can take over while the leader's applier is stalled.
-//   - VersionMonitor maintains the cluster version, which limits the features in use to those that all members support. The leader
-//     decides the version, and every member follows it.
+//   - VersionMonitor maintains the cluster version, which limits the features in use to those that
+//     all members support. The leader decides the version, and every member follows it.
 //   - RunAutoCompaction compacts by the policies of etcd's automatic compaction.
-//   - DataChecker compares the data of the members, as etcd does, and finds out which member's data is suspect. It raises an alarm only
-//     when two checks have found the same difference, because a CORRUPT alarm stops all writes of a cluster.
+//   - DataChecker compares the data of the members, as etcd does, and finds out which member's data
+//     is suspect. It raises an alarm only when two checks have found the same difference, because a
+//     CORRUPT alarm stops all writes of a cluster.
 //   - Forwarder passes the calls of clients on to another member while this one cannot serve them.
-//   - DiskMonitor reads the free space, tells other members of it, and carries out what DiskLevels decides.
+//   - DiskMonitor reads the free space, tells other members of it, and carries out what DiskLevels
+//     decides.
 //
 // # Full disks
 //
-// A member writes everything that the cluster decides, so it saves no space by refusing the writes of its own clients. They are refused
-// only when a majority of the members has no room. Until then a member whose disk fills up hands leadership over and goes on, and when the
-// disk is full, it takes no more entries and leaves the work to the other members. It catches up when there is room.
+// A member writes everything that the cluster decides, so it saves no space by refusing the writes
+// of its own clients. They are refused only when a majority of the members has no room. Until then
+// a member whose disk fills up hands leadership over and goes on, and when the disk is full, it
+// takes no more entries and leaves the work to the other members. It catches up when there is room.
 package member
 
 import (
@@ -59,24 +63,30 @@ type Config struct {
 
 // Peers sends requests to the other members. Its methods may be called from any goroutine.
 type Peers interface {
-	// ActiveSince returns when the current connection to a member was made, the zero time without one.
+	// ActiveSince returns when the current connection to a member was made, the zero time without
+	// one.
 	ActiveSince(id uint64) time.Time
-	// ServerVersion asks a member for the version of its program, as "3.7.3", and RunsDolmen whether it runs Dolmen and not etcd.
+	// ServerVersion asks a member for the version of its program, as "3.7.3", and RunsDolmen
+	// whether it runs Dolmen and not etcd.
 	ServerVersion(ctx context.Context, m membership.Member) (string, error)
 	RunsDolmen(ctx context.Context, m membership.Member) (bool, error)
 	// ReportDisk tells a member about the disk of this one and returns what that member answers.
 	ReportDisk(ctx context.Context, m membership.Member, own DiskReport) (DiskReport, error)
-	// Promote asks the leader to promote a learner in an administrator's name, and returns all members after the promotion.
-	Promote(ctx context.Context, leader membership.Member, id uint64, by auth.ForwardedCaller) ([]membership.Member, error)
-	// Renew asks the leader to renew up to maxForwarded leases, with the results of Lessor.Renew. Error: lease.ErrNotPrimary if the
-	// member does not lead.
+	// Promote asks the leader to promote a learner in an administrator's name, and returns all
+	// members after the promotion.
+	Promote(
+		ctx context.Context, leader membership.Member, id uint64, by auth.ForwardedCaller,
+	) ([]membership.Member, error)
+	// Renew asks the leader to renew up to maxForwarded leases, with the results of Lessor.Renew.
+	// Error: lease.ErrNotPrimary if the member does not lead.
 	Renew(ctx context.Context, leader membership.Member, ids []int64) (ttls []int64, err error)
-	// TimeToLive asks the leader for the remaining time of a lease. Errors: lease.ErrNotFound, lease.ErrNotPrimary,
-	// request.ErrApplyTimeout.
+	// TimeToLive asks the leader for the remaining time of a lease. Errors: lease.ErrNotFound,
+	// lease.ErrNotPrimary, request.ErrApplyTimeout.
 	TimeToLive(ctx context.Context, leader membership.Member, id int64) (lease.TimeToLive, error)
 }
 
-// Tracker tracks the requests of this member until they are answered. The applier tells it what is applied.
+// Tracker tracks the requests of this member until they are answered. The applier tells it what is
+// applied.
 type Tracker struct {
 	cfg       Config
 	ids       *idutil.Generator
@@ -89,17 +99,23 @@ type Tracker struct {
 	// dropped is dropCall, for all proposals.
 	dropped func(id uint64, err error)
 
-	// applied is the index of the last entry that readers see. removed says which compactions have removed all that they should.
+	// applied is the index of the last entry that readers see. removed says which compactions have
+	// removed all that they should.
 	applied, removed *watermark
-	// applyStarted and applyFinished record when the turn of an entry began, and when it was applied.
+	// applyStarted and applyFinished record when the turn of an entry began, and when it was
+	// applied.
 	applyStarted, applyFinished consensus.IndexTimes
 }
 
-// NewTracker returns a tracker. The caller must start its Run methods, on which waiting requests depend. ended is called when a proposed
-// request has ended; known is false if its result is unknown.
+// NewTracker returns a tracker. The caller must start its Run methods, on which waiting requests
+// depend. ended is called when a proposed request has ended; known is false if its result is
+// unknown.
 func NewTracker(c Config, ended func(r *pb.InternalRaftRequest, known bool, took time.Duration)) *Tracker {
 	t := &Tracker{
-		cfg: c, ids: idutil.NewGenerator(uint16(c.MemberID), time.Now()), pending: newPendingCalls(ended), halted: make(chan struct{}),
+		cfg:     c,
+		ids:     idutil.NewGenerator(uint16(c.MemberID), time.Now()),
+		pending: newPendingCalls(ended),
+		halted:  make(chan struct{}),
 		applied: newWatermark(c.State.AppliedIndex()), removed: newWatermark(removedUpTo(c.State.FinishedCompaction())),
 	}
 	t.dropped = t.dropCall
@@ -115,8 +131,8 @@ func (t *Tracker) RunReads(ctx context.Context) error { return t.readQueue.run(c
 // RunQuota raises the alarm when writes have exceeded the space quota, until ctx ends.
 func (t *Tracker) RunQuota(ctx context.Context) error { return t.quota.run(ctx) }
 
-// Halt ends all waiting requests with consensus.ErrStopped. Later requests fail too, except serializable reads. It may be called more than
-// once.
+// Halt ends all waiting requests with consensus.ErrStopped. Later requests fail too, except
+// serializable reads. It may be called more than once.
 func (t *Tracker) Halt() {
 	t.haltOnce.Do(func() {
 		close(t.halted)
@@ -131,7 +147,8 @@ func (t *Tracker) Halted() <-chan struct{} { return t.halted }
 // nextRequestID returns the ID of a new request.
 func (t *Tracker) nextRequestID() uint64 { return t.ids.Next() }
 
-// nextLeaseID returns an ID for a lease. As in etcd, the IDs of requests and leases come from one generator.
+// nextLeaseID returns an ID for a lease. As in etcd, the IDs of requests and leases come from one
+// generator.
 func (t *Tracker) nextLeaseID() int64 { return int64(t.ids.Next() & math.MaxInt64) }
 
 // PendingRequests returns the number of proposed requests that have not ended.
@@ -140,8 +157,8 @@ func (t *Tracker) PendingRequests() int { return t.pending.size() }
 // QuotaBytes returns the space quota, below 0 for none.
 func (t *Tracker) QuotaBytes() int64 { return t.quota.limit() }
 
-// rootHeader returns a request header in the name of root, because permissions must not stop the work of the member
-// itself.
+// rootHeader returns a request header in the name of root, because permissions must not stop the
+// work of the member itself.
 func (t *Tracker) rootHeader() *pb.RequestHeader {
 	users := t.cfg.State.Users()
 	if !users.Enabled() {
@@ -162,15 +179,15 @@ func (t *Tracker) Users() *auth.View { return t.cfg.State.Users() }
 // KnowsLeader reports whether this member knows a leader.
 func (t *Tracker) KnowsLeader() bool { return t.cfg.Consensus.Status().Lead != 0 }
 
-// HasLeader reports whether clients that ask for a leader, as watches of Kubernetes do, may use this member. A member whose disk is full
-// learns of no changes, like one without a leader.
+// HasLeader reports whether clients that ask for a leader, as watches of Kubernetes do, may use
+// this member. A member whose disk is full learns of no changes, like one without a leader.
 func (t *Tracker) HasLeader() bool { return t.KnowsLeader() && !t.cfg.Disks.IsLeftBehind() }
 
 // IsLearner reports whether this member has no vote.
 func (t *Tracker) IsLearner() bool { return t.cfg.Consensus.Status().IsLearner }
 
-// timeoutError returns the error of a request to the leader that has waited until ctx ended. Unlike readContextError it returns
-// ErrTimeout for the client's deadline too.
+// timeoutError returns the error of a request to the leader that has waited until ctx ended. Unlike
+// readContextError it returns ErrTimeout for the client's deadline too.
 func (t *Tracker) timeoutError(ctx context.Context) error {
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return ctx.Err()
@@ -189,9 +206,10 @@ func (t *Tracker) LeadingTerm() uint64 {
 	return 0
 }
 
-// whileLeading returns a context for a request to the leader. It ends with ctx, when this member stops, or when the leader changes, because a leader
-// that was replaced may never answer. changed is the channel that consensus.Node.LeaderChanged returned before the caller looked up the leader. The
-// caller must call end.
+// whileLeading returns a context for a request to the leader. It ends with ctx, when this member
+// stops, or when the leader changes, because a leader that was replaced may never answer. changed
+// is the channel that consensus.Node.LeaderChanged returned before the caller looked up the leader.
+// The caller must call end.
 func (t *Tracker) whileLeading(ctx context.Context, changed <-chan struct{}) (leading context.Context, end func()) {
 	leading, end = context.WithCancel(ctx)
 	go func() {

@@ -58,7 +58,10 @@ func TestPending(t *testing.T) {
 	var sides sync.WaitGroup
 	sides.Go(func() {
 		for i := range n / 2 {
-			p.answerApplied([]state.Outcome{{ID: uint64(i), Result: request.Result{Revision: int64(i) + 1}}, {ID: n + 1}})
+			p.answerApplied([]state.Outcome{
+				{ID: uint64(i), Result: request.Result{Revision: int64(i) + 1}},
+				{ID: n + 1},
+			})
 		}
 	})
 	sides.Go(func() {
@@ -101,7 +104,10 @@ func TestRemoveLost(t *testing.T) {
 // TestEntryID reads the request ID of an entry, and 0 if the entry has none.
 func TestEntryID(t *testing.T) {
 	for _, req := range []*pb.InternalRaftRequest{
-		{Header: &pb.RequestHeader{ID: 7, Username: "u", AuthRevision: 3}, Put: &pb.PutRequest{Key: []byte("k"), Value: make([]byte, 300)}},
+		{
+			Header: &pb.RequestHeader{ID: 7, Username: "u", AuthRevision: 3},
+			Put:    &pb.PutRequest{Key: []byte("k"), Value: make([]byte, 300)},
+		},
 		{Header: &pb.RequestHeader{ID: math.MaxUint64}, AuthUserAdd: &pb.AuthUserAddRequest{Name: "after the header"}},
 		{Header: &pb.RequestHeader{Username: "u"}, ID: 5},
 		{ID: 5},
@@ -116,7 +122,8 @@ func TestEntryID(t *testing.T) {
 	}
 }
 
-// TestFillRequests: requests that this member has proposed are not decoded again, and those of other members are.
+// TestFillRequests: requests that this member has proposed are not decoded again, and those of
+// other members are.
 func TestFillRequests(t *testing.T) {
 	p := newPendingCalls(func(*pb.InternalRaftRequest, bool, time.Duration) {})
 	req := &pb.InternalRaftRequest{Header: &pb.RequestHeader{ID: 7}, Put: &pb.PutRequest{Key: []byte("k")}}
@@ -124,7 +131,10 @@ func TestFillRequests(t *testing.T) {
 	require.NoError(t, err)
 	foreign, err := proto.Marshal(&pb.InternalRaftRequest{Header: &pb.RequestHeader{ID: 8}})
 	require.NoError(t, err)
-	sameID, err := proto.Marshal(&pb.InternalRaftRequest{Header: &pb.RequestHeader{ID: 7}, Put: &pb.PutRequest{Key: []byte("other")}})
+	sameID, err := proto.Marshal(&pb.InternalRaftRequest{
+		Header: &pb.RequestHeader{ID: 7},
+		Put:    &pb.PutRequest{Key: []byte("other")},
+	})
 	require.NoError(t, err)
 	ended := make(resultChan, 2)
 	require.NoError(t, p.add(7, &call{data: own, request: req, proposer: ended}))
@@ -176,7 +186,13 @@ func (s *sentMessages) Send(msgs []*raftpb.Message) {
 func newNode(t *testing.T, sent *sentMessages) *consensus.Node {
 	t.Helper()
 	node, err := consensus.Open(consensus.Config{
-		ID: 1, Log: unwrittenLog{}, Transport: sent, Logger: zap.NewNop(), TickInterval: time.Second, ElectionTicks: 10, HeartbeatTicks: 1,
+		ID:             1,
+		Log:            unwrittenLog{},
+		Transport:      sent,
+		Logger:         zap.NewNop(),
+		TickInterval:   time.Second,
+		ElectionTicks:  10,
+		HeartbeatTicks: 1,
 		Restored: consensus.Restored{
 			HardState: &raftpb.HardState{Term: new(uint64(5)), Commit: new(uint64(0))},
 			Entries:   []*raftpb.Entry{{Term: new(uint64(5)), Index: new(uint64(1))}},
@@ -187,8 +203,8 @@ func newNode(t *testing.T, sent *sentMessages) *consensus.Node {
 	return node
 }
 
-// TestHaltWithdrawsProposals halts a member while a write waits for a leader. Its client sends the write to another member then, so the
-// next leader must not get it from this one.
+// TestHaltWithdrawsProposals halts a member while a write waits for a leader. Its client sends the
+// write to another member then, so the next leader must not get it from this one.
 func TestHaltWithdrawsProposals(t *testing.T) {
 	var sent sentMessages
 	node := newNode(t, &sent)
@@ -228,16 +244,21 @@ func TestTimeoutCause(t *testing.T) {
 		active  map[uint64]time.Time
 		want    error
 	}{
-		"as follower, all well":                {at(-9), 2, map[uint64]time.Time{2: at(-5)}, request.ErrTimeout},
-		"the leader is away":                   {at(-9), 2, map[uint64]time.Time{3: at(-5)}, request.ErrTimeoutConnectionLost},
-		"the leader was away":                  {at(-9), 2, map[uint64]time.Time{2: at(1)}, request.ErrTimeoutConnectionLost},
-		"the next leader was elected":          {at(1), 2, nil, request.ErrTimeoutLeaderFail},
-		"and long after":                       {at(3), 2, map[uint64]time.Time{2: at(-5)}, request.ErrTimeout},
-		"there is no leader":                   {at(-9), 0, nil, request.ErrTimeout},
-		"there is none since":                  {at(1), 0, nil, request.ErrTimeoutLeaderFail},
-		"as leader, all well":                  {at(-9), 1, map[uint64]time.Time{2: at(-5), 3: at(-5)}, request.ErrTimeout},
-		"half of all are no quorum":            {at(-9), 1, map[uint64]time.Time{2: at(-5)}, request.ErrTimeoutConnectionLost},
-		"neither are some that come back late": {at(-9), 1, map[uint64]time.Time{2: at(-5), 3: at(1)}, request.ErrTimeoutConnectionLost},
+		"as follower, all well": {at(-9), 2, map[uint64]time.Time{2: at(-5)}, request.ErrTimeout},
+		"the leader is away": {at(-9), 2, map[uint64]time.Time{3: at(-5)},
+			request.ErrTimeoutConnectionLost},
+		"the leader was away": {at(-9), 2, map[uint64]time.Time{2: at(1)},
+			request.ErrTimeoutConnectionLost},
+		"the next leader was elected": {at(1), 2, nil, request.ErrTimeoutLeaderFail},
+		"and long after":              {at(3), 2, map[uint64]time.Time{2: at(-5)}, request.ErrTimeout},
+		"there is no leader":          {at(-9), 0, nil, request.ErrTimeout},
+		"there is none since":         {at(1), 0, nil, request.ErrTimeoutLeaderFail},
+		"as leader, all well": {at(-9), 1, map[uint64]time.Time{2: at(-5), 3: at(-5)},
+			request.ErrTimeout},
+		"half of all are no quorum": {at(-9), 1, map[uint64]time.Time{2: at(-5)},
+			request.ErrTimeoutConnectionLost},
+		"neither are some that come back late": {at(-9), 1, map[uint64]time.Time{2: at(-5), 3: at(1)},
+			request.ErrTimeoutConnectionLost},
 	} {
 		t.Run(name, func(t *testing.T) {
 			st := consensus.Status{ID: 1, Lead: tc.lead, LeaderSince: tc.elected}
@@ -264,7 +285,8 @@ func TestQuotaLines(t *testing.T) {
 	}
 }
 
-// TestRaiseAlarmInVain: if the proposal of the alarm fails, no request keeps waiting, and the next one tries again.
+// TestRaiseAlarmInVain: if the proposal of the alarm fails, no request keeps waiting, and the next
+// one tries again.
 func TestRaiseAlarmInVain(t *testing.T) {
 	core, lines := observer.New(zapcore.WarnLevel)
 	eng, err := memory.Open(t.TempDir(), memory.Options{})
@@ -273,10 +295,13 @@ func TestRaiseAlarmInVain(t *testing.T) {
 	st, err := state.Open(eng, state.Config{})
 	require.NoError(t, err)
 	tries := 0
-	q := &quota{Config: Config{Logger: zap.New(core), State: st, Live: live.New(live.Settings{})}, propose: func(context.Context, *pb.InternalRaftRequest) error {
-		tries++
-		return consensus.ErrLeaderChanged
-	}}
+	q := &quota{
+		Config: Config{Logger: zap.New(core), State: st, Live: live.New(live.Settings{})},
+		propose: func(context.Context, *pb.InternalRaftRequest) error {
+			tries++
+			return consensus.ErrLeaderChanged
+		},
+	}
 	q.raiseAlarm(t.Context(), q.ownAlarmRaised)
 	q.raiseAlarm(t.Context(), q.anyAlarmRaised)
 	require.Equal(t, 2, tries)

@@ -18,7 +18,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// VersionInterval is how often the leader compares the versions of the members with that of the cluster, as in etcd.
+// VersionInterval is how often the leader compares the versions of the members with that of the
+// cluster, as in etcd.
 const VersionInterval = 4 * time.Second
 
 // ErrDowngrade is returned if this program is older than the version of the cluster.
@@ -31,7 +32,8 @@ type VersionConfig struct {
 	Requests      *Tracker
 	Lessor        *Lessor
 	Flusher       *Flusher
-	// DowngradeCheckInterval is how often the leader checks whether a downgrade is complete; 0 means never.
+	// DowngradeCheckInterval is how often the leader checks whether a downgrade is complete; 0
+	// means never.
 	DowngradeCheckInterval time.Duration
 }
 
@@ -40,7 +42,8 @@ type VersionMonitor struct {
 	VersionConfig
 	storageVersion atomic.Pointer[string]
 	metric         *prometheus.GaugeVec
-	// membersChanged has room for one value, which it gets after each change of the members or of the cluster version.
+	// membersChanged has room for one value, which it gets after each change of the members or of
+	// the cluster version.
 	membersChanged chan struct{}
 
 	// clusterVersion and sealed are the latest values that Run has seen.
@@ -48,13 +51,19 @@ type VersionMonitor struct {
 	sealed         bool
 }
 
-// NewVersionMonitor returns a monitor that starts with the cluster version in the state. Run starts it. Error: ErrDowngrade.
+// NewVersionMonitor returns a monitor that starts with the cluster version in the state. Run starts
+// it. Error: ErrDowngrade.
 func NewVersionMonitor(c VersionConfig) (*VersionMonitor, error) {
 	v := c.State.AcquireView()
 	defer v.Release()
-	k := &VersionMonitor{VersionConfig: c, clusterVersion: v.Members.ClusterVersion(), membersChanged: make(chan struct{}, 1), metric: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-		Name: "etcd_cluster_version", Help: "1 for the cluster's version, 0 for one that it had before.",
-	}, []string{"cluster_version"})}
+	k := &VersionMonitor{
+		VersionConfig:  c,
+		clusterVersion: v.Members.ClusterVersion(),
+		membersChanged: make(chan struct{}, 1),
+		metric: prometheus.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "etcd_cluster_version", Help: "1 for the cluster's version, 0 for one that it had before.",
+		}, []string{"cluster_version"}),
+	}
 	if err := k.checkDowngrade(k.clusterVersion); err != nil {
 		return nil, err
 	}
@@ -69,8 +78,8 @@ func NewVersionMonitor(c VersionConfig) (*VersionMonitor, error) {
 	return k, nil
 }
 
-// StorageVersion returns the version that etcd calls the storage version. It follows the cluster version, and is empty at
-// first.
+// StorageVersion returns the version that etcd calls the storage version. It follows the cluster
+// version, and is empty at first.
 func (k *VersionMonitor) StorageVersion() string { return *k.storageVersion.Load() }
 
 // Metric returns the metric of the cluster version.
@@ -90,7 +99,8 @@ func (k *VersionMonitor) checkDowngrade(cluster string) error {
 	return nil
 }
 
-// Run follows the cluster version until ctx ends, and decides it while this member leads. Error: ErrDowngrade.
+// Run follows the cluster version until ctx ends, and decides it while this member leads. Error:
+// ErrDowngrade.
 func (k *VersionMonitor) Run(ctx context.Context) error {
 	ticker := time.NewTicker(VersionInterval)
 	defer ticker.Stop()
@@ -123,8 +133,9 @@ func (k *VersionMonitor) Run(ctx context.Context) error {
 	}
 }
 
-// applyClusterVersion compares the cluster version in the state with the one that this member knows. It logs a change, updates the metric and etcd's
-// storage version, and returns ErrDowngrade if this program is too old for the new version.
+// applyClusterVersion compares the cluster version in the state with the one that this member
+// knows. It logs a change, updates the metric and etcd's storage version, and returns ErrDowngrade
+// if this program is too old for the new version.
 func (k *VersionMonitor) applyClusterVersion() error {
 	v := k.State.AcquireView()
 	defer v.Release()
@@ -143,29 +154,36 @@ func (k *VersionMonitor) applyClusterVersion() error {
 		k.setClusterVersion(from, to)
 	}
 	storage := k.StorageVersion()
-	if to == membership.MinVersion || storage == to { // MinVersion says nothing about the members, so it is no storage version
+	// MinVersion says nothing about the members, so it is no storage version
+	if to == membership.MinVersion || storage == to {
 		return nil
 	}
 	if storage != "" {
-		k.Logger.Info("cluster version differs from storage version.", zap.String("cluster-version", to), zap.String("storage-version", storage))
+		k.Logger.Info("cluster version differs from storage version.", zap.String("cluster-version", to),
+			zap.String("storage-version", storage))
 	}
 	k.storageVersion.Store(&to)
 	k.Logger.Info("updated storage version", zap.String("new-storage-version", to))
 	if d := v.Members.Downgrade(); d.Enabled {
-		k.Logger.Info("The server is ready to downgrade", zap.String("target-version", d.TargetVersion), zap.String("server-version", k.ServerVersion))
+		k.Logger.Info("The server is ready to downgrade", zap.String("target-version", d.TargetVersion),
+			zap.String("server-version", k.ServerVersion))
 	}
 	return nil
 }
 
-// setClusterVersion records a change of the cluster version in the log and the metric, as etcd does. After a downgrade it asks for a flush of the
-// engine, in place of etcd's snapshot. from is empty for the first version.
+// setClusterVersion records a change of the cluster version in the log and the metric, as etcd
+// does. After a downgrade it asks for a flush of the engine, in place of etcd's snapshot. from is
+// empty for the first version.
 func (k *VersionMonitor) setClusterVersion(from, to string) {
 	k.clusterVersion = to
-	ids := []zap.Field{zap.Stringer("cluster-id", types.ID(k.ClusterID)), zap.Stringer("local-member-id", types.ID(k.MemberID))}
+	ids := []zap.Field{
+		zap.Stringer("cluster-id", types.ID(k.ClusterID)), zap.Stringer("local-member-id", types.ID(k.MemberID)),
+	}
 	if from == "" {
 		k.Logger.Info("set initial cluster version", append(ids, zap.String("cluster-version", version.Cluster(to)))...)
 	} else {
-		k.Logger.Info("updated cluster version", append(ids, zap.String("from", version.Cluster(from)), zap.String("to", version.Cluster(to)))...)
+		k.Logger.Info("updated cluster version",
+			append(ids, zap.String("from", version.Cluster(from)), zap.String("to", version.Cluster(to)))...)
 		k.metric.WithLabelValues(version.Cluster(from)).Set(0)
 	}
 	k.metric.WithLabelValues(version.Cluster(to)).Set(1)
@@ -176,7 +194,8 @@ func (k *VersionMonitor) setClusterVersion(from, to string) {
 	}
 }
 
-// proposeClusterVersion proposes the newest version that all members support. If it fails, the next tick retries it.
+// proposeClusterVersion proposes the newest version that all members support. If it fails, the next
+// tick retries it.
 func (k *VersionMonitor) proposeClusterVersion(ctx context.Context) {
 	members, err := k.readMembers(ctx)
 	if err != nil {
@@ -190,7 +209,8 @@ func (k *VersionMonitor) proposeClusterVersion(ctx context.Context) {
 		return
 	}
 	if from := members.ClusterVersion(); from == "" {
-		k.Logger.Info("setting up initial cluster version using v3 API", zap.String("cluster-version", version.Cluster(next)))
+		k.Logger.Info("setting up initial cluster version using v3 API",
+			zap.String("cluster-version", version.Cluster(next)))
 	} else {
 		k.Logger.Info("updating cluster version using v3 API",
 			zap.String("from", version.Cluster(from)), zap.String("to", version.Cluster(next)))
@@ -200,8 +220,8 @@ func (k *VersionMonitor) proposeClusterVersion(ctx context.Context) {
 	})
 }
 
-// readMembers returns the current members. The read is linearizable, because a new leader may not have applied the decisions
-// of its predecessor yet.
+// readMembers returns the current members. The read is linearizable, because a new leader may not
+// have applied the decisions of its predecessor yet.
 func (k *VersionMonitor) readMembers(ctx context.Context) (*membership.View, error) {
 	v, err := k.Requests.Read(ctx, true)
 	if err != nil {
@@ -240,7 +260,8 @@ func (k *VersionMonitor) serverVersions(ctx context.Context, members *membership
 		if m.ID != k.MemberID {
 			var err error
 			if server, err = k.Peers.ServerVersion(ctx, m); err != nil {
-				k.Logger.Debug("a member does not report its version", zap.Stringer("remote-member-id", types.ID(m.ID)), zap.Error(err))
+				k.Logger.Debug("a member does not report its version", zap.Stringer("remote-member-id", types.ID(m.ID)),
+					zap.Error(err))
 				server = ""
 			}
 		}

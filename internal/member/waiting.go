@@ -39,8 +39,9 @@ func Wake(ch chan<- struct{}) {
 	}
 }
 
-// watermark is a number that only grows. Goroutines can wait until it reaches a value. A client can make a goroutine wait
-// for a value that is never reached, so a waiter uses no processor time until then.
+// watermark is a number that only grows. Goroutines can wait until it reaches a value. A client can
+// make a goroutine wait for a value that is never reached, so a waiter uses no processor time until
+// then.
 type watermark struct {
 	mu struct {
 		sync.Mutex
@@ -49,7 +50,8 @@ type watermark struct {
 	}
 }
 
-// waiter is one waiting goroutine. heapIndex is its index in the heap, negative after it was removed.
+// waiter is one waiting goroutine. heapIndex is its index in the heap, negative after it was
+// removed.
 type waiter struct {
 	value     uint64
 	ch        chan struct{}
@@ -63,8 +65,8 @@ func newWatermark(reached uint64) *watermark {
 	return p
 }
 
-// Wait returns a channel that is closed once value is reached. cancel must be called when the channel is
-// not needed any more.
+// Wait returns a channel that is closed once value is reached. cancel must be called when the
+// channel is not needed any more.
 func (p *watermark) Wait(value uint64) (reached <-chan struct{}, cancel func()) {
 	w := &waiter{value: value, ch: make(chan struct{})}
 	p.mu.Lock()
@@ -133,8 +135,9 @@ func (w *waiters) Pop() any {
 	return last
 }
 
-// lazyTimeout is a context with a timeout whose timer starts when Done or Err is first called. Most requests that may have
-// to wait never do, and a timer would cost more than the rest of such a request.
+// lazyTimeout is a context with a timeout whose timer starts when Done or Err is first called. Most
+// requests that may have to wait never do, and a timer would cost more than the rest of such a
+// request.
 type lazyTimeout struct {
 	context.Context // the parent
 	until           time.Time
@@ -147,7 +150,8 @@ type lazyTimeout struct {
 	}
 }
 
-// withLazyTimeout returns a context that ends after d at the latest. end cancels the context and releases its timer.
+// withLazyTimeout returns a context that ends after d at the latest. end cancels the context and
+// releases its timer.
 func withLazyTimeout(parent context.Context, d time.Duration) (ctx context.Context, end func()) {
 	p := &lazyTimeout{Context: parent, until: time.Now().Add(d)}
 	return p, p.end

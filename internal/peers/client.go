@@ -17,7 +17,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/member"
 )
 
-// maxResponseBytes limits how much of another member's response is read. The largest responses list members, or the keys of a lease.
+// maxResponseBytes limits how much of another member's response is read. The largest responses list
+// members, or the keys of a lease.
 const maxResponseBytes = 64 << 20
 
 // Client makes HTTP requests to the peer URLs of other members.
@@ -26,7 +27,8 @@ type Client struct {
 	dialer  *Dialer
 	lg      *zap.Logger
 	timeout time.Duration // of a request to one URL
-	// clusterID is the cluster whose responses are accepted, 0 for any cluster. onClusterMismatch is called for responses of other clusters.
+	// clusterID is the cluster whose responses are accepted, 0 for any cluster. onClusterMismatch
+	// is called for responses of other clusters.
 	clusterID         uint64
 	onClusterMismatch func(url, cluster string)
 }
@@ -60,8 +62,9 @@ func (c *Client) WithTimeout(timeout time.Duration) *Client {
 	return &other
 }
 
-// InCluster returns a copy of the client that accepts only responses of the cluster id. It calls onMismatch for each response of another cluster,
-// with the URL and the ID of that cluster. Both clients share their connections.
+// InCluster returns a copy of the client that accepts only responses of the cluster id. It calls
+// onMismatch for each response of another cluster, with the URL and the ID of that cluster. Both
+// clients share their connections.
 func (c *Client) InCluster(id uint64, onMismatch func(url, cluster string)) *Client {
 	other := *c
 	other.clusterID, other.onClusterMismatch = id, onMismatch
@@ -104,7 +107,8 @@ func (r response) statusError() error {
 	return fmt.Errorf("the member answers %d: %.200s", r.status, strings.TrimSpace(string(r.body)))
 }
 
-// ask sends a request to a member. It tries the URLs of the member one after the other until it gets a response, whatever its status.
+// ask sends a request to a member. It tries the URLs of the member one after the other until it
+// gets a response, whatever its status.
 func (c *Client) ask(ctx context.Context, urls []string, q peerRequest) (r response, err error) {
 	err = errors.New("the member has no peer URL")
 	for _, url := range urls {
@@ -115,8 +119,8 @@ func (c *Client) ask(ctx context.Context, urls []string, q peerRequest) (r respo
 	return r, err
 }
 
-// askURL sends a request to one URL of a member and returns the response, whatever its status. It returns an error if a member of another cluster
-// responds.
+// askURL sends a request to one URL of a member and returns the response, whatever its status. It
+// returns an error if a member of another cluster responds.
 func (c *Client) askURL(ctx context.Context, url string, q peerRequest) (response, error) {
 	target := encodeSocketPath(url) + q.path
 	url += q.path
@@ -142,7 +146,8 @@ func (c *Client) askURL(ctx context.Context, url string, q peerRequest) (respons
 	return r, c.checkCluster(url, r)
 }
 
-// checkCluster returns an error if a response names another cluster than that of the client. It accepts responses without a cluster ID.
+// checkCluster returns an error if a response names another cluster than that of the client. It
+// accepts responses without a cluster ID.
 func (c *Client) checkCluster(url string, r response) error {
 	theirs, ours := r.header.Get(ClusterHeader), types.ID(c.clusterID).String()
 	if c.clusterID == 0 || theirs == "" || theirs == ours {

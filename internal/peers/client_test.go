@@ -26,7 +26,8 @@ import (
 
 const testPatience = 30 * time.Second
 
-// serveVersion serves the version of a member on a unix socket with the given name in the test's directory.
+// serveVersion serves the version of a member on a unix socket with the given name in the test's
+// directory.
 func serveVersion(t *testing.T, socket string, secure *tls.Config) {
 	ln, err := net.Listen("unix", socket)
 	require.NoError(t, err)
@@ -47,14 +48,19 @@ func serveVersion(t *testing.T, socket string, secure *tls.Config) {
 	})
 }
 
-// TestQuestionsOverSockets: members with unix sockets as peer URLs can be asked for their versions. Otherwise the cluster
-// would never get a version.
+// TestQuestionsOverSockets: members with unix sockets as peer URLs can be asked for their versions.
+// Otherwise the cluster would never get a version.
 func TestQuestionsOverSockets(t *testing.T) {
 	t.Chdir(t.TempDir())
 	ca := servertest.NewAuthority(t, "authority")
 	pair := ca.Issue("server", []string{"localhost"})
-	cfg := certs.Config{Role: "peer", Files: certs.Files{TrustedCAFile: servertest.WriteFile(t, ".", "ca.crt", ca.PEM())}, Logger: zap.NewNop(),
-		Now: time.Now, Resolver: net.DefaultResolver}
+	cfg := certs.Config{
+		Role:     "peer",
+		Files:    certs.Files{TrustedCAFile: servertest.WriteFile(t, ".", "ca.crt", ca.PEM())},
+		Logger:   zap.NewNop(),
+		Now:      time.Now,
+		Resolver: net.DefaultResolver,
+	}
 	cfg.CertFile, cfg.KeyFile = pair.WriteFiles(".", "server")
 	store, err := certs.Open(cfg)
 	require.NoError(t, err)
@@ -76,13 +82,18 @@ func TestQuestionsOverSockets(t *testing.T) {
 	require.Error(t, err, "its authority is not known")
 }
 
-// TestInWhoseNameAMemberAsks: the leader trusts the user name that another member sends only if the members authenticate
-// each other with certificates. The leader's refusal is returned as the error.
+// TestInWhoseNameAMemberAsks: the leader trusts the user name that another member sends only if the
+// members authenticate each other with certificates. The leader's refusal is returned as the error.
 func TestInWhoseNameAMemberAsks(t *testing.T) {
 	ca := servertest.NewAuthority(t, "authority")
 	dir := t.TempDir()
-	cfg := certs.Config{Role: "peer", Files: certs.Files{TrustedCAFile: servertest.WriteFile(t, dir, "ca.crt", ca.PEM())}, Logger: zap.NewNop(),
-		Now: time.Now, Resolver: net.DefaultResolver}
+	cfg := certs.Config{
+		Role:     "peer",
+		Files:    certs.Files{TrustedCAFile: servertest.WriteFile(t, dir, "ca.crt", ca.PEM())},
+		Logger:   zap.NewNop(),
+		Now:      time.Now,
+		Resolver: net.DefaultResolver,
+	}
 	cfg.CertFile, cfg.KeyFile = ca.Issue("member", []string{"127.0.0.1"}).WriteFiles(dir, "member")
 	store, err := certs.Open(cfg)
 	require.NoError(t, err)
@@ -100,7 +111,8 @@ func TestInWhoseNameAMemberAsks(t *testing.T) {
 		t.Cleanup(server.Close)
 		leader := membership.Member{PeerURLs: []string{scheme + server.Listener.Addr().String()}}
 		for _, by := range []auth.ForwardedCaller{{User: "Jürgen\n"}, {Token: "t.1"}, {}} {
-			_, err = NewClient(zap.NewNop(), testPatience, NewDialer(zap.NewNop(), certificates, netip.Addr{})).Promote(t.Context(), leader, 7, by)
+			_, err = NewClient(zap.NewNop(), testPatience,
+				NewDialer(zap.NewNop(), certificates, netip.Addr{})).Promote(t.Context(), leader, 7, by)
 			require.Equal(t, rpctypes.ErrGRPCUserEmpty, err)
 			if certificates == nil {
 				by.User = ""
@@ -110,7 +122,8 @@ func TestInWhoseNameAMemberAsks(t *testing.T) {
 	}
 }
 
-// TestConnectionsAreKept: members that forward requests of many clients open no connection for each request.
+// TestConnectionsAreKept: members that forward requests of many clients open no connection for each
+// request.
 func TestConnectionsAreKept(t *testing.T) {
 	const clients, rounds = 100, 20
 	for _, network := range []string{"tcp", "unix"} {

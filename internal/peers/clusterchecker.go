@@ -14,25 +14,28 @@ import (
 	"go.uber.org/zap/zapcore"
 )
 
-// ClusterHeader is the HTTP header in which members send the ID of their cluster, in requests and responses.
+// ClusterHeader is the HTTP header in which members send the ID of their cluster, in requests and
+// responses.
 const ClusterHeader = "X-Etcd-Cluster-ID"
 
 const (
-	// mismatchLogInterval is the shortest time between two log lines about the same member of another cluster. Such members retry many times a second.
+	// mismatchLogInterval is the shortest time between two log lines about the same member of
+	// another cluster. Such members retry many times a second.
 	mismatchLogInterval = time.Minute
-	// maxMismatchLogs is the number of members of other clusters that get separate log lines within mismatchLogInterval. All further ones share one
-	// line.
+	// maxMismatchLogs is the number of members of other clusters that get separate log lines within
+	// mismatchLogInterval. All further ones share one line.
 	maxMismatchLogs = 64
 )
 
-// clusterChecker refuses raft requests of members of other clusters. Wrong flags can make members of two clusters send requests to each other, so it
-// also counts and logs these requests.
+// clusterChecker refuses raft requests of members of other clusters. Wrong flags can make members
+// of two clusters send requests to each other, so it also counts and logs these requests.
 type clusterChecker struct {
 	lg          *zap.Logger
 	id, cluster types.ID
 	now         func() time.Time
 
-	// received counts the requests from other clusters. sent counts the requests of this member that reached another cluster.
+	// received counts the requests from other clusters. sent counts the requests of this member
+	// that reached another cluster.
 	received, sent atomic.Uint64
 
 	mu struct {
@@ -47,8 +50,9 @@ func newClusterChecker(lg *zap.Logger, id, cluster uint64) *clusterChecker {
 	return s
 }
 
-// logDue reports whether the caller should log a request from or to a member of another cluster, or should suppress the line because there was one
-// shortly before. subject identifies the member and the direction of the request.
+// logDue reports whether the caller should log a request from or to a member of another cluster, or
+// should suppress the line because there was one shortly before. subject identifies the member and
+// the direction of the request.
 func (s *clusterChecker) logDue(subject string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -71,7 +75,8 @@ func (s *clusterChecker) logDue(subject string) bool {
 const mismatchAdvice = "give all members the same --initial-cluster and --initial-cluster-token, and each a URL of its own; " +
 	"a member of another cluster keeps its ID in its data directory"
 
-// isRaftRequest reports whether rafthttp handles a request, by its path and method. Such a request must name its cluster.
+// isRaftRequest reports whether rafthttp handles a request, by its path and method. Such a request
+// must name its cluster.
 func isRaftRequest(r *http.Request) bool {
 	switch r.URL.Path {
 	case rafthttp.RaftPrefix, rafthttp.RaftSnapshotPrefix:
@@ -80,11 +85,13 @@ func isRaftRequest(r *http.Request) bool {
 	return strings.HasPrefix(r.URL.Path, rafthttp.RaftStreamPrefix+"/") && r.Method == http.MethodGet
 }
 
-// refuseMismatch checks the cluster of a request from another member, by its ClusterHeader. If a raft request comes from another cluster,
-// refuseMismatch responds with etcd's error and returns true.
+// refuseMismatch checks the cluster of a request from another member, by its ClusterHeader. If a
+// raft request comes from another cluster, refuseMismatch responds with etcd's error and returns
+// true.
 //
-// Otherwise the caller must serve the request. As in etcd, other requests are served for members of all clusters. refuseMismatch only counts requests
-// for checksums from another cluster, because their handler refuses them itself.
+// Otherwise the caller must serve the request. As in etcd, other requests are served for members of
+// all clusters. refuseMismatch only counts requests for checksums from another cluster, because
+// their handler refuses them itself.
 func (s *clusterChecker) refuseMismatch(w http.ResponseWriter, r *http.Request) (refused bool) {
 	theirs, raft := r.Header.Get(ClusterHeader), isRaftRequest(r)
 	hash := r.URL.Path == hashPath && r.Method == http.MethodGet && theirs != ""
@@ -109,21 +116,26 @@ func (s *clusterChecker) refuseMismatch(w http.ResponseWriter, r *http.Request) 
 	return true
 }
 
-// reportMismatch counts and logs that a member of the cluster theirs has answered a request of this member, which belongs to another cluster.
+// reportMismatch counts and logs that a member of the cluster theirs has answered a request of this
+// member, which belongs to another cluster.
 func (s *clusterChecker) reportMismatch(url, theirs string) {
 	s.sent.Add(1)
 	if s.logDue("at " + url + theirs) {
-		s.lg.Warn("refused a response from another cluster", zap.String("url", url), zap.String("local-member-cluster-id", s.cluster.String()),
+		s.lg.Warn("refused a response from another cluster", zap.String("url", url),
+			zap.String("local-member-cluster-id", s.cluster.String()),
 			zap.String("remote-peer-cluster-id", theirs), zap.Duration("next-line-after", mismatchLogInterval),
 			zap.String("advice", mismatchAdvice))
 	}
 }
 
-// versionAdvice is for a member whose messages are refused because of its version, see excludeEtcd35.
+// versionAdvice is for a member whose messages are refused because of its version, see
+// excludeEtcd35.
 const versionAdvice = "etcd 3.5 cannot be in one cluster with this program: stop all its members, and start this program on their data directories"
 
-// countingLogger returns the logger for rafthttp. rafthttp logs a line for each message that another cluster has refused, and reports these refusals
-// in no other way. So the logger counts these lines, and suppresses most of them. It also suppresses most lines about members of etcd 3.5.
+// countingLogger returns the logger for rafthttp. rafthttp logs a line for each message that
+// another cluster has refused, and reports these refusals in no other way. So the logger counts
+// these lines, and suppresses most of them. It also suppresses most lines about members of etcd
+// 3.5.
 func (s *clusterChecker) countingLogger() *zap.Logger {
 	return s.lg.WithOptions(zap.WrapCore(func(c zapcore.Core) zapcore.Core { return mismatchCore{c, s} }))
 }
@@ -139,24 +151,27 @@ func (c mismatchCore) With(fields []zapcore.Field) zapcore.Core {
 	return mismatchCore{c.Core.With(fields), c.s}
 }
 
-// Check implements zapcore.Core. Lines about mismatched cluster IDs or versions go to the method Write of c, and all others to the wrapped core.
+// Check implements zapcore.Core. Lines about mismatched cluster IDs or versions go to the method
+// Write of c, and all others to the wrapped core.
 func (c mismatchCore) Check(e zapcore.Entry, ce *zapcore.CheckedEntry) *zapcore.CheckedEntry {
 	switch e.Message {
-	case "request sent was ignored by remote peer due to cluster ID mismatch", "request sent was ignored due to cluster ID mismatch",
+	case "request sent was ignored by remote peer due to cluster ID mismatch",
+		"request sent was ignored due to cluster ID mismatch",
 		versionRefused, versionIgnored:
 		return ce.AddCore(e, c)
 	}
 	return c.Core.Check(e, ce)
 }
 
-// Lines of rafthttp about a member with another version. The first is about a request from that member, and the second about one to it.
+// Lines of rafthttp about a member with another version. The first is about a request from that
+// member, and the second about one to it.
 const (
 	versionRefused = "failed version compatibility check"
 	versionIgnored = "request sent was ignored by remote peer due to server version incompatibility"
 )
 
-// Write implements zapcore.Core. It gets only the lines about mismatched cluster IDs or versions. It counts those about clusters, and logs a line if one
-// about the member is due.
+// Write implements zapcore.Core. It gets only the lines about mismatched cluster IDs or versions.
+// It counts those about clusters, and logs a line if one about the member is due.
 func (c mismatchCore) Write(e zapcore.Entry, fields []zapcore.Field) error {
 	subject, advice := "to ", mismatchAdvice
 	if e.Message == versionRefused || e.Message == versionIgnored {
@@ -172,6 +187,9 @@ func (c mismatchCore) Write(e zapcore.Entry, fields []zapcore.Field) error {
 	if !c.s.logDue(subject) || !c.Enabled(e.Level) {
 		return nil
 	}
-	e.Level = zapcore.WarnLevel // rafthttp logs an error, but the cause is a wrong configuration and not a failure of this member
-	return c.Core.Write(e, append(fields, zap.Duration("next-line-after", mismatchLogInterval), zap.String("advice", advice)))
+	// rafthttp logs an error, but the cause is a wrong configuration and not a failure of this
+	// member
+	e.Level = zapcore.WarnLevel
+	return c.Core.Write(e, append(fields, zap.Duration("next-line-after", mismatchLogInterval),
+		zap.String("advice", advice)))
 }

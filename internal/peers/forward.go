@@ -48,7 +48,8 @@ func (c *Client) Progress(ctx context.Context, m membership.Member) (p member.Pr
 
 // Forward has another member execute a call. reserve is called with the size of the response before
 // it is read. Only ctx limits the time, but a call that may wait also fails if its connection goes
-// silent. The error is request.ErrNotForwarded or a request.Refusal if the call has certainly not begun.
+// silent. The error is request.ErrNotForwarded or a request.Refusal if the call has certainly not
+// begun.
 func (c *Client) Forward(
 	ctx context.Context, m membership.Member, call *request.ForwardedCall, reserve func(bytes int64) error,
 ) (request.ForwardedResult, error) {
@@ -147,7 +148,9 @@ type ForwardingConfig struct {
 	// Execute executes a call and passes its result to respond. It returns an error instead if it
 	// does not begin the call. isVerified says that the sender has a certificate of the cluster's
 	// authority.
-	Execute func(ctx context.Context, call *request.ForwardedCall, isVerified bool, respond func(request.ForwardedResult)) error
+	Execute func(
+		ctx context.Context, call *request.ForwardedCall, isVerified bool, respond func(request.ForwardedResult),
+	) error
 }
 
 // RegisterForwarding registers the handlers for Client.Progress and Client.Forward.

@@ -26,7 +26,9 @@ func TestForwardAtMostOnce(t *testing.T) {
 		c := ForwardingConfig{
 			ClusterID: 7, Logger: zap.NewNop(), MaxMessageBytes: func() int { return 100 },
 			Progress: func(bool) member.Progress { return member.Progress{Member: 2, CanServe: true} },
-			Execute: func(_ context.Context, call *request.ForwardedCall, _ bool, respond func(request.ForwardedResult)) error {
+			Execute: func(
+				_ context.Context, call *request.ForwardedCall, _ bool, respond func(request.ForwardedResult),
+			) error {
 				executed.Add(1)
 				respond(request.ForwardedResult{Message: append(call.Message, call.Token...), Applied: 5})
 				return nil
@@ -85,7 +87,9 @@ func serveCalls(t *testing.T, network, address string, execute func(context.Cont
 	RegisterForwarding(mux.Handle, ForwardingConfig{
 		ClusterID: 7, Logger: zap.NewNop(), MaxMessageBytes: func() int { return 100 },
 		Progress: func(bool) member.Progress { return member.Progress{CanServe: true} },
-		Execute: func(ctx context.Context, call *request.ForwardedCall, _ bool, respond func(request.ForwardedResult)) error {
+		Execute: func(
+			ctx context.Context, call *request.ForwardedCall, _ bool, respond func(request.ForwardedResult),
+		) error {
 			err := execute(ctx)
 			if err == nil {
 				respond(request.ForwardedResult{Message: call.Message})

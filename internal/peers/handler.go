@@ -20,8 +20,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// JoinProgressPath is the path at which a joining member reports on its peer URLs how much of the cluster's data it has received. It serves no
-// clients before it has all data.
+// JoinProgressPath is the path at which a joining member reports on its peer URLs how much of the
+// cluster's data it has received. It serves no clients before it has all data.
 const JoinProgressPath = "/dolmen/joining"
 
 // JoinProgress is the JSON response at JoinProgressPath.
@@ -32,41 +32,50 @@ type JoinProgress struct {
 	Applied uint64 `json:"applied"`
 }
 
-// HandlerConfig has the functions of this member that the handlers call. They are called from many goroutines.
+// HandlerConfig has the functions of this member that the handlers call. They are called from many
+// goroutines.
 type HandlerConfig struct {
 	ClusterID uint64
 	Logger    *zap.Logger
-	// IsRunning reports whether this member participates in its cluster. It does not while it starts and compares its data with that of the other
-	// members.
+	// IsRunning reports whether this member participates in its cluster. It does not while it
+	// starts and compares its data with that of the other members.
 	IsRunning func() bool
-	// Members returns the members by ascending ID. known is false until this member has applied the log that it had at its start: before that, the
-	// list may lack members, or show members as not started that have run before.
+	// Members returns the members by ascending ID. known is false until this member has applied the
+	// log that it had at its start: before that, the list may lack members, or show members as not
+	// started that have run before.
 	Members func() (members []membership.Member, known bool)
 	// HasUsers reports whether the cluster requires authentication.
 	HasUsers func() bool
-	// HashKV returns the checksum of the history up to a revision, and the current revision. The revision 0 stands for the current one. The
-	// error is mvcc.ErrCompacted, mvcc.ErrFuture or an error of the engine.
+	// HashKV returns the checksum of the history up to a revision, and the current revision. The
+	// revision 0 stands for the current one. The error is mvcc.ErrCompacted, mvcc.ErrFuture or an
+	// error of the engine.
 	HashKV func(revision int64) (hash mvcc.Hash, current int64, err error)
-	// AwaitCommitted blocks until this member has applied every entry that was committed at the time of the call.
+	// AwaitCommitted blocks until this member has applied every entry that was committed at the
+	// time of the call.
 	AwaitCommitted func(ctx context.Context) error
-	// Renew renews leases on the leader, with the results of member.Lessor.Renew. Error: lease.ErrNotPrimary.
+	// Renew renews leases on the leader, with the results of member.Lessor.Renew. Error:
+	// lease.ErrNotPrimary.
 	Renew func(ctx context.Context, ids []int64) (ttls []int64, err error)
-	// TimeToLive returns the remaining time of a lease. Errors: lease.ErrNotFound, lease.ErrNotPrimary.
+	// TimeToLive returns the remaining time of a lease. Errors: lease.ErrNotFound,
+	// lease.ErrNotPrimary.
 	TimeToLive func(id int64) (lease.TimeToLive, error)
 	// Downgrading reports whether the cluster is being downgraded.
 	Downgrading  func(ctx context.Context) (bool, error)
 	JoinProgress func() (JoinProgress, error)
 	// Candidate is the start.Candidate of this member. It must encode as JSON.
 	Candidate any
-	// BackupReport returns the report of this member about the continuous backup. It must encode as JSON.
+	// BackupReport returns the report of this member about the continuous backup. It must encode as
+	// JSON.
 	BackupReport func() any
 	// Settings returns the settings that the members share. They must encode as JSON.
 	Settings func() any
 	// ReceiveDiskReport records the report of another member and returns that of this one.
 	ReceiveDiskReport func(member.DiskReport) member.DiskReport
-	// Promote promotes a learner to a voting member on behalf of an administrator, and returns all members after that.
+	// Promote promotes a learner to a voting member on behalf of an administrator, and returns all
+	// members after that.
 	Promote func(ctx context.Context, by auth.ForwardedCaller, id uint64) ([]membership.Member, error)
-	// Join adds another machine, which has asked for it, as a learner with a peer URL. isVerified says that it has a certificate of the cluster's authority.
+	// Join adds another machine, which has asked for it, as a learner with a peer URL. isVerified
+	// says that it has a certificate of the cluster's authority.
 	Join func(ctx context.Context, isVerified bool, peerURL string) error
 	// ErrorText returns the text of an error that clients of the gRPC services receive.
 	ErrorText func(error) string
@@ -74,7 +83,8 @@ type HandlerConfig struct {
 
 type handler struct{ HandlerConfig }
 
-// RegisterHandlers registers the handlers for all requests that members make to each other, except those of raft. It calls handle with each route.
+// RegisterHandlers registers the handlers for all requests that members make to each other, except
+// those of raft. It calls handle with each route.
 func RegisterHandlers(handle func(pattern string, h http.Handler), c HandlerConfig) {
 	h := handler{c}
 	handle(membersPath, allowMethod(http.MethodGet, h.serveMembers))
@@ -92,7 +102,8 @@ func RegisterHandlers(handle func(pattern string, h http.Handler), c HandlerConf
 	handle("POST "+diskPath, http.HandlerFunc(h.serveDiskReport))
 }
 
-// WhenRunning returns a handler that refuses requests until the member participates in its cluster. The other members then retry.
+// WhenRunning returns a handler that refuses requests until the member participates in its cluster.
+// The other members then retry.
 func WhenRunning(isRunning func() bool, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !isRunning() {
@@ -117,7 +128,8 @@ func allowMethod(method string, next http.HandlerFunc) http.HandlerFunc {
 	}
 }
 
-// writeJSON writes answer as the response to a request. It cannot report an error to the other member, because it has already begun the response.
+// writeJSON writes answer as the response to a request. It cannot report an error to the other
+// member, because it has already begun the response.
 func (h handler) writeJSON(w http.ResponseWriter, answer any) {
 	w.Header().Set("Content-Type", "application/json")
 	if err := json.NewEncoder(w).Encode(answer); err != nil {
@@ -125,7 +137,8 @@ func (h handler) writeJSON(w http.ResponseWriter, answer any) {
 	}
 }
 
-// serveDowngrading reports whether the cluster is being downgraded to an earlier version. Members of etcd ask for it before they join.
+// serveDowngrading reports whether the cluster is being downgraded to an earlier version. Members
+// of etcd ask for it before they join.
 func (h handler) serveDowngrading(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set(ClusterHeader, types.ID(h.ClusterID).String())
 	enabled, err := h.Downgrading(r.Context())
@@ -156,8 +169,9 @@ func (h handler) serveCandidate(w http.ResponseWriter, _ *http.Request) {
 // backupPath is the path at which a member reports what it knows about the continuous backup.
 const backupPath = "/dolmen/backup"
 
-// BackupReport asks another member for its report about the continuous backup, and decodes the answer from JSON into report. Members of etcd and of
-// older versions have no such report, and BackupReport then leaves report unchanged.
+// BackupReport asks another member for its report about the continuous backup, and decodes the
+// answer from JSON into report. Members of etcd and of older versions have no such report, and
+// BackupReport then leaves report unchanged.
 func (c *Client) BackupReport(ctx context.Context, m membership.Member, report any) error {
 	return c.askOptional(ctx, m, backupPath, report)
 }
@@ -188,7 +202,8 @@ func (h handler) serveBackupReport(w http.ResponseWriter, _ *http.Request) {
 const settingsPath = "/dolmen/settings"
 
 // Settings asks another member for the settings that the members share, and decodes them from JSON
-// into settings. Members of etcd and of older versions tell none, and settings then stays unchanged.
+// into settings. Members of etcd and of older versions tell none, and settings then stays
+// unchanged.
 func (c *Client) Settings(ctx context.Context, m membership.Member, settings any) error {
 	return c.askOptional(ctx, m, settingsPath, settings)
 }
@@ -197,15 +212,18 @@ func (h handler) serveSettings(w http.ResponseWriter, _ *http.Request) {
 	h.writeJSON(w, h.Settings())
 }
 
-// diskPath is the path at which a member receives the disk report of another one. It responds with its own report.
+// diskPath is the path at which a member receives the disk report of another one. It responds with
+// its own report.
 const diskPath = "/dolmen/disk"
 
 // maxDiskReport is the largest report in bytes. It has two numbers.
 const maxDiskReport = 4 << 10
 
-// ReportDisk sends the disk report of this member to another one, and returns the disk report of the other member. The result is empty for members of
-// etcd and of older versions.
-func (c *Client) ReportDisk(ctx context.Context, m membership.Member, own member.DiskReport) (answer member.DiskReport, err error) {
+// ReportDisk sends the disk report of this member to another one, and returns the disk report of
+// the other member. The result is empty for members of etcd and of older versions.
+func (c *Client) ReportDisk(
+	ctx context.Context, m membership.Member, own member.DiskReport,
+) (answer member.DiskReport, err error) {
 	body, err := json.Marshal(own)
 	if err != nil {
 		return answer, err
@@ -235,8 +253,9 @@ func (h handler) serveDiskReport(w http.ResponseWriter, r *http.Request) {
 	h.writeJSON(w, h.ReceiveDiskReport(report))
 }
 
-// ClockDifference returns by how much the clock of another member is ahead of the clock of this machine. It assumes that the member has read its
-// clock halfway between request and response, so the result can be wrong by up to doubt. Members of etcd answer too, because rafthttp has this
+// ClockDifference returns by how much the clock of another member is ahead of the clock of this
+// machine. It assumes that the member has read its clock halfway between request and response, so
+// the result can be wrong by up to doubt. Members of etcd answer too, because rafthttp has this
 // request to measure delays.
 func (c *Client) ClockDifference(ctx context.Context, m membership.Member) (ahead, doubt time.Duration, err error) {
 	start := time.Now()

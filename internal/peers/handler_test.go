@@ -21,7 +21,9 @@ import (
 func TestBackupReport(t *testing.T) {
 	type report struct{ Target, Newest string }
 	want := report{"file:///backups", "lines/a"}
-	dolmen := httptest.NewServer(http.HandlerFunc(handler{HandlerConfig{BackupReport: func() any { return want }, Logger: zap.NewNop()}}.serveBackupReport))
+	dolmen := httptest.NewServer(http.HandlerFunc(handler{
+		HandlerConfig{BackupReport: func() any { return want }, Logger: zap.NewNop()},
+	}.serveBackupReport))
 	defer dolmen.Close()
 	etcd := httptest.NewServer(http.NotFoundHandler())
 	defer etcd.Close()
@@ -42,7 +44,8 @@ func TestBackupReport(t *testing.T) {
 	require.ErrorContains(t, err, down.URL)
 }
 
-// TestCandidate asks a member of Dolmen, one of etcd that is starting, a machine without a cluster, and one that is no member.
+// TestCandidate asks a member of Dolmen, one of etcd that is starting, a machine without a cluster,
+// and one that is no member.
 func TestCandidate(t *testing.T) {
 	type candidate struct{ ID int }
 	serve := func(h http.Handler) string {
@@ -63,7 +66,9 @@ func TestCandidate(t *testing.T) {
 		candidate
 	}{
 		serve(dolmen): {7, candidate{3}}, serve(etcd): {8, candidate{}},
-		serve(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(`{"id":4}`)) })): {0, candidate{4}},
+		serve(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(`{"id":4}`)) })): {
+			0, candidate{4},
+		},
 	} {
 		var got candidate
 		cluster, err := c.Candidate(t.Context(), url, &got)
@@ -104,11 +109,14 @@ func TestReportDisk(t *testing.T) {
 		heard = append(heard, r)
 		return member.DiskReport{Member: 2, Level: member.DiskFull}
 	}
-	dolmen := httptest.NewServer(http.HandlerFunc(handler{HandlerConfig{ReceiveDiskReport: receive, Logger: zap.NewNop()}}.serveDiskReport))
+	dolmen := httptest.NewServer(
+		http.HandlerFunc(handler{HandlerConfig{ReceiveDiskReport: receive, Logger: zap.NewNop()}}.serveDiskReport))
 	defer dolmen.Close()
 	etcd := httptest.NewServer(http.NotFoundHandler())
 	defer etcd.Close()
-	broken := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("?")) }))
+	broken := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = w.Write([]byte("?"))
+	}))
 	defer broken.Close()
 	c := NewClient(zap.NewNop(), testPatience, nil)
 	defer c.CloseIdleConnections()
@@ -154,12 +162,20 @@ func TestClockDifference(t *testing.T) {
 	require.ErrorContains(t, err, "404")
 }
 
-// TestServeMembers compares the response with that of etcd 3.7.3. A member that has not applied its log does not tell its members.
+// TestServeMembers compares the response with that of etcd 3.7.3. A member that has not applied its
+// log does not tell its members.
 func TestServeMembers(t *testing.T) {
 	known, mux := true, http.NewServeMux()
-	RegisterHandlers(mux.Handle, HandlerConfig{ClusterID: 0xcdf818194e3a8c32, Logger: zap.NewNop(), HasUsers: func() bool { return false }, Members: func() ([]membership.Member, bool) {
-		return []membership.Member{{ID: 0x8e9e05c52164694d, PeerURLs: []string{"http://a"}, Name: "n", ClientURLs: []string{"http://c"}}}, known
-	}})
+	RegisterHandlers(mux.Handle, HandlerConfig{
+		ClusterID: 0xcdf818194e3a8c32,
+		Logger:    zap.NewNop(),
+		HasUsers:  func() bool { return false },
+		Members: func() ([]membership.Member, bool) {
+			return []membership.Member{
+				{ID: 0x8e9e05c52164694d, PeerURLs: []string{"http://a"}, Name: "n", ClientURLs: []string{"http://c"}},
+			}, known
+		},
+	})
 	do := func(method string) *httptest.ResponseRecorder {
 		w := httptest.NewRecorder()
 		mux.ServeHTTP(w, httptest.NewRequest(method, "/members", nil))
@@ -168,7 +184,8 @@ func TestServeMembers(t *testing.T) {
 	w := do(http.MethodGet)
 	require.Equal(t, "application/json", w.Header().Get("Content-Type"))
 	require.Equal(t, "cdf818194e3a8c32", w.Header().Get(ClusterHeader))
-	require.Equal(t, `[{"id":10276657743932975437,"peerURLs":["http://a"],"name":"n","clientURLs":["http://c"]}]`+"\n", w.Body.String())
+	require.Equal(t, `[{"id":10276657743932975437,"peerURLs":["http://a"],"name":"n","clientURLs":["http://c"]}]`+"\n",
+		w.Body.String())
 	require.Equal(t, "true", w.Header().Get(LogAppliedHeader))
 	known = false
 	w = do(http.MethodGet)
@@ -178,8 +195,8 @@ func TestServeMembers(t *testing.T) {
 	require.Equal(t, http.StatusMethodNotAllowed, do(http.MethodPost).Code)
 }
 
-// TestMembersAreAskedAtOnce: Hashes asks all members concurrently, so that members that start together do not wait for one
-// after the other.
+// TestMembersAreAskedAtOnce: Hashes asks all members concurrently, so that members that start
+// together do not wait for one after the other.
 func TestMembersAreAskedAtOnce(t *testing.T) {
 	asked, all := make(chan struct{}, 4), make(chan struct{})
 	var members []membership.Member
@@ -210,24 +227,30 @@ func TestMembersAreAskedAtOnce(t *testing.T) {
 	}
 }
 
-// TestServeHashKV compares the responses with those of etcd 3.7.3. The member knows revisions 3 to 9.
+// TestServeHashKV compares the responses with those of etcd 3.7.3. The member knows revisions 3
+// to 9.
 func TestServeHashKV(t *testing.T) {
 	mux := http.NewServeMux()
-	RegisterHandlers(mux.Handle, HandlerConfig{ClusterID: 0xcdf818194e3a8c32, Logger: zap.NewNop(), HashKV: func(revision int64) (mvcc.Hash, int64, error) {
-		switch {
-		case revision > 9:
-			return mvcc.Hash{}, 9, mvcc.ErrFuture
-		case revision > 0 && revision < 3:
-			return mvcc.Hash{}, 9, mvcc.ErrCompacted
-		}
-		return mvcc.Hash{Sum: 77, Compacted: -1, Revision: revision}, 9, nil
-	}})
+	RegisterHandlers(mux.Handle, HandlerConfig{
+		ClusterID: 0xcdf818194e3a8c32,
+		Logger:    zap.NewNop(),
+		HashKV: func(revision int64) (mvcc.Hash, int64, error) {
+			switch {
+			case revision > 9:
+				return mvcc.Hash{}, 9, mvcc.ErrFuture
+			case revision > 0 && revision < 3:
+				return mvcc.Hash{}, 9, mvcc.ErrCompacted
+			}
+			return mvcc.Hash{Sum: 77, Compacted: -1, Revision: revision}, 9, nil
+		},
+	})
 	for _, test := range []struct {
 		method, cluster, body string
 		code                  int
 		want                  string
 	}{
-		{"GET", "", `{"revision":5}`, 200, `{"header":{"revision":9},"hash":77,"compact_revision":-1,"hash_revision":5}`},
+		{"GET", "", `{"revision":5}`, 200,
+			`{"header":{"revision":9},"hash":77,"compact_revision":-1,"hash_revision":5}`},
 		{"GET", "cdf818194e3a8c32", `{}`, 200, `{"header":{"revision":9},"hash":77,"compact_revision":-1}`},
 		{"GET", "1", `{}`, 412, "cluster ID mismatch\n"},
 		{"GET", "", ``, 400, "error unmarshalling request\n"},

@@ -20,14 +20,17 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// hashPath is the path at which members request the checksum of each other's data. Its handler refuses requests of other clusters itself.
+// hashPath is the path at which members request the checksum of each other's data. Its handler
+// refuses requests of other clusters itself.
 const hashPath = "/members/hashkv"
 
-// maxHashResponseBytes limits how much of a response is read. The response has four numbers or a line of text.
+// maxHashResponseBytes limits how much of a response is read. The response has four numbers or a
+// line of text.
 const maxHashResponseBytes = 64 << 10
 
-// Hashes requests the checksum of the data at a revision from the given members, to compare it with the data of this one. It asks all members
-// concurrently, because a starting member waits for the result, and members that do not respond would otherwise delay it by one timeout each.
+// Hashes requests the checksum of the data at a revision from the given members, to compare it with
+// the data of this one. It asks all members concurrently, because a starting member waits for the
+// result, and members that do not respond would otherwise delay it by one timeout each.
 func (c *Client) Hashes(ctx context.Context, members []membership.Member, revision int64) []member.PeerHash {
 	peers := make([]member.PeerHash, len(members))
 	var requests sync.WaitGroup
@@ -38,7 +41,8 @@ func (c *Client) Hashes(ctx context.Context, members []membership.Member, revisi
 	return peers
 }
 
-// hashOf requests the checksum from one member. It tries the URLs of the member one after the other until one responds.
+// hashOf requests the checksum from one member. It tries the URLs of the member one after the other
+// until one responds.
 func (c *Client) hashOf(ctx context.Context, peerMember membership.Member, revision int64) member.PeerHash {
 	peer := member.PeerHash{ID: peerMember.ID, URLs: peerMember.PeerURLs, Err: errors.New("the member has no peer URL")}
 	for _, url := range peerMember.PeerURLs {
@@ -57,7 +61,13 @@ func (c *Client) hashAt(ctx context.Context, url string, revision int64) (a memb
 	if err != nil {
 		return a, fmt.Errorf("ask for a checksum: %w", err)
 	}
-	q := peerRequest{method: http.MethodGet, path: hashPath, header: http.Header{}, body: body, limit: maxHashResponseBytes}
+	q := peerRequest{
+		method: http.MethodGet,
+		path:   hashPath,
+		header: http.Header{},
+		body:   body,
+		limit:  maxHashResponseBytes,
+	}
 	q.header.Set("Content-Type", "application/json")
 	q.header.Set(ClusterHeader, types.ID(c.clusterID).String())
 	r, err := c.askURL(ctx, url, q)
@@ -71,12 +81,17 @@ func (c *Client) hashAt(ctx context.Context, url string, revision int64) (a memb
 	if err := json.Unmarshal(r.body, &answer); err != nil {
 		return a, fmt.Errorf("read a checksum from %.80q: %w", r.body, err)
 	}
-	a.Hash = mvcc.Hash{Sum: answer.GetHash(), Compacted: answer.GetCompactRevision(), Revision: answer.GetHashRevision()}
+	a.Hash = mvcc.Hash{
+		Sum:       answer.GetHash(),
+		Compacted: answer.GetCompactRevision(),
+		Revision:  answer.GetHashRevision(),
+	}
 	a.CurrentRevision = answer.GetHeader().GetRevision()
 	return a, nil
 }
 
-// hashError returns the error for a response to a request for a checksum. It recognizes known errors by status and text, which are those of etcd.
+// hashError returns the error for a response to a request for a checksum. It recognizes known
+// errors by status and text, which are those of etcd.
 func hashError(r response) error {
 	for _, known := range []struct {
 		status int
@@ -96,8 +111,9 @@ func hashError(r response) error {
 // maxHashRequest limits the body of a request for a checksum, which contains one number.
 const maxHashRequest = 4 << 10
 
-// serveHashKV answers the request of Client.Hashes with the checksum of this member's data at a revision. Members of etcd make this request too, so
-// the error texts and status codes are those of etcd.
+// serveHashKV answers the request of Client.Hashes with the checksum of this member's data at a
+// revision. Members of etcd make this request too, so the error texts and status codes are those of
+// etcd.
 func (h handler) serveHashKV(w http.ResponseWriter, r *http.Request) {
 	cluster := types.ID(h.ClusterID).String()
 	if theirs := r.Header.Get(ClusterHeader); theirs != "" && theirs != cluster {

@@ -11,9 +11,9 @@ import (
 	"time"
 )
 
-// A forwarded call that may wait has heartbeats in both directions, because a silent connection does
-// not tell one side that the other has given up. The sender appends a byte to the body at intervals.
-// The executing member answers each with the status 102.
+// A forwarded call that may wait has heartbeats in both directions, because a silent connection
+// does not tell one side that the other has given up. The sender appends a byte to the body at
+// intervals. The executing member answers each with the status 102.
 const (
 	// lengthHeader marks a request with heartbeats. It has the length of the message before them.
 	lengthHeader = "X-Dolmen-Length"

@@ -52,7 +52,8 @@ func (c *Client) Join(ctx context.Context, urls []string, own string) error {
 	case err != nil:
 		return err
 	case r.status == http.StatusNotFound:
-		return errors.New("it runs etcd; add this machine with `etcdctl member add NAME --learner --peer-urls=" + own + "`")
+		return errors.New("it runs etcd; add this machine with `etcdctl member add NAME --learner --peer-urls=" + own +
+			"`")
 	case r.header.Get(callBackHeader) != "":
 		return CallBackError(fmt.Sprintf("%.1000s", strings.TrimSpace(string(r.body))))
 	case strings.Contains(string(r.body), rpctypes.ErrorDesc(rpctypes.ErrGRPCUserEmpty)):
@@ -101,7 +102,8 @@ func (c *Client) CheckJoiner(ctx context.Context, isVerified bool, peerURL strin
 	}
 	isMember := r.header.Get(ClusterHeader) != ""
 	if r.status != http.StatusOK || isMember || json.Unmarshal(r.body, &candidate) != nil || !candidate.Joins {
-		return CallBackError("the machine at " + peerURL + " does not ask to join; correct --initial-advertise-peer-urls")
+		return CallBackError("the machine at " + peerURL +
+			" does not ask to join; correct --initial-advertise-peer-urls")
 	}
 	return nil
 }

@@ -12,7 +12,9 @@ import (
 )
 
 func TestCheckJoiner(t *testing.T) {
-	c := NewClient(zap.NewNop(), testPatience, nil).InCluster(1, func(string, string) { t.Error("a mismatch was counted") })
+	c := NewClient(zap.NewNop(), testPatience, nil).InCluster(1, func(string, string) {
+		t.Error("a mismatch was counted")
+	})
 	defer c.CloseIdleConnections()
 	for _, tc := range []struct{ cluster, body, want string }{
 		{body: `{"joins":true}`},

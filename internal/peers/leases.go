@@ -26,7 +26,8 @@ const (
 	protobufType   = "application/protobuf"
 )
 
-// maxLeaseRequest is the largest request about a lease in bytes, as in etcd. Such a request has little more than a number.
+// maxLeaseRequest is the largest request about a lease in bytes, as in etcd. Such a request has
+// little more than a number.
 const maxLeaseRequest = 64 << 10
 
 // Error texts that members of etcd recognise.
@@ -38,8 +39,9 @@ const (
 
 var errBadRequest = errors.New("error unmarshalling request")
 
-// renewOne asks the leader to renew one lease, with etcd's request. It returns the time to live of the lease in seconds. Errors: lease.ErrNotFound,
-// lease.ErrNotPrimary if the member is not the leader, request.ErrApplyTimeout if the leader has not caught up with the log.
+// renewOne asks the leader to renew one lease, with etcd's request. It returns the time to live of
+// the lease in seconds. Errors: lease.ErrNotFound, lease.ErrNotPrimary if the member is not the
+// leader, request.ErrApplyTimeout if the leader has not caught up with the log.
 func (c *Client) renewOne(ctx context.Context, leader membership.Member, id int64) (ttl int64, err error) {
 	var res pb.LeaseKeepAliveResponse
 	if err := c.requestLease(ctx, leader, renewPath, &pb.LeaseKeepAliveRequest{ID: id}, &res); err != nil {
@@ -51,8 +53,9 @@ func (c *Client) renewOne(ctx context.Context, leader membership.Member, id int6
 	return res.GetTTL(), nil
 }
 
-// TimeToLive asks the leader for the remaining time and the keys of a lease. Errors: lease.ErrNotFound, lease.ErrNotPrimary if the member is not the
-// leader, request.ErrApplyTimeout if the leader has not caught up with the log.
+// TimeToLive asks the leader for the remaining time and the keys of a lease. Errors:
+// lease.ErrNotFound, lease.ErrNotPrimary if the member is not the leader, request.ErrApplyTimeout
+// if the leader has not caught up with the log.
 func (c *Client) TimeToLive(ctx context.Context, leader membership.Member, id int64) (t lease.TimeToLive, err error) {
 	req := &leasepb.LeaseInternalRequest{LeaseTimeToLiveRequest: &pb.LeaseTimeToLiveRequest{ID: id, Keys: true}}
 	var res leasepb.LeaseInternalResponse
@@ -70,9 +73,12 @@ func (c *Client) TimeToLive(ctx context.Context, leader membership.Member, id in
 	return t, nil
 }
 
-// requestLease sends a request about a lease to the leader and decodes the response into res. Errors: lease.ErrNotFound,
-// lease.ErrNotPrimary, request.ErrApplyTimeout, and those of the connection.
-func (c *Client) requestLease(ctx context.Context, leader membership.Member, path string, req, res proto.Message) error {
+// requestLease sends a request about a lease to the leader and decodes the response into res.
+// Errors: lease.ErrNotFound, lease.ErrNotPrimary, request.ErrApplyTimeout, and those of the
+// connection.
+func (c *Client) requestLease(
+	ctx context.Context, leader membership.Member, path string, req, res proto.Message,
+) error {
 	body, err := proto.Marshal(req)
 	if err != nil {
 		return err
@@ -97,7 +103,9 @@ func (c *Client) requestLease(ctx context.Context, leader membership.Member, pat
 // leaseHandler returns a handler for requests of other members about a lease. The handler reads the
 // body of a request and passes it to answer, which returns the response, or an error and its HTTP
 // status.
-func (h handler) leaseHandler(answer func(ctx context.Context, body []byte) (proto.Message, int, error)) http.HandlerFunc {
+func (h handler) leaseHandler(
+	answer func(ctx context.Context, body []byte) (proto.Message, int, error),
+) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxLeaseRequest))
 		var large *http.MaxBytesError
@@ -124,7 +132,8 @@ func (h handler) leaseHandler(answer func(ctx context.Context, body []byte) (pro
 	}
 }
 
-// renewLease answers a request to renew one lease, which Client.renewOne or a member of etcd has sent. It is an argument of leaseHandler.
+// renewLease answers a request to renew one lease, which Client.renewOne or a member of etcd has
+// sent. It is an argument of leaseHandler.
 func (h handler) renewLease(ctx context.Context, body []byte) (proto.Message, int, error) {
 	var req pb.LeaseKeepAliveRequest
 	if err := proto.Unmarshal(body, &req); err != nil {
@@ -142,8 +151,8 @@ func (h handler) renewLease(ctx context.Context, body []byte) (proto.Message, in
 	return &pb.LeaseKeepAliveResponse{ID: req.GetID(), TTL: ttl}, http.StatusOK, nil
 }
 
-// awaitRenewal renews a lease and returns its time to live in seconds, 0 if the lease does not exist. If the lease cannot be renewed yet,
-// awaitRenewal retries until ctx ends.
+// awaitRenewal renews a lease and returns its time to live in seconds, 0 if the lease does not
+// exist. If the lease cannot be renewed yet, awaitRenewal retries until ctx ends.
 func (h handler) awaitRenewal(ctx context.Context, id int64) (ttl int64, err error) {
 	for {
 		ttls, err := h.Renew(ctx, []int64{id})
@@ -163,8 +172,8 @@ func (h handler) awaitRenewal(ctx context.Context, id int64) (ttl int64, err err
 	}
 }
 
-// leaseTimeToLive answers a request for the remaining time of a lease, which Client.TimeToLive or a member of etcd has sent. It is an argument of
-// leaseHandler.
+// leaseTimeToLive answers a request for the remaining time of a lease, which Client.TimeToLive or a
+// member of etcd has sent. It is an argument of leaseHandler.
 func (h handler) leaseTimeToLive(ctx context.Context, body []byte) (proto.Message, int, error) {
 	var req leasepb.LeaseInternalRequest
 	if err := proto.Unmarshal(body, &req); err != nil || req.GetLeaseTimeToLiveRequest() == nil {
@@ -197,24 +206,26 @@ func (h handler) leaseTimeToLive(ctx context.Context, body []byte) (proto.Messag
 	return &leasepb.LeaseInternalResponse{LeaseTimeToLiveResponse: res}, http.StatusOK, nil
 }
 
-// renewAllPath is the path at which the leader renews many leases with one request. Only Dolmen has it. The request has the IDs of the leases, and
-// the response has the results of member.Lessor.Renew. Each number takes 8 bytes.
+// renewAllPath is the path at which the leader renews many leases with one request. Only Dolmen has
+// it. The request has the IDs of the leases, and the response has the results of
+// member.Lessor.Renew. Each number takes 8 bytes.
 const renewAllPath = "/dolmen/leases"
 
 // MaxRenewals is the largest number of leases that one request can renew.
 const MaxRenewals = 16384
 
 const (
-	// singleRenewals is how many requests renewSingly sends at a time. Thousands of leases need some concurrency, because the leader exchanges
-	// messages with the other members for each request.
+	// singleRenewals is how many requests renewSingly sends at a time. Thousands of leases need
+	// some concurrency, because the leader exchanges messages with the other members for each
+	// request.
 	singleRenewals = 32
-	// singleRenewalTime is how long renewSingly sends requests. It leaves out the remaining leases, because the clients whose leases were renewed get
-	// their answers only after its end.
+	// singleRenewalTime is how long renewSingly sends requests. It leaves out the remaining leases,
+	// because the clients whose leases were renewed get their answers only after its end.
 	singleRenewalTime = 500 * time.Millisecond
 )
 
-// Renew asks the leader to renew up to MaxRenewals leases, and returns the results of member.Lessor.Renew. The error is lease.ErrNotPrimary if the
-// member is not the leader.
+// Renew asks the leader to renew up to MaxRenewals leases, and returns the results of
+// member.Lessor.Renew. The error is lease.ErrNotPrimary if the member is not the leader.
 func (c *Client) Renew(ctx context.Context, leader membership.Member, ids []int64) (ttls []int64, err error) {
 	r, err := c.ask(ctx, leader.PeerURLs, post(renewAllPath, "application/octet-stream", encodeNumbers(ids)))
 	switch {
@@ -235,8 +246,10 @@ func (c *Client) Renew(ctx context.Context, leader membership.Member, ids []int6
 	return ttls, nil
 }
 
-// renewSingly is Renew for a leader that runs etcd or an older version of Dolmen. It sends a request for each lease. The result is lease.RenewLater
-// for leases that it could not renew within singleRenewalTime, or because a request has failed. It returns an error only if no request has succeeded.
+// renewSingly is Renew for a leader that runs etcd or an older version of Dolmen. It sends a
+// request for each lease. The result is lease.RenewLater for leases that it could not renew within
+// singleRenewalTime, or because a request has failed. It returns an error only if no request has
+// succeeded.
 func (c *Client) renewSingly(ctx context.Context, leader membership.Member, ids []int64) ([]int64, error) {
 	end := time.Now().Add(singleRenewalTime)
 	ttls := make([]int64, len(ids))
@@ -269,7 +282,8 @@ func (c *Client) renewSingly(ctx context.Context, leader membership.Member, ids 
 	return ttls, nil
 }
 
-// renewAll is the handler for renewAllPath. It renews the leases of a request that Client.Renew has sent.
+// renewAll is the handler for renewAllPath. It renews the leases of a request that Client.Renew has
+// sent.
 func (h handler) renewAll(w http.ResponseWriter, r *http.Request) {
 	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, MaxRenewals*numberSize))
 	if err != nil {

@@ -38,7 +38,9 @@ func (m leaseMember) Renew(_ context.Context, ids []int64) ([]int64, error) {
 
 // startLeader serves the requests for renewals that a leader knows.
 func startLeader(t *testing.T, m leaseMember, knowsMany bool) membership.Member {
-	h, mux := handler{HandlerConfig{Renew: m.Renew, AwaitCommitted: func(context.Context) error { return nil }, Logger: zap.NewNop()}}, http.NewServeMux()
+	h, mux := handler{
+		HandlerConfig{Renew: m.Renew, AwaitCommitted: func(context.Context) error { return nil }, Logger: zap.NewNop()},
+	}, http.NewServeMux()
 	mux.Handle(renewPath, allowMethod(http.MethodPost, h.leaseHandler(h.renewLease)))
 	if knowsMany {
 		mux.HandleFunc("POST "+renewAllPath, h.renewAll)
@@ -48,7 +50,8 @@ func startLeader(t *testing.T, m leaseMember, knowsMany bool) membership.Member 
 	return membership.Member{PeerURLs: []string{server.URL}}
 }
 
-// TestRenew renews many leases with one request, or with one for each at a leader that does not know the former.
+// TestRenew renews many leases with one request, or with one for each at a leader that does not
+// know the former.
 func TestRenew(t *testing.T) {
 	c := NewClient(zap.NewNop(), testPatience, nil)
 	defer c.CloseIdleConnections()

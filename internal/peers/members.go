@@ -20,17 +20,19 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// DolmenVersionPath is the path at which a member reports its version of Dolmen, on client and peer URLs. A member of etcd responds with 404, so the
-// path also tells the two programs apart.
+// DolmenVersionPath is the path at which a member reports its version of Dolmen, on client and peer
+// URLs. A member of etcd responds with 404, so the path also tells the two programs apart.
 const DolmenVersionPath = "/dolmen/version"
 
 const (
 	membersPath = "/members"
-	// LogAppliedHeader is a header of the response at membersPath. It says that the responding member has applied the log that it had at its start,
-	// so its list of members is complete. Members of etcd and of older versions do not send this header, and may respond before they have applied
-	// their log.
+	// LogAppliedHeader is a header of the response at membersPath. It says that the responding
+	// member has applied the log that it had at its start, so its list of members is complete.
+	// Members of etcd and of older versions do not send this header, and may respond before they
+	// have applied their log.
 	LogAppliedHeader = "X-Dolmen-Log-Applied"
-	// usersHeader is a header of the response at membersPath if the cluster requires authentication.
+	// usersHeader is a header of the response at membersPath if the cluster requires
+	// authentication.
 	usersHeader = "X-Dolmen-Users"
 	// URLsHeader has the peer URLs of the member that sends a request, separated by commas.
 	URLsHeader = "X-PeerURLs"
@@ -87,20 +89,23 @@ func (c *Client) AwaitCaughtUp(ctx context.Context, m membership.Member) error {
 	return err
 }
 
-// ErrStarting says that a member cannot tell the members of its cluster, because it is starting and has not applied its log yet.
+// ErrStarting says that a member cannot tell the members of its cluster, because it is starting and
+// has not applied its log yet.
 var ErrStarting = errors.New("the member is starting")
 
 // Cluster is the answer of a member about its cluster.
 type Cluster struct {
 	ID      uint64
 	Members []membership.Member
-	// LogApplied says that the member has reported that it has applied its log, see LogAppliedHeader.
+	// LogApplied says that the member has reported that it has applied its log, see
+	// LogAppliedHeader.
 	LogApplied bool
 	// HasUsers says that the cluster requires authentication. etcd and older versions do not tell.
 	HasUsers bool
 }
 
-// Members asks the member at a peer URL for its cluster. The error is ErrStarting or that of the request.
+// Members asks the member at a peer URL for its cluster. The error is ErrStarting or that of the
+// request.
 func (c *Client) Members(ctx context.Context, url string) (Cluster, error) {
 	r, err := c.askURL(ctx, url, get(membersPath))
 	switch {
@@ -128,11 +133,14 @@ func (r response) clusterID() (uint64, error) {
 	return uint64(id), nil
 }
 
-// CandidatePath is the path at which a machine reports its start.Candidate, while it looks for its cluster and later.
+// CandidatePath is the path at which a machine reports its start.Candidate, while it looks for its
+// cluster and later.
 const CandidatePath = "/dolmen/candidate"
 
-// Candidate asks the machine at a peer URL for its start.Candidate, and decodes it from JSON into candidate. cluster is the ID of the cluster to which
-// the machine belongs, 0 if it is still looking for one. Members of etcd and of older versions have no candidate, which then stays unchanged.
+// Candidate asks the machine at a peer URL for its start.Candidate, and decodes it from JSON into
+// candidate. cluster is the ID of the cluster to which the machine belongs, 0 if it is still
+// looking for one. Members of etcd and of older versions have no candidate, which then stays
+// unchanged.
 func (c *Client) Candidate(ctx context.Context, url string, candidate any) (cluster uint64, err error) {
 	r, err := c.askURL(ctx, url, get(CandidatePath))
 	if err != nil {
@@ -169,7 +177,8 @@ func (h handler) serveMembers(w http.ResponseWriter, _ *http.Request) {
 	w.Header().Set(ClusterHeader, types.ID(h.ClusterID).String())
 	members, known := h.Members()
 	if !known {
-		http.Error(w, "this member is starting and has not applied its log yet; try again", http.StatusServiceUnavailable)
+		http.Error(w, "this member is starting and has not applied its log yet; try again",
+			http.StatusServiceUnavailable)
 		return
 	}
 	w.Header().Set(LogAppliedHeader, "true")
@@ -185,12 +194,14 @@ func isVerified(r *http.Request) bool { return r.TLS != nil && len(r.TLS.Verifie
 
 const promotePath = "/members/promote/"
 
-// administratorHeader has the name of the administrator that has sent a forwarded request, in base64. It is used if the administrator has no
-// token. The leader trusts the name only if the connection has a verified certificate, which other members have. This needs no more trust than
+// administratorHeader has the name of the administrator that has sent a forwarded request, in
+// base64. It is used if the administrator has no token. The leader trusts the name only if the
+// connection has a verified certificate, which other members have. This needs no more trust than
 // members have in each other anyway, because they also forward writes in the name of users.
 const administratorHeader = "X-Dolmen-Administrator"
 
-// Promote asks the leader to promote the learner id to a voting member, on behalf of the administrator by. It returns all members after the promotion.
+// Promote asks the leader to promote the learner id to a voting member, on behalf of the
+// administrator by. It returns all members after the promotion.
 func (c *Client) Promote(
 	ctx context.Context, leader membership.Member, id uint64, by auth.ForwardedCaller,
 ) (members []membership.Member, err error) {
@@ -214,7 +225,8 @@ func (c *Client) Promote(
 	case r.status == http.StatusRequestTimeout:
 		return nil, request.ErrTimeout
 	}
-	for _, known := range member.FinalPromotionErrors() { // the status does not tell these errors apart, but their texts do
+	// the status does not tell these errors apart, but their texts do
+	for _, known := range member.FinalPromotionErrors() {
 		if strings.Contains(string(r.body), strings.TrimPrefix(rpctypes.ErrorDesc(known), "etcdserver: ")) {
 			return nil, known
 		}
@@ -222,8 +234,8 @@ func (c *Client) Promote(
 	return nil, fmt.Errorf("member promote: unknown error(%.200s)", r.body)
 }
 
-// administrator returns the user that has sent a request, which another member has forwarded. It uses the name in administratorHeader only if the
-// connection has a verified certificate.
+// administrator returns the user that has sent a request, which another member has forwarded. It
+// uses the name in administratorHeader only if the connection has a verified certificate.
 func administrator(r *http.Request) auth.ForwardedCaller {
 	by := auth.ForwardedCaller{Token: r.Header.Get("Authorization")}
 	if isVerified(r) {
@@ -235,7 +247,8 @@ func administrator(r *http.Request) auth.ForwardedCaller {
 	return by
 }
 
-// servePromotion answers the request of Client.Promote: it promotes a learner for another member, which is not the leader.
+// servePromotion answers the request of Client.Promote: it promotes a learner for another member,
+// which is not the leader.
 func (h handler) servePromotion(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set(ClusterHeader, types.ID(h.ClusterID).String())
 	text := strings.TrimPrefix(r.URL.Path, promotePath)
@@ -256,8 +269,8 @@ func (h handler) servePromotion(w http.ResponseWriter, r *http.Request) {
 	h.writeJSON(w, members)
 }
 
-// promotionErrorStatus returns the HTTP status and text for the error of a promotion. The member that has forwarded the request, which may run etcd,
-// recognizes the error by them.
+// promotionErrorStatus returns the HTTP status and text for the error of a promotion. The member
+// that has forwarded the request, which may run etcd, recognizes the error by them.
 func (h handler) promotionErrorStatus(err error) (code int, text string) {
 	text = h.ErrorText(err)
 	switch {

@@ -24,8 +24,9 @@ const (
 	// forward many concurrent requests to the leader. With Go's default of two, most of these
 	// requests would open a new connection, until the local ports run out.
 	maxIdleConns = 1024
-	// idleConnTimeout is how long an unused connection stays open. It is short, because only a failed
-	// request would reveal that such a connection has gone silent. Members of etcd close it after 5 s.
+	// idleConnTimeout is how long an unused connection stays open. It is short, because only a
+	// failed request would reveal that such a connection has gone silent. Members of etcd close it
+	// after 5 s.
 	idleConnTimeout = 4 * time.Second
 	// suspectWait is the wait for a response after which a failed request suggests silence.
 	suspectWait = time.Second
@@ -35,7 +36,8 @@ const (
 type poolConfig struct {
 	dialTimeout time.Duration
 	limits      deadline.Limits
-	// responseTimeout limits the time between a request and the header of its response; 0 is no limit.
+	// responseTimeout limits the time between a request and the header of its response; 0 is no
+	// limit.
 	responseTimeout time.Duration
 	// singleUse closes each connection after one request.
 	singleUse bool
@@ -211,7 +213,8 @@ func (p *raftPools) install(t *rafthttp.Transport) error {
 	return nil
 }
 
-// limitedBody is the body of a request from another member. A read fails if no data arrives in time.
+// limitedBody is the body of a request from another member. A read fails if no data arrives in
+// time.
 type limitedBody struct {
 	io.ReadCloser
 	control *http.ResponseController

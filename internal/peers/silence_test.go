@@ -105,7 +105,8 @@ func TestSilentSenderOfSnapshot(t *testing.T) {
 	require.Contains(t, string(answer), "i/o timeout")
 }
 
-// TestUnusableSourceAddress: a member that cannot connect from its advertised address still connects.
+// TestUnusableSourceAddress: a member that cannot connect from its advertised address still
+// connects.
 func TestUnusableSourceAddress(t *testing.T) {
 	server := httptest.NewServer(http.NotFoundHandler())
 	defer server.Close()

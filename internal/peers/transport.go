@@ -1,8 +1,9 @@
 // Package peers connects a member with the others, at their peer URLs.
 //
-// Transport carries raft messages and snapshots. It is a thin layer over etcd's rafthttp and uses etcd's protocol, so that members of Dolmen and etcd
-// can form one cluster. Client makes all other requests to members, and RegisterHandlers registers the handlers that answer them. Either side may be
-// a member of etcd. One Dialer opens the connections of both.
+// Transport carries raft messages and snapshots. It is a thin layer over etcd's rafthttp and uses
+// etcd's protocol, so that members of Dolmen and etcd can form one cluster. Client makes all other
+// requests to members, and RegisterHandlers registers the handlers that answer them. Either side
+// may be a member of etcd. One Dialer opens the connections of both.
 package peers
 
 import (
@@ -37,15 +38,18 @@ var ErrBadURL = errors.New("peers: bad peer URL")
 type Receiver interface {
 	// Step processes a raft message. An error ends the stream on which the message arrived.
 	Step(ctx context.Context, m *raftpb.Message) error
-	// ReceiveSnapshot processes the message of a snapshot. The database of the snapshot is in the file at path, which is removed afterwards.
-	// ReceiveSnapshot returns nil when the state is durable and raft has got the message, and an error if it refuses the snapshot.
+	// ReceiveSnapshot processes the message of a snapshot. The database of the snapshot is in the
+	// file at path, which is removed afterwards. ReceiveSnapshot returns nil when the state is
+	// durable and raft has got the message, and an error if it refuses the snapshot.
 	ReceiveSnapshot(ctx context.Context, m *raftpb.Message, path string) error
-	// SendSnapshot is called with raft's message when another member needs a snapshot. It must not block. The snapshot is sent later, with
-	// Transport.SendSnapshot.
+	// SendSnapshot is called with raft's message when another member needs a snapshot. It must not
+	// block. The snapshot is sent later, with Transport.SendSnapshot.
 	SendSnapshot(m *raftpb.Message)
-	// Removed reports whether a member was removed from the cluster. The transport refuses the messages of such a member.
+	// Removed reports whether a member was removed from the cluster. The transport refuses the
+	// messages of such a member.
 	Removed(id uint64) bool
-	// ReportUnreachable tells raft that a message to a member was not delivered. ReportSnapshot tells raft whether a snapshot has reached a member.
+	// ReportUnreachable tells raft that a message to a member was not delivered. ReportSnapshot
+	// tells raft whether a snapshot has reached a member.
 	ReportUnreachable(id uint64)
 	ReportSnapshot(id uint64, failed bool)
 }
@@ -65,7 +69,8 @@ type TransportConfig struct {
 	Logger *zap.Logger
 }
 
-// Transport sends and receives raft messages. All methods may be called from any goroutine. Send does not block.
+// Transport sends and receives raft messages. All methods may be called from any goroutine. Send
+// does not block.
 type Transport struct {
 	cfg         TransportConfig
 	inner       *rafthttp.Transport
@@ -112,14 +117,16 @@ func NewTransport(cfg TransportConfig) (*Transport, error) {
 	return t, nil
 }
 
-// excludeEtcd35 makes rafthttp refuse all messages from and to members of etcd 3.5, whose requests and snapshots can differ. rafthttp keeps the oldest
-// version in a global variable. Etcd 3.5 compares it too.
+// excludeEtcd35 makes rafthttp refuse all messages from and to members of etcd 3.5, whose requests
+// and snapshots can differ. rafthttp keeps the oldest version in a global variable. Etcd 3.5
+// compares it too.
 var excludeEtcd35 = sync.OnceFunc(func() { version.MinClusterVersion = "3.6.0" })
 
 // peerURLsHeader has the peer URLs of a request's sender. rafthttp answers an unknown member there.
 const peerURLsHeader = "X-PeerURLs"
 
-// Handler returns the handler for the paths below /raft, at which other members deliver raft messages and snapshots.
+// Handler returns the handler for the paths below /raft, at which other members deliver raft
+// messages and snapshots.
 func (t *Transport) Handler() http.Handler {
 	inner := t.inner.Handler()
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -146,22 +153,24 @@ func (t *Transport) CheckClusterID(next http.Handler) http.Handler {
 	})
 }
 
-// ReportClusterMismatch counts and logs that a member of another cluster has answered a request to url. cluster is the ID of that cluster.
+// ReportClusterMismatch counts and logs that a member of another cluster has answered a request to
+// url. cluster is the ID of that cluster.
 func (t *Transport) ReportClusterMismatch(url, cluster string) {
 	t.clusterChecker.reportMismatch(url, cluster)
 }
 
-// ClusterMismatches returns how many requests from other clusters were received, and how many requests of this member were answered
-// by other clusters.
+// ClusterMismatches returns how many requests from other clusters were received, and how many
+// requests of this member were answered by other clusters.
 func (t *Transport) ClusterMismatches() (received, sent uint64) {
 	return t.clusterChecker.received.Load(), t.clusterChecker.sent.Load()
 }
 
-// RemovalReported returns a channel that receives one value if other members report that this member was removed from the cluster.
+// RemovalReported returns a channel that receives one value if other members report that this
+// member was removed from the cluster.
 func (t *Transport) RemovalReported() <-chan error { return t.removed }
 
-// Send implements consensus.Transport. It passes messages of the type MsgSnap to Member.SendSnapshot, because the data of the snapshot must be sent
-// with them.
+// Send implements consensus.Transport. It passes messages of the type MsgSnap to
+// Member.SendSnapshot, because the data of the snapshot must be sent with them.
 func (t *Transport) Send(msgs []*raftpb.Message) {
 	if slices.ContainsFunc(msgs, isSnapshot) {
 		for _, m := range msgs {
@@ -176,16 +185,18 @@ func (t *Transport) Send(msgs []*raftpb.Message) {
 
 func isSnapshot(m *raftpb.Message) bool { return m.GetType() == raftpb.MsgSnap }
 
-// SendSnapshot sends the snapshot message m, with size bytes of data from body, to the member in the message's field To. It does not block, and
-// closes body at the end. Then sent is called once with the outcome, in addition to Member.ReportSnapshot.
+// SendSnapshot sends the snapshot message m, with size bytes of data from body, to the member in
+// the message's field To. It does not block, and closes body at the end. Then sent is called once
+// with the outcome, in addition to Member.ReportSnapshot.
 func (t *Transport) SendSnapshot(m *raftpb.Message, body io.ReadCloser, size int64, sent func(ok bool)) {
 	msg := snap.NewMessage(m, body, size)
 	t.inner.SendSnapshot(msg)
 	go func() { sent(<-msg.CloseNotify()) }()
 }
 
-// disconnectDelay is how long a removed member stays connected, as in etcd. In that time the removed member learns that its removal is committed, and
-// can answer the client that has requested the removal.
+// disconnectDelay is how long a removed member stays connected, as in etcd. In that time the
+// removed member learns that its removal is committed, and can answer the client that has requested
+// the removal.
 const disconnectDelay = time.Second
 
 // disconnect disconnects a removed member.
@@ -197,8 +208,9 @@ func (t *Transport) disconnect(id types.ID) {
 	}
 }
 
-// SetPeers connects to the given members, and disconnects from all others after disconnectDelay. members has the peer URLs by member ID. It may
-// contain this member, which SetPeers ignores. Connections to members whose URLs have not changed stay open.
+// SetPeers connects to the given members, and disconnects from all others after disconnectDelay.
+// members has the peer URLs by member ID. It may contain this member, which SetPeers ignores.
+// Connections to members whose URLs have not changed stay open.
 func (t *Transport) SetPeers(members map[uint64][]string) error {
 	for id, urls := range members {
 		if _, err := types.NewURLs(urls); err != nil {
@@ -232,7 +244,8 @@ func (t *Transport) SetPeers(members map[uint64][]string) error {
 	return nil
 }
 
-// UpdatePeer changes the URLs at which this member reaches a peer, until SetPeers gets other ones. It does nothing if there is no such peer.
+// UpdatePeer changes the URLs at which this member reaches a peer, until SetPeers gets other ones.
+// It does nothing if there is no such peer.
 func (t *Transport) UpdatePeer(member uint64, urls []string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -263,11 +276,14 @@ func (t *Transport) Stop() {
 // inbound implements rafthttp.Raft, through which rafthttp calls the member.
 type inbound struct{ t *Transport }
 
-// Process implements rafthttp.Raft. It processes a message from another member. rafthttp has already saved the data of a snapshot message in a file.
+// Process implements rafthttp.Raft. It processes a message from another member. rafthttp has
+// already saved the data of a snapshot message in a file.
 func (in inbound) Process(ctx context.Context, m *raftpb.Message) error {
 	cfg := &in.t.cfg
 	if cfg.Member.Removed(m.GetFrom()) {
-		return refusal{fmt.Errorf("peers: a message of member %s, which was removed from the cluster", types.ID(m.GetFrom()))}
+		return refusal{
+			fmt.Errorf("peers: a message of member %s, which was removed from the cluster", types.ID(m.GetFrom())),
+		}
 	}
 	if m.GetType() != raftpb.MsgSnap {
 		return cfg.Member.Step(ctx, m)
@@ -279,7 +295,8 @@ func (in inbound) Process(ctx context.Context, m *raftpb.Message) error {
 	return errors.Join(cfg.Member.ReceiveSnapshot(ctx, m, path), os.Remove(path))
 }
 
-// refusal is an error that rafthttp sends to the other member as an HTTP response, by calling WriteTo.
+// refusal is an error that rafthttp sends to the other member as an HTTP response, by calling
+// WriteTo.
 type refusal struct{ error }
 
 // WriteTo writes the refusal as the response to a request.

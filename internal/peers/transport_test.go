@@ -79,8 +79,16 @@ func newLoggingMember(t *testing.T, id, cluster uint64, lg *zap.Logger) *peerMem
 	}))
 	url := "http://" + m.server.Listener.Addr().String()
 	var err error
-	m.transport, err = NewTransport(TransportConfig{MemberID: id, ClusterID: cluster, URLs: []string{url}, DialTimeout: time.Second, Dir: t.TempDir(),
-		Dialer: plainDialer(), Member: m, Logger: lg})
+	m.transport, err = NewTransport(TransportConfig{
+		MemberID:    id,
+		ClusterID:   cluster,
+		URLs:        []string{url},
+		DialTimeout: time.Second,
+		Dir:         t.TempDir(),
+		Dialer:      plainDialer(),
+		Member:      m,
+		Logger:      lg,
+	})
 	require.NoError(t, err)
 	m.server.Start()
 	t.Cleanup(func() {
@@ -95,7 +103,8 @@ func heartbeat(from, to, term uint64) *raftpb.Message {
 	return &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: &from, To: &to, Term: &term}
 }
 
-// exchange sends messages until one has arrived, because rafthttp drops messages while it is not connected.
+// exchange sends messages until one has arrived, because rafthttp drops messages while it is not
+// connected.
 func exchange(t *testing.T, from, to *peerMember, term uint64) {
 	t.Helper()
 	require.Eventually(t, func() bool {
@@ -127,10 +136,16 @@ func TestMessagesBothWays(t *testing.T) {
 }
 
 func snapshot(to uint64) *raftpb.Message {
-	return &raftpb.Message{Type: raftpb.MsgSnap.Enum(), From: new(uint64(1)), To: &to, Term: new(uint64(3)), Snapshot: &raftpb.Snapshot{
-		Data: []byte("{}"), Metadata: &raftpb.SnapshotMetadata{Index: new(uint64(50)), Term: new(uint64(3)),
-			ConfState: &raftpb.ConfState{Voters: []uint64{1, 2}}},
-	}}
+	return &raftpb.Message{
+		Type: raftpb.MsgSnap.Enum(),
+		From: new(uint64(1)),
+		To:   &to,
+		Term: new(uint64(3)),
+		Snapshot: &raftpb.Snapshot{
+			Data: []byte("{}"), Metadata: &raftpb.SnapshotMetadata{Index: new(uint64(50)), Term: new(uint64(3)),
+				ConfState: &raftpb.ConfState{Voters: []uint64{1, 2}}},
+		},
+	}
 }
 
 func TestSnapshots(t *testing.T) {
@@ -144,7 +159,9 @@ func TestSnapshots(t *testing.T) {
 	content := bytes.Repeat([]byte("0123456789abcdef"), 1<<16)
 	send := func(size int64) bool {
 		done := make(chan bool, 1)
-		a.transport.SendSnapshot(snapshot(2), io.NopCloser(bytes.NewReader(content)), size, func(ok bool) { done <- ok })
+		a.transport.SendSnapshot(snapshot(2), io.NopCloser(bytes.NewReader(content)), size, func(ok bool) {
+			done <- ok
+		})
 		return <-done
 	}
 	require.True(t, send(int64(len(content))))
@@ -231,14 +248,17 @@ func TestNewRefuses(t *testing.T) {
 	require.ErrorIs(t, err, ErrBadURL)
 }
 
-// proxiedVariable marks the child process of the test: Go reads the proxies of the environment only once per process.
+// proxiedVariable marks the child process of the test: Go reads the proxies of the environment only
+// once per process.
 const proxiedVariable = "DOLMEN_TEST_PROXIED"
 
-// TestProxiesAreForOthers: members connect to each other directly even if the environment names a proxy.
+// TestProxiesAreForOthers: members connect to each other directly even if the environment names a
+// proxy.
 func TestProxiesAreForOthers(t *testing.T) {
 	if os.Getenv(proxiedVariable) != "" {
 		a, b := newMember(t, 1, 7), newMember(t, 2, 7)
-		// Go never uses a proxy for a loopback address. This address leads to the same host, but does not count as one.
+		// Go never uses a proxy for a loopback address. This address leads to the same host, but
+		// does not count as one.
 		urls := map[uint64][]string{}
 		for id, m := range map[uint64]*peerMember{1: a, 2: b} {
 			urls[id] = []string{strings.Replace(m.server.URL, "127.0.0.1", "0.0.0.0", 1)}
@@ -255,7 +275,8 @@ func TestProxiesAreForOthers(t *testing.T) {
 	}))
 	defer proxy.Close()
 	members := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestProxiesAreForOthers$")
-	members.Env = append(os.Environ(), proxiedVariable+"=1", "HTTP_PROXY="+proxy.URL, "http_proxy="+proxy.URL, "NO_PROXY=", "no_proxy=")
+	members.Env = append(os.Environ(), proxiedVariable+"=1", "HTTP_PROXY="+proxy.URL, "http_proxy="+proxy.URL,
+		"NO_PROXY=", "no_proxy=")
 	out, err := members.CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	require.Zero(t, asked.Load())
@@ -268,8 +289,8 @@ func TestSetTimeouts(t *testing.T) {
 	require.Equal(t, 8*time.Second, rafthttp.ConnWriteTimeout)
 }
 
-// ask sends a request to a guarded transport and returns the response. Requests that rafthttp does not handle get the status
-// 200.
+// ask sends a request to a guarded transport and returns the response. Requests that rafthttp does
+// not handle get the status 200.
 func ask(t *testing.T, m *peerMember, method, path, cluster string) *httptest.ResponseRecorder {
 	t.Helper()
 	r := httptest.NewRequest(method, path, nil)
@@ -278,7 +299,9 @@ func ask(t *testing.T, m *peerMember, method, path, cluster string) *httptest.Re
 	}
 	r.Header.Set("X-Server-From", "1")
 	w := httptest.NewRecorder()
-	m.transport.CheckClusterID(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusOK) })).ServeHTTP(w, r)
+	m.transport.CheckClusterID(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(http.StatusOK)
+	})).ServeHTTP(w, r)
 	return w
 }
 
@@ -289,7 +312,8 @@ func TestRequestsOfOtherClusters(t *testing.T) {
 	m.transport.clusterChecker.lg, m.transport.clusterChecker.now = zap.New(core), func() time.Time { return now }
 	refused := 0
 	for _, tc := range []struct{ method, path string }{
-		{http.MethodPost, "/raft"}, {http.MethodGet, "/raft/stream/msgapp/2"}, {http.MethodGet, "/raft/stream/message/2"},
+		{http.MethodPost, "/raft"}, {http.MethodGet, "/raft/stream/msgapp/2"},
+		{http.MethodGet, "/raft/stream/message/2"},
 		{http.MethodPost, "/raft/snapshot"},
 	} {
 		w := ask(t, m, tc.method, tc.path, "7")
@@ -301,7 +325,8 @@ func TestRequestsOfOtherClusters(t *testing.T) {
 	}
 	require.Equal(t, http.StatusPreconditionFailed, ask(t, m, http.MethodPost, "/raft", "").Code)
 	refused++
-	for _, path := range []string{"/raft/probing", "/members", "/version", "/leases", "/raft", "/raft/nothing"} { // rafthttp ignores GET /raft
+	// rafthttp ignores GET /raft
+	for _, path := range []string{"/raft/probing", "/members", "/version", "/leases", "/raft", "/raft/nothing"} {
 		require.Equal(t, http.StatusOK, ask(t, m, http.MethodGet, path, "").Code, path)
 		require.Equal(t, http.StatusOK, ask(t, m, http.MethodGet, path, "7").Code, path)
 	}
@@ -327,8 +352,8 @@ func TestRequestsOfOtherClusters(t *testing.T) {
 	require.LessOrEqual(t, len(m.transport.clusterChecker.mu.logged), maxMismatchLogs+1)
 }
 
-// TestMembersOfTwoClusters: two members of different clusters try to connect to each other many times. Each counts the
-// attempts and logs them once.
+// TestMembersOfTwoClusters: two members of different clusters try to connect to each other many
+// times. Each counts the attempts and logs them once.
 func TestMembersOfTwoClusters(t *testing.T) {
 	core, lines := observer.New(zapcore.InfoLevel)
 	a, b := newLoggingMember(t, 1, 7, zap.New(core)), newMember(t, 2, 8)

@@ -12,34 +12,40 @@ import (
 )
 
 const (
-	// SmallResponse is the size in bytes up to which a response is not counted, because the stack, stream and header of its request take more memory.
+	// SmallResponse is the size in bytes up to which a response is not counted, because the stack,
+	// stream and header of its request take more memory.
 	SmallResponse = 4 << 10
 	// DefaultResponseBytes is the default limit of the memory for responses in progress.
 	DefaultResponseBytes = 256 << 20
-	// MinStreamChunk is the size in bytes that the next message of a stream may always have, even if the budget is exhausted. So a stream that has begun
-	// continues in small chunks. The size equals the unsent data that both transports allow for a stream.
+	// MinStreamChunk is the size in bytes that the next message of a stream may always have, even
+	// if the budget is exhausted. So a stream that has begun continues in small chunks. The size
+	// equals the unsent data that both transports allow for a stream.
 	MinStreamChunk = 64 << 10
-	// gcInterval is the shortest interval between two garbage collections that Budget.recordRefusal starts. With ten million keys a collection takes a
-	// second on one processor.
+	// gcInterval is the shortest interval between two garbage collections that Budget.recordRefusal
+	// starts. With ten million keys a collection takes a second on one processor.
 	gcInterval = 10 * time.Second
-	// spareShare says which part of the budget the largest response and all streams leave to the other responses: a quarter.
+	// spareShare says which part of the budget the largest response and all streams leave to the
+	// other responses: a quarter.
 	spareShare = 4
 )
 
-// Budget bounds the memory of responses in progress: those that are being built, and those that have been built but not yet
-// handed to their sockets. It counts the bytes of each message once.
+// Budget bounds the memory of responses in progress: those that are being built, and those that
+// have been built but not yet handed to their sockets. It counts the bytes of each message once.
 //
-// Single responses (those of unary calls) are refused if they do not fit, before they are built. But one response at a time may have any size: it
-// leaves a quarter of the budget to the others.
+// Single responses (those of unary calls) are refused if they do not fit, before they are built.
+// But one response at a time may have any size: it leaves a quarter of the budget to the others.
 //
-// Chunks of streams are never refused. They are small while half of the budget is in use. Together they count as at most half of the budget, so
-// clients that do not read their streams cannot cause refusals of all other requests.
+// Chunks of streams are never refused. They are small while half of the budget is in use. Together
+// they count as at most half of the budget, so clients that do not read their streams cannot cause
+// refusals of all other requests.
 //
-// While responses are refused, Run ends those that clients read too slowly. The methods may be called from any goroutine.
+// While responses are refused, Run ends those that clients read too slowly. The methods may be
+// called from any goroutine.
 type Budget struct {
 	limit                   int64
 	unaryBytes, streamBytes atomic.Int64 // bytes reserved
-	// largest is the single response that may have any size: the first one with more than a quarter of the budget, nil if there is none.
+	// largest is the single response that may have any size: the first one with more than a quarter
+	// of the budget, nil if there is none.
 	largest    atomic.Pointer[Reservation]
 	deliveries deliveries
 	refused    atomic.Int64
@@ -54,14 +60,19 @@ func NewBudget(limit int64) *Budget {
 	if limit <= 0 {
 		limit = DefaultResponseBytes
 	}
-	return &Budget{limit: limit, begun: time.Now(), runGC: runtime.GC, deliveries: deliveries{wanted: make(chan struct{}, 1)}}
+	return &Budget{
+		limit:      limit,
+		begun:      time.Now(),
+		runGC:      runtime.GC,
+		deliveries: deliveries{wanted: make(chan struct{}, 1)},
+	}
 }
 
 // Limit returns the bytes of the budget.
 func (b *Budget) Limit() int64 { return b.limit }
 
-// LargeResponse returns the size in bytes that the largest response and all streams leave to the other responses. Only one response at a time may be
-// larger.
+// LargeResponse returns the size in bytes that the largest response and all streams leave to the
+// other responses. Only one response at a time may be larger.
 func (b *Budget) LargeResponse() int64 { return b.limit / spareShare }
 
 // Used returns the bytes of responses in progress.
@@ -70,22 +81,25 @@ func (b *Budget) Used() int64 { return b.unaryBytes.Load() + b.streamBytes.Load(
 // Refused returns how many responses were refused.
 func (b *Budget) Refused() int64 { return b.refused.Load() }
 
-// Reservation is the part of a budget that one response has reserved. A nil Reservation has reserved nothing. Only one goroutine at a
-// time may change it; Release may be called on any.
+// Reservation is the part of a budget that one response has reserved. A nil Reservation has
+// reserved nothing. Only one goroutine at a time may change it; Release may be called on any.
 type Reservation struct {
 	budget  *Budget
 	isChunk bool // it counts in budget.streamBytes
 	size    atomic.Int64
-	// delivered is the reservation's position in the list of budget.deliveries, counted from 1; 0 if it is not in the list.
+	// delivered is the reservation's position in the list of budget.deliveries, counted from 1; 0
+	// if it is not in the list.
 	delivered atomic.Int64
 }
 
-// Reserve reserves n bytes for a response. The reservation is nil for a response of at most SmallResponse bytes. If the response does not fit into
-// the budget, the error is rpctypes.ErrGRPCRequestTooManyRequests.
+// Reserve reserves n bytes for a response. The reservation is nil for a response of at most
+// SmallResponse bytes. If the response does not fit into the budget, the error is
+// rpctypes.ErrGRPCRequestTooManyRequests.
 func (b *Budget) Reserve(n int64) (*Reservation, error) { return b.Grow(nil, n) }
 
-// Grow grows a reservation to n bytes and returns it. A nil reservation has reserved nothing yet. If the reservation is already larger, it stays.
-// Grow returns the same error as Reserve, and then the reservation is unchanged.
+// Grow grows a reservation to n bytes and returns it. A nil reservation has reserved nothing yet.
+// If the reservation is already larger, it stays. Grow returns the same error as Reserve, and then
+// the reservation is unchanged.
 func (b *Budget) Grow(s *Reservation, n int64) (*Reservation, error) {
 	before := s.Bytes()
 	if n <= before || n <= SmallResponse {
@@ -98,7 +112,8 @@ func (b *Budget) Grow(s *Reservation, n int64) (*Reservation, error) {
 	if s == nil {
 		grown = &Reservation{budget: b}
 	}
-	if b.setSize(grown, n); !b.fits() { // reserved before the check, so that concurrent calls cannot exceed the budget together
+	// reserved before the check, so that concurrent calls cannot exceed the budget together
+	if b.setSize(grown, n); !b.fits() {
 		b.setSize(grown, before)
 		b.recordRefusal()
 		return s, rpctypes.ErrGRPCRequestTooManyRequests
@@ -106,16 +121,18 @@ func (b *Budget) Grow(s *Reservation, n int64) (*Reservation, error) {
 	return grown, nil
 }
 
-// fits reports whether all single responses fit into the budget. Streams count as at most half of the budget. The largest response and the streams
-// together count as at most three quarters, even if they take more.
+// fits reports whether all single responses fit into the budget. Streams count as at most half of
+// the budget. The largest response and the streams together count as at most three quarters, even
+// if they take more.
 func (b *Budget) fits() bool {
 	largest := b.largest.Load().Bytes()
 	others := b.unaryBytes.Load() - largest
 	return others+min(largest+min(b.streamBytes.Load(), b.limit/2), b.limit-b.LargeResponse()) <= b.limit
 }
 
-// Resize sets a reservation to n bytes and returns it. It is for memory that is already allocated, so it does so even if the budget is exceeded. A nil
-// reservation has reserved nothing yet. For a response of at most SmallResponse bytes, Resize releases the reservation and returns nil.
+// Resize sets a reservation to n bytes and returns it. It is for memory that is already allocated,
+// so it does so even if the budget is exceeded. A nil reservation has reserved nothing yet. For a
+// response of at most SmallResponse bytes, Resize releases the reservation and returns nil.
 func (b *Budget) Resize(s *Reservation, n int64) *Reservation {
 	if n <= SmallResponse {
 		s.Release()
@@ -127,7 +144,8 @@ func (b *Budget) Resize(s *Reservation, n int64) *Reservation {
 	return b.setSize(s, n)
 }
 
-// ResizeChunk is Resize for a chunk of a stream. If the reservation was made for a single response, it counts for streams from now on.
+// ResizeChunk is Resize for a chunk of a stream. If the reservation was made for a single response,
+// it counts for streams from now on.
 func (b *Budget) ResizeChunk(s *Reservation, n int64) *Reservation {
 	if s = b.Resize(s, n); s != nil && !s.isChunk {
 		b.unaryBytes.Add(-n)
@@ -138,11 +156,13 @@ func (b *Budget) ResizeChunk(s *Reservation, n int64) *Reservation {
 	return s
 }
 
-// GrowChunk reserves memory for the next chunk of a stream, before the chunk is built. The caller would like to send want bytes. s is what it has
-// already reserved for the chunk, nil if nothing. GrowChunk returns the reservation and the number of bytes that the chunk may have.
+// GrowChunk reserves memory for the next chunk of a stream, before the chunk is built. The caller
+// would like to send want bytes. s is what it has already reserved for the chunk, nil if nothing.
+// GrowChunk returns the reservation and the number of bytes that the chunk may have.
 //
-// Chunks grow only while less than half of the budget is in use. Therefore the chunk may get fewer than want bytes. But it always gets what it
-// already has, and at least MinStreamChunk bytes if it wants as many, so that every stream can continue.
+// Chunks grow only while less than half of the budget is in use. Therefore the chunk may get fewer
+// than want bytes. But it always gets what it already has, and at least MinStreamChunk bytes if it
+// wants as many, so that every stream can continue.
 func (b *Budget) GrowChunk(s *Reservation, want int64) (*Reservation, int64) {
 	left := b.limit/2 - b.Used() + s.Bytes() // how large the chunk can be without exceeding half of the budget
 	least := max(min(want, MinStreamChunk), s.Bytes())
@@ -155,7 +175,8 @@ func (b *Budget) GrowChunk(s *Reservation, want int64) (*Reservation, int64) {
 	return s, n
 }
 
-// setSize sets a reservation to n bytes, and updates the budget's counters and its largest response.
+// setSize sets a reservation to n bytes, and updates the budget's counters and its largest
+// response.
 func (b *Budget) setSize(s *Reservation, n int64) *Reservation {
 	s.counter().Add(n - s.size.Swap(n))
 	switch largest := b.largest.Load(); {
@@ -174,11 +195,14 @@ func (s *Reservation) counter() *atomic.Int64 {
 	return &s.budget.unaryBytes
 }
 
-// recordRefusal counts a refused response, and has Run look for slow clients. It also starts a garbage collection, at most once in gcInterval.
+// recordRefusal counts a refused response, and has Run look for slow clients. It also starts a
+// garbage collection, at most once in gcInterval.
 //
-// When a connection dies, grpc-go drops its queued messages without telling their owner. Only the garbage collector finds that these messages are
-// unused, and then their reservations are released. While all responses are refused, the program allocates too little memory to start a collection by
-// itself. The collection runs on its own goroutine, because the caller may be the reader of a connection and must not block.
+// When a connection dies, grpc-go drops its queued messages without telling their owner. Only the
+// garbage collector finds that these messages are unused, and then their reservations are released.
+// While all responses are refused, the program allocates too little memory to start a collection by
+// itself. The collection runs on its own goroutine, because the caller may be the reader of a
+// connection and must not block.
 func (b *Budget) recordRefusal() {
 	b.refused.Add(1)
 	b.deliveries.requestChecks()
@@ -213,24 +237,28 @@ func (s *Reservation) Release() {
 }
 
 const (
-	// deliveryCheckInterval is the time between two checks for slow clients, which take place only while responses are refused.
+	// deliveryCheckInterval is the time between two checks for slow clients, which take place only
+	// while responses are refused.
 	deliveryCheckInterval = time.Second
-	// Within slowChecks checks, a client must read at least MinDeliveryBytes of a response, which is possible even on a very slow link. It must also read
-	// at least the fraction 1/minDeliveryShare of the response, so that the memory is free again after some minutes.
+	// Within slowChecks checks, a client must read at least MinDeliveryBytes of a response, which
+	// is possible even on a very slow link. It must also read at least the fraction
+	// 1/minDeliveryShare of the response, so that the memory is free again after some minutes.
 	slowChecks       = 5
 	MinDeliveryBytes = 64 << 10
 	minDeliveryShare = 100
-	// quietDeliveryChecks is the number of checks without a refused response after which the checks end.
+	// quietDeliveryChecks is the number of checks without a refused response after which the checks
+	// end.
 	quietDeliveryChecks = 2 * slowChecks
 )
 
-// Delivery is a response that is being sent to a client. The transport implements it. The methods may be called on any goroutine, also after the
-// response has ended.
+// Delivery is a response that is being sent to a client. The transport implements it. The methods
+// may be called on any goroutine, also after the response has ended.
 type Delivery interface {
 	// Progress returns how much of the response was sent.
 	Progress() Progress
-	// Abort ends the response because its client reads it too slowly. closeConnection says that the connection is stuck, so that other responses cannot be
-	// sent on it either. It must then be closed.
+	// Abort ends the response because its client reads it too slowly. closeConnection says that the
+	// connection is stuck, so that other responses cannot be sent on it either. It must then be
+	// closed.
 	Abort(closeConnection bool)
 }
 
@@ -239,7 +267,8 @@ type Progress struct {
 	Sent, Unsent int64
 	// ConnectionSent is how much the connection has sent, for all of its responses together.
 	ConnectionSent int64
-	// AwaitsConnection is set if the connection cannot send more data at the moment. Otherwise the response waits until the client reads its stream.
+	// AwaitsConnection is set if the connection cannot send more data at the moment. Otherwise the
+	// response waits until the client reads its stream.
 	AwaitsConnection bool
 }
 
@@ -258,8 +287,8 @@ type delivery struct {
 	Delivery
 }
 
-// Deliver registers the response of a reservation when it is ready to be sent, so that Run can end it if its client reads too slowly. Only the first
-// call has an effect. It does not block.
+// Deliver registers the response of a reservation when it is ready to be sent, so that Run can end
+// it if its client reads too slowly. Only the first call has an effect. It does not block.
 func (s *Reservation) Deliver(d Delivery) {
 	if s == nil || s.delivered.Load() != 0 {
 		return
@@ -271,7 +300,8 @@ func (s *Reservation) Deliver(d Delivery) {
 	s.delivered.Store(int64(len(all.mu.list)))
 }
 
-// remove removes the response of a reservation from the list, if it is there. The last response of the list takes its place.
+// remove removes the response of a reservation from the list, if it is there. The last response of
+// the list takes its place.
 func (d *deliveries) remove(s *Reservation) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -288,7 +318,8 @@ func (d *deliveries) remove(s *Reservation) {
 	d.mu.list = d.mu.list[:last]
 }
 
-// EndDelivery undoes Deliver, because the response was sent. The memory stays reserved until Release.
+// EndDelivery undoes Deliver, because the response was sent. The memory stays reserved until
+// Release.
 func (s *Reservation) EndDelivery() {
 	if s != nil {
 		s.budget.deliveries.remove(s)
@@ -306,7 +337,8 @@ func (d *deliveries) requestChecks() {
 // EndedDeliveries returns how many responses Run has ended.
 func (b *Budget) EndedDeliveries() int64 { return b.deliveries.ended.Load() }
 
-// Run ends responses that clients read too slowly, until ctx ends. It does so only while other responses are refused for lack of memory.
+// Run ends responses that clients read too slowly, until ctx ends. It does so only while other
+// responses are refused for lack of memory.
 func (b *Budget) Run(ctx context.Context, lg *zap.Logger) {
 	for {
 		select {
@@ -318,7 +350,8 @@ func (b *Budget) Run(ctx context.Context, lg *zap.Logger) {
 	}
 }
 
-// checkWhileRefused checks for slow clients at intervals, until no response was refused during quietDeliveryChecks checks.
+// checkWhileRefused checks for slow clients at intervals, until no response was refused during
+// quietDeliveryChecks checks.
 func (d *deliveries) checkWhileRefused(ctx context.Context, lg *zap.Logger) {
 	ticker := time.NewTicker(deliveryCheckInterval)
 	defer ticker.Stop()
@@ -336,13 +369,14 @@ func (d *deliveries) checkWhileRefused(ctx context.Context, lg *zap.Logger) {
 		}
 		if n := d.endSlow(checked); n > 0 {
 			d.ended.Add(n)
-			lg.Warn("ended responses that clients read too slowly, because others were refused for lack of memory", zap.Int64("responses", n))
+			lg.Warn("ended responses that clients read too slowly, because others were refused for lack of memory",
+				zap.Int64("responses", n))
 		}
 	}
 }
 
-// endSlow checks each response once, and ends those that their clients read too slowly. checked has the results of earlier checks, and is updated.
-// ended is the number of responses that were ended.
+// endSlow checks each response once, and ends those that their clients read too slowly. checked has
+// the results of earlier checks, and is updated. ended is the number of responses that were ended.
 func (d *deliveries) endSlow(checked map[*Reservation]*pace) (ended int64) {
 	d.mu.Lock()
 	list := append([]delivery(nil), d.mu.list...)
@@ -371,7 +405,8 @@ func (d *deliveries) endSlow(checked map[*Reservation]*pace) (ended int64) {
 	return ended
 }
 
-// pace records how fast a client reads a response. The speed is measured over periods of slowChecks checks.
+// pace records how fast a client reads a response. The speed is measured over periods of slowChecks
+// checks.
 type pace struct {
 	size   int64    // the highest number of unsent bytes in any check
 	since  Progress // the progress at the beginning of the current period
@@ -379,8 +414,9 @@ type pace struct {
 	ended  bool     // whether the response was ended
 }
 
-// check records the progress of a response. At the end of a period, slow reports whether the client has read too little in it. stuck then reports
-// whether the reason is that its whole connection sends almost nothing.
+// check records the progress of a response. At the end of a period, slow reports whether the client
+// has read too little in it. stuck then reports whether the reason is that its whole connection
+// sends almost nothing.
 func (p *pace) check(now Progress) (slow, stuck bool) {
 	p.size = max(p.size, now.Unsent)
 	if p.checks++; p.checks == 1 || now.Unsent == 0 { // a period begins, also if there is nothing to read

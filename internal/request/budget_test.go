@@ -72,8 +72,8 @@ func TestBudget(t *testing.T) {
 	require.Zero(t, b.Used())
 }
 
-// TestPieces: chunks of streams grow within half of the budget. Clients that hold them for any length of time leave the
-// other half to single responses.
+// TestPieces: chunks of streams grow within half of the budget. Clients that hold them for any
+// length of time leave the other half to single responses.
 func TestPieces(t *testing.T) {
 	b := NewBudget(8 << 20)
 	answer, err := b.Reserve(1 << 20)
@@ -118,8 +118,8 @@ func TestPieces(t *testing.T) {
 	require.EqualValues(t, 4<<20, b.Used())
 }
 
-// TestRefusingDoesNotWait: a refusal does not wait for the garbage collector. Only one collection runs at a time, and they
-// are rare.
+// TestRefusingDoesNotWait: a refusal does not wait for the garbage collector. Only one collection
+// runs at a time, and they are rare.
 func TestRefusingDoesNotWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := NewBudget(1 << 20)
@@ -155,7 +155,8 @@ func TestRefusingDoesNotWait(t *testing.T) {
 	})
 }
 
-// TestBudgetOfMany: with many concurrent users the limit holds, and all bytes are returned at the end.
+// TestBudgetOfMany: with many concurrent users the limit holds, and all bytes are returned at the
+// end.
 func TestBudgetOfMany(t *testing.T) {
 	b := NewBudget(1 << 20)
 	var all sync.WaitGroup
@@ -185,25 +186,39 @@ type slowClient struct {
 func (c *slowClient) Progress() Progress {
 	seconds := int64(time.Since(c.begun) / time.Second)
 	sent := min(seconds*c.perSecond, c.size)
-	return Progress{Sent: sent, Unsent: c.size - sent, ConnectionSent: seconds * c.connection, AwaitsConnection: c.awaitsConnection}
+	return Progress{
+		Sent:             sent,
+		Unsent:           c.size - sent,
+		ConnectionSent:   seconds * c.connection,
+		AwaitsConnection: c.awaitsConnection,
+	}
 }
 
 func (c *slowClient) Abort(closeConnection bool) { c.aborted, c.closed = true, closeConnection }
 
-// TestSlowReaders: while others are refused, a response must make progress. Its connection is closed only if that is stuck.
+// TestSlowReaders: while others are refused, a response must make progress. Its connection is
+// closed only if that is stuck.
 func TestSlowReaders(t *testing.T) {
 	for name, test := range map[string]struct {
 		client          slowClient
 		aborted, closed bool
 	}{
-		"nothing is read":                              {slowClient{size: 1 << 20}, true, false},
-		"a little is read":                             {slowClient{size: 1 << 20, perSecond: 1 << 10}, true, false},
-		"a slow link":                                  {slowClient{size: 1 << 20, perSecond: 20 << 10}, false, false},
-		"a slow link for a large response":             {slowClient{size: 1 << 30, perSecond: 20 << 10}, true, false},
-		"a large response":                             {slowClient{size: 1 << 30, perSecond: 4 << 20}, false, false},
-		"the socket is blocked":                        {slowClient{size: 1 << 20, awaitsConnection: true}, true, true},
-		"many responses on a connection":               {slowClient{size: 1 << 20, awaitsConnection: true, connection: 1 << 20}, false, false},
-		"a slow connection for a large response":       {slowClient{size: 1 << 30, awaitsConnection: true, connection: 20 << 10}, true, false},
+		"nothing is read":                  {slowClient{size: 1 << 20}, true, false},
+		"a little is read":                 {slowClient{size: 1 << 20, perSecond: 1 << 10}, true, false},
+		"a slow link":                      {slowClient{size: 1 << 20, perSecond: 20 << 10}, false, false},
+		"a slow link for a large response": {slowClient{size: 1 << 30, perSecond: 20 << 10}, true, false},
+		"a large response":                 {slowClient{size: 1 << 30, perSecond: 4 << 20}, false, false},
+		"the socket is blocked":            {slowClient{size: 1 << 20, awaitsConnection: true}, true, true},
+		"many responses on a connection": {
+			slowClient{size: 1 << 20, awaitsConnection: true, connection: 1 << 20},
+			false,
+			false,
+		},
+		"a slow connection for a large response": {
+			slowClient{size: 1 << 30, awaitsConnection: true, connection: 20 << 10},
+			true,
+			false,
+		},
 		"the stream is stalled on a quiet connection":  {slowClient{size: 1 << 20, connection: 10}, true, false},
 		"it is being made, or everything was sent yet": {slowClient{}, false, false},
 	} {
@@ -239,7 +254,8 @@ func TestSlowReaders(t *testing.T) {
 	}
 }
 
-// TestDeliveriesAreForgotten: a response that was sent is no longer in the list, whatever the order.
+// TestDeliveriesAreForgotten: a response that was sent is no longer in the list, whatever the
+// order.
 func TestDeliveriesAreForgotten(t *testing.T) {
 	b := NewBudget(0)
 	var all []*Reservation

@@ -7,5 +7,6 @@ const overwrites = false
 
 func overwriteObject(any) {}
 
-// OverwriteBuffer overwrites a buffer that was released, in a build with the tag overwrite; see Pool.
+// OverwriteBuffer overwrites a buffer that was released, in a build with the tag overwrite; see
+// Pool.
 func OverwriteBuffer([]byte) {}

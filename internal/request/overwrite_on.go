@@ -16,14 +16,16 @@ const released = "(released memory)"
 // releasedNumber is what numbers are after their release. It is negative in each signed type.
 const releasedNumber uint64 = 0xdeadbeefdeadbeef
 
-// OverwriteBuffer overwrites a buffer that was released, in a build with the tag overwrite; see Pool.
+// OverwriteBuffer overwrites a buffer that was released, in a build with the tag overwrite; see
+// Pool.
 func OverwriteBuffer(b []byte) {
 	for len(b) > 0 {
 		b = b[copy(b, released):]
 	}
 }
 
-// overwriteObject overwrites what v points to. The memory that it refers to is not changed, because it may have other owners.
+// overwriteObject overwrites what v points to. The memory that it refers to is not changed, because
+// it may have other owners.
 func overwriteObject(v any) { overwriteValue(reflect.ValueOf(v).Elem()) }
 
 func overwriteValue(v reflect.Value) {
@@ -35,7 +37,8 @@ func overwriteValue(v reflect.Value) {
 	case reflect.Struct:
 		for i := range v.NumField() {
 			field := v.Field(i)
-			overwriteValue(reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Elem()) // also if it is not exported
+			// also if it is not exported
+			overwriteValue(reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Elem())
 		}
 	case reflect.Array:
 		for i := range v.Len() {

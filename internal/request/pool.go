@@ -2,11 +2,12 @@ package request
 
 import "sync"
 
-// Pool has objects that requests use one after the other. The zero value is empty. The garbage collector frees objects that are not
-// released, so an object that may still have a reader need not be released.
+// Pool has objects that requests use one after the other. The zero value is empty. The garbage
+// collector frees objects that are not released, so an object that may still have a reader need not
+// be released.
 //
-// In a build with the tag overwrite, released memory is overwritten and not used again. A late reader then finds impossible values or nil
-// pointers, and the race detector reports it:
+// In a build with the tag overwrite, released memory is overwritten and not used again. A late
+// reader then finds impossible values or nil pointers, and the race detector reports it:
 //
 //	go test -race -tags overwrite ./...
 type Pool[T any] struct{ free sync.Pool }
@@ -30,11 +31,12 @@ func (p *Pool[T]) Release(v *T) {
 	p.free.Put(v)
 }
 
-// maxRecycled is the largest capacity that Recycle keeps: as many requests as a busy member has in flight.
+// maxRecycled is the largest capacity that Recycle keeps: as many requests as a busy member has in
+// flight.
 const maxRecycled = 4096
 
-// Recycle clears a list with one element for each request of a turn, and returns its memory for the next turn. It returns nil for a very large list, and
-// in a build with the tag overwrite.
+// Recycle clears a list with one element for each request of a turn, and returns its memory for the
+// next turn. It returns nil for a very large list, and in a build with the tag overwrite.
 func Recycle[T any](list []T) []T {
 	clear(list)
 	if overwrites || cap(list) > maxRecycled {

@@ -8,8 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestPool: an object from the pool has its zero value, whatever its last user has left in it. With the tag overwrite, a late reader
-// of a released object finds nothing that it could take for data.
+// TestPool: an object from the pool has its zero value, whatever its last user has left in it. With
+// the tag overwrite, a late reader of a released object finds nothing that it could take for data.
 func TestPool(t *testing.T) {
 	type inner struct {
 		text  string
@@ -29,7 +29,8 @@ func TestPool(t *testing.T) {
 		v := p.Acquire()
 		require.Equal(t, &object{}, v)
 		kept := &inner{text: "kept"}
-		v.inner, v.next, v.names, v.done, v.state = inner{"text", [2]int64{1, 2}, []byte("bytes")}, kept, []string{"a"}, true, 7
+		v.inner, v.next, v.names, v.done, v.state = inner{"text", [2]int64{1, 2}, []byte("bytes")}, kept,
+			[]string{"a"}, true, 7
 		buffer := v.bytes
 		p.Release(v)
 		require.Equal(t, "kept", kept.text, "it has other owners")

@@ -16,14 +16,15 @@ import (
 )
 
 const (
-	// An accept that fails for a temporary reason, such as a lack of file descriptors, is retried after a pause that grows
-	// from minAcceptBackoff to maxAcceptBackoff.
+	// An accept that fails for a temporary reason, such as a lack of file descriptors, is retried
+	// after a pause that grows from minAcceptBackoff to maxAcceptBackoff.
 	minAcceptBackoff = 5 * time.Millisecond
 	maxAcceptBackoff = time.Second
 )
 
-// acceptor accepts the connections of a listener and prepares each on its own goroutine, so that a silent connection does not
-// delay the others. The listener must bound their number: it is to be behind a LimitListener.
+// acceptor accepts the connections of a listener and prepares each on its own goroutine, so that a
+// silent connection does not delay the others. The listener must bound their number: it is to be
+// behind a LimitListener.
 type acceptor struct {
 	listener net.Listener
 	closed   chan struct{}
@@ -41,8 +42,9 @@ func newAcceptor(ln net.Listener) *acceptor {
 	return a
 }
 
-// run prepares connections until close is called or the listener fails permanently, and returns the reason. All goroutines
-// have ended by then. prepare must call untrackConn when it is done with a connection; its context ends when run does.
+// run prepares connections until close is called or the listener fails permanently, and returns the
+// reason. All goroutines have ended by then. prepare must call untrackConn when it is done with a
+// connection; its context ends when run does.
 func (a *acceptor) run(prepare func(context.Context, net.Conn)) error {
 	var preparing sync.WaitGroup
 	defer preparing.Wait()
@@ -84,8 +86,8 @@ func (a *acceptor) acceptWithRetry() (net.Conn, error) {
 	}
 }
 
-// trackConn records a connection that is being prepared, so that close can close it. It returns false, and closes the
-// connection, if the acceptor is closed.
+// trackConn records a connection that is being prepared, so that close can close it. It returns
+// false, and closes the connection, if the acceptor is closed.
 func (a *acceptor) trackConn(conn net.Conn) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -131,7 +133,8 @@ func newBranchListener(addr net.Addr) *branchListener {
 	return &branchListener{addr: addr, conns: make(chan net.Conn), closed: make(chan struct{})}
 }
 
-// deliver blocks until Accept takes the connection. It returns false if the branch was closed before.
+// deliver blocks until Accept takes the connection. It returns false if the branch was closed
+// before.
 func (b *branchListener) deliver(conn net.Conn) bool {
 	select {
 	case b.conns <- conn:
@@ -160,10 +163,11 @@ func (b *branchListener) Addr() net.Addr { return b.addr }
 const (
 	// preface is the beginning of every HTTP/2 connection (RFC 9113, 3.4).
 	preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-	// handshakeRecord is the first byte of every TLS connection (RFC 8446, 5.1). No HTTP request begins with this byte.
+	// handshakeRecord is the first byte of every TLS connection (RFC 8446, 5.1). No HTTP request
+	// begins with this byte.
 	handshakeRecord = 22
-	// sniffTimeout is how long a client may take to send the first bytes. Clients of every supported protocol send first and
-	// at once.
+	// sniffTimeout is how long a client may take to send the first bytes. Clients of every
+	// supported protocol send first and at once.
 	sniffTimeout = 5 * time.Second
 )
 
@@ -182,7 +186,8 @@ type splitter struct {
 	*acceptor
 	// detect returns the protocol of a connection, and the connection to serve.
 	detect func(net.Conn) (net.Conn, protocol, error)
-	// branches holds the branch of each protocol. Several protocols may share a branch; connections of a protocol without one are closed.
+	// branches holds the branch of each protocol. Several protocols may share a branch; connections
+	// of a protocol without one are closed.
 	branches [protocolCount]*branchListener
 }
 
@@ -199,8 +204,8 @@ func (s *splitter) addBranch(of ...protocol) *branchListener {
 	return b
 }
 
-// run distributes connections until close is called or the listener fails permanently, and returns the reason. The branches
-// are closed by then.
+// run distributes connections until close is called or the listener fails permanently, and returns
+// the reason. The branches are closed by then.
 func (s *splitter) run() error {
 	defer func() { _ = s.close() }() // the reason for the end matters, not an error of closing
 	return s.acceptor.run(s.dispatch)
@@ -211,7 +216,9 @@ func (s *splitter) dispatch(_ context.Context, conn net.Conn) {
 	detected, k, err := s.detect(conn)
 	s.untrackConn(conn)
 	if err != nil || s.branches[k] == nil || !s.branches[k].deliver(detected) {
-		_ = conn.Close() // the client has gone, says nothing or speaks an unknown protocol, or the server is stopping: no reply would help
+		// the client has gone, says nothing or speaks an unknown protocol, or the server is
+		// stopping: no reply would help
+		_ = conn.Close()
 	}
 }
 
@@ -223,7 +230,8 @@ func negotiatedProtocol(conn net.Conn) (net.Conn, protocol, error) {
 	return conn, protocolOther, nil
 }
 
-// sniffProtocol detects the protocol of a connection by its first bytes. It reads until they are the HTTP/2 preface or differ from it.
+// sniffProtocol detects the protocol of a connection by its first bytes. It reads until they are
+// the HTTP/2 preface or differ from it.
 func sniffProtocol(conn net.Conn) (_ net.Conn, k protocol, err error) {
 	if err := conn.SetReadDeadline(time.Now().Add(sniffTimeout)); err != nil {
 		return nil, protocolOther, err
@@ -294,8 +302,8 @@ func (c *sniffedConn) Read(p []byte) (int, error) {
 // handshakeTimeout limits a TLS handshake; etcd's figure.
 const handshakeTimeout = 10 * time.Second
 
-// TLSListener is a listener whose Accept returns a *tls.Conn after its TLS handshake. Handshakes run concurrently. A
-// connection whose handshake fails is logged and closed.
+// TLSListener is a listener whose Accept returns a *tls.Conn after its TLS handshake. Handshakes
+// run concurrently. A connection whose handshake fails is logged and closed.
 type TLSListener struct {
 	acceptor      *acceptor
 	ready         *branchListener
@@ -308,10 +316,13 @@ type TLSListener struct {
 	err   error // the reason for the end; valid once ended is closed
 }
 
-// NewTLSListener wraps a listener, which is to be a LimitListener: that bounds the number of concurrent handshakes. role names
-// the other side in the log, "client" or "peer". NewTLSListener starts a goroutine that ends with Close or when the listener
-// fails. certificates, if not nil, records the connections, to close them after a revocation.
-func NewTLSListener(ln net.Listener, cfg *tls.Config, certificates *certs.Store, lg *zap.Logger, role string) *TLSListener {
+// NewTLSListener wraps a listener, which is to be a LimitListener: that bounds the number of
+// concurrent handshakes. role names the other side in the log, "client" or "peer". NewTLSListener
+// starts a goroutine that ends with Close or when the listener fails. certificates, if not nil,
+// records the connections, to close them after a revocation.
+func NewTLSListener(
+	ln net.Listener, cfg *tls.Config, certificates *certs.Store, lg *zap.Logger, role string,
+) *TLSListener {
 	l := &TLSListener{
 		acceptor: newAcceptor(ln), ready: newBranchListener(ln.Addr()), cfg: cfg, certificates: certificates, lg: lg,
 		rejectMessage: "rejected connection on " + role + " endpoint", ended: make(chan struct{}),
@@ -347,7 +358,9 @@ func (l *TLSListener) reject(conn *tls.Conn, err error) {
 		log = l.lg.Debug // the client has disconnected, or this server is stopping: not a certificate problem
 	}
 	state := conn.ConnectionState()
-	fields := []zap.Field{zap.String("remote-addr", conn.RemoteAddr().String()), zap.String("server-name", state.ServerName)}
+	fields := []zap.Field{
+		zap.String("remote-addr", conn.RemoteAddr().String()), zap.String("server-name", state.ServerName),
+	}
 	shown := state.PeerCertificates
 	if invalid, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		shown = invalid.UnverifiedCertificates

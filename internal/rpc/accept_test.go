@@ -191,7 +191,8 @@ func TestProtocolWithoutBranch(t *testing.T) {
 	})
 }
 
-// TestHalfClosed: the server can shut down its write side of a split connection while the client still sends.
+// TestHalfClosed: the server can shut down its write side of a split connection while the client
+// still sends.
 func TestHalfClosed(t *testing.T) {
 	ln := listen(t)
 	defer ln.Close()
@@ -226,7 +227,8 @@ type secured struct {
 	peers chan *peer.Peer
 }
 
-// startSecure serves gRPC and, unless handler is nil, HTTP. All connections use TLS, unless plain ones are enabled too.
+// startSecure serves gRPC and, unless handler is nil, HTTP. All connections use TLS, unless plain
+// ones are enabled too.
 func startSecure(t *testing.T, plain bool, handler http.Handler, change func(*Config)) *secured {
 	s := &secured{ca: servertest.NewAuthority(t, "authority"), peers: make(chan *peer.Peer, 100)}
 	protocols := []string{"h2", "http/1.1"}
@@ -240,11 +242,12 @@ func startSecure(t *testing.T, plain bool, handler http.Handler, change func(*Co
 	}
 	s.client = s.ca.ClientConfig(s.ca.Issue("alice", nil))
 	s.fixture = start(t, listen(t), func(c *Config) {
-		c.Unary = append(c.Unary, func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-			p, _ := peer.FromContext(ctx)
-			s.peers <- p
-			return next(ctx, req)
-		})
+		c.Unary = append(c.Unary,
+			func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+				p, _ := peer.FromContext(ctx)
+				s.peers <- p
+				return next(ctx, req)
+			})
 		if change != nil {
 			change(c)
 		}
@@ -276,8 +279,8 @@ func (s *secured) web(t *testing.T, http2 bool) *http.Client {
 	return &http.Client{Transport: transport}
 }
 
-// TestSecure serves gRPC and HTTP with TLS, on one port and on separate ports, with and without plain connections beside
-// them.
+// TestSecure serves gRPC and HTTP with TLS, on one port and on separate ports, with and without
+// plain connections beside them.
 func TestSecure(t *testing.T) {
 	for _, plain := range []bool{false, true} {
 		for _, handler := range []http.Handler{web, nil} {
@@ -305,11 +308,13 @@ func TestSecure(t *testing.T) {
 						require.Equal(t, "HTTP/1.1 /x", get(t, http.DefaultClient, "http://"+f.addr+"/x"))
 					}
 				}
-				_, err = pb.NewKVClient(f.dial(t, f.ca.ClientConfig(nil))).Range(t.Context(), &pb.RangeRequest{Key: []byte("k")})
+				_, err = pb.NewKVClient(f.dial(t, f.ca.ClientConfig(nil))).Range(t.Context(),
+					&pb.RangeRequest{Key: []byte("k")})
 				require.Equal(t, codes.Unavailable, status.Code(err))
 				require.NoError(t, f.server.Shutdown(t.Context()))
 				require.NoError(t, <-f.served)
-				line := f.logs.FilterMessage("rejected connection on client endpoint").FilterField(zap.String("server-name", "")).All()[0]
+				line := f.logs.FilterMessage("rejected connection on client endpoint").
+					FilterField(zap.String("server-name", "")).All()[0]
 				require.Equal(t, zapcore.WarnLevel, line.Level)
 				require.Contains(t, line.ContextMap()["remote-addr"], "127.0.0.1:")
 			})
@@ -353,7 +358,9 @@ func TestSecureNeedsHTTP2(t *testing.T) {
 func TestSecureFailures(t *testing.T) {
 	f := startSecure(t, false, web, nil)
 	cfg := &tls.Config{
-		MinVersion: tls.VersionTLS12, NextProtos: []string{"h2"}, Certificates: []tls.Certificate{f.ca.Issue("x", nil).TLSCertificate()},
+		MinVersion:   tls.VersionTLS12,
+		NextProtos:   []string{"h2"},
+		Certificates: []tls.Certificate{f.ca.Issue("x", nil).TLSCertificate()},
 	}
 	for i := range 100 { // one kind of connection may fail before the next is served
 		ln := listen(t)
@@ -370,7 +377,8 @@ func TestSecureFailures(t *testing.T) {
 	}
 }
 
-// TestSecureStreamLimit: net/http's HTTP/2 server has the same limit of concurrent streams as the gRPC transport.
+// TestSecureStreamLimit: net/http's HTTP/2 server has the same limit of concurrent streams as the
+// gRPC transport.
 func TestSecureStreamLimit(t *testing.T) {
 	limits := map[uint32]uint32{7: 7, 0: 0, math.MaxUint32: 0}
 	if testsGRPCGo {
@@ -395,14 +403,17 @@ func TestSecureStreamLimit(t *testing.T) {
 	}
 }
 
-// TestSecurePings: net/http's HTTP/2 server pings like the gRPC transport, and not at all if either time is 0.
+// TestSecurePings: net/http's HTTP/2 server pings like the gRPC transport, and not at all if either
+// time is 0.
 func TestSecurePings(t *testing.T) {
 	for _, test := range []struct{ interval, timeout, wantInterval, wantTimeout time.Duration }{
 		{time.Hour, time.Minute, time.Hour, time.Minute},
 		{time.Hour, 0, 0, 0},
 		{0, time.Minute, 0, 0},
 	} {
-		s := &Server{cfg: Config{KeepAlive: KeepAlive{Interval: test.interval, Timeout: test.timeout}, Logger: zap.NewNop()}}
+		s := &Server{
+			cfg: Config{KeepAlive: KeepAlive{Interval: test.interval, Timeout: test.timeout}, Logger: zap.NewNop()},
+		}
 		got := s.newHTTPServer(Endpoint{Handler: web}).HTTP2
 		require.Equal(t, test.wantInterval, got.SendPingTimeout)
 		require.Equal(t, test.wantTimeout, got.PingTimeout)
@@ -417,10 +428,15 @@ func forEachEndpoint(t *testing.T, test func(t *testing.T, f *fixture)) {
 }
 
 // tlsListening runs f with a TLS listener in a bubble of its own time.
-func tlsListening(t *testing.T, f func(t *testing.T, p *pipes, l *TLSListener, ca *servertest.Authority, logs *observer.ObservedLogs)) {
+func tlsListening(
+	t *testing.T, f func(t *testing.T, p *pipes, l *TLSListener, ca *servertest.Authority, logs *observer.ObservedLogs),
+) {
 	synctest.Test(t, func(t *testing.T) {
 		ca := servertest.NewAuthority(t, "authority")
-		cfg := &tls.Config{MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{ca.Issue("s", []string{"s"}).TLSCertificate()}}
+		cfg := &tls.Config{
+			MinVersion:   tls.VersionTLS12,
+			Certificates: []tls.Certificate{ca.Issue("s", []string{"s"}).TLSCertificate()},
+		}
 		core, logs := observer.New(zapcore.DebugLevel)
 		p := newPipes()
 		l := NewTLSListener(p, cfg, nil, zap.New(core), "peer")
@@ -432,9 +448,12 @@ func tlsListening(t *testing.T, f func(t *testing.T, p *pipes, l *TLSListener, c
 	})
 }
 
-// TestHandshakesDoNotWait: a silent connection does not delay other handshakes, and is closed after ten seconds.
+// TestHandshakesDoNotWait: a silent connection does not delay other handshakes, and is closed after
+// ten seconds.
 func TestHandshakesDoNotWait(t *testing.T) {
-	tlsListening(t, func(t *testing.T, p *pipes, l *TLSListener, ca *servertest.Authority, logs *observer.ObservedLogs) {
+	tlsListening(t, func(
+		t *testing.T, p *pipes, l *TLSListener, ca *servertest.Authority, logs *observer.ObservedLogs,
+	) {
 		begin := time.Now()
 		silent := p.dial()
 		cfg := ca.ClientConfig(nil)
@@ -483,8 +502,8 @@ func TestCloseEndsHandshakes(t *testing.T) {
 	})
 }
 
-// TestRefusalBeforeTheBody: if a handler does not read the request's body, the client gets net/http's response without a
-// reset, unless it sends the body slowly.
+// TestRefusalBeforeTheBody: if a handler does not read the request's body, the client gets
+// net/http's response without a reset, unless it sends the body slowly.
 func TestRefusalBeforeTheBody(t *testing.T) {
 	answered := make(chan struct{}, 1)
 	f := startSecure(t, false, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -505,7 +524,11 @@ func TestRefusalBeforeTheBody(t *testing.T) {
 	for _, field := range [][2]string{{":method", "POST"}, {":scheme", "https"}, {":path", "/"}, {":authority", "a"}} {
 		require.NoError(t, enc.WriteField(hpack.HeaderField{Name: field[0], Value: field[1]}))
 	}
-	require.NoError(t, fr.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: block.Bytes(), EndHeaders: true}))
+	require.NoError(t, fr.WriteHeaders(http2.HeadersFrameParam{
+		StreamID:      1,
+		BlockFragment: block.Bytes(),
+		EndHeaders:    true,
+	}))
 	<-answered
 	const pings = 20 // enough time for a response that does not wait for the body
 	for n := range byte(pings + 1) {

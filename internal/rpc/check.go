@@ -28,7 +28,8 @@ const (
 	methodKeepAlive = "/etcdserverpb.Lease/LeaseKeepAlive"
 )
 
-// LiveViewField is in the metadata of the watch stream of a console's live view. Its responses may be delayed briefly.
+// LiveViewField is in the metadata of the watch stream of a console's live view. Its responses may
+// be delayed briefly.
 const LiveViewField = "dolmen-console-view"
 
 // unknownVersion is the metrics label of clients that do not send the version of the API.
@@ -43,7 +44,9 @@ var errPanic = status.Error(codes.Internal, "dolmen: the request failed unexpect
 var ErrAccessLost = status.Error(codes.Unavailable, "dolmen: the user was deleted or has lost a permission")
 
 // checkUnary is the interceptor that checks unary requests before their handlers run.
-func (s *Server) checkUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+func (s *Server) checkUnary(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
 	if transport.Checked(ctx) { // the request began on its connection's reader, which has checked it
 		return handler(ctx, req)
 	}
@@ -56,8 +59,8 @@ func (s *Server) checkUnary(ctx context.Context, req any, info *grpc.UnaryServer
 	return handler(ctx, req)
 }
 
-// allowedOnLearner reports whether a learner answers a unary request: only its status and serializable reads, which need no
-// other member.
+// allowedOnLearner reports whether a learner answers a unary request: only its status and
+// serializable reads, which need no other member.
 func allowedOnLearner(method string, req any) bool {
 	switch method {
 	case methodStatus:
@@ -69,8 +72,9 @@ func allowedOnLearner(method string, req any) bool {
 	return false
 }
 
-// checkMetadata applies all checks that need only the request's metadata, and counts the request. It reports whether the request
-// requires a leader for as long as it runs. If it does and err is nil, there is one now.
+// checkMetadata applies all checks that need only the request's metadata, and counts the request.
+// It reports whether the request requires a leader for as long as it runs. If it does and err is
+// nil, there is one now.
 func (s *Server) checkMetadata(c CallMetadata, kind string, now time.Time) (needsLeader bool, err error) {
 	if err := s.admitRequest(c, now); err != nil {
 		return false, err
@@ -96,9 +100,11 @@ func (s *Server) checkMetadata(c CallMetadata, kind string, now time.Time) (need
 	return true, rpctypes.ErrGRPCNoLeader
 }
 
-// checkStream is the interceptor that checks streams before their handlers run. It registers the streams that the server itself may end: those that
-// need a leader, and endless ones.
-func (s *Server) checkStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+// checkStream is the interceptor that checks streams before their handlers run. It registers the
+// streams that the server itself may end: those that need a leader, and endless ones.
+func (s *Server) checkStream(
+	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
+) error {
 	if s.cfg.Membership.IsLearner() && info.FullMethod != methodSnapshot {
 		return rpctypes.ErrGRPCNotSupportedForLearner
 	}
@@ -124,13 +130,17 @@ func (s *Server) checkStream(srv any, ss grpc.ServerStream, info *grpc.StreamSer
 	return err
 }
 
-// isEndless reports whether a stream lasts until its client ends it. Shutdown ends such streams and waits for the others.
+// isEndless reports whether a stream lasts until its client ends it. Shutdown ends such streams and
+// waits for the others.
 func isEndless(info *grpc.StreamServerInfo) bool {
 	return info.IsClientStream || info.FullMethod == methodObserve || info.FullMethod == methodHealth
 }
 
-// recoverUnary is the interceptor that recovers a panic of a unary handler, so that only this request fails.
-func (s *Server) recoverUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (resp any, err error) {
+// recoverUnary is the interceptor that recovers a panic of a unary handler, so that only this
+// request fails.
+func (s *Server) recoverUnary(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (resp any, err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			s.reportPanic(info.FullMethod, p)
@@ -141,7 +151,9 @@ func (s *Server) recoverUnary(ctx context.Context, req any, info *grpc.UnaryServ
 }
 
 // recoverStream is recoverUnary for streams.
-func (s *Server) recoverStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) (err error) {
+func (s *Server) recoverStream(
+	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
+) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			s.reportPanic(info.FullMethod, p)
@@ -151,12 +163,12 @@ func (s *Server) recoverStream(srv any, ss grpc.ServerStream, info *grpc.StreamS
 	return handler(srv, ss)
 }
 
-// leaderlessTicks is how many election timeouts without a leader end a stream that requires one: many
-// reconnecting streams cost more than a short wait.
+// leaderlessTicks is how many election timeouts without a leader end a stream that requires one:
+// many reconnecting streams cost more than a short wait.
 const leaderlessTicks = 3
 
-// cancelableStream is a gRPC stream that the server can end. Its handler must return when its context is done, and must not block in
-// RecvMsg alone.
+// cancelableStream is a gRPC stream that the server can end. Its handler must return when its
+// context is done, and must not block in RecvMsg alone.
 type cancelableStream struct {
 	grpc.ServerStream
 	ctx         context.Context
@@ -170,9 +182,10 @@ func (s *cancelableStream) Context() context.Context { return s.ctx }
 
 func (s *cancelableStream) trySender() func(Marshaler) bool { return TrySender(s.ServerStream) }
 
-// TrySender returns a function that sends a message on a stream if that is possible without blocking, and reports whether it
-// has sent it. If not, the caller still owns the message. The function may be called on any goroutine while no other
-// goroutine sends. TrySender returns nil if the transport cannot do this.
+// TrySender returns a function that sends a message on a stream if that is possible without
+// blocking, and reports whether it has sent it. If not, the caller still owns the message. The
+// function may be called on any goroutine while no other goroutine sends. TrySender returns nil if
+// the transport cannot do this.
 func TrySender(ss grpc.ServerStream) func(Marshaler) bool {
 	switch s := ss.(type) {
 	case interface{ trySender() func(Marshaler) bool }:
@@ -192,8 +205,8 @@ func (s *cancelableStream) endReason() error {
 	return nil
 }
 
-// streamSet is the set of open streams that the server may end. It is no larger than the number of open streams of the
-// transport.
+// streamSet is the set of open streams that the server may end. It is no larger than the number of
+// open streams of the transport.
 type streamSet struct {
 	mu struct {
 		sync.Mutex
@@ -208,7 +221,8 @@ func newStreamSet() *streamSet {
 	return s
 }
 
-// register adds a stream and returns it with a context that the server can cancel. After endEndless it refuses endless streams.
+// register adds a stream and returns it with a context that the server can cancel. After endEndless
+// it refuses endless streams.
 func (s *streamSet) register(ss grpc.ServerStream, needsLeader, endless bool) (*cancelableStream, error) {
 	ctx, cancel := context.WithCancelCause(ss.Context())
 	st := &cancelableStream{ServerStream: ss, ctx: ctx, cancel: cancel, needsLeader: needsLeader, endless: endless}
@@ -252,8 +266,8 @@ func (s *streamSet) endLeaderless() {
 	}
 }
 
-// watchLeader ends the streams that require a leader after leaderlessTicks election timeouts without one. It runs until the
-// server stops.
+// watchLeader ends the streams that require a leader after leaderlessTicks election timeouts
+// without one. It runs until the server stops.
 func (s *Server) watchLeader() {
 	ticker := time.NewTicker(s.cfg.ElectionTimeout)
 	defer ticker.Stop()
@@ -283,16 +297,17 @@ type PanicError struct {
 // Error implements error.
 func (p *PanicError) Error() string { return fmt.Sprintf("panic: %v", p.Value) }
 
-// CatchPanic recovers a panic and stores it in err as a *PanicError. Every goroutine that works for a handler must defer it: the
-// transport recovers panics of the handler's goroutine only, and any other panic ends the process.
+// CatchPanic recovers a panic and stores it in err as a *PanicError. Every goroutine that works for
+// a handler must defer it: the transport recovers panics of the handler's goroutine only, and any
+// other panic ends the process.
 func CatchPanic(err *error) {
 	if p := recover(); p != nil {
 		*err = &PanicError{Value: p, Stack: debug.Stack()}
 	}
 }
 
-// Repanic panics again if err contains a *PanicError from CatchPanic. The handler calls it, so that the request fails as if the handler
-// itself had panicked.
+// Repanic panics again if err contains a *PanicError from CatchPanic. The handler calls it, so that
+// the request fails as if the handler itself had panicked.
 func Repanic(err error) {
 	var p *PanicError
 	if errors.As(err, &p) {
@@ -300,8 +315,8 @@ func Repanic(err error) {
 	}
 }
 
-// UnwrapPanic returns the value of a recovered panic and the stack to log. For a *PanicError these are the original value and
-// stack.
+// UnwrapPanic returns the value of a recovered panic and the stack to log. For a *PanicError these
+// are the original value and stack.
 func UnwrapPanic(recovered any) (value any, stack []byte) {
 	if p, ok := recovered.(*PanicError); ok {
 		return p.Value, p.Stack
@@ -316,8 +331,8 @@ func (s *Server) reportPanic(what string, p any) {
 		zap.String("method", what), zap.Any("panic", value), zap.ByteString("stack", stack))
 }
 
-// recoverHTTP reports panics of an HTTP handler. It then aborts the connection, or the stream of HTTP/2, so that the client does
-// not take a partial response for a complete one.
+// recoverHTTP reports panics of an HTTP handler. It then aborts the connection, or the stream of
+// HTTP/2, so that the client does not take a partial response for a complete one.
 func (s *Server) recoverHTTP(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		defer func() {

@@ -47,7 +47,8 @@ func (s *Server) grpcOptions() []grpc.ServerOption {
 	return opts
 }
 
-// codec is grpc-go's protobuf codec, extended to encode Marshalers and to count the bytes of messages.
+// codec is grpc-go's protobuf codec, extended to encode Marshalers and to count the bytes of
+// messages.
 type codec struct {
 	proto          encoding.CodecV2
 	sent, received prometheus.Counter
@@ -56,7 +57,8 @@ type codec struct {
 
 func (c *codec) Name() string { return proto.Name }
 
-// Marshal implements encoding.CodecV2. grpc-go calls it where nothing recovers a panic, which would end the process.
+// Marshal implements encoding.CodecV2. grpc-go calls it where nothing recovers a panic, which would
+// end the process.
 func (c *codec) Marshal(v any) (data mem.BufferSlice, err error) {
 	defer func() {
 		if p := recover(); p != nil {
@@ -72,7 +74,8 @@ func (c *codec) Marshal(v any) (data mem.BufferSlice, err error) {
 	return data, err
 }
 
-// encode encodes a message. If a large message has reserved memory, its buffer releases the reservation when the message is sent.
+// encode encodes a message. If a large message has reserved memory, its buffer releases the
+// reservation when the message is sent.
 func (c *codec) encode(v any) (mem.BufferSlice, error) {
 	raw, ok := v.(Marshaler)
 	if !ok {
@@ -100,15 +103,18 @@ func newCodec(sent, received prometheus.Counter, panicked func(what string, p an
 	return &codec{proto: encoding.GetCodecV2(proto.Name), sent: sent, received: received, onPanic: panicked}
 }
 
-// reservedBuffer is a mem.BufferPool of a single buffer. grpc-go returns the buffer when it has written the message to its connection
-// or the client has cancelled the call, and the reservation is released then. When a connection dies, grpc-go drops the queued
-// buffers without returning them; then a cleanup releases the reservation once the garbage collector finds the reservedBuffer unreachable.
+// reservedBuffer is a mem.BufferPool of a single buffer. grpc-go returns the buffer when it has
+// written the message to its connection or the client has cancelled the call, and the reservation
+// is released then. When a connection dies, grpc-go drops the queued buffers without returning
+// them; then a cleanup releases the reservation once the garbage collector finds the reservedBuffer
+// unreachable.
 type reservedBuffer struct {
 	reservation *request.Reservation
 	cleanup     runtime.Cleanup
 }
 
-// Get implements mem.BufferPool. It allocates the buffer: another one of this size is seldom needed soon.
+// Get implements mem.BufferPool. It allocates the buffer: another one of this size is seldom needed
+// soon.
 func (l *reservedBuffer) Get(size int) *[]byte {
 	b := make([]byte, size)
 	return &b
@@ -126,12 +132,13 @@ func newReservedBuffer(r *request.Reservation) *reservedBuffer {
 	return l
 }
 
-// listenerCredentials implements the credentials of a gRPC server whose connections come from a TLSListener, already after their
-// handshake, or are plain.
+// listenerCredentials implements the credentials of a gRPC server whose connections come from a
+// TLSListener, already after their handshake, or are plain.
 type listenerCredentials struct{}
 
-// ServerHandshake implements credentials.TransportCredentials. The handshake is over, so it only returns the connection, as a frameConn, and its TLS
-// state. A connection without TLS has no AuthInfo.
+// ServerHandshake implements credentials.TransportCredentials. The handshake is over, so it only
+// returns the connection, as a frameConn, and its TLS state. A connection without TLS has no
+// AuthInfo.
 func (listenerCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	secure, ok := conn.(*tls.Conn)
 	if !ok {
@@ -164,11 +171,13 @@ func (h listenerCredentials) Clone() credentials.TransportCredentials { return h
 
 var errNoHTTP2 = errors.New("rpc: the client did not choose h2 in its TLS handshake")
 
-// grpcGoEvents is the stats.Handler of grpc-go's servers. It reports established connections to their LimitListener, as ReportEstablished does
-// for an HTTP server, and tells a throttledBody when a message has been received.
+// grpcGoEvents is the stats.Handler of grpc-go's servers. It reports established connections to
+// their LimitListener, as ReportEstablished does for an HTTP server, and tells a throttledBody when
+// a message has been received.
 type grpcGoEvents struct{}
 
-// HandleConn implements stats.Handler. A connection begins for grpc-go after the client's preface and SETTINGS.
+// HandleConn implements stats.Handler. A connection begins for grpc-go after the client's preface
+// and SETTINGS.
 func (grpcGoEvents) HandleConn(ctx context.Context, s stats.ConnStats) {
 	if _, begins := s.(*stats.ConnBegin); !begins {
 		return
@@ -180,7 +189,8 @@ func (grpcGoEvents) HandleConn(ctx context.Context, s stats.ConnStats) {
 	}
 }
 
-// HandleRPC implements stats.Handler. When the handler of a request has received a message, the throttledBody may read the next one.
+// HandleRPC implements stats.Handler. When the handler of a request has received a message, the
+// throttledBody may read the next one.
 func (grpcGoEvents) HandleRPC(ctx context.Context, s stats.RPCStats) {
 	if _, ok := s.(*stats.InPayload); !ok {
 		return
@@ -196,27 +206,32 @@ func (grpcGoEvents) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Con
 // TagConn implements stats.Handler.
 func (grpcGoEvents) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
 
-// withGRPC returns a handler that passes gRPC requests on TLS connections to grpc-go, and all other requests to next. On a TLS port with gRPC and
-// HTTP, net/http reads the requests of both if grpc-go is in use.
+// withGRPC returns a handler that passes gRPC requests on TLS connections to grpc-go, and all other
+// requests to next. On a TLS port with gRPC and HTTP, net/http reads the requests of both if
+// grpc-go is in use.
 func (s *Server) withGRPC(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.TLS != nil && r.ProtoMajor == 2 && strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc") {
 			d := NewDeliveryWriter(w, r)
 			defer d.End()
-			s.grpcOverHTTP.ServeHTTP(d, throttleBody(r.WithContext(context.WithValue(r.Context(), deliveryWriterKey{}, d))))
+			s.grpcOverHTTP.ServeHTTP(d,
+				throttleBody(r.WithContext(context.WithValue(r.Context(), deliveryWriterKey{}, d))))
 			return
 		}
 		next.ServeHTTP(w, r)
 	})
 }
 
-// messagePrefixSize is the length in bytes of the prefix of each gRPC message: a compression flag and the message's length.
+// messagePrefixSize is the length in bytes of the prefix of each gRPC message: a compression flag
+// and the message's length.
 const messagePrefixSize = 5
 
-// throttledBody is the body of a gRPC request that net/http reads. grpc-go reads everything that a body has at once, into
-// buffers of 16 KiB however little they hold, and keeps them until the handler asks for messages. throttledBody returns the next
-// message only after the handler has received the previous one, and fills each buffer, so that one message at a time is in
-// memory. The client is throttled by HTTP/2 flow control: net/http extends its window only for data that was read.
+// throttledBody is the body of a gRPC request that net/http reads. grpc-go reads everything that a
+// body has at once, into buffers of 16 KiB however little they hold, and keeps them until the
+// handler asks for messages. throttledBody returns the next message only after the handler has
+// received the previous one, and fills each buffer, so that one message at a time is in memory. The
+// client is throttled by HTTP/2 flow control: net/http extends its window only for data that was
+// read.
 type throttledBody struct {
 	io.ReadCloser
 	next   chan struct{} // has an element if the next message may be read
@@ -228,7 +243,8 @@ type throttledBody struct {
 
 type throttledBodyKey struct{}
 
-// throttleBody returns the request with a throttledBody. Its context holds that body, where grpcGoEvents finds it.
+// throttleBody returns the request with a throttledBody. Its context holds that body, where
+// grpcGoEvents finds it.
 func throttleBody(r *http.Request) *http.Request {
 	b := &throttledBody{ReadCloser: r.Body, next: make(chan struct{}, 1), closed: make(chan struct{})}
 	b.allowNext() // the first message may be read at once
@@ -237,8 +253,8 @@ func throttleBody(r *http.Request) *http.Request {
 	return r
 }
 
-// Read is called by one goroutine, with a buffer that has room for at least a message header. It returns a header alone, or
-// as much of a message as fits.
+// Read is called by one goroutine, with a buffer that has room for at least a message header. It
+// returns a header alone, or as much of a message as fits.
 func (b *throttledBody) Read(p []byte) (int, error) {
 	if b.remaining > 0 {
 		n, err := io.ReadFull(b.ReadCloser, p[:min(int64(len(p)), b.remaining)])

@@ -22,8 +22,9 @@ const (
 	initialConnWindow = 65535 // RFC 9113, 6.9.2
 )
 
-// frameConn is a connection that grpc-go serves. It follows the frames in both directions, because responses that clients read too slowly must be
-// aborted: grpc-go neither tells how much of a response was sent, nor has a function that ends one.
+// frameConn is a connection that grpc-go serves. It follows the frames in both directions, because
+// responses that clients read too slowly must be aborted: grpc-go neither tells how much of a
+// response was sent, nor has a function that ends one.
 type frameConn struct {
 	net.Conn
 	received, written frameScanner
@@ -31,7 +32,8 @@ type frameConn struct {
 	window  atomic.Int64 // flow-control window of the connection for what the client receives
 	sent    atomic.Int64 // bytes written
 	writing atomic.Bool
-	// followed is the number of elements in mu.responses, and aborted is set if one of them was ever aborted.
+	// followed is the number of elements in mu.responses, and aborted is set if one of them was
+	// ever aborted.
 	followed atomic.Int64
 	aborted  atomic.Bool
 
@@ -83,13 +85,14 @@ func (d *frameDelivery) Progress() request.Progress {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return request.Progress{
-		Sent: d.sent, Unsent: max(d.size-d.sent, 1), ConnectionSent: c.sent.Load(), // an Unsent of 0 would mean that nothing is left to send
+		// an Unsent of 0 would mean that nothing is left to send
+		Sent: d.sent, Unsent: max(d.size-d.sent, 1), ConnectionSent: c.sent.Load(),
 		AwaitsConnection: c.writing.Load() || c.window.Load() <= 0,
 	}
 }
 
-// Abort implements request.Delivery. grpc-go resets a stream on which it receives an invalid frame, so Read returns such a frame. If that has
-// not helped, the connection is closed.
+// Abort implements request.Delivery. grpc-go resets a stream on which it receives an invalid frame,
+// so Read returns such a frame. If that has not helped, the connection is closed.
 func (d *frameDelivery) Abort(closeConnection bool) {
 	c := d.conn
 	c.mu.Lock()
@@ -104,8 +107,9 @@ func (d *frameDelivery) Abort(closeConnection bool) {
 	_ = c.SetReadDeadline(time.Unix(1, 0)) // it fails only if the connection is gone
 }
 
-// Read implements net.Conn. Between two frames of the client, it returns the frames that make grpc-go reset aborted streams. The read deadline that
-// Abort sets only interrupts a waiting Read, so its error is not returned.
+// Read implements net.Conn. Between two frames of the client, it returns the frames that make
+// grpc-go reset aborted streams. The read deadline that Abort sets only interrupts a waiting Read,
+// so its error is not returned.
 func (c *frameConn) Read(p []byte) (int, error) {
 	for {
 		if len(c.reset) == 0 && c.received.betweenFrames() {
@@ -124,7 +128,8 @@ func (c *frameConn) Read(p []byte) (int, error) {
 	}
 }
 
-// nextReset returns a frame that has grpc-go reset a stream, nil if none is to be reset: a WINDOW_UPDATE by nothing (RFC 9113, 6.9).
+// nextReset returns a frame that has grpc-go reset a stream, nil if none is to be reset: a
+// WINDOW_UPDATE by nothing (RFC 9113, 6.9).
 func (c *frameConn) nextReset() []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -146,8 +151,8 @@ func (c *frameConn) clearWake() bool {
 	return woken && c.SetReadDeadline(time.Time{}) == nil
 }
 
-// onReceived notes how much more the client lets the connection send, and which streams it has reset. part is the next
-// piece of the frame's payload.
+// onReceived notes how much more the client lets the connection send, and which streams it has
+// reset. part is the next piece of the frame's payload.
 func (c *frameConn) onReceived(f *frameScanner, part []byte) {
 	switch {
 	case f.kind == http2.FrameWindowUpdate && f.stream == 0:
@@ -172,8 +177,8 @@ func (c *frameConn) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// onWritten notes how much of each response has been sent, and how much more the connection may send. It changes the reason of
-// the resets that Abort has caused to one that clients understand.
+// onWritten notes how much of each response has been sent, and how much more the connection may
+// send. It changes the reason of the resets that Abort has caused to one that clients understand.
 func (c *frameConn) onWritten(f *frameScanner, part []byte) {
 	if f.kind == http2.FrameData && f.offset == 0 {
 		c.window.Add(-int64(f.length))
@@ -181,7 +186,8 @@ func (c *frameConn) onWritten(f *frameScanner, part []byte) {
 	if c.followed.Load() == 0 {
 		return
 	}
-	ends := (f.kind == http2.FrameData || f.kind == http2.FrameHeaders) && f.flags.Has(http2.FlagDataEndStream) || f.kind == http2.FrameRSTStream
+	ends := (f.kind == http2.FrameData || f.kind == http2.FrameHeaders) && f.flags.Has(http2.FlagDataEndStream) ||
+		f.kind == http2.FrameRSTStream
 	c.mu.Lock()
 	if d := c.mu.responses[f.stream]; d != nil {
 		if f.kind == http2.FrameData {
@@ -230,7 +236,8 @@ func (f *frameScanner) betweenFrames() bool {
 	return f.preface == 0 && f.have == 0 && !f.inHeaderBlock
 }
 
-// scan scans further bytes of the connection. It calls visit for each part of a payload, and once for a frame without one.
+// scan scans further bytes of the connection. It calls visit for each part of a payload, and once
+// for a frame without one.
 func (f *frameScanner) scan(p []byte, visit func(f *frameScanner, part []byte)) {
 	skipped := min(f.preface, len(p))
 	f.preface -= skipped
@@ -265,14 +272,15 @@ func (f *frameScanner) beginFrame() {
 	}
 }
 
-// taggedAddr is the remote address of a connection of grpc-go. It carries the connection for code that has only the context of a
-// request or of the connection.
+// taggedAddr is the remote address of a connection of grpc-go. It carries the connection for code
+// that has only the context of a request or of the connection.
 type taggedAddr struct {
 	net.Addr
 	conn *frameConn
 }
 
-// grpcStreamID returns the HTTP/2 stream of a request that grpc-go serves. grpc-go does not export it.
+// grpcStreamID returns the HTTP/2 stream of a request that grpc-go serves. grpc-go does not export
+// it.
 func grpcStreamID(stream grpc.ServerTransportStream) uint32 {
 	return uint32(reflect.ValueOf(stream).Elem().FieldByName("id").Uint())
 }

@@ -49,15 +49,18 @@ var rawService = grpc.ServiceDesc{
 	HandlerType: (*any)(nil),
 	Methods: []grpc.MethodDesc{{
 		MethodName: "Get",
-		Handler: func(_ any, ctx context.Context, decode func(any) error, intercept grpc.UnaryServerInterceptor) (any, error) {
+		Handler: func(
+			_ any, ctx context.Context, decode func(any) error, intercept grpc.UnaryServerInterceptor,
+		) (any, error) {
 			req := new(pb.RangeRequest)
 			if err := decode(req); err != nil {
 				return nil, err
 			}
-			return intercept(ctx, req, &grpc.UnaryServerInfo{FullMethod: "/test.Raw/Get"}, func(context.Context, any) (any, error) {
-				b, err := proto.Marshal(&pb.RangeResponse{Count: req.GetLimit()})
-				return raw{b, len(b)}, err
-			})
+			return intercept(ctx, req, &grpc.UnaryServerInfo{FullMethod: "/test.Raw/Get"},
+				func(context.Context, any) (any, error) {
+					b, err := proto.Marshal(&pb.RangeResponse{Count: req.GetLimit()})
+					return raw{b, len(b)}, err
+				})
 		},
 	}},
 }
@@ -108,8 +111,8 @@ type heldRaw struct {
 
 func (h heldRaw) Reservation() *request.Reservation { return h.share }
 
-// TestCodecReleases: the reservation of a message is released when grpc-go drops its last reference, and by the garbage collector
-// if grpc-go never does.
+// TestCodecReleases: the reservation of a message is released when grpc-go drops its last
+// reference, and by the garbage collector if grpc-go never does.
 func TestCodecReleases(t *testing.T) {
 	m, err := newMetrics(prometheus.NewRegistry(), false)
 	require.NoError(t, err)
@@ -143,8 +146,8 @@ func TestCodecReleases(t *testing.T) {
 	require.Zero(t, b.Used())
 }
 
-// sumService implements test.Sum/Keys, which counts the messages and the bytes of their keys until the client closes its
-// side.
+// sumService implements test.Sum/Keys, which counts the messages and the bytes of their keys until
+// the client closes its side.
 var sumService = grpc.ServiceDesc{
 	ServiceName: "test.Sum",
 	HandlerType: (*any)(nil),
@@ -172,7 +175,9 @@ func inBubble(t *testing.T, handler http.Handler, f func(t *testing.T, conn *grp
 		ca := servertest.NewAuthority(t, "authority")
 		p := newPipes()
 		ep := Endpoint{Listener: p, GRPC: true, Handler: handler, TLS: &tls.Config{
-			MinVersion: tls.VersionTLS12, NextProtos: []string{"h2"}, Certificates: []tls.Certificate{ca.Issue("s", []string{"s"}).TLSCertificate()},
+			MinVersion:   tls.VersionTLS12,
+			NextProtos:   []string{"h2"},
+			Certificates: []tls.Certificate{ca.Issue("s", []string{"s"}).TLSCertificate()},
 		}}
 		start(t, p, nil, func(s *Server, _ net.Listener) error {
 			s.RegisterService(&sumService, nil)
@@ -188,8 +193,8 @@ func inBubble(t *testing.T, handler http.Handler, f func(t *testing.T, conn *grp
 	})
 }
 
-// TestUnreadMessagesAreBounded: a client that sends more than its handler receives is blocked by flow control, on every
-// transport.
+// TestUnreadMessagesAreBounded: a client that sends more than its handler receives is blocked by
+// flow control, on every transport.
 func TestUnreadMessagesAreBounded(t *testing.T) {
 	for name, handler := range map[string]http.Handler{"gRPC alone": nil, "with HTTP": web} {
 		t.Run(name, func(t *testing.T) {
@@ -215,7 +220,10 @@ func TestUnreadMessagesAreBounded(t *testing.T) {
 
 // TestThrottledMessages: messages of all sizes arrive, and then the end of the stream.
 func TestThrottledMessages(t *testing.T) {
-	for name, options := range map[string][]grpc.CallOption{"plain": nil, "compressed": {grpc.UseCompressor(gzip.Name)}} {
+	for name, options := range map[string][]grpc.CallOption{
+		"plain":      nil,
+		"compressed": {grpc.UseCompressor(gzip.Name)},
+	} {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, web, func(t *testing.T, conn *grpc.ClientConn) {
 				stream, err := conn.NewStream(t.Context(), &sumService.Streams[0], "/test.Sum/Keys", options...)
@@ -297,24 +305,32 @@ func TestFrameScanner(t *testing.T) {
 			}
 		}
 		require.True(t, s.betweenFrames())
-		require.Equal(t, map[http2.FrameType]int{http2.FrameSettings: 0, http2.FrameHeaders: 3, http2.FrameContinuation: 3, http2.FrameData: 300, http2.FrameWindowUpdate: 4}, bytesOf)
+		require.Equal(t, map[http2.FrameType]int{
+			http2.FrameSettings:     0,
+			http2.FrameHeaders:      3,
+			http2.FrameContinuation: 3,
+			http2.FrameData:         300,
+			http2.FrameWindowUpdate: 4,
+		}, bytesOf)
 		require.Equal(t, 5, ends)
 	}
 }
 
-// TestResetByGRPCGo: a single response of grpc-go is ended, and its connection serves other requests.
+// TestResetByGRPCGo: a single response of grpc-go is ended, and its connection serves other
+// requests.
 func TestResetByGRPCGo(t *testing.T) {
 	b, delivered := request.NewBudget(0), make(chan request.Delivery, 1)
 	f := startBoth(t, func(cfg *Config) {
 		cfg.GRPCGo = true
-		cfg.Unary = append(cfg.Unary, func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-			if string(req.(*pb.RangeRequest).GetKey()) != "large" {
-				return next(ctx, req)
-			}
-			share, err := b.Reserve(1 << 20)
-			delivered <- deliveryOf(ctx, 1<<20)
-			return heldRaw{raw{make([]byte, 1<<20), 1 << 20}, share}, err
-		})
+		cfg.Unary = append(cfg.Unary,
+			func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+				if string(req.(*pb.RangeRequest).GetKey()) != "large" {
+					return next(ctx, req)
+				}
+				share, err := b.Reserve(1 << 20)
+				delivered <- deliveryOf(ctx, 1<<20)
+				return heldRaw{raw{make([]byte, 1<<20), 1 << 20}, share}, err
+			})
 	})
 	s, err := f.conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, pb.KV_Range_FullMethodName)
 	require.NoError(t, err)
@@ -323,7 +339,8 @@ func TestResetByGRPCGo(t *testing.T) {
 	_, err = s.Header()
 	require.NoError(t, err)
 	d := <-delivered
-	require.Eventually(t, func() bool { return d.Progress().Sent >= 1<<16 }, time.Minute, time.Millisecond, "what the client's window takes")
+	require.Eventually(t, func() bool { return d.Progress().Sent >= 1<<16 }, time.Minute, time.Millisecond,
+		"what the client's window takes")
 	d.Abort(false)
 	require.Equal(t, codes.ResourceExhausted, status.Code(s.RecvMsg(&pb.RangeResponse{})))
 	require.NoError(t, f.put(t.Context()))

@@ -9,22 +9,25 @@ import (
 )
 
 const (
-	// maxPendingConns is the most connections of a listener that may be open but not yet established. With TLS each of them
-	// takes some tens of kilobytes.
+	// maxPendingConns is the most connections of a listener that may be open but not yet
+	// established. With TLS each of them takes some tens of kilobytes.
 	maxPendingConns = 8192
-	// maxPendingPerClient is the most pending connections from one address. It exceeds the number of connections that a proxy opens
-	// within a round trip and a TLS handshake, and leaves half of the places to other addresses.
+	// maxPendingPerClient is the most pending connections from one address. It exceeds the number
+	// of connections that a proxy opens within a round trip and a TLS handshake, and leaves half of
+	// the places to other addresses.
 	maxPendingPerClient = maxPendingConns / 2
 )
 
-// LimitListener is a listener that bounds how many connections are open, and how many of them are pending. A connection is pending
-// until it is established: over HTTP/2 by the client's preface and SETTINGS, over HTTP/1.1 by the header of a first request. When
-// the place of a pending one is needed, the oldest one is closed, and those that have sent nothing come first. An established
+// LimitListener is a listener that bounds how many connections are open, and how many of them are
+// pending. A connection is pending until it is established: over HTTP/2 by the client's preface and
+// SETTINGS, over HTTP/1.1 by the header of a first request. When the place of a pending one is
+// needed, the oldest one is closed, and those that have sent nothing come first. An established
 // connection is never closed, even if it is idle: its client would reconnect at once.
 type LimitListener struct {
 	net.Listener
-	slots                            chan struct{} // has an element for each open connection; nil for any number
-	pendingLimit, clientPendingLimit int           // limits of pending connections: of all addresses, and of one address
+	slots chan struct{} // has an element for each open connection; nil for any number
+	// limits of pending connections: of all addresses, and of one address
+	pendingLimit, clientPendingLimit int
 	closed                           chan struct{}
 	once                             sync.Once
 	// onEvict is called with the address of each pending connection that was evicted.
@@ -37,11 +40,18 @@ type LimitListener struct {
 	}
 }
 
-// NewLimitListener returns a LimitListener in front of a listener. The argument most limits the number of open connections; 0 means no
-// limit. Further connections wait: one in Accept, the others in the listener's queue. onEvict is called with the address of each connection
-// that it evicts; it may be nil.
+// NewLimitListener returns a LimitListener in front of a listener. The argument most limits the
+// number of open connections; 0 means no limit. Further connections wait: one in Accept, the others
+// in the listener's queue. onEvict is called with the address of each connection that it evicts; it
+// may be nil.
 func NewLimitListener(ln net.Listener, most int, onEvict func(client string)) *LimitListener {
-	l := &LimitListener{Listener: ln, pendingLimit: maxPendingConns, clientPendingLimit: maxPendingPerClient, closed: make(chan struct{}), onEvict: onEvict}
+	l := &LimitListener{
+		Listener:           ln,
+		pendingLimit:       maxPendingConns,
+		clientPendingLimit: maxPendingPerClient,
+		closed:             make(chan struct{}),
+		onEvict:            onEvict,
+	}
 	if l.onEvict == nil {
 		l.onEvict = func(string) {}
 	}
@@ -54,7 +64,8 @@ func NewLimitListener(ln net.Listener, most int, onEvict func(client string)) *L
 	return l
 }
 
-// pendingQueue holds connections in the order of their arrival: those that have sent nothing, and those that have sent data.
+// pendingQueue holds connections in the order of their arrival: those that have sent nothing, and
+// those that have sent data.
 type pendingQueue struct{ silent, sentData list.List }
 
 func (q *pendingQueue) len() int { return q.silent.Len() + q.sentData.Len() }
@@ -71,17 +82,20 @@ func (q *pendingQueue) oldest() *limitedConn {
 	return e.Value.(*limitedConn)
 }
 
-// limitedConn is a connection accepted by a LimitListener, which lists it until it is established, evicted or closed.
+// limitedConn is a connection accepted by a LimitListener, which lists it until it is established,
+// evicted or closed.
 type limitedConn struct {
 	net.Conn
 	listener *LimitListener
 	client   string
 	// once guards the release of the connection's slot.
 	once sync.Once
-	// sentData is set once data was read. established is set once the listener must not evict the connection.
+	// sentData is set once data was read. established is set once the listener must not evict the
+	// connection.
 	sentData, established atomic.Bool
 
-	// The listener's lock guards these. inAll and inBy are the connection's elements in the listener's lists, nil if it is in none.
+	// The listener's lock guards these. inAll and inBy are the connection's elements in the
+	// listener's lists, nil if it is in none.
 	inAll, inBy *list.Element
 	evicted     bool
 }
@@ -101,7 +115,8 @@ func (l *LimitListener) Accept() (net.Conn, error) {
 	return c, nil
 }
 
-// acquireSlot waits for a slot for an accepted connection. If all slots are taken, it evicts the oldest pending connection.
+// acquireSlot waits for a slot for an accepted connection. If all slots are taken, it evicts the
+// oldest pending connection.
 func (l *LimitListener) acquireSlot() error {
 	if l.slots == nil {
 		return nil
@@ -130,7 +145,8 @@ func (l *LimitListener) releaseSlot() {
 	}
 }
 
-// addPending adds a pending connection to the lists. If there are too many, it evicts the oldest one.
+// addPending adds a pending connection to the lists. If there are too many, it evicts the oldest
+// one.
 func (l *LimitListener) addPending(c *limitedConn) {
 	var oldest *limitedConn
 	l.mu.Lock()
@@ -151,8 +167,9 @@ func (l *LimitListener) addPending(c *limitedConn) {
 	l.closeEvicted(oldest)
 }
 
-// markEvicted marks a pending connection as evicted, so that it cannot become established, and removes it from the lists. The caller then
-// calls closeEvicted without the lock. Called with the lock; nil is ignored.
+// markEvicted marks a pending connection as evicted, so that it cannot become established, and
+// removes it from the lists. The caller then calls closeEvicted without the lock. Called with the
+// lock; nil is ignored.
 func (l *LimitListener) markEvicted(c *limitedConn) {
 	if c != nil {
 		c.evicted = true
@@ -167,7 +184,8 @@ func (l *LimitListener) closeEvicted(c *limitedConn) {
 	}
 }
 
-// establish protects a connection from eviction. It returns false if the connection was evicted before.
+// establish protects a connection from eviction. It returns false if the connection was evicted
+// before.
 func (l *LimitListener) establish(c *limitedConn) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -197,7 +215,8 @@ func (l *LimitListener) removePending(c *limitedConn) {
 	}
 }
 
-// markSentData moves a pending connection that has sent its first data from the list silent to the list sentData.
+// markSentData moves a pending connection that has sent its first data from the list silent to the
+// list sentData.
 func (l *LimitListener) markSentData(c *limitedConn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -216,7 +235,8 @@ func (l *LimitListener) Close() error {
 	return l.Listener.Close()
 }
 
-// Read implements net.Conn. When the client sends its first data, it also tells the listener, which evicts silent connections first.
+// Read implements net.Conn. When the client sends its first data, it also tells the listener, which
+// evicts silent connections first.
 func (c *limitedConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
 	if n > 0 && !c.sentData.Load() && !c.sentData.Swap(true) {
@@ -238,8 +258,9 @@ func (c *limitedConn) Close() error {
 // CloseWrite shuts down the write side only, so that the client can read the rest of the data.
 func (c *limitedConn) CloseWrite() error { return closeWrite(c.Conn) }
 
-// establishConn protects a connection from eviction. It finds the limitedConn below wrappers such as *tls.Conn. It returns false
-// if the connection was evicted before; then none of its requests may be served.
+// establishConn protects a connection from eviction. It finds the limitedConn below wrappers such
+// as *tls.Conn. It returns false if the connection was evicted before; then none of its requests
+// may be served.
 func establishConn(conn net.Conn) bool {
 	for {
 		switch c := conn.(type) {
@@ -256,8 +277,8 @@ func establishConn(conn net.Conn) bool {
 	}
 }
 
-// ReportEstablished makes an HTTP server report established connections to their LimitListener. It wraps the server's ConnState,
-// which must be set before.
+// ReportEstablished makes an HTTP server report established connections to their LimitListener. It
+// wraps the server's ConnState, which must be set before.
 func ReportEstablished(web *http.Server) {
 	next := web.ConnState
 	web.ConnState = func(c net.Conn, state http.ConnState) {

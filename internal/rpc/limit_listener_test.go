@@ -62,8 +62,8 @@ func withLimitListener(t *testing.T, most int, f func(limitFixture)) {
 	})
 }
 
-// TestEvictsOldestPending: the listener evicts the oldest pending connection of the address that has too many, or of all addresses.
-// Connections that have sent nothing are evicted first.
+// TestEvictsOldestPending: the listener evicts the oldest pending connection of the address that
+// has too many, or of all addresses. Connections that have sent nothing are evicted first.
 func TestEvictsOldestPending(t *testing.T) {
 	withLimitListener(t, 0, func(g limitFixture) {
 		g.pendingLimit, g.clientPendingLimit = 4, 3
@@ -118,7 +118,8 @@ func contains(all []string, one string) bool {
 	return false
 }
 
-// TestConnectionLimit: at the limit of open connections a pending one is evicted, but never an established connection.
+// TestConnectionLimit: at the limit of open connections a pending one is evicted, but never an
+// established connection.
 func TestConnectionLimit(t *testing.T) {
 	withLimitListener(t, 2, func(g limitFixture) {
 		first, server := g.connect("10.0.0.1")
@@ -160,7 +161,8 @@ func TestConnectionLimit(t *testing.T) {
 	})
 }
 
-// dialSilent opens n connections that send word, which may be empty, and nothing more. They stay open until the test ends.
+// dialSilent opens n connections that send word, which may be empty, and nothing more. They stay
+// open until the test ends.
 func dialSilent(t *testing.T, addr, word string, n int) []net.Conn {
 	t.Helper()
 	d := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}}
@@ -176,7 +178,8 @@ func dialSilent(t *testing.T, addr, word string, n int) []net.Conn {
 	return all
 }
 
-// TestSilentConnectionsDoNotBlock: another client's request is answered while many silent connections are open.
+// TestSilentConnectionsDoNotBlock: another client's request is answered while many silent
+// connections are open.
 func TestSilentConnectionsDoNotBlock(t *testing.T) {
 	for _, grpcGo := range []bool{false, true} {
 		for _, secure := range []bool{false, true} {
@@ -206,7 +209,8 @@ func TestSilentConnectionsDoNotBlock(t *testing.T) {
 	}
 }
 
-// TestEstablished: a gRPC connection is established before its first request, an HTTP/1.1 connection by its first request.
+// TestEstablished: a gRPC connection is established before its first request, an HTTP/1.1
+// connection by its first request.
 func TestEstablished(t *testing.T) {
 	ca := servertest.NewAuthority(t, "authority")
 	secure := &tls.Config{
@@ -261,7 +265,8 @@ func (c closing) Close() error {
 	return c.Conn.Close()
 }
 
-// TestEvictedIsNotEstablished: a request that arrives while its connection is being evicted is not served.
+// TestEvictedIsNotEstablished: a request that arrives while its connection is being evicted is not
+// served.
 func TestEvictedIsNotEstablished(t *testing.T) {
 	withLimitListener(t, 0, func(g limitFixture) {
 		g.clientPendingLimit = 1

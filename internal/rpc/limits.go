@@ -18,10 +18,12 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 )
 
-// LimitError returns the error of a request that a limit refuses. The text names the limit, for example "more than 5
-// leases", and the flag that sets it. It always begins with "too many requests", like etcd's error with the same code.
+// LimitError returns the error of a request that a limit refuses. The text names the limit, for
+// example "more than 5 leases", and the flag that sets it. It always begins with "too many
+// requests", like etcd's error with the same code.
 func LimitError(most int, what, flag string) error {
-	return status.Error(codes.ResourceExhausted, fmt.Sprintf("dolmen: too many requests: more than %d %s; %s", most, what, flag))
+	return status.Error(codes.ResourceExhausted,
+		fmt.Sprintf("dolmen: too many requests: more than %d %s; %s", most, what, flag))
 }
 
 // admitRequest refuses a request if its client has exceeded the limit of requests per second.
@@ -42,8 +44,8 @@ func rateLimitError(most int) error {
 	return LimitError(most, "a second from one client", "--max-client-requests")
 }
 
-// ClientID returns the identity that limits apply to: the user of the request or, without one, the host it comes from. user
-// returns the user of a request; it may be nil.
+// ClientID returns the identity that limits apply to: the user of the request or, without one, the
+// host it comes from. user returns the user of a request; it may be nil.
 func ClientID(c CallMetadata, user func(CallMetadata) string) string {
 	if user != nil {
 		if name := user(c); name != "" {
@@ -71,8 +73,8 @@ func ClientAddr(c CallMetadata) string {
 // isLoopback reports whether a request comes from this process.
 func isLoopback(p *peer.Peer) bool { return p.Addr.Network() == LoopbackNetwork }
 
-// hostOrSubnet returns the part of an address that clients cannot choose freely: for IPv6 the /64 network, otherwise the host
-// without its port.
+// hostOrSubnet returns the part of an address that clients cannot choose freely: for IPv6 the /64
+// network, otherwise the host without its port.
 func hostOrSubnet(address string) string {
 	name := StripPort(address)
 	ip, err := netip.ParseAddr(name)
@@ -86,7 +88,8 @@ func hostOrSubnet(address string) string {
 	return network.String()
 }
 
-// StripPort returns the host of an address, or an address without a port, as a unix socket has, unchanged.
+// StripPort returns the host of an address, or an address without a port, as a unix socket has,
+// unchanged.
 func StripPort(address string) string {
 	host, _, err := net.SplitHostPort(address)
 	if err != nil {
@@ -95,8 +98,9 @@ func StripPort(address string) string {
 	return host
 }
 
-// countConnection counts a connection towards the limits of all connections and of those from one address. It returns the function that stops
-// counting it, or the error text for the client if a limit is reached. Connections of this process to itself do not count. It implements
+// countConnection counts a connection towards the limits of all connections and of those from one
+// address. It returns the function that stops counting it, or the error text for the client if a
+// limit is reached. Connections of this process to itself do not count. It implements
 // Config.CountConnection of package transport.
 func (s *Server) countConnection(addr net.Addr) (leave func(), refused string) {
 	if addr.Network() == LoopbackNetwork {
@@ -110,17 +114,19 @@ func (s *Server) countConnection(addr net.Addr) (leave func(), refused string) {
 	case reached == limit.Connections:
 		return nil, fmt.Sprintf("dolmen: too many connections: more than %d; --max-connections", limits[reached])
 	}
-	return nil, fmt.Sprintf("dolmen: too many connections: more than %d from one address; --max-client-connections", limits[reached])
+	return nil, fmt.Sprintf("dolmen: too many connections: more than %d from one address; --max-client-connections",
+		limits[reached])
 }
 
-// webConnLimiter applies the connection limits to an HTTP server. It closes connections beyond a limit without a response,
-// because no request has arrived yet.
+// webConnLimiter applies the connection limits to an HTTP server. It closes connections beyond a
+// limit without a response, because no request has arrived yet.
 type webConnLimiter struct {
 	srv *Server
 	mu  struct {
 		sync.Mutex
 		leave map[net.Conn]func()
-		// hijacked are the connections that the HTTP server no longer tracks: websockets. They end with their handlers.
+		// hijacked are the connections that the HTTP server no longer tracks: websockets. They end
+		// with their handlers.
 		hijacked map[net.Conn]bool
 	}
 }
@@ -132,7 +138,9 @@ func (s *Server) limitWebConns(web *http.Server) {
 	w, next := &webConnLimiter{srv: s}, web.Handler
 	w.mu.leave, w.mu.hijacked = map[net.Conn]func(){}, map[net.Conn]bool{}
 	web.ConnState = w.onConnState
-	web.ConnContext = func(ctx context.Context, c net.Conn) context.Context { return context.WithValue(ctx, webConnKey{}, c) }
+	web.ConnContext = func(ctx context.Context, c net.Conn) context.Context {
+		return context.WithValue(ctx, webConnKey{}, c)
+	}
 	web.Handler = http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
 		defer func() {
 			if c, ok := r.Context().Value(webConnKey{}).(net.Conn); ok {
@@ -165,7 +173,8 @@ func (w *webConnLimiter) releaseConn(c net.Conn) {
 	}
 }
 
-// onConnState is the ConnState function of an http.Server: it counts a connection from its beginning to its end, or refuses it.
+// onConnState is the ConnState function of an http.Server: it counts a connection from its
+// beginning to its end, or refuses it.
 func (w *webConnLimiter) onConnState(c net.Conn, state http.ConnState) {
 	switch state {
 	case http.StateNew:
@@ -186,9 +195,10 @@ func (w *webConnLimiter) onConnState(c net.Conn, state http.ConnState) {
 	}
 }
 
-// throttledStream limits the rate of messages on a client's streams to the client's limit of requests per second. Messages have
-// a count of their own, so that they do not reduce the number of requests. Above the limit the stream is throttled; a
-// message is never refused, since that would end the stream.
+// throttledStream limits the rate of messages on a client's streams to the client's limit of
+// requests per second. Messages have a count of their own, so that they do not reduce the number of
+// requests. Above the limit the stream is throttled; a message is never refused, since that would
+// end the stream.
 type throttledStream struct {
 	grpc.ServerStream
 	srv    *Server
@@ -196,8 +206,8 @@ type throttledStream struct {
 	client string
 }
 
-// throttleStream returns the stream with its messages limited by rate. The lease service limits keep-alives itself, because it knows how
-// long each may wait.
+// throttleStream returns the stream with its messages limited by rate. The lease service limits
+// keep-alives itself, because it knows how long each may wait.
 func (s *Server) throttleStream(ss grpc.ServerStream, method string) grpc.ServerStream {
 	if method == methodKeepAlive {
 		return ss

@@ -85,7 +85,8 @@ func TestHijackedConnectionsCount(t *testing.T) {
 	require.Eventually(t, func() bool { return ask("/") == nil }, time.Minute, time.Millisecond)
 }
 
-// fakeStream is a server stream whose client sends a message whenever the server receives one, until it ends.
+// fakeStream is a server stream whose client sends a message whenever the server receives one,
+// until it ends.
 type fakeStream struct {
 	grpc.ServerStream
 	ctx   context.Context
@@ -101,7 +102,8 @@ func (f *fakeStream) RecvMsg(any) error {
 	return nil
 }
 
-// TestMessagesCount: the messages of a stream are received at the rate that the client's limit allows.
+// TestMessagesCount: the messages of a stream are received at the rate that the client's limit
+// allows.
 func TestMessagesCount(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		settings := live.Settings{}

@@ -18,8 +18,8 @@ const (
 	// lobbySize is the number of connections that can wait. A new one displaces the oldest, whose
 	// client has probably given up.
 	lobbySize = 1024
-	// markBytes is how far a lobby looks for its mark. It is enough for the header of an HTTP request,
-	// and for the first message of TLS.
+	// markBytes is how far a lobby looks for its mark. It is enough for the header of an HTTP
+	// request, and for the first message of TLS.
 	markBytes = 2048
 )
 
@@ -29,8 +29,8 @@ type DeadlineListener interface {
 	SetDeadline(time.Time) error
 }
 
-// Lobby accepts connections, and lets them wait without reading from them. After Run has returned, it
-// is a listener that yields them, and then those of the underlying listener.
+// Lobby accepts connections, and lets them wait without reading from them. After Run has returned,
+// it is a listener that yields them, and then those of the underlying listener.
 type Lobby struct {
 	DeadlineListener
 	mark   []byte
@@ -45,8 +45,8 @@ type Lobby struct {
 	}
 }
 
-// NewLobby returns a lobby that does not let connections wait if their first bytes contain mark. Such
-// connections may be without TLS if plain is true, and with TLS if secure is not nil.
+// NewLobby returns a lobby that does not let connections wait if their first bytes contain mark.
+// Such connections may be without TLS if plain is true, and with TLS if secure is not nil.
 func NewLobby(ln DeadlineListener, mark string, plain bool, secure *tls.Config) *Lobby {
 	return &Lobby{
 		DeadlineListener: ln, mark: []byte(mark), marked: newBranchListener(ln.Addr()), plain: plain, secure: secure,
@@ -158,8 +158,8 @@ func (l *Lobby) takeOldest() net.Conn {
 	return conn
 }
 
-// peek waits for the first bytes of a connection, and returns them without consuming them. It returns
-// nothing after an error.
+// peek waits for the first bytes of a connection, and returns them without consuming them. It
+// returns nothing after an error.
 func peek(conn net.Conn) (first []byte) {
 	socket, ok := conn.(syscall.Conn)
 	if !ok {

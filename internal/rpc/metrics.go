@@ -24,14 +24,16 @@ const (
 	otherVersion     = "other"
 )
 
-// metrics are the counters of this package: etcd's under etcd's names, and Dolmen's count of panics.
+// metrics are the counters of this package: etcd's under etcd's names, and Dolmen's count of
+// panics.
 type metrics struct {
 	grpc           *callMetrics
 	sent, received prometheus.Counter
 	requests       *prometheus.CounterVec
 	panics         prometheus.Counter
 
-	// latest is the counter of the latest request. Most requests have the same labels, and need neither lock nor map then.
+	// latest is the counter of the latest request. Most requests have the same labels, and need
+	// neither lock nor map then.
 	latest atomic.Pointer[requestCounter]
 	mu     struct {
 		sync.RWMutex
@@ -113,8 +115,8 @@ func (m *metrics) countRequest(kind, version string) {
 	counter.Inc()
 }
 
-// newSeries returns the counter for labels that countRequest has not found. When there are maxVersionSeries, it counts further versions as
-// otherVersion.
+// newSeries returns the counter for labels that countRequest has not found. When there are
+// maxVersionSeries, it counts further versions as otherVersion.
 func (m *metrics) newSeries(key series) *requestCounter {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -129,8 +131,8 @@ func (m *metrics) newSeries(key series) *requestCounter {
 	return counter
 }
 
-// callMetrics holds the request counters of all methods, under the names of go-grpc-prometheus, which dashboards for etcd use.
-// The counters of a method are looked up once, not for each request.
+// callMetrics holds the request counters of all methods, under the names of go-grpc-prometheus,
+// which dashboards for etcd use. The counters of a method are looked up once, not for each request.
 type callMetrics struct {
 	started, handled, received, sent *prometheus.CounterVec
 	latency                          *prometheus.HistogramVec  // nil unless metrics are extensive
@@ -155,8 +157,9 @@ func newCallMetrics(extensive bool) *callMetrics {
 		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, labels)
 	}
 	t := &callMetrics{
-		started:  counter("grpc_server_started_total", "Requests that were begun.", labels...),
-		handled:  counter("grpc_server_handled_total", "Requests that were ended, by their status.", append(labels, "grpc_code")...),
+		started: counter("grpc_server_started_total", "Requests that were begun.", labels...),
+		handled: counter("grpc_server_handled_total", "Requests that were ended, by their status.",
+			append(labels, "grpc_code")...),
 		received: counter("grpc_server_msg_received_total", "Messages received from clients.", labels...),
 		sent:     counter("grpc_server_msg_sent_total", "Messages sent to clients.", labels...),
 		methods:  map[string]*methodMetrics{},
@@ -199,8 +202,8 @@ func (t *callMetrics) addMethod(service, method, kind string) {
 	t.methods[name] = &methodMetrics{name: name, kind: kind, service: service, method: method, parent: t}
 }
 
-// createSeries creates the series of every method with value 0, so that rates exist from the first scrape.
-// As in etcd, locks and elections have theirs from their first use on.
+// createSeries creates the series of every method with value 0, so that rates exist from the first
+// scrape. As in etcd, locks and elections have theirs from their first use on.
 func (t *callMetrics) createSeries() {
 	for name, one := range t.methods {
 		if !strings.HasPrefix(name, "/v3lockpb.") && !strings.HasPrefix(name, "/v3electionpb.") {
@@ -248,15 +251,19 @@ type FinishedRequest struct {
 	Took    time.Duration
 }
 
-// recordFinish counts the end of a unary request and its response. As in etcd, an error also counts as a sent message.
+// recordFinish counts the end of a unary request and its response. As in etcd, an error also counts
+// as a sent message.
 func (s *Server) recordFinish(m *methodMetrics, req any, code codes.Code, took time.Duration) {
 	m.sent.Inc()
 	m.countEnd(code, took)
 	s.cfg.OnFinish(FinishedRequest{m.name, req, code != codes.OK, took})
 }
 
-// countUnary is the interceptor that counts unary requests and reports their end to Reports.OnFinish.
-func (s *Server) countUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+// countUnary is the interceptor that counts unary requests and reports their end to
+// Reports.OnFinish.
+func (s *Server) countUnary(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
 	m := s.metrics.grpc.methods[info.FullMethod]
 	start := time.Now()
 	m.countStart()
@@ -267,7 +274,9 @@ func (s *Server) countUnary(ctx context.Context, req any, info *grpc.UnaryServer
 }
 
 // countStream is countUnary for streams. It also counts the messages of the stream.
-func (s *Server) countStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+func (s *Server) countStream(
+	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
+) error {
 	m := s.metrics.grpc.methods[info.FullMethod]
 	start := time.Now()
 	m.countStart()
@@ -278,7 +287,8 @@ func (s *Server) countStream(srv any, ss grpc.ServerStream, info *grpc.StreamSer
 	return err
 }
 
-// countedStream counts the messages of a stream. As in etcd, a message counts even if receiving or sending it fails.
+// countedStream counts the messages of a stream. As in etcd, a message counts even if receiving or
+// sending it fails.
 type countedStream struct {
 	grpc.ServerStream
 	metrics *methodMetrics
@@ -289,7 +299,8 @@ func (c *countedStream) SendMsg(v any) error {
 	return c.ServerStream.SendMsg(v)
 }
 
-// trySender returns the function of the stream below (see TrySender), and counts the messages that it sends.
+// trySender returns the function of the stream below (see TrySender), and counts the messages that
+// it sends.
 func (c *countedStream) trySender() func(Marshaler) bool {
 	send := TrySender(c.ServerStream)
 	if send == nil {

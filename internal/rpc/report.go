@@ -30,7 +30,8 @@ type CallMetadata interface {
 	Field(name string) (value string, ok bool)
 	// LastField returns the last value of a field, empty without one.
 	LastField(name string) string
-	// Peer returns the address and authentication of the connection's remote end, nil if they are not known.
+	// Peer returns the address and authentication of the connection's remote end, nil if they are
+	// not known.
 	Peer() *peer.Peer
 }
 
@@ -66,7 +67,8 @@ func (c contextMetadata) Peer() *peer.Peer {
 	return p
 }
 
-// topSampleRate is the sampling rate of the table of top requests: besides notable requests it gets one in so many.
+// topSampleRate is the sampling rate of the table of top requests: besides notable requests it gets
+// one in so many.
 const topSampleRate = 64
 
 // reportTargets says where a finished request is reported.
@@ -76,20 +78,22 @@ type reportTargets struct {
 	logged bool
 	// parent is the context of the trace that the request belongs to; nil if it is not traced.
 	parent context.Context
-	// sampleWeight is the number of requests that this one represents in the top table; 0 if it was not sampled. inTop is set if
-	// the table gets the request at all.
+	// sampleWeight is the number of requests that this one represents in the top table; 0 if it was
+	// not sampled. inTop is set if the table gets the request at all.
 	sampleWeight int64
 	inTop        bool
 }
 
-// selectTargets decides where a finished request is reported: in the log, in a trace, or in the table of top requests. It depends on the duration of
-// the request, its size in bytes and a sample. Most requests are not reported, so selectTargets must be cheap.
+// selectTargets decides where a finished request is reported: in the log, in a trace, or in the
+// table of top requests. It depends on the duration of the request, its size in bytes and a sample.
+// Most requests are not reported, so selectTargets must be cheap.
 func (s *Server) selectTargets(c CallMetadata, took time.Duration, bytes int) (targets reportTargets) {
 	targets.level = zap.DebugLevel
 	if took > s.cfg.Live.Load().SlowRequest {
 		targets.level = zap.WarnLevel
 	}
-	targets.logged = s.cfg.Logger.Core().Enabled(targets.level) && (targets.level == zap.DebugLevel || s.reports.allowSlowLine(time.Now()))
+	targets.logged = s.cfg.Logger.Core().Enabled(targets.level) &&
+		(targets.level == zap.DebugLevel || s.reports.allowSlowLine(time.Now()))
 	if s.cfg.Top != nil {
 		if rand.Uint32()%topSampleRate == 0 {
 			targets.sampleWeight = topSampleRate
@@ -119,7 +123,8 @@ type report struct {
 	describe  func() (req, resp any, stages request.Stages)
 }
 
-// writeReport writes a finished request to the log, the trace and the top table, as selectTargets has decided.
+// writeReport writes a finished request to the log, the trace and the top table, as selectTargets
+// has decided.
 func (s *Server) writeReport(r *report) {
 	req, resp, stages := r.describe()
 	d := summarize(req, resp)
@@ -135,13 +140,31 @@ func (s *Server) writeReport(r *report) {
 	}
 	if r.parent != nil {
 		service, method, _ := strings.Cut(r.method[1:], "/")
-		s.cfg.Tracer.Record(r.parent, &telemetry.RequestSpan{Service: service, Method: method, Client: remote, Begun: r.begun, Took: r.took,
-			Code: int(r.code), Failed: r.errorText, Content: d.content, Stages: listStages(&stages, r.took)})
+		s.cfg.Tracer.Record(r.parent, &telemetry.RequestSpan{
+			Service: service,
+			Method:  method,
+			Client:  remote,
+			Begun:   r.begun,
+			Took:    r.took,
+			Code:    int(r.code),
+			Failed:  r.errorText,
+			Content: d.content,
+			Stages:  listStages(&stages, r.took),
+		})
 	}
 	if r.inTop {
 		key, end := keysOf(req)
-		s.cfg.Top.Add(time.Now(), telemetry.TopRequest{Method: r.method[strings.LastIndexByte(r.method, '/')+1:], Client: StripPort(remote), User: s.cfg.User(r.CallMetadata),
-			Key: key, End: end, Keys: d.responseCount, Bytes: int64(r.bytes), Took: r.took, Weight: r.sampleWeight})
+		s.cfg.Top.Add(time.Now(), telemetry.TopRequest{
+			Method: r.method[strings.LastIndexByte(r.method, '/')+1:],
+			Client: StripPort(remote),
+			User:   s.cfg.User(r.CallMetadata),
+			Key:    key,
+			End:    end,
+			Keys:   d.responseCount,
+			Bytes:  int64(r.bytes),
+			Took:   r.took,
+			Weight: r.sampleWeight,
+		})
 	}
 }
 
@@ -174,8 +197,8 @@ func (r *report) log(lg *zap.Logger, remote string, d *requestSummary, stages *r
 	)
 }
 
-// keysOf returns the key range of a request. For a transaction it is the range of its first comparison, or of its first
-// operation if there is no comparison.
+// keysOf returns the key range of a request. For a transaction it is the range of its first
+// comparison, or of its first operation if there is no comparison.
 func keysOf(req any) (key, end []byte) {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
@@ -204,8 +227,8 @@ func keysOf(req any) (key, end []byte) {
 	return nil, nil
 }
 
-// reportQueue is the queue of reports to be written. A goroutine that ends calls for many clients must not wait for the log,
-// which is slow when requests are slow.
+// reportQueue is the queue of reports to be written. A goroutine that ends calls for many clients
+// must not wait for the log, which is slow when requests are slow.
 type reportQueue struct {
 	queue   chan *report
 	drained chan struct{} // closed when writeReports has written the last report
@@ -221,15 +244,15 @@ type reportQueue struct {
 const (
 	// maxReports is the capacity of the queue.
 	maxReports = 1024
-	// maxSlowLines limits the log lines about slow requests per second: when all requests are slow, the first lines show the
-	// reason.
+	// maxSlowLines limits the log lines about slow requests per second: when all requests are slow,
+	// the first lines show the reason.
 	maxSlowLines = 100
 	// summaryInterval is the interval at which the log gets the number of omitted lines.
 	summaryInterval = 10 * time.Second
 )
 
-// allowSlowLine reports whether a log line about a slow request is within the limit of this second. If not, it counts the line as
-// omitted.
+// allowSlowLine reports whether a log line about a slow request is within the limit of this second.
+// If not, it counts the line as omitted.
 func (q *reportQueue) allowSlowLine(now time.Time) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -244,7 +267,8 @@ func (q *reportQueue) allowSlowLine(now time.Time) bool {
 	return true
 }
 
-// enqueue adds a report to the queue. It never blocks: if the queue is full, the report is dropped, and counts as omitted if it was for the log.
+// enqueue adds a report to the queue. It never blocks: if the queue is full, the report is dropped,
+// and counts as omitted if it was for the log.
 func (q *reportQueue) enqueue(r *report) {
 	select {
 	case q.queue <- r:
@@ -255,8 +279,9 @@ func (q *reportQueue) enqueue(r *report) {
 	}
 }
 
-// writeReports writes the reports of finished requests from the queue to the log, the tracer and the top table, until the server has stopped. At
-// intervals it also logs how many slow requests were not logged, and which limits on clients have refused requests.
+// writeReports writes the reports of finished requests from the queue to the log, the tracer and
+// the top table, until the server has stopped. At intervals it also logs how many slow requests
+// were not logged, and which limits on clients have refused requests.
 func (s *Server) writeReports() {
 	defer close(s.reports.drained)
 	ticker := time.NewTicker(summaryInterval)
@@ -282,11 +307,13 @@ func (s *Server) writeReports() {
 	}
 }
 
-// logRefusals logs the limits that have refused requests since the last call. told holds the counts of that call.
+// logRefusals logs the limits that have refused requests since the last call. told holds the counts
+// of that call.
 func logRefusals(lg *zap.Logger, c *limit.Clients, told *[limit.NumKinds]int64) {
 	for k := range limit.NumKinds {
 		if n := c.RefusalCount(k); n > told[k] {
-			lg.Warn("clients have reached a limit", zap.Stringer("limit", k), zap.Int64("refused", n-told[k]), zap.String("last-client", c.LastRefused(k)))
+			lg.Warn("clients have reached a limit", zap.Stringer("limit", k), zap.Int64("refused", n-told[k]),
+				zap.String("last-client", c.LastRefused(k)))
 			told[k] = n
 		}
 	}
@@ -298,30 +325,43 @@ func (q *reportQueue) logOmitted(lg *zap.Logger) {
 	}
 }
 
-// reportUnary is the interceptor that reports finished unary requests to the log, the tracer and the table of top requests.
-func (s *Server) reportUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+// reportUnary is the interceptor that reports finished unary requests to the log, the tracer and
+// the table of top requests.
+func (s *Server) reportUnary(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
 	ctx, stages := request.WithStages(ctx)
 	start := time.Now()
 	resp, err := handler(ctx, req)
 	took, bytes, caller := time.Since(start), encodedSize(req)+encodedSize(resp), CallMetadataOf(ctx)
 	if targets := s.selectTargets(caller, took, bytes); targets.selected() {
 		st := status.Convert(err)
-		s.writeReport(&report{reportTargets: targets, CallMetadata: caller, method: info.FullMethod, begun: start, took: took, bytes: bytes, code: st.Code(), errorText: st.Message(),
-			describe: func() (any, any, request.Stages) { return req, resp, *stages }})
+		s.writeReport(&report{
+			reportTargets: targets,
+			CallMetadata:  caller,
+			method:        info.FullMethod,
+			begun:         start,
+			took:          took,
+			bytes:         bytes,
+			code:          st.Code(),
+			errorText:     st.Message(),
+			describe:      func() (any, any, request.Stages) { return req, resp, *stages },
+		})
 	}
 	return resp, err
 }
 
-// requestSummary is the log's summary of a request and its response. Fields that do not apply to the kind of request are -1.
-// Sizes are in bytes. The content leaves out values: they may be secret, and they may be large.
+// requestSummary is the log's summary of a request and its response. Fields that do not apply to
+// the kind of request are -1. Sizes are in bytes. The content leaves out values: they may be
+// secret, and they may be large.
 type requestSummary struct {
 	requestCount, responseCount int64
 	requestSize, responseSize   int
 	content                     string
 }
 
-// summarize returns the summary of a request and its response. It reads responses through their getters, so that a Marshaler
-// that has these getters is described too.
+// summarize returns the summary of a request and its response. It reads responses through their
+// getters, so that a Marshaler that has these getters is described too.
 func summarize(req, resp any) requestSummary {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
@@ -353,7 +393,8 @@ func summarize(req, resp any) requestSummary {
 	return requestSummary{requestCount: -1, responseCount: -1, requestSize: -1, responseSize: -1}
 }
 
-// redactedText returns the text of a request without values. Building it takes ten times as long as serving most requests.
+// redactedText returns the text of a request without values. Building it takes ten times as long as
+// serving most requests.
 func redactedText(req any) string {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
@@ -379,12 +420,19 @@ func encodedSize(resp any) int {
 	return 0
 }
 
-// listStages returns the stages that a request has passed, in order, followed by "send" with the rest of took, the request's total
-// duration: encoding the response and handing it to the connection.
+// listStages returns the stages that a request has passed, in order, followed by "send" with the
+// rest of took, the request's total duration: encoding the response and handing it to the
+// connection.
 func listStages(s *request.Stages, took time.Duration) []telemetry.Stage {
 	all := make([]telemetry.Stage, 0, 7)
-	for _, one := range []telemetry.Stage{{Name: "queue", Took: s.Queue}, {Name: "fsync", Took: s.Fsync}, {Name: "raft", Took: s.Raft},
-		{Name: "apply", Took: s.Apply}, {Name: "read", Took: s.Read}, {Name: "compact", Took: s.Compact}} {
+	for _, one := range []telemetry.Stage{
+		{Name: "queue", Took: s.Queue},
+		{Name: "fsync", Took: s.Fsync},
+		{Name: "raft", Took: s.Raft},
+		{Name: "apply", Took: s.Apply},
+		{Name: "read", Took: s.Read},
+		{Name: "compact", Took: s.Compact},
+	} {
 		if one.Took > 0 {
 			all = append(all, one)
 			took -= one.Took

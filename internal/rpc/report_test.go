@@ -28,11 +28,14 @@ func TestReports(t *testing.T) {
 		c.Tracer, c.Top = telemetry.NewTracerTo(spans, telemetry.TraceOptions{}), table
 		c.User = func(caller CallMetadata) string { user, _ := caller.Field("user"); return user }
 	})
-	ctx := metadata.AppendToOutgoingContext(t.Context(), "traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01", "user", "eve")
+	ctx := metadata.AppendToOutgoingContext(t.Context(), "traceparent",
+		"00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01", "user", "eve")
 	require.NoError(t, f.put(ctx))
 	require.NoError(t, f.put(t.Context()), "nobody traces it")
 	// The client may receive its response before the server has reported the request.
-	require.Eventually(t, func() bool { return len(spans.GetSpans()) == 2 && len(table.Report(time.Now()).Slowest) == 2 },
+	require.Eventually(t, func() bool {
+		return len(spans.GetSpans()) == 2 && len(table.Report(time.Now()).Slowest) == 2
+	},
 		10*time.Second, time.Millisecond)
 	got := spans.GetSpans()
 	require.Equal(t, []string{"send", "etcdserverpb.KV/Range"}, []string{got[0].Name, got[1].Name})
@@ -45,22 +48,24 @@ func TestReports(t *testing.T) {
 	require.Equal(t, map[string]bool{"eve": true, "": true}, users)
 }
 
-// TestReportsOfGateway: for a request of the JSON gateway, which arrives over the loopback, the top table has the address of
-// the gateway's client.
+// TestReportsOfGateway: for a request of the JSON gateway, which arrives over the loopback, the top
+// table has the address of the gateway's client.
 func TestReportsOfGateway(t *testing.T) {
 	table := &telemetry.TopTable{}
-	f := start(t, listen(t), func(c *Config) { c.Top, c.User = table, func(CallMetadata) string { return "" } }, func(s *Server, ln net.Listener) error {
-		s.HandleNonBlocking(pb.KV_Range_FullMethodName, Room{}, func(c NonBlockingCall) bool {
-			c.Respond(encodedRange{&pb.RangeResponse{}}, rangeOf{&pb.RangeRequest{}})
-			return true
+	f := start(t, listen(t), func(c *Config) { c.Top, c.User = table, func(CallMetadata) string { return "" } },
+		func(s *Server, ln net.Listener) error {
+			s.HandleNonBlocking(pb.KV_Range_FullMethodName, Room{}, func(c NonBlockingCall) bool {
+				c.Respond(encodedRange{&pb.RangeResponse{}}, rangeOf{&pb.RangeRequest{}})
+				return true
+			})
+			return both(s, ln)
 		})
-		return both(s, ln)
-	})
 	require.NoError(t, f.put(t.Context()), "it serves")
 	conn, err := f.server.DialLoopback()
 	require.NoError(t, err)
 	defer func() { require.NoError(t, conn.Close()) }()
-	ctx := metadata.AppendToOutgoingContext(t.Context(), "x-forwarded-for", "of the client's choice", "x-forwarded-for", "1.1.1.1, 10.0.0.2")
+	ctx := metadata.AppendToOutgoingContext(t.Context(), "x-forwarded-for", "of the client's choice", "x-forwarded-for",
+		"1.1.1.1, 10.0.0.2")
 	_, err = pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte("k")})
 	require.NoError(t, err)
 	clients := func() (all []string) {
@@ -105,14 +110,20 @@ func (noMetadata) Peer() *peer.Peer { return nil }
 
 // BenchmarkSelectTargets measures the cost, for every request, of deciding where it is reported.
 func BenchmarkSelectTargets(b *testing.B) {
-	tracer := telemetry.NewTracerTo(tracetest.NewNoopExporter(), telemetry.TraceOptions{Sampling: telemetry.Sampling{PerMillion: 1000}})
+	tracer := telemetry.NewTracerTo(tracetest.NewNoopExporter(),
+		telemetry.TraceOptions{Sampling: telemetry.Sampling{PerMillion: 1000}})
 	table := &telemetry.TopTable{}
 	for range 100 {
 		table.Add(time.Now(), telemetry.TopRequest{Took: time.Hour, Bytes: 1 << 40})
 	}
-	for name, cfg := range map[string]Config{"off": {}, "top": {Reports: Reports{Top: table}}, "top+traces": {Reports: Reports{Top: table, Tracer: tracer}}} {
+	for name, cfg := range map[string]Config{
+		"off":        {},
+		"top":        {Reports: Reports{Top: table}},
+		"top+traces": {Reports: Reports{Top: table, Tracer: tracer}},
+	} {
 		b.Run(name, func(b *testing.B) {
-			cfg.Logger, cfg.Live = zap.NewNop(), live.New(live.Settings{MaxRequestBytes: 1000, SlowRequest: time.Second})
+			cfg.Logger, cfg.Live = zap.NewNop(),
+				live.New(live.Settings{MaxRequestBytes: 1000, SlowRequest: time.Second})
 			s := &Server{cfg: cfg}
 			b.ReportAllocs()
 			for b.Loop() {
@@ -127,10 +138,13 @@ func TestRequestStats(t *testing.T) {
 		slow  time.Duration
 		level zapcore.Level
 	}{{time.Hour, zapcore.DebugLevel}, {-1, zapcore.WarnLevel}} {
-		f := startBoth(t, func(c *Config) { c.Live = live.New(live.Settings{MaxRequestBytes: 1000, SlowRequest: test.slow}) })
+		f := startBoth(t, func(c *Config) {
+			c.Live = live.New(live.Settings{MaxRequestBytes: 1000, SlowRequest: test.slow})
+		})
 		require.NoError(t, f.put(t.Context()))
 		// The client may receive its response before the server has written the log line.
-		require.Eventually(t, func() bool { return f.logs.FilterMessage("request stats").Len() > 0 }, 10*time.Second, time.Millisecond)
+		require.Eventually(t, func() bool { return f.logs.FilterMessage("request stats").Len() > 0 }, 10*time.Second,
+			time.Millisecond)
 		line := f.logs.FilterMessage("request stats").All()[0]
 		require.Equal(t, test.level, line.Level)
 		fields := line.ContextMap()
@@ -152,13 +166,16 @@ func TestDescribe(t *testing.T) {
 		req, resp any
 		want      requestSummary
 	}{
-		"range": {&pb.RangeRequest{Key: []byte("k")}, &pb.RangeResponse{Count: 3}, requestSummary{0, 3, 3, 2, `key:"k"`}},
-		"raw":   {&pb.RangeRequest{Key: []byte("k")}, raw{nil, 99}, requestSummary{0, 7, 3, 99, `key:"k"`}},
+		"range": {&pb.RangeRequest{Key: []byte("k")}, &pb.RangeResponse{Count: 3},
+			requestSummary{0, 3, 3, 2, `key:"k"`}},
+		"raw": {&pb.RangeRequest{Key: []byte("k")}, raw{nil, 99}, requestSummary{0, 7, 3, 99, `key:"k"`}},
 		// The response of a failed call is a nil message, typed or not.
-		"failed":  {&pb.RangeRequest{Key: []byte("k")}, (*pb.RangeResponse)(nil), requestSummary{0, 0, 3, 0, `key:"k"`}},
+		"failed": {&pb.RangeRequest{Key: []byte("k")}, (*pb.RangeResponse)(nil),
+			requestSummary{0, 0, 3, 0, `key:"k"`}},
 		"refused": {&pb.RangeRequest{Key: []byte("k")}, nil, requestSummary{0, 0, 3, 0, `key:"k"`}},
-		"delete":  {&pb.DeleteRangeRequest{Key: []byte("k")}, &pb.DeleteRangeResponse{Deleted: 4}, requestSummary{0, 4, 3, 2, `key:"k"`}},
-		"put":     {put, &pb.PutResponse{}, requestSummary{1, 0, 11, 0, `key:"k" value_size:6`}},
+		"delete": {&pb.DeleteRangeRequest{Key: []byte("k")}, &pb.DeleteRangeResponse{Deleted: 4},
+			requestSummary{0, 4, 3, 2, `key:"k"`}},
+		"put": {put, &pb.PutResponse{}, requestSummary{1, 0, 11, 0, `key:"k" value_size:6`}},
 		"then": {txn, &pb.TxnResponse{Succeeded: true}, requestSummary{2, 0, 26, 2,
 			`compare:<> success:<request_put:<key:"k" value_size:6 > request_put:<key:"k" value_size:6 >> failure:<request_put:<key:"k" value_size:6 >>`}},
 		"else": {txn, &pb.TxnResponse{}, requestSummary{1, 0, 13, 0,
@@ -176,7 +193,8 @@ func TestDescribe(t *testing.T) {
 	}
 }
 
-// TestSlowLines: when all requests are slow, only some are logged, and then the number of the others.
+// TestSlowLines: when all requests are slow, only some are logged, and then the number of the
+// others.
 func TestSlowLines(t *testing.T) {
 	var l reportQueue
 	now := time.Unix(1000, 0)
@@ -201,20 +219,28 @@ func TestStages(t *testing.T) {
 	request.StagesOf(t.Context()).Read = time.Second // discarded: the context has no Stages
 
 	stages.Raft = 2 * time.Second
-	require.Equal(t, []telemetry.Stage{{Name: "raft", Took: 2 * time.Second}, {Name: "read", Took: time.Second}, {Name: "send", Took: time.Second}},
+	require.Equal(t, []telemetry.Stage{
+		{Name: "raft", Took: 2 * time.Second},
+		{Name: "read", Took: time.Second},
+		{Name: "send", Took: time.Second},
+	},
 		listStages(stages, 4*time.Second))
 }
 
-// TestShutdownWritesReports: the member closes the tracer and the log after Shutdown, so no report may still be queued then.
+// TestShutdownWritesReports: the member closes the tracer and the log after Shutdown, so no report
+// may still be queued then.
 func TestShutdownWritesReports(t *testing.T) {
 	f := startBoth(t, func(*Config) {})
 	var written atomic.Int64
 	for range maxReports {
-		f.server.reports.enqueue(&report{CallMetadata: CallMetadataOf(t.Context()), describe: func() (req, resp any, stages request.Stages) {
-			<-f.server.stopped
-			written.Add(1)
-			return nil, nil, stages
-		}})
+		f.server.reports.enqueue(&report{
+			CallMetadata: CallMetadataOf(t.Context()),
+			describe: func() (req, resp any, stages request.Stages) {
+				<-f.server.stopped
+				written.Add(1)
+				return nil, nil, stages
+			},
+		})
 	}
 	require.NoError(t, f.server.Shutdown(t.Context()))
 	require.EqualValues(t, maxReports, written.Load())

@@ -15,7 +15,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/rpc/transport"
 )
 
-// Marshaler is a message that encodes itself: the responses of hot methods, which share bytes with the store.
+// Marshaler is a message that encodes itself: the responses of hot methods, which share bytes with
+// the store.
 type Marshaler = transport.Marshaler
 
 // PartMarshaler is a Marshaler that can be encoded in parts.
@@ -25,15 +26,17 @@ type PartMarshaler = transport.PartMarshaler
 func ReservationOf(response any) *request.Reservation { return transport.ReservationOf(response) }
 
 const (
-	// wholeCopies is how many times a response is in memory that is encoded as a whole: its key-values, its message, and the message
-	// once more if it is compressed.
+	// wholeCopies is how many times a response is in memory that is encoded as a whole: its
+	// key-values, its message, and the message once more if it is compressed.
 	wholeCopies = 3
-	// jsonCopies is how many times a response is in memory that the JSON gateway converts: the message as it was received and as one piece, the
-	// decoded message, and its JSON, which is a third longer and is copied while it grows.
+	// jsonCopies is how many times a response is in memory that the JSON gateway converts: the
+	// message as it was received and as one piece, the decoded message, and its JSON, which is a
+	// third longer and is copied while it grows.
 	jsonCopies = 5
 )
 
-// ResponseCopies returns how many copies of the response to a request are in memory at most. inParts says that it is a PartMarshaler.
+// ResponseCopies returns how many copies of the response to a request are in memory at most.
+// inParts says that it is a PartMarshaler.
 func ResponseCopies(ctx context.Context, inParts bool) int64 {
 	if p, ok := peer.FromContext(ctx); ok && p.Addr != nil && isLoopback(p) {
 		return jsonCopies
@@ -45,8 +48,9 @@ func ResponseCopies(ctx context.Context, inParts bool) int64 {
 	return wholeCopies
 }
 
-// deliveryOf returns the request.Delivery of a response, through which request.Budget sees how much of it was sent, and can abort it. ctx is the
-// context of the request, and size the size of the response. It returns nil if the response cannot be followed.
+// deliveryOf returns the request.Delivery of a response, through which request.Budget sees how much
+// of it was sent, and can abort it. ctx is the context of the request, and size the size of the
+// response. It returns nil if the response cannot be followed.
 func deliveryOf(ctx context.Context, size int64) request.Delivery {
 	if w, ok := ctx.Value(deliveryWriterKey{}).(*DeliveryWriter); ok { // net/http has read the request
 		return w
@@ -63,8 +67,9 @@ func deliveryOf(ctx context.Context, size int64) request.Delivery {
 	return nil
 }
 
-// deliverUnary is the interceptor that lets request.Budget follow the responses of grpc-go that have reserved memory, and abort those that clients
-// read too slowly. Dolmen's own transport does the same without an interceptor.
+// deliverUnary is the interceptor that lets request.Budget follow the responses of grpc-go that
+// have reserved memory, and abort those that clients read too slowly. Dolmen's own transport does
+// the same without an interceptor.
 func deliverUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	resp, err := handler(ctx, req)
 	if reservation := ReservationOf(resp); reservation != nil && err == nil {
@@ -75,8 +80,9 @@ func deliverUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler
 	return resp, err
 }
 
-// SendReserved sends a message on a stream. reservation is the memory that the stream has reserved; it may be nil. While the message is being sent,
-// request.Budget may end the stream if the client reads too slowly.
+// SendReserved sends a message on a stream. reservation is the memory that the stream has reserved;
+// it may be nil. While the message is being sent, request.Budget may end the stream if the client
+// reads too slowly.
 func SendReserved(stream grpc.ServerStream, reservation *request.Reservation, message Marshaler) error {
 	if reservation != nil {
 		if d := deliveryOf(stream.Context(), int64(message.Size())); d != nil {
@@ -87,7 +93,8 @@ func SendReserved(stream grpc.ServerStream, reservation *request.Reservation, me
 	return stream.SendMsg(message)
 }
 
-// DeliveryWriter is an http.ResponseWriter and the request.Delivery of its response. It works with net/http and with our own transport.
+// DeliveryWriter is an http.ResponseWriter and the request.Delivery of its response. It works with
+// net/http and with our own transport.
 type DeliveryWriter struct {
 	http.ResponseWriter
 	conn         net.Conn // nil if it is not known
@@ -104,13 +111,15 @@ type deliveryWriterKey struct{}
 // deliveryPiece is the largest number of bytes that a DeliveryWriter passes on at once.
 const deliveryPiece = request.MinDeliveryBytes
 
-// NewDeliveryWriter returns the writer for the response to a request. The handler must call End before it returns.
+// NewDeliveryWriter returns the writer for the response to a request. The handler must call End
+// before it returns.
 func NewDeliveryWriter(w http.ResponseWriter, r *http.Request) *DeliveryWriter {
 	conn, _ := r.Context().Value(webConnKey{}).(net.Conn)
 	return &DeliveryWriter{ResponseWriter: w, conn: conn}
 }
 
-// Write implements http.ResponseWriter. It passes the data on in pieces, so that Progress shows how much of it was sent.
+// Write implements http.ResponseWriter. It passes the data on in pieces, so that Progress shows how
+// much of it was sent.
 func (w *DeliveryWriter) Write(p []byte) (done int, err error) {
 	w.unsent.Store(int64(len(p)))
 	for done < len(p) && err == nil {
@@ -149,8 +158,8 @@ func (w *DeliveryWriter) Progress() request.Progress {
 	return p
 }
 
-// Abort implements request.Delivery. With net/http it ends an HTTP/1.1 connection, or resets the stream of HTTP/2. If that has not helped, the
-// socket is blocked, and it closes the connection.
+// Abort implements request.Delivery. With net/http it ends an HTTP/1.1 connection, or resets the
+// stream of HTTP/2. If that has not helped, the socket is blocked, and it closes the connection.
 func (w *DeliveryWriter) Abort(closeConnection bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -166,5 +175,6 @@ func (w *DeliveryWriter) Abort(closeConnection bool) {
 		return
 	}
 	w.mu.aborted = true
-	_ = http.NewResponseController(w.ResponseWriter).SetWriteDeadline(time.Now()) // it fails only if the connection is gone
+	// it fails only if the connection is gone
+	_ = http.NewResponseController(w.ResponseWriter).SetWriteDeadline(time.Now())
 }

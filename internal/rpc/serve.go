@@ -25,28 +25,34 @@ import (
 // Endpoint is a listener and the services on it.
 type Endpoint struct {
 	Listener net.Listener
-	// Plain enables connections without TLS, a non-nil TLS those with TLS. With both, the first byte of a connection
-	// decides.
+	// Plain enables connections without TLS, a non-nil TLS those with TLS. With both, the first
+	// byte of a connection decides.
 	Plain bool
 	TLS   *tls.Config
-	// GRPC enables gRPC, and Handler serves other HTTP requests. With both, plain connections that begin with the HTTP/2
-	// preface are gRPC, and on TLS connections requests with the content type application/grpc are.
+	// GRPC enables gRPC, and Handler serves other HTTP requests. With both, plain connections that
+	// begin with the HTTP/2 preface are gRPC, and on TLS connections requests with the content type
+	// application/grpc are.
 	GRPC    bool
 	Handler http.Handler
-	// Unlimited exempts the connections from the limits. It is for endpoints of the operator, such as metrics.
+	// Unlimited exempts the connections from the limits. It is for endpoints of the operator, such
+	// as metrics.
 	Unlimited bool
 }
 
-var errInvalidEndpoint = errors.New("rpc: an endpoint needs a listener, gRPC or a handler, and plain connections or TLS")
+var errInvalidEndpoint = errors.New(
+	"rpc: an endpoint needs a listener, gRPC or a handler, and plain connections or TLS")
 
-// Serve serves the connections of an endpoint. It returns nil after Shutdown, and an error if the listener fails. It closes
-// the listener. If Shutdown was called before, Serve only closes the listener.
+// Serve serves the connections of an endpoint. It returns nil after Shutdown, and an error if the
+// listener fails. It closes the listener. If Shutdown was called before, Serve only closes the
+// listener.
 func (s *Server) Serve(ep Endpoint) error {
 	if ep.Listener == nil || !ep.GRPC && ep.Handler == nil || !ep.Plain && ep.TLS == nil {
 		return errInvalidEndpoint
 	}
 	s.initMetrics()
-	ep.Listener = NewLimitListener(ep.Listener, s.cfg.MaxConnections, func(client string) { s.cfg.Clients.CountRefusal(limit.SilentConnections, client) })
+	ep.Listener = NewLimitListener(ep.Listener, s.cfg.MaxConnections, func(client string) {
+		s.cfg.Clients.CountRefusal(limit.SilentConnections, client)
+	})
 	var web *http.Server
 	if ep.Handler != nil {
 		web = s.newHTTPServer(ep)
@@ -76,8 +82,9 @@ type protocolServer struct {
 	listener  net.Listener // the splitter's branch for it; nil without a splitter
 }
 
-// protocolServers returns a server for each kind of connection that an endpoint accepts: connections with TLS, and without TLS those of gRPC and of
-// other HTTP clients. web is the endpoint's HTTP server, nil if the endpoint has only gRPC.
+// protocolServers returns a server for each kind of connection that an endpoint accepts:
+// connections with TLS, and without TLS those of gRPC and of other HTTP clients. web is the
+// endpoint's HTTP server, nil if the endpoint has only gRPC.
 func (s *Server) protocolServers(ep Endpoint, web *http.Server) (all []protocolServer) {
 	overGRPC := func(ln net.Listener) error { return s.serveGRPC(ln, ep.Handler) }
 	if ep.TLS != nil {
@@ -99,17 +106,19 @@ func (s *Server) protocolServers(ep Endpoint, web *http.Server) (all []protocolS
 	case !ep.GRPC: // only HTTP
 		all = append(all, protocolServer{protocols: []protocol{protocolOther, protocolHTTP2}, serve: web.Serve})
 	default:
-		all = append(all, protocolServer{protocols: []protocol{protocolHTTP2}, serve: overGRPC}, protocolServer{protocols: []protocol{protocolOther}, serve: web.Serve})
+		all = append(all, protocolServer{protocols: []protocol{protocolHTTP2}, serve: overGRPC},
+			protocolServer{protocols: []protocol{protocolOther}, serve: web.Serve})
 	}
 	if ep.TLS == nil && web != nil {
-		// A TLS client on a plain port gets an HTTP response from net/http, by which it can tell that the port does not use
-		// TLS.
+		// A TLS client on a plain port gets an HTTP response from net/http, by which it can tell
+		// that the port does not use TLS.
 		all[len(all)-1].protocols = append(all[len(all)-1].protocols, protocolTLS)
 	}
 	return all
 }
 
-// serveSplit runs the servers on the branches of split until the listener or one of the servers ends, and returns the reason.
+// serveSplit runs the servers on the branches of split until the listener or one of the servers
+// ends, and returns the reason.
 func serveSplit(split *splitter, servers []protocolServer) error {
 	ends := make(chan error, len(servers))
 	var serving sync.WaitGroup
@@ -140,8 +149,9 @@ func isClosedError(end error) bool {
 	return false
 }
 
-// serveGRPC serves gRPC until the listener fails or Shutdown ends. handler serves requests that are not gRPC, which grpc-go refuses. grpc-go's Serve
-// runs on its own goroutine: it waits for every handler, even for one that does not notice that its connection was cut, and serveGRPC must return
+// serveGRPC serves gRPC until the listener fails or Shutdown ends. handler serves requests that are
+// not gRPC, which grpc-go refuses. grpc-go's Serve runs on its own goroutine: it waits for every
+// handler, even for one that does not notice that its connection was cut, and serveGRPC must return
 // earlier.
 func (s *Server) serveGRPC(ln net.Listener, handler http.Handler) error {
 	if s.transport != nil {
@@ -157,8 +167,9 @@ func (s *Server) serveGRPC(ln net.Listener, handler http.Handler) error {
 	}
 }
 
-// newHTTPServer returns the net/http server for the HTTP requests of an endpoint. If the Server runs on grpc-go, the HTTP server also reads the gRPC
-// requests that come with TLS, and passes them on to grpc-go.
+// newHTTPServer returns the net/http server for the HTTP requests of an endpoint. If the Server
+// runs on grpc-go, the HTTP server also reads the gRPC requests that come with TLS, and passes them
+// on to grpc-go.
 func (s *Server) newHTTPServer(ep Endpoint) *http.Server {
 	streams := int(min(s.cfg.MaxConcurrentStreams, math.MaxInt32))
 	if streams == 0 {
@@ -169,12 +180,13 @@ func (s *Server) newHTTPServer(ep Endpoint) *http.Server {
 		ReadHeaderTimeout: headerTimeout,
 		TLSConfig:         ep.TLS.Clone(), // net/http completes it
 		HTTP2:             &http.HTTP2Config{MaxConcurrentStreams: streams},
-		// net/http logs mistakes of clients here. They help to debug a client, and would be noise for the operator.
+		// net/http logs mistakes of clients here. They help to debug a client, and would be noise
+		// for the operator.
 		ErrorLog: debugLog(s.cfg.Logger),
 	}
 	if web.TLSConfig != nil {
-		// net/http refuses a list without AES-128, which HTTP/2 names as mandatory. The listener makes
-		// the handshakes with ep.TLS, so the list stays in force.
+		// net/http refuses a list without AES-128, which HTTP/2 names as mandatory. The listener
+		// makes the handshakes with ep.TLS, so the list stays in force.
 		web.TLSConfig.CipherSuites = nil
 	}
 	if k := s.cfg.KeepAlive; k.Pings() {
@@ -191,25 +203,28 @@ func (s *Server) newHTTPServer(ep Endpoint) *http.Server {
 }
 
 const (
-	// maxDrainBytes and drainTimeout bound how much of an unread request body is read, in bytes, and for how long. maxDrainBytes is
-	// net/http's own limit for HTTP/1.
+	// maxDrainBytes and drainTimeout bound how much of an unread request body is read, in bytes,
+	// and for how long. maxDrainBytes is net/http's own limit for HTTP/1.
 	maxDrainBytes = 256 << 10
 	drainTimeout  = time.Second
 )
 
-// drainBody reads the part of an HTTP/2 request's body that its handler has not read. Otherwise net/http would send a reset
-// with the response, and curl drops a response when it gets a reset. Dolmen's own transport resets a stream only after the
-// client has read the response.
+// drainBody reads the part of an HTTP/2 request's body that its handler has not read. Otherwise
+// net/http would send a reset with the response, and curl drops a response when it gets a reset.
+// Dolmen's own transport resets a stream only after the client has read the response.
 func drainBody(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		next.ServeHTTP(w, r)
-		if r.ProtoMajor == 2 && r.ContentLength != 0 && http.NewResponseController(w).SetReadDeadline(time.Now().Add(drainTimeout)) == nil {
-			_, _ = io.CopyN(io.Discard, r.Body, maxDrainBytes) // an error means the end of the body or of the connection
+		if r.ProtoMajor == 2 && r.ContentLength != 0 &&
+			http.NewResponseController(w).SetReadDeadline(time.Now().Add(drainTimeout)) == nil {
+			// an error means the end of the body or of the connection
+			_, _ = io.CopyN(io.Discard, r.Body, maxDrainBytes)
 		}
 	})
 }
 
-// trackServers records the servers that Shutdown must stop. It returns false if Shutdown was already called.
+// trackServers records the servers that Shutdown must stop. It returns false if Shutdown was
+// already called.
 func (s *Server) trackServers(split *splitter, web *http.Server) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -245,15 +260,17 @@ func debugLog(logger *zap.Logger) *log.Logger {
 	return std
 }
 
-// loopbackBuffer is the capacity in bytes of each direction of an in-process connection, of the order of a socket's buffer.
+// loopbackBuffer is the capacity in bytes of each direction of an in-process connection, of the
+// order of a socket's buffer.
 const loopbackBuffer = 256 << 10
 
 // LoopbackNetwork is the net.Addr network of in-process connections.
 const LoopbackNetwork = "bufconn"
 
-// DialLoopback returns an in-memory gRPC connection from this process to the server, for handlers that translate other requests into
-// gRPC, such as the JSON gateway. Requests on it pass the same checks, limits and metrics as those of remote clients. All
-// services must be registered before. Requests fail after Shutdown; the caller closes the connection.
+// DialLoopback returns an in-memory gRPC connection from this process to the server, for handlers
+// that translate other requests into gRPC, such as the JSON gateway. Requests on it pass the same
+// checks, limits and metrics as those of remote clients. All services must be registered before.
+// Requests fail after Shutdown; the caller closes the connection.
 func (s *Server) DialLoopback() (*grpc.ClientConn, error) {
 	s.initMetrics()
 	ln := bufconn.Listen(loopbackBuffer)

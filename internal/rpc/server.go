@@ -1,8 +1,9 @@
-// Package rpc carries requests between clients and the services. It has the gRPC server, the split of one port between gRPC
-// and plain HTTP, and everything that applies to requests of all services: limits, metrics, the slow-request log, and the
-// checks that need only the request's metadata.
+// Package rpc carries requests between clients and the services. It has the gRPC server, the split
+// of one port between gRPC and plain HTTP, and everything that applies to requests of all services:
+// limits, metrics, the slow-request log, and the checks that need only the request's metadata.
 //
-// It runs on Dolmen's package transport or on grpc-go. Its interface uses only grpc-go's types of services and interceptors.
+// It runs on Dolmen's package transport or on grpc-go. Its interface uses only grpc-go's types of
+// services and interceptors.
 package rpc
 
 import (
@@ -32,18 +33,21 @@ import (
 )
 
 const (
-	// grpcOverheadBytes is the number of bytes by which a message may exceed the largest request: etcd's allowance for the
-	// encoding around it. The service refuses requests between the two limits, the transport refuses larger messages.
+	// grpcOverheadBytes is the number of bytes by which a message may exceed the largest request:
+	// etcd's allowance for the encoding around it. The service refuses requests between the two
+	// limits, the transport refuses larger messages.
 	grpcOverheadBytes = 512 << 10
-	// headerTimeout is how long an HTTP client may take to send a request's header. No client needs this long; etcd's five
-	// minutes would let a slow client hold a goroutine and a descriptor for longer.
+	// headerTimeout is how long an HTTP client may take to send a request's header. No client needs
+	// this long; etcd's five minutes would let a slow client hold a goroutine and a descriptor for
+	// longer.
 	headerTimeout = time.Minute
-	// cutGrace is how long Shutdown waits for handlers after it has cut their connections at its deadline.
+	// cutGrace is how long Shutdown waits for handlers after it has cut their connections at its
+	// deadline.
 	cutGrace = time.Second
 )
 
-// Membership is the state of this member that the checks of requests depend on. Its methods are called for every request,
-// from many goroutines, and must not block.
+// Membership is the state of this member that the checks of requests depend on. Its methods are
+// called for every request, from many goroutines, and must not block.
 type Membership interface {
 	// HasLeader reports whether this member knows a leader.
 	HasLeader() bool
@@ -53,30 +57,36 @@ type Membership interface {
 
 // Config configures a Server.
 type Config struct {
-	// Live holds the limit of a request's size and the duration above which a unary request is logged as slow. This
-	// package does not limit responses. With GRPCGo the limit of the size stays that of the start.
+	// Live holds the limit of a request's size and the duration above which a unary request is
+	// logged as slow. This package does not limit responses. With GRPCGo the limit of the size
+	// stays that of the start.
 	Live *live.Current
 	// MaxConcurrentStreams is the most concurrent requests of one connection; 0 means no limit.
 	MaxConcurrentStreams uint32
-	// MaxConnections is the most open connections of one listener; 0 means no limit. Further connections wait in the
-	// listener's queue.
+	// MaxConnections is the most open connections of one listener; 0 means no limit. Further
+	// connections wait in the listener's queue.
 	MaxConnections int
 	KeepAlive      KeepAlive
-	// ElectionTimeout is raft's. A stream that requires a leader ends after three of them without one.
+	// ElectionTimeout is raft's. A stream that requires a leader ends after three of them without
+	// one.
 	ElectionTimeout time.Duration
 	// GRPCGo selects grpc-go in place of Dolmen's own transport.
 	GRPCGo bool
 	Reports
-	// User returns the name of the user that makes a request. Limits per client apply to it. It may be nil without Reports.Top.
+	// User returns the name of the user that makes a request. Limits per client apply to it. It may
+	// be nil without Reports.Top.
 	User func(CallMetadata) string
 	// Forwards reports whether unary calls reach a leader through another member. It may be nil.
 	Forwards func() bool
-	// MovesWatches reports whether the member is sending its watchers to other members. Streams that
-	// require a leader then reach their handlers, whose error lets clients move. It may be nil.
+	// MovesWatches reports whether the member is sending its watchers to other members. Streams
+	// that require a leader then reach their handlers, whose error lets clients move. It may be
+	// nil.
 	MovesWatches func() bool
-	// Clients counts the resources that each client uses, for the limits in Live. If it is nil, the server creates its own.
+	// Clients counts the resources that each client uses, for the limits in Live. If it is nil, the
+	// server creates its own.
 	Clients *limit.Clients
-	// Certificates records the connections with TLS, to close them after a revocation. It may be nil.
+	// Certificates records the connections with TLS, to close them after a revocation. It may be
+	// nil.
 	Certificates *certs.Store
 
 	Logger     *zap.Logger
@@ -96,22 +106,23 @@ type Reports struct {
 	// Tracer and Top may be nil.
 	Tracer *telemetry.Tracer
 	Top    *telemetry.TopTable
-	// OnFinish is called for each finished request, on the goroutine where the request ends, so it must not block. It may be
-	// nil.
+	// OnFinish is called for each finished request, on the goroutine where the request ends, so it
+	// must not block. It may be nil.
 	OnFinish func(FinishedRequest)
 	// ExtensiveMetrics adds a histogram of the latency of each method.
 	ExtensiveMetrics bool
 }
 
-// Server serves gRPC and HTTP on any number of listeners. Register the services, then call Serve for each
-// listener on its own goroutine; Shutdown ends them all.
+// Server serves gRPC and HTTP on any number of listeners. Register the services, then call Serve
+// for each listener on its own goroutine; Shutdown ends them all.
 type Server struct {
 	cfg Config
-	// transport is Dolmen's transport. It is nil with Config.GRPCGo; otherwise grpc and grpcOverHTTP are nil.
+	// transport is Dolmen's transport. It is nil with Config.GRPCGo; otherwise grpc and
+	// grpcOverHTTP are nil.
 	transport *transport.Server
 	grpc      *grpc.Server
-	// grpcOverHTTP serves the gRPC requests that net/http has read. It is separate from grpc because GracefulStop of a
-	// grpc.Server cuts such requests.
+	// grpcOverHTTP serves the gRPC requests that net/http has read. It is separate from grpc
+	// because GracefulStop of a grpc.Server cuts such requests.
 	grpcOverHTTP *grpc.Server
 
 	health      *health.Server
@@ -130,9 +141,9 @@ type Server struct {
 	stopped  chan struct{} // closed when it ends
 }
 
-// New returns a server that has only the gRPC health service, with status SERVING. It starts goroutines, so the caller must
-// call Shutdown even if the server never served. It fails for an invalid Config and for metrics that the registry already
-// has.
+// New returns a server that has only the gRPC health service, with status SERVING. It starts
+// goroutines, so the caller must call Shutdown even if the server never served. It fails for an
+// invalid Config and for metrics that the registry already has.
 func New(cfg Config) (*Server, error) {
 	if cfg.ElectionTimeout <= 0 {
 		return nil, fmt.Errorf("rpc: election timeout must be above 0, is %v", cfg.ElectionTimeout)
@@ -160,7 +171,8 @@ func New(cfg Config) (*Server, error) {
 		stopped:  make(chan struct{}),
 	}
 	if cfg.GRPCGo {
-		s.grpc = grpc.NewServer(append(s.grpcOptions(), grpc.Creds(listenerCredentials{}), grpc.StatsHandler(grpcGoEvents{}))...)
+		s.grpc = grpc.NewServer(append(s.grpcOptions(), grpc.Creds(listenerCredentials{}),
+			grpc.StatsHandler(grpcGoEvents{}))...)
 		s.grpcOverHTTP = grpc.NewServer(append(s.grpcOptions(), grpc.StatsHandler(grpcGoEvents{}))...)
 	} else {
 		s.transport = s.newTransport()
@@ -174,9 +186,9 @@ func New(cfg Config) (*Server, error) {
 	return s, nil
 }
 
-// interceptors returns the interceptors of all requests, outermost first. Logging and counting are outside the checks, so
-// that they include refused requests; they are also outside the recovery, so that a panic counts with the code that the
-// client gets.
+// interceptors returns the interceptors of all requests, outermost first. Logging and counting are
+// outside the checks, so that they include refused requests; they are also outside the recovery, so
+// that a panic counts with the code that the client gets.
 func (s *Server) interceptors() ([]grpc.UnaryServerInterceptor, []grpc.StreamServerInterceptor) {
 	unary := []grpc.UnaryServerInterceptor{s.reportUnary, s.countUnary, s.recoverUnary, s.checkUnary}
 	stream := []grpc.StreamServerInterceptor{s.countStream, s.recoverStream, s.checkStream}
@@ -205,8 +217,8 @@ func (s *Server) Methods() []string { return slices.Collect(maps.Keys(s.metrics.
 // initMetrics creates the metrics of all services, once.
 func (s *Server) initMetrics() { s.metricsOnce.Do(s.metrics.grpc.createSeries) }
 
-// SetServing sets the status of the gRPC health service, by which clients choose a server. After Shutdown the status stays
-// NOT_SERVING.
+// SetServing sets the status of the gRPC health service, by which clients choose a server. After
+// Shutdown the status stays NOT_SERVING.
 func (s *Server) SetServing(yes bool) {
 	status := grpc_health_v1.HealthCheckResponse_NOT_SERVING
 	if yes {
@@ -215,8 +227,9 @@ func (s *Server) SetServing(yes bool) {
 	s.health.SetServingStatus("", status)
 }
 
-// Shutdown refuses new requests, ends endless streams such as watches, and waits for the other requests in progress and their reports. At
-// ctx's deadline it cuts the remaining requests and returns an error. Further calls do nothing.
+// Shutdown refuses new requests, ends endless streams such as watches, and waits for the other
+// requests in progress and their reports. At ctx's deadline it cuts the remaining requests and
+// returns an error. Further calls do nothing.
 func (s *Server) Shutdown(ctx context.Context) error {
 	splits, web, first := s.beginShutdown()
 	if !first {
@@ -268,7 +281,8 @@ func (s *Server) shutdownGRPC(ctx context.Context, web []*http.Server) error {
 	return errors.Join(errs...)
 }
 
-// shutdownWeb waits for the requests of HTTP servers until ctx ends, and then closes their connections.
+// shutdownWeb waits for the requests of HTTP servers until ctx ends, and then closes their
+// connections.
 func shutdownWeb(ctx context.Context, servers []*http.Server) error {
 	errs := make([]error, len(servers))
 	var stopping sync.WaitGroup
@@ -283,7 +297,8 @@ func shutdownWeb(ctx context.Context, servers []*http.Server) error {
 	return errors.Join(errs...)
 }
 
-// beginShutdown refuses further calls of Serve and returns the servers that Shutdown must stop. first is false if Shutdown was called before.
+// beginShutdown refuses further calls of Serve and returns the servers that Shutdown must stop.
+// first is false if Shutdown was called before.
 func (s *Server) beginShutdown() (splits []*splitter, web []*http.Server, first bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -97,13 +97,16 @@ func config(m Membership) (Config, *prometheus.Registry, *observer.ObservedLogs)
 	core, logs := observer.New(zapcore.DebugLevel)
 	registry := prometheus.NewRegistry()
 	return Config{
-		Live: live.New(live.Settings{MaxRequestBytes: 1000, SlowRequest: time.Hour}), KeepAlive: KeepAlive{MinTime: time.Second, Interval: time.Hour, Timeout: time.Second},
+		Live:            live.New(live.Settings{MaxRequestBytes: 1000, SlowRequest: time.Hour}),
+		KeepAlive:       KeepAlive{MinTime: time.Second, Interval: time.Hour, Timeout: time.Second},
 		ElectionTimeout: electionTimeout, GRPCGo: testsGRPCGo,
 		Logger: zap.New(core), Registry: registry, Membership: m,
 	}, registry, logs
 }
 
-var web = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { fmt.Fprintf(w, "%s %s", r.Proto, r.URL.Path) })
+var web = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	fmt.Fprintf(w, "%s %s", r.Proto, r.URL.Path)
+})
 
 // start serves on a listener until the test ends.
 func start(t *testing.T, ln net.Listener, change func(*Config), serve func(*Server, net.Listener) error) *fixture {
@@ -235,9 +238,11 @@ func TestUnixSocket(t *testing.T) {
 	require.NoError(t, err)
 	f := start(t, ln, nil, both)
 	require.NoError(t, f.put(t.Context()))
-	client := &http.Client{Transport: &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-		return (&net.Dialer{}).DialContext(ctx, "unix", path)
-	}}}
+	client := &http.Client{
+		Transport: &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+			return (&net.Dialer{}).DialContext(ctx, "unix", path)
+		}},
+	}
 	defer client.CloseIdleConnections()
 	require.Equal(t, "HTTP/1.1 /y", get(t, client, "http://socket/y"))
 }
@@ -300,7 +305,8 @@ func TestSizeLimits(t *testing.T) {
 	over := &pb.RangeRequest{Key: make([]byte, 512<<10+1000)}
 	_, err = f.kv().Range(t.Context(), over)
 	require.Equal(t, status.Error(codes.ResourceExhausted,
-		fmt.Sprintf("grpc: received message larger than max (%d vs. %d)", proto.Size(over), 1000+512<<10)).Error(), err.Error())
+		fmt.Sprintf("grpc: received message larger than max (%d vs. %d)", proto.Size(over), 1000+512<<10)).Error(),
+		err.Error())
 }
 
 func TestLearner(t *testing.T) {
@@ -394,8 +400,10 @@ func TestPanic(t *testing.T) {
 func TestMetricsExistFromTheStart(t *testing.T) {
 	f := startBoth(t, func(c *Config) { c.ExtensiveMetrics = true })
 	require.NoError(t, f.put(t.Context()))
-	require.Zero(t, f.metric(t, "grpc_server_handled_total", "grpc_service=etcdserverpb.Watch", "grpc_code=Canceled", "grpc_type=bidi_stream"))
-	require.Equal(t, 1.0, f.metric(t, "grpc_server_handled_total", "grpc_method=Range", "grpc_code=OK", "grpc_type=unary"))
+	require.Zero(t, f.metric(t, "grpc_server_handled_total", "grpc_service=etcdserverpb.Watch", "grpc_code=Canceled",
+		"grpc_type=bidi_stream"))
+	require.Equal(t, 1.0,
+		f.metric(t, "grpc_server_handled_total", "grpc_method=Range", "grpc_code=OK", "grpc_type=unary"))
 	require.Positive(t, f.metric(t, "etcd_network_client_grpc_received_bytes_total"))
 	require.Positive(t, f.metric(t, "etcd_network_client_grpc_sent_bytes_total"))
 	families, err := f.registry.Gather()
@@ -516,7 +524,8 @@ func TestSetServing(t *testing.T) {
 	w, err := grpc_health_v1.NewHealthClient(f.conn).Watch(t.Context(), &grpc_health_v1.HealthCheckRequest{})
 	require.NoError(t, err)
 	for i, want := range []grpc_health_v1.HealthCheckResponse_ServingStatus{
-		grpc_health_v1.HealthCheckResponse_SERVING, grpc_health_v1.HealthCheckResponse_NOT_SERVING, grpc_health_v1.HealthCheckResponse_SERVING,
+		grpc_health_v1.HealthCheckResponse_SERVING, grpc_health_v1.HealthCheckResponse_NOT_SERVING,
+		grpc_health_v1.HealthCheckResponse_SERVING,
 	} {
 		if i > 0 {
 			f.server.SetServing(i%2 == 0)
@@ -527,22 +536,28 @@ func TestSetServing(t *testing.T) {
 	}
 }
 
-// TestPanicOverHTTP: a panic of an HTTP handler aborts the client's connection, is counted, and is logged with its stack.
+// TestPanicOverHTTP: a panic of an HTTP handler aborts the client's connection, is counted, and is
+// logged with its stack.
 func TestPanicOverHTTP(t *testing.T) {
 	f := start(t, listen(t), nil, func(s *Server, ln net.Listener) error {
-		return s.Serve(Endpoint{Listener: ln, Plain: true, GRPC: true, Handler: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-			if r.URL.Path == "/abort" {
-				panic(http.ErrAbortHandler) // net/http's way to abort a response, not a failure
-			}
-			var err error
-			func() {
-				defer CatchPanic(&err)
-				panic("of a goroutine")
-			}()
-			require.EqualError(t, err, "panic: of a goroutine")
-			Repanic(nil)
-			Repanic(err)
-		})})
+		return s.Serve(Endpoint{
+			Listener: ln,
+			Plain:    true,
+			GRPC:     true,
+			Handler: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+				if r.URL.Path == "/abort" {
+					panic(http.ErrAbortHandler) // net/http's way to abort a response, not a failure
+				}
+				var err error
+				func() {
+					defer CatchPanic(&err)
+					panic("of a goroutine")
+				}()
+				require.EqualError(t, err, "panic: of a goroutine")
+				Repanic(nil)
+				Repanic(err)
+			}),
+		})
 	})
 	for _, path := range []string{"/", "/abort"} {
 		_, err := http.Post("http://"+f.addr+path, "", nil) //nolint:bodyclose,noctx // it has none
@@ -557,7 +572,8 @@ func TestPanicOverHTTP(t *testing.T) {
 	require.NoError(t, f.put(t.Context()), "the member goes on")
 }
 
-// TestDialLoopback: requests on an in-process connection pass the same checks as others, and fail after the server's Shutdown.
+// TestDialLoopback: requests on an in-process connection pass the same checks as others, and fail
+// after the server's Shutdown.
 func TestDialLoopback(t *testing.T) {
 	m := &member{}
 	cfg, _, _ := config(m)

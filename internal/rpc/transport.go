@@ -21,7 +21,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/rpc/transport"
 )
 
-// newTransport returns a server of Dolmen's own transport that runs the interceptors of this package around its handlers.
+// newTransport returns a server of Dolmen's own transport that runs the interceptors of this
+// package around its handlers.
 func (s *Server) newTransport() *transport.Server {
 	unary, stream := s.interceptors()
 	return transport.New(transport.Config{
@@ -40,8 +41,8 @@ func (s *Server) newTransport() *transport.Server {
 	})
 }
 
-// headerFieldLogger returns a function that logs header fields to standard error if GODEBUG contains http2debug=2, as Go's HTTP/2
-// server, and so etcd, does. Otherwise it returns nil.
+// headerFieldLogger returns a function that logs header fields to standard error if GODEBUG
+// contains http2debug=2, as Go's HTTP/2 server, and so etcd, does. Otherwise it returns nil.
 func headerFieldLogger(godebug string) func(hpack.HeaderField) {
 	if !strings.Contains(godebug, "http2debug=2") {
 		return nil
@@ -56,7 +57,9 @@ func chainUnary(all []grpc.UnaryServerInterceptor) grpc.UnaryServerInterceptor {
 	}
 	first, rest := all[0], chainUnary(all[1:])
 	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-		return first(ctx, req, info, func(ctx context.Context, req any) (any, error) { return rest(ctx, req, info, handler) })
+		return first(ctx, req, info, func(ctx context.Context, req any) (any, error) {
+			return rest(ctx, req, info, handler)
+		})
 	}
 }
 
@@ -71,12 +74,15 @@ func chainStream(all []grpc.StreamServerInterceptor) grpc.StreamServerIntercepto
 	}
 }
 
-// serveALPN serves TLS connections by the protocol negotiated in the handshake. Dolmen's transport serves HTTP/2 and
-// passes requests that are not gRPC to handler; web serves the other connections.
+// serveALPN serves TLS connections by the protocol negotiated in the handshake. Dolmen's transport
+// serves HTTP/2 and passes requests that are not gRPC to handler; web serves the other connections.
 func (s *Server) serveALPN(ln net.Listener, web *http.Server, handler http.Handler) error {
 	split := newSplitter(ln, negotiatedProtocol)
 	return serveSplit(split, []protocolServer{
-		{serve: func(ln net.Listener) error { return s.transport.Serve(ln, handler) }, listener: split.addBranch(protocolHTTP2)},
+		{
+			serve:    func(ln net.Listener) error { return s.transport.Serve(ln, handler) },
+			listener: split.addBranch(protocolHTTP2),
+		},
 		{serve: web.Serve, listener: split.addBranch(protocolOther)},
 	})
 }
@@ -93,27 +99,30 @@ func (s *Server) shutdownTransport(ctx context.Context, web []*http.Server) erro
 	return err
 }
 
-// NonBlockingCall is a unary request that is begun on its connection's reader, with Call as its context. The checks of metadata,
-// the counters and the slow-request log apply to it as to other requests.
+// NonBlockingCall is a unary request that is begun on its connection's reader, with Call as its
+// context. The checks of metadata, the counters and the slow-request log apply to it as to other
+// requests.
 type NonBlockingCall struct {
 	*transport.Call
 	srv     *Server
 	metrics *methodMetrics
 	start   time.Time
-	// queueReport is set if the call ends on a goroutine that other requests need. Its report is queued then, not written
-	// there.
+	// queueReport is set if the call ends on a goroutine that other requests need. Its report is
+	// queued then, not written there.
 	queueReport bool
 }
 
-// NonBlockingHandler begins a request; it must not block. It either returns false, before any effect, to have the method's handler run
-// instead, or it ends the call, now or later, with Respond, Fail or RunHandler.
+// NonBlockingHandler begins a request; it must not block. It either returns false, before any
+// effect, to have the method's handler run instead, or it ends the call, now or later, with
+// Respond, Fail or RunHandler.
 type NonBlockingHandler func(NonBlockingCall) bool
 
 // Room is the free space that a NonBlockingHandler needs around a message; see transport.Room.
 type Room = transport.Room
 
-// HandleNonBlocking registers serve for a method, "/service/method": its requests begin on their connections' readers, if the transport
-// supports that. It must be called after the method's service was registered and before the first Serve.
+// HandleNonBlocking registers serve for a method, "/service/method": its requests begin on their
+// connections' readers, if the transport supports that. It must be called after the method's
+// service was registered and before the first Serve.
 func (s *Server) HandleNonBlocking(full string, room Room, serve NonBlockingHandler) {
 	if s.transport == nil {
 		return
@@ -135,7 +144,8 @@ func (s *Server) HandleNonBlocking(full string, room Room, serve NonBlockingHand
 	})
 }
 
-// unknownRequest is the CallDescriber of a call that failed before its request was decoded, or by a panic.
+// unknownRequest is the CallDescriber of a call that failed before its request was decoded, or by a
+// panic.
 type unknownRequest struct{}
 
 // Describe implements CallDescriber.
@@ -144,8 +154,8 @@ func (unknownRequest) Describe(NonBlockingCall) (req, resp any) { return nil, ni
 // Stages implements CallDescriber.
 func (unknownRequest) Stages(time.Time) request.Stages { return request.Stages{} }
 
-// WithBatch returns the call marked as one that ends on another goroutine than its connection's reader. Its response is added to
-// batch, unless that is nil.
+// WithBatch returns the call marked as one that ends on another goroutine than its connection's
+// reader. Its response is added to batch, unless that is nil.
 func (c NonBlockingCall) WithBatch(batch *request.ResponseBatch) NonBlockingCall {
 	if batch != nil {
 		c.AddTo(batch)
@@ -154,7 +164,8 @@ func (c NonBlockingCall) WithBatch(batch *request.ResponseBatch) NonBlockingCall
 	return c
 }
 
-// RecoverPanic recovers a panic and fails only this call. Defer it in the function that answers the call.
+// RecoverPanic recovers a panic and fails only this call. Defer it in the function that answers the
+// call.
 func (c NonBlockingCall) RecoverPanic() {
 	if p := recover(); p != nil {
 		c.srv.reportPanic(c.metrics.name, p)
@@ -170,8 +181,9 @@ type CallDescriber interface {
 	Stages(begun time.Time) request.Stages
 }
 
-// Respond ends the call with a message. It reports whether nothing refers to v and about any more, so that the caller can use their memory
-// again. That is not so if the message waits for the client, or if the call is reported. The call itself must not be used afterwards.
+// Respond ends the call with a message. It reports whether nothing refers to v and about any more,
+// so that the caller can use their memory again. That is not so if the message waits for the
+// client, or if the call is reported. The call itself must not be used afterwards.
 func (c NonBlockingCall) Respond(v Marshaler, about CallDescriber) (unused bool) {
 	size := v.Size()
 	c.Call.Respond(v)
@@ -186,9 +198,11 @@ func (c NonBlockingCall) Fail(err error, about CallDescriber) {
 	c.recordEnd(st.Code(), st.Message(), 0, about)
 }
 
-// recordEnd counts a call that has ended, and reports it where selectTargets decides. If it returns true, the report may still be queued, and
-// refers to the call.
-func (c NonBlockingCall) recordEnd(code codes.Code, failed string, responseBytes int, about CallDescriber) (reported bool) {
+// recordEnd counts a call that has ended, and reports it where selectTargets decides. If it returns
+// true, the report may still be queued, and refers to the call.
+func (c NonBlockingCall) recordEnd(
+	code codes.Code, failed string, responseBytes int, about CallDescriber,
+) (reported bool) {
 	// The call is counted only now: before, it could still pass to its handler, which counts it.
 	c.metrics.countStart()
 	c.metrics.received.Inc()
@@ -200,10 +214,20 @@ func (c NonBlockingCall) recordEnd(code codes.Code, failed string, responseBytes
 	if !targets.selected() {
 		return false
 	}
-	r := &report{reportTargets: targets, CallMetadata: c.Call, method: c.metrics.name, begun: c.start, took: took, bytes: bytes, code: code, errorText: failed, describe: func() (req, resp any, s request.Stages) {
-		req, resp = about.Describe(c)
-		return req, resp, about.Stages(c.start)
-	}}
+	r := &report{
+		reportTargets: targets,
+		CallMetadata:  c.Call,
+		method:        c.metrics.name,
+		begun:         c.start,
+		took:          took,
+		bytes:         bytes,
+		code:          code,
+		errorText:     failed,
+		describe: func() (req, resp any, s request.Stages) {
+			req, resp = about.Describe(c)
+			return req, resp, about.Stages(c.start)
+		},
+	}
 	if c.queueReport {
 		c.srv.reports.enqueue(r)
 		return true

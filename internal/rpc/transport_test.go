@@ -23,7 +23,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
-// TestHeaderFieldLogger: with GODEBUG=http2debug=2 header fields are logged in the format of Go's HTTP/2.
+// TestHeaderFieldLogger: with GODEBUG=http2debug=2 header fields are logged in the format of Go's
+// HTTP/2.
 func TestHeaderFieldLogger(t *testing.T) {
 	require.Nil(t, headerFieldLogger("http2debug=1,gctrace=1"))
 	var said bytes.Buffer
@@ -56,8 +57,8 @@ func (u unencodable) AppendTo([]byte) []byte { panic("by request") }
 
 func (u unencodable) Reservation() *request.Reservation { return u.share }
 
-// TestPanicReleasesResponse: a response that cannot be encoded fails its request and releases its reservation, on both transports,
-// with and without a handler.
+// TestPanicReleasesResponse: a response that cannot be encoded fails its request and releases its
+// reservation, on both transports, with and without a handler.
 func TestPanicReleasesResponse(t *testing.T) {
 	for _, grpcGo := range []bool{false, true} {
 		for _, size := range []int{2 * request.SmallResponse, 1 << 20} {
@@ -69,9 +70,10 @@ func TestPanicReleasesResponse(t *testing.T) {
 			}
 			f := start(t, listen(t), func(c *Config) {
 				c.GRPCGo = grpcGo
-				c.Unary = append(c.Unary, func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
-					return answer(), nil
-				})
+				c.Unary = append(c.Unary,
+					func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
+						return answer(), nil
+					})
 			}, func(s *Server, ln net.Listener) error {
 				s.HandleNonBlocking(pb.KV_Range_FullMethodName, Room{}, func(c NonBlockingCall) bool {
 					if len(c.Message()) == 0 {
@@ -102,7 +104,8 @@ func (r rangeOf) Describe(NonBlockingCall) (req, resp any) { return r.RangeReque
 
 func (r rangeOf) Stages(time.Time) request.Stages { return request.Stages{Raft: time.Nanosecond} }
 
-// TestNonBlockingCall: requests answered on the connection's reader pass the same checks, counters and log as others.
+// TestNonBlockingCall: requests answered on the connection's reader pass the same checks, counters
+// and log as others.
 func TestNonBlockingCall(t *testing.T) {
 	if testsGRPCGo {
 		return // it has no such methods
@@ -167,7 +170,8 @@ func TestNonBlockingCall(t *testing.T) {
 	require.Equal(t, int64(8), count)
 	_, err = ask(t.Context(), "panic later")
 	require.Equal(t, codes.Internal, status.Code(err))
-	require.Eventually(t, func() bool { return f.logs.FilterMessage("request stats").Len() == 6 }, time.Minute, time.Millisecond)
+	require.Eventually(t, func() bool { return f.logs.FilterMessage("request stats").Len() == 6 }, time.Minute,
+		time.Millisecond)
 	require.Len(t, f.logs.FilterMessageSnippet("a request failed because its handler panicked").All(), 2)
 	require.Equal(t, 2.0, f.metric(t, "grpc_server_handled_total", "grpc_method=Range", "grpc_code=Internal"))
 	require.EqualValues(t, 3, failed.Load())
@@ -178,7 +182,8 @@ func TestNonBlockingCall(t *testing.T) {
 	require.Equal(t, rpctypes.ErrGRPCNotSupportedForLearner.Error(), err.Error())
 	f.member.learner.Store(false)
 	f.member.leaderless.Store(true)
-	_, err = ask(metadata.AppendToOutgoingContext(t.Context(), rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader), "k")
+	_, err = ask(metadata.AppendToOutgoingContext(t.Context(), rpctypes.MetadataRequireLeaderKey,
+		rpctypes.MetadataHasLeader), "k")
 	require.Equal(t, rpctypes.ErrGRPCNoLeader.Error(), err.Error())
 	require.Equal(t, 2, taken)
 }

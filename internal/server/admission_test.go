@@ -14,8 +14,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
-// TestJoinNeedsMembersCertificate: in a cluster with one authority for both ports, the certificate of
-// a client does not make a machine a member.
+// TestJoinNeedsMembersCertificate: in a cluster with one authority for both ports, the certificate
+// of a client does not make a machine a member.
 func TestJoinNeedsMembersCertificate(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	ca, dir := servertest.NewAuthority(t, "authority"), t.TempDir()
@@ -60,7 +60,8 @@ func TestJoinNeedsMembersCertificate(t *testing.T) {
 	}{
 		{ca.Issue("alice", nil), nil, "shows no certificate of a member"},
 		{ca.Issue("bob", []string{"127.0.0.1"}, onlyClient), nil, "shows no certificate of a member"},
-		{ca.Issue("carol", nil), func(cfg *config.Config) { cfg.ListenPeerURLs[0].Scheme = "http" }, "the members use TLS"},
+		{ca.Issue("carol", nil), func(cfg *config.Config) { cfg.ListenPeerURLs[0].Scheme = "http" },
+			"the members use TLS"},
 		{ca.Issue("dave", nil), func(cfg *config.Config) {
 			cfg.AdvertisePeerURLs = []url.URL{{Scheme: "https", Host: servertest.Address(t)}}
 		}, "cannot call the machine back"},

@@ -17,7 +17,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
-// BenchmarkAllocations is what the server allocates for frequent requests. Their client allocates nothing:
+// BenchmarkAllocations is what the server allocates for frequent requests. Their client allocates
+// nothing:
 //
 //	go test -run '^$' -bench Allocations -benchtime 50000x ./internal/server
 func BenchmarkAllocations(b *testing.B) {
@@ -35,7 +36,10 @@ func BenchmarkAllocations(b *testing.B) {
 	}{
 		{"put", pb.KV_Put_FullMethodName, put},
 		{"get", pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: key}},
-		{"txn", pb.KV_Txn_FullMethodName, &pb.TxnRequest{Compare: guard, Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}}}},
+		{"txn", pb.KV_Txn_FullMethodName, &pb.TxnRequest{
+			Compare: guard,
+			Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}},
+		}},
 	} {
 		b.Run(tc.name, func(b *testing.B) {
 			c := newPipeline(b, ln.Addr().String(), tc.method, tc.request)
@@ -49,7 +53,8 @@ func BenchmarkAllocations(b *testing.B) {
 	stop(b, m.Member)
 }
 
-// requestsInFlight is the number of requests that a pipeline sends at once: about as many as share a turn at a common load.
+// requestsInFlight is the number of requests that a pipeline sends at once: about as many as share
+// a turn at a common load.
 const requestsInFlight = 16
 
 // pipeline is a client that sends the same request many times and allocates no memory for it.
@@ -73,7 +78,14 @@ func newPipeline(tb testing.TB, address, method string, request proto.Message) *
 	enc := hpack.NewEncoder(&block)
 	header := func() http2.HeadersFrameParam {
 		block.Reset()
-		for _, f := range [][2]string{{":method", "POST"}, {":scheme", "http"}, {":path", method}, {":authority", "a"}, {"content-type", "application/grpc"}, {"te", "trailers"}} {
+		for _, f := range [][2]string{
+			{":method", "POST"},
+			{":scheme", "http"},
+			{":path", method},
+			{":authority", "a"},
+			{"content-type", "application/grpc"},
+			{"te", "trailers"},
+		} {
 			require.NoError(tb, enc.WriteField(hpack.HeaderField{Name: f[0], Value: f[1]}))
 		}
 		return http2.HeadersFrameParam{StreamID: 1, BlockFragment: block.Bytes(), EndHeaders: true}
@@ -91,7 +103,8 @@ func newPipeline(tb testing.TB, address, method string, request proto.Message) *
 	fr = http2.NewFramer(&one, nil)
 	require.NoError(tb, fr.WriteHeaders(header()))
 	p.data = one.Len()
-	require.NoError(tb, fr.WriteData(1, true, append(binary.BigEndian.AppendUint32([]byte{0}, uint32(len(body))), body...)))
+	require.NoError(tb, fr.WriteData(1, true,
+		append(binary.BigEndian.AppendUint32([]byte{0}, uint32(len(body))), body...)))
 	p.frames, p.size = bytes.Repeat(one.Bytes(), requestsInFlight), one.Len()
 	return p
 }

@@ -61,7 +61,8 @@ func newFleetWithHangingEngines(t *testing.T) (*fleet, []*gate) {
 			return hangingEngineDisk{d, g}, err
 		}
 		core, lines := observer.New(zapcore.InfoLevel)
-		m, err := openWith(t.Context(), f.cfgs[i], zap.New(core), environment{disk: open, resolver: net.DefaultResolver})
+		m, err := openWith(t.Context(), f.cfgs[i], zap.New(core),
+			environment{disk: open, resolver: net.DefaultResolver})
 		require.NoError(t, err)
 		f.members[i], f.lines[i] = m, lines
 	}
@@ -110,7 +111,9 @@ func TestLeasesWhileAllAppliersLag(t *testing.T) {
 	at := f.leader()
 	leader, follower := f.members[at], f.members[(at+1)%3]
 	require.Eventually(t, leader.lessor.IsPrimary, fleetPatience, time.Millisecond)
-	for _, r := range []*pb.InternalRaftRequest{grantRequest(revoked, 600), grantRequest(kept, 4), grantRequest(abandoned, 6)} {
+	for _, r := range []*pb.InternalRaftRequest{
+		grantRequest(revoked, 600), grantRequest(kept, 4), grantRequest(abandoned, 6),
+	} {
 		_, err := leader.Propose(t.Context(), r)
 		require.NoError(t, err)
 	}
@@ -119,10 +122,14 @@ func TestLeasesWhileAllAppliersLag(t *testing.T) {
 		g.hang()
 	}
 	commit := leader.cons.Status().Commit
-	for _, r := range []*pb.InternalRaftRequest{{LeaseRevoke: &pb.LeaseRevokeRequest{ID: revoked}}, grantRequest(granted, 600)} {
+	for _, r := range []*pb.InternalRaftRequest{
+		{LeaseRevoke: &pb.LeaseRevokeRequest{ID: revoked}},
+		grantRequest(granted, 600),
+	} {
 		go func() { _, _ = follower.Propose(t.Context(), r) }() // it may time out
 	}
-	require.Eventually(t, func() bool { return leader.cons.Status().Commit >= commit+2 }, fleetPatience, time.Millisecond)
+	require.Eventually(t, func() bool { return leader.cons.Status().Commit >= commit+2 }, fleetPatience,
+		time.Millisecond)
 
 	// Members of etcd forward each renewal by itself.
 	body, err := proto.Marshal(&pb.LeaseKeepAliveRequest{ID: kept})

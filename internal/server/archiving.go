@@ -28,7 +28,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
 )
 
-// archiving runs the continuous backup of a member while --backup-to names a target. The flag can change at run time. It implements writer.Member.
+// archiving runs the continuous backup of a member while --backup-to names a target. The flag can
+// change at run time. It implements writer.Member.
 type archiving struct {
 	member  *Member
 	current atomic.Pointer[activeArchive] // nil without a target
@@ -36,7 +37,8 @@ type archiving struct {
 	// reloaded has room for one value, which it gets when the settings have changed.
 	reloaded chan struct{}
 	logTime  time.Time // when the raft log was last written before this start
-	// revision is the revision of the store after the last recorded turn, 0 if it is not known. Only the applier uses it.
+	// revision is the revision of the store after the last recorded turn, 0 if it is not known.
+	// Only the applier uses it.
 	revision int64
 }
 
@@ -47,8 +49,9 @@ type activeArchive struct {
 	driller  *writer.Driller
 }
 
-// newArchiving opens the spool if there is a target, and otherwise removes the spool of an earlier run. logged has the entries of the raft log.
-// applied is the index up to which the engine has applied them, and logTime is when the log was last written.
+// newArchiving opens the spool if there is a target, and otherwise removes the spool of an earlier
+// run. logged has the entries of the raft log. applied is the index up to which the engine has
+// applied them, and logTime is when the log was last written.
 func newArchiving(m *Member, logged []*raftpb.Entry, logTime time.Time, applied uint64) *archiving {
 	a := &archiving{member: m, reloaded: make(chan struct{}, 1), logTime: logTime, clock: &archive.TrustedClock{}}
 	if m.peers != nil {
@@ -59,7 +62,8 @@ func newArchiving(m *Member, logged []*raftpb.Entry, logTime time.Time, applied 
 		return a
 	}
 	if err := writer.RemoveScratch(fsys, dir); err != nil {
-		m.lg.Warn("could not remove what a drill of the backup has left; remove it by hand", zap.String("path", dir), zap.Error(err))
+		m.lg.Warn("could not remove what a drill of the backup has left; remove it by hand", zap.String("path", dir),
+			zap.Error(err))
 	}
 	if a.isEnabled() {
 		a.open(logged, applied)
@@ -72,30 +76,46 @@ func newArchiving(m *Member, logged []*raftpb.Entry, logTime time.Time, applied 
 func (a *archiving) settings() *live.Backup { return &a.member.live.Load().Backup }
 func (a *archiving) isEnabled() bool        { return a.settings().To != "" }
 
-// open creates the parts of the backup. From then on the applier adds entries to the spool. archive runs the other parts.
+// open creates the parts of the backup. From then on the applier adds entries to the spool. archive
+// runs the other parts.
 func (a *archiving) open(logged []*raftpb.Entry, applied uint64) {
 	m, spool := a.member, a.openSpool(logged, applied)
 	archiver := writer.NewArchiver(writer.ArchiverConfig{
 		Logger: m.lg, Member: a, Spool: spool, Files: m.disk.FileSystem(), Dir: datadir.BackupDir(m.cfg.DataDir),
-		OpenTarget: openBackupTarget, CreateTarget: func(b *live.Backup) error { return target.MakeDir(b.To) }, Settings: a.settings, Random: rand.Uint32,
-		AskMembers: a.askMembers, OtherRecipients: m.shared.recipients, Clock: a.clock, Members: m.appliedMembers,
+		OpenTarget:   openBackupTarget,
+		CreateTarget: func(b *live.Backup) error { return target.MakeDir(b.To) },
+		Settings:     a.settings,
+		Random:       rand.Uint32,
+		AskMembers:   a.askMembers, OtherRecipients: m.shared.recipients, Clock: a.clock, Members: m.appliedMembers,
 		WasRemoved: m.wasRemoved,
-		Header:     archive.SegmentHeader{Cluster: m.id.Cluster, Member: m.id.Member, Program: httpapi.ReadDolmenVersion().Dolmen},
+		Header: archive.SegmentHeader{
+			Cluster: m.id.Cluster,
+			Member:  m.id.Member,
+			Program: httpapi.ReadDolmenVersion().Dolmen,
+		},
 	})
 	a.current.Store(&activeArchive{spool, archiver, a.newDriller(archiver)})
 }
 
-// openSpool opens the spool, which keeps applied log entries on the disk until they are archived. The arguments are those of writer.OpenSpool.
+// openSpool opens the spool, which keeps applied log entries on the disk until they are archived.
+// The arguments are those of writer.OpenSpool.
 func (a *archiving) openSpool(logged []*raftpb.Entry, applied uint64) *writer.Spool {
 	return writer.OpenSpool(writer.SpoolOptions{
-		Files: a.member.disk.FileSystem(), Dir: datadir.BackupDir(a.member.cfg.DataDir), Logger: a.member.lg, Limit: a.spoolLimit,
-		Clock: a.clock, LogTime: a.logTime,
-		Settings: writer.SpoolSettings{MinTTL: minTTL(a.member.cfg.ElectionTimeout), MaxLearners: a.member.cfg.MaxLearners},
+		Files:  a.member.disk.FileSystem(),
+		Dir:    datadir.BackupDir(a.member.cfg.DataDir),
+		Logger: a.member.lg,
+		Limit:  a.spoolLimit,
+		Clock:  a.clock, LogTime: a.logTime,
+		Settings: writer.SpoolSettings{
+			MinTTL:      minTTL(a.member.cfg.ElectionTimeout),
+			MaxLearners: a.member.cfg.MaxLearners,
+		},
 	}, logged, applied)
 }
 
-// spoolLimit returns how many bytes the spool may have. When the disk is nearly full, the limit is 0: the backup then has a gap, but the spool does not
-// fill the disk, which would make the member refuse writes.
+// spoolLimit returns how many bytes the spool may have. When the disk is nearly full, the limit is
+// 0: the backup then has a gap, but the spool does not fill the disk, which would make the member
+// refuse writes.
 func (a *archiving) spoolLimit() int64 {
 	if space, err := a.member.disk.Space(); err == nil && space.Free < 2*space.Reserve {
 		return 0
@@ -103,7 +123,8 @@ func (a *archiving) spoolLimit() int64 {
 	return a.settings().Backlog
 }
 
-// run archives while the settings name a target, and waits for new settings while they name none. It returns when ctx ends.
+// run archives while the settings name a target, and waits for new settings while they name none.
+// It returns when ctx ends.
 func (a *archiving) run(ctx context.Context) error {
 	for {
 		if a.isEnabled() {
@@ -117,11 +138,12 @@ func (a *archiving) run(ctx context.Context) error {
 	}
 }
 
-// targetClockDoubt is by how much the clock of a target can be read wrongly: servers report whole seconds, and a network file system may report a
-// time that it has cached.
+// targetClockDoubt is by how much the clock of a target can be read wrongly: servers report whole
+// seconds, and a network file system may report a time that it has cached.
 const targetClockDoubt = 2 * time.Second
 
-// readTargetClock compares the clock of the backup's target with that of this machine. The error is errors.ErrUnsupported without a target.
+// readTargetClock compares the clock of the backup's target with that of this machine. The error is
+// errors.ErrUnsupported without a target.
 func (a *archiving) readTargetClock(ctx context.Context) (archive.ClockReading, error) {
 	c := a.current.Load()
 	if c == nil {
@@ -133,7 +155,8 @@ func (a *archiving) readTargetClock(ctx context.Context) (archive.ClockReading, 
 	return archive.ClockReading{Ahead: targetTime.Sub(start.Add(halfTrip)), Doubt: halfTrip + targetClockDoubt}, err
 }
 
-// archive runs the backup until ctx ends or the settings name no target. In the second case it also empties the spool.
+// archive runs the backup until ctx ends or the settings name no target. In the second case it also
+// empties the spool.
 func (a *archiving) archive(ctx context.Context) {
 	if a.current.Load() == nil {
 		a.open(nil, 0) // without entries of the raft log: the spool begins with the entry that is applied next
@@ -160,7 +183,8 @@ func (a *archiving) reload() {
 	member.Wake(a.reloaded)
 }
 
-// record adds the entries of a turn to the spool, each with the revision of the store after it. The applier calls record, so it must not wait.
+// record adds the entries of a turn to the spool, each with the revision of the store after it. The
+// applier calls record, so it must not wait.
 func (a *archiving) record(entries []*raftpb.Entry, t *state.ApplyResult, now time.Time) {
 	c := a.current.Load()
 	if c == nil {
@@ -183,8 +207,8 @@ func (a *archiving) record(entries []*raftpb.Entry, t *state.ApplyResult, now ti
 	c.spool.Add(turn)
 }
 
-// skip tells the spool that a snapshot from another member has replaced the data, so that the entries up to index are never applied here. The applier
-// calls skip, so it must not wait.
+// skip tells the spool that a snapshot from another member has replaced the data, so that the
+// entries up to index are never applied here. The applier calls skip, so it must not wait.
 func (a *archiving) skip(index uint64) {
 	if c := a.current.Load(); c != nil {
 		c.spool.Skip(index)
@@ -194,7 +218,8 @@ func (a *archiving) skip(index uint64) {
 // restTimeout limits how long archiveRest delays the stop of the member.
 const restTimeout = 5 * time.Second
 
-// archiveRest archives the changes that are not in the archive yet when the member stops. The applier and run must have ended.
+// archiveRest archives the changes that are not in the archive yet when the member stops. The
+// applier and run must have ended.
 func (a *archiving) archiveRest() {
 	c := a.current.Load()
 	if c == nil {
@@ -242,11 +267,13 @@ func (a *archiving) takeFull(ctx context.Context) (any, error) {
 	return writer.DescribeFull(full), nil
 }
 
-// cutLog truncates the raft log after a flush of the engine. index is the last entry that the engine has durably applied, and term and members
-// belong to this entry. keep is the number of entries before index that stay in memory, for members that lag.
+// cutLog truncates the raft log after a flush of the engine. index is the last entry that the
+// engine has durably applied, and term and members belong to this entry. keep is the number of
+// entries before index that stay in memory, for members that lag.
 //
-// With a backup, the log must still keep the entries that are neither archived nor in a file of the spool. So cutLog frees only their memory now,
-// and truncates the log when the spool has written them. If the spool has lost entries, the log does not wait for them.
+// With a backup, the log must still keep the entries that are neither archived nor in a file of the
+// spool. So cutLog frees only their memory now, and truncates the log when the spool has written
+// them. If the spool has lost entries, the log does not wait for them.
 func (a *archiving) cutLog(index, term uint64, members *raftpb.ConfState, keep uint64) {
 	log := a.member.cons
 	truncate := func() { log.Checkpoint(index, term, members, keep) }
@@ -277,14 +304,19 @@ func (a *archiving) AppendEntry(ctx context.Context) error {
 	return a.member.Commit(ctx, &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{Action: pb.AlarmRequest_GET}})
 }
 
-// Snapshot implements writer.Member. It returns all data of the member for a full snapshot in the archive.
+// Snapshot implements writer.Member. It returns all data of the member for a full snapshot in the
+// archive.
 func (a *archiving) Snapshot(ctx context.Context) (*writer.Snapshot, error) {
 	s, err := a.member.backups.OpenPositioned(ctx)
 	if err != nil {
 		return nil, err
 	}
 	return &writer.Snapshot{
-		ReadCloser: s.ReadCloser, Index: s.Applied.Index, Term: s.Applied.Term, Revision: s.Revision, Compacted: s.Compacted,
+		ReadCloser: s.ReadCloser,
+		Index:      s.Applied.Index,
+		Term:       s.Applied.Term,
+		Revision:   s.Revision,
+		Compacted:  s.Compacted,
 	}, nil
 }
 
@@ -297,26 +329,33 @@ func (a *archiving) HashKV(ctx context.Context) (archive.Check, error) {
 }
 
 const (
-	// A drill may use the member's memory budget divided by drillMemoryShare, in addition to it. A restore needs the key index, but no caches.
+	// A drill may use the member's memory budget divided by drillMemoryShare, in addition to it. A
+	// restore needs the key index, but no caches.
 	drillMemoryShare = 2
 	// minDrillMemory is the least memory for a drill. The restore of a few keys needs that much.
 	minDrillMemory = 256 << 20
 )
 
-// newDriller returns the driller, which now and then restores the archive of an archiver as a test, beside the running member.
+// newDriller returns the driller, which now and then restores the archive of an archiver as a test,
+// beside the running member.
 func (a *archiving) newDriller(of *writer.Archiver) *writer.Driller {
 	m := a.member
 	return writer.NewDriller(writer.DrillConfig{
-		Logger: m.lg, Program: m.cfg.Program, Files: m.disk.FileSystem(), Dir: datadir.BackupDir(m.cfg.DataDir), Settings: a.settings,
-		Archive: of.Replayable, IsLeader: a.IsLeader, AskMembers: a.askMembers,
+		Logger:   m.lg,
+		Program:  m.cfg.Program,
+		Files:    m.disk.FileSystem(),
+		Dir:      datadir.BackupDir(m.cfg.DataDir),
+		Settings: a.settings,
+		Archive:  of.Replayable, IsLeader: a.IsLeader, AskMembers: a.askMembers,
 		DataBytes: func() int64 { _, inUse := m.databaseSizes(); return inUse }, FreeBytes: a.roomForDrill,
 		MemoryBytes: max(m.memory.Total/drillMemoryShare, minDrillMemory), Random: rand.Float64,
 		FreeMemory: func() int64 { return machine.ReadFreeMemory(os.DirFS("/")) },
 	})
 }
 
-// roomForDrill returns how many bytes the restore of a drill may write. It leaves more space free than spoolLimit does, so that a drill never makes
-// the spool drop changes that are not archived yet.
+// roomForDrill returns how many bytes the restore of a drill may write. It leaves more space free
+// than spoolLimit does, so that a drill never makes the spool drop changes that are not archived
+// yet.
 func (a *archiving) roomForDrill() int64 {
 	space, err := a.member.disk.Space()
 	if err != nil {
@@ -325,8 +364,9 @@ func (a *archiving) roomForDrill() int64 {
 	return space.Free - 3*space.Reserve
 }
 
-// askMembers returns the reports of the other members about the backup and its drills. If some members do not answer, it returns the reports of the
-// others and an error that says why the reports are missing.
+// askMembers returns the reports of the other members about the backup and its drills. If some
+// members do not answer, it returns the reports of the others and an error that says why the
+// reports are missing.
 func (a *archiving) askMembers(ctx context.Context) (reports []writer.DrillReport, err error) {
 	defer a.member.peerClient.CloseIdleConnections()
 	for _, other := range a.member.otherMembers() {
@@ -341,7 +381,8 @@ func (a *archiving) askMembers(ctx context.Context) (reports []writer.DrillRepor
 	return reports, err
 }
 
-// report returns what this member reports to askMembers of the others. The report is empty without a target.
+// report returns what this member reports to askMembers of the others. The report is empty without
+// a target.
 func (a *archiving) report() writer.DrillReport {
 	c := a.current.Load()
 	if c == nil {
@@ -352,11 +393,16 @@ func (a *archiving) report() writer.DrillReport {
 	return r
 }
 
-// openBackupTarget returns the target of the continuous backup that the settings name. It makes no connection.
+// openBackupTarget returns the target of the continuous backup that the settings name. It makes no
+// connection.
 func openBackupTarget(b *live.Backup) (archive.Target, error) {
 	o := target.Options{
-		Endpoint: b.S3.Endpoint, Region: b.S3.Region, PathStyle: b.S3.PathStyle, ServerEncryption: b.S3.Encryption, CAFile: b.S3.CAFile,
-		Recipients: writer.SplitRecipients(b.Recipients),
+		Endpoint:         b.S3.Endpoint,
+		Region:           b.S3.Region,
+		PathStyle:        b.S3.PathStyle,
+		ServerEncryption: b.S3.Encryption,
+		CAFile:           b.S3.CAFile,
+		Recipients:       writer.SplitRecipients(b.Recipients),
 	}
 	if b.S3.Credentials == config.BackupCredentialsInstance {
 		o.Credentials = target.InstanceCredentials
@@ -371,7 +417,8 @@ func openBackupTarget(b *live.Backup) (archive.Target, error) {
 // hasBackupTimeout is the timeout for looking into the target of the backup.
 const hasBackupTimeout = 10 * time.Second
 
-// hasBackup reports whether the target of the backup has data of a cluster. Without a target, it has none.
+// hasBackup reports whether the target of the backup has data of a cluster. Without a target, it
+// has none.
 func hasBackup(ctx context.Context, b *live.Backup) (bool, error) {
 	if b.To == "" {
 		return false, nil
@@ -388,8 +435,9 @@ func hasBackup(ctx context.Context, b *live.Backup) (bool, error) {
 	return archive.HasLine(ctx, t)
 }
 
-// checkBackupTarget returns an error if the address of the target or one of its settings is malformed. It does not look for credentials and
-// certificates, because a member must start without them: the archiver reads them later, and retries until it succeeds.
+// checkBackupTarget returns an error if the address of the target or one of its settings is
+// malformed. It does not look for credentials and certificates, because a member must start without
+// them: the archiver reads them later, and retries until it succeeds.
 func checkBackupTarget(b *live.Backup) error {
 	_, err := openTargetOffline(b)
 	return err
@@ -402,6 +450,7 @@ func openTargetOffline(b *live.Backup) (archive.Target, error) {
 		return nil, nil
 	}
 	syntax := *b
-	syntax.S3.CAFile, syntax.S3.Credentials = "", config.BackupCredentialsInstance // these credentials are fetched only for the first request
+	// these credentials are fetched only for the first request
+	syntax.S3.CAFile, syntax.S3.Credentials = "", config.BackupCredentialsInstance
 	return openBackupTarget(&syntax)
 }

@@ -26,8 +26,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// archivedRevisions returns the revision that each key was written at, as the segments of a backup say. It checks that every entry since
-// the first full snapshot is there.
+// archivedRevisions returns the revision that each key was written at, as the segments of a backup
+// say. It checks that every entry since the first full snapshot is there.
 func archivedRevisions(t *testing.T, cfg *config.Config) map[string]int64 {
 	t.Helper()
 	target, err := openBackupTarget(&cfg.Backup)
@@ -59,7 +59,8 @@ func archivedRevisions(t *testing.T, cfg *config.Config) map[string]int64 {
 	return revisions
 }
 
-// archivingConfig has a backup in a directory. The engine in memory writes its snapshots beside the data before they are sent.
+// archivingConfig has a backup in a directory. The engine in memory writes its snapshots beside the
+// data before they are sent.
 func archivingConfig(t *testing.T, cfg *config.Config) *config.Config {
 	cfg.Backup.To = t.TempDir()
 	require.NoError(t, os.MkdirAll(memberDirectory(cfg), 0o700))
@@ -97,8 +98,8 @@ func TestArchiving(t *testing.T) {
 	})
 }
 
-// TestArchivingAfterPowerCut cuts the power when the engine is durable and the spool of the backup is not: the raft log still has what is
-// to be archived.
+// TestArchivingAfterPowerCut cuts the power when the engine is durable and the spool of the backup
+// is not: the raft log still has what is to be archived.
 func TestArchivingAfterPowerCut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, disk := archivingConfig(t, crashConfig(t, config.EngineMemory)), newCrashDisk(config.EngineMemory)
@@ -159,7 +160,8 @@ func TestArchivingFollowsSettings(t *testing.T) {
 	})
 }
 
-// TestStartWithoutBackupFiles starts a member, and changes its settings, while the files that its backup needs are missing.
+// TestStartWithoutBackupFiles starts a member, and changes its settings, while the files that its
+// backup needs are missing.
 func TestStartWithoutBackupFiles(t *testing.T) {
 	server := httptest.NewTLSServer(http.NotFoundHandler())
 	defer server.Close()
@@ -254,13 +256,14 @@ func archivedTimes(t *testing.T, cfg *config.Config) map[string]time.Time {
 	return times
 }
 
-// TestArchivedTimeAfterCrash kills an idle member just after a write, and starts it later: the write is neither as old as the one before,
-// nor as new as the start.
+// TestArchivedTimeAfterCrash kills an idle member just after a write, and starts it later: the
+// write is neither as old as the one before, nor as new as the start.
 func TestArchivedTimeAfterCrash(t *testing.T) {
 	for name, flushed := range map[string]bool{"applied again": false, "in the engine": true} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				cfg, before := archivingConfig(t, quietConfig(t, config.EngineMemory)), newCrashDisk(config.EngineMemory)
+				cfg, before := archivingConfig(t, quietConfig(t, config.EngineMemory)),
+					newCrashDisk(config.EngineMemory)
 				m, err := openOn(t, cfg, zaptest.NewLogger(t), before)
 				require.NoError(t, err)
 				<-m.Ready()
@@ -272,7 +275,9 @@ func TestArchivedTimeAfterCrash(t *testing.T) {
 					require.NoError(t, m.eng.Flush())
 				}
 				written := time.Now()
-				after := datedDisk{before.crash(rand.New(rand.NewPCG(1, 2)), 0), datadir.WALDir(cfg.DataDir, cfg.WALDir), written}
+				after := datedDisk{
+					before.crash(rand.New(rand.NewPCG(1, 2)), 0), datadir.WALDir(cfg.DataDir, cfg.WALDir), written,
+				}
 				// The old process archives nothing more.
 				m.archiving.current.Load().spool.Clear()
 				require.NoError(t, m.Stop(context.Background()))
@@ -315,9 +320,15 @@ func TestDrillWithoutProgram(t *testing.T) {
 	})
 }
 
-// TestDrillGivesWayToSpool: on a disk that becomes full, a drill ends before the changes that wait for the archive are dropped.
+// TestDrillGivesWayToSpool: on a disk that becomes full, a drill ends before the changes that wait
+// for the archive are dropped.
 func TestDrillGivesWayToSpool(t *testing.T) {
-	a := &archiving{member: &Member{storage: storage{disk: tightDisk{}}, settings: settings{live: live.New(live.Settings{Backup: live.Backup{Backlog: 1}})}}}
+	a := &archiving{
+		member: &Member{
+			storage:  storage{disk: tightDisk{}},
+			settings: settings{live: live.New(live.Settings{Backup: live.Backup{Backlog: 1}})},
+		},
+	}
 	require.Positive(t, a.spoolLimit())
 	require.Negative(t, a.roomForDrill())
 }

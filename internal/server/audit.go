@@ -26,11 +26,13 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// auditCloseTimeout is the timeout for writing the last lines of the audit log when the member stops.
+// auditCloseTimeout is the timeout for writing the last lines of the audit log when the member
+// stops.
 const auditCloseTimeout = 2 * time.Second
 
 // openAudit opens the audit log and records the start. It does not create the file if the rules
-// select no requests. It does not wait for the lines either: a member with a full disk can still vote.
+// select no requests. It does not wait for the lines either: a member with a full disk can still
+// vote.
 func (m *Member) openAudit() error {
 	cfg := &m.cfg.Audit
 	file := audit.File{
@@ -123,8 +125,8 @@ func (m *Member) closeAudit(failed bool) {
 	}
 }
 
-// auditReload records the changes that a new configuration makes, before they take effect. rules are
-// its rules. After an error the caller must keep the old settings.
+// auditReload records the changes that a new configuration makes, before they take effect. rules
+// are its rules. After an error the caller must keep the old settings.
 func (m *Member) auditReload(cfg *config.Config, rules *audit.Rules) error {
 	log, changes := m.frontend.audit, audit.Details{}
 	for _, c := range m.reloaded.LiveChanges(cfg) {
@@ -148,8 +150,8 @@ func (m *Member) auditReload(cfg *config.Config, rules *audit.Rules) error {
 	return nil
 }
 
-// auditMemberChanges records the membership changes among the entries of a turn. The member that has
-// received a request for one also writes the line of that request.
+// auditMemberChanges records the membership changes among the entries of a turn. The member that
+// has received a request for one also writes the line of that request.
 func (m *Member) auditMemberChanges(entries []*raftpb.Entry, changes []confchange.Change) {
 	if m.frontend.audit.Off() {
 		return

@@ -50,7 +50,8 @@ func requireSoundAudit(t *testing.T, m *Member) {
 	require.Empty(t, r.Findings)
 }
 
-// TestAuditOfMembers: joins, promotions, snapshots for members, removals and forced starts have lines.
+// TestAuditOfMembers: joins, promotions, snapshots for members, removals and forced starts have
+// lines.
 func TestAuditOfMembers(t *testing.T) {
 	t.Parallel()
 	f := newFounders(t, 1)

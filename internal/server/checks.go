@@ -22,7 +22,10 @@ import (
 func (m *Member) newDataChecker() *member.DataChecker {
 	return member.NewDataChecker(member.DataCheckerConfig{
 		Logger: m.lg, MemberID: m.id.Member, PeerCount: func() int { return len(m.otherMembers()) },
-		LocalHash: m.localHash, CompactionHashes: m.compactionHashes, AwaitCommitted: m.ReadIndex, RaiseAlarm: m.raiseCorruptAlarm,
+		LocalHash:        m.localHash,
+		CompactionHashes: m.compactionHashes,
+		AwaitCommitted:   m.ReadIndex,
+		RaiseAlarm:       m.raiseCorruptAlarm,
 		FetchPeerHashes: func(ctx context.Context, revision int64) []member.PeerHash {
 			return m.peerClient.Hashes(ctx, m.otherMembers(), revision)
 		},
@@ -31,7 +34,9 @@ func (m *Member) newDataChecker() *member.DataChecker {
 
 // otherMembers returns all members except this one.
 func (m *Member) otherMembers() []membership.Member {
-	return slices.DeleteFunc(slices.Clone(m.appliedMembers()), func(other membership.Member) bool { return other.ID == m.id.Member })
+	return slices.DeleteFunc(slices.Clone(m.appliedMembers()), func(other membership.Member) bool {
+		return other.ID == m.id.Member
+	})
 }
 
 // localHash returns the checksum of this member's data at a revision.
@@ -39,7 +44,11 @@ func (m *Member) localHash(revision int64) (member.DataHash, error) {
 	v := m.state.AcquireView()
 	defer v.Release()
 	h, err := v.KV.HashByRev(revision)
-	return member.DataHash{Hash: h, CurrentRevision: v.KV.CurrentRevision(), CompactionFinished: v.KV.FinishedCompaction() == v.KV.CompactedRevision()}, err
+	return member.DataHash{
+		Hash:               h,
+		CurrentRevision:    v.KV.CurrentRevision(),
+		CompactionFinished: v.KV.FinishedCompaction() == v.KV.CompactedRevision(),
+	}, err
 }
 
 func (m *Member) compactionHashes() []mvcc.Hash {
@@ -58,8 +67,9 @@ func (m *Member) raiseCorruptAlarm(ctx context.Context, member uint64) error {
 	}})
 }
 
-// checkInitially compares the data of this member with the data of the others before it serves clients. If the data differs, it returns an error,
-// and the member does not start. Only members with data and with the feature gate InitialCorruptCheck are checked.
+// checkInitially compares the data of this member with the data of the others before it serves
+// clients. If the data differs, it returns an error, and the member does not start. Only members
+// with data and with the feature gate InitialCorruptCheck are checked.
 func (m *Member) checkInitially(ctx context.Context) error {
 	if !m.cfg.FeatureGates.Enabled(config.GateInitialCorruptCheck) || m.state.Applied().Index == 0 {
 		return nil
@@ -81,8 +91,8 @@ func (m *Member) compareClocks(ctx context.Context) error {
 	return m.clocks.run(ctx)
 }
 
-// checkData compares the data of all members at intervals, until ctx ends. There are two kinds of checks, which flags enable. Only the leader makes
-// them, so that they are made once in a cluster.
+// checkData compares the data of all members at intervals, until ctx ends. There are two kinds of
+// checks, which flags enable. Only the leader makes them, so that they are made once in a cluster.
 func (m *Member) checkData(ctx context.Context) error {
 	defer m.peerClient.CloseIdleConnections()
 	checker := m.newDataChecker()
@@ -118,17 +128,19 @@ func (m *Member) checkData(ctx context.Context) error {
 }
 
 const (
-	// clockInterval is the interval at which the clocks are compared. Clocks drift by some seconds a day at most, but the effect of
-	// setting one should be visible soon.
+	// clockInterval is the interval at which the clocks are compared. Clocks drift by some seconds
+	// a day at most, but the effect of setting one should be visible soon.
 	clockInterval = 10 * time.Second
-	// clockStep is how often run checks whether the clock of this machine was set. If it was, run compares the clocks at once. It also compares them
-	// at each step as long as the time for the backup is unknown.
+	// clockStep is how often run checks whether the clock of this machine was set. If it was, run
+	// compares the clocks at once. It also compares them at each step as long as the time for the
+	// backup is unknown.
 	clockStep = time.Second
 	// clockTimeout is the timeout for reading the clock of one member.
 	clockTimeout = 2 * time.Second
-	// maxClockDifference is the largest difference that is not logged. etcd has the same limit. Synchronized clocks differ by milliseconds, so at a
-	// difference of a second one of them is not synchronized. Then the times in the logs, history and backup of different members contradict each
-	// other, and a token or certificate may be valid on only one of two members.
+	// maxClockDifference is the largest difference that is not logged. etcd has the same limit.
+	// Synchronized clocks differ by milliseconds, so at a difference of a second one of them is not
+	// synchronized. Then the times in the logs, history and backup of different members contradict
+	// each other, and a token or certificate may be valid on only one of two members.
 	maxClockDifference = time.Second
 )
 
@@ -137,29 +149,35 @@ type clocksConfig struct {
 	Logger *zap.Logger
 	// OtherMembers returns all members except this one.
 	OtherMembers func() []membership.Member
-	// Difference returns by how much the clock of a member is ahead of the clock of this one. The result can be wrong by up to doubt.
+	// Difference returns by how much the clock of a member is ahead of the clock of this one. The
+	// result can be wrong by up to doubt.
 	Difference func(context.Context, membership.Member) (ahead, doubt time.Duration, err error)
-	// Backup is the clock for the times in the backup. The results of the comparisons decide what time it shows.
+	// Backup is the clock for the times in the backup. The results of the comparisons decide what
+	// time it shows.
 	Backup *archive.TrustedClock
-	// ReadTarget compares the clock of the backup's target with that of this machine. The error is errors.ErrUnsupported if the target has no clock.
+	// ReadTarget compares the clock of the backup's target with that of this machine. The error is
+	// errors.ErrUnsupported if the target has no clock.
 	ReadTarget func(context.Context) (archive.ClockReading, error)
 	// HasLeader reports whether the cluster has a leader.
 	HasLeader func() bool
 }
 
-// clocks compares the clocks of the other members with that of this one. It warns about large differences, and sets the clock for the backup.
+// clocks compares the clocks of the other members with that of this one. It warns about large
+// differences, and sets the clock for the backup.
 type clocks struct {
 	cfg clocksConfig
 	// metric has the differences in seconds.
 	metric *prometheus.GaugeVec
-	// differ says for each member whose clock was compared whether the difference is above maxClockDifference.
+	// differ says for each member whose clock was compared whether the difference is above
+	// maxClockDifference.
 	differ map[uint64]bool
 }
 
 // newClocks returns clocks for run.
 func newClocks(c clocksConfig) *clocks {
 	return &clocks{cfg: c, differ: map[uint64]bool{}, metric: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-		Name: "dolmen_peer_clock_difference_seconds", Help: "By how much the clock of another member is ahead of that of this one.",
+		Name: "dolmen_peer_clock_difference_seconds",
+		Help: "By how much the clock of another member is ahead of that of this one.",
 	}, []string{"To"})}
 }
 
@@ -180,15 +198,17 @@ func (c *clocks) run(ctx context.Context) error {
 	}
 }
 
-// wasSet reports whether the clock of this machine was set between from and to, which are results of time.Now. Setting the clock changes only the
-// wall clock reading of a time, and not its monotonic clock reading.
+// wasSet reports whether the clock of this machine was set between from and to, which are results
+// of time.Now. Setting the clock changes only the wall clock reading of a time, and not its
+// monotonic clock reading.
 func wasSet(from, to time.Time) bool {
 	wallTime, monotonicTime := to.Round(0).Sub(from.Round(0)), to.Sub(from)
 	return (wallTime - monotonicTime).Abs() > maxClockDifference
 }
 
-// compare compares the clock of this machine with the clock of each other member. It updates the metric, logs a difference that has become too large
-// or small again, and updates the clock for the backup. Members that do not answer have no metric.
+// compare compares the clock of this machine with the clock of each other member. It updates the
+// metric, logs a difference that has become too large or small again, and updates the clock for the
+// backup. Members that do not answer have no metric.
 func (c *clocks) compare(ctx context.Context) {
 	answered, began := map[uint64]bool{}, time.Now()
 	members, readings := c.cfg.OtherMembers(), []archive.ClockReading{{}} // the first reading is that of this machine
@@ -206,9 +226,13 @@ func (c *clocks) compare(ctx context.Context) {
 			continue
 		}
 		c.differ[m.ID] = differs
-		fields := []zap.Field{zap.Stringer("remote-member-id", types.ID(m.ID)), zap.String("remote-member-name", m.Name), zap.Duration("ahead", ahead)}
+		fields := []zap.Field{
+			zap.Stringer("remote-member-id", types.ID(m.ID)), zap.String("remote-member-name", m.Name),
+			zap.Duration("ahead", ahead),
+		}
 		if differs {
-			c.cfg.Logger.Warn("the clock of another member differs from that of this one; check that both machines synchronize their clocks", fields...)
+			c.cfg.Logger.Warn(
+				"the clock of another member differs from that of this one; check that both machines synchronize their clocks", fields...)
 		} else {
 			c.cfg.Logger.Info("the clock of another member agrees with that of this one again", fields...)
 		}
@@ -218,7 +242,8 @@ func (c *clocks) compare(ctx context.Context) {
 			c.metric.DeleteLabelValues(types.ID(id).String())
 		}
 	}
-	// If the clock was set meanwhile, the readings contradict each other. Without a leader, most members may not have answered.
+	// If the clock was set meanwhile, the readings contradict each other. Without a leader, most
+	// members may not have answered.
 	if now := time.Now(); !wasSet(began, now) && c.cfg.HasLeader() {
 		c.cfg.Backup.Update(now, readings, len(members)+1, func() (archive.ClockReading, error) {
 			ctx, cancel := context.WithTimeout(ctx, clockTimeout)

@@ -85,10 +85,18 @@ func newTwin(t *testing.T) *twin {
 func (tw *twin) join(t *testing.T, m *Member) {
 	t.Helper()
 	tw.m.Store(m)
-	c := membership.Change{Kind: membership.AddLearnerNode, ID: twinID, Member: membership.Member{ID: twinID, PeerURLs: []string{tw.URL}, IsLearner: true}}
+	c := membership.Change{
+		Kind:   membership.AddLearnerNode,
+		ID:     twinID,
+		Member: membership.Member{ID: twinID, PeerURLs: []string{tw.URL}, IsLearner: true},
+	}
 	text, err := c.EncodeContext()
 	require.NoError(t, err)
-	data, err := proto.Marshal(&raftpb.ConfChange{Type: raftpb.ConfChangeAddLearnerNode.Enum(), NodeId: proto.Uint64(twinID), Context: text})
+	data, err := proto.Marshal(&raftpb.ConfChange{
+		Type:    raftpb.ConfChangeAddLearnerNode.Enum(),
+		NodeId:  proto.Uint64(twinID),
+		Context: text,
+	})
 	require.NoError(t, err)
 	require.NoError(t, m.cons.Propose(consensus.Proposal{Type: raftpb.EntryConfChange, Data: data}))
 	require.Eventually(t, func() bool { return len(m.otherMembers()) == 1 }, testPatience, time.Millisecond)
@@ -113,13 +121,15 @@ func TestChecks(t *testing.T) {
 					return err
 				}
 				require.NoError(t, m.AwaitCompaction(t.Context(), revision))
-				// At the compacted revision the other would answer with what it kept, which is of another compaction.
+				// At the compacted revision the other would answer with what it kept, which is of
+				// another compaction.
 				res, err = m.Propose(t.Context(), put("k", "w"))
 				return errors.Join(err, res.Err)
 			}
 			require.NoError(t, compactAt(2))
 			before := lines.FilterMessage(name).Len()
-			require.Eventually(t, func() bool { return lines.FilterMessage(name).Len() > before+2 }, testPatience, time.Millisecond)
+			require.Eventually(t, func() bool { return lines.FilterMessage(name).Len() > before+2 }, testPatience,
+				time.Millisecond)
 			require.Empty(t, alarms(m))
 			tw.corrupt.Store(true)
 			if err := compactAt(3); err != nil {
@@ -148,7 +158,12 @@ func TestInitialCheck(t *testing.T) {
 	stop(t, m)
 
 	answer := func(sum uint32) {
-		tw.fixed.Store(&pb.HashKVResponse{Header: &pb.ResponseHeader{}, Hash: sum, CompactRevision: -1, HashRevision: h.Revision})
+		tw.fixed.Store(&pb.HashKVResponse{
+			Header:          &pb.ResponseHeader{},
+			Hash:            sum,
+			CompactRevision: -1,
+			HashRevision:    h.Revision,
+		})
 	}
 	answer(h.Sum + 1)
 	core, lines := observer.New(zapcore.ErrorLevel)
@@ -204,7 +219,8 @@ func TestPeerHashes(t *testing.T) {
 
 	require.ErrorIs(t, ask(m.peerClient, 99, self).Err, mvcc.ErrFuture)
 	require.ErrorIs(t, ask(m.peerClient, 3, self).Err, mvcc.ErrCompacted)
-	require.ErrorIs(t, ask(peers.NewClient(zap.NewNop(), time.Minute, nil).InCluster(1, func(string, string) {}), 10, self).Err, member.ErrOtherCluster)
+	require.ErrorIs(t, ask(peers.NewClient(zap.NewNop(), time.Minute, nil).InCluster(1, func(string, string) {}), 10,
+		self).Err, member.ErrOtherCluster)
 	for want, urls := range map[string][]string{
 		"no peer URL":            nil,
 		"the member answers 503": {serve("busy", 503)},
@@ -233,8 +249,8 @@ func TestPeerHashesOverTLS(t *testing.T) {
 	require.Error(t, without.Hashes(t.Context(), members, 0)[0].Err)
 }
 
-// TestChecksumsDuringTheFirstCheck: members that are started together compare their data with each other's, so one that
-// waits for an answer gives its own. It takes part in nothing else yet.
+// TestChecksumsDuringTheFirstCheck: members that are started together compare their data with each
+// other's, so one that waits for an answer gives its own. It takes part in nothing else yet.
 func TestChecksumsDuringTheFirstCheck(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 3)
 	f.put(0, "k", "v")
@@ -254,7 +270,8 @@ func TestChecksumsDuringTheFirstCheck(t *testing.T) {
 	require.Eventually(t, func() bool { return lines.FilterMessage("starting initial corruption check").Len() == 1 },
 		fleetPatience, time.Millisecond)
 	ask := func(method, path string) int {
-		r, err := http.NewRequestWithContext(t.Context(), method, f.cfgs[0].AdvertisePeerURLs[0].String()+path, strings.NewReader("{}"))
+		r, err := http.NewRequestWithContext(t.Context(), method, f.cfgs[0].AdvertisePeerURLs[0].String()+path,
+			strings.NewReader("{}"))
 		require.NoError(t, err)
 		res, err := http.DefaultClient.Do(r)
 		require.NoError(t, err)
@@ -273,7 +290,8 @@ func TestChecksumsDuringTheFirstCheck(t *testing.T) {
 	f.put(1, "after", "v")
 }
 
-// TestClocks: a member whose clock differs is named once, and once when its clock is right again. A slow answer is no reason.
+// TestClocks: a member whose clock differs is named once, and once when its clock is right again. A
+// slow answer is no reason.
 func TestClocks(t *testing.T) {
 	core, lines := observer.New(zap.InfoLevel)
 	var (
@@ -286,7 +304,9 @@ func TestClocks(t *testing.T) {
 		Difference: func(context.Context, membership.Member) (time.Duration, time.Duration, error) {
 			return ahead, doubt, failure
 		},
-		Backup: &archive.TrustedClock{}, HasLeader: func() bool { return true }, ReadTarget: func(context.Context) (archive.ClockReading, error) { return archive.ClockReading{}, failure },
+		Backup:     &archive.TrustedClock{},
+		HasLeader:  func() bool { return true },
+		ReadTarget: func(context.Context) (archive.ClockReading, error) { return archive.ClockReading{}, failure },
 	})
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(c.metric)
@@ -294,8 +314,10 @@ func TestClocks(t *testing.T) {
 		ahead, doubt time.Duration
 		lines        int
 	}{
-		{900 * time.Millisecond, 0, 0}, {3 * time.Second, 2500 * time.Millisecond, 0}, {-1100 * time.Millisecond, 10 * time.Millisecond, 1},
-		{-1200 * time.Millisecond, 10 * time.Millisecond, 1}, {10 * time.Millisecond, 0, 2}, {time.Hour, time.Second, 3},
+		{900 * time.Millisecond, 0, 0}, {3 * time.Second, 2500 * time.Millisecond, 0},
+		{-1100 * time.Millisecond, 10 * time.Millisecond, 1},
+		{-1200 * time.Millisecond, 10 * time.Millisecond, 1}, {10 * time.Millisecond, 0, 2},
+		{time.Hour, time.Second, 3},
 	} {
 		ahead, doubt = step.ahead, step.doubt
 		c.compare(t.Context())
@@ -304,7 +326,8 @@ func TestClocks(t *testing.T) {
 		require.NoError(t, err)
 		require.InDelta(t, ahead.Seconds(), families[0].GetMetric()[0].GetGauge().GetValue(), 1e-9)
 	}
-	require.Equal(t, map[string]any{"remote-member-id": "a", "remote-member-name": "a", "ahead": time.Hour}, lines.All()[2].ContextMap())
+	require.Equal(t, map[string]any{"remote-member-id": "a", "remote-member-name": "a", "ahead": time.Hour},
+		lines.All()[2].ContextMap())
 	failure = errors.New("it does not answer")
 	c.compare(t.Context())
 	families, err := registry.Gather()

@@ -10,8 +10,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 )
 
-// TestStrictCipherSuites: a member serves all protocols without the AES-128 suite that HTTP/2 names,
-// and accepts no other suites than those of its list.
+// TestStrictCipherSuites: a member serves all protocols without the AES-128 suite that HTTP/2
+// names, and accepts no other suites than those of its list.
 func TestStrictCipherSuites(t *testing.T) {
 	const aes256 = "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384"
 	for name, tc := range map[string]struct {

@@ -63,7 +63,9 @@ func (c *fakePeers) setVersion(version string) {
 	c.mu.version = version
 }
 
-func (c *fakePeers) Promote(_ context.Context, leader membership.Member, _ uint64, _ auth.ForwardedCaller) ([]membership.Member, error) {
+func (c *fakePeers) Promote(
+	_ context.Context, leader membership.Member, _ uint64, _ auth.ForwardedCaller,
+) ([]membership.Member, error) {
 	if len(c.refusals) > 0 {
 		err := c.refusals[0]
 		c.refusals = c.refusals[1:]
@@ -91,7 +93,9 @@ func addition(kind membership.ChangeKind, id uint64, url string) membership.Chan
 }
 
 // startWithPeers starts a member on a disk in a bubble, among peers and with a log to look into.
-func startWithPeers(t *testing.T, cfg *config.Config, d *crashDisk, others member.Peers) (*Member, *observer.ObservedLogs) {
+func startWithPeers(
+	t *testing.T, cfg *config.Config, d *crashDisk, others member.Peers,
+) (*Member, *observer.ObservedLogs) {
 	t.Helper()
 	watched, lines := observer.New(zapcore.InfoLevel)
 	m, err := openAmong(t, cfg, zap.New(watched), d, others)
@@ -141,7 +145,8 @@ func TestReconfigure(t *testing.T) {
 	})
 }
 
-// TestASecondVoterTakesTheQuorum adds a voter that does not run. The request is answered, then the cluster has no leader.
+// TestASecondVoterTakesTheQuorum adds a voter that does not run. The request is answered, then the
+// cluster has no leader.
 func TestASecondVoterTakesTheQuorum(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, d := inMemory(t)
@@ -172,8 +177,9 @@ func TestASecondVoterTakesTheQuorum(t *testing.T) {
 	})
 }
 
-// TestWhatALeaderTookMayHappen: etcd's client retries a write only after the timeout error that says that there was no leader. A write in
-// the log of a leader that is deposed may still be committed, so its error must be another one.
+// TestWhatALeaderTookMayHappen: etcd's client retries a write only after the timeout error that
+// says that there was no leader. A write in the log of a leader that is deposed may still be
+// committed, so its error must be another one.
 func TestWhatALeaderTookMayHappen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, d := inMemory(t)
@@ -203,7 +209,8 @@ func TestMoveLeaderToItself(t *testing.T) {
 	})
 }
 
-// TestPromotionIsAskedForAgain: the member retries a promotion until its timeout, unless the response is about the learner itself.
+// TestPromotionIsAskedForAgain: the member retries a promotion until its timeout, unless the
+// response is about the learner itself.
 func TestPromotionIsAskedForAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, d := inMemory(t)
@@ -216,7 +223,9 @@ func TestPromotionIsAskedForAgain(t *testing.T) {
 		_, err := o.PromoteByLeader(t.Context(), 7, auth.ForwardedCaller{})
 		require.NoError(t, err)
 		require.Equal(t, 2*member.LeaderPoll, time.Since(begun))
-		for _, final := range []error{membership.ErrNotFound, rpctypes.ErrGRPCLearnerNotReady, rpctypes.ErrGRPCPermissionDenied} {
+		for _, final := range []error{
+			membership.ErrNotFound, rpctypes.ErrGRPCLearnerNotReady, rpctypes.ErrGRPCPermissionDenied,
+		} {
 			c.refusals = []error{final, unknown}
 			_, err = o.PromoteByLeader(t.Context(), 7, auth.ForwardedCaller{})
 			require.ErrorIs(t, err, final)
@@ -300,7 +309,8 @@ func TestDowngradeOfASingleMember(t *testing.T) {
 	})
 }
 
-// TestVersionsOfSeveralMembers: the cluster has the version of its oldest member. It does not change while a member does not respond.
+// TestVersionsOfSeveralMembers: the cluster has the version of its oldest member. It does not
+// change while a member does not respond.
 func TestVersionsOfSeveralMembers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, d := inMemory(t)
@@ -344,7 +354,8 @@ func TestAFinishedDowngradeEnds(t *testing.T) {
 		require.Equal(t, "3.6.0", m.clusterVersion())
 
 		// A cluster that goes on without this member leaves it behind.
-		_, err := m.Propose(t.Context(), &pb.InternalRaftRequest{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: "3.8.0"}})
+		_, err := m.Propose(t.Context(),
+			&pb.InternalRaftRequest{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: "3.8.0"}})
 		require.NoError(t, err)
 		<-m.Done()
 		require.ErrorIs(t, m.Err(), member.ErrDowngrade)

@@ -30,7 +30,8 @@ func TestAutoCompaction(t *testing.T) {
 		compacted       int64
 		times           int
 	}{
-		// The first after ten minutes, to the revision of the start; then ten minutes and one note behind.
+		// The first after ten minutes, to the revision of the start; then ten minutes and one note
+		// behind.
 		"periodic": {config.CompactionPeriodic, "10m", 19, 3},
 		// At 30 minutes there were 29 puts, and the first revision is 1.
 		"revision": {config.CompactionRevision, "7", 30 - 7, 5},
@@ -65,11 +66,13 @@ func TestAutoCompaction(t *testing.T) {
 	}
 }
 
-// TestSlowPhysicalCompaction: the log attributes the time to the removal of old revisions, and not to a client that reads slowly.
+// TestSlowPhysicalCompaction: the log attributes the time to the removal of old revisions, and not
+// to a client that reads slowly.
 func TestSlowPhysicalCompaction(t *testing.T) {
 	cfg := quietConfig(t, config.EngineMemory)
 	cfg.ListenClientURLs = []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}}
-	cfg.CompactionBatchLimit, cfg.CompactionSleepInterval, cfg.WarningUnaryRequestDuration = 1, 20*time.Millisecond, time.Nanosecond
+	cfg.CompactionBatchLimit, cfg.CompactionSleepInterval, cfg.WarningUnaryRequestDuration = 1, 20*time.Millisecond,
+		time.Nanosecond
 	core, lines := observer.New(zapcore.WarnLevel)
 	m, err := Open(t.Context(), cfg, zap.New(core))
 	require.NoError(t, err)
@@ -85,7 +88,8 @@ func TestSlowPhysicalCompaction(t *testing.T) {
 	require.NoError(t, err)
 	var stages map[string]any
 	require.Eventually(t, func() bool {
-		found := lines.FilterMessage("request stats").FilterField(zap.String("response type", "/etcdserverpb.KV/Compact")).All()
+		found := lines.FilterMessage("request stats").
+			FilterField(zap.String("response type", "/etcdserverpb.KV/Compact")).All()
 		if len(found) > 0 {
 			stages = found[0].ContextMap()["stages"].(map[string]any)
 		}
@@ -95,9 +99,9 @@ func TestSlowPhysicalCompaction(t *testing.T) {
 	require.Less(t, stages["send"], stages["compact"])
 }
 
-// BenchmarkCompactionUnderLoad is what puts and ranges suffer while a compaction removes a million revisions: an operation
-// is one such compaction, and the metrics are latencies in microseconds with it and, measured just before for at least as
-// long as it took, without it.
+// BenchmarkCompactionUnderLoad is what puts and ranges suffer while a compaction removes a million
+// revisions: an operation is one such compaction, and the metrics are latencies in microseconds
+// with it and, measured just before for at least as long as it took, without it.
 //
 //	TMPDIR=/dev/shm go test -run '^$' -bench CompactionUnderLoad -benchtime 3x ./internal/server
 //
@@ -219,8 +223,8 @@ func (m benched) loadFor(tb testing.TB, d time.Duration) latencies {
 	return m.load(tb, ctx)
 }
 
-// loadWhileCompacting puts and reads until a compaction at the current revision has removed everything, and says how
-// many revisions that were.
+// loadWhileCompacting puts and reads until a compaction at the current revision has removed
+// everything, and says how many revisions that were.
 func (m benched) loadWhileCompacting(tb testing.TB) (latencies, int) {
 	before := m.state.AcquireView()
 	revision := before.KV.CurrentRevision()

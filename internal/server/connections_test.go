@@ -16,7 +16,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
-// usePeerTLS gives a member a certificate for host, in a directory of its own, and peer URLs with TLS.
+// usePeerTLS gives a member a certificate for host, in a directory of its own, and peer URLs with
+// TLS.
 func usePeerTLS(t *testing.T, cfg *config.Config, ca *servertest.Authority, host string) *servertest.Pair {
 	dir, pair := t.TempDir(), ca.Issue(cfg.Name, []string{host})
 	cfg.PeerTLS.CertFile, cfg.PeerTLS.KeyFile = pair.WriteFiles(dir, "member")
@@ -95,7 +96,8 @@ func TestOpenConnectionsAndChangedCertificates(t *testing.T) {
 			}
 			f.put(0, "k", "before")
 			f.require("k", "before")
-			require.Eventually(t, func() bool { return !connectedSince(0, 1).IsZero() }, fleetPatience, time.Millisecond)
+			require.Eventually(t, func() bool { return !connectedSince(0, 1).IsZero() }, fleetPatience,
+				time.Millisecond)
 			since := connectedSince(0, 1)
 
 			for _, cfg := range f.cfgs[:2] {

@@ -18,7 +18,8 @@ import (
 const consolePath = "/console/"
 
 // errNoConsole is the error of Open for a configuration with --console.
-var errNoConsole = errors.New("--console: a member inside another program has no console; remove the flag, and run dolmen console")
+var errNoConsole = errors.New(
+	"--console: a member inside another program has no console; remove the flag, and run dolmen console")
 
 // servedConsole is the console of a member.
 type servedConsole struct {
@@ -26,14 +27,17 @@ type servedConsole struct {
 	listener *host.Listener // of its connections to the gRPC server
 }
 
-// openConsole adds the console to the client URLs, if the flags ask for it. The HTTP handlers must exist.
+// openConsole adds the console to the client URLs, if the flags ask for it. The HTTP handlers must
+// exist.
 func (f *frontend) openConsole(cfg *config.Config, newConsole host.NewConsole) {
 	if cfg.Console == config.ConsoleOff {
 		return
 	}
 	m := &host.Member{
-		Hosts: slices.Clone(cfg.HostWhitelist), IsReadOnly: cfg.Console != config.ConsoleWrite, CertificateNames: cfg.ClientTLS.ClientCertAuth,
-		Listener: host.Listen(), Handler: f.handlers.Client.Mux, TLS: f.configForOtherMembers,
+		Hosts:            slices.Clone(cfg.HostWhitelist),
+		IsReadOnly:       cfg.Console != config.ConsoleWrite,
+		CertificateNames: cfg.ClientTLS.ClientCertAuth,
+		Listener:         host.Listen(), Handler: f.handlers.Client.Mux, TLS: f.configForOtherMembers,
 	}
 	for _, u := range cfg.AdvertiseClientURLs {
 		m.URLs = append(m.URLs, u.String())
@@ -45,7 +49,8 @@ func (f *frontend) openConsole(cfg *config.Config, newConsole host.NewConsole) {
 	f.handlers.Client.Handle(consolePath, f.console)
 }
 
-// configForOtherMembers returns the TLS configuration with which the console asks other members how they are, nil if this member has no certificate.
+// configForOtherMembers returns the TLS configuration with which the console asks other members how
+// they are, nil if this member has no certificate.
 func (f *frontend) configForOtherMembers() *tls.Config {
 	if f.ClientTLS == nil {
 		return nil
@@ -55,7 +60,8 @@ func (f *frontend) configForOtherMembers() *tls.Config {
 	return cfg
 }
 
-// ServeHTTP implements http.Handler. It takes back the header of --cors, which by default lets the scripts of all sites read responses.
+// ServeHTTP implements http.Handler. It takes back the header of --cors, which by default lets the
+// scripts of all sites read responses.
 func (c *servedConsole) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Header().Del("Access-Control-Allow-Origin")
 	c.Console.ServeHTTP(w, r)
@@ -70,7 +76,8 @@ func (f *frontend) serveConsole(m *Member) {
 	f.goServe(&f.serving, m, l, func() error { return f.rpc.Serve(rpc.Endpoint{Listener: l, Plain: true, GRPC: true}) })
 }
 
-// logConsole logs the URL of the console at a listener that serves HTTP to clients, if there is a console.
+// logConsole logs the URL of the console at a listener that serves HTTP to clients, if there is a
+// console.
 func (f *frontend) logConsole(l *listener) {
 	if f.console != nil {
 		address := url.URL{Scheme: l.URL.Scheme, Host: l.Addr().String(), Path: consolePath}
@@ -78,7 +85,8 @@ func (f *frontend) logConsole(l *listener) {
 	}
 }
 
-// closeConsole ends the sessions of the console, if there is one. Live views never end by themselves, so this must precede the wait for HTTP requests.
+// closeConsole ends the sessions of the console, if there is one. Live views never end by
+// themselves, so this must precede the wait for HTTP requests.
 func (f *frontend) closeConsole() {
 	if f.console != nil {
 		f.console.Close()

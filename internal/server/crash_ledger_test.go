@@ -27,11 +27,12 @@ type attempt struct {
 	maybe string
 }
 
-// ledger records what clients know about a store: all acknowledged changes, and all attempts. An attempt that a crash interrupted may or
-// may not have been applied.
+// ledger records what clients know about a store: all acknowledged changes, and all attempts. An
+// attempt that a crash interrupted may or may not have been applied.
 type ledger struct {
 	sync.Mutex
-	// base is the content at revision folded, below which nothing is kept; changes by revision follow.
+	// base is the content at revision folded, below which nothing is kept; changes by revision
+	// follow.
 	base    map[string]change
 	folded  int64
 	changes map[int64][]change
@@ -55,7 +56,10 @@ type ledger struct {
 func newLedger() *ledger {
 	return &ledger{
 		base: map[string]change{}, folded: 1, compacted: -1, changes: map[int64][]change{}, leases: map[int64]bool{},
-		attempts: map[string]attempt{}, deletes: map[string]bool{}, granting: map[int64]bool{}, revoking: map[int64]bool{},
+		attempts: map[string]attempt{},
+		deletes:  map[string]bool{},
+		granting: map[int64]bool{},
+		revoking: map[int64]bool{},
 	}
 }
 
@@ -131,8 +135,9 @@ func (l *ledger) held() (ids []int64) {
 	return ids
 }
 
-// check compares a member with the ledger and returns the differences. No client may write to the member meanwhile. Writes
-// without a response that turn out to have been applied are added to the ledger.
+// check compares a member with the ledger and returns the differences. No client may write to the
+// member meanwhile. Writes without a response that turn out to have been applied are added to the
+// ledger.
 func (l *ledger) check(m *Member, rng *rand.Rand) []string {
 	l.Lock()
 	defer l.Unlock()
@@ -140,7 +145,8 @@ func (l *ledger) check(m *Member, rng *rand.Rand) []string {
 	defer view.Release()
 	current, compacted := view.KV.CurrentRevision(), view.KV.CompactedRevision()
 	if compacted < l.compacted {
-		l.complain("lost: the compaction to revision %d was acknowledged, the member has compacted to %d", l.compacted, compacted)
+		l.complain("lost: the compaction to revision %d was acknowledged, the member has compacted to %d",
+			l.compacted, compacted)
 	}
 	l.checkHistory(m, max(compacted, 1), current)
 	l.checkContent(view.KV, max(compacted, 1))

@@ -32,7 +32,8 @@ import (
 
 var (
 	rounds = flag.Int("rounds", 20, "power cuts in each crash test")
-	seed   = flag.Uint64("seed", 0, "seed of the crash tests, for the draws and not for who runs when; 0 takes a new one")
+	seed   = flag.Uint64("seed", 0,
+		"seed of the crash tests, for the draws and not for who runs when; 0 takes a new one")
 )
 
 func newSeed(t testing.TB) uint64 {
@@ -51,7 +52,8 @@ type outage struct {
 	rng    *rand.Rand
 	disk   *crashDisk
 	ledger *ledger
-	// survival are the probabilities in percent that what was not synced survives a power cut. Each cut draws one.
+	// survival are the probabilities in percent that what was not synced survives a power cut. Each
+	// cut draws one.
 	survival []int
 	// Of all rounds.
 	round, acked int
@@ -82,7 +84,12 @@ func (o *outage) cut(m *Member, writes int) {
 	held := o.ledger.held()
 	var clients sync.WaitGroup
 	for i := range 6 {
-		c := &client{member: m, ledger: o.ledger, name: fmt.Sprintf("r%d-c%d", o.round, i), rng: rand.New(rand.NewPCG(o.rng.Uint64(), 2))}
+		c := &client{
+			member: m,
+			ledger: o.ledger,
+			name:   fmt.Sprintf("r%d-c%d", o.round, i),
+			rng:    rand.New(rand.NewPCG(o.rng.Uint64(), 2)),
+		}
 		for n, id := range held {
 			if n%6 == i {
 				c.leases = append(c.leases, id)
@@ -112,8 +119,8 @@ func (o *outage) power(m *Member) {
 	o.disk = after
 }
 
-// cutEarly cuts the power of a member that has just been opened and may not have replayed its log, nor
-// written the beginning of a new one.
+// cutEarly cuts the power of a member that has just been opened and may not have replayed its log,
+// nor written the beginning of a new one.
 func (o *outage) cutEarly() {
 	m, err := openOn(o.t, o.cfg, zap.NewNop(), o.disk)
 	require.NoError(o.t, err, "after power cut %d", o.round)
@@ -198,7 +205,9 @@ func (c *client) value() string {
 func (c *client) put(key string, lease int64) (int64, error) {
 	ch := change{key, c.value(), lease}
 	c.ledger.try(func() { c.ledger.attempts[ch.value] = attempt{puts: []change{ch}} })
-	res, err := c.propose(&pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte(key), Value: []byte(ch.value), Lease: lease}})
+	res, err := c.propose(&pb.InternalRaftRequest{
+		Put: &pb.PutRequest{Key: []byte(key), Value: []byte(ch.value), Lease: lease},
+	})
 	if err == nil {
 		c.ledger.ack(func() { c.ledger.happened(res.Revision, ch) })
 	}
@@ -283,22 +292,24 @@ func (c *client) revoke() error {
 	return nil
 }
 
-// compact goes up to where all revisions are known, or else the check could not tell what lies below.
+// compact goes up to where all revisions are known, or else the check could not tell what lies
+// below.
 func (c *client) compact() error {
 	_, compacted := c.member.state.Revisions()
 	to := c.ledger.known() - c.rng.Int64N(20)
 	if to <= compacted {
 		return nil
 	}
-	res, err := c.member.Propose(context.Background(), &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: to}})
+	res, err := c.member.Propose(context.Background(),
+		&pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: to}})
 	if err == nil && res.Err == nil { // another client's may have gone further
 		c.ledger.ack(func() { c.ledger.compacted = max(c.ledger.compacted, to) })
 	}
 	return err
 }
 
-// TestCrash cuts the power of members under load, again and again on what the last cut has left: bytes not
-// yet synced are dropped, zeroed, or torn. Nothing that was acknowledged may be missing.
+// TestCrash cuts the power of members under load, again and again on what the last cut has left:
+// bytes not yet synced are dropped, zeroed, or torn. Nothing that was acknowledged may be missing.
 func TestCrash(t *testing.T) {
 	for _, name := range []string{config.EnginePebble, config.EngineMemory} {
 		t.Run(name, func(t *testing.T) {
@@ -307,7 +318,8 @@ func TestCrash(t *testing.T) {
 			require.Empty(t, problems, "after power cut %d", o.round)
 			segments, err := wal.SegmentFiles(o.disk.files, logDir)
 			require.NoError(t, err)
-			t.Logf("%d power cuts, %d acknowledgements, %d cuts of the log, now from %s", o.round, o.acked, o.releases, segments[0].Path)
+			t.Logf("%d power cuts, %d acknowledgements, %d cuts of the log, now from %s", o.round, o.acked, o.releases,
+				segments[0].Path)
 			require.Greater(t, o.releases, int64(*rounds)/2, "the log was hardly ever cut")
 		})
 	}
@@ -335,8 +347,10 @@ func TestCrashWithoutSync(t *testing.T) {
 				m, problems = o.open()
 				o.stop(m)
 				require.NotEmpty(t, problems)
-				// Where later writes have survived, the log itself tells that earlier ones are missing.
-				require.Regexp(t, "lost: revision|the raft log is damaged|is lost although it was on disk", fmt.Sprint(problems))
+				// Where later writes have survived, the log itself tells that earlier ones are
+				// missing.
+				require.Regexp(t, "lost: revision|the raft log is damaged|is lost although it was on disk",
+					fmt.Sprint(problems))
 			})
 		}
 	}
@@ -346,7 +360,8 @@ func TestCrashWithoutSync(t *testing.T) {
 type crashDisk struct {
 	// files holds the raft log, the index checkpoint and engine/memory.
 	files *crashfs.FS
-	// tables holds engine/pebble, which has an interface of its own for file systems. It is nil for engine/memory.
+	// tables holds engine/pebble, which has an interface of its own for file systems. It is nil for
+	// engine/memory.
 	tables *vfs.MemFS
 	opts   wal.Options
 
@@ -374,7 +389,10 @@ func (d *crashDisk) OpenEngine(fatal func(error)) (engine.Engine, error) {
 		return memory.Open("engine", memory.Options{Files: d.files})
 	}
 	// Small memtables fill and are written between the flushes that the member asks for.
-	return pebble.Open("engine", pebble.Options{FS: d.tables, Options: engine.Options{MemTables: 3 * (64 << 10), BlockCache: 1 << 20, Fatal: fatal}})
+	return pebble.Open("engine", pebble.Options{
+		FS:      d.tables,
+		Options: engine.Options{MemTables: 3 * (64 << 10), BlockCache: 1 << 20, Fatal: fatal},
+	})
 }
 
 func (d *crashDisk) HasLog() bool { return wal.Exist(d.files, logDir) }
@@ -393,8 +411,9 @@ func (d *crashDisk) FileSystem() files.System                { return d.files }
 func (d *crashDisk) Space() (datadir.Space, error)           { return datadir.Space{}, errors.ErrUnsupported }
 func (d *crashDisk) Close() error                            { return nil }
 
-// crash returns what a power cut at this moment would leave. Bytes and names that were not synced survive with a probability
-// of percent. The member may go on meanwhile. The engine is cut first, because its state must not be newer than the log.
+// crash returns what a power cut at this moment would leave. Bytes and names that were not synced
+// survive with a probability of percent. The member may go on meanwhile. The engine is cut first,
+// because its state must not be newer than the log.
 func (d *crashDisk) crash(rng *rand.Rand, percent int) *crashDisk {
 	d.keep.Lock()
 	defer d.keep.Unlock()

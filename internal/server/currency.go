@@ -26,7 +26,8 @@ func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, e
 	m := b.member
 	committed, isConfirmed := m.askCommitted(ctx)
 	if !isConfirmed {
-		m.lg.Warn("no majority confirms that this member has the last writes, so the snapshot for a client may lack them",
+		m.lg.Warn(
+			"no majority confirms that this member has the last writes, so the snapshot for a client may lack them",
 			zap.Uint64("applied-index", m.state.AppliedIndex()))
 		return b.Backup.Snapshot(ctx)
 	}
@@ -76,6 +77,7 @@ func (m *Member) describeLag(committed uint64) string {
 			source = "member " + other.Label() + " with --endpoints=" + other.ClientURLs[0]
 		}
 	}
-	return fmt.Sprintf("member %s is behind%s, so its snapshot would lack the last %d entries of the log; save the snapshot from %s",
+	return fmt.Sprintf(
+		"member %s is behind%s, so its snapshot would lack the last %d entries of the log; save the snapshot from %s",
 		m.cfg.Name, cause, committed-applied, source)
 }

@@ -70,7 +70,12 @@ func newLagging(t *testing.T, engineName string) *lagging {
 	f.awaitReplay(lead) // the member that answered may have been faster
 	leader := f.members[lead]
 	snapshot, file := contentOf(t, leader)
-	m := &raftpb.Message{Type: raftpb.MsgSnap.Enum(), From: &leader.id.Member, Term: new(leader.cons.Status().Term), Snapshot: snapshot}
+	m := &raftpb.Message{
+		Type:     raftpb.MsgSnap.Enum(),
+		From:     &leader.id.Member,
+		Term:     new(leader.cons.Status().Term),
+		Snapshot: snapshot,
+	}
 	for i, other := range f.members {
 		if other != nil {
 			f.crash(i)
@@ -98,7 +103,8 @@ func contentOf(t *testing.T, m *Member) (message *raftpb.Snapshot, data []byte) 
 func (f *fleet) awaitReplay(i int) {
 	f.t.Helper()
 	m := f.members[i]
-	require.Eventually(f.t, func() bool { return m.state.AppliedIndex() == m.cons.Status().Commit }, fleetPatience, time.Millisecond)
+	require.Eventually(f.t, func() bool { return m.state.AppliedIndex() == m.cons.Status().Commit }, fleetPatience,
+		time.Millisecond)
 }
 
 // receive hands the member a snapshot as the transport does.
@@ -128,7 +134,8 @@ func asEtcd(m *raftpb.Message) *raftpb.Message {
 	return m
 }
 
-// TestDamagedSnapshots: a member refuses each damaged snapshot, keeps its data and serves it. Afterwards it accepts an intact snapshot.
+// TestDamagedSnapshots: a member refuses each damaged snapshot, keeps its data and serves it.
+// Afterwards it accepts an intact snapshot.
 func TestDamagedSnapshots(t *testing.T) {
 	for _, engineName := range engines.DescribeAll().BuiltNames() {
 		t.Run(engineName, func(t *testing.T) {
@@ -170,14 +177,18 @@ func TestDamagedSnapshots(t *testing.T) {
 			for name, tc := range lies(l.message) {
 				t.Run(name, func(t *testing.T) { refuses(t, tc.message, l.file, tc.cause, tc.text) })
 			}
-			require.Equal(t, int(refused), l.lines[slices.Index(l.members, l.m)].FilterMessageSnippet("refused a snapshot from another member").Len())
+			require.Equal(t, int(refused),
+				l.lines[slices.Index(l.members, l.m)].FilterMessageSnippet("refused a snapshot from another member").
+					Len())
 
 			good := l.message
 			if engineName == config.EnginePebble {
 				good = asEtcd(good)
 			}
 			require.NoError(t, l.receive(good, l.file))
-			require.Eventually(t, func() bool { return l.m.state.AppliedIndex() == good.GetSnapshot().GetMetadata().GetIndex() },
+			require.Eventually(t, func() bool {
+				return l.m.state.AppliedIndex() == good.GetSnapshot().GetMetadata().GetIndex()
+			},
 				fleetPatience, 10*time.Millisecond)
 			require.Equal(t, fmt.Sprintf("7-%01000d", 7), l.value("k007"))
 		})
@@ -239,11 +250,17 @@ func lies(m *raftpb.Message) map[string]lie {
 	none := proto.CloneOf(m)
 	none.Snapshot.Data = []byte(`{"Dolmen":{"SHA256":"1"}}`)
 	return map[string]lie{
-		"another index": {changed(func(meta *raftpb.SnapshotMetadata) { *meta.Index++ }), snapshots.ErrRefused, "its message says index"},
-		"another term":  {changed(func(meta *raftpb.SnapshotMetadata) { *meta.Term++ }), snapshots.ErrRefused, "its message says index"},
-		"a voter more": {changed(func(meta *raftpb.SnapshotMetadata) { meta.ConfState.Voters = append(meta.ConfState.Voters, 7) }),
+		"another index": {changed(func(meta *raftpb.SnapshotMetadata) { *meta.Index++ }), snapshots.ErrRefused,
+			"its message says index"},
+		"another term": {changed(func(meta *raftpb.SnapshotMetadata) { *meta.Term++ }), snapshots.ErrRefused,
+			"its message says index"},
+		"a voter more": {changed(func(meta *raftpb.SnapshotMetadata) {
+			meta.ConfState.Voters = append(meta.ConfState.Voters, 7)
+		}),
 			snapshots.ErrRefused, "its message says voters"},
-		"a voter less": {changed(func(meta *raftpb.SnapshotMetadata) { meta.ConfState.Voters = meta.ConfState.Voters[1:] }),
+		"a voter less": {changed(func(meta *raftpb.SnapshotMetadata) {
+			meta.ConfState.Voters = meta.ConfState.Voters[1:]
+		}),
 			snapshots.ErrRefused, "its message says voters"},
 		"a learner": {changed(func(meta *raftpb.SnapshotMetadata) {
 			meta.ConfState.Learners, meta.ConfState.Voters = meta.ConfState.Voters[:1], meta.ConfState.Voters[1:]

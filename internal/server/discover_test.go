@@ -73,7 +73,9 @@ func TestDiscovery(t *testing.T) {
 		_, err := Open(ctx, f.cfgs[0], zap.New(core))
 		stopped <- err
 	}()
-	require.Eventually(t, func() bool { return lines.FilterMessage("waiting for peers from discovery service").Len() > 0 },
+	require.Eventually(t, func() bool {
+		return lines.FilterMessage("waiting for peers from discovery service").Len() > 0
+	},
 		fleetPatience, time.Millisecond)
 	cancel()
 	require.ErrorIs(t, <-stopped, context.Canceled)
@@ -95,7 +97,8 @@ func TestDiscovery(t *testing.T) {
 	f.crash(1)
 	f.open(1)
 	f.awaitReady(1)
-	require.Equal(t, 1, f.lines[1].FilterMessageSnippet("discovery token is ignored since cluster already initialized").Len())
+	require.Equal(t, 1,
+		f.lines[1].FilterMessageSnippet("discovery token is ignored since cluster already initialized").Len())
 	f.require("k", "v")
 
 	// One whose data is lost is not let in again, although it is still registered.
@@ -159,8 +162,8 @@ func TestSRV(t *testing.T) {
 	require.ErrorIs(t, err, start.ErrNotListed)
 }
 
-// TestTornFounderIsDiscoveredAgain: a member that has crashed in its first write begins its cluster again, with the members
-// that discovery had found before.
+// TestTornFounderIsDiscoveredAgain: a member that has crashed in its first write begins its cluster
+// again, with the members that discovery had found before.
 func TestTornFounderIsDiscoveredAgain(t *testing.T) {
 	service := newFleet(t, config.EngineMemory, 1)
 	service.put(0, "/_etcd/registry/t/_config/size", "1")

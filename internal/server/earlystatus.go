@@ -23,8 +23,8 @@ import (
 // earlyTimeout limits a request of `dolmen status` to a member that is not ready.
 const earlyTimeout = 5 * time.Second
 
-// answerStatusUntilReady answers `dolmen status` on a client listener, and returns when the member is
-// ready or stops. The returned listener first yields the other connections that have arrived.
+// answerStatusUntilReady answers `dolmen status` on a client listener, and returns when the member
+// is ready or stops. The returned listener first yields the other connections that have arrived.
 func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 	ln, ok := l.Listener.(rpc.DeadlineListener)
 	if !ok {
@@ -59,9 +59,9 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 	return waiting
 }
 
-// earlyHandler serves the pages of next that `dolmen status` reads. It does so only if the member has
-// applied its log, because users and roles decide what the pages show. A member without data has none
-// of these yet.
+// earlyHandler serves the pages of next that `dolmen status` reads. It does so only if the member
+// has applied its log, because users and roles decide what the pages show. A member without data
+// has none of these yet.
 func (m *Member) earlyHandler(next http.Handler) http.Handler {
 	pages := []string{"/metrics", peers.DolmenVersionPath, telemetry.StatusPath}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -18,9 +18,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// versionsOf35 are the versions of etcd 3.5 that have left directories in testdata. Each archive has the member "one", which was killed before its
-// first snapshot, and the members "a", "b" and "d" of another cluster. "d" was a learner. The cluster also has a learner that never ran, and had a
-// member "c". After the last snapshot, further entries were written.
+// versionsOf35 are the versions of etcd 3.5 that have left directories in testdata. Each archive
+// has the member "one", which was killed before its first snapshot, and the members "a", "b" and
+// "d" of another cluster. "d" was a learner. The cluster also has a learner that never ran, and had
+// a member "c". After the last snapshot, further entries were written.
 var versionsOf35 = []string{"3.5.19", "3.5.21", "3.5.36"}
 
 // describeMembers returns the members with their names and peer URLs.
@@ -89,7 +90,9 @@ func TestTakeOverThreeMembersOf35(t *testing.T) {
 			for _, m := range f.members {
 				requireDataOf35(t, m)
 				v := m.state.AcquireView()
-				require.ElementsMatch(t, []string{"a unix://a:2380", "b unix://b:2380", "d unix://d:2380", " unix://f:2380 learner"},
+				require.ElementsMatch(t, []string{
+					"a unix://a:2380", "b unix://b:2380", "d unix://d:2380", " unix://f:2380 learner",
+				},
 					describeMembers(v.Members))
 				require.Len(t, v.Members.RemovedIDs(), 1)
 				v.Release()
@@ -122,9 +125,10 @@ func TestJoinAfterTakeOverOf35(t *testing.T) {
 	requireDataOf35(t, f.members[2])
 }
 
-// TestEtcd35AfterTakeOver uses two directories of a member that etcd 3.5.21 has restored with the key
-// old1, and that then got the key "after". "restored" is as etcd has left it. In "rebuilt", Dolmen has
-// taken it over and written "dolmen". Then etcd has started again, without old1, and written "by35".
+// TestEtcd35AfterTakeOver uses two directories of a member that etcd 3.5.21 has restored with the
+// key old1, and that then got the key "after". "restored" is as etcd has left it. In "rebuilt",
+// Dolmen has taken it over and written "dolmen". Then etcd has started again, without old1, and
+// written "by35".
 func TestEtcd35AfterTakeOver(t *testing.T) {
 	for name, keys := range map[string][]string{
 		"restored": {"old1", "after"},
@@ -142,8 +146,8 @@ func TestEtcd35AfterTakeOver(t *testing.T) {
 				}
 				stop(t, m)
 
-				// etcd 3.5 stops if it finds a snapshot in this way, and no database for it. It leaves
-				// an empty database.
+				// etcd 3.5 stops if it finds a snapshot in this way, and no database for it. It
+				// leaves an empty database.
 				marks, err := etcdwal.ValidSnapshotEntries(zap.NewNop(), walDirectory(cfg))
 				require.NoError(t, err)
 				_, err = snap.New(zap.NewNop(), filepath.Dir(databaseOf(cfg))).LoadNewestAvailable(marks)
@@ -155,8 +159,8 @@ func TestEtcd35AfterTakeOver(t *testing.T) {
 	}
 }
 
-// TestDataOfAPIv2 refuses members with keys of the API v2, whether these are in the snapshot or only in the log. After etcd has deleted the keys and
-// written another snapshot, the member opens.
+// TestDataOfAPIv2 refuses members with keys of the API v2, whether these are in the snapshot or
+// only in the log. After etcd has deleted the keys and written another snapshot, the member opens.
 func TestDataOfAPIv2(t *testing.T) {
 	dir := t.TempDir()
 	unpackReleased(t, "etcd-v2", dir)

@@ -36,8 +36,8 @@ func (f *fleet) awaitRefusal(i int) {
 	f.members[i] = nil
 }
 
-// TestLostMemberDoesNotVote: a member whose data is lost starts while none of the others runs. It must not elect one that lags, because a
-// write that both have acknowledged would be lost.
+// TestLostMemberDoesNotVote: a member whose data is lost starts while none of the others runs. It
+// must not elect one that lags, because a write that both have acknowledged would be lost.
 func TestLostMemberDoesNotVote(t *testing.T) {
 	t.Parallel()
 	for name, restarts := range map[string]int{"at its first start": 0, "after it was stopped": 2} {
@@ -67,8 +67,9 @@ func TestLostMemberDoesNotVote(t *testing.T) {
 	}
 }
 
-// TestLateFounder: one of three initial members comes when the others have data, and after restarts of all. It takes part when both say that it
-// never ran. One alone may have been away while it ran, and it may have lost its data since.
+// TestLateFounder: one of three initial members comes when the others have data, and after restarts
+// of all. It takes part when both say that it never ran. One alone may have been away while it ran,
+// and it may have lost its data since.
 func TestLateFounder(t *testing.T) {
 	t.Parallel()
 	f := newEmptyFleet(t)
@@ -112,8 +113,9 @@ func TestLateFounder(t *testing.T) {
 	f.require("k", "v")
 }
 
-// TestLateFounderWithoutEntries: one of three initial members comes late and cannot take any entry. So it does not know by itself that the others
-// have run. It must tell a member that has lost its data.
+// TestLateFounderWithoutEntries: one of three initial members comes late and cannot take any entry.
+// So it does not know by itself that the others have run. It must tell a member that has lost its
+// data.
 func TestLateFounderWithoutEntries(t *testing.T) {
 	f := &sizedFleet{fleet: newEmptyFleet(t), clients: make([]pb.KVClient, 3), conns: make([]*grpc.ClientConn, 3)}
 	for range 3 {
@@ -159,7 +161,8 @@ func TestMembersAreToldWhenTheLogIsApplied(t *testing.T) {
 	stop(t, m)
 }
 
-// TestLostMemberCannotFoundAgain: a member whose data is lost is told so, not let into the cluster as if it were new.
+// TestLostMemberCannotFoundAgain: a member whose data is lost is told so, not let into the cluster
+// as if it were new.
 func TestLostMemberCannotFoundAgain(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 3)
 	f.crash(1)
@@ -168,8 +171,8 @@ func TestLostMemberCannotFoundAgain(t *testing.T) {
 	require.ErrorContains(t, err, "has already been bootstrapped")
 }
 
-// TestLostMemberFoundsNoClusterOfItsOwn: a member whose data is lost, and whose flags do not name its cluster, hears from
-// the others that it has one.
+// TestLostMemberFoundsNoClusterOfItsOwn: a member whose data is lost, and whose flags do not name
+// its cluster, hears from the others that it has one.
 func TestLostMemberFoundsNoClusterOfItsOwn(t *testing.T) {
 	t.Parallel()
 	f := newFleet(t, config.EngineMemory, 3)

@@ -107,7 +107,8 @@ func (f *fleet) addAs(engineName string, like *config.Config) (i int) {
 	cfg.InitialClusterState, cfg.InitialCluster = config.ClusterExisting, f.cluster()
 	now := time.Now()
 	m := membership.NewMember("", []string{cfg.AdvertisePeerURLs[0].String()}, cfg.InitialClusterToken, false, &now)
-	_, err := f.members[0].operator.Reconfigure(f.t.Context(), membership.Change{Kind: membership.AddNode, ID: m.ID, Member: m})
+	_, err := f.members[0].operator.Reconfigure(f.t.Context(),
+		membership.Change{Kind: membership.AddNode, ID: m.ID, Member: m})
 	require.NoError(f.t, err)
 	f.open(len(f.cfgs) - 1)
 	return len(f.cfgs) - 1
@@ -152,15 +153,18 @@ func forceOnly(t *testing.T, cfg *config.Config) {
 	require.NoError(t, err)
 	defer func() { require.NoError(t, from.Consensus.Log.Close()) }()
 	_, err = start.MakeSoleMember(start.Options{
-		Logger: zap.NewNop(), ClusterID: from.Cluster, MemberID: from.Member, PeerURLs: types.URLs(forced.AdvertisePeerURLs).StringSlice(),
-		Engine: eng, MaxLearners: forced.MaxLearners,
+		Logger:    zap.NewNop(),
+		ClusterID: from.Cluster,
+		MemberID:  from.Member,
+		PeerURLs:  types.URLs(forced.AdvertisePeerURLs).StringSlice(),
+		Engine:    eng, MaxLearners: forced.MaxLearners,
 		BeforeWrite: func() error { return datadir.ForceBegun.Write(files.OS(), memberDirectory(&forced)) },
 	}, from.Consensus)
 	require.NoError(t, err)
 }
 
-// cut takes what follows on an offset out of a segment, as a crash does: with empty space behind, or the end of the file
-// in the middle of a record.
+// cut takes what follows on an offset out of a segment, as a crash does: with empty space behind,
+// or the end of the file in the middle of a record.
 func cut(t *testing.T, path string, offset, torn int64) {
 	t.Helper()
 	info, err := os.Stat(path)
@@ -171,8 +175,8 @@ func cut(t *testing.T, path string, offset, torn int64) {
 	}
 }
 
-// TestForceNewClusterAfterCrash begins at each state that a crash leaves while the log is written: after each record,
-// and in the middle of it.
+// TestForceNewClusterAfterCrash begins at each state that a crash leaves while the log is written:
+// after each record, and in the middle of it.
 func TestForceNewClusterAfterCrash(t *testing.T) {
 	t.Parallel()
 	cfg, hash := survivor(t)
@@ -232,8 +236,8 @@ func requireForced(t *testing.T, cfg *config.Config, hash string) {
 	}
 }
 
-// TestForceNewClusterLeftInTheUnit: the flag is refused while other members answer, takes effect once, and can be used again
-// after a start without it.
+// TestForceNewClusterLeftInTheUnit: the flag is refused while other members answer, takes effect
+// once, and can be used again after a start without it.
 func TestForceNewClusterLeftInTheUnit(t *testing.T) {
 	t.Parallel()
 	f := newFleet(t, config.EngineMemory, 3)
@@ -295,8 +299,8 @@ func TestForceNewClusterLeftInTheUnit(t *testing.T) {
 	f.require("k", "of two")
 }
 
-// TestInterruptedForce: the log of a member has a part of what --force-new-cluster writes when the others go on without it. Their
-// entries have the same indexes and terms.
+// TestInterruptedForce: the log of a member has a part of what --force-new-cluster writes when the
+// others go on without it. Their entries have the same indexes and terms.
 func TestInterruptedForce(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 3)
 	f.put(0, "k", "v")
@@ -336,7 +340,8 @@ func TestInterruptedForce(t *testing.T) {
 	require.Len(t, f.members[0].appliedMembers(), 1)
 }
 
-// TestForcedMemberIgnoresTheOthers: after a crash the state does not tell of the removals, and the log does.
+// TestForcedMemberIgnoresTheOthers: after a crash the state does not tell of the removals, and the
+// log does.
 func TestForcedMemberIgnoresTheOthers(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 3)
 	f.put(0, "k", "v")

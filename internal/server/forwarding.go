@@ -18,8 +18,9 @@ func (m *Member) newForwarder(shared member.Config) *member.Forwarder {
 	})
 }
 
-// maxExecutedCalls returns how many forwarded calls this member executes at once. That is enough for
-// both kinds of calls of two members, and takes at most a quarter of a usual limit of open files.
+// maxExecutedCalls returns how many forwarded calls this member executes at once. That is enough
+// for both kinds of calls of two members, and takes at most a quarter of a usual limit of open
+// files.
 func maxExecutedCalls() int { return 4 * member.ForwardingSlots(machine.OpenFileLimit()) }
 
 // registerForwarding adds the routes at which this member executes the calls that others forward.
@@ -31,7 +32,8 @@ func (m *Member) registerForwarding(mux *httpapi.Mux) {
 }
 
 // progress returns the progress of this member. It executes forwarded calls only while it serves
-// its own clients. isVerified says that the member that asks has a certificate of the cluster's authority.
+// its own clients. isVerified says that the member that asks has a certificate of the cluster's
+// authority.
 func (m *Member) progress(isVerified bool) member.Progress {
 	p := m.forwarder.Progress()
 	p.CanServe = p.CanServe && member.IsClosed(m.ready) && !member.IsClosed(m.Halted())
@@ -41,5 +43,6 @@ func (m *Member) progress(isVerified bool) member.Progress {
 	return p
 }
 
-// forwardsToLeader reports whether a call that requires a leader reaches one through another member.
+// forwardsToLeader reports whether a call that requires a leader reaches one through another
+// member.
 func (m *Member) forwardsToLeader() bool { return m.KnowsLeader() && m.forwarder.IsForwarding() }

@@ -62,7 +62,8 @@ func testFullMemberForwards(t *testing.T, f *sizedFleet) {
 		return rpctypes.ErrorDesc(err)
 	}
 	require.Contains(t, reopen(), "receives no changes")
-	require.Eventually(t, func() bool { return strings.Contains(reopen(), "no leader") }, fleetPatience, 50*time.Millisecond)
+	require.Eventually(t, func() bool { return strings.Contains(reopen(), "no leader") }, fleetPatience,
+		50*time.Millisecond)
 
 	// The read of "endpoint health" shows the trouble, even if the member lacks no write.
 	_, err = kv.Range(ctx, &pb.RangeRequest{Key: []byte("health")})
@@ -113,7 +114,8 @@ func testFullMemberForwards(t *testing.T, f *sizedFleet) {
 func TestForwardedRights(t *testing.T) {
 	f := newSizedFleet(t, 3, func(cfg *config.Config) {
 		cfg.Auth.BcryptCost = 4
-		cfg.Audit.Path, cfg.Audit.Level, cfg.Audit.Policy = filepath.Join(cfg.DataDir, "audit"), "all", config.AuditBlock
+		cfg.Audit.Path, cfg.Audit.Level, cfg.Audit.Policy = filepath.Join(cfg.DataDir, "audit"), "all",
+			config.AuditBlock
 	})
 	ctx, cancel := context.WithTimeout(t.Context(), fleetPatience)
 	defer cancel()
@@ -213,7 +215,10 @@ func TestForwardedLocksAreBounded(t *testing.T) {
 	lock := func(id int64) error {
 		_, err := pb.NewLeaseClient(f.conns[full]).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: id, TTL: 600})
 		if err == nil {
-			_, err = v3lockpb.NewLockClient(f.conns[full]).Lock(ctx, &v3lockpb.LockRequest{Name: []byte("lock"), Lease: id})
+			_, err = v3lockpb.NewLockClient(f.conns[full]).Lock(ctx, &v3lockpb.LockRequest{
+				Name:  []byte("lock"),
+				Lease: id,
+			})
 		}
 		return err
 	}
@@ -286,22 +291,24 @@ func TestStatusWithForwardedLogin(t *testing.T) {
 	require.ErrorContains(t, statusWith(login.Token), "cannot verify the login")
 }
 
-// TestForwardingWithClientTLS: forwarding gives up neither the secrecy of passwords nor the need for
-// a certificate, and the log says which setting keeps it from working.
+// TestForwardingWithClientTLS: forwarding gives up neither the secrecy of passwords nor the need
+// for a certificate, and the log says which setting keeps it from working.
 func TestForwardingWithClientTLS(t *testing.T) {
 	const warning = "cannot forward requests to another member"
 	ca := servertest.NewAuthority(t, "authority")
 
-	// start returns a fleet with users, its member with a full disk, and a function that connects to
-	// that member with the certificate of a user.
+	// start returns a fleet with users, its member with a full disk, and a function that connects
+	// to that member with the certificate of a user.
 	start := func(t *testing.T, certificates, peerTLS bool) (*sizedFleet, int, func(string) *grpc.ClientConn) {
 		f := newSizedFleet(t, 3, func(cfg *config.Config) {
 			dir := t.TempDir()
 			cfg.Auth.BcryptCost = 4
 			cfg.ListenClientURLs = append(cfg.ListenClientURLs, url.URL{Scheme: "https", Host: servertest.Address(t)})
-			cfg.ClientTLS.CertFile, cfg.ClientTLS.KeyFile = ca.Issue(cfg.Name, []string{"127.0.0.1"}).WriteFiles(dir, "member")
+			cfg.ClientTLS.CertFile, cfg.ClientTLS.KeyFile = ca.Issue(cfg.Name,
+				[]string{"127.0.0.1"}).WriteFiles(dir, "member")
 			if certificates {
-				cfg.ClientTLS.ClientCertAuth, cfg.ClientTLS.TrustedCAFile = true, servertest.WriteFile(t, dir, "ca.crt", ca.PEM())
+				cfg.ClientTLS.ClientCertAuth, cfg.ClientTLS.TrustedCAFile = true,
+					servertest.WriteFile(t, dir, "ca.crt", ca.PEM())
 			}
 			if peerTLS {
 				usePeerTLS(t, cfg, ca, "127.0.0.1")
@@ -321,7 +328,8 @@ func TestForwardingWithClientTLS(t *testing.T) {
 		}
 	}
 	login := func(conn *grpc.ClientConn) error {
-		_, err := pb.NewAuthClient(conn).Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: "secret"})
+		_, err := pb.NewAuthClient(conn).Authenticate(t.Context(),
+			&pb.AuthenticateRequest{Name: "root", Password: "secret"})
 		return err
 	}
 	put := func(conn *grpc.ClientConn) error {

@@ -50,15 +50,16 @@ type frontend struct {
 	console  *servedConsole // nil without --console
 	// peerServer serves HTTP on peer URLs.
 	peerServer http.Server
-	// serving has the goroutines of the listeners for clients and metrics, and servingPeers has those of the peer listeners.
+	// serving has the goroutines of the listeners for clients and metrics, and servingPeers has
+	// those of the peer listeners.
 	serving, servingPeers sync.WaitGroup
 }
 
 // peerHeaderTimeout is the timeout for the header of a request on a peer URL.
 const peerHeaderTimeout = time.Minute
 
-// peerIdleTimeout is how long a connection on a peer URL stays open without a request. Members close
-// their unused connections earlier, but the end of a silent connection never arrives.
+// peerIdleTimeout is how long a connection on a peer URL stays open without a request. Members
+// close their unused connections earlier, but the end of a silent connection never arrives.
 const peerIdleTimeout = 2 * time.Minute
 
 // openFrontend binds all addresses. It accepts no connection yet.
@@ -68,8 +69,8 @@ func openFrontend(cfg *config.Config, lg *zap.Logger) (f *frontend, err error) {
 	return f, err
 }
 
-// buildServers creates the gRPC server with its services, and the HTTP handlers. All other parts of the member must exist. serveClients and
-// servePeers start to serve.
+// buildServers creates the gRPC server with its services, and the HTTP handlers. All other parts of
+// the member must exist. serveClients and servePeers start to serve.
 func (f *frontend) buildServers(m *Member) (err error) {
 	if err := m.openAudit(); err != nil {
 		return err
@@ -78,9 +79,16 @@ func (f *frontend) buildServers(m *Member) (err error) {
 		return err
 	}
 	services := etcdapi.New(m, m.lessor, m.operator, currentBackup{m.backups, m}, m.hub, etcdapi.Options{
-		Live: m.live, SnapshotChunk: m.cfg.SnapshotChunkBytes, ResponseBudget: m.responseBudget, FreeMemory: machine.SpareMemory, StrictReconfig: m.cfg.StrictReconfigCheck,
-		Clients: m.clients, LeaseOwners: m.leaseOwners, Forwarder: m.forwarder, StrictSecurity: m.cfg.StrictSecurity,
-		HasClientTLS: m.cfg.ClientTLS.CertFile != "" || m.cfg.ClientTLS.AutoTLS,
+		Live:           m.live,
+		SnapshotChunk:  m.cfg.SnapshotChunkBytes,
+		ResponseBudget: m.responseBudget,
+		FreeMemory:     machine.SpareMemory,
+		StrictReconfig: m.cfg.StrictReconfigCheck,
+		Clients:        m.clients,
+		LeaseOwners:    m.leaseOwners,
+		Forwarder:      m.forwarder,
+		StrictSecurity: m.cfg.StrictSecurity,
+		HasClientTLS:   m.cfg.ClientTLS.CertFile != "" || m.cfg.ClientTLS.AutoTLS,
 	}, etcdapi.Credentials{
 		Tokens: m.users.tokens, Passwords: m.users.passwords, CertificateNames: m.cfg.ClientTLS.ClientCertAuth,
 	}, f.audit)
@@ -92,13 +100,18 @@ func (f *frontend) buildServers(m *Member) (err error) {
 		GRPCGo:               m.cfg.GRPC.Transport == config.TransportGRPCGo,
 		MaxConcurrentStreams: m.cfg.GRPC.MaxConcurrentStreams,
 		KeepAlive: rpc.KeepAlive{
-			MinTime: m.cfg.GRPC.KeepAliveMinTime, Interval: m.cfg.GRPC.KeepAliveInterval, Timeout: m.cfg.GRPC.KeepAliveTimeout,
+			MinTime:  m.cfg.GRPC.KeepAliveMinTime,
+			Interval: m.cfg.GRPC.KeepAliveInterval,
+			Timeout:  m.cfg.GRPC.KeepAliveTimeout,
 		},
 		ElectionTimeout: m.cfg.ElectionTimeout,
 		Clients:         m.clients,
 		Certificates:    f.ClientTLS,
 		Reports: rpc.Reports{
-			Tracer: f.tracer, Top: f.top, OnFinish: m.metrics.RecordRPC, ExtensiveMetrics: m.cfg.Metrics == config.MetricsExtensive,
+			Tracer:           f.tracer,
+			Top:              f.top,
+			OnFinish:         m.metrics.RecordRPC,
+			ExtensiveMetrics: m.cfg.Metrics == config.MetricsExtensive,
 		},
 		User: services.User, Forwards: m.forwardsToLeader, MovesWatches: m.forwarder.IsMovingWatches,
 		Logger: f.lg, Registry: f.registry, Membership: m.Tracker,
@@ -119,12 +132,15 @@ func (f *frontend) buildServers(m *Member) (err error) {
 	return f.buildHandlers(m, services)
 }
 
-// servePeers starts to accept connections of other members. Until startParts has started the member, the handlers refuse most of their requests.
+// servePeers starts to accept connections of other members. Until startParts has started the
+// member, the handlers refuse most of their requests.
 func (f *frontend) servePeers(m *Member) {
 	f.peerServer.ReadHeaderTimeout = peerHeaderTimeout
 	f.peerServer.IdleTimeout = peerIdleTimeout
 	rpc.ReportEstablished(&f.peerServer)
-	f.peerServer.ErrorLog = log.New(io.Discard, "", 0) // rafthttp logs itself why it ends a connection, and then panics, which the server would log again
+	// rafthttp logs itself why it ends a connection, and then panics, which the server would log
+	// again
+	f.peerServer.ErrorLog = log.New(io.Discard, "", 0)
 	countEvicted := func(address string) { m.clients.CountRefusal(limit.SilentConnections, address) }
 	for _, l := range f.Peer {
 		ln := peers.LimitWrites(l)
@@ -137,7 +153,8 @@ func (f *frontend) servePeers(m *Member) {
 	}
 }
 
-// serveClients starts to serve the listeners for metrics at once, and those for clients as soon as the member is ready.
+// serveClients starts to serve the listeners for metrics at once, and those for clients as soon as
+// the member is ready.
 func (f *frontend) serveClients(m *Member) {
 	f.serveConsole(m)
 	for _, l := range f.Metrics {
@@ -151,13 +168,19 @@ func (f *frontend) serveClients(m *Member) {
 			TLS: f.ClientTLSConfig(l, false, protocolHTTP2, protocolHTTP1)})
 	}
 	for _, l := range f.Client {
-		if len(f.ClientHTTP) > 0 { // --listen-client-http-urls has taken over HTTP, so the other client URLs serve only gRPC
+		// --listen-client-http-urls has taken over HTTP, so the other client URLs serve only gRPC
+		if len(f.ClientHTTP) > 0 {
 			f.serveWhenReady(m, l, "grpc", rpc.Endpoint{Listener: l, Plain: l.Plain, GRPC: true,
 				TLS: f.ClientTLSConfig(l, false, protocolHTTP2)})
 			continue
 		}
-		f.serveWhenReady(m, l, "grpc+http", rpc.Endpoint{Listener: l, Plain: l.Plain, GRPC: true, Handler: f.handlers.Client,
-			TLS: f.ClientTLSConfig(l, false, protocolHTTP2, protocolHTTP1)})
+		f.serveWhenReady(m, l, "grpc+http", rpc.Endpoint{
+			Listener: l,
+			Plain:    l.Plain,
+			GRPC:     true,
+			Handler:  f.handlers.Client,
+			TLS:      f.ClientTLSConfig(l, false, protocolHTTP2, protocolHTTP1),
+		})
 	}
 }
 
@@ -170,8 +193,8 @@ func (f *frontend) goServe(group *sync.WaitGroup, m *Member, l *listener, serve 
 	})
 }
 
-// serveWhenReady serves a listener for clients as soon as the member is ready. If the member stops before, it closes the listener. traffic names the
-// protocols for log lines.
+// serveWhenReady serves a listener for clients as soon as the member is ready. If the member stops
+// before, it closes the listener. traffic names the protocols for log lines.
 func (f *frontend) serveWhenReady(m *Member, l *listener, traffic string, ep rpc.Endpoint) {
 	f.goServe(&f.serving, m, l, func() error {
 		if ep.Handler != nil {
@@ -197,7 +220,8 @@ func (f *frontend) serveWhenReady(m *Member, l *listener, traffic string, ep rpc
 	})
 }
 
-// endSlowResponses ends responses that clients read too slowly, if other responses are refused because too little memory is left for them.
+// endSlowResponses ends responses that clients read too slowly, if other responses are refused
+// because too little memory is left for them.
 func (m *Member) endSlowResponses(ctx context.Context) error {
 	m.responseBudget.Run(ctx, m.lg)
 	return nil
@@ -213,7 +237,8 @@ func ignoreClosed(err error) error {
 // peerShutdownTimeout is the timeout for requests of other members when this one stops.
 const peerShutdownTimeout = time.Second
 
-// shutdownClients refuses new requests of clients and waits for those in flight. It cuts them off when ctx ends.
+// shutdownClients refuses new requests of clients and waits for those in flight. It cuts them off
+// when ctx ends.
 func (f *frontend) shutdownClients(ctx context.Context) error {
 	f.closeConsole()
 	f.coordination.Stop()
@@ -224,7 +249,8 @@ func (f *frontend) shutdownClients(ctx context.Context) error {
 	return err
 }
 
-// shutdownPeers stops serving other members. It cuts off requests that do not end within peerShutdownTimeout.
+// shutdownPeers stops serving other members. It cuts off requests that do not end within
+// peerShutdownTimeout.
 func (f *frontend) shutdownPeers() {
 	ctx, cancel := context.WithTimeout(context.Background(), peerShutdownTimeout)
 	defer cancel()
@@ -234,7 +260,8 @@ func (f *frontend) shutdownPeers() {
 	f.servingPeers.Wait()
 }
 
-// close closes the listeners and servers of a member that has never served clients, because its start has failed.
+// close closes the listeners and servers of a member that has never served clients, because its
+// start has failed.
 func (f *frontend) close() error {
 	errs := []error{f.listeners.Close()}
 	if f.rpc != nil {
@@ -247,7 +274,8 @@ func (f *frontend) close() error {
 	return errors.Join(errs...)
 }
 
-// buildHandlers registers the metrics of the member, and creates the JSON gateway and the HTTP handlers.
+// buildHandlers registers the metrics of the member, and creates the JSON gateway and the HTTP
+// handlers.
 func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 	if err := m.metrics.Register(f.registry, m.metricSources(services)); err != nil {
 		return err
@@ -258,7 +286,12 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 	run := rand.Text()
 	h, err := httpapi.New(httpapi.Config{
 		HealthConfig: httpapi.HealthConfig{
-			Alarms: m.alarms, HasLeader: m.KnowsLeader, IsLearner: m.IsLearner, Probe: m.probe, ProbeTimeout: m.requestTimeout, Checks: m.healthChecks(),
+			Alarms:       m.alarms,
+			HasLeader:    m.KnowsLeader,
+			IsLearner:    m.IsLearner,
+			Probe:        m.probe,
+			ProbeTimeout: m.requestTimeout,
+			Checks:       m.healthChecks(),
 		},
 		AccessConfig: httpapi.AccessConfig{
 			CORS: m.cfg.CORS, HostWhitelist: m.cfg.HostWhitelist,
@@ -292,7 +325,8 @@ func (m *Member) metricSources(services *etcdapi.Services) metrics.Sources {
 		Config: m.operator.Config, FeatureGates: &m.cfg.FeatureGates, Memory: m.memory,
 		Requests: m.Tracker, Applier: m.applier, Engine: m.eng, DatabaseSizes: m.databaseSizes,
 		Hub: m.hub, Clients: m.clients, Responses: m.responseBudget, Audit: m.frontend.audit,
-		Collectors: slices.Concat(services.Collectors(), []prometheus.Collector{m.versions.Metric(), m.clocks.metric}, writer.NewMetrics(m.archiving.status)),
+		Collectors: slices.Concat(services.Collectors(), []prometheus.Collector{m.versions.Metric(), m.clocks.metric},
+			writer.NewMetrics(m.archiving.status)),
 	}
 	if m.network != nil {
 		s.Transport, s.SnapshotReceiver = m.network.transport, m.network.receiver
@@ -300,7 +334,8 @@ func (m *Member) metricSources(services *etcdapi.Services) metrics.Sources {
 	return s
 }
 
-// openGateway creates the JSON gateway, unless the flags disable it. The gRPC services must be registered before.
+// openGateway creates the JSON gateway, unless the flags disable it. The gRPC services must be
+// registered before.
 func (f *frontend) openGateway(m *Member) error {
 	if !m.cfg.EnableGRPCGateway {
 		return nil
@@ -311,7 +346,9 @@ func (f *frontend) openGateway(m *Member) error {
 	}
 	f.loopback = conn
 	f.gateway, err = httpapi.NewGateway(httpapi.GatewayConfig{
-		Conn: conn, MaxMessageBytes: func() int { return rpc.MaxMessageBytes(m.live.Load()) }, ResponseBudget: m.responseBudget,
+		Conn:            conn,
+		MaxMessageBytes: func() int { return rpc.MaxMessageBytes(m.live.Load()) },
+		ResponseBudget:  m.responseBudget,
 	})
 	return err
 }
@@ -330,7 +367,8 @@ func (f *frontend) closeGateway() error {
 // alarms returns the raised alarms.
 func (m *Member) alarms() []alarm.Alarm { return m.state.Alarms().Alarms }
 
-// probe checks for the health pages whether a read of a client would succeed now. serializable has the same meaning as in a Range request.
+// probe checks for the health pages whether a read of a client would succeed now. serializable has
+// the same meaning as in a Range request.
 func (m *Member) probe(ctx context.Context, serializable bool) error {
 	v, err := m.Read(ctx, !serializable)
 	if err != nil {
@@ -344,6 +382,10 @@ func (m *Member) probe(ctx context.Context, serializable bool) error {
 func (m *Member) reportedVersions() httpapi.Versions {
 	v := m.state.AcquireView()
 	defer v.Release()
-	return httpapi.Versions{Server: serverVersion, Cluster: v.Members.ClusterVersion(), Storage: m.versions.StorageVersion(),
-		Sealed: v.Members.Sealed()}
+	return httpapi.Versions{
+		Server:  serverVersion,
+		Cluster: v.Members.ClusterVersion(),
+		Storage: m.versions.StorageVersion(),
+		Sealed:  v.Members.Sealed(),
+	}
 }

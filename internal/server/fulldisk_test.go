@@ -96,8 +96,8 @@ func (f *sizedFleet) fill(i int) {
 	}, fleetPatience, time.Millisecond)
 }
 
-// write writes through member i as a client does: if the member is unavailable, through the next one. It returns the member that has taken
-// the write.
+// write writes through member i as a client does: if the member is unavailable, through the next
+// one. It returns the member that has taken the write.
 func (f *sizedFleet) write(i int, key string) int {
 	f.t.Helper()
 	for range 1000 {
@@ -136,7 +136,8 @@ func (f *sizedFleet) diskMetric(i int, name string) float64 {
 	return 0
 }
 
-// TestOneDiskFills fills the disk of the leader while clients write through each member. No write is lost, and none is refused for good.
+// TestOneDiskFills fills the disk of the leader while clients write through each member. No write
+// is lost, and none is refused for good.
 func TestOneDiskFills(t *testing.T) {
 	f := newSizedFleet(t, 3)
 	full := f.leader()
@@ -151,7 +152,8 @@ func TestOneDiskFills(t *testing.T) {
 			f.write(i, fmt.Sprint("low-", i, "-", n))
 		}
 	}
-	require.Eventually(t, func() bool { return f.leader() != full }, fleetPatience, 10*time.Millisecond, "another member has more room")
+	require.Eventually(t, func() bool { return f.leader() != full }, fleetPatience, 10*time.Millisecond,
+		"another member has more room")
 	require.Equal(t, full, f.write(full, "forwarded"))
 	require.Empty(t, alarms(f.members[full]))
 	require.NoError(t, f.members[full].disks.Check(), "clients may use it")
@@ -165,7 +167,8 @@ func TestOneDiskFills(t *testing.T) {
 	require.Less(t, f.members[full].state.AppliedIndex()+100, f.members[other].state.AppliedIndex())
 	require.ErrorContains(t, f.members[full].disks.Check(), "the disk of this member is full, so it takes no writes")
 	name := fmt.Sprintf("the disk of member m%d is full", full)
-	require.Eventually(t, func() bool { return slices.Equal([]string{name}, f.members[other].Status().DiskProblems) }, fleetPatience, time.Millisecond)
+	require.Eventually(t, func() bool { return slices.Equal([]string{name}, f.members[other].Status().DiskProblems) },
+		fleetPatience, time.Millisecond)
 	require.Equal(t, []string{name}, f.members[full].Status().DiskProblems)
 	require.Equal(t, float64(member.DiskFull), f.diskMetric(other, f.cfgs[full].Name))
 	for i := range f.members {
@@ -177,15 +180,18 @@ func TestOneDiskFills(t *testing.T) {
 	f.open(full)
 	f.awaitReady(full)
 	require.True(t, f.members[full].disks.IsHalted())
-	require.Less(t, f.lines[full].FilterMessageSnippet("failed to").Len(), 5, "it does not fill the disk with log lines")
+	require.Less(t, f.lines[full].FilterMessageSnippet("failed to").Len(), 5,
+		"it does not fill the disk with log lines")
 
 	f.left[full].Store(reserve * 2)
 	f.requireEqual()
 	require.Equal(t, full, f.write(full, "again"))
-	require.Eventually(t, func() bool { return len(f.members[other].Status().DiskProblems) == 0 }, fleetPatience, time.Millisecond)
+	require.Eventually(t, func() bool { return len(f.members[other].Status().DiskProblems) == 0 }, fleetPatience,
+		time.Millisecond)
 }
 
-// TestTwoDisksFill: without room on a majority, all members refuse writes at once with etcd's error, and go on when there is room.
+// TestTwoDisksFill: without room on a majority, all members refuse writes at once with etcd's
+// error, and go on when there is room.
 func TestTwoDisksFill(t *testing.T) {
 	f := newSizedFleet(t, 3)
 	f.left[0].Store(reserve - 1)
@@ -206,8 +212,9 @@ func TestTwoDisksFill(t *testing.T) {
 	}
 }
 
-// TestDiskFillsDuringAStart fills the disk of a member that has restarted and waits for a leader to publish itself. The cluster knows it already, so
-// it serves its clients. So does a member with room whose publication waits for the disks of the others.
+// TestDiskFillsDuringAStart fills the disk of a member that has restarted and waits for a leader to
+// publish itself. The cluster knows it already, so it serves its clients. So does a member with
+// room whose publication waits for the disks of the others.
 func TestDiskFillsDuringAStart(t *testing.T) {
 	f := newSizedFleet(t, 3)
 	for i := range 3 {
@@ -232,8 +239,9 @@ func TestDiskFillsDuringAStart(t *testing.T) {
 	f.awaitReady(2)
 }
 
-// TestRestartsBesideAFullDisk restarts each of the two other members, and reads go on. They wait only for a leader that was killed: the next
-// one serves them when a majority has all its entries, and the full disk lacks some.
+// TestRestartsBesideAFullDisk restarts each of the two other members, and reads go on. They wait
+// only for a leader that was killed: the next one serves them when a majority has all its entries,
+// and the full disk lacks some.
 func TestRestartsBesideAFullDisk(t *testing.T) {
 	f := newSizedFleet(t, 3)
 	full := (f.leader() + 1) % 3
@@ -280,7 +288,11 @@ func TestRestartWithTwoFullDisks(t *testing.T) {
 	f.write(a, "c lacks this")
 	f.fill(b)
 	require.NoError(t, f.members[a].TryPropose(request.Proposal{
-		Request: &pb.InternalRaftRequest{Header: &pb.RequestHeader{}, Put: &pb.PutRequest{Key: []byte("only a has this")}}, Receiver: ignoredResult{},
+		Request: &pb.InternalRaftRequest{
+			Header: &pb.RequestHeader{},
+			Put:    &pb.PutRequest{Key: []byte("only a has this")},
+		},
+		Receiver: ignoredResult{},
 	}))
 	require.Eventually(t, func() bool {
 		matches, err := f.members[a].operator.Matches(t.Context())
@@ -296,7 +308,8 @@ func TestRestartWithTwoFullDisks(t *testing.T) {
 	require.Eventually(t, f.members[a].IsLeader, fleetPatience, time.Millisecond)
 	f.open(c)
 	for _, i := range []int{a, b} {
-		require.Eventually(t, func() bool { return f.members[i].ReadIndex(t.Context()) == nil }, fleetPatience, time.Millisecond)
+		require.Eventually(t, func() bool { return f.members[i].ReadIndex(t.Context()) == nil }, fleetPatience,
+			time.Millisecond)
 		require.EqualValues(t, 1, versionOf(t, f.members[i], "c lacks this"))
 	}
 }

@@ -33,13 +33,15 @@ func newFounders(t *testing.T, n int) *fleet {
 	join.Sort()
 	for _, cfg := range f.cfgs {
 		cfg.InitialCluster, cfg.Join, cfg.Expect = "", join, uint(n)
-		cfg.AdvertisePeerURLs = []url.URL{{Scheme: "http", Host: "0.0.0.0:2380"}} // the member finds its address in --join
+		// the member finds its address in --join
+		cfg.AdvertisePeerURLs = []url.URL{{Scheme: "http", Host: "0.0.0.0:2380"}}
 	}
 	return f
 }
 
-// TestJoinFounds: three machines with the same --join and --expect found a cluster, also if they have the same name and one of them was stopped while
-// it waited. Later they restart with the same flags.
+// TestJoinFounds: three machines with the same --join and --expect found a cluster, also if they
+// have the same name and one of them was stopped while it waited. Later they restart with the same
+// flags.
 func TestJoinFounds(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	f := newFounders(t, 3)
@@ -51,7 +53,8 @@ func TestJoinFounds(t *testing.T) {
 		_, err := Open(ctx, f.cfgs[0], zap.New(core))
 		stopped <- err
 	}()
-	require.Eventually(t, func() bool { return lines.FilterMessageSnippet("belongs to no cluster yet").Len() > 0 }, fleetPatience, time.Millisecond)
+	require.Eventually(t, func() bool { return lines.FilterMessageSnippet("belongs to no cluster yet").Len() > 0 },
+		fleetPatience, time.Millisecond)
 	cancel()
 	require.ErrorIs(t, <-stopped, context.Canceled)
 
@@ -72,8 +75,8 @@ func TestJoinFounds(t *testing.T) {
 	f.require("k", "w")
 }
 
-// TestJoinLater: a machine joins a running cluster by the address of one member. It is a learner until a third one comes, because two voters survive no
-// more losses than one. Both then get votes.
+// TestJoinLater: a machine joins a running cluster by the address of one member. It is a learner
+// until a third one comes, because two voters survive no more losses than one. Both then get votes.
 func TestJoinLater(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	f := newFounders(t, 1)
@@ -104,7 +107,8 @@ func TestJoinLater(t *testing.T) {
 	f.seek(2).awaitReason("`dolmen cluster replace m2 --endpoints=http://")
 }
 
-// TestJoinWithBackup: machines without data do not found a cluster if there is a backup. Their logs have the command that restores it.
+// TestJoinWithBackup: machines without data do not found a cluster if there is a backup. Their logs
+// have the command that restores it.
 func TestJoinWithBackup(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	f := newFounders(t, 1)
@@ -112,7 +116,8 @@ func TestJoinWithBackup(t *testing.T) {
 	f.cfgs[0].Backup.To = "file://" + dir
 	require.NoError(t, os.MkdirAll(filepath.Join(dir, "lines", "20261219t090012z-9f3a1c02"), 0o755))
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "lines", "20261219t090012z-9f3a1c02", "x"), nil, 0o600))
-	f.seek(0).awaitReason("dolmen snapshot restore file://" + dir + " --at latest --data-dir " + f.cfgs[0].DataDir + " --name m0 --join http://127.0.0.1")
+	f.seek(0).awaitReason("dolmen snapshot restore file://" + dir + " --at latest --data-dir " + f.cfgs[0].DataDir +
+		" --name m0 --join http://127.0.0.1")
 }
 
 // TestMayVote: a learner gets a vote if the cluster is better off with it.
@@ -133,7 +138,8 @@ func TestMayVote(t *testing.T) {
 	require.False(t, m.mayVote(voters(2)), "voters are not connected")
 }
 
-// TestJoinWithUsers: with users, only administrators may add and promote members. A machine with a certificate of the cluster's authority may join anyway.
+// TestJoinWithUsers: with users, only administrators may add and promote members. A machine with a
+// certificate of the cluster's authority may join anyway.
 func TestJoinWithUsers(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	ca, dir := servertest.NewAuthority(t, "authority"), t.TempDir()
@@ -155,7 +161,8 @@ func TestJoinWithUsers(t *testing.T) {
 	f.awaitReady(1)
 	f.open(2)
 	f.awaitReady(2)
-	require.Eventually(t, func() bool { return countLearners(f.members[0].appliedMembers()) == 0 }, fleetPatience, 10*time.Millisecond)
+	require.Eventually(t, func() bool { return countLearners(f.members[0].appliedMembers()) == 0 }, fleetPatience,
+		10*time.Millisecond)
 }
 
 // TestJoinWithUsersWithoutCertificates: the logs have the commands with which an administrator adds
@@ -178,7 +185,8 @@ func TestJoinWithUsersWithoutCertificates(t *testing.T) {
 
 	f.seek(2) // with a third machine in sight, the second one wants its vote
 	promote := zap.String("advice", "run `dolmen ctl member promote 7"+access)
-	require.Eventually(t, func() bool { return f.lines[1].FilterField(promote).Len() > 0 }, fleetPatience, 10*time.Millisecond)
+	require.Eventually(t, func() bool { return f.lines[1].FilterField(promote).Len() > 0 }, fleetPatience,
+		10*time.Millisecond)
 }
 
 // growingName is DNS in which a name has three addresses, but shows only two of them at first.
@@ -188,14 +196,18 @@ type growingName struct {
 }
 
 func (n *growingName) LookupNetIP(context.Context, string, string) ([]netip.Addr, error) {
-	all := []netip.Addr{netip.MustParseAddr("127.0.0.1"), netip.MustParseAddr("127.0.0.2"), netip.MustParseAddr("127.0.0.3"), netip.MustParseAddr("::1")}
+	all := []netip.Addr{
+		netip.MustParseAddr("127.0.0.1"), netip.MustParseAddr("127.0.0.2"), netip.MustParseAddr("127.0.0.3"),
+		netip.MustParseAddr("::1"),
+	}
 	if at := n.lookups.Add(1); at < 10 {
 		return slices.Delete(all, int(at%3), int(at%3)+1), nil
 	}
 	return all, nil
 }
 
-// TestJoinByName: three machines found one cluster, although their common name shows only a part of them to each at first.
+// TestJoinByName: three machines found one cluster, although their common name shows only a part of
+// them to each at first.
 func TestJoinByName(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	f := newFounders(t, 3)

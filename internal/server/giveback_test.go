@@ -35,7 +35,9 @@ func writtenMember(t *testing.T, cfg *config.Config) {
 func requireEtcds(t *testing.T, cfg *config.Config) {
 	t.Helper()
 	member := memberDirectory(cfg)
-	for _, name := range []string{formatFile, givenBackFile, engineDir, exportDir, datadir.ReceivedDir, engineDir + indexSuffix} {
+	for _, name := range []string{
+		formatFile, givenBackFile, engineDir, exportDir, datadir.ReceivedDir, engineDir + indexSuffix,
+	} {
 		require.NoFileExists(t, filepath.Join(member, name))
 		require.NoDirExists(t, filepath.Join(member, name))
 	}
@@ -78,7 +80,8 @@ func TestGiveBack(t *testing.T) {
 					require.LessOrEqual(t, done, total)
 					steps[step] = true
 				}
-				given, err := datadir.ConvertToEtcd(t.Context(), dataDirOptions(cfg, zap.NewNop()), datadir.ConvertOptions{Progress: progress})
+				given, err := datadir.ConvertToEtcd(t.Context(), dataDirOptions(cfg, zap.NewNop()),
+					datadir.ConvertOptions{Progress: progress})
 				require.NoError(t, err)
 				require.Equal(t, 1, given.Leases)
 				require.Equal(t, 1, given.Members)
@@ -108,8 +111,8 @@ func TestGiveBackKilled(t *testing.T) {
 	requireServes(t, &killed)
 }
 
-// TestGiveBackAfterCrash begins at each state that a crash in the middle leaves: the call can be repeated, and ours
-// can be started.
+// TestGiveBackAfterCrash begins at each state that a crash in the middle leaves: the call can be
+// repeated, and ours can be started.
 func TestGiveBackAfterCrash(t *testing.T) {
 	t.Parallel()
 	give := func(cfg *config.Config, fsys files.System) error {
@@ -177,7 +180,8 @@ func TestGiveBackRefused(t *testing.T) {
 		}, datadir.ErrMismatch, "give the --wal-dir"},
 		"another log": {func(t *testing.T, cfg *config.Config) {
 			require.NoError(t, os.RemoveAll(walDirectory(cfg)))
-			log, err := wal.Create(zap.NewNop(), walDirectory(cfg), wal.Metadata{NodeID: 1, ClusterID: 2}, wal.Options{})
+			log, err := wal.Create(zap.NewNop(), walDirectory(cfg), wal.Metadata{NodeID: 1, ClusterID: 2},
+				wal.Options{})
 			require.NoError(t, err)
 			require.NoError(t, log.Close())
 		}, datadir.ErrMismatch, "belongs to other data"},

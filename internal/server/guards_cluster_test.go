@@ -44,7 +44,11 @@ type guarded struct {
 }
 
 func newGuarded(t *testing.T) *guarded {
-	transports := []string{leading: config.TransportDolmen, following: config.TransportDolmen, onGRPCGo: config.TransportGRPCGo}
+	transports := []string{
+		leading:   config.TransportDolmen,
+		following: config.TransportDolmen,
+		onGRPCGo:  config.TransportGRPCGo,
+	}
 	require.Subset(t, transports, config.Transports(), "a transport needs a member and its ways")
 
 	g := &guarded{clients: servertest.NewAuthority(t, "clients"), peers: servertest.NewAuthority(t, "peers")}
@@ -108,8 +112,8 @@ func (g *guarded) addUsers(t *testing.T) {
 	}
 }
 
-// tlsOf returns the TLS configuration of a visitor. If it has no certificate of its own, it gets one
-// that names no user.
+// tlsOf returns the TLS configuration of a visitor. If it has no certificate of its own, it gets
+// one that names no user.
 func (g *guarded) tlsOf(v visitor) *tls.Config {
 	if v.isRevoked {
 		return g.clients.ClientConfig(g.revoked)
@@ -127,9 +131,16 @@ func (g *guarded) prepare(t *testing.T, beforeDeletion func()) map[string]string
 	propose := func(req *pb.InternalRaftRequest) { require.NoError(t, as(t, m, "root", req)) }
 
 	propose(&pb.InternalRaftRequest{AuthEnable: &pb.AuthEnableRequest{}})
-	_ = as(t, m, "root", &pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: guardedLease, TTL: 600}}) // it may be there
-	for key, value := range map[string]string{"a/key": "", "a/long": strings.Repeat("x", 2000), "a/treasure": "emeralds"} {
-		propose(&pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte(key), Value: []byte(value), Lease: guardedLease}})
+	// it may be there
+	_ = as(t, m, "root", &pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: guardedLease, TTL: 600}})
+	for key, value := range map[string]string{
+		"a/key":      "",
+		"a/long":     strings.Repeat("x", 2000),
+		"a/treasure": "emeralds",
+	} {
+		propose(&pb.InternalRaftRequest{
+			Put: &pb.PutRequest{Key: []byte(key), Value: []byte(value), Lease: guardedLease},
+		})
 	}
 
 	propose(&pb.InternalRaftRequest{AuthUserAdd: &pb.AuthUserAddRequest{Name: deletedUser, HashedPassword: g.hashed}})
@@ -201,7 +212,8 @@ func (a *auditTail) lines(method string) (lines []auditedRequest) {
 
 	for line := range bytes.Lines(text) {
 		var r auditedRequest
-		if json.Unmarshal(line, &r) == nil && !r.Time.Before(a.since) && r.Method != "" && (r.Method == method || method == "") {
+		if json.Unmarshal(line, &r) == nil && !r.Time.Before(a.since) && r.Method != "" &&
+			(r.Method == method || method == "") {
 			lines = append(lines, r)
 		}
 	}
@@ -216,7 +228,8 @@ func (a *auditTail) expect(v visitor, method string, succeeded bool) {
 	})
 }
 
-// matches reports whether a line names the visitor. The console may have dropped a deleted user's token.
+// matches reports whether a line names the visitor. The console may have dropped a deleted user's
+// token.
 func (v visitor) matches(r auditedRequest) bool {
 	isUser := r.User == v.user || v.user == deletedUser && r.User == ""
 	return isUser && r.Certificate == v.certificate && strings.HasPrefix(r.Address, "127.0.0.1")

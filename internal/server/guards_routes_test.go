@@ -25,7 +25,8 @@ import (
 type guardedRoute struct {
 	route string // as its router lists it
 	needs caller
-	// request has the method, the address and an optional body. If it is empty, it is GET of the route.
+	// request has the method, the address and an optional body. If it is empty, it is GET of the
+	// route.
 	request string
 	// status is that of a permitted request, 200 if it is 0.
 	status int
@@ -39,8 +40,10 @@ type guardedRoute struct {
 func metricsRoutes() (routes []guardedRoute) {
 	for _, path := range []string{
 		"/metrics", "/health", "/livez", "/livez/serializable_read", "/livez/apply_hang",
-		"/readyz", "/readyz/data_corruption", "/readyz/serializable_read", "/readyz/linearizable_read", "/readyz/non_learner",
-		"/readyz/disk_stall", "/readyz/apply_lag", "/readyz/disk_space", "/readyz/leader", "/readyz/alarms", "/readyz/disks",
+		"/readyz", "/readyz/data_corruption", "/readyz/serializable_read", "/readyz/linearizable_read",
+		"/readyz/non_learner",
+		"/readyz/disk_stall", "/readyz/apply_lag", "/readyz/disk_space", "/readyz/leader", "/readyz/alarms",
+		"/readyz/disks",
 		"/readyz/audit_log",
 	} {
 		routes = append(routes, guardedRoute{route: path})
@@ -51,7 +54,8 @@ func metricsRoutes() (routes []guardedRoute) {
 // clientRoutes returns the routes of the client port, with or without --strict-security.
 func clientRoutes(isStrict bool) []guardedRoute {
 	debug := []guardedRoute{
-		{route: "/debug/vars"}, {route: "/debug/pprof/"}, {route: "/debug/pprof/symbol"}, {route: "/debug/pprof/cmdline"},
+		{route: "/debug/vars"}, {route: "/debug/pprof/"}, {route: "/debug/pprof/symbol"},
+		{route: "/debug/pprof/cmdline"},
 		{route: "/debug/pprof/trace", request: "GET /debug/pprof/trace?seconds=0.001"},
 		{route: "/debug/pprof/profile", status: http.StatusInternalServerError}, // the test occupies the profiler
 	}
@@ -68,20 +72,28 @@ func clientRoutes(isStrict bool) []guardedRoute {
 		{route: "/dolmen/status", needs: signedIn, shows: `"members"`, line: "/dolmen/status"},
 		{route: "/dolmen/status", needs: administrators, shows: `"settings"`, line: "/dolmen/status"},
 		{route: "/dolmen/status", needs: administrators, shows: `"security"`, line: "/dolmen/status"},
-		{route: "/revision/writers", needs: administrators, request: "GET /revision/writers?of=2", line: "/revision/writers"},
+		{
+			route:   "/revision/writers",
+			needs:   administrators,
+			request: "GET /revision/writers?of=2",
+			line:    "/revision/writers",
+		},
 		{route: "/debug/top", needs: administrators, line: "/debug/top"},
 		{route: "/backup/status", needs: administrators, line: "/backup/status"},
 		{ // the cluster has no backup
-			route: "/backup/now", needs: administrators, request: "POST /backup/now", status: http.StatusServiceUnavailable,
-			line: "/backup/now",
+			route:   "/backup/now",
+			needs:   administrators,
+			request: "POST /backup/now",
+			status:  http.StatusServiceUnavailable,
+			line:    "/backup/now",
 		},
 		{route: "/console/", status: http.StatusSeeOther}, // see consoleRoutes
 		{route: "/v3/", request: "OPTIONS /v3/"},          // see guardedMethods
 	})
 }
 
-// peerRoutes returns the routes of the peer port, as a machine with a member's certificate sees them.
-// Requests that would change something are malformed.
+// peerRoutes returns the routes of the peer port, as a machine with a member's certificate sees
+// them. Requests that would change something are malformed.
 func peerRoutes() []guardedRoute {
 	return []guardedRoute{
 		{route: "/version"}, {route: "/dolmen/version"}, {route: "/members"}, {route: "/downgrade/enabled"},
@@ -103,7 +115,8 @@ func peerRoutes() []guardedRoute {
 	}
 }
 
-// consoleRoutes returns the routes of the console. Their lines are those of its requests to the member.
+// consoleRoutes returns the routes of the console. Their lines are those of its requests to the
+// member.
 func consoleRoutes() []guardedRoute {
 	const read, txn = "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"
 	return []guardedRoute{
@@ -111,21 +124,39 @@ func consoleRoutes() []guardedRoute {
 		{route: "GET ", status: http.StatusSeeOther},
 
 		{route: "GET keys", needs: keyOwner, request: "GET keys?prefix=a/", shows: "treasure", line: read},
-		{route: "GET search", needs: keyOwner, request: "GET search?prefix=a/&text=emeralds", shows: "treasure", line: read},
+		{
+			route:   "GET search",
+			needs:   keyOwner,
+			request: "GET search?prefix=a/&text=emeralds",
+			shows:   "treasure",
+			line:    read,
+		},
 		{route: "GET size", needs: keyOwner, request: "GET size?prefix=a/treasure", shows: "Keys: 1 ", line: read},
 		{route: "GET live", needs: keyOwner, request: "GET live?prefix=a/", shows: "data-events", line: txn},
 		{route: "GET events", needs: keyOwner, request: "GET events?prefix=a/", line: "/etcdserverpb.Watch/Watch"},
 		{route: "GET key", needs: keyOwner, request: "GET key?key=a/treasure", shows: "emeralds", line: read},
 		{route: "POST key", needs: keyOwner, request: "POST key?key=a/treasure reveal=", shows: "emeralds", line: read},
 		{route: "GET versions", needs: keyOwner, request: "GET versions?key=a/treasure", shows: "emeralds", line: read},
-		{route: "POST versions", needs: keyOwner, request: "POST versions?key=a/treasure reveal=", shows: "emeralds", line: read},
+		{
+			route:   "POST versions",
+			needs:   keyOwner,
+			request: "POST versions?key=a/treasure reveal=",
+			shows:   "emeralds",
+			line:    read,
+		},
 		{route: "GET edit", needs: keyOwner, request: "GET edit?key=a/treasure", shows: "emeralds", line: read},
 		{
 			route: "POST edit", needs: keyOwner, request: "POST edit key=a/new&value=x&revision=0&write=yes",
 			status: http.StatusSeeOther, line: txn,
 		},
 		{route: "GET leases", needs: keyOwner, shows: "lease?id=7", line: "/etcdserverpb.Lease/LeaseLeases"},
-		{route: "GET lease", needs: keyOwner, request: "GET lease?id=7", shows: "treasure", line: "/etcdserverpb.Lease/LeaseTimeToLive"},
+		{
+			route:   "GET lease",
+			needs:   keyOwner,
+			request: "GET lease?id=7",
+			shows:   "treasure",
+			line:    "/etcdserverpb.Lease/LeaseTimeToLive",
+		},
 		{route: "GET cluster", needs: signedIn, shows: "leader", line: "/dolmen/status"},
 		{route: "GET load", needs: administrators, shows: "Busiest users", line: "/debug/top"},
 		{route: "GET backup", needs: administrators, shows: "--backup-to", line: "/backup/status"},
@@ -211,8 +242,8 @@ func (c *webClient) send(t *testing.T, r guardedRoute) (status int, body string,
 }
 
 // checkAnswer makes the request of a route as a visitor, checks the answer, and returns the lines.
-// It returns nil if the request must have no line, which it checks itself. A revoked visitor must not
-// even get a connection.
+// It returns nil if the request must have no line, which it checks itself. A revoked visitor must
+// not even get a connection.
 func (g *guarded) checkAnswer(t *testing.T, member int, c *webClient, v visitor, r guardedRoute) *auditTail {
 	t.Helper()
 	log := g.followAudit(t, member, fmt.Sprintf("%s at member %d by %s", r.route, member, v.name))
@@ -277,8 +308,8 @@ func (g *guarded) testClientRoutes(t *testing.T) {
 	}
 }
 
-// testPeerRoutes requests all routes of the peer port. No certificate of a client gets a connection.
-// With that of a member, the visitors without a certificate then show their tokens.
+// testPeerRoutes requests all routes of the peer port. No certificate of a client gets a
+// connection. With that of a member, the visitors without a certificate then show their tokens.
 func (g *guarded) testPeerRoutes(t *testing.T) {
 	tokens := g.prepare(t, nil)
 	for at, m := range g.members {
@@ -354,7 +385,8 @@ func (g *guarded) testBrowsers(t *testing.T) {
 			}
 			for _, path := range m.frontend.handlers.Client.Routes() {
 				header := http.Header{"Origin": {"http://other.example"}}
-				status, _, _ := fetch(t, http2, http.MethodOptions, "http://"+clientAddress(m)+path, "other.example", header)
+				status, _, _ := fetch(t, http2, http.MethodOptions, "http://"+clientAddress(m)+path,
+					"other.example", header)
 				require.Equal(t, http.StatusMisdirectedRequest, status, "--host-whitelist: %s", path)
 				_, got, _ := fetch(t, http2, http.MethodOptions, "http://"+clientAddress(m)+path, "", header)
 				require.Empty(t, got.Get("Access-Control-Allow-Origin"), "--cors: %s", path)

@@ -20,7 +20,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config/live"
 )
 
-// caller is a client with certain permissions. Each caller also has the permissions of those before it.
+// caller is a client with certain permissions. Each caller also has the permissions of those before
+// it.
 type caller int
 
 const (
@@ -59,7 +60,12 @@ func visitors(isStrict bool) []visitor {
 
 	return []visitor{
 		{name: "no login", rights: nobody, refusal: "user name is empty"},
-		{name: "a deleted user", rights: nobody, user: deletedUser, refusal: "revision of auth store is old|user name not found"},
+		{
+			name:    "a deleted user",
+			rights:  nobody,
+			user:    deletedUser,
+			refusal: "revision of auth store is old|user name not found",
+		},
 		{name: "a revoked certificate", rights: nobody, user: "root", certificate: "root", isRevoked: true},
 		stranger,
 		{name: "a client's certificate", rights: signedIn, user: "guest", certificate: "guest", refusal: denied},
@@ -79,7 +85,8 @@ type guardedMethod struct {
 	method  string // of gRPC, without etcd's package
 	needs   caller
 	request proto.Message
-	// fails is an error that the request may return although it is permitted. If it is empty, the request must succeed.
+	// fails is an error that the request may return although it is permitted. If it is empty, the
+	// request must succeed.
 	fails string
 }
 
@@ -95,7 +102,9 @@ func guardedMethods(peerURL string) []guardedMethod {
 		{"KV/Txn", keyOwner, &pb.TxnRequest{Compare: []*pb.Compare{{Key: key}}}, ""},
 		{"KV/DeleteRange", keyOwner, &pb.DeleteRangeRequest{Key: []byte("a/none")}, ""},
 		{"KV/Compact", administrators, &pb.CompactionRequest{Revision: 1}, "compacted"},
-		{"Watch/Watch", keyOwner, &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: key}}}, ""},
+		{"Watch/Watch", keyOwner, &pb.WatchRequest{
+			RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: key}},
+		}, ""},
 
 		{"Lease/LeaseGrant", signedIn, &pb.LeaseGrantRequest{TTL: 60}, ""},
 		{"Lease/LeaseKeepAlive", keyOwner, &pb.LeaseKeepAliveRequest{ID: lease}, ""},
@@ -104,17 +113,21 @@ func guardedMethods(peerURL string) []guardedMethod {
 
 		{"v3lockpb.Lock/Lock", keyOwner, &v3lockpb.LockRequest{Name: []byte("a/lock"), Lease: lease}, ""},
 		{"v3lockpb.Lock/Unlock", keyOwner, &v3lockpb.UnlockRequest{Key: []byte("a/lock/7")}, ""},
-		{"v3electionpb.Election/Campaign", keyOwner, &v3electionpb.CampaignRequest{Name: leader.Name, Lease: lease}, ""},
+		{"v3electionpb.Election/Campaign", keyOwner, &v3electionpb.CampaignRequest{Name: leader.Name, Lease: lease},
+			""},
 		{"v3electionpb.Election/Leader", keyOwner, &v3electionpb.LeaderRequest{Name: leader.Name}, ""},
 		{"v3electionpb.Election/Observe", keyOwner, &v3electionpb.LeaderRequest{Name: leader.Name}, ""},
-		{"v3electionpb.Election/Proclaim", keyOwner, &v3electionpb.ProclaimRequest{Leader: leader}, "election: not leader"},
+		{"v3electionpb.Election/Proclaim", keyOwner, &v3electionpb.ProclaimRequest{Leader: leader},
+			"election: not leader"},
 		{"v3electionpb.Election/Resign", keyOwner, &v3electionpb.ResignRequest{Leader: leader}, ""},
 		{"Lease/LeaseRevoke", keyOwner, &pb.LeaseRevokeRequest{ID: lease}, ""},
 
 		{"Cluster/MemberList", signedIn, &pb.MemberListRequest{}, ""},
-		{"Cluster/MemberAdd", administrators, &pb.MemberAddRequest{PeerURLs: []string{peerURL}}, "Peer URLs already exists"},
+		{"Cluster/MemberAdd", administrators, &pb.MemberAddRequest{PeerURLs: []string{peerURL}},
+			"Peer URLs already exists"},
 		{"Cluster/MemberRemove", administrators, &pb.MemberRemoveRequest{ID: 1}, "member not found"},
-		{"Cluster/MemberUpdate", administrators, &pb.MemberUpdateRequest{ID: 1, PeerURLs: []string{peerURL}}, "member not found"},
+		{"Cluster/MemberUpdate", administrators, &pb.MemberUpdateRequest{ID: 1, PeerURLs: []string{peerURL}},
+			"member not found"},
 		{"Cluster/MemberPromote", administrators, &pb.MemberPromoteRequest{ID: 1}, "member not found"},
 
 		{"Maintenance/Status", signedIn, &pb.StatusRequest{}, ""},
@@ -130,14 +143,16 @@ func guardedMethods(peerURL string) []guardedMethod {
 		{"Auth/AuthStatus", nobody, &pb.AuthStatusRequest{}, ""},
 		{"Auth/Authenticate", nobody, &pb.AuthenticateRequest{Name: "root", Password: "secret"}, ""},
 		{"Auth/AuthEnable", administrators, &pb.AuthEnableRequest{}, ""},
-		{"Auth/UserAdd", administrators, &pb.AuthUserAddRequest{Name: "u", Options: &authpb.UserAddOptions{NoPassword: true}}, ""},
+		{"Auth/UserAdd", administrators,
+			&pb.AuthUserAddRequest{Name: "u", Options: &authpb.UserAddOptions{NoPassword: true}}, ""},
 		{"Auth/UserGet", administrators, &pb.AuthUserGetRequest{Name: "u"}, ""},
 		{"Auth/UserList", administrators, &pb.AuthUserListRequest{}, ""},
 		{"Auth/UserChangePassword", administrators, &pb.AuthUserChangePasswordRequest{Name: "u", Password: "p"}, ""},
 		{"Auth/RoleAdd", administrators, &pb.AuthRoleAddRequest{Name: "r"}, ""},
 		{"Auth/RoleGet", administrators, &pb.AuthRoleGetRequest{Role: "r"}, ""},
 		{"Auth/RoleList", administrators, &pb.AuthRoleListRequest{}, ""},
-		{"Auth/RoleGrantPermission", administrators, &pb.AuthRoleGrantPermissionRequest{Name: "r", Perm: &authpb.Permission{Key: key}}, ""},
+		{"Auth/RoleGrantPermission", administrators,
+			&pb.AuthRoleGrantPermissionRequest{Name: "r", Perm: &authpb.Permission{Key: key}}, ""},
 		{"Auth/RoleRevokePermission", administrators, &pb.AuthRoleRevokePermissionRequest{Role: "r", Key: key}, ""},
 		{"Auth/UserGrantRole", administrators, &pb.AuthUserGrantRoleRequest{User: "u", Role: "r"}, ""},
 		{"Auth/UserRevokeRole", administrators, &pb.AuthUserRevokeRoleRequest{Name: "u", Role: "r"}, ""},
@@ -168,25 +183,32 @@ func limitsOfRequests(peerURL string) []limitOfRequests {
 		all[i].needs = nobody
 	}
 	return []limitOfRequests{
-		{"--max-client-requests", func(s *live.Settings) { s.ClientLimits[limit.Requests] = 1 }, "too many requests", all},
+		{"--max-client-requests", func(s *live.Settings) { s.ClientLimits[limit.Requests] = 1 },
+			"too many requests", all},
 		{"a panic", func(s *live.Settings) { s.Audit = nil }, "the request failed unexpectedly", all},
-		{"--max-request-bytes", func(s *live.Settings) { s.MaxRequestBytes = 1000 }, "request is too large", []guardedMethod{
-			{"KV/Put", keyOwner, put.GetRequestPut(), ""},
-			{"KV/Txn", keyOwner, &pb.TxnRequest{Success: []*pb.RequestOp{put}}, ""},
-			{"v3lockpb.Lock/Lock", keyOwner, &v3lockpb.LockRequest{Name: append([]byte("a/"), long...), Lease: lease}, ""},
-			{"v3electionpb.Election/Campaign", keyOwner, &v3electionpb.CampaignRequest{Name: key, Value: long, Lease: lease}, ""},
-		}},
-		{"--max-response-bytes", func(s *live.Settings) { s.MaxResponseBytes = 1000 }, "the answer is longer than 1000 bytes", []guardedMethod{
-			{"KV/Range", keyOwner, get.GetRequestRange(), ""},
-			{"KV/Range", keyOwner, &pb.RangeRequest{Key: key, Serializable: true}, ""},
-			{"KV/Txn", keyOwner, &pb.TxnRequest{Success: []*pb.RequestOp{get}}, ""},
-			{"KV/DeleteRange", keyOwner, &pb.DeleteRangeRequest{Key: []byte("a/long"), RangeEnd: []byte("a/m"), PrevKv: true}, ""},
-		}},
+		{"--max-request-bytes", func(s *live.Settings) { s.MaxRequestBytes = 1000 }, "request is too large",
+			[]guardedMethod{
+				{"KV/Put", keyOwner, put.GetRequestPut(), ""},
+				{"KV/Txn", keyOwner, &pb.TxnRequest{Success: []*pb.RequestOp{put}}, ""},
+				{"v3lockpb.Lock/Lock", keyOwner,
+					&v3lockpb.LockRequest{Name: append([]byte("a/"), long...), Lease: lease},
+					""},
+				{"v3electionpb.Election/Campaign", keyOwner,
+					&v3electionpb.CampaignRequest{Name: key, Value: long, Lease: lease}, ""},
+			}},
+		{"--max-response-bytes", func(s *live.Settings) { s.MaxResponseBytes = 1000 },
+			"the answer is longer than 1000 bytes", []guardedMethod{
+				{"KV/Range", keyOwner, get.GetRequestRange(), ""},
+				{"KV/Range", keyOwner, &pb.RangeRequest{Key: key, Serializable: true}, ""},
+				{"KV/Txn", keyOwner, &pb.TxnRequest{Success: []*pb.RequestOp{get}}, ""},
+				{"KV/DeleteRange", keyOwner,
+					&pb.DeleteRangeRequest{Key: []byte("a/long"), RangeEnd: []byte("a/m"), PrevKv: true}, ""},
+			}},
 	}
 }
 
-// TestGuards makes each request of each port as each visitor, and checks the answer and the audit log.
-// A new method, route, page or transport needs an entry in the tables.
+// TestGuards makes each request of each port as each visitor, and checks the answer and the audit
+// log. A new method, route, page or transport needs an entry in the tables.
 func TestGuards(t *testing.T) {
 	t.Parallel()
 	g := newGuarded(t)
@@ -195,7 +217,8 @@ func TestGuards(t *testing.T) {
 		listed[fullName(m.descriptor(t))] = true
 	}
 	for _, m := range g.members {
-		require.ElementsMatch(t, slices.Collect(maps.Keys(listed)), m.frontend.rpc.Methods(), "each method needs an entry, and each entry a method")
+		require.ElementsMatch(t, slices.Collect(maps.Keys(listed)), m.frontend.rpc.Methods(),
+			"each method needs an entry, and each entry a method")
 	}
 
 	t.Run("client and metrics ports", g.testClientRoutes)
@@ -241,7 +264,8 @@ func (g *guarded) testMethods(t *testing.T, w way, v visitor) {
 			assert.Regexp(t, v.refusal+"|^EOF$", refusal, log.request) // as in etcd, Observe just ends
 			log.expect(v, fullName(d), refusal == "EOF")
 		default:
-			assert.True(t, refusal == "" || m.fails != "" && strings.Contains(refusal, m.fails), "%s: %s", log.request, refusal)
+			assert.True(t, refusal == "" || m.fails != "" && strings.Contains(refusal, m.fails), "%s: %s",
+				log.request, refusal)
 			log.expect(v, fullName(d), refusal == "")
 		}
 	}

@@ -39,7 +39,9 @@ type way struct {
 }
 
 // askFunc makes a request, and returns the first message of the answer as text.
-type askFunc func(ctx context.Context, token string, method protoreflect.MethodDescriptor, req proto.Message) (answer string, err error)
+type askFunc func(
+	ctx context.Context, token string, method protoreflect.MethodDescriptor, req proto.Message,
+) (answer string, err error)
 
 func ways() []way {
 	return []way{
@@ -49,7 +51,14 @@ func ways() []way {
 		{name: "TLS", member: following, isSecure: true, serves: all, connect: overGRPC},
 		{name: "JSON over HTTP/1.1", member: following, isJSON: true, serves: inJSON, connect: overJSON(false)},
 		{name: "JSON over HTTP/2", member: following, isJSON: true, serves: inJSON, connect: overJSON(true)},
-		{name: "JSON with TLS", member: following, isSecure: true, isJSON: true, serves: inJSON, connect: overJSON(false)},
+		{
+			name:     "JSON with TLS",
+			member:   following,
+			isSecure: true,
+			isJSON:   true,
+			serves:   inJSON,
+			connect:  overJSON(false),
+		},
 		{name: "a websocket", member: following, isJSON: true, serves: streamsInJSON, connect: overWebsocket},
 		{name: "grpc-go", member: onGRPCGo, serves: all, connect: overGRPC},
 		{name: "grpc-go behind net/http", member: onGRPCGo, isSecure: true, serves: all, connect: overGRPC},
@@ -69,7 +78,8 @@ func (g *guarded) connect(t *testing.T, w way, v visitor) askFunc {
 func all(protoreflect.MethodDescriptor) bool      { return true }
 func inJSON(m protoreflect.MethodDescriptor) bool { return jsonPath(m) != "" }
 
-// streamsInJSON are the methods of websockets: a single request would wait for the end of what the client sends.
+// streamsInJSON are the methods of websockets: a single request would wait for the end of what the
+// client sends.
 func streamsInJSON(m protoreflect.MethodDescriptor) bool { return inJSON(m) && m.IsStreamingClient() }
 
 // peerURL is a URL of a member.
@@ -86,7 +96,9 @@ func overGRPC(t *testing.T, address string, secure *tls.Config) askFunc {
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
 
-	return func(ctx context.Context, token string, method protoreflect.MethodDescriptor, req proto.Message) (string, error) {
+	return func(
+		ctx context.Context, token string, method protoreflect.MethodDescriptor, req proto.Message,
+	) (string, error) {
 		if token != "" {
 			ctx = metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, token)
 		}
@@ -111,7 +123,9 @@ func httpTransport(t *testing.T, http2 bool) *http.Transport {
 }
 
 // fetch makes a request of HTTP. An empty host is that of the address.
-func fetch(t *testing.T, http2 bool, method, address, host string, header http.Header) (status int, got http.Header, body string) {
+func fetch(
+	t *testing.T, http2 bool, method, address, host string, header http.Header,
+) (status int, got http.Header, body string) {
 	r, err := http.NewRequestWithContext(t.Context(), method, address, nil)
 	require.NoError(t, err)
 	r.Host, r.Header = host, header
@@ -130,12 +144,15 @@ func overJSON(http2 bool) func(*testing.T, string, *tls.Config) askFunc {
 		if secure != nil {
 			transport.TLSClientConfig, scheme = secure, "https://"
 		}
-		return func(ctx context.Context, token string, method protoreflect.MethodDescriptor, req proto.Message) (string, error) {
+		return func(
+			ctx context.Context, token string, method protoreflect.MethodDescriptor, req proto.Message,
+		) (string, error) {
 			body, err := protojson.Marshal(req)
 			if err != nil {
 				return "", err
 			}
-			r, err := http.NewRequestWithContext(ctx, http.MethodPost, scheme+address+jsonPath(method), bytes.NewReader(body))
+			r, err := http.NewRequestWithContext(ctx, http.MethodPost, scheme+address+jsonPath(method),
+				bytes.NewReader(body))
 			if err != nil {
 				return "", err
 			}
@@ -159,7 +176,9 @@ func overJSON(http2 bool) func(*testing.T, string, *tls.Config) askFunc {
 }
 
 func overWebsocket(_ *testing.T, address string, _ *tls.Config) askFunc {
-	return func(ctx context.Context, token string, method protoreflect.MethodDescriptor, req proto.Message) (string, error) {
+	return func(
+		ctx context.Context, token string, method protoreflect.MethodDescriptor, req proto.Message,
+	) (string, error) {
 		options := &websocket.DialOptions{}
 		if token != "" {
 			options.Subprotocols = []string{"Bearer", token}

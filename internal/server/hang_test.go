@@ -83,7 +83,8 @@ func newHangingFleet(t *testing.T, n int) (*fleet, []*gate) {
 		gates = append(gates, g)
 		t.Cleanup(g.release)
 		core, lines := observer.New(zapcore.InfoLevel)
-		m, err := openWith(t.Context(), f.cfgs[i], zap.New(core), environment{disk: openDirectory, wrapLog: g.wrapLog, resolver: net.DefaultResolver})
+		m, err := openWith(t.Context(), f.cfgs[i], zap.New(core),
+			environment{disk: openDirectory, wrapLog: g.wrapLog, resolver: net.DefaultResolver})
 		require.NoError(t, err)
 		f.members[i], f.lines[i] = m, lines
 	}
@@ -96,7 +97,8 @@ func newHangingFleet(t *testing.T, n int) (*fleet, []*gate) {
 // killAll ends the members that are left.
 func (f *fleet) killAll() { f.running(func(_ int, m *Member) { kill(m) }) }
 
-// TestLeaderOnHangingDiskHandsOver: others lead while a disk hangs, and what was asked of the leader before is done.
+// TestLeaderOnHangingDiskHandsOver: others lead while a disk hangs, and what was asked of the
+// leader before is done.
 func TestLeaderOnHangingDiskHandsOver(t *testing.T) {
 	f, gates := newHangingFleet(t, 3)
 	f.put(0, "before", "v")
@@ -108,7 +110,9 @@ func TestLeaderOnHangingDiskHandsOver(t *testing.T) {
 		_, err := stuck.Propose(context.Background(), put("asked", "of it"))
 		asked <- err
 	}()
-	require.Eventually(t, func() bool { return stuck.cons.Status().Lead != stuck.id.Member && stuck.cons.Status().Lead != 0 },
+	require.Eventually(t, func() bool {
+		return stuck.cons.Status().Lead != stuck.id.Member && stuck.cons.Status().Lead != 0
+	},
 		fleetPatience, 10*time.Millisecond)
 	// The machine's own disk may have stalled before.
 	require.Positive(t, metric(t, stuck, "dolmen_disk_stall_handovers_total"))
@@ -121,7 +125,9 @@ func TestLeaderOnHangingDiskHandsOver(t *testing.T) {
 		return f.lines[at].FilterMessageSnippet("directs clients to the others").Len() > 0
 	}, fleetPatience, 10*time.Millisecond)
 
-	require.Contains(t, f.lines[at].FilterMessageSnippet("directs clients to the others").All()[0].ContextMap()["error"], "does not complete a write")
+	require.Contains(t,
+		f.lines[at].FilterMessageSnippet("directs clients to the others").All()[0].ContextMap()["error"],
+		"does not complete a write")
 
 	f.put((at+1)%3, "without", "it")
 	require.NotEqual(t, at, f.leader())
@@ -132,15 +138,16 @@ func TestLeaderOnHangingDiskHandsOver(t *testing.T) {
 	}
 	f.require("without", "it")
 	f.requireEqual()
-	require.Eventually(t, func() bool { return metric(t, stuck, "dolmen_disk_stalled") == 0 }, fleetPatience, 10*time.Millisecond)
+	require.Eventually(t, func() bool { return metric(t, stuck, "dolmen_disk_stalled") == 0 }, fleetPatience,
+		10*time.Millisecond)
 	require.Eventually(t, func() bool {
 		stuck.health.checkOnce()
 		return f.lines[at].FilterMessageSnippet("this member is healthy again").Len() > 0
 	}, fleetPatience, 10*time.Millisecond)
 }
 
-// stuckDisk has an engine that, once armed, reports a failure and never comes back from a commit: as
-// Pebble does when a commit waits for a flush that has failed.
+// stuckDisk has an engine that, once armed, reports a failure and never comes back from a commit:
+// as Pebble does when a commit waits for a flush that has failed.
 type stuckDisk struct {
 	disk
 	armed, release chan struct{}
@@ -170,8 +177,9 @@ func (e stuckEngine) Commit(b *engine.Batch) error {
 	}
 }
 
-// TestStuckEngineDoesNotHoldUpTheEnd: a member whose engine has failed must end, so that the process does,
-// although a part of it does not. The resources of that part are closed when it ends after all.
+// TestStuckEngineDoesNotHoldUpTheEnd: a member whose engine has failed must end, so that the
+// process does, although a part of it does not. The resources of that part are closed when it ends
+// after all.
 func TestStuckEngineDoesNotHoldUpTheEnd(t *testing.T) {
 	d := &stuckDisk{armed: make(chan struct{}), release: make(chan struct{})}
 	cfg := quietConfig(t, config.EngineMemory)

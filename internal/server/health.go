@@ -20,31 +20,36 @@ import (
 // thisMember is the subject of the sentences of health checks.
 const thisMember = "this member"
 
-// The limits of the health checks are numbers of checks and not times: if the machine was suspended, or this process got no processor time, much
-// time passes between two checks although the applier does not hang.
+// The limits of the health checks are numbers of checks and not times: if the machine was
+// suspended, or this process got no processor time, much time passes between two checks although
+// the applier does not hang.
 const (
 	checkInterval = time.Second
 
-	// hungAfter is the number of checks without progress after which the applier is considered hung, so that only a
-	// restart helps. A turn takes milliseconds, or seconds on a slow disk.
+	// hungAfter is the number of checks without progress after which the applier is considered
+	// hung, so that only a restart helps. A turn takes milliseconds, or seconds on a slow disk.
 	hungAfter = 60
-	// A member becomes unhealthy after failureThreshold checks with a fault, and healthy after successThreshold checks without one.
-	// successThreshold is larger because clients reconnect at each change, and because a fault often returns soon after it has gone.
+	// A member becomes unhealthy after failureThreshold checks with a fault, and healthy after
+	// successThreshold checks without one. successThreshold is larger because clients reconnect at
+	// each change, and because a fault often returns soon after it has gone.
 	failureThreshold, successThreshold = 3, 10
 )
 
-// healthMonitor detects faults of this member that the other members probably do not have. gRPC's health service then tells clients to use the
-// others.
+// healthMonitor detects faults of this member that the other members probably do not have. gRPC's
+// health service then tells clients to use the others.
 type healthMonitor struct {
 	lg     *zap.Logger
 	status func() consensus.Status
-	// installingSnapshot reports whether a snapshot is replacing the state. This may take any time, so the applier does not count as hung then.
+	// installingSnapshot reports whether a snapshot is replacing the state. This may take any time,
+	// so the applier does not count as hung then.
 	installingSnapshot func() bool
-	// checkLeftBehind returns an error if a disk of this member is full and the others go on without it.
+	// checkLeftBehind returns an error if a disk of this member is full and the others go on
+	// without it.
 	checkLeftBehind func() error
 	// setServing sets the status that gRPC's health service reports.
 	setServing func(bool)
-	// maxLateChecks is the number of checks after which a committed entry that is still not applied is a fault, because requests time out.
+	// maxLateChecks is the number of checks after which a committed entry that is still not applied
+	// is a fault, because requests time out.
 	maxLateChecks int
 
 	mu struct {
@@ -57,7 +62,8 @@ type healthMonitor struct {
 // applierProgress measures by the periodic checks whether the applier hangs, and how late it is.
 type applierProgress struct {
 	applied uint64 // the index of the last applied entry, at the last check
-	// stalledChecks is the number of consecutive checks that found entries to apply, but no progress.
+	// stalledChecks is the number of consecutive checks that found entries to apply, but no
+	// progress.
 	stalledChecks int
 
 	target uint64 // the index of a committed entry, which the checks wait for
@@ -65,7 +71,8 @@ type applierProgress struct {
 	lateChecks int
 }
 
-// update records a check. committed and applied are the indexes of the last committed and of the last applied entry.
+// update records a check. committed and applied are the indexes of the last committed and of the
+// last applied entry.
 func (p *applierProgress) update(committed, applied uint64) {
 	p.stalledChecks++
 	if applied != p.applied || applied >= committed {
@@ -77,13 +84,15 @@ func (p *applierProgress) update(committed, applied uint64) {
 	}
 }
 
-// servingStatus says whether clients should use this member. It changes only after several checks with the same result.
+// servingStatus says whether clients should use this member. It changes only after several checks
+// with the same result.
 type servingStatus struct {
 	unhealthy bool
 	streak    int // consecutive checks whose result contradicts unhealthy
 }
 
-// recordCheck records whether a check has found a fault, and reports whether this changes unhealthy.
+// recordCheck records whether a check has found a fault, and reports whether this changes
+// unhealthy.
 func (s *servingStatus) recordCheck(faulty bool) (changed bool) {
 	if faulty == s.unhealthy {
 		s.streak = 0
@@ -107,14 +116,16 @@ func (m *healthMonitor) run(ctx context.Context) error {
 	return nil
 }
 
-// checkOnce checks the member once. It updates the status of gRPC's health service if enough checks in a row have had a new result.
+// checkOnce checks the member once. It updates the status of gRPC's health service if enough checks
+// in a row have had a new result.
 func (m *healthMonitor) checkOnce() {
 	st := m.status()
 	m.updateProgress(&st)
 	fault := errors.Join(m.checkDiskStall(), m.checkApplyLag(), m.checkLeftBehind())
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	// A single voter always counts as healthy. Its clients have no other member to use, so it is better that their requests wait.
+	// A single voter always counts as healthy. Its clients have no other member to use, so it is
+	// better that their requests wait.
 	if !m.mu.serving.recordCheck(fault != nil && len(st.Voters) > 1) {
 		return
 	}
@@ -126,7 +137,8 @@ func (m *healthMonitor) checkOnce() {
 	m.lg.Info("this member is healthy again, and gRPC's health service reports it")
 }
 
-// updateProgress records the progress of the applier, which checkApplyLag and checkApplyHang then judge.
+// updateProgress records the progress of the applier, which checkApplyLag and checkApplyHang then
+// judge.
 func (m *healthMonitor) updateProgress(st *consensus.Status) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -144,24 +156,29 @@ func (m *healthMonitor) checkDiskStall() error {
 	return nil
 }
 
-// checkApplyLag returns an error while entries are applied so late that the requests in them time out.
+// checkApplyLag returns an error while entries are applied so late that the requests in them time
+// out.
 func (m *healthMonitor) checkApplyLag() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if p := &m.mu.applier; p.lateChecks >= m.maxLateChecks {
-		return fmt.Errorf("%s: entry %d was committed %v ago, and the last that is applied is %d", telemetry.Describe(telemetry.ApplyLag, thisMember), p.target,
+		return fmt.Errorf("%s: entry %d was committed %v ago, and the last that is applied is %d",
+			telemetry.Describe(telemetry.ApplyLag, thisMember), p.target,
 			time.Duration(p.lateChecks)*checkInterval, p.applied)
 	}
 	return nil
 }
 
-// checkApplyHang returns an error if the applier hangs. /livez then fails, and a supervisor such as Kubernetes restarts the member.
+// checkApplyHang returns an error if the applier hangs. /livez then fails, and a supervisor such as
+// Kubernetes restarts the member.
 func (m *healthMonitor) checkApplyHang() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	// If the disk of the raft log is stalled, a restart does not help: the member may still vote now, and may not start again.
+	// If the disk of the raft log is stalled, a restart does not help: the member may still vote
+	// now, and may not start again.
 	if p := &m.mu.applier; p.stalledChecks >= hungAfter && !m.status().DiskStalled {
-		return fmt.Errorf("%s: nothing was applied after entry %d for %v, although there is more", telemetry.Describe(telemetry.ApplyHang, thisMember), p.applied,
+		return fmt.Errorf("%s: nothing was applied after entry %d for %v, although there is more",
+			telemetry.Describe(telemetry.ApplyHang, thisMember), p.applied,
 			time.Duration(p.stalledChecks)*checkInterval)
 	}
 	return nil
@@ -171,8 +188,9 @@ func (m *healthMonitor) checkApplyHang() error {
 //
 //   - Live has checks for faults that a restart of the member repairs.
 //   - Ready has checks for faults because of which clients should use another member.
-//   - Named has checks that do not influence /livez and /readyz. Some of their faults can affect all members at once. If /readyz failed then,
-//     clients would lose all members, although these still serve reads and deletes.
+//   - Named has checks that do not influence /livez and /readyz. Some of their faults can affect
+//     all members at once. If /readyz failed then, clients would lose all members, although these
+//     still serve reads and deletes.
 func (m *Member) healthChecks() httpapi.Checks {
 	check := func(name string, run func() error) httpapi.Check {
 		return httpapi.Check{Name: name, Run: func(context.Context) error { return run() }}
@@ -185,7 +203,9 @@ func (m *Member) healthChecks() httpapi.Checks {
 			check("disk_space", m.disks.Check), auditLog,
 		},
 		Health: []httpapi.Check{auditLog},
-		Named:  []httpapi.Check{check("leader", m.checkLeader), check("alarms", m.checkAlarms), check("disks", m.disks.CheckAll)},
+		Named: []httpapi.Check{
+			check("leader", m.checkLeader), check("alarms", m.checkAlarms), check("disks", m.disks.CheckAll),
+		},
 	}
 }
 

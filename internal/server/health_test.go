@@ -32,16 +32,20 @@ func TestHealthPaths(t *testing.T) {
 		return w.Body.String()
 	}
 	for _, path := range []string{
-		"/livez/apply_hang", "/readyz/disk_stall", "/readyz/apply_lag", "/readyz/disk_space", "/readyz/leader", "/readyz/alarms", "/livez", "/readyz",
+		"/livez/apply_hang", "/readyz/disk_stall", "/readyz/apply_lag", "/readyz/disk_space", "/readyz/leader",
+		"/readyz/alarms", "/livez", "/readyz",
 	} {
 		require.Equal(t, "ok\n", ask(path), path)
 		_, name, ofOne := strings.Cut(path[1:], "/")
-		require.True(t, !ofOne || slices.ContainsFunc(telemetry.Problems(), func(p telemetry.Problem) bool { return p.Check == name }), name)
+		require.True(t, !ofOne || slices.ContainsFunc(telemetry.Problems(), func(p telemetry.Problem) bool {
+			return p.Check == name
+		}), name)
 	}
 	raise := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 0xa, Alarm: pb.AlarmType(alarm.NoSpace)}
 	_, err = m.Propose(t.Context(), &pb.InternalRaftRequest{Alarm: raise})
 	require.NoError(t, err)
-	require.Equal(t, "[-]alarms failed: an alarm is raised, so writes are refused: NOSPACE of member a\n\n", ask("/readyz/alarms"))
+	require.Equal(t, "[-]alarms failed: an alarm is raised, so writes are refused: NOSPACE of member a\n\n",
+		ask("/readyz/alarms"))
 	require.Equal(t, "ok\n", ask("/readyz"))
 	d.left.Store(0)
 	awaitRefusal(t, m, true)
@@ -61,8 +65,12 @@ type testMonitor struct {
 func newTestMonitor() *testMonitor {
 	p := &testMonitor{status: consensus.Status{Voters: []uint64{1, 2, 3}}}
 	p.healthMonitor = &healthMonitor{
-		lg: zap.NewNop(), status: func() consensus.Status { return p.status }, installingSnapshot: func() bool { return p.installing },
-		setServing: func(ok bool) { p.told = append(p.told, ok) }, maxLateChecks: 7, checkLeftBehind: func() error { return p.halted },
+		lg:                 zap.NewNop(),
+		status:             func() consensus.Status { return p.status },
+		installingSnapshot: func() bool { return p.installing },
+		setServing:         func(ok bool) { p.told = append(p.told, ok) },
+		maxLateChecks:      7,
+		checkLeftBehind:    func() error { return p.halted },
 	}
 	return p
 }

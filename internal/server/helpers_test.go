@@ -29,7 +29,8 @@ func openOn(t testing.TB, cfg *config.Config, lg *zap.Logger, d disk) (*Member, 
 	return openAmong(t, cfg, lg, d, &fakePeers{})
 }
 
-// openAmong opens a member on a disk, with other members. If others is nil, it connects to them over the network.
+// openAmong opens a member on a disk, with other members. If others is nil, it connects to them
+// over the network.
 func openAmong(t testing.TB, cfg *config.Config, lg *zap.Logger, d disk, others member.Peers) (*Member, error) {
 	in := environment{
 		disk:  func(context.Context, *config.Config, *zap.Logger) (disk, error) { return d, nil },
@@ -131,7 +132,8 @@ func noGoroutines(t *testing.T) {
 	}, testPatience, 10*time.Millisecond, "%s", &left)
 }
 
-// lateText is a text for require.Eventually. It is formatted when the condition has failed, not when the wait begins.
+// lateText is a text for require.Eventually. It is formatted when the condition has failed, not
+// when the wait begins.
 type lateText struct{ atomic.Pointer[string] }
 
 func (s *lateText) String() string { return *s.Load() }

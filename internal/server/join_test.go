@@ -54,7 +54,8 @@ func newOtherMember(t *testing.T) *otherMember {
 		}
 	})
 	mux.HandleFunc("/version", func(w http.ResponseWriter, _ *http.Request) {
-		if err := json.NewEncoder(w).Encode(map[string]string{"etcdserver": a.server, "etcdcluster": a.version}); err != nil {
+		if err := json.NewEncoder(w).
+			Encode(map[string]string{"etcdserver": a.server, "etcdcluster": a.version}); err != nil {
 			t.Error(err)
 		}
 	})
@@ -93,12 +94,13 @@ func added(_ *testing.T, a *otherMember, cfg *config.Config) {
 	cfg.InitialClusterState = config.ClusterExisting
 	a.cluster = 7
 	a.members = []membership.Member{
-		{ID: 0xa, Name: "a", PeerURLs: []string{a.URL}, ClientURLs: []string{"http://c"}}, {ID: 0xb, PeerURLs: []string{selfURL}},
+		{ID: 0xa, Name: "a", PeerURLs: []string{a.URL}, ClientURLs: []string{"http://c"}},
+		{ID: 0xb, PeerURLs: []string{selfURL}},
 	}
 }
 
-// TestFoundedBesideAnother: a member may found a cluster although a listed member belongs to another cluster. The log names that
-// member, what disagrees and what to do.
+// TestFoundedBesideAnother: a member may found a cluster although a listed member belongs to
+// another cluster. The log names that member, what disagrees and what to do.
 func TestFoundedBesideAnother(t *testing.T) {
 	for name, tc := range map[string]struct {
 		set  func(t *testing.T, a *otherMember, cfg *config.Config)
@@ -107,14 +109,21 @@ func TestFoundedBesideAnother(t *testing.T) {
 		"another token": {func(t *testing.T, a *otherMember, cfg *config.Config) {
 			founded(t, a, cfg, true)
 			cfg.InitialClusterToken = "other"
-		}, []string{"cluster ID mismatch: AURL is of cluster ", "--initial-cluster-token=other makes cluster ", "the tokens differ", "the same --initial-cluster-token"}},
+		}, []string{
+			"cluster ID mismatch: AURL is of cluster ", "--initial-cluster-token=other makes cluster ",
+			"the tokens differ", "the same --initial-cluster-token",
+		}},
 		"other members": {func(t *testing.T, a *otherMember, cfg *config.Config) {
 			founded(t, a, cfg, true)
 			a.members = []membership.Member{
-				{ID: 0xa, Name: "a", PeerURLs: []string{a.URL}, ClientURLs: []string{"http://c"}}, {ID: 0xc, Name: "c", PeerURLs: []string{"http://h:1"}},
+				{ID: 0xa, Name: "a", PeerURLs: []string{a.URL}, ClientURLs: []string{"http://c"}},
+				{ID: 0xc, Name: "c", PeerURLs: []string{"http://h:1"}},
 			}
 			a.cluster++
-		}, []string{"cluster ID mismatch: AURL", "--initial-cluster lacks member c (c) at http://h:1, the cluster lacks b=" + selfURL}},
+		}, []string{
+			"cluster ID mismatch: AURL",
+			"--initial-cluster lacks member c (c) at http://h:1, the cluster lacks b=" + selfURL,
+		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			a := newOtherMember(t)
@@ -133,8 +142,8 @@ func TestFoundedBesideAnother(t *testing.T) {
 	}
 }
 
-// TestRefused goes through the reasons for which a member can neither found a cluster nor join one. The error has etcd's text,
-// the other member, what disagrees and what to do.
+// TestRefused goes through the reasons for which a member can neither found a cluster nor join one.
+// The error has etcd's text, the other member, what disagrees and what to do.
 func TestRefused(t *testing.T) {
 	id := func(cfg *config.Config, name string) uint64 {
 		told, err := config.ReadInitialCluster(cfg)
@@ -151,16 +160,28 @@ func TestRefused(t *testing.T) {
 		want []string // AURL is a's
 	}{
 		"new: the name is not there": {func(_ *testing.T, _ *otherMember, cfg *config.Config) { cfg.Name = "c" },
-			[]string{`couldn't find local name "c" in the initial cluster configuration`, "which has a=AURL,b=" + selfURL, "give --name"}},
+			[]string{
+				`couldn't find local name "c" in the initial cluster configuration`, "which has a=AURL,b=" + selfURL,
+				"give --name",
+			}},
 		"new: another URL is in the initial cluster": {func(_ *testing.T, a *otherMember, cfg *config.Config) {
 			cfg.InitialCluster = "a=" + a.URL + ",b=http://127.0.0.1:12998"
-		}, []string{"--initial-cluster has b=http://127.0.0.1:12998 but missing from --initial-advertise-peer-urls=" + selfURL, "make the two the same"}},
+		}, []string{
+			"--initial-cluster has b=http://127.0.0.1:12998 but missing from --initial-advertise-peer-urls=" + selfURL,
+			"make the two the same",
+		}},
 		"new: another URL is advertised": {func(_ *testing.T, _ *otherMember, cfg *config.Config) {
 			cfg.AdvertisePeerURLs = append(cfg.AdvertisePeerURLs, url.URL{Scheme: "http", Host: "127.0.0.1:12998"})
-		}, []string{"--initial-advertise-peer-urls has http://127.0.0.1:12998 but missing from --initial-cluster=b=" + selfURL, "make the two the same"}},
+		}, []string{
+			"--initial-advertise-peer-urls has http://127.0.0.1:12998 but missing from --initial-cluster=b=" + selfURL,
+			"make the two the same",
+		}},
 		"new: a URL given twice": {func(_ *testing.T, _ *otherMember, cfg *config.Config) {
 			cfg.InitialCluster = "a=" + selfURL + ",b=" + selfURL
-		}, []string{"initial cluster a=" + selfURL + ",b=" + selfURL + " has duplicate url", selfURL + ` is that of "a" and of "b"`}},
+		}, []string{
+			"initial cluster a=" + selfURL + ",b=" + selfURL + " has duplicate url",
+			selfURL + ` is that of "a" and of "b"`,
+		}},
 		"new: it has run before": {func(t *testing.T, a *otherMember, cfg *config.Config) { founded(t, a, cfg, true) },
 			[]string{"has already been bootstrapped", `AURL knows it as "b"`, "--initial-cluster-state=existing"}},
 		"new: it has run in another cluster": {func(t *testing.T, a *otherMember, cfg *config.Config) {
@@ -171,14 +192,27 @@ func TestRefused(t *testing.T) {
 		"new: it was added": {func(t *testing.T, a *otherMember, cfg *config.Config) {
 			added(t, a, cfg)
 			cfg.InitialClusterState = config.ClusterNew
-		}, []string{"this member was added to the cluster of AURL as member b at " + selfURL, "start it with --initial-cluster-state=existing"}},
+		}, []string{
+			"this member was added to the cluster of AURL as member b at " + selfURL,
+			"start it with --initial-cluster-state=existing",
+		}},
 		"new: it was removed": {func(t *testing.T, a *otherMember, cfg *config.Config) {
 			founded(t, a, cfg, true)
 			a.members = a.members[:1]
-			a.members[0] = membership.Member{ID: id(cfg, "a"), Name: "a", PeerURLs: []string{a.URL}, ClientURLs: []string{"http://c"}}
+			a.members[0] = membership.Member{
+				ID:         id(cfg, "a"),
+				Name:       "a",
+				PeerURLs:   []string{a.URL},
+				ClientURLs: []string{"http://c"},
+			}
 		}, []string{"is no member of the cluster any more, as AURL says", "its ID never comes back", "add it again"}},
-		"existing: the name is not there": {func(t *testing.T, a *otherMember, cfg *config.Config) { added(t, a, cfg); cfg.Name = "c" },
-			[]string{`couldn't find local name "c" in the initial cluster configuration`, "which has a=AURL,b=" + selfURL}},
+		"existing: the name is not there": {func(t *testing.T, a *otherMember, cfg *config.Config) {
+			added(t, a, cfg)
+			cfg.Name = "c"
+		},
+			[]string{
+				`couldn't find local name "c" in the initial cluster configuration`, "which has a=AURL,b=" + selfURL,
+			}},
 		"existing: a URL given twice": {func(t *testing.T, a *otherMember, cfg *config.Config) {
 			added(t, a, cfg)
 			cfg.InitialCluster = "a=" + selfURL + ",b=" + selfURL
@@ -187,13 +221,28 @@ func TestRefused(t *testing.T) {
 			added(t, a, cfg)
 			cfg.InitialCluster = "b=" + selfURL
 		},
-			[]string{"cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs", "has this member alone"}},
-		"existing: nobody answers": {func(t *testing.T, a *otherMember, cfg *config.Config) { added(t, a, cfg); a.Close() },
-			[]string{"cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs",
-				"no other member of --initial-cluster=a=AURL,b=" + selfURL + " has answered", "AURL/members", "connection refused"}},
-		"existing: not added": {func(t *testing.T, a *otherMember, cfg *config.Config) { added(t, a, cfg); a.members = a.members[:1] },
-			[]string{"error validating peerURLs [a=AURL]: member count is unequal", "AURL says that the cluster has 1 members, --initial-cluster has 2",
-				"the cluster lacks b=" + selfURL, `as "member add" has printed it`}},
+			[]string{
+				"cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs",
+				"has this member alone",
+			}},
+		"existing: nobody answers": {func(t *testing.T, a *otherMember, cfg *config.Config) {
+			added(t, a, cfg)
+			a.Close()
+		},
+			[]string{
+				"cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs",
+				"no other member of --initial-cluster=a=AURL,b=" + selfURL + " has answered", "AURL/members",
+				"connection refused",
+			}},
+		"existing: not added": {func(t *testing.T, a *otherMember, cfg *config.Config) {
+			added(t, a, cfg)
+			a.members = a.members[:1]
+		},
+			[]string{
+				"error validating peerURLs [a=AURL]: member count is unequal",
+				"AURL says that the cluster has 1 members, --initial-cluster has 2",
+				"the cluster lacks b=" + selfURL, `as "member add" has printed it`,
+			}},
 		"existing: one too few": {func(t *testing.T, a *otherMember, cfg *config.Config) {
 			added(t, a, cfg)
 			a.members = append(a.members, membership.Member{ID: 0xc, Name: "c", PeerURLs: []string{"http://h:1"}})
@@ -206,7 +255,10 @@ func TestRefused(t *testing.T) {
 		"existing: it has run before": {func(t *testing.T, a *otherMember, cfg *config.Config) {
 			added(t, a, cfg)
 			a.members[1].Name, a.members[1].ClientURLs = "z", []string{"http://c"}
-		}, []string{"member b has already been bootstrapped", `AURL knows it as "z" with data of its own`, "dolmen cluster replace"}},
+		}, []string{
+			"member b has already been bootstrapped", `AURL knows it as "z" with data of its own`,
+			"dolmen cluster replace",
+		}},
 		"existing: too many learners": {func(t *testing.T, a *otherMember, cfg *config.Config) {
 			added(t, a, cfg)
 			a.members[1].IsLearner, cfg.MaxLearners = true, 0
@@ -214,19 +266,40 @@ func TestRefused(t *testing.T) {
 		"existing: with a discovery": {func(t *testing.T, a *otherMember, cfg *config.Config) {
 			added(t, a, cfg)
 			cfg.InitialCluster, cfg.Discovery.Token, cfg.Discovery.Endpoints = "", "t", []string{a.URL}
-		}, []string{"discovery URL should not be set when joining existing initial cluster", "give --initial-cluster with its members"}},
-		"existing: a newer version": {func(t *testing.T, a *otherMember, cfg *config.Config) { added(t, a, cfg); a.version = "3.8.0" },
-			[]string{"incompatible with current running cluster", "member a (a) at AURL says that the cluster has version 3.8.0",
-				"this program of version " + serverVersion, "downgrade the cluster first"}},
-		"existing: an older version": {func(t *testing.T, a *otherMember, cfg *config.Config) { added(t, a, cfg); a.version = "3.5.0" },
-			[]string{"incompatible with current running cluster", "member a (a) at AURL runs etcd 3.7.3 in a cluster of version 3.5.0",
-				"upgrade the whole cluster to etcd 3.6 first"}},
+		}, []string{
+			"discovery URL should not be set when joining existing initial cluster",
+			"give --initial-cluster with its members",
+		}},
+		"existing: a newer version": {func(t *testing.T, a *otherMember, cfg *config.Config) {
+			added(t, a, cfg)
+			a.version = "3.8.0"
+		},
+			[]string{
+				"incompatible with current running cluster",
+				"member a (a) at AURL says that the cluster has version 3.8.0",
+				"this program of version " + serverVersion, "downgrade the cluster first",
+			}},
+		"existing: an older version": {func(t *testing.T, a *otherMember, cfg *config.Config) {
+			added(t, a, cfg)
+			a.version = "3.5.0"
+		},
+			[]string{
+				"incompatible with current running cluster",
+				"member a (a) at AURL runs etcd 3.7.3 in a cluster of version 3.5.0",
+				"upgrade the whole cluster to etcd 3.6 first",
+			}},
 		"existing: an older member": {func(t *testing.T, a *otherMember, cfg *config.Config) {
 			added(t, a, cfg)
 			a.version, a.server = "3.0.0", "3.5.21" // as long as not all members are known
 		}, []string{"member a (a) at AURL runs etcd 3.5.21", "upgrade the whole cluster"}},
-		"existing: no version yet": {func(t *testing.T, a *otherMember, cfg *config.Config) { added(t, a, cfg); a.version = "not_decided" },
-			[]string{"incompatible with current running cluster", "member a (a) at AURL says that the cluster has not decided its version yet", "try again"}},
+		"existing: no version yet": {func(t *testing.T, a *otherMember, cfg *config.Config) {
+			added(t, a, cfg)
+			a.version = "not_decided"
+		},
+			[]string{
+				"incompatible with current running cluster",
+				"member a (a) at AURL says that the cluster has not decided its version yet", "try again",
+			}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			a := newOtherMember(t)
@@ -252,7 +325,8 @@ func TestJoinWhileTheOthersStart(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
 	defer cancel()
 	_, err := Open(ctx, cfg, zap.NewNop())
-	require.ErrorContains(t, err, "failed to get raft cluster member(s) from the given URLs: the other members are starting")
+	require.ErrorContains(t, err,
+		"failed to get raft cluster member(s) from the given URLs: the other members are starting")
 	a.mu.Lock() // the last request of the first attempt may still be in progress
 	a.appears, a.asked, a.members = 3, 0, members
 	a.mu.Unlock()
@@ -261,7 +335,8 @@ func TestJoinWhileTheOthersStart(t *testing.T) {
 	kill(m)
 }
 
-// TestAdmitted goes through differences that do not keep a member from founding a cluster or joining one.
+// TestAdmitted goes through differences that do not keep a member from founding a cluster or
+// joining one.
 func TestAdmitted(t *testing.T) {
 	for name, set := range map[string]func(t *testing.T, a *otherMember, cfg *config.Config){
 		"the others do not answer": func(_ *testing.T, a *otherMember, _ *config.Config) { a.Close() },
@@ -299,8 +374,8 @@ func TestAdmitted(t *testing.T) {
 	}
 }
 
-// TestRestartedElsewhere: a restarted member compares the flags for new members with the membership, and logs the differences. It logs
-// nothing about omitted flags.
+// TestRestartedElsewhere: a restarted member compares the flags for new members with the
+// membership, and logs the differences. It logs nothing about omitted flags.
 func TestRestartedElsewhere(t *testing.T) {
 	const line = "other members know this one by other URLs than --initial-advertise-peer-urls"
 	cfg := quietConfig(t, config.EngineMemory)
@@ -336,7 +411,8 @@ func TestRestartedWithTooManyLearners(t *testing.T) {
 	require.ErrorContains(t, err, "membership: too many learner members in cluster")
 }
 
-// TestFoundersWriteTheSame: each writes the beginning of the log by itself, in the order of IDs, as etcd's do.
+// TestFoundersWriteTheSame: each writes the beginning of the log by itself, in the order of IDs, as
+// etcd's do.
 func TestFoundersWriteTheSame(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 3)
 	var beginnings [][]string

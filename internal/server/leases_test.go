@@ -24,7 +24,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// renew renews a lease at a member, as often as the member asks for that. It returns the time to live.
+// renew renews a lease at a member, as often as the member asks for that. It returns the time to
+// live.
 func renew(ctx context.Context, m *Member, id int64) (ttl int64, err error) {
 	for {
 		ttls, err := m.lessor.Renew(ctx, []int64{id})
@@ -46,11 +47,12 @@ func left(t *testing.T, m *Member, id int64) time.Duration {
 	return lt.Remaining
 }
 
-// slack is the tolerance for remaining times. They are stored in seconds, and each election extends them.
+// slack is the tolerance for remaining times. They are stored in seconds, and each election extends
+// them.
 const slack = 3 * time.Second
 
-// TestRemainingTimes: leases keep their remaining time over a clean stop. After a crash they have that of the last
-// checkpoint. The time between stop and start does not count.
+// TestRemainingTimes: leases keep their remaining time over a clean stop. After a crash they have
+// that of the last checkpoint. The time between stop and start does not count.
 func TestRemainingTimes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := quietConfig(t, config.EngineMemory)
@@ -82,7 +84,8 @@ func TestRemainingTimes(t *testing.T) {
 	})
 }
 
-// TestTimesAmongEtcds: while the cluster has a member of etcd, remaining times are not stored, and those stored before are ignored.
+// TestTimesAmongEtcds: while the cluster has a member of etcd, remaining times are not stored, and
+// those stored before are ignored.
 func TestTimesAmongEtcds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, d := inMemory(t)
@@ -113,7 +116,8 @@ func TestTimesAmongEtcds(t *testing.T) {
 	})
 }
 
-// TestRemainingTimeIsRoundedUp: a renewal promises the client the lease's whole TTL, also if the leader is restarted meanwhile.
+// TestRemainingTimeIsRoundedUp: a renewal promises the client the lease's whole TTL, also if the
+// leader is restarted meanwhile.
 func TestRemainingTimeIsRoundedUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := quietConfig(t, config.EngineMemory)
@@ -184,15 +188,18 @@ func TestExpiry(t *testing.T) {
 	})
 }
 
-// TestLeaderWithoutAQuorumRevokesNoLease: such a leader renews no lease, and its proposals may be committed later.
+// TestLeaderWithoutAQuorumRevokesNoLease: such a leader renews no lease, and its proposals may be
+// committed later.
 func TestLeaderWithoutAQuorumRevokesNoLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, d := inMemory(t)
-		cfg.HeartbeatInterval, cfg.ElectionTimeout = time.Second, 10*time.Second // so it leads for ten seconds without a quorum
+		// so it leads for ten seconds without a quorum
+		cfg.HeartbeatInterval, cfg.ElectionTimeout = time.Second, 10*time.Second
 		m, _ := startWithPeers(t, cfg, d, &fakePeers{})
 		grant(t, m, 7, 20)
 		time.Sleep(18 * time.Second)
-		_, err := m.operator.Reconfigure(t.Context(), addition(membership.AddNode, 2, "http://a:1")) // which never answers
+		// which never answers
+		_, err := m.operator.Reconfigure(t.Context(), addition(membership.AddNode, 2, "http://a:1"))
 		require.NoError(t, err)
 		time.Sleep(5 * time.Second)
 		require.True(t, m.IsLeader())
@@ -225,7 +232,8 @@ func (e gatedEngine) Commit(b *engine.Batch) error {
 	return e.Engine.Commit(b)
 }
 
-// TestTimeToLiveOfALeaseThatIsNotApplied asks a lagging leader for a lease whose grant another member has already applied and acknowledged.
+// TestTimeToLiveOfALeaseThatIsNotApplied asks a lagging leader for a lease whose grant another
+// member has already applied and acknowledged.
 func TestTimeToLiveOfALeaseThatIsNotApplied(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := &slowDisk{crashDisk: newCrashDisk(config.EngineMemory)}
@@ -234,7 +242,8 @@ func TestTimeToLiveOfALeaseThatIsNotApplied(t *testing.T) {
 		gate := make(chan struct{})
 		d.gate.Store(&gate)
 		go func() {
-			_, _ = m.Propose(context.Background(), &pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 60}})
+			_, _ = m.Propose(context.Background(),
+				&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 60}})
 		}()
 		synctest.Wait()
 		require.Greater(t, m.cons.Status().Commit, m.state.AppliedIndex(), "it is committed")
@@ -253,8 +262,8 @@ func TestTimeToLiveOfALeaseThatIsNotApplied(t *testing.T) {
 	})
 }
 
-// TestRenewalDuringAStop renews a lease while a stopping member commits the remaining times. The member responds only after it has taken
-// them back.
+// TestRenewalDuringAStop renews a lease while a stopping member commits the remaining times. The
+// member responds only after it has taken them back.
 func TestRenewalDuringAStop(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := quietConfig(t, config.EngineMemory)
@@ -284,8 +293,9 @@ func TestRenewalDuringAStop(t *testing.T) {
 	})
 }
 
-// TestStalledClientCostsNoLease stops a member while a client does not read a large answer. The drain
-// uses up its time; the remaining times of leases, more than fit one entry, are noted before that.
+// TestStalledClientCostsNoLease stops a member while a client does not read a large answer. The
+// drain uses up its time; the remaining times of leases, more than fit one entry, are noted before
+// that.
 func TestStalledClientCostsNoLease(t *testing.T) {
 	cfg := quietConfig(t, config.EngineMemory)
 	cfg.ListenClientURLs = []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}}
@@ -299,14 +309,17 @@ func TestStalledClientCostsNoLease(t *testing.T) {
 
 	const leases = 1200 // more than one entry of the log takes
 	for id := range int64(leases) {
-		_, err := m.Propose(t.Context(), &pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id + 1, TTL: 1000}})
+		_, err := m.Propose(t.Context(),
+			&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id + 1, TTL: 1000}})
 		require.NoError(t, err)
 	}
 	for _, key := range []string{"a", "b", "c", "d"} {
-		_, err := m.Propose(t.Context(), &pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte(key), Value: make([]byte, 1<<20)}})
+		_, err := m.Propose(t.Context(),
+			&pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte(key), Value: make([]byte, 1<<20)}})
 		require.NoError(t, err)
 	}
-	stream, err := pb.NewKVClient(c.ActiveConnection()).RangeStream(t.Context(), &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
+	stream, err := pb.NewKVClient(c.ActiveConnection()).RangeStream(t.Context(),
+		&pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 	require.NoError(t, err)
 	header, err := stream.Header() // the member has begun to answer, and can get no further
 	require.NoError(t, err)

@@ -38,13 +38,14 @@ func newLifecycle(lg *zap.Logger) *lifecycle {
 	}
 }
 
-// startPart runs one part of the member in a goroutine. If the part returns an error or panics, the member stops, but not the program that
-// embeds it.
+// startPart runs one part of the member in a goroutine. If the part returns an error or panics, the
+// member stops, but not the program that embeds it.
 func (l *lifecycle) startPart(g *group, name string, run func(context.Context) error) {
 	g.Go(func() {
 		defer func() {
 			if p := recover(); p != nil {
-				l.lg.Error("a part of the member has panicked", zap.String("part", name), zap.Any("panic", p), zap.Stack("stack"))
+				l.lg.Error("a part of the member has panicked", zap.String("part", name), zap.Any("panic", p),
+					zap.Stack("stack"))
 				l.fail(fmt.Errorf("%s: panic: %v", name, p))
 			}
 		}()
@@ -54,7 +55,8 @@ func (l *lifecycle) startPart(g *group, name string, run func(context.Context) e
 	})
 }
 
-// fail stops the member because of an error, which Err then returns. If the member has failed before, fail does nothing.
+// fail stops the member because of an error, which Err then returns. If the member has failed
+// before, fail does nothing.
 func (l *lifecycle) fail(err error) {
 	select {
 	case l.failure <- err:
@@ -68,12 +70,13 @@ func (l *lifecycle) Ready() <-chan struct{} { return l.ready }
 // Done is closed when the member has stopped, whatever the reason.
 func (l *lifecycle) Done() <-chan struct{} { return l.done }
 
-// Err returns the error that stopped the member or that occurred while it stopped, nil if there was none. It must not be called before Done
-// is closed.
+// Err returns the error that stopped the member or that occurred while it stopped, nil if there was
+// none. It must not be called before Done is closed.
 func (l *lifecycle) Err() error { return l.err }
 
-// Stop stops the member: it refuses new requests, waits for those in flight, stops the parts, and makes all data durable. If ctx ends
-// first, Stop returns its error and the member continues to stop.
+// Stop stops the member: it refuses new requests, waits for those in flight, stops the parts, and
+// makes all data durable. If ctx ends first, Stop returns its error and the member continues to
+// stop.
 func (l *lifecycle) Stop(ctx context.Context) error {
 	l.stopOnce.Do(func() { close(l.stopping) })
 	select {
@@ -101,8 +104,8 @@ func (g *group) stop() {
 	g.Wait()
 }
 
-// stopWithin is stop with a timeout. It is for a member that has failed, because a goroutine may hang, for example in a failed engine. The
-// result is whether all goroutines have ended.
+// stopWithin is stop with a timeout. It is for a member that has failed, because a goroutine may
+// hang, for example in a failed engine. The result is whether all goroutines have ended.
 func (g *group) stopWithin(timeout time.Duration) bool {
 	g.cancel()
 	ended := make(chan struct{})
@@ -120,19 +123,22 @@ func (g *group) stopWithin(timeout time.Duration) bool {
 	}
 }
 
-// failedStopTimeout is how long a failed member waits for its requests in flight, and then for each group of goroutines. A member that is told
-// to stop waits longer: the requests have requestTimeout, and the goroutines have no timeout.
+// failedStopTimeout is how long a failed member waits for its requests in flight, and then for each
+// group of goroutines. A member that is told to stop waits longer: the requests have
+// requestTimeout, and the goroutines have no timeout.
 const failedStopTimeout = time.Second
 
 // shutdown stops the member. If failed is false, it works in these phases:
 //
-//   - It records the remaining times of the leases, and transfers leadership. This comes first: clients that do not end their requests would
-//     otherwise leave the cluster with a leader that is stopping.
+//   - It records the remaining times of the leases, and transfers leadership. This comes first:
+//     clients that do not end their requests would otherwise leave the cluster with a leader that
+//     is stopping.
 //   - It refuses new requests, and waits for those in flight.
 //   - It stops the goroutines, and writes everything that is only in memory.
 //   - It disconnects from the other members, and closes the files.
 //
-// If failed is true, a part of the member has failed, and its state may be wrong. Then shutdown writes nothing and waits only for a short time.
+// If failed is true, a part of the member has failed, and its state may be wrong. Then shutdown
+// writes nothing and waits only for a short time.
 func (m *Member) shutdown(failed bool) {
 	m.stopOnce.Do(func() { close(m.stopping) })
 	m.lg.Info("closing etcd server", zap.String("name", m.cfg.Name), zap.String("data-dir", m.cfg.DataDir))
@@ -157,7 +163,8 @@ func (m *Member) shutdown(failed bool) {
 	}
 	if failed {
 		if !m.background.stopWithin(failedStopTimeout) || !m.core.stopWithin(failedStopTimeout) {
-			m.lg.Error("a part of the member does not stop; the files of the member stay open until it stops or the process ends",
+			m.lg.Error(
+				"a part of the member does not stop; the files of the member stay open until it stops or the process ends",
 				zap.String("data-dir", m.cfg.DataDir))
 			m.lateClose.Go(m.closeLate)
 			m.disconnectPeers()
@@ -184,17 +191,20 @@ func (m *Member) shutdown(failed bool) {
 	m.lg.Info("closed etcd server", zap.String("name", m.cfg.Name), zap.String("data-dir", m.cfg.DataDir))
 }
 
-// closeLate closes the files of a failed member after shutdown has given up waiting for its goroutines. It waits for them without a timeout.
-// The files must be closed because the program that embeds the member may continue, and an open engine would retry its writes for ever.
+// closeLate closes the files of a failed member after shutdown has given up waiting for its
+// goroutines. It waits for them without a timeout. The files must be closed because the program
+// that embeds the member may continue, and an open engine would retry its writes for ever.
 func (m *Member) closeLate() {
 	m.background.stop()
 	m.core.stop()
 	if err := m.close(); err != nil {
-		m.lg.Warn("could not close the files of a member that has failed", zap.String("data-dir", m.cfg.DataDir), zap.Error(err))
+		m.lg.Warn("could not close the files of a member that has failed", zap.String("data-dir", m.cfg.DataDir),
+			zap.Error(err))
 	}
 }
 
-// disconnectPeers closes all connections with other members, and the engines of snapshots that were received but not installed.
+// disconnectPeers closes all connections with other members, and the engines of snapshots that were
+// received but not installed.
 func (m *Member) disconnectPeers() {
 	if m.network != nil {
 		m.network.transport.Stop()
@@ -208,7 +218,8 @@ func (m *Member) disconnectPeers() {
 	}
 }
 
-// close closes the engine, the raft log and the data directory. It skips parts that were never opened, because Open calls it after an error.
+// close closes the engine, the raft log and the data directory. It skips parts that were never
+// opened, because Open calls it after an error.
 func (m *Member) close() error {
 	var errs []error
 	if m.log != nil { // else consensus has closed it
@@ -246,7 +257,8 @@ func (m *Member) abortOpen() error {
 	return errors.Join(m.frontend.close(), m.close())
 }
 
-// StartError is the error of Open if an operator can correct its cause. Its text is the text of Err.
+// StartError is the error of Open if an operator can correct its cause. Its text is the text of
+// Err.
 type StartError struct {
 	Part StartPart
 	Err  error
@@ -278,8 +290,8 @@ func asStartError(part StartPart, err error) error {
 	return &StartError{part, err}
 }
 
-// asDataError wraps err in a StartError with PartData if it is a known error of the data directory or the raft log. It returns other errors
-// unchanged.
+// asDataError wraps err in a StartError with PartData if it is a known error of the data directory
+// or the raft log. It returns other errors unchanged.
 func asDataError(err error) error {
 	for _, known := range []error{
 		datadir.ErrForeign, datadir.ErrMismatch, datadir.ErrRunning, datadir.ErrNoRoom,

@@ -42,12 +42,14 @@ type listeners struct {
 type listener struct {
 	net.Listener
 	URL url.URL // the first URL with this address
-	// Plain enables connections without TLS, and Secure enables connections with TLS. Both may be set.
+	// Plain enables connections without TLS, and Secure enables connections with TLS. Both may be
+	// set.
 	Plain, Secure bool
 }
 
-// PeerListeners returns the listeners of the peer URLs for package start. A member that is about to found a cluster listens there for a moment, to
-// notice members of an existing cluster that know it.
+// PeerListeners returns the listeners of the peer URLs for package start. A member that is about to
+// found a cluster listens there for a moment, to notice members of an existing cluster that know
+// it.
 func (l *listeners) PeerListeners() (all []start.PeerListener) {
 	for _, bound := range l.Peer {
 		p := start.PeerListener{Listener: bound.Listener}
@@ -68,7 +70,8 @@ func (l *listener) enableScheme(u url.URL) {
 	}
 }
 
-// listen binds the addresses of all URLs that the flags give. URLs with the same address and flag share a listener. listen accepts no connections.
+// listen binds the addresses of all URLs that the flags give. URLs with the same address and flag
+// share a listener. listen accepts no connections.
 func listen(cfg *config.Config, lg *zap.Logger) (l *listeners, err error) {
 	l = &listeners{lg: lg, registry: prometheus.NewRegistry()}
 	for _, group := range []struct {
@@ -85,7 +88,8 @@ func listen(cfg *config.Config, lg *zap.Logger) (l *listeners, err error) {
 	} {
 		for _, u := range group.urls {
 			same := slices.IndexFunc(*group.into, func(bound *listener) bool {
-				return config.BindAddress(bound.URL) == config.BindAddress(u) && (group.mixed || bound.URL.Scheme == u.Scheme)
+				return config.BindAddress(bound.URL) == config.BindAddress(u) &&
+					(group.mixed || bound.URL.Scheme == u.Scheme)
 			})
 			if same >= 0 {
 				(*group.into)[same].enableScheme(u)
@@ -114,8 +118,9 @@ func socketOptions(cfg *config.Config) (options []int) {
 	return options
 }
 
-// bind binds the address of a URL, a TCP address or a unix socket. It removes a socket file that a killed process has left behind, but fails if
-// another process still uses the socket. options are socket options for TCP.
+// bind binds the address of a URL, a TCP address or a unix socket. It removes a socket file that a
+// killed process has left behind, but fails if another process still uses the socket. options are
+// socket options for TCP.
 func bind(u url.URL, options []int) (net.Listener, error) {
 	if !strings.HasPrefix(u.Scheme, "unix") {
 		lc := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) error {
@@ -142,7 +147,8 @@ func bind(u url.URL, options []int) (net.Listener, error) {
 	return net.Listen("unix", path)
 }
 
-// ClientURLs returns a URL for each client listener. If a listener accepts connections with and without TLS, its URL is the one without TLS.
+// ClientURLs returns a URL for each client listener. If a listener accepts connections with and
+// without TLS, its URL is the one without TLS.
 func (l *listeners) ClientURLs() (urls []string) {
 	for _, bound := range l.Client {
 		scheme, network := "http://", "unix:"
@@ -176,8 +182,9 @@ const (
 	protocolHTTP1 = "http/1.1"
 )
 
-// LoadCertificates loads the certificates of the listeners with TLS, or generates them if the flags say so. It writes generated certificates to the
-// data directory, so the member must have locked the directory before.
+// LoadCertificates loads the certificates of the listeners with TLS, or generates them if the flags
+// say so. It writes generated certificates to the data directory, so the member must have locked
+// the directory before.
 func (l *listeners) LoadCertificates(cfg *config.Config) (err error) {
 	if cfg.ServesTLS() {
 		hosts := hostsOf(cfg.ListenClientURLs, cfg.ListenClientHTTPURLs)
@@ -185,7 +192,8 @@ func (l *listeners) LoadCertificates(cfg *config.Config) (err error) {
 			return err
 		}
 	}
-	// Connections to other members need the certificates even if this member's own peer URLs do not use TLS.
+	// Connections to other members need the certificates even if this member's own peer URLs do not
+	// use TLS.
 	if cfg.PeerTLS.HasCertificate() || cfg.PeerTLS.AutoTLS {
 		l.PeerTLS, err = l.openCertificates(cfg, "peer", cfg.PeerTLS, hostsOf(cfg.ListenPeerURLs))
 	}
@@ -201,9 +209,11 @@ func hostsOf(lists ...[]url.URL) (hosts []string) {
 	return hosts
 }
 
-// openCertificates opens the certificates for a role, "client" or "peer". If none are configured, it generates a
-// self-signed one for hosts.
-func (l *listeners) openCertificates(cfg *config.Config, role string, t config.TLS, hosts []string) (*certs.Store, error) {
+// openCertificates opens the certificates for a role, "client" or "peer". If none are configured,
+// it generates a self-signed one for hosts.
+func (l *listeners) openCertificates(
+	cfg *config.Config, role string, t config.TLS, hosts []string,
+) (*certs.Store, error) {
 	generated := !t.HasCertificate()
 	if generated {
 		dir := filepath.Join(cfg.DataDir, generatedDir, role)
@@ -211,7 +221,8 @@ func (l *listeners) openCertificates(cfg *config.Config, role string, t config.T
 		if err != nil {
 			return nil, fmt.Errorf("failed to get %s self-signed certs: %w", role, err)
 		}
-		// No trusted authority is set, because the certificates of other members are self-signed too.
+		// No trusted authority is set, because the certificates of other members are self-signed
+		// too.
 		t = config.TLS{CertFile: certFile, KeyFile: keyFile}
 	}
 	suites, err := cfg.CipherSuiteIDs()
@@ -223,8 +234,11 @@ func (l *listeners) openCertificates(cfg *config.Config, role string, t config.T
 		return nil, err
 	}
 	l.lg.Info("starting with "+role+" TLS",
-		zap.String("tls-info", fmt.Sprintf("cert = %s, key = %s, client-cert=%s, client-key=%s, trusted-ca = %s, client-cert-auth = %v, crl-file = %s",
-			t.CertFile, t.KeyFile, t.ClientCertFile, t.ClientKeyFile, t.TrustedCAFile, t.ClientCertAuth, t.CRLFile)),
+		zap.String("tls-info",
+			fmt.Sprintf(
+				"cert = %s, key = %s, client-cert=%s, client-key=%s, trusted-ca = %s, client-cert-auth = %v, crl-file = %s",
+				t.CertFile, t.KeyFile, t.ClientCertFile, t.ClientKeyFile, t.TrustedCAFile,
+				t.ClientCertAuth, t.CRLFile)),
 		zap.Strings("cipher-suites", cfg.CipherSuites))
 	store, err := certs.Open(certs.Config{
 		Role: role,
@@ -248,7 +262,8 @@ func (l *listeners) openCertificates(cfg *config.Config, role string, t config.T
 	return store, nil
 }
 
-// otherCRLFile returns the file with the revocation lists of the other role, "" if that role uses none.
+// otherCRLFile returns the file with the revocation lists of the other role, "" if that role uses
+// none.
 func otherCRLFile(cfg *config.Config, role string) string {
 	switch {
 	case role == "client" && cfg.PeerTLS.HasCertificate():
@@ -259,8 +274,9 @@ func otherCRLFile(cfg *config.Config, role string) string {
 	return ""
 }
 
-// serverName returns the name that must be in the certificates of other members. If it is "", the certificates must have the host of the member's
-// URL. As in etcd, members that were found by DNS discovery need the discovery domain, unless --peer-trusted-ca-file is set.
+// serverName returns the name that must be in the certificates of other members. If it is "", the
+// certificates must have the host of the member's URL. As in etcd, members that were found by DNS
+// discovery need the discovery domain, unless --peer-trusted-ca-file is set.
 func serverName(cfg *config.Config, role string) string {
 	if role == "peer" && cfg.PeerTLS.TrustedCAFile == "" {
 		return cfg.Discovery.SRVDomain
@@ -268,8 +284,9 @@ func serverName(cfg *config.Config, role string) string {
 	return ""
 }
 
-// ClientTLSConfig returns the TLS configuration of a client listener, nil if the listener does not use TLS. checkAddress says whether a client's
-// address must match its certificate. protocols are those offered in the TLS handshake.
+// ClientTLSConfig returns the TLS configuration of a client listener, nil if the listener does not
+// use TLS. checkAddress says whether a client's address must match its certificate. protocols are
+// those offered in the TLS handshake.
 func (l *listeners) ClientTLSConfig(of *listener, checkAddress bool, protocols ...string) *tls.Config {
 	if !of.Secure {
 		return nil
@@ -277,8 +294,9 @@ func (l *listeners) ClientTLSConfig(of *listener, checkAddress bool, protocols .
 	return l.ClientTLS.ServerConfig(checkAddress, protocols...)
 }
 
-// WithBoundPorts returns a copy of the configuration in which no advertised URL has port 0. A listen URL with port 0 lets the system choose a port,
-// and the advertised URLs need the chosen one: that of the first client or peer listener with port 0.
+// WithBoundPorts returns a copy of the configuration in which no advertised URL has port 0. A
+// listen URL with port 0 lets the system choose a port, and the advertised URLs need the chosen
+// one: that of the first client or peer listener with port 0.
 func (l *listeners) WithBoundPorts(cfg *config.Config) *config.Config {
 	bound := *cfg
 	bound.AdvertiseClientURLs = withPort(cfg.AdvertiseClientURLs, boundPort(l.Client))
@@ -299,7 +317,8 @@ func boundPort(listeners []*listener) string {
 	return ""
 }
 
-// withPort returns the URLs with port in the place of port 0. If port is "", it returns them unchanged.
+// withPort returns the URLs with port in the place of port 0. If port is "", it returns them
+// unchanged.
 func withPort(urls []url.URL, port string) []url.URL {
 	if port == "" {
 		return urls

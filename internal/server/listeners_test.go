@@ -25,7 +25,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
-// TestSocketOptions: with --socket-reuse-port a new process can listen while the old one still does.
+// TestSocketOptions: with --socket-reuse-port a new process can listen while the old one still
+// does.
 func TestSocketOptions(t *testing.T) {
 	cfg := config.Default()
 	cfg.ListenPeerURLs = nil
@@ -120,7 +121,9 @@ func TestSecureClients(t *testing.T) {
 	peers := "https://" + s.frontend.Peer[0].Addr().String()
 	for _, http2 := range []bool{false, true} {
 		for address, want := range map[string]string{
-			endpoint + "/health": `"health":"true"`, metrics + "/metrics": "dolmen_tls_certificate_expiry_seconds", peers + "/members": "clientURLs",
+			endpoint + "/health": `"health":"true"`,
+			metrics + "/metrics": "dolmen_tls_certificate_expiry_seconds",
+			peers + "/members":   "clientURLs",
 		} {
 			proto, body, err := s.get(t, alice, http2, address)
 			require.NoError(t, err)
@@ -130,7 +133,8 @@ func TestSecureClients(t *testing.T) {
 			require.Error(t, err, "no certificate")
 		}
 	}
-	// Peers and readers of metrics must come from where their certificate says; other clients need not.
+	// Peers and readers of metrics must come from where their certificate says; other clients need
+	// not.
 	elsewhere := s.ca.ClientConfig(s.ca.Issue("bob", []string{"10.9.8.7"}))
 	for _, address := range []string{metrics + "/metrics", peers + "/members"} {
 		_, _, err = s.get(t, elsewhere, false, address)
@@ -153,7 +157,10 @@ func TestSecureClients(t *testing.T) {
 func TestSecureAndPlain(t *testing.T) {
 	s := startSecure(t, func(_ *secureMember, cfg *config.Config) {
 		cfg.ListenClientURLs = []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}, {Scheme: "https", Host: "127.0.0.1:0"}}
-		cfg.ListenClientHTTPURLs = []url.URL{{Scheme: "https", Host: "127.0.0.2:0"}, {Scheme: "http", Host: "127.0.0.2:0"}}
+		cfg.ListenClientHTTPURLs = []url.URL{
+			{Scheme: "https", Host: "127.0.0.2:0"},
+			{Scheme: "http", Host: "127.0.0.2:0"},
+		}
 	})
 	require.Len(t, s.frontend.Client, 1)
 	require.Len(t, s.frontend.ClientHTTP, 1)
@@ -206,7 +213,8 @@ func TestSecureReload(t *testing.T) {
 	require.NoError(t, err, "what is connected stays so")
 }
 
-// TestReloadLooksAtCertificates: a reload reports a bad certificate file at once, not when the next client connects.
+// TestReloadLooksAtCertificates: a reload reports a bad certificate file at once, not when the next
+// client connects.
 func TestReloadLooksAtCertificates(t *testing.T) {
 	s := startSecure(t, nil)
 	servertest.WriteFile(t, s.dir, "ca.crt", []byte("nothing"))
@@ -254,9 +262,13 @@ func TestOpenRefusesCertificates(t *testing.T) {
 		change func(*config.Config)
 		text   string
 	}{
-		"no such file":  {func(c *config.Config) { c.ClientTLS = config.TLS{CertFile: "/nowhere/c", KeyFile: "/nowhere/k"} }, "open /nowhere/c: no such file"},
-		"no key":        {func(c *config.Config) { c.PeerTLS = config.TLS{CertFile: "/nowhere/c"} }, "KeyFile and CertFile must both be present"},
-		"no validity":   {func(c *config.Config) { c.SelfSignedCertValidity = 0 }, "failed to get client self-signed certs: selfSignedCertValidity is invalid"},
+		"no such file": {func(c *config.Config) {
+			c.ClientTLS = config.TLS{CertFile: "/nowhere/c", KeyFile: "/nowhere/k"}
+		}, "open /nowhere/c: no such file"},
+		"no key": {func(c *config.Config) { c.PeerTLS = config.TLS{CertFile: "/nowhere/c"} },
+			"KeyFile and CertFile must both be present"},
+		"no validity": {func(c *config.Config) { c.SelfSignedCertValidity = 0 },
+			"failed to get client self-signed certs: selfSignedCertValidity is invalid"},
 		"cipher suites": {func(c *config.Config) { c.CipherSuites = []string{"x"} }, "unexpected TLS cipher suite"},
 		"versions":      {func(c *config.Config) { c.TLSMinVersion = "x" }, "unexpected TLS version"},
 	} {
@@ -293,7 +305,11 @@ func TestMembersOfOtherClusters(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 1)
 	m := f.members[0]
 	require.Equal(t, map[string]float64{"received": 0, "sent": 0}, clusterMismatches(t, m))
-	for path, method := range map[string]string{"/raft": http.MethodPost, "/raft/snapshot": http.MethodPost, "/members/hashkv": http.MethodGet} {
+	for path, method := range map[string]string{
+		"/raft":           http.MethodPost,
+		"/raft/snapshot":  http.MethodPost,
+		"/members/hashkv": http.MethodGet,
+	} {
 		req, err := http.NewRequestWithContext(t.Context(), method, f.cfgs[0].AdvertisePeerURLs[0].String()+path, nil)
 		require.NoError(t, err)
 		req.Header.Set(peers.ClusterHeader, "7")

@@ -1,8 +1,10 @@
-// Package server runs one member. It binds its addresses, opens what is on disk, connects the parts of the member, runs their goroutines,
-// and stops them in reverse order. No other package knows all parts.
+// Package server runs one member. It binds its addresses, opens what is on disk, connects the parts
+// of the member, runs their goroutines, and stops them in reverse order. No other package knows all
+// parts.
 //
-// A write goes this way: etcdapi calls Propose, which registers the request and hands it to consensus. The log writer makes it durable.
-// The applier takes it from consensus, applies it to the state, publishes its events to the watch hub, and gives the result to the proposer.
+// A write goes this way: etcdapi calls Propose, which registers the request and hands it to
+// consensus. The log writer makes it durable. The applier takes it from consensus, applies it to
+// the state, publishes its events to the watch hub, and gives the result to the proposer.
 package server
 
 import (
@@ -88,7 +90,8 @@ type peering struct {
 	peerClient *peers.Client
 	network    *network // nil in tests that have other peers
 	resolver   config.SRVResolver
-	// lastJoinRequest is when another machine has last asked this member to let it join the cluster, in Unix nanoseconds.
+	// lastJoinRequest is when another machine has last asked this member to let it join the
+	// cluster, in Unix nanoseconds.
 	lastJoinRequest atomic.Int64
 }
 
@@ -115,23 +118,31 @@ type monitors struct {
 	clocks   *clocks
 }
 
-// Open starts a member: it opens the data, binds the listeners and starts the goroutines. It returns before the member serves clients,
-// which Ready waits for. ctx bounds only the call. After an error nothing is left running. Open refuses --console.
+// Open starts a member: it opens the data, binds the listeners and starts the goroutines. It
+// returns before the member serves clients, which Ready waits for. ctx bounds only the call. After
+// an error nothing is left running. Open refuses --console.
 func Open(ctx context.Context, cfg *config.Config, lg *zap.Logger) (*Member, error) {
 	return OpenWithConsole(ctx, cfg, lg, nil)
 }
 
-// OpenWithConsole is Open for a program that has a console. The console needs large libraries, which this package must not import.
-func OpenWithConsole(ctx context.Context, cfg *config.Config, lg *zap.Logger, newConsole host.NewConsole) (*Member, error) {
+// OpenWithConsole is Open for a program that has a console. The console needs large libraries,
+// which this package must not import.
+func OpenWithConsole(
+	ctx context.Context, cfg *config.Config, lg *zap.Logger, newConsole host.NewConsole,
+) (*Member, error) {
 	return openWith(ctx, cfg, lg, environment{
-		disk: openDirectory, resolver: net.DefaultResolver, memory: machine.ReadMemory(os.DirFS("/")), newConsole: newConsole,
+		disk:       openDirectory,
+		resolver:   net.DefaultResolver,
+		memory:     machine.ReadMemory(os.DirFS("/")),
+		newConsole: newConsole,
 	})
 }
 
 // environment has the disk, the network and the memory that a member uses. Tests replace them.
 type environment struct {
 	disk diskOpener
-	// wrapLog wraps the raft log of the disk, for tests that watch or delay its writes. It is nil otherwise.
+	// wrapLog wraps the raft log of the disk, for tests that watch or delay its writes. It is nil
+	// otherwise.
 	wrapLog func(consensus.Log) consensus.Log
 	// peers are the other members. If it is nil, the member connects to them over the network.
 	peers    member.Peers
@@ -141,11 +152,14 @@ type environment struct {
 	newConsole host.NewConsole
 }
 
-// openWith is Open in a given environment. It opens the parts one after the other, and closes them all if one fails.
+// openWith is Open in a given environment. It opens the parts one after the other, and closes them
+// all if one fails.
 func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in environment) (*Member, error) {
 	m := &Member{
-		settings: settings{cfg: cfg, reloaded: *cfg, requestTimeout: member.RequestTimeout(cfg.ElectionTimeout)},
-		metrics:  metrics.NewRecorder(), peering: peering{peers: in.peers, resolver: in.resolver}, lifecycle: newLifecycle(lg),
+		settings:  settings{cfg: cfg, reloaded: *cfg, requestTimeout: member.RequestTimeout(cfg.ElectionTimeout)},
+		metrics:   metrics.NewRecorder(),
+		peering:   peering{peers: in.peers, resolver: in.resolver},
+		lifecycle: newLifecycle(lg),
 	}
 	if cfg.Console != config.ConsoleOff && in.newConsole == nil {
 		return nil, errNoConsole
@@ -172,7 +186,8 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in enviro
 	if err := m.openParts(ctx, in); err != nil {
 		return nil, errors.Join(asDataError(err), m.abortOpen())
 	}
-	// Peers are served before the initial check: members that start at the same time have to compare their data with each other.
+	// Peers are served before the initial check: members that start at the same time have to
+	// compare their data with each other.
 	m.frontend.servePeers(m)
 	err = m.checkInitially(ctx)
 	if err == nil {
@@ -187,7 +202,8 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in enviro
 	return m, nil
 }
 
-// openParts opens the storage and the raft log, and builds all parts of the member. startParts starts them later.
+// openParts opens the storage and the raft log, and builds all parts of the member. startParts
+// starts them later.
 func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 	if m.disk, err = in.disk(ctx, m.cfg, m.lg); err != nil {
 		return asStartError(PartData, err)
@@ -204,7 +220,8 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 		return asStartError(PartData, err)
 	}
 	applied := m.state.Applied()
-	logTime := datadir.ReadLogTime(m.disk.FileSystem(), datadir.WALDir(m.cfg.DataDir, m.cfg.WALDir), time.Now()) // bootstrap changes it
+	// bootstrap changes it
+	logTime := datadir.ReadLogTime(m.disk.FileSystem(), datadir.WALDir(m.cfg.DataDir, m.cfg.WALDir), time.Now())
 	client := peers.NewClient(m.lg, m.requestTimeout, m.frontend.PeerDialer)
 	defer client.CloseIdleConnections()
 	from, err := m.bootstrap(ctx, client, applied)
@@ -242,13 +259,21 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 	return m.frontend.buildServers(m)
 }
 
-// bootstrap opens or creates the raft log. It returns the state from which consensus starts, and records in m what other parts need of that
-// state. If --force-new-cluster is set, bootstrap first makes this member the only one of its cluster.
-func (m *Member) bootstrap(ctx context.Context, client *peers.Client, applied state.Applied) (from start.Result, err error) {
+// bootstrap opens or creates the raft log. It returns the state from which consensus starts, and
+// records in m what other parts need of that state. If --force-new-cluster is set, bootstrap first
+// makes this member the only one of its cluster.
+func (m *Member) bootstrap(
+	ctx context.Context, client *peers.Client, applied state.Applied,
+) (from start.Result, err error) {
 	starter := start.Starter{
-		Config: m.cfg, Logger: m.lg, Disk: m.disk, Client: client, Resolver: m.resolver, PeerListeners: m.frontend.PeerListeners(),
-		HasBackup:  func(ctx context.Context) (bool, error) { return hasBackup(ctx, &m.live.Load().Backup) },
-		OpenBackup: func() (archive.Target, error) { return openBackupTarget(&m.live.Load().Backup) },
+		Config:        m.cfg,
+		Logger:        m.lg,
+		Disk:          m.disk,
+		Client:        client,
+		Resolver:      m.resolver,
+		PeerListeners: m.frontend.PeerListeners(),
+		HasBackup:     func(ctx context.Context) (bool, error) { return hasBackup(ctx, &m.live.Load().Backup) },
+		OpenBackup:    func() (archive.Target, error) { return openBackupTarget(&m.live.Load().Backup) },
 	}
 	if from, err = starter.OpenLog(ctx, applied); err != nil {
 		return from, err
@@ -274,14 +299,16 @@ func (m *Member) bootstrap(ctx context.Context, client *peers.Client, applied st
 	}
 	committed := max(from.Consensus.HardState.GetCommit(), applied.Index)
 	if from.Consensus.HardState == nil {
-		committed = uint64(len(from.Consensus.Bootstrap)) // a new log begins with a committed entry for each initial member
+		// a new log begins with a committed entry for each initial member
+		committed = uint64(len(from.Consensus.Bootstrap))
 	}
 	m.firstRun, m.logged = from.FirstRun, state.ReadLoggedMembers(committed, from.Consensus.Entries)
 	m.replayEnd = consensus.LastIndex(from.Consensus.Entries)
 	return from, nil
 }
 
-// openConsensus opens consensus with the state from which the member starts, c, and with the settings of the flags. startParts runs it.
+// openConsensus opens consensus with the state from which the member starts, c, and with the
+// settings of the flags. startParts runs it.
 func (m *Member) openConsensus(c consensus.Config) (err error) {
 	c.TickInterval = m.cfg.HeartbeatInterval
 	c.ElectionTicks = m.cfg.ElectionTicks()
@@ -294,11 +321,14 @@ func (m *Member) openConsensus(c consensus.Config) (err error) {
 	return err
 }
 
-// buildParts creates the parts that use storage and consensus. It starts no goroutines; startParts does.
+// buildParts creates the parts that use storage and consensus. It starts no goroutines; startParts
+// does.
 func (m *Member) buildParts() (err error) {
 	m.responseBudget = request.NewBudget(m.memory.Responses)
 	m.hub = watch.New(m.state, watch.Options{
-		QueueBytes: int(m.cfg.WatchQueueBytes), ProgressInterval: m.cfg.WatchProgressNotifyInterval, Budget: m.responseBudget,
+		QueueBytes:       int(m.cfg.WatchQueueBytes),
+		ProgressInterval: m.cfg.WatchProgressNotifyInterval,
+		Budget:           m.responseBudget,
 	})
 	m.flusher = member.NewFlusher(m.lg, m.eng, m.archiving.cutLog, member.FlushPolicy{
 		Entries: m.cfg.SnapshotCount, Bytes: flushThreshold(m.disk), CatchUpEntries: m.cfg.SnapshotCatchUpEntries,
@@ -309,14 +339,25 @@ func (m *Member) buildParts() (err error) {
 	m.clients = &limit.Clients{}
 	m.leaseOwners = etcdapi.NewLeaseOwners(m.state, m.requestTimeout)
 	shared := member.Config{
-		Logger: m.lg, Live: m.live, ClusterID: m.id.Cluster, MemberID: m.id.Member, State: m.state, Consensus: m.cons, Peers: m.peers,
-		Disks: m.disks, RequestTimeout: m.requestTimeout, ElectionTimeout: m.cfg.ElectionTimeout,
+		Logger:    m.lg,
+		Live:      m.live,
+		ClusterID: m.id.Cluster,
+		MemberID:  m.id.Member,
+		State:     m.state,
+		Consensus: m.cons,
+		Peers:     m.peers,
+		Disks:     m.disks, RequestTimeout: m.requestTimeout, ElectionTimeout: m.cfg.ElectionTimeout,
 	}
 	m.Tracker = member.NewTracker(shared, m.metrics.RecordProposal)
 	m.forwarder = m.newForwarder(shared)
 	m.defragmenter = member.NewDefragmenter(m.lg, m.eng)
 	m.history = newRevisionHistory(m)
-	m.operator = &member.Operator{Config: shared, Requests: m.Tracker, HeartbeatInterval: m.cfg.HeartbeatInterval, Defragmenter: m.defragmenter}
+	m.operator = &member.Operator{
+		Config:            shared,
+		Requests:          m.Tracker,
+		HeartbeatInterval: m.cfg.HeartbeatInterval,
+		Defragmenter:      m.defragmenter,
+	}
 	m.lessor = member.NewLessor(member.LessorConfig{
 		Config: shared, Requests: m.Tracker, CheckInterval: m.cfg.LeaseCheckInterval, Stopping: m.stopping,
 		OnRenewed: m.metrics.Leases.Renewed, OnExpired: m.metrics.Leases.Expired, Unapplied: &m.unappliedLeases,
@@ -326,8 +367,12 @@ func (m *Member) buildParts() (err error) {
 		m.keyIndex = member.NewKeyIndexWriter(m.applier, m.disk.FileSystem(), m.disk.IndexFile, m.keyIndexRevision)
 	}
 	m.health = &healthMonitor{
-		lg: m.lg, status: m.cons.Status, installingSnapshot: m.applier.InstallingSnapshot, checkLeftBehind: m.checkLeftBehind,
-		setServing: func(ok bool) { m.frontend.rpc.SetServing(ok) }, maxLateChecks: int(m.requestTimeout / checkInterval),
+		lg:                 m.lg,
+		status:             m.cons.Status,
+		installingSnapshot: m.applier.InstallingSnapshot,
+		checkLeftBehind:    m.checkLeftBehind,
+		setServing:         func(ok bool) { m.frontend.rpc.SetServing(ok) },
+		maxLateChecks:      int(m.requestTimeout / checkInterval),
 	}
 	m.clocks = newClocks(clocksConfig{
 		Logger: m.lg, OtherMembers: m.otherMembers, Difference: m.peerClient.ClockDifference,
@@ -340,7 +385,8 @@ func (m *Member) buildParts() (err error) {
 	return err
 }
 
-// startParts starts the goroutines of all parts. From then on the member takes part in its cluster, and serves clients as soon as it is ready.
+// startParts starts the goroutines of all parts. From then on the member takes part in its cluster,
+// and serves clients as soon as it is ready.
 func (m *Member) startParts() {
 	m.log = nil // consensus closes it
 	m.started.Store(true)
@@ -373,7 +419,11 @@ func (m *Member) startParts() {
 	}
 	m.startPart(&m.background, "publish", m.publishAttributes)
 	if m.cfg.ReplaceAfter > 0 {
-		r := &member.Replacer{Operator: m.operator, After: m.cfg.ReplaceAfter, NeedsSnapshot: m.network.sender.NeedsSnapshot}
+		r := &member.Replacer{
+			Operator:      m.operator,
+			After:         m.cfg.ReplaceAfter,
+			NeedsSnapshot: m.network.sender.NeedsSnapshot,
+		}
 		m.startPart(&m.background, "replacement", r.Run)
 	}
 	if len(m.cfg.Join) > 0 {
@@ -386,7 +436,9 @@ func (m *Member) startParts() {
 	m.startPart(&m.background, "revoked watches", m.frontend.endRevokedWatches)
 	m.startPart(&m.background, "tokens", m.users.maintainTokens)
 	m.startPart(&m.background, "compaction hash", m.applier.RunHasher)
-	m.startPart(&m.background, "auto compaction", func(ctx context.Context) error { return m.RunAutoCompaction(ctx, m.cfg) })
+	m.startPart(&m.background, "auto compaction", func(ctx context.Context) error {
+		return m.RunAutoCompaction(ctx, m.cfg)
+	})
 	m.startPart(&m.background, "corruption checks", m.checkData)
 	m.startPart(&m.background, "quota", m.RunQuota)
 	m.startPart(&m.background, "free space", m.disks.Run)
@@ -420,7 +472,8 @@ func (m *Member) ClientURLs() []string { return m.frontend.ClientURLs() }
 // Registry returns the metrics of this member.
 func (m *Member) Registry() prometheus.Gatherer { return m.frontend.registry }
 
-// Status returns the status of the member, for etcd's request Status and for programs that embed the member.
+// Status returns the status of the member, for etcd's request Status and for programs that embed
+// the member.
 func (m *Member) Status() request.MemberStatus {
 	st := m.cons.Status()
 	v := m.state.AcquireView()

@@ -106,7 +106,8 @@ func (l brokenLog) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 	return l.Log.Append(hs, ents)
 }
 
-// TestFailures fails one part of a member that serves. The member stops, names the cause, and leaves no request waiting.
+// TestFailures fails one part of a member that serves. The member stops, names the cause, and
+// leaves no request waiting.
 func TestFailures(t *testing.T) {
 	broken := errors.New("the disk is broken")
 	for name, part := range map[string]func(*brokenDisk) *atomic.Pointer[error]{
@@ -166,8 +167,8 @@ func TestFailuresToOpen(t *testing.T) {
 	noGoroutines(t)
 }
 
-// TestStopUnderLoad stops a member that is written to and read from: every request ends, with its result
-// or with ErrStopped, and what was acknowledged is there afterwards.
+// TestStopUnderLoad stops a member that is written to and read from: every request ends, with its
+// result or with ErrStopped, and what was acknowledged is there afterwards.
 func TestStopUnderLoad(t *testing.T) {
 	for _, engineName := range engines.DescribeAll().BuiltNames() {
 		t.Run(engineName, func(t *testing.T) {

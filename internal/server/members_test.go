@@ -67,8 +67,9 @@ func newFleet(t *testing.T, engineName string, n int) *fleet {
 	return newFleetWith(t, engineName, n, func(*config.Config) {})
 }
 
-// newEmptyFleet returns a fleet without members. It calls TempDir first, because clean-ups run in reverse order: so the members end before
-// their directories are removed. An engine without its directory would retry its writes for ever.
+// newEmptyFleet returns a fleet without members. It calls TempDir first, because clean-ups run in
+// reverse order: so the members end before their directories are removed. An engine without its
+// directory would retry its writes for ever.
 func newEmptyFleet(t *testing.T) *fleet {
 	t.TempDir()
 	f := &fleet{t: t}
@@ -118,7 +119,8 @@ func (f *fleet) awaitReady(i int) {
 
 var errKilled = errors.New("killed")
 
-// kill ends a member without notifying other members and without writing anything. Afterwards all its files and connections are closed.
+// kill ends a member without notifying other members and without writing anything. Afterwards all
+// its files and connections are closed.
 func kill(m *Member) {
 	m.fail(errKilled)
 	<-m.Done()
@@ -271,8 +273,10 @@ func (f *fleet) add(engineName string, kind membership.ChangeKind) (i int) {
 	i = len(f.cfgs) - 1
 	cfg.InitialClusterState, cfg.InitialCluster = config.ClusterExisting, f.cluster()
 	now := time.Now()
-	m := membership.NewMember("", []string{cfg.AdvertisePeerURLs[0].String()}, cfg.InitialClusterToken, kind == membership.AddLearnerNode, &now)
-	require.Eventually(f.t, func() bool { return f.members[0].clusterVersion() != "" }, fleetPatience, time.Millisecond, "nobody joins before")
+	m := membership.NewMember("", []string{cfg.AdvertisePeerURLs[0].String()}, cfg.InitialClusterToken,
+		kind == membership.AddLearnerNode, &now)
+	require.Eventually(f.t, func() bool { return f.members[0].clusterVersion() != "" }, fleetPatience, time.Millisecond,
+		"nobody joins before")
 	_, err := f.members[0].operator.Reconfigure(f.t.Context(), membership.Change{Kind: kind, ID: m.ID, Member: m})
 	require.NoError(f.t, err)
 	f.open(i)
@@ -292,7 +296,8 @@ func TestAddAndRemoveMembers(t *testing.T) {
 
 	// A removed member stops by itself.
 	gone := f.members[at]
-	_, err := f.members[0].operator.Reconfigure(t.Context(), membership.Change{Kind: membership.RemoveNode, ID: gone.id.Member})
+	_, err := f.members[0].operator.Reconfigure(t.Context(),
+		membership.Change{Kind: membership.RemoveNode, ID: gone.id.Member})
 	require.NoError(t, err)
 	<-gone.Done()
 	require.NoError(t, gone.Err())
@@ -320,7 +325,8 @@ func TestJoinRefused(t *testing.T) {
 	fails("says that the cluster has 1 members, --initial-cluster has 2")
 	now := time.Now()
 	m := membership.NewMember("", []string{"http://127.0.0.1:1"}, "x", true, &now)
-	_, err := f.members[0].operator.Reconfigure(t.Context(), membership.Change{Kind: membership.AddLearnerNode, ID: m.ID, Member: m})
+	_, err := f.members[0].operator.Reconfigure(t.Context(),
+		membership.Change{Kind: membership.AddLearnerNode, ID: m.ID, Member: m})
 	require.NoError(t, err)
 	fails("unmatched member while checking PeerURLs")
 	cfg.InitialCluster = cfg.Name + "=" + cfg.AdvertisePeerURLs[0].String() + ",other=http://" + servertest.Address(t)
@@ -358,14 +364,15 @@ func TestLeaderRemovesItself(t *testing.T) {
 		f := newFleet(t, config.EngineMemory, n)
 		f.put(0, "k", "v")
 		m := f.members[f.leader()]
-		members, err := m.operator.Reconfigure(t.Context(), membership.Change{Kind: membership.RemoveNode, ID: m.id.Member})
+		members, err := m.operator.Reconfigure(t.Context(),
+			membership.Change{Kind: membership.RemoveNode, ID: m.id.Member})
 		require.NoError(t, err, "%d members", n)
 		require.Len(t, members, n-1)
 	}
 }
 
-// TestSnapshotForALaggingMember: a member that was away past the end of the log gets the whole state, and keeps it over
-// a restart.
+// TestSnapshotForALaggingMember: a member that was away past the end of the log gets the whole
+// state, and keeps it over a restart.
 func TestSnapshotForALaggingMember(t *testing.T) {
 	for _, engineName := range engines.DescribeAll().BuiltNames() {
 		t.Run(engineName, func(t *testing.T) {
@@ -379,7 +386,9 @@ func TestSnapshotForALaggingMember(t *testing.T) {
 			for i := range 400 {
 				f.put(other, fmt.Sprintf("k%d", i%50), fmt.Sprint(i))
 			}
-			require.Eventually(t, func() bool { return f.lines[f.leader()].FilterMessage("saved snapshot to disk").Len() > 0 },
+			require.Eventually(t, func() bool {
+				return f.lines[f.leader()].FilterMessage("saved snapshot to disk").Len() > 0
+			},
 				fleetPatience, 10*time.Millisecond)
 			f.open(at)
 			f.awaitReady(at)
@@ -399,7 +408,8 @@ func TestSnapshotForALaggingMember(t *testing.T) {
 	}
 }
 
-// TestNoConnectionOutlivesAMember: neither those by which it asked others before it joined, nor later ones.
+// TestNoConnectionOutlivesAMember: neither those by which it asked others before it joined, nor
+// later ones.
 func TestNoConnectionOutlivesAMember(t *testing.T) {
 	open := map[net.Conn]bool{}
 	var mu sync.Mutex
@@ -436,7 +446,8 @@ func TestNoConnectionOutlivesAMember(t *testing.T) {
 	require.Eventually(t, func() bool { return count() == 0 }, testPatience, 10*time.Millisecond)
 }
 
-// TestFiveMembers lose two and write on, lose a third and answer serializable reads only, and are well when one returns.
+// TestFiveMembers lose two and write on, lose a third and answer serializable reads only, and are
+// well when one returns.
 func TestFiveMembers(t *testing.T) {
 	t.Parallel()
 	f := newFleet(t, config.EngineMemory, 5)
@@ -470,8 +481,8 @@ func TestFiveMembers(t *testing.T) {
 	f.requireEqual()
 }
 
-// TestLeaseOutlivesItsLeader: the next leader knows it and ends it not before its time, and a leader that was deposed
-// revokes nothing.
+// TestLeaseOutlivesItsLeader: the next leader knows it and ends it not before its time, and a
+// leader that was deposed revokes nothing.
 func TestLeaseOutlivesItsLeader(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 3)
 	old := f.leader()
@@ -481,7 +492,9 @@ func TestLeaseOutlivesItsLeader(t *testing.T) {
 	target := (old + 1) % 3
 	require.Eventually(t, func() bool { return f.members[old].lessor.IsPrimary() }, fleetPatience, time.Millisecond)
 	require.NoError(t, f.members[old].operator.MoveLeader(t.Context(), f.members[target].id.Member))
-	require.Eventually(t, func() bool { return !f.members[old].lessor.IsPrimary() && f.members[target].lessor.IsPrimary() }, fleetPatience, time.Millisecond)
+	require.Eventually(t, func() bool {
+		return !f.members[old].lessor.IsPrimary() && f.members[target].lessor.IsPrimary()
+	}, fleetPatience, time.Millisecond)
 	require.Eventually(t, func() bool {
 		_, known := f.members[old].state.Leases().Get(7)
 		return !known

@@ -70,7 +70,8 @@ func TestEngineMetrics(t *testing.T) {
 					shown[name] = f.GetMetric()[0].GetGauge().GetValue() + f.GetMetric()[0].GetCounter().GetValue()
 				}
 			}
-			require.ElementsMatch(t, append(test.shown, "disk_bytes", "live_bytes", "memory_bytes"), slices.Collect(maps.Keys(shown)))
+			require.ElementsMatch(t, append(test.shown, "disk_bytes", "live_bytes", "memory_bytes"),
+				slices.Collect(maps.Keys(shown)))
 			if test.engine == config.EnginePebble {
 				require.Positive(t, shown["disk_bytes"])
 				require.Positive(t, shown["memtable_bytes"])
@@ -120,7 +121,8 @@ func TestRevisionTimes(t *testing.T) {
 	})
 }
 
-// TestRevisionsDuringSample: requests do not wait for a sample, know the newest revision, and record nothing.
+// TestRevisionsDuringSample: requests do not wait for a sample, know the newest revision, and
+// record nothing.
 func TestRevisionsDuringSample(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := startMember(t, quietConfig(t, config.EngineMemory), newCrashDisk(config.EngineMemory))

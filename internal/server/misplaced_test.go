@@ -16,8 +16,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// undone is a member with its raft log in a directory of its own, in which a change was made that a restore of the
-// returned snapshot is to undo.
+// undone is a member with its raft log in a directory of its own, in which a change was made that a
+// restore of the returned snapshot is to undo.
 func undone(t *testing.T, engine string) (cfg *config.Config, snapshot string) {
 	t.Helper()
 	cfg = quietConfig(t, engine)
@@ -57,7 +57,8 @@ func TestOldLogDoesNotUndoRestore(t *testing.T) {
 	}
 }
 
-// TestOldLogDoesNotUndoReleasedRestore: what a released version has restored does not say which log it belongs to.
+// TestOldLogDoesNotUndoReleasedRestore: what a released version has restored does not say which log
+// it belongs to.
 func TestOldLogDoesNotUndoReleasedRestore(t *testing.T) {
 	old, restored := quietConfig(t, config.EnginePebble), quietConfig(t, config.EnginePebble)
 	unpackReleased(t, "format1", old.DataDir)
@@ -97,8 +98,8 @@ func TestMissingLog(t *testing.T) {
 	stop(t, m)
 }
 
-// TestNewerEtcdDatabase: etcd has run on a directory that Dolmen had taken over, and the log does not reach back to what
-// Dolmen's engine holds.
+// TestNewerEtcdDatabase: etcd has run on a directory that Dolmen had taken over, and the log does
+// not reach back to what Dolmen's engine holds.
 func TestNewerEtcdDatabase(t *testing.T) {
 	cfg := quietConfig(t, config.EngineMemory)
 	cfg.SnapshotCount = 1
@@ -129,7 +130,8 @@ func TestNewerEtcdDatabase(t *testing.T) {
 	}
 }
 
-// TestBlankEtcdDirectory starts on what an etcd leaves that has found no cluster: a database without a record, and no log.
+// TestBlankEtcdDirectory starts on what an etcd leaves that has found no cluster: a database
+// without a record, and no log.
 func TestBlankEtcdDirectory(t *testing.T) {
 	for name, create := range map[string]func(t *testing.T, path string){
 		"empty file": func(t *testing.T, path string) { write(t, "", path) },
@@ -162,16 +164,20 @@ func requireNewMember(t *testing.T, cfg *config.Config) {
 	}
 }
 
-// TestKilledRestore kills a restore after each of its changes: no start founds an empty cluster then, and a restore that is
-// repeated makes a whole member.
+// TestKilledRestore kills a restore after each of its changes: no start founds an empty cluster
+// then, and a restore that is repeated makes a whole member.
 func TestKilledRestore(t *testing.T) {
 	t.Parallel()
 	_, snapshot := undone(t, config.EngineMemory)
 	for name, walDir := range map[string]func(cfg *config.Config) string{
 		"log in the data directory": func(*config.Config) string { return "" },
-		"the default, written out":  func(cfg *config.Config) string { return filepath.Join(memberDirectory(cfg), walDir) },
-		"beside the member":         func(cfg *config.Config) string { return filepath.Join(cfg.DataDir, "wal") },
-		"log elsewhere":             func(cfg *config.Config) string { return filepath.Join(filepath.Dir(cfg.DataDir), "wal", "new") },
+		"the default, written out": func(cfg *config.Config) string {
+			return filepath.Join(memberDirectory(cfg), walDir)
+		},
+		"beside the member": func(cfg *config.Config) string { return filepath.Join(cfg.DataDir, "wal") },
+		"log elsewhere": func(cfg *config.Config) string {
+			return filepath.Join(filepath.Dir(cfg.DataDir), "wal", "new")
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			place := func(t *testing.T, cfg *config.Config) {
@@ -195,7 +201,8 @@ func TestKilledRestore(t *testing.T) {
 	}
 }
 
-// TestRestoreRemovesOnlyItsOwn repeats an interrupted restore where, by now, its --wal-dir is another's.
+// TestRestoreRemovesOnlyItsOwn repeats an interrupted restore where, by now, its --wal-dir is
+// another's.
 func TestRestoreRemovesOnlyItsOwn(t *testing.T) {
 	_, snapshot := undone(t, config.EngineMemory)
 	t.Run("the log of another member", func(t *testing.T) {

@@ -28,16 +28,17 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// network connects a member with the others and handles their messages. It implements peers.Receiver and member.Peers.
+// network connects a member with the others and handles their messages. It implements
+// peers.Receiver and member.Peers.
 type network struct {
 	*peers.Client
 	m         *Member
 	transport *peers.Transport
-	// initialMembers are the members that this one knew at the start and that are not in its state yet: those of a new cluster, or of the
-	// cluster that it joins.
+	// initialMembers are the members that this one knew at the start and that are not in its state
+	// yet: those of a new cluster, or of the cluster that it joins.
 	initialMembers []membership.Member
-	// removed are the members whose removal was committed but not applied at the start. Their messages are refused, because after
-	// --force-new-cluster they may have another log.
+	// removed are the members whose removal was committed but not applied at the start. Their
+	// messages are refused, because after --force-new-cluster they may have another log.
 	removed []uint64
 	// selfRemoved is closed when the removal of this member is applied.
 	selfRemoved chan struct{}
@@ -46,8 +47,9 @@ type network struct {
 	receiver *snapshots.Receiver
 }
 
-// openNetwork creates the network of the member with its transport, which connects to the other members later, in updatePeers. It also removes
-// the snapshots that an earlier run was receiving. initialMembers and removed are fields of network.
+// openNetwork creates the network of the member with its transport, which connects to the other
+// members later, in updatePeers. It also removes the snapshots that an earlier run was receiving.
+// initialMembers and removed are fields of network.
 func (m *Member) openNetwork(client *peers.Client, initialMembers []membership.Member, removed []uint64) error {
 	dir := filepath.Join(memberDirectory(m.cfg), datadir.ReceivedDir)
 	if err := errors.Join(os.RemoveAll(dir), files.OS().MkdirAll(dir, files.DirMode)); err != nil {
@@ -71,7 +73,8 @@ func (m *Member) openNetwork(client *peers.Client, initialMembers []membership.M
 	return nil
 }
 
-// openSnapshots creates the sender and the receiver of snapshots, by which members that lag behind the log get all data. Consensus must be open.
+// openSnapshots creates the sender and the receiver of snapshots, by which members that lag behind
+// the log get all data. Consensus must be open.
 func (n *network) openSnapshots() error {
 	disk, able := n.m.disk.(snapshots.Disk)
 	if !able {
@@ -88,11 +91,12 @@ func (n *network) openSnapshots() error {
 	return nil
 }
 
-// runsDolmenTimeout is how long a member may take, at each of its URLs, to say whether it runs Dolmen. Snapshots for other members
-// wait meanwhile.
+// runsDolmenTimeout is how long a member may take, at each of its URLs, to say whether it runs
+// Dolmen. Snapshots for other members wait meanwhile.
 const runsDolmenTimeout = time.Second
 
-// checkRunsDolmen returns an error unless another member reports within runsDolmenTimeout that it runs Dolmen.
+// checkRunsDolmen returns an error unless another member reports within runsDolmenTimeout that it
+// runs Dolmen.
 func (n *network) checkRunsDolmen(ctx context.Context, m membership.Member) error {
 	return member.CheckRunsDolmen(ctx, &network{Client: n.WithTimeout(runsDolmenTimeout), transport: n.transport}, m)
 }
@@ -100,7 +104,11 @@ func (n *network) checkRunsDolmen(ctx context.Context, m membership.Member) erro
 // snapshotSource returns the data of this member, from which snapshots are made.
 func (m *Member) snapshotSource() snapshots.Source {
 	return snapshots.Source{
-		Logger: m.lg, State: m.state, Engine: m.eng, DataDir: m.cfg.DataDir, InMemory: engines.IsInMemory(m.cfg.StorageEngine),
+		Logger:   m.lg,
+		State:    m.state,
+		Engine:   m.eng,
+		DataDir:  m.cfg.DataDir,
+		InMemory: engines.IsInMemory(m.cfg.StorageEngine),
 		CheckSpace: func() error {
 			if room, err := m.disk.Space(); err == nil && room.DataLow {
 				return errors.New("the disk of the data directory is nearly full")
@@ -113,8 +121,9 @@ func (m *Member) snapshotSource() snapshots.Source {
 	}
 }
 
-// updatePeers connects to the members in v, the current members by the applied log, and disconnects from all others. It also connects to the
-// initial members that the applied log does not mention yet. Only the applier calls it.
+// updatePeers connects to the members in v, the current members by the applied log, and disconnects
+// from all others. It also connects to the initial members that the applied log does not mention
+// yet. Only the applier calls it.
 func (n *network) updatePeers(v *membership.View) error {
 	if v.Removed(n.m.id.Member) && !member.IsClosed(n.selfRemoved) {
 		close(n.selfRemoved)
@@ -139,8 +148,8 @@ func (n *network) updatePeers(v *membership.View) error {
 	return err
 }
 
-// watchRemoval stops the member when it was removed from the cluster. The member applies its removal from its own log, or other members report
-// the removal when they refuse its messages.
+// watchRemoval stops the member when it was removed from the cluster. The member applies its
+// removal from its own log, or other members report the removal when they refuse its messages.
 func (n *network) watchRemoval(ctx context.Context) error {
 	var report error // of another member
 	delay := time.Duration(0)
@@ -151,15 +160,16 @@ func (n *network) watchRemoval(ctx context.Context) error {
 	case <-n.selfRemoved:
 		delay = removalDelay // other members may still need messages of this one, for example to commit the removal
 	}
-	// Waiting requests would time out, because the other members refuse the messages of this one. Halt ends them with an error after which
-	// clients use another member.
+	// Waiting requests would time out, because the other members refuse the messages of this one.
+	// Halt ends them with an error after which clients use another member.
 	n.m.Halt()
 	select {
 	case <-time.After(delay):
 	case <-ctx.Done():
 		return nil
 	}
-	n.m.lg.Warn("the member has been permanently removed from the cluster", zap.Stringer("local-member-id", types.ID(n.m.id.Member)),
+	n.m.lg.Warn("the member has been permanently removed from the cluster",
+		zap.Stringer("local-member-id", types.ID(n.m.id.Member)),
 		zap.NamedError("told", report))
 	n.m.lg.Warn("data-dir used by this member must be removed", zap.String("data-dir", n.m.cfg.DataDir))
 	n.m.stopOnce.Do(func() { close(n.m.stopping) })
@@ -199,8 +209,8 @@ func (n *network) ReportSnapshot(id uint64, failed bool) { n.m.cons.ReportSnapsh
 // ActiveSince implements member.Peers.
 func (n *network) ActiveSince(id uint64) time.Time { return n.transport.ActiveSince(id) }
 
-// peerHandler returns the handler of the peer URLs. It adds two kinds of routes to mux: those for raft messages, and those for the other requests
-// that members make to each other.
+// peerHandler returns the handler of the peer URLs. It adds two kinds of routes to mux: those for
+// raft messages, and those for the other requests that members make to each other.
 func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.Handler {
 	registerAudited(mux, services, peers.HandlerConfig{
 		ClusterID: m.id.Cluster, Logger: m.lg, IsRunning: m.started.Load, Members: m.knownMembers, HashKV: m.hashKV,
@@ -214,7 +224,8 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 				return err
 			}
 			m.lastJoinRequest.Store(time.Now().UnixNano())
-			if countLearners(m.appliedMembers()) >= m.cfg.MaxLearners { // machines ask every second, and each refusal would be in the raft log
+			// machines ask every second, and each refusal would be in the raft log
+			if countLearners(m.appliedMembers()) >= m.cfg.MaxLearners {
 				return membership.ErrTooManyLearners
 			}
 			return services.Join(ctx, isVerified, peerURL)
@@ -230,7 +241,8 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 	return m.network.transport.CheckClusterID(mux)
 }
 
-// limitSnapshots returns a handler that refuses a snapshot of another member if the disk is full, and aborts it before it fills the disk.
+// limitSnapshots returns a handler that refuses a snapshot of another member if the disk is full,
+// and aborts it before it fills the disk.
 func (m *Member) limitSnapshots(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if peers.CarriesSnapshot(r) {
@@ -244,8 +256,9 @@ func (m *Member) limitSnapshots(next http.Handler) http.Handler {
 	})
 }
 
-// knownMembers returns the members by ascending ID, for a member that wants to join or to know whether it has run before. known is false until
-// this member has applied the log that it had at the start.
+// knownMembers returns the members by ascending ID, for a member that wants to join or to know
+// whether it has run before. known is false until this member has applied the log that it had at
+// the start.
 func (m *Member) knownMembers() (members []membership.Member, known bool) {
 	v := m.state.AcquireView()
 	defer v.Release()
@@ -290,7 +303,8 @@ func (m *Member) hashKV(revision int64) (mvcc.Hash, int64, error) {
 	return h, v.KV.CurrentRevision(), err
 }
 
-// renewForMember renews leases for another member, which has received the keep-alives of clients. Only the leader can renew leases.
+// renewForMember renews leases for another member, which has received the keep-alives of clients.
+// Only the leader can renew leases.
 func (m *Member) renewForMember(ctx context.Context, ids []int64) (ttls []int64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, m.requestTimeout)
 	defer cancel()
@@ -307,14 +321,16 @@ func (m *Member) isDowngrading(ctx context.Context) (bool, error) {
 	return v.Members.Downgrade().Enabled, nil
 }
 
-// joinProgress returns how much data of the cluster this member has received, for the time in which it joins and serves no clients yet.
+// joinProgress returns how much data of the cluster this member has received, for the time in which
+// it joins and serves no clients yet.
 func (m *Member) joinProgress() (j peers.JoinProgress, err error) {
 	j.Received, err = dirSize(filepath.Join(memberDirectory(m.cfg), datadir.ReceivedDir))
 	j.Applied = m.state.AppliedIndex()
 	return j, err
 }
 
-// dirSize returns the size of the files in a directory. It ignores files that are removed meanwhile.
+// dirSize returns the size of the files in a directory. It ignores files that are removed
+// meanwhile.
 func dirSize(dir string) (size int64, err error) {
 	files, err := os.ReadDir(dir)
 	for _, file := range files {

@@ -24,8 +24,9 @@ import (
 // serverVersion is the version of etcd that this program implements.
 var serverVersion = version.Version
 
-// publishAttributes writes the name and the client URLs of this member to the membership, which every member has. From then on the other members
-// know that this one has started. publishAttributes then closes the channel of Ready, and the member begins to serve clients.
+// publishAttributes writes the name and the client URLs of this member to the membership, which
+// every member has. From then on the other members know that this one has started.
+// publishAttributes then closes the channel of Ready, and the member begins to serve clients.
 func (m *Member) publishAttributes(ctx context.Context) error {
 	urls := make([]string, 0, len(m.cfg.AdvertiseClientURLs))
 	for _, u := range m.cfg.AdvertiseClientURLs {
@@ -51,14 +52,15 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 		return err
 	}
 	becomeReady := sync.OnceFunc(func() { close(m.ready) })
-	// The attributes are proposed even if the state already has them. After a restart, the log may have later entries with other attributes, which are
-	// not applied yet.
+	// The attributes are proposed even if the state already has them. After a restart, the log may
+	// have later entries with other attributes, which are not applied yet.
 	for {
 		res, err := m.Propose(ctx, request())
 		if err == nil && res.Err == nil && published() {
 			break
 		}
-		// While full disks prevent all writes, a restarted member serves reads, because the membership has its attributes from an earlier run.
+		// While full disks prevent all writes, a restarted member serves reads, because the
+		// membership has its attributes from an earlier run.
 		if m.awaitsRoom() && published() {
 			becomeReady()
 		}
@@ -76,10 +78,12 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 // membershipPoll is how often awaitMembership checks the state.
 const membershipPoll = 10 * time.Millisecond
 
-// awaitMembership waits until this member's own state lists it as a member. It returns false if ctx ends first.
+// awaitMembership waits until this member's own state lists it as a member. It returns false if ctx
+// ends first.
 //
-// A joining member must wait for that before it proposes anything, because it may first receive the data of the cluster as a snapshot. If the
-// snapshot contained the effect of a proposal, the member would never apply the entry of the proposal, and the proposal would get no answer.
+// A joining member must wait for that before it proposes anything, because it may first receive the
+// data of the cluster as a snapshot. If the snapshot contained the effect of a proposal, the member
+// would never apply the entry of the proposal, and the proposal would get no answer.
 func (m *Member) awaitMembership(ctx context.Context) bool {
 	for {
 		v := m.state.AcquireView()
@@ -96,12 +100,13 @@ func (m *Member) awaitMembership(ctx context.Context) bool {
 	}
 }
 
-// endFirstRun ends the first run of a member that has begun without data, see start.FirstRun. It does nothing for other members. It first makes a
-// linearizable read, to check that the cluster has no record of an earlier run of this member. This must happen before publishAttributes writes the
+// endFirstRun ends the first run of a member that has begun without data, see start.FirstRun. It
+// does nothing for other members. It first makes a linearizable read, to check that the cluster has
+// no record of an earlier run of this member. This must happen before publishAttributes writes the
 // attributes, because the attributes are that record.
 //
-// ended is false if the member stops before, or if it has run before and must not run without its data. In the second case err says so. task is what
-// the caller wants to do, for log lines.
+// ended is false if the member stops before, or if it has run before and must not run without its
+// data. In the second case err says so. task is what the caller wants to do, for log lines.
 func (m *Member) endFirstRun(ctx context.Context, task string) (ended bool, err error) {
 	for m.firstRun != nil {
 		v, err := m.Read(ctx, true)
@@ -121,13 +126,15 @@ func (m *Member) endFirstRun(ctx context.Context, task string) (ended bool, err 
 // proposeRetryDelay is the time between two attempts.
 const proposeRetryDelay = 100 * time.Millisecond
 
-// awaitsRoom reports whether full disks prevent proposals of this member: its own disk, or those of so many members that no majority can take
-// writes. It returns false if the proposals fail only until members that are not connected now are back.
+// awaitsRoom reports whether full disks prevent proposals of this member: its own disk, or those of
+// so many members that no majority can take writes. It returns false if the proposals fail only
+// until members that are not connected now are back.
 func (m *Member) awaitsRoom() bool {
 	return m.disks.IsHalted() || m.disks.RefusesAll() && !m.disks.RefusesUntilReconnect()
 }
 
-// awaitRetry logs why an attempt to do a task has failed, and returns true after proposeRetryDelay. It returns false if the member stops.
+// awaitRetry logs why an attempt to do a task has failed, and returns true after proposeRetryDelay.
+// It returns false if the member stops.
 func (m *Member) awaitRetry(ctx context.Context, task string, err error) bool {
 	if ctx.Err() != nil || errors.Is(err, consensus.ErrStopped) {
 		return false
@@ -151,11 +158,13 @@ func (m *Member) awaitRetry(ctx context.Context, task string, err error) bool {
 const (
 	// voteInterval is how often a learner checks whether it should have a vote.
 	voteInterval = time.Second
-	// joinRequestAge is how long another machine counts as waiting after its last request to join, which it repeats more often.
+	// joinRequestAge is how long another machine counts as waiting after its last request to join,
+	// which it repeats more often.
 	joinRequestAge = 30 * time.Second
 )
 
-// requestVote asks the leader to promote this member, which has joined the cluster as a learner by itself, until it has a vote.
+// requestVote asks the leader to promote this member, which has joined the cluster as a learner by
+// itself, until it has a vote.
 func (m *Member) requestVote(ctx context.Context) error {
 	ticker := time.NewTicker(voteInterval)
 	defer ticker.Stop()
@@ -168,7 +177,8 @@ func (m *Member) requestVote(ctx context.Context) error {
 			return nil
 		}
 		if member.IsClosed(m.ready) && m.mayVote(members) {
-			// The leader trusts the name only if this member has a certificate. Without users, and if the leader runs etcd, it needs none.
+			// The leader trusts the name only if this member has a certificate. Without users, and
+			// if the leader runs etcd, it needs none.
 			_, err := m.operator.PromoteByLeader(ctx, m.id.Member, auth.ForwardedCaller{User: auth.RootUser})
 			if err != nil && ctx.Err() == nil && err.Error() != logged {
 				logged = err.Error()
@@ -197,8 +207,9 @@ func (m *Member) logRefusedVote(err error, members []membership.Member) {
 		zap.String("advice", "run "+promote))
 }
 
-// mayVote reports whether the cluster is better off if this learner gets a vote now. An even number of voters survives no more losses than one voter less.
-// So this member waits for another machine to join, and until all voters are connected.
+// mayVote reports whether the cluster is better off if this learner gets a vote now. An even number
+// of voters survives no more losses than one voter less. So this member waits for another machine
+// to join, and until all voters are connected.
 func (m *Member) mayVote(members []membership.Member) bool {
 	for _, other := range members {
 		if !other.IsLearner && m.peers.ActiveSince(other.ID).IsZero() {

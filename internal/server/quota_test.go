@@ -50,8 +50,8 @@ func disarm(t *testing.T, m *Member) {
 	require.Empty(t, alarms(m))
 }
 
-// TestQuota fills a member from several clients: they all hear of it, one alarm is raised, what makes room is
-// admitted, and with room and without the alarm writes are taken again.
+// TestQuota fills a member from several clients: they all hear of it, one alarm is raised, what
+// makes room is admitted, and with room and without the alarm writes are taken again.
 func TestQuota(t *testing.T) {
 	for _, engineName := range engines.DescribeAll().BuiltNames() {
 		t.Run(engineName, func(t *testing.T) {
@@ -83,7 +83,9 @@ func TestQuota(t *testing.T) {
 
 			refused := []*pb.InternalRaftRequest{
 				put("", ""), {LeaseGrant: &pb.LeaseGrantRequest{ID: 1, TTL: 100}},
-				{Txn: &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put("a", "").Put}}}}},
+				{Txn: &pb.TxnRequest{
+					Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put("a", "").Put}}},
+				}},
 			}
 			for _, req := range refused {
 				require.ErrorIs(t, admitted(m, req), state.ErrNoSpace)
@@ -104,7 +106,8 @@ func TestQuota(t *testing.T) {
 				Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: all}}},
 			}}))
 			current, _ := m.state.Revisions()
-			require.NoError(t, admitted(m, &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: current}}))
+			require.NoError(t,
+				admitted(m, &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: current}}))
 			require.NoError(t, m.AwaitCompaction(t.Context(), current))
 			require.ErrorIs(t, admitted(m, put("a", "")), state.ErrNoSpace, "an alarm must be disarmed")
 			disarm(t, m)
@@ -119,8 +122,8 @@ func TestQuota(t *testing.T) {
 	}
 }
 
-// TestAppliedOverQuota: a write that was admitted elsewhere, or just before the store was full, is applied,
-// and the alarm is raised whether a client waits for the response or not.
+// TestAppliedOverQuota: a write that was admitted elsewhere, or just before the store was full, is
+// applied, and the alarm is raised whether a client waits for the response or not.
 func TestAppliedOverQuota(t *testing.T) {
 	cfg := quietConfig(t, config.EngineMemory)
 	cfg.QuotaBackendBytes = 8 << 10
@@ -138,8 +141,8 @@ func TestAppliedOverQuota(t *testing.T) {
 	require.EqualValues(t, 2, versionOf(t, m, "a"))
 }
 
-// TestQuotaAfterCrash: what was over the quota long ago, and is applied once more after a crash, brings no alarm
-// back that was disarmed since.
+// TestQuotaAfterCrash: what was over the quota long ago, and is applied once more after a crash,
+// brings no alarm back that was disarmed since.
 func TestQuotaAfterCrash(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := quietConfig(t, config.EngineMemory)
@@ -202,7 +205,8 @@ type smallDisk struct{ disk }
 
 func (smallDisk) Space() (datadir.Space, error) { return datadir.Space{FlushBytes: 4 << 20}, nil }
 
-// awaitRefusal waits until the only member of a cluster refuses data for lack of space, or takes it again.
+// awaitRefusal waits until the only member of a cluster refuses data for lack of space, or takes it
+// again.
 func awaitRefusal(t *testing.T, m *Member, refuses bool) {
 	t.Helper()
 	require.Eventually(t, func() bool { return m.disks.RefusesData() == refuses }, testPatience, time.Millisecond)

@@ -7,8 +7,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 )
 
-// Reload applies those settings of cfg that may change while the member runs, and ignores the others. If it returns an error, it has changed
-// nothing. Calls must not overlap.
+// Reload applies those settings of cfg that may change while the member runs, and ignores the
+// others. If it returns an error, it has changed nothing. Calls must not overlap.
 func (m *Member) Reload(cfg *config.Config) error {
 	settings, err := cfg.LiveSettings()
 	if err != nil {
@@ -33,7 +33,8 @@ func (m *Member) Reload(cfg *config.Config) error {
 	return nil
 }
 
-// LoopbackTLS returns the TLS configuration for connections of this process to its own client URLs, nil if none has TLS.
+// LoopbackTLS returns the TLS configuration for connections of this process to its own client URLs,
+// nil if none has TLS.
 func (m *Member) LoopbackTLS() *tls.Config {
 	if m.frontend.ClientTLS == nil {
 		return nil

@@ -14,8 +14,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// TestReplaceAfter: a member that has lost its data is replaced as soon as it is started without, also if the leader changes meanwhile. One that comes back
-// with its data keeps its place.
+// TestReplaceAfter: a member that has lost its data is replaced as soon as it is started without,
+// also if the leader changes meanwhile. One that comes back with its data keeps its place.
 func TestReplaceAfter(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	f := newFleetWith(t, config.EngineMemory, 3, func(c *config.Config) { c.ReplaceAfter = time.Second })
@@ -67,8 +67,9 @@ func TestReplaceAfter(t *testing.T) {
 	f.requireEqual()
 }
 
-// TestReplacementEndsWithSnapshot: a lost voter that comes back so late that it needs a snapshot keeps its place too. While the data of other members
-// differs, its copy may be the correct one, so its replacement does not begin.
+// TestReplacementEndsWithSnapshot: a lost voter that comes back so late that it needs a snapshot
+// keeps its place too. While the data of other members differs, its copy may be the correct one, so
+// its replacement does not begin.
 func TestReplacementEndsWithSnapshot(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	f := newFleetWith(t, config.EngineMemory, 3, func(c *config.Config) { c.ReplaceAfter = time.Second })
@@ -76,14 +77,18 @@ func TestReplacementEndsWithSnapshot(t *testing.T) {
 	lost, leader := (at+1)%3, f.members[at]
 	setAlarm := func(action pb.AlarmRequest_AlarmAction) {
 		t.Helper()
-		require.NoError(t, leader.Commit(t.Context(), &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{Action: action, Alarm: pb.AlarmType_CORRUPT}}))
+		require.NoError(t, leader.Commit(t.Context(),
+			&pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{Action: action, Alarm: pb.AlarmType_CORRUPT}}))
 	}
 	healthy := f.members[(at+2)%3].id.Member
-	require.Eventually(t, func() bool { return leader.operator.Connected(healthy).Stable }, fleetPatience, 10*time.Millisecond)
+	require.Eventually(t, func() bool { return leader.operator.Connected(healthy).Stable }, fleetPatience,
+		10*time.Millisecond)
 	setAlarm(pb.AlarmRequest_ACTIVATE)
 	before := leader.appliedMembers()
 	f.crash(lost)
-	require.Eventually(t, func() bool { return f.lines[at].FilterMessage("cannot replace a lost member at the moment").Len() > 0 },
+	require.Eventually(t, func() bool {
+		return f.lines[at].FilterMessage("cannot replace a lost member at the moment").Len() > 0
+	},
 		fleetPatience, 10*time.Millisecond)
 	require.Equal(t, before, leader.appliedMembers())
 
@@ -93,18 +98,21 @@ func TestReplacementEndsWithSnapshot(t *testing.T) {
 		f.put(at, "k", "v")
 	}
 	f.open(lost)
-	require.Eventually(t, func() bool { return reflect.DeepEqual(before, leader.appliedMembers()) }, fleetPatience, 10*time.Millisecond)
+	require.Eventually(t, func() bool { return reflect.DeepEqual(before, leader.appliedMembers()) }, fleetPatience,
+		10*time.Millisecond)
 	f.requireEqual()
 }
 
-// TestReplacementKeepsMajority: a lost voter that needs a snapshot completes the majority when another voter is lost after its replacement has begun.
+// TestReplacementKeepsMajority: a lost voter that needs a snapshot completes the majority when
+// another voter is lost after its replacement has begun.
 func TestReplacementKeepsMajority(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	f := newFleetWith(t, config.EngineMemory, 3, func(c *config.Config) { c.ReplaceAfter = time.Second })
 	at := f.leader()
 	lost, other := (at+1)%3, (at+2)%3
 	f.crash(lost)
-	require.Eventually(t, func() bool { return len(f.members[at].appliedMembers()) == 4 }, fleetPatience, 10*time.Millisecond)
+	require.Eventually(t, func() bool { return len(f.members[at].appliedMembers()) == 4 }, fleetPatience,
+		10*time.Millisecond)
 	for range 100 { // more than the log keeps
 		f.put(at, "k", "v")
 	}
@@ -114,21 +122,24 @@ func TestReplacementKeepsMajority(t *testing.T) {
 	f.require("with", "two")
 }
 
-// TestLeaseOfReplacedLeader: a lost voter that comes back during its replacement can lead. Then the others reach it to renew leases.
+// TestLeaseOfReplacedLeader: a lost voter that comes back during its replacement can lead. Then the
+// others reach it to renew leases.
 func TestLeaseOfReplacedLeader(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 3)
 	at := f.leader()
 	next := f.members[(at+1)%3].id.Member
-	begin, err := membership.Replacement{Lost: next}.Next(f.members[at].appliedMembers(), func(id uint64) membership.Health {
-		if id == next {
-			return membership.Down
-		}
-		return membership.Healthy
-	})
+	begin, err := membership.Replacement{Lost: next}.Next(f.members[at].appliedMembers(),
+		func(id uint64) membership.Health {
+			if id == next {
+				return membership.Down
+			}
+			return membership.Healthy
+		})
 	require.NoError(t, err)
 	_, err = f.members[at].operator.Reconfigure(t.Context(), begin)
 	require.NoError(t, err)
-	// raft ignores a transfer to a member that has not applied the change yet, and MoveLeader then waits until its context ends.
+	// raft ignores a transfer to a member that has not applied the change yet, and MoveLeader then
+	// waits until its context ends.
 	require.Eventually(t, func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()

@@ -75,11 +75,13 @@ func TestTryPropose(t *testing.T) {
 	require.Empty(t, ended)
 }
 
-// BenchmarkRequests is what frequent requests take from client to client, with the client's own allocations:
+// BenchmarkRequests is what frequent requests take from client to client, with the client's own
+// allocations:
 //
 //	go test -run '^$' -bench Requests -benchtime 50000x ./internal/server
 //
-// Requests whose names begin with "worker" run on a worker. The others begin on the reader of their connection.
+// Requests whose names begin with "worker" run on a worker. The others begin on the reader of their
+// connection.
 func BenchmarkRequests(b *testing.B) {
 	m := benchMember(b, config.EngineMemory)
 	conn, err := m.frontend.rpc.DialLoopback()
@@ -87,7 +89,9 @@ func BenchmarkRequests(b *testing.B) {
 	kv, lease := pb.NewKVClient(conn), pb.NewLeaseClient(conn)
 	key, value := []byte("k"), make([]byte, 256)
 	put := func(key string) *pb.RequestOp {
-		return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: value}}}
+		return &pb.RequestOp{
+			Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: value}},
+		}
 	}
 	guard := []*pb.Compare{{Key: key, Target: pb.Compare_VERSION, Result: pb.Compare_GREATER}}
 	for _, tc := range []struct {

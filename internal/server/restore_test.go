@@ -71,10 +71,11 @@ func TestRestore(t *testing.T) {
 				cfg.WALDir = filepath.Join(t.TempDir(), "wal")
 			}
 			steps := map[string]bool{}
-			c, err := offline.RestoreSnapshot(t.Context(), cfg, datadir.RestoreOptions{Snapshot: file, Progress: func(step string, _, total int64) {
-				steps[step] = true
-				require.Positive(t, total)
-			}})
+			c, err := offline.RestoreSnapshot(t.Context(), cfg,
+				datadir.RestoreOptions{Snapshot: file, Progress: func(step string, _, total int64) {
+					steps[step] = true
+					require.Positive(t, total)
+				}})
 			require.NoError(t, err)
 			require.Equal(t, []int{2, 1}, []int{c.Keys, c.Members})
 			require.Equal(t, map[string]bool{"checking": true, "restoring": true}, steps)
@@ -97,8 +98,8 @@ func TestRestore(t *testing.T) {
 	}
 }
 
-// TestRestoreCluster restores one of three members and compares what it begins with with what each of them must
-// begin with.
+// TestRestoreCluster restores one of three members and compares what it begins with with what each
+// of them must begin with.
 func TestRestoreCluster(t *testing.T) {
 	file := saved(t)
 	cfg := quietConfig(t, config.EngineMemory)
@@ -127,7 +128,8 @@ func TestRestoreCluster(t *testing.T) {
 	log, restored, err := d.OpenLog(at.Index)
 	require.NoError(t, err)
 	require.NoError(t, log.Close())
-	require.Equal(t, wal.Metadata{NodeID: told.Self.ID, ClusterID: membership.ClusterID(told.Members)}, restored.Metadata)
+	require.Equal(t, wal.Metadata{NodeID: told.Self.ID, ClusterID: membership.ClusterID(told.Members)},
+		restored.Metadata)
 	require.Equal(t, []uint64{1, at.ConfState.GetVoters()[0], 3},
 		[]uint64{restored.HardState.GetTerm(), restored.HardState.GetVote(), restored.HardState.GetCommit()})
 	require.Empty(t, restored.Entries)
@@ -155,20 +157,49 @@ func TestFailedRestoresLeaveNothing(t *testing.T) {
 		is     error
 		want   string
 	}{
-		"no file":            {file: filepath.Join(t.TempDir(), "none"), is: os.ErrNotExist},
-		"a flipped bit":      {file: spoiled(func(b []byte) []byte { b[5000] ^= 1; return b }), is: etcdfile.ErrDamaged, want: "its SHA-256 is"},
-		"no checksum":        {file: spoiled(func(b []byte) []byte { return b[:len(b)-32] }), want: "snapshot missing hash but --skip-hash-check=false"},
-		"cut off":            {file: spoiled(func(b []byte) []byte { return b[:8192] }), skip: true, is: etcdfile.ErrDamaged, want: "is cut off"},
-		"cut off, checksum":  {file: spoiled(func(b []byte) []byte { return b[:8192] }), is: etcdfile.ErrDamaged, want: "is cut off"},
-		"empty":              {file: spoiled(func(b []byte) []byte { return nil }), is: etcdfile.ErrDamaged, want: "it is empty"},
-		"a bad page":         {file: spoiled(func(b []byte) []byte { b[2*4096] ^= 1; b[3*4096] ^= 1; b[4*4096] ^= 1; return b }), skip: true, is: etcdfile.ErrDamaged, want: "page"},
-		"interrupted":        {ctx: canceled, is: context.Canceled},
-		"not in the cluster": {change: func(cfg *config.Config) { cfg.Name = "other" }, want: `couldn't find local name "other"`},
+		"no file": {file: filepath.Join(t.TempDir(), "none"), is: os.ErrNotExist},
+		"a flipped bit": {
+			file: spoiled(func(b []byte) []byte { b[5000] ^= 1; return b }),
+			is:   etcdfile.ErrDamaged,
+			want: "its SHA-256 is",
+		},
+		"no checksum": {
+			file: spoiled(func(b []byte) []byte { return b[:len(b)-32] }),
+			want: "snapshot missing hash but --skip-hash-check=false",
+		},
+		"cut off": {
+			file: spoiled(func(b []byte) []byte { return b[:8192] }),
+			skip: true,
+			is:   etcdfile.ErrDamaged,
+			want: "is cut off",
+		},
+		"cut off, checksum": {
+			file: spoiled(func(b []byte) []byte { return b[:8192] }),
+			is:   etcdfile.ErrDamaged,
+			want: "is cut off",
+		},
+		"empty": {
+			file: spoiled(func(b []byte) []byte { return nil }),
+			is:   etcdfile.ErrDamaged,
+			want: "it is empty",
+		},
+		"a bad page": {
+			file: spoiled(func(b []byte) []byte { b[2*4096] ^= 1; b[3*4096] ^= 1; b[4*4096] ^= 1; return b }),
+			skip: true,
+			is:   etcdfile.ErrDamaged,
+			want: "page",
+		},
+		"interrupted": {ctx: canceled, is: context.Canceled},
+		"not in the cluster": {
+			change: func(cfg *config.Config) { cfg.Name = "other" },
+			want:   `couldn't find local name "other"`,
+		},
 		"other peer URLs": {change: func(cfg *config.Config) {
 			cfg.AdvertisePeerURLs = []url.URL{{Scheme: "http", Host: "127.0.0.1:1"}}
 		}, want: "but missing from --initial-advertise-peer-urls=http://127.0.0.1:1"},
 		"same URLs twice": {change: func(cfg *config.Config) {
-			cfg.Name, cfg.InitialCluster, cfg.AdvertisePeerURLs = "a", "a=http://a:1,b=http://a:1", []url.URL{{Scheme: "http", Host: "a:1"}}
+			cfg.Name, cfg.InitialCluster, cfg.AdvertisePeerURLs = "a", "a=http://a:1,b=http://a:1",
+				[]url.URL{{Scheme: "http", Host: "a:1"}}
 		}, want: "has duplicate url"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -184,7 +215,8 @@ func TestFailedRestoresLeaveNothing(t *testing.T) {
 			if tc.ctx == nil {
 				tc.ctx = t.Context()
 			}
-			_, err := offline.RestoreSnapshot(tc.ctx, cfg, datadir.RestoreOptions{Snapshot: tc.file, SkipHashCheck: tc.skip})
+			_, err := offline.RestoreSnapshot(tc.ctx, cfg,
+				datadir.RestoreOptions{Snapshot: tc.file, SkipHashCheck: tc.skip})
 			require.Error(t, err)
 			require.ErrorContains(t, err, tc.want)
 			if tc.is != nil {
@@ -248,7 +280,8 @@ func (f keptNote) Remove(name string) error {
 	return f.System.Remove(name)
 }
 
-// TestRestoreKeepsWholeMember: what fails once the member is in its place takes nothing away from it.
+// TestRestoreKeepsWholeMember: what fails once the member is in its place takes nothing away from
+// it.
 func TestRestoreKeepsWholeMember(t *testing.T) {
 	cfg := quietConfig(t, config.EngineMemory)
 	cfg.WALDir = filepath.Join(t.TempDir(), "wal")
@@ -256,15 +289,16 @@ func TestRestoreKeepsWholeMember(t *testing.T) {
 	require.NoError(t, err)
 	o := dataDirOptions(cfg, zap.NewNop())
 	o.Files = keptNote{o.Files}
-	_, err = datadir.Restore(t.Context(), o, datadir.RestoreOptions{Snapshot: saved(t), Members: told.Members, Self: told.Self})
+	_, err = datadir.Restore(t.Context(), o,
+		datadir.RestoreOptions{Snapshot: saved(t), Members: told.Members, Self: told.Self})
 	require.ErrorIs(t, err, errCutOff)
 	m := serve(t, cfg)
 	require.Equal(t, int64(2), versionOf(t, m, "a"))
 	stop(t, m)
 }
 
-// TestRestoreSparesOthers: a restore replaces a log only if an earlier restore to the same place left it behind. Other logs
-// stay, and so do the files of a restore that still runs.
+// TestRestoreSparesOthers: a restore replaces a log only if an earlier restore to the same place
+// left it behind. Other logs stay, and so do the files of a restore that still runs.
 func TestRestoreSparesOthers(t *testing.T) {
 	file := saved(t)
 	cfg := quietConfig(t, config.EngineMemory)
@@ -288,7 +322,8 @@ func TestRestoreSparesOthers(t *testing.T) {
 	require.DirExists(t, dir)
 }
 
-// TestRestoredDataIsInNoLog: a member whose data came from a file, and are gone or older than its log, does not start with less.
+// TestRestoredDataIsInNoLog: a member whose data came from a file, and are gone or older than its
+// log, does not start with less.
 func TestRestoredDataIsInNoLog(t *testing.T) {
 	t.Parallel()
 	file := saved(t)

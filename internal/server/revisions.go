@@ -16,21 +16,25 @@ import (
 )
 
 const (
-	// revisionTimeInterval is how often the current revision is recorded with its time. The times of revisions are as exact as that.
+	// revisionTimeInterval is how often the current revision is recorded with its time. The times
+	// of revisions are as exact as that.
 	revisionTimeInterval = time.Second
-	// idleTimeInterval makes a member without writes skip every second sample. The samples are then two seconds apart, which is less than
-	// history.MaxGap even if one is late.
+	// idleTimeInterval makes a member without writes skip every second sample. The samples are then
+	// two seconds apart, which is less than history.MaxGap even if one is late.
 	idleTimeInterval = 1500 * time.Millisecond
-	// writersInterval is how often the writers of revisions are saved. A crash loses the writers since the last save. The member learns them again
-	// if it applies the log entries of these revisions again.
+	// writersInterval is how often the writers of revisions are saved. A crash loses the writers
+	// since the last save. The member learns them again if it applies the log entries of these
+	// revisions again.
 	writersInterval = time.Minute
 )
 
-// revisionHistory records which revision was current at which time, and which user wrote each revision. The commands history, diff and undo need it.
+// revisionHistory records which revision was current at which time, and which user wrote each
+// revision. The commands history, diff and undo need it.
 type revisionHistory struct {
 	member  *Member
 	writers history.WriterIndex
-	// times is the index in file, nil if file is nil. Lookups read it without mu, so they never wait for a sample.
+	// times is the index in file, nil if file is nil. Lookups read it without mu, so they never
+	// wait for a sample.
 	times atomic.Pointer[history.TimeIndex]
 
 	mu     sync.Mutex        // held while a sample is taken
@@ -38,7 +42,8 @@ type revisionHistory struct {
 	closed bool              // close was called, or the file could not be opened
 }
 
-// newRevisionHistory returns the history of a starting member, with the writers that an earlier run has saved.
+// newRevisionHistory returns the history of a starting member, with the writers that an earlier run
+// has saved.
 func newRevisionHistory(m *Member) *revisionHistory {
 	r := &revisionHistory{member: m, writers: history.WriterIndex{Limit: history.MaxSpans}}
 	if err := r.writers.Load(m.disk.FileSystem(), r.path(datadir.WritersFile)); err != nil {
@@ -46,8 +51,9 @@ func newRevisionHistory(m *Member) *revisionHistory {
 	}
 	v := m.state.AcquireView()
 	defer v.Release()
-	// Remove the writers of revisions that the state does not have yet. The member records them again when it applies the log entries. If the data
-	// directory is a copy that was made while the member ran, these revisions may even get other contents now.
+	// Remove the writers of revisions that the state does not have yet. The member records them
+	// again when it applies the log entries. If the data directory is a copy that was made while
+	// the member ran, these revisions may even get other contents now.
 	r.writers.Cut(v.KV.CurrentRevision())
 	r.writers.Skip(v.KV.CurrentRevision()) // the file may also lack the last revisions, whose writers are then unknown
 	return r
@@ -58,7 +64,8 @@ func (r *revisionHistory) path(name string) string {
 	return filepath.Join(filepath.Dir(r.member.disk.IndexFile()), name)
 }
 
-// record adds the writers of the revisions that a turn, a group of log entries, has produced. The applier calls it after each turn.
+// record adds the writers of the revisions that a turn, a group of log entries, has produced. The
+// applier calls it after each turn.
 func (r *revisionHistory) record(t *state.ApplyResult) {
 	last := r.writers.Last()
 	for _, o := range t.Outcomes {
@@ -77,13 +84,16 @@ func (r *revisionHistory) saveWriters() {
 	}
 }
 
-// run takes a sample every second until ctx ends. It also saves the writers of revisions from time to time.
+// run takes a sample every second until ctx ends. It also saves the writers of revisions from time
+// to time.
 func (r *revisionHistory) run(ctx context.Context) error {
 	ticker := time.NewTicker(revisionTimeInterval)
 	defer ticker.Stop()
 	save := time.NewTicker(writersInterval)
 	defer save.Stop()
-	r.sample(ctx, 0) // waits for a leader, like the first writes. Without an earlier sample, their times would be unknown
+	// waits for a leader, like the first writes. Without an earlier sample, their times would be
+	// unknown
+	r.sample(ctx, 0)
 	for {
 		select {
 		case <-ctx.Done():
@@ -97,8 +107,8 @@ func (r *revisionHistory) run(ctx context.Context) error {
 	}
 }
 
-// open opens the file with the times of revisions, unless it is open already. After a failure or close it does not try again. The result is whether
-// the file is open. The caller must hold mu.
+// open opens the file with the times of revisions, unless it is open already. After a failure or
+// close it does not try again. The result is whether the file is open. The caller must hold mu.
 func (r *revisionHistory) open() bool {
 	if r.file != nil || r.closed {
 		return r.file != nil
@@ -106,7 +116,8 @@ func (r *revisionHistory) open() bool {
 	file, err := history.OpenTimes(r.member.disk.FileSystem(), r.path(datadir.TimesFile))
 	if err != nil {
 		r.closed = true
-		r.member.lg.Warn("the times of revisions are not recorded; undo and diff need revisions instead of times", zap.Error(err))
+		r.member.lg.Warn("the times of revisions are not recorded; undo and diff need revisions instead of times",
+			zap.Error(err))
 		return false
 	}
 	r.file = file
@@ -129,8 +140,9 @@ func (r *revisionHistory) close() {
 	r.file = nil
 }
 
-// sample records that the current revision of the cluster is current now. It records nothing if this member is not up to date, or if it has recorded
-// the same revision less than the duration idle ago.
+// sample records that the current revision of the cluster is current now. It records nothing if
+// this member is not up to date, or if it has recorded the same revision less than the duration
+// idle ago.
 func (r *revisionHistory) sample(ctx context.Context, idle time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -146,9 +158,12 @@ func (r *revisionHistory) sample(ctx context.Context, idle time.Duration) {
 	}
 }
 
-// readRevision returns the current revision of the cluster, by a linearizable read. ok is false if the read fails. To save such reads, ok is also
-// false if the last sample in x has the revision of this member's state and is younger than idle.
-func (r *revisionHistory) readRevision(ctx context.Context, x *history.TimeIndex, idle time.Duration) (revision int64, ok bool) {
+// readRevision returns the current revision of the cluster, by a linearizable read. ok is false if
+// the read fails. To save such reads, ok is also false if the last sample in x has the revision of
+// this member's state and is younger than idle.
+func (r *revisionHistory) readRevision(
+	ctx context.Context, x *history.TimeIndex, idle time.Duration,
+) (revision int64, ok bool) {
 	begun := time.Now()
 	v := r.member.state.AcquireView()
 	local := v.KV.CurrentRevision()
@@ -156,7 +171,8 @@ func (r *revisionHistory) readRevision(ctx context.Context, x *history.TimeIndex
 	if at, revision := x.Last(); revision == local && begun.Sub(at) < idle && !begun.Before(at) {
 		return 0, false
 	}
-	// The revision was current at some time between begun and the end of the read. The timeout limits this uncertainty.
+	// The revision was current at some time between begun and the end of the read. The timeout
+	// limits this uncertainty.
 	ctx, cancel := context.WithTimeout(ctx, revisionTimeInterval)
 	defer cancel()
 	v, err := r.member.Read(ctx, true)
@@ -167,7 +183,8 @@ func (r *revisionHistory) readRevision(ctx context.Context, x *history.TimeIndex
 	return v.KV.CurrentRevision(), true
 }
 
-// RefreshRevisions implements httpapi.RevisionFinder. It writes nothing to the disk, because clients without any permission can call it.
+// RefreshRevisions implements httpapi.RevisionFinder. It writes nothing to the disk, because
+// clients without any permission can call it.
 func (r *revisionHistory) RefreshRevisions(ctx context.Context) {
 	x := r.times.Load()
 	if x == nil { // no sample was taken yet, or the history is closed

@@ -105,7 +105,8 @@ func (r *revoking) watch(ctx context.Context, conn *grpc.ClientConn, key string)
 
 // openStreams opens each kind of gRPC stream, and returns functions that wait for their ends.
 func (r *revoking) openStreams(ctx context.Context, conn *grpc.ClientConn, name string) map[string]func() error {
-	held, err := v3lockpb.NewLockClient(r.root.ActiveConnection()).Lock(r.ctx, &v3lockpb.LockRequest{Name: []byte(name)})
+	held, err := v3lockpb.NewLockClient(r.root.ActiveConnection()).Lock(r.ctx,
+		&v3lockpb.LockRequest{Name: []byte(name)})
 	require.NoError(r.t, err)
 	observed, err := v3electionpb.NewElectionClient(conn).Observe(ctx, &v3electionpb.LeaderRequest{Name: []byte(name)})
 	require.NoError(r.t, err)
@@ -129,8 +130,8 @@ func (r *revoking) openStreams(ctx context.Context, conn *grpc.ClientConn, name 
 	}
 }
 
-// openWebStreams opens a watch over HTTP/1.1, HTTP/2 and a websocket. It returns functions that wait
-// for their ends, and return what has arrived until then.
+// openWebStreams opens a watch over HTTP/1.1, HTTP/2 and a websocket. It returns functions that
+// wait for their ends, and return what has arrived until then.
 func (r *revoking) openWebStreams(certificate *servertest.Pair, token string) (ends []func() string) {
 	address := r.ClientURLs()[0] + "/v3/watch"
 	create := fmt.Sprintf(`{"create_request":{"key":%q}}`, base64.StdEncoding.EncodeToString([]byte("a/k")))
@@ -165,7 +166,8 @@ func (r *revoking) openWebStreams(certificate *servertest.Pair, token string) (e
 	return append(ends, func() string { _, last, _ := socket.Read(r.ctx); return string(last) })
 }
 
-// awaitWatches waits until the member has a number of watches, including those of locks and elections.
+// awaitWatches waits until the member has a number of watches, including those of locks and
+// elections.
 func (r *revoking) awaitWatches(n int) {
 	r.t.Helper()
 	require.Eventually(r.t, func() bool {
@@ -179,7 +181,8 @@ func forBothTransports(t *testing.T, test func(t *testing.T, r *revoking)) {
 		"own transport, simple tokens": func(*config.Config) {},
 		"grpc-go, signed tokens": func(cfg *config.Config) {
 			cfg.GRPC.Transport = config.TransportGRPCGo
-			cfg.Auth.Token = "jwt,sign-method=HS256,priv-key=" + servertest.WriteFile(t, t.TempDir(), "key", []byte("key"))
+			cfg.Auth.Token = "jwt,sign-method=HS256,priv-key=" + servertest.WriteFile(t, t.TempDir(), "key",
+				[]byte("key"))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -217,7 +220,8 @@ func TestRevokedCertificateLosesAccess(t *testing.T) {
 
 		_, _, err = r.get(t, r.ca.ClientConfig(revoked), true, "https://"+r.frontend.Peer[0].Addr().String()+"/members")
 		require.Error(t, err, "the peer port has the same authority")
-		named := zap.String("certificate", fmt.Sprintf("CN=alice (serial %x of CN=authority)", revoked.Certificate.SerialNumber))
+		named := zap.String("certificate",
+			fmt.Sprintf("CN=alice (serial %x of CN=authority)", revoked.Certificate.SerialNumber))
 		for _, message := range []string{"closing a connection with a client", "rejected connection on peer endpoint"} {
 			require.Eventually(t, func() bool {
 				return r.logs.FilterMessageSnippet(message).FilterField(named).Len() > 0
@@ -246,7 +250,11 @@ func TestDeletedUserLosesAccess(t *testing.T) {
 		}()
 
 		c, err := clientv3.New(clientv3.Config{
-			Endpoints: r.ClientURLs(), TLS: r.ca.ClientConfig(nameless), Username: "alice", Password: "secret", Logger: zap.NewNop(),
+			Endpoints: r.ClientURLs(),
+			TLS:       r.ca.ClientConfig(nameless),
+			Username:  "alice",
+			Password:  "secret",
+			Logger:    zap.NewNop(),
 		})
 		require.NoError(t, err)
 		defer c.Close()
@@ -263,7 +271,8 @@ func TestDeletedUserLosesAccess(t *testing.T) {
 			return err
 		}
 		require.NoError(t, renew())
-		kept := r.watch(metadata.AppendToOutgoingContext(r.ctx, rpctypes.TokenFieldNameGRPC, r.logIn("bob")), conn, "a/k")
+		kept := r.watch(metadata.AppendToOutgoingContext(r.ctx, rpctypes.TokenFieldNameGRPC, r.logIn("bob")), conn,
+			"a/k")
 		r.awaitWatches(14)
 
 		r.must(r.root.UserChangePassword(r.ctx, "bob", "another"))

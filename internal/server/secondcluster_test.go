@@ -109,8 +109,8 @@ func (s *seeker) awaitMember() {
 	s.f.awaitReady(s.i)
 }
 
-// TestWipedFounder: the only founder of a cluster that has grown loses its disk. It founds no second
-// cluster, also if its callers fall silent, and returns with its flags when it is replaced.
+// TestWipedFounder: the only founder of a cluster that has grown loses its disk. It founds no
+// second cluster, also if its callers fall silent, and returns with its flags when it is replaced.
 func TestWipedFounder(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	f := newGrownFleet(t, 1, 3)
@@ -183,8 +183,9 @@ func TestWipedMajorityOfFounders(t *testing.T) {
 	}
 }
 
-// TestWipedFounderAfterForce: the founder starts without data when it is no member any more, so that
-// no raft message is meant for it. It neither founds a cluster nor joins the caller on its own.
+// TestWipedFounderAfterForce: the founder starts without data when it is no member any more, so
+// that no raft message is meant for it. It neither founds a cluster nor joins the caller on its
+// own.
 func TestWipedFounderAfterForce(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	f := newGrownFleet(t, 1, 1)
@@ -209,7 +210,8 @@ func TestWipedFounderAfterForce(t *testing.T) {
 	require.NotEqual(t, f.members[1].id.Cluster, f.members[0].id.Cluster)
 }
 
-// TestIgnoreCluster: a machine founds a new cluster at the address of a member if the operator says so.
+// TestIgnoreCluster: a machine founds a new cluster at the address of a member if the operator says
+// so.
 func TestIgnoreCluster(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	f := newGrownFleet(t, 1, 1)
@@ -237,7 +239,8 @@ func runPrinted(t *testing.T, text string) {
 func (f *fleet) runAlone(i int) {
 	cfg := *f.cfgs[i]
 	defaults := config.Default()
-	cfg.Name, cfg.InitialCluster, cfg.AdvertisePeerURLs = defaults.Name, defaults.InitialCluster, defaults.AdvertisePeerURLs
+	cfg.Name, cfg.InitialCluster, cfg.AdvertisePeerURLs = defaults.Name, defaults.InitialCluster,
+		defaults.AdvertisePeerURLs
 	cfg.Join, cfg.Expect = nil, 0
 	stop(f.t, serve(f.t, &cfg))
 }

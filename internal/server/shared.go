@@ -20,8 +20,8 @@ import (
 )
 
 const (
-	// compareInterval is how often a member asks the others for their settings. With compareTimeout,
-	// it is shorter than the time after which another member takes over the backup.
+	// compareInterval is how often a member asks the others for their settings. With
+	// compareTimeout, it is shorter than the time after which another member takes over the backup.
 	compareInterval = 3 * time.Second
 	compareTimeout  = 2 * time.Second
 )

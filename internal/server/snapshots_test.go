@@ -30,13 +30,15 @@ import (
 
 func (f *fleet) compact(i int, revision int64) {
 	f.t.Helper()
-	res, err := f.members[i].Propose(f.t.Context(), &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: revision}})
+	res, err := f.members[i].Propose(f.t.Context(),
+		&pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: revision}})
 	require.NoError(f.t, err)
 	require.NoError(f.t, res.Err)
 }
 
-// TestReadsWhileASnapshotTakesThePlace reads in every way that takes long, on a member in the middle of a compaction whose
-// state a snapshot replaces. Every answer is of the state before or of the one after.
+// TestReadsWhileASnapshotTakesThePlace reads in every way that takes long, on a member in the
+// middle of a compaction whose state a snapshot replaces. Every answer is of the state before or of
+// the one after.
 func TestReadsWhileASnapshotTakesThePlace(t *testing.T) {
 	f := newFleetWith(t, config.EngineMemory, 3, func(cfg *config.Config) {
 		cfg.CompactionBatchLimit, cfg.CompactionSleepInterval = 1, 30*time.Millisecond // it is under way for long
@@ -59,7 +61,12 @@ func TestReadsWhileASnapshotTakesThePlace(t *testing.T) {
 	leader := f.members[lead]
 	snapshot, file := contentOf(t, leader)
 	after := hashes(t, leader)
-	message := &raftpb.Message{Type: raftpb.MsgSnap.Enum(), From: &leader.id.Member, Term: new(leader.cons.Status().Term), Snapshot: snapshot}
+	message := &raftpb.Message{
+		Type:     raftpb.MsgSnap.Enum(),
+		From:     &leader.id.Member,
+		Term:     new(leader.cons.Status().Term),
+		Snapshot: snapshot,
+	}
 	for i, other := range f.members {
 		if other != nil {
 			f.crash(i)
@@ -79,7 +86,8 @@ func TestReadsWhileASnapshotTakesThePlace(t *testing.T) {
 	r := &readers{t: t, m: l.m, before: before, after: after}
 	wait := r.start(ctx)
 	require.NoError(t, l.receive(message, file))
-	require.Eventually(t, func() bool { return l.m.state.AppliedIndex() == snapshot.GetMetadata().GetIndex() }, fleetPatience, time.Millisecond)
+	require.Eventually(t, func() bool { return l.m.state.AppliedIndex() == snapshot.GetMetadata().GetIndex() },
+		fleetPatience, time.Millisecond)
 	require.Eventually(t, func() bool { return r.all(after) }, fleetPatience, time.Millisecond)
 	cancel()
 	wait()
@@ -118,7 +126,8 @@ func (r *readers) note(kind string, got sums) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if got != r.before && got != r.after {
-		r.t.Errorf("%s: %+v is neither of the state before (%+v) nor of the one after (%+v)", kind, got, r.before, r.after)
+		r.t.Errorf("%s: %+v is neither of the state before (%+v) nor of the one after (%+v)", kind, got,
+			r.before, r.after)
 	}
 	r.seen[kind] = got
 }
@@ -155,7 +164,8 @@ func (r *readers) start(ctx context.Context) (wait func()) {
 	}
 	all.Go(func() {
 		for ctx.Err() == nil {
-			if _, _, err := snapshots.NewBackup(r.m.snapshotSource(), r.m.stopping).Hash(context.Background()); err != nil {
+			if _, _, err := snapshots.NewBackup(r.m.snapshotSource(),
+				r.m.stopping).Hash(context.Background()); err != nil {
 				r.t.Errorf("hash: %v", err)
 			}
 		}
@@ -185,7 +195,8 @@ func (r *readers) history() (sums, error) {
 			return sums{}, err
 		}
 		if kv.ModRevision > revision || string(kv.Value) != fmt.Sprint(kv.Version-1) {
-			r.t.Errorf("at revision %d: %q of version %d, modified at %d", revision, kv.Value, kv.Version, kv.ModRevision)
+			r.t.Errorf("at revision %d: %q of version %d, modified at %d", revision, kv.Value, kv.Version,
+				kv.ModRevision)
 		}
 	}
 	if v.KV.CurrentRevision() == r.before.kv.Revision {
@@ -222,7 +233,8 @@ func (r *readers) backup() (sums, error) {
 	return sums{mvcc.Hash{Revision: c.Revision}}, nil
 }
 
-// TestSnapshotOfAnOlderTerm: raft asked for a snapshot in a term that this member does not lead in any more.
+// TestSnapshotOfAnOlderTerm: raft asked for a snapshot in a term that this member does not lead in
+// any more.
 func TestSnapshotOfAnOlderTerm(t *testing.T) {
 	f := newFleet(t, config.EnginePebble, 1)
 	m := f.members[f.leader()]
@@ -235,7 +247,8 @@ func TestSnapshotOfAnOlderTerm(t *testing.T) {
 	}, fleetPatience, time.Millisecond)
 }
 
-// TestSilentMember: snapshots for other members wait for the answer of one that hangs. Its other URLs are asked soon.
+// TestSilentMember: snapshots for other members wait for the answer of one that hangs. Its other
+// URLs are asked soon.
 func TestSilentMember(t *testing.T) {
 	asked, end := make(chan struct{}, 1), make(chan struct{})
 	silent := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
@@ -249,7 +262,8 @@ func TestSilentMember(t *testing.T) {
 	n := &network{Client: peers.NewClient(zap.NewNop(), time.Hour, nil)}
 	require.NoError(t, n.checkRunsDolmen(t.Context(), membership.Member{PeerURLs: []string{silent.URL, answering.URL}}))
 	<-asked
-	require.ErrorIs(t, n.checkRunsDolmen(t.Context(), membership.Member{PeerURLs: []string{silent.URL}}), context.DeadlineExceeded)
+	require.ErrorIs(t, n.checkRunsDolmen(t.Context(), membership.Member{PeerURLs: []string{silent.URL}}),
+		context.DeadlineExceeded)
 }
 
 // spaceDisk is a disk of which only the free space is known.
@@ -260,11 +274,16 @@ type spaceDisk struct {
 
 func (d spaceDisk) Space() (datadir.Space, error) { return d.space, nil }
 
-// TestSnapshotsWithAFullLog: a snapshot takes no room from a raft log that has its own volume, and goes on when that is full.
+// TestSnapshotsWithAFullLog: a snapshot takes no room from a raft log that has its own volume, and
+// goes on when that is full.
 func TestSnapshotsWithAFullLog(t *testing.T) {
 	full := datadir.Space{Free: 1, Reserve: 100}
 	require.True(t, full.IsLow())
-	m := &Member{lifecycle: newLifecycle(zap.NewNop()), settings: settings{cfg: quietConfig(t, config.EnginePebble)}, storage: storage{disk: spaceDisk{space: full}}}
+	m := &Member{
+		lifecycle: newLifecycle(zap.NewNop()),
+		settings:  settings{cfg: quietConfig(t, config.EnginePebble)},
+		storage:   storage{disk: spaceDisk{space: full}},
+	}
 	require.NoError(t, m.snapshotSource().CheckSpace())
 	full.DataLow = true
 	m.disk = spaceDisk{space: full}

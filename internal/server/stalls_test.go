@@ -34,16 +34,17 @@ import (
 )
 
 const (
-	// stalledValues is how many values of stalledValueBytes there are. All of them together are larger than the memory for
-	// responses, which is 8 MiB, and larger than what the sockets of both sides take.
+	// stalledValues is how many values of stalledValueBytes there are. All of them together are
+	// larger than the memory for responses, which is 8 MiB, and larger than what the sockets of
+	// both sides take.
 	stalledValues     = 24
 	stalledValueBytes = 1 << 20
 	// stalledLease has a key with a long name.
 	stalledLease = 7
 )
 
-// TestStalledReaders: a client that stops reading a large response does not disturb others for long, whichever way it came in. A
-// transport or a method that is new needs an entry in the tables.
+// TestStalledReaders: a client that stops reading a large response does not disturb others for
+// long, whichever way it came in. A transport or a method that is new needs an entry in the tables.
 func TestStalledReaders(t *testing.T) {
 	groups := map[string][]stallingWay{}
 	transports := map[string]bool{}
@@ -51,7 +52,8 @@ func TestStalledReaders(t *testing.T) {
 		groups[fmt.Sprint(w.transport, w.separate)] = append(groups[fmt.Sprint(w.transport, w.separate)], w)
 		transports[w.transport] = true
 	}
-	require.ElementsMatch(t, config.Transports(), slices.Collect(maps.Keys(transports)), "each transport needs its ways")
+	require.ElementsMatch(t, config.Transports(), slices.Collect(maps.Keys(transports)),
+		"each transport needs its ways")
 	methods := slices.Clone(shortResponses)
 	for _, c := range callsOfAllMethods() {
 		methods = append(methods, c.method[1:])
@@ -96,14 +98,17 @@ func openForStalls(t *testing.T, transport string, separate bool) *Member {
 		_, err := m.Propose(t.Context(), put(fmt.Sprintf("k%02d", i), string(make([]byte, stalledValueBytes))))
 		require.NoError(t, err)
 	}
-	_, err = m.Propose(t.Context(), &pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: stalledLease, TTL: 600}})
+	_, err = m.Propose(t.Context(),
+		&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: stalledLease, TTL: 600}})
 	require.NoError(t, err)
-	_, err = m.Propose(t.Context(), &pb.InternalRaftRequest{Put: &pb.PutRequest{Key: make([]byte, 200<<10), Lease: stalledLease}})
+	_, err = m.Propose(t.Context(),
+		&pb.InternalRaftRequest{Put: &pb.PutRequest{Key: make([]byte, 200<<10), Lease: stalledLease}})
 	require.NoError(t, err)
 	return m
 }
 
-// try has a client stop reading, and checks that another one gets responses of all sizes soon after.
+// try has a client stop reading, and checks that another one gets responses of all sizes soon
+// after.
 func (w *stallingWay) try(ctx context.Context, m *Member) error {
 	ctx, cancel := context.WithTimeout(ctx, testPatience)
 	defer cancel()
@@ -158,8 +163,8 @@ type stallingWay struct {
 type stalledResponse struct {
 	// readOn reads the rest of the response and returns the error with which it ends.
 	readOn func() error
-	// companions checks the lease and the watch on the same connection. It is nil if the connection has none, or ends with the
-	// response.
+	// companions checks the lease and the watch on the same connection. It is nil if the connection
+	// has none, or ends with the response.
 	companions func() error
 	close      func()
 }
@@ -206,16 +211,22 @@ type call struct {
 
 var callRange = call{pb.KV_Range_FullMethodName, everything(), false}
 
-// callsOfAllMethods returns a call for each method whose responses may be long. callRange is the last one, and leaves no room for
-// another response of its size.
+// callsOfAllMethods returns a call for each method whose responses may be long. callRange is the
+// last one, and leaves no room for another response of its size.
 func callsOfAllMethods() []call {
 	key := []byte("size/307200")
-	watch := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k"), RangeEnd: []byte("l"), StartRevision: 1}}}
+	watch := &pb.WatchRequest{
+		RequestUnion: &pb.WatchRequest_CreateRequest{
+			CreateRequest: &pb.WatchCreateRequest{Key: []byte("k"), RangeEnd: []byte("l"), StartRevision: 1},
+		},
+	}
 	return []call{
 		{pb.Watch_Watch_FullMethodName, watch, true},
 		{pb.Maintenance_Snapshot_FullMethodName, &pb.SnapshotRequest{}, true},
 		{pb.KV_RangeStream_FullMethodName, everything(), false},
-		{pb.KV_Txn_FullMethodName, &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: key}}}}}, false},
+		{pb.KV_Txn_FullMethodName, &pb.TxnRequest{
+			Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: key}}}},
+		}, false},
 		{pb.KV_Put_FullMethodName, &pb.PutRequest{Key: key, PrevKv: true}, false},
 		{pb.KV_DeleteRange_FullMethodName, &pb.DeleteRangeRequest{Key: []byte("size/102400"), PrevKv: true}, false},
 		{pb.Lease_LeaseTimeToLive_FullMethodName, &pb.LeaseTimeToLiveRequest{ID: stalledLease, Keys: true}, false},
@@ -223,25 +234,36 @@ func callsOfAllMethods() []call {
 	}
 }
 
-// shortResponses are the methods whose responses are short: they depend on the number of members, users, roles and leases, or are of
-// one key, which has a name.
+// shortResponses are the methods whose responses are short: they depend on the number of members,
+// users, roles and leases, or are of one key, which has a name.
 var shortResponses = []string{
-	"etcdserverpb.KV/Compact", "etcdserverpb.Lease/LeaseGrant", "etcdserverpb.Lease/LeaseRevoke", "etcdserverpb.Lease/LeaseKeepAlive",
-	"etcdserverpb.Lease/LeaseLeases", "etcdserverpb.Cluster/MemberAdd", "etcdserverpb.Cluster/MemberRemove", "etcdserverpb.Cluster/MemberUpdate",
-	"etcdserverpb.Cluster/MemberList", "etcdserverpb.Cluster/MemberPromote", "etcdserverpb.Maintenance/Alarm", "etcdserverpb.Maintenance/Status",
-	"etcdserverpb.Maintenance/Defragment", "etcdserverpb.Maintenance/Hash", "etcdserverpb.Maintenance/HashKV", "etcdserverpb.Maintenance/MoveLeader",
-	"etcdserverpb.Maintenance/Downgrade", "etcdserverpb.Auth/AuthEnable", "etcdserverpb.Auth/AuthDisable", "etcdserverpb.Auth/AuthStatus",
-	"etcdserverpb.Auth/Authenticate", "etcdserverpb.Auth/UserAdd", "etcdserverpb.Auth/UserGet", "etcdserverpb.Auth/UserList", "etcdserverpb.Auth/UserDelete",
-	"etcdserverpb.Auth/UserChangePassword", "etcdserverpb.Auth/UserGrantRole", "etcdserverpb.Auth/UserRevokeRole", "etcdserverpb.Auth/RoleAdd",
-	"etcdserverpb.Auth/RoleGet", "etcdserverpb.Auth/RoleList", "etcdserverpb.Auth/RoleDelete", "etcdserverpb.Auth/RoleGrantPermission",
-	"etcdserverpb.Auth/RoleRevokePermission", "v3lockpb.Lock/Lock", "v3lockpb.Lock/Unlock", "v3electionpb.Election/Campaign",
-	"v3electionpb.Election/Proclaim", "v3electionpb.Election/Leader", "v3electionpb.Election/Observe", "v3electionpb.Election/Resign",
+	"etcdserverpb.KV/Compact", "etcdserverpb.Lease/LeaseGrant", "etcdserverpb.Lease/LeaseRevoke",
+	"etcdserverpb.Lease/LeaseKeepAlive",
+	"etcdserverpb.Lease/LeaseLeases", "etcdserverpb.Cluster/MemberAdd", "etcdserverpb.Cluster/MemberRemove",
+	"etcdserverpb.Cluster/MemberUpdate",
+	"etcdserverpb.Cluster/MemberList", "etcdserverpb.Cluster/MemberPromote", "etcdserverpb.Maintenance/Alarm",
+	"etcdserverpb.Maintenance/Status",
+	"etcdserverpb.Maintenance/Defragment", "etcdserverpb.Maintenance/Hash", "etcdserverpb.Maintenance/HashKV",
+	"etcdserverpb.Maintenance/MoveLeader",
+	"etcdserverpb.Maintenance/Downgrade", "etcdserverpb.Auth/AuthEnable", "etcdserverpb.Auth/AuthDisable",
+	"etcdserverpb.Auth/AuthStatus",
+	"etcdserverpb.Auth/Authenticate", "etcdserverpb.Auth/UserAdd", "etcdserverpb.Auth/UserGet",
+	"etcdserverpb.Auth/UserList", "etcdserverpb.Auth/UserDelete",
+	"etcdserverpb.Auth/UserChangePassword", "etcdserverpb.Auth/UserGrantRole", "etcdserverpb.Auth/UserRevokeRole",
+	"etcdserverpb.Auth/RoleAdd",
+	"etcdserverpb.Auth/RoleGet", "etcdserverpb.Auth/RoleList", "etcdserverpb.Auth/RoleDelete",
+	"etcdserverpb.Auth/RoleGrantPermission",
+	"etcdserverpb.Auth/RoleRevokePermission", "v3lockpb.Lock/Lock", "v3lockpb.Lock/Unlock",
+	"v3electionpb.Election/Campaign",
+	"v3electionpb.Election/Proclaim", "v3electionpb.Election/Leader", "v3electionpb.Election/Observe",
+	"v3electionpb.Election/Resign",
 	"grpc.health.v1.Health/Check", "grpc.health.v1.Health/List", "grpc.health.v1.Health/Watch",
 }
 
 // open makes the request and waits until the response has begun.
 func (c call) open(ctx context.Context, conn *grpc.ClientConn) (grpc.ClientStream, error) {
-	s, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, c.method, grpc.MaxCallRecvMsgSize(1<<30))
+	s, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, c.method,
+		grpc.MaxCallRecvMsgSize(1<<30))
 	if err != nil {
 		return nil, err
 	}
@@ -264,7 +286,8 @@ func (c call) readOn(s grpc.ClientStream) error {
 		err = s.RecvMsg(&emptypb.Empty{})
 	}
 	// net/http has only one code for all resets, so that it is not always the same one of gRPC.
-	if reset := strings.Contains(fmt.Sprint(err), "RST_STREAM"); reset == c.lasts || c.lasts && err != nil && !errors.Is(err, io.EOF) {
+	if reset := strings.Contains(fmt.Sprint(err), "RST_STREAM"); reset == c.lasts ||
+		c.lasts && err != nil && !errors.Is(err, io.EOF) {
 		return fmt.Errorf("%s ends with: %w", c.method, err)
 	}
 	return nil
@@ -273,16 +296,20 @@ func (c call) readOn(s grpc.ClientStream) error {
 func everything() *pb.RangeRequest { return &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}} }
 
 // dialStalling connects to a member. The windows of the connection are of that size.
-func dialStalling(m *Member, secure bool, window int32, dial func(context.Context, string) (net.Conn, error)) (*grpc.ClientConn, error) {
+func dialStalling(
+	m *Member, secure bool, window int32, dial func(context.Context, string) (net.Conn, error),
+) (*grpc.ClientConn, error) {
 	creds := insecure.NewCredentials()
 	if secure {
 		creds = credentials.NewTLS(m.LoopbackTLS())
 	}
-	return grpc.NewClient("passthrough:///"+clientAddress(m), grpc.WithTransportCredentials(creds), grpc.WithContextDialer(dial),
+	return grpc.NewClient("passthrough:///"+clientAddress(m), grpc.WithTransportCredentials(creds),
+		grpc.WithContextDialer(dial),
 		grpc.WithInitialWindowSize(window), grpc.WithInitialConnWindowSize(window))
 }
 
-// stallGRPC does not take the responses from their streams. The connection is read, and carries a lease and a watch.
+// stallGRPC does not take the responses from their streams. The connection is read, and carries a
+// lease and a watch.
 func stallGRPC(secure bool, calls ...call) func(context.Context, *Member) (*stalledResponse, error) {
 	return func(ctx context.Context, m *Member) (*stalledResponse, error) {
 		conn, err := dialStalling(m, secure, 1<<16, dialSmall)
@@ -308,7 +335,8 @@ func stallGRPC(secure bool, calls ...call) func(context.Context, *Member) (*stal
 	}
 }
 
-// openCompanions opens streams that keep a lease alive and watch a key. The function that it returns checks that they work.
+// openCompanions opens streams that keep a lease alive and watch a key. The function that it
+// returns checks that they work.
 func openCompanions(ctx context.Context, conn *grpc.ClientConn) (func() error, error) {
 	lease, err := pb.NewLeaseClient(conn).LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 600})
 	if err != nil {
@@ -323,7 +351,9 @@ func openCompanions(ctx context.Context, conn *grpc.ClientConn) (func() error, e
 		return nil, err
 	}
 	key := fmt.Appendf(nil, "watched/%x", lease.GetID())
-	err = events.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: key}}})
+	err = events.Send(&pb.WatchRequest{
+		RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: key}},
+	})
 	if err == nil {
 		_, err = events.Recv()
 	}
@@ -402,7 +432,8 @@ func stallWebsocket(ctx context.Context, m *Member) (*stalledResponse, error) {
 		return nil, err
 	}
 	conn.SetReadLimit(-1)
-	err = conn.Write(ctx, websocket.MessageText, []byte(`{"create_request": {"key": "AA==", "range_end": "AA==", "start_revision": 1}}`))
+	err = conn.Write(ctx, websocket.MessageText,
+		[]byte(`{"create_request": {"key": "AA==", "range_end": "AA==", "start_revision": 1}}`))
 	return &stalledResponse{close: func() { _ = conn.CloseNow() }, readOn: func() error {
 		for range 3 {
 			if _, _, err := conn.Read(ctx); err != nil {
@@ -420,8 +451,13 @@ func stallJSON(secure, http2 bool) func(context.Context, *Member) (*stalledRespo
 		if len(m.frontend.ClientHTTP) > 0 {
 			address = m.frontend.ClientHTTP[0].Addr().String()
 		}
-		transport := &http.Transport{Protocols: &http.Protocols{}, TLSClientConfig: m.LoopbackTLS(),
-			DialContext: func(ctx context.Context, _, address string) (net.Conn, error) { return dialSmall(ctx, address) }}
+		transport := &http.Transport{
+			Protocols:       &http.Protocols{},
+			TLSClientConfig: m.LoopbackTLS(),
+			DialContext: func(ctx context.Context, _, address string) (net.Conn, error) {
+				return dialSmall(ctx, address)
+			},
+		}
 		transport.Protocols.SetHTTP1(!http2)
 		transport.Protocols.SetUnencryptedHTTP2(http2 && !secure)
 		transport.Protocols.SetHTTP2(http2 && secure)
@@ -442,17 +478,20 @@ func stallJSON(secure, http2 bool) func(context.Context, *Member) (*stalledRespo
 		if res.StatusCode != http.StatusOK || (res.ProtoMajor == 2) != http2 {
 			return nil, fmt.Errorf("%s %s", res.Proto, res.Status)
 		}
-		return &stalledResponse{close: func() { _ = res.Body.Close(); transport.CloseIdleConnections() }, readOn: func() error {
-			if _, err := io.Copy(io.Discard, res.Body); err == nil {
-				return errors.New("the client gets the whole response")
-			}
-			return nil
-		}}, nil
+		return &stalledResponse{
+			close: func() { _ = res.Body.Close(); transport.CloseIdleConnections() },
+			readOn: func() error {
+				if _, err := io.Copy(io.Discard, res.Body); err == nil {
+					return errors.New("the client gets the whole response")
+				}
+				return nil
+			},
+		}, nil
 	}
 }
 
-// TestSilentConnections: a client is answered within 50 ms while another address has opened 10,000 connections that say
-// nothing, on each port with TLS and without.
+// TestSilentConnections: a client is answered within 50 ms while another address has opened 10,000
+// connections that say nothing, on each port with TLS and without.
 func TestSilentConnections(t *testing.T) {
 	n, patience := 10_000, 50*time.Millisecond
 	if testing.Short() {

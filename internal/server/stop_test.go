@@ -33,19 +33,21 @@ func TestStoppedLeaderHandsOver(t *testing.T) {
 	f.require("k", "after")
 	next := f.leader()
 	require.NoError(t, f.members[(3-at-next)%3].Stop(context.Background()))
-	require.Equal(t, 1, f.lines[3-at-next].FilterMessage("skipped leadership transfer; local server is not leader").Len())
+	require.Equal(t, 1,
+		f.lines[3-at-next].FilterMessage("skipped leadership transfer; local server is not leader").Len())
 	f.members[3-at-next] = nil
 }
 
-// TestRenewalsWhileLeadershipMoves renews leases with the leader itself while it hands over: the clients hear of the renewals
-// and not of the move.
+// TestRenewalsWhileLeadershipMoves renews leases with the leader itself while it hands over: the
+// clients hear of the renewals and not of the move.
 func TestRenewalsWhileLeadershipMoves(t *testing.T) {
 	const clients, leases = 8, 100 // of each
 	f := newFleet(t, config.EngineMemory, 3)
 	at := f.leader()
 	m := f.members[at]
 	for id := range int64(clients * leases) {
-		_, err := m.Propose(t.Context(), &pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id + 1, TTL: 60}})
+		_, err := m.Propose(t.Context(),
+			&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id + 1, TTL: 60}})
 		require.NoError(t, err)
 	}
 	require.Eventually(t, m.lessor.IsPrimary, fleetPatience, time.Millisecond)
@@ -66,13 +68,15 @@ func TestRenewalsWhileLeadershipMoves(t *testing.T) {
 	renewing.Wait()
 }
 
-// TestLostCheckpointsAreForgotten: no renewal takes back a remaining time that never entered the log.
+// TestLostCheckpointsAreForgotten: no renewal takes back a remaining time that never entered the
+// log.
 func TestLostCheckpointsAreForgotten(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 3)
 	at := f.leader()
 	m := f.members[at]
 	for id := range int64(10) {
-		_, err := m.Propose(t.Context(), &pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id + 1, TTL: 60}})
+		_, err := m.Propose(t.Context(),
+			&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id + 1, TTL: 60}})
 		require.NoError(t, err)
 	}
 	require.Eventually(t, m.lessor.IsPrimary, fleetPatience, time.Millisecond)
@@ -85,7 +89,8 @@ func TestLostCheckpointsAreForgotten(t *testing.T) {
 	require.Empty(t, m.lessor.Expiry.ClearingCheckpoints(10), "they count as on their way")
 }
 
-// TestWritesWhileLeadershipMoves writes through the leader alone while it stops. No write is dropped because of the transfer.
+// TestWritesWhileLeadershipMoves writes through the leader alone while it stops. No write is
+// dropped because of the transfer.
 func TestWritesWhileLeadershipMoves(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 3)
 	at := f.leader()
@@ -125,8 +130,8 @@ func TestAllStopAtOnce(t *testing.T) {
 	}
 }
 
-// TestPanics makes parts of a member that serves panic. The member stops, names the part and the place, and leaves no request
-// waiting. The process goes on.
+// TestPanics makes parts of a member that serves panic. The member stops, names the part and the
+// place, and leaves no request waiting. The process goes on.
 func TestPanics(t *testing.T) {
 	broken := errPanic
 	for _, test := range []struct {
@@ -135,12 +140,18 @@ func TestPanics(t *testing.T) {
 	}{
 		{"the applier", "applier: panic: by the test", func(d *brokenDisk, _ *Member) { d.commit.Store(&broken) }},
 		{"flushing", "flush: panic: by the test", func(d *brokenDisk, _ *Member) { d.flush.Store(&broken) }},
-		{"the log writer", "consensus: consensus: impossible state: by the test", func(d *brokenDisk, _ *Member) { d.write.Store(&broken) }},
+		{"the log writer", "consensus: consensus: impossible state: by the test", func(d *brokenDisk, _ *Member) {
+			d.write.Store(&broken)
+		}},
 		{"the consensus loop", "consensus: consensus: impossible state: by the test", func(_ *brokenDisk, m *Member) {
 			m.cons.ReadIndex(func(uint64, error) { panic(errPanic) })
 		}},
-		{"watches", "watch: panic: by the test", func(_ *brokenDisk, m *Member) { startPanic(m, &m.background, "watch") }},
-		{"any part of the core", "any: panic: by the test", func(_ *brokenDisk, m *Member) { startPanic(m, &m.core, "any") }},
+		{"watches", "watch: panic: by the test", func(_ *brokenDisk, m *Member) {
+			startPanic(m, &m.background, "watch")
+		}},
+		{"any part of the core", "any: panic: by the test", func(_ *brokenDisk, m *Member) {
+			startPanic(m, &m.core, "any")
+		}},
 	} {
 		t.Run(test.part, func(t *testing.T) {
 			d := newBrokenDisk(t)

@@ -33,17 +33,19 @@ type storage struct {
 	eng  *engine.Swappable
 	// state reads and changes the data in the engine.
 	state *state.State
-	// keyIndexRevision is the revision of the key-index file that this start has loaded, 0 if it has loaded none.
+	// keyIndexRevision is the revision of the key-index file that this start has loaded, 0 if it
+	// has loaded none.
 	keyIndexRevision int64
-	// keyIndex writes the next key-index file. It is nil with the memory engine, which needs no such file.
+	// keyIndex writes the next key-index file. It is nil with the memory engine, which needs no
+	// such file.
 	keyIndex *member.KeyIndexWriter
 	flusher  *member.Flusher
 
 	defragmenter *member.Defragmenter
 }
 
-// openState loads the state from the engine. It loads the key index from its file if there is a usable one, because that is much faster than
-// reading all revisions from the engine.
+// openState loads the state from the engine. It loads the key index from its file if there is a
+// usable one, because that is much faster than reading all revisions from the engine.
 func (m *Member) openState() (*state.State, error) {
 	o := mvcc.LoadOptions{
 		Parts: runtime.GOMAXPROCS(0), Run: runParallel,
@@ -52,7 +54,8 @@ func (m *Member) openState() (*state.State, error) {
 	}
 	path := m.disk.IndexFile()
 	warnUnusable := func(err error) {
-		m.lg.Warn("the saved key index cannot be used; reading all revisions instead", zap.String("path", path), zap.Error(err))
+		m.lg.Warn("the saved key index cannot be used; reading all revisions instead", zap.String("path", path),
+			zap.Error(err))
 	}
 	file, index, err := datadir.OpenIndex(m.disk.FileSystem(), path)
 	if err != nil {
@@ -64,25 +67,30 @@ func (m *Member) openState() (*state.State, error) {
 		o.IndexRead = func(revision int64) { m.keyIndexRevision = revision }
 	}
 	return state.Open(m.eng, state.Config{
-		MinTTL: minTTL(m.cfg.ElectionTimeout), MaxLearners: m.cfg.MaxLearners, Quota: func() int64 { return m.live.Load().QuotaBytes }, LoadOptions: o,
+		MinTTL:      minTTL(m.cfg.ElectionTimeout),
+		MaxLearners: m.cfg.MaxLearners,
+		Quota:       func() int64 { return m.live.Load().QuotaBytes },
+		LoadOptions: o,
 	})
 }
 
-// minTTL returns the smallest time to live of a lease, in seconds. It is one and a half election timeouts, so that a lease survives a
-// change of leader.
+// minTTL returns the smallest time to live of a lease, in seconds. It is one and a half election
+// timeouts, so that a lease survives a change of leader.
 func minTTL(election time.Duration) int64 {
 	return int64(math.Ceil(1.5 * election.Seconds()))
 }
 
-// databaseSizes returns the two sizes that etcd reports for its database, in bytes. inUse is the size that the space quota limits. total is the
-// size of the engine's files, but at least inUse: the files can be smaller, because they are compressed and lack the newest writes. So an
-// operator can compare total with the quota, and is warned in time.
+// databaseSizes returns the two sizes that etcd reports for its database, in bytes. inUse is the
+// size that the space quota limits. total is the size of the engine's files, but at least inUse:
+// the files can be smaller, because they are compressed and lack the newest writes. So an operator
+// can compare total with the quota, and is warned in time.
 func (s *storage) databaseSizes() (total, inUse int64) {
 	inUse = s.state.QuotaBytes()
 	return max(s.eng.Stats().DiskBytes, inUse), inUse
 }
 
-// runParallel runs tasks in parallel, at most GOMAXPROCS at a time, and returns when all have ended.
+// runParallel runs tasks in parallel, at most GOMAXPROCS at a time, and returns when all have
+// ended.
 func runParallel(tasks []func()) {
 	var next atomic.Int64 // index of the next task to run
 	var workers sync.WaitGroup
@@ -96,21 +104,26 @@ func runParallel(tasks []func()) {
 	workers.Wait()
 }
 
-// disk stores the engine and the raft log of one member. It is a *datadir.Directory. Tests also use disks that lose unsynced writes.
+// disk stores the engine and the raft log of one member. It is a *datadir.Directory. Tests also use
+// disks that lose unsynced writes.
 //
-// OpenEngine must be called first, then CreateLog or OpenLog. Close must be called after the engine and the log are closed.
+// OpenEngine must be called first, then CreateLog or OpenLog. Close must be called after the engine
+// and the log are closed.
 type disk interface {
-	// OpenEngine opens the engine. The engine calls fatal, from any goroutine, after an error that it cannot recover from.
+	// OpenEngine opens the engine. The engine calls fatal, from any goroutine, after an error that
+	// it cannot recover from.
 	OpenEngine(fatal func(error)) (engine.Engine, error)
 	start.Disk
-	// IndexFile returns the path of the key index of the engine in use, on FileSystem. Any goroutine may call it.
+	// IndexFile returns the path of the key index of the engine in use, on FileSystem. Any
+	// goroutine may call it.
 	IndexFile() string
 	// Space returns the free space. The error is errors.ErrUnsupported where it is unknown.
 	Space() (datadir.Space, error)
 	Close() error
 }
 
-// diskOpener opens the disk that a configuration names. It may wait until ctx ends for another process to release it.
+// diskOpener opens the disk that a configuration names. It may wait until ctx ends for another
+// process to release it.
 type diskOpener func(ctx context.Context, cfg *config.Config, lg *zap.Logger) (disk, error)
 
 // openDirectory is the diskOpener of members that are not in a test. It opens the data directory.
@@ -128,18 +141,26 @@ func dataDirOptions(cfg *config.Config, lg *zap.Logger) datadir.Options {
 		Files: files.OS(), Logger: lg, DataDir: cfg.DataDir, WALDir: cfg.WALDir, Engine: cfg.StorageEngine,
 		WAL: wal.Options{UnsafeNoFsync: cfg.UnsafeNoFsync, MaxWALs: cfg.MaxWALs},
 	}
-	memory := machine.DivideMemory(cfg.MemoryBudget, machine.Memory{}) // the machine's memory is not needed: openWith has set the budget
-	o.Engines = engines.Opener{Logger: lg, BlockCache: memory.BlockCache, MemTables: memory.MemTables, Free: o.FreeBytes}
+	// the machine's memory is not needed: openWith has set the budget
+	memory := machine.DivideMemory(cfg.MemoryBudget, machine.Memory{})
+	o.Engines = engines.Opener{
+		Logger:     lg,
+		BlockCache: memory.BlockCache,
+		MemTables:  memory.MemTables,
+		Free:       o.FreeBytes,
+	}
 	return o
 }
 
 func memberDirectory(cfg *config.Config) string { return datadir.MemberDir(cfg.DataDir) }
 func walDirectory(cfg *config.Config) string    { return datadir.WALDir(cfg.DataDir, cfg.WALDir) }
 
-// diskReportTimeout is the timeout for sending a report about this member's disk to one URL of another member.
+// diskReportTimeout is the timeout for sending a report about this member's disk to one URL of
+// another member.
 const diskReportTimeout = time.Second
 
-// newDiskMonitor returns the monitor of the free disk space of all members. Consensus and the flusher must exist.
+// newDiskMonitor returns the monitor of the free disk space of all members. Consensus and the
+// flusher must exist.
 func (m *Member) newDiskMonitor() *member.DiskMonitor {
 	report := m.peers.ReportDisk
 	if m.network != nil {
@@ -152,8 +173,8 @@ func (m *Member) newDiskMonitor() *member.DiskMonitor {
 	})
 }
 
-// flushThreshold returns after how many bytes of raft log the engine is flushed. The log can be truncated only after a flush, so the threshold
-// is lower on a small volume.
+// flushThreshold returns after how many bytes of raft log the engine is flushed. The log can be
+// truncated only after a flush, so the threshold is lower on a small volume.
 func flushThreshold(d disk) int {
 	if space, err := d.Space(); err == nil && space.FlushBytes > 0 && space.FlushBytes < wal.DefaultSegmentBytes {
 		return int(space.FlushBytes)
@@ -161,17 +182,28 @@ func flushThreshold(d disk) int {
 	return member.FlushBytes
 }
 
-// newApplier returns the applier, which applies committed log entries to the state. shared is the configuration that it shares with other parts.
+// newApplier returns the applier, which applies committed log entries to the state. shared is the
+// configuration that it shares with other parts.
 func (m *Member) newApplier(shared member.Config) *member.Applier {
 	return member.NewApplier(member.ApplierConfig{
-		Config: shared, Engine: m.eng, Flusher: m.flusher, Requests: m.Tracker, Expiry: m.lessor.Expiry, Hub: m.hub, ReplayEnd: m.replayEnd,
-		Pace:        member.CompactionPace{Batch: m.cfg.CompactionBatchLimit, Pause: m.cfg.CompactionSleepInterval},
-		TurnApplied: m.turnApplied, InstallSnapshot: func(b consensus.Batch) error { return m.network.receiver.Install(b) }, StateReplaced: m.stateReplaced, UpdateMembers: m.updateMembers,
+		Config:          shared,
+		Engine:          m.eng,
+		Flusher:         m.flusher,
+		Requests:        m.Tracker,
+		Expiry:          m.lessor.Expiry,
+		Hub:             m.hub,
+		ReplayEnd:       m.replayEnd,
+		Pace:            member.CompactionPace{Batch: m.cfg.CompactionBatchLimit, Pause: m.cfg.CompactionSleepInterval},
+		TurnApplied:     m.turnApplied,
+		InstallSnapshot: func(b consensus.Batch) error { return m.network.receiver.Install(b) },
+		StateReplaced:   m.stateReplaced,
+		UpdateMembers:   m.updateMembers,
 	})
 }
 
-// turnApplied tells the other parts of the member what a turn has changed. A turn is a group of log entries that the applier has applied together. The
-// applier calls turnApplied after each turn: readers can already see the changes, but the requests of the turn are not answered yet.
+// turnApplied tells the other parts of the member what a turn has changed. A turn is a group of log
+// entries that the applier has applied together. The applier calls turnApplied after each turn:
+// readers can already see the changes, but the requests of the turn are not answered yet.
 func (m *Member) turnApplied(entries []*raftpb.Entry, t *state.ApplyResult, now time.Time, took time.Duration) {
 	m.archiving.record(entries, t, now)
 	m.history.record(t)
@@ -185,8 +217,8 @@ func (m *Member) turnApplied(entries []*raftpb.Entry, t *state.ApplyResult, now 
 	m.metrics.RecordTurn(t.Outcomes, t.AppliedEntries, took, m.live.Load().SlowApply)
 }
 
-// stateReplaced tells the parts that follow the entries of the log that a snapshot from another member has replaced the state. The entries that
-// the snapshot covers are never applied here.
+// stateReplaced tells the parts that follow the entries of the log that a snapshot from another
+// member has replaced the state. The entries that the snapshot covers are never applied here.
 func (m *Member) stateReplaced(v *state.View, now time.Time) {
 	m.auditReceivedSnapshot(v)
 	m.archiving.skip(v.Applied.Index)
@@ -194,7 +226,8 @@ func (m *Member) stateReplaced(v *state.View, now time.Time) {
 	m.users.applyChanges(nil, v.Auth, now)
 }
 
-// updateMembers passes the current members to the parts that depend on them. The applier calls it at the start and after each change.
+// updateMembers passes the current members to the parts that depend on them. The applier calls it
+// at the start and after each change.
 func (m *Member) updateMembers(v *membership.View) error {
 	m.versions.MembersChanged()
 	if m.network == nil {

@@ -115,7 +115,8 @@ func TestDataDirectoriesThatCannotBeUsed(t *testing.T) {
 				used(t, cfg)
 				used(t, cfg)
 				require.NoError(t, os.RemoveAll(filepath.Join(cfg.DataDir, "member", engineDir)))
-				// The log of so short a life still reaches back to its beginning: it is all that is needed.
+				// The log of so short a life still reaches back to its beginning: it is all that is
+				// needed.
 			},
 			nil, "",
 		},
@@ -264,8 +265,8 @@ func giveBack(t *testing.T, cfg *config.Config) (*datadir.EtcdData, error) {
 
 var errCutOff = errors.New("the process was killed")
 
-// killedFiles is the file system of a process that is killed after some changes: later ones are not made. Writes of
-// engines and logs do not count.
+// killedFiles is the file system of a process that is killed after some changes: later ones are not
+// made. Writes of engines and logs do not count.
 type killedFiles struct {
 	files.System
 	mu   sync.Mutex
@@ -315,9 +316,10 @@ func (k *killedFiles) RemoveAll(name string) error {
 // maxKilled is more than anything changes that is killed.
 const maxKilled = 100
 
-// killEach calls do on a directory that prepare has made, and kills it after each change that it makes to files, one
-// more each time, until it succeeds. then looks at what is left.
-func killEach(t *testing.T, engine string, prepare func(*testing.T, *config.Config), do func(*config.Config, files.System) error,
+// killEach calls do on a directory that prepare has made, and kills it after each change that it
+// makes to files, one more each time, until it succeeds. then looks at what is left.
+func killEach(
+	t *testing.T, engine string, prepare func(*testing.T, *config.Config), do func(*config.Config, files.System) error,
 	then func(*testing.T, *config.Config),
 ) {
 	t.Helper()
@@ -347,11 +349,13 @@ func restoreOn(t *testing.T, fsys files.System, cfg *config.Config, snapshot str
 	require.NoError(t, err)
 	o := dataDirOptions(cfg, zap.NewNop())
 	o.Files = fsys
-	_, err = datadir.Restore(t.Context(), o, datadir.RestoreOptions{Snapshot: snapshot, Members: told.Members, Self: told.Self})
+	_, err = datadir.Restore(t.Context(), o,
+		datadir.RestoreOptions{Snapshot: snapshot, Members: told.Members, Self: told.Self})
 	return err
 }
 
-// A member that starts again reads the key index that it has saved, and does without one that it cannot use.
+// A member that starts again reads the key index that it has saved, and does without one that it
+// cannot use.
 func TestStartFromIndex(t *testing.T) {
 	cfg := quietConfig(t, config.EnginePebble)
 	path := filepath.Join(cfg.DataDir, "member", engineDir+indexSuffix)

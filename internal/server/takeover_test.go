@@ -30,8 +30,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// etcdDirectory makes what a killed etcd member leaves: a log, and a database that is some entries behind it. The
-// keys before and after are in it, the latter only in the log.
+// etcdDirectory makes what a killed etcd member leaves: a log, and a database that is some entries
+// behind it. The keys before and after are in it, the latter only in the log.
 func etcdDirectory(t *testing.T, cfg *config.Config) {
 	t.Helper()
 	m := serve(t, cfg)
@@ -169,7 +169,9 @@ func TestDirectoriesNotTakenOver(t *testing.T) {
 		"a bad record": {func(t *testing.T, cfg *config.Config) {
 			db, err := bbolt.Open(databaseOf(cfg), 0o600, nil)
 			require.NoError(t, err)
-			require.NoError(t, db.Update(func(tx *bbolt.Tx) error { return tx.Bucket([]byte("key")).Put([]byte("k"), nil) }))
+			require.NoError(t, db.Update(func(tx *bbolt.Tx) error {
+				return tx.Bucket([]byte("key")).Put([]byte("k"), nil)
+			}))
 			require.NoError(t, db.Close())
 		}, etcdfile.ErrDamaged, `bucket "key": key "k"`},
 		"a newer cluster": {func(t *testing.T, cfg *config.Config) {
@@ -185,7 +187,8 @@ func TestDirectoriesNotTakenOver(t *testing.T) {
 		}, datadir.ErrMismatch, "dolmen snapshot restore --skip-hash-check"},
 		"another log": {func(t *testing.T, cfg *config.Config) {
 			require.NoError(t, os.RemoveAll(walDirectory(cfg)))
-			log, err := wal.Create(zap.NewNop(), walDirectory(cfg), wal.Metadata{NodeID: 1, ClusterID: 2}, wal.Options{})
+			log, err := wal.Create(zap.NewNop(), walDirectory(cfg), wal.Metadata{NodeID: 1, ClusterID: 2},
+				wal.Options{})
 			require.NoError(t, err)
 			require.NoError(t, log.Close())
 		}, wal.ErrNoCheckpoint, "the log ends at 0"},
@@ -258,9 +261,10 @@ func requireTakenOverOnce(t *testing.T, cfg *config.Config) {
 	require.NoError(t, errors.Join(eng.Close(), d.Close()))
 }
 
-// unpackReleased writes a data directory that a program built from commit 5869719 has left, by the name of its archive:
-// of a killed member, and in "restored" that of a restore. An archive "etcd-..." has several directories, see versionsOf35. The zeros at the end of
-// segments are not in the archive.
+// unpackReleased writes a data directory that a program built from commit 5869719 has left, by the
+// name of its archive: of a killed member, and in "restored" that of a restore. An archive
+// "etcd-..." has several directories, see versionsOf35. The zeros at the end of segments are not in
+// the archive.
 func unpackReleased(t *testing.T, name, dataDir string) {
 	t.Helper()
 	f, err := os.Open(filepath.Join("testdata", "released", name+".tar.gz"))

@@ -17,15 +17,20 @@ import (
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// topPage returns the content of /debug/top: the requests that keep this member busy, from table, and the numbers of watches.
+// topPage returns the content of /debug/top: the requests that keep this member busy, from table,
+// and the numbers of watches.
 func (m *Member) topPage(table *telemetry.TopTable) *telemetry.TopPage {
 	s := m.hub.Stats()
-	return &telemetry.TopPage{Member: m.cfg.Name, MemberID: fmt.Sprintf("%x", m.id.Member), Report: table.Report(time.Now()),
-		Watches: telemetry.Watches{Streams: s.Streams, Watches: s.Watchers, Behind: s.Slow, Waiting: s.Pending}}
+	return &telemetry.TopPage{
+		Member:   m.cfg.Name,
+		MemberID: fmt.Sprintf("%x", m.id.Member),
+		Report:   table.Report(time.Now()),
+		Watches:  telemetry.Watches{Streams: s.Streams, Watches: s.Watchers, Behind: s.Slow, Waiting: s.Pending},
+	}
 }
 
-// openTracer returns the exporter of traces, nil if tracing is disabled. Without a sampling rate in the flags, the environment variables of
-// OpenTelemetry decide which requests are traced.
+// openTracer returns the exporter of traces, nil if tracing is disabled. Without a sampling rate in
+// the flags, the environment variables of OpenTelemetry decide which requests are traced.
 func openTracer(c *config.Tracing, lg *zap.Logger) (*telemetry.Tracer, error) {
 	if !c.Enabled {
 		return nil, nil
@@ -43,7 +48,8 @@ func openTracer(c *config.Tracing, lg *zap.Logger) (*telemetry.Tracer, error) {
 	})
 }
 
-// traceCloseTimeout is the timeout for exporting the last traces when the member stops. The collector may be down.
+// traceCloseTimeout is the timeout for exporting the last traces when the member stops. The
+// collector may be down.
 const traceCloseTimeout = time.Second
 
 // closeTracer exports the last traces. t is nil if tracing is disabled.
@@ -56,7 +62,8 @@ func closeTracer(t *telemetry.Tracer) error {
 	return t.Close(ctx)
 }
 
-// logStart logs the settings of the member. The fields have the same names as in etcd, because tools read them.
+// logStart logs the settings of the member. The fields have the same names as in etcd, because
+// tools read them.
 func (m *Member) logStart(applied state.Applied) {
 	cfg := m.cfg
 	m.lg.Info("starting an etcd server",
@@ -108,10 +115,13 @@ func (m *Member) logStart(applied state.Applied) {
 	)
 	if threshold := cfg.Backend.DefragThreshold; threshold > 0 {
 		size, inUse := m.databaseSizes()
-		m.lg.Info("Skipping defragmentation", zap.String("reason", "the engine frees space by itself"), zap.Int64("current-db-size-bytes", size),
-			zap.Int64("current-db-size-in-use-bytes", inUse), zap.Uint("bootstrap-defrag-threshold-bytes", threshold<<20))
+		m.lg.Info("Skipping defragmentation", zap.String("reason", "the engine frees space by itself"),
+			zap.Int64("current-db-size-bytes", size),
+			zap.Int64("current-db-size-in-use-bytes", inUse),
+			zap.Uint("bootstrap-defrag-threshold-bytes", threshold<<20))
 	}
-	m.lg.Info("starting local member", zap.Stringer("local-member-id", types.ID(m.id.Member)), zap.Stringer("cluster-id", types.ID(m.id.Cluster)))
+	m.lg.Info("starting local member", zap.Stringer("local-member-id", types.ID(m.id.Member)),
+		zap.Stringer("cluster-id", types.ID(m.id.Cluster)))
 }
 
 // logMemory logs the memory budget, and the memory that the machine has.

@@ -40,7 +40,8 @@ func (d manualContext) Err() error {
 	}
 }
 
-// proposedTo begins a write whose deadline passes when pass is called, which returns what becomes of it.
+// proposedTo begins a write whose deadline passes when pass is called, which returns what becomes
+// of it.
 func proposedTo(t *testing.T, m *Member, key string) (begun time.Time, pass func() error) {
 	ctx := manualContext{t.Context(), make(chan struct{})}
 	got := make(chan error, 1)
@@ -108,8 +109,8 @@ func (f *fleet) otherID(m *Member) uint64 {
 	return 0
 }
 
-// TestTimeoutOfAFollowerWhoseLeaderIsLost names the connection while the lost leader is the newest known, and its failure
-// when there is the next.
+// TestTimeoutOfAFollowerWhoseLeaderIsLost names the connection while the lost leader is the newest
+// known, and its failure when there is the next.
 func TestTimeoutOfAFollowerWhoseLeaderIsLost(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 3)
 	f.put(0, "k", "v")
@@ -154,8 +155,9 @@ func TestOwnDeadlineWithoutALeader(t *testing.T) {
 	require.Equal(t, request.ErrTimeout, <-read)
 }
 
-// TestDeadlineWithoutAQuorum: a request is answered at the deadline that it names, whether the member still takes a lost leader
-// for the leader or knows that there is none. The client is no gRPC library, which would not wait for the answer.
+// TestDeadlineWithoutAQuorum: a request is answered at the deadline that it names, whether the
+// member still takes a lost leader for the leader or knows that there is none. The client is no
+// gRPC library, which would not wait for the answer.
 func TestDeadlineWithoutAQuorum(t *testing.T) {
 	t.Parallel()
 	const timeout = 500 * time.Millisecond
@@ -205,11 +207,13 @@ func TestDeadlineWithoutAQuorum(t *testing.T) {
 				for _, tc := range []struct {
 					method  string
 					request proto.Message
-					// statuses are DeadlineExceeded, and for a write that a leader may have Unavailable.
+					// statuses are DeadlineExceeded, and for a write that a leader may have
+					// Unavailable.
 					statuses []string
 				}{
 					{pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: []byte("k")}, []string{"4"}},
-					{pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: []byte("k"), KeysOnly: true}, []string{"4"}}, // by the handler
+					// by the handler
+					{pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: []byte("k"), KeysOnly: true}, []string{"4"}},
 					{pb.KV_Put_FullMethodName, &pb.PutRequest{Key: []byte("k")}, []string{"4", "14"}},
 				} {
 					asking.Go(func() {

@@ -14,7 +14,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
-// users has the data about auth users that is not replicated: the tokens that were issued, and the passwords that this member has verified.
+// users has the data about auth users that is not replicated: the tokens that were issued, and the
+// passwords that this member has verified.
 type users struct {
 	lg        *zap.Logger
 	tokens    auth.Tokens
@@ -23,8 +24,8 @@ type users struct {
 	enabled   bool          // whether authentication is enabled, as last logged; only the applier uses it
 }
 
-// newUsers returns the users for the settings of --auth-token and --bcrypt-cost. It reads the key files of tokens. Errors: those of
-// auth.ParseTokenOptions and auth.NewTokens.
+// newUsers returns the users for the settings of --auth-token and --bcrypt-cost. It reads the key
+// files of tokens. Errors: those of auth.ParseTokenOptions and auth.NewTokens.
 func newUsers(cfg *config.Config, lg *zap.Logger) (*users, error) {
 	opts, err := auth.ParseTokenOptions(cfg.Auth.Token)
 	if err != nil {
@@ -38,7 +39,10 @@ func newUsers(cfg *config.Config, lg *zap.Logger) (*users, error) {
 	}
 	u := &users{lg: lg, interval: cfg.Auth.TokenCleanupInterval}
 	u.tokens, err = auth.NewTokens(auth.TokenConfig{
-		Options: opts, SimpleTTL: time.Duration(cfg.Auth.TokenTTL) * time.Second, Random: rand.Reader, ReadFile: os.ReadFile,
+		Options:   opts,
+		SimpleTTL: time.Duration(cfg.Auth.TokenTTL) * time.Second,
+		Random:    rand.Reader,
+		ReadFile:  os.ReadFile,
 	}, time.Now())
 	if err != nil {
 		return nil, err
@@ -54,17 +58,19 @@ func newUsers(cfg *config.Config, lg *zap.Logger) (*users, error) {
 	return u, nil
 }
 
-// dropReplayedLogins removes the logins that the raft log already had when this member started. replayEnd is the index of the last entry of that
-// log. The member applies these logins again, but they must not make their tokens valid again: the tokens may have expired long ago, which the
-// log does not tell.
+// dropReplayedLogins removes the logins that the raft log already had when this member started.
+// replayEnd is the index of the last entry of that log. The member applies these logins again, but
+// they must not make their tokens valid again: the tokens may have expired long ago, which the log
+// does not tell.
 func dropReplayedLogins(changes []auth.Change, replayEnd uint64) []auth.Change {
 	return slices.DeleteFunc(changes, func(c auth.Change) bool {
 		return c.Kind == auth.Authenticated && c.Login.Index <= replayEnd
 	})
 }
 
-// applyChanges applies the changes of users and roles in a turn to tokens and verified passwords. table has the users and roles after the turn.
-// The applier calls it before it answers the turn's requests, so that a removed user, for example, cannot use a token any more.
+// applyChanges applies the changes of users and roles in a turn to tokens and verified passwords.
+// table has the users and roles after the turn. The applier calls it before it answers the turn's
+// requests, so that a removed user, for example, cannot use a token any more.
 func (u *users) applyChanges(changes []auth.Change, table *auth.View, now time.Time) {
 	if len(changes) > 0 {
 		u.tokens.ApplyChanges(changes, now)

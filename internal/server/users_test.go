@@ -65,8 +65,8 @@ func known(m *Member, token string) bool {
 	return err == nil
 }
 
-// TestUsers turns authentication on and off while a member runs. Requests without a token write nothing, tokens live as long as
-// they are used, and the member's background work goes on.
+// TestUsers turns authentication on and off while a member runs. Requests without a token write
+// nothing, tokens live as long as they are used, and the member's background work goes on.
 func TestUsers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := quietConfig(t, config.EngineMemory)
@@ -131,7 +131,8 @@ func TestAwait(t *testing.T) {
 		next := v.Applied.Index + 1
 		v.Release()
 		require.ErrorIs(t, m.AwaitIndex(t.Context(), next+1000), request.ErrTimeout, "the index never comes")
-		require.NoError(t, m.AwaitAcknowledged(t.Context(), next+1000), "a token from before a restore is refused at once")
+		require.NoError(t, m.AwaitAcknowledged(t.Context(), next+1000),
+			"a token from before a restore is refused at once")
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
 		require.ErrorIs(t, m.AwaitIndex(ctx, next+1000), context.Canceled)

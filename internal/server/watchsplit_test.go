@@ -46,7 +46,8 @@ func TestCatchUpFitsDefaultClients(t *testing.T) {
 		stream, err := pb.NewWatchClient(conn).Watch(t.Context())
 		require.NoError(t, err)
 		create := &pb.WatchCreateRequest{Key: []byte("k"), RangeEnd: []byte("l"), StartRevision: 1, PrevKv: prevKV}
-		require.NoError(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
+		require.NoError(t,
+			stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
 		_, err = stream.Recv()
 		require.NoError(t, err)
 

@@ -20,20 +20,23 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
-// maxBackups is the number of snapshots that are sent to clients at a time: one for scheduled backups and one for an operator. Further clients wait,
-// because each transfer reads all data, and makes the engine retain the data that is removed meanwhile.
+// maxBackups is the number of snapshots that are sent to clients at a time: one for scheduled
+// backups and one for an operator. Further clients wait, because each transfer reads all data, and
+// makes the engine retain the data that is removed meanwhile.
 const maxBackups = 2
 
-// contendedIdleTimeout is how long a client may read nothing while another client waits for a slot. Without this timeout, a client that vanished
-// without closing its connection would keep its slot for two hours.
+// contendedIdleTimeout is how long a client may read nothing while another client waits for a slot.
+// Without this timeout, a client that vanished without closing its connection would keep its slot
+// for two hours.
 const contendedIdleTimeout = time.Minute
 
-// fullDiskTimeout is how long a transfer to a client may take while the disk is nearly full. It is long enough for an operator to make a short backup
-// before freeing space.
+// fullDiskTimeout is how long a transfer to a client may take while the disk is nearly full. It is
+// long enough for an operator to make a short backup before freeing space.
 const fullDiskTimeout = time.Minute
 
-// makeRoomPause is the shortest time between two transfers that makeRoom aborts. In this time the engine frees the data that it has retained for the
-// first one, so the second one may not have to be aborted.
+// makeRoomPause is the shortest time between two transfers that makeRoom aborts. In this time the
+// engine frees the data that it has retained for the first one, so the second one may not have to
+// be aborted.
 const makeRoomPause = 30 * time.Second
 
 // DatabaseFile is the data at one revision, in the form of etcd's database file.
@@ -56,28 +59,34 @@ type Backup struct {
 	lastMadeRoom time.Time     // when makeRoom last ended a transfer; only Run uses it
 }
 
-// NewBackup returns a Backup that serves clients until stopping is closed. The caller must also call Run, which aborts transfers that take too long.
+// NewBackup returns a Backup that serves clients until stopping is closed. The caller must also
+// call Run, which aborts transfers that take too long.
 func NewBackup(s Source, stopping <-chan struct{}) *Backup {
 	return &Backup{Source: s, stopping: stopping, slots: make(chan struct{}, maxBackups)}
 }
 
-// Run aborts the transfers that make the engine retain data for too long. When ctx ends, it aborts all transfers, so that the engine can be closed.
+// Run aborts the transfers that make the engine retain data for too long. When ctx ends, it aborts
+// all transfers, so that the engine can be closed.
 func (b *Backup) Run(ctx context.Context) error {
 	member.Every(ctx, checkInterval, func(now time.Time) {
 		b.abortStale(&b.transfers, now, idleTimeout)
 		b.makeRoom(now)
 	})
-	b.opening.Lock() // waits for the snapshots that are being opened; this is short, because the contexts of their requests have ended
+	// waits for the snapshots that are being opened; this is short, because the contexts of their
+	// requests have ended
+	b.opening.Lock()
 	defer b.opening.Unlock()
 	b.transfers.abortAll(consensus.ErrStopped)
 	return nil
 }
 
-// makeRoom aborts the oldest transfer to a client while the disk of the data is nearly full. During a transfer, the engine retains all data that is
-// removed. So a client that reads slowly for hours could fill the disk, and a full disk stops the member.
+// makeRoom aborts the oldest transfer to a client while the disk of the data is nearly full. During
+// a transfer, the engine retains all data that is removed. So a client that reads slowly for hours
+// could fill the disk, and a full disk stops the member.
 //
-// Transfers to other members are not aborted. They begin only if the disk has room for another copy of all data. Raft would also ask for another
-// snapshot at once, for which the engine would retain the same data. And the cluster may need the receiving member for a majority, without which no
+// Transfers to other members are not aborted. They begin only if the disk has room for another copy
+// of all data. Raft would also ask for another snapshot at once, for which the engine would retain
+// the same data. And the cluster may need the receiving member for a majority, without which no
 // data can be deleted.
 func (b *Backup) makeRoom(now time.Time) {
 	open := b.transfers.list()
@@ -90,8 +99,9 @@ func (b *Backup) makeRoom(now time.Time) {
 	}
 }
 
-// Snapshot returns the current data for a client, which must close it. If too many snapshots are being sent, Snapshot waits. Errors: the error of ctx,
-// consensus.ErrStopped, or the reason why the data cannot be read.
+// Snapshot returns the current data for a client, which must close it. If too many snapshots are
+// being sent, Snapshot waits. Errors: the error of ctx, consensus.ErrStopped, or the reason why the
+// data cannot be read.
 func (b *Backup) Snapshot(ctx context.Context) (*DatabaseFile, error) {
 	if err := b.acquireSlot(ctx); err != nil {
 		return nil, err
@@ -102,14 +112,18 @@ func (b *Backup) Snapshot(ctx context.Context) (*DatabaseFile, error) {
 		<-b.slots
 		return nil, fmt.Errorf("make a snapshot of the data: %w", err)
 	}
-	b.Logger.Info("sending database snapshot to client", zap.Int64("total-bytes", snapshot.Size), zap.String("storage-version", snapshot.Version),
+	b.Logger.Info("sending database snapshot to client", zap.Int64("total-bytes", snapshot.Size),
+		zap.String("storage-version", snapshot.Version),
 		zap.Duration("took", time.Since(begun)))
 	return snapshot, nil
 }
 
-// openSnapshot returns the current data as a database file of etcd. The file is made from a view of the engine, which inspect sees first. If inspect
-// returns an error, openSnapshot returns that error. When the returned snapshot is closed, it calls onClose.
-func (b *Backup) openSnapshot(ctx context.Context, inspect func(engine.Snapshot) error, onClose func()) (_ *DatabaseFile, err error) {
+// openSnapshot returns the current data as a database file of etcd. The file is made from a view of
+// the engine, which inspect sees first. If inspect returns an error, openSnapshot returns that
+// error. When the returned snapshot is closed, it calls onClose.
+func (b *Backup) openSnapshot(
+	ctx context.Context, inspect func(engine.Snapshot) error, onClose func(),
+) (_ *DatabaseFile, err error) {
 	b.opening.RLock()
 	defer b.opening.RUnlock()
 	eng, unpin := b.Engine.PinCurrent()
@@ -148,14 +162,16 @@ func (b *Backup) openSnapshot(ctx context.Context, inspect func(engine.Snapshot)
 	return &DatabaseFile{ReadCloser: data, Size: f.size, Version: version}, nil
 }
 
-// databaseFile returns etcd's database file for a view. The file is made while it is read. But if the engine is in memory, databaseFile writes the
-// file to the disk first. Otherwise the engine would need memory for removed data for as long as a slow client reads.
+// databaseFile returns etcd's database file for a view. The file is made while it is read. But if
+// the engine is in memory, databaseFile writes the file to the disk first. Otherwise the engine
+// would need memory for removed data for as long as a slow client reads.
 func (b *Backup) databaseFile(ctx context.Context, view engine.Snapshot) (*snapshotFile, error) {
 	if b.InMemory {
 		if err := b.checkRoomForCopy(); err != nil {
 			return nil, err
 		}
-		name := fmt.Sprintf("client-%d-%d.db", time.Now().UnixNano(), b.lastFile.Add(1)) // there may be other Backups of this directory
+		// there may be other Backups of this directory
+		name := fmt.Sprintf("client-%d-%d.db", time.Now().UnixNano(), b.lastFile.Add(1))
 		return b.writeFile(ctx, view, name, etcdfile.Export)
 	}
 	d, err := etcdfile.NewDatabase(ctx, view)
@@ -165,7 +181,8 @@ func (b *Backup) databaseFile(ctx context.Context, view engine.Snapshot) (*snaps
 	return &snapshotFile{data: d.Reader(), size: d.Size()}, nil
 }
 
-// acquireSlot waits until one more transfer to a client may begin. While it waits, it aborts transfers whose clients have stopped reading.
+// acquireSlot waits until one more transfer to a client may begin. While it waits, it aborts
+// transfers whose clients have stopped reading.
 func (b *Backup) acquireSlot(ctx context.Context) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -186,8 +203,8 @@ func (b *Backup) acquireSlot(ctx context.Context) error {
 	}
 }
 
-// Hash returns the checksum for etcd's request Hash, and the revision of the data. The checksum covers the contents of the database file, except its
-// position in the raft log.
+// Hash returns the checksum for etcd's request Hash, and the revision of the data. The checksum
+// covers the contents of the database file, except its position in the raft log.
 func (b *Backup) Hash(ctx context.Context) (sum uint32, revision int64, err error) {
 	v := b.State.AcquireView()
 	defer v.Release()
@@ -199,18 +216,21 @@ func (b *Backup) Hash(ctx context.Context) (sum uint32, revision int64, err erro
 	return sum, v.KV.CurrentRevision(), errors.Join(err, sn.Close())
 }
 
-// PositionedSnapshot has all data of the member, in the form of a file that `etcdctl snapshot save` writes, and its position: the last applied entry,
-// the current revision and the compacted revision.
+// PositionedSnapshot has all data of the member, in the form of a file that `etcdctl snapshot save`
+// writes, and its position: the last applied entry, the current revision and the compacted
+// revision.
 type PositionedSnapshot struct {
 	io.ReadCloser
 	Applied             state.Applied
 	Revision, Compacted int64
 }
 
-// errViewReplaced says that the engine and the published state were not at the same log entry when they were read.
+// errViewReplaced says that the engine and the published state were not at the same log entry when
+// they were read.
 var errViewReplaced = errors.New("the state has changed")
 
-// OpenPositioned returns a snapshot for the continuous backup. It does not count as one of the maxBackups transfers to clients.
+// OpenPositioned returns a snapshot for the continuous backup. It does not count as one of the
+// maxBackups transfers to clients.
 func (b *Backup) OpenPositioned(ctx context.Context) (*PositionedSnapshot, error) {
 	for {
 		s := &PositionedSnapshot{}
@@ -226,8 +246,9 @@ func (b *Backup) OpenPositioned(ctx context.Context) (*PositionedSnapshot, error
 	}
 }
 
-// locate sets the position of the snapshot that is made from a view of the engine. The revisions come from the published state, so locate returns
-// errViewReplaced if this state is not at the same log entry as the view.
+// locate sets the position of the snapshot that is made from a view of the engine. The revisions
+// come from the published state, so locate returns errViewReplaced if this state is not at the same
+// log entry as the view.
 func (s *PositionedSnapshot) locate(st *state.State, view engine.Snapshot) (err error) {
 	if s.Applied, err = state.SnapshotApplied(view); err != nil {
 		return err
@@ -241,7 +262,8 @@ func (s *PositionedSnapshot) locate(st *state.State, view engine.Snapshot) (err 
 	return nil
 }
 
-// checksumReader reads a database file and then its SHA-256, by which a restore detects an incomplete copy.
+// checksumReader reads a database file and then its SHA-256, by which a restore detects an
+// incomplete copy.
 type checksumReader struct {
 	io.ReadCloser
 	hash     hash.Hash // of the data that was read so far

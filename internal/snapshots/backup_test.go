@@ -27,8 +27,16 @@ func TestBackup(t *testing.T) {
 	s, eng := openState(t)
 	dir, stopping := t.TempDir(), make(chan struct{})
 	_, err := s.Apply([]state.Entry{
-		{Index: 1, Term: 1, Request: &pb.InternalRaftRequest{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: "3.7.0"}}},
-		{Index: 2, Term: 1, Request: &pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte("a"), Value: []byte("1")}}},
+		{
+			Index:   1,
+			Term:    1,
+			Request: &pb.InternalRaftRequest{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: "3.7.0"}},
+		},
+		{
+			Index:   2,
+			Term:    1,
+			Request: &pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte("a"), Value: []byte("1")}},
+		},
 	})
 	require.NoError(t, err)
 	b := NewBackup(Source{Logger: zap.NewNop(), State: s, Engine: eng, DataDir: dir}, stopping)
@@ -91,7 +99,8 @@ func TestBackup(t *testing.T) {
 	require.ErrorIs(t, err, consensus.ErrStopped)
 }
 
-// TestStalledBackups: clients that do not read keep no other waiting for good, and one that reads keeps its place.
+// TestStalledBackups: clients that do not read keep no other waiting for good, and one that reads
+// keeps its place.
 func TestStalledBackups(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, eng := openState(t)
@@ -158,7 +167,8 @@ func TestBackupsEnd(t *testing.T) {
 	})
 }
 
-// TestBackupsOnAFullDisk: clients that read slowly do not keep what was removed until the disk is full. The oldest goes first.
+// TestBackupsOnAFullDisk: clients that read slowly do not keep what was removed until the disk is
+// full. The oldest goes first.
 func TestBackupsOnAFullDisk(t *testing.T) {
 	s, eng := openState(t)
 	source := sourceOf(t, s, eng)
@@ -196,7 +206,8 @@ func TestBackupsOnAFullDisk(t *testing.T) {
 	require.Empty(t, b.slots)
 }
 
-// TestBackupOfMemory: of an engine in memory a client reads a file. A view would keep in memory what was removed since.
+// TestBackupOfMemory: of an engine in memory a client reads a file. A view would keep in memory
+// what was removed since.
 func TestBackupOfMemory(t *testing.T) {
 	s, eng := openState(t)
 	views := &countedViews{Engine: eng}
@@ -226,7 +237,8 @@ func TestBackupOfMemory(t *testing.T) {
 	require.Zero(t, views.open.Load())
 }
 
-// TestReplacedEngine: an engine that was replaced is closed, although clients and members still read snapshots of it.
+// TestReplacedEngine: an engine that was replaced is closed, although clients and members still
+// read snapshots of it.
 func TestReplacedEngine(t *testing.T) {
 	eng := engine.NewSwappable(emptyEngine(t), engine.NopObserver{})
 	s, _ := openState(t) // it holds its own engine
@@ -306,7 +318,8 @@ func (c *countedView) Close() error {
 	return c.Snapshot.Close()
 }
 
-// TestPositionedSnapshot: while entries are applied, the position is that of the data, and the file ends with its checksum.
+// TestPositionedSnapshot: while entries are applied, the position is that of the data, and the file
+// ends with its checksum.
 func TestPositionedSnapshot(t *testing.T) {
 	s, eng := openState(t)
 	b := NewBackup(sourceOf(t, s, eng), nil)

@@ -21,21 +21,23 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
-// Disk stores staged engines beside the engine in use. A staged engine has the data of a received snapshot, and is identified by the snapshot's index
-// in the raft log.
+// Disk stores staged engines beside the engine in use. A staged engine has the data of a received
+// snapshot, and is identified by the snapshot's index in the raft log.
 type Disk interface {
-	// OpenStaged creates an empty staged engine. The engine calls fatal after an error from which it cannot recover.
+	// OpenStaged creates an empty staged engine. The engine calls fatal after an error from which
+	// it cannot recover.
 	OpenStaged(index uint64, fatal func(error)) (engine.Engine, error)
 	// SyncStaged makes the directory of a staged engine durable.
 	SyncStaged(index uint64) error
 	// RemoveStaged removes a staged engine, which must be closed.
 	RemoveStaged(index uint64) error
-	// SwitchToStaged makes a staged engine the one that the next start opens. remove removes the engine that was in use before.
+	// SwitchToStaged makes a staged engine the one that the next start opens. remove removes the
+	// engine that was in use before.
 	SwitchToStaged(index uint64) (remove func() error, err error)
 }
 
-// maxStaged is the largest number of staged engines: one for a snapshot that raft has accepted but that is not installed yet, and one for a newer
-// snapshot.
+// maxStaged is the largest number of staged engines: one for a snapshot that raft has accepted but
+// that is not installed yet, and one for a newer snapshot.
 const maxStaged = 2
 
 // ErrRefused says that this member has refused a snapshot. Its own data is unchanged.
@@ -56,17 +58,20 @@ type ReceiverConfig struct {
 	Engine    *engine.Swappable
 	Disk      Disk
 	Consensus Consensus
-	// AdmitSnapshot returns an error if writing more bytes of a snapshot would fill the disk. total is how many bytes the snapshot needs in all.
+	// AdmitSnapshot returns an error if writing more bytes of a snapshot would fill the disk. total
+	// is how many bytes the snapshot needs in all.
 	AdmitSnapshot func(more, total int64) error
 	// Fatal is called after an error from which an engine cannot recover.
 	Fatal func(error)
 }
 
-// Receiver receives snapshots from other members. It first imports a snapshot into a new engine, the staged engine. When raft has accepted the
-// snapshot and the log has recorded it, the staged engine replaces the engine in use.
+// Receiver receives snapshots from other members. It first imports a snapshot into a new engine,
+// the staged engine. When raft has accepted the snapshot and the log has recorded it, the staged
+// engine replaces the engine in use.
 type Receiver struct {
 	ReceiverConfig
-	// slot has room for one value. It is full while a snapshot is received, and for ever after Stop.
+	// slot has room for one value. It is full while a snapshot is received, and for ever after
+	// Stop.
 	slot   chan struct{}
 	ctx    context.Context // ends when Stop is called
 	cancel context.CancelFunc
@@ -76,7 +81,8 @@ type Receiver struct {
 	mu struct {
 		sync.Mutex
 		engines map[uint64]engine.Engine // the staged engines, by the index of their snapshot
-		// adopted is the index of the newest snapshot that was installed or is being installed. The applied index reaches it later.
+		// adopted is the index of the newest snapshot that was installed or is being installed. The
+		// applied index reaches it later.
 		adopted uint64
 	}
 }
@@ -95,14 +101,15 @@ func (r *Receiver) Refused() uint64 { return r.refused.Load() }
 // discardInterval is how often Run looks for obsolete snapshots.
 const discardInterval = time.Second
 
-// Run removes staged engines that can no longer be installed, because the member has applied later log entries. It returns when ctx ends.
+// Run removes staged engines that can no longer be installed, because the member has applied later
+// log entries. It returns when ctx ends.
 func (r *Receiver) Run(ctx context.Context) error {
 	member.Every(ctx, discardInterval, func(time.Time) { r.discardStale(r.State.AppliedIndex()) })
 	return nil
 }
 
-// Stop ends the receiver for good. It waits until no snapshot is being received, and closes the staged engines. The next start installs or removes
-// them.
+// Stop ends the receiver for good. It waits until no snapshot is being received, and closes the
+// staged engines. The next start installs or removes them.
 func (r *Receiver) Stop() error {
 	r.cancel()
 	r.slot <- struct{}{}
@@ -116,15 +123,16 @@ func (r *Receiver) Stop() error {
 	return errors.Join(errs...)
 }
 
-// needsSnapshot reports whether the snapshot of an index is neither staged nor installed, and no newer one is installed.
+// needsSnapshot reports whether the snapshot of an index is neither staged nor installed, and no
+// newer one is installed.
 func (r *Receiver) needsSnapshot(index uint64) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return index > r.mu.adopted && r.mu.engines[index] == nil
 }
 
-// takeForInstall removes the staged engine of an index from the receiver and returns it, nil if there is none. The caller then makes it the engine in
-// use.
+// takeForInstall removes the staged engine of an index from the receiver and returns it, nil if
+// there is none. The caller then makes it the engine in use.
 func (r *Receiver) takeForInstall(index uint64) engine.Engine {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -146,7 +154,8 @@ func (r *Receiver) addStaged(index uint64, eng engine.Engine) {
 	r.mu.engines[index] = eng
 }
 
-// takeStaged removes the staged engine of an index from the receiver and returns it, nil if there is none. The caller must close it.
+// takeStaged removes the staged engine of an index from the receiver and returns it, nil if there
+// is none. The caller must close it.
 func (r *Receiver) takeStaged(index uint64) engine.Engine {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -155,8 +164,8 @@ func (r *Receiver) takeStaged(index uint64) engine.Engine {
 	return eng
 }
 
-// discardStale removes the staged engines whose snapshots are not newer than the data in use. applied is the index of the last entry that the member
-// has applied.
+// discardStale removes the staged engines whose snapshots are not newer than the data in use.
+// applied is the index of the last entry that the member has applied.
 func (r *Receiver) discardStale(applied uint64) {
 	r.mu.Lock()
 	var stale []uint64
@@ -171,20 +180,23 @@ func (r *Receiver) discardStale(applied uint64) {
 	}
 }
 
-// discardStaged closes the staged engine of an index and removes its files. It does nothing if there is none.
+// discardStaged closes the staged engine of an index and removes its files. It does nothing if
+// there is none.
 func (r *Receiver) discardStaged(index uint64) {
 	eng := r.takeStaged(index)
 	if eng == nil {
 		return
 	}
 	if err := errors.Join(eng.Close(), r.Disk.RemoveStaged(index)); err != nil {
-		r.Logger.Warn("could not remove an obsolete snapshot; the next start removes it", zap.Uint64("snapshot-index", index), zap.Error(err))
+		r.Logger.Warn("could not remove an obsolete snapshot; the next start removes it",
+			zap.Uint64("snapshot-index", index), zap.Error(err))
 	}
 }
 
-// Receive processes a snapshot message m, whose data is in the file at path. It imports the data into a staged engine, and then passes the message to
-// raft, which accepts or rejects the snapshot. If raft rejects it, Receive removes the staged engine. If raft accepts it, the applier calls Install
-// later.
+// Receive processes a snapshot message m, whose data is in the file at path. It imports the data
+// into a staged engine, and then passes the message to raft, which accepts or rejects the snapshot.
+// If raft rejects it, Receive removes the staged engine. If raft accepts it, the applier calls
+// Install later.
 func (r *Receiver) Receive(ctx context.Context, m *raftpb.Message, path string) error {
 	meta := m.GetSnapshot().GetMetadata()
 	if m.GetTo() != r.MemberID {
@@ -213,7 +225,8 @@ func (r *Receiver) Receive(ctx context.Context, m *raftpb.Message, path string) 
 		if err != nil {
 			r.refused.Add(1)
 			r.Logger.Warn("refused a snapshot from another member; the data of this member is unchanged",
-				zap.Stringer("remote-peer-id", types.ID(m.GetFrom())), zap.Uint64("snapshot-index", index), zap.Error(err))
+				zap.Stringer("remote-peer-id", types.ID(m.GetFrom())), zap.Uint64("snapshot-index", index),
+				zap.Error(err))
 			return err
 		}
 		r.addStaged(index, eng)
@@ -227,9 +240,10 @@ func (r *Receiver) Receive(ctx context.Context, m *raftpb.Message, path string) 
 	return r.discardIfRejected(r.ctx, index)
 }
 
-// discardIfRejected removes the staged engine of a snapshot that raft has rejected, for example because its sender no longer leads. Raft does not
-// report whether it has accepted a snapshot. But if it has, its commit index reaches the snapshot's index within two turns of the consensus loop, for
-// which discardIfRejected waits.
+// discardIfRejected removes the staged engine of a snapshot that raft has rejected, for example
+// because its sender no longer leads. Raft does not report whether it has accepted a snapshot. But
+// if it has, its commit index reaches the snapshot's index within two turns of the consensus loop,
+// for which discardIfRejected waits.
 func (r *Receiver) discardIfRejected(ctx context.Context, index uint64) error {
 	for range 2 {
 		turned := make(chan error, 1)
@@ -250,7 +264,8 @@ func (r *Receiver) discardIfRejected(ctx context.Context, index uint64) error {
 	return nil
 }
 
-// stageSnapshot checks the file of a snapshot by the checksum in its message, and imports it into a staged engine.
+// stageSnapshot checks the file of a snapshot by the checksum in its message, and imports it into a
+// staged engine.
 func (r *Receiver) stageSnapshot(m *raftpb.Message, path string) (engine.Engine, error) {
 	if err := verifyChecksum(r.ctx, m.GetSnapshot().GetData(), path); err != nil {
 		return nil, err
@@ -258,8 +273,9 @@ func (r *Receiver) stageSnapshot(m *raftpb.Message, path string) (engine.Engine,
 	return r.importSnapshot(m.GetSnapshot().GetMetadata(), path)
 }
 
-// verifyChecksum returns an error if the SHA-256 of a file differs from the checksum in its message. data is the field Data of the message. A message
-// from a member of etcd has no checksum. Then verifyChecksum returns nil, and only the import checks the file.
+// verifyChecksum returns an error if the SHA-256 of a file differs from the checksum in its
+// message. data is the field Data of the message. A message from a member of etcd has no checksum.
+// Then verifyChecksum returns nil, and only the import checks the file.
 func verifyChecksum(ctx context.Context, data []byte, path string) error {
 	want, found, err := etcdfile.DecodeChecksum(data)
 	if err != nil || !found {
@@ -272,7 +288,8 @@ func verifyChecksum(ctx context.Context, data []byte, path string) error {
 	return err
 }
 
-// verifyContents returns an error if the contents of a snapshot do not fit its message: the position in the log and the members must be the same.
+// verifyContents returns an error if the contents of a snapshot do not fit its message: the
+// position in the log and the members must be the same.
 func verifyContents(meta *raftpb.SnapshotMetadata, c *etcdfile.Contents) error {
 	switch {
 	case c.Index != meta.GetIndex(), c.Term != meta.GetTerm():
@@ -282,8 +299,10 @@ func verifyContents(meta *raftpb.SnapshotMetadata, c *etcdfile.Contents) error {
 		return fmt.Errorf("%w: it knows no member", ErrRefused)
 	case !sameIDs(meta.GetConfState().GetVoters(), c.Conf.GetVoters()),
 		!sameIDs(meta.GetConfState().GetLearners(), c.Conf.GetLearners()):
-		return fmt.Errorf("%w: its message says voters %x and learners %x, its database has voters %x and learners %x", ErrRefused,
-			meta.GetConfState().GetVoters(), meta.GetConfState().GetLearners(), c.Conf.GetVoters(), c.Conf.GetLearners())
+		return fmt.Errorf("%w: its message says voters %x and learners %x, its database has voters %x and learners %x",
+			ErrRefused,
+			meta.GetConfState().GetVoters(), meta.GetConfState().GetLearners(), c.Conf.GetVoters(),
+			c.Conf.GetLearners())
 	}
 	return nil
 }
@@ -293,8 +312,9 @@ func sameIDs(a, b []uint64) bool {
 	return slices.Equal(slices.Sorted(slices.Values(a)), slices.Sorted(slices.Values(b)))
 }
 
-// importSnapshot imports the database file of a snapshot into a new staged engine, and checks the contents. meta comes from the message of the
-// snapshot. After an error, importSnapshot removes the engine.
+// importSnapshot imports the database file of a snapshot into a new staged engine, and checks the
+// contents. meta comes from the message of the snapshot. After an error, importSnapshot removes the
+// engine.
 func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (_ engine.Engine, err error) {
 	begun, index := time.Now(), meta.GetIndex()
 	file, err := etcdfile.Open(r.ctx, path)
@@ -302,10 +322,12 @@ func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (_
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
-	if err := r.AdmitSnapshot(file.Size(), 2*file.Size()); err != nil { // the snapshot needs its size twice: for the file, and now for the engine
+	// the snapshot needs its size twice: for the file, and now for the engine
+	if err := r.AdmitSnapshot(file.Size(), 2*file.Size()); err != nil {
 		return nil, err
 	}
-	r.Logger.Info("applying snapshot of another member: reading it", zap.Uint64("snapshot-index", index), zap.Int64("bytes", file.Size()))
+	r.Logger.Info("applying snapshot of another member: reading it", zap.Uint64("snapshot-index", index),
+		zap.Int64("bytes", file.Size()))
 	eng, err := r.Disk.OpenStaged(index, r.Fatal)
 	if err != nil {
 		return nil, err
@@ -316,7 +338,8 @@ func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (_
 		Progress: func(bytes int64) {
 			if time.Since(lastLog) >= datadir.ProgressLogInterval {
 				lastLog = time.Now()
-				r.Logger.Info("reading a snapshot of another member", zap.Int64("bytes", bytes), zap.Int64("of", file.Size()),
+				r.Logger.Info("reading a snapshot of another member", zap.Int64("bytes", bytes),
+					zap.Int64("of", file.Size()),
 					zap.Duration("took", lastLog.Sub(begun)))
 			}
 		},
@@ -330,12 +353,13 @@ func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (_
 	if err != nil {
 		return nil, errors.Join(err, eng.Close(), r.Disk.RemoveStaged(index))
 	}
-	r.Logger.Info("received a snapshot of another member", append(datadir.ContentFields(contents), zap.Duration("took", time.Since(begun)))...)
+	r.Logger.Info("received a snapshot of another member",
+		append(datadir.ContentFields(contents), zap.Duration("took", time.Since(begun)))...)
 	return eng, nil
 }
 
-// Install replaces the engine in use by the staged engine of a snapshot. The applier calls it when the log has recorded the snapshot, before it
-// applies later entries.
+// Install replaces the engine in use by the staged engine of a snapshot. The applier calls it when
+// the log has recorded the snapshot, before it applies later entries.
 func (r *Receiver) Install(b consensus.Batch) error {
 	index := b.Snapshot.GetIndex()
 	eng := r.takeForInstall(index)
@@ -348,7 +372,8 @@ func (r *Receiver) Install(b consensus.Batch) error {
 	}
 	r.Engine.Replace(eng, func(err error) {
 		if err = errors.Join(err, remove()); err != nil {
-			r.Logger.Warn("could not remove the engine that a snapshot has replaced; the next start removes it", zap.Error(err))
+			r.Logger.Warn("could not remove the engine that a snapshot has replaced; the next start removes it",
+				zap.Error(err))
 		}
 	})
 	return nil

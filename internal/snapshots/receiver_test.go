@@ -67,13 +67,21 @@ func (refusingConsensus) Step(context.Context, *raftpb.Message) error { return e
 func (refusingConsensus) Matches(done func(map[uint64]uint64, error)) { done(nil, nil) }
 func (refusingConsensus) Status() consensus.Status                    { return consensus.Status{} }
 
-// TestRepeatedSnapshot: a snapshot comes again while the first is on its way through the log, or takes the engine's place and the
-// state does not show it yet, and raft refuses the second: the engine that the log has named, or is about to name, must stay.
+// TestRepeatedSnapshot: a snapshot comes again while the first is on its way through the log, or
+// takes the engine's place and the state does not show it yet, and raft refuses the second: the
+// engine that the log has named, or is about to name, must stay.
 func TestRepeatedSnapshot(t *testing.T) {
 	s, eng := openState(t)
 	disk := &sideDisk{Engine: emptyEngine(t)}
-	r := NewReceiver(ReceiverConfig{Logger: zap.NewNop(), MemberID: 1, State: s, Engine: eng, Disk: disk, Consensus: refusingConsensus{},
-		AdmitSnapshot: func(int64, int64) error { return nil }})
+	r := NewReceiver(ReceiverConfig{
+		Logger:        zap.NewNop(),
+		MemberID:      1,
+		State:         s,
+		Engine:        eng,
+		Disk:          disk,
+		Consensus:     refusingConsensus{},
+		AdmitSnapshot: func(int64, int64) error { return nil },
+	})
 	r.addStaged(1000, disk.Engine)
 	again := &raftpb.Message{Type: raftpb.MsgSnap.Enum(), To: new(uint64(1)), Snapshot: &raftpb.Snapshot{
 		Metadata: &raftpb.SnapshotMetadata{Index: new(uint64(1000)), Term: new(uint64(1))}}}

@@ -24,8 +24,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// retainAfterSnapshot is how long the leader keeps the log entries after a snapshot in memory once a member has received the snapshot. The member
-// first installs the snapshot, and then needs these entries. etcd has the same value.
+// retainAfterSnapshot is how long the leader keeps the log entries after a snapshot in memory once
+// a member has received the snapshot. The member first installs the snapshot, and then needs these
+// entries. etcd has the same value.
 const retainAfterSnapshot = 30 * time.Second
 
 // SenderConfig configures a Sender.
@@ -38,16 +39,16 @@ type SenderConfig struct {
 	CheckRunsDolmen func(context.Context, membership.Member) error
 	// IsDiskFull reports whether the disk of another member has no room for a snapshot.
 	IsDiskFull func(id uint64) bool
-	// RecordExport is called before a snapshot at a log index leaves for a member. After an error the
-	// snapshot is not sent. It may be nil.
+	// RecordExport is called before a snapshot at a log index leaves for a member. After an error
+	// the snapshot is not sent. It may be nil.
 	RecordExport func(ctx context.Context, to membership.Member, index uint64) error
 }
 
 // errDiskFull says that the receiver has no room for a snapshot.
 var errDiskFull = errors.New("the disk of the member is full")
 
-// Sender makes snapshots for members that lag behind the log, and sends them. It prepares one snapshot at a time, but several can be in transfer, at
-// most one to each member.
+// Sender makes snapshots for members that lag behind the log, and sends them. It prepares one
+// snapshot at a time, but several can be in transfer, at most one to each member.
 type Sender struct {
 	SenderConfig
 	wake      chan struct{} // has room for one value, which wakes Run
@@ -59,7 +60,8 @@ type Sender struct {
 		waiting map[uint64]*raftpb.Message // the newest request of raft for each member that needs a snapshot
 		asked   map[uint64]time.Time       // when raft made its last request for a member
 		sending map[uint64]bool            // the members to which a snapshot is being sent
-		// retained has the members that have received a snapshot, and the times until which the log entries after the snapshot are kept for them.
+		// retained has the members that have received a snapshot, and the times until which the log
+		// entries after the snapshot are kept for them.
 		retained map[uint64]time.Time
 	}
 }
@@ -72,8 +74,8 @@ func NewSender(c SenderConfig) *Sender {
 	return s
 }
 
-// QueueRequest queues the message by which raft asks for a snapshot for another member. It replaces an older message for this member. It does not
-// block.
+// QueueRequest queues the message by which raft asks for a snapshot for another member. It replaces
+// an older message for this member. It does not block.
 func (s *Sender) QueueRequest(m *raftpb.Message) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -84,7 +86,8 @@ func (s *Sender) QueueRequest(m *raftpb.Message) {
 // requestAge is how long a request of raft counts for NeedsSnapshot.
 const requestAge = 5 * checkInterval
 
-// NeedsSnapshot reports whether a member runs and needs a snapshot. Raft requests one only for a member that answers.
+// NeedsSnapshot reports whether a member runs and needs a snapshot. Raft requests one only for a
+// member that answers.
 func (s *Sender) NeedsSnapshot(id uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -92,8 +95,9 @@ func (s *Sender) NeedsSnapshot(id uint64) bool {
 	return found && time.Since(asked) < requestAge
 }
 
-// nextRequest removes a queued message and returns it, nil if there is none. It records that a snapshot is being sent to the receiver of the message,
-// and skips members to which one is being sent already.
+// nextRequest removes a queued message and returns it, nil if there is none. It records that a
+// snapshot is being sent to the receiver of the message, and skips members to which one is being
+// sent already.
 func (s *Sender) nextRequest() *raftpb.Message {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -108,7 +112,8 @@ func (s *Sender) nextRequest() *raftpb.Message {
 	return nil
 }
 
-// markDone records that a transfer to a member has ended. ok says whether the member has received the snapshot.
+// markDone records that a transfer to a member has ended. ok says whether the member has received
+// the snapshot.
 func (s *Sender) markDone(to uint64, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -145,7 +150,8 @@ func (s *Sender) Run(ctx context.Context) error {
 			for _, id := range s.takeExpired(now) {
 				s.Consensus.ReleaseEntries(id)
 			}
-			// The transport gets the error of an aborted transfer when it reads the next data. Raft then requests the snapshot again.
+			// The transport gets the error of an aborted transfer when it reads the next data. Raft
+			// then requests the snapshot again.
 			s.abortStale(&s.transfers, now, idleTimeout)
 			continue
 		case <-s.wake:
@@ -166,8 +172,8 @@ func (s *Sender) Run(ctx context.Context) error {
 	}
 }
 
-// reportOutcome ends a transfer to a member, and tells raft if it has failed, so that raft requests a snapshot again. The transport reports success
-// to raft itself.
+// reportOutcome ends a transfer to a member, and tells raft if it has failed, so that raft requests
+// a snapshot again. The transport reports success to raft itself.
 func (s *Sender) reportOutcome(to uint64, ok bool) {
 	if !ok {
 		s.Consensus.ReleaseEntries(to)
@@ -176,8 +182,9 @@ func (s *Sender) reportOutcome(to uint64, ok bool) {
 	s.markDone(to, ok)
 }
 
-// sendSnapshot makes a snapshot of the current data and passes it to the transport, which sends it in the background. request is the message by which
-// raft has asked for it. The snapshot in that message is replaced by the new one, which may be of a later index.
+// sendSnapshot makes a snapshot of the current data and passes it to the transport, which sends it
+// in the background. request is the message by which raft has asked for it. The snapshot in that
+// message is replaced by the new one, which may be of a later index.
 func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) error {
 	begun := time.Now()
 	to := request.GetTo()
@@ -197,7 +204,8 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 	if err != nil {
 		return err
 	}
-	s.Consensus.RetainEntries(to, s.State.AppliedIndex()) // before OpenSnapshot reads the data, so that no entry after the snapshot is removed
+	// before OpenSnapshot reads the data, so that no entry after the snapshot is removed
+	s.Consensus.RetainEntries(to, s.State.AppliedIndex())
 	content, err := s.OpenSnapshot(ctx, toDolmen)
 	if err != nil {
 		return err
@@ -212,15 +220,22 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 		return errors.Join(err, content.Close())
 	}
 	m := &raftpb.Message{
-		Type: request.Type, To: request.To, From: request.From, Term: request.Term, LogTerm: request.LogTerm, Index: request.Index,
-		Commit: request.Commit, Snapshot: content.Message,
+		Type:    request.Type,
+		To:      request.To,
+		From:    request.From,
+		Term:    request.Term,
+		LogTerm: request.LogTerm,
+		Index:   request.Index,
+		Commit:  request.Commit, Snapshot: content.Message,
 	}
-	s.Logger.Info("sending a snapshot to a member that lags behind the log", zap.Stringer("remote-peer-id", types.ID(to)),
+	s.Logger.Info("sending a snapshot to a member that lags behind the log",
+		zap.Stringer("remote-peer-id", types.ID(to)),
 		zap.Uint64("snapshot-index", content.Message.GetMetadata().GetIndex()), zap.Int64("total-bytes", content.Size),
 		zap.Duration("took", time.Since(begun)))
 	s.Transport.SendSnapshot(m, content, content.Size, func(ok bool) {
 		if ok {
-			s.Logger.Info("sent database snapshot to writer", zap.Stringer("remote-peer-id", types.ID(to)), zap.Int64("bytes", content.Size),
+			s.Logger.Info("sent database snapshot to writer", zap.Stringer("remote-peer-id", types.ID(to)),
+				zap.Int64("bytes", content.Size),
 				zap.Duration("took", time.Since(begun)))
 		}
 		s.reportOutcome(to, ok)
@@ -230,8 +245,9 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 
 // checkLeadsIn returns an error unless this member still leads in the term of a message from raft.
 //
-// The data of a snapshot is newer than the message. If another leader has been elected since, the data can have writes of its later term. Raft does
-// not expect such writes in a message of the older term, and would not notice them (raft.go of v3.7.0: restore compares no terms).
+// The data of a snapshot is newer than the message. If another leader has been elected since, the
+// data can have writes of its later term. Raft does not expect such writes in a message of the
+// older term, and would not notice them (raft.go of v3.7.0: restore compares no terms).
 func (s *Sender) checkLeadsIn(m *raftpb.Message) error {
 	if st := s.Consensus.Status(); st.Lead != st.ID || st.Term != m.GetTerm() {
 		return fmt.Errorf("this member does not lead in term %d any more", m.GetTerm())
@@ -239,8 +255,8 @@ func (s *Sender) checkLeadsIn(m *raftpb.Message) error {
 	return nil
 }
 
-// runsDolmen reports whether a member is known to run Dolmen. In a sealed cluster, it returns an error if this is not known: snapshots then have a
-// format that stops members of etcd.
+// runsDolmen reports whether a member is known to run Dolmen. In a sealed cluster, it returns an
+// error if this is not known: snapshots then have a format that stops members of etcd.
 func (s *Sender) runsDolmen(ctx context.Context, id uint64) (bool, error) {
 	v := s.State.AcquireView()
 	members := v.Members
@@ -262,16 +278,19 @@ type PeerSnapshot struct {
 	io.ReadCloser
 	// Size is the size of the data in bytes.
 	Size int64
-	// Message describes the data for raft. It has the members, the position in the log, and the SHA-256 of the data.
+	// Message describes the data for raft. It has the members, the position in the log, and the
+	// SHA-256 of the data.
 	Message *raftpb.Snapshot
 }
 
-// OpenSnapshot returns a snapshot of the current data for another member. The data has the form of etcd's database file. In a sealed cluster it has a
-// smaller format, which only Dolmen can read.
+// OpenSnapshot returns a snapshot of the current data for another member. The data has the form of
+// etcd's database file. In a sealed cluster it has a smaller format, which only Dolmen can read.
 //
-// patient says that the receiver accepts long pauses during the transfer. Then the database file is made while it is read, if the engine is not in
-// memory. Otherwise it is first written to the disk. A member of etcd is not patient: it aborts a transfer if no byte arrives for 5 seconds (server
-// v3.7.3, embed/etcd.go). Making the file can take longer between two bytes, because gigabytes of removed revisions may have to be skipped.
+// patient says that the receiver accepts long pauses during the transfer. Then the database file is
+// made while it is read, if the engine is not in memory. Otherwise it is first written to the disk.
+// A member of etcd is not patient: it aborts a transfer if no byte arrives for 5 seconds (server
+// v3.7.3, embed/etcd.go). Making the file can take longer between two bytes, because gigabytes of
+// removed revisions may have to be skipped.
 //
 // The error is datadir.ErrNoRoom if the disk has no room for a copy of the data.
 func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapshot, err error) {
@@ -301,7 +320,9 @@ func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapsho
 	var f *snapshotFile
 	var sum [sha256.Size]byte
 	switch {
-	case table.CurrentView().Sealed(): // always a file on the disk: the checksum is needed first, and packing the data twice would take longer than writing it
+	case table.CurrentView().Sealed():
+		// always a file on the disk: the checksum is needed first, and packing the data twice would
+		// take longer than writing it
 		f, sum, err = s.writeSummed(ctx, view, etcdfile.Pack)
 	case patient && !s.InMemory:
 		f, sum, err = databaseWithSum(ctx, view)
@@ -322,13 +343,18 @@ func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapsho
 	if err := s.transfers.add(data); err != nil {
 		return nil, err
 	}
-	return &PeerSnapshot{ReadCloser: data, Size: f.size, Message: &raftpb.Snapshot{Data: members, Metadata: &raftpb.SnapshotMetadata{
-		Index: &at.Index, Term: &at.Term, ConfState: proto.Clone(at.ConfState).(*raftpb.ConfState),
-	}}}, nil
+	return &PeerSnapshot{
+		ReadCloser: data,
+		Size:       f.size,
+		Message: &raftpb.Snapshot{Data: members, Metadata: &raftpb.SnapshotMetadata{
+			Index: &at.Index, Term: &at.Term, ConfState: proto.Clone(at.ConfState).(*raftpb.ConfState),
+		}},
+	}, nil
 }
 
-// databaseWithSum returns etcd's database file, which is made while it is read, and its checksum. Because the checksum is sent before the data, the
-// file is made twice: here for the checksum, and later for the transfer.
+// databaseWithSum returns etcd's database file, which is made while it is read, and its checksum.
+// Because the checksum is sent before the data, the file is made twice: here for the checksum, and
+// later for the transfer.
 func databaseWithSum(ctx context.Context, view engine.Snapshot) (f *snapshotFile, sum [sha256.Size]byte, err error) {
 	d, err := etcdfile.NewDatabase(ctx, view)
 	if err != nil {
@@ -341,8 +367,11 @@ func databaseWithSum(ctx context.Context, view engine.Snapshot) (f *snapshotFile
 	return &snapshotFile{data: d.Reader(), size: d.Size()}, [sha256.Size]byte(h.Sum(nil)), nil
 }
 
-// writeSummed writes a view of the engine to a file on the disk, with export. It returns the file and its checksum.
-func (s *Sender) writeSummed(ctx context.Context, view engine.Snapshot, export exportFunc) (f *snapshotFile, sum [sha256.Size]byte, err error) {
+// writeSummed writes a view of the engine to a file on the disk, with export. It returns the file
+// and its checksum.
+func (s *Sender) writeSummed(
+	ctx context.Context, view engine.Snapshot, export exportFunc,
+) (f *snapshotFile, sum [sha256.Size]byte, err error) {
 	f, err = s.writeFile(ctx, view, fmt.Sprintf("peer-%d.db", s.lastFile.Add(1)), export)
 	if err != nil {
 		return nil, sum, err
@@ -353,7 +382,8 @@ func (s *Sender) writeSummed(ctx context.Context, view engine.Snapshot, export e
 	return f, sum, nil
 }
 
-// loggingReader logs an error while the data of a snapshot is read. The transport does not report this error, but only that the data was too short.
+// loggingReader logs an error while the data of a snapshot is read. The transport does not report
+// this error, but only that the data was too short.
 type loggingReader struct {
 	io.Reader
 	lg *zap.Logger

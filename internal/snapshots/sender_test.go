@@ -20,11 +20,14 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// TestContentForEtcd: a member of etcd ends a transfer that pauses, so it gets its data from a file, and not while an engine looks for it.
+// TestContentForEtcd: a member of etcd ends a transfer that pauses, so it gets its data from a
+// file, and not while an engine looks for it.
 func TestContentForEtcd(t *testing.T) {
 	s, eng := openState(t)
 	_, err := s.Apply([]state.Entry{{Index: 1, Term: 1, ConfChange: &raftpb.ConfChange{
-		Type: raftpb.ConfChangeAddNode.Enum(), NodeId: new(uint64(1)), Context: []byte(`{"id":1,"peerURLs":["http://127.0.0.1:1"]}`),
+		Type:    raftpb.ConfChangeAddNode.Enum(),
+		NodeId:  new(uint64(1)),
+		Context: []byte(`{"id":1,"peerURLs":["http://127.0.0.1:1"]}`),
 	}}})
 	require.NoError(t, err)
 	views := &countedViews{Engine: eng}
@@ -68,8 +71,8 @@ func requireNothingExported(t *testing.T, dataDir string) {
 	}
 }
 
-// TestNoRoomForContent: the data that the engine retains during a slow transfer to a member must not fill the disk, on which the raft log
-// needs room.
+// TestNoRoomForContent: the data that the engine retains during a slow transfer to a member must
+// not fill the disk, on which the raft log needs room.
 func TestNoRoomForContent(t *testing.T) {
 	s, eng := openState(t)
 	source, noRoom := sourceOf(t, s, eng), errors.New("no room for the data once more")
@@ -105,7 +108,8 @@ func (f *failingView) Scan(lo, hi []byte, reverse bool, fn func(key, value []byt
 	return f.Snapshot.Scan(lo, hi, reverse, fn)
 }
 
-// TestLoggedReadError: the transport to members reports an error of the engine as data that is too short.
+// TestLoggedReadError: the transport to members reports an error of the engine as data that is too
+// short.
 func TestLoggedReadError(t *testing.T) {
 	s, eng := openState(t)
 	views := &failingViews{Engine: eng}

@@ -1,10 +1,12 @@
 // Package snapshots copies all data of a member:
 //
-//   - Sender sends it to members that lag so far behind that the leader no longer has the log entries that they need.
+//   - Sender sends it to members that lag so far behind that the leader no longer has the log
+//     entries that they need.
 //   - Receiver receives it on such a member.
 //   - Backup provides it to clients, and to the continuous backup.
 //
-// The data has the form of etcd's database file. If the receiver allows that, the file is made while it is sent.
+// The data has the form of etcd's database file. If the receiver allows that, the file is made
+// while it is sent.
 package snapshots
 
 import (
@@ -34,32 +36,38 @@ type Source struct {
 	Engine *engine.Swappable
 	// DataDir is the data directory. Files that are being sent are in a directory below it.
 	DataDir string
-	// InMemory says that the engine has all data in Go's heap. A snapshot is then written to a file before it is sent. Otherwise a slow reader would
-	// make the engine retain removed data in memory.
+	// InMemory says that the engine has all data in Go's heap. A snapshot is then written to a file
+	// before it is sent. Otherwise a slow reader would make the engine retain removed data in
+	// memory.
 	InMemory bool
-	// CheckSpace returns an error while the disk of the data is nearly full. The raft log may be on another disk, which does not matter.
+	// CheckSpace returns an error while the disk of the data is nearly full. The raft log may be on
+	// another disk, which does not matter.
 	CheckSpace func() error
-	// CheckRoom returns an error if the disk of the data has no room for a copy of records with a total of recordBytes.
+	// CheckRoom returns an error if the disk of the data has no room for a copy of records with a
+	// total of recordBytes.
 	CheckRoom func(recordBytes int64) error
 }
 
 const (
 	// checkInterval is how often the current transfers are checked.
 	checkInterval = time.Second
-	// idleTimeout is how long a client or a member may read nothing of a snapshot. The engine retains the data that is removed during a transfer, so
-	// a reader that has stopped must not keep the transfer open.
+	// idleTimeout is how long a client or a member may read nothing of a snapshot. The engine
+	// retains the data that is removed during a transfer, so a reader that has stopped must not
+	// keep the transfer open.
 	idleTimeout = 10 * time.Minute
 )
 
 // Errors that the reader of an aborted snapshot gets.
 var (
 	errStalled  = errors.New("the snapshot was aborted: no data was read for too long")
-	errReplaced = errors.New("the snapshot was aborted: this member has received newer data from another one; repeat the request")
+	errReplaced = errors.New(
+		"the snapshot was aborted: this member has received newer data from another one; repeat the request")
 )
 
-// abortStale aborts useless transfers, for which the engine would retain data: transfers from which nothing was read for the duration of timeout, and
-// transfers from an engine that a snapshot of another member has replaced. It skips transfers from which data is being read at the moment. The next
-// call checks them again.
+// abortStale aborts useless transfers, for which the engine would retain data: transfers from which
+// nothing was read for the duration of timeout, and transfers from an engine that a snapshot of
+// another member has replaced. It skips transfers from which data is being read at the moment. The
+// next call checks them again.
 func (s *Source) abortStale(t *transfers, now time.Time, timeout time.Duration) {
 	current, unpin := s.Engine.PinCurrent()
 	unpin()
@@ -81,8 +89,8 @@ func (s *Source) tryAbort(o *transfer, reason error, now time.Time, timeout time
 	return aborted
 }
 
-// transfer is the data of a snapshot that is being sent. It retains a view of the engine, or a file, until it is closed. Another goroutine may abort
-// it while it is being sent.
+// transfer is the data of a snapshot that is being sent. It retains a view of the engine, or a
+// file, until it is closed. Another goroutine may abort it while it is being sent.
 type transfer struct {
 	engine  engine.Engine // the engine with the data
 	data    io.Reader
@@ -125,8 +133,9 @@ func (o *transfer) abort(reason error) error {
 	return o.abortLocked(reason)
 }
 
-// tryAbort aborts the transfer if nothing was read from it for the duration of timeout, and reports whether it has aborted it. If timeout is 0, the
-// last read does not matter. tryAbort does not abort a transfer during a read. Such a read can take long, because it creates the data.
+// tryAbort aborts the transfer if nothing was read from it for the duration of timeout, and reports
+// whether it has aborted it. If timeout is 0, the last read does not matter. tryAbort does not
+// abort a transfer during a read. Such a read can take long, because it creates the data.
 func (o *transfer) tryAbort(reason error, now time.Time, timeout time.Duration) (aborted bool, err error) {
 	if !o.mu.TryLock() {
 		return false, nil
@@ -156,8 +165,8 @@ type transfers struct {
 	}
 }
 
-// add adds a transfer to the set. The transfer leaves the set when it is closed. After abortAll, add returns an error, and the caller must release
-// the data itself.
+// add adds a transfer to the set. The transfer leaves the set when it is closed. After abortAll,
+// add returns an error, and the caller must release the data itself.
 func (t *transfers) add(o *transfer) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -188,22 +197,25 @@ func (t *transfers) abortAll(reason error) {
 	t.mu.ended = reason
 	t.mu.Unlock()
 	for _, o := range t.list() {
-		_ = o.abort(reason) // a view that could not be closed makes closing the engine fail, and the next start removes files that are left
+		// a view that could not be closed makes closing the engine fail, and the next start removes
+		// files that are left
+		_ = o.abort(reason)
 	}
 }
 
-// snapshotFile is the data of a snapshot in the form in which it is sent. It is either in a file on the disk, or made from a view of the engine while
-// it is read.
+// snapshotFile is the data of a snapshot in the form in which it is sent. It is either in a file on
+// the disk, or made from a view of the engine while it is read.
 type snapshotFile struct {
 	data io.Reader
 	size int64
 	path string // the file on the disk; empty without one
-	// remove closes and removes the file on the disk. It is nil without such a file. Then the view must stay open until the data is sent.
+	// remove closes and removes the file on the disk. It is nil without such a file. Then the view
+	// must stay open until the data is sent.
 	remove func() error
 }
 
-// retain returns the function that releases the source of the data: the file on the disk, or the view. If the data is in a file, retain closes the
-// view.
+// retain returns the function that releases the source of the data: the file on the disk, or the
+// view. If the data is in a file, retain closes the view.
 func (f *snapshotFile) retain(view engine.Snapshot) (release func() error, err error) {
 	if f.remove == nil {
 		return view.Close, nil
@@ -211,12 +223,15 @@ func (f *snapshotFile) retain(view engine.Snapshot) (release func() error, err e
 	return f.remove, view.Close()
 }
 
-// exportFunc writes a view of an engine to a new file, in one of the formats for snapshots, and returns the size of the file.
+// exportFunc writes a view of an engine to a new file, in one of the formats for snapshots, and
+// returns the size of the file.
 type exportFunc func(ctx context.Context, view engine.Snapshot, path string) (int64, error)
 
-// writeFile writes a view of the engine to a new file on the disk, with export. Each concurrent transfer needs another name for its file. The caller
-// must have checked that the disk has room.
-func (s *Source) writeFile(ctx context.Context, view engine.Snapshot, name string, export exportFunc) (*snapshotFile, error) {
+// writeFile writes a view of the engine to a new file on the disk, with export. Each concurrent
+// transfer needs another name for its file. The caller must have checked that the disk has room.
+func (s *Source) writeFile(
+	ctx context.Context, view engine.Snapshot, name string, export exportFunc,
+) (*snapshotFile, error) {
 	dir := datadir.ExportDir(s.DataDir)
 	if err := files.OS().MkdirAll(dir, files.DirMode); err != nil {
 		return nil, err
@@ -230,11 +245,16 @@ func (s *Source) writeFile(ctx context.Context, view engine.Snapshot, name strin
 	if err != nil {
 		return nil, errors.Join(err, os.Remove(path))
 	}
-	return &snapshotFile{data: f, size: size, path: path, remove: func() error { return errors.Join(f.Close(), files.RemoveLater(path)) }}, nil
+	return &snapshotFile{
+		data:   f,
+		size:   size,
+		path:   path,
+		remove: func() error { return errors.Join(f.Close(), files.RemoveLater(path)) },
+	}, nil
 }
 
-// checkRoomForCopy returns an error if the disk has no room for a copy of all data. A transfer can need that much: for a file, or for the removed
-// data that the engine retains for a view.
+// checkRoomForCopy returns an error if the disk has no room for a copy of all data. A transfer can
+// need that much: for a file, or for the removed data that the engine retains for a view.
 func (s *Source) checkRoomForCopy() error {
 	v := s.State.AcquireView()
 	recordBytes := v.KV.StoredBytes()
@@ -256,7 +276,8 @@ func fileSHA256(ctx context.Context, path string) (sum [sha256.Size]byte, err er
 	return [sha256.Size]byte(h.Sum(nil)), nil
 }
 
-// contextReader is a reader that returns an error after ctx has ended, so that a long io.Copy ends too.
+// contextReader is a reader that returns an error after ctx has ended, so that a long io.Copy ends
+// too.
 type contextReader struct {
 	ctx context.Context
 	r   io.Reader

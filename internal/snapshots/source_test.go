@@ -19,7 +19,8 @@ func (m slowReader) Read(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// TestSlowData: a client waits for data that takes long to make. It is not taken for one that does not read.
+// TestSlowData: a client waits for data that takes long to make. It is not taken for one that does
+// not read.
 func TestSlowData(t *testing.T) {
 	now := time.Unix(1000, 0)
 	var o *transfer
@@ -70,7 +71,8 @@ func TestEndWhileRead(t *testing.T) {
 	require.ErrorIs(t, sent.add(newTransfer(time.Now, nil, nil, release)), consensus.ErrStopped)
 }
 
-// TestGiveUpWhileRead: a read that takes long does not hold up the checks. They end its transfer the next time.
+// TestGiveUpWhileRead: a read that takes long does not hold up the checks. They end its transfer
+// the next time.
 func TestGiveUpWhileRead(t *testing.T) {
 	s, eng := openState(t)
 	current, letGo := eng.PinCurrent()

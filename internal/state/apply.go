@@ -19,9 +19,11 @@ import (
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
-// Apply applies entries in order, commits their changes to the engine, and publishes the new state. The entries must follow the last applied one
-// without a gap, and only the last one may be a membership change. If the changes become too large for one batch, Apply returns before the last
-// entry: ApplyResult.AppliedEntries says how many were applied. After an error nothing is published, and the member must stop.
+// Apply applies entries in order, commits their changes to the engine, and publishes the new state.
+// The entries must follow the last applied one without a gap, and only the last one may be a
+// membership change. If the changes become too large for one batch, Apply returns before the last
+// entry: ApplyResult.AppliedEntries says how many were applied. After an error nothing is
+// published, and the member must stop.
 func (s *State) Apply(entries []Entry) (*ApplyResult, error) {
 	t := &ApplyResult{}
 	if !s.cfg.Unobserved {
@@ -60,17 +62,18 @@ func (s *State) Apply(entries []Entry) (*ApplyResult, error) {
 	return t, err
 }
 
-// RecycleOutcomes removes the outcomes from a result, so that the next call of Apply needs no new memory for its own. Nothing may refer to them any more.
+// RecycleOutcomes removes the outcomes from a result, so that the next call of Apply needs no new
+// memory for its own. Nothing may refer to them any more.
 func (s *State) RecycleOutcomes(t *ApplyResult) {
 	s.spareOutcomes, t.Outcomes = request.Recycle(t.Outcomes), nil
 }
 
-// prefetchBatch is the number of entries whose keys are prefetched together. The parts of the index that are read for them fit into the cache of
-// one core.
+// prefetchBatch is the number of entries whose keys are prefetched together. The parts of the index
+// that are read for them fit into the cache of one core.
 const prefetchBatch = 128
 
-// prefetchEntries decodes the next entries into requests, and has the store prefetch their keys. The request of an entry that DecodeFrequent does
-// not decode is nil: applyEntry decodes it.
+// prefetchEntries decodes the next entries into requests, and has the store prefetch their keys.
+// The request of an entry that DecodeFrequent does not decode is nil: applyEntry decodes it.
 func (s *State) prefetchEntries(entries []Entry, requests *[prefetchBatch]*pb.InternalRaftRequest) {
 	var keys [prefetchBatch][]byte
 	for i := range entries {
@@ -84,7 +87,8 @@ func (s *State) prefetchEntries(entries []Entry, requests *[prefetchBatch]*pb.In
 	s.store.Prefetch(keys[:len(entries)])
 }
 
-// firstKey returns the key that a request will certainly look up first, for Store.Prefetch. It returns nil if there is none.
+// firstKey returns the key that a request will certainly look up first, for Store.Prefetch. It
+// returns nil if there is none.
 func firstKey(req *pb.InternalRaftRequest) []byte {
 	switch {
 	case req == nil:
@@ -98,7 +102,8 @@ func firstKey(req *pb.InternalRaftRequest) []byte {
 	return nil
 }
 
-// applyEntry applies an entry and adds its outcome to t. req is the decoded request, or nil if it must still be decoded.
+// applyEntry applies an entry and adds its outcome to t. req is the decoded request, or nil if it
+// must still be decoded.
 func (s *State) applyEntry(t *ApplyResult, e *Entry, req *pb.InternalRaftRequest) error {
 	if e.ConfChange != nil {
 		return s.applyConfChange(t, e.ConfChange)
@@ -121,8 +126,9 @@ func (s *State) applyEntry(t *ApplyResult, e *Entry, req *pb.InternalRaftRequest
 		}
 		res = request.Result{Err: err, Revision: s.store.CurrentRevision()}
 	} else if overQuota {
-		// The write was applied all the same, because every member must apply the same writes, and the sizes of their stores differ. Only
-		// the client's answer and the request for an alarm depend on this member's quota.
+		// The write was applied all the same, because every member must apply the same writes, and
+		// the sizes of their stores differ. Only the client's answer and the request for an alarm
+		// depend on this member's quota.
 		res = request.Result{Err: ErrNoSpace, Revision: s.store.CurrentRevision()}
 		t.OverQuotaIndex = e.Index
 	}
@@ -134,8 +140,8 @@ func (s *State) applyEntry(t *ApplyResult, e *Entry, req *pb.InternalRaftRequest
 	return nil
 }
 
-// RequestID returns the ID by which the member that has proposed a request recognises it, 0 if there is none. It is in the header of the request, or
-// in a field of its own.
+// RequestID returns the ID by which the member that has proposed a request recognises it, 0 if
+// there is none. It is in the header of the request, or in a field of its own.
 func RequestID(req *pb.InternalRaftRequest) uint64 {
 	if id := req.GetHeader().GetID(); id != 0 {
 		return id
@@ -143,8 +149,8 @@ func RequestID(req *pb.InternalRaftRequest) uint64 {
 	return req.GetID()
 }
 
-// checkAlarms rejects a request that a raised alarm forbids. A CORRUPT alarm forbids access to keys and leases, and a NOSPACE alarm requests that
-// need space.
+// checkAlarms rejects a request that a raised alarm forbids. A CORRUPT alarm forbids access to keys
+// and leases, and a NOSPACE alarm requests that need space.
 func (s *State) checkAlarms(req *pb.InternalRaftRequest) error {
 	raised := s.alarms.CurrentView()
 	if raised.Corrupt && (req.Put != nil || req.DeleteRange != nil || req.Txn != nil || req.Compaction != nil ||
@@ -169,7 +175,8 @@ func hasPut(req *pb.TxnRequest) bool {
 	return false
 }
 
-// applyRequest checks and executes a request. An error is a rejection for the client, unless it is a fatalError.
+// applyRequest checks and executes a request. An error is a rejection for the client, unless it is
+// a fatalError.
 func (s *State) applyRequest(req *pb.InternalRaftRequest) (request.Result, error) {
 	if err := s.authorizeAdmin(req); err != nil {
 		return request.Result{}, err
@@ -210,8 +217,9 @@ func (s *State) applyRequest(req *pb.InternalRaftRequest) (request.Result, error
 	return s.applyCluster(req)
 }
 
-// applyCluster executes requests about the cluster's version, the attributes of members, downgrades and the seal. It is called for requests of no
-// other kind, so any other request is unknown to this version, and the member must stop.
+// applyCluster executes requests about the cluster's version, the attributes of members, downgrades
+// and the seal. It is called for requests of no other kind, so any other request is unknown to this
+// version, and the member must stop.
 func (s *State) applyCluster(req *pb.InternalRaftRequest) (request.Result, error) {
 	ok := request.Result{Revision: s.store.CurrentRevision()}
 	switch {
@@ -235,7 +243,8 @@ func (s *State) applyCluster(req *pb.InternalRaftRequest) (request.Result, error
 	case req.DowngradeVersionTest != nil:
 		return ok, nil // etcd's tests put these into a log; they mean nothing
 	}
-	// If this member skipped the entry, its state would differ from that of members that know the request.
+	// If this member skipped the entry, its state would differ from that of members that know the
+	// request.
 	return request.Result{}, fatalError{ErrUnknownRequest}
 }
 
@@ -286,7 +295,8 @@ func (s *State) applyLeaseCheckpoint(req *pb.LeaseCheckpointRequest) (request.Re
 	return request.Result{Revision: s.store.CurrentRevision()}, nil
 }
 
-// applyAlarm lists, raises or clears alarms. The response has the alarms that were listed or changed.
+// applyAlarm lists, raises or clears alarms. The response has the alarms that were listed or
+// changed.
 func (s *State) applyAlarm(req *pb.AlarmRequest) (request.Result, error) {
 	kind := alarm.Type(req.GetAlarm())
 	changed := []alarm.Alarm{{Member: req.GetMemberID(), Type: kind}}
@@ -309,8 +319,8 @@ func (s *State) applyAlarm(req *pb.AlarmRequest) (request.Result, error) {
 	return request.Result{Revision: s.store.CurrentRevision(), Response: res}, nil
 }
 
-// applyConfChange applies a membership change, or rejects it if it is impossible with the present members. A rejected change has no effect,
-// neither here nor in raft. An error stops the member.
+// applyConfChange applies a membership change, or rejects it if it is impossible with the present
+// members. A rejected change has no effect, neither here nor in raft. An error stops the member.
 func (s *State) applyConfChange(t *ApplyResult, cc *raftpb.ConfChange) error {
 	change, err := membership.ParseChange(membership.ChangeKind(cc.GetType()), cc.GetNodeId(), cc.GetContext())
 	if err != nil {
@@ -344,9 +354,11 @@ func (s *State) applyConfChange(t *ApplyResult, cc *raftpb.ConfChange) error {
 // Entry is a committed log entry to apply.
 type Entry struct {
 	Index, Term uint64
-	// Data is an encoded InternalRaftRequest; empty for the entry with which a leader begins its term.
+	// Data is an encoded InternalRaftRequest; empty for the entry with which a leader begins its
+	// term.
 	Data []byte
-	// Request is Data decoded, if the caller has it: from the proposer on this member, or from DecodeFrequent. Otherwise it is nil.
+	// Request is Data decoded, if the caller has it: from the proposer on this member, or from
+	// DecodeFrequent. Otherwise it is nil.
 	Request *pb.InternalRaftRequest
 	// ConfChange is set for a membership change instead of the two above.
 	ConfChange *raftpb.ConfChange
@@ -354,22 +366,24 @@ type Entry struct {
 
 // ApplyResult is the result of applying entries.
 type ApplyResult struct {
-	// AppliedEntries is the number of entries that were applied. The caller must apply the others in the next turn.
+	// AppliedEntries is the number of entries that were applied. The caller must apply the others
+	// in the next turn.
 	AppliedEntries int
 	// Outcomes are the results of the entries that carried a request ID, in order.
 	Outcomes []Outcome
-	// Events are the changes of keys in revision order, without those of an entry that was committed in parts: watchers read
-	// them from the history.
+	// Events are the changes of keys in revision order, without those of an entry that was
+	// committed in parts: watchers read them from the history.
 	Events []watch.Event
 	// LeaseChanges are the changes of leases in order.
 	LeaseChanges []lease.Change
-	// AuthChanges are the logins and the changes that end tokens and cached passwords, in order. The caller must pass them to auth.Tokens and
-	// auth.Passwords before it hands out the outcomes.
+	// AuthChanges are the logins and the changes that end tokens and cached passwords, in order.
+	// The caller must pass them to auth.Tokens and auth.Passwords before it hands out the outcomes.
 	AuthChanges []auth.Change
 	// ConfChanges are the membership changes, in order.
 	ConfChanges []confchange.Change
-	// OverQuotaIndex is the index of the last write that was applied although it exceeded the space quota, 0 for none. The member
-	// then proposes the alarm that makes all members refuse further writes.
+	// OverQuotaIndex is the index of the last write that was applied although it exceeded the space
+	// quota, 0 for none. The member then proposes the alarm that makes all members refuse further
+	// writes.
 	OverQuotaIndex uint64
 	// View is the state after the turn, already published.
 	View *View
@@ -405,8 +419,8 @@ type TxnResponse struct {
 	Ops       []OpResponse
 }
 
-// OpResponse answers one operation inside a transaction. Exactly one field is set, none for an operation
-// without content.
+// OpResponse answers one operation inside a transaction. Exactly one field is set, none for an
+// operation without content.
 type OpResponse struct {
 	Revision int64
 	Range    *mvcc.RangeResult

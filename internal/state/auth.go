@@ -8,22 +8,25 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// authorizer decides which keys and leases a user may access. The applier uses it for each entry, with the users and roles at that entry. Members also
-// use it for requests that they answer from a view.
+// authorizer decides which keys and leases a user may access. The applier uses it for each entry,
+// with the users and roles at that entry. Members also use it for requests that they answer from a
+// view.
 type authorizer struct {
 	users    *auth.View
 	leases   *lease.Table // nil if the keys of leases are not to be checked
 	identity auth.Identity
 }
 
-// requestIdentity returns the user on whose behalf a request was proposed. The member that proposed the request has authenticated the user.
+// requestIdentity returns the user on whose behalf a request was proposed. The member that proposed
+// the request has authenticated the user.
 func requestIdentity(req *pb.InternalRaftRequest) auth.Identity {
 	h := req.GetHeader()
 	return auth.Identity{User: h.GetUsername(), Revision: h.GetAuthRevision()}
 }
 
-// authorizePut checks a put. Write access to the key is not enough if the put names a lease: attaching a key to a lease allows a
-// client to have the lease's other keys deleted, so it needs write access to those too.
+// authorizePut checks a put. Write access to the key is not enough if the put names a lease:
+// attaching a key to a lease allows a client to have the lease's other keys deleted, so it needs
+// write access to those too.
 func (a *authorizer) authorizePut(r *pb.PutRequest) error {
 	if err := a.users.CheckAccess(a.identity, r.GetKey(), nil, auth.Write); err != nil {
 		return err
@@ -41,7 +44,8 @@ func (a *authorizer) authorizeRange(r *pb.RangeRequest) error {
 	return a.users.CheckAccess(a.identity, r.GetKey(), r.GetRangeEnd(), auth.Read)
 }
 
-// authorizeDeleteRange checks a delete. It also needs read access if it returns the deleted key-values.
+// authorizeDeleteRange checks a delete. It also needs read access if it returns the deleted
+// key-values.
 func (a *authorizer) authorizeDeleteRange(r *pb.DeleteRangeRequest) error {
 	if err := a.users.CheckAccess(a.identity, r.GetKey(), r.GetRangeEnd(), auth.Write); err != nil {
 		return err
@@ -52,8 +56,8 @@ func (a *authorizer) authorizeDeleteRange(r *pb.DeleteRangeRequest) error {
 	return nil
 }
 
-// authorizeTxn checks all compares and the operations of both branches, also of the branch that is not executed. Otherwise the result could reveal
-// something about keys that the user must not read.
+// authorizeTxn checks all compares and the operations of both branches, also of the branch that is
+// not executed. Otherwise the result could reveal something about keys that the user must not read.
 func (a *authorizer) authorizeTxn(r *pb.TxnRequest) error {
 	for _, c := range r.GetCompare() {
 		if err := a.users.CheckAccess(a.identity, c.GetKey(), c.GetRangeEnd(), auth.Read); err != nil {
@@ -87,8 +91,9 @@ func (a *authorizer) authorizeOps(ops []*pb.RequestOp) error {
 	return nil
 }
 
-// authorizeLeaseKeys checks whether the user may access every key of a lease; the lease 0 stands for none. Administrators pass without this check, even
-// with an old token, which CheckAccess would refuse.
+// authorizeLeaseKeys checks whether the user may access every key of a lease; the lease 0 stands
+// for none. Administrators pass without this check, even with an old token, which CheckAccess would
+// refuse.
 func (a *authorizer) authorizeLeaseKeys(id int64, kind auth.Access) error {
 	if id == 0 || a.leases == nil || a.users.CheckAdmin(a.identity) == nil {
 		return nil
@@ -101,8 +106,9 @@ func (a *authorizer) authorizeLeaseKeys(id int64, kind auth.Access) error {
 	return nil
 }
 
-// CheckTxn checks whether a user may execute a transaction. It does not check the keys of leases that puts name, because a view has no leases. This
-// suffices for reads, and writes are checked again when they are applied. Errors are those of auth.View.CheckAccess.
+// CheckTxn checks whether a user may execute a transaction. It does not check the keys of leases
+// that puts name, because a view has no leases. This suffices for reads, and writes are checked
+// again when they are applied. Errors are those of auth.View.CheckAccess.
 func (v *View) CheckTxn(who auth.Identity, req *pb.TxnRequest) error {
 	if !v.Auth.Enabled() {
 		return nil
@@ -110,13 +116,15 @@ func (v *View) CheckTxn(who auth.Identity, req *pb.TxnRequest) error {
 	return (&authorizer{users: v.Auth, identity: who}).authorizeTxn(req)
 }
 
-// CheckLeaseKeys checks whether a user may access every key that is now attached to a lease. Errors are those of auth.View.CheckAccess.
+// CheckLeaseKeys checks whether a user may access every key that is now attached to a lease. Errors
+// are those of auth.View.CheckAccess.
 func (s *State) CheckLeaseKeys(users *auth.View, who auth.Identity, id int64, kind auth.Access) error {
 	return (&authorizer{users: users, leases: s.Leases(), identity: who}).authorizeLeaseKeys(id, kind)
 }
 
-// authorizeRequest checks whether the user of a request may access its keys and leases. It accepts requests of other kinds. authorizeAdmin checks those
-// that only administrators may make, and the member that proposed the request has checked the rest.
+// authorizeRequest checks whether the user of a request may access its keys and leases. It accepts
+// requests of other kinds. authorizeAdmin checks those that only administrators may make, and the
+// member that proposed the request has checked the rest.
 func (s *State) authorizeRequest(req *pb.InternalRaftRequest) error {
 	users := s.users.CurrentView()
 	if !users.Enabled() {
@@ -138,7 +146,8 @@ func (s *State) authorizeRequest(req *pb.InternalRaftRequest) error {
 	return nil
 }
 
-// authorizeAdmin checks whether the user of a request about users and roles may make it. It accepts requests of other kinds.
+// authorizeAdmin checks whether the user of a request about users and roles may make it. It accepts
+// requests of other kinds.
 func (s *State) authorizeAdmin(req *pb.InternalRaftRequest) error {
 	switch {
 	case req.AuthEnable != nil, req.AuthDisable != nil, req.AuthUserAdd != nil, req.AuthUserDelete != nil,
@@ -154,8 +163,8 @@ func (s *State) authorizeAdmin(req *pb.InternalRaftRequest) error {
 	return nil
 }
 
-// applyAuth executes a request about authentication, users or roles. known is false for any other request. index is the index of the entry, which
-// becomes a part of simple tokens.
+// applyAuth executes a request about authentication, users or roles. known is false for any other
+// request. index is the index of the entry, which becomes a part of simple tokens.
 func (s *State) applyAuth(req *pb.InternalRaftRequest, index uint64) (res request.Result, known bool, err error) {
 	res.Revision = s.store.CurrentRevision()
 	switch {
@@ -217,7 +226,11 @@ func (s *State) applyRoles(req *pb.InternalRaftRequest, res *request.Result) (kn
 		r := req.AuthRoleGrantPermission
 		var p *auth.Permission
 		if given := r.GetPerm(); given != nil {
-			p = &auth.Permission{Access: auth.Access(given.GetPermType()), Key: given.GetKey(), End: given.GetRangeEnd()}
+			p = &auth.Permission{
+				Access: auth.Access(given.GetPermType()),
+				Key:    given.GetKey(),
+				End:    given.GetRangeEnd(),
+			}
 		}
 		err = s.users.RoleGrantPermission(b, r.GetName(), p)
 	case req.AuthRoleRevokePermission != nil:

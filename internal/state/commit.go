@@ -14,28 +14,35 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// DefaultBatchBytes equals the size of the entries that the log hands out at a time. A larger batch would need much memory: for itself, its copy in the
-// engine, its events and its responses. Engines refuse batches above 2 GiB.
+// DefaultBatchBytes equals the size of the entries that the log hands out at a time. A larger batch
+// would need much memory: for itself, its copy in the engine, its events and its responses. Engines
+// refuse batches above 2 GiB.
 const DefaultBatchBytes = 16 << 20
 
-// A small entry can change more than an engine accepts in one batch, or more than fits into memory. Examples are the delete of a range, and the end of
-// a lease with millions of keys. Such an entry is committed in parts.
+// A small entry can change more than an engine accepts in one batch, or more than fits into memory.
+// Examples are the delete of a range, and the end of a lease with millions of keys. Such an entry
+// is committed in parts.
 //
-// Every part but the last contains only new revisions of keys. Its position in the log is still that of the previous entry, with the revision of the
-// unfinished entry as Applied.PartialRevision. The last part contains all other changes and the position of the entry itself.
+// Every part but the last contains only new revisions of keys. Its position in the log is still
+// that of the previous entry, with the revision of the unfinished entry as Applied.PartialRevision.
+// The last part contains all other changes and the position of the entry itself.
 //
-// So if a crash interrupts the entry, the engine has the state before the entry, and some revisions from Applied.PartialRevision on. A State ignores
-// these when it loads the engine, and deletes them before its next batch. Readers do not see them, because a view ends at its revision.
+// So if a crash interrupts the entry, the engine has the state before the entry, and some revisions
+// from Applied.PartialRevision on. A State ignores these when it loads the engine, and deletes them
+// before its next batch. Readers do not see them, because a view ends at its revision.
 
 // entryInBatch tells which part of the turn's batch belongs to the entry that is being applied.
 type entryInBatch struct {
-	// priorOps is the number of operations at the beginning of the batch that belong to earlier entries.
+	// priorOps is the number of operations at the beginning of the batch that belong to earlier
+	// entries.
 	priorOps int
-	// startBytes is the size of the batch at the beginning of the entry, or after a part of the entry was committed.
+	// startBytes is the size of the batch at the beginning of the entry, or after a part of the
+	// entry was committed.
 	startBytes int
 }
 
-// beginTurn begins a turn with about this number of events. If a crash has left a part of an unfinished entry in the engine, it deletes the part first.
+// beginTurn begins a turn with about this number of events. If a crash has left a part of an
+// unfinished entry in the engine, it deletes the part first.
 func (s *State) beginTurn(events int) error {
 	if s.partialRevision != 0 {
 		if err := s.discardPartialEntry(); err != nil {
@@ -48,8 +55,10 @@ func (s *State) beginTurn(events int) error {
 	return nil
 }
 
-// discardPartialEntry deletes the revisions of an entry whose other parts are missing after a crash. There may be many, so it deletes them in several
-// batches. Only the last batch clears Applied.PartialRevision. So if another crash interrupts the deletion, the next start continues it.
+// discardPartialEntry deletes the revisions of an entry whose other parts are missing after a
+// crash. There may be many, so it deletes them in several batches. Only the last batch clears
+// Applied.PartialRevision. So if another crash interrupts the deletion, the next start continues
+// it.
 func (s *State) discardPartialEntry() error {
 	next := mvcc.Revision{Main: s.partialRevision}.EngineKey(false)
 	for next != nil {
@@ -84,8 +93,9 @@ func (s *State) discardPartialEntry() error {
 	return nil
 }
 
-// commitPart commits the revisions that the current entry has created so far, if they have reached the size of a batch. It also commits the changes of
-// earlier entries in the turn. The other changes of the current entry stay in the turn's batch.
+// commitPart commits the revisions that the current entry has created so far, if they have reached
+// the size of a batch. It also commits the changes of earlier entries in the turn. The other
+// changes of the current entry stay in the turn's batch.
 func (s *State) commitPart(txn *mvcc.Txn) error {
 	if s.batch.ByteSize()-s.entry.startBytes < s.cfg.BatchBytes || !txn.Changed() {
 		return nil
@@ -106,8 +116,8 @@ func (s *State) commitPart(txn *mvcc.Txn) error {
 	return nil
 }
 
-// endEntry records that the current entry is applied. It reports whether parts of the entry were committed. The turn must then end, because these parts
-// become valid only with its batch.
+// endEntry records that the current entry is applied. It reports whether parts of the entry were
+// committed. The turn must then end, because these parts become valid only with its batch.
 func (s *State) endEntry() (inParts bool) {
 	inParts = s.applied.PartialRevision != 0
 	s.applied.PartialRevision = 0
@@ -115,7 +125,8 @@ func (s *State) endEntry() (inParts bool) {
 	return inParts
 }
 
-// responseBytes returns the size of the key-values in a response. A turn ends when its responses take too much memory.
+// responseBytes returns the size of the key-values in a response. A turn ends when its responses
+// take too much memory.
 func responseBytes(response any) (n int) {
 	list := func(kvs [][]byte) {
 		for _, kv := range kvs {
@@ -147,28 +158,30 @@ func responseBytes(response any) (n int) {
 	return n
 }
 
-// appliedKey is the engine's key for the position in the raft log. Every batch updates it to the position that the state has after the batch:
+// appliedKey is the engine's key for the position in the raft log. Every batch updates it to the
+// position that the state has after the batch:
 //
 //	+----------------+---------------+----------------------------+
 //	| index, 8 B BE  | term, 8 B BE  | raftpb.ConfState, protobuf |
 //	+----------------+---------------+----------------------------+
 //
-// If the batch also contains a part of the next entry, the revision of that entry comes before the ConfState:
+// If the batch also contains a part of the next entry, the revision of that entry comes before the
+// ConfState:
 //
 //	+----------------+---------------+------+-------------------+----------------------------+
 //	| index, 8 B BE  | term, 8 B BE  | 0x00 | revision, 8 B BE  | raftpb.ConfState, protobuf |
 //	+----------------+---------------+------+-------------------+----------------------------+
 //
-// No protobuf message begins with a zero byte. So a version that does not know partial entries refuses to open the engine, and does not mistake a part
-// for the whole entry.
+// No protobuf message begins with a zero byte. So a version that does not know partial entries
+// refuses to open the engine, and does not mistake a part for the whole entry.
 var appliedKey = engine.TableKey(engine.TableMeta, []byte("applied"))
 
 // Applied is a position in the raft log with the configuration in force there.
 type Applied struct {
 	Index, Term uint64
 	ConfState   *raftpb.ConfState
-	// PartialRevision is 0, unless the engine has a part of the next entry. Then it is the revision of that entry, which readers of the engine must
-	// ignore, see AppliedRevisionsEnd.
+	// PartialRevision is 0, unless the engine has a part of the next entry. Then it is the revision
+	// of that entry, which readers of the engine must ignore, see AppliedRevisionsEnd.
 	PartialRevision int64
 }
 
@@ -186,9 +199,14 @@ func (a Applied) encode(conf []byte) []byte {
 // decodeApplied is the reverse of Applied.encode.
 func decodeApplied(b []byte) (Applied, error) {
 	if len(b) < 16 {
-		return Applied{}, fmt.Errorf("state: the applied index is %d bytes long, want at least 16: %w", len(b), engine.ErrCorrupt)
+		return Applied{}, fmt.Errorf("state: the applied index is %d bytes long, want at least 16: %w", len(b),
+			engine.ErrCorrupt)
 	}
-	a := Applied{Index: binary.BigEndian.Uint64(b), Term: binary.BigEndian.Uint64(b[8:]), ConfState: &raftpb.ConfState{}}
+	a := Applied{
+		Index:     binary.BigEndian.Uint64(b),
+		Term:      binary.BigEndian.Uint64(b[8:]),
+		ConfState: &raftpb.ConfState{},
+	}
 	conf := b[16:]
 	if len(conf) > 8 && conf[0] == 0 {
 		a.PartialRevision, conf = int64(binary.BigEndian.Uint64(conf[1:])), conf[9:]
@@ -199,7 +217,8 @@ func decodeApplied(b []byte) (Applied, error) {
 	return a, nil
 }
 
-// DurableApplied returns the position that the engine would have after a crash now. The raft log must keep all later entries.
+// DurableApplied returns the position that the engine would have after a crash now. The raft log
+// must keep all later entries.
 func DurableApplied(eng engine.Engine) (Applied, error) {
 	return readApplied(eng.GetDurable(appliedKey))
 }
@@ -207,8 +226,8 @@ func DurableApplied(eng engine.Engine) (Applied, error) {
 // SnapshotApplied returns the position of a snapshot of an engine.
 func SnapshotApplied(sn engine.Snapshot) (Applied, error) { return readApplied(sn.Get(appliedKey)) }
 
-// AppliedRevisionsEnd returns the engine key at which the revisions of applied entries end, exclusive. From this key on, a snapshot of an engine can
-// have revisions of an unfinished entry.
+// AppliedRevisionsEnd returns the engine key at which the revisions of applied entries end,
+// exclusive. From this key on, a snapshot of an engine can have revisions of an unfinished entry.
 func AppliedRevisionsEnd(sn engine.Snapshot) ([]byte, error) {
 	at, err := SnapshotApplied(sn)
 	if err != nil || at.PartialRevision == 0 {
@@ -217,8 +236,8 @@ func AppliedRevisionsEnd(sn engine.Snapshot) ([]byte, error) {
 	return mvcc.Revision{Main: at.PartialRevision}.EngineKey(false), nil
 }
 
-// WriteToBatch adds this position to a batch. It is for code that fills an engine with imported data. A State itself adds the position to each of its
-// batches.
+// WriteToBatch adds this position to a batch. It is for code that fills an engine with imported
+// data. A State itself adds the position to each of its batches.
 func (a Applied) WriteToBatch(b *engine.Batch) error {
 	conf, err := proto.Marshal(a.ConfState)
 	if err != nil {
@@ -228,7 +247,8 @@ func (a Applied) WriteToBatch(b *engine.Batch) error {
 	return nil
 }
 
-// readApplied decodes the value of appliedKey, as the engine's Get returned it. The position of an engine without this key is zero.
+// readApplied decodes the value of appliedKey, as the engine's Get returned it. The position of an
+// engine without this key is zero.
 func readApplied(b []byte, err error) (Applied, error) {
 	if errors.Is(err, engine.ErrNotFound) {
 		return Applied{ConfState: &raftpb.ConfState{}}, nil
@@ -242,7 +262,8 @@ func readApplied(b []byte, err error) (Applied, error) {
 // RemovalResult is the result of RemoveCompacted.
 type RemovalResult struct {
 	mvcc.RemovalResult
-	// Blocked says that nothing was removed, because a reader may still use the revisions. The caller should try again later.
+	// Blocked says that nothing was removed, because a reader may still use the revisions. The
+	// caller should try again later.
 	Blocked bool
 }
 
@@ -252,13 +273,14 @@ func (s *State) RemovalDue() bool {
 	return due
 }
 
-// BeginRemoval returns the compaction that RemoveCompacted carries out next. The caller can compute its checksum on the newest
-// view, see mvcc.View.NewCompactionHash.
+// BeginRemoval returns the compaction that RemoveCompacted carries out next. The caller can compute
+// its checksum on the newest view, see mvcc.View.NewCompactionHash.
 func (s *State) BeginRemoval() (c mvcc.Compaction, due bool) { return s.store.BeginRemoval() }
 
-// RemoveCompacted removes up to about limit revisions that a compaction has made unreadable, in a batch of its own. The applier calls it between turns
-// until nothing is left to remove. If finish is set, the compaction is then recorded as complete. The applier sets it only when it has the checksum of
-// the compaction.
+// RemoveCompacted removes up to about limit revisions that a compaction has made unreadable, in a
+// batch of its own. The applier calls it between turns until nothing is left to remove. If finish
+// is set, the compaction is then recorded as complete. The applier sets it only when it has the
+// checksum of the compaction.
 func (s *State) RemoveCompacted(limit int, finish bool) (RemovalResult, error) {
 	below, due := s.store.RemovalDue()
 	if !due {
@@ -275,11 +297,13 @@ func (s *State) RemoveCompacted(limit int, finish bool) (RemovalResult, error) {
 	return RemovalResult{RemovalResult: res}, err
 }
 
-// maxCompactionHashes is the number of compactions whose checksum is kept. It is the same as in etcd.
+// maxCompactionHashes is the number of compactions whose checksum is kept. It is the same as in
+// etcd.
 const maxCompactionHashes = 10
 
-// AddCompactionHash keeps the checksum of a compaction for View.HashKV. Views that are published afterwards have it. A second call for the same
-// compaction has no effect. Only the applier may call it.
+// AddCompactionHash keeps the checksum of a compaction for View.HashKV. Views that are published
+// afterwards have it. A second call for the same compaction has no effect. Only the applier may
+// call it.
 func (s *State) AddCompactionHash(h mvcc.Hash) {
 	if n := len(s.compactionHashes); n > 0 && s.compactionHashes[n-1].Revision >= h.Revision {
 		return
@@ -288,8 +312,9 @@ func (s *State) AddCompactionHash(h mvcc.Hash) {
 	s.compactionHashes = hashes[max(0, len(hashes)-maxCompactionHashes):]
 }
 
-// HashKV returns the checksum of the history up to a revision; 0 means the current revision. If the checksum of a compaction at this revision is kept,
-// HashKV returns it, even if a later compaction has removed the history. Errors are mvcc.ErrCompacted, mvcc.ErrFuture and those of the engine.
+// HashKV returns the checksum of the history up to a revision; 0 means the current revision. If the
+// checksum of a compaction at this revision is kept, HashKV returns it, even if a later compaction
+// has removed the history. Errors are mvcc.ErrCompacted, mvcc.ErrFuture and those of the engine.
 func (v *View) HashKV(revision int64) (mvcc.Hash, error) {
 	for _, h := range v.CompactionHashes {
 		if h.Revision == revision {
@@ -299,10 +324,12 @@ func (v *View) HashKV(revision int64) (mvcc.Hash, error) {
 	return v.KV.HashByRev(revision)
 }
 
-// FinishedCompaction returns the revision of the last complete compaction, -1 for none. Only the applier may call it.
+// FinishedCompaction returns the revision of the last complete compaction, -1 for none. Only the
+// applier may call it.
 func (s *State) FinishedCompaction() int64 { return s.store.FinishedCompaction() }
 
-// commitTurn commits all changes of the turn to the engine, together with the new position in the log, and publishes the state.
+// commitTurn commits all changes of the turn to the engine, together with the new position in the
+// log, and publishes the state.
 func (s *State) commitTurn() (*View, error) {
 	s.batch.Put(appliedKey, s.applied.encode(s.encodedConfState))
 	s.tableSizes.countOps(s.batch.Ops())

@@ -28,8 +28,8 @@ func (n *smallBatchEngine) Commit(b *engine.Batch) error {
 	return n.Engine.Commit(b)
 }
 
-// TestLargeTurns: entries that are small and store much are applied, however many come at once, and however much one of them
-// changes.
+// TestLargeTurns: entries that are small and store much are applied, however many come at once, and
+// however much one of them changes.
 func TestLargeTurns(t *testing.T) {
 	const size, most = 10_000, 100_000
 	cfg := testConfig
@@ -62,7 +62,8 @@ func TestLargeTurns(t *testing.T) {
 	require.EqualValues(t, 1, v.KV.KeyCount())
 }
 
-// TestPartsLeaveMemory: the values of a part that the engine holds do not stay in memory until the entry ends.
+// TestPartsLeaveMemory: the values of a part that the engine holds do not stay in memory until the
+// entry ends.
 func TestPartsLeaveMemory(t *testing.T) {
 	const size, batch, most = 10_000, 50_000, 20_000
 	cfg := testConfig
@@ -95,7 +96,8 @@ func TestPartsLeaveMemory(t *testing.T) {
 
 var errCrash = errors.New("the power is gone")
 
-// crashingEngine is an engine that keeps what is committed before a crash. It calls committed after each commit.
+// crashingEngine is an engine that keeps what is committed before a crash. It calls committed after
+// each commit.
 type crashingEngine struct {
 	engine.Engine
 	left      int // commits until the crash
@@ -183,11 +185,15 @@ func formatResults(t *testing.T, s *State, turn *ApplyResult, before int64) stri
 	return out.String()
 }
 
-// TestCrashBetweenParts applies logs in parts of any size, with a crash after every commit in turn. After each, the state is that
-// of the last whole entry, and it goes on to the same end. Readers see whole entries between parts too.
+// TestCrashBetweenParts applies logs in parts of any size, with a crash after every commit in turn.
+// After each, the state is that of the last whole entry, and it goes on to the same end. Readers
+// see whole entries between parts too.
 func TestCrashBetweenParts(t *testing.T) {
 	// Random logs seldom revoke a lease with keys.
-	leased := []string{`lease_grant:{ID:1 TTL:60}`, `put:{key:"a" lease:1}`, `put:{key:"b" lease:1}`, `put:{key:"c" lease:1}`, `lease_revoke:{ID:1}`}
+	leased := []string{
+		`lease_grant:{ID:1 TTL:60}`, `put:{key:"a" lease:1}`, `put:{key:"b" lease:1}`, `put:{key:"c" lease:1}`,
+		`lease_revoke:{ID:1}`,
+	}
 	const length = 60
 	between := 0
 	for seed := range uint64(40) {
@@ -248,7 +254,8 @@ func TestCrashBetweenParts(t *testing.T) {
 	require.Greater(t, between, 100, "little was committed in parts")
 }
 
-// TestHashKV: the checksums of the last ten compactions are kept, and found before anything else is looked at.
+// TestHashKV: the checksums of the last ten compactions are kept, and found before anything else is
+// looked at.
 func TestHashKV(t *testing.T) {
 	s := open(t, openEngine(t))
 	for range 20 {
@@ -276,7 +283,8 @@ func TestHashKV(t *testing.T) {
 	require.Equal(t, v.KV.CurrentRevision(), h.Revision)
 }
 
-// TestDropOldRoots: what is kept for reads at recent revisions goes after a minute, also without further turns.
+// TestDropOldRoots: what is kept for reads at recent revisions goes after a minute, also without
+// further turns.
 func TestDropOldRoots(t *testing.T) {
 	s := open(t, openEngine(t))
 	for i := range 500 {

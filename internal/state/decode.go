@@ -8,9 +8,11 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// Frequent requests are decoded by hand, because protobuf is slower. This works only for messages in canonical form, as protobuf encodes them: known
-// fields in order, each once, in the fewest bytes, and none with the zero value. The bytes of a client's request can therefore be copied into a log
-// entry: every member decodes the same request from them. All decoded slices point into the message.
+// Frequent requests are decoded by hand, because protobuf is slower. This works only for messages
+// in canonical form, as protobuf encodes them: known fields in order, each once, in the fewest
+// bytes, and none with the zero value. The bytes of a client's request can therefore be copied into
+// a log entry: every member decodes the same request from them. All decoded slices point into the
+// message.
 
 // field is a field of a message in canonical form.
 type field struct {
@@ -20,15 +22,17 @@ type field struct {
 	data   []byte // if bytes is set
 }
 
-// fieldReader reads the fields of a message one after the other. bad is set when the message is not in canonical form.
+// fieldReader reads the fields of a message one after the other. bad is set when the message is not
+// in canonical form.
 type fieldReader struct {
 	rest []byte
 	last byte
 	bad  bool
 }
 
-// next returns the next field. It returns false at the end of the message, and if the message is not in canonical form. repeated and optional are bit
-// sets of field numbers: fields that may occur several times, and fields that may have the zero value.
+// next returns the next field. It returns false at the end of the message, and if the message is
+// not in canonical form. repeated and optional are bit sets of field numbers: fields that may occur
+// several times, and fields that may have the zero value.
 func (f *fieldReader) next(repeated, optional uint16) (field, bool) {
 	if len(f.rest) == 0 || f.bad {
 		return field{}, false
@@ -56,8 +60,9 @@ func (f *fieldReader) next(repeated, optional uint16) (field, bool) {
 	return got, true
 }
 
-// decodeFields calls set for each field of a message, until set returns false for a field that it does not accept. It reports whether the message is in
-// canonical form and set has accepted all fields.
+// decodeFields calls set for each field of a message, until set returns false for a field that it
+// does not accept. It reports whether the message is in canonical form and set has accepted all
+// fields.
 func decodeFields(b []byte, repeated, optional uint16, set func(field) bool) bool {
 	f := fieldReader{rest: b}
 	for {
@@ -71,8 +76,9 @@ func decodeFields(b []byte, repeated, optional uint16, set func(field) bool) boo
 	}
 }
 
-// decodeInto stores the fields of a message. targets has a pointer for each known field, at the index of the field's number. decodeInto reports whether
-// the message is in canonical form and each of its fields has a pointer of the right type.
+// decodeInto stores the fields of a message. targets has a pointer for each known field, at the
+// index of the field's number. decodeInto reports whether the message is in canonical form and each
+// of its fields has a pointer of the right type.
 func decodeInto(b []byte, targets []any) bool {
 	f := fieldReader{rest: b}
 	for {
@@ -104,8 +110,8 @@ func decodeInto(b []byte, targets []any) bool {
 	}
 }
 
-// DecodePut decodes a PutRequest. It returns false if the message is not in canonical form or has an unknown field. Then r may be incomplete, and
-// protobuf must decode the message.
+// DecodePut decodes a PutRequest. It returns false if the message is not in canonical form or has
+// an unknown field. Then r may be incomplete, and protobuf must decode the message.
 func DecodePut(b []byte, r *pb.PutRequest) bool {
 	return decodeInto(b, []any{1: &r.Key, 2: &r.Value, 3: &r.Lease, 4: &r.PrevKv, 5: &r.IgnoreValue, 6: &r.IgnoreLease})
 }
@@ -117,7 +123,15 @@ func DecodeDelete(b []byte, r *pb.DeleteRangeRequest) bool {
 
 // DecodeRange is DecodePut for a RangeRequest that neither sorts nor filters.
 func DecodeRange(b []byte, r *pb.RangeRequest) bool {
-	return decodeInto(b, []any{1: &r.Key, 2: &r.RangeEnd, 3: &r.Limit, 4: &r.Revision, 7: &r.Serializable, 8: &r.KeysOnly, 9: &r.CountOnly})
+	return decodeInto(b, []any{
+		1: &r.Key,
+		2: &r.RangeEnd,
+		3: &r.Limit,
+		4: &r.Revision,
+		7: &r.Serializable,
+		8: &r.KeysOnly,
+		9: &r.CountOnly,
+	})
 }
 
 // DecodeGrant is DecodePut for a LeaseGrantRequest.
@@ -136,7 +150,8 @@ func AppendGrant(b []byte, r *pb.LeaseGrantRequest) []byte {
 	return b
 }
 
-// DecodedTxn is a transaction with the memory for one comparison, one put and one range. Most transactions have no more.
+// DecodedTxn is a transaction with the memory for one comparison, one put and one range. Most
+// transactions have no more.
 type DecodedTxn struct {
 	Request pb.TxnRequest
 
@@ -147,7 +162,8 @@ type DecodedTxn struct {
 	success, failure [1]*pb.RequestOp // back those of Request
 }
 
-// putOp and rangeOp are operations of a transaction, each in one piece of memory. They are free while their Request is nil.
+// putOp and rangeOp are operations of a transaction, each in one piece of memory. They are free
+// while their Request is nil.
 type (
 	putOp struct {
 		pb.RequestOp
@@ -161,8 +177,8 @@ type (
 	}
 )
 
-// DecodeTxn is DecodePut for a TxnRequest. t must be zero. It also returns false if the request contains another transaction, a compare of a
-// range, or a range that is sorted or filtered.
+// DecodeTxn is DecodePut for a TxnRequest. t must be zero. It also returns false if the request
+// contains another transaction, a compare of a range, or a range that is sorted or filtered.
 func DecodeTxn(b []byte, t *DecodedTxn) bool {
 	r := &t.Request
 	return decodeFields(b, 1<<1|1<<2|1<<3, 0, func(f field) bool {
@@ -198,8 +214,9 @@ func DecodeTxn(b []byte, t *DecodedTxn) bool {
 	})
 }
 
-// decodeCompare decodes a Compare of one key into c. It returns false if protobuf must decode the message, for example because it compares a range. The
-// fields 4 to 8 are the value to compare with. A message has one of them, and protobuf encodes it even if it is 0.
+// decodeCompare decodes a Compare of one key into c. It returns false if protobuf must decode the
+// message, for example because it compares a range. The fields 4 to 8 are the value to compare
+// with. A message has one of them, and protobuf encodes it even if it is 0.
 func decodeCompare(b []byte, c *pb.Compare) bool {
 	const operands = 1<<4 | 1<<5 | 1<<6 | 1<<7 | 1<<8
 	return decodeFields(b, 0, operands, func(f field) bool {
@@ -234,8 +251,9 @@ func decodeCompare(b []byte, c *pb.Compare) bool {
 	})
 }
 
-// decodeOp decodes an operation of a transaction: a range, a put or a delete. It returns nil if protobuf must decode it. The first range and the first
-// put use the memory of t. Any other operation is one allocation, with its request and the message between them.
+// decodeOp decodes an operation of a transaction: a range, a put or a delete. It returns nil if
+// protobuf must decode it. The first range and the first put use the memory of t. Any other
+// operation is one allocation, with its request and the message between them.
 func (t *DecodedTxn) decodeOp(b []byte) *pb.RequestOp {
 	f := fieldReader{rest: b}
 	got, ok := f.next(0, 1<<1|1<<2|1<<3)

@@ -19,7 +19,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// Field numbers of InternalRaftRequest, which a log entry contains, and of its header, from etcd's raft_internal.proto.
+// Field numbers of InternalRaftRequest, which a log entry contains, and of its header, from etcd's
+// raft_internal.proto.
 const (
 	fieldPut    = 4
 	fieldDelete = 5
@@ -33,15 +34,17 @@ const (
 	fieldAuthRevision = 3
 )
 
-// BodyHeadroom and BodyTailroom are the free bytes that a request.Body needs before and after it, so that EncodeEntry can build the entry in place.
-// The headroom takes the body's tag and length. The tailroom takes the request's header, if the user's name is short.
+// BodyHeadroom and BodyTailroom are the free bytes that a request.Body needs before and after it,
+// so that EncodeEntry can build the entry in place. The headroom takes the body's tag and length.
+// The tailroom takes the request's header, if the user's name is short.
 const (
 	BodyHeadroom = 1 + 4
 	BodyTailroom = 64
 )
 
-// ensureRoom returns an empty slice for an entry that contains a body. The body is already in the slice's memory, at the offset before, and is
-// followed by room for after bytes. ensureRoom copies the body only if its buffer has too little room around it.
+// ensureRoom returns an empty slice for an entry that contains a body. The body is already in the
+// slice's memory, at the offset before, and is followed by room for after bytes. ensureRoom copies
+// the body only if its buffer has too little room around it.
 func ensureRoom(b request.Body, before, after int) []byte {
 	if b.From >= before && cap(b.Buffer)-b.To >= after {
 		return b.Buffer[b.From-before : b.From-before : b.To+after]
@@ -52,8 +55,9 @@ func ensureRoom(b request.Body, before, after int) []byte {
 	return out[:0]
 }
 
-// EncodeEntry encodes a request for the log, as protobuf does. If body is set, it is the encoding of r's put, delete, transaction or lease grant, which
-// the client has sent. EncodeEntry then only adds the parts around it. The entry may use the memory of body.
+// EncodeEntry encodes a request for the log, as protobuf does. If body is set, it is the encoding
+// of r's put, delete, transaction or lease grant, which the client has sent. EncodeEntry then only
+// adds the parts around it. The entry may use the memory of body.
 func EncodeEntry(r *pb.InternalRaftRequest, body request.Body) ([]byte, error) {
 	if body.Buffer == nil {
 		return proto.Marshal(r)
@@ -97,8 +101,8 @@ func appendVarintField(b []byte, field protowire.Number, v uint64) []byte {
 	return protowire.AppendVarint(protowire.AppendTag(b, field, protowire.VarintType), v)
 }
 
-// EntryID returns the ID in the header of an encoded request, 0 if there is none. It does not decode the rest: a member looks for its own requests
-// among all entries.
+// EntryID returns the ID in the header of an encoded request, 0 if there is none. It does not
+// decode the rest: a member looks for its own requests among all entries.
 func EntryID(b []byte) uint64 {
 	for len(b) > 0 {
 		num, typ, n := protowire.ConsumeTag(b)
@@ -170,8 +174,10 @@ func decodeLeaseID(body []byte, isRevocation bool) (id int64, revokes, ok bool) 
 	return r.GetID(), false, err == nil
 }
 
-// DecodeFrequent decodes an entry if its request is a put, a delete, a transaction or a lease grant in canonical form. Otherwise it returns nil, and
-// protobuf must decode the entry. The request shares the memory of data. A caller that passes it to Apply as Entry.Request saves the applier time.
+// DecodeFrequent decodes an entry if its request is a put, a delete, a transaction or a lease grant
+// in canonical form. Otherwise it returns nil, and protobuf must decode the entry. The request
+// shares the memory of data. A caller that passes it to Apply as Entry.Request saves the applier
+// time.
 func DecodeFrequent(data []byte) *pb.InternalRaftRequest {
 	if len(data) == 0 {
 		return nil
@@ -182,7 +188,8 @@ func DecodeFrequent(data []byte) *pb.InternalRaftRequest {
 	return nil
 }
 
-// decodeEntry is DecodeFrequent for data that is not empty. ok is false if protobuf must decode the entry.
+// decodeEntry is DecodeFrequent for data that is not empty. ok is false if protobuf must decode the
+// entry.
 func decodeEntry(b []byte) (req *pb.InternalRaftRequest, ok bool) {
 	f := fieldReader{rest: b}
 	body, read := f.next(0, 1<<fieldPut|1<<fieldDelete|1<<fieldTxn|1<<fieldGrant)
@@ -213,7 +220,8 @@ func decodeEntry(b []byte) (req *pb.InternalRaftRequest, ok bool) {
 	return &r.InternalRaftRequest, ok && decodeHeader(f.rest, &r.header)
 }
 
-// decodeHeader decodes the header of a request, which is the last field of an entry in canonical form. It returns false if b has anything else.
+// decodeHeader decodes the header of a request, which is the last field of an entry in canonical
+// form. It returns false if b has anything else.
 func decodeHeader(b []byte, h *pb.RequestHeader) bool {
 	num, typ, n := protowire.ConsumeTag(b)
 	if n < 0 || num != fieldHeader || typ != protowire.BytesType {
@@ -226,8 +234,9 @@ func decodeHeader(b []byte, h *pb.RequestHeader) bool {
 	return decodeInto(header, []any{fieldID: &h.ID, fieldUsername: &h.Username, fieldAuthRevision: &h.AuthRevision})
 }
 
-// Up to etcd 3.5, members published their attributes and the cluster's version as writes to etcd's v2 store. Such entries stay in the log after an
-// upgrade, so a leader may send them to a member that joins. etcd 3.6 translates them as well. etcd 3.7.5 drops them.
+// Up to etcd 3.5, members published their attributes and the cluster's version as writes to etcd's
+// v2 store. Such entries stay in the log after an upgrade, so a leader may send them to a member
+// that joins. etcd 3.6 translates them as well. etcd 3.7.5 drops them.
 const (
 	v2VersionPath      = "/0/version"
 	v2MembersPath      = "/0/members/"
@@ -241,8 +250,9 @@ var (
 	errNotV2Request = errors.New("not a request of etcd's v2 store")
 )
 
-// DecodeV2Request translates a write to the v2 store that etcd 3.5 left in a log: the cluster's version, or the name and client URLs of a member. It
-// returns ErrV2Client for other requests of the v2 store, and another error for entries of other kinds.
+// DecodeV2Request translates a write to the v2 store that etcd 3.5 left in a log: the cluster's
+// version, or the name and client URLs of a member. It returns ErrV2Client for other requests of
+// the v2 store, and another error for entries of other kinds.
 func DecodeV2Request(data []byte) (*pb.InternalRaftRequest, error) {
 	id, method, path, value, err := decodeV2Fields(data)
 	if err != nil {
@@ -294,7 +304,8 @@ func decodeRequest(data []byte) (*pb.InternalRaftRequest, error) {
 	return v2, nil
 }
 
-// decodeV2Fields returns the first four fields of etcd 3.5's message etcdserverpb.Request. The writes that DecodeV2Request translates have no others.
+// decodeV2Fields returns the first four fields of etcd 3.5's message etcdserverpb.Request. The
+// writes that DecodeV2Request translates have no others.
 func decodeV2Fields(b []byte) (id uint64, method, path, value string, err error) {
 	texts := map[protowire.Number]*string{2: &method, 3: &path, 4: &value}
 	for len(b) > 0 {
@@ -319,36 +330,41 @@ func decodeV2Fields(b []byte) (id uint64, method, path, value string, err error)
 	return id, method, path, value, nil
 }
 
-// LoggedMembers tells which members of the cluster have run before, on a member that has just started. A member that runs publishes its client URLs in
-// the log. The state of the started member may lack these until it has applied its log. After a crash this can take long, because the member no
-// longer knows that the last entries are committed. So LoggedMembers also looks into the log.
+// LoggedMembers tells which members of the cluster have run before, on a member that has just
+// started. A member that runs publishes its client URLs in the log. The state of the started member
+// may lack these until it has applied its log. After a crash this can take long, because the member
+// no longer knows that the last entries are committed. So LoggedMembers also looks into the log.
 type LoggedMembers struct {
-	committed uint64                             // the last entry that was known to be committed at the start
-	published map[uint64]*pb.InternalRaftRequest // the client URLs and names in the entries after committed, by member ID
+	committed uint64 // the last entry that was known to be committed at the start
+	// the client URLs and names in the entries after committed, by member ID
+	published map[uint64]*pb.InternalRaftRequest
 }
 
-// ReadLoggedMembers finds the members that have published their client URLs in the given entries of the log. It ignores entries up to the index
-// committed: Members reads those from the state.
+// ReadLoggedMembers finds the members that have published their client URLs in the given entries of
+// the log. It ignores entries up to the index committed: Members reads those from the state.
 func ReadLoggedMembers(committed uint64, entries []*raftpb.Entry) LoggedMembers {
 	l := LoggedMembers{committed: committed, published: map[uint64]*pb.InternalRaftRequest{}}
 	for _, e := range entries {
 		if e.GetIndex() <= committed || e.GetType() != raftpb.EntryNormal || DecodeFrequent(e.GetData()) != nil {
 			continue
 		}
-		if req, err := decodeRequest(e.GetData()); err == nil && req.ClusterMemberAttrSet != nil { // the applier reports entries that cannot be decoded
+		// the applier reports entries that cannot be decoded
+		if req, err := decodeRequest(e.GetData()); err == nil && req.ClusterMemberAttrSet != nil {
 			l.published[req.ClusterMemberAttrSet.GetMember_ID()] = req
 		}
 	}
 	return l
 }
 
-// Members returns the members in a view. Those that have run have client URLs. known is false while the view does not include all entries up to
-// committed. It is also false if the view has no members, because a joining member has not received the cluster's data yet.
+// Members returns the members in a view. Those that have run have client URLs. known is false while
+// the view does not include all entries up to committed. It is also false if the view has no
+// members, because a joining member has not received the cluster's data yet.
 func (l LoggedMembers) Members(v *View) (members []membership.Member, known bool) {
 	return l.complete(v.Members.Members(), v.Applied.Index)
 }
 
-// complete returns the applied members, with the names and client URLs that only the log has. index is the last applied entry. Otherwise it is Members.
+// complete returns the applied members, with the names and client URLs that only the log has. index
+// is the last applied entry. Otherwise it is Members.
 func (l LoggedMembers) complete(applied []membership.Member, index uint64) (members []membership.Member, known bool) {
 	members = slices.Clone(applied)
 	for i, m := range members {

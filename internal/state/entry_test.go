@@ -24,7 +24,9 @@ func FuzzEntry(f *testing.F) {
 		{Header: header, Txn: &pb.TxnRequest{
 			Compare: []*pb.Compare{{Key: []byte("k"), Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{}}},
 			Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("k")}}}},
-			Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("k")}}}},
+			Failure: []*pb.RequestOp{
+				{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("k")}}},
+			},
 		}},
 		{Header: header, Txn: &pb.TxnRequest{}},
 		{Header: header, LeaseGrant: &pb.LeaseGrantRequest{TTL: 1}},
@@ -82,9 +84,14 @@ func TestDecodeV2Request(t *testing.T) {
 		_, err := s.Apply([]Entry{{Index: at.Index, Term: 1, Data: data}})
 		return err
 	}
-	change := membership.Change{Kind: membership.AddNode, ID: 0xabc, Member: membership.Member{ID: 0xabc, PeerURLs: []string{"http://h:1"}}}
+	change := membership.Change{
+		Kind:   membership.AddNode,
+		ID:     0xabc,
+		Member: membership.Member{ID: 0xabc, PeerURLs: []string{"http://h:1"}},
+	}
 	require.NoError(t, s.members.Apply(&s.batch, change))
-	require.NoError(t, apply(oldRequest(7, "PUT", "/0/members/abc/attributes", `{"name":"a","clientURLs":["http://h:2"]}`)))
+	require.NoError(t,
+		apply(oldRequest(7, "PUT", "/0/members/abc/attributes", `{"name":"a","clientURLs":["http://h:2"]}`)))
 	require.NoError(t, apply(oldRequest(8, "PUT", "/0/version", "3.5.0")))
 	v := s.AcquireView()
 	defer v.Release()
@@ -95,7 +102,8 @@ func TestDecodeV2Request(t *testing.T) {
 	require.Equal(t, "3.5.0", v.Members.ClusterVersion())
 
 	for _, data := range [][]byte{
-		oldRequest(9, "DELETE", "/1/k", ""), oldRequest(9, "PUT", "/1/k", "v"), oldRequest(9, "PUT", "/0/members/xyz/attributes", "{}"),
+		oldRequest(9, "DELETE", "/1/k", ""), oldRequest(9, "PUT", "/1/k", "v"),
+		oldRequest(9, "PUT", "/0/members/xyz/attributes", "{}"),
 		oldRequest(9, "SYNC", "", ""),
 	} {
 		_, err := DecodeV2Request(data)
@@ -104,18 +112,24 @@ func TestDecodeV2Request(t *testing.T) {
 	v3, err := proto.Marshal(&pb.InternalRaftRequest{ID: 7, LeaseRevoke: &pb.LeaseRevokeRequest{ID: 1}})
 	require.NoError(t, err)
 	for _, data := range [][]byte{
-		oldRequest(9, "PUT", "/0/members/abc/attributes", "{"), oldRequest(9, "PUT", "/0/version", "")[:9], {0x1a, 0xff}, v3,
+		oldRequest(9, "PUT", "/0/members/abc/attributes", "{"), oldRequest(9, "PUT", "/0/version", "")[:9],
+		{0x1a, 0xff}, v3,
 	} {
 		_, err := DecodeV2Request(data)
 		require.ErrorIs(t, err, errNotV2Request, "%q", data)
 	}
 }
 
-// TestLoggedMembers: a publication counts from when it is in the log, also if the member does not know that it is committed.
+// TestLoggedMembers: a publication counts from when it is in the log, also if the member does not
+// know that it is committed.
 func TestLoggedMembers(t *testing.T) {
 	entry := func(index, member uint64) *raftpb.Entry {
-		data, err := proto.Marshal(&pb.InternalRaftRequest{Header: &pb.RequestHeader{ID: index}, ClusterMemberAttrSet: &membershippb.ClusterMemberAttrSetRequest{
-			Member_ID: member, MemberAttributes: &membershippb.Attributes{Name: "logged", ClientUrls: []string{"http://c"}}}})
+		data, err := proto.Marshal(&pb.InternalRaftRequest{
+			Header: &pb.RequestHeader{ID: index},
+			ClusterMemberAttrSet: &membershippb.ClusterMemberAttrSetRequest{
+				Member_ID:        member,
+				MemberAttributes: &membershippb.Attributes{Name: "logged", ClientUrls: []string{"http://c"}}},
+		})
 		require.NoError(t, err)
 		return &raftpb.Entry{Index: &index, Term: new(uint64(2)), Data: data}
 	}

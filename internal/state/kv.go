@@ -13,7 +13,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// fatalError marks an error that stops the member: the request was not rejected, and may have been executed in part.
+// fatalError marks an error that stops the member: the request was not rejected, and may have been
+// executed in part.
 type fatalError struct{ error }
 
 func (f fatalError) Unwrap() error { return f.error }
@@ -53,12 +54,15 @@ func (s *State) applyPut(req *pb.PutRequest) (request.Result, error) {
 	return request.Result{Revision: txn.End(), Response: res}, nil
 }
 
-// executePut executes a put that checkPut has accepted. It also moves the key to the lease of the put.
+// executePut executes a put that checkPut has accepted. It also moves the key to the lease of the
+// put.
 func (s *State) executePut(txn *mvcc.Txn, req *pb.PutRequest) (*PutResponse, error) {
 	value, id := req.GetValue(), req.GetLease()
 	if req.GetIgnoreValue() || req.GetIgnoreLease() {
-		// The key existed before the transaction. If an earlier operation of the transaction has deleted it, old is the zero value, and there is nothing to
-		// keep. Only a delete up to the end of the key space can do so: members refuse to propose other deletes together with a put of the same key.
+		// The key existed before the transaction. If an earlier operation of the transaction has
+		// deleted it, old is the zero value, and there is nothing to keep. Only a delete up to the
+		// end of the key space can do so: members refuse to propose other deletes together with a
+		// put of the same key.
 		old, _ := txn.Lookup(req.GetKey())
 		stored, err := old.KV()
 		if err != nil {
@@ -109,7 +113,8 @@ func (s *State) applyDeleteRange(req *pb.DeleteRangeRequest) (request.Result, er
 	return request.Result{Revision: txn.End(), Response: res}, nil
 }
 
-// executeDelete deletes a range and detaches its keys from their leases. After an error, some of the keys may be deleted.
+// executeDelete deletes a range and detaches its keys from their leases. After an error, some of
+// the keys may be deleted.
 func (s *State) executeDelete(txn *mvcc.Txn, req *pb.DeleteRangeRequest) (*DeleteResponse, error) {
 	s.step.deletes++
 	if req.GetPrevKv() {
@@ -134,7 +139,8 @@ func (s *State) executeDelete(txn *mvcc.Txn, req *pb.DeleteRangeRequest) (*Delet
 	})
 }
 
-// applyTxn evaluates the compares of a transaction, checks the operations of the chosen branches, and executes them.
+// applyTxn evaluates the compares of a transaction, checks the operations of the chosen branches,
+// and executes them.
 func (s *State) applyTxn(req *pb.TxnRequest) (request.Result, error) {
 	txn := s.store.BeginTxn()
 	p, err := planTxn(txn, req)
@@ -156,7 +162,8 @@ func (s *State) applyTxn(req *pb.TxnRequest) (request.Result, error) {
 	return request.Result{Revision: txn.End(), Response: res}, nil
 }
 
-// executeTxn executes the operations of a plan, including those of nested transactions. After an error, some of them may have been executed.
+// executeTxn executes the operations of a plan, including those of nested transactions. After an
+// error, some of them may have been executed.
 func (s *State) executeTxn(txn *mvcc.Txn, p *txnPlan) (*TxnResponse, error) {
 	res := &TxnResponse{Succeeded: p.succeeded, Ops: make([]OpResponse, len(p.ops))}
 	nested := p.nested
@@ -192,12 +199,14 @@ func (s *State) applyCompaction(req *pb.CompactionRequest) (request.Result, erro
 	return request.Result{Revision: s.store.CurrentRevision()}, nil
 }
 
-// unattached has the keys whose newest version names a lease that does not exist, by lease. Data imported from elsewhere can contain such keys. If
-// a lease with this ID is granted later, the keys are attached to it. A member that starts after the grant attaches them as well, because it only
+// unattached has the keys whose newest version names a lease that does not exist, by lease. Data
+// imported from elsewhere can contain such keys. If a lease with this ID is granted later, the keys
+// are attached to it. A member that starts after the grant attaches them as well, because it only
 // sees a key and its lease. So all members agree.
 //
-// etcd 3.7.3 attaches such keys only at its next start (storage/mvcc/kvstore.go: restore; lease/lessor.go: Grant). Its
-// members therefore differ until all have restarted. It also crashes at a put that keeps such a lease (kvstore_txn.go: put).
+// etcd 3.7.3 attaches such keys only at its next start (storage/mvcc/kvstore.go: restore;
+// lease/lessor.go: Grant). Its members therefore differ until all have restarted. It also crashes
+// at a put that keeps such a lease (kvstore_txn.go: put).
 type unattached map[int64]map[string]struct{}
 
 func (u unattached) add(id int64, key string) {
@@ -213,7 +222,8 @@ func (u unattached) remove(id int64, key string) {
 	}
 }
 
-// attachToLease attaches a key to a lease. If the lease does not exist, the key is attached when it is granted.
+// attachToLease attaches a key to a lease. If the lease does not exist, the key is attached when it
+// is granted.
 func (c *content) attachToLease(id int64, key string) error {
 	err := c.leases.Attach(id, key)
 	if errors.Is(err, lease.ErrNotFound) {
@@ -223,7 +233,8 @@ func (c *content) attachToLease(id int64, key string) error {
 	return err
 }
 
-// attachPendingKeys attaches keys to a lease that was just granted: those that named the lease before it existed.
+// attachPendingKeys attaches keys to a lease that was just granted: those that named the lease
+// before it existed.
 func (c *content) attachPendingKeys(id int64) error {
 	for key := range c.unattached[id] {
 		if err := c.leases.Attach(id, key); err != nil {
@@ -234,7 +245,8 @@ func (c *content) attachPendingKeys(id int64) error {
 	return nil
 }
 
-// moveToLease detaches a key from the lease from, and attaches it to the lease to. 0 stands for no lease.
+// moveToLease detaches a key from the lease from, and attaches it to the lease to. 0 stands for no
+// lease.
 func (c *content) moveToLease(key string, from, to int64) error {
 	if from != 0 {
 		switch err := c.leases.Detach(from, key); {

@@ -12,12 +12,14 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// TestKeysOfAMissingLease: data that was taken over can have keys that name a lease which is not there. When it is granted, they are
-// attached to it on every member, whether the member has started before the grant or after it.
+// TestKeysOfAMissingLease: data that was taken over can have keys that name a lease which is not
+// there. When it is granted, they are attached to it on every member, whether the member has
+// started before the grant or after it.
 func TestKeysOfAMissingLease(t *testing.T) {
 	log := []string{
 		`put:{key:"ignored" ignore_lease:true value:"new"}`, `put:{key:"taken"}`, `delete_range:{key:"deleted"}`,
-		`lease_grant:{ID:7 TTL:60}`, `put:{key:"more" lease:7}`, `lease_grant:{ID:8 TTL:60}`, `put:{key:"moved" lease:8}`,
+		`lease_grant:{ID:7 TTL:60}`, `put:{key:"more" lease:7}`, `lease_grant:{ID:8 TTL:60}`,
+		`put:{key:"moved" lease:8}`,
 		`lease_revoke:{ID:7}`, `lease_grant:{ID:7 TTL:60}`,
 	}
 	for restart := range len(log) + 1 {
@@ -25,7 +27,13 @@ func TestKeysOfAMissingLease(t *testing.T) {
 		var b engine.Batch
 		for i, key := range []string{"deleted", "ignored", "kept", "moved", "taken"} {
 			rev := mvcc.Revision{Main: int64(2 + i)}
-			kv := mvcc.KeyValue{Key: []byte(key), CreateRevision: rev.Main, ModRevision: rev.Main, Version: 1, LeaseID: 7}
+			kv := mvcc.KeyValue{
+				Key:            []byte(key),
+				CreateRevision: rev.Main,
+				ModRevision:    rev.Main,
+				Version:        1,
+				LeaseID:        7,
+			}
 			b.Put(rev.EngineKey(false), kv.Encode())
 		}
 		require.NoError(t, eng.Commit(&b))
@@ -35,7 +43,8 @@ func TestKeysOfAMissingLease(t *testing.T) {
 				s = open(t, eng)
 			}
 			if i == 7 {
-				require.Equal(t, []string{"ignored", "kept", "more"}, s.Leases().AttachedKeys(7), "restarted before %d", restart)
+				require.Equal(t, []string{"ignored", "kept", "more"}, s.Leases().AttachedKeys(7),
+					"restarted before %d", restart)
 			}
 			turn := mustApply(t, s, line)
 			require.NoError(t, turn.Outcomes[0].Result.Err)
@@ -76,8 +85,8 @@ func (e *countingEngine) Get(key []byte) ([]byte, error) {
 	return e.Engine.Get(key)
 }
 
-// TestCompareOfManyKeys: a compare looks at every key of its range and holds a part of them at a time, and no values if
-// it is not about them.
+// TestCompareOfManyKeys: a compare looks at every key of its range and holds a part of them at a
+// time, and no values if it is not about them.
 func TestCompareOfManyKeys(t *testing.T) {
 	eng := &countingEngine{Engine: openEngine(t)}
 	s, err := Open(eng, Config{MinTTL: 1, LoadOptions: mvcc.LoadOptions{MaxValueBytes: 1}})

@@ -35,10 +35,12 @@ func mustApply(t testing.TB, s *State, lines ...string) *ApplyResult {
 // users are requests about users and roles; root may do everything, a only what its role says.
 var users = []string{
 	`auth_user_add:{name:"root" hashedPassword:"cA=="}`, `auth_user_add:{name:"a" options:{no_password:true}}`,
-	`auth_role_add:{name:"r"}`, `auth_user_grant_role:{user:"root" role:"root"}`, `auth_user_grant_role:{user:"a" role:"r"}`,
+	`auth_role_add:{name:"r"}`, `auth_user_grant_role:{user:"root" role:"root"}`,
+	`auth_user_grant_role:{user:"a" role:"r"}`,
 	`auth_role_grant_permission:{name:"r" perm:{permType:READWRITE key:"a" range_end:"c"}}`,
 	`auth_role_revoke_permission:{role:"r" key:"a" range_end:"c"}`, `auth_user_revoke_role:{name:"a" role:"r"}`,
-	`auth_user_change_password:{name:"root" hashedPassword:"cQ=="}`, `auth_user_delete:{name:"a"}`, `auth_role_delete:{role:"r"}`,
+	`auth_user_change_password:{name:"root" hashedPassword:"cQ=="}`, `auth_user_delete:{name:"a"}`,
+	`auth_role_delete:{role:"r"}`,
 	`auth_enable:{}`, `auth_enable:{}`, `auth_disable:{}`, `auth_status:{}`, `auth_user_list:{}`, `auth_role_list:{}`,
 	`auth_user_get:{name:"a"}`, `auth_role_get:{role:"r"}`, `authenticate:{name:"a" simple_token:"x"}`,
 	`authenticate:{name:"root" simple_token:"y"}`,
@@ -57,8 +59,9 @@ func randomLog(rng *rand.Rand, n int) []string {
 		func() string { return fmt.Sprintf(`delete_range:{key:%q range_end:%q prev_kv:true}`, key(), key()) },
 		func() string { return fmt.Sprintf(`range:{key:%q range_end:"z" revision:%d}`, key(), rng.IntN(20)) },
 		func() string {
-			return fmt.Sprintf(`txn:{compare:{key:%q target:VERSION version:%d} success:{request_put:{key:%q value:"t"}} `+
-				`success:{request_delete_range:{key:"x" range_end:"\0"}} failure:{request_delete_range:{key:%q}}}`,
+			return fmt.Sprintf(
+				`txn:{compare:{key:%q target:VERSION version:%d} success:{request_put:{key:%q value:"t"}} `+
+					`success:{request_delete_range:{key:"x" range_end:"\0"}} failure:{request_delete_range:{key:%q}}}`,
 				key(), rng.IntN(3), key(), key())
 		},
 		func() string { return fmt.Sprintf(`lease_grant:{ID:%d TTL:60}`, 1+rng.IntN(2)) },
@@ -88,8 +91,8 @@ func randomLog(rng *rand.Rand, n int) []string {
 	return log
 }
 
-// applyLog applies a log in turns of random lengths, some removal between them, and a restart now and then.
-// It returns everything that came out, in order.
+// applyLog applies a log in turns of random lengths, some removal between them, and a restart now
+// and then. It returns everything that came out, in order.
 func applyLog(t *testing.T, eng engine.Engine, log []string, rng *rand.Rand, most int) string {
 	var out strings.Builder
 	s := open(t, eng)
@@ -120,8 +123,9 @@ func applyLog(t *testing.T, eng engine.Engine, log []string, rng *rand.Rand, mos
 	return out.String() + dumpView(t, s)
 }
 
-// recordOutcomes writes what a turn says of keys, leases and members behind the outcomes of its entries, sorted
-// by kind within the whole log by a prefix, so that it does not depend on where turns end.
+// recordOutcomes writes what a turn says of keys, leases and members behind the outcomes of its
+// entries, sorted by kind within the whole log by a prefix, so that it does not depend on where
+// turns end.
 func recordOutcomes(out *strings.Builder, turn *ApplyResult) {
 	for _, e := range turn.Events {
 		fmt.Fprintf(out, "event %s", formatEvent(e))
@@ -154,8 +158,10 @@ func dumpView(t *testing.T, s *State) string {
 	require.NoError(t, err)
 	text := fmt.Sprintf("view %s keys %d bytes %d current %d compacted %d\n", formatRange(&res),
 		v.KV.KeyCount(), v.KV.StoredBytes(), v.KV.CurrentRevision(), v.KV.CompactedRevision())
-	text += fmt.Sprintf("auth %v %d %v %v\n", v.Auth.Enabled(), v.Auth.Revision(), v.Auth.UserNames(), v.Auth.RoleNames())
-	text += fmt.Sprintf("members %v alarms %v applied %s", v.Members.Members(), v.Alarms.Alarms, formatApplied(v.Applied))
+	text += fmt.Sprintf("auth %v %d %v %v\n", v.Auth.Enabled(), v.Auth.Revision(), v.Auth.UserNames(),
+		v.Auth.RoleNames())
+	text += fmt.Sprintf("members %v alarms %v applied %s", v.Members.Members(), v.Alarms.Alarms,
+		formatApplied(v.Applied))
 	for id := range int64(3) {
 		l, ok := s.Leases().Get(id)
 		text += fmt.Sprintf("held %d %v %+v %v\n", id, ok, l, s.Leases().AttachedKeys(id))
@@ -182,8 +188,8 @@ func requireSameLines(t *testing.T, want, got []string) {
 	require.Len(t, got, len(want))
 }
 
-// TestTurnsDoNotMatter compares members that divide the log into turns differently, remove revisions at different times, and
-// restart. Their content and responses must be the same.
+// TestTurnsDoNotMatter compares members that divide the log into turns differently, remove
+// revisions at different times, and restart. Their content and responses must be the same.
 func TestTurnsDoNotMatter(t *testing.T) {
 	for seed := range uint64(10) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -205,9 +211,9 @@ func TestTurnsDoNotMatter(t *testing.T) {
 	}
 }
 
-// TestReadersSeeWholeTurns checks that readers on other goroutines see whole turns. Two keys that every turn writes together
-// must have the same value, at the newest revision and at all older ones that the view can read. This must also hold if each
-// transaction is committed in parts.
+// TestReadersSeeWholeTurns checks that readers on other goroutines see whole turns. Two keys that
+// every turn writes together must have the same value, at the newest revision and at all older ones
+// that the view can read. This must also hold if each transaction is committed in parts.
 func TestReadersSeeWholeTurns(t *testing.T) {
 	for _, batch := range []int{DefaultBatchBytes, 1} {
 		t.Run(fmt.Sprint(batch), func(t *testing.T) { readersSeeWholeTurns(t, batch) })
@@ -233,10 +239,14 @@ func readersSeeWholeTurns(t *testing.T, batch int) {
 	}
 	rng := rand.New(rand.NewPCG(0, 2))
 	for i := range 1500 {
-		lines := []string{fmt.Sprintf(`txn:{success:{request_put:{key:"a" value:"%d"}} success:{request_put:{key:"b" value:"%d"}}}`, i, i)}
+		lines := []string{
+			fmt.Sprintf(`txn:{success:{request_put:{key:"a" value:"%d"}} success:{request_put:{key:"b" value:"%d"}}}`,
+				i, i),
+		}
 		current, compacted := s.Revisions()
 		if i%5 == 0 && current > compacted+1 {
-			lines = append(lines, fmt.Sprintf(`compaction:{revision:%d}`, max(compacted, 3)+rng.Int64N(current-max(compacted, 2))))
+			lines = append(lines,
+				fmt.Sprintf(`compaction:{revision:%d}`, max(compacted, 3)+rng.Int64N(current-max(compacted, 2))))
 		}
 		for _, line := range lines {
 			mustApply(t, s, line)
@@ -262,7 +272,8 @@ func readPair(t *testing.T, s *State, rng *rand.Rand) {
 	}
 	res, err := v.KV.Range(o)
 	if err != nil || len(res.KVs) != 2 {
-		t.Errorf("at %d of view %d, compacted %d: %d keys, %v", o.Revision, v.KV.CurrentRevision(), v.KV.CompactedRevision(), len(res.KVs), err)
+		t.Errorf("at %d of view %d, compacted %d: %d keys, %v", o.Revision, v.KV.CurrentRevision(),
+			v.KV.CompactedRevision(), len(res.KVs), err)
 		return
 	}
 	a, _ := mvcc.DecodeKeyValue(res.KVs[0])
@@ -310,7 +321,10 @@ func TestRequestID(t *testing.T) {
 	require.EqualValues(t, 8, RequestID(parseRequest(t, `ID:8`)), "requests of old etcd members have it outside")
 	require.Zero(t, RequestID(parseRequest(t, `put:{}`)))
 	s := open(t, openEngine(t))
-	turn, err := s.Apply([]Entry{{Index: 1, Request: parseRequest(t, `put:{key:"a"}`)}, {Index: 2, Request: parseRequest(t, `ID:8 put:{key:"a"}`)}})
+	turn, err := s.Apply([]Entry{
+		{Index: 1, Request: parseRequest(t, `put:{key:"a"}`)},
+		{Index: 2, Request: parseRequest(t, `ID:8 put:{key:"a"}`)},
+	})
 	require.NoError(t, err)
 	require.Len(t, turn.Outcomes, 1)
 	require.EqualValues(t, 8, turn.Outcomes[0].ID)

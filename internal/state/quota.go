@@ -14,8 +14,9 @@ const (
 	grantCost   = 64  // of a granted lease
 )
 
-// EstimateCost estimates how many bytes a request adds to the store. It returns 0 for deletes, lease revocations and compactions, which free space and
-// must therefore be possible when the store is full.
+// EstimateCost estimates how many bytes a request adds to the store. It returns 0 for deletes,
+// lease revocations and compactions, which free space and must therefore be possible when the store
+// is full.
 func EstimateCost(req *pb.InternalRaftRequest) int64 {
 	switch {
 	case req.Put != nil:
@@ -32,7 +33,8 @@ func putCost(r *pb.PutRequest) int64 {
 	return putOverhead + int64(len(r.GetKey())) + int64(len(r.GetValue()))
 }
 
-// txnCost returns the cost of the more expensive branch, because it is not known yet which one will be executed.
+// txnCost returns the cost of the more expensive branch, because it is not known yet which one will
+// be executed.
 func txnCost(r *pb.TxnRequest) int64 {
 	branch := func(ops []*pb.RequestOp) (sum int64) {
 		for _, op := range ops {
@@ -48,17 +50,19 @@ func txnCost(r *pb.TxnRequest) int64 {
 	return max(branch(r.GetSuccess()), branch(r.GetFailure()))
 }
 
-// ExceedsQuota reports whether a request of this cost would make a store of this size exceed its quota. A quota of 0 or less means no limit. A
-// request without cost never exceeds the quota.
+// ExceedsQuota reports whether a request of this cost would make a store of this size exceed its
+// quota. A quota of 0 or less means no limit. A request without cost never exceeds the quota.
 func ExceedsQuota(bytes, cost, quota int64) bool { return quota > 0 && cost > 0 && bytes+cost >= quota }
 
-// quotaBytes returns the size that counts towards the quota: that of all keys and values that the state has in the engine.
+// quotaBytes returns the size that counts towards the quota: that of all keys and values that the
+// state has in the engine.
 func (s *State) quotaBytes() int64 {
 	return s.store.StoredBytes() + s.leases.StoredBytes() + s.tableSizes.total
 }
 
-// tableSizes has the sizes of the small tables in the engine: members, alarms, users, roles and the applied index. It counts for the quota. The
-// revisions of keys and the table of leases are counted by their own packages.
+// tableSizes has the sizes of the small tables in the engine: members, alarms, users, roles and the
+// applied index. It counts for the quota. The revisions of keys and the table of leases are counted
+// by their own packages.
 type tableSizes struct {
 	entries map[string]int // the size of each key with its value, by key
 	total   int64

@@ -93,15 +93,18 @@ func TestTableSizes(t *testing.T) {
 	require.Len(t, sizes.entries, 1)
 }
 
-// TestOverQuota: what was admitted is applied on every member; this one answers that there is no space and
-// asks for the alarm, which then refuses at apply.
+// TestOverQuota: what was admitted is applied on every member; this one answers that there is no
+// space and asks for the alarm, which then refuses at apply.
 func TestOverQuota(t *testing.T) {
 	eng, other := openEngine(t), open(t, openEngine(t))
 	s, err := Open(eng, Config{MinTTL: 2, MaxLearners: 1, Quota: func() int64 { return 1000 }})
 	require.NoError(t, err)
-	log := []string{`put:{key:"a"}`, fmt.Sprintf(`put:{key:"b" value:%q}`, strings.Repeat("x", 900)), `lease_grant:{ID:3 TTL:9}`,
-		`txn:{success:{request_put:{key:"c"}}}`, `delete_range:{key:"a"}`, `txn:{success:{request_delete_range:{key:"c"}}}`,
-		`lease_revoke:{ID:3}`, `put:{key:"d" lease:99}`, `compaction:{revision:2}`}
+	log := []string{
+		`put:{key:"a"}`, fmt.Sprintf(`put:{key:"b" value:%q}`, strings.Repeat("x", 900)), `lease_grant:{ID:3 TTL:9}`,
+		`txn:{success:{request_put:{key:"c"}}}`, `delete_range:{key:"a"}`,
+		`txn:{success:{request_delete_range:{key:"c"}}}`,
+		`lease_revoke:{ID:3}`, `put:{key:"d" lease:99}`, `compaction:{revision:2}`,
+	}
 	noSpace := map[int]bool{1: true, 2: true, 3: true}
 	for i, line := range log {
 		turn := mustApply(t, s, line)

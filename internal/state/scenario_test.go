@@ -91,7 +91,8 @@ func (s *scenario) run(d *datadriven.TestData) string {
 	case "remove":
 		r, err := s.state.RemoveCompacted(number(d, "limit"), true)
 		require.NoError(s.t, err)
-		return fmt.Sprintf("removed %d finished %d waiting %v due %v\n", r.Removed, r.Finished, r.Blocked, s.state.RemovalDue())
+		return fmt.Sprintf("removed %d finished %d waiting %v due %v\n", r.Removed, r.Finished, r.Blocked,
+			s.state.RemovalDue())
 	case "reopen":
 		s.state = open(s.t, s.eng)
 		return formatApplied(s.state.Applied()) + formatLeases(s.state.LoadedLeases())
@@ -106,7 +107,8 @@ func (s *scenario) table(d *datadriven.TestData) string {
 	switch d.Cmd {
 	case "leases":
 		for _, c := range open(s.t, s.eng).LoadedLeases() {
-			fmt.Fprintf(&b, "%d ttl %d remaining %d keys %v\n", c.Lease.ID, c.Lease.TTL, c.Lease.RemainingTTL, s.state.Leases().AttachedKeys(c.Lease.ID))
+			fmt.Fprintf(&b, "%d ttl %d remaining %d keys %v\n", c.Lease.ID, c.Lease.TTL, c.Lease.RemainingTTL,
+				s.state.Leases().AttachedKeys(c.Lease.ID))
 		}
 	case "members":
 		b.WriteString(formatMembers(v.Members.Members()))
@@ -126,8 +128,8 @@ func (s *scenario) table(d *datadriven.TestData) string {
 	return b.String()
 }
 
-// entries makes entries that follow the applied one. Odd ones come encoded, even ones decoded, as from
-// other members and from this one; both must have the same effect.
+// entries makes entries that follow the applied one. Odd ones come encoded, even ones decoded, as
+// from other members and from this one; both must have the same effect.
 func entries(t testing.TB, after Applied, lines []string) []Entry {
 	es := make([]Entry, len(lines))
 	term := max(after.Term, 1)
@@ -355,7 +357,11 @@ func formatEvent(e watch.Event) string {
 func formatLeases(changes []lease.Change) string {
 	var b strings.Builder
 	for _, c := range changes {
-		kind := map[lease.ChangeKind]string{lease.Granted: "granted", lease.Revoked: "revoked", lease.Checkpointed: "checkpoint"}[c.Kind]
+		kind := map[lease.ChangeKind]string{
+			lease.Granted:      "granted",
+			lease.Revoked:      "revoked",
+			lease.Checkpointed: "checkpoint",
+		}[c.Kind]
 		fmt.Fprintf(&b, "  lease %d %s ttl %d remaining %d\n", c.Lease.ID, kind, c.Lease.TTL, c.Lease.RemainingTTL)
 	}
 	return b.String()
@@ -370,5 +376,6 @@ func formatMembers(ms []membership.Member) string {
 }
 
 func formatApplied(a Applied) string {
-	return fmt.Sprintf("applied %d term %d voters %v learners %v\n", a.Index, a.Term, a.ConfState.GetVoters(), a.ConfState.GetLearners())
+	return fmt.Sprintf("applied %d term %d voters %v learners %v\n", a.Index, a.Term, a.ConfState.GetVoters(),
+		a.ConfState.GetLearners())
 }

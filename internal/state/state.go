@@ -1,13 +1,16 @@
-// Package state is the replicated state machine: it defines how every member applies a committed entry.
+// Package state is the replicated state machine: it defines how every member applies a committed
+// entry.
 //
-// A turn applies a number of committed entries, in order. Each entry is checked and executed against mvcc, leases,
-// membership, alarms and users. All changes go into one engine batch, together with the raft index of the last entry. The
-// batch is committed and a new View is published. Only then are proposers told the outcomes, and watchers the events.
+// A turn applies a number of committed entries, in order. Each entry is checked and executed
+// against mvcc, leases, membership, alarms and users. All changes go into one engine batch,
+// together with the raft index of the last entry. The batch is committed and a new View is
+// published. Only then are proposers told the outcomes, and watchers the events.
 //
-// Applying is deterministic: it depends on no clock, no randomness and nothing that differs between members. An entry that
-// cannot be carried out, because a lease is gone or an alarm is raised, gives a rejection. A rejection is an ordinary result
-// and the same on all members. An error that Apply returns is a failure: the state of this member is no longer known, and
-// the member must stop.
+// Applying is deterministic: it depends on no clock, no randomness and nothing that differs between
+// members. An entry that cannot be carried out, because a lease is gone or an alarm is raised,
+// gives a rejection. A rejection is an ordinary result and the same on all members. An error that
+// Apply returns is a failure: the state of this member is no longer known, and the member must
+// stop.
 package state
 
 import (
@@ -35,7 +38,8 @@ import (
 
 // Rejections. Packages below have their own.
 var (
-	// ErrKeyNotFound says that a put that keeps the value or the lease of its key found no such key.
+	// ErrKeyNotFound says that a put that keeps the value or the lease of its key found no such
+	// key.
 	ErrKeyNotFound = errors.New("state: key not found")
 	// ErrNoSpace says that a NOSPACE alarm is raised.
 	ErrNoSpace = errors.New("state: the space quota is exceeded")
@@ -45,9 +49,10 @@ var (
 	ErrUnknownAction = errors.New("state: unknown alarm action")
 )
 
-// ErrUnknownRequest says that the log has a request that this version does not know. The member must stop. A newer version, or an etcd, has
-// written the request.
-var ErrUnknownRequest = errors.New("state: the log holds a request that this version does not know; start the version that wrote it, or a newer one")
+// ErrUnknownRequest says that the log has a request that this version does not know. The member
+// must stop. A newer version, or an etcd, has written the request.
+var ErrUnknownRequest = errors.New(
+	"state: the log holds a request that this version does not know; start the version that wrote it, or a newer one")
 
 // Config is the configuration of a State. MinTTL and MaxLearners must be the same on all members.
 type Config struct {
@@ -55,21 +60,24 @@ type Config struct {
 	MinTTL int64
 	// MaxLearners is how many members may be learners at a time.
 	MaxLearners int
-	// LoadOptions say how Open and Reload read the key space. They influence only time and memory. State itself sets Attach.
+	// LoadOptions say how Open and Reload read the key space. They influence only time and memory.
+	// State itself sets Attach.
 	LoadOptions mvcc.LoadOptions
-	// Quota returns the space quota in bytes. If it is nil or returns 0 or less, there is no limit. A write that exceeds the quota is applied,
-	// but its client gets ErrNoSpace, and the member asks for an alarm. The quota may differ between members.
+	// Quota returns the space quota in bytes. If it is nil or returns 0 or less, there is no limit.
+	// A write that exceeds the quota is applied, but its client gets ErrNoSpace, and the member
+	// asks for an alarm. The quota may differ between members.
 	Quota func() int64
-	// BatchBytes limits the batches for the engine, DefaultBatchBytes if 0. A turn ends when its batch has reached this size. If a single
-	// entry reaches it, the entry is committed in parts. The limit may differ between members.
+	// BatchBytes limits the batches for the engine, DefaultBatchBytes if 0. A turn ends when its
+	// batch has reached this size. If a single entry reaches it, the entry is committed in parts.
+	// The limit may differ between members.
 	BatchBytes int
-	// Unobserved is for a state without clients and watchers: Outcomes and Events of each ApplyResult are empty, and reads at revisions before
-	// the current one are slow.
+	// Unobserved is for a state without clients and watchers: Outcomes and Events of each
+	// ApplyResult are empty, and reads at revisions before the current one are slow.
 	Unobserved bool
 }
 
-// State is the state machine. Apply, RemoveCompacted and the other methods of the applier must be called from one goroutine. AcquireView
-// and Leases may be called from any.
+// State is the state machine. Apply, RemoveCompacted and the other methods of the applier must be
+// called from one goroutine. AcquireView and Leases may be called from any.
 type State struct {
 	eng engine.Engine
 	cfg Config
@@ -78,7 +86,9 @@ type State struct {
 	metrics *Metrics
 	step    stepCounts // what the current step has done, not yet in metrics
 
-	compactionHashes []mvcc.Hash  // of the last compactions, oldest first; views share the slice, so it is replaced and never changed
+	// of the last compactions, oldest first; views share the slice, so it is replaced and never
+	// changed
+	compactionHashes []mvcc.Hash
 	batch            engine.Batch // the changes of the current turn
 	spareOutcomes    []Outcome    // see RecycleOutcomes
 	entry            entryInBatch
@@ -88,7 +98,8 @@ type State struct {
 
 // content is the state that was loaded from an engine. Reload replaces all of it.
 type content struct {
-	// viewEngine is the engine from which the views read. It stays open as long as one of them is in use.
+	// viewEngine is the engine from which the views read. It stays open as long as one of them is
+	// in use.
 	viewEngine *pinnedEngine
 
 	store      *mvcc.Store
@@ -101,8 +112,8 @@ type content struct {
 	applied          Applied
 	encodedConfState []byte // applied.ConfState, encoded
 	tableSizes       tableSizes
-	// partialRevision is set if a crash has left a part of an unfinished entry in the engine. It is the revision of this entry. The next turn
-	// deletes the part.
+	// partialRevision is set if a crash has left a part of an unfinished entry in the engine. It is
+	// the revision of this entry. The next turn deletes the part.
 	partialRevision int64
 }
 
@@ -115,7 +126,8 @@ type View struct {
 	Applied Applied
 	// QuotaBytes is the size that counts towards the space quota.
 	QuotaBytes int64
-	// CompactionHashes are the checksums of the last compactions that this process has carried out, by revision.
+	// CompactionHashes are the checksums of the last compactions that this process has carried out,
+	// by revision.
 	CompactionHashes []mvcc.Hash
 
 	pins    atomic.Int64 // the number of callers that have acquired the view and not released it
@@ -123,14 +135,17 @@ type View struct {
 	engine  *pinnedEngine
 }
 
-// EngineSnapshot returns a snapshot of the engine from which this view reads. The snapshot may include later changes.
+// EngineSnapshot returns a snapshot of the engine from which this view reads. The snapshot may
+// include later changes.
 func (v *View) EngineSnapshot() (engine.Snapshot, error) { return v.engine.Snapshot() }
 
 // Range is mvcc.View.Range, and counts the range in the metrics.
 func (v *View) Range(o mvcc.RangeOptions) (mvcc.RangeResult, error) {
 	res, err := v.KV.Range(o)
 	if err == nil || errors.Is(err, mvcc.ErrFuture) || errors.Is(err, mvcc.ErrCompacted) {
-		v.metrics.Ranges.Add(1) // after other errors, such as mvcc.ErrCold, the caller may repeat the range with other options
+		// after other errors, such as mvcc.ErrCold, the caller may repeat the range with other
+		// options
+		v.metrics.Ranges.Add(1)
 	}
 	return res, err
 }
@@ -155,19 +170,23 @@ func Open(eng engine.Engine, cfg Config) (_ *State, err error) {
 	return s, nil
 }
 
-// Reload loads the state anew. The applier calls it after a snapshot of another member has replaced the engine's content. Afterwards LoadedLeases
-// returns the new leases, as after Open, and AuthChanges of the next turn end all tokens and cached passwords. The checksums of earlier compactions
-// are dropped. Older views continue to read the engine that was replaced. After an error the member must stop.
+// Reload loads the state anew. The applier calls it after a snapshot of another member has replaced
+// the engine's content. Afterwards LoadedLeases returns the new leases, as after Open, and
+// AuthChanges of the next turn end all tokens and cached passwords. The checksums of earlier
+// compactions are dropped. Older views continue to read the engine that was replaced. After an
+// error the member must stop.
 func (s *State) Reload() (*View, error) {
 	cfg := s.cfg
 	if resident, most := s.views.newest.Load().KV.ResidentBytes(); most > 0 {
-		// The values of the old state stay in memory until the new one is published, so both share the limit.
+		// The values of the old state stay in memory until the new one is published, so both share
+		// the limit.
 		cfg.LoadOptions.MaxLoadedBytes = max(1, most-resident)
 	}
 	next, err := loadContent(s.eng, cfg)
 	if err == nil && next.applied.Index < s.applied.Index {
 		next.viewEngine.release()
-		err = fmt.Errorf("the engine's index %d is older than the %d that was applied", next.applied.Index, s.applied.Index)
+		err = fmt.Errorf("the engine's index %d is older than the %d that was applied", next.applied.Index,
+			s.applied.Index)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("state: reload: %w", err)
@@ -181,11 +200,12 @@ func (s *State) Reload() (*View, error) {
 	return v, nil
 }
 
-// Close releases the engine. If views are in use, the release of the last one does so. Only the applier may call Close, and it must not apply
-// entries afterwards.
+// Close releases the engine. If views are in use, the release of the last one does so. Only the
+// applier may call Close, and it must not apply entries afterwards.
 func (s *State) Close() { s.viewEngine.markReplaced(append(s.views.retired, s.views.newest.Load())) }
 
-// loadContent loads the state from an engine. The engine stays open until the viewEngine of the result is released.
+// loadContent loads the state from an engine. The engine stays open until the viewEngine of the
+// result is released.
 func loadContent(eng engine.Engine, cfg Config) (c content, err error) {
 	c = content{viewEngine: pinEngine(eng), unattached: unattached{}}
 	defer func() {
@@ -201,7 +221,8 @@ func loadContent(eng engine.Engine, cfg Config) (c content, err error) {
 	if c.applied, err = readApplied(sn.Get(appliedKey)); err != nil {
 		return c, err
 	}
-	// The position is now that of a complete entry: mvcc.Load leaves the partial one out, and beginTurn deletes it.
+	// The position is now that of a complete entry: mvcc.Load leaves the partial one out, and
+	// beginTurn deletes it.
 	c.partialRevision, c.applied.PartialRevision = c.applied.PartialRevision, 0
 	if c.encodedConfState, err = proto.Marshal(c.applied.ConfState); err != nil {
 		return c, err
@@ -246,34 +267,40 @@ func (s *State) Metrics() *Metrics { return s.metrics }
 // Leases returns the lease table, whose reading methods may be called from any goroutine.
 func (s *State) Leases() *lease.Table { return s.publishedLeases.Load() }
 
-// LoadedLeases returns all leases, each as a grant, for an Expiry that begins with them. The applier calls it once after Open or Reload.
+// LoadedLeases returns all leases, each as a grant, for an Expiry that begins with them. The
+// applier calls it once after Open or Reload.
 func (s *State) LoadedLeases() []lease.Change { return s.leases.DrainChanges() }
 
-// AcquireView returns the newest view. The caller must Release it soon: while it is held, compaction removes
-// nothing that it can read.
+// AcquireView returns the newest view. The caller must Release it soon: while it is held,
+// compaction removes nothing that it can read.
 func (s *State) AcquireView() *View { return s.views.acquire() }
 
-// publishView makes the current state visible to readers, and returns its view. The batch must have been committed.
+// publishView makes the current state visible to readers, and returns its view. The batch must have
+// been committed.
 func (s *State) publishView() *View {
 	v := &View{
 		engine: s.viewEngine, metrics: s.metrics,
-		KV: s.store.Publish(), Members: s.members.CurrentView(), Alarms: s.alarms.CurrentView(), Auth: s.users.CurrentView(),
+		KV:      s.store.Publish(),
+		Members: s.members.CurrentView(),
+		Alarms:  s.alarms.CurrentView(),
+		Auth:    s.users.CurrentView(),
 		Applied: s.applied, QuotaBytes: s.quotaBytes(), CompactionHashes: s.compactionHashes,
 	}
 	s.views.publish(v)
 	return v
 }
 
-// DropOldRoots drops data that only speeds up reads at revisions older than a minute. Only the applier may call it, every few
-// seconds. mvcc.Store.DropOldRoots describes what happens without it.
+// DropOldRoots drops data that only speeds up reads at revisions older than a minute. Only the
+// applier may call it, every few seconds. mvcc.Store.DropOldRoots describes what happens without
+// it.
 func (s *State) DropOldRoots(now time.Time) {
 	if s.store.DropOldRoots(now) {
 		s.publishView()
 	}
 }
 
-// ReadEvents is mvcc.View.ReadEvents on the newest view, for watchers that are behind. It returns watch.ErrCompacted if a compaction has
-// removed some of the events.
+// ReadEvents is mvcc.View.ReadEvents on the newest view, for watchers that are behind. It returns
+// watch.ErrCompacted if a compaction has removed some of the events.
 func (s *State) ReadEvents(from, to int64, key, end []byte, fn func(watch.Event) bool) error {
 	v := s.AcquireView()
 	defer v.Release()
@@ -306,16 +333,19 @@ func (s *State) Revisions() (current, compacted int64) {
 	return kv.CurrentRevision(), kv.CompactedRevision()
 }
 
-// views has the newest view, which any goroutine may acquire, and the older views that still have readers.
+// views has the newest view, which any goroutine may acquire, and the older views that still have
+// readers.
 type views struct {
 	newest atomic.Pointer[View]
-	// retired has the older views. Only the applier uses it. Others read retiredCount, its length at the end of the last turn.
+	// retired has the older views. Only the applier uses it. Others read retiredCount, its length
+	// at the end of the last turn.
 	retired      []*View
 	retiredCount atomic.Int64
 }
 
-// acquire returns the newest view and counts the caller as a reader, without a lock. The applier may publish another view between the two steps.
-// It may then have seen no reader, and not know that the view is in use. So acquire tries again.
+// acquire returns the newest view and counts the caller as a reader, without a lock. The applier
+// may publish another view between the two steps. It may then have seen no reader, and not know
+// that the view is in use. So acquire tries again.
 func (l *views) acquire() *View {
 	for {
 		v := l.newest.Load()
@@ -327,7 +357,8 @@ func (l *views) acquire() *View {
 	}
 }
 
-// publish replaces the newest view. It adds the old one to retired if it has readers, and removes those that have none any more.
+// publish replaces the newest view. It adds the old one to retired if it has readers, and removes
+// those that have none any more.
 func (l *views) publish(v *View) {
 	old := l.newest.Swap(v)
 	l.retired = slices.DeleteFunc(l.retired, func(r *View) bool { return r.pins.Load() == 0 })
@@ -343,8 +374,9 @@ func (l *views) forgetRetired() {
 	l.retiredCount.Store(0)
 }
 
-// oldestReadable returns the oldest revision that a reader of any view may still request. Compactions must not remove data from there on. A view
-// does not learn of compactions that follow it, so its readers may request older revisions than those of the newest view.
+// oldestReadable returns the oldest revision that a reader of any view may still request.
+// Compactions must not remove data from there on. A view does not learn of compactions that follow
+// it, so its readers may request older revisions than those of the newest view.
 func (l *views) oldestReadable() int64 {
 	oldest := l.newest.Load().KV.CompactedRevision()
 	for _, v := range l.retired {
@@ -355,8 +387,8 @@ func (l *views) oldestReadable() int64 {
 	return oldest
 }
 
-// pinnedEngine is an engine from which views read. After a snapshot of another member has replaced the engine, it stays open until the last of
-// these views is released.
+// pinnedEngine is an engine from which views read. After a snapshot of another member has replaced
+// the engine, it stays open until the last of these views is released.
 type pinnedEngine struct {
 	engine.Engine
 	release func()
@@ -368,8 +400,8 @@ type pinnedEngine struct {
 	}
 }
 
-// pinEngine returns the engine that is now in use behind eng, and keeps it open until the result is released. If eng cannot be replaced, there is
-// nothing to keep open.
+// pinEngine returns the engine that is now in use behind eng, and keeps it open until the result is
+// released. If eng cannot be replaced, there is nothing to keep open.
 func pinEngine(eng engine.Engine) *pinnedEngine {
 	if r, able := eng.(engine.Replaceable); able {
 		current, release := r.PinCurrent()
@@ -378,7 +410,8 @@ func pinEngine(eng engine.Engine) *pinnedEngine {
 	return &pinnedEngine{Engine: eng, release: func() {}}
 }
 
-// markReplaced records that the engine was replaced. views are all views of this engine that are still in use.
+// markReplaced records that the engine was replaced. views are all views of this engine that are
+// still in use.
 func (c *pinnedEngine) markReplaced(views []*View) {
 	c.mu.Lock()
 	c.mu.views = append(c.mu.views, views...)
@@ -399,8 +432,9 @@ func (c *pinnedEngine) releaseIfUnused() {
 	c.release()
 }
 
-// Metrics counts the operations on keys since Open, as etcd's metrics do. etcd executes a transaction in two steps: it first evaluates the
-// compares, and then executes the operations. Reading a key for a compare or for a previous value counts as a range.
+// Metrics counts the operations on keys since Open, as etcd's metrics do. etcd executes a
+// transaction in two steps: it first evaluates the compares, and then executes the operations.
+// Reading a key for a compare or for a previous value counts as a range.
 type Metrics struct {
 	Ranges, Puts, Deletes atomic.Int64
 	// Txns is the number of steps with more than one operation.
@@ -412,7 +446,8 @@ type Metrics struct {
 // stepCounts counts the operations in one step of a request, see Metrics.
 type stepCounts struct{ ranges, puts, deletes, putBytes int64 }
 
-// addStep adds the operations of a finished step to the metrics, and sets s to zero for the next step. A transaction has two steps, see Metrics.
+// addStep adds the operations of a finished step to the metrics, and sets s to zero for the next
+// step. A transaction has two steps, see Metrics.
 func (w *Metrics) addStep(s *stepCounts) {
 	if s.ranges+s.puts+s.deletes > 1 {
 		w.Txns.Add(1)
@@ -428,7 +463,8 @@ func (w *Metrics) addStep(s *stepCounts) {
 	*s = stepCounts{}
 }
 
-// countPut counts a put. value is the size of the value, which is not in the request if the put keeps the old one.
+// countPut counts a put. value is the size of the value, which is not in the request if the put
+// keeps the old one.
 func (s *stepCounts) countPut(r *pb.PutRequest, value int) {
 	s.puts++
 	s.putBytes += int64(len(r.GetKey()) + value)
@@ -442,7 +478,8 @@ func readsPrevious(r *pb.PutRequest) bool {
 	return r.GetPrevKv() || r.GetIgnoreValue() || r.GetIgnoreLease()
 }
 
-// RequestKind returns the kind of a request for metrics and log lines: the name of the field that is set, spelt as in etcd's metrics.
+// RequestKind returns the kind of a request for metrics and log lines: the name of the field that
+// is set, spelt as in etcd's metrics.
 func RequestKind(r *pb.InternalRaftRequest) string {
 	switch {
 	case r.Put != nil:

@@ -58,7 +58,8 @@ func TestReload(t *testing.T) {
 	require.ErrorContains(t, err, "older")
 }
 
-// TestReloadSharesMemory: while a snapshot is loaded, the values before it and those from it together stay within the limit.
+// TestReloadSharesMemory: while a snapshot is loaded, the values before it and those from it
+// together stay within the limit.
 func TestReloadSharesMemory(t *testing.T) {
 	const most = 1000
 	cfg := testConfig
@@ -90,7 +91,8 @@ func TestReloadSharesMemory(t *testing.T) {
 	require.Greater(t, after, int64(most/2), "the values before are gone, so these may take their room")
 }
 
-// TestViewsKeepTheirEngine: a view reads values that are not in memory from the engine that it is of, which stays open as long.
+// TestViewsKeepTheirEngine: a view reads values that are not in memory from the engine that it is
+// of, which stays open as long.
 func TestViewsKeepTheirEngine(t *testing.T) {
 	before := closedByTest(t)
 	eng := engine.NewSwappable(before, engine.NopObserver{})
@@ -118,7 +120,8 @@ func TestViewsKeepTheirEngine(t *testing.T) {
 	require.NoError(t, eng.Close())
 }
 
-// TestFailedReloadLetsGo: an engine that holds no state can be closed, and so can the one that it has replaced.
+// TestFailedReloadLetsGo: an engine that holds no state can be closed, and so can the one that it
+// has replaced.
 func TestFailedReloadLetsGo(t *testing.T) {
 	eng := engine.NewSwappable(closedByTest(t), engine.NopObserver{})
 	s, err := Open(eng, Config{MinTTL: 1})
@@ -219,7 +222,11 @@ func TestEngineFailureIsNoRejection(t *testing.T) {
 }
 
 func TestApplyRefuses(t *testing.T) {
-	conf := &raftpb.ConfChange{Type: raftpb.ConfChangeAddNode.Enum(), NodeId: new(uint64(1)), Context: []byte(`{"id":1}`)}
+	conf := &raftpb.ConfChange{
+		Type:    raftpb.ConfChangeAddNode.Enum(),
+		NodeId:  new(uint64(1)),
+		Context: []byte(`{"id":1}`),
+	}
 	for _, tc := range []struct {
 		name    string
 		entries []Entry
@@ -233,9 +240,12 @@ func TestApplyRefuses(t *testing.T) {
 		{"bad context", []Entry{{Index: 1, ConfChange: &raftpb.ConfChange{
 			Type: raftpb.ConfChangeAddNode.Enum(), NodeId: new(uint64(1)), Context: []byte("{"),
 		}}}, "", membership.ErrCorrupt},
-		{"bad version", []Entry{{Index: 1, Request: parseRequest(t, `cluster_version_set:{ver:"new"}`)}}, "", membership.ErrCorrupt},
-		{"bad downgrade", []Entry{{Index: 1, Request: parseRequest(t, `downgrade_info_set:{enabled:true ver:"old"}`)}}, "", membership.ErrCorrupt},
-		{"stranger", []Entry{{Index: 1, Request: parseRequest(t, `cluster_member_attr_set:{member_ID:8}`)}}, "", membership.ErrNotFound},
+		{"bad version", []Entry{{Index: 1, Request: parseRequest(t, `cluster_version_set:{ver:"new"}`)}}, "",
+			membership.ErrCorrupt},
+		{"bad downgrade", []Entry{{Index: 1, Request: parseRequest(t, `downgrade_info_set:{enabled:true ver:"old"}`)}},
+			"", membership.ErrCorrupt},
+		{"stranger", []Entry{{Index: 1, Request: parseRequest(t, `cluster_member_attr_set:{member_ID:8}`)}}, "",
+			membership.ErrNotFound},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			s := open(t, openEngine(t))
@@ -277,8 +287,8 @@ func TestOpenRefusesDamage(t *testing.T) {
 	}
 }
 
-// TestKeyOfUnknownLease checks that a key whose lease does not exist, as in data imported from elsewhere, is treated as a
-// key without a lease.
+// TestKeyOfUnknownLease checks that a key whose lease does not exist, as in data imported from
+// elsewhere, is treated as a key without a lease.
 func TestKeyOfUnknownLease(t *testing.T) {
 	eng := openEngine(t)
 	var b engine.Batch
@@ -328,8 +338,11 @@ func TestMetrics(t *testing.T) {
 		{`put:{key:"a" lease:99}`, 0, 0, 0, 0, 0},
 		{`txn:{success:{request_range:{key:"a"}} success:{request_put:{key:"b" value:"1"}}}`, 1, 1, 0, 1, 2},
 		{`txn:{compare:{key:"a" result:GREATER} success:{request_put:{key:"b" value:"1"}}}`, 1, 1, 0, 0, 2},
-		{`txn:{compare:{key:"a" result:GREATER} compare:{key:"b" result:GREATER} success:{request_put:{key:"b" value:"1" prev_kv:true}}}`, 4, 1, 0, 2, 2},
-		{`txn:{success:{request_txn:{compare:{key:"a" result:GREATER} success:{request_delete_range:{key:"z"}}}}}`, 1, 0, 1, 0, 0},
+		{
+			`txn:{compare:{key:"a" result:GREATER} compare:{key:"b" result:GREATER} success:{request_put:{key:"b" value:"1" prev_kv:true}}}`, 4, 1, 0, 2, 2,
+		},
+		{`txn:{success:{request_txn:{compare:{key:"a" result:GREATER} success:{request_delete_range:{key:"z"}}}}}`,
+			1, 0, 1, 0, 0},
 		{`delete_range:{key:"a" range_end:"z" prev_kv:true}`, 1, 0, 1, 1, 0},
 		{`lease_grant:{ID:1 TTL:60}`, 0, 0, 0, 0, 0},
 		{`txn:{success:{request_put:{key:"l" lease:1}} success:{request_put:{key:"m" lease:1}}}`, 0, 2, 0, 1, 2},
@@ -339,22 +352,31 @@ func TestMetrics(t *testing.T) {
 		before := []int64{w.Ranges.Load(), w.Puts.Load(), w.Deletes.Load(), w.Txns.Load(), w.PutBytes.Load()}
 		mustApply(t, s, tc.line)
 		require.Equal(t, []int64{tc.ranges, tc.puts, tc.deletes, tc.txns, tc.sizeOfPut}, []int64{
-			w.Ranges.Load() - before[0], w.Puts.Load() - before[1], w.Deletes.Load() - before[2], w.Txns.Load() - before[3],
+			w.Ranges.Load() - before[0], w.Puts.Load() - before[1], w.Deletes.Load() - before[2],
+			w.Txns.Load() - before[3],
 			w.PutBytes.Load() - before[4],
 		}, tc.line)
 	}
 	v, w := s.AcquireView(), s.Metrics()
 	defer v.Release()
 	ranges, txns := w.Ranges.Load(), w.Txns.Load()
-	require.NoError(t, v.ReadTxn(parseRequest(t, `txn:{compare:{key:"a"} success:{request_range:{key:"a"}}}`).Txn, nil, nil).Err)
+	require.NoError(t, v.ReadTxn(parseRequest(t, `txn:{compare:{key:"a"} success:{request_range:{key:"a"}}}`).Txn,
+		nil, nil).Err)
 	require.Equal(t, []int64{2, 1}, []int64{w.Ranges.Load() - ranges, w.Txns.Load() - txns})
 }
 
 func TestRequestKind(t *testing.T) {
 	for line, want := range map[string]string{
-		`put:{}`: "Put", `txn:{}`: "Txn", `delete_range:{}`: "DeleteRange", `lease_grant:{}`: "LeaseGrant", `lease_revoke:{}`: "LeaseRevoke",
-		`header:{ID:1} auth_user_change_password:{}`: "AuthUserChangePassword", `ID:3 cluster_member_attr_set:{}`: "ClusterMemberAttrSet",
-		`range:{}`: "Range", `compaction:{}`: "Compaction", `downgrade_info_set:{}`: "DowngradeInfoSet",
+		`put:{}`:          "Put",
+		`txn:{}`:          "Txn",
+		`delete_range:{}`: "DeleteRange",
+		`lease_grant:{}`:  "LeaseGrant",
+		`lease_revoke:{}`: "LeaseRevoke",
+		`header:{ID:1} auth_user_change_password:{}`: "AuthUserChangePassword",
+		`ID:3 cluster_member_attr_set:{}`:            "ClusterMemberAttrSet",
+		`range:{}`:                                   "Range",
+		`compaction:{}`:                              "Compaction",
+		`downgrade_info_set:{}`:                      "DowngradeInfoSet",
 	} {
 		require.Equal(t, want, RequestKind(parseRequest(t, line)), line)
 	}

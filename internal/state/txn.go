@@ -12,19 +12,21 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// rangeReader reads the keys that a client's transaction compares. It is a View if the transaction only reads, and otherwise the mvcc.Txn in which the
-// applier executes the transaction.
+// rangeReader reads the keys that a client's transaction compares. It is a View if the transaction
+// only reads, and otherwise the mvcc.Txn in which the applier executes the transaction.
 type rangeReader interface {
 	Range(o mvcc.RangeOptions) (mvcc.RangeResult, error)
 }
 
-// txnPlan is the chosen path through a transaction: the branch to execute, and a plan for each nested transaction in this branch. All compares are
-// evaluated on the state before the transaction, so the plan is complete before anything is executed.
+// txnPlan is the chosen path through a transaction: the branch to execute, and a plan for each
+// nested transaction in this branch. All compares are evaluated on the state before the
+// transaction, so the plan is complete before anything is executed.
 type txnPlan struct {
 	succeeded bool            // whether all compares hold
 	ops       []*pb.RequestOp // the operations of the chosen branch
 	nested    []txnPlan       // for the nested transactions among ops, in order
-	// ranges is the number of reads before the execution, for Metrics. checkOps adds the reads of keys whose value or lease a put keeps.
+	// ranges is the number of reads before the execution, for Metrics. checkOps adds the reads of
+	// keys whose value or lease a put keeps.
 	ranges int64
 }
 
@@ -37,7 +39,8 @@ func (p *txnPlan) totalRanges() int64 {
 	return n
 }
 
-// planTxn evaluates the compares of a transaction and of the nested transactions on its path, and returns the plan.
+// planTxn evaluates the compares of a transaction and of the nested transactions on its path, and
+// returns the plan.
 func planTxn(r rangeReader, req *pb.TxnRequest) (txnPlan, error) {
 	p := txnPlan{succeeded: true, ops: req.GetSuccess()}
 	for _, c := range req.GetCompare() {
@@ -63,14 +66,16 @@ func planTxn(r rangeReader, req *pb.TxnRequest) (txnPlan, error) {
 	return p, nil
 }
 
-// A compare of a range reads at most this many keys and bytes at a time, because the range can have all keys.
+// A compare of a range reads at most this many keys and bytes at a time, because the range can have
+// all keys.
 const (
 	comparePageKeys  = 1000
 	comparePageBytes = 1 << 20
 )
 
-// compareHolds reports whether a compare holds for every key of its range. If the range has no keys, a compare of the value never holds. Any other
-// compare then uses the zero key-value, so that clients can test for a missing key with a version of 0.
+// compareHolds reports whether a compare holds for every key of its range. If the range has no
+// keys, a compare of the value never holds. Any other compare then uses the zero key-value, so that
+// clients can test for a missing key with a version of 0.
 func compareHolds(r rangeReader, c *pb.Compare) (bool, error) {
 	// The metadata of a single key is in the index, so this frequent compare needs no range.
 	if txn, writes := r.(*mvcc.Txn); writes && len(c.GetRangeEnd()) == 0 && c.GetTarget() != pb.Compare_VALUE {
@@ -105,8 +110,9 @@ func compareHolds(r rangeReader, c *pb.Compare) (bool, error) {
 	}
 }
 
-// compareKV reports whether a compare holds for one key-value. Invalid compares are treated as in etcd. If the value to compare with is missing, it is
-// zero. An unknown target counts as equal. A compare with an unknown operator holds.
+// compareKV reports whether a compare holds for one key-value. Invalid compares are treated as in
+// etcd. If the value to compare with is missing, it is zero. An unknown target counts as equal. A
+// compare with an unknown operator holds.
 func compareKV(c *pb.Compare, kv *mvcc.KeyValue) bool {
 	order := 0
 	switch c.GetTarget() {
@@ -137,7 +143,8 @@ func compareKV(c *pb.Compare, kv *mvcc.KeyValue) bool {
 // revisionLimits are the newest and the oldest revision at which a transaction may read.
 type revisionLimits struct{ current, compacted int64 }
 
-// checkOps rejects a transaction of which an operation would fail, because executed operations cannot be undone. It runs before the first change.
+// checkOps rejects a transaction of which an operation would fail, because executed operations
+// cannot be undone. It runs before the first change.
 func (p *txnPlan) checkOps(r rangeReader, leases *lease.Table, l revisionLimits) error {
 	nested := p.nested
 	for _, op := range p.ops {
@@ -161,7 +168,8 @@ func (p *txnPlan) checkOps(r rangeReader, leases *lease.Table, l revisionLimits)
 	return nil
 }
 
-// checkRevision rejects a read at a revision that is outside the limits. The revision 0 means the current one.
+// checkRevision rejects a read at a revision that is outside the limits. The revision 0 means the
+// current one.
 func (l revisionLimits) checkRevision(rev int64) error {
 	switch {
 	case rev == 0:
@@ -174,7 +182,8 @@ func (l revisionLimits) checkRevision(rev int64) error {
 	return nil
 }
 
-// checkPut rejects a put if its lease does not exist, or if it keeps the value or the lease of a key that does not exist.
+// checkPut rejects a put if its lease does not exist, or if it keeps the value or the lease of a
+// key that does not exist.
 func checkPut(r rangeReader, leases *lease.Table, put *pb.PutRequest) error {
 	if put.GetLease() != 0 && !leases.Exists(put.GetLease()) {
 		return lease.ErrNotFound
@@ -205,7 +214,8 @@ func RangeOptions(r *pb.RangeRequest) mvcc.RangeOptions {
 // errWriteInRead says that ReadTxn was called for a transaction that writes.
 var errWriteInRead = errors.New("state: a transaction that only reads has a write in it")
 
-// cancelable is a view whose ranges end early if canceled returns true, because the client has given up.
+// cancelable is a view whose ranges end early if canceled returns true, because the client has
+// given up.
 type cancelable struct {
 	*View
 	canceled func() bool
@@ -217,8 +227,9 @@ func (c cancelable) Range(o mvcc.RangeOptions) (mvcc.RangeResult, error) {
 	return c.View.Range(o)
 }
 
-// ReadTxn executes a transaction whose operations are all ranges, on the view and not through the raft log. reserve and canceled are the options of
-// this name in mvcc.RangeOptions. Both may be nil.
+// ReadTxn executes a transaction whose operations are all ranges, on the view and not through the
+// raft log. reserve and canceled are the options of this name in mvcc.RangeOptions. Both may be
+// nil.
 func (v *View) ReadTxn(req *pb.TxnRequest, reserve mvcc.Reserver, canceled func() bool) request.Result {
 	reader := cancelable{v, canceled}
 	p, err := planTxn(reader, req)

@@ -16,7 +16,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// Number is a measured value. It is NaN if it is unknown, so that no comparison with it is true. JSON has null instead.
+// Number is a measured value. It is NaN if it is unknown, so that no comparison with it is true.
+// JSON has null instead.
 type Number float64
 
 // IsKnown reports whether the value is known.
@@ -44,7 +45,8 @@ func NewMetrics(values map[string]float64) Metrics {
 	return f
 }
 
-// Value returns the largest value of a metric among the series with these labels, given as names and values. It is NaN if there is none.
+// Value returns the largest value of a metric among the series with these labels, given as names
+// and values. It is NaN if there is none.
 func (f Metrics) Value(name string, labels ...string) Number {
 	largest := unknown
 	for _, series := range f[name].GetMetric() {
@@ -77,7 +79,8 @@ type Answer struct {
 	Address string `json:"address"`
 	// ID is hexadecimal. It is empty if the member does not say it.
 	ID string `json:"id"`
-	// Cluster is the hexadecimal ID of the member's cluster. It is empty if the member does not say it.
+	// Cluster is the hexadecimal ID of the member's cluster. It is empty if the member does not say
+	// it.
 	Cluster string `json:"cluster"`
 	// Build is the version of Dolmen, or "etcd" and that of etcd.
 	Build string `json:"build"`
@@ -88,15 +91,17 @@ type Answer struct {
 	// Unread says why the metrics of a member that answers cannot be read.
 	Unread string `json:"-"`
 
-	// Serves says that a linearizable read has succeeded. Otherwise ReadError says why it has failed.
-	// A member that does not answer at all has neither, nor has an address that serves only HTTP.
+	// Serves says that a linearizable read has succeeded. Otherwise ReadError says why it has
+	// failed. A member that does not answer at all has neither, nor has an address that serves only
+	// HTTP.
 	// A learner refuses such reads.
 	Serves    bool   `json:"serves"`
 	ReadError string `json:"-"`
 	// IsEndpoint says that the operator has named the address.
 	IsEndpoint bool `json:"-"`
 
-	// List has the members of the cluster, as this member knows them. It is nil if they are unknown.
+	// List has the members of the cluster, as this member knows them. It is nil if they are
+	// unknown.
 	List    []*pb.Member `json:"-"`
 	Page    *StatusPage  `json:"-"` // nil for members of etcd and of older versions
 	Metrics Metrics      `json:"-"`
@@ -105,7 +110,8 @@ type Answer struct {
 	CertificateEnd time.Time `json:"-"`
 }
 
-// Member is a member of a cluster. Its values come from its own answer and from those of other members.
+// Member is a member of a cluster. Its values come from its own answer and from those of other
+// members.
 type Member struct {
 	Name string `json:"name"`
 	Answer
@@ -132,20 +138,23 @@ type Member struct {
 	settings Settings
 	// answersClients says that the member answers at a client URL that it advertises.
 	answersClients bool
-	// identified says that an answer had the ID of the member. An answer without one is assigned by its
-	// address, where a successor may run by now.
+	// identified says that an answer had the ID of the member. An answer without one is assigned by
+	// its address, where a successor may run by now.
 	identified bool
 	// connected says that another member has a connection to this one.
 	connected bool
-	// corrupt says that the data of the member differs from that of the majority, or that no majority has equal data.
+	// corrupt says that the data of the member differs from that of the majority, or that no
+	// majority has equal data.
 	corrupt bool
 }
 
-// runs reports whether the member is known to run. A member that hangs or whose certificate has expired runs, although clients get no answer.
+// runs reports whether the member is known to run. A member that hangs or whose certificate has
+// expired runs, although clients get no answer.
 func (m *Member) runs() bool { return m.Error == "" || m.Hangs || m.connected || m.CertificateDays < 0 }
 
-// Health returns the health of a member for the replacement of another one. A machine that has lost its data and waits with --join accepts connections,
-// but does not answer. It is down if no other member is connected to it.
+// Health returns the health of a member for the replacement of another one. A machine that has lost
+// its data and waits with --join accepts connections, but does not answer. It is down if no other
+// member is connected to it.
 func (m *Member) Health() membership.Health {
 	applied := m.Metrics.Value("etcd_server_proposals_applied_total")
 	switch {
@@ -245,7 +254,8 @@ func (c *Cluster) addListed(answers []Answer) {
 
 	for _, l := range list {
 		m := &Member{Name: l.GetName(), Listed: l}
-		m.ID, m.Address, m.Error = types.ID(l.GetID()).String(), strings.Join(l.GetClientURLs(), ","), "its client URL is unknown"
+		m.ID, m.Address, m.Error = types.ID(l.GetID()).String(), strings.Join(l.GetClientURLs(), ","),
+			"its client URL is unknown"
 		if m.Address != "" {
 			m.Error = "another member answers there"
 		}
@@ -274,8 +284,9 @@ func (f Metrics) nameOf(id string) string {
 	return ""
 }
 
-// add assigns an answer to its member. If the member was asked at several addresses, the first successful answer is kept. If only one address has
-// the metrics, the address of the other is kept, because gRPC is there.
+// add assigns an answer to its member. If the member was asked at several addresses, the first
+// successful answer is kept. If only one address has the metrics, the address of the other is kept,
+// because gRPC is there.
 func (c *Cluster) add(a Answer) {
 	at := slices.IndexFunc(c.Members, func(m *Member) bool {
 		return a.ID != "" && a.ID == m.ID || a.ID == "" && slices.Contains(m.Listed.GetClientURLs(), a.Address)
@@ -366,7 +377,8 @@ func (c *Cluster) settingsOf(m *Member) Settings {
 	return settings
 }
 
-// readAlarms reads the alarms from the metrics of one member, because all members have the same alarms.
+// readAlarms reads the alarms from the metrics of one member, because all members have the same
+// alarms.
 func (c *Cluster) readAlarms() {
 	for _, m := range c.Members {
 		for _, series := range m.Metrics["etcd_debugging_server_alarms"].GetMetric() {
@@ -380,7 +392,8 @@ func (c *Cluster) readAlarms() {
 	}
 }
 
-// describe sets the fields that follow from the metrics of all members. newest is the index of the cluster's last committed entry.
+// describe sets the fields that follow from the metrics of all members. newest is the index of the
+// cluster's last committed entry.
 func (m *Member) describe(c *Cluster, newest Number, now time.Time) {
 	v := m.Metrics.Value
 	m.Name = cmp.Or(m.Name, m.Metrics.nameOf(m.ID))
@@ -417,7 +430,8 @@ func (m *Member) describe(c *Cluster, newest Number, now time.Time) {
 	m.Clock = c.clockOf(m.ID)
 }
 
-// clockOf returns by how many seconds the clock of a member is ahead of the other members' clocks: the median of what these members have measured.
+// clockOf returns by how many seconds the clock of a member is ahead of the other members' clocks:
+// the median of what these members have measured.
 func (c *Cluster) clockOf(id string) Number {
 	var ahead []Number
 	for _, other := range c.Members {
@@ -430,7 +444,8 @@ func (c *Cluster) clockOf(id string) Number {
 	}
 	slices.Sort(ahead)
 	low, high := ahead[(len(ahead)-1)/2], ahead[len(ahead)/2]
-	if math.Abs(float64(low)) < math.Abs(float64(high)) { // two members disagree: the clock of one of them is wrong, so the smaller difference is right
+	// two members disagree: the clock of one of them is wrong, so the smaller difference is right
+	if math.Abs(float64(low)) < math.Abs(float64(high)) {
 		return low
 	}
 	return high
@@ -491,8 +506,8 @@ func (c *Cluster) lacksWriters() bool {
 // Contact returns the member to which commands for the cluster are sent, nil if none answers.
 func (c *Cluster) Contact() *Member { return ChooseContact(c.own()) }
 
-// ChooseContact returns the member that is best for requests, nil if none answers. It prefers members
-// that serve, then those with TLS, and then the leader.
+// ChooseContact returns the member that is best for requests, nil if none answers. It prefers
+// members that serve, then those with TLS, and then the leader.
 func ChooseContact(members []*Member) *Member {
 	answering := slices.DeleteFunc(slices.Clone(members), func(m *Member) bool { return m.Metrics == nil })
 	if len(answering) == 0 {
@@ -528,7 +543,8 @@ func (c *Cluster) haveDifferentBuilds() bool {
 // NeedsUser reports whether members have withheld something from the operator for lack of a user.
 func (c *Cluster) NeedsUser() bool { return c.isHidden || c.hidesDifferences() }
 
-// hidesDifferences reports whether the settings of members differ, but the operator may not see how.
+// hidesDifferences reports whether the settings of members differ, but the operator may not see
+// how.
 func (c *Cluster) hidesDifferences() bool {
 	differ := false
 	for _, m := range c.own() {

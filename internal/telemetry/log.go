@@ -1,4 +1,5 @@
-// Package telemetry writes a member's structured log in etcd's format, exports traces of requests, and knows what can be wrong with a cluster.
+// Package telemetry writes a member's structured log in etcd's format, exports traces of requests,
+// and knows what can be wrong with a cluster.
 package telemetry
 
 import (
@@ -19,13 +20,15 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// logTime is etcd's timestamp format, always with microseconds, so that log pipelines for etcd can parse Dolmen's log.
+// logTime is etcd's timestamp format, always with microseconds, so that log pipelines for etcd can
+// parse Dolmen's log.
 const logTime = "2006-01-02T15:04:05.000000Z0700"
 
 const journalOutput = "systemd/journal"
 
-// The log omits most of many identical lines, so that a failing disk or a client in a loop does not fill it. Of those within a second, it writes the
-// first sampleFirst and then one in sampleThereafter. The numbers are those of etcd.
+// The log omits most of many identical lines, so that a failing disk or a client in a loop does not
+// fill it. Of those within a second, it writes the first sampleFirst and then one in
+// sampleThereafter. The numbers are those of etcd.
 const (
 	sampleFirst      = 100
 	sampleThereafter = 100
@@ -85,12 +88,14 @@ type Logger struct {
 
 // Close flushes and closes the log files. Lines logged afterwards are lost.
 func (l *Logger) Close() error {
-	// Syncing a terminal or a pipe returns an error. Only files matter here, and closing them reports their errors.
+	// Syncing a terminal or a pipe returns an error. Only files matter here, and closing them
+	// reports their errors.
 	_ = l.Sync()
 	return l.closeFiles()
 }
 
-// NewLogger opens the outputs. It fails if the journal cannot be reached, the level is unknown, or a file without rotation cannot be opened.
+// NewLogger opens the outputs. It fails if the journal cannot be reached, the level is unknown, or
+// a file without rotation cannot be opened.
 func NewLogger(o LogOptions) (*Logger, error) {
 	level, err := zapcore.ParseLevel(o.Level)
 	if err != nil {
@@ -101,7 +106,8 @@ func NewLogger(o LogOptions) (*Logger, error) {
 	if err != nil {
 		return nil, errors.Join(err, logger.closeFiles())
 	}
-	// With the journal as output, the lines must be JSON, because journalWriter reads the level from them.
+	// With the journal as output, the lines must be JSON, because journalWriter reads the level
+	// from them.
 	console := o.Console && !slices.Contains(o.Outputs, journalOutput)
 	core := zapcore.NewSamplerWithOptions(
 		zapcore.NewCore(newEncoder(console), sink, logger.Level), time.Second, sampleFirst, sampleThereafter)
@@ -109,8 +115,9 @@ func NewLogger(o LogOptions) (*Logger, error) {
 	return logger, nil
 }
 
-// AtLeast makes a logger drop lines below a level, in addition to lines below its own level. zap.IncreaseLevel does not work if the logger's own
-// level is higher, and that can change at any time.
+// AtLeast makes a logger drop lines below a level, in addition to lines below its own level.
+// zap.IncreaseLevel does not work if the logger's own level is higher, and that can change at any
+// time.
 func AtLeast(level zapcore.Level) zap.Option {
 	return zap.WrapCore(func(core zapcore.Core) zapcore.Core { return atLeast{core, level} })
 }
@@ -179,17 +186,19 @@ func (l *Logger) openOutputs(o LogOptions) (zapcore.WriteSyncer, error) {
 	return zapcore.NewMultiWriteSyncer(sinks...), nil
 }
 
-// openFile opens a log file for appending. If a file with rotation cannot be opened, openFile only writes a warning to stderr.
+// openFile opens a log file for appending. If a file with rotation cannot be opened, openFile only
+// writes a warning to stderr.
 func (l *Logger) openFile(path string, rotation *Rotation, stderr io.Writer) (zapcore.WriteSyncer, error) {
 	if rotation != nil {
 		file := &lumberjack.Logger{
 			Filename: path, MaxSize: rotation.MaxSize, MaxAge: rotation.MaxAge, MaxBackups: rotation.MaxBackups,
 			LocalTime: rotation.LocalTime, Compress: rotation.Compress,
 		}
-		// Writing nothing opens the file. After an error the member starts nevertheless, as in etcd, because each log line tries to open the file
-		// again.
+		// Writing nothing opens the file. After an error the member starts nevertheless, as in
+		// etcd, because each log line tries to open the file again.
 		if _, err := file.Write(nil); err != nil {
-			_, _ = fmt.Fprintf(stderr, "log lines are lost until the log file can be opened: %v\n", err) // if this fails, nothing else can report it
+			// if this fails, nothing else can report it
+			_, _ = fmt.Fprintf(stderr, "log lines are lost until the log file can be opened: %v\n", err)
 		}
 		files.InheritOwner(path)
 		l.files = append(l.files, file)
@@ -204,7 +213,8 @@ func (l *Logger) openFile(path string, rotation *Rotation, stderr io.Writer) (za
 	return zapcore.Lock(file), nil
 }
 
-// newEncoder returns an encoder with the keys level, ts, caller and msg, which tools for etcd's logs expect.
+// newEncoder returns an encoder with the keys level, ts, caller and msg, which tools for etcd's
+// logs expect.
 func newEncoder(console bool) zapcore.Encoder {
 	keys := zapcore.EncoderConfig{
 		LevelKey: "level", TimeKey: "ts", CallerKey: "caller", MessageKey: "msg",
@@ -221,8 +231,9 @@ func newEncoder(console bool) zapcore.Encoder {
 	return zapcore.NewJSONEncoder(keys)
 }
 
-// journalWriter sends JSON log lines to systemd's journal, with the priority that corresponds to their level, so that
-// journalctl -p can filter them. Lines that the journal refuses go to fallback.
+// journalWriter sends JSON log lines to systemd's journal, with the priority that corresponds to
+// their level, so that journalctl -p can filter them. Lines that the journal refuses go to
+// fallback.
 type journalWriter struct {
 	send     func(message string, priority journal.Priority, vars map[string]string) error
 	fallback io.Writer
@@ -252,7 +263,8 @@ func (w *journalWriter) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-// journalPriority returns the priority for the name of a log level. It is that of an info line for an unknown name.
+// journalPriority returns the priority for the name of a log level. It is that of an info line for
+// an unknown name.
 func journalPriority(level string) journal.Priority {
 	parsed, err := zapcore.ParseLevel(level)
 	switch {

@@ -16,7 +16,12 @@ import (
 
 func TestJSONLine(t *testing.T) {
 	var out, errs bytes.Buffer
-	lg, err := NewLogger(LogOptions{Level: "info", Outputs: []string{"default", "stdout", "stderr"}, Stdout: &out, Stderr: &errs})
+	lg, err := NewLogger(LogOptions{
+		Level:   "info",
+		Outputs: []string{"default", "stdout", "stderr"},
+		Stdout:  &out,
+		Stderr:  &errs,
+	})
 	require.NoError(t, err)
 	lg.Debug("not this")
 	lg.Info("hello", zap.Int("n", 3))
@@ -74,7 +79,12 @@ func TestRotatedFile(t *testing.T) {
 	require.Len(t, files, 2, "a full file and its successor")
 
 	var stderr bytes.Buffer
-	lg, err = NewLogger(LogOptions{Level: "info", Outputs: []string{filepath.Join(dir, "a.log", "below-a-file")}, Rotation: rotation, Stderr: &stderr})
+	lg, err = NewLogger(LogOptions{
+		Level:    "info",
+		Outputs:  []string{filepath.Join(dir, "a.log", "below-a-file")},
+		Rotation: rotation,
+		Stderr:   &stderr,
+	})
 	require.NoError(t, err)
 	require.Contains(t, stderr.String(), "log lines are lost until the log file can be opened: ")
 	require.NoError(t, lg.Close())

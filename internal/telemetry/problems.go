@@ -12,8 +12,8 @@ const (
 	Note     = "note"
 )
 
-// Problem is something that can be wrong with a cluster. "dolmen status", the health checks, the alerts in deploy/prometheus and
-// docs/troubleshooting.md take their texts from it.
+// Problem is something that can be wrong with a cluster. "dolmen status", the health checks, the
+// alerts in deploy/prometheus and docs/troubleshooting.md take their texts from it.
 //
 // The texts have placeholders:
 //
@@ -22,24 +22,27 @@ const (
 //   - {file} has its certificate, and {left} is the time until this expires.
 //   - {client} is its busiest client, and {settings} says what to change in its settings.
 //   - {revision} is the current revision, and {missing} names the voters that do not answer.
-//   - {endpoints} and {flags} are those with which the caller reached the cluster. {user} is the flag
-//     for a user if the cluster needs one and the caller has named none.
+//   - {endpoints} and {flags} are those with which the caller reached the cluster. {user} is the
+//     flag for a user if the cluster needs one and the caller has named none.
 //   - {access} is the endpoint of a member that answers with {flags} and {user}, and {ctl} is
 //     "dolmen ctl" with {access}.
 type Problem struct {
 	Key      string
 	Severity string
 	Sentence string
-	// Advice says what to change, or what Command does. Without a Command, "dolmen status" shows whether the change has helped.
+	// Advice says what to change, or what Command does. Without a Command, "dolmen status" shows
+	// whether the change has helped.
 	Advice, Command string
 	// Page is the section below docs that says more.
 	Page string
 	// Alert and Check name the alert and the health check that report the problem.
 	Alert, Check string
-	// OfCluster says that the whole cluster has the problem. It is reported once, with a member that answers.
+	// OfCluster says that the whole cluster has the problem. It is reported once, with a member
+	// that answers.
 	OfCluster bool
 
-	// found reports whether a member has the problem. It is nil if only changes over time show it, which Prometheus sees.
+	// found reports whether a member has the problem. It is nil if only changes over time show it,
+	// which Prometheus sees.
 	found func(*Cluster, *Member) bool
 	// refine, if it is not nil, adapts a copy of the problem to the member that has it.
 	refine func(*Cluster, *Member, *Problem)
@@ -64,7 +67,8 @@ const (
 
 // Problems returns all problems. Those that an operator should solve first come first.
 func Problems() []Problem {
-	return slices.Concat(memberProblems(), diskProblems(), dataProblems(), settingsProblems(), loadProblems(), certificateProblems(),
+	return slices.Concat(memberProblems(), diskProblems(), dataProblems(), settingsProblems(), loadProblems(),
+		certificateProblems(),
 		upgradeProblems(), backupProblems(), securityProblems())
 }
 
@@ -134,7 +138,9 @@ func memberProblems() []Problem {
 		Advice: "If they should be one cluster, decide which data to keep, and stop the members of the others. " +
 			"The commands below are for the cluster of {member}",
 		found: func(c *Cluster, m *Member) bool {
-			return m.Serves && slices.ContainsFunc(c.Members, func(other *Member) bool { return other.IsForeign && other.Serves })
+			return m.Serves && slices.ContainsFunc(c.Members, func(other *Member) bool {
+				return other.IsForeign && other.Serves
+			})
 		},
 	}, {
 		Key: "other-cluster", Severity: Warning, Page: "troubleshooting.md#several-clusters",
@@ -144,8 +150,12 @@ func memberProblems() []Problem {
 		ofForeign: true,
 		found:     func(*Cluster, *Member) bool { return true },
 	}, {
-		Key: "quorum-lost", Severity: Critical, Alert: "DolmenQuorumAtRisk", Page: "cluster.md#when-the-majority-is-lost", OfCluster: true,
-		Sentence: "too few members answer, so the cluster takes no writes",
+		Key:       "quorum-lost",
+		Severity:  Critical,
+		Alert:     "DolmenQuorumAtRisk",
+		Page:      "cluster.md#when-the-majority-is-lost",
+		OfCluster: true,
+		Sentence:  "too few members answer, so the cluster takes no writes",
 		Advice: "Start {missing}, or repair the network between the members. Only if their data is gone for good, make sure that they " +
 			"stay stopped, stop {member}, and start it once with --force-new-cluster (in /etc/dolmen/dolmen.env: " +
 			"DOLMEN_FORCE_NEW_CLUSTER=true), which can lose the last writes",
@@ -207,7 +217,9 @@ func memberProblems() []Problem {
 		Sentence: "{member} was not checked, because only users may see its address",
 		Advice:   "Name a user, or give the addresses of all members as --endpoints",
 		Command:  showAsUser,
-		found:    func(c *Cluster, m *Member) bool { return c.isHidden && m.Listed != nil && m.Error != "" && m.runs() },
+		found: func(c *Cluster, m *Member) bool {
+			return c.isHidden && m.Listed != nil && m.Error != "" && m.runs()
+		},
 	}, {
 		Key: NoMetrics, Severity: Warning,
 		Sentence: "the metrics of {member} cannot be read, so some of its problems are not shown",
@@ -230,7 +242,11 @@ func memberProblems() []Problem {
 			}
 		},
 	}, {
-		Key: NoLeader, Severity: Critical, Alert: "DolmenNoLeader", Check: "leader", Page: "troubleshooting.md#no-leader",
+		Key:      NoLeader,
+		Severity: Critical,
+		Alert:    "DolmenNoLeader",
+		Check:    "leader",
+		Page:     "troubleshooting.md#no-leader",
 		Sentence: "{member} knows no leader, so it takes no writes",
 		Advice:   "Check the network and firewalls between the peer URLs of the members",
 		found: func(c *Cluster, m *Member) bool {
@@ -320,7 +336,11 @@ func diskProblems() []Problem {
 		Key: DiskFull, Severity: Critical, Check: "disk_space", Page: "troubleshooting.md#a-disk-is-full",
 		Sentence: "the disk of {member} is full", Advice: makeRoom, found: hasLevel(2),
 	}, {
-		Key: DiskLow, Severity: Critical, Alert: "DolmenDiskFills", Check: "disks", Page: "troubleshooting.md#a-disk-is-full",
+		Key:      DiskLow,
+		Severity: Critical,
+		Alert:    "DolmenDiskFills",
+		Check:    "disks",
+		Page:     "troubleshooting.md#a-disk-is-full",
 		Sentence: "the disk of {member} is nearly full", Advice: makeRoom, found: hasLevel(1),
 	}, {
 		Key: DiskStalled, Severity: Critical, Alert: "DolmenDiskStalled", Check: "disk_stall",
@@ -350,9 +370,11 @@ func dataProblems() []Problem {
 		Sentence: "the quota is used up (NOSPACE), so writes that add data are refused",
 		Advice: "Save a snapshot, remove old revisions, and allow writes again. If this does not last, delete keys, or raise --quota-backend-bytes on all " +
 			"members",
-		// The compaction fails if another one has overtaken it, which must not leave the alarm raised.
-		Command: "{ctl} snapshot save before-" + timestamp + ".db && ({ctl} compact --physical {revision}; {ctl} alarm disarm)",
-		found:   hasAlarm("NOSPACE"),
+		// The compaction fails if another one has overtaken it, which must not leave the alarm
+		// raised.
+		Command: "{ctl} snapshot save before-" + timestamp +
+			".db && ({ctl} compact --physical {revision}; {ctl} alarm disarm)",
+		found: hasAlarm("NOSPACE"),
 		refine: func(c *Cluster, _ *Member, p *Problem) {
 			v := c.Contact().Metrics.Value
 			if v("etcd_debugging_mvcc_compact_revision") >= v("etcd_debugging_mvcc_current_revision") {
@@ -368,12 +390,19 @@ func dataProblems() []Problem {
 		Command:  "{ctl} alarm disarm && " + replaceIt,
 		found:    func(_ *Cluster, m *Member) bool { return slices.Contains(m.Alarms, "CORRUPT") },
 	}, {
-		Key: AnyAlarm, Severity: Critical, Alert: "DolmenAlarm", Check: "alarms", Page: "troubleshooting.md#corrupt-members-differ", OfCluster: true,
-		Sentence: "an alarm is raised, so writes are refused",
-		Advice:   "See which alarm it is. Member 0 means that no majority has equal data",
-		Command:  "{ctl} alarm list",
+		Key:       AnyAlarm,
+		Severity:  Critical,
+		Alert:     "DolmenAlarm",
+		Check:     "alarms",
+		Page:      "troubleshooting.md#corrupt-members-differ",
+		OfCluster: true,
+		Sentence:  "an alarm is raised, so writes are refused",
+		Advice:    "See which alarm it is. Member 0 means that no majority has equal data",
+		Command:   "{ctl} alarm list",
 		found: func(c *Cluster, _ *Member) bool {
-			return slices.ContainsFunc(c.alarms, func(a alarmOf) bool { return a.kind != "NOSPACE" && (a.kind != "CORRUPT" || a.member == "0") })
+			return slices.ContainsFunc(c.alarms, func(a alarmOf) bool {
+				return a.kind != "NOSPACE" && (a.kind != "CORRUPT" || a.member == "0")
+			})
 		},
 	}, {
 		Key: "quota", Severity: Warning, Alert: "DolmenQuotaSoonFull", Page: "history.md#space", OfCluster: true,
@@ -381,7 +410,8 @@ func dataProblems() []Problem {
 		Advice:   "Delete keys and compact, or raise --quota-backend-bytes on all members",
 		found: func(c *Cluster, m *Member) bool {
 			quota := m.Metrics.Value("etcd_server_quota_backend_bytes")
-			return quota > 0 && m.Metrics.Value("etcd_mvcc_db_total_size_in_use_in_bytes")/quota > 0.85 && len(c.alarms) == 0
+			return quota > 0 && m.Metrics.Value("etcd_mvcc_db_total_size_in_use_in_bytes")/quota > 0.85 &&
+				len(c.alarms) == 0
 		},
 	}}
 }
@@ -400,7 +430,8 @@ func loadProblems() []Problem {
 		Advice:   "Look for a busy processor, a slow disk or very large requests",
 		Command:  showTop,
 		found: func(_ *Cluster, m *Member) bool {
-			return m.Metrics.Value("etcd_server_proposals_committed_total")-m.Metrics.Value("etcd_server_proposals_applied_total") > maxLag
+			return m.Metrics.Value("etcd_server_proposals_committed_total")-
+				m.Metrics.Value("etcd_server_proposals_applied_total") > maxLag
 		},
 	}, {
 		Key: ApplyHang, Severity: Critical, Check: "apply_hang",
@@ -426,7 +457,8 @@ func loadProblems() []Problem {
 		Advice:   "See their method and grpc_code on the dashboard",
 	}, {
 		Key: "panics", Severity: Warning, Alert: "DolmenPanics",
-		Sentence: "requests to {member} fail because of a bug in Dolmen", Advice: "Report it, with the stack from the log",
+		Sentence: "requests to {member} fail because of a bug in Dolmen",
+		Advice:   "Report it, with the stack from the log",
 	}, {
 		Key: "files", Severity: Warning, Alert: "DolmenFewFilesLeft",
 		Sentence: "{member} has opened nearly all files and connections that it may have",
@@ -456,7 +488,10 @@ func certificateProblems() []Problem {
 		Sentence: "a certificate of {member} has expired", Advice: replace,
 		found: func(_ *Cluster, m *Member) bool { return m.CertificateDays < 0 },
 	}, {
-		Key: "certificate-expires", Severity: Warning, Alert: "DolmenCertificateExpires", Page: "tls.md#new-certificates",
+		Key:      "certificate-expires",
+		Severity: Warning,
+		Alert:    "DolmenCertificateExpires",
+		Page:     "tls.md#new-certificates",
 		Sentence: "a certificate of {member} expires in {left}", Advice: replace,
 		found: func(_ *Cluster, m *Member) bool { return m.CertificateDays >= 0 && m.CertificateDays < 30 },
 	}, {
@@ -480,7 +515,9 @@ func backupProblems() []Problem {
 		Command:  "{ctl} snapshot save backup-" + timestamp + ".db",
 		found: func(c *Cluster, m *Member) bool {
 			return m.Metrics.Value("dolmen_backup_enabled") == 0 &&
-				!slices.ContainsFunc(c.own(), func(other *Member) bool { return other.Metrics.Value("dolmen_backup_enabled") > 0 })
+				!slices.ContainsFunc(c.own(), func(other *Member) bool {
+					return other.Metrics.Value("dolmen_backup_enabled") > 0
+				})
 		},
 	}, {
 		Key: "backup-lags", Severity: Warning, Alert: "DolmenBackupLags", Page: backupPage,
@@ -497,11 +534,15 @@ func backupProblems() []Problem {
 		Sentence: "changes are missing in the backup",
 		Advice:   "More changes than --backup-backlog waited. You cannot restore states of that time, but all later ones",
 	}, {
-		Key: "backup-unsound", Severity: Critical, Alert: "DolmenBackupUnsound", Page: "backup.md#drills", OfCluster: true,
-		Sentence: "a test restore of the backup has failed",
-		Advice:   "Write a new full snapshot. Then find out what changed the files",
-		Command:  "dolmen backup now --endpoints={url}{flags}{user}",
-		found:    isAbove("dolmen_backup_drill_failed", 0),
+		Key:       "backup-unsound",
+		Severity:  Critical,
+		Alert:     "DolmenBackupUnsound",
+		Page:      "backup.md#drills",
+		OfCluster: true,
+		Sentence:  "a test restore of the backup has failed",
+		Advice:    "Write a new full snapshot. Then find out what changed the files",
+		Command:   "dolmen backup now --endpoints={url}{flags}{user}",
+		found:     isAbove("dolmen_backup_drill_failed", 0),
 	}, {
 		Key: "backup-unverified", Severity: Warning, Alert: "DolmenBackupNotVerified", Page: "backup.md#drills",
 		Sentence: "{member} cannot test whether the backup can be restored",

@@ -44,7 +44,8 @@ func TestPages(t *testing.T) {
 		b := strings.Builder{}
 		for _, p := range Problems() {
 			advice := strings.NewReplacer("{member}", "a member", "{file}", "the file", "{client}", "that client",
-				"{missing}", "the others", "{peer}", "its peer URL", "{settings}", "give it the settings that `dolmen status` prints").Replace(p.Advice)
+				"{missing}", "the others", "{peer}", "its peer URL", "{settings}",
+				"give it the settings that `dolmen status` prints").Replace(p.Advice)
 			if page := strings.TrimPrefix(p.Page, "troubleshooting.md"); page != "" {
 				advice += fmt.Sprintf(". [More](%s)", page)
 			}
@@ -52,7 +53,8 @@ func TestPages(t *testing.T) {
 			if p.Check != "" {
 				reporters = strings.TrimPrefix(reporters+", `"+p.Check+"`", ", ")
 			}
-			sentence := strings.NewReplacer("{url}", "an endpoint", "{advertised}", "its client URL").Replace(Describe(p.Key, "a member"))
+			sentence := strings.NewReplacer("{url}", "an endpoint", "{advertised}",
+				"its client URL").Replace(Describe(p.Key, "a member"))
 			require.NotContains(t, sentence+advice, "{")
 			fmt.Fprintf(&b, "| %s | %s | %s |\n", sentence, advice, reporters)
 		}
@@ -102,9 +104,19 @@ func testCluster(change func(answers []Answer, list []*pb.Member)) *Cluster {
 	for i, name := range []string{"a", "b", "c"} {
 		url := "http://" + name
 		list = append(list, &pb.Member{ID: uint64(i + 1), Name: name, ClientURLs: []string{url}})
-		answers = append(answers, Answer{Address: url, ID: fmt.Sprint(i + 1), Build: "v1.0.0", Serves: true, IsEndpoint: true, Metrics: NewMetrics(map[string]float64{
-			"etcd_server_has_leader": 1, "etcd_server_proposals_committed_total": 10, "etcd_server_proposals_applied_total": 10, "dolmen_backup_enabled": 1,
-		})})
+		answers = append(answers, Answer{
+			Address:    url,
+			ID:         fmt.Sprint(i + 1),
+			Build:      "v1.0.0",
+			Serves:     true,
+			IsEndpoint: true,
+			Metrics: NewMetrics(map[string]float64{
+				"etcd_server_has_leader":                1,
+				"etcd_server_proposals_committed_total": 10,
+				"etcd_server_proposals_applied_total":   10,
+				"dolmen_backup_enabled":                 1,
+			}),
+		})
 	}
 	if change != nil {
 		change(answers, list)
@@ -160,8 +172,12 @@ func TestDiagnose(t *testing.T) {
 			gone(&a[2])
 			a[1].Metrics["dolmen_member_disk_level"] = series("x", 2, "server_id", "2")["x"]
 		},
-		"b: audit-blocks":    func(a []Answer, _ []*pb.Member) { a[1].Page = &StatusPage{Member: "2", AuditBlocks: true} },
-		"a: settings-hidden": func(a []Answer, _ []*pb.Member) { a[1].Page = &StatusPage{Member: "2", SettingsDiffer: true} },
+		"b: audit-blocks": func(a []Answer, _ []*pb.Member) {
+			a[1].Page = &StatusPage{Member: "2", AuditBlocks: true}
+		},
+		"a: settings-hidden": func(a []Answer, _ []*pb.Member) {
+			a[1].Page = &StatusPage{Member: "2", SettingsDiffer: true}
+		},
 	} {
 		var got []string
 		for _, f := range testCluster(change).Diagnose() {
@@ -175,12 +191,25 @@ func TestDiagnose(t *testing.T) {
 	}
 }
 
-// TestMetricsElsewhere: a member has its metrics at another address than gRPC, as with --listen-client-http-urls.
+// TestMetricsElsewhere: a member has its metrics at another address than gRPC, as with
+// --listen-client-http-urls.
 func TestMetricsElsewhere(t *testing.T) {
 	list := []*pb.Member{{ID: 1, Name: "a", ClientURLs: []string{"http://a:1"}}}
 	answers := []Answer{
-		{Address: "http://a:1", ID: "1", List: list, Serves: true, Unread: "EOF", Metrics: NewMetrics(map[string]float64{"etcd_server_has_leader": 1})},
-		{Address: "http://a:2", ID: "1", ReadError: "no gRPC", Metrics: NewMetrics(map[string]float64{"etcd_server_has_leader": 1, "process_resident_memory_bytes": 7})},
+		{
+			Address: "http://a:1",
+			ID:      "1",
+			List:    list,
+			Serves:  true,
+			Unread:  "EOF",
+			Metrics: NewMetrics(map[string]float64{"etcd_server_has_leader": 1}),
+		},
+		{
+			Address:   "http://a:2",
+			ID:        "1",
+			ReadError: "no gRPC",
+			Metrics:   NewMetrics(map[string]float64{"etcd_server_has_leader": 1, "process_resident_memory_bytes": 7}),
+		},
 	}
 	for range 2 {
 		m := NewCluster(answers, time.Now()).Members[0]
@@ -193,7 +222,8 @@ func TestMetricsElsewhere(t *testing.T) {
 	}
 }
 
-// TestSnapshotNames: a command that is repeated does not overwrite the snapshot that it saved before.
+// TestSnapshotNames: a command that is repeated does not overwrite the snapshot that it saved
+// before.
 func TestSnapshotNames(t *testing.T) {
 	for _, p := range Problems() {
 		if _, name, found := strings.Cut(p.Command, "snapshot save "); found {
@@ -240,7 +270,8 @@ func TestDiagnoseMetrics(t *testing.T) {
 	}
 }
 
-// TestHealthOfCorruptMembers: while the data of members differs, the copy of a lost member may be the correct one. So these members are not healthy.
+// TestHealthOfCorruptMembers: while the data of members differs, the copy of a lost member may be
+// the correct one. So these members are not healthy.
 func TestHealthOfCorruptMembers(t *testing.T) {
 	for id, want := range map[string][]membership.Health{
 		"2": {membership.Healthy, membership.Lagging, membership.Healthy},
@@ -277,7 +308,8 @@ func TestOneWrongClock(t *testing.T) {
 	require.Contains(t, string(text), `"clock_difference_seconds":600,"backup_lag_seconds":null`)
 }
 
-// TestHealthOfWaitingMachine: a machine that waits with --join can be replaced, but not a member that hangs.
+// TestHealthOfWaitingMachine: a machine that waits with --join can be replaced, but not a member
+// that hangs.
 func TestHealthOfWaitingMachine(t *testing.T) {
 	for active, want := range map[float64]membership.Health{0: membership.Down, 1: membership.Lagging} {
 		c := testCluster(func(a []Answer, _ []*pb.Member) {

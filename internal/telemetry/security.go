@@ -17,7 +17,8 @@ type SecurityFacts struct {
 	MetricsURLs []string `json:"metrics_urls"`
 }
 
-// Probes has what the command has found out from outside about a member that tells no SecurityFacts.
+// Probes has what the command has found out from outside about a member that tells no
+// SecurityFacts.
 type Probes struct {
 	// Authentication is Open if the member ignores a wrong token, and Closed if it refuses one.
 	Authentication Exposure
@@ -146,8 +147,8 @@ func accessChecks() []SecurityCheck {
 			Sentence: "requests need no user, so each client can read and change everything",
 			Advice:   "Add the user root with the role root, and run dolmen ctl auth enable",
 			told: func(_ *Cluster, m *Member, _ Settings, f *SecurityFacts) Exposure {
-				// A member that is cut off may have missed that authentication was turned off, or that
-				// members were added.
+				// A member that is cut off may have missed that authentication was turned off, or
+				// that members were added.
 				if f.Authentication && !m.Serves && m.Role != "learner" {
 					return Unknown
 				}
@@ -222,7 +223,8 @@ func (m *Member) TellsSecurity() bool {
 	return m.Page != nil && m.Page.Security != nil && m.Page.Settings[m.ID] != nil
 }
 
-// WithholdsSecurity reports whether the members have answered that the operator is no administrator.
+// WithholdsSecurity reports whether the members have answered that the operator is no
+// administrator.
 func (c *Cluster) WithholdsSecurity() bool {
 	withholds := false
 	for _, m := range c.own() {
@@ -250,7 +252,13 @@ func (m *Member) Label() string { return cmp.Or(m.Name, m.ID, m.Address) }
 // CheckSecurity returns the results of all checks. Only a member's own answer can close a check.
 func (c *Cluster) CheckSecurity() (results []SecurityResult) {
 	for _, check := range SecurityChecks() {
-		r := SecurityResult{SecurityCheck: check, State: Unknown, Open: []string{}, Unknown: []string{}, Closed: []string{}}
+		r := SecurityResult{
+			SecurityCheck: check,
+			State:         Unknown,
+			Open:          []string{},
+			Unknown:       []string{},
+			Closed:        []string{},
+		}
 		for _, m := range c.Members {
 			switch c.exposureOf(m, &check) {
 			case Open:

@@ -18,7 +18,8 @@ func withSecurityChecks(text string) string {
 
 	var rows strings.Builder
 	for _, c := range SecurityChecks() {
-		fmt.Fprintf(&rows, "| `%s` | %s | %s. [More](%s) |\n", c.Key, c.Sentence, c.Advice, strings.TrimPrefix(c.Page, "security.md"))
+		fmt.Fprintf(&rows, "| `%s` | %s | %s. [More](%s) |\n", c.Key, c.Sentence, c.Advice,
+			strings.TrimPrefix(c.Page, "security.md"))
 	}
 	return before + head + rows.String() + "\n## " + after
 }
@@ -37,7 +38,11 @@ func hardenedCluster(settings Settings, change func(*Answer, *pb.Member)) *Clust
 			maps.Copy(own, settings)
 			a.Address = "https://" + list[i].Name
 			list[i].ClientURLs = []string{a.Address}
-			a.Page = &StatusPage{Member: a.ID, Settings: map[string]Settings{a.ID: own}, Security: &SecurityFacts{Authentication: true}}
+			a.Page = &StatusPage{
+				Member:   a.ID,
+				Settings: map[string]Settings{a.ID: own},
+				Security: &SecurityFacts{Authentication: true},
+			}
 		}
 		if change != nil {
 			change(&answers[1], list[1])
@@ -89,7 +94,9 @@ func TestSecurityOfOneMember(t *testing.T) {
 		"settings-differ":  func(a *Answer, _ *pb.Member) { a.Page.Settings["2"]["max-txn-ops"] = "5" },
 
 		"debug-paths empty-passwords lasting-access": func(a *Answer, _ *pb.Member) { a.Page = nil },
-		"peer-tls peer-certificates debug-paths empty-passwords lasting-access audit-off": func(a *Answer, l *pb.Member) {
+		"peer-tls peer-certificates debug-paths empty-passwords lasting-access audit-off": func(
+			a *Answer, l *pb.Member,
+		) {
 			a.Page, a.Build, l.PeerURLs = nil, "etcd 3.7.3", []string{"http://b:2"}
 		},
 	} {
@@ -104,10 +111,12 @@ func TestSecurityOfOneMember(t *testing.T) {
 // A member that does not tell its settings itself closes no check, even if the others know them.
 func TestUnseenMemberIsNeverClosed(t *testing.T) {
 	for reason, change := range map[string]func(*Answer, *pb.Member){
-		"does not answer (refused)": func(a *Answer, _ *pb.Member) { *a = Answer{Address: a.Address, Error: "refused"} },
-		"pages cannot be read":      func(a *Answer, _ *pb.Member) { a.Page, a.Unread = nil, "EOF" },
-		"did not accept":            func(a *Answer, _ *pb.Member) { a.Page = &StatusPage{Member: "2"} },
-		"it runs v1.0.0":            func(a *Answer, _ *pb.Member) { a.Page.Security = nil },
+		"does not answer (refused)": func(a *Answer, _ *pb.Member) {
+			*a = Answer{Address: a.Address, Error: "refused"}
+		},
+		"pages cannot be read": func(a *Answer, _ *pb.Member) { a.Page, a.Unread = nil, "EOF" },
+		"did not accept":       func(a *Answer, _ *pb.Member) { a.Page = &StatusPage{Member: "2"} },
+		"it runs v1.0.0":       func(a *Answer, _ *pb.Member) { a.Page.Security = nil },
 	} {
 		c := hardenedCluster(nil, change)
 		c.Members[0].Page.Settings["2"] = c.Members[0].Page.Settings["1"]

@@ -49,7 +49,9 @@ func separateClusters(answers []Answer) (own, foreign []Answer) {
 	// An address that only the list of another cluster has is no concern of this one.
 	list := firstList(own)
 	for _, a := range silent {
-		isListed := slices.ContainsFunc(list, func(l *pb.Member) bool { return slices.Contains(l.GetClientURLs(), a.Address) })
+		isListed := slices.ContainsFunc(list, func(l *pb.Member) bool {
+			return slices.Contains(l.GetClientURLs(), a.Address)
+		})
 		if a.IsEndpoint || isListed {
 			own = append(own, a)
 		}
@@ -106,7 +108,9 @@ func (a *Answer) lacks(id string) bool {
 	if list == nil {
 		list = a.Metrics.members()
 	}
-	return list != nil && !slices.ContainsFunc(list, func(l *pb.Member) bool { return types.ID(l.GetID()).String() == id })
+	return list != nil && !slices.ContainsFunc(list, func(l *pb.Member) bool {
+		return types.ID(l.GetID()).String() == id
+	})
 }
 
 // compareBool orders false before true.

@@ -10,11 +10,15 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// answerOf returns the answer of the member with an ID at the host of that name. It lists some members.
+// answerOf returns the answer of the member with an ID at the host of that name. It lists some
+// members.
 func answerOf(cluster string, id uint64, serves bool, listed ...uint64) Answer {
 	a := Answer{
-		Address: fmt.Sprint("http://", id), IsEndpoint: true, Serves: serves, Metrics: series("etcd_server_has_leader", 1),
-		Page: &StatusPage{Cluster: cluster, Member: fmt.Sprint(id), Run: fmt.Sprint(id)},
+		Address:    fmt.Sprint("http://", id),
+		IsEndpoint: true,
+		Serves:     serves,
+		Metrics:    series("etcd_server_has_leader", 1),
+		Page:       &StatusPage{Cluster: cluster, Member: fmt.Sprint(id), Run: fmt.Sprint(id)},
 	}
 	for _, l := range listed {
 		a.List = append(a.List, &pb.Member{ID: l, Name: fmt.Sprint(l), ClientURLs: []string{fmt.Sprint("http://", l)}})
@@ -36,16 +40,29 @@ func TestSeparateClusters(t *testing.T) {
 		foreign string
 	}{
 		"a founder has lost its disk": {
-			[]Answer{answerOf("y", 1, true, 1), answerOf("x", 2, true, 1, 2, 3), answerOf("x", 3, true, 1, 2, 3)}, "http://1",
+			[]Answer{answerOf("y", 1, true, 1), answerOf("x", 2, true, 1, 2, 3), answerOf("x", 3, true, 1, 2, 3)},
+			"http://1",
 		},
 		"the endpoint decides": {
-			[]Answer{listed(answerOf("y", 1, true, 1, 3)), answerOf("x", 2, false, 1, 2, 3), listed(answerOf("y", 3, true, 1, 3))},
+			[]Answer{
+				listed(answerOf("y", 1, true, 1, 3)), answerOf("x", 2, false, 1, 2, 3),
+				listed(answerOf("y", 3, true, 1, 3)),
+			},
 			"http://1 http://3",
 		},
-		"equal member IDs":          {[]Answer{answerOf("x", 1, true, 1), elsewhere(answerOf("x", 1, true, 1), "2")}, "http://1b"},
-		"one member, two URLs":      {[]Answer{answerOf("x", 1, true, 1), elsewhere(answerOf("x", 1, true, 1), "1")}, ""},
-		"restored one by one":       {[]Answer{answerOf("x", 1, true, 1), answerOf("x", 2, true, 2)}, "http://2"},
-		"forced, and an old one":    {[]Answer{answerOf("x", 1, true, 1), answerOf("x", 2, false, 1, 2, 3)}, "http://2"},
+		"equal member IDs": {
+			[]Answer{answerOf("x", 1, true, 1), elsewhere(answerOf("x", 1, true, 1), "2")},
+			"http://1b",
+		},
+		"one member, two URLs": {
+			[]Answer{answerOf("x", 1, true, 1), elsewhere(answerOf("x", 1, true, 1), "1")},
+			"",
+		},
+		"restored one by one": {[]Answer{answerOf("x", 1, true, 1), answerOf("x", 2, true, 2)}, "http://2"},
+		"forced, and an old one": {
+			[]Answer{answerOf("x", 1, true, 1), answerOf("x", 2, false, 1, 2, 3)},
+			"http://2",
+		},
 		"has missed the new member": {[]Answer{answerOf("x", 1, false, 1, 2, 3), answerOf("x", 4, true, 1, 2, 4)}, ""},
 	} {
 		var foreign []string

@@ -19,8 +19,8 @@ const TokenKey = "auth-token-key"
 // settingRule says how members compare a setting.
 type settingRule struct {
 	flag string
-	// essence returns the part of a value that must be equal on all members. It is nil if the values
-	// may differ: then the setting is only passed on to a new member.
+	// essence returns the part of a value that must be equal on all members. It is nil if the
+	// values may differ: then the setting is only passed on to a new member.
 	essence func(value string) string
 	// protects says that the setting protects data. A member that lacks it is the one to correct,
 	// even if most members lack it.
@@ -187,7 +187,8 @@ func (rule settingRule) prevailing(members []*Member) (value string, known bool)
 }
 
 // valueFor returns a member's own version of a value of another member, as far as it is known. An
-// operator usually names the files of a member after it, so the own name replaces that of the other.
+// operator usually names the files of a member after it, so the own name replaces that of the
+// other.
 func (rule settingRule) valueFor(name, value string, others []*Member) string {
 	if !strings.HasSuffix(rule.flag, "-file") || name == "" {
 		return value

@@ -28,14 +28,17 @@ func TestCorrections(t *testing.T) {
 	}{
 		{"quota-backend-bytes", [3]string{"8", "", "8"}, "b: DOLMEN_QUOTA_BACKEND_BYTES=8"},
 		{"quota-backend-bytes", [3]string{"8", "", ""}, "a: DOLMEN_QUOTA_BACKEND_BYTES="},
-		{"client-cert-auth", [3]string{"", "", "true"}, "a: DOLMEN_CLIENT_CERT_AUTH=true, b: DOLMEN_CLIENT_CERT_AUTH=true"},
+		{"client-cert-auth", [3]string{"", "", "true"},
+			"a: DOLMEN_CLIENT_CERT_AUTH=true, b: DOLMEN_CLIENT_CERT_AUTH=true"},
 		{"backup-recipients", [3]string{"y", "x", "x"}, "a: DOLMEN_BACKUP_RECIPIENTS=x"},
 		{"backup-to", [3]string{"/a $b", "/a $b", ""}, `c: DOLMEN_BACKUP_TO="/a \$b"`},
 		{"cert-file", [3]string{"/a.crt", "/b.crt", "/c.crt"}, ""},
 		{"cert-file", [3]string{"/all/a.crt", "/all/b.crt", ""}, "c: DOLMEN_CERT_FILE=/all/c.crt"},
 		{"auth-token", [3]string{"jwt,priv-key=a,sign-method=ES256", "jwt,sign-method=ES256,priv-key=b", ""},
 			"c: DOLMEN_AUTH_TOKEN=jwt,priv-key=a,sign-method=ES256"},
-		{"listen-client-urls", [3]string{"http://127.0.0.1:1,https://0.0.0.0:2", "https://0.0.0.0:2", "http://0.0.0.0:2,https://0.0.0.0:2"},
+		{"listen-client-urls", [3]string{
+			"http://127.0.0.1:1,https://0.0.0.0:2", "https://0.0.0.0:2", "http://0.0.0.0:2,https://0.0.0.0:2",
+		},
 			"c: DOLMEN_LISTEN_CLIENT_URLS=https://0.0.0.0:2"},
 		{"election-timeout", [3]string{"500", "", ""}, ""},
 	} {
@@ -62,7 +65,9 @@ func TestSettingsFor(t *testing.T) {
 		{"/1.crt", "/2.crt", "/3.crt"}:       "/3.crt",
 		{"/a.crt", "/b.crt", ""}:             "/c.crt",
 	} {
-		c := clusterWith("cert-file", values, func(a []Answer) { a[2] = Answer{Address: a[2].Address, Error: "refused"} })
+		c := clusterWith("cert-file", values, func(a []Answer) {
+			a[2] = Answer{Address: a[2].Address, Error: "refused"}
+		})
 		require.Empty(t, c.Corrections(c.Members[2]))
 		settings, known := c.SettingsFor("c", c.Members[2])
 		require.True(t, known)

@@ -3,13 +3,14 @@ package telemetry
 // StatusPath is the path of a member's StatusPage on its client URLs.
 const StatusPath = "/dolmen/status"
 
-// StatusMark is in the first bytes that "dolmen status" sends on a connection: as its user agent, or
-// among the application protocols of TLS. A member that serves no clients yet answers only such
+// StatusMark is in the first bytes that "dolmen status" sends on a connection: as its user agent,
+// or among the application protocols of TLS. A member that serves no clients yet answers only such
 // connections.
 const StatusMark = "dolmen-status"
 
-// StatusPage is what a member tells "dolmen status" besides its metrics. The member answers from its
-// own state, so the page needs no majority and adds nothing to the raft log. IDs are hexadecimal.
+// StatusPage is what a member tells "dolmen status" besides its metrics. The member answers from
+// its own state, so the page needs no majority and adds nothing to the raft log. IDs are
+// hexadecimal.
 type StatusPage struct {
 	Cluster string `json:"cluster"`
 	Member  string `json:"member"`
@@ -26,12 +27,12 @@ type StatusPage struct {
 
 	// Members is the list of members. While authentication is on, only users get it.
 	Members []ListedMember `json:"members,omitempty"`
-	// AuditHead identifies the last line of the audit log, and is "" if there is none. Only the clients
-	// that get Members get it.
+	// AuditHead identifies the last line of the audit log, and is "" if there is none. Only the
+	// clients that get Members get it.
 	AuditHead *string `json:"audit_head,omitempty"`
 
-	// Settings has the settings of this member, and the last known ones of the others, by member ID.
-	// While authentication is on, only administrators get Settings, Top and Security.
+	// Settings has the settings of this member, and the last known ones of the others, by member
+	// ID. While authentication is on, only administrators get Settings, Top and Security.
 	Settings map[string]Settings `json:"settings,omitempty"`
 	Top      *TopPage            `json:"top,omitempty"`
 	Security *SecurityFacts      `json:"security,omitempty"`

@@ -14,12 +14,15 @@ import (
 )
 
 const (
-	// A TopTable divides the last minute into sliceCount slices of sliceLength. When a new slice begins, it replaces the oldest one.
+	// A TopTable divides the last minute into sliceCount slices of sliceLength. When a new slice
+	// begins, it replaces the oldest one.
 	sliceLength = 10 * time.Second
 	sliceCount  = 6
-	// maxNames is the maximum number of names of a kind, such as clients, in a slice. See nameCounts.addCount.
+	// maxNames is the maximum number of names of a kind, such as clients, in a slice. See
+	// nameCounts.addCount.
 	maxNames = 256
-	// maxEntries is the maximum length of each list in a report, and of the lists of single requests in a slice.
+	// maxEntries is the maximum length of each list in a report, and of the lists of single
+	// requests in a slice.
 	maxEntries = 20
 	// maxName is the maximum length of a name in bytes. Longer names are cut off.
 	maxName = 128
@@ -32,23 +35,26 @@ type TopRequest struct {
 	User   string // empty if authentication is disabled
 	// Key and End are the range of the request. They are nil if it has none.
 	Key, End []byte
-	// Keys is the number of keys that were found. Bytes is the size of the request and its response together.
+	// Keys is the number of keys that were found. Bytes is the size of the request and its response
+	// together.
 	Keys, Bytes int64
 	Took        time.Duration
-	// Weight is the number of requests that this one represents in the sample. It is 0 if the request is not part of the sample, and
-	// was added only because it is notable.
+	// Weight is the number of requests that this one represents in the sample. It is 0 if the
+	// request is not part of the sample, and was added only because it is notable.
 	Weight int64
 }
 
 // TopTable collects the requests of the last minute. Its methods may be called from any goroutine.
 //
-// The table shows what keeps a member busy. For the last minute it has the keys, clients, users and methods with the most requests, the slowest
-// requests and the largest ranges. To cost little, it counts only a sample of the requests, each of which represents many. In addition it receives
-// all notable requests, which are especially slow or large. Its memory does not grow with the number of requests.
+// The table shows what keeps a member busy. For the last minute it has the keys, clients, users and
+// methods with the most requests, the slowest requests and the largest ranges. To cost little, it
+// counts only a sample of the requests, each of which represents many. In addition it receives all
+// notable requests, which are especially slow or large. Its memory does not grow with the number of
+// requests.
 type TopTable struct {
 	begun time.Time
-	// slowest is a duration in nanoseconds, largest a size in bytes. A request must exceed one of them to be among the slowest or the largest
-	// requests of the current slice.
+	// slowest is a duration in nanoseconds, largest a size in bytes. A request must exceed one of
+	// them to be among the slowest or the largest requests of the current slice.
 	slowest, largest atomic.Int64
 
 	mu struct {
@@ -85,13 +91,14 @@ type RequestStats struct {
 	Bytes  int64         `json:"bytes"`
 	Took   time.Duration `json:"took_ns"`
 	Ended  time.Time     `json:"ended"`
-	// KeyBytes and EndBytes are set if Key or End has replaced characters. They have the original bytes.
+	// KeyBytes and EndBytes are set if Key or End has replaced characters. They have the original
+	// bytes.
 	KeyBytes []byte `json:"key_bytes,omitempty"`
 	EndBytes []byte `json:"end_bytes,omitempty"`
 }
 
-// Report describes the last minute. Each list begins with the entry that has the most requests, or the slowest or largest
-// one. Counts are estimates.
+// Report describes the last minute. Each list begins with the entry that has the most requests, or
+// the slowest or largest one. Counts are estimates.
 type Report struct {
 	Seconds  int64          `json:"seconds"` // the length of the time that the report covers
 	Prefixes []NameStats    `json:"prefixes"`
@@ -105,13 +112,15 @@ type Report struct {
 // NewTopTable returns an empty TopTable. now is the time at which it begins.
 func NewTopTable(now time.Time) *TopTable { return &TopTable{begun: now} }
 
-// TopPage is the response of /debug/top: the report of one member, or the merged reports of several.
+// TopPage is the response of /debug/top: the report of one member, or the merged reports of
+// several.
 type TopPage struct {
 	Member   string `json:"member"`              // the name of the member
 	MemberID string `json:"member_id,omitempty"` // hexadecimal; members of older versions do not send it
 	*Report
 	Watches Watches `json:"watches"`
-	// Members has the numbers of each member, and NotShown the endpoints that did not answer. Both are set only in merged pages.
+	// Members has the numbers of each member, and NotShown the endpoints that did not answer. Both
+	// are set only in merged pages.
 	Members  []NameStats `json:"members,omitempty"`
 	NotShown []string    `json:"not_shown,omitempty"`
 }
@@ -124,14 +133,15 @@ type Watches struct {
 	Waiting int64 `json:"events_waiting"`
 }
 
-// IsNotable reports whether a request must be added even if it is not part of the sample. It is cheap enough to be called
-// for every request.
+// IsNotable reports whether a request must be added even if it is not part of the sample. It is
+// cheap enough to be called for every request.
 func (t *TopTable) IsNotable(took time.Duration, bytes int64) bool {
 	return int64(took) > t.slowest.Load() || bytes > t.largest.Load()
 }
 
-// Rotate begins a new slice if it is time for one, and resets the limits of IsNotable. The caller must call it every few seconds. Add begins new
-// slices too, but without Rotate, the high limits of an old slice could prevent calls of Add.
+// Rotate begins a new slice if it is time for one, and resets the limits of IsNotable. The caller
+// must call it every few seconds. Add begins new slices too, but without Rotate, the high limits of
+// an old slice could prevent calls of Add.
 func (t *TopTable) Rotate(now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -154,32 +164,50 @@ func (t *TopTable) Add(now time.Time, r TopRequest) {
 		count(s.users, r.User)
 		count(s.prefixes, KeyPrefix(r.Key))
 	}
-	one := RequestStats{Method: r.Method, Client: printableName([]byte(r.Client)), User: printableName([]byte(r.User)), Key: printableName(r.Key), End: printableName(r.End), Keys: r.Keys,
-		Bytes: r.Bytes, Took: r.Took, Ended: now}
+	one := RequestStats{
+		Method: r.Method,
+		Client: printableName([]byte(r.Client)),
+		User:   printableName([]byte(r.User)),
+		Key:    printableName(r.Key),
+		End:    printableName(r.End),
+		Keys:   r.Keys,
+		Bytes:  r.Bytes,
+		Took:   r.Took,
+		Ended:  now,
+	}
 	one.KeyBytes, one.EndBytes = cloneIfReplaced(r.Key, one.Key), cloneIfReplaced(r.End, one.End)
 	s.slowest = insertRanked(s.slowest, one, bySlowest)
 	s.largest = insertRanked(s.largest, one, byLargest)
-	if len(s.slowest) == maxEntries { // both lists are full; from now on only requests are notable that would replace others
+	// both lists are full; from now on only requests are notable that would replace others
+	if len(s.slowest) == maxEntries {
 		t.slowest.Store(int64(s.slowest[maxEntries-1].Took))
 		t.largest.Store(s.largest[maxEntries-1].Bytes)
 	}
 }
 
-// currentSlice returns the slice to which the time now belongs. If an older slice is still in its place, currentSlice replaces that by an empty one.
+// currentSlice returns the slice to which the time now belongs. If an older slice is still in its
+// place, currentSlice replaces that by an empty one.
 func (t *TopTable) currentSlice(now time.Time) *timeSlice {
 	number := now.UnixNano() / int64(sliceLength)
 	s := &t.mu.slices[number%sliceCount]
 	if s.number != number {
-		*s = timeSlice{number: number, methods: nameCounts{}, clients: nameCounts{}, users: nameCounts{}, prefixes: nameCounts{}}
+		*s = timeSlice{
+			number:   number,
+			methods:  nameCounts{},
+			clients:  nameCounts{},
+			users:    nameCounts{},
+			prefixes: nameCounts{},
+		}
 		t.slowest.Store(0)
 		t.largest.Store(0)
 	}
 	return s
 }
 
-// addCount adds requests and their bytes to a name. If there are already maxNames, a new name replaces the one with the fewest requests and takes
-// over its numbers. So frequent names are never missing, but their numbers may be too high (the Space-Saving algorithm: Metwally et al., Efficient
-// Computation of Frequent and Top-k Elements in Data Streams).
+// addCount adds requests and their bytes to a name. If there are already maxNames, a new name
+// replaces the one with the fewest requests and takes over its numbers. So frequent names are never
+// missing, but their numbers may be too high (the Space-Saving algorithm: Metwally et al.,
+// Efficient Computation of Frequent and Top-k Elements in Data Streams).
 func (n nameCounts) addCount(name string, requests, bytes int64) {
 	name = name[:min(len(name), maxName)]
 	if known := n[name]; known != nil {
@@ -235,7 +263,8 @@ func (t *TopTable) Report(now time.Time) *Report {
 		prefixes.merge(s.prefixes)
 		r.Slowest, r.Largest = append(r.Slowest, s.slowest...), append(r.Largest, s.largest...)
 	}
-	r.Methods, r.Clients, r.Users, r.Prefixes = methods.mostFrequent(), clients.mostFrequent(), users.mostFrequent(), prefixes.mostFrequent()
+	r.Methods, r.Clients, r.Users, r.Prefixes = methods.mostFrequent(), clients.mostFrequent(), users.mostFrequent(),
+		prefixes.mostFrequent()
 	r.rankRequests()
 	return r
 }
@@ -272,8 +301,8 @@ func (n nameCounts) mostFrequent() []NameStats {
 	return all[:min(len(all), maxEntries)]
 }
 
-// KeyPrefix returns the name under which a key is counted: the key up to its last slash, like a directory, or the whole key
-// if it has no slash.
+// KeyPrefix returns the name under which a key is counted: the key up to its last slash, like a
+// directory, or the whole key if it has no slash.
 func KeyPrefix(key []byte) string {
 	if at := bytes.LastIndexByte(key, '/'); at > 0 {
 		key = key[:at+1]
@@ -284,7 +313,8 @@ func KeyPrefix(key []byte) string {
 // printableName returns the first maxName bytes of a name, in a form that a terminal can show.
 func printableName(b []byte) string { return ReplaceUnprintable(string(b[:min(len(b), maxName)])) }
 
-// cloneIfReplaced returns a copy of the first maxName bytes of a name, nil if its printable form has the same bytes.
+// cloneIfReplaced returns a copy of the first maxName bytes of a name, nil if its printable form
+// has the same bytes.
 func cloneIfReplaced(name []byte, printable string) []byte {
 	if name = name[:min(len(name), maxName)]; string(name) != printable {
 		return bytes.Clone(name)
@@ -292,8 +322,8 @@ func cloneIfReplaced(name []byte, printable string) []byte {
 	return nil
 }
 
-// ReplaceUnprintable replaces the characters of a name that could move a terminal's cursor, color its screen or begin a new
-// column. This is necessary because clients choose the names.
+// ReplaceUnprintable replaces the characters of a name that could move a terminal's cursor, color
+// its screen or begin a new column. This is necessary because clients choose the names.
 func ReplaceUnprintable(name string) string {
 	return strings.Map(func(r rune) rune {
 		if !unicode.IsGraphic(r) {
@@ -303,7 +333,8 @@ func ReplaceUnprintable(name string) string {
 	}, name)
 }
 
-// QuoteUnprintable returns a name in quotes, with escape sequences, if it has characters that are not printable. Otherwise it returns the name.
+// QuoteUnprintable returns a name in quotes, with escape sequences, if it has characters that are
+// not printable. Otherwise it returns the name.
 func QuoteUnprintable(name string) string {
 	for _, r := range name {
 		if r == unicode.ReplacementChar || !unicode.IsPrint(r) {
@@ -316,11 +347,13 @@ func QuoteUnprintable(name string) string {
 // IsText reports whether a terminal and a browser show all characters of a value.
 func IsText(value []byte) bool { return utf8.Valid(value) && !bytes.ContainsFunc(value, IsHidden) }
 
-// IsHidden reports whether a character of a value is invisible, or changes how the text around it is displayed.
+// IsHidden reports whether a character of a value is invisible, or changes how the text around it
+// is displayed.
 func IsHidden(r rune) bool { return !unicode.IsGraphic(r) && !strings.ContainsRune("\n\r\t", r) }
 
-// Merge combines the pages of several members into one. It adds the numbers of each name, and lists the numbers of each member in Members. If there
-// are several pages of one member, because it has several endpoints, Merge uses the first.
+// Merge combines the pages of several members into one. It adds the numbers of each name, and lists
+// the numbers of each member in Members. If there are several pages of one member, because it has
+// several endpoints, Merge uses the first.
 func Merge(pages []*TopPage) *TopPage {
 	known := map[string]bool{}
 	pages = slices.DeleteFunc(slices.Clone(pages), func(p *TopPage) bool {
@@ -356,7 +389,8 @@ func Merge(pages []*TopPage) *TopPage {
 		all.Slowest, all.Largest = append(all.Slowest, p.Slowest...), append(all.Largest, p.Largest...)
 	}
 	all.Members = members.mostFrequent()
-	all.Methods, all.Clients, all.Users, all.Prefixes = methods.mostFrequent(), clients.mostFrequent(), users.mostFrequent(), prefixes.mostFrequent()
+	all.Methods, all.Clients, all.Users, all.Prefixes = methods.mostFrequent(), clients.mostFrequent(),
+		users.mostFrequent(), prefixes.mostFrequent()
 	all.rankRequests()
 	return all
 }

@@ -13,9 +13,26 @@ var now = time.Unix(1_000_000, 0)
 func TestReport(t *testing.T) {
 	table := NewTopTable(now)
 	require.Equal(t, int64(5), table.Report(now.Add(5*time.Second)).Seconds)
-	table.Add(now, TopRequest{Method: "Put", Client: "10.0.0.1", User: "alice", Key: []byte("/pods/a/x"), Bytes: 100, Took: 3, Weight: 64})
-	table.Add(now.Add(15*time.Second), TopRequest{Method: "Put", Client: "10.0.0.1", Key: []byte("/pods/a/y"), Bytes: 10, Took: 5, Weight: 64})
-	table.Add(now.Add(20*time.Second), TopRequest{Method: "Range", Client: "10.0.0.2", Key: []byte("/pods/"), End: []byte("/pods0"), Keys: 7, Bytes: 5000, Took: 1})
+	table.Add(now, TopRequest{
+		Method: "Put",
+		Client: "10.0.0.1",
+		User:   "alice",
+		Key:    []byte("/pods/a/x"),
+		Bytes:  100,
+		Took:   3,
+		Weight: 64,
+	})
+	table.Add(now.Add(15*time.Second),
+		TopRequest{Method: "Put", Client: "10.0.0.1", Key: []byte("/pods/a/y"), Bytes: 10, Took: 5, Weight: 64})
+	table.Add(now.Add(20*time.Second), TopRequest{
+		Method: "Range",
+		Client: "10.0.0.2",
+		Key:    []byte("/pods/"),
+		End:    []byte("/pods0"),
+		Keys:   7,
+		Bytes:  5000,
+		Took:   1,
+	})
 	r := table.Report(now.Add(20 * time.Second))
 	require.Equal(t, []NameStats{{"/pods/a/", 128, 64 * 110}}, r.Prefixes)
 	require.Equal(t, []NameStats{{"10.0.0.1", 128, 64 * 110}}, r.Clients, "what is only notable is not counted")
@@ -39,7 +56,14 @@ func TestBounded(t *testing.T) {
 		if i%4 == 0 {
 			key = "/hot/x"
 		}
-		table.Add(now, TopRequest{Method: "Put", Key: []byte(key), Client: fmt.Sprint(i), Bytes: int64(i), Took: time.Duration(i), Weight: 1})
+		table.Add(now, TopRequest{
+			Method: "Put",
+			Key:    []byte(key),
+			Client: fmt.Sprint(i),
+			Bytes:  int64(i),
+			Took:   time.Duration(i),
+			Weight: 1,
+		})
 	}
 	require.Len(t, table.mu.slices[now.Unix()/10%sliceCount].prefixes, maxNames)
 	r := table.Report(now)
@@ -54,20 +78,42 @@ func TestBounded(t *testing.T) {
 
 func TestMerge(t *testing.T) {
 	page := func(name, id string, requests int64) *TopPage {
-		return &TopPage{Member: name, MemberID: id, Watches: Watches{1, 2, 3, 4}, Report: &Report{Seconds: requests, Methods: []NameStats{{"Put", requests, 2 * requests}},
-			Slowest: []RequestStats{{Method: name, Took: time.Duration(requests)}}, Largest: []RequestStats{{Method: name, Bytes: -requests}}}}
+		return &TopPage{Member: name, MemberID: id, Watches: Watches{1, 2, 3, 4}, Report: &Report{
+			Seconds: requests,
+			Methods: []NameStats{{"Put", requests, 2 * requests}},
+			Slowest: []RequestStats{{Method: name, Took: time.Duration(requests)}},
+			Largest: []RequestStats{
+				{Method: name, Bytes: -requests},
+			},
+		}}
 	}
 	a, b := page("a", "1", 10), page("b", "", 20)
 	require.Same(t, a, Merge([]*TopPage{a, page("a", "1", 11)}), "both are of the same member")
-	require.Equal(t, &TopPage{Member: "a, b", Watches: Watches{2, 4, 6, 8}, Members: []NameStats{{"b", 20, 40}, {"a", 10, 20}}, Report: &Report{
-		Seconds: 20, Methods: []NameStats{{"Put", 30, 60}}, Clients: []NameStats{}, Users: []NameStats{}, Prefixes: []NameStats{},
-		Slowest: []RequestStats{{Method: "b", Took: 20}, {Method: "a", Took: 10}}, Largest: []RequestStats{{Method: "a", Bytes: -10}, {Method: "b", Bytes: -20}},
-	}}, Merge([]*TopPage{a, b}))
+	require.Equal(t, &TopPage{
+		Member:  "a, b",
+		Watches: Watches{2, 4, 6, 8},
+		Members: []NameStats{{"b", 20, 40}, {"a", 10, 20}},
+		Report: &Report{
+			Seconds:  20,
+			Methods:  []NameStats{{"Put", 30, 60}},
+			Clients:  []NameStats{},
+			Users:    []NameStats{},
+			Prefixes: []NameStats{},
+			Slowest:  []RequestStats{{Method: "b", Took: 20}, {Method: "a", Took: 10}},
+			Largest:  []RequestStats{{Method: "a", Bytes: -10}, {Method: "b", Bytes: -20}},
+		},
+	}, Merge([]*TopPage{a, b}))
 }
 
 func TestPrefix(t *testing.T) {
 	for key, want := range map[string]string{
-		"/registry/pods/default/a": "/registry/pods/default/", "plain": "plain", "/a": "/a", "": "", "a/b": "a/", "\xff/x": "\uFFFD/", "a\x1b[2J": "a\uFFFD[2J",
+		"/registry/pods/default/a": "/registry/pods/default/",
+		"plain":                    "plain",
+		"/a":                       "/a",
+		"":                         "",
+		"a/b":                      "a/",
+		"\xff/x":                   "\uFFFD/",
+		"a\x1b[2J":                 "a\uFFFD[2J",
 	} {
 		require.Equal(t, want, KeyPrefix([]byte(key)), key)
 	}

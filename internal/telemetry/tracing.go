@@ -27,14 +27,16 @@ type TraceOptions struct {
 	Sampling          Sampling
 }
 
-// Tracer exports the spans of finished requests. Up to 2,048 spans can wait to be exported. If there are more, they are dropped.
+// Tracer exports the spans of finished requests. Up to 2,048 spans can wait to be exported. If
+// there are more, they are dropped.
 type Tracer struct {
 	provider *sdk.TracerProvider
 	tracer   trace.Tracer
 	sampling Sampling
 }
 
-// NewTracer returns a Tracer. It does not fail if the collector cannot be reached, because the collector may start later.
+// NewTracer returns a Tracer. It does not fail if the collector cannot be reached, because the
+// collector may start later.
 func NewTracer(ctx context.Context, o TraceOptions) (*Tracer, error) {
 	exporter, err := otlptracegrpc.New(ctx, otlptracegrpc.WithInsecure(), otlptracegrpc.WithEndpoint(o.Address))
 	if err != nil {
@@ -54,8 +56,10 @@ func newTracer(o TraceOptions, export sdk.TracerProviderOption) *Tracer {
 	if o.Instance != "" {
 		member = append(member, semconv.ServiceInstanceID(o.Instance))
 	}
-	// Tracer.Sample has already selected the requests. Without this option, the SDK would apply the sampling of the environment variables once more.
-	provider := sdk.NewTracerProvider(export, sdk.WithSampler(sdk.AlwaysSample()), sdk.WithResource(resource.NewWithAttributes(semconv.SchemaURL, member...)))
+	// Tracer.Sample has already selected the requests. Without this option, the SDK would apply the
+	// sampling of the environment variables once more.
+	provider := sdk.NewTracerProvider(export, sdk.WithSampler(sdk.AlwaysSample()),
+		sdk.WithResource(resource.NewWithAttributes(semconv.SchemaURL, member...)))
 	return &Tracer{provider: provider, tracer: provider.Tracer("github.com/dolmen-io/dolmen"), sampling: o.Sampling}
 }
 
@@ -90,9 +94,11 @@ type Stage struct {
 
 // Record exports the span of a request, with a child span for each stage.
 func (t *Tracer) Record(parent context.Context, r *RequestSpan) {
-	ctx, span := t.tracer.Start(parent, r.Service+"/"+r.Method, trace.WithSpanKind(trace.SpanKindServer), trace.WithTimestamp(r.Begun),
+	ctx, span := t.tracer.Start(parent, r.Service+"/"+r.Method, trace.WithSpanKind(trace.SpanKindServer),
+		trace.WithTimestamp(r.Begun),
 		trace.WithAttributes(semconv.RPCSystemGRPC, semconv.RPCService(r.Service), semconv.RPCMethod(r.Method),
-			semconv.ClientAddress(r.Client), attribute.Int("rpc.grpc.status_code", r.Code), attribute.String("dolmen.request", r.Content)))
+			semconv.ClientAddress(r.Client), attribute.Int("rpc.grpc.status_code", r.Code),
+			attribute.String("dolmen.request", r.Content)))
 	if r.Failed != "" {
 		span.SetStatus(codes.Error, r.Failed)
 	}
@@ -107,10 +113,11 @@ func (t *Tracer) Record(parent context.Context, r *RequestSpan) {
 
 // Sampling decides which requests are traced.
 type Sampling struct {
-	// PerMillion is the number of requests in a million that are traced, if their clients send no trace context.
+	// PerMillion is the number of requests in a million that are traced, if their clients send no
+	// trace context.
 	PerMillion int
-	// IgnoreParents applies PerMillion also to requests with a trace context. Otherwise the client decides whether such a request is
-	// traced.
+	// IgnoreParents applies PerMillion also to requests with a trace context. Otherwise the client
+	// decides whether such a request is traced.
 	IgnoreParents bool
 }
 
@@ -122,14 +129,15 @@ func (s Sampling) String() string {
 	return fmt.Sprintf("requests whose clients trace them, and %d of a million others", s.PerMillion)
 }
 
-// The environment variables that configure the sampling of OpenTelemetry's SDKs (specification, "General SDK
-// Configuration").
+// The environment variables that configure the sampling of OpenTelemetry's SDKs (specification,
+// "General SDK Configuration").
 const (
 	samplerVariable  = "OTEL_TRACES_SAMPLER"
 	argumentVariable = "OTEL_TRACES_SAMPLER_ARG"
 )
 
-// WithEnvironment returns the sampling that the environment variables select, or s if they are not set.
+// WithEnvironment returns the sampling that the environment variables select, or s if they are not
+// set.
 func (s Sampling) WithEnvironment(getenv func(string) string) (Sampling, error) {
 	name := strings.ToLower(strings.TrimSpace(getenv(samplerVariable)))
 	sampler, byParent := strings.CutPrefix(name, "parentbased_")
@@ -151,7 +159,9 @@ func (s Sampling) WithEnvironment(getenv func(string) string) (Sampling, error) 
 		}
 		chosen.PerMillion = int(ratio * million)
 	default:
-		return s, fmt.Errorf("%s=%q is not known; use always_on, always_off or traceidratio, each also after parentbased_", samplerVariable, name)
+		return s, fmt.Errorf(
+			"%s=%q is not known; use always_on, always_off or traceidratio, each also after parentbased_",
+			samplerVariable, name)
 	}
 	return chosen, nil
 }
@@ -160,12 +170,16 @@ const million = 1_000_000
 
 func (s Sampling) sampleRandomly() bool { return s.PerMillion > 0 && rand.IntN(million) < s.PerMillion }
 
-// Sample decides whether a request is traced. If it is, Sample returns the parent context for Record, otherwise nil. parent and state are the values
-// of the request's headers traceparent and tracestate, with which a client sends its trace context.
+// Sample decides whether a request is traced. If it is, Sample returns the parent context for
+// Record, otherwise nil. parent and state are the values of the request's headers traceparent and
+// tracestate, with which a client sends its trace context.
 func (t *Tracer) Sample(parent, state string) context.Context {
 	ctx := context.Background()
 	if parent != "" {
-		ctx = propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{"traceparent": parent, "tracestate": state})
+		ctx = propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{
+			"traceparent": parent,
+			"tracestate":  state,
+		})
 	}
 	span := trace.SpanContextFromContext(ctx)
 	byParent := span.IsValid() && !t.sampling.IgnoreParents

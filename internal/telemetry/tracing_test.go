@@ -21,7 +21,9 @@ type collecting struct {
 	spans    []*spans.Span
 }
 
-func (c *collecting) Export(_ context.Context, r *collector.ExportTraceServiceRequest) (*collector.ExportTraceServiceResponse, error) {
+func (c *collecting) Export(
+	_ context.Context, r *collector.ExportTraceServiceRequest,
+) (*collector.ExportTraceServiceResponse, error) {
 	c.Lock()
 	defer c.Unlock()
 	for _, resource := range r.GetResourceSpans() {
@@ -55,8 +57,20 @@ func TestTracer(t *testing.T) {
 	parent := tracer.Sample(sampled, "")
 	require.NotNil(t, parent)
 	begun := time.Unix(1000, 0)
-	tracer.Record(parent, &RequestSpan{Service: "etcdserverpb.KV", Method: "Put", Client: "10.0.0.1:5", Begun: begun, Took: 3 * time.Second, Code: 8,
-		Failed: "too many requests", Content: `key:"a"`, Stages: []Stage{{"queue", time.Second}, {"fsync", 2 * time.Second}}})
+	tracer.Record(parent, &RequestSpan{
+		Service: "etcdserverpb.KV",
+		Method:  "Put",
+		Client:  "10.0.0.1:5",
+		Begun:   begun,
+		Took:    3 * time.Second,
+		Code:    8,
+		Failed:  "too many requests",
+		Content: `key:"a"`,
+		Stages: []Stage{
+			{"queue", time.Second},
+			{"fsync", 2 * time.Second},
+		},
+	})
 	require.NoError(t, tracer.Close(t.Context()))
 	server.Stop()
 	require.NoError(t, <-served)
@@ -64,7 +78,8 @@ func TestTracer(t *testing.T) {
 	require.ElementsMatch(t, []string{"service.name=dolmen", "service.instance.id=a"}, got.services)
 	require.Len(t, got.spans, 3)
 	queue, fsync, whole := got.spans[0], got.spans[1], got.spans[2]
-	require.Equal(t, []string{"queue", "fsync", "etcdserverpb.KV/Put"}, []string{queue.GetName(), fsync.GetName(), whole.GetName()})
+	require.Equal(t, []string{"queue", "fsync", "etcdserverpb.KV/Put"},
+		[]string{queue.GetName(), fsync.GetName(), whole.GetName()})
 	require.Equal(t, []byte{0x4b, 0xf9}, whole.GetTraceId()[:2])
 	require.Equal(t, whole.GetSpanId(), fsync.GetParentSpanId())
 	require.EqualValues(t, begun.Add(time.Second).UnixNano(), fsync.GetStartTimeUnixNano())
@@ -79,9 +94,11 @@ func TestSampling(t *testing.T) {
 		traceparent string
 		traced      bool
 	}{
-		{0, "", false}, {0, sampled, true}, {1_000_000, "", true}, {1_000_000, ignored, false}, {1_000_000, "nonsense", true}, {0, "nonsense", false},
+		{0, "", false}, {0, sampled, true}, {1_000_000, "", true}, {1_000_000, ignored, false},
+		{1_000_000, "nonsense", true}, {0, "nonsense", false},
 	} {
-		tracer, err := NewTracer(t.Context(), TraceOptions{Address: "127.0.0.1:1", Sampling: Sampling{PerMillion: tc.perMillion}})
+		tracer, err := NewTracer(t.Context(),
+			TraceOptions{Address: "127.0.0.1:1", Sampling: Sampling{PerMillion: tc.perMillion}})
 		require.NoError(t, err)
 		require.Equal(t, tc.traced, tracer.Sample(tc.traceparent, "") != nil, "%+v", tc)
 		require.NoError(t, tracer.Close(t.Context()))
@@ -118,11 +135,13 @@ func TestSamplingByEnvironment(t *testing.T) {
 	}
 }
 
-// TestEnvironmentAndSpans: the environment variable does not keep the SDK from exporting spans of traced requests.
+// TestEnvironmentAndSpans: the environment variable does not keep the SDK from exporting spans of
+// traced requests.
 func TestEnvironmentAndSpans(t *testing.T) {
 	t.Setenv(samplerVariable, "always_off")
 	for _, ignores := range []bool{true, false} {
-		tracer, err := NewTracer(t.Context(), TraceOptions{Address: "127.0.0.1:1", Sampling: Sampling{PerMillion: million, IgnoreParents: ignores}})
+		tracer, err := NewTracer(t.Context(),
+			TraceOptions{Address: "127.0.0.1:1", Sampling: Sampling{PerMillion: million, IgnoreParents: ignores}})
 		require.NoError(t, err)
 		_, span := tracer.tracer.Start(tracer.Sample(sampled, ""), "a")
 		require.True(t, span.IsRecording())

@@ -18,8 +18,8 @@ import (
 // slowSync is the duration of a sync above which the disk is reported as slow, as in etcd.
 const slowSync = time.Second
 
-// appender appends records to the newest segment of a log, and begins another segment when that one is full. After an error its state is
-// unknown, and only close may be called.
+// appender appends records to the newest segment of a log, and begins another segment when that one
+// is full. After an error its state is unknown, and only close may be called.
 type appender struct {
 	lg           *zap.Logger
 	fsys         files.System
@@ -32,23 +32,33 @@ type appender struct {
 	state   *raftpb.HardState // the newest hard state in the log, which each segment repeats too
 	last    uint64            // the index of the newest entry
 
-	// segments are the segments that a restart may need. The appender writes to the last one. files are the open files, which keep
-	// the segments locked.
+	// segments are the segments that a restart may need. The appender writes to the last one. files
+	// are the open files, which keep the segments locked.
 	segments []segment
 	files    []files.File
 	pipeline *segmentPipeline
 	previous string // the path of the segment that this process wrote before the last one, empty if there is none
 }
 
-// newAppender returns an appender that has no segment yet. last is the index of the newest entry in the log. The caller then calls beginSegment for a
-// new log, or resume for an existing one.
+// newAppender returns an appender that has no segment yet. last is the index of the newest entry in
+// the log. The caller then calls beginSegment for a new log, or resume for an existing one.
 func newAppender(lg *zap.Logger, dir string, metadata []byte, last uint64, opts Options) *appender {
-	return &appender{lg: lg, fsys: opts.Files, dir: dir, noSync: opts.UnsafeNoFsync, segmentBytes: opts.SegmentBytes, metadata: metadata, last: last,
-		encoder: newEncoder(newPageWriter(newMetrics()), 0), pipeline: newSegmentPipeline(opts, dir)}
+	return &appender{
+		lg:           lg,
+		fsys:         opts.Files,
+		dir:          dir,
+		noSync:       opts.UnsafeNoFsync,
+		segmentBytes: opts.SegmentBytes,
+		metadata:     metadata,
+		last:         last,
+		encoder:      newEncoder(newPageWriter(newMetrics()), 0),
+		pipeline:     newSegmentPipeline(opts, dir),
+	}
 }
 
-// resume continues an existing log with the contents c. newest is its newest segment, which is already locked. checkpoint is the index from which a
-// restart reads the log. resume also locks all other segments that a restart needs. It makes the log's end durable, see rewriteUnsynced.
+// resume continues an existing log with the contents c. newest is its newest segment, which is
+// already locked. checkpoint is the index from which a restart reads the log. resume also locks all
+// other segments that a restart needs. It makes the log's end durable, see rewriteUnsynced.
 func (t *appender) resume(newest files.File, c *logContents, checkpoint uint64) error {
 	all := c.walker.segments
 	t.segments, t.state = all[countReleasable(all, checkpoint+1):], c.state
@@ -65,11 +75,14 @@ func (t *appender) resume(newest files.File, c *logContents, checkpoint uint64) 
 	return t.rewriteUnsynced(c.end)
 }
 
-// rewriteUnsynced makes the records at the end of the log durable, before the member relies on them. The previous process may have ended between a
-// write and its sync, or because a sync failed. After a failed sync, Linux treats the pages as written although they are not on disk, and the next
-// sync succeeds without writing them (wiki.postgresql.org/wiki/Fsync_Errors). So rewriteUnsynced writes the data again.
+// rewriteUnsynced makes the records at the end of the log durable, before the member relies on
+// them. The previous process may have ended between a write and its sync, or because a sync failed.
+// After a failed sync, Linux treats the pages as written although they are not on disk, and the
+// next sync succeeds without writing them (wiki.postgresql.org/wiki/Fsync_Errors). So
+// rewriteUnsynced writes the data again.
 //
-// If a crash has left an incomplete record, rewriteUnsynced first cuts it off, and keeps a copy of the segment.
+// If a crash has left an incomplete record, rewriteUnsynced first cuts it off, and keeps a copy of
+// the segment.
 func (t *appender) rewriteUnsynced(e logEnd) error {
 	f := t.encoder.file
 	if e.torn {
@@ -101,15 +114,18 @@ func (t *appender) rewriteUnsynced(e logEnd) error {
 	if err := f.Sync(); err != nil {
 		return t.encoder.pathError("fsync", err)
 	}
-	// The directory entries of the segment and of the log's directory may not be durable yet either.
+	// The directory entries of the segment and of the log's directory may not be durable yet
+	// either.
 	return errors.Join(t.fsys.SyncDir(t.dir), files.SyncParent(t.fsys, t.dir))
 }
 
-// ignoreNoSpace returns err, unless it says that the volume is full; it then logs the error and returns nil. A member must start on a full volume,
-// so that its operator can make room by deleting keys.
+// ignoreNoSpace returns err, unless it says that the volume is full; it then logs the error and
+// returns nil. A member must start on a full volume, so that its operator can make room by deleting
+// keys.
 func (t *appender) ignoreNoSpace(err error) error {
 	if isNoSpace(err) {
-		t.lg.Warn("the disk has no room for a copy of the torn end of the raft log, or for the rest of the segment", zap.Error(err))
+		t.lg.Warn("the disk has no room for a copy of the torn end of the raft log, or for the rest of the segment",
+			zap.Error(err))
 		return nil
 	}
 	return err
@@ -127,8 +143,9 @@ func (t *appender) copyTorn(e logEnd) error {
 	}, nil)
 }
 
-// appendEntries writes entries and a hard state, which may be nil or empty, and syncs them. If only the commit index has changed, it does not sync
-// but leaves the hard state in the buffer until the next append. If the segment has reached its full size, appendEntries begins another one.
+// appendEntries writes entries and a hard state, which may be nil or empty, and syncs them. If only
+// the commit index has changed, it does not sync but leaves the hard state in the buffer until the
+// next append. If the segment has reached its full size, appendEntries begins another one.
 func (t *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 	hasState := hs.GetTerm() != 0 || hs.GetVote() != 0 || hs.GetCommit() != 0
 	if !hasState && len(ents) == 0 {
@@ -167,8 +184,8 @@ func (t *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 	return nil
 }
 
-// writeCheckpoint writes and syncs a snapshot record for an entry that the log has. Before it, writeCheckpoint writes the hard state hs if the log
-// does not have its commit index yet.
+// writeCheckpoint writes and syncs a snapshot record for an entry that the log has. Before it,
+// writeCheckpoint writes the hard state hs if the log does not have its commit index yet.
 func (t *appender) writeCheckpoint(hs *raftpb.HardState, s *walpb.Snapshot) error {
 	if t.replacedAbove(s.GetIndex()) {
 		return t.installSnapshot(hs, s) // for etcd, the record must be in a new segment
@@ -187,10 +204,13 @@ func (t *appender) writeCheckpoint(hs *raftpb.HardState, s *walpb.Snapshot) erro
 	return t.sync()
 }
 
-// replacedAbove reports whether etcd would read entries from the log that were replaced, if it started at a snapshot record for this index.
+// replacedAbove reports whether etcd would read entries from the log that were replaced, if it
+// started at a snapshot record for this index.
 //
-// Etcd begins to read at the newest segment whose name has no higher index (searchIndex in storage/wal/util.go, v3.7.3). It ignores entries up to the
-// snapshot's index, even if they have replaced later ones. If the log has no entry after this index, the replaced entries would come back.
+// Etcd begins to read at the newest segment whose name has no higher index (searchIndex in
+// storage/wal/util.go, v3.7.3). It ignores entries up to the snapshot's index, even if they have
+// replaced later ones. If the log has no entry after this index, the replaced entries would come
+// back.
 func (t *appender) replacedAbove(index uint64) bool {
 	if index < t.last { // the next entry replaces them for etcd too
 		return false
@@ -206,9 +226,10 @@ func (t *appender) replacedAbove(index uint64) bool {
 	return false
 }
 
-// installSnapshot begins a segment with a snapshot record, after which the log has no entries. hs must have the snapshot's index as committed. Etcd
-// begins to read at this segment too, and so ignores all earlier entries. If a crash comes before the segment has its name, the old log is still
-// valid.
+// installSnapshot begins a segment with a snapshot record, after which the log has no entries. hs
+// must have the snapshot's index as committed. Etcd begins to read at this segment too, and so
+// ignores all earlier entries. If a crash comes before the segment has its name, the old log is
+// still valid.
 func (t *appender) installSnapshot(hs *raftpb.HardState, s *walpb.Snapshot) error {
 	if err := walpb.ValidateSnapshotForWrite(s); err != nil {
 		return err
@@ -242,8 +263,8 @@ func (t *appender) sync() error {
 	return nil
 }
 
-// cut ends the present segment and begins the next one. first is the index in the name of the new segment. If s is not nil, the new segment
-// begins with this snapshot record.
+// cut ends the present segment and begins the next one. first is the index in the name of the new
+// segment. If s is not nil, the new segment begins with this snapshot record.
 func (t *appender) cut(first uint64, s *walpb.Snapshot) error {
 	if err := t.encoder.flush(); err != nil {
 		return err
@@ -257,8 +278,9 @@ func (t *appender) cut(first uint64, s *walpb.Snapshot) error {
 	return t.beginSegment(t.segments[len(t.segments)-1].seq+1, first, s)
 }
 
-// beginSegment begins a segment with this sequence number and first index. The file gets its name only after its first records are durable. So a
-// crash leaves either a complete beginning of the segment or no segment.
+// beginSegment begins a segment with this sequence number and first index. The file gets its name
+// only after its first records are durable. So a crash leaves either a complete beginning of the
+// segment or no segment.
 func (t *appender) beginSegment(seq, first uint64, s *walpb.Snapshot) error {
 	spare := t.pipeline.nextSegment()
 	if spare.err != nil {
@@ -285,8 +307,8 @@ func (t *appender) beginSegment(seq, first uint64, s *walpb.Snapshot) error {
 	return nil
 }
 
-// writeHead writes and syncs the first records of a segment: the checksum of the log so far, the metadata, and the hard state and the snapshot record
-// if there are any.
+// writeHead writes and syncs the first records of a segment: the checksum of the log so far, the
+// metadata, and the hard state and the snapshot record if there are any.
 func (t *appender) writeHead(s *walpb.Snapshot) error {
 	if err := t.encoder.encodeChecksum(); err != nil {
 		return err
@@ -307,7 +329,8 @@ func (t *appender) writeHead(s *walpb.Snapshot) error {
 	return t.sync()
 }
 
-// releaseSegments unlocks the segments that a restart does not need because there is a checkpoint at index. Only then can they be deleted.
+// releaseSegments unlocks the segments that a restart does not need because there is a checkpoint
+// at index. Only then can they be deleted.
 func (t *appender) releaseSegments(index uint64) error {
 	n := countReleasable(t.segments, index)
 	var err error

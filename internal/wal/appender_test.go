@@ -67,8 +67,13 @@ func newPair(t *testing.T, seed uint64) *pair {
 	l, dir := create(t, Options{UnsafeNoFsync: true})
 	other, err := wal.Create(zap.NewNop(), dir+".theirs", l.appender.metadata)
 	require.NoError(t, err)
-	return &pair{t: t, rnd: rand.New(rand.NewPCG(seed, 0)), ours: l, theirs: &theirs{t: t, dir: dir + ".theirs", wal: other},
-		cs: &raftpb.ConfState{Voters: []uint64{1, 1 << 60}, AutoLeave: new(false)}}
+	return &pair{
+		t:      t,
+		rnd:    rand.New(rand.NewPCG(seed, 0)),
+		ours:   l,
+		theirs: &theirs{t: t, dir: dir + ".theirs", wal: other},
+		cs:     &raftpb.ConfState{Voters: []uint64{1, 1 << 60}, AutoLeave: new(false)},
+	}
 }
 
 func (p *pair) append(hs *raftpb.HardState, ents []*raftpb.Entry) {
@@ -139,7 +144,8 @@ func (p *pair) close() (segments int) {
 	return len(want)
 }
 
-// TestFilesAreEtcds makes the same random calls on a log of ours and on one of etcd's: every byte of every file is equal.
+// TestFilesAreEtcds makes the same random calls on a log of ours and on one of etcd's: every byte
+// of every file is equal.
 func TestFilesAreEtcds(t *testing.T) {
 	smallSegments(t, 4<<10)
 	written := 0
@@ -168,7 +174,8 @@ func TestLargeAppendsAreEtcds(t *testing.T) {
 	p.close()
 }
 
-// TestPiecesEndWithPages: a crash between two pieces leaves whole sectors of zeros, by which a reader knows a tear.
+// TestPiecesEndWithPages: a crash between two pieces leaves whole sectors of zeros, by which a
+// reader knows a tear.
 func TestPiecesEndWithPages(t *testing.T) {
 	file, err := files.OS().Lock(filepath.Join(t.TempDir(), "file"), os.O_RDWR|os.O_CREATE, 0o600)
 	require.NoError(t, err)
@@ -184,8 +191,8 @@ func TestPiecesEndWithPages(t *testing.T) {
 	require.Equal(t, int64(72+3000*336), p.offset)
 }
 
-// TestAnySectorsOfAnAppendMayBeLost cuts the last append short at every byte, and takes sectors away from it: a disk
-// writes them in any order. What was appended before must be there.
+// TestAnySectorsOfAnAppendMayBeLost cuts the last append short at every byte, and takes sectors
+// away from it: a disk writes them in any order. What was appended before must be there.
 func TestAnySectorsOfAnAppendMayBeLost(t *testing.T) {
 	smallSegments(t, 16<<10)
 	l, dir := create(t, Options{UnsafeNoFsync: true})
@@ -232,7 +239,8 @@ func TestAnySectorsOfAnAppendMayBeLost(t *testing.T) {
 	require.NoError(t, l.Close())
 }
 
-// TestCrashInCut is stopped before the newest segment has its name, with its head in it and without.
+// TestCrashInCut is stopped before the newest segment has its name, with its head in it and
+// without.
 func TestCrashInCut(t *testing.T) {
 	smallSegments(t, 4<<10)
 	l, dir := create(t, Options{})
@@ -316,7 +324,9 @@ func TestMetrics(t *testing.T) {
 	after := gathered()
 	require.NoError(t, l.Close())
 	for _, name := range []string{"fsync_duration_seconds", "write_duration_seconds"} {
-		require.Equal(t, before[name].GetHistogram().GetSampleCount()+1, after[name].GetHistogram().GetSampleCount(), name)
+		require.Equal(t, before[name].GetHistogram().GetSampleCount()+1,
+			after[name].GetHistogram().GetSampleCount(), name)
 	}
-	require.Greater(t, after["write_bytes_total"].GetGauge().GetValue(), before["write_bytes_total"].GetGauge().GetValue()+50)
+	require.Greater(t, after["write_bytes_total"].GetGauge().GetValue(),
+		before["write_bytes_total"].GetGauge().GetValue()+50)
 }

@@ -21,8 +21,8 @@ import (
 //	| 8 bytes | type, checksum, data   | 0 to 7  |
 //	+---------+------------------------+---------+
 //
-// It encodes entries directly into the buffer, without package proto, because there are tens of thousands of entries a second. Package
-// proto would need two messages for each.
+// It encodes entries directly into the buffer, without package proto, because there are tens of
+// thousands of entries a second. Package proto would need two messages for each.
 type encoder struct {
 	*pageWriter
 	crc     uint32 // the checksum over the data of all records of the log
@@ -35,7 +35,8 @@ func newEncoder(p *pageWriter, crc uint32) *encoder {
 
 // encodeEntry writes an entry.
 func (e *encoder) encodeEntry(ent *raftpb.Entry) error {
-	if len(ent.ProtoReflect().GetUnknown()) > 0 { // the entry is from a later version of raft, with fields that appendEntryHead does not know
+	// the entry is from a later version of raft, with fields that appendEntryHead does not know
+	if len(ent.ProtoReflect().GetUnknown()) > 0 {
 		return e.encodeMessage(entryType, ent)
 	}
 	return e.encodeRecord(entryType, appendEntryHead(e.scratch[:0], ent), ent.Data)
@@ -56,7 +57,8 @@ func (e *encoder) encodeChecksum() error {
 	return e.put(head, make([]byte, frameSize)[:padding])
 }
 
-// encodeRecord writes a record. Its data is front followed by back, so that the caller need not copy a large back.
+// encodeRecord writes a record. Its data is front followed by back, so that the caller need not
+// copy a large back.
 func (e *encoder) encodeRecord(kind int64, front, back []byte) error {
 	e.crc = crc32.Update(crc32.Update(e.crc, castagnoli, front), castagnoli, back)
 	var room [maxRecordHead]byte
@@ -64,11 +66,12 @@ func (e *encoder) encodeRecord(kind int64, front, back []byte) error {
 	return e.put(head, front, back, make([]byte, frameSize)[:padding])
 }
 
-// maxRecordHead is the maximum size of what appendRecordHead appends: the length field, three tags, and their values of at most one, five and ten
-// bytes.
+// maxRecordHead is the maximum size of what appendRecordHead appends: the length field, three tags,
+// and their values of at most one, five and ten bytes.
 const maxRecordHead = frameSize + 3 + 1 + 5 + 10
 
-// appendRecordHead appends everything that precedes a record's data, and returns the length of the padding after the data.
+// appendRecordHead appends everything that precedes a record's data, and returns the length of the
+// padding after the data.
 func appendRecordHead(b []byte, kind int64, crc uint32, size int) (head []byte, padding int) {
 	start := len(b)
 	b = append(b, make([]byte, frameSize)...)
@@ -81,8 +84,8 @@ func appendRecordHead(b []byte, kind int64, crc uint32, size int) (head []byte, 
 	length := len(b) - start - frameSize + size
 	field := uint64(length)
 	if length%frameSize != 0 {
-		// Records are padded to a multiple of eight bytes, so that a crash never leaves a part of a length. The upper byte of the length has the size
-		// of the padding.
+		// Records are padded to a multiple of eight bytes, so that a crash never leaves a part of a
+		// length. The upper byte of the length has the size of the padding.
 		padding = frameSize - length%frameSize
 		field |= uint64(0x80|padding) << 56
 	}
@@ -113,18 +116,22 @@ func appendUint(b []byte, field protowire.Number, v uint64) []byte {
 }
 
 const (
-	// bufferBytes is the maximum size of one write. It is larger than most appends, and small enough for the cache of a processor.
+	// bufferBytes is the maximum size of one write. It is larger than most appends, and small
+	// enough for the cache of a processor.
 	bufferBytes = 256 << 10
-	// pageBytes is the size of a page, as in etcd. It is a multiple of the sectors that disks write.
+	// pageBytes is the size of a page, as in etcd. It is a multiple of the sectors that disks
+	// write.
 	pageBytes = 8 * sectorSize
-	// zeroBytes is the number of zeros that writeZerosAhead writes at a time. A sync that includes them takes a few milliseconds.
+	// zeroBytes is the number of zeros that writeZerosAhead writes at a time. A sync that includes
+	// them takes a few milliseconds.
 	zeroBytes = 1 << 20
 )
 
 // pageWriter writes to a segment through a buffer.
 //
-// An append that is larger than the buffer needs several writes. All of them except the last one end at the end of a page. So if a crash comes
-// between two writes, whole sectors of the record are missing and thus zero. By these a reader recognizes a record that is torn and not damaged.
+// An append that is larger than the buffer needs several writes. All of them except the last one
+// end at the end of a page. So if a crash comes between two writes, whole sectors of the record are
+// missing and thus zero. By these a reader recognizes a record that is torn and not damaged.
 type pageWriter struct {
 	file    files.File
 	path    string // the final name of the file, which it gets after its first records are written
@@ -140,7 +147,8 @@ func newPageWriter(counts metrics) *pageWriter {
 	return &pageWriter{buf: make([]byte, 0, bufferBytes), metrics: counts}
 }
 
-// put appends all parts to the buffer. Each time the buffer is full, it writes the complete pages in it.
+// put appends all parts to the buffer. Each time the buffer is full, it writes the complete pages
+// in it.
 func (p *pageWriter) put(parts ...[]byte) error {
 	for _, part := range parts {
 		for len(part) > cap(p.buf)-len(p.buf) {
@@ -187,14 +195,15 @@ func (p *pageWriter) writeBuffered(n int) error {
 // zeros is what writeZerosAhead writes.
 var zeros [zeroBytes]byte
 
-// writeZerosAhead makes later syncs faster: it writes zeros after the last record, and the next records overwrite them. It does nothing as long as
-// earlier zeros are left.
+// writeZerosAhead makes later syncs faster: it writes zeros after the last record, and the next
+// records overwrite them. It does nothing as long as earlier zeros are left.
 //
-// The file is allocated in advance. But when a part of it is written for the first time, ext4 and XFS change their metadata. Each sync then waits for
-// the file system's journal, and for changes of other files in it. With zeros written ahead, only one sync for each MiB waits for the journal.
+// The file is allocated in advance. But when a part of it is written for the first time, ext4 and
+// XFS change their metadata. Each sync then waits for the file system's journal, and for changes of
+// other files in it. With zeros written ahead, only one sync for each MiB waits for the journal.
 //
-// File systems that never write in place gain nothing from this. Neither does an append that is larger than the zeros. So such an append, which began
-// at the position from, writes none.
+// File systems that never write in place gain nothing from this. Neither does an append that is
+// larger than the zeros. So such an append, which began at the position from, writes none.
 func (p *pageWriter) writeZerosAhead(from int64) error {
 	if p.offset <= p.zeroed || p.offset-from >= zeroBytes {
 		return nil
@@ -211,8 +220,8 @@ func (p *pageWriter) writeZerosAhead(from int64) error {
 	return nil
 }
 
-// pathError returns the error of an operation with the final name of the segment. Errors of the file contain the temporary name with which it was
-// created.
+// pathError returns the error of an operation with the final name of the segment. Errors of the
+// file contain the temporary name with which it was created.
 func (p *pageWriter) pathError(operation string, err error) error {
 	var inFile *fs.PathError
 	if errors.As(err, &inFile) {

@@ -10,7 +10,8 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// TornWrite is the place at which a write was interrupted by a crash. The data from the offset on was never acknowledged.
+// TornWrite is the place at which a write was interrupted by a crash. The data from the offset on
+// was never acknowledged.
 type TornWrite struct {
 	Path   string
 	Offset int64
@@ -23,24 +24,30 @@ type logEnd struct {
 	offset int64  // in the last segment, after the last sound record
 	crc    uint32 // the checksum over the data of all records
 	torn   bool   // a crash has left an incomplete record, or parts of later ones, at offset
-	// synced is the offset up to which the previous process certainly synced the segment, see syncTracker.
+	// synced is the offset up to which the previous process certainly synced the segment, see
+	// syncTracker.
 	synced int64
 }
 
-// examineEnd decides why the reader r has stopped in the last segment. The log ends there if a crash can be the reason. Otherwise the log is damaged
-// and examineEnd returns a *CorruptionError. cause is the error of r.nextRecord.
+// examineEnd decides why the reader r has stopped in the last segment. The log ends there if a
+// crash can be the reason. Otherwise the log is damaged and examineEnd returns a *CorruptionError.
+// cause is the error of r.nextRecord.
 //
-// A crash may lose any of the sectors that were written since the last sync. They are then zero. The reader stops at the first lost sector. It also
-// stops at two kinds of damage that look similar:
+// A crash may lose any of the sectors that were written since the last sync. They are then zero.
+// The reader stops at the first lost sector. It also stops at two kinds of damage that look
+// similar:
 //
-//   - A bit of a record's length was flipped. The record then seems longer than the file, or its length zero. But the encoding of a record also
-//     contains the size of its data. So if the record is complete and its checksum is right, its length was damaged later. A crash cannot lose a part
-//     of the length, because lengths are aligned to eight bytes.
-//   - The disk has lost a page that was synced. If records behind the page were written after that sync, the page was not lost in a crash.
+//   - A bit of a record's length was flipped. The record then seems longer than the file, or its
+//     length zero. But the encoding of a record also contains the size of its data. So if the
+//     record is complete and its checksum is right, its length was damaged later. A crash cannot
+//     lose a part of the length, because lengths are aligned to eight bytes.
+//   - The disk has lost a page that was synced. If records behind the page were written after that
+//     sync, the page was not lost in a crash.
 //
-// In a copy that was made while the log was being written, both can occur without damage: the copying program may read one page before it is written,
-// and the next page after it is written. The copy has everything that was acknowledged before the copying began, so the log can end at the first
-// unsound record.
+// In a copy that was made while the log was being written, both can occur without damage: the
+// copying program may read one page before it is written, and the next page after it is written.
+// The copy has everything that was acknowledged before the copying began, so the log can end at the
+// first unsound record.
 func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 	last := len(w.segments) - 1
 	e := logEnd{path: w.segmentPath(last), size: r.size, offset: r.offset, crc: r.crc, synced: w.syncs.synced}
@@ -52,8 +59,9 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 	case !torn && !errors.Is(cause, io.EOF) && !w.copied: // such as a wrong checksum, without a lost sector
 		return logEnd{}, w.corruptionError(last, r.offset, cause)
 	case r.offset == 0:
-		// A segment gets its name only after its first records are synced. So a crash can take them away only if the log is written without syncing.
-		// The log cannot be continued, because a new record needs the checksum of the record before it.
+		// A segment gets its name only after its first records are synced. So a crash can take them
+		// away only if the log is written without syncing. The log cannot be continued, because a
+		// new record needs the checksum of the record before it.
 		return corrupt("the segment has lost its beginning")
 	case r.offset%frameSize != 0: // all records are aligned
 		return corrupt("the record that ends here has a damaged length")
@@ -74,14 +82,17 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 		return logEnd{}, err
 	}
 	if later > 0 && !w.unsynced {
-		return corrupt(fmt.Sprintf("the record is lost although it was on disk: the records at offset %d were written after it was synced", later))
+		return corrupt(
+			fmt.Sprintf(
+				"the record is lost although it was on disk: the records at offset %d were written after it was synced",
+				later))
 	}
 	e.torn = torn || hasData
 	return e, nil
 }
 
-// lengthDamaged reports whether the length field of the next record is wrong although the record itself is complete, which its checksum shows. A
-// crash cannot cause that.
+// lengthDamaged reports whether the length field of the next record is wrong although the record
+// itself is complete, which its checksum shows. A crash cannot cause that.
 func (r *reader) lengthDamaged() (bool, error) {
 	frame, err := r.readBytes(r.offset, frameSize)
 	if err != nil || len(frame) < frameSize {
@@ -89,7 +100,8 @@ func (r *reader) lengthDamaged() (bool, error) {
 	}
 	length := binary.LittleEndian.Uint64(frame)
 	if length == 0 && r.offset%sectorSize == sectorSize-frameSize {
-		// The length is at the end of a sector, and the record is in the next one. A crash may have lost only the first of these sectors.
+		// The length is at the end of a sector, and the record is in the next one. A crash may have
+		// lost only the first of these sectors.
 		return false, nil
 	}
 	h, ok, err := r.headAt(r.offset + frameSize)
@@ -100,19 +112,21 @@ func (r *reader) lengthDamaged() (bool, error) {
 	if err != nil || int64(len(data)) < h.dataSize || crc32.Update(r.crc, castagnoli, data) != h.crc {
 		return false, err
 	}
-	// The upper byte of the length field describes the padding and is not compared. A record that lacks only its padding is torn, not damaged.
+	// The upper byte of the length field describes the padding and is not compared. A record that
+	// lacks only its padding is torn, not damaged.
 	return h.dataOffset+h.dataSize-r.offset-frameSize != int64(length&^(0xff<<56)), nil
 }
 
-// recordHead is the beginning of a record: its type, its checksum, and the position and size of its data.
+// recordHead is the beginning of a record: its type, its checksum, and the position and size of its
+// data.
 type recordHead struct {
 	kind                 int64
 	crc                  uint32
 	dataOffset, dataSize int64
 }
 
-// headAt reads the head of the record whose encoding begins at an offset. ok is false if there is no record. All versions of etcd and Dolmen write
-// these three fields in this order, and no others.
+// headAt reads the head of the record whose encoding begins at an offset. ok is false if there is
+// no record. All versions of etcd and Dolmen write these three fields in this order, and no others.
 func (r *reader) headAt(offset int64) (h recordHead, ok bool, err error) {
 	b, err := r.readBytes(offset, 32)
 	if err != nil {
@@ -139,11 +153,13 @@ func (r *reader) headAt(offset int64) (h recordHead, ok bool, err error) {
 		size <= uint64(r.size-h.dataOffset), nil
 }
 
-// findLaterSync searches the file behind the reader's position for a proof that data there was synced. The proof is a record that was written after
-// another record behind this position had been synced. later is the offset of that record, 0 if there is none. hasData reports whether anything
+// findLaterSync searches the file behind the reader's position for a proof that data there was
+// synced. The proof is a record that was written after another record behind this position had been
+// synced. later is the offset of that record, 0 if there is none. hasData reports whether anything
 // behind the position is not zero.
 //
-// The search cannot mistake other data for records, because the checksum of a record includes that of the record before.
+// The search cannot mistake other data for records, because the checksum of a record includes that
+// of the record before.
 func (r *reader) findLaterSync() (later int64, hasData bool, err error) {
 	const chunk = 64 << 10
 	for at := r.offset; at < r.size; {
@@ -167,8 +183,9 @@ func (r *reader) findLaterSync() (later int64, hasData bool, err error) {
 	return 0, hasData, nil
 }
 
-// recordsAt reads consecutive records that begin at an offset, if there are any. next is the offset after the last one, 0 if there are fewer than
-// two. proof is the offset of the first record that was written after an earlier one of them had been synced, 0 if there is none.
+// recordsAt reads consecutive records that begin at an offset, if there are any. next is the offset
+// after the last one, 0 if there are fewer than two. proof is the offset of the first record that
+// was written after an earlier one of them had been synced, 0 if there is none.
 func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
 	frame, err := r.readBytes(offset, frameSize)
 	if err != nil || len(frame) < frameSize {
@@ -176,15 +193,24 @@ func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
 	}
 	field := binary.LittleEndian.Uint64(frame)
 	size, padding := frameLength(field)
-	if field == 0 || (size+padding)%frameSize != 0 || field>>56 != 0 && field>>56 != uint64(0x80|padding) || size+padding > r.size-offset-frameSize {
+	if field == 0 || (size+padding)%frameSize != 0 || field>>56 != 0 && field>>56 != uint64(0x80|padding) ||
+		size+padding > r.size-offset-frameSize {
 		return 0, 0, nil
 	}
 	h, ok, err := r.headAt(offset + frameSize)
 	if err != nil || !ok || h.dataOffset+h.dataSize != offset+frameSize+size {
 		return 0, 0, err
 	}
-	// The checksum of the first record cannot be checked, because the record before it is unknown. following reads the records after it.
-	following := &reader{file: r.file, size: r.size, offset: offset + frameSize + size + padding, crc: h.crc, window: r.window, windowStart: r.windowStart}
+	// The checksum of the first record cannot be checked, because the record before it is unknown.
+	// following reads the records after it.
+	following := &reader{
+		file:        r.file,
+		size:        r.size,
+		offset:      offset + frameSize + size + padding,
+		crc:         h.crc,
+		window:      r.window,
+		windowStart: r.windowStart,
+	}
 	defer func() { r.window, r.windowStart = following.window, following.windowStart }() // they share one buffer
 	var s syncTracker
 	first, err := following.readBytes(h.dataOffset, h.dataSize)
@@ -209,8 +235,9 @@ func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
 	return next, 0, nil
 }
 
-// syncTracker computes from the order of records which part of a file was certainly synced. The log does not record its syncs, but etcd (WAL.Save and
-// SaveSnapshot in storage/wal/wal.go, v3.7.3) and Dolmen follow two rules:
+// syncTracker computes from the order of records which part of a file was certainly synced. The log
+// does not record its syncs, but etcd (WAL.Save and SaveSnapshot in storage/wal/wal.go, v3.7.3) and
+// Dolmen follow two rules:
 //
 //   - An append writes its entries first and then a hard state.
 //   - An append syncs before it returns if it has entries, a new term, a new vote or a checkpoint.

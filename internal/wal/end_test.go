@@ -16,8 +16,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// TestLostPageIsRefused zeroes each page of a log, one at a time. If two appends lie behind it whole, it was on disk when
-// the last one was written: the log must not be cut there.
+// TestLostPageIsRefused zeroes each page of a log, one at a time. If two appends lie behind it
+// whole, it was on disk when the last one was written: the log must not be cut there.
 func TestLostPageIsRefused(t *testing.T) {
 	smallSegments(t, 1<<20)
 	rng := rand.New(rand.NewPCG(1, 2))
@@ -103,7 +103,8 @@ func TestTornEndOnAFullVolume(t *testing.T) {
 	require.NoFileExists(t, path+".broken")
 }
 
-// TestTornEnd cuts the log short at every byte of its last records. Records that were synced before the cut must be there.
+// TestTornEnd cuts the log short at every byte of its last records. Records that were synced before
+// the cut must be there.
 func TestTornEnd(t *testing.T) {
 	smallSegments(t, 16<<10)
 	image, ends := torn(t)

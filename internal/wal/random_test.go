@@ -45,13 +45,15 @@ func (m logical) with(first uint64, n int, term uint64) logical {
 	return m
 }
 
-// randomMember makes random calls, as raft may, on a log whose disk fails and whose process ends at any moment.
+// randomMember makes random calls, as raft may, on a log whose disk fails and whose process ends at
+// any moment.
 type randomMember struct {
 	t   testing.TB
 	rng *rand.Rand
 	fs  *crashfs.FS
 	log *Log
-	// now is what the log holds, of which commit is certain. may are the logs that a crash in the call under way can leave.
+	// now is what the log holds, of which commit is certain. may are the logs that a crash in the
+	// call under way can leave.
 	now    logical
 	may    []logical
 	commit uint64
@@ -130,7 +132,10 @@ func (r *randomMember) step() error {
 		}
 		return r.log.Release(at)
 	case 5: // a snapshot of a leader whose term is new to this member's log
-		next := logical{base: Checkpoint{Index: r.commit + 1 + r.rng.Uint64N(30), Term: r.now.term + 1}, term: r.now.term + 1}
+		next := logical{
+			base: Checkpoint{Index: r.commit + 1 + r.rng.Uint64N(30), Term: r.now.term + 1},
+			term: r.now.term + 1,
+		}
 		if r.rng.IntN(3) > 0 {
 			return nil
 		}
@@ -178,7 +183,8 @@ func (r *randomMember) append() error {
 	return nil
 }
 
-// crashInStep makes a call, and goes on with what is left when the power is cut or a sync fails in it.
+// crashInStep makes a call, and goes on with what is left when the power is cut or a sync fails in
+// it.
 func (r *randomMember) crashInStep() {
 	r.may = []logical{r.now}
 	if r.rng.IntN(4) == 0 {
@@ -261,15 +267,20 @@ func (r *randomMember) reopen() {
 		}
 	}
 	fits := func(m logical) bool {
-		if got.HardState.GetTerm() != m.term && (m.term != 0 || got.HardState != nil) || got.Checkpoint.Index < m.base.Index ||
-			got.Checkpoint.Index+uint64(len(got.Entries)) != m.last() || m.termOf(got.Checkpoint.Index) != got.Checkpoint.Term {
+		if got.HardState.GetTerm() != m.term && (m.term != 0 || got.HardState != nil) ||
+			got.Checkpoint.Index < m.base.Index ||
+			got.Checkpoint.Index+uint64(len(got.Entries)) != m.last() ||
+			m.termOf(got.Checkpoint.Index) != got.Checkpoint.Term {
 			return false
 		}
-		return !slices.ContainsFunc(got.Entries, func(e *raftpb.Entry) bool { return e.GetTerm() != m.termOf(e.GetIndex()) })
+		return !slices.ContainsFunc(got.Entries, func(e *raftpb.Entry) bool {
+			return e.GetTerm() != m.termOf(e.GetIndex())
+		})
 	}
 	i := slices.IndexFunc(r.may, fits)
 	if i < 0 {
-		r.fail("the log has %s behind %v in term %d, the member had %+v", indexes(got.Entries), got.Checkpoint, got.HardState.GetTerm(), r.now)
+		r.fail("the log has %s behind %v in term %d, the member had %+v", indexes(got.Entries), got.Checkpoint,
+			got.HardState.GetTerm(), r.now)
 	}
 	r.now = r.may[i]
 	r.now.vote = got.HardState.GetVote()
@@ -299,14 +310,16 @@ func (r *randomMember) compareWithEtcd() {
 	require.NoError(r.t, err)
 	require.NoError(r.t, w.Close())
 	if newest.GetIndex()+uint64(len(ents)) != r.now.last() || hs.GetTerm() != r.now.term {
-		r.fail("etcd reads %s behind %d in term %d, the member has %+v", indexes(ents), newest.GetIndex(), hs.GetTerm(), r.now)
+		r.fail("etcd reads %s behind %d in term %d, the member has %+v", indexes(ents), newest.GetIndex(),
+			hs.GetTerm(), r.now)
 	}
 	for _, e := range ents {
 		require.Equal(r.t, r.now.termOf(e.GetIndex()), e.GetTerm())
 	}
 }
 
-// TestRandomLives: whatever a member does and whenever it ends, its log has what was acknowledged, and etcd reads the same.
+// TestRandomLives: whatever a member does and whenever it ends, its log has what was acknowledged,
+// and etcd reads the same.
 func TestRandomLives(t *testing.T) {
 	seeds := uint64(300)
 	if testing.Short() {

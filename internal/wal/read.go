@@ -11,7 +11,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// logContents is the result of reading a log. It has the positions of entries, but not their data, see entriesAfter.
+// logContents is the result of reading a log. It has the positions of entries, but not their data,
+// see entriesAfter.
 type logContents struct {
 	walker   *walker
 	log      *LogicalLog
@@ -21,8 +22,9 @@ type logContents struct {
 	end      logEnd
 }
 
-// readNeededSegments reads the part of a log that an engine needs which has applied all entries up to an index. It also returns the checkpoint after
-// which the engine needs the entries. With Options.Retain, it skips older segments, so that a member starts faster.
+// readNeededSegments reads the part of a log that an engine needs which has applied all entries up
+// to an index. It also returns the checkpoint after which the engine needs the entries. With
+// Options.Retain, it skips older segments, so that a member starts faster.
 func readNeededSegments(dir string, applied uint64, opts Options) (*logContents, Checkpoint, error) {
 	all, err := listSegments(opts.Files, dir)
 	if err != nil {
@@ -32,13 +34,15 @@ func readNeededSegments(dir string, applied uint64, opts Options) (*logContents,
 	if opts.Retain && !opts.Copied {
 		older = countReleasable(all, applied)
 	}
-	// The engine may be ahead of its last checkpoint, which may then be in an older segment. So each attempt reads more of them.
+	// The engine may be ahead of its last checkpoint, which may then be in an older segment. So
+	// each attempt reads more of them.
 	for more := 0; more < older; more = 2*more + 1 {
 		c, err := readSegments(dir, all[older-more:], applied, opts)
 		if err != nil || c.checkReached(applied, opts.Reached) != nil {
 			break // the log is damaged, and reading all of it gives a better error
 		}
-		// The checkpoint's own entry must be in these segments. Without it, an installed snapshot would look like a checkpoint.
+		// The checkpoint's own entry must be in these segments. Without it, an installed snapshot
+		// would look like a checkpoint.
 		if checkpoint, err := c.chooseCheckpoint(applied); err == nil && checkpoint.Index >= all[older-more].first {
 			return c, checkpoint, nil
 		}
@@ -90,7 +94,8 @@ func readSegments(dir string, all []segment, applied uint64, opts Options) (*log
 	return c, nil
 }
 
-// addRecord adds the next record of the log, which is at the position at. An error is about the content of the record.
+// addRecord adds the next record of the log, which is at the position at. An error is about the
+// content of the record.
 func (c *logContents) addRecord(at recordPos, rec record) error {
 	switch rec.kind {
 	case crcType:
@@ -122,8 +127,9 @@ func (c *logContents) addRecord(at recordPos, rec record) error {
 	return fmt.Errorf("the record is of type %d, which is not known", rec.kind)
 }
 
-// chooseCheckpoint returns the newest checkpoint that is not above the applied index of the engine. The engine needs only the entries after this
-// checkpoint. It returns ErrNoCheckpoint if the log has deleted entries that the engine still needs.
+// chooseCheckpoint returns the newest checkpoint that is not above the applied index of the engine.
+// The engine needs only the entries after this checkpoint. It returns ErrNoCheckpoint if the log
+// has deleted entries that the engine still needs.
 func (c *logContents) chooseCheckpoint(applied uint64) (Checkpoint, error) {
 	if len(c.log.checkpoints) == 0 {
 		return Checkpoint{}, fmt.Errorf("%w: it has no checkpoint, with which every log begins", ErrCorrupt)
@@ -135,23 +141,28 @@ func (c *logContents) chooseCheckpoint(applied uint64) (Checkpoint, error) {
 		}
 	}
 	if newest == nil {
-		return Checkpoint{}, fmt.Errorf("%w: the engine has applied the entries up to index %d, but the log begins with index %d: the engine's directory "+
-			"is missing, or older than the log; put it back", ErrNoCheckpoint, applied, c.log.FirstIndex())
+		return Checkpoint{},
+			fmt.Errorf(
+				"%w: the engine has applied the entries up to index %d, but the log begins with index %d: the engine's directory "+
+					"is missing, or older than the log; put it back", ErrNoCheckpoint, applied, c.log.FirstIndex())
 	}
 	return *newest, nil
 }
 
-// checkReached returns ErrCorrupt if both the log and the engine end before an index that one of them had reached: then writes are missing.
+// checkReached returns ErrCorrupt if both the log and the engine end before an index that one of
+// them had reached: then writes are missing.
 func (c *logContents) checkReached(applied, reached uint64) error {
 	last := max(c.log.last, applied)
 	if last >= reached {
 		return nil
 	}
-	return fmt.Errorf("%w: it ends at index %d, but had entries up to %d that were committed; put back what is missing, or replace this member; "+
-		"to start without these writes replace the content of member/PROGRESS by {}", ErrCorrupt, last, reached)
+	return fmt.Errorf(
+		"%w: it ends at index %d, but had entries up to %d that were committed; put back what is missing, or replace this member; "+
+			"to start without these writes replace the content of member/PROGRESS by {}", ErrCorrupt, last, reached)
 }
 
-// entriesAfter reads the entries after an index from the segments, with their data. It opens one segment at a time.
+// entriesAfter reads the entries after an index from the segments, with their data. It opens one
+// segment at a time.
 func (c *logContents) entriesAfter(index uint64) (ents []*raftpb.Entry, err error) {
 	h := c.log
 	if index >= h.last {
@@ -197,8 +208,8 @@ func (c *logContents) entriesAfter(index uint64) (ents []*raftpb.Entry, err erro
 	return ents, nil
 }
 
-// Checkpoints returns the checkpoints from which the log in dir can be read, oldest first. It changes nothing. Of the options it uses Files
-// and Copied.
+// Checkpoints returns the checkpoints from which the log in dir can be read, oldest first. It
+// changes nothing. Of the options it uses Files and Copied.
 func Checkpoints(dir string, opts Options) ([]Checkpoint, error) {
 	c, err := readLog(dir, 0, Options{Files: opts.Files, Copied: opts.Copied}.withDefaults())
 	if err != nil {
@@ -207,8 +218,9 @@ func Checkpoints(dir string, opts Options) ([]Checkpoint, error) {
 	return c.log.Checkpoints(), nil
 }
 
-// VerifyWith returns an error if Open could not open the log in dir for an engine that has applied all entries up to an index. It changes nothing
-// and takes no lock. Of the options it uses Files, Copied and Reached.
+// VerifyWith returns an error if Open could not open the log in dir for an engine that has applied
+// all entries up to an index. It changes nothing and takes no lock. Of the options it uses Files,
+// Copied and Reached.
 func VerifyWith(dir string, applied uint64, opts Options) error {
 	opts = Options{Files: opts.Files, Copied: opts.Copied, Reached: opts.Reached}.withDefaults()
 	if _, _, err := readNeededSegments(dir, applied, opts); err != nil {
@@ -217,8 +229,9 @@ func VerifyWith(dir string, applied uint64, opts Options) error {
 	return nil
 }
 
-// Verify returns an error if Open could not open the log in dir for an engine that has applied all entries up to an index, or if the log
-// ends before this index. It locks and reads the whole log, and changes nothing.
+// Verify returns an error if Open could not open the log in dir for an engine that has applied all
+// entries up to an index, or if the log ends before this index. It locks and reads the whole log,
+// and changes nothing.
 func Verify(fsys files.System, dir string, applied uint64) error {
 	if err := verifyLog(fsys, dir, applied); err != nil {
 		return fmt.Errorf("check raft log %s: %w", dir, withAdvice(err))
@@ -246,32 +259,38 @@ func verifyLog(fsys files.System, dir string, applied uint64) error {
 	return nil
 }
 
-// LogicalLog computes which entries a log has after all its records. Its zero value is an empty log, to which the caller adds the records one after
-// the other:
+// LogicalLog computes which entries a log has after all its records. Its zero value is an empty
+// log, to which the caller adds the records one after the other:
 //
 //   - An entry replaces all earlier entries from its index on.
 //   - A snapshot record whose index and term are those of an entry in the log is a checkpoint.
-//   - Any other snapshot record, if it is committed, is that of an installed snapshot, and replaces the whole log.
+//   - Any other snapshot record, if it is committed, is that of an installed snapshot, and replaces
+//     the whole log.
 //
-// There is an exception for logs of old versions of Dolmen, which opened a log with etcd's reader. If this reader starts at a checkpoint, it ignores
-// the entries before the checkpoint, even if they had replaced later ones (WAL.ReadAll in storage/wal/wal.go, v3.7.3). If no entry followed the
-// checkpoint, the replaced entries came back, and the member appended new ones after them. So if an entry comes right after such a checkpoint
-// and continues the replaced entries, these are valid again.
+// There is an exception for logs of old versions of Dolmen, which opened a log with etcd's reader.
+// If this reader starts at a checkpoint, it ignores the entries before the checkpoint, even if they
+// had replaced later ones (WAL.ReadAll in storage/wal/wal.go, v3.7.3). If no entry followed the
+// checkpoint, the replaced entries came back, and the member appended new ones after them. So if an
+// entry comes right after such a checkpoint and continues the replaced entries, these are valid
+// again.
 //
 // LogicalLog keeps the terms and positions of entries, but not their data.
 type LogicalLog struct {
 	first, last uint64 // the indexes of the first and the last entry; first is 0 before the first record
-	// baseTerm is the term of the entry before first, from the checkpoint with which the log begins. baseKnown says that there is one.
+	// baseTerm is the term of the entry before first, from the checkpoint with which the log
+	// begins. baseKnown says that there is one.
 	baseTerm  uint64
 	baseKnown bool
 	entries   []entryPos // from first on; those above last were replaced
-	// begun says that an entry was read. The first entry can have any index, because older segments may be deleted.
+	// begun says that an entry was read. The first entry can have any index, because older segments
+	// may be deleted.
 	begun            bool
 	lastCheckpointed bool // there is a checkpoint for last, and no entry was written since
 	commit           uint64
 	checkpoints      []Checkpoint
 	pendingInstall   *Checkpoint // a snapshot that may have been installed; the next record shows whether it was
-	// applied is the applied index of the engine. Entries up to it are dropped as soon as there is a checkpoint for them.
+	// applied is the applied index of the engine. Entries up to it are dropped as soon as there is
+	// a checkpoint for them.
 	applied uint64
 }
 
@@ -281,7 +300,8 @@ type entryPos struct {
 	term uint64
 }
 
-// AddRecord adds the next record, in the order of Scan. It returns an error if the log lacks entries before this one.
+// AddRecord adds the next record, in the order of Scan. It returns an error if the log lacks
+// entries before this one.
 func (h *LogicalLog) AddRecord(r Record) error {
 	switch {
 	case r.Checkpoint != nil:
@@ -294,14 +314,15 @@ func (h *LogicalLog) AddRecord(r Record) error {
 	return nil
 }
 
-// LastIndex returns the index of the newest entry. If no entry follows an installed snapshot, it returns the index of the snapshot.
+// LastIndex returns the index of the newest entry. If no entry follows an installed snapshot, it
+// returns the index of the snapshot.
 func (h *LogicalLog) LastIndex() uint64 { return h.last }
 
 // FirstIndex returns the index of the oldest entry. It is above LastIndex if there is none.
 func (h *LogicalLog) FirstIndex() uint64 { return max(h.first, 1) }
 
-// Term returns the term of the entry at an index, false if it is not known. It is also known for the entry before FirstIndex if the log begins with
-// a checkpoint.
+// Term returns the term of the entry at an index, false if it is not known. It is also known for
+// the entry before FirstIndex if the log begins with a checkpoint.
 func (h *LogicalLog) Term(index uint64) (uint64, bool) {
 	switch {
 	case h.first == 0:
@@ -314,7 +335,8 @@ func (h *LogicalLog) Term(index uint64) (uint64, bool) {
 	return h.entries[index-h.first].term, true
 }
 
-// addEntry adds an entry, which replaces all earlier entries from its index on. It returns an error if the log lacks entries before this one.
+// addEntry adds an entry, which replaces all earlier entries from its index on. It returns an error
+// if the log lacks entries before this one.
 func (h *LogicalLog) addEntry(index uint64, e entryPos) error {
 	if p := h.pendingInstall; p != nil {
 		h.pendingInstall = nil
@@ -322,7 +344,8 @@ func (h *LogicalLog) addEntry(index uint64, e entryPos) error {
 			h.installSnapshot(*p)
 		}
 	}
-	// After a checkpoint for the last entry, an entry may continue replaced ones: see the exception at LogicalLog.
+	// After a checkpoint for the last entry, an entry may continue replaced ones: see the exception
+	// at LogicalLog.
 	continuesReplaced := h.lastCheckpointed && index-h.first <= uint64(len(h.entries))
 	switch {
 	case index == 0:
@@ -352,8 +375,8 @@ func (h *LogicalLog) setCommit(commit uint64) {
 	}
 }
 
-// addCheckpoint adds a snapshot record. By the rules at LogicalLog, it is a checkpoint or the record of an installed snapshot. If that is not clear
-// yet, the next record decides.
+// addCheckpoint adds a snapshot record. By the rules at LogicalLog, it is a checkpoint or the
+// record of an installed snapshot. If that is not clear yet, the next record decides.
 func (h *LogicalLog) addCheckpoint(m Checkpoint) {
 	h.checkpoints = append(h.checkpoints, m)
 	switch {
@@ -378,21 +401,23 @@ func (h *LogicalLog) addCheckpoint(m Checkpoint) {
 	}
 }
 
-// installSnapshot replaces the whole log by a snapshot. The next entry is that after the snapshot's index.
+// installSnapshot replaces the whole log by a snapshot. The next entry is that after the snapshot's
+// index.
 func (h *LogicalLog) installSnapshot(m Checkpoint) {
 	h.dropUpTo(m)
 	h.last, h.lastCheckpointed = m.Index, true
 }
 
-// dropUpTo drops the entries up to a checkpoint, so that the log begins after the checkpoint. m.Index must be at least h.first-1.
+// dropUpTo drops the entries up to a checkpoint, so that the log begins after the checkpoint.
+// m.Index must be at least h.first-1.
 func (h *LogicalLog) dropUpTo(m Checkpoint) {
 	h.entries = h.entries[min(m.Index+1-h.first, uint64(len(h.entries))):]
 	h.first, h.last = m.Index+1, max(h.last, m.Index)
 	h.baseTerm, h.baseKnown = m.Term, true
 }
 
-// Checkpoints returns the checkpoints from which the log can be read, oldest first. A checkpoint counts only if it is committed and the log still has
-// the entries after it.
+// Checkpoints returns the checkpoints from which the log can be read, oldest first. A checkpoint
+// counts only if it is committed and the log still has the entries after it.
 func (h *LogicalLog) Checkpoints() []Checkpoint {
 	var usable []Checkpoint
 	for _, m := range h.checkpoints {

@@ -35,15 +35,16 @@ const (
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 var (
-	// errTorn says that a record is incomplete, and that a crash can be the reason: the file ends within the record, or a whole
-	// sector of the record is zero.
+	// errTorn says that a record is incomplete, and that a crash can be the reason: the file ends
+	// within the record, or a whole sector of the record is zero.
 	errTorn = fmt.Errorf("the record is cut short: %w", io.ErrUnexpectedEOF)
 	// errChecksum says that the checksum of a record is wrong.
 	errChecksum = errors.New("crc mismatch")
 	errEncoding = errors.New("the encoding is damaged")
 )
 
-// readError is an error of the file system. It distinguishes such errors from those about the content of a file.
+// readError is an error of the file system. It distinguishes such errors from those about the
+// content of a file.
 type readError struct{ err error }
 
 func (e *readError) Error() string { return e.err.Error() }
@@ -55,8 +56,8 @@ func isReadError(err error) bool {
 	return errors.As(err, &failed)
 }
 
-// reader reads the records of a segment in order. It follows the same rules as decoder.decodeRecord and isTornEntry in etcd's
-// storage/wal/decoder.go (v3.7.3); TestReaderIsEtcds compares the two.
+// reader reads the records of a segment in order. It follows the same rules as decoder.decodeRecord
+// and isTornEntry in etcd's storage/wal/decoder.go (v3.7.3); TestReaderIsEtcds compares the two.
 type reader struct {
 	file   files.File
 	size   int64
@@ -75,7 +76,8 @@ type record struct {
 	size int64 // the size on disk, with length field and padding
 }
 
-// newReader returns a reader at the beginning of a segment. crc is the checksum at the end of the segment before.
+// newReader returns a reader at the beginning of a segment. crc is the checksum at the end of the
+// segment before.
 func newReader(f files.File, crc uint32) (*reader, error) {
 	info, err := f.Stat()
 	if err != nil {
@@ -84,8 +86,8 @@ func newReader(f files.File, crc uint32) (*reader, error) {
 	return &reader{file: f, size: info.Size(), crc: crc}, nil
 }
 
-// readBytes returns n bytes of the file, or fewer at its end. It reads at least windowBytes at a time and keeps them for the next call. The result is
-// valid until that call.
+// readBytes returns n bytes of the file, or fewer at its end. It reads at least windowBytes at a
+// time and keeps them for the next call. The result is valid until that call.
 func (r *reader) readBytes(offset, n int64) ([]byte, error) {
 	if n = min(n, r.size-offset); n <= 0 {
 		return nil, nil
@@ -105,8 +107,9 @@ func (r *reader) readBytes(offset, n int64) ([]byte, error) {
 	return r.window[offset-r.windowStart:][:n], nil
 }
 
-// nextRecord returns the next record and advances the reader. It returns io.EOF after the last record, where the file ends or the next length is
-// zero. Other errors are errTorn, errChecksum, another error about damage, or a readError.
+// nextRecord returns the next record and advances the reader. It returns io.EOF after the last
+// record, where the file ends or the next length is zero. Other errors are errTorn, errChecksum,
+// another error about damage, or a readError.
 func (r *reader) nextRecord() (record, error) {
 	frame, err := r.readBytes(r.offset, frameSize)
 	if err != nil {
@@ -151,8 +154,8 @@ func (r *reader) nextRecord() (record, error) {
 	return rec, nil
 }
 
-// frameLength returns the size of a record and of its padding, which the length field in front of the record contains. The highest bit of the field
-// says that there is padding.
+// frameLength returns the size of a record and of its padding, which the length field in front of
+// the record contains. The highest bit of the field says that there is padding.
 func frameLength(field uint64) (size, padding int64) {
 	if field>>63 != 0 {
 		padding = int64(field >> 56 & 7)
@@ -160,8 +163,8 @@ func frameLength(field uint64) (size, padding int64) {
 	return int64(field &^ (0xff << 56)), padding
 }
 
-// hasZeroSector reports whether a record has lost a sector in a crash. data is the record, which begins at this offset of the file. A sector counts
-// as lost if all bytes of data in it are zero.
+// hasZeroSector reports whether a record has lost a sector in a crash. data is the record, which
+// begins at this offset of the file. A sector counts as lost if all bytes of data in it are zero.
 func hasZeroSector(data []byte, offset int64) bool {
 	for len(data) > 0 {
 		n := min(int64(len(data)), sectorSize-offset%sectorSize)
@@ -196,8 +199,9 @@ func decodeRawRecord(b []byte) (rec record, err error) {
 	return rec, err
 }
 
-// decodeFields decodes some fields of a protobuf message without allocating. It stores the integer field with number n in *ints[n], and the
-// field with number bytesField in *bytes. It skips all other fields.
+// decodeFields decodes some fields of a protobuf message without allocating. It stores the integer
+// field with number n in *ints[n], and the field with number bytesField in *bytes. It skips all
+// other fields.
 func decodeFields(b []byte, ints []*uint64, bytesField protowire.Number, bytes *[]byte) error {
 	for len(b) > 0 {
 		num, typ, n := protowire.ConsumeTag(b)
@@ -249,7 +253,8 @@ func (d *CorruptionError) Error() string {
 // Unwrap returns ErrCorrupt and the reason.
 func (d *CorruptionError) Unwrap() []error { return []error{ErrCorrupt, d.Err} }
 
-// recordPos is the position of a record in the log, with everything that is needed to read the record again.
+// recordPos is the position of a record in the log, with everything that is needed to read the
+// record again.
 type recordPos struct {
 	segment int32  // the position in walker.segments
 	crc     uint32 // the checksum over the data of all earlier records in the log
@@ -261,7 +266,8 @@ type walker struct {
 	fsys     files.System
 	dir      string
 	segments []segment
-	// unsynced says that the log was written without syncing. A crash can then leave holes anywhere, so a hole is no sign of damage.
+	// unsynced says that the log was written without syncing. A crash can then leave holes
+	// anywhere, so a hole is no sign of damage.
 	unsynced bool
 	copied   bool        // the log is a copy that was made while the original was being written
 	last     recordPos   // the last sound record, if hasLast is set
@@ -274,7 +280,8 @@ func newWalker(dir string, all []segment, opts Options) *walker {
 	return &walker{fsys: opts.Files, dir: dir, segments: all, unsynced: opts.UnsafeNoFsync, copied: opts.Copied}
 }
 
-// listSegments returns the segments of the log in dir, oldest first. It returns a CorruptionError if there is none.
+// listSegments returns the segments of the log in dir, oldest first. It returns a CorruptionError
+// if there is none.
 func listSegments(fsys files.System, dir string) ([]segment, error) {
 	all, err := findSegments(fsys, dir)
 	if err != nil {
@@ -286,15 +293,17 @@ func listSegments(fsys files.System, dir string) ([]segment, error) {
 	return all, nil
 }
 
-// walk reads all segments and calls fn for each record. The record's data is valid during the call. walk returns where the log ends.
+// walk reads all segments and calls fn for each record. The record's data is valid during the call.
+// walk returns where the log ends.
 //
-// Errors: *CorruptionError for the first damaged record, and for an error of fn, which means that the record's content is invalid; those of the file
-// system.
+// Errors: *CorruptionError for the first damaged record, and for an error of fn, which means that
+// the record's content is invalid; those of the file system.
 func (w *walker) walk(fn func(recordPos, record) error) (logEnd, error) {
 	var crc uint32
 	for i, s := range w.segments {
 		if i > 0 && s.seq != w.segments[i-1].seq+1 {
-			return logEnd{}, w.corruptionError(i, 0, fmt.Errorf("segment %016x, which should be before it, is missing", s.seq-1))
+			return logEnd{}, w.corruptionError(i, 0,
+				fmt.Errorf("segment %016x, which should be before it, is missing", s.seq-1))
 		}
 		end, err := w.walkSegment(i, crc, fn)
 		if err != nil || i == len(w.segments)-1 {
@@ -309,8 +318,9 @@ func (w *walker) segmentPath(segment int) string {
 	return filepath.Join(w.dir, w.segments[segment].name)
 }
 
-// walkSegment is walk for the segment at position i of w.segments. crc is the checksum at the end of the segment before. Only the last segment may
-// end with an incomplete record, which a crash can leave: examineEnd decides about it.
+// walkSegment is walk for the segment at position i of w.segments. crc is the checksum at the end
+// of the segment before. Only the last segment may end with an incomplete record, which a crash can
+// leave: examineEnd decides about it.
 func (w *walker) walkSegment(i int, crc uint32, fn func(recordPos, record) error) (_ logEnd, err error) {
 	f, err := files.Open(w.fsys, w.segmentPath(i))
 	if err != nil {
@@ -336,10 +346,12 @@ func (w *walker) walkSegment(i int, crc uint32, fn func(recordPos, record) error
 			return logEnd{}, w.corruptionError(i, at.offset, err)
 		}
 		if rec.kind == crcType {
-			// For the oldest segment, nothing can be compared, because the segment before it was deleted.
+			// For the oldest segment, nothing can be compared, because the segment before it was
+			// deleted.
 			if (i > 0 || at.offset > 0) && rec.crc != at.crc {
-				return logEnd{}, w.corruptionError(i, at.offset, errors.New("the segment does not follow on the one before, of which the end "+
-					"is missing, or is damaged at its beginning"))
+				return logEnd{}, w.corruptionError(i, at.offset,
+					errors.New("the segment does not follow on the one before, of which the end "+
+						"is missing, or is damaged at its beginning"))
 			}
 			r.crc = rec.crc
 		}
@@ -353,7 +365,8 @@ func (w *walker) walkSegment(i int, crc uint32, fn func(recordPos, record) error
 	}
 }
 
-// corruptionError returns a CorruptionError for a position in a segment. It reads the last sound record again, so that the error can name it.
+// corruptionError returns a CorruptionError for a position in a segment. It reads the last sound
+// record again, so that the error can name it.
 func (w *walker) corruptionError(segment int, offset int64, err error) error {
 	d := &CorruptionError{Path: w.segmentPath(segment), Offset: offset, Err: err}
 	if w.hasLast {

@@ -132,7 +132,8 @@ func FuzzEntry(f *testing.F) {
 			e.Data = data
 		}
 		if set&16 != 0 {
-			e.ProtoReflect().SetUnknown(protowire.AppendVarint(protowire.AppendTag(nil, 99, protowire.VarintType), term))
+			e.ProtoReflect().
+				SetUnknown(protowire.AppendVarint(protowire.AppendTag(nil, 99, protowire.VarintType), term))
 		}
 		encoder := newEncoder(newPageWriter(newMetrics()), crc)
 		require.NoError(t, encoder.encodeEntry(e))
@@ -156,7 +157,8 @@ func framed(t *testing.T, r *walpb.Record) []byte {
 	return append(binary.LittleEndian.AppendUint64(nil, length), b...)
 }
 
-// released writes a log as versions up to 5869719 did, which etcd's package does with the same calls.
+// released writes a log as versions up to 5869719 did, which etcd's package does with the same
+// calls.
 type released struct {
 	t   *testing.T
 	log *wal.WAL
@@ -167,7 +169,11 @@ func (r released) append(hs *raftpb.HardState, ents []*raftpb.Entry) {
 }
 
 func (r released) mark(index, term uint64) {
-	require.NoError(r.t, r.log.SaveSnapshot(&walpb.Snapshot{Index: &index, Term: &term, ConfState: &raftpb.ConfState{Voters: []uint64{1}}}))
+	require.NoError(r.t, r.log.SaveSnapshot(&walpb.Snapshot{
+		Index:     &index,
+		Term:      &term,
+		ConfState: &raftpb.ConfState{Voters: []uint64{1}},
+	}))
 }
 
 // requireEtcdReads starts etcd's reader at the newest checkpoint.
@@ -184,8 +190,8 @@ func requireEtcdReads(t *testing.T, dir string, mark uint64, want string) {
 	require.Equal(t, want, indexes(ents))
 }
 
-// TestReplacedEntriesStayAway opens logs that released versions have left, each with a longer tail of an earlier term that
-// was replaced.
+// TestReplacedEntriesStayAway opens logs that released versions have left, each with a longer tail
+// of an earlier term that was replaced.
 func TestReplacedEntriesStayAway(t *testing.T) {
 	smallSegments(t, 64<<10)
 	replaced := func(r released) {

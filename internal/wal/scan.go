@@ -13,8 +13,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// Record is one record of a log on disk. Its type determines which of the pointers is set. None is set for the checksum record
-// with which a segment begins.
+// Record is one record of a log on disk. Its type determines which of the pointers is set. None is
+// set for the checksum record with which a segment begins.
 type Record struct {
 	Path   string // of the segment
 	Offset int64  // in the segment, at which the record begins
@@ -24,7 +24,8 @@ type Record struct {
 	Checkpoint *Checkpoint
 	HardState  *raftpb.HardState
 	Entry      *raftpb.Entry
-	// Checksum is the content of a checksum record: the running checksum of the log before this segment.
+	// Checksum is the content of a checksum record: the running checksum of the log before this
+	// segment.
 	Checksum uint32
 }
 
@@ -81,12 +82,13 @@ func SegmentFiles(fsys files.System, dir string) ([]SegmentFile, error) {
 	return found, nil
 }
 
-// Scan reads the log in dir from its beginning and calls fn for each record, until fn returns an error. It writes nothing, takes
-// no lock, and has one record at a time in memory. If a crash has cut a write short, torn is the place where the valid records end. Of the options
-// Scan uses Files and Copied.
+// Scan reads the log in dir from its beginning and calls fn for each record, until fn returns an
+// error. It writes nothing, takes no lock, and has one record at a time in memory. If a crash has
+// cut a write short, torn is the place where the valid records end. Of the options Scan uses Files
+// and Copied.
 //
-// Errors: *CorruptionError, which wraps ErrCorrupt, for the first damaged record; the error of fn; those of the file system. A log that is being
-// written to may look damaged at its end.
+// Errors: *CorruptionError, which wraps ErrCorrupt, for the first damaged record; the error of fn;
+// those of the file system. A log that is being written to may look damaged at its end.
 func Scan(dir string, opts Options, fn func(Record) error) (torn *TornWrite, err error) {
 	opts = Options{Files: opts.Files, Copied: opts.Copied}.withDefaults()
 	all, err := listSegments(opts.Files, dir)
@@ -111,7 +113,8 @@ func Scan(dir string, opts Options, fn func(Record) error) (torn *TornWrite, err
 	case err != nil:
 		return nil, err
 	case !hasMetadata || !hasCheckpoint:
-		// A crash cannot be the reason: the first segment gets its name only after both were synced, and a log keeps them when it deletes segments.
+		// A crash cannot be the reason: the first segment gets its name only after both were
+		// synced, and a log keeps them when it deletes segments.
 		return nil, w.corruptionError(len(all)-1, end.offset,
 			errors.New("the log ends without the metadata of its member, or without a snapshot record to read from"))
 	case end.torn:
@@ -161,8 +164,9 @@ func decodeCheckpoint(data []byte) (m Checkpoint, err error) {
 	return m, err
 }
 
-// decodeEntry decodes an entry and copies its data. It does not use package proto, because a start may decode hundreds of thousands of entries.
-// decodeEntry allocates twice for each, package proto five times.
+// decodeEntry decodes an entry and copies its data. It does not use package proto, because a start
+// may decode hundreds of thousands of entries. decodeEntry allocates twice for each, package proto
+// five times.
 func decodeEntry(data []byte) (*raftpb.Entry, error) {
 	e := &struct { // the entry together with the values to which its fields point
 		raftpb.Entry

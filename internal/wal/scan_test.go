@@ -38,7 +38,8 @@ func TestScanTellsEveryRecord(t *testing.T) {
 	require.Nil(t, torn)
 	file := "0000000000000000-0000000000000000.wal"
 	for i, want := range []string{
-		"crc at offset 0", "metadata at offset 16", "snapshot record of index 0 at offset 48", "entry 1 of term 1 at offset 72",
+		"crc at offset 0", "metadata at offset 16", "snapshot record of index 0 at offset 48",
+		"entry 1 of term 1 at offset 72",
 		"entry 2 of term 1", "state with commit index 0", "state with commit index 2", "snapshot record of index 2",
 	} {
 		require.True(t, strings.HasPrefix(records[i], want), records[i])
@@ -55,8 +56,8 @@ func TestScanTellsEveryRecord(t *testing.T) {
 	require.Equal(t, []SegmentFile{{Path: filepath.Join(dir, file), Bytes: 64 << 10}}, files)
 }
 
-// TestScanFindsWhatOpenRefuses flips each byte of a log, one at a time: Scan calls it damaged if and only if Open
-// refuses it, and writes nothing.
+// TestScanFindsWhatOpenRefuses flips each byte of a log, one at a time: Scan calls it damaged if
+// and only if Open refuses it, and writes nothing.
 func TestScanFindsWhatOpenRefuses(t *testing.T) {
 	smallSegments(t, 4<<10)
 	l, sound := create(t, Options{})
@@ -122,13 +123,19 @@ func TestScanDamage(t *testing.T) {
 		want   string
 	}{
 		"a segment missing": {func(dir string) error { return os.Remove(filepath.Join(dir, all[1].name)) },
-			all[2].name + " at offset 0: segment 0000000000000001, which should be before it, is missing; the last sound record is state with commit index"},
-		"the end of a segment cut off": {func(dir string) error { return os.Truncate(filepath.Join(dir, all[0].name), 144) },
+			all[2].name +
+				" at offset 0: segment 0000000000000001, which should be before it, is missing; the last sound record is state with commit index"},
+		"the end of a segment cut off": {func(dir string) error {
+			return os.Truncate(filepath.Join(dir, all[0].name), 144)
+		},
 			all[1].name + " at offset 0: the segment does not follow on the one before"},
-		"a record of a segment cut": {func(dir string) error { return os.Truncate(filepath.Join(dir, all[0].name), 160) },
+		"a record of a segment cut": {func(dir string) error {
+			return os.Truncate(filepath.Join(dir, all[0].name), 160)
+		},
 			all[0].name + " at offset"},
 		"the first record": {func(dir string) error {
-			return os.WriteFile(filepath.Join(dir, all[0].name), bytes.Repeat([]byte{1, 0, 0, 0, 0, 0, 0, 0x87}, 64), 0o600)
+			return os.WriteFile(filepath.Join(dir, all[0].name), bytes.Repeat([]byte{1, 0, 0, 0, 0, 0, 0, 0x87}, 64),
+				0o600)
 		}, all[0].name + " at offset 0: "},
 		"no segment": {func(dir string) error {
 			for _, s := range all {

@@ -18,16 +18,20 @@ import (
 
 // segment is a file of the log.
 type segment struct {
-	name    string
-	seq     uint64 // the sequence number in the name
-	first   uint64 // the index in the name, that of the first entry
-	highest uint64 // the highest index of an entry in the segment, including replaced entries; 0 if there is none or the segment was not read
+	name  string
+	seq   uint64 // the sequence number in the name
+	first uint64 // the index in the name, that of the first entry
+	// the highest index of an entry in the segment, including replaced entries; 0 if there is none
+	// or the segment was not read
+	highest uint64
 }
 
-// segmentName returns the name of a segment, in the format of etcd (storage/wal/util.go, v3.7.3: parseWALName).
+// segmentName returns the name of a segment, in the format of etcd (storage/wal/util.go, v3.7.3:
+// parseWALName).
 func segmentName(seq, first uint64) string { return fmt.Sprintf("%016x-%016x.wal", seq, first) }
 
-// findSegments returns the segments of the log in dir, in the order of their sequence numbers. Like etcd, it ignores other files.
+// findSegments returns the segments of the log in dir, in the order of their sequence numbers. Like
+// etcd, it ignores other files.
 func findSegments(fsys files.System, dir string) ([]segment, error) {
 	entries, err := fsys.ReadDir(dir)
 	if err != nil {
@@ -36,7 +40,8 @@ func findSegments(fsys files.System, dir string) ([]segment, error) {
 	var out []segment
 	for _, e := range entries {
 		s := segment{name: e.Name()}
-		if n, err := fmt.Sscanf(s.name, "%016x-%016x.wal", &s.seq, &s.first); n != 2 || err != nil || !strings.HasSuffix(s.name, ".wal") {
+		if n, err := fmt.Sscanf(s.name, "%016x-%016x.wal", &s.seq, &s.first); n != 2 || err != nil ||
+			!strings.HasSuffix(s.name, ".wal") {
 			continue
 		}
 		out = append(out, s)
@@ -45,8 +50,9 @@ func findSegments(fsys files.System, dir string) ([]segment, error) {
 	return out, nil
 }
 
-// checkEmptyDir returns ErrOccupied unless a new log can be created in dir. It ignores temporary files, which a crash in Create leaves, and
-// lost+found, which a new volume has. The directory may be missing.
+// checkEmptyDir returns ErrOccupied unless a new log can be created in dir. It ignores temporary
+// files, which a crash in Create leaves, and lost+found, which a new volume has. The directory may
+// be missing.
 func checkEmptyDir(fsys files.System, dir string) error {
 	entries, err := fsys.ReadDir(dir)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -63,7 +69,8 @@ func checkEmptyDir(fsys files.System, dir string) error {
 	return nil
 }
 
-// lockNewestSegment locks the segment that is written to. It fails with ErrLocked if another process has the log open.
+// lockNewestSegment locks the segment that is written to. It fails with ErrLocked if another
+// process has the log open.
 func lockNewestSegment(fsys files.System, dir string) (files.File, error) {
 	all, err := listSegments(fsys, dir)
 	if err != nil {
@@ -93,12 +100,14 @@ func lockSegment(fsys files.System, path string) (files.File, error) {
 	return f, err
 }
 
-// segmentPipeline creates the next segment in advance, while the log still writes to the one before. It does so on its own goroutine, because a file
-// system may take long to allocate the file, and appends must not wait for that. It also fills the next segment with zeros, as fast as the log
-// grows: see pageWriter.writeZerosAhead. With Options.Inline it has no goroutine, creates the segment when it is needed, and writes no zeros.
+// segmentPipeline creates the next segment in advance, while the log still writes to the one
+// before. It does so on its own goroutine, because a file system may take long to allocate the
+// file, and appends must not wait for that. It also fills the next segment with zeros, as fast as
+// the log grows: see pageWriter.writeZerosAhead. With Options.Inline it has no goroutine, creates
+// the segment when it is needed, and writes no zeros.
 //
-// Before it writes zeros, it removes as much of the previous segment from the page cache, so that the zeros get these pages. The segment in use stays
-// cached, because a restart reads it.
+// Before it writes zeros, it removes as much of the previous segment from the page cache, so that
+// the zeros get these pages. The segment in use stays cached, because a restart reads it.
 type segmentPipeline struct {
 	fsys  files.System
 	dir   string
@@ -111,7 +120,8 @@ type segmentPipeline struct {
 	running sync.WaitGroup
 }
 
-// spareSegment is an empty locked file for the next segment, or the error that prevented its creation.
+// spareSegment is an empty locked file for the next segment, or the error that prevented its
+// creation.
 type spareSegment struct {
 	file *files.PendingFile
 	err  error
@@ -131,8 +141,8 @@ func newSegmentPipeline(opts Options, dir string) *segmentPipeline {
 	return s
 }
 
-// run keeps one spare segment ready until ctx ends. It passes the segment to nextSegment when an append needs it, and fills it with
-// zeros until then.
+// run keeps one spare segment ready until ctx ends. It passes the segment to nextSegment when an
+// append needs it, and fills it with zeros until then.
 func (s *segmentPipeline) run(ctx context.Context) {
 	for {
 		next := s.createSegment()
@@ -161,8 +171,8 @@ func (s *segmentPipeline) run(ctx context.Context) {
 	}
 }
 
-// writeZeros fills the next part of the segment with zeros. After an error the segment must not be used: on some file systems it then has old content
-// of the disk, which may look like records.
+// writeZeros fills the next part of the segment with zeros. After an error the segment must not be
+// used: on some file systems it then has old content of the disk, which may look like records.
 func (n *spareSegment) writeZeros(size int64) error {
 	if n.err != nil || n.zeroed >= size {
 		return nil
@@ -183,8 +193,9 @@ func (s *segmentPipeline) replaceSegment(old spareSegment) spareSegment {
 	return s.createSegment()
 }
 
-// noteGrowth tells the pipeline that the segment in use has grown from one size to another. For each zeroBytes of growth, the pipeline writes as many
-// zeros to the next segment. Growth at the end of a segment is ignored, so that the pipeline is not busy when the next segment is needed.
+// noteGrowth tells the pipeline that the segment in use has grown from one size to another. For
+// each zeroBytes of growth, the pipeline writes as many zeros to the next segment. Growth at the
+// end of a segment is ignored, so that the pipeline is not busy when the next segment is needed.
 // previous is the path of the segment before the one in use, empty if there is none.
 func (s *segmentPipeline) noteGrowth(from, to int64, previous string) {
 	for range min(to, s.bytes-2*zeroBytes)/zeroBytes - from/zeroBytes {
@@ -195,15 +206,16 @@ func (s *segmentPipeline) noteGrowth(from, to int64, previous string) {
 	}
 }
 
-// nextSegment returns the next segment. The caller gives the file its final name before it calls nextSegment again.
+// nextSegment returns the next segment. The caller gives the file its final name before it calls
+// nextSegment again.
 func (s *segmentPipeline) nextSegment() spareSegment {
 	if s.made == nil {
 		return s.createSegment()
 	}
 	next := <-s.made
 	if next.err != nil {
-		// This attempt to create a segment was made long ago, when the present segment was begun. The disk may have room now, so the result of
-		// a second attempt counts.
+		// This attempt to create a segment was made long ago, when the present segment was begun.
+		// The disk may have room now, so the result of a second attempt counts.
 		next = <-s.made
 	}
 	return next
@@ -236,9 +248,9 @@ func (s *segmentPipeline) createSegment() (next spareSegment) {
 	return spareSegment{file: file}
 }
 
-// purger deletes released segments. It does so on its own goroutine, because deleting a large file can take as long as many
-// fsyncs. With Options.Inline it has no goroutine and deletes them at once. With Options.Retain it passes them to a retainer, which
-// deletes them later.
+// purger deletes released segments. It does so on its own goroutine, because deleting a large file
+// can take as long as many fsyncs. With Options.Inline it has no goroutine and deletes them at
+// once. With Options.Retain it passes them to a retainer, which deletes them later.
 type purger struct {
 	lg          *zap.Logger
 	fsys        files.System
@@ -293,8 +305,8 @@ func (p *purger) releaseUpTo(index uint64) {
 	p.wakeUp()
 }
 
-// stop waits until the segments that were released before are deleted. Segments that the retainer still has stay; the next start deletes them at
-// its first release.
+// stop waits until the segments that were released before are deleted. Segments that the retainer
+// still has stay; the next start deletes them at its first release.
 func (p *purger) stop() {
 	p.mu.Lock()
 	p.mu.stopped = true
@@ -319,7 +331,8 @@ func (p *purger) run() {
 	}
 }
 
-// purgeOrWarn calls purge and logs its error. The member goes on, because the next release tries again.
+// purgeOrWarn calls purge and logs its error. The member goes on, because the next release tries
+// again.
 func (p *purger) purgeOrWarn(index uint64) {
 	if err := p.purge(index); err != nil {
 		p.lg.Warn("cannot delete released raft log segments; check the permissions of the directory",
@@ -327,7 +340,8 @@ func (p *purger) purgeOrWarn(index uint64) {
 	}
 }
 
-// purge deletes segments that only hold entries at or below index, oldest first, while there are more than maxSegments.
+// purge deletes segments that only hold entries at or below index, oldest first, while there are
+// more than maxSegments.
 func (p *purger) purge(index uint64) error {
 	if p.maxSegments == 0 {
 		return nil
@@ -366,8 +380,8 @@ func (p *purger) discardSegment(s segment) error {
 	return nil
 }
 
-// countReleasable returns how many of the oldest segments a restart does not need, if there is a checkpoint at index. The first segment that it needs
-// is the last one that begins below index.
+// countReleasable returns how many of the oldest segments a restart does not need, if there is a
+// checkpoint at index. The first segment that it needs is the last one that begins below index.
 func countReleasable(all []segment, index uint64) int {
 	firstNeeded := 0
 	for i, s := range all {
@@ -379,8 +393,8 @@ func countReleasable(all []segment, index uint64) int {
 	return firstNeeded
 }
 
-// removeSegment deletes a segment and syncs the directory. Otherwise a crash could bring back this segment but not the next ones, which would
-// look like a missing segment.
+// removeSegment deletes a segment and syncs the directory. Otherwise a crash could bring back this
+// segment but not the next ones, which would look like a missing segment.
 func (p *purger) removeSegment(path string) error {
 	if err := p.fsys.Remove(path); err != nil {
 		return err

@@ -11,7 +11,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/pagecache"
 )
 
-// TestPreviousSegmentLeavesCache fills one segment and most of the next. The first leaves the page cache, stays locked, and can be read.
+// TestPreviousSegmentLeavesCache fills one segment and most of the next. The first leaves the page
+// cache, stays locked, and can be read.
 func TestPreviousSegmentLeavesCache(t *testing.T) {
 	const segment = 8 * zeroBytes
 	smallSegments(t, segment)
@@ -19,12 +20,14 @@ func TestPreviousSegmentLeavesCache(t *testing.T) {
 	last := uint64(0)
 	for len(l.appender.segments) == 1 || l.appender.encoder.offset < segment-2*zeroBytes {
 		last++
-		require.NoError(t, l.Append(hardState(1, 1, last-1), []*raftpb.Entry{{Index: new(last), Term: new(uint64(1)), Data: make([]byte, zeroBytes/4)}}))
+		require.NoError(t, l.Append(hardState(1, 1, last-1),
+			[]*raftpb.Entry{{Index: new(last), Term: new(uint64(1)), Data: make([]byte, zeroBytes/4)}}))
 	}
 	first := filepath.Join(dir, l.appender.segments[0].name)
 	keepsAll := pagecache.KeepsAll(t)
 	for offset := int64(0); offset < segment/2; offset += zeroBytes {
-		require.Eventually(t, func() bool { return keepsAll || !pagecache.Has(t, first, offset) }, time.Minute, time.Millisecond, "at %d", offset)
+		require.Eventually(t, func() bool { return keepsAll || !pagecache.Has(t, first, offset) }, time.Minute,
+			time.Millisecond, "at %d", offset)
 	}
 	require.True(t, pagecache.Has(t, l.appender.encoder.path, 0), "a restart reads the segment in use")
 	_, err := lockSegment(l.appender.fsys, first)

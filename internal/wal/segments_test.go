@@ -19,8 +19,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// TestCopyOfALogInUse opens logs of which each page was copied before something was written to it, and the next page afterwards. What
-// the pages before it hold is kept.
+// TestCopyOfALogInUse opens logs of which each page was copied before something was written to it,
+// and the next page afterwards. What the pages before it hold is kept.
 func TestCopyOfALogInUse(t *testing.T) {
 	smallSegments(t, 128<<10)
 	l, image := create(t, Options{})
@@ -49,7 +49,8 @@ func TestCopyOfALogInUse(t *testing.T) {
 		l, r := open(t, dir, 0, Options{Copied: true})
 		last := uint64(len(r.Entries))
 		require.Equal(t, fmt.Sprintf("1-%d@1", last), indexes(r.Entries))
-		require.Contains(t, []int{synced, synced + 1}, int(last), "page at %d: all that was synced, and perhaps an entry without its state", page)
+		require.Contains(t, []int{synced, synced + 1}, int(last),
+			"page at %d: all that was synced, and perhaps an entry without its state", page)
 		require.NoError(t, l.Append(hardState(2, 7, last-1), entries(2, last+1, last+1)))
 		require.NoError(t, l.Close())
 		l, r = open(t, dir, 0, Options{}) // it is an ordinary log from then on
@@ -58,7 +59,8 @@ func TestCopyOfALogInUse(t *testing.T) {
 	}
 }
 
-// TestRetainedSegments: released segments stay, for a copy that has begun, and a start does without them.
+// TestRetainedSegments: released segments stay, for a copy that has begun, and a start does without
+// them.
 func TestRetainedSegments(t *testing.T) {
 	smallSegments(t, 4<<10)
 	l, dir := create(t, Options{Retain: true, MaxWALs: 2})
@@ -89,7 +91,8 @@ func TestRetainedSegments(t *testing.T) {
 	require.NoError(t, l.Close())
 }
 
-// TestStartSkipsOlderSegments: a start goes back only as far as the last checkpoint, however many segments the log keeps.
+// TestStartSkipsOlderSegments: a start goes back only as far as the last checkpoint, however many
+// segments the log keeps.
 func TestStartSkipsOlderSegments(t *testing.T) {
 	smallSegments(t, 4<<10)
 	opts := Options{Retain: true, MaxWALs: 100}
@@ -116,15 +119,17 @@ func TestStartSkipsOlderSegments(t *testing.T) {
 	require.ErrorIs(t, err, ErrCorrupt)
 }
 
-// TestSkippedSegmentDecides: only the first segment shows that a snapshot record in the second one has replaced the log, as etcd writes it. The
-// replaced entries must not come back for an engine that is ahead of the log.
+// TestSkippedSegmentDecides: only the first segment shows that a snapshot record in the second one
+// has replaced the log, as etcd writes it. The replaced entries must not come back for an engine
+// that is ahead of the log.
 func TestSkippedSegmentDecides(t *testing.T) {
 	l, dir := create(t, Options{})
 	a := l.appender
 	require.NoError(t, a.appendEntries(hardState(1, 0, 5), entries(1, 1, 9)))
 	require.NoError(t, a.cut(10, nil))
 	require.NoError(t, a.appendEntries(hardState(1, 0, 5), entries(1, 10, 20)))
-	require.NoError(t, a.encoder.encodeMessage(snapshotType, &walpb.Snapshot{Index: new(uint64(9)), Term: new(uint64(2)), ConfState: &raftpb.ConfState{}}))
+	require.NoError(t, a.encoder.encodeMessage(snapshotType,
+		&walpb.Snapshot{Index: new(uint64(9)), Term: new(uint64(2)), ConfState: &raftpb.ConfState{}}))
 	require.NoError(t, a.appendEntries(hardState(2, 0, 9), nil))
 	require.NoError(t, l.Close())
 
@@ -170,8 +175,8 @@ func (z *zeroRecorder) WriteAt(b []byte, at int64) (int, error) {
 	return z.File.WriteAt(b, at)
 }
 
-// TestZerosAhead appends small entries. Nearly all of them must go where zeros were written before, and no zeros may go over records
-// or behind the end of the segment.
+// TestZerosAhead appends small entries. Nearly all of them must go where zeros were written before,
+// and no zeros may go over records or behind the end of the segment.
 func TestZerosAhead(t *testing.T) {
 	const segment = 3<<20 + 12345
 	smallSegments(t, segment)
@@ -182,7 +187,8 @@ func TestZerosAhead(t *testing.T) {
 	for len(l.appender.segments) == 1 {
 		last++
 		prepared := recorder.end
-		require.NoError(t, l.Append(hardState(1, 1, last-1), []*raftpb.Entry{{Index: &last, Term: new(uint64(1)), Data: make([]byte, 8000)}}))
+		require.NoError(t, l.Append(hardState(1, 1, last-1),
+			[]*raftpb.Entry{{Index: &last, Term: new(uint64(1)), Data: make([]byte, 8000)}}))
 		if l.appender.encoder.offset > prepared {
 			over++
 		}
@@ -213,7 +219,8 @@ func newSpare(t *testing.T, size int64) *files.PendingFile {
 	return file
 }
 
-// TestCreateWhileChildrenStart: a child holds the locks of this process until it runs its own program.
+// TestCreateWhileChildrenStart: a child holds the locks of this process until it runs its own
+// program.
 func TestCreateWhileChildrenStart(t *testing.T) {
 	smallSegments(t, 4<<10)
 	ctx, cancel := context.WithCancel(t.Context())

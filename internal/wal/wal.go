@@ -1,21 +1,25 @@
-// Package wal is the durable raft log of a member, in the format and directory layout of etcd's write-ahead log. It can be
-// opened after any crash, and refuses a damaged log. etcd can read its logs, and it can read etcd's.
+// Package wal is the durable raft log of a member, in the format and directory layout of etcd's
+// write-ahead log. It can be opened after any crash, and refuses a damaged log. etcd can read its
+// logs, and it can read etcd's.
 //
-// A log is a directory of segments, named after their sequence number and the index of their first entry:
+// A log is a directory of segments, named after their sequence number and the index of their first
+// entry:
 //
 //	member/wal/0000000000000000-0000000000000000.wal   crc, metadata, checkpoint 0, entries, hard states ...
 //	member/wal/0000000000000001-00000000000186a3.wal   crc, metadata, hard state, entries, checkpoints ...
 //	member/wal/0.tmp                                   the next segment, preallocated, where a file needs a name
 //
-// A record is preceded by its length in eight bytes and aligned to eight bytes. Its checksum covers its data and the
-// checksum of the record before, and so everything before it in the log.
+// A record is preceded by its length in eight bytes and aligned to eight bytes. Its checksum covers
+// its data and the checksum of the record before, and so everything before it in the log.
 //
-// Records are only appended. The type LogicalLog computes which entries the log has after all its records: an entry replaces all
-// earlier entries from its index on, and an installed snapshot replaces everything.
+// Records are only appended. The type LogicalLog computes which entries the log has after all its
+// records: an entry replaces all earlier entries from its index on, and an installed snapshot
+// replaces everything.
 //
-// A crash may leave an incomplete record at the end. Open cuts it off, because it was never synced, and so never acknowledged to
-// another member. Any other unreadable record is damage, and Open fails with an error that names the file. A member must not start
-// without entries that it has acknowledged, because the cluster could then lose committed writes.
+// A crash may leave an incomplete record at the end. Open cuts it off, because it was never synced,
+// and so never acknowledged to another member. Any other unreadable record is damage, and Open
+// fails with an error that names the file. A member must not start without entries that it has
+// acknowledged, because the cluster could then lose committed writes.
 package wal
 
 import (
@@ -62,8 +66,8 @@ func withAdvice(err error) error {
 // DefaultSegmentBytes is etcd's SegmentSizeBytes (storage/wal/wal.go, v3.7.3).
 const DefaultSegmentBytes = 64 * 1000 * 1000
 
-// Metadata identifies the member and the cluster that the log belongs to. It is written at the head of each segment, as
-// etcd's etcdserverpb.Metadata.
+// Metadata identifies the member and the cluster that the log belongs to. It is written at the head
+// of each segment, as etcd's etcdserverpb.Metadata.
 type Metadata struct{ NodeID, ClusterID uint64 }
 
 // Options of a log.
@@ -72,22 +76,24 @@ type Options struct {
 	Files files.System
 	// SegmentBytes is the size at which a segment ends; 0 is DefaultSegmentBytes.
 	SegmentBytes int64
-	// Inline creates spare segments and deletes released ones within the calls that need it, and not on separate goroutines.
-	// This makes a simulation reproducible.
+	// Inline creates spare segments and deletes released ones within the calls that need it, and
+	// not on separate goroutines. This makes a simulation reproducible.
 	Inline bool
-	// UnsafeNoFsync leaves it to the operating system when data is written to the disk. A crash of the machine then loses
-	// acknowledged writes.
+	// UnsafeNoFsync leaves it to the operating system when data is written to the disk. A crash of
+	// the machine then loses acknowledged writes.
 	UnsafeNoFsync bool
-	// MaxWALs is the number of segments to keep. If there are more, the log deletes released segments, oldest first. It never
-	// deletes segments that a restart needs. 0 keeps all segments.
+	// MaxWALs is the number of segments to keep. If there are more, the log deletes released
+	// segments, oldest first. It never deletes segments that a restart needs. 0 keeps all segments.
 	MaxWALs uint
-	// Retain keeps each released segment for files.RetainFor longer, for programs that copy the directory while the log is open.
-	// Open then reads only the segments that it needs.
+	// Retain keeps each released segment for files.RetainFor longer, for programs that copy the
+	// directory while the log is open. Open then reads only the segments that it needs.
 	Retain bool
-	// Copied says that the directory is a copy that was made while the log was open. The end of such a copy can have holes. So Open
-	// uses only the records before the first unsound one. They include everything that was acknowledged when the copying began.
+	// Copied says that the directory is a copy that was made while the log was open. The end of
+	// such a copy can have holes. So Open uses only the records before the first unsound one. They
+	// include everything that was acknowledged when the copying began.
 	Copied bool
-	// Reached is an index that the log or the engine had reached before. If both end earlier, Open fails with ErrCorrupt.
+	// Reached is an index that the log or the engine had reached before. If both end earlier, Open
+	// fails with ErrCorrupt.
 	Reached uint64
 }
 
@@ -100,8 +106,9 @@ func (o Options) withDefaults() Options {
 	return o
 }
 
-// Checkpoint is the index and the term of an entry. It records that the engine has durably applied all entries up to this one, so that a start
-// needs only the following entries. In etcd's format it is a snapshot record.
+// Checkpoint is the index and the term of an entry. It records that the engine has durably applied
+// all entries up to this one, so that a start needs only the following entries. In etcd's format it
+// is a snapshot record.
 type Checkpoint struct{ Index, Term uint64 }
 
 // Restored is the content that Open has read from a log.
@@ -112,7 +119,8 @@ type Restored struct {
 	Entries    []*raftpb.Entry   // the entries after the checkpoint, without a gap
 }
 
-// Term returns the term of the entry at an index. It knows only the entry of the checkpoint and Entries; found is false for all others.
+// Term returns the term of the entry at an index. It knows only the entry of the checkpoint and
+// Entries; found is false for all others.
 func (r *Restored) Term(index uint64) (term uint64, found bool) {
 	switch last := r.Checkpoint.Index + uint64(len(r.Entries)); {
 	case index == r.Checkpoint.Index:
@@ -123,7 +131,8 @@ func (r *Restored) Term(index uint64) (term uint64, found bool) {
 	return r.Entries[index-r.Checkpoint.Index-1].GetTerm(), true
 }
 
-// Log is an open raft log. Append, Checkpoint, Install, Release and Close must be called one at a time.
+// Log is an open raft log. Append, Checkpoint, Install, Release and Close must be called one at a
+// time.
 type Log struct {
 	dir      string
 	appender *appender
@@ -137,11 +146,14 @@ type Log struct {
 // Exist reports whether dir holds a log. It returns false if a crash has interrupted Create.
 func Exist(fsys files.System, dir string) bool {
 	entries, err := fsys.ReadDir(dir)
-	return err == nil && slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return strings.HasSuffix(e.Name(), ".wal") })
+	return err == nil && slices.ContainsFunc(entries, func(e fs.DirEntry) bool {
+		return strings.HasSuffix(e.Name(), ".wal")
+	})
 }
 
-// Create makes a new log in dir, whose parent must exist, and opens it. A crash leaves either the whole log or none. Create
-// fails with ErrExists if there is a log, and with ErrOccupied if dir holds other files than those of an interrupted Create.
+// Create makes a new log in dir, whose parent must exist, and opens it. A crash leaves either the
+// whole log or none. Create fails with ErrExists if there is a log, and with ErrOccupied if dir
+// holds other files than those of an interrupted Create.
 func Create(lg *zap.Logger, dir string, md Metadata, opts Options) (*Log, error) {
 	l, err := createLog(lg, dir, md, opts.withDefaults())
 	if err != nil {
@@ -176,10 +188,11 @@ func createLog(lg *zap.Logger, dir string, md Metadata, opts Options) (*Log, err
 	return newLog(t, opts), nil
 }
 
-// Open opens the log in dir and reads it from the newest checkpoint that is not above applied, the index that the engine has
-// applied. It cuts off a record at the end that a crash has torn, and keeps a copy of the segment as it was, with the suffix
-// ".broken". It fails with ErrCorrupt, ErrLocked or ErrNoCheckpoint. Restored.Metadata identifies the owner of the log. Open does
-// not check it; a caller that knows its own identity must compare.
+// Open opens the log in dir and reads it from the newest checkpoint that is not above applied, the
+// index that the engine has applied. It cuts off a record at the end that a crash has torn, and
+// keeps a copy of the segment as it was, with the suffix ".broken". It fails with ErrCorrupt,
+// ErrLocked or ErrNoCheckpoint. Restored.Metadata identifies the owner of the log. Open does not
+// check it; a caller that knows its own identity must compare.
 func Open(lg *zap.Logger, dir string, applied uint64, opts Options) (*Log, *Restored, error) {
 	l, r, err := openLog(lg, dir, applied, opts.withDefaults())
 	if err != nil {
@@ -225,8 +238,9 @@ func newLog(t *appender, opts Options) *Log {
 	return &Log{dir: t.dir, appender: t, purger: newPurger(t.lg, t.dir, opts)}
 }
 
-// write calls run, which writes to the log, unless an earlier write has failed. After an error it returns the same error for all later writes:
-// the content on disk is then unknown, so nothing may be appended to it. operation is a phrase for error texts, such as "append to".
+// write calls run, which writes to the log, unless an earlier write has failed. After an error it
+// returns the same error for all later writes: the content on disk is then unknown, so nothing may
+// be appended to it. operation is a phrase for error texts, such as "append to".
 func (l *Log) write(operation string, run func() error) error {
 	if l.failed != nil {
 		return fmt.Errorf("%s raft log %s after a failed write: %w", operation, l.dir, l.failed)
@@ -237,13 +251,14 @@ func (l *Log) write(operation string, run func() error) error {
 	return l.failed
 }
 
-// Append writes a hard state (nil if unchanged) and entries. It syncs them, unless only the commit index has changed. After an error, all
-// later writes to the log fail with the same error.
+// Append writes a hard state (nil if unchanged) and entries. It syncs them, unless only the commit
+// index has changed. After an error, all later writes to the log fail with the same error.
 func (l *Log) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 	return l.write("append to", func() (err error) {
 		if hs == nil && len(ents) > 0 {
-			// Each append with entries ends with a hard state, even an unchanged one. So a reader knows which records were synced together, and
-			// can distinguish damage from an append that a crash has interrupted: see syncTracker.
+			// Each append with entries ends with a hard state, even an unchanged one. So a reader
+			// knows which records were synced together, and can distinguish damage from an append
+			// that a crash has interrupted: see syncTracker.
 			hs = l.hs
 		}
 		if ents, err = l.appendBeforeChanges(hs, ents); err == nil {
@@ -257,20 +272,24 @@ func (l *Log) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 	})
 }
 
-// Committed returns an index up to which all entries are committed and durable on this member, in the log or in an installed snapshot. Any
-// goroutine may call it.
+// Committed returns an index up to which all entries are committed and durable on this member, in
+// the log or in an installed snapshot. Any goroutine may call it.
 func (l *Log) Committed() uint64 { return l.committed.Load() }
 
-// appendBeforeChanges splits an append at its membership changes. For each change it writes the entries in front of the change, with a hard state
-// that has the commit index up to there. It returns the entries from the last change on, which the caller writes. Raft proposes a change only after
-// it has applied the previous one. So wherever a crash cuts off the log, at most one change is above the log's commit index.
+// appendBeforeChanges splits an append at its membership changes. For each change it writes the
+// entries in front of the change, with a hard state that has the commit index up to there. It
+// returns the entries from the last change on, which the caller writes. Raft proposes a change only
+// after it has applied the previous one. So wherever a crash cuts off the log, at most one change
+// is above the log's commit index.
 //
-// A member with two such changes in its log would start with a configuration that is two changes old, and raft refuses to
-// campaign only if a change is committed and not applied (raft.go of v3.7.0: hasUnappliedConfChanges). Majorities of
-// configurations that are two changes apart need not overlap, so two leaders could acknowledge writes.
+// A member with two such changes in its log would start with a configuration that is two changes
+// old, and raft refuses to campaign only if a change is committed and not applied (raft.go of
+// v3.7.0: hasUnappliedConfChanges). Majorities of configurations that are two changes apart need
+// not overlap, so two leaders could acknowledge writes.
 //
-// The first write of a new cluster is not split. It has a membership change for each initial member, and its hard state comes last. If a crash cuts
-// it off, the log has no hard state, and the next start writes everything again. With a hard state and only some of the changes, the member
+// The first write of a new cluster is not split. It has a membership change for each initial
+// member, and its hard state comes last. If a crash cuts it off, the log has no hard state, and the
+// next start writes everything again. With a hard state and only some of the changes, the member
 // would start in a cluster of fewer members, or alone.
 func (l *Log) appendBeforeChanges(hs *raftpb.HardState, ents []*raftpb.Entry) ([]*raftpb.Entry, error) {
 	if l.appender.state.GetTerm() == 0 { // the first write
@@ -290,13 +309,16 @@ func (l *Log) appendBeforeChanges(hs *raftpb.HardState, ents []*raftpb.Entry) ([
 	return ents, nil
 }
 
-// Sync makes everything durable that was appended, including a commit index that Append has not synced.
+// Sync makes everything durable that was appended, including a commit index that Append has not
+// synced.
 func (l *Log) Sync() error { return l.write("sync", l.appender.sync) }
 
-// Checkpoint records and syncs that the engine has durably applied all entries up to index. A start then needs only the following entries.
+// Checkpoint records and syncs that the engine has durably applied all entries up to index. A start
+// then needs only the following entries.
 func (l *Log) Checkpoint(index, term uint64, cs *raftpb.ConfState) error {
 	if index > l.appender.last && l.failed == nil {
-		return fmt.Errorf("record a checkpoint at index %d in raft log %s: its last entry is %d", index, l.dir, l.appender.last)
+		return fmt.Errorf("record a checkpoint at index %d in raft log %s: its last entry is %d", index, l.dir,
+			l.appender.last)
 	}
 	return l.write(fmt.Sprintf("record a checkpoint at index %d in", index), func() error {
 		l.raiseCommit(index)
@@ -304,16 +326,18 @@ func (l *Log) Checkpoint(index, term uint64, cs *raftpb.ConfState) error {
 	})
 }
 
-// raiseCommit raises the commit index of the hard state to index, if it is lower. A reader ignores checkpoints above the commit index, and the
-// log may not have the newest commit index yet, because raft does not write each one.
+// raiseCommit raises the commit index of the hard state to index, if it is lower. A reader ignores
+// checkpoints above the commit index, and the log may not have the newest commit index yet, because
+// raft does not write each one.
 func (l *Log) raiseCommit(index uint64) {
 	if l.hs.GetCommit() < index {
 		l.hs = &raftpb.HardState{Term: new(l.hs.GetTerm()), Vote: new(l.hs.GetVote()), Commit: &index}
 	}
 }
 
-// Install records and syncs that a snapshot of another member, at the committed index, replaces the whole log. The next entry must be that after
-// index. The snapshot itself must already be durable elsewhere. A crash leaves either the old log or the new one.
+// Install records and syncs that a snapshot of another member, at the committed index, replaces the
+// whole log. The next entry must be that after index. The snapshot itself must already be durable
+// elsewhere. A crash leaves either the old log or the new one.
 func (l *Log) Install(index, term uint64, cs *raftpb.ConfState) error {
 	return l.write(fmt.Sprintf("install index %d in", index), func() error {
 		l.raiseCommit(index)
@@ -325,8 +349,8 @@ func (l *Log) Install(index, term uint64, cs *raftpb.ConfState) error {
 	})
 }
 
-// Release allows to delete the segments that only hold entries at or below index, which must not be above the last checkpoint. They
-// are deleted in the background, see Options.MaxWALs.
+// Release allows to delete the segments that only hold entries at or below index, which must not be
+// above the last checkpoint. They are deleted in the background, see Options.MaxWALs.
 func (l *Log) Release(index uint64) error {
 	if err := l.appender.releaseSegments(index); err != nil {
 		return fmt.Errorf("release raft log %s up to index %d: %w", l.dir, index, err)
@@ -335,18 +359,20 @@ func (l *Log) Release(index uint64) error {
 	return nil
 }
 
-// Close syncs and closes the log, and waits for deletions in progress. After a failed write it closes the log without a sync.
+// Close syncs and closes the log, and waits for deletions in progress. After a failed write it
+// closes the log without a sync.
 func (l *Log) Close() error {
 	l.purger.stop()
-	// After a failed sync, another sync may succeed without writing the lost data, see rewriteUnsynced.
+	// After a failed sync, another sync may succeed without writing the lost data, see
+	// rewriteUnsynced.
 	if err := l.appender.close(l.failed == nil); err != nil {
 		return fmt.Errorf("close raft log %s: %w", l.dir, err)
 	}
 	return nil
 }
 
-// metrics are etcd's metrics of its log, under the same names, so that dashboards for etcd work. In a program that also links etcd's package, such
-// as a test, both packages share these metrics.
+// metrics are etcd's metrics of its log, under the same names, so that dashboards for etcd work. In
+// a program that also links etcd's package, such as a test, both packages share these metrics.
 type metrics struct {
 	syncSeconds, writeSeconds prometheus.Histogram
 	bytes                     prometheus.Gauge
@@ -359,14 +385,17 @@ func newMetrics() metrics {
 			Buckets: prometheus.ExponentialBuckets(0.001, 2, 14)}))
 	}
 	return metrics{
-		syncSeconds:  seconds("etcd_disk_wal_fsync_duration_seconds", "The latency distributions of fsync called by WAL."),
-		writeSeconds: seconds("etcd_disk_wal_write_duration_seconds", "The latency distributions of write called by WAL."),
+		syncSeconds: seconds("etcd_disk_wal_fsync_duration_seconds",
+			"The latency distributions of fsync called by WAL."),
+		writeSeconds: seconds("etcd_disk_wal_write_duration_seconds",
+			"The latency distributions of write called by WAL."),
 		bytes: registerMetric(prometheus.NewGauge(prometheus.GaugeOpts{Name: "etcd_disk_wal_write_bytes_total",
 			Help: "Total number of bytes written in WAL."})),
 	}
 }
 
-// registerMetric registers c and returns it. If another metric is registered under the same name, it returns that one.
+// registerMetric registers c and returns it. If another metric is registered under the same name,
+// it returns that one.
 func registerMetric[C prometheus.Collector](c C) C {
 	var already prometheus.AlreadyRegisteredError
 	if errors.As(prometheus.Register(c), &already) {

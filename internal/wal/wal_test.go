@@ -19,8 +19,8 @@ import (
 
 var testMetadata = Metadata{NodeID: 0x1234, ClusterID: 0x5678}
 
-// smallSegments makes segments of the given size until the test ends, ours and etcd's. The size is a variable of etcd's
-// package, so tests that need it are not parallel.
+// smallSegments makes segments of the given size until the test ends, ours and etcd's. The size is
+// a variable of etcd's package, so tests that need it are not parallel.
 func smallSegments(t testing.TB, bytes int64) {
 	old := wal.SegmentSizeBytes
 	wal.SegmentSizeBytes = bytes
@@ -36,7 +36,8 @@ func sized(opts Options) Options {
 func entries(term, from, to uint64) []*raftpb.Entry {
 	var ents []*raftpb.Entry
 	for i := from; i <= to; i++ {
-		ents = append(ents, &raftpb.Entry{Term: &term, Index: new(i), Data: fmt.Appendf(nil, "entry %d of term %d", i, term)})
+		ents = append(ents,
+			&raftpb.Entry{Term: &term, Index: new(i), Data: fmt.Appendf(nil, "entry %d of term %d", i, term)})
 	}
 	return ents
 }
@@ -104,11 +105,17 @@ func TestWritesAreReadBack(t *testing.T) {
 	require.NoError(t, l.Append(hardState(2, 0, 13), nil))
 	require.NoError(t, l.Close())
 
-	for applied, want := range map[uint64]string{0: "1-14@1 15-16@2", 11: "1-14@1 15-16@2", 12: "13-14@1 15-16@2", 16: "13-14@1 15-16@2"} {
+	for applied, want := range map[uint64]string{
+		0:  "1-14@1 15-16@2",
+		11: "1-14@1 15-16@2",
+		12: "13-14@1 15-16@2",
+		16: "13-14@1 15-16@2",
+	} {
 		l, r := open(t, dir, applied, Options{})
 		require.Equal(t, want, indexes(r.Entries), "applied %d", applied)
 		require.Equal(t, testMetadata, r.Metadata)
-		require.Equal(t, []uint64{2, 0, 13}, []uint64{r.HardState.GetTerm(), r.HardState.GetVote(), r.HardState.GetCommit()})
+		require.Equal(t, []uint64{2, 0, 13},
+			[]uint64{r.HardState.GetTerm(), r.HardState.GetVote(), r.HardState.GetCommit()})
 		require.NoError(t, l.Close())
 	}
 }
@@ -139,8 +146,8 @@ func TestCreateAfterCrashInCreate(t *testing.T) {
 	require.NoError(t, l.Close())
 }
 
-// TestMarkCountsWithoutItsCommit marks an index above the commit index that was last written, as after a restart
-// whose commit index comes from the engine.
+// TestMarkCountsWithoutItsCommit marks an index above the commit index that was last written, as
+// after a restart whose commit index comes from the engine.
 func TestMarkCountsWithoutItsCommit(t *testing.T) {
 	smallSegments(t, 64<<10)
 	l, dir := create(t, Options{})
@@ -192,7 +199,8 @@ func TestReleaseDeletesWhatNoRestartNeeds(t *testing.T) {
 	}
 }
 
-// TestHardStateSurvivesReleaseAfterRestart fills segments after a restart without ever writing a hard state.
+// TestHardStateSurvivesReleaseAfterRestart fills segments after a restart without ever writing a
+// hard state.
 func TestHardStateSurvivesReleaseAfterRestart(t *testing.T) {
 	smallSegments(t, 4<<10)
 	l, dir := create(t, Options{})
@@ -223,7 +231,8 @@ func TestForeignMetadataIsRefused(t *testing.T) {
 	}
 }
 
-// TestCreateLeavesWhatIsNotOurs creates a log in directories that hold other files. Create refuses and leaves them alone.
+// TestCreateLeavesWhatIsNotOurs creates a log in directories that hold other files. Create refuses
+// and leaves them alone.
 func TestCreateLeavesWhatIsNotOurs(t *testing.T) {
 	smallSegments(t, 16<<10)
 	for _, name := range []string{"wal/mine/precious", "wal/notes", "wal/dir.tmp/notes"} {
@@ -233,7 +242,8 @@ func TestCreateLeavesWhatIsNotOurs(t *testing.T) {
 		require.NoError(t, os.WriteFile(path, []byte("x"), 0o600))
 		_, err := Create(zap.NewNop(), filepath.Join(parent, "wal"), testMetadata, sized(Options{}))
 		require.ErrorIs(t, err, ErrOccupied)
-		require.ErrorContains(t, err, filepath.Join(parent, strings.Split(name, "/")[0])+" holds "+strings.Split(name, "/")[1])
+		require.ErrorContains(t, err,
+			filepath.Join(parent, strings.Split(name, "/")[0])+" holds "+strings.Split(name, "/")[1])
 		require.FileExists(t, path)
 	}
 	file := filepath.Join(t.TempDir(), "wal")
@@ -250,8 +260,8 @@ func TestCreateLeavesWhatIsNotOurs(t *testing.T) {
 	require.NoError(t, l.Close())
 }
 
-// TestNothingIsWrittenAfterAFailure takes the directory away while a segment is begun, and gives it back. What is
-// written then would be in a segment that has no name.
+// TestNothingIsWrittenAfterAFailure takes the directory away while a segment is begun, and gives it
+// back. What is written then would be in a segment that has no name.
 func TestNothingIsWrittenAfterAFailure(t *testing.T) {
 	smallSegments(t, 4<<10)
 	l, dir := create(t, Options{})
@@ -284,7 +294,8 @@ func TestFailuresAreReported(t *testing.T) {
 	require.ErrorContains(t, l.Checkpoint(1, 1, &raftpb.ConfState{}), "raft log "+dir)
 	require.Error(t, l.Close())
 
-	_, err = Create(zap.NewNop(), filepath.Join(dir, "0000000000000000-0000000000000000.wal", "below a file"), testMetadata, sized(Options{}))
+	_, err = Create(zap.NewNop(), filepath.Join(dir, "0000000000000000-0000000000000000.wal", "below a file"),
+		testMetadata, sized(Options{}))
 	require.ErrorContains(t, err, "create raft log")
 }
 
@@ -331,12 +342,14 @@ func TestInstall(t *testing.T) {
 	l, err := Create(zap.NewNop(), dir, Metadata{NodeID: 1, ClusterID: 2}, sized(Options{}))
 	require.NoError(t, err)
 	cs := &raftpb.ConfState{Voters: []uint64{1, 2}}
-	require.NoError(t, l.Append(&raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(1)), Commit: new(uint64(3))}, entriesOf(1, 1, 3)))
+	require.NoError(t, l.Append(&raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(1)), Commit: new(uint64(3))},
+		entriesOf(1, 1, 3)))
 	require.NoError(t, l.Install(50, 2, cs))
 	marks, err := Checkpoints(dir, Options{})
 	require.NoError(t, err)
 	require.Equal(t, []Checkpoint{{Index: 50, Term: 2}}, marks, "it is believed without another write")
-	require.NoError(t, l.Append(&raftpb.HardState{Term: new(uint64(2)), Vote: new(uint64(0)), Commit: new(uint64(50))}, entriesOf(2, 51, 52)))
+	require.NoError(t, l.Append(&raftpb.HardState{Term: new(uint64(2)), Vote: new(uint64(0)), Commit: new(uint64(50))},
+		entriesOf(2, 51, 52)))
 	require.NoError(t, l.Checkpoint(50, 2, cs))
 	require.NoError(t, l.Release(50))
 	require.NoError(t, l.Close())
@@ -357,7 +370,8 @@ func TestInstall(t *testing.T) {
 	require.Error(t, err)
 }
 
-// TestInstallVoidsWhatWasBefore installs a snapshot into a log that goes on beyond it, with entries of another history.
+// TestInstallVoidsWhatWasBefore installs a snapshot into a log that goes on beyond it, with entries
+// of another history.
 func TestInstallVoidsWhatWasBefore(t *testing.T) {
 	l, dir := create(t, Options{})
 	cs := &raftpb.ConfState{Voters: []uint64{1, 2}}
@@ -392,14 +406,20 @@ func entriesOf(term, from, to uint64) (ents []*raftpb.Entry) {
 	return ents
 }
 
-// BenchmarkAppend measures an append of 128 entries of 330 bytes, as a busy member makes them, without the disk's part.
+// BenchmarkAppend measures an append of 128 entries of 330 bytes, as a busy member makes them,
+// without the disk's part.
 func BenchmarkAppend(b *testing.B) {
 	l, _ := create(b, Options{UnsafeNoFsync: true, MaxWALs: 1})
 	const entries = 128
 	term, last := uint64(1), uint64(0)
 	ents := make([]*raftpb.Entry, entries)
 	for i := range ents {
-		ents[i] = &raftpb.Entry{Type: raftpb.EntryNormal.Enum(), Term: &term, Index: new(uint64), Data: bytes.Repeat([]byte("x"), 330)}
+		ents[i] = &raftpb.Entry{
+			Type:  raftpb.EntryNormal.Enum(),
+			Term:  &term,
+			Index: new(uint64),
+			Data:  bytes.Repeat([]byte("x"), 330),
+		}
 	}
 	b.SetBytes(entries * 330)
 	b.ReportAllocs()
@@ -418,8 +438,8 @@ func BenchmarkAppend(b *testing.B) {
 	require.NoError(b, l.Close())
 }
 
-// BenchmarkOpen opens a log of 64 MB: after a clean stop, when the engine has all of it, and after a crash, when it has
-// nothing.
+// BenchmarkOpen opens a log of 64 MB: after a clean stop, when the engine has all of it, and after
+// a crash, when it has nothing.
 func BenchmarkOpen(b *testing.B) {
 	l, dir := create(b, Options{UnsafeNoFsync: true})
 	term, last := uint64(1), uint64(0)
@@ -427,7 +447,12 @@ func BenchmarkOpen(b *testing.B) {
 		ents := make([]*raftpb.Entry, 128)
 		for i := range ents {
 			last++
-			ents[i] = &raftpb.Entry{Type: raftpb.EntryNormal.Enum(), Term: &term, Index: new(last), Data: bytes.Repeat([]byte("x"), 330)}
+			ents[i] = &raftpb.Entry{
+				Type:  raftpb.EntryNormal.Enum(),
+				Term:  &term,
+				Index: new(last),
+				Data:  bytes.Repeat([]byte("x"), 330),
+			}
 		}
 		require.NoError(b, l.Append(hardState(term, 1, last-128), ents))
 	}
@@ -446,8 +471,8 @@ func BenchmarkOpen(b *testing.B) {
 	}
 }
 
-// cutAppend appends to a new log, which has the hard state before unless that is nil, and opens what is left if a crash cuts the
-// append behind any of its records.
+// cutAppend appends to a new log, which has the hard state before unless that is nil, and opens
+// what is left if a crash cuts the append behind any of its records.
 func cutAppend(t *testing.T, before, hs *raftpb.HardState, ents []*raftpb.Entry, check func(*Restored)) {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), "wal")
@@ -491,7 +516,8 @@ func TestOneMembershipChangeIsUncommitted(t *testing.T) {
 		}
 		ents = append(ents, e)
 	}
-	cutAppend(t, &raftpb.HardState{Term: new(uint64(1))}, &raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(1)), Commit: new(uint64(9))}, ents,
+	cutAppend(t, &raftpb.HardState{Term: new(uint64(1))},
+		&raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(1)), Commit: new(uint64(9))}, ents,
 		func(r *Restored) {
 			changes := 0
 			for _, e := range r.Entries {
@@ -499,15 +525,22 @@ func TestOneMembershipChangeIsUncommitted(t *testing.T) {
 					changes++
 				}
 			}
-			require.LessOrEqual(t, changes, 1, "%d entries, committed up to %d", len(r.Entries), r.HardState.GetCommit())
+			require.LessOrEqual(t, changes, 1, "%d entries, committed up to %d", len(r.Entries),
+				r.HardState.GetCommit())
 		})
 }
 
-// TestInitialMembersAreWhole: a log with a hard state has all members that the cluster was founded with.
+// TestInitialMembersAreWhole: a log with a hard state has all members that the cluster was founded
+// with.
 func TestInitialMembersAreWhole(t *testing.T) {
 	var ents []*raftpb.Entry
 	for i := range uint64(3) {
-		ents = append(ents, &raftpb.Entry{Type: raftpb.EntryConfChange.Enum(), Index: new(i + 1), Term: new(uint64(1)), Data: []byte("member")})
+		ents = append(ents, &raftpb.Entry{
+			Type:  raftpb.EntryConfChange.Enum(),
+			Index: new(i + 1),
+			Term:  new(uint64(1)),
+			Data:  []byte("member"),
+		})
 	}
 	cutAppend(t, nil, &raftpb.HardState{Term: new(uint64(1)), Commit: new(uint64(3))}, ents, func(r *Restored) {
 		if r.HardState.GetTerm() != 0 {

@@ -11,7 +11,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
-// TestSlowReaderIsBounded publishes far more than the stream and the ring may hold, while the client reads nothing.
+// TestSlowReaderIsBounded publishes far more than the stream and the ring may hold, while the
+// client reads nothing.
 func TestSlowReaderIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		opts := Options{RingBytes: 100_000, QueueResponses: 50, QueueBytes: 20_000, BatchBytes: 30_000}
@@ -103,7 +104,8 @@ func TestControlBackpressure(t *testing.T) {
 	})
 }
 
-// TestProgressNotifyOfManyWatches: all notifications arrive, even if there are more than the queue holds.
+// TestProgressNotifyOfManyWatches: all notifications arrive, even if there are more than the queue
+// holds.
 func TestProgressNotifyOfManyWatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScenario(t, Options{QueueResponses: 5, QueueControls: 500, ProgressInterval: time.Nanosecond})
@@ -137,7 +139,8 @@ func TestProgressNotifyOfManyWatches(t *testing.T) {
 	})
 }
 
-// TestHistoryFails: a failure of the history ends the stream that was reading, or the hub, with the cause in the error.
+// TestHistoryFails: a failure of the history ends the stream that was reading, or the hub, with the
+// cause in the error.
 func TestHistoryFails(t *testing.T) {
 	broken := errors.New("disk on fire")
 	h := newHistory()
@@ -228,8 +231,8 @@ var fanOuts = []struct {
 	{"100000 single keys", 100, 1000, ownKey, 1, 1},
 }
 
-// TestFanOutDoesNotCopy: the cost of a watcher does not grow with the size of the event, and nothing is allocated for a
-// watcher. The allowance is for the ring and the dispatch as a whole.
+// TestFanOutDoesNotCopy: the cost of a watcher does not grow with the size of the event, and
+// nothing is allocated for a watcher. The allowance is for the ring and the dispatch as a whole.
 func TestFanOutDoesNotCopy(t *testing.T) {
 	for _, f := range fanOuts {
 		t.Run(f.name, func(t *testing.T) {
@@ -247,7 +250,8 @@ func TestFanOutDoesNotCopy(t *testing.T) {
 	}
 }
 
-// BenchmarkFanOut measures an event from Publish to Next. ns/watcher is the cost of one more watcher.
+// BenchmarkFanOut measures an event from Publish to Next. ns/watcher is the cost of one more
+// watcher.
 func BenchmarkFanOut(b *testing.B) {
 	for _, f := range fanOuts {
 		b.Run(f.name, func(b *testing.B) {
@@ -263,8 +267,8 @@ func BenchmarkFanOut(b *testing.B) {
 	}
 }
 
-// TestPreviousNotInMemory: a replaced value that is not in memory is read for the watches that want it, whether they are
-// live or catching up, and only for these.
+// TestPreviousNotInMemory: a replaced value that is not in memory is read for the watches that want
+// it, whether they are live or catching up, and only for these.
 func TestPreviousNotInMemory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScenario(t, Options{RingBytes: 1, BatchBytes: 2500})
@@ -299,7 +303,8 @@ func TestPreviousNotInMemory(t *testing.T) {
 		for range 6 {
 			s.hub.Publish(s.history.commitCold("a=2"), s.history.current)
 		}
-		if err := wants.Create(t.Context(), CreateRequest{ID: 7, Key: []byte("a"), PrevKV: true, StartRevision: 3}); err != nil {
+		if err := wants.Create(t.Context(),
+			CreateRequest{ID: 7, Key: []byte("a"), PrevKV: true, StartRevision: 3}); err != nil {
 			t.Fatal(err)
 		}
 		late := 0
@@ -334,8 +339,8 @@ func TestPreviousNotInMemory(t *testing.T) {
 	})
 }
 
-// TestCatchUpReserves: a catch-up reads no more than the reservation allows, and keeps the reservation until its response is
-// sent.
+// TestCatchUpReserves: a catch-up reads no more than the reservation allows, and keeps the
+// reservation until its response is sent.
 func TestCatchUpReserves(t *testing.T) {
 	const value = 10_000 // bytes
 	budget, h := request.NewBudget(request.MinStreamChunk), newHistory()
@@ -422,7 +427,8 @@ func TestNextTakesLittle(t *testing.T) {
 	}
 }
 
-// TestNextWaitsForTheHub: the hub and the goroutine of Next never send on a stream at the same time.
+// TestNextWaitsForTheHub: the hub and the goroutine of Next never send on a stream at the same
+// time.
 func TestNextWaitsForTheHub(t *testing.T) {
 	h := newHistory()
 	hub := New(h, Options{})
@@ -472,7 +478,8 @@ func TestNextWaitsForTheHub(t *testing.T) {
 	}
 }
 
-// TestTrySendPanics: a panic of the send function does not end the hub, and Next returns the same response.
+// TestTrySendPanics: a panic of the send function does not end the hub, and Next returns the same
+// response.
 func TestTrySendPanics(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScenario(t, Options{})
@@ -504,7 +511,8 @@ func TestTrySendPanics(t *testing.T) {
 	})
 }
 
-// TestNobodyWatches: revisions that fell out of the ring are not read from the history while there is no watcher.
+// TestNobodyWatches: revisions that fell out of the ring are not read from the history while there
+// is no watcher.
 func TestNobodyWatches(t *testing.T) {
 	past := newHistory()
 	hub := New(past, Options{})

@@ -6,9 +6,11 @@ import (
 	"time"
 )
 
-// DelayEvents makes the stream pause after it has sent events, and join the events of a watch that arrive meanwhile. Few large responses cost member
-// and client much less than one for each write. Other responses wait for the end of the pause too, but the first event after a quiet time does
-// not. The pause ends early when the queue is half full, so that no watch falls behind because of it.
+// DelayEvents makes the stream pause after it has sent events, and join the events of a watch that
+// arrive meanwhile. Few large responses cost member and client much less than one for each write.
+// Other responses wait for the end of the pause too, but the first event after a quiet time does
+// not. The pause ends early when the queue is half full, so that no watch falls behind because of
+// it.
 //
 // It must be called before Next, and in place of SetTrySend.
 func (s *Stream) DelayEvents(pause time.Duration) { s.delay.pause = pause }
@@ -19,9 +21,11 @@ type eventDelay struct {
 	isPauseDue bool // events were sent since the last pause
 }
 
-// joinResponses joins successive responses with events of the same watch, in place. It schedules a pause if there are any events.
+// joinResponses joins successive responses with events of the same watch, in place. It schedules a
+// pause if there are any events.
 //
-// It leaves responses alone that need values from the history, because the limits of the queue do not count these.
+// It leaves responses alone that need values from the history, because the limits of the queue do
+// not count these.
 func (d *eventDelay) joinResponses(all []Response) []Response {
 	if d.pause == 0 {
 		return all
@@ -42,7 +46,8 @@ func (d *eventDelay) joinResponses(all []Response) []Response {
 	return joined
 }
 
-// pause waits for the time of DelayEvents, unless the hub ends the pause early. Stream.mu is held, and pause unlocks it.
+// pause waits for the time of DelayEvents, unless the hub ends the pause early. Stream.mu is held,
+// and pause unlocks it.
 func (s *Stream) pause(ctx context.Context) {
 	s.delay.isPauseDue, s.mu.isPausing = false, true
 	s.mu.Unlock()
@@ -52,7 +57,8 @@ func (s *Stream) pause(ctx context.Context) {
 	s.mu.Unlock()
 }
 
-// mustEndPause reports whether the stream pauses although its queue is half full. Stream.mu is held.
+// mustEndPause reports whether the stream pauses although its queue is half full. Stream.mu is
+// held.
 func (s *Stream) mustEndPause() bool {
 	return s.mu.isPausing && (2*s.mu.responses >= s.hub.opts.QueueResponses || 2*s.mu.bytes >= s.hub.opts.QueueBytes)
 }

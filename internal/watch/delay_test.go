@@ -9,7 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestDelayEvents: a stream that delays events gets all of them in order, in few responses, and none later than its pause.
+// TestDelayEvents: a stream that delays events gets all of them in order, in few responses, and
+// none later than its pause.
 func TestDelayEvents(t *testing.T) {
 	for name, tc := range map[string]struct {
 		options      Options
@@ -19,11 +20,13 @@ func TestDelayEvents(t *testing.T) {
 		"one watch":     {keys: []string{"k"}, maxResponses: 21},
 		"an idle watch": {keys: []string{"k", "idle"}, maxResponses: 21},
 		"two watches":   {keys: []string{"k", "k"}, maxResponses: 400},
-		"a short queue": {keys: []string{"k"}, options: Options{QueueResponses: 8}, maxResponses: 51}, // a watch that fell behind would get 9 for 10 writes
+		// a watch that fell behind would get 9 for 10 writes
+		"a short queue": {keys: []string{"k"}, options: Options{QueueResponses: 8}, maxResponses: 51},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				const pause, writes = 10*time.Millisecond + time.Microsecond, 200 // a pause never ends at the time of a write
+				// a pause never ends at the time of a write
+				const pause, writes = 10*time.Millisecond + time.Microsecond, 200
 				s := newScenario(t, tc.options)
 				defer s.close()
 				st := s.hub.NewStream()

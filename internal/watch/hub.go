@@ -1,9 +1,10 @@
 // Package watch delivers committed events to the watchers of their keys.
 //
-// Delivery never blocks the applier. It appends the events of a turn to a ring that is bounded in bytes, and wakes the hub.
-// The hub matches events to watchers and queues them on streams, whose queues are bounded too. A watcher whose events do not
-// fit, or that starts in the past, reads the history by revision at the pace of its own client. So no watcher can slow down
-// writes or make memory grow.
+// Delivery never blocks the applier. It appends the events of a turn to a ring that is bounded in
+// bytes, and wakes the hub. The hub matches events to watchers and queues them on streams, whose
+// queues are bounded too. A watcher whose events do not fit, or that starts in the past, reads the
+// history by revision at the pace of its own client. So no watcher can slow down writes or make
+// memory grow.
 package watch
 
 import (
@@ -22,28 +23,30 @@ import (
 
 // Options holds the limits of a hub. Zero fields get their defaults.
 type Options struct {
-	// RingBytes bounds the memory of the newest events, from which watchers that are slightly behind are served without
-	// reading the engine; see also keptRevisions. Default 32 MiB.
+	// RingBytes bounds the memory of the newest events, from which watchers that are slightly
+	// behind are served without reading the engine; see also keptRevisions. Default 32 MiB.
 	RingBytes int
-	// QueueResponses and QueueBytes bound the responses queued on one stream. A watch whose response does not fit reads the
-	// history later, at its client's pace. The defaults are 128, as in etcd, and 4 MiB. A single response in an empty queue
-	// may exceed QueueBytes. Up to 32 responses and 64 KiB that are being sent do not count.
+	// QueueResponses and QueueBytes bound the responses queued on one stream. A watch whose
+	// response does not fit reads the history later, at its client's pace. The defaults are 128, as
+	// in etcd, and 4 MiB. A single response in an empty queue may exceed QueueBytes. Up to 32
+	// responses and 64 KiB that are being sent do not count.
 	QueueResponses int
 	QueueBytes     int
-	// QueueControls bounds the created, cancelled and progress responses queued on one stream. At the limit Create, Refuse,
-	// Cancel and RequestProgress block. Default 64.
+	// QueueControls bounds the created, cancelled and progress responses queued on one stream. At
+	// the limit Create, Refuse, Cancel and RequestProgress block. Default 64.
 	QueueControls int
 	// StreamWatches bounds the watches of one stream. Default 1,048,576.
 	StreamWatches int
-	// BatchRevisions and BatchBytes bound one catch-up response. Defaults 1000, as in etcd, and 16 MiB;
-	// a revision is never split.
+	// BatchRevisions and BatchBytes bound one catch-up response. Defaults 1000, as in etcd, and 16
+	// MiB; a revision is never split.
 	BatchRevisions int
 	BatchBytes     int
-	// Budget limits the memory for the events of catch-up responses. A stream holds its reservation until its client has read the
-	// response. The default is no limit.
+	// Budget limits the memory for the events of catch-up responses. A stream holds its reservation
+	// until its client has read the response. The default is no limit.
 	Budget *request.Budget
-	// ProgressInterval is the time between progress notifications of watches that have asked for them. Default 10 min, at
-	// least 100 ms. Each stream adds up to 10 %, so that streams do not tick together.
+	// ProgressInterval is the time between progress notifications of watches that have asked for
+	// them. Default 10 min, at least 100 ms. Each stream adds up to 10 %, so that streams do not
+	// tick together.
 	ProgressInterval time.Duration
 }
 
@@ -65,27 +68,31 @@ func (o Options) withDefaults() Options {
 }
 
 const (
-	// maxDispatchRevisions is how many revisions are dispatched during one hold of the hub's lock. It bounds how long Create and
-	// Cancel wait when a thousand watchers want each revision.
+	// maxDispatchRevisions is how many revisions are dispatched during one hold of the hub's lock.
+	// It bounds how long Create and Cancel wait when a thousand watchers want each revision.
 	maxDispatchRevisions = 32
-	// trySendStreams is the number of streams to which the hub itself sends dispatched events. For further streams it wakes
-	// their goroutines, which a machine with many processors runs in parallel.
+	// trySendStreams is the number of streams to which the hub itself sends dispatched events. For
+	// further streams it wakes their goroutines, which a machine with many processors runs in
+	// parallel.
 	trySendStreams = 256
-	// flushStreams is the number of streams to which the hub sends before it flushes. Many streams can share a connection, which
-	// then needs one write. 32 streams with full queues take about a millisecond, which is how long the first one waits.
+	// flushStreams is the number of streams to which the hub sends before it flushes. Many streams
+	// can share a connection, which then needs one write. 32 streams with full queues take about a
+	// millisecond, which is how long the first one waits.
 	flushStreams = 32
-	// scanFactor times BatchRevisions is how many revisions one step of a catch-up reads, so that a watch of a rarely
-	// changed key does not delay the others on its stream.
+	// scanFactor times BatchRevisions is how many revisions one step of a catch-up reads, so that a
+	// watch of a rarely changed key does not delay the others on its stream.
 	scanFactor = 10
-	// keptRevisions is how many dispatched revisions the ring keeps while no watcher catches up. They serve watches that begin at a recent
-	// revision. With small values, a full ring has ten times as many, which every garbage collection would scan.
+	// keptRevisions is how many dispatched revisions the ring keeps while no watcher catches up.
+	// They serve watches that begin at a recent revision. With small values, a full ring has ten
+	// times as many, which every garbage collection would scan.
 	keptRevisions = 4096
 )
 
-// Hub delivers events to all watches of a member. Each event is delivered exactly once because of one rule: every watcher
-// has a number, nextRevision, the lowest revision that it has not been given. Dispatching and catching up both skip revisions below
-// nextRevision, and both advance it. A watcher is live, that is, in the index, only while nextRevision is above the dispatched revision. So
-// the transition between the two loses and repeats nothing.
+// Hub delivers events to all watches of a member. Each event is delivered exactly once because of
+// one rule: every watcher has a number, nextRevision, the lowest revision that it has not been
+// given. Dispatching and catching up both skip revisions below nextRevision, and both advance it. A
+// watcher is live, that is, in the index, only while nextRevision is above the dispatched revision.
+// So the transition between the two loses and repeats nothing.
 type Hub struct {
 	opts    Options
 	history History
@@ -103,8 +110,9 @@ type Hub struct {
 		sync.Mutex
 		index      index
 		dispatched int64 // every live watcher was given its events up to this revision; changed by Run alone
-		// reading is the revision up to which readHistory reads events for the watchers that are live at that time. A
-		// watcher that catches up becomes live only when it has been given everything up to this revision.
+		// reading is the revision up to which readHistory reads events for the watchers that are
+		// live at that time. A watcher that catches up becomes live only when it has been given
+		// everything up to this revision.
 		reading  int64
 		awaiting []progressRequest
 		touched  []*watcherSet // the memory of a list in dispatchRevision, kept for reuse
@@ -117,7 +125,8 @@ type progressRequest struct {
 	target int64
 }
 
-// New returns a hub that starts after the history's current revision. Events are delivered while Run runs.
+// New returns a hub that starts after the history's current revision. Events are delivered while
+// Run runs.
 func New(h History, opts Options) *Hub {
 	current, _ := h.Revisions()
 	hub := &Hub{
@@ -131,12 +140,13 @@ func New(h History, opts Options) *Hub {
 	return hub
 }
 
-// Publish passes the events of a turn to the hub, in the order of their revisions and with all events of a revision in one
-// call. current is the newest revision. If it is above the last event's, or if revisions are missing between the events,
-// this member has received a snapshot, and watchers read the missing events from the history.
+// Publish passes the events of a turn to the hub, in the order of their revisions and with all
+// events of a revision in one call. current is the newest revision. If it is above the last
+// event's, or if revisions are missing between the events, this member has received a snapshot, and
+// watchers read the missing events from the history.
 //
-// Only one goroutine may call it, and only after the state at these revisions can be read. It does not wait for any watcher.
-// The hub keeps the slice, which must not be changed afterwards.
+// Only one goroutine may call it, and only after the state at these revisions can be read. It does
+// not wait for any watcher. The hub keeps the slice, which must not be changed afterwards.
 func (h *Hub) Publish(events []Event, current int64) {
 	h.ring.append(events, current)
 	select {
@@ -145,7 +155,8 @@ func (h *Hub) Publish(events []Event, current int64) {
 	}
 }
 
-// Run dispatches published events until ctx ends, and then returns nil. It returns an error only if it cannot read the history.
+// Run dispatches published events until ctx ends, and then returns nil. It returns an error only if
+// it cannot read the history.
 func (h *Hub) Run(ctx context.Context) error {
 	for {
 		select {
@@ -159,8 +170,9 @@ func (h *Hub) Run(ctx context.Context) error {
 	}
 }
 
-// dispatchPublished gives all published events to the live watchers. It usually takes them from the ring. If the hub is so far behind that the ring
-// has dropped some of them, it reads these from the history.
+// dispatchPublished gives all published events to the live watchers. It usually takes them from the
+// ring. If the hub is so far behind that the ring has dropped some of them, it reads these from the
+// history.
 func (h *Hub) dispatchPublished(ctx context.Context) error {
 	buf := make([]revisionEvents, 0, maxDispatchRevisions)
 	from := h.dispatchedTo() + 1
@@ -198,8 +210,9 @@ func (h *Hub) dispatchPublished(ctx context.Context) error {
 	return nil
 }
 
-// skipUnwatched marks all events up to a revision as dispatched if no watcher is live, and reports whether it did. This saves reading them from the
-// history, where a single revision can have millions of events.
+// skipUnwatched marks all events up to a revision as dispatched if no watcher is live, and reports
+// whether it did. This saves reading them from the history, where a single revision can have
+// millions of events.
 func (h *Hub) skipUnwatched(to int64) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -216,9 +229,11 @@ func (h *Hub) dispatchedTo() int64 {
 	return h.mu.dispatched
 }
 
-// readHistory reads the events of the revisions [from, to], which the ring dropped before they were dispatched. It reads them once for all live
-// watchers, which is cheaper than one read for each. It stops early when it has as much as a catch-up response may have; last is the last revision
-// that it has read. It keeps only events that have a watcher, because one revision can have millions of events.
+// readHistory reads the events of the revisions [from, to], which the ring dropped before they were
+// dispatched. It reads them once for all live watchers, which is cheaper than one read for each. It
+// stops early when it has as much as a catch-up response may have; last is the last revision that
+// it has read. It keeps only events that have a watcher, because one revision can have millions of
+// events.
 func (h *Hub) readHistory(from, to int64) (groups []revisionEvents, last int64, err error) {
 	to = min(to, from+int64(h.opts.BatchRevisions)-1)
 	last = to
@@ -255,8 +270,9 @@ func (h *Hub) isWatched(key []byte) (found bool) {
 	return found
 }
 
-// startCatchUps makes every live watcher that lacks events of the revisions [from, to] read them from the history by itself. It is called if a
-// compaction has removed some of these events. The watchers that are affected then tell their clients.
+// startCatchUps makes every live watcher that lacks events of the revisions [from, to] read them
+// from the history by itself. It is called if a compaction has removed some of these events. The
+// watchers that are affected then tell their clients.
 func (h *Hub) startCatchUps(from, to int64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -283,10 +299,12 @@ func (h *Hub) startSetCatchUp(s *watcherSet, from, to int64) {
 	}
 }
 
-// dispatch queues events for the live watchers and has them sent. groups has all events up to the revision last that are not dispatched yet.
+// dispatch queues events for the live watchers and has them sent. groups has all events up to the
+// revision last that are not dispatched yet.
 func (h *Hub) dispatch(groups []revisionEvents, last int64) {
 	h.queueRevisions(groups, last)
-	// Wake the streams beyond trySendStreams first: their goroutines work while this one sends to the others.
+	// Wake the streams beyond trySendStreams first: their goroutines work while this one sends to
+	// the others.
 	own := h.sleepingStreams[:min(len(h.sleepingStreams), trySendStreams)]
 	for _, s := range h.sleepingStreams[len(own):] {
 		s.wakeUp()
@@ -303,8 +321,8 @@ func (h *Hub) dispatch(groups []revisionEvents, last int64) {
 	h.sleepingStreams = h.sleepingStreams[:0]
 }
 
-// flushSent flushes the streams to which the hub has sent responses since the last call. The responses leave the member only then, see
-// Stream.SetTrySend.
+// flushSent flushes the streams to which the hub has sent responses since the last call. The
+// responses leave the member only then, see Stream.SetTrySend.
 func (h *Hub) flushSent() {
 	for _, flush := range h.flushes {
 		flush()
@@ -323,7 +341,8 @@ func (h *Hub) queueRevisions(groups []revisionEvents, last int64) {
 	h.advanceDispatched(last)
 }
 
-// advanceDispatched sets the dispatched revision and answers the progress requests that waited for it.
+// advanceDispatched sets the dispatched revision and answers the progress requests that waited for
+// it.
 func (h *Hub) advanceDispatched(to int64) {
 	h.mu.dispatched = to
 	kept := h.mu.awaiting[:0]
@@ -336,8 +355,9 @@ func (h *Hub) advanceDispatched(to int64) {
 	h.mu.awaiting = kept
 }
 
-// dispatchRevision queues the events of one revision on the streams of their watchers. It first finds the events for each set of watchers, so that a
-// watcher gets all its events of the revision in one response.
+// dispatchRevision queues the events of one revision on the streams of their watchers. It first
+// finds the events for each set of watchers, so that a watcher gets all its events of the revision
+// in one response.
 func (h *Hub) dispatchRevision(g *revisionEvents) {
 	touched := h.mu.touched[:0] // the sets that have events
 	for i := range g.events {
@@ -356,12 +376,14 @@ func (h *Hub) dispatchRevision(g *revisionEvents) {
 	h.mu.touched = touched[:0]
 }
 
-// dispatchSet queues the set's events of one revision for each watcher of the set. Watchers with the same filter share the selected events.
+// dispatchSet queues the set's events of one revision for each watcher of the set. Watchers with
+// the same filter share the selected events.
 func (h *Hub) dispatchSet(g *revisionEvents, s *watcherSet) {
 	var made [4]bool           // by filter: whether variants has the events
 	var variants [4]eventBatch // by filter
 	var locked *Stream         // watchers of one stream are mostly neighbours, so its lock is taken once for them
-	// Iterate from the end: if a watcher leaves the set, the last one, which has been served already, takes its place.
+	// Iterate from the end: if a watcher leaves the set, the last one, which has been served
+	// already, takes its place.
 	for i := len(s.watchers) - 1; i >= 0; i-- {
 		w := s.watchers[i]
 		if w.nextRevision > g.rev {
@@ -400,8 +422,9 @@ type eventBatch struct {
 	bytes  int
 }
 
-// selectEvents returns the events of a group that pass a filter. matched has their indexes in the group. If there is no filter and the events are
-// adjacent in the group, the result shares the group's memory.
+// selectEvents returns the events of a group that pass a filter. matched has their indexes in the
+// group. If there is no filter and the events are adjacent in the group, the result shares the
+// group's memory.
 func selectEvents(g *revisionEvents, matched []int32, f filter) eventBatch {
 	if f == 0 {
 		if len(matched) == len(g.events) {
@@ -440,7 +463,8 @@ type Stats struct {
 	Behind   int64 // published revisions that have not been dispatched to watches
 }
 
-// Stats returns the counts. They are read one after the other, so they may not fit together exactly.
+// Stats returns the counts. They are read one after the other, so they may not fit together
+// exactly.
 func (h *Hub) Stats() Stats {
 	current, _ := h.history.Revisions()
 	return Stats{

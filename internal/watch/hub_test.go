@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// TestUnwatchedEventsAreNotKept: when the hub reads a revision again for the live watchers, it keeps only events that they
-// watch.
+// TestUnwatchedEventsAreNotKept: when the hub reads a revision again for the live watchers, it
+// keeps only events that they watch.
 func TestUnwatchedEventsAreNotKept(t *testing.T) {
 	past := newHistory()
 	hub := New(past, Options{})
@@ -35,7 +35,8 @@ func TestUnwatchedEventsAreNotKept(t *testing.T) {
 	}
 }
 
-// TestRingKeepsWhatIsNeeded: the ring keeps more than keptRevisions only for a watcher that catches up.
+// TestRingKeepsWhatIsNeeded: the ring keeps more than keptRevisions only for a watcher that catches
+// up.
 func TestRingKeepsWhatIsNeeded(t *testing.T) {
 	past := newHistory()
 	hub := New(past, Options{})
@@ -66,8 +67,8 @@ func TestRingKeepsWhatIsNeeded(t *testing.T) {
 	}
 }
 
-// TestCatchingUpWhileTheHubReads: a watcher that catches up while the hub reads a newer revision for the live watchers still
-// gets the events of that revision.
+// TestCatchingUpWhileTheHubReads: a watcher that catches up while the hub reads a newer revision
+// for the live watchers still gets the events of that revision.
 func TestCatchingUpWhileTheHubReads(t *testing.T) {
 	past := newHistory()
 	hub := New(past, Options{RingBytes: 1})
@@ -89,7 +90,8 @@ func TestCatchingUpWhileTheHubReads(t *testing.T) {
 		t.Fatal(r, err)
 	}
 
-	// The hub reads the next revision after the late watcher has read all that there was, and ends after that has caught up.
+	// The hub reads the next revision after the late watcher has read all that there was, and ends
+	// after that has caught up.
 	read, caughtUp, drained := make(chan struct{}), make(chan struct{}), make(chan error, 1)
 	var once sync.Once
 	past.read = func(from int64) {

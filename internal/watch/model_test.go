@@ -127,8 +127,8 @@ func (c *client) check(r Response) error {
 	return nil
 }
 
-// verify compares a watch with the model: it must have received exactly the matching events from w.from on, in order; all of
-// them if whole is set, otherwise a prefix of them.
+// verify compares a watch with the model: it must have received exactly the matching events from
+// w.from on, in order; all of them if whole is set, otherwise a prefix of them.
 func (w *expectation) verify(all []Event, whole bool) error {
 	span, _ := newSpan(w.req.Key, w.req.End)
 	i := 0
@@ -154,7 +154,8 @@ func (w *expectation) verify(all []Event, whole bool) error {
 	return nil
 }
 
-// write commits random transactions. It publishes turns of several, and sometimes omits one, as after a snapshot.
+// write commits random transactions. It publishes turns of several, and sometimes omits one, as
+// after a snapshot.
 func write(rnd *rand.Rand, h *history, hub *Hub, revisions int) (all []Event) {
 	for n := 0; n < revisions; {
 		var turn []Event
@@ -235,9 +236,10 @@ func (c *client) churn(rnd *rand.Rand, h *history, steps int) error {
 	return nil
 }
 
-// TestAgainstModel writes, reads at different speeds, creates, cancels and compacts concurrently. Every watch must get
-// exactly the model's events, in order, once. The test runs on the clock of a synctest bubble, which advances only while all
-// goroutines are blocked. So a slow reader is slow relative to the writer on any machine.
+// TestAgainstModel writes, reads at different speeds, creates, cancels and compacts concurrently.
+// Every watch must get exactly the model's events, in order, once. The test runs on the clock of a
+// synctest bubble, which advances only while all goroutines are blocked. So a slow reader is slow
+// relative to the writer on any machine.
 func TestAgainstModel(t *testing.T) {
 	seeds := uint64(8)
 	if testing.Short() {

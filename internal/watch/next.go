@@ -11,10 +11,12 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
-// Next returns the next response to send, and blocks until there is one. It alternates between queued responses and watches that are catching up.
-// Next reads the history for these watches itself, so that only their own client has to wait for the engine.
+// Next returns the next response to send, and blocks until there is one. It alternates between
+// queued responses and watches that are catching up. Next reads the history for these watches
+// itself, so that only their own client has to wait for the engine.
 //
-// Errors: ErrClosed, the context's error, or an error of reading the history. Only one goroutine may call Next.
+// Errors: ErrClosed, the context's error, or an error of reading the history. Only one goroutine
+// may call Next.
 func (s *Stream) Next(ctx context.Context) (Response, error) {
 	for {
 		if err := ctx.Err(); err != nil {
@@ -70,15 +72,17 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 	}
 }
 
-// maxDequeuedResponses and maxDequeuedBytes bound how much Next takes from the queue at once, not counting the first response.
+// maxDequeuedResponses and maxDequeuedBytes bound how much Next takes from the queue at once, not
+// counting the first response.
 const (
 	maxDequeuedResponses = 32
 	maxDequeuedBytes     = 64 << 10
 )
 
-// dequeueResponses moves responses from the queue to Stream.dequeued, from where Next returns them without the stream's lock. It moves several
-// responses with events, up to the bounds above or the next control response. It moves a single response if that is a control response, or while a
-// watch is catching up. Stream.mu is held, and the queue is not empty.
+// dequeueResponses moves responses from the queue to Stream.dequeued, from where Next returns them
+// without the stream's lock. It moves several responses with events, up to the bounds above or the
+// next control response. It moves a single response if that is a control response, or while a watch
+// is catching up. Stream.mu is held, and the queue is not empty.
 func (s *Stream) dequeueResponses() {
 	s.dequeued, s.returned = s.dequeued[:0], 0
 	events, bytes := 0, 0
@@ -99,7 +103,8 @@ func (s *Stream) dequeueResponses() {
 	s.hub.stats.events.Add(int64(events))
 }
 
-// nextDequeued returns the next response in Stream.dequeued, or ErrClosed if the stream was closed meanwhile.
+// nextDequeued returns the next response in Stream.dequeued, or ErrClosed if the stream was closed
+// meanwhile.
 func (s *Stream) nextDequeued() (Response, error) {
 	select {
 	case <-s.done:
@@ -112,8 +117,8 @@ func (s *Stream) nextDequeued() (Response, error) {
 	return s.loadPrevValues(r)
 }
 
-// trySendQueued sends the queued responses on the hub's goroutine, while the goroutine that calls Next sleeps. It returns false if that goroutine
-// must be woken to send the rest.
+// trySendQueued sends the queued responses on the hub's goroutine, while the goroutine that calls
+// Next sleeps. It returns false if that goroutine must be woken to send the rest.
 func (s *Stream) trySendQueued() (done bool) {
 	if !s.turn.TryLock() {
 		return false
@@ -125,7 +130,9 @@ func (s *Stream) trySendQueued() (done bool) {
 	s.hub.flushes = append(s.hub.flushes, s.flush)
 	defer func() {
 		if recover() != nil {
-			s.trySend, done = nil, false // Next returns the same response, and the panic then happens on the stream's own goroutine
+			// Next returns the same response, and the panic then happens on the stream's own
+			// goroutine
+			s.trySend, done = nil, false
 		}
 	}()
 	for {
@@ -161,8 +168,9 @@ func (r *Response) prevBytes() (bytes int) {
 	return bytes
 }
 
-// loadPrevValues returns the response with the previous values of its events, if the watch wants them. It reads those that are not in memory from the
-// history. Other watches share the events, so it changes a copy of them.
+// loadPrevValues returns the response with the previous values of its events, if the watch wants
+// them. It reads those that are not in memory from the history. Other watches share the events, so
+// it changes a copy of them.
 func (s *Stream) loadPrevValues(r Response) (Response, error) {
 	copied := false
 	for i := 0; r.PrevKV && i < len(r.Events); i++ {
@@ -182,8 +190,8 @@ func (s *Stream) loadPrevValues(r Response) (Response, error) {
 	return r, nil
 }
 
-// awaitWake blocks until the stream is woken or closed, the context ends, or the time tick has passed; 0 means that no tick is
-// due.
+// awaitWake blocks until the stream is woken or closed, the context ends, or the time tick has
+// passed; 0 means that no tick is due.
 func (s *Stream) awaitWake(ctx context.Context, tick time.Duration) {
 	var ticked <-chan time.Time
 	if tick > 0 {
@@ -201,7 +209,8 @@ func (s *Stream) awaitWake(ctx context.Context, tick time.Duration) {
 
 func (s *Stream) queueLen() int { return len(s.mu.queue) - s.mu.head }
 
-// popResponse removes the first response from the queue, which must not be empty. Stream.mu is held.
+// popResponse removes the first response from the queue, which must not be empty. Stream.mu is
+// held.
 func (s *Stream) popResponse() queuedResponse {
 	e := s.mu.queue[s.mu.head]
 	s.mu.queue[s.mu.head] = queuedResponse{}
@@ -219,8 +228,8 @@ func (s *Stream) popResponse() queuedResponse {
 	return e
 }
 
-// nextLaggard returns the watcher whose turn it is to catch up. It returns nil if there is none, or if responses that were
-// queued before the watcher fell behind have to be sent first.
+// nextLaggard returns the watcher whose turn it is to catch up. It returns nil if there is none, or
+// if responses that were queued before the watcher fell behind have to be sent first.
 func (s *Stream) nextLaggard() *watcher {
 	for len(s.mu.laggards) > 0 && s.mu.laggards[0].state != lagging { // it was cancelled
 		s.mu.laggards = s.mu.laggards[1:]
@@ -231,9 +240,10 @@ func (s *Stream) nextLaggard() *watcher {
 	return s.mu.laggards[0]
 }
 
-// catchUp reads the next response of w, the first laggard, from the history. The response begins at revision from, and is limited in size. Therefore
-// a watch may need several calls to catch up. ok is false if there is no response to send, for example because the revisions that were read have no
-// events for the watch.
+// catchUp reads the next response of w, the first laggard, from the history. The response begins at
+// revision from, and is limited in size. Therefore a watch may need several calls to catch up. ok
+// is false if there is no response to send, for example because the revisions that were read have
+// no events for the watch.
 func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error) {
 	current, compactedRev := s.hub.history.Revisions()
 	if from < compactedRev {
@@ -242,7 +252,8 @@ func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error
 	reservation, bytes := s.hub.opts.Budget.GrowChunk(nil, int64(s.hub.opts.BatchBytes))
 	defer func() {
 		if ok {
-			ok = s.storeReservation(s.hub.opts.Budget.ResizeChunk(reservation, int64(eventBytes(r.Events)+r.prevBytes())))
+			ok = s.storeReservation(s.hub.opts.Budget.ResizeChunk(reservation,
+				int64(eventBytes(r.Events)+r.prevBytes())))
 		} else {
 			reservation.Release()
 		}
@@ -254,7 +265,8 @@ func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error
 	err = s.collectEvents(&c, from, to)
 	switch {
 	case errors.Is(err, ErrCompacted):
-		// A compaction has removed events since the first call of Revisions. If Revisions does not report it now, the data is damaged.
+		// A compaction has removed events since the first call of Revisions. If Revisions does not
+		// report it now, the data is damaged.
 		if _, now := s.hub.history.Revisions(); from < now {
 			return s.endCompacted(w, now)
 		}
@@ -274,8 +286,8 @@ func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error
 	return w.newResponse(current, c.events), true, nil
 }
 
-// storeReservation keeps the memory reservation of a response until the response is sent. If the stream is closed, it releases the reservation and
-// returns false.
+// storeReservation keeps the memory reservation of a response until the response is sent. If the
+// stream is closed, it releases the reservation and returns false.
 func (s *Stream) storeReservation(r *request.Reservation) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -287,8 +299,8 @@ func (s *Stream) storeReservation(r *request.Reservation) bool {
 	return true
 }
 
-// collectEvents reads the events of the revisions [from, to] into c. It reads them from the ring as far as the ring has them, otherwise from the
-// history.
+// collectEvents reads the events of the revisions [from, to] into c. It reads them from the ring as
+// far as the ring has them, otherwise from the history.
 func (s *Stream) collectEvents(c *collector, from, to int64) error {
 	var buf [64]revisionEvents
 	for from <= to {
@@ -312,9 +324,11 @@ func (s *Stream) collectEvents(c *collector, from, to int64) error {
 	return nil
 }
 
-// advanceLaggard records that a watcher that is catching up has all its events below revision next. If the hub has not dispatched, and is not
-// reading, later revisions, the watcher has caught up and becomes live. Otherwise it goes to the end of the list of laggards. current is the revision
-// in the header of the response, and sent says whether there is one. advanceLaggard returns false if the watch was cancelled meanwhile.
+// advanceLaggard records that a watcher that is catching up has all its events below revision next.
+// If the hub has not dispatched, and is not reading, later revisions, the watcher has caught up and
+// becomes live. Otherwise it goes to the end of the list of laggards. current is the revision in
+// the header of the response, and sent says whether there is one. advanceLaggard returns false if
+// the watch was cancelled meanwhile.
 func (s *Stream) advanceLaggard(w *watcher, next, current int64, sent bool) bool {
 	s.hub.mu.Lock()
 	defer s.hub.mu.Unlock()
@@ -340,8 +354,9 @@ func (s *Stream) advanceLaggard(w *watcher, next, current int64, sent bool) bool
 	return true
 }
 
-// endCompacted ends a watcher that was catching up, because a compaction at revision rev has removed its next events. It returns the response that
-// tells the client, or false if the watch has ended meanwhile. As in etcd, the watch keeps its ID until the client cancels it.
+// endCompacted ends a watcher that was catching up, because a compaction at revision rev has
+// removed its next events. It returns the response that tells the client, or false if the watch has
+// ended meanwhile. As in etcd, the watch keeps its ID until the client cancels it.
 func (s *Stream) endCompacted(w *watcher, rev int64) (Response, bool, error) {
 	s.hub.mu.Lock()
 	defer s.hub.mu.Unlock()
@@ -357,9 +372,10 @@ func (s *Stream) endCompacted(w *watcher, rev int64) (Response, bool, error) {
 	return Response{WatchID: w.id, Canceled: true, CompactRevision: rev}, true, nil
 }
 
-// RequestProgress requests a progress response, which tells the client that it has received all events up to the current revision. The response is
-// for all watches of the stream, and has the WatchID NoWatch. There is no response if the stream has no watch, or if one of its watches is catching
-// up, was ended by a compaction, or starts at a later revision.
+// RequestProgress requests a progress response, which tells the client that it has received all
+// events up to the current revision. The response is for all watches of the stream, and has the
+// WatchID NoWatch. There is no response if the stream has no watch, or if one of its watches is
+// catching up, was ended by a compaction, or starts at a later revision.
 //
 // Errors: ErrClosed, or the context's error.
 func (s *Stream) RequestProgress(ctx context.Context) error {
@@ -376,8 +392,10 @@ func (s *Stream) RequestProgress(ctx context.Context) error {
 	return nil
 }
 
-// answerProgress answers a progress request, or drops it if RequestProgress allows no response. target was the current revision at the time of the
-// request. If the hub has not dispatched all events up to target, answerProgress returns false, and the hub calls it again later. Hub.mu is held.
+// answerProgress answers a progress request, or drops it if RequestProgress allows no response.
+// target was the current revision at the time of the request. If the hub has not dispatched all
+// events up to target, answerProgress returns false, and the hub calls it again later. Hub.mu is
+// held.
 func (s *Stream) answerProgress(target, dispatched int64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -405,7 +423,8 @@ func (s *Stream) addNotify(w *watcher) {
 		s.mu.notify = make(map[int64]*watcher)
 	}
 	if len(s.mu.notify) == 0 {
-		// While no watcher wanted notifications, nextTick was not updated. If it has passed, it moves to the next multiple of the interval.
+		// While no watcher wanted notifications, nextTick was not updated. If it has passed, it
+		// moves to the next multiple of the interval.
 		if late := time.Since(s.mu.nextTick); late >= 0 {
 			s.mu.nextTick = s.mu.nextTick.Add(late - late%s.interval + s.interval)
 		}
@@ -413,8 +432,8 @@ func (s *Stream) addNotify(w *watcher) {
 	s.mu.notify[w.id] = w
 }
 
-// queueProgress queues progress notifications if they are due: for each watch that has asked for them and had no events since the last ones. If the
-// queue is full, later calls queue the rest.
+// queueProgress queues progress notifications if they are due: for each watch that has asked for
+// them and had no events since the last ones. If the queue is full, later calls queue the rest.
 func (s *Stream) queueProgress(now time.Time) {
 	s.mu.Lock()
 	if len(s.mu.notify) > 0 && !now.Before(s.mu.nextTick) {
@@ -442,8 +461,9 @@ func (s *Stream) queueProgress(now time.Time) {
 	n := 0
 	for ; n < len(s.mu.due) && s.mu.responses < s.hub.opts.QueueResponses; n++ {
 		w := s.mu.due[n]
-		// A notification says that the client has all events of the watch up to rev. So the watch must be live and have begun, and the client must not
-		// have received a higher revision. A watch that had events meanwhile needs no notification.
+		// A notification says that the client has all events of the watch up to rev. So the watch
+		// must be live and have begun, and the client must not have received a higher revision. A
+		// watch that had events meanwhile needs no notification.
 		if w.state != live || w.sent || rev < max(w.startRevision, s.mu.floor) {
 			continue
 		}

@@ -25,8 +25,9 @@ type revisionEvents struct {
 	events []Event
 }
 
-// ring has the events of the newest revisions, as many as fit into its limit of bytes. It has every revision from low to high, each with all its
-// events. The applier appends revisions. The hub, and watchers that are slightly behind, read them.
+// ring has the events of the newest revisions, as many as fit into its limit of bytes. It has every
+// revision from low to high, each with all its events. The applier appends revisions. The hub, and
+// watchers that are slightly behind, read them.
 type ring struct {
 	limit int
 
@@ -46,8 +47,9 @@ func newRing(limit int, high int64) *ring {
 	return r
 }
 
-// append adds the events of a turn. high is the newest revision. If a revision is missing, this member has received it in a snapshot. The ring then
-// drops its contents and restarts after the gap, and watchers read the missing events from the history.
+// append adds the events of a turn. high is the newest revision. If a revision is missing, this
+// member has received it in a snapshot. The ring then drops its contents and restarts after the
+// gap, and watchers read the missing events from the history.
 func (r *ring) append(events []Event, high int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -96,7 +98,8 @@ func (r *ring) dropOldest(n int) {
 		*g = revisionEvents{}
 	}
 	r.mu.head += n
-	// Moving the remaining groups only when half of the slice is free costs one move per group on average.
+	// Moving the remaining groups only when half of the slice is free costs one move per group on
+	// average.
 	if 2*r.mu.head > len(r.mu.groups) {
 		kept := copy(r.mu.groups, r.mu.groups[r.mu.head:])
 		clear(r.mu.groups[kept:])
@@ -104,8 +107,8 @@ func (r *ring) dropOldest(n int) {
 	}
 }
 
-// read appends up to limit groups, from revision from on, to buf. low and high are the first and the last revision in the ring. If from is below low,
-// read appends nothing.
+// read appends up to limit groups, from revision from on, to buf. low and high are the first and
+// the last revision in the ring. If from is below low, read appends nothing.
 func (r *ring) read(from int64, limit int, buf []revisionEvents) (groups []revisionEvents, low, high int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

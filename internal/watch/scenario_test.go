@@ -217,7 +217,8 @@ func newHistory() *history {
 	return &history{revisions: map[int64][]Event{}, current: 1, compacted: -1}
 }
 
-// commit creates the next revision from changes of the form "key=value" or "-key", and returns its events.
+// commit creates the next revision from changes of the form "key=value" or "-key", and returns its
+// events.
 func (h *history) commit(changes ...string) []Event {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -271,7 +272,8 @@ func (h *history) ReadKV(at KVRef) ([]byte, error) {
 	return fmt.Appendf(nil, "stored at %d.%d", at.Main, at.Sub), nil
 }
 
-// commitCold is commit for events whose previous values are not in memory; PrevRef refers to the revision before.
+// commitCold is commit for events whose previous values are not in memory; PrevRef refers to the
+// revision before.
 func (h *history) commitCold(changes ...string) []Event {
 	events := h.commit(changes...)
 	h.mu.Lock()

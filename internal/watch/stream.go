@@ -19,15 +19,17 @@ const (
 	reasonTooMany     = "mvcc: too many watches on one stream, open another stream"
 )
 
-// NoWatch is the watch ID of responses that belong to no single watch: refusals and manual progress.
+// NoWatch is the watch ID of responses that belong to no single watch: refusals and manual
+// progress.
 const NoWatch = -1
 
-// CreateRequest describes a new watch. The fields have the meaning of those in etcd's WatchCreateRequest.
+// CreateRequest describes a new watch. The fields have the meaning of those in etcd's
+// WatchCreateRequest.
 type CreateRequest struct {
 	// ID is the watch's ID on its stream, 0 to have one assigned.
 	ID int64
-	// Key and End are the range to watch. An empty key means the smallest key, "\0"; an empty end means the single key, and
-	// "\0" no upper limit. Both are copied.
+	// Key and End are the range to watch. An empty key means the smallest key, "\0"; an empty end
+	// means the single key, and "\0" no upper limit. Both are copied.
 	Key, End []byte
 	// StartRevision is the first revision to deliver; 0 means the one after the current revision.
 	StartRevision int64
@@ -43,7 +45,8 @@ type CreateRequest struct {
 type Response struct {
 	// WatchID is the ID of the watch, or NoWatch.
 	WatchID int64
-	// Revision is the revision in the response's header. For a watch that a compaction ended it is 0, and must be sent as 0.
+	// Revision is the revision in the response's header. For a watch that a compaction ended it is
+	// 0, and must be sent as 0.
 	Revision int64
 	// If Created and Canceled are both set, the watch was refused for the given Reason.
 	Created, Canceled bool
@@ -57,9 +60,10 @@ type Response struct {
 	More bool
 }
 
-// Stream holds the watches of one client stream. One goroutine calls Next and sends the responses; another one may call the
-// other methods. Create, Refuse, Cancel and RequestProgress block while Options.QueueControls of their responses are queued. So no
-// further requests are read from a client that does not read its responses.
+// Stream holds the watches of one client stream. One goroutine calls Next and sends the responses;
+// another one may call the other methods. Create, Refuse, Cancel and RequestProgress block while
+// Options.QueueControls of their responses are queued. So no further requests are read from a
+// client that does not read its responses.
 type Stream struct {
 	hub      *Hub
 	limiter  Limiter // may be nil
@@ -68,7 +72,8 @@ type Stream struct {
 	wake     chan struct{} // has an element if Next should look for responses
 	done     chan struct{} // closed by Close
 
-	// turn is held by the goroutine that calls Next, except while it sleeps: then the hub may send on its behalf.
+	// turn is held by the goroutine that calls Next, except while it sleeps: then the hub may send
+	// on its behalf.
 	turn    sync.Mutex
 	trySend func(Response) bool // nil if all responses are returned by Next
 	flush   func()              // sends what trySend has taken
@@ -112,8 +117,8 @@ type queuedResponse struct {
 	control bool
 }
 
-// Limiter limits the number of watches that the owner of a stream may have, on all of its streams together. Its methods
-// are called while the hub is locked, so they must not block.
+// Limiter limits the number of watches that the owner of a stream may have, on all of its streams
+// together. Its methods are called while the hub is locked, so they must not block.
 type Limiter interface {
 	// Acquire counts one more watch. If the limit is reached, it returns the reason for the client.
 	Acquire() (refused string)
@@ -126,8 +131,8 @@ func (h *Hub) NewStream() *Stream { return h.NewLimitedStream(nil) }
 
 // NewLimitedStream opens a stream with a Limiter, which may be nil. The caller must close it.
 func (h *Hub) NewLimitedStream(a Limiter) *Stream {
-	// The fractional parts of multiples of the golden ratio are evenly distributed. So streams that are opened together do
-	// not tick together, without a source of random numbers.
+	// The fractional parts of multiples of the golden ratio are evenly distributed. So streams that
+	// are opened together do not tick together, without a source of random numbers.
 	_, jitter := math.Modf(float64(h.streams.Add(1)) * math.Phi)
 	interval := h.opts.ProgressInterval
 	interval += time.Duration(jitter * float64(interval) / 10)
@@ -146,15 +151,17 @@ func (h *Hub) NewLimitedStream(a Limiter) *Stream {
 	return s
 }
 
-// SetTrySend registers a function with which the hub itself sends responses while Next sleeps. This is cheaper than to wake a goroutine for each
-// stream. The hub does so only if it need not read the history for a response.
+// SetTrySend registers a function with which the hub itself sends responses while Next sleeps. This
+// is cheaper than to wake a goroutine for each stream. The hub does so only if it need not read the
+// history for a response.
 //
-// send must not block. It reports whether it has accepted the response. If not, Next returns the response. send may buffer responses until the hub
-// calls flush, which it does after it has sent on some streams. SetTrySend must be called before Next.
+// send must not block. It reports whether it has accepted the response. If not, Next returns the
+// response. send may buffer responses until the hub calls flush, which it does after it has sent on
+// some streams. SetTrySend must be called before Next.
 func (s *Stream) SetTrySend(send func(Response) bool, flush func()) { s.trySend, s.flush = send, flush }
 
-// acquireControl blocks until a control response can be queued, see Options.QueueControls. popResponse releases the slot, or the caller does if it
-// queues no response.
+// acquireControl blocks until a control response can be queued, see Options.QueueControls.
+// popResponse releases the slot, or the caller does if it queues no response.
 func (s *Stream) acquireControl(ctx context.Context) error {
 	select {
 	case <-s.done: // a closed stream refuses even if it has room
@@ -173,15 +180,17 @@ func (s *Stream) acquireControl(ctx context.Context) error {
 
 func (s *Stream) releaseControl() { <-s.controls }
 
-// releaseReservation releases the memory reservation of the response that Next has returned last: it was sent. Stream.mu is held.
+// releaseReservation releases the memory reservation of the response that Next has returned last:
+// it was sent. Stream.mu is held.
 func (s *Stream) releaseReservation() {
 	s.mu.sending.Release()
 	s.mu.sending = nil
 }
 
-// ResizeReservation changes the memory reservation of the response that Next has returned last. The caller uses it when it has encoded the response:
-// the encoded bytes have their own reservation, and bytes is the size of the rest. The next call of Next releases the reservation. Only the goroutine
-// that calls Next may call ResizeReservation.
+// ResizeReservation changes the memory reservation of the response that Next has returned last. The
+// caller uses it when it has encoded the response: the encoded bytes have their own reservation,
+// and bytes is the size of the rest. The next call of Next releases the reservation. Only the
+// goroutine that calls Next may call ResizeReservation.
 func (s *Stream) ResizeReservation(bytes int) {
 	if !s.hasReservation {
 		return
@@ -193,9 +202,10 @@ func (s *Stream) ResizeReservation(bytes int) {
 	}
 }
 
-// Create adds a watch, or refuses it with a response that has the reason. The response to Create precedes the events of the watch, and responses are
-// in the order of the requests. The caller must check the user's permissions for the range before. If StartRevision is negative, it must call Create
-// without this check, because etcd refuses such a request first.
+// Create adds a watch, or refuses it with a response that has the reason. The response to Create
+// precedes the events of the watch, and responses are in the order of the requests. The caller must
+// check the user's permissions for the range before. If StartRevision is negative, it must call
+// Create without this check, because etcd refuses such a request first.
 //
 // Errors: ErrClosed, or the context's error.
 func (s *Stream) Create(ctx context.Context, req CreateRequest) error {
@@ -238,8 +248,8 @@ func (s *Stream) Create(ctx context.Context, req CreateRequest) error {
 	return nil
 }
 
-// assignID gives a new watcher its ID and adds it to the stream. If a limit is reached or the client has chosen an ID that is in use, it returns the
-// reason for the refusal.
+// assignID gives a new watcher its ID and adds it to the stream. If a limit is reached or the
+// client has chosen an ID that is in use, it returns the reason for the refusal.
 func (s *Stream) assignID(w *watcher) (reason string) {
 	if len(s.mu.watchers) >= s.hub.opts.StreamWatches {
 		return reasonTooMany
@@ -263,8 +273,9 @@ func (s *Stream) assignID(w *watcher) (reason string) {
 	return ""
 }
 
-// registerWatcher starts to serve a new watcher. If the watcher starts in the past, it first catches up from the history. Otherwise it is live at
-// once. The response that confirms the watch must already be queued.
+// registerWatcher starts to serve a new watcher. If the watcher starts in the past, it first
+// catches up from the history. Otherwise it is live at once. The response that confirms the watch
+// must already be queued.
 func (s *Stream) registerWatcher(w *watcher, current int64) {
 	h := s.hub
 	h.stats.watchers.Add(1)
@@ -313,8 +324,8 @@ func (s *Stream) Ranges() (ranges []Range) {
 	return ranges
 }
 
-// Refuse responds to a request for a watch that the caller rejects, for example for lack of a permission. Errors: ErrClosed,
-// or the context's error.
+// Refuse responds to a request for a watch that the caller rejects, for example for lack of a
+// permission. Errors: ErrClosed, or the context's error.
 func (s *Stream) Refuse(ctx context.Context, reason string) error {
 	if err := s.acquireControl(ctx); err != nil {
 		return err
@@ -334,8 +345,9 @@ func newRefusal(current int64, reason string) Response {
 	return Response{WatchID: NoWatch, Revision: current, Created: true, Canceled: true, Reason: reason}
 }
 
-// Cancel ends a watch and queues a response that confirms it, the last one of the watch. If the stream has no watch with the ID, there is no
-// response. A watch that a compaction has ended keeps its ID until it is cancelled.
+// Cancel ends a watch and queues a response that confirms it, the last one of the watch. If the
+// stream has no watch with the ID, there is no response. A watch that a compaction has ended keeps
+// its ID until it is cancelled.
 //
 // Errors: ErrClosed, or the context's error.
 func (s *Stream) Cancel(ctx context.Context, id int64) error {
@@ -361,15 +373,17 @@ func (s *Stream) Cancel(ctx context.Context, id int64) error {
 	return nil
 }
 
-// removeWatcher removes a watcher that was cancelled, or whose stream was closed. The caller holds the locks of the hub and of the stream.
+// removeWatcher removes a watcher that was cancelled, or whose stream was closed. The caller holds
+// the locks of the hub and of the stream.
 func (s *Stream) removeWatcher(w *watcher) {
 	switch w.state {
 	case live:
 		s.hub.mu.index.remove(w)
 		s.hub.stats.watchers.Add(-1)
 	case lagging:
-		// The watcher stays in the list of laggards until its turn, which saves a search. Cancelled watchers cannot accumulate there: the client must
-		// have read two responses for each of them, and Next removes at least one with each response.
+		// The watcher stays in the list of laggards until its turn, which saves a search. Cancelled
+		// watchers cannot accumulate there: the client must have read two responses for each of
+		// them, and Next removes at least one with each response.
 		s.mu.unsynced--
 		s.hub.stats.slow.Add(-1)
 		s.hub.stats.watchers.Add(-1)
@@ -420,8 +434,9 @@ func (s *Stream) Close() {
 	s.hub.stats.streams.Add(-1)
 }
 
-// queueEvents queues the events of one revision for a live watcher. If they do not fit into the queue, it returns false, and the watcher will read
-// them from the history. The caller must then remove the watcher from the index. The locks of the hub and of the stream are held.
+// queueEvents queues the events of one revision for a live watcher. If they do not fit into the
+// queue, it returns false, and the watcher will read them from the history. The caller must then
+// remove the watcher from the index. The locks of the hub and of the stream are held.
 func (s *Stream) queueEvents(w *watcher, rev int64, b *eventBatch) bool {
 	if s.mu.closed {
 		// Close removes the watcher soon; until then nothing must be queued for it.
@@ -444,8 +459,9 @@ func (s *Stream) queueEvents(w *watcher, rev int64, b *eventBatch) bool {
 	return true
 }
 
-// startCatchUp makes a watcher read its events from the history, from the revision next on, until it has caught up with the hub. The locks of the hub
-// and of the stream are held. The watcher must not be in the index, or the caller must remove it.
+// startCatchUp makes a watcher read its events from the history, from the revision next on, until
+// it has caught up with the hub. The locks of the hub and of the stream are held. The watcher must
+// not be in the index, or the caller must remove it.
 func (s *Stream) startCatchUp(w *watcher, next int64) {
 	w.state = lagging
 	w.nextRevision = next

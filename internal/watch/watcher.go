@@ -42,8 +42,9 @@ type watcher struct {
 
 	// state is guarded by Stream.mu. Transitions to and from live also require Hub.mu.
 	state state
-	// nextRevision is the lowest revision that the watcher has not been given. It is guarded by Hub.mu while the watcher is live.
-	// While it is lagging, nextRevision is guarded by Stream.mu and changed only by the goroutine of Next.
+	// nextRevision is the lowest revision that the watcher has not been given. It is guarded by
+	// Hub.mu while the watcher is live. While it is lagging, nextRevision is guarded by Stream.mu
+	// and changed only by the goroutine of Next.
 	nextRevision int64
 
 	// Guarded by Hub.mu: the watcher's set in the index, and its position there.
@@ -69,13 +70,15 @@ type collector struct {
 	rev           int64 // the revision of the last event
 	events        []Event
 	seen          int // the number of calls of add
-	// nextRevision is the revision at which the next response starts, if the response is full; otherwise 0.
+	// nextRevision is the revision at which the next response starts, if the response is full;
+	// otherwise 0.
 	nextRevision int64
 	aborted      bool // the stream was closed
 }
 
-// add adds an event if it matches the watch. It returns false if the response is full or the stream is closed. The events of a revision are never
-// divided between responses. Events must come in the order of their revisions.
+// add adds an event if it matches the watch. It returns false if the response is full or the stream
+// is closed. The events of a revision are never divided between responses. Events must come in the
+// order of their revisions.
 func (c *collector) add(e *Event) bool {
 	if c.seen++; c.seen%1024 == 0 {
 		select {
@@ -105,23 +108,26 @@ func (c *collector) add(e *Event) bool {
 	}
 	c.events = append(c.events, *e)
 	if e.Main <= c.compacted {
-		// The compaction has removed the previous value. The ring may still have it, but other members may not, and all must send the same response.
+		// The compaction has removed the previous value. The ring may still have it, but other
+		// members may not, and all must send the same response.
 		last := &c.events[len(c.events)-1]
 		last.Prev, last.PrevRef = nil, KVRef{}
 	}
 	return true
 }
 
-// span is the set of keys that a watch covers: [lo, hi), or all keys from lo on if open is set. A single key is the span up
-// to its successor; it is marked with single, because most watches are of that kind.
+// span is the set of keys that a watch covers: [lo, hi), or all keys from lo on if open is set. A
+// single key is the span up to its successor; it is marked with single, because most watches are of
+// that kind.
 type span struct {
 	lo, hi string
 	open   bool
 	single bool
 }
 
-// newSpan returns the span of a key and a range end in a client's form. ok is false if the range is empty. An empty key
-// means the smallest key, "\0". An empty end means the single key, and the end "\0" means no upper limit.
+// newSpan returns the span of a key and a range end in a client's form. ok is false if the range is
+// empty. An empty key means the smallest key, "\0". An empty end means the single key, and the end
+// "\0" means no upper limit.
 func newSpan(key, end []byte) (s span, ok bool) {
 	s.lo = string(key)
 	if len(key) == 0 {
@@ -163,8 +169,8 @@ func (s *span) bounds() (key, end []byte) {
 // all is the key and also the range end of the range of all keys.
 var all = []byte{0}
 
-// index finds the live watchers of a key. Watchers of equal spans share a set, so that a thousand watchers of one prefix
-// cost a single lookup. It is guarded by the hub's lock.
+// index finds the live watchers of a key. Watchers of equal spans share a set, so that a thousand
+// watchers of one prefix cost a single lookup. It is guarded by the hub's lock.
 type index struct {
 	keys   map[string]*watcherSet
 	ranges map[span]*watcherSet
@@ -180,7 +186,8 @@ type watcherSet struct {
 	span     span
 	watchers []*watcher
 
-	// The events of the revision being dispatched that match the set; valid only if rev is that revision.
+	// The events of the revision being dispatched that match the set; valid only if rev is that
+	// revision.
 	rev     int64
 	matched []int32 // indexes into the revision's events
 }
@@ -209,7 +216,8 @@ func (x *index) find(s span) *watcherSet {
 	return x.ranges[s]
 }
 
-// remove removes a watcher from its set. The last watcher of the set takes its place. If the set is empty then, it is removed from the index.
+// remove removes a watcher from its set. The last watcher of the set takes its place. If the set is
+// empty then, it is removed from the index.
 func (x *index) remove(w *watcher) {
 	s, last := w.set, len(w.set.watchers)-1
 	s.watchers[w.setIndex] = s.watchers[last]
@@ -236,8 +244,9 @@ func (x *index) visit(key []byte, fn func(*watcherSet)) {
 	x.tree.stab(x.tree.root, key, fn)
 }
 
-// tree is a treap of spans ordered by their lower end, then by their upper end. Each node stores the highest upper end of
-// its subtree, so that all spans that contain a key are found in O(log n + found).
+// tree is a treap of spans ordered by their lower end, then by their upper end. Each node stores
+// the highest upper end of its subtree, so that all spans that contain a key are found in O(log n +
+// found).
 type tree struct {
 	root *node
 	seed uint64
@@ -262,7 +271,8 @@ func spanLess(a, b *span) bool {
 	return a.hi < b.hi
 }
 
-// updateMax computes the highest upper end of the subtree again, after the children of n have changed.
+// updateMax computes the highest upper end of the subtree again, after the children of n have
+// changed.
 func (n *node) updateMax() {
 	n.maxHi, n.maxOpen = n.set.span.hi, n.set.span.open
 	for _, c := range [...]*node{n.left, n.right} {
@@ -273,7 +283,8 @@ func (n *node) updateMax() {
 	}
 }
 
-// nextPriority returns the next number of Marsaglia's xorshift64. Priorities have to look random, but need not be secret.
+// nextPriority returns the next number of Marsaglia's xorshift64. Priorities have to look random,
+// but need not be secret.
 func (t *tree) nextPriority() uint64 {
 	if t.seed == 0 {
 		t.seed = 0x9e3779b97f4a7c15

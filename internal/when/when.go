@@ -1,5 +1,5 @@
-// Package when parses how operators name a past state of a cluster: by a time, an age, a revision, or the ID of a point in a backup archive. It also
-// parses durations.
+// Package when parses how operators name a past state of a cluster: by a time, an age, a revision,
+// or the ID of a point in a backup archive. It also parses durations.
 package when
 
 import (
@@ -25,17 +25,19 @@ const Examples = `"2026-12-19 14:03", "14:03", "yesterday 14:03", "10m" (ago), a
 
 var (
 	revision = regexp.MustCompile(`^(?:rev(?:ision)? ?)?([0-9]+)$`)
-	// pointID matches the ID of a point, in lower case. It begins with the name of a timeline, which consists of the time at which the timeline began
-	// and of random bits.
+	// pointID matches the ID of a point, in lower case. It begins with the name of a timeline,
+	// which consists of the time at which the timeline began and of random bits.
 	pointID = regexp.MustCompile(`^[0-9]{8}t[0-9]{6}z-[0-9a-f]{8}[!-~]*$`)
 )
 
 // Parse parses text, see Examples. Letter case and additional spaces do not matter.
 //
-//   - A time without a zone is in the zone of now. The name of a zone must be known to this machine.
+//   - A time without a zone is in the zone of now. The name of a zone must be known to this
+//     machine.
 //   - A time without a date is the last such time that is not after now.
 //   - Times after now are accepted, because the clocks of a cluster may be ahead.
-//   - "now" is the time now. "latest" is the zero When. They differ if the backup archive lags behind.
+//   - "now" is the time now. "latest" is the zero When. They differ if the backup archive lags
+//     behind.
 func Parse(text string, now time.Time) (When, error) {
 	words := strings.Fields(strings.ToLower(text))
 	for i, word := range words {
@@ -71,7 +73,10 @@ func Parse(text string, now time.Time) (When, error) {
 			return When{}, fmt.Errorf(`%q has no time of day; give one too, as in "%s 14:03"`, text, clean)
 		}
 		if zone := findUnknownZone(words, now); zone != "" {
-			return When{}, fmt.Errorf(`%q has the zone %s, which is unknown here; give its offset from UTC instead, as in "14:03 +01:00"`, text, zone)
+			return When{},
+				fmt.Errorf(
+					`%q has the zone %s, which is unknown here; give its offset from UTC instead, as in "14:03 +01:00"`,
+					text, zone)
 		}
 		return When{}, fmt.Errorf("%q is neither a time nor a revision; give %s", text, Examples)
 	}
@@ -81,16 +86,18 @@ func Parse(text string, now time.Time) (When, error) {
 	return When{Time: t}, nil
 }
 
-// ExplainDay extends err, an error about the time that Parse has returned for text. It is for a text without a date, such as "23:00". If this time is
-// still to come today, Parse has chosen yesterday, which the operator may not expect. The returned error then says so. Otherwise ExplainDay returns
-// err.
+// ExplainDay extends err, an error about the time that Parse has returned for text. It is for a
+// text without a date, such as "23:00". If this time is still to come today, Parse has chosen
+// yesterday, which the operator may not expect. The returned error then says so. Otherwise
+// ExplainDay returns err.
 func ExplainDay(err error, text string, now time.Time) error {
 	if err == nil {
 		return nil
 	}
 	chosen, parseErr := Parse(text, now)
 	today, todayErr := Parse("today "+text, now)
-	if parseErr != nil || todayErr != nil || chosen.Time.IsZero() || !chosen.Time.Before(now) || !today.Time.After(now) {
+	if parseErr != nil || todayErr != nil || chosen.Time.IsZero() || !chosen.Time.Before(now) ||
+		!today.Time.After(now) {
 		return err
 	}
 	return fmt.Errorf("%w; %q today is still to come", err, text)
@@ -109,10 +116,12 @@ func (w When) String() string {
 	return "latest"
 }
 
-// parseTime parses a time of day with or without a date, or with "today" or "yesterday". The words are in lower case.
+// parseTime parses a time of day with or without a date, or with "today" or "yesterday". The words
+// are in lower case.
 func parseTime(words []string, now time.Time) (time.Time, bool) {
-	// Without a date, the result is the latest of these days at which the time is not after now. Tomorrow is possible if the text has another time
-	// zone, in which the next day has already begun.
+	// Without a date, the result is the latest of these days at which the time is not after now.
+	// Tomorrow is possible if the text has another time zone, in which the next day has already
+	// begun.
 	days := []int{1, 0, -1}
 	isNamed := false // the text contains "today" or "yesterday"
 	words = slices.DeleteFunc(slices.Clone(words), func(word string) bool {
@@ -145,8 +154,8 @@ func parseTime(words []string, now time.Time) (time.Time, bool) {
 	return parseDateWithoutYear(text, now)
 }
 
-// parseDateWithoutYear parses a date in the form of syslog, "DEC 20 18:46:55". The result is the latest such date that is at most one day after now,
-// because other clocks and zones may be ahead.
+// parseDateWithoutYear parses a date in the form of syslog, "DEC 20 18:46:55". The result is the
+// latest such date that is at most one day after now, because other clocks and zones may be ahead.
 func parseDateWithoutYear(text string, now time.Time) (time.Time, bool) {
 	words := strings.Fields(text)
 	if len(words) < 3 {
@@ -161,7 +170,8 @@ func parseDateWithoutYear(text string, now time.Time) (time.Time, bool) {
 	return time.Time{}, false
 }
 
-// parseDate parses a date with a time of day. text is in upper case. zone is the time zone if text has none.
+// parseDate parses a date with a time of day. text is in upper case. zone is the time zone if text
+// has none.
 func parseDate(text string, zone *time.Location) (time.Time, bool) {
 	for _, date := range []string{"2006-1-2 ", "2006-1-2T", "2006/1/2 ", "2 Jan 2006 ", "Jan 2 2006 "} {
 		for _, clock := range []string{"15:04", "15:04:05", "3:04PM", "3:04:05PM", "3PM"} {
@@ -172,8 +182,11 @@ func parseDate(text string, zone *time.Location) (time.Time, bool) {
 			}
 		}
 	}
-	// The first two are the output of the command date, the last is the form of times in backup archives.
-	for _, layout := range []string{"Mon Jan 2 15:04:05 MST 2006", "Mon Jan 2 3:04:05PM MST 2006", "20060102T150405Z07:00"} {
+	// The first two are the output of the command date, the last is the form of times in backup
+	// archives.
+	for _, layout := range []string{
+		"Mon Jan 2 15:04:05 MST 2006", "Mon Jan 2 3:04:05PM MST 2006", "20060102T150405Z07:00",
+	} {
 		if t, ok := parseLayout(layout, text, zone); ok {
 			return t, true
 		}
@@ -181,15 +194,17 @@ func parseDate(text string, zone *time.Location) (time.Time, bool) {
 	return time.Time{}, false
 }
 
-// parseLayout parses text in one layout. It returns false if the text has an abbreviation of a time zone that does not belong to zone, because
-// [time.ParseInLocation] would read such a time as UTC.
+// parseLayout parses text in one layout. It returns false if the text has an abbreviation of a time
+// zone that does not belong to zone, because [time.ParseInLocation] would read such a time as UTC.
 func parseLayout(layout, text string, zone *time.Location) (time.Time, bool) {
 	t, err := time.ParseInLocation(layout, text, zone)
 	if err != nil {
 		return time.Time{}, false
 	}
-	// For an unknown abbreviation, the result has a new location with this name and the offset 0. Only names such as GMT+3 get their real offset.
-	if strings.Contains(layout, "MST") && t.Location() != zone && t.Location() != time.UTC && !strings.HasPrefix(t.Location().String(), "GMT") {
+	// For an unknown abbreviation, the result has a new location with this name and the offset 0.
+	// Only names such as GMT+3 get their real offset.
+	if strings.Contains(layout, "MST") && t.Location() != zone && t.Location() != time.UTC &&
+		!strings.HasPrefix(t.Location().String(), "GMT") {
 		return time.Time{}, false
 	}
 	return t, true
@@ -198,8 +213,9 @@ func parseLayout(layout, text string, zone *time.Location) (time.Time, bool) {
 // durationPart is a number with its unit at the beginning of a text.
 var durationPart = regexp.MustCompile(`^([0-9]+(?:\.[0-9]+)?) ?([a-z]+),? ?`)
 
-// ParseDuration parses numbers with units, in lower case: "1h30m", "1.5 days", "2 hours, 5 min", "4w". If the duration is too long for its
-// type, the result is the longest one. ok is false for any other text.
+// ParseDuration parses numbers with units, in lower case: "1h30m", "1.5 days", "2 hours, 5 min",
+// "4w". If the duration is too long for its type, the result is the longest one. ok is false for
+// any other text.
 func ParseDuration(text string) (d time.Duration, ok bool) {
 	var total float64
 	for text != "" {
@@ -221,13 +237,15 @@ func ParseDuration(text string) (d time.Duration, ok bool) {
 	return time.Duration(total), ok
 }
 
-// ParseAge parses an age: "10m", "-10m", "2 Hours 5 minutes ago". Letter case and additional spaces do not matter.
+// ParseAge parses an age: "10m", "-10m", "2 Hours 5 minutes ago". Letter case and additional spaces
+// do not matter.
 func ParseAge(text string) (age time.Duration, ok bool) {
 	text = strings.Join(strings.Fields(strings.ToLower(text)), " ")
 	return ParseDuration(strings.TrimSuffix(strings.TrimPrefix(text, "-"), " ago"))
 }
 
-// parseUnit returns the length of a unit of time, 0 if the unit is unknown. It does not know months and years, because their length varies.
+// parseUnit returns the length of a unit of time, 0 if the unit is unknown. It does not know months
+// and years, because their length varies.
 func parseUnit(name string) time.Duration {
 	switch name {
 	case "ms", "msec", "millisecond", "milliseconds":
@@ -246,10 +264,12 @@ func parseUnit(name string) time.Duration {
 	return 0
 }
 
-// zoneName matches the name of a time zone, which is an abbreviation like "cet" or a region like "europe/berlin".
+// zoneName matches the name of a time zone, which is an abbreviation like "cet" or a region like
+// "europe/berlin".
 var zoneName = regexp.MustCompile(`^(?:[a-z]{3,4}|[a-z]+(?:/[a-z_-]+)+)$`)
 
-// writeZone returns the name of a zone in the spelling of the time zone database: "CET", "Europe/Berlin".
+// writeZone returns the name of a zone in the spelling of the time zone database: "CET",
+// "Europe/Berlin".
 func writeZone(word string) string {
 	if !strings.Contains(word, "/") {
 		return strings.ToUpper(word)
@@ -263,13 +283,15 @@ func writeZone(word string) string {
 	return string(name)
 }
 
-// findZone returns the time zone with this name, nil if the word is no name of a zone or this machine does not know the zone.
+// findZone returns the time zone with this name, nil if the word is no name of a zone or this
+// machine does not know the zone.
 func findZone(word string) *time.Location {
 	if !zoneName.MatchString(word) {
 		return nil
 	}
 	name := writeZone(word)
-	for _, n := range []string{name, strings.Replace(name, "EST", "ET", 1)} { // for CEST, the database has only the zone CET
+	// for CEST, the database has only the zone CET
+	for _, n := range []string{name, strings.Replace(name, "EST", "ET", 1)} {
 		if zone, err := time.LoadLocation(n); err == nil {
 			return zone
 		}
@@ -277,7 +299,8 @@ func findZone(word string) *time.Location {
 	return nil
 }
 
-// parseTimeInZone parses a time with the name of a time zone other than that of now. The result is in the zone of now.
+// parseTimeInZone parses a time with the name of a time zone other than that of now. The result is
+// in the zone of now.
 func parseTimeInZone(words []string, now time.Time) (time.Time, bool) {
 	for i, word := range words {
 		zone := findZone(word)
@@ -295,8 +318,8 @@ func parseTimeInZone(words []string, now time.Time) (time.Time, bool) {
 	return time.Time{}, false
 }
 
-// findUnknownZone returns the word that is probably the name of an unknown time zone: without this word, the text is a valid time. It returns "" if
-// there is none.
+// findUnknownZone returns the word that is probably the name of an unknown time zone: without this
+// word, the text is a valid time. It returns "" if there is none.
 func findUnknownZone(words []string, now time.Time) string {
 	for i, word := range words {
 		if _, ok := parseTime(removeWord(words, i), now); ok && zoneName.MatchString(word) {

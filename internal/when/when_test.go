@@ -186,7 +186,10 @@ func TestExplainDay(t *testing.T) {
 
 // FuzzParse: a parsed text is one of the four kinds, and its own text means the same.
 func FuzzParse(f *testing.F) {
-	for _, text := range []string{"now", "14:03", "10m ago", "42", "yesterday 2pm", "20261220t143000z-9f3a1c02.1", "2026-12-19T14:03:05+01:00", "1h 3 s", "latest"} {
+	for _, text := range []string{
+		"now", "14:03", "10m ago", "42", "yesterday 2pm", "20261220t143000z-9f3a1c02.1", "2026-12-19T14:03:05+01:00",
+		"1h 3 s", "latest",
+	} {
 		f.Add(text)
 	}
 	now := berlin(f)

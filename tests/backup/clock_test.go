@@ -12,7 +12,8 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// clockVariable says by how many seconds the clock of a process is ahead, if its program was built by buildWithClock.
+// clockVariable says by how many seconds the clock of a process is ahead, if its program was built
+// by buildWithClock.
 const clockVariable = "CLOCK_AHEAD"
 
 // clockReader is what buildWithClock adds to the package time.
@@ -32,9 +33,10 @@ func readSecondsAhead() int64 {
 // sourceDir is the directory of our module.
 var sourceDir = filepath.Join("..", "..")
 
-// buildWithClock builds our program from a directory, with a time.Now that clockVariable moves. It lies below a name beside the other programs of the tests:
-// all tests of a run share it. Go programs ask the kernel without the C library, and time namespaces have the same date, so nothing outside the program can give it
-// another one.
+// buildWithClock builds our program from a directory, with a time.Now that clockVariable moves. It
+// lies below a name beside the other programs of the tests: all tests of a run share it. Go
+// programs ask the kernel without the C library, and time namespaces have the same date, so nothing
+// outside the program can give it another one.
 func buildWithClock(t *testing.T, directory, name string) (program string) {
 	t.Helper()
 	const reading = "sec, nsec, mono := runtimeNow()\n"
@@ -50,7 +52,8 @@ func buildWithClock(t *testing.T, directory, name string) (program string) {
 	return program
 }
 
-// launchWithClock has the clock of the first member ten minutes ahead. Those of the others are right.
+// launchWithClock has the clock of the first member ten minutes ahead. Those of the others are
+// right.
 func launchWithClock(i int) []string {
 	ahead := 0
 	if i == 0 {

@@ -25,20 +25,24 @@ import (
 )
 
 var (
-	length     = flag.Duration("time", 3*time.Second, "for how long there are faults")
-	seed       = flag.Uint64("seed", 1, "what the faults and the load are drawn from")
-	revisions  = flag.Int("revisions", 8, "how many random revisions are restored")
-	storeKind  = flag.String("store", "directory", "where to archive: directory, or on the S3 server versitygw or radosgw")
-	withClocks = flag.Bool("clocks", false, "put the clock of one member ten minutes ahead, with a program that is built for that")
+	length    = flag.Duration("time", 3*time.Second, "for how long there are faults")
+	seed      = flag.Uint64("seed", 1, "what the faults and the load are drawn from")
+	revisions = flag.Int("revisions", 8, "how many random revisions are restored")
+	storeKind = flag.String("store", "directory",
+		"where to archive: directory, or on the S3 server versitygw or radosgw")
+	withClocks = flag.Bool("clocks", false,
+		"put the clock of one member ten minutes ahead, with a program that is built for that")
 )
 
 const (
 	rootUser = "root"
-	// patience is the timeout of everything that must happen. A member that lacks entries leaves writing to others for two minutes.
+	// patience is the timeout of everything that must happen. A member that lacks entries leaves
+	// writing to others for two minutes.
 	patience = 4 * time.Minute
 )
 
-// testCluster is a cluster that archives all changes, with its load. Only the test's goroutine may call its methods.
+// testCluster is a cluster that archives all changes, with its load. Only the test's goroutine may
+// call its methods.
 type testCluster struct {
 	*harness.Cluster
 	t        *testing.T
@@ -104,7 +108,10 @@ func (c *testCluster) enableAuth() {
 	ctx, cancel := context.WithTimeout(c.t.Context(), patience)
 	defer cancel()
 	for _, name := range []string{rootUser, limitedUser} {
-		c.succeed(func() error { _, err := client.RoleAdd(ctx, name); return ignore(err, rpctypes.ErrRoleAlreadyExist) })
+		c.succeed(func() error {
+			_, err := client.RoleAdd(ctx, name)
+			return ignore(err, rpctypes.ErrRoleAlreadyExist)
+		})
 		c.succeed(func() error {
 			_, err := client.UserAdd(ctx, name, name)
 			return ignore(err, rpctypes.ErrUserAlreadyExist)
@@ -120,7 +127,8 @@ func (c *testCluster) succeed(call func() error) {
 	require.Eventually(c.t, func() bool { return call() == nil }, patience, 300*time.Millisecond)
 }
 
-// ignore returns err, or nil if it is what a repeated call returns when the first one had an effect although it failed.
+// ignore returns err, or nil if it is what a repeated call returns when the first one had an effect
+// although it failed.
 func ignore(err, repeated error) error {
 	if errors.Is(err, repeated) {
 		return nil
@@ -131,7 +139,8 @@ func ignore(err, repeated error) error {
 // awaitRecorded returns when the recorder has received a revision.
 func (c *testCluster) awaitRecorded(revision int64) {
 	c.t.Helper()
-	require.Eventually(c.t, func() bool { return c.recorder.last.Load() >= revision }, patience, 10*time.Millisecond, "revision %d", revision)
+	require.Eventually(c.t, func() bool { return c.recorder.last.Load() >= revision }, patience, 10*time.Millisecond,
+		"revision %d", revision)
 }
 
 // awaitProgress returns when clients have written a number of further revisions.
@@ -140,8 +149,8 @@ func (c *testCluster) awaitProgress(count int64) {
 	c.awaitRecorded(c.recorder.last.Load() + count)
 }
 
-// finishLoad ends the load and waits until the archive has all that was written. It returns the last revision and
-// the line of history.
+// finishLoad ends the load and waits until the archive has all that was written. It returns the
+// last revision and the line of history.
 func (c *testCluster) finishLoad() (revision int64, line string) {
 	c.t.Helper()
 	c.endLoad()
@@ -207,7 +216,8 @@ func (c *testCluster) list(target string) ([]archivedLine, error) {
 	return listed.Lines, err
 }
 
-// findArchived returns the revision up to which every state can be restored. It is 0 if there are several lines of history.
+// findArchived returns the revision up to which every state can be restored. It is 0 if there are
+// several lines of history.
 func findArchived(lines []archivedLine) int64 {
 	if len(lines) != 1 || len(lines[0].Ranges) == 0 {
 		return 0
@@ -215,8 +225,9 @@ func findArchived(lines []archivedLine) int64 {
 	return lines[0].Ranges[0].To.Revision
 }
 
-// awaitArchived returns the line of history in which every state up to a revision can be restored. For a moment there is
-// a gap whenever a full snapshot is archived before the last changes that it has.
+// awaitArchived returns the line of history in which every state up to a revision can be restored.
+// For a moment there is a gap whenever a full snapshot is archived before the last changes that it
+// has.
 func (c *testCluster) awaitArchived(revision int64) (line string) {
 	c.t.Helper()
 	var last atomic.Value

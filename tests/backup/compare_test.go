@@ -31,7 +31,11 @@ func TestCompare(t *testing.T) {
 		require.ErrorContains(t, r.compare(&contents{changes: changes}, 4), want, "%+v", changes)
 	}
 
-	live := &contents{index: 9, changes: slices.Clone(r.mu.changes), tables: map[string]map[string]string{"lease": {"7": "60"}}}
+	live := &contents{
+		index:   9,
+		changes: slices.Clone(r.mu.changes),
+		tables:  map[string]map[string]string{"lease": {"7": "60"}},
+	}
 	restored := *live
 	require.NoError(t, live.compareWith(&restored))
 	restored.tables = map[string]map[string]string{"lease": {}}

@@ -68,8 +68,14 @@ func (c *contents) addRevision(revision, value []byte) error {
 	if kv.ModRevision != main {
 		return fmt.Errorf("the key %q of revision %d is stored at revision %d", kv.Key, kv.ModRevision, main)
 	}
-	c.changes = append(c.changes, change{key: string(kv.Key), value: string(kv.Value), created: kv.CreateRevision, revision: main,
-		version: kv.Version, lease: kv.Lease})
+	c.changes = append(c.changes, change{
+		key:      string(kv.Key),
+		value:    string(kv.Value),
+		created:  kv.CreateRevision,
+		revision: main,
+		version:  kv.Version,
+		lease:    kv.Lease,
+	})
 	return nil
 }
 

@@ -23,8 +23,15 @@ const (
 
 // connect returns a client. The password of a user is the user name.
 func connect(user string, endpoints ...string) (*clientv3.Client, error) {
-	return clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: requestTimeout, Logger: zap.NewNop(), Username: user, Password: user,
-		DialKeepAliveTime: time.Second, DialKeepAliveTimeout: 2 * time.Second})
+	return clientv3.New(clientv3.Config{
+		Endpoints:            endpoints,
+		DialTimeout:          requestTimeout,
+		Logger:               zap.NewNop(),
+		Username:             user,
+		Password:             user,
+		DialKeepAliveTime:    time.Second,
+		DialKeepAliveTimeout: 2 * time.Second,
+	})
 }
 
 // pause waits for a while, or until ctx ends.
@@ -37,7 +44,8 @@ func pause(ctx context.Context, d time.Duration) {
 	}
 }
 
-// load changes the data of a cluster in all ways. What it does is drawn from a seed, and when from the answers of the members.
+// load changes the data of a cluster in all ways. What it does is drawn from a seed, and when from
+// the answers of the members.
 type load struct {
 	root, limited *clientv3.Client
 	recorder      *recorder
@@ -72,7 +80,9 @@ func (l *load) run(ctx context.Context, seed uint64) {
 		})
 	}
 	for range writers {
-		repeat(20*time.Millisecond, func(ctx context.Context, rng *rand.Rand) error { return l.write(ctx, l.root, rng) })
+		repeat(20*time.Millisecond, func(ctx context.Context, rng *rand.Rand) error {
+			return l.write(ctx, l.root, rng)
+		})
 	}
 	repeat(20*time.Millisecond, func(ctx context.Context, rng *rand.Rand) error { return l.write(ctx, l.limited, rng) })
 	repeat(200*time.Millisecond, l.holdLease)
@@ -136,14 +146,16 @@ func (l *load) timeOf(revision int64) (first time.Time) {
 	return first
 }
 
-// holdLease grants a lease and attaches keys to it. Some leases are renewed and some are revoked. The others expire.
+// holdLease grants a lease and attaches keys to it. Some leases are renewed and some are revoked.
+// The others expire.
 func (l *load) holdLease(ctx context.Context, rng *rand.Rand) error {
 	granted, err := l.root.Grant(ctx, 2+rng.Int64N(5))
 	if err != nil {
 		return err
 	}
 	for range 1 + rng.IntN(3) {
-		if _, err := l.root.Put(ctx, keyOf(rng.IntN(keyCount)), drawValue(rng), clientv3.WithLease(granted.ID)); err != nil {
+		if _, err := l.root.Put(ctx, keyOf(rng.IntN(keyCount)), drawValue(rng),
+			clientv3.WithLease(granted.ID)); err != nil {
 			return err
 		}
 	}
@@ -156,7 +168,8 @@ func (l *load) holdLease(ctx context.Context, rng *rand.Rand) error {
 	return err
 }
 
-// changeUsers changes a user or a role. Some of these requests are refused, as that for a user that exists.
+// changeUsers changes a user or a role. Some of these requests are refused, as that for a user that
+// exists.
 func (l *load) changeUsers(ctx context.Context, rng *rand.Rand) (err error) {
 	user, role, key := fmt.Sprintf("user%d", rng.IntN(4)), fmt.Sprintf("role%d", rng.IntN(3)), keyOf(10*rng.IntN(3))
 	switch rng.IntN(10) {
@@ -175,7 +188,8 @@ func (l *load) changeUsers(ctx context.Context, rng *rand.Rand) (err error) {
 	case 7:
 		_, err = l.root.RoleGrantPermission(ctx, role, key, "", clientv3.PermissionType(clientv3.PermRead))
 	case 8:
-		_, err = l.root.RoleGrantPermission(ctx, limitedRole, key, keyOf(keyCount-1)+"/", clientv3.PermissionType(clientv3.PermReadWrite))
+		_, err = l.root.RoleGrantPermission(ctx, limitedRole, key, keyOf(keyCount-1)+"/",
+			clientv3.PermissionType(clientv3.PermReadWrite))
 	case 9:
 		_, err = l.root.RoleRevokePermission(ctx, limitedRole, key, keyOf(keyCount-1)+"/")
 	}

@@ -97,7 +97,8 @@ func startVersitygw(t *testing.T) *versitygw {
 	require.NoError(t, os.MkdirAll(filepath.Join(data, "objects", bucket), 0o700))
 	require.NoError(t, os.Mkdir(filepath.Join(data, "attributes"), 0o700))
 	return &versitygw{newS3Server(t, addresses[0], func() *exec.Cmd {
-		return exec.Command(os.Getenv("VERSITYGW"), "--port", addresses[0], "--access", "key", "--secret", secret, "--quiet",
+		return exec.Command(os.Getenv("VERSITYGW"), "--port", addresses[0], "--access", "key", "--secret",
+			secret, "--quiet",
 			"posix", "--sidecar", filepath.Join(data, "attributes"), filepath.Join(data, "objects"))
 	}), data}
 }
@@ -138,7 +139,8 @@ func startRadosgw(t *testing.T) *radosgw {
 	r := &radosgw{copies: t.TempDir(), s3Server: newS3Server(t, addresses[0], func() *exec.Cmd {
 		return exec.Command(script, data, addresses[0], addresses[1], "key", secret)
 	})}
-	r.client, err = minio.New(addresses[0], &minio.Options{Creds: credentials.NewStaticV4("key", secret, ""), Region: region})
+	r.client, err = minio.New(addresses[0],
+		&minio.Options{Creds: credentials.NewStaticV4("key", secret, ""), Region: region})
 	require.NoError(t, err)
 	require.NoError(t, r.client.MakeBucket(t.Context(), bucket, minio.MakeBucketOptions{}))
 	return r

@@ -16,8 +16,8 @@ import (
 // maxLag is for how long an acknowledged write may be missing in the archive while nothing fails.
 const maxLag = 15 * time.Second
 
-// TestOutages kills the member that archives, or all, and has the store fail. What was acknowledged some time before can be restored at once. After
-// the outage the archive has no gap.
+// TestOutages kills the member that archives, or all, and has the store fail. What was acknowledged
+// some time before can be restored at once. After the outage the archive has no gap.
 func TestOutages(t *testing.T) {
 	c := startCluster(t)
 	rng := rand.New(rand.NewPCG(*seed, 0))
@@ -32,7 +32,8 @@ func TestOutages(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// sufferOutage lets a fault strike that is drawn from rng, checks what can be restored, and ends the fault.
+// sufferOutage lets a fault strike that is drawn from rng, checks what can be restored, and ends
+// the fault.
 func (c *testCluster) sufferOutage(rng *rand.Rand) {
 	c.t.Helper()
 	c.awaitArchived(c.load.findAcknowledged(time.Now()))
@@ -90,7 +91,8 @@ func drawDuration(rng *rand.Rand, longest time.Duration) time.Duration {
 func (c *testCluster) awaitWrites(after time.Duration) {
 	c.t.Helper()
 	began := time.Now()
-	require.Eventually(c.t, func() bool { return c.load.newestAcknowledgement().Sub(began) >= after }, patience, 50*time.Millisecond)
+	require.Eventually(c.t, func() bool { return c.load.newestAcknowledgement().Sub(began) >= after }, patience,
+		50*time.Millisecond)
 }
 
 // findWriter returns the member that has archived last.
@@ -98,7 +100,8 @@ func (c *testCluster) findWriter() (writer int) {
 	c.t.Helper()
 	require.Eventually(c.t, func() bool {
 		for i, m := range c.Members {
-			text, err := c.run("backup", "status", "--json", "--endpoints="+m.Endpoint(), "--user="+rootUser+":"+rootUser)
+			text, err := c.run("backup", "status", "--json", "--endpoints="+m.Endpoint(),
+				"--user="+rootUser+":"+rootUser)
 			var status struct{ Writer bool }
 			if err == nil && json.Unmarshal([]byte(text), &status) == nil && status.Writer {
 				writer = i
@@ -110,7 +113,8 @@ func (c *testCluster) findWriter() (writer int) {
 	return writer
 }
 
-// findAcknowledged returns the newest revision that a client was told of before a time, 0 if there is none.
+// findAcknowledged returns the newest revision that a client was told of before a time, 0 if there
+// is none.
 func (l *load) findAcknowledged(before time.Time) (newest int64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -22,8 +22,14 @@ func changeOf(e *clientv3.Event) change {
 	if e.Type == clientv3.EventTypeDelete {
 		return change{key: string(e.Kv.Key), revision: e.Kv.ModRevision, isDeletion: true}
 	}
-	return change{key: string(e.Kv.Key), value: string(e.Kv.Value), created: e.Kv.CreateRevision, revision: e.Kv.ModRevision,
-		version: e.Kv.Version, lease: e.Kv.Lease}
+	return change{
+		key:      string(e.Kv.Key),
+		value:    string(e.Kv.Value),
+		created:  e.Kv.CreateRevision,
+		revision: e.Kv.ModRevision,
+		version:  e.Kv.Version,
+		lease:    e.Kv.Lease,
+	}
 }
 
 // findKeys returns the keys that changes have left after a revision.
@@ -72,9 +78,11 @@ func (r *recorder) run(ctx context.Context) {
 func (r *recorder) watch(ctx context.Context) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	for resp := range r.client.Watch(clientv3.WithRequireLeader(ctx), "\x00", clientv3.WithFromKey(), clientv3.WithRev(r.last.Load()+1)) {
+	for resp := range r.client.Watch(clientv3.WithRequireLeader(ctx), "\x00", clientv3.WithFromKey(),
+		clientv3.WithRev(r.last.Load()+1)) {
 		if resp.CompactRevision > 0 {
-			r.recordProblem(fmt.Errorf("the watch from revision %d is compacted at %d", r.last.Load()+1, resp.CompactRevision))
+			r.recordProblem(fmt.Errorf("the watch from revision %d is compacted at %d", r.last.Load()+1,
+				resp.CompactRevision))
 		}
 		if resp.Err() != nil {
 			return

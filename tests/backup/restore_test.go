@@ -10,8 +10,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestRestore restores random revisions of a cluster whose members are killed again and again, and compares each with what a watch has told. Leases,
-// users and roles are compared with those of live snapshots at the same raft entry.
+// TestRestore restores random revisions of a cluster whose members are killed again and again, and
+// compares each with what a watch has told. Leases, users and roles are compared with those of live
+// snapshots at the same raft entry.
 func TestRestore(t *testing.T) {
 	c := startCluster(t)
 	rng := rand.New(rand.NewPCG(*seed, 0))
@@ -63,7 +64,8 @@ func (c *testCluster) saveSnapshot(i int) *contents {
 	c.t.Helper()
 	path := filepath.Join(c.t.TempDir(), "live.db")
 	c.succeed(func() error {
-		_, err := c.run("ctl", "snapshot", "save", path, "--endpoints="+c.Members[i].Endpoint(), "--user="+rootUser+":"+rootUser)
+		_, err := c.run("ctl", "snapshot", "save", path, "--endpoints="+c.Members[i].Endpoint(),
+			"--user="+rootUser+":"+rootUser)
 		return err
 	})
 	snapshot, err := readContents(path)
@@ -79,6 +81,7 @@ func (c *testCluster) requireTime(p *point) {
 	}
 	same := c.fetch(c.store.address(), p.Time.Format(time.RFC3339Nano))
 	require.GreaterOrEqual(c.t, same.Revision, p.Revision)
-	require.False(c.t, same.Time.After(p.Time), "%v of revision %d is after %v of revision %d", same.Time, same.Revision, p.Time, p.Revision)
+	require.False(c.t, same.Time.After(p.Time), "%v of revision %d is after %v of revision %d", same.Time,
+		same.Revision, p.Time, p.Revision)
 	require.NoError(c.t, c.recorder.compare(same.contents, same.Revision), "seed %d, time %v", *seed, p.Time)
 }

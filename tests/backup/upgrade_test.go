@@ -17,12 +17,15 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-var earlier = flag.String("earlier", "14475ba", "the commit of the earlier version whose members are replaced by new ones, and back")
+var earlier = flag.String("earlier", "14475ba",
+	"the commit of the earlier version whose members are replaced by new ones, and back")
 
-// TestRollingUpgrade replaces members of an earlier version one by one, and then the new ones by those. The clock of one is wrong, and it archives in turns with
-// the others. The archive has one cluster without a gap, and nothing of it is removed.
+// TestRollingUpgrade replaces members of an earlier version one by one, and then the new ones by
+// those. The clock of one is wrong, and it archives in turns with the others. The archive has one
+// cluster without a gap, and nothing of it is removed.
 func TestRollingUpgrade(t *testing.T) {
-	current, before := buildWithClock(t, sourceDir, "dolmen-clock"), buildWithClock(t, harness.CheckOut(t, *earlier), "dolmen-earlier")
+	current, before := buildWithClock(t, sourceDir, "dolmen-clock"), buildWithClock(t, harness.CheckOut(t, *earlier),
+		"dolmen-earlier")
 	t.Setenv("DOLMEN_BINARY", current)
 	c := launchCluster(t, harness.ClusterOptions{Options: harness.Options{Program: before}, Launcher: launchWithClock})
 	rng := rand.New(rand.NewPCG(*seed, 0))
@@ -81,16 +84,18 @@ func (c *testCluster) haveArchived(member int) {
 // listObjects returns the names of the files that the archive has.
 func (c *testCluster) listObjects() (names []string) {
 	c.t.Helper()
-	require.NoError(c.t, filepath.WalkDir(filepath.Join(c.store.files(), "lines"), func(path string, d os.DirEntry, err error) error {
-		if err == nil && d.Type().IsRegular() && filepath.Ext(path) != ".tmp" {
-			names = append(names, path)
-		}
-		return err
-	}))
+	require.NoError(c.t,
+		filepath.WalkDir(filepath.Join(c.store.files(), "lines"), func(path string, d os.DirEntry, err error) error {
+			if err == nil && d.Type().IsRegular() && filepath.Ext(path) != ".tmp" {
+				names = append(names, path)
+			}
+			return err
+		}))
 	return names
 }
 
-// finishInOneCluster ends the load, and returns the last revision when that can be restored. The archive has a single cluster without a gap.
+// finishInOneCluster ends the load, and returns the last revision when that can be restored. The
+// archive has a single cluster without a gap.
 func (c *testCluster) finishInOneCluster() (last int64) {
 	c.t.Helper()
 	c.endLoad()

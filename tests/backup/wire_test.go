@@ -5,7 +5,8 @@ import (
 	"sync"
 )
 
-// wire forwards connections to a server. While it is cut, it holds all data, as a network that drops packets does.
+// wire forwards connections to a server. While it is cut, it holds all data, as a network that
+// drops packets does.
 type wire struct {
 	target   string
 	listener net.Listener

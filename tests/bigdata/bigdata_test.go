@@ -23,8 +23,9 @@ import (
 )
 
 var (
-	count     = flag.Int("keys", 0, "how many keys of a KiB; 0 is 50,000, or 10,000 with -short")
-	limitMiB  = flag.Int64("limit", 0, "memory of the member in MiB; 0 is 4 GiB for ten million keys, and 512 MiB at least")
+	count    = flag.Int("keys", 0, "how many keys of a KiB; 0 is 50,000, or 10,000 with -short")
+	limitMiB = flag.Int64("limit", 0,
+		"memory of the member in MiB; 0 is 4 GiB for ten million keys, and 512 MiB at least")
 	engine    = flag.String("engine", "", "engine of the member; empty is each of pebble and memory")
 	transport = flag.String("transport", "", "transport of the member; empty is each")
 )
@@ -80,13 +81,16 @@ func run(t *testing.T, engine, transport string) {
 	if harness.RaceDetectorOn() {
 		most *= 10 // what its detector takes
 	}
-	// What the engine keeps outside Go's heap, and heap that the system has not taken back yet, is on top of Go's own limit.
+	// What the engine keeps outside Go's heap, and heap that the system has not taken back yet, is
+	// on top of Go's own limit.
 	goLimit := w.limit / 4 * 3
 	w.server = harness.Start(t, harness.Dolmen, harness.Options{
 		Engine: engine, Timeout: w.phaseTimeout(), Env: []string{fmt.Sprintf("GOMEMLIMIT=%d", goLimit)},
-		Args: []string{"--grpc-transport=" + transport, "--quota-backend-bytes=-1", fmt.Sprintf("--max-txn-ops=%d", 2*perTxn),
+		Args: []string{
+			"--grpc-transport=" + transport, "--quota-backend-bytes=-1", fmt.Sprintf("--max-txn-ops=%d", 2*perTxn),
 			fmt.Sprintf("--memory-budget=%d", w.limit/2), "--warning-unary-request-duration=10s",
-			"--heartbeat-interval=100", "--election-timeout=1000"}, // a disk that is busy for 50 ms does not stall
+			"--heartbeat-interval=100", "--election-timeout=1000",
+		}, // a disk that is busy for 50 ms does not stall
 	})
 	defer func() { // also when a phase has failed: it says by what the member may have died
 		for _, c := range w.clients {
@@ -117,7 +121,8 @@ func (w *memberTest) phaseTimeout() time.Duration {
 	return 2*time.Minute + slack*time.Duration(w.keys)/1_000_000
 }
 
-// requireDiskSpace fails the test where the disk has no room for three times the data, which a compaction may need.
+// requireDiskSpace fails the test where the disk has no room for three times the data, which a
+// compaction may need.
 func (w *memberTest) requireDiskSpace(dir string) {
 	var fs syscall.Statfs_t
 	if err := syscall.Statfs(dir, &fs); err != nil {
@@ -125,7 +130,8 @@ func (w *memberTest) requireDiskSpace(dir string) {
 	}
 	need := 3*int64(w.keys)*(valueBytes+100) + 1<<30
 	if free := int64(fs.Bavail) * fs.Bsize; free < need {
-		w.t.Fatalf("%d MiB are free in %s, and %d keys may need %d MiB: give fewer with -keys", free>>20, dir, w.keys, need>>20)
+		w.t.Fatalf("%d MiB are free in %s, and %d keys may need %d MiB: give fewer with -keys", free>>20, dir,
+			w.keys, need>>20)
 	}
 }
 
@@ -218,7 +224,8 @@ func (w *memberTest) putAllKeys(ctx context.Context) error {
 	return group.Wait()
 }
 
-// put puts keys, of which first is one, once: whether it has been done is asked by the first key of those that are put together.
+// put puts keys, of which first is one, once: whether it has been done is asked by the first key of
+// those that are put together.
 func (w *memberTest) put(ctx context.Context, c *clientv3.Client, first string, puts []clientv3.Op) error {
 	for {
 		_, err := c.Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision(first), "=", 0)).Then(puts...).Commit()

@@ -23,7 +23,8 @@ type memoryWatch struct {
 	}
 }
 
-// watchMemory reads the memory of a process every second until finish is called. On systems without this information it reads nothing.
+// watchMemory reads the memory of a process every second until finish is called. On systems without
+// this information it reads nothing.
 func watchMemory(pid int, limit int64) *memoryWatch {
 	m := &memoryWatch{limit: limit}
 	var ctx context.Context
@@ -52,11 +53,13 @@ func (m *memoryWatch) sample(pid int) {
 	}
 	m.mu.most = max(m.mu.most, bytes)
 	if bytes > m.limit && m.mu.err == nil {
-		m.mu.err = fmt.Errorf("the process has %d MiB of anonymous memory, above its limit of %d MiB", bytes>>20, m.limit>>20)
+		m.mu.err = fmt.Errorf("the process has %d MiB of anonymous memory, above its limit of %d MiB",
+			bytes>>20, m.limit>>20)
 	}
 }
 
-// finish stops the watch. It returns the highest value in bytes, and an error if that was above the limit.
+// finish stops the watch. It returns the highest value in bytes, and an error if that was above the
+// limit.
 func (m *memoryWatch) finish() (most int64, err error) {
 	m.stop()
 	m.done.Wait()
@@ -67,7 +70,8 @@ func (m *memoryWatch) finish() (most int64, err error) {
 
 var rssAnon = regexp.MustCompile(`(?m)^RssAnon:\s+(\d+) kB$`)
 
-// anonymousMemory returns the anonymous memory of a process, in bytes: the part that is not backed by files.
+// anonymousMemory returns the anonymous memory of a process, in bytes: the part that is not backed
+// by files.
 func anonymousMemory(pid int) (int64, error) {
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	if err != nil {

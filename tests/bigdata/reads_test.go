@@ -22,7 +22,8 @@ func (w *memberTest) watchHistory(ctx context.Context) error {
 	defer cancel()
 	prefix, _ := keyRange()
 	var got checksum
-	for res := range w.clients[0].Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(w.first), clientv3.WithFragment()) {
+	for res := range w.clients[0].Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(w.first),
+		clientv3.WithFragment()) {
 		if err := res.Err(); err != nil {
 			return err
 		}
@@ -71,16 +72,19 @@ func (w *memberTest) readAll(ctx context.Context) error {
 		}
 		return err
 	}
-	if status.Code(err) != codes.ResourceExhausted || !strings.Contains(err.Error(), "trying to send message larger than max") {
+	if status.Code(err) != codes.ResourceExhausted ||
+		!strings.Contains(err.Error(), "trying to send message larger than max") {
 		return fmt.Errorf("it was not refused: %w", err)
 	}
 	return nil
 }
 
-// floodReads asks for more at once than answers may take together, while a client with small requests is served.
+// floodReads asks for more at once than answers may take together, while a client with small
+// requests is served.
 func (w *memberTest) floodReads(ctx context.Context) error {
 	const clients, each = 32, 4
-	// Half of the limit is the memory budget and an eighth of that is for answers: three of these do not fit.
+	// Half of the limit is the memory budget and an eighth of that is for answers: three of these
+	// do not fit.
 	most := max(1, min(int64(w.keys), w.limit/2/8*2/5/valueBytes))
 	_, end := keyRange()
 	var answered, refused atomic.Int64
@@ -95,7 +99,8 @@ func (w *memberTest) floodReads(ctx context.Context) error {
 				switch {
 				case err == nil && len(res.GetKvs()) > 0:
 					answered.Add(1)
-				case status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "etcdserver: too many requests"):
+				case status.Code(err) == codes.ResourceExhausted &&
+					strings.Contains(err.Error(), "etcdserver: too many requests"):
 					refused.Add(1)
 				default:
 					return fmt.Errorf("client %d: %w", i, err)

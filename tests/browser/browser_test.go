@@ -64,7 +64,9 @@ func (b *browser) await(format string, values ...any) {
 	isTrue := func() bool {
 		ctx, cancel := context.WithTimeout(b.ctx, patience)
 		defer cancel()
-		result, err := chromedp.Run(ctx, chromedp.Evaluate[bool]("document.readyState === 'complete' && !!("+expression+")")) // it fails while a page is replaced
+		// it fails while a page is replaced
+		result, err := chromedp.Run(ctx,
+			chromedp.Evaluate[bool]("document.readyState === 'complete' && !!("+expression+")"))
 		return err == nil && result
 	}
 	ticker, end := time.NewTicker(20*time.Millisecond), time.Now().Add(patience)
@@ -93,7 +95,8 @@ func (b *browser) count(selector string, n int) {
 func (b *browser) focus(selector, text string) {
 	b.t.Helper()
 	b.await(`(e => e && (e.focus(), document.activeElement === e))(
-		[...document.querySelectorAll(%q)].find(e => e.tabIndex >= 0 && e.checkVisibility() && e.textContent === %q))`, selector, text)
+		[...document.querySelectorAll(%q)].find(e => e.tabIndex >= 0 && e.checkVisibility() && e.textContent === %q))`,
+		selector, text)
 }
 
 // press presses Enter on the first link or button with a text.
@@ -113,9 +116,11 @@ func (b *browser) keys(keys string) {
 	}
 }
 
-// hit presses a key that may move the focus. chromedp would send its character separately, to the element that has the focus then.
+// hit presses a key that may move the focus. chromedp would send its character separately, to the
+// element that has the focus then.
 func (b *browser) hit(key, text string, code int64) {
-	_, err := chromedp.Call(b.ctx, input.DispatchKeyEvent, input.DispatchKeyEventParams{Type: "keyDown", Key: key, Text: text, WindowsVirtualKeyCode: code})
+	_, err := chromedp.Call(b.ctx, input.DispatchKeyEvent,
+		input.DispatchKeyEventParams{Type: "keyDown", Key: key, Text: text, WindowsVirtualKeyCode: code})
 	require.NoError(b.t, err)
 }
 
@@ -163,14 +168,16 @@ func startConsole(t *testing.T, endpoint string) *url.URL {
 // proxy serves a console below a path.
 type proxy struct {
 	base string
-	// holdsScans makes the further pages of searches wait until the browser cancels them, and held counts those that wait.
+	// holdsScans makes the further pages of searches wait until the browser cancels them, and held
+	// counts those that wait.
 	holdsScans atomic.Bool
 	held       atomic.Int64
 }
 
 func startProxy(t *testing.T, console *url.URL) *proxy {
 	const path = "/tools/etcd"
-	p, forward := &proxy{}, httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: console.Host, Path: console.Path})
+	p, forward := &proxy{},
+		httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: console.Host, Path: console.Path})
 	server := httptest.NewServer(http.StripPrefix(path, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !p.holdsScans.Load() || !r.URL.Query().Has("seen") {
 			forward.ServeHTTP(w, r)
@@ -185,11 +192,14 @@ func startProxy(t *testing.T, console *url.URL) *proxy {
 	return p
 }
 
-// startBrowser opens the address of a console through a proxy. It fails the test if a page has an error of JavaScript.
+// startBrowser opens the address of a console through a proxy. It fails the test if a page has an
+// error of JavaScript.
 func startBrowser(t *testing.T, address *url.URL) *browser {
 	p := startProxy(t, address)
-	options := append(chromedp.DefaultExecAllocatorOptions[:], chromedp.Flag("disable-quic", true), chromedp.Flag("accept-lang", "en"),
-		chromedp.Flag("disable-component-update", true), chromedp.Flag("host-resolver-rules", "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"))
+	options := append(chromedp.DefaultExecAllocatorOptions[:], chromedp.Flag("disable-quic", true),
+		chromedp.Flag("accept-lang", "en"),
+		chromedp.Flag("disable-component-update", true),
+		chromedp.Flag("host-resolver-rules", "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"))
 	if os.Geteuid() == 0 {
 		options = append(options, chromedp.NoSandbox) // Chromium does not start as root otherwise
 	}
@@ -211,6 +221,7 @@ func startBrowser(t *testing.T, address *url.URL) *browser {
 		require.Empty(t, faults)
 	})
 	// The first call starts Chromium, which ends with the context.
-	require.NoError(t, chromedp.Do(ctx, chromedp.EmulateViewport(1060, 620), chromedp.Navigate(p.base+"?"+address.RawQuery)))
+	require.NoError(t, chromedp.Do(ctx, chromedp.EmulateViewport(1060, 620),
+		chromedp.Navigate(p.base+"?"+address.RawQuery)))
 	return &browser{ctx: ctx, t: t, proxy: p}
 }

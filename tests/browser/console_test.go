@@ -42,7 +42,8 @@ func TestConsole(t *testing.T) {
 				if w.isDolmen {
 					options.Args = []string{"--backup-to=file://" + t.TempDir(), "--console=write"}
 				}
-				// Unlike the member of harness.Start, this one advertises its own address. The page about the cluster asks the advertised addresses.
+				// Unlike the member of harness.Start, this one advertises its own address. The page
+				// about the cluster asks the advertised addresses.
 				endpoint := harness.StartCluster(t, c.kind, 1, options).Members[0].Endpoint()
 				w.client = addUsers(t, endpoint)
 				address := &url.URL{Scheme: "http", Host: endpoint, Path: "/console/"}
@@ -64,9 +65,11 @@ func (w *walk) visitAll() {
 		name string
 		do   func()
 	}{
-		{"tree", w.walkTree}, {"search", w.search}, {"values", w.readValues}, {"odd", w.readOddValues}, {"long", w.readLongKey},
+		{"tree", w.walkTree}, {"search", w.search}, {"values", w.readValues}, {"odd", w.readOddValues},
+		{"long", w.readLongKey},
 		{"versions", w.readVersions},
-		{"live", w.watchChanges}, {"edit", w.edit}, {"cluster", w.readCluster}, {"commands", w.runCommands}, {"look", w.changeLook},
+		{"live", w.watchChanges}, {"edit", w.edit}, {"cluster", w.readCluster}, {"commands", w.runCommands},
+		{"look", w.changeLook},
 	} {
 		user.Run(task.name, func(t *testing.T) {
 			w.t = t
@@ -102,16 +105,19 @@ func addUsers(t *testing.T, endpoint string) *clientv3.Client {
 }
 
 func field(number protowire.Number, parts ...string) string {
-	return string(protowire.AppendString(protowire.AppendTag(nil, number, protowire.BytesType), strings.Join(parts, "")))
+	return string(protowire.AppendString(protowire.AppendTag(nil, number, protowire.BytesType),
+		strings.Join(parts, "")))
 }
 
 // newObject returns an object in the namespace shop, as the API server of Kubernetes stores it.
 func newObject(apiVersion, kind, name string, fields ...string) string {
-	return "k8s\x00" + field(1, field(1, apiVersion), field(2, kind)) + field(2, field(1, field(1, name), field(3, "shop"))+strings.Join(fields, ""))
+	return "k8s\x00" + field(1, field(1, apiVersion), field(2, kind)) +
+		field(2, field(1, field(1, name), field(3, "shop"))+strings.Join(fields, ""))
 }
 
 func newDeployment(replicas byte, image string) string {
-	container := field(2, field(1, "web"), field(2, image), field(8, field(1, field(1, "memory"), field(2, field(1, "512Mi")))))
+	container := field(2, field(1, "web"), field(2, image),
+		field(8, field(1, field(1, "memory"), field(2, field(1, "512Mi")))))
 	return newObject("apps/v1", "Deployment", "web", field(2, "\x08"+string(replicas), field(3, field(2, container))))
 }
 
@@ -127,7 +133,8 @@ const (
 	markup            = `</pre></textarea><script>throw 1</script><img src=x onerror="throw 2">`
 )
 
-// oddValues are keys and values that pages must show as text, with the name and the text that they show.
+// oddValues are keys and values that pages must show as text, with the name and the text that they
+// show.
 var oddValues = []struct{ key, value, name, text string }{
 	{"<i>\"&amp;'", markup, "<i>\"&amp;'", markup},
 	{"control\x1b\n\u202e", "a\x00\x1b[31m\u202eb", `"control\x1b\n\u202e"`, "a\uFFFD\uFFFD[31m\uFFFDb"},
@@ -146,7 +153,8 @@ func (w *walk) fill() {
 	for first := 0; first < 300; first += 100 {
 		var ops []clientv3.Op
 		for i := first; i < first+100; i++ {
-			ops = append(ops, clientv3.OpPut(fmt.Sprintf("/prod/many/%03d", i), []string{"a needle in hay", "hay"}[i%2]))
+			ops = append(ops, clientv3.OpPut(fmt.Sprintf("/prod/many/%03d", i),
+				[]string{"a needle in hay", "hay"}[i%2]))
 		}
 		_, err := w.client.Txn(w.t.Context()).Then(ops...).Commit()
 		require.NoError(w.t, err)
@@ -159,8 +167,10 @@ func (w *walk) fill() {
 	w.put(configKey, config, clientv3.WithLease(lease.ID))
 	for _, kv := range [][2]string{
 		{"/test/a", "needle"}, {"/prod/app/limits", `{"rate":100,"hosts":["a","b"]}`}, {"/prod/app/gone", "old value"},
-		{deploymentKey, newDeployment(2, "shop/web:1.4")}, {deploymentKey, newDeployment(2, "shop/web:1.5")}, {deploymentKey, newDeployment(6, "shop/web:1.5")},
-		{secretKey, newSecret("hunter1")}, {secretKey, newSecret("hunter2")}, {"/prod/registry/secrets/shop/tls", "k8s:enc:aescbc:v1:key1:\xff\x00"},
+		{deploymentKey, newDeployment(2, "shop/web:1.4")}, {deploymentKey, newDeployment(2, "shop/web:1.5")},
+		{deploymentKey, newDeployment(6, "shop/web:1.5")},
+		{secretKey, newSecret("hunter1")}, {secretKey, newSecret("hunter2")},
+		{"/prod/registry/secrets/shop/tls", "k8s:enc:aescbc:v1:key1:\xff\x00"},
 	} {
 		w.put(kv[0], kv[1])
 	}
@@ -188,12 +198,14 @@ func (w *walk) walkTree() {
 	w.open("keys?prefix=/prod/")
 	w.keys(kb.ArrowDown + kb.ArrowRight)
 	w.see(".tree ul", "config")
-	w.keys(strings.Repeat(kb.ArrowDown, 3) + kb.Tab + kb.Tab + kb.Enter) // the folder many/, its link, and the link that counts
+	// the folder many/, its link, and the link that counts
+	w.keys(strings.Repeat(kb.ArrowDown, 3) + kb.Tab + kb.Tab + kb.Enter)
 	w.see("summary", "Keys: 300 · 6.9 kB")
 	w.focus("summary a", "odd/")
 	w.keys(kb.ArrowRight)
 	w.see(".tree ul", "large")
-	w.await(`performance.getEntriesByType('resource').every(r => r.name.startsWith(%q))`, w.proxy.base) // and nothing from the internet
+	// and nothing from the internet
+	w.await(`performance.getEntriesByType('resource').every(r => r.name.startsWith(%q))`, w.proxy.base)
 	w.shoot("tree")
 	w.hit("/", "/", 191)
 	w.await(`document.activeElement.id === 'search'`)
@@ -216,7 +228,8 @@ func (w *walk) search() {
 	require.Eventually(w.t, func() bool { return w.proxy.held.Load() == 1 }, patience, 10*time.Millisecond)
 	w.shoot("search")
 	w.press("Stop")
-	require.Eventually(w.t, func() bool { return w.proxy.held.Load() == 0 }, patience, 10*time.Millisecond, "the browser cancels its request")
+	require.Eventually(w.t, func() bool { return w.proxy.held.Load() == 0 }, patience, 10*time.Millisecond,
+		"the browser cancels its request")
 	w.see(":focus", "Continue")
 	w.proxy.holdsScans.Store(false)
 	w.keys(kb.Enter)
@@ -243,14 +256,19 @@ func (w *walk) reveal(button, selector string) {
 	w.await(`!/hunter|%s/.test(document.documentElement.outerHTML)`, secretValue)
 	w.press(button)
 	w.see(selector, "password: "+secretValue)
-	w.await(`!location.href.includes('reveal') && !/hunter|%s/.test(document.querySelector('footer input').value)`, secretValue)
+	w.await(`!location.href.includes('reveal') && !/hunter|%s/.test(document.querySelector('footer input').value)`,
+		secretValue)
 }
 
 // readValues looks at values in each view.
 func (w *walk) readValues() {
 	w.open("key?key=/prod/app/limits")
 	w.see("pre", `"rate": 100`)
-	for _, view := range [][2]string{{"YAML", "hosts:\n- a\n- b"}, {"Text", `{"rate":100`}, {"Hex", "00000000  7b 22"}} {
+	for _, view := range [][2]string{
+		{"YAML", "hosts:\n- a\n- b"},
+		{"Text", `{"rate":100`},
+		{"Hex", "00000000  7b 22"},
+	} {
 		w.press(view[0])
 		w.see("pre", view[1])
 	}
@@ -349,7 +367,8 @@ func (w *walk) watchChanges() {
 	w.see("#live pre", "replicas: 7")
 }
 
-// edit adds a line to a value while another client writes it, and undoes the change. A user that may only read gets no form.
+// edit adds a line to a value while another client writes it, and undoes the change. A user that
+// may only read gets no form.
 func (w *walk) edit() {
 	check := func(want string) {
 		w.t.Helper()
@@ -401,7 +420,10 @@ func (w *walk) readCluster() {
 	if w.isDolmen && w.isRoot {
 		w.runInShell("dolmen backup now --user=root --endpoints=" + w.client.Endpoints()[0])
 	}
-	for _, page := range []struct{ name, selector, text string }{{"Load", ".columns", "/prod/app/"}, {"Backup", "table", "Can be restored up to\trevision"}} {
+	for _, page := range []struct{ name, selector, text string }{
+		{"Load", ".columns", "/prod/app/"},
+		{"Backup", "table", "Can be restored up to\trevision"},
+	} {
 		switch w.press(page.name); {
 		case !w.isDolmen:
 			page.selector, page.text = ".untold", "of etcd cannot tell this"
@@ -432,12 +454,16 @@ func (w *walk) runInShell(line string) string {
 	return string(out)
 }
 
-// runCommands runs the commands of some pages. They print what the page shows, and no hidden secret.
+// runCommands runs the commands of some pages. They print what the page shows, and no hidden
+// secret.
 func (w *walk) runCommands() {
 	pages := [][2]string{
-		{"keys?prefix=/prod/app/", configKey}, {"size?prefix=/prod/many/", `"Count" : 300`}, {"search?prefix=/prod/app/&text=RATE", "/prod/app/limits"},
-		{"key?key=" + url.QueryEscape("/prod/odd/"+oddValues[0].key), markup}, {"key?key=/prod/odd/invalid%FF", oddValues[2].value},
-		{"versions?key=/prod/app/gone", "+old value"}, {"key?key=" + secretKey, secretKey}, {"versions?key=" + secretKey, "Secret shop/db"},
+		{"keys?prefix=/prod/app/", configKey}, {"size?prefix=/prod/many/", `"Count" : 300`},
+		{"search?prefix=/prod/app/&text=RATE", "/prod/app/limits"},
+		{"key?key=" + url.QueryEscape("/prod/odd/"+oddValues[0].key), markup},
+		{"key?key=/prod/odd/invalid%FF", oddValues[2].value},
+		{"versions?key=/prod/app/gone", "+old value"}, {"key?key=" + secretKey, secretKey},
+		{"versions?key=" + secretKey, "Secret shop/db"},
 		{"leases", "found 1 leases"}, {"users", "alice"},
 	}
 	if w.isRoot {
@@ -448,7 +474,8 @@ func (w *walk) runCommands() {
 	}
 	for _, page := range pages {
 		w.open(page[0])
-		lines, err := chromedp.Run(w.ctx, chromedp.Evaluate[[]string](`[...document.querySelectorAll('.command input')].map(e => e.value)`))
+		lines, err := chromedp.Run(w.ctx,
+			chromedp.Evaluate[[]string](`[...document.querySelectorAll('.command input')].map(e => e.value)`))
 		require.NoError(w.t, err)
 		out := w.runInShell(strings.Join(lines, " && "))
 		require.Contains(w.t, out, page[1])

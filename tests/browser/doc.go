@@ -1,4 +1,5 @@
-// Package browser walks through the pages of "dolmen console" in Chromium, against a member of Dolmen and one of etcd.
+// Package browser walks through the pages of "dolmen console" in Chromium, against a member of
+// Dolmen and one of etcd.
 //
 // The tests need Chromium, which `make console` installs, and are built with the tag browser alone.
 package browser

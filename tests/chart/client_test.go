@@ -112,7 +112,8 @@ func (c *client) readKeys() map[string]bool {
 	return stored
 }
 
-// requireNothingLost waits for another write, and checks that the cluster has all acknowledged ones.
+// requireNothingLost waits for another write, and checks that the cluster has all acknowledged
+// ones.
 func (c *client) requireNothingLost() {
 	c.t.Helper()
 	before := len(c.keys())

@@ -20,8 +20,8 @@ const (
 		"kubectl exec dolmen-0 -- dolmen cluster replace dolmen-1"
 )
 
-// installAndUpgrade: pods restart after an upgrade. Without a backup, only the record keeps them from
-// founding a second cluster.
+// installAndUpgrade: pods restart after an upgrade. Without a backup, only the record keeps them
+// from founding a second cluster.
 func installAndUpgrade(r *release) {
 	// These are IDs as OpenShift chooses them.
 	r.create(pathOf(r.namespace, "serviceaccounts", ""), object{"metadata": object{"name": "own"}})
@@ -35,7 +35,8 @@ func installAndUpgrade(r *release) {
 	r.loseAllVolumes()
 }
 
-// requirePeerPortClosed: a client's certificate opens the port for clients, and not that for members.
+// requirePeerPortClosed: a client's certificate opens the port for clients, and not that for
+// members.
 func requirePeerPortClosed(r *release) {
 	transport := &http.Transport{TLSClientConfig: r.clientTLS(), DisableKeepAlives: true}
 	client := &http.Client{Timeout: patience, Transport: transport}
@@ -158,7 +159,8 @@ func refuseOtherTLS(r *release) {
 	r.uninstall()
 }
 
-// upgradeFirstChart upgrades a release of the first chart: first the chart alone, and then the image.
+// upgradeFirstChart upgrades a release of the first chart: first the chart alone, and then the
+// image.
 func upgradeFirstChart(r *release) {
 	repository := filepath.Dir(harness.ModuleDir())
 	require.NoError(r.t, os.Rename(r.dir+"/deploy", r.dir+"/present"))

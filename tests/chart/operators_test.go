@@ -9,8 +9,8 @@ import (
 	monitoring "github.com/prometheus-operator/prometheus-operator/pkg/apis/monitoring/v1"
 )
 
-// TestOperators: the objects for cert-manager and for the operator of Prometheus have only fields that
-// exist. It has its own build tag, because their types take long to compile.
+// TestOperators: the objects for cert-manager and for the operator of Prometheus have only fields
+// that exist. It has its own build tag, because their types take long to compile.
 func TestOperators(t *testing.T) {
 	t.Parallel()
 	output := mustRender(t, "{tls: {issuer: ca}, monitoring: {enabled: true}}")

@@ -165,8 +165,8 @@ func pathOf(namespace, resource, name string) string {
 	return strings.TrimSuffix("/api/v1/namespaces/"+namespace+"/"+resource+"/"+name, "/")
 }
 
-// watch calls handle for each change of a resource in all namespaces, until the test ends. It must be
-// called before the objects of interest are created.
+// watch calls handle for each change of a resource in all namespaces, until the test ends. It must
+// be called before the objects of interest are created.
 func watch[T any](c *controlPlane, resource string, handle func(o *T, isGone bool)) {
 	events, err := c.send(c.t.Context(), http.MethodGet, "/api/v1/"+resource+"?watch=true&timeoutSeconds=7200", nil)
 	require.NoError(c.t, err)

@@ -21,7 +21,8 @@ import (
 )
 
 const (
-	// probeInterval is for pods that are not ready. It and restartDelay are shorter than in Kubernetes.
+	// probeInterval is for pods that are not ready. It and restartDelay are shorter than in
+	// Kubernetes.
 	probeInterval, restartDelay = 500 * time.Millisecond, time.Second
 	// imageUser and imageProgram are those of deploy/Dockerfile.
 	imageUser    = 65532

@@ -18,8 +18,8 @@ import (
 
 var updateDocs = flag.Bool("update-docs", false, "write deploy/kubernetes.yaml anew")
 
-// render returns the output of helm template for a release "dolmen" in the namespace "space", or its
-// error message.
+// render returns the output of helm template for a release "dolmen" in the namespace "space", or
+// its error message.
 func render(t *testing.T, values string, flags ...string) (string, error) {
 	args := append([]string{"template", "--namespace=space", "--values=-", "dolmen", chartDir}, flags...)
 	cmd := exec.CommandContext(t.Context(), program(t, helm4), args...)

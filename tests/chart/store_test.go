@@ -23,8 +23,8 @@ import (
 // storeAddress is where the S3 server of the test listens.
 const storeAddress = hostAddress + ":9000"
 
-// storeVariables lead each S3 client to the server of the test. All containers and shells have them,
-// so that the commands of the page run as they are written.
+// storeVariables lead each S3 client to the server of the test. All containers and shells have
+// them, so that the commands of the page run as they are written.
 func storeVariables() map[string]string {
 	return map[string]string{
 		"DOLMEN_BACKUP_S3_ENDPOINT": "http://" + storeAddress, "DOLMEN_BACKUP_S3_REGION": "us-east-1",

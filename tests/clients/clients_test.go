@@ -42,7 +42,8 @@ type programs struct{ node, python, descriptors string }
 // install makes the programs ready to run.
 func install(t *testing.T) programs {
 	dir := t.TempDir()
-	protocol := describeFiles(t, authpb.File_auth_proto, mvccpb.File_kv_proto, pb.File_rpc_proto, v3lockpb.File_v3lock_proto)
+	protocol := describeFiles(t, authpb.File_auth_proto, mvccpb.File_kv_proto, pb.File_rpc_proto,
+		v3lockpb.File_v3lock_proto)
 	p := programs{descriptors: filepath.Join(dir, "etcd.binpb"), node: installNode(t, dir)}
 	require.NoError(t, os.WriteFile(p.descriptors, protocol, 0o600))
 	var err error
@@ -51,7 +52,8 @@ func install(t *testing.T) programs {
 	return p
 }
 
-// command returns how a client is run against a server, or nil for one that is no program of its own.
+// command returns how a client is run against a server, or nil for one that is no program of its
+// own.
 func (p programs) command(client, address string) []string {
 	switch client {
 	case "grpc-js":
@@ -62,8 +64,8 @@ func (p programs) command(client, address string) []string {
 	return nil
 }
 
-// TestSmoke: clients that are not written in Go get what they ask for, in cleartext and over TLS. DOLMEN_TEST_SUBJECT=etcd
-// shows that etcd does as well.
+// TestSmoke: clients that are not written in Go get what they ask for, in cleartext and over TLS.
+// DOLMEN_TEST_SUBJECT=etcd shows that etcd does as well.
 func TestSmoke(t *testing.T) {
 	programs := install(t)
 	secure := harness.NewTLSFiles(t)
@@ -103,8 +105,8 @@ func run(t *testing.T, patience time.Duration, command []string, environment ...
 	return passed
 }
 
-// installNode puts the program for Node.js beside the packages that it needs, at the versions of its lock file, and returns
-// where it is.
+// installNode puts the program for Node.js beside the packages that it needs, at the versions of
+// its lock file, and returns where it is.
 func installNode(t *testing.T, dir string) (program string) {
 	for _, name := range []string{"package.json", "package-lock.json", "smoke.mjs"} {
 		content, err := os.ReadFile(name)
@@ -120,8 +122,9 @@ func installNode(t *testing.T, dir string) (program string) {
 	return filepath.Join(dir, "smoke.mjs")
 }
 
-// describeFiles returns an encoded FileDescriptorSet of files that come before those that import them. Etcd's know each other
-// under longer names than they are registered by; what they import besides is for options that no client needs.
+// describeFiles returns an encoded FileDescriptorSet of files that come before those that import
+// them. Etcd's know each other under longer names than they are registered by; what they import
+// besides is for options that no client needs.
 func describeFiles(t *testing.T, files ...protoreflect.FileDescriptor) []byte {
 	set, known := &descriptorpb.FileDescriptorSet{}, map[string]bool{}
 	for _, file := range files {

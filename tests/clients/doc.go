@@ -1,8 +1,11 @@
-// Package clients runs the same smoke tests with gRPC clients of other languages: grpc-js on Node.js, and gRPC's C core in Python.
-// Each client is a program of its own that connects to a Dolmen member. It gets the protobuf descriptors from the Go packages of
-// etcd's protocol, so no code has to be generated.
+// Package clients runs the same smoke tests with gRPC clients of other languages: grpc-js on
+// Node.js, and gRPC's C core in Python. Each client is a program of its own that connects to a
+// Dolmen member. It gets the protobuf descriptors from the Go packages of etcd's protocol, so no
+// code has to be generated.
 //
-// In TestManyRequests each of these clients, and grpc-go, sends 100,000 requests beside a watch. The test counts the frames of both sides.
+// In TestManyRequests each of these clients, and grpc-go, sends 100,000 requests beside a watch.
+// The test counts the frames of both sides.
 //
-// The tests need what `make clients` installs, and are built with the tag clients alone. PYTHON names the Python to use.
+// The tests need what `make clients` installs, and are built with the tag clients alone. PYTHON
+// names the Python to use.
 package clients

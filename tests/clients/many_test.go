@@ -29,8 +29,8 @@ var requests = flag.Int("requests", 100_000, "how many requests each client send
 // manyRequestsTimeout is how long a client may take for all of them.
 const manyRequestsTimeout = 10 * time.Minute
 
-// TestManyRequests: no client loses its connection or an answer, however many requests it sends beside a watch, for what its library
-// sends besides them. The log says which frames that was.
+// TestManyRequests: no client loses its connection or an answer, however many requests it sends
+// beside a watch, for what its library sends besides them. The log says which frames that was.
 func TestManyRequests(t *testing.T) {
 	programs := install(t)
 	secure := harness.NewTLSFiles(t)
@@ -52,7 +52,8 @@ func TestManyRequests(t *testing.T) {
 					if o.TLS != nil {
 						command = append(command, secure.CAFile)
 					}
-					require.Equal(t, []string{"many requests"}, run(t, manyRequestsTimeout, command, "REQUESTS="+strconv.Itoa(*requests)))
+					require.Equal(t, []string{"many requests"},
+						run(t, manyRequestsTimeout, command, "REQUESTS="+strconv.Itoa(*requests)))
 				}
 				if watched != nil {
 					require.Empty(t, watched.closeReasons(t), "the server has ended what the client had not")

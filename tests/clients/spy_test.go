@@ -18,7 +18,8 @@ import (
 	"golang.org/x/net/http2"
 )
 
-// spy passes connections without TLS on to a server, and counts the frames of both sides by their kinds.
+// spy passes connections without TLS on to a server, and counts the frames of both sides by their
+// kinds.
 type spy struct {
 	ln      net.Listener
 	to      string
@@ -55,7 +56,8 @@ func (s *spy) accept() {
 			continue
 		}
 		pass := func(from, to net.Conn, skip int, counts map[string]int) {
-			_ = s.forwardFrames(from, to, skip, counts) // it ends with either side, and the client says whether that was right
+			// it ends with either side, and the client says whether that was right
+			_ = s.forwardFrames(from, to, skip, counts)
 			_, _ = from.Close(), to.Close()
 		}
 		s.passing.Go(func() { pass(client, server, len(http2.ClientPreface), s.client) })
@@ -119,7 +121,8 @@ func (s *spy) forwardFrames(from, to net.Conn, skip int, counts map[string]int) 
 	}
 }
 
-// closeReasons returns the resets and the ends of connections that the server has sent, and says what both sides did.
+// closeReasons returns the resets and the ends of connections that the server has sent, and says
+// what both sides did.
 func (s *spy) closeReasons(t *testing.T) (ends []string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -44,7 +44,8 @@ func compareFilled(t *testing.T, scenario func(*realm), args ...string) {
 	compare(t, harness.Options{Args: append(args, cheapPasswords)}, func(r *Recorder) { scenario(newRealm(r)) })
 }
 
-// callWithRevision makes requests, each followed by the question for the revision of users and roles.
+// callWithRevision makes requests, each followed by the question for the revision of users and
+// roles.
 func (w *realm) callWithRevision(c caller, reqs ...proto.Message) {
 	for _, req := range reqs {
 		w.callAllAs(c, req)
@@ -54,7 +55,8 @@ func (w *realm) callWithRevision(c caller, reqs ...proto.Message) {
 
 // loginAs requests a token with a password of the scenario's choice and returns a caller with it.
 func (w *realm) loginAs(user, password string) caller {
-	resp, _ := w.callAs(nobody, rpcByPath(pb.Auth_Authenticate_FullMethodName), &pb.AuthenticateRequest{Name: user, Password: password}).(*pb.AuthenticateResponse)
+	resp, _ := w.callAs(nobody, rpcByPath(pb.Auth_Authenticate_FullMethodName),
+		&pb.AuthenticateRequest{Name: user, Password: password}).(*pb.AuthenticateResponse)
 	return withMetadata("token of "+user, "token", resp.GetToken())
 }
 
@@ -75,34 +77,47 @@ func (w *realm) allUsers(c caller) {
 	}
 }
 
-// TestAuthManagement walks through the 17 RPCs and their errors, first with auth off, then on, and shows which of them
-// raise the revision.
+// TestAuthManagement walks through the 17 RPCs and their errors, first with auth off, then on, and
+// shows which of them raise the revision.
 func TestAuthManagement(t *testing.T) {
 	steps := func(w *realm) {
 		const r, wr, both = authpb.READ, authpb.WRITE, authpb.READWRITE
-		w.callWithRevision(root, userAdd(""), userAdd("a"), userAdd("a"), userAdd("b"), &pb.AuthUserAddRequest{Name: "c"},
+		w.callWithRevision(root, userAdd(""), userAdd("a"), userAdd("a"), userAdd("b"),
+			&pb.AuthUserAddRequest{Name: "c"},
 			&pb.AuthUserAddRequest{Name: "d", Options: &authpb.UserAddOptions{NoPassword: true}},
 			&pb.AuthUserAddRequest{Name: "e", Password: "x", Options: &authpb.UserAddOptions{NoPassword: true}},
-			&pb.AuthUserAddRequest{Name: "f", Password: "x", HashedPassword: "bm9uZQ=="}, &pb.AuthUserAddRequest{Name: "g", HashedPassword: "not base64!"},
+			&pb.AuthUserAddRequest{Name: "f", Password: "x", HashedPassword: "bm9uZQ=="},
+			&pb.AuthUserAddRequest{Name: "g", HashedPassword: "not base64!"},
 			userAdd("ä ö"), userAdd("a/b"), userAdd(strings.Repeat("n", 1000)))
-		w.callWithRevision(root, roleAdd(""), roleAdd("a"), roleAdd("a"), roleAdd("b"), roleAdd("reader"), roleAdd("ä ö"))
-		w.callWithRevision(root, grantRole("a", "a"), grantRole("a", "a"), grantRole("a", "b"), grantRole("a", "none"), grantRole("none", "a"), grantRole("", ""),
+		w.callWithRevision(root, roleAdd(""), roleAdd("a"), roleAdd("a"), roleAdd("b"), roleAdd("reader"),
+			roleAdd("ä ö"))
+		w.callWithRevision(root, grantRole("a", "a"), grantRole("a", "a"), grantRole("a", "b"), grantRole("a", "none"),
+			grantRole("none", "a"), grantRole("", ""),
 			grantRole("a", ""), grantRole("b", "root"), grantRole("b", "root"))
-		w.callWithRevision(root, permit("a", r, "k", ""), permit("a", r, "k", ""), permit("a", wr, "k", ""), permit("a", both, "k", "l"), permit("a", r, "k", all),
-			permit("a", r, "k", "m"), permit("a", wr, "k", "l"), permit("a", r, "b", "c"), permit("a", 7, "t", ""), permit("none", r, "k", ""), permit("", r, "k", ""),
-			permit("a", r, "", ""), permit("a", r, "", "b"), permit("a", r, "", all), permit("a", r, "l", "k"), permit("a", r, "k", "k"), permit("a", r, all, all),
-			permit("a", r, "k", "\x00\x00"), permit("a", r, "\xff", "\x00"), &pb.AuthRoleGrantPermissionRequest{Name: "a"}, &pb.AuthRoleGrantPermissionRequest{Name: "none"},
+		w.callWithRevision(root, permit("a", r, "k", ""), permit("a", r, "k", ""), permit("a", wr, "k", ""),
+			permit("a", both, "k", "l"), permit("a", r, "k", all),
+			permit("a", r, "k", "m"), permit("a", wr, "k", "l"), permit("a", r, "b", "c"), permit("a", 7, "t", ""),
+			permit("none", r, "k", ""), permit("", r, "k", ""),
+			permit("a", r, "", ""), permit("a", r, "", "b"), permit("a", r, "", all), permit("a", r, "l", "k"),
+			permit("a", r, "k", "k"), permit("a", r, all, all),
+			permit("a", r, "k", "\x00\x00"), permit("a", r, "\xff", "\x00"),
+			&pb.AuthRoleGrantPermissionRequest{Name: "a"}, &pb.AuthRoleGrantPermissionRequest{Name: "none"},
 			permit("root", r, "k", ""))
 		w.allUsers(root)
-		w.callWithRevision(root, forbid("a", "k", "nothing"), forbid("a", "k", ""), forbid("a", "k", ""), forbid("none", "k", ""), forbid("a", "", ""), forbid("a", "k", all),
+		w.callWithRevision(root, forbid("a", "k", "nothing"), forbid("a", "k", ""), forbid("a", "k", ""),
+			forbid("none", "k", ""), forbid("a", "", ""), forbid("a", "k", all),
 			forbid("root", "k", ""))
-		w.callWithRevision(root, revokeRole("a", "b"), revokeRole("a", "b"), revokeRole("a", "none"), revokeRole("none", "a"), revokeRole("b", "root"), revokeRole("", ""))
-		w.callWithRevision(root, changePassword("a", "new"), changePassword("a", ""), changePassword("none", "new"), changePassword("d", "new"), changePassword("", ""),
-			&pb.AuthUserChangePasswordRequest{Name: "a", HashedPassword: "bm9uZQ=="}, &pb.AuthUserChangePasswordRequest{Name: "a", HashedPassword: "not base64!"},
+		w.callWithRevision(root, revokeRole("a", "b"), revokeRole("a", "b"), revokeRole("a", "none"),
+			revokeRole("none", "a"), revokeRole("b", "root"), revokeRole("", ""))
+		w.callWithRevision(root, changePassword("a", "new"), changePassword("a", ""), changePassword("none", "new"),
+			changePassword("d", "new"), changePassword("", ""),
+			&pb.AuthUserChangePasswordRequest{Name: "a", HashedPassword: "bm9uZQ=="},
+			&pb.AuthUserChangePasswordRequest{Name: "a", HashedPassword: "not base64!"},
 			&pb.AuthUserChangePasswordRequest{Name: "a", Password: "x", HashedPassword: "not base64!"},
 			&pb.AuthUserChangePasswordRequest{Name: "d", HashedPassword: "not base64!"})
 		w.allUsers(root)
-		w.callWithRevision(root, roleDelete("none"), roleDelete(""), roleDelete("a"), roleDelete("a"), userDelete("none"), userDelete(""), userDelete("a"), userDelete("a"))
+		w.callWithRevision(root, roleDelete("none"), roleDelete(""), roleDelete("a"), roleDelete("a"),
+			userDelete("none"), userDelete(""), userDelete("a"), userDelete("a"))
 		w.allUsers(root)
 		for _, name := range []string{"b", "c", "d", "e", "f", "g", "ä ö", "a/b", strings.Repeat("n", 1000)} {
 			w.callWithRevision(root, userDelete(name))
@@ -115,7 +130,8 @@ func TestAuthManagement(t *testing.T) {
 	compareRealms(t, func(w *realm) {
 		w.callAllAs(nobody, put("a", "1"))
 		steps(w)
-		w.callWithRevision(nobody, authOn, authOff, roleAdd("root"), authOn, userAdd("root"), authOn, grantRole("root", "root"), authOn, authOn)
+		w.callWithRevision(nobody, authOn, authOff, roleAdd("root"), authOn, userAdd("root"), authOn,
+			grantRole("root", "root"), authOn, authOn)
 		steps(w)
 		w.callWithRevision(root, authOn, authOff, authOff)
 	})
@@ -124,16 +140,21 @@ func TestAuthManagement(t *testing.T) {
 // TestRootRules: what keeps an administrator from locking everybody out, and what does not.
 func TestRootRules(t *testing.T) {
 	compareRealms(t, func(w *realm) {
-		w.callWithRevision(nobody, userAdd("root"), grantRole("root", "root"), authOn) // no record of the role root is needed
-		w.callWithRevision(root, roleGet("root"), userDelete("root"), revokeRole("root", "root"), roleDelete("root"), roleAdd("root"), roleGet("root"),
-			permit("root", authpb.READ, "a", ""), roleGet("root"), roleDelete("root"), forbid("root", "a", ""), changePassword("root", password("root")))
+		// no record of the role root is needed
+		w.callWithRevision(nobody, userAdd("root"), grantRole("root", "root"), authOn)
+		w.callWithRevision(root, roleGet("root"), userDelete("root"), revokeRole("root", "root"), roleDelete("root"),
+			roleAdd("root"), roleGet("root"),
+			permit("root", authpb.READ, "a", ""), roleGet("root"), roleDelete("root"), forbid("root", "a", ""),
+			changePassword("root", password("root")))
 		// Another administrator may do the same, and may not do more.
 		w.callWithRevision(root, userAdd("a"), grantRole("a", "root"))
 		other := signedIn("a")
-		w.callWithRevision(other, userDelete("root"), revokeRole("root", "root"), roleDelete("root"), changePassword("root", "other"), changePassword("root", password("root")),
+		w.callWithRevision(other, userDelete("root"), revokeRole("root", "root"), roleDelete("root"),
+			changePassword("root", "other"), changePassword("root", password("root")),
 			revokeRole("a", "root"), roleAdd("x"))
 		w.callWithRevision(root, grantRole("a", "root"), userDelete("a"), authOff)
-		w.callWithRevision(nobody, revokeRole("root", "root"), authOn, grantRole("root", "root"), roleDelete("root"), authOn, grantRole("root", "root"), authOn)
+		w.callWithRevision(nobody, revokeRole("root", "root"), authOn, grantRole("root", "root"), roleDelete("root"),
+			authOn, grantRole("root", "root"), authOn)
 		w.callWithRevision(root, authOff, userDelete("root"), authOn)
 	})
 }
@@ -143,13 +164,17 @@ func TestLogin(t *testing.T) {
 	long := strings.Repeat("p", 72)
 	compareRealms(t, func(w *realm) {
 		w.loginAs("root", "x") // auth is off
-		w.callAllAs(nobody, roleAdd("root"), userAdd("root"), grantRole("root", "root"), userAdd("a"), &pb.AuthUserAddRequest{Name: "empty"},
-			&pb.AuthUserAddRequest{Name: "long", Password: long}, &pb.AuthUserAddRequest{Name: "longer", Password: long + "p"},
+		w.callAllAs(nobody, roleAdd("root"), userAdd("root"), grantRole("root", "root"), userAdd("a"),
+			&pb.AuthUserAddRequest{Name: "empty"},
+			&pb.AuthUserAddRequest{Name: "long", Password: long},
+			&pb.AuthUserAddRequest{Name: "longer", Password: long + "p"},
 			&pb.AuthUserAddRequest{Name: "none", Options: &authpb.UserAddOptions{NoPassword: true}},
 			&pb.AuthUserAddRequest{Name: "nul", Password: "a\x00b"}, authOn)
 		for _, try := range [][2]string{
-			{"a", password("a")}, {"a", "wrong"}, {"a", ""}, {"a", strings.Repeat("x", 100_000)}, {"", ""}, {"", "x"}, {"absent", "x"}, {"empty", ""}, {"empty", "x"},
-			{"long", long}, {"long", long + "p"}, {"long", long[1:]}, {"longer", long}, {"none", ""}, {"none", "x"}, {"nul", "a\x00b"}, {"nul", "a\x00c"}, {"nul", "a"},
+			{"a", password("a")}, {"a", "wrong"}, {"a", ""}, {"a", strings.Repeat("x", 100_000)}, {"", ""}, {"", "x"},
+			{"absent", "x"}, {"empty", ""}, {"empty", "x"},
+			{"long", long}, {"long", long + "p"}, {"long", long[1:]}, {"longer", long}, {"none", ""}, {"none", "x"},
+			{"nul", "a\x00b"}, {"nul", "a\x00c"}, {"nul", "a"},
 			{"A", password("a")}, {"root", password("root")}, {"root", password("a")},
 		} {
 			c := w.loginAs(try[0], try[1])
@@ -174,11 +199,13 @@ func TestLogin(t *testing.T) {
 		w.callAllAs(root, changePassword("none", "x"))
 		w.loginAs("none", "x")
 		// Authenticate ignores a token that is sent with it.
-		w.callAllAs(withMetadata("a bad token", "token", "nonsense"), &pb.AuthenticateRequest{Name: "a", Password: long}, &pb.AuthenticateRequest{Name: "a", Password: "x"})
+		w.callAllAs(withMetadata("a bad token", "token", "nonsense"),
+			&pb.AuthenticateRequest{Name: "a", Password: long}, &pb.AuthenticateRequest{Name: "a", Password: "x"})
 	})
 }
 
-// TestTokensEnd: a token ends with its user, with the user's password, when auth is turned off, and with the member.
+// TestTokensEnd: a token ends with its user, with the user's password, when auth is turned off, and
+// with the member.
 func TestTokensEnd(t *testing.T) {
 	compareFilled(t, func(w *realm) {
 		use := func(cs ...caller) {
@@ -221,8 +248,8 @@ func (w *realm) restart() {
 	w.Recorder.restart(true)
 }
 
-// TestUsersSurvive: users, roles and whether auth is on are there after a kill; signed tokens are good for as long as
-// they say.
+// TestUsersSurvive: users, roles and whether auth is on are there after a kill; signed tokens are
+// good for as long as they say.
 func TestUsersSurvive(t *testing.T) {
 	for _, on := range []bool{false, true} {
 		t.Run(fmt.Sprintf("on=%v", on), func(t *testing.T) {
@@ -243,13 +270,16 @@ func TestUsersSurvive(t *testing.T) {
 	}
 }
 
-// TestPermissionRanges puts the permissions of one or two roles together and asks for ranges around their borders.
+// TestPermissionRanges puts the permissions of one or two roles together and asks for ranges around
+// their borders.
 func TestPermissionRanges(t *testing.T) {
 	type perm struct{ key, end string }
 	sets := [][][]perm{
 		{{}}, {{{"b", ""}}}, {{{"b", "d"}}}, {{{"b", all}}}, {{{all, all}}}, {{{"\x00", ""}}},
-		{{{"a", "c"}, {"c", "e"}}}, {{{"a", "c"}, {"d", "e"}}}, {{{"a", "d"}, {"b", "e"}}}, {{{"a", "c"}, {"c", ""}, {"c\x00", "e"}}}, {{{"a", ""}, {"b", ""}, {"c", ""}}},
-		{{{"a", "c"}}, {{"c", "e"}}}, {{{"a", "c"}}, {{"b", all}}}, {{{"a", "b"}, {"d", "e"}}, {{"b", "d"}}}, {{{"a", "e"}}, {{"b", "c"}}}, {{{"a", "b"}}, {{"c", "d"}}},
+		{{{"a", "c"}, {"c", "e"}}}, {{{"a", "c"}, {"d", "e"}}}, {{{"a", "d"}, {"b", "e"}}},
+		{{{"a", "c"}, {"c", ""}, {"c\x00", "e"}}}, {{{"a", ""}, {"b", ""}, {"c", ""}}},
+		{{{"a", "c"}}, {{"c", "e"}}}, {{{"a", "c"}}, {{"b", all}}}, {{{"a", "b"}, {"d", "e"}}, {{"b", "d"}}},
+		{{{"a", "e"}}, {{"b", "c"}}}, {{{"a", "b"}}, {{"c", "d"}}},
 		{{{"a", "z"}}, {{"m", all}}}, {{{"d", all}}, {{"a", "d"}}},
 	}
 	ends := []string{"", "a", "b", "c", "c\x00", "d", "e", "f", "\xff", "\xff\xff", all}
@@ -268,7 +298,8 @@ func TestPermissionRanges(t *testing.T) {
 			w.notef("permissions %q", set)
 			for _, key := range []string{all, "a", "b", "c", "d", "e", "m", "\xff"} {
 				for _, end := range ends {
-					w.callAllAs(signedIn("asker"), &pb.RangeRequest{Key: []byte(key), RangeEnd: bytesOrNil(end), CountOnly: true})
+					w.callAllAs(signedIn("asker"),
+						&pb.RangeRequest{Key: []byte(key), RangeEnd: bytesOrNil(end), CountOnly: true})
 				}
 			}
 			for _, role := range roles {
@@ -285,32 +316,43 @@ func TestPermissionTypes(t *testing.T) {
 		for _, kind := range []authpb.Permission_Type{authpb.READ, authpb.WRITE, authpb.READWRITE, 7} {
 			w.callAllAs(root, permit("u", kind, "k", ""), put("k", "1"))
 			u := signedIn("u")
-			w.callAllAs(u, get("k", ""), put("k", "2"), &pb.PutRequest{Key: []byte("k"), PrevKv: true}, &pb.PutRequest{Key: []byte("k"), IgnoreValue: true},
-				del("k", ""), &pb.DeleteRangeRequest{Key: []byte("k"), PrevKv: true}, txn(get("k", "")), txn(put("k", "3")), txn(&pb.PutRequest{Key: []byte("k"), PrevKv: true}),
-				txn(&pb.DeleteRangeRequest{Key: []byte("k"), PrevKv: true}), ifThen(valueIs("k", "3"), nil, nil), ifThen(valueIs("k", "3"), ops(put("k", "4")), nil),
+			w.callAllAs(u, get("k", ""), put("k", "2"), &pb.PutRequest{Key: []byte("k"), PrevKv: true},
+				&pb.PutRequest{Key: []byte("k"), IgnoreValue: true},
+				del("k", ""), &pb.DeleteRangeRequest{Key: []byte("k"), PrevKv: true}, txn(get("k", "")),
+				txn(put("k", "3")), txn(&pb.PutRequest{Key: []byte("k"), PrevKv: true}),
+				txn(&pb.DeleteRangeRequest{Key: []byte("k"), PrevKv: true}), ifThen(valueIs("k", "3"), nil, nil),
+				ifThen(valueIs("k", "3"), ops(put("k", "4")), nil),
 				txn(del("k", ""), put("k", "5")))
 		}
 		// Of two permissions with one key a later grant looks at the first only.
-		w.callAllAs(root, roleAdd("q"), permit("q", authpb.READ, "k", ""), permit("q", authpb.READ, "k", "l"), permit("q", authpb.READ, "k", "m"), roleGet("q"),
-			permit("q", authpb.WRITE, "k", "l"), permit("q", authpb.WRITE, "k", ""), permit("q", authpb.READWRITE, "k", "m"), roleGet("q"), forbid("q", "k", "l"),
+		w.callAllAs(root, roleAdd("q"), permit("q", authpb.READ, "k", ""), permit("q", authpb.READ, "k", "l"),
+			permit("q", authpb.READ, "k", "m"), roleGet("q"),
+			permit("q", authpb.WRITE, "k", "l"), permit("q", authpb.WRITE, "k", ""),
+			permit("q", authpb.READWRITE, "k", "m"), roleGet("q"), forbid("q", "k", "l"),
 			roleGet("q"), forbid("q", "k", ""), roleGet("q"))
 		for i := range 20 { // enough for a sort that is not stable to show
-			w.callAllAs(root, permit("q", authpb.READ, "k", fmt.Sprintf("l%02d", (7*i)%20)), permit("q", authpb.READ, "j", fmt.Sprintf("l%02d", (3*i)%20)))
+			w.callAllAs(root, permit("q", authpb.READ, "k", fmt.Sprintf("l%02d", (7*i)%20)),
+				permit("q", authpb.READ, "j", fmt.Sprintf("l%02d", (3*i)%20)))
 		}
 		w.callAllAs(root, roleGet("q"))
 	})
 }
 
-// TestOpenEndedRanges: a permission for a bounded range does not cover a range without an end (GHSA-xg4h-6gfc-h4m8).
+// TestOpenEndedRanges: a permission for a bounded range does not cover a range without an end
+// (GHSA-xg4h-6gfc-h4m8).
 func TestOpenEndedRanges(t *testing.T) {
 	compareFilled(t, func(w *realm) {
-		w.callAllAs(root, userAdd("bounded"), roleAdd("bounded"), grantRole("bounded", "bounded"), permit("bounded", authpb.READWRITE, "a", "\xff\xff\xff"))
+		w.callAllAs(root, userAdd("bounded"), roleAdd("bounded"), grantRole("bounded", "bounded"),
+			permit("bounded", authpb.READWRITE, "a", "\xff\xff\xff"))
 		for _, user := range []string{"bounded", "open", "reader", "writer", "joined", "root"} {
 			c := signedIn(user)
 			for _, key := range []string{all, "a", "b", "z"} {
-				w.callAllAs(c, get(key, all), txn(get(key, all)), &pb.TxnRequest{Compare: []*pb.Compare{{Key: []byte(key), RangeEnd: []byte{0}}}})
-				w.callAs(c, rpcByPath(pb.Watch_Watch_FullMethodName), watchRequest(&pb.WatchCreateRequest{Key: []byte(key), RangeEnd: []byte{0}}))
-				w.callAs(c, rpcByPath(pb.Watch_Watch_FullMethodName), watchRequest(&pb.WatchCreateRequest{Key: []byte(key), RangeEnd: []byte{0}, StartRevision: 1}))
+				w.callAllAs(c, get(key, all), txn(get(key, all)),
+					&pb.TxnRequest{Compare: []*pb.Compare{{Key: []byte(key), RangeEnd: []byte{0}}}})
+				w.callAs(c, rpcByPath(pb.Watch_Watch_FullMethodName),
+					watchRequest(&pb.WatchCreateRequest{Key: []byte(key), RangeEnd: []byte{0}}))
+				w.callAs(c, rpcByPath(pb.Watch_Watch_FullMethodName),
+					watchRequest(&pb.WatchCreateRequest{Key: []byte(key), RangeEnd: []byte{0}, StartRevision: 1}))
 				w.callAs(c, rpcByPath(pb.KV_RangeStream_FullMethodName), get(key, all))
 				w.callAllAs(c, del(key, all), txn(del(key, all)))
 				w.callAsRoot(restoreKeys()...)
@@ -319,8 +361,8 @@ func TestOpenEndedRanges(t *testing.T) {
 	})
 }
 
-// TestWatchAfterRevocation: a watch is checked when it is created, and goes on without its permission.
-// Only in etcd does it also outlast its user.
+// TestWatchAfterRevocation: a watch is checked when it is created, and goes on without its
+// permission. Only in etcd does it also outlast its user.
 func TestWatchAfterRevocation(t *testing.T) {
 	compareFilled(t, func(w *realm) {
 		ctx := metadata.AppendToOutgoingContext(w.ctx, "token", w.token("reader"))
@@ -351,7 +393,8 @@ func TestWatchAfterRevocation(t *testing.T) {
 	})
 }
 
-// TestLeasesOfOthers: a user without write permission for all keys of a lease cannot revoke or renew it, or attach keys to it.
+// TestLeasesOfOthers: a user without write permission for all keys of a lease cannot revoke or
+// renew it, or attach keys to it.
 func TestLeasesOfOthers(t *testing.T) {
 	keepAlive := rpcByPath(pb.Lease_LeaseKeepAlive_FullMethodName)
 	compareFilled(t, func(w *realm) {
@@ -359,7 +402,8 @@ func TestLeasesOfOthers(t *testing.T) {
 		w.callAllAs(c, &pb.LeaseGrantRequest{ID: 200, TTL: 1000}, putLease("b", "1", 200), ttl(200))
 		for _, user := range []caller{other, signedIn("reader"), signedIn("writer"), signedIn("roleless"), nobody} {
 			w.callAs(user, keepAlive, &pb.LeaseKeepAliveRequest{ID: 200})
-			w.callAllAs(user, ttl(200), &pb.LeaseTimeToLiveRequest{ID: 200}, &pb.LeaseRevokeRequest{ID: 200}, putLease("x", "1", 200), txn(putLease("x", "1", 200)),
+			w.callAllAs(user, ttl(200), &pb.LeaseTimeToLiveRequest{ID: 200}, &pb.LeaseRevokeRequest{ID: 200},
+				putLease("x", "1", 200), txn(putLease("x", "1", 200)),
 				putLease("a", "1", 200), &pb.LeaseLeasesRequest{})
 		}
 		w.callAllAs(c, putLease("x", "1", 200), del("b", ""), ttl(200))
@@ -368,7 +412,8 @@ func TestLeasesOfOthers(t *testing.T) {
 		// A lease without keys is everybody's.
 		w.callAllAs(other, &pb.LeaseGrantRequest{ID: 201, TTL: 1000})
 		w.callAs(signedIn("roleless"), keepAlive, &pb.LeaseKeepAliveRequest{ID: 201})
-		w.callAllAs(signedIn("roleless"), ttl(201), &pb.LeaseRevokeRequest{ID: 201}, &pb.LeaseRevokeRequest{ID: 201}, ttl(201))
+		w.callAllAs(signedIn("roleless"), ttl(201), &pb.LeaseRevokeRequest{ID: 201},
+			&pb.LeaseRevokeRequest{ID: 201}, ttl(201))
 		for _, id := range []int64{leaseOfB, leaseOfX, leaseMixed} {
 			w.callAllAs(root, &pb.LeaseRevokeRequest{ID: id})
 		}
@@ -383,16 +428,21 @@ func TestLeasesOfOthers(t *testing.T) {
 	})
 }
 
-// TestAlarmsAndPermissions compares which error a request gets that both an alarm and a missing permission refuse. Alarms do not
-// stop the management of users.
+// TestAlarmsAndPermissions compares which error a request gets that both an alarm and a missing
+// permission refuse. Alarms do not stop the management of users.
 func TestAlarmsAndPermissions(t *testing.T) {
 	compareFilled(t, func(w *realm) {
 		for _, kind := range []pb.AlarmType{pb.AlarmType_NOSPACE, pb.AlarmType_CORRUPT} {
 			w.callAllAs(root, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 11, Alarm: kind})
-			for _, c := range []caller{nobody, signedIn("reader"), signedIn("foreign"), root, withMetadata("a bad token", "token", "nonsense")} {
-				w.callAllAs(c, put("a", "1"), put("", "1"), del("a", "b"), txn(put("a", "1")), txn(get("a", "")), txn(txn(get("a", ""))), get("a", ""), compact(1),
-					&pb.LeaseGrantRequest{ID: 300, TTL: 1000}, &pb.LeaseRevokeRequest{ID: leaseOfX}, userAdd("late"), userDelete("late"), &pb.StatusRequest{},
-					&pb.AlarmRequest{}, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, MemberID: 12, Alarm: kind}, roleGet("reader"))
+			for _, c := range []caller{
+				nobody, signedIn("reader"), signedIn("foreign"), root, withMetadata("a bad token", "token", "nonsense"),
+			} {
+				w.callAllAs(c, put("a", "1"), put("", "1"), del("a", "b"), txn(put("a", "1")), txn(get("a", "")),
+					txn(txn(get("a", ""))), get("a", ""), compact(1),
+					&pb.LeaseGrantRequest{ID: 300, TTL: 1000}, &pb.LeaseRevokeRequest{ID: leaseOfX}, userAdd("late"),
+					userDelete("late"), &pb.StatusRequest{},
+					&pb.AlarmRequest{}, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, MemberID: 12, Alarm: kind},
+					roleGet("reader"))
 				w.callAsRoot(&pb.LeaseGrantRequest{ID: leaseOfX, TTL: 100_000 + 10_000*leaseOfX})
 			}
 			w.callAllAs(root, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, MemberID: 11, Alarm: kind})

@@ -21,7 +21,8 @@ func responseFor(req proto.Message) (path string, resp proto.Message) {
 	return m.path, m.output.New().Interface()
 }
 
-// invoke does one unary call, whose method follows from the request's type. See omitKeysOnlyLeases for what the answer lacks.
+// invoke does one unary call, whose method follows from the request's type. See omitKeysOnlyLeases
+// for what the answer lacks.
 func invoke(ctx context.Context, conn *grpc.ClientConn, req proto.Message) (proto.Message, error) {
 	path, resp := responseFor(req)
 	if resp == nil {
@@ -34,8 +35,9 @@ func invoke(ctx context.Context, conn *grpc.ClientConn, req proto.Message) (prot
 	return resp, nil
 }
 
-// omitKeysOnlyLeases removes the leases from answers without values, also within transactions. etcd 3.7 leaves them out by mistake
-// (etcd-io/etcd#22209), and Dolmen returns them as etcd does up to 3.6. TestKeysOnlyLease covers them.
+// omitKeysOnlyLeases removes the leases from answers without values, also within transactions. etcd
+// 3.7 leaves them out by mistake (etcd-io/etcd#22209), and Dolmen returns them as etcd does up to
+// 3.6. TestKeysOnlyLease covers them.
 func omitKeysOnlyLeases(req, resp proto.Message) {
 	switch resp := resp.(type) {
 	case *pb.RangeResponse:
@@ -60,8 +62,8 @@ func omitKeysOnlyLeases(req, resp proto.Message) {
 	}
 }
 
-// callOnce makes a call of any kind and returns the first response. For a streamed range it returns all chunks, merged. Then it ends the
-// stream.
+// callOnce makes a call of any kind and returns the first response. For a streamed range it returns
+// all chunks, merged. Then it ends the stream.
 func callOnce(ctx context.Context, conn *grpc.ClientConn, m rpc, req proto.Message) (proto.Message, error) {
 	if m.unary() {
 		return invoke(ctx, conn, req)
@@ -71,7 +73,8 @@ func callOnce(ctx context.Context, conn *grpc.ClientConn, m rpc, req proto.Messa
 	if r, ok := req.(*pb.RangeRequest); ok {
 		return rangeStream(ctx, conn, r)
 	}
-	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: m.clientStreams, ServerStreams: m.serverStreams}, m.path)
+	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: m.clientStreams, ServerStreams: m.serverStreams},
+		m.path)
 	if err != nil {
 		return nil, err
 	}

@@ -10,49 +10,60 @@ import (
 
 // certified is a caller with a client certificate of a common name.
 func (w *realm) certified(secure *harness.TLSFiles, name string, pairs ...string) caller {
-	return caller{name: "certificate of " + name, conn: w.dialAs(secure, name), metadata: func(*realm) []string { return pairs }}
+	return caller{
+		name:     "certificate of " + name,
+		conn:     w.dialAs(secure, name),
+		metadata: func(*realm) []string { return pairs },
+	}
 }
 
 func (w *realm) dialAs(secure *harness.TLSFiles, name string) *grpc.ClientConn {
 	return w.server.DialAs(secure.Authority.ClientConfig(secure.Authority.Issue(name, nil)))
 }
 
-// TestCertificates: with --client-cert-auth the common name of a client's certificate is a user, unless a token says
-// something else.
+// TestCertificates: with --client-cert-auth the common name of a client's certificate is a user,
+// unless a token says something else.
 func TestCertificates(t *testing.T) {
 	secure := harness.NewTLSFiles(t)
 	nameless := secure.Authority.ClientConfig(secure.Authority.Issue("", nil))
-	for _, user := range []string{"root", "reader", "writer", "foreign", "open", "joined", "roleless", "deleted", "nopassword", "no such user", ""} {
+	for _, user := range []string{
+		"root", "reader", "writer", "foreign", "open", "joined", "roleless", "deleted", "nopassword",
+		"no such user", "",
+	} {
 		t.Run(user, func(t *testing.T) {
-			compare(t, harness.Options{TLS: nameless, Args: append(secure.ArgsWithClients(), cheapPasswords)}, func(r *Recorder) {
-				w := newRealm(r)
-				w.tryAll(w.certified(secure, user))
-			})
+			compare(t, harness.Options{TLS: nameless, Args: append(secure.ArgsWithClients(), cheapPasswords)},
+				func(r *Recorder) {
+					w := newRealm(r)
+					w.tryAll(w.certified(secure, user))
+				})
 		})
 	}
 	t.Run("with tokens", func(t *testing.T) {
-		compare(t, harness.Options{TLS: nameless, Args: append(secure.ArgsWithClients(), cheapPasswords)}, func(r *Recorder) {
-			w := newRealm(r)
-			reader, root := w.token("reader"), w.token("root")
-			for _, user := range []string{"root", "reader"} {
-				for _, pairs := range [][]string{
-					{"token", "nonsense"}, {"token", "abcdefghijklmnop.3"}, {"token", ""}, {"authorization", "nonsense"}, {"authorization", ""},
-					{"token", reader}, {"token", root}, {"grpcgateway-accept", "application/json"},
-					{"grpcgateway-accept", "application/json", "token", root},
-				} {
-					c := w.certified(secure, user, pairs...)
-					c.name += " and " + pairs[0]
-					w.tryOne(c)
+		compare(t, harness.Options{TLS: nameless, Args: append(secure.ArgsWithClients(), cheapPasswords)},
+			func(r *Recorder) {
+				w := newRealm(r)
+				reader, root := w.token("reader"), w.token("root")
+				for _, user := range []string{"root", "reader"} {
+					for _, pairs := range [][]string{
+						{"token", "nonsense"}, {"token", "abcdefghijklmnop.3"}, {"token", ""},
+						{"authorization", "nonsense"}, {"authorization", ""},
+						{"token", reader}, {"token", root}, {"grpcgateway-accept", "application/json"},
+						{"grpcgateway-accept", "application/json", "token", root},
+					} {
+						c := w.certified(secure, user, pairs...)
+						c.name += " and " + pairs[0]
+						w.tryOne(c)
+					}
 				}
-			}
-			bad := w.certified(secure, "root", "token", "nonsense")
-			bad.name += " and a bad token"
-			w.tryAll(bad)
-		})
+				bad := w.certified(secure, "root", "token", "nonsense")
+				bad.name += " and a bad token"
+				w.tryAll(bad)
+			})
 	})
 }
 
-// TestCertificatesWithoutAuth: without --client-cert-auth, the common name of a client's certificate is no user name.
+// TestCertificatesWithoutAuth: without --client-cert-auth, the common name of a client's
+// certificate is no user name.
 func TestCertificatesWithoutAuth(t *testing.T) {
 	secure := harness.NewTLSFiles(t)
 	root := secure.Authority.ClientConfig(secure.Authority.Issue("root", nil))

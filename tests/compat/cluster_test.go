@@ -35,7 +35,8 @@ func TestMemberAddURLs(t *testing.T) {
 	compare(t, harness.Options{}, func(r *Recorder) {
 		r.awaitStorageVersion()
 		for _, urls := range [][]string{
-			nil, {""}, {"127.0.0.1:1"}, {"http://127.0.0.1"}, {"http://127.0.0.1:1/path"}, {"ftp://127.0.0.1:1"}, {"http://127.0.0.1:1", "nonsense"},
+			nil, {""}, {"127.0.0.1:1"}, {"http://127.0.0.1"}, {"http://127.0.0.1:1/path"}, {"ftp://127.0.0.1:1"},
+			{"http://127.0.0.1:1", "nonsense"},
 			{"http://%zz:1"},
 		} {
 			r.DoAll(add(false, urls...), add(true, urls...))
@@ -52,7 +53,8 @@ func TestLearnerOfASingleMember(t *testing.T) {
 		r.DoAll(put("a", "1"), get("a", ""), members, &pb.MemberListRequest{Linearizable: true}, &pb.StatusRequest{})
 		r.DoAll(add(true, "http://127.0.0.3:7"), add(false, "http://127.0.0.2:6"), add(true, "http://127.0.0.1:2380"))
 		r.DoAll(&pb.MemberPromoteRequest{ID: id}, &pb.MemberPromoteRequest{ID: self}, &pb.MemberPromoteRequest{ID: 99})
-		r.DoAll(&pb.MoveLeaderRequest{TargetID: id}, &pb.MoveLeaderRequest{TargetID: 99}, &pb.MoveLeaderRequest{TargetID: self},
+		r.DoAll(&pb.MoveLeaderRequest{TargetID: id}, &pb.MoveLeaderRequest{TargetID: 99},
+			&pb.MoveLeaderRequest{TargetID: self},
 			&pb.MoveLeaderRequest{})
 		r.DoAll(
 			&pb.MemberUpdateRequest{ID: id, PeerURLs: []string{"http://127.0.0.2:9", "http://127.0.0.2:8"}}, members,
@@ -63,7 +65,8 @@ func TestLearnerOfASingleMember(t *testing.T) {
 		)
 		r.DoAll(&pb.MemberRemoveRequest{ID: self}, &pb.MemberRemoveRequest{ID: 99}, &pb.MemberRemoveRequest{ID: id},
 			&pb.MemberRemoveRequest{ID: id}, &pb.MemberPromoteRequest{ID: id},
-			&pb.MemberUpdateRequest{ID: id, PeerURLs: []string{"http://127.0.0.2:9"}}, &pb.MemberRemoveRequest{ID: self})
+			&pb.MemberUpdateRequest{ID: id, PeerURLs: []string{"http://127.0.0.2:9"}},
+			&pb.MemberRemoveRequest{ID: self})
 		r.DoAll(members, put("c", "1"), &pb.StatusRequest{})
 		again := r.addMember(add(true, "http://127.0.0.2:8"))
 		r.DoAll(members, &pb.MemberRemoveRequest{ID: again}, members)
@@ -91,7 +94,8 @@ func TestLooseReconfiguration(t *testing.T) {
 		r.awaitStorageVersion()
 		first, second := r.addMember(add(true, "http://127.0.0.2:7")), r.addMember(add(true, "http://127.0.0.3:7"))
 		r.DoAll(add(true, "http://127.0.0.4:7"), &pb.MemberPromoteRequest{ID: first}, members)
-		r.DoAll(&pb.MemberRemoveRequest{ID: second}, &pb.MemberRemoveRequest{ID: first}, &pb.MemberRemoveRequest{ID: 99}, members, put("a", "1"))
+		r.DoAll(&pb.MemberRemoveRequest{ID: second}, &pb.MemberRemoveRequest{ID: first},
+			&pb.MemberRemoveRequest{ID: 99}, members, put("a", "1"))
 	})
 }
 
@@ -105,7 +109,8 @@ func TestDowngrade(t *testing.T) {
 		enable   = pb.DowngradeRequest_ENABLE
 		cancel   = pb.DowngradeRequest_CANCEL
 	)
-	// versions waits until storage and cluster are of a version; cancelling answers the cluster's and does nothing.
+	// versions waits until storage and cluster are of a version; cancelling answers the cluster's
+	// and does nothing.
 	versions := func(r *Recorder, storage, cluster string) {
 		r.awaitCondition("the cluster is of version "+cluster, func() bool {
 			_, _, body, err := r.request("GET", "/version")
@@ -113,22 +118,28 @@ func TestDowngrade(t *testing.T) {
 				return false
 			}
 			st, err := pb.NewMaintenanceClient(r.conn).Status(r.ctx, &pb.StatusRequest{})
-			return err == nil && st.StorageVersion == storage && body == `{"etcdserver":"3.7.5","etcdcluster":"`+cluster+`","storage":"`+storage+`"}`
+			return err == nil && st.StorageVersion == storage &&
+				body == `{"etcdserver":"3.7.5","etcdcluster":"`+cluster+
+					`","storage":"`+storage+`"}`
 		})
 	}
 	compare(t, harness.Options{}, func(r *Recorder) {
 		r.awaitStorageVersion()
 		for _, action := range []pb.DowngradeRequest_DowngradeAction{validate, enable} {
-			for _, v := range []string{"", "nonsense", "3", "3.6.0.0", "v3.6", "3.7", "3.7.0", "3.5", "3.8.0", "2.6", "4.6.0", "-3.6"} {
+			for _, v := range []string{
+				"", "nonsense", "3", "3.6.0.0", "v3.6", "3.7", "3.7.0", "3.5", "3.8.0", "2.6", "4.6.0", "-3.6",
+			} {
 				r.Do(downgrade(action, v))
 			}
 		}
 		r.DoAll(downgrade(cancel, ""), downgrade(cancel, "nonsense"), downgrade(7, "3.6"), downgrade(-1, ""))
-		r.DoAll(downgrade(validate, "3.6"), downgrade(validate, "3.6.0"), downgrade(validate, "3.6.9"), &pb.StatusRequest{})
+		r.DoAll(downgrade(validate, "3.6"), downgrade(validate, "3.6.0"), downgrade(validate, "3.6.9"),
+			&pb.StatusRequest{})
 		for range 2 {
 			r.DoAll(downgrade(enable, "3.6.0"))
 			versions(r, "3.6.0", "3.6.0")
-			r.DoAll(&pb.StatusRequest{}, put("a", "1"), downgrade(validate, "3.6"), downgrade(validate, "3.5"), downgrade(enable, "3.5.0"))
+			r.DoAll(&pb.StatusRequest{}, put("a", "1"), downgrade(validate, "3.6"), downgrade(validate, "3.5"),
+				downgrade(enable, "3.5.0"))
 			r.fetch("GET", "/version")
 			r.Do(downgrade(cancel, ""))
 			versions(r, "3.7.0", "3.7.0")

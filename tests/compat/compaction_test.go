@@ -22,7 +22,8 @@ func compactPhysically(revision int64) *pb.CompactionRequest {
 
 func hashKV(revision int64) *pb.HashKVRequest { return &pb.HashKVRequest{Revision: revision} }
 
-// writeHistory writes over a few keys, so that whole generations are compacted away, and returns the current revision.
+// writeHistory writes over a few keys, so that whole generations are compacted away, and returns
+// the current revision.
 func (r *Recorder) writeHistory(rng *rand.Rand, n int) (current int64) {
 	key := func() string { return string(rune('a' + rng.IntN(4))) }
 	for range n {
@@ -48,36 +49,40 @@ func (r *Recorder) writeHistory(rng *rand.Rand, n int) (current int64) {
 	return current
 }
 
-// TestCompactionHashes: the checksums that members take while they compact, of random histories, and what HashKV says
-// between and after them.
+// TestCompactionHashes: the checksums that members take while they compact, of random histories,
+// and what HashKV says between and after them.
 func TestCompactionHashes(t *testing.T) {
 	for seed := range uint64(6) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			compare(t, harness.Options{Args: []string{"--compaction-batch-limit=5", "--compaction-sleep-interval=1ms"}}, func(r *Recorder) {
-				rng := rand.New(rand.NewPCG(seed, 1))
-				r.Do(&pb.LeaseGrantRequest{ID: 7, TTL: 10000})
-				if rng.IntN(2) == 0 {
-					r.DoAll(compactPhysically(0), hashKV(0))
-				}
-				compacted := int64(0)
-				for range 13 {
-					current := r.writeHistory(rng, 2+rng.IntN(12))
-					at := compacted + rng.Int64N(current-compacted+1)
-					if rng.IntN(4) == 0 {
-						at = current
+			compare(t, harness.Options{Args: []string{"--compaction-batch-limit=5", "--compaction-sleep-interval=1ms"}},
+				func(r *Recorder) {
+					rng := rand.New(rand.NewPCG(seed, 1))
+					r.Do(&pb.LeaseGrantRequest{ID: 7, TTL: 10000})
+					if rng.IntN(2) == 0 {
+						r.DoAll(compactPhysically(0), hashKV(0))
 					}
-					r.DoAll(compactPhysically(at), hashKV(0), hashKV(at), hashKV(compacted), hashKV(at-1), hashKV((at+current)/2))
-					compacted = max(compacted, at)
-				}
-				for revision := range compacted + 2 {
-					r.Do(hashKV(revision))
-				}
-				r.restart(true)
-				if r.role == alone { // a cluster takes longer to end, and etcd may have written by then that the compaction is done
-					r.Do(hashKV(compacted))
-				}
-				r.DoAll(hashKV(compacted-1), get(all, all))
-			})
+					compacted := int64(0)
+					for range 13 {
+						current := r.writeHistory(rng, 2+rng.IntN(12))
+						at := compacted + rng.Int64N(current-compacted+1)
+						if rng.IntN(4) == 0 {
+							at = current
+						}
+						r.DoAll(compactPhysically(at), hashKV(0), hashKV(at), hashKV(compacted), hashKV(at-1),
+							hashKV((at+current)/2))
+						compacted = max(compacted, at)
+					}
+					for revision := range compacted + 2 {
+						r.Do(hashKV(revision))
+					}
+					r.restart(true)
+					// a cluster takes longer to end, and etcd may have written by then that the
+					// compaction is done
+					if r.role == alone {
+						r.Do(hashKV(compacted))
+					}
+					r.DoAll(hashKV(compacted-1), get(all, all))
+				})
 		})
 	}
 }
@@ -89,7 +94,8 @@ func TestHashKVOfNothing(t *testing.T) {
 		for revision := range int64(8) {
 			r.Do(hashKV(revision))
 		}
-		r.DoAll(compactPhysically(6), hashKV(0), hashKV(6), put("c", "1"), hashKV(6), hashKV(7), compactPhysically(7), hashKV(7), hashKV(0))
+		r.DoAll(compactPhysically(6), hashKV(0), hashKV(6), put("c", "1"), hashKV(6), hashKV(7), compactPhysically(7),
+			hashKV(7), hashKV(0))
 	})
 }
 
@@ -119,7 +125,8 @@ func TestPeerHash(t *testing.T) {
 	compare(t, harness.Options{}, func(r *Recorder) {
 		r.DoAll(put("a", "1"), put("a", "2"), compactPhysically(2), put("b", "1"))
 		for _, request := range []struct{ verb, cluster, body string }{
-			{"GET", "", `{"revision":0}`}, {"GET", "", `{"revision":1}`}, {"GET", "", `{"revision":2}`}, {"GET", "", `{"revision":3}`},
+			{"GET", "", `{"revision":0}`}, {"GET", "", `{"revision":1}`}, {"GET", "", `{"revision":2}`},
+			{"GET", "", `{"revision":3}`},
 			{"GET", "", `{"revision":9}`}, {"GET", "", `{`}, {"GET", "", ``}, {"GET", "1", `{}`}, {"POST", "", `{}`},
 		} {
 			r.notef("> %v", request)
@@ -149,5 +156,6 @@ func (r *Recorder) peerHash(verb, cluster, body string) string {
 	if json.Compact(&compact, text) != nil {
 		compact.Write(text)
 	}
-	return fmt.Sprintf("%d %s %s %s", resp.StatusCode, resp.Header.Get("Content-Type"), resp.Header.Get("X-Etcd-Cluster-ID"), compact.String())
+	return fmt.Sprintf("%d %s %s %s", resp.StatusCode, resp.Header.Get("Content-Type"),
+		resp.Header.Get("X-Etcd-Cluster-ID"), compact.String())
 }

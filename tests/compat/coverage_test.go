@@ -12,13 +12,16 @@ import (
 	"testing"
 )
 
-// coverage names the tests of this package that compare a method's answers to good requests, its errors to bad ones,
-// and what callers of different rights get.
+// coverage names the tests of this package that compare a method's answers to good requests, its
+// errors to bad ones, and what callers of different rights get.
 type coverage struct{ good, bad, rights []string }
 
 // matrixTests are those that try every method as callers of every kind.
 func matrixTests() []string {
-	return []string{"TestSimpleTokens", "TestSimpleTokenForms", "TestExpiredSimpleToken", "TestSignedTokens", "TestForgedSignedTokens", "TestCertificates"}
+	return []string{
+		"TestSimpleTokens", "TestSimpleTokenForms", "TestExpiredSimpleToken", "TestSignedTokens",
+		"TestForgedSignedTokens", "TestCertificates",
+	}
 }
 
 // covered holds every method that is served, by its path.
@@ -32,35 +35,86 @@ func covered() map[string]coverage {
 	}
 	both := func(names ...string) coverage { return coverage{good: names, bad: names} }
 	add("etcdserverpb.KV", map[string]coverage{
-		"Range": {good: []string{"TestRangeOptions", "TestRangeRevisionFilters", "TestRandom"}, bad: []string{"TestRangeBadInput", "TestWireForms", "TestSizeLimits"},
-			rights: []string{"TestPermissionRanges", "TestOpenEndedRanges"}},
-		"RangeStream": {good: []string{"TestRangeStream", "TestRandom"}, bad: []string{"TestRangeStream"}, rights: []string{"TestOpenEndedRanges"}},
-		"Put": {good: []string{"TestPut", "TestRandom"}, bad: []string{"TestPut", "TestWireForms", "TestSizeLimits", "TestAlarm", "TestQuotaExceeded"},
-			rights: []string{"TestPermissionTypes", "TestLeasesOfOthers", "TestAlarmsAndPermissions"}},
-		"DeleteRange": {good: []string{"TestDeleteRange", "TestRandom"}, bad: []string{"TestDeleteRange", "TestWireForms"}, rights: []string{"TestPermissionTypes", "TestOpenEndedRanges"}},
-		"Txn":         {good: []string{"TestTxnCompare", "TestTxnOperations", "TestRandom"}, bad: []string{"TestTxnBadInput", "TestTxnDuplicates", "TestWireForms"}, rights: []string{"TestPermissionTypes"}},
-		"Compact":     {good: []string{"TestCompact", "TestRandom"}, bad: []string{"TestCompact"}, rights: []string{"TestAlarmsAndPermissions"}},
+		"Range": {
+			good:   []string{"TestRangeOptions", "TestRangeRevisionFilters", "TestRandom"},
+			bad:    []string{"TestRangeBadInput", "TestWireForms", "TestSizeLimits"},
+			rights: []string{"TestPermissionRanges", "TestOpenEndedRanges"},
+		},
+		"RangeStream": {
+			good:   []string{"TestRangeStream", "TestRandom"},
+			bad:    []string{"TestRangeStream"},
+			rights: []string{"TestOpenEndedRanges"},
+		},
+		"Put": {
+			good:   []string{"TestPut", "TestRandom"},
+			bad:    []string{"TestPut", "TestWireForms", "TestSizeLimits", "TestAlarm", "TestQuotaExceeded"},
+			rights: []string{"TestPermissionTypes", "TestLeasesOfOthers", "TestAlarmsAndPermissions"},
+		},
+		"DeleteRange": {
+			good:   []string{"TestDeleteRange", "TestRandom"},
+			bad:    []string{"TestDeleteRange", "TestWireForms"},
+			rights: []string{"TestPermissionTypes", "TestOpenEndedRanges"},
+		},
+		"Txn": {
+			good:   []string{"TestTxnCompare", "TestTxnOperations", "TestRandom"},
+			bad:    []string{"TestTxnBadInput", "TestTxnDuplicates", "TestWireForms"},
+			rights: []string{"TestPermissionTypes"},
+		},
+		"Compact": {
+			good:   []string{"TestCompact", "TestRandom"},
+			bad:    []string{"TestCompact"},
+			rights: []string{"TestAlarmsAndPermissions"},
+		},
 	})
 	add("etcdserverpb.Watch", map[string]coverage{
-		"Watch": {good: []string{"TestWatchLive", "TestWatchCatchUp", "TestWatchProgress", "TestWatchFragments", "TestRandom"},
-			bad: []string{"TestWatchCreate", "TestWatchEmptyKey", "TestWatchCompacted", "TestWatchCancel"}, rights: []string{"TestWatchAfterRevocation", "TestOpenEndedRanges"}},
+		"Watch": {
+			good: []string{
+				"TestWatchLive", "TestWatchCatchUp", "TestWatchProgress", "TestWatchFragments", "TestRandom",
+			},
+			bad: []string{"TestWatchCreate", "TestWatchEmptyKey", "TestWatchCompacted",
+				"TestWatchCancel"},
+			rights: []string{"TestWatchAfterRevocation", "TestOpenEndedRanges"},
+		},
 	})
 	add("etcdserverpb.Lease", map[string]coverage{
-		"LeaseGrant":      both("TestLeaseGrant", "TestLeaseMinimumTTL"),
-		"LeaseRevoke":     {good: []string{"TestLeaseAttachAndRevoke"}, bad: []string{"TestLeaseAttachAndRevoke"}, rights: []string{"TestLeasesOfOthers"}},
-		"LeaseKeepAlive":  {good: []string{"TestLeaseKeepAlive"}, bad: []string{"TestLeaseKeepAlive"}, rights: []string{"TestLeasesOfOthers"}},
-		"LeaseTimeToLive": {good: []string{"TestLeaseGrant", "TestLeaseAttachAndRevoke"}, bad: []string{"TestLeaseGrant"}, rights: []string{"TestLeasesOfOthers"}},
-		"LeaseLeases":     {good: []string{"TestLeaseList"}, bad: []string{"TestLeaseExpiry"}, rights: []string{"TestLeasesOfOthers"}},
+		"LeaseGrant": both("TestLeaseGrant", "TestLeaseMinimumTTL"),
+		"LeaseRevoke": {
+			good:   []string{"TestLeaseAttachAndRevoke"},
+			bad:    []string{"TestLeaseAttachAndRevoke"},
+			rights: []string{"TestLeasesOfOthers"},
+		},
+		"LeaseKeepAlive": {
+			good:   []string{"TestLeaseKeepAlive"},
+			bad:    []string{"TestLeaseKeepAlive"},
+			rights: []string{"TestLeasesOfOthers"},
+		},
+		"LeaseTimeToLive": {
+			good:   []string{"TestLeaseGrant", "TestLeaseAttachAndRevoke"},
+			bad:    []string{"TestLeaseGrant"},
+			rights: []string{"TestLeasesOfOthers"},
+		},
+		"LeaseLeases": {
+			good:   []string{"TestLeaseList"},
+			bad:    []string{"TestLeaseExpiry"},
+			rights: []string{"TestLeasesOfOthers"},
+		},
 	})
 	add("etcdserverpb.Cluster", map[string]coverage{
-		"MemberAdd":     {good: []string{"TestLearnerOfASingleMember", "TestSecondVoter"}, bad: []string{"TestMemberAddURLs", "TestLearnerOfASingleMember", "TestReconfigurationOfThree"}},
+		"MemberAdd": {
+			good: []string{"TestLearnerOfASingleMember", "TestSecondVoter"},
+			bad:  []string{"TestMemberAddURLs", "TestLearnerOfASingleMember", "TestReconfigurationOfThree"},
+		},
 		"MemberRemove":  both("TestLearnerOfASingleMember", "TestLooseReconfiguration"),
 		"MemberUpdate":  both("TestLearnerOfASingleMember"),
 		"MemberPromote": both("TestLearnerOfASingleMember", "TestLooseReconfiguration", "TestReconfigurationOfThree"),
 		"MemberList":    both("TestMemberListAndStatus", "TestSecondVoter"),
 	})
 	add("etcdserverpb.Maintenance", map[string]coverage{
-		"Alarm":      {good: []string{"TestAlarm", "TestRandom"}, bad: []string{"TestAlarm"}, rights: []string{"TestAlarmsAndPermissions"}},
+		"Alarm": {
+			good:   []string{"TestAlarm", "TestRandom"},
+			bad:    []string{"TestAlarm"},
+			rights: []string{"TestAlarmsAndPermissions"},
+		},
 		"Status":     both("TestMemberListAndStatus", "TestAlarm"),
 		"Defragment": both("TestDefragment"),
 		"Hash":       both("TestHash"),
@@ -69,27 +123,43 @@ func covered() map[string]coverage {
 		"MoveLeader": both("TestLearnerOfASingleMember", "TestLeadership"),
 		"Downgrade":  both("TestDowngrade"),
 	})
-	management := coverage{good: []string{"TestAuthManagement", "TestRandom"}, bad: []string{"TestAuthManagement"}, rights: []string{"TestAuthManagement"}}
-	auth := map[string]coverage{"Authenticate": {good: []string{"TestLogin"}, bad: []string{"TestLogin"}, rights: []string{"TestTokensEnd"}}}
+	management := coverage{
+		good:   []string{"TestAuthManagement", "TestRandom"},
+		bad:    []string{"TestAuthManagement"},
+		rights: []string{"TestAuthManagement"},
+	}
+	auth := map[string]coverage{
+		"Authenticate": {good: []string{"TestLogin"}, bad: []string{"TestLogin"}, rights: []string{"TestTokensEnd"}},
+	}
 	for _, m := range etcdRPCs() {
 		if name, ok := strings.CutPrefix(m.path, "/etcdserverpb.Auth/"); ok && name != "Authenticate" {
 			auth[name] = management
 		}
 	}
 	add("etcdserverpb.Auth", auth)
-	add("v3lockpb.Lock", map[string]coverage{"Lock": both("TestLock", "TestLockWithoutLease"), "Unlock": both("TestLock")})
+	add("v3lockpb.Lock",
+		map[string]coverage{"Lock": both("TestLock", "TestLockWithoutLease"), "Unlock": both("TestLock")})
 	add("v3electionpb.Election", map[string]coverage{
-		"Campaign": both("TestElection"), "Proclaim": both("TestElection"), "Leader": both("TestElection"), "Resign": both("TestElection"), "Observe": both("TestObserve"),
+		"Campaign": both("TestElection"),
+		"Proclaim": both("TestElection"),
+		"Leader":   both("TestElection"),
+		"Resign":   both("TestElection"),
+		"Observe":  both("TestObserve"),
 	})
 	// Health is open to everybody, which the tests of it show that know no users.
 	for _, m := range healthRPCs() {
-		out[m.path] = coverage{good: []string{"TestHealthService"}, bad: []string{"TestHealthService"}, rights: []string{"TestHealthService"}}
+		out[m.path] = coverage{
+			good:   []string{"TestHealthService"},
+			bad:    []string{"TestHealthService"},
+			rights: []string{"TestHealthService"},
+		}
 	}
 	return out
 }
 
-// TestEveryRPCIsCovered holds the methods of the generated service descriptors against covered, and covered against the
-// sources: each test that it names exists and, itself or through what it calls, makes the method's kind of request.
+// TestEveryRPCIsCovered holds the methods of the generated service descriptors against covered, and
+// covered against the sources: each test that it names exists and, itself or through what it calls,
+// makes the method's kind of request.
 func TestEveryRPCIsCovered(t *testing.T) {
 	uses := usedNames(t)
 	list := covered()
@@ -115,8 +185,8 @@ func TestEveryRPCIsCovered(t *testing.T) {
 	}
 }
 
-// usedNames returns, for each function of this package, every identifier and literal in it and in the functions of the package that
-// it uses.
+// usedNames returns, for each function of this package, every identifier and literal in it and in
+// the functions of the package that it uses.
 func usedNames(t *testing.T) map[string]map[string]bool {
 	t.Helper()
 	files, err := filepath.Glob("*.go")
@@ -175,7 +245,8 @@ func declared(d ast.Decl) map[string]ast.Node {
 	return out
 }
 
-// TestOnlyAloneNamesTests fails if singleMemberOnly names a test that does not exist, for example after a test was renamed.
+// TestOnlyAloneNamesTests fails if singleMemberOnly names a test that does not exist, for example
+// after a test was renamed.
 func TestOnlyAloneNamesTests(t *testing.T) {
 	uses := usedNames(t)
 	for name := range singleMemberOnly {

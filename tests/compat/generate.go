@@ -11,8 +11,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// generator makes a sequence of steps from a seed. It does not depend on responses, so the whole sequence exists before it runs.
-// There are few keys, leases and watch IDs, so that operations affect each other.
+// generator makes a sequence of steps from a seed. It does not depend on responses, so the whole
+// sequence exists before it runs. There are few keys, leases and watch IDs, so that operations
+// affect each other.
 type generator struct {
 	rng    *rand.Rand
 	n      int // values written so far, which makes them unique
@@ -33,11 +34,13 @@ var (
 	streamSet = []string{"A", "B", "C"}
 )
 
-// futureStream takes the watches that start in the future: until then no progress can be asked for on their stream.
+// futureStream takes the watches that start in the future: until then no progress can be asked for
+// on their stream.
 const futureStream = "F"
 
-// generateSteps returns a sequence with as many steps as steps says, and a closing part that reads all data of both servers. One in four
-// seeds leaves authentication off, and one in four uses signed tokens.
+// generateSteps returns a sequence with as many steps as steps says, and a closing part that reads
+// all data of both servers. One in four seeds leaves authentication off, and one in four uses
+// signed tokens.
 func generateSteps(seed uint64, steps int, restarts bool) []Step {
 	g := &generator{rng: rand.New(rand.NewPCG(seed, 0xd01e)), signed: seed%4 == 2}
 	out := make([]Step, 0, steps)
@@ -83,8 +86,10 @@ func closingSteps() []Step {
 	unary(opLogin, &pb.AuthenticateRequest{Name: "root", Password: password("root")})
 	unary("Alarm", &pb.AlarmRequest{})
 	for _, member := range alarmMembers {
-		unary("Alarm", &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, MemberID: member, Alarm: pb.AlarmType_NOSPACE})
-		unary("Alarm", &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, MemberID: member, Alarm: pb.AlarmType_CORRUPT})
+		unary("Alarm",
+			&pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, MemberID: member, Alarm: pb.AlarmType_NOSPACE})
+		unary("Alarm",
+			&pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, MemberID: member, Alarm: pb.AlarmType_CORRUPT})
 	}
 	for i := range 6 {
 		unary("Put", &pb.PutRequest{Key: []byte("closing"), Value: fmt.Append(nil, i)})
@@ -224,7 +229,8 @@ func (g *generator) lease() int64 {
 	return leaseIDs[g.rng.IntN(len(leaseIDs))]
 }
 
-// grantRequest returns a request with a different TTL for each lease ID, so that the order by remaining time is defined.
+// grantRequest returns a request with a different TTL for each lease ID, so that the order by
+// remaining time is defined.
 func (g *generator) grantRequest() *pb.LeaseGrantRequest {
 	id := leaseIDs[g.rng.IntN(len(leaseIDs))]
 	seconds := 100_000 + 10_000*id
@@ -269,7 +275,8 @@ func (g *generator) rangeRequest() *pb.RangeRequest {
 	return r
 }
 
-// streamRequest draws a streamed range. It mostly avoids the sort orders that etcd refuses or gets wrong in a stream.
+// streamRequest draws a streamed range. It mostly avoids the sort orders that etcd refuses or gets
+// wrong in a stream.
 func (g *generator) streamRequest() *pb.RangeRequest {
 	r := g.rangeRequest()
 	if r.SortTarget != pb.RangeRequest_KEY && r.SortOrder == pb.RangeRequest_NONE {
@@ -320,7 +327,13 @@ func (g *generator) stream() string {
 
 func (g *generator) watchCreate() Step {
 	key, end := g.keyInterval()
-	r := &pb.WatchCreateRequest{Key: key, RangeEnd: end, PrevKv: g.chance(50), Fragment: g.chance(30), ProgressNotify: g.chance(20)}
+	r := &pb.WatchCreateRequest{
+		Key:            key,
+		RangeEnd:       end,
+		PrevKv:         g.chance(50),
+		Fragment:       g.chance(30),
+		ProgressNotify: g.chance(20),
+	}
 	if g.chance(50) {
 		r.WatchId = g.rng.Int64N(12)
 	}
@@ -332,7 +345,8 @@ func (g *generator) watchCreate() Step {
 	stream := g.stream()
 	switch {
 	case stream == futureStream:
-		// The previous value is read when the event is sent; nothing says when that is on a stream without progress.
+		// The previous value is read when the event is sent; nothing says when that is on a stream
+		// without progress.
 		r.StartRevision, r.PrevKv = currentBase+1+g.rng.Int64N(5), false
 	case g.chance(25):
 		r.StartRevision = min(g.revision(), currentBase)

@@ -11,12 +11,14 @@ var (
 	alarmMembers = []uint64{11, 22}
 )
 
-// The passwords of a random user; root has one that never changes, so that the comparison itself gets in.
+// The passwords of a random user; root has one that never changes, so that the comparison itself
+// gets in.
 var somePasswords = []string{"first", "second", ""}
 
 func (g *generator) pick(list []string) string { return list[g.rng.IntN(len(list))] }
 
-// user draws the user that makes a request: root with a chance of rootly percent, otherwise mostly one of the other users.
+// user draws the user that makes a request: root with a chance of rootly percent, otherwise mostly
+// one of the other users.
 func (g *generator) user(rootly int) string {
 	switch {
 	case g.chance(rootly):
@@ -59,7 +61,8 @@ func (g *generator) scheduleLogins() {
 	}
 }
 
-// populate returns steps that add users and roles with some permissions, turn authentication on and log in all users.
+// populate returns steps that add users and roles with some permissions, turn authentication on and
+// log in all users.
 func (g *generator) populate() []Step {
 	out := []Step{
 		{Op: "UserAdd", Req: userAdd("root")}, {Op: "UserGrantRole", Req: grantRole("root", "root")},
@@ -97,7 +100,8 @@ func (g *generator) grantPermission(role string) *pb.AuthRoleGrantPermissionRequ
 	return r
 }
 
-// adminStep draws a request that changes users or roles. A later step mostly restores a user, role or permission that it removes.
+// adminStep draws a request that changes users or roles. A later step mostly restores a user, role
+// or permission that it removes.
 func (g *generator) adminStep() Step {
 	s := g.drawAdminStep()
 	if s.User == "" {
@@ -129,7 +133,11 @@ func (g *generator) drawAdminStep() Step {
 		}
 		return Step{Op: "UserAdd", Req: r}
 	case n < 12:
-		g.scheduleSoon(Step{Op: "UserAdd", User: "root", Req: &pb.AuthUserAddRequest{Name: user, Password: g.passwordOf(user)}})
+		g.scheduleSoon(Step{
+			Op:   "UserAdd",
+			User: "root",
+			Req:  &pb.AuthUserAddRequest{Name: user, Password: g.passwordOf(user)},
+		})
 		g.scheduleSoon(Step{Op: "UserGrantRole", User: "root", Req: grantRole(user, role)})
 		g.scheduleSoon(loginStep(user, somePasswords[0]))
 		return Step{Op: "UserDelete", Req: userDelete(user)}
@@ -152,7 +160,10 @@ func (g *generator) drawAdminStep() Step {
 		return Step{Op: "RoleGrantPermission", Req: g.grantPermission(role)}
 	case n < 60:
 		key, end := g.keyInterval()
-		return Step{Op: "RoleRevokePermission", Req: &pb.AuthRoleRevokePermissionRequest{Role: role, Key: key, RangeEnd: end}}
+		return Step{
+			Op:  "RoleRevokePermission",
+			Req: &pb.AuthRoleRevokePermissionRequest{Role: role, Key: key, RangeEnd: end},
+		}
 	case n < 75:
 		return loginStep(user, g.passwordOf(user))
 	}
@@ -206,7 +217,8 @@ func (g *generator) disableAuth() Step {
 	return Step{Op: "AuthDisable", User: g.user(80), Req: &pb.AuthDisableRequest{}}
 }
 
-// alarmStep draws a request that raises, clears or lists alarms. A raised alarm is mostly cleared soon.
+// alarmStep draws a request that raises, clears or lists alarms. A raised alarm is mostly cleared
+// soon.
 func (g *generator) alarmStep() Step {
 	r := &pb.AlarmRequest{MemberID: alarmMembers[g.rng.IntN(len(alarmMembers))], Alarm: pb.AlarmType(1 + g.rng.IntN(2))}
 	switch g.rng.IntN(3) {

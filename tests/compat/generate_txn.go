@@ -4,10 +4,10 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// txn draws a transaction with at most depth levels below it that changes no key twice. etcd's check for duplicates
-// misses a delete without end, and a put in a nested transaction before a delete in a later one; both servers accept
-// these, but etcd itself then ends with "range failed to find revision pair" once the revision is compacted. Scenarios
-// cover them.
+// txn draws a transaction with at most depth levels below it that changes no key twice. etcd's
+// check for duplicates misses a delete without end, and a put in a nested transaction before a
+// delete in a later one; both servers accept these, but etcd itself then ends with "range failed to
+// find revision pair" once the revision is compacted. Scenarios cover them.
 func (g *generator) txn(depth int) *pb.TxnRequest {
 	r := &pb.TxnRequest{}
 	nested := wantPuts
@@ -64,7 +64,12 @@ func (g *generator) operation(depth int, here, below wanted) *pb.RequestOp {
 
 func (g *generator) compare() *pb.Compare {
 	key, end := g.keyInterval()
-	c := &pb.Compare{Key: key, RangeEnd: end, Result: pb.Compare_CompareResult(g.rng.IntN(4)), Target: pb.Compare_CompareTarget(g.rng.IntN(5))}
+	c := &pb.Compare{
+		Key:      key,
+		RangeEnd: end,
+		Result:   pb.Compare_CompareResult(g.rng.IntN(4)),
+		Target:   pb.Compare_CompareTarget(g.rng.IntN(5)),
+	}
 	switch c.Target {
 	case pb.Compare_VERSION:
 		c.TargetUnion = &pb.Compare_Version{Version: g.rng.Int64N(4)}

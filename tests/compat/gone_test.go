@@ -21,7 +21,8 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// oneOfEach returns a request of each method. A member that does not lead passes most of them on to the leader.
+// oneOfEach returns a request of each method. A member that does not lead passes most of them on to
+// the leader.
 func oneOfEach() map[string]proto.Message {
 	leader := &v3electionpb.LeaderKey{Name: []byte("elect"), Key: []byte("elect/1"), Rev: 1, Lease: leaseOfB}
 	return map[string]proto.Message{
@@ -39,9 +40,15 @@ func oneOfEach() map[string]proto.Message {
 		pb.Lease_LeaseTimeToLive_FullMethodName: ttl(leaseOfB),
 		pb.Lease_LeaseLeases_FullMethodName:     &pb.LeaseLeasesRequest{},
 
-		pb.Cluster_MemberAdd_FullMethodName:     &pb.MemberAddRequest{PeerURLs: []string{"http://127.0.0.1:2"}, IsLearner: true},
-		pb.Cluster_MemberRemove_FullMethodName:  &pb.MemberRemoveRequest{ID: 99},
-		pb.Cluster_MemberUpdate_FullMethodName:  &pb.MemberUpdateRequest{ID: 99, PeerURLs: []string{"http://127.0.0.1:2"}},
+		pb.Cluster_MemberAdd_FullMethodName: &pb.MemberAddRequest{
+			PeerURLs:  []string{"http://127.0.0.1:2"},
+			IsLearner: true,
+		},
+		pb.Cluster_MemberRemove_FullMethodName: &pb.MemberRemoveRequest{ID: 99},
+		pb.Cluster_MemberUpdate_FullMethodName: &pb.MemberUpdateRequest{
+			ID:       99,
+			PeerURLs: []string{"http://127.0.0.1:2"},
+		},
 		pb.Cluster_MemberPromote_FullMethodName: &pb.MemberPromoteRequest{ID: 99},
 		pb.Cluster_MemberList_FullMethodName:    &pb.MemberListRequest{Linearizable: true},
 
@@ -54,15 +61,18 @@ func oneOfEach() map[string]proto.Message {
 		pb.Maintenance_MoveLeader_FullMethodName: &pb.MoveLeaderRequest{TargetID: 99},
 		pb.Maintenance_Downgrade_FullMethodName:  downgrade(pb.DowngradeRequest_VALIDATE, "3.6"),
 
-		pb.Auth_AuthEnable_FullMethodName:           &pb.AuthEnableRequest{},
-		pb.Auth_AuthDisable_FullMethodName:          &pb.AuthDisableRequest{},
-		pb.Auth_AuthStatus_FullMethodName:           &pb.AuthStatusRequest{},
-		pb.Auth_Authenticate_FullMethodName:         &pb.AuthenticateRequest{Name: "root", Password: password("root")},
-		pb.Auth_UserAdd_FullMethodName:              userAdd("new"),
-		pb.Auth_UserGet_FullMethodName:              &pb.AuthUserGetRequest{Name: "root"},
-		pb.Auth_UserList_FullMethodName:             &pb.AuthUserListRequest{},
-		pb.Auth_UserDelete_FullMethodName:           &pb.AuthUserDeleteRequest{Name: "absent"},
-		pb.Auth_UserChangePassword_FullMethodName:   &pb.AuthUserChangePasswordRequest{Name: "absent", Password: "other"},
+		pb.Auth_AuthEnable_FullMethodName:   &pb.AuthEnableRequest{},
+		pb.Auth_AuthDisable_FullMethodName:  &pb.AuthDisableRequest{},
+		pb.Auth_AuthStatus_FullMethodName:   &pb.AuthStatusRequest{},
+		pb.Auth_Authenticate_FullMethodName: &pb.AuthenticateRequest{Name: "root", Password: password("root")},
+		pb.Auth_UserAdd_FullMethodName:      userAdd("new"),
+		pb.Auth_UserGet_FullMethodName:      &pb.AuthUserGetRequest{Name: "root"},
+		pb.Auth_UserList_FullMethodName:     &pb.AuthUserListRequest{},
+		pb.Auth_UserDelete_FullMethodName:   &pb.AuthUserDeleteRequest{Name: "absent"},
+		pb.Auth_UserChangePassword_FullMethodName: &pb.AuthUserChangePasswordRequest{
+			Name:     "absent",
+			Password: "other",
+		},
 		pb.Auth_UserGrantRole_FullMethodName:        grantRole("absent", "root"),
 		pb.Auth_UserRevokeRole_FullMethodName:       revokeRole("absent", "root"),
 		pb.Auth_RoleAdd_FullMethodName:              roleAdd("new"),
@@ -72,9 +82,12 @@ func oneOfEach() map[string]proto.Message {
 		pb.Auth_RoleGrantPermission_FullMethodName:  permit("absent", authpb.READ, "k", ""),
 		pb.Auth_RoleRevokePermission_FullMethodName: forbid("absent", "k", ""),
 
-		v3lockpb.Lock_Lock_FullMethodName:             &v3lockpb.LockRequest{Name: []byte("lock"), Lease: leaseOfB},
-		v3lockpb.Lock_Unlock_FullMethodName:           &v3lockpb.UnlockRequest{Key: []byte("lock/1")},
-		v3electionpb.Election_Campaign_FullMethodName: &v3electionpb.CampaignRequest{Name: []byte("new"), Lease: leaseOfB},
+		v3lockpb.Lock_Lock_FullMethodName:   &v3lockpb.LockRequest{Name: []byte("lock"), Lease: leaseOfB},
+		v3lockpb.Lock_Unlock_FullMethodName: &v3lockpb.UnlockRequest{Key: []byte("lock/1")},
+		v3electionpb.Election_Campaign_FullMethodName: &v3electionpb.CampaignRequest{
+			Name:  []byte("new"),
+			Lease: leaseOfB,
+		},
 		v3electionpb.Election_Proclaim_FullMethodName: &v3electionpb.ProclaimRequest{Leader: leader},
 		v3electionpb.Election_Leader_FullMethodName:   &v3electionpb.LeaderRequest{Name: []byte("elect")},
 		v3electionpb.Election_Observe_FullMethodName:  &v3electionpb.LeaderRequest{Name: []byte("elect")},
@@ -85,8 +98,8 @@ func oneOfEach() map[string]proto.Message {
 const (
 	// outageElection is the election timeout in tests of outages.
 	outageElection = 500 * time.Millisecond
-	// outagePatience is how long a member lets a request wait whose outcome does not become known: etcd's timeout. No request may need
-	// it, because the other members are well.
+	// outagePatience is how long a member lets a request wait whose outcome does not become known:
+	// etcd's timeout. No request may need it, because the other members are well.
 	outagePatience = 5*time.Second + 2*outageElection
 )
 
@@ -119,7 +132,8 @@ func newOutage(t *testing.T, kind harness.Kind) *outage {
 		_, err := invoke(ctx, o.conns[0], downgrade(pb.DowngradeRequest_VALIDATE, "3.6"))
 		return err == nil && o.leader >= 0
 	})
-	for _, req := range append(realmKeys(), put("elect/1", "boss"), userAdd("root"), roleAdd("root"), grantRole("root", "root"), &pb.AuthEnableRequest{}) {
+	for _, req := range append(realmKeys(), put("elect/1", "boss"), userAdd("root"), roleAdd("root"),
+		grantRole("root", "root"), &pb.AuthEnableRequest{}) {
 		if _, err := invoke(t.Context(), o.conns[o.leader], req); err != nil {
 			t.Fatalf("%T: %v", req, err)
 		}
@@ -140,8 +154,9 @@ func (o *outage) await(what string, done func(context.Context) bool) {
 	o.t.Fatalf("no %s within %v", what, startDeadline)
 }
 
-// requireAnswers makes a request of each method at once, and fails the test if one of them takes as long as patience. Errors of locks and elections
-// have the code Unknown, also those after which a client may try again.
+// requireAnswers makes a request of each method at once, and fails the test if one of them takes as
+// long as patience. Errors of locks and elections have the code Unknown, also those after which a
+// client may try again.
 func (o *outage) requireAnswers(ctx context.Context, conn *grpc.ClientConn, patience time.Duration) {
 	o.t.Helper()
 	list := oneOfEach()
@@ -163,7 +178,8 @@ func (o *outage) requireAnswers(ctx context.Context, conn *grpc.ClientConn, pati
 				o.t.Errorf("%s has waited for %v: %v", m.name(), took, err)
 			}
 			recipe := strings.HasPrefix(m.name(), "Lock/") || strings.HasPrefix(m.name(), "Election/")
-			if s := status.Convert(err); strings.HasPrefix(s.Message(), "etcdserver: ") && recipe != (s.Code() == codes.Unknown) {
+			if s := status.Convert(err); strings.HasPrefix(s.Message(), "etcdserver: ") &&
+				recipe != (s.Code() == codes.Unknown) {
 				o.t.Errorf("%s has ended with the code %v: %v", m.name(), s.Code(), err)
 			}
 		})
@@ -171,8 +187,9 @@ func (o *outage) requireAnswers(ctx context.Context, conn *grpc.ClientConn, pati
 	asking.Wait()
 }
 
-// TestSilentLeader stops the leader where it is, so that its connections stay open. A request that a follower has passed on to it ends
-// when another member leads. In etcd it waits until its time is over.
+// TestSilentLeader stops the leader where it is, so that its connections stay open. A request that
+// a follower has passed on to it ends when another member leads. In etcd it waits until its time is
+// over.
 func TestSilentLeader(t *testing.T) {
 	for _, kind := range slices.Compact([]harness.Kind{harness.Etcd, harness.SubjectKind()}) {
 		patience := outagePatience
@@ -193,7 +210,8 @@ func TestSilentLeader(t *testing.T) {
 	}
 }
 
-// TestRemovedMember removes a follower. Its clients are told soon that they need another member, and it ends soon.
+// TestRemovedMember removes a follower. Its clients are told soon that they need another member,
+// and it ends soon.
 func TestRemovedMember(t *testing.T) {
 	for _, kind := range slices.Compact([]harness.Kind{harness.Etcd, harness.SubjectKind()}) {
 		t.Run(kind.String(), func(t *testing.T) {
@@ -202,7 +220,8 @@ func TestRemovedMember(t *testing.T) {
 			gone := (o.leader + 1) % 3
 			ctx := asRoot(t.Context(), o.conns[gone])
 			begun := time.Now()
-			if _, err := invoke(asRoot(t.Context(), o.conns[o.leader]), o.conns[o.leader], &pb.MemberRemoveRequest{ID: o.ids[gone]}); err != nil {
+			if _, err := invoke(asRoot(t.Context(), o.conns[o.leader]), o.conns[o.leader],
+				&pb.MemberRemoveRequest{ID: o.ids[gone]}); err != nil {
 				t.Fatal(err)
 			}
 			o.requireAnswers(ctx, o.conns[gone], outagePatience)

@@ -22,7 +22,8 @@ func (r *Recorder) fetch(verb, path string) {
 	// The checks of /livez and /readyz come in random order.
 	lines := strings.SplitAfter(body, "\n")
 	sort.Strings(lines)
-	r.notef("< %d %q %q %q %q", status, header.Get("Content-Type"), header.Get("X-Content-Type-Options"), header.Get("Allow"),
+	r.notef("< %d %q %q %q %q", status, header.Get("Content-Type"), header.Get("X-Content-Type-Options"),
+		header.Get("Allow"),
 		strings.Join(lines, ""))
 }
 
@@ -44,8 +45,10 @@ func TestHTTPEndpoints(t *testing.T) {
 	paths := []string{
 		"/version", "/health", "/health?serializable=true", "/health?exclude=NOSPACE", "/health?serializable=nonsense",
 		"/livez", "/livez?verbose", "/readyz", "/readyz?verbose", "/livez/serializable_read", "/readyz/data_corruption",
-		"/readyz/serializable_read", "/readyz/linearizable_read", "/readyz/non_learner", "/readyz/nothing", "/livez/linearizable_read",
-		"/readyz?exclude=linearizable_read&verbose", "/readyz?exclude=nothing", "/nothing", "/", "/v2/keys", "/debug/pprof/",
+		"/readyz/serializable_read", "/readyz/linearizable_read", "/readyz/non_learner", "/readyz/nothing",
+		"/livez/linearizable_read",
+		"/readyz?exclude=linearizable_read&verbose", "/readyz?exclude=nothing", "/nothing", "/", "/v2/keys",
+		"/debug/pprof/",
 	}
 	alarm := func(action pb.AlarmRequest_AlarmAction, kind pb.AlarmType) *pb.AlarmRequest {
 		return &pb.AlarmRequest{Action: action, MemberID: 1, Alarm: kind}

@@ -36,7 +36,10 @@ func TestSimpleTokens(t *testing.T) {
 // TestSimpleTokenForms: how a token comes, and tokens that hold no longer or never did.
 func TestSimpleTokenForms(t *testing.T) {
 	in := func(key, before, user string) caller {
-		return caller{name: user + " in " + key + " after " + before, metadata: func(w *realm) []string { return []string{key, before + w.token(user)} }}
+		return caller{
+			name:     user + " in " + key + " after " + before,
+			metadata: func(w *realm) []string { return []string{key, before + w.token(user)} },
+		}
 	}
 	compare(t, harness.Options{Args: []string{cheapPasswords}}, func(r *Recorder) {
 		w := newRealm(r)
@@ -53,20 +56,35 @@ func TestSimpleTokenForms(t *testing.T) {
 			w.tryAll(c)
 		}
 		for _, c := range []caller{
-			in("token", "", "reader"), in("token", "Bearer ", "reader"), in("authorization", "", "reader"), in("authorization", "Bearer ", "reader"),
-			in("token", "bearer ", "reader"), in("token", " ", "reader"), in("authorization", "Bearer Bearer ", "reader"), in("authorization", "Basic ", "reader"),
-			withMetadata("empty in authorization", "authorization", ""), withMetadata("only the word", "authorization", "Bearer "),
-			withMetadata("index 0", "token", "abcdefghijklmnop.0"), withMetadata("no index", "token", "abcdefghijklmnop."), withMetadata("negative index", "token", "abcdefghijklmnop.-1"),
-			withMetadata("index of letters", "token", "abcdefghijklmnop.x"), withMetadata("two points", "token", "abcdefghijklmnop.1.1"), withMetadata("only a point", "token", "."),
-			withMetadata("index with a sign", "token", "abcdefghijklmnop.+3"), withMetadata("index beyond 64 bits", "token", "a.99999999999999999999999"),
+			in("token", "", "reader"), in("token", "Bearer ", "reader"), in("authorization", "", "reader"),
+			in("authorization", "Bearer ", "reader"),
+			in("token", "bearer ", "reader"), in("token", " ", "reader"),
+			in("authorization", "Bearer Bearer ", "reader"), in("authorization", "Basic ", "reader"),
+			withMetadata("empty in authorization", "authorization", ""),
+			withMetadata("only the word", "authorization", "Bearer "),
+			withMetadata("index 0", "token", "abcdefghijklmnop.0"),
+			withMetadata("no index", "token", "abcdefghijklmnop."),
+			withMetadata("negative index", "token", "abcdefghijklmnop.-1"),
+			withMetadata("index of letters", "token", "abcdefghijklmnop.x"),
+			withMetadata("two points", "token", "abcdefghijklmnop.1.1"), withMetadata("only a point", "token", "."),
+			withMetadata("index with a sign", "token", "abcdefghijklmnop.+3"),
+			withMetadata("index beyond 64 bits", "token", "a.99999999999999999999999"),
 			{name: "token before authorization", metadata: func(w *realm) []string {
 				return []string{"authorization", w.token("root"), "token", w.token("reader")}
 			}},
 			{name: "bad token before a good authorization", metadata: func(w *realm) []string {
 				return []string{"authorization", w.token("root"), "token", "nonsense"}
 			}},
-			{name: "two tokens", metadata: func(w *realm) []string { return []string{"token", w.token("reader"), "token", w.token("root")} }},
-			{name: "two tokens, the first bad", metadata: func(w *realm) []string { return []string{"token", "nonsense", "token", w.token("root")} }},
+			{
+				name: "two tokens",
+				metadata: func(w *realm) []string {
+					return []string{"token", w.token("reader"), "token", w.token("root")}
+				},
+			},
+			{
+				name:     "two tokens, the first bad",
+				metadata: func(w *realm) []string { return []string{"token", "nonsense", "token", w.token("root")} },
+			},
 			{name: "prefix of another's index", metadata: func(w *realm) []string {
 				prefix, _, _ := strings.Cut(w.token("root"), ".")
 				return []string{"token", prefix + ".3"}
@@ -77,7 +95,8 @@ func TestSimpleTokenForms(t *testing.T) {
 	})
 }
 
-// TestExpiredSimpleToken: a token lives as long as it is used at least every --auth-token-ttl seconds.
+// TestExpiredSimpleToken: a token lives as long as it is used at least every --auth-token-ttl
+// seconds.
 func TestExpiredSimpleToken(t *testing.T) {
 	compare(t, harness.Options{Args: []string{cheapPasswords, "--auth-token-ttl=1"}}, func(r *Recorder) {
 		w := newRealm(r)
@@ -98,7 +117,9 @@ func TestExpiredSimpleToken(t *testing.T) {
 func TestNoTokens(t *testing.T) {
 	compare(t, harness.Options{Args: []string{cheapPasswords, "--auth-token="}}, func(r *Recorder) {
 		w := newRealm(r)
-		for _, c := range []caller{nobody, withMetadata("any token", "token", "nonsense"), withMetadata("empty", "token", "")} {
+		for _, c := range []caller{
+			nobody, withMetadata("any token", "token", "nonsense"), withMetadata("empty", "token", ""),
+		} {
 			w.tryOne(c)
 		}
 	})

@@ -160,23 +160,33 @@ func (s *signer) forgedCallers(t *testing.T) []caller {
 		signed("expiry as text", s.method, s.key, user, set("exp", "tomorrow")),
 		signed("not yet", s.method, s.key, user, set("nbf", time.Now().Add(time.Hour).Unix())),
 		signed("issued tomorrow", s.method, s.key, user, set("iat", time.Now().Add(24*time.Hour).Unix())),
-		withMetadata("simple token", "token", "abcdefghijklmnop.3"), withMetadata("three parts", "token", "a.b.c"), withMetadata("empty", "token", ""),
-		caller{name: "signature cut", metadata: func(w *realm) []string { t := w.token("root"); return []string{"token", t[:len(t)-4]} }},
+		withMetadata("simple token", "token", "abcdefghijklmnop.3"), withMetadata("three parts", "token", "a.b.c"),
+		withMetadata("empty", "token", ""),
+		caller{
+			name:     "signature cut",
+			metadata: func(w *realm) []string { t := w.token("root"); return []string{"token", t[:len(t)-4]} },
+		},
 		caller{name: "claims of another", metadata: func(w *realm) []string {
 			root, reader := strings.Split(w.token("root"), "."), strings.Split(w.token("reader"), ".")
 			return []string{"token", reader[0] + "." + root[1] + "." + reader[2]}
 		}},
-		caller{name: "reader in authorization", metadata: func(w *realm) []string { return []string{"authorization", "Bearer " + w.token("reader")} }},
+		caller{
+			name:     "reader in authorization",
+			metadata: func(w *realm) []string { return []string{"authorization", "Bearer " + w.token("reader")} },
+		},
 	)
 }
 
 // signingMethods returns the algorithms of etcd's documentation.
 func signingMethods() []jwt.SigningMethod {
-	return []jwt.SigningMethod{jwt.SigningMethodRS256, jwt.SigningMethodPS256, jwt.SigningMethodES256, jwt.SigningMethodEdDSA, jwt.SigningMethodHS256}
+	return []jwt.SigningMethod{
+		jwt.SigningMethodRS256, jwt.SigningMethodPS256, jwt.SigningMethodES256, jwt.SigningMethodEdDSA,
+		jwt.SigningMethodHS256,
+	}
 }
 
-// TestSignedTokens: what everybody may do, each user with a signed token. The short run takes one algorithm: which one
-// signs is nothing that the checks of a request see.
+// TestSignedTokens: what everybody may do, each user with a signed token. The short run takes one
+// algorithm: which one signs is nothing that the checks of a request see.
 func TestSignedTokens(t *testing.T) {
 	for _, method := range signingMethods() {
 		if testing.Short() && method != jwt.SigningMethodES256 {
@@ -212,7 +222,8 @@ func TestForgedSignedTokens(t *testing.T) {
 					if c.name == "old revision, of root" {
 						continue // authentication is turned off and on meanwhile, which ends it here and not in etcd
 					}
-					if !testing.Short() || strings.HasPrefix(c.name, "expired") || strings.HasPrefix(c.name, "old") || strings.HasPrefix(c.name, "another") {
+					if !testing.Short() || strings.HasPrefix(c.name, "expired") || strings.HasPrefix(c.name, "old") ||
+						strings.HasPrefix(c.name, "another") {
 						w.tryAll(c)
 					}
 				}
@@ -221,12 +232,15 @@ func TestForgedSignedTokens(t *testing.T) {
 	}
 }
 
-// TestSignedTokenOfOtherMethod: the algorithm of a token is the server's to choose, even if the key fits.
+// TestSignedTokenOfOtherMethod: the algorithm of a token is the server's to choose, even if the key
+// fits.
 func TestSignedTokenOfOtherMethod(t *testing.T) {
 	s := newSigner(t, jwt.SigningMethodRS256)
 	compare(t, harness.Options{Args: []string{cheapPasswords, s.flag()}}, func(r *Recorder) {
 		w := newRealm(r)
-		for _, method := range []jwt.SigningMethod{jwt.SigningMethodRS384, jwt.SigningMethodRS512, jwt.SigningMethodPS256} {
+		for _, method := range []jwt.SigningMethod{
+			jwt.SigningMethodRS384, jwt.SigningMethodRS512, jwt.SigningMethodPS256,
+		} {
 			w.tryOne(signed(method.Alg(), method, s.key, "root", nil))
 		}
 	})

@@ -27,7 +27,8 @@ func TestLeaseGrant(t *testing.T) {
 	})
 }
 
-// TestLeaseMinimumTTL: what is too short is raised, with the default election timeout and with the tests' short one.
+// TestLeaseMinimumTTL: what is too short is raised, with the default election timeout and with the
+// tests' short one.
 func TestLeaseMinimumTTL(t *testing.T) {
 	body := func(r *Recorder) {
 		for i, seconds := range []int64{-1, 0, 1, 2, 3} {
@@ -57,11 +58,13 @@ func TestLeaseAttachAndRevoke(t *testing.T) {
 		w := r.Watch()
 		w.CreateAndRecv(watchAll(0))
 		r.DoAll(&pb.LeaseGrantRequest{ID: 1, TTL: 1000}, &pb.LeaseGrantRequest{ID: 2, TTL: 1000})
-		r.DoAll(putLease("c", "1", 1), putLease("a", "1", 1), putLease("b", "1", 1), putLease("d", "1", 2), ttl(1), ttl(2))
+		r.DoAll(putLease("c", "1", 1), putLease("a", "1", 1), putLease("b", "1", 1), putLease("d", "1", 2),
+			ttl(1), ttl(2))
 		r.DoAll(putLease("b", "2", 2), put("c", "2"), del("d", ""), ttl(1), ttl(2))
 		r.DoAll(&pb.PutRequest{Key: []byte("a"), Value: []byte("3"), IgnoreLease: true}, ttl(1))
 		r.DoAll(txn(putLease("e", "1", 1), putLease("f", "1", 1), del("b", "")), ttl(1), ttl(2))
-		r.DoAll(&pb.LeaseRevokeRequest{ID: 1}, ttl(1), get(all, all), &pb.LeaseRevokeRequest{ID: 1}, &pb.LeaseRevokeRequest{ID: 2},
+		r.DoAll(&pb.LeaseRevokeRequest{ID: 1}, ttl(1), get(all, all), &pb.LeaseRevokeRequest{ID: 1},
+			&pb.LeaseRevokeRequest{ID: 2},
 			&pb.LeaseRevokeRequest{}, &pb.LeaseRevokeRequest{ID: -1}, putLease("a", "1", 1))
 		r.DoAll(&pb.LeaseGrantRequest{ID: 1, TTL: 1000}, ttl(1), get(all, all)) // nothing comes back with the id
 		w.RecvAll(9)

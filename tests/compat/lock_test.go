@@ -110,9 +110,11 @@ func TestLockWithoutLease(t *testing.T) {
 		if err != nil || len(leases.Leases) != 1 {
 			r.fatalf("list leases: %v, %v", leases, err)
 		}
-		ttl, err := pb.NewLeaseClient(r.conn).LeaseTimeToLive(r.ctx, &pb.LeaseTimeToLiveRequest{ID: leases.Leases[0].ID, Keys: true})
+		ttl, err := pb.NewLeaseClient(r.conn).LeaseTimeToLive(r.ctx,
+			&pb.LeaseTimeToLiveRequest{ID: leases.Leases[0].ID, Keys: true})
 		r.notef("revision %d, granted %d, attached %v, %v", resp.Header.Revision, ttl.GetGrantedTTL(),
-			len(ttl.GetKeys()) == 1 && string(ttl.GetKeys()[0]) == string(resp.Key) && strings.HasPrefix(string(resp.Key), "free/"), err)
+			len(ttl.GetKeys()) == 1 && string(ttl.GetKeys()[0]) == string(resp.Key) &&
+				strings.HasPrefix(string(resp.Key), "free/"), err)
 		r.Do(&pb.RangeRequest{Key: []byte("free/"), RangeEnd: []byte("free0"), CountOnly: true})
 
 		ctx, cancel := context.WithTimeout(r.ctx, time.Second)
@@ -163,7 +165,8 @@ func TestObserve(t *testing.T) {
 	compare(t, harness.Options{}, func(r *Recorder) {
 		ctx, cancel := context.WithTimeout(r.ctx, answerDeadline)
 		defer cancel()
-		stream, err := v3electionpb.NewElectionClient(r.conn).Observe(ctx, &v3electionpb.LeaderRequest{Name: []byte("e")})
+		stream, err := v3electionpb.NewElectionClient(r.conn).
+			Observe(ctx, &v3electionpb.LeaderRequest{Name: []byte("e")})
 		if err != nil {
 			r.fatalf("observe: %v", err)
 		}

@@ -12,9 +12,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// TestHashKV asks for the checksum of many histories at all of their revisions, before and after compactions and a
-// restart. A checksum that was taken while compacting is remembered and answered for its revision even when that one is
-// gone.
+// TestHashKV asks for the checksum of many histories at all of their revisions, before and after
+// compactions and a restart. A checksum that was taken while compacting is remembered and answered
+// for its revision even when that one is gone.
 func TestHashKV(t *testing.T) {
 	everyRevision := func(r *Recorder, current int64) {
 		for revision := int64(-1); revision <= current+2; revision++ {
@@ -22,7 +22,8 @@ func TestHashKV(t *testing.T) {
 		}
 	}
 	fill := func(r *Recorder) {
-		r.DoAll(&pb.LeaseGrantRequest{ID: 7, TTL: 1000}, put("a", "1"), put("b", "1"), put("a", "2"), putLease("c", "3", 7), del("b", ""), put("b", "again"),
+		r.DoAll(&pb.LeaseGrantRequest{ID: 7, TTL: 1000}, put("a", "1"), put("b", "1"), put("a", "2"),
+			putLease("c", "3", 7), del("b", ""), put("b", "again"),
 			txn(put("d", "1"), put("e", "1"), del("a", "")), del("d", "f"), &pb.LeaseRevokeRequest{ID: 7}, put("f", ""))
 	}
 	runScenarios(t, []scenario{
@@ -57,10 +58,12 @@ func TestHashKV(t *testing.T) {
 	})
 }
 
-// TestHash: the checksum of the file is each one's own; what comes with it is not, and it changes with what is written.
+// TestHash: the checksum of the file is each one's own; what comes with it is not, and it changes
+// with what is written.
 func TestHash(t *testing.T) {
 	compare(t, harness.Options{}, func(r *Recorder) {
-		r.DoAll(&pb.HashRequest{}, put("a", "1"), &pb.HashRequest{}, &pb.LeaseGrantRequest{ID: 7, TTL: 1000}, &pb.HashRequest{})
+		r.DoAll(&pb.HashRequest{}, put("a", "1"), &pb.HashRequest{}, &pb.LeaseGrantRequest{ID: 7, TTL: 1000},
+			&pb.HashRequest{})
 		var sums []uint32
 		for _, req := range []proto.Message{put("a", "2"), put("a", "3"), del("a", "")} {
 			r.Do(req)
@@ -75,8 +78,8 @@ func TestHash(t *testing.T) {
 	})
 }
 
-// TestSnapshotStream looks at the stream, not at the file in it: how much is left, the version, and the checksum at the
-// end.
+// TestSnapshotStream looks at the stream, not at the file in it: how much is left, the version, and
+// the checksum at the end.
 func TestSnapshotStream(t *testing.T) {
 	compare(t, harness.Options{}, func(r *Recorder) {
 		r.awaitStorageVersion()
@@ -124,7 +127,8 @@ func (r *Recorder) snapshot() {
 			total = resp.RemainingBytes + uint64(len(resp.Blob))
 		}
 		sent += uint64(len(resp.Blob))
-		countsDown = countsDown && (resp.RemainingBytes+sent == total || resp.RemainingBytes == 0 && sent == total+sha256.Size)
+		countsDown = countsDown &&
+			(resp.RemainingBytes+sent == total || resp.RemainingBytes == 0 && sent == total+sha256.Size)
 		versions[resp.Version] = true
 		last = resp
 	}

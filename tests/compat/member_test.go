@@ -20,8 +20,8 @@ func TestMemberListAndStatus(t *testing.T) {
 	})
 }
 
-// awaitStorageVersion waits until the member has published its name and client URLs and the storage version that it writes.
-// Both implementations do so in the background after they are ready.
+// awaitStorageVersion waits until the member has published its name and client URLs and the storage
+// version that it writes. Both implementations do so in the background after they are ready.
 func (r *Recorder) awaitStorageVersion() {
 	r.awaitCondition("the storage version is known", func() bool {
 		resp, err := pb.NewMaintenanceClient(r.conn).Status(r.ctx, &pb.StatusRequest{})
@@ -35,7 +35,9 @@ func (r *Recorder) awaitStorageVersion() {
 
 // published reports whether every member has told the cluster its name.
 func (r *Recorder) published(members []*pb.Member) bool {
-	return len(members) == r.memberCount() && !slices.ContainsFunc(members, func(m *pb.Member) bool { return m.Name == "" })
+	return len(members) == r.memberCount() && !slices.ContainsFunc(members, func(m *pb.Member) bool {
+		return m.Name == ""
+	})
 }
 
 func TestAlarm(t *testing.T) {
@@ -48,7 +50,8 @@ func TestAlarm(t *testing.T) {
 		get = pb.AlarmRequest_GET
 	)
 	writes := []proto.Message{
-		put("a", "1"), put("", "1"), del("a", ""), txn(put("a", "1")), txn(del("a", "")), txn(rangeAll()), txn(txn(rangeAll())),
+		put("a", "1"), put("", "1"), del("a", ""), txn(put("a", "1")), txn(del("a", "")), txn(rangeAll()),
+		txn(txn(rangeAll())),
 		rangeAll(), compact(0), &pb.LeaseGrantRequest{ID: 5, TTL: 1000}, &pb.LeaseRevokeRequest{ID: 5},
 		&pb.StatusRequest{}, &healthpb.HealthCheckRequest{},
 	}
@@ -103,7 +106,10 @@ func TestSizeLimits(t *testing.T) {
 // TestUnknownMethods: what no service offers.
 func TestUnknownMethods(t *testing.T) {
 	compare(t, harness.Options{}, func(r *Recorder) {
-		for _, path := range []string{"/etcdserverpb.KV/Nothing", "/no.such.Service/Range", "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"} {
+		for _, path := range []string{
+			"/etcdserverpb.KV/Nothing", "/no.such.Service/Range",
+			"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+		} {
 			r.notef("> %s", path)
 			r.notef("! %s", renderError(r.conn.Invoke(r.ctx, path, &pb.RangeRequest{}, new(pb.RangeResponse))))
 		}

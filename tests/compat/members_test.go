@@ -30,8 +30,8 @@ func (r *Recorder) callMember(member int, reqs ...proto.Message) {
 	r.conn = own
 }
 
-// awaitLeader waits until every member says that one of them leads, and makes the term of that the one that others are shown
-// relative to.
+// awaitLeader waits until every member says that one of them leads, and makes the term of that the
+// one that others are shown relative to.
 func (r *Recorder) awaitLeader(member int) {
 	r.moves = true
 	r.awaitCondition("the "+memberNames[member]+" leads", func() bool {
@@ -45,7 +45,8 @@ func (r *Recorder) awaitLeader(member int) {
 	}
 }
 
-// TestLeadership compares which leader each member reports, and which requests to move the leadership succeed.
+// TestLeadership compares which leader each member reports, and which requests to move the
+// leadership succeed.
 func TestLeadership(t *testing.T) {
 	compareMembers(t, quick, harness.Options{}, func(r *Recorder) {
 		r.awaitStorageVersion()
@@ -57,8 +58,10 @@ func TestLeadership(t *testing.T) {
 			r.DoAll(&pb.MoveLeaderRequest{TargetID: 99}, &pb.MoveLeaderRequest{})
 		}
 		moves()
-		r.callMember(theFollower, &pb.MoveLeaderRequest{TargetID: ids[theFollower]}, &pb.MoveLeaderRequest{TargetID: ids[theLeader]})
-		r.callMember(theLeader, &pb.MoveLeaderRequest{TargetID: ids[theLeader]}, &pb.MoveLeaderRequest{TargetID: ids[theOther]})
+		r.callMember(theFollower, &pb.MoveLeaderRequest{TargetID: ids[theFollower]},
+			&pb.MoveLeaderRequest{TargetID: ids[theLeader]})
+		r.callMember(theLeader, &pb.MoveLeaderRequest{TargetID: ids[theLeader]},
+			&pb.MoveLeaderRequest{TargetID: ids[theOther]})
 		r.awaitLeader(theOther)
 		moves()
 		r.DoAll(put("a", "1"), get("a", ""), &pb.StatusRequest{})
@@ -80,7 +83,8 @@ func TestTokensOfOtherMembers(t *testing.T) {
 				w.conn = own
 				for member := range w.ids {
 					c.name, c.conn = user+" of "+memberNames[giver]+" at "+memberNames[member], w.conns[member]
-					w.callAllAs(c, get("a", ""), put("a", "1"), userGet("reader"), &pb.StatusRequest{}, ttl(leaseOfB), &pb.LeaseLeasesRequest{},
+					w.callAllAs(c, get("a", ""), put("a", "1"), userGet("reader"), &pb.StatusRequest{}, ttl(leaseOfB),
+						&pb.LeaseLeasesRequest{},
 						&pb.RangeRequest{Key: []byte("a"), Serializable: true})
 				}
 			}
@@ -88,7 +92,8 @@ func TestTokensOfOtherMembers(t *testing.T) {
 	})
 }
 
-// TestWritesOfOtherMembers: what is written at one member is read at each, and the watches of each tell of it.
+// TestWritesOfOtherMembers: what is written at one member is read at each, and the watches of each
+// tell of it.
 func TestWritesOfOtherMembers(t *testing.T) {
 	compareMembers(t, slow, harness.Options{}, func(r *Recorder) {
 		w := r.Watch()
@@ -99,20 +104,22 @@ func TestWritesOfOtherMembers(t *testing.T) {
 			w.RecvAll(3)
 			w.RecvProgress()
 			for reader := range r.ids {
-				r.callMember(reader, get(all, all), ttl(7), &pb.LeaseTimeToLiveRequest{ID: 8}, &pb.MemberListRequest{Linearizable: true}, hashKV(0))
+				r.callMember(reader, get(all, all), ttl(7), &pb.LeaseTimeToLiveRequest{ID: 8},
+					&pb.MemberListRequest{Linearizable: true}, hashKV(0))
 			}
 		}
 		r.callMember(theOther, &pb.LeaseRevokeRequest{ID: 7})
 		w.Recv()
 		r.DoAll(get(all, all), ttl(7), compactPhysically(5))
 		for member := range r.ids {
-			r.callMember(member, get(all, all), &pb.RangeRequest{Key: []byte("a"), Revision: 4}, &pb.LeaseLeasesRequest{})
+			r.callMember(member, get(all, all), &pb.RangeRequest{Key: []byte("a"), Revision: 4},
+				&pb.LeaseLeasesRequest{})
 		}
 	})
 }
 
-// awaitConnected waits until the members have been connected for so long that they may be reconfigured, which shows when a
-// member can be added.
+// awaitConnected waits until the members have been connected for so long that they may be
+// reconfigured, which shows when a member can be added.
 func (r *Recorder) awaitConnected() {
 	cluster := pb.NewClusterClient(r.conn)
 	r.awaitCondition("members can be added", func() bool {
@@ -124,7 +131,8 @@ func (r *Recorder) awaitConnected() {
 	})
 }
 
-// awaitInSync waits until the other member has nearly all that the leader has: only then does a promotion fail because the member has its vote.
+// awaitInSync waits until the other member has nearly all that the leader has: only then does a
+// promotion fail because the member has its vote.
 func (r *Recorder) awaitInSync() {
 	r.awaitCondition("the other member is in sync", func() bool {
 		_, err := pb.NewClusterClient(r.conn).MemberPromote(r.ctx, &pb.MemberPromoteRequest{ID: r.ids[theOther]})
@@ -144,14 +152,17 @@ func TestReconfigurationOfThree(t *testing.T) {
 		r.awaitInSync() // the other member may lack the entries of these requests
 		r.Do(&pb.MemberPromoteRequest{ID: r.ids[theOther]})
 		learner := r.addMember(add(true, "http://127.0.0.2:7"))
-		r.DoAll(list, add(true, "http://127.0.0.3:7"), add(false, "http://127.0.0.2:7", "http://127.0.0.2:6"), &pb.MemberPromoteRequest{ID: learner},
+		r.DoAll(list, add(true, "http://127.0.0.3:7"), add(false, "http://127.0.0.2:7", "http://127.0.0.2:6"),
+			&pb.MemberPromoteRequest{ID: learner},
 			&pb.MemberUpdateRequest{ID: learner, PeerURLs: []string{r.peerURL()}},
 			&pb.MemberUpdateRequest{ID: learner, PeerURLs: []string{"http://127.0.0.2:8"}}, list)
 		r.callMember(theLeader, &pb.MoveLeaderRequest{TargetID: learner})
 		r.DoAll(&pb.MemberRemoveRequest{ID: learner}, &pb.MemberRemoveRequest{ID: learner}, list)
 		voter := r.addMember(add(false, "http://127.0.0.3:7"))
-		r.DoAll(list, add(false, "http://127.0.0.4:7"), add(true, "http://127.0.0.4:8"), &pb.MemberPromoteRequest{ID: voter},
-			&pb.MemberRemoveRequest{ID: r.ids[theOther]}, put("a", "1"), &pb.MemberRemoveRequest{ID: voter}, list, put("a", "2"))
+		r.DoAll(list, add(false, "http://127.0.0.4:7"), add(true, "http://127.0.0.4:8"),
+			&pb.MemberPromoteRequest{ID: voter},
+			&pb.MemberRemoveRequest{ID: r.ids[theOther]}, put("a", "1"), &pb.MemberRemoveRequest{ID: voter}, list,
+			put("a", "2"))
 	})
 }
 
@@ -173,13 +184,18 @@ func TestLearnerEndpoint(t *testing.T) {
 			}
 			w.callAs(c, m, reqs[0].req)
 		}
-		w.callAllAs(c, &pb.RangeRequest{Key: []byte("a"), Serializable: true}, txn(&pb.RangeRequest{Key: []byte("a"), Serializable: true}))
+		w.callAllAs(c, &pb.RangeRequest{Key: []byte("a"), Serializable: true},
+			txn(&pb.RangeRequest{Key: []byte("a"), Serializable: true}))
 		own := r.server
 		r.server = learner.server
-		for _, path := range []string{"/health", "/health?serializable=true", "/readyz", "/readyz?verbose", "/livez", "/readyz/non_learner", "/version"} {
+		for _, path := range []string{
+			"/health", "/health?serializable=true", "/readyz", "/readyz?verbose", "/livez",
+			"/readyz/non_learner", "/version",
+		} {
 			r.fetch(http.MethodGet, path)
 		}
-		r.post("/v3/kv/range", `{"key":"YQ=="}`, "/v3/kv/range", `{"key":"YQ==","serializable":true}`, "/v3/kv/put", `{"key":"YQ=="}`, "/v3/maintenance/status", `{}`)
+		r.post("/v3/kv/range", `{"key":"YQ=="}`, "/v3/kv/range", `{"key":"YQ==","serializable":true}`, "/v3/kv/put",
+			`{"key":"YQ=="}`, "/v3/maintenance/status", `{}`)
 		r.server = own
 		r.awaitCondition("the learner has its vote", func() bool {
 			_, err := pb.NewClusterClient(r.conn).MemberPromote(r.ctx, &pb.MemberPromoteRequest{ID: learner.id})
@@ -194,7 +210,8 @@ func TestLearnerEndpoint(t *testing.T) {
 	})
 }
 
-// killOthers kills the members that the scenario does not talk to, and waits until the remaining member knows no leader.
+// killOthers kills the members that the scenario does not talk to, and waits until the remaining
+// member knows no leader.
 func (r *Recorder) killOthers() {
 	r.notef("> kill the other members")
 	r.moves = true
@@ -228,12 +245,14 @@ func (r *Recorder) restartOthers() {
 	})
 }
 
-// withoutLeader is the deadline of requests that wait for a leader in vain. A member gives up after 11 seconds: twice the
-// election timeout, and five seconds. etcd answers linearizable reads in batches, so a read may have to wait for two batches.
+// withoutLeader is the deadline of requests that wait for a leader in vain. A member gives up after
+// 11 seconds: twice the election timeout, and five seconds. etcd answers linearizable reads in
+// batches, so a read may have to wait for two batches.
 const withoutLeader = 30 * time.Second
 
-// TestWithoutLeader compares the responses of a member without a quorum, and how it ends the streams of clients that require a
-// leader. Requests that it has refused must not take effect when the other members are back.
+// TestWithoutLeader compares the responses of a member without a quorum, and how it ends the
+// streams of clients that require a leader. Requests that it has refused must not take effect when
+// the other members are back.
 func TestWithoutLeader(t *testing.T) {
 	compareMembers(t, slow, harness.Options{}, func(r *Recorder) {
 		r.awaitStorageVersion()
@@ -245,11 +264,16 @@ func TestWithoutLeader(t *testing.T) {
 		r.killOthers()
 		var waiting []*pending
 		for _, req := range []proto.Message{
-			put("refused", "1"), get("a", ""), txn(get("a", "")), txn(put("refused", "1")), del("a", ""), compact(2), grant(8), &pb.LeaseRevokeRequest{ID: 7},
-			ttl(7), ttl(99), &pb.MemberListRequest{Linearizable: true}, alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE),
-			add(true, "http://127.0.0.2:7"), &pb.MemberRemoveRequest{ID: r.ids[theOther]}, &pb.MemberPromoteRequest{ID: 99},
-			&pb.MemberUpdateRequest{ID: 99, PeerURLs: []string{"http://127.0.0.2:7"}}, &pb.MoveLeaderRequest{TargetID: r.ids[theOther]},
-			downgrade(pb.DowngradeRequest_VALIDATE, "3.6"), downgrade(pb.DowngradeRequest_CANCEL, ""), userAdd("refused"),
+			put("refused", "1"), get("a", ""), txn(get("a", "")), txn(put("refused", "1")), del("a", ""), compact(2),
+			grant(8), &pb.LeaseRevokeRequest{ID: 7},
+			ttl(7), ttl(99), &pb.MemberListRequest{Linearizable: true},
+			alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE),
+			add(true, "http://127.0.0.2:7"), &pb.MemberRemoveRequest{ID: r.ids[theOther]},
+			&pb.MemberPromoteRequest{ID: 99},
+			&pb.MemberUpdateRequest{ID: 99, PeerURLs: []string{"http://127.0.0.2:7"}},
+			&pb.MoveLeaderRequest{TargetID: r.ids[theOther]},
+			downgrade(pb.DowngradeRequest_VALIDATE, "3.6"), downgrade(pb.DowngradeRequest_CANCEL, ""),
+			userAdd("refused"),
 			&pb.AuthenticateRequest{Name: "root"}, authStatus, &pb.AuthEnableRequest{}, lock("refused", 7),
 		} {
 			waiting = append(waiting, r.beginWithin(withoutLeader, req))
@@ -257,10 +281,14 @@ func TestWithoutLeader(t *testing.T) {
 		renewal := rpcByPath(pb.Lease_LeaseKeepAlive_FullMethodName)
 		_, err := callOnce(r.ctx, r.conn, renewal, &pb.LeaseKeepAliveRequest{ID: 7})
 		r.notef("keep alive: %s", renderError(err))
-		for _, req := range []proto.Message{put("refused", "1"), get("a", ""), &pb.RangeRequest{Key: []byte("a"), Serializable: true}, &pb.StatusRequest{}, members} {
+		for _, req := range []proto.Message{
+			put("refused", "1"), get("a", ""), &pb.RangeRequest{Key: []byte("a"), Serializable: true},
+			&pb.StatusRequest{}, members,
+		} {
 			r.DoContext(demanding, req)
 		}
-		r.DoAll(&pb.StatusRequest{}, &pb.RangeRequest{Key: []byte("a"), Serializable: true}, txn(&pb.RangeRequest{Key: []byte("a"), Serializable: true}),
+		r.DoAll(&pb.StatusRequest{}, &pb.RangeRequest{Key: []byte("a"), Serializable: true},
+			txn(&pb.RangeRequest{Key: []byte("a"), Serializable: true}),
 			members, &pb.LeaseLeasesRequest{}, hashKV(0), &pb.HashRequest{}, &pb.DefragmentRequest{})
 		ending.Recv()
 		late := r.WatchContext(demanding)
@@ -270,7 +298,10 @@ func TestWithoutLeader(t *testing.T) {
 		for _, p := range waiting {
 			r.endCall(p)
 		}
-		for _, path := range []string{"/health", "/health?serializable=true", "/readyz", "/livez", "/livez/serializable_read", "/readyz/linearizable_read"} {
+		for _, path := range []string{
+			"/health", "/health?serializable=true", "/readyz", "/livez", "/livez/serializable_read",
+			"/readyz/linearizable_read",
+		} {
 			r.fetch(http.MethodGet, path)
 		}
 		r.restartOthers()

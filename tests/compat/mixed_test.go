@@ -14,7 +14,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// TestTokensOfOtherKinds: in a cluster of etcd and Dolmen, a token from one member is valid at all members.
+// TestTokensOfOtherKinds: in a cluster of etcd and Dolmen, a token from one member is valid at all
+// members.
 func TestTokensOfOtherKinds(t *testing.T) {
 	t.Parallel()
 	g := startTarget(t, harness.SubjectKind(), followsEtcd, harness.Options{Args: []string{cheapPasswords}})
@@ -29,7 +30,10 @@ func TestTokensOfOtherKinds(t *testing.T) {
 	_, err = first.AuthEnable(ctx, &pb.AuthEnableRequest{})
 	require.NoError(t, err)
 	for i, at := range g.conns {
-		login, err := pb.NewAuthClient(at).Authenticate(ctx, &pb.AuthenticateRequest{Name: "root", Password: password("root")})
+		login, err := pb.NewAuthClient(at).Authenticate(ctx, &pb.AuthenticateRequest{
+			Name:     "root",
+			Password: password("root"),
+		})
 		require.NoError(t, err)
 		known := metadata.AppendToOutgoingContext(ctx, "token", login.Token)
 		for j, c := range g.conns {
@@ -43,10 +47,12 @@ func TestTokensOfOtherKinds(t *testing.T) {
 
 var clockMetric = regexp.MustCompile(`(?m)^dolmen_peer_clock_difference_seconds\{To="[0-9a-f]+"\} (\S+)$`)
 
-// TestClocks: a member compares its clock with those of members of etcd too. Here all have the same.
+// TestClocks: a member compares its clock with those of members of etcd too. Here all have the
+// same.
 func TestClocks(t *testing.T) {
 	t.Parallel()
-	c := harness.StartCluster(t, harness.Etcd, 3, harness.ClusterOptions{Kinds: []harness.Kind{harness.Dolmen}, Options: harness.Options{NoFsync: true}})
+	c := harness.StartCluster(t, harness.Etcd, 3,
+		harness.ClusterOptions{Kinds: []harness.Kind{harness.Dolmen}, Options: harness.Options{NoFsync: true}})
 	var found [][]string
 	require.Eventually(t, func() bool {
 		res, err := c.Members[0].HTTPClient().Get(c.Members[0].URL() + "/metrics")

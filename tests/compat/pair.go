@@ -33,8 +33,8 @@ type side struct {
 	tokens map[string]string // by user; of the last login, whether it still holds or not
 }
 
-// pair runs steps on etcd and on the subject, and compares the responses after each. It learns the state of the stores from
-// etcd's responses.
+// pair runs steps on etcd and on the subject, and compares the responses after each. It learns the
+// state of the stores from etcd's responses.
 type pair struct {
 	t         *testing.T
 	oracle    *side
@@ -60,8 +60,8 @@ func (d *difference) Error() string {
 	return fmt.Sprintf("- etcd:    %s\n+ subject: %s", d.want, d.got)
 }
 
-// newPair starts etcd and a server of the given kind, or a cluster of each. args are further flags of the second one. If signed is
-// set, both sign tokens with the same secret.
+// newPair starts etcd and a server of the given kind, or a cluster of each. args are further flags
+// of the second one. If signed is set, both sign tokens with the same secret.
 func newPair(t *testing.T, where role, kind harness.Kind, signed bool, args ...string) *pair {
 	t.Helper()
 	common := []string{cheapPasswords}
@@ -79,8 +79,8 @@ func newPair(t *testing.T, where role, kind harness.Kind, signed bool, args ...s
 		current: 1, compacted: -1, watches: map[string]map[int64]*liveWatch{}}
 }
 
-// secretFile returns the path of a file with the secret. The name of a test may have characters at which --auth-token is split, so the
-// path does not contain it.
+// secretFile returns the path of a file with the secret. The name of a test may have characters at
+// which --auth-token is split, so the path does not contain it.
 func secretFile(t *testing.T) string {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "compat")
@@ -150,7 +150,8 @@ func (p *pair) runStep(s Step) error {
 	case opWatchCancel:
 		return p.cancelWatch(s.Stream, s.Req.(*pb.WatchCancelRequest).WatchId)
 	case "Compact":
-		// Wait for all watches first: the compaction must not remove events that the watch of one side has not read yet.
+		// Wait for all watches first: the compaction must not remove events that the watch of one
+		// side has not read yet.
 		if err := p.compareAllWatches(); err != nil {
 			return err
 		}
@@ -164,8 +165,8 @@ func (p *pair) runStep(s Step) error {
 	return nil
 }
 
-// runConcurrently runs steps concurrently on each side and compares the responses. Only the first step may change keys, so only its
-// response is compared with the revision in the header.
+// runConcurrently runs steps concurrently on each side and compares the responses. Only the first
+// step may change keys, so only its response is compared with the revision in the header.
 func (p *pair) runConcurrently(steps []Step) (index int, err error) {
 	errs := make([]error, len(steps))
 	var first proto.Message
@@ -184,7 +185,8 @@ func (p *pair) runConcurrently(steps []Step) (index int, err error) {
 					tokens = subject
 				}
 				resp, err := side.call(s, tokens)
-				if h, ok := resp.(interface{ GetHeader() *pb.ResponseHeader }); ok && err == nil && i > 0 && h.GetHeader() != nil {
+				if h, ok := resp.(interface{ GetHeader() *pb.ResponseHeader }); ok && err == nil && i > 0 &&
+					h.GetHeader() != nil {
 					h.GetHeader().Revision = 0
 				}
 				return resp, err
@@ -204,7 +206,8 @@ func (p *pair) runConcurrently(steps []Step) (index int, err error) {
 	return 0, nil
 }
 
-// callBoth runs f on the two sides concurrently. It returns the response of the oracle, or nil if both returned the same error.
+// callBoth runs f on the two sides concurrently. It returns the response of the oracle, or nil if
+// both returned the same error.
 func (p *pair) callBoth(f func(*side) (proto.Message, error)) (proto.Message, error) {
 	type answer struct {
 		resp proto.Message
@@ -332,7 +335,10 @@ func (s *side) call(step Step, tokens map[string]string) (proto.Message, error) 
 func (s *side) callAsRoot(req proto.Message) (proto.Message, error) {
 	ctx, cancel := context.WithTimeout(s.ctx, answerDeadline)
 	defer cancel()
-	login, err := pb.NewAuthClient(s.conn).Authenticate(ctx, &pb.AuthenticateRequest{Name: "root", Password: password("root")})
+	login, err := pb.NewAuthClient(s.conn).Authenticate(ctx, &pb.AuthenticateRequest{
+		Name:     "root",
+		Password: password("root"),
+	})
 	if err == nil {
 		ctx = metadata.AppendToOutgoingContext(ctx, "token", login.Token)
 	}
@@ -369,7 +375,8 @@ func (p *pair) restart() error {
 		s.restart(true)
 		s.connect(p.t.Context())
 		if !p.signed {
-			// A restart ends tokens; but in etcd one that is younger than its backend's last commit lives on.
+			// A restart ends tokens; but in etcd one that is younger than its backend's last commit
+			// lives on.
 			s.tokens = map[string]string{badUser: s.tokens[badUser]}
 		}
 	}

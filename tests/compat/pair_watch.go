@@ -40,7 +40,8 @@ func (p *pair) createWatch(step Step, req *pb.WatchCreateRequest) error {
 	return nil
 }
 
-// endCompacted waits for the cancellation of a watch that starts below the compacted revision, and frees its id.
+// endCompacted waits for the cancellation of a watch that starts below the compacted revision, and
+// frees its id.
 func (p *pair) endCompacted(stream string, id int64) error {
 	for _, end := range []func(*watchLog) (*pb.WatchResponse, error){
 		func(w *watchLog) (*pb.WatchResponse, error) { return w.awaitCanceled(id) },
@@ -83,9 +84,10 @@ func (p *pair) compareAllWatches() error {
 	return nil
 }
 
-// compareWatches waits for the events of all watches of a stream and compares them. It returns false for a stream with a watch that starts
-// at a future revision, which cannot report progress yet. compareWatches first writes a key, because a progress notification with the new
-// revision cannot be an old one.
+// compareWatches waits for the events of all watches of a stream and compares them. It returns
+// false for a stream with a watch that starts at a future revision, which cannot report progress
+// yet. compareWatches first writes a key, because a progress notification with the new revision
+// cannot be an old one.
 func (p *pair) compareWatches(stream string) (settled bool, err error) {
 	watches := p.watches[stream]
 	if len(watches) == 0 {
@@ -104,7 +106,9 @@ func (p *pair) compareWatches(stream string) (settled bool, err error) {
 	}); err != nil {
 		return false, err
 	}
-	_, err = p.mustCallBoth(func(s *side) (proto.Message, error) { return nil, s.logs[stream].awaitProgress(p.current) })
+	_, err = p.mustCallBoth(func(s *side) (proto.Message, error) {
+		return nil, s.logs[stream].awaitProgress(p.current)
+	})
 	if err != nil {
 		return false, fmt.Errorf("stream %s with watches %v: %w", stream, slices.Sorted(maps.Keys(watches)), err)
 	}
@@ -114,7 +118,8 @@ func (p *pair) compareWatches(stream string) (settled bool, err error) {
 			return false, err
 		}
 	}
-	if w, g := p.oracle.replaceAliases(p.oracle.logs[stream].unexpectedCancel()), p.subject.replaceAliases(p.subject.logs[stream].unexpectedCancel()); w != g {
+	if w, g := p.oracle.replaceAliases(p.oracle.logs[stream].unexpectedCancel()),
+		p.subject.replaceAliases(p.subject.logs[stream].unexpectedCancel()); w != g {
 		return false, &difference{"cancellation on stream " + stream + ": " + w, g}
 	}
 	return true, nil

@@ -18,8 +18,8 @@ import (
 	"go.etcd.io/etcd/server/v3/lease/leasepb"
 )
 
-// peer records what a member answers to another. An answer of a kind is shown as its text, other answers as they are; of
-// what is refused members read only the status, mostly.
+// peer records what a member answers to another. An answer of a kind is shown as its text, other
+// answers as they are; of what is refused members read only the status, mostly.
 func (r *Recorder) peer(verb, path string, body []byte, kind proto.Message, headers ...string) {
 	r.notef("> %s %s %q %v", verb, path, body, headers)
 	req, err := http.NewRequestWithContext(r.ctx, verb, r.server.PeerURL()+path, strings.NewReader(string(body)))
@@ -49,7 +49,8 @@ func (r *Recorder) peer(verb, path string, body []byte, kind proto.Message, head
 		if lease, ok := kind.(*leasepb.LeaseInternalResponse); ok {
 			slices.SortFunc(lease.GetLeaseTimeToLiveResponse().GetKeys(), bytes.Compare) // etcd has them in no order
 		}
-		shown = timeLeft.ReplaceAllString(strings.Join(strings.Fields(prototext.MarshalOptions{}.Format(kind)), " "), "TTL:some")
+		shown = timeLeft.ReplaceAllString(strings.Join(strings.Fields(prototext.MarshalOptions{}.Format(kind)), " "),
+			"TTL:some")
 	}
 	switch resp.StatusCode {
 	case http.StatusOK, http.StatusPreconditionFailed: // of these, members read the text
@@ -57,7 +58,8 @@ func (r *Recorder) peer(verb, path string, body []byte, kind proto.Message, head
 		shown = "some text"
 	}
 	shown = timeNow.ReplaceAllString(shown, `"Now":"some"`)
-	r.notef("< %d %q %q %s", resp.StatusCode, resp.Header.Get("Content-Type"), resp.Header.Get("X-Etcd-Cluster-ID"), shown)
+	r.notef("< %d %q %q %s", resp.StatusCode, resp.Header.Get("Content-Type"),
+		resp.Header.Get("X-Etcd-Cluster-ID"), shown)
 }
 
 var (
@@ -79,18 +81,26 @@ func TestPeerEndpoints(t *testing.T) {
 		r.awaitStorageVersion()
 		r.DoAll(grant(7), putLease("a", "1", 7), putLease("b", "1", 7))
 		for _, verb := range []string{http.MethodGet, http.MethodPost, http.MethodHead} {
-			for _, path := range []string{"/", "/version", "/downgrade/enabled", "/members/promote/", "/members/promote/99", "/members/promote/x",
-				"/members/promote/-1", "/leases/nothing", "/leases/", "/raft/probing", "/raft/nothing", "/health", "/v3/kv/range", "/metrics"} {
+			for _, path := range []string{
+				"/", "/version", "/downgrade/enabled", "/members/promote/", "/members/promote/99", "/members/promote/x",
+				"/members/promote/-1", "/leases/nothing", "/leases/", "/raft/probing", "/raft/nothing", "/health",
+				"/v3/kv/range", "/metrics",
+			} {
 				r.peer(verb, path, nil, nil)
 			}
 			r.peer(verb, "/leases", wire(&pb.LeaseKeepAliveRequest{ID: 7}), new(pb.LeaseKeepAliveResponse))
 			r.peer(verb, "/leases", wire(&pb.LeaseKeepAliveRequest{ID: 99}), new(pb.LeaseKeepAliveResponse))
 			for _, id := range []int64{7, 99} {
 				if id == 99 && r.role.isFollower() {
-					continue // etcd says that there is none, though it may only not have heard of it; ours says that it does not lead
+					// etcd says that there is none, though it may only not have heard of it; ours
+					// says that it does not lead
+					continue
 				}
 				for _, keys := range []bool{false, true} {
-					r.peer(verb, "/leases/internal", wire(&leasepb.LeaseInternalRequest{LeaseTimeToLiveRequest: &pb.LeaseTimeToLiveRequest{ID: id, Keys: keys}}),
+					r.peer(verb, "/leases/internal",
+						wire(&leasepb.LeaseInternalRequest{
+							LeaseTimeToLiveRequest: &pb.LeaseTimeToLiveRequest{ID: id, Keys: keys},
+						}),
 						new(leasepb.LeaseInternalResponse))
 				}
 			}

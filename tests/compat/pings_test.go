@@ -17,8 +17,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// TestPings: a client may ping as often as etcd lets it, idle and with an open watch. Over TLS, where one port serves gRPC and HTTP, that
-// is as often as it likes.
+// TestPings: a client may ping as often as etcd lets it, idle and with an open watch. Over TLS,
+// where one port serves gRPC and HTTP, that is as often as it likes.
 func TestPings(t *testing.T) {
 	if isSkipped(t) {
 		return
@@ -60,11 +60,21 @@ func pingsTaken(t *testing.T, s *harness.Server, cfg *tls.Config, watching bool)
 	if watching {
 		var block bytes.Buffer
 		enc := hpack.NewEncoder(&block)
-		for _, f := range [][2]string{{":method", "POST"}, {":scheme", "http"}, {":path", pb.Watch_Watch_FullMethodName}, {":authority", "a"},
-			{"content-type", "application/grpc"}, {"te", "trailers"}} {
+		for _, f := range [][2]string{
+			{":method", "POST"},
+			{":scheme", "http"},
+			{":path", pb.Watch_Watch_FullMethodName},
+			{":authority", "a"},
+			{"content-type", "application/grpc"},
+			{"te", "trailers"},
+		} {
 			require.NoError(t, enc.WriteField(hpack.HeaderField{Name: f[0], Value: f[1]}))
 		}
-		require.NoError(t, fr.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: block.Bytes(), EndHeaders: true}))
+		require.NoError(t, fr.WriteHeaders(http2.HeadersFrameParam{
+			StreamID:      1,
+			BlockFragment: block.Bytes(),
+			EndHeaders:    true,
+		}))
 	}
 	const pings = 50
 	for i := range byte(pings) {

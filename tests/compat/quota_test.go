@@ -12,8 +12,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// Etcd counts pages of its file and ours live bytes, so these cases are far over the quota or far under it. A batch
-// limit of one makes etcd's file grow with every write; ours takes the flag and does without.
+// Etcd counts pages of its file and ours live bytes, so these cases are far over the quota or far
+// under it. A batch limit of one makes etcd's file grow with every write; ours takes the flag and
+// does without.
 
 func alarmRequest(action pb.AlarmRequest_AlarmAction, member uint64, kind pb.AlarmType) *pb.AlarmRequest {
 	return &pb.AlarmRequest{Action: action, MemberID: member, Alarm: kind}
@@ -22,7 +23,8 @@ func alarmRequest(action pb.AlarmRequest_AlarmAction, member uint64, kind pb.Ala
 // disarm records the alarms and disarms NOSPACE of the member that raised it.
 func (r *Recorder) disarm() {
 	r.Do(alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE))
-	resp, err := pb.NewMaintenanceClient(r.conn).Alarm(r.ctx, alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NOSPACE))
+	resp, err := pb.NewMaintenanceClient(r.conn).Alarm(r.ctx,
+		alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NOSPACE))
 	if err != nil {
 		r.fatalf("read the alarms: %v", err)
 	}
@@ -34,72 +36,80 @@ func (r *Recorder) disarm() {
 // admission is every kind of request, those that need space and those that make some.
 func admission() []proto.Message {
 	return []proto.Message{
-		put("a", "1"), put("", "1"), &pb.PutRequest{Key: []byte("a"), IgnoreValue: true, Value: []byte("1")}, putLease("a", "1", 99),
+		put("a", "1"), put("", "1"), &pb.PutRequest{Key: []byte("a"), IgnoreValue: true, Value: []byte("1")},
+		putLease("a", "1", 99),
 		txn(put("a", "1")), txn(), txn(get("a", "")), txn(del("a", "")), txn(del("", "")), txn(put("", "")),
 		ifThen(valueIs("nothing", "x"), ops(put("a", "1")), ops(del("a", ""))),
 		txn(txn(put("a", "1"))), txn(txn(del("a", ""))), txn(put("a", "1"), put("a", "1")),
 		get("a", ""), del("a", ""), del("", ""),
-		&pb.LeaseGrantRequest{ID: 5, TTL: 1000}, &pb.LeaseGrantRequest{ID: 5, TTL: 1 << 40}, &pb.LeaseRevokeRequest{ID: 5},
+		&pb.LeaseGrantRequest{ID: 5, TTL: 1000}, &pb.LeaseGrantRequest{ID: 5, TTL: 1 << 40},
+		&pb.LeaseRevokeRequest{ID: 5},
 		&pb.LeaseTimeToLiveRequest{ID: 5}, compact(0), compactPhysically(1), hashKV(0),
 	}
 }
 
 // TestQuotaExceeded: there is no room from the start.
 func TestQuotaExceeded(t *testing.T) {
-	compare(t, harness.Options{Args: []string{"--quota-backend-bytes=100", "--backend-batch-limit=1"}}, func(r *Recorder) {
-		r.awaitStorageVersion()
-		r.Do(alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE))
-		r.DoAll(del("a", ""), txn(del("a", "")), &pb.LeaseRevokeRequest{ID: 5}, compact(1))
-		r.Do(alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE))
-		for _, req := range admission() {
-			r.Do(req)
-			r.disarm() // it comes back with the next one that needs space
-		}
-		r.DoAll(admission()...)
-		r.DoAll(&pb.StatusRequest{}, put("a", "1"))
-		for _, path := range []string{"/health", "/health?exclude=NOSPACE", "/readyz", "/livez"} {
-			r.fetch(http.MethodGet, path)
-		}
-		r.restart(true)
-		r.awaitStorageVersion()
-		r.Do(alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE))
-		r.disarm()
-		r.DoAll(del("a", ""), alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE))
-	})
+	compare(t, harness.Options{Args: []string{"--quota-backend-bytes=100", "--backend-batch-limit=1"}},
+		func(r *Recorder) {
+			r.awaitStorageVersion()
+			r.Do(alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE))
+			r.DoAll(del("a", ""), txn(del("a", "")), &pb.LeaseRevokeRequest{ID: 5}, compact(1))
+			r.Do(alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE))
+			for _, req := range admission() {
+				r.Do(req)
+				r.disarm() // it comes back with the next one that needs space
+			}
+			r.DoAll(admission()...)
+			r.DoAll(&pb.StatusRequest{}, put("a", "1"))
+			for _, path := range []string{"/health", "/health?exclude=NOSPACE", "/readyz", "/livez"} {
+				r.fetch(http.MethodGet, path)
+			}
+			r.restart(true)
+			r.awaitStorageVersion()
+			r.Do(alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE))
+			r.disarm()
+			r.DoAll(del("a", ""), alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE))
+		})
 }
 
 // TestQuotaNotExceeded: there is room, or no quota.
 func TestQuotaNotExceeded(t *testing.T) {
 	for _, quota := range []int{-1, 0, 64 << 20} {
 		t.Run(fmt.Sprint(quota), func(t *testing.T) {
-			compare(t, harness.Options{Args: []string{fmt.Sprintf("--quota-backend-bytes=%d", quota), "--backend-batch-limit=1"}}, func(r *Recorder) {
+			compare(t, harness.Options{
+				Args: []string{fmt.Sprintf("--quota-backend-bytes=%d", quota), "--backend-batch-limit=1"},
+			}, func(r *Recorder) {
 				r.awaitStorageVersion()
 				r.DoAll(admission()...)
-				r.DoAll(put("large", strings.Repeat("x", 1<<20)), &pb.StatusRequest{}, alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE))
+				r.DoAll(put("large", strings.Repeat("x", 1<<20)), &pb.StatusRequest{},
+					alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE))
 			})
 		})
 	}
 }
 
-// TestQuotaFills: a member fills up. What is deleted makes no room before it is compacted away, and in etcd not
-// even then.
+// TestQuotaFills: a member fills up. What is deleted makes no room before it is compacted away, and
+// in etcd not even then.
 func TestQuotaFills(t *testing.T) {
-	compare(t, harness.Options{Args: []string{"--quota-backend-bytes=16777216", "--backend-batch-limit=1"}}, func(r *Recorder) {
-		r.awaitStorageVersion()
-		large := strings.Repeat("x", 1<<20)
-		r.DoAll(put("a", large), put("b", large), alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE))
-		r.fillQuota(large)
-		r.DoAll(put("c", large), put("c", ""), txn(put("c", "")), &pb.LeaseGrantRequest{ID: 5, TTL: 1000})
-		r.disarm()
-		r.DoAll(put("c", large), alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE))
-		r.DoAll(txn(del("a", "")), del("b", ""), compactPhysically(3))
-		r.disarm()
-		r.DoAll(put("c", large), get("c", ""))
-	})
+	compare(t, harness.Options{Args: []string{"--quota-backend-bytes=16777216", "--backend-batch-limit=1"}},
+		func(r *Recorder) {
+			r.awaitStorageVersion()
+			large := strings.Repeat("x", 1<<20)
+			r.DoAll(put("a", large), put("b", large), alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE))
+			r.fillQuota(large)
+			r.DoAll(put("c", large), put("c", ""), txn(put("c", "")), &pb.LeaseGrantRequest{ID: 5, TTL: 1000})
+			r.disarm()
+			r.DoAll(put("c", large), alarmRequest(pb.AlarmRequest_GET, 0, pb.AlarmType_NONE))
+			r.DoAll(txn(del("a", "")), del("b", ""), compactPhysically(3))
+			r.disarm()
+			r.DoAll(put("c", large), get("c", ""))
+		})
 }
 
-// fillQuota writes large values until there is no room for one, which is earlier on one server than on the other, and then
-// deletes small ones until both are at the same revision. Nothing of that is recorded.
+// fillQuota writes large values until there is no room for one, which is earlier on one server than
+// on the other, and then deletes small ones until both are at the same revision. Nothing of that is
+// recorded.
 func (r *Recorder) fillQuota(large string) {
 	const last = 100
 	kv := pb.NewKVClient(r.conn)

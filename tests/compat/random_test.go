@@ -26,8 +26,8 @@ var (
 	shrinkTime = flag.Duration("shrink-time", 90*time.Second, "how long to look for a shorter failing sequence")
 )
 
-// TestRandom compares random sequences. A difference is shrunk, shown with its seed, and written to a file that becomes
-// a regression test when it is moved to testdata/.
+// TestRandom compares random sequences. A difference is shrunk, shown with its seed, and written to
+// a file that becomes a regression test when it is moved to testdata/.
 func TestRandom(t *testing.T) {
 	n := *seeds
 	if testing.Short() {
@@ -80,8 +80,9 @@ func compareRandomly(t *testing.T, where role, seed uint64, length int) {
 		seed, index+1, len(small), path, formatSteps(small), again)
 }
 
-// hashStep asks for the checksum at the current revision, by its number: for 0 a member answers what it remembers of a
-// compaction at 0, and what is remembered after a kill depends on what had reached the disk.
+// hashStep asks for the checksum at the current revision, by its number: for 0 a member answers
+// what it remembers of a compaction at 0, and what is remembered after a kill depends on what had
+// reached the disk.
 func hashStep() Step {
 	return Step{Op: "HashKV", User: "root", Req: &pb.HashKVRequest{Revision: currentBase}}
 }
@@ -118,8 +119,8 @@ func runSequence(t *testing.T, where role, sequence []Step) (index int, err erro
 	return index, err
 }
 
-// runCounting also returns the percentage of requests that were answered and not refused. If leadership moved by itself, a
-// difference says nothing, and all is done again.
+// runCounting also returns the percentage of requests that were answered and not refused. If
+// leadership moved by itself, a difference says nothing, and all is done again.
 func runCounting(t *testing.T, where role, sequence []Step) (index, answered int, err error) {
 	t.Helper()
 	for range maxComparisons {
@@ -139,8 +140,8 @@ func runCounting(t *testing.T, where role, sequence []Step) (index, answered int
 	return index, answered, err
 }
 
-// TestRandomFindsDifference: an etcd that allows one operation a transaction is told from one that allows more, by a
-// single step.
+// TestRandomFindsDifference: an etcd that allows one operation a transaction is told from one that
+// allows more, by a single step.
 func TestRandomFindsDifference(t *testing.T) {
 	t.Parallel()
 	differs := func(s []Step) bool {
@@ -184,7 +185,8 @@ func TestStepText(t *testing.T) {
 		t.Fatalf("%d steps became %d", len(sequence), len(again))
 	}
 	for i, s := range sequence {
-		if s.Op != again[i].Op || s.Stream != again[i].Stream || s.User != again[i].User || s.Joined != again[i].Joined || !proto.Equal(s.Req, again[i].Req) {
+		if s.Op != again[i].Op || s.Stream != again[i].Stream || s.User != again[i].User ||
+			s.Joined != again[i].Joined || !proto.Equal(s.Req, again[i].Req) {
 			t.Fatalf("step %d changed from %v to %v", i, s, again[i])
 		}
 	}
@@ -226,7 +228,12 @@ func TestShrink(t *testing.T) {
 
 // TestRelativeRevisions: offsets survive in nested requests, literal revisions stay.
 func TestRelativeRevisions(t *testing.T) {
-	req := txn(txn(&pb.RangeRequest{Key: []byte("a"), Revision: currentBase - 3, MinModRevision: compactedBase + 1, MaxModRevision: 7}))
+	req := txn(txn(&pb.RangeRequest{
+		Key:            []byte("a"),
+		Revision:       currentBase - 3,
+		MinModRevision: compactedBase + 1,
+		MaxModRevision: 7,
+	}))
 	got := relativeTo(50, 20, req).(*pb.TxnRequest).Success[0].GetRequestTxn().Success[0].GetRequestRange()
 	if got.Revision != 47 || got.MinModRevision != 21 || got.MaxModRevision != 7 {
 		t.Errorf("resolved to %v", got)

@@ -11,8 +11,9 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// fillForRanges writes keys whose order differs by key, value, create revision, mod revision and version, with ties in
-// value and version, one key with a lease and one deleted. Current revision afterwards: 16.
+// fillForRanges writes keys whose order differs by key, value, create revision, mod revision and
+// version, with ties in value and version, one key with a lease and one deleted. Current revision
+// afterwards: 16.
 func fillForRanges(r *Recorder) {
 	r.Do(&pb.LeaseGrantRequest{ID: 7, TTL: 1000})
 	r.DoAll(
@@ -51,10 +52,16 @@ func TestRangeRevisionFilters(t *testing.T) {
 		for _, low := range bounds {
 			for _, high := range bounds {
 				for shape := range 12 {
-					req := &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0},
-						MinModRevision: low, MaxModRevision: high,
-						KeysOnly: shape&1 != 0, Limit: []int64{0, 2}[shape&1],
-						SortOrder: pb.RangeRequest_SortOrder(shape % 3), SortTarget: pb.RangeRequest_SortTarget(shape % 5)}
+					req := &pb.RangeRequest{
+						Key:            []byte("a"),
+						RangeEnd:       []byte{0},
+						MinModRevision: low,
+						MaxModRevision: high,
+						KeysOnly:       shape&1 != 0,
+						Limit:          []int64{0, 2}[shape&1],
+						SortOrder:      pb.RangeRequest_SortOrder(shape % 3),
+						SortTarget:     pb.RangeRequest_SortTarget(shape % 5),
+					}
 					r.Do(req)
 					req = proto.CloneOf(req)
 					req.MinModRevision, req.MaxModRevision = 0, 0
@@ -104,7 +111,8 @@ func TestRangeBadInput(t *testing.T) {
 	})
 }
 
-// TestRangeSortTies sorts more equal elements than insertion sort is used for, so that the algorithm shows.
+// TestRangeSortTies sorts more equal elements than insertion sort is used for, so that the
+// algorithm shows.
 func TestRangeSortTies(t *testing.T) {
 	compare(t, harness.Options{}, func(r *Recorder) {
 		for i := range 120 {
@@ -113,28 +121,48 @@ func TestRangeSortTies(t *testing.T) {
 		for order := pb.RangeRequest_NONE; order <= pb.RangeRequest_DESCEND; order++ {
 			for target := pb.RangeRequest_KEY; target <= pb.RangeRequest_VALUE; target++ {
 				for _, limit := range []int64{0, 7, 50} {
-					r.Do(&pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), Limit: limit, SortOrder: order, SortTarget: target})
+					r.Do(&pb.RangeRequest{
+						Key:        []byte("k"),
+						RangeEnd:   []byte("l"),
+						Limit:      limit,
+						SortOrder:  order,
+						SortTarget: target,
+					})
 				}
 			}
 		}
 	})
 }
 
-// TestRangeStream covers the streaming read: its checks, its merged answer, and which message has the header.
+// TestRangeStream covers the streaming read: its checks, its merged answer, and which message has
+// the header.
 func TestRangeStream(t *testing.T) {
 	compare(t, harness.Options{}, func(r *Recorder) {
 		fillForRanges(r)
 		for order := pb.RangeRequest_SortOrder(-1); order <= 3; order++ {
 			for target := pb.RangeRequest_SortTarget(-1); target <= 5; target++ {
-				// These keys fit one chunk. etcd sorts each of many by itself, which skips and repeats keys.
-				r.RangeStream(&pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("z"), SortOrder: order, SortTarget: target})
+				// These keys fit one chunk. etcd sorts each of many by itself, which skips and
+				// repeats keys.
+				r.RangeStream(&pb.RangeRequest{
+					Key:        []byte("a"),
+					RangeEnd:   []byte("z"),
+					SortOrder:  order,
+					SortTarget: target,
+				})
 			}
 		}
 		for _, limit := range []int64{-1, 0, 1, 3, 9, 10, 100, 1<<63 - 1} {
 			for shape := range 8 {
 				for _, revision := range []int64{-1, 0, 1, 9, rangesRevision, rangesRevision + 1} {
-					r.RangeStream(&pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("z"), Limit: limit, Revision: revision,
-						KeysOnly: shape&1 != 0, CountOnly: shape&2 != 0, Serializable: shape&4 != 0})
+					r.RangeStream(&pb.RangeRequest{
+						Key:          []byte("a"),
+						RangeEnd:     []byte("z"),
+						Limit:        limit,
+						Revision:     revision,
+						KeysOnly:     shape&1 != 0,
+						CountOnly:    shape&2 != 0,
+						Serializable: shape&4 != 0,
+					})
 				}
 			}
 		}
@@ -142,7 +170,12 @@ func TestRangeStream(t *testing.T) {
 		r.RangeStream(&pb.RangeRequest{Key: []byte("nothing")})
 		r.RangeStream(&pb.RangeRequest{Key: []byte("b"), RangeEnd: []byte("a")})
 		r.RangeStream(&pb.RangeRequest{Key: []byte(all), RangeEnd: []byte(all)})
-		for _, filter := range []*pb.RangeRequest{{MinModRevision: 1}, {MaxModRevision: 1}, {MinCreateRevision: 1}, {MaxCreateRevision: -1}} {
+		for _, filter := range []*pb.RangeRequest{
+			{MinModRevision: 1},
+			{MaxModRevision: 1},
+			{MinCreateRevision: 1},
+			{MaxCreateRevision: -1},
+		} {
 			filter.Key = []byte("a")
 			r.RangeStream(filter)
 		}
@@ -165,8 +198,8 @@ func TestRangeStreamManyKeys(t *testing.T) {
 	})
 }
 
-// TestKeysOnlyLease compares a member's answers without values with those that have them: only the values are missing. etcd 3.7 gives
-// the leases of the second alone.
+// TestKeysOnlyLease compares a member's answers without values with those that have them: only the
+// values are missing. etcd 3.7 gives the leases of the second alone.
 func TestKeysOnlyLease(t *testing.T) {
 	server := harness.Start(t, harness.SubjectKind(), harness.Options{NoFsync: true})
 	conn := server.Dial()
@@ -200,7 +233,8 @@ func TestKeysOnlyLease(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			kvs = append(kvs, slices.Concat(direct.Kvs, inTxn.Responses[0].GetResponseRange().Kvs, streamed.RangeResponse.Kvs)...)
+			kvs = append(kvs, slices.Concat(direct.Kvs, inTxn.Responses[0].GetResponseRange().Kvs,
+				streamed.RangeResponse.Kvs)...)
 		}
 		return kvs
 	}

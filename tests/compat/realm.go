@@ -24,13 +24,15 @@ type realm struct {
 type caller struct {
 	name string
 	conn *grpc.ClientConn // nil for the scenario's own
-	// metadata returns the metadata of the next request, as keys and values. It is called before each request, and may be nil.
+	// metadata returns the metadata of the next request, as keys and values. It is called before
+	// each request, and may be nil.
 	metadata func(*realm) []string
 }
 
 var nobody = caller{name: "nobody"}
 
-// signedIn returns a caller that sends a valid token of a user, in the metadata key that clients use.
+// signedIn returns a caller that sends a valid token of a user, in the metadata key that clients
+// use.
 func signedIn(user string) caller {
 	return caller{name: user, metadata: func(w *realm) []string { return []string{"token", w.token(user)} }}
 }
@@ -47,7 +49,10 @@ func password(user string) string { return "secret of " + user }
 func (w *realm) login(user string) (string, error) {
 	ctx, cancel := context.WithTimeout(w.ctx, answerDeadline)
 	defer cancel()
-	resp, err := pb.NewAuthClient(w.conn).Authenticate(ctx, &pb.AuthenticateRequest{Name: user, Password: password(user)})
+	resp, err := pb.NewAuthClient(w.conn).Authenticate(ctx, &pb.AuthenticateRequest{
+		Name:     user,
+		Password: password(user),
+	})
 	return resp.GetToken(), err
 }
 
@@ -77,11 +82,12 @@ func (w *realm) authRevision() uint64 {
 	return w.revision
 }
 
-// clearCache removes the cached tokens and revision. It must be called after a change of users or roles.
+// clearCache removes the cached tokens and revision. It must be called after a change of users or
+// roles.
 func (w *realm) clearCache() { w.tokens, w.revision = map[string]string{}, 0 }
 
-// callAs sends a request as a caller and records the outcome. It returns the response, or nil after an error. For a stream it returns the
-// first response.
+// callAs sends a request as a caller and records the outcome. It returns the response, or nil after
+// an error. For a stream it returns the first response.
 func (w *realm) callAs(c caller, m rpc, req proto.Message) proto.Message {
 	w.notef("> %s: %s %s", c.name, m.name(), w.text.render(req))
 	ctx, cancel := context.WithTimeout(w.ctx, answerDeadline)
@@ -123,7 +129,8 @@ func (w *realm) callAllAs(c caller, reqs ...proto.Message) {
 	}
 }
 
-// callAsRoot sends unary requests as root, whether authentication is on or not. It records only errors.
+// callAsRoot sends unary requests as root, whether authentication is on or not. It records only
+// errors.
 func (w *realm) callAsRoot(reqs ...proto.Message) {
 	for _, req := range reqs {
 		ctx := w.ctx
@@ -169,8 +176,8 @@ var users = []string{
 	"deleted", // removed before auth is on
 }
 
-// awaitClusterVersion waits until the members have agreed on the version of the cluster. etcd does so in the background after it is ready, and
-// crashes when it is asked for a downgrade before.
+// awaitClusterVersion waits until the members have agreed on the version of the cluster. etcd does
+// so in the background after it is ready, and crashes when it is asked for a downgrade before.
 func (r *Recorder) awaitClusterVersion() {
 	r.awaitCondition("the cluster has a version", func() bool {
 		_, err := pb.NewMaintenanceClient(r.conn).Downgrade(r.ctx, downgrade(pb.DowngradeRequest_VALIDATE, "3.6"))
@@ -207,7 +214,8 @@ func newRealm(r *Recorder) *realm {
 		}
 	}
 	w.callAsRoot(grantRole("joined", "reader"), grantRole("joined", "upper"), grantRole("victim", "spare"),
-		&pb.AuthUserAddRequest{Name: "nopassword", Options: &authpb.UserAddOptions{NoPassword: true}}, grantRole("nopassword", "reader"),
+		&pb.AuthUserAddRequest{Name: "nopassword", Options: &authpb.UserAddOptions{NoPassword: true}},
+		grantRole("nopassword", "reader"),
 		&pb.AuthUserDeleteRequest{Name: "deleted"}, &pb.AuthEnableRequest{})
 	return w
 }

@@ -23,7 +23,8 @@ import (
 // answerDeadline is the timeout for one response. After it the transcript says that there was none.
 const answerDeadline = 15 * time.Second
 
-// chosenLease is the number under which a transcript shows the first lease id that a server chose; the next counts on.
+// chosenLease is the number under which a transcript shows the first lease id that a server chose;
+// the next counts on.
 const chosenLease = 500_000
 
 // chosenMember is the number for the first member ID that a server chose.
@@ -31,7 +32,8 @@ const chosenMember = 600_000
 
 var showTranscript = flag.Bool("transcript", false, "show etcd's transcript of each scenario")
 
-// Recorder runs one scenario against one server and writes its transcript. A scenario uses it from one goroutine.
+// Recorder runs one scenario against one server and writes its transcript. A scenario uses it from
+// one goroutine.
 type Recorder struct {
 	*target
 	conn     *grpc.ClientConn
@@ -41,8 +43,9 @@ type Recorder struct {
 	failures []string // of the scenario itself
 }
 
-// compare runs the scenario against etcd and against the subject at the same time, each on a fresh server or, as -endpoint says, on a
-// member of a fresh cluster, and fails with the differing steps unless the transcripts are equal.
+// compare runs the scenario against etcd and against the subject at the same time, each on a fresh
+// server or, as -endpoint says, on a member of a fresh cluster, and fails with the differing steps
+// unless the transcripts are equal.
 func compare(t *testing.T, opts harness.Options, scenario func(*Recorder)) {
 	t.Helper()
 	t.Parallel()
@@ -51,8 +54,8 @@ func compare(t *testing.T, opts harness.Options, scenario func(*Recorder)) {
 	}
 }
 
-// compareInRole is compare in one role. It repeats the comparison if the leadership moved by itself, because a difference means nothing
-// then.
+// compareInRole is compare in one role. It repeats the comparison if the leadership moved by
+// itself, because a difference means nothing then.
 func compareInRole(t *testing.T, where role, opts harness.Options, scenario func(*Recorder)) {
 	t.Helper()
 	for range maxComparisons - 1 {
@@ -78,7 +81,12 @@ func runScenario(t *testing.T, where role, opts harness.Options, scenario func(*
 	defer cancel()
 	for i, kind := range kinds {
 		g := startTarget(t, kind, where, opts)
-		recorders[i] = &Recorder{target: g, conn: g.Dial(), ctx: ctx, text: renderer{aliases: map[int64]int64{}, target: g}}
+		recorders[i] = &Recorder{
+			target: g,
+			conn:   g.Dial(),
+			ctx:    ctx,
+			text:   renderer{aliases: map[int64]int64{}, target: g},
+		}
 	}
 	done := make(chan struct{})
 	for _, r := range recorders {
@@ -105,7 +113,8 @@ func differences(recorders []*Recorder) []string {
 	return out
 }
 
-// isInconclusive reports whether the leadership moved by itself, so that the comparison has no result.
+// isInconclusive reports whether the leadership moved by itself, so that the comparison has no
+// result.
 func isInconclusive(recorders []*Recorder) bool {
 	return len(differences(recorders)) > 0 && (recorders[0].leaderMoved() || recorders[1].leaderMoved())
 }
@@ -157,8 +166,8 @@ func (r *Recorder) DoAll(reqs ...proto.Message) {
 	}
 }
 
-// RangeStream makes a RangeStream call. It records the merged chunks, since each server chooses their sizes, and which chunks had a
-// header.
+// RangeStream makes a RangeStream call. It records the merged chunks, since each server chooses
+// their sizes, and which chunks had a header.
 func (r *Recorder) RangeStream(req *pb.RangeRequest) {
 	ctx, cancel := context.WithTimeout(r.ctx, answerDeadline)
 	defer cancel()
@@ -187,7 +196,8 @@ func (r *Recorder) RangeStream(req *pb.RangeRequest) {
 		proto.Merge(merged, resp.RangeResponse)
 	}
 	omitKeysOnlyLeases(req, merged)
-	r.notef("< %s (headers %d, in the last message %v, one message %v)", r.text.render(merged), headers, lastHasHeader, messages == 1)
+	r.notef("< %s (headers %d, in the last message %v, one message %v)", r.text.render(merged), headers, lastHasHeader,
+		messages == 1)
 }
 
 // WithMetadata returns the scenario's context with outgoing metadata.
@@ -195,12 +205,14 @@ func (r *Recorder) WithMetadata(pairs ...string) context.Context {
 	return metadata.AppendToOutgoingContext(r.ctx, pairs...)
 }
 
-// noteTimeout records that no response came in time. If etcd does not respond, the scenario itself is wrong.
+// noteTimeout records that no response came in time. If etcd does not respond, the scenario itself
+// is wrong.
 func (r *Recorder) noteTimeout() {
 	r.notef("! no answer within %v", answerDeadline)
 	if r.server.Kind == harness.Etcd {
-		r.failures = append(r.failures, fmt.Sprintf("the scenario waits for an answer that etcd does not send; last steps:\n%s",
-			strings.Join(r.lines[max(0, len(r.lines)-8):], "\n")))
+		r.failures = append(r.failures,
+			fmt.Sprintf("the scenario waits for an answer that etcd does not send; last steps:\n%s",
+				strings.Join(r.lines[max(0, len(r.lines)-8):], "\n")))
 	}
 }
 
@@ -225,8 +237,8 @@ var shownDifferences = flag.Int("differences", 12, "how many differences of a sc
 
 const shownContext = 2
 
-// diffLines lists where two transcripts differ, with the lines that led there. Transcripts of one scenario have the
-// same shape, so lines are compared one to one.
+// diffLines lists where two transcripts differ, with the lines that led there. Transcripts of one
+// scenario have the same shape, so lines are compared one to one.
 func diffLines(want, got []string) string {
 	var b strings.Builder
 	differences := 0

@@ -19,17 +19,20 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// maxShownBytes is the longest byte string a transcript shows; longer ones appear as length and digest.
+// maxShownBytes is the longest byte string a transcript shows; longer ones appear as length and
+// digest.
 const maxShownBytes = 256
 
-// slackSeconds is how much of its TTL a lease may have lost and still be rendered with the full TTL. It covers the time that a slow
-// machine needs for a scenario. Leases whose remaining time matters have a shorter TTL than this.
+// slackSeconds is how much of its TTL a lease may have lost and still be rendered with the full
+// TTL. It covers the time that a slow machine needs for a scenario. Leases whose remaining time
+// matters have a shorter TTL than this.
 const slackSeconds = 300
 
 // renderer turns messages into comparable text.
 type renderer struct {
 	aliases map[int64]int64 // server-chosen lease id -> the number it is shown as
-	// members are the ids of members added here, which depend on the time, and what each is shown as.
+	// members are the ids of members added here, which depend on the time, and what each is shown
+	// as.
 	members map[uint64]uint64
 	target  *target // replaces IDs and names in the text; may be nil
 }
@@ -44,7 +47,8 @@ func (r *renderer) render(m proto.Message) string {
 		}
 		sort.Slice(m.Keys, func(i, j int) bool { return string(m.Keys[i]) < string(m.Keys[j]) })
 	case *pb.LeaseLeasesResponse:
-		if r.target.isFollower(m.GetHeader().GetMemberId()) { // etcd orders by the time that is left, which only a leader knows
+		// etcd orders by the time that is left, which only a leader knows
+		if r.target.isFollower(m.GetHeader().GetMemberId()) {
 			sort.Slice(m.Leases, func(i, j int) bool { return m.Leases[i].ID < m.Leases[j].ID })
 		}
 	case *pb.StatusResponse:
@@ -93,7 +97,8 @@ func tokenShape(token string) string {
 	return fmt.Sprintf("%s %v", header, claims)
 }
 
-// normalizeStatus replaces sizes and indexes, and keeps only facts about them that hold on every member.
+// normalizeStatus replaces sizes and indexes, and keeps only facts about them that hold on every
+// member.
 func normalizeStatus(m *pb.StatusResponse) {
 	flag := func(ok bool) int64 {
 		if ok {
@@ -152,8 +157,8 @@ func rewrite(m protoreflect.Message, f func(protoreflect.FieldDescriptor, protor
 	})
 }
 
-// renderError returns the code and text of an RPC error as they were received. It only replaces the space after "proto:": protobuf
-// writes a plain or a non-breaking space, depending on the binary.
+// renderError returns the code and text of an RPC error as they were received. It only replaces the
+// space after "proto:": protobuf writes a plain or a non-breaking space, depending on the binary.
 func renderError(err error) string {
 	s := status.Convert(err)
 	return fmt.Sprintf("%v: %q", s.Code(), strings.ReplaceAll(s.Message(), "\u00a0", " "))

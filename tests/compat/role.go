@@ -21,7 +21,8 @@ const (
 // roles are those in a cluster of three.
 var roles = []role{leader, follower}
 
-// Roles in a cluster of three that has members of both kinds. It is compared with one of etcd's alone.
+// Roles in a cluster of three that has members of both kinds. It is compared with one of etcd's
+// alone.
 const (
 	leadsEtcd    role = "leads-etcd"    // ours, two followers are etcd's
 	followsEtcd  role = "follows-etcd"  // ours, the two others are etcd's
@@ -29,8 +30,8 @@ const (
 	etcdFollower role = "etcd-follower" // etcd's, the two others are ours
 )
 
-// mixed lists the kinds of the three members: the leader, the follower that receives the requests in a role of a follower, and the other
-// follower.
+// mixed lists the kinds of the three members: the leader, the follower that receives the requests
+// in a role of a follower, and the other follower.
 var mixed = map[role][]harness.Kind{
 	leadsEtcd:    {harness.Dolmen, harness.Etcd, harness.Etcd},
 	followsEtcd:  {harness.Etcd, harness.Dolmen, harness.Etcd},
@@ -54,7 +55,8 @@ func chosenRole(t *testing.T) role {
 	return r
 }
 
-// singleMemberOnly lists the tests that make no sense with three members, with the reason. Subtests cannot be listed.
+// singleMemberOnly lists the tests that make no sense with three members, with the reason. Subtests
+// cannot be listed.
 var singleMemberOnly = map[string]string{
 	"TestSecureConnections": "is about one listener and no member behind it",
 	"TestSecureChanges":     "is about one listener and no member behind it",
@@ -94,7 +96,8 @@ const (
 	slow  = true
 )
 
-// compareMembers is compare for a scenario about three members. It runs in the role of the flag, or without the flag in each role.
+// compareMembers is compare for a scenario about three members. It runs in the role of the flag, or
+// without the flag in each role.
 func compareMembers(t *testing.T, isSlow bool, opts harness.Options, scenario func(*Recorder)) {
 	t.Helper()
 	t.Parallel()

@@ -34,7 +34,8 @@ func (m rpc) unary() bool { return !m.clientStreams && !m.serverStreams }
 // etcdServices returns the services of etcd. Tests that must cover all methods take them from here.
 func etcdServices() []grpc.ServiceDesc {
 	return []grpc.ServiceDesc{
-		pb.KV_ServiceDesc, pb.Watch_ServiceDesc, pb.Lease_ServiceDesc, pb.Cluster_ServiceDesc, pb.Maintenance_ServiceDesc,
+		pb.KV_ServiceDesc, pb.Watch_ServiceDesc, pb.Lease_ServiceDesc, pb.Cluster_ServiceDesc,
+		pb.Maintenance_ServiceDesc,
 		pb.Auth_ServiceDesc, v3lockpb.Lock_ServiceDesc, v3electionpb.Election_ServiceDesc,
 	}
 }

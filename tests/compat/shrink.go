@@ -7,8 +7,9 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// shrink returns a short sequence that still fails. steps must fail. First it leaves out ever smaller runs of steps (delta debugging),
-// then it simplifies the remaining requests. After limit it returns the shortest sequence so far.
+// shrink returns a short sequence that still fails. steps must fail. First it leaves out ever
+// smaller runs of steps (delta debugging), then it simplifies the remaining requests. After limit
+// it returns the shortest sequence so far.
 func shrink(steps []Step, fails func([]Step) bool, limit time.Duration) []Step {
 	end := time.Now().Add(limit)
 	inTime := func() bool { return time.Now().Before(end) }
@@ -35,7 +36,8 @@ func shrink(steps []Step, fails func([]Step) bool, limit time.Duration) []Step {
 	return steps
 }
 
-// simplifyStep removes parts of one step, such as its user or fields of its request, as long as the sequence still fails.
+// simplifyStep removes parts of one step, such as its user or fields of its request, as long as the
+// sequence still fails.
 func simplifyStep(steps []Step, i int, fails func([]Step) bool, inTime func() bool) []Step {
 	for _, edit := range []func(*Step){func(s *Step) { s.Joined = false }, func(s *Step) { s.User = "" }} {
 		candidate := append([]Step{}, steps...)
@@ -61,8 +63,8 @@ again:
 	return steps
 }
 
-// simplifications returns copies of m, each with one thing less: a field unset, or an element of a list removed, at
-// any depth; the largest losses first.
+// simplifications returns copies of m, each with one thing less: a field unset, or an element of a
+// list removed, at any depth; the largest losses first.
 func simplifications(m proto.Message) []proto.Message {
 	var out []proto.Message
 	// edit gets the message at a path within a copy of m.
@@ -96,7 +98,8 @@ func simplifications(m proto.Message) []proto.Message {
 					}
 				}
 			case fd.Kind() == protoreflect.MessageKind:
-				walk(func(root protoreflect.Message) protoreflect.Message { return path(root).Get(fd).Message() }, v.Message())
+				walk(func(root protoreflect.Message) protoreflect.Message { return path(root).Get(fd).Message() },
+					v.Message())
 			}
 		}
 	}

@@ -20,7 +20,8 @@ import (
 //	WatchCreate @u1 A key:"a" prev_kv:true
 //	Settle
 //
-// A sequence has no responses. Revisions may be relative, so that a step keeps its meaning when others are removed: see relativeTo.
+// A sequence has no responses. Revisions may be relative, so that a step keeps its meaning when
+// others are removed: see relativeTo.
 type Step struct {
 	Op     string
 	User   string        // whose token goes with the request, if that user ever logged in; "" = none
@@ -41,7 +42,8 @@ const (
 	opSigned      = "Signed"  // as the first step: tokens are signed, and hold the revision of users and roles
 )
 
-// newRequest returns an empty request for an operation, nil if it has none, and whether the operation exists.
+// newRequest returns an empty request for an operation, nil if it has none, and whether the
+// operation exists.
 func newRequest(operation string) (req proto.Message, known bool) {
 	switch operation {
 	case opRangeStream:
@@ -67,8 +69,8 @@ func newRequest(operation string) (req proto.Message, known bool) {
 
 func (s Step) hasStream() bool { return s.Op == opWatchCreate || s.Op == opWatchCancel }
 
-// canLead reports whether other requests may run concurrently with this one. It may change keys and the newest revision, and nothing
-// else.
+// canLead reports whether other requests may run concurrently with this one. It may change keys and
+// the newest revision, and nothing else.
 func (s Step) canLead() bool {
 	switch s.Op {
 	case "Put", "DeleteRange", "Txn", "Range":
@@ -77,8 +79,8 @@ func (s Step) canLead() bool {
 	return s.canFollow()
 }
 
-// canFollow reports whether the step changes nothing and has the same response during a concurrent change of keys, except for the revision
-// in the header.
+// canFollow reports whether the step changes nothing and has the same response during a concurrent
+// change of keys, except for the revision in the header.
 func (s Step) canFollow() bool {
 	switch s.Op {
 	case "UserGet", "UserList", "RoleGet", "RoleList", "AuthStatus", opLogin, "MemberList":
@@ -168,8 +170,9 @@ func formatSteps(steps []Step) string {
 	return b.String()
 }
 
-// Revisions near these two stand for ones relative to the store's: currentBase-3 is the current revision less three,
-// compactedBase+1 the one after the compacted revision. Real sequences stay far below both.
+// Revisions near these two stand for ones relative to the store's: currentBase-3 is the current
+// revision less three, compactedBase+1 the one after the compacted revision. Real sequences stay
+// far below both.
 const (
 	currentBase   = 1_000_000_000
 	compactedBase = 2_000_000_000

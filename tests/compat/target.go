@@ -17,16 +17,19 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// The heartbeat interval and election timeout of a cluster. The leadership should not move when the machine is busy for a second.
+// The heartbeat interval and election timeout of a cluster. The leadership should not move when the
+// machine is busy for a second.
 const (
 	heartbeat = 100 * time.Millisecond
 	election  = 3 * time.Second
 )
 
-// maxComparisons is how often a comparison is made at most. It is repeated only if the leadership moved and there was a difference.
+// maxComparisons is how often a comparison is made at most. It is repeated only if the leadership
+// moved and there was a difference.
 const maxComparisons = 4
 
-// target is one side of a comparison: a single server, or a cluster of three members of which one receives the requests.
+// target is one side of a comparison: a single server, or a cluster of three members of which one
+// receives the requests.
 type target struct {
 	t       *testing.T
 	role    role
@@ -41,8 +44,8 @@ type target struct {
 	names   *strings.Replacer
 }
 
-// memberNames are the names of the members in transcripts: the leader, the follower that may receive the requests, and the other
-// follower.
+// memberNames are the names of the members in transcripts: the leader, the follower that may
+// receive the requests, and the other follower.
 var memberNames = []string{"leader", "follower", "other"}
 
 // startTarget starts the server or the cluster for a comparison in a role.
@@ -112,17 +115,21 @@ func (g *target) statusesAs(ctx context.Context) []*pb.StatusResponse {
 // rootContext returns a context with a token of root for the first member, if there are users.
 func (g *target) rootContext(ctx context.Context) context.Context { return asRoot(ctx, g.conns[0]) }
 
-// asRoot returns a context with a new token of root from the member at conn. Other members may not know the token yet.
+// asRoot returns a context with a new token of root from the member at conn. Other members may not
+// know the token yet.
 func asRoot(ctx context.Context, conn *grpc.ClientConn) context.Context {
-	login, err := pb.NewAuthClient(conn).Authenticate(ctx, &pb.AuthenticateRequest{Name: "root", Password: password("root")})
+	login, err := pb.NewAuthClient(conn).Authenticate(ctx, &pb.AuthenticateRequest{
+		Name:     "root",
+		Password: password("root"),
+	})
 	if err != nil {
 		return ctx
 	}
 	return metadata.AppendToOutgoingContext(ctx, "token", login.Token)
 }
 
-// agreeOnLeader waits until all members agree on the leader, and moves the leadership to wanted unless wanted is nil. It returns the
-// leader's index among the members.
+// agreeOnLeader waits until all members agree on the leader, and moves the leadership to wanted
+// unless wanted is nil. It returns the leader's index among the members.
 func (g *target) agreeOnLeader(wanted *uint64) (led int) {
 	g.t.Helper()
 	deadline := time.Now().Add(startDeadline)
@@ -196,9 +203,9 @@ func (g *target) peerURL() string {
 
 var termText = regexp.MustCompile(`(raft_term:|raftTerm:|"raft_term":"|"raftTerm":")([0-9]+)`)
 
-// replaceAliases replaces the IDs, names and addresses of members in a text by their roles, because they differ between runs. Terms become
-// relative to the one at the beginning of the comparison. The text of a single server stays the same, because both sides have the same
-// IDs.
+// replaceAliases replaces the IDs, names and addresses of members in a text by their roles, because
+// they differ between runs. Terms become relative to the one at the beginning of the comparison.
+// The text of a single server stays the same, because both sides have the same IDs.
 func (g *target) replaceAliases(text string) string {
 	if g == nil || g.cluster == nil {
 		return text
@@ -214,7 +221,8 @@ func (g *target) replaceAliases(text string) string {
 	})
 }
 
-// leaderMoved reports whether the leadership has moved since the comparison began, although the scenario did not request it.
+// leaderMoved reports whether the leadership has moved since the comparison began, although the
+// scenario did not request it.
 func (g *target) leaderMoved() bool {
 	if g.cluster == nil || g.moves {
 		return false
@@ -227,7 +235,8 @@ func (g *target) leaderMoved() bool {
 	})
 }
 
-// restart kills or stops all members and starts them again on their data. Then it makes the same member the leader.
+// restart kills or stops all members and starts them again on their data. Then it makes the same
+// member the leader.
 func (g *target) restart(kill bool) {
 	end := (*harness.Server).Stop
 	if kill {
@@ -261,7 +270,8 @@ func (g *target) checkHashes(revision int64) error {
 	var hashes []uint32
 	for _, c := range g.conns {
 		ctx := asRoot(ctx, c)
-		// A member that answers a linearizable request has applied all entries that were committed before it.
+		// A member that answers a linearizable request has applied all entries that were committed
+		// before it.
 		if _, err := pb.NewClusterClient(c).MemberList(ctx, &pb.MemberListRequest{Linearizable: true}); err != nil {
 			return err
 		}
@@ -311,7 +321,8 @@ type addedMember struct {
 	conn   *grpc.ClientConn
 }
 
-// addLearner adds a learner, starts it and waits until it has told the cluster its name. It is shown as "learner".
+// addLearner adds a learner, starts it and waits until it has told the cluster its name. It is
+// shown as "learner".
 func (r *Recorder) addLearner() addedMember {
 	i, url := r.cluster.PrepareMember()
 	added, err := pb.NewClusterClient(r.conn).MemberAdd(r.ctx, add(true, url))
@@ -331,12 +342,14 @@ func (r *Recorder) addLearner() addedMember {
 		}
 		st, err := pb.NewMaintenanceClient(j.conn).Status(r.ctx, &pb.StatusRequest{})
 		own, err2 := pb.NewMaintenanceClient(r.conn).Status(r.ctx, &pb.StatusRequest{})
-		return err == nil && err2 == nil && st.Leader == own.Leader && st.RaftAppliedIndex >= own.RaftAppliedIndex && st.StorageVersion == own.StorageVersion
+		return err == nil && err2 == nil && st.Leader == own.Leader && st.RaftAppliedIndex >= own.RaftAppliedIndex &&
+			st.StorageVersion == own.StorageVersion
 	})
 	return j
 }
 
-// memberAliases returns the addresses and the name of a member, each with its replacement in transcripts.
+// memberAliases returns the addresses and the name of a member, each with its replacement in
+// transcripts.
 func memberAliases(m *harness.Server, own, name string) []string {
 	return []string{m.PeerURL(), "http://peer." + name, m.Endpoint(), "client." + name,
 		`name:"` + own + `"`, `name:"` + name + `"`, `"name":"` + own + `"`, `"name":"` + name + `"`}

@@ -56,7 +56,8 @@ func grpcOutcome(ctx context.Context, address string, cfg *tls.Config) string {
 	if cfg != nil {
 		creds = credentials.NewTLS(cfg)
 	}
-	conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(creds), grpc.WithDisableRetry())
+	conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(creds),
+		grpc.WithDisableRetry())
 	if err != nil {
 		return err.Error()
 	}
@@ -140,7 +141,9 @@ func secureClients(t *testing.T, ca *servertest.Authority) map[string]*tls.Confi
 		cfg.MinVersion, cfg.MaxVersion = version, version
 		clients["alice, "+tls.VersionName(version)] = cfg
 	}
-	for _, suite := range []uint16{tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384} {
+	for _, suite := range []uint16{
+		tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,
+	} {
 		cfg := at("alice", "127.0.0.1")
 		cfg.MaxVersion, cfg.CipherSuites = tls.VersionTLS12, []uint16{suite}
 		clients["alice, "+tls.CipherSuiteName(suite)] = cfg
@@ -161,12 +164,17 @@ func TestSecureConnections(t *testing.T) {
 	}
 	mutual := func(s *harness.TLSFiles) []string { return s.ArgsWithClients() }
 	for name, flags := range map[string]func(s *harness.TLSFiles) []string{
-		"server only":          func(s *harness.TLSFiles) []string { return asPeer(s.Args) },
-		"authority":            func(s *harness.TLSFiles) []string { return asPeer(append(s.Args, "--trusted-ca-file="+s.CAFile)) },
-		"client-cert-auth":     func(s *harness.TLSFiles) []string { return asPeer(mutual(s)) },
-		"system's authorities": func(s *harness.TLSFiles) []string { return asPeer(append(s.Args, "--client-cert-auth")) },
+		"server only": func(s *harness.TLSFiles) []string { return asPeer(s.Args) },
+		"authority": func(s *harness.TLSFiles) []string {
+			return asPeer(append(s.Args, "--trusted-ca-file="+s.CAFile))
+		},
+		"client-cert-auth": func(s *harness.TLSFiles) []string { return asPeer(mutual(s)) },
+		"system's authorities": func(s *harness.TLSFiles) []string {
+			return asPeer(append(s.Args, "--client-cert-auth"))
+		},
 		"allowed host": func(s *harness.TLSFiles) []string {
-			return append(asPeer(mutual(s)), "--client-cert-allowed-hostname=x.test,alice.test", "--peer-cert-allowed-hostname=alice.test")
+			return append(asPeer(mutual(s)), "--client-cert-allowed-hostname=x.test,alice.test",
+				"--peer-cert-allowed-hostname=alice.test")
 		},
 		"allowed names": func(s *harness.TLSFiles) []string {
 			return append(asPeer(mutual(s)), "--peer-cert-allowed-cn=bob,carol")
@@ -174,8 +182,12 @@ func TestSecureConnections(t *testing.T) {
 		"no addresses": func(s *harness.TLSFiles) []string {
 			return append(asPeer(mutual(s)), "--peer-skip-client-san-verification")
 		},
-		"TLS 1.3":       func(s *harness.TLSFiles) []string { return append(asPeer(mutual(s)), "--tls-min-version=TLS1.3") },
-		"up to TLS 1.2": func(s *harness.TLSFiles) []string { return append(asPeer(mutual(s)), "--tls-max-version=TLS1.2") },
+		"TLS 1.3": func(s *harness.TLSFiles) []string {
+			return append(asPeer(mutual(s)), "--tls-min-version=TLS1.3")
+		},
+		"up to TLS 1.2": func(s *harness.TLSFiles) []string {
+			return append(asPeer(mutual(s)), "--tls-max-version=TLS1.2")
+		},
 		"one suite": func(s *harness.TLSFiles) []string {
 			return append(asPeer(mutual(s)), "--cipher-suites=TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256")
 		},
@@ -186,7 +198,8 @@ func TestSecureConnections(t *testing.T) {
 				t.Parallel()
 				secure := harness.NewTLSFiles(t)
 				p := startSecurePair(t, secure, func(s *harness.TLSFiles, free []string) []string {
-					args := append(flags(s), "--listen-metrics-urls=https://"+free[0], "--listen-peer-urls=https://"+free[1])
+					args := append(flags(s), "--listen-metrics-urls=https://"+free[0],
+						"--listen-peer-urls=https://"+free[1])
 					if apart {
 						args = append(args, "--listen-client-http-urls=https://"+free[2])
 					}
@@ -214,8 +227,8 @@ func (p *securePair) compare(t *testing.T, who string, want, got map[string]stri
 	}
 }
 
-// TestSecureChanges: a renewed certificate and a longer list of revocations count for the next connection. A new
-// authority does so for ours; etcd keeps the one of its start.
+// TestSecureChanges: a renewed certificate and a longer list of revocations count for the next
+// connection. A new authority does so for ours; etcd keeps the one of its start.
 func TestSecureChanges(t *testing.T) {
 	if isSkipped(t) {
 		return
@@ -227,9 +240,11 @@ func TestSecureChanges(t *testing.T) {
 			ca := secure.Authority
 			servertest.WriteFile(t, secure.Dir, "crl", ca.RevocationList())
 			p := startSecurePair(t, secure, func(s *harness.TLSFiles, free []string) []string {
-				args := append(s.ArgsWithClients(), "--client-crl-file="+s.Dir+"/crl", "--listen-metrics-urls=https://"+free[0],
+				args := append(s.ArgsWithClients(), "--client-crl-file="+s.Dir+"/crl",
+					"--listen-metrics-urls=https://"+free[0],
 					"--peer-crl-file="+s.Dir+"/crl", "--listen-peer-urls=https://"+free[1])
-				args = append(args, "--peer-cert-file="+s.Dir+"/server.crt", "--peer-key-file="+s.Dir+"/server.key", "--peer-trusted-ca-file="+s.CAFile)
+				args = append(args, "--peer-cert-file="+s.Dir+"/server.crt", "--peer-key-file="+s.Dir+"/server.key",
+					"--peer-trusted-ca-file="+s.CAFile)
 				if apart {
 					args = append(args, "--listen-client-http-urls=https://"+free[2])
 				}
@@ -259,7 +274,8 @@ func TestSecureChanges(t *testing.T) {
 			servertest.WriteFile(t, secure.Dir, "ca.crt", append(next.PEM(), ca.PEM()...))
 			carol := ca.ClientConfig(next.Issue("carol", []string{"127.0.0.1"}))
 			carol.ServerName = "elsewhere.test"
-			if got := p.outcomes(t.Context(), 1, carol)["gRPC"]; harness.SubjectKind() == harness.Dolmen && got != "accepted" {
+			if got := p.outcomes(t.Context(), 1, carol)["gRPC"]; harness.SubjectKind() == harness.Dolmen &&
+				got != "accepted" {
 				t.Errorf("a client of the added authority: %s", got)
 			}
 		})

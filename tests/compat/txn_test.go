@@ -9,8 +9,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// TestTxnCompare crosses targets, results, operands and intervals. Among them are undefined enumeration values and operands that
-// belong to another target.
+// TestTxnCompare crosses targets, results, operands and intervals. Among them are undefined
+// enumeration values and operands that belong to another target.
 func TestTxnCompare(t *testing.T) {
 	operands := []func(*pb.Compare){
 		func(c *pb.Compare) {},
@@ -27,8 +27,20 @@ func TestTxnCompare(t *testing.T) {
 		for target := pb.Compare_CompareTarget(-1); target <= 5; target++ {
 			for result := pb.Compare_CompareResult(-1); result <= 4; result++ {
 				for _, operand := range operands {
-					for _, interval := range [][2]string{{"a", ""}, {"absent", ""}, {"a", "c"}, {"a", all}, {"x", "z"}, {"c", "a"}} {
-						c := &pb.Compare{Key: []byte(interval[0]), RangeEnd: bytesOrNil(interval[1]), Target: target, Result: result}
+					for _, interval := range [][2]string{
+						{"a", ""},
+						{"absent", ""},
+						{"a", "c"},
+						{"a", all},
+						{"x", "z"},
+						{"c", "a"},
+					} {
+						c := &pb.Compare{
+							Key:      []byte(interval[0]),
+							RangeEnd: bytesOrNil(interval[1]),
+							Target:   target,
+							Result:   result,
+						}
 						operand(c)
 						r.Do(&pb.TxnRequest{Compare: []*pb.Compare{c}})
 					}
@@ -68,9 +80,16 @@ func TestTxnOperations(t *testing.T) {
 			txn(at("a", 1000)), txn(put("z", "1"), at("a", 1000)), txn(txn(put("z", "1"), at("a", 1000))),
 			txn(&pb.PutRequest{Key: []byte("nokey"), IgnoreValue: true}),
 			txn(put("new", "1"), &pb.PutRequest{Key: []byte("nokey"), IgnoreLease: true, Value: []byte("x")}),
-			txn(&pb.PutRequest{Key: []byte("l"), IgnoreValue: true}, &pb.PutRequest{Key: []byte("n"), IgnoreLease: true, Value: []byte("9")}),
+			txn(&pb.PutRequest{Key: []byte("l"), IgnoreValue: true},
+				&pb.PutRequest{Key: []byte("n"), IgnoreLease: true, Value: []byte("9")}),
 			txn(&pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("z"), CountOnly: true}),
-			txn(&pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("z"), Limit: 2, SortOrder: pb.RangeRequest_DESCEND, KeysOnly: true}),
+			txn(&pb.RangeRequest{
+				Key:       []byte("a"),
+				RangeEnd:  []byte("z"),
+				Limit:     2,
+				SortOrder: pb.RangeRequest_DESCEND,
+				KeysOnly:  true,
+			}),
 			txn(&pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("z"), Serializable: true}),
 			ifThen(valueIs("a", "nope"), ops(put("a", "then")), ops(put("a", "else"), get("a", ""))),
 			ifThen(valueIs("a", "else"), ops(put("a", "then"), txn(get("a", ""))), ops(put("a", "else"))),
@@ -81,14 +100,16 @@ func TestTxnOperations(t *testing.T) {
 			r.Do(get(all, all))
 		}
 		r.Do(compact(5))
-		r.DoAll(txn(at("a", 4)), txn(at("a", 5)), txn(at("a", -1)), txn(put("a", "6"), at("a", 4)), txn(put("a", "6"), at("a", -1)))
+		r.DoAll(txn(at("a", 4)), txn(at("a", 5)), txn(at("a", -1)), txn(put("a", "6"), at("a", 4)),
+			txn(put("a", "6"), at("a", -1)))
 		// Only the branch taken is checked against revisions and leases.
 		r.DoAll(ifThen(valueIs("a", "nope"), ops(at("a", 4), putLease("x", "1", 99)), ops(put("fine", "1"))))
 		r.DoAll(get(all, all), &pb.LeaseTimeToLiveRequest{ID: 7, Keys: true})
 	})
 }
 
-// TestTxnDuplicates covers which puts and deletes of one transaction collide, including what etcd does not detect.
+// TestTxnDuplicates covers which puts and deletes of one transaction collide, including what etcd
+// does not detect.
 func TestTxnDuplicates(t *testing.T) {
 	cases := []*pb.TxnRequest{
 		txn(put("a", "1"), put("a", "2")),

@@ -64,7 +64,8 @@ func TestWatchEmptyKey(t *testing.T) {
 	}
 }
 
-// TestWatchLive covers events of every kind of write, one watch a stream so that their order is defined.
+// TestWatchLive covers events of every kind of write, one watch a stream so that their order is
+// defined.
 func TestWatchLive(t *testing.T) {
 	compare(t, harness.Options{}, func(r *Recorder) {
 		r.Do(&pb.LeaseGrantRequest{ID: 7, TTL: 1000})
@@ -73,8 +74,17 @@ func TestWatchLive(t *testing.T) {
 			watchAll(0),
 			{Key: []byte(all), RangeEnd: []byte(all), PrevKv: true},
 			{Key: []byte("a"), PrevKv: true, ProgressNotify: true},
-			{Key: []byte("a"), RangeEnd: []byte("c"), Filters: []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_NOPUT}},
-			{Key: []byte("a"), RangeEnd: []byte("c"), PrevKv: true, Filters: []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_NODELETE}},
+			{
+				Key:      []byte("a"),
+				RangeEnd: []byte("c"),
+				Filters:  []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_NOPUT},
+			},
+			{
+				Key:      []byte("a"),
+				RangeEnd: []byte("c"),
+				PrevKv:   true,
+				Filters:  []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_NODELETE},
+			},
 			{Key: []byte(all), RangeEnd: []byte(all), Filters: []pb.WatchCreateRequest_FilterType{
 				pb.WatchCreateRequest_NODELETE, pb.WatchCreateRequest_NOPUT}},
 			{Key: []byte("b"), RangeEnd: []byte(all), Fragment: true},
@@ -113,7 +123,12 @@ func TestWatchCatchUp(t *testing.T) {
 			watchAll(from),
 			{Key: []byte(all), RangeEnd: []byte(all), StartRevision: from, PrevKv: true},
 			{Key: []byte("a"), StartRevision: from, PrevKv: true},
-			{Key: []byte("a"), RangeEnd: []byte("c"), StartRevision: from, Filters: []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_NODELETE}},
+			{
+				Key:           []byte("a"),
+				RangeEnd:      []byte("c"),
+				StartRevision: from,
+				Filters:       []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_NODELETE},
+			},
 		} {
 			w := r.Watch()
 			w.CreateAndRecv(req)
@@ -237,15 +252,19 @@ func TestWatchProgress(t *testing.T) {
 			w.RequestProgress()
 			w.CreateAndRecv(watchKey("z", "", 9))
 		}},
-		{name: "periodic", opts: harness.Options{Args: []string{"--watch-progress-notify-interval=300ms"}}, body: func(r *Recorder) {
-			r.DoAll(put("a", "1"), put("b", "2"))
-			w := r.Watch()
-			req := watchKey("a", "", 4)
-			req.ProgressNotify = true
-			w.CreateAndRecv(req)
-			w.CreateAndRecv(watchKey("b", "", 5))
-			w.RecvAll(3)
-		}},
+		{
+			name: "periodic",
+			opts: harness.Options{Args: []string{"--watch-progress-notify-interval=300ms"}},
+			body: func(r *Recorder) {
+				r.DoAll(put("a", "1"), put("b", "2"))
+				w := r.Watch()
+				req := watchKey("a", "", 4)
+				req.ProgressNotify = true
+				w.CreateAndRecv(req)
+				w.CreateAndRecv(watchKey("b", "", 5))
+				w.RecvAll(3)
+			},
+		},
 	})
 }
 
@@ -261,13 +280,23 @@ func TestWatchFragments(t *testing.T) {
 	compare(t, harness.Options{}, func(r *Recorder) {
 		whole, split := r.Watch(), r.Watch()
 		whole.CreateAndRecv(watchAll(0))
-		split.CreateAndRecv(&pb.WatchCreateRequest{Key: []byte(all), RangeEnd: []byte(all), Fragment: true, PrevKv: true})
+		split.CreateAndRecv(&pb.WatchCreateRequest{
+			Key:      []byte(all),
+			RangeEnd: []byte(all),
+			Fragment: true,
+			PrevKv:   true,
+		})
 		r.DoAll(big(10, 100), big(3, 400_000), big(14, 100_000), big(2, 700_000))
 		whole.RecvAll(4)
 		recvFragments(split, 4)
 		for _, fragment := range []bool{false, true} {
 			late := r.Watch()
-			late.CreateAndRecv(&pb.WatchCreateRequest{Key: []byte("k00"), RangeEnd: []byte("k05"), StartRevision: 2, Fragment: fragment})
+			late.CreateAndRecv(&pb.WatchCreateRequest{
+				Key:           []byte("k00"),
+				RangeEnd:      []byte("k05"),
+				StartRevision: 2,
+				Fragment:      fragment,
+			})
 			recvFragments(late, 1)
 		}
 	})

@@ -110,7 +110,8 @@ func (w *Watcher) Recv() *pb.WatchResponse {
 	return a.resp
 }
 
-// RecvAll records n responses, sorted by watch, because the order between watches of a stream is not defined.
+// RecvAll records n responses, sorted by watch, because the order between watches of a stream is
+// not defined.
 func (w *Watcher) RecvAll(n int) {
 	answers := make([]watchAnswer, 0, n)
 	for range n {
@@ -129,8 +130,8 @@ func (w *Watcher) RecvAll(n int) {
 	}
 }
 
-// RecvProgress asks for progress and records all answers up to the progress notification. All watches of the stream
-// must have caught up.
+// RecvProgress asks for progress and records all answers up to the progress notification. All
+// watches of the stream must have caught up.
 func (w *Watcher) RecvProgress() {
 	w.RequestProgress()
 	for resp := w.Recv(); resp != nil && resp.WatchId != -1; {
@@ -159,8 +160,8 @@ func (w *Watcher) receive() (watchAnswer, bool) {
 	}
 }
 
-// RecvNothing records that there is no response to the requests that quiet sends. To prove it, RecvNothing then creates and cancels a watch
-// of its own, whose responses must come next.
+// RecvNothing records that there is no response to the requests that quiet sends. To prove it,
+// RecvNothing then creates and cancels a watch of its own, whose responses must come next.
 func (w *Watcher) RecvNothing(quiet func()) {
 	quiet()
 	w.CreateAndRecv(&pb.WatchCreateRequest{Key: []byte("nobody writes this"), WatchId: barrierID})

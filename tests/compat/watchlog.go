@@ -13,8 +13,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// watchLog is a watch stream of the random comparison. One goroutine receives the responses and keeps a log of events for each watch.
-// The distribution of events over responses depends on timing, but their order does not.
+// watchLog is a watch stream of the random comparison. One goroutine receives the responses and
+// keeps a log of events for each watch. The distribution of events over responses depends on
+// timing, but their order does not.
 type watchLog struct {
 	stream  pb.Watch_WatchClient
 	changed chan struct{} // holds a token when something came since it was last taken
@@ -77,7 +78,8 @@ func (w *watchLog) record(resp *pb.WatchResponse, err error) {
 
 var errSilent = errors.New("nothing came within " + answerDeadline.String())
 
-// await waits until reached is true; reached runs with the lock held. Every pollInterval it calls again, which may be nil.
+// await waits until reached is true; reached runs with the lock held. Every pollInterval it calls
+// again, which may be nil.
 func (w *watchLog) await(reached func() bool, again func() error) error {
 	deadline := time.NewTimer(answerDeadline)
 	defer deadline.Stop()
@@ -111,7 +113,8 @@ const pollInterval = 5 * time.Millisecond
 
 // create makes a watch and returns the server's answer.
 func (w *watchLog) create(req *pb.WatchCreateRequest) (*pb.WatchResponse, error) {
-	if err := w.stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: req}}); err != nil {
+	if err := w.stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: req}}); err !=
+		nil {
 		return nil, fmt.Errorf("create watch: %w", err)
 	}
 	if err := w.await(func() bool { return len(w.mu.created) > 0 }, nil); err != nil {
@@ -146,11 +149,14 @@ func (w *watchLog) awaitCanceled(id int64) (*pb.WatchResponse, error) {
 	return resp, nil
 }
 
-// awaitProgress waits until every watch of the stream has had the events up to revision. All of them must have been created
-// with a start revision at or below it. A server drops a progress request while a watch catches up, hence the repeats.
+// awaitProgress waits until every watch of the stream has had the events up to revision. All of
+// them must have been created with a start revision at or below it. A server drops a progress
+// request while a watch catches up, hence the repeats.
 func (w *watchLog) awaitProgress(revision int64) error {
 	ask := func() error {
-		return w.stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}})
+		return w.stream.Send(&pb.WatchRequest{
+			RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}},
+		})
 	}
 	if err := ask(); err != nil {
 		return fmt.Errorf("ask for progress: %w", err)
@@ -170,7 +176,8 @@ func (w *watchLog) takeEvents(id int64) []string {
 	return events
 }
 
-// unexpectedCancel returns a cancellation that the scenario did not request, or "" if there is none.
+// unexpectedCancel returns a cancellation that the scenario did not request, or "" if there is
+// none.
 func (w *watchLog) unexpectedCancel() string {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -44,8 +44,9 @@ func (r *Recorder) sendRaw(path, what string, request []byte, resp proto.Message
 	r.notef("< %s", r.text.render(resp))
 }
 
-// wireForms are encodings that a protobuf decoder must take, or refuse, whatever wrote them. Field 1 is the key and
-// field 2 a byte string in every request they are sent as, fields 3 and 5 are numbers.
+// wireForms are encodings that a protobuf decoder must take, or refuse, whatever wrote them. Field
+// 1 is the key and field 2 a byte string in every request they are sent as, fields 3 and 5 are
+// numbers.
 func wireForms() map[string][]byte {
 	key := func(b []byte, s string) []byte {
 		return protowire.AppendString(protowire.AppendTag(b, 1, protowire.BytesType), s)
@@ -58,25 +59,30 @@ func wireForms() map[string][]byte {
 	}
 	canonical := second(key(nil, "k"), "v")
 	return map[string][]byte{
-		"canonical":                 canonical,
-		"empty":                     {},
-		"out of order":              key(second(nil, "v"), "k"),
-		"key twice":                 second(key(key(nil, "x"), "k"), "v"),
-		"explicit zero":             number(canonical, 3, 0),
-		"long varint length":        append([]byte{0x0a, 0x81, 0x00, 'k'}, second(nil, "v")...),
-		"long varint tag":           append([]byte{0x8a, 0x00, 0x01, 'k'}, second(nil, "v")...),
-		"unknown varint":            number(canonical, 1000, 7),
-		"unknown bytes":             protowire.AppendString(protowire.AppendTag(canonical, 1001, protowire.BytesType), "x"),
-		"unknown fixed":             protowire.AppendFixed64(protowire.AppendTag(canonical, 1002, protowire.Fixed64Type), 1),
-		"unknown group":             append(protowire.AppendTag(canonical, 1003, protowire.StartGroupType), protowire.AppendTag(nil, 1003, protowire.EndGroupType)...),
-		"open group":                protowire.AppendTag(canonical, 1003, protowire.StartGroupType),
-		"end of no group":           protowire.AppendTag(canonical, 1003, protowire.EndGroupType),
-		"key as a number":           number(second(nil, "v"), 1, 5),
-		"number as bytes":           protowire.AppendString(protowire.AppendTag(canonical, 3, protowire.BytesType), "x"),
-		"bool of 2":                 number(canonical, 5, 2),
-		"bool of 10 bytes":          number(canonical, 5, 1<<63),
-		"varint of 10 bytes":        number(canonical, 3, 1<<64-1),
-		"varint too long":           append(protowire.AppendTag(canonical, 3, protowire.VarintType), 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02),
+		"canonical":          canonical,
+		"empty":              {},
+		"out of order":       key(second(nil, "v"), "k"),
+		"key twice":          second(key(key(nil, "x"), "k"), "v"),
+		"explicit zero":      number(canonical, 3, 0),
+		"long varint length": append([]byte{0x0a, 0x81, 0x00, 'k'}, second(nil, "v")...),
+		"long varint tag":    append([]byte{0x8a, 0x00, 0x01, 'k'}, second(nil, "v")...),
+		"unknown varint":     number(canonical, 1000, 7),
+		"unknown bytes": protowire.AppendString(protowire.AppendTag(canonical, 1001, protowire.BytesType),
+			"x"),
+		"unknown fixed": protowire.AppendFixed64(protowire.AppendTag(canonical, 1002,
+			protowire.Fixed64Type), 1),
+		"unknown group": append(protowire.AppendTag(canonical, 1003, protowire.StartGroupType),
+			protowire.AppendTag(nil, 1003, protowire.EndGroupType)...),
+		"open group":      protowire.AppendTag(canonical, 1003, protowire.StartGroupType),
+		"end of no group": protowire.AppendTag(canonical, 1003, protowire.EndGroupType),
+		"key as a number": number(second(nil, "v"), 1, 5),
+		"number as bytes": protowire.AppendString(protowire.AppendTag(canonical, 3, protowire.BytesType),
+			"x"),
+		"bool of 2":          number(canonical, 5, 2),
+		"bool of 10 bytes":   number(canonical, 5, 1<<63),
+		"varint of 10 bytes": number(canonical, 3, 1<<64-1),
+		"varint too long": append(protowire.AppendTag(canonical, 3, protowire.VarintType), 0xff, 0xff, 0xff,
+			0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02),
 		"enum beyond int32":         number(canonical, 5, 1<<40+1),
 		"truncated tag":             append(canonical, 0x80),
 		"truncated varint":          append(protowire.AppendTag(canonical, 3, protowire.VarintType), 0x80),
@@ -88,7 +94,8 @@ func wireForms() map[string][]byte {
 	}
 }
 
-// TestWireForms sends what no generated client sends: the services must take and refuse the same encodings.
+// TestWireForms sends what no generated client sends: the services must take and refuse the same
+// encodings.
 func TestWireForms(t *testing.T) {
 	methods := []struct {
 		path string

@@ -34,7 +34,8 @@ func TestDeleteRange(t *testing.T) {
 	compare(t, harness.Options{}, func(r *Recorder) {
 		r.Do(&pb.LeaseGrantRequest{ID: 7, TTL: 1000})
 		for _, interval := range [][2]string{
-			{"a", ""}, {"zz", ""}, {"a", "c"}, {"a", all}, {all, all}, {"c", "a"}, {"b", "b"}, {"", ""}, {"", "z"}, {"", all},
+			{"a", ""}, {"zz", ""}, {"a", "c"}, {"a", all}, {all, all}, {"c", "a"}, {"b", "b"}, {"", ""},
+			{"", "z"}, {"", all},
 		} {
 			for _, prev := range []bool{false, true} {
 				r.DoAll(put("a", "1"), putLease("b", "2", 7), put("c", "3"), put("b\x00", "4"))
@@ -46,7 +47,8 @@ func TestDeleteRange(t *testing.T) {
 	})
 }
 
-// TestCompact covers the order of its checks, what remains readable, and tombstones at the boundary.
+// TestCompact covers the order of its checks, what remains readable, and tombstones at the
+// boundary.
 func TestCompact(t *testing.T) {
 	readAll := func(r *Recorder, current int64) {
 		for revision := int64(0); revision <= current+1; revision++ {

@@ -22,11 +22,12 @@ import (
 // answerPatience is how long a case waits for the next frame.
 const answerPatience = 10 * time.Second
 
-// largePath is what h2spec asks for. Its answer is larger than the first windows, so that it cannot be complete before a case has
-// said all that it has to say.
+// largePath is what h2spec asks for. Its answer is larger than the first windows, so that it cannot
+// be complete before a case has said all that it has to say.
 const largePath = "/metrics"
 
-// otherwise is the cases that expect what RFC 9113 does not, in cleartext, with what they find instead.
+// otherwise is the cases that expect what RFC 9113 does not, in cleartext, with what they find
+// instead.
 var otherwise = map[string]struct{ found, clause string }{
 	"http2/3.5/2": {
 		"looked like an HTTP/1.1 header",

@@ -31,7 +31,8 @@ import (
 // finding is what an interoperability case says is wrong.
 type finding string
 
-// findings turns what the cases log as fatal, which would end the process, into panics that their tests recover.
+// findings turns what the cases log as fatal, which would end the process, into panics that their
+// tests recover.
 type findings struct{ grpclog.LoggerV2 }
 
 // FatalDepth is what all of grpclog's fatal functions of a component call.
@@ -65,7 +66,8 @@ var interopCases = map[string]interopCase{
 	"custom_metadata":             interop.DoCustomMetadata,
 }
 
-// TestInterop: gRPC's interoperability cases pass on our transport, as they do on grpc-go behind the same checks.
+// TestInterop: gRPC's interoperability cases pass on our transport, as they do on grpc-go behind
+// the same checks.
 func TestInterop(t *testing.T) {
 	secure := harness.NewTLSFiles(t)
 	for _, transport := range []string{"dolmen", "grpc-go"} {
@@ -132,11 +134,15 @@ type alone struct{}
 func (alone) HasLeader() bool { return true }
 func (alone) IsLearner() bool { return false }
 
-// patient is the cases' service, but for a client that cancels a call at once: it might have its answer before that.
+// patient is the cases' service, but for a client that cancels a call at once: it might have its
+// answer before that.
 type patient struct{ testpb.TestServiceServer }
 
-// StreamingInputCall waits for the cancellation of calls with the metadata of the case cancel_after_begin.
-func (p patient) StreamingInputCall(ss grpc.ClientStreamingServer[testpb.StreamingInputCallRequest, testpb.StreamingInputCallResponse]) error {
+// StreamingInputCall waits for the cancellation of calls with the metadata of the case
+// cancel_after_begin.
+func (p patient) StreamingInputCall(
+	ss grpc.ClientStreamingServer[testpb.StreamingInputCallRequest, testpb.StreamingInputCallResponse],
+) error {
 	if len(metadata.ValueFromIncomingContext(ss.Context(), "key1")) == 0 {
 		return p.TestServiceServer.StreamingInputCall(ss)
 	}
@@ -144,11 +150,14 @@ func (p patient) StreamingInputCall(ss grpc.ClientStreamingServer[testpb.Streami
 	return ss.Context().Err()
 }
 
-// serveInterop serves the cases' service as our program serves its own, and returns a connection to it.
+// serveInterop serves the cases' service as our program serves its own, and returns a connection to
+// it.
 func serveInterop(t *testing.T, grpcGo bool, secure *harness.TLSFiles) *grpc.ClientConn {
 	server, err := rpc.New(rpc.Config{
-		Live: live.New(live.Settings{MaxRequestBytes: 4 << 20, SlowRequest: time.Minute}), ElectionTimeout: time.Second, GRPCGo: grpcGo,
-		Logger: zap.NewNop(), Registry: prometheus.NewRegistry(), Membership: alone{},
+		Live:            live.New(live.Settings{MaxRequestBytes: 4 << 20, SlowRequest: time.Minute}),
+		ElectionTimeout: time.Second,
+		GRPCGo:          grpcGo,
+		Logger:          zap.NewNop(), Registry: prometheus.NewRegistry(), Membership: alone{},
 	})
 	require.NoError(t, err)
 	server.RegisterService(&testpb.TestService_ServiceDesc, patient{interop.NewTestServer()})
@@ -158,7 +167,11 @@ func serveInterop(t *testing.T, grpcGo bool, secure *harness.TLSFiles) *grpc.Cli
 	creds := insecure.NewCredentials()
 	if secure != nil {
 		own := secure.Authority.Issue("server", []string{"127.0.0.1"}).TLSCertificate()
-		endpoint.TLS = &tls.Config{Certificates: []tls.Certificate{own}, NextProtos: []string{"h2"}, MinVersion: tls.VersionTLS12}
+		endpoint.TLS = &tls.Config{
+			Certificates: []tls.Certificate{own},
+			NextProtos:   []string{"h2"},
+			MinVersion:   tls.VersionTLS12,
+		}
 		creds = credentials.NewTLS(secure.Authority.ClientConfig(nil))
 	}
 	served := make(chan error, 1)

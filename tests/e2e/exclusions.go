@@ -18,8 +18,8 @@ type exclusion struct {
 	reason string
 }
 
-// parseExclusions reads lines with the name of a test, a colon and the reason. It ignores empty lines and lines that begin with #. A test
-// without a reason, or that is listed twice, is an error.
+// parseExclusions reads lines with the name of a test, a colon and the reason. It ignores empty
+// lines and lines that begin with #. A test without a reason, or that is listed twice, is an error.
 func parseExclusions(text string) ([]exclusion, error) {
 	var all []exclusion
 	known := map[string]bool{}

@@ -1,9 +1,11 @@
 // Command e2e runs etcd's own common tests against our program.
 //
-// The tests are package common of etcd's module of tests, built with the tag e2e: they start clusters of one and three
-// processes, with and without TLS, and speak to them through etcdctl. Here the process is ours, under the name etcd, and
-// etcdctl and etcdutl are the official ones. With -mixed there are also clusters of which one member, or two of three, is
-// the real etcd: to the tests it is the release before. The module comes from the module proxy at the version in go.mod.
+// The tests are package common of etcd's module of tests, built with the tag e2e: they start
+// clusters of one and three processes, with and without TLS, and speak to them through etcdctl.
+// Here the process is ours, under the name etcd, and etcdctl and etcdutl are the official ones.
+// With -mixed there are also clusters of which one member, or two of three, is the real etcd: to
+// the tests it is the release before. The module comes from the module proxy at the version in
+// go.mod.
 package main
 
 import (
@@ -29,7 +31,8 @@ import (
 // suite is the package of etcd's tests.
 const suite = "go.etcd.io/etcd/tests/v3/common"
 
-// The tests' clusters listen on 20000 and the 14 ports that follow, and cannot be told to use others.
+// The tests' clusters listen on 20000 and the 14 ports that follow, and cannot be told to use
+// others.
 const (
 	firstPort = 20000
 	ports     = 15
@@ -48,7 +51,8 @@ func main() {
 	var o options
 	flag.StringVar(&o.run, "run", "", "run only the tests that match, as of go test")
 	flag.BoolVar(&o.etcd, "etcd", false, "run them against the real etcd instead, nothing excluded")
-	flag.BoolVar(&o.mixed, "mixed", false, "run the tests of mixed versions too (LastVersion), the other members being the real etcd")
+	flag.BoolVar(&o.mixed, "mixed", false,
+		"run the tests of mixed versions too (LastVersion), the other members being the real etcd")
 	flag.DurationVar(&o.timeout, "timeout", 40*time.Minute, "give up after this time")
 	flag.BoolVar(&o.verbose, "v", false, "print the tests' output also where they pass")
 	flag.Parse()
@@ -107,7 +111,8 @@ func linkPrograms(dir string, o options) error {
 	return nil
 }
 
-// runSuite runs the tests with the programs in dir and prints the results. The data of the clusters is also in dir.
+// runSuite runs the tests with the programs in dir and prints the results. The data of the clusters
+// is also in dir.
 func runSuite(ctx context.Context, dir string, o options, excluded []exclusion) error {
 	for _, e := range excluded {
 		fmt.Printf("excluded: %s: %s\n", e.test, e.reason)
@@ -116,8 +121,8 @@ func runSuite(ctx context.Context, dir string, o options, excluded []exclusion) 
 	r := newReport(os.Stdout, o.verbose)
 	deadline := time.Now().Add(o.timeout)
 	err := goTest(ctx, r, o.run, deadline, dir, excluded)
-	// A failed test may leave goroutines behind, and then the tests after it refuse to run. They run in a new process. Each round
-	// runs at least one test, so the loop ends.
+	// A failed test may leave goroutines behind, and then the tests after it refuse to run. They
+	// run in a new process. Each round runs at least one test, so the loop ends.
 	for left := r.takeUnrun(); len(left) > 0 && ctx.Err() == nil; left = r.takeUnrun() {
 		fmt.Printf("%d tests did not run because of one before them: another round\n", len(left))
 		err = errors.Join(err, goTest(ctx, r, rerunPattern(o.run, left), deadline, dir, excluded))
@@ -136,7 +141,8 @@ func runSuite(ctx context.Context, dir string, o options, excluded []exclusion) 
 	return nil
 }
 
-// rerunPattern returns the pattern for the tests in left. It keeps the part of run that selects subtests.
+// rerunPattern returns the pattern for the tests in left. It keeps the part of run that selects
+// subtests.
 func rerunPattern(run string, left []string) string {
 	pattern := "^(" + strings.Join(left, "|") + ")$"
 	if i := strings.IndexByte(run, '/'); i >= 0 {
@@ -145,7 +151,8 @@ func rerunPattern(run string, left []string) string {
 	return pattern
 }
 
-// goTest runs go test on the suite once. The error says that tests failed, or that they could not be run.
+// goTest runs go test on the suite once. The error says that tests failed, or that they could not
+// be run.
 func goTest(ctx context.Context, r *report, run string, deadline time.Time, dir string, excluded []exclusion) error {
 	left := time.Until(deadline)
 	if left <= 0 {
@@ -161,7 +168,8 @@ func goTest(ctx context.Context, r *report, run string, deadline time.Time, dir 
 	cmd := exec.CommandContext(ctx, "go", append(args, suite, "-args", "-bin-dir="+dir)...)
 	// With EXPECT_DEBUG the output of a test that fails has what the members logged.
 	cmd.Env = append(suiteEnvironment(os.Environ()), "TMPDIR="+dir, "EXPECT_DEBUG=true")
-	// The tests are a process below go's, and an interrupt must reach both. Their clusters end with them.
+	// The tests are a process below go's, and an interrupt must reach both. Their clusters end with
+	// them.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGINT) }
 	cmd.WaitDelay = 10 * time.Second
@@ -181,8 +189,9 @@ func goTest(ctx context.Context, r *report, run string, deadline time.Time, dir 
 	return nil
 }
 
-// suiteEnvironment returns an environment without the variables that etcd's programs read as flags. They print a warning for an unknown one, such as
-// ETCDCTL_BINARY of tests/harness, and some tests take it for part of the result.
+// suiteEnvironment returns an environment without the variables that etcd's programs read as flags.
+// They print a warning for an unknown one, such as ETCDCTL_BINARY of tests/harness, and some tests
+// take it for part of the result.
 func suiteEnvironment(environ []string) []string {
 	return slices.DeleteFunc(slices.Clone(environ), func(variable string) bool {
 		name, _, _ := strings.Cut(variable, "=")
@@ -191,8 +200,8 @@ func suiteEnvironment(environ []string) []string {
 	})
 }
 
-// endPrograms kills all processes whose program is in dir. Members have sessions of their own, so they outlive a test process that has
-// panicked.
+// endPrograms kills all processes whose program is in dir. Members have sessions of their own, so
+// they outlive a test process that has panicked.
 func endPrograms(dir string) {
 	commands, _ := filepath.Glob("/proc/[0-9]*/cmdline") // the pattern is right
 	for _, file := range commands {
@@ -206,8 +215,8 @@ func endPrograms(dir string) {
 	}
 }
 
-// portsAreFree returns an error that names the port in use, if there is one. Without this check the tests would fail one by one without
-// the cause.
+// portsAreFree returns an error that names the port in use, if there is one. Without this check the
+// tests would fail one by one without the cause.
 func portsAreFree() error {
 	var taken []string
 	for port := firstPort; port < firstPort+ports; port++ {

@@ -28,6 +28,8 @@ func TestEndPrograms(t *testing.T) {
 }
 
 func TestSuiteEnvironment(t *testing.T) {
-	given := []string{"PATH=/bin", "ETCD_BINARY=/etcd", "ETCDCTL_BINARY=/etcdctl", "ETCDUTL_BINARY=/etcdutl", "ETCDISH=1"}
+	given := []string{
+		"PATH=/bin", "ETCD_BINARY=/etcd", "ETCDCTL_BINARY=/etcdctl", "ETCDUTL_BINARY=/etcdutl", "ETCDISH=1",
+	}
 	require.Equal(t, []string{"PATH=/bin", "ETCDISH=1"}, suiteEnvironment(given))
 }

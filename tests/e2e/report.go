@@ -18,8 +18,8 @@ type event struct {
 	Output  string
 }
 
-// slow is the duration from which a subtest gets a line of its own in the report. Some tests take minutes, and these lines show
-// that they make progress.
+// slow is the duration from which a subtest gets a line of its own in the report. Some tests take
+// minutes, and these lines show that they make progress.
 const slow = 5 * time.Second
 
 // outcome is a test that has ended.
@@ -28,7 +28,8 @@ type outcome struct {
 	elapsed time.Duration
 }
 
-// report prints a line for each test that ends and is top-level or slow, the output of those that fail, and a summary.
+// report prints a line for each test that ends and is top-level or slow, the output of those that
+// fail, and a summary.
 type report struct {
 	out     io.Writer
 	verbose bool
@@ -131,7 +132,8 @@ func (r *report) endTest(e event) {
 	}
 }
 
-// isLeak reports whether a line is that of a test that skips itself because an earlier test has left goroutines.
+// isLeak reports whether a line is that of a test that skips itself because an earlier test has
+// left goroutines.
 func isLeak(line string) bool { return strings.Contains(line, "Found leaked") }
 
 // takeUnrun returns the tests that did not run because of an earlier test, and clears the list.
@@ -141,7 +143,8 @@ func (r *report) takeUnrun() []string {
 	return tests
 }
 
-// printSummary prints the counts, the slowest tests, and those that failed or did not come to their end.
+// printSummary prints the counts, the slowest tests, and those that failed or did not come to their
+// end.
 func (r *report) printSummary(excluded int) {
 	for test, output := range r.output {
 		r.printOutput(output)

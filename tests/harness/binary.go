@@ -28,7 +28,8 @@ var (
 	etcdutlProgram = program{name: "etcdutl", env: "ETCDUTL_BINARY", pkg: "go.etcd.io/etcd/etcdutl/v3", dir: "."}
 )
 
-// Each binary is built at most once per test process; which file that is does not change while it runs.
+// Each binary is built at most once per test process; which file that is does not change while it
+// runs.
 var (
 	dolmenBinary  = sync.OnceValues(dolmenProgram.build)
 	etcdBinary    = sync.OnceValues(etcdProgram.build)
@@ -42,7 +43,8 @@ func EtcdPath() (string, error) { return etcdBinary() }
 // EtcdctlPath returns the path of the official etcdctl 3.7.5.
 func EtcdctlPath() (string, error) { return etcdctlBinary() }
 
-// QuickExit is an environment variable. Without it, a program with the race detector waits for a second before it exits.
+// QuickExit is an environment variable. Without it, a program with the race detector waits for a
+// second before it exits.
 const QuickExit = "GORACE=atexit_sleep_ms=0"
 
 // DolmenPath returns the path of our own program, which is also a client: dolmen ctl.
@@ -52,7 +54,8 @@ func DolmenPath() (string, error) { return dolmenBinary() }
 // EtcdutlPath returns the path of the official etcdutl 3.7.5.
 func EtcdutlPath() (string, error) { return etcdutlBinary() }
 
-// RaceDetectorOn reports whether our program, and the tests, run under the race detector, which takes several times the memory.
+// RaceDetectorOn reports whether our program, and the tests, run under the race detector, which
+// takes several times the memory.
 func RaceDetectorOn() bool { return raceEnabled }
 
 // Engines returns the engines that our program is built with: those that the tests themselves are.
@@ -97,8 +100,8 @@ func (p program) build() (string, error) {
 // workingDir is where the process was started: for a test the directory of its package.
 var workingDir, errWorkingDir = os.Getwd()
 
-// ModuleDir returns the directory of the tests' module, which the process was started in. The names of source files would not tell it
-// where the tests are built with -trimpath.
+// ModuleDir returns the directory of the tests' module, which the process was started in. The names
+// of source files would not tell it where the tests are built with -trimpath.
 func ModuleDir() string {
 	if errWorkingDir != nil {
 		panic(errWorkingDir)

@@ -17,8 +17,8 @@ import (
 type ClusterOptions struct {
 	Options // of every member; DataDir is not used
 
-	// Heartbeat and Election are the heartbeat interval and the election timeout. 0 selects 50 ms and 500 ms, which a busy machine
-	// with two cores can keep.
+	// Heartbeat and Election are the heartbeat interval and the election timeout. 0 selects 50 ms
+	// and 500 ms, which a busy machine with two cores can keep.
 	Heartbeat, Election time.Duration
 
 	// Kinds are the kinds of the first members. The others have the kind of the cluster.
@@ -27,17 +27,18 @@ type ClusterOptions struct {
 	// PeerTLS makes the peer URLs https. Args must then name the files.
 	PeerTLS bool
 
-	// Advertise returns the host:port that member i advertises to the others. The member listens at listens. It serves to put a
-	// proxy between the members. If it is nil, they connect directly.
+	// Advertise returns the host:port that member i advertises to the others. The member listens at
+	// listens. It serves to put a proxy between the members. If it is nil, they connect directly.
 	Advertise func(i int, listens string) string
 
-	// Launcher returns a command that runs the member with an injected fault. The command of the member is appended to it. The
-	// launcher must exec that command, so that signals reach the member. It may be nil.
+	// Launcher returns a command that runs the member with an injected fault. The command of the
+	// member is appended to it. The launcher must exec that command, so that signals reach the
+	// member. It may be nil.
 	Launcher func(i int) []string
 }
 
-// Cluster is a cluster whose members are processes. Only the test's goroutine may call its methods, unless they say
-// otherwise.
+// Cluster is a cluster whose members are processes. Only the test's goroutine may call its methods,
+// unless they say otherwise.
 type Cluster struct {
 	Kind    Kind      // of the members that are made from now on
 	Members []*Server // by number; a member keeps its addresses and its data over its starts
@@ -71,8 +72,8 @@ func (p *memberPlace) args(clientURL string) []string {
 	}
 }
 
-// StartCluster starts n members and returns when all are ready. They are killed when the test ends; their logs are kept
-// if it failed.
+// StartCluster starts n members and returns when all are ready. They are killed when the test ends;
+// their logs are kept if it failed.
 func StartCluster(tb testing.TB, kind Kind, n int, opts ClusterOptions) *Cluster {
 	tb.Helper()
 	if opts.Heartbeat == 0 {
@@ -137,17 +138,19 @@ type portAllocator struct {
 	allocated map[int]bool
 }
 
-// processPorts has the reserved ports of the whole process, so that none of its tests takes the ports of a member that is down.
+// processPorts has the reserved ports of the whole process, so that none of its tests takes the
+// ports of a member that is down.
 var processPorts portAllocator
 
-// Reserved ports are below the ephemeral ports, which begin at 32768 on Linux. The system could give an ephemeral port to
-// another process while its member is down.
+// Reserved ports are below the ephemeral ports, which begin at 32768 on Linux. The system could
+// give an ephemeral port to another process while its member is down.
 const (
 	firstPort = 12_000
 	lastPort  = 32_767
 )
 
-// allocate returns n loopback addresses whose ports were free a moment ago. It returns no address twice.
+// allocate returns n loopback addresses whose ports were free a moment ago. It returns no address
+// twice.
 func (k *portAllocator) allocate(n int) ([]string, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -176,8 +179,8 @@ func (k *portAllocator) allocate(n int) ([]string, error) {
 	return nil, fmt.Errorf("no %d ports are free from %d to %d", n, firstPort, lastPort)
 }
 
-// AllocateAddresses returns n loopback addresses for members that are restarted at the same address. Outgoing connections never use these
-// ports.
+// AllocateAddresses returns n loopback addresses for members that are restarted at the same
+// address. Outgoing connections never use these ports.
 func AllocateAddresses(n int) ([]string, error) { return processPorts.allocate(n) }
 
 // initialCluster returns the value of --initial-cluster with all present members.
@@ -192,7 +195,8 @@ func (c *Cluster) initialCluster() string {
 	return strings.Join(parts, ",")
 }
 
-// startMembers starts members at once, since none is ready before a majority runs. After an error none of them runs.
+// startMembers starts members at once, since none is ready before a majority runs. After an error
+// none of them runs.
 func (c *Cluster) startMembers(members ...*Server) error {
 	for _, m := range members {
 		path, err := m.binary()
@@ -220,7 +224,8 @@ func killAll(members []*Server) {
 	}
 }
 
-// StartNoWait starts member i, which does not run, and does not wait until it is ready: alone it may have no majority.
+// StartNoWait starts member i, which does not run, and does not wait until it is ready: alone it
+// may have no majority.
 func (c *Cluster) StartNoWait(i int) {
 	c.tb.Helper()
 	m := c.Members[i]
@@ -246,15 +251,17 @@ func (c *Cluster) AwaitReady(i int) {
 	}
 }
 
-// Restart starts member i, which does not run, on its data and addresses, and returns when it is ready.
+// Restart starts member i, which does not run, on its data and addresses, and returns when it is
+// ready.
 func (c *Cluster) Restart(i int) {
 	c.tb.Helper()
 	c.StartNoWait(i)
 	c.AwaitReady(i)
 }
 
-// PrepareMember creates a member that is to join the running cluster. Its flags name all present members and itself. The caller must add
-// peerURL to the cluster, and then start the member with Restart.
+// PrepareMember creates a member that is to join the running cluster. Its flags name all present
+// members and itself. The caller must add peerURL to the cluster, and then start the member with
+// Restart.
 func (c *Cluster) PrepareMember() (i int, peerURL string) {
 	c.tb.Helper()
 	m := c.newMember("existing")
@@ -262,7 +269,8 @@ func (c *Cluster) PrepareMember() (i int, peerURL string) {
 	return len(c.Members) - 1, m.place.peerScheme + m.place.advertised
 }
 
-// MarkRemoved marks member i as removed, so that the next PrepareMember does not name it. The member must not run.
+// MarkRemoved marks member i as removed, so that the next PrepareMember does not name it. The
+// member must not run.
 func (c *Cluster) MarkRemoved(i int) {
 	c.tb.Helper()
 	c.Members[i].Kill()
@@ -275,7 +283,8 @@ func (c *Cluster) Pause(i int) { c.Members[i].signal(syscall.SIGSTOP) }
 // Resume lets a member that Pause stopped go on.
 func (c *Cluster) Resume(i int) { c.Members[i].signal(syscall.SIGCONT) }
 
-// Endpoints returns the host:port of each member's client listener, including members that were passed to MarkRemoved.
+// Endpoints returns the host:port of each member's client listener, including members that were
+// passed to MarkRemoved.
 func (c *Cluster) Endpoints() []string {
 	var all []string
 	for _, m := range c.Members {

@@ -12,7 +12,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// TestCluster: members find each other, keep their addresses over a kill, can be paused, and one more can join.
+// TestCluster: members find each other, keep their addresses over a kill, can be paused, and one
+// more can join.
 func TestCluster(t *testing.T) {
 	for _, kind := range []Kind{Etcd, SubjectKind()} {
 		t.Run(kind.String(), func(t *testing.T) {

@@ -1,12 +1,13 @@
 // Package harness runs real server processes for tests: ours and etcd 3.7.5.
 //
-// A Server is one member started from a binary on free loopback ports with a data directory of its own. It can be
-// killed with SIGKILL, started again on the same data, and stopped cleanly. Every server advertises the same peer and
-// client URLs whatever port it listens on, so that cluster and member ids, which etcd derives from those URLs, are equal
-// on all of them and answers can be compared literally.
+// A Server is one member started from a binary on free loopback ports with a data directory of its
+// own. It can be killed with SIGKILL, started again on the same data, and stopped cleanly. Every
+// server advertises the same peer and client URLs whatever port it listens on, so that cluster and
+// member ids, which etcd derives from those URLs, are equal on all of them and answers can be
+// compared literally.
 //
-// A Cluster is several such members that know each other. They keep their addresses over their starts, can be paused, and
-// more of them can join.
+// A Cluster is several such members that know each other. They keep their addresses over their
+// starts, can be paused, and more of them can join.
 //
 // Environment:
 //

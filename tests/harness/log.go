@@ -15,8 +15,8 @@ const (
 	maxLog = 8 << 20
 )
 
-// output collects the output of one run of a server. It closes ready when the server logs that it serves clients. One goroutine of
-// package exec writes to it.
+// output collects the output of one run of a server. It closes ready when the server logs that it
+// serves clients. One goroutine of package exec writes to it.
 type output struct {
 	ready  chan struct{}
 	line   chan struct{} // closed after lineAt lines

@@ -37,7 +37,8 @@ func (k Kind) String() string {
 	return "dolmen"
 }
 
-// SubjectKind returns the kind under test: ours, unless DOLMEN_TEST_SUBJECT=etcd asks to test the tests.
+// SubjectKind returns the kind under test: ours, unless DOLMEN_TEST_SUBJECT=etcd asks to test the
+// tests.
 func SubjectKind() Kind {
 	if os.Getenv("DOLMEN_TEST_SUBJECT") == "etcd" {
 		return Etcd
@@ -45,7 +46,8 @@ func SubjectKind() Kind {
 	return Dolmen
 }
 
-// Options are the options of one server. The zero value is a member with short election timeouts that uses fsync.
+// Options are the options of one server. The zero value is a member with short election timeouts
+// that uses fsync.
 type Options struct {
 	Engine  string   // ours only: one of Engines(); "" = DOLMEN_TEST_ENGINE, else the default
 	Program string   // ours only: the path of another version; "" = that of DolmenPath
@@ -54,18 +56,21 @@ type Options struct {
 	DataDir string   // where the data is already; "" = a new directory
 	Env     []string // further environment, as "NAME=value"
 
-	// Timeout is the timeout of a start and of a stop, for members with much data. 0 selects a minute and half a minute.
+	// Timeout is the timeout of a start and of a stop, for members with much data. 0 selects a
+	// minute and half a minute.
 	Timeout time.Duration
 
-	// TLS makes the client listener serve HTTPS. Dial and HTTPClient connect with this configuration. The certificates of the server
-	// are flags in Args, see NewTLSFiles. Nil means HTTP.
+	// TLS makes the client listener serve HTTPS. Dial and HTTPClient connect with this
+	// configuration. The certificates of the server are flags in Args, see NewTLSFiles. Nil means
+	// HTTP.
 	TLS *tls.Config
 }
 
 const (
 	advertisedClient = "127.0.0.1:2379"
 
-	// AdvertisedPeer is the peer URL that every server that stands alone advertises; see the package comment.
+	// AdvertisedPeer is the peer URL that every server that stands alone advertises; see the
+	// package comment.
 	AdvertisedPeer = "http://127.0.0.1:2380"
 )
 
@@ -91,8 +96,8 @@ type Server struct {
 	history  []*output
 }
 
-// Start starts a server, with an empty data directory unless opts names one, and returns when it is ready. The server is killed when the
-// test ends; its log is shown if the test failed.
+// Start starts a server, with an empty data directory unless opts names one, and returns when it is
+// ready. The server is killed when the test ends; its log is shown if the test failed.
 func Start(tb testing.TB, kind Kind, opts Options) *Server {
 	tb.Helper()
 	s := &Server{Kind: kind, DataDir: filepath.Join(tb.TempDir(), kind.String()), tb: tb, opts: opts,
@@ -105,7 +110,8 @@ func Start(tb testing.TB, kind Kind, opts Options) *Server {
 	return s
 }
 
-// Restart starts the server again on its data directory, on new ports, and returns when it is ready.
+// Restart starts the server again on its data directory, on new ports, and returns when it is
+// ready.
 func (s *Server) Restart() {
 	s.tb.Helper()
 	if s.cmd != nil {
@@ -126,14 +132,15 @@ func (s *Server) Kill() {
 	s.checkRaces()
 }
 
-// SetArgs replaces the further flags of the server, from its next start on. A flag that the harness gives too is the last one then, and
-// counts.
+// SetArgs replaces the further flags of the server, from its next start on. A flag that the harness
+// gives too is the last one then, and counts.
 func (s *Server) SetArgs(args ...string) { s.opts.Args = args }
 
 // SetProgram replaces Options.Program, from the next start on.
 func (s *Server) SetProgram(path string) { s.opts.Program = path }
 
-// Await waits until the server, which StartNoWait started, is ready or ends by itself. It returns why it has ended, nil if it is ready.
+// Await waits until the server, which StartNoWait started, is ready or ends by itself. It returns
+// why it has ended, nil if it is ready.
 func (s *Server) Await() error {
 	s.tb.Helper()
 	err := s.awaitReady()
@@ -144,8 +151,8 @@ func (s *Server) Await() error {
 	return err
 }
 
-// KillAtLine starts a stopped server and kills it as soon as it has printed n lines or is ready. So the kill interrupts its
-// recovery.
+// KillAtLine starts a stopped server and kills it as soon as it has printed n lines or is ready. So
+// the kill interrupts its recovery.
 func (s *Server) KillAtLine(n int) {
 	s.tb.Helper()
 	if s.cmd != nil {
@@ -226,8 +233,8 @@ func (s *Server) Log() string { return s.out.String() }
 // Pid returns the process id of the running server.
 func (s *Server) Pid() int { return s.cmd.Process.Pid }
 
-// Dial opens a gRPC connection without retries, so that a test sees what the server sent. It is closed with
-// the test.
+// Dial opens a gRPC connection without retries, so that a test sees what the server sent. It is
+// closed with the test.
 func (s *Server) Dial(opts ...grpc.DialOption) *grpc.ClientConn {
 	s.tb.Helper()
 	creds := insecure.NewCredentials()
@@ -253,8 +260,8 @@ func (s *Server) DialAs(cfg *tls.Config, opts ...grpc.DialOption) *grpc.ClientCo
 	return s.Dial(append([]grpc.DialOption{grpc.WithTransportCredentials(credentials.NewTLS(cfg))}, opts...)...)
 }
 
-// HTTPClient returns a client for URL, with HTTP/2 where the server offers it. Its idle connections are closed with the
-// test.
+// HTTPClient returns a client for URL, with HTTP/2 where the server offers it. Its idle connections
+// are closed with the test.
 func (s *Server) HTTPClient() *http.Client {
 	transport := &http.Transport{TLSClientConfig: s.opts.TLS.Clone(), ForceAttemptHTTP2: true}
 	s.tb.Cleanup(transport.CloseIdleConnections)
@@ -300,7 +307,8 @@ func (s *Server) startProcess(path string) error {
 	return err
 }
 
-// awaitReady waits until the process that was begun is ready. When it returns an error, the process is gone.
+// awaitReady waits until the process that was begun is ready. When it returns an error, the process
+// is gone.
 func (s *Server) awaitReady() error {
 	timeout := time.NewTimer(cmp.Or(s.opts.Timeout, startDeadline))
 	defer timeout.Stop()
@@ -319,7 +327,8 @@ func (s *Server) awaitReady() error {
 	}
 }
 
-// spawnProcess starts the process, on new ports if it stands alone; exited gets one value when it is gone.
+// spawnProcess starts the process, on new ports if it stands alone; exited gets one value when it
+// is gone.
 func (s *Server) spawnProcess(path string, lineAt int) (cmd *exec.Cmd, exited chan error, err error) {
 	s.endpoint, s.peerURL = servertest.Address(s.tb), "http://"+servertest.Address(s.tb)
 	command := append([]string{path}, s.args()...)
@@ -333,7 +342,8 @@ func (s *Server) spawnProcess(path string, lineAt int) (cmd *exec.Cmd, exited ch
 	cmd = exec.Command(command[0], command[1:]...)
 	cmd.Stdout, cmd.Stderr = s.out, s.out
 	cmd.SysProcAttr = ChildAttributes()
-	// A race is fatal at once, where the log still shows what led to it. ETCD_VERIFY turns on etcd's own checks.
+	// A race is fatal at once, where the log still shows what led to it. ETCD_VERIFY turns on
+	// etcd's own checks.
 	cmd.Env = append(plainEnvironment(), "GORACE=halt_on_error=1", "ETCD_VERIFY=all")
 	cmd.Env = append(cmd.Env, s.opts.Env...)
 	if err := cmd.Start(); err != nil {
@@ -374,7 +384,8 @@ func (s *Server) args() []string {
 			"--advertise-client-urls="+s.scheme()+"://"+advertisedClient,
 			"--initial-advertise-peer-urls="+AdvertisedPeer,
 			"--initial-cluster=default="+AdvertisedPeer,
-			// A single voter elects itself after one timeout; a short one makes hundreds of starts affordable.
+			// A single voter elects itself after one timeout; a short one makes hundreds of starts
+			// affordable.
 			"--heartbeat-interval=10",
 			"--election-timeout=50")
 	}

@@ -7,10 +7,12 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// TestKillRestartStop walks a server through its whole life: what was written before a kill is there after it.
+// TestKillRestartStop walks a server through its whole life: what was written before a kill is
+// there after it.
 func TestKillRestartStop(t *testing.T) {
 	s := Start(t, SubjectKind(), Options{})
-	if _, err := pb.NewKVClient(s.Dial()).Put(t.Context(), &pb.PutRequest{Key: []byte("a"), Value: []byte("1")}); err != nil {
+	if _, err := pb.NewKVClient(s.Dial()).Put(t.Context(),
+		&pb.PutRequest{Key: []byte("a"), Value: []byte("1")}); err != nil {
 		t.Fatal(err)
 	}
 	s.Kill()

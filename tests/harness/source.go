@@ -10,7 +10,8 @@ import (
 	"testing"
 )
 
-// CheckOut returns a directory with the source of a commit. It is a worktree of git, and is removed when the test ends.
+// CheckOut returns a directory with the source of a commit. It is a worktree of git, and is removed
+// when the test ends.
 func CheckOut(tb testing.TB, commit string) (dir string) {
 	tb.Helper()
 	dir = filepath.Join(tb.TempDir(), "source")
@@ -26,10 +27,12 @@ func CheckOut(tb testing.TB, commit string) (dir string) {
 	return dir
 }
 
-// Overlay maps paths of source files to the texts that the go command reads in their place. The files need not exist.
+// Overlay maps paths of source files to the texts that the go command reads in their place. The
+// files need not exist.
 type Overlay map[string]string
 
-// EditLibrary replaces a part of a file of Go's standard library, and returns the path of the file. The file must have the part once.
+// EditLibrary replaces a part of a file of Go's standard library, and returns the path of the file.
+// The file must have the part once.
 func (o Overlay) EditLibrary(tb testing.TB, file, old, edited string) (path string) {
 	tb.Helper()
 	root, err := exec.Command("go", "env", "GOROOT").Output()

@@ -6,9 +6,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
-// TLSFiles has the certificates of a TLS server and its clients. Authority has signed the server's certificate, which is valid for
-// 127.0.0.1 and localhost, and signs those of clients. With --client-cert-auth, the common names of client certificates are
-// user names.
+// TLSFiles has the certificates of a TLS server and its clients. Authority has signed the server's
+// certificate, which is valid for 127.0.0.1 and localhost, and signs those of clients. With
+// --client-cert-auth, the common names of client certificates are user names.
 type TLSFiles struct {
 	Authority *servertest.Authority
 	// Args are the server's flags --cert-file and --key-file; CAFile is for --trusted-ca-file.
@@ -18,7 +18,8 @@ type TLSFiles struct {
 	Dir string
 }
 
-// NewTLSFiles creates an authority and a server certificate. The files are removed when the test ends.
+// NewTLSFiles creates an authority and a server certificate. The files are removed when the test
+// ends.
 //
 //	s := harness.NewTLSFiles(t)
 //	server := harness.Start(t, harness.SubjectKind(), harness.Options{

@@ -9,7 +9,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// TestSecureServer starts a server with TLS and reaches it over gRPC and HTTP/2, with a certificate and without.
+// TestSecureServer starts a server with TLS and reaches it over gRPC and HTTP/2, with a certificate
+// and without.
 func TestSecureServer(t *testing.T) {
 	secure := NewTLSFiles(t)
 	s := Start(t, SubjectKind(), Options{

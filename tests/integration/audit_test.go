@@ -74,8 +74,9 @@ func (l *writeLog) addWrite(t *testing.T, user, method string, header *pb.Respon
 	l.all = append(l.all, acknowledged{method, user, header.GetRevision(), about})
 }
 
-// TestAuditLogIsComplete has clients write in every way, over both transports and both policies. Each write that was
-// acknowledged has a line with its revision as soon as it is (block) or when the member has stopped (drop), and no line tells a secret.
+// TestAuditLogIsComplete has clients write in every way, over both transports and both policies.
+// Each write that was acknowledged has a line with its revision as soon as it is (block) or when
+// the member has stopped (drop), and no line tells a secret.
 func TestAuditLogIsComplete(t *testing.T) {
 	for _, transport := range []string{"dolmen", "grpc-go"} {
 		for _, policy := range []string{"block", "drop"} {
@@ -84,12 +85,20 @@ func TestAuditLogIsComplete(t *testing.T) {
 				secure := harness.NewTLSFiles(t)
 				server := harness.Start(t, harness.Dolmen, harness.Options{
 					NoFsync: true, TLS: secure.Authority.ClientConfig(secure.Authority.Issue("machine", nil)),
-					Args: append(secure.ArgsWithClients(), "--grpc-transport="+transport, "--audit-log="+path, "--audit-policy="+policy,
+					Args: append(secure.ArgsWithClients(), "--grpc-transport="+transport, "--audit-log="+path,
+						"--audit-policy="+policy,
 						"--audit-level=write", "--audit-rules=read/=all,quiet/=none", "--bcrypt-cost=4"),
 				})
 				connect := func(user string) *clientv3.Client {
-					c, err := clientv3.New(clientv3.Config{Context: testContext(t), Endpoints: []string{server.URL()}, Username: user,
-						Password: password(user), TLS: secure.Authority.ClientConfig(secure.Authority.Issue("machine", nil)), Logger: zap.NewNop()})
+					c, err := clientv3.New(clientv3.Config{
+						Context:   testContext(t),
+						Endpoints: []string{server.URL()},
+						Username:  user,
+						Password:  password(user),
+						TLS: secure.Authority.ClientConfig(secure.Authority.Issue("machine",
+							nil)),
+						Logger: zap.NewNop(),
+					})
 					must(t, err)
 					t.Cleanup(func() { c.Close() })
 					return c
@@ -125,15 +134,18 @@ func password(user string) string {
 	return auditPassword + user
 }
 
-// writeUsers adds root and a user for each client, which may write all keys of the test, and turns authentication on.
+// writeUsers adds root and a user for each client, which may write all keys of the test, and turns
+// authentication on.
 func writeUsers(t *testing.T, seen *writeLog, c *clientv3.Client) {
 	ctx := c.Ctx()
 	role, err := c.RoleAdd(ctx, "writer")
 	seen.addWrite(t, "", "Auth/RoleAdd", (*pb.AuthRoleAddResponse)(role).GetHeader(), err, "writer")
 	perm, err := c.RoleGrantPermission(ctx, "writer", "a", "z", clientv3.PermissionType(clientv3.PermReadWrite))
-	seen.addWrite(t, "", "Auth/RoleGrantPermission", (*pb.AuthRoleGrantPermissionResponse)(perm).GetHeader(), err, "writer", "a", "z")
+	seen.addWrite(t, "", "Auth/RoleGrantPermission", (*pb.AuthRoleGrantPermissionResponse)(perm).GetHeader(), err,
+		"writer", "a", "z")
 	perm, err = c.RoleGrantPermission(ctx, "writer", "quiet/1", "", clientv3.PermissionType(clientv3.PermRead))
-	seen.addWrite(t, "", "Auth/RoleGrantPermission", (*pb.AuthRoleGrantPermissionResponse)(perm).GetHeader(), err, "writer", "quiet/1")
+	seen.addWrite(t, "", "Auth/RoleGrantPermission", (*pb.AuthRoleGrantPermissionResponse)(perm).GetHeader(), err,
+		"writer", "quiet/1")
 	users := []string{"root"}
 	for n := range auditClients {
 		users = append(users, fmt.Sprintf("user-%d", n))
@@ -142,7 +154,8 @@ func writeUsers(t *testing.T, seen *writeLog, c *clientv3.Client) {
 		add, err := c.UserAdd(ctx, user, auditPassword)
 		seen.addWrite(t, "", "Auth/UserAdd", (*pb.AuthUserAddResponse)(add).GetHeader(), err, user)
 		change, err := c.UserChangePassword(ctx, user, password(user))
-		seen.addWrite(t, "", "Auth/UserChangePassword", (*pb.AuthUserChangePasswordResponse)(change).GetHeader(), err, user)
+		seen.addWrite(t, "", "Auth/UserChangePassword", (*pb.AuthUserChangePasswordResponse)(change).GetHeader(), err,
+			user)
 		role := "writer"
 		if user == "root" {
 			role = "root"
@@ -168,11 +181,14 @@ func writeAll(t *testing.T, seen *writeLog, c *clientv3.Client, user string) {
 		seen.addWrite(t, user, "Lease/LeaseGrant", lease.ResponseHeader, nil, id)
 		put, err := c.Put(ctx, key, auditValue, clientv3.WithLease(lease.ID))
 		seen.addWrite(t, user, "KV/Put", (*pb.PutResponse)(put).GetHeader(), err, key, id)
-		one, err := c.Txn(ctx).If(clientv3.Compare(clientv3.Value(key), "=", auditValue)).Then(clientv3.OpPut(key, auditValue)).Commit()
+		one, err := c.Txn(ctx).If(clientv3.Compare(clientv3.Value(key), "=", auditValue)).
+			Then(clientv3.OpPut(key, auditValue)).Commit()
 		seen.addWrite(t, user, "KV/Txn", (*pb.TxnResponse)(one).GetHeader(), err, key)
 		many, err := c.Txn(ctx).Then(clientv3.OpPut(key+"/1", auditValue), clientv3.OpDelete(key+"/2"),
-			clientv3.OpTxn(nil, []clientv3.Op{clientv3.OpPut(key+"/3", auditValue)}, nil)).Else(clientv3.OpPut(key+"/4", auditValue)).Commit()
-		seen.addWrite(t, user, "KV/Txn", (*pb.TxnResponse)(many).GetHeader(), err, key+"/1", key+"/2", key+"/3", key+"/4")
+			clientv3.OpTxn(nil, []clientv3.Op{clientv3.OpPut(key+"/3", auditValue)}, nil)).
+			Else(clientv3.OpPut(key+"/4", auditValue)).Commit()
+		seen.addWrite(t, user, "KV/Txn", (*pb.TxnResponse)(many).GetHeader(), err, key+"/1", key+"/2",
+			key+"/3", key+"/4")
 		del, err := c.Delete(ctx, key+"/", clientv3.WithPrefix(), clientv3.WithPrevKV())
 		seen.addWrite(t, user, "KV/DeleteRange", (*pb.DeleteRangeResponse)(del).GetHeader(), err, key+"/", key+"0")
 		del, err = c.Delete(ctx, key)

@@ -33,7 +33,8 @@ var auditFaultRounds = flag.Int("audit-rounds", 3, "rounds of kills and full dis
 type auditDisk struct {
 	t   *testing.T
 	dir string
-	// canFill is false if the system gives a process no mounts of its own. dir is then an ordinary one.
+	// canFill is false if the system gives a process no mounts of its own. dir is then an ordinary
+	// one.
 	canFill bool
 }
 
@@ -211,7 +212,8 @@ func TestAuditUnderFaults(t *testing.T) {
 	require.Zero(t, len(load.acked), "acknowledged writes have no line")
 }
 
-// TestNoExportWithoutAuditLine: no byte of a snapshot leaves while the disk of the audit log is full.
+// TestNoExportWithoutAuditLine: no byte of a snapshot leaves while the disk of the audit log is
+// full.
 func TestNoExportWithoutAuditLine(t *testing.T) {
 	t.Parallel()
 	disk := newAuditDisk(t)
@@ -244,7 +246,8 @@ func TestNoExportWithoutAuditLine(t *testing.T) {
 	require.Regexp(t, `Maintenance/Snapshot".*"begins":true`, string(content))
 }
 
-// TestRefusedRequestsKeepAuditLines: callers without a login cannot rotate the lines of others away.
+// TestRefusedRequestsKeepAuditLines: callers without a login cannot rotate the lines of others
+// away.
 func TestRefusedRequestsKeepAuditLines(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()

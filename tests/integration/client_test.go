@@ -29,14 +29,18 @@ func newClient(t *testing.T, endpoint string) (*clientv3.Client, context.Context
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), testDeadline)
 	t.Cleanup(cancel)
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, DialTimeout: 5 * time.Second, Logger: zap.NewNop()})
+	c, err := clientv3.New(clientv3.Config{
+		Endpoints:   []string{endpoint},
+		DialTimeout: 5 * time.Second,
+		Logger:      zap.NewNop(),
+	})
 	must(t, err)
 	t.Cleanup(func() { c.Close() })
 	return c, ctx
 }
 
-// start starts a server and returns its endpoint: ours inside this process, where the race detector sees
-// both sides, another's as a process.
+// start starts a server and returns its endpoint: ours inside this process, where the race detector
+// sees both sides, another's as a process.
 func start(t *testing.T) string {
 	t.Helper()
 	if harness.SubjectKind() != harness.Dolmen {
@@ -81,7 +85,8 @@ func newSession(t *testing.T, c *clientv3.Client) *concurrency.Session {
 	return s
 }
 
-// TestMutex: increments under a lock from several sessions lose nothing, and TryLock fails while another holds it.
+// TestMutex: increments under a lock from several sessions lose nothing, and TryLock fails while
+// another holds it.
 func TestMutex(t *testing.T) {
 	t.Parallel()
 	c, ctx := newClient(t, start(t))
@@ -129,7 +134,8 @@ func TestMutex(t *testing.T) {
 	must(t, waiting.Lock(ctx))
 }
 
-// TestElection: the next candidate leads when the first resigns, and an observer sees both and a proclamation.
+// TestElection: the next candidate leads when the first resigns, and an observer sees both and a
+// proclamation.
 func TestElection(t *testing.T) {
 	t.Parallel()
 	c, ctx := newClient(t, start(t))
@@ -191,7 +197,9 @@ func TestSTM(t *testing.T) {
 		_, err := c.Put(ctx, account(i), "100")
 		must(t, err)
 	}
-	for _, level := range []concurrency.Isolation{concurrency.SerializableSnapshot, concurrency.Serializable, concurrency.RepeatableReads} {
+	for _, level := range []concurrency.Isolation{
+		concurrency.SerializableSnapshot, concurrency.Serializable, concurrency.RepeatableReads,
+	} {
 		var wg sync.WaitGroup
 		for m := range movers {
 			wg.Go(func() {
@@ -248,7 +256,8 @@ func TestLeasing(t *testing.T) {
 			}
 		}
 	}
-	resp, err := cached.Txn(ctx).If(clientv3.Compare(clientv3.Value("k"), "=", "4")).Then(clientv3.OpPut("k", "5"), clientv3.OpGet("k")).Commit()
+	resp, err := cached.Txn(ctx).If(clientv3.Compare(clientv3.Value("k"), "=", "4")).Then(clientv3.OpPut("k", "5"),
+		clientv3.OpGet("k")).Commit()
 	must(t, err)
 	if !resp.Succeeded {
 		t.Error("transaction over a leased key failed")
@@ -301,7 +310,8 @@ func TestMirror(t *testing.T) {
 	}
 }
 
-// TestNamespace: reads, writes, watches and leases under a prefix see nothing else and show no prefix.
+// TestNamespace: reads, writes, watches and leases under a prefix see nothing else and show no
+// prefix.
 func TestNamespace(t *testing.T) {
 	t.Parallel()
 	c, ctx := newClient(t, start(t))
@@ -349,7 +359,8 @@ func TestOrdering(t *testing.T) {
 	}
 }
 
-// TestClientWatchResumes: a client follows the server to another address and reads the history it missed.
+// TestClientWatchResumes: a client follows the server to another address and reads the history it
+// missed.
 func TestClientWatchResumes(t *testing.T) {
 	t.Parallel()
 	s := startProcess(t)

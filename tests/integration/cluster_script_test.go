@@ -41,7 +41,8 @@ func TestClusterScript(t *testing.T) {
 		ended := make(chan error, 1)
 		go func() { ended <- cmd.Wait() }()
 		t.Cleanup(func() { _ = cmd.Process.Signal(syscall.SIGTERM) }) // it may have ended
-		require.Eventually(t, func() bool { return strings.Contains(said(), "Ctrl-C stops all members") }, memberPatience, 50*time.Millisecond)
+		require.Eventually(t, func() bool { return strings.Contains(said(), "Ctrl-C stops all members") },
+			memberPatience, 50*time.Millisecond)
 		require.Equal(t, 3, strings.Count(said(), ": serves clients at http://127.0.0.1:"))
 		require.NoError(t, cmd.Process.Signal(syscall.SIGINT))
 		require.NoError(t, <-ended)

@@ -31,7 +31,8 @@ type consoleUser struct {
 	base      string
 }
 
-// send requests a page, or sends a form, and returns the status and the page. Of a stream of events it returns the first one.
+// send requests a page, or sends a form, and returns the status and the page. Of a stream of events
+// it returns the first one.
 func (u *consoleUser) send(address, form string) (int, string) {
 	method := http.MethodGet
 	if form != "" {
@@ -53,7 +54,8 @@ func (u *consoleUser) send(address, form string) (int, string) {
 	return res.StatusCode, string(page)
 }
 
-// act is send. It requires that the audit log gets a line with the method, and that all new lines name alice.
+// act is send. It requires that the audit log gets a line with the method, and that all new lines
+// name alice.
 func (u *consoleUser) act(address, form, method string) (status int, page string) {
 	before, err := os.ReadFile(u.auditPath)
 	require.NoError(u.t, err)
@@ -64,7 +66,8 @@ func (u *consoleUser) act(address, form, method string) (status int, page string
 	for text := range strings.Lines(string(after[len(before):])) {
 		var line auditedLine
 		require.NoError(u.t, json.Unmarshal([]byte(text), &line))
-		isLogin := strings.HasSuffix(line.Method, "/Authenticate") && line.mentions("alice") // its user is not known before it has succeeded
+		// its user is not known before it has succeeded
+		isLogin := strings.HasSuffix(line.Method, "/Authenticate") && line.mentions("alice")
 		require.True(u.t, line.User == "alice" || isLogin, "%s: %s", address, text)
 		require.Contains(u.t, line.Address, "127.0.0.1:")
 		methods = append(methods, filepath.Base(line.Method))
@@ -77,7 +80,8 @@ func (u *consoleUser) act(address, form, method string) (status int, page string
 func (u *consoleUser) mayRun(args ...string) bool {
 	etcdctl, err := harness.EtcdctlPath()
 	require.NoError(u.t, err)
-	out, err := exec.CommandContext(u.t.Context(), etcdctl, append(args, "--endpoints="+u.member.Endpoint(), "--user=alice:secret")...).CombinedOutput()
+	out, err := exec.CommandContext(u.t.Context(), etcdctl,
+		append(args, "--endpoints="+u.member.Endpoint(), "--user=alice:secret")...).CombinedOutput()
 	if err != nil {
 		require.Contains(u.t, string(out), "permission denied")
 	}
@@ -103,7 +107,8 @@ func runConsole(t *testing.T, endpoint string) *url.URL {
 	return address
 }
 
-// prepareAlice writes a key for each kind of permission, and turns authentication on. The key that alice may not use has the lease 7.
+// prepareAlice writes a key for each kind of permission, and turns authentication on. The key that
+// alice may not use has the lease 7.
 func prepareAlice(t *testing.T, member *harness.Server) (root *clientv3.Client) {
 	do := func(_ any, err error) { require.NoError(t, err) }
 	ctx := t.Context()
@@ -124,13 +129,18 @@ func prepareAlice(t *testing.T, member *harness.Server) (root *clientv3.Client) 
 		do(c.UserGrantRole(ctx, name, name))
 	}
 	do(c.AuthEnable(ctx))
-	root, err = clientv3.New(clientv3.Config{Endpoints: []string{member.Endpoint()}, Username: "root", Password: "secret"})
+	root, err = clientv3.New(clientv3.Config{
+		Endpoints: []string{member.Endpoint()},
+		Username:  "root",
+		Password:  "secret",
+	})
 	require.NoError(t, err)
 	t.Cleanup(func() { root.Close() })
 	return root
 }
 
-// TestConsoleRights: each action of a console is in the audit log under the signed-in user. The user sees and changes no more than with etcdctl.
+// TestConsoleRights: each action of a console is in the audit log under the signed-in user. The
+// user sees and changes no more than with etcdctl.
 func TestConsoleRights(t *testing.T) {
 	t.Parallel()
 	for _, way := range []string{"member", "command"} {
@@ -139,7 +149,8 @@ func TestConsoleRights(t *testing.T) {
 			require.NoError(t, err)
 			u := &consoleUser{t: t, client: &http.Client{Jar: jar}, auditPath: filepath.Join(t.TempDir(), "audit")}
 			u.member = harness.Start(t, harness.Dolmen, harness.Options{NoFsync: true, Args: []string{
-				"--console=write", "--bcrypt-cost=4", "--audit-level=all", "--audit-policy=block", "--audit-log=" + u.auditPath,
+				"--console=write", "--bcrypt-cost=4", "--audit-level=all", "--audit-policy=block",
+				"--audit-log=" + u.auditPath,
 			}})
 			root := prepareAlice(t, u.member)
 			u.base = u.member.URL() + "/console/"
@@ -186,7 +197,8 @@ func (u *consoleUser) checkLists() {
 	}
 }
 
-// checkKey reads, writes and restores the key below a prefix. The console shows the difference before it writes, so it needs both permissions for that.
+// checkKey reads, writes and restores the key below a prefix. The console shows the difference
+// before it writes, so it needs both permissions for that.
 func (u *consoleUser) checkKey(root *clientv3.Client, prefix string) {
 	key, value := prefix+"key", "value of "+prefix
 	read := func() (string, int64) {
@@ -198,7 +210,8 @@ func (u *consoleUser) checkKey(root *clientv3.Client, prefix string) {
 	require.Equal(u.t, slices.Contains([]string{"/own/", "/read/"}, prefix), mayRead)
 	for _, name := range []string{"key", "versions", "edit"} {
 		_, page := u.act(name+"?key="+key, "", "Range")
-		require.Equal(u.t, mayRead && (mayWrite || name != "edit"), strings.Contains(page, value), "%s of %s", name, key)
+		require.Equal(u.t, mayRead && (mayWrite || name != "edit"), strings.Contains(page, value),
+			"%s of %s", name, key)
 	}
 	method := "Range"
 	if mayRead {

@@ -26,12 +26,13 @@ import (
 
 var copies = flag.Int("copies", 4, "how many copies of a running member's data directory are made for each engine")
 
-// copiesOfAServer is after how many copies the test goes on with a new member: its directory keeps all files for minutes, and each copy
-// takes longer.
+// copiesOfAServer is after how many copies the test goes on with a new member: its directory keeps
+// all files for minutes, and each copy takes longer.
 const copiesOfAServer = 5
 
-// TestCopyWhileRunning copies the data directory of a member under load, as "kubeadm upgrade" does, and starts a member on each copy.
-// It must have every write that was acknowledged before the copy began, and of the later ones a prefix.
+// TestCopyWhileRunning copies the data directory of a member under load, as "kubeadm upgrade" does,
+// and starts a member on each copy. It must have every write that was acknowledged before the copy
+// began, and of the later ones a prefix.
 func TestCopyWhileRunning(t *testing.T) {
 	for _, engine := range harness.Engines() {
 		t.Run(engine, func(t *testing.T) {
@@ -46,7 +47,8 @@ func TestCopyWhileRunning(t *testing.T) {
 }
 
 func copyRunning(t *testing.T, rng *rand.Rand, engine string, from, to int) {
-	// Few entries between flushes, so that tables, checkpoints and segments come and go while they are copied.
+	// Few entries between flushes, so that tables, checkpoints and segments come and go while they
+	// are copied.
 	server := harness.Start(t, harness.Dolmen, harness.Options{Engine: engine, Args: []string{"--snapshot-count=200"}})
 	l := startCopyLoad(t, server)
 	defer l.stop()
@@ -75,8 +77,8 @@ const (
 	leaseEvery   = 100
 )
 
-// copyLoad is writers that put numbers, each in its own order, unless they are paused. Key n%copyKeys of a writer has the newest number n,
-// and one more key has it in its name.
+// copyLoad is writers that put numbers, each in its own order, unless they are paused. Key
+// n%copyKeys of a writer has the newest number n, and one more key has it in its name.
 type copyLoad struct {
 	paused  sync.RWMutex // a writer holds it for reading during a write
 	pausing bool         // the test holds it
@@ -127,14 +129,17 @@ type copyWriter struct {
 	number int
 }
 
-// write puts a number, removes the key that was named after the one before, and now and then compacts, or makes a key that expires.
+// write puts a number, removes the key that was named after the one before, and now and then
+// compacts, or makes a key that expires.
 func (w copyWriter) write(ctx context.Context, n int64) error {
 	put := func(key, value []byte) *pb.RequestOp {
 		return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key, Value: value}}}
 	}
 	resp, err := w.kv.Txn(ctx, &pb.TxnRequest{Success: []*pb.RequestOp{
 		put(copyKey(w.number, n), copyContent(n)),
-		{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: newestKey(w.number, n-1)}}},
+		{Request: &pb.RequestOp_RequestDeleteRange{
+			RequestDeleteRange: &pb.DeleteRangeRequest{Key: newestKey(w.number, n-1)},
+		}},
 		put(newestKey(w.number, n), nil),
 	}})
 	if err != nil {
@@ -216,7 +221,8 @@ func checkCopy(t *testing.T, engine, dir string, before [copyWriters]int64, name
 	kv := pb.NewKVClient(conn)
 	for i, acked := range before {
 		prefix := fmt.Sprintf("newest/%d/", i)
-		resp, err := kv.Range(t.Context(), &pb.RangeRequest{Key: []byte(prefix), RangeEnd: fmt.Appendf(nil, "newest/%d0", i)})
+		resp, err := kv.Range(t.Context(),
+			&pb.RangeRequest{Key: []byte(prefix), RangeEnd: fmt.Appendf(nil, "newest/%d0", i)})
 		require.NoError(t, err, name)
 		require.Len(t, resp.Kvs, 1, "%s: writer %d: the newest number replaces the one before", name, i)
 		newest, err := strconv.ParseInt(strings.TrimPrefix(string(resp.Kvs[0].Key), prefix), 10, 64)
@@ -226,7 +232,8 @@ func checkCopy(t *testing.T, engine, dir string, before [copyWriters]int64, name
 			resp, err := kv.Range(t.Context(), &pb.RangeRequest{Key: copyKey(i, n)})
 			require.NoError(t, err, name)
 			require.Len(t, resp.Kvs, 1, name)
-			require.True(t, bytes.Equal(copyContent(n), resp.Kvs[0].Value), "%s: writer %d, whose newest number is %d: number %d", name, i, newest, n)
+			require.True(t, bytes.Equal(copyContent(n), resp.Kvs[0].Value),
+				"%s: writer %d, whose newest number is %d: number %d", name, i, newest, n)
 		}
 	}
 	_, err := kv.Put(t.Context(), &pb.PutRequest{Key: []byte("after"), Value: []byte("copy")})
@@ -249,12 +256,16 @@ var copyWays = []struct {
 			c.rng.Shuffle(len(names), func(i, j int) { names[i], names[j] = names[j], names[i] })
 		})
 	}},
-	{"reversed, slowly", func(c copier, from, to string) error { return c.directory(from, to, slices.Reverse[[]os.DirEntry]) }},
-	{"in order, slowly", func(c copier, from, to string) error { return c.directory(from, to, func([]os.DirEntry) {}) }},
+	{"reversed, slowly", func(c copier, from, to string) error {
+		return c.directory(from, to, slices.Reverse[[]os.DirEntry])
+	}},
+	{"in order, slowly", func(c copier, from, to string) error {
+		return c.directory(from, to, func([]os.DirEntry) {})
+	}},
 }
 
-// copier copies a directory as cp does: it lists each one, then copies one file after the other. Between them, and within large ones, it
-// waits for writes, so that the files change meanwhile.
+// copier copies a directory as cp does: it lists each one, then copies one file after the other.
+// Between them, and within large ones, it waits for writes, so that the files change meanwhile.
 type copier struct {
 	rng  *rand.Rand
 	load *copyLoad

@@ -21,7 +21,8 @@ import (
 // commandDeadline bounds one etcdctl command.
 const commandDeadline = 30 * time.Second
 
-// ctl runs etcdctl or "dolmen ctl" against one server. It keeps the output and masks the values that differ between runs.
+// ctl runs etcdctl or "dolmen ctl" against one server. It keeps the output and masks the values
+// that differ between runs.
 type ctl struct {
 	t        *testing.T
 	server   *harness.Server
@@ -100,7 +101,8 @@ func (c *ctl) run(stdin, command string) {
 	}
 }
 
-// grant grants a lease and names it $LEASE. It uses the simple format, the only one with the ID in the form that etcdctl accepts.
+// grant grants a lease and names it $LEASE. It uses the simple format, the only one with the ID in
+// the form that etcdctl accepts.
 func (c *ctl) grant() {
 	c.t.Helper()
 	format := c.format
@@ -109,7 +111,8 @@ func (c *ctl) grant() {
 	c.format = format
 }
 
-// nameLease makes $LEASE stand for an id, in hexadecimal as etcdctl takes it, and masks it in both notations.
+// nameLease makes $LEASE stand for an id, in hexadecimal as etcdctl takes it, and masks it in both
+// notations.
 func (c *ctl) nameLease(hex string) {
 	c.vars["$LEASE"] = hex
 	id, err := strconv.ParseInt(hex, 16, 64)
@@ -205,8 +208,9 @@ func (p *process) end() {
 	_ = p.cmd.Wait() // it was killed
 }
 
-// compareCtl runs the same commands with etcdctl against etcd and the subject, and with our own program against the
-// subject, and compares what was printed. Our program is called as "dolmen ctl", and for JSON as "etcdctl".
+// compareCtl runs the same commands with etcdctl against etcd and the subject, and with our own
+// program against the subject, and compares what was printed. Our program is called as "dolmen
+// ctl", and for JSON as "etcdctl".
 func compareCtl(t *testing.T, format string, body func(*ctl)) {
 	t.Helper()
 	var want []string

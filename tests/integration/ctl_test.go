@@ -19,17 +19,23 @@ func TestCtlKeys(t *testing.T) {
 
 func useKeys(c *ctl) {
 	c.grant()
-	// The range of --keys-only has no key with a lease, because etcd 3.7 leaves it out of such answers.
+	// The range of --keys-only has no key with a lease, because etcd 3.7 leaves it out of such
+	// answers.
 	for _, command := range []string{
 		`put a 1`, `put b 3`, `put c 2`, `put a 4 --prev-kv`, `put bb x --lease=$LEASE`, `put bb --ignore-value`,
-		`put bb y --ignore-lease --prev-kv`, `put "" x`, `put nokey --ignore-value`, `put k v --lease=1234`, `put onlykey`,
+		`put bb y --ignore-lease --prev-kv`, `put "" x`, `put nokey --ignore-value`, `put k v --lease=1234`,
+		`put onlykey`,
 		`get a`, `get none`, `get a c`, `get b --prefix`, `get "" --prefix`, `get b --from-key`, `get "" --from-key`,
 		`get a --consistency=s`, `get a --consistency=x`, `get a z --count-only`, `get a bb --keys-only`,
-		`get a z --limit=2`, `get a z --limit=2 --stream`, `get a z --stream`, `get a --rev=2`, `get a --rev=3`, `get a --rev=99`,
-		`get a z --order=DESCEND`, `get a z --order=ASCEND --sort-by=VALUE`, `get a z --sort-by=CREATE`, `get a z --sort-by=MODIFY`,
-		`get a z --sort-by=VERSION --order=DESCEND`, `get a z --sort-by=KEY`, `get a z --sort-by=NONSENSE`, `get a z --order=NONSENSE`,
+		`get a z --limit=2`, `get a z --limit=2 --stream`, `get a z --stream`, `get a --rev=2`, `get a --rev=3`,
+		`get a --rev=99`,
+		`get a z --order=DESCEND`, `get a z --order=ASCEND --sort-by=VALUE`, `get a z --sort-by=CREATE`,
+		`get a z --sort-by=MODIFY`,
+		`get a z --sort-by=VERSION --order=DESCEND`, `get a z --sort-by=KEY`, `get a z --sort-by=NONSENSE`,
+		`get a z --order=NONSENSE`,
 		`get a z --min-mod-rev=4`, `get a z --max-mod-rev=4`, `get a z --min-create-rev=3 --max-create-rev=4`,
-		`get a z --print-value-only`, `get a z --stream --sort-by=VALUE --order=DESCEND`, `get a --prefix --from-key`, `get`,
+		`get a z --print-value-only`, `get a z --stream --sort-by=VALUE --order=DESCEND`,
+		`get a --prefix --from-key`, `get`,
 	} {
 		c.run("", command)
 	}
@@ -37,7 +43,8 @@ func useKeys(c *ctl) {
 	c.run("version(\"none\") = \"0\"\nmod(\"a\") > \"1\"\ncreate(\"a\") < \"9\"\n\nget a\n\nget b\n\n", "txn")
 	c.run("\nput d 1\nput d 2\n\n\n", "txn")
 	for _, command := range []string{
-		`del a --prev-kv`, `del none`, `del b --prefix --prev-kv`, `put x 1`, `put y 1`, `del x z`, `put x 1`, `del x --from-key`,
+		`del a --prev-kv`, `del none`, `del b --prefix --prev-kv`, `put x 1`, `put y 1`, `del x z`, `put x 1`,
+		`del x --from-key`,
 		`compaction 5`, `compaction 5`, `compaction 999`, `compaction 6 --physical`, `compaction nonsense`,
 		`get a --rev=3`, `get a --rev=6`, `get "" --prefix`, `del "" --prefix`,
 	} {
@@ -60,8 +67,10 @@ func useLeases(c *ctl) {
 	c.grant()
 	for _, command := range []string{
 		`put k v --lease=$LEASE`, `lease timetolive $LEASE`, `lease timetolive $LEASE --keys`, `lease list`,
-		`lease keep-alive --once $LEASE`, `lease revoke $LEASE`, `lease revoke $LEASE`, `lease timetolive $LEASE`, `get k`,
-		`lease keep-alive --once $LEASE`, `lease grant nonsense`, `lease grant 9000000001`, `lease timetolive xyz`, `lease list`,
+		`lease keep-alive --once $LEASE`, `lease revoke $LEASE`, `lease revoke $LEASE`,
+		`lease timetolive $LEASE`, `get k`,
+		`lease keep-alive --once $LEASE`, `lease grant nonsense`, `lease grant 9000000001`,
+		`lease timetolive xyz`, `lease list`,
 	} {
 		c.run("", command)
 	}
@@ -85,7 +94,8 @@ func TestCtlMember(t *testing.T) {
 	})
 }
 
-// awaitStorageVersion waits for what a member tells its cluster in the background after it is ready.
+// awaitStorageVersion waits for what a member tells its cluster in the background after it is
+// ready.
 func awaitStorageVersion(c *ctl) {
 	client, ctx := newClient(c.t, c.server.Endpoint())
 	poll := time.NewTicker(20 * time.Millisecond)
@@ -122,7 +132,8 @@ func useWatches(c *ctl, lines int) {
 	}
 }
 
-// watchSimple covers the interactive mode and previous values, whose lines are easy to count in this format.
+// watchSimple covers the interactive mode and previous values, whose lines are easy to count in
+// this format.
 func watchSimple(c *ctl) {
 	w := c.start(`watch a --rev=3 --prev-kv`)
 	w.expectLines(5 + 5) // type, old pair, new pair; a deletion has an empty new value

@@ -47,7 +47,8 @@ func TestChartFiles(t *testing.T) {
 	}
 }
 
-// directives are the settings of a unit. One that is given several times keeps the last, but Environment, which adds up.
+// directives are the settings of a unit. One that is given several times keeps the last, but
+// Environment, which adds up.
 func directives(t *testing.T, unit string) map[string]string {
 	t.Helper()
 	all := map[string]string{}
@@ -128,7 +129,8 @@ func (u *unit) awaitReady(log *os.File) {
 	require.Equal(u.t, "READY=1", string(message[:n]))
 }
 
-// urls are the flags for the addresses of a member alone, as variables or, written otherwise, in a file.
+// urls are the flags for the addresses of a member alone, as variables or, written otherwise, in a
+// file.
 func (u *unit) urls() map[string]string {
 	client, peer := u.address("http://127.0.0.1:2379"), u.address("http://127.0.0.1:2380")
 	return map[string]string{"listen-client-urls": client, "advertise-client-urls": client, "listen-peer-urls": peer,
@@ -165,7 +167,9 @@ func TestUnitWithSampleFile(t *testing.T) {
 	require.NoError(t, os.WriteFile(file, []byte(sample+"\nmax-txn-ops: 1000\n"), 0o600))
 	require.Equal(t, "/bin/kill -HUP $MAINPID", u.directives["ExecReload"])
 	require.NoError(t, cmd.Process.Signal(syscall.SIGHUP))
-	require.Eventually(t, func() bool { return strings.Contains(readText(t, log.Name()), "reloaded the configuration file") },
+	require.Eventually(t, func() bool {
+		return strings.Contains(readText(t, log.Name()), "reloaded the configuration file")
+	},
 		memberPatience, 20*time.Millisecond)
 }
 
@@ -176,13 +180,17 @@ func TestUnitGivesUp(t *testing.T) {
 	require.Equal(t, "on-failure", u.directives["Restart"])
 	// The data directory is one of a later version, which counts where the settings are good.
 	require.NoError(t, os.MkdirAll(filepath.Join(u.dir, "data", "member"), 0o700))
-	require.NoError(t, os.WriteFile(filepath.Join(u.dir, "data", "member", "FORMAT"), []byte(`{"product":"dolmen","format":99,"engine":"pebble"}`), 0o600))
-	for _, env := range []string{"", "DOLMEN_HEARTBEAT_INTERVAL=0", "DOLMEN_CONFIG_FILE=absent.yaml", "DOLMEN_STORAGE_ENGINE=granite",
-		"DOLMEN_LISTEN_CLIENT_URLS=nonsense"} {
+	require.NoError(t, os.WriteFile(filepath.Join(u.dir, "data", "member", "FORMAT"),
+		[]byte(`{"product":"dolmen","format":99,"engine":"pebble"}`), 0o600))
+	for _, env := range []string{
+		"", "DOLMEN_HEARTBEAT_INTERVAL=0", "DOLMEN_CONFIG_FILE=absent.yaml", "DOLMEN_STORAGE_ENGINE=granite",
+		"DOLMEN_LISTEN_CLIENT_URLS=nonsense",
+	} {
 		cmd, log := u.start(append(variables(u.urls()), env)...)
 		var exit *exec.ExitError
 		require.ErrorAs(t, cmd.Wait(), &exit, env)
-		require.Contains(t, strings.Fields(u.directives["RestartPreventExitStatus"]), strconv.Itoa(exit.ExitCode()), readText(t, log.Name()))
+		require.Contains(t, strings.Fields(u.directives["RestartPreventExitStatus"]), strconv.Itoa(exit.ExitCode()),
+			readText(t, log.Name()))
 	}
 }
 
@@ -200,7 +208,8 @@ func TestDockerfile(t *testing.T) {
 	last := map[string]string{} // the last of each instruction
 	for _, line := range commandLines(readText(t, deploy+"Dockerfile")) {
 		word, rest, _ := strings.Cut(line, " ")
-		require.Regexp(t, `^(FROM|WORKDIR|COPY|RUN|ARG|ENV|USER|VOLUME|EXPOSE|HEALTHCHECK|STOPSIGNAL|ENTRYPOINT|CMD)$`, word)
+		require.Regexp(t, `^(FROM|WORKDIR|COPY|RUN|ARG|ENV|USER|VOLUME|EXPOSE|HEALTHCHECK|STOPSIGNAL|ENTRYPOINT|CMD)$`,
+			word)
 		last[word] = rest
 	}
 	goVersion := regexp.MustCompile(`(?m)^go (\d+\.\d+)`).FindStringSubmatch(readText(t, "../../go.mod"))[1]
@@ -216,7 +225,8 @@ func TestDockerfile(t *testing.T) {
 	require.Contains(t, readText(t, deploy+"Dockerfile"), "tools/layout.sh image bin/static/dolmen /dolmen ")
 	require.Contains(t, instructions(t, "")["COPY"], "--from=build /dolmen /")
 	for _, name := range []string{"dolmen", "etcd"} { // a manifest may name either as its command
-		version, err := exec.CommandContext(t.Context(), filepath.Join(installedLayout(t, "image"), "usr/local/bin", name), "--version").Output()
+		version, err := exec.CommandContext(t.Context(),
+			filepath.Join(installedLayout(t, "image"), "usr/local/bin", name), "--version").Output()
 		require.NoError(t, err)
 		require.Contains(t, string(version), "Dolmen Version")
 	}

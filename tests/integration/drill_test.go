@@ -57,7 +57,8 @@ func awaitStatus(t *testing.T, member *harness.Server, isWanted func(*backupStat
 	return status
 }
 
-// TestDrill: one member restores the archive of its cluster by itself, and all members know the result.
+// TestDrill: one member restores the archive of its cluster by itself, and all members know the
+// result.
 func TestDrill(t *testing.T) {
 	cluster := harness.StartCluster(t, harness.SubjectKind(), 3, harness.ClusterOptions{Options: harness.Options{
 		Args: []string{"--backup-to=" + t.TempDir(), "--backup-verify-every=1m", "--memory-budget=2G"},
@@ -78,7 +79,8 @@ func TestDrill(t *testing.T) {
 	awaitStatus(t, asked, func(s *backupStatus) bool { return s.Archived != nil })
 	var put *pb.PutResponse
 	succeed(func() (err error) {
-		put, err = pb.NewKVClient(connection).Put(t.Context(), &pb.PutRequest{Key: []byte("k"), Value: []byte("v"), Lease: 7})
+		put, err = pb.NewKVClient(connection).Put(t.Context(),
+			&pb.PutRequest{Key: []byte("k"), Value: []byte("v"), Lease: 7})
 		return err
 	})
 	var full struct{ Revision int64 }
@@ -90,7 +92,9 @@ func TestDrill(t *testing.T) {
 	})
 	drills := 0
 	for _, m := range cluster.Members {
-		status := awaitStatus(t, m, func(s *backupStatus) bool { return s.Drill.Verified != nil && s.Drill.Skipped == "" })
+		status := awaitStatus(t, m, func(s *backupStatus) bool {
+			return s.Drill.Verified != nil && s.Drill.Skipped == ""
+		})
 		require.Empty(t, status.Drill.Failure+status.Drill.Skipped)
 		require.GreaterOrEqual(t, status.Drill.Verified.Revision, full.Revision)
 		drills += strings.Count(m.Log(), "a drill has restored the backup")

@@ -36,14 +36,18 @@ func putKey(t *testing.T, member *harness.Server) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), testDeadline)
 	defer cancel()
-	_, err := pb.NewKVClient(member.Dial()).Put(ctx, &pb.PutRequest{Key: []byte("a"), Value: []byte("b")}, grpc.WaitForReady(true))
+	_, err := pb.NewKVClient(member.Dial()).Put(ctx, &pb.PutRequest{Key: []byte("a"), Value: []byte("b")},
+		grpc.WaitForReady(true))
 	require.NoError(t, err)
 }
 
-// TestElectionOptions: a single member leads long before an election timeout has passed, and asks for no votes before its term if it is
-// told so.
+// TestElectionOptions: a single member leads long before an election timeout has passed, and asks
+// for no votes before its term if it is told so.
 func TestElectionOptions(t *testing.T) {
-	compareEffects(t, []string{"--initial-election-tick-advance=false", "--pre-vote=false", "--heartbeat-interval=200", "--election-timeout=1000"},
+	compareEffects(t, []string{
+		"--initial-election-tick-advance=false", "--pre-vote=false", "--heartbeat-interval=200",
+		"--election-timeout=1000",
+	},
 		func(t *testing.T, member *harness.Server) {
 			putKey(t, member)
 			require.Contains(t, member.Log(), "became candidate at term")
@@ -61,17 +65,19 @@ func TestElectionOptions(t *testing.T) {
 // TestSlowOptions: what takes longer than the limits is logged, and nothing else is.
 func TestSlowOptions(t *testing.T) {
 	for limit, logged := range map[string]bool{"1ns": true, "1h": false} {
-		compareEffects(t, []string{"--warning-apply-duration=" + limit, "--warning-unary-request-duration=" + limit}, func(t *testing.T, member *harness.Server) {
-			putKey(t, member)
-			member.Stop()
-			for _, line := range []string{"apply request took too long", "request stats"} {
-				require.Equal(t, logged, strings.Contains(member.Log(), line), "%s: %s", limit, line)
-			}
-		})
+		compareEffects(t, []string{"--warning-apply-duration=" + limit, "--warning-unary-request-duration=" + limit},
+			func(t *testing.T, member *harness.Server) {
+				putKey(t, member)
+				member.Stop()
+				for _, line := range []string{"apply request took too long", "request stats"} {
+					require.Equal(t, logged, strings.Contains(member.Log(), line), "%s: %s", limit, line)
+				}
+			})
 	}
 }
 
-// TestMonitoringOptions asks for profiles and for histograms, over a generated certificate of the given age.
+// TestMonitoringOptions asks for profiles and for histograms, over a generated certificate of the
+// given age.
 func TestMonitoringOptions(t *testing.T) {
 	for _, kind := range []harness.Kind{harness.Etcd, harness.Dolmen} {
 		for _, on := range []bool{true, false} {
@@ -79,7 +85,8 @@ func TestMonitoringOptions(t *testing.T) {
 			if on {
 				args, years = append(args, "--self-signed-cert-validity=3", "--enable-pprof", "--metrics=extensive"), 3
 			}
-			member := harness.Start(t, kind, harness.Options{NoFsync: true, Args: args, TLS: &tls.Config{InsecureSkipVerify: true}})
+			member := harness.Start(t, kind,
+				harness.Options{NoFsync: true, Args: args, TLS: &tls.Config{InsecureSkipVerify: true}})
 			putKey(t, member)
 			get := func(path string) (status int, cert *x509.Certificate, body string) {
 				resp, err := member.HTTPClient().Get(member.URL() + path)
@@ -100,29 +107,30 @@ func TestMonitoringOptions(t *testing.T) {
 
 // TestKeepAliveOptions: a client that answers no ping loses its connection.
 func TestKeepAliveOptions(t *testing.T) {
-	compareEffects(t, []string{"--grpc-keepalive-interval=1s", "--grpc-keepalive-timeout=1s"}, func(t *testing.T, member *harness.Server) {
-		conn, err := net.Dial("tcp", member.Endpoint())
-		require.NoError(t, err)
-		defer conn.Close()
-		require.NoError(t, conn.SetDeadline(time.Now().Add(testDeadline)))
-		// The preface of HTTP/2 and empty settings, which are a frame of type 4.
-		_, err = io.WriteString(conn, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00")
-		require.NoError(t, err)
-		const ping = 6
-		pings := 0
-		for header := make([]byte, 9); ; {
-			if _, err = io.ReadFull(conn, header); err != nil {
-				break
-			}
-			if header[3] == ping {
-				pings++
-			}
-			_, err = io.CopyN(io.Discard, conn, int64(binary.BigEndian.Uint32(header)>>8))
+	compareEffects(t, []string{"--grpc-keepalive-interval=1s", "--grpc-keepalive-timeout=1s"},
+		func(t *testing.T, member *harness.Server) {
+			conn, err := net.Dial("tcp", member.Endpoint())
 			require.NoError(t, err)
-		}
-		require.NotErrorIs(t, err, os.ErrDeadlineExceeded, "the connection stays open")
-		require.Positive(t, pings)
-	})
+			defer conn.Close()
+			require.NoError(t, conn.SetDeadline(time.Now().Add(testDeadline)))
+			// The preface of HTTP/2 and empty settings, which are a frame of type 4.
+			_, err = io.WriteString(conn, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00")
+			require.NoError(t, err)
+			const ping = 6
+			pings := 0
+			for header := make([]byte, 9); ; {
+				if _, err = io.ReadFull(conn, header); err != nil {
+					break
+				}
+				if header[3] == ping {
+					pings++
+				}
+				_, err = io.CopyN(io.Discard, conn, int64(binary.BigEndian.Uint32(header)>>8))
+				require.NoError(t, err)
+			}
+			require.NotErrorIs(t, err, os.ErrDeadlineExceeded, "the connection stays open")
+			require.Positive(t, pings)
+		})
 }
 
 // collector takes what members export, whatever it is.
@@ -160,9 +168,11 @@ func TestTracingOptions(t *testing.T) {
 	server := grpc.NewServer(grpc.ForceServerCodec(rawCodec{}), grpc.UnknownServiceHandler(c.take))
 	go server.Serve(listener)
 	defer server.Stop()
-	compareEffects(t, []string{"--enable-distributed-tracing", "--distributed-tracing-address=" + listener.Addr().String(),
+	compareEffects(t, []string{
+		"--enable-distributed-tracing", "--distributed-tracing-address=" + listener.Addr().String(),
 		"--distributed-tracing-service-name=a-service", "--distributed-tracing-instance-id=an-instance",
-		"--distributed-tracing-sampling-rate=1000000"}, func(t *testing.T, member *harness.Server) {
+		"--distributed-tracing-sampling-rate=1000000",
+	}, func(t *testing.T, member *harness.Server) {
 		putKey(t, member)
 		member.Stop()
 		c.Lock()
@@ -177,7 +187,8 @@ func TestTracingOptions(t *testing.T) {
 // TestStartLines: the lines of a start that tools for etcd wait for.
 func TestStartLines(t *testing.T) {
 	for _, kind := range []harness.Kind{harness.Etcd, harness.Dolmen} {
-		log := harness.Start(t, kind, harness.Options{NoFsync: true, Args: []string{"--bootstrap-defrag-threshold-megabytes=1000"}}).Log()
+		log := harness.Start(t, kind,
+			harness.Options{NoFsync: true, Args: []string{"--bootstrap-defrag-threshold-megabytes=1000"}}).Log()
 		require.Contains(t, log, `"msg":"Skipping defragmentation"`, kind)
 		require.Contains(t, log, `"bootstrap-defrag-threshold-bytes":1048576000`, kind)
 		if kind == harness.Dolmen {

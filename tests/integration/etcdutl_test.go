@@ -33,7 +33,8 @@ type ended struct {
 }
 
 // etcdutlLog are lines of etcdutl's log, and what follows a line that has a stack.
-var etcdutlLog = regexp.MustCompile(`(?m)^\d{4}-\d\d-\d\dT.*\n(?:(?:go\.etcd\.io|github\.com|main|runtime)\S*\n\t.*\n)*`)
+var etcdutlLog = regexp.MustCompile(
+	`(?m)^\d{4}-\d\d-\d\dT.*\n(?:(?:go\.etcd\.io|github\.com|main|runtime)\S*\n\t.*\n)*`)
 
 func runUtil(t *testing.T, dir, program string, args ...string) ended {
 	t.Helper()
@@ -60,14 +61,20 @@ func TestEtcdutlExplainsAndRefuses(t *testing.T) {
 	t.Parallel()
 	u, dir := newUtils(t), t.TempDir()
 	for _, command := range []string{
-		"", "help", "--help", "version", "vers", "defrag --help", "hashkv --help", "migrate --help", "snapshot --help", "snapshot", "snapshot nonsense",
-		"snapshot restore --help", "snapshot status --help", "version --help", "completion --help", "completion bash", "completion zsh",
-		"completion fish", "completion powershell", "completion tcsh", "completion", "help snapshot status", "help nonsense",
-		"nonsense", "versionn", "version --nonsense", "defrag", "defrag --data-dir none", "hashkv", "hashkv none", "hashkv a b", "hashkv none --rev x",
+		"", "help", "--help", "version", "vers", "defrag --help", "hashkv --help", "migrate --help", "snapshot --help",
+		"snapshot", "snapshot nonsense",
+		"snapshot restore --help", "snapshot status --help", "version --help", "completion --help", "completion bash",
+		"completion zsh",
+		"completion fish", "completion powershell", "completion tcsh", "completion", "help snapshot status",
+		"help nonsense",
+		"nonsense", "versionn", "version --nonsense", "defrag", "defrag --data-dir none", "hashkv", "hashkv none",
+		"hashkv a b", "hashkv none --rev x",
 		"hashkv none -w nonsense", "migrate", "migrate --data-dir none", "migrate --data-dir none --target-version 3.7",
-		"migrate --data-dir none --target-version 3", "migrate --data-dir none --target-version x.y", "migrate --data-dir none --target-version 3.4",
+		"migrate --data-dir none --target-version 3", "migrate --data-dir none --target-version x.y",
+		"migrate --data-dir none --target-version 3.4",
 		"snapshot status", "snapshot status a b", "snapshot status none", "snapshot restore", "snapshot restore a b",
-		"snapshot restore none --bump-revision 5", "snapshot restore none --mark-compacted", "--timeout=x version", "-w",
+		"snapshot restore none --bump-revision 5", "snapshot restore none --mark-compacted",
+		"--timeout=x version", "-w",
 		"__complete snap", "__complete snapshot ", "__complete version --write-out ",
 	} {
 		u.compare(t, dir, dir, command)
@@ -102,7 +109,8 @@ func copyDirectory(t *testing.T, dir string) string {
 	return to
 }
 
-// TestEtcdutlOnSnapshots: what is printed of a snapshot of either program is etcdutl's, in every format, and so is how wrong calls end.
+// TestEtcdutlOnSnapshots: what is printed of a snapshot of either program is etcdutl's, in every
+// format, and so is how wrong calls end.
 func TestEtcdutlOnSnapshots(t *testing.T) {
 	for _, kind := range []harness.Kind{harness.Etcd, harness.Dolmen} {
 		t.Run(kind.String(), func(t *testing.T) {
@@ -111,7 +119,10 @@ func TestEtcdutlOnSnapshots(t *testing.T) {
 			_, ours := saveSnapshot(t, kind)
 			theirs := copyDirectory(t, ours)
 			for _, format := range []string{"simple", "json", "fields", "table", "protobuf", "nonsense"} {
-				for _, command := range []string{"snapshot status backup.db", "hashkv backup.db", "hashkv backup.db --rev 6", "hashkv backup.db --rev 99", "hashkv backup.db --rev 2"} {
+				for _, command := range []string{
+					"snapshot status backup.db", "hashkv backup.db", "hashkv backup.db --rev 6",
+					"hashkv backup.db --rev 99", "hashkv backup.db --rev 2",
+				} {
 					u.compare(t, theirs, ours, command+" -w "+format)
 				}
 			}
@@ -119,13 +130,17 @@ func TestEtcdutlOnSnapshots(t *testing.T) {
 	}
 }
 
-// TestEtcdutlRestores: a member starts on what our program restores under etcdutl's name, with etcdutl's flags.
+// TestEtcdutlRestores: a member starts on what our program restores under etcdutl's name, with
+// etcdutl's flags.
 func TestEtcdutlRestores(t *testing.T) {
 	t.Parallel()
 	u := newUtils(t)
 	_, dir := saveSnapshot(t, harness.Etcd)
-	restore := strings.Fields("snapshot restore backup.db --name=default --data-dir=restored --initial-cluster=default=" + harness.AdvertisedPeer +
-		" --initial-advertise-peer-urls=" + harness.AdvertisedPeer + " --bump-revision=1000 --mark-compacted --initial-memory-map-size=1000000")
+	restore := strings.Fields(
+		"snapshot restore backup.db --name=default --data-dir=restored --initial-cluster=default=" +
+			harness.AdvertisedPeer +
+			" --initial-advertise-peer-urls=" + harness.AdvertisedPeer +
+			" --bump-revision=1000 --mark-compacted --initial-memory-map-size=1000000")
 	theirs := copyDirectory(t, dir)
 	want, got := runUtil(t, theirs, u.official, restore...), runUtil(t, dir, u.named, restore...)
 	require.Zero(t, got.status, got.errs)
@@ -142,7 +157,8 @@ func TestEtcdutlRestores(t *testing.T) {
 	require.Greater(t, answer.Header.Revision, int64(1000))
 }
 
-// TestEtcdutlOnDirectories: on a member of ours there is nothing to do, and one of etcd's is defragmented as etcdutl does it.
+// TestEtcdutlOnDirectories: on a member of ours there is nothing to do, and one of etcd's is
+// defragmented as etcdutl does it.
 func TestEtcdutlOnDirectories(t *testing.T) {
 	t.Parallel()
 	u := newUtils(t)
@@ -177,7 +193,8 @@ func TestEtcdutlOnDirectories(t *testing.T) {
 		require.Empty(t, done.out)
 		require.Contains(t, done.errs, "Nothing to do")
 	}
-	require.Equal(t, runUtil(t, snapshots, u.official, "hashkv", "backup.db"), runUtil(t, dolmen.DataDir, u.named, "hashkv", database))
+	require.Equal(t, runUtil(t, snapshots, u.official, "hashkv", "backup.db"),
+		runUtil(t, dolmen.DataDir, u.named, "hashkv", database))
 	status := runUtil(t, dolmen.DataDir, u.named, "snapshot", "status", database)
 	require.Equal(t, 1, status.status)
 	require.Contains(t, status.errs, "dolmen check --data-dir")

@@ -33,8 +33,8 @@ func testContext(t *testing.T) context.Context {
 	return ctx
 }
 
-// TestForceNewClusterOfEtcd: of three members of etcd's one is left, which becomes one of ours and the only one of its
-// cluster. It holds what etcd held, and stays alone.
+// TestForceNewClusterOfEtcd: of three members of etcd's one is left, which becomes one of ours and
+// the only one of its cluster. It holds what etcd held, and stays alone.
 func TestForceNewClusterOfEtcd(t *testing.T) {
 	theirs := harness.StartCluster(t, harness.Etcd, 3, harness.ClusterOptions{Options: harness.Options{NoFsync: true}})
 	c := clientOf(t, theirs.Endpoints()...)
@@ -54,16 +54,19 @@ func TestForceNewClusterOfEtcd(t *testing.T) {
 	require.NoError(t, err)
 	theirs.Members[1].Kill()
 	theirs.Members[2].Kill()
-	// Stopped well, for a member that is killed may not know of its last entries that they are committed.
+	// Stopped well, for a member that is killed may not know of its last entries that they are
+	// committed.
 	survivor.Stop()
 
-	ours := harness.Start(t, harness.Dolmen, harness.Options{NoFsync: true, DataDir: survivor.DataDir, Args: []string{"--force-new-cluster"}})
+	ours := harness.Start(t, harness.Dolmen,
+		harness.Options{NoFsync: true, DataDir: survivor.DataDir, Args: []string{"--force-new-cluster"}})
 	check := func(endpoint string) {
 		t.Helper()
 		c := clientOf(t, endpoint)
 		got, err := c.HashKV(testContext(t), endpoint, want.HashRevision)
 		require.NoError(t, err)
-		require.Equal(t, []any{want.Hash, want.HashRevision, want.CompactRevision}, []any{got.Hash, got.HashRevision, got.CompactRevision})
+		require.Equal(t, []any{want.Hash, want.HashRevision, want.CompactRevision},
+			[]any{got.Hash, got.HashRevision, got.CompactRevision})
 		members, err := c.MemberList(testContext(t))
 		require.NoError(t, err)
 		require.Len(t, members.Members, 1)
@@ -79,7 +82,8 @@ func TestForceNewClusterOfEtcd(t *testing.T) {
 	check(again.Endpoint())
 }
 
-// TestDiscoveryThrough: three members find each other through a member of each kind, and one more is too late.
+// TestDiscoveryThrough: three members find each other through a member of each kind, and one more
+// is too late.
 func TestDiscoveryThrough(t *testing.T) {
 	program, err := harness.DolmenPath()
 	require.NoError(t, err)
@@ -97,7 +101,8 @@ func TestDiscoveryThrough(t *testing.T) {
 				out, err := os.Create(logs[len(logs)-1])
 				require.NoError(t, err)
 				defer out.Close() // the process has its own
-				cmd := exec.Command(program, "--name="+name, "--data-dir="+filepath.Join(dir, name), "--log-format=json",
+				cmd := exec.Command(program, "--name="+name, "--data-dir="+filepath.Join(dir, name),
+					"--log-format=json",
 					"--listen-client-urls=http://"+client, "--advertise-client-urls=http://"+client,
 					"--listen-peer-urls=http://"+peer, "--initial-advertise-peer-urls=http://"+peer,
 					"--heartbeat-interval=50", "--election-timeout=500",
@@ -117,20 +122,24 @@ func TestDiscoveryThrough(t *testing.T) {
 			}
 			// The first is stopped by a signal while it waits, and comes back.
 			first := start("m0")
-			require.Eventually(t, func() bool { return strings.Contains(said(0), "waiting for peers from discovery service") },
+			require.Eventually(t, func() bool {
+				return strings.Contains(said(0), "waiting for peers from discovery service")
+			},
 				memberPatience, 20*time.Millisecond)
 			require.NoError(t, first.Process.Signal(syscall.SIGTERM))
 			require.Error(t, first.Wait(), "a signal ends it")
 			require.Contains(t, said(0), "stopped before the member was open")
 			endpoints, logs = nil, nil
-			_, err = c.Delete(testContext(t), "/_etcd/registry/t/members/", clientv3.WithPrefix()) // its address is another one now
+			// its address is another one now
+			_, err = c.Delete(testContext(t), "/_etcd/registry/t/members/", clientv3.WithPrefix())
 			require.NoError(t, err)
 
 			for i := range 3 {
 				start(fmt.Sprintf("m%d", i))
 			}
 			for i := range 3 {
-				require.Eventually(t, func() bool { return strings.Contains(said(i), readyLine) }, memberPatience, 20*time.Millisecond)
+				require.Eventually(t, func() bool { return strings.Contains(said(i), readyLine) }, memberPatience,
+					20*time.Millisecond)
 			}
 			members, err := clientOf(t, endpoints...).MemberList(testContext(t))
 			require.NoError(t, err)

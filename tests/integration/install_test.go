@@ -29,8 +29,8 @@ func installedLayout(t *testing.T, kind string) string {
 	return dir
 }
 
-// useAsEtcd does with the programs in a directory what scripts for etcd do: it runs a member, writes, makes a backup and
-// restores it. A member of etcd's flags is started as command, in dir.
+// useAsEtcd does with the programs in a directory what scripts for etcd do: it runs a member,
+// writes, makes a backup and restores it. A member of etcd's flags is started as command, in dir.
 func useAsEtcd(t *testing.T, bin string) {
 	t.Helper()
 	r := newReader(t, false)
@@ -43,12 +43,14 @@ func useAsEtcd(t *testing.T, bin string) {
 	r.runClient(etcdctl+" snapshot save backup.db", false)
 	r.end("default", syscall.SIGTERM)
 	peer := r.address("http://127.0.0.1:2380")
-	r.runClient("etcdutl snapshot restore backup.db --data-dir b.etcd --initial-advertise-peer-urls "+peer+" --initial-cluster default="+peer, false)
+	r.runClient("etcdutl snapshot restore backup.db --data-dir b.etcd --initial-advertise-peer-urls "+peer+
+		" --initial-cluster default="+peer, false)
 	r.awaitReady([]string{r.start("etcd --data-dir b.etcd")})
 	require.Equal(t, "greeting\nhello\n", r.runClient(etcdctl+" get greeting", false))
 }
 
-// TestArchive: an archive of a release has the programs under all their names, and every file that its pages link to.
+// TestArchive: an archive of a release has the programs under all their names, and every file that
+// its pages link to.
 func TestArchive(t *testing.T) {
 	t.Parallel()
 	dir := installedLayout(t, "archive")
@@ -72,7 +74,8 @@ func TestArchive(t *testing.T) {
 	useAsEtcd(t, dir)
 }
 
-// instructions are those of a stage of the Dockerfile that is named, each with all that it is given.
+// instructions are those of a stage of the Dockerfile that is named, each with all that it is
+// given.
 func instructions(t *testing.T, stage string) map[string][]string {
 	t.Helper()
 	all, name := map[string][]string{}, ""
@@ -88,7 +91,8 @@ func instructions(t *testing.T, stage string) map[string][]string {
 	return all
 }
 
-// TestEtcdImage: the image has etcd's programs where the official one has them, and is called in the same ways.
+// TestEtcdImage: the image has etcd's programs where the official one has them, and is called in
+// the same ways.
 func TestEtcdImage(t *testing.T) {
 	t.Parallel()
 	image := instructions(t, "etcd")
@@ -121,7 +125,8 @@ func TestEtcdImage(t *testing.T) {
 	useAsEtcd(t, filepath.Join(root, "usr/local/bin"))
 }
 
-// TestGoInstall: go install makes the program from the module alone. With a version it refuses a module that replaces others.
+// TestGoInstall: go install makes the program from the module alone. With a version it refuses a
+// module that replaces others.
 func TestGoInstall(t *testing.T) {
 	t.Parallel()
 	run := func(args ...string) []byte {

@@ -62,7 +62,8 @@ func readExamples(t *testing.T) (all []example) {
 	return all
 }
 
-// splitCommands splits lines into commands and those into words as a shell does, as far as the page needs it.
+// splitCommands splits lines into commands and those into words as a shell does, as far as the page
+// needs it.
 func splitCommands(text string) (commands [][]string, err error) {
 	var words []string
 	var word strings.Builder
@@ -228,8 +229,8 @@ func matches(want, got any) bool {
 	return reflect.DeepEqual(want, got)
 }
 
-// run runs the page against a server. The last command of an example prints all answers that are left, the others
-// one each.
+// run runs the page against a server. The last command of an example prints all answers that are
+// left, the others one each.
 func run(t *testing.T, s *harness.Server, send func(context.Context, []string) (io.ReadCloser, error)) {
 	ctx, cancel := context.WithTimeout(t.Context(), 10*answerPatience)
 	defer cancel()
@@ -267,7 +268,8 @@ func run(t *testing.T, s *harness.Server, send func(context.Context, []string) (
 	}
 }
 
-// TestJSONPage runs the commands of docs/json.md as curl would, and against etcd too: what the page says is the protocol's.
+// TestJSONPage runs the commands of docs/json.md as curl would, and against etcd too: what the page
+// says is the protocol's.
 func TestJSONPage(t *testing.T) {
 	senders := map[string]func(context.Context, []string) (io.ReadCloser, error){"as curl": sendLikeCurl}
 	if _, err := exec.LookPath("curl"); err == nil {
@@ -285,7 +287,8 @@ func TestJSONPage(t *testing.T) {
 
 func TestSplitCommands(t *testing.T) {
 	got, err := splitCommands("curl a -d '{\"b\": 1,\n 2}' \\\n  -H \"c: d\"\n\nsecond ''\n")
-	if want := [][]string{{"curl", "a", "-d", "{\"b\": 1,\n 2}", "-H", "c: d"}, {"second", ""}}; err != nil || !reflect.DeepEqual(got, want) {
+	if want := [][]string{{"curl", "a", "-d", "{\"b\": 1,\n 2}", "-H", "c: d"}, {"second", ""}}; err != nil ||
+		!reflect.DeepEqual(got, want) {
 		t.Errorf("got %q, %v", got, err)
 	}
 	for _, text := range []string{"curl 'a\n", "curl $a\n", "curl a | b\n"} {

@@ -19,13 +19,18 @@ import (
 // dialFrom has a connection come from another address of the loopback network: another client.
 func dialFrom(address string) grpc.DialOption {
 	d := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(address)}}
-	return grpc.WithContextDialer(func(ctx context.Context, to string) (net.Conn, error) { return d.DialContext(ctx, "tcp", to) })
+	return grpc.WithContextDialer(func(ctx context.Context, to string) (net.Conn, error) {
+		return d.DialContext(ctx, "tcp", to)
+	})
 }
 
-// TestLimits: a client above a limit gets an error that names the limit, and other clients are not affected.
+// TestLimits: a client above a limit gets an error that names the limit, and other clients are not
+// affected.
 func TestLimits(t *testing.T) {
-	member := harness.Start(t, harness.Dolmen, harness.Options{Args: []string{"--max-client-requests=100", "--max-connections=20",
-		"--max-client-connections=3", "--max-watches=5", "--max-client-watches=4", "--max-leases=5", "--max-client-leases=4"}})
+	member := harness.Start(t, harness.Dolmen,
+		harness.Options{Args: []string{"--max-client-requests=100", "--max-connections=20",
+			"--max-client-connections=3", "--max-watches=5", "--max-client-watches=4", "--max-leases=5",
+			"--max-client-leases=4"}})
 	refused := func(limit string) float64 {
 		for _, m := range scrape(t, member)["dolmen_limited_total"].GetMetric() {
 			if m.GetLabel()[0].GetValue() == limit {
@@ -49,11 +54,13 @@ func TestLimits(t *testing.T) {
 		fourth := member.Dial(dialFrom("127.0.0.2"))
 		err := ask(fourth)
 		require.Equal(t, codes.ResourceExhausted, status.Code(err), "%v", err)
-		require.ErrorContains(t, err, "dolmen: too many connections: more than 3 from one address; --max-client-connections")
+		require.ErrorContains(t, err,
+			"dolmen: too many connections: more than 3 from one address; --max-client-connections")
 		require.Positive(t, refused("client_connections"))
 		require.NoError(t, ask(modest))
 		require.NoError(t, more[1].Close())
-		require.Eventually(t, func() bool { return ask(fourth) == nil }, time.Minute, 10*time.Millisecond, "there is room again")
+		require.Eventually(t, func() bool { return ask(fourth) == nil }, time.Minute, 10*time.Millisecond,
+			"there is room again")
 		require.NoError(t, more[2].Close())
 		require.NoError(t, fourth.Close())
 	})
@@ -70,7 +77,8 @@ func TestLimits(t *testing.T) {
 			last = id
 		}
 		_, err := grant(greedy)
-		require.Equal(t, "rpc error: code = ResourceExhausted desc = dolmen: too many requests: more than 4 leases of one client; --max-client-leases", err.Error())
+		require.Equal(t,
+			"rpc error: code = ResourceExhausted desc = dolmen: too many requests: more than 4 leases of one client; --max-client-leases", err.Error())
 		_, err = grant(modest)
 		require.NoError(t, err)
 		_, err = grant(modest)
@@ -147,7 +155,8 @@ func TestLimits(t *testing.T) {
 			err = get(greedy)
 		}
 		require.Equal(t, codes.ResourceExhausted, status.Code(err))
-		require.ErrorContains(t, err, "dolmen: too many requests: more than 100 a second from one client; --max-client-requests")
+		require.ErrorContains(t, err,
+			"dolmen: too many requests: more than 100 a second from one client; --max-client-requests")
 		require.NoError(t, get(member.Dial(dialFrom("127.0.0.4"))))
 		require.Positive(t, refused("client_requests"))
 	})

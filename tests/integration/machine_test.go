@@ -122,7 +122,8 @@ func (r *reader) onMachine(name, text string) string {
 	return strings.NewReplacer(machineConfig, dir+machineConfig, machineState, dir+machineState).Replace(text)
 }
 
-// changeShell remembers a line that only changes the shell of a machine. It reports whether the line is one.
+// changeShell remembers a line that only changes the shell of a machine. It reports whether the
+// line is one.
 func (r *reader) changeShell(machine, line string) bool {
 	if machine == "" || !settingLine.MatchString(line) {
 		return false
@@ -131,7 +132,8 @@ func (r *reader) changeShell(machine, line string) bool {
 	return true
 }
 
-// systemctl starts or stops the members of the machines on which it is typed. It returns those to wait for.
+// systemctl starts or stops the members of the machines on which it is typed. It returns those to
+// wait for.
 func (r *reader) systemctl(verb string) (started []string) {
 	r.t.Helper()
 	switch verb {

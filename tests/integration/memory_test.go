@@ -19,8 +19,9 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestScarceMemory reads everything from a member whose memory does not hold two copies of its data. The member stays within its memory:
-// it sends the response, or refuses it and names pages. With enough memory it always sends the response.
+// TestScarceMemory reads everything from a member whose memory does not hold two copies of its
+// data. The member stays within its memory: it sends the response, or refuses it and names pages.
+// With enough memory it always sends the response.
 func TestScarceMemory(t *testing.T) {
 	if harness.RaceDetectorOn() || os.Getenv("DOLMEN_TEST_ENGINE") == "memory" {
 		return // the race detector takes several times the memory, and that engine has all data in memory
@@ -29,7 +30,8 @@ func TestScarceMemory(t *testing.T) {
 		values = 96 // of a MiB
 		limit  = 180 << 20
 	)
-	member := harness.Start(t, harness.Dolmen, harness.Options{Engine: "pebble", NoFsync: true, Env: []string{"GOMEMLIMIT=4GiB"}})
+	member := harness.Start(t, harness.Dolmen,
+		harness.Options{Engine: "pebble", NoFsync: true, Env: []string{"GOMEMLIMIT=4GiB"}})
 	kv, value, random := pb.NewKVClient(member.Dial()), make([]byte, 1<<20), rand.NewChaCha8([32]byte{})
 	for i := range values {
 		_, _ = random.Read(value) // it never fails, and its bytes cannot be compressed
@@ -69,9 +71,11 @@ func TestScarceMemory(t *testing.T) {
 	}
 }
 
-// readAsJSON reads everything over the JSON gateway. It returns the message of an error, or an empty text.
+// readAsJSON reads everything over the JSON gateway. It returns the message of an error, or an
+// empty text.
 func readAsJSON(t *testing.T, member *harness.Server, values int) string {
-	r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, member.URL()+"/v3/kv/range", strings.NewReader(`{"key": "AA==", "range_end": "AA=="}`))
+	r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, member.URL()+"/v3/kv/range",
+		strings.NewReader(`{"key": "AA==", "range_end": "AA=="}`))
 	require.NoError(t, err)
 	res, err := member.HTTPClient().Do(r)
 	require.NoError(t, err)
@@ -89,7 +93,8 @@ func readAsJSON(t *testing.T, member *harness.Server, values int) string {
 
 var peakRSS = regexp.MustCompile(`(?m)^VmHWM:\s+(\d+) kB$`)
 
-// peakMemory returns the most memory that a process has had, in bytes; 0 on systems that do not tell.
+// peakMemory returns the most memory that a process has had, in bytes; 0 on systems that do not
+// tell.
 func peakMemory(t *testing.T, pid int) int64 {
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	if err != nil {

@@ -26,8 +26,8 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// mirrorLease is how long the leases of these tests have, in seconds: longer than any test, so that only the old cluster
-// ends them.
+// mirrorLease is how long the leases of these tests have, in seconds: longer than any test, so that
+// only the old cluster ends them.
 const mirrorLease = 600
 
 // writer writes to an old cluster as clients do until it refuses.
@@ -56,7 +56,8 @@ func (w *writer) write(ctx context.Context) error {
 	case n < 7 && len(w.leases) > 0:
 		_, err = w.Put(ctx, w.key(), "leased", clientv3.WithLease(w.leases[len(w.leases)-1]))
 	case n < 9:
-		_, err = w.Txn(ctx).Then(clientv3.OpPut("a"+w.key(), "1"), clientv3.OpDelete(w.key()), clientv3.OpPut("b"+w.key(), "2")).Commit()
+		_, err = w.Txn(ctx).Then(clientv3.OpPut("a"+w.key(), "1"), clientv3.OpDelete(w.key()),
+			clientv3.OpPut("b"+w.key(), "2")).Commit()
 	default:
 		_, err = w.Put(ctx, w.key(), strings.Repeat("x", w.random.IntN(2000)))
 	}
@@ -71,7 +72,8 @@ func writers(t *testing.T, endpoint string) (wait func()) {
 		c, ctx := newClient(t, endpoint)
 		w := &writer{Client: c, random: rand.New(rand.NewPCG(uint64(i), 0))}
 		all.Go(func() {
-			// A pace that the mirror can follow on a busy machine, which has to come near before it fences.
+			// A pace that the mirror can follow on a busy machine, which has to come near before it
+			// fences.
 			pace := time.NewTicker(20 * time.Millisecond)
 			defer pace.Stop()
 			for ended[i] == nil {
@@ -99,7 +101,11 @@ func startMirror(t *testing.T, from, to string, more ...string) *mirrorProcess {
 	t.Helper()
 	program, err := harness.DolmenPath()
 	require.NoError(t, err)
-	m := &mirrorProcess{t: t, Cmd: exec.CommandContext(t.Context(), program, append([]string{"mirror", "--from", from, "--to", to}, more...)...)}
+	m := &mirrorProcess{
+		t: t,
+		Cmd: exec.CommandContext(t.Context(), program,
+			append([]string{"mirror", "--from", from, "--to", to}, more...)...),
+	}
 	m.Env = append(m.Environ(), harness.QuickExit)
 	m.Stdout, m.Stderr = &m.out, &m.errs
 	require.NoError(t, m.Start())
@@ -126,7 +132,8 @@ func awaitRevision(t *testing.T, c *clientv3.Client, revision int64) {
 	}, memberPatience, 20*time.Millisecond)
 }
 
-// TestCopyAndCutOver moves from an etcd under load to ours: snapshot, mirror, which is killed once and ended once, and cut over.
+// TestCopyAndCutOver moves from an etcd under load to ours: snapshot, mirror, which is killed once
+// and ended once, and cut over.
 func TestCopyAndCutOver(t *testing.T) {
 	t.Parallel()
 	old := harness.Start(t, harness.Etcd, harness.Options{NoFsync: true})
@@ -137,13 +144,16 @@ func TestCopyAndCutOver(t *testing.T) {
 	file, dir := filepath.Join(t.TempDir(), "start.db"), filepath.Join(t.TempDir(), "new")
 	_, status := runTool(t, "ctl", "--endpoints="+old.Endpoint(), "snapshot", "save", file)
 	require.Zero(t, status)
-	_, status = runTool(t, "snapshot", "restore", file, "--data-dir="+dir, "--initial-cluster=default="+harness.AdvertisedPeer,
-		"--initial-advertise-peer-urls="+harness.AdvertisedPeer, "--storage-engine="+cmp.Or(os.Getenv("DOLMEN_TEST_ENGINE"), "pebble"))
+	_, status = runTool(t, "snapshot", "restore", file, "--data-dir="+dir,
+		"--initial-cluster=default="+harness.AdvertisedPeer,
+		"--initial-advertise-peer-urls="+harness.AdvertisedPeer,
+		"--storage-engine="+cmp.Or(os.Getenv("DOLMEN_TEST_ENGINE"), "pebble"))
 	require.Zero(t, status)
 
 	address := servertest.Address(t)
 	first := startMirror(t, old.Endpoint(), address) // it waits for the member
-	harness.Start(t, harness.Dolmen, harness.Options{NoFsync: true, DataDir: dir, Args: []string{"--listen-client-urls=http://" + address}})
+	harness.Start(t, harness.Dolmen,
+		harness.Options{NoFsync: true, DataDir: dir, Args: []string{"--listen-client-urls=http://" + address}})
 	to, _ := newClient(t, address)
 	further := func() {
 		res, err := to.Get(ctx, "a")
@@ -168,7 +178,8 @@ func TestCopyAndCutOver(t *testing.T) {
 	require.Contains(t, startMirror(t, old.Endpoint(), address).end(1), "it has changes of its own")
 }
 
-// TestForgottenMirror: a mirror that still runs when another one cuts over ends, and leaves the new cluster as it is.
+// TestForgottenMirror: a mirror that still runs when another one cuts over ends, and leaves the new
+// cluster as it is.
 func TestForgottenMirror(t *testing.T) {
 	t.Parallel()
 	old := harness.Start(t, harness.Etcd, harness.Options{NoFsync: true})

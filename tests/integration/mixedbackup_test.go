@@ -11,7 +11,8 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestBackupBesideEtcd: while a member of etcd leads, as during a migration, one of ours begins the backup, and the other one continues it.
+// TestBackupBesideEtcd: while a member of etcd leads, as during a migration, one of ours begins the
+// backup, and the other one continues it.
 func TestBackupBesideEtcd(t *testing.T) {
 	if testing.Short() {
 		return // members wait for each other
@@ -34,7 +35,9 @@ func TestBackupBesideEtcd(t *testing.T) {
 	require.NoError(t, err)
 	lines := map[string]bool{}
 	for _, m := range c.Members[1:] {
-		status := awaitStatus(t, m, func(s *backupStatus) bool { return s.Archived != nil && s.Archived.Revision >= put.Header.Revision })
+		status := awaitStatus(t, m, func(s *backupStatus) bool {
+			return s.Archived != nil && s.Archived.Revision >= put.Header.Revision
+		})
 		lines[status.Line] = true
 	}
 	require.Len(t, lines, 1, "there is one history")

@@ -45,7 +45,8 @@ func scrape(t *testing.T, member *harness.Server) map[string]*dto.MetricFamily {
 	return families
 }
 
-// scraped adds the series of a member, and its metrics to families. Prometheus splits histograms, and so does this.
+// scraped adds the series of a member, and its metrics to families. Prometheus splits histograms,
+// and so does this.
 func (s *series) scraped(t *testing.T, member *harness.Server, all map[string]*dto.MetricFamily) {
 	t.Helper()
 	for name, family := range scrape(t, member) {
@@ -74,7 +75,8 @@ func (s series) has(name string) bool {
 	return slices.ContainsFunc(s, func(l labels.Labels) bool { return l.Get(model.MetricNameLabel) == name })
 }
 
-// find says whether a selector finds something. What Prometheus adds to a scrape is taken for found.
+// find says whether a selector finds something. What Prometheus adds to a scrape is taken for
+// found.
 func (s series) find(selector *parser.VectorSelector) bool {
 	for _, one := range s {
 		matches := true
@@ -104,27 +106,35 @@ func (s series) requireAll(t *testing.T, what, query string) {
 	require.NotZero(t, selectors, what)
 }
 
-// etcdQueries are what etcd's published alerts and dashboard ask for: each series, with the labels by which it is chosen.
+// etcdQueries are what etcd's published alerts and dashboard ask for: each series, with the labels
+// by which it is chosen.
 var etcdQueries = []string{
-	`up`, `etcd_network_peer_sent_failures_total`, `etcd_server_has_leader == 0`, `increase(etcd_server_leader_changes_seen_total[15m])`,
+	`up`, `etcd_network_peer_sent_failures_total`, `etcd_server_has_leader == 0`,
+	`increase(etcd_server_leader_changes_seen_total[15m])`,
 	`rate(grpc_server_handled_total{grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])`,
 	`histogram_quantile(0.99, rate(grpc_server_handling_seconds_bucket{grpc_method!="Defragment",grpc_type="unary"}[5m]))`,
 	`histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket{To=~".+"}[5m]))`,
-	`rate(etcd_server_proposals_failed_total[15m])`, `histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))`,
+	`rate(etcd_server_proposals_failed_total[15m])`,
+	`histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))`,
 	`histogram_quantile(0.99, rate(etcd_disk_backend_commit_duration_seconds_bucket[5m]))`,
 	`last_over_time(etcd_mvcc_db_total_size_in_bytes[5m]) / last_over_time(etcd_server_quota_backend_bytes[5m])`,
-	`predict_linear(etcd_mvcc_db_total_size_in_bytes[4h], 4*60*60)`, `last_over_time(etcd_mvcc_db_total_size_in_use_in_bytes[5m])`,
+	`predict_linear(etcd_mvcc_db_total_size_in_bytes[4h], 4*60*60)`,
+	`last_over_time(etcd_mvcc_db_total_size_in_use_in_bytes[5m])`,
 	`rate(grpc_server_started_total{grpc_type="unary"}[5m])`,
 	`grpc_server_started_total{grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"} - grpc_server_handled_total{grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}`,
 	`grpc_server_started_total{grpc_service="etcdserverpb.Lease",grpc_type="bidi_stream"} - grpc_server_handled_total{grpc_service="etcdserverpb.Lease",grpc_type="bidi_stream"}`,
-	`process_resident_memory_bytes`, `rate(etcd_network_client_grpc_received_bytes_total[5m])`, `rate(etcd_network_client_grpc_sent_bytes_total[5m])`,
-	`rate(etcd_network_peer_received_bytes_total[5m])`, `rate(etcd_network_peer_sent_bytes_total[5m])`, `etcd_server_proposals_pending`,
+	`process_resident_memory_bytes`, `rate(etcd_network_client_grpc_received_bytes_total[5m])`,
+	`rate(etcd_network_client_grpc_sent_bytes_total[5m])`,
+	`rate(etcd_network_peer_received_bytes_total[5m])`, `rate(etcd_network_peer_sent_bytes_total[5m])`,
+	`etcd_server_proposals_pending`,
 	`rate(etcd_server_proposals_committed_total[5m])`, `rate(etcd_server_proposals_applied_total[5m])`,
 }
 
-// TestMonitoring holds etcd's alerts and dashboard, and our own, against what running members say of themselves.
+// TestMonitoring holds etcd's alerts and dashboard, and our own, against what running members say
+// of themselves.
 func TestMonitoring(t *testing.T) {
-	cluster := harness.StartCluster(t, harness.SubjectKind(), 3, harness.ClusterOptions{Options: harness.Options{Args: []string{"--metrics=extensive"}}})
+	cluster := harness.StartCluster(t, harness.SubjectKind(), 3,
+		harness.ClusterOptions{Options: harness.Options{Args: []string{"--metrics=extensive"}}})
 	for i, m := range cluster.Members {
 		_, err := pb.NewKVClient(m.Dial()).Put(t.Context(), &pb.PutRequest{Key: []byte{byte('a' + i)}})
 		require.NoError(t, err)
@@ -152,7 +162,8 @@ func TestMonitoring(t *testing.T) {
 			all.scraped(t, m, families)
 		}
 		// Members measure their distance, and find that one is gone, every few seconds.
-		return all.has("etcd_network_peer_round_trip_time_seconds_count") && all.has("etcd_network_peer_sent_failures_total") &&
+		return all.has("etcd_network_peer_round_trip_time_seconds_count") &&
+			all.has("etcd_network_peer_sent_failures_total") &&
 			all.has("dolmen_peer_clock_difference_seconds")
 	}, time.Minute, 100*time.Millisecond)
 	requireDocumented(t, families)
@@ -198,7 +209,8 @@ func requireDocumented(t *testing.T, families map[string]*dto.MetricFamily) {
 	t.Helper()
 	rows := map[string]string{}
 	for name, family := range families {
-		if strings.HasPrefix(name, "go_") || strings.HasPrefix(name, "process_") || strings.HasPrefix(name, "promhttp_") {
+		if strings.HasPrefix(name, "go_") || strings.HasPrefix(name, "process_") ||
+			strings.HasPrefix(name, "promhttp_") {
 			continue // of the library; the page says so
 		}
 		var names []string
@@ -224,7 +236,8 @@ func requireDocumented(t *testing.T, families map[string]*dto.MetricFamily) {
 	if *updateDocs {
 		maps.Copy(documented, rows) // what a member has only now and then is removed by hand
 		lines := slices.Sorted(maps.Values(documented))
-		require.NoError(t, os.WriteFile(metricsPage, []byte(head+"|---|---|---|---|\n"+strings.Join(lines, "\n")+"\n"), 0o644))
+		require.NoError(t, os.WriteFile(metricsPage, []byte(head+"|---|---|---|---|\n"+strings.Join(lines, "\n")+"\n"),
+			0o644))
 		return
 	}
 	for name, row := range rows {

@@ -26,11 +26,18 @@ var (
 // knownFlags are those of a member and those that the tools tell of.
 func knownFlags(t *testing.T) map[string]bool {
 	t.Helper()
-	known := map[string]bool{"help": true, "now": true, "no-block": true, "filter": true} // the last three are systemctl's and split's
+	// the last three are systemctl's and split's
+	known := map[string]bool{"help": true, "now": true, "no-block": true, "filter": true}
 	texts := config.Help(engines.DescribeAll())
-	for _, command := range []string{"ctl options", "help ctl get", "help ctl member add", "help ctl role grant-permission",
-		"help ctl endpoint status", "help ctl compaction", "help top", "help status", "help audit verify", "help ctl user add", "help check", "help wal dump", "help snapshot restore", "help snapshot status", "help mirror",
-		"help history", "help diff", "help undo", "help cluster replace", "help console", "help backup prune", "help backup verify", "help migrate plan", "help migrate run", "help migrate status", "help grpc-proxy start", "help gateway start"} {
+	for _, command := range []string{
+		"ctl options", "help ctl get", "help ctl member add", "help ctl role grant-permission",
+		"help ctl endpoint status", "help ctl compaction", "help top", "help status", "help audit verify",
+		"help ctl user add", "help check", "help wal dump", "help snapshot restore", "help snapshot status",
+		"help mirror",
+		"help history", "help diff", "help undo", "help cluster replace", "help console", "help backup prune",
+		"help backup verify", "help migrate plan", "help migrate run", "help migrate status", "help grpc-proxy start",
+		"help gateway start",
+	} {
 		text, status := runTool(t, strings.Fields(command)...)
 		require.Zero(t, status, command)
 		texts += text
@@ -53,7 +60,8 @@ func dolmenArguments(line string) string {
 	return ""
 }
 
-// TestPagesNameWhatExists: flags, variables, files, headings and log lines that a page names are there.
+// TestPagesNameWhatExists: flags, variables, files, headings and log lines that a page names are
+// there.
 func TestPagesNameWhatExists(t *testing.T) {
 	known := knownFlags(t)
 	texts := pages(t)
@@ -113,13 +121,15 @@ func checkNames(t *testing.T, known map[string]bool, where, text string) {
 	}
 }
 
-// isAccepted reports whether a member knows a flag. Its help leaves out those of older versions of etcd, which configuration.md lists.
+// isAccepted reports whether a member knows a flag. Its help leaves out those of older versions of
+// etcd, which configuration.md lists.
 func isAccepted(flag string) bool {
 	_, _, err := config.Parse([]string{"--" + flag + "="}, nil, engines.DescribeAll())
 	return err == nil || !strings.Contains(err.Error(), "provided but not defined")
 }
 
-// beginsFlag reports whether a word is the common beginning of several flags, as in "the flags --peer-".
+// beginsFlag reports whether a word is the common beginning of several flags, as in "the flags
+// --peer-".
 func beginsFlag(known map[string]bool, word string) bool {
 	if !strings.HasSuffix(word, "-") {
 		return false
@@ -150,7 +160,8 @@ func anchors(page string) map[string]bool {
 	return all
 }
 
-// TestLogLinesOfTroubles: what the page tells an operator to look for in the log is what the program writes.
+// TestLogLinesOfTroubles: what the page tells an operator to look for in the log is what the
+// program writes.
 func TestLogLinesOfTroubles(t *testing.T) {
 	var source strings.Builder
 	for _, dir := range []string{"../../cmd", "../../internal"} {

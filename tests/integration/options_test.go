@@ -13,8 +13,9 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// effects names, for each option in the help of etcd, the test that shows its effect: of the option itself on a member, or of the
-// setting behind it, which TestEveryFlagReachesConfig in internal/config connects with the option.
+// effects names, for each option in the help of etcd, the test that shows its effect: of the option
+// itself on a member, or of the setting behind it, which TestEveryFlagReachesConfig in
+// internal/config connects with the option.
 func effects() map[string]string {
 	return map[string]string{
 		"name":                               "tests/integration TestThreeProcesses",
@@ -137,12 +138,13 @@ func effects() map[string]string {
 
 var (
 	// helpOption is a flag, a feature gate or a command in the help of etcd.
-	helpOption = regexp.MustCompile(`(?m)^  (?:etcd )?--([a-z0-9-]+)|^    ([A-Za-z]+)=true\|false|^  etcd ([a-z][a-z-]+)$`)
-	listed     = regexp.MustCompile("(?m)^\\* `(?:--)?([A-Za-z0-9-]+)`$")
+	helpOption = regexp.MustCompile(
+		`(?m)^  (?:etcd )?--([a-z0-9-]+)|^    ([A-Za-z]+)=true\|false|^  etcd ([a-z][a-z-]+)$`)
+	listed = regexp.MustCompile("(?m)^\\* `(?:--)?([A-Za-z0-9-]+)`$")
 )
 
-// TestEtcdsOptions holds the help of etcd against what is known of each option: a test of its effect, or a place in the list of those
-// without one.
+// TestEtcdsOptions holds the help of etcd against what is known of each option: a test of its
+// effect, or a place in the list of those without one.
 func TestEtcdsOptions(t *testing.T) {
 	etcd, err := harness.EtcdPath()
 	require.NoError(t, err)
@@ -166,7 +168,8 @@ func TestEtcdsOptions(t *testing.T) {
 	require.Greater(t, len(options), 100, "%s", help)
 	for option := range options {
 		if tests[option] != "" && without[option] {
-			t.Errorf("%s: has a test of its effect, %s, and docs/configuration.md says that it has none", option, tests[option])
+			t.Errorf("%s: has a test of its effect, %s, and docs/configuration.md says that it has none", option,
+				tests[option])
 		}
 		if tests[option] == "" && !without[option] {
 			t.Errorf("%s: no test shows its effect, and docs/configuration.md does not list it as without one", option)
@@ -196,8 +199,8 @@ func hasTest(t *testing.T, dir, name string) bool {
 	return false
 }
 
-// TestRemovedOptions: etcd's help still has these, and etcd refuses them. Dolmen refuses the one that would have an effect, and says what took
-// its place.
+// TestRemovedOptions: etcd's help still has these, and etcd refuses them. Dolmen refuses the one
+// that would have an effect, and says what took its place.
 func TestRemovedOptions(t *testing.T) {
 	for _, tt := range []struct {
 		program        func() (string, error)

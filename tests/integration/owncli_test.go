@@ -39,8 +39,9 @@ func linkAs(t *testing.T, name string) string {
 	return link
 }
 
-// TestOwnCtlExplainsAndRefuses: every help text, the global flags and what is said of wrong arguments are etcdctl's. As "dolmen
-// ctl" it has its own name, one command more, and scripts for shells that are our program's.
+// TestOwnCtlExplainsAndRefuses: every help text, the global flags and what is said of wrong
+// arguments are etcdctl's. As "dolmen ctl" it has its own name, one command more, and scripts for
+// shells that are our program's.
 func TestOwnCtlExplainsAndRefuses(t *testing.T) {
 	t.Parallel()
 	etcdctl, err := harness.EtcdctlPath()
@@ -49,12 +50,18 @@ func TestOwnCtlExplainsAndRefuses(t *testing.T) {
 	must(t, err)
 	commands := []string{
 		"", "help", "options", "version", "--help", "help lease", "help lease grant",
-		"get", "put", "del", "txn", "compaction", "alarm", "alarm disarm", "alarm list", "defrag", "endpoint", "endpoint health",
-		"endpoint status", "endpoint hashkv", "move-leader", "watch", "lease", "lease grant", "lease revoke", "lease timetolive",
-		"lease list", "lease keep-alive", "member", "member add", "member remove", "member update", "member list", "member promote",
-		"snapshot", "snapshot save", "make-mirror", "lock", "elect", "auth", "auth enable", "auth disable", "auth status", "user",
-		"user add", "user delete", "user get", "user list", "user passwd", "user grant-role", "user revoke-role", "role", "role add",
-		"role delete", "role get", "role list", "role grant-permission", "role revoke-permission", "check", "check perf",
+		"get", "put", "del", "txn", "compaction", "alarm", "alarm disarm", "alarm list", "defrag", "endpoint",
+		"endpoint health",
+		"endpoint status", "endpoint hashkv", "move-leader", "watch", "lease", "lease grant", "lease revoke",
+		"lease timetolive",
+		"lease list", "lease keep-alive", "member", "member add", "member remove", "member update", "member list",
+		"member promote",
+		"snapshot", "snapshot save", "make-mirror", "lock", "elect", "auth", "auth enable", "auth disable",
+		"auth status", "user",
+		"user add", "user delete", "user get", "user list", "user passwd", "user grant-role", "user revoke-role",
+		"role", "role add",
+		"role delete", "role get", "role list", "role grant-permission", "role revoke-permission",
+		"check", "check perf",
 		"check datascale", "downgrade", "downgrade validate", "downgrade enable", "downgrade cancel",
 	}
 	own := regexp.MustCompile(`dolmen ctl`)
@@ -80,25 +87,34 @@ func TestOwnCtlExplainsAndRefuses(t *testing.T) {
 		compare(nil, args...)
 	}
 	for _, wrong := range []string{
-		"nonsense", "gett a", "ge", "lea", "get", "put", "get --nonsense", "-w nonsense get a", "--user", "watch", "watch --",
-		"watch a --", "lease grant", "lease grant 1 2", "lease revoke zz", "member add", "compaction", "del", "move-leader", "snapshot save",
-		"role grant-permission r x k", "completion tcsh", "--dial-timeout=x get a", "--cert=absent --key=absent get a", "--command-timeout=1s --endpoints=127.0.0.1:1 get a",
+		"nonsense", "gett a", "ge", "lea", "get", "put", "get --nonsense", "-w nonsense get a", "--user",
+		"watch", "watch --",
+		"watch a --", "lease grant", "lease grant 1 2", "lease revoke zz", "member add", "compaction", "del",
+		"move-leader", "snapshot save",
+		"role grant-permission r x k", "completion tcsh", "--dial-timeout=x get a", "--cert=absent --key=absent get a",
+		"--command-timeout=1s --endpoints=127.0.0.1:1 get a",
 	} {
 		compare(nil, strings.Fields(wrong)...)
 	}
-	// etcdctl prints the help of a group and succeeds. "dolmen ctl" fails, so that a script notices.
-	if want, got := runCommand(t, nil, etcdctl, "lease", "nonsense"), runCommand(t, nil, named, "lease", "nonsense"); got != want {
+	// etcdctl prints the help of a group and succeeds. "dolmen ctl" fails, so that a script
+	// notices.
+	if want, got := runCommand(t, nil, etcdctl, "lease", "nonsense"),
+		runCommand(t, nil, named, "lease", "nonsense"); got != want {
 		t.Errorf("etcdctl\n%s\ndolmen called etcdctl\n%s", want, got)
 	}
-	if got := runCommand(t, nil, dolmen, "ctl", "lease", "nonsense"); !strings.Contains(got, `dolmen ctl lease has no command "nonsense"`) || !strings.Contains(got, "exit status 2") {
+	if got := runCommand(t, nil, dolmen, "ctl", "lease",
+		"nonsense"); !strings.Contains(got, `dolmen ctl lease has no command "nonsense"`) ||
+		!strings.Contains(got, "exit status 2") {
 		t.Error(got)
 	}
 	// A variable and its flag: etcdctl refuses both, and "dolmen ctl" takes the flag.
 	both := []string{"ETCDCTL_WRITE_OUT=json"}
-	if want, got := runCommand(t, both, etcdctl, "get", "a", "-w", "nonsense"), runCommand(t, both, named, "get", "a", "-w", "nonsense"); got != want {
+	if want, got := runCommand(t, both, etcdctl, "get", "a", "-w", "nonsense"),
+		runCommand(t, both, named, "get", "a", "-w", "nonsense"); got != want {
 		t.Errorf("etcdctl\n%s\ndolmen called etcdctl\n%s", want, got)
 	}
-	if want, got := runCommand(t, nil, dolmen, "ctl", "get", "a", "-w", "nonsense"), runCommand(t, both, dolmen, "ctl", "get", "a", "-w", "nonsense"); got != want {
+	if want, got := runCommand(t, nil, dolmen, "ctl", "get", "a", "-w", "nonsense"),
+		runCommand(t, both, dolmen, "ctl", "get", "a", "-w", "nonsense"); got != want {
 		t.Errorf("without the variable\n%s\nwith it\n%s", want, got)
 	}
 	// Settings from the environment, good and bad.

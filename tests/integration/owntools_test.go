@@ -36,8 +36,8 @@ func runTool(t *testing.T, args ...string) (string, int) {
 	return out.String(), cmd.ProcessState.ExitCode()
 }
 
-// TestToolsOnData looks at the data of etcd and of ours, on each engine: while the member runs, after it was stopped,
-// and after it was killed.
+// TestToolsOnData looks at the data of etcd and of ours, on each engine: while the member runs,
+// after it was stopped, and after it was killed.
 func TestToolsOnData(t *testing.T) {
 	for _, name := range append(harness.Engines(), "etcd") {
 		t.Run(name, func(t *testing.T) {
@@ -96,13 +96,15 @@ func checkDataDir(t *testing.T, name, dir string, puts int) {
 	}
 
 	out, status = runTool(t, "wal", "dump", "--data-dir", dir, "--kind", "put", "--json")
-	if n := strings.Count(out, "\n"); status != 0 || n != puts || strings.Contains(out, "nobody") || !strings.Contains(out, `"key":"key-7"`) {
+	if n := strings.Count(out, "\n"); status != 0 || n != puts || strings.Contains(out, "nobody") ||
+		!strings.Contains(out, `"key":"key-7"`) {
 		t.Errorf("wal dump: exit %d, %d puts of %d:\n%s", status, n, puts, out)
 	}
 }
 
-// TestLockedMemory: with --memory-mlock nothing of the member can be swapped out. A member that may not lock all of its memory, as that of
-// an ordinary user under the usual limit, does not start and says why.
+// TestLockedMemory: with --memory-mlock nothing of the member can be swapped out. A member that may
+// not lock all of its memory, as that of an ordinary user under the usual limit, does not start and
+// says why.
 func TestLockedMemory(t *testing.T) {
 	if !mayLockMemory(t) {
 		program, err := harness.DolmenPath()
@@ -110,7 +112,8 @@ func TestLockedMemory(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		const anyPort = "http://127.0.0.1:0"
-		out, err := exec.CommandContext(ctx, program, "--memory-mlock", "--data-dir", t.TempDir(), "--listen-client-urls", anyPort,
+		out, err := exec.CommandContext(ctx, program, "--memory-mlock", "--data-dir", t.TempDir(),
+			"--listen-client-urls", anyPort,
 			"--advertise-client-urls", anyPort, "--listen-peer-urls", anyPort).CombinedOutput()
 		if err == nil || !strings.Contains(string(out), "the process may not lock all that it will need") {
 			t.Errorf("it ended with %v and said\n%s", err, out)
@@ -125,7 +128,8 @@ func TestLockedMemory(t *testing.T) {
 	}
 }
 
-// mayLockMemory says whether this process, and so a member that it starts, has no limit of locked memory, or the capability to ignore it.
+// mayLockMemory says whether this process, and so a member that it starts, has no limit of locked
+// memory, or the capability to ignore it.
 func mayLockMemory(t *testing.T) bool {
 	t.Helper()
 	limits, err := os.ReadFile("/proc/self/limits")

@@ -43,12 +43,14 @@ func newMachineCopy(t *testing.T) *machineCopy {
 	return m
 }
 
-// run runs a script as root in the copy, without a network or other processes, and returns its output. The directory packages is at /mnt.
+// run runs a script as root in the copy, without a network or other processes, and returns its
+// output. The directory packages is at /mnt.
 func (m *machineCopy) run(packages, script string) string {
 	m.t.Helper()
 	const enter = `cd "$0"; mount -t overlay overlay -o lowerdir=/,upperdir=changes,workdir=work root
 		mount --bind "$1" root/mnt; mount --rbind /dev root/dev; mount -t proc proc root/proc; exec chroot root sh -exc "$2"`
-	cmd := exec.CommandContext(m.t.Context(), "unshare", "--mount", "--net", "--pid", "--kill-child", "sh", "-ec", enter, m.dir, packages, script)
+	cmd := exec.CommandContext(m.t.Context(), "unshare", "--mount", "--net", "--pid", "--kill-child", "sh", "-ec",
+		enter, m.dir, packages, script)
 	cmd.Env = []string{"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL=C"}
 	out, err := cmd.CombinedOutput()
 	require.NoError(m.t, err, "%s", out)
@@ -71,13 +73,15 @@ func makePackages(t *testing.T) string {
 	for _, version := range []string{"v1.0.0", "v1.1.0"} {
 		program := filepath.Join(dir, "program")
 		require.NoError(t, os.WriteFile(program, []byte("#!/bin/sh\necho "+version+"\n"), 0o755))
-		out, err := exec.CommandContext(t.Context(), repository+"/tools/packages.sh", program, "amd64", version, filepath.Join(dir, version)).CombinedOutput()
+		out, err := exec.CommandContext(t.Context(), repository+"/tools/packages.sh", program, "amd64", version,
+			filepath.Join(dir, version)).CombinedOutput()
 		require.NoError(t, err, "%s", out)
 	}
 	return dir
 }
 
-// TestPackages installs, upgrades and removes the packages with dpkg and rpm. `make packages` runs it.
+// TestPackages installs, upgrades and removes the packages with dpkg and rpm. `make packages` runs
+// it.
 func TestPackages(t *testing.T) {
 	if !*withPackages {
 		return
@@ -97,7 +101,8 @@ func TestPackages(t *testing.T) {
 			run("rm -f /usr/sbin/policy-rc.d") // with which images of Debian prevent restarts
 			require.Contains(t, install("v1.0.0"), "dolmen: the member is not running. Edit /etc/dolmen/dolmen.env")
 			require.NotRegexp(t, "start|enable", m.takeCalls())
-			require.Contains(t, run("stat -c '%U:%G %a' /var/lib/dolmen /etc/dolmen/dolmen.env"), "\ndolmen:dolmen 700\nroot:root 600\n")
+			require.Contains(t, run("stat -c '%U:%G %a' /var/lib/dolmen /etc/dolmen/dolmen.env"),
+				"\ndolmen:dolmen 700\nroot:root 600\n")
 			verified := run("/usr/bin/systemd-analyze verify /usr/lib/systemd/system/dolmen.service")
 			require.Len(t, strings.Split(strings.TrimSpace(verified), "\n"), 1, verified) // the command itself
 
@@ -109,7 +114,8 @@ func TestPackages(t *testing.T) {
 
 			// The administrator restarts members that have others.
 			run("echo DOLMEN_INITIAL_CLUSTER=a=http://10.0.0.1:2380,b=http://10.0.0.2:2380 >>/etc/dolmen/dolmen.env")
-			require.Contains(t, install("v1.0.0"), "dolmen: the member still runs the old version. Restart one member after the other")
+			require.Contains(t, install("v1.0.0"),
+				"dolmen: the member still runs the old version. Restart one member after the other")
 			require.NotContains(t, m.takeCalls(), "restart")
 
 			const kept = "dolmen: the member's data is still in /var/lib/dolmen."
@@ -140,7 +146,8 @@ func TestParts(t *testing.T) {
 	}
 	require.NoError(t, json.Unmarshal(out, &list))
 	require.Equal(t, "application", list.Metadata.Component.Type)
-	require.Contains(t, list.Components, part{"library", "zlib1g-dev", "1:1.2+b1", "pkg:deb/debian/zlib1g-dev@1:1.2%2Bb1"})
+	require.Contains(t, list.Components,
+		part{"library", "zlib1g-dev", "1:1.2+b1", "pkg:deb/debian/zlib1g-dev@1:1.2%2Bb1"})
 	goVersion := strings.TrimPrefix(runtime.Version(), "go")
 	require.Contains(t, list.Components, part{"library", "stdlib", goVersion, "pkg:golang/stdlib@" + goVersion})
 	require.Greater(t, len(list.Components), 50)

@@ -20,7 +20,8 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// The commands of the pages in docs are run. A page says what else happens in comments, which are not shown:
+// The commands of the pages in docs are run. A page says what else happens in comments, which are
+// not shown:
 //
 //	<!-- stop a -->, <!-- kill a -->    what the text says that happens to member a
 //	<!-- a ends -->                     it ends by itself, without an error
@@ -49,8 +50,8 @@ const (
 // shared is a directory that the machines of the pages share. A reader has one below its own.
 const shared = "/mnt/backups"
 
-// clientReady has the commands that are no members and go on all the same, and what they print when the page continues. A page stops them by these
-// names.
+// clientReady has the commands that are no members and go on all the same, and what they print when
+// the page continues. A page stops them by these names.
 var clientReady = map[string]string{"mirror": "", "cluster": "with an empty data directory"}
 
 // memberPatience is how long a member may take until it serves.
@@ -79,8 +80,8 @@ type reader struct {
 	goesOn  bool // the members of the next block are not awaited
 	repeats bool // the next block is repeated until it prints what the page shows
 	joins   bool // the machines form their cluster with --join and --expect
-	// machines are those on which commands are typed; the page has only one if its name is empty. shells has for each what was typed there and still
-	// counts.
+	// machines are those on which commands are typed; the page has only one if its name is empty.
+	// shells has for each what was typed there and still counts.
 	machines []string
 	shells   map[string]string
 	printed  string // by the last commands
@@ -89,7 +90,14 @@ type reader struct {
 // newReader has our program, and etcd's if the page runs it, below bin.
 func newReader(t *testing.T, withEtcd bool) *reader {
 	t.Helper()
-	r := &reader{t: t, dir: t.TempDir(), ports: map[string]string{}, members: map[string]*exec.Cmd{}, machines: []string{""}, shells: map[string]string{}}
+	r := &reader{
+		t:        t,
+		dir:      t.TempDir(),
+		ports:    map[string]string{},
+		members:  map[string]*exec.Cmd{},
+		machines: []string{""},
+		shells:   map[string]string{},
+	}
 	r.words = []string{shared, filepath.Join(r.dir, "shared")}
 	require.NoError(t, os.Mkdir(r.words[1], 0o755))
 	require.NoError(t, os.Mkdir(filepath.Join(r.dir, "bin"), 0o755))
@@ -127,7 +135,8 @@ func (r *reader) endOthers() {
 	require.Eventually(r.t, func() bool { return os.RemoveAll(r.dir) == nil }, memberPatience, 20*time.Millisecond)
 }
 
-// address puts ports that are free in the place of those on the page, and what stands for other words of it.
+// address puts ports that are free in the place of those on the page, and what stands for other
+// words of it.
 func (r *reader) address(text string) string {
 	text = strings.NewReplacer(r.words...).Replace(text)
 	return anyAddress.ReplaceAllStringFunc(text, func(a string) string {
@@ -150,8 +159,8 @@ func (r *reader) command(ctx context.Context, name string, args ...string) *exec
 	return cmd
 }
 
-// start starts a member as in a terminal of its own. Where the page leaves a member at its default addresses, it gets
-// those that stand for them.
+// start starts a member as in a terminal of its own. Where the page leaves a member at its default
+// addresses, it gets those that stand for them.
 func (r *reader) start(line string) (name string) {
 	r.t.Helper()
 	commands, err := splitCommands(line + "\n")
@@ -212,8 +221,8 @@ func (r *reader) end(name string, sig syscall.Signal) {
 	_ = cmd.Wait() // a signal is what ended it
 }
 
-// runClient runs what is no member, in a shell, and returns what it prints. What asks a cluster is asked again while there is
-// no leader.
+// runClient runs what is no member, in a shell, and returns what it prints. What asks a cluster is
+// asked again while there is no leader.
 func (r *reader) runClient(line string, fails bool) string { return r.runIn("", line, fails) }
 
 // runIn is runClient in a shell in which other lines were typed before.
@@ -290,8 +299,8 @@ func (r *reader) idOf(name string) string {
 	return ""
 }
 
-// run runs the commands of a block and returns what those of clients print. Members that follow on each other come up
-// together.
+// run runs the commands of a block and returns what those of clients print. Members that follow on
+// each other come up together.
 func (r *reader) run(block string) (printed string) {
 	r.t.Helper()
 	lines := commandLines(r.address(block))
@@ -341,11 +350,13 @@ func commandLines(block string) (lines []string) {
 	return lines
 }
 
-// awaitMoment returns a moment that is later than the last command by more than a second: so exactly do members know the times of revisions.
+// awaitMoment returns a moment that is later than the last command by more than a second: so
+// exactly do members know the times of revisions.
 func (r *reader) awaitMoment() (now time.Time) {
 	r.t.Helper()
 	last := time.Now()
-	require.Eventually(r.t, func() bool { return time.Since(last) > 2*time.Second }, memberPatience, 20*time.Millisecond)
+	require.Eventually(r.t, func() bool { return time.Since(last) > 2*time.Second }, memberPatience,
+		20*time.Millisecond)
 	return time.Now()
 }
 
@@ -391,7 +402,8 @@ func (r *reader) followNote(note string) {
 	}
 }
 
-// printedAs compares lines, where "..." stands for anything, also for further lines if it stands alone.
+// printedAs compares lines, where "..." stands for anything, also for further lines if it stands
+// alone.
 func printedAs(want, got string) bool {
 	var pattern strings.Builder
 	for line := range strings.Lines(want) {
@@ -418,7 +430,8 @@ func pages(t *testing.T) map[string]string {
 	return texts
 }
 
-// TestPages does what each page says, on free ports. json.md has a test of its own, which also asks etcd.
+// TestPages does what each page says, on free ports. json.md has a test of its own, which also asks
+// etcd.
 func TestPages(t *testing.T) {
 	for name, text := range pages(t) {
 		if name == filepath.Base(jsonPage) || !strings.Contains(text, "```sh\n") {
@@ -472,7 +485,8 @@ func followPage(t *testing.T, text string, joins bool) {
 		default:
 			got := r.run(commands)
 			want = r.onMachine(r.machines[0], r.address(want))
-			for until := time.Now().Add(memberPatience); r.repeats && !printedAs(want, got) && time.Now().Before(until); {
+			for until := time.Now().Add(memberPatience); r.repeats && !printedAs(want, got) &&
+				time.Now().Before(until); {
 				got = r.run(commands)
 			}
 			r.repeats = false

@@ -18,8 +18,8 @@ import (
 
 func errorOf[T any](_ T, err error) error { return err }
 
-// TestWrongPasswords: 200 clients try wrong passwords all the time. An administrator with a token still changes passwords, and a user whose
-// clients have logged in before logs in with the new one.
+// TestWrongPasswords: 200 clients try wrong passwords all the time. An administrator with a token
+// still changes passwords, and a user whose clients have logged in before logs in with the new one.
 func TestWrongPasswords(t *testing.T) {
 	const guessers, changes = 200, 3
 	kinds := []harness.Kind{harness.Dolmen, harness.Etcd}
@@ -67,7 +67,8 @@ func TestWrongPasswords(t *testing.T) {
 					pause := time.NewTicker(20 * time.Millisecond)
 					defer pause.Stop()
 					for guessing.Err() == nil {
-						_, _ = guesser.Authenticate(guessing, &pb.AuthenticateRequest{Name: "root", Password: fmt.Sprint(guesses.Add(1))})
+						_, _ = guesser.Authenticate(guessing,
+							&pb.AuthenticateRequest{Name: "root", Password: fmt.Sprint(guesses.Add(1))})
 						<-pause.C
 					}
 				})
@@ -75,7 +76,8 @@ func TestWrongPasswords(t *testing.T) {
 			require.Eventually(t, func() bool { return guesses.Load() > guessers }, testDeadline, time.Millisecond)
 			for i := range changes {
 				password := fmt.Sprint("new", i)
-				_, err := client.UserChangePassword(root, &pb.AuthUserChangePasswordRequest{Name: "alice", Password: password})
+				_, err := client.UserChangePassword(root,
+					&pb.AuthUserChangePasswordRequest{Name: "alice", Password: password})
 				require.NoError(t, err, "change %d", i)
 				require.NoError(t, errorOf(logIn("alice", password)), "login %d", i)
 			}

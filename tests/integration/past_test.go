@@ -19,8 +19,8 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestPastTools deletes a prefix on a cluster of each kind, looks at it with history and diff, and takes it back with undo: by time where
-// the members know times, and by revision otherwise.
+// TestPastTools deletes a prefix on a cluster of each kind, looks at it with history and diff, and
+// takes it back with undo: by time where the members know times, and by revision otherwise.
 func TestPastTools(t *testing.T) {
 	dolmen, err := harness.DolmenPath()
 	must(t, err)
@@ -28,7 +28,8 @@ func TestPastTools(t *testing.T) {
 		t.Run(kind.String(), func(t *testing.T) {
 			t.Parallel()
 			const maxRequest = 100_000
-			server := harness.Start(t, kind, harness.Options{Args: []string{fmt.Sprint("--max-request-bytes=", maxRequest)}})
+			server := harness.Start(t, kind,
+				harness.Options{Args: []string{fmt.Sprint("--max-request-bytes=", maxRequest)}})
 			client, ctx := newClient(t, server.Endpoint())
 			run := func(args ...string) (out, errs string, status int) {
 				cmd := exec.CommandContext(ctx, dolmen, append(args, "--endpoints", server.Endpoint())...)
@@ -39,15 +40,16 @@ func TestPastTools(t *testing.T) {
 				}
 				return stdout.String(), stderr.String(), cmd.ProcessState.ExitCode()
 			}
-			// awaitSample waits until a member of Dolmen has recorded when a revision was current. A record of TIMES ends with the revision
-			// and a checksum.
+			// awaitSample waits until a member of Dolmen has recorded when a revision was current.
+			// A record of TIMES ends with the revision and a checksum.
 			awaitSample := func(revision int64) {
 				if kind == harness.Etcd {
 					return
 				}
 				require.Eventually(t, func() bool {
 					content, err := os.ReadFile(filepath.Join(server.DataDir, "member", "TIMES"))
-					return err == nil && len(content) > 20 && binary.BigEndian.Uint64(content[len(content)-12:]) >= uint64(revision)
+					return err == nil && len(content) > 20 &&
+						binary.BigEndian.Uint64(content[len(content)-12:]) >= uint64(revision)
 				}, memberPatience, 20*time.Millisecond)
 			}
 
@@ -55,7 +57,8 @@ func TestPastTools(t *testing.T) {
 			lease, err := client.Grant(ctx, 600)
 			must(t, err)
 			for i := range keys {
-				_, err := client.Put(ctx, fmt.Sprintf("app/%03d", i), fmt.Sprint("value ", i), clientv3.WithLease(lease.ID))
+				_, err := client.Put(ctx, fmt.Sprintf("app/%03d", i), fmt.Sprint("value ", i),
+					clientv3.WithLease(lease.ID))
 				must(t, err)
 			}
 			want, err := client.Get(ctx, "app/", clientv3.WithPrefix())
@@ -85,7 +88,8 @@ func TestPastTools(t *testing.T) {
 				out, errs, status = run("diff", "--prefix", "app/", "--from", from)
 			}
 			require.Zero(t, status, errs)
-			require.True(t, strings.HasSuffix(out, fmt.Sprintf("\n+ app/new  5 B\n1 created, 0 changed, %d deleted\n", keys)), out)
+			require.True(t,
+				strings.HasSuffix(out, fmt.Sprintf("\n+ app/new  5 B\n1 created, 0 changed, %d deleted\n", keys)), out)
 
 			out, errs, status = run("undo", "--prefix", "app/", "--to", from, "--yes", "--include-leased")
 			require.Zero(t, status, errs)
@@ -115,7 +119,8 @@ func TestPastTools(t *testing.T) {
 			require.Zero(t, status, errs)
 			require.Contains(t, out, "Restored 2 and deleted 0 keys")
 
-			// Of three keys that were deleted, two were written again, and one of these was deleted again.
+			// Of three keys that were deleted, two were written again, and one of these was deleted
+			// again.
 			step := func(prefix string, keys ...string) (revision int64) {
 				for _, key := range keys {
 					op := clientv3.OpPut("between/"+key, "value")
@@ -132,9 +137,11 @@ func TestPastTools(t *testing.T) {
 			end := step("-", "1", "2", "3")
 			step("+", "2", "3", "new")
 			step("-", "2")
-			out, errs, status = run("undo", "--prefix", "between/", "--changed-between", fmt.Sprintf("%d,%d", begin, end), "--yes")
+			out, errs, status = run("undo", "--prefix", "between/", "--changed-between",
+				fmt.Sprintf("%d,%d", begin, end), "--yes")
 			require.Zero(t, status, errs)
-			require.Contains(t, out, "+ between/1  5 B\n! between/2  5 B  skipped: it has changed again since\n1 created, 0 changed, 0 deleted, 1 skipped\n")
+			require.Contains(t, out,
+				"+ between/1  5 B\n! between/2  5 B  skipped: it has changed again since\n1 created, 0 changed, 0 deleted, 1 skipped\n")
 
 			got, err = client.Get(ctx, "app/", clientv3.WithPrefix())
 			must(t, err)
@@ -142,7 +149,9 @@ func TestPastTools(t *testing.T) {
 			must(t, err)
 			_, errs, status = run("undo", "--prefix", "app/", "--to", "2")
 			require.Equal(t, 1, status)
-			require.Contains(t, errs, fmt.Sprintf("the cluster has its history from revision %d on\nIf the cluster has a continuous backup, add its target", got.Header.Revision))
+			require.Contains(t, errs,
+				fmt.Sprintf(
+					"the cluster has its history from revision %d on\nIf the cluster has a continuous backup, add its target", got.Header.Revision))
 		})
 	}
 }

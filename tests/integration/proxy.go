@@ -31,7 +31,8 @@ func (p *proxy) Write(part []byte) (int, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.text.Write(part)
-	if text := p.text.String(); !p.began && (strings.Contains(text, "started gRPC proxy") || strings.Contains(text, "ready to proxy client requests")) {
+	if text := p.text.String(); !p.began &&
+		(strings.Contains(text, "started gRPC proxy") || strings.Contains(text, "ready to proxy client requests")) {
 		p.began = true
 		close(p.ready)
 	}
@@ -44,7 +45,8 @@ func (p *proxy) log() string {
 	return p.text.String()
 }
 
-// startProxy runs "grpc-proxy start" or "gateway start" of a program until the test ends. Dolmen's must stop at a signal without an error.
+// startProxy runs "grpc-proxy start" or "gateway start" of a program until the test ends. Dolmen's
+// must stop at a signal without an error.
 func startProxy(t *testing.T, kind harness.Kind, command string, args ...string) *proxy {
 	t.Helper()
 	program := harness.DolmenPath

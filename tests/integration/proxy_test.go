@@ -35,8 +35,11 @@ const (
 func startBehind(t *testing.T, more ...string) (member *harness.Server, address string) {
 	t.Helper()
 	address = servertest.Address(t)
-	return harness.Start(t, harness.Dolmen, harness.Options{NoFsync: true,
-		Args: append([]string{"--listen-client-urls=http://" + address, "--advertise-client-urls=http://" + address}, more...)}), address
+	return harness.Start(t, harness.Dolmen, harness.Options{
+		NoFsync: true,
+		Args: append([]string{"--listen-client-urls=http://" + address, "--advertise-client-urls=http://" + address},
+			more...),
+	}), address
 }
 
 // TestProxyCtl: etcdctl prints through a proxy what it prints without one, also with a namespace.
@@ -49,13 +52,17 @@ func TestProxyCtl(t *testing.T) {
 			printed := func(flags ...string) []string {
 				c := newCtl(t, harness.Start(t, harness.Dolmen, harness.Options{NoFsync: true}), "simple", false)
 				if len(flags) > 0 {
-					c.endpoint = startProxy(t, harness.Dolmen, grpcProxy, append(flags, "--endpoints="+c.server.Endpoint())...).address
+					c.endpoint = startProxy(t, harness.Dolmen, grpcProxy,
+						append(flags, "--endpoints="+c.server.Endpoint())...).address
 				}
 				use(c)
 				return c.lines
 			}
 			want := printed()
-			for _, flags := range [][]string{{"--advertise-client-url="}, {"--namespace=tenant/", "--experimental-serializable-ordering"}} {
+			for _, flags := range [][]string{
+				{"--advertise-client-url="},
+				{"--namespace=tenant/", "--experimental-serializable-ordering"},
+			} {
 				compareLines(t, fmt.Sprintf("ours behind a proxy with %v", flags), want, printed(flags...))
 			}
 		})
@@ -107,8 +114,8 @@ func TestProxies(t *testing.T) {
 	}
 }
 
-// TestProxyIsNeverBehind: a serializable read through the proxy has what another client wrote, and a progress request is answered
-// with the revision to which the watch has come.
+// TestProxyIsNeverBehind: a serializable read through the proxy has what another client wrote, and
+// a progress request is answered with the revision to which the watch has come.
 func TestProxyIsNeverBehind(t *testing.T) {
 	t.Parallel()
 	_, member := startBehind(t)
@@ -129,8 +136,8 @@ func TestProxyIsNeverBehind(t *testing.T) {
 	}
 }
 
-// TestProxyRestarts: a watch through the proxy has each event once and in order while the member behind it is killed and starts
-// again, and a lease that is kept alive lives on.
+// TestProxyRestarts: a watch through the proxy has each event once and in order while the member
+// behind it is killed and starts again, and a lease that is kept alive lives on.
 func TestProxyRestarts(t *testing.T) {
 	t.Parallel()
 	for _, command := range []string{grpcProxy, gateway} {
@@ -156,7 +163,9 @@ func TestProxyRestarts(t *testing.T) {
 			var seen []string
 			about := func(e *clientv3.Event) string { return fmt.Sprintf("%d %s", e.Kv.ModRevision, e.Kv.Value) }
 			watch := c.Watch(ctx, "k", clientv3.WithRev(1))
-			for restarts := 0; !slices.ContainsFunc(seen, func(s string) bool { return strings.HasSuffix(s, "the end") }); {
+			for restarts := 0; !slices.ContainsFunc(seen, func(s string) bool {
+				return strings.HasSuffix(s, "the end")
+			}); {
 				resp, ok := <-watch
 				require.True(t, ok)
 				require.NoError(t, resp.Err())
@@ -205,7 +214,12 @@ func TestProxyKeepsUsers(t *testing.T) {
 	_, err = c.AuthEnable(ctx)
 	require.NoError(t, err)
 	as := func(user string) *clientv3.Client {
-		signedIn, err := clientv3.New(clientv3.Config{Endpoints: []string{address}, Username: user, Password: "secret", Logger: zap.NewNop()})
+		signedIn, err := clientv3.New(clientv3.Config{
+			Endpoints: []string{address},
+			Username:  user,
+			Password:  "secret",
+			Logger:    zap.NewNop(),
+		})
 		require.NoError(t, err)
 		t.Cleanup(func() { signedIn.Close() })
 		return signedIn
@@ -223,7 +237,8 @@ func TestProxyKeepsUsers(t *testing.T) {
 	require.ErrorContains(t, watch.Err(), "permission denied")
 }
 
-// TestProxyRegisters: proxies of both programs that share a --resolver-prefix list each other as members, until they end.
+// TestProxyRegisters: proxies of both programs that share a --resolver-prefix list each other as
+// members, until they end.
 func TestProxyRegisters(t *testing.T) {
 	t.Parallel()
 	_, member := startBehind(t)
@@ -249,7 +264,8 @@ func TestProxyRegisters(t *testing.T) {
 		}
 		both := []string{ours.address, theirs.address}
 		require.ElementsMatch(t, both, urls(ours.address))
-		require.Eventually(t, func() bool { return len(urls(theirs.address)) == 2 }, answerPatience, answerPatience/100, "etcd's follows in the background")
+		require.Eventually(t, func() bool { return len(urls(theirs.address)) == 2 }, answerPatience, answerPatience/100,
+			"etcd's follows in the background")
 		require.ElementsMatch(t, both, urls(theirs.address))
 	})
 	resp := <-registered
@@ -263,7 +279,8 @@ func TestProxyPages(t *testing.T) {
 	member, address := startBehind(t)
 	metrics := servertest.Address(t)
 	theirs := "http://" + startProxy(t, harness.Etcd, grpcProxy, "--endpoints="+address).address
-	ours := "http://" + startProxy(t, harness.Dolmen, grpcProxy, "--endpoints="+address, "--metrics-addr=http://"+metrics).address
+	ours := "http://" + startProxy(t, harness.Dolmen, grpcProxy, "--endpoints="+address,
+		"--metrics-addr=http://"+metrics).address
 	get := func(url string) (status int, kind, body string) {
 		ctx, cancel := context.WithTimeout(t.Context(), answerPatience)
 		defer cancel()
@@ -297,7 +314,8 @@ func TestProxyPages(t *testing.T) {
 	require.Equal(t, http.StatusServiceUnavailable, status)
 }
 
-// TestProxyTLS: clients and members are reached over TLS, each with certificates of its own, and a revoked client is refused.
+// TestProxyTLS: clients and members are reached over TLS, each with certificates of its own, and a
+// revoked client is refused.
 func TestProxyTLS(t *testing.T) {
 	t.Parallel()
 	members, clients := harness.NewTLSFiles(t), harness.NewTLSFiles(t)
@@ -305,10 +323,16 @@ func TestProxyTLS(t *testing.T) {
 		TLS: members.Authority.ClientConfig(members.Authority.Issue("root", nil))})
 	certificate, key := members.Authority.Issue("", nil).WriteFiles(members.Dir, "proxy")
 	good, revoked := clients.Authority.Issue("good", nil), clients.Authority.Issue("revoked", nil)
-	p := startProxy(t, harness.Dolmen, grpcProxy, append([]string{"--endpoints=" + member.URL(), "--cacert=" + members.CAFile, "--cert=" + certificate,
-		"--key=" + key, "--trusted-ca-file=" + clients.CAFile, "--tls-min-version=TLS1.3",
-		"--client-crl-file=" + servertest.WriteFile(t, clients.Dir, "revoked.crl", clients.Authority.RevocationList(revoked))}, clients.Args...)...)
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{"https://" + p.address}, TLS: clients.Authority.ClientConfig(good), Logger: zap.NewNop()})
+	p := startProxy(t, harness.Dolmen, grpcProxy,
+		append([]string{"--endpoints=" + member.URL(), "--cacert=" + members.CAFile, "--cert=" + certificate,
+			"--key=" + key, "--trusted-ca-file=" + clients.CAFile, "--tls-min-version=TLS1.3",
+			"--client-crl-file=" + servertest.WriteFile(t, clients.Dir, "revoked.crl",
+				clients.Authority.RevocationList(revoked))}, clients.Args...)...)
+	c, err := clientv3.New(clientv3.Config{
+		Endpoints: []string{"https://" + p.address},
+		TLS:       clients.Authority.ClientConfig(good),
+		Logger:    zap.NewNop(),
+	})
 	require.NoError(t, err)
 	defer c.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), testDeadline)
@@ -331,20 +355,28 @@ func TestProxyTLS(t *testing.T) {
 	named, namedKey := members.Authority.Issue("root", nil).WriteFiles(members.Dir, "named")
 	program, err := harness.DolmenPath()
 	require.NoError(t, err)
-	text := runCommand(t, nil, program, grpcProxy, "start", "--listen-addr=127.0.0.1:0", "--cacert="+members.CAFile, "--cert="+named, "--key="+namedKey)
+	text := runCommand(t, nil, program, grpcProxy, "start", "--listen-addr=127.0.0.1:0", "--cacert="+members.CAFile,
+		"--cert="+named, "--key="+namedKey)
 	require.Contains(t, text, "cert has non empty Common Name (root)")
 	require.Contains(t, text, "exit status 1")
 }
 
-// TestProxyGeneratesCertificate: with --auto-tls clients need no files to be made for the proxy, and with
-// --insecure-skip-tls-verify the proxy needs none to reach the members.
+// TestProxyGeneratesCertificate: with --auto-tls clients need no files to be made for the proxy,
+// and with --insecure-skip-tls-verify the proxy needs none to reach the members.
 func TestProxyGeneratesCertificate(t *testing.T) {
 	t.Parallel()
 	members, address, metrics := harness.NewTLSFiles(t), servertest.Address(t), servertest.Address(t)
-	harness.Start(t, harness.Dolmen, harness.Options{NoFsync: true, TLS: members.Authority.ClientConfig(nil),
-		Args: append([]string{"--listen-client-urls=https://" + address, "--advertise-client-urls=https://" + address}, members.Args...)})
-	p := startProxy(t, harness.Dolmen, grpcProxy, "--endpoints=https://"+address, "--insecure-skip-tls-verify", "--auto-tls",
-		"--tls-max-version=TLS1.2", "--metrics-addr=https://"+metrics, "--debug", "--endpoints-auto-sync-interval=100ms")
+	harness.Start(t, harness.Dolmen, harness.Options{
+		NoFsync: true,
+		TLS:     members.Authority.ClientConfig(nil),
+		Args: append([]string{
+			"--listen-client-urls=https://" + address, "--advertise-client-urls=https://" + address,
+		}, members.Args...),
+	})
+	p := startProxy(t, harness.Dolmen, grpcProxy, "--endpoints=https://"+address,
+		"--insecure-skip-tls-verify", "--auto-tls",
+		"--tls-max-version=TLS1.2", "--metrics-addr=https://"+metrics, "--debug",
+		"--endpoints-auto-sync-interval=100ms")
 	any := &tls.Config{InsecureSkipVerify: true}
 	for _, served := range []string{p.address, metrics} {
 		conn, err := (&tls.Dialer{Config: any}).DialContext(t.Context(), "tcp", served)
@@ -359,27 +391,34 @@ func TestProxyGeneratesCertificate(t *testing.T) {
 	defer cancel()
 	_, err = c.Put(ctx, "k", "v")
 	require.NoError(t, err)
-	require.Eventually(t, func() bool { return strings.Contains(p.log(), "set etcd endpoints by autoSync") }, answerPatience, answerPatience/1000,
+	require.Eventually(t, func() bool { return strings.Contains(p.log(), "set etcd endpoints by autoSync") },
+		answerPatience, answerPatience/1000,
 		"a line of level debug says that the proxy has asked for the members")
 	_, err = c.Put(ctx, "k", "v")
 	require.NoError(t, err)
 }
 
-// TestProxyServices: what a member offers besides keys and leases is there behind a proxy: its locks, elections and snapshots.
+// TestProxyServices: what a member offers besides keys and leases is there behind a proxy: its
+// locks, elections and snapshots.
 func TestProxyServices(t *testing.T) {
 	t.Parallel()
 	_, member := startBehind(t)
 	c, ctx := newClient(t, startProxy(t, harness.Dolmen, grpcProxy, "--endpoints="+member).address)
 	lease, err := c.Grant(ctx, 60)
 	require.NoError(t, err)
-	locks, elections := v3lockpb.NewLockClient(c.ActiveConnection()), v3electionpb.NewElectionClient(c.ActiveConnection())
+	locks, elections := v3lockpb.NewLockClient(c.ActiveConnection()),
+		v3electionpb.NewElectionClient(c.ActiveConnection())
 	held, err := locks.Lock(ctx, &v3lockpb.LockRequest{Name: []byte("lock"), Lease: int64(lease.ID)})
 	require.NoError(t, err)
 	_, err = locks.Unlock(ctx, &v3lockpb.UnlockRequest{Key: held.Key})
 	require.NoError(t, err)
 	observed, err := elections.Observe(ctx, &v3electionpb.LeaderRequest{Name: []byte("office")})
 	require.NoError(t, err)
-	_, err = elections.Campaign(ctx, &v3electionpb.CampaignRequest{Name: []byte("office"), Lease: int64(lease.ID), Value: []byte("one")})
+	_, err = elections.Campaign(ctx, &v3electionpb.CampaignRequest{
+		Name:  []byte("office"),
+		Lease: int64(lease.ID),
+		Value: []byte("one"),
+	})
 	require.NoError(t, err)
 	leader, err := observed.Recv()
 	require.NoError(t, err)
@@ -406,7 +445,9 @@ func TestGatewayRetryDelay(t *testing.T) {
 		_, err := c.Put(ctx, "k", "v")
 		require.NoError(t, err)
 	}
-	require.Eventually(t, func() bool { return regexp.MustCompile(`"deactivated endpoint".*"interval":"7s"`).MatchString(p.log()) },
+	require.Eventually(t, func() bool {
+		return regexp.MustCompile(`"deactivated endpoint".*"interval":"7s"`).MatchString(p.log())
+	},
 		answerPatience, answerPatience/1000)
 }
 
@@ -423,7 +464,8 @@ func TestProxyFlags(t *testing.T) {
 	for _, command := range []string{grpcProxy, gateway} {
 		flags := func(path string) map[string]string {
 			all := map[string]string{}
-			for _, found := range flagOfHelp.FindAllStringSubmatch(runCommand(t, nil, path, command, "start", "--help"), -1) {
+			for _, found := range flagOfHelp.FindAllStringSubmatch(runCommand(t, nil, path, command, "start", "--help"),
+				-1) {
 				all[found[1]] = found[2]
 			}
 			return all
@@ -432,26 +474,29 @@ func TestProxyFlags(t *testing.T) {
 		require.Greater(t, len(want), 7)
 		if command == grpcProxy {
 			require.Empty(t, want["dial-keepalive-time"], "no pings")
-			want["user"] = ""                   // etcd's has no user
-			want["dial-keepalive-time"] = "30s" // without them a watch would never notice that a member's machine is gone
+			want["user"] = "" // etcd's has no user
+			// without them a watch would never notice that a member's machine is gone
+			want["dial-keepalive-time"] = "30s"
 		}
 		require.Equal(t, want, flags(ours))
 	}
 }
 
-// TestProxyFollowsMembers: the proxy learns the members, also while authentication is on if it has a user, and its log names them. Without a
-// user the log says what to do.
+// TestProxyFollowsMembers: the proxy learns the members, also while authentication is on if it has
+// a user, and its log names them. Without a user the log says what to do.
 func TestProxyFollowsMembers(t *testing.T) {
 	t.Parallel()
 	_, address := startBehind(t, "--bcrypt-cost=4")
 	sync := "--endpoints-auto-sync-interval=50ms"
 	other := "127.0.0.1" + address[strings.LastIndexByte(address, ':'):]
 	start := func(kind harness.Kind, args ...string) *proxy {
-		return startProxy(t, kind, grpcProxy, append([]string{"--endpoints=localhost" + address[strings.LastIndexByte(address, ':'):], sync}, args...)...)
+		return startProxy(t, kind, grpcProxy,
+			append([]string{"--endpoints=localhost" + address[strings.LastIndexByte(address, ':'):], sync}, args...)...)
 	}
 	logs := func(p *proxy, text string) {
 		t.Helper()
-		require.Eventually(t, func() bool { return strings.Contains(p.log(), text) }, answerPatience, answerPatience/1000, text)
+		require.Eventually(t, func() bool { return strings.Contains(p.log(), text) }, answerPatience,
+			answerPatience/1000, text)
 	}
 	for _, kind := range []harness.Kind{harness.Etcd, harness.Dolmen} {
 		logs(start(kind), other)

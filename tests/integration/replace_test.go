@@ -32,7 +32,8 @@ func (o *operator) replace(command string) *replacing {
 	return &replacing{o.T, cmd, json.NewDecoder(out)}
 }
 
-// await returns the command that starts the new member, which is printed with the step "start", and the ID of the new member.
+// await returns the command that starts the new member, which is printed with the step "start", and
+// the ID of the new member.
 func (r *replacing) await(step string) (command, id string) {
 	r.t.Helper()
 	var event struct{ Step, New, Command string }
@@ -42,8 +43,9 @@ func (r *replacing) await(step string) (command, id string) {
 	return event.Command, event.New
 }
 
-// TestReplace replaces a member that has lost its directory. The operator's command and the leader are killed meanwhile, and the lost directory comes back,
-// first before the new member has started, and then when it is too late.
+// TestReplace replaces a member that has lost its directory. The operator's command and the leader
+// are killed meanwhile, and the lost directory comes back, first before the new member has started,
+// and then when it is too late.
 func TestReplace(t *testing.T) {
 	t.Parallel()
 	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{})

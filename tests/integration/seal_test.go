@@ -15,7 +15,8 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestSeal: a cluster is sealed once no member of etcd is in it. Until then it brings up members of etcd, from then on only ours.
+// TestSeal: a cluster is sealed once no member of etcd is in it. Until then it brings up members of
+// etcd, from then on only ours.
 func TestSeal(t *testing.T) {
 	t.Parallel()
 	dolmen, err := harness.DolmenPath()

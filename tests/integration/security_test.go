@@ -43,8 +43,8 @@ func (o *operator) securityStatus(flags string) (status int, checks map[string][
 	return status, checks
 }
 
-// TestSecurityWithOneAuthority checks a member of etcd, m0, and two of Dolmen. All have one authority
-// for both ports.
+// TestSecurityWithOneAuthority checks a member of etcd, m0, and two of Dolmen. All have one
+// authority for both ports.
 func TestSecurityWithOneAuthority(t *testing.T) {
 	t.Parallel()
 	files := harness.NewTLSFiles(t)
@@ -66,7 +66,9 @@ func TestSecurityWithOneAuthority(t *testing.T) {
 	require.Contains(t, checks["m0 open"], "authentication")
 	require.Contains(t, checks["m1 open"], "authentication")
 
-	for _, command := range []string{"user add root --no-password", "user add guest --no-password", "user grant-role root root", "auth enable"} {
+	for _, command := range []string{
+		"user add root --no-password", "user add guest --no-password", "user grant-role root root", "auth enable",
+	} {
 		out, err := o.run("dolmen ctl --command-timeout=1m " + root + " " + command)
 		require.NoError(t, err, out)
 	}

@@ -30,15 +30,23 @@ type joined struct {
 func newJoined(t *testing.T, n int, scheme string) *joined {
 	addresses, err := harness.AllocateAddresses(2 * n)
 	require.NoError(t, err)
-	j := &joined{operator: newOperator(t, ""), peers: addresses[:n], clients: addresses[n:], scheme: scheme, members: make([]*exec.Cmd, n)}
+	j := &joined{
+		operator: newOperator(t, ""),
+		peers:    addresses[:n],
+		clients:  addresses[n:],
+		scheme:   scheme,
+		members:  make([]*exec.Cmd, n),
+	}
 	j.flags = "--endpoints=" + scheme + "://" + j.clients[0]
 	return j
 }
 
 // start starts member i with further flags.
 func (j *joined) start(i int, flags string) {
-	j.startCommand(i, fmt.Sprintf("dolmen --name=m%d --join=%s --expect=%d --listen-peer-urls=%[4]s://%[5]s --listen-client-urls=%[4]s://%[6]s %[7]s",
-		i, strings.Join(j.peers, ","), len(j.peers), j.scheme, j.peers[i], j.clients[i], flags))
+	j.startCommand(i,
+		fmt.Sprintf(
+			"dolmen --name=m%d --join=%s --expect=%d --listen-peer-urls=%[4]s://%[5]s --listen-client-urls=%[4]s://%[6]s %[7]s",
+			i, strings.Join(j.peers, ","), len(j.peers), j.scheme, j.peers[i], j.clients[i], flags))
 }
 
 // startCommand starts member i with a command line.
@@ -114,7 +122,9 @@ func TestReplaceKeepsSettings(t *testing.T) {
 	j.wipe(2)
 	replacing := j.replace(j.advice("Member m2 does not answer"))
 	start, _ := replacing.await("start")
-	for _, flag := range []string{"--cert-file=m2.crt", "--client-cert-auth", "--auth-token=jwt", "--quota-backend-bytes", "--backup-to"} {
+	for _, flag := range []string{
+		"--cert-file=m2.crt", "--client-cert-auth", "--auth-token=jwt", "--quota-backend-bytes", "--backup-to",
+	} {
 		require.Contains(t, start, flag)
 	}
 	require.NotContains(t, start, "secret")
@@ -168,7 +178,8 @@ func TestRecipientsDiffer(t *testing.T) {
 		j.eventually(fmt.Sprintf("dolmen ctl put key%d value --endpoints=%s", i, j.clients[i]), "OK")
 	}
 	j.awaitProblems(j.flags)
-	j.eventually("rm -f state.db; dolmen backup fetch "+archive+" --at=latest --identity=new.txt -o state.db && grep -c key2 state.db", "")
+	j.eventually("rm -f state.db; dolmen backup fetch "+archive+
+		" --at=latest --identity=new.txt -o state.db && grep -c key2 state.db", "")
 	require.Empty(t, j.must("find archive -type f ! -name '*.age'"))
 }
 
@@ -203,5 +214,6 @@ func TestTwoMembersWiped(t *testing.T) {
 	}
 	out, err := j.run("dolmen cluster replace m1 " + j.flags)
 	require.Error(t, err)
-	require.Contains(t, out, "no member can be replaced without a majority, which the cluster lacks without members m1, m2")
+	require.Contains(t, out,
+		"no member can be replaced without a majority, which the cluster lacks without members m1, m2")
 }

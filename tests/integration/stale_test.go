@@ -78,7 +78,8 @@ func TestForceStaleMember(t *testing.T) {
 			stale.Stop()
 			break
 		}
-		require.Regexp(t, `would lose writes that the backup has: .* up to revision 2\d .* up to revision 2\. .*restore\.md.*--accept-data-loss`,
+		require.Regexp(t,
+			`would lose writes that the backup has: .* up to revision 2\d .* up to revision 2\. .*restore\.md.*--accept-data-loss`,
 			stale.Log())
 	}
 	if !t.Failed() {

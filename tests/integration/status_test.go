@@ -77,8 +77,9 @@ func (o *operator) advice(sentence string) (command string) {
 	return command
 }
 
-// solve waits until dolmen status prints a sentence, makes a change, and runs the command below that sentence. A command that only checks is run until it
-// succeeds and no longer prints the sentence. solve returns what the command has printed.
+// solve waits until dolmen status prints a sentence, makes a change, and runs the command below
+// that sentence. A command that only checks is run until it succeeds and no longer prints the
+// sentence. solve returns what the command has printed.
 func (o *operator) solve(sentence string, change func()) (printed string) {
 	o.Helper()
 	command, found := o.advice(sentence), findAdvice(sentence)
@@ -101,12 +102,21 @@ func startAlone(t *testing.T, o harness.ClusterOptions) (*harness.Cluster, *oper
 	return c, newOperator(t, "--endpoints="+c.Endpoints()[0])
 }
 
-// TestStatus brings clusters into situations that wake an operator. In each, dolmen status has the sentence and the command that help.
+// TestStatus brings clusters into situations that wake an operator. In each, dolmen status has the
+// sentence and the command that help.
 func TestStatus(t *testing.T) {
 	for name, test := range map[string]func(t *testing.T){
-		"disk full": testFullDisk, "slow disk": testSlowDisk, "expired certificate": testExpiredCertificate, "wrong flags": testWrongFlags,
-		"NOSPACE and missing backup": testNoSpace, "flooding client and growing memory": testFlood, "wrong clock": testWrongClock,
-		"member hangs": testHang, "upgrade under way": testUpgrade, "member of etcd": testEtcdMember, "directory lost and majority lost": testLosses,
+		"disk full":                          testFullDisk,
+		"slow disk":                          testSlowDisk,
+		"expired certificate":                testExpiredCertificate,
+		"wrong flags":                        testWrongFlags,
+		"NOSPACE and missing backup":         testNoSpace,
+		"flooding client and growing memory": testFlood,
+		"wrong clock":                        testWrongClock,
+		"member hangs":                       testHang,
+		"upgrade under way":                  testUpgrade,
+		"member of etcd":                     testEtcdMember,
+		"directory lost and majority lost":   testLosses,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -115,8 +125,8 @@ func TestStatus(t *testing.T) {
 	}
 }
 
-// smallDisk returns a launcher that gives a member a small file system at dir/data, which is full as
-// long as the file dir/full exists. The launcher is nil if the system does not allow that.
+// smallDisk returns a launcher that gives a member a small file system at dir/data, which is full
+// as long as the file dir/full exists. The launcher is nil if the system does not allow that.
 func smallDisk(t *testing.T) (launcher []string, dir string) {
 	const own = "unshare --map-root-user --mount "
 	if err := exec.CommandContext(t.Context(), "sh", "-c", own+"mount -t tmpfs none /mnt").Run(); err != nil {
@@ -167,13 +177,17 @@ func testExpiredCertificate(t *testing.T) {
 		}).WriteFiles(files.Dir, "server")
 	}
 	issue(-time.Minute)
-	_, o := startAlone(t, harness.ClusterOptions{Options: harness.Options{TLS: files.Authority.ClientConfig(nil), Args: files.Args}})
+	_, o := startAlone(t, harness.ClusterOptions{
+		Options: harness.Options{TLS: files.Authority.ClientConfig(nil), Args: files.Args},
+	})
 	o.flags += " --cacert=" + files.CAFile
 	o.solve("A certificate of member .* has expired", func() { issue(100 * 24 * time.Hour) })
 }
 
 func testWrongFlags(t *testing.T) {
-	c, o := startAlone(t, harness.ClusterOptions{Options: harness.Options{Args: []string{"--advertise-client-urls=http://" + servertest.Address(t)}}})
+	c, o := startAlone(t, harness.ClusterOptions{
+		Options: harness.Options{Args: []string{"--advertise-client-urls=http://" + servertest.Address(t)}},
+	})
 	o.solve("Member m0 runs, but does not answer at http://127.0.0.1:", func() {
 		c.Members[0].Stop()
 		c.Members[0].SetArgs()
@@ -182,7 +196,9 @@ func testWrongFlags(t *testing.T) {
 }
 
 func testNoSpace(t *testing.T) {
-	c, o := startAlone(t, harness.ClusterOptions{Options: harness.Options{Args: []string{"--quota-backend-bytes=1500000"}}})
+	c, o := startAlone(t, harness.ClusterOptions{
+		Options: harness.Options{Args: []string{"--quota-backend-bytes=1500000"}},
+	})
 	o.solve("The cluster has no continuous backup", nil)
 	saved, err := filepath.Glob(filepath.Join(o.dir, "backup-*.db"))
 	require.NoError(t, err)
@@ -216,37 +232,41 @@ func testFlood(t *testing.T) {
 	require.Contains(t, o.solve("Member m0 uses nearly all memory", nil), "LARGEST")
 }
 
-// testWrongClock changes the time that a member tells others, because nothing outside a Go program can change its clock.
+// testWrongClock changes the time that a member tells others, because nothing outside a Go program
+// can change its clock.
 func testWrongClock(t *testing.T) {
 	var ahead atomic.Int64
 	ahead.Store(int64(time.Hour))
-	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{Advertise: func(i int, listens string) string {
-		if i != 1 {
-			return listens
-		}
-		proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: listens})
-		proxy.FlushInterval, proxy.ErrorLog = -1, log.New(io.Discard, "", 0)
-		proxy.ErrorHandler = func(w http.ResponseWriter, _ *http.Request, _ error) { w.WriteHeader(http.StatusBadGateway) }
-		proxy.ModifyResponse = func(r *http.Response) error {
-			if r.Request.URL.Path != "/raft/probing" {
-				return nil
+	c := harness.StartCluster(t, harness.Dolmen, 3,
+		harness.ClusterOptions{Advertise: func(i int, listens string) string {
+			if i != 1 {
+				return listens
 			}
-			var probe struct {
-				OK  bool
-				Now time.Time
+			proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: listens})
+			proxy.FlushInterval, proxy.ErrorLog = -1, log.New(io.Discard, "", 0)
+			proxy.ErrorHandler = func(w http.ResponseWriter, _ *http.Request, _ error) {
+				w.WriteHeader(http.StatusBadGateway)
 			}
-			err := json.NewDecoder(r.Body).Decode(&probe)
-			probe.Now = probe.Now.Add(time.Duration(ahead.Load()))
-			text, _ := json.Marshal(probe)
-			r.Body = io.NopCloser(bytes.NewReader(text))
-			r.ContentLength = int64(len(text))
-			r.Header.Del("Content-Length")
-			return err
-		}
-		server := httptest.NewServer(proxy)
-		t.Cleanup(server.CloseClientConnections)
-		return server.Listener.Addr().String()
-	}})
+			proxy.ModifyResponse = func(r *http.Response) error {
+				if r.Request.URL.Path != "/raft/probing" {
+					return nil
+				}
+				var probe struct {
+					OK  bool
+					Now time.Time
+				}
+				err := json.NewDecoder(r.Body).Decode(&probe)
+				probe.Now = probe.Now.Add(time.Duration(ahead.Load()))
+				text, _ := json.Marshal(probe)
+				r.Body = io.NopCloser(bytes.NewReader(text))
+				r.ContentLength = int64(len(text))
+				r.Header.Del("Content-Length")
+				return err
+			}
+			server := httptest.NewServer(proxy)
+			t.Cleanup(server.CloseClientConnections)
+			return server.Listener.Addr().String()
+		}})
 	o := newOperator(t, "--endpoints="+c.Endpoints()[0])
 	o.solve("The clock of member m1 differs", func() { ahead.Store(0) })
 }
@@ -254,10 +274,13 @@ func testWrongClock(t *testing.T) {
 func testHang(t *testing.T) {
 	c := harness.StartCluster(t, harness.Dolmen, 2, harness.ClusterOptions{})
 	c.Pause(1)
-	newOperator(t, "--endpoints="+c.Endpoints()[0]).solve("Member m1 accepts connections, but does not answer", func() { c.Resume(1) })
+	newOperator(t, "--endpoints="+c.Endpoints()[0]).solve("Member m1 accepts connections, but does not answer", func() {
+		c.Resume(1)
+	})
 }
 
-// testUpgrade replaces the program of one member after the other by the same with another version in it.
+// testUpgrade replaces the program of one member after the other by the same with another version
+// in it.
 func testUpgrade(t *testing.T) {
 	program, err := harness.DolmenPath()
 	require.NoError(t, err)
@@ -284,7 +307,8 @@ func testEtcdMember(t *testing.T) {
 	for _, endpoint := range c.Endpoints() {
 		out, err := o.run("dolmen status --endpoints=" + endpoint)
 		require.NoError(t, err, out)
-		require.Regexp(t, `(?m)^m0 +127.0.0.1:\d+ +etcd 3\.7\.\d+ +(leader|follower) +\d+ +- +\d+ MB +- +- +\S+ +-$`, out)
+		require.Regexp(t, `(?m)^m0 +127.0.0.1:\d+ +etcd 3\.7\.\d+ +(leader|follower) +\d+ +- +\d+ MB +- +- +\S+ +-$`,
+			out)
 		require.Regexp(t, `(?m)^m1 +127.0.0.1:\d+ +\S+ +(leader|follower) +\d+ +\d+ .B +`, out)
 	}
 }

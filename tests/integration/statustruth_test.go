@@ -65,21 +65,24 @@ func TestStatusTriesReads(t *testing.T) {
 	t.Parallel()
 	var muted atomic.Pointer[string] // the ID of the member
 	var proxies []*httptest.Server
-	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{Advertise: func(_ int, listens string) string {
-		proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: listens})
-		proxy.FlushInterval, proxy.ErrorLog = -1, log.New(io.Discard, "", 0)
-		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			// A member sends over the streams that others request from it, and otherwise by POST.
-			if id := muted.Load(); id != nil &&
-				(r.Header.Get("X-Raft-To") == *id || r.Method == http.MethodPost && r.Header.Get("X-Server-From") == *id) {
-				panic(http.ErrAbortHandler)
-			}
-			proxy.ServeHTTP(w, r)
-		}))
-		proxies = append(proxies, server)
-		t.Cleanup(server.CloseClientConnections)
-		return server.Listener.Addr().String()
-	}})
+	c := harness.StartCluster(t, harness.Dolmen, 3,
+		harness.ClusterOptions{Advertise: func(_ int, listens string) string {
+			proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: listens})
+			proxy.FlushInterval, proxy.ErrorLog = -1, log.New(io.Discard, "", 0)
+			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				// A member sends over the streams that others request from it, and otherwise by
+				// POST.
+				if id := muted.Load(); id != nil &&
+					(r.Header.Get("X-Raft-To") == *id ||
+						r.Method == http.MethodPost && r.Header.Get("X-Server-From") == *id) {
+					panic(http.ErrAbortHandler)
+				}
+				proxy.ServeHTTP(w, r)
+			}))
+			proxies = append(proxies, server)
+			t.Cleanup(server.CloseClientConnections)
+			return server.Listener.Addr().String()
+		}})
 	o := newOperator(t, "--endpoints="+c.Endpoints()[0])
 	o.awaitProblems(o.flags)
 
@@ -187,14 +190,16 @@ func TestStatusKeepsClustersApart(t *testing.T) {
 	o.awaitProblems("--endpoints="+a.Endpoints()[0]+","+b.Endpoints()[0], ": several-clusters", "m0: other-cluster")
 }
 
-// TestStatusBesideSecondCluster: a machine has founded a cluster of its own at the address of a member.
+// TestStatusBesideSecondCluster: a machine has founded a cluster of its own at the address of a
+// member.
 func TestStatusBesideSecondCluster(t *testing.T) {
 	t.Parallel()
 	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{})
 	c.Members[0].Kill()
 	require.NoError(t, os.RemoveAll(c.Members[0].DataDir))
 	peer := "http://" + servertest.Address(t)
-	c.Members[0].SetArgs("--initial-cluster=m0="+peer, "--initial-advertise-peer-urls="+peer, "--listen-peer-urls="+peer)
+	c.Members[0].SetArgs("--initial-cluster=m0="+peer, "--initial-advertise-peer-urls="+peer,
+		"--listen-peer-urls="+peer)
 	c.Restart(0)
 
 	o := newOperator(t, "--endpoints="+strings.Join(c.Endpoints(), ","))
@@ -204,10 +209,13 @@ func TestStatusBesideSecondCluster(t *testing.T) {
 	require.NotContains(t, o.advice("The cluster has no continuous backup"), c.Endpoints()[0])
 }
 
-// TestNoSpaceAfterCompaction: the printed command lifts the alarm if the history is compacted already.
+// TestNoSpaceAfterCompaction: the printed command lifts the alarm if the history is compacted
+// already.
 func TestNoSpaceAfterCompaction(t *testing.T) {
 	t.Parallel()
-	c, o := startAlone(t, harness.ClusterOptions{Options: harness.Options{Args: []string{"--quota-backend-bytes=1500000"}}})
+	c, o := startAlone(t, harness.ClusterOptions{
+		Options: harness.Options{Args: []string{"--quota-backend-bytes=1500000"}},
+	})
 	kv := pb.NewKVClient(c.Members[0].Dial())
 	for err := error(nil); err == nil; {
 		_, err = kv.Put(t.Context(), &pb.PutRequest{Key: []byte("k"), Value: make([]byte, 400_000)})
@@ -244,14 +252,16 @@ func TestSnapshotOfMemberBehind(t *testing.T) {
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "full"), nil, 0o600))
 	defer os.Remove(filepath.Join(dir, "full")) // this ends the launcher, for which the end of the member waits
 	o.awaitProblems(o.flags, "m2: disk-full")
-	require.Eventually(t, func() bool { _, err := o.run("dolmen ctl put k v " + o.flags); return err == nil }, memberPatience, time.Second)
+	require.Eventually(t, func() bool { _, err := o.run("dolmen ctl put k v " + o.flags); return err == nil },
+		memberPatience, time.Second)
 
 	etcdctl, err := harness.EtcdctlPath()
 	require.NoError(t, err)
 	for _, program := range []string{"dolmen ctl", etcdctl} {
 		out, err := o.run(program + save(2))
 		require.Error(t, err, out)
-		require.Regexp(t, `member m2 is behind because its disk is full, .* from member m[01] with --endpoints=http`, out)
+		require.Regexp(t, `member m2 is behind because its disk is full, .* from member m[01] with --endpoints=http`,
+			out)
 	}
 
 	c.Members[0].Kill()

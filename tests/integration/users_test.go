@@ -22,7 +22,8 @@ const (
 	attemptsToTry = 200 // to log in while an administrator changes the password
 )
 
-// actor is a user that writes with a client of its own, and logs in again when its password has changed.
+// actor is a user that writes with a client of its own, and logs in again when its password has
+// changed.
 type actor struct {
 	name     string
 	password atomic.Pointer[string]
@@ -37,7 +38,10 @@ type actor struct {
 
 // isRefusal reports whether a request failed because of its user or token, and so was not tried.
 func isRefusal(err error) bool {
-	for _, refusal := range []error{rpctypes.ErrPermissionDenied, rpctypes.ErrInvalidAuthToken, rpctypes.ErrAuthOldRevision, rpctypes.ErrAuthFailed, rpctypes.ErrUserEmpty} {
+	for _, refusal := range []error{
+		rpctypes.ErrPermissionDenied, rpctypes.ErrInvalidAuthToken, rpctypes.ErrAuthOldRevision, rpctypes.ErrAuthFailed,
+		rpctypes.ErrUserEmpty,
+	} {
 		if errors.Is(err, refusal) {
 			return true
 		}
@@ -51,8 +55,14 @@ func (a *actor) signIn(ctx context.Context) (err error) {
 		a.client.Close()
 	}
 	for range attemptsToTry {
-		a.client, err = clientv3.New(clientv3.Config{Context: ctx, Endpoints: []string{a.endpoint}, Username: a.name, Password: *a.password.Load(),
-			DialTimeout: testDeadline, Logger: zap.NewNop()})
+		a.client, err = clientv3.New(clientv3.Config{
+			Context:     ctx,
+			Endpoints:   []string{a.endpoint},
+			Username:    a.name,
+			Password:    *a.password.Load(),
+			DialTimeout: testDeadline,
+			Logger:      zap.NewNop(),
+		})
 		if err == nil || !isRefusal(err) {
 			return err
 		}
@@ -74,8 +84,9 @@ func (a *actor) write(ctx context.Context, key, value string) error {
 	return err
 }
 
-// run writes keys of three kinds: its own, which are always permitted; shared ones, for which an administrator grants and revokes
-// the permission; and those of other users, which are never permitted.
+// run writes keys of three kinds: its own, which are always permitted; shared ones, for which an
+// administrator grants and revokes the permission; and those of other users, which are never
+// permitted.
 func (a *actor) run(ctx context.Context) error {
 	if err := a.signIn(ctx); err != nil {
 		return err
@@ -133,7 +144,8 @@ func administrate(ctx context.Context, c *clientv3.Client, actors []*actor, done
 				a.password.Store(&next)
 			}
 		case 3:
-			if _, err = c.UserRevokeRole(ctx, actors[(n+2)%len(actors)].name, "shared"); errors.Is(err, rpctypes.ErrRoleNotGranted) {
+			if _, err = c.UserRevokeRole(ctx, actors[(n+2)%len(actors)].name,
+				"shared"); errors.Is(err, rpctypes.ErrRoleNotGranted) {
 				err = nil
 			}
 		case 4:
@@ -161,13 +173,20 @@ func population(ctx context.Context, t *testing.T, c *clientv3.Client, endpoint 
 	do(c.RoleGrantPermission(ctx, "shared", "shared/", "shared0", clientv3.PermissionType(clientv3.PermReadWrite)))
 	var actors []*actor
 	for i := range actingUsers {
-		a := &actor{name: fmt.Sprint("u", i), endpoint: endpoint, acked: map[string]string{}, refused: map[string]string{}, unsure: map[string]string{}}
+		a := &actor{
+			name:     fmt.Sprint("u", i),
+			endpoint: endpoint,
+			acked:    map[string]string{},
+			refused:  map[string]string{},
+			unsure:   map[string]string{},
+		}
 		first := "first"
 		a.password.Store(&first)
 		do(c.UserAdd(ctx, a.name, first))
 		do(c.RoleAdd(ctx, "role of "+a.name))
 		prefix := "own/" + a.name + "/"
-		do(c.RoleGrantPermission(ctx, "role of "+a.name, prefix, clientv3.GetPrefixRangeEnd(prefix), clientv3.PermissionType(clientv3.PermReadWrite)))
+		do(c.RoleGrantPermission(ctx, "role of "+a.name, prefix, clientv3.GetPrefixRangeEnd(prefix),
+			clientv3.PermissionType(clientv3.PermReadWrite)))
 		do(c.UserGrantRole(ctx, a.name, "role of "+a.name))
 		actors = append(actors, a)
 	}
@@ -175,14 +194,20 @@ func population(ctx context.Context, t *testing.T, c *clientv3.Client, endpoint 
 	return actors
 }
 
-// TestUsersAtOnce: several users write at once while an administrator changes roles and passwords. What was
-// acknowledged is there, what was refused is not, and no permitted write is refused.
+// TestUsersAtOnce: several users write at once while an administrator changes roles and passwords.
+// What was acknowledged is there, what was refused is not, and no permitted write is refused.
 func TestUsersAtOnce(t *testing.T) {
 	server := harness.Start(t, harness.SubjectKind(), harness.Options{NoFsync: true, Args: []string{"--bcrypt-cost=4"}})
 	first, ctx := newClient(t, server.Endpoint())
 	actors := population(ctx, t, first, server.Endpoint())
-	root, err := clientv3.New(clientv3.Config{Context: ctx, Endpoints: []string{server.Endpoint()}, Username: "root", Password: "root's",
-		DialTimeout: testDeadline, Logger: zap.NewNop()})
+	root, err := clientv3.New(clientv3.Config{
+		Context:     ctx,
+		Endpoints:   []string{server.Endpoint()},
+		Username:    "root",
+		Password:    "root's",
+		DialTimeout: testDeadline,
+		Logger:      zap.NewNop(),
+	})
 	must(t, err)
 	defer root.Close()
 

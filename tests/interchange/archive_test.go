@@ -10,8 +10,9 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestArchivedPoint: etcd's own tools make a member of etcd from a state of a continuous backup. It holds what our member had at that moment, and so
-// does one of ours that is restored from the same point.
+// TestArchivedPoint: etcd's own tools make a member of etcd from a state of a continuous backup. It
+// holds what our member had at that moment, and so does one of ours that is restored from the same
+// point.
 func TestArchivedPoint(t *testing.T) {
 	dolmen, archive := binary(t, harness.DolmenPath), t.TempDir()
 	ours := startServer(t, harness.Dolmen, "", "", "--backup-to="+archive)
@@ -31,7 +32,8 @@ func TestArchivedPoint(t *testing.T) {
 	var point struct {
 		ID string `json:"point_id"`
 	}
-	must(t, json.Unmarshal([]byte(run(t, dolmen, "backup", "fetch", archive, "--at="+strconv.FormatInt(want.revision, 10), "-o", file, "--json")), &point))
+	must(t, json.Unmarshal([]byte(run(t, dolmen, "backup", "fetch", archive,
+		"--at="+strconv.FormatInt(want.revision, 10), "-o", file, "--json")), &point))
 	dir := filepath.Join(t.TempDir(), "etcd")
 	run(t, binary(t, harness.EtcdutlPath), restoreArgs(file, dir)...)
 	etcd := startServer(t, harness.Etcd, "", dir)
@@ -63,8 +65,10 @@ func awaitArchived(t *testing.T, archive string, revision int64) {
 				Ranges []struct{ To struct{ Revision int64 } }
 			}
 		}
-		must(t, json.Unmarshal([]byte(run(t, binary(t, harness.DolmenPath), "backup", "list", archive, "--json")), &listed))
-		if ranges := listed.Lines[len(listed.Lines)-1].Ranges; len(ranges) > 0 && ranges[len(ranges)-1].To.Revision >= revision {
+		must(t, json.Unmarshal([]byte(run(t, binary(t, harness.DolmenPath), "backup", "list", archive, "--json")),
+			&listed))
+		if ranges := listed.Lines[len(listed.Lines)-1].Ranges; len(ranges) > 0 &&
+			ranges[len(ranges)-1].To.Revision >= revision {
 			return
 		}
 	}

@@ -24,8 +24,8 @@ func convertToEtcd(t *testing.T, s *harness.Server) {
 	}
 }
 
-// TestGivenBack: ours, etcd on the same directory, ours again, and after a crash etcd again; nothing may differ at any
-// step.
+// TestGivenBack: ours, etcd on the same directory, ours again, and after a crash etcd again;
+// nothing may differ at any step.
 func TestGivenBack(t *testing.T) {
 	for _, engine := range engines {
 		t.Run(engine, func(t *testing.T) {
@@ -62,13 +62,14 @@ func TestGivenBack(t *testing.T) {
 			convertToEtcd(t, s)
 			s.Kind = harness.Etcd
 			s.Restart()
-			requireEqual(t, "etcd on the directory of ours that was killed", want, readContents(t, s, true, want.hashedRevisions()...))
+			requireEqual(t, "etcd on the directory of ours that was killed", want,
+				readContents(t, s, true, want.hashedRevisions()...))
 		})
 	}
 }
 
-// TestClusterGivenBack takes a cluster back member by member while a client writes. One member has joined later, with a
-// snapshot, and one is gone.
+// TestClusterGivenBack takes a cluster back member by member while a client writes. One member has
+// joined later, with a snapshot, and one is gone.
 func TestClusterGivenBack(t *testing.T) {
 	cluster := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{Options: harness.Options{
 		NoFsync: true, Args: []string{"--snapshot-count=50", "--snapshot-catchup-entries=10"},
@@ -111,7 +112,8 @@ func TestClusterGivenBack(t *testing.T) {
 	}
 }
 
-// writer is a client that remembers what was acknowledged. While keepWriting runs, written is its own.
+// writer is a client that remembers what was acknowledged. While keepWriting runs, written is its
+// own.
 type writer struct {
 	t         *testing.T
 	c         *clientv3.Client
@@ -128,7 +130,8 @@ func newWriter(t *testing.T, endpoints []string) *writer {
 	return &writer{t: t, c: c, endpoints: endpoints, written: map[string]int{}}
 }
 
-// requestTimeout is how long one request may take: a cluster may change its leader, on a busy machine.
+// requestTimeout is how long one request may take: a cluster may change its leader, on a busy
+// machine.
 const requestTimeout = 10 * time.Second
 
 // retry asks until it is granted.
@@ -215,7 +218,8 @@ func (w *writer) checkWritten() {
 	}
 }
 
-// awaitEqualHashes waits until every member has come to the newest revision, and compares their checksums there.
+// awaitEqualHashes waits until every member has come to the newest revision, and compares their
+// checksums there.
 func (w *writer) awaitEqualHashes() {
 	w.t.Helper()
 	var revision int64

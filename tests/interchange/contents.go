@@ -19,7 +19,8 @@ const (
 	rootPassword = "root-password"
 	// stepTimeout bounds one step against a server.
 	stepTimeout = 5 * time.Minute
-	// txnPuts is how many puts go into one transaction while filling: below the 128 that servers take.
+	// txnPuts is how many puts go into one transaction while filling: below the 128 that servers
+	// take.
 	txnPuts = 100
 )
 
@@ -27,7 +28,10 @@ const (
 func newClient(t *testing.T, s *harness.Server, secured bool) *clientv3.Client {
 	t.Helper()
 	cfg := clientv3.Config{
-		Endpoints: []string{s.Endpoint()}, DialTimeout: 20 * time.Second, Logger: zap.NewNop(), MaxCallRecvMsgSize: 1 << 30,
+		Endpoints:          []string{s.Endpoint()},
+		DialTimeout:        20 * time.Second,
+		Logger:             zap.NewNop(),
+		MaxCallRecvMsgSize: 1 << 30,
 	}
 	if secured {
 		cfg.Username, cfg.Password = "root", rootPassword
@@ -48,8 +52,8 @@ type filler struct {
 	rnd *rand.Rand
 }
 
-// fill writes keys with history: leases, overwrites, deletes, keys that come back, a compaction in the middle and
-// changes after it.
+// fill writes keys with history: leases, overwrites, deletes, keys that come back, a compaction in
+// the middle and changes after it.
 func fill(t *testing.T, c *clientv3.Client, seed uint64, keys int) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), stepTimeout)
@@ -162,7 +166,11 @@ func checkAlice(t *testing.T, s *harness.Server) {
 	ctx, cancel := context.WithTimeout(t.Context(), stepTimeout)
 	defer cancel()
 	c, err := clientv3.New(clientv3.Config{
-		Endpoints: []string{s.Endpoint()}, DialTimeout: 20 * time.Second, Logger: zap.NewNop(), Username: "alice", Password: "alice-password",
+		Endpoints:   []string{s.Endpoint()},
+		DialTimeout: 20 * time.Second,
+		Logger:      zap.NewNop(),
+		Username:    "alice",
+		Password:    "alice-password",
 	})
 	if err != nil {
 		t.Fatalf("alice cannot sign in at %s: %v", s.Kind, err)
@@ -183,11 +191,12 @@ type contents struct {
 	hashed   []int64 // the revisions at which the key space was hashed
 }
 
-// hashedRevisions are the revisions at which the next observation must hash to be compared with this one.
+// hashedRevisions are the revisions at which the next observation must hash to be compared with
+// this one.
 func (w *contents) hashedRevisions() []int64 { return w.hashed[1:] }
 
-// readContents reads all data of a server. hashes are further revisions at which the key space is hashed. For a compacted revision, the
-// error is compared.
+// readContents reads all data of a server. hashes are further revisions at which the key space is
+// hashed. For a compacted revision, the error is compared.
 func readContents(t *testing.T, s *harness.Server, secured bool, hashes ...int64) *contents {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), stepTimeout)

@@ -86,8 +86,8 @@ func startOriginal(t *testing.T, seed uint64, keys int) (*harness.Server, *conte
 	return s, readContents(t, s, true, hashRevisions(first)...)
 }
 
-// TestTakeOver starts ours on the directory of a real etcd that was stopped, or killed while its database was behind
-// its log.
+// TestTakeOver starts ours on the directory of a real etcd that was stopped, or killed while its
+// database was behind its log.
 func TestTakeOver(t *testing.T) {
 	for _, end := range []string{"stopped", "killed"} {
 		t.Run(end, func(t *testing.T) {
@@ -148,7 +148,8 @@ func TestTakeOverInterrupted(t *testing.T) {
 				ours.KillAtLine(line + 1)
 				if line%2 == 0 || line%3 == 1 {
 					ours.Restart()
-					requireEqual(t, "killed at line "+strconv.Itoa(line), want, readContents(t, ours, true, want.hashedRevisions()...))
+					requireEqual(t, "killed at line "+strconv.Itoa(line), want,
+						readContents(t, ours, true, want.hashedRevisions()...))
 					ours.Kill()
 				}
 			}
@@ -156,7 +157,8 @@ func TestTakeOverInterrupted(t *testing.T) {
 	}
 }
 
-// TestThereAndBack: etcd, a snapshot of it, ours, a snapshot of that, etcd; nothing may differ at any step.
+// TestThereAndBack: etcd, a snapshot of it, ours, a snapshot of that, etcd; nothing may differ at
+// any step.
 func TestThereAndBack(t *testing.T) {
 	etcdutl, dolmen := binary(t, harness.EtcdutlPath), binary(t, harness.DolmenPath)
 	etcd, want := startOriginal(t, 4, keyCount())
@@ -200,7 +202,8 @@ func restoreArgs(file, dir string, more ...string) []string {
 // saveSnapshot has etcdctl save a snapshot.
 func saveSnapshot(t *testing.T, s *harness.Server, path string) string {
 	t.Helper()
-	out := run(t, binary(t, harness.EtcdctlPath), "--endpoints="+s.Endpoint(), "--user=root:"+rootPassword, "--command-timeout=120s",
+	out := run(t, binary(t, harness.EtcdctlPath), "--endpoints="+s.Endpoint(), "--user=root:"+rootPassword,
+		"--command-timeout=120s",
 		"snapshot", "save", path)
 	// etcd tells its version only some seconds after its first start.
 	if s.Kind == harness.Dolmen && !strings.Contains(out, "Server version 3.7.0") {
@@ -221,8 +224,8 @@ func sameStatus(t *testing.T, path string) {
 	}
 }
 
-// TestRestoredDirectory starts ours on what "etcdutl snapshot restore" makes, bumped or not, and compares with etcd on
-// the same, and with what our own restore makes.
+// TestRestoredDirectory starts ours on what "etcdutl snapshot restore" makes, bumped or not, and
+// compares with etcd on the same, and with what our own restore makes.
 func TestRestoredDirectory(t *testing.T) {
 	etcdutl, dolmen := binary(t, harness.EtcdutlPath), binary(t, harness.DolmenPath)
 	etcd, _ := startOriginal(t, 7, scaled(1000, 300))
@@ -256,7 +259,8 @@ func TestRestoredDirectory(t *testing.T) {
 				ours.Stop()
 
 				own := filepath.Join(t.TempDir(), engine)
-				run(t, dolmen, restoreArgs(tc.file, own, append(tc.more, "--storage-engine="+engine, "--wal-dir="+own+".wal")...)...)
+				run(t, dolmen, restoreArgs(tc.file, own,
+					append(tc.more, "--storage-engine="+engine, "--wal-dir="+own+".wal")...)...)
 				ours = startServer(t, harness.Dolmen, engine, own, "--wal-dir="+own+".wal")
 				requireEqual(t, engine+" on its own directory", w, readContents(t, ours, true, revisions...))
 				ours.Stop()
@@ -268,7 +272,9 @@ func TestRestoredDirectory(t *testing.T) {
 // TestHash compares the checksum over everything, which is the same for the same content.
 func TestHash(t *testing.T) {
 	var hashes []string
-	for _, s := range []*harness.Server{startServer(t, harness.Etcd, "", ""), startServer(t, harness.SubjectKind(), "", "")} {
+	for _, s := range []*harness.Server{
+		startServer(t, harness.Etcd, "", ""), startServer(t, harness.SubjectKind(), "", ""),
+	} {
 		c := newClient(t, s, false)
 		hash := func() {
 			res, err := pb.NewMaintenanceClient(c.ActiveConnection()).Hash(t.Context(), &pb.HashRequest{})

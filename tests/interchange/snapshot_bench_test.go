@@ -14,8 +14,8 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// BenchmarkSnapshot saves a snapshot of 150,000 values of 1 KiB from etcd, and from ours over each engine: how long it takes until the
-// first byte comes, and the last.
+// BenchmarkSnapshot saves a snapshot of 150,000 values of 1 KiB from etcd, and from ours over each
+// engine: how long it takes until the first byte comes, and the last.
 func BenchmarkSnapshot(b *testing.B) {
 	b.Run("etcd", func(b *testing.B) { benchmarkSnapshot(b, harness.Etcd, "") })
 	for _, engine := range engines {

@@ -33,7 +33,8 @@ var update = flag.Bool("update", false, "write the table anew")
 
 const tablePath = "../../internal/command/kubernetes/fields.txt"
 
-// listKinds returns the kinds that have the metadata of an object. Lists and options are not stored.
+// listKinds returns the kinds that have the metadata of an object. Lists and options are not
+// stored.
 func listKinds() map[schema.GroupVersionKind]reflect.Type {
 	kinds := maps.Clone(scheme.Scheme.AllKnownTypes())
 	maps.DeleteFunc(kinds, func(_ schema.GroupVersionKind, t reflect.Type) bool {
@@ -45,7 +46,9 @@ func listKinds() map[schema.GroupVersionKind]reflect.Type {
 
 // scalars are the messages that have their own form in JSON, with their types in the table.
 var scalars = map[reflect.Type]string{
-	reflect.TypeFor[metav1.Time](): "time", reflect.TypeFor[metav1.MicroTime](): "microtime", reflect.TypeFor[metav1.Duration](): "duration",
+	reflect.TypeFor[metav1.Time]():       "time",
+	reflect.TypeFor[metav1.MicroTime]():  "microtime",
+	reflect.TypeFor[metav1.Duration]():   "duration",
 	reflect.TypeFor[resource.Quantity](): "quantity", reflect.TypeFor[intstr.IntOrString](): "int-or-string",
 	reflect.TypeFor[runtime.RawExtension](): "json", reflect.TypeFor[metav1.FieldsV1](): "json",
 }
@@ -99,7 +102,8 @@ func (all table) addMessage(t reflect.Type) string {
 			inJSON = f.Name
 		}
 		kind := all.describeType(f.Type)
-		if strings.Contains(options, "omitempty") && f.Type.Kind() != reflect.Pointer && slices.Contains([]string{"string", "bool", "int", "bytes"}, kind) {
+		if strings.Contains(options, "omitempty") && f.Type.Kind() != reflect.Pointer &&
+			slices.Contains([]string{"string", "bool", "int", "bytes"}, kind) {
 			kind = "?" + kind
 		}
 		line += fmt.Sprintf(" %s:%s:%s", tag[1], inJSON, kind)
@@ -165,7 +169,8 @@ func parseWithoutNulls(t *testing.T, text []byte) (value any) {
 	return value
 }
 
-// TestDecode: for random objects of each kind, Decode returns the same JSON as the types of Kubernetes.
+// TestDecode: for random objects of each kind, Decode returns the same JSON as the types of
+// Kubernetes.
 func TestDecode(t *testing.T) {
 	codec := protobuf.NewSerializer(scheme.Scheme, scheme.Scheme)
 	kinds := listKinds()

@@ -49,7 +49,11 @@ func startCluster(t *testing.T, kind harness.Kind, options harness.ClusterOption
 }
 
 func connect(t *testing.T, m *harness.Server) *clientv3.Client {
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{m.Endpoint()}, DialTimeout: testTimeout, Logger: zap.NewNop()})
+	client, err := clientv3.New(clientv3.Config{
+		Endpoints:   []string{m.Endpoint()},
+		DialTimeout: testTimeout,
+		Logger:      zap.NewNop(),
+	})
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = client.Close() }) // its keep-alives are under way
 	return client
@@ -82,7 +86,8 @@ func (c *cluster) leader(except int) int {
 	}
 }
 
-// changes are the ways in which a leader is replaced. Each returns when it has happened to the member, and repair undoes it.
+// changes are the ways in which a leader is replaced. Each returns when it has happened to the
+// member, and repair undoes it.
 func (c *cluster) changes() []change {
 	return []change{
 		{"falls silent", c.Pause, c.Resume},
@@ -188,7 +193,8 @@ func TestManyLeases(t *testing.T) {
 		}
 		all, err := c.members[0].Leases(ctx)
 		require.NoError(t, err)
-		require.Equal(t, fmt.Sprintf("0 ended, %d left", *count), fmt.Sprintf("%d ended, %d left", ended, len(all.Leases)), when)
+		require.Equal(t, fmt.Sprintf("0 ended, %d left", *count),
+			fmt.Sprintf("%d ended, %d left", ended, len(all.Leases)), when)
 	}
 	begun = time.Now()
 	for n := 0; time.Since(begun) < *duration; n++ {
@@ -198,15 +204,17 @@ func TestManyLeases(t *testing.T) {
 		next := c.leader(at)
 		<-time.After(time.Until(changed.Add(*interval)))
 		way.repair(at)
-		what := fmt.Sprintf("after %v: a leader %s, and another one leads", time.Since(begun).Round(time.Second), way.what)
+		what := fmt.Sprintf("after %v: a leader %s, and another one leads",
+			time.Since(begun).Round(time.Second), way.what)
 		check(what)
 		t.Log(what)
 		at = next
 	}
 }
 
-// TestSilentLeader: a follower asks the next leader when the one that it has asked falls silent. Otherwise short leases would end. A
-// follower of etcd waits for as long as a request may take, as tests/compat shows.
+// TestSilentLeader: a follower asks the next leader when the one that it has asked falls silent.
+// Otherwise short leases would end. A follower of etcd waits for as long as a request may take, as
+// tests/compat shows.
 func TestSilentLeader(t *testing.T) {
 	c := startCluster(t, harness.SubjectKind(), harness.ClusterOptions{})
 	at := c.leader(-1)
@@ -229,11 +237,13 @@ func TestSilentLeader(t *testing.T) {
 	require.NoError(t, <-failures)
 }
 
-// TestLeaderOfEtcd renews the leases of a client through our follower of a leader of etcd, which takes a request for each lease. All have more
-// time left then than a younger lease that is not renewed.
+// TestLeaderOfEtcd renews the leases of a client through our follower of a leader of etcd, which
+// takes a request for each lease. All have more time left then than a younger lease that is not
+// renewed.
 func TestLeaderOfEtcd(t *testing.T) {
 	const leases, ttl = 500, 1000
-	c := startCluster(t, harness.Etcd, harness.ClusterOptions{Kinds: []harness.Kind{harness.Dolmen}, Options: harness.Options{NoFsync: true}})
+	c := startCluster(t, harness.Etcd,
+		harness.ClusterOptions{Kinds: []harness.Kind{harness.Dolmen}, Options: harness.Options{NoFsync: true}})
 	leader := c.members[c.leader(-1)]
 	ids := make([]clientv3.LeaseID, leases+1) // the last one is not renewed
 	for i := range ids {

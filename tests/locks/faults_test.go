@@ -31,7 +31,8 @@ func (c *cluster) dial() *clientv3.Client {
 	return client
 }
 
-// leader returns the index of the leader, and the IDs of all members. It waits until all members answer.
+// leader returns the index of the leader, and the IDs of all members. It waits until all members
+// answer.
 func (c *cluster) leader(client *clientv3.Client) (leads int, ids []uint64) {
 	require.Eventually(c.t, func() bool {
 		leads, ids = -1, make([]uint64, len(c.Members))
@@ -55,17 +56,22 @@ func (c *cluster) leader(client *clientv3.Client) (leads int, ids []uint64) {
 // randomDuration returns a random duration below most.
 func randomDuration(most time.Duration) time.Duration { return rand.N(most) }
 
-// fault is a fault of the cluster. It begins while the cluster has a leader, and ends when all members run again.
+// fault is a fault of the cluster. It begins while the cluster has a leader, and ends when all
+// members run again.
 type fault struct {
 	name   string
 	strike func(c *cluster, leader int, ids []uint64)
 }
 
-// mildFaults returns faults that leave a quorum, and give members time to finish the requests in flight.
+// mildFaults returns faults that leave a quorum, and give members time to finish the requests in
+// flight.
 func mildFaults() []fault {
 	return []fault{
 		{"another member leads", func(c *cluster, leader int, ids []uint64) {
-			client, err := clientv3.New(clientv3.Config{Endpoints: []string{c.Members[leader].Endpoint()}, Logger: zap.NewNop()})
+			client, err := clientv3.New(clientv3.Config{
+				Endpoints: []string{c.Members[leader].Endpoint()},
+				Logger:    zap.NewNop(),
+			})
 			require.NoError(c.t, err)
 			defer client.Close()
 			ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Second)
@@ -85,7 +91,8 @@ func mildFaults() []fault {
 	}
 }
 
-// allFaults returns the mild faults, and faults that interrupt the requests in flight or break the quorum.
+// allFaults returns the mild faults, and faults that interrupt the requests in flight or break the
+// quorum.
 func allFaults() []fault {
 	return append(mildFaults(),
 		fault{"the leader is killed", func(c *cluster, leader int, _ []uint64) {
@@ -128,12 +135,14 @@ func (c *cluster) wait(long time.Duration) {
 	}
 }
 
-// injectFaults injects faults in random order until there were enough calls and at least two faults. Between two faults it
-// leaves time for calls to succeed.
+// injectFaults injects faults in random order until there were enough calls and at least two
+// faults. Between two faults it leaves time for calls to succeed.
 func (c *cluster) injectFaults(faults []fault, enough func() bool) {
 	client := c.dial()
 	if c.Members[0].Kind == harness.Etcd {
-		c.wait(time.Second) // after a restart, the first leader denies leases that were granted in the last moment before
+		// after a restart, the first leader denies leases that were granted in the last moment
+		// before
+		c.wait(time.Second)
 	}
 	struck := 0
 	for ; struck < 2 || !enough(); struck++ {

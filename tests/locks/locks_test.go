@@ -23,7 +23,8 @@ import (
 
 var (
 	calls = flag.Int("calls", 50, "how many calls of each kind are given up")
-	// Calls of some kinds mostly wait for each other, so more workers give up more of them in the same time.
+	// Calls of some kinds mostly wait for each other, so more workers give up more of them in the
+	// same time.
 	workers = flag.Int("workers", 6, "workers of each kind, on half as many sessions")
 )
 
@@ -125,8 +126,8 @@ func TestGivenUp(t *testing.T) {
 	}
 }
 
-// runWorkers runs workers of each kind, which give up calls, while faults are injected. session returns the session for worker
-// i of a kind.
+// runWorkers runs workers of each kind, which give up calls, while faults are injected. session
+// returns the session for worker i of a kind.
 func (c *cluster) runWorkers(faults []fault, kinds []kind, session func(i int) *concurrency.Session) {
 	var running sync.WaitGroup
 	var loads []*load
@@ -194,8 +195,8 @@ type load struct {
 // needsMore reports whether more calls have to be given up.
 func (l *load) needsMore() bool { return l.givenUp.Load() < int64(*calls) }
 
-// callTimeout returns the timeout of a call. One call in eight has enough time to succeed. The others have 50 µs to 200 ms,
-// with each order of magnitude equally likely.
+// callTimeout returns the timeout of a call. One call in eight has enough time to succeed. The
+// others have 50 µs to 200 ms, with each order of magnitude equally likely.
 func callTimeout() time.Duration {
 	if rand.IntN(8) == 0 {
 		return 5 * time.Second
@@ -213,7 +214,8 @@ func (l *load) callRepeatedly(ctx context.Context, s *concurrency.Session) {
 		case err == nil:
 			l.succeeded.Add(1)
 			l.checkHeld(i, h)
-			// The context may have ended. In that case the session may release the hold later, in the background.
+			// The context may have ended. In that case the session may release the hold later, in
+			// the background.
 			if err := h.Release(ctx); err != nil && ctx.Err() == nil {
 				l.t.Errorf("%s: release: %v", l.kind.name, err)
 			}

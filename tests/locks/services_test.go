@@ -22,7 +22,9 @@ import (
 var errUnavailable = errors.New("the member does not answer")
 
 // callService makes a call. Its error says whether the call was given up or the member failed.
-func callService[Request, Response any](ctx context.Context, call func(context.Context, Request, ...grpc.CallOption) (Response, error), r Request) (Response, error) {
+func callService[Request, Response any](
+	ctx context.Context, call func(context.Context, Request, ...grpc.CallOption) (Response, error), r Request,
+) (Response, error) {
 	resp, err := call(ctx, r)
 	switch {
 	case err == nil:
@@ -42,7 +44,8 @@ type served struct {
 
 func (s served) Token() int64 { return s.token }
 
-// Release retries until it succeeds, because the server does not release anything on its own while the lease is alive.
+// Release retries until it succeeds, because the server does not release anything on its own while
+// the lease is alive.
 func (s served) Release(context.Context) error {
 	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	defer cancel()
@@ -53,9 +56,9 @@ func (s served) Release(context.Context) error {
 	}
 }
 
-// TestServicesGivenUp gives up calls of the Lock and Election services. Each worker uses one member and one lease. The
-// test is for Dolmen only, because etcd's services leave keys behind. Members are not killed, because only the member
-// that created a key removes it.
+// TestServicesGivenUp gives up calls of the Lock and Election services. Each worker uses one member
+// and one lease. The test is for Dolmen only, because etcd's services leave keys behind. Members
+// are not killed, because only the member that created a key removes it.
 func TestServicesGivenUp(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, harness.Dolmen)
@@ -71,7 +74,8 @@ func TestServicesGivenUp(t *testing.T) {
 	}
 	campaign := func(ctx context.Context, s *concurrency.Session, name string) (hold, error) {
 		client := v3electionpb.NewElectionClient(members[s])
-		resp, err := callService(ctx, client.Campaign, &v3electionpb.CampaignRequest{Name: []byte(name), Lease: int64(s.Lease()), Value: []byte("me")})
+		resp, err := callService(ctx, client.Campaign,
+			&v3electionpb.CampaignRequest{Name: []byte(name), Lease: int64(s.Lease()), Value: []byte("me")})
 		return served{resp.GetLeader().GetRev(), func(ctx context.Context) error {
 			_, err := client.Resign(ctx, &v3electionpb.ResignRequest{Leader: resp.GetLeader()})
 			return err
@@ -89,8 +93,8 @@ func TestServicesGivenUp(t *testing.T) {
 		return sessions[next-1]
 	})
 	c.checkOnlyHolders()
-	// A worker that gave up while the response was in flight may hold a lock without knowing it. So each worker acquires
-	// every lock again and releases it.
+	// A worker that gave up while the response was in flight may hold a lock without knowing it. So
+	// each worker acquires every lock again and releases it.
 	var asking sync.WaitGroup
 	for i, s := range sessions {
 		k := kinds[i / *workers]
@@ -109,8 +113,8 @@ func TestServicesGivenUp(t *testing.T) {
 	c.checkFree(sessions)
 }
 
-// checkOnlyHolders checks that the keys of calls that were given up disappear. One key may remain for each name, because
-// it may belong to a holder.
+// checkOnlyHolders checks that the keys of calls that were given up disappear. One key may remain
+// for each name, because it may belong to a holder.
 func (c *cluster) checkOnlyHolders() {
 	client := c.dial()
 	var keys []string

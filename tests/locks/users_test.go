@@ -20,7 +20,8 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestChangingUsers: a lock is handed on while users change. Each change makes all signed tokens invalid, so the watches of waiters are refused.
+// TestChangingUsers: a lock is handed on while users change. Each change makes all signed tokens
+// invalid, so the watches of waiters are refused.
 func TestChangingUsers(t *testing.T) {
 	const clients, waiters = 3, 10
 	changes := 40
@@ -32,7 +33,10 @@ func TestChangingUsers(t *testing.T) {
 			t.Parallel()
 			key := filepath.Join(t.TempDir(), "key")
 			require.NoError(t, os.WriteFile(key, bytes.Repeat([]byte("k"), 64), 0o600))
-			s := harness.Start(t, kind, harness.Options{NoFsync: true, Args: []string{"--auth-token=jwt,sign-method=HS256,priv-key=" + key, "--bcrypt-cost=4"}})
+			s := harness.Start(t, kind, harness.Options{
+				NoFsync: true,
+				Args:    []string{"--auth-token=jwt,sign-method=HS256,priv-key=" + key, "--bcrypt-cost=4"},
+			})
 			ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 			defer cancel()
 			admin := enableAuth(ctx, t, s)
@@ -63,7 +67,8 @@ func TestChangingUsers(t *testing.T) {
 			for i := range changes {
 				require.NoError(t, errorOf(admin.UserAdd(ctx, fmt.Sprint(i), "x")))
 				seen := acquired.Load()
-				require.Eventually(t, func() bool { return acquired.Load() > seen+clients*waiters }, 30*time.Second, time.Millisecond,
+				require.Eventually(t, func() bool { return acquired.Load() > seen+clients*waiters }, 30*time.Second,
+					time.Millisecond,
 					"no waiter gets the lock after change %d", i)
 			}
 		})
@@ -90,7 +95,12 @@ func enableAuth(ctx context.Context, t *testing.T, s *harness.Server) *clientv3.
 
 // logIn returns a client of the administrator.
 func logIn(t *testing.T, s *harness.Server) *clientv3.Client {
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{s.Endpoint()}, Username: "root", Password: "secret", Logger: zap.NewNop()})
+	c, err := clientv3.New(clientv3.Config{
+		Endpoints: []string{s.Endpoint()},
+		Username:  "root",
+		Password:  "secret",
+		Logger:    zap.NewNop(),
+	})
 	require.NoError(t, err)
 	t.Cleanup(func() { go c.Close() }) // etcd's client does not return from Close if it has stopped serving a stream
 	return c

@@ -17,10 +17,12 @@ import (
 
 var all = flag.Bool("all", false, "kill each kind of victim at each step, which takes some minutes")
 
-// strict returns the value of --strict-reconfig-check. The check is on, as by default, only if the test has time for it.
+// strict returns the value of --strict-reconfig-check. The check is on, as by default, only if the
+// test has time for it.
 func strict() string { return strconv.FormatBool(*all) }
 
-// timeout returns the timeout in the plans. It is short if the command has to wait for members that stay down.
+// timeout returns the timeout in the plans. It is short if the command has to wait for members that
+// stay down.
 func timeout() time.Duration {
 	if *all {
 		return 20 * time.Second
@@ -37,7 +39,11 @@ type writer struct {
 
 func write(t *testing.T, s *site) *writer {
 	t.Helper()
-	client, err := clientv3.New(clientv3.Config{Endpoints: s.endpoints(), DialTimeout: testTimeout, Logger: zap.NewNop()})
+	client, err := clientv3.New(clientv3.Config{
+		Endpoints:   s.endpoints(),
+		DialTimeout: testTimeout,
+		Logger:      zap.NewNop(),
+	})
 	require.NoError(t, err)
 	t.Cleanup(func() { client.Close() })
 	ctx, stop := context.WithCancel(t.Context())
@@ -61,8 +67,8 @@ func write(t *testing.T, s *site) *writer {
 
 func key(n int) string { return fmt.Sprintf("key-%06d", n) }
 
-// checkCluster stops the writer. It then checks that the cluster consists of these members, that they have equal data, and that
-// every acknowledged write is there.
+// checkCluster stops the writer. It then checks that the cluster consists of these members, that
+// they have equal data, and that every acknowledged write is there.
 func (w *writer) checkCluster(t *testing.T, s *site, members ...string) {
 	t.Helper()
 	w.stop()
@@ -114,16 +120,17 @@ func (w *writer) requireWrite(t *testing.T, after string) {
 	}
 }
 
-// started begins the line that site.migrate adds when a member runs. The command itself prints no line while a member
-// receives its data.
+// started begins the line that site.migrate adds when a member runs. The command itself prints no
+// line while a member receives its data.
 const started = "started "
 
 // scheduledKill kills one member, or the command, when a certain step begins.
 type scheduledKill struct {
-	at     string                                              // the beginning of the step's line
-	victim func(s *site, w *writer, name string) (dies string) // returns the member to kill, given the step's member; nil kills the command itself
-	struck string                                              // the chosen victim
-	killed bool                                                // whether the victim was running and was killed
+	at string // the beginning of the step's line
+	// returns the member to kill, given the step's member; nil kills the command itself
+	victim func(s *site, w *writer, name string) (dies string)
+	struck string // the chosen victim
+	killed bool   // whether the victim was running and was killed
 }
 
 func sameMember(_ *site, _ *writer, name string) string { return name }
@@ -154,8 +161,8 @@ func leader(s *site, w *writer, _ string) string {
 	return ""
 }
 
-// onLine is called by site.migrate for each line. It kills the victim if the line is the right one, and checks that the
-// cluster still serves.
+// onLine is called by site.migrate for each line. It kills the victim if the line is the right one,
+// and checks that the cluster still serves.
 func (b *scheduledKill) onLine(s *site, w *writer, line string) (goesOn bool) {
 	if b.struck != "" || !strings.HasPrefix(line, b.at) {
 		return true
@@ -176,14 +183,19 @@ func (b *scheduledKill) onLine(s *site, w *writer, line string) (goesOn bool) {
 	return true
 }
 
-// TestThereAndBack replaces three members of etcd by Dolmen, and brings one back. On the way an old member, a new one and
-// the command are killed.
+// TestThereAndBack replaces three members of etcd by Dolmen, and brings one back. On the way an old
+// member, a new one and the command are killed.
 func TestThereAndBack(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
 	w := write(t, s)
 	w.requireWrite(t, "the start")
-	blows := []*scheduledKill{{at: "start ", victim: counterpart}, {at: started, victim: sameMember}, {at: "promote ", victim: sameMember}, {at: "remove "}}
+	blows := []*scheduledKill{
+		{at: "start ", victim: counterpart},
+		{at: started, victim: sameMember},
+		{at: "promote ", victim: sameMember},
+		{at: "remove "},
+	}
 	see := func(line string) bool {
 		goesOn := true
 		for _, b := range blows {
@@ -211,9 +223,9 @@ func TestThereAndBack(t *testing.T) {
 	w.checkCluster(t, s, "a", "b2", "c2")
 }
 
-// TestEveryStep kills, at each step, each of those involved that are running: the joining member, the leaving member, the
-// leader, and the command. A killed member stays down until the command ends. Then it is started again, and the next
-// command continues.
+// TestEveryStep kills, at each step, each of those involved that are running: the joining member,
+// the leaving member, the leader, and the command. A killed member stays down until the command
+// ends. Then it is started again, and the next command continues.
 func TestEveryStep(t *testing.T) {
 	if !*all {
 		return // make migrate
@@ -235,8 +247,8 @@ func TestEveryStep(t *testing.T) {
 	} {
 		for who, victim := range step.victims {
 			killed := false
-			// This may need several attempts: there is no hand-over if the leader has changed by itself, and a removed
-			// member may end before it is killed.
+			// This may need several attempts: there is no hand-over if the leader has changed by
+			// itself, and a removed member may end before it is killed.
 			for range 5 {
 				t.Logf("back: %v, and victim %d at %q", back, who, step.at)
 				killed = s.migrateWithKill(t, back, &scheduledKill{at: step.at, victim: victim})
@@ -249,7 +261,8 @@ func TestEveryStep(t *testing.T) {
 	}
 }
 
-// migrateWithKill replaces all members in one direction while b strikes, and reports whether b has killed its victim.
+// migrateWithKill replaces all members in one direction while b strikes, and reports whether b has
+// killed its victim.
 func (s *site) migrateWithKill(t *testing.T, back bool, b *scheduledKill) bool {
 	t.Helper()
 	direction, there := "run", []string{"a2", "b2", "c2"}

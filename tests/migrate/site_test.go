@@ -23,8 +23,9 @@ import (
 // testTimeout is the timeout for a cluster on a busy machine.
 const testTimeout = 3 * time.Minute
 
-// site runs the members of a cluster. The commands of its plan only write a request into a pipe. The test reads the pipe
-// and starts and stops the members, so that they are processes of the test and end with it.
+// site runs the members of a cluster. The commands of its plan only write a request into a pipe.
+// The test reads the pipe and starts and stops the members, so that they are processes of the test
+// and end with it.
 type site struct {
 	t       *testing.T
 	dir     string
@@ -43,7 +44,8 @@ type machine struct {
 	running      *exec.Cmd
 }
 
-// newSite starts a cluster of three etcd members, a, b and c, which are to be replaced by a2, b2 and c2.
+// newSite starts a cluster of three etcd members, a, b and c, which are to be replaced by a2, b2
+// and c2.
 func newSite(t *testing.T) *site {
 	t.Helper()
 	s := &site{t: t, dir: t.TempDir(), machine: map[string]*machine{}, wishes: make(chan []string)}
@@ -75,8 +77,11 @@ func newSite(t *testing.T) *site {
 	for _, name := range []string{"a", "b", "c"} {
 		m := s.machine[name]
 		cluster := fmt.Sprintf("a=%s,b=%s,c=%s", s.machine["a"].peer, s.machine["b"].peer, s.machine["c"].peer)
-		s.start(name, []string{"ETCD_NAME=" + name, "ETCD_INITIAL_CLUSTER=" + cluster, "ETCD_INITIAL_ADVERTISE_PEER_URLS=" + m.peer,
-			"ETCD_LISTEN_PEER_URLS=" + m.peer, "ETCD_ADVERTISE_CLIENT_URLS=" + m.client, "ETCD_LISTEN_CLIENT_URLS=" + m.client})
+		s.start(name, []string{
+			"ETCD_NAME=" + name, "ETCD_INITIAL_CLUSTER=" + cluster, "ETCD_INITIAL_ADVERTISE_PEER_URLS=" + m.peer,
+			"ETCD_LISTEN_PEER_URLS=" + m.peer, "ETCD_ADVERTISE_CLIENT_URLS=" + m.client,
+			"ETCD_LISTEN_CLIENT_URLS=" + m.client,
+		})
 	}
 	return s
 }
@@ -84,7 +89,8 @@ func newSite(t *testing.T) *site {
 func (s *site) pipe() string           { return filepath.Join(s.dir, "wishes") }
 func (s *site) log(name string) string { return filepath.Join(s.dir, name+".log") }
 
-// writePlan writes a plan for the named members. Each name is followed by the name of its replacement.
+// writePlan writes a plan for the named members. Each name is followed by the name of its
+// replacement.
 func (s *site) writePlan(names ...string) {
 	var text strings.Builder
 	fmt.Fprintf(&text, "endpoints: [%s]\ntimeout: %v\nmembers:\n", strings.Join(s.endpoints(), ", "), timeout())
@@ -94,9 +100,12 @@ func (s *site) writePlan(names ...string) {
 			begin, indent = "  replacement:\n    ", "    "
 		}
 		m := s.machine[name]
-		fmt.Fprintf(&text, "%[1]sname: %[3]s\n%[2]speer-urls: [%[4]s]\n%[2]sclient-urls: [%[5]s]\n", begin, indent, name, m.peer, m.client)
+		fmt.Fprintf(&text, "%[1]sname: %[3]s\n%[2]speer-urls: [%[4]s]\n%[2]sclient-urls: [%[5]s]\n", begin, indent,
+			name, m.peer, m.client)
 		// The command writes its request with one write, which a pipe keeps together.
-		fmt.Fprintf(&text, "%[1]sstart: printf '%%s\\n' \"start %[2]s $(tr '\\n' ' ')\" >%[3]s\n%[1]sstop: echo stop %[2]s >%[3]s\n", indent, name, s.pipe())
+		fmt.Fprintf(&text,
+			"%[1]sstart: printf '%%s\\n' \"start %[2]s $(tr '\\n' ' ')\" >%[3]s\n%[1]sstop: echo stop %[2]s >%[3]s\n",
+			indent, name, s.pipe())
 		fmt.Fprintf(&text, "%sclear: rm -rf %s\n", indent, filepath.Join(s.dir, name+".etcd"))
 	}
 	require.NoError(s.t, os.WriteFile(s.plan, []byte(text.String()), 0o600))
@@ -104,7 +113,8 @@ func (s *site) writePlan(names ...string) {
 
 // runRequests passes the requests from the pipe on until the test ends.
 func (s *site) runRequests() {
-	pipe, err := os.OpenFile(s.pipe(), os.O_RDWR, 0) // opened for writing too, so that it stays open while no command writes
+	// opened for writing too, so that it stays open while no command writes
+	pipe, err := os.OpenFile(s.pipe(), os.O_RDWR, 0)
 	require.NoError(s.t, err)
 	s.t.Cleanup(func() { pipe.Close() })
 	ctx := s.t.Context()
@@ -119,8 +129,8 @@ func (s *site) runRequests() {
 	}()
 }
 
-// start starts a member with new settings. If settings is nil, it starts a member that does not run with its previous
-// settings, if it had any.
+// start starts a member with new settings. If settings is nil, it starts a member that does not run
+// with its previous settings, if it had any.
 func (s *site) start(name string, settings []string) {
 	s.t.Helper()
 	m := s.machine[name]
@@ -134,7 +144,8 @@ func (s *site) start(name string, settings []string) {
 	require.NoError(s.t, err)
 	defer out.Close() // the process has its own descriptor
 	// With the check, changes of members are refused during the first 5 seconds of a connection.
-	m.running = exec.Command(m.program, "--data-dir="+filepath.Join(s.dir, name+".etcd"), "--strict-reconfig-check="+strict(),
+	m.running = exec.Command(m.program, "--data-dir="+filepath.Join(s.dir, name+".etcd"),
+		"--strict-reconfig-check="+strict(),
 		"--unsafe-no-fsync", "--heartbeat-interval=50", "--election-timeout=500")
 	m.running.Env = append(os.Environ(), append([]string{harness.QuickExit}, m.settings...)...)
 	m.running.Stdout, m.running.Stderr = out, out
@@ -163,7 +174,8 @@ func (s *site) kill(name string) bool {
 	return ok && status.Signaled() && status.Signal() == syscall.SIGKILL
 }
 
-// awaitJoining waits until a member that was started listens for the other members. It then begins to receive their data.
+// awaitJoining waits until a member that was started listens for the other members. It then begins
+// to receive their data.
 func (s *site) awaitJoining(name string) {
 	s.t.Helper()
 	require.Eventually(s.t, func() bool {
@@ -172,14 +184,16 @@ func (s *site) awaitJoining(name string) {
 	}, testTimeout, time.Millisecond)
 }
 
-// migrate runs "dolmen migrate" in a direction, and meanwhile executes the requests of the plan's commands. It calls see
-// for each step that the command reports, and each time a member was started. see may kill members, and returns false to
-// kill the command. migrate reports whether the command succeeded.
+// migrate runs "dolmen migrate" in a direction, and meanwhile executes the requests of the plan's
+// commands. It calls see for each step that the command reports, and each time a member was
+// started. see may kill members, and returns false to kill the command. migrate reports whether the
+// command succeeded.
 func (s *site) migrate(direction string, see func(line string) bool, flags ...string) bool {
 	s.t.Helper()
 	ctx, cancel := context.WithTimeout(s.t.Context(), testTimeout)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, s.program, append([]string{"migrate", direction, "-f", s.plan, "--yes"}, flags...)...)
+	cmd := exec.CommandContext(ctx, s.program,
+		append([]string{"migrate", direction, "-f", s.plan, "--yes"}, flags...)...)
 	cmd.Env = append(os.Environ(), harness.QuickExit)
 	cmd.SysProcAttr = harness.ChildAttributes()
 	out, err := cmd.StdoutPipe()

@@ -109,8 +109,8 @@ func findLines(log, journal string, expected []string) error {
 	return nil
 }
 
-// findMemberChanges returns an error unless logs have a line for each difference between the members
-// of the last check and the present ones.
+// findMemberChanges returns an error unless logs have a line for each difference between the
+// members of the last check and the present ones.
 func (o *operator) findMemberChanges(logs string, members []*pb.Member) error {
 	// A restore sets the members without changes. A first start without settings has no audit log.
 	isRestored := slices.Contains(slices.Concat(slices.Collect(maps.Values(o.audited.expected))...), auditedRestore)

@@ -22,8 +22,8 @@ import (
 	"github.com/dolmen-io/dolmen/tests/site"
 )
 
-// statusPatience is how long `dolmen status` may disagree with the clients. A mishap takes effect at
-// different times for the two, for example during an election.
+// statusPatience is how long `dolmen status` may disagree with the clients. A mishap takes effect
+// at different times for the two, for example during an election.
 const statusPatience = 15 * time.Second
 
 // problem is a problem in the JSON of `dolmen status`.
@@ -80,8 +80,8 @@ func (o *operator) contact() *machine {
 	return o.members[max(0, slices.IndexFunc(o.members, func(m *machine) bool { return m.trouble == nil }))]
 }
 
-// statusCommand returns the call of `dolmen status`. One endpoint must be enough, unless all members
-// are in trouble.
+// statusCommand returns the call of `dolmen status`. One endpoint must be enough, unless all
+// members are in trouble.
 func (o *operator) statusCommand() string {
 	asked := []*machine{o.contact()}
 	if o.contact().trouble != nil {
@@ -253,8 +253,8 @@ func (o *operator) compareVoters() error {
 	return nil
 }
 
-// checkStatus checks that `dolmen status` names each voter at which requests fail. Without a login it
-// may see less, but it must not exit with 0.
+// checkStatus checks that `dolmen status` names each voter at which requests fail. Without a login
+// it may see less, but it must not exit with 0.
 func (o *operator) checkStatus() {
 	o.t.Helper()
 	err := poll(statusPatience, func() error {
@@ -271,7 +271,8 @@ func (o *operator) checkStatus() {
 		_, after := o.probe(suspects)
 		for m, err := range after {
 			if r.explains(m) {
-				return fmt.Errorf("requests at %s fail with %w, but status without a user says: %v", m.Name, err, anonymous)
+				return fmt.Errorf("requests at %s fail with %w, but status without a user says: %v", m.Name,
+					err, anonymous)
 			}
 			return fmt.Errorf("requests at %s fail with %w, but status says: %v", m.Name, err, r)
 		}
@@ -282,8 +283,8 @@ func (o *operator) checkStatus() {
 	}
 }
 
-// checkStatusOnlyReads checks that `dolmen status` adds nothing to the data of a healthy cluster, and
-// nothing to its log unless it has to log in.
+// checkStatusOnlyReads checks that `dolmen status` adds nothing to the data of a healthy cluster,
+// and nothing to its log unless it has to log in.
 func (o *operator) checkStatusOnlyReads() {
 	o.t.Helper()
 	o.ledger.writing.Lock()
@@ -311,8 +312,9 @@ func (o *operator) checkStatusOnlyReads() {
 	}
 }
 
-// checkGuards checks that members refuse clients that lack a part of the set-up's credentials, unless
-// `dolmen status` names the member. It also checks that an encrypted archive has no clear text.
+// checkGuards checks that members refuse clients that lack a part of the set-up's credentials,
+// unless `dolmen status` names the member. It also checks that an encrypted archive has no clear
+// text.
 func (o *operator) checkGuards() {
 	o.t.Helper()
 	type intruder struct {

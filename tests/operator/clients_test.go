@@ -147,7 +147,8 @@ func (o *operator) write(m *machine) (key string, err error) {
 	return key, err
 }
 
-// startWriter lets a client write to a machine until the test ends, whatever happens to the machine.
+// startWriter lets a client write to a machine until the test ends, whatever happens to the
+// machine.
 func (o *operator) startWriter(m *machine) {
 	var running sync.WaitGroup
 	o.t.Cleanup(running.Wait)

@@ -27,7 +27,8 @@ const (
 
 	// quota is small, so that a few large values fill it.
 	quota = 16 << 20
-	// logEntries is the number of writes after which a member that has missed them needs a snapshot.
+	// logEntries is the number of writes after which a member that has missed them needs a
+	// snapshot.
 	logEntries = 400
 )
 
@@ -123,8 +124,8 @@ func (s settings) writeCommand() string {
 	return fmt.Sprintf("cat >%s <<\\END\n%sEND", settingsFile, text.String())
 }
 
-// configure gives a machine the settings of all parts. Later parts win, and an empty value removes a
-// setting.
+// configure gives a machine the settings of all parts. Later parts win, and an empty value removes
+// a setting.
 func (o *operator) configure(m *machine, parts ...settings) {
 	all := settings{}
 	for _, part := range parts {
@@ -192,8 +193,8 @@ func (o *operator) foundingSettings(m *machine, founders []*machine) settings {
 	}
 }
 
-// newMachine creates a machine with Dolmen and a certificate, but without settings. Clients begin to
-// write to it at once.
+// newMachine creates a machine with Dolmen and a certificate, but without settings. Clients begin
+// to write to it at once.
 func (o *operator) newMachine() *machine {
 	m := &machine{Machine: o.site.NewMachine(), inUse: true}
 	o.machines = append(o.machines, m)
@@ -222,7 +223,8 @@ func (o *operator) newMachine() *machine {
 	return m
 }
 
-// createAuthority creates the authorities and the operator's certificate with the commands of tls.md.
+// createAuthority creates the authorities and the operator's certificate with the commands of
+// tls.md.
 func (o *operator) createAuthority(m *machine) {
 	blocks := o.readBlocks("tls.md", "Certificates")
 	o.must(m, blocks[0])
@@ -236,7 +238,8 @@ func (o *operator) issueCertificate(m *machine) {
 		"-keyout a.key -out a.crt", "-keyout member.key -out member.crt",
 		"-keyout peer-a.key -out peer-a.crt", "-keyout peer-member.key -out peer-member.crt",
 	).Replace(o.readBlocks("tls.md", "Certificates")[1])
-	o.must(m, command+"\ninstall -m 644 member.key member.crt ca.crt peer-member.key peer-member.crt peer-ca.crt /etc/dolmen")
+	o.must(m, command+
+		"\ninstall -m 644 member.key member.crt ca.crt peer-member.key peer-member.crt peer-ca.crt /etc/dolmen")
 }
 
 // readSection returns the text below a heading of the second level.
@@ -249,7 +252,8 @@ func (o *operator) readSection(page, heading string) string {
 
 // readBlocks returns the blocks of commands below a heading of the second level.
 func (o *operator) readBlocks(page, heading string) (blocks []string) {
-	for _, match := range regexp.MustCompile("(?s)```sh\n(.*?)\n```").FindAllStringSubmatch(o.readSection(page, heading), -1) {
+	for _, match := range regexp.MustCompile("(?s)```sh\n(.*?)\n```").
+		FindAllStringSubmatch(o.readSection(page, heading), -1) {
 		blocks = append(blocks, match[1])
 	}
 	return blocks
@@ -351,7 +355,8 @@ func (o *operator) awaitStartOrRefusal(m *machine) (serves bool) {
 		return nil
 	})
 	if !serves {
-		o.site.Note("%s has refused to start: %s", m.Name, lastMatch(`"(?:error|msg)":"((?:[^"\\]|\\.)*)"`, m.newLines()))
+		o.site.Note("%s has refused to start: %s", m.Name,
+			lastMatch(`"(?:error|msg)":"((?:[^"\\]|\\.)*)"`, m.newLines()))
 	}
 	return serves
 }

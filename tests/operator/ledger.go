@@ -10,7 +10,8 @@ import (
 
 // ledger has the writes that members have acknowledged.
 type ledger struct {
-	// writing is held for reading during each write of the load. Holding it for writing pauses the load.
+	// writing is held for reading during each write of the load. Holding it for writing pauses the
+	// load.
 	writing sync.RWMutex
 
 	mu struct {

@@ -15,8 +15,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
-// pickMember returns a member without trouble. It prefers the oldest one, whose settings have founded
-// the cluster.
+// pickMember returns a member without trouble. It prefers the oldest one, whose settings have
+// founded the cluster.
 func (o *operator) pickMember() *machine {
 	healthy := slices.DeleteFunc(slices.Clone(o.members), func(m *machine) bool { return m.trouble != nil })
 	if o.chance(2) {
@@ -80,8 +80,8 @@ func (o *operator) fillDisk() {
 	})
 }
 
-// checkSnapshot checks that a snapshot from a member has all acknowledged writes, unless the command
-// fails or warns.
+// checkSnapshot checks that a snapshot from a member has all acknowledged writes, unless the
+// command fails or warns.
 func (o *operator) checkSnapshot(m *machine) {
 	due, file := o.ledger.newest(), o.newName("snapshot")+".db"
 	save := m.Run("dolmen ctl snapshot save " + file)
@@ -144,8 +144,8 @@ func (o *operator) startStaleCopy() {
 		o.must(m, "systemctl crash dolmen\nrm -r "+dataDir+"\nmv /var/lib/dolmen/copy "+dataDir)
 		o.start(m)
 
-		// Only a leader that remembers the member's acknowledgements notices the loss. Otherwise the
-		// member catches up.
+		// Only a leader that remembers the member's acknowledgements notices the loss. Otherwise
+		// the member catches up.
 		o.await(goodAdvice, func() error {
 			if strings.Contains(m.newLines(), "systemd: the member exited") {
 				o.requireAdvice(m.Name+"'s log", m.newLines(), "lost writes that it had acknowledged")
@@ -161,8 +161,8 @@ func (o *operator) startStaleCopy() {
 	})
 }
 
-// changeSettings restarts a member with a setting that differs from those of the others, and makes it
-// the leader.
+// changeSettings restarts a member with a setting that differs from those of the others, and makes
+// it the leader.
 func (o *operator) changeSettings() {
 	o.needThree()
 	m := o.pickMember()
@@ -219,7 +219,8 @@ func (o *operator) fillQuota() {
 	o.site.Note("A client overwrites a value of 1 MiB until the quota is used up.")
 	o.await(goodAdvice, func() error {
 		for range 2 * quota >> 20 {
-			if _, err := m.client.put("large", make([]byte, 1<<20)); errors.Is(rpctypes.Error(err), rpctypes.ErrNoSpace) {
+			if _, err := m.client.put("large", make([]byte, 1<<20)); errors.Is(rpctypes.Error(err),
+				rpctypes.ErrNoSpace) {
 				return nil
 			}
 		}
@@ -290,8 +291,8 @@ func (o *operator) loseMajority() {
 	o.continueAlone(survivors, archived)
 }
 
-// loseAll destroys the data of all members, and sometimes their machines too. Without an archive, the
-// directory of one member is sometimes all that is left.
+// loseAll destroys the data of all members, and sometimes their machines too. Without an archive,
+// the directory of one member is sometimes all that is left.
 func (o *operator) loseAll() {
 	last := o.pickMember()
 	point := o.saveBackup(last)

@@ -125,7 +125,8 @@ type operator struct {
 	random *rand.Rand // draws the details of steps
 	pages  map[string]string
 
-	// machines has all machines that were ever created, and members those that should be voters now.
+	// machines has all machines that were ever created, and members those that should be voters
+	// now.
 	machines, members []*machine
 	ledger            *ledger
 	audited           auditState
@@ -202,8 +203,8 @@ const (
 	fullAudit   = "check 6, a full audit log"
 )
 
-// complain reports a failed check that leaves the cluster intact. The test fails, but goes on to find
-// more.
+// complain reports a failed check that leaves the cluster intact. The test fails, but goes on to
+// find more.
 func (o *operator) complain(check, format string, args ...any) {
 	o.t.Helper()
 	text := fmt.Sprintf("FAILED %s: %s", check, fmt.Sprintf(format, args...))
@@ -219,8 +220,8 @@ func (o *operator) violate(check, format string, args ...any) {
 }
 
 const (
-	// patience is how long the operator waits for the effect of a command. The machine that runs the
-	// test may be very busy.
+	// patience is how long the operator waits for the effect of a command. The machine that runs
+	// the test may be very busy.
 	patience = time.Minute
 	// pollInterval is the pause between two looks at something that the operator waits for.
 	pollInterval = 500 * time.Millisecond

@@ -95,8 +95,8 @@ func (s setup) possibleSteps() []step {
 	return steps
 }
 
-// stepsPerPlan is large enough for most steps to meet a cluster that earlier steps have changed, and
-// small enough for a plan to take a few minutes.
+// stepsPerPlan is large enough for most steps to meet a cluster that earlier steps have changed,
+// and small enough for a plan to take a few minutes.
 const stepsPerPlan = 8
 
 // plan is what a seed means.
@@ -143,8 +143,8 @@ func possiblePairs(setups []setup) map[pair]bool {
 	return all
 }
 
-// coveringSeeds returns a few seeds whose plans together have every possible pair. It takes the seed
-// with the most missing pairs again and again.
+// coveringSeeds returns a few seeds whose plans together have every possible pair. It takes the
+// seed with the most missing pairs again and again.
 func coveringSeeds(setups []setup) (seeds []uint64) {
 	const candidates = 2000
 	pairsOf := make([][]pair, candidates)

@@ -23,8 +23,8 @@ type backupPoint struct {
 	revision int64
 }
 
-// saveBackup returns a state that has all writes so far. It waits for the archive, or saves a snapshot
-// file if there is none.
+// saveBackup returns a state that has all writes so far. It waits for the archive, or saves a
+// snapshot file if there is none.
 func (o *operator) saveBackup(m *machine) backupPoint {
 	point := backupPoint{at: "latest", revision: o.ledger.newest()}
 	if o.backup == noBackup {
@@ -72,7 +72,8 @@ var (
 func (o *operator) restoreAll(point backupPoint) {
 	blocks := o.readBlocks("restore.md", "Machines are gone")
 	require.Len(o.t, blocks, 5, "the four steps and the check")
-	prepare, choose, restore, start, check := blocks[0], o.withKey(blocks[1]), o.withKey(blocks[2]), blocks[3], blocks[4]
+	prepare, choose, restore, start, check := blocks[0], o.withKey(blocks[1]), o.withKey(blocks[2]),
+		blocks[3], blocks[4]
 	if point.file != "" {
 		blocks = o.readBlocks("restore.md", "From a snapshot file")
 		names := strings.NewReplacer("backup.db", point.file, "restored-1", o.newName("restored-"))
@@ -125,13 +126,14 @@ func (o *operator) acceptRestoredState(point backupPoint, output string) {
 		revision, _ = strconv.ParseInt(match[1], 10, 64) // it has only digits
 	}
 	if revision < point.revision {
-		o.violate(nothingLost, "the backup had revision %d, but the restore takes %d:\n%s", point.revision, revision, output)
+		o.violate(nothingLost, "the backup had revision %d, but the restore takes %d:\n%s", point.revision,
+			revision, output)
 	}
 	o.ledger.excuseLoss(revision)
 }
 
-// correctFoundingSettings makes the settings of all machines name the present members, if members or
-// addresses have changed. Step 1 of restore.md asks for that.
+// correctFoundingSettings makes the settings of all machines name the present members, if members
+// or addresses have changed. Step 1 of restore.md asks for that.
 func (o *operator) correctFoundingSettings() {
 	first := o.members[0]
 	founders := o.members

@@ -15,12 +15,13 @@ import (
 // trouble is what a mishap has done to a machine. The operator acts on it only after
 // `dolmen status` has named the member.
 type trouble struct {
-	// advice is a pattern that the advice of status must match, and cure what the operator then types.
-	// Without a cure, the member has lost its data and must be replaced.
+	// advice is a pattern that the advice of status must match, and cure what the operator then
+	// types. Without a cure, the member has lost its data and must be replaced.
 	advice, cure string
 	// gone says that the machine is lost too, so the new member gets another one.
 	gone bool
-	// harmless says that the member may catch up in spite of the trouble. Then status need not name it.
+	// harmless says that the member may catch up in spite of the trouble. Then status need not name
+	// it.
 	harmless bool
 }
 
@@ -79,8 +80,8 @@ func (o *operator) cure(m *machine) {
 // replacePattern finds the command that replaces a member in a log.
 const replacePattern = "`(dolmen cluster replace [^`]*--endpoints[^`]*)`"
 
-// replace replaces a member that has lost its data, with the command that status or the member's log
-// prints.
+// replace replaces a member that has lost its data, with the command that status or the member's
+// log prints.
 func (o *operator) replace(lost *machine) {
 	if o.replaceAfter && o.countTroubled() == 1 && o.chance(2) {
 		o.awaitLeaderReplaces(lost)
@@ -114,8 +115,8 @@ func (o *operator) replace(lost *machine) {
 		command += " --address=" + successor.Address // as cluster.md says
 	}
 
-	// A wiped member with --join takes its place by itself, so the command may end before it prints how
-	// to start one.
+	// A wiped member with --join takes its place by itself, so the command may end before it prints
+	// how to start one.
 	job := o.contact().Start(withPassword(command))
 	defer o.site.NoteResult(job)
 	o.await(goodAdvice, func() error {
@@ -204,9 +205,9 @@ func (o *operator) namesTheMembers(s settings) bool {
 	})
 }
 
-// waitsForPlace reports whether a machine takes the place of its lost member by itself: it has found
-// its cluster by --join, or systemd restarts it with flags that fit. `dolmen cluster replace` says to
-// leave such a machine alone.
+// waitsForPlace reports whether a machine takes the place of its lost member by itself: it has
+// found its cluster by --join, or systemd restarts it with flags that fit. `dolmen cluster replace`
+// says to leave such a machine alone.
 func (o *operator) waitsForPlace(m *machine) bool {
 	s := readSettings(m)
 	fits := s["JOIN"] == "" && s["INITIAL_CLUSTER_STATE"] == "existing" && o.namesTheMembers(s)
@@ -321,8 +322,8 @@ func withPassword(command string) string {
 	return command
 }
 
-// tryChange runs a command that changes the membership. The command may fail for the reasons for which
-// the log and cluster.md say to repeat it later. tryChange then returns an error.
+// tryChange runs a command that changes the membership. The command may fail for the reasons for
+// which the log and cluster.md say to repeat it later. tryChange then returns an error.
 func (o *operator) tryChange(command string) (output string, err error) {
 	job := o.contact().Run(withPassword(command))
 	output = job.Output()
@@ -339,7 +340,8 @@ func (o *operator) tryChange(command string) (output string, err error) {
 func (o *operator) addByFlags(m *machine) {
 	var output string
 	o.await(goodAdvice, func() (err error) {
-		output, err = o.tryChange(fmt.Sprintf("dolmen ctl member add %s --peer-urls=%s", m.Name, o.url(m.Address, 2380)))
+		output, err = o.tryChange(fmt.Sprintf("dolmen ctl member add %s --peer-urls=%s", m.Name,
+			o.url(m.Address, 2380)))
 		return err
 	})
 

@@ -80,7 +80,8 @@ func (o *operator) readSerialNumber(m *machine) (string, error) {
 	return conn.(*tls.Conn).ConnectionState().PeerCertificates[0].SerialNumber.String(), nil
 }
 
-// upgrade takes all members back to the released version, and then upgrades them, as upgrade.md says.
+// upgrade takes all members back to the released version, and then upgrades them, as upgrade.md
+// says.
 func (o *operator) upgrade() {
 	o.site.Must("add_program previous " + site.Quote(*previousFlag))
 	for _, version := range []string{"previous", "current"} {

@@ -10,7 +10,8 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// addMember adds a member to the cluster, which its last members may not have confirmed as healthy yet, and prepares it.
+// addMember adds a member to the cluster, which its last members may not have confirmed as healthy
+// yet, and prepares it.
 func addMember(t *testing.T, c *harness.Cluster) (i int, peerURL string) {
 	t.Helper()
 	i, peerURL = c.PrepareMember()
@@ -22,8 +23,8 @@ func addMember(t *testing.T, c *harness.Cluster) (i int, peerURL string) {
 	return i, peerURL
 }
 
-// TestAddedMemberNamesItselfAlone starts a member that was added with an --initial-cluster that has only itself. It must not found a second
-// cluster, which an etcd does.
+// TestAddedMemberNamesItselfAlone starts a member that was added with an --initial-cluster that has
+// only itself. It must not found a second cluster, which an etcd does.
 func TestAddedMemberNamesItselfAlone(t *testing.T) {
 	onEach(t, func(t *testing.T, kind harness.Kind) {
 		c := harness.StartCluster(t, kind, 3, harness.ClusterOptions{})
@@ -39,7 +40,8 @@ func TestAddedMemberNamesItselfAlone(t *testing.T) {
 		}
 		require.Error(t, added.Await())
 		require.Contains(t, added.Log(), "this member belongs to a cluster already")
-		require.Contains(t, added.Log(), `if \"member add\" has just added it, start it with the --initial-cluster that was printed`)
+		require.Contains(t, added.Log(),
+			`if \"member add\" has just added it, start it with the --initial-cluster that was printed`)
 
 		// A new token asks for another cluster.
 		added.SetArgs("--initial-cluster-state=new", "--initial-cluster=m3="+peerURL, "--initial-cluster-token=other")
@@ -48,8 +50,9 @@ func TestAddedMemberNamesItselfAlone(t *testing.T) {
 	})
 }
 
-// TestAddedMemberStartsAsNew starts a member that was added as one of a new cluster, and then as it should. An etcd keeps the identity of the
-// new cluster in its directory, which has to be removed first.
+// TestAddedMemberStartsAsNew starts a member that was added as one of a new cluster, and then as it
+// should. An etcd keeps the identity of the new cluster in its directory, which has to be removed
+// first.
 func TestAddedMemberStartsAsNew(t *testing.T) {
 	onEach(t, func(t *testing.T, kind harness.Kind) {
 		c := harness.StartCluster(t, kind, 3, harness.ClusterOptions{})
@@ -59,7 +62,8 @@ func TestAddedMemberStartsAsNew(t *testing.T) {
 		added.SetArgs("--initial-cluster-state=new")
 		c.StartNoWait(i)
 		if kind == harness.Etcd {
-			require.Eventually(t, func() bool { return len(added.Log()) > 0 && dirExists(added.DataDir+"/member/wal") }, testTimeout, 10*time.Millisecond)
+			require.Eventually(t, func() bool { return len(added.Log()) > 0 && dirExists(added.DataDir+"/member/wal") },
+				testTimeout, 10*time.Millisecond)
 			added.Kill()
 			require.NoError(t, os.RemoveAll(added.DataDir))
 		} else {
@@ -78,11 +82,12 @@ func dirExists(path string) bool {
 	return err == nil && info.IsDir()
 }
 
-// TestNewClusterInPlace founds a new cluster at the URLs of an old one. Its members are stopped one after the other, and started without data
-// and with another token, while the others still run.
+// TestNewClusterInPlace founds a new cluster at the URLs of an old one. Its members are stopped one
+// after the other, and started without data and with another token, while the others still run.
 func TestNewClusterInPlace(t *testing.T) {
 	onEach(t, func(t *testing.T, kind harness.Kind) {
-		c := harness.StartCluster(t, kind, 3, harness.ClusterOptions{Options: harness.Options{Args: []string{"--initial-cluster-token=old"}}})
+		c := harness.StartCluster(t, kind, 3,
+			harness.ClusterOptions{Options: harness.Options{Args: []string{"--initial-cluster-token=old"}}})
 		writeKeys(t, connect(t, c.Endpoints()...), "k", 3)
 		for i, m := range c.Members {
 			m.Kill()
@@ -99,7 +104,8 @@ func TestNewClusterInPlace(t *testing.T) {
 	})
 }
 
-// TestLostDataWithOldFlags starts a member that has lost its data while the others run. It is refused, as in etcd.
+// TestLostDataWithOldFlags starts a member that has lost its data while the others run. It is
+// refused, as in etcd.
 func TestLostDataWithOldFlags(t *testing.T) {
 	onEach(t, func(t *testing.T, kind harness.Kind) {
 		c := harness.StartCluster(t, kind, 3, harness.ClusterOptions{})

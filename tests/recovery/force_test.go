@@ -13,8 +13,9 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestForceAfterAKill kills all members as soon as a few writes are acknowledged, and makes one of them the whole cluster. No
-// log may say yet that the last write is committed. An etcd loses it, see docs/cluster.md.
+// TestForceAfterAKill kills all members as soon as a few writes are acknowledged, and makes one of
+// them the whole cluster. No log may say yet that the last write is committed. An etcd loses it,
+// see docs/cluster.md.
 func TestForceAfterAKill(t *testing.T) {
 	t.Parallel()
 	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{})
@@ -26,14 +27,15 @@ func TestForceAfterAKill(t *testing.T) {
 		m.Kill()
 	}
 	for _, m := range c.Members {
-		forced := harness.Start(t, harness.Dolmen, harness.Options{DataDir: m.DataDir, Args: []string{"--force-new-cluster"}})
+		forced := harness.Start(t, harness.Dolmen,
+			harness.Options{DataDir: m.DataDir, Args: []string{"--force-new-cluster"}})
 		requireKeys(t, connect(t, forced.Endpoint()), "k", 5)
 		forced.Kill()
 	}
 }
 
-// TestForceAsRoot types --force-new-cluster as root on the directory of a service, and kills the member. The user of the service owns all
-// files then, and can start on them.
+// TestForceAsRoot types --force-new-cluster as root on the directory of a service, and kills the
+// member. The user of the service owns all files then, and can start on them.
 func TestForceAsRoot(t *testing.T) {
 	onEach(t, func(t *testing.T, kind harness.Kind) {
 		home, service := t.TempDir(), os.Geteuid()

@@ -11,15 +11,17 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestOldLogAfterRestore restores a backup of an etcd member with etcdutl, and starts a member on it with the --wal-dir of
-// before, as when the unit file was left as it was. etcd replays the old log over the restored data.
+// TestOldLogAfterRestore restores a backup of an etcd member with etcdutl, and starts a member on
+// it with the --wal-dir of before, as when the unit file was left as it was. etcd replays the old
+// log over the restored data.
 func TestOldLogAfterRestore(t *testing.T) {
 	t.Parallel()
 	for name, restoredLog := range map[string]string{"log in the data directory": "", "log elsewhere": "new-wal"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
-			old, backup, data := filepath.Join(dir, "old-wal"), filepath.Join(dir, "backup.db"), filepath.Join(dir, "data")
+			old, backup, data := filepath.Join(dir, "old-wal"), filepath.Join(dir, "backup.db"),
+				filepath.Join(dir, "data")
 			s := harness.Start(t, harness.Etcd, harness.Options{Args: []string{"--wal-dir=" + old}})
 			client := connect(t, s.Endpoint())
 			writeKeys(t, client, "k", 5)
@@ -32,7 +34,8 @@ func TestOldLogAfterRestore(t *testing.T) {
 			require.NoError(t, err)
 			args := []string{
 				"snapshot", "restore", backup, "--data-dir=" + data, "--name=default",
-				"--initial-cluster=default=" + harness.AdvertisedPeer, "--initial-advertise-peer-urls=" + harness.AdvertisedPeer,
+				"--initial-cluster=default=" + harness.AdvertisedPeer,
+				"--initial-advertise-peer-urls=" + harness.AdvertisedPeer,
 			}
 			var flags []string
 			if restoredLog != "" {
@@ -44,7 +47,8 @@ func TestOldLogAfterRestore(t *testing.T) {
 			program, err := harness.DolmenPath()
 			require.NoError(t, err)
 			cmd := exec.CommandContext(testContext(t), program, "--data-dir="+data, "--wal-dir="+old,
-				"--listen-client-urls=http://127.0.0.1:0", "--listen-peer-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0")
+				"--listen-client-urls=http://127.0.0.1:0", "--listen-peer-urls=http://127.0.0.1:0",
+				"--advertise-client-urls=http://127.0.0.1:0")
 			cmd.Env = append(os.Environ(), harness.QuickExit)
 			out, err = cmd.CombinedOutput()
 			require.Error(t, err)

@@ -13,9 +13,10 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestLostDataWhileAnotherMemberLags loses the data of one of three members. Another one lacks the last writes, and the third, which has them,
-// restarts. The member without data is started with its old flags, so that it is the majority together with the one that lags. etcd
-// loses the writes in some rounds, so it does not run beside ours.
+// TestLostDataWhileAnotherMemberLags loses the data of one of three members. Another one lacks the
+// last writes, and the third, which has them, restarts. The member without data is started with its
+// old flags, so that it is the majority together with the one that lags. etcd loses the writes in
+// some rounds, so it does not run beside ours.
 func TestLostDataWhileAnotherMemberLags(t *testing.T) {
 	rounds := 20
 	if testing.Short() {
@@ -34,7 +35,12 @@ func TestLostDataWhileAnotherMemberLags(t *testing.T) {
 			require.NoError(t, os.RemoveAll(c.Members[lost].DataDir))
 
 			// They start in any order, up to some elections apart.
-			for i, m := range [][]int{{lost, lags, keeps}, {lags, lost, keeps}, {lost, keeps, lags}, {keeps, lost, lags}}[round%4] {
+			for i, m := range [][]int{
+				{lost, lags, keeps},
+				{lags, lost, keeps},
+				{lost, keeps, lags},
+				{keeps, lost, lags},
+			}[round%4] {
 				if i > 0 {
 					<-time.After(time.Duration(round*(i+1)%7) * 100 * time.Millisecond)
 				}
@@ -50,8 +56,9 @@ func TestLostDataWhileAnotherMemberLags(t *testing.T) {
 	}
 }
 
-// TestFirstAnswerAfterAKill kills a member and asks for its members from before its next start on. The first answer must have all of them, and
-// show that they have run: a member that has lost its data goes by it.
+// TestFirstAnswerAfterAKill kills a member and asks for its members from before its next start on.
+// The first answer must have all of them, and show that they have run: a member that has lost its
+// data goes by it.
 func TestFirstAnswerAfterAKill(t *testing.T) {
 	onEach(t, func(t *testing.T, kind harness.Kind) {
 		c := harness.StartCluster(t, kind, 2, harness.ClusterOptions{})

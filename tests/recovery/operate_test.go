@@ -69,7 +69,8 @@ func awaitLeader(t *testing.T, c *harness.Cluster, members ...int) (leader int) 
 	return leader
 }
 
-// writeKeys puts n keys, each with its own name as the value, and returns when all are acknowledged.
+// writeKeys puts n keys, each with its own name as the value, and returns when all are
+// acknowledged.
 func writeKeys(t *testing.T, c *clientv3.Client, prefix string, n int) {
 	t.Helper()
 	for i := range n {

@@ -12,14 +12,16 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestRestoreBesideAnOldMember restores a backup on two of three machines, with the token and the URLs of before, while the
-// member on the third still runs. It must not undo the restore, be it of this program or of etcd.
+// TestRestoreBesideAnOldMember restores a backup on two of three machines, with the token and the
+// URLs of before, while the member on the third still runs. It must not undo the restore, be it of
+// this program or of etcd.
 func TestRestoreBesideAnOldMember(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []harness.Kind{harness.Dolmen, harness.Etcd} {
 		t.Run(kind.String(), func(t *testing.T) {
 			t.Parallel()
-			c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{Kinds: []harness.Kind{harness.Dolmen, harness.Dolmen, kind}})
+			c := harness.StartCluster(t, harness.Dolmen, 3,
+				harness.ClusterOptions{Kinds: []harness.Kind{harness.Dolmen, harness.Dolmen, kind}})
 			client := connect(t, c.Endpoints()...)
 			writeKeys(t, client, "k", 5)
 			backup := filepath.Join(t.TempDir(), "backup.db")
@@ -27,12 +29,14 @@ func TestRestoreBesideAnOldMember(t *testing.T) {
 			_, err := client.Delete(testContext(t), "k3") // the mistake that the restore is to undo
 			require.NoError(t, err)
 
-			initial := "m0=" + c.Members[0].PeerURL() + ",m1=" + c.Members[1].PeerURL() + ",m2=" + c.Members[2].PeerURL()
+			initial := "m0=" + c.Members[0].PeerURL() + ",m1=" + c.Members[1].PeerURL() + ",m2=" +
+				c.Members[2].PeerURL()
 			for i, name := range []string{"m0", "m1"} {
 				m := c.Members[i]
 				m.Stop()
 				m.DataDir += ".restored"
-				run(t, "snapshot", "restore", backup, "--data-dir="+m.DataDir, "--name="+name, "--initial-advertise-peer-urls="+m.PeerURL(),
+				run(t, "snapshot", "restore", backup, "--data-dir="+m.DataDir, "--name="+name,
+					"--initial-advertise-peer-urls="+m.PeerURL(),
 					"--initial-cluster="+initial)
 			}
 			c.StartNoWait(0)

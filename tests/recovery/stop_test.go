@@ -14,8 +14,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// TestLeasesOverAStopOfTheLeader stops the leader while a client that has frozen in the middle of a request keeps it from
-// ending. Leases whose clients renew them through the other members must not end, although the cluster is busy.
+// TestLeasesOverAStopOfTheLeader stops the leader while a client that has frozen in the middle of a
+// request keeps it from ending. Leases whose clients renew them through the other members must not
+// end, although the cluster is busy.
 func TestLeasesOverAStopOfTheLeader(t *testing.T) {
 	onEach(t, func(t *testing.T, kind harness.Kind) {
 		c := harness.StartCluster(t, kind, 3, harness.ClusterOptions{})
@@ -56,8 +57,9 @@ func TestLeasesOverAStopOfTheLeader(t *testing.T) {
 	})
 }
 
-// TestLeasesOverAStopOfTheOnlyMember: clients cannot renew leases while the only member stops, so no lease expires then, however
-// long a frozen client delays the stop. etcd goes on revoking leases.
+// TestLeasesOverAStopOfTheOnlyMember: clients cannot renew leases while the only member stops, so
+// no lease expires then, however long a frozen client delays the stop. etcd goes on revoking
+// leases.
 func TestLeasesOverAStopOfTheOnlyMember(t *testing.T) {
 	t.Parallel()
 	m := harness.Start(t, harness.Dolmen, harness.Options{})

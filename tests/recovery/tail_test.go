@@ -13,11 +13,13 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// The log of a member that led may end with entries that no other member has. When others go on without it, new entries
-// replace them. They must not come back, whatever the member writes and however it stops.
+// The log of a member that led may end with entries that no other member has. When others go on
+// without it, new entries replace them. They must not come back, whatever the member writes and
+// however it stops.
 
-// strandEntries leaves one member of a cluster of three, the first that it returns, with a log that ends with 200 writes
-// of color=red that no other member has and that were never acknowledged. No member runs afterwards.
+// strandEntries leaves one member of a cluster of three, the first that it returns, with a log that
+// ends with 200 writes of color=red that no other member has and that were never acknowledged. No
+// member runs afterwards.
 func strandEntries(t *testing.T, c *harness.Cluster) (stranded, second, third int) {
 	t.Helper()
 	stranded = awaitLeader(t, c, 0, 1, 2)
@@ -69,7 +71,8 @@ func requireColor(t *testing.T, c *clientv3.Client, want string) {
 	require.Equal(t, want, string(got.Kvs[0].Value))
 }
 
-// TestReplacedEntriesOfAFollower: a follower that was stopped well brings what it has acknowledged to a member that was away.
+// TestReplacedEntriesOfAFollower: a follower that was stopped well brings what it has acknowledged
+// to a member that was away.
 func TestReplacedEntriesOfAFollower(t *testing.T) {
 	onEach(t, func(t *testing.T, kind harness.Kind) {
 		c := harness.StartCluster(t, kind, 3, harness.ClusterOptions{})
@@ -105,7 +108,8 @@ func TestReplacedEntriesOfAForcedMember(t *testing.T) {
 	})
 }
 
-// TestReplacedEntriesOfTheLastMember takes the other members out of the cluster. A member that is alone commits all of its log.
+// TestReplacedEntriesOfTheLastMember takes the other members out of the cluster. A member that is
+// alone commits all of its log.
 func TestReplacedEntriesOfTheLastMember(t *testing.T) {
 	onEach(t, func(t *testing.T, kind harness.Kind) {
 		c := harness.StartCluster(t, kind, 3, harness.ClusterOptions{})
@@ -125,7 +129,8 @@ func TestReplacedEntriesOfTheLastMember(t *testing.T) {
 	})
 }
 
-// removeMember takes a member out of the cluster, as soon as the cluster is well enough to allow it.
+// removeMember takes a member out of the cluster, as soon as the cluster is well enough to allow
+// it.
 func removeMember(t *testing.T, c *clientv3.Client, name string) {
 	t.Helper()
 	members, err := c.MemberList(testContext(t))

@@ -23,7 +23,8 @@ const (
 	// With these numbers a fast machine can reach wantedLag.
 	ballastKeys      = 80 * maxTxnOps
 	expensiveClients = 16
-	// wantedLag is the time that an expensive transaction should take, with its wait for the others.
+	// wantedLag is the time that an expensive transaction should take, with its wait for the
+	// others.
 	wantedLag = 2 * time.Second
 )
 
@@ -54,7 +55,8 @@ func (w *testCluster) sendExpensive(ctx context.Context) {
 	compare := clientv3.Compare(clientv3.Value(ballastPrefix).WithPrefix(), "=", ownValue)
 	for n := 4; ctx.Err() == nil; {
 		// The put is never executed. Without it, the transaction would not enter the log.
-		txn := w.all.Txn(ctx).If(slices.Repeat([]clientv3.Cmp{compare}, n)...).Else(clientv3.OpPut(ballastPrefix, ownValue))
+		txn := w.all.Txn(ctx).If(slices.Repeat([]clientv3.Cmp{compare}, n)...).
+			Else(clientv3.OpPut(ballastPrefix, ownValue))
 		began := time.Now()
 		_, err := txn.Commit()
 

@@ -13,8 +13,8 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// What an operator does to a cluster under load costs no acknowledged write, and clients see no error after which they may
-// not try again; runFinalChecks looks for both.
+// What an operator does to a cluster under load costs no acknowledged write, and clients see no
+// error after which they may not try again; runFinalChecks looks for both.
 
 // underLoad runs a cluster of three under load, and act when the load has written something.
 func underLoad(t *testing.T, act func(w *testCluster)) {
@@ -39,8 +39,9 @@ func (w *testCluster) awaitWrites(more int) {
 	})
 }
 
-// stopErrors are all that clients may be told because members stop, one after the other, and start again. After each they may
-// try again. Most runs have none of them: what is under way is finished, and clientv3 asks another member or waits.
+// stopErrors are all that clients may be told because members stop, one after the other, and start
+// again. After each they may try again. Most runs have none of them: what is under way is finished,
+// and clientv3 asks another member or waits.
 var stopErrors = []string{
 	"Unavailable: etcdserver: server stopped",
 	"Unavailable: connection error",
@@ -55,8 +56,8 @@ var stopErrors = []string{
 	"the client's end",
 }
 
-// TestRollingRestart stops and starts one member after the other, with SIGTERM. Watchers with several endpoints receive events
-// while one member is down.
+// TestRollingRestart stops and starts one member after the other, with SIGTERM. Watchers with
+// several endpoints receive events while one member is down.
 func TestRollingRestart(t *testing.T) {
 	t.Parallel()
 	underLoad(t, func(w *testCluster) {
@@ -91,8 +92,8 @@ func (w *testCluster) awaitEvents() {
 	})
 }
 
-// TestLossOfAMember kills the leader for good; it comes back when the load has ended, and is brought up to date by a
-// snapshot.
+// TestLossOfAMember kills the leader for good; it comes back when the load has ended, and is
+// brought up to date by a snapshot.
 func TestLossOfAMember(t *testing.T) {
 	t.Parallel()
 	underLoad(t, func(w *testCluster) {
@@ -102,8 +103,8 @@ func TestLossOfAMember(t *testing.T) {
 	})
 }
 
-// TestReplacement puts a new member in the place of one that was killed and removed: it joins as a learner, gets the data,
-// and is promoted when it has caught up.
+// TestReplacement puts a new member in the place of one that was killed and removed: it joins as a
+// learner, gets the data, and is promoted when it has caught up.
 func TestReplacement(t *testing.T) {
 	t.Parallel()
 	underLoad(t, func(w *testCluster) {
@@ -135,8 +136,9 @@ func (w *testCluster) remove(id uint64) {
 	})
 }
 
-// promote gives learner i its vote once it has caught up. Before that it takes no logins. The leader is asked, since the others
-// can do no more than ask it, and it need not know of a login at another.
+// promote gives learner i its vote once it has caught up. Before that it takes no logins. The
+// leader is asked, since the others can do no more than ask it, and it need not know of a login at
+// another.
 func (w *testCluster) promote(i int, id uint64) {
 	w.tb.Helper()
 	w.eventually("the promotion", func(ctx context.Context) error {

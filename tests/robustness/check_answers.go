@@ -25,7 +25,8 @@ func (c *problems) addViolation(v *clientcheck.Violation) {
 	}
 }
 
-// checkAnswers compares every response with the store's history. The revision of an acknowledged write must have all changes of that write.
+// checkAnswers compares every response with the store's history. The revision of an acknowledged
+// write must have all changes of that write.
 func checkAnswers(operations []*clientcheck.Operation, p *storeHistory) []string {
 	var wrong problems
 	for _, op := range operations {
@@ -33,15 +34,16 @@ func checkAnswers(operations []*clientcheck.Operation, p *storeHistory) []string
 		wrong.addViolation(v)
 		writes := op.Writes() && (op.Kind != clientcheck.Swap || op.Swapped)
 		if made := p.revisions[op.Revision]; v == nil && op.Answered && writes && (made == nil || !made.matches(op)) {
-			wrong.addf("%v, answered at revision %d: an acknowledged write is lost: the revision is %v", op, op.Revision, made)
+			wrong.addf("%v, answered at revision %d: an acknowledged write is lost: the revision is %v", op,
+				op.Revision, made)
 		}
 	}
 	return wrong
 }
 
-// checkLinear looks for an order of the operations that explains all responses. For a write without a response, the store's history tells
-// whether it was applied, whether a delete found its key, and when a watcher received it. A write that was not applied by the
-// end never is.
+// checkLinear looks for an order of the operations that explains all responses. For a write without
+// a response, the store's history tells whether it was applied, whether a delete found its key, and
+// when a watcher received it. A write that was not applied by the end never is.
 func checkLinear(operations []*clientcheck.Operation, p *storeHistory) (wrong problems, givenUp int) {
 	happened := map[string]*revisionEvents{}
 	for _, t := range p.revisions {
@@ -99,8 +101,9 @@ func (t *revisionEvents) String() string {
 	return fmt.Sprintf("%v, told to %s at %v", t.events, t.by, t.at)
 }
 
-// checkWrites checks that each revision is exactly one requested write, as a whole, and that no write has two revisions. It skips
-// revisions in which expired leases deleted their keys, and writes of the test itself, for which belongs returns true.
+// checkWrites checks that each revision is exactly one requested write, as a whole, and that no
+// write has two revisions. It skips revisions in which expired leases deleted their keys, and
+// writes of the test itself, for which belongs returns true.
 func checkWrites(operations []*clientcheck.Operation, p *storeHistory, belongs func(key, value string) bool) []string {
 	var wrong problems
 	byValue := make(map[string]*clientcheck.Operation, len(operations))

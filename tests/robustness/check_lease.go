@@ -14,10 +14,12 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/clientcheck"
 )
 
-// leasePrefix is the prefix of the keys with a lease. Each key is put once, with a lease of its own.
+// leasePrefix is the prefix of the keys with a lease. Each key is put once, with a lease of its
+// own.
 const leasePrefix = "lease/"
 
-// allFromLeases reports whether all events of a revision are deletions of keys with a lease, as when a lease ends.
+// allFromLeases reports whether all events of a revision are deletions of keys with a lease, as
+// when a lease ends.
 func allFromLeases(events []event) bool {
 	for _, e := range events {
 		if !e.deleted || !strings.HasPrefix(e.key, leasePrefix) {
@@ -27,7 +29,8 @@ func allFromLeases(events []event) bool {
 	return len(events) > 0
 }
 
-// leaseChecker checks that members keep leases for their TTL. It identifies a lease by its key. Any goroutine may call its methods.
+// leaseChecker checks that members keep leases for their TTL. It identifies a lease by its key. Any
+// goroutine may call its methods.
 type leaseChecker struct {
 	mu struct {
 		sync.Mutex
@@ -43,7 +46,8 @@ func newLeaseChecker() *leaseChecker {
 	return p
 }
 
-// recordExtension records the successful response to a grant or a renewal. asked is the time of the request.
+// recordExtension records the successful response to a grant or a renewal. asked is the time of the
+// request.
 func (p *leaseChecker) recordExtension(key string, asked time.Duration, ttl int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -68,7 +72,8 @@ func (p *leaseChecker) recordMissing(key string, at time.Duration) {
 	p.mu.wrong.addViolation(p.mu.leases.CheckMissing(key, at))
 }
 
-// check returns an error message for each lease that ended before its TTL was over, or that still exists at the end of the run.
+// check returns an error message for each lease that ended before its TTL was over, or that still
+// exists at the end of the run.
 func (p *leaseChecker) check(h *storeHistory) []string {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -14,12 +14,13 @@ import (
 )
 
 const (
-	// A generation of keys is used for a while, then the next: the history of a key stays short enough to be searched
-	// for an order. Few keys at a time make clients meet.
+	// A generation of keys is used for a while, then the next: the history of a key stays short
+	// enough to be searched for an order. Few keys at a time make clients meet.
 	keysInGeneration = 5
 	generationLength = 400 // operations of all clients
 
-	// maxPause is the longest pause of a client between two operations. The pauses leave processor time for the members.
+	// maxPause is the longest pause of a client between two operations. The pauses leave processor
+	// time for the members.
 	maxPause = 30 * time.Millisecond
 )
 
@@ -27,14 +28,22 @@ func dataKey(generation, i int) string { return fmt.Sprintf("data/%06d/%d", gene
 
 func markKey(client int) string { return fmt.Sprintf("mark/%d", client) }
 
-// connect returns a client for some members. It sends keep-alive pings only while a request is in flight, so an idle client does not notice
-// a lost member. The password of a user is the user name.
+// connect returns a client for some members. It sends keep-alive pings only while a request is in
+// flight, so an idle client does not notice a lost member. The password of a user is the user name.
 func connect(user string, endpoints ...string) (*clientv3.Client, error) {
-	return clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: 5 * time.Second, Logger: zap.NewNop(), Username: user, Password: user,
-		DialKeepAliveTime: time.Second, DialKeepAliveTimeout: 2 * time.Second})
+	return clientv3.New(clientv3.Config{
+		Endpoints:            endpoints,
+		DialTimeout:          5 * time.Second,
+		Logger:               zap.NewNop(),
+		Username:             user,
+		Password:             user,
+		DialKeepAliveTime:    time.Second,
+		DialKeepAliveTimeout: 2 * time.Second,
+	})
 }
 
-// client runs one operation after the other until its context ends. The operations are drawn from its seed.
+// client runs one operation after the other until its context ends. The operations are drawn from
+// its seed.
 type client struct {
 	number     int
 	rng        *rand.Rand
@@ -47,8 +56,14 @@ type client struct {
 }
 
 func newClient(number int, seed uint64, etcd *clientv3.Client, j *journal, started *atomic.Int64) *client {
-	return &client{number: number, rng: rand.New(rand.NewPCG(seed, uint64(number))), etcd: etcd, journal: j, started: started,
-		last: map[string]string{}}
+	return &client{
+		number:  number,
+		rng:     rand.New(rand.NewPCG(seed, uint64(number))),
+		etcd:    etcd,
+		journal: j,
+		started: started,
+		last:    map[string]string{},
+	}
 }
 
 func (c *client) run(ctx context.Context) {
@@ -138,7 +153,8 @@ func sendRead(ctx context.Context, etcd *clientv3.Client, op *clientcheck.Operat
 	op.Revision = resp.Header.Revision
 	for _, kv := range resp.Kvs {
 		if op.Kind == clientcheck.Range {
-			op.Pairs = append(op.Pairs, clientcheck.Pair{Key: string(kv.Key), Value: string(kv.Value), Mod: kv.ModRevision})
+			op.Pairs = append(op.Pairs,
+				clientcheck.Pair{Key: string(kv.Key), Value: string(kv.Value), Mod: kv.ModRevision})
 		} else {
 			op.Found, op.Mod = string(kv.Value), kv.ModRevision
 		}

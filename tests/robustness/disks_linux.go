@@ -35,7 +35,8 @@ func newDisks(tb testing.TB) *disks {
 	return d
 }
 
-// launchCommand returns the command that starts member i on its disk. Unless bytes is 0, the data is in a file system of this size.
+// launchCommand returns the command that starts member i on its disk. Unless bytes is 0, the data
+// is in a file system of this size.
 func (d *disks) launchCommand(i int, bytes int64) []string {
 	slow := d.all[i]
 	if slow == nil {
@@ -45,14 +46,15 @@ func (d *disks) launchCommand(i int, bytes int64) []string {
 		}
 		d.all[i] = slow
 	}
-	return append([]string{os.Args[0], launchWord, "-tmpfs=" + strconv.FormatInt(bytes, 10), "--"}, slow.TableLauncher()...)
+	return append([]string{os.Args[0], launchWord, "-tmpfs=" + strconv.FormatInt(bytes, 10), "--"},
+		slow.TableLauncher()...)
 }
 
 // fillName is the name of the file in the data directory that takes the free space.
 const fillName = "filler"
 
-// fillDisk writes a file until at most leave bytes are free on the file system of a member's data. It tries again if the member has taken some
-// of the free space meanwhile.
+// fillDisk writes a file until at most leave bytes are free on the file system of a member's data.
+// It tries again if the member has taken some of the free space meanwhile.
 func fillDisk(dataDir string, leave int64) (err error) {
 	for range 100 {
 		if err = growFiller(dataDir, leave); !errors.Is(err, unix.ENOSPC) {

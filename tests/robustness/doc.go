@@ -1,16 +1,19 @@
-// Package robustness tests servers under load. It kills, stops and isolates them, and slows or fills their disks. It silences their
-// connections, renews their certificates, makes a table unreadable and lets their appliers lag. Then it checks that all
-// acknowledged writes are still there.
+// Package robustness tests servers under load. It kills, stops and isolates them, and slows or
+// fills their disks. It silences their connections, renews their certificates, makes a table
+// unreadable and lets their appliers lag. Then it checks that all acknowledged writes are still
+// there.
 //
-// A single server (TestKillUnderLoad): writers put unique values, write pairs of keys in one transaction, delete, and attach
-// keys to leases, and note every answer. At a moment drawn from a seed the server gets SIGKILL. After its restart the history
-// of the round, read through a watch, must contain each acknowledged write at its revision, hold no revision of two writes,
-// no half of a transaction and no value that the writers did not send. The whole store must be what the histories of all
-// rounds add up to.
+// A single server (TestKillUnderLoad): writers put unique values, write pairs of keys in one
+// transaction, delete, and attach keys to leases, and note every answer. At a moment drawn from a
+// seed the server gets SIGKILL. After its restart the history of the round, read through a watch,
+// must contain each acknowledged write at its revision, hold no revision of two writes, no half of
+// a transaction and no value that the writers did not send. The whole store must be what the
+// histories of all rounds add up to.
 //
-// A cluster is a testCluster: processes behind proxies that cut or delay each way between two members (network, proxy), on disks
-// whose fsyncs are held in the kernel (slowdisk) and that can be full (fillDisk). Clients, holders of leases and watchers keep
-// journals. When the faults are over, runFinalChecks compares the responses of clients, the events of watchers and the data of the
+// A cluster is a testCluster: processes behind proxies that cut or delay each way between two
+// members (network, proxy), on disks whose fsyncs are held in the kernel (slowdisk) and that can be
+// full (fillDisk). Clients, holders of leases and watchers keep journals. When the faults are over,
+// runFinalChecks compares the responses of clients, the events of watchers and the data of the
 // members:
 //
 //	check_answers.go  each answer is what the store was at the revision that it names, and an order of the operations on each
@@ -19,10 +22,12 @@
 //	check_lease.go    no lease ends before the time that was promised, and every one ends within a bound
 //	final_checks.go   every member has the same HashKV and the same keys
 //
-// The rules for answers and leases are those of internal/testkit/clientcheck, which the simulator uses too.
+// The rules for answers and leases are those of internal/testkit/clientcheck, which the simulator
+// uses too.
 //
-// The faults of TestRandomFaults are drawn from a seed, and so are the operations of each client. Their timing depends on the
-// processes. A failure shows the seed and each fault with its time and its members, and the members' logs are kept.
+// The faults of TestRandomFaults are drawn from a seed, and so are the operations of each client.
+// Their timing depends on the processes. A failure shows the seed and each fault with its time and
+// its members, and the members' logs are kept.
 //
 // TestFormation starts machines with --join in network namespaces, with the build tag outages.
 //

@@ -13,8 +13,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// classifyError returns the text under which an error is counted. retryable is true if a client may retry the request: a member was
-// unavailable or slow, and the request itself is valid.
+// classifyError returns the text under which an error is counted. retryable is true if a client may
+// retry the request: a member was unavailable or slow, and the request itself is valid.
 func classifyError(err error) (text string, retryable bool) {
 	code := status.Code(err)
 	var known rpctypes.EtcdError
@@ -35,7 +35,8 @@ func classifyError(err error) (text string, retryable bool) {
 	case codes.Unavailable, codes.DeadlineExceeded:
 		retryable = true
 	case codes.Unknown:
-		// etcd names it no better: the leader hands over and takes no proposal meanwhile, or the member is removed.
+		// etcd names it no better: the leader hands over and takes no proposal meanwhile, or the
+		// member is removed.
 		retryable = text == "raft proposal dropped" || text == "raft: stopped"
 	case codes.ResourceExhausted:
 		retryable = text == rpctypes.ErrorDesc(rpctypes.ErrGRPCRequestTooManyRequests)

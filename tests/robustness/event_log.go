@@ -20,7 +20,10 @@ type event struct {
 }
 
 func eventOf(e *mvccpb.Event) event {
-	return event{string(e.Kv.Key), string(e.Kv.Value), e.Type == mvccpb.Event_DELETE, e.Kv.Lease, e.Kv.CreateRevision, e.Kv.Version}
+	return event{
+		string(e.Kv.Key), string(e.Kv.Value), e.Type == mvccpb.Event_DELETE, e.Kv.Lease,
+		e.Kv.CreateRevision, e.Kv.Version,
+	}
 }
 
 func (e event) String() string {
@@ -30,7 +33,8 @@ func (e event) String() string {
 	return fmt.Sprintf("put %s=%s", e.key, e.value)
 }
 
-// eventLog has each revision once, as the watchers of all keys received it. Any goroutine may call its methods.
+// eventLog has each revision once, as the watchers of all keys received it. Any goroutine may call
+// its methods.
 type eventLog struct {
 	mu struct {
 		sync.Mutex
@@ -53,7 +57,8 @@ func newEventLog() *eventLog {
 	return c
 }
 
-// add records the events of a revision that a watcher of all keys received, and compares them with those of other watchers.
+// add records the events of a revision that a watcher of all keys received, and compares them with
+// those of other watchers.
 func (c *eventLog) add(revision int64, events []event, at time.Duration, by string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -65,7 +70,8 @@ func (c *eventLog) add(revision int64, events []event, at time.Duration, by stri
 	}
 	known.at = min(known.at, at)
 	if !slices.Equal(known.events, events) {
-		c.addProblemLocked("watchers disagree about revision %d: %s was told %v, %s %v", revision, known.by, known.events, by, events)
+		c.addProblemLocked("watchers disagree about revision %d: %s was told %v, %s %v", revision, known.by,
+			known.events, by, events)
 	}
 }
 
@@ -83,7 +89,8 @@ func (c *eventLog) addProblemLocked(format string, args ...any) {
 	}
 }
 
-// historyUpTo returns the store's history up to a revision, and the revisions that are missing in it.
+// historyUpTo returns the store's history up to a revision, and the revisions that are missing in
+// it.
 func (c *eventLog) historyUpTo(revision int64) (*storeHistory, problems) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

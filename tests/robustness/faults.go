@@ -22,7 +22,8 @@ type fault struct {
 	heal   func(w *testCluster, victims []int)
 }
 
-// faults returns all faults. They take random values only from rng, so that a seed always produces the same faults.
+// faults returns all faults. They take random values only from rng, so that a seed always produces
+// the same faults.
 func faults() []fault {
 	healed := func(w *testCluster, _ []int) { w.network.heal() }
 	cut := func(w *testCluster, victims []int, into, out bool) {
@@ -42,8 +43,11 @@ func faults() []fault {
 		}
 	}
 	return []fault{
-		{"kill", 20, func(w *testCluster, victims []int, _ *rand.Rand) { w.endMembers(victims, (*harness.Server).Kill) }, (*testCluster).restartMembers},
-		{"stop", 4, func(w *testCluster, victims []int, _ *rand.Rand) { w.endMembers(victims, (*harness.Server).Stop) }, (*testCluster).restartMembers},
+		{"kill", 20, func(w *testCluster, victims []int, _ *rand.Rand) {
+			w.endMembers(victims, (*harness.Server).Kill)
+		}, (*testCluster).restartMembers},
+		{"stop", 4, func(w *testCluster, victims []int, _ *rand.Rand) { w.endMembers(victims, (*harness.Server).Stop) },
+			(*testCluster).restartMembers},
 		{"pause", 12, func(w *testCluster, victims []int, _ *rand.Rand) {
 			for _, v := range victims {
 				if !w.stopped[v] {
@@ -57,8 +61,10 @@ func faults() []fault {
 		{"delay", 8, func(w *testCluster, victims []int, rng *rand.Rand) {
 			for _, v := range victims {
 				for _, other := range w.otherMembers([]int{v}) {
-					w.network.set(memberName(v), memberName(other), condition{delay: randomDuration(rng, time.Millisecond, 400*time.Millisecond)})
-					w.network.set(memberName(other), memberName(v), condition{delay: randomDuration(rng, time.Millisecond, 400*time.Millisecond)})
+					w.network.set(memberName(v), memberName(other),
+						condition{delay: randomDuration(rng, time.Millisecond, 400*time.Millisecond)})
+					w.network.set(memberName(other), memberName(v),
+						condition{delay: randomDuration(rng, time.Millisecond, 400*time.Millisecond)})
 				}
 			}
 		}, healed},
@@ -91,13 +97,15 @@ func faults() []fault {
 				w.proxies[v].silence()
 			}
 		}, func(*testCluster, []int) {}},
-		{renewedCertificates, 6, func(w *testCluster, _ []int, _ *rand.Rand) { w.certificates.renew() }, func(*testCluster, []int) {}},
+		{renewedCertificates, 6, func(w *testCluster, _ []int, _ *rand.Rand) { w.certificates.renew() },
+			func(*testCluster, []int) {}},
 		{unreadableTable, 6, func(w *testCluster, victims []int, _ *rand.Rand) {
 			for _, v := range victims {
 				w.breakTable(v)
 			}
 		}, (*testCluster).repairTables},
-		{laggingAppliers, 6, func(w *testCluster, _ []int, _ *rand.Rand) { w.lagAppliers() }, func(w *testCluster, _ []int) { w.endLag() }},
+		{laggingAppliers, 6, func(w *testCluster, _ []int, _ *rand.Rand) { w.lagAppliers() },
+			func(w *testCluster, _ []int) { w.endLag() }},
 	}
 }
 
@@ -131,8 +139,8 @@ func (s *faultStep) servingMember(n int) (member int, ok bool) {
 	return member, 2*len(broken) < n
 }
 
-// These are the bytes that stay free on a disk that is filled. The reserve of a member is 192 MB: two log segments and a flush. Below half of it the
-// member takes no more writes.
+// These are the bytes that stay free on a disk that is filled. The reserve of a member is 192 MB:
+// two log segments and a flush. Below half of it the member takes no more writes.
 const (
 	nearlyFull = 100 << 20
 	full       = 60 << 20
@@ -177,7 +185,8 @@ func (w *testCluster) resumeMembers(victims []int) {
 	}
 }
 
-// endMembers stops or kills processes. It first heals the faults that would keep a process from stopping.
+// endMembers stops or kills processes. It first heals the faults that would keep a process from
+// stopping.
 func (w *testCluster) endMembers(victims []int, how func(*harness.Server)) {
 	w.resumeMembers(victims)
 	w.clearDelays(victims)
@@ -216,8 +225,8 @@ func (w *testCluster) otherMembers(some []int) []int {
 	return all
 }
 
-// findLeader returns the number of the member that leads, -1 if none says so within a moment. Of two that say so, it is the one
-// of the newer term.
+// findLeader returns the number of the member that leads, -1 if none says so within a moment. Of
+// two that say so, it is the one of the newer term.
 func (w *testCluster) findLeader() int {
 	leader, term := -1, uint64(0)
 	for _, i := range w.otherMembers(nil) {
@@ -285,8 +294,8 @@ func drawStrike(rng *rand.Rand, n int) strike {
 	return s
 }
 
-// runStep runs one step of the schedule and logs it. Every fault is healed at the end of the step, but a restarted member may not be ready
-// yet.
+// runStep runs one step of the schedule and logs it. Every fault is healed at the end of the step,
+// but a restarted member may not be ready yet.
 func (w *testCluster) runStep(s faultStep, rng *rand.Rand) {
 	w.tb.Helper()
 	var told []string
@@ -299,7 +308,8 @@ func (w *testCluster) runStep(s faultStep, rng *rand.Rand) {
 		told = append(told, fmt.Sprintf("%s %s %v", hit.fault.name, hit.whom, hit.victims))
 		hit.fault.strike(w, hit.victims, rng)
 	}
-	w.tb.Logf("%6.1f s, the leader is %d: %s for %v, then rest for %v", w.journal.now().Seconds(), leader, strings.Join(told, " and "),
+	w.tb.Logf("%6.1f s, the leader is %d: %s for %v, then rest for %v", w.journal.now().Seconds(), leader,
+		strings.Join(told, " and "),
 		s.lasts.Round(time.Millisecond), s.rest.Round(time.Millisecond))
 	sleepContext(context.Background(), s.lasts)
 	if i, ok := s.servingMember(len(w.cluster.Members)); ok {

@@ -18,7 +18,8 @@ var (
 	members = flag.Int("members", 3, "members of the cluster that random faults strike")
 )
 
-// TestDraw: a seed draws the same steps again, and every fault and every choice of victims comes up.
+// TestDraw: a seed draws the same steps again, and every fault and every choice of victims comes
+// up.
 func TestDraw(t *testing.T) {
 	steps := func() (all []string) {
 		for seed := range uint64(30) {
@@ -26,7 +27,8 @@ func TestDraw(t *testing.T) {
 			for range 10 {
 				s := drawStep(rng, 5)
 				for _, hit := range s.strikes {
-					all = append(all, fmt.Sprint(hit.fault.name, " ", hit.whom, " ", hit.victims, s.lasts, s.rest, s.compact))
+					all = append(all, fmt.Sprint(hit.fault.name, " ", hit.whom, " ", hit.victims, s.lasts,
+						s.rest, s.compact))
 				}
 			}
 		}
@@ -42,7 +44,8 @@ func TestDraw(t *testing.T) {
 	}
 }
 
-// TestFaultsMeet has every fault meet one that is drawn, on the same member, in a cluster without load.
+// TestFaultsMeet has every fault meet one that is drawn, on the same member, in a cluster without
+// load.
 func TestFaultsMeet(t *testing.T) {
 	t.Parallel()
 	w := newTestCluster(t, clusterOptions{kind: harness.SubjectKind(), members: 3, seed: *seed, peerTLS: true})
@@ -80,11 +83,18 @@ func TestEnduredFaults(t *testing.T) {
 	w.runFinalChecks()
 }
 
-// TestRandomFaults: whatever happens to members, their disks and the wires between them, no client is told anything that a
-// single store would not have told it, no acknowledged write is lost, and all members end with the same data.
+// TestRandomFaults: whatever happens to members, their disks and the wires between them, no client
+// is told anything that a single store would not have told it, no acknowledged write is lost, and
+// all members end with the same data.
 func TestRandomFaults(t *testing.T) {
 	withOwnDisks(t, func(size int64) {
-		w := newTestCluster(t, clusterOptions{kind: harness.SubjectKind(), members: *members, seed: *seed, diskSize: size, peerTLS: true})
+		w := newTestCluster(t, clusterOptions{
+			kind:     harness.SubjectKind(),
+			members:  *members,
+			seed:     *seed,
+			diskSize: size,
+			peerTLS:  true,
+		})
 		t.Logf("seed %d", *seed)
 		defer w.logProgress()()
 		w.startLoad()

@@ -11,8 +11,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/clientcheck"
 )
 
-// runFinalChecks heals all faults, ends the load, and compares the data of the members with the responses and events of the run. It returns
-// the number of acknowledged writes.
+// runFinalChecks heals all faults, ends the load, and compares the data of the members with the
+// responses and events of the run. It returns the number of acknowledged writes.
 func (w *testCluster) runFinalChecks() (acknowledged int) {
 	w.tb.Helper()
 	w.healAll()
@@ -54,7 +54,9 @@ func (w *testCluster) runFinalChecks() (acknowledged int) {
 	wrong, givenUp := checkLinear(operations, p)
 	w.reportProblems("linearizability", wrong)
 	all, acknowledged := w.journal.counts()
-	w.tb.Logf("%d operations, %d acknowledged writes, %d revisions, %v; %d keys could not be searched in time; errors: %s", all, acknowledged,
+	w.tb.Logf(
+		"%d operations, %d acknowledged writes, %d revisions, %v; %d keys could not be searched in time; errors: %s",
+		all, acknowledged,
 		end, w.leaseChecker, givenUp, w.journal.errorCounts())
 	return acknowledged
 }
@@ -69,12 +71,15 @@ func (w *testCluster) reportProblems(what string, wrong []string) {
 // ownValue is the value that the test itself puts. Clients do not use it.
 const ownValue = "of the run"
 
-// writeLast writes the last revision of the run. It puts a key below each watched prefix, so that every watcher receives the revision.
+// writeLast writes the last revision of the run. It puts a key below each watched prefix, so that
+// every watcher receives the revision.
 func (w *testCluster) writeLast() (revision int64) {
 	w.tb.Helper()
 	w.eventually("the last write", func(ctx context.Context) error {
-		// The revision is that of the last try. An earlier try may have been applied without a response, at a lower revision.
-		resp, err := w.all.Txn(ctx).Then(clientv3.OpPut("data/end", ownValue), clientv3.OpPut(leasePrefix+"end", ownValue)).Commit()
+		// The revision is that of the last try. An earlier try may have been applied without a
+		// response, at a lower revision.
+		resp, err := w.all.Txn(ctx).Then(clientv3.OpPut("data/end", ownValue),
+			clientv3.OpPut(leasePrefix+"end", ownValue)).Commit()
 		if err == nil {
 			revision = resp.Header.Revision
 		}
@@ -83,7 +88,8 @@ func (w *testCluster) writeLast() (revision int64) {
 	return revision
 }
 
-// healAll heals the network and the disks and starts the members that do not run. It returns when every member is ready.
+// healAll heals the network and the disks and starts the members that do not run. It returns when
+// every member is ready.
 func (w *testCluster) healAll() {
 	w.tb.Helper()
 	w.network.heal()
@@ -107,7 +113,8 @@ func (w *testCluster) healAll() {
 	}
 }
 
-// compareMembers checks that every member has the same HashKV at a revision, and the same keys as the store's history.
+// compareMembers checks that every member has the same HashKV at a revision, and the same keys as
+// the store's history.
 func (w *testCluster) compareMembers(revision int64, p *storeHistory) {
 	w.tb.Helper()
 	want := p.ListPrefix("", revision)
@@ -119,8 +126,10 @@ func (w *testCluster) compareMembers(revision int64, p *storeHistory) {
 		var hash *clientv3.HashKVResponse
 		w.eventually("the hash of "+memberName(i), func(ctx context.Context) (err error) {
 			hash, err = w.etcds[i].HashKV(ctx, m.Endpoint(), revision)
-			if err == nil && first != nil && (hash.Hash != first.Hash || hash.CompactRevision != first.CompactRevision) {
-				err = fmt.Errorf("it is %d of revisions %d to %d, that of the first member %d of %d to %d", hash.Hash, hash.CompactRevision,
+			if err == nil && first != nil &&
+				(hash.Hash != first.Hash || hash.CompactRevision != first.CompactRevision) {
+				err = fmt.Errorf("it is %d of revisions %d to %d, that of the first member %d of %d to %d", hash.Hash,
+					hash.CompactRevision,
 					hash.HashRevision, first.Hash, first.CompactRevision, first.HashRevision)
 			}
 			return err
@@ -129,7 +138,8 @@ func (w *testCluster) compareMembers(revision int64, p *storeHistory) {
 			first = hash
 		}
 		w.eventually("all keys of "+memberName(i), func(ctx context.Context) error {
-			resp, err := w.etcds[i].Get(ctx, "\x00", clientv3.WithFromKey(), clientv3.WithSerializable(), clientv3.WithRev(revision))
+			resp, err := w.etcds[i].Get(ctx, "\x00", clientv3.WithFromKey(), clientv3.WithSerializable(),
+				clientv3.WithRev(revision))
 			if err != nil {
 				return err
 			}

@@ -58,7 +58,8 @@ func (s *formationSite) requireFounded(t *testing.T, want int) {
 	require.Len(t, tokens, want, "%v", tokens)
 }
 
-// testDisturbed founds clusters again and again. Machines start in any order, and a fault strikes at some state of the formation.
+// testDisturbed founds clusters again and again. Machines start in any order, and a fault strikes
+// at some state of the formation.
 func (s *formationSite) testDisturbed(t *testing.T) {
 	rng := rand.New(rand.NewPCG(*seed, 0))
 	for round := range 15 {
@@ -82,7 +83,8 @@ func (s *formationSite) testDisturbed(t *testing.T) {
 			}
 			pause := time.Duration(rng.IntN(2000)) * time.Millisecond
 			fault := []string{"disconnected", "killed", "a lost volume"}[rng.IntN(3)]
-			t.Logf("%s has committed: %v; then %s: %s, for %v", watched.name, committed, addresses(victims), fault, pause)
+			t.Logf("%s has committed: %v; then %s: %s, for %v", watched.name, committed,
+				addresses(victims), fault, pause)
 			switch fault {
 			case "disconnected":
 				for _, m := range victims {
@@ -109,7 +111,8 @@ func (s *formationSite) testDisturbed(t *testing.T) {
 	}
 }
 
-// replaceVolume gives one of the machines an empty disk. If the machine was a member, replaceVolume also removes that member, as an operator does.
+// replaceVolume gives one of the machines an empty disk. If the machine was a member, replaceVolume
+// also removes that member, as an operator does.
 func (s *formationSite) replaceVolume(t *testing.T, machines []*machine, lost *machine) {
 	t.Helper()
 	skip := len(lost.log())
@@ -172,7 +175,8 @@ func (l *formationLoad) awaitWrites(t *testing.T, more int) {
 	(&testCluster{tb: t, journal: l.journal}).awaitWrites(more)
 }
 
-// check ends the load and compares what the clients were told with the events and with the data of the machines. It returns the last revision.
+// check ends the load and compares what the clients were told with the events and with the data of
+// the machines. It returns the last revision.
 func (l *formationLoad) check(t *testing.T, machines []*machine) (end int64) {
 	l.end()
 	l.running.Wait()
@@ -208,7 +212,8 @@ func (l *formationLoad) check(t *testing.T, machines []*machine) (end int64) {
 		})
 	}
 	all, acknowledged := l.journal.counts()
-	t.Logf("%d operations, %d acknowledged writes, %d revisions; errors: %s", all, acknowledged, end, l.journal.errorCounts())
+	t.Logf("%d operations, %d acknowledged writes, %d revisions; errors: %s", all, acknowledged, end,
+		l.journal.errorCounts())
 	return end
 }
 
@@ -269,8 +274,8 @@ func (s *formationSite) testSurplus(t *testing.T) {
 	s.requireFounded(t, 1)
 }
 
-// testAllLost: machines that have all lost their volumes found no cluster if there is a backup. Each prints the command that restores it. Without a backup,
-// they found a new cluster.
+// testAllLost: machines that have all lost their volumes found no cluster if there is a backup.
+// Each prints the command that restores it. Without a backup, they found a new cluster.
 func (s *formationSite) testAllLost(t *testing.T) {
 	s.renew(t)
 	three := s.machines[:3]
@@ -289,7 +294,8 @@ func (s *formationSite) testAllLost(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		out, err := s.restore(ctx, "dolmen snapshot restore "+archive+" --at "+fmt.Sprint(last)+" --data-dir "+filepath.Join(dir, "data"))
+		out, err := s.restore(ctx, "dolmen snapshot restore "+archive+" --at "+fmt.Sprint(last)+" --data-dir "+
+			filepath.Join(dir, "data"))
 		if strings.Contains(out, "is before the first state in the archive") {
 			return nil // the first state is a later one
 		}
@@ -329,7 +335,8 @@ func (s *formationSite) testAllLost(t *testing.T) {
 	s.requireFounded(t, 2)
 }
 
-// restore runs a command that restores a backup, as a machine has printed it. It returns the output, which is also in the error.
+// restore runs a command that restores a backup, as a machine has printed it. It returns the
+// output, which is also in the error.
 func (s *formationSite) restore(ctx context.Context, command string) (string, error) {
 	out, err := exec.CommandContext(ctx, s.program, strings.Fields(command)[1:]...).CombinedOutput()
 	if err != nil {

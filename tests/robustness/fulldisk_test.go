@@ -14,24 +14,36 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// ownDiskSize is room for what a member wants to keep free for writes, 192 MiB, and for the log and the engine of a test.
+// ownDiskSize is room for what a member wants to keep free for writes, 192 MiB, and for the log and
+// the engine of a test.
 const ownDiskSize = 1 << 30
 
 const probeKey = "probe"
 
-// TestFullDisk fills the disk of the leader, to the last byte, and then that of another member. One full disk takes nothing from clients that
-// know all members. Without room on a majority, writes are refused with etcd's error, and all other requests are served. No member stops, and
-// when there is space again, all accept writes.
+// TestFullDisk fills the disk of the leader, to the last byte, and then that of another member. One
+// full disk takes nothing from clients that know all members. Without room on a majority, writes
+// are refused with etcd's error, and all other requests are served. No member stops, and when there
+// is space again, all accept writes.
 func TestFullDisk(t *testing.T) {
 	withOwnDisks(t, func(size int64) {
 		if size == 0 {
 			t.Skip("members need file systems of their own, for which this system lets a process mount none")
 		}
 		t.Run("dolmen", func(t *testing.T) {
-			testFullDisks(t, newTestCluster(t, clusterOptions{kind: harness.Dolmen, members: 3, seed: *seed, diskSize: size}))
+			testFullDisks(t, newTestCluster(t, clusterOptions{
+				kind:     harness.Dolmen,
+				members:  3,
+				seed:     *seed,
+				diskSize: size,
+			}))
 		})
 		t.Run("etcd", func(t *testing.T) {
-			testFullDiskOfEtcd(newTestCluster(t, clusterOptions{kind: harness.Etcd, members: 3, seed: *seed, diskSize: size}))
+			testFullDiskOfEtcd(newTestCluster(t, clusterOptions{
+				kind:     harness.Etcd,
+				members:  3,
+				seed:     *seed,
+				diskSize: size,
+			}))
 		})
 	})
 }
@@ -86,7 +98,8 @@ func testFullDiskOfEtcd(w *testCluster) {
 	full := w.awaitLeader()
 	w.eventually("the member ends", func(context.Context) error {
 		if _, ended := w.cluster.Members[full].Died(); !ended {
-			return cmp.Or(fillDisk(w.cluster.Members[full].DataDir, 0), errors.New("it runs")) // it writes at the same time
+			// it writes at the same time
+			return cmp.Or(fillDisk(w.cluster.Members[full].DataDir, 0), errors.New("it runs"))
 		}
 		return nil
 	})
@@ -102,7 +115,8 @@ func (w *testCluster) takesWrites(i int) func(context.Context) error {
 	}
 }
 
-// refusesForRoom holds that a member refuses a write because a majority has no room, and that the cluster serves reads all the same.
+// refusesForRoom holds that a member refuses a write because a majority has no room, and that the
+// cluster serves reads all the same.
 func (w *testCluster) refusesForRoom(i int) func(context.Context) error {
 	return func(ctx context.Context) error {
 		switch _, err := w.etcds[i].Put(ctx, probeKey, ownValue); {

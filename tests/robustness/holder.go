@@ -13,8 +13,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/clientcheck"
 )
 
-// holder grants one lease after the other and attaches a key to each. It keeps the lease alive for a while. Then it revokes the lease or
-// lets it expire.
+// holder grants one lease after the other and attaches a key to each. It keeps the lease alive for
+// a while. Then it revokes the lease or lets it expire.
 type holder struct {
 	number       int
 	rng          *rand.Rand
@@ -48,7 +48,14 @@ func (h *holder) holdLease(ctx context.Context, key string) error {
 		return err
 	}
 	h.leaseChecker.recordExtension(key, asked, granted.TTL)
-	op := &clientcheck.Operation{Client: h.number, Kind: clientcheck.Put, Key: key, Value: "of " + key, Lease: int64(granted.ID), Called: h.journal.now()}
+	op := &clientcheck.Operation{
+		Client: h.number,
+		Kind:   clientcheck.Put,
+		Key:    key,
+		Value:  "of " + key,
+		Lease:  int64(granted.ID),
+		Called: h.journal.now(),
+	}
 	err = sendPut(call, h.etcd, op)
 	op.Returned = h.journal.now()
 	if h.leaseEnded(key, err) {
@@ -90,7 +97,8 @@ func (h *holder) renew(ctx context.Context, key string, id clientv3.LeaseID) (go
 	return h.leaseEnded(key, err), err
 }
 
-// leaseEnded reports whether an error says that the lease does not exist. If so, it records that in the leaseChecker.
+// leaseEnded reports whether an error says that the lease does not exist. If so, it records that in
+// the leaseChecker.
 func (h *holder) leaseEnded(key string, err error) bool {
 	if err == nil || !errors.Is(err, rpctypes.ErrLeaseNotFound) {
 		return false

@@ -24,8 +24,8 @@ type journal struct {
 	mayBeFull atomic.Bool
 	// mayFailReads says that the test has made tables unreadable, so requests may fail with EIO.
 	mayFailReads atomic.Bool
-	// losesTokens says that members may lose tokens, because snapshots do not contain them. etcd's client then logs in again. It fails if
-	// the next member does not know the new token yet.
+	// losesTokens says that members may lose tokens, because snapshots do not contain them. etcd's
+	// client then logs in again. It fails if the next member does not know the new token yet.
 	losesTokens atomic.Bool
 
 	mu struct {

@@ -8,7 +8,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// write is one operation of a writer. Its value is unique in the whole test, so an event tells which write made it.
+// write is one operation of a writer. Its value is unique in the whole test, so an event tells
+// which write made it.
 type write struct {
 	keys     []string // one, or the keys of a transaction
 	value    string   // "" for a deletion
@@ -25,7 +26,8 @@ type history struct {
 	revisions map[int64][]*mvccpb.Event
 }
 
-// checkHistory returns the contradictions between a history and the writes of the test. writes must have all that were tried.
+// checkHistory returns the contradictions between a history and the writes of the test. writes must
+// have all that were tried.
 func checkHistory(h history, writes []write) []string {
 	var wrong []string
 	failf := func(format string, args ...any) { wrong = append(wrong, fmt.Sprintf(format, args...)) }
@@ -86,7 +88,8 @@ func checkHistory(h history, writes []write) []string {
 	return wrong
 }
 
-// missingFrom describes how the events of a revision differ from the changes of the write. It returns "" if they are the same.
+// missingFrom describes how the events of a revision differ from the changes of the write. It
+// returns "" if they are the same.
 func (w write) missingFrom(events []*mvccpb.Event) string {
 	if len(events) != len(w.keys) {
 		return fmt.Sprintf("the revision has %d events, want %d", len(events), len(w.keys))

@@ -33,14 +33,18 @@ func TestCheck(t *testing.T) {
 		{"good", good, []write{one, pair, gone, unanswered}, ""},
 		{"unanswered write happened", events{2: {putEvent("c", "3")}}, []write{unanswered}, ""},
 		{"lost write", events{2: {putEvent("c", "3")}}, []write{one, unanswered}, "acknowledged write"},
-		{"gap", events{2: {putEvent("a", "1")}, 4: {deleteEvent("a")}}, []write{one, gone}, "revision 3 of 4 has no event"},
+		{"gap", events{2: {putEvent("a", "1")}, 4: {deleteEvent("a")}}, []write{one, gone},
+			"revision 3 of 4 has no event"},
 		{"torn", events{2: {putEvent("a", "2")}}, []write{{keys: []string{"a", "b"}, value: "2"}}, "torn"},
 		{"invented value", events{2: {putEvent("a", "9")}}, nil, "nobody wrote"},
 		{"invented deletion", events{2: {deleteEvent("a")}}, nil, "nobody did"},
-		{"twice", events{2: {putEvent("a", "1")}, 3: {putEvent("a", "1")}}, []write{one}, "happened at revisions 2 and 3"},
-		{"same revision for two", events{2: {putEvent("a", "1")}}, []write{one, {keys: []string{"x"}, value: "x", revision: 2}}, "two writes"},
+		{"twice", events{2: {putEvent("a", "1")}, 3: {putEvent("a", "1")}}, []write{one},
+			"happened at revisions 2 and 3"},
+		{"same revision for two", events{2: {putEvent("a", "1")}},
+			[]write{one, {keys: []string{"x"}, value: "x", revision: 2}}, "two writes"},
 		{"old revision", events{}, []write{{keys: []string{"a"}, value: "1", revision: 1}}, "taken before"},
-		{"lease lost", events{2: {putEvent("a", "1")}}, []write{{keys: []string{"a"}, value: "1", lease: 5, revision: 2}}, "lease 0"},
+		{"lease lost", events{2: {putEvent("a", "1")}},
+			[]write{{keys: []string{"a"}, value: "1", lease: 5, revision: 2}}, "lease 0"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			h := history{after: 1, current: 1, revisions: c.events}
@@ -57,7 +61,13 @@ func TestCheck(t *testing.T) {
 
 func TestModelDiff(t *testing.T) {
 	m := model{}
-	m.apply(history{revisions: map[int64][]*mvccpb.Event{2: {putEvent("a", "1"), putEvent("b", "1")}, 3: {deleteEvent("b")}, 4: {putEvent("c", "2")}}})
+	m.apply(history{
+		revisions: map[int64][]*mvccpb.Event{
+			2: {putEvent("a", "1"), putEvent("b", "1")},
+			3: {deleteEvent("b")},
+			4: {putEvent("c", "2")},
+		},
+	})
 	a, c := putEvent("a", "1").Kv, putEvent("c", "2").Kv
 	if wrong := m.diff([]*mvccpb.KeyValue{a, c}); len(wrong) != 0 {
 		t.Errorf("equal store: %v", wrong)

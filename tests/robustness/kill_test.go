@@ -88,14 +88,17 @@ func (s *killedServer) round(n int) {
 	}
 	s.checkLeases(ctx, pb.NewLeaseClient(conn), resp.Kvs)
 	if s.rng.IntN(4) == 0 {
-		if _, err := kv.Compact(ctx, &pb.CompactionRequest{Revision: s.revision, Physical: s.rng.IntN(2) == 0}); err != nil {
+		if _, err := kv.Compact(ctx, &pb.CompactionRequest{Revision: s.revision, Physical: s.rng.IntN(2) == 0}); err !=
+			nil {
 			s.t.Fatalf("round %d: compact: %v", n, err)
 		}
 	}
-	s.t.Logf("round %d: killed after %d acknowledged of %d writes, revision %d", n, j.mu.acks, len(j.mu.writes), s.revision)
+	s.t.Logf("round %d: killed after %d acknowledged of %d writes, revision %d", n, j.mu.acks,
+		len(j.mu.writes), s.revision)
 }
 
-// load runs the writers until the journal says that it is time, kills the server, and waits for the writers.
+// load runs the writers until the journal says that it is time, kills the server, and waits for the
+// writers.
 func (s *killedServer) load(round int, j *roundJournal) {
 	ctx, cancel := context.WithTimeout(s.t.Context(), killDeadline)
 	defer cancel()
@@ -139,8 +142,10 @@ func (s *killedServer) readHistory(ctx context.Context) history {
 	if err != nil {
 		s.t.Fatalf("watch: %v", err)
 	}
-	if err := stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
-		Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: h.after + 1}}}); err != nil {
+	if err := stream.Send(&pb.WatchRequest{
+		RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
+			Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: h.after + 1}},
+	}); err != nil {
 		s.t.Fatalf("create watch: %v", err)
 	}
 	for read := h.after; read < h.current; {

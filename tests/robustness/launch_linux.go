@@ -13,13 +13,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// launchWord as the first argument makes the test binary the launcher of a member. It prepares the process for injected faults and then
-// execs the member.
+// launchWord as the first argument makes the test binary the launcher of a member. It prepares the
+// process for injected faults and then execs the member.
 //
 //	robustness.test launch-a-member [-tmpfs bytes] member argument...
 const launchWord = "launch-a-member"
 
-// launchMember prepares the process according to the arguments after launchWord and execs the member. It returns only after an error.
+// launchMember prepares the process according to the arguments after launchWord and execs the
+// member. It returns only after an error.
 func launchMember(args []string) error {
 	flags := flag.NewFlagSet(launchWord, flag.ContinueOnError)
 	size := flags.Int64("tmpfs", 0, "`bytes` of a file system of its own for the member's data")
@@ -38,7 +39,8 @@ func launchMember(args []string) error {
 	return syscall.Exec(command[0], command, os.Environ())
 }
 
-// mountData gives the member's data directory a file system of its own, unless an earlier start has.
+// mountData gives the member's data directory a file system of its own, unless an earlier start
+// has.
 func mountData(command []string, size int64) error {
 	const option = "--data-dir="
 	at := slices.IndexFunc(command, func(arg string) bool { return strings.HasPrefix(arg, option) })

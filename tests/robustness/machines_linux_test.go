@@ -77,8 +77,12 @@ func (s *formationSite) start(t *testing.T, join string, args []string, machines
 	for _, m := range machines {
 		log, err := os.OpenFile(filepath.Join(m.dir, "log"), os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600)
 		require.NoError(t, err)
-		m.process = exec.Command("nsenter", append([]string{"--net=" + m.namespace, "unshare", "--uts", "sh", "-c", `hostname "$0" && exec "$@"`, m.name,
-			s.program, "--join=" + join, "--data-dir=" + m.dataDir(), "--insecure", "--heartbeat-interval=50", "--election-timeout=500"}, args...)...)
+		m.process = exec.Command("nsenter",
+			append([]string{
+				"--net=" + m.namespace, "unshare", "--uts", "sh", "-c", `hostname "$0" && exec "$@"`, m.name,
+				s.program, "--join=" + join, "--data-dir=" + m.dataDir(), "--insecure", "--heartbeat-interval=50",
+				"--election-timeout=500",
+			}, args...)...)
 		m.process.Stdout, m.process.Stderr, m.process.SysProcAttr = log, log, harness.ChildAttributes()
 		m.process.Env = []string{"PATH=" + os.Getenv("PATH"), harness.QuickExit}
 		require.NoError(t, m.process.Start())
@@ -150,7 +154,8 @@ func addresses(machines []*machine) string {
 	return strings.Join(all, ",")
 }
 
-// awaitVoters returns when all machines can write and say that the cluster has exactly them, as voters.
+// awaitVoters returns when all machines can write and say that the cluster has exactly them, as
+// voters.
 func awaitVoters(t *testing.T, machines []*machine) {
 	t.Helper()
 	for _, m := range machines {
@@ -161,7 +166,8 @@ func awaitVoters(t *testing.T, machines []*machine) {
 				return err
 			}
 			list, err := etcd.MemberList(ctx)
-			if err == nil && (len(list.Members) != len(machines) || slices.ContainsFunc(list.Members, func(m *pb.Member) bool { return m.IsLearner })) {
+			if err == nil && (len(list.Members) != len(machines) ||
+				slices.ContainsFunc(list.Members, func(m *pb.Member) bool { return m.IsLearner })) {
 				err = fmt.Errorf("the members are %v", list.Members)
 			}
 			return err

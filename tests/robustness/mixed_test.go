@@ -14,12 +14,19 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestReplaceEtcd replaces three members of etcd by ours under load, one after the other, and then ours by etcd's. Members of
-// both kinds lead, and send the snapshots from which the next one starts. An etcd before 3.7 lets no new member of its version into a
-// cluster that was of a newer one; there ours go back in place.
+// TestReplaceEtcd replaces three members of etcd by ours under load, one after the other, and then
+// ours by etcd's. Members of both kinds lead, and send the snapshots from which the next one
+// starts. An etcd before 3.7 lets no new member of its version into a cluster that was of a newer
+// one; there ours go back in place.
 func TestReplaceEtcd(t *testing.T) {
 	t.Parallel()
-	w := newTestCluster(t, clusterOptions{kind: harness.Etcd, members: 3, seed: *seed, users: true, args: []string{"--bcrypt-cost=4"}})
+	w := newTestCluster(t, clusterOptions{
+		kind:    harness.Etcd,
+		members: 3,
+		seed:    *seed,
+		users:   true,
+		args:    []string{"--bcrypt-cost=4"},
+	})
 	w.journal.losesTokens.Store(true)
 	defer w.logProgress()()
 	w.startLoad()
@@ -55,8 +62,9 @@ func TestReplaceEtcd(t *testing.T) {
 	}
 }
 
-// replace puts a new member of a kind in the place of one: as a learner first, which gets the data from the newest member,
-// and with a vote when it has caught up. It returns from which kind a snapshot went to which.
+// replace puts a new member of a kind in the place of one: as a learner first, which gets the data
+// from the newest member, and with a vote when it has caught up. It returns from which kind a
+// snapshot went to which.
 func (w *testCluster) replace(old int, kind harness.Kind) (sent string) {
 	w.tb.Helper()
 	members := w.otherMembers(nil)
@@ -111,7 +119,8 @@ func (w *testCluster) convertToEtcd(i int) {
 	w.compareHashes()
 }
 
-// downgradeVersion makes the cluster of the version that members to come can read, if it is of a newer one.
+// downgradeVersion makes the cluster of the version that members to come can read, if it is of a
+// newer one.
 func (w *testCluster) downgradeVersion(version string) {
 	w.tb.Helper()
 	for _, i := range w.otherMembers(nil) {
@@ -177,7 +186,8 @@ func (w *testCluster) compareHashes() {
 				first = hash
 			}
 			if hash.Hash != first.Hash || hash.CompactRevision != first.CompactRevision {
-				return fmt.Errorf("at revision %d it is %d after a compaction at %d, that of another %d after one at %d", revision,
+				return fmt.Errorf(
+					"at revision %d it is %d after a compaction at %d, that of another %d after one at %d", revision,
 					hash.Hash, hash.CompactRevision, first.Hash, first.CompactRevision)
 			}
 			return nil

@@ -10,13 +10,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// inOwnMounts is the environment variable of a process with a mount namespace of its own. Other processes do not see the file
-// systems that it mounts, and they are gone when it ends.
+// inOwnMounts is the environment variable of a process with a mount namespace of its own. Other
+// processes do not see the file systems that it mounts, and they are gone when it ends.
 const inOwnMounts = "ROBUSTNESS_IN_OWN_MOUNTS"
 
-// withOwnDisks runs the calling test again in a process with mounts of its own, where it calls f with the size of the file
-// systems that members may have to themselves. Where the system gives a process no mounts of its own, it calls f here and
-// with 0.
+// withOwnDisks runs the calling test again in a process with mounts of its own, where it calls f
+// with the size of the file systems that members may have to themselves. Where the system gives a
+// process no mounts of its own, it calls f here and with 0.
 func withOwnDisks(t *testing.T, f func(size int64)) {
 	t.Helper()
 	if os.Getenv(inOwnMounts) != "" {
@@ -42,7 +42,8 @@ func withOwnDisks(t *testing.T, f func(size int64)) {
 		f(0)
 		return
 	}
-	cmd := exec.Command(os.Args[0], append(os.Args[1:len(os.Args):len(os.Args)], "-test.run=^"+t.Name()+"$", "-test.v")...)
+	cmd := exec.Command(os.Args[0],
+		append(os.Args[1:len(os.Args):len(os.Args)], "-test.run=^"+t.Name()+"$", "-test.v")...)
 	cmd.SysProcAttr = attributes()
 	cmd.Env = append(os.Environ(), inOwnMounts+"=1")
 	var out bytes.Buffer

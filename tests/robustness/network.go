@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// network has the condition of the connections between members. For each ordered pair it tells the proxies whether bytes pass, and with
-// which delay. Any goroutine may call its methods.
+// network has the condition of the connections between members. For each ordered pair it tells the
+// proxies whether bytes pass, and with which delay. Any goroutine may call its methods.
 type network struct {
 	mu struct {
 		sync.Mutex
@@ -34,7 +34,8 @@ func newNetwork() *network {
 	return n
 }
 
-// nameMember tells the network which member has an id. Until then, connections from that id count as from an unknown member.
+// nameMember tells the network which member has an id. Until then, connections from that id count
+// as from an unknown member.
 func (n *network) nameMember(id uint64, name string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -42,7 +43,8 @@ func (n *network) nameMember(id uint64, name string) {
 	n.notifyChange()
 }
 
-// notifyChange wakes the goroutines that wait for a change of the network. The caller holds the lock.
+// notifyChange wakes the goroutines that wait for a change of the network. The caller holds the
+// lock.
 func (n *network) notifyChange() {
 	close(n.mu.changed)
 	n.mu.changed = make(chan struct{})
@@ -78,9 +80,10 @@ func (n *network) partition(some, others []string) {
 	}
 }
 
-// conditionBetween returns the condition between a dialler, given by its id, and a member, in the direction asked for, and a channel that
-// is closed when it may have changed. A dialler that is not known shares the member's fate: its bytes pass while any
-// wire of the member in that direction is good.
+// conditionBetween returns the condition between a dialler, given by its id, and a member, in the
+// direction asked for, and a channel that is closed when it may have changed. A dialler that is not
+// known shares the member's fate: its bytes pass while any wire of the member in that direction is
+// good.
 func (n *network) conditionBetween(dialler, member string, toMember bool) (condition, <-chan struct{}) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -11,27 +11,29 @@ import (
 )
 
 const (
-	// maxProxied bounds the connections through one proxy. Members have a few connections to each other. If a member redials in a
-	// loop, the proxy closes the connections above this limit.
+	// maxProxied bounds the connections through one proxy. Members have a few connections to each
+	// other. If a member redials in a loop, the proxy closes the connections above this limit.
 	maxProxied = 128
-	// maxHead bounds the header of a request, in bytes. The proxy reads it to learn which member has dialled. Go's clients send
-	// much shorter ones.
+	// maxHead bounds the header of a request, in bytes. The proxy reads it to learn which member
+	// has dialled. Go's clients send much shorter ones.
 	maxHead = 16 << 10
 	// chunkBytes times chunksOnTheWay is the most data that a delayed wire holds.
 	chunkBytes     = 32 << 10
 	chunksOnTheWay = 64
 )
 
-// proxy forwards the connections of other members to one member. It cuts or delays each direction as the network says. The first request
-// of a connection tells which member has dialled. Data on a cut wire is held and not lost: as with dropped packets, the sender's
-// connection blocks until the sender times out.
+// proxy forwards the connections of other members to one member. It cuts or delays each direction
+// as the network says. The first request of a connection tells which member has dialled. Data on a
+// cut wire is held and not lost: as with dropped packets, the sender's connection blocks until the
+// sender times out.
 type proxy struct {
 	network *network
 	member  string
 	target  string
 	l       net.Listener
 	closed  chan struct{}
-	// secure is nil unless the members talk TLS. The proxy then decrypts, to read the first request.
+	// secure is nil unless the members talk TLS. The proxy then decrypts, to read the first
+	// request.
 	secure *tls.Config
 	// silences counts the calls of silence.
 	silences atomic.Int64
@@ -83,7 +85,8 @@ func (p *proxy) reset() {
 // that has lost their state. New connections work.
 func (p *proxy) silence() { p.silences.Add(1) }
 
-// addConn adds a connection to those that reset closes. If there are too many, or the proxy is closing, it closes c and returns false.
+// addConn adds a connection to those that reset closes. If there are too many, or the proxy is
+// closing, it closes c and returns false.
 func (p *proxy) addConn(c net.Conn) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -149,8 +152,8 @@ func (p *proxy) serve(dialled net.Conn) {
 	back.Wait()
 }
 
-// readHead reads a connection up to the end of the first request's header. It returns the data that it has read and the ID of the member
-// that has dialled, or "" if the header has none.
+// readHead reads a connection up to the end of the first request's header. It returns the data that
+// it has read and the ID of the member that has dialled, or "" if the header has none.
 func readHead(c net.Conn) (read []byte, dialler string, err error) {
 	buffer := make([]byte, maxHead)
 	n := 0
@@ -190,8 +193,9 @@ type forwarding struct {
 
 func (f *forwarding) isSilent() bool { return f.proxy.silences.Load() != f.silences }
 
-// copyData sends first, and then all data from from, to the other end. It returns when from is closed and all data has arrived, or when the
-// other end is closed. Then it ends the connection, unless that is silent.
+// copyData sends first, and then all data from from, to the other end. It returns when from is
+// closed and all data has arrived, or when the other end is closed. Then it ends the connection,
+// unless that is silent.
 func (f *forwarding) copyData(from, to net.Conn, first []byte, toMember bool) {
 	way := make(chan chunk, chunksOnTheWay)
 	var reading sync.WaitGroup
@@ -231,12 +235,14 @@ func (f *forwarding) copyData(from, to net.Conn, first []byte, toMember bool) {
 		return // the other member must notice it without help
 	}
 
-	// The end of the stream is held like its bytes: the receiver does not see it while the wire is cut.
+	// The end of the stream is held like its bytes: the receiver does not see it while the wire is
+	// cut.
 	f.awaitDelivery(toMember, time.Now())
 	f.end()
 }
 
-// awaitDelivery blocks until data that was sent at a time may arrive, and returns true. It returns false if the connection ends first.
+// awaitDelivery blocks until data that was sent at a time may arrive, and returns true. It returns
+// false if the connection ends first.
 func (f *forwarding) awaitDelivery(toMember bool, sent time.Time) bool {
 	for {
 		c, changed := f.proxy.network.conditionBetween(f.dialler, f.proxy.member, toMember)

@@ -81,7 +81,8 @@ func expectNothing(t *testing.T, lines <-chan string) {
 
 var head7 = []string{"GET /raft/stream HTTP/1.1", "X-Server-From: 7"}
 
-// TestProxyCutsEachWay: what is on a cut wire arrives when it is healed, in order, and the other way goes on.
+// TestProxyCutsEachWay: what is on a cut wire arrives when it is healed, in order, and the other
+// way goes on.
 func TestProxyCutsEachWay(t *testing.T) {
 	n := newNetwork()
 	n.nameMember(7, "a")
@@ -104,7 +105,8 @@ func TestProxyCutsEachWay(t *testing.T) {
 	}
 }
 
-// TestProxyHoldsNewConnections: also what is dialled while the wire is cut waits, and the end of a stream is not heard.
+// TestProxyHoldsNewConnections: also what is dialled while the wire is cut waits, and the end of a
+// stream is not heard.
 func TestProxyHoldsNewConnections(t *testing.T) {
 	n := newNetwork()
 	n.nameMember(7, "a")
@@ -124,7 +126,8 @@ func TestProxyHoldsNewConnections(t *testing.T) {
 	require.False(t, open)
 }
 
-// TestProxyDelays: nothing arrives before its time, and what follows closely does not wait for what was before it.
+// TestProxyDelays: nothing arrives before its time, and what follows closely does not wait for what
+// was before it.
 func TestProxyDelays(t *testing.T) {
 	const delay = 100 * time.Millisecond
 	n := newNetwork()
@@ -142,7 +145,8 @@ func TestProxyDelays(t *testing.T) {
 	require.GreaterOrEqual(t, time.Since(began), 2*delay)
 }
 
-// TestProxyUnknownDialler: a connection from an unknown member gets through as long as one from any other member does.
+// TestProxyUnknownDialler: a connection from an unknown member gets through as long as one from any
+// other member does.
 func TestProxyUnknownDialler(t *testing.T) {
 	n := newNetwork()
 	n.nameMember(7, "a")

@@ -16,8 +16,9 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestLostMembers: five members take writes without two of them. Without three, each that is left reads what it has and
-// refuses what needs the others, in the words of etcd, which runs the same test. All is well when one returns.
+// TestLostMembers: five members take writes without two of them. Without three, each that is left
+// reads what it has and refuses what needs the others, in the words of etcd, which runs the same
+// test. All is well when one returns.
 func TestLostMembers(t *testing.T) {
 	kinds := []harness.Kind{harness.Etcd}
 	if harness.SubjectKind() != harness.Etcd {
@@ -77,8 +78,8 @@ func (w *testCluster) put(i int, value string) func(ctx context.Context) error {
 	}
 }
 
-// quorumChecks hold that a member without a leader answers from what it has, and refuses all else as etcd does. They may run
-// at once, and take as long as a member waits for a leader.
+// quorumChecks hold that a member without a leader answers from what it has, and refuses all else
+// as etcd does. They may run at once, and take as long as a member waits for a leader.
 func quorumChecks(t *testing.T, m *harness.Server, has string) []func() {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), conditionTimeout)

@@ -8,8 +8,9 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// TestStalledDisk stalls the disk of the leader, and nothing else of it: heartbeats go on, and followers hear from it. It has to
-// hand over, or nothing that its own clients write is answered until the disk is well again.
+// TestStalledDisk stalls the disk of the leader, and nothing else of it: heartbeats go on, and
+// followers hear from it. It has to hand over, or nothing that its own clients write is answered
+// until the disk is well again.
 func TestStalledDisk(t *testing.T) {
 	t.Parallel()
 	w := newTestCluster(t, clusterOptions{kind: harness.Dolmen, members: 3, seed: *seed})

@@ -29,8 +29,8 @@ type clusterOptions struct {
 	peerTLS  bool     // the members talk TLS to each other
 }
 
-// testCluster is a cluster of processes behind proxies and on disks that can be slow, with its load. Only the test's goroutine may call its
-// methods.
+// testCluster is a cluster of processes behind proxies and on disks that can be slow, with its
+// load. Only the test's goroutine may call its methods.
 type testCluster struct {
 	tb           testing.TB
 	options      clusterOptions
@@ -61,7 +61,8 @@ type testCluster struct {
 	load, watches       sync.WaitGroup
 }
 
-// flags of every member: few entries between snapshots, so that a member that was down needs a snapshot.
+// flags of every member: few entries between snapshots, so that a member that was down needs a
+// snapshot.
 var flags = []string{"--snapshot-count=400", "--snapshot-catchup-entries=100"}
 
 // newTestCluster starts the cluster.
@@ -187,7 +188,8 @@ func (w *testCluster) connectMember(i int) {
 	})
 }
 
-// startLoad starts the load: clients with one endpoint, clients with all endpoints, holders of leases, and watchers.
+// startLoad starts the load: clients with one endpoint, clients with all endpoints, holders of
+// leases, and watchers.
 func (w *testCluster) startLoad() {
 	for i, etcd := range w.etcds {
 		w.addClient(etcd)
@@ -223,7 +225,8 @@ func (w *testCluster) addWatcher(watcher *watcher) {
 	w.watches.Go(func() { watcher.run(w.watching) })
 }
 
-// watchedRevision returns the newest revision that every watcher has received, and the name of the slowest watcher.
+// watchedRevision returns the newest revision that every watcher has received, and the name of the
+// slowest watcher.
 func (w *testCluster) watchedRevision() (revision int64, slowest string) {
 	revision = math.MaxInt64
 	for _, watcher := range w.watchers {
@@ -253,14 +256,15 @@ func (w *testCluster) close() {
 	}
 }
 
-// Every wait of a run has a timeout: requestTimeout for a request, and conditionTimeout for a condition that must become true.
-// conditionTimeout is far above what a slow machine needs.
+// Every wait of a run has a timeout: requestTimeout for a request, and conditionTimeout for a
+// condition that must become true. conditionTimeout is far above what a slow machine needs.
 const (
 	requestTimeout   = 5 * time.Second
 	conditionTimeout = 3 * time.Minute
 )
 
-// eventually repeats f until it returns nil, and fails the test with its last error when that takes too long.
+// eventually repeats f until it returns nil, and fails the test with its last error when that takes
+// too long.
 func (w *testCluster) eventually(what string, f func(context.Context) error) {
 	w.tb.Helper()
 	began := time.Now()
@@ -284,7 +288,8 @@ func (w *testCluster) eventually(what string, f func(context.Context) error) {
 	}
 }
 
-// logProgress regularly logs a line about the state of the run, until the returned function is called.
+// logProgress regularly logs a line about the state of the run, until the returned function is
+// called.
 func (w *testCluster) logProgress() (end func()) {
 	const every = 15 * time.Second
 	ctx, cancel := context.WithCancel(context.Background())
@@ -297,7 +302,8 @@ func (w *testCluster) logProgress() (end func()) {
 			}
 			all, acknowledged := w.journal.counts()
 			known, slowest := w.watchedRevision()
-			w.tb.Logf("%4.0f s: %d operations, %d acknowledged writes, revision %d, all watchers have %d, %s no more", w.journal.now().Seconds(), all,
+			w.tb.Logf("%4.0f s: %d operations, %d acknowledged writes, revision %d, all watchers have %d, %s no more",
+				w.journal.now().Seconds(), all,
 				acknowledged, w.journal.newest.Load(), known, slowest)
 		}
 	})

@@ -26,7 +26,8 @@ type trouble struct {
 	strike func(w *testCluster, victim int)
 
 	needsOwnDisk, needsPeerTLS bool
-	// lags says that the member falls behind. It then forwards, and serves a client with one endpoint.
+	// lags says that the member falls behind. It then forwards, and serves a client with one
+	// endpoint.
 	lags bool
 	// isolates says that the member reaches no other one, so its clients get etcd's errors.
 	isolates bool
@@ -81,7 +82,11 @@ func troubles() []trouble {
 			require.NoError(w.tb, err)
 			w.remove(status.Header.MemberId)
 		}},
-		{name: "certificate renewed", needsPeerTLS: true, strike: func(w *testCluster, _ int) { w.certificates.renew() }},
+		{
+			name:         "certificate renewed",
+			needsPeerTLS: true,
+			strike:       func(w *testCluster, _ int) { w.certificates.renew() },
+		},
 	}
 }
 
@@ -122,7 +127,10 @@ func testTrouble(t *testing.T, row trouble, leads bool) {
 	defer w.cluster.Members[victim].Kill() // it may have ended by itself, which is no failure here
 
 	// The client learns of the other members only after it has opened its streams at the victim.
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{w.cluster.Members[victim].Endpoint()}, Logger: zap.NewNop()})
+	c, err := clientv3.New(clientv3.Config{
+		Endpoints: []string{w.cluster.Members[victim].Endpoint()},
+		Logger:    zap.NewNop(),
+	})
 	require.NoError(t, err)
 	defer c.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), conditionTimeout)
@@ -217,13 +225,16 @@ func troubleColumns(lease clientv3.LeaseID) []troubleColumn {
 
 // withinTimeout makes a request. Its timeout is below that of a member, so that the client cannot
 // succeed by repeating a read that has timed out.
-func withinTimeout(ctx context.Context, c *clientv3.Client, request func(context.Context, *clientv3.Client) error) error {
+func withinTimeout(
+	ctx context.Context, c *clientv3.Client, request func(context.Context, *clientv3.Client) error,
+) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	return request(ctx, c)
 }
 
-// requireAllEvents requires that a watch delivers each version of eventKey once, up to the last one.
+// requireAllEvents requires that a watch delivers each version of eventKey once, up to the last
+// one.
 func requireAllEvents(t *testing.T, events clientv3.WatchChan, last int64) {
 	t.Helper()
 	for version := int64(0); version < last; {

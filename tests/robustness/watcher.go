@@ -13,15 +13,17 @@ import (
 // reopenAfter is the pause before a watcher creates a new watch after a cancellation.
 const reopenAfter = 50 * time.Millisecond
 
-// watcher watches all keys, or those with a prefix, from the first revision on, through one member or several. It checks that it receives
-// each revision once, complete and in order, also after lost connections.
+// watcher watches all keys, or those with a prefix, from the first revision on, through one member
+// or several. It checks that it receives each revision once, complete and in order, also after lost
+// connections.
 type watcher struct {
 	name     string
 	prefix   string // "" = everything
 	etcd     *clientv3.Client
 	journal  *journal
 	eventLog *eventLog
-	// active returns false if the watcher cannot receive the last events, because its member was removed. It may be nil.
+	// active returns false if the watcher cannot receive the last events, because its member was
+	// removed. It may be nil.
 	active func() bool
 
 	next    atomic.Int64 // the first revision that it has not received
@@ -75,7 +77,8 @@ func (w *watcher) watch(ctx context.Context) {
 
 func (w *watcher) recordCancel(resp clientv3.WatchResponse, err error) {
 	if resp.CompactRevision > 0 {
-		w.eventLog.addProblemf("%s: its watch from %d is compacted at %d; nothing above what all have been told was", w.name,
+		w.eventLog.addProblemf("%s: its watch from %d is compacted at %d; nothing above what all have been told was",
+			w.name,
 			w.next.Load(), resp.CompactRevision)
 	}
 	w.journal.recordError(err)
@@ -102,7 +105,8 @@ func (w *watcher) recordEvents(resp clientv3.WatchResponse) {
 		case w.prefix == "" && revision > next:
 			w.eventLog.addProblemf("%s was told of revision %d and not of %d", w.name, revision, next)
 		case revision > resp.Header.Revision:
-			w.eventLog.addProblemf("%s was told of revision %d from a store at %d", w.name, revision, resp.Header.Revision)
+			w.eventLog.addProblemf("%s was told of revision %d from a store at %d", w.name, revision,
+				resp.Header.Revision)
 		}
 		if w.prefix == "" {
 			w.eventLog.add(revision, events, at, w.name)
@@ -114,7 +118,8 @@ func (w *watcher) recordEvents(resp clientv3.WatchResponse) {
 	// A progress notification promises that there are no more events up to its revision.
 	if resp.IsProgressNotify() {
 		if w.prefix == "" && resp.Header.Revision >= first {
-			w.eventLog.addProblemf("%s was told that it knows of revision %d, it has heard up to %d", w.name, resp.Header.Revision, first-1)
+			w.eventLog.addProblemf("%s was told that it knows of revision %d, it has heard up to %d", w.name,
+				resp.Header.Revision, first-1)
 		}
 		next = max(next, resp.Header.Revision+1)
 	}
@@ -129,7 +134,8 @@ func (w *watcher) addChange(e *clientv3.Event) {
 	w.changes = append(w.changes, c)
 }
 
-// check returns the differences between the events of a watcher with a prefix and the store's history. The watcher must have ended.
+// check returns the differences between the events of a watcher with a prefix and the store's
+// history. The watcher must have ended.
 func (w *watcher) check(p *storeHistory) []string {
 	var wrong problems
 	at := 0
@@ -148,13 +154,15 @@ func (w *watcher) check(p *storeHistory) []string {
 			}
 			before, mod := p.ValueAt(e.key, revision-1)
 			if got := w.changes[at]; got.beforeKnown != (mod != 0) || got.before != before {
-				wrong.addf("%s was told of %v at revision %d that %q was there before, but %q was", w.name, e, revision, got.before, before)
+				wrong.addf("%s was told of %v at revision %d that %q was there before, but %q was", w.name, e, revision,
+					got.before, before)
 			}
 			at++
 		}
 	}
 	if at < len(w.changes) && w.changes[at].mod <= p.last {
-		wrong = append(wrong, fmt.Sprintf("%s was told of %v at revision %d, which did not happen", w.name, w.changes[at].event, w.changes[at].mod))
+		wrong = append(wrong, fmt.Sprintf("%s was told of %v at revision %d, which did not happen", w.name,
+			w.changes[at].event, w.changes[at].mod))
 	}
 	return wrong
 }

@@ -67,7 +67,12 @@ func TestLosses(t *testing.T) {
 	observe := func(flags, program, metrics, source string) (surface, *types.Package) {
 		dir := t.TempDir()
 		require.NoError(t, os.WriteFile(filepath.Join(dir, "dolmen"), []byte("#!/bin/sh\n"+program), 0o700))
-		v := &version{surface: surface{}, t: t, dir: dir, env: map[string]string{"PATH": dir + string(filepath.ListSeparator) + os.Getenv("PATH")}}
+		v := &version{
+			surface: surface{},
+			t:       t,
+			dir:     dir,
+			env:     map[string]string{"PATH": dir + string(filepath.ListSeparator) + os.Getenv("PATH")},
+		}
 		require.True(t, v.addFlags(flags))
 		require.Empty(t, v.play("dolmen check --json\n! dolmen nonsense"))
 		require.NoError(t, v.addMetrics(strings.NewReader(metrics)))

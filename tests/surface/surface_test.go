@@ -14,7 +14,8 @@ import (
 	"golang.org/x/exp/apidiff"
 )
 
-// surface is what users of a version can depend on, by name. The value of a flag is its default, and that of a metric is its type. Many have none.
+// surface is what users of a version can depend on, by name. The value of a flag is its default,
+// and that of a metric is its type. Many have none.
 type surface map[string]string
 
 // findLosses returns what is missing in a newer version, or has another value there.
@@ -39,7 +40,8 @@ func findAPILosses(old, newer *types.Package) (losses []string) {
 	return losses
 }
 
-// addFlags adds the commands and flags that the program lists with testdata/print_flags.go. It returns false if that is no such list.
+// addFlags adds the commands and flags that the program lists with testdata/print_flags.go. It
+// returns false if that is no such list.
 func (s surface) addFlags(list string) bool {
 	for line := range strings.Lines(list) {
 		var name, value string

@@ -53,7 +53,9 @@ func build(t *testing.T, source string) *version {
 	const parse = "func (f *FlagSet) Parse(arguments []string) error {\n"
 	overlay.EditLibrary(t, "flag/flag.go", parse, "var BeforeParse = func(*FlagSet) {}\n\n"+parse+"\tBeforeParse(f)\n")
 	v := &version{surface: surface{}, t: t, source: source, overlay: overlay.Flag(t), dir: dir, env: map[string]string{
-		"PATH": bin + string(filepath.ListSeparator) + os.Getenv("PATH"), "HOME": dir, "ARCHIVE": filepath.Join(dir, "archive"),
+		"PATH":    bin + string(filepath.ListSeparator) + os.Getenv("PATH"),
+		"HOME":    dir,
+		"ARCHIVE": filepath.Join(dir, "archive"),
 	}}
 	command := exec.Command("go", "build", v.overlay, "-o", filepath.Join(bin, "dolmen"), "./cmd/dolmen")
 	command.Dir = source
@@ -68,7 +70,11 @@ func build(t *testing.T, source string) *version {
 // loadPackage returns the types of a package of the version.
 func (v *version) loadPackage(name string) *types.Package {
 	v.t.Helper()
-	config := &packages.Config{Dir: v.source, BuildFlags: []string{v.overlay}, Mode: packages.NeedName | packages.NeedImports | packages.NeedTypes}
+	config := &packages.Config{
+		Dir:        v.source,
+		BuildFlags: []string{v.overlay},
+		Mode:       packages.NeedName | packages.NeedImports | packages.NeedTypes,
+	}
 	loaded, err := packages.Load(config, "./"+name)
 	require.NoError(v.t, err)
 	require.Len(v.t, loaded, 1)
@@ -76,8 +82,8 @@ func (v *version) loadPackage(name string) *types.Package {
 	return loaded[0].Types
 }
 
-// observe adds all that users see of the version, and returns the lines of the scripts that fail. settings is a configuration file in which all settings are
-// comments.
+// observe adds all that users see of the version, and returns the lines of the scripts that fail.
+// settings is a configuration file in which all settings are comments.
 func (v *version) observe(settings string) (failed []string) {
 	v.t.Helper()
 	v.listFlags()
@@ -91,7 +97,8 @@ func (v *version) observe(settings string) (failed []string) {
 	}
 	cluster := harness.StartCluster(v.t, harness.Dolmen, 3, harness.ClusterOptions{Options: options})
 	member := cluster.Members[0]
-	v.env["CLIENT"], v.env["PEER"], v.env["DATA"], v.env["ETCDCTL_ENDPOINTS"] = member.URL(), member.PeerURL(), member.DataDir, member.Endpoint()
+	v.env["CLIENT"], v.env["PEER"], v.env["DATA"], v.env["ETCDCTL_ENDPOINTS"] = member.URL(), member.PeerURL(),
+		member.DataDir, member.Endpoint()
 	keys := pb.NewKVClient(member.Dial())
 	for range 1000 { // "dolmen top" shows a sample of the requests
 		_, err := keys.Range(v.t.Context(), &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("b")})
@@ -128,7 +135,11 @@ func (v *version) scrape(members ...*harness.Server) {
 // listFlags adds all commands and flags, hidden ones too.
 func (v *version) listFlags() {
 	for tree, line := range map[string]string{
-		"member": "dolmen", "dolmen": "dolmen help", "ctl": "dolmen ctl version", "etcdctl": "etcdctl version", "etcdutl": "etcdutl version",
+		"member":  "dolmen",
+		"dolmen":  "dolmen help",
+		"ctl":     "dolmen ctl version",
+		"etcdctl": "etcdctl version",
+		"etcdutl": "etcdutl version",
 	} {
 		list, _, _ := v.run(line, "PRINT_FLAGS="+tree)
 		if !v.addFlags(list) {
@@ -137,8 +148,9 @@ func (v *version) listFlags() {
 	}
 }
 
-// listVariables adds the environment variables that a member reads: one for each flag, with both prefixes. The log names all others. The values are no valid
-// settings, so that the member does not start.
+// listVariables adds the environment variables that a member reads: one for each flag, with both
+// prefixes. The log names all others. The values are no valid settings, so that the member does not
+// start.
 func (v *version) listVariables() {
 	v.t.Helper()
 	for _, prefix := range []string{"DOLMEN_", "ETCD_"} {
@@ -163,7 +175,8 @@ func (v *version) listVariables() {
 // commentedSetting is a line of a configuration file in which all settings are comments.
 var commentedSetting = regexp.MustCompile(`(?m)^#((?:  )*[a-z][-\w]*:)`)
 
-// listKeys adds the settings that a member reads from a configuration file. The log names all others. One value is wrong, so that the member does not start.
+// listKeys adds the settings that a member reads from a configuration file. The log names all
+// others. One value is wrong, so that the member does not start.
 func (v *version) listKeys(settings string) {
 	v.t.Helper()
 	settings = commentedSetting.ReplaceAllString(settings, "$1")
@@ -184,7 +197,8 @@ func (v *version) listKeys(settings string) {
 	}
 }
 
-// play runs a script and adds the results of its lines. It returns the lines that fail and should not.
+// play runs a script and adds the results of its lines. It returns the lines that fail and should
+// not.
 func (v *version) play(script string) (failed []string) {
 	v.t.Helper()
 	for line := range strings.Lines(script) {

@@ -17,10 +17,13 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
-// Errors for clients whose requests need a line in the audit log. errUnaudited and errAuditedLate mean that the audit log cannot be written.
+// Errors for clients whose requests need a line in the audit log. errUnaudited and errAuditedLate
+// mean that the audit log cannot be written.
 var (
-	errUnaudited     = status.Error(codes.Unavailable, "dolmen: the audit log cannot be written; the request was not begun")
-	errAuditedLate   = status.Error(codes.Unavailable, "dolmen: the audit log cannot be written; the request may have been carried out")
+	errUnaudited = status.Error(codes.Unavailable,
+		"dolmen: the audit log cannot be written; the request was not begun")
+	errAuditedLate = status.Error(codes.Unavailable,
+		"dolmen: the audit log cannot be written; the request may have been carried out")
 	errAuditedFailed = status.Error(codes.Internal, "dolmen: the request failed unexpectedly")
 )
 
@@ -36,9 +39,12 @@ func (s *Services) Interceptors() (unary []grpc.UnaryServerInterceptor, stream [
 	return unary, stream
 }
 
-// auditUnary is a grpc.UnaryServerInterceptor. It writes a line to the audit log for each request that the rules of the log select. If the line
-// cannot be written, the client gets an error and no response.
-func (s *Services) auditUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (resp any, err error) {
+// auditUnary is a grpc.UnaryServerInterceptor. It writes a line to the audit log for each request
+// that the rules of the log select. If the line cannot be written, the client gets an error and no
+// response.
+func (s *Services) auditUnary(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (resp any, err error) {
 	if s.audit.Off() {
 		return handler(ctx, req)
 	}
@@ -64,10 +70,12 @@ func (s *Services) auditUnary(ctx context.Context, req any, info *grpc.UnaryServ
 	return resp, err
 }
 
-// auditStream is the equivalent of auditUnary for streams on which the client sends a single message.
-// It writes one line before the first response, and one when the stream ends. On other streams each
-// message is audited separately, by the services themselves.
-func (s *Services) auditStream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+// auditStream is the equivalent of auditUnary for streams on which the client sends a single
+// message. It writes one line before the first response, and one when the stream ends. On other
+// streams each message is audited separately, by the services themselves.
+func (s *Services) auditStream(
+	srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
+) error {
 	if info.IsClientStream || s.audit.Off() {
 		return handler(srv, stream)
 	}
@@ -75,14 +83,16 @@ func (s *Services) auditStream(srv any, stream grpc.ServerStream, info *grpc.Str
 	err := errAuditedFailed // for the audit line if the handler panics
 	defer func() {
 		if a.line != nil {
-			_ = a.line.finish(stream.Context(), a.last, err) // the client cannot get an error any more, because the messages have been sent
+			// the client cannot get an error any more, because the messages have been sent
+			_ = a.line.finish(stream.Context(), a.last, err)
 		}
 	}()
 	err = handler(srv, a)
 	return err
 }
 
-// auditedStream is a stream with an audit line. The line begins when the stream receives the only message of the client.
+// auditedStream is a stream with an audit line. The line begins when the stream receives the only
+// message of the client.
 type auditedStream struct {
 	grpc.ServerStream
 	services *Services
@@ -117,8 +127,8 @@ type auditLine struct {
 	request  any
 	audit.Record
 	single [1]audit.Operation // the memory of Operations if there is only one
-	// unidentified says that the caller could not be identified. The login of its token may not have
-	// been applied on this member yet, so complete tries again.
+	// unidentified says that the caller could not be identified. The login of its token may not
+	// have been applied on this member yet, so complete tries again.
 	unidentified bool
 	// needsLogin says that authentication was on when the request began.
 	needsLogin bool
@@ -169,8 +179,8 @@ func auditStatus(err, stuck error) error {
 	return toStatus(err)
 }
 
-// mustAudit reports whether the rules of the audit log select one of the operations. A change of permissions also has keys, but a rule that excludes
-// these keys does not exclude the change.
+// mustAudit reports whether the rules of the audit log select one of the operations. A change of
+// permissions also has keys, but a rule that excludes these keys does not exclude the change.
 func (s *Services) mustAudit(ops []audit.Operation) bool {
 	for i := range ops {
 		op := &ops[i]
@@ -182,7 +192,8 @@ func (s *Services) mustAudit(ops []audit.Operation) bool {
 	return false
 }
 
-// announce writes the line of a stream before its first response. The errors are those of beginLine.
+// announce writes the line of a stream before its first response. The errors are those of
+// beginLine.
 func (l *auditLine) announce(ctx context.Context) error {
 	if l.unidentified {
 		l.identifyCaller(ctx)
@@ -238,8 +249,8 @@ func isRefusal(code codes.Code) bool {
 	return false
 }
 
-// addResponse adds the fields that are only known from the response: the revision, the executed branches of a transaction, and IDs that the server
-// has chosen.
+// addResponse adds the fields that are only known from the response: the revision, the executed
+// branches of a transaction, and IDs that the server has chosen.
 func (l *auditLine) addResponse(resp any) {
 	switch r := resp.(type) {
 	case interface{ headerRevision() int64 }: // a response that encodes itself
@@ -270,8 +281,8 @@ const (
 	promoteMethod = "/members/promote"
 )
 
-// AuditJoin calls join, which adds a machine at its own request, and writes the line of the request.
-// ctx must have the peer of the request.
+// AuditJoin calls join, which adds a machine at its own request, and writes the line of the
+// request. ctx must have the peer of the request.
 func (s *Services) AuditJoin(ctx context.Context, peerURL string, join func() error) error {
 	return s.auditPeerRequest(ctx, joinMethod, &pb.MemberAddRequest{PeerURLs: []string{peerURL}}, "", join)
 }

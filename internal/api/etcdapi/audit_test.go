@@ -44,8 +44,8 @@ func (o *stuckOutput) Write(p []byte) (int, error) {
 	return o.got.Write(p)
 }
 
-// TestStuckAudit blocks the audit log. With block, the request in flight is not acknowledged and the next one is not
-// begun. With drop, both are answered.
+// TestStuckAudit blocks the audit log. With block, the request in flight is not acknowledged and
+// the next one is not begun. With drop, both are answered.
 func TestStuckAudit(t *testing.T) {
 	m := newFixture(t).services.member
 	for _, block := range []bool{true, false} {
@@ -54,11 +54,16 @@ func TestStuckAudit(t *testing.T) {
 			require.NoError(t, err)
 			out := &stuckOutput{until: make(chan struct{})}
 			s := &Services{member: m, audit: audit.New(audit.Config{
-				Rules: func() *audit.Rules { return rules }, Block: block, MaxWait: 5 * time.Second, Out: out, Logger: zap.NewNop(),
+				Rules:   func() *audit.Rules { return rules },
+				Block:   block,
+				MaxWait: 5 * time.Second,
+				Out:     out,
+				Logger:  zap.NewNop(),
 			})}
 			begun := 0
 			put := func() error {
-				_, err := s.auditUnary(t.Context(), &pb.PutRequest{Key: []byte("a")}, &grpc.UnaryServerInfo{FullMethod: "put"},
+				_, err := s.auditUnary(t.Context(), &pb.PutRequest{Key: []byte("a")},
+					&grpc.UnaryServerInfo{FullMethod: "put"},
 					func(context.Context, any) (any, error) { begun++; return &pb.PutResponse{}, nil })
 				return err
 			}
@@ -72,7 +77,8 @@ func TestStuckAudit(t *testing.T) {
 			}
 			close(out.until)
 			require.Panics(t, func() {
-				_, _ = s.auditUnary(t.Context(), &pb.PutRequest{}, &grpc.UnaryServerInfo{}, func(context.Context, any) (any, error) { panic("oh") })
+				_, _ = s.auditUnary(t.Context(), &pb.PutRequest{}, &grpc.UnaryServerInfo{},
+					func(context.Context, any) (any, error) { panic("oh") })
 			})
 			require.NoError(t, s.audit.Close(t.Context()))
 			require.Equal(t, begun+1, bytes.Count(out.got.Bytes(), []byte{'\n'}))
@@ -81,8 +87,8 @@ func TestStuckAudit(t *testing.T) {
 	}
 }
 
-// TestDeadlineWhileAuditIsStuck: a client whose deadline passes gets DeadlineExceeded and not an error about the audit
-// log.
+// TestDeadlineWhileAuditIsStuck: a client whose deadline passes gets DeadlineExceeded and not an
+// error about the audit log.
 func TestDeadlineWhileAuditIsStuck(t *testing.T) {
 	m := newFixture(t).services.member
 	synctest.Test(t, func(t *testing.T) {
@@ -90,7 +96,11 @@ func TestDeadlineWhileAuditIsStuck(t *testing.T) {
 		require.NoError(t, err)
 		out := &stuckOutput{until: make(chan struct{})}
 		s := &Services{member: m, audit: audit.New(audit.Config{
-			Rules: func() *audit.Rules { return rules }, Block: true, MaxWait: time.Minute, Out: out, Logger: zap.NewNop(),
+			Rules:   func() *audit.Rules { return rules },
+			Block:   true,
+			MaxWait: time.Minute,
+			Out:     out,
+			Logger:  zap.NewNop(),
 		})}
 		for range 2 { // the first waits for its line, the second to begin
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
@@ -104,8 +114,8 @@ func TestDeadlineWhileAuditIsStuck(t *testing.T) {
 	})
 }
 
-// TestRulesOfKeysThatAreNotNamed: rules for keys also apply to locks and elections, which use keys below their names,
-// and to a snapshot, which contains all keys.
+// TestRulesOfKeysThatAreNotNamed: rules for keys also apply to locks and elections, which use keys
+// below their names, and to a snapshot, which contains all keys.
 func TestRulesOfKeysThatAreNotNamed(t *testing.T) {
 	for level, requests := range map[string][]any{
 		"write": {&v3lockpb.LockRequest{Name: []byte("jobs")}, &v3lockpb.LockRequest{Name: []byte("jobs/a")},
@@ -114,7 +124,13 @@ func TestRulesOfKeysThatAreNotNamed(t *testing.T) {
 	} {
 		rules, err := audit.ParseRules("none", []string{"jobs/=" + level})
 		require.NoError(t, err)
-		s := &Services{audit: audit.New(audit.Config{Rules: func() *audit.Rules { return rules }, Out: io.Discard, Logger: zap.NewNop()})}
+		s := &Services{
+			audit: audit.New(audit.Config{
+				Rules:  func() *audit.Rules { return rules },
+				Out:    io.Discard,
+				Logger: zap.NewNop(),
+			}),
+		}
 		for _, req := range requests {
 			require.True(t, s.mustAudit(auditOperations(nil, req)), "%T", req)
 		}
@@ -124,8 +140,8 @@ func TestRulesOfKeysThatAreNotNamed(t *testing.T) {
 	}
 }
 
-// TestNestedOperations: the result of the whole transaction tells for each operation in the line whether it was
-// executed.
+// TestNestedOperations: the result of the whole transaction tells for each operation in the line
+// whether it was executed.
 func TestNestedOperations(t *testing.T) {
 	f := newFixture(t)
 	f.put("old", "1")
@@ -150,7 +166,8 @@ func TestNestedOperations(t *testing.T) {
 					carriedOut += string(op.Key)
 				}
 			}
-			want := map[string]string{"old old": "ab", "old new": "ac", "new old": "de", "new new": "df"}[outer+" "+inner]
+			want := map[string]string{"old old": "ab", "old new": "ac", "new old": "de", "new new": "df"}[outer+" "+
+				inner]
 			require.Equal(t, want, carriedOut, "%s %s", outer, inner)
 		}
 	}
@@ -233,7 +250,9 @@ func TestAuditOfPeersAndStreams(t *testing.T) {
 		AuthInfo: credentials.TLSInfo{State: tls.ConnectionState{VerifiedChains: [][]*x509.Certificate{{certificate}}}},
 	})
 	require.NoError(t, f.services.AuditJoin(ctx, "http://a:2380", func() error { return nil }))
-	err := f.services.AuditPromotion(ctx, auth.ForwardedCaller{User: "admin"}, 0xab, func() error { return membership.ErrNotFound })
+	err := f.services.AuditPromotion(ctx, auth.ForwardedCaller{User: "admin"}, 0xab, func() error {
+		return membership.ErrNotFound
+	})
 	require.ErrorIs(t, err, membership.ErrNotFound)
 
 	conn, _ := f.connected()

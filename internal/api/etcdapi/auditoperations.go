@@ -9,15 +9,18 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
-// auditOperations returns the operations of a request for the audit log and its rules. There is at least one: a request that is not known here counts
-// as a read without keys. The result uses the memory of buffer if it fits, which may be nil.
+// auditOperations returns the operations of a request for the audit log and its rules. There is at
+// least one: a request that is not known here counts as a read without keys. The result uses the
+// memory of buffer if it fits, which may be nil.
 func auditOperations(buffer []audit.Operation, req any) []audit.Operation {
 	if t, ok := req.(*pb.TxnRequest); ok {
 		if ops := txnOperations(t, nil); len(ops) > 0 {
 			return ops
 		}
 	}
-	for _, describe := range []func(any) (audit.Operation, bool){keyOperation, leaseOperation, memberOperation, authOperation, lockOperation} {
+	for _, describe := range []func(any) (audit.Operation, bool){
+		keyOperation, leaseOperation, memberOperation, authOperation, lockOperation,
+	} {
 		if op, ok := describe(req); ok {
 			return append(buffer[:0], op)
 		}
@@ -25,13 +28,15 @@ func auditOperations(buffer []audit.Operation, req any) []audit.Operation {
 	return append(buffer[:0], audit.Operation{Level: audit.All})
 }
 
-// txnOperations returns the comparisons of a transaction and the operations of both branches, including those of nested transactions. done is the
-// result of the transaction, nil if it is not executed yet.
+// txnOperations returns the comparisons of a transaction and the operations of both branches,
+// including those of nested transactions. done is the result of the transaction, nil if it is not
+// executed yet.
 //
-// A line of the audit log has the field Succeeded for the outermost transaction, and each operation has the mark InFailureBranch. If done is nil,
-// this mark is true for operations in a failure branch. After the execution it is set so that a reader of the log needs no more than these two
-// values: an operation was executed if its mark differs from Succeeded. This is also true for operations of nested transactions, which may have had
-// another outcome than the outermost one.
+// A line of the audit log has the field Succeeded for the outermost transaction, and each operation
+// has the mark InFailureBranch. If done is nil, this mark is true for operations in a failure
+// branch. After the execution it is set so that a reader of the log needs no more than these two
+// values: an operation was executed if its mark differs from Succeeded. This is also true for
+// operations of nested transactions, which may have had another outcome than the outermost one.
 func txnOperations(t *pb.TxnRequest, done *state.TxnResponse) []audit.Operation {
 	d := txnAudit{done: done}
 	d.addTxn(t, done, false, false)
@@ -44,18 +49,25 @@ type txnAudit struct {
 	done *state.TxnResponse // the result of the outermost transaction, nil if it is not executed yet
 }
 
-// addTxn adds the operations of a transaction, which may be nested. res is its result, nil if it was not executed. mark is the InFailureBranch of its
-// comparisons. inFailure says that the transaction is in a failure branch.
+// addTxn adds the operations of a transaction, which may be nested. res is its result, nil if it
+// was not executed. mark is the InFailureBranch of its comparisons. inFailure says that the
+// transaction is in a failure branch.
 func (d *txnAudit) addTxn(t *pb.TxnRequest, res *state.TxnResponse, mark, inFailure bool) {
 	for _, c := range t.GetCompare() {
-		d.ops = append(d.ops, audit.Operation{Level: audit.All, Kind: "compare", Key: c.GetKey(), End: c.GetRangeEnd(), InFailureBranch: mark})
+		d.ops = append(d.ops, audit.Operation{
+			Level:           audit.All,
+			Kind:            "compare",
+			Key:             c.GetKey(),
+			End:             c.GetRangeEnd(),
+			InFailureBranch: mark,
+		})
 	}
 	d.addBranch(t.GetSuccess(), res, res != nil && res.Succeeded, inFailure)
 	d.addBranch(t.GetFailure(), res, res != nil && !res.Succeeded, true)
 }
 
-// addBranch adds the operations of a branch. res is the result of its transaction. executed says whether the branch was executed, and inFailure
-// whether it is a failure branch or in one.
+// addBranch adds the operations of a branch. res is the result of its transaction. executed says
+// whether the branch was executed, and inFailure whether it is a failure branch or in one.
 func (d *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, executed, inFailure bool) {
 	mark := inFailure
 	if d.done != nil {
@@ -85,11 +97,12 @@ func (d *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, execut
 	}
 }
 
-// keyOperation describes a request about keys for the audit log. ok is false if req is another request. The functions leaseOperation,
-// memberOperation, authOperation and lockOperation do the same for other kinds of requests.
+// keyOperation describes a request about keys for the audit log. ok is false if req is another
+// request. The functions leaseOperation, memberOperation, authOperation and lockOperation do the
+// same for other kinds of requests.
 //
-// A snapshot reads all keys, but its line names none. So the keys are in From and To, which only the rules of the log use.
-// It also has the users, and is recorded at every level.
+// A snapshot reads all keys, but its line names none. So the keys are in From and To, which only
+// the rules of the log use. It also has the users, and is recorded at every level.
 func keyOperation(req any) (op audit.Operation, ok bool) {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
@@ -123,7 +136,8 @@ func leaseOperation(req any) (op audit.Operation, ok bool) {
 	return op, false
 }
 
-// memberOperation describes a request that changes the members of the cluster or one member, see keyOperation.
+// memberOperation describes a request that changes the members of the cluster or one member, see
+// keyOperation.
 func memberOperation(req any) (op audit.Operation, ok bool) {
 	op.Level = audit.Write
 	switch r := req.(type) {
@@ -149,7 +163,8 @@ func memberOperation(req any) (op audit.Operation, ok bool) {
 	return op, true
 }
 
-// authOperation describes a login, or a request that changes users, roles or authentication, see keyOperation.
+// authOperation describes a login, or a request that changes users, roles or authentication, see
+// keyOperation.
 func authOperation(req any) (op audit.Operation, ok bool) {
 	op.Level = audit.Auth
 	switch r := req.(type) {
@@ -181,7 +196,8 @@ func authOperation(req any) (op audit.Operation, ok bool) {
 	return op, true
 }
 
-// lockOperation describes a request about a lock or an election, see keyOperation. Such a request writes keys in the name of the caller.
+// lockOperation describes a request about a lock or an election, see keyOperation. Such a request
+// writes keys in the name of the caller.
 func lockOperation(req any) (op audit.Operation, ok bool) {
 	op.Level = audit.Write
 	switch r := req.(type) {
@@ -206,14 +222,16 @@ func lockOperation(req any) (op audit.Operation, ok bool) {
 	return op, true
 }
 
-// setKeysBelow sets the keys that a request about a lock or an election uses. They begin with the name and a slash. The line of the audit log has
-// only the name, and the rules use the range of keys.
+// setKeysBelow sets the keys that a request about a lock or an election uses. They begin with the
+// name and a slash. The line of the audit log has only the name, and the rules use the range of
+// keys.
 func setKeysBelow(op *audit.Operation, name []byte) {
 	op.Key = name
 	op.From, op.To = append(name[:len(name):len(name)], '/'), append(name[:len(name):len(name)], '/'+1)
 }
 
-// addAssigned adds the IDs and keys that the server has chosen for the request. They are only in the response.
+// addAssigned adds the IDs and keys that the server has chosen for the request. They are only in
+// the response.
 func addAssigned(op *audit.Operation, resp any) {
 	switch r := resp.(type) {
 	case *grantResponse:

@@ -12,8 +12,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
-// authServer is the Auth service. All its requests go through the log. So the response to a request that only reads includes all changes that were
-// made before. Permissions are checked when a request is applied.
+// authServer is the Auth service. All its requests go through the log. So the response to a request
+// that only reads includes all changes that were made before. Permissions are checked when a
+// request is applied.
 //
 // Some methods return a response together with an error. gRPC then sends only the error.
 type authServer struct {
@@ -21,11 +22,12 @@ type authServer struct {
 	*Services
 }
 
-// loginAttempts is how often Authenticate tries a login if users or roles change meanwhile. Only administrators can change them, so they rarely
-// change more than once during a login.
+// loginAttempts is how often Authenticate tries a login if users or roles change meanwhile. Only
+// administrators can change them, so they rarely change more than once during a login.
 const loginAttempts = 10
 
-// Authenticate implements pb.AuthServer. It verifies the password of a user and returns a token. Only the login enters the log, and not the password.
+// Authenticate implements pb.AuthServer. It verifies the password of a user and returns a token.
+// Only the login enters the log, and not the password.
 func (s authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
 	v, err := s.member.Read(ctx, true)
 	if err != nil {
@@ -51,7 +53,8 @@ func (s authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest)
 	return nil, toStatus(auth.ErrOldRevision)
 }
 
-// login verifies the password in r by the given users, and then writes the login to the log. The response in the result is an auth.Login.
+// login verifies the password in r by the given users, and then writes the login to the log. The
+// response in the result is an auth.Login.
 func (s authServer) login(ctx context.Context, users *auth.View, r *pb.AuthenticateRequest) (request.Result, error) {
 	if err := s.checkLogin(ctx, users, r.GetName(), r.GetPassword()); err != nil {
 		return request.Result{}, err
@@ -65,7 +68,8 @@ func (s authServer) login(ctx context.Context, users *auth.View, r *pb.Authentic
 	})
 }
 
-// propose is Services.propose for requests about users and roles. In addition it refuses old signed tokens, see freshCaller.
+// propose is Services.propose for requests about users and roles. In addition it refuses old signed
+// tokens, see freshCaller.
 func (s authServer) propose(ctx context.Context, req *pb.InternalRaftRequest) (request.Result, error) {
 	who, _, err := s.freshCaller(ctx)
 	if err != nil {
@@ -74,7 +78,8 @@ func (s authServer) propose(ctx context.Context, req *pb.InternalRaftRequest) (r
 	return s.proposeAs(ctx, who, req)
 }
 
-// proposeChange proposes a request that changes users, roles or authentication. It returns the response header and the error for the client.
+// proposeChange proposes a request that changes users, roles or authentication. It returns the
+// response header and the error for the client.
 func (s authServer) proposeChange(ctx context.Context, req *pb.InternalRaftRequest) (*pb.ResponseHeader, error) {
 	res, err := s.propose(ctx, req)
 	return s.responseHeader(res.Revision), toStatus(err)
@@ -104,7 +109,8 @@ func (s authServer) AuthStatus(ctx context.Context, r *pb.AuthStatusRequest) (*p
 	}, nil
 }
 
-// UserAdd implements pb.AuthServer. It replaces the password by its hash before the request enters the log.
+// UserAdd implements pb.AuthServer. It replaces the password by its hash before the request enters
+// the log.
 func (s authServer) UserAdd(ctx context.Context, r *pb.AuthUserAddRequest) (*pb.AuthUserAddResponse, error) {
 	if err := auth.ValidateName(r.GetName()); err != nil {
 		return nil, toStatus(err)
@@ -128,8 +134,9 @@ func (s authServer) UserDelete(ctx context.Context, r *pb.AuthUserDeleteRequest)
 	return &pb.AuthUserDeleteResponse{Header: header}, err
 }
 
-// UserChangePassword implements pb.AuthServer. If the field Password is empty, the client's HashedPassword is stored, as in etcd. If both are empty,
-// the user cannot log in with any password.
+// UserChangePassword implements pb.AuthServer. If the field Password is empty, the client's
+// HashedPassword is stored, as in etcd. If both are empty, the user cannot log in with any
+// password.
 func (s authServer) UserChangePassword(
 	ctx context.Context, r *pb.AuthUserChangePasswordRequest,
 ) (*pb.AuthUserChangePasswordResponse, error) {

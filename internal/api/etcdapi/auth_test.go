@@ -38,8 +38,12 @@ func newSecured(t *testing.T) *secured {
 		},
 		func() error { return errorOf(s.auth.UserAdd(s.ctx, &pb.AuthUserAddRequest{Name: "u", Password: "pu"})) },
 		func() error {
-			return errorOf(s.auth.UserAdd(s.ctx, &pb.AuthUserAddRequest{Name: "n", Password: "x", HashedPassword: "eA==",
-				Options: &authpb.UserAddOptions{NoPassword: true}}))
+			return errorOf(s.auth.UserAdd(s.ctx, &pb.AuthUserAddRequest{
+				Name:           "n",
+				Password:       "x",
+				HashedPassword: "eA==",
+				Options:        &authpb.UserAddOptions{NoPassword: true},
+			}))
 		},
 		func() error { return errorOf(s.auth.RoleAdd(s.ctx, &pb.AuthRoleAddRequest{Name: "root"})) },
 		func() error { return errorOf(s.auth.RoleAdd(s.ctx, &pb.AuthRoleAddRequest{Name: "r"})) },
@@ -123,9 +127,11 @@ func TestAuthServiceErrors(t *testing.T) {
 	s := newSecured(t)
 	denied := rpctypes.ErrGRPCPermissionDenied
 	for name, call := range map[string]func(context.Context) error{
-		"enable":   func(c context.Context) error { return errorOf(s.auth.AuthEnable(c, &pb.AuthEnableRequest{})) },
-		"disable":  func(c context.Context) error { return errorOf(s.auth.AuthDisable(c, &pb.AuthDisableRequest{})) },
-		"add user": func(c context.Context) error { return errorOf(s.auth.UserAdd(c, &pb.AuthUserAddRequest{Name: "x"})) },
+		"enable":  func(c context.Context) error { return errorOf(s.auth.AuthEnable(c, &pb.AuthEnableRequest{})) },
+		"disable": func(c context.Context) error { return errorOf(s.auth.AuthDisable(c, &pb.AuthDisableRequest{})) },
+		"add user": func(c context.Context) error {
+			return errorOf(s.auth.UserAdd(c, &pb.AuthUserAddRequest{Name: "x"}))
+		},
 		"delete user": func(c context.Context) error {
 			return errorOf(s.auth.UserDelete(c, &pb.AuthUserDeleteRequest{Name: "x"}))
 		},
@@ -138,11 +144,17 @@ func TestAuthServiceErrors(t *testing.T) {
 		"revoke role": func(c context.Context) error {
 			return errorOf(s.auth.UserRevokeRole(c, &pb.AuthUserRevokeRoleRequest{Name: "u", Role: "r"}))
 		},
-		"get user": func(c context.Context) error { return errorOf(s.auth.UserGet(c, &pb.AuthUserGetRequest{Name: "root"})) },
-		"users":    func(c context.Context) error { return errorOf(s.auth.UserList(c, &pb.AuthUserListRequest{})) },
-		"roles":    func(c context.Context) error { return errorOf(s.auth.RoleList(c, &pb.AuthRoleListRequest{})) },
-		"get role": func(c context.Context) error { return errorOf(s.auth.RoleGet(c, &pb.AuthRoleGetRequest{Role: "root"})) },
-		"add role": func(c context.Context) error { return errorOf(s.auth.RoleAdd(c, &pb.AuthRoleAddRequest{Name: "x"})) },
+		"get user": func(c context.Context) error {
+			return errorOf(s.auth.UserGet(c, &pb.AuthUserGetRequest{Name: "root"}))
+		},
+		"users": func(c context.Context) error { return errorOf(s.auth.UserList(c, &pb.AuthUserListRequest{})) },
+		"roles": func(c context.Context) error { return errorOf(s.auth.RoleList(c, &pb.AuthRoleListRequest{})) },
+		"get role": func(c context.Context) error {
+			return errorOf(s.auth.RoleGet(c, &pb.AuthRoleGetRequest{Role: "root"}))
+		},
+		"add role": func(c context.Context) error {
+			return errorOf(s.auth.RoleAdd(c, &pb.AuthRoleAddRequest{Name: "x"}))
+		},
 		"drop role": func(c context.Context) error {
 			return errorOf(s.auth.RoleDelete(c, &pb.AuthRoleDeleteRequest{Role: "r"}))
 		},
@@ -152,7 +164,9 @@ func TestAuthServiceErrors(t *testing.T) {
 		"forbid": func(c context.Context) error {
 			return errorOf(s.auth.RoleRevokePermission(c, &pb.AuthRoleRevokePermissionRequest{Role: "r"}))
 		},
-		"compact": func(c context.Context) error { return errorOf(s.kv.Compact(c, &pb.CompactionRequest{Revision: 1})) },
+		"compact": func(c context.Context) error {
+			return errorOf(s.kv.Compact(c, &pb.CompactionRequest{Revision: 1}))
+		},
 		"hash": func(c context.Context) error {
 			return errorOf(pb.NewMaintenanceClient(s.conn).HashKV(c, &pb.HashKVRequest{}))
 		},
@@ -172,7 +186,8 @@ func TestAuthServiceErrors(t *testing.T) {
 	} {
 		requireText(t, denied, call(s.u))
 		requireText(t, rpctypes.ErrGRPCUserEmpty, call(s.ctx))
-		requireText(t, rpctypes.ErrGRPCInvalidAuthToken, call(metadata.AppendToOutgoingContext(s.ctx, "token", "forged.1")))
+		requireText(t, rpctypes.ErrGRPCInvalidAuthToken,
+			call(metadata.AppendToOutgoingContext(s.ctx, "token", "forged.1")))
 		if t.Failed() {
 			t.Fatal(name)
 		}
@@ -183,10 +198,12 @@ func TestAuthServiceErrors(t *testing.T) {
 	_, err = s.auth.UserChangePassword(s.root, &pb.AuthUserChangePasswordRequest{Name: "u", Password: long})
 	require.EqualError(t, err, "rpc error: code = Unknown desc = bcrypt: password length exceeds 72 bytes")
 	name := strings.Repeat("n", auth.MaxNameBytes)
-	require.NoError(t, errorOf(s.auth.UserAdd(s.root, &pb.AuthUserAddRequest{Name: name, Options: &authpb.UserAddOptions{NoPassword: true}})))
+	require.NoError(t, errorOf(s.auth.UserAdd(s.root,
+		&pb.AuthUserAddRequest{Name: name, Options: &authpb.UserAddOptions{NoPassword: true}})))
 	require.NoError(t, errorOf(s.auth.RoleAdd(s.root, &pb.AuthRoleAddRequest{Name: name})))
 	tooLong := "rpc error: code = InvalidArgument desc = etcdserver: the name of a user or role can have 32768 bytes"
-	require.EqualError(t, errorOf(s.auth.UserAdd(s.root, &pb.AuthUserAddRequest{Name: name + "n", Password: "p"})), tooLong)
+	require.EqualError(t, errorOf(s.auth.UserAdd(s.root, &pb.AuthUserAddRequest{Name: name + "n", Password: "p"})),
+		tooLong)
 	require.EqualError(t, errorOf(s.auth.RoleAdd(s.root, &pb.AuthRoleAddRequest{Name: name + "n"})), tooLong)
 	_, err = s.auth.RoleGet(s.root, &pb.AuthRoleGetRequest{Role: "none"})
 	requireText(t, rpctypes.ErrGRPCRoleNotFound, err)
@@ -206,7 +223,8 @@ func TestAuthenticate(t *testing.T) {
 		requireText(t, tc.want, err)
 	}
 	_, err := s.auth.Authenticate(s.ctx, &pb.AuthenticateRequest{Name: "n", Password: ""})
-	require.EqualError(t, err, "rpc error: code = Unknown desc = auth: authentication failed, password was given for no password user")
+	require.EqualError(t, err,
+		"rpc error: code = Unknown desc = auth: authentication failed, password was given for no password user")
 
 	// A new password ends the tokens that were issued for the old one.
 	_, err = s.kv.Put(s.u, &pb.PutRequest{Key: []byte("a")})
@@ -283,7 +301,8 @@ func TestDataPermissions(t *testing.T) {
 	require.NoError(t, txn(s.u, `success:R("a")`))
 	requireText(t, denied, txn(s.u, `success:R("a") failure:R("z")`))
 	requireText(t, denied, txn(s.u, `compare:{key:"z"}`))
-	requireText(t, rpctypes.ErrGRPCInvalidAuthToken, txn(metadata.AppendToOutgoingContext(s.ctx, "token", "x"), `success:R("a")`))
+	requireText(t, rpctypes.ErrGRPCInvalidAuthToken,
+		txn(metadata.AppendToOutgoingContext(s.ctx, "token", "x"), `success:R("a")`))
 
 	requireText(t, denied, errorOf(s.lease.LeaseRevoke(s.u, &pb.LeaseRevokeRequest{ID: 1})))
 	requireText(t, empty, errorOf(s.lease.LeaseRevoke(s.ctx, &pb.LeaseRevokeRequest{ID: 1})))
@@ -312,8 +331,8 @@ func TestDataPermissions(t *testing.T) {
 	requireText(t, empty, alive(s.ctx, 1))
 }
 
-// TestKeysOfALease: the response does not contain a key that the caller must not read, even if the key was attached to
-// the lease while the request was answered.
+// TestKeysOfALease: the response does not contain a key that the caller must not read, even if the
+// key was attached to the lease while the request was answered.
 func TestKeysOfALease(t *testing.T) {
 	s := newSecured(t)
 	require.NoError(t, errorOf(s.lease.LeaseGrant(s.u, &pb.LeaseGrantRequest{ID: 1, TTL: 60})))
@@ -333,7 +352,8 @@ func TestKeysOfALease(t *testing.T) {
 	requireText(t, rpctypes.ErrGRPCUserEmpty, errorOf(keys(s.ctx)))
 }
 
-// TestWatchPermissions: a watch without permission for its range is refused, and the stream continues.
+// TestWatchPermissions: a watch without permission for its range is refused, and the stream
+// continues.
 func TestWatchPermissions(t *testing.T) {
 	s := newSecured(t)
 	require.NoError(t, errorOf(s.kv.Put(s.u, &pb.PutRequest{Key: []byte("a")})))
@@ -355,7 +375,8 @@ func TestWatchPermissions(t *testing.T) {
 		stream, err := s.watch.Watch(tc.ctx)
 		require.NoError(t, err)
 		sendAll(t, stream, `create_request:{`+tc.create+`}`)
-		expectWatch(t, stream, &pb.WatchResponse{Header: s.header(2), WatchId: -1, Created: true, Canceled: true, CancelReason: tc.reason})
+		expectWatch(t, stream,
+			&pb.WatchResponse{Header: s.header(2), WatchId: -1, Created: true, Canceled: true, CancelReason: tc.reason})
 	}
 	stream, err := s.watch.Watch(s.u)
 	require.NoError(t, err)
@@ -401,7 +422,8 @@ func TestRangeStreamPermissions(t *testing.T) {
 	requireText(t, rpctypes.ErrGRPCAuthOldRevision, err)
 }
 
-// TestTokenOfAnotherMember: a token issued by a member that is ahead is valid here once its entry is applied.
+// TestTokenOfAnotherMember: a token issued by a member that is ahead is valid here once its entry
+// is applied.
 func TestTokenOfAnotherMember(t *testing.T) {
 	s := newSecured(t)
 	users := s.member.Users()
@@ -419,7 +441,8 @@ func TestTokenOfAnotherMember(t *testing.T) {
 	md, _ := metadata.FromOutgoingContext(s.u)
 	text := md.Get("token")[0]
 	for _, ctx := range []context.Context{
-		with("token", text), with("token", "Bearer "+text), with("authorization", text), with("authorization", "Bearer "+text),
+		with("token", text), with("token", "Bearer "+text), with("authorization", text),
+		with("authorization", "Bearer "+text),
 		with("token", text, "authorization", "forged"),
 	} {
 		who, err := s.services.identifyCaller(ctx, users)
@@ -430,8 +453,9 @@ func TestTokenOfAnotherMember(t *testing.T) {
 	require.ErrorIs(t, err, auth.ErrInvalidToken, "the first of the two counts, even if it is empty")
 }
 
-// TestLoginOfAnotherMember: a request with the token of a member that is ahead waits until this member has applied the
-// login. Its response comes from a view taken after that, and no older view is held meanwhile.
+// TestLoginOfAnotherMember: a request with the token of a member that is ahead waits until this
+// member has applied the login. Its response comes from a view taken after that, and no older view
+// is held meanwhile.
 func TestLoginOfAnotherMember(t *testing.T) {
 	for name, ask := range map[string]func(*secured, context.Context) error{
 		"serializable range": func(s *secured, ctx context.Context) error {
@@ -443,7 +467,8 @@ func TestLoginOfAnotherMember(t *testing.T) {
 			return errorOf(stream.Recv())
 		},
 		"serializable txn": func(s *secured, ctx context.Context) error {
-			return errorOf(s.kv.Txn(ctx, parse(s.t, &pb.TxnRequest{}, `success:{request_range:{key:"a" serializable:true}}`)))
+			return errorOf(
+				s.kv.Txn(ctx, parse(s.t, &pb.TxnRequest{}, `success:{request_range:{key:"a" serializable:true}}`)))
 		},
 		"put": func(s *secured, ctx context.Context) error {
 			return errorOf(s.kv.Put(ctx, &pb.PutRequest{Key: []byte("a")}))
@@ -484,7 +509,8 @@ func TestLoginOfAnotherMember(t *testing.T) {
 				}
 			}
 			last := s.member.state.Applied().Index + uint64(len(ahead))
-			require.NoError(t, ask(s, metadata.AppendToOutgoingContext(s.ctx, "token", fmt.Sprintf("abcdefghijklmnop.%d", last-1))))
+			require.NoError(t,
+				ask(s, metadata.AppendToOutgoingContext(s.ctx, "token", fmt.Sprintf("abcdefghijklmnop.%d", last-1))))
 			require.Nil(t, s.member.catchUp, "nobody has waited")
 		})
 	}
@@ -503,20 +529,22 @@ func TestCertificateNames(t *testing.T) {
 		ctx  context.Context
 		want auth.Identity
 	}{
-		"verified":       {with([]*x509.Certificate{leaf}), users.Identity("u")},
-		"first chain":    {with(nil, []*x509.Certificate{leaf, {}}), users.Identity("u")},
-		"no name":        {with([]*x509.Certificate{{}}), users.Identity("")},
-		"not verified":   {with(), auth.Identity{}},
-		"no TLS":         {peer.NewContext(context.Background(), &peer.Peer{}), auth.Identity{}},
-		"no peer":        {context.Background(), auth.Identity{}},
-		"by the gateway": {metadata.NewIncomingContext(with([]*x509.Certificate{leaf}), metadata.Pairs(metadataGateway, "x")), auth.Identity{}},
+		"verified":     {with([]*x509.Certificate{leaf}), users.Identity("u")},
+		"first chain":  {with(nil, []*x509.Certificate{leaf, {}}), users.Identity("u")},
+		"no name":      {with([]*x509.Certificate{{}}), users.Identity("")},
+		"not verified": {with(), auth.Identity{}},
+		"no TLS":       {peer.NewContext(context.Background(), &peer.Peer{}), auth.Identity{}},
+		"no peer":      {context.Background(), auth.Identity{}},
+		"by the gateway": {metadata.NewIncomingContext(with([]*x509.Certificate{leaf}),
+			metadata.Pairs(metadataGateway, "x")), auth.Identity{}},
 	} {
 		who, err := s.services.identifyCaller(tc.ctx, users)
 		require.NoError(t, err, name)
 		require.Equal(t, tc.want, who, name)
 	}
 	// An invalid token is an error even if the client has a valid certificate.
-	_, err := s.services.identifyCaller(metadata.NewIncomingContext(with([]*x509.Certificate{leaf}), metadata.Pairs("token", "x")), users)
+	_, err := s.services.identifyCaller(metadata.NewIncomingContext(with([]*x509.Certificate{leaf}),
+		metadata.Pairs("token", "x")), users)
 	require.ErrorIs(t, err, auth.ErrInvalidToken)
 	off := *s.services
 	off.credentials.CertificateNames = false
@@ -546,8 +574,8 @@ func TestVerifyOnlyTokens(t *testing.T) {
 	requireText(t, rpctypes.ErrGRPCAuthFailed, err)
 }
 
-// TestLongPasswords: every caller gets the error for a password that is too long, as in etcd, and the password is not
-// hashed.
+// TestLongPasswords: every caller gets the error for a password that is too long, as in etcd, and
+// the password is not hashed.
 func TestLongPasswords(t *testing.T) {
 	s := newSecured(t)
 	long := strings.Repeat("p", 73)
@@ -561,7 +589,8 @@ func TestLongPasswords(t *testing.T) {
 	requireText(t, rpctypes.ErrGRPCPermissionDenied, err)
 }
 
-// signedAt is a source of signed tokens, which contain the revision of users and roles at which they were issued.
+// signedAt is a source of signed tokens, which contain the revision of users and roles at which
+// they were issued.
 type signedAt struct {
 	auth.Tokens
 	revision uint64
@@ -571,8 +600,8 @@ func (s signedAt) Identify(string, uint64, time.Time) (auth.Identity, error) {
 	return auth.Identity{User: "root", Revision: s.revision}, nil
 }
 
-// TestReadsOfOtherRevisions: a read is refused if its caller was identified by other users and roles than those it is
-// checked with.
+// TestReadsOfOtherRevisions: a read is refused if its caller was identified by other users and
+// roles than those it is checked with.
 func TestReadsOfOtherRevisions(t *testing.T) {
 	s := newSecured(t)
 	now := s.member.Users().Revision()
@@ -594,14 +623,17 @@ func TestReadsOfOtherRevisions(t *testing.T) {
 	}
 }
 
-// TestTokensOfAdministrators: changing the password ends an administrator's signed token, and other changes do not.
+// TestTokensOfAdministrators: changing the password ends an administrator's signed token, and other
+// changes do not.
 func TestTokensOfAdministrators(t *testing.T) {
 	s := newSecured(t)
 	tokens, made := s.services.credentials.Tokens, s.member.Users().Revision()
 	s.services.credentials.Tokens = signedAt{tokens, made}
 	require.NoError(t, errorOf(s.auth.UserAdd(s.root, &pb.AuthUserAddRequest{Name: "new", Password: "x"})))
-	require.NoError(t, errorOf(s.auth.RoleAdd(s.root, &pb.AuthRoleAddRequest{Name: "new"})), "a script uses one token for several changes")
-	require.NoError(t, errorOf(s.auth.UserChangePassword(s.root, &pb.AuthUserChangePasswordRequest{Name: "root", Password: "other"})))
+	require.NoError(t, errorOf(s.auth.RoleAdd(s.root, &pb.AuthRoleAddRequest{Name: "new"})),
+		"a script uses one token for several changes")
+	require.NoError(t,
+		errorOf(s.auth.UserChangePassword(s.root, &pb.AuthUserChangePasswordRequest{Name: "root", Password: "other"})))
 	old := []func() error{
 		func() error { return errorOf(s.auth.UserList(s.root, &pb.AuthUserListRequest{})) },
 		func() error { return errorOf(s.kv.Compact(s.root, &pb.CompactionRequest{Revision: 1})) },

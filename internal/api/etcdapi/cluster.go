@@ -39,10 +39,12 @@ func (s clusterServer) MemberList(ctx context.Context, r *pb.MemberListRequest) 
 	return &pb.MemberListResponse{Header: s.responseHeader(0), Members: protoMembers(v.Members.Members())}, nil
 }
 
-// readyThreshold is the part of the leader's log that a learner must have before it may be promoted, as in etcd.
+// readyThreshold is the part of the leader's log that a learner must have before it may be
+// promoted, as in etcd.
 const readyThreshold = 0.9
 
-// MemberAdd implements pb.ClusterServer. The new member gets its ID here, and can start when the response has arrived.
+// MemberAdd implements pb.ClusterServer. The new member gets its ID here, and can start when the
+// response has arrived.
 func (s clusterServer) MemberAdd(ctx context.Context, r *pb.MemberAddRequest) (*pb.MemberAddResponse, error) {
 	urls, err := types.NewURLs(r.GetPeerURLs())
 	if err != nil {
@@ -55,11 +57,14 @@ func (s clusterServer) MemberAdd(ctx context.Context, r *pb.MemberAddRequest) (*
 	if err != nil {
 		return nil, toStatus(err)
 	}
-	return &pb.MemberAddResponse{Header: s.responseHeader(0), Member: protoMember(m), Members: protoMembers(members)}, nil
+	return &pb.MemberAddResponse{Header: s.responseHeader(0), Member: protoMember(m),
+		Members: protoMembers(members)}, nil
 }
 
 // addMember adds a member and returns it, with all members after that.
-func (s clusterServer) addMember(ctx context.Context, urls types.URLs, isLearner bool) (m membership.Member, members []membership.Member, err error) {
+func (s clusterServer) addMember(
+	ctx context.Context, urls types.URLs, isLearner bool,
+) (m membership.Member, members []membership.Member, err error) {
 	now := time.Now()
 	m = membership.NewMember("", urls.StringSlice(), "", isLearner, &now)
 	if err := s.checkQuorumRule(ctx, func(v *membership.View, self uint64) error {
@@ -75,8 +80,9 @@ func (s clusterServer) addMember(ctx context.Context, urls types.URLs, isLearner
 	return m, members, err
 }
 
-// Join adds another machine as a learner, at its own request. isVerified says that it has a certificate of the cluster's authority. Without one, it may
-// join only if clients without a user may add members.
+// Join adds another machine as a learner, at its own request. isVerified says that it has a
+// certificate of the cluster's authority. Without one, it may join only if clients without a user
+// may add members.
 func (s *Services) Join(ctx context.Context, isVerified bool, peerURL string) error {
 	urls, err := types.NewURLs([]string{peerURL})
 	if err != nil {
@@ -91,8 +97,8 @@ func (s *Services) Join(ctx context.Context, isVerified bool, peerURL string) er
 	return err
 }
 
-// members returns the members of the cluster according to this member, which may lag. With linearizable, the result includes all changes that were
-// committed before the call.
+// members returns the members of the cluster according to this member, which may lag. With
+// linearizable, the result includes all changes that were committed before the call.
 func (s *Services) members(ctx context.Context, linearizable bool) (*membership.View, error) {
 	v, err := s.member.Read(ctx, linearizable)
 	if err != nil {
@@ -102,8 +108,9 @@ func (s *Services) members(ctx context.Context, linearizable bool) (*membership.
 	return v.Members, nil
 }
 
-// checkQuorumRule calls rule, which returns an error if a membership change could cost the cluster its majority. self is the ID of this member. The
-// operator can disable these rules with --strict-reconfig-check=false.
+// checkQuorumRule calls rule, which returns an error if a membership change could cost the cluster
+// its majority. self is the ID of this member. The operator can disable these rules with
+// --strict-reconfig-check=false.
 func (s clusterServer) checkQuorumRule(ctx context.Context, rule func(v *membership.View, self uint64) error) error {
 	if !s.options.StrictReconfig {
 		return nil
@@ -115,7 +122,8 @@ func (s clusterServer) checkQuorumRule(ctx context.Context, rule func(v *members
 	return rule(members, s.member.Header().Member)
 }
 
-// MemberRemove implements pb.ClusterServer. It refuses a removal that could cost the cluster its majority.
+// MemberRemove implements pb.ClusterServer. It refuses a removal that could cost the cluster its
+// majority.
 func (s clusterServer) MemberRemove(ctx context.Context, r *pb.MemberRemoveRequest) (*pb.MemberRemoveResponse, error) {
 	if err := s.authorizeAdmin(ctx); err != nil {
 		return nil, toStatus(err)
@@ -129,7 +137,8 @@ func (s clusterServer) MemberRemove(ctx context.Context, r *pb.MemberRemoveReque
 	return &pb.MemberRemoveResponse{Header: s.responseHeader(0), Members: protoMembers(members)}, toStatus(err)
 }
 
-// MemberUpdate implements pb.ClusterServer. It checks the URLs; etcd accepts any text and fails on it later.
+// MemberUpdate implements pb.ClusterServer. It checks the URLs; etcd accepts any text and fails on
+// it later.
 func (s clusterServer) MemberUpdate(ctx context.Context, r *pb.MemberUpdateRequest) (*pb.MemberUpdateResponse, error) {
 	if err := s.authorizeAdmin(ctx); err != nil {
 		return nil, toStatus(err)
@@ -144,13 +153,16 @@ func (s clusterServer) MemberUpdate(ctx context.Context, r *pb.MemberUpdateReque
 }
 
 // MemberPromote implements pb.ClusterServer.
-func (s clusterServer) MemberPromote(ctx context.Context, r *pb.MemberPromoteRequest) (*pb.MemberPromoteResponse, error) {
+func (s clusterServer) MemberPromote(
+	ctx context.Context, r *pb.MemberPromoteRequest,
+) (*pb.MemberPromoteResponse, error) {
 	members, err := s.promote(ctx, r.GetID())
 	return &pb.MemberPromoteResponse{Header: s.responseHeader(0), Members: protoMembers(members)}, toStatus(err)
 }
 
-// Promote promotes a learner on behalf of another member, which has received the request but is not the leader. by says which administrator has made
-// the request. A user name in by is trusted, because the other member has verified it.
+// Promote promotes a learner on behalf of another member, which has received the request but is not
+// the leader. by says which administrator has made the request. A user name in by is trusted,
+// because the other member has verified it.
 func (s *Services) Promote(ctx context.Context, by auth.ForwardedCaller, id uint64) ([]membership.Member, error) {
 	var err error
 	if by.Token != "" {
@@ -175,8 +187,9 @@ func (s clusterServer) promote(ctx context.Context, id uint64) ([]membership.Mem
 	return s.promoteAs(ctx, auth.ForwardedCaller{Token: token, User: who.User}, id)
 }
 
-// promoteAs promotes a learner if this member leads. Otherwise it forwards the request to the leader, because only the leader knows how much of the
-// log the learner has. by is the administrator, whose permission is already checked.
+// promoteAs promotes a learner if this member leads. Otherwise it forwards the request to the
+// leader, because only the leader knows how much of the log the learner has. by is the
+// administrator, whose permission is already checked.
 func (s clusterServer) promoteAs(ctx context.Context, by auth.ForwardedCaller, id uint64) ([]membership.Member, error) {
 	matches, err := s.operator.Matches(ctx) // for each member, the index up to which it has the log
 	if err != nil {
@@ -190,8 +203,11 @@ func (s clusterServer) promoteAs(ctx context.Context, by auth.ForwardedCaller, i
 	return members, err
 }
 
-// promoteReady promotes a learner if it has nearly caught up with the log. This member must be the leader. matches is the result of Operator.Matches.
-func (s clusterServer) promoteReady(ctx context.Context, id uint64, matches map[uint64]uint64) ([]membership.Member, error) {
+// promoteReady promotes a learner if it has nearly caught up with the log. This member must be the
+// leader. matches is the result of Operator.Matches.
+func (s clusterServer) promoteReady(
+	ctx context.Context, id uint64, matches map[uint64]uint64,
+) ([]membership.Member, error) {
 	match, found := matches[id]
 	if !found {
 		return nil, membership.ErrNotFound
@@ -222,8 +238,8 @@ func protoMembers(members []membership.Member) []*pb.Member {
 	return all
 }
 
-// checkSeal returns an error if the cluster is sealed and a learner does not run Dolmen. In a sealed cluster, members send each other messages that
-// etcd cannot read.
+// checkSeal returns an error if the cluster is sealed and a learner does not run Dolmen. In a
+// sealed cluster, members send each other messages that etcd cannot read.
 func (s clusterServer) checkSeal(ctx context.Context, id uint64) error {
 	members, err := s.members(ctx, true)
 	if err != nil {

@@ -39,9 +39,11 @@ func (o *fakeOperator) Reconfigure(_ context.Context, c membership.Change) ([]me
 		return nil, err
 	}
 	kind := raftpb.ConfChangeType(c.Kind)
-	turn, err := o.state.Apply([]state.Entry{{Index: o.state.Applied().Index + 1, Term: 1, ConfChange: &raftpb.ConfChange{
-		Id: new(uint64(1)), Type: &kind, NodeId: &c.ID, Context: text,
-	}}})
+	turn, err := o.state.Apply([]state.Entry{
+		{Index: o.state.Applied().Index + 1, Term: 1, ConfChange: &raftpb.ConfChange{
+			Id: new(uint64(1)), Type: &kind, NodeId: &c.ID, Context: text,
+		}},
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -90,7 +92,8 @@ func TestMemberChanges(t *testing.T) {
 		requireStatus(t, rpctypes.ErrGRPCMemberBadURLs, err)
 	}
 	self := &pb.Member{ID: 22, Name: "self", PeerURLs: []string{"http://self:1"}}
-	added, err := c.MemberAdd(f.ctx, &pb.MemberAddRequest{PeerURLs: []string{"http://b:1", "http://a:1"}, IsLearner: true})
+	added, err := c.MemberAdd(f.ctx,
+		&pb.MemberAddRequest{PeerURLs: []string{"http://b:1", "http://a:1"}, IsLearner: true})
 	require.NoError(t, err)
 	id := added.GetMember().GetID()
 	learner := &pb.Member{ID: id, PeerURLs: []string{"http://a:1", "http://b:1"}, IsLearner: true}
@@ -128,7 +131,8 @@ func byIDs(a, b *pb.Member) []*pb.Member {
 	return []*pb.Member{a, b}
 }
 
-// TestStrictReconfiguration: the rules that protect the quorum depend on this member's connections, and can be disabled.
+// TestStrictReconfiguration: the rules that protect the quorum depend on this member's connections,
+// and can be disabled.
 func TestStrictReconfiguration(t *testing.T) {
 	f := newFixture(t)
 	f.bootstrap("self")
@@ -184,14 +188,18 @@ func TestOperatorsAreAdministrators(t *testing.T) {
 		"MemberAdd": func(ctx context.Context) error {
 			return errorOf(c.MemberAdd(ctx, &pb.MemberAddRequest{PeerURLs: urls}))
 		},
-		"MemberRemove": func(ctx context.Context) error { return errorOf(c.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: 1})) },
+		"MemberRemove": func(ctx context.Context) error {
+			return errorOf(c.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: 1}))
+		},
 		"MemberUpdate": func(ctx context.Context) error {
 			return errorOf(c.MemberUpdate(ctx, &pb.MemberUpdateRequest{ID: 1, PeerURLs: urls}))
 		},
 		"MemberPromote": func(ctx context.Context) error {
 			return errorOf(c.MemberPromote(ctx, &pb.MemberPromoteRequest{ID: 1}))
 		},
-		"MoveLeader": func(ctx context.Context) error { return errorOf(m.MoveLeader(ctx, &pb.MoveLeaderRequest{TargetID: 1})) },
+		"MoveLeader": func(ctx context.Context) error {
+			return errorOf(m.MoveLeader(ctx, &pb.MoveLeaderRequest{TargetID: 1}))
+		},
 		"Defragment": func(ctx context.Context) error { return errorOf(m.Defragment(ctx, &pb.DefragmentRequest{})) },
 		"Downgrade":  func(ctx context.Context) error { return errorOf(m.Downgrade(ctx, &pb.DowngradeRequest{})) },
 	} {
@@ -206,7 +214,8 @@ func TestOperatorsAreAdministrators(t *testing.T) {
 
 func TestMemberList(t *testing.T) {
 	f := newFixture(t)
-	_, err := f.member.Propose(f.ctx, &pb.InternalRaftRequest{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: "3.7.0"}})
+	_, err := f.member.Propose(f.ctx,
+		&pb.InternalRaftRequest{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: "3.7.0"}})
 	require.NoError(t, err)
 	addMember(t, f, `{"id":5,"peerURLs":["http://p"],"name":"five","clientURLs":["http://c"]}`)
 	got, err := pb.NewClusterClient(f.conn).MemberList(f.ctx, &pb.MemberListRequest{Linearizable: true})

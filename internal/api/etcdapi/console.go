@@ -9,8 +9,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
-// ConsoleAddr is the remote address of the in-memory connections from the console of this member, and of forwarded calls. Only with this address can a
-// request name a certificate in its metadata.
+// ConsoleAddr is the remote address of the in-memory connections from the console of this member,
+// and of forwarded calls. Only with this address can a request name a certificate in its metadata.
 //
 // The JSON gateway also connects in memory, but it passes on metadata that its clients have chosen.
 type ConsoleAddr struct{}
@@ -21,23 +21,25 @@ func (ConsoleAddr) Network() string { return rpc.LoopbackNetwork }
 // String implements net.Addr.
 func (ConsoleAddr) String() string { return "console" }
 
-// metadataCertificate has the common name of a browser's certificate, escaped as in the query of a URL.
+// metadataCertificate has the common name of a browser's certificate, escaped as in the query of a
+// URL.
 const metadataCertificate = "dolmen-console-certificate"
 
-// ConsoleMetadata returns the metadata of a request that the console makes for a browser. certificate is the common name of the browser's verified
-// certificate, "" if it has none.
+// ConsoleMetadata returns the metadata of a request that the console makes for a browser.
+// certificate is the common name of the browser's verified certificate, "" if it has none.
 func ConsoleMetadata(address, certificate string) map[string]string {
 	return map[string]string{"x-forwarded-for": address, metadataCertificate: url.QueryEscape(certificate)}
 }
 
-// certificateName returns the common name of the verified certificate of a request's client, and whether there is such a certificate. The client of the
-// console's requests is the browser.
+// certificateName returns the common name of the verified certificate of a request's client, and
+// whether there is such a certificate. The client of the console's requests is the browser.
 func certificateName(c rpc.CallMetadata) (name string, found bool) {
 	p, console := c.Peer(), ConsoleAddr{}
 	if p == nil {
 		return "", false
 	}
-	if p.Addr != nil && p.Addr.Network() == console.Network() && p.Addr.String() == console.String() { // grpc-go wraps addresses, so their type says nothing
+	// grpc-go wraps addresses, so their type says nothing
+	if p.Addr != nil && p.Addr.Network() == console.Network() && p.Addr.String() == console.String() {
 		name, _ = url.QueryUnescape(c.LastField(metadataCertificate)) // empty after an error
 		return name, name != ""
 	}
@@ -66,8 +68,8 @@ func auditedCertificate(c rpc.CallMetadata) string {
 	return name
 }
 
-// CommonName returns the common name of the verified client certificate of a connection, and whether there is such a certificate. state is nil without
-// TLS.
+// CommonName returns the common name of the verified client certificate of a connection, and
+// whether there is such a certificate. state is nil without TLS.
 func CommonName(state *tls.ConnectionState) (name string, found bool) {
 	if state == nil {
 		return "", false

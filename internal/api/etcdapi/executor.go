@@ -22,7 +22,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 )
 
-// identifyMethod returns the name of the user of a token. Only members call it, with an empty message.
+// identifyMethod returns the name of the user of a token. Only members call it, with an empty
+// message.
 const identifyMethod = "/dolmen.Forwarding/Identify"
 
 const (
@@ -116,7 +117,9 @@ func (e *Executor) Execute(
 
 	s, begun := e.services, false
 	decode := func(req any) error { return proto.Unmarshal(call.Message, req.(proto.Message)) }
-	intercept := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	intercept := func(
+		ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+	) (any, error) {
 		if call.Audited && !s.isAudited(req) {
 			return nil, errNotAudited
 		}

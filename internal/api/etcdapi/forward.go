@@ -41,7 +41,8 @@ type Forwarder interface {
 	) (request.ForwardedResult, error)
 }
 
-// errNotFollowing ends a watch stream. After its code, clients resume their watches on another member.
+// errNotFollowing ends a watch stream. After its code, clients resume their watches on another
+// member.
 var errNotFollowing = status.Error(codes.Unavailable, "dolmen: this member receives no changes; use another member")
 
 // errUnknownLogin replaces auth.ErrInvalidToken for a token that may be valid. After that error,
@@ -126,14 +127,15 @@ func (s *Services) lacksLogin(ctx context.Context) bool {
 	return err != nil
 }
 
-// missesLogin reports whether the token of a call is of a login that this member will not apply soon.
+// missesLogin reports whether the token of a call is of a login that this member will not apply
+// soon.
 func (s *Services) missesLogin(ctx context.Context) bool {
 	token, _ := tokenOf(rpc.CallMetadataOf(ctx))
 	return s.options.Forwarder != nil && s.options.Forwarder.Lacks(s.credentials.Tokens.RequiredIndex(token))
 }
 
-// identifyElsewhere asks another member for the user of a call's token. Errors: auth.ErrInvalidToken,
-// errUnknownLogin.
+// identifyElsewhere asks another member for the user of a call's token. Errors:
+// auth.ErrInvalidToken, errUnknownLogin.
 func (s *Services) identifyElsewhere(ctx context.Context, users *auth.View) (auth.Identity, error) {
 	token, _ := tokenOf(rpc.CallMetadataOf(ctx))
 	call := &request.ForwardedCall{Method: identifyMethod, Token: []byte(token), MinIndex: 1} // it shows no data
@@ -253,8 +255,8 @@ func (s *Services) describeCall(ctx context.Context, method string, req proto.Me
 	return call, nil
 }
 
-// mayUseTLS reports whether the client behind a peer may have connected with TLS. The gateway and the
-// console do not say how their clients have connected.
+// mayUseTLS reports whether the client behind a peer may have connected with TLS. The gateway and
+// the console do not say how their clients have connected.
 func (s *Services) mayUseTLS(p *peer.Peer) bool {
 	if p == nil || p.Addr == nil || p.Addr.Network() == rpc.LoopbackNetwork {
 		return s.options.HasClientTLS
@@ -297,9 +299,13 @@ func (s *Services) adoptResponse(message []byte, memory reservationHolder) (*enc
 		own.Term = theirs.GetRaftTerm()
 		header, message = appendHeader(nil, &own, theirs.GetRevision()), message[n+length:]
 	}
-	return &encodedResponse{reservationHolder: memory, size: len(header) + len(message), appendTo: func(b []byte) []byte {
-		return append(append(b, header...), message...)
-	}}, nil
+	return &encodedResponse{
+		reservationHolder: memory,
+		size:              len(header) + len(message),
+		appendTo: func(b []byte) []byte {
+			return append(append(b, header...), message...)
+		},
+	}, nil
 }
 
 // followChanges calls end when this member stops receiving changes while another member goes on.

@@ -23,7 +23,8 @@ type Credentials struct {
 	Tokens auth.Tokens
 	// Passwords hashes and verifies passwords.
 	Passwords *auth.Passwords
-	// CertificateNames says that the common name of a verified client certificate authenticates the user with that name.
+	// CertificateNames says that the common name of a verified client certificate authenticates the
+	// user with that name.
 	CertificateNames bool
 }
 
@@ -43,12 +44,14 @@ func tokenOf(c rpc.CallMetadata) (string, bool) {
 	return "", false
 }
 
-// awaitToken waits until this member knows the token of a request. If another member has issued the token, this member knows it only after it has
-// applied the log entry of the login. A token from before a restore can name an entry that the log does not have. It must be refused at once, because
-// a client logs in again only after a refusal, and not after a timeout.
+// awaitToken waits until this member knows the token of a request. If another member has issued the
+// token, this member knows it only after it has applied the log entry of the login. A token from
+// before a restore can name an entry that the log does not have. It must be refused at once,
+// because a client logs in again only after a refusal, and not after a timeout.
 //
-// awaitToken must be called before the caller takes a view, for two reasons. The view must be new enough to have the user. And a request with a
-// forged token, which may wait until it times out, must not hold a view meanwhile.
+// awaitToken must be called before the caller takes a view, for two reasons. The view must be new
+// enough to have the user. And a request with a forged token, which may wait until it times out,
+// must not hold a view meanwhile.
 func (s *Services) awaitToken(ctx context.Context) {
 	users := s.member.Users()
 	if !users.Enabled() || !request.MayBlock(ctx) {
@@ -64,17 +67,19 @@ func (s *Services) awaitToken(ctx context.Context) {
 	}
 }
 
-// readView calls awaitToken and returns the newest view, by which the caller of the request can then be identified. The caller must release the view.
+// readView calls awaitToken and returns the newest view, by which the caller of the request can
+// then be identified. The caller must release the view.
 func (s *Services) readView(ctx context.Context, linearizable bool) (*state.View, error) {
 	s.awaitToken(ctx)
 	return s.member.Read(ctx, linearizable)
 }
 
-// identifyCaller returns the identity of the user that has sent a request, by its token or its client certificate. users must be from a view that was
-// taken after awaitToken. The identity is zero if authentication is off, or if the request has neither a token nor a certificate.
+// identifyCaller returns the identity of the user that has sent a request, by its token or its
+// client certificate. users must be from a view that was taken after awaitToken. The identity is
+// zero if authentication is off, or if the request has neither a token nor a certificate.
 //
-// Errors: auth.ErrInvalidToken, even if there is also a certificate. If the request must not block, the error is request.ErrWouldBlock instead,
-// because awaitToken has not waited for the token.
+// Errors: auth.ErrInvalidToken, even if there is also a certificate. If the request must not block,
+// the error is request.ErrWouldBlock instead, because awaitToken has not waited for the token.
 //
 // A member in trouble asks another one about a login that it lacks; see identifyElsewhere.
 func (s *Services) identifyCaller(ctx context.Context, users *auth.View) (auth.Identity, error) {
@@ -100,7 +105,8 @@ func (s *Services) identifyMetadata(c rpc.CallMetadata, users *auth.View) (auth.
 	return s.credentials.Tokens.Identify(text, users.Revision(), time.Now())
 }
 
-// User returns the name of the user that has sent a request, for limits and logs. The name is empty if the user is unknown.
+// User returns the name of the user that has sent a request, for limits and logs. The name is empty
+// if the user is unknown.
 func (s *Services) User(c rpc.CallMetadata) string {
 	users := s.member.Users()
 	if !users.Enabled() {
@@ -110,9 +116,10 @@ func (s *Services) User(c rpc.CallMetadata) string {
 	return who.User
 }
 
-// certificateIdentity returns the identity of the user whose name is the common name of the client certificate. It is zero without a verified
-// certificate, or if certificates do not identify users. It is also zero for requests through the JSON gateway, because their certificate is that of
-// the gateway.
+// certificateIdentity returns the identity of the user whose name is the common name of the client
+// certificate. It is zero without a verified certificate, or if certificates do not identify users.
+// It is also zero for requests through the JSON gateway, because their certificate is that of the
+// gateway.
 func (s *Services) certificateIdentity(c rpc.CallMetadata, users *auth.View) auth.Identity {
 	if name, found := s.certificateUser(c); found {
 		return users.Identity(name)
@@ -131,8 +138,8 @@ func (s *Services) certificateUser(c rpc.CallMetadata) (name string, found bool)
 	return certificateName(c)
 }
 
-// caller returns the identity of the user that has sent a request, and the users and roles by which it was identified. See identifyCaller for the
-// errors.
+// caller returns the identity of the user that has sent a request, and the users and roles by which
+// it was identified. See identifyCaller for the errors.
 func (s *Services) caller(ctx context.Context) (auth.Identity, *auth.View, error) {
 	s.awaitToken(ctx)
 	users := s.member.Users()
@@ -146,7 +153,8 @@ func (s *Services) authorizeAdmin(ctx context.Context) error {
 	return err
 }
 
-// adminCaller is authorizeAdmin, but also returns the identity of the administrator. The identity is zero while authentication is off.
+// adminCaller is authorizeAdmin, but also returns the identity of the administrator. The identity
+// is zero while authentication is off.
 func (s *Services) adminCaller(ctx context.Context) (auth.Identity, error) {
 	who, users, err := s.freshCaller(ctx)
 	if err == nil {
@@ -155,16 +163,18 @@ func (s *Services) adminCaller(ctx context.Context) (auth.Identity, error) {
 	return who, err
 }
 
-// freshCaller is caller for requests about users, roles and the member itself. In addition it refuses an administrator's signed token that was issued
-// before the administrator's password was changed. etcd accepts such a token until it expires.
+// freshCaller is caller for requests about users, roles and the member itself. In addition it
+// refuses an administrator's signed token that was issued before the administrator's password was
+// changed. etcd accepts such a token until it expires.
 func (s *Services) freshCaller(ctx context.Context) (auth.Identity, *auth.View, error) {
 	who, users, err := s.caller(ctx)
 	if err != nil || !users.IsAdmin(who.User) {
 		return who, users, err
 	}
 	if who.Revision > users.Revision() {
-		// The token is of a later auth revision than this member has. Either the member lags, which the linearizable read corrects, or the token was
-		// issued before the cluster was restored from a backup.
+		// The token is of a later auth revision than this member has. Either the member lags, which
+		// the linearizable read corrects, or the token was issued before the cluster was restored
+		// from a backup.
 		v, readErr := s.member.Read(ctx, true)
 		if readErr != nil {
 			return who, users, readErr
@@ -181,8 +191,9 @@ func (s *Services) freshCaller(ctx context.Context) (auth.Identity, *auth.View, 
 	return who, users, err
 }
 
-// AuthorizeAdminPath returns an error unless the token of a request for an HTTP path belongs to an administrator or auth is off. The audit log records the
-// decision like a read, with the path as its method.
+// AuthorizeAdminPath returns an error unless the token of a request for an HTTP path belongs to an
+// administrator or auth is off. The audit log records the decision like a read, with the path as
+// its method.
 func (s *Services) AuthorizeAdminPath(ctx context.Context, path, token string) error {
 	if token != "" {
 		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, token))
@@ -209,8 +220,8 @@ func (s *Services) authorizeSignedIn(ctx context.Context) error {
 	return s.checkSignedIn(users, who)
 }
 
-// authorizeRead returns the identity of the caller, and an error unless the caller may read a range. users has the users and roles of the view from
-// which the range will be read.
+// authorizeRead returns the identity of the caller, and an error unless the caller may read a
+// range. users has the users and roles of the view from which the range will be read.
 func (s *Services) authorizeRead(ctx context.Context, users *auth.View, key, end []byte) (auth.Identity, error) {
 	who, err := s.identifyCaller(ctx, users)
 	if err != nil {
@@ -219,11 +230,12 @@ func (s *Services) authorizeRead(ctx context.Context, users *auth.View, key, end
 	return who, users.CheckAccess(who, key, end, auth.Read)
 }
 
-// checkAuthRevision returns an error if a caller was identified at another auth revision than that of the view from which a read is answered. users
-// has the users and roles of the view.
+// checkAuthRevision returns an error if a caller was identified at another auth revision than that
+// of the view from which a read is answered. users has the users and roles of the view.
 //
-// The permission checks refuse older auth revisions too, but they check nothing if a transaction has no operations. They do not refuse a later auth
-// revision, which a signed token can have if it was issued before the cluster was restored from a backup.
+// The permission checks refuse older auth revisions too, but they check nothing if a transaction
+// has no operations. They do not refuse a later auth revision, which a signed token can have if it
+// was issued before the cluster was restored from a backup.
 func checkAuthRevision(who auth.Identity, users *auth.View) error {
 	if who.Revision != 0 && who.Revision != users.Revision() {
 		return auth.ErrOldRevision
@@ -231,7 +243,8 @@ func checkAuthRevision(who auth.Identity, users *auth.View) error {
 	return nil
 }
 
-// authorizeLeases returns an error unless the caller may access all keys that are attached to the leases.
+// authorizeLeases returns an error unless the caller may access all keys that are attached to the
+// leases.
 func (s *Services) authorizeLeases(ctx context.Context, kind auth.Access, ids ...int64) error {
 	check, err := s.leaseChecker(ctx, kind)
 	for i := 0; err == nil && i < len(ids); i++ {
@@ -240,8 +253,9 @@ func (s *Services) authorizeLeases(ctx context.Context, kind auth.Access, ids ..
 	return err
 }
 
-// leaseChecker identifies the caller and returns a function that returns an error unless the caller may access all keys that are attached to a lease.
-// So several leases can be checked with one identification.
+// leaseChecker identifies the caller and returns a function that returns an error unless the caller
+// may access all keys that are attached to a lease. So several leases can be checked with one
+// identification.
 func (s *Services) leaseChecker(ctx context.Context, kind auth.Access) (check func(id int64) error, err error) {
 	who, users, err := s.caller(ctx)
 	if err == nil && !users.Enabled() {
@@ -253,8 +267,9 @@ func (s *Services) leaseChecker(ctx context.Context, kind auth.Access) (check fu
 	return func(id int64) error { return s.leases.CheckKeys(users, who, id, kind) }, err
 }
 
-// propose proposes a request to the raft log in the name of its caller, and returns the result when the request is applied. If the request is
-// rejected then, for example because a permission is missing, propose returns the rejection as an error.
+// propose proposes a request to the raft log in the name of its caller, and returns the result when
+// the request is applied. If the request is rejected then, for example because a permission is
+// missing, propose returns the rejection as an error.
 func (s *Services) propose(ctx context.Context, req *pb.InternalRaftRequest) (request.Result, error) {
 	who, _, err := s.caller(ctx)
 	if err != nil {
@@ -264,7 +279,9 @@ func (s *Services) propose(ctx context.Context, req *pb.InternalRaftRequest) (re
 }
 
 // proposeAs is propose for a request whose caller is already identified.
-func (s *Services) proposeAs(ctx context.Context, who auth.Identity, req *pb.InternalRaftRequest) (request.Result, error) {
+func (s *Services) proposeAs(
+	ctx context.Context, who auth.Identity, req *pb.InternalRaftRequest,
+) (request.Result, error) {
 	req.Header = &pb.RequestHeader{Username: who.User, AuthRevision: who.Revision}
 	return s.proposeUnnamed(ctx, req)
 }

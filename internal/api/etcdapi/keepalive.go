@@ -18,8 +18,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 )
 
-// LeaseKeepAlive implements pb.LeaseServer. It serves a stream of keep-alives with two goroutines, see keepAliveStream. It returns when the context
-// of the stream ends, even if a goroutine is blocked because the client does not read.
+// LeaseKeepAlive implements pb.LeaseServer. It serves a stream of keep-alives with two goroutines,
+// see keepAliveStream. It returns when the context of the stream ends, even if a goroutine is
+// blocked because the client does not read.
 func (s leaseServer) LeaseKeepAlive(stream pb.Lease_LeaseKeepAliveServer) error {
 	k := &keepAliveStream{
 		leaseServer: s, stream: stream, lines: map[int64][]*auditLine{},
@@ -37,8 +38,8 @@ func (s leaseServer) LeaseKeepAlive(stream pb.Lease_LeaseKeepAliveServer) error 
 	}
 }
 
-// keepAliveStream answers the keep-alives of a stream. One goroutine, receive, queues them. Another one, answerAll, renews the leases of all queued
-// keep-alives together.
+// keepAliveStream answers the keep-alives of a stream. One goroutine, receive, queues them. Another
+// one, answerAll, renews the leases of all queued keep-alives together.
 type keepAliveStream struct {
 	leaseServer
 	stream pb.Lease_LeaseKeepAliveServer
@@ -48,7 +49,8 @@ type keepAliveStream struct {
 	// The following fields are only used by answerAll.
 	client    string // the name of the client for the limit of its rate; empty until it is needed
 	throttled bool   // the client has reached this limit, and its keep-alives wait
-	// lines has the audit lines of keep-alives that were begun and not answered yet, by lease. A keep-alive that needs no line has a nil element.
+	// lines has the audit lines of keep-alives that were begun and not answered yet, by lease. A
+	// keep-alive that needs no line has a nil element.
 	lines map[int64][]*auditLine
 	ids   []int64 // the IDs of the leases that are being renewed; the memory is reused
 
@@ -59,7 +61,8 @@ type keepAliveStream struct {
 	}
 }
 
-// receive reads keep-alives from the client and queues them, until the stream ends. While the queue is full, it waits.
+// receive reads keep-alives from the client and queues them, until the stream ends. While the queue
+// is full, it waits.
 func (k *keepAliveStream) receive() {
 	var request pb.LeaseKeepAliveRequest
 	for {
@@ -90,8 +93,8 @@ func signal(ch chan struct{}) {
 	}
 }
 
-// enqueue queues a keep-alive of a lease. If err is set, it records the error with which receiving has ended instead. full says that the queue is
-// full, so that receive must wait.
+// enqueue queues a keep-alive of a lease. If err is set, it records the error with which receiving
+// has ended instead. full says that the queue is full, so that receive must wait.
 func (k *keepAliveStream) enqueue(id int64, err error) (full bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -101,7 +104,8 @@ func (k *keepAliveStream) enqueue(id int64, err error) (full bool) {
 	return k.mu.waiting.Add(id, time.Now())
 }
 
-// answerAll answers keep-alives until the stream ends. It returns the error with which the stream ends, nil if the client has ended the stream.
+// answerAll answers keep-alives until the stream ends. It returns the error with which the stream
+// ends, nil if the client has ended the stream.
 func (k *keepAliveStream) answerAll() error {
 	err := k.answerUntilEnd()
 	outcome := err // for the audit log
@@ -121,8 +125,8 @@ func (k *keepAliveStream) answerAll() error {
 	return err
 }
 
-// answerUntilEnd renews leases and sends the answers until the stream ends or fails. It never returns nil: if the client
-// has ended the stream, the error is io.EOF.
+// answerUntilEnd renews leases and sends the answers until the stream ends or fails. It never
+// returns nil: if the client has ended the stream, the error is io.EOF.
 func (k *keepAliveStream) answerUntilEnd() (err error) {
 	defer rpc.CatchPanic(&err)
 	ctx := k.stream.Context()
@@ -147,7 +151,8 @@ func (k *keepAliveStream) answerUntilEnd() (err error) {
 	}
 }
 
-// await returns after the duration wait, or when receive has queued a keep-alive or has failed. It returns an error if ctx ends first.
+// await returns after the duration wait, or when receive has queued a keep-alive or has failed. It
+// returns an error if ctx ends first.
 func (k *keepAliveStream) await(ctx context.Context, wait time.Duration) error {
 	var elapsed <-chan time.Time // nil if no keep-alive waits, so that only receive and ctx end the wait
 	if wait != lease.NothingWaits {
@@ -164,10 +169,13 @@ func (k *keepAliveStream) await(ctx context.Context, wait time.Duration) error {
 	return nil
 }
 
-// takeDue first records the results of the last renewals: ttls has a result for each lease in renewed, and leases that could not be renewed yet are
-// queued again. Then takeDue returns the leases that are due to be renewed. If there are none, wait is the time until one is due. If no keep-alive
-// waits at all, err is the error of receive.
-func (k *keepAliveStream) takeDue(renewed []lease.KeepAlive, ttls []int64) (due []lease.KeepAlive, wait time.Duration, err error) {
+// takeDue first records the results of the last renewals: ttls has a result for each lease in
+// renewed, and leases that could not be renewed yet are queued again. Then takeDue returns the
+// leases that are due to be renewed. If there are none, wait is the time until one is due. If no
+// keep-alive waits at all, err is the error of receive.
+func (k *keepAliveStream) takeDue(
+	renewed []lease.KeepAlive, ttls []int64,
+) (due []lease.KeepAlive, wait time.Duration, err error) {
 	limited := false // the client has reached the limit of its rate
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -190,7 +198,9 @@ func (k *keepAliveStream) takeDue(renewed []lease.KeepAlive, ttls []int64) (due 
 	case wait == lease.NothingWaits:
 		err = k.mu.err
 	}
-	if limited && !k.throttled { // count only the moment at which the client reaches the limit, and not each keep-alive that waits
+	// count only the moment at which the client reaches the limit, and not each keep-alive that
+	// waits
+	if limited && !k.throttled {
 		k.options.Clients.CountRefusal(limit.Requests, k.client)
 	}
 	k.throttled = limited
@@ -202,8 +212,8 @@ func (k *keepAliveStream) maxMessages() int {
 	return k.options.Live.Load().ClientLimits[limit.Requests]
 }
 
-// countMessage counts a keep-alive towards the rate of the client and returns 0. If the client has reached the limit of its rate, countMessage
-// returns the time to wait instead.
+// countMessage counts a keep-alive towards the rate of the client and returns 0. If the client has
+// reached the limit of its rate, countMessage returns the time to wait instead.
 func (k *keepAliveStream) countMessage(now time.Time) time.Duration {
 	maxRate := k.maxMessages()
 	if maxRate > 0 && k.client == "" {
@@ -212,8 +222,9 @@ func (k *keepAliveStream) countMessage(now time.Time) time.Duration {
 	return k.options.Clients.Messages.AllowOrDelay(k.client, now, maxRate)
 }
 
-// answer renews the leases in due together, and answers their keep-alives. It returns the leases and the results of their renewals, for takeDue. If a
-// keep-alive is refused, answer still answers those before it, and then returns an error, with which the stream ends.
+// answer renews the leases in due together, and answers their keep-alives. It returns the leases
+// and the results of their renewals, for takeDue. If a keep-alive is refused, answer still answers
+// those before it, and then returns an error, with which the stream ends.
 func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]lease.KeepAlive, []int64, error) {
 	if k.lacksLogin(ctx) {
 		if ttls, err := k.forwardAll(ctx, due); !errors.Is(err, request.ErrNotForwarded) {
@@ -225,7 +236,8 @@ func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]
 	if len(due) == 0 {
 		return nil, nil, refused
 	}
-	// The revision is read before the renewal: a client may conclude that the lease existed at this revision.
+	// The revision is read before the renewal: a client may conclude that the lease existed at this
+	// revision.
 	revision, err := k.currentRevision(ctx)
 	if err != nil {
 		return nil, nil, err
@@ -280,8 +292,8 @@ func (k *keepAliveStream) forwardAll(ctx context.Context, due []lease.KeepAlive)
 	return ttls, nil
 }
 
-// admit checks whether the client may renew the leases in due, and begins the audit lines of their keep-alives. If a keep-alive is refused, admit
-// returns those before it and the error.
+// admit checks whether the client may renew the leases in due, and begins the audit lines of their
+// keep-alives. If a keep-alive is refused, admit returns those before it and the error.
 func (k *keepAliveStream) admit(ctx context.Context, due []lease.KeepAlive) ([]lease.KeepAlive, error) {
 	check, refused := k.leaseChecker(ctx, auth.Write)
 	for i, l := range due {
@@ -299,7 +311,8 @@ func (k *keepAliveStream) admit(ctx context.Context, due []lease.KeepAlive) ([]l
 	return due, nil
 }
 
-// beginLines begins an audit line for each waiting keep-alive of a lease. Lines that an earlier attempt to renew the lease has begun are used again.
+// beginLines begins an audit line for each waiting keep-alive of a lease. Lines that an earlier
+// attempt to renew the lease has begun are used again.
 func (k *keepAliveStream) beginLines(ctx context.Context, l lease.KeepAlive) error {
 	if k.audit.Off() {
 		return nil
@@ -314,7 +327,8 @@ func (k *keepAliveStream) beginLines(ctx context.Context, l lease.KeepAlive) err
 	return nil
 }
 
-// send sends the answer res to each waiting keep-alive of a lease. Before each answer it writes the audit line of the keep-alive.
+// send sends the answer res to each waiting keep-alive of a lease. Before each answer it writes the
+// audit line of the keep-alive.
 func (k *keepAliveStream) send(ctx context.Context, l lease.KeepAlive, res *grantResponse) error {
 	lines := k.lines[l.ID]
 	delete(k.lines, l.ID)

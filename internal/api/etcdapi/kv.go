@@ -17,7 +17,8 @@ import (
 // kvServer is the KV service.
 type kvServer struct{ *Services }
 
-// kvServiceDesc returns the description of etcd's KV service. It replaces the generated handlers by methods whose responses encode themselves.
+// kvServiceDesc returns the description of etcd's KV service. It replaces the generated handlers by
+// methods whose responses encode themselves.
 func kvServiceDesc() *grpc.ServiceDesc {
 	desc := pb.KV_ServiceDesc
 	desc.HandlerType = (*any)(nil)
@@ -28,39 +29,46 @@ func kvServiceDesc() *grpc.ServiceDesc {
 		unaryMethod(&desc, "Txn", kvServer.txn),
 		unaryMethod(&desc, "Compact", kvServer.compact),
 	}
-	desc.Streams = []grpc.StreamDesc{{StreamName: "RangeStream", ServerStreams: true, Handler: func(srv any, s grpc.ServerStream) error {
-		req := &pb.RangeRequest{}
-		if err := s.RecvMsg(req); err != nil {
-			return err
-		}
-		return srv.(kvServer).rangeStream(req, s)
-	}}}
+	desc.Streams = []grpc.StreamDesc{
+		{StreamName: "RangeStream", ServerStreams: true, Handler: func(srv any, s grpc.ServerStream) error {
+			req := &pb.RangeRequest{}
+			if err := s.RecvMsg(req); err != nil {
+				return err
+			}
+			return srv.(kvServer).rangeStream(req, s)
+		}},
+	}
 	return &desc
 }
 
-// RegisterNonBlocking registers functions for frequent requests, which run on the goroutine that reads the connection. If such a function returns
-// false, the gRPC handler of the method serves the request.
+// RegisterNonBlocking registers functions for frequent requests, which run on the goroutine that
+// reads the connection. If such a function returns false, the gRPC handler of the method serves the
+// request.
 func (s *Services) RegisterNonBlocking(server *rpc.Server) {
 	server.HandleNonBlocking(pb.KV_Range_FullMethodName, rpc.Room{}, s.tryRange)
 	for method, decode := range writeDecoders() {
-		server.HandleNonBlocking(method, rpc.Room{Headroom: state.BodyHeadroom, Tailroom: state.BodyTailroom}, func(c rpc.NonBlockingCall) bool {
-			if len(c.Message()) > maxNonBlockingWrite {
-				return false
-			}
-			w := decode(c.Message())
-			if w == nil { // it needs the protobuf library, or only reads
-				return false
-			}
-			buffer, from := c.Buffer()
-			w.Services, w.call, w.body = s, c, request.Body{Buffer: buffer, From: from, To: from + len(c.Message())}
-			return w.tryHandle()
-		})
+		server.HandleNonBlocking(method, rpc.Room{Headroom: state.BodyHeadroom, Tailroom: state.BodyTailroom},
+			func(c rpc.NonBlockingCall) bool {
+				if len(c.Message()) > maxNonBlockingWrite {
+					return false
+				}
+				w := decode(c.Message())
+				if w == nil { // it needs the protobuf library, or only reads
+					return false
+				}
+				buffer, from := c.Buffer()
+				w.Services, w.call, w.body = s, c, request.Body{Buffer: buffer, From: from, To: from + len(c.Message())}
+				return w.tryHandle()
+			})
 	}
 }
 
-// unaryMethod returns the description of a unary method, as protoc-gen-go-grpc generates it, but call may return a response that encodes itself. S is
-// the type of the service and R is that of the request. unaryMethod also converts the errors of call to those for clients.
-func unaryMethod[S any, R any](desc *grpc.ServiceDesc, name string, call func(S, context.Context, *R) (any, error)) grpc.MethodDesc {
+// unaryMethod returns the description of a unary method, as protoc-gen-go-grpc generates it, but
+// call may return a response that encodes itself. S is the type of the service and R is that of the
+// request. unaryMethod also converts the errors of call to those for clients.
+func unaryMethod[S any, R any](
+	desc *grpc.ServiceDesc, name string, call func(S, context.Context, *R) (any, error),
+) grpc.MethodDesc {
 	info := grpc.UnaryServerInfo{FullMethod: "/" + desc.ServiceName + "/" + name}
 	return grpc.MethodDesc{MethodName: name, Handler: func(
 		srv any, ctx context.Context, decode func(any) error, intercept grpc.UnaryServerInterceptor,
@@ -95,7 +103,8 @@ func (s kvServer) deleteRange(ctx context.Context, r *pb.DeleteRangeRequest) (an
 	return (&write{Services: s.Services, req: pb.InternalRaftRequest{DeleteRange: r}}).handle(ctx)
 }
 
-// compact is the handler of Compact. If the client sets Physical, it also waits until the engine has removed the compacted revisions.
+// compact is the handler of Compact. If the client sets Physical, it also waits until the engine
+// has removed the compacted revisions.
 func (s kvServer) compact(ctx context.Context, r *pb.CompactionRequest) (any, error) {
 	if err := s.authorizeAdmin(ctx); err != nil {
 		return nil, err
@@ -161,8 +170,8 @@ func checkDelete(r *pb.DeleteRangeRequest) error {
 	return nil
 }
 
-// checkTxn returns an error if a transaction is invalid whatever the data is. Errors: request.ErrWouldBlock if the check would take long, or etcd's
-// error for the client.
+// checkTxn returns an error if a transaction is invalid whatever the data is. Errors:
+// request.ErrWouldBlock if the check would take long, or etcd's error for the client.
 func (s *Services) checkTxn(ctx context.Context, r *pb.TxnRequest) error {
 	if err := checkOperations(r, s.options.Live.Load().MaxTxnOps); err != nil {
 		return err
@@ -181,8 +190,9 @@ func (s *Services) checkTxn(ctx context.Context, r *pb.TxnRequest) error {
 	return nil
 }
 
-// checkOperations checks the comparisons and operations of a transaction, and their number. As in etcd, the longest of the three lists counts. It
-// must not have more than maxOps elements. Nested transactions may only have as many operations as are left.
+// checkOperations checks the comparisons and operations of a transaction, and their number. As in
+// etcd, the longest of the three lists counts. It must not have more than maxOps elements. Nested
+// transactions may only have as many operations as are left.
 func checkOperations(r *pb.TxnRequest, maxOps int) error {
 	ops := max(len(r.GetCompare()), len(r.GetSuccess()), len(r.GetFailure()))
 	if ops > maxOps {
@@ -203,7 +213,8 @@ func checkOperations(r *pb.TxnRequest, maxOps int) error {
 	return nil
 }
 
-// checkOp checks one operation of a transaction. maxOps limits the operations if it is a nested transaction.
+// checkOp checks one operation of a transaction. maxOps limits the operations if it is a nested
+// transaction.
 func checkOp(op *pb.RequestOp, maxOps int) error {
 	switch t := op.GetRequest().(type) {
 	case *pb.RequestOp_RequestRange:
@@ -228,8 +239,9 @@ func (w *writeSet) overlapsDelete(key string) bool {
 	return w.deletes.Intersects(adt.NewStringAffinePoint(key))
 }
 
-// addPut adds a key that an operation puts. It returns an error if another operation already writes the key. Keys in mayRepeat may be put again.
-// These are the keys that the other branch of the same nested transaction puts, because only one of the two branches will be executed.
+// addPut adds a key that an operation puts. It returns an error if another operation already writes
+// the key. Keys in mayRepeat may be put again. These are the keys that the other branch of the same
+// nested transaction puts, because only one of the two branches will be executed.
 func (w *writeSet) addPut(key string, mayRepeat map[string]struct{}) error {
 	_, isRepeated := w.puts[key]
 	_, isAllowed := mayRepeat[key]
@@ -240,8 +252,9 @@ func (w *writeSet) addPut(key string, mayRepeat map[string]struct{}) error {
 	return nil
 }
 
-// checkConflicts returns what the operations of a branch write, or an error if they could write a key twice. It uses etcd's interval tree, so it
-// misses the same conflicts as etcd, for example with a delete up to the end of the key space.
+// checkConflicts returns what the operations of a branch write, or an error if they could write a
+// key twice. It uses etcd's interval tree, so it misses the same conflicts as etcd, for example
+// with a delete up to the end of the key space.
 func checkConflicts(ops []*pb.RequestOp) (*writeSet, error) {
 	w := &writeSet{puts: map[string]struct{}{}, deletes: adt.NewIntervalTree()}
 	for _, op := range ops {
@@ -272,8 +285,9 @@ func checkConflicts(ops []*pb.RequestOp) (*writeSet, error) {
 	return w, nil
 }
 
-// addTxn adds the writes of a nested transaction. It returns an error if a key could be written twice. Both branches of the transaction may put the
-// same key, because only one of them will be executed.
+// addTxn adds the writes of a nested transaction. It returns an error if a key could be written
+// twice. Both branches of the transaction may put the same key, because only one of them will be
+// executed.
 func (w *writeSet) addTxn(t *pb.TxnRequest) error {
 	success, err := checkConflicts(t.GetSuccess())
 	if err != nil {
@@ -299,8 +313,8 @@ func (w *writeSet) addTxn(t *pb.TxnRequest) error {
 	return nil
 }
 
-// IsReadOnly reports whether all operations of a transaction are ranges, so that it needs no log entry. As in etcd, a nested transaction counts as a
-// write, even if it only reads.
+// IsReadOnly reports whether all operations of a transaction are ranges, so that it needs no log
+// entry. As in etcd, a nested transaction counts as a write, even if it only reads.
 func IsReadOnly(r *pb.TxnRequest) bool {
 	return allRanges(r, func(*pb.RangeRequest) bool { return true })
 }

@@ -37,7 +37,8 @@ func TestKV(t *testing.T) {
 	b := &mvccpb.KeyValue{Key: []byte("b"), Value: []byte("2"), CreateRevision: 3, ModRevision: 3, Version: 1}
 	requireEqual(t, &pb.PutResponse{Header: f.header(4), PrevKv: first}, put)
 
-	got, err := f.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("c"), Limit: 1, SortTarget: pb.RangeRequest_MOD})
+	got, err := f.kv.Range(f.ctx,
+		&pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("c"), Limit: 1, SortTarget: pb.RangeRequest_MOD})
 	require.NoError(t, err)
 	requireEqual(t, &pb.RangeResponse{Header: f.header(4), Kvs: []*mvccpb.KeyValue{b}, More: true, Count: 2}, got)
 	_, err = f.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("a"), Serializable: true})
@@ -45,7 +46,8 @@ func TestKV(t *testing.T) {
 	require.Equal(t, []bool{true, false}, f.member.reads)
 
 	proposed := f.member.proposed
-	txn, err := f.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(`compare:{key:"a" target:VERSION version:2} success:R("b")`)))
+	txn, err := f.kv.Txn(f.ctx,
+		parse(t, &pb.TxnRequest{}, expand(`compare:{key:"a" target:VERSION version:2} success:R("b")`)))
 	require.NoError(t, err)
 	requireEqual(t, &pb.TxnResponse{Header: f.header(4), Succeeded: true, Responses: []*pb.ResponseOp{{
 		Response: &pb.ResponseOp_ResponseRange{ResponseRange: &pb.RangeResponse{
@@ -53,13 +55,16 @@ func TestKV(t *testing.T) {
 		}},
 	}}}, txn)
 	require.Equal(t, proposed, f.member.proposed, "a transaction that only reads went through the log")
-	txn, err = f.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(`success:D("a" prev_kv:true) success:{request_txn:{}}`)))
+	txn, err = f.kv.Txn(f.ctx,
+		parse(t, &pb.TxnRequest{}, expand(`success:D("a" prev_kv:true) success:{request_txn:{}}`)))
 	require.NoError(t, err)
 	requireEqual(t, &pb.TxnResponse{Header: f.header(5), Succeeded: true, Responses: []*pb.ResponseOp{
 		{Response: &pb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: &pb.DeleteRangeResponse{
 			Header: &pb.ResponseHeader{Revision: 5}, Deleted: 1, PrevKvs: []*mvccpb.KeyValue{a},
 		}}},
-		{Response: &pb.ResponseOp_ResponseTxn{ResponseTxn: &pb.TxnResponse{Header: &pb.ResponseHeader{}, Succeeded: true}}},
+		{Response: &pb.ResponseOp_ResponseTxn{
+			ResponseTxn: &pb.TxnResponse{Header: &pb.ResponseHeader{}, Succeeded: true},
+		}},
 	}}, txn)
 
 	del, err := f.kv.DeleteRange(f.ctx, &pb.DeleteRangeRequest{Key: []byte("b"), PrevKv: true})
@@ -85,30 +90,50 @@ func TestKVErrors(t *testing.T) {
 		want error
 		call func() error
 	}{
-		{"range without key", rpctypes.ErrGRPCEmptyKey, func() error { return errorOf(f.kv.Range(f.ctx, &pb.RangeRequest{})) }},
-		{"range of old", rpctypes.ErrGRPCCompacted, func() error { return errorOf(f.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("a"), Revision: 2})) }},
-		{"range ahead", rpctypes.ErrGRPCFutureRev, func() error { return errorOf(f.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("a"), Revision: 9})) }},
-		{"put without key", rpctypes.ErrGRPCEmptyKey, func() error { return errorOf(f.kv.Put(f.ctx, &pb.PutRequest{})) }},
-		{"put to no lease", rpctypes.ErrGRPCLeaseNotFound, func() error { return errorOf(f.kv.Put(f.ctx, &pb.PutRequest{Key: []byte("a"), Lease: 5})) }},
-		{"delete without key", rpctypes.ErrGRPCEmptyKey, func() error { return errorOf(f.kv.DeleteRange(f.ctx, &pb.DeleteRangeRequest{})) }},
+		{"range without key", rpctypes.ErrGRPCEmptyKey, func() error {
+			return errorOf(f.kv.Range(f.ctx, &pb.RangeRequest{}))
+		}},
+		{"range of old", rpctypes.ErrGRPCCompacted, func() error {
+			return errorOf(f.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("a"), Revision: 2}))
+		}},
+		{"range ahead", rpctypes.ErrGRPCFutureRev, func() error {
+			return errorOf(f.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("a"), Revision: 9}))
+		}},
+		{"put without key", rpctypes.ErrGRPCEmptyKey, func() error {
+			return errorOf(f.kv.Put(f.ctx, &pb.PutRequest{}))
+		}},
+		{"put to no lease", rpctypes.ErrGRPCLeaseNotFound, func() error {
+			return errorOf(f.kv.Put(f.ctx, &pb.PutRequest{Key: []byte("a"), Lease: 5}))
+		}},
+		{"delete without key", rpctypes.ErrGRPCEmptyKey, func() error {
+			return errorOf(f.kv.DeleteRange(f.ctx, &pb.DeleteRangeRequest{}))
+		}},
 		{"txn twice", rpctypes.ErrGRPCDuplicateKey, func() error {
 			return errorOf(f.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(`success:P("a") success:P("a")`))))
 		}},
-		{"txn without op", rpctypes.ErrGRPCKeyNotFound, func() error { return errorOf(f.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, `success:{}`))) }},
+		{"txn without op", rpctypes.ErrGRPCKeyNotFound, func() error {
+			return errorOf(f.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, `success:{}`)))
+		}},
 		{"read-only txn of old", rpctypes.ErrGRPCCompacted, func() error {
 			return errorOf(f.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(`success:R("a" revision:2)`))))
 		}},
-		{"compact again", rpctypes.ErrGRPCCompacted, func() error { return errorOf(f.kv.Compact(f.ctx, &pb.CompactionRequest{Revision: 3})) }},
-		{"compact ahead", rpctypes.ErrGRPCFutureRev, func() error { return errorOf(f.kv.Compact(f.ctx, &pb.CompactionRequest{Revision: 9})) }},
+		{"compact again", rpctypes.ErrGRPCCompacted, func() error {
+			return errorOf(f.kv.Compact(f.ctx, &pb.CompactionRequest{Revision: 3}))
+		}},
+		{"compact ahead", rpctypes.ErrGRPCFutureRev, func() error {
+			return errorOf(f.kv.Compact(f.ctx, &pb.CompactionRequest{Revision: 9}))
+		}},
 	}
 	for _, c := range calls {
 		require.Equal(t, c.want.Error(), fmt.Sprint(c.call()), c.name)
 	}
 	f.member.proposals, f.member.readErr = request.ErrTooLarge, request.ErrTimeout
 	for name, call := range map[string]func() error{
-		"put":      func() error { return errorOf(f.kv.Put(f.ctx, &pb.PutRequest{Key: []byte("a")})) },
-		"delete":   func() error { return errorOf(f.kv.DeleteRange(f.ctx, &pb.DeleteRangeRequest{Key: []byte("a")})) },
-		"write":    func() error { return errorOf(f.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(`success:P("a")`)))) },
+		"put":    func() error { return errorOf(f.kv.Put(f.ctx, &pb.PutRequest{Key: []byte("a")})) },
+		"delete": func() error { return errorOf(f.kv.DeleteRange(f.ctx, &pb.DeleteRangeRequest{Key: []byte("a")})) },
+		"write": func() error {
+			return errorOf(f.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(`success:P("a")`))))
+		},
 		"compact":  func() error { return errorOf(f.kv.Compact(f.ctx, &pb.CompactionRequest{Revision: 3})) },
 		"grant":    func() error { return errorOf(f.lease.LeaseGrant(f.ctx, &pb.LeaseGrantRequest{TTL: 1})) },
 		"revoke":   func() error { return errorOf(f.lease.LeaseRevoke(f.ctx, &pb.LeaseRevokeRequest{ID: 1})) },
@@ -116,10 +141,12 @@ func TestKVErrors(t *testing.T) {
 		"range":    func() error { return errorOf(f.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("a")})) },
 		"readonly": func() error { return errorOf(f.kv.Txn(f.ctx, &pb.TxnRequest{})) },
 		"status":   func() error { return errorOf(pb.NewMaintenanceClient(f.conn).Status(f.ctx, &pb.StatusRequest{})) },
-		"members":  func() error { return errorOf(pb.NewClusterClient(f.conn).MemberList(f.ctx, &pb.MemberListRequest{})) },
-		"leases":   func() error { return errorOf(f.lease.LeaseLeases(f.ctx, &pb.LeaseLeasesRequest{})) },
-		"ttl":      func() error { return errorOf(f.lease.LeaseTimeToLive(f.ctx, &pb.LeaseTimeToLiveRequest{})) },
-		"stream":   func() error { return errorOf(f.stream(&pb.RangeRequest{Key: []byte("a")})) },
+		"members": func() error {
+			return errorOf(pb.NewClusterClient(f.conn).MemberList(f.ctx, &pb.MemberListRequest{}))
+		},
+		"leases": func() error { return errorOf(f.lease.LeaseLeases(f.ctx, &pb.LeaseLeasesRequest{})) },
+		"ttl":    func() error { return errorOf(f.lease.LeaseTimeToLive(f.ctx, &pb.LeaseTimeToLiveRequest{})) },
+		"stream": func() error { return errorOf(f.stream(&pb.RangeRequest{Key: []byte("a")})) },
 	} {
 		want := rpctypes.ErrGRPCRequestTooLarge
 		switch name {
@@ -132,11 +159,14 @@ func TestKVErrors(t *testing.T) {
 
 func errorOf[T any](_ T, err error) error { return err }
 
-// TestUnaryInterceptor: an interceptor gets the decoded request and the method's name, and may refuse the request.
+// TestUnaryInterceptor: an interceptor gets the decoded request and the method's name, and may
+// refuse the request.
 func TestUnaryInterceptor(t *testing.T) {
 	var seen []string
 	refuse := errors.New("no")
-	f := newFixture(t, grpc.UnaryInterceptor(func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+	f := newFixture(t, grpc.UnaryInterceptor(func(
+		ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
+	) (any, error) {
 		seen = append(seen, fmt.Sprintf("%s %T %v", info.FullMethod, req, info.Server != nil))
 		if r, ok := req.(*pb.RangeRequest); ok && string(r.GetKey()) == "secret" {
 			return nil, refuse
@@ -149,7 +179,8 @@ func TestUnaryInterceptor(t *testing.T) {
 	require.Equal(t, []string{
 		"/etcdserverpb.KV/Put *etcdserverpb.PutRequest true", "/etcdserverpb.KV/Range *etcdserverpb.RangeRequest true",
 	}, seen)
-	err = f.conn.Invoke(f.ctx, "/etcdserverpb.KV/Range", &pb.PutRequest{Lease: 1, IgnoreValue: true, Value: []byte("\xff")}, &pb.RangeResponse{})
+	err = f.conn.Invoke(f.ctx, "/etcdserverpb.KV/Range",
+		&pb.PutRequest{Lease: 1, IgnoreValue: true, Value: []byte("\xff")}, &pb.RangeResponse{})
 	require.Error(t, err, "a message of another kind")
 }
 
@@ -185,8 +216,10 @@ func TestRangeStreamEqualsRange(t *testing.T) {
 		`key:"k" range_end:"l"`, `key:"k" range_end:"\0"`, `key:"k0005"`, `key:"none"`, `key:"l" range_end:"k"`,
 		`key:"k" range_end:"l" limit:5`, `key:"k" range_end:"l" limit:10`, `key:"k" range_end:"l" limit:11`,
 		`key:"k" range_end:"l" limit:35`, `key:"k" range_end:"l" limit:100`, `key:"k" range_end:"l" limit:500`,
-		`key:"k" range_end:"l" keys_only:true`, `key:"k" range_end:"l" count_only:true`, `key:"k" range_end:"l" limit:7 count_only:true`,
-		`key:"k" range_end:"l" revision:50`, `key:"k" range_end:"l" revision:50 limit:20`, `key:"k" range_end:"l" revision:-1`,
+		`key:"k" range_end:"l" keys_only:true`, `key:"k" range_end:"l" count_only:true`,
+		`key:"k" range_end:"l" limit:7 count_only:true`,
+		`key:"k" range_end:"l" revision:50`, `key:"k" range_end:"l" revision:50 limit:20`,
+		`key:"k" range_end:"l" revision:-1`,
 		`key:"k" range_end:"l" sort_order:ASCEND`, `key:"k0050" range_end:"l" limit:-3`,
 	} {
 		t.Run(text, func(t *testing.T) {
@@ -210,8 +243,8 @@ func TestRangeStreamEqualsRange(t *testing.T) {
 	}
 }
 
-// TestRangeStreamSorts: a range that fits into one piece is sorted as requested. A longer one is complete, in the order
-// of its keys.
+// TestRangeStreamSorts: a range that fits into one piece is sorted as requested. A longer one is
+// complete, in the order of its keys.
 func TestRangeStreamSorts(t *testing.T) {
 	f := newFixture(t)
 	for i := range 30 {
@@ -228,7 +261,8 @@ func TestRangeStreamSorts(t *testing.T) {
 		return all
 	}
 	require.Equal(t, []string{"k03", "k02", "k01", "k00"}, keys(`key:"k" range_end:"k04" sort_target:VALUE`))
-	require.Equal(t, []string{"k03", "k02", "k01", "k00"}, keys(`key:"k" range_end:"k04" sort_target:VALUE keys_only:true`))
+	require.Equal(t, []string{"k03", "k02", "k01", "k00"},
+		keys(`key:"k" range_end:"k04" sort_target:VALUE keys_only:true`))
 	require.Len(t, keys(`key:"k" range_end:"k10" sort_target:VALUE`), firstChunkKeys)
 	require.Equal(t, keys(`key:"k" range_end:"l"`), keys(`key:"k" range_end:"l" sort_target:VALUE`))
 	require.Equal(t, keys(`key:"k" range_end:"l" limit:20`), keys(`key:"k" range_end:"l" limit:20 sort_target:VALUE`))
@@ -252,7 +286,8 @@ func TestRangeStreamPieces(t *testing.T) {
 	}
 	require.Less(t, len(pieces), 12, "messages do not stay as small as the first")
 	require.Equal(t, false, f.member.reads[len(f.member.reads)-1])
-	require.True(t, f.member.reads[len(f.member.reads)-len(pieces)], "the first read is linearizable, the others are at its revision")
+	require.True(t, f.member.reads[len(f.member.reads)-len(pieces)],
+		"the first read is linearizable, the others are at its revision")
 }
 
 func TestRangeStreamShrinks(t *testing.T) {
@@ -262,8 +297,8 @@ func TestRangeStreamShrinks(t *testing.T) {
 	require.EqualValues(t, 1, nextChunkKeys(1, 3000, 1000))
 }
 
-// TestRangeStreamIsOneRevision: writes between two pieces are not in the stream, and a compaction past its revision ends
-// it.
+// TestRangeStreamIsOneRevision: writes between two pieces are not in the stream, and a compaction
+// past its revision ends it.
 func TestRangeStreamIsOneRevision(t *testing.T) {
 	f := newFixture(t)
 	f.fill(40, 10)
@@ -299,12 +334,15 @@ func TestRangeStreamIsOneRevision(t *testing.T) {
 func TestRangeStreamRefuses(t *testing.T) {
 	f := newFixture(t)
 	for text, want := range map[string]error{
-		``:                           rpctypes.ErrGRPCEmptyKey,
-		`key:"a" sort_order:5`:       rpctypes.ErrGRPCInvalidSortOption,
-		`key:"a" sort_order:DESCEND`: status.Error(codes.Unimplemented, "RangeStream does not support custom sort orders"),
-		`key:"a" min_mod_revision:1`: status.Error(codes.Unimplemented, "RangeStream does not support revision filters"),
-		`key:"a" revision:99`:        rpctypes.ErrGRPCFutureRev,
-		`key:"a" sort_order:ASCEND sort_target:MOD`: status.Error(codes.Unimplemented, "RangeStream does not support custom sort orders"),
+		``:                     rpctypes.ErrGRPCEmptyKey,
+		`key:"a" sort_order:5`: rpctypes.ErrGRPCInvalidSortOption,
+		`key:"a" sort_order:DESCEND`: status.Error(codes.Unimplemented,
+			"RangeStream does not support custom sort orders"),
+		`key:"a" min_mod_revision:1`: status.Error(codes.Unimplemented,
+			"RangeStream does not support revision filters"),
+		`key:"a" revision:99`: rpctypes.ErrGRPCFutureRev,
+		`key:"a" sort_order:ASCEND sort_target:MOD`: status.Error(codes.Unimplemented,
+			"RangeStream does not support custom sort orders"),
 	} {
 		_, err := f.stream(parse(t, &pb.RangeRequest{}, text))
 		require.Equal(t, want.Error(), fmt.Sprint(err), text)
@@ -326,20 +364,28 @@ func TestCheckRequests(t *testing.T) {
 	require.NoError(t, checkRange(parse(t, &pb.RangeRequest{}, `key:"a" sort_order:DESCEND sort_target:VALUE`)))
 	require.ErrorIs(t, checkRange(parse(t, &pb.RangeRequest{}, `range_end:"a"`)), rpctypes.ErrGRPCEmptyKey)
 	require.ErrorIs(t, checkRange(parse(t, &pb.RangeRequest{}, `sort_order:9`)), rpctypes.ErrGRPCEmptyKey)
-	require.ErrorIs(t, checkRange(parse(t, &pb.RangeRequest{}, `key:"a" sort_order:3`)), rpctypes.ErrGRPCInvalidSortOption)
-	require.ErrorIs(t, checkRange(parse(t, &pb.RangeRequest{}, `key:"a" sort_target:-1`)), rpctypes.ErrGRPCInvalidSortOption)
+	require.ErrorIs(t, checkRange(parse(t, &pb.RangeRequest{}, `key:"a" sort_order:3`)),
+		rpctypes.ErrGRPCInvalidSortOption)
+	require.ErrorIs(t, checkRange(parse(t, &pb.RangeRequest{}, `key:"a" sort_target:-1`)),
+		rpctypes.ErrGRPCInvalidSortOption)
 	require.NoError(t, checkPut(parse(t, &pb.PutRequest{}, `key:"a" ignore_value:true ignore_lease:true`)))
 	require.ErrorIs(t, checkPut(parse(t, &pb.PutRequest{}, `ignore_value:true value:"x"`)), rpctypes.ErrGRPCEmptyKey)
-	require.ErrorIs(t, checkPut(parse(t, &pb.PutRequest{}, `key:"a" ignore_value:true value:"x" ignore_lease:true lease:1`)),
+	require.ErrorIs(t,
+		checkPut(parse(t, &pb.PutRequest{}, `key:"a" ignore_value:true value:"x" ignore_lease:true lease:1`)),
 		rpctypes.ErrGRPCValueProvided)
-	require.ErrorIs(t, checkPut(parse(t, &pb.PutRequest{}, `key:"a" value:"x" ignore_lease:true lease:1`)), rpctypes.ErrGRPCLeaseProvided)
+	require.ErrorIs(t, checkPut(parse(t, &pb.PutRequest{}, `key:"a" value:"x" ignore_lease:true lease:1`)),
+		rpctypes.ErrGRPCLeaseProvided)
 	require.NoError(t, checkDelete(parse(t, &pb.DeleteRangeRequest{}, `key:"a"`)))
 	require.ErrorIs(t, checkDelete(parse(t, &pb.DeleteRangeRequest{}, `range_end:"a"`)), rpctypes.ErrGRPCEmptyKey)
 }
 
 // expand converts the short form of a transaction to prototext; P, D and R stand for operations.
 func expand(text string) string {
-	for short, long := range map[string]string{"P(": "{request_put:{key:", "D(": "{request_delete_range:{key:", "R(": "{request_range:{key:"} {
+	for short, long := range map[string]string{
+		"P(": "{request_put:{key:",
+		"D(": "{request_delete_range:{key:",
+		"R(": "{request_range:{key:",
+	} {
 		text = strings.ReplaceAll(text, short, long)
 	}
 	return strings.ReplaceAll(strings.ReplaceAll(text, "T(", "{request_txn:{"), ")", "}}")
@@ -381,12 +427,13 @@ func TestCheckTxn(t *testing.T) {
 		`success:D("a") success:D("a") success:D("a" range_end:"c")`: nil,
 		`success:P("a") failure:D("a")`:                              nil,
 		`success:P("a") success:R("a")`:                              nil,
-		// As in etcd, a delete up to the end of the key space is not detected, nor is one whose end is before its key.
+		// As in etcd, a delete up to the end of the key space is not detected, nor is one whose end
+		// is before its key.
 		`success:D("a" range_end:"\0") success:P("b")`: nil,
 		`success:D("c" range_end:"a") success:P("b")`:  nil,
 
-		// Puts of nested transactions count for the outer one. The two branches of a nested transaction may put the same
-		// key.
+		// Puts of nested transactions count for the outer one. The two branches of a nested
+		// transaction may put the same key.
 		`success:P("a") success:T(success:P("a"))`:                rpctypes.ErrGRPCDuplicateKey,
 		`success:T(success:P("a") failure:P("a"))`:                nil,
 		`success:T(success:P("a") failure:P("a")) success:P("a")`: rpctypes.ErrGRPCDuplicateKey,

@@ -30,7 +30,8 @@ func (s leaseServer) grant(ctx context.Context, r *pb.LeaseGrantRequest) (any, e
 	return (&write{Services: s.Services, req: pb.InternalRaftRequest{LeaseGrant: r}}).handle(ctx)
 }
 
-// LeaseRevoke implements pb.LeaseServer. The permission for the keys of the lease is checked when the request is applied.
+// LeaseRevoke implements pb.LeaseServer. The permission for the keys of the lease is checked when
+// the request is applied.
 func (s leaseServer) LeaseRevoke(ctx context.Context, r *pb.LeaseRevokeRequest) (*pb.LeaseRevokeResponse, error) {
 	if err := s.authorizeSignedIn(ctx); err != nil {
 		return nil, toStatus(err)
@@ -39,7 +40,8 @@ func (s leaseServer) LeaseRevoke(ctx context.Context, r *pb.LeaseRevokeRequest) 
 	return &pb.LeaseRevokeResponse{Header: s.responseHeader(res.Revision)}, toStatus(err)
 }
 
-// leaseServiceDesc returns the description of etcd's Lease service. It replaces the handlers of two methods, whose responses encode themselves.
+// leaseServiceDesc returns the description of etcd's Lease service. It replaces the handlers of two
+// methods, whose responses encode themselves.
 func leaseServiceDesc() *grpc.ServiceDesc {
 	desc := pb.Lease_ServiceDesc
 	desc.Methods = slices.Clone(desc.Methods)
@@ -54,7 +56,8 @@ func leaseServiceDesc() *grpc.ServiceDesc {
 	return &desc
 }
 
-// timeToLive is the handler of LeaseTimeToLive. If the lease does not exist, the response has the TTL -1.
+// timeToLive is the handler of LeaseTimeToLive. If the lease does not exist, the response has the
+// TTL -1.
 func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveRequest) (any, error) {
 	if err := s.authorizeSignedIn(ctx); err != nil {
 		return nil, err
@@ -73,7 +76,8 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 	}
 	if !r.GetKeys() {
 		t.Keys = nil
-	} else if err := s.authorizeKeys(ctx, t.Keys); err != nil { // t.Keys and not the keys that the lease has now, because these may be others
+	} else if err := s.authorizeKeys(ctx, t.Keys); err != nil {
+		// t.Keys and not the keys that the lease has now, because these may be others
 		return nil, err
 	}
 	rev, err := s.currentRevision(ctx)
@@ -93,7 +97,8 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 		res.Keys = append(res.Keys, []byte(k))
 	}
 	answer := &encodedResponse{revision: rev, size: proto.Size(res), appendTo: func(b []byte) []byte {
-		b, _ = proto.MarshalOptions{}.MarshalAppend(b, res) // it fails only for invalid strings, and the message has no strings
+		// it fails only for invalid strings, and the message has no strings
+		b, _ = proto.MarshalOptions{}.MarshalAppend(b, res)
 		return b
 	}}
 	if err := reserved.resizeToMessage(answer.size); err != nil {
@@ -117,7 +122,8 @@ func (s leaseServer) authorizeKeys(ctx context.Context, keys []string) error {
 	return nil
 }
 
-// LeaseLeases implements pb.LeaseServer. The caller must be allowed to read all keys that are attached to leases.
+// LeaseLeases implements pb.LeaseServer. The caller must be allowed to read all keys that are
+// attached to leases.
 func (s leaseServer) LeaseLeases(ctx context.Context, _ *pb.LeaseLeasesRequest) (*pb.LeaseLeasesResponse, error) {
 	ids := s.leases.IDs()
 	if err := s.authorizeLeases(ctx, auth.Read, ids...); err != nil {
@@ -134,11 +140,12 @@ func (s leaseServer) LeaseLeases(ctx context.Context, _ *pb.LeaseLeasesRequest) 
 	return res, nil
 }
 
-// admitLease checks the limits on leases before a lease is granted. It returns an error if a limit is reached. Otherwise it counts the lease for the
-// client.
+// admitLease checks the limits on leases before a lease is granted. It returns an error if a limit
+// is reached. Otherwise it counts the lease for the client.
 //
-// The caller must call undo if the lease is certainly not granted. If the outcome is unknown, the caller does nothing, because LeaseOwners later
-// forgets leases that do not exist. undo is nil if leases are not limited.
+// The caller must call undo if the lease is certainly not granted. If the outcome is unknown, the
+// caller does nothing, because LeaseOwners later forgets leases that do not exist. undo is nil if
+// leases are not limited.
 func (s *Services) admitLease(ctx context.Context, id int64) (undo func(), err error) {
 	limits, clients, owners := &s.options.Live.Load().ClientLimits, s.options.Clients, s.options.LeaseOwners
 	if owners == nil || limits[limit.Leases] == 0 && limits[limit.ClientLeases] == 0 {
@@ -157,7 +164,8 @@ func (s *Services) admitLease(ctx context.Context, id int64) (undo func(), err e
 	return undo, nil
 }
 
-// LeaseOwners records for which client this member has granted which leases. It is needed only while the number of leases is limited.
+// LeaseOwners records for which client this member has granted which leases. It is needed only
+// while the number of leases is limited.
 type LeaseOwners struct {
 	state          *state.State
 	requestTimeout time.Duration // the longest time for a request
@@ -169,7 +177,8 @@ type LeaseOwners struct {
 	}
 }
 
-// NewLeaseOwners returns a LeaseOwners without leases. requestTimeout is the longest time for a request.
+// NewLeaseOwners returns a LeaseOwners without leases. requestTimeout is the longest time for a
+// request.
 func NewLeaseOwners(s *state.State, requestTimeout time.Duration) *LeaseOwners {
 	o := &LeaseOwners{state: s, requestTimeout: requestTimeout}
 	o.mu.of, o.mu.held = map[int64]string{}, map[string]map[int64]time.Time{}
@@ -179,8 +188,9 @@ func NewLeaseOwners(s *state.State, requestTimeout time.Duration) *LeaseOwners {
 // LeaseCount returns the number of all leases in the cluster.
 func (o *LeaseOwners) LeaseCount() int { return o.state.Leases().Len() }
 
-// SetOwner records a client as the owner of a lease that is about to be granted. ok is false if the client already has maxLeases leases; 0 means no
-// limit. The caller must call undo if the lease is not granted after all. A lease that already has an owner keeps it.
+// SetOwner records a client as the owner of a lease that is about to be granted. ok is false if the
+// client already has maxLeases leases; 0 means no limit. The caller must call undo if the lease is
+// not granted after all. A lease that already has an owner keeps it.
 func (o *LeaseOwners) SetOwner(id int64, client string, maxLeases int) (undo func(), ok bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -204,8 +214,9 @@ func (o *LeaseOwners) SetOwner(id int64, client string, maxLeases int) (undo fun
 	}, true
 }
 
-// removeStale removes the leases of a client that do not exist, if their grants began before the given time. Such a grant was never applied, or the
-// lease has vanished because a snapshot has replaced the state of this member. mu must be held.
+// removeStale removes the leases of a client that do not exist, if their grants began before the
+// given time. Such a grant was never applied, or the lease has vanished because a snapshot has
+// replaced the state of this member. mu must be held.
 func (o *LeaseOwners) removeStale(client string, before time.Time) {
 	for id, since := range o.mu.held[client] {
 		if since.Before(before) && !o.state.Leases().Exists(id) {
@@ -214,7 +225,8 @@ func (o *LeaseOwners) removeStale(client string, before time.Time) {
 	}
 }
 
-// RemoveRevoked removes the leases that were revoked, according to the changes of leases in a turn. The applier calls it after each turn.
+// RemoveRevoked removes the leases that were revoked, according to the changes of leases in a turn.
+// The applier calls it after each turn.
 func (o *LeaseOwners) RemoveRevoked(changes []lease.Change) {
 	o.mu.Lock()
 	defer o.mu.Unlock()

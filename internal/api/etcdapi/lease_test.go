@@ -125,7 +125,8 @@ func TestLeaseKeepAlive(t *testing.T) {
 	require.ErrorContains(t, err, "canceled")
 }
 
-// TestLeaseOwners: a client at its limit may have another lease after its lease has ended, for any cause.
+// TestLeaseOwners: a client at its limit may have another lease after its lease has ended, for any
+// cause.
 func TestLeaseOwners(t *testing.T) {
 	eng, err := memory.Open(t.TempDir(), memory.Options{})
 	require.NoError(t, err)
@@ -207,8 +208,11 @@ func (c *keepAliveClient) requireAnswers(t *testing.T, want ...int64) {
 	require.Equal(t, want, got)
 }
 
-// withKeepAlives runs a test in a bubble with a stream of keep-alives, the renewals that it leads to, and the text of the audit log.
-func withKeepAlives(t *testing.T, perSecond int, test func(t *testing.T, c *keepAliveClient, calls chan renewals, lines func() string)) {
+// withKeepAlives runs a test in a bubble with a stream of keep-alives, the renewals that it leads
+// to, and the text of the audit log.
+func withKeepAlives(
+	t *testing.T, perSecond int, test func(t *testing.T, c *keepAliveClient, calls chan renewals, lines func() string),
+) {
 	f := newFixture(t)
 	synctest.Test(t, func(t *testing.T) {
 		rules, err := audit.ParseRules("all", nil)
@@ -220,13 +224,23 @@ func withKeepAlives(t *testing.T, perSecond int, test func(t *testing.T, c *keep
 		s := &Services{
 			member: f.member, leases: &clock{state: f.member.state, renewals: calls}, metrics: newMetrics(),
 			options: Options{Live: live.New(settings), Clients: &limit.Clients{}},
-			audit:   audit.New(audit.Config{Rules: func() *audit.Rules { return rules }, Out: &out, Logger: zap.NewNop()}),
+			audit: audit.New(audit.Config{
+				Rules:  func() *audit.Rules { return rules },
+				Out:    &out,
+				Logger: zap.NewNop(),
+			}),
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		c := &keepAliveClient{ctx: ctx, requests: make(chan int64), answers: make(chan *grantResponse, 100), ended: make(chan error, 1)}
+		c := &keepAliveClient{
+			ctx:      ctx,
+			requests: make(chan int64),
+			answers:  make(chan *grantResponse, 100),
+			ended:    make(chan error, 1),
+		}
 		go func() {
-			c.ended <- leaseServer{Services: s}.LeaseKeepAlive(&grpc.GenericServerStream[pb.LeaseKeepAliveRequest, pb.LeaseKeepAliveResponse]{ServerStream: c})
+			c.ended <- leaseServer{Services: s}.LeaseKeepAlive(
+				&grpc.GenericServerStream[pb.LeaseKeepAliveRequest, pb.LeaseKeepAliveResponse]{ServerStream: c})
 		}()
 		test(t, c, calls, func() string {
 			require.NoError(t, s.audit.Close(t.Context()))
@@ -235,8 +249,9 @@ func withKeepAlives(t *testing.T, perSecond int, test func(t *testing.T, c *keep
 	})
 }
 
-// TestKeepAlivesTogether: keep-alives that arrive during a renewal are renewed together, each lease once. Each gets an answer and an audit
-// line, and a lease that must wait does not hold up the others.
+// TestKeepAlivesTogether: keep-alives that arrive during a renewal are renewed together, each lease
+// once. Each gets an answer and an audit line, and a lease that must wait does not hold up the
+// others.
 func TestKeepAlivesTogether(t *testing.T) {
 	withKeepAlives(t, 0, func(t *testing.T, c *keepAliveClient, calls chan renewals, lines func() string) {
 		begun := time.Now()
@@ -263,7 +278,8 @@ func TestKeepAlivesTogether(t *testing.T) {
 	})
 }
 
-// TestKeepAlivesFail: the stream ends with the error of a renewal, and each keep-alive that was begun has an audit line.
+// TestKeepAlivesFail: the stream ends with the error of a renewal, and each keep-alive that was
+// begun has an audit line.
 func TestKeepAlivesFail(t *testing.T) {
 	withKeepAlives(t, 0, func(t *testing.T, c *keepAliveClient, calls chan renewals, lines func() string) {
 		c.send(1)
@@ -273,7 +289,8 @@ func TestKeepAlivesFail(t *testing.T) {
 	})
 }
 
-// TestKeepAlivesAfterTheLast: a client that has ended its side gets the answers that are still missing.
+// TestKeepAlivesAfterTheLast: a client that has ended its side gets the answers that are still
+// missing.
 func TestKeepAlivesAfterTheLast(t *testing.T) {
 	withKeepAlives(t, 0, func(t *testing.T, c *keepAliveClient, calls chan renewals, lines func() string) {
 		c.send(1)
@@ -287,7 +304,8 @@ func TestKeepAlivesAfterTheLast(t *testing.T) {
 	})
 }
 
-// TestKeepAlivesAreLimited: while the client's requests are limited, its keep-alives wait for their rate.
+// TestKeepAlivesAreLimited: while the client's requests are limited, its keep-alives wait for their
+// rate.
 func TestKeepAlivesAreLimited(t *testing.T) {
 	withKeepAlives(t, 1, func(t *testing.T, c *keepAliveClient, calls chan renewals, lines func() string) {
 		for range 2 {

@@ -57,8 +57,8 @@ func alarmMember(a alarm.Alarm) *pb.AlarmMember {
 	return &pb.AlarmMember{MemberID: a.Member, Alarm: pb.AlarmType(a.Type)}
 }
 
-// Alarm implements pb.MaintenanceServer. All its requests go through the log. So the response to a request that only reads the alarms includes all
-// that were raised before.
+// Alarm implements pb.MaintenanceServer. All its requests go through the log. So the response to a
+// request that only reads the alarms includes all that were raised before.
 func (s maintenanceServer) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmResponse, error) {
 	authorize := s.authorizeAdmin
 	if r.GetAction() == pb.AlarmRequest_GET {
@@ -81,7 +81,8 @@ func (s maintenanceServer) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.A
 	return out, nil
 }
 
-// HashKV implements pb.MaintenanceServer. It returns the checksum of this member's keys at a revision, by which a client can compare the members.
+// HashKV implements pb.MaintenanceServer. It returns the checksum of this member's keys at a
+// revision, by which a client can compare the members.
 func (s maintenanceServer) HashKV(ctx context.Context, r *pb.HashKVRequest) (*pb.HashKVResponse, error) {
 	if err := s.authorizeAdmin(ctx); err != nil {
 		return nil, toStatus(err)
@@ -96,15 +97,19 @@ func (s maintenanceServer) HashKV(ctx context.Context, r *pb.HashKVRequest) (*pb
 		return nil, toStatus(err)
 	}
 	return &pb.HashKVResponse{
-		Header: s.responseHeader(v.KV.CurrentRevision()), Hash: h.Sum, CompactRevision: h.Compacted, HashRevision: h.Revision,
+		Header:          s.responseHeader(v.KV.CurrentRevision()),
+		Hash:            h.Sum,
+		CompactRevision: h.Compacted,
+		HashRevision:    h.Revision,
 	}, nil
 }
 
 // defaultSnapshotChunk is the default of Options.SnapshotChunk.
 const defaultSnapshotChunk = 32 << 10
 
-// Snapshot implements pb.MaintenanceServer. It sends all data as a database file, and then the SHA-256 of the file, by which the client detects an
-// incomplete copy. As in etcd, the messages have no header.
+// Snapshot implements pb.MaintenanceServer. It sends all data as a database file, and then the
+// SHA-256 of the file, by which the client detects an incomplete copy. As in etcd, the messages
+// have no header.
 func (s maintenanceServer) Snapshot(_ *pb.SnapshotRequest, stream pb.Maintenance_SnapshotServer) (err error) {
 	who, users, err := s.freshCaller(stream.Context())
 	if err == nil {
@@ -136,7 +141,8 @@ func (s maintenanceServer) Snapshot(_ *pb.SnapshotRequest, stream pb.Maintenance
 		}
 		left -= int64(len(blob))
 		_, _ = sum.Write(blob)
-		if err := stream.Send(&pb.SnapshotResponse{RemainingBytes: uint64(left), Blob: blob, Version: snapshot.Version}); err != nil {
+		if err := stream.Send(&pb.SnapshotResponse{RemainingBytes: uint64(left), Blob: blob,
+			Version: snapshot.Version}); err != nil {
 			return toStatus(err)
 		}
 	}
@@ -172,8 +178,8 @@ func (s maintenanceServer) MoveLeader(ctx context.Context, r *pb.MoveLeaderReque
 	return &pb.MoveLeaderResponse{}, toStatus(s.operator.MoveLeader(ctx, m.ID))
 }
 
-// Defragment implements pb.MaintenanceServer. It only starts to compact the engine, because the client would time out before a large database is
-// compacted.
+// Defragment implements pb.MaintenanceServer. It only starts to compact the engine, because the
+// client would time out before a large database is compacted.
 func (s maintenanceServer) Defragment(ctx context.Context, _ *pb.DefragmentRequest) (*pb.DefragmentResponse, error) {
 	if err := s.authorizeAdmin(ctx); err != nil {
 		return nil, toStatus(err)
@@ -182,8 +188,9 @@ func (s maintenanceServer) Defragment(ctx context.Context, _ *pb.DefragmentReque
 	return &pb.DefragmentResponse{}, nil
 }
 
-// Downgrade implements pb.MaintenanceServer. It only checks and records the request of the client. The leader then lowers the cluster version, or
-// raises it again after a canceled downgrade. The response has the cluster version before the request.
+// Downgrade implements pb.MaintenanceServer. It only checks and records the request of the client.
+// The leader then lowers the cluster version, or raises it again after a canceled downgrade. The
+// response has the cluster version before the request.
 func (s maintenanceServer) Downgrade(ctx context.Context, r *pb.DowngradeRequest) (*pb.DowngradeResponse, error) {
 	if err := s.authorizeAdmin(ctx); err != nil {
 		return nil, toStatus(err)
@@ -219,8 +226,9 @@ func (s maintenanceServer) Downgrade(ctx context.Context, r *pb.DowngradeRequest
 	return &pb.DowngradeResponse{Header: s.responseHeader(rev), Version: version.Cluster(before)}, nil
 }
 
-// downgradeTarget returns the cluster version in text, for example "3.6.0" for "3.6". It returns an error if the cluster cannot be downgraded to this
-// version. before is the cluster version, "" if it is not decided yet.
+// downgradeTarget returns the cluster version in text, for example "3.6.0" for "3.6". It returns an
+// error if the cluster cannot be downgraded to this version. before is the cluster version, "" if
+// it is not decided yet.
 func (s maintenanceServer) downgradeTarget(ctx context.Context, before, text string) (string, error) {
 	target, err := membership.ParseClusterVersion(text)
 	if err != nil {
@@ -255,12 +263,14 @@ func (s maintenanceServer) setDowngrade(ctx context.Context, r *membershippb.Dow
 	return err
 }
 
-// SealAction is an action of a DowngradeRequest that only Dolmen has. It seals the cluster: from then on no member can run etcd, and the members may
-// send each other messages that etcd cannot read. This cannot be undone. The request fails with FailedPrecondition while a member runs etcd or does
-// not answer.
+// SealAction is an action of a DowngradeRequest that only Dolmen has. It seals the cluster: from
+// then on no member can run etcd, and the members may send each other messages that etcd cannot
+// read. This cannot be undone. The request fails with FailedPrecondition while a member runs etcd
+// or does not answer.
 const SealAction pb.DowngradeRequest_DowngradeAction = 100
 
-// sealCluster seals the cluster, unless it is sealed already. It returns an error if a member runs etcd or does not answer.
+// sealCluster seals the cluster, unless it is sealed already. It returns an error if a member runs
+// etcd or does not answer.
 func (s maintenanceServer) sealCluster(ctx context.Context) error {
 	members, err := s.members(ctx, true)
 	if err != nil || members.Sealed() {

@@ -32,8 +32,14 @@ func TestStatusAndAlarms(t *testing.T) {
 	}
 	m := pb.NewMaintenanceClient(f.conn)
 	want := &pb.StatusResponse{
-		Header: f.header(2), Version: "3.7.3", StorageVersion: "3.7.0", DbSize: 1000, DbSizeInUse: 900, DbSizeQuota: 5000, Leader: 22,
-		RaftIndex: 8, RaftAppliedIndex: 7, RaftTerm: 33, IsLearner: true,
+		Header:         f.header(2),
+		Version:        "3.7.3",
+		StorageVersion: "3.7.0",
+		DbSize:         1000,
+		DbSizeInUse:    900,
+		DbSizeQuota:    5000,
+		Leader:         22,
+		RaftIndex:      8, RaftAppliedIndex: 7, RaftTerm: 33, IsLearner: true,
 		DowngradeInfo: &pb.DowngradeInfo{Enabled: true, TargetVersion: "3.6.0"},
 	}
 	got, err := m.Status(f.ctx, &pb.StatusRequest{})
@@ -189,7 +195,8 @@ func TestMoveLeaderAndDefragment(t *testing.T) {
 	require.NoError(t, move(22))
 	require.Equal(t, uint64(22), f.operator.moved)
 	f.operator.fail = request.ErrTransferTimeout
-	require.ErrorContains(t, move(22), "code = Unknown desc = etcdserver: request timed out, leader transfer took too long")
+	require.ErrorContains(t, move(22),
+		"code = Unknown desc = etcdserver: request timed out, leader transfer took too long")
 
 	res, err := m.Defragment(f.ctx, &pb.DefragmentRequest{})
 	require.NoError(t, err)
@@ -205,7 +212,8 @@ func TestDowngrade(t *testing.T) {
 	}
 	_, err := ask(pb.DowngradeRequest_VALIDATE, "3.6")
 	requireStatus(t, rpctypes.ErrGRPCClusterVersionUnavailable, err)
-	_, err = f.member.Propose(f.ctx, &pb.InternalRaftRequest{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: "3.7.0"}})
+	_, err = f.member.Propose(f.ctx,
+		&pb.InternalRaftRequest{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: "3.7.0"}})
 	require.NoError(t, err)
 	for _, tc := range []struct {
 		version string
@@ -215,7 +223,9 @@ func TestDowngrade(t *testing.T) {
 		{"3.7", rpctypes.ErrGRPCInvalidDowngradeTargetVersion}, {"3.5", rpctypes.ErrGRPCInvalidDowngradeTargetVersion},
 		{"2.6.0", rpctypes.ErrGRPCInvalidDowngradeTargetVersion},
 	} {
-		for _, action := range []pb.DowngradeRequest_DowngradeAction{pb.DowngradeRequest_VALIDATE, pb.DowngradeRequest_ENABLE} {
+		for _, action := range []pb.DowngradeRequest_DowngradeAction{
+			pb.DowngradeRequest_VALIDATE, pb.DowngradeRequest_ENABLE,
+		} {
 			_, err := ask(action, tc.version)
 			requireStatus(t, tc.want, err)
 		}
@@ -243,7 +253,8 @@ func TestDowngrade(t *testing.T) {
 	require.False(t, v.Members.Downgrade().Enabled)
 }
 
-// TestSeal: a cluster with an etcd member cannot be sealed, and a sealed cluster does not promote etcd members.
+// TestSeal: a cluster with an etcd member cannot be sealed, and a sealed cluster does not promote
+// etcd members.
 func TestSeal(t *testing.T) {
 	f := newFixture(t)
 	f.bootstrap("self")
@@ -274,7 +285,8 @@ func TestSeal(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// TestHashKVOfCompaction: HashKV returns the stored checksum of a compaction, even if its revision is out of range.
+// TestHashKVOfCompaction: HashKV returns the stored checksum of a compaction, even if its revision
+// is out of range.
 func TestHashKVOfCompaction(t *testing.T) {
 	f := newFixture(t)
 	f.member.state.AddCompactionHash(mvcc.Hash{Sum: 55, Compacted: -1, Revision: 9})

@@ -66,8 +66,8 @@ func (s *Services) hashPassword(ctx context.Context, password string) (string, e
 	return base64.StdEncoding.EncodeToString(text), nil
 }
 
-// checkHashedPassword returns an error if empty passwords are refused, and a client has sent no hash
-// or that of the empty password. hashed is in base64.
+// checkHashedPassword returns an error if empty passwords are refused, and a client has sent no
+// hash or that of the empty password. hashed is in base64.
 func (s *Services) checkHashedPassword(ctx context.Context, name, hashed string) error {
 	if !s.options.StrictSecurity {
 		return nil

@@ -40,7 +40,9 @@ func TestEmptyPasswords(t *testing.T) {
 		_, err := s.auth.Authenticate(s.ctx, &pb.AuthenticateRequest{Name: "old", Password: password})
 		requireText(t, rpctypes.ErrGRPCAuthFailed, err)
 	}
-	for _, err := range []error{add("new", ""), add("new", "\x00"), change("", ""), change("\x00", ""), change("", hash(""))} {
+	for _, err := range []error{
+		add("new", ""), add("new", "\x00"), change("", ""), change("\x00", ""), change("", hash("")),
+	} {
 		requireText(t, errEmptyPassword, err)
 	}
 

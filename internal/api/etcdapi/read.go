@@ -23,14 +23,15 @@ import (
 )
 
 const (
-	// maxNonBlockingKeys limits the keys of a read that is answered on the goroutine that reads its connection. A read of more keys would delay the
-	// other requests of the connection.
+	// maxNonBlockingKeys limits the keys of a read that is answered on the goroutine that reads its
+	// connection. A read of more keys would delay the other requests of the connection.
 	maxNonBlockingKeys = 16
 	// maxNonBlockingBytes limits the response to such a read, in bytes.
 	maxNonBlockingBytes = 32 << 10
 )
 
-// rangeView checks the request of a Range, and returns the view from which readRange can answer it. The caller must release the view.
+// rangeView checks the request of a Range, and returns the view from which readRange can answer it.
+// The caller must release the view.
 func (s *Services) rangeView(ctx context.Context, r *pb.RangeRequest) (*state.View, error) {
 	if err := checkRange(r); err != nil {
 		return nil, err
@@ -38,8 +39,9 @@ func (s *Services) rangeView(ctx context.Context, r *pb.RangeRequest) (*state.Vi
 	return s.readView(ctx, !r.GetSerializable())
 }
 
-// readRange checks the permission of the caller, and returns the response to a Range, with the data of a view. If the request of ctx must not block,
-// the error is request.ErrWouldBlock for a long response or a value that is not in memory.
+// readRange checks the permission of the caller, and returns the response to a Range, with the data
+// of a view. If the request of ctx must not block, the error is request.ErrWouldBlock for a long
+// response or a value that is not in memory.
 func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.View) (*rangeResponse, error) {
 	who, err := s.authorizeRead(ctx, v.Auth, r.GetKey(), r.GetRangeEnd())
 	if err == nil {
@@ -88,11 +90,13 @@ func (s kvServer) rangeKeys(ctx context.Context, r *pb.RangeRequest) (any, error
 	return answer, nil
 }
 
-// tryRange answers a Range on the goroutine that reads its connection, which must not block. If the read has to wait for the leader or the applier,
-// another goroutine answers it later, see waitingRange. If tryRange returns false, the gRPC handler rangeKeys answers the Range.
+// tryRange answers a Range on the goroutine that reads its connection, which must not block. If the
+// read has to wait for the leader or the applier, another goroutine answers it later, see
+// waitingRange. If tryRange returns false, the gRPC handler rangeKeys answers the Range.
 func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 	var r pb.RangeRequest
-	if !state.DecodeRange(c.Message(), &r) || !isSmallRange(&r) || s.audit.Selects(audit.All, r.GetKey(), r.GetRangeEnd()) {
+	if !state.DecodeRange(c.Message(), &r) || !isSmallRange(&r) ||
+		s.audit.Selects(audit.All, r.GetKey(), r.GetRangeEnd()) {
 		return false
 	}
 	if s.mustForward(c.Call, r.GetSerializable()) {
@@ -100,8 +104,8 @@ func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 	}
 	v, err := s.rangeView(c.Call, &r)
 	if errors.Is(err, request.ErrWouldBlock) {
-		// With auth on, the handler does this: verifying a token can take longer than the read, and a single goroutine
-		// answers all waiting reads.
+		// With auth on, the handler does this: verifying a token can take longer than the read, and
+		// a single goroutine answers all waiting reads.
 		return !s.member.Users().Enabled() && s.member.TryRead(&waitingRange{Services: s, call: c})
 	}
 	if err != nil {
@@ -112,14 +116,16 @@ func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 	return s.respondRange(c, answer, err, answer)
 }
 
-// isSmallRange reports whether a Range certainly returns few keys and is fast. A read at an older revision is not, because it may have to skip many
-// versions of a key.
+// isSmallRange reports whether a Range certainly returns few keys and is fast. A read at an older
+// revision is not, because it may have to skip many versions of a key.
 func isSmallRange(r *pb.RangeRequest) bool {
-	return r.GetRevision() == 0 && (len(r.GetRangeEnd()) == 0 || r.GetCountOnly() || r.GetLimit() > 0 && r.GetLimit() <= maxNonBlockingKeys)
+	return r.GetRevision() == 0 &&
+		(len(r.GetRangeEnd()) == 0 || r.GetCountOnly() || r.GetLimit() > 0 && r.GetLimit() <= maxNonBlockingKeys)
 }
 
-// respondRange sends the response or the error of a Range. It returns false if err is request.ErrWouldBlock: then the gRPC handler must answer the
-// call. about describes the call for the log of slow requests.
+// respondRange sends the response or the error of a Range. It returns false if err is
+// request.ErrWouldBlock: then the gRPC handler must answer the call. about describes the call for
+// the log of slow requests.
 func (s *Services) respondRange(c rpc.NonBlockingCall, answer *rangeResponse, err error, about rpc.CallDescriber) bool {
 	switch {
 	case errors.Is(err, request.ErrWouldBlock):
@@ -147,7 +153,8 @@ func (a *rangeResponse) Describe(c rpc.NonBlockingCall) (req, resp any) {
 	return full, a
 }
 
-// waitingRange is a Range that waits, without occupying a goroutine, until it may be answered from the newest view.
+// waitingRange is a Range that waits, without occupying a goroutine, until it may be answered from
+// the newest view.
 type waitingRange struct {
 	*Services
 	call     rpc.NonBlockingCall
@@ -161,8 +168,8 @@ func (l *waitingRange) Deadline() time.Time {
 	return at
 }
 
-// Done implements request.WaitingRead. It is called when the read need not wait any more, and answers it. If that would block, the gRPC handler
-// answers it.
+// Done implements request.WaitingRead. It is called when the read need not wait any more, and
+// answers it. If that would block, the gRPC handler answers it.
 func (l *waitingRange) Done(err error, in *request.ResponseBatch) {
 	c := l.call.WithBatch(in)
 	defer c.RecoverPanic()
@@ -195,7 +202,8 @@ func (l *waitingRange) Stages(begun time.Time) request.Stages {
 // Describe implements rpc.CallDescriber.
 func (l *waitingRange) Describe(c rpc.NonBlockingCall) (req, resp any) { return l.response.Describe(c) }
 
-// txn is the handler of Txn. A transaction that only reads does not go through the log, and is answered from a view.
+// txn is the handler of Txn. A transaction that only reads does not go through the log, and is
+// answered from a view.
 func (s kvServer) txn(ctx context.Context, r *pb.TxnRequest) (any, error) {
 	if !IsReadOnly(r) {
 		return (&write{Services: s.Services, req: pb.InternalRaftRequest{Txn: r}}).handle(ctx)
@@ -246,17 +254,18 @@ func (s kvServer) readTxn(ctx context.Context, r *pb.TxnRequest, v *state.View) 
 }
 
 const (
-	// firstChunkKeys limits the keys in the first message of a stream. The limit for later messages depends on the size of the previous one.
+	// firstChunkKeys limits the keys in the first message of a stream. The limit for later messages
+	// depends on the size of the previous one.
 	firstChunkKeys = 10
 	// maxChunkKeys limits the keys in any message.
 	maxChunkKeys = 1 << 20
-	// chunksInFlight is how many messages of a stream can be in memory at a time: the transport may still have the previous one while the next one is
-	// built.
+	// chunksInFlight is how many messages of a stream can be in memory at a time: the transport may
+	// still have the previous one while the next one is built.
 	chunksInFlight = 2
 )
 
-// rangeStream is the handler of RangeStream, which sends a range in several messages. It supports only ranges in the
-// order of their keys, without revision filters.
+// rangeStream is the handler of RangeStream, which sends a range in several messages. It supports
+// only ranges in the order of their keys, without revision filters.
 func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) error {
 	if err := checkRange(r); err != nil {
 		return err
@@ -275,20 +284,22 @@ func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) erro
 	}
 	c.o.Limit, c.o.MaxBytes = min(firstChunkKeys, c.total), int64(s.options.Live.Load().MaxRequestBytes)
 	c.permit = s.permitStream(stream.Context(), o.Key, o.End)
-	// After success there is nothing to release, because sendChunks has given the reservation to the last message.
+	// After success there is nothing to release, because sendChunks has given the reservation to
+	// the last message.
 	defer func() { c.reserved.reservation.Release() }()
 	return toStatus(c.sendChunks(!r.GetSerializable()))
 }
 
-// chunkedRange is a range that is sent in several messages, the chunks. All chunks have the data of the revision at which the first one was read.
-// Only the last chunk has a header.
+// chunkedRange is a range that is sent in several messages, the chunks. All chunks have the data of
+// the revision at which the first one was read. Only the last chunk has a header.
 //
-// If a single chunk has the whole range, it is sorted as the client asks. Otherwise the keys are in ascending order. etcd sorts each chunk
-// separately, and so skips some keys and repeats others.
+// If a single chunk has the whole range, it is sorted as the client asks. Otherwise the keys are in
+// ascending order. etcd sorts each chunk separately, and so skips some keys and repeats others.
 //
-// No view is held between two chunks, so a compaction can end the stream with ErrCompacted. The stream has a reservation for the chunks in flight.
-// Chunks grow up to the size of the largest request while the budget has room, and otherwise keep their size. So a stream that has begun is never
-// refused, and it exceeds the budget by at most request.MinStreamChunk or one key-value.
+// No view is held between two chunks, so a compaction can end the stream with ErrCompacted. The
+// stream has a reservation for the chunks in flight. Chunks grow up to the size of the largest
+// request while the budget has room, and otherwise keep their size. So a stream that has begun is
+// never refused, and it exceeds the budget by at most request.MinStreamChunk or one key-value.
 type chunkedRange struct {
 	kvServer
 	stream   grpc.ServerStream
@@ -300,8 +311,8 @@ type chunkedRange struct {
 	revision    int64             // the revision of all chunks, 0 before the first one is read
 }
 
-// sendChunks reads and sends one chunk after the other. linearizable applies to the first read. The others read older data, at the revision of the
-// first one.
+// sendChunks reads and sends one chunk after the other. linearizable applies to the first read. The
+// others read older data, at the revision of the first one.
 func (c *chunkedRange) sendChunks(linearizable bool) error {
 	for {
 		res, err := c.readChunk(linearizable && c.revision == 0)
@@ -314,7 +325,8 @@ func (c *chunkedRange) sendChunks(linearizable bool) error {
 			if err := c.reserved.resizeToMessage(last.size); err != nil {
 				return err
 			}
-			// The last message takes over the reservation, which is released when the message is sent.
+			// The last message takes over the reservation, which is released when the message is
+			// sent.
 			last.reservationHolder, c.reserved.reservation = c.reserved.reservationHolder, nil
 			return rpc.SendReserved(c.stream, last.reservation, last)
 		}
@@ -332,16 +344,19 @@ func (c *chunkedRange) sendChunks(linearizable bool) error {
 	}
 }
 
-// growChunks sets the maximum size of the next chunk. It is up to four times the size of the last chunk, as far as the budget has room.
+// growChunks sets the maximum size of the next chunk. It is up to four times the size of the last
+// chunk, as far as the budget has room.
 func (c *chunkedRange) growChunks(size int64) {
-	want := chunksInFlight * min(int64(c.options.Live.Load().MaxRequestBytes), max(4*size, request.MinStreamChunk/chunksInFlight))
+	want := chunksInFlight * min(int64(c.options.Live.Load().MaxRequestBytes),
+		max(4*size, request.MinStreamChunk/chunksInFlight))
 	var granted int64
 	c.reserved.reservation, granted = c.reserved.budget.GrowChunk(c.reserved.reservation, want)
 	c.o.MaxBytes = granted / chunksInFlight
 }
 
-// readChunk reads the next chunk. The first chunk is read in the order that the client asks for. If it does not have the whole range, it is read
-// again in the order of keys, which all later chunks have too.
+// readChunk reads the next chunk. The first chunk is read in the order that the client asks for. If
+// it does not have the whole range, it is read again in the order of keys, which all later chunks
+// have too.
 func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err error) {
 	v, err := c.readView(c.stream.Context(), linearizable)
 	if err != nil {
@@ -370,8 +385,9 @@ func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err e
 	return res, err
 }
 
-// permitStream returns a function that must be called before each chunk of a stream is read. Its first call identifies the caller and checks the
-// permission for the range. Later calls return an error if users or roles have changed since.
+// permitStream returns a function that must be called before each chunk of a stream is read. Its
+// first call identifies the caller and checks the permission for the range. Later calls return an
+// error if users or roles have changed since.
 func (s kvServer) permitStream(ctx context.Context, key, end []byte) func(*auth.View) error {
 	var who auth.Identity
 	first := true
@@ -394,7 +410,8 @@ func chunkMessage(res *mvcc.RangeResult) *encodedResponse {
 	}}
 }
 
-// lastMessage returns the message for the last chunk. It also has the header and the number of all keys in the range.
+// lastMessage returns the message for the last chunk. It also has the header and the number of all
+// keys in the range.
 func (c *chunkedRange) lastMessage(res *mvcc.RangeResult) *encodedResponse {
 	// res.Count does not include the keys of earlier chunks, so they are added.
 	all := *res
@@ -407,8 +424,8 @@ func (c *chunkedRange) lastMessage(res *mvcc.RangeResult) *encodedResponse {
 	}}
 }
 
-// nextChunkKeys returns the maximum number of keys for the next chunk. limit is the maximum for the last chunk, which had size bytes. The chunks
-// approach a size of target bytes.
+// nextChunkKeys returns the maximum number of keys for the next chunk. limit is the maximum for the
+// last chunk, which had size bytes. The chunks approach a size of target bytes.
 func nextChunkKeys(limit, size, target int64) int64 {
 	switch {
 	case size < target/2:

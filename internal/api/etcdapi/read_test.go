@@ -57,8 +57,10 @@ func (f *fixture) newServer(grpcGo bool) (*rpc.Server, *member, *prometheus.Regi
 	registry := prometheus.NewRegistry()
 	unary, stream := f.services.Interceptors()
 	server, err := rpc.New(rpc.Config{
-		Live: live.New(live.Settings{MaxRequestBytes: 1 << 20, SlowRequest: time.Hour}), ElectionTimeout: time.Hour, GRPCGo: grpcGo,
-		Logger: zap.NewNop(), Registry: registry, Membership: standing{}, Unary: unary, Stream: stream,
+		Live:            live.New(live.Settings{MaxRequestBytes: 1 << 20, SlowRequest: time.Hour}),
+		ElectionTimeout: time.Hour,
+		GRPCGo:          grpcGo,
+		Logger:          zap.NewNop(), Registry: registry, Membership: standing{}, Unary: unary, Stream: stream,
 	})
 	require.NoError(f.t, err)
 	f.services.Register(server)
@@ -105,7 +107,8 @@ func TestNonBlockingRange(t *testing.T) {
 			require.Equal(t, tc.direct, member.answers.Load() > before)
 		})
 	}
-	// A read that has to wait is answered later, and by the handler if its response is too large by then.
+	// A read that has to wait is answered later, and by the handler if its response is too large by
+	// then.
 	member.busy.Store(true)
 	for _, tc := range ranges {
 		want, wantErr := f.kv.Range(f.ctx, tc.request)
@@ -139,7 +142,12 @@ func TestNonBlockingRangeAuth(t *testing.T) {
 	require.NoError(t, err)
 	kv, member, _ := f.nonBlockingClient()
 	forged := metadata.AppendToOutgoingContext(f.ctx, rpctypes.TokenFieldNameGRPC, "nonsense.1")
-	for who, ctx := range map[string]context.Context{"root": f.root, "a reader": f.u, "nobody": f.ctx, "a forger": forged} {
+	for who, ctx := range map[string]context.Context{
+		"root":     f.root,
+		"a reader": f.u,
+		"nobody":   f.ctx,
+		"a forger": forged,
+	} {
 		for _, tc := range ranges {
 			t.Run(who+" "+fmt.Sprint(tc.request), func(t *testing.T) {
 				want, wantErr := f.kv.Range(ctx, tc.request)
@@ -155,7 +163,8 @@ func TestNonBlockingRangeAuth(t *testing.T) {
 	require.Zero(t, member.later.Load(), "who waits is not known")
 }
 
-// TestNonBlockingRefusal: a read that is refused on the connection's reader is not repeated by the handler, and counts once.
+// TestNonBlockingRefusal: a read that is refused on the connection's reader is not repeated by the
+// handler, and counts once.
 func TestNonBlockingRefusal(t *testing.T) {
 	f := newFixture(t)
 	b := f.putLargeValues(1, 8<<10, 1<<20)

@@ -16,8 +16,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// encodedResponse is a response, or a message of a stream, that encodes itself into the buffer of its connection. appendTo appends the encoding,
-// which has size bytes.
+// encodedResponse is a response, or a message of a stream, that encodes itself into the buffer of
+// its connection. appendTo appends the encoding, which has size bytes.
 type encodedResponse struct {
 	reservationHolder
 	revision int64 // of the response header, for the audit log
@@ -36,15 +36,17 @@ func (m *encodedResponse) headerRevision() int64 { return m.revision }
 // rangeResponse is the response to a Range. It encodes itself into the buffer of its connection.
 type rangeResponse struct {
 	reserver
-	header  request.Header
-	result  mvcc.RangeResult
-	size    int          // 0 until readRange has succeeded
-	backing [1][]byte    // the memory of result.KVs if there is a single key-value, so that it needs no allocation of its own
+	header request.Header
+	result mvcc.RangeResult
+	size   int // 0 until readRange has succeeded
+	// the memory of result.KVs if there is a single key-value, so that it needs no allocation of
+	// its own
+	backing [1][]byte
 	encoded *encodedPart // the progress of NextPart, nil before its first call
 }
 
-// encodedPart says how much of a rangeResponse NextPart has encoded: the header, the first keys key-values, and the first kvOffset bytes of the next
-// key-value.
+// encodedPart says how much of a rangeResponse NextPart has encoded: the header, the first keys
+// key-values, and the first kvOffset bytes of the next key-value.
 type encodedPart struct{ keys, kvOffset int }
 
 // Size implements rpc.Marshaler.
@@ -53,9 +55,12 @@ func (a *rangeResponse) Size() int { return a.size }
 // AppendTo implements rpc.Marshaler.
 func (a *rangeResponse) AppendTo(b []byte) []byte { return appendRange(b, &a.header, &a.result) }
 
-// NextPart implements rpc.PartMarshaler. It appends as much of the response to b as fits the capacity of b, and continues there in the next call.
+// NextPart implements rpc.PartMarshaler. It appends as much of the response to b as fits the
+// capacity of b, and continues there in the next call.
 func (a *rangeResponse) NextPart(b []byte) []byte {
-	const headSize = 64 // more than the size of a response header, of the tag and length of a key-value, or of the fields after the key-values
+	// more than the size of a response header, of the tag and length of a key-value, or of the
+	// fields after the key-values
+	const headSize = 64
 	if a.encoded == nil {
 		a.encoded = &encodedPart{}
 		b = appendHeader(b, &a.header, a.result.Revision)
@@ -89,7 +94,8 @@ func (a *rangeResponse) headerRevision() int64 { return a.result.Revision }
 // GetCount returns the number of keys, for the log of slow requests.
 func (a *rangeResponse) GetCount() int64 { return a.result.Count }
 
-// readRange reads the range o from a view, and reserves memory for the response. After an error it has released the reservation.
+// readRange reads the range o from a view, and reserves memory for the response. After an error it
+// has released the reservation.
 func (a *rangeResponse) readRange(v *state.View, o mvcc.RangeOptions) (err error) {
 	o.Reserve = &a.reserver
 	defer a.releaseUnfinished()
@@ -136,7 +142,8 @@ func (a *grantResponse) GetID() int64 { return a.lease.ID }
 
 func (a *grantResponse) GetTTL() int64 { return a.lease.TTL }
 
-// kvResponse is the response to a put, a delete or a transaction. It encodes itself into the buffer of its connection.
+// kvResponse is the response to a put, a delete or a transaction. It encodes itself into the buffer
+// of its connection.
 type kvResponse struct {
 	reservationHolder
 	header   request.Header
@@ -145,9 +152,10 @@ type kvResponse struct {
 	size     int
 }
 
-// buildResponse sets a to the response to a request that was executed with the result res. share is the memory that was reserved for the response, nil
-// if there is none. The only error is that the response is too long for gRPC. --max-response-bytes does not apply, because the request has already
-// taken effect.
+// buildResponse sets a to the response to a request that was executed with the result res. share is
+// the memory that was reserved for the response, nil if there is none. The only error is that the
+// response is too long for gRPC. --max-response-bytes does not apply, because the request has
+// already taken effect.
 func (s *Services) buildResponse(a *kvResponse, res request.Result, share *request.Reservation) error {
 	*a = kvResponse{header: s.member.Header(), revision: res.Revision, response: res.Response}
 	switch r := a.response.(type) {
@@ -192,7 +200,8 @@ func (a *kvResponse) GetDeleted() int64 {
 	return 0
 }
 
-// GetSucceeded reports whether the comparisons of a transaction have succeeded, for the log of slow requests.
+// GetSucceeded reports whether the comparisons of a transaction have succeeded, for the log of slow
+// requests.
 func (a *kvResponse) GetSucceeded() bool {
 	r, ok := a.response.(*state.TxnResponse)
 	return ok && r.Succeeded
@@ -201,36 +210,44 @@ func (a *kvResponse) GetSucceeded() bool {
 // maxResponseSize is the longest response message, in bytes, as in etcd.
 const maxResponseSize = math.MaxInt32
 
-// checkSize returns an error if a message of n bytes is longer than limit. The text of the error depends on the cause: limit is --max-response-bytes,
-// or maxResponseSize. For maxResponseSize it is the error that etcd's transport returns.
+// checkSize returns an error if a message of n bytes is longer than limit. The text of the error
+// depends on the cause: limit is --max-response-bytes, or maxResponseSize. For maxResponseSize it
+// is the error that etcd's transport returns.
 func checkSize(n, limit int64) error {
 	if n <= limit {
 		return nil
 	}
 	if limit < maxResponseSize {
-		return status.Errorf(codes.ResourceExhausted, "dolmen: the answer is longer than %d bytes: %d; ask for pages (--max-response-bytes)", limit, n)
+		return status.Errorf(codes.ResourceExhausted,
+			"dolmen: the answer is longer than %d bytes: %d; ask for pages (--max-response-bytes)", limit, n)
 	}
 	return status.Errorf(codes.ResourceExhausted, "grpc: trying to send message larger than max (%d vs. %d)", n, limit)
 }
 
-// reservationHolder has the memory that a response has reserved from the budget for responses. The transport releases it when the response is sent.
+// reservationHolder has the memory that a response has reserved from the budget for responses. The
+// transport releases it when the response is sent.
 type reservationHolder struct{ reservation *request.Reservation }
 
 // Reservation implements transport.ReservationHolder.
 func (h *reservationHolder) Reservation() *request.Reservation { return h.reservation }
 
-// memoryCheck checks whether the process has enough memory for a large response. The budget for responses does not ensure this, because it allows one
-// response that is larger than the whole budget.
+// memoryCheck checks whether the process has enough memory for a large response. The budget for
+// responses does not ensure this, because it allows one response that is larger than the whole
+// budget.
 type memoryCheck struct {
-	ctx        context.Context                                        // of the request
-	copies     int64                                                  // how many copies of the response can be in memory at a time
+	ctx context.Context // of the request
+	// how many copies of the response can be in memory at a time
+	copies     int64
 	freeMemory func(ctx context.Context, collect bool) (int64, error) // Options.FreeMemory
-	spareBytes int64                                                  // the last result of freeMemory, 0 before the first call
-	collected  bool                                                   // spareBytes was measured after a garbage collection
+	// the last result of freeMemory, 0 before the first call
+	spareBytes int64
+	// spareBytes was measured after a garbage collection
+	collected bool
 }
 
-// newMemoryCheck returns the check for the response to a request, nil if the free memory is unknown. inParts says that the response is an
-// rpc.PartMarshaler, of which fewer copies are in memory.
+// newMemoryCheck returns the check for the response to a request, nil if the free memory is
+// unknown. inParts says that the response is an rpc.PartMarshaler, of which fewer copies are in
+// memory.
 func (s *Services) newMemoryCheck(ctx context.Context, inParts bool) *memoryCheck {
 	if s.options.FreeMemory == nil {
 		return nil
@@ -238,9 +255,10 @@ func (s *Services) newMemoryCheck(ctx context.Context, inParts bool) *memoryChec
 	return &memoryCheck{ctx: ctx, copies: rpc.ResponseCopies(ctx, inParts), freeMemory: s.options.FreeMemory}
 }
 
-// check returns an error if the process has too little memory for a response of the given size. It first measures the free memory as it is. Only if
-// that is too little, it measures once more after a garbage collection, which takes time. If the request ends meanwhile, check returns the context's
-// error.
+// check returns an error if the process has too little memory for a response of the given size. It
+// first measures the free memory as it is. Only if that is too little, it measures once more after
+// a garbage collection, which takes time. If the request ends meanwhile, check returns the
+// context's error.
 func (m *memoryCheck) check(bytes int64) error {
 	for needed := m.copies * bytes; needed > m.spareBytes; {
 		if m.collected {
@@ -257,13 +275,15 @@ func (m *memoryCheck) check(bytes int64) error {
 	return nil
 }
 
-// reserver reserves the memory for a response while the response is being built. It implements mvcc.Reserver.
+// reserver reserves the memory for a response while the response is being built. It implements
+// mvcc.Reserver.
 type reserver struct {
 	reservationHolder
 	budget *request.Budget
 	// maxBytes is the length of the longest response that is allowed.
 	maxBytes int64
-	// reservedBytes is the memory that the response needs so far, and messageBytes is the length of its key-values.
+	// reservedBytes is the memory that the response needs so far, and messageBytes is the length of
+	// its key-values.
 	reservedBytes, messageBytes int64
 	// memory checks the memory of the process. It is nil for a response that cannot be large.
 	memory *memoryCheck
@@ -281,13 +301,15 @@ func (s *Services) newReserver(ctx context.Context) *reserver {
 	return &r
 }
 
-// maxResponseBytes returns the length of the longest response that is allowed: the value of --max-response-bytes, or the limit of gRPC.
+// maxResponseBytes returns the length of the longest response that is allowed: the value of
+// --max-response-bytes, or the limit of gRPC.
 func (s *Services) maxResponseBytes() int64 {
 	return cmp.Or(s.options.Live.Load().MaxResponseBytes, maxResponseSize)
 }
 
-// Reserve implements mvcc.Reserver. Errors: an error for the client if the response is too long or if the process has too little memory for it, or
-// rpctypes.ErrGRPCRequestTooManyRequests if other responses use the budget.
+// Reserve implements mvcc.Reserver. Errors: an error for the client if the response is too long or
+// if the process has too little memory for it, or rpctypes.ErrGRPCRequestTooManyRequests if other
+// responses use the budget.
 func (r *reserver) Reserve(memory, returned int64) error {
 	r.reservedBytes += memory
 	r.messageBytes += returned
@@ -301,8 +323,8 @@ func (r *reserver) Reserve(memory, returned int64) error {
 	return err
 }
 
-// resizeToMessage changes the reservation to the n bytes of the finished message. If the message is too long, it releases
-// the reservation and returns an error.
+// resizeToMessage changes the reservation to the n bytes of the finished message. If the message is
+// too long, it releases the reservation and returns an error.
 func (r *reserver) resizeToMessage(n int) error {
 	if err := checkSize(int64(n), r.maxBytes); err != nil {
 		r.reservation.Release()
@@ -312,8 +334,9 @@ func (r *reserver) resizeToMessage(n int) error {
 	return nil
 }
 
-// reserveTxn reserves memory for the response to a transaction that goes through the log, before the transaction is proposed. It estimates the size
-// from the current data. It is unknown which branch will be executed, so reserveTxn computes both and reserves enough for the larger response.
+// reserveTxn reserves memory for the response to a transaction that goes through the log, before
+// the transaction is proposed. It estimates the size from the current data. It is unknown which
+// branch will be executed, so reserveTxn computes both and reserves enough for the larger response.
 // Errors: those of Reserve.
 func (r *reserver) reserveTxn(v *mvcc.View, t *pb.TxnRequest) error {
 	memoryBefore, messageBefore := r.reservedBytes, r.messageBytes
@@ -353,8 +376,9 @@ func (r *reserver) reserveBranch(v *mvcc.View, ops []*pb.RequestOp) (err error) 
 	return nil
 }
 
-// reservePuts reserves memory for the key-values that a range of a transaction returns because of earlier puts in its branch. before has the earlier
-// operations. reserveRange does not count these key-values, because they are not in the data yet.
+// reservePuts reserves memory for the key-values that a range of a transaction returns because of
+// earlier puts in its branch. before has the earlier operations. reserveRange does not count these
+// key-values, because they are not in the data yet.
 func (r *reserver) reservePuts(ranged *pb.RangeRequest, before []*pb.RequestOp) error {
 	if ranged.GetRevision() > 0 || ranged.GetCountOnly() || ranged.GetKeysOnly() {
 		return nil // the range returns none of the new values
@@ -368,7 +392,8 @@ func (r *reserver) reservePuts(ranged *pb.RangeRequest, before []*pb.RequestOp) 
 	return r.Reserve(n, n)
 }
 
-// reserveRange reserves memory for the key-values that a range has in the current data, without reading them.
+// reserveRange reserves memory for the key-values that a range has in the current data, without
+// reading them.
 func (r *reserver) reserveRange(v *mvcc.View, o mvcc.RangeOptions) error {
 	o.Reserve, o.ReserveOnly = r, true
 	_, err := v.Range(o)
@@ -378,9 +403,10 @@ func (r *reserver) reserveRange(v *mvcc.View, o mvcc.RangeOptions) error {
 	return err
 }
 
-// countReturned returns roughly how many key-values a transaction can return, by its branch that returns more. A range of several keys counts as 2,
-// whatever its size. The caller only needs to know whether the result is more than 1: a single key-value is not longer than a request, so no memory
-// has to be reserved for it.
+// countReturned returns roughly how many key-values a transaction can return, by its branch that
+// returns more. A range of several keys counts as 2, whatever its size. The caller only needs to
+// know whether the result is more than 1: a single key-value is not longer than a request, so no
+// memory has to be reserved for it.
 func countReturned(t *pb.TxnRequest) int {
 	return max(countReturnedBy(t.GetSuccess()), countReturnedBy(t.GetFailure()))
 }

@@ -88,7 +88,8 @@ func (f *fixture) served(grpcGo bool) (dial func() *reader) {
 	return func() *reader {
 		r := &reader{}
 		r.ClientConn, err = grpc.NewClient("passthrough:///"+ln.Addr().String(),
-			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30)),
+			grpc.WithTransportCredentials(insecure.NewCredentials()),
+			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30)),
 			grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
 				c, err := (&net.Dialer{}).DialContext(ctx, "tcp", address)
 				r.conn = c
@@ -113,7 +114,8 @@ func forEachTransport(t *testing.T, body func(t *testing.T, grpcGo bool)) {
 // everything is a request for all keys.
 var everything = &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
 
-// putLargeValues puts n keys of size bytes and limits the memory of responses in flight to limit bytes.
+// putLargeValues puts n keys of size bytes and limits the memory of responses in flight to limit
+// bytes.
 func (f *fixture) putLargeValues(n, size int, limit int64) *request.Budget {
 	f.t.Helper()
 	f.services.options.ResponseBudget = request.NewBudget(limit)
@@ -141,8 +143,8 @@ func awaitUsed(t *testing.T, b *request.Budget, used func(int64) bool) {
 
 func isZero(n int64) bool { return n == 0 }
 
-// TestResponsesInProgress: responses to clients that do not read keep their memory reserved, and further requests are
-// refused when the budget is exhausted.
+// TestResponsesInProgress: responses to clients that do not read keep their memory reserved, and
+// further requests are refused when the budget is exhausted.
 func TestResponsesInProgress(t *testing.T) {
 	forEachTransport(t, func(t *testing.T, grpcGo bool) {
 		f := newFixture(t)
@@ -169,10 +171,12 @@ func TestResponsesInProgress(t *testing.T) {
 				return errorOf(busy.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(`success:R("k" range_end:"l")`))))
 			},
 			"transaction that writes": func() error {
-				return errorOf(busy.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(`success:P("x" "1") success:R("k" range_end:"l")`))))
+				return errorOf(busy.kv.Txn(f.ctx,
+					parse(t, &pb.TxnRequest{}, expand(`success:P("x" "1") success:R("k" range_end:"l")`))))
 			},
 			"delete": func() error {
-				return errorOf(busy.kv.DeleteRange(f.ctx, &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true}))
+				return errorOf(busy.kv.DeleteRange(f.ctx,
+					&pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true}))
 			},
 		}
 		for name, ask := range requests {
@@ -207,7 +211,9 @@ func TestLoneResponseFits(t *testing.T) {
 		f := newFixture(t)
 		b := f.putLargeValues(10, 10<<10, 50<<10)
 		r := f.served(grpcGo)()
-		for _, o := range []*pb.RangeRequest{everything, {Key: []byte{0}, RangeEnd: []byte{0}, SortTarget: pb.RangeRequest_VALUE, Limit: 1}} {
+		for _, o := range []*pb.RangeRequest{
+			everything, {Key: []byte{0}, RangeEnd: []byte{0}, SortTarget: pb.RangeRequest_VALUE, Limit: 1},
+		} {
 			res, err := r.kv.Range(f.ctx, o)
 			require.NoError(t, err)
 			require.NotEmpty(t, res.GetKvs())
@@ -237,29 +243,37 @@ func TestResponseTooLong(t *testing.T) {
 		for name, ask := range map[string]func() error{
 			"range": func() error { return errorOf(r.kv.Range(f.ctx, everything)) },
 			"sorted": func() error {
-				return errorOf(r.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte{0}, SortTarget: 1, SortOrder: 2}))
+				return errorOf(r.kv.Range(f.ctx,
+					&pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte{0}, SortTarget: 1, SortOrder: 2}))
 			},
 			"keys": func() error {
 				return errorOf(r.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, KeysOnly: true}))
 			},
 			"read": func() error {
-				return errorOf(r.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(`success:R("k0" range_end:"k0003") success:R("k0003" range_end:"l")`))))
+				return errorOf(r.kv.Txn(f.ctx,
+					parse(t, &pb.TxnRequest{},
+						expand(`success:R("k0" range_end:"k0003") success:R("k0003" range_end:"l")`))))
 			},
 			"write": func() error {
-				return errorOf(r.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(`success:P("x" "1") success:{request_txn:{failure:R("k" range_end:"l")}}`))))
+				return errorOf(r.kv.Txn(f.ctx,
+					parse(t, &pb.TxnRequest{},
+						expand(`success:P("x" "1") success:{request_txn:{failure:R("k" range_end:"l")}}`))))
 			},
 			"delete": func() error {
-				return errorOf(r.kv.DeleteRange(f.ctx, &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true}))
+				return errorOf(r.kv.DeleteRange(f.ctx,
+					&pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true}))
 			},
 			"lease keys": func() error {
-				return errorOf(pb.NewLeaseClient(r).LeaseTimeToLive(f.ctx, &pb.LeaseTimeToLiveRequest{ID: 7, Keys: true}))
+				return errorOf(pb.NewLeaseClient(r).LeaseTimeToLive(f.ctx,
+					&pb.LeaseTimeToLiveRequest{ID: 7, Keys: true}))
 			},
 		} {
 			err := ask()
 			require.Equal(t, codes.ResourceExhausted, status.Code(err), "%s: %v", name, err)
 			require.Regexp(t, `dolmen: the answer is longer than 51200 bytes: \d+; ask for pages`, err.Error(), name)
 		}
-		require.Equal(t, before, f.member.state.AcquireView().KV.CurrentRevision(), "what was refused changed something")
+		require.Equal(t, before, f.member.state.AcquireView().KV.CurrentRevision(),
+			"what was refused changed something")
 		awaitUsed(t, b, isZero)
 		_, err = pb.NewLeaseClient(r).LeaseTimeToLive(f.ctx, &pb.LeaseTimeToLiveRequest{ID: 7})
 		require.NoError(t, err)
@@ -272,8 +286,8 @@ func TestResponseTooLong(t *testing.T) {
 	})
 }
 
-// TestLongResponseAfterWrite: a write that returns at most one key-value is not measured before its proposal, so its
-// response is sent even if it exceeds the limit.
+// TestLongResponseAfterWrite: a write that returns at most one key-value is not measured before its
+// proposal, so its response is sent even if it exceeds the limit.
 func TestLongResponseAfterWrite(t *testing.T) {
 	forEachTransport(t, func(t *testing.T, grpcGo bool) {
 		f := newFixture(t)
@@ -296,8 +310,9 @@ func TestLongResponseAfterWrite(t *testing.T) {
 	})
 }
 
-// TestStreamIsBounded: a client that reads a long range slowly occupies memory for a few pieces, and for smaller ones
-// while the budget is short. When the budget is exhausted, a stream that has begun continues.
+// TestStreamIsBounded: a client that reads a long range slowly occupies memory for a few pieces,
+// and for smaller ones while the budget is short. When the budget is exhausted, a stream that has
+// begun continues.
 func TestStreamIsBounded(t *testing.T) {
 	forEachTransport(t, func(t *testing.T, grpcGo bool) {
 		f := newFixture(t)
@@ -331,7 +346,8 @@ func TestStreamIsBounded(t *testing.T) {
 			var res *pb.RangeStreamResponse
 			if res, err = third.Recv(); err == nil {
 				keys += len(res.GetRangeResponse().GetKvs())
-				require.LessOrEqual(t, b.Used(), int64(5*piece+request.MinStreamChunk)) // a quarter is for others than the largest
+				// a quarter is for others than the largest
+				require.LessOrEqual(t, b.Used(), int64(5*piece+request.MinStreamChunk))
 			}
 		}
 		if !errors.Is(err, io.EOF) {
@@ -345,7 +361,8 @@ func TestStreamIsBounded(t *testing.T) {
 			var res *pb.RangeStreamResponse
 			if res, err = stream.Recv(); err == nil {
 				sum += len(res.GetRangeResponse().GetKvs())
-				require.LessOrEqual(t, b.Used(), int64(5*piece+request.MinStreamChunk)) // a quarter is for others than the largest
+				// a quarter is for others than the largest
+				require.LessOrEqual(t, b.Used(), int64(5*piece+request.MinStreamChunk))
 			}
 		}
 		require.ErrorIs(t, err, io.EOF)
@@ -356,7 +373,8 @@ func TestStreamIsBounded(t *testing.T) {
 	})
 }
 
-// TestStreamOfUnequalValues: the length of a piece is limited regardless of the size of earlier values.
+// TestStreamOfUnequalValues: the length of a piece is limited regardless of the size of earlier
+// values.
 func TestStreamOfUnequalValues(t *testing.T) {
 	f := newFixture(t)
 	f.services.options.Live.Store(&live.Settings{MaxRequestBytes: 64 << 10, MaxTxnOps: 128})
@@ -378,7 +396,8 @@ func TestStreamOfUnequalValues(t *testing.T) {
 	require.Equal(t, 440, keys)
 }
 
-// TestPutsAndWatchesAreCounted: responses that cannot be refused are counted while their client does not read.
+// TestPutsAndWatchesAreCounted: responses that cannot be refused are counted while their client
+// does not read.
 func TestPutsAndWatchesAreCounted(t *testing.T) {
 	forEachTransport(t, func(t *testing.T, grpcGo bool) {
 		f := newFixture(t)
@@ -431,8 +450,8 @@ func repeatNumbered(n int, text string) string {
 	return b.String()
 }
 
-// TestWritesAreMeasured: a transaction is refused before it enters the log if there is no memory for the values that it
-// loads or returns.
+// TestWritesAreMeasured: a transaction is refused before it enters the log if there is no memory
+// for the values that it loads or returns.
 func TestWritesAreMeasured(t *testing.T) {
 	f := newFixture(t)
 	b := f.putLargeValues(64, 32<<10, 2<<20)
@@ -440,15 +459,18 @@ func TestWritesAreMeasured(t *testing.T) {
 	require.NoError(t, err)
 	before := f.member.proposed
 	for name, text := range map[string]string{
-		"a range":                  `success:P("x") success:R("k" range_end:"l")`,
-		"sorted by value":          `success:P("x") success:R("k" range_end:"l" limit:1 sort_target:VALUE sort_order:ASCEND)`,
-		"by value in a branch":     `success:P("x") failure:T(success:R("k" range_end:"l" limit:1 sort_target:VALUE sort_order:DESCEND))`,
-		"points":                   `success:P("x")` + repeatNumbered(40, `success:R("k%d")`),
-		"previous of puts":         repeatNumbered(40, `success:P("k%d" prev_kv:true)`),
-		"previous of deletes":      repeatNumbered(40, `success:D("k%d" prev_kv:true)`),
-		"a third and two thirds":   `success:P("x")` + repeatNumbered(20, `success:R("k%d")`) + `success:T(failure:{request_range:{key:"k" range_end:"k0020"}})`,
-		"what it has written":      `success:P("x" value:"` + strings.Repeat("v", 32<<10) + `")` + repeatNumbered(40, `success:R("x")`),
-		"ranges of what it writes": `success:P("x" value:"` + strings.Repeat("v", 32<<10) + `")` + repeatNumbered(40, `success:R("x" range_end:"y")`),
+		"a range":              `success:P("x") success:R("k" range_end:"l")`,
+		"sorted by value":      `success:P("x") success:R("k" range_end:"l" limit:1 sort_target:VALUE sort_order:ASCEND)`,
+		"by value in a branch": `success:P("x") failure:T(success:R("k" range_end:"l" limit:1 sort_target:VALUE sort_order:DESCEND))`,
+		"points":               `success:P("x")` + repeatNumbered(40, `success:R("k%d")`),
+		"previous of puts":     repeatNumbered(40, `success:P("k%d" prev_kv:true)`),
+		"previous of deletes":  repeatNumbered(40, `success:D("k%d" prev_kv:true)`),
+		"a third and two thirds": `success:P("x")` + repeatNumbered(20, `success:R("k%d")`) +
+			`success:T(failure:{request_range:{key:"k" range_end:"k0020"}})`,
+		"what it has written": `success:P("x" value:"` + strings.Repeat("v", 32<<10) + `")` +
+			repeatNumbered(40, `success:R("x")`),
+		"ranges of what it writes": `success:P("x" value:"` + strings.Repeat("v", 32<<10) + `")` +
+			repeatNumbered(40, `success:R("x" range_end:"y")`),
 	} {
 		_, err := f.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(text)))
 		require.Equal(t, rpctypes.ErrGRPCRequestTooManyRequests.Error(), fmt.Sprint(err), name)
@@ -456,11 +478,13 @@ func TestWritesAreMeasured(t *testing.T) {
 	}
 	require.Equal(t, before, f.member.proposed)
 	for name, text := range map[string]string{
-		"little":                 `success:P("x")` + repeatNumbered(10, `success:R("k%d")`),
-		"one of two branches":    `success:P("x")` + repeatNumbered(20, `success:R("k%d")`) + repeatNumbered(20, `failure:R("k%d")`),
-		"keys, and a count":      `success:P("x") success:R("k" range_end:"l" keys_only:true) success:R("k" range_end:"l" count_only:true)`,
-		"few":                    `success:P("x") success:R("k0001") success:R("k" range_end:"l" limit:3)`,
-		"what it writes, once":   `success:P("y" value:"` + strings.Repeat("v", 32<<10) + `") success:R("y") success:R("x")`,
+		"little": `success:P("x")` + repeatNumbered(10, `success:R("k%d")`),
+		"one of two branches": `success:P("x")` + repeatNumbered(20, `success:R("k%d")`) +
+			repeatNumbered(20, `failure:R("k%d")`),
+		"keys, and a count": `success:P("x") success:R("k" range_end:"l" keys_only:true) success:R("k" range_end:"l" count_only:true)`,
+		"few":               `success:P("x") success:R("k0001") success:R("k" range_end:"l" limit:3)`,
+		"what it writes, once": `success:P("y" value:"` + strings.Repeat("v", 32<<10) +
+			`") success:R("y") success:R("x")`,
 		"writes without answers": repeatNumbered(40, `success:P("z%d")`),
 	} {
 		_, err := f.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(text)))
@@ -468,7 +492,8 @@ func TestWritesAreMeasured(t *testing.T) {
 		require.EqualValues(t, 1<<20, b.Used(), name)
 	}
 	share.Release()
-	res, err := f.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(`success:P("x") success:R("k" range_end:"l" limit:1 sort_target:VALUE sort_order:ASCEND)`)))
+	res, err := f.kv.Txn(f.ctx, parse(t, &pb.TxnRequest{},
+		expand(`success:P("x") success:R("k" range_end:"l" limit:1 sort_target:VALUE sort_order:ASCEND)`)))
 	require.NoError(t, err)
 	require.Len(t, res.GetResponses()[1].GetResponseRange().GetKvs(), 1)
 	require.Zero(t, b.Used())
@@ -480,27 +505,34 @@ func TestWritesAreMeasured(t *testing.T) {
 	share.Release()
 }
 
-// TestMeasuringComesAfterPermission: a request without permission is refused for that reason, even if the budget has no
-// room.
+// TestMeasuringComesAfterPermission: a request without permission is refused for that reason, even
+// if the budget has no room.
 func TestMeasuringComesAfterPermission(t *testing.T) {
 	s := newSecured(t)
 	for i := range 64 {
-		require.NoError(t, errorOf(s.kv.Put(s.root, &pb.PutRequest{Key: fmt.Appendf(nil, "k%04d", i), Value: make([]byte, 32<<10)})))
+		require.NoError(t,
+			errorOf(s.kv.Put(s.root, &pb.PutRequest{Key: fmt.Appendf(nil, "k%04d", i), Value: make([]byte, 32<<10)})))
 	}
 	b := s.putLargeValues(0, 0, 1<<20)
 	share := b.Resize(nil, 1<<20)
 	defer share.Release()
 	ask := map[string]func(context.Context) error{
 		"delete": func(ctx context.Context) error {
-			return errorOf(s.kv.DeleteRange(ctx, &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true}))
+			return errorOf(s.kv.DeleteRange(ctx, &pb.DeleteRangeRequest{
+				Key:      []byte("k"),
+				RangeEnd: []byte("l"),
+				PrevKv:   true,
+			}))
 		},
 		"transaction": func(ctx context.Context) error {
-			return errorOf(s.kv.Txn(ctx, parse(t, &pb.TxnRequest{}, expand(`success:P("x") success:R("k" range_end:"l")`))))
+			return errorOf(
+				s.kv.Txn(ctx, parse(t, &pb.TxnRequest{}, expand(`success:P("x") success:R("k" range_end:"l")`))))
 		},
 	}
 	for name, call := range ask {
 		require.Equal(t, rpctypes.ErrGRPCUserEmpty.Error(), fmt.Sprint(call(s.ctx)), name)
-		require.Equal(t, rpctypes.ErrGRPCInvalidAuthToken.Error(), fmt.Sprint(call(metadata.AppendToOutgoingContext(s.ctx, rpctypes.TokenFieldNameGRPC, "nonsense"))), name)
+		require.Equal(t, rpctypes.ErrGRPCInvalidAuthToken.Error(),
+			fmt.Sprint(call(metadata.AppendToOutgoingContext(s.ctx, rpctypes.TokenFieldNameGRPC, "nonsense"))), name)
 		require.Equal(t, rpctypes.ErrGRPCPermissionDenied.Error(), fmt.Sprint(call(s.u)), name)
 		require.Equal(t, rpctypes.ErrGRPCRequestTooManyRequests.Error(), fmt.Sprint(call(s.root)), name)
 	}
@@ -518,16 +550,18 @@ func TestPanicsReleaseMemory(t *testing.T) {
 	b := f.putLargeValues(8, 32<<10, 1<<20)
 	f.member.hub = nil // what is applied panics
 	require.Panics(t, func() {
-		_, _ = kvServer{f.services}.deleteRange(f.ctx, &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true})
+		_, _ = kvServer{f.services}.deleteRange(f.ctx,
+			&pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true})
 	})
 	require.Panics(t, func() {
-		_, _ = kvServer{f.services}.txn(f.ctx, parse(t, &pb.TxnRequest{}, expand(`success:P("x") success:R("k" range_end:"l")`)))
+		_, _ = kvServer{f.services}.txn(f.ctx,
+			parse(t, &pb.TxnRequest{}, expand(`success:P("x") success:R("k" range_end:"l")`)))
 	})
 	require.Zero(t, b.Used())
 }
 
-// TestWatchResponsesCountOnce: while a response is sent in fragments, the budget counts the current message and the
-// events that remain for later ones, and no event twice.
+// TestWatchResponsesCountOnce: while a response is sent in fragments, the budget counts the current
+// message and the events that remain for later ones, and no event twice.
 func TestWatchResponsesCountOnce(t *testing.T) {
 	f := newFixture(t)
 	b := f.putLargeValues(0, 0, 8<<20)
@@ -547,7 +581,9 @@ func TestWatchResponsesCountOnce(t *testing.T) {
 				h.Release()
 			}
 		}}
-		require.NoError(t, watchServer{Services: f.services}.sendResponse(d, &watchMessage{response: res}, func(n int) { held = b.ResizeChunk(held, int64(n)) }))
+		require.NoError(t, watchServer{Services: f.services}.sendResponse(d, &watchMessage{response: res}, func(n int) {
+			held = b.ResizeChunk(held, int64(n))
+		}))
 		require.Less(t, most, int64(whole)+1000)
 		require.Equal(t, fragment, messages > 1)
 		require.Zero(t, b.Used())
@@ -565,8 +601,8 @@ func (t *callbackStream) SendMsg(v any) error {
 	return nil
 }
 
-// TestStalledWatchesLeaveRoom: watches whose clients do not read, live or behind, do not cause other requests to be
-// refused.
+// TestStalledWatchesLeaveRoom: watches whose clients do not read, live or behind, do not cause
+// other requests to be refused.
 func TestStalledWatchesLeaveRoom(t *testing.T) {
 	forEachTransport(t, func(t *testing.T, grpcGo bool) {
 		f := newFixture(t)
@@ -616,8 +652,8 @@ func TestResponseInParts(t *testing.T) {
 	}
 }
 
-// TestResponseFitsMemory: a response that does not fit into memory is refused before anything is read, and the error names pages. Garbage
-// is collected only if there may be too little memory.
+// TestResponseFitsMemory: a response that does not fit into memory is refused before anything is
+// read, and the error names pages. Garbage is collected only if there may be too little memory.
 func TestResponseFitsMemory(t *testing.T) {
 	forEachTransport(t, func(t *testing.T, grpcGo bool) {
 		f := newFixture(t)
@@ -647,7 +683,8 @@ func TestResponseFitsMemory(t *testing.T) {
 				require.NoError(t, err)
 			} else {
 				require.Equal(t, codes.ResourceExhausted, status.Code(err))
-				require.ErrorContains(t, err, fmt.Sprintf("this member has %d MiB left; ask for pages (--limit)", free>>20))
+				require.ErrorContains(t, err,
+					fmt.Sprintf("this member has %d MiB left; ask for pages (--limit)", free>>20))
 			}
 			awaitUsed(t, b, isZero)
 		}

@@ -11,9 +11,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
-// A stream is authorized when it begins, but can outlast the rights of its user. It is judged by the
-// user's present rights, and not by its token. A token also ends when it expires or when unrelated
-// users change, and that takes nothing from the client.
+// A stream is authorized when it begins, but can outlast the rights of its user. It is judged by
+// the user's present rights, and not by its token. A token also ends when it expires or when
+// unrelated users change, and that takes nothing from the client.
 
 // streamUser is the user of a stream.
 type streamUser struct {
@@ -79,8 +79,9 @@ func (g *watchGuard) recordWatch(user streamUser, users *auth.View) {
 	g.isStale = g.isStale || g.checked != users
 }
 
-// hasLostAccess returns the user of the stream, and whether the stream must end. currentUsers returns
-// the present users and roles. With isStrict, the user must still be allowed to read each range.
+// hasLostAccess returns the user of the stream, and whether the stream must end. currentUsers
+// returns the present users and roles. With isStrict, the user must still be allowed to read each
+// range.
 func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View, isStrict bool) (user string, lost bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -1,11 +1,13 @@
-// Package etcdapi implements the etcd v3 gRPC services. Each method validates its request, calls the member, and converts the result or the error to
-// what etcd's clients expect.
+// Package etcdapi implements the etcd v3 gRPC services. Each method validates its request, calls
+// the member, and converts the result or the error to what etcd's clients expect.
 //
-// Frequent responses are not built as protobuf messages. Key-values are stored encoded, so the encoding of a response is a header and some lengths
-// around shared bytes; see wire.go. Each response reserves memory from a budget; see response.go.
+// Frequent responses are not built as protobuf messages. Key-values are stored encoded, so the
+// encoding of a response is a header and some lengths around shared bytes; see wire.go. Each
+// response reserves memory from a budget; see response.go.
 //
-// Frequent requests begin on the goroutine that reads their connection, which must not block (request.MayBlock). There, a step that would have to
-// wait returns request.ErrWouldBlock, and the method's gRPC handler runs the same code again on a worker goroutine.
+// Frequent requests begin on the goroutine that reads their connection, which must not block
+// (request.MayBlock). There, a step that would have to wait returns request.ErrWouldBlock, and the
+// method's gRPC handler runs the same code again on a worker goroutine.
 package etcdapi
 
 import (
@@ -36,9 +38,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
-// Member is the running member. It serves most requests, and Leases, Operator and Backup serve the others. *member.Tracker, *member.Lessor,
-// *member.Operator and *snapshots.Backup implement these interfaces, and their comments say what each method does. Tests replace them, to need
-// neither a raft log nor other members.
+// Member is the running member. It serves most requests, and Leases, Operator and Backup serve the
+// others. *member.Tracker, *member.Lessor, *member.Operator and *snapshots.Backup implement these
+// interfaces, and their comments say what each method does. Tests replace them, to need neither a
+// raft log nor other members.
 type Member interface {
 	Header() request.Header
 	Read(ctx context.Context, linearizable bool) (*state.View, error)
@@ -83,20 +86,26 @@ type Backup interface {
 type Options struct {
 	// Live has the current limits for the size of a request and the number of its operations.
 	Live *live.Current
-	// ResponseBudget limits the memory of responses that are being built or sent; nil means a budget of the default size.
+	// ResponseBudget limits the memory of responses that are being built or sent; nil means a
+	// budget of the default size.
 	ResponseBudget *request.Budget
-	// FreeMemory returns how many bytes the process can still allocate. If collect is true, it first collects garbage, which may take some seconds.
-	// Responses that need more memory are refused. If ctx ends first, it returns the context's error. If FreeMemory is nil, there is no such check.
+	// FreeMemory returns how many bytes the process can still allocate. If collect is true, it
+	// first collects garbage, which may take some seconds. Responses that need more memory are
+	// refused. If ctx ends first, it returns the context's error. If FreeMemory is nil, there is no
+	// such check.
 	FreeMemory func(ctx context.Context, collect bool) (int64, error)
-	// Clients counts the requests, connections and watches of each client for the limits in Live; nil means a new count.
+	// Clients counts the requests, connections and watches of each client for the limits in Live;
+	// nil means a new count.
 	Clients *limit.Clients
 	// LeaseOwners records the owners of leases; nil means that leases are not limited.
 	LeaseOwners *LeaseOwners
-	// SnapshotChunk is the number of bytes of a snapshot in one message; 0 means 32 KiB, as in etcd.
+	// SnapshotChunk is the number of bytes of a snapshot in one message; 0 means 32 KiB, as in
+	// etcd.
 	SnapshotChunk int64
 	// StrictReconfig refuses membership changes that could cost the cluster its majority.
 	StrictReconfig bool
-	// Forwarder passes on the calls that this member cannot serve; nil means that none is passed on.
+	// Forwarder passes on the calls that this member cannot serve; nil means that none is passed
+	// on.
 	Forwarder Forwarder
 	// HasClientTLS says that clients can connect with TLS.
 	HasClientTLS bool
@@ -115,13 +124,14 @@ type Services struct {
 	credentials Credentials
 	audit       *audit.Log // nil without one
 	metrics     *metrics
-	// ranges has the memory of readRange's responses. respondRange releases those that the connection has copied. The garbage collector
-	// frees the others.
+	// ranges has the memory of readRange's responses. respondRange releases those that the
+	// connection has copied. The garbage collector frees the others.
 	ranges *request.Pool[rangeResponse]
-	// auditLines has the memory of audit lines. Only earlyWrite.end releases those that were written.
+	// auditLines has the memory of audit lines. Only earlyWrite.end releases those that were
+	// written.
 	auditLines request.Pool[auditLine]
-	// sentEvents collects the events that the goroutine of the hub sends itself, so that each connection needs only one write. Only this goroutine
-	// uses it.
+	// sentEvents collects the events that the goroutine of the hub sends itself, so that each
+	// connection needs only one write. Only this goroutine uses it.
 	sentEvents request.ResponseBatch
 
 	watchGuards watchGuards
@@ -138,8 +148,18 @@ func New(
 		options.Clients = &limit.Clients{}
 	}
 	options.SnapshotChunk = cmp.Or(options.SnapshotChunk, defaultSnapshotChunk)
-	return &Services{member: m, leases: l, operator: o, backup: b, hub: hub, options: options, credentials: credentials, audit: log, metrics: newMetrics(),
-		ranges: new(request.Pool[rangeResponse])}
+	return &Services{
+		member:      m,
+		leases:      l,
+		operator:    o,
+		backup:      b,
+		hub:         hub,
+		options:     options,
+		credentials: credentials,
+		audit:       log,
+		metrics:     newMetrics(),
+		ranges:      new(request.Pool[rangeResponse]),
+	}
 }
 
 // Register adds the services to a server.
@@ -154,8 +174,9 @@ func (s *Services) Register(r grpc.ServiceRegistrar) {
 
 // metrics are the metrics of the services, under etcd's names.
 type metrics struct {
-	// The time to send watch responses, by kind, see observeSend. Each stream measures only one of watchSampleRate responses, because measuring all
-	// of them would make sending up to a tenth more expensive.
+	// The time to send watch responses, by kind, see observeSend. Each stream measures only one of
+	// watchSampleRate responses, because measuring all of them would make sending up to a tenth
+	// more expensive.
 	events, perEvent, control, progress prometheus.Histogram
 
 	promotions        prometheus.Counter
@@ -176,18 +197,21 @@ func newMetrics() *metrics {
 		})
 	}
 	return &metrics{
-		events:   duration("watch_stream_duration", "a response with events to a watch"),
-		perEvent: duration("watch_stream_duration_per_event", "a response with events to a watch, divided by their number"),
+		events: duration("watch_stream_duration", "a response with events to a watch"),
+		perEvent: duration("watch_stream_duration_per_event",
+			"a response with events to a watch, divided by their number"),
 		control:  duration("control_stream_duration", "the answer to the creation or the end of a watch"),
 		progress: duration("progress_duration", "a watch's progress"),
 		promotions: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "etcd_server_learner_promote_successes", Help: "Learners that this member promoted as the leader.",
 		}),
 		refusedPromotions: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "etcd_server_learner_promote_failures", Help: "Learner promotions that this member refused as the leader, by reason.",
+			Name: "etcd_server_learner_promote_failures",
+			Help: "Learner promotions that this member refused as the leader, by reason.",
 		}, []string{"Reason"}),
 		streamFailures: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "etcd_network_server_stream_failures_total", Help: "Streams that failed and were not ended by their clients.",
+			Name: "etcd_network_server_stream_failures_total",
+			Help: "Streams that failed and were not ended by their clients.",
 		}, []string{"Type", "API"}),
 		failedLogins: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "dolmen_auth_failed_logins_total", Help: "Logins that were refused for a wrong name or password.",
@@ -199,7 +223,8 @@ func newMetrics() *metrics {
 func (s *Services) Collectors() []prometheus.Collector {
 	m := s.metrics
 	return []prometheus.Collector{
-		m.events, m.perEvent, m.control, m.progress, m.promotions, m.refusedPromotions, m.streamFailures, m.failedLogins,
+		m.events, m.perEvent, m.control, m.progress, m.promotions, m.refusedPromotions, m.streamFailures,
+		m.failedLogins,
 	}
 }
 
@@ -224,15 +249,16 @@ const (
 	apiLease  = "lease-keepalive"
 )
 
-// countFailure counts a stream that has failed with err while it was sending or receiving. It counts nothing if err is nil or if the client has ended
-// the stream.
+// countFailure counts a stream that has failed with err while it was sending or receiving. It
+// counts nothing if err is nil or if the client has ended the stream.
 func (m *metrics) countFailure(ctx context.Context, doing, api string, err error) {
 	if err != nil && ctx.Err() == nil && !errors.Is(err, io.EOF) && status.Code(err) != codes.Canceled {
 		m.streamFailures.WithLabelValues(doing, api).Inc()
 	}
 }
 
-// countPromotion counts the promotion of a learner, by its error: nil for a success, otherwise the reason for the refusal.
+// countPromotion counts the promotion of a learner, by its error: nil for a success, otherwise the
+// reason for the refusal.
 func (m *metrics) countPromotion(err error) {
 	if err == nil {
 		m.promotions.Inc()
@@ -241,10 +267,12 @@ func (m *metrics) countPromotion(err error) {
 	m.refusedPromotions.WithLabelValues(status.Convert(toStatus(err)).Message()).Inc()
 }
 
-// statusBusy is etcd's error for too many requests. As in etcd, it reaches clients with the code Unknown.
+// statusBusy is etcd's error for too many requests. As in etcd, it reaches clients with the code
+// Unknown.
 var statusBusy = status.Error(codes.Unknown, rpctypes.ErrorDesc(rpctypes.ErrGRPCRequestTooManyRequests))
 
-// statuses maps internal errors to the errors that clients receive. Clients tell them apart by their texts.
+// statuses maps internal errors to the errors that clients receive. Clients tell them apart by
+// their texts.
 var statuses = []struct{ err, status error }{
 	{mvcc.ErrCompacted, rpctypes.ErrGRPCCompacted},
 	{mvcc.ErrFuture, rpctypes.ErrGRPCFutureRev},
@@ -278,7 +306,8 @@ var statuses = []struct{ err, status error }{
 	{auth.ErrRoleNotFound, rpctypes.ErrGRPCRoleNotFound},
 	{auth.ErrRoleNotGranted, rpctypes.ErrGRPCRoleNotGranted},
 	// etcd has no such error: a member of etcd ends when it applies a name that is too long.
-	{auth.ErrNameTooLong, status.Errorf(codes.InvalidArgument, "etcdserver: the name of a user or role can have %d bytes", auth.MaxNameBytes)},
+	{auth.ErrNameTooLong, status.Errorf(codes.InvalidArgument,
+		"etcdserver: the name of a user or role can have %d bytes", auth.MaxNameBytes)},
 	{auth.ErrPermissionNotGiven, rpctypes.ErrGRPCPermissionNotGiven},
 	{auth.ErrPermissionNotGranted, rpctypes.ErrGRPCPermissionNotGranted},
 	{auth.ErrInvalidManagement, rpctypes.ErrGRPCInvalidAuthMgmt},
@@ -291,15 +320,18 @@ var statuses = []struct{ err, status error }{
 	{consensus.ErrLeaderChanged, rpctypes.ErrGRPCLeaderChanged},
 	{consensus.ErrStopped, rpctypes.ErrGRPCStopped},
 	// Clients try another member after an error of this code.
-	{consensus.ErrDiskFull, status.Error(codes.Unavailable, "dolmen: the disk of this member is full; use another member")},
-	{request.ErrTimeoutLeaderFail, rpctypes.ErrGRPCTimeoutDueToLeaderFail}, // these two come before ErrTimeout, which they wrap
+	{consensus.ErrDiskFull,
+		status.Error(codes.Unavailable, "dolmen: the disk of this member is full; use another member")},
+	// these two come before ErrTimeout, which they wrap
+	{request.ErrTimeoutLeaderFail, rpctypes.ErrGRPCTimeoutDueToLeaderFail},
 	{request.ErrTimeoutConnectionLost, rpctypes.ErrGRPCTimeoutDueToConnectionLost},
 	{request.ErrTimeout, rpctypes.ErrGRPCTimeout},
 	{request.ErrTooLarge, rpctypes.ErrGRPCRequestTooLarge},
 	{request.ErrCanceled, rpctypes.ErrGRPCCanceled},
 	{request.ErrNoLeader, rpctypes.ErrGRPCNoLeader},
 	{request.ErrApplyTimeout, rpctypes.ErrGRPCTimeoutWaitAppliedIndex},
-	{request.ErrTransferTimeout, status.Error(codes.Unknown, "etcdserver: request timed out, leader transfer took too long")},
+	{request.ErrTransferTimeout,
+		status.Error(codes.Unknown, "etcdserver: request timed out, leader transfer took too long")},
 }
 
 // As in etcd, these errors also reach clients with the code Unknown.
@@ -308,7 +340,8 @@ var (
 	unknownMethod    = status.Error(codes.Unknown, "etcdserver: unknown method")
 )
 
-// toStatus converts an error to the gRPC error that a client receives. etcd's clients recognize these errors.
+// toStatus converts an error to the gRPC error that a client receives. etcd's clients recognize
+// these errors.
 func toStatus(err error) error {
 	if err == nil {
 		return nil

@@ -65,9 +65,9 @@ type member struct {
 	credentials Credentials
 	full        bool
 
-	// busy makes linearizable reads and all writes wait. answers counts the views taken on connections' readers, later
-	// the reads that waited, and writes the proposals made on readers. late, if not nil, is the error that waiting reads
-	// and writes get.
+	// busy makes linearizable reads and all writes wait. answers counts the views taken on
+	// connections' readers, later the reads that waited, and writes the proposals made on readers.
+	// late, if not nil, is the error that waiting reads and writes get.
 	busy                   atomic.Bool
 	answers, later, writes atomic.Int64
 	late                   error
@@ -200,7 +200,8 @@ type clock struct {
 	left  time.Duration
 	also  func() // runs before a lease's time is read
 	ids   atomic.Int64
-	// renewals, if not nil, gets the leases of each call of Renew, which returns what is sent back, or request.ErrTimeout for nil.
+	// renewals, if not nil, gets the leases of each call of Renew, which returns what is sent back,
+	// or request.ErrTimeout for nil.
 	renewals chan renewals
 }
 
@@ -310,12 +311,16 @@ func newFixture(t *testing.T, opts ...grpc.ServerOption) *fixture {
 	f := &fixture{t: t, ctx: ctx, member: m, clock: &clock{state: s}, copies: &copies{}}
 	m.credentials = newCredentials(t)
 	f.operator = &fakeOperator{member: m}
-	f.services = New(m, f.clock, f.operator, f.copies, m.hub, Options{Live: live.New(live.Settings{MaxRequestBytes: 1 << 20, MaxTxnOps: 128}), StrictReconfig: true}, m.credentials, nil)
+	f.services = New(m, f.clock, f.operator, f.copies, m.hub, Options{
+		Live:           live.New(live.Settings{MaxRequestBytes: 1 << 20, MaxTxnOps: 128}),
+		StrictReconfig: true,
+	}, m.credentials, nil)
 	server := grpc.NewServer(append(opts, grpc.ForceServerCodecV2(rawCodec{encoding.GetCodecV2(grpcproto.Name)}))...)
 	f.services.Register(server)
 	ln := bufconn.Listen(1 << 20)
 	hub.Go(func() {
-		if err := server.Serve(ln); err != nil && !errors.Is(err, grpc.ErrServerStopped) { // the test may be over by then
+		// the test may be over by then
+		if err := server.Serve(ln); err != nil && !errors.Is(err, grpc.ErrServerStopped) {
 			t.Error(err)
 		}
 	})
@@ -402,19 +407,23 @@ type trapped struct{ grpc.ServerStream }
 
 func (trapped) RecvMsg(any) error { panic("by the test") }
 
-// TestPanicsOfReceivers: a separate goroutine reads the requests of a stream. If it panics, the stream fails and the
-// program continues.
+// TestPanicsOfReceivers: a separate goroutine reads the requests of a stream. If it panics, the
+// stream fails and the program continues.
 func TestPanicsOfReceivers(t *testing.T) {
 	for _, grpcGo := range []bool{false, true} {
 		t.Run(fmt.Sprintf("grpc-go=%t", grpcGo), func(t *testing.T) {
 			f := newFixture(t)
 			core, logs := observer.New(zapcore.ErrorLevel)
 			server, err := rpc.New(rpc.Config{
-				Live: live.New(live.Settings{MaxRequestBytes: 1 << 20, SlowRequest: time.Hour}), ElectionTimeout: time.Hour, GRPCGo: grpcGo,
-				Logger: zap.New(core), Registry: prometheus.NewRegistry(), Membership: standing{},
-				Stream: []grpc.StreamServerInterceptor{func(srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-					return handler(srv, trapped{ss})
-				}},
+				Live:            live.New(live.Settings{MaxRequestBytes: 1 << 20, SlowRequest: time.Hour}),
+				ElectionTimeout: time.Hour,
+				GRPCGo:          grpcGo,
+				Logger:          zap.New(core), Registry: prometheus.NewRegistry(), Membership: standing{},
+				Stream: []grpc.StreamServerInterceptor{
+					func(srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+						return handler(srv, trapped{ss})
+					},
+				},
 			})
 			require.NoError(t, err)
 			f.services.Register(server)
@@ -441,7 +450,8 @@ func TestPanicsOfReceivers(t *testing.T) {
 	}
 }
 
-// TestAllocations limits the allocations of frequent requests between the received message and the encoded response.
+// TestAllocations limits the allocations of frequent requests between the received message and the
+// encoded response.
 func TestAllocations(t *testing.T) {
 	f := newFixture(t)
 	f.fill(1000, 100)
@@ -466,7 +476,8 @@ func TestAllocations(t *testing.T) {
 	page := func(keys int64) float64 {
 		return testing.AllocsPerRun(100, func() {
 			answer := &rangeResponse{reserver: f.services.makeReserver()}
-			if err := answer.readRange(v, mvcc.RangeOptions{Key: []byte("k"), End: []byte("l"), Limit: keys}); err != nil || len(answer.result.KVs) != int(keys) {
+			if err := answer.readRange(v, mvcc.RangeOptions{Key: []byte("k"), End: []byte("l"), Limit: keys}); err !=
+				nil || len(answer.result.KVs) != int(keys) {
 				t.Errorf("%d keys are the answer, %v", len(answer.result.KVs), err)
 			}
 			answer.AppendTo(buf)
@@ -488,7 +499,8 @@ func TestAllocations(t *testing.T) {
 	require.Zero(t, testing.AllocsPerRun(100, func() { m.AppendTo(buf) }), "to encode an event")
 }
 
-// TestStatuses: each error of the member has the status of its own line in the table, also if it is wrapped, and other errors keep their texts.
+// TestStatuses: each error of the member has the status of its own line in the table, also if it is
+// wrapped, and other errors keep their texts.
 func TestStatuses(t *testing.T) {
 	for _, s := range statuses {
 		require.Equal(t, s.status, toStatus(s.err), s.err)
@@ -502,7 +514,8 @@ func TestStatuses(t *testing.T) {
 		// Clients of etcd know these codes and texts, which are in no table of etcd's API.
 		{state.ErrUnknownAction, codes.InvalidArgument, "etcdserver: unknown alarm action"},
 		{lease.ErrNotPrimary, codes.Unknown, "not a primary lessor"},
-		{membership.ErrNotEnoughStarted, codes.Unknown, "etcdserver: re-configuration failed due to not enough started members"},
+		{membership.ErrNotEnoughStarted, codes.Unknown,
+			"etcdserver: re-configuration failed due to not enough started members"},
 		{consensus.ErrBusy, codes.Unknown, "etcdserver: too many requests"},
 		{request.ErrTransferTimeout, codes.Unknown, "etcdserver: request timed out, leader transfer took too long"},
 		{context.Canceled, codes.Canceled, "context canceled"},

@@ -44,10 +44,11 @@ func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
 		if token := strings.TrimPrefix(r.Header.Get("Authorization"), bearer); token != "" {
 			ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, token))
 		}
-		_, err = s.auditUnary(ctx, nil, &grpc.UnaryServerInfo{FullMethod: r.URL.Path}, func(ctx context.Context, _ any) (_ any, err error) {
-			who, users, err = s.freshCaller(ctx)
-			return nil, err
-		})
+		_, err = s.auditUnary(ctx, nil, &grpc.UnaryServerInfo{FullMethod: r.URL.Path},
+			func(ctx context.Context, _ any) (_ any, err error) {
+				who, users, err = s.freshCaller(ctx)
+				return nil, err
+			})
 	}
 
 	switch {

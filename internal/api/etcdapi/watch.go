@@ -25,11 +25,13 @@ type watchServer struct {
 	*Services
 }
 
-// grpcOverheadBytes is by how much a message with events may exceed --max-request-bytes. etcd allows the same, for the overhead of gRPC.
+// grpcOverheadBytes is by how much a message with events may exceed --max-request-bytes. etcd
+// allows the same, for the overhead of gRPC.
 const grpcOverheadBytes = 512 << 10
 
-// Watch implements pb.WatchServer. It serves one stream, which can have many watches. A separate goroutine reads the requests, so that a client that
-// does not read its events can still cancel a watch.
+// Watch implements pb.WatchServer. It serves one stream, which can have many watches. A separate
+// goroutine reads the requests, so that a client that does not read its events can still cancel a
+// watch.
 func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	ctx, cancel := context.WithCancelCause(call.Context())
 	defer cancel(nil)
@@ -73,8 +75,8 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	return toStatus(err)
 }
 
-// receiveRequests handles the requests of a stream. It returns nil when the client has closed its side, and an error if the stream must end. After
-// nil, the client still gets events.
+// receiveRequests handles the requests of a stream. It returns nil when the client has closed its
+// side, and an error if the stream must end. After nil, the client still gets events.
 func (s watchServer) receiveRequests(ctx context.Context, call pb.Watch_WatchServer, guard *watchGuard) (err error) {
 	defer rpc.CatchPanic(&err)
 	for {
@@ -92,7 +94,8 @@ func (s watchServer) receiveRequests(ctx context.Context, call pb.Watch_WatchSer
 	}
 }
 
-// handleRequest passes a request of the client to the hub's stream, which queues the response. An error ends the stream.
+// handleRequest passes a request of the client to the hub's stream, which queues the response. An
+// error ends the stream.
 func (s watchServer) handleRequest(ctx context.Context, guard *watchGuard, req *pb.WatchRequest) error {
 	switch r := req.GetRequestUnion().(type) {
 	case *pb.WatchRequest_CreateRequest:
@@ -111,8 +114,9 @@ func (s watchServer) handleRequest(ctx context.Context, guard *watchGuard, req *
 	return nil
 }
 
-// createWatch adds a watch if the caller may read its range. Otherwise the client gets a response that refuses the watch. createWatch returns an
-// error only if the stream must end, because the hub is closed or the audit log cannot be written.
+// createWatch adds a watch if the caller may read its range. Otherwise the client gets a response
+// that refuses the watch. createWatch returns an error only if the stream must end, because the hub
+// is closed or the audit log cannot be written.
 func (s watchServer) createWatch(ctx context.Context, guard *watchGuard, r *pb.WatchCreateRequest) error {
 	var who auth.Identity
 	var users *auth.View
@@ -138,8 +142,9 @@ func (s watchServer) createWatch(ctx context.Context, guard *watchGuard, r *pb.W
 // watchInfo is an argument for auditUnary, which audits the creation of a watch like a unary call.
 var watchInfo = grpc.UnaryServerInfo{FullMethod: pb.Watch_Watch_FullMethodName}
 
-// authorizeWatch returns an error unless the caller of a WatchCreateRequest may read its range. It also returns the caller, and the users and
-// roles that have decided. These are nil if the hub refuses the watch anyway.
+// authorizeWatch returns an error unless the caller of a WatchCreateRequest may read its range. It
+// also returns the caller, and the users and roles that have decided. These are nil if the hub
+// refuses the watch anyway.
 func (s watchServer) authorizeWatch(ctx context.Context, r *pb.WatchCreateRequest) (auth.Identity, *auth.View, error) {
 	if r.GetStartRevision() < 0 {
 		return auth.Identity{}, nil, nil
@@ -171,11 +176,12 @@ func createRequest(r *pb.WatchCreateRequest) watch.CreateRequest {
 	return c
 }
 
-// watchMessage is a message with a watch response, or with a fragment of one. It encodes itself into the buffer of its connection. A stream uses one
-// watchMessage for all responses.
+// watchMessage is a message with a watch response, or with a fragment of one. It encodes itself
+// into the buffer of its connection. A stream uses one watchMessage for all responses.
 type watchMessage struct {
 	reservationHolder
-	// headerBytes is the encoded header, for the values of header and revision. Consecutive responses often have the same header.
+	// headerBytes is the encoded header, for the values of header and revision. Consecutive
+	// responses often have the same header.
 	headerBytes []byte
 	header      request.Header
 	revision    int64
@@ -185,7 +191,8 @@ type watchMessage struct {
 	size        int
 	// splits says that the client may have gRPC's default limit for messages, see sendRevisions.
 	splits bool
-	batch  *request.ResponseBatch // collects messages that the hub sends itself; nil if the goroutine of the stream sends
+	// collects messages that the hub sends itself; nil if the goroutine of the stream sends
+	batch *request.ResponseBatch
 }
 
 // setHeader encodes the header for the current response, unless the last one is the same.
@@ -210,12 +217,15 @@ func (m *watchMessage) AppendTo(b []byte) []byte {
 	return appendWatch(b, m.headerBytes, m.response, m.events, m.fragment)
 }
 
-// liveViewPause is how long the stream of a console's live view collects events. The browser gets them less often anyway.
+// liveViewPause is how long the stream of a console's live view collects events. The browser gets
+// them less often anyway.
 const liveViewPause = 50 * time.Millisecond
 
-// sendResponses sends the responses of a watch stream until the stream or ctx ends, or until the client cannot be reached. It always returns an error.
+// sendResponses sends the responses of a watch stream until the stream or ctx ends, or until the
+// client cannot be reached. It always returns an error.
 func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, stream *watch.Stream) (err error) {
-	// r and m are reused for all responses of the stream, because SendMsg has encoded a message when it returns.
+	// r and m are reused for all responses of the stream, because SendMsg has encoded a message
+	// when it returns.
 	r, resizeReservation := &watch.Response{}, stream.ResizeReservation
 	isClientV3 := len(metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataClientAPIVersionKey)) > 0
 	m := &watchMessage{response: r, splits: !isClientV3}
@@ -225,7 +235,8 @@ func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, 
 	if len(metadata.ValueFromIncomingContext(ctx, rpc.LiveViewField)) > 0 {
 		stream.DelayEvents(liveViewPause)
 	} else if try := rpc.TrySender(call); try != nil {
-		// While this goroutine waits for a response, the hub itself may send responses, if that does not block.
+		// While this goroutine waits for a response, the hub itself may send responses, if that
+		// does not block.
 		stream.SetTrySend(func(next watch.Response) bool { return s.trySend(try, m, next) }, s.sentEvents.Send)
 	}
 	for n := 0; ; n++ {
@@ -250,8 +261,9 @@ func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, 
 // fragmentFlagSize is the encoded size of the flag that marks a fragment of a response.
 const fragmentFlagSize = 2
 
-// trySend sends the response next if that is possible without blocking, and reports whether it has sent it. The hub calls trySend on its own
-// goroutine, while the goroutine of the stream waits for a response. If trySend returns false, sendResponses sends the response. try is the result of
+// trySend sends the response next if that is possible without blocking, and reports whether it has
+// sent it. The hub calls trySend on its own goroutine, while the goroutine of the stream waits for
+// a response. If trySend returns false, sendResponses sends the response. try is the result of
 // rpc.TrySender.
 func (s watchServer) trySend(try func(rpc.Marshaler) bool, m *watchMessage, next watch.Response) (sent bool) {
 	if next.Fragment && len(next.Events) > 1 || m.mustSplit(&next) {
@@ -271,11 +283,12 @@ func (s watchServer) trySend(try func(rpc.Marshaler) bool, m *watchMessage, next
 	return try(m)
 }
 
-// sendResponse sends the response in m. If the response is too large for one message, and the watch allows fragments, sendResponse sends its events
-// in several messages.
+// sendResponse sends the response in m. If the response is too large for one message, and the watch
+// allows fragments, sendResponse sends its events in several messages.
 //
-// The hub has reserved memory for the whole response, and each message has a reservation of its own. So before each message, sendResponse calls
-// resizeReservation with the size of the events that are not sent yet, which lowers the hub's reservation to them.
+// The hub has reserved memory for the whole response, and each message has a reservation of its
+// own. So before each message, sendResponse calls resizeReservation with the size of the events
+// that are not sent yet, which lowers the hub's reservation to them.
 func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resizeReservation func(bytes int)) error {
 	r := m.response
 	events := r.Events
@@ -294,8 +307,8 @@ func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resiz
 		return s.sendEvents(call, m, events, false)
 	}
 	for {
-		// Find the number n of events that fit into the next message, at least one. As in etcd, the size of the fragment flag counts also for the
-		// last message, which does not have it.
+		// Find the number n of events that fit into the next message, at least one. As in etcd, the
+		// size of the fragment flag counts also for the last message, which does not have it.
 		n, size := 1, sizeWithoutEvents+fragmentFlagSize+eventsSize(events[:1], r.PrevKV)
 		for n < len(events) {
 			size += eventsSize(events[n:n+1], r.PrevKV)
@@ -314,7 +327,8 @@ func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resiz
 }
 
 // maxSplitEventBytes is the size of the events in one message of sendRevisions. gRPC clients refuse
-// messages above 4 MiB by default. The rest is for the other fields, which take less than 100 bytes.
+// messages above 4 MiB by default. The rest is for the other fields, which take less than 100
+// bytes.
 const maxSplitEventBytes = 4<<20 - 256
 
 // mustSplit reports whether a response has to be sent with sendRevisions.
@@ -357,8 +371,8 @@ func countWholeRevisions(events []watch.Event, prevKV bool) (n int) {
 	return n
 }
 
-// sendEvents sends a message with the given events, which are all or some of those in m.response. fragment says that another message follows with
-// further events.
+// sendEvents sends a message with the given events, which are all or some of those in m.response.
+// fragment says that another message follows with further events.
 func (s watchServer) sendEvents(call grpc.ServerStream, m *watchMessage, events []watch.Event, fragment bool) error {
 	if err := s.prepareMessage(m, events, fragment); err != nil {
 		return err
@@ -366,8 +380,9 @@ func (s watchServer) sendEvents(call grpc.ServerStream, m *watchMessage, events 
 	return call.SendMsg(m)
 }
 
-// prepareMessage sets the fields of m for a message with the given events, and reserves memory for the message. The arguments are those of
-// sendEvents. It returns an error if the message is too long.
+// prepareMessage sets the fields of m for a message with the given events, and reserves memory for
+// the message. The arguments are those of sendEvents. It returns an error if the message is too
+// long.
 func (s watchServer) prepareMessage(m *watchMessage, events []watch.Event, fragment bool) error {
 	m.setHeader(s.member.Header())
 	m.reservation, m.events, m.fragment = nil, events, fragment
@@ -375,12 +390,14 @@ func (s watchServer) prepareMessage(m *watchMessage, events []watch.Event, fragm
 	if err := checkSize(int64(m.size), s.maxResponseBytes()); err != nil {
 		return err
 	}
-	// This does not check whether the budget has room, because the hub has already reserved at least as much for the response.
+	// This does not check whether the budget has room, because the hub has already reserved at
+	// least as much for the response.
 	m.reservation = s.options.ResponseBudget.ResizeChunk(nil, int64(m.size))
 	return nil
 }
 
-// watchAllowance counts the watches of a client, and refuses a watch if a limit on watches is reached. It implements watch.Limiter for one stream.
+// watchAllowance counts the watches of a client, and refuses a watch if a limit on watches is
+// reached. It implements watch.Limiter for one stream.
 type watchAllowance struct {
 	*Services
 	client string
@@ -402,8 +419,8 @@ func (a *watchAllowance) Acquire() (refused string) {
 // Release implements watch.Limiter.
 func (a *watchAllowance) Release() { a.options.Clients.Watches.Release(a.client) }
 
-// watchRefusal returns the text by which the client learns why its watch is refused. err is the error of authorizeWatch. As in etcd, most errors
-// count as a missing permission.
+// watchRefusal returns the text by which the client learns why its watch is refused. err is the
+// error of authorizeWatch. As in etcd, most errors count as a missing permission.
 func watchRefusal(err error) string {
 	for _, known := range []error{auth.ErrInvalidToken, auth.ErrOldRevision, auth.ErrUserEmpty} {
 		if errors.Is(err, known) {

@@ -91,8 +91,8 @@ func TestWatchHalfClosed(t *testing.T) {
 	}
 }
 
-// duplex is the server's end of a stream without a network. Its requests come from a channel, after which Recv returns
-// end. Sent messages are stored.
+// duplex is the server's end of a stream without a network. Its requests come from a channel, after
+// which Recv returns end. Sent messages are stored.
 type duplex struct {
 	grpc.ServerStream
 	ctx      context.Context
@@ -139,10 +139,19 @@ func TestWatchEnds(t *testing.T) {
 		want    string
 	}{
 		{name: "receive fails", end: gone, want: status.Error(codes.Unknown, gone.Error()).Error()},
-		{name: "receive canceled", end: status.Error(codes.Canceled, "context canceled"), want: status.Error(codes.Canceled, "context canceled").Error()},
+		{
+			name: "receive canceled",
+			end:  status.Error(codes.Canceled, "context canceled"),
+			want: status.Error(codes.Canceled, "context canceled").Error(),
+		},
 		{name: "send fails", end: io.EOF, sendErr: gone, want: status.Error(codes.Unknown, gone.Error()).Error()},
 		{name: "canceled", end: io.EOF, cancel: context.Canceled, want: rpctypes.ErrGRPCWatchCanceled.Error()},
-		{name: "canceled for a reason", end: io.EOF, cancel: rpctypes.ErrGRPCNoLeader, want: rpctypes.ErrGRPCNoLeader.Error()},
+		{
+			name:   "canceled for a reason",
+			end:    io.EOF,
+			cancel: rpctypes.ErrGRPCNoLeader,
+			want:   rpctypes.ErrGRPCNoLeader.Error(),
+		},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			f := newFixture(t)
@@ -166,14 +175,24 @@ func TestWatchPassesOverEmptyRequests(t *testing.T) {
 	s := f.member.hub.NewStream()
 	defer s.Close()
 	w := watchServer{Services: f.services}
-	require.NoError(t, w.handleRequest(f.ctx, &watchGuard{stream: s}, &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{}}))
-	require.NoError(t, w.handleRequest(f.ctx, &watchGuard{stream: s}, &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{}}))
+	require.NoError(t, w.handleRequest(f.ctx, &watchGuard{stream: s},
+		&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{}}))
+	require.NoError(t, w.handleRequest(f.ctx, &watchGuard{stream: s},
+		&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{}}))
 	require.Zero(t, f.member.hub.Stats().Watchers)
 }
 
 func TestCreateRequest(t *testing.T) {
 	require.Equal(t, watch.CreateRequest{
-		ID: 3, Key: []byte("a"), End: []byte("b"), StartRevision: 7, PrevKV: true, Fragment: true, ProgressNotify: true, NoPut: true, NoDelete: true,
+		ID:             3,
+		Key:            []byte("a"),
+		End:            []byte("b"),
+		StartRevision:  7,
+		PrevKV:         true,
+		Fragment:       true,
+		ProgressNotify: true,
+		NoPut:          true,
+		NoDelete:       true,
 	}, createRequest(parse(t, &pb.WatchCreateRequest{}, `key:"a" range_end:"b" start_revision:7 watch_id:3 prev_kv:true
 		fragment:true progress_notify:true filters:NOPUT filters:NODELETE filters:NOPUT`)))
 	require.Equal(t, watch.CreateRequest{Key: []byte("a")}, createRequest(&pb.WatchCreateRequest{Key: []byte("a"),
@@ -192,9 +211,9 @@ func (f *fixture) pieces(r *watch.Response) (out []*pb.WatchResponse) {
 	return out
 }
 
-// splitByRule implements the rule for fragments: a response of limit bytes or more is split. A fragment has at least one
-// event, and takes more while its size with the fragment flag is below the limit. All fragments but the last have the
-// flag.
+// splitByRule implements the rule for fragments: a response of limit bytes or more is split. A
+// fragment has at least one event, and takes more while its size with the fragment flag is below
+// the limit. All fragments but the last have the flag.
 func splitByRule(whole *pb.WatchResponse, limit int) (out []*pb.WatchResponse) {
 	if proto.Size(whole) < limit || len(whole.Events) < 2 {
 		return []*pb.WatchResponse{whole}
@@ -242,7 +261,8 @@ func TestFragments(t *testing.T) {
 	}
 }
 
-// addEvent adds a put with a value of the given size to a response and to the equivalent protobuf message.
+// addEvent adds a put with a value of the given size to a response and to the equivalent protobuf
+// message.
 func (r random) addEvent(res *watch.Response, whole *pb.WatchResponse, size int) {
 	e, want := r.event()
 	want.Kv.Value = []byte(strings.Repeat("v", size))
@@ -288,12 +308,15 @@ func TestFragmentSendFails(t *testing.T) {
 	f.services.options.Live.Store(&live.Settings{MaxRequestBytes: 0, MaxTxnOps: 128})
 	d := &duplex{ctx: f.ctx, sendErr: io.ErrClosedPipe}
 	big := (&watch.Event{KV: make([]byte, grpcOverheadBytes)}).KV
-	err := watchServer{Services: f.services}.sendResponse(d, &watchMessage{response: &watch.Response{Fragment: true, Events: []watch.Event{{KV: big}, {KV: big}}}}, func(int) {})
+	err := watchServer{Services: f.services}.sendResponse(d, &watchMessage{
+		response: &watch.Response{Fragment: true, Events: []watch.Event{{KV: big}, {KV: big}}},
+	}, func(int) {})
 	require.ErrorIs(t, err, io.ErrClosedPipe)
 	require.Len(t, d.sent, 1)
 }
 
-// TestLiveViewGetsFewResponses: the stream of a console's live view gets all events, in fewer responses than there were writes.
+// TestLiveViewGetsFewResponses: the stream of a console's live view gets all events, in fewer
+// responses than there were writes.
 func TestLiveViewGetsFewResponses(t *testing.T) {
 	f := newFixture(t)
 	s, err := f.watch.Watch(metadata.AppendToOutgoingContext(f.ctx, rpc.LiveViewField, "1"))

@@ -53,7 +53,8 @@ const (
 	fieldStreamRange = 1
 )
 
-// appendUint appends an integer field. As in all proto3 messages, a field with the value 0 is left out.
+// appendUint appends an integer field. As in all proto3 messages, a field with the value 0 is left
+// out.
 func appendUint(b []byte, field protowire.Number, v uint64) []byte {
 	if v == 0 {
 		return b
@@ -73,13 +74,14 @@ func appendMessage(b []byte, field protowire.Number, m []byte) []byte {
 	return append(openMessage(b, field, len(m)), m...)
 }
 
-// openMessage appends the tag and the length of an embedded message of n bytes. The caller then appends the message itself.
+// openMessage appends the tag and the length of an embedded message of n bytes. The caller then
+// appends the message itself.
 func openMessage(b []byte, field protowire.Number, n int) []byte {
 	return protowire.AppendVarint(protowire.AppendTag(b, field, protowire.BytesType), uint64(n))
 }
 
-// messageSize returns how many bytes an embedded message of n bytes takes, including its tag and length. The field number must be below 16, so that
-// the tag takes one byte.
+// messageSize returns how many bytes an embedded message of n bytes takes, including its tag and
+// length. The field number must be below 16, so that the tag takes one byte.
 func messageSize(n int) int { return 1 + protowire.SizeBytes(n) }
 
 // uintSize returns the number of bytes that appendUint appends. The field number must be below 16.
@@ -90,8 +92,8 @@ func uintSize(v uint64) int {
 	return 1 + protowire.SizeVarint(v)
 }
 
-// appendHeader appends a response header with a revision. header has the other fields. It is nil for the response to an operation of a transaction,
-// which has only the revision.
+// appendHeader appends a response header with a revision. header has the other fields. It is nil
+// for the response to an operation of a transaction, which has only the revision.
 func appendHeader(b []byte, header *request.Header, revision int64) []byte {
 	var h request.Header
 	if header != nil {
@@ -134,8 +136,8 @@ func boolSize(v bool) int {
 	return 0
 }
 
-// The functions below come in pairs. One appends the encoding of a response, and the other one returns its size, which is needed before the response
-// is encoded.
+// The functions below come in pairs. One appends the encoding of a response, and the other one
+// returns its size, which is needed before the response is encoded.
 
 func rangeSize(header *request.Header, res *mvcc.RangeResult) int {
 	return headerSize(header, res.Revision) + kvsSize(res.KVs) + boolSize(res.More) + uintSize(uint64(res.Count))
@@ -200,8 +202,9 @@ func appendTxn(b []byte, header *request.Header, revision int64, res *state.TxnR
 	return b
 }
 
-// opSize returns the size of the response to one operation of a transaction. bare is the size of the response itself. wrapped includes its tag and
-// length in the ResponseOp around it. Both are 0 for an operation without content.
+// opSize returns the size of the response to one operation of a transaction. bare is the size of
+// the response itself. wrapped includes its tag and length in the ResponseOp around it. Both are 0
+// for an operation without content.
 func opSize(op *state.OpResponse) (bare, wrapped int) {
 	switch {
 	case op.Range != nil:
@@ -235,7 +238,8 @@ func appendOp(b []byte, op *state.OpResponse) []byte {
 	return b
 }
 
-// eventSize returns the size of an event in a watch response, without its tag and length. prev says whether the event contains the previous key-value.
+// eventSize returns the size of an event in a watch response, without its tag and length. prev says
+// whether the event contains the previous key-value.
 func eventSize(e *watch.Event, prev bool) int {
 	n := messageSize(len(e.KV)) + boolSize(e.Delete)
 	if prev && e.Prev != nil {
@@ -244,7 +248,8 @@ func eventSize(e *watch.Event, prev bool) int {
 	return n
 }
 
-// appendEvent appends an event to a watch response. prev says whether the event contains the previous key-value.
+// appendEvent appends an event to a watch response. prev says whether the event contains the
+// previous key-value.
 func appendEvent(b []byte, e *watch.Event, prev bool) []byte {
 	b = openMessage(b, fieldWatchEvents, eventSize(e, prev))
 	b = appendBool(b, fieldEventType, e.Delete) // the type is a number: 0 for PUT, 1 for DELETE
@@ -255,7 +260,8 @@ func appendEvent(b []byte, e *watch.Event, prev bool) []byte {
 	return b
 }
 
-// watchSize returns the number of bytes that appendWatch appends after the header. The arguments are those of appendWatch.
+// watchSize returns the number of bytes that appendWatch appends after the header. The arguments
+// are those of appendWatch.
 func watchSize(r *watch.Response, events []watch.Event, fragment bool) int {
 	n := uintSize(uint64(r.WatchID)) + boolSize(r.Created) + boolSize(r.Canceled) +
 		uintSize(uint64(r.CompactRevision)) + boolSize(fragment)
@@ -272,8 +278,8 @@ func eventsSize(events []watch.Event, prev bool) (n int) {
 	return n
 }
 
-// appendWatch appends a watch response with the given events, which may be only some of those in r. header is already encoded. fragment says that a
-// message with further events of r follows.
+// appendWatch appends a watch response with the given events, which may be only some of those in r.
+// header is already encoded. fragment says that a message with further events of r follows.
 func appendWatch(b, header []byte, r *watch.Response, events []watch.Event, fragment bool) []byte {
 	b = append(b, header...)
 	b = appendUint(b, fieldWatchID, uint64(r.WatchID))

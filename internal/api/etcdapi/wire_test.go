@@ -47,9 +47,21 @@ func (r random) header() (*request.Header, *pb.ResponseHeader) {
 }
 
 func (r random) kv() ([]byte, *mvccpb.KeyValue) {
-	kv := mvcc.KeyValue{Key: r.bytes(), Value: r.bytes(), CreateRevision: r.int(), ModRevision: r.int(), Version: r.int(), LeaseID: r.int()}
+	kv := mvcc.KeyValue{
+		Key:            r.bytes(),
+		Value:          r.bytes(),
+		CreateRevision: r.int(),
+		ModRevision:    r.int(),
+		Version:        r.int(),
+		LeaseID:        r.int(),
+	}
 	return kv.Encode(), &mvccpb.KeyValue{
-		Key: kv.Key, Value: kv.Value, CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version, Lease: kv.LeaseID,
+		Key:            kv.Key,
+		Value:          kv.Value,
+		CreateRevision: kv.CreateRevision,
+		ModRevision:    kv.ModRevision,
+		Version:        kv.Version,
+		Lease:          kv.LeaseID,
 	}
 }
 
@@ -134,7 +146,12 @@ func (r random) event() (watch.Event, *mvccpb.Event) {
 
 func (r random) watch() (*watch.Response, *pb.WatchResponse) {
 	res := &watch.Response{
-		WatchID: r.int(), Revision: r.int(), Created: r.bool(), Canceled: r.bool(), CompactRevision: r.int(), PrevKV: r.bool(),
+		WatchID:         r.int(),
+		Revision:        r.int(),
+		Created:         r.bool(),
+		Canceled:        r.bool(),
+		CompactRevision: r.int(),
+		PrevKV:          r.bool(),
 	}
 	if r.bool() {
 		res.Reason = "some reason"
@@ -153,8 +170,8 @@ func (r random) watch() (*watch.Response, *pb.WatchResponse) {
 	return res, want
 }
 
-// requireProto checks that encoded bytes equal protobuf's encoding of a message, and that they decode to the same
-// message.
+// requireProto checks that encoded bytes equal protobuf's encoding of a message, and that they
+// decode to the same message.
 func requireProto(t *testing.T, want proto.Message, got []byte) {
 	t.Helper()
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(want)
@@ -167,7 +184,9 @@ func requireProto(t *testing.T, want proto.Message, got []byte) {
 
 func encodeWatch(who *request.Header, r *watch.Response, events []watch.Event, fragment bool) []byte {
 	header := appendHeader(make([]byte, 0, 64), who, r.Revision)
-	return encode(len(header)+watchSize(r, events, fragment), func(b []byte) []byte { return appendWatch(b, header, r, events, fragment) })
+	return encode(len(header)+watchSize(r, events, fragment), func(b []byte) []byte {
+		return appendWatch(b, header, r, events, fragment)
+	})
 }
 
 // encode encodes a response as a transport does.
@@ -223,10 +242,18 @@ func TestEncodersAreProtobuf(t *testing.T) {
 	}
 }
 
-// TestEncodersAllocateOnce: the computed size of a response is at least the size of its encoding, and not much more.
+// TestEncodersAllocateOnce: the computed size of a response is at least the size of its encoding,
+// and not much more.
 func TestEncodersAllocateOnce(t *testing.T) {
 	who := &request.Header{Cluster: 1 << 63, Member: 1 << 63, Term: 1 << 63}
-	kv := (&mvcc.KeyValue{Key: make([]byte, 100), Value: make([]byte, 1000), CreateRevision: -1, ModRevision: -1, Version: -1, LeaseID: -1}).Encode()
+	kv := (&mvcc.KeyValue{
+		Key:            make([]byte, 100),
+		Value:          make([]byte, 1000),
+		CreateRevision: -1,
+		ModRevision:    -1,
+		Version:        -1,
+		LeaseID:        -1,
+	}).Encode()
 	event := watch.Event{KV: kv, Prev: kv, Delete: true}
 	res := &watch.Response{Revision: -1, WatchID: -1, Created: true, Canceled: true, CompactRevision: -1,
 		Reason: "reason", PrevKV: true, Events: []watch.Event{event, event}}
@@ -255,10 +282,34 @@ func FuzzEncodeWatch(f *testing.F) {
 			return // reasons are our own texts
 		}
 		flag := func(i int) bool { return flags&(1<<i) != 0 }
-		kv := mvcc.KeyValue{Key: key, Value: value, CreateRevision: revision, ModRevision: revision, Version: 1, LeaseID: watchID}
-		message := &mvccpb.KeyValue{Key: key, Value: value, CreateRevision: revision, ModRevision: revision, Version: 1, Lease: watchID}
-		res := &watch.Response{WatchID: watchID, Revision: revision, Created: flag(0), Canceled: flag(1), CompactRevision: revision,
-			Reason: reason, PrevKV: flag(2), Events: []watch.Event{{KV: kv.Encode(), Delete: flag(3), Prev: kv.Encode()}}}
+		kv := mvcc.KeyValue{
+			Key:            key,
+			Value:          value,
+			CreateRevision: revision,
+			ModRevision:    revision,
+			Version:        1,
+			LeaseID:        watchID,
+		}
+		message := &mvccpb.KeyValue{
+			Key:            key,
+			Value:          value,
+			CreateRevision: revision,
+			ModRevision:    revision,
+			Version:        1,
+			Lease:          watchID,
+		}
+		res := &watch.Response{
+			WatchID:         watchID,
+			Revision:        revision,
+			Created:         flag(0),
+			Canceled:        flag(1),
+			CompactRevision: revision,
+			Reason:          reason,
+			PrevKV:          flag(2),
+			Events: []watch.Event{
+				{KV: kv.Encode(), Delete: flag(3), Prev: kv.Encode()},
+			},
+		}
 		event := &mvccpb.Event{Kv: message}
 		if flag(2) {
 			event.PrevKv = message

@@ -14,11 +14,14 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
-// write is a Put, DeleteRange, LeaseGrant or Txn that goes through the log, from its request to its response. There are two ways to execute it:
+// write is a Put, DeleteRange, LeaseGrant or Txn that goes through the log, from its request to its
+// response. There are two ways to execute it:
 //
-//   - earlyWrite.tryHandle executes a short write on the goroutine that reads its connection, which must not block. It checks and proposes the write. When the
-//     write is applied, the applier calls Done, which sends the response.
-//   - handle executes the write in the gRPC handler, on a worker goroutine that may block. It is used if tryHandle returns false, and with grpc-go.
+//   - earlyWrite.tryHandle executes a short write on the goroutine that reads its connection, which
+//     must not block. It checks and proposes the write. When the write is applied, the applier
+//     calls Done, which sends the response.
+//   - handle executes the write in the gRPC handler, on a worker goroutine that may block. It is
+//     used if tryHandle returns false, and with grpc-go.
 type write struct {
 	*Services
 	req      pb.InternalRaftRequest
@@ -26,16 +29,20 @@ type write struct {
 	body     request.Body // the request as the client encoded it; zero if the handler runs
 	response rpc.Marshaler
 	answer   kvResponse // the memory of response, except for a grant
-	// reserver reserves the memory for the response; nil if the response is no longer than a request.
+	// reserver reserves the memory for the response; nil if the response is no longer than a
+	// request.
 	reserver *reserver
-	// undoAdmitLease undoes admitLease if the lease is not granted; nil if there is nothing to undo.
+	// undoAdmitLease undoes admitLease if the lease is not granted; nil if there is nothing to
+	// undo.
 	undoAdmitLease func()
 }
 
-// prepare runs every check that precedes the proposal of a write, in etcd's order, and sets the caller's name in the
-// request. New checks of writes belong here. Errors: request.ErrWouldBlock, or the error for the client.
+// prepare runs every check that precedes the proposal of a write, in etcd's order, and sets the
+// caller's name in the request. New checks of writes belong here. Errors: request.ErrWouldBlock, or
+// the error for the client.
 func (w *write) prepare(ctx context.Context) error {
-	// Space is checked first, as in etcd: if the request is invalid as well, the client gets ErrNoSpace.
+	// Space is checked first, as in etcd: if the request is invalid as well, the client gets
+	// ErrNoSpace.
 	if err := w.member.Admit(ctx, &w.req); err != nil {
 		return err
 	}
@@ -67,7 +74,8 @@ func (w *write) validate(ctx context.Context) error {
 	return nil
 }
 
-// prepareGrant completes the checks for a LeaseGrant. It chooses an ID for the lease if the client has not, and applies the limits on leases.
+// prepareGrant completes the checks for a LeaseGrant. It chooses an ID for the lease if the client
+// has not, and applies the limits on leases.
 func (w *write) prepareGrant(ctx context.Context, who auth.Identity, users *auth.View) (err error) {
 	if err := w.checkSignedIn(users, who); err != nil {
 		return err
@@ -82,21 +90,26 @@ func (w *write) prepareGrant(ctx context.Context, who auth.Identity, users *auth
 	return err
 }
 
-// grantBody encodes a LeaseGrant for the log, after prepareGrant has chosen its ID. It uses a buffer of its own: the log keeps the entry for a while,
-// and must not keep the memory of the call with it.
+// grantBody encodes a LeaseGrant for the log, after prepareGrant has chosen its ID. It uses a
+// buffer of its own: the log keeps the entry for a while, and must not keep the memory of the call
+// with it.
 func grantBody(r *pb.LeaseGrantRequest) request.Body {
-	buffer := make([]byte, state.BodyHeadroom+state.MaxGrantSize+state.BodyTailroom) // the log entry is built around the body
+	// the log entry is built around the body
+	buffer := make([]byte, state.BodyHeadroom+state.MaxGrantSize+state.BodyTailroom)
 	n := len(state.AppendGrant(buffer[state.BodyHeadroom:state.BodyHeadroom], r))
 	return request.Body{Buffer: buffer, From: state.BodyHeadroom, To: state.BodyHeadroom + n}
 }
 
-// reserveResponse reserves memory for the key-values that the write returns, estimated from the current data. This must happen
-// before the proposal, because a write in the log cannot be refused any more. If the caller lacks a permission, nothing
-// is reserved: the write is rejected when it is applied.
+// reserveResponse reserves memory for the key-values that the write returns, estimated from the
+// current data. This must happen before the proposal, because a write in the log cannot be refused
+// any more. If the caller lacks a permission, nothing is reserved: the write is rejected when it is
+// applied.
 func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
 	txn := w.req.Txn
 	if d := w.req.DeleteRange; d.GetPrevKv() && len(d.GetRangeEnd()) > 0 {
-		txn = &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: d}}}}
+		txn = &pb.TxnRequest{
+			Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: d}}},
+		}
 	}
 	if countReturned(txn) < 2 {
 		return nil
@@ -116,11 +129,12 @@ func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
 	return w.reserver.reserveTxn(v.KV, txn)
 }
 
-// setResponse converts the result of a write to its response. It fails if the write failed, or if gRPC cannot send the
-// response.
+// setResponse converts the result of a write to its response. It fails if the write failed, or if
+// gRPC cannot send the response.
 func (w *write) setResponse(res request.Result, err error) error {
 	// After other errors, such as a timeout, the lease may still be granted.
-	if w.undoAdmitLease != nil && (res.Err != nil || errors.Is(err, consensus.ErrBusy) || errors.Is(err, consensus.ErrDiskFull) || errors.Is(err, request.ErrTooLarge)) {
+	if w.undoAdmitLease != nil && (res.Err != nil || errors.Is(err, consensus.ErrBusy) ||
+		errors.Is(err, consensus.ErrDiskFull) || errors.Is(err, request.ErrTooLarge)) {
 		w.undoAdmitLease()
 	}
 	if err == nil {
@@ -160,7 +174,8 @@ func (w *write) handle(ctx context.Context) (any, error) {
 	return w.response, nil
 }
 
-// earlyWrite is a write that begins on the goroutine that reads its connection. When it is applied, the applier calls Done, which sends the response.
+// earlyWrite is a write that begins on the goroutine that reads its connection. When it is applied,
+// the applier calls Done, which sends the response.
 type earlyWrite struct {
 	write
 	memory   interface{ release() } // a writeMemory that has this write
@@ -173,9 +188,10 @@ type earlyWrite struct {
 
 // writeMemory has an earlyWrite with its request.
 //
-// A writeDecoder takes it from a pool, and earlyWrite.Done returns it there when the entry is applied and answered: then neither the member
-// nor the transport refers to the write. A write that ends in any other way is left to the garbage collector, because the applier may still
-// read the request, or a report about it is to be written.
+// A writeDecoder takes it from a pool, and earlyWrite.Done returns it there when the entry is
+// applied and answered: then neither the member nor the transport refers to the write. A write that
+// ends in any other way is left to the garbage collector, because the applier may still read the
+// request, or a report about it is to be written.
 type writeMemory[R any] struct {
 	earlyWrite
 	request R
@@ -184,12 +200,12 @@ type writeMemory[R any] struct {
 
 func (m *writeMemory[R]) release() { m.pool.Release(m) }
 
-// maxNonBlockingWrite is the largest request in bytes for which tryHandle is called. Decoding and copying a larger one would delay the other requests
-// of the connection.
+// maxNonBlockingWrite is the largest request in bytes for which tryHandle is called. Decoding and
+// copying a larger one would delay the other requests of the connection.
 const maxNonBlockingWrite = 32 << 10
 
-// tryHandle begins the write on the goroutine that reads its connection. It returns false if that would block, or if the write must be
-// forwarded. The gRPC handler then executes the write.
+// tryHandle begins the write on the goroutine that reads its connection. It returns false if that
+// would block, or if the write must be forwarded. The gRPC handler then executes the write.
 func (w *earlyWrite) tryHandle() bool {
 	if w.mustForward(w.call.Call, false) {
 		return false
@@ -230,8 +246,8 @@ func (w *earlyWrite) tryPropose() error {
 	return err
 }
 
-// Done implements request.ResultReceiver. It is called with the result of the write, or with an error if the result is unknown or there is none. It
-// sends the response.
+// Done implements request.ResultReceiver. It is called with the result of the write, or with an
+// error if the result is unknown or there is none. It sends the response.
 func (w *earlyWrite) Done(res request.Result, err error, in *request.ResponseBatch) {
 	c := w.call.WithBatch(in)
 	defer c.RecoverPanic()
@@ -314,21 +330,31 @@ func (w *write) method() string {
 	return pb.Lease_LeaseGrant_FullMethodName
 }
 
-// writeDecoders returns the decoders of write requests, by method. They are faster than protobuf, but decode only requests in the usual encoding. A
-// decoder returns nil for other messages, and for a transaction that only reads.
+// writeDecoders returns the decoders of write requests, by method. They are faster than protobuf,
+// but decode only requests in the usual encoding. A decoder returns nil for other messages, and for
+// a transaction that only reads.
 func writeDecoders() map[string]func(message []byte) *earlyWrite {
 	return map[string]func(message []byte) *earlyWrite{
-		pb.KV_Put_FullMethodName:         writeDecoder(state.DecodePut, func(w *write, r *pb.PutRequest) { w.req.Put = r }),
-		pb.KV_DeleteRange_FullMethodName: writeDecoder(state.DecodeDelete, func(w *write, r *pb.DeleteRangeRequest) { w.req.DeleteRange = r }),
+		pb.KV_Put_FullMethodName: writeDecoder(state.DecodePut, func(w *write, r *pb.PutRequest) {
+			w.req.Put = r
+		}),
+		pb.KV_DeleteRange_FullMethodName: writeDecoder(state.DecodeDelete, func(w *write, r *pb.DeleteRangeRequest) {
+			w.req.DeleteRange = r
+		}),
 		pb.KV_Txn_FullMethodName: writeDecoder(func(message []byte, t *state.DecodedTxn) bool {
 			return state.DecodeTxn(message, t) && !IsReadOnly(&t.Request)
 		}, func(w *write, t *state.DecodedTxn) { w.req.Txn = &t.Request }),
-		pb.Lease_LeaseGrant_FullMethodName: writeDecoder(state.DecodeGrant, func(w *write, r *pb.LeaseGrantRequest) { w.req.LeaseGrant = r }),
+		pb.Lease_LeaseGrant_FullMethodName: writeDecoder(state.DecodeGrant, func(w *write, r *pb.LeaseGrantRequest) {
+			w.req.LeaseGrant = r
+		}),
 	}
 }
 
-// writeDecoder returns the decoder for requests of the type R. decode decodes a message, and set stores the request in a write.
-func writeDecoder[R any](decode func(message []byte, r *R) bool, set func(w *write, r *R)) func(message []byte) *earlyWrite {
+// writeDecoder returns the decoder for requests of the type R. decode decodes a message, and set
+// stores the request in a write.
+func writeDecoder[R any](
+	decode func(message []byte, r *R) bool, set func(w *write, r *R),
+) func(message []byte) *earlyWrite {
 	pool := new(request.Pool[writeMemory[R]])
 	return func(message []byte) *earlyWrite {
 		m := pool.Acquire()

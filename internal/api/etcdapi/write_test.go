@@ -56,14 +56,17 @@ var nonBlockingWrites = []struct {
 }
 
 func putOp(key, value string) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: []byte(value)}}}
+	return &pb.RequestOp{
+		Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: []byte(value)}},
+	}
 }
 
 func rangeOp(key string) *pb.RequestOp {
 	return &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte(key)}}}
 }
 
-// txnOf returns a transaction with one operation, whose condition is true while the key does not exist.
+// txnOf returns a transaction with one operation, whose condition is true while the key does not
+// exist.
 func txnOf(target pb.Compare_CompareTarget, op *pb.RequestOp) *pb.TxnRequest {
 	return &pb.TxnRequest{Compare: []*pb.Compare{{Key: []byte("none"), Target: target}}, Success: []*pb.RequestOp{op}}
 }
@@ -82,8 +85,8 @@ func do(ctx context.Context, conn grpc.ClientConnInterface, req proto.Message) (
 	}
 }
 
-// TestNonBlockingWrites: writes that begin on the connection's reader have the same responses and effects as those of the
-// handler.
+// TestNonBlockingWrites: writes that begin on the connection's reader have the same responses and
+// effects as those of the handler.
 func TestNonBlockingWrites(t *testing.T) {
 	direct, handled := newFixture(t), newFixture(t)
 	fast, member := direct.connected()
@@ -113,7 +116,8 @@ func TestNonBlockingWrites(t *testing.T) {
 	require.Equal(t, rpctypes.ErrGRPCTimeoutDueToLeaderFail.Error(), fmt.Sprint(err))
 }
 
-// TestNonBlockingWritesAuth: writes that begin on the connection's reader are made in their callers' names.
+// TestNonBlockingWritesAuth: writes that begin on the connection's reader are made in their
+// callers' names.
 func TestNonBlockingWritesAuth(t *testing.T) {
 	f := newSecured(t)
 	conn, member := f.connected()
@@ -134,7 +138,8 @@ func TestNonBlockingWritesAuth(t *testing.T) {
 	require.NotZero(t, member.writes.Load())
 }
 
-// decodersByHand has the decoders that are written by hand. decode returns the request, or nil if protobuf must decode the message.
+// decodersByHand has the decoders that are written by hand. decode returns the request, or nil if
+// protobuf must decode the message.
 var decodersByHand = []struct {
 	request proto.Message
 	decode  func(message []byte) proto.Message
@@ -176,18 +181,23 @@ func isFrequent(m proto.Message) bool {
 		return r.GetResult().Descriptor().Values().ByNumber(r.GetResult().Number()) != nil &&
 			r.GetTarget().Descriptor().Values().ByNumber(r.GetTarget().Number()) != nil && len(r.GetRangeEnd()) == 0
 	case *pb.RequestOp:
-		return r.GetRequestRange() != nil && isFrequent(r.GetRequestRange()) || r.GetRequestPut() != nil && isFrequent(r.GetRequestPut()) ||
+		return r.GetRequestRange() != nil && isFrequent(r.GetRequestRange()) ||
+			r.GetRequestPut() != nil && isFrequent(r.GetRequestPut()) ||
 			r.GetRequestDeleteRange() != nil && isFrequent(r.GetRequestDeleteRange())
 	case *pb.TxnRequest:
-		return !IsReadOnly(r) && !slices.ContainsFunc(r.GetCompare(), func(c *pb.Compare) bool { return !isFrequent(c) }) &&
-			!slices.ContainsFunc(slices.Concat(r.GetSuccess(), r.GetFailure()), func(op *pb.RequestOp) bool { return !isFrequent(op) })
+		return !IsReadOnly(r) && !slices.ContainsFunc(r.GetCompare(), func(c *pb.Compare) bool {
+			return !isFrequent(c)
+		}) &&
+			!slices.ContainsFunc(slices.Concat(r.GetSuccess(), r.GetFailure()), func(op *pb.RequestOp) bool {
+				return !isFrequent(op)
+			})
 	}
 	return true
 }
 
-// FuzzDecode: a message is decoded by hand if and only if it is what protobuf makes of a frequent request, and then the result is
-// protobuf's. So the bytes of the message can become a part of the log's entry, and the member that proposes a request applies the same
-// request as all others.
+// FuzzDecode: a message is decoded by hand if and only if it is what protobuf makes of a frequent
+// request, and then the result is protobuf's. So the bytes of the message can become a part of the
+// log's entry, and the member that proposes a request applies the same request as all others.
 func FuzzDecode(f *testing.F) {
 	add := func(m proto.Message) {
 		b, err := proto.Marshal(m)
@@ -247,7 +257,10 @@ func FuzzDecode(f *testing.F) {
 		}
 		around := bytes.Repeat([]byte{0xee}, state.BodyHeadroom+len(b)+state.BodyTailroom)
 		from := state.BodyHeadroom
-		for _, body := range []request.Body{{Buffer: b, To: len(b)}, {Buffer: around, From: from, To: from + copy(around[from:], b)}} {
+		for _, body := range []request.Body{
+			{Buffer: b, To: len(b)},
+			{Buffer: around, From: from, To: from + copy(around[from:], b)},
+		} {
 			encoded, err := state.EncodeEntry(req, body)
 			require.NoError(t, err)
 			require.Equal(t, entry, encoded)
@@ -271,13 +284,15 @@ func TestRefusedGrants(t *testing.T) {
 	require.ErrorContains(t, err, "leases of one client")
 }
 
-// TestNoSpaceComesFirst: an invalid request that would add data gets the error about space, and is not proposed.
-// Requests that add no data are executed.
+// TestNoSpaceComesFirst: an invalid request that would add data gets the error about space, and is
+// not proposed. Requests that add no data are executed.
 func TestNoSpaceComesFirst(t *testing.T) {
 	f := newFixture(t)
 	f.member.full = true
 	putOp := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{}}}
-	delOp := &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("a")}}}
+	delOp := &pb.RequestOp{
+		Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("a")}},
+	}
 	_, err := f.kv.Put(f.ctx, &pb.PutRequest{})
 	require.Equal(t, rpctypes.ErrGRPCNoSpace.Error(), fmt.Sprint(err))
 	_, err = f.kv.Txn(f.ctx, &pb.TxnRequest{Failure: []*pb.RequestOp{putOp}})

@@ -32,21 +32,24 @@ import (
 
 // GatewayConfig configures a Gateway.
 type GatewayConfig struct {
-	// Conn is a gRPC connection to the services of this member. The caller must close it after the gateway.
+	// Conn is a gRPC connection to the services of this member. The caller must close it after the
+	// gateway.
 	Conn grpc.ClientConnInterface
 	// MaxMessageBytes returns the size of the largest message that the services accept at present.
 	MaxMessageBytes func() int
-	// ResponseBudget limits the memory of responses in flight. If it is nil, the gateway uses a budget of the default size.
+	// ResponseBudget limits the memory of responses in flight. If it is nil, the gateway uses a
+	// budget of the default size.
 	ResponseBudget *request.Budget
 }
 
-// jsonSizeFactor is how many times larger than the largest gRPC message a JSON body may be. Field names and base64 make JSON larger, but by less than
-// this factor, even for a request with many small operations. After the conversion, the services still refuse a message that is too large.
+// jsonSizeFactor is how many times larger than the largest gRPC message a JSON body may be. Field
+// names and base64 make JSON larger, but by less than this factor, even for a request with many
+// small operations. After the conversion, the services still refuse a message that is too large.
 const jsonSizeFactor = 8
 
-// Gateway serves the methods of the services as JSON over HTTP, at paths below /v3/. The client POSTs the request. The
-// response is one JSON value, or one line with a JSON value for each message of a stream. Streams can also use a
-// websocket.
+// Gateway serves the methods of the services as JSON over HTTP, at paths below /v3/. The client
+// POSTs the request. The response is one JSON value, or one line with a JSON value for each message
+// of a stream. Streams can also use a websocket.
 type Gateway struct {
 	mux          *runtime.ServeMux
 	maxBodyBytes func() int64
@@ -70,13 +73,16 @@ func NewGateway(cfg GatewayConfig) (*Gateway, error) {
 	certificate := runtime.WithMetadata(func(_ context.Context, r *http.Request) metadata.MD {
 		return metadata.New(etcdapi.GatewayMetadata(r.TLS))
 	})
-	g := &Gateway{maxBodyBytes: limit, mux: runtime.NewServeMux(certificate, runtime.WithMarshalerOption(runtime.MIMEWildcard, boundedMarshaler{
-		Marshaler: &runtime.HTTPBodyMarshaler{Marshaler: &runtime.JSONPb{
-			MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
-			UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
-		}},
-		limit: limit,
-	}))}
+	g := &Gateway{
+		maxBodyBytes: limit,
+		mux: runtime.NewServeMux(certificate, runtime.WithMarshalerOption(runtime.MIMEWildcard, boundedMarshaler{
+			Marshaler: &runtime.HTTPBodyMarshaler{Marshaler: &runtime.JSONPb{
+				MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
+				UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
+			}},
+			limit: limit,
+		})),
+	}
 	g.running, g.stop = context.WithCancel(context.Background())
 	ctx := context.Background() // the handlers stay registered for as long as the mux exists
 	err := errors.Join(
@@ -95,7 +101,8 @@ func NewGateway(cfg GatewayConfig) (*Gateway, error) {
 	return g, nil
 }
 
-// ServeHTTP implements http.Handler. It counts the handlers of websockets, because Close has to wait for them.
+// ServeHTTP implements http.Handler. It counts the handlers of websockets, because Close has to
+// wait for them.
 func (g *Gateway) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if !isWebsocketUpgrade(r) {
 		g.serveRequest(w, r)
@@ -115,11 +122,12 @@ func (g *Gateway) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // isWebsocketUpgrade reports whether a request asks for a websocket.
 func isWebsocketUpgrade(r *http.Request) bool {
-	return httpguts.HeaderValuesContainsToken(r.Header["Connection"], "upgrade") && httpguts.HeaderValuesContainsToken(r.Header["Upgrade"], "websocket")
+	return httpguts.HeaderValuesContainsToken(r.Header["Connection"], "upgrade") &&
+		httpguts.HeaderValuesContainsToken(r.Header["Upgrade"], "websocket")
 }
 
-// Close closes all websockets and waits for their handlers. When the HTTP server is shut down, it does not close websockets, because it does not
-// manage these connections any more.
+// Close closes all websockets and waits for their handlers. When the HTTP server is shut down, it
+// does not close websockets, because it does not manage these connections any more.
 func (g *Gateway) Close() {
 	g.mu.Lock()
 	g.mu.stopped = true
@@ -128,7 +136,8 @@ func (g *Gateway) Close() {
 	g.sockets.Wait()
 }
 
-// boundedMarshaler is a runtime.Marshaler that refuses to decode a message with more than limit bytes.
+// boundedMarshaler is a runtime.Marshaler that refuses to decode a message with more than limit
+// bytes.
 type boundedMarshaler struct {
 	runtime.Marshaler
 	limit func() int64
@@ -169,18 +178,21 @@ func (r *limitedReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// jsonMemoryFactor says how much memory a response needs while it is converted to JSON, as a multiple of the size of its gRPC message. This covers
-// the decoded message, the JSON, which is a third longer, and the smaller buffers from which the JSON was copied while it grew.
+// jsonMemoryFactor says how much memory a response needs while it is converted to JSON, as a
+// multiple of the size of its gRPC message. This covers the decoded message, the JSON, which is a
+// third longer, and the smaller buffers from which the JSON was copied while it grew.
 const jsonMemoryFactor = 4
 
-// reservingConn is a gRPC connection that reserves memory for each large response, because the gateway needs memory to convert the response to JSON.
-// serveRequest releases the reservation when the HTTP request ends. No memory is reserved for streams, because their messages are small.
+// reservingConn is a gRPC connection that reserves memory for each large response, because the
+// gateway needs memory to convert the response to JSON. serveRequest releases the reservation when
+// the HTTP request ends. No memory is reserved for streams, because their messages are small.
 type reservingConn struct {
 	grpc.ClientConnInterface
 	budget *request.Budget
 }
 
-// Invoke implements grpc.ClientConnInterface. If the budget has too little memory left for the response, it returns an error instead.
+// Invoke implements grpc.ClientConnInterface. If the budget has too little memory left for the
+// response, it returns an error instead.
 func (c reservingConn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
 	if err := c.ClientConnInterface.Invoke(ctx, method, args, reply, opts...); err != nil {
 		return err
@@ -204,7 +216,8 @@ func (c reservingConn) Invoke(ctx context.Context, method string, args, reply an
 	return nil
 }
 
-// requestReservation has the reservation for the response to an HTTP request, nil if there is none. An HTTP request makes only one gRPC call.
+// requestReservation has the reservation for the response to an HTTP request, nil if there is none.
+// An HTTP request makes only one gRPC call.
 type requestReservation struct {
 	reservation *request.Reservation
 	writer      *rpc.DeliveryWriter
@@ -213,8 +226,8 @@ type requestReservation struct {
 // reservationKey is the key of the requestReservation in the context of a request.
 type reservationKey struct{}
 
-// serveRequest serves a request that is not a websocket, or the stream of a websocket. At the end it releases the memory that reservingConn has
-// reserved for the response.
+// serveRequest serves a request that is not a websocket, or the stream of a websocket. At the end
+// it releases the memory that reservingConn has reserved for the response.
 func (g *Gateway) serveRequest(w http.ResponseWriter, r *http.Request) {
 	h := &requestReservation{writer: rpc.NewDeliveryWriter(w, r)}
 	defer func() {
@@ -223,24 +236,26 @@ func (g *Gateway) serveRequest(w http.ResponseWriter, r *http.Request) {
 	}()
 	r = r.WithContext(context.WithValue(r.Context(), reservationKey{}, h))
 	if _, _, err := net.SplitHostPort(r.RemoteAddr); err != nil {
-		// This is the address of a unix socket. Without a port the mux would ignore it and use the address that the
-		// client claims in a header.
+		// This is the address of a unix socket. Without a port the mux would ignore it and use the
+		// address that the client claims in a header.
 		r.RemoteAddr = net.JoinHostPort(r.RemoteAddr, "0")
 	}
 	g.mux.ServeHTTP(h.writer, r)
 }
 
 const (
-	// protocolBearer is a subprotocol that carries a token: "Bearer, TOKEN". It is for pages in a browser, which cannot
-	// set headers. They can also use the cookie tokenCookie.
+	// protocolBearer is a subprotocol that carries a token: "Bearer, TOKEN". It is for pages in a
+	// browser, which cannot set headers. They can also use the cookie tokenCookie.
 	protocolBearer = "Bearer"
 	tokenCookie    = "token"
 )
 
-// serveSocket serves a gRPC stream over a websocket. Each message of the client is a request, and the client gets each response as one message.
+// serveSocket serves a gRPC stream over a websocket. Each message of the client is a request, and
+// the client gets each response as one message.
 //
-// The messages are passed through serveRequest, like the body of a long HTTP request: a goroutine writes the client's messages into a pipe, from
-// which the body is read, and a socketWriter sends the response.
+// The messages are passed through serveRequest, like the body of a long HTTP request: a goroutine
+// writes the client's messages into a pipe, from which the body is read, and a socketWriter sends
+// the response.
 func (g *Gateway) serveSocket(w http.ResponseWriter, r *http.Request) {
 	conn, err := websocket.Accept(w, r, &websocket.AcceptOptions{
 		Subprotocols:       []string{protocolBearer},
@@ -262,7 +277,9 @@ func (g *Gateway) serveSocket(w http.ResponseWriter, r *http.Request) {
 		defer rpc.CatchPanic(&err)
 		receiveMessages(ctx, conn, messages)
 	}()
-	defer func() { // this must also happen after a panic, because the HTTP server does not manage the connection any more
+	// this must also happen after a panic, because the HTTP server does not manage the connection
+	// any more
+	defer func() {
 		_ = messages.CloseWithError(io.EOF)
 		_ = conn.CloseNow()
 		rpc.Repanic(<-received)
@@ -281,7 +298,8 @@ func (g *Gateway) serveSocket(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// receiveMessages writes each message of the client as a line to the request body of the handler. It returns when the connection is closed.
+// receiveMessages writes each message of the client as a line to the request body of the handler.
+// It returns when the connection is closed.
 func receiveMessages(ctx context.Context, conn *websocket.Conn, into *io.PipeWriter) {
 	for {
 		_, message, err := conn.Read(ctx)
@@ -290,15 +308,16 @@ func receiveMessages(ctx context.Context, conn *websocket.Conn, into *io.PipeWri
 			return
 		}
 		if _, err := into.Write(append(message, '\n')); err != nil {
-			// The handler has ended and closes the connection. The connection must be read until then, to complete the closing handshake.
+			// The handler has ended and closes the connection. The connection must be read until
+			// then, to complete the closing handshake.
 			<-conn.CloseRead(ctx).Done()
 			return
 		}
 	}
 }
 
-// forwardHeaders copies the headers that identify the client from the request r for a websocket. A token in the subprotocol or in the cookie becomes
-// the header Authorization.
+// forwardHeaders copies the headers that identify the client from the request r for a websocket. A
+// token in the subprotocol or in the cookie becomes the header Authorization.
 func forwardHeaders(to http.Header, r *http.Request) {
 	for _, name := range []string{"Origin", "Referer"} {
 		if v := r.Header.Get(name); v != "" {
@@ -317,8 +336,9 @@ func forwardHeaders(to http.Header, r *http.Request) {
 	}
 }
 
-// socketWriter is the http.ResponseWriter of a handler that responds over a websocket. It sends each line of the response as a message, and ignores
-// the status and the headers. It buffers one line, which can be as large as the largest response of the services.
+// socketWriter is the http.ResponseWriter of a handler that responds over a websocket. It sends
+// each line of the response as a message, and ignores the status and the headers. It buffers one
+// line, which can be as large as the largest response of the services.
 type socketWriter struct {
 	ctx    context.Context
 	conn   *websocket.Conn
@@ -335,7 +355,8 @@ func (w *socketWriter) WriteHeader(int) {}
 // Flush implements http.Flusher. It does nothing, because each line is sent when it ends.
 func (w *socketWriter) Flush() {}
 
-// Write implements http.ResponseWriter. It sends each complete line in b as a message, and keeps the rest for the next call.
+// Write implements http.ResponseWriter. It sends each complete line in b as a message, and keeps
+// the rest for the next call.
 func (w *socketWriter) Write(b []byte) (int, error) {
 	for rest := b; ; {
 		line, more, found := bytes.Cut(rest, []byte("\n"))

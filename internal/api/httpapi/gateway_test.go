@@ -40,8 +40,8 @@ type services struct {
 	pb.UnimplementedWatchServer
 }
 
-// Range returns the number of metadata values that have the key as their name, and one value whose length is the limit of
-// the request.
+// Range returns the number of metadata values that have the key as their name, and one value whose
+// length is the limit of the request.
 func (services) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
 	if len(r.GetKey()) == 0 {
 		return nil, rpctypes.ErrGRPCEmptyKey
@@ -50,8 +50,12 @@ func (services) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeRespons
 		panic("as asked")
 	}
 	values := metadata.ValueFromIncomingContext(ctx, string(r.GetKey()))
-	return &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: 7, ClusterId: 1 << 63}, Count: int64(len(values)), More: len(r.GetRangeEnd()) > 0,
-		Kvs: []*mvccpb.KeyValue{{Value: make([]byte, r.GetLimit())}}[:min(1, r.GetLimit())]}, nil
+	return &pb.RangeResponse{
+		Header: &pb.ResponseHeader{Revision: 7, ClusterId: 1 << 63},
+		Count:  int64(len(values)),
+		More:   len(r.GetRangeEnd()) > 0,
+		Kvs:    []*mvccpb.KeyValue{{Value: make([]byte, r.GetLimit())}}[:min(1, r.GetLimit())],
+	}, nil
 }
 
 // Put returns the length of the value as the revision.
@@ -59,7 +63,8 @@ func (services) Put(_ context.Context, r *pb.PutRequest) (*pb.PutResponse, error
 	return &pb.PutResponse{Header: &pb.ResponseHeader{Revision: int64(len(r.GetValue()))}}, nil
 }
 
-// Watch responds to each request with the caller's token as the cancel reason. A cancellation of watch 5 ends the stream.
+// Watch responds to each request with the caller's token as the cancel reason. A cancellation of
+// watch 5 ends the stream.
 func (services) Watch(s pb.Watch_WatchServer) error {
 	for {
 		r, err := s.Recv()
@@ -73,7 +78,9 @@ func (services) Watch(s pb.Watch_WatchServer) error {
 		if r.GetCancelRequest().GetWatchId() == 5 {
 			return rpctypes.ErrGRPCWatchCanceled
 		}
-		if err := s.Send(&pb.WatchResponse{CancelReason: fmt.Sprint(metadata.ValueFromIncomingContext(s.Context(), "authorization"))}); err != nil {
+		if err := s.Send(&pb.WatchResponse{
+			CancelReason: fmt.Sprint(metadata.ValueFromIncomingContext(s.Context(), "authorization")),
+		}); err != nil {
 			return err
 		}
 	}
@@ -99,7 +106,11 @@ func newGatewayOn(t *testing.T, answers *request.Budget) *Gateway {
 	pb.RegisterWatchServer(server, services{})
 	conn, err := server.DialLoopback()
 	require.NoError(t, err)
-	g, err := NewGateway(GatewayConfig{Conn: conn, MaxMessageBytes: func() int { return rpc.MaxMessageBytes(testLimits().Load()) }, ResponseBudget: answers})
+	g, err := NewGateway(GatewayConfig{
+		Conn:            conn,
+		MaxMessageBytes: func() int { return rpc.MaxMessageBytes(testLimits().Load()) },
+		ResponseBudget:  answers,
+	})
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
@@ -128,8 +139,10 @@ func TestGateway(t *testing.T) {
 		status     int
 		want       string
 	}{
-		{"/v3/kv/range", `{"key":"YQ==","unknown":1}`, nil, 200, `{"header":{"cluster_id":"9223372036854775808","revision":"7"}}`},
-		{"/v3beta/kv/range", `{"key":"YQ==","rangeEnd":"Yg=="}`, nil, 200, `{"header":{"cluster_id":"9223372036854775808","revision":"7"},"more":true}`},
+		{"/v3/kv/range", `{"key":"YQ==","unknown":1}`, nil, 200,
+			`{"header":{"cluster_id":"9223372036854775808","revision":"7"}}`},
+		{"/v3beta/kv/range", `{"key":"YQ==","rangeEnd":"Yg=="}`, nil, 200,
+			`{"header":{"cluster_id":"9223372036854775808","revision":"7"},"more":true}`},
 		{"/v3/kv/range", `{"key":"YXV0aG9yaXphdGlvbg=="}`, []string{"Authorization", "secret"}, 200,
 			`{"header":{"cluster_id":"9223372036854775808","revision":"7"},"count":"1"}`},
 		{"/v3/kv/range", `{"key":"Z3JwY2dhdGV3YXktYWNjZXB0"}`, []string{"Accept", "*/*"}, 200,
@@ -139,7 +152,8 @@ func TestGateway(t *testing.T) {
 			`{"code":13,"message":"dolmen: the request failed unexpectedly; the server's log says why"}`},
 		{"/v3/kv/txn", `{}`, nil, 501, `{"code":12,"message":"method Txn not implemented"}`},
 		{"/v3/nothing", `{}`, nil, 404, `{"code":5,"message":"Not Found"}`},
-		{"/v3/kv/put", `{"value":"` + strings.Repeat("AAAA", 10_000) + `"}`, nil, 200, `{"header":{"revision":"30000"}}`},
+		{"/v3/kv/put", `{"value":"` + strings.Repeat("AAAA", 10_000) + `"}`, nil, 200,
+			`{"header":{"revision":"30000"}}`},
 	} {
 		w := post(f.Client, tc.path, tc.body, tc.headers...)
 		require.Equal(t, tc.status, w.Code, "%s: %s", tc.path, w.Body)
@@ -159,7 +173,10 @@ func TestGatewayReadsABoundedBody(t *testing.T) {
 	require.Contains(t, w.Body.String(), fmt.Sprintf("the message is larger than %d bytes", g.maxBodyBytes()))
 
 	// The limit applies to each message of a stream separately.
-	from := &limitedReader{from: iotest.OneByteReader(strings.NewReader(`"12345678" "12345678" "123456789abcdef"`)), limit: 12}
+	from := &limitedReader{
+		from:  iotest.OneByteReader(strings.NewReader(`"12345678" "12345678" "123456789abcdef"`)),
+		limit: 12,
+	}
 	d := boundedDecoder{json.NewDecoder(from), from}
 	var text string
 	require.NoError(t, d.Decode(&text))
@@ -171,8 +188,8 @@ func TestGatewayIsOffWithoutOne(t *testing.T) {
 	require.Equal(t, 404, post(newFixture(t, &member{}, nil).Client, "/v3/kv/range", `{"key":"YQ=="}`).Code)
 }
 
-// TestCommonNamesAreNotLost: the gateway refuses a client that is identified by its certificate, because its name would
-// be lost.
+// TestCommonNamesAreNotLost: the gateway refuses a client that is identified by its certificate,
+// because its name would be lost.
 func TestCommonNamesAreNotLost(t *testing.T) {
 	counts := true
 	f := newFixture(t, &member{}, func(c *Config) {
@@ -180,11 +197,14 @@ func TestCommonNamesAreNotLost(t *testing.T) {
 	})
 	ask := func(path, name string) int {
 		r := httptest.NewRequest(http.MethodPost, path, strings.NewReader(`{"key":"YQ=="}`))
-		r.TLS = &tls.ConnectionState{VerifiedChains: [][]*x509.Certificate{{}, {{Subject: pkix.Name{CommonName: name}}}}}
+		r.TLS = &tls.ConnectionState{
+			VerifiedChains: [][]*x509.Certificate{{}, {{Subject: pkix.Name{CommonName: name}}}},
+		}
 		w := httptest.NewRecorder()
 		f.Client.ServeHTTP(w, r)
 		if w.Code == http.StatusBadRequest {
-			require.Contains(t, w.Body.String(), "CommonName of client sending a request against gateway will be ignored")
+			require.Contains(t, w.Body.String(),
+				"CommonName of client sending a request against gateway will be ignored")
 		}
 		return w.Code
 	}
@@ -226,12 +246,15 @@ func TestWatchOverAWebsocket(t *testing.T) {
 	}{
 		"nobody":      {nil, "[]"},
 		"subprotocol": {&websocket.DialOptions{Subprotocols: []string{"Bearer", "secret"}}, "[Bearer secret]"},
-		"cookie":      {&websocket.DialOptions{HTTPHeader: http.Header{"Cookie": {"token=secret"}, "Origin": {"http://else"}}}, "[Bearer secret]"},
+		"cookie": {&websocket.DialOptions{
+			HTTPHeader: http.Header{"Cookie": {"token=secret"}, "Origin": {"http://else"}},
+		}, "[Bearer secret]"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			conn := dial(ctx, t, newGateway(t), tc.options)
 			for range 3 {
-				require.JSONEq(t, fmt.Sprintf(`{"result":{"cancel_reason":%q}}`, tc.seen), ask(ctx, t, conn, `{"create_request":{}}`))
+				require.JSONEq(t, fmt.Sprintf(`{"result":{"cancel_reason":%q}}`, tc.seen),
+					ask(ctx, t, conn, `{"create_request":{}}`))
 			}
 			require.Contains(t, ask(ctx, t, conn, `{"cancel_request":{"watch_id":5}}`), "watch canceled")
 			_, _, err := conn.Read(ctx)
@@ -240,7 +263,8 @@ func TestWatchOverAWebsocket(t *testing.T) {
 	}
 }
 
-// TestClosedWebsockets: the stream ends when the client closes the connection, and when the gateway is closed.
+// TestClosedWebsockets: the stream ends when the client closes the connection, and when the gateway
+// is closed.
 func TestClosedWebsockets(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
@@ -263,7 +287,8 @@ func TestClosedWebsockets(t *testing.T) {
 	_, resp, err := websocket.Dial(ctx, server.URL+"/v3/watch", nil) //nolint:bodyclose // the library has read it
 	require.Error(t, err)
 	require.Equal(t, http.StatusServiceUnavailable, resp.StatusCode)
-	require.Equal(t, 405, post(newGateway(t), "/v3/watch", "", "Connection", "keep-alive, Upgrade", "Upgrade", "websocket").Code, "no handshake")
+	require.Equal(t, 405, post(newGateway(t), "/v3/watch", "", "Connection", "keep-alive, Upgrade", "Upgrade",
+		"websocket").Code, "no handshake")
 }
 
 // trappedListener has connections whose reader panics once they are armed.
@@ -290,8 +315,8 @@ func (c trappedConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// TestPanicsBehindAWebsocket: if the handler or the reader of the client's messages panics, the websocket is closed, and
-// the handler around the gateway receives the panic.
+// TestPanicsBehindAWebsocket: if the handler or the reader of the client's messages panics, the
+// websocket is closed, and the handler around the gateway receives the panic.
 func TestPanicsBehindAWebsocket(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
@@ -331,7 +356,12 @@ func TestPanicsBehindAWebsocket(t *testing.T) {
 }
 
 func TestForwardedHeaders(t *testing.T) {
-	for protocol, want := range map[string]string{"Bearer,x": "Bearer x", "Bearer, x": "Bearer x", "chat": "", "Bearer": ""} {
+	for protocol, want := range map[string]string{
+		"Bearer,x":  "Bearer x",
+		"Bearer, x": "Bearer x",
+		"chat":      "",
+		"Bearer":    "",
+	} {
 		r := httptest.NewRequest(http.MethodGet, "/v3/watch", nil)
 		r.Header.Set("Sec-WebSocket-Protocol", protocol)
 		r.Header.Set("Referer", "http://page")
@@ -353,8 +383,8 @@ func (a *asked) Invoke(ctx context.Context, _ string, _, _ any, _ ...grpc.CallOp
 	return nil
 }
 
-// TestForwardedAddress: the last forwarded address, which is the one that counts, is never an address that the client
-// claims in a header.
+// TestForwardedAddress: the last forwarded address, which is the one that counts, is never an
+// address that the client claims in a header.
 func TestForwardedAddress(t *testing.T) {
 	for address, want := range map[string]string{"10.1.2.3:4567": "10.1.2.3", "@": "@", "": ""} {
 		conn := &asked{}
@@ -372,7 +402,8 @@ func TestForwardedAddress(t *testing.T) {
 	}
 }
 
-// TestGatewayCounts: a response that is converted to JSON counts as a multiple of its message's size until it is sent.
+// TestGatewayCounts: a response that is converted to JSON counts as a multiple of its message's
+// size until it is sent.
 func TestGatewayCounts(t *testing.T) {
 	budget := request.NewBudget(1 << 20)
 	g := newGatewayOn(t, budget)

@@ -1,5 +1,5 @@
-// Package httpapi serves plain HTTP requests: those of probes, dashboards and operators, and the JSON gateway. Paths, bodies, headers and
-// status codes are the same as in etcd.
+// Package httpapi serves plain HTTP requests: those of probes, dashboards and operators, and the
+// JSON gateway. Paths, bodies, headers and status codes are the same as in etcd.
 package httpapi
 
 import (
@@ -33,25 +33,30 @@ type Versions struct {
 	Sealed bool `json:"-"`
 }
 
-// Config configures the handlers. Its functions are called from many goroutines. Only Probe may take long.
+// Config configures the handlers. Its functions are called from many goroutines. Only Probe may
+// take long.
 type Config struct {
 	Logger *zap.Logger
 	HealthConfig
 	AccessConfig
 	// Versions returns the current versions.
 	Versions func() Versions
-	// Registry has the metrics of the member, to which New adds the metrics of the handlers. Process has the metrics of the process, and is usually
-	// prometheus.DefaultGatherer. If both have a metric with the same name, the one in Registry is served.
+	// Registry has the metrics of the member, to which New adds the metrics of the handlers.
+	// Process has the metrics of the process, and is usually prometheus.DefaultGatherer. If both
+	// have a metric with the same name, the one in Registry is served.
 	Registry *prometheus.Registry
 	Process  prometheus.Gatherer
-	// Vars are served at /debug/vars, together with the variables of the process. Their results must encode as JSON.
+	// Vars are served at /debug/vars, together with the variables of the process. Their results
+	// must encode as JSON.
 	Vars map[string]func() any
-	// Top returns the response of /debug/top, which is encoded as JSON. If Top is nil, the path is not served.
+	// Top returns the response of /debug/top, which is encoded as JSON. If Top is nil, the path is
+	// not served.
 	Top func() any
-	// Status returns the response to a request for telemetry.StatusPath, which is encoded as JSON. It
-	// checks the permissions itself. If Status is nil, the path is not served.
+	// Status returns the response to a request for telemetry.StatusPath, which is encoded as JSON.
+	// It checks the permissions itself. If Status is nil, the path is not served.
 	Status func(*http.Request) any
-	// AuthorizeAdmin returns an error if the token of a request for a path does not belong to an administrator.
+	// AuthorizeAdmin returns an error if the token of a request for a path does not belong to an
+	// administrator.
 	AuthorizeAdmin func(ctx context.Context, path, token string) error
 	// Backup is the continuous backup. If it is nil, its paths are not served.
 	Backup *Backup
@@ -75,8 +80,8 @@ type Handlers struct {
 	Peer *Mux
 }
 
-// Mux is an http.ServeMux that lists its routes, so that a test can check the permissions of each route. The zero value
-// is ready to use.
+// Mux is an http.ServeMux that lists its routes, so that a test can check the permissions of each
+// route. The zero value is ready to use.
 type Mux struct {
 	mux    http.ServeMux
 	routes []string
@@ -94,8 +99,8 @@ func (m *Mux) ServeHTTP(w http.ResponseWriter, r *http.Request) { m.mux.ServeHTT
 // Routes returns the registered patterns.
 func (m *Mux) Routes() []string { return m.routes }
 
-// New returns the handlers for the three kinds of URLs. It returns an error if a required field of cfg is missing, or if the registry already has one
-// of the handlers' metrics.
+// New returns the handlers for the three kinds of URLs. It returns an error if a required field of
+// cfg is missing, or if the registry already has one of the handlers' metrics.
 func New(cfg Config) (*Handlers, error) {
 	if cfg.Logger == nil || cfg.Registry == nil || cfg.Process == nil {
 		return nil, errors.New("httpapi: handlers need a logger, a registry and a gatherer")
@@ -156,7 +161,8 @@ func onlyMethod(method string, next http.HandlerFunc) http.Handler {
 	})
 }
 
-// serveVersion returns the handler of /version. As in etcd, versions that are not known yet are "not_decided" and "unknown".
+// serveVersion returns the handler of /version. As in etcd, versions that are not known yet are
+// "not_decided" and "unknown".
 func serveVersion(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) {
 		v := cfg.Versions()
@@ -182,16 +188,20 @@ func writeJSON(cfg Config, w http.ResponseWriter, r *http.Request, value any) {
 
 // AccessConfig says which clients may use the client URLs.
 type AccessConfig struct {
-	// CORS lists the origins of pages whose scripts may use the client URLs in a browser. An empty list or "*" allows all.
+	// CORS lists the origins of pages whose scripts may use the client URLs in a browser. An empty
+	// list or "*" allows all.
 	CORS []string
-	// HostWhitelist lists the host names under which clients without TLS may reach the member. An empty list or "*" allows all.
+	// HostWhitelist lists the host names under which clients without TLS may reach the member. An
+	// empty list or "*" allows all.
 	HostWhitelist []string
-	// NamesInCertificates reports whether authentication is enabled and identifies users by the common name of their certificates. It may be nil.
-	// AccessControl refuses requests of such users to the JSON gateway, which does not pass their names on to the services.
+	// NamesInCertificates reports whether authentication is enabled and identifies users by the
+	// common name of their certificates. It may be nil. AccessControl refuses requests of such
+	// users to the JSON gateway, which does not pass their names on to the services.
 	NamesInCertificates func() bool
 }
 
-// AccessControl is the handler of the client URLs. It checks each request by an AccessConfig, and passes allowed requests to its Mux.
+// AccessControl is the handler of the client URLs. It checks each request by an AccessConfig, and
+// passes allowed requests to its Mux.
 type AccessControl struct {
 	*Mux
 	cfg Config
@@ -206,8 +216,8 @@ func newAccessControl(cfg Config, next *Mux) *AccessControl {
 	return &AccessControl{next, cfg}
 }
 
-// canonicalOrigin returns an origin in the form that browsers send: in lower case, and without the default port. If text is not an origin, for
-// example "*", it is returned unchanged.
+// canonicalOrigin returns an origin in the form that browsers send: in lower case, and without the
+// default port. If text is not an origin, for example "*", it is returned unchanged.
 func canonicalOrigin(text string) string {
 	u, err := url.Parse(strings.ToLower(text))
 	if err != nil || u.Scheme == "" || u.Host == "" {
@@ -219,8 +229,8 @@ func canonicalOrigin(text string) string {
 	return u.Scheme + "://" + u.Host
 }
 
-// isSameOrigin reports whether a request comes from a page on the same host to which it is sent. The schemes may differ, because a proxy in front of
-// the member may terminate TLS.
+// isSameOrigin reports whether a request comes from a page on the same host to which it is sent.
+// The schemes may differ, because a proxy in front of the member may terminate TLS.
 func isSameOrigin(r *http.Request, origin string) bool {
 	scheme, _, _ := strings.Cut(origin, "://")
 	return canonicalOrigin(origin) == canonicalOrigin(scheme+"://"+r.Host)
@@ -231,8 +241,9 @@ func listAllows(list []string, value string) bool {
 	return len(list) == 0 || slices.Contains(list, "*") || slices.Contains(list, value)
 }
 
-// ServeHTTP implements http.Handler. It refuses requests by the host name, the certificate and the origin, in this order, and sets the CORS headers,
-// by which a browser decides whether a page may read the response.
+// ServeHTTP implements http.Handler. It refuses requests by the host name, the certificate and the
+// origin, in this order, and sets the CORS headers, by which a browser decides whether a page may
+// read the response.
 func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	// /v3beta/ is the former path of the gateway.
 	if rest, found := strings.CutPrefix(r.URL.Path, "/v3beta/"); found {
@@ -244,7 +255,8 @@ func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if a.losesIdentity(r) {
-		http.Error(w, "CommonName of client sending a request against gateway will be ignored and not used as expected", http.StatusBadRequest)
+		http.Error(w, "CommonName of client sending a request against gateway will be ignored and not used as expected",
+			http.StatusBadRequest)
 		return
 	}
 	origin := r.Header.Get("Origin")
@@ -254,8 +266,9 @@ func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case listAllows(a.cfg.CORS, canonicalOrigin(origin)):
 		addCORS(w, origin)
 	case origin != "" && isWebsocketUpgrade(r) && !isSameOrigin(r, origin):
-		// The origin is not allowed. Without CORS headers, a browser does not let its pages read a normal response. But browsers ignore these headers
-		// for websockets, so a websocket must be refused here.
+		// The origin is not allowed. Without CORS headers, a browser does not let its pages read a
+		// normal response. But browsers ignore these headers for websockets, so a websocket must be
+		// refused here.
 		http.Error(w, "websockets are not allowed from "+origin+" (--cors)", http.StatusForbidden)
 		return
 	}
@@ -266,10 +279,12 @@ func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	a.Mux.ServeHTTP(w, r)
 }
 
-// losesIdentity reports whether a request to the JSON gateway comes from a client whose certificate names a user. The gateway does not pass this user
-// on to the services, so the request would be executed without it.
+// losesIdentity reports whether a request to the JSON gateway comes from a client whose certificate
+// names a user. The gateway does not pass this user on to the services, so the request would be
+// executed without it.
 func (a *AccessControl) losesIdentity(r *http.Request) bool {
-	if r.TLS == nil || a.cfg.Gateway == nil || a.cfg.NamesInCertificates == nil || !strings.HasPrefix(r.URL.Path, "/v3/") ||
+	if r.TLS == nil || a.cfg.Gateway == nil || a.cfg.NamesInCertificates == nil ||
+		!strings.HasPrefix(r.URL.Path, "/v3/") ||
 		!a.cfg.NamesInCertificates() {
 		return false
 	}
@@ -284,7 +299,8 @@ func addCORS(w http.ResponseWriter, origin string) {
 	w.Header().Set("Access-Control-Allow-Headers", "accept, content-type, authorization")
 }
 
-// unknownHostText returns the text for a refused host name. It begins with etcd's sentence, which tools look for.
+// unknownHostText returns the text for a refused host name. It begins with etcd's sentence, which
+// tools look for.
 func unknownHostText(host string) string {
 	return fmt.Sprintf(`
 etcd received your request, but the Host header was unrecognized.

@@ -60,8 +60,14 @@ func newFixture(t *testing.T, m *member, change func(*Config)) *fixture {
 	core, logs := observer.New(zapcore.DebugLevel)
 	f := &fixture{member: m, registry: prometheus.NewRegistry(), logs: logs}
 	cfg := Config{
-		HealthConfig: HealthConfig{Alarms: m.Alarms, HasLeader: m.HasLeader, IsLearner: m.IsLearner, Probe: m.Probe, ProbeTimeout: time.Millisecond},
-		Logger:       zap.New(core), Registry: f.registry, Process: prometheus.DefaultGatherer, Versions: m.Versions,
+		HealthConfig: HealthConfig{
+			Alarms:       m.Alarms,
+			HasLeader:    m.HasLeader,
+			IsLearner:    m.IsLearner,
+			Probe:        m.Probe,
+			ProbeTimeout: time.Millisecond,
+		},
+		Logger: zap.New(core), Registry: f.registry, Process: prometheus.DefaultGatherer, Versions: m.Versions,
 	}
 	if change != nil {
 		change(&cfg)
@@ -100,7 +106,8 @@ func TestResponses(t *testing.T) {
 		status            int
 		contentType, body string
 	}{
-		{decided, "GET", "/version", 200, "application/json", `{"etcdserver":"3.7.3","etcdcluster":"3.7.0","storage":"3.7.0"}`},
+		{decided, "GET", "/version", 200, "application/json",
+			`{"etcdserver":"3.7.3","etcdcluster":"3.7.0","storage":"3.7.0"}`},
 		{member{versions: Versions{Server: "3.7.3"}}, "GET", "/version", 200, "application/json",
 			`{"etcdserver":"3.7.3","etcdcluster":"not_decided","storage":"unknown"}`},
 		{healthy, "POST", "/version", 405, plain, refused},
@@ -117,11 +124,39 @@ func TestResponses(t *testing.T) {
 		{member{leaderless: true}, "GET", "/health?serializable=nonsense", 503, plain, bad("RAFT NO LEADER")},
 		{member{quorum: timeout}, "GET", "/health", 503, plain, bad("RANGE ERROR:etcdserver: request timed out")},
 		{member{quorum: timeout}, "GET", "/health?serializable=true", 200, plain, good},
-		{member{local: timeout}, "GET", "/health?serializable=true", 503, plain, bad("RANGE ERROR:etcdserver: request timed out")},
+		{
+			member{local: timeout},
+			"GET",
+			"/health?serializable=true",
+			503,
+			plain,
+			bad("RANGE ERROR:etcdserver: request timed out"),
+		},
 		{member{blocks: true}, "GET", "/health", 503, plain, bad("RANGE ERROR:context deadline exceeded")},
-		{member{alarms: []alarm.Alarm{noSpace, corrupt}, leaderless: true}, "GET", "/health", 503, plain, bad("ALARM NOSPACE")},
-		{member{alarms: []alarm.Alarm{noSpace, corrupt}}, "GET", "/health?exclude=NOSPACE", 503, plain, bad("ALARM CORRUPT")},
-		{member{alarms: []alarm.Alarm{noSpace, corrupt}}, "GET", "/health?exclude=NOSPACE&exclude=CORRUPT", 200, plain, good},
+		{
+			member{alarms: []alarm.Alarm{noSpace, corrupt}, leaderless: true},
+			"GET",
+			"/health",
+			503,
+			plain,
+			bad("ALARM NOSPACE"),
+		},
+		{
+			member{alarms: []alarm.Alarm{noSpace, corrupt}},
+			"GET",
+			"/health?exclude=NOSPACE",
+			503,
+			plain,
+			bad("ALARM CORRUPT"),
+		},
+		{
+			member{alarms: []alarm.Alarm{noSpace, corrupt}},
+			"GET",
+			"/health?exclude=NOSPACE&exclude=CORRUPT",
+			200,
+			plain,
+			good,
+		},
 		{member{alarms: []alarm.Alarm{{Member: 1, Type: 9}}}, "GET", "/health", 503, plain, bad("ALARM UNKNOWN")},
 
 		{healthy, "GET", "/livez", 200, plain, "ok\n"},
@@ -130,7 +165,14 @@ func TestResponses(t *testing.T) {
 		{healthy, "GET", "/livez/linearizable_read", 404, plain, missing},
 		{healthy, "POST", "/livez", 405, plain, refused},
 		{healthy, "POST", "/readyz/non_learner", 405, plain, refused},
-		{member{local: timeout}, "GET", "/livez", 503, plain, "[-]serializable_read failed: etcdserver: request timed out\n\n"},
+		{
+			member{local: timeout},
+			"GET",
+			"/livez",
+			503,
+			plain,
+			"[-]serializable_read failed: etcdserver: request timed out\n\n",
+		},
 		{healthy, "GET", "/readyz?verbose", 200, plain,
 			"[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n"},
 		{member{quorum: timeout}, "GET", "/readyz?verbose&exclude=linearizable_read", 200, plain,
@@ -191,7 +233,8 @@ func TestMetrics(t *testing.T) {
 	for _, method := range []string{"GET", "POST"} {
 		w := do(f.Client, method, "/metrics")
 		require.Equal(t, 200, w.Code)
-		require.Equal(t, "text/plain; version=0.0.4; charset=utf-8; escaping=underscores", w.Header().Get("Content-Type"))
+		require.Equal(t, "text/plain; version=0.0.4; charset=utf-8; escaping=underscores",
+			w.Header().Get("Content-Type"))
 		body := w.Body.String()
 		require.Equal(t, 1, strings.Count(body, "# TYPE both counter\n"))
 		require.Contains(t, body, "\nboth 0\n")
@@ -236,7 +279,8 @@ func TestPprof(t *testing.T) {
 
 func TestPeer(t *testing.T) {
 	f := newFixture(t, &member{versions: Versions{Server: "3.7.3", Cluster: "3.7.0", Storage: "3.7.0"}}, nil)
-	require.Equal(t, `{"etcdserver":"3.7.3","etcdcluster":"3.7.0","storage":"3.7.0"}`, do(f.Peer, "GET", "/version").Body.String())
+	require.Equal(t, `{"etcdserver":"3.7.3","etcdcluster":"3.7.0","storage":"3.7.0"}`,
+		do(f.Peer, "GET", "/version").Body.String())
 	require.Equal(t, 405, do(f.Peer, "POST", "/version").Code)
 	for _, path := range []string{"/", "/metrics", "/health"} {
 		w := do(f.Peer, "GET", path)
@@ -274,7 +318,8 @@ func TestAccess(t *testing.T) {
 		require.Equal(t, test.status, w.Code, "%+v", test)
 		require.Equal(t, test.allow, w.Header().Get("Access-Control-Allow-Origin"), "%+v", test)
 		if test.status == 421 {
-			require.True(t, strings.HasPrefix(w.Body.String(), "\netcd received your request, but the Host header was unrecognized."))
+			require.True(t, strings.HasPrefix(w.Body.String(),
+				"\netcd received your request, but the Host header was unrecognized."))
 			require.Contains(t, w.Body.String(), `etcd --host-whitelist "bad"`)
 		}
 	}
@@ -295,7 +340,8 @@ func muxOf(h http.HandlerFunc) *Mux {
 	return m
 }
 
-// TestOriginsOfWebsockets: --cors also applies to websockets. Pages from the member's own host are always allowed.
+// TestOriginsOfWebsockets: --cors also applies to websockets. Pages from the member's own host are
+// always allowed.
 func TestOriginsOfWebsockets(t *testing.T) {
 	for _, test := range []struct {
 		cors   []string
@@ -329,7 +375,8 @@ func TestOriginsOfWebsockets(t *testing.T) {
 
 func TestFormerGatewayName(t *testing.T) {
 	var path string
-	h := newAccessControl(Config{Logger: zap.NewNop()}, muxOf(func(_ http.ResponseWriter, r *http.Request) { path = r.URL.Path }))
+	h := newAccessControl(Config{Logger: zap.NewNop()},
+		muxOf(func(_ http.ResponseWriter, r *http.Request) { path = r.URL.Path }))
 	do(h, "POST", "/v3beta/kv/put")
 	require.Equal(t, "/v3/kv/put", path)
 }
@@ -344,7 +391,8 @@ func TestNewRefuses(t *testing.T) {
 	require.ErrorAs(t, err, &prometheus.AlreadyRegisteredError{})
 }
 
-// TestOwnChecks: the member's own checks affect the result. If they pass, the response is the same as etcd's.
+// TestOwnChecks: the member's own checks affect the result. If they pass, the response is the same
+// as etcd's.
 func TestOwnChecks(t *testing.T) {
 	check := func(name string, err error) Check {
 		return Check{name, func(context.Context) error { return err }}
@@ -384,7 +432,8 @@ func TestOwnChecks(t *testing.T) {
 	body := do(f.Metrics, http.MethodGet, "/metrics").Body.String()
 	for _, line := range []string{
 		`etcd_server_healthcheck{name="ill",type="readyz"} 0`, `etcd_server_healthcheck{name="good",type="readyz"} 1`,
-		`etcd_server_healthcheck{name="lives",type="livez"} 1`, `etcd_server_healthchecks_total{name="apart",status="error",type="readyz"} 1`,
+		`etcd_server_healthcheck{name="lives",type="livez"} 1`,
+		`etcd_server_healthchecks_total{name="apart",status="error",type="readyz"} 1`,
 	} {
 		require.Contains(t, body, line+"\n")
 	}
@@ -405,8 +454,9 @@ func TestTopIsForAdministrators(t *testing.T) {
 		status int
 		body   string
 	}{
-		"": {http.StatusForbidden, "etcdserver: permission denied\n"}, "Bearer other": {http.StatusForbidden, "etcdserver: permission denied\n"},
-		"root.1": {http.StatusOK, "{\"seconds\":50}\n"}, "Bearer root.1": {http.StatusOK, "{\"seconds\":50}\n"},
+		"":             {http.StatusForbidden, "etcdserver: permission denied\n"},
+		"Bearer other": {http.StatusForbidden, "etcdserver: permission denied\n"},
+		"root.1":       {http.StatusOK, "{\"seconds\":50}\n"}, "Bearer root.1": {http.StatusOK, "{\"seconds\":50}\n"},
 	} {
 		req := httptest.NewRequest(http.MethodGet, "/debug/top", nil)
 		req.Header.Set("Authorization", header)

@@ -22,8 +22,9 @@ type HealthConfig struct {
 	Alarms func() []alarm.Alarm
 	// HasLeader reports whether this member knows a leader, and IsLearner whether it has no vote.
 	HasLeader, IsLearner func() bool
-	// Probe checks whether the member could answer a read of one key. If serializable is false, this also needs a majority of the members. Clients
-	// without any permission can see the text of its error.
+	// Probe checks whether the member could answer a read of one key. If serializable is false,
+	// this also needs a majority of the members. Clients without any permission can see the text of
+	// its error.
 	Probe func(ctx context.Context, serializable bool) error
 	// ProbeTimeout is the timeout of the read that /health makes.
 	ProbeTimeout time.Duration
@@ -37,13 +38,15 @@ type Check struct {
 	Run  func(context.Context) error
 }
 
-// Checks are health checks that etcd does not have. The responses of /livez and /readyz list them only if they fail, so that a healthy member
-// responds like one of etcd. As in etcd, each check also has a path of its own, for example /livez/NAME.
+// Checks are health checks that etcd does not have. The responses of /livez and /readyz list them
+// only if they fail, so that a healthy member responds like one of etcd. As in etcd, each check
+// also has a path of its own, for example /livez/NAME.
 type Checks struct {
 	Live, Ready []Check
 	// Named checks are served only at /readyz/NAME and affect neither /livez nor /readyz.
 	Named []Check
-	// Health checks affect /health, unless it is asked with serializable=true, as liveness probes do.
+	// Health checks affect /health, unless it is asked with serializable=true, as liveness probes
+	// do.
 	Health []Check
 }
 
@@ -95,8 +98,9 @@ func (h *health) installHandlers(mux *Mux) {
 	h.installEach(mux, "readyz", own.Named)
 }
 
-// logWrongMethod returns a handler that logs requests with another method than GET, which next refuses. Without the log line, it would be hard to
-// find out why a probe with the wrong method reports the member as unhealthy.
+// logWrongMethod returns a handler that logs requests with another method than GET, which next
+// refuses. Without the log line, it would be hard to find out why a probe with the wrong method
+// reports the member as unhealthy.
 func (h *health) logWrongMethod(line string, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method != http.MethodGet {
@@ -112,7 +116,8 @@ type healthResponse struct {
 	Reason string `json:"reason"`
 }
 
-// serveHealth answers a request to /health, with etcd's status codes and body. It counts and logs failures.
+// serveHealth answers a request to /health, with etcd's status codes and body. It counts and logs
+// failures.
 func (h *health) serveHealth(w http.ResponseWriter, r *http.Request) {
 	v := healthResponse{Health: "true"}
 	if v.Reason = h.unhealthyReason(r); v.Reason != "" {
@@ -122,15 +127,16 @@ func (h *health) serveHealth(w http.ResponseWriter, r *http.Request) {
 	if v.Reason != "" {
 		h.failed.Inc()
 		http.Error(w, string(body), http.StatusServiceUnavailable)
-		h.cfg.Logger.Warn("/health error", zap.ByteString("output", body), zap.Int("status-code", http.StatusServiceUnavailable))
+		h.cfg.Logger.Warn("/health error", zap.ByteString("output", body),
+			zap.Int("status-code", http.StatusServiceUnavailable))
 		return
 	}
 	h.success.Inc()
 	_, _ = w.Write(body) // it fails only if the client has gone
 }
 
-// unhealthyReason returns the reason why /health fails, or "" if the member is healthy. The texts of etcd's checks are etcd's. The query parameters
-// exclude and serializable leave out some checks.
+// unhealthyReason returns the reason why /health fails, or "" if the member is healthy. The texts
+// of etcd's checks are etcd's. The query parameters exclude and serializable leave out some checks.
 func (h *health) unhealthyReason(r *http.Request) string {
 	query := r.URL.Query()
 	for _, a := range h.cfg.Alarms() {
@@ -177,8 +183,8 @@ func (h *health) checkLearner(context.Context) error {
 	return nil
 }
 
-// installChecks registers /livez or /readyz, as kind says, with all checks, and a path for each single check below it. The response lists the checks
-// in quiet only if they fail.
+// installChecks registers /livez or /readyz, as kind says, with all checks, and a path for each
+// single check below it. The response lists the checks in quiet only if they fail.
 func (h *health) installChecks(mux *Mux, kind string, checks, quiet []Check) {
 	all := slices.Concat(checks, quiet)
 	mux.Handle("/"+kind, h.logWrongMethod("Health request error", onlyGET(func(w http.ResponseWriter, r *http.Request) {
@@ -194,10 +200,11 @@ func (h *health) installChecks(mux *Mux, kind string, checks, quiet []Check) {
 // installEach registers a path for each check, for example /readyz/NAME if kind is "readyz".
 func (h *health) installEach(mux *Mux, kind string, checks []Check) {
 	for _, c := range checks {
-		mux.Handle("/"+kind+"/"+c.Name, h.logWrongMethod("Health request error", onlyGET(func(w http.ResponseWriter, r *http.Request) {
-			text, ok := h.runChecks(r.Context(), kind, []Check{c}, false)
-			h.writeResult(w, r, text, ok)
-		})))
+		mux.Handle("/"+kind+"/"+c.Name,
+			h.logWrongMethod("Health request error", onlyGET(func(w http.ResponseWriter, r *http.Request) {
+				text, ok := h.runChecks(r.Context(), kind, []Check{c}, false)
+				h.writeResult(w, r, text, ok)
+			})))
 	}
 }
 
@@ -205,8 +212,8 @@ func excludeChecks(checks []Check, excluded []string) []Check {
 	return slices.DeleteFunc(slices.Clone(checks), func(c Check) bool { return slices.Contains(excluded, c.Name) })
 }
 
-// logUnknownChecks logs the names in excluded for which there is no check. A request may exclude such names, so that the same probe works with
-// several versions.
+// logUnknownChecks logs the names in excluded for which there is no check. A request may exclude
+// such names, so that the same probe works with several versions.
 func (h *health) logUnknownChecks(checks []Check, excluded []string) {
 	var unknown []string
 	for _, name := range excluded {
@@ -219,13 +226,14 @@ func (h *health) logUnknownChecks(checks []Check, excluded []string) {
 	}
 }
 
-// writeResult answers a request for health checks. text has a line for each check. If all checks have passed, the client gets these lines only with
-// the query parameter verbose.
+// writeResult answers a request for health checks. text has a line for each check. If all checks
+// have passed, the client gets these lines only with the query parameter verbose.
 func (h *health) writeResult(w http.ResponseWriter, r *http.Request, text string, ok bool) {
 	if !ok {
 		http.Error(w, text, http.StatusServiceUnavailable)
 		h.cfg.Logger.Error("Health check error",
-			zap.String("path", r.URL.Path), zap.String("reason", text), zap.Int("status-code", http.StatusServiceUnavailable))
+			zap.String("path", r.URL.Path), zap.String("reason", text),
+			zap.Int("status-code", http.StatusServiceUnavailable))
 		return
 	}
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
@@ -236,8 +244,8 @@ func (h *health) writeResult(w http.ResponseWriter, r *http.Request, text string
 	_, _ = fmt.Fprint(w, text, "ok\n") // it fails only if the client has gone
 }
 
-// runChecks runs the checks and records the results in metrics. text has a line for each check, or with quiet only for those that have failed. ok
-// says whether all checks have passed.
+// runChecks runs the checks and records the results in metrics. text has a line for each check, or
+// with quiet only for those that have failed. ok says whether all checks have passed.
 func (h *health) runChecks(ctx context.Context, kind string, checks []Check, quiet bool) (text string, ok bool) {
 	var lines strings.Builder
 	ok = true

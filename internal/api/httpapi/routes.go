@@ -30,16 +30,19 @@ import (
 // newMetricsHandler returns the handler of /metrics.
 func newMetricsHandler(cfg Config) http.Handler {
 	all := mergedGatherer{cfg.Registry, cfg.Process}
-	// If a metric cannot be gathered, the others are still served, because operators need them most in such a situation.
+	// If a metric cannot be gathered, the others are still served, because operators need them most
+	// in such a situation.
 	opts := promhttp.HandlerOpts{ErrorHandling: promhttp.ContinueOnError}
 	return promhttp.InstrumentMetricHandler(cfg.Registry, promhttp.HandlerFor(all, opts))
 }
 
-// mergedGatherer gathers metrics from several sources. If two sources have a metric with the same name, it uses the one of the first source. This is
-// necessary because etcd's libraries register metrics with the process, and Dolmen's own metrics of the same names must replace them.
+// mergedGatherer gathers metrics from several sources. If two sources have a metric with the same
+// name, it uses the one of the first source. This is necessary because etcd's libraries register
+// metrics with the process, and Dolmen's own metrics of the same names must replace them.
 type mergedGatherer []prometheus.Gatherer
 
-// Gather returns the metrics ordered by name. After an error it also returns the metrics that could be gathered.
+// Gather returns the metrics ordered by name. After an error it also returns the metrics that could
+// be gathered.
 func (l mergedGatherer) Gather() ([]*dto.MetricFamily, error) {
 	var (
 		all  []*dto.MetricFamily
@@ -60,7 +63,8 @@ func (l mergedGatherer) Gather() ([]*dto.MetricFamily, error) {
 	return all, errors.Join(errs...)
 }
 
-// serveVars serves the variables of the process and of the member, one in each line, ordered by name.
+// serveVars serves the variables of the process and of the member, one in each line, ordered by
+// name.
 func serveVars(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) {
 		text := map[string]string{}
@@ -70,7 +74,8 @@ func serveVars(cfg Config) http.HandlerFunc {
 		for name, value := range cfg.Vars {
 			encoded, err := json.Marshal(value())
 			if err != nil {
-				cfg.Logger.Warn("left out a variable of /debug/vars that cannot be encoded", zap.String("name", name), zap.Error(err))
+				cfg.Logger.Warn("left out a variable of /debug/vars that cannot be encoded", zap.String("name", name),
+					zap.Error(err))
 				continue
 			}
 			text[name] = string(encoded)
@@ -91,14 +96,14 @@ func serveVars(cfg Config) http.HandlerFunc {
 	}
 }
 
-// serveTop serves the report on the requests that keep the member busy. It is for administrators only, because it contains
-// the names of keys and users.
+// serveTop serves the report on the requests that keep the member busy. It is for administrators
+// only, because it contains the names of keys and users.
 func serveTop(cfg Config) http.HandlerFunc {
 	return onlyAdministrators(cfg, func(w http.ResponseWriter, r *http.Request) { writeJSON(cfg, w, r, cfg.Top()) })
 }
 
-// WithPeer returns the context of a request, in which the address and the certificate of the client are where gRPC services look for them. The contexts
-// of gRPC requests have them there already.
+// WithPeer returns the context of a request, in which the address and the certificate of the client
+// are where gRPC services look for them. The contexts of gRPC requests have them there already.
 func WithPeer(r *http.Request) context.Context {
 	ctx := r.Context()
 	if _, known := peer.FromContext(ctx); known {
@@ -121,8 +126,8 @@ func (a remoteAddr) String() string { return string(a) }
 const (
 	// BackupStatusPath answers GET with the status of the backup.
 	BackupStatusPath = "/backup/status"
-	// BackupNowPath answers POST with the position of a full snapshot, as soon as the snapshot is archived. The upload continues if the client leaves
-	// before.
+	// BackupNowPath answers POST with the position of a full snapshot, as soon as the snapshot is
+	// archived. The upload continues if the client leaves before.
 	BackupNowPath = etcdapi.BackupNowPath
 )
 
@@ -139,20 +144,23 @@ func (b *Backup) installHandlers(mux *Mux, cfg Config) {
 	mux.Handle(BackupStatusPath, onlyGET(onlyAdministrators(cfg, func(w http.ResponseWriter, r *http.Request) {
 		writeJSON(cfg, w, r, b.Status())
 	})))
-	mux.Handle(BackupNowPath, onlyMethod(http.MethodPost, onlyAdministrators(cfg, func(w http.ResponseWriter, r *http.Request) {
-		snapshot, err := b.Now(r.Context())
-		if err != nil {
-			http.Error(w, err.Error(), http.StatusServiceUnavailable)
-			return
-		}
-		writeJSON(cfg, w, r, snapshot)
-	})))
+	mux.Handle(BackupNowPath,
+		onlyMethod(http.MethodPost, onlyAdministrators(cfg, func(w http.ResponseWriter, r *http.Request) {
+			snapshot, err := b.Now(r.Context())
+			if err != nil {
+				http.Error(w, err.Error(), http.StatusServiceUnavailable)
+				return
+			}
+			writeJSON(cfg, w, r, snapshot)
+		})))
 }
 
-// onlyAdministrators returns a handler that refuses requests that do not come from an administrator. While authentication is off, it refuses none.
+// onlyAdministrators returns a handler that refuses requests that do not come from an
+// administrator. While authentication is off, it refuses none.
 func onlyAdministrators(cfg Config, next http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		if err := cfg.AuthorizeAdmin(WithPeer(r), r.URL.Path, strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer ")); err != nil {
+		if err := cfg.AuthorizeAdmin(WithPeer(r), r.URL.Path,
+			strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer ")); err != nil {
 			http.Error(w, err.Error(), http.StatusForbidden)
 			return
 		}
@@ -160,10 +168,12 @@ func onlyAdministrators(cfg Config, next http.HandlerFunc) http.HandlerFunc {
 	}
 }
 
-// RevisionFinder knows which revision was current at which time, and which user wrote each revision.
+// RevisionFinder knows which revision was current at which time, and which user wrote each
+// revision.
 type RevisionFinder interface {
-	// RefreshRevisions reads the current revision of the cluster, so that the results of the next calls include all writes that were acknowledged
-	// before. If it fails, the results may lack the last writes.
+	// RefreshRevisions reads the current revision of the cluster, so that the results of the next
+	// calls include all writes that were acknowledged before. If it fails, the results may lack the
+	// last writes.
 	RefreshRevisions(ctx context.Context)
 	// RevisionAt returns the revision that was current at a time.
 	RevisionAt(t time.Time) (int64, error)
@@ -173,7 +183,8 @@ type RevisionFinder interface {
 	WriterOf(revision int64) *history.Writer
 }
 
-// WritersPath answers GET with the users that have written the given revisions, as in /revision/writers?of=1377. It is for administrators only.
+// WritersPath answers GET with the users that have written the given revisions, as in
+// /revision/writers?of=1377. It is for administrators only.
 const WritersPath = "/revision/writers"
 
 // RevisionWriter is a result of WritersPath.
@@ -183,11 +194,13 @@ type RevisionWriter struct {
 	history.Writer
 }
 
-// serveWriters returns the handler of WritersPath. The response has a RevisionWriter for each query parameter "of".
+// serveWriters returns the handler of WritersPath. The response has a RevisionWriter for each query
+// parameter "of".
 func serveWriters(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		revisions, err := parseRevisionsOrTimes(r.URL.Query()["of"], time.Time{})
-		if err == nil && slices.ContainsFunc(revisions, func(m revisionOrTime) bool { return m.revision == 0 }) { // one of them is a time
+		// one of them is a time
+		if err == nil && slices.ContainsFunc(revisions, func(m revisionOrTime) bool { return m.revision == 0 }) {
 			err = errors.New("give revisions, as in " + WritersPath + "?of=1377")
 		}
 		if err != nil {
@@ -217,15 +230,17 @@ type revisionResult struct {
 	Error    string    `json:"error,omitempty"` // why the revision or the time is missing
 }
 
-// serveRevisions returns the handler of /revision. Each query parameter "at" is an RFC 3339 time, "now" or a revision. The response has a
-// revisionResult for each of them: a time with the revision that was current then, or a revision with its time. No permission is needed, because
-// /metrics shows the current revision too.
+// serveRevisions returns the handler of /revision. Each query parameter "at" is an RFC 3339 time,
+// "now" or a revision. The response has a revisionResult for each of them: a time with the revision
+// that was current then, or a revision with its time. No permission is needed, because /metrics
+// shows the current revision too.
 func serveRevisions(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		ctx, cancel := context.WithTimeout(r.Context(), cfg.ProbeTimeout)
 		defer cancel()
 		cfg.Revisions.RefreshRevisions(ctx)
-		queries, err := parseRevisionsOrTimes(r.URL.Query()["at"], time.Now()) // the time must be after the refresh, whose revision it gets
+		// the time must be after the refresh, whose revision it gets
+		queries, err := parseRevisionsOrTimes(r.URL.Query()["at"], time.Now())
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusBadRequest)
 			return
@@ -244,8 +259,9 @@ type revisionOrTime struct {
 	time     time.Time
 }
 
-// parseRevisionsOrTimes parses texts that are revisions, RFC 3339 times or "now", which stands for the time now. It accepts no other forms of times,
-// because clients without any permission send them, so parsing must be fast.
+// parseRevisionsOrTimes parses texts that are revisions, RFC 3339 times or "now", which stands for
+// the time now. It accepts no other forms of times, because clients without any permission send
+// them, so parsing must be fast.
 func parseRevisionsOrTimes(texts []string, now time.Time) ([]revisionOrTime, error) {
 	if len(texts) == 0 || len(texts) > maxRevisions {
 		return nil, fmt.Errorf("give 1 to %d times or revisions, as in /revision?at=2026-12-19T14:03:00Z", maxRevisions)
@@ -293,10 +309,12 @@ type DolmenVersion struct {
 	Sealed bool `json:"sealed"`
 }
 
-// modulePath is the path of this Go module. A program that embeds a member has this module among its dependencies.
+// modulePath is the path of this Go module. A program that embeds a member has this module among
+// its dependencies.
 const modulePath = "github.com/dolmen-io/dolmen"
 
-// readBuildInfo returns the build information of the running program. It is empty if the program was built without modules.
+// readBuildInfo returns the build information of the running program. It is empty if the program
+// was built without modules.
 func readBuildInfo() *debug.BuildInfo {
 	info, ok := debug.ReadBuildInfo()
 	if !ok {
@@ -321,8 +339,9 @@ func versionFromBuild(info *debug.BuildInfo) DolmenVersion {
 // gitSHANotSet is the value of etcd's GitSHA if the linker did not set the commit.
 const gitSHANotSet = "Not provided (use ./build instead of go build)"
 
-// ReadCommit returns the commit of this module from which the running program was built. A build script can set it with the linker, in etcd's
-// variable GitSHA. Otherwise it comes from the build information of the Go tool. If neither has it, the result is "unknown".
+// ReadCommit returns the commit of this module from which the running program was built. A build
+// script can set it with the linker, in etcd's variable GitSHA. Otherwise it comes from the build
+// information of the Go tool. If neither has it, the result is "unknown".
 func ReadCommit() string {
 	if etcdversion.GitSHA != gitSHANotSet {
 		return etcdversion.GitSHA
@@ -333,7 +352,8 @@ func ReadCommit() string {
 // pseudoVersion matches the end of a Go pseudo-version, which names a commit without a tag.
 var pseudoVersion = regexp.MustCompile(`[-.]\d{14}-([0-9a-f]{12})(\+dirty)?$`)
 
-// commitFromBuild returns the commit of this module in a program's build information. If only a release is known, it returns the tag of the release.
+// commitFromBuild returns the commit of this module in a program's build information. If only a
+// release is known, it returns the tag of the release.
 func commitFromBuild(info *debug.BuildInfo) string {
 	if info.Main.Path == modulePath { // a program that embeds a member records the commit of its own repository
 		for _, setting := range info.Settings {

@@ -93,7 +93,11 @@ func TestClientsThatLeave(t *testing.T) {
 
 func TestRevisions(t *testing.T) {
 	f := &fixedRevisions{}
-	h := serveRevisions(Config{Revisions: f, Logger: zap.NewNop(), HealthConfig: HealthConfig{ProbeTimeout: time.Minute}})
+	h := serveRevisions(Config{
+		Revisions:    f,
+		Logger:       zap.NewNop(),
+		HealthConfig: HealthConfig{ProbeTimeout: time.Minute},
+	})
 	get := func(query string) (int, string) {
 		w := httptest.NewRecorder()
 		h(w, httptest.NewRequest(http.MethodGet, "/revision?"+query, nil))
@@ -124,7 +128,9 @@ func TestRevisions(t *testing.T) {
 func TestWriters(t *testing.T) {
 	h := serveWriters(Config{Revisions: &fixedRevisions{}, Logger: zap.NewNop()})
 	for query, want := range map[string]string{
-		"of=7&of=8": `[{"revision":7,"user":"alice"},{"revision":8,"unknown":true}]`, "": "give 1 to 1000", "of=now": "give revisions, as in /revision/writers?of=1377",
+		"of=7&of=8": `[{"revision":7,"user":"alice"},{"revision":8,"unknown":true}]`,
+		"":          "give 1 to 1000",
+		"of=now":    "give revisions, as in /revision/writers?of=1377",
 	} {
 		w := httptest.NewRecorder()
 		h(w, httptest.NewRequest(http.MethodGet, WritersPath+"?"+query, nil))
@@ -144,15 +150,23 @@ func TestDolmenVersion(t *testing.T) {
 		require.Equal(t, 405, do(h, "POST", peers.DolmenVersionPath).Code)
 	}
 
-	own, other := debug.Module{Path: modulePath, Version: "v1.2.3"}, debug.Module{Path: "example.com/program", Version: "v7.0.0"}
+	own, other := debug.Module{Path: modulePath, Version: "v1.2.3"}, debug.Module{
+		Path:    "example.com/program",
+		Version: "v7.0.0",
+	}
 	require.Equal(t, DolmenVersion{Dolmen: "v1.2.3"}, versionFromBuild(&debug.BuildInfo{Main: own}))
-	require.Equal(t, DolmenVersion{Dolmen: "v1.2.3"}, versionFromBuild(&debug.BuildInfo{Main: other, Deps: []*debug.Module{&own}}), "embedded")
-	require.Equal(t, DolmenVersion{Dolmen: "devel"}, versionFromBuild(&debug.BuildInfo{Main: debug.Module{Path: modulePath, Version: "(devel)"}}))
+	require.Equal(t, DolmenVersion{Dolmen: "v1.2.3"},
+		versionFromBuild(&debug.BuildInfo{Main: other, Deps: []*debug.Module{&own}}), "embedded")
+	require.Equal(t, DolmenVersion{Dolmen: "devel"},
+		versionFromBuild(&debug.BuildInfo{Main: debug.Module{Path: modulePath, Version: "(devel)"}}))
 }
 
 // TestCommitFromBuild has the forms in which the Go tool records a build.
 func TestCommitFromBuild(t *testing.T) {
-	commit := []debug.BuildSetting{{Key: "vcs", Value: "git"}, {Key: "vcs.revision", Value: "3a886353a886353a886353a886353a886353a886"}}
+	commit := []debug.BuildSetting{
+		{Key: "vcs", Value: "git"},
+		{Key: "vcs.revision", Value: "3a886353a886353a886353a886353a886353a886"},
+	}
 	embedding := debug.Module{Path: "example.com/program", Version: "(devel)"}
 	own := func(version string) debug.Module { return debug.Module{Path: modulePath, Version: version} }
 	dependency := own("v1.2.4-0.20261220070000-5967ee0aabbc")

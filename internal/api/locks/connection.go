@@ -27,23 +27,32 @@ type methodTable struct {
 }
 
 func newMethodTable(lg *zap.Logger) *methodTable {
-	return &methodTable{lg: lg, unary: map[string]func(context.Context, func(any) error) (any, error){}, stream: map[string]func(grpc.ServerStream) error{}}
+	return &methodTable{
+		lg:     lg,
+		unary:  map[string]func(context.Context, func(any) error) (any, error){},
+		stream: map[string]func(grpc.ServerStream) error{},
+	}
 }
 
 // addService adds the methods of a service.
 func (m *methodTable) addService(desc *grpc.ServiceDesc, service any) {
 	for _, d := range desc.Methods {
-		m.unary["/"+desc.ServiceName+"/"+d.MethodName] = func(ctx context.Context, decode func(any) error) (any, error) {
+		m.unary["/"+desc.ServiceName+"/"+d.MethodName] = func(
+			ctx context.Context, decode func(any) error,
+		) (any, error) {
 			return d.Handler(service, ctx, decode, nil)
 		}
 	}
 	for _, d := range desc.Streams {
-		m.stream["/"+desc.ServiceName+"/"+d.StreamName] = func(s grpc.ServerStream) error { return d.Handler(service, s) }
+		m.stream["/"+desc.ServiceName+"/"+d.StreamName] = func(s grpc.ServerStream) error {
+			return d.Handler(service, s)
+		}
 	}
 }
 
-// localConn is a grpc.ClientConnInterface that calls methods in this process directly. The called services see the context of the original caller,
-// with its metadata and identity. Interceptors are not run, because the call of Lock or Election has already passed them.
+// localConn is a grpc.ClientConnInterface that calls methods in this process directly. The called
+// services see the context of the original caller, with its metadata and identity. Interceptors are
+// not run, because the call of Lock or Election has already passed them.
 type localConn struct {
 	methods *methodTable
 	streams sync.WaitGroup // the handlers of streams that are running
@@ -55,8 +64,9 @@ func unknownMethodError(method string) error {
 	return status.Errorf(codes.Unimplemented, "locks: no service has %s", method)
 }
 
-// Invoke implements grpc.ClientConnInterface. A transaction runs until its outcome is known, even if the caller has given up, because a recipe
-// removes its key only if it knows that it has created the key.
+// Invoke implements grpc.ClientConnInterface. A transaction runs until its outcome is known, even
+// if the caller has given up, because a recipe removes its key only if it knows that it has created
+// the key.
 func (c *localConn) Invoke(ctx context.Context, method string, args, reply any, _ ...grpc.CallOption) error {
 	call, found := c.methods.unary[method]
 	if !found {
@@ -80,9 +90,11 @@ func (c *localConn) Invoke(ctx context.Context, method string, args, reply any, 
 	return decode(answer, reply)
 }
 
-// encode encodes a message. The client and the service exchange encoded messages, as over a connection, so that they share no memory.
+// encode encodes a message. The client and the service exchange encoded messages, as over a
+// connection, so that they share no memory.
 func encode(m any) ([]byte, error) {
-	defer rpc.ReservationOf(m).Release() // the memory of the copy is not reserved, because locks and elections read few keys
+	// the memory of the copy is not reserved, because locks and elections read few keys
+	defer rpc.ReservationOf(m).Release()
 	switch m := m.(type) {
 	case rpc.Marshaler:
 		return m.AppendTo(make([]byte, 0, m.Size())), nil
@@ -101,14 +113,23 @@ func decode(b []byte, m any) error {
 	return proto.Unmarshal(b, into)
 }
 
-// NewStream implements grpc.ClientConnInterface. It runs the handler of the stream in a goroutine. The handler must return when ctx ends.
-func (c *localConn) NewStream(ctx context.Context, _ *grpc.StreamDesc, method string, _ ...grpc.CallOption) (grpc.ClientStream, error) {
+// NewStream implements grpc.ClientConnInterface. It runs the handler of the stream in a goroutine.
+// The handler must return when ctx ends.
+func (c *localConn) NewStream(
+	ctx context.Context, _ *grpc.StreamDesc, method string, _ ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	handle, found := c.methods.stream[method]
 	if !found {
 		return nil, unknownMethodError(method)
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	p := &pipe{ctx: ctx, up: make(chan []byte, 1), down: make(chan []byte, 1), sendClosed: make(chan struct{}), done: make(chan struct{})}
+	p := &pipe{
+		ctx:        ctx,
+		up:         make(chan []byte, 1),
+		down:       make(chan []byte, 1),
+		sendClosed: make(chan struct{}),
+		done:       make(chan struct{}),
+	}
 	c.streams.Go(func() {
 		defer cancel()
 		defer close(p.done)
@@ -120,13 +141,14 @@ func (c *localConn) NewStream(ctx context.Context, _ *grpc.StreamDesc, method st
 	return clientEnd{p}, nil
 }
 
-// recoverPanics runs call. If it panics, recoverPanics logs the panic and returns an error, so that only the request fails and not the process. Each
-// goroutine that works for a request needs this.
+// recoverPanics runs call. If it panics, recoverPanics logs the panic and returns an error, so that
+// only the request fails and not the process. Each goroutine that works for a request needs this.
 func (m *methodTable) recoverPanics(method string, call func() error) (err error) {
 	defer func() {
 		if r := recover(); r != nil {
 			value, stack := rpc.UnwrapPanic(r)
-			m.lg.Error("a request of a lock or an election failed because its handler panicked; the member continues, please report this",
+			m.lg.Error(
+				"a request of a lock or an election failed because its handler panicked; the member continues, please report this",
 				zap.String("method", method), zap.Any("panic", value), zap.ByteString("stack", stack))
 			err = status.Error(codes.Internal, "dolmen: the request failed unexpectedly; the server's log says why")
 		}
@@ -134,7 +156,8 @@ func (m *methodTable) recoverPanics(method string, call func() error) (err error
 	return call()
 }
 
-// pipe is a gRPC stream between two goroutines of this process. It buffers one message in each direction. Sending another one blocks.
+// pipe is a gRPC stream between two goroutines of this process. It buffers one message in each
+// direction. Sending another one blocks.
 type pipe struct {
 	ctx        context.Context
 	up, down   chan []byte // the messages of the caller, and those of the handler
@@ -172,7 +195,8 @@ func (p clientEnd) SendMsg(m any) error {
 	}
 }
 
-// RecvMsg implements grpc.ClientStream. After the last message it returns the error of the handler, io.EOF if there is none.
+// RecvMsg implements grpc.ClientStream. After the last message it returns the error of the handler,
+// io.EOF if there is none.
 func (p clientEnd) RecvMsg(m any) error {
 	select {
 	case b := <-p.down:

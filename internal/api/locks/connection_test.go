@@ -63,12 +63,15 @@ func TestUnaryCalls(t *testing.T) {
 	require.Equal(t, codes.Unimplemented, status.Code(err))
 	_, err = pb.NewWatchClient(c).Watch(ctx)
 	require.Equal(t, codes.Unimplemented, status.Code(err))
-	require.Equal(t, codes.Internal, status.Code(c.Invoke(ctx, pb.KV_Put_FullMethodName, "no message", &pb.PutResponse{})))
+	require.Equal(t, codes.Internal,
+		status.Code(c.Invoke(ctx, pb.KV_Put_FullMethodName, "no message", &pb.PutResponse{})))
 	require.Equal(t, codes.Internal, status.Code(c.Invoke(ctx, pb.KV_Put_FullMethodName, req, "no message")))
 }
 
 // open opens a stream to a handler.
-func open(ctx context.Context, t *testing.T, handler func(pb.Lease_LeaseKeepAliveServer) error) (*localConn, pb.Lease_LeaseKeepAliveClient) {
+func open(
+	ctx context.Context, t *testing.T, handler func(pb.Lease_LeaseKeepAliveServer) error,
+) (*localConn, pb.Lease_LeaseKeepAliveClient) {
 	c := newConnection(&echo{stream: handler})
 	s, err := pb.NewLeaseClient(c).LeaseKeepAlive(ctx)
 	require.NoError(t, err)
@@ -148,10 +151,12 @@ func TestEndsOfStreams(t *testing.T) {
 		handler func(pb.Lease_LeaseKeepAliveServer) error
 		code    codes.Code
 	}{
-		"status": {func(pb.Lease_LeaseKeepAliveServer) error { return status.Error(codes.NotFound, "x") }, codes.NotFound},
-		"error":  {func(pb.Lease_LeaseKeepAliveServer) error { return errors.New("x") }, codes.Unknown},
-		"late":   {func(pb.Lease_LeaseKeepAliveServer) error { return context.DeadlineExceeded }, codes.DeadlineExceeded},
-		"panic":  {func(pb.Lease_LeaseKeepAliveServer) error { panic("x") }, codes.Internal},
+		"status": {func(pb.Lease_LeaseKeepAliveServer) error { return status.Error(codes.NotFound, "x") },
+			codes.NotFound},
+		"error": {func(pb.Lease_LeaseKeepAliveServer) error { return errors.New("x") }, codes.Unknown},
+		"late": {func(pb.Lease_LeaseKeepAliveServer) error { return context.DeadlineExceeded },
+			codes.DeadlineExceeded},
+		"panic": {func(pb.Lease_LeaseKeepAliveServer) error { panic("x") }, codes.Internal},
 		"no message": {func(s pb.Lease_LeaseKeepAliveServer) error {
 			return errors.Join(s.SetHeader(nil), s.SendHeader(nil), s.(grpc.ServerStream).SendMsg("x"))
 		}, codes.Internal},

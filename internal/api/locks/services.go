@@ -1,10 +1,12 @@
-// Package locks implements etcd's Lock and Election services. They run the recipes for locks and elections of etcd's client library inside the
-// member, for clients that have no such library. A recipe is a sequence of requests to the services KV, Lease and Watch.
+// Package locks implements etcd's Lock and Election services. They run the recipes for locks and
+// elections of etcd's client library inside the member, for clients that have no such library. A
+// recipe is a sequence of requests to the services KV, Lease and Watch.
 //
-// Each call uses an etcd client of its own. This client calls the services of the member directly, without a connection, with the identity and
-// deadline of the caller.
+// Each call uses an etcd client of its own. This client calls the services of the member directly,
+// without a connection, with the identity and deadline of the caller.
 //
-// As in etcd, errors of the recipes lose their gRPC status: the caller receives their text with the code Unknown.
+// As in etcd, errors of the recipes lose their gRPC status: the caller receives their text with the
+// code Unknown.
 package locks
 
 import (
@@ -36,14 +38,21 @@ type Services struct {
 	stop    context.CancelFunc
 }
 
-// Commit commits a transaction with all permissions. The services use it to remove the key of a caller that has given up, because the caller's token
-// may have expired while the call waited.
+// Commit commits a transaction with all permissions. The services use it to remove the key of a
+// caller that has given up, because the caller's token may have expired while the call waited.
 type Commit func(context.Context, *pb.TxnRequest) error
 
-// New returns the two services. The services that they call, KV, Lease and Watch, must be added with RegisterService.
+// New returns the two services. The services that they call, KV, Lease and Watch, must be added
+// with RegisterService.
 func New(lg *zap.Logger, commit Commit) *Services {
 	running, stop := context.WithCancel(context.Background())
-	return &Services{methods: newMethodTable(lg), commit: commit, waitingKeys: waitingKeys{byKey: map[string]*waitingKey{}, owned: map[int64]struct{}{}}, running: running, stop: stop}
+	return &Services{
+		methods:     newMethodTable(lg),
+		commit:      commit,
+		waitingKeys: waitingKeys{byKey: map[string]*waitingKey{}, owned: map[int64]struct{}{}},
+		running:     running,
+		stop:        stop,
+	}
 }
 
 // RegisterService adds a service for the recipes to call. It must be done before the first call.
@@ -57,14 +66,16 @@ func (s *Services) Register(r grpc.ServiceRegistrar) {
 	v3electionpb.RegisterElectionServer(r, elections{Services: s})
 }
 
-// Stop ends all calls that wait for a lock or an election, and all later calls. It is called before the member stops, because these calls could wait
-// for ever. Their keys are removed.
+// Stop ends all calls that wait for a lock or an election, and all later calls. It is called before
+// the member stops, because these calls could wait for ever. Their keys are removed.
 func (s *Services) Stop() { s.stop() }
 
-// newClient returns the etcd client for one call, and a function that closes it. ctx is the context of the call, and cancel ends it.
+// newClient returns the etcd client for one call, and a function that closes it. ctx is the context
+// of the call, and cancel ends it.
 //
-// When a caller has given up, the recipes still remove its key, with the context of the client. So this context has the identity of the caller, but
-// does not end with ctx. The member itself limits how long each request takes.
+// When a caller has given up, the recipes still remove its key, with the context of the client. So
+// this context has the identity of the caller, but does not end with ctx. The member itself limits
+// how long each request takes.
 func (s *Services) newClient(ctx context.Context, cancel context.CancelCauseFunc) (c *clientv3.Client, end func()) {
 	conn := &localConn{methods: s.methods, endCall: cancel}
 	c = clientv3.NewCtxClient(context.WithoutCancel(ctx))
@@ -77,8 +88,8 @@ func (s *Services) newClient(ctx context.Context, cancel context.CancelCauseFunc
 	}
 }
 
-// unkeptLease is a clientv3.Lease that sends no keep-alives. The caller must keep its lease alive itself, because it holds the lock for longer than
-// the call takes.
+// unkeptLease is a clientv3.Lease that sends no keep-alives. The caller must keep its lease alive
+// itself, because it holds the lock for longer than the call takes.
 type unkeptLease struct{ clientv3.Lease }
 
 // KeepAlive implements clientv3.Lease.
@@ -88,7 +99,8 @@ func (unkeptLease) KeepAlive(context.Context, clientv3.LeaseID) (<-chan *clientv
 	return responses, nil
 }
 
-// withStop returns a context that ends when ctx ends or when Stop is called. The caller must call the returned function at the end.
+// withStop returns a context that ends when ctx ends or when Stop is called. The caller must call
+// the returned function at the end.
 func (s *Services) withStop(ctx context.Context) (context.Context, context.CancelCauseFunc) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	unregister := context.AfterFunc(s.running, func() { cancel(rpctypes.ErrGRPCStopped) })
@@ -101,15 +113,19 @@ func (s *Services) withStop(ctx context.Context) (context.Context, context.Cance
 // noLease is the argument lease of runRecipe for recipes that write no keys.
 const noLease = -1
 
-// runRecipe runs a recipe for a call, in a session with the given lease. If lease is 0, runRecipe grants a new one. If the recipe fails, it revokes
-// the new lease, which also removes the keys of the recipe. The caller could not do that, because it does not learn the ID of the lease.
-func runRecipe[T any](ctx context.Context, s *Services, lease int64, recipe func(context.Context, *concurrency.Session) (T, error)) (T, error) {
+// runRecipe runs a recipe for a call, in a session with the given lease. If lease is 0, runRecipe
+// grants a new one. If the recipe fails, it revokes the new lease, which also removes the keys of
+// the recipe. The caller could not do that, because it does not learn the ID of the lease.
+func runRecipe[T any](
+	ctx context.Context, s *Services, lease int64, recipe func(context.Context, *concurrency.Session) (T, error),
+) (T, error) {
 	var none T
 	ctx, cancel := s.withStop(ctx)
 	defer cancel(nil)
 	c, end := s.newClient(ctx, cancel)
 	defer end()
-	session, err := concurrency.NewSession(c, concurrency.WithLease(clientv3.LeaseID(lease)), concurrency.WithContext(ctx))
+	session, err := concurrency.NewSession(c, concurrency.WithLease(clientv3.LeaseID(lease)),
+		concurrency.WithContext(ctx))
 	if err != nil {
 		return none, callError(ctx, err)
 	}
@@ -120,13 +136,16 @@ func runRecipe[T any](ctx context.Context, s *Services, lease int64, recipe func
 	}
 	if lease == 0 {
 		// Retry until Stop is called. If this does not succeed, the lease expires later.
-		_, _ = lockqueue.Retry(s.running, func() (*clientv3.LeaseRevokeResponse, error) { return c.Revoke(c.Ctx(), session.Lease()) })
+		_, _ = lockqueue.Retry(s.running, func() (*clientv3.LeaseRevokeResponse, error) {
+			return c.Revoke(c.Ctx(), session.Lease())
+		})
 	}
 	return none, callError(ctx, err)
 }
 
-// callError returns the error for the caller if a recipe has failed with err. If Stop has ended the call, the caller gets the error that the member
-// is stopping. It also learns if its user has lost access. ctx is a context from withStop.
+// callError returns the error for the caller if a recipe has failed with err. If Stop has ended the
+// call, the caller gets the error that the member is stopping. It also learns if its user has lost
+// access. ctx is a context from withStop.
 func callError(ctx context.Context, err error) error {
 	if cause := context.Cause(ctx); errors.Is(cause, rpctypes.ErrGRPCStopped) || errors.Is(cause, rpc.ErrAccessLost) {
 		return cause
@@ -140,21 +159,24 @@ type locks struct {
 	*Services
 }
 
-// Lock implements v3lockpb.LockServer. It returns when the caller holds the lock. If the caller gives up before, its key is removed.
+// Lock implements v3lockpb.LockServer. It returns when the caller holds the lock. If the caller
+// gives up before, its key is removed.
 func (s locks) Lock(ctx context.Context, r *v3lockpb.LockRequest) (*v3lockpb.LockResponse, error) {
-	return runRecipe(ctx, s.Services, r.GetLease(), func(ctx context.Context, session *concurrency.Session) (*v3lockpb.LockResponse, error) {
-		t, err := s.acquireKey(ctx, waitRequest{session: session, name: string(r.GetName())})
-		if errors.Is(err, lockqueue.ErrGone) {
-			err = concurrency.ErrSessionExpired
-		}
-		if err != nil {
-			return nil, err
-		}
-		return &v3lockpb.LockResponse{Header: t.acquireHeader, Key: []byte(t.Key)}, nil
-	})
+	return runRecipe(ctx, s.Services, r.GetLease(),
+		func(ctx context.Context, session *concurrency.Session) (*v3lockpb.LockResponse, error) {
+			t, err := s.acquireKey(ctx, waitRequest{session: session, name: string(r.GetName())})
+			if errors.Is(err, lockqueue.ErrGone) {
+				err = concurrency.ErrSessionExpired
+			}
+			if err != nil {
+				return nil, err
+			}
+			return &v3lockpb.LockResponse{Header: t.acquireHeader, Key: []byte(t.Key)}, nil
+		})
 }
 
-// Unlock implements v3lockpb.LockServer. It only deletes the key in the request, and does not check whether the caller holds the lock.
+// Unlock implements v3lockpb.LockServer. It only deletes the key in the request, and does not check
+// whether the caller holds the lock.
 func (s locks) Unlock(ctx context.Context, r *v3lockpb.UnlockRequest) (*v3lockpb.UnlockResponse, error) {
 	ctx, cancel := s.withStop(ctx)
 	defer cancel(nil)
@@ -176,31 +198,41 @@ type elections struct {
 	*Services
 }
 
-// Campaign implements v3electionpb.ElectionServer. It returns when the caller is elected. If the caller gives up before, its key is removed. If an
-// earlier call with the same name and lease has created the key already, Campaign replaces the value of the key.
-func (s elections) Campaign(ctx context.Context, r *v3electionpb.CampaignRequest) (*v3electionpb.CampaignResponse, error) {
-	return runRecipe(ctx, s.Services, r.GetLease(), func(ctx context.Context, session *concurrency.Session) (*v3electionpb.CampaignResponse, error) {
-		name, value := string(r.GetName()), string(r.GetValue())
-		t, err := s.acquireKey(ctx, waitRequest{session: session, name: name, value: value, onExisting: func(ctx context.Context, kv *mvccpb.KeyValue) (bool, error) {
-			if string(kv.Value) == value {
-				return false, nil
+// Campaign implements v3electionpb.ElectionServer. It returns when the caller is elected. If the
+// caller gives up before, its key is removed. If an earlier call with the same name and lease has
+// created the key already, Campaign replaces the value of the key.
+func (s elections) Campaign(
+	ctx context.Context, r *v3electionpb.CampaignRequest,
+) (*v3electionpb.CampaignResponse, error) {
+	return runRecipe(ctx, s.Services, r.GetLease(),
+		func(ctx context.Context, session *concurrency.Session) (*v3electionpb.CampaignResponse, error) {
+			name, value := string(r.GetName()), string(r.GetValue())
+			t, err := s.acquireKey(ctx, waitRequest{
+				session: session,
+				name:    name,
+				value:   value,
+				onExisting: func(ctx context.Context, kv *mvccpb.KeyValue) (bool, error) {
+					if string(kv.Value) == value {
+						return false, nil
+					}
+					return true, concurrency.ResumeElection(session, name, string(kv.Key),
+						kv.CreateRevision).Proclaim(ctx, value)
+				},
+			})
+			if errors.Is(err, lockqueue.ErrGone) {
+				err = concurrency.ErrElectionNotLeader
 			}
-			return true, concurrency.ResumeElection(session, name, string(kv.Key), kv.CreateRevision).Proclaim(ctx, value)
-		}})
-		if errors.Is(err, lockqueue.ErrGone) {
-			err = concurrency.ErrElectionNotLeader
-		}
-		if err != nil {
-			return nil, err
-		}
-		return &v3electionpb.CampaignResponse{Header: t.createHeader, Leader: &v3electionpb.LeaderKey{
-			Name: r.GetName(), Key: []byte(t.Key), Rev: t.Revision, Lease: int64(session.Lease()),
-		}}, nil
-	})
+			if err != nil {
+				return nil, err
+			}
+			return &v3electionpb.CampaignResponse{Header: t.createHeader, Leader: &v3electionpb.LeaderKey{
+				Name: r.GetName(), Key: []byte(t.Key), Rev: t.Revision, Lease: int64(session.Lease()),
+			}}, nil
+		})
 }
 
-// resumeElection runs a recipe for a leader that an earlier call of Campaign has elected. leader is the key from the response of that call. As in
-// etcd, a new lease is granted if leader names none.
+// resumeElection runs a recipe for a leader that an earlier call of Campaign has elected. leader is
+// the key from the response of that call. As in etcd, a new lease is granted if leader names none.
 func resumeElection[T any](ctx context.Context, s *Services, leader *v3electionpb.LeaderKey,
 	recipe func(context.Context, *concurrency.Election) (T, error),
 ) (T, error) {
@@ -209,62 +241,70 @@ func resumeElection[T any](ctx context.Context, s *Services, leader *v3electionp
 		return none, errNoLeaderField
 	}
 	return runRecipe(ctx, s, leader.GetLease(), func(ctx context.Context, session *concurrency.Session) (T, error) {
-		return recipe(ctx, concurrency.ResumeElection(session, string(leader.GetName()), string(leader.GetKey()), leader.GetRev()))
+		return recipe(ctx, concurrency.ResumeElection(session, string(leader.GetName()), string(leader.GetKey()),
+			leader.GetRev()))
 	})
 }
 
 // Proclaim implements v3electionpb.ElectionServer. It replaces the value that the leader publishes.
-func (s elections) Proclaim(ctx context.Context, r *v3electionpb.ProclaimRequest) (*v3electionpb.ProclaimResponse, error) {
-	return resumeElection(ctx, s.Services, r.GetLeader(), func(ctx context.Context, e *concurrency.Election) (*v3electionpb.ProclaimResponse, error) {
-		if err := e.Proclaim(ctx, string(r.GetValue())); err != nil {
-			return nil, err
-		}
-		return &v3electionpb.ProclaimResponse{Header: e.Header()}, nil
-	})
+func (s elections) Proclaim(
+	ctx context.Context, r *v3electionpb.ProclaimRequest,
+) (*v3electionpb.ProclaimResponse, error) {
+	return resumeElection(ctx, s.Services, r.GetLeader(),
+		func(ctx context.Context, e *concurrency.Election) (*v3electionpb.ProclaimResponse, error) {
+			if err := e.Proclaim(ctx, string(r.GetValue())); err != nil {
+				return nil, err
+			}
+			return &v3electionpb.ProclaimResponse{Header: e.Header()}, nil
+		})
 }
 
 // Resign implements v3electionpb.ElectionServer. It succeeds even if the caller is not the leader.
 func (s elections) Resign(ctx context.Context, r *v3electionpb.ResignRequest) (*v3electionpb.ResignResponse, error) {
-	return resumeElection(ctx, s.Services, r.GetLeader(), func(ctx context.Context, e *concurrency.Election) (*v3electionpb.ResignResponse, error) {
-		if err := e.Resign(ctx); err != nil {
-			return nil, err
-		}
-		return &v3electionpb.ResignResponse{Header: e.Header()}, nil
-	})
+	return resumeElection(ctx, s.Services, r.GetLeader(),
+		func(ctx context.Context, e *concurrency.Election) (*v3electionpb.ResignResponse, error) {
+			if err := e.Resign(ctx); err != nil {
+				return nil, err
+			}
+			return &v3electionpb.ResignResponse{Header: e.Header()}, nil
+		})
 }
 
-// Leader implements v3electionpb.ElectionServer. It returns the key of the current leader, or an error if there is no leader.
+// Leader implements v3electionpb.ElectionServer. It returns the key of the current leader, or an
+// error if there is no leader.
 func (s elections) Leader(ctx context.Context, r *v3electionpb.LeaderRequest) (*v3electionpb.LeaderResponse, error) {
-	return runRecipe(ctx, s.Services, noLease, func(ctx context.Context, session *concurrency.Session) (*v3electionpb.LeaderResponse, error) {
-		res, err := concurrency.NewElection(session, string(r.GetName())).Leader(ctx)
-		if err != nil {
-			return nil, err
-		}
-		return leaderResponse(res), nil
-	})
+	return runRecipe(ctx, s.Services, noLease,
+		func(ctx context.Context, session *concurrency.Session) (*v3electionpb.LeaderResponse, error) {
+			res, err := concurrency.NewElection(session, string(r.GetName())).Leader(ctx)
+			if err != nil {
+				return nil, err
+			}
+			return leaderResponse(res), nil
+		})
 }
 
 func leaderResponse(res *clientv3.GetResponse) *v3electionpb.LeaderResponse {
 	return &v3electionpb.LeaderResponse{Header: res.Header, Kv: res.Kvs[0]}
 }
 
-// Observe implements v3electionpb.ElectionServer. It sends the current leader, and each later one. As in etcd, the stream ends without an error if
-// the leaders cannot be observed any more.
+// Observe implements v3electionpb.ElectionServer. It sends the current leader, and each later one.
+// As in etcd, the stream ends without an error if the leaders cannot be observed any more.
 func (s elections) Observe(r *v3electionpb.LeaderRequest, stream v3electionpb.Election_ObserveServer) error {
-	_, err := runRecipe(stream.Context(), s.Services, noLease, func(ctx context.Context, session *concurrency.Session) (struct{}, error) {
-		ctx, cancel := context.WithCancel(ctx)
-		leaders := concurrency.NewElection(session, string(r.GetName())).Observe(ctx)
-		defer func() {
-			cancel()
-			for range leaders { // wait until the observer's goroutine has ended
+	_, err := runRecipe(stream.Context(), s.Services, noLease,
+		func(ctx context.Context, session *concurrency.Session) (struct{}, error) {
+			ctx, cancel := context.WithCancel(ctx)
+			leaders := concurrency.NewElection(session, string(r.GetName())).Observe(ctx)
+			defer func() {
+				cancel()
+				for range leaders { // wait until the observer's goroutine has ended
+				}
+			}()
+			for res := range leaders {
+				if err := stream.Send(leaderResponse(res)); err != nil {
+					return struct{}{}, err
+				}
 			}
-		}()
-		for res := range leaders {
-			if err := stream.Send(leaderResponse(res)); err != nil {
-				return struct{}{}, err
-			}
-		}
-		return struct{}{}, ctx.Err()
-	})
+			return struct{}{}, ctx.Err()
+		})
 	return err
 }

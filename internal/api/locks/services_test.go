@@ -50,11 +50,20 @@ func start(t *testing.T, dir string) *running {
 	m, err := embed.Start(ctx, cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, m.Close(ctx)) })
-	conn, err := grpc.NewClient("passthrough:///"+strings.TrimPrefix(m.Endpoints()[0], "http://"), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	conn, err := grpc.NewClient("passthrough:///"+strings.TrimPrefix(m.Endpoints()[0], "http://"),
+		grpc.WithTransportCredentials(insecure.NewCredentials()))
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, conn.Close()) })
-	return &running{t: t, ctx: ctx, member: m, kv: pb.NewKVClient(conn), lease: pb.NewLeaseClient(conn),
-		lock: v3lockpb.NewLockClient(conn), election: v3electionpb.NewElectionClient(conn), auth: pb.NewAuthClient(conn)}
+	return &running{
+		t:        t,
+		ctx:      ctx,
+		member:   m,
+		kv:       pb.NewKVClient(conn),
+		lease:    pb.NewLeaseClient(conn),
+		lock:     v3lockpb.NewLockClient(conn),
+		election: v3electionpb.NewElectionClient(conn),
+		auth:     pb.NewAuthClient(conn),
+	}
 }
 
 func (r *running) grant(id int64) {
@@ -166,8 +175,9 @@ func TestCallersThatGiveUp(t *testing.T) {
 	}
 }
 
-// TestSharedKey: two calls with the same lease wait with one key. If one of them gives up, the key stays for the other,
-// no matter which call has created it. A call that begins while the key is being removed gets a new key.
+// TestSharedKey: two calls with the same lease wait with one key. If one of them gives up, the key
+// stays for the other, no matter which call has created it. A call that begins while the key is
+// being removed gets a new key.
 func TestSharedKey(t *testing.T) {
 	r := start(t, t.TempDir())
 	for name, wait := range map[string]func(context.Context, int64) ([]byte, error){
@@ -254,8 +264,8 @@ func (r *registrar) RegisterService(_ *grpc.ServiceDesc, service any) {
 	}
 }
 
-// TestRetryAtAnotherMember: a caller gives up at one member and acquires the lock at another. The first member, which
-// removes the key late, does not take the lock away.
+// TestRetryAtAnotherMember: a caller gives up at one member and acquires the lock at another. The
+// first member, which removes the key late, does not take the lock away.
 func TestRetryAtAnotherMember(t *testing.T) {
 	r := start(t, t.TempDir())
 	r.grant(11)
@@ -271,7 +281,9 @@ func TestRetryAtAnotherMember(t *testing.T) {
 		defer cancel()
 		return commit()
 	}}
-	services := locks.New(zap.NewNop(), func(ctx context.Context, r *pb.TxnRequest) error { return errorOf(kv.Txn(ctx, r)) })
+	services := locks.New(zap.NewNop(), func(ctx context.Context, r *pb.TxnRequest) error {
+		return errorOf(kv.Txn(ctx, r))
+	})
 	services.RegisterService(&pb.KV_ServiceDesc, kv)
 	var late registrar
 	services.Register(&late)
@@ -291,7 +303,8 @@ func TestRetryAtAnotherMember(t *testing.T) {
 	require.Equal(t, keys.GetKvs(), again.GetKvs(), "the member knows that the key was given")
 }
 
-// TestStopEndsWaiting: Stop does not wait until locks are free, and removes the keys of the waiting calls.
+// TestStopEndsWaiting: Stop does not wait until locks are free, and removes the keys of the waiting
+// calls.
 func TestStopEndsWaiting(t *testing.T) {
 	dir := t.TempDir()
 	r := start(t, dir)
@@ -341,7 +354,8 @@ func TestRequestsThatCannotBe(t *testing.T) {
 	require.ErrorContains(t, err, `code = Unknown desc = "leader" field must be provided`)
 
 	r.grant(10)
-	won, err := r.election.Campaign(r.ctx, &v3electionpb.CampaignRequest{Name: []byte("e"), Lease: 10, Value: []byte("v")})
+	won, err := r.election.Campaign(r.ctx,
+		&v3electionpb.CampaignRequest{Name: []byte("e"), Lease: 10, Value: []byte("v")})
 	require.NoError(t, err)
 	_, err = r.election.Proclaim(r.ctx, &v3electionpb.ProclaimRequest{Leader: won.GetLeader(), Value: []byte("w")})
 	require.NoError(t, err)
@@ -355,8 +369,8 @@ func TestRequestsThatCannotBe(t *testing.T) {
 	awaitNoCalls(t)
 }
 
-// TestUsersOfLocks: a lock needs the permissions of its caller. If the caller gives up, its key is removed even if the
-// caller has lost its permissions meanwhile.
+// TestUsersOfLocks: a lock needs the permissions of its caller. If the caller gives up, its key is
+// removed even if the caller has lost its permissions meanwhile.
 func TestUsersOfLocks(t *testing.T) {
 	r := start(t, t.TempDir())
 	for _, step := range []func() error{
@@ -366,9 +380,10 @@ func TestUsersOfLocks(t *testing.T) {
 		func() error { return errorOf(r.auth.UserAdd(r.ctx, &pb.AuthUserAddRequest{Name: "u", Password: "p"})) },
 		func() error { return errorOf(r.auth.RoleAdd(r.ctx, &pb.AuthRoleAddRequest{Name: "r"})) },
 		func() error {
-			return errorOf(r.auth.RoleGrantPermission(r.ctx, &pb.AuthRoleGrantPermissionRequest{Name: "r", Perm: &authpb.Permission{
-				PermType: authpb.READWRITE, Key: []byte("a/"), RangeEnd: []byte("a0"),
-			}}))
+			return errorOf(r.auth.RoleGrantPermission(r.ctx,
+				&pb.AuthRoleGrantPermissionRequest{Name: "r", Perm: &authpb.Permission{
+					PermType: authpb.READWRITE, Key: []byte("a/"), RangeEnd: []byte("a0"),
+				}}))
 		},
 		func() error { return errorOf(r.auth.RoleAdd(r.ctx, &pb.AuthRoleAddRequest{Name: "root"})) },
 		func() error {

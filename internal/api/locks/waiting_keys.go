@@ -17,39 +17,47 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// maxOwned limits the length of waitingKeys.owned, and so its memory to about 2 MiB. If a key is dropped from this map too early, the next call for
-// the key only makes one more write.
+// maxOwned limits the length of waitingKeys.owned, and so its memory to about 2 MiB. If a key is
+// dropped from this map too early, the next call for the key only makes one more write.
 const maxOwned = 1 << 16
 
-// waitingKeys has the keys for which calls wait on this member, to decide which keys must be removed when callers give up.
+// waitingKeys has the keys for which calls wait on this member, to decide which keys must be
+// removed when callers give up.
 //
-// A call that waits for a lock or an election has a key in the store. As in etcd, all calls with the same name and lease share a key. So the key of a
-// call that has ended without success may be removed only under these conditions:
+// A call that waits for a lock or an election has a key in the store. As in etcd, all calls with
+// the same name and lease share a key. So the key of a call that has ended without success may be
+// removed only under these conditions:
 //
 //   - A call on this member has created the key.
 //   - No other call on this member waits for the key.
 //   - No caller was told that it owns the key, which means that it holds the lock or is elected.
 //   - No call on another member waits for the key.
 //
-// Members do not know each other's calls. For the last condition, a call that finds a key that another member has created writes the key again. A
-// member then removes a key only if it has made all writes of the key itself, which it recognizes by the version of the key.
+// Members do not know each other's calls. For the last condition, a call that finds a key that
+// another member has created writes the key again. A member then removes a key only if it has made
+// all writes of the key itself, which it recognizes by the version of the key.
 type waitingKeys struct {
 	mu    sync.Mutex
 	byKey map[string]*waitingKey
-	owned map[int64]struct{} // the create revisions of keys that callers were told they own; no member removes these keys
+	// the create revisions of keys that callers were told they own; no member removes these keys
+	owned map[int64]struct{}
 }
 
-// waitingKey is a key for which calls wait on this member. The key can be removed and created again meanwhile.
+// waitingKey is a key for which calls wait on this member. The key can be removed and created again
+// meanwhile.
 type waitingKey struct {
-	calls    int           // the number of calls, and of their transactions that have not ended
-	revision int64         // the create revision of the newest key that the calls have written; 0 if they have written none
+	calls int // the number of calls, and of their transactions that have not ended
+	// the create revision of the newest key that the calls have written; 0 if they have written
+	// none
+	revision int64
 	created  bool          // one of the calls has created the key with this revision
 	writes   int64         // how often the calls have written the key with this revision
 	owned    int64         // the create revision of the newest key that a caller was told it owns
 	removed  chan struct{} // closed when the key was removed; nil unless the removal has begun
 }
 
-// addCall registers a call that waits for a key. If this member is just deleting the key from the store, addCall first waits until that has ended.
+// addCall registers a call that waits for a key. If this member is just deleting the key from the
+// store, addCall first waits until that has ended.
 func (s *waitingKeys) addCall(ctx context.Context, key string) (*waitingKey, error) {
 	for {
 		s.mu.Lock()
@@ -74,16 +82,16 @@ func (s *waitingKeys) addCall(ctx context.Context, key string) (*waitingKey, err
 	}
 }
 
-// addTransaction counts a transaction of a call like a further call, because the transaction may write the key after the call has ended. It is ended
-// with endCall too.
+// addTransaction counts a transaction of a call like a further call, because the transaction may
+// write the key after the call has ended. It is ended with endCall too.
 func (s *waitingKeys) addTransaction(p *waitingKey) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	p.calls++
 }
 
-// recordWrite records that a call has written the key that has the given create revision. created says whether the write has created the key. Calls
-// may record their writes in any order.
+// recordWrite records that a call has written the key that has the given create revision. created
+// says whether the write has created the key. Calls may record their writes in any order.
 func (s *waitingKeys) recordWrite(p *waitingKey, revision int64, created bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -96,8 +104,8 @@ func (s *waitingKeys) recordWrite(p *waitingKey, revision int64, created bool) {
 	}
 }
 
-// isRetained reports whether no other member will remove the key with the given create revision: either a call on this member has written the key, or
-// a caller was told that it owns the key.
+// isRetained reports whether no other member will remove the key with the given create revision:
+// either a call on this member has written the key, or a caller was told that it owns the key.
 func (s *waitingKeys) isRetained(p *waitingKey, revision int64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -105,9 +113,10 @@ func (s *waitingKeys) isRetained(p *waitingKey, revision int64) bool {
 	return isOwned || p.revision == revision
 }
 
-// endCall ends a call that waits for a key, and removes the key if no call needs it any more. ownedRevision is the create revision of the key if the
-// caller owns it now, or 0 if the call has failed. remove must delete the key from the store if it still has the given create revision and number of
-// writes.
+// endCall ends a call that waits for a key, and removes the key if no call needs it any more.
+// ownedRevision is the create revision of the key if the caller owns it now, or 0 if the call has
+// failed. remove must delete the key from the store if it still has the given create revision and
+// number of writes.
 func (s *waitingKeys) endCall(key string, p *waitingKey, ownedRevision int64, remove func(revision, writes int64)) {
 	if !s.dropCall(key, p, ownedRevision) {
 		return
@@ -121,8 +130,8 @@ func (s *waitingKeys) endCall(key string, p *waitingKey, ownedRevision int64, re
 	remove(p.revision, p.writes) // without the lock, because no call changes p any more: new calls wait in addCall
 }
 
-// dropCall ends a call and reports whether its key must be removed. In this case new calls for the key wait until p.removed is closed. The arguments
-// are those of endCall.
+// dropCall ends a call and reports whether its key must be removed. In this case new calls for the
+// key wait until p.removed is closed. The arguments are those of endCall.
 func (s *waitingKeys) dropCall(key string, p *waitingKey, ownedRevision int64) (remove bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -145,7 +154,8 @@ func (s *waitingKeys) dropCall(key string, p *waitingKey, ownedRevision int64) (
 	return false
 }
 
-// acquiredKey is the key of a call that holds a lock or is elected: the oldest key below the name of the lock or election.
+// acquiredKey is the key of a call that holds a lock or is elected: the oldest key below the name
+// of the lock or election.
 type acquiredKey struct {
 	lockqueue.QueueKey
 	createHeader  *pb.ResponseHeader // the header of the transaction that has created or found the key
@@ -157,15 +167,18 @@ type waitRequest struct {
 	session *concurrency.Session
 	name    string
 	value   string // the value for the key if the call creates it
-	// onExisting is called if an earlier call has created the key, and reports whether it has written the key. It may be nil.
+	// onExisting is called if an earlier call has created the key, and reports whether it has
+	// written the key. It may be nil.
 	onExisting func(context.Context, *mvccpb.KeyValue) (wrote bool, err error)
 }
 
-// acquireKey waits until the caller holds a lock or is elected: it creates a key below the name in r, and waits until no other key below this name is
-// older. If the caller gives up, the key is removed.
+// acquireKey waits until the caller holds a lock or is elected: it creates a key below the name in
+// r, and waits until no other key below this name is older. If the caller gives up, the key is
+// removed.
 //
-// In two cases the key is not removed, and remains until its lease ends: the cluster writes the key so late that the member has given up its
-// transaction, or a call on another member also waits for the key.
+// In two cases the key is not removed, and remains until its lease ends: the cluster writes the key
+// so late that the member has given up its transaction, or a call on another member also waits for
+// the key.
 func (s *Services) acquireKey(ctx context.Context, r waitRequest) (acquiredKey, error) {
 	key := fmt.Sprintf("%s/%x", r.name, r.session.Lease())
 	p, err := s.waitingKeys.addCall(ctx, key)
@@ -187,7 +200,8 @@ func (s *Services) acquireKey(ctx context.Context, r waitRequest) (acquiredKey, 
 // endCall calls waitingKeys.endCall, with a function that removes the key from the store.
 func (s *Services) endCall(ctx context.Context, key string, p *waitingKey, ownedRevision int64) {
 	s.waitingKeys.endCall(key, p, ownedRevision, func(revision, writes int64) {
-		// Retry until Stop is called. If this does not succeed, the key is removed when its lease ends.
+		// Retry until Stop is called. If this does not succeed, the key is removed when its lease
+		// ends.
 		_, _ = lockqueue.Retry(s.running, func() (struct{}, error) {
 			if s.commit(context.WithoutCancel(ctx), removeTxn([]byte(key), revision, writes)) != nil {
 				return struct{}{}, rpctypes.ErrTimeout // Retry tries again after this error
@@ -197,20 +211,23 @@ func (s *Services) endCall(ctx context.Context, key string, p *waitingKey, owned
 	})
 }
 
-// removeTxn returns a transaction that deletes a key, but only if the key has the given create revision and was written the given number of times.
-// Otherwise a call on another member may need it.
+// removeTxn returns a transaction that deletes a key, but only if the key has the given create
+// revision and was written the given number of times. Otherwise a call on another member may need
+// it.
 func removeTxn(key []byte, revision, writes int64) *pb.TxnRequest {
 	return &pb.TxnRequest{
 		Compare: []*pb.Compare{
 			{Key: key, Target: pb.Compare_CREATE, TargetUnion: &pb.Compare_CreateRevision{CreateRevision: revision}},
 			{Key: key, Target: pb.Compare_VERSION, TargetUnion: &pb.Compare_Version{Version: writes}},
 		},
-		Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key}}}},
+		Success: []*pb.RequestOp{
+			{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key}}},
+		},
 	}
 }
 
-// createAndWait does the work of acquireKey, for a call that is registered in p: it creates the key unless it exists, and waits until no other key
-// below the name is older.
+// createAndWait does the work of acquireKey, for a call that is registered in p: it creates the key
+// unless it exists, and waits until no other key below the name is older.
 func (s *Services) createAndWait(ctx context.Context, r waitRequest, p *waitingKey, key string) (acquiredKey, error) {
 	client, prefix := r.session.Client(), r.name+"/"
 	oldest := clientv3.OpGet(prefix, clientv3.WithFirstCreate()...)
@@ -222,7 +239,11 @@ func (s *Services) createAndWait(ctx context.Context, r waitRequest, p *waitingK
 	if err != nil {
 		return acquiredKey{}, err
 	}
-	t := acquiredKey{QueueKey: lockqueue.QueueKey{Key: key, Revision: resp.Header.Revision}, createHeader: resp.Header, acquireHeader: resp.Header}
+	t := acquiredKey{
+		QueueKey:      lockqueue.QueueKey{Key: key, Revision: resp.Header.Revision},
+		createHeader:  resp.Header,
+		acquireHeader: resp.Header,
+	}
 	if !resp.Succeeded {
 		existing := resp.Responses[0].GetResponseRange().Kvs[0]
 		t.Revision = existing.CreateRevision
@@ -243,7 +264,8 @@ func (s *Services) createAndWait(ctx context.Context, r waitRequest, p *waitingK
 			}
 		}
 	}
-	// The second response has the oldest key below the name. If this is another key, the caller has to wait.
+	// The second response has the oldest key below the name. If this is another key, the caller has
+	// to wait.
 	if first := resp.Responses[1].GetResponseRange().Kvs; len(first) > 0 && first[0].CreateRevision != t.Revision {
 		t.acquireHeader, err = t.AwaitFirst(ctx, lockqueue.NewClient(client), prefix)
 	}
@@ -252,9 +274,10 @@ func (s *Services) createAndWait(ctx context.Context, r waitRequest, p *waitingK
 
 // create runs commit, the transaction that creates a key, and returns its result.
 //
-// If the leader becomes unreachable, the transaction may be lost, and create returns an error early. But the leader may come back and still write the
-// key, which must then be removed. So the transaction runs in a goroutine of its own, and is registered like a further call until its outcome is
-// known.
+// If the leader becomes unreachable, the transaction may be lost, and create returns an error
+// early. But the leader may come back and still write the key, which must then be removed. So the
+// transaction runs in a goroutine of its own, and is registered like a further call until its
+// outcome is known.
 func (s *Services) create(
 	ctx context.Context, p *waitingKey, key string, commit func(context.Context) (*clientv3.TxnResponse, error),
 ) (*clientv3.TxnResponse, error) {
@@ -262,9 +285,11 @@ func (s *Services) create(
 		resp *clientv3.TxnResponse
 		err  error
 	}
-	lostOrEnded, signal := context.WithCancel(context.WithoutCancel(ctx)) // ends when the transaction is lost or has ended
+	// ends when the transaction is lost or has ended
+	lostOrEnded, signal := context.WithCancel(context.WithoutCancel(ctx))
 	ended := make(chan outcome, 1)
-	// The transaction has its own stages for the log of slow requests, because it may write them after the call has ended.
+	// The transaction has its own stages for the log of slow requests, because it may write them
+	// after the call has ended.
 	txnCtx, stages := request.WithStages(consensus.WithLostSignal(ctx, signal))
 	s.waitingKeys.addTransaction(p)
 	go func() {
@@ -289,14 +314,18 @@ func (s *Services) create(
 	}
 }
 
-// retainKey ensures that no other member removes the key found, which an earlier call has created. If that call was on another member and its caller
-// gives up, the other member would remove the key. retainKey prevents this by writing the key again, see waitingKeys. It returns false if the key no
-// longer exists.
-func (s *Services) retainKey(ctx context.Context, client *clientv3.Client, p *waitingKey, found lockqueue.QueueKey) (bool, error) {
+// retainKey ensures that no other member removes the key found, which an earlier call has created.
+// If that call was on another member and its caller gives up, the other member would remove the
+// key. retainKey prevents this by writing the key again, see waitingKeys. It returns false if the
+// key no longer exists.
+func (s *Services) retainKey(
+	ctx context.Context, client *clientv3.Client, p *waitingKey, found lockqueue.QueueKey,
+) (bool, error) {
 	if s.waitingKeys.isRetained(p, found.Revision) {
 		return true, nil
 	}
-	rewrite := clientv3.OpPut(found.Key, "", clientv3.WithIgnoreValue(), clientv3.WithIgnoreLease()) // keeps the value and the lease
+	// keeps the value and the lease
+	rewrite := clientv3.OpPut(found.Key, "", clientv3.WithIgnoreValue(), clientv3.WithIgnoreLease())
 	resp, err := client.Txn(ctx).If(found.ExistsCmp()).Then(rewrite).Commit()
 	if err != nil || !resp.Succeeded {
 		return false, err

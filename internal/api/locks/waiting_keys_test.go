@@ -16,8 +16,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/consensus"
 )
 
-// contended is a key-value service in which another client holds every lock, or in which all locks are free. It applies
-// its first transaction, and the caller gives up before the response arrives.
+// contended is a key-value service in which another client holds every lock, or in which all locks
+// are free. It applies its first transaction, and the caller gives up before the response arrives.
 type contended struct {
 	pb.UnimplementedKVServer
 	free   bool
@@ -32,7 +32,8 @@ func (c *contended) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse,
 		mine := &pb.RangeResponse{Kvs: []*mvccpb.KeyValue{{Key: []byte("a/b"), CreateRevision: 2}}}
 		res.Succeeded = false
 		for range r.GetFailure() {
-			res.Responses = append(res.Responses, &pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: mine}})
+			res.Responses = append(res.Responses,
+				&pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: mine}})
 		}
 		c.giveUp()
 		return res, nil
@@ -41,13 +42,15 @@ func (c *contended) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse,
 		switch {
 		case op.GetRequestPut() != nil:
 			c.keys[string(op.GetRequestPut().GetKey())] = true
-			res.Responses = append(res.Responses, &pb.ResponseOp{Response: &pb.ResponseOp_ResponsePut{ResponsePut: &pb.PutResponse{}}})
+			res.Responses = append(res.Responses,
+				&pb.ResponseOp{Response: &pb.ResponseOp_ResponsePut{ResponsePut: &pb.PutResponse{}}})
 		case op.GetRequestRange() != nil:
 			owner := &pb.RangeResponse{}
 			if !c.free {
 				owner.Kvs = []*mvccpb.KeyValue{{Key: []byte("other"), CreateRevision: 3}}
 			}
-			res.Responses = append(res.Responses, &pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: owner}})
+			res.Responses = append(res.Responses,
+				&pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: owner}})
 		case op.GetRequestDeleteRange() != nil:
 			delete(c.keys, string(op.GetRequestDeleteRange().GetKey()))
 		}
@@ -95,8 +98,8 @@ func waits() map[string]func(context.Context, *Services) error {
 	}
 }
 
-// TestGivesUpDuringTheFirstWrite: if a caller gives up after its key was written and before the response arrives, the key
-// is removed.
+// TestGivesUpDuringTheFirstWrite: if a caller gives up after its key was written and before the
+// response arrives, the key is removed.
 func TestGivesUpDuringTheFirstWrite(t *testing.T) {
 	for name, wait := range waits() {
 		for _, free := range []bool{false, true} {
@@ -113,7 +116,8 @@ func TestGivesUpDuringTheFirstWrite(t *testing.T) {
 	}
 }
 
-// latecomer is a key-value service that loses the transaction which creates a key with its leader, and applies it after all once late is closed.
+// latecomer is a key-value service that loses the transaction which creates a key with its leader,
+// and applies it after all once late is closed.
 type latecomer struct {
 	contended
 	late    chan struct{}
@@ -131,11 +135,16 @@ func (l *latecomer) commit(ctx context.Context, r *pb.TxnRequest) error {
 	return l.contended.commit(ctx, r)
 }
 
-// TestLateKey: a leader that was silent writes the key after the call has ended. The key is removed, because the caller does not know of it.
+// TestLateKey: a leader that was silent writes the key after the call has ended. The key is
+// removed, because the caller does not know of it.
 func TestLateKey(t *testing.T) {
 	for name, wait := range waits() {
 		t.Run(name, func(t *testing.T) {
-			kv := &latecomer{contended{free: true, giveUp: func() {}, keys: map[string]bool{}}, make(chan struct{}), make(chan struct{})}
+			kv := &latecomer{
+				contended{free: true, giveUp: func() {}, keys: map[string]bool{}},
+				make(chan struct{}),
+				make(chan struct{}),
+			}
 			s := New(zap.NewNop(), kv.commit)
 			s.RegisterService(&pb.KV_ServiceDesc, kv)
 			require.ErrorIs(t, wait(t.Context(), s), rpctypes.ErrTimeoutDueToLeaderFail)
@@ -146,8 +155,8 @@ func TestLateKey(t *testing.T) {
 	}
 }
 
-// TestKeepsTheKeyOfAnEarlierCall: if a caller asks again for a lock that its lease already holds, and then gives up, it
-// still holds the lock.
+// TestKeepsTheKeyOfAnEarlierCall: if a caller asks again for a lock that its lease already holds,
+// and then gives up, it still holds the lock.
 func TestKeepsTheKeyOfAnEarlierCall(t *testing.T) {
 	for name, wait := range waits() {
 		t.Run(name, func(t *testing.T) {

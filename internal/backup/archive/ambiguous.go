@@ -9,7 +9,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
-// AmbiguousError says that several histories have the wanted state, or that a time may mean several states of one history.
+// AmbiguousError says that several histories have the wanted state, or that a time may mean several
+// states of one history.
 type AmbiguousError struct {
 	Candidates []Candidate // oldest first, and clusters one after the other
 	text       string
@@ -21,20 +22,22 @@ func (e *AmbiguousError) Error() string { return e.text }
 type Candidate struct {
 	// Choice selects the state if several histories have one.
 	Choice Choice
-	// Clock and Plan are set if clocks contradicted each other. Clock says by which clock the time means this state, as in "the clock that was most ahead".
-	// Plan leads to the state. The user selects it by its point ID, because no Choice can.
+	// Clock and Plan are set if clocks contradicted each other. Clock says by which clock the time
+	// means this state, as in "the clock that was most ahead". Plan leads to the state. The user
+	// selects it by its point ID, because no Choice can.
 	Clock   string
 	Plan    *Plan
 	Cluster *Cluster
 	Line    string
-	// Last is the last change up to the state. It comes from the names of objects, so it may be some seconds too early. It is zero if the archive does not go
-	// back that far.
+	// Last is the last change up to the state. It comes from the names of objects, so it may be
+	// some seconds too early. It is zero if the archive does not go back that far.
 	Last Position
 }
 
 // MissingError says that the wanted state cannot be restored.
 type MissingError struct {
-	// Reachable is the last earlier state that can be restored, zero if there is none. Choice.AllowMissing makes a plan for it.
+	// Reachable is the last earlier state that can be restored, zero if there is none.
+	// Choice.AllowMissing makes a plan for it.
 	Reachable Position
 	// Next is the first later state that can be restored, zero if there is none.
 	Next Position
@@ -43,8 +46,9 @@ type MissingError struct {
 
 func (e *MissingError) Error() string { return e.text }
 
-// newAmbiguousError returns the error if several histories have the wanted state. Its text lists them, each with the flag that selects it. found has the
-// clusters that the user may mean, and w is what the user asked for.
+// newAmbiguousError returns the error if several histories have the wanted state. Its text lists
+// them, each with the flag that selects it. found has the clusters that the user may mean, and w is
+// what the user asked for.
 func newAmbiguousError(found []finding, until Until, w when.When) *AmbiguousError {
 	e := &AmbiguousError{}
 	var b strings.Builder
@@ -64,15 +68,16 @@ func newAmbiguousError(found []finding, until Until, w when.When) *AmbiguousErro
 				flag += fmt.Sprintf("  (%s)", f.Label)
 			}
 			fmt.Fprintf(&b, "\n  %s  from %s to %s", flag, describeTime(s.From.Time, w), describeTime(s.To.Time, w))
-			e.Candidates = append(e.Candidates, Candidate{Choice: choice, Cluster: f.Cluster, Line: s.ID, Last: s.lastBefore(until)})
+			e.Candidates = append(e.Candidates,
+				Candidate{Choice: choice, Cluster: f.Cluster, Line: s.ID, Last: s.lastBefore(until)})
 		}
 	}
 	e.text = b.String()
 	return e
 }
 
-// spansToOffer returns the spans among which the user can choose: those that have the state. If there are none, it returns the last span before the state, or
-// else the first span.
+// spansToOffer returns the spans among which the user can choose: those that have the state. If
+// there are none, it returns the last span before the state, or else the first span.
 func (f *finding) spansToOffer() []span {
 	switch {
 	case len(f.fitting) > 0:
@@ -88,14 +93,15 @@ func (f *finding) spansToOffer() []span {
 	return []span{{Line: newest, Range: Range{From: last, To: last}}}
 }
 
-// explainMissing returns the error for a state that is in no restorable span. It names the nearest states that can be restored instead. w is what the user
-// asked for.
+// explainMissing returns the error for a state that is in no restorable span. It names the nearest
+// states that can be restored instead. w is what the user asked for.
 func explainMissing(found []finding, until Until, w when.When) *MissingError {
 	e := &MissingError{}
 	for _, f := range found {
 		if until == (Until{}) { // the newest state
 			e.Reachable = f.fitting[0].To
-			e.text = fmt.Sprintf("the newest state in the archive cannot be restored, because objects are missing; the last one before it is --at=%q",
+			e.text = fmt.Sprintf(
+				"the newest state in the archive cannot be restored, because objects are missing; the last one before it is --at=%q",
 				describePosition(e.Reachable, w))
 			return e
 		}
@@ -110,9 +116,11 @@ func explainMissing(found []finding, until Until, w when.When) *MissingError {
 	}
 	switch {
 	case e.Reachable.Index == 0:
-		e.text = fmt.Sprintf("%s is before the first state in the archive; that is --at=%q", w, describePosition(e.Next, w))
+		e.text = fmt.Sprintf("%s is before the first state in the archive; that is --at=%q", w,
+			describePosition(e.Next, w))
 	case e.Next.Index == 0:
-		e.text = fmt.Sprintf("%s is after the last state in the archive, and changes in between may be missing; that state is --at=%q",
+		e.text = fmt.Sprintf(
+			"%s is after the last state in the archive, and changes in between may be missing; that state is --at=%q",
 			w, describePosition(e.Reachable, w))
 	default:
 		e.text = fmt.Sprintf("%s is in a gap of the archive; the states around it are --at=%q and --at=%q",
@@ -121,7 +129,8 @@ func explainMissing(found []finding, until Until, w when.When) *MissingError {
 	return e
 }
 
-// describePosition returns a position as a time if the user asked for a time, otherwise as a revision.
+// describePosition returns a position as a time if the user asked for a time, otherwise as a
+// revision.
 func describePosition(p Position, w when.When) string {
 	if w.Time.IsZero() {
 		return when.When{Revision: p.Revision}.String()
@@ -134,8 +143,9 @@ func describeTime(t time.Time, w when.When) string {
 	return when.When{Time: t.In(w.Time.Location())}.String()
 }
 
-// planByClocks is Plan for an archive in which clocks contradicted each other. It plans for a time twice: by the clock that was most ahead, and by the clock
-// that was most behind. If the plans do not lead to the same state, the error is an AmbiguousError.
+// planByClocks is Plan for an archive in which clocks contradicted each other. It plans for a time
+// twice: by the clock that was most ahead, and by the clock that was most behind. If the plans do
+// not lead to the same state, the error is an AmbiguousError.
 func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, error) {
 	if until.Time.IsZero() {
 		return c.plan(until, choice, w) // a revision or an index does not depend on clocks
@@ -149,7 +159,9 @@ func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, 
 		p, err := c.planBy(clock.chosen, until, choice, w)
 		if errors.As(err, new(*MissingError)) {
 			missing = append(missing, err)
-			nearest := choice // the state before it is a candidate in case that the state by the other clock is not missing
+			// the state before it is a candidate in case that the state by the other clock is not
+			// missing
+			nearest := choice
 			nearest.AllowMissing = true
 			if p, err = c.planBy(clock.chosen, until, nearest, w); errors.As(err, new(*MissingError)) {
 				continue // by this clock, the archive began later
@@ -158,7 +170,8 @@ func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, 
 		if err != nil {
 			return nil, err
 		}
-		found.Candidates = append(found.Candidates, Candidate{Clock: clock.name, Plan: p, Cluster: p.Cluster, Line: p.Line, Last: p.lastBefore()})
+		found.Candidates = append(found.Candidates,
+			Candidate{Clock: clock.name, Plan: p, Cluster: p.Cluster, Line: p.Line, Last: p.lastBefore()})
 	}
 	if len(missing) == 2 {
 		return nil, missing[0] // by both clocks
@@ -171,8 +184,9 @@ func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, 
 	return nil, found
 }
 
-// planBy plans for a time by one of the clocks that contradicted each other. The first plan, with the times of this clock, finds the state. The second plan
-// leads to the same state with the archived times, because the replay compares the time of each entry with the end.
+// planBy plans for a time by one of the clocks that contradicted each other. The first plan, with
+// the times of this clock, finds the state. The second plan leads to the same state with the
+// archived times, because the replay compares the time of each entry with the end.
 func (c *Catalog) planBy(clock chosenClock, until Until, choice Choice, w when.When) (*Plan, error) {
 	dated, err := c.datedBy(clock).plan(until, choice, w)
 	if err != nil {
@@ -185,8 +199,8 @@ func (c *Catalog) planBy(clock chosenClock, until Until, choice Choice, w when.W
 	return p, err
 }
 
-// archivedUntil converts the end of a plan that was made with the times of a clock. The result is the same end in archived times. l is the timeline of the
-// plan, as the archive has it.
+// archivedUntil converts the end of a plan that was made with the times of a clock. The result is
+// the same end in archived times. l is the timeline of the plan, as the archive has it.
 func (p *Plan) archivedUntil(l *Line, clock chosenClock) Until {
 	if p.Until.Time.IsZero() {
 		return p.Until
@@ -201,8 +215,9 @@ func (p *Plan) archivedUntil(l *Line, clock chosenClock) Until {
 	return Until{Index: after}
 }
 
-// limitEnd returns the end of a replay in archived times for the time at of a clock. By this clock, the end is not before the entry after and not behind the
-// entry before. The clock may have been ahead by different times there, so limitEnd first finds the clock notes between which the end is.
+// limitEnd returns the end of a replay in archived times for the time at of a clock. By this clock,
+// the end is not before the entry after and not behind the entry before. The clock may have been
+// ahead by different times there, so limitEnd first finds the clock notes between which the end is.
 func (l *Line) limitEnd(at time.Time, clock chosenClock, after, before uint64) Until {
 	for _, n := range l.Clocks {
 		if n.Index <= after || n.Index >= before {
@@ -217,7 +232,8 @@ func (l *Line) limitEnd(at time.Time, clock chosenClock, after, before uint64) U
 	return Until{Time: at.Add(-l.aheadAt(before, clock)), After: after, Before: before}
 }
 
-// lastBefore returns the last position before the end of the plan, as far as the names of objects tell it.
+// lastBefore returns the last position before the end of the plan, as far as the names of objects
+// tell it.
 func (p *Plan) lastBefore() Position {
 	at := p.Full.Position
 	for _, s := range p.Segments {
@@ -229,7 +245,8 @@ func (p *Plan) lastBefore() Position {
 	return at
 }
 
-// explainClocks returns the text of the error for a time that may mean several states, because clocks contradicted each other. It lists the candidates.
+// explainClocks returns the text of the error for a time that may mean several states, because
+// clocks contradicted each other. It lists the candidates.
 func (c *Catalog) explainClocks(candidates []Candidate, w when.When) string {
 	var difference time.Duration
 	for _, candidate := range candidates {
@@ -240,10 +257,13 @@ func (c *Catalog) explainClocks(candidates []Candidate, w when.When) string {
 	}
 	var b strings.Builder
 	what, choose := "may mean several states", "choose one"
-	if len(candidates) == 1 { // by one clock, the time is before the archive begins, so the only candidate is the state by the other clock
+	// by one clock, the time is before the archive begins, so the only candidate is the state by
+	// the other clock
+	if len(candidates) == 1 {
 		what, choose = "may be before the first state in the archive", "by the other clock it is this one"
 	}
-	fmt.Fprintf(&b, "%s %s, because clocks contradicted each other by %v then, and no majority agreed; %s:", w, what, difference.Round(time.Second), choose)
+	fmt.Fprintf(&b, "%s %s, because clocks contradicted each other by %v then, and no majority agreed; %s:", w, what,
+		difference.Round(time.Second), choose)
 	for _, candidate := range candidates {
 		fmt.Fprintf(&b, "\n  --at=%q  if %s was right", when.When{Revision: candidate.Last.Revision}, candidate.Clock)
 	}

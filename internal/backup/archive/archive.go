@@ -1,8 +1,11 @@
-// Package archive is the format of a continuous backup: the names and the content of its objects, what can be restored from them, and
-// which of them retention removes. docs/formats/archive.md describes the format.
+// Package archive is the format of a continuous backup: the names and the content of its objects,
+// what can be restored from them, and which of them retention removes. docs/formats/archive.md
+// describes the format.
 //
-// An archive consists of timelines, which object names and identifiers call lines. A timeline is one continuous history of a cluster: a restored cluster
-// begins a new one. It consists of segments, which hold applied raft entries, and of full snapshots. Several clusters can share an archive.
+// An archive consists of timelines, which object names and identifiers call lines. A timeline is
+// one continuous history of a cluster: a restored cluster begins a new one. It consists of
+// segments, which hold applied raft entries, and of full snapshots. Several clusters can share an
+// archive.
 //
 // The package reads no clock and starts no goroutine.
 package archive
@@ -21,8 +24,9 @@ import (
 	"unicode/utf8"
 )
 
-// ClockTolerance is by how much the clocks of a cluster's members may differ, and by how much a clock may be set back without effect on the
-// times in an archive. A larger difference means that a clock is wrong.
+// ClockTolerance is by how much the clocks of a cluster's members may differ, and by how much a
+// clock may be set back without effect on the times in an archive. A larger difference means that a
+// clock is wrong.
 const ClockTolerance = 5 * time.Minute
 
 // Errors of a [Target] wrap one of these where it applies.
@@ -31,29 +35,34 @@ var (
 	ErrExists = errors.New("the object exists")
 	// ErrNotFound says that there is no object of this name.
 	ErrNotFound = errors.New("the object does not exist")
-	// ErrForbidden says that the credentials, or the mode of a directory, do not permit the operation.
+	// ErrForbidden says that the credentials, or the mode of a directory, do not permit the
+	// operation.
 	ErrForbidden = errors.New("permission denied")
-	// ErrUnavailable says that the target cannot be reached or used at present. A later attempt may succeed.
+	// ErrUnavailable says that the target cannot be reached or used at present. A later attempt may
+	// succeed.
 	ErrUnavailable = errors.New("the backup target is not available")
 )
 
-// ErrDamaged says that an object is not what a member has written: it was truncated or altered, or it is another file.
+// ErrDamaged says that an object is not what a member has written: it was truncated or altered, or
+// it is another file.
 var ErrDamaged = errors.New("damaged")
 
-// Target stores objects. Names are relative, with slashes, and consist of a-z, 0-9, '.', '/' and '-'. Its methods may be called
-// from several goroutines.
+// Target stores objects. Names are relative, with slashes, and consist of a-z, 0-9, '.', '/' and
+// '-'. Its methods may be called from several goroutines.
 type Target interface {
-	// Create stores a new object, whole or not at all. If an object of this name exists, it stays, and the error is ErrExists. An earlier
-	// attempt may have stored it without getting an answer.
+	// Create stores a new object, whole or not at all. If an object of this name exists, it stays,
+	// and the error is ErrExists. An earlier attempt may have stored it without getting an answer.
 	Create(ctx context.Context, name string, r io.Reader) error
 	// Open returns the content of an object. The error may be ErrNotFound.
 	Open(ctx context.Context, name string) (io.ReadCloser, error)
-	// List calls fn for each object whose name begins with prefix and is greater than after, in ascending order of names.
+	// List calls fn for each object whose name begins with prefix and is greater than after, in
+	// ascending order of names.
 	List(ctx context.Context, prefix, after string, fn func(Object) error) error
 	// Remove removes an object. The error is ErrForbidden without permission.
 	Remove(ctx context.Context, name string) error
-	// Clock returns the time of the server that stores the objects, exact to a few seconds. A directory on a disk of this machine has the
-	// machine's time. The error is errors.ErrUnsupported if the target has none.
+	// Clock returns the time of the server that stores the objects, exact to a few seconds. A
+	// directory on a disk of this machine has the machine's time. The error is
+	// errors.ErrUnsupported if the target has none.
 	Clock(ctx context.Context) (time.Time, error)
 	// String returns the URL without secrets.
 	String() string
@@ -65,15 +74,18 @@ type Object struct {
 	Size int64 // as it is stored, in bytes
 }
 
-// Position describes a raft entry of a timeline. The Position of an archived object is that of its last entry.
+// Position describes a raft entry of a timeline. The Position of an archived object is that of its
+// last entry.
 type Position struct {
 	Index, Term uint64
-	// Revision is the revision of the store after the entry. It is 0 if it is unknown, because the entry was recovered from the raft log.
+	// Revision is the revision of the store after the entry. It is 0 if it is unknown, because the
+	// entry was recovered from the raft log.
 	Revision int64
 	Time     time.Time // when the entry was applied
 }
 
-// Extend returns the position to, which follows p. If its revision or its time is unknown, it gets that of p.
+// Extend returns the position to, which follows p. If its revision or its time is unknown, it gets
+// that of p.
 func (p Position) Extend(to Position) Position {
 	to.Revision, to.Time = max(to.Revision, p.Revision), later(to.Time, p.Time)
 	return to
@@ -84,13 +96,15 @@ type Full struct {
 	Line string
 	Position
 	Compacted int64 // the revision up to which the store is compacted
-	// Checksum is the checksum of the entry at the snapshot's index, see EntryChecksum. It is 0 if the writer no longer had the entry.
+	// Checksum is the checksum of the entry at the snapshot's index, see EntryChecksum. It is 0 if
+	// the writer no longer had the entry.
 	Checksum uint32
 	Member   uint64 // the writer
 	Size     int64  // as it is stored; not in the name
 }
 
-// Segment is a run of applied entries, as its name describes it. Its Position is that of the last entry.
+// Segment is a run of applied entries, as its name describes it. Its Position is that of the last
+// entry.
 type Segment struct {
 	Line  string
 	First uint64 // index of the first entry
@@ -100,7 +114,8 @@ type Segment struct {
 	Size     int64  // as it is stored; not in the name
 }
 
-// Check is a checksum of the key space that a live member computed, as HashKV returns it. It is an object without content.
+// Check is a checksum of the key space that a live member computed, as HashKV returns it. It is an
+// object without content.
 type Check struct {
 	Line      string
 	Index     uint64
@@ -110,8 +125,9 @@ type Check struct {
 	Member    uint64
 }
 
-// End says that the timeline ended at the entry Index at the time Time, and that everything up to this entry was archived. If the segments end earlier,
-// the last ones are missing. If they do not, the state did not change until Time. An End is an object without content.
+// End says that the timeline ended at the entry Index at the time Time, and that everything up to
+// this entry was archived. If the segments end earlier, the last ones are missing. If they do not,
+// the state did not change until Time. An End is an object without content.
 type End struct {
 	Line     string
 	Index    uint64
@@ -120,19 +136,24 @@ type End struct {
 	Member   uint64 // the writer
 }
 
-// Origin says to which cluster a timeline belongs, and where it branches off from another one. The content of its object is a text for people.
+// Origin says to which cluster a timeline belongs, and where it branches off from another one. The
+// content of its object is a text for people.
 type Origin struct {
 	Line string
-	// Cluster is the ID of the timeline with which the cluster began. It is random, unlike the ID that raft uses.
+	// Cluster is the ID of the timeline with which the cluster began. It is random, unlike the ID
+	// that raft uses.
 	Cluster string
 	Raft    uint64 // the ID that raft uses, which follows from URLs and token
-	// From is the last state that the timeline shares with the one from which it branches off. It is zero if the cluster began with this timeline.
+	// From is the last state that the timeline shares with the one from which it branches off. It
+	// is zero if the cluster began with this timeline.
 	From PointID
-	// IsRestored says that a restore began the timeline. Otherwise the same members continue the raft log of the timeline before.
+	// IsRestored says that a restore began the timeline. Otherwise the same members continue the
+	// raft log of the timeline before.
 	IsRestored bool
 }
 
-// Label is the name of a cluster for people. It is an object without content, and the newest one counts.
+// Label is the name of a cluster for people. It is an object without content, and the newest one
+// counts.
 type Label struct {
 	Cluster string
 	Time    time.Time
@@ -142,7 +163,8 @@ type Label struct {
 // MaxLabel is the length of a label in bytes. Names of files have at most 255 bytes.
 const MaxLabel = 100
 
-// linesDir contains all objects of an archive, so that listings leave out other files in the same bucket or volume.
+// linesDir contains all objects of an archive, so that listings leave out other files in the same
+// bucket or volume.
 const linesDir = "lines/"
 
 const (
@@ -156,31 +178,37 @@ const (
 
 // Name returns the name of the object.
 func (f Full) Name() string {
-	return linesDir + f.Line + "/" + fullDir + "/" + joinNumbers(f.Index, f.Term, uint64(f.Revision), uint64(f.Compacted), milliseconds(f.Time),
+	return linesDir + f.Line + "/" + fullDir + "/" + joinNumbers(f.Index, f.Term, uint64(f.Revision),
+		uint64(f.Compacted), milliseconds(f.Time),
 		uint64(f.Checksum), f.Member) + fullEnd
 }
 
 // Name returns the name of the object.
 func (s Segment) Name() string {
-	numbers := joinNumbers(s.Index, s.First, s.Term, uint64(s.Revision), milliseconds(s.Time), uint64(s.Checksum), s.Member)
+	numbers := joinNumbers(s.Index, s.First, s.Term, uint64(s.Revision), milliseconds(s.Time),
+		uint64(s.Checksum), s.Member)
 	return linesDir + s.Line + "/" + segmentDir + "/" + groupSegments(numbers) + numbers + segmentEnd
 }
 
 // Name returns the name of the object.
 func (c Check) Name() string {
-	return linesDir + c.Line + "/" + checkDir + "/" + joinNumbers(c.Index, uint64(c.Revision), uint64(c.Compacted), uint64(c.Hash), c.Member)
+	return linesDir + c.Line + "/" + checkDir + "/" + joinNumbers(c.Index, uint64(c.Revision), uint64(c.Compacted),
+		uint64(c.Hash), c.Member)
 }
 
 // Name returns the name of the object.
 func (e End) Name() string {
-	return linesDir + e.Line + "/" + endDir + "/" + joinNumbers(e.Index, uint64(e.Revision), milliseconds(e.Time), e.Member)
+	return linesDir + e.Line + "/" + endDir + "/" +
+		joinNumbers(e.Index, uint64(e.Revision), milliseconds(e.Time), e.Member)
 }
 
 // Name returns the name of the object.
 func (o Origin) Name() string { return linesDir + o.Line + "/" + originDir + "/" + o.String() }
 
-// String returns the last part of the object's name. It is CLUSTER.RAFT for the first timeline of a cluster. For a timeline that branches off after the
-// entry INDEX of another one, .LINE.INDEX follows. If a restore began the timeline, .BUMP is last: by how much the restore raised the revisions.
+// String returns the last part of the object's name. It is CLUSTER.RAFT for the first timeline of a
+// cluster. For a timeline that branches off after the entry INDEX of another one, .LINE.INDEX
+// follows. If a restore began the timeline, .BUMP is last: by how much the restore raised the
+// revisions.
 func (o Origin) String() string {
 	text := fmt.Sprintf("%s.%016x", o.Cluster, o.Raft)
 	switch {
@@ -200,8 +228,9 @@ func (l Label) Name() string {
 // groupBytes is the length of what groupSegments returns.
 const groupBytes = len("0000000/000/000/")
 
-// groupSegments returns the directories of a segment: the first 13 digits of its last index in groups of 7, 3 and 3. So a directory has at
-// most 4096 entries, however long the timeline is. Only the first level may have more, and gets one for 69 billion raft entries.
+// groupSegments returns the directories of a segment: the first 13 digits of its last index in
+// groups of 7, 3 and 3. So a directory has at most 4096 entries, however long the timeline is. Only
+// the first level may have more, and gets one for 69 billion raft entries.
 func groupSegments(numbers string) string {
 	return numbers[:7] + "/" + numbers[7:10] + "/" + numbers[10:13] + "/"
 }
@@ -209,7 +238,8 @@ func groupSegments(numbers string) string {
 // milliseconds returns a time since 1970, which is not negative.
 func milliseconds(t time.Time) uint64 { return uint64(max(t.UnixMilli(), 0)) }
 
-// joinNumbers writes numbers with 16 hexadecimal digits each, so that names are in the order of their first numbers.
+// joinNumbers writes numbers with 16 hexadecimal digits each, so that names are in the order of
+// their first numbers.
 func joinNumbers(numbers ...uint64) string {
 	var b strings.Builder
 	for i, n := range numbers {
@@ -221,8 +251,8 @@ func joinNumbers(numbers ...uint64) string {
 	return b.String()
 }
 
-// splitName is the reverse of joinNumbers: it reads the last part of a name, which must end with end, into numbers. They must be zero before. It returns
-// false for any other text.
+// splitName is the reverse of joinNumbers: it reads the last part of a name, which must end with
+// end, into numbers. They must be zero before. It returns false for any other text.
 func splitName(text, end string, numbers []uint64) bool {
 	text, found := strings.CutSuffix(text, end)
 	if !found || len(text) != 17*len(numbers)-1 {
@@ -250,27 +280,31 @@ func splitName(text, end string, numbers []uint64) bool {
 // maxTime is the end of the year 9999 in milliseconds: no clock is later.
 const maxTime = 253402300799999
 
-// parseFull parses text, the name of a full snapshot without its timeline and directory. The numbers are in the order of Full.Name. ok is false for any
-// other text.
+// parseFull parses text, the name of a full snapshot without its timeline and directory. The
+// numbers are in the order of Full.Name. ok is false for any other text.
 func parseFull(line, text string) (f Full, ok bool) {
 	var n [7]uint64
-	if !splitName(text, fullEnd, n[:]) || n[2] > math.MaxInt64 || n[3] > math.MaxInt64 || n[4] > maxTime || n[5] > math.MaxUint32 {
+	if !splitName(text, fullEnd, n[:]) || n[2] > math.MaxInt64 || n[3] > math.MaxInt64 || n[4] > maxTime ||
+		n[5] > math.MaxUint32 {
 		return f, false
 	}
 	return Full{
-		Line: line, Position: Position{Index: n[0], Term: n[1], Revision: int64(n[2]), Time: time.UnixMilli(int64(n[4])).UTC()},
+		Line:      line,
+		Position:  Position{Index: n[0], Term: n[1], Revision: int64(n[2]), Time: time.UnixMilli(int64(n[4])).UTC()},
 		Compacted: int64(n[3]), Checksum: uint32(n[5]), Member: n[6],
 	}, true
 }
 
-// parseSegment parses text, the name of a segment without its timeline and directory. The numbers are in the order of Segment.Name.
+// parseSegment parses text, the name of a segment without its timeline and directory. The numbers
+// are in the order of Segment.Name.
 func parseSegment(line, text string) (s Segment, ok bool) {
 	var n [7]uint64
 	if len(text) < groupBytes {
 		return s, false
 	}
 	group, text := text[:groupBytes], text[groupBytes:]
-	if !splitName(text, segmentEnd, n[:]) || group != groupSegments(text) || n[1] == 0 || n[1] > n[0] || n[3] > math.MaxInt64 || n[4] > maxTime || n[5] > math.MaxUint32 {
+	if !splitName(text, segmentEnd, n[:]) || group != groupSegments(text) || n[1] == 0 || n[1] > n[0] ||
+		n[3] > math.MaxInt64 || n[4] > maxTime || n[5] > math.MaxUint32 {
 		return s, false
 	}
 	return Segment{
@@ -291,22 +325,32 @@ func ParseSegment(name string) (s Segment, ok bool) {
 	return s, ok && s.Name() == name
 }
 
-// parseCheck parses text, the name of a checksum without its timeline and directory. The numbers are in the order of Check.Name.
+// parseCheck parses text, the name of a checksum without its timeline and directory. The numbers
+// are in the order of Check.Name.
 func parseCheck(line, text string) (c Check, ok bool) {
 	var n [5]uint64
 	if !splitName(text, "", n[:]) || n[1] > math.MaxInt64 || n[2] > math.MaxInt64 || n[3] > math.MaxUint32 {
 		return c, false
 	}
-	return Check{Line: line, Index: n[0], Revision: int64(n[1]), Compacted: int64(n[2]), Hash: uint32(n[3]), Member: n[4]}, true
+	return Check{
+		Line:      line,
+		Index:     n[0],
+		Revision:  int64(n[1]),
+		Compacted: int64(n[2]),
+		Hash:      uint32(n[3]),
+		Member:    n[4],
+	}, true
 }
 
-// parseEnd parses text, the name of an End without its timeline and directory. The numbers are in the order of End.Name.
+// parseEnd parses text, the name of an End without its timeline and directory. The numbers are in
+// the order of End.Name.
 func parseEnd(line, text string) (e End, ok bool) {
 	var n [4]uint64
 	if !splitName(text, "", n[:]) || n[1] > math.MaxInt64 || n[2] > maxTime {
 		return e, false
 	}
-	return End{Line: line, Index: n[0], Revision: int64(n[1]), Time: time.UnixMilli(int64(n[2])).UTC(), Member: n[3]}, true
+	return End{Line: line, Index: n[0], Revision: int64(n[1]), Time: time.UnixMilli(int64(n[2])).UTC(),
+		Member: n[3]}, true
 }
 
 // parseOrigin parses what Origin.String returns.
@@ -332,12 +376,16 @@ func parseOrigin(line, text string) (o Origin, ok bool) {
 	return o, true
 }
 
-// IsLabel reports whether a text can be the label of a cluster: it is short enough, and has only characters that can be printed.
+// IsLabel reports whether a text can be the label of a cluster: it is short enough, and has only
+// characters that can be printed.
 func IsLabel(text string) bool {
-	return len(text) <= MaxLabel && utf8.ValidString(text) && !strings.ContainsFunc(text, func(r rune) bool { return !unicode.IsPrint(r) })
+	return len(text) <= MaxLabel && utf8.ValidString(text) && !strings.ContainsFunc(text, func(r rune) bool {
+		return !unicode.IsPrint(r)
+	})
 }
 
-// parseLabel parses text, the name of a label without its cluster and directory: a time, and the label's text in hexadecimal digits.
+// parseLabel parses text, the name of a label without its cluster and directory: a time, and the
+// label's text in hexadecimal digits.
 func parseLabel(cluster, text string) (l Label, ok bool) {
 	at, name, _ := strings.Cut(text, "-")
 	var n [1]uint64
@@ -348,22 +396,27 @@ func parseLabel(cluster, text string) (l Label, ok bool) {
 	return Label{Cluster: cluster, Time: time.UnixMilli(int64(n[0])).UTC(), Text: string(label)}, true
 }
 
-// lineLayout is the time in the name of a timeline. Names of timelines are in the order in which the timelines began.
+// lineLayout is the time in the name of a timeline. Names of timelines are in the order in which
+// the timelines began.
 const lineLayout = "20060102t150405z"
 
-// NewLineID names a timeline that begins at a time. The random bits distinguish timelines that begin in the same second.
+// NewLineID names a timeline that begins at a time. The random bits distinguish timelines that
+// begin in the same second.
 func NewLineID(began time.Time, random uint32) string {
 	return fmt.Sprintf("%s-%08x", began.UTC().Format(lineLayout), random)
 }
 
-// parseLineID returns when a timeline began, which its ID says. ok is false if the text is not such an ID.
+// parseLineID returns when a timeline began, which its ID says. ok is false if the text is not such
+// an ID.
 func parseLineID(id string) (began time.Time, ok bool) {
 	at, bits, _ := strings.Cut(id, "-")
 	began, err := time.Parse(lineLayout, at)
-	return began, err == nil && len(at) == len(lineLayout) && len(bits) == 8 && strings.Trim(bits, "0123456789abcdef") == ""
+	return began, err == nil && len(at) == len(lineLayout) && len(bits) == 8 &&
+		strings.Trim(bits, "0123456789abcdef") == ""
 }
 
-// PointID identifies one state in an archive. A restore prints it, so that the other members can restore the same state.
+// PointID identifies one state in an archive. A restore prints it, so that the other members can
+// restore the same state.
 type PointID struct {
 	Line  string
 	Index uint64
@@ -385,17 +438,19 @@ func ParsePointID(text string) (PointID, error) {
 			return p, nil
 		}
 	}
-	return PointID{}, fmt.Errorf("%q is not a point ID; copy the whole ID that the restore of another member has printed, "+
-		"such as 20261220t143000z-9f3a1c02.48213.1000000000", text)
+	return PointID{},
+		fmt.Errorf("%q is not a point ID; copy the whole ID that the restore of another member has printed, "+
+			"such as 20261220t143000z-9f3a1c02.48213.1000000000", text)
 }
 
-// RestoreNote is a file that a restore leaves in the new member's data directory. It tells the member's backup from which state the new timeline branches
-// off.
+// RestoreNote is a file that a restore leaves in the new member's data directory. It tells the
+// member's backup from which state the new timeline branches off.
 type RestoreNote struct {
 	// Cluster is the ID of the cluster in that archive, and Point that of the state.
 	Cluster string `json:"cluster"`
 	Point   string `json:"point"`
 }
 
-// RestoreNoteFile is the name of the file with a RestoreNote in the member's directory for its backup.
+// RestoreNoteFile is the name of the file with a RestoreNote in the member's directory for its
+// backup.
 const RestoreNoteFile = "restored.json"

@@ -28,22 +28,37 @@ func encode(t testing.TB, r *pb.InternalRaftRequest) []byte {
 
 func TestScrub(t *testing.T) {
 	header := &pb.RequestHeader{ID: 7, Username: "root"}
-	put := encode(t, &pb.InternalRaftRequest{Header: header, Put: &pb.PutRequest{Key: []byte("k"), Value: []byte("secret")}})
+	put := encode(t, &pb.InternalRaftRequest{
+		Header: header,
+		Put:    &pb.PutRequest{Key: []byte("k"), Value: []byte("secret")},
+	})
 	require.Equal(t, put, Scrub(put))
 	require.Empty(t, Scrub(encode(t, &pb.InternalRaftRequest{
-		Header: header, Authenticate: &pb.InternalAuthenticateRequest{Name: "u", Password: "secret", SimpleToken: "secret"},
+		Header:       header,
+		Authenticate: &pb.InternalAuthenticateRequest{Name: "u", Password: "secret", SimpleToken: "secret"},
 	})))
-	hashed := encode(t, &pb.InternalRaftRequest{Header: header, AuthUserAdd: &pb.AuthUserAddRequest{Name: "u", HashedPassword: "hash"}})
+	hashed := encode(t, &pb.InternalRaftRequest{
+		Header:      header,
+		AuthUserAdd: &pb.AuthUserAddRequest{Name: "u", HashedPassword: "hash"},
+	})
 	require.Equal(t, hashed, Scrub(hashed))
 	for _, r := range []*pb.InternalRaftRequest{
 		{Header: header, AuthUserAdd: &pb.AuthUserAddRequest{Name: "u", Password: "secret", HashedPassword: "hash"}},
-		{Header: header, AuthUserChangePassword: &pb.AuthUserChangePasswordRequest{Name: "u", Password: "secret", HashedPassword: "hash"}},
+		{
+			Header: header,
+			AuthUserChangePassword: &pb.AuthUserChangePasswordRequest{
+				Name:           "u",
+				Password:       "secret",
+				HashedPassword: "hash",
+			},
+		},
 	} {
 		scrubbed := Scrub(encode(t, r))
 		require.NotContains(t, string(scrubbed), "secret")
 		require.Contains(t, string(scrubbed), "hash")
 	}
-	for _, other := range []string{"", "\xff", "\x08", "\xe2\x3f\x05a"} { // the last is an authentication that is cut off
+	// the last is an authentication that is cut off
+	for _, other := range []string{"", "\xff", "\x08", "\xe2\x3f\x05a"} {
 		require.Equal(t, other, string(Scrub([]byte(other))))
 	}
 }
@@ -54,7 +69,8 @@ func TestPointID(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, p, again)
 	for _, bad := range []string{
-		"", "latest", p.Line, p.Line + ".1", p.Line + ".0.0", p.Line + ".1.-1", p.Line + ".01.0", p.Line + ".1.0.0", "x.1.0",
+		"", "latest", p.Line, p.Line + ".1", p.Line + ".0.0", p.Line + ".1.-1", p.Line + ".01.0",
+		p.Line + ".1.0.0", "x.1.0",
 		p.Line + ".18446744073709551616.0", "20261320t143000z-9f3a1c02.1.0", "20261220t143000z-9F3A1C02.1.0",
 	} {
 		_, err := ParsePointID(bad)
@@ -67,19 +83,23 @@ func TestNames(t *testing.T) {
 	require.Equal(t, "20261220t143000z-9f3a1c02", line)
 	at := time.UnixMilli(1797777000123).UTC()
 	p := Position{Index: 0x1a, Term: 2, Revision: 3, Time: at}
-	require.Equal(t, "lines/20261220t143000z-9f3a1c02/full/000000000000001a-0000000000000002-0000000000000003-0000000000000001-"+
-		"000001a293dc06bb-0000000000000009-0000000000000008.db.zst", Full{line, p, 1, 9, 8, 100}.Name())
+	require.Equal(t,
+		"lines/20261220t143000z-9f3a1c02/full/000000000000001a-0000000000000002-0000000000000003-0000000000000001-"+
+			"000001a293dc06bb-0000000000000009-0000000000000008.db.zst", Full{line, p, 1, 9, 8, 100}.Name())
 	p.Index = 0x123456789abc
-	require.Equal(t, "lines/20261220t143000z-9f3a1c02/log/0000123/456/789/0000123456789abc-0000000000000010-0000000000000002-0000000000000003-"+
-		"000001a293dc06bb-0000000000000009-0000000000000008.zst", Segment{line, 0x10, p, 9, 8, 100}.Name())
+	require.Equal(t,
+		"lines/20261220t143000z-9f3a1c02/log/0000123/456/789/0000123456789abc-0000000000000010-0000000000000002-0000000000000003-"+
+			"000001a293dc06bb-0000000000000009-0000000000000008.zst", Segment{line, 0x10, p, 9, 8, 100}.Name())
 	require.Equal(t, "lines/20261220t143000z-9f3a1c02/check/000000000000001a-0000000000000003-0000000000000001-"+
 		"0000000000000009-0000000000000008", Check{line, 0x1a, 3, 1, 9, 8}.Name())
-	require.Equal(t, "lines/20261220t143000z-9f3a1c02/end/000000000000001a-0000000000000003-000001a293dc06bb-0000000000000008",
+	require.Equal(t,
+		"lines/20261220t143000z-9f3a1c02/end/000000000000001a-0000000000000003-000001a293dc06bb-0000000000000008",
 		End{line, 0x1a, 3, at, 8}.Name())
 	origin := Origin{Line: line, Cluster: line, Raft: 0xabc}
 	require.Equal(t, "lines/20261220t143000z-9f3a1c02/origin/20261220t143000z-9f3a1c02.0000000000000abc", origin.Name())
 	origin.From = PointID{Line: "20261219t143000z-00000001", Index: 26}
-	require.Equal(t, "lines/20261220t143000z-9f3a1c02/origin/20261220t143000z-9f3a1c02.0000000000000abc.20261219t143000z-00000001.26", origin.Name())
+	require.Equal(t,
+		"lines/20261220t143000z-9f3a1c02/origin/20261220t143000z-9f3a1c02.0000000000000abc.20261219t143000z-00000001.26", origin.Name())
 	require.Equal(t, "lines/20261220t143000z-9f3a1c02/label/000001a293dc06bb-70c3bc", Label{line, at, "pü"}.Name())
 }
 
@@ -128,17 +148,34 @@ func FuzzName(f *testing.F) {
 }
 
 func exampleSegment() (SegmentHeader, []Entry) {
-	h := SegmentHeader{Line: NewLineID(time.Unix(1, 0), 5), Cluster: math.MaxUint64, Member: 3, Program: "1.2.3", First: 5, Last: 8, MinTTL: 2, MaxLearners: 1}
+	h := SegmentHeader{
+		Line:        NewLineID(time.Unix(1, 0), 5),
+		Cluster:     math.MaxUint64,
+		Member:      3,
+		Program:     "1.2.3",
+		First:       5,
+		Last:        8,
+		MinTTL:      2,
+		MaxLearners: 1,
+	}
 	at := time.UnixMilli(1797777000123).UTC()
 	return h, []Entry{
 		{Index: 5, Term: 1, Data: []byte("put"), Revision: 10, Time: at},
 		{Index: 6, Term: 2, Data: []byte{}, Revision: 10, Time: at},
 		{Index: 7, Term: 2, Data: bytes.Repeat([]byte("large"), maxDirectRead), Time: at},
-		{Index: 8, Term: 2, Type: raftpb.EntryConfChange, Data: []byte("change"), Revision: 11, Time: at.Add(time.Millisecond)},
+		{
+			Index:    8,
+			Term:     2,
+			Type:     raftpb.EntryConfChange,
+			Data:     []byte("change"),
+			Revision: 11,
+			Time:     at.Add(time.Millisecond),
+		},
 	}
 }
 
-// TestStoredSegment: one writer makes segments with compression and without, which any program for zstd reads.
+// TestStoredSegment: one writer makes segments with compression and without, which any program for
+// zstd reads.
 func TestStoredSegment(t *testing.T) {
 	var w SegmentWriter
 	for _, stored := range []bool{false, true, true, false} {
@@ -148,7 +185,10 @@ func TestStoredSegment(t *testing.T) {
 		require.NoError(t, w.Write(&written, h, AppendRecords(nil, entries)))
 		require.Equal(t, stored, written.Len() > 5*maxDirectRead)
 		var read []Entry
-		require.NoError(t, ReadSegment(&written, func(_ *SegmentHeader, e *Entry) error { read = append(read, *e); return nil }))
+		require.NoError(t, ReadSegment(&written, func(_ *SegmentHeader, e *Entry) error {
+			read = append(read, *e)
+			return nil
+		}))
 		require.Equal(t, entries, read)
 		require.Error(t, w.Write(fullDisk{}, h, AppendRecords(nil, entries)))
 	}
@@ -168,9 +208,11 @@ func TestSegment(t *testing.T) {
 	require.Equal(t, entries, read)
 
 	stop := errors.New("stop")
-	require.Equal(t, stop, ReadSegment(bytes.NewReader(written.Bytes()), func(*SegmentHeader, *Entry) error { return stop }))
+	require.Equal(t, stop,
+		ReadSegment(bytes.NewReader(written.Bytes()), func(*SegmentHeader, *Entry) error { return stop }))
 	ignore := func(*SegmentHeader, *Entry) error { return nil }
-	require.Equal(t, stop, ReadSegment(io.MultiReader(bytes.NewReader(written.Bytes()[:20]), iotest.ErrReader(stop)), ignore))
+	require.Equal(t, stop,
+		ReadSegment(io.MultiReader(bytes.NewReader(written.Bytes()[:20]), iotest.ErrReader(stop)), ignore))
 	require.Error(t, (&SegmentWriter{}).Write(fullDisk{}, h, AppendRecords(nil, entries)))
 }
 
@@ -229,7 +271,8 @@ func TestFull(t *testing.T) {
 	db := bytes.Repeat([]byte("page"), 3<<20)
 	var packed, unpacked bytes.Buffer
 	require.NoError(t, WriteFull(&packed, "a", bytes.NewReader(db)))
-	for _, object := range [][]byte{packed.Bytes(), packed.Bytes()[len("magicsize")-1+len("a"):]} { // early versions have no name there
+	// early versions have no name there
+	for _, object := range [][]byte{packed.Bytes(), packed.Bytes()[len("magicsize")-1+len("a"):]} {
 		unpacked.Reset()
 		isNamed, err := ReadFull(bytes.NewReader(object), "a", &unpacked)
 		require.NoError(t, err)
@@ -275,12 +318,16 @@ func rawSegment(t testing.TB, records ...string) []byte {
 func TestForeignSegments(t *testing.T) {
 	ignore := func(*SegmentHeader, *Entry) error { return nil }
 	e := string(AppendRecord(nil, &Entry{Index: 5, Time: time.Unix(1, 0)})[prefixBytes:])
-	require.NoError(t, ReadSegment(bytes.NewReader(rawSegment(t, `{"format":1,"first":5,"last":5,"later":true}`, e)), ignore))
-	require.EqualError(t, ReadSegment(bytes.NewReader(rawSegment(t, `{"format":2,"program":"9.0.0","first":5,"last":5}`, "?")), ignore),
+	require.NoError(t, ReadSegment(bytes.NewReader(rawSegment(t, `{"format":1,"first":5,"last":5,"later":true}`, e)),
+		ignore))
+	require.EqualError(t,
+		ReadSegment(bytes.NewReader(rawSegment(t, `{"format":2,"program":"9.0.0","first":5,"last":5}`, "?")), ignore),
 		"the segment has format 2, and this program reads formats up to 1; use version 9.0.0")
 	for _, records := range [][]string{
-		{}, {"{"}, {"{}"}, {`{"format":1,"first":6,"last":5}`, e}, {`{"format":1,"first":5,"last":5}`}, {`{"format":1,"first":5,"last":5}`, "short"},
-		{`{"format":1,"first":4,"last":5}`, e}, {`{"format":1,"first":5,"last":5}`, e, e}, {`{"format":1,"first":5,"last":6}`, e, e},
+		{}, {"{"}, {"{}"}, {`{"format":1,"first":6,"last":5}`, e}, {`{"format":1,"first":5,"last":5}`},
+		{`{"format":1,"first":5,"last":5}`, "short"},
+		{`{"format":1,"first":4,"last":5}`, e}, {`{"format":1,"first":5,"last":5}`, e, e},
+		{`{"format":1,"first":5,"last":6}`, e, e},
 	} {
 		require.ErrorIs(t, ReadSegment(bytes.NewReader(rawSegment(t, records...)), ignore), ErrDamaged, records)
 	}
@@ -314,7 +361,9 @@ func FuzzSegment(f *testing.F) {
 func BenchmarkReadSegment(b *testing.B) {
 	h, entries := exampleSegment()
 	entries = entries[:1]
-	entries[0].Data = encode(b, &pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte("key"), Value: make([]byte, 256)}})
+	entries[0].Data = encode(b, &pb.InternalRaftRequest{
+		Put: &pb.PutRequest{Key: []byte("key"), Value: make([]byte, 256)},
+	})
 	for len(entries) < 10_000 {
 		e := entries[0]
 		e.Index += uint64(len(entries))
@@ -325,16 +374,26 @@ func BenchmarkReadSegment(b *testing.B) {
 	require.NoError(b, (&SegmentWriter{}).Write(&written, h, AppendRecords(nil, entries)))
 	b.ReportAllocs()
 	for b.Loop() {
-		require.NoError(b, ReadSegment(bytes.NewReader(written.Bytes()), func(*SegmentHeader, *Entry) error { return nil }))
+		require.NoError(b, ReadSegment(bytes.NewReader(written.Bytes()), func(*SegmentHeader, *Entry) error {
+			return nil
+		}))
 	}
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*len(entries)), "ns/entry")
 }
 
 // TestRecordBytes: the bytes of a record are those that earlier versions have stored.
 func TestRecordBytes(t *testing.T) {
-	e := Entry{Index: 1, Term: 2, Revision: 3, Time: time.UnixMilli(4).UTC(), Type: raftpb.EntryConfChange, Data: []byte("data")}
+	e := Entry{
+		Index:    1,
+		Term:     2,
+		Revision: 3,
+		Time:     time.UnixMilli(4).UTC(),
+		Type:     raftpb.EntryConfChange,
+		Data:     []byte("data"),
+	}
 	record := AppendRecord([]byte("before"), &e)[len("before"):]
-	require.Equal(t, "250000002b4ba97f01000000000000000200000000000000030000000000000004000000000000000164617461", fmt.Sprintf("%x", record))
+	require.Equal(t, "250000002b4ba97f01000000000000000200000000000000030000000000000004000000000000000164617461",
+		fmt.Sprintf("%x", record))
 	again, size := DecodeRecord(append(record, "after"...))
 	require.Equal(t, len(record), size)
 	require.Equal(t, e, again)

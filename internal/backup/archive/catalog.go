@@ -9,8 +9,9 @@ import (
 	"time"
 )
 
-// Line is a timeline, one continuous history of a cluster, with the objects that the archive has of it. A restored cluster begins a new timeline. Fulls,
-// Segments, Checks, Ends and Clocks are in the order of their indexes.
+// Line is a timeline, one continuous history of a cluster, with the objects that the archive has of
+// it. A restored cluster begins a new timeline. Fulls, Segments, Checks, Ends and Clocks are in the
+// order of their indexes.
 type Line struct {
 	ID       string
 	Fulls    []Full
@@ -35,8 +36,9 @@ func (l *Line) Began() time.Time {
 	return began
 }
 
-// start returns when the timeline really began. The time in its ID can be too late: IDs are in the order in which timelines began, so after one ID with a
-// time in the future, all later ones are in the future too. Then the first segment has the right time.
+// start returns when the timeline really began. The time in its ID can be too late: IDs are in the
+// order in which timelines began, so after one ID with a time in the future, all later ones are in
+// the future too. Then the first segment has the right time.
 func (l *Line) start() time.Time {
 	if l.began.IsZero() && len(l.Segments) > 0 {
 		return earlier(l.Began(), l.Segments[0].Time)
@@ -53,8 +55,8 @@ type Catalog struct {
 // Range is a part of a timeline in which every state can be restored.
 type Range struct{ From, To Position }
 
-// ReadCatalog lists an archive, and ignores other files. If there are several timelines, it also reads segments of those without an origin, to find out
-// their clusters.
+// ReadCatalog lists an archive, and ignores other files. If there are several timelines, it also
+// reads segments of those without an origin, to find out their clusters.
 func ReadCatalog(ctx context.Context, t Target) (*Catalog, error) {
 	c := &Catalog{}
 	if err := t.List(ctx, linesDir, "", func(o Object) error { c.add(o); return nil }); err != nil {
@@ -66,8 +68,8 @@ func ReadCatalog(ctx context.Context, t Target) (*Catalog, error) {
 	return c, err
 }
 
-// add adds an object to its timeline, which it creates with its first object. It ignores files that are no part of an archive. Objects must come in the
-// order of their names.
+// add adds an object to its timeline, which it creates with its first object. It ignores files that
+// are no part of an archive. Objects must come in the order of their names.
 func (c *Catalog) add(o Object) {
 	name, isInside := strings.CutPrefix(o.Name, linesDir)
 	if !isInside {
@@ -91,7 +93,8 @@ func (c *Catalog) add(o Object) {
 	}
 }
 
-// addLabel records the label of a cluster. It replaces an earlier one, because labels come in the order of their times and the newest counts.
+// addLabel records the label of a cluster. It replaces an earlier one, because labels come in the
+// order of their times and the newest counts.
 func (c *Catalog) addLabel(cluster, text string) {
 	if label, ok := parseLabel(cluster, text); ok {
 		if c.labels == nil {
@@ -101,13 +104,14 @@ func (c *Catalog) addLabel(cluster, text string) {
 	}
 }
 
-// dropEmptyLines drops timelines that have no segment, full snapshot or check: a member is just beginning them, or retention has removed nearly everything.
+// dropEmptyLines drops timelines that have no segment, full snapshot or check: a member is just
+// beginning them, or retention has removed nearly everything.
 func (c *Catalog) dropEmptyLines() {
 	c.Lines = slices.DeleteFunc(c.Lines, func(l *Line) bool { return len(l.Fulls)+len(l.Segments)+len(l.Checks) == 0 })
 }
 
-// add adds an object to the timeline. name is the object's name without the directory of the timeline. add returns false for files that are no part of an
-// archive.
+// add adds an object to the timeline. name is the object's name without the directory of the
+// timeline. add returns false for files that are no part of an archive.
 func (l *Line) add(name string, size int64) (ok bool) {
 	dir, text, _ := strings.Cut(name, "/")
 	switch dir {
@@ -127,15 +131,16 @@ func (l *Line) add(name string, size int64) (ok bool) {
 		return appendParsed(&l.Clocks, parseClockNote, l.ID, text)
 	case originDir:
 		var o Origin
-		if o, ok = parseOrigin(l.ID, text); ok && l.Origin == nil { // two members may have written one; the first counts
+		// two members may have written one; the first counts
+		if o, ok = parseOrigin(l.ID, text); ok && l.Origin == nil {
 			l.Origin, l.raft = &o, o.Raft
 		}
 	}
 	return ok
 }
 
-// appendParsed parses text, the name of an object without its timeline and directory, and appends the result to a list. It returns false if the name is
-// invalid.
+// appendParsed parses text, the name of an object without its timeline and directory, and appends
+// the result to a list. It returns false if the name is invalid.
 func appendParsed[T any](to *[]T, parse func(line, text string) (T, bool), line, text string) bool {
 	object, ok := parse(line, text)
 	if ok {
@@ -144,7 +149,8 @@ func appendParsed[T any](to *[]T, parse func(line, text string) (T, bool), line,
 	return ok
 }
 
-// Last returns the position of the last archived entry and its checksum. The checksum is 0 if it is unknown, see Full.Checksum.
+// Last returns the position of the last archived entry and its checksum. The checksum is 0 if it is
+// unknown, see Full.Checksum.
 func (l *Line) Last() (Position, uint32) {
 	var last Position
 	var sum uint32
@@ -168,8 +174,8 @@ func (l *Line) HighestRevision() (highest int64) {
 	return highest
 }
 
-// lastKnown returns the index of the last entry that the timeline is known to have, and the last time at which it was written. Ends tell both, even if the
-// last segments are missing.
+// lastKnown returns the index of the last entry that the timeline is known to have, and the last
+// time at which it was written. Ends tell both, even if the last segments are missing.
 func (l *Line) lastKnown() (index uint64, seen time.Time) {
 	last, _ := l.Last()
 	index, seen = last.Index, last.Time
@@ -181,7 +187,9 @@ func (l *Line) lastKnown() (index uint64, seen time.Time) {
 
 // timeBefore returns the time at which the last segment up to an index ends, zero if there is none.
 func (l *Line) timeBefore(index uint64) time.Time {
-	i, found := slices.BinarySearchFunc(l.Segments, index, func(s Segment, index uint64) int { return cmp.Compare(s.Index, index) })
+	i, found := slices.BinarySearchFunc(l.Segments, index, func(s Segment, index uint64) int {
+		return cmp.Compare(s.Index, index)
+	})
 	switch {
 	case found:
 		return l.Segments[i].Time
@@ -191,16 +199,17 @@ func (l *Line) timeBefore(index uint64) time.Time {
 	return time.Time{}
 }
 
-// positionOf returns the position of a full snapshot. If its name has an earlier time than the entries before it, the result has the time of these entries.
-// Such a name comes from a wrong clock, or from another timeline.
+// positionOf returns the position of a full snapshot. If its name has an earlier time than the
+// entries before it, the result has the time of these entries. Such a name comes from a wrong
+// clock, or from another timeline.
 func (l *Line) positionOf(f Full) Position {
 	at := f.Position
 	at.Time = later(at.Time, l.timeBefore(f.Index))
 	return at
 }
 
-// Ranges returns the parts of the timeline in which every state can be restored, oldest first. Each begins with a full snapshot and ends where the next
-// segment is missing.
+// Ranges returns the parts of the timeline in which every state can be restored, oldest first. Each
+// begins with a full snapshot and ends where the next segment is missing.
 func (l *Line) Ranges() []Range {
 	var all []Range
 	segments := newFollower(l.Segments, 0)
@@ -222,8 +231,9 @@ func (l *Line) Ranges() []Range {
 	return all
 }
 
-// Gaps returns the parts of the timeline in which no state can be restored. From is the last restorable state before a gap, and To the first one after it.
-// A position is zero if there is no such state: To is if the end of the timeline is missing.
+// Gaps returns the parts of the timeline in which no state can be restored. From is the last
+// restorable state before a gap, and To the first one after it. A position is zero if there is no
+// such state: To is if the end of the timeline is missing.
 func (l *Line) Gaps() []Range {
 	var gaps []Range
 	var before Position
@@ -239,22 +249,27 @@ func (l *Line) Gaps() []Range {
 	return gaps
 }
 
-// follower finds the segments with which a replay goes on from a position, without a gap. Segments can overlap, because two members may write at the same
-// time.
+// follower finds the segments with which a replay goes on from a position, without a gap. Segments
+// can overlap, because two members may write at the same time.
 type follower struct{ rest []Segment } // in the order of their first entries
 
-// newFollower returns a follower for positions from an index on. segments must be in the order of their last entries.
+// newFollower returns a follower for positions from an index on. segments must be in the order of
+// their last entries.
 func newFollower(segments []Segment, from uint64) *follower {
-	begin, _ := slices.BinarySearchFunc(segments, from, func(s Segment, index uint64) int { return cmp.Compare(s.Index, index) })
+	begin, _ := slices.BinarySearchFunc(segments, from, func(s Segment, index uint64) int {
+		return cmp.Compare(s.Index, index)
+	})
 	rest := slices.Clone(segments[begin:])
 	slices.SortStableFunc(rest, func(a, b Segment) int { return cmp.Compare(a.First, b.First) })
 	return &follower{rest}
 }
 
-// next returns, of the segments that continue a position without a gap, the one that ends last. From call to call, positions must not decrease.
+// next returns, of the segments that continue a position without a gap, the one that ends last.
+// From call to call, positions must not decrease.
 func (f *follower) next(from Position) (farthest Segment, found bool) {
 	for len(f.rest) > 0 && f.rest[0].First <= from.Index+1 {
-		// Terms never decrease in a raft log. A segment with a lower term is from another log: that of a copied cluster.
+		// Terms never decrease in a raft log. A segment with a lower term is from another log: that
+		// of a copied cluster.
 		if s := f.rest[0]; s.Index > max(from.Index, farthest.Index) && s.Term >= from.Term {
 			farthest, found = s, true
 		}
@@ -266,19 +281,22 @@ func (f *follower) next(from Position) (farthest Segment, found bool) {
 // errEnough is returned by the callback of a listing to end it early.
 var errEnough = errors.New("the listing has what is needed")
 
-// ReadEnds lists what is new in an archive, without listing everything. ends are the names of the newest segments that the caller has seen, at most one of
-// each timeline, in ascending order. The result has:
+// ReadEnds lists what is new in an archive, without listing everything. ends are the names of the
+// newest segments that the caller has seen, at most one of each timeline, in ascending order. The
+// result has:
 //   - of these timelines, the given segments and the later ones
 //   - all other timelines that began after the first of them
 //   - of the first one, the full snapshots from full on, or all of them if full is nil
-//   - if audit is set, all segments of the first one since its newest full snapshot, so that the caller can see whether one is missing
+//   - if audit is set, all segments of the first one since its newest full snapshot, so that the
+//     caller can see whether one is missing
 func ReadEnds(ctx context.Context, t Target, full *Full, ends []string, audit bool) (*Catalog, error) {
 	c := &Catalog{}
 	after := ""
 	if full != nil && lineDir(full.Name()) == lineDir(ends[0]) {
 		after = nameBefore(full.Name())
 	}
-	if err := t.List(ctx, lineDir(ends[0])+fullDir+"/", after, func(o Object) error { c.add(o); return nil }); err != nil {
+	if err := t.List(ctx, lineDir(ends[0])+fullDir+"/", after,
+		func(o Object) error { c.add(o); return nil }); err != nil {
 		return nil, err
 	}
 	for i, end := range ends {
@@ -301,8 +319,8 @@ func ReadEnds(ctx context.Context, t Target, full *Full, ends []string, audit bo
 	return c, nil
 }
 
-// nameSinceFull returns a name, without the timeline, after which a listing has all segments that end at the newest full snapshot or later. c has only the
-// full snapshots of one timeline.
+// nameSinceFull returns a name, without the timeline, after which a listing has all segments that
+// end at the newest full snapshot or later. c has only the full snapshots of one timeline.
 func (c *Catalog) nameSinceFull() string {
 	if len(c.Lines) == 0 {
 		return segmentDir + "/" // there is no full snapshot
@@ -312,8 +330,9 @@ func (c *Catalog) nameSinceFull() string {
 	return segmentDir + "/" + groupSegments(index) + index
 }
 
-// ReadCluster returns the ID of the cluster to which a timeline belongs. The origin of the timeline says it. Without an origin the result is the ID of the
-// timeline itself, and "" if the archive does not have the timeline.
+// ReadCluster returns the ID of the cluster to which a timeline belongs. The origin of the timeline
+// says it. Without an origin the result is the ID of the timeline itself, and "" if the archive
+// does not have the timeline.
 func ReadCluster(ctx context.Context, t Target, line string) (id string, err error) {
 	dir := lineDir(line)
 	take := func(o Object) error {
@@ -345,11 +364,13 @@ func ignoreEnd(err error) error {
 	return err
 }
 
-// lineDir returns the directory of a timeline, with which the names of all its objects begin. name is its ID or the name of one of its objects.
+// lineDir returns the directory of a timeline, with which the names of all its objects begin. name
+// is its ID or the name of one of its objects.
 func lineDir(name string) string {
 	id, _, _ := strings.Cut(strings.TrimPrefix(name, linesDir), "/")
 	return linesDir + id + "/"
 }
 
-// nameBefore returns a name for List, which lists only objects after a name: the listing then begins with the object name itself, or shortly before it.
+// nameBefore returns a name for List, which lists only objects after a name: the listing then
+// begins with the object name itself, or shortly before it.
 func nameBefore(name string) string { return name[:len(name)-1] }

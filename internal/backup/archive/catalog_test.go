@@ -62,7 +62,8 @@ func parseClock(t *testing.T, text string) time.Time {
 	return at.AddDate(now.Year(), 0, 0)
 }
 
-// parseOriginOf reads the rest of a row such as "line 14:00:00 cluster=1 from=1.20 restored", which has the numbers of earlier lines.
+// parseOriginOf reads the rest of a row such as "line 14:00:00 cluster=1 from=1.20 restored", which
+// has the numbers of earlier lines.
 func parseOriginOf(t *testing.T, ids []string, words []string) Origin {
 	o := Origin{Line: ids[len(ids)-1]}
 	find := func(number string) string {
@@ -87,7 +88,8 @@ func parseOriginOf(t *testing.T, ids []string, words []string) Origin {
 	return o
 }
 
-// parseArchive reads lines such as "full 10 rev=5 at=14:00:00" and "log 11-20 rev=12 at=14:01:00 term=2", below "line 14:00:00".
+// parseArchive reads lines such as "full 10 rev=5 at=14:00:00" and "log 11-20 rev=12 at=14:01:00
+// term=2", below "line 14:00:00".
 func parseArchive(t *testing.T, text string) (names []string) {
 	line, ids := "", []string(nil)
 	for row := range strings.Lines(text) {
@@ -174,7 +176,8 @@ func TestCatalog(t *testing.T) {
 				last, sum := l.Last()
 				fmt.Fprintf(&out, "%s ends at %d, checksum %d\n", l.ID, last.Index, sum)
 				for _, r := range l.Ranges() {
-					fmt.Fprintf(&out, "  %d-%d rev %d-%d %s-%s\n", r.From.Index, r.To.Index, r.From.Revision, r.To.Revision,
+					fmt.Fprintf(&out, "  %d-%d rev %d-%d %s-%s\n", r.From.Index, r.To.Index, r.From.Revision,
+						r.To.Revision,
 						r.From.Time.Format(time.TimeOnly), r.To.Time.Format(time.TimeOnly))
 				}
 			}
@@ -223,7 +226,8 @@ func TestCatalog(t *testing.T) {
 	})
 }
 
-// requireSelectable checks that the choice of each candidate selects it, and that the reachable state can be restored.
+// requireSelectable checks that the choice of each candidate selects it, and that the reachable
+// state can be restored.
 func requireSelectable(t *testing.T, c *Catalog, w when.When, err error) {
 	var ambiguous *AmbiguousError
 	if errors.As(err, &ambiguous) {
@@ -253,7 +257,8 @@ func requireSelectable(t *testing.T, c *Catalog, w when.When, err error) {
 	}
 }
 
-// requireLeadsTo checks that the point of a candidate is the state to which its plan leads, as far as names tell.
+// requireLeadsTo checks that the point of a candidate is the state to which its plan leads, as far
+// as names tell.
 func requireLeadsTo(t *testing.T, c *Catalog, candidate Candidate) {
 	p, err := c.Plan(when.When{Point: PointID{Line: candidate.Line, Index: candidate.Last.Index}.String()}, Choice{})
 	require.NoError(t, err)
@@ -278,8 +283,10 @@ func describeUntil(u Until) string {
 func TestForeignFilesAreIgnored(t *testing.T) {
 	f := Full{Line: NewLineID(now, 1), Position: Position{Index: 1, Time: now}}
 	c, err := ReadCatalog(t.Context(), listing{names: []string{
-		"readme", "full/x", "lines/20261220t143000z-9f3a1c02", "lines/20261220t143000z-9f3a1c02/full/", "lines/20261220t143000z-9f3a1c02/other/1",
-		f.Name(), f.Name() + ".tmp", "copy/" + f.Name(), strings.TrimPrefix(f.Name(), "lines/"), "lines/" + f.Line + "/log/notes",
+		"readme", "full/x", "lines/20261220t143000z-9f3a1c02", "lines/20261220t143000z-9f3a1c02/full/",
+		"lines/20261220t143000z-9f3a1c02/other/1",
+		f.Name(), f.Name() + ".tmp", "copy/" + f.Name(), strings.TrimPrefix(f.Name(), "lines/"),
+		"lines/" + f.Line + "/log/notes",
 		"lines/" + f.Line + "/check/notes",
 	}})
 	require.NoError(t, err)
@@ -302,7 +309,10 @@ func TestReadEnds(t *testing.T) {
 		older = append(older, nameSegment(0, 10+i), nameSegment(2, 10+i))
 	}
 	ends := []string{nameSegment(0, 1000), nameSegment(2, 1000)}
-	recent := []string{full(5).Name(), full(6).Name(), ends[0], nameSegment(0, 5000), nameSegment(1, 7), ends[1], nameSegment(2, 5000), nameSegment(3, 8)}
+	recent := []string{
+		full(5).Name(), full(6).Name(), ends[0], nameSegment(0, 5000), nameSegment(1, 7), ends[1], nameSegment(2, 5000),
+		nameSegment(3, 8),
+	}
 	var listed []string
 	c, err := ReadEnds(t.Context(), listing{names: slices.Concat(older, recent), listed: &listed}, full(5), ends, false)
 	require.NoError(t, err)
@@ -324,7 +334,8 @@ func TestReadEnds(t *testing.T) {
 	require.Len(t, c.Lines[2].Segments, 102)
 }
 
-// TestExpiredKeepsWhatIsRestorable removes what expired of random archives, and compares what can be restored before and after.
+// TestExpiredKeepsWhatIsRestorable removes what expired of random archives, and compares what can
+// be restored before and after.
 func TestExpiredKeepsWhatIsRestorable(t *testing.T) {
 	for seed := range uint64(500) {
 		random := rand.New(rand.NewPCG(seed, 0))
@@ -375,7 +386,8 @@ func randomArchive(random *rand.Rand) (names []string, last time.Time) {
 			default:
 				first := max(index+1, 4) - uint64(random.IntN(3))
 				index += 1 + uint64(random.IntN(9))
-				names = append(names, Segment{Line: id, First: min(first, index), Position: Position{Index: index, Time: at}}.Name())
+				names = append(names,
+					Segment{Line: id, First: min(first, index), Position: Position{Index: index, Time: at}}.Name())
 				if !hasGap {
 					last = at
 				}

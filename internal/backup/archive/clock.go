@@ -10,36 +10,44 @@ import (
 )
 
 const (
-	// tolerance is by how much clocks that agree may differ. Synchronized ones differ by milliseconds.
+	// tolerance is by how much clocks that agree may differ. Synchronized ones differ by
+	// milliseconds.
 	tolerance = time.Second
-	// patience is for how long the time stays unknown after a start while no majority of clocks agrees. More members may answer soon.
+	// patience is for how long the time stays unknown after a start while no majority of clocks
+	// agrees. More members may answer soon.
 	patience = 10 * time.Second
-	// targetInterval is how often a cluster of one member reads the clock of the target to check its own.
+	// targetInterval is how often a cluster of one member reads the clock of the target to check
+	// its own.
 	targetInterval = time.Hour
 )
 
-// ClockReading says by how much a clock is ahead of the clock of this machine. Doubt is by how much Ahead can be wrong.
+// ClockReading says by how much a clock is ahead of the clock of this machine. Doubt is by how much
+// Ahead can be wrong.
 type ClockReading struct{ Ahead, Doubt time.Duration }
 
 func (r ClockReading) agreesWith(o ClockReading) bool {
 	return (r.Ahead - o.Ahead).Abs() <= tolerance+r.Doubt+o.Doubt
 }
 
-// TrustedClock tells the time for the archive: the one on which most clocks agree, those of the members and that of the target. The clock of a single
-// machine can be wrong by hours, and several members write to the archive of a cluster.
+// TrustedClock tells the time for the archive: the one on which most clocks agree, those of the
+// members and that of the target. The clock of a single machine can be wrong by hours, and several
+// members write to the archive of a cluster.
 //
-// The zero value does not know the time until Update has decided it. Only one goroutine may call Update. The other methods may be called from any.
+// The zero value does not know the time until Update has decided it. Only one goroutine may call
+// Update. The other methods may be called from any.
 type TrustedClock struct {
 	current    atomic.Pointer[decision] // the last decision, nil while the time is unknown
 	began      time.Time                // when Update was called first
 	targetRead time.Time                // when the clock of the target was read last
 }
 
-// decision says what time it was at one moment. Times after it follow from the monotonic clock of this machine, which cannot be set.
+// decision says what time it was at one moment. Times after it follow from the monotonic clock of
+// this machine, which cannot be set.
 type decision struct {
 	at   time.Time // the moment, by the clock of this machine
 	time time.Time // the trusted time at that moment
-	// If no majority agreed, the clocks showed times between time+earliest and time+latest. Otherwise both are zero.
+	// If no majority agreed, the clocks showed times between time+earliest and time+latest.
+	// Otherwise both are zero.
 	earliest, latest time.Duration
 }
 
@@ -57,7 +65,8 @@ func NewLocalClock() *TrustedClock {
 // IsKnown reports whether the time is known.
 func (c *TrustedClock) IsKnown() bool { return c.current.Load() != nil }
 
-// Time returns the trusted time at a moment. at is the time that the clock of this machine showed then. While the trusted time is unknown, the result is at.
+// Time returns the trusted time at a moment. at is the time that the clock of this machine showed
+// then. While the trusted time is unknown, the result is at.
 func (c *TrustedClock) Time(at time.Time) time.Time {
 	if d := c.current.Load(); d != nil {
 		return d.timeAt(at)
@@ -70,13 +79,15 @@ func (c *TrustedClock) Ahead(now time.Time) time.Duration {
 	return now.Round(0).Sub(c.Time(now)).Round(time.Millisecond)
 }
 
-// IsDisputed reports whether the time is a guess: the clocks contradict each other, and there is no majority.
+// IsDisputed reports whether the time is a guess: the clocks contradict each other, and there is no
+// majority.
 func (c *TrustedClock) IsDisputed() bool {
 	d := c.current.Load()
 	return d != nil && d.isDisputed()
 }
 
-// Range returns the earliest and the latest time that any of the clocks showed at a moment, see Time. Both are equal unless the time is disputed.
+// Range returns the earliest and the latest time that any of the clocks showed at a moment, see
+// Time. Both are equal unless the time is disputed.
 func (c *TrustedClock) Range(at time.Time) (earliest, latest time.Time) {
 	now := c.Time(at)
 	if d := c.current.Load(); d != nil {
@@ -85,13 +96,18 @@ func (c *TrustedClock) Range(at time.Time) (earliest, latest time.Time) {
 	return now, now
 }
 
-// Update decides anew what time it is. readings has the clocks of the members that answer, as they were when the clock of this machine showed at. The first
-// reading is that of this machine. count is the number of all members.
+// Update decides anew what time it is. readings has the clocks of the members that answer, as they
+// were when the clock of this machine showed at. The first reading is that of this machine. count
+// is the number of all members.
 //
-// If more than half of the readings agree, and at least two, they decide. Otherwise Update calls readTarget, and the clock of the target counts as one more.
-// readTarget returns errors.ErrUnsupported if the target has no clock. If there is still no majority, the last decision stays. If there was none for the
-// duration of patience, Update guesses. So it must not be called while the cluster has no quorum, because then most members do not answer.
-func (c *TrustedClock) Update(at time.Time, readings []ClockReading, count int, readTarget func() (ClockReading, error)) {
+// If more than half of the readings agree, and at least two, they decide. Otherwise Update calls
+// readTarget, and the clock of the target counts as one more. readTarget returns
+// errors.ErrUnsupported if the target has no clock. If there is still no majority, the last
+// decision stays. If there was none for the duration of patience, Update guesses. So it must not be
+// called while the cluster has no quorum, because then most members do not answer.
+func (c *TrustedClock) Update(
+	at time.Time, readings []ClockReading, count int, readTarget func() (ClockReading, error),
+) {
 	if c.began.IsZero() {
 		c.began = at
 	}
@@ -104,8 +120,9 @@ func (c *TrustedClock) Update(at time.Time, readings []ClockReading, count int, 
 	var guess ClockReading
 	var targetErr error
 	if !isDecided {
-		// The clock that is most ahead is the best guess, because a clock that was not set since its machine started is behind. The clock of the target is
-		// still better, because a server has it.
+		// The clock that is most ahead is the best guess, because a clock that was not set since
+		// its machine started is behind. The clock of the target is still better, because a server
+		// has it.
 		guess = slices.MaxFunc(readings, func(a, b ClockReading) int { return cmp.Compare(a.Ahead, b.Ahead) })
 		var target ClockReading
 		if target, targetErr = readTarget(); targetErr == nil {
@@ -125,16 +142,19 @@ func (c *TrustedClock) Update(at time.Time, readings []ClockReading, count int, 
 	}
 }
 
-// set decides that the clock of the reading r is right, and records how far the clocks of possible are from it. These are the clocks that may be right.
+// set decides that the clock of the reading r is right, and records how far the clocks of possible
+// are from it. These are the clocks that may be right.
 func (c *TrustedClock) set(at time.Time, r ClockReading, possible []ClockReading) {
-	d := &decision{at: at, time: at.Round(0).UTC().Add(r.Ahead)} // Round removes the monotonic part, which comparisons of times would use
+	// Round removes the monotonic part, which comparisons of times would use
+	d := &decision{at: at, time: at.Round(0).UTC().Add(r.Ahead)}
 	for _, o := range possible {
 		d.earliest, d.latest = min(d.earliest, o.Ahead-r.Ahead), max(d.latest, o.Ahead-r.Ahead)
 	}
 	c.current.Store(d)
 }
 
-// findMajority returns the most exact reading with which more than half of the readings agree. There is none if only one reading is given.
+// findMajority returns the most exact reading with which more than half of the readings agree.
+// There is none if only one reading is given.
 func findMajority(readings []ClockReading) (chosen ClockReading, found bool) {
 	for _, r := range readings {
 		agreeing := 0
@@ -150,9 +170,10 @@ func findMajority(readings []ClockReading) (chosen ClockReading, found bool) {
 	return chosen, found
 }
 
-// ClockNote says that the archived times of the entries after Index are uncertain, because no majority of clocks agreed on them. When an entry got the time
-// Time, clocks showed times from Earliest to Latest. If these are equal, a majority agrees again, and the times are right. A note applies up to the next one
-// of the timeline. It is an object without content.
+// ClockNote says that the archived times of the entries after Index are uncertain, because no
+// majority of clocks agreed on them. When an entry got the time Time, clocks showed times from
+// Earliest to Latest. If these are equal, a majority agrees again, and the times are right. A note
+// applies up to the next one of the timeline. It is an object without content.
 type ClockNote struct {
 	Line                   string
 	Index                  uint64
@@ -167,10 +188,12 @@ const clockDir = "clock"
 
 // Name returns the name of the object.
 func (n ClockNote) Name() string {
-	return linesDir + n.Line + "/" + clockDir + "/" + joinNumbers(n.Index, milliseconds(n.Time), milliseconds(n.Earliest), milliseconds(n.Latest), n.Member)
+	return linesDir + n.Line + "/" + clockDir + "/" + joinNumbers(n.Index, milliseconds(n.Time),
+		milliseconds(n.Earliest), milliseconds(n.Latest), n.Member)
 }
 
-// parseClockNote parses text, the name of a note without its timeline and directory. The numbers are in the order of ClockNote.Name.
+// parseClockNote parses text, the name of a note without its timeline and directory. The numbers
+// are in the order of ClockNote.Name.
 func parseClockNote(line, text string) (note ClockNote, ok bool) {
 	var n [5]uint64
 	if !splitName(text, "", n[:]) || max(n[1], n[2], n[3]) > maxTime {
@@ -188,7 +211,8 @@ func ReadClockNotes(ctx context.Context, t Target, line string) ([]ClockNote, er
 	return l.Clocks, err
 }
 
-// chosenClock stands for one of the clocks that contradicted each other. It returns by how much this clock was ahead of the times in the archive.
+// chosenClock stands for one of the clocks that contradicted each other. It returns by how much
+// this clock was ahead of the times in the archive.
 type chosenClock func(ClockNote) time.Duration
 
 func mostBehind(n ClockNote) time.Duration { return n.Earliest.Sub(n.Time) }
@@ -205,7 +229,8 @@ func (l *Line) findClockNote(index uint64) int {
 	return -1
 }
 
-// aheadAt returns by how much a clock was ahead of the archived time of an entry. It is 0 if a majority of clocks agreed then.
+// aheadAt returns by how much a clock was ahead of the archived time of an entry. It is 0 if a
+// majority of clocks agreed then.
 func (l *Line) aheadAt(index uint64, clock chosenClock) time.Duration {
 	if i := l.findClockNote(index); i >= 0 && l.Clocks[i].IsDisputed() {
 		return clock(l.Clocks[i])
@@ -213,11 +238,12 @@ func (l *Line) aheadAt(index uint64, clock chosenClock) time.Duration {
 	return 0
 }
 
-// period is the time in which a timeline was written, as far as the timelines before and after it tell. A time is zero if it is unknown.
+// period is the time in which a timeline was written, as far as the timelines before and after it
+// tell. A time is zero if it is unknown.
 type period struct{ from, to time.Time }
 
-// dateBy returns the time of a position. If no majority of clocks agreed then, it is the time of the given clock, but not later than the next note and not
-// outside of the period in.
+// dateBy returns the time of a position. If no majority of clocks agreed then, it is the time of
+// the given clock, but not later than the next note and not outside of the period in.
 func (l *Line) dateBy(clock chosenClock, p Position, in period) time.Time {
 	i := l.findClockNote(p.Index)
 	if i < 0 || !l.Clocks[i].IsDisputed() {
@@ -236,22 +262,25 @@ func (l *Line) dateBy(clock chosenClock, p Position, in period) time.Time {
 // beganBy returns when the timeline began, by the given clock if no majority of clocks agreed then.
 func (l *Line) beganBy(clock chosenClock) time.Time {
 	began := l.start()
-	wasDisputed := len(l.Clocks) > 0 && l.Clocks[0].IsDisputed() && l.Clocks[0].Time.Sub(began).Abs() <= silence // a note from the beginning says it
+	// a note from the beginning says it
+	wasDisputed := len(l.Clocks) > 0 && l.Clocks[0].IsDisputed() && l.Clocks[0].Time.Sub(began).Abs() <= silence
 	if wasDisputed {
 		return began.Add(clock(l.Clocks[0]))
 	}
 	return began
 }
 
-// MayFollow reports whether a full snapshot may be later than a state. If clocks contradicted each other, it is if one of them says so.
+// MayFollow reports whether a full snapshot may be later than a state. If clocks contradicted each
+// other, it is if one of them says so.
 func (l *Line) MayFollow(f Full, state Until) bool {
 	at := l.positionOf(f)
 	at.Time = l.dateBy(mostAhead, at, period{from: at.Time})
 	return state.IsBefore(at)
 }
 
-// datedBy returns a copy of the timeline in which uncertain times are replaced by those of one clock, see dateBy. The copy is for comparisons of times only:
-// the name of an object contains its time, so the archive does not have the names of the copied objects.
+// datedBy returns a copy of the timeline in which uncertain times are replaced by those of one
+// clock, see dateBy. The copy is for comparisons of times only: the name of an object contains its
+// time, so the archive does not have the names of the copied objects.
 func (l *Line) datedBy(clock chosenClock, in period) *Line {
 	if !slices.ContainsFunc(l.Clocks, ClockNote.IsDisputed) {
 		return l
@@ -272,8 +301,9 @@ func (l *Line) datedBy(clock chosenClock, in period) *Line {
 	return &dated
 }
 
-// datedBy returns a copy of the catalog in which uncertain times are replaced by those of one clock. See Line.datedBy. A timeline is dated after the one from
-// which it branches off, and before the one that follows it.
+// datedBy returns a copy of the catalog in which uncertain times are replaced by those of one
+// clock. See Line.datedBy. A timeline is dated after the one from which it branches off, and before
+// the one that follows it.
 func (c *Catalog) datedBy(clock chosenClock) *Catalog {
 	dated := &Catalog{labels: c.labels}
 	for _, l := range c.Lines {
@@ -288,7 +318,8 @@ func (c *Catalog) datedBy(clock chosenClock) *Catalog {
 			}
 		}
 		for _, next := range c.Lines {
-			if began := next.beganBy(mostAhead); next.branchesOff(l) && !l.wentOnBeside(next) && (in.to.IsZero() || began.Before(in.to)) {
+			if began := next.beganBy(mostAhead); next.branchesOff(l) && !l.wentOnBeside(next) &&
+				(in.to.IsZero() || began.Before(in.to)) {
 				in.to = began
 			}
 		}

@@ -8,7 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// clocks are those of a simulated cluster: by how much each is ahead of the true time. The clock of the machine that decides is the first one.
+// clocks are those of a simulated cluster: by how much each is ahead of the true time. The clock of
+// the machine that decides is the first one.
 type clocks struct {
 	members []time.Duration
 	count   int // the members of the cluster, 0 for those that answer
@@ -45,17 +46,23 @@ func TestStart(t *testing.T) {
 		disputed bool
 	}{
 		{"all agree", clocks{members: []time.Duration{right, 0, -right}, target: noTarget}, false, right, false},
-		{"this one is behind", clocks{members: []time.Duration{-5 * hour, right, 0}, target: noTarget}, false, right, false},
-		{"another one is ahead", clocks{members: []time.Duration{0, 8760 * hour, 0}, target: noTarget}, false, 0, false},
-		{"one does not answer, and the target decides", clocks{[]time.Duration{-5 * hour, 0}, 3, targetAhead(right)}, false, 0, false},
+		{"this one is behind", clocks{members: []time.Duration{-5 * hour, right, 0}, target: noTarget}, false,
+			right, false},
+		{"another one is ahead", clocks{members: []time.Duration{0, 8760 * hour, 0}, target: noTarget},
+			false, 0, false},
+		{"one does not answer, and the target decides", clocks{[]time.Duration{-5 * hour, 0}, 3, targetAhead(right)},
+			false, 0, false},
 		{"two members and a target", clocks{[]time.Duration{right, 5 * hour}, 2, targetAhead(0)}, false, right, false},
 		{"two members without a target's clock", clocks{[]time.Duration{-5 * hour, 0}, 2, noTarget}, true, 0, true},
 		{"no other member answers", clocks{[]time.Duration{right}, 3, noTarget}, true, right, false},
-		{"a single member without a target's clock", clocks{[]time.Duration{5 * hour}, 1, noTarget}, false, 5 * hour, false},
+		{"a single member without a target's clock", clocks{[]time.Duration{5 * hour}, 1, noTarget}, false,
+			5 * hour, false},
 		{"a single member and its target", clocks{[]time.Duration{right}, 1, targetAhead(0)}, false, right, false},
-		{"a single member whose target contradicts", clocks{[]time.Duration{-5 * hour}, 1, targetAhead(right)}, true, right, true},
+		{"a single member whose target contradicts", clocks{[]time.Duration{-5 * hour}, 1, targetAhead(right)},
+			true, right, true},
 		{"a single member whose target is down", clocks{[]time.Duration{right}, 1, downTarget}, true, right, false},
-		{"all contradict each other", clocks{[]time.Duration{hour, 2 * hour, 3 * hour}, 3, targetAhead(0)}, true, 0, true},
+		{"all contradict each other", clocks{[]time.Duration{hour, 2 * hour, 3 * hour}, 3, targetAhead(0)},
+			true, 0, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			clock, now := &TrustedClock{}, time.Date(2026, 12, 20, 12, 0, 0, 0, time.UTC)
@@ -70,7 +77,8 @@ func TestStart(t *testing.T) {
 	}
 }
 
-// TestJumps: a clock that is set has no effect without a majority, and a single one is believed if no other contradicts it.
+// TestJumps: a clock that is set has no effect without a majority, and a single one is believed if
+// no other contradicts it.
 func TestJumps(t *testing.T) {
 	three := func(a, b, c time.Duration) clocks { return clocks{[]time.Duration{a, b, c}, 3, noTarget} }
 	for _, c := range []struct {
@@ -81,9 +89,14 @@ func TestJumps(t *testing.T) {
 		{"this one", []clocks{three(0, 0, 0), three(hour, 0, 0)}, 0},
 		{"this one, while another one is down", []clocks{three(0, 0, 0), {[]time.Duration{hour, 0}, 3, noTarget}}, 0},
 		{"all, one after the other", []clocks{three(0, 0, 0), three(hour, 0, 0), three(hour, hour, 0)}, hour},
-		{"a single member", []clocks{{[]time.Duration{0}, 1, targetAhead(0)}, {[]time.Duration{hour}, 1, targetAhead(0)}}, 0},
-		{"a single member that is corrected", []clocks{{[]time.Duration{-hour}, 1, noTarget}, {[]time.Duration{0}, 1, noTarget}}, 0},
-		{"a single member whose target is down", []clocks{{[]time.Duration{0}, 1, targetAhead(0)}, {[]time.Duration{hour}, 1, downTarget}}, 0},
+		{"a single member", []clocks{
+			{[]time.Duration{0}, 1, targetAhead(0)},
+			{[]time.Duration{hour}, 1, targetAhead(0)},
+		}, 0},
+		{"a single member that is corrected",
+			[]clocks{{[]time.Duration{-hour}, 1, noTarget}, {[]time.Duration{0}, 1, noTarget}}, 0},
+		{"a single member whose target is down",
+			[]clocks{{[]time.Duration{0}, 1, targetAhead(0)}, {[]time.Duration{hour}, 1, downTarget}}, 0},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			clock, now := &TrustedClock{}, time.Date(2026, 12, 20, 12, 0, 0, 0, time.UTC)

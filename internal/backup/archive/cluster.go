@@ -10,7 +10,8 @@ import (
 	"time"
 )
 
-// Cluster is what an archive has of one cluster. A restored cluster is still the same one, with a timeline that branches off.
+// Cluster is what an archive has of one cluster. A restored cluster is still the same one, with a
+// timeline that branches off.
 type Cluster struct {
 	// ID is that of the timeline with which the cluster began.
 	ID string
@@ -32,7 +33,8 @@ func (c *Catalog) Clusters() []*Cluster {
 	return all
 }
 
-// ClusterOf returns the cluster to which a timeline belongs, nil if the archive does not have the timeline.
+// ClusterOf returns the cluster to which a timeline belongs, nil if the archive does not have the
+// timeline.
 func (c *Catalog) ClusterOf(line string) *Cluster {
 	all := c.Clusters()
 	if i := slices.IndexFunc(all, func(cluster *Cluster) bool { return findLine(cluster.Lines, line) != nil }); i >= 0 {
@@ -41,20 +43,23 @@ func (c *Catalog) ClusterOf(line string) *Cluster {
 	return nil
 }
 
-// restoredRevision is a revision that only restored clusters reach: a restore raises revisions to the time in microseconds since 1970.
+// restoredRevision is a revision that only restored clusters reach: a restore raises revisions to
+// the time in microseconds since 1970.
 const restoredRevision = 1e15
 
 // identifyLines returns for each timeline the ID of its cluster.
 //
-// The origin of a timeline has this ID. Early versions wrote no origins. Their timelines belong to the same cluster if they have the same raft cluster ID. A
-// restore changes that ID, but it can be recognised by its high revisions.
+// The origin of a timeline has this ID. Early versions wrote no origins. Their timelines belong to
+// the same cluster if they have the same raft cluster ID. A restore changes that ID, but it can be
+// recognised by its high revisions.
 func (c *Catalog) identifyLines() []string {
 	ids := make([]string, len(c.Lines))
 	for i, l := range c.Lines {
 		if l.Origin != nil {
 			ids[i] = l.Origin.Cluster
 			// The timeline from which this one branches off may have no origin.
-			if k := slices.IndexFunc(c.Lines[:i], func(from *Line) bool { return from.ID == l.Origin.From.Line }); k >= 0 {
+			if k := slices.IndexFunc(c.Lines[:i],
+				func(from *Line) bool { return from.ID == l.Origin.From.Line }); k >= 0 {
 				ids[k] = ids[i]
 			}
 		}
@@ -75,7 +80,8 @@ func (c *Catalog) identifyLines() []string {
 	return ids
 }
 
-// findNearest returns the last index before i that matches. If there is none, it returns the first one between i and n that does, or -1.
+// findNearest returns the last index before i that matches. If there is none, it returns the first
+// one between i and n that does, or -1.
 func findNearest(i, n int, matches func(int) bool) int {
 	for k := i - 1; k >= 0; k-- {
 		if matches(k) {
@@ -90,8 +96,9 @@ func findNearest(i, n int, matches func(int) bool) int {
 	return -1
 }
 
-// readClusters finds out the clusters of the timelines that have no origin, because early versions wrote none or the object is lost. The header of a
-// segment has the raft cluster ID, and usually a copy of the origin. If there is only one timeline, its cluster needs no distinction.
+// readClusters finds out the clusters of the timelines that have no origin, because early versions
+// wrote none or the object is lost. The header of a segment has the raft cluster ID, and usually a
+// copy of the origin. If there is only one timeline, its cluster needs no distinction.
 func (c *Catalog) readClusters(ctx context.Context, t Target) error {
 	if len(c.Lines) < 2 {
 		return nil
@@ -129,8 +136,9 @@ func findLine(lines []*Line, id string) *Line {
 	return nil
 }
 
-// history returns a timeline and the timelines that have led to it, oldest first. With onlyEnded it goes back only as far as timelines had ended when the
-// next one began. A timeline that went on can be that of a cluster that still runs, and from which the other one was copied.
+// history returns a timeline and the timelines that have led to it, oldest first. With onlyEnded it
+// goes back only as far as timelines had ended when the next one began. A timeline that went on can
+// be that of a cluster that still runs, and from which the other one was copied.
 func (c *Cluster) history(line string, onlyEnded bool) []*Line {
 	var lines []*Line
 	for l := findLine(c.Lines, line); l != nil; {
@@ -145,8 +153,9 @@ func (c *Cluster) history(line string, onlyEnded bool) []*Line {
 	return lines
 }
 
-// findBefore returns the timeline from which l branches off, nil if there is none. If l does not say it, because an early version began it, the result is
-// the newest earlier timeline that had ended by then.
+// findBefore returns the timeline from which l branches off, nil if there is none. If l does not
+// say it, because an early version began it, the result is the newest earlier timeline that had
+// ended by then.
 func (c *Cluster) findBefore(l *Line) *Line {
 	isFirst := l.Origin != nil && l.Origin.Cluster == l.ID
 	if from := l.Before(); from.Line != "" || isFirst {
@@ -163,7 +172,8 @@ func (c *Cluster) findBefore(l *Line) *Line {
 	return nil
 }
 
-// wentOnBeside reports whether entries were added to l after a later timeline of the same cluster had begun.
+// wentOnBeside reports whether entries were added to l after a later timeline of the same cluster
+// had begun.
 func (l *Line) wentOnBeside(later *Line) bool {
 	index, seen := l.lastKnown()
 	if later.continues(l) { // they have the same entries up to the branch
@@ -175,27 +185,30 @@ func (l *Line) wentOnBeside(later *Line) bool {
 // branchesOff reports whether l begins with the data of the timeline before.
 func (l *Line) branchesOff(before *Line) bool { return l.Before().Line == before.ID }
 
-// continues reports whether l continues the raft log of the timeline before. It does not after a restore.
+// continues reports whether l continues the raft log of the timeline before. It does not after a
+// restore.
 func (l *Line) continues(before *Line) bool {
 	from, isRestored := l.branch()
 	return from.Line == before.ID && !isRestored
 }
 
-// Choice selects a history, because an archive can have several. The zero value selects nothing, which is enough if only one history has the wanted state.
+// Choice selects a history, because an archive can have several. The zero value selects nothing,
+// which is enough if only one history has the wanted state.
 type Choice struct {
 	// Cluster is the ID of a cluster, the beginning of such an ID, or a label.
 	Cluster string
 	// Line is the ID of a timeline. Other timelines are then ignored.
 	Line string
-	// Current is the ID of the timeline that a running cluster writes. States are then looked for in the history of this cluster: in this timeline, and in
-	// those that have led to it.
+	// Current is the ID of the timeline that a running cluster writes. States are then looked for
+	// in the history of this cluster: in this timeline, and in those that have led to it.
 	Current string
 	// AllowMissing permits a plan for an earlier state if the wanted one cannot be restored.
 	AllowMissing bool
 }
 
-// selectLines begins a finding for each cluster that the choice permits, with the timelines in which to look for a state. at is the time of the state, or
-// zero if it is given by a revision or an index.
+// selectLines begins a finding for each cluster that the choice permits, with the timelines in
+// which to look for a state. at is the time of the state, or zero if it is given by a revision or
+// an index.
 func (c *Catalog) selectLines(choice Choice, at time.Time) ([]finding, error) {
 	clusters, err := FindClusters(c.Clusters(), choice.Cluster)
 	if err != nil {
@@ -208,15 +221,20 @@ func (c *Catalog) selectLines(choice Choice, at time.Time) ([]finding, error) {
 		case choice.Current != "":
 			own := cluster.history(choice.Current, false)
 			all[i].lines = cutHistory(own, at)
-			all[i].otherLines = slices.DeleteFunc(slices.Clone(cluster.Lines), func(l *Line) bool { return slices.Contains(own, l) })
+			all[i].otherLines = slices.DeleteFunc(slices.Clone(cluster.Lines), func(l *Line) bool {
+				return slices.Contains(own, l)
+			})
 		case choice.Line != "":
-			all[i].lines = slices.DeleteFunc(slices.Clone(cluster.Lines), func(l *Line) bool { return l.ID != choice.Line })
+			all[i].lines = slices.DeleteFunc(slices.Clone(cluster.Lines), func(l *Line) bool {
+				return l.ID != choice.Line
+			})
 		}
 	}
 	return all, nil
 }
 
-// cutHistory returns the timeline of a history that was current at a time: the last one that had begun, or else the oldest. If at is zero, it returns all.
+// cutHistory returns the timeline of a history that was current at a time: the last one that had
+// begun, or else the oldest. If at is zero, it returns all.
 func cutHistory(lines []*Line, at time.Time) []*Line {
 	if at.IsZero() {
 		return lines
@@ -229,8 +247,9 @@ func cutHistory(lines []*Line, at time.Time) []*Line {
 	return nil
 }
 
-// FindClusters returns the cluster that a name means: its ID, its label, or the beginning of its ID. If the name is empty, it returns all clusters. The
-// error lists the clusters if the name means none or several of them.
+// FindClusters returns the cluster that a name means: its ID, its label, or the beginning of its
+// ID. If the name is empty, it returns all clusters. The error lists the clusters if the name means
+// none or several of them.
 func FindClusters(all []*Cluster, name string) ([]*Cluster, error) {
 	if name == "" {
 		return all, nil
@@ -250,12 +269,14 @@ func FindClusters(all []*Cluster, name string) ([]*Cluster, error) {
 		}
 	}
 	if len(found) > 1 {
-		return nil, fmt.Errorf("%q may mean several clusters of the archive; it has %s", name, strings.Join(names, ", "))
+		return nil, fmt.Errorf("%q may mean several clusters of the archive; it has %s", name,
+			strings.Join(names, ", "))
 	}
 	return nil, fmt.Errorf("the archive has no cluster %q; it has %s", name, strings.Join(names, ", "))
 }
 
-// branch returns the point from which the timeline branches off, zero if none is known, and whether it does so because of a restore.
+// branch returns the point from which the timeline branches off, zero if none is known, and whether
+// it does so because of a restore.
 func (l *Line) branch() (from PointID, isRestored bool) {
 	if l.Origin != nil && l.Origin.From.Line != "" {
 		return l.Origin.From, l.Origin.IsRestored
@@ -266,8 +287,9 @@ func (l *Line) branch() (from PointID, isRestored bool) {
 // Before returns the point from which the timeline branches off, zero if none is known.
 func (l *Line) Before() PointID { from, _ := l.branch(); return from }
 
-// findContinued finds out which timeline without an origin continues another one. When a wrong clock had put the end of a timeline into the future, early
-// versions began a new timeline and wrote no origin. Its first segment has the last entry of the old timeline.
+// findContinued finds out which timeline without an origin continues another one. When a wrong
+// clock had put the end of a timeline into the future, early versions began a new timeline and
+// wrote no origin. Its first segment has the last entry of the old timeline.
 func (c *Catalog) findContinued() {
 	for i, l := range c.Lines {
 		isFirst := l.Origin != nil && l.Origin.Cluster == l.ID
@@ -283,33 +305,42 @@ func (c *Catalog) findContinued() {
 	}
 }
 
-// findShared returns the index of the last entry that l has in common with s, the first segment of a later timeline. It is 0 if there is none.
+// findShared returns the index of the last entry that l has in common with s, the first segment of
+// a later timeline. It is 0 if there is none.
 func (l *Line) findShared(s Segment) uint64 {
-	i, found := slices.BinarySearchFunc(l.Segments, s.Index, func(s Segment, index uint64) int { return cmp.Compare(s.Index, index) })
+	i, found := slices.BinarySearchFunc(l.Segments, s.Index, func(s Segment, index uint64) int {
+		return cmp.Compare(s.Index, index)
+	})
 	if found {
 		if same := l.Segments[i]; same.Term == s.Term && same.Checksum == s.Checksum {
 			return s.Index
 		}
 		return 0
 	}
-	// s may begin with the last entry of l and go on after it. Then no checksum tells it, but the raft cluster ID, which the caller compares, and the term.
-	if last := l.Segments[max(i-1, 0):]; l.raft != 0 && i > 0 && len(last) == 1 && last[0].Index >= s.First && last[0].Term == s.Term {
+	// s may begin with the last entry of l and go on after it. Then no checksum tells it, but the
+	// raft cluster ID, which the caller compares, and the term.
+	if last := l.Segments[max(i-1, 0):]; l.raft != 0 && i > 0 && len(last) == 1 && last[0].Index >= s.First &&
+		last[0].Term == s.Term {
 		return last[0].Index
 	}
 	return 0
 }
 
-// findNext returns the timeline that continues the raft log of l where l ends. It is nil if there is none, or if that one has no full snapshot yet.
+// findNext returns the timeline that continues the raft log of l where l ends. It is nil if there
+// is none, or if that one has no full snapshot yet.
 func (l *Line) findNext(lines []*Line) *Line {
-	i := slices.IndexFunc(lines, func(next *Line) bool { return next.continues(l) && !l.wentOnBeside(next) && len(next.Fulls) > 0 })
+	i := slices.IndexFunc(lines, func(next *Line) bool {
+		return next.continues(l) && !l.wentOnBeside(next) && len(next.Fulls) > 0
+	})
 	if i < 0 {
 		return nil
 	}
 	return lines[i]
 }
 
-// beginning returns the segments of l up to its first full snapshot. Without a full snapshot before them they can be replayed only after the timeline that
-// l continues. The result is nil if l is nil.
+// beginning returns the segments of l up to its first full snapshot. Without a full snapshot before
+// them they can be replayed only after the timeline that l continues. The result is nil if l is
+// nil.
 func (l *Line) beginning() []Segment {
 	if l == nil {
 		return nil
@@ -321,8 +352,9 @@ func (l *Line) beginning() []Segment {
 	return l.Segments[:n]
 }
 
-// joinSpans extends the last range of each timeline if another timeline continues it. The segments with which the other one begins can be replayed only
-// after this range, because no full snapshot precedes them there.
+// joinSpans extends the last range of each timeline if another timeline continues it. The segments
+// with which the other one begins can be replayed only after this range, because no full snapshot
+// precedes them there.
 func (f *finding) joinSpans() {
 	for i := range f.spans {
 		s := &f.spans[i]
@@ -337,27 +369,32 @@ func (f *finding) joinSpans() {
 	}
 }
 
-// Expired returns the names of the objects that retention removes. Every state of the period keep stays restorable. The period ends at until, or at the
-// newest archived time if that is earlier: so nothing expires while nothing is archived. If keep is 0, nothing expires.
+// Expired returns the names of the objects that retention removes. Every state of the period keep
+// stays restorable. The period ends at until, or at the newest archived time if that is earlier: so
+// nothing expires while nothing is archived. If keep is 0, nothing expires.
 //
 // Some objects stay longer:
 //   - the newest state that can be restored, and everything after it
 //   - the last state of a timeline, until the next timeline is older than keep
-//   - the newest segment of a timeline, for the same time, because members recognise their archive by it
+//   - the newest segment of a timeline, for the same time, because members recognise their archive
+//     by it
 //
-// current is the timeline that the calling member writes, or empty. If it is given, only this timeline and those that have led to it expire. Other clusters
-// that still write their own timelines, such as the original of a copied cluster, lose nothing.
+// current is the timeline that the calling member writes, or empty. If it is given, only this
+// timeline and those that have led to it expire. Other clusters that still write their own
+// timelines, such as the original of a copied cluster, lose nothing.
 //
-// until must be no later than the present, because a clock that was ahead may have dated entries in the future. Where clocks contradicted each other, the
-// times are those of the clock that was most ahead, so that objects rather stay too long.
+// until must be no later than the present, because a clock that was ahead may have dated entries in
+// the future. Where clocks contradicted each other, the times are those of the clock that was most
+// ahead, so that objects rather stay too long.
 func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) []string {
 	lines := c.Lines
 	if current != "" {
 		lines = c.history(current, true)
 	}
 	var newest time.Time
-	begins := make([]time.Time, len(lines)) // when the first restorable state of each timeline was written, zero if there is none
-	dated := make([]*Line, len(lines))      // the same timelines with the times of the clock that was most ahead
+	// when the first restorable state of each timeline was written, zero if there is none
+	begins := make([]time.Time, len(lines))
+	dated := make([]*Line, len(lines)) // the same timelines with the times of the clock that was most ahead
 	for i, l := range lines {
 		dated[i] = l.datedBy(mostAhead, period{})
 		if len(l.Fulls) > 0 {
@@ -373,12 +410,15 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 	limit := earlier(until, newest).Add(-keep) // states after it stay restorable
 	var names []string
 	for i, l := range lines {
-		isReplaced := slices.ContainsFunc(begins[i+1:], func(t time.Time) bool { return !t.IsZero() && t.Before(limit) })
+		isReplaced := slices.ContainsFunc(begins[i+1:], func(t time.Time) bool {
+			return !t.IsZero() && t.Before(limit)
+		})
 		if _, seen := dated[i].lastKnown(); isReplaced && seen.Before(limit) {
 			names = l.appendAllNames(names)
 			continue
 		}
-		// The newest full snapshot from before the limit is needed to restore the states after the limit. Older objects are not.
+		// The newest full snapshot from before the limit is needed to restore the states after the
+		// limit. Older objects are not.
 		for _, f := range slices.Backward(dated[i].Fulls) {
 			if !dated[i].positionOf(f).Time.After(limit) {
 				names = l.appendNames(names, l.Segments[:max(len(l.Segments)-1, 0)], f.Index)
@@ -394,7 +434,8 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 	return names
 }
 
-// appendAllNames appends the names of all objects of the timeline. The origin, which says to which cluster the timeline belongs, is removed last.
+// appendAllNames appends the names of all objects of the timeline. The origin, which says to which
+// cluster the timeline belongs, is removed last.
 func (l *Line) appendAllNames(names []string) []string {
 	last, _ := l.Last()
 	names = l.appendNames(names, l.Segments, last.Index+1)
@@ -410,8 +451,10 @@ func (l *Line) appendAllNames(names []string) []string {
 	return names
 }
 
-// appendNames appends the names of the objects that are superfluous if there is a full snapshot at an index: of the given segments, and of all checks, clock
-// notes and full snapshots, those that are older. Full snapshots are last: if the removal is interrupted, no segment is left without the snapshot before it.
+// appendNames appends the names of the objects that are superfluous if there is a full snapshot at
+// an index: of the given segments, and of all checks, clock notes and full snapshots, those that
+// are older. Full snapshots are last: if the removal is interrupted, no segment is left without the
+// snapshot before it.
 func (l *Line) appendNames(names []string, segments []Segment, index uint64) []string {
 	for _, s := range segments {
 		if s.Index <= index {
@@ -424,7 +467,8 @@ func (l *Line) appendNames(names []string, segments []Segment, index uint64) []s
 		}
 	}
 	for i, n := range l.Clocks {
-		if i+1 < len(l.Clocks) && l.Clocks[i+1].Index < index { // the last note before the index still applies to later entries
+		// the last note before the index still applies to later entries
+		if i+1 < len(l.Clocks) && l.Clocks[i+1].Index < index {
 			names = append(names, n.Name())
 		}
 	}

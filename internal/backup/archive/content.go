@@ -14,11 +14,12 @@ import (
 	"github.com/klauspost/compress/zstd"
 )
 
-// SegmentFormat is the format that SegmentWriter writes. It is raised when older programs cannot replay a segment.
+// SegmentFormat is the format that SegmentWriter writes. It is raised when older programs cannot
+// replay a segment.
 const SegmentFormat = 1
 
-// SegmentHeader is written at the beginning of a segment, as JSON. MinTTL and MaxLearners are settings of the member that change what its
-// entries do: state.Config has the same.
+// SegmentHeader is written at the beginning of a segment, as JSON. MinTTL and MaxLearners are
+// settings of the member that change what its entries do: state.Config has the same.
 type SegmentHeader struct {
 	Format      int    `json:"format"` // set by SegmentWriter
 	Line        string `json:"line"`
@@ -41,14 +42,16 @@ const (
 
 // SegmentWriter writes segments, one after the other, in the same memory. The zero value is ready.
 type SegmentWriter struct {
-	// Stored turns off the compression, which takes too much time under high load. Readers need not know it.
+	// Stored turns off the compression, which takes too much time under high load. Readers need not
+	// know it.
 	Stored bool
 
 	encoder *zstd.Encoder
 	stored  storedWriter
 }
 
-// begin begins a zstd frame in w. The caller writes the content of the segment to the result, and closes it to end the frame.
+// begin begins a zstd frame in w. The caller writes the content of the segment to the result, and
+// closes it to end the frame.
 func (s *SegmentWriter) begin(w io.Writer) (to io.WriteCloser, err error) {
 	if s.Stored {
 		return &s.stored, s.stored.reset(w)
@@ -62,7 +65,8 @@ func (s *SegmentWriter) begin(w io.Writer) (to io.WriteCloser, err error) {
 	return s.encoder, nil
 }
 
-// Write writes a segment to w. records has the records of the entries from h.First to h.Last, see AppendRecord.
+// Write writes a segment to w. records has the records of the entries from h.First to h.Last, see
+// AppendRecord.
 func (s *SegmentWriter) Write(w io.Writer, h SegmentHeader, records []byte) error {
 	h.Format = SegmentFormat
 	text, err := json.Marshal(h)
@@ -85,9 +89,10 @@ func (s *SegmentWriter) Write(w io.Writer, h SegmentHeader, records []byte) erro
 	return z.Close()
 }
 
-// ReadSegment calls fn for each entry of a segment in order, and verifies all checksums. fn may keep the entry's data, but neither of
-// its arguments. An error of fn or r ends the reading and is returned unchanged. If the segment is damaged, the error is ErrDamaged, but fn may already
-// have been called for the entries before the damage.
+// ReadSegment calls fn for each entry of a segment in order, and verifies all checksums. fn may
+// keep the entry's data, but neither of its arguments. An error of fn or r ends the reading and is
+// returned unchanged. If the segment is damaged, the error is ErrDamaged, but fn may already have
+// been called for the entries before the damage.
 func ReadSegment(r io.Reader, fn func(*SegmentHeader, *Entry) error) error {
 	d, err := newDecoder(r)
 	if err != nil {
@@ -100,7 +105,8 @@ func ReadSegment(r io.Reader, fn func(*SegmentHeader, *Entry) error) error {
 		return d.explain(err)
 	}
 	if h.Format > SegmentFormat {
-		return fmt.Errorf("the segment has format %d, and this program reads formats up to %d; use version %s", h.Format, SegmentFormat, h.Program)
+		return fmt.Errorf("the segment has format %d, and this program reads formats up to %d; use version %s",
+			h.Format, SegmentFormat, h.Program)
 	}
 	var e Entry
 	for index := h.First; ; index++ {
@@ -161,12 +167,14 @@ func readHeader(in *bufio.Reader) (*SegmentHeader, error) {
 		return nil, err
 	}
 	if h.Format < 1 || h.First == 0 || h.First > h.Last {
-		return nil, fmt.Errorf("a segment of format %d cannot have the entries from %d to %d", h.Format, h.First, h.Last)
+		return nil, fmt.Errorf("a segment of format %d cannot have the entries from %d to %d", h.Format,
+			h.First, h.Last)
 	}
 	return h, nil
 }
 
-// readRecord returns the body of the next record, without its length and checksum. The caller may keep it.
+// readRecord returns the body of the next record, without its length and checksum. The caller may
+// keep it.
 func readRecord(in *bufio.Reader) ([]byte, error) {
 	prefix, err := in.Peek(prefixBytes)
 	if err != nil {
@@ -195,7 +203,8 @@ func readRecord(in *bufio.Reader) ([]byte, error) {
 	return body, nil
 }
 
-// storedWriter writes a frame of zstd whose blocks are not compressed. The frame has no checksum: each record of a segment has one.
+// storedWriter writes a frame of zstd whose blocks are not compressed. The frame has no checksum:
+// each record of a segment has one.
 type storedWriter struct{ w io.Writer }
 
 const (
@@ -239,16 +248,19 @@ func (s *storedWriter) beginBlock(size, flags int) error {
 }
 
 const (
-	// segmentWindow and fullWindow are how far back repetitions are found: an encoder takes about twice as much memory.
+	// segmentWindow and fullWindow are how far back repetitions are found: an encoder takes about
+	// twice as much memory.
 	segmentWindow = 1 << 20
 	fullWindow    = 4 << 20
-	// maxWindow is the largest window that a reader accepts. It is the limit of the zstd program too, up to its level 19.
+	// maxWindow is the largest window that a reader accepts. It is the limit of the zstd program
+	// too, up to its level 19.
 	maxWindow = 8 << 20
 )
 
 // newEncoder returns an encoder that works in the goroutine of its caller.
 func newEncoder(w io.Writer, window int) (*zstd.Encoder, error) {
-	return zstd.NewWriter(w, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithWindowSize(window), zstd.WithEncoderConcurrency(1),
+	return zstd.NewWriter(w, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithWindowSize(window),
+		zstd.WithEncoderConcurrency(1),
 		zstd.WithLowerEncoderMem(true))
 }
 
@@ -261,14 +273,16 @@ type decoder struct {
 // newDecoder returns a decoder for the compressed object r. The caller must close it.
 func newDecoder(r io.Reader) (*decoder, error) {
 	source := &SourceReader{Reader: r, Context: context.Background()}
-	d, err := zstd.NewReader(source, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true), zstd.WithDecoderMaxWindow(maxWindow))
+	d, err := zstd.NewReader(source, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true),
+		zstd.WithDecoderMaxWindow(maxWindow))
 	if err != nil {
 		return nil, err
 	}
 	return &decoder{d, source}, nil
 }
 
-// explain returns the error for an object whose decoding has failed with err. If the target has failed, it is the target's error, otherwise ErrDamaged.
+// explain returns the error for an object whose decoding has failed with err. If the target has
+// failed, it is the target's error, otherwise ErrDamaged.
 func (d *decoder) explain(err error) error {
 	switch {
 	case d.source.Err != nil:
@@ -279,8 +293,8 @@ func (d *decoder) explain(err error) error {
 	return fmt.Errorf("%w: %w", ErrDamaged, err)
 }
 
-// SourceReader keeps the error of a reader. A decoder that reads from it wraps or replaces errors, and its caller can still find the original one. Reads
-// fail when the context has ended.
+// SourceReader keeps the error of a reader. A decoder that reads from it wraps or replaces errors,
+// and its caller can still find the original one. Reads fail when the context has ended.
 type SourceReader struct {
 	io.Reader
 	Context context.Context
@@ -301,11 +315,13 @@ func (s *SourceReader) Read(p []byte) (n int, err error) {
 	return n, err
 }
 
-// nameMagic begins a zstd frame that decompressors skip. Full snapshots begin with such a frame, which contains the name of the object. It shows that a
-// file was copied here from another cluster, because nothing else in a snapshot file names its cluster.
+// nameMagic begins a zstd frame that decompressors skip. Full snapshots begin with such a frame,
+// which contains the name of the object. It shows that a file was copied here from another cluster,
+// because nothing else in a snapshot file names its cluster.
 const nameMagic = 0x184d2a5d
 
-// WriteFull compresses the snapshot file db and writes it to w, as the content of the object name. `zstd -d` decompresses it too.
+// WriteFull compresses the snapshot file db and writes it to w, as the content of the object name.
+// `zstd -d` decompresses it too.
 func WriteFull(w io.Writer, name string, db io.Reader) error {
 	frame := binary.LittleEndian.AppendUint32(nil, nameMagic)
 	frame = binary.LittleEndian.AppendUint32(frame, uint32(len(name)))
@@ -322,8 +338,9 @@ func WriteFull(w io.Writer, name string, db io.Reader) error {
 	return z.Close()
 }
 
-// CheckFull checks the name at the beginning of a full snapshot. The error is ErrDamaged if it is the name of another object. isNamed is false if there is
-// no name, because an early version wrote the snapshot.
+// CheckFull checks the name at the beginning of a full snapshot. The error is ErrDamaged if it is
+// the name of another object. isNamed is false if there is no name, because an early version wrote
+// the snapshot.
 func CheckFull(r io.Reader, name string) (isNamed bool, err error) {
 	return checkName(bufio.NewReader(r), name)
 }
@@ -344,9 +361,10 @@ func checkName(r *bufio.Reader, name string) (isNamed bool, err error) {
 	return true, nil
 }
 
-// ReadFull decompresses the full snapshot r, whose object has the given name, and writes the snapshot file to w. The error is ErrDamaged if r is not what
-// WriteFull wrote for this name. Errors of r and w are returned unchanged. isNamed is false if there is no name in r, because an early version wrote the
-// snapshot.
+// ReadFull decompresses the full snapshot r, whose object has the given name, and writes the
+// snapshot file to w. The error is ErrDamaged if r is not what WriteFull wrote for this name.
+// Errors of r and w are returned unchanged. isNamed is false if there is no name in r, because an
+// early version wrote the snapshot.
 func ReadFull(r io.Reader, name string, w io.Writer) (isNamed bool, err error) {
 	in := bufio.NewReader(r)
 	if isNamed, err = checkName(in, name); err != nil {
@@ -355,7 +373,8 @@ func ReadFull(r io.Reader, name string, w io.Writer) (isNamed bool, err error) {
 	return isNamed, decompress(in, w)
 }
 
-// decompress decompresses r and writes the result to w. The error is ErrDamaged, or an unchanged error of r or w.
+// decompress decompresses r and writes the result to w. The error is ErrDamaged, or an unchanged
+// error of r or w.
 func decompress(r io.Reader, w io.Writer) error {
 	d, err := newDecoder(r)
 	if err != nil {
@@ -375,7 +394,8 @@ func decompress(r io.Reader, w io.Writer) error {
 	return nil
 }
 
-// sinkWriter keeps the error of a writer, so that it can be distinguished from errors of the source.
+// sinkWriter keeps the error of a writer, so that it can be distinguished from errors of the
+// source.
 type sinkWriter struct {
 	io.Writer
 	err error

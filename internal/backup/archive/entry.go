@@ -18,14 +18,17 @@ type Entry struct {
 	Index, Term uint64
 	Type        raftpb.EntryType // EntryNormal or EntryConfChange
 	Data        []byte
-	// Revision is that of the store after this entry. It is 0 if it is not known: the entry was recovered from the raft log after a crash.
+	// Revision is that of the store after this entry. It is 0 if it is not known: the entry was
+	// recovered from the raft log after a crash.
 	Revision int64
-	// Time is when the entry was applied, to the millisecond. It never runs backwards in a timeline. For an entry that is applied again after a crash, it
-	// can be the time at which the raft log was last written before the crash.
+	// Time is when the entry was applied, to the millisecond. It never runs backwards in a
+	// timeline. For an entry that is applied again after a crash, it can be the time at which the
+	// raft log was last written before the crash.
 	Time time.Time
 }
 
-// ConfChange returns the membership change of an entry, nil for a normal entry. The error is ErrDamaged.
+// ConfChange returns the membership change of an entry, nil for a normal entry. The error is
+// ErrDamaged.
 func (e *Entry) ConfChange() (*raftpb.ConfChange, error) {
 	if e.Type == raftpb.EntryNormal {
 		return nil, nil
@@ -47,8 +50,9 @@ const (
 	fieldChangePassword = 1103
 )
 
-// Scrub returns the data of a normal entry without secrets, so that it may leave the member. A login becomes an entry without data, which does nothing.
-// Hashes of passwords stay, because a restored cluster needs them. The result may share the memory of data.
+// Scrub returns the data of a normal entry without secrets, so that it may leave the member. A
+// login becomes an entry without data, which does nothing. Hashes of passwords stay, because a
+// restored cluster needs them. The result may share the memory of data.
 func Scrub(data []byte) []byte {
 	if !mayHoldSecret(data) {
 		return data
@@ -77,8 +81,8 @@ func Scrub(data []byte) []byte {
 	return scrubbed
 }
 
-// mayHoldSecret reports whether an encoded request may hold a password. To be fast, it reads only the field numbers: nearly all entries are writes of
-// keys, which have none of these fields.
+// mayHoldSecret reports whether an encoded request may hold a password. To be fast, it reads only
+// the field numbers: nearly all entries are writes of keys, which have none of these fields.
 func mayHoldSecret(data []byte) bool {
 	for len(data) > 0 {
 		number, kind, n := protowire.ConsumeTag(data)
@@ -103,8 +107,8 @@ func (e *Entry) Position() Position {
 	return Position{Index: e.Index, Term: e.Term, Revision: e.Revision, Time: e.Time}
 }
 
-// EntryChecksum returns the CRC-32C of index, term, type and data of an entry. It identifies the entry on each member, also after a
-// restart.
+// EntryChecksum returns the CRC-32C of index, term, type and data of an entry. It identifies the
+// entry on each member, also after a restart.
 func EntryChecksum(e *Entry) uint32 {
 	var fixed [17]byte
 	binary.LittleEndian.PutUint64(fixed[:], e.Index)
@@ -113,9 +117,10 @@ func EntryChecksum(e *Entry) uint32 {
 	return crc32.Update(crc32.Checksum(fixed[:], castagnoli), castagnoli, e.Data)
 }
 
-// IsUnique reports whether no other cluster has an entry with this checksum. Members give each request and each membership change an ID. Entries without an
-// ID can be equal in several clusters: the empty entry with which a leader begins its term, logins, which are archived without data, and the membership
-// changes with which a cluster begins.
+// IsUnique reports whether no other cluster has an entry with this checksum. Members give each
+// request and each membership change an ID. Entries without an ID can be equal in several clusters:
+// the empty entry with which a leader begins its term, logins, which are archived without data, and
+// the membership changes with which a cluster begins.
 func (e *Entry) IsUnique() bool {
 	change, err := e.ConfChange()
 	return err == nil && len(e.Data) > 0 && (change == nil || change.GetId() != 0)
@@ -127,7 +132,8 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // fixedBytes is the size of an encoded entry without its data.
 const fixedBytes = 4*8 + 1
 
-// decode decodes b, the body of a record, into the entry. The entry's data shares the memory of b. decode returns false if b is too short.
+// decode decodes b, the body of a record, into the entry. The entry's data shares the memory of b.
+// decode returns false if b is too short.
 func (e *Entry) decode(b []byte) bool {
 	if len(b) < fixedBytes {
 		return false
@@ -141,14 +147,15 @@ func (e *Entry) decode(b []byte) bool {
 }
 
 const (
-	// prefixBytes is the size of what precedes each record: its length and its CRC-32C, 4 bytes each.
+	// prefixBytes is the size of what precedes each record: its length and its CRC-32C, 4 bytes
+	// each.
 	prefixBytes = 8
 	// RecordBytes is the size of an entry's record without the data of the entry.
 	RecordBytes = prefixBytes + fixedBytes
 )
 
-// AppendRecord appends the record of an entry to b: length and checksum of the encoded entry, and then the encoded entry. Segments and the spools of
-// members consist of such records.
+// AppendRecord appends the record of an entry to b: length and checksum of the encoded entry, and
+// then the encoded entry. Segments and the spools of members consist of such records.
 func AppendRecord(b []byte, e *Entry) []byte {
 	begin := len(b)
 	b = append(b, make([]byte, prefixBytes)...)
@@ -178,7 +185,8 @@ func sealRecord(record []byte) {
 // RecordSize returns the size of the entry's record.
 func (e *Entry) RecordSize() int { return RecordBytes + len(e.Data) }
 
-// DecodeRecord decodes the first record of b, whose memory the entry shares. size is 0 if there is no sound record.
+// DecodeRecord decodes the first record of b, whose memory the entry shares. size is 0 if there is
+// no sound record.
 func DecodeRecord(b []byte) (e Entry, size int) {
 	e, size = SplitRecord(b)
 	if size == 0 || crc32.Checksum(b[prefixBytes:size], castagnoli) != binary.LittleEndian.Uint32(b[4:]) {
@@ -187,7 +195,8 @@ func DecodeRecord(b []byte) (e Entry, size int) {
 	return e, size
 }
 
-// SplitRecord is DecodeRecord without the verification of the checksum. It is for records that were not read from a file.
+// SplitRecord is DecodeRecord without the verification of the checksum. It is for records that were
+// not read from a file.
 func SplitRecord(b []byte) (e Entry, size int) {
 	if len(b) < RecordBytes {
 		return e, 0

@@ -31,9 +31,17 @@ func TestCompareWithMember(t *testing.T) {
 	}{
 		"the log has all, the engine has not": {log: complete},
 		"the log has a later term":            {log: MemberLog{Raft: 7, Index: 23, Term: 4}},
-		"the member was stopped":              {log: MemberLog{Raft: 7, Index: 12, Term: 3, Revision: 7}, lacks: true, keys: true},
-		"only entries without keys":           {log: MemberLog{Raft: 7, Index: 20, Term: 3, Revision: 5}, lacks: true},
-		"a deposed leader with a longer log":  {log: MemberLog{Raft: 7, Index: 30, Term: 2, Committed: 10}, lacks: true, keys: true},
+		"the member was stopped": {
+			log:   MemberLog{Raft: 7, Index: 12, Term: 3, Revision: 7},
+			lacks: true,
+			keys:  true,
+		},
+		"only entries without keys": {log: MemberLog{Raft: 7, Index: 20, Term: 3, Revision: 5}, lacks: true},
+		"a deposed leader with a longer log": {
+			log:   MemberLog{Raft: 7, Index: 30, Term: 2, Committed: 10},
+			lacks: true,
+			keys:  true,
+		},
 		"the cluster was restored since":      {log: complete, later: []*Line{restored}, lacks: true, keys: true},
 		"a copy of the cluster ran beside it": {log: complete, later: []*Line{copied}},
 	} {

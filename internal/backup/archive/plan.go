@@ -12,37 +12,44 @@ import (
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
-// Plan says what to read to restore a state: the full snapshot, and then the entries of the segments up to Until. Segments may overlap, and the first one may
-// begin before the snapshot. The replay skips entries whose effect it already has.
+// Plan says what to read to restore a state: the full snapshot, and then the entries of the
+// segments up to Until. Segments may overlap, and the first one may begin before the snapshot. The
+// replay skips entries whose effect it already has.
 type Plan struct {
 	Cluster *Cluster
 	Line    string
 	Full    Full
-	// IsOwn says that the names of other objects prove that the full snapshot belongs to this timeline. Snapshots of early versions do not contain their name.
+	// IsOwn says that the names of other objects prove that the full snapshot belongs to this
+	// timeline. Snapshots of early versions do not contain their name.
 	IsOwn    bool
 	Segments []Segment
 	Checks   []Check // checksums to compare the data with during the replay
 	Until    Until
-	// End is the last archived change if later changes may be missing in the archive. Otherwise it is zero.
+	// End is the last archived change if later changes may be missing in the archive. Otherwise it
+	// is zero.
 	End Position
 }
 
-// Until says where a replay ends: after the entry Index, before the first entry with a higher revision than Revision, or before the
-// first entry after Time. At most one of them is set. The zero value is the end of the last segment.
+// Until says where a replay ends: after the entry Index, before the first entry with a higher
+// revision than Revision, or before the first entry after Time. At most one of them is set. The
+// zero value is the end of the last segment.
 type Until struct {
 	Index    uint64
 	Revision int64
 	Time     time.Time
-	// After and Before are set together with Time if clocks contradicted each other. The replay then includes the entry After and all before it, and excludes
-	// all entries behind Before. Time decides only between the two.
+	// After and Before are set together with Time if clocks contradicted each other. The replay
+	// then includes the entry After and all before it, and excludes all entries behind Before. Time
+	// decides only between the two.
 	After, Before uint64
 }
 
-// silence is how long after the last archived change a time still means the state after that change. Segments are uploaded every few seconds, so after a
-// longer time without any, changes may be missing.
+// silence is how long after the last archived change a time still means the state after that
+// change. Segments are uploaded every few seconds, so after a longer time without any, changes may
+// be missing.
 const silence = time.Minute
 
-// compare returns -1 if a position is before the end of the replay, 0 if it is at the end, and 1 if it is after it.
+// compare returns -1 if a position is before the end of the replay, 0 if it is at the end, and 1 if
+// it is after it.
 func (u Until) compare(p Position) int {
 	switch {
 	case u == (Until{}), u.After != 0 && p.Index <= u.After:
@@ -56,7 +63,8 @@ func (u Until) compare(p Position) int {
 // IsBefore reports whether the replay ends before a position.
 func (u Until) IsBefore(p Position) bool { return u.compare(p) > 0 }
 
-// comparePositions compares two positions by the field that is set in u: the index, the revision or the time.
+// comparePositions compares two positions by the field that is set in u: the index, the revision or
+// the time.
 func (u Until) comparePositions(a, b Position) int {
 	switch {
 	case u.Index != 0:
@@ -73,7 +81,8 @@ type span struct {
 	Range
 	unchangedUntil time.Time // the state at the end of the range is known to have been the newest one until then
 	isCut          bool      // objects that followed the range are missing
-	next           *Line     // the timeline with whose first segments joinSpans has extended the range, nil if it has not
+	// the timeline with whose first segments joinSpans has extended the range, nil if it has not
+	next *Line
 }
 
 // listSpans returns the spans of timelines, in the order of the timelines.
@@ -105,13 +114,15 @@ type finding struct {
 	seen       time.Time // the last time at which the cluster is known to have run
 }
 
-// abandonedAfter decides between clusters that may have a state: one that has written nothing for so long before the wanted time is no candidate if another
-// one has. Running clusters write at least every few minutes, even without changes.
+// abandonedAfter decides between clusters that may have a state: one that has written nothing for
+// so long before the wanted time is no candidate if another one has. Running clusters write at
+// least every few minutes, even without changes.
 const abandonedAfter = 30 * 24 * time.Hour
 
-// Plan finds what to read to restore a state. A revision means the state just before the next revision. A time means the last revision at or before this
-// time. The error is an [AmbiguousError] if several histories have the state, or if a time may mean several states because clocks contradicted each other. It
-// is a [MissingError] if no history has the state.
+// Plan finds what to read to restore a state. A revision means the state just before the next
+// revision. A time means the last revision at or before this time. The error is an [AmbiguousError]
+// if several histories have the state, or if a time may mean several states because clocks
+// contradicted each other. It is a [MissingError] if no history has the state.
 func (c *Catalog) Plan(w when.When, choice Choice) (*Plan, error) {
 	until := Until{Revision: w.Revision, Time: w.Time}
 	if w.Point != "" {
@@ -164,7 +175,8 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 	return nil, explainMissing(possible, until, w)
 }
 
-// find looks for a state in each cluster that the choice permits. It returns an error if none of them has a full snapshot.
+// find looks for a state in each cluster that the choice permits. It returns an error if none of
+// them has a full snapshot.
 func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 	chosen, err := c.selectLines(choice, until.Time)
 	if err != nil {
@@ -199,7 +211,8 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 	return nil, c.explainNothing(cmp.Or(choice.Current, choice.Line))
 }
 
-// explainNothing returns the error for a choice of which nothing can be restored. line is the chosen timeline, or empty if a cluster was chosen.
+// explainNothing returns the error for a choice of which nothing can be restored. line is the
+// chosen timeline, or empty if a cluster was chosen.
 func (c *Catalog) explainNothing(line string) error {
 	if len(c.Lines) == 0 {
 		return errors.New("there is no archive at this place; check the address")
@@ -211,7 +224,8 @@ func (c *Catalog) explainNothing(line string) error {
 		}
 	}
 	if len(names) == 0 {
-		return errors.New("the archive has no full snapshot, or none that can be read, so nothing can be restored from it")
+		return errors.New(
+			"the archive has no full snapshot, or none that can be read, so nothing can be restored from it")
 	}
 	if line == "" {
 		return errors.New("the archive has no full snapshot of this cluster, or none that can be read")
@@ -219,8 +233,9 @@ func (c *Catalog) explainNothing(line string) error {
 	return fmt.Errorf("the archive has no restorable timeline %s; it has %s", line, strings.Join(names, ", "))
 }
 
-// selectPossible returns the clusters whose state the user can mean: those of which the archive has the state, and those that were in this state although the
-// archive does not have it. It leaves out clusters that were abandoned long before, if there is another one.
+// selectPossible returns the clusters whose state the user can mean: those of which the archive has
+// the state, and those that were in this state although the archive does not have it. It leaves out
+// clusters that were abandoned long before, if there is another one.
 func selectPossible(all []finding, until Until) []finding {
 	var possible []finding
 	at := until.Time // for the newest state, the last time at which any cluster has run
@@ -254,18 +269,22 @@ func (f *finding) highest() (p Position) {
 	return p
 }
 
-// selectSpans sets f.fitting to the spans that have the wanted state, and f.before to the last span that ends before it.
+// selectSpans sets f.fitting to the spans that have the wanted state, and f.before to the last span
+// that ends before it.
 func (f *finding) selectSpans(until Until) {
 	if until == (Until{}) {
 		f.selectLatest()
 		return
 	}
-	fitting, nearly := map[*Line]span{}, map[*Line]span{} // nearly has spans that ended so shortly before a time that they probably have its state
+	// nearly has spans that ended so shortly before a time that they probably have its state
+	fitting, nearly := map[*Line]span{}, map[*Line]span{}
 	for i, s := range f.spans {
 		switch {
 		case until.compare(s.From) > 0: // the span begins after the state
 		case until.compare(s.To) >= 0, !until.Time.IsZero() && !until.Time.After(s.unchangedUntil):
-			fitting[s.Line] = s // if two spans of a timeline have the revision, the later one is nearer to the next revision
+			// if two spans of a timeline have the revision, the later one is nearer to the next
+			// revision
+			fitting[s.Line] = s
 		default:
 			if f.before == nil || until.comparePositions(s.To, f.before.To) >= 0 {
 				f.before = &f.spans[i]
@@ -277,7 +296,8 @@ func (f *finding) selectSpans(until Until) {
 	}
 	if len(fitting) == 0 {
 		fitting = nearly
-		// Of a timeline that had ended and the one that was restored from it, only the newer one counts.
+		// Of a timeline that had ended and the one that was restored from it, only the newer one
+		// counts.
 		for next := range maps.Clone(nearly) {
 			maps.DeleteFunc(fitting, func(l *Line, _ span) bool { return next.branchesOff(l) && !l.wentOnBeside(next) })
 		}
@@ -289,9 +309,10 @@ func (f *finding) selectSpans(until Until) {
 	}
 }
 
-// addAbandoned adds spans of timelines that are not in the history of the running cluster. It does so only if this history has a gap at the wanted time, or
-// ends before it. Such a gap remains after a wrong restore and a second restore from an earlier state: the timeline between the two restores is abandoned, but
-// clients saw its states at that time.
+// addAbandoned adds spans of timelines that are not in the history of the running cluster. It does
+// so only if this history has a gap at the wanted time, or ends before it. Such a gap remains after
+// a wrong restore and a second restore from an earlier state: the timeline between the two restores
+// is abandoned, but clients saw its states at that time.
 func (f *finding) addAbandoned(until Until) {
 	own := f.before
 	if len(f.fitting) > 0 {
@@ -307,16 +328,18 @@ func (f *finding) addAbandoned(until Until) {
 	}
 }
 
-// isReplaced reports whether another timeline had continued l when the wanted state was current. Only the other timeline counts then. fitting has the spans
-// with the state.
+// isReplaced reports whether another timeline had continued l when the wanted state was current.
+// Only the other timeline counts then. fitting has the spans with the state.
 func (f *finding) isReplaced(l *Line, until Until, fitting map[*Line]span) bool {
 	return slices.ContainsFunc(f.lines, func(next *Line) bool {
 		_, fits := fitting[next]
-		return next.continues(l) && !l.wentOnBeside(next) && (fits || !until.Time.IsZero() && !next.start().After(until.Time))
+		return next.continues(l) && !l.wentOnBeside(next) &&
+			(fits || !until.Time.IsZero() && !next.start().After(until.Time))
 	})
 }
 
-// selectLatest sets f.fitting to the last span of the newest timeline, and to those of other timelines that were still written after it had begun.
+// selectLatest sets f.fitting to the last span of the newest timeline, and to those of other
+// timelines that were still written after it had begun.
 func (f *finding) selectLatest() {
 	last := f.spans[len(f.spans)-1]
 	hasNewerLine := last.Line != f.lines[len(f.lines)-1] // without a full snapshot, so that it has no span
@@ -329,18 +352,22 @@ func (f *finding) selectLatest() {
 	f.fitting = append(f.fitting, last)
 }
 
-// plan returns what to read for a state in a span: the last full snapshot that is not after the state, and the segments from there.
+// plan returns what to read for a state in a span: the last full snapshot that is not after the
+// state, and the segments from there.
 func (f *finding) plan(s *span, until Until) *Plan {
 	p := &Plan{Cluster: f.Cluster, Line: s.ID, Until: until}
 	if until.Time.After(s.unchangedUntil) || s.isCut && until.Index == 0 && until.compare(s.To) == 0 {
-		p.End = s.To // missing entries may belong to the state too: they can have an earlier time than the wanted one, or the same revision
+		// missing entries may belong to the state too: they can have an earlier time than the
+		// wanted one, or the same revision
+		p.End = s.To
 	}
 	for _, full := range s.Fulls {
 		if full.Index >= s.From.Index && full.Index <= s.To.Index && until.compare(s.positionOf(full)) <= 0 {
 			p.Full = full
 		}
 	}
-	// The first full snapshot belongs to the timeline in any case. Any other one does if a segment ends with the same entry.
+	// The first full snapshot belongs to the timeline in any case. Any other one does if a segment
+	// ends with the same entry.
 	p.IsOwn = p.Full == s.Fulls[0] || slices.ContainsFunc(s.Segments, func(s Segment) bool {
 		return s.Index == p.Full.Index && (s.Checksum == p.Full.Checksum || p.Full.Checksum == 0)
 	})
@@ -364,7 +391,8 @@ func (f *finding) plan(s *span, until Until) *Plan {
 	return p
 }
 
-// lastBefore returns the last position before a state that the names of objects tell, or zero if the span begins after the state.
+// lastBefore returns the last position before a state that the names of objects tell, or zero if
+// the span begins after the state.
 func (s *span) lastBefore(until Until) Position {
 	at := s.From
 	if until.IsBefore(at) {

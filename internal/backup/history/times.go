@@ -1,5 +1,6 @@
-// Package history records which revision of a store was current at which time, in bounded space, and which user wrote each revision. The raft
-// log has the names of the users, but not the revisions.
+// Package history records which revision of a store was current at which time, in bounded space,
+// and which user wrote each revision. The raft log has the names of the users, but not the
+// revisions.
 package history
 
 import (
@@ -18,16 +19,18 @@ import (
 )
 
 const (
-	// MaxGap is the longest time between two samples with different revisions. If it is longer, the member was not running or not up to date, and the
-	// revision in between is unknown.
+	// MaxGap is the longest time between two samples with different revisions. If it is longer, the
+	// member was not running or not up to date, and the revision in between is unknown.
 	MaxGap = 3 * time.Second
-	// maxSpans bounds the memory to 3 MiB. A full index drops a quarter, so it has at least the last 27 hours if every second has a write,
-	// and much more if writes pause.
+	// maxSpans bounds the memory to 3 MiB. A full index drops a quarter, so it has at least the
+	// last 27 hours if every second has a write, and much more if writes pause.
 	maxSpans = 1 << 17
-	// resetAfter is how many samples are dropped because their times are before the last one in the index. After that the clock counts as corrected. Then
-	// the index drops its later times, because they were wrong.
+	// resetAfter is how many samples are dropped because their times are before the last one in the
+	// index. After that the clock counts as corrected. Then the index drops its later times,
+	// because they were wrong.
 	resetAfter = 600
-	// maxStep is how far the clock may be set back without effect: a sample then gets the time a millisecond after the last one.
+	// maxStep is how far the clock may be set back without effect: a sample then gets the time a
+	// millisecond after the last one.
 	maxStep = time.Second
 )
 
@@ -37,18 +40,20 @@ var (
 	ErrFuture  = errors.New("this time is in the future")
 )
 
-// timeSpan is a time in which the revision did not change, from the first sample with this revision to the last one.
+// timeSpan is a time in which the revision did not change, from the first sample with this revision
+// to the last one.
 type timeSpan struct {
 	from, to int64 // Unix milliseconds
 	revision int64
 }
 
-// TimeIndex maps times to revisions and back, from samples of the current revision. Its methods may be called from any goroutine.
+// TimeIndex maps times to revisions and back, from samples of the current revision. Its methods may
+// be called from any goroutine.
 type TimeIndex struct {
 	mu    sync.Mutex
 	spans []timeSpan // by ascending times; revisions never decrease
-	// latest is what Refresh was told since the last Add, zero if nothing. Its revision is not lower than that of the last span. Lookups use it, but it is not
-	// recorded.
+	// latest is what Refresh was told since the last Add, zero if nothing. Its revision is not
+	// lower than that of the last span. Lookups use it, but it is not recorded.
 	latest timeSpan
 	behind int // consecutive samples that were dropped because their times were before the last one
 	// ended says that the last span must not be extended, because the member has restarted since.
@@ -57,7 +62,8 @@ type TimeIndex struct {
 	ended bool
 }
 
-// Add records a sample: revision is current at the time now. If Refresh was told a higher revision shortly before, that one is recorded.
+// Add records a sample: revision is current at the time now. If Refresh was told a higher revision
+// shortly before, that one is recorded.
 //
 // added is false if the sample was dropped, because the clock is behind the index. replaced is true
 // if later samples were removed for this one: the store has returned to an earlier revision, or the
@@ -77,7 +83,8 @@ func (x *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 	}
 	replaced = len(x.spans) < before
 	x.ended = x.ended || replaced
-	// The clock may have been set back: by a little, or by so much that the sample is dropped until the clock counts as corrected.
+	// The clock may have been set back: by a little, or by so much that the sample is dropped until
+	// the clock counts as corrected.
 	if n := len(x.spans); n > 0 && at <= x.spans[n-1].to && at > x.spans[n-1].to-maxStep.Milliseconds() {
 		at = x.spans[n-1].to + 1
 	}
@@ -111,8 +118,8 @@ func (x *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 	return true, replaced
 }
 
-// Refresh tells the index that a revision is current, so that lookups know it before the next Add. It records nothing, so it may be called any number of
-// times.
+// Refresh tells the index that a revision is current, so that lookups know it before the next Add.
+// It records nothing, so it may be called any number of times.
 func (x *TimeIndex) Refresh(now time.Time, revision int64) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -169,8 +176,9 @@ func (x *TimeIndex) Last() (at time.Time, revision int64) {
 	return time.UnixMilli(last.to), last.revision
 }
 
-// RevisionAt returns the revision that was current at the time t, exact to the interval of the samples. The error is ErrFuture if t is after now, and
-// ErrUnknown if no sample from about that time exists.
+// RevisionAt returns the revision that was current at the time t, exact to the interval of the
+// samples. The error is ErrFuture if t is after now, and ErrUnknown if no sample from about that
+// time exists.
 func (x *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -183,7 +191,8 @@ func (x *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
 		if x.length() == 0 {
 			return 0, fmt.Errorf("%w: it has not been up to date since its start", ErrUnknown)
 		}
-		return 0, fmt.Errorf("%w: it knows those since %s", ErrUnknown, formatTime(time.UnixMilli(x.span(0).from).In(t.Location())))
+		return 0, fmt.Errorf("%w: it knows those since %s", ErrUnknown,
+			formatTime(time.UnixMilli(x.span(0).from).In(t.Location())))
 	}
 	s, end := x.span(next-1), now.UnixMilli() // end is when the next revision was seen first, or now
 	if next < x.length() {
@@ -196,11 +205,13 @@ func (x *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
 	return s.revision, nil
 }
 
-// TimeOf returns when a revision was written, exact to the interval of the samples. It returns an error if the samples around that time are missing.
+// TimeOf returns when a revision was written, exact to the interval of the samples. It returns an
+// error if the samples around that time are missing.
 func (x *TimeIndex) TimeOf(revision int64) (time.Time, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	i := sort.Search(x.length(), func(i int) bool { return x.span(i).revision >= revision }) // the span in which the revision was seen first
+	// the span in which the revision was seen first
+	i := sort.Search(x.length(), func(i int) bool { return x.span(i).revision >= revision })
 	if i == 0 || i == x.length() || x.span(i).from-x.span(i-1).to > MaxGap.Milliseconds() {
 		return time.Time{}, fmt.Errorf("this member does not know when revision %d was written", revision)
 	}
@@ -219,7 +230,8 @@ const (
 	recordBytes = 20
 	// spareRecords is how many superfluous records a file may have before it is written anew.
 	spareRecords = 20_000
-	// extendInterval is how often a sample is written to the file while the revision does not change.
+	// extendInterval is how often a sample is written to the file while the revision does not
+	// change.
 	extendInterval = time.Minute
 )
 
@@ -248,8 +260,8 @@ func OpenTimes(fsys files.System, path string) (*TimeFile, error) {
 	return f, nil
 }
 
-// load reads the samples of the file and cuts off everything after the last sound record. A file without the magic is
-// written anew.
+// load reads the samples of the file and cuts off everything after the last sound record. A file
+// without the magic is written anew.
 func (f *TimeFile) load() error {
 	info, err := f.file.Stat()
 	if err != nil {
@@ -274,7 +286,8 @@ func (f *TimeFile) load() error {
 	if f.size == info.Size() {
 		return nil
 	}
-	// The cut must reach the disk before the next record is written. Otherwise a start could read the records behind the damaged one again.
+	// The cut must reach the disk before the next record is written. Otherwise a start could read
+	// the records behind the damaged one again.
 	if err := f.file.Truncate(f.size); err != nil {
 		return err
 	}
@@ -284,8 +297,8 @@ func (f *TimeFile) load() error {
 // maxFileBytes is more than a file can reach.
 const maxFileBytes = int64(len(magic)) + (2*maxSpans+spareRecords+2)*recordBytes
 
-// replay adds a record of the file to the index. A record with an earlier time than the last one was written after the clock had been corrected. So it
-// replaces later ones at once.
+// replay adds a record of the file to the index. A record with an earlier time than the last one
+// was written after the clock had been corrected. So it replaces later ones at once.
 func (f *TimeFile) replay(s timeSpan) {
 	if s == f.written {
 		f.ended = true
@@ -313,8 +326,8 @@ func decodeRecord(in []byte) (s timeSpan, ok bool) {
 
 func castagnoli() *crc32.Table { return crc32.MakeTable(crc32.Castagnoli) } // crc32 makes the table only once
 
-// Add adds a sample to the index, and writes it to the file if the revision has changed or the last record is a minute old. It does not sync the file. After
-// an error the sample is still in memory.
+// Add adds a sample to the index, and writes it to the file if the revision has changed or the last
+// record is a minute old. It does not sync the file. After an error the sample is still in memory.
 func (f *TimeFile) Add(now time.Time, revision int64) error {
 	lastSeen, lastRevision := f.Last()
 	added, replaced := f.TimeIndex.Add(now, revision)
@@ -326,7 +339,8 @@ func (f *TimeFile) Add(now time.Time, revision int64) error {
 	if !added || isRecent {
 		return nil
 	}
-	// The last sample of the previous revision may not be written yet. It says how long that revision was current.
+	// The last sample of the previous revision may not be written yet. It says how long that
+	// revision was current.
 	if revision != lastRevision && lastSeen.UnixMilli() > f.written.to && lastRevision != 0 {
 		if err := f.append(lastSeen.UnixMilli(), lastRevision); err != nil {
 			return err
@@ -335,7 +349,8 @@ func (f *TimeFile) Add(now time.Time, revision int64) error {
 	return f.append(at.UnixMilli(), revision)
 }
 
-// sizeLimit returns the size at which the file is written anew: that of the records that the index needs, and of spareRecords more.
+// sizeLimit returns the size at which the file is written anew: that of the records that the index
+// needs, and of spareRecords more.
 func (f *TimeFile) sizeLimit() int64 {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -352,7 +367,8 @@ func (f *TimeFile) append(at, revision int64) error {
 	return nil
 }
 
-// rewrite replaces the file by a new one that has only the first and the last sample of each span in the index.
+// rewrite replaces the file by a new one that has only the first and the last sample of each span
+// in the index.
 func (f *TimeFile) rewrite() error {
 	f.mu.Lock()
 	content := []byte(magic)

@@ -39,9 +39,23 @@ func TestTimeIndex(t *testing.T) {
 	x.Add(at(1000), 9)  // nothing can have been written since
 	x.Add(at(2000), 12) // but here it is not known when
 	x.Add(at(2001), 13)
-	requireRevisions(t, &x, map[float64]int64{-1: 0, 0: 5, 1.5: 5, 2: 6, 2.9: 6, 3: 9, 500: 9, 1000: 9, 1500: 0, 2000: 12, 2001: 13, 3000: 0})
+	requireRevisions(t, &x, map[float64]int64{
+		-1:   0,
+		0:    5,
+		1.5:  5,
+		2:    6,
+		2.9:  6,
+		3:    9,
+		500:  9,
+		1000: 9,
+		1500: 0,
+		2000: 12,
+		2001: 13,
+		3000: 0,
+	})
 	_, err = x.RevisionAt(at(1500), at(3000))
-	require.EqualError(t, err, "this member does not know the revision then: it was not up to date between 2026-12-20 14:16:40 UTC and 2026-12-20 14:33:20 UTC")
+	require.EqualError(t, err,
+		"this member does not know the revision then: it was not up to date between 2026-12-20 14:16:40 UTC and 2026-12-20 14:33:20 UTC")
 	_, err = x.RevisionAt(at(3001), at(3000))
 	require.ErrorIs(t, err, ErrFuture)
 	for revision, second := range map[int64]float64{5: -1, 6: 2, 7: 3, 9: 3, 10: -1, 12: -1, 13: 2001, 14: -1} {
@@ -101,7 +115,8 @@ func TestRefresh(t *testing.T) {
 	requireRevisions(t, &x, map[float64]int64{8: 0, 10: 201})
 }
 
-// TestClockGoesBack: times never run backwards, but a clock that was ahead does not stop the index for ever.
+// TestClockGoesBack: times never run backwards, but a clock that was ahead does not stop the index
+// for ever.
 func TestClockGoesBack(t *testing.T) {
 	var x TimeIndex
 	x.Add(at(0), 1)
@@ -132,7 +147,8 @@ func TestBounded(t *testing.T) {
 	require.Equal(t, int64(3*maxSpans-9), got)
 }
 
-// TestFile: an index survives a restart, a crash in the middle of a record, and a store that returns to an earlier revision.
+// TestFile: an index survives a restart, a crash in the middle of a record, and a store that
+// returns to an earlier revision.
 func TestTimeFile(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "TIMES")
 	f, err := OpenTimes(files.OS(), path)
@@ -193,7 +209,8 @@ func TestDowntimeStaysUnknown(t *testing.T) {
 	requireRevisions(t, &x, map[float64]int64{0: 5, 50: 0, 100: 5})
 }
 
-// TestDamagedRecord: what follows a damaged record stays lost when another one is written in its place.
+// TestDamagedRecord: what follows a damaged record stays lost when another one is written in its
+// place.
 func TestDamagedRecord(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "TIMES")
 	f, err := OpenTimes(files.OS(), path)

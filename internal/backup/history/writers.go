@@ -18,7 +18,8 @@ import (
 type Writer struct {
 	// User is the name of the auth user, empty if authentication was off.
 	User string `json:"user,omitempty"`
-	// LeaseEnded says that the revision deleted the keys of a lease. User is then empty, unless a user other than root has revoked the lease.
+	// LeaseEnded says that the revision deleted the keys of a lease. User is then empty, unless a
+	// user other than root has revoked the lease.
 	LeaseEnded bool `json:"lease_ended,omitempty"`
 }
 
@@ -34,9 +35,11 @@ func WriterOf(r *pb.InternalRaftRequest) Writer {
 // MaxSpans bounds the memory of a member's WriterIndex to about 4 MB.
 const MaxSpans = 1 << 16
 
-// WriterIndex has the writers of the newest revisions. Its methods may be called from any goroutine. The zero value is empty.
+// WriterIndex has the writers of the newest revisions. Its methods may be called from any
+// goroutine. The zero value is empty.
 type WriterIndex struct {
-	// Limit is the largest number of spans, which are runs of revisions with the same writer. When it is reached, the oldest half is dropped. 0 means no limit.
+	// Limit is the largest number of spans, which are runs of revisions with the same writer. When
+	// it is reached, the oldest half is dropped. 0 means no limit.
 	Limit int
 
 	mu    sync.Mutex
@@ -45,14 +48,16 @@ type WriterIndex struct {
 	saved int64  // the value of last when the file was written
 }
 
-// span is a run of revisions with the same writer. It ends where the next one begins. The writer is nil if it is unknown.
+// span is a run of revisions with the same writer. It ends where the next one begins. The writer is
+// nil if it is unknown.
 type span struct {
 	First  int64   `json:"first"`
 	Writer *Writer `json:"writer,omitempty"`
 }
 
-// Add records the writer of a revision. If revisions between the last one and this one were not added, their writers are unknown. If the revision is not after
-// the last one, Add first drops it and all later ones: after a crash, a member applies entries again.
+// Add records the writer of a revision. If revisions between the last one and this one were not
+// added, their writers are unknown. If the revision is not after the last one, Add first drops it
+// and all later ones: after a crash, a member applies entries again.
 func (x *WriterIndex) Add(revision int64, w Writer) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -72,7 +77,8 @@ func (x *WriterIndex) Last() int64 {
 	return x.last
 }
 
-// Skip records that the writers of all revisions after the last one, up to the given one, are unknown.
+// Skip records that the writers of all revisions after the last one, up to the given one, are
+// unknown.
 func (x *WriterIndex) Skip(revision int64) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -112,14 +118,16 @@ func (x *WriterIndex) cut(revision int64) {
 	}
 }
 
-// Forget removes the writers of all revisions that the index has, to free memory. Later revisions can still be added.
+// Forget removes the writers of all revisions that the index has, to free memory. Later revisions
+// can still be added.
 func (x *WriterIndex) Forget() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.spans = nil
 }
 
-// find returns the position of the span that contains a revision, -1 if the revision is before the first span.
+// find returns the position of the span that contains a revision, -1 if the revision is before the
+// first span.
 func (x *WriterIndex) find(revision int64) int {
 	return sort.Search(len(x.spans), func(i int) bool { return x.spans[i].First > revision }) - 1
 }
@@ -140,8 +148,9 @@ type file struct {
 	Spans []span `json:"spans"`
 }
 
-// Save writes the index to a file, unless nothing was added since the last call. It writes nothing as long as the index has no auth user: a cluster that never
-// used authentication needs no such file.
+// Save writes the index to a file, unless nothing was added since the last call. It writes nothing
+// as long as the index has no auth user: a cluster that never used authentication needs no such
+// file.
 func (x *WriterIndex) Save(fsys files.System, path string) error {
 	unsaved := x.copyUnsaved()
 	if unsaved == nil {
@@ -156,7 +165,8 @@ func (x *WriterIndex) Save(fsys files.System, path string) error {
 	return nil
 }
 
-// copyUnsaved returns the content for the file, nil if Save has nothing to write. It is a copy, so that Add need not wait while Save encodes it.
+// copyUnsaved returns the content for the file, nil if Save has nothing to write. It is a copy, so
+// that Add need not wait while Save encodes it.
 func (x *WriterIndex) copyUnsaved() *file {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -167,7 +177,8 @@ func (x *WriterIndex) copyUnsaved() *file {
 	return &file{x.last, slices.Clone(x.spans)}
 }
 
-// Load reads the file that Save has written. If there is none, the index is empty. If the file is damaged, the index stays empty and Load returns an error.
+// Load reads the file that Save has written. If there is none, the index is empty. If the file is
+// damaged, the index stays empty and Load returns an error.
 func (x *WriterIndex) Load(fsys files.System, path string) error {
 	f, err := files.ReadJSON[file](fsys, path)
 	if err == nil && !slices.IsSortedFunc(f.Spans, func(a, b span) int { return cmp.Compare(a.First, b.First) }) {

@@ -78,6 +78,8 @@ func TestOf(t *testing.T) {
 	by := func(user string) *pb.RequestHeader { return &pb.RequestHeader{Username: user} }
 	require.Equal(t, Writer{}, WriterOf(&pb.InternalRaftRequest{}))
 	require.Equal(t, Writer{User: "root"}, WriterOf(&pb.InternalRaftRequest{Header: by("root")}))
-	require.Equal(t, Writer{LeaseEnded: true}, WriterOf(&pb.InternalRaftRequest{Header: by("root"), LeaseRevoke: &pb.LeaseRevokeRequest{}}))
-	require.Equal(t, Writer{User: "alice", LeaseEnded: true}, WriterOf(&pb.InternalRaftRequest{Header: by("alice"), LeaseRevoke: &pb.LeaseRevokeRequest{}}))
+	require.Equal(t, Writer{LeaseEnded: true},
+		WriterOf(&pb.InternalRaftRequest{Header: by("root"), LeaseRevoke: &pb.LeaseRevokeRequest{}}))
+	require.Equal(t, Writer{User: "alice", LeaseEnded: true},
+		WriterOf(&pb.InternalRaftRequest{Header: by("alice"), LeaseRevoke: &pb.LeaseRevokeRequest{}}))
 }

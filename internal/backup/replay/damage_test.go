@@ -23,7 +23,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
-// sharedArchive is an archive of two clusters. Their raft logs have the same indexes, terms and times.
+// sharedArchive is an archive of two clusters. Their raft logs have the same indexes, terms and
+// times.
 type sharedArchive struct {
 	t                *testing.T
 	rng              *rand.Rand
@@ -34,7 +35,12 @@ type sharedArchive struct {
 }
 
 func recordSharedArchive(t *testing.T, seed uint64) *sharedArchive {
-	a := &sharedArchive{t: t, production: newRecorder(t, seed), test: newRecorder(t, seed+1000), rng: rand.New(rand.NewPCG(seed, 2))}
+	a := &sharedArchive{
+		t:          t,
+		production: newRecorder(t, seed),
+		test:       newRecorder(t, seed+1000),
+		rng:        rand.New(rand.NewPCG(seed, 2)),
+	}
 	a.test.Target, a.test.target, a.test.Line = a.production.target, a.production.target, "20240506t143010z-00000001"
 	for _, r := range []*recorder{a.production, a.test} {
 		r.Origin = archive.Origin{Line: r.Line, Cluster: r.Line, Raft: 7}
@@ -63,11 +69,14 @@ func (r *recorder) create(name string) {
 
 // pick returns the name of a random object whose name has a part.
 func (a *sharedArchive) pick(part string) string {
-	names := slices.DeleteFunc(slices.Sorted(maps.Keys(a.objects)), func(name string) bool { return !strings.Contains(name, part) })
+	names := slices.DeleteFunc(slices.Sorted(maps.Keys(a.objects)), func(name string) bool {
+		return !strings.Contains(name, part)
+	})
 	return names[a.rng.IntN(len(names))]
 }
 
-// findTwin returns the object of the other cluster that corresponds to one the best: its name has the longest beginning in common.
+// findTwin returns the object of the other cluster that corresponds to one the best: its name has
+// the longest beginning in common.
 func (a *sharedArchive) findTwin(name string) string {
 	line, other := a.production.Line, a.test.Line
 	if strings.Contains(name, other) {
@@ -83,7 +92,8 @@ func (a *sharedArchive) findTwin(name string) string {
 	}
 }
 
-// damages are what people and stores do to an archive. Each changes the objects to something that they may become.
+// damages are what people and stores do to an archive. Each changes the objects to something that
+// they may become.
 var damages = map[string]func(a *sharedArchive, left map[string][]byte){
 	"nothing": func(*sharedArchive, map[string][]byte) {},
 	"missing objects": func(a *sharedArchive, left map[string][]byte) {
@@ -100,7 +110,9 @@ var damages = map[string]func(a *sharedArchive, left map[string][]byte){
 	"a missing end": func(a *sharedArchive, left map[string][]byte) {
 		first := a.pick("/log/")
 		line, _, _ := strings.Cut(first, "/log/")
-		maps.DeleteFunc(left, func(name string, _ []byte) bool { return name >= first && strings.HasPrefix(name, line+"/log/") })
+		maps.DeleteFunc(left, func(name string, _ []byte) bool {
+			return name >= first && strings.HasPrefix(name, line+"/log/")
+		})
 	},
 	"a truncated object": func(a *sharedArchive, left map[string][]byte) {
 		name := a.pick(".zst")
@@ -156,7 +168,8 @@ func asEarly(name string, content []byte) []byte {
 	return content
 }
 
-// ask returns a state to restore: the latest, a revision or a time, and the last entry of production that it should have.
+// ask returns a state to restore: the latest, a revision or a time, and the last entry of
+// production that it should have.
 func (a *sharedArchive) ask() (w when.When, want uint64) {
 	truths := a.production.Truths
 	has := func(archive.Position) bool { return true }
@@ -165,7 +178,8 @@ func (a *sharedArchive) ask() (w when.When, want uint64) {
 		w.Revision = truths[a.production.Fulls[0].Index+uint64(a.rng.IntN(60))].Revision
 		has = func(p archive.Position) bool { return p.Revision <= w.Revision }
 	case 1, 2:
-		w.Time = truths[a.production.Fulls[0].Index].Time.Add(time.Duration(a.rng.Int64N(int64(a.quiet.Sub(truths[1].Time)))))
+		w.Time = truths[a.production.Fulls[0].Index].Time.Add(
+			time.Duration(a.rng.Int64N(int64(a.quiet.Sub(truths[1].Time)))))
 		has = func(p archive.Position) bool { return !p.Time.After(w.Time) }
 	}
 	for _, truth := range truths[1:] {
@@ -192,7 +206,8 @@ func (a *sharedArchive) lastKnown() (index uint64) {
 	return index
 }
 
-// restore restores a state and requires that it is right, or that there is an error or a note. It reports whether it was restored.
+// restore restores a state and requires that it is right, or that there is an error or a note. It
+// reports whether it was restored.
 func (a *sharedArchive) restore(w when.When, want uint64, choice archive.Choice) bool {
 	c, err := archive.ReadCatalog(a.t.Context(), a.production.target)
 	require.NoError(a.t, err)
@@ -215,11 +230,14 @@ func (a *sharedArchive) restore(w when.When, want uint64, choice archive.Choice)
 	known := a.lastKnown()
 	if p.Line != a.production.Line {
 		// A revision that production is not known to have had can only be of the other cluster.
-		require.True(a.t, known == 0 || a.production.Truths[known].Revision < w.Revision, "%v was restored from the wrong cluster", w)
+		require.True(a.t, known == 0 || a.production.Truths[known].Revision < w.Revision,
+			"%v was restored from the wrong cluster", w)
 		return true
 	}
-	require.Less(a.t, int(point.Index), len(a.production.Truths), "%v was restored from a snapshot of the other cluster", w)
-	require.Equal(a.t, a.production.Truths[point.Index].Hash, sum, "%v: the data is not that of entry %d", w, point.Index)
+	require.Less(a.t, int(point.Index), len(a.production.Truths),
+		"%v was restored from a snapshot of the other cluster", w)
+	require.Equal(a.t, a.production.Truths[point.Index].Hash, sum, "%v: the data is not that of entry %d",
+		w, point.Index)
 	if p.End.Index == 0 && point.Index < known {
 		require.Equal(a.t, want, point.Index, "%v", w)
 	}
@@ -227,8 +245,8 @@ func (a *sharedArchive) restore(w when.When, want uint64, choice archive.Choice)
 	return true
 }
 
-// TestDamagedArchive damages an archive of two clusters in every way that a person or a store can. A restore then gives the right data, says that
-// changes may be missing, or fails.
+// TestDamagedArchive damages an archive of two clusters in every way that a person or a store can.
+// A restore then gives the right data, says that changes may be missing, or fails.
 func TestDamagedArchive(t *testing.T) {
 	seeds := uint64(3)
 	if testing.Short() {
@@ -245,7 +263,11 @@ func TestDamagedArchive(t *testing.T) {
 					damages[name](a, left)
 					a.production.target.Objects = left
 					w, want := a.ask()
-					choices := []archive.Choice{{}, {Cluster: a.production.Line}, {Cluster: a.production.Line, AllowMissing: true}}
+					choices := []archive.Choice{
+						{},
+						{Cluster: a.production.Line},
+						{Cluster: a.production.Line, AllowMissing: true},
+					}
 					if a.restore(w, want, choices[a.rng.IntN(len(choices))]) {
 						restored++
 					}
@@ -271,12 +293,13 @@ func (w withoutLine) List(ctx context.Context, prefix, after string, fn func(arc
 	})
 }
 
-// TestEarlyArchive reads an archive that the first version with continuous backups has written: lines of production, of a test cluster, and of production
-// after a restore.
+// TestEarlyArchive reads an archive that the first version with continuous backups has written:
+// lines of production, of a test cluster, and of production after a restore.
 func TestEarlyArchive(t *testing.T) {
 	early, err := target.Open("testdata/early", target.Options{})
 	require.NoError(t, err)
-	const production, test, restored = "20261221t103844z-8530d6af", "20261221t103857z-f7cd9124", "20261221t103912z-38d28d1d"
+	const production, test, restored = "20261221t103844z-8530d6af", "20261221t103857z-f7cd9124",
+		"20261221t103912z-38d28d1d"
 	read := func(c *archive.Catalog, w when.When, cluster string) (found []string) {
 		p, err := c.Plan(w, archive.Choice{Cluster: cluster})
 		if err != nil {
@@ -301,7 +324,8 @@ func TestEarlyArchive(t *testing.T) {
 	shared, err := archive.ReadCatalog(t.Context(), withoutLine{Target: early})
 	require.NoError(t, err)
 	require.Len(t, shared.Clusters(), 3, "either of the others may have been restored")
-	require.Equal(t, []string{"a=2", "owner=production"}, read(shared, at("10:38:50"), ""), "there was no other cluster yet")
+	require.Equal(t, []string{"a=2", "owner=production"}, read(shared, at("10:38:50"), ""),
+		"there was no other cluster yet")
 	require.Equal(t, []string{"ambiguous"}, read(shared, at("10:39:03"), ""), "production had no changes")
 	require.Equal(t, []string{"a=2", "owner=production"}, read(shared, at("10:39:03"), production))
 	require.Equal(t, []string{"b=2", "owner=test"}, read(shared, at("10:39:03"), test))

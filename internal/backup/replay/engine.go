@@ -18,9 +18,11 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// scratchEngine is the storage engine of a replay. It appends the values of revisions to a log on disk, and keeps everything else in memory. This is faster
-// than an engine that sorts its data and survives a crash. A replay does not need that: revisions come in order and are never overwritten, and a replay that
-// crashes begins anew. Removed revisions keep their place in the log until reclaimSpace is called.
+// scratchEngine is the storage engine of a replay. It appends the values of revisions to a log on
+// disk, and keeps everything else in memory. This is faster than an engine that sorts its data and
+// survives a crash. A replay does not need that: revisions come in order and are never overwritten,
+// and a replay that crashes begins anew. Removed revisions keep their place in the log until
+// reclaimSpace is called.
 //
 // Only one goroutine may use the engine, and its snapshots must be closed before the next commit.
 type scratchEngine struct {
@@ -44,7 +46,8 @@ const (
 	removedBit
 
 	subShift = 2
-	// removedShare limits the values of removed revisions to a quarter of the log, before reclaimSpace copies the others.
+	// removedShare limits the values of removed revisions to a quarter of the log, before
+	// reclaimSpace copies the others.
 	removedShare = 4
 )
 
@@ -54,7 +57,8 @@ func (s storedRevision) revision() mvcc.Revision {
 
 func (s storedRevision) key() []byte { return s.revision().EngineKey(s.sub&tombstoneBit != 0) }
 
-// newScratchEngine returns an empty engine. It creates the directory dir for the files of the engine, of about fileBytes each.
+// newScratchEngine returns an empty engine. It creates the directory dir for the files of the
+// engine, of about fileBytes each.
 func newScratchEngine(fsys files.System, dir string, fileBytes int64) (*scratchEngine, error) {
 	values, err := newValueLog(fsys, dir, fileBytes)
 	if err != nil {
@@ -88,13 +92,15 @@ func (e *scratchEngine) Commit(b *engine.Batch) error {
 	return nil
 }
 
-// appendRevision adds a revision. key is the engine's key of the revision, which must be higher than all others.
+// appendRevision adds a revision. key is the engine's key of the revision, which must be higher
+// than all others.
 func (e *scratchEngine) appendRevision(key, value []byte) error {
 	rev, tombstone, err := mvcc.ParseEngineKey(key)
 	if err != nil {
 		return err
 	}
-	if n := len(e.revisions); n > 0 && compareRevisions(e.revisions[n-1].revision(), rev) >= 0 || rev.Sub >= 1<<(32-subShift) {
+	if n := len(e.revisions); n > 0 && compareRevisions(e.revisions[n-1].revision(), rev) >= 0 ||
+		rev.Sub >= 1<<(32-subShift) {
 		return fmt.Errorf("revision %d.%d is out of order", rev.Main, rev.Sub)
 	}
 	s := storedRevision{main: rev.Main, sub: uint32(rev.Sub) << subShift, size: uint32(len(value))}
@@ -102,7 +108,8 @@ func (e *scratchEngine) appendRevision(key, value []byte) error {
 		s.sub |= tombstoneBit
 	}
 	if len(e.revisions) == cap(e.revisions) {
-		e.revisions = slices.Grow(e.revisions, max(len(e.revisions), 4096)) // this doubles the slice, while append would grow it by a quarter and copy it more often
+		// this doubles the slice, while append would grow it by a quarter and copy it more often
+		e.revisions = slices.Grow(e.revisions, max(len(e.revisions), 4096))
 	}
 	s.offset, err = e.values.append(value)
 	e.revisions = append(e.revisions, s)
@@ -119,8 +126,9 @@ func (e *scratchEngine) removeRevision(key []byte) error {
 	return err
 }
 
-// reclaimSpace frees the memory of removed revisions. If their values take more than a quarter of the log, it also frees their disk space: it copies all
-// other values to new files, and removes each old file as soon as its values are copied.
+// reclaimSpace frees the memory of removed revisions. If their values take more than a quarter of
+// the log, it also frees their disk space: it copies all other values to new files, and removes
+// each old file as soon as its values are copied.
 func (e *scratchEngine) reclaimSpace(ctx context.Context) error {
 	e.revisions = slices.DeleteFunc(e.revisions, func(s storedRevision) bool { return s.sub&removedBit != 0 })
 	if removedShare*e.removedBytes <= e.values.size() {
@@ -161,7 +169,8 @@ func compareRevisions(a, b mvcc.Revision) int {
 	return cmp.Or(cmp.Compare(a.Main, b.Main), cmp.Compare(a.Sub, b.Sub))
 }
 
-// findRevision returns the position of a revision in e.revisions. found is false if there is none with this key, or if it was removed.
+// findRevision returns the position of a revision in e.revisions. found is false if there is none
+// with this key, or if it was removed.
 func (e *scratchEngine) findRevision(key []byte) (i int, found bool, err error) {
 	rev, tombstone, err := mvcc.ParseEngineKey(key)
 	if err != nil {
@@ -172,9 +181,10 @@ func (e *scratchEngine) findRevision(key []byte) (i int, found bool, err error) 
 	return i, found && e.revisions[i].sub&removedBit == 0 && (e.revisions[i].sub&tombstoneBit != 0) == tombstone, nil
 }
 
-// seekRevision returns the position of the first element of e.revisions that is not below rev. It is a binary search with a good first guess. Most transactions
-// change one key, so the difference to the last main revision is usually the distance in the slice. From the guess, the steps double until the position is
-// between from and to.
+// seekRevision returns the position of the first element of e.revisions that is not below rev. It
+// is a binary search with a good first guess. Most transactions change one key, so the difference
+// to the last main revision is usually the distance in the slice. From the guess, the steps double
+// until the position is between from and to.
 func (e *scratchEngine) seekRevision(rev mvcc.Revision) int {
 	n := len(e.revisions)
 	if n == 0 {
@@ -216,10 +226,12 @@ func (e *scratchEngine) Get(key []byte) ([]byte, error) {
 // GetDurable implements engine.Engine.
 func (e *scratchEngine) GetDurable(key []byte) ([]byte, error) { return e.Get(key) }
 
-// Flush implements engine.Engine. It writes all values to the files, but syncs no file: nothing of a replay needs to survive a crash.
+// Flush implements engine.Engine. It writes all values to the files, but syncs no file: nothing of
+// a replay needs to survive a crash.
 func (e *scratchEngine) Flush() error { return e.values.flush() }
 
-// size returns how much the engine has stored, including removed revisions whose space was not reclaimed yet.
+// size returns how much the engine has stored, including removed revisions whose space was not
+// reclaimed yet.
 func (e *scratchEngine) size() growth {
 	return growth{revisions: len(e.revisions), bytes: e.values.size()}
 }
@@ -241,7 +253,8 @@ func (e *scratchEngine) Snapshot() (engine.Snapshot, error) {
 	return &scratchSnapshot{scratchEngine: e, names: slices.Sorted(maps.Keys(e.tables))}, nil
 }
 
-// scratchSnapshot is a snapshot of a scratchEngine. It reads the engine itself, which refuses commits meanwhile.
+// scratchSnapshot is a snapshot of a scratchEngine. It reads the engine itself, which refuses
+// commits meanwhile.
 type scratchSnapshot struct {
 	*scratchEngine
 	names []string // the sorted keys of tables
@@ -256,10 +269,14 @@ func (s *scratchSnapshot) Close() error {
 // Scan implements engine.Snapshot. The keys of all revisions are below those of the other records.
 func (s *scratchSnapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) bool) error {
 	isBelow := func(key, limit []byte) bool { return bytes.Compare(key, limit) < 0 }
-	revisions := s.revisions[sort.Search(len(s.revisions), func(i int) bool { return !isBelow(s.revisions[i].key(), lo) }):]
+	revisions := s.revisions[sort.Search(len(s.revisions), func(i int) bool {
+		return !isBelow(s.revisions[i].key(), lo)
+	}):]
 	names := s.names[sort.Search(len(s.names), func(i int) bool { return s.names[i] >= string(lo) }):]
 	if hi != nil {
-		revisions = revisions[:sort.Search(len(revisions), func(i int) bool { return !isBelow(revisions[i].key(), hi) })]
+		revisions = revisions[:sort.Search(len(revisions), func(i int) bool {
+			return !isBelow(revisions[i].key(), hi)
+		})]
 		names = names[:sort.Search(len(names), func(i int) bool { return names[i] >= string(hi) })]
 	}
 	if !reverse {
@@ -282,8 +299,11 @@ func (s *scratchSnapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value [
 	return nil
 }
 
-// scanRevisions calls fn for each of the revisions that was not removed. It reads the log in pieces of ahead bytes. more is false if fn has ended the scan.
-func (s *scratchSnapshot) scanRevisions(revisions []storedRevision, ahead int64, fn func(key, value []byte) bool) (more bool, err error) {
+// scanRevisions calls fn for each of the revisions that was not removed. It reads the log in pieces
+// of ahead bytes. more is false if fn has ended the scan.
+func (s *scratchSnapshot) scanRevisions(
+	revisions []storedRevision, ahead int64, fn func(key, value []byte) bool,
+) (more bool, err error) {
 	values := valueReader{log: s.values, ahead: ahead}
 	for _, r := range revisions {
 		if r.sub&removedBit != 0 {
@@ -303,12 +323,14 @@ func (s *scratchSnapshot) scanRevisions(revisions []storedRevision, ahead int64,
 const (
 	// writeBytes is how much is written or read at a time.
 	writeBytes = 1 << 20
-	// logFileBytes is the size at which the next file of a log begins. It is also the disk space that reclaimSpace needs in addition.
+	// logFileBytes is the size at which the next file of a log begins. It is also the disk space
+	// that reclaimSpace needs in addition.
 	logFileBytes = 128 << 20
 )
 
-// valueLog is a log of values in several files. A value has an offset in the log, and is never split between two files. Values are written in the background,
-// one write at a time, while the caller appends further ones.
+// valueLog is a log of values in several files. A value has an offset in the log, and is never
+// split between two files. Values are written in the background, one write at a time, while the
+// caller appends further ones.
 //
 // Only one goroutine may use a valueLog. After an error it must not be used.
 type valueLog struct {
@@ -330,7 +352,8 @@ type logFile struct {
 	begin int64 // the offset in the log at which the file begins
 }
 
-// newValueLog returns an empty log. It creates the directory dir for the files of the log, of about fileBytes each.
+// newValueLog returns an empty log. It creates the directory dir for the files of the log, of about
+// fileBytes each.
 func newValueLog(fsys files.System, dir string, fileBytes int64) (*valueLog, error) {
 	if err := fsys.Mkdir(dir, files.DirMode); err != nil {
 		return nil, err
@@ -341,7 +364,8 @@ func newValueLog(fsys files.System, dir string, fileBytes int64) (*valueLog, err
 
 // addFile creates the next file, which begins at the offset written. All later writes go to it.
 func (l *valueLog) addFile() error {
-	f, err := l.fsys.OpenFile(filepath.Join(l.dir, strconv.Itoa(l.created)), os.O_RDWR|os.O_CREATE|os.O_EXCL, files.FileMode)
+	f, err := l.fsys.OpenFile(filepath.Join(l.dir, strconv.Itoa(l.created)), os.O_RDWR|os.O_CREATE|os.O_EXCL,
+		files.FileMode)
 	if err != nil {
 		return err
 	}
@@ -360,7 +384,8 @@ func (l *valueLog) append(value []byte) (offset int64, err error) {
 	return offset, err
 }
 
-// startWrite waits for the write in progress, and then begins to write the tail. If the last file is large enough, the tail goes to a new one.
+// startWrite waits for the write in progress, and then begins to write the tail. If the last file
+// is large enough, the tail goes to a new one.
 func (l *valueLog) startWrite() error {
 	if err := l.awaitWrite(); err != nil || len(l.tail) == 0 {
 		return err
@@ -392,7 +417,8 @@ func (l *valueLog) awaitWrite() (err error) {
 // flush returns when all values are in the files.
 func (l *valueLog) flush() error { return errors.Join(l.startWrite(), l.awaitWrite()) }
 
-// fileAt returns the file that contains an offset of the log, and the offset at which that file ends.
+// fileAt returns the file that contains an offset of the log, and the offset at which that file
+// ends.
 func (l *valueLog) fileAt(offset int64) (f logFile, end int64) {
 	next := sort.Search(len(l.files), func(i int) bool { return l.files[i].begin > offset })
 	if next == len(l.files) {
@@ -439,7 +465,8 @@ func (l *valueLog) close() error {
 	return err
 }
 
-// valueReader reads values of a log in ascending order of their offsets. The log must have been flushed after the last of them.
+// valueReader reads values of a log in ascending order of their offsets. The log must have been
+// flushed after the last of them.
 type valueReader struct {
 	log *valueLog
 	// ahead is how many bytes are read at a time. Larger values are read as a whole.

@@ -58,7 +58,9 @@ func TestScratchEngine(t *testing.T) {
 		if rng.IntN(4) == 0 {
 			require.NoError(t, scratch.reclaimSpace(t.Context()))
 			require.LessOrEqual(t, removedShare*scratch.removedBytes, scratch.values.size())
-			require.False(t, slices.ContainsFunc(scratch.revisions, func(s storedRevision) bool { return s.sub&removedBit != 0 }))
+			require.False(t, slices.ContainsFunc(scratch.revisions, func(s storedRevision) bool {
+				return s.sub&removedBit != 0
+			}))
 		}
 		for range 10 {
 			key := mvcc.Revision{Main: rng.Int64N(last.Main + 1)}.EngineKey(false)

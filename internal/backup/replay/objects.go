@@ -20,7 +20,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// checkFull returns an error if the full snapshot of the plan contains the name of another one. It reads only the beginning of the object.
+// checkFull returns an error if the full snapshot of the plan contains the name of another one. It
+// reads only the beginning of the object.
 func (o *Options) checkFull(ctx context.Context) error {
 	name := o.Plan.Full.Name()
 	return wrapObject(name, archive.Position{}, readObject(ctx, o.Target, name, func(object io.Reader) error {
@@ -29,8 +30,9 @@ func (o *Options) checkFull(ctx context.Context) error {
 	}))
 }
 
-// openFull downloads a full snapshot to a file in Dir, verifies its checksum and opens it. The caller must call closeFull. isNamed is false if the object does
-// not contain its own name, because an early version wrote it: then it may belong to another timeline.
+// openFull downloads a full snapshot to a file in Dir, verifies its checksum and opens it. The
+// caller must call closeFull. isNamed is false if the object does not contain its own name, because
+// an early version wrote it: then it may belong to another timeline.
 func (o *Options) openFull(ctx context.Context, full *archive.Full) (file *etcdfile.File, isNamed bool, err error) {
 	path := filepath.Join(o.Dir, fullFile)
 	err = readObject(ctx, o.Target, full.Name(), func(object io.Reader) (err error) {
@@ -59,8 +61,8 @@ func (o *Options) closeFull(file *etcdfile.File) error {
 	return errors.Join(file.Close(), o.Files.Remove(file.Path()))
 }
 
-// importFull copies the full snapshot of the plan into an empty engine. isNamed is false if the snapshot does not contain its own name, because an early
-// version wrote it.
+// importFull copies the full snapshot of the plan into an empty engine. isNamed is false if the
+// snapshot does not contain its own name, because an early version wrote it.
 func (o *Options) importFull(ctx context.Context, eng engine.Engine) (isNamed bool, err error) {
 	full := &o.Plan.Full
 	file, isNamed, err := o.openFull(ctx, full)
@@ -71,18 +73,21 @@ func (o *Options) importFull(ctx context.Context, eng engine.Engine) (isNamed bo
 	if err := checkRoom(o.Files, o.Dir, file.Size()); err != nil {
 		return false, err
 	}
-	contents, err := file.Import(ctx, eng, etcdfile.ImportOptions{Progress: func(done int64) { o.reportProgress("restoring", done, file.Size()) }})
+	contents, err := file.Import(ctx, eng,
+		etcdfile.ImportOptions{Progress: func(done int64) { o.reportProgress("restoring", done, file.Size()) }})
 	if err != nil {
 		return false, wrapObject(full.Name(), archive.Position{}, err)
 	}
 	if contents.Index != full.Index || contents.Term != full.Term {
-		return false, wrapObject(full.Name(), archive.Position{}, fmt.Errorf("%w: it holds entry %d of term %d, its name says %d of term %d",
-			archive.ErrDamaged, contents.Index, contents.Term, full.Index, full.Term))
+		return false, wrapObject(full.Name(), archive.Position{},
+			fmt.Errorf("%w: it holds entry %d of term %d, its name says %d of term %d",
+				archive.ErrDamaged, contents.Index, contents.Term, full.Index, full.Term))
 	}
 	return isNamed, nil
 }
 
-// writeSnapshot writes the content of an engine to a new snapshot file, and the SHA-256 checksum behind it. If the file exists, the error is fs.ErrExist.
+// writeSnapshot writes the content of an engine to a new snapshot file, and the SHA-256 checksum
+// behind it. If the file exists, the error is fs.ErrExist.
 func (o *Options) writeSnapshot(ctx context.Context, eng engine.Engine, path string) (err error) {
 	sn, err := eng.Snapshot()
 	if err != nil {
@@ -128,7 +133,8 @@ type progress struct {
 	report func(done int64)
 }
 
-// newProgress returns a writer that reports to Progress how much of a step is done. total is the number of bytes of the whole step.
+// newProgress returns a writer that reports to Progress how much of a step is done. total is the
+// number of bytes of the whole step.
 func (o *Options) newProgress(step string, total int64) *progress {
 	return &progress{report: func(done int64) { o.reportProgress(step, done, total) }}
 }
@@ -143,8 +149,9 @@ func (p *progress) Write(b []byte) (int, error) {
 // readAttempts is how often readObject tries to read an object.
 const readAttempts = 3
 
-// readObject calls read with the content of an object. If the download breaks off, it calls read again with the content from the beginning. The target itself
-// repeats only requests that got no answer.
+// readObject calls read with the content of an object. If the download breaks off, it calls read
+// again with the content from the beginning. The target itself repeats only requests that got no
+// answer.
 func readObject(ctx context.Context, target archive.Target, name string, read func(io.Reader) error) error {
 	for attempt := 1; ; attempt++ {
 		object, err := target.Open(ctx, name)
@@ -158,11 +165,12 @@ func readObject(ctx context.Context, target archive.Target, name string, read fu
 	}
 }
 
-// segmentsAhead is the number of segments that are read at a time. A segment has some MiB, and a request to a distant target takes as long as
-// the replay of a segment.
+// segmentsAhead is the number of segments that are read at a time. A segment has some MiB, and a
+// request to a distant target takes as long as the replay of a segment.
 const segmentsAhead = 6
 
-// maxExpectedEntries limits the memory that is allocated before a segment is read. A segment of small entries has about so many.
+// maxExpectedEntries limits the memory that is allocated before a segment is read. A segment of
+// small entries has about so many.
 const maxExpectedEntries = 1 << 16
 
 // segment is the content of a segment, or the error with which reading it has failed.
@@ -170,12 +178,14 @@ type segment struct {
 	archive.Segment
 	header  archive.SegmentHeader
 	entries []archive.Entry
-	// requests has the decoded request of each entry. It is nil for rare kinds of requests, which the replay decodes itself.
+	// requests has the decoded request of each entry. It is nil for rare kinds of requests, which
+	// the replay decodes itself.
 	requests []*pb.InternalRaftRequest
 	err      error
 }
 
-// decodeRequests decodes the frequent kinds of requests in the goroutine that reads the segment, so that the replay is faster.
+// decodeRequests decodes the frequent kinds of requests in the goroutine that reads the segment, so
+// that the replay is faster.
 func (s *segment) decodeRequests() {
 	s.requests = make([]*pb.InternalRaftRequest, len(s.entries))
 	for i := range s.entries {
@@ -186,11 +196,13 @@ func (s *segment) decodeRequests() {
 // pendingSegment is a segment that a goroutine reads.
 type pendingSegment struct {
 	result chan *segment
-	// isNext is closed when the segment is the next one to replay. Only then its requests are decoded, because they take much memory.
+	// isNext is closed when the segment is the next one to replay. Only then its requests are
+	// decoded, because they take much memory.
 	isNext chan struct{}
 }
 
-// segmentReader reads several segments ahead, and returns them in order. While the caller replays a segment, the requests of the next one are decoded.
+// segmentReader reads several segments ahead, and returns them in order. While the caller replays a
+// segment, the requests of the next one are decoded.
 type segmentReader struct {
 	ctx       context.Context
 	cancel    context.CancelFunc
@@ -207,7 +219,8 @@ func newSegmentReader(ctx context.Context, target archive.Target, segments []arc
 	return r
 }
 
-// readAhead starts a goroutine for each further segment, until segmentsAhead are being read or wait for next.
+// readAhead starts a goroutine for each further segment, until segmentsAhead are being read or wait
+// for next.
 func (r *segmentReader) readAhead() {
 	for len(r.remaining) > 0 && len(r.pending) < segmentsAhead {
 		p, s := pendingSegment{make(chan *segment, 1), make(chan struct{})}, r.remaining[0]
@@ -260,14 +273,18 @@ func readSegment(ctx context.Context, target archive.Target, at archive.Segment)
 	return s
 }
 
-// eachEntry calls fn for each entry of a segment, once even if the download has to be repeated. The error is archive.ErrDamaged if the content does not match
-// the object's name.
-func eachEntry(ctx context.Context, target archive.Target, s archive.Segment, fn func(*archive.SegmentHeader, *archive.Entry) error) error {
+// eachEntry calls fn for each entry of a segment, once even if the download has to be repeated. The
+// error is archive.ErrDamaged if the content does not match the object's name.
+func eachEntry(
+	ctx context.Context, target archive.Target, s archive.Segment,
+	fn func(*archive.SegmentHeader, *archive.Entry) error,
+) error {
 	next := s.First // the first entry that fn did not get yet
 	return readObject(ctx, target, s.Name(), func(object io.Reader) error {
 		return archive.ReadSegment(object, func(h *archive.SegmentHeader, e *archive.Entry) error {
 			isLast := e.Index == s.Index
-			if h.Line != s.Line || h.First != s.First || h.Last != s.Index || isLast && archive.EntryChecksum(e) != s.Checksum {
+			if h.Line != s.Line || h.First != s.First || h.Last != s.Index ||
+				isLast && archive.EntryChecksum(e) != s.Checksum {
 				return fmt.Errorf("%w: it has the content of another object", archive.ErrDamaged)
 			}
 			if e.Index < next {
@@ -279,8 +296,9 @@ func eachEntry(ctx context.Context, target archive.Target, s archive.Segment, fn
 	})
 }
 
-// wrapObject returns an ObjectError if err says that an object is missing or damaged. Other errors stay unchanged. before is the last position that can be
-// restored without the object, or zero for a full snapshot.
+// wrapObject returns an ObjectError if err says that an object is missing or damaged. Other errors
+// stay unchanged. before is the last position that can be restored without the object, or zero for
+// a full snapshot.
 func wrapObject(name string, before archive.Position, err error) error {
 	if errors.Is(err, context.Canceled) || errors.Is(err, archive.ErrUnavailable) || errors.As(err, new(*ObjectError)) {
 		return err

@@ -45,7 +45,8 @@ type readerFunc func([]byte) (int, error)
 
 func (f readerFunc) Read(b []byte) (int, error) { return f(b) }
 
-// TestBrokenConnections: a restore reads an object again if the target fails in the middle of it, but not for ever.
+// TestBrokenConnections: a restore reads an object again if the target fails in the middle of it,
+// but not for ever.
 func TestBrokenConnections(t *testing.T) {
 	r := newRecorder(t, 9)
 	r.Record(100)
@@ -64,7 +65,8 @@ func TestBrokenConnections(t *testing.T) {
 	}
 }
 
-// TestStalledConnection: a target that sends nothing for a while and keeps the connection is asked again.
+// TestStalledConnection: a target that sends nothing for a while and keeps the connection is asked
+// again.
 func TestStalledConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		memory := commandtest.NewMemory()

@@ -21,7 +21,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// Range is a range of keys as in etcd's API: a single key if End is empty, and all keys from Key on if End is one zero byte.
+// Range is a range of keys as in etcd's API: a single key if End is empty, and all keys from Key on
+// if End is one zero byte.
 type Range struct{ Key, End []byte }
 
 // contains reports whether a key is in the range.
@@ -33,12 +34,14 @@ func (r Range) contains(key []byte) bool {
 }
 
 const (
-	// readKeys and readBytes limit the number and the size of the keys that ReadKeys reads at a time.
+	// readKeys and readBytes limit the number and the size of the keys that ReadKeys reads at a
+	// time.
 	readKeys  = 1000
 	readBytes = 8 << 20
 )
 
-// ReadKeys restores the data of a plan, calls fn for the keys of a range in ascending order, and discards the data.
+// ReadKeys restores the data of a plan, calls fn for the keys of a range in ascending order, and
+// discards the data.
 func ReadKeys(ctx context.Context, o Options, r Range, fn func(*mvccpb.KeyValue) error) (*Point, error) {
 	return o.run(ctx, func(ctx context.Context, eng engine.Engine) error {
 		s, err := state.Open(eng, state.Config{LoadOptions: mvcc.LoadOptions{MaxValueBytes: residentBytes}})
@@ -79,9 +82,11 @@ type Version struct {
 	Writer  *history.Writer // nil if it is unknown
 }
 
-// ReadVersions replays a plan and calls fn for each version and each deletion of the keys of a range, in the order of revisions. These are the versions that
-// the full snapshot has, and all later ones, even if they were compacted. With previous, events have the version before. Time and writer are unknown for the
-// versions of the full snapshot. fn is called during the replay, so ReadVersions may return an error after some calls.
+// ReadVersions replays a plan and calls fn for each version and each deletion of the keys of a
+// range, in the order of revisions. These are the versions that the full snapshot has, and all
+// later ones, even if they were compacted. With previous, events have the version before. Time and
+// writer are unknown for the versions of the full snapshot. fn is called during the replay, so
+// ReadVersions may return an error after some calls.
 func ReadVersions(ctx context.Context, o Options, r Range, previous bool, fn func(Version) error) (*Point, error) {
 	plan := *o.Plan
 	plan.Checks = nil // if the data differs from that of a member, its versions are still wanted
@@ -93,19 +98,23 @@ func ReadVersions(ctx context.Context, o Options, r Range, previous bool, fn fun
 	return o.run(ctx, func(context.Context, engine.Engine) error { return nil })
 }
 
-// replayedHistory calls a function for each version of the wanted keys. It does so during the replay, before compacted versions are removed.
+// replayedHistory calls a function for each version of the wanted keys. It does so during the
+// replay, before compacted versions are removed.
 type replayedHistory struct {
-	keys   Range
-	fn     func(Version) error
-	latest map[string][]byte // for each key, the engine's key of its last version; nil if events need no previous version
-	next   int64             // the first revision for which fn was not called yet
+	keys Range
+	fn   func(Version) error
+	// for each key, the engine's key of its last version; nil if events need no previous version
+	latest map[string][]byte
+	next   int64 // the first revision for which fn was not called yet
 	revisionTimes
 	writers history.WriterIndex // the writers of the revisions since the last call of passVersions
 }
 
-// addEntry records which revision an entry has written, when, and by which user. request is the decoded request of the entry, or nil if it was not decoded.
+// addEntry records which revision an entry has written, when, and by which user. request is the
+// decoded request of the entry, or nil if it was not decoded.
 func (h *replayedHistory) addEntry(e *archive.Entry, request *pb.InternalRaftRequest) {
-	isUncertain := h.isUnknown // without the revisions of the entries before, one of these may have written the revision
+	// without the revisions of the entries before, one of these may have written the revision
+	isUncertain := h.isUnknown
 	h.revisionTimes.addEntry(e)
 	if e.Revision <= h.writers.Last() {
 		return // the entry has written nothing, or its revision is unknown
@@ -132,25 +141,30 @@ func (h *replayedHistory) passVersions(ctx context.Context, eng engine.Engine) (
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
 	var failed error
-	err = sn.Scan(mvcc.Revision{Main: h.next}.EngineKey(false), engine.RevisionsEnd, false, func(key, value []byte) bool {
-		revision, tombstone, err := mvcc.ParseEngineKey(key)
-		if err == nil {
-			h.next = revision.Main + 1
-			err = h.passVersion(eng, key, value, revision.Main, tombstone)
-		}
-		failed = errors.Join(err, ctx.Err())
-		return failed == nil
-	})
+	err = sn.Scan(mvcc.Revision{Main: h.next}.EngineKey(false), engine.RevisionsEnd, false,
+		func(key, value []byte) bool {
+			revision, tombstone, err := mvcc.ParseEngineKey(key)
+			if err == nil {
+				h.next = revision.Main + 1
+				err = h.passVersion(eng, key, value, revision.Main, tombstone)
+			}
+			failed = errors.Join(err, ctx.Err())
+			return failed == nil
+		})
 	return errors.Join(failed, err)
 }
 
-// passVersion calls fn for a revision in the engine, if its key is in the range. key and value are those of the engine.
+// passVersion calls fn for a revision in the engine, if its key is in the range. key and value are
+// those of the engine.
 func (h *replayedHistory) passVersion(eng engine.Engine, key, value []byte, revision int64, tombstone bool) error {
 	stored, err := mvcc.DecodeKeyValue(value)
 	if err != nil || !h.keys.contains(stored.Key) {
 		return err
 	}
-	e := &mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: &mvccpb.KeyValue{Key: bytes.Clone(stored.Key), ModRevision: revision}}
+	e := &mvccpb.Event{
+		Type: mvccpb.Event_DELETE,
+		Kv:   &mvccpb.KeyValue{Key: bytes.Clone(stored.Key), ModRevision: revision},
+	}
 	if !tombstone {
 		e.Type = mvccpb.Event_PUT
 		if err := proto.Unmarshal(value, e.Kv); err != nil {
@@ -165,9 +179,11 @@ func (h *replayedHistory) passVersion(eng engine.Engine, key, value []byte, revi
 	return h.fn(Version{e, h.timeOf(revision), h.writers.Find(revision)})
 }
 
-// replaceLatest records a new version of the key name, and returns the version before, nil if there is none. key is the engine's key of the new version.
+// replaceLatest records a new version of the key name, and returns the version before, nil if there
+// is none. key is the engine's key of the new version.
 //
-// The version before is still in the engine: a compaction keeps the last version of each key, and compacted versions are removed only after passVersions.
+// The version before is still in the engine: a compaction keeps the last version of each key, and
+// compacted versions are removed only after passVersions.
 func (h *replayedHistory) replaceLatest(eng engine.Engine, key, name []byte, tombstone bool) (*mvccpb.KeyValue, error) {
 	before := h.latest[string(name)]
 	if tombstone {

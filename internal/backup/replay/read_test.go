@@ -12,14 +12,16 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 )
 
-// TestReadVersions: what was compacted since the full snapshot is still there, with the times of the entries.
+// TestReadVersions: what was compacted since the full snapshot is still there, with the times of
+// the entries.
 func TestReadVersions(t *testing.T) {
 	r := newRecorder(t, 1)
 	r.Apply("member add 1")
 	r.Apply(`put:{key:"a" value:"0"}`) // revision 2
 	r.ArchiveFull()
 	for _, request := range []string{
-		`put:{key:"a" value:"1"}`, `put:{key:"ab" value:"2"}`, `delete_range:{key:"a"}`, `put:{key:"b" value:"3"}`, `put:{key:"a" value:"4"}`,
+		`put:{key:"a" value:"1"}`, `put:{key:"ab" value:"2"}`, `delete_range:{key:"a"}`, `put:{key:"b" value:"3"}`,
+		`put:{key:"a" value:"4"}`,
 		`compaction:{revision:7}`,
 	} {
 		r.Apply(request)
@@ -55,10 +57,13 @@ func TestReadVersions(t *testing.T) {
 	a := Range{Key: []byte("a")}
 	for _, removeEvery = range []growth{{}, {revisions: 1, bytes: 1}} { // at the end, and in between
 		require.Equal(t, []string{"2 a=0", "3 a=1", "5 a= deleted", "7 a=4", "8 a=5"}, read(a, false, archive.Until{}))
-		require.Equal(t, []string{"2 a=0", "3 a=1 after 0", "5 a= deleted after 1", "7 a=4"}, read(a, true, archive.Until{Revision: 7}))
-		require.Equal(t, []string{"2 a=0", "3 a=1 after 0", "5 a= deleted after 1", "7 a=4", "8 a=5 after 4"}, read(a, true, archive.Until{}))
+		require.Equal(t, []string{"2 a=0", "3 a=1 after 0", "5 a= deleted after 1", "7 a=4"},
+			read(a, true, archive.Until{Revision: 7}))
+		require.Equal(t, []string{"2 a=0", "3 a=1 after 0", "5 a= deleted after 1", "7 a=4", "8 a=5 after 4"},
+			read(a, true, archive.Until{}))
 	}
-	require.Equal(t, []string{"4 ab=2", "6 b=3"}, read(Range{Key: []byte("ab"), End: []byte{0}}, false, archive.Until{}))
+	require.Equal(t, []string{"4 ab=2", "6 b=3"},
+		read(Range{Key: []byte("ab"), End: []byte{0}}, false, archive.Until{}))
 	require.Equal(t, []string{"4 ab=2"}, read(Range{Key: []byte("ab"), End: []byte("b")}, false, archive.Until{}))
 }
 
@@ -76,14 +81,15 @@ func TestReadWriters(t *testing.T) {
 	r.Apply(`put:{key:"a" value:"3"} header:{ID:7}`)
 	r.ArchiveSegment()
 	var found []string
-	_, err := ReadVersions(t.Context(), r.options(r.plan(0, archive.Until{})), Range{Key: []byte("a")}, false, func(e Version) error {
-		text := fmt.Sprint(e.Kv.ModRevision)
-		if e.Writer != nil {
-			text += fmt.Sprintf(" %q %v", e.Writer.User, e.Writer.LeaseEnded)
-		}
-		found = append(found, text)
-		return nil
-	})
+	_, err := ReadVersions(t.Context(), r.options(r.plan(0, archive.Until{})), Range{Key: []byte("a")}, false,
+		func(e Version) error {
+			text := fmt.Sprint(e.Kv.ModRevision)
+			if e.Writer != nil {
+				text += fmt.Sprintf(" %q %v", e.Writer.User, e.Writer.LeaseEnded)
+			}
+			found = append(found, text)
+			return nil
+		})
 	require.NoError(t, err)
 	require.Equal(t, []string{"2", `3 "alice" false`, `4 "bob" false`, `5 "" true`, `6 "" false`}, found)
 }
@@ -102,10 +108,11 @@ func TestReadKeys(t *testing.T) {
 	r.Apply(`delete_range:{key:"a/" range_end:"a0"}`)
 	r.ArchiveSegment()
 	read := func(keys Range, revision int64) (found []string) {
-		point, err := ReadKeys(t.Context(), r.options(r.plan(0, archive.Until{Revision: revision})), keys, func(kv *mvccpb.KeyValue) error {
-			found = append(found, string(kv.Key)+"="+string(kv.Value))
-			return nil
-		})
+		point, err := ReadKeys(t.Context(), r.options(r.plan(0, archive.Until{Revision: revision})), keys,
+			func(kv *mvccpb.KeyValue) error {
+				found = append(found, string(kv.Key)+"="+string(kv.Value))
+				return nil
+			})
 		require.NoError(t, err)
 		require.Equal(t, revision, point.Revision)
 		return found
@@ -117,17 +124,33 @@ func TestReadKeys(t *testing.T) {
 	require.Equal(t, []string{"b="}, read(Range{Key: []byte{0}, End: []byte{0}}, 4))
 }
 
-// TestRevisionTimes: an entry whose revision the archive does not know leaves the times around it unknown.
+// TestRevisionTimes: an entry whose revision the archive does not know leaves the times around it
+// unknown.
 func TestRevisionTimes(t *testing.T) {
 	at := func(seconds float64) time.Time {
 		return time.Unix(1_000_000, 0).Add(time.Duration(seconds * float64(time.Second)))
 	}
 	var h revisionTimes
-	for _, e := range []archive.Entry{{Revision: 5, Time: at(0)}, {Revision: 6, Time: at(0.5)}, {Revision: 7, Time: at(60)}, {Time: at(70)},
-		{Revision: 9, Time: at(80)}, {Revision: 9, Time: at(90)}, {Revision: 10, Time: at(100)}} {
+	for _, e := range []archive.Entry{
+		{Revision: 5, Time: at(0)},
+		{Revision: 6, Time: at(0.5)},
+		{Revision: 7, Time: at(60)},
+		{Time: at(70)},
+		{Revision: 9, Time: at(80)},
+		{Revision: 9, Time: at(90)},
+		{Revision: 10, Time: at(100)},
+	} {
 		h.addEntry(&e)
 	}
-	for revision, want := range map[int64]time.Time{4: {}, 5: at(0), 6: at(0), 7: at(60), 8: {}, 9: at(80), 10: at(100)} {
+	for revision, want := range map[int64]time.Time{
+		4:  {},
+		5:  at(0),
+		6:  at(0),
+		7:  at(60),
+		8:  {},
+		9:  at(80),
+		10: at(100),
+	} {
 		require.True(t, want.Equal(h.timeOf(revision)), "revision %d: %s", revision, h.timeOf(revision))
 	}
 }

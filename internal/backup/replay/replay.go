@@ -1,6 +1,7 @@
-// Package replay restores the data of a cluster at an archived point. It imports a full snapshot into a storage engine, applies the
-// archived entries that follow to the replicated state machine, compares the result with checksums that members computed while they
-// ran, and writes a snapshot file.
+// Package replay restores the data of a cluster at an archived point. It imports a full snapshot
+// into a storage engine, applies the archived entries that follow to the replicated state machine,
+// compares the result with checksums that members computed while they ran, and writes a snapshot
+// file.
 package replay
 
 import (
@@ -20,17 +21,18 @@ import (
 
 // Options say what to restore, and where.
 type Options struct {
-	// Target has the archive. Its calls must end when their context ends, even if the target no longer answers, as those of a target.BoundedTarget do.
+	// Target has the archive. Its calls must end when their context ends, even if the target no
+	// longer answers, as those of a target.BoundedTarget do.
 	Target archive.Target
 	Plan   *archive.Plan
 	Files  files.System
 	// Dir is a directory for temporary files. It may be missing, and is removed at the end.
 	Dir string
-	// Compare is a full snapshot between the one with which the replay begins and its end, or nil. When the replay has reached its entry, the replayed data
-	// must be equal to it.
+	// Compare is a full snapshot between the one with which the replay begins and its end, or nil.
+	// When the replay has reached its entry, the replayed data must be equal to it.
 	Compare *archive.Full
-	// AcceptDifference is called for each archived checksum that the replayed data does not match, and the replay continues. If it is nil, the first
-	// difference ends the replay.
+	// AcceptDifference is called for each archived checksum that the replayed data does not match,
+	// and the replay continues. If it is nil, the first difference ends the replay.
 	AcceptDifference func(*DifferenceError)
 	// Progress is called from time to time, and may be nil. done and total are in bytes.
 	Progress func(step string, done, total int64)
@@ -60,8 +62,8 @@ var ErrDiffers = errors.New("the restored data differs from what a member had")
 
 // DifferenceError is an ErrDiffers that says where the data differs.
 type DifferenceError struct {
-	// Equal is the position of the last comparison that found no difference. It is zero if there was none. Then the full snapshot with which the replay began
-	// may be wrong.
+	// Equal is the position of the last comparison that found no difference. It is zero if there
+	// was none. Then the full snapshot with which the replay began may be wrong.
 	Equal archive.Position
 	// Revision is the revision at which the data was compared.
 	Revision int64
@@ -83,9 +85,11 @@ func (e *DifferenceError) Unwrap() error { return ErrDiffers }
 // ObjectError is the error for an object of the archive that is missing or damaged.
 type ObjectError struct {
 	Name string
-	// Full reports whether the object is a full snapshot. The caller can then try again with a plan that begins with an older one.
+	// Full reports whether the object is a full snapshot. The caller can then try again with a plan
+	// that begins with an older one.
 	Full bool
-	// Before is the last position that can be restored without the object. It is zero for a full snapshot.
+	// Before is the last position that can be restored without the object. It is zero for a full
+	// snapshot.
 	Before archive.Position
 	Err    error
 }
@@ -94,8 +98,8 @@ func (e *ObjectError) Error() string { return fmt.Sprintf("%s: %v", e.Name, e.Er
 
 func (e *ObjectError) Unwrap() error { return e.Err }
 
-// Restore restores the data of a plan and writes it to a new snapshot file at path, with a checksum at its end. After an error there is no
-// such file.
+// Restore restores the data of a plan and writes it to a new snapshot file at path, with a checksum
+// at its end. After an error there is no such file.
 func Restore(ctx context.Context, o Options, path string) (*Point, error) {
 	isWritten := false
 	point, err := o.run(ctx, func(ctx context.Context, eng engine.Engine) error {
@@ -114,7 +118,8 @@ func Verify(ctx context.Context, o Options) (*Point, error) {
 	return o.run(ctx, func(context.Context, engine.Engine) error { return nil })
 }
 
-// run restores the data of the plan into a temporary engine, and calls use with it. Then it removes the engine and Dir.
+// run restores the data of the plan into a temporary engine, and calls use with it. Then it removes
+// the engine and Dir.
 func (o *Options) run(ctx context.Context, use func(context.Context, engine.Engine) error) (point *Point, err error) {
 	release, err := lockScratch(o.Files, o.Dir)
 	if err != nil {
@@ -130,7 +135,8 @@ func (o *Options) run(ctx context.Context, use func(context.Context, engine.Engi
 		return nil, err
 	}
 	if !exact {
-		// Only a replay shows which entry exceeds the wanted revision, and it cannot undo this entry. So a second replay ends before it.
+		// Only a replay shows which entry exceeds the wanted revision, and it cannot undo this
+		// entry. So a second replay ends before it.
 		if end, err = o.findEnd(ctx); err != nil {
 			return nil, err
 		}
@@ -138,7 +144,8 @@ func (o *Options) run(ctx context.Context, use func(context.Context, engine.Engi
 	return o.runOnce(ctx, end, use)
 }
 
-// findEnd returns the position of the last entry up to the revision of the plan. It replays until an entry exceeds this revision.
+// findEnd returns the position of the last entry up to the revision of the plan. It replays until
+// an entry exceeds this revision.
 func (o *Options) findEnd(ctx context.Context) (archive.Position, error) {
 	var passed *passedError
 	search := *o
@@ -153,12 +160,17 @@ func (o *Options) findEnd(ctx context.Context) (archive.Position, error) {
 	return point.Position, nil // no entry exceeds the revision
 }
 
-// runOnce replays the plan into a temporary engine, and calls use with this engine. The replay ends with the entry at end.
+// runOnce replays the plan into a temporary engine, and calls use with this engine. The replay ends
+// with the entry at end.
 //
-// If end is zero, the last entry is not known yet. The replay then ends before the first entry with a higher revision than the plan's. If the archive does not
-// have the revision of this entry, the replay finds it only by applying the entry, and the error is a passedError.
-func (o *Options) runOnce(ctx context.Context, end archive.Position, use func(context.Context, engine.Engine) error) (point *Point, err error) {
-	// The downloaded snapshot and its copy in the engine are each at least as large as the compressed object.
+// If end is zero, the last entry is not known yet. The replay then ends before the first entry with
+// a higher revision than the plan's. If the archive does not have the revision of this entry, the
+// replay finds it only by applying the entry, and the error is a passedError.
+func (o *Options) runOnce(
+	ctx context.Context, end archive.Position, use func(context.Context, engine.Engine) error,
+) (point *Point, err error) {
+	// The downloaded snapshot and its copy in the engine are each at least as large as the
+	// compressed object.
 	if err := checkRoom(o.Files, o.Dir, 2*o.Plan.Full.Size); err != nil {
 		return nil, err
 	}
@@ -173,7 +185,16 @@ func (o *Options) runOnce(ctx context.Context, end archive.Position, use func(co
 		return nil, err
 	}
 	full := &o.Plan.Full
-	r := &replayer{Options: o, eng: eng, end: end, last: full.Position, sum: full.Checksum, checks: o.Plan.Checks, size: eng.size(), isOwn: isNamed || o.Plan.IsOwn}
+	r := &replayer{
+		Options: o,
+		eng:     eng,
+		end:     end,
+		last:    full.Position,
+		sum:     full.Checksum,
+		checks:  o.Plan.Checks,
+		size:    eng.size(),
+		isOwn:   isNamed || o.Plan.IsOwn,
+	}
 	if err := r.replayAll(ctx); err != nil {
 		return nil, err
 	}
@@ -190,7 +211,8 @@ func (o *Options) reportProgress(step string, done, total int64) {
 // errFound is returned by a callback to end the reading of a segment early.
 var errFound = errors.New("the end was found")
 
-// Locate returns the position of the last entry of a plan. If the archive does not tell which entry this is, Locate replays the plan.
+// Locate returns the position of the last entry of a plan. If the archive does not tell which entry
+// this is, Locate replays the plan.
 func Locate(ctx context.Context, o Options) (end archive.Position, err error) {
 	if err := o.checkFull(ctx); err != nil {
 		return end, err
@@ -207,8 +229,9 @@ func Locate(ctx context.Context, o Options) (end archive.Position, err error) {
 	return end, errors.Join(err, release())
 }
 
-// LocateCandidates reads the archive to find the exact position of each candidate that a time may mean, because clocks contradicted each other. It sets
-// Candidate.Last. If all candidates are the same state, it returns a plan for it, otherwise nil. Of the options it uses Target and Files.
+// LocateCandidates reads the archive to find the exact position of each candidate that a time may
+// mean, because clocks contradicted each other. It sets Candidate.Last. If all candidates are the
+// same state, it returns a plan for it, otherwise nil. Of the options it uses Target and Files.
 func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError) (same *archive.Plan, err error) {
 	for i := range e.Candidates {
 		c := &e.Candidates[i]
@@ -216,7 +239,8 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 			return nil, nil // the error is not about clocks: several histories have the state
 		}
 		o.Plan = c.Plan
-		if c.Last, _, err = o.locateEnd(ctx); err != nil { // the position is always exact if the state is given by a time
+		// the position is always exact if the state is given by a time
+		if c.Last, _, err = o.locateEnd(ctx); err != nil {
 			return nil, err
 		}
 	}
@@ -227,8 +251,10 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 	return nil, nil
 }
 
-// locateEnd returns the position of the last entry of the plan. The names of segments tell in which segment this entry is, and locateEnd reads that segment.
-// exact is false if the plan ends at a revision, and the revisions of the entries there are unknown, because they were recovered from a raft log.
+// locateEnd returns the position of the last entry of the plan. The names of segments tell in which
+// segment this entry is, and locateEnd reads that segment. exact is false if the plan ends at a
+// revision, and the revisions of the entries there are unknown, because they were recovered from a
+// raft log.
 func (o *Options) locateEnd(ctx context.Context) (end archive.Position, exact bool, err error) {
 	end, exact = o.Plan.Full.Position, true
 	until := o.Plan.Until
@@ -262,14 +288,16 @@ func (o *Options) locateEnd(ctx context.Context) (end archive.Position, exact bo
 	return end, exact, nil
 }
 
-// These files can be in the directory for temporary files. An interrupted restore leaves them there, and the next one removes them.
+// These files can be in the directory for temporary files. An interrupted restore leaves them
+// there, and the next one removes them.
 const (
 	lockFile     = "LOCK"
 	fullFile     = "full.db"
 	revisionsDir = "revisions"
 )
 
-// lockScratch makes the directory for temporary files, and locks it against other restores. release removes it.
+// lockScratch makes the directory for temporary files, and locks it against other restores. release
+// removes it.
 func lockScratch(fsys files.System, dir string) (release func() error, err error) {
 	if err := fsys.MkdirAll(dir, files.DirMode); err != nil {
 		return nil, describeSpace(fmt.Errorf("make the directory for temporary files: %w", err), dir)
@@ -282,7 +310,8 @@ func lockScratch(fsys files.System, dir string) (release func() error, err error
 		return nil, describeSpace(fmt.Errorf("lock the directory for temporary files: %w", err), dir)
 	}
 	clean := func() error {
-		return errors.Join(fsys.RemoveAll(filepath.Join(dir, fullFile)), fsys.RemoveAll(filepath.Join(dir, revisionsDir)))
+		return errors.Join(fsys.RemoveAll(filepath.Join(dir, fullFile)),
+			fsys.RemoveAll(filepath.Join(dir, revisionsDir)))
 	}
 	release = func() error {
 		return errors.Join(clean(), fsys.Remove(filepath.Join(dir, lockFile)), lock.Close(), fsys.Remove(dir))
@@ -296,7 +325,8 @@ func lockScratch(fsys files.System, dir string) (release func() error, err error
 // errNoSpace says that the disk is too small for a restore.
 var errNoSpace = errors.New("the disk is full")
 
-// describeSpace adds to the error of a full disk which directory is on it, and what to do. Other errors stay unchanged.
+// describeSpace adds to the error of a full disk which directory is on it, and what to do. Other
+// errors stay unchanged.
 func describeSpace(err error, dir string) error {
 	if errors.Is(err, errNoSpace) || !errors.Is(err, syscall.ENOSPC) && !errors.Is(err, syscall.EDQUOT) {
 		return err
@@ -305,10 +335,12 @@ func describeSpace(err error, dir string) error {
 }
 
 const (
-	// reservedBytes must stay free during a replay. A member on the same volume refuses writes when less than 192 MiB are free, and a replay writes
-	// one file of its log (logFileBytes) and some MiB between two checks.
+	// reservedBytes must stay free during a replay. A member on the same volume refuses writes when
+	// less than 192 MiB are free, and a replay writes one file of its log (logFileBytes) and some
+	// MiB between two checks.
 	reservedBytes = 384 << 20
-	// reservedShare limits the reserve to a quarter of a small volume. Members refuse writes there when less than three sixteenths are free.
+	// reservedShare limits the reserve to a quarter of a small volume. Members refuse writes there
+	// when less than three sixteenths are free.
 	reservedShare = 4
 	// spaceCheckBytes is how much of a file is written between two checks.
 	spaceCheckBytes = 8 << 20
@@ -336,7 +368,8 @@ func (w *spaceWriter) Write(b []byte) (int, error) {
 // checkSpace returns an error if the volume of a directory is nearly full.
 func checkSpace(fsys files.System, dir string) error { return checkRoom(fsys, dir, 0) }
 
-// checkRoom returns an error if the volume of a directory has no room for a number of bytes beside the reserve.
+// checkRoom returns an error if the volume of a directory has no room for a number of bytes beside
+// the reserve.
 func checkRoom(fsys files.System, dir string, bytes int64) error {
 	size, free, err := fsys.Space(dir)
 	if errors.Is(err, errors.ErrUnsupported) {
@@ -346,7 +379,8 @@ func checkRoom(fsys files.System, dir string, bytes int64) error {
 		return err
 	}
 	if need := bytes + min(reservedBytes, size/reservedShare); free < need {
-		return fmt.Errorf("%w: %s has %d MiB free, and the next step needs %d MiB; nothing was restored; make room there, or restore to another disk",
+		return fmt.Errorf(
+			"%w: %s has %d MiB free, and the next step needs %d MiB; nothing was restored; make room there, or restore to another disk",
 			errNoSpace, dir, free>>20, need>>20+1)
 	}
 	return nil

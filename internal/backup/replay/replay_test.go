@@ -80,8 +80,8 @@ func readFile(t testing.TB, path string) (*etcdfile.Contents, uint32) {
 	return contents, sum.Sum
 }
 
-// TestRestoreEveryEntry: what is restored at an entry equals what the member had after it: keys with their history, leases, users, roles,
-// members and alarms.
+// TestRestoreEveryEntry: what is restored at an entry equals what the member had after it: keys
+// with their history, leases, users, roles, members and alarms.
 func TestRestoreEveryEntry(t *testing.T) {
 	r := newRecorder(t, 1)
 	r.Record(150)
@@ -105,8 +105,8 @@ func TestRestoreEveryEntry(t *testing.T) {
 	}
 }
 
-// TestRestoreEnds: a revision is the state just before the next one, and a time is the last state at or before it. Both also where the
-// archive does not know the revisions of some entries.
+// TestRestoreEnds: a revision is the state just before the next one, and a time is the last state
+// at or before it. Both also where the archive does not know the revisions of some entries.
 func TestRestoreEnds(t *testing.T) {
 	r := newRecorder(t, 2)
 	r.Record(60)
@@ -144,7 +144,8 @@ func TestRestoreEnds(t *testing.T) {
 	require.Equal(t, last.Hash, all)
 }
 
-// TestVerify: a replay from one full snapshot past the next reproduces its checksum, and equals it. One changed entry is found.
+// TestVerify: a replay from one full snapshot past the next reproduces its checksum, and equals it.
+// One changed entry is found.
 func TestVerify(t *testing.T) {
 	r := newRecorder(t, 3)
 	r.Record(200)
@@ -207,14 +208,18 @@ func TestVerify(t *testing.T) {
 	require.NoDirExists(t, o.Dir)
 }
 
-// TestDamagedObjects: the error names the object and the last position before it, and nothing is left.
+// TestDamagedObjects: the error names the object and the last position before it, and nothing is
+// left.
 func TestDamagedObjects(t *testing.T) {
 	r := newRecorder(t, 4)
 	r.Record(100)
 	p := r.plan(0, archive.Until{})
 	require.Greater(t, len(p.Segments), 3)
 	whole := r.target.Objects
-	for name, before := range map[string]archive.Position{p.Full.Name(): {}, p.Segments[2].Name(): p.Segments[1].Position} {
+	for name, before := range map[string]archive.Position{
+		p.Full.Name():        {},
+		p.Segments[2].Name(): p.Segments[1].Position,
+	} {
 		for fault, change := range map[string]func([]byte) []byte{
 			"missing": nil,
 			"cut":     func(b []byte) []byte { return b[:len(b)/2] },
@@ -301,7 +306,8 @@ func TestKeepsOtherFiles(t *testing.T) {
 	}
 }
 
-// TestInterrupted: an interrupted restore leaves nothing, and what a killed one has left is removed by the next.
+// TestInterrupted: an interrupted restore leaves nothing, and what a killed one has left is removed
+// by the next.
 func TestInterrupted(t *testing.T) {
 	r := newRecorder(t, 7)
 	r.Record(50)
@@ -370,7 +376,8 @@ func BenchmarkReplay(b *testing.B) {
 	const puts = 1_000_000
 	defer machine.SetMinGarbage(512 << 20)() // as the commands do
 	r := newRecorder(b, 1)
-	plan, last := putLoad{puts: puts, keys: 200_000, valueBytes: 256, segmentPuts: 25_000, compactEvery: 300_000}.record(r)
+	plan, last := putLoad{puts: puts, keys: 200_000, valueBytes: 256, segmentPuts: 25_000,
+		compactEvery: 300_000}.record(r)
 	var replaying, cpu time.Duration
 	for b.Loop() {
 		var begun time.Time
@@ -394,7 +401,8 @@ func BenchmarkReplay(b *testing.B) {
 	b.ReportMetric(float64(cpu.Nanoseconds())/float64(b.N)/puts, "cpu-ns/put")
 }
 
-// processorTime returns the time that the processors have spent on this process. Unlike the rates, it depends little on what else runs.
+// processorTime returns the time that the processors have spent on this process. Unlike the rates,
+// it depends little on what else runs.
 func processorTime(b *testing.B) time.Duration {
 	var used syscall.Rusage
 	require.NoError(b, syscall.Getrusage(syscall.RUSAGE_SELF, &used))
@@ -404,7 +412,8 @@ func processorTime(b *testing.B) time.Duration {
 // putLoad describes an archive of puts of random keys, with compactions.
 type putLoad struct{ puts, keys, valueBytes, segmentPuts, compactEvery int }
 
-// record archives the load after a full snapshot of an empty member. It returns the plan for its end, and that.
+// record archives the load after a full snapshot of an empty member. It returns the plan for its
+// end, and that.
 func (l putLoad) record(r *recorder) (*archive.Plan, archive.Position) {
 	r.Apply("member add 1")
 	r.ArchiveFull()
@@ -428,7 +437,8 @@ func (l putLoad) record(r *recorder) (*archive.Plan, archive.Position) {
 		data, err := proto.Marshal(request)
 		require.NoError(r.t, err)
 		last.Time = last.Time.Add(time.Millisecond)
-		entries = append(entries, archive.Entry{Index: last.Index, Term: last.Term, Data: data, Revision: last.Revision, Time: last.Time})
+		entries = append(entries,
+			archive.Entry{Index: last.Index, Term: last.Term, Data: data, Revision: last.Revision, Time: last.Time})
 		if len(entries) == l.segmentPuts || i == l.puts-1 {
 			plan.Segments = append(plan.Segments, r.WriteSegment(entries))
 			entries = entries[:0]
@@ -478,7 +488,8 @@ func TestDiskUse(t *testing.T) {
 	require.Less(t, most, int64(4*live), "of %d bytes that were written", load.puts*load.valueBytes)
 }
 
-// TestSmallDisk: a restore for which there is clearly no room ends before it downloads the snapshot.
+// TestSmallDisk: a restore for which there is clearly no room ends before it downloads the
+// snapshot.
 func TestSmallDisk(t *testing.T) {
 	r := newRecorder(t, 1)
 	r.Record(30)
@@ -493,8 +504,8 @@ func TestSmallDisk(t *testing.T) {
 	require.Empty(t, steps)
 }
 
-// TestDownloadLeavesSpace: a full snapshot that is much larger than its compressed object does not take the space that a member on the same volume
-// needs to accept writes.
+// TestDownloadLeavesSpace: a full snapshot that is much larger than its compressed object does not
+// take the space that a member on the same volume needs to accept writes.
 func TestDownloadLeavesSpace(t *testing.T) {
 	const free, memberReserve = 400 << 20, 192 << 20
 	r := newRecorder(t, 1)

@@ -15,7 +15,8 @@ import (
 )
 
 const (
-	// turnEntries is the number of entries that are applied and committed together. Larger turns are not faster.
+	// turnEntries is the number of entries that are applied and committed together. Larger turns
+	// are not faster.
 	turnEntries = 4096
 	// turnBytes ends a turn of large entries.
 	turnBytes = 4 << 20
@@ -25,31 +26,36 @@ const (
 	removalStep = 10_000
 )
 
-// growth is a number of revisions and the size of their values. The replay removes compacted revisions whenever the engine has grown by one of the two, see
-// replayer.isRemovalDue.
+// growth is a number of revisions and the size of their values. The replay removes compacted
+// revisions whenever the engine has grown by one of the two, see replayer.isRemovalDue.
 type growth struct {
 	revisions int
 	bytes     int64
 }
 
-// defaultGrowth is the least growth between two removals. So many revisions take about 100 MB of memory.
+// defaultGrowth is the least growth between two removals. So many revisions take about 100 MB of
+// memory.
 func defaultGrowth() growth { return growth{revisions: 1 << 20, bytes: 512 << 20} }
 
-// passedError says that the replay has applied an entry with a higher revision than the plan's, because the archive does not have the revision of this entry.
+// passedError says that the replay has applied an entry with a higher revision than the plan's,
+// because the archive does not have the revision of this entry.
 type passedError struct{ before archive.Position } // the position before the entry
 
 func (e *passedError) Error() string {
 	return fmt.Sprintf("the revision was passed after entry %d", e.before.Index)
 }
 
-// replayer applies the entries of a plan to the replicated state machine, in turns: several entries are applied and committed together.
+// replayer applies the entries of a plan to the replicated state machine, in turns: several entries
+// are applied and committed together.
 type replayer struct {
 	*Options
 	eng *scratchEngine
 	end archive.Position // the last entry to apply; zero if it is not known, see Options.runOnce
 	// last is the position of the last entry that was applied or is in turn.
-	last   archive.Position
-	sum    uint32          // the checksum of the entry at which the last segment or the full snapshot ends, 0 if it is not known
+	last archive.Position
+	// the checksum of the entry at which the last segment or the full snapshot ends, 0 if it is not
+	// known
+	sum    uint32
 	checks []archive.Check // the archived checksums that the replay has not reached yet
 	isOwn  bool            // it is certain that the full snapshot belongs to the timeline
 
@@ -60,7 +66,8 @@ type replayer struct {
 	pendingBytes int           // the size of their data
 	size         growth        // the size of the engine after the last removal of compacted revisions
 
-	// equal is the position of the last comparison that found no difference, zero if there was none.
+	// equal is the position of the last comparison that found no difference, zero if there was
+	// none.
 	equal     archive.Position
 	checksums int  // see Point.Checksums
 	compared  bool // see Point.Compared
@@ -93,7 +100,8 @@ func (r *replayer) replayAll(ctx context.Context) error {
 	return r.finish(ctx)
 }
 
-// remainingSegments returns the segments that have entries after the full snapshot and before the end.
+// remainingSegments returns the segments that have entries after the full snapshot and before the
+// end.
 func (r *replayer) remainingSegments() (all []archive.Segment) {
 	for _, s := range r.Plan.Segments {
 		if s.Index > r.last.Index && (r.end.Index == 0 || s.First <= r.end.Index) {
@@ -103,16 +111,19 @@ func (r *replayer) remainingSegments() (all []archive.Segment) {
 	return all
 }
 
-// replaySegment applies the entries of a segment that follow the last applied one. It reports whether the end of the plan is reached. The error is an
-// ObjectError if the segment does not continue what was replayed.
+// replaySegment applies the entries of a segment that follow the last applied one. It reports
+// whether the end of the plan is reached. The error is an ObjectError if the segment does not
+// continue what was replayed.
 func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool, err error) {
 	if err := r.configure(ctx, s); err != nil {
 		return false, err
 	}
-	if err := r.compareHere(ctx); err != nil { // before the first segment, this compares the full snapshot with checksums at its position
+	// before the first segment, this compares the full snapshot with checksums at its position
+	if err := r.compareHere(ctx); err != nil {
 		return false, err
 	}
-	if before, ok := archive.ParseSegment(s.header.Previous); ok && before.Index == r.last.Index && r.isOther(before.Checksum) {
+	if before, ok := archive.ParseSegment(s.header.Previous); ok && before.Index == r.last.Index &&
+		r.isOther(before.Checksum) {
 		return false, r.refuseHistory(s)
 	}
 	r.isOwn = true // the first segment continues the full snapshot
@@ -123,12 +134,14 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 			return true, r.applyTurn(ctx)
 		case e.Index < r.last.Index:
 			continue // an earlier segment or the full snapshot has the entry
-		case e.Index == r.last.Index && (e.Term != r.last.Term && r.last.Term != 0 || r.isOther(archive.EntryChecksum(e))):
+		case e.Index == r.last.Index &&
+			(e.Term != r.last.Term && r.last.Term != 0 || r.isOther(archive.EntryChecksum(e))):
 			return false, r.refuseHistory(s)
 		case e.Index == r.last.Index:
 			continue
 		case e.Index != r.last.Index+1:
-			return false, wrapObject(s.Name(), r.last, fmt.Errorf("%w: entry %d follows entry %d", archive.ErrDamaged, e.Index, r.last.Index))
+			return false, wrapObject(s.Name(), r.last,
+				fmt.Errorf("%w: entry %d follows entry %d", archive.ErrDamaged, e.Index, r.last.Index))
 		}
 		if err := r.addEntry(ctx, s, e, s.requests[i]); err != nil {
 			return false, err
@@ -138,19 +151,24 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 	return false, ctx.Err()
 }
 
-// isOther reports whether sum, which should be the checksum of the last replayed entry, is the checksum of another entry.
+// isOther reports whether sum, which should be the checksum of the last replayed entry, is the
+// checksum of another entry.
 func (r *replayer) isOther(sum uint32) bool { return r.sum != 0 && sum != r.sum }
 
-// refuseHistory returns the error for a segment that does not continue what was replayed. This happens if two copies of a member wrote to one timeline.
+// refuseHistory returns the error for a segment that does not continue what was replayed. This
+// happens if two copies of a member wrote to one timeline.
 func (r *replayer) refuseHistory(s *segment) error {
-	return wrapObject(s.Name(), r.last, fmt.Errorf("%w: it continues another history, in which entry %d differs", archive.ErrDamaged, r.last.Index))
+	return wrapObject(s.Name(), r.last,
+		fmt.Errorf("%w: it continues another history, in which entry %d differs", archive.ErrDamaged, r.last.Index))
 }
 
-// addEntry adds an entry to the turn. It applies the turn at once if this is full, if the entry is a membership change, which must be the last of a turn, or if
-// the data after the entry is to be compared. request is the decoded request of the entry, or nil if it was not decoded.
+// addEntry adds an entry to the turn. It applies the turn at once if this is full, if the entry is
+// a membership change, which must be the last of a turn, or if the data after the entry is to be
+// compared. request is the decoded request of the entry, or nil if it was not decoded.
 func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, request *pb.InternalRaftRequest) error {
 	before := r.last
-	isUncertain := r.end.Index == 0 && e.Revision == 0 // only the state after the entry shows whether the entry exceeds the wanted revision
+	// only the state after the entry shows whether the entry exceeds the wanted revision
+	isUncertain := r.end.Index == 0 && e.Revision == 0
 	if isUncertain {
 		if err := r.applyTurn(ctx); err != nil {
 			return err
@@ -170,7 +188,8 @@ func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, r
 		r.history.addEntry(e, request)
 	}
 	isCompared := len(r.checks) > 0 && r.checks[0].Index <= e.Index || r.Compare != nil && r.Compare.Index == e.Index
-	if isUncertain || isCompared || entry.ConfChange != nil || len(r.turn) == turnEntries || r.pendingBytes >= turnBytes {
+	if isUncertain || isCompared || entry.ConfChange != nil || len(r.turn) == turnEntries ||
+		r.pendingBytes >= turnBytes {
 		if err := r.applyTurn(ctx); err != nil {
 			return err
 		}
@@ -186,7 +205,8 @@ func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, r
 	return nil
 }
 
-// applyTurn applies and commits the entries that addEntry has collected. If much has been written since the last time, it also removes compacted revisions.
+// applyTurn applies and commits the entries that addEntry has collected. If much has been written
+// since the last time, it also removes compacted revisions.
 func (r *replayer) applyTurn(ctx context.Context) error {
 	for rest := r.turn; len(rest) > 0; { // Apply may take only a part of them
 		t, err := r.state.Apply(rest)
@@ -205,16 +225,20 @@ func (r *replayer) applyTurn(ctx context.Context) error {
 	return errors.Join(ctx.Err(), checkSpace(r.Files, r.Dir))
 }
 
-// isRemovalDue reports whether compacted revisions should be removed now. Without removals, a replay would need disk space for everything that was ever
-// written. But a removal looks at every key, so the engine must have grown since the last one: to twice the revisions, or by half of its bytes.
+// isRemovalDue reports whether compacted revisions should be removed now. Without removals, a
+// replay would need disk space for everything that was ever written. But a removal looks at every
+// key, so the engine must have grown since the last one: to twice the revisions, or by half of its
+// bytes.
 func (r *replayer) isRemovalDue() bool {
 	now, least := r.eng.size(), cmp.Or(r.removeEvery, defaultGrowth())
-	isLarger := now.revisions-r.size.revisions >= max(least.revisions, r.size.revisions) || now.bytes-r.size.bytes >= max(least.bytes, r.size.bytes/2)
+	isLarger := now.revisions-r.size.revisions >= max(least.revisions, r.size.revisions) ||
+		now.bytes-r.size.bytes >= max(least.bytes, r.size.bytes/2)
 	return isLarger && r.state.RemovalDue()
 }
 
-// configure opens the state machine with the settings of the member that applied the entries of a segment, because the effect of entries depends on them. It
-// does nothing if the settings are the same as before.
+// configure opens the state machine with the settings of the member that applied the entries of a
+// segment, because the effect of entries depends on them. It does nothing if the settings are the
+// same as before.
 func (r *replayer) configure(ctx context.Context, s *segment) error {
 	if r.state != nil && r.cfg.MinTTL == s.header.MinTTL && r.cfg.MaxLearners == s.header.MaxLearners {
 		return nil
@@ -227,8 +251,8 @@ func (r *replayer) configure(ctx context.Context, s *segment) error {
 	return r.openState(s.header.MinTTL, s.header.MaxLearners)
 }
 
-// openState opens the state machine on the engine, and closes the one before. When it is opened first, it must have the revision that the full snapshot's name
-// says.
+// openState opens the state machine on the engine, and closes the one before. When it is opened
+// first, it must have the revision that the full snapshot's name says.
 func (r *replayer) openState(minTTL int64, maxLearners int) (err error) {
 	isFirst := r.state == nil
 	if !isFirst {
@@ -243,13 +267,14 @@ func (r *replayer) openState(minTTL int64, maxLearners int) (err error) {
 	}
 	full := &r.Plan.Full
 	if revision, _ := r.state.Revisions(); revision != full.Revision {
-		return wrapObject(full.Name(), archive.Position{}, fmt.Errorf("%w: it has revision %d, its name says %d", archive.ErrDamaged, revision, full.Revision))
+		return wrapObject(full.Name(), archive.Position{},
+			fmt.Errorf("%w: it has revision %d, its name says %d", archive.ErrDamaged, revision, full.Revision))
 	}
 	return nil
 }
 
-// finish applies the last turn, and removes all compacted revisions. It returns an error if the archive ended too early, or if the full snapshot may belong to
-// another timeline.
+// finish applies the last turn, and removes all compacted revisions. It returns an error if the
+// archive ended too early, or if the full snapshot may belong to another timeline.
 func (r *replayer) finish(ctx context.Context) error {
 	if r.state == nil { // there are no segments, and so no settings that matter
 		if err := r.openState(0, 0); err != nil {
@@ -263,7 +288,8 @@ func (r *replayer) finish(ctx context.Context) error {
 		return err
 	}
 	if r.last.Index < r.end.Index {
-		return fmt.Errorf("the archive ends at entry %d, before entry %d; list what it holds with: dolmen backup list %s",
+		return fmt.Errorf(
+			"the archive ends at entry %d, before entry %d; list what it holds with: dolmen backup list %s",
 			r.last.Index, r.end.Index, r.Target)
 	}
 	if err := r.removeCompacted(ctx); err != nil {
@@ -277,7 +303,8 @@ func (r *replayer) finish(ctx context.Context) error {
 	return nil
 }
 
-// removeCompacted removes the revisions that compactions have made unreadable, and frees their space. Before that, ReadVersions gets them.
+// removeCompacted removes the revisions that compactions have made unreadable, and frees their
+// space. Before that, ReadVersions gets them.
 func (r *replayer) removeCompacted(ctx context.Context) error {
 	if r.history != nil {
 		if err := r.history.passVersions(ctx, r.eng); err != nil {
@@ -304,12 +331,17 @@ func (r *replayer) point() *Point {
 	v := r.state.AcquireView()
 	defer v.Release()
 	return &Point{
-		Line: r.Plan.Line, Position: r.last, Compacted: max(v.KV.CompactedRevision(), 0), Keys: v.KV.KeyCount(), Checksums: r.checksums, Compared: r.compared,
+		Line:      r.Plan.Line,
+		Position:  r.last,
+		Compacted: max(v.KV.CompactedRevision(), 0),
+		Keys:      v.KV.KeyCount(),
+		Checksums: r.checksums,
+		Compared:  r.compared,
 	}
 }
 
-// compareHere compares the replayed data with the checksums and the full snapshot that members have archived at the index of the last applied entry, if there
-// are any.
+// compareHere compares the replayed data with the checksums and the full snapshot that members have
+// archived at the index of the last applied entry, if there are any.
 func (r *replayer) compareHere(ctx context.Context) error {
 	before := r.checksums
 	for ; len(r.checks) > 0 && r.checks[0].Index <= r.last.Index; r.checks = r.checks[1:] {
@@ -333,22 +365,27 @@ func (r *replayer) compareHere(ctx context.Context) error {
 	return nil
 }
 
-// compareChecksum compares the replayed keys with the checksum that a running member has computed after the same entry. It counts the checksum if it is equal.
+// compareChecksum compares the replayed keys with the checksum that a running member has computed
+// after the same entry. It counts the checksum if it is equal.
 func (r *replayer) compareChecksum(c archive.Check) error {
 	v := r.state.AcquireView()
 	defer v.Release()
 	if revision := v.KV.CurrentRevision(); revision != c.Revision {
-		return r.handleDifference(r.newDifference(c.Revision, "the keys are at revision %d, member %x had revision %d after the same change",
+		return r.handleDifference(r.newDifference(c.Revision,
+			"the keys are at revision %d, member %x had revision %d after the same change",
 			revision, c.Member, c.Revision))
 	}
 	sum, err := v.KV.HashByRev(c.Revision)
 	switch {
 	case err == nil && max(sum.Compacted, 0) != max(c.Compacted, 0):
-		return nil // the checksum covers only revisions after the last compaction, and the member had compacted up to another one
+		// the checksum covers only revisions after the last compaction, and the member had
+		// compacted up to another one
+		return nil
 	case err != nil:
 		return err
 	case sum.Sum != c.Hash:
-		return r.handleDifference(r.newDifference(c.Revision, "the keys have checksum %08x, member %x had %08x", sum.Sum, c.Member, c.Hash))
+		return r.handleDifference(r.newDifference(c.Revision, "the keys have checksum %08x, member %x had %08x",
+			sum.Sum, c.Member, c.Hash))
 	}
 	r.checksums++
 	return nil
@@ -359,19 +396,22 @@ func (r *replayer) newDifference(revision int64, format string, args ...any) *Di
 	return &DifferenceError{Equal: r.equal, Revision: revision, Difference: fmt.Sprintf(format, args...)}
 }
 
-// handleDifference passes a difference to AcceptDifference and returns nil. If that is not set, it returns the error that ends the replay.
+// handleDifference passes a difference to AcceptDifference and returns nil. If that is not set, it
+// returns the error that ends the replay.
 func (r *replayer) handleDifference(d *DifferenceError) error {
 	if r.AcceptDifference != nil {
 		r.AcceptDifference(d)
 		return nil
 	}
 	if d.Equal.Index == 0 {
-		return &ObjectError{Name: r.Plan.Full.Name(), Full: true, Err: d} // the full snapshot may be wrong, so the caller can try an older one
+		// the full snapshot may be wrong, so the caller can try an older one
+		return &ObjectError{Name: r.Plan.Full.Name(), Full: true, Err: d}
 	}
 	return d
 }
 
-// compareFull compares all replayed data with the full snapshot in Options.Compare, which a running member wrote after the same entry.
+// compareFull compares all replayed data with the full snapshot in Options.Compare, which a running
+// member wrote after the same entry.
 func (r *replayer) compareFull(ctx context.Context) (err error) {
 	file, _, err := r.openFull(ctx, r.Compare)
 	if err != nil {
@@ -393,7 +433,8 @@ func (r *replayer) compareFull(ctx context.Context) (err error) {
 		return err
 	}
 	if replayed != history {
-		return r.newDifference(history.Revision, "the keys have checksum %08x at revision %d, in %s they have %08x at revision %d",
+		return r.newDifference(history.Revision,
+			"the keys have checksum %08x at revision %d, in %s they have %08x at revision %d",
 			replayed.Sum, replayed.Revision, r.Compare.Name(), history.Sum, history.Revision)
 	}
 	tables, err := r.hashTables(ctx)
@@ -401,7 +442,8 @@ func (r *replayer) compareFull(ctx context.Context) (err error) {
 		return err
 	}
 	if tables != contents.TablesHash {
-		return r.newDifference(history.Revision, "leases, users, roles, members and alarms have checksum %08x, in %s they have %08x",
+		return r.newDifference(history.Revision,
+			"leases, users, roles, members and alarms have checksum %08x, in %s they have %08x",
 			tables, r.Compare.Name(), contents.TablesHash)
 	}
 	return nil

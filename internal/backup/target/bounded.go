@@ -14,18 +14,21 @@ import (
 // slowestUpload is the rate, in bytes a second, below which an upload is reported as silent.
 const slowestUpload = 128 << 10
 
-// BoundedTarget is a target whose calls return when their context ends, even if the file system or the server never answers. Except for Create, a call also
-// returns [ErrStalled] if the target has not answered for a minute.
+// BoundedTarget is a target whose calls return when their context ends, even if the file system or
+// the server never answers. Except for Create, a call also returns [ErrStalled] if the target has
+// not answered for a minute.
 type BoundedTarget struct {
 	archive.Target
 	calls *Calls
 }
 
-// NewBounded returns a target that makes its calls through calls, which limits how many run at a time.
+// NewBounded returns a target that makes its calls through calls, which limits how many run at a
+// time.
 func NewBounded(t archive.Target, calls *Calls) *BoundedTarget { return &BoundedTarget{t, calls} }
 
-// Create implements archive.Target. It has no timeout of its own, because the time depends on the size: the caller sets a deadline. A target that takes too
-// long is reported only if the size is known, because r has a method Len, as a bytes.Reader.
+// Create implements archive.Target. It has no timeout of its own, because the time depends on the
+// size: the caller sets a deadline. A target that takes too long is reported only if the size is
+// known, because r has a method Len, as a bytes.Reader.
 func (t *BoundedTarget) Create(ctx context.Context, name string, r io.Reader) error {
 	if sized, isSized := r.(interface{ Len() int }); isSized {
 		silent := time.AfterFunc(silence+time.Duration(sized.Len())*time.Second/slowestUpload, t.calls.report)
@@ -34,7 +37,8 @@ func (t *BoundedTarget) Create(ctx context.Context, name string, r io.Reader) er
 	return t.calls.await(ctx, func() error { return t.Target.Create(ctx, name, r) })
 }
 
-// List implements archive.Target. After an error fn may still be running. fn may call the target itself only if more than one call may run at a time.
+// List implements archive.Target. After an error fn may still be running. fn may call the target
+// itself only if more than one call may run at a time.
 func (t *BoundedTarget) List(ctx context.Context, prefix, after string, fn func(archive.Object) error) error {
 	ctx, w := t.calls.watch(ctx)
 	defer w.end()
@@ -67,8 +71,8 @@ func (t *BoundedTarget) Clock(ctx context.Context) (time.Time, error) {
 	return at, nil
 }
 
-// Open implements archive.Target. Reads of the content can hang too. So a goroutine makes them and passes the content on through a pipe, whose reads end with
-// the context.
+// Open implements archive.Target. Reads of the content can hang too. So a goroutine makes them and
+// passes the content on through a pipe, whose reads end with the context.
 func (t *BoundedTarget) Open(ctx context.Context, name string) (io.ReadCloser, error) {
 	ctx, w := t.calls.watch(ctx) // the reader of the content ends it
 	var object io.ReadCloser
@@ -90,7 +94,8 @@ func (t *BoundedTarget) Open(ctx context.Context, name string) (io.ReadCloser, e
 	return &reader{content, ctx, w}, nil
 }
 
-// passContent copies an object to a pipe, and closes both. The reader of the pipe gets the error of the object, and a panic as an error.
+// passContent copies an object to a pipe, and closes both. The reader of the pipe gets the error of
+// the object, and a panic as an error.
 func passContent(to *io.PipeWriter, object io.ReadCloser) {
 	var err error
 	defer func() {
@@ -109,7 +114,8 @@ type reader struct {
 	watch   *watch
 }
 
-// Read implements io.Reader. It returns ErrStalled if the target sends nothing for a minute. Time between two reads does not count.
+// Read implements io.Reader. It returns ErrStalled if the target sends nothing for a minute. Time
+// between two reads does not count.
 func (r *reader) Read(b []byte) (int, error) {
 	r.watch.renew()
 	defer r.watch.pause()
@@ -127,11 +133,14 @@ func (r *reader) Close() error {
 }
 
 const (
-	// silence is how long a target may take to answer before this is reported. The call continues, because a slow target may still answer.
+	// silence is how long a target may take to answer before this is reported. The call continues,
+	// because a slow target may still answer.
 	silence = 5 * time.Second
-	// timeout is how long a target may take to answer before the call is given up. It begins anew with each object of a listing and each read of a content.
+	// timeout is how long a target may take to answer before the call is given up. It begins anew
+	// with each object of a listing and each read of a content.
 	timeout = time.Minute
-	// leaveTimeout is how long the caller still waits for a call after its context has ended. An interrupted upload removes its parts in this time.
+	// leaveTimeout is how long the caller still waits for a call after its context has ended. An
+	// interrupted upload removes its parts in this time.
 	leaveTimeout = 5 * time.Second
 )
 
@@ -142,16 +151,17 @@ var (
 	ErrStalled = fmt.Errorf("%w: it has not answered for %v", archive.ErrUnavailable, timeout)
 )
 
-// Calls runs calls that may never return, each in its own goroutine, and stops waiting for a call when its context ends. A call to a file system whose server
-// is gone ignores its context, and a server may accept a request without ever answering it. The number of calls is limited, and so is the number of
-// goroutines that such calls leave behind.
+// Calls runs calls that may never return, each in its own goroutine, and stops waiting for a call
+// when its context ends. A call to a file system whose server is gone ignores its context, and a
+// server may accept a request without ever answering it. The number of calls is limited, and so is
+// the number of goroutines that such calls leave behind.
 type Calls struct {
 	room   chan struct{} // has a value for each running call
 	report func()
 }
 
-// NewCalls returns Calls that runs up to room calls at a time. Further calls wait. report is called when a target has not answered a call for 5 seconds. It
-// may be called from any goroutine.
+// NewCalls returns Calls that runs up to room calls at a time. Further calls wait. report is called
+// when a target has not answered a call for 5 seconds. It may be called from any goroutine.
 func NewCalls(room int, report func()) *Calls { return &Calls{make(chan struct{}, room), report} }
 
 // outcome is how a call has ended.
@@ -160,8 +170,8 @@ type outcome struct {
 	panic string // with the stack, empty if there was none
 }
 
-// await runs f in a goroutine and returns its error, or the cause for which ctx has ended. After an error f may still be running, so the caller must not use
-// variables that f sets.
+// await runs f in a goroutine and returns its error, or the cause for which ctx has ended. After an
+// error f may still be running, so the caller must not use variables that f sets.
 func (c *Calls) await(ctx context.Context, f func() error) error {
 	select {
 	case c.room <- struct{}{}:
@@ -184,7 +194,8 @@ func (c *Calls) await(ctx context.Context, f func() error) error {
 	select {
 	case o = <-ended:
 	case <-ctx.Done():
-		// Most calls return soon after their context has ended. The goroutine of one that does not is left behind.
+		// Most calls return soon after their context has ended. The goroutine of one that does not
+		// is left behind.
 		patience := time.NewTimer(leaveTimeout)
 		defer patience.Stop()
 		select {
@@ -202,8 +213,9 @@ func (c *Calls) await(ctx context.Context, f func() error) error {
 	return o.err
 }
 
-// Await runs f, which makes one request to a target. It returns the error of f, the cause for which ctx has ended, or ErrStalled if f takes longer than a
-// minute. After an error f may still be running, so the caller must not use variables that f sets.
+// Await runs f, which makes one request to a target. It returns the error of f, the cause for which
+// ctx has ended, or ErrStalled if f takes longer than a minute. After an error f may still be
+// running, so the caller must not use variables that f sets.
 func (c *Calls) Await(ctx context.Context, f func(context.Context) error) error {
 	ctx, w := c.watch(ctx)
 	defer w.end()
@@ -216,10 +228,13 @@ type watch struct {
 	cancel          context.CancelCauseFunc
 }
 
-// watch begins to wait for an answer. If there is none within a minute, the returned context ends, with ErrStalled as its cause.
+// watch begins to wait for an answer. If there is none within a minute, the returned context ends,
+// with ErrStalled as its cause.
 func (c *Calls) watch(ctx context.Context) (context.Context, *watch) {
 	ctx, cancel := context.WithCancelCause(ctx)
-	return ctx, &watch{time.AfterFunc(silence, c.report), time.AfterFunc(timeout, func() { cancel(ErrStalled) }), cancel}
+	return ctx, &watch{
+		time.AfterFunc(silence, c.report), time.AfterFunc(timeout, func() { cancel(ErrStalled) }), cancel,
+	}
 }
 
 // renew begins to wait for the next answer.

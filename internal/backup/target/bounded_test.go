@@ -17,7 +17,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 )
 
-// hungTarget is a directory on a file server that is gone: calls return when it is back, whatever their context says.
+// hungTarget is a directory on a file server that is gone: calls return when it is back, whatever
+// their context says.
 type hungTarget struct {
 	archive.Target
 	back  chan struct{}
@@ -118,10 +119,12 @@ func TestSlowUpload(t *testing.T) {
 	})
 }
 
-// TestHungContent: a read ends although the target sends nothing, and time between reads does not count.
+// TestHungContent: a read ends although the target sends nothing, and time between reads does not
+// count.
 func TestHungContent(t *testing.T) {
 	hang(t, func(t *testing.T, hung *hungTarget, to *BoundedTarget, reports *atomic.Int32) {
-		hung.content = io.MultiReader(strings.NewReader("content"), readerFunc(func([]byte) (int, error) { return 0, hung.wait() }))
+		hung.content = io.MultiReader(strings.NewReader("content"),
+			readerFunc(func([]byte) (int, error) { return 0, hung.wait() }))
 		object, err := to.Open(t.Context(), "a")
 		require.NoError(t, err)
 		time.Sleep(2 * timeout)

@@ -30,8 +30,8 @@ import (
 )
 
 const (
-	// partBytes is the size of the parts in which a large object is uploaded, and the memory that an upload takes. S3 allows 10,000 parts, so
-	// an object has up to 160 GB.
+	// partBytes is the size of the parts in which a large object is uploaded, and the memory that
+	// an upload takes. S3 allows 10,000 parts, so an object has up to 160 GB.
 	partBytes = 16 << 20
 	maxParts  = 10_000
 	// attempts is how often a request is tried. The client waits up to a second between them.
@@ -45,15 +45,18 @@ type bucket struct {
 	client       *minio.Core
 	name, prefix string // the prefix is empty or ends with a slash
 	sse          encrypt.ServerSide
-	// unconditional says that the server does not support conditional writes, which store an object only if its name is free.
+	// unconditional says that the server does not support conditional writes, which store an object
+	// only if its name is free.
 	unconditional atomic.Bool
 }
 
-// openBucket returns the target at an address of the form s3://bucket/prefix. It does not connect to the server.
+// openBucket returns the target at an address of the form s3://bucket/prefix. It does not connect
+// to the server.
 func openBucket(address string, o Options) (*bucket, error) {
 	u, err := url.Parse(address)
 	if err != nil || u.User != nil || u.RawQuery != "" || u.Fragment != "" || u.Host == "" || u.Port() != "" {
-		return nil, errors.New("the address of backups in S3 must have the form s3://bucket/prefix; credentials and endpoint are settings of their own")
+		return nil, errors.New(
+			"the address of backups in S3 must have the form s3://bucket/prefix; credentials and endpoint are settings of their own")
 	}
 	b := &bucket{name: u.Host, prefix: strings.Trim(u.Path, "/")}
 	if b.prefix != "" {
@@ -93,9 +96,11 @@ func openBucket(address string, o Options) (*bucket, error) {
 // parseEndpoint parses the URL of an S3 server, which has only a scheme, a host and perhaps a port.
 func parseEndpoint(text string) (*url.URL, error) {
 	u, err := url.Parse(text)
-	if err != nil || u.Scheme != "https" && u.Scheme != "http" || u.Host == "" || u.User != nil || u.RawQuery != "" || u.Fragment != "" ||
+	if err != nil || u.Scheme != "https" && u.Scheme != "http" || u.Host == "" || u.User != nil || u.RawQuery != "" ||
+		u.Fragment != "" ||
 		strings.Trim(u.Path, "/") != "" {
-		return nil, errors.New("the endpoint for backups must be a URL such as https://minio.example:9000; bucket and credentials are settings of their own")
+		return nil, errors.New(
+			"the endpoint for backups must be a URL such as https://minio.example:9000; bucket and credentials are settings of their own")
 	}
 	return u, nil
 }
@@ -142,9 +147,11 @@ func newTransport(secure bool, caFile string, stallTimeout time.Duration) (*http
 // String implements archive.Target.
 func (b *bucket) String() string { return strings.TrimSuffix("s3://"+b.name+"/"+b.prefix, "/") }
 
-// Create implements archive.Target. The write is conditional, so that it never replaces an object. Create also asks before whether the object exists, because
-// some servers do not know the condition: Google's (cloud.google.com/storage/docs/request-preconditions), and older versions of Ceph at the end of an upload
-// in parts (github.com/ceph/ceph/pull/64830). If two requests create the same object there at the same time, no harm is done: equal names have equal content.
+// Create implements archive.Target. The write is conditional, so that it never replaces an object.
+// Create also asks before whether the object exists, because some servers do not know the
+// condition: Google's (cloud.google.com/storage/docs/request-preconditions), and older versions of
+// Ceph at the end of an upload in parts (github.com/ceph/ceph/pull/64830). If two requests create
+// the same object there at the same time, no harm is done: equal names have equal content.
 func (b *bucket) Create(ctx context.Context, name string, r io.Reader) error {
 	key := b.prefix + name
 	switch _, err := b.client.StatObject(ctx, b.name, key, minio.StatObjectOptions{}); {
@@ -172,7 +179,8 @@ func (b *bucket) Create(ctx context.Context, name string, r io.Reader) error {
 	}
 	isFirstRefusal := minio.ToErrorResponse(err).Code == minio.NotImplemented && !b.unconditional.Swap(true)
 	if isFirstRefusal {
-		return fmt.Errorf("%w: the server does not know conditional requests; the next attempt does without them", archive.ErrUnavailable)
+		return fmt.Errorf("%w: the server does not know conditional requests; the next attempt does without them",
+			archive.ErrUnavailable)
 	}
 	return b.explain("write", name, err)
 }
@@ -187,16 +195,22 @@ func sumMD5(content []byte) string {
 func (b *bucket) uploadWhole(ctx context.Context, key string, content []byte, o minio.PutObjectOptions) error {
 	signed := ""
 	if len(content) == 0 {
-		// Without TLS the client signs the content in chunks, and Ceph refuses such a request if there is no chunk. So the checksum of all content is given.
+		// Without TLS the client signs the content in chunks, and Ceph refuses such a request if
+		// there is no chunk. So the checksum of all content is given.
 		o.DisableContentSha256, signed = true, fmt.Sprintf("%x", sha256.Sum256(nil))
 	}
-	_, err := b.client.PutObject(ctx, b.name, key, bytes.NewReader(content), int64(len(content)), sumMD5(content), signed, o)
+	_, err := b.client.PutObject(ctx, b.name, key, bytes.NewReader(content), int64(len(content)),
+		sumMD5(content), signed, o)
 	return err
 }
 
-// uploadParts uploads a large object in parts. part is the first one, of partBytes, and rest has the others. They use the same memory one after the other.
-func (b *bucket) uploadParts(ctx context.Context, key string, part []byte, rest io.Reader, o minio.PutObjectOptions) (err error) {
-	begin := minio.PutObjectOptions{ServerSideEncryption: b.sse, ContentType: o.ContentType} // o also has the condition, which belongs to the last request
+// uploadParts uploads a large object in parts. part is the first one, of partBytes, and rest has
+// the others. They use the same memory one after the other.
+func (b *bucket) uploadParts(
+	ctx context.Context, key string, part []byte, rest io.Reader, o minio.PutObjectOptions,
+) (err error) {
+	// o also has the condition, which belongs to the last request
+	begin := minio.PutObjectOptions{ServerSideEncryption: b.sse, ContentType: o.ContentType}
 	id, err := b.client.NewMultipartUpload(ctx, b.name, key, begin)
 	if err != nil {
 		return err
@@ -205,7 +219,8 @@ func (b *bucket) uploadParts(ctx context.Context, key string, part []byte, rest 
 		if err != nil {
 			abort, cancel := context.WithTimeout(context.WithoutCancel(ctx), abortTimeout)
 			defer cancel()
-			_ = b.client.AbortMultipartUpload(abort, b.name, key, id) // if it fails, the lifecycle rules of the bucket remove the parts
+			// if it fails, the lifecycle rules of the bucket remove the parts
+			_ = b.client.AbortMultipartUpload(abort, b.name, key, id)
 		}
 	}()
 	var parts []minio.CompletePart
@@ -281,8 +296,9 @@ func (b *bucket) Remove(ctx context.Context, name string) error {
 	return b.explain("remove", name, b.client.RemoveObject(ctx, b.name, b.prefix+name, minio.RemoveObjectOptions{}))
 }
 
-// explain returns the error for an operation on an object that has failed. It wraps one of the errors of package archive, and says what to do. name is empty
-// if the operation concerns the whole bucket.
+// explain returns the error for an operation on an object that has failed. It wraps one of the
+// errors of package archive, and says what to do. name is empty if the operation concerns the whole
+// bucket.
 func (b *bucket) explain(operation, name string, err error) error {
 	if err == nil || errors.Is(err, context.Canceled) {
 		return err
@@ -297,7 +313,8 @@ func (b *bucket) explain(operation, name string, err error) error {
 	return fmt.Errorf("%s %s: %w: %s", operation, b, kind, text)
 }
 
-// classify returns what an error of the S3 client means and what to do, and the error of package archive that it corresponds to.
+// classify returns what an error of the S3 client means and what to do, and the error of package
+// archive that it corresponds to.
 func (b *bucket) classify(err error) (text string, kind error) {
 	response := minio.ToErrorResponse(err)
 	switch response.Code {
@@ -308,12 +325,16 @@ func (b *bucket) classify(err error) (text string, kind error) {
 	case minio.PreconditionFailed:
 		return "", archive.ErrExists
 	case minio.NoSuchBucket:
-		return fmt.Sprintf("the bucket %s does not exist; create it, or correct the address", b.name), archive.ErrUnavailable
+		return fmt.Sprintf("the bucket %s does not exist; create it, or correct the address",
+			b.name), archive.ErrUnavailable
 	case "RequestTimeTooSkewed":
-		return "the clock of this machine differs too much from that of the server; correct the clock", archive.ErrUnavailable
-	case minio.AuthorizationHeaderMalformed, minio.InvalidRegion, "PermanentRedirect", "IllegalLocationConstraintException":
+		return "the clock of this machine differs too much from that of the server; correct the clock",
+			archive.ErrUnavailable
+	case minio.AuthorizationHeaderMalformed, minio.InvalidRegion, "PermanentRedirect",
+		"IllegalLocationConstraintException":
 		if response.Region != "" {
-			return fmt.Sprintf("the bucket is in the region %s; set this region", response.Region), archive.ErrUnavailable
+			return fmt.Sprintf("the bucket is in the region %s; set this region",
+				response.Region), archive.ErrUnavailable
 		}
 		return fmt.Sprintf("the region is wrong; set that of the bucket (%s)", response.Message), archive.ErrUnavailable
 	case "InvalidAccessKeyId":
@@ -335,7 +356,8 @@ func (b *bucket) classify(err error) (text string, kind error) {
 func (b *bucket) describeNetworkError(err error) string {
 	var authority x509.UnknownAuthorityError
 	if errors.As(err, &authority) {
-		return fmt.Sprintf("the certificate of %s is of an unknown authority; give its CA file", b.client.EndpointURL().Host)
+		return fmt.Sprintf("the certificate of %s is of an unknown authority; give its CA file",
+			b.client.EndpointURL().Host)
 	}
 	return fmt.Sprintf("no connection to %s: %v", b.client.EndpointURL().Host, err)
 }
@@ -356,8 +378,9 @@ func readRoots(file string) (*x509.CertPool, error) {
 	return roots, nil
 }
 
-// findCredentials returns the credentials for a value of Options.Credentials. It checks that they exist, but not for InstanceCredentials: the metadata service
-// of the machine is asked only with the first request.
+// findCredentials returns the credentials for a value of Options.Credentials. It checks that they
+// exist, but not for InstanceCredentials: the metadata service of the machine is asked only with
+// the first request.
 func findCredentials(source string) (*credentials.Credentials, error) {
 	switch source {
 	case InstanceCredentials:
@@ -382,7 +405,8 @@ func findCredentials(source string) (*credentials.Credentials, error) {
 	return nil, errors.New(advice)
 }
 
-// credentialsFile reads AWS' file of credentials. Its errors do not quote the file, because that contains secrets.
+// credentialsFile reads AWS' file of credentials. Its errors do not quote the file, because that
+// contains secrets.
 type credentialsFile struct{ credentials.FileAWSCredentials }
 
 // Retrieve implements credentials.Provider.
@@ -396,14 +420,17 @@ func (c *credentialsFile) RetrieveWithCredContext(cc *credentials.CredContext) (
 	var inFile *fs.PathError
 	var inProgram *exec.ExitError
 	var noProgram *exec.Error
-	isSafe := errors.As(err, &inFile) || errors.As(err, &inProgram) || errors.As(err, &noProgram) // these quote only names and an exit status
+	// these quote only names and an exit status
+	isSafe := errors.As(err, &inFile) || errors.As(err, &inProgram) || errors.As(err, &noProgram)
 	if err != nil && !isSafe {
-		err = errors.New("the file or the output of its credential_process is malformed, or the file lacks the profile that AWS_PROFILE names")
+		err = errors.New(
+			"the file or the output of its credential_process is malformed, or the file lacks the profile that AWS_PROFILE names")
 	}
 	return value, err
 }
 
-// Clock implements archive.Target. The time is in the header Date of any answer, even of one that refuses the request.
+// Clock implements archive.Target. The time is in the header Date of any answer, even of one that
+// refuses the request.
 func (b *bucket) Clock(ctx context.Context) (time.Time, error) {
 	var date time.Time
 	_, err := b.client.BucketExists(context.WithValue(ctx, dateKey{}, &date), b.name)
@@ -416,7 +443,8 @@ func (b *bucket) Clock(ctx context.Context) (time.Time, error) {
 	return date, nil
 }
 
-// dateKey is the key of a *time.Time in the context of a request. datedTransport sets this time to the date of the answer.
+// dateKey is the key of a *time.Time in the context of a request. datedTransport sets this time to
+// the date of the answer.
 type dateKey struct{}
 
 // datedTransport sends requests, and stores the dates of their answers for Clock.

@@ -25,9 +25,14 @@ import (
 func setCredentials(t *testing.T, key, secret string) {
 	home := t.TempDir()
 	for name, value := range map[string]string{
-		"AWS_ACCESS_KEY_ID": key, "AWS_SECRET_ACCESS_KEY": secret, "AWS_ACCESS_KEY": "", "AWS_SECRET_KEY": "", "AWS_SESSION_TOKEN": "",
-		"AWS_PROFILE": "", "AWS_REGION": "", "AWS_DEFAULT_REGION": "", "HOME": home,
-		"AWS_SHARED_CREDENTIALS_FILE": filepath.Join(home, "credentials"), "AWS_CONFIG_FILE": filepath.Join(home, "config"),
+		"AWS_ACCESS_KEY_ID":     key,
+		"AWS_SECRET_ACCESS_KEY": secret,
+		"AWS_ACCESS_KEY":        "",
+		"AWS_SECRET_KEY":        "",
+		"AWS_SESSION_TOKEN":     "",
+		"AWS_PROFILE":           "", "AWS_REGION": "", "AWS_DEFAULT_REGION": "", "HOME": home,
+		"AWS_SHARED_CREDENTIALS_FILE": filepath.Join(home, "credentials"),
+		"AWS_CONFIG_FILE":             filepath.Join(home, "config"),
 	} {
 		t.Setenv(name, value)
 	}
@@ -55,17 +60,20 @@ func TestErrorsOfS3(t *testing.T) {
 		want         error
 		text         string
 	}{
-		{404, "NoSuchBucket", "", archive.ErrUnavailable, "the bucket bucket does not exist; create it, or correct the address"},
+		{404, "NoSuchBucket", "", archive.ErrUnavailable,
+			"the bucket bucket does not exist; create it, or correct the address"},
 		{404, "NoSuchKey", "", archive.ErrNotFound, "s3://bucket/some/prefix: the object does not exist"},
 		{412, "PreconditionFailed", "", archive.ErrExists, "the object exists"},
-		{409, "ConditionalRequestConflict", "", archive.ErrUnavailable, "the server answered ConditionalRequestConflict: message"},
+		{409, "ConditionalRequestConflict", "", archive.ErrUnavailable,
+			"the server answered ConditionalRequestConflict: message"},
 		{403, "AccessDenied", "", archive.ErrForbidden, "the credentials do not permit it (message)"},
 		{401, "Unauthorized", "", archive.ErrForbidden, "the credentials do not permit it (message)"},
 		{403, "QuotaExceeded", "", archive.ErrUnavailable, "the quota of the bucket or of its user is used up"},
 		{403, "InvalidAccessKeyId", "", archive.ErrForbidden, "does not know the access key"},
 		{403, "SignatureDoesNotMatch", "", archive.ErrForbidden, "the secret key does not belong to the access key"},
 		{403, "RequestTimeTooSkewed", "", archive.ErrUnavailable, "correct the clock"},
-		{400, "AuthorizationHeaderMalformed", "there", archive.ErrUnavailable, "the bucket is in the region there; set this region"},
+		{400, "AuthorizationHeaderMalformed", "there", archive.ErrUnavailable,
+			"the bucket is in the region there; set this region"},
 		{301, "PermanentRedirect", "", archive.ErrUnavailable, "the region is wrong"},
 		{400, "Strange", "", archive.ErrUnavailable, "the server answered Strange: message"},
 	} {
@@ -91,7 +99,8 @@ func TestUnknownCondition(t *testing.T) {
 	require.Contains(t, *requests, "PUT /bucket/some/prefix/a ")
 }
 
-// TestIgnoredCondition: an object is not replaced on a server that does not look at the condition, as Google's.
+// TestIgnoredCondition: an object is not replaced on a server that does not look at the condition,
+// as Google's.
 func TestIgnoredCondition(t *testing.T) {
 	setCredentials(t, "key", "secret")
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -127,7 +136,8 @@ func TestSilentConnection(t *testing.T) {
 		relay = servertest.NewRelay(t, server.Listener.Addr().String())
 		server.Start()
 
-		to, err := Open("s3://bucket", Options{Endpoint: "http://" + relay.Address, Region: "here", stallTimeout: time.Second})
+		to, err := Open("s3://bucket",
+			Options{Endpoint: "http://" + relay.Address, Region: "here", stallTimeout: time.Second})
 		require.NoError(t, err)
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 		require.NoError(t, to.Create(ctx, "a", bytes.NewReader(make([]byte, size))))
@@ -151,7 +161,8 @@ func TestNoConnection(t *testing.T) {
 	require.ErrorContains(t, err, "is of an unknown authority; give its CA file")
 
 	ca := filepath.Join(t.TempDir(), "ca.pem")
-	require.NoError(t, os.WriteFile(ca, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}), 0o600))
+	require.NoError(t,
+		os.WriteFile(ca, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}), 0o600))
 	trusting := open(Options{CAFile: ca, PathStyle: true})
 	require.ErrorContains(t, trusting.List(t.Context(), "", "", ignore), "the bucket bucket does not exist")
 	server.Close()
@@ -163,11 +174,13 @@ func TestNoConnection(t *testing.T) {
 func TestCredentials(t *testing.T) {
 	setCredentials(t, "", "")
 	_, err := Open("s3://bucket", Options{})
-	require.EqualError(t, err, "there are no credentials for S3; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them into ~/.aws/credentials; "+
-		"for the role of a machine or of a pod (IRSA, Pod Identity), set --backup-s3-credentials=instance")
+	require.EqualError(t, err,
+		"there are no credentials for S3; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them into ~/.aws/credentials; "+
+			"for the role of a machine or of a pod (IRSA, Pod Identity), set --backup-s3-credentials=instance")
 
 	file := os.Getenv("AWS_SHARED_CREDENTIALS_FILE")
-	require.NoError(t, os.WriteFile(file, []byte("[default]\naws_access_key_id = a\naws_secret_access_key = b\n"), 0o600))
+	require.NoError(t, os.WriteFile(file, []byte("[default]\naws_access_key_id = a\naws_secret_access_key = b\n"),
+		0o600))
 	to, err := Open("s3://bucket/", Options{ServerEncryption: "aws:kms:key"})
 	require.NoError(t, err)
 	require.Equal(t, "s3://bucket", to.String())

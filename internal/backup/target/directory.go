@@ -29,7 +29,8 @@ type directory struct {
 // String implements archive.Target.
 func (d *directory) String() string { return (&url.URL{Scheme: "file", Path: d.root}).String() }
 
-// temporaryEnd is the end of the name of a file that is being written, if the file system supports no files without a name.
+// temporaryEnd is the end of the name of a file that is being written, if the file system supports
+// no files without a name.
 const temporaryEnd = ".tmp"
 
 // path returns the path of the file for an object, or an error if the name is invalid.
@@ -61,9 +62,11 @@ func (d *directory) Create(ctx context.Context, name string, r io.Reader) error 
 	if err := checkFree(); err != nil {
 		return err
 	}
-	// Another member may write the same object meanwhile. So WriteAtomic checks again before it gives the file its name.
+	// Another member may write the same object meanwhile. So WriteAtomic checks again before it
+	// gives the file its name.
 	source := &archive.SourceReader{Context: ctx, Reader: r}
-	err = files.WriteAtomic(d.fsys, path, func(w io.Writer) error { _, err := io.Copy(w, source); return err }, checkFree)
+	err = files.WriteAtomic(d.fsys, path, func(w io.Writer) error { _, err := io.Copy(w, source); return err },
+		checkFree)
 	if source.Err != nil || errors.Is(err, archive.ErrExists) {
 		return cmp.Or(source.Err, err)
 	}
@@ -92,14 +95,16 @@ func (d *directory) Remove(_ context.Context, name string) error {
 	if err := d.fsys.Remove(path); err != nil {
 		return d.explain("remove", name, err)
 	}
-	// The system refuses to remove a directory that is not empty. The separator behind the name keeps it from removing a symbolic link to a directory.
+	// The system refuses to remove a directory that is not empty. The separator behind the name
+	// keeps it from removing a symbolic link to a directory.
 	for dir := filepath.Dir(path); dir != d.root && d.fsys.Remove(dir+string(filepath.Separator)) == nil; {
 		dir = filepath.Dir(dir)
 	}
 	return nil
 }
 
-// List implements archive.Target. It reads only the directories that may contain objects with the prefix.
+// List implements archive.Target. It reads only the directories that may contain objects with the
+// prefix.
 func (d *directory) List(ctx context.Context, prefix, after string, fn func(archive.Object) error) error {
 	if err := d.checkRoot(); err != nil {
 		return err
@@ -111,13 +116,15 @@ func (d *directory) List(ctx context.Context, prefix, after string, fn func(arch
 	return d.list(ctx, dir, prefix, after, fn)
 }
 
-// listed is an object or a directory. The name of a directory ends with a slash, so that sorting it by name sorts the objects in it too.
+// listed is an object or a directory. The name of a directory ends with a slash, so that sorting it
+// by name sorts the objects in it too.
 type listed struct {
 	fs.DirEntry
 	name string // relative to the root
 }
 
-// list is List for the objects in dir, with its subdirectories. dir is empty for the root, or ends with a slash.
+// list is List for the objects in dir, with its subdirectories. dir is empty for the root, or ends
+// with a slash.
 func (d *directory) list(ctx context.Context, dir, prefix, after string, fn func(archive.Object) error) error {
 	entries, err := d.selectEntries(dir, prefix, after)
 	if err != nil {
@@ -147,8 +154,8 @@ func (d *directory) list(ctx context.Context, dir, prefix, after string, fn func
 	return nil
 }
 
-// selectEntries returns the objects of a directory that have the prefix and are greater than after, and the subdirectories that may contain such objects. They
-// are in the order of their names.
+// selectEntries returns the objects of a directory that have the prefix and are greater than after,
+// and the subdirectories that may contain such objects. They are in the order of their names.
 func (d *directory) selectEntries(dir, prefix, after string) ([]listed, error) {
 	entries, err := d.fsys.ReadDir(filepath.Join(d.root, filepath.FromSlash(dir)))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -163,7 +170,8 @@ func (d *directory) selectEntries(dir, prefix, after string) ([]listed, error) {
 		var isWanted bool
 		if e.IsDir() {
 			name += "/"
-			isWanted = (strings.HasPrefix(name, prefix) || strings.HasPrefix(prefix, name)) && (name > after || strings.HasPrefix(after, name))
+			isWanted = (strings.HasPrefix(name, prefix) || strings.HasPrefix(prefix, name)) &&
+				(name > after || strings.HasPrefix(after, name))
 		} else {
 			isWanted = strings.HasPrefix(name, prefix) && name > after && !strings.HasSuffix(name, temporaryEnd)
 		}
@@ -175,12 +183,14 @@ func (d *directory) selectEntries(dir, prefix, after string) ([]listed, error) {
 	return selected, nil
 }
 
-// checkRoot returns an error if the root does not exist. It is then probably not mounted, and must not be taken for an empty target.
+// checkRoot returns an error if the root does not exist. It is then probably not mounted, and must
+// not be taken for an empty target.
 func (d *directory) checkRoot() error {
 	info, err := d.fsys.Stat(d.root)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return fmt.Errorf("%w: the directory %s does not exist; perhaps it is not mounted", archive.ErrUnavailable, d.root)
+		return fmt.Errorf("%w: the directory %s does not exist; perhaps it is not mounted",
+			archive.ErrUnavailable, d.root)
 	case err != nil:
 		return d.explain("open", "", err)
 	case !info.IsDir():
@@ -189,7 +199,8 @@ func (d *directory) checkRoot() error {
 	return nil
 }
 
-// explain returns the error for an operation on an object that has failed. It wraps one of the errors of package archive.
+// explain returns the error for an operation on an object that has failed. It wraps one of the
+// errors of package archive.
 func (d *directory) explain(operation, name string, err error) error {
 	if err == nil {
 		return nil
@@ -210,7 +221,8 @@ func (d *directory) explain(operation, name string, err error) error {
 	return fmt.Errorf("%s %s: %w: %w", operation, filepath.Join(d.root, name), kind, err)
 }
 
-// Clock implements archive.Target. It writes a file and returns its modification time. On a mounted share this is the time of the server.
+// Clock implements archive.Target. It writes a file and returns its modification time. On a mounted
+// share this is the time of the server.
 func (d *directory) Clock(context.Context) (time.Time, error) {
 	name := fmt.Sprintf("clock-%08x%s", rand.Uint32(), temporaryEnd)
 	written, err := d.writeStamp(filepath.Join(d.root, name))

@@ -25,7 +25,8 @@ func (r *recordingTransport) RoundTrip(request *http.Request) (*http.Response, e
 	return response, nil
 }
 
-// TestRegionHost: a request goes to the region of its bucket, also if the S3 client does not know it.
+// TestRegionHost: a request goes to the region of its bucket, also if the S3 client does not know
+// it.
 func TestRegionHost(t *testing.T) {
 	t.Setenv("AWS_ACCESS_KEY_ID", "id")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "key")

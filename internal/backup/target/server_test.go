@@ -27,18 +27,20 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
-// servers return the commands that start S3 servers, each at an address of the loopback interface and with an empty directory. Every one does
-// things in its own way.
+// servers return the commands that start S3 servers, each at an address of the loopback interface
+// and with an empty directory. Every one does things in its own way.
 var servers = map[string]func(t *testing.T, dir, address string) *exec.Cmd{
 	"versitygw": func(t *testing.T, dir, address string) *exec.Cmd {
 		for _, name := range []string{"data", "attributes"} {
 			require.NoError(t, os.Mkdir(filepath.Join(dir, name), 0o700))
 		}
-		return exec.Command(os.Getenv("VERSITYGW"), "--port", address, "--access", "key", "--secret", "secret", "--quiet",
+		return exec.Command(os.Getenv("VERSITYGW"), "--port", address, "--access", "key", "--secret",
+			"secret", "--quiet",
 			"posix", "--sidecar", filepath.Join(dir, "attributes"), filepath.Join(dir, "data"))
 	},
 	"radosgw": func(t *testing.T, dir, address string) *exec.Cmd {
-		return exec.Command(filepath.Join("..", "..", "..", "tests", "s3", "radosgw"), dir, address, servertest.Address(t), "key", "secret")
+		return exec.Command(filepath.Join("..", "..", "..", "tests", "s3", "radosgw"), dir, address,
+			servertest.Address(t), "key", "secret")
 	},
 }
 
@@ -61,7 +63,8 @@ func startServer(t *testing.T, name string) (options Options, stop func()) {
 		return err == nil && c.Close() == nil
 	}, 2*time.Minute, 10*time.Millisecond)
 	options = Options{Endpoint: "http://" + address, Region: "us-east-1"}
-	require.NoError(t, openServer(t, "s3://backups", options).client.MakeBucket(t.Context(), "backups", minio.MakeBucketOptions{}))
+	require.NoError(t, openServer(t, "s3://backups", options).client.MakeBucket(t.Context(), "backups",
+		minio.MakeBucketOptions{}))
 	return options, stop
 }
 

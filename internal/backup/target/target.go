@@ -1,5 +1,5 @@
-// Package target stores the objects of an archive: in a directory, which may be a mounted share, or in a bucket of an S3 server. It
-// encrypts them on request.
+// Package target stores the objects of an archive: in a directory, which may be a mounted share, or
+// in a bucket of an S3 server. It encrypts them on request.
 package target
 
 import (
@@ -22,28 +22,34 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// InstanceCredentials is the value of Options.Credentials for the credentials of the machine's role. Only with this value, the machine's metadata service is
-// asked.
+// InstanceCredentials is the value of Options.Credentials for the credentials of the machine's
+// role. Only with this value, the machine's metadata service is asked.
 const InstanceCredentials = "instance"
 
 // Options are the settings of a target. The zero value suits a directory, and a bucket at Amazon.
 type Options struct {
-	// Credentials is InstanceCredentials, or empty for the credentials in the environment or in AWS' files.
+	// Credentials is InstanceCredentials, or empty for the credentials in the environment or in
+	// AWS' files.
 	Credentials string
 	// Endpoint is the URL of an S3 server that is not Amazon's, such as https://minio.example:9000.
 	Endpoint string
-	// Region of the bucket. If it is empty, AWS_REGION and AWS_DEFAULT_REGION count, and then the server is asked.
+	// Region of the bucket. If it is empty, AWS_REGION and AWS_DEFAULT_REGION count, and then the
+	// server is asked.
 	Region string
-	// PathStyle has requests name the bucket in the path and not in the host. It is automatic for a server at an IP address.
+	// PathStyle has requests name the bucket in the path and not in the host. It is automatic for a
+	// server at an IP address.
 	PathStyle bool
-	// ServerEncryption is empty, "AES256", "aws:kms", or "aws:kms:" and the ID of a key: how the server encrypts what it stores.
+	// ServerEncryption is empty, "AES256", "aws:kms", or "aws:kms:" and the ID of a key: how the
+	// server encrypts what it stores.
 	ServerEncryption string
-	// CAFile has PEM certificates that the server's certificate is verified with, beside those of the system.
+	// CAFile has PEM certificates that the server's certificate is verified with, beside those of
+	// the system.
 	CAFile string
 
 	// Recipients are public keys of age. If there are any, new objects are encrypted for them.
 	Recipients []string
-	// IdentityFile has private keys of age, as age-keygen writes it. It is needed to read encrypted objects only.
+	// IdentityFile has private keys of age, as age-keygen writes it. It is needed to read encrypted
+	// objects only.
 	IdentityFile string
 
 	// stallTimeout replaces the timeout of a silent S3 server in tests.
@@ -52,14 +58,16 @@ type Options struct {
 	transport http.RoundTripper
 }
 
-// addressForms is advice in errors about an address. These errors do not quote the address, because it may contain a secret.
+// addressForms is advice in errors about an address. These errors do not quote the address, because
+// it may contain a secret.
 const addressForms = "give a directory, file:///directory or s3://bucket/prefix"
 
-// Open returns the target at an address: file:///directory, the path of a directory, or s3://bucket/prefix. It checks the options, but does not access the
-// directory or the server.
+// Open returns the target at an address: file:///directory, the path of a directory, or
+// s3://bucket/prefix. It checks the options, but does not access the directory or the server.
 //
-// The target never creates its directory, which MakeDir does. While the directory is missing, the methods of the target return archive.ErrUnavailable,
-// because it may be a share that is not mounted.
+// The target never creates its directory, which MakeDir does. While the directory is missing, the
+// methods of the target return archive.ErrUnavailable, because it may be a share that is not
+// mounted.
 func Open(address string, o Options) (archive.Target, error) {
 	keys, err := parseKeys(o)
 	if err != nil {
@@ -83,7 +91,8 @@ func Open(address string, o Options) (archive.Target, error) {
 	return &sealed{Target: to, keys: keys}, nil
 }
 
-// parseScheme returns the scheme of a URL in lower case, and "" for a path. file:/directory is a URL too.
+// parseScheme returns the scheme of a URL in lower case, and "" for a path. file:/directory is a
+// URL too.
 func parseScheme(address string) string {
 	if scheme, _, isURL := strings.Cut(address, "://"); isURL {
 		return strings.ToLower(scheme)
@@ -94,8 +103,9 @@ func parseScheme(address string) string {
 	return ""
 }
 
-// MakeDir creates the directory of a file target, but not the directory above it. It does nothing for other targets. Callers must not use
-// it for a target that has held an archive: if the directory of such a target is missing, it is not mounted.
+// MakeDir creates the directory of a file target, but not the directory above it. It does nothing
+// for other targets. Callers must not use it for a target that has held an archive: if the
+// directory of such a target is missing, it is not mounted.
 func MakeDir(address string) error {
 	path, err := parseDir(address)
 	if err != nil {
@@ -111,13 +121,16 @@ func MakeDir(address string) error {
 	return files.SyncParent(fsys, path)
 }
 
-// parseDir returns the absolute path of a directory. address is the URL or the path of the directory.
+// parseDir returns the absolute path of a directory. address is the URL or the path of the
+// directory.
 func parseDir(address string) (string, error) {
 	path := address
 	if parseScheme(address) != "" {
 		u, err := url.Parse(address)
 		if err != nil || u.Scheme != "file" || u.User != nil || u.Host != "" && u.Host != "localhost" || u.Path == "" {
-			return "", errors.New("the address of the backups is not the URL of a directory; it has three slashes, as in file:///mnt/backups")
+			return "",
+				errors.New(
+					"the address of the backups is not the URL of a directory; it has three slashes, as in file:///mnt/backups")
 		}
 		path = u.Path
 	}
@@ -139,8 +152,8 @@ type keys struct {
 	identities []age.Identity  // private keys, which decrypt objects
 }
 
-// sealed is a target that encrypts new objects if it has recipients. It reads encrypted objects and others, because encryption may have
-// been turned on later.
+// sealed is a target that encrypts new objects if it has recipients. It reads encrypted objects and
+// others, because encryption may have been turned on later.
 type sealed struct {
 	archive.Target
 	keys
@@ -151,7 +164,8 @@ func parseKeys(o Options) (k keys, err error) {
 	if len(o.Recipients) > 0 {
 		if k.recipients, err = age.ParseRecipients(strings.NewReader(strings.Join(o.Recipients, "\n"))); err != nil {
 			// The error is not wrapped, because it quotes the key, which may be a private one.
-			return k, errors.New("the public keys for backups must be those that age-keygen prints; they begin with age1")
+			return k, errors.New(
+				"the public keys for backups must be those that age-keygen prints; they begin with age1")
 		}
 	}
 	if o.IdentityFile == "" {
@@ -181,7 +195,8 @@ func (s *sealed) Create(ctx context.Context, name string, r io.Reader) error {
 	return s.Target.Create(ctx, name+encryptedEnd, encrypted)
 }
 
-// Open implements archive.Target. An object may be stored encrypted or not. The more likely name is tried first.
+// Open implements archive.Target. An object may be stored encrypted or not. The more likely name is
+// tried first.
 func (s *sealed) Open(ctx context.Context, name string) (io.ReadCloser, error) {
 	if len(s.recipients) == 0 && len(s.identities) == 0 {
 		content, err := s.Target.Open(ctx, name)
@@ -197,7 +212,8 @@ func (s *sealed) Open(ctx context.Context, name string) (io.ReadCloser, error) {
 	return content, err
 }
 
-// openEncrypted opens an encrypted object. If the object does not exist, openEncrypted returns notFound, or the error of the target if notFound is nil.
+// openEncrypted opens an encrypted object. If the object does not exist, openEncrypted returns
+// notFound, or the error of the target if notFound is nil.
 func (s *sealed) openEncrypted(ctx context.Context, name string, notFound error) (io.ReadCloser, error) {
 	stored, err := s.Target.Open(ctx, name+encryptedEnd)
 	if err != nil {
@@ -213,10 +229,12 @@ func (s *sealed) openEncrypted(ctx context.Context, name string, notFound error)
 	return opened, nil
 }
 
-// decrypt returns the decrypted content of an object. The error says whether the key is missing or wrong, the content is damaged, or the target has failed.
+// decrypt returns the decrypted content of an object. The error says whether the key is missing or
+// wrong, the content is damaged, or the target has failed.
 func (s *sealed) decrypt(stored io.ReadCloser) (io.ReadCloser, error) {
 	if len(s.identities) == 0 {
-		return nil, errors.New("the backup is encrypted; add --identity with the file of its private key, which age-keygen has written")
+		return nil, errors.New(
+			"the backup is encrypted; add --identity with the file of its private key, which age-keygen has written")
 	}
 	source := &archive.SourceReader{Context: context.Background(), Reader: stored}
 	plain, err := age.Decrypt(source, s.identities...)
@@ -232,7 +250,8 @@ func (s *sealed) decrypt(stored io.ReadCloser) (io.ReadCloser, error) {
 	return &decrypted{plain: plain, source: source, Closer: stored}, nil
 }
 
-// decrypted is the decrypted content of an object. Its errors distinguish damage from a failure of the target.
+// decrypted is the decrypted content of an object. Its errors distinguish damage from a failure of
+// the target.
 type decrypted struct {
 	plain  io.Reader
 	source *archive.SourceReader
@@ -251,12 +270,14 @@ func (d *decrypted) Read(p []byte) (int, error) {
 	return n, fmt.Errorf("%w: %w", archive.ErrDamaged, err)
 }
 
-// List implements archive.Target. It lists an object once, even if it is stored both encrypted and not.
+// List implements archive.Target. It lists an object once, even if it is stored both encrypted and
+// not.
 func (s *sealed) List(ctx context.Context, prefix, after string, fn func(archive.Object) error) error {
 	last := after
 	return s.Target.List(ctx, prefix, after, func(o archive.Object) error {
 		o.Name = strings.TrimSuffix(o.Name, encryptedEnd)
-		if o.Name <= last || !strings.HasPrefix(o.Name, prefix) { // it was listed already, or only its name with .age belongs to this listing
+		// it was listed already, or only its name with .age belongs to this listing
+		if o.Name <= last || !strings.HasPrefix(o.Name, prefix) {
 			return nil
 		}
 		last = o.Name
@@ -264,7 +285,8 @@ func (s *sealed) List(ctx context.Context, prefix, after string, fn func(archive
 	})
 }
 
-// Remove implements archive.Target. It removes the object both encrypted and not, and returns archive.ErrNotFound only if it was stored in neither way.
+// Remove implements archive.Target. It removes the object both encrypted and not, and returns
+// archive.ErrNotFound only if it was stored in neither way.
 func (s *sealed) Remove(ctx context.Context, name string) error {
 	encryptedErr := s.Target.Remove(ctx, name+encryptedEnd)
 	if encryptedErr != nil && !errors.Is(encryptedErr, archive.ErrNotFound) {

@@ -66,7 +66,8 @@ func checkTarget(t *testing.T, to archive.Target) {
 	stop := errors.New("stop")
 	require.ErrorIs(t, to.List(ctx, "", "", func(archive.Object) error { return stop }), stop)
 
-	require.ErrorIs(t, to.Create(ctx, "broken", io.MultiReader(strings.NewReader("half"), iotest.ErrReader(stop))), stop)
+	require.ErrorIs(t, to.Create(ctx, "broken", io.MultiReader(strings.NewReader("half"), iotest.ErrReader(stop))),
+		stop)
 	ended, cancel := context.WithCancel(ctx)
 	cancel()
 	require.ErrorIs(t, to.Create(ended, "broken", strings.NewReader("whole")), context.Canceled)
@@ -82,7 +83,9 @@ func TestDirectory(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, "file://"+strings.ReplaceAll(dir, " ", "%20"), to.String())
 		nothing := func(archive.Object) error { return nil }
-		for _, err := range []error{to.List(t.Context(), "", "", nothing), to.Create(t.Context(), "a", strings.NewReader(""))} {
+		for _, err := range []error{
+			to.List(t.Context(), "", "", nothing), to.Create(t.Context(), "a", strings.NewReader("")),
+		} {
 			require.ErrorIs(t, err, archive.ErrUnavailable)
 			require.ErrorContains(t, err, "the directory "+dir+" does not exist; perhaps it is not mounted")
 		}
@@ -91,7 +94,8 @@ func TestDirectory(t *testing.T) {
 		require.NoError(t, MakeDir(address), "it exists")
 		checkTarget(t, to)
 		require.ErrorIs(t, to.Remove(t.Context(), "missing"), archive.ErrNotFound)
-		require.ErrorContains(t, to.Create(t.Context(), "../outside", strings.NewReader("")), "cannot be the name of an object")
+		require.ErrorContains(t, to.Create(t.Context(), "../outside", strings.NewReader("")),
+			"cannot be the name of an object")
 		require.NoError(t, os.RemoveAll(dir))
 	}
 	require.ErrorContains(t, MakeDir(filepath.Join(dir, "below")), "no such file or directory; mount its disk")
@@ -104,7 +108,8 @@ func TestDirectory(t *testing.T) {
 	require.ErrorContains(t, to.Create(t.Context(), "a", strings.NewReader("")), "is not a directory")
 }
 
-// TestAddressForms: the scheme may have capitals, and a directory may be given as a path or as either form of its URL.
+// TestAddressForms: the scheme may have capitals, and a directory may be given as a path or as
+// either form of its URL.
 func TestAddressForms(t *testing.T) {
 	t.Setenv("AWS_ACCESS_KEY_ID", "key")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
@@ -112,8 +117,10 @@ func TestAddressForms(t *testing.T) {
 	t.Chdir(here)
 	for address, want := range map[string]string{
 		"/mnt/prod": "file:///mnt/prod", "FILE:///mnt/prod": "file:///mnt/prod", "File:/mnt/prod": "file:///mnt/prod",
-		"file://localhost/mnt/prod": "file:///mnt/prod", "prod": "file://" + here + "/prod", "file": "file://" + here + "/file",
-		"S3://bucket/Prod/": "s3://bucket/Prod",
+		"file://localhost/mnt/prod": "file:///mnt/prod",
+		"prod":                      "file://" + here + "/prod",
+		"file":                      "file://" + here + "/file",
+		"S3://bucket/Prod/":         "s3://bucket/Prod",
 	} {
 		to, err := Open(address, Options{})
 		require.NoError(t, err, address)
@@ -142,7 +149,9 @@ func TestEncryption(t *testing.T) {
 	writer := open(Options{Recipients: []string{key.Recipient().String()}})
 	require.NoError(t, writer.Create(t.Context(), "x", strings.NewReader("secret")))
 	for text, to := range map[string]archive.Target{
-		"add --identity with the file": writer, "it is encrypted; add": open(Options{}), "for another key": open(Options{IdentityFile: otherFile}),
+		"add --identity with the file": writer,
+		"it is encrypted; add":         open(Options{}),
+		"for another key":              open(Options{IdentityFile: otherFile}),
 	} {
 		_, err := to.Open(t.Context(), "x")
 		require.ErrorContains(t, err, strings.TrimPrefix(text, "it is "))
@@ -202,7 +211,8 @@ func TestBadOptions(t *testing.T) {
 		{"s3://bucket", Options{Endpoint: "http://minio:9000/path"}, "the endpoint for backups must be a URL"},
 		{"s3://bucket", Options{ServerEncryption: "aws:kmsx"}, "the server's encryption of backups is"},
 		{"s3://bucket", Options{ServerEncryption: "DES"}, "the server's encryption of backups is"},
-		{"s3://bucket", Options{Credentials: "file"}, `the source of credentials for backups must be "instance" or empty`},
+		{"s3://bucket", Options{Credentials: "file"},
+			`the source of credentials for backups must be "instance" or empty`},
 		{"s3://bucket", Options{CAFile: "/missing"}, "read the CA file for backups"},
 		{"s3://bucket", Options{CAFile: noKey}, "has no certificate in PEM"},
 		{"/dir", Options{Recipients: []string{"AGE-SECRET"}}, "the public keys for backups must be"},
@@ -214,7 +224,8 @@ func TestBadOptions(t *testing.T) {
 	}
 }
 
-// TestSecretsInSettings gives secrets where none belong. They are refused, because settings are logged, and errors do not quote them.
+// TestSecretsInSettings gives secrets where none belong. They are refused, because settings are
+// logged, and errors do not quote them.
 func TestSecretsInSettings(t *testing.T) {
 	setCredentials(t, "key", "secret")
 	keyFile := filepath.Join(t.TempDir(), "key")
@@ -247,7 +258,8 @@ func TestSecretsInSettings(t *testing.T) {
 
 	setCredentials(t, "", "")
 	file := os.Getenv("AWS_SHARED_CREDENTIALS_FILE")
-	require.NoError(t, os.WriteFile(file, []byte("[default]\naws_access_key_id = a\naws_secret_access_key opensesame\n"), 0o600))
+	require.NoError(t, os.WriteFile(file,
+		[]byte("[default]\naws_access_key_id = a\naws_secret_access_key opensesame\n"), 0o600))
 	_, err := Open("s3://bucket", Options{})
 	require.ErrorContains(t, err, "there are no credentials for S3")
 	require.NotContains(t, err.Error(), "opensesame")
@@ -261,7 +273,8 @@ func TestClockOfDirectory(t *testing.T) {
 	before := time.Now()
 	at, err := to.Clock(t.Context())
 	require.NoError(t, err)
-	require.WithinRange(t, at, before.Add(-time.Second), time.Now().Add(time.Second)) // the kernel's clock ticks, and file systems round
+	// the kernel's clock ticks, and file systems round
+	require.WithinRange(t, at, before.Add(-time.Second), time.Now().Add(time.Second))
 	left, err := os.ReadDir(dir)
 	require.NoError(t, err)
 	require.Empty(t, left)
@@ -288,7 +301,9 @@ func TestClockOfBucket(t *testing.T) {
 		_, err = to.Clock(t.Context())
 		require.ErrorIs(t, err, archive.ErrUnavailable)
 	}
-	undated := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.Header()["Date"] = nil }))
+	undated := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header()["Date"] = nil
+	}))
 	defer undated.Close()
 	to, err := Open("s3://bucket", Options{Endpoint: undated.URL, Region: "here"})
 	require.NoError(t, err)
@@ -338,12 +353,17 @@ func nameSegments(count int) []string {
 	names := make([]string, count)
 	for i := range names {
 		last := uint64(i+1) * 16
-		names[i] = archive.Segment{Line: archive.NewLineID(at, 1), First: last - 15, Position: archive.Position{Index: last, Time: at}}.Name()
+		names[i] = archive.Segment{
+			Line:     archive.NewLineID(at, 1),
+			First:    last - 15,
+			Position: archive.Position{Index: last, Time: at},
+		}.Name()
 	}
 	return names
 }
 
-// TestEndOfLargeArchive counts what is read to list the end of an archive. That must not grow with the archive.
+// TestEndOfLargeArchive counts what is read to list the end of an archive. That must not grow with
+// the archive.
 func TestEndOfLargeArchive(t *testing.T) {
 	setCredentials(t, "key", "secret")
 	readEnd := func(to archive.Target, names []string) {
@@ -380,7 +400,8 @@ func TestEndOfLargeArchive(t *testing.T) {
 	}
 }
 
-// TestForeignFiles reads archives at the root of a volume and of a bucket, which have other files too.
+// TestForeignFiles reads archives at the root of a volume and of a bucket, which have other files
+// too.
 func TestForeignFiles(t *testing.T) {
 	setCredentials(t, "key", "secret")
 	name := nameSegments(1)[0]

@@ -1,27 +1,33 @@
-// Package writer is the part of a running member that writes the continuous backup, called archive: segments of applied entries every few seconds, full
-// snapshots from time to time, and checksums to compare restores with. Package archive describes these objects.
+// Package writer is the part of a running member that writes the continuous backup, called archive:
+// segments of applied entries every few seconds, full snapshots from time to time, and checksums to
+// compare restores with. Package archive describes these objects.
 //
-// Every member that has a target for backups runs an archiver. Usually the leader writes. Another member takes over if the archive lacks entries for a
-// minute, and it begins the archive if the leader has no target, for example because the leader runs etcd. All other members look what is archived, and drop
-// these entries from their spools. Two writers at the same time do no harm: object names contain the writer, and each writer continues where the archive
-// ends.
+// Every member that has a target for backups runs an archiver. Usually the leader writes. Another
+// member takes over if the archive lacks entries for a minute, and it begins the archive if the
+// leader has no target, for example because the leader runs etcd. All other members look what is
+// archived, and drop these entries from their spools. Two writers at the same time do no harm:
+// object names contain the writer, and each writer continues where the archive ends.
 //
 // While the --backup-recipients of members differ, only members with those of the majority write.
 // After a change of these recipients, the archive gets a full snapshot. See electRecipients.
 //
 // # The spool
 //
-// The spool keeps applied raft entries until they are archived, so that any member can continue the archive. The applier queues its turns, the groups of
-// entries that it applies together, without waiting. The newest entries are in memory. After one to two seconds they are written to files, unless they are
-// archived by then. The raft log keeps entries until they are in a file or archived.
+// The spool keeps applied raft entries until they are archived, so that any member can continue the
+// archive. The applier queues its turns, the groups of entries that it applies together, without
+// waiting. The newest entries are in memory. After one to two seconds they are written to files,
+// unless they are archived by then. The raft log keeps entries until they are in a file or
+// archived.
 //
-// The spool has no gaps. If it loses entries, because the disk is slow, full or broken, it drops everything before the gap. If no other member has archived
-// the lost entries, the archive then needs a full snapshot.
+// The spool has no gaps. If it loses entries, because the disk is slow, full or broken, it drops
+// everything before the gap. If no other member has archived the lost entries, the archive then
+// needs a full snapshot.
 //
 // # Drills
 //
-// A drill restores the archive from time to time, as an operator would after an accident, and compares the result with what members had.
-// The restore runs in its own process, with limits on memory and disk space, and with a lower priority than the member.
+// A drill restores the archive from time to time, as an operator would after an accident, and
+// compares the result with what members had. The restore runs in its own process, with limits on
+// memory and disk space, and with a lower priority than the member.
 package writer
 
 import (
@@ -46,9 +52,11 @@ type Member interface {
 	IsLeader() bool
 	// IsAlone reports whether the cluster has no other member.
 	IsAlone() bool
-	// IsCorrupt reports whether the data of the member is suspected to differ from that of the others.
+	// IsCorrupt reports whether the data of the member is suspected to differ from that of the
+	// others.
 	IsCorrupt() bool
-	// AwaitCommitted returns when the member has applied all that was committed before the call, and the spool has it.
+	// AwaitCommitted returns when the member has applied all that was committed before the call,
+	// and the spool has it.
 	AwaitCommitted(ctx context.Context) error
 	// AppendEntry appends an entry without effect to the raft log.
 	AppendEntry(ctx context.Context) error
@@ -66,30 +74,35 @@ type ArchiverConfig struct {
 	// Dir is a directory in Files for what the member knows of the archive. A restart needs it.
 	Files files.System
 	Dir   string
-	// Clock tells the times that are archived. Intervals are measured with the clock of this machine.
+	// Clock tells the times that are archived. Intervals are measured with the clock of this
+	// machine.
 	Clock *archive.TrustedClock
 	// OpenTarget opens the target that the settings name.
 	OpenTarget func(*live.Backup) (archive.Target, error)
-	// CreateTarget creates the directory of a target in a file system. It is called only for a target that this member has never used.
+	// CreateTarget creates the directory of a target in a file system. It is called only for a
+	// target that this member has never used.
 	CreateTarget func(*live.Backup) error
 	// Settings returns the current settings, which can change at run time.
 	Settings func() *live.Backup
-	// AskMembers returns what the other members know of the backup. The error names the members that do not answer.
+	// AskMembers returns what the other members know of the backup. The error names the members
+	// that do not answer.
 	AskMembers func(context.Context) ([]DrillReport, error)
-	// OtherRecipients returns the recipients of the other members that have the same target, or that
-	// do not answer. asked is false until all members were asked. It must not block.
+	// OtherRecipients returns the recipients of the other members that have the same target, or
+	// that do not answer. asked is false until all members were asked. It must not block.
 	OtherRecipients func() (others []Recipients, asked bool)
 	// Members returns the members of the cluster.
 	Members func() []membership.Member
 	// WasRemoved reports whether the cluster has removed the member with an ID.
 	WasRemoved func(id uint64) bool
-	// Header has the fields that are equal in all segments of this member: its ID, its version and the raft cluster ID.
+	// Header has the fields that are equal in all segments of this member: its ID, its version and
+	// the raft cluster ID.
 	Header archive.SegmentHeader
 	// Random distinguishes timelines that begin in the same second.
 	Random func() uint32
 }
 
-// Archiver writes the archive of a member. Run does all the work, in rounds. The other exported methods may be called from any goroutine.
+// Archiver writes the archive of a member. Run does all the work, in rounds. The other exported
+// methods may be called from any goroutine.
 type Archiver struct {
 	ArchiverConfig
 	connection
@@ -109,7 +122,12 @@ type Archiver struct {
 
 // NewArchiver returns an archiver. The spool must be open.
 func NewArchiver(c ArchiverConfig) *Archiver {
-	return &Archiver{ArchiverConfig: c, load: load{limit: storedRate}, fulls: fullSnapshots{orders: make(chan chan<- fullResult)}, ended: make(chan struct{})}
+	return &Archiver{
+		ArchiverConfig: c,
+		load:           load{limit: storedRate},
+		fulls:          fullSnapshots{orders: make(chan chan<- fullResult)},
+		ended:          make(chan struct{}),
+	}
 }
 
 const (
@@ -120,8 +138,9 @@ const (
 	maxPause = 30 * time.Second
 )
 
-// round has the times and the state of the archiver's rounds. There are two kinds. An ordinary round archives all that the archive lacks. Under high load,
-// the spool fills up between two ordinary rounds: then a short round archives only one full segment.
+// round has the times and the state of the archiver's rounds. There are two kinds. An ordinary
+// round archives all that the archive lacks. Under high load, the spool fills up between two
+// ordinary rounds: then a short round archives only one full segment.
 type round struct {
 	began    time.Time     // when the current round began, by the clock of this machine
 	isShort  bool          // the current round is a short one
@@ -132,8 +151,8 @@ type round struct {
 	pause    time.Duration // how long to wait after the last failure, 0 if the last round succeeded
 }
 
-// Run archives until ctx ends. It may be called only once. It never fails: it logs errors of the target and retries. It returns even if the target no longer
-// answers.
+// Run archives until ctx ends. It may be called only once. It never fails: it logs errors of the
+// target and retries. It returns even if the target no longer answers.
 func (a *Archiver) Run(ctx context.Context) error {
 	defer close(a.ended)
 	defer a.fulls.running.Wait()
@@ -147,7 +166,8 @@ func (a *Archiver) Run(ctx context.Context) error {
 			}
 			return nil
 		case order := <-a.fulls.orders:
-			a.fulls.waiting, a.round.retryAt = append(a.fulls.waiting, order), time.Time{} // an administrator does not wait for the end of a pause
+			// an administrator does not wait for the end of a pause
+			a.fulls.waiting, a.round.retryAt = append(a.fulls.waiting, order), time.Time{}
 		case <-a.Spool.Ready():
 			a.round.isShort = true
 		case <-ticker.C:
@@ -157,8 +177,8 @@ func (a *Archiver) Run(ctx context.Context) error {
 	}
 }
 
-// step makes a round if it is due and the pause after a failure is over. It records the result in the status. If the round fails, the administrators that
-// wait for a full snapshot get the error.
+// step makes a round if it is due and the pause after a failure is over. It records the result in
+// the status. If the round fails, the administrators that wait for a full snapshot get the error.
 func (a *Archiver) step(ctx context.Context, now time.Time) {
 	a.round.began = time.Now()
 	if a.round.started.IsZero() {
@@ -185,10 +205,11 @@ func (a *Archiver) step(ctx context.Context, now time.Time) {
 }
 
 // errCorrupt is the error of a member whose data may be wrong. It must not archive that data.
-var errCorrupt = errors.New("the alarm CORRUPT is raised for this member, which therefore archives nothing; see docs/troubleshooting.md")
+var errCorrupt = errors.New(
+	"the alarm CORRUPT is raised for this member, which therefore archives nothing; see docs/troubleshooting.md")
 
-// archive makes a round. It lists what is new in the archive, and decides whether this member has to write. If so, it archives the missing entries, and
-// starts a full snapshot if one is due.
+// archive makes a round. It lists what is new in the archive, and decides whether this member has
+// to write. If so, it archives the missing entries, and starts a full snapshot if one is due.
 func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	if a.Member.IsCorrupt() {
 		return errCorrupt
@@ -231,8 +252,9 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	return errors.Join(renewalErr, a.writeEndIfDue(ctx, now))
 }
 
-// connection is the target that the settings name. Opening it, rounds, full snapshots and ReadClock run beside each other, but each of them makes only one
-// call at a time. So a target that hangs leaves at most four goroutines behind.
+// connection is the target that the settings name. Opening it, rounds, full snapshots and ReadClock
+// run beside each other, but each of them makes only one call at a time. So a target that hangs
+// leaves at most four goroutines behind.
 type connection struct {
 	settings live.Backup                          // the settings with which target was opened
 	target   archive.Target                       // for rounds
@@ -242,14 +264,16 @@ type connection struct {
 	tried    live.Backup                          // the settings with which opening was created
 }
 
-// openTarget opens the target, unless it is open with the current settings. With other settings it also drops what the archiver knows of the target before.
+// openTarget opens the target, unless it is open with the current settings. With other settings it
+// also drops what the archiver knows of the target before.
 func (a *Archiver) openTarget(ctx context.Context) error {
 	settings := a.Settings()
 	if a.target != nil && *settings == a.settings {
 		return nil
 	}
 	if a.opening == nil || *settings != a.tried {
-		a.opening, a.tried = target.NewCalls(1, a.reportSilence), *settings // a call that hangs does not block the target of new settings
+		// a call that hangs does not block the target of new settings
+		a.opening, a.tried = target.NewCalls(1, a.reportSilence), *settings
 	}
 	var t archive.Target
 	err := a.opening.Await(ctx, func(context.Context) (err error) {
@@ -305,5 +329,6 @@ func (a *Archiver) isDue(now time.Time) bool {
 		return true
 	}
 	// A member that writes also makes a round soon after new entries.
-	return now.Sub(a.round.whole) >= segmentInterval && (a.wroteLast() || a.leads()) && a.Spool.Extent().Last.Index > a.round.examined
+	return now.Sub(a.round.whole) >= segmentInterval && (a.wroteLast() || a.leads()) &&
+		a.Spool.Extent().Last.Index > a.round.examined
 }

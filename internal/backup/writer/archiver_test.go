@@ -134,7 +134,12 @@ func (m *member) start() {
 	m.spool = OpenSpool(SpoolOptions{Files: m.files, Dir: "backup", Logger: lg, Limit: func() int64 { return m.limit },
 		Settings: SpoolSettings{MinTTL: m.minTTL}, Clock: m.agreed}, nil, uint64(m.applied))
 	m.archiver = NewArchiver(ArchiverConfig{
-		Logger: lg, Member: m, Spool: m.spool, Files: m.files, Dir: "backup", Random: func() uint32 { return uint32(m.id) },
+		Logger: lg,
+		Member: m,
+		Spool:  m.spool,
+		Files:  m.files,
+		Dir:    "backup",
+		Random: func() uint32 { return uint32(m.id) },
 		OpenTarget: func(*live.Backup) (archive.Target, error) {
 			if m.unmounted != nil {
 				return m.unmounted, nil
@@ -157,7 +162,10 @@ func (c *cluster) write(count int) {
 	for range count {
 		index := uint64(len(c.log) + 1)
 		c.log = append(c.log, &raftpb.Entry{
-			Index: &index, Term: new(uint64(1)), Type: raftpb.EntryNormal.Enum(), Data: fmt.Appendf(nil, "%d at %p%s", index, c, c.padding),
+			Index: &index,
+			Term:  new(uint64(1)),
+			Type:  raftpb.EntryNormal.Enum(),
+			Data:  fmt.Appendf(nil, "%d at %p%s", index, c, c.padding),
 		})
 	}
 	for _, m := range c.members {
@@ -234,7 +242,11 @@ func (m *member) Snapshot(context.Context) (*Snapshot, error) {
 	applied := m.lastApplied()
 	text := strings.NewReader(fmt.Sprintf("everything up to %d", applied))
 	return &Snapshot{
-		ReadCloser: io.NopCloser(readerFunc(func(b []byte) (int, error) { m.panicIn("Read"); return text.Read(b) })), Index: uint64(applied), Term: 1, Revision: int64(applied) + 1, Compacted: -1,
+		ReadCloser: io.NopCloser(readerFunc(func(b []byte) (int, error) { m.panicIn("Read"); return text.Read(b) })),
+		Index:      uint64(applied),
+		Term:       1,
+		Revision:   int64(applied) + 1,
+		Compacted:  -1,
 	}, nil
 }
 
@@ -256,8 +268,8 @@ func (c *cluster) catalog() *archive.Catalog {
 	return catalog
 }
 
-// requireArchived checks that the newest line goes up to the end of the log without a gap since a full snapshot, and that its segments
-// hold what is in the log.
+// requireArchived checks that the newest line goes up to the end of the log without a gap since a
+// full snapshot, and that its segments hold what is in the log.
 func (c *cluster) requireArchived(lines, fulls int) *archive.Line {
 	c.t.Helper()
 	catalog := c.catalog()
@@ -269,13 +281,14 @@ func (c *cluster) requireArchived(lines, fulls int) *archive.Line {
 	require.EqualValues(c.t, len(c.log), ranges[len(ranges)-1].To.Index)
 	var last time.Time
 	for _, s := range l.Segments {
-		require.NoError(c.t, archive.ReadSegment(bytes.NewReader(c.target.Objects[s.Name()]), func(_ *archive.SegmentHeader, e *archive.Entry) error {
-			require.Equal(c.t, c.log[e.Index-1].GetData(), e.Data)
-			require.Equal(c.t, int64(e.Index)+1, e.Revision)
-			require.False(c.t, e.Time.Before(last), "entry %d", e.Index)
-			last = e.Time
-			return nil
-		}))
+		require.NoError(c.t, archive.ReadSegment(bytes.NewReader(c.target.Objects[s.Name()]),
+			func(_ *archive.SegmentHeader, e *archive.Entry) error {
+				require.Equal(c.t, c.log[e.Index-1].GetData(), e.Data)
+				require.Equal(c.t, int64(e.Index)+1, e.Revision)
+				require.False(c.t, e.Time.Before(last), "entry %d", e.Index)
+				last = e.Time
+				return nil
+			}))
 	}
 	return l
 }
@@ -318,7 +331,8 @@ func TestOneMember(t *testing.T) {
 	}
 }
 
-// TestStopOfAll: when the members stop, the archive has everything, whichever of them stops first. A target that fails is left alone.
+// TestStopOfAll: when the members stop, the archive has everything, whichever of them stops first.
+// A target that fails is left alone.
 func TestStopOfAll(t *testing.T) {
 	for _, failing := range []bool{false, true} {
 		c := newCluster(t)
@@ -343,7 +357,8 @@ func TestStopOfAll(t *testing.T) {
 	}
 }
 
-// TestTakeover: another member goes on when the one that archives has stopped, although its clock is behind.
+// TestTakeover: another member goes on when the one that archives has stopped, although its clock
+// is behind.
 func TestTakeover(t *testing.T) {
 	c := newCluster(t)
 	first, second, third := c.addMember(true), c.addMember(false), c.addMember(false)
@@ -372,7 +387,8 @@ func TestTakeover(t *testing.T) {
 	require.False(t, second.archiver.Status(c.now).Writer)
 }
 
-// TestOtherHistory: a restored cluster has entries with the same indexes and terms, and begins a line of its own at once.
+// TestOtherHistory: a restored cluster has entries with the same indexes and terms, and begins a
+// line of its own at once.
 func TestOtherHistory(t *testing.T) {
 	for _, written := range []int{3, 20, 100} {
 		old := newCluster(t)
@@ -443,7 +459,8 @@ func TestOutage(t *testing.T) {
 	require.EqualValues(t, 1, m.archiver.Status(c.now).Gaps)
 }
 
-// TestLeaderWithoutEntries: after an outage another member archives what a leader lacks that has caught up by a snapshot.
+// TestLeaderWithoutEntries: after an outage another member archives what a leader lacks that has
+// caught up by a snapshot.
 func TestLeaderWithoutEntries(t *testing.T) {
 	for _, forgetful := range []bool{false, true} {
 		c := newCluster(t)
@@ -482,7 +499,8 @@ func TestCorruptMember(t *testing.T) {
 	require.Contains(t, m.archiver.Status(c.now).Error, "CORRUPT")
 }
 
-// TestNotShared: a member that sees nothing of what the leader archives does not begin another archive.
+// TestNotShared: a member that sees nothing of what the leader archives does not begin another
+// archive.
 func TestNotShared(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(false)
@@ -548,7 +566,8 @@ func TestDecideFull(t *testing.T) {
 		{"large entries", 1, 20 + maxReplay/2, full(20), maxReplay / 2 << 10, time.Minute, dueByReplay},
 		{"fewer large entries", 1, 20 + maxReplay/2, full(20), maxReplay / 3 << 10, time.Minute, notDue},
 	} {
-		require.Equal(t, c.want, decideFull(c.first, archive.Position{Index: c.end}, c.newest, c.size, 6*time.Hour, noon.Add(c.after)), c.name)
+		require.Equal(t, c.want, decideFull(c.first, archive.Position{Index: c.end}, c.newest, c.size, 6*time.Hour,
+			noon.Add(c.after)), c.name)
 	}
 }
 

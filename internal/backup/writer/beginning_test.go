@@ -38,14 +38,17 @@ func (i *interruptedTarget) Create(ctx context.Context, name string, r io.Reader
 // writeEmpty appends the entry without content with which a leader begins its term.
 func (c *cluster) writeEmpty() {
 	index := uint64(len(c.log) + 1)
-	c.log = append(c.log, &raftpb.Entry{Index: &index, Term: new(uint64(1)), Type: raftpb.EntryNormal.Enum(), Data: []byte{}})
+	c.log = append(c.log,
+		&raftpb.Entry{Index: &index, Term: new(uint64(1)), Type: raftpb.EntryNormal.Enum(), Data: []byte{}})
 	for _, m := range c.members {
 		m.apply()
 	}
 }
 
-// TestLeaderChangesAtBeginning: another member becomes the leader while the first segment of an archive is uploaded, and begins a line too. The archive
-// still has one cluster, whichever of the lines has the later name, and also if the first leader does not learn that its upload has succeeded.
+// TestLeaderChangesAtBeginning: another member becomes the leader while the first segment of an
+// archive is uploaded, and begins a line too. The archive still has one cluster, whichever of the
+// lines has the later name, and also if the first leader does not learn that its upload has
+// succeeded.
 func TestLeaderChangesAtBeginning(t *testing.T) {
 	for _, behind := range []time.Duration{0, 10 * time.Second} {
 		for _, answer := range []error{nil, archive.ErrUnavailable} {
@@ -84,7 +87,8 @@ func TestLeaderChangesAtBeginning(t *testing.T) {
 	}
 }
 
-// TestJoinInFullTarget: the target has no room for the object that makes one cluster of two lines. The leader removes what has expired, and joins them later.
+// TestJoinInFullTarget: the target has no room for the object that makes one cluster of two lines.
+// The leader removes what has expired, and joins them later.
 func TestJoinInFullTarget(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)
@@ -93,7 +97,12 @@ func TestJoinInFullTarget(t *testing.T) {
 	held, err := m.spool.Read(uint64(len(c.log)), 1)
 	require.NoError(t, err)
 	id := archive.NewLineID(c.catalog().Lines[0].Began().Add(-time.Minute), 1)
-	first := archive.Segment{Line: id, First: held[0].Index, Position: held[0].Position(), Checksum: archive.EntryChecksum(&held[0])}
+	first := archive.Segment{
+		Line:     id,
+		First:    held[0].Index,
+		Position: held[0].Position(),
+		Checksum: archive.EntryChecksum(&held[0]),
+	}
 	origin := archive.Origin{Line: id, Cluster: id}
 	c.target.Objects[first.Name()], c.target.Objects[origin.Name()] = nil, nil
 	m.archiver.known.Cluster = "" // so it looks at the whole archive
@@ -118,7 +127,8 @@ func (m *member) requestFull() <-chan fullResult {
 	return answer
 }
 
-// TestFullWithoutLeader: the last member of a cluster gets a request for the first full snapshot. It begins the archive, and cannot append an entry for that.
+// TestFullWithoutLeader: the last member of a cluster gets a request for the first full snapshot.
+// It begins the archive, and cannot append an entry for that.
 func TestFullWithoutLeader(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(false)
@@ -135,7 +145,8 @@ func TestFullWithoutLeader(t *testing.T) {
 	c.requireArchived(1, 1)
 }
 
-// TestFullWithoutBeginning: the leader cannot use its target, and there are no changes. A request to another member fails, and does not wait forever.
+// TestFullWithoutBeginning: the leader cannot use its target, and there are no changes. A request
+// to another member fails, and does not wait forever.
 func TestFullWithoutBeginning(t *testing.T) {
 	c := newCluster(t)
 	leader, m := c.addMember(true), c.addMember(false)
@@ -148,9 +159,9 @@ func TestFullWithoutBeginning(t *testing.T) {
 	require.Empty(t, c.target.Objects)
 }
 
-// TestOnlyWriterIsRemoved: a member joins by a snapshot, and the only member that knows the archive is
-// removed at once. The archive still has one cluster. Without the removal, the new member could belong
-// to another cluster with the same flags.
+// TestOnlyWriterIsRemoved: a member joins by a snapshot, and the only member that knows the archive
+// is removed at once. The archive still has one cluster. Without the removal, the new member could
+// belong to another cluster with the same flags.
 func TestOnlyWriterIsRemoved(t *testing.T) {
 	for removed, clusters := range map[uint64]int{1: 1, 0: 2} {
 		c := newCluster(t)

@@ -20,8 +20,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/crashfs"
 )
 
-// TestBusyWriter: a leader archives entries as soon as they fill a segment, and before they are written to the files of its spool. A follower leaves that
-// to it.
+// TestBusyWriter: a leader archives entries as soon as they fill a segment, and before they are
+// written to the files of its spool. A follower leaves that to it.
 func TestBusyWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -58,7 +58,9 @@ func (m *member) load(d time.Duration, perSecond int, data []byte) {
 		index := uint64(m.applied)
 		m.mu.Unlock()
 		m.spool.Add(Turn{
-			Entries:   []*raftpb.Entry{{Index: &index, Term: new(uint64(1)), Type: raftpb.EntryNormal.Enum(), Data: data}},
+			Entries: []*raftpb.Entry{
+				{Index: &index, Term: new(uint64(1)), Type: raftpb.EntryNormal.Enum(), Data: data},
+			},
 			Revisions: []int64{int64(index) + 1}, Time: time.Now(),
 		})
 		time.Sleep(time.Second / time.Duration(perSecond))
@@ -76,7 +78,8 @@ func (s *slowTarget) Create(ctx context.Context, name string, r io.Reader) error
 	return s.memoryTarget.Create(ctx, name, r)
 }
 
-// TestFirstRequests: operators ask every member for a full snapshot while the leader begins the archive. All get one, and the archive has one cluster.
+// TestFirstRequests: operators ask every member for a full snapshot while the leader begins the
+// archive. All get one, and the archive has one cluster.
 func TestFirstRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -125,7 +128,8 @@ func TestBacklogUnderLoad(t *testing.T) {
 	})
 }
 
-// TestTimesDuringUpload: changes that come while a backlog is uploaded have the times at which they came, not the one at which that began.
+// TestTimesDuringUpload: changes that come while a backlog is uploaded have the times at which they
+// came, not the one at which that began.
 func TestTimesDuringUpload(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := &clockedCluster{cluster: newCluster(t)}
@@ -155,7 +159,8 @@ func TestTimesDuringUpload(t *testing.T) {
 	})
 }
 
-// TestSpoolOnFailingDisk: a member whose spool cannot be written says so, and does not upload one full snapshot after the other.
+// TestSpoolOnFailingDisk: a member whose spool cannot be written says so, and does not upload one
+// full snapshot after the other.
 func TestSpoolOnFailingDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -183,7 +188,8 @@ func TestSpoolOnFailingDisk(t *testing.T) {
 	})
 }
 
-// hungTarget is a directory on a file server that is gone: calls return when it is back, whatever their context says.
+// hungTarget is a directory on a file server that is gone: calls return when it is back, whatever
+// their context says.
 type hungTarget struct {
 	archive.Target
 	back  chan struct{}
@@ -205,7 +211,8 @@ func (h *hungTarget) Create(ctx context.Context, name string, r io.Reader) error
 	return h.Target.Create(ctx, name, r)
 }
 
-// TestHungTarget: with a target that never answers the member says so, archives elsewhere when it is told to, and stops.
+// TestHungTarget: with a target that never answers the member says so, archives elsewhere when it
+// is told to, and stops.
 func TestHungTarget(t *testing.T) {
 	for _, hangs := range []string{"open", "create directory", "list"} {
 		synctest.Test(t, func(t *testing.T) {

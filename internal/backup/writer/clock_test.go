@@ -48,13 +48,14 @@ func TestRetentionWithWrongClock(t *testing.T) {
 			c.write(10)
 			c.pass(6*time.Hour + time.Minute)
 			oldest := c.catalog().Lines[0].Ranges()[0].From.Time
-			require.False(t, oldest.After(c.now.Add(-m.settings.Keep)), "wrong for %v: the oldest state is of %v at %v", wrongFor, oldest, c.now)
+			require.False(t, oldest.After(c.now.Add(-m.settings.Keep)), "wrong for %v: the oldest state is of %v at %v",
+				wrongFor, oldest, c.now)
 		}
 	}
 }
 
-// TestLineAfterWrongClock: a member whose clock is right does not continue a line that ends in the future, once it is certain that the clock will not be
-// set.
+// TestLineAfterWrongClock: a member whose clock is right does not continue a line that ends in the
+// future, once it is certain that the clock will not be set.
 func TestLineAfterWrongClock(t *testing.T) {
 	for _, wrongFromStart := range []bool{false, true} {
 		c := newCluster(t)
@@ -84,7 +85,8 @@ func TestLineAfterWrongClock(t *testing.T) {
 	}
 }
 
-// TestCorrectedClock: an entry from a moment at which the clock was wrong gets the time at which it is archived.
+// TestCorrectedClock: an entry from a moment at which the clock was wrong gets the time at which it
+// is archived.
 func TestCorrectedClock(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)
@@ -102,7 +104,8 @@ func TestCorrectedClock(t *testing.T) {
 	}
 }
 
-// clockedCluster is a cluster whose members have clocks of their own. Its now is the true time, and that of the monotonic clocks.
+// clockedCluster is a cluster whose members have clocks of their own. Its now is the true time, and
+// that of the monotonic clocks.
 type clockedCluster struct {
 	*cluster
 	rng     *rand.Rand
@@ -113,7 +116,8 @@ type clockedCluster struct {
 	isLost  bool            // at some moment no clock was right
 }
 
-// newClockedCluster returns a cluster in which one of up to three members has a wrong clock, perhaps.
+// newClockedCluster returns a cluster in which one of up to three members has a wrong clock,
+// perhaps.
 func newClockedCluster(t *testing.T, seed uint64) *clockedCluster {
 	rng := rand.New(rand.NewPCG(seed, 0))
 	c := &clockedCluster{cluster: newCluster(t), rng: rng, ahead: make([]time.Duration, 1+rng.IntN(3))}
@@ -170,7 +174,8 @@ func (c *clockedCluster) drawTime(most time.Duration) time.Duration {
 	return time.Duration(c.rng.Int64N(int64(2*most))) - most
 }
 
-// passSecond lets a second pass. compares says that the members compare their clocks, as they do every few seconds, and while one does not know the time.
+// passSecond lets a second pass. compares says that the members compare their clocks, as they do
+// every few seconds, and while one does not know the time.
 func (c *clockedCluster) passSecond(compares bool) {
 	if compares || slices.ContainsFunc(c.members, func(m *member) bool { return !m.agreed.IsKnown() }) {
 		c.compareClocks()
@@ -197,7 +202,8 @@ func (c *clockedCluster) compareClocks() {
 			if c.target.fail != nil {
 				return archive.ClockReading{}, c.target.fail
 			}
-			return archive.ClockReading{Ahead: c.witness + c.drawTime(500*time.Millisecond), Doubt: 2 * time.Second}, nil
+			return archive.ClockReading{Ahead: c.witness + c.drawTime(500*time.Millisecond),
+				Doubt: 2 * time.Second}, nil
 		})
 		if m.agreed.IsKnown() {
 			m.spool.Sync()
@@ -234,8 +240,9 @@ func (c *clockedCluster) recordTimes() {
 	}
 }
 
-// TestTimes: clocks are set to up to a year ahead or behind, the writer changes, and the target is away for a while. As long as most clocks are right, with that of the target if there
-// are few members, each entry has the time when it was written.
+// TestTimes: clocks are set to up to a year ahead or behind, the writer changes, and the target is
+// away for a while. As long as most clocks are right, with that of the target if there are few
+// members, each entry has the time when it was written.
 func TestTimes(t *testing.T) {
 	for seed := range uint64(15) {
 		t.Logf("seed %d", seed)
@@ -264,10 +271,14 @@ func TestTimes(t *testing.T) {
 	}
 }
 
-// TestDisputedTimes: the clock of a single member contradicts that of the target from the start. The archive says so until the clock is set, and nothing
-// expires meanwhile.
+// TestDisputedTimes: the clock of a single member contradicts that of the target from the start.
+// The archive says so until the clock is set, and nothing expires meanwhile.
 func TestDisputedTimes(t *testing.T) {
-	c := &clockedCluster{cluster: newCluster(t), rng: rand.New(rand.NewPCG(1, 0)), ahead: []time.Duration{-5 * time.Hour}}
+	c := &clockedCluster{
+		cluster: newCluster(t),
+		rng:     rand.New(rand.NewPCG(1, 0)),
+		ahead:   []time.Duration{-5 * time.Hour},
+	}
 	m := c.addMember(true)
 	m.settings.Keep = time.Hour
 	c.restart(m)
@@ -296,8 +307,9 @@ func TestDisputedTimes(t *testing.T) {
 	require.False(t, l.Clocks[0].IsDisputed())
 }
 
-// TestEndOfDispute: a single member takes the time of its target for a while, which is wrong by two months. The times in the archive are uncertain up to
-// the end of that, and no longer. Nothing says up to an uncertain time that there were no changes.
+// TestEndOfDispute: a single member takes the time of its target for a while, which is wrong by two
+// months. The times in the archive are uncertain up to the end of that, and no longer. Nothing says
+// up to an uncertain time that there were no changes.
 func TestEndOfDispute(t *testing.T) {
 	for _, wrong := range []time.Duration{-leap, leap} {
 		c := &clockedCluster{cluster: newCluster(t), rng: rand.New(rand.NewPCG(1, 0)), ahead: make([]time.Duration, 1)}
@@ -341,10 +353,15 @@ func TestEndOfDispute(t *testing.T) {
 	}
 }
 
-// TestTargetWasBehind: the clock of the target is five hours behind when the backup begins, and is set ten minutes later, while clients write. A time before
-// that means several states.
+// TestTargetWasBehind: the clock of the target is five hours behind when the backup begins, and is
+// set ten minutes later, while clients write. A time before that means several states.
 func TestTargetWasBehind(t *testing.T) {
-	c := &clockedCluster{cluster: newCluster(t), rng: rand.New(rand.NewPCG(1, 0)), ahead: make([]time.Duration, 1), witness: -5 * time.Hour}
+	c := &clockedCluster{
+		cluster: newCluster(t),
+		rng:     rand.New(rand.NewPCG(1, 0)),
+		ahead:   make([]time.Duration, 1),
+		witness: -5 * time.Hour,
+	}
 	c.restart(c.addMember(true))
 	pass := func(d time.Duration) {
 		for i := range int(d.Seconds()) {
@@ -361,7 +378,8 @@ func TestTargetWasBehind(t *testing.T) {
 	require.ErrorAs(t, err, new(*archive.AmbiguousError))
 }
 
-// TestWrongClockDuringOutage: a single member has a wrong clock while its target is away, and so no witness. The archive says later which times are uncertain.
+// TestWrongClockDuringOutage: a single member has a wrong clock while its target is away, and so no
+// witness. The archive says later which times are uncertain.
 func TestWrongClockDuringOutage(t *testing.T) {
 	for _, wrong := range []time.Duration{-5 * time.Hour, 5 * time.Hour} {
 		c := &clockedCluster{cluster: newCluster(t), rng: rand.New(rand.NewPCG(1, 0)), ahead: make([]time.Duration, 1)}
@@ -410,7 +428,8 @@ func (c *clockedCluster) requireTimes() {
 	c.requireTimesFrom(lines[0], 1)
 }
 
-// requireTimesFrom checks that a line goes up to the end, and the times of its entries from an index on.
+// requireTimesFrom checks that a line goes up to the end, and the times of its entries from an
+// index on.
 func (c *clockedCluster) requireTimesFrom(l *archive.Line, from uint64) {
 	c.t.Helper()
 	exact := 2 * time.Second
@@ -419,14 +438,15 @@ func (c *clockedCluster) requireTimesFrom(l *archive.Line, from uint64) {
 	}
 	var last archive.Entry
 	for _, s := range l.Segments {
-		require.NoError(c.t, archive.ReadSegment(bytes.NewReader(c.target.Objects[s.Name()]), func(_ *archive.SegmentHeader, e *archive.Entry) error {
-			require.False(c.t, e.Time.Before(last.Time), "entry %d", e.Index)
-			if e.Index >= from {
-				require.WithinDuration(c.t, c.written[e.Index-1], e.Time, exact, "entry %d", e.Index)
-			}
-			last = *e
-			return nil
-		}))
+		require.NoError(c.t, archive.ReadSegment(bytes.NewReader(c.target.Objects[s.Name()]),
+			func(_ *archive.SegmentHeader, e *archive.Entry) error {
+				require.False(c.t, e.Time.Before(last.Time), "entry %d", e.Index)
+				if e.Index >= from {
+					require.WithinDuration(c.t, c.written[e.Index-1], e.Time, exact, "entry %d", e.Index)
+				}
+				last = *e
+				return nil
+			}))
 	}
 	require.EqualValues(c.t, len(c.log), last.Index)
 }

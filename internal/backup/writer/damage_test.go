@@ -26,8 +26,9 @@ func (m *member) restart() {
 	m.start()
 }
 
-// TestLostSegment: a segment is removed by hand. The member finds that while it runs and when it starts, reports a gap, and makes a full snapshot at once. If it
-// was the last one, the member still has the changes and writes them again.
+// TestLostSegment: a segment is removed by hand. The member finds that while it runs and when it
+// starts, reports a gap, and makes a full snapshot at once. If it was the last one, the member
+// still has the changes and writes them again.
 func TestLostSegment(t *testing.T) {
 	for _, isLast := range []bool{false, true} {
 		for _, restarts := range []bool{false, true} {
@@ -67,7 +68,8 @@ func TestLostSegment(t *testing.T) {
 	}
 }
 
-// TestLostFull: the newest full snapshot of a line is gone while members run. They go on, and make another one.
+// TestLostFull: the newest full snapshot of a line is gone while members run. They go on, and make
+// another one.
 func TestLostFull(t *testing.T) {
 	c := newCluster(t)
 	for i := range 3 {
@@ -85,7 +87,8 @@ func TestLostFull(t *testing.T) {
 	require.Len(t, c.catalog().Lines[0].Fulls, len(fulls))
 }
 
-// TestFirstFullAhead: the first full snapshot of a line has an entry that a follower gets only a moment later.
+// TestFirstFullAhead: the first full snapshot of a line has an entry that a follower gets only a
+// moment later.
 func TestFirstFullAhead(t *testing.T) {
 	c := newCluster(t)
 	c.padding = " " // so that members take entries when the test says so, as they do once a second
@@ -110,15 +113,19 @@ func (c *cluster) writeDays(days, entries int) {
 	}
 }
 
-// TestCopiedFull: a person has copied a full snapshot of another cluster into the archive. The member still makes its own, and retains what is younger than
-// the period.
+// TestCopiedFull: a person has copied a full snapshot of another cluster into the archive. The
+// member still makes its own, and retains what is younger than the period.
 func TestCopiedFull(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)
 	m.settings.Keep = 24 * time.Hour
 	c.writeDays(1, 10)
 	line := c.catalog().Lines[0].ID
-	other := archive.Full{Line: line, Position: archive.Position{Index: 1000, Term: 1, Revision: 900, Time: c.now.Add(-leap)}, Member: 7}
+	other := archive.Full{
+		Line:     line,
+		Position: archive.Position{Index: 1000, Term: 1, Revision: 900, Time: c.now.Add(-leap)},
+		Member:   7,
+	}
 	require.NoError(t, c.target.Create(t.Context(), other.Name(), strings.NewReader("another")))
 	from := c.now
 	c.writeDays(1, 10)
@@ -162,8 +169,8 @@ func (s *smallTarget) Create(ctx context.Context, name string, r io.Reader) erro
 	return s.memoryTarget.Create(ctx, name, r)
 }
 
-// TestTwoClusters: a test cluster has the same target as production, which is quiet. Neither writes into the history of the other or removes any of it, and a
-// restore asks.
+// TestTwoClusters: a test cluster has the same target as production, which is quiet. Neither writes
+// into the history of the other or removes any of it, and a restore asks.
 func TestTwoClusters(t *testing.T) {
 	production := newCluster(t)
 	production.addMember(true)
@@ -196,7 +203,8 @@ func TestTwoClusters(t *testing.T) {
 	}
 }
 
-// TestRestoredCluster: its history branches off from the one that was restored, and has the same cluster.
+// TestRestoredCluster: its history branches off from the one that was restored, and has the same
+// cluster.
 func TestRestoredCluster(t *testing.T) {
 	old := newCluster(t)
 	old.addMember(true)
@@ -221,7 +229,8 @@ func TestRestoredCluster(t *testing.T) {
 	}
 }
 
-// TestEarlierVersion: a member of a version that knew no clusters has begun the archive, and begins a line of its own later. Both belong to the cluster.
+// TestEarlierVersion: a member of a version that knew no clusters has begun the archive, and begins
+// a line of its own later. Both belong to the cluster.
 func TestEarlierVersion(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)
@@ -262,7 +271,8 @@ func TestEarlierVersion(t *testing.T) {
 	require.Equal(t, first.ID, second.Origin.From.Line, "and continues the one before")
 }
 
-// TestLaterLineOfEarlierVersion: a member of a version without origins has extended a line since this one has looked, and then begun another.
+// TestLaterLineOfEarlierVersion: a member of a version without origins has extended a line since
+// this one has looked, and then begun another.
 func TestLaterLineOfEarlierVersion(t *testing.T) {
 	segment := func(line string, first, last uint64) archive.Segment {
 		return archive.Segment{Line: line, First: first, Position: archive.Position{Index: last}}
@@ -272,13 +282,16 @@ func TestLaterLineOfEarlierVersion(t *testing.T) {
 		{ID: first, Segments: []archive.Segment{segment(first, 1, 100), segment(first, 101, 110)}},
 		{ID: second, Segments: []archive.Segment{segment(second, 110, 112)}},
 	}
-	a := &Archiver{known: knownArchive{progress: progress{Cluster: first, Line: first, Last: lines[0].Segments[0].Name()}}}
+	a := &Archiver{
+		known: knownArchive{progress: progress{Cluster: first, Line: first, Last: lines[0].Segments[0].Name()}},
+	}
 	origin := a.inferOrigin(&archive.Catalog{Lines: lines}, lines[1])
-	require.Equal(t, archive.Origin{Line: second, Cluster: first, From: archive.PointID{Line: first, Index: 110}}, origin)
+	require.Equal(t, archive.Origin{Line: second, Cluster: first, From: archive.PointID{Line: first, Index: 110}},
+		origin)
 }
 
-// TestDataPutBack: the raft log of a member is put back to an earlier state, but not its spool and what it knows of the archive. Its
-// next segment then begins a new line.
+// TestDataPutBack: the raft log of a member is put back to an earlier state, but not its spool and
+// what it knows of the archive. Its next segment then begins a new line.
 func TestDataPutBack(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)
@@ -292,7 +305,12 @@ func TestDataPutBack(t *testing.T) {
 	for range 3 {
 		for range 5 {
 			index := uint64(len(c.log) + 1)
-			c.log = append(c.log, &raftpb.Entry{Index: &index, Term: new(uint64(2)), Type: raftpb.EntryNormal.Enum(), Data: fmt.Appendf(nil, "other %d", index)})
+			c.log = append(c.log, &raftpb.Entry{
+				Index: &index,
+				Term:  new(uint64(2)),
+				Type:  raftpb.EntryNormal.Enum(),
+				Data:  fmt.Appendf(nil, "other %d", index),
+			})
 		}
 		m.apply()
 		c.pass(yieldPeriod + 20*time.Second)
@@ -308,8 +326,8 @@ func (c *cluster) archiveWrites() {
 	}
 }
 
-// TestGapAfterRestart: a member that has lost the entry at which its archive ends, and was started again since, still knows that archive. It goes on
-// there and reports the gap.
+// TestGapAfterRestart: a member that has lost the entry at which its archive ends, and was started
+// again since, still knows that archive. It goes on there and reports the gap.
 func TestGapAfterRestart(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)
@@ -351,8 +369,8 @@ func TestGapAfterPause(t *testing.T) {
 	})
 }
 
-// TestGapBeforeNewLine: a member that is killed before it has remembered the end of its archive, and loses its spool, begins a new line. The missing
-// entries between the two lines are a gap.
+// TestGapBeforeNewLine: a member that is killed before it has remembered the end of its archive,
+// and loses its spool, begins a new line. The missing entries between the two lines are a gap.
 func TestGapBeforeNewLine(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)

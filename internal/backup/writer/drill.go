@@ -26,30 +26,35 @@ type DrillConfig struct {
 	Dir   string
 	// Settings returns the current settings, which can change at run time.
 	Settings func() *live.Backup
-	// Archive returns the URL of the archive without secrets, and the point ID of its newest state, see Archiver.Replayable. The ID is empty while a drill is
-	// not possible.
+	// Archive returns the URL of the archive without secrets, and the point ID of its newest state,
+	// see Archiver.Replayable. The ID is empty while a drill is not possible.
 	Archive func() (target, newest string)
 	// IsLeader reports whether the member leads.
 	IsLeader func() bool
-	// AskMembers returns the reports of the other members. The error names the members that do not answer.
+	// AskMembers returns the reports of the other members. The error names the members that do not
+	// answer.
 	AskMembers func(context.Context) ([]DrillReport, error)
-	// DataBytes returns the size of the member's data. FreeBytes returns how many bytes a restore may still write to the disk of Dir.
+	// DataBytes returns the size of the member's data. FreeBytes returns how many bytes a restore
+	// may still write to the disk of Dir.
 	DataBytes, FreeBytes func() int64
-	// MemoryBytes limits the memory of a restore. FreeMemory returns how many bytes the member and the restore together can still allocate.
+	// MemoryBytes limits the memory of a restore. FreeMemory returns how many bytes the member and
+	// the restore together can still allocate.
 	MemoryBytes int64
 	FreeMemory  func() int64
-	// Random returns a number from 0 to 1. It varies the pauses, so that members do not begin at the same moment.
+	// Random returns a number from 0 to 1. It varies the pauses, so that members do not begin at
+	// the same moment.
 	Random func() float64
 }
 
 // DrillReport is what a member tells the other members about its backup and about drills.
 type DrillReport struct {
-	// Target is the URL of the archive without secrets, empty without a backup. Newest is the name of the newest segment that the member has
-	// seen there.
+	// Target is the URL of the archive without secrets, empty without a backup. Newest is the name
+	// of the newest segment that the member has seen there.
 	Target string      `json:"target,omitempty"`
 	Newest string      `json:"newest,omitempty"`
 	Drill  DrillStatus `json:"drill"`
-	// Member is the ID of the member, and Leads says whether it is the leader. The member that receives the report sets them.
+	// Member is the ID of the member, and Leads says whether it is the leader. The member that
+	// receives the report sets them.
 	Member uint64 `json:"-"`
 	Leads  bool   `json:"-"`
 }
@@ -59,38 +64,45 @@ type DrillStatus struct {
 	DrillResult
 	// Running says that this member restores the archive at present.
 	Running bool `json:"running"`
-	// Skipped says why no drill takes place although one is due. It is empty if there is no obstacle.
+	// Skipped says why no drill takes place although one is due. It is empty if there is no
+	// obstacle.
 	Skipped string `json:"skipped,omitempty"`
 }
 
-// Driller makes drills: it restores the archive when a drill is due and no other member has to make it. Run does all the work. Status may be called from any
-// goroutine.
+// Driller makes drills: it restores the archive when a drill is due and no other member has to make
+// it. Run does all the work. Status may be called from any goroutine.
 type Driller struct {
 	DrillConfig
-	pause    pause
-	leftover <-chan struct{} // closed when the process of the last drill ends, if it was killed and did not end at once; otherwise nil
+	pause pause
+	// closed when the process of the last drill ends, if it was killed and did not end at once;
+	// otherwise nil
+	leftover <-chan struct{}
 
 	mu     sync.Mutex
 	status DrillStatus
 }
 
-// NewDriller returns a Driller. It reads the last result from its file, so that the next drill does not begin too early after a restart.
+// NewDriller returns a Driller. It reads the last result from its file, so that the next drill does
+// not begin too early after a restart.
 func NewDriller(c DrillConfig) *Driller {
 	d := &Driller{DrillConfig: c}
 	path := filepath.Join(c.Dir, resultFile)
 	last, err := files.ReadJSON[record](c.Files, path)
 	if err != nil {
-		c.Logger.Warn("could not read the result of the last drill of the backup; the next one comes earlier", zap.Error(fmt.Errorf("read %s: %w", path, err)))
+		c.Logger.Warn("could not read the result of the last drill of the backup; the next one comes earlier",
+			zap.Error(fmt.Errorf("read %s: %w", path, err)))
 	}
 	d.status.DrillResult, d.pause = last.DrillResult, last.pause
 	return d
 }
 
 const (
-	// checkInterval is how often a member checks whether a drill is due. If drills are frequent, it is the interval between drills divided by checkShare.
+	// checkInterval is how often a member checks whether a drill is due. If drills are frequent, it
+	// is the interval between drills divided by checkShare.
 	checkInterval = 10 * time.Minute
 	checkShare    = 10
-	// retryInterval is how long to wait after a drill that has failed or was ended early, because it takes as much work as a successful one.
+	// retryInterval is how long to wait after a drill that has failed or was ended early, because
+	// it takes as much work as a successful one.
 	retryInterval = 24 * time.Hour
 )
 
@@ -108,7 +120,8 @@ func (d *Driller) Run(ctx context.Context) error {
 	}
 }
 
-// choosePause returns how long to wait before the next step. The time is random, so that members do not begin at the same moment.
+// choosePause returns how long to wait before the next step. The time is random, so that members do
+// not begin at the same moment.
 func (d *Driller) choosePause() time.Duration {
 	interval := checkInterval
 	if every := d.Settings().VerifyEvery; every > 0 {
@@ -117,8 +130,8 @@ func (d *Driller) choosePause() time.Duration {
 	return time.Duration(float64(interval) * (0.5 + d.Random()))
 }
 
-// step makes a drill if one is due and this member has to make it. The leader leaves drills to a follower, if one has the same target. If there is an
-// obstacle, step records it in the status.
+// step makes a drill if one is due and this member has to make it. The leader leaves drills to a
+// follower, if one has the same target. If there is an obstacle, step records it in the status.
 func (d *Driller) step(ctx context.Context, now time.Time) {
 	every := d.Settings().VerifyEvery
 	target, newest := d.Archive()
@@ -136,10 +149,12 @@ func (d *Driller) step(ctx context.Context, now time.Time) {
 		obstacle = d.pause.Reason
 	case follower >= 0 && d.IsLeader():
 		obstacle = others[follower].Drill.Skipped
-	case slices.ContainsFunc(others, func(r DrillReport) bool { return r.Drill.Running }): // another member makes the drill
+	case slices.ContainsFunc(others, func(r DrillReport) bool { return r.Drill.Running }):
+		// another member makes the drill
 	default:
 		if obstacle = d.findObstacle(); obstacle == "" && unreachable != nil {
-			obstacle = "another member does not answer, and two must not restore at the same time: " + strings.ReplaceAll(unreachable.Error(), "\n", "; ")
+			obstacle = "another member does not answer, and two must not restore at the same time: " +
+				strings.ReplaceAll(unreachable.Error(), "\n", "; ")
 		}
 		isTask = obstacle == ""
 	}
@@ -158,8 +173,9 @@ func (d *Driller) dueAt(every time.Duration) time.Time {
 	return last.Ended.Add(every)
 }
 
-// claim reports whether this member may make the drill now. It first sets its own status to running, and then asks the other members whether one of them is
-// running. So if two members begin at the same moment, at least one of them sees the other and gives up.
+// claim reports whether this member may make the drill now. It first sets its own status to
+// running, and then asks the other members whether one of them is running. So if two members begin
+// at the same moment, at least one of them sees the other and gives up.
 func (d *Driller) claim(ctx context.Context) bool {
 	d.change(func(s *DrillStatus) { s.Running = true })
 	others, err := d.AskMembers(ctx)
@@ -170,10 +186,12 @@ func (d *Driller) claim(ctx context.Context) bool {
 	return false
 }
 
-// try makes a drill and records its result. point is the point ID of the state to restore. claim must have succeeded before.
+// try makes a drill and records its result. point is the point ID of the state to restore. claim
+// must have succeeded before.
 func (d *Driller) try(ctx context.Context, target, point string, began time.Time) {
 	defer d.change(func(s *DrillStatus) { s.Running = false })
-	// If the member is killed during the drill, this pause is in its file. So the drill does not begin again after each restart.
+	// If the member is killed during the drill, this pause is in its file. So the drill does not
+	// begin again after each restart.
 	d.pause = pause{began.Add(retryInterval), interrupted}
 	d.saveResult(d.Status().DrillResult)
 	start := time.Now()
@@ -191,7 +209,8 @@ func (d *Driller) try(ctx context.Context, target, point string, began time.Time
 		result = d.Status().DrillResult
 	case err != nil:
 		result.Failure, result.Verified = err.Error(), d.Status().Verified
-		d.Logger.Error("the backup could not be restored, or is not what members had; see docs/backup.md", zap.String("target", target), zap.Error(err))
+		d.Logger.Error("the backup could not be restored, or is not what members had; see docs/backup.md",
+			zap.String("target", target), zap.Error(err))
 	default:
 		restored.At = result.Ended
 		d.Logger.Info("a drill has restored the backup, which is what members had", zap.String("target", target),
@@ -214,7 +233,8 @@ func (d *Driller) change(f func(*DrillStatus)) {
 	f(&d.status)
 }
 
-// skip records why no drill takes place although one is due, and logs each new reason. An empty reason means that there is no obstacle.
+// skip records why no drill takes place although one is due, and logs each new reason. An empty
+// reason means that there is no obstacle.
 func (d *Driller) skip(reason string) {
 	if reason != "" && reason != d.Status().Skipped {
 		d.Logger.Warn("the drill of the backup is skipped", zap.String("reason", reason))
@@ -228,7 +248,8 @@ type DrillResult struct {
 	Target string `json:"target,omitempty"`
 	// Ended is zero if there was no drill.
 	Ended time.Time `json:"ended,omitzero"`
-	// Failure says why the archive could not be restored, or how it differed. It is empty after a success.
+	// Failure says why the archive could not be restored, or how it differed. It is empty after a
+	// success.
 	Failure string `json:"failure,omitempty"`
 	// Verified is the newest state that was restored and compared, nil if there is none.
 	Verified *Restored `json:"verified,omitempty"`
@@ -241,8 +262,9 @@ type Restored struct {
 	Time     time.Time `json:"time"` // of the revision
 }
 
-// pause postpones the next drill after one that could not be completed. It is also stored in a file: if a drill takes so much memory that the system kills
-// the member, the next drill must not begin right after the restart.
+// pause postpones the next drill after one that could not be completed. It is also stored in a
+// file: if a drill takes so much memory that the system kills the member, the next drill must not
+// begin right after the restart.
 type pause struct {
 	RetryAt time.Time `json:"retry_at,omitzero"`
 	Reason  string    `json:"skipped,omitempty"`
@@ -261,12 +283,15 @@ const resultFile = "verified.json"
 func (d *Driller) saveResult(r DrillResult) {
 	d.change(func(s *DrillStatus) { s.DrillResult = r })
 	if err := files.WriteJSON(d.Files, filepath.Join(d.Dir, resultFile), record{r, d.pause}); err != nil {
-		d.Logger.Warn("could not write down the result of a drill of the backup; after a restart the next one comes earlier", zap.Error(err))
+		d.Logger.Warn(
+			"could not write down the result of a drill of the backup; after a restart the next one comes earlier",
+			zap.Error(err))
 	}
 }
 
-// adoptResults takes over newer results that other members know, because a drill by any member counts for the cluster. If this member's own result is about
-// another archive than target, it is dropped.
+// adoptResults takes over newer results that other members know, because a drill by any member
+// counts for the cluster. If this member's own result is about another archive than target, it is
+// dropped.
 func (d *Driller) adoptResults(target string, others []DrillReport) {
 	known := d.Status().DrillResult
 	if known.Target != target {

@@ -25,12 +25,14 @@ import (
 // scratchDir is the directory in DrillConfig.Dir for the temporary files of a restore.
 const scratchDir = "restoring"
 
-// RemoveScratch removes the temporary files of a restore. They are left behind if the member was killed during a drill.
+// RemoveScratch removes the temporary files of a restore. They are left behind if the member was
+// killed during a drill.
 func RemoveScratch(fsys files.System, dir string) error {
 	return fsys.RemoveAll(filepath.Join(dir, scratchDir))
 }
 
-// skipError is the reason for which a drill could not be completed. It does not mean that the archive is wrong.
+// skipError is the reason for which a drill could not be completed. It does not mean that the
+// archive is wrong.
 type skipError string
 
 func (e skipError) Error() string { return string(e) }
@@ -44,7 +46,8 @@ const interrupted = "the member was killed during the last drill, perhaps becaus
 // copies is how much disk space a restore needs: so many times the size of the data, rounded up.
 const copies = 3
 
-// memoryReserve returns how much memory must stay free during a restore. If a container runs out of memory, the system may kill the member too.
+// memoryReserve returns how much memory must stay free during a restore. If a container runs out of
+// memory, the system may kill the member too.
 func (d *Driller) memoryReserve() int64 { return d.MemoryBytes / 4 }
 
 // findObstacle returns why this member cannot make a drill at present, "" if it can.
@@ -55,10 +58,12 @@ func (d *Driller) findObstacle() string {
 	case d.Settings().Recipients != "":
 		return "the backup is encrypted, and members do not have the private key; " + elsewhere
 	case free < need:
-		return fmt.Sprintf("the disk has %d MiB left for it, and it takes %d MiB; make room, or %s", max(free, 0)>>20, need>>20+1, elsewhere)
+		return fmt.Sprintf("the disk has %d MiB left for it, and it takes %d MiB; make room, or %s", max(free, 0)>>20,
+			need>>20+1, elsewhere)
 	}
 	if need, free := d.MemoryBytes+d.memoryReserve(), d.FreeMemory(); free < need {
-		return fmt.Sprintf("%d MiB of memory are free, and it needs %d MiB beside the member; %s", max(free, 0)>>20, need>>20, elsewhere)
+		return fmt.Sprintf("%d MiB of memory are free, and it needs %d MiB beside the member; %s", max(free, 0)>>20,
+			need>>20, elsewhere)
 	}
 	if d.leftover != nil {
 		select {
@@ -71,8 +76,10 @@ func (d *Driller) findObstacle() string {
 	return ""
 }
 
-// restore runs the command "backup verify" for a point of the archive. The command replays the archive from the second newest full snapshot on, and compares
-// the data with the newest one when it reaches it. The error is a skipError if the drill says nothing about the archive. The caller sets Restored.At.
+// restore runs the command "backup verify" for a point of the archive. The command replays the
+// archive from the second newest full snapshot on, and compares the data with the newest one when
+// it reaches it. The error is a skipError if the drill says nothing about the archive. The caller
+// sets Restored.At.
 func (d *Driller) restore(ctx context.Context, target, point string) (*Restored, error) {
 	scratch := filepath.Join(d.Dir, scratchDir)
 	if err := errors.Join(RemoveScratch(d.Files, d.Dir), d.Files.MkdirAll(scratch, files.DirMode)); err != nil {
@@ -80,7 +87,9 @@ func (d *Driller) restore(ctx context.Context, target, point string) (*Restored,
 	}
 	defer func() {
 		if err := RemoveScratch(d.Files, d.Dir); err != nil {
-			d.Logger.Warn("could not remove the temporary files of a drill of the backup; the next one or a restart does", zap.Error(err))
+			d.Logger.Warn(
+				"could not remove the temporary files of a drill of the backup; the next one or a restart does",
+				zap.Error(err))
 		}
 	}()
 	ctx, cancel := context.WithTimeoutCause(ctx, maxTime, skipError("the restore has not ended in a day; "+elsewhere))
@@ -103,12 +112,13 @@ func (d *Driller) restore(ctx context.Context, target, point string) (*Restored,
 	return &Restored{Revision: result.Revision, Time: result.Time}, nil
 }
 
-// makeArgs returns the arguments for the command "backup verify". They include all settings for S3, even empty ones, because the command would otherwise
-// take them from the environment.
+// makeArgs returns the arguments for the command "backup verify". They include all settings for S3,
+// even empty ones, because the command would otherwise take them from the environment.
 func makeArgs(target, point, scratch string, s3 *live.S3) []string {
 	return []string{
 		"backup", "verify", "--json", "--at=" + point, "--scratch-dir=" + scratch,
-		"--backup-s3-endpoint=" + s3.Endpoint, "--backup-s3-region=" + s3.Region, "--backup-s3-path-style=" + strconv.FormatBool(s3.PathStyle),
+		"--backup-s3-endpoint=" + s3.Endpoint, "--backup-s3-region=" + s3.Region,
+		"--backup-s3-path-style=" + strconv.FormatBool(s3.PathStyle),
 		"--backup-s3-credentials=" + s3.Credentials, "--backup-s3-ca-file=" + s3.CAFile, "--", target,
 	}
 }
@@ -118,16 +128,20 @@ const (
 	maxTime = 24 * time.Hour
 	// watchInterval is how often the memory and the disk of a restore are measured.
 	watchInterval = time.Second
-	// leaveTimeout is how long to wait for a killed process to end. A process that waits for a file system does not end before the file system answers.
+	// leaveTimeout is how long to wait for a killed process to end. A process that waits for a file
+	// system does not end before the file system answers.
 	leaveTimeout = 5 * time.Second
-	// maxOutput is how much of the program's output is kept. The result has some hundred bytes, and the beginning of an error is enough.
+	// maxOutput is how much of the program's output is kept. The result has some hundred bytes, and
+	// the beginning of an error is enough.
 	maxOutput = 4 << 10
-	// heapShare is the part of the memory, in percent, that Go's heap may have. The rest is for memory outside of the heap.
+	// heapShare is the part of the memory, in percent, that Go's heap may have. The rest is for
+	// memory outside of the heap.
 	heapShare = 75
 )
 
-// runProgram runs the program as a new process, and returns what it prints. The process is killed if ctx ends, if it takes too much memory or disk space, or
-// if this process ends. If it does not end after that, d.leftover is set.
+// runProgram runs the program as a new process, and returns what it prints. The process is killed
+// if ctx ends, if it takes too much memory or disk space, or if this process ends. If it does not
+// end after that, d.leftover is set.
 func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error) {
 	ctx, kill := context.WithCancelCause(ctx)
 	defer kill(nil)
@@ -136,7 +150,8 @@ func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error)
 	cmd.Args[0] = "dolmen" // if the program is started under the name etcd, it does not have this command
 	cmd.Env = append(os.Environ(), "GOMAXPROCS=1", "GOMEMLIMIT="+strconv.FormatInt(d.MemoryBytes/100*heapShare, 10))
 	cmd.Stdout, cmd.Stderr, cmd.WaitDelay, cmd.SysProcAttr = out, errs, leaveTimeout, newAttributes()
-	runtime.LockOSThread() // the system kills the process when the thread that started it ends, so this thread must stay
+	// the system kills the process when the thread that started it ends, so this thread must stay
+	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	if err := cmd.Start(); err != nil {
 		return nil, skipError(fmt.Sprintf("start the program: %v", err))
@@ -174,7 +189,8 @@ func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error)
 	}
 }
 
-// findExcess returns why a running restore must be ended, because memory or disk space is short, and "" if it may continue.
+// findExcess returns why a running restore must be ended, because memory or disk space is short,
+// and "" if it may continue.
 func (d *Driller) findExcess(pid int) string {
 	switch {
 	case privateBytes(pid) > d.MemoryBytes:
@@ -187,8 +203,9 @@ func (d *Driller) findExcess(pid int) string {
 	return ""
 }
 
-// explainExit returns the error of a process that runProgram has not killed. err is the result of waiting for it, and printed its error output. The error is
-// a skipError if the process could not test the archive. Otherwise the archive cannot be restored, or differs from the members' data.
+// explainExit returns the error of a process that runProgram has not killed. err is the result of
+// waiting for it, and printed its error output. The error is a skipError if the process could not
+// test the archive. Otherwise the archive cannot be restored, or differs from the members' data.
 func explainExit(err error, printed string) error {
 	var exit *exec.ExitError
 	switch {
@@ -197,7 +214,9 @@ func explainExit(err error, printed string) error {
 	case !errors.As(err, &exit):
 		return skipError(fmt.Sprintf("run 'backup verify': %v", err))
 	case exit.Sys().(syscall.WaitStatus).Signaled():
-		return skipError(fmt.Sprintf("the restore was ended by a signal (%v), perhaps because the machine has too little memory; %s", exit, elsewhere))
+		return skipError(
+			fmt.Sprintf("the restore was ended by a signal (%v), perhaps because the machine has too little memory; %s",
+				exit, elsewhere))
 	}
 	printed = strings.TrimPrefix(strings.TrimSpace(printed), "Error: ")
 	switch {

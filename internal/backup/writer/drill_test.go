@@ -42,12 +42,27 @@ func newMember(t *testing.T, script string) *drilledMember {
 	program := filepath.Join(dir, "program")
 	require.NoError(t, os.WriteFile(program, []byte("#!/bin/sh\n"+script+"\n"), 0o700))
 	core, logs := observer.New(zap.InfoLevel)
-	m := &drilledMember{newest: "l.7.0", free: 1 << 30, memory: 2 << 30, settings: live.Backup{VerifyEvery: week}, logs: logs}
+	m := &drilledMember{
+		newest:   "l.7.0",
+		free:     1 << 30,
+		memory:   2 << 30,
+		settings: live.Backup{VerifyEvery: week},
+		logs:     logs,
+	}
 	m.Driller = NewDriller(DrillConfig{
-		Logger: zap.New(core), Program: program, Files: files.OS(), Dir: dir, Settings: func() *live.Backup { return &m.settings },
-		Archive: func() (string, string) { return "file:///backups", m.newest }, IsLeader: func() bool { return m.leads }, AskMembers: m.askOthers,
-		DataBytes: func() int64 { return 1 << 20 }, FreeBytes: func() int64 { return m.free }, MemoryBytes: 1 << 30, Random: func() float64 { return 0 },
-		FreeMemory: func() int64 { return m.memory },
+		Logger:      zap.New(core),
+		Program:     program,
+		Files:       files.OS(),
+		Dir:         dir,
+		Settings:    func() *live.Backup { return &m.settings },
+		Archive:     func() (string, string) { return "file:///backups", m.newest },
+		IsLeader:    func() bool { return m.leads },
+		AskMembers:  m.askOthers,
+		DataBytes:   func() int64 { return 1 << 20 },
+		FreeBytes:   func() int64 { return m.free },
+		MemoryBytes: 1 << 30,
+		Random:      func() float64 { return 0 },
+		FreeMemory:  func() int64 { return m.memory },
 	})
 	return m
 }
@@ -63,7 +78,8 @@ func (m *drilledMember) askOthers(context.Context) (reports []DrillReport, err e
 	return reports, err
 }
 
-// whileRunning returns a function with one result during a drill, and another one before and after it.
+// whileRunning returns a function with one result during a drill, and another one before and after
+// it.
 func (m *drilledMember) whileRunning(during, otherwise int64) func() int64 {
 	return func() int64 {
 		if m.Status().Running {
@@ -87,7 +103,8 @@ func TestFollowerRestores(t *testing.T) {
 	leader, first, second := newMember(t, succeed), newMember(t, succeed), newMember(t, succeed)
 	all := []*drilledMember{leader, first, second}
 	leader.leads = true
-	leader.others, first.others, second.others = []*drilledMember{first, second}, []*drilledMember{leader, second}, []*drilledMember{leader, first}
+	leader.others, first.others, second.others = []*drilledMember{first, second}, []*drilledMember{leader, second},
+		[]*drilledMember{leader, first}
 	first.settings.S3.Region = "a region"
 	drills := func() int {
 		return strings.Count(leader.read(t, ".args")+first.read(t, ".args")+second.read(t, ".args"), "\n")
@@ -118,13 +135,15 @@ func TestFollowerRestores(t *testing.T) {
 		require.Equal(t, int64(7), s.Verified.Revision)
 		require.WithinDuration(t, now.Add(-8*24*time.Hour), s.Verified.At, time.Minute)
 	}
-	require.Contains(t, first.read(t, ".args"), "backup verify --json --at=l.7.0 --scratch-dir="+filepath.Join(first.Dir, scratchDir))
+	require.Contains(t, first.read(t, ".args"),
+		"backup verify --json --at=l.7.0 --scratch-dir="+filepath.Join(first.Dir, scratchDir))
 	require.Contains(t, first.read(t, ".args"), "--backup-s3-region=a region")
 	require.Contains(t, first.read(t, ".args"), " -- file:///backups\n")
 	require.Contains(t, first.read(t, ".env"), "GOMAXPROCS=1\n")
 	require.Contains(t, first.read(t, ".env"), "GOMEMLIMIT=")
 	require.NoDirExists(t, filepath.Join(first.Dir, scratchDir))
-	require.Equal(t, leader.Status().Verified.Revision, NewDriller(leader.DrillConfig).Status().Verified.Revision, "it is remembered over a restart")
+	require.Equal(t, leader.Status().Verified.Revision, NewDriller(leader.DrillConfig).Status().Verified.Revision,
+		"it is remembered over a restart")
 }
 
 // TestLoneMember: without followers the leader restores.
@@ -139,7 +158,8 @@ func TestLoneMember(t *testing.T) {
 	require.NotNil(t, m.Status().Verified)
 }
 
-// TestFailure: an archive that cannot be restored is reported until a later drill succeeds, a day later at the latest.
+// TestFailure: an archive that cannot be restored is reported until a later drill succeeds, a day
+// later at the latest.
 func TestFailure(t *testing.T) {
 	m := newMember(t, `[ -e "$0.sound" ] || { echo "Error: segment 7 is damaged" >&2; exit 1; }; `+succeed)
 	sound := func() { require.NoError(t, os.WriteFile(m.Program+".sound", nil, 0o600)) }
@@ -176,7 +196,8 @@ func TestObstacles(t *testing.T) {
 			require.NoError(t, os.WriteFile(m.Program, []byte("#!/bin/sh\nkill -9 $$"), 0o700))
 		},
 		"the backup target is not available": func(m *drilledMember) {
-			require.NoError(t, os.WriteFile(m.Program, []byte("#!/bin/sh\necho 'Error: the backup target is not available: timeout' >&2; exit 1"), 0o700))
+			require.NoError(t, os.WriteFile(m.Program,
+				[]byte("#!/bin/sh\necho 'Error: the backup target is not available: timeout' >&2; exit 1"), 0o700))
 		},
 		"the process of the last drill does not e": func(m *drilledMember) { m.leftover = make(chan struct{}) },
 	} {
@@ -211,7 +232,8 @@ func TestKilledMember(t *testing.T) {
 	require.Empty(t, restarted.Status().Skipped)
 }
 
-// TestOneAtATime: a member leaves the restore to another one, also if both begin at the same moment.
+// TestOneAtATime: a member leaves the restore to another one, also if both begin at the same
+// moment.
 func TestOneAtATime(t *testing.T) {
 	first, second := newMember(t, succeed), newMember(t, succeed)
 	first.others, second.others = []*drilledMember{second}, []*drilledMember{first}
@@ -240,7 +262,9 @@ func TestLimits(t *testing.T) {
 		limit         func(*drilledMember)
 	}{
 		{"memory", "of memory", func(m *drilledMember) { m.MemoryBytes = 1 }},
-		{"memory of the member", "memory became short", func(m *drilledMember) { m.FreeMemory = m.whileRunning(1<<20, m.memory) }},
+		{"memory of the member", "memory became short", func(m *drilledMember) {
+			m.FreeMemory = m.whileRunning(1<<20, m.memory)
+		}},
 		{"disk", "too full", func(m *drilledMember) { m.FreeBytes = m.whileRunning(-1, m.free) }},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -10,28 +10,33 @@ import (
 )
 
 const (
-	// segmentInterval is how often a segment is written while there are changes. With the second that the spool takes and an upload the
-	// archive lags by less than 15 seconds.
+	// segmentInterval is how often a segment is written while there are changes. With the second
+	// that the spool takes and an upload the archive lags by less than 15 seconds.
 	segmentInterval = 5 * time.Second
 	// segmentBytes is the size of the entries at which a segment ends.
 	segmentBytes = 8 << 20
-	// storedRate is the number of entries a second above which segments are not compressed. The compression takes a fifteenth of the processor time
-	// of a small put, and a member with so many puts has no time left.
+	// storedRate is the number of entries a second above which segments are not compressed. The
+	// compression takes a fifteenth of the processor time of a small put, and a member with so many
+	// puts has no time left.
 	storedRate = 20_000
 	// surveyInterval is how often a member that does not write looks what is new in the archive.
 	surveyInterval = 15 * time.Second
-	// standInAfter is how long entries must be missing in the archive before the last writer archives them, if it no longer leads. Usually the new leader is
-	// faster.
+	// standInAfter is how long entries must be missing in the archive before the last writer
+	// archives them, if it no longer leads. Usually the new leader is faster.
 	standInAfter = 8 * time.Second
-	// takeoverAfter is how long entries must be missing in the archive before any other member archives them.
+	// takeoverAfter is how long entries must be missing in the archive before any other member
+	// archives them.
 	takeoverAfter = time.Minute
-	// yieldPeriod is how long a member that lacks entries waits for another member to archive them. The other one begins after takeoverAfter.
+	// yieldPeriod is how long a member that lacks entries waits for another member to archive them.
+	// The other one begins after takeoverAfter.
 	yieldPeriod = 2 * time.Minute
-	// futurePeriod is how long the end of a timeline must be in the future before a new timeline begins. Before that, the clock of this machine may be the
-	// wrong one: a machine that has just started may set its clock soon.
+	// futurePeriod is how long the end of a timeline must be in the future before a new timeline
+	// begins. Before that, the clock of this machine may be the wrong one: a machine that has just
+	// started may set its clock soon.
 	futurePeriod = 10 * time.Minute
-	// maxReplay limits the entries after the newest full snapshot to what a restore replays in five minutes. A small machine replays 100,000 small entries or
-	// 100 MiB a second. Each entry counts as one, and each KiB of it as one more.
+	// maxReplay limits the entries after the newest full snapshot to what a restore replays in five
+	// minutes. A small machine replays 100,000 small entries or 100 MiB a second. Each entry counts
+	// as one, and each KiB of it as one more.
 	maxReplay = 5 * 60 * 100_000
 )
 
@@ -48,16 +53,20 @@ type duty struct {
 }
 
 // errYields is the answer to a request for a full snapshot at a member that lacks entries.
-var errYields = errors.New("this member lacks changes that come next in the backup, and another member may have them; repeat the request in two minutes")
+var errYields = errors.New(
+	"this member lacks changes that come next in the backup, and another member may have them; repeat the request in two minutes")
 
-// errNotShared is the error of a member that should take over but finds no timeline to continue, although the leader has a target.
-var errNotShared = errors.New("the target has no history of this cluster, which the leader should have begun a minute ago: either the " +
-	"target is not shared between the members, as a local directory, or the leader cannot use it; see its log")
+// errNotShared is the error of a member that should take over but finds no timeline to continue,
+// although the leader has a target.
+var errNotShared = errors.New(
+	"the target has no history of this cluster, which the leader should have begun a minute ago: either the " +
+		"target is not shared between the members, as a local directory, or the leader cannot use it; see its log")
 
 // condition remembers since when a condition has been true without interruption.
 type condition struct{ since time.Time } // zero if it is false
 
-// update records whether the condition is true now. It returns since when it is, or zero if it is false.
+// update records whether the condition is true now. It returns since when it is, or zero if it is
+// false.
 func (c *condition) update(isTrue bool, now time.Time) (since time.Time) {
 	switch {
 	case !isTrue:
@@ -68,11 +77,13 @@ func (c *condition) update(isTrue bool, now time.Time) (since time.Time) {
 	return c.since
 }
 
-// isWriter reports whether this member has to write to the archive now. missing is how long the oldest change has been missing there.
+// isWriter reports whether this member has to write to the archive now. missing is how long the
+// oldest change has been missing there.
 //
-// If an administrator has requested a full snapshot, any member writes, but only if there is a timeline to continue. The leader begins a timeline: if
-// several members did, the archive would seem to have several clusters. If the leader has not begun one after takeoverAfter, the request fails. If there is
-// no leader, this member then begins the timeline.
+// If an administrator has requested a full snapshot, any member writes, but only if there is a
+// timeline to continue. The leader begins a timeline: if several members did, the archive would
+// seem to have several clusters. If the leader has not begun one after takeoverAfter, the request
+// fails. If there is no leader, this member then begins the timeline.
 func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Duration) (bool, error) {
 	a.checkRecipients()
 	leads, isWanted := a.leads(), len(a.fulls.waiting) > 0
@@ -117,14 +128,19 @@ func (a *Archiver) lacksLeader(ctx context.Context) bool {
 	return a.Member.AwaitCommitted(ctx) != nil
 }
 
-// replacesLeader reports whether this member has to begin the first timeline now, because the leader has no target. See decideBeginning. While this member
-// waits for its turn, duty.waits says so.
+// replacesLeader reports whether this member has to begin the first timeline now, because the
+// leader has no target. See decideBeginning. While this member waits for its turn, duty.waits says
+// so.
 func (a *Archiver) replacesLeader(ctx context.Context, now time.Time) bool {
-	others, _ := a.AskMembers(ctx) // a member that does not answer is ignored, because it probably begins no timeline either
+	// a member that does not answer is ignored, because it probably begins no timeline either
+	others, _ := a.AskMembers(ctx)
 	after, isIdle := decideBeginning(a.Header.Member, a.target.String(), others)
 	until := a.duty.leaderIdle.update(isIdle, now).Add(after)
 	if isIdle && now.Before(until) {
-		a.duty.waits = &Wait{Until: until.UTC(), Reason: "the leader archives nothing, because it runs etcd or has no target, and another member may begin"}
+		a.duty.waits = &Wait{
+			Until:  until.UTC(),
+			Reason: "the leader archives nothing, because it runs etcd or has no target, and another member may begin",
+		}
 	}
 	return isIdle && !now.Before(until)
 }
@@ -132,9 +148,11 @@ func (a *Archiver) replacesLeader(ctx context.Context, now time.Time) bool {
 // wroteLast reports whether this member has archived the last entry.
 func (a *Archiver) wroteLast() bool { return a.line != nil && a.line.end.Member == a.Header.Member }
 
-// mustYield reports whether this member must leave writing to others for now, because it lacks entries that the archive needs next. This happens if it got a
-// snapshot from another member instead of the entries. If it wrote a later segment, the archive would have a gap, and the members that have the missing
-// entries would drop them. mustYield sets duty.waits to the reason. After yieldPeriod it returns false, because no other member seems to have the entries.
+// mustYield reports whether this member must leave writing to others for now, because it lacks
+// entries that the archive needs next. This happens if it got a snapshot from another member
+// instead of the entries. If it wrote a later segment, the archive would have a gap, and the
+// members that have the missing entries would drop them. mustYield sets duty.waits to the reason.
+// After yieldPeriod it returns false, because no other member seems to have the entries.
 func (a *Archiver) mustYield(now time.Time) bool {
 	spooled := a.Spool.Extent()
 	lacks := a.survey.mayHaveLine
@@ -144,12 +162,16 @@ func (a *Archiver) mustYield(now time.Time) bool {
 	lacks = lacks && !a.Member.IsAlone()
 	a.duty.waits = nil
 	if until := a.duty.lacks.update(lacks, now).Add(yieldPeriod); lacks && now.Before(until) {
-		a.duty.waits = &Wait{Until: until.UTC(), Reason: "this member lacks changes that come next in the backup, and another one may have them"}
+		a.duty.waits = &Wait{
+			Until:  until.UTC(),
+			Reason: "this member lacks changes that come next in the backup, and another one may have them",
+		}
 	}
 	return a.duty.waits != nil
 }
 
-// findMissing returns how long the oldest change has been missing in the archive, 0 if nothing is missing. It also records this for the status.
+// findMissing returns how long the oldest change has been missing in the archive, 0 if nothing is
+// missing. It also records this for the status.
 func (a *Archiver) findMissing(now time.Time) (time.Duration, error) {
 	oldest, err := a.findOldestMissing()
 	if err != nil {
@@ -159,13 +181,15 @@ func (a *Archiver) findMissing(now time.Time) (time.Duration, error) {
 		a.recordMissing(time.Time{}, now)
 		return 0, nil
 	}
-	// The time before the first round of this member does not count, because it could not have archived the change then.
+	// The time before the first round of this member does not count, because it could not have
+	// archived the change then.
 	missing := min(a.Clock.Time(now).Sub(oldest.Time), now.Sub(a.round.started))
 	a.recordMissing(now.Add(-missing), now)
 	return missing, nil
 }
 
-// findOldestMissing returns the oldest entry in the spool that changes something and is not archived, nil if there is none.
+// findOldestMissing returns the oldest entry in the spool that changes something and is not
+// archived, nil if there is none.
 func (a *Archiver) findOldestMissing() (*archive.Entry, error) {
 	from := a.Spool.Extent().First
 	if a.line != nil {
@@ -193,11 +217,12 @@ const (
 	matchYes
 )
 
-// compareHistory decides whether the last entry of a segment is in this member's raft log. own is the member's entry at that index, nil if the spool no
-// longer has it, and applied is the index of its last entry. recognised says that the member has had the segment's last entry before.
+// compareHistory decides whether the last entry of a segment is in this member's raft log. own is
+// the member's entry at that index, nil if the spool no longer has it, and applied is the index of
+// its last entry. recognised says that the member has had the segment's last entry before.
 //
-// matchYes alone does not prove that the segment belongs to this cluster, because other clusters can have the same entry unless it is unique. See
-// compareLine.
+// matchYes alone does not prove that the segment belongs to this cluster, because other clusters
+// can have the same entry unless it is unique. See compareLine.
 func compareHistory(end archive.Segment, own *archive.Entry, recognised bool, applied uint64) logMatch {
 	switch {
 	case end.Index > applied:
@@ -210,15 +235,17 @@ func compareHistory(end archive.Segment, own *archive.Entry, recognised bool, ap
 	return matchNo
 }
 
-// mayWrite decides whether a member writes to an existing timeline: the leader at once, the last writer and the others only if changes have been missing for
-// some time.
+// mayWrite decides whether a member writes to an existing timeline: the leader at once, the last
+// writer and the others only if changes have been missing for some time.
 func mayWrite(leads, wroteLast bool, missing time.Duration) bool {
 	return leads || wroteLast && missing >= standInAfter || missing >= takeoverAfter
 }
 
-// decideBeginning decides when a member begins the first timeline, if the leader has no target because it runs etcd or has other settings. The members with
-// the same target get their turns in the order of their IDs, a minute apart, in case that an earlier one cannot write. after is how long this member waits.
-// isIdle is false if the leader has a target, or if no leader is known: then only the leader begins a timeline.
+// decideBeginning decides when a member begins the first timeline, if the leader has no target
+// because it runs etcd or has other settings. The members with the same target get their turns in
+// the order of their IDs, a minute apart, in case that an earlier one cannot write. after is how
+// long this member waits. isIdle is false if the leader has a target, or if no leader is known:
+// then only the leader begins a timeline.
 func decideBeginning(member uint64, target string, others []DrillReport) (after time.Duration, isIdle bool) {
 	after = standInAfter // a leader that has just started may not have opened its target yet
 	for _, o := range others {
@@ -244,9 +271,13 @@ const (
 	dueOnRequest fullReason = "an administrator has asked for it"
 )
 
-// decideFull decides whether a timeline needs a full snapshot now, and returns the reason. The segments from the index first to the position end have no
-// gap. newest is the newest full snapshot, or nil. size is the size in bytes of the entries after it. every is the interval that the settings want.
-func decideFull(first uint64, end archive.Position, newest *archive.Full, size int64, every time.Duration, now time.Time) fullReason {
+// decideFull decides whether a timeline needs a full snapshot now, and returns the reason. The
+// segments from the index first to the position end have no gap. newest is the newest full
+// snapshot, or nil. size is the size in bytes of the entries after it. every is the interval that
+// the settings want.
+func decideFull(
+	first uint64, end archive.Position, newest *archive.Full, size int64, every time.Duration, now time.Time,
+) fullReason {
 	switch {
 	case lacksBase(first, newest):
 		return dueAsBase
@@ -260,13 +291,15 @@ func decideFull(first uint64, end archive.Position, newest *archive.Full, size i
 	return notDue
 }
 
-// lacksBase reports whether the newest segments of a timeline cannot be restored, because they have a gap after the newest full snapshot. See decideFull.
+// lacksBase reports whether the newest segments of a timeline cannot be restored, because they have
+// a gap after the newest full snapshot. See decideFull.
 func lacksBase(first uint64, newest *archive.Full) bool {
 	return newest == nil || newest.Index+1 < first
 }
 
-// findRun returns the index from which on the segments of a timeline have no gap up to the last one. segments may be only the newest ones, in the order of
-// their last indexes. known is then the index from which on there is no gap up to the first of them, 0 if it is unknown.
+// findRun returns the index from which on the segments of a timeline have no gap up to the last
+// one. segments may be only the newest ones, in the order of their last indexes. known is then the
+// index from which on there is no gap up to the first of them, 0 if it is unknown.
 func findRun(known uint64, segments []archive.Segment) (first uint64) {
 	first = known
 	var end uint64
@@ -282,8 +315,8 @@ func findRun(known uint64, segments []archive.Segment) (first uint64) {
 	return first
 }
 
-// firstChange returns the first entry that may change something, nil if there is none. Entries without data change nothing: a leader begins its term with
-// one.
+// firstChange returns the first entry that may change something, nil if there is none. Entries
+// without data change nothing: a leader begins its term with one.
 func firstChange(entries []archive.Entry) *archive.Entry {
 	for i := range entries {
 		if len(entries[i].Data) > 0 {
@@ -293,11 +326,13 @@ func firstChange(entries []archive.Entry) *archive.Entry {
 	return nil
 }
 
-// alignTimes corrects the times of entries that a wrong clock has dated, so that times never run backwards in a timeline. after is the time of the entry
-// before them, which another member may have dated. An earlier time becomes this time. A time after now becomes the time of the next entry, or now for the
-// last one.
+// alignTimes corrects the times of entries that a wrong clock has dated, so that times never run
+// backwards in a timeline. after is the time of the entry before them, which another member may
+// have dated. An earlier time becomes this time. A time after now becomes the time of the next
+// entry, or now for the last one.
 //
-// alignTimes reports whether it has changed a time. wrong is the index of the last entry whose time changed by more than limit, 0 if there is none.
+// alignTimes reports whether it has changed a time. wrong is the index of the last entry whose time
+// changed by more than limit, 0 if there is none.
 func alignTimes(entries []archive.Entry, after, now time.Time, limit time.Duration) (changed bool, wrong uint64) {
 	now = now.Truncate(time.Millisecond)
 	set := func(e *archive.Entry, at time.Time) {

@@ -20,7 +20,11 @@ func (m *member) archiveAll() {
 	require.NoError(m.t, err)
 	last := &run.Entries[len(run.Entries)-1]
 	s := archive.Segment{
-		Line: line.end.Line, First: line.end.Index + 1, Position: last.Position(), Checksum: archive.EntryChecksum(last), Member: m.id,
+		Line:     line.end.Line,
+		First:    line.end.Index + 1,
+		Position: last.Position(),
+		Checksum: archive.EntryChecksum(last),
+		Member:   m.id,
 	}
 	var content bytes.Buffer
 	h := archive.SegmentHeader{Line: s.Line, First: s.First, Last: s.Index, Previous: line.last(), Member: m.id}
@@ -28,8 +32,8 @@ func (m *member) archiveAll() {
 	m.target.Objects[s.Name()] = content.Bytes()
 }
 
-// TestEqualEnds: the archive of a cluster ends after a change of the leader. Another cluster in the same target has changed its leader at the same entry, and
-// begins a line of its own.
+// TestEqualEnds: the archive of a cluster ends after a change of the leader. Another cluster in the
+// same target has changed its leader at the same entry, and begins a line of its own.
 func TestEqualEnds(t *testing.T) {
 	for _, c := range []struct {
 		isEarly   bool // an early version has archived the first cluster
@@ -64,7 +68,8 @@ func TestEqualEnds(t *testing.T) {
 			held, err := other.spool.Read(end.Index, 1)
 			require.NoError(t, err)
 			isEqual := compareHistory(end, &held[0], false, end.Index) == matchYes
-			require.Equal(t, c.isEarly, isEqual, "only early versions end a segment with an entry that other clusters have")
+			require.Equal(t, c.isEarly, isEqual,
+				"only early versions end a segment with an entry that other clusters have")
 			second.pass(segmentInterval + 2*time.Second)
 			second.requireArchived(2, 1)
 			require.Len(t, second.catalog().Clusters(), 2)
@@ -72,7 +77,8 @@ func TestEqualEnds(t *testing.T) {
 	}
 }
 
-// TestEmptyBeginning: the first entry of a term is the last one when an archive begins. Another cluster with the same entry begins its own.
+// TestEmptyBeginning: the first entry of a term is the last one when an archive begins. Another
+// cluster with the same entry begins its own.
 func TestEmptyBeginning(t *testing.T) {
 	target := newMemoryTarget()
 	for i := range 2 {
@@ -86,7 +92,8 @@ func TestEmptyBeginning(t *testing.T) {
 	}
 }
 
-// TestContinueEarlyEnd: members continue their own line although an early version has ended it with an entry that other clusters have.
+// TestContinueEarlyEnd: members continue their own line although an early version has ended it with
+// an entry that other clusters have.
 func TestContinueEarlyEnd(t *testing.T) {
 	for name, replace := range map[string]func(*cluster){
 		"restart": func(c *cluster) {
@@ -120,8 +127,9 @@ func TestContinueEarlyEnd(t *testing.T) {
 	}
 }
 
-// TestJoinBehindEarlyEnd: a member has joined by a snapshot, and all segments since then end with an entry that other clusters have. It still continues the
-// line. A member of another cluster, which lacks the same entries, begins one of its own.
+// TestJoinBehindEarlyEnd: a member has joined by a snapshot, and all segments since then end with
+// an entry that other clusters have. It still continues the line. A member of another cluster,
+// which lacks the same entries, begins one of its own.
 func TestJoinBehindEarlyEnd(t *testing.T) {
 	c := newCluster(t)
 	early := c.addMember(true)

@@ -13,7 +13,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 )
 
-// Snapshot is all data of a member at one position, as the file that `etcdctl snapshot save` writes.
+// Snapshot is all data of a member at one position, as the file that `etcdctl snapshot save`
+// writes.
 type Snapshot struct {
 	io.ReadCloser
 	Index, Term         uint64
@@ -45,7 +46,8 @@ type fullSnapshots struct {
 	roomAt  time.Time // when makeRoom last removed objects
 }
 
-// answerAll sends a result to calls of TakeFull. It never blocks, because each channel has room for one value.
+// answerAll sends a result to calls of TakeFull. It never blocks, because each channel has room for
+// one value.
 func answerAll(waiting []chan<- fullResult, r fullResult) {
 	for _, w := range waiting {
 		w <- r
@@ -60,13 +62,15 @@ var (
 // fullPause is how long to wait after a full snapshot has failed. Each attempt reads all data.
 const fullPause = time.Minute
 
-// startFull begins to upload a full snapshot if one is due and no other upload is in progress. finishFull takes the result in a later step.
+// startFull begins to upload a full snapshot if one is due and no other upload is in progress.
+// finishFull takes the result in a later step.
 func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	if a.line == nil || a.fulls.job != nil || now.Before(a.fulls.retryAt) && len(a.fulls.waiting) == 0 {
 		return
 	}
 	a.measureReplay()
-	reason := decideFull(a.line.first, a.line.end.Position, a.line.full, a.known.Size, a.settings.FullEvery, a.Clock.Time(now))
+	reason := decideFull(a.line.first, a.line.end.Position, a.line.full, a.known.Size, a.settings.FullEvery,
+		a.Clock.Time(now))
 	switch {
 	case len(a.fulls.waiting) > 0:
 		reason = dueOnRequest
@@ -76,7 +80,8 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	if reason == notDue {
 		return
 	}
-	a.Logger.Info("uploading a full snapshot to the backup", zap.Stringer("target", a.target), zap.String("reason", string(reason)))
+	a.Logger.Info("uploading a full snapshot to the backup", zap.Stringer("target", a.target),
+		zap.String("reason", string(reason)))
 	ctx, cancel := context.WithCancel(ctx)
 	job := &fullJob{done: make(chan fullResult, 1), cancel: cancel, waiting: a.fulls.waiting, size: a.known.Size}
 	a.fulls.job, a.fulls.waiting = job, nil
@@ -102,10 +107,12 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 // roomInterval is how often expired objects are removed while the target takes no segments.
 const roomInterval = 10 * time.Minute
 
-// makeRoom removes expired objects when the target accepts no new ones, because it may be full. Usually expired objects are removed together with a full
-// snapshot, but none is uploaded while segments fail.
+// makeRoom removes expired objects when the target accepts no new ones, because it may be full.
+// Usually expired objects are removed together with a full snapshot, but none is uploaded while
+// segments fail.
 func (a *Archiver) makeRoom(ctx context.Context, l *line, now time.Time) {
-	isTooEarly := now.Sub(a.fulls.roomAt) < roomInterval && !now.Before(a.fulls.roomAt) // the clock may have been set back
+	// the clock may have been set back
+	isTooEarly := now.Sub(a.fulls.roomAt) < roomInterval && !now.Before(a.fulls.roomAt)
 	if l == nil || isTooEarly {
 		return
 	}
@@ -114,7 +121,8 @@ func (a *Archiver) makeRoom(ctx context.Context, l *line, now time.Time) {
 	u.logFailure(ctx, u.removeExpired)
 }
 
-// finishFull checks whether the upload of a full snapshot has ended. If so, it records the result, and passes it to the waiting calls of TakeFull.
+// finishFull checks whether the upload of a full snapshot has ended. If so, it records the result,
+// and passes it to the waiting calls of TakeFull.
 func (a *Archiver) finishFull(now time.Time) {
 	if a.fulls.job == nil {
 		return
@@ -140,7 +148,8 @@ func (a *Archiver) finishFull(now time.Time) {
 	}
 }
 
-// dropFull cancels the upload of a full snapshot, if there is one. The waiting calls of TakeFull get reason as their error.
+// dropFull cancels the upload of a full snapshot, if there is one. The waiting calls of TakeFull
+// get reason as their error.
 func (a *Archiver) dropFull(reason error) {
 	a.fulls.retryAt, a.fulls.err = time.Time{}, nil
 	if a.fulls.job == nil {
@@ -151,8 +160,8 @@ func (a *Archiver) dropFull(reason error) {
 	a.fulls.job = nil
 }
 
-// TakeFull uploads a full snapshot and returns when it is archived. The upload continues if ctx ends before. After Run has returned, TakeFull
-// returns an error.
+// TakeFull uploads a full snapshot and returns when it is archived. The upload continues if ctx
+// ends before. After Run has returned, TakeFull returns an error.
 func (a *Archiver) TakeFull(ctx context.Context) (archive.Full, error) {
 	orders, answer := a.fulls.orders, make(chan fullResult, 1)
 	for {
@@ -169,7 +178,8 @@ func (a *Archiver) TakeFull(ctx context.Context) (archive.Full, error) {
 	}
 }
 
-// uploader uploads a full snapshot and removes expired objects. It has copies of what it needs, because rounds change the archiver's fields meanwhile.
+// uploader uploads a full snapshot and removes expired objects. It has copies of what it needs,
+// because rounds change the archiver's fields meanwhile.
 type uploader struct {
 	*Archiver
 	target   archive.Target
@@ -180,22 +190,31 @@ type uploader struct {
 }
 
 func (a *Archiver) newUploader(target archive.Target, l *line, now time.Time) uploader {
-	return uploader{Archiver: a, target: target, keep: a.settings.Keep, end: l.end, began: a.Clock.Time(now), previous: l.full}
+	return uploader{
+		Archiver: a,
+		target:   target,
+		keep:     a.settings.Keep,
+		end:      l.end,
+		began:    a.Clock.Time(now),
+		previous: l.full,
+	}
 }
 
-// recoverPanic calls f and returns its error. It also returns an error if f panics, because a fault in the backup must not end the member.
+// recoverPanic calls f and returns its error. It also returns an error if f panics, because a fault
+// in the backup must not end the member.
 func (u *uploader) recoverPanic(f func() error) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
-			u.Logger.Error("the upload of a full snapshot to the backup has panicked and will be retried; report this with its stack", zap.Any("panic", p), zap.Stack("stack"))
+			u.Logger.Error(
+				"the upload of a full snapshot to the backup has panicked and will be retried; report this with its stack", zap.Any("panic", p), zap.Stack("stack"))
 			err = fmt.Errorf("panic: %v", p)
 		}
 	}()
 	return f()
 }
 
-// uploadFull uploads a full snapshot of the member's data. A goroutine compresses the data and writes it into a pipe, from which the upload reads, so the
-// snapshot needs no disk space.
+// uploadFull uploads a full snapshot of the member's data. A goroutine compresses the data and
+// writes it into a pipe, from which the upload reads, so the snapshot needs no disk space.
 func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error) {
 	data, err := u.Member.Snapshot(ctx)
 	if err != nil {
@@ -203,10 +222,17 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 	}
 	defer func() { err = errors.Join(err, data.Close()) }()
 	full = archive.Full{
-		Line: u.end.Line, Position: archive.Position{Index: data.Index, Term: data.Term, Revision: data.Revision, Time: u.Clock.Time(time.Now())},
+		Line: u.end.Line,
+		Position: archive.Position{
+			Index:    data.Index,
+			Term:     data.Term,
+			Revision: data.Revision,
+			Time:     u.Clock.Time(time.Now()),
+		},
 		Compacted: max(data.Compacted, 0), Member: u.Header.Member,
 	}
-	// The spool has the time and the checksum of the snapshot's last entry, unless that was archived long ago.
+	// The spool has the time and the checksum of the snapshot's last entry, unless that was
+	// archived long ago.
 	u.Spool.Sync()
 	entries, err := u.Spool.Read(data.Index, 1)
 	if err != nil {
@@ -223,7 +249,10 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 	compressed := make(chan struct{})
 	go func() {
 		defer close(compressed)
-		_ = w.CloseWithError(u.recoverPanic(func() error { return archive.WriteFull(io.MultiWriter(w, &size), full.Name(), data) })) // it never fails
+		// it never fails
+		_ = w.CloseWithError(u.recoverPanic(func() error {
+			return archive.WriteFull(io.MultiWriter(w, &size), full.Name(), data)
+		}))
 	}()
 	defer func() {
 		_ = r.Close()
@@ -251,16 +280,19 @@ func (c *byteCount) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// logFailure does work that belongs to a full snapshot, such as the removal of expired objects. It only logs and counts an error, because the next full
-// snapshot repeats the work.
+// logFailure does work that belongs to a full snapshot, such as the removal of expired objects. It
+// only logs and counts an error, because the next full snapshot repeats the work.
 func (u *uploader) logFailure(ctx context.Context, work func(context.Context) error) {
 	if err := u.recoverPanic(func() error { return work(ctx) }); err != nil && ctx.Err() == nil {
 		u.status.addFailure()
-		u.Logger.Warn("could not complete the work that goes with a full snapshot of the backup; the next one repeats it", zap.Error(err))
+		u.Logger.Warn(
+			"could not complete the work that goes with a full snapshot of the backup; the next one repeats it",
+			zap.Error(err))
 	}
 }
 
-// uploadCheck archives a checksum of the member's present data. A restore that replays the entries up to this state compares its data with it.
+// uploadCheck archives a checksum of the member's present data. A restore that replays the entries
+// up to this state compares its data with it.
 func (u *uploader) uploadCheck(ctx context.Context) error {
 	check, err := u.Member.HashKV(ctx)
 	if err != nil {
@@ -270,11 +302,12 @@ func (u *uploader) uploadCheck(ctx context.Context) error {
 	return createNote(ctx, u.target, check.Name(), "")
 }
 
-// removeExpired removes the objects that are older than the retention period. If the credentials do not permit removals, it only logs that: an operator can
-// remove the objects with other credentials.
+// removeExpired removes the objects that are older than the retention period. If the credentials do
+// not permit removals, it only logs that: an operator can remove the objects with other
+// credentials.
 //
-// The retention period ends at the time of the previous full snapshot, and not now. So if the clock was set to a wrong time in the future since then,
-// nothing expires before the next full snapshot.
+// The retention period ends at the time of the previous full snapshot, and not now. So if the clock
+// was set to a wrong time in the future since then, nothing expires before the next full snapshot.
 func (u *uploader) removeExpired(ctx context.Context) error {
 	if u.keep <= 0 || u.previous == nil || u.Clock.IsDisputed() {
 		return nil
@@ -296,7 +329,8 @@ func (u *uploader) removeExpired(ctx context.Context) error {
 		err := u.target.Remove(ctx, name)
 		switch {
 		case errors.Is(err, archive.ErrForbidden):
-			u.Logger.Info("the credentials of the backup may not remove what has expired; run 'dolmen backup prune' with others",
+			u.Logger.Info(
+				"the credentials of the backup may not remove what has expired; run 'dolmen backup prune' with others",
 				zap.Int("objects", len(names)-i))
 			return nil
 		case err != nil && !errors.Is(err, archive.ErrNotFound):
@@ -304,7 +338,8 @@ func (u *uploader) removeExpired(ctx context.Context) error {
 		}
 	}
 	if len(names) > 0 {
-		u.Logger.Info("removed what has expired from the backup", zap.Int("objects", len(names)), zap.Duration("keep", u.keep))
+		u.Logger.Info("removed what has expired from the backup", zap.Int("objects", len(names)),
+			zap.Duration("keep", u.keep))
 	}
 	return nil
 }

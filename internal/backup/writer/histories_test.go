@@ -24,11 +24,13 @@ import (
 type life struct {
 	*clockedCluster
 	began, ended time.Time // ended is zero while it runs
-	// isKilled says that the members ended without archiving the rest, or noting that there was none.
+	// isKilled says that the members ended without archiving the rest, or noting that there was
+	// none.
 	isKilled bool
 }
 
-// settling is for how long after the beginning or the end of a life the archive may not tell what the cluster held.
+// settling is for how long after the beginning or the end of a life the archive may not tell what
+// the cluster held.
 const settling = time.Minute
 
 // runsAt reports whether the cluster was running at a time, or had ended a while before.
@@ -36,14 +38,15 @@ func (l *life) runsAt(at time.Time, after time.Duration) bool {
 	return !at.Before(l.began) && (l.ended.IsZero() || !at.After(l.ended.Add(after)))
 }
 
-// holdsAt reports whether the cluster had a number of entries at a time, to within what clocks may differ. If it was killed, the last ones may be
-// missing.
+// holdsAt reports whether the cluster had a number of entries at a time, to within what clocks may
+// differ. If it was killed, the last ones may be missing.
 func (l *life) holdsAt(at time.Time, entries int) bool {
 	exact := l.tolerance(at)
 	if l.isKilled && at.After(l.ended.Add(-settling)) {
 		at = l.written[entries-1]
 	}
-	return !l.written[entries-1].After(at.Add(exact)) && (entries == len(l.written) || l.written[entries].After(at.Add(-exact)))
+	return !l.written[entries-1].After(at.Add(exact)) &&
+		(entries == len(l.written) || l.written[entries].After(at.Add(-exact)))
 }
 
 // tolerance returns by how much times in the archive may be wrong without a question.
@@ -54,16 +57,18 @@ func (l *life) tolerance(at time.Time) time.Duration {
 	return 5 * time.Second
 }
 
-// isCertain reports whether the archive has to tell by now what the cluster held at a time. A quiet cluster says only every few minutes that there
-// was no other change, and members that end do not always know. After a restore, members may look for one that continues the archive.
+// isCertain reports whether the archive has to tell by now what the cluster held at a time. A quiet
+// cluster says only every few minutes that there was no other change, and members that end do not
+// always know. After a restore, members may look for one that continues the archive.
 func (l *life) isCertain(at time.Time) bool {
 	isQuiet := len(l.written) == 0 || at.After(l.written[len(l.written)-1])
 	isNoted := l.ended.IsZero() && time.Since(at) > quietInterval
 	return l.runsAt(at, 0) && at.Sub(l.began) > yieldPeriod+settling && (!isQuiet || isNoted)
 }
 
-// isUnsure reports whether no majority of clocks was right at a moment between the changes around a time. Then the archive may not tell which of them came
-// before it. Members compare their clocks every ten seconds, and then write the next segment.
+// isUnsure reports whether no majority of clocks was right at a moment between the changes around a
+// time. Then the archive may not tell which of them came before it. Members compare their clocks
+// every ten seconds, and then write the next segment.
 func (l *life) isUnsure(at time.Time) bool {
 	from, to := l.began, time.Now()
 	for _, written := range l.written {
@@ -73,7 +78,9 @@ func (l *life) isUnsure(at time.Time) bool {
 		}
 		from = written
 	}
-	return slices.ContainsFunc(l.unsure, func(t time.Time) bool { return t.After(from.Add(-settling)) && t.Before(to.Add(settling)) })
+	return slices.ContainsFunc(l.unsure, func(t time.Time) bool {
+		return t.After(from.Add(-settling)) && t.Before(to.Add(settling))
+	})
 }
 
 // end ends the cluster.
@@ -86,7 +93,8 @@ func (l *life) end(isKilled bool) {
 	}
 }
 
-// histories are those of two clusters that archive into one target, and are restored from it again and again.
+// histories are those of two clusters that archive into one target, and are restored from it again
+// and again.
 type histories struct {
 	t      *testing.T
 	rng    *rand.Rand
@@ -123,7 +131,8 @@ func (h *histories) begin(of int, cluster, point string) {
 	for i := range l.ahead {
 		m := l.addMember(i == 0)
 		if point != "" {
-			require.NoError(h.t, files.WriteJSON(m.files, filepath.Join("backup", archive.RestoreNoteFile), archive.RestoreNote{Cluster: cluster, Point: point}))
+			require.NoError(h.t, files.WriteJSON(m.files, filepath.Join("backup", archive.RestoreNoteFile),
+				archive.RestoreNote{Cluster: cluster, Point: point}))
 		}
 		l.relaunch(m)
 	}
@@ -192,19 +201,21 @@ func (h *histories) ownerOf(s archive.Segment) *life {
 		return owner
 	}
 	errRead := errors.New("the entry is read")
-	err := archive.ReadSegment(bytes.NewReader(h.target.Objects[s.Name()]), func(_ *archive.SegmentHeader, e *archive.Entry) error {
-		for _, l := range slices.Concat(h.lives[0], h.lives[1]) {
-			if string(e.Data) == fmt.Sprintf("%d at %p", e.Index, l.cluster) {
-				h.owners[s.Name()] = l
+	err := archive.ReadSegment(bytes.NewReader(h.target.Objects[s.Name()]),
+		func(_ *archive.SegmentHeader, e *archive.Entry) error {
+			for _, l := range slices.Concat(h.lives[0], h.lives[1]) {
+				if string(e.Data) == fmt.Sprintf("%d at %p", e.Index, l.cluster) {
+					h.owners[s.Name()] = l
+				}
 			}
-		}
-		return errRead
-	})
+			return errRead
+		})
 	require.ErrorIs(h.t, err, errRead)
 	return h.owners[s.Name()]
 }
 
-// restoreTo restores what a cluster held at a time, and checks that. The plan is nil if the archive does not say what that was.
+// restoreTo restores what a cluster held at a time, and checks that. The plan is nil if the archive
+// does not say what that was.
 func (h *histories) restoreTo(of int, at time.Time) (*archive.Plan, archive.Position) {
 	catalog, err := archive.ReadCatalog(h.t.Context(), h.target)
 	require.NoError(h.t, err)
@@ -224,7 +235,8 @@ func (h *histories) restoreTo(of int, at time.Time) (*archive.Plan, archive.Posi
 	plan, err := catalog.Plan(when.When{Time: at}, archive.Choice{Cluster: cluster})
 	var ambiguous *archive.AmbiguousError
 	if errors.As(err, &ambiguous) && ambiguous.Candidates[0].Plan != nil {
-		if plan, err = replay.LocateCandidates(h.t.Context(), replay.Options{Target: h.target}, ambiguous); plan == nil && err == nil {
+		if plan, err = replay.LocateCandidates(h.t.Context(), replay.Options{Target: h.target},
+			ambiguous); plan == nil && err == nil {
 			h.checkClocks(of, at, ambiguous)
 			return nil, archive.Position{}
 		}
@@ -236,12 +248,15 @@ func (h *histories) restoreTo(of int, at time.Time) (*archive.Plan, archive.Posi
 			return nil, archive.Position{}
 		}
 		h.counts[manyClocks]++ // a restored cluster began later, but its clocks do not tell that
-		mayBegin := slices.ContainsFunc(h.lives[of], func(l *life) bool { return l.began.After(at) && l.isUnsure(l.began) })
+		mayBegin := slices.ContainsFunc(h.lives[of], func(l *life) bool {
+			return l.began.After(at) && l.isUnsure(l.began)
+		})
 		h.expect(of, mayBegin, "%s: a needless question: %v", what, err)
 		return nil, archive.Position{}
 	case errors.As(err, new(*archive.MissingError)):
 		h.counts[refused]++
-		h.expect(of, !slices.ContainsFunc(possible, func(l *life) bool { return l.isCertain(at) && !l.isUnsure(at) }), "%s: it has the state: %v", what, err)
+		h.expect(of, !slices.ContainsFunc(possible, func(l *life) bool { return l.isCertain(at) && !l.isUnsure(at) }),
+			"%s: it has the state: %v", what, err)
 		return nil, archive.Position{}
 	}
 	require.NoError(h.t, err, what)
@@ -253,14 +268,17 @@ func (h *histories) restoreTo(of int, at time.Time) (*archive.Plan, archive.Posi
 			h.counts[lost]++
 			return plan, end
 		}
-		isRight := slices.Contains(possible, owner) && owner.holdsAt(at, int(end.Index)) && (plan.End != (archive.Position{}) || owner.runsAt(at, owner.tolerance(at)))
-		h.expect(of, isRight, "%s: entry %d of %v in life %d, noted %v", what, end.Index, end.Time, slices.Index(h.lives[of], owner), plan.End)
+		isRight := slices.Contains(possible, owner) && owner.holdsAt(at, int(end.Index)) &&
+			(plan.End != (archive.Position{}) || owner.runsAt(at, owner.tolerance(at)))
+		h.expect(of, isRight, "%s: entry %d of %v in life %d, noted %v", what, end.Index, end.Time,
+			slices.Index(h.lives[of], owner), plan.End)
 	}
 	h.counts[right]++
 	return plan, end
 }
 
-// checkClocks checks that a question about clocks was needed, and that the state at a time is between the candidates.
+// checkClocks checks that a question about clocks was needed, and that the state at a time is
+// between the candidates.
 func (h *histories) checkClocks(of int, at time.Time, e *archive.AmbiguousError) {
 	h.counts[manyClocks]++
 	isNeeded := slices.ContainsFunc(h.lives[of], func(l *life) bool { return l.isUnsure(at) })
@@ -274,12 +292,15 @@ func (h *histories) checkClocks(of int, at time.Time, e *archive.AmbiguousError)
 			continue
 		}
 		isEarliest := i == 0 && len(e.Candidates) > 1
-		h.expect(of, !isEarliest || !l.written[last-1].After(at.Add(l.tolerance(at))), "%v: the first state is too late: %v", at, e)
-		h.expect(of, isEarliest || last == len(l.written) || l.written[last].After(at.Add(-l.tolerance(at))), "%v: the last state is too early: %v", at, e)
+		h.expect(of, !isEarliest || !l.written[last-1].After(at.Add(l.tolerance(at))),
+			"%v: the first state is too late: %v", at, e)
+		h.expect(of, isEarliest || last == len(l.written) || l.written[last].After(at.Add(-l.tolerance(at))),
+			"%v: the last state is too early: %v", at, e)
 	}
 }
 
-// chooseNone asks for a time without a cluster. The archive must not choose one if both had a state.
+// chooseNone asks for a time without a cluster. The archive must not choose one if both had a
+// state.
 func (h *histories) chooseNone(at time.Time) {
 	for _, lives := range h.lives {
 		if !slices.ContainsFunc(lives, func(l *life) bool { return l.isCertain(at) }) {
@@ -302,7 +323,8 @@ func (h *histories) expect(of int, isRight bool, format string, args ...any) {
 	h.t.Errorf(format, args...)
 	describe := func(at time.Time) string { return at.Format("02-01-06 15:04:05") }
 	for i, l := range h.lives[of] {
-		h.t.Logf("life %d from %s to %s with %d entries of %d members, killed: %v", i, describe(l.began), describe(l.ended), len(l.written), len(l.members), l.isKilled)
+		h.t.Logf("life %d from %s to %s with %d entries of %d members, killed: %v", i, describe(l.began),
+			describe(l.ended), len(l.written), len(l.members), l.isKilled)
 	}
 	catalog, err := archive.ReadCatalog(h.t.Context(), h.target)
 	require.NoError(h.t, err)
@@ -313,10 +335,13 @@ func (h *histories) expect(of int, isRight bool, format string, args ...any) {
 		}
 		h.t.Logf("line %s of life %d, %+v", l.ID, life, *l.Origin)
 		for _, r := range l.Ranges() {
-			h.t.Logf("  entries %d to %d, %s to %s", r.From.Index, r.To.Index, describe(r.From.Time), describe(r.To.Time))
+			h.t.Logf("  entries %d to %d, %s to %s", r.From.Index, r.To.Index, describe(r.From.Time),
+				describe(r.To.Time))
 		}
 		for _, n := range l.Clocks {
-			h.t.Logf("  clocks after entry %d of %s: %s, %s to %s", n.Index, describe(h.lives[of][life].written[max(n.Index, 1)-1]), describe(n.Time), describe(n.Earliest), describe(n.Latest))
+			h.t.Logf("  clocks after entry %d of %s: %s, %s to %s", n.Index,
+				describe(h.lives[of][life].written[max(n.Index, 1)-1]), describe(n.Time), describe(n.Earliest),
+				describe(n.Latest))
 		}
 	}
 }
@@ -336,7 +361,8 @@ func (h *histories) live() {
 		h.pass(h.rng.IntN(60), step, h.rng.IntN(5) > 0)
 	}
 	ended := time.Now()
-	h.pass(int((quietInterval+settling)/(10*time.Second)), 10*time.Second, false) // a quiet cluster says so in the archive
+	// a quiet cluster says so in the archive
+	h.pass(int((quietInterval+settling)/(10*time.Second)), 10*time.Second, false)
 	for range 10 {
 		for of := range h.lives {
 			h.restoreTo(of, h.drawTime(of, ended))
@@ -345,8 +371,10 @@ func (h *histories) live() {
 	}
 }
 
-// TestHistories: two clusters archive into one target, while leaders change, members restart, clocks jump by up to a year, and both are restored again and
-// again. A restore to a time gives what the cluster held then. It asks only if no majority of clocks was right, or if several histories have a state.
+// TestHistories: two clusters archive into one target, while leaders change, members restart,
+// clocks jump by up to a year, and both are restored again and again. A restore to a time gives
+// what the cluster held then. It asks only if no majority of clocks was right, or if several
+// histories have a state.
 func TestHistories(t *testing.T) {
 	seeds := 200
 	if testing.Short() {
@@ -356,7 +384,13 @@ func TestHistories(t *testing.T) {
 	for seed := range uint64(seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				h := &histories{t: t, rng: rand.New(rand.NewPCG(seed, 0)), target: newMemoryTarget(), owners: map[string]*life{}, counts: counts}
+				h := &histories{
+					t:      t,
+					rng:    rand.New(rand.NewPCG(seed, 0)),
+					target: newMemoryTarget(),
+					owners: map[string]*life{},
+					counts: counts,
+				}
 				h.live()
 			})
 		})

@@ -19,20 +19,24 @@ import (
 )
 
 const (
-	// endInterval is how often the archiver writes an archive.End while there are changes, and quietInterval while there are none.
+	// endInterval is how often the archiver writes an archive.End while there are changes, and
+	// quietInterval while there are none.
 	endInterval   = time.Minute
 	quietInterval = 10 * time.Minute
-	// confirmTimeout limits how long a round waits for a majority of members to confirm which entry is the last committed one.
+	// confirmTimeout limits how long a round waits for a majority of members to confirm which entry
+	// is the last committed one.
 	confirmTimeout = 5 * time.Second
 )
 
-// description is the content of an archive.Origin, which says to which cluster a timeline belongs. Only people read it.
+// description is the content of an archive.Origin, which says to which cluster a timeline belongs.
+// Only people read it.
 type description struct {
 	Raft    string              `json:"raft-cluster"`
 	Members []membership.Member `json:"members"`
 }
 
-// createNote stores a small object. It succeeds if the object exists, because an earlier attempt may have stored it.
+// createNote stores a small object. It succeeds if the object exists, because an earlier attempt
+// may have stored it.
 func createNote(ctx context.Context, to archive.Target, name, content string) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, segmentTimeout, target.ErrStalled)
 	defer cancel()
@@ -42,7 +46,8 @@ func createNote(ctx context.Context, to archive.Target, name, content string) er
 	return nil
 }
 
-// storeMissingOrigin stores the origin of the timeline, which says to which cluster it belongs, unless the target has it.
+// storeMissingOrigin stores the origin of the timeline, which says to which cluster it belongs,
+// unless the target has it.
 func (a *Archiver) storeMissingOrigin(ctx context.Context) error {
 	if a.line.hasOrigin {
 		return nil
@@ -61,11 +66,13 @@ func (a *Archiver) storeOrigin(ctx context.Context, o archive.Origin) error {
 	return createNote(ctx, a.target, o.Name(), string(text)+"\n")
 }
 
-// joinBeginnings repairs the archive if two timelines say that this cluster began with them. This happens if the leader changes during the upload of the
-// very first segment: the new leader does not see the timeline of the old one, and begins another.
+// joinBeginnings repairs the archive if two timelines say that this cluster began with them. This
+// happens if the leader changes during the upload of the very first segment: the new leader does
+// not see the timeline of the old one, and begins another.
 //
-// joinBeginnings gives the newer timeline a second origin, which says that it continues the older one. The second origin counts, because the first name in
-// the listing does, and that is the name with the older cluster. found is the newest timeline that this member's log continues.
+// joinBeginnings gives the newer timeline a second origin, which says that it continues the older
+// one. The second origin counts, because the first name in the listing does, and that is the name
+// with the older cluster. found is the newest timeline that this member's log continues.
 func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found *line) error {
 	if c.Lines[0].ID == found.end.Line {
 		return nil
@@ -82,9 +89,13 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 		}
 		origin := *l.Origin
 		if before != nil && origin.Cluster == l.ID {
-			// Another member may still add objects to the timeline before, up to the last applied entry. So the newer timeline branches off only there.
+			// Another member may still add objects to the timeline before, up to the last applied
+			// entry. So the newer timeline branches off only there.
 			a.Spool.Sync()
-			origin.Cluster, origin.From = before.Cluster, archive.PointID{Line: before.Line, Index: a.Spool.Extent().Last.Index}
+			origin.Cluster, origin.From = before.Cluster, archive.PointID{
+				Line:  before.Line,
+				Index: a.Spool.Extent().Last.Index,
+			}
 			if err := a.storeOrigin(ctx, origin); err != nil {
 				return err
 			}
@@ -97,9 +108,12 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 	return nil
 }
 
-// findOrigin returns the origin of a new timeline: its cluster, and the point from which it branches off. It is the first to know of: the timeline that this
-// member's log continues, the last segment that this member has seen, the last segment that another member has seen or a removed one has written, and the note that a restore has left.
-// If there is none, a new cluster begins. The raft cluster ID would not tell the cluster, because clusters with the same URLs and token have the same one.
+// findOrigin returns the origin of a new timeline: its cluster, and the point from which it
+// branches off. It is the first to know of: the timeline that this member's log continues, the last
+// segment that this member has seen, the last segment that another member has seen or a removed one
+// has written, and the note that a restore has left. If there is none, a new cluster begins. The
+// raft cluster ID would not tell the cluster, because clusters with the same URLs and token have
+// the same one.
 func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin, error) {
 	origin := archive.Origin{Line: line, Cluster: line, Raft: a.Header.Cluster}
 	last, isKnown := archive.ParseSegment(a.known.Last)
@@ -109,13 +123,17 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 		origin.From = a.line.point()
 	case isKnown:
 		origin.From = archive.PointID{Line: last.Line, Index: max(last.Index, a.survey.lostEnd)}
-		origin.IsRestored = a.survey.lostEnd == 0 // the log does not continue the timeline, so the member's data was restored to an earlier state
+		// the log does not continue the timeline, so the member's data was restored to an earlier
+		// state
+		origin.IsRestored = a.survey.lostEnd == 0
 	default:
 		cluster = ""
 		origin.From = a.survey.orphan
-		others, _ := a.AskMembers(ctx) // a member that does not answer is no reason to wait: the others know the archive too
+		// a member that does not answer is no reason to wait: the others know the archive too
+		others, _ := a.AskMembers(ctx)
 		for _, o := range others {
-			if s, ok := archive.ParseSegment(o.Newest); ok && o.Target == a.target.String() && s.Line >= origin.From.Line {
+			if s, ok := archive.ParseSegment(o.Newest); ok && o.Target == a.target.String() &&
+				s.Line >= origin.From.Line {
 				origin.From = archive.PointID{Line: s.Line, Index: s.Index}
 			}
 		}
@@ -131,18 +149,21 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 		cluster, origin.IsRestored = note.Cluster, true
 	}
 	found, err := archive.ReadCluster(ctx, a.target, origin.From.Line)
-	if found == "" && !isKnown { // this archive does not have the timeline, because the data was restored from another archive
+	// this archive does not have the timeline, because the data was restored from another archive
+	if found == "" && !isKnown {
 		return archive.Origin{Line: line, Cluster: line, Raft: a.Header.Cluster}, err
 	}
 	origin.Cluster = cmp.Or(cluster, found, origin.From.Line)
 	return origin, err
 }
 
-// inferOrigin returns the origin that l lacks, because an early version began it. This member's log continues l, so the cluster is the one that the member
-// knows, or else the one that the catalog finds out. If the member has seen an older timeline before, l branches off from the end of that.
+// inferOrigin returns the origin that l lacks, because an early version began it. This member's log
+// continues l, so the cluster is the one that the member knows, or else the one that the catalog
+// finds out. If the member has seen an older timeline before, l branches off from the end of that.
 func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Origin {
 	line, cluster := l.ID, cmp.Or(a.known.Cluster, l.ID)
-	if a.known.Cluster == "" && a.settings.Recipients == "" { // the catalog cannot read the cluster from encrypted segments
+	// the catalog cannot read the cluster from encrypted segments
+	if a.known.Cluster == "" && a.settings.Recipients == "" {
 		cluster = c.ClusterOf(line).ID
 	}
 	origin := archive.Origin{Line: line, Cluster: cluster, Raft: a.Header.Cluster, From: l.Before()}
@@ -166,15 +187,18 @@ type endNotes struct {
 	at   time.Time
 }
 
-// writeEndIfDue writes an archive.End if it is time for the next one. It says which entry is the last of the timeline, and until when there was no further
-// change. With it a restore notices if the last segments are missing, and distinguishes a quiet cluster from one whose backup has stopped.
+// writeEndIfDue writes an archive.End if it is time for the next one. It says which entry is the
+// last of the timeline, and until when there was no further change. With it a restore notices if
+// the last segments are missing, and distinguishes a quiet cluster from one whose backup has
+// stopped.
 func (a *Archiver) writeEndIfDue(ctx context.Context, now time.Time) error {
 	if a.line == nil || a.duty.waits != nil || !a.Member.IsLeader() && !a.wroteLast() {
 		return nil
 	}
 	end := a.newEnd()
 	isNew, since := end.Line != a.ends.last.Line || end.Index != a.ends.last.Index, now.Sub(a.ends.at)
-	if since >= 0 && (since < endInterval || !isNew && since < quietInterval) { // since is negative if the clock was set back
+	// since is negative if the clock was set back
+	if since >= 0 && (since < endInterval || !isNew && since < quietInterval) {
 		return nil
 	}
 	switch isComplete, err := a.confirmEnd(ctx); {
@@ -188,8 +212,9 @@ func (a *Archiver) writeEndIfDue(ctx context.Context, now time.Time) error {
 	return a.storeEnd(ctx, end, now)
 }
 
-// unchangedUntil returns the Time for an archive.End, if there was no change from the end of the timeline to now. It is now by the trusted clock. If that
-// time is uncertain, it is the time of the last entry.
+// unchangedUntil returns the Time for an archive.End, if there was no change from the end of the
+// timeline to now. It is now by the trusted clock. If that time is uncertain, it is the time of the
+// last entry.
 func (a *Archiver) unchangedUntil(now time.Time) time.Time {
 	if at := a.Clock.Time(now); at.After(a.line.end.Time) && !a.Clock.IsDisputed() {
 		return at
@@ -200,7 +225,13 @@ func (a *Archiver) unchangedUntil(now time.Time) time.Time {
 // newEnd returns an archive.End for the last entry of the timeline, with the time of that entry.
 func (a *Archiver) newEnd() archive.End {
 	end := a.line.end
-	return archive.End{Line: end.Line, Index: end.Index, Revision: end.Revision, Time: end.Time, Member: a.Header.Member}
+	return archive.End{
+		Line:     end.Line,
+		Index:    end.Index,
+		Revision: end.Revision,
+		Time:     end.Time,
+		Member:   a.Header.Member,
+	}
 }
 
 // storeEnd stores an archive.End, and records when it did so.
@@ -212,7 +243,8 @@ func (a *Archiver) storeEnd(ctx context.Context, end archive.End, now time.Time)
 	return err
 }
 
-// confirmEnd reports whether the archive has all changes that were committed before the call. It asks a majority of members for the last committed entry.
+// confirmEnd reports whether the archive has all changes that were committed before the call. It
+// asks a majority of members for the last committed entry.
 func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 	if a.load.isBusy {
 		return false, nil // there are always newer changes
@@ -227,9 +259,10 @@ func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 	return missing == nil, err
 }
 
-// findHole looks for segments that are missing between the newest full snapshot and the end of the timeline. Changes behind such a hole cannot be restored.
-// So findHole sets found.first to the last segment, for which decideFull then requires a new full snapshot. l has all segments since the newest full
-// snapshot.
+// findHole looks for segments that are missing between the newest full snapshot and the end of the
+// timeline. Changes behind such a hole cannot be restored. So findHole sets found.first to the last
+// segment, for which decideFull then requires a new full snapshot. l has all segments since the
+// newest full snapshot.
 func (a *Archiver) findHole(l *archive.Line, found *line) {
 	last, ranges := l.Segments[len(l.Segments)-1], l.Ranges()
 	if len(ranges) == 0 || found.full == nil {
@@ -245,6 +278,7 @@ func (a *Archiver) findHole(l *archive.Line, found *line) {
 		return // an earlier round has found and reported the hole
 	}
 	a.status.addGap()
-	a.Logger.Warn("objects of the backup are gone; a full snapshot follows", zap.Stringer("target", a.target), zap.String("line", l.ID),
+	a.Logger.Warn("objects of the backup are gone; a full snapshot follows", zap.Stringer("target", a.target),
+		zap.String("line", l.ID),
 		zap.Uint64("first-missing", to+1))
 }

@@ -26,7 +26,8 @@ func SplitRecipients(text string) []string {
 	return slices.Compact(keys)
 }
 
-// unencrypted stands for no recipients in progress.Recipients, where "" means that they are unknown.
+// unencrypted stands for no recipients in progress.Recipients, where "" means that they are
+// unknown.
 const unencrypted = "none"
 
 // electRecipients decides for which keys the archive is encrypted, so that one key file restores
@@ -126,8 +127,8 @@ func (a *Archiver) needsRenewal() bool {
 	return a.known.RenewAfter > 0 && a.line != nil && a.line.full != nil && a.line.full.Index <= a.known.RenewAfter
 }
 
-// prepareRenewal appends an entry to the raft log if a renewal is due, but nothing has changed since
-// the recipients did. The new full snapshot would otherwise have the name of the old one.
+// prepareRenewal appends an entry to the raft log if a renewal is due, but nothing has changed
+// since the recipients did. The new full snapshot would otherwise have the name of the old one.
 func (a *Archiver) prepareRenewal(ctx context.Context) error {
 	if !a.needsRenewal() || a.Spool.Extent().Last.Index > a.known.RenewAfter {
 		return nil

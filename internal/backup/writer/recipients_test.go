@@ -18,7 +18,8 @@ func (m *member) otherRecipients() (others []Recipients, asked bool) {
 	for _, o := range m.members {
 		isRemoved := o.archiver == nil && len(m.members) == 2 && m.leads // otherwise m could not lead
 		if o != m && !o.runsEtcd && !isRemoved {
-			others = append(others, Recipients{Member: o.id, Leads: o.leads, Keys: o.settings.Recipients, IsSilent: o.archiver == nil})
+			others = append(others,
+				Recipients{Member: o.id, Leads: o.leads, Keys: o.settings.Recipients, IsSilent: o.archiver == nil})
 		}
 	}
 	return others, true
@@ -63,7 +64,9 @@ func newKeyedCluster(t *testing.T, recipients string) keyedCluster {
 func (c keyedCluster) restart(m *member, recipients string) {
 	m.settings.Recipients = recipients
 	m.start()
-	m.archiver.OpenTarget = func(b *live.Backup) (archive.Target, error) { return keyedTarget{c.target, b.Recipients, c.keys}, nil }
+	m.archiver.OpenTarget = func(b *live.Backup) (archive.Target, error) {
+		return keyedTarget{c.target, b.Recipients, c.keys}, nil
+	}
 }
 
 // work writes for a while, and then gives the archivers less time than a takeover needs.

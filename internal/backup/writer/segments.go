@@ -17,19 +17,20 @@ import (
 // segmentTimeout bounds the upload of a segment: 8 MiB over a slow connection.
 const segmentTimeout = time.Minute
 
-// segmentMemory is the memory in which segments are built, one after the other. Under high load, new memory for each segment would cost more time than its
-// compression.
+// segmentMemory is the memory in which segments are built, one after the other. Under high load,
+// new memory for each segment would cost more time than its compression.
 type segmentMemory struct {
 	read    Buffer
 	writer  archive.SegmentWriter
 	content bytes.Buffer
 }
 
-// retainedBytes is the size of a segment from which on its memory is kept for the next one. A busy member always keeps it.
+// retainedBytes is the size of a segment from which on its memory is kept for the next one. A busy
+// member always keeps it.
 const retainedBytes = 1 << 20
 
-// writeSegments archives the entries that the timeline lacks. If there is no timeline, or if its end is in the future because of a wrong clock, it begins
-// one.
+// writeSegments archives the entries that the timeline lacks. If there is no timeline, or if its
+// end is in the future because of a wrong clock, it begins one.
 func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 	spooled := a.Spool.Extent()
 	if spooled.IsEmpty() {
@@ -63,11 +64,13 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 	return a.saveProgress(now)
 }
 
-// endsInFuture reports whether the timeline must be left, because a wrong clock has put its end into the future. Times never run backwards in a timeline, so
-// all further entries would get the time of its end.
+// endsInFuture reports whether the timeline must be left, because a wrong clock has put its end
+// into the future. Times never run backwards in a timeline, so all further entries would get the
+// time of its end.
 //
-// The end must have been in the future for futurePeriod, because the clock of this machine may still be wrong after a start. There is no need to wait if
-// clocks contradicted each other when the end was written, and a majority agrees now.
+// The end must have been in the future for futurePeriod, because the clock of this machine may
+// still be wrong after a start. There is no need to wait if clocks contradicted each other when the
+// end was written, and a majority agrees now.
 func (a *Archiver) endsInFuture(now time.Time) bool {
 	isFuture := !a.Clock.IsDisputed() && a.line.end.Time.Sub(a.Clock.Time(now)) > archive.ClockTolerance
 	since := a.clocks.future.update(isFuture, now)
@@ -75,7 +78,8 @@ func (a *Archiver) endsInFuture(now time.Time) bool {
 	return isFuture && (now.Sub(since) >= futurePeriod || wasDisputed)
 }
 
-// extendLine archives the entries of the spool that the timeline lacks. In a short round it archives only one segment.
+// extendLine archives the entries of the spool that the timeline lacks. In a short round it
+// archives only one segment.
 func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time) error {
 	next := max(a.line.end.Index+1, spooled.First)
 	if next > spooled.Last.Index && !a.load.isBusy {
@@ -92,12 +96,14 @@ func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time
 	return nil
 }
 
-// ArchiveRest archives the entries that were applied since the last segment. A member that writes to the archive calls it when it stops. So if the whole
-// cluster is stopped, a restore loses nothing. ArchiveRest must be called after Run has returned, while the spool is open.
+// ArchiveRest archives the entries that were applied since the last segment. A member that writes
+// to the archive calls it when it stops. So if the whole cluster is stopped, a restore loses
+// nothing. ArchiveRest must be called after Run has returned, while the spool is open.
 func (a *Archiver) ArchiveRest(ctx context.Context) error {
 	spooled := a.Spool.Extent()
 	isWriter := a.duty.led || a.wroteLast()
-	isUsable := a.line != nil && a.Clock.IsKnown() && a.round.pause == 0 && a.duty.waits == nil // otherwise the last round archived nothing either
+	// otherwise the last round archived nothing either
+	isUsable := a.line != nil && a.Clock.IsKnown() && a.round.pause == 0 && a.duty.waits == nil
 	if !isWriter || !isUsable || spooled.IsEmpty() || a.Member.IsCorrupt() {
 		return nil
 	}
@@ -114,9 +120,11 @@ func (a *Archiver) ArchiveRest(ctx context.Context) error {
 }
 
 // errNoSpool is the error of a member whose spool cannot keep entries until they are archived.
-var errNoSpool = errors.New("the changes that wait for the backup cannot be written to the data directory; the log says why")
+var errNoSpool = errors.New(
+	"the changes that wait for the backup cannot be written to the data directory; the log says why")
 
-// appendEntry appends an entry without effect to the raft log, so that the spool has an entry that no other cluster has. See archive.Entry.IsUnique.
+// appendEntry appends an entry without effect to the raft log, so that the spool has an entry that
+// no other cluster has. See archive.Entry.IsUnique.
 func (a *Archiver) appendEntry(ctx context.Context) error {
 	if err := a.Member.AppendEntry(ctx); err != nil {
 		return err
@@ -136,7 +144,8 @@ type load struct {
 	isBusy  bool    // the member applies more entries a second than limit, so segments are not compressed
 }
 
-// measure decides whether the member is busy, from the number of entries since the last measurement. applied is the last applied entry.
+// measure decides whether the member is busy, from the number of entries since the last
+// measurement. applied is the last applied entry.
 func (l *load) measure(applied uint64, now time.Time) {
 	passed := now.Sub(l.at)
 	if passed >= 0 && passed < stepInterval {
@@ -148,14 +157,16 @@ func (l *load) measure(applied uint64, now time.Time) {
 	l.applied, l.at = applied, now
 }
 
-// checkEmpty is called before this member begins a timeline. It returns an error if the target is empty although another member has seen an archive there:
-// then the target is probably not mounted, and must not get a new archive. This member itself has never seen an archive there, because it or its target is
-// new.
+// checkEmpty is called before this member begins a timeline. It returns an error if the target is
+// empty although another member has seen an archive there: then the target is probably not mounted,
+// and must not get a new archive. This member itself has never seen an archive there, because it or
+// its target is new.
 func (a *Archiver) checkEmpty(ctx context.Context) error {
 	if !a.survey.newestLine.IsZero() {
 		return nil // the target has an archive
 	}
-	others, _ := a.AskMembers(ctx) // a member that does not answer is ignored: it continues its archive later, if it has one
+	// a member that does not answer is ignored: it continues its archive later, if it has one
+	others, _ := a.AskMembers(ctx)
 	for _, o := range others {
 		if o.Newest != "" && o.Target == a.target.String() {
 			return &errLost{o.Target, o.Newest}
@@ -164,10 +175,11 @@ func (a *Archiver) checkEmpty(ctx context.Context) error {
 	return nil
 }
 
-// beginLine begins a new timeline. It stores the origin and a first segment, which begins with the given entry. A full snapshot follows later.
+// beginLine begins a new timeline. It stores the origin and a first segment, which begins with the
+// given entry. A full snapshot follows later.
 //
-// Members recognise their timeline by the last entry of a segment. So if the given entry is not unique, beginLine appends one that is. Without a leader this
-// is impossible.
+// Members recognise their timeline by the last entry of a segment. So if the given entry is not
+// unique, beginLine appends one that is. Without a leader this is impossible.
 func (a *Archiver) beginLine(ctx context.Context, entry uint64, now time.Time) error {
 	first, err := a.readSpooled(entry)
 	if err == nil && first != nil && !first.IsUnique() && !a.duty.leaderless {
@@ -178,7 +190,8 @@ func (a *Archiver) beginLine(ctx context.Context, entry uint64, now time.Time) e
 	}
 	began := a.Clock.Time(now)
 	if !began.After(a.survey.newestLine) {
-		began = a.survey.newestLine.Add(time.Second) // members find new timelines only if their names are behind all others
+		// members find new timelines only if their names are behind all others
+		began = a.survey.newestLine.Add(time.Second)
 	}
 	id := archive.NewLineID(began, a.Random())
 	origin, err := a.findOrigin(ctx, id)
@@ -187,7 +200,8 @@ func (a *Archiver) beginLine(ctx context.Context, entry uint64, now time.Time) e
 	}
 	before := a.line
 	a.line = &line{end: archive.Segment{Line: id}, origin: origin}
-	a.Logger.Info("beginning a new timeline in the backup", zap.Stringer("target", a.target), zap.String("line", id), zap.String("cluster", origin.Cluster))
+	a.Logger.Info("beginning a new timeline in the backup", zap.Stringer("target", a.target), zap.String("line", id),
+		zap.String("cluster", origin.Cluster))
 	if err = a.storeMissingOrigin(ctx); err == nil {
 		err = a.writeSegment(ctx, entry, now, true)
 	}
@@ -198,8 +212,8 @@ func (a *Archiver) beginLine(ctx context.Context, entry uint64, now time.Time) e
 	return nil
 }
 
-// writeSegment archives a segment with the entry first and those that follow it. If no entry in the rest of the spool changes anything, it writes nothing,
-// unless always is set.
+// writeSegment archives a segment with the entry first and those that follow it. If no entry in the
+// rest of the spool changes anything, it writes nothing, unless always is set.
 func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time, always bool) error {
 	run, err := a.Spool.ReadInto(&a.memory.read, first, segmentBytes)
 	if err != nil {
@@ -239,8 +253,10 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	size := content.Len()
 	ctx, cancel := context.WithTimeoutCause(ctx, segmentTimeout, target.ErrStalled)
 	defer cancel()
-	// If the object exists, an earlier attempt has stored it without getting an answer. Its name says that it has the same entries.
-	if err := a.target.Create(ctx, s.Name(), bytes.NewReader(content.Bytes())); err != nil && !errors.Is(err, archive.ErrExists) {
+	// If the object exists, an earlier attempt has stored it without getting an answer. Its name
+	// says that it has the same entries.
+	if err := a.target.Create(ctx, s.Name(), bytes.NewReader(content.Bytes())); err != nil &&
+		!errors.Is(err, archive.ErrExists) {
 		a.memory = segmentMemory{} // a call that hangs may still read the old memory
 		return err
 	}
@@ -257,14 +273,15 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	return nil
 }
 
-// reportGap logs and counts a gap in the archive, if entries are missing between two archived ones: end, the last entry of a timeline, and next. end is 0 if
-// there was no timeline.
+// reportGap logs and counts a gap in the archive, if entries are missing between two archived ones:
+// end, the last entry of a timeline, and next. end is 0 if there was no timeline.
 func (a *Archiver) reportGap(end, next uint64) {
 	if end == 0 || next <= end+1 {
 		return
 	}
 	a.status.addGap()
-	a.Logger.Warn("the backup has a gap: this member did not have the entries any more that came next; a full snapshot follows",
+	a.Logger.Warn(
+		"the backup has a gap: this member did not have the entries any more that came next; a full snapshot follows",
 		zap.Stringer("target", a.target), zap.Uint64("first-missing", end+1), zap.Uint64("last-missing", next-1))
 }
 
@@ -278,27 +295,32 @@ type clockWatch struct {
 	future   condition   // the timeline ends in the future
 }
 
-// reportClock logs when the clock of this machine begins to contradict the time of the archive, and when it agrees again.
+// reportClock logs when the clock of this machine begins to contradict the time of the archive, and
+// when it agrees again.
 func (a *Archiver) reportClock(now time.Time) {
 	ahead, was := a.Clock.Ahead(now), a.clocks.reported
 	a.clocks.reported = clockReport{isWrong: ahead.Abs() > archive.ClockTolerance, isDisputed: a.Clock.IsDisputed()}
 	switch {
 	case a.clocks.reported == was:
 	case a.clocks.reported.isDisputed:
-		a.Logger.Warn("no majority of clocks agrees, those of the members and of the backup's target; times in the backup may be wrong, and nothing in it expires",
+		a.Logger.Warn(
+			"no majority of clocks agrees, those of the members and of the backup's target; times in the backup may be wrong, and nothing in it expires",
 			zap.Duration("ahead", ahead))
 	case a.clocks.reported.isWrong:
-		a.Logger.Warn("the clock of this machine is wrong; the backup gets the time on which most clocks agree", zap.Duration("ahead", ahead))
+		a.Logger.Warn("the clock of this machine is wrong; the backup gets the time on which most clocks agree",
+			zap.Duration("ahead", ahead))
 	default:
 		a.Logger.Info("the clock of this machine agrees with the time of the backup again")
 	}
 }
 
-// clockNoted describes the last archive.ClockNote of a timeline: by how much the clocks contradicted the archived time.
+// clockNoted describes the last archive.ClockNote of a timeline: by how much the clocks
+// contradicted the archived time.
 type clockNoted struct {
 	line             string
 	earliest, latest time.Duration // differences from the archived time; both are zero if a majority of clocks agreed
-	next             uint64        // the lowest index that the next note may have, because notes are ordered by their indexes
+	// the lowest index that the next note may have, because notes are ordered by their indexes
+	next uint64
 }
 
 // newClockNoted returns the description of a note.
@@ -312,12 +334,14 @@ func newClockNoted(n archive.ClockNote) clockNoted {
 
 func (c clockNoted) isDisputed() bool { return c.earliest != c.latest }
 
-// covers reports whether o is nearly as certain as c, or more. Then the note c also applies to the entries of o.
+// covers reports whether o is nearly as certain as c, or more. Then the note c also applies to the
+// entries of o.
 func (c clockNoted) covers(o clockNoted) bool {
 	return c.earliest-o.earliest <= archive.ClockTolerance && o.latest-c.latest <= archive.ClockTolerance
 }
 
-// readClockNote sets a.clocks.noted to the last note of the timeline. It reads the archive only if another member may have written a note.
+// readClockNote sets a.clocks.noted to the last note of the timeline. It reads the archive only if
+// another member may have written a note.
 func (a *Archiver) readClockNote(ctx context.Context) error {
 	line := a.line.end.Line
 	if a.clocks.noted.line == line && a.wroteLast() {
@@ -334,9 +358,11 @@ func (a *Archiver) readClockNote(ctx context.Context) error {
 	return nil
 }
 
-// dateEntries prepares the times of entries for the next segment. It corrects times that cannot be right, see alignTimes, and reports whether it has changed
-// any. If the times of some entries are uncertain, because clocks contradict each other or a clock was wrong, it writes an archive.ClockNote before these
-// entries. It writes another note where the times become certain again.
+// dateEntries prepares the times of entries for the next segment. It corrects times that cannot be
+// right, see alignTimes, and reports whether it has changed any. If the times of some entries are
+// uncertain, because clocks contradict each other or a clock was wrong, it writes an
+// archive.ClockNote before these entries. It writes another note where the times become certain
+// again.
 func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now time.Time) (changed bool, err error) {
 	if err := a.readClockNote(ctx); err != nil {
 		return false, err
@@ -346,7 +372,8 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 	if wasDisputed {
 		limit = 0
 	}
-	// The last entries may have been applied after the round began. uncertain is the index of the last entry with an uncertain time, or 0.
+	// The last entries may have been applied after the round began. uncertain is the index of the
+	// last entry with an uncertain time, or 0.
 	present := now.Add(time.Since(a.round.began))
 	changed, uncertain := alignTimes(entries, a.line.end.Time, a.Clock.Time(present), limit)
 	note := a.describeClocks(first-1, now)
@@ -357,7 +384,8 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 	case wasDisputed: // a majority agrees again, but some entries still have the time of a wrong clock
 		uncertain = max(uncertain, findBehind(entries, note.Time, a.clocks.noted.latest))
 	case !end.IsZero() && note.Time.Sub(end) > archive.ClockTolerance:
-		// The clock was set after the entries had got their times. They were applied at some time between the end of the timeline and now.
+		// The clock was set after the entries had got their times. They were applied at some time
+		// between the end of the timeline and now.
 		note.Earliest, note.Latest = end, note.Time.Add(note.Time.Sub(end))
 	default:
 		uncertain = 0
@@ -373,13 +401,19 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 	uncertain = max(uncertain, first-1)
 	if a.clocks.noted.isDisputed() && uncertain < last { // the times after this entry are certain
 		at := entries[uncertain+1-first].Time
-		err = a.writeClockNote(ctx, archive.ClockNote{Line: note.Line, Index: uncertain, Time: at, Earliest: at, Latest: at})
+		err = a.writeClockNote(ctx, archive.ClockNote{
+			Line:     note.Line,
+			Index:    uncertain,
+			Time:     at,
+			Earliest: at,
+			Latest:   at,
+		})
 	}
 	return changed, err
 }
 
-// findBehind returns the index of the last entry that got its time from a clock that was behind, 0 if there is none. behind is by how much the clock was
-// behind, and now is the right time.
+// findBehind returns the index of the last entry that got its time from a clock that was behind, 0
+// if there is none. behind is by how much the clock was behind, and now is the right time.
 func findBehind(entries []archive.Entry, now time.Time, behind time.Duration) uint64 {
 	for _, e := range slices.Backward(entries) {
 		if behind > archive.ClockTolerance && now.Sub(e.Time) > behind/2 {
@@ -389,8 +423,9 @@ func findBehind(entries []archive.Entry, now time.Time, behind time.Duration) ui
 	return 0
 }
 
-// describeClocks returns a note that the times of the entries after an index are as uncertain as the clocks are now. If the timeline ends in the future,
-// entries get the time of its end until that time has come, so the note has this time.
+// describeClocks returns a note that the times of the entries after an index are as uncertain as
+// the clocks are now. If the timeline ends in the future, entries get the time of its end until
+// that time has come, so the note has this time.
 func (a *Archiver) describeClocks(index uint64, now time.Time) archive.ClockNote {
 	at := a.Clock.Time(now)
 	earliest, latest := a.Clock.Range(now)
@@ -401,7 +436,8 @@ func (a *Archiver) describeClocks(index uint64, now time.Time) archive.ClockNote
 	return n
 }
 
-// writeClockNote writes a note to the archive. If its index is not above that of the last note, it is raised, because notes are ordered by their indexes.
+// writeClockNote writes a note to the archive. If its index is not above that of the last note, it
+// is raised, because notes are ordered by their indexes.
 func (a *Archiver) writeClockNote(ctx context.Context, n archive.ClockNote) error {
 	n.Index, n.Member = max(n.Index, a.clocks.noted.next), a.Header.Member
 	err := createNote(ctx, a.target, n.Name(), "")

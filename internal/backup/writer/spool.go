@@ -18,12 +18,15 @@ import (
 )
 
 const (
-	// syncInterval is how often entries are written to files. An entry is written only if it was already there the last time, because many are archived before.
-	// Until then the raft log keeps it.
+	// syncInterval is how often entries are written to files. An entry is written only if it was
+	// already there the last time, because many are archived before. Until then the raft log keeps
+	// it.
 	syncInterval = time.Second
-	// wakeBytes is the size of the queue at which Run takes the queued turns before the next syncInterval. 10,000 puts of 256 bytes have about this size.
+	// wakeBytes is the size of the queue at which Run takes the queued turns before the next
+	// syncInterval. 10,000 puts of 256 bytes have about this size.
 	wakeBytes = 4 << 20
-	// maxQueuedBytes limits the memory of the queue if the disk is too slow. The fastest disks write so much in a second.
+	// maxQueuedBytes limits the memory of the queue if the disk is too slow. The fastest disks
+	// write so much in a second.
 	maxQueuedBytes = 64 << 20
 )
 
@@ -32,11 +35,14 @@ type SpoolOptions struct {
 	Files  files.System
 	Dir    string
 	Logger *zap.Logger
-	// Limit returns the largest size that the files may have now. If they are larger, the spool drops its oldest entries, but it always keeps the newest file.
+	// Limit returns the largest size that the files may have now. If they are larger, the spool
+	// drops its oldest entries, but it always keeps the newest file.
 	Limit func() int64
-	// Clock tells the times at which entries were applied. If it is nil, the clock of this machine does.
+	// Clock tells the times at which entries were applied. If it is nil, the clock of this machine
+	// does.
 	Clock *archive.TrustedClock
-	// LogTime is when the raft log was last written before this start. It is the time of all entries that the log had then.
+	// LogTime is when the raft log was last written before this start. It is the time of all
+	// entries that the log had then.
 	LogTime time.Time
 	// Settings are the member's settings since this start.
 	Settings SpoolSettings
@@ -56,7 +62,8 @@ type Turn struct {
 	skipped uint64 // see Skip
 }
 
-// Spool keeps applied raft entries until they are archived, see the package comment. Its methods may be called from any goroutine.
+// Spool keeps applied raft entries until they are archived, see the package comment. Its methods
+// may be called from any goroutine.
 type Spool struct {
 	queue struct { // turns that the store has not taken yet, so that Add never waits for the disk
 		sync.Mutex
@@ -70,23 +77,31 @@ type Spool struct {
 	store   store
 	running bool          // Run is running
 	waiting []waitingCall // by ascending indexes
-	// extent is the extent of the store after its last change. Reading it needs no lock, so it never waits for the disk.
+	// extent is the extent of the store after its last change. Reading it needs no lock, so it
+	// never waits for the disk.
 	extent atomic.Pointer[Extent]
 }
 
-// OpenSpool opens the spool in a directory, and creates it if there is none. If its files cannot be read, it is empty.
+// OpenSpool opens the spool in a directory, and creates it if there is none. If its files cannot be
+// read, it is empty.
 //
-// logged has the entries of the raft log, and applied is the last entry whose effect the member already has. After a crash, the spool may lack the newest
-// entries. It takes those up to applied from the log, because the member does not apply them again.
+// logged has the entries of the raft log, and applied is the last entry whose effect the member
+// already has. After a crash, the spool may lack the newest entries. It takes those up to applied
+// from the log, because the member does not apply them again.
 func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
 	o.fileBytes, o.Clock = cmp.Or(o.fileBytes, defaultFileBytes), cmp.Or(o.Clock, archive.NewLocalClock())
-	s := &Spool{wake: make(chan struct{}, 1), ready: make(chan struct{}, 1), store: store{SpoolOptions: o, recent: recent{chunkBytes: int(o.fileBytes / 8)}}}
+	s := &Spool{
+		wake:  make(chan struct{}, 1),
+		ready: make(chan struct{}, 1),
+		store: store{SpoolOptions: o, recent: recent{chunkBytes: int(o.fileBytes / 8)}},
+	}
 	if err := errors.Join(s.store.load(), s.store.openSettings(applied)); err != nil {
 		s.store.discard(err)
 	}
 	if n := len(logged); n > 0 {
 		if s.store.last.Index+1 < logged[0].GetIndex() {
-			// Entries between the spool and the log are gone. They were archived, see isSafe, or the member got a snapshot instead of them.
+			// Entries between the spool and the log are gone. They were archived, see isSafe, or
+			// the member got a snapshot instead of them.
 			o.Logger.Info("the spool of the backup begins anew, behind what the raft log does not have any more")
 			s.store.clear()
 		}
@@ -99,7 +114,8 @@ func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
 	return s
 }
 
-// Add queues a turn. It never waits for the disk. If the disk is so slow that the queue is full, Add drops all queued turns.
+// Add queues a turn. It never waits for the disk. If the disk is so slow that the queue is full,
+// Add drops all queued turns.
 func (s *Spool) Add(t Turn) {
 	if len(t.Entries) == 0 {
 		return
@@ -124,8 +140,9 @@ func (s *Spool) Add(t Turn) {
 	}
 }
 
-// Skip tells the spool that the member got the data up to an index without the entries, for example in a snapshot from another member. The spool then drops
-// its entries if they end before this index. Skip does not wait, because it only queues this.
+// Skip tells the spool that the member got the data up to an index without the entries, for example
+// in a snapshot from another member. The spool then drops its entries if they end before this
+// index. Skip does not wait, because it only queues this.
 func (s *Spool) Skip(index uint64) {
 	s.queue.Lock()
 	defer s.queue.Unlock()
@@ -149,14 +166,17 @@ func (s *Spool) Run(ctx context.Context) error {
 		case <-s.wake:
 			s.write(noEntries)
 		case <-ticker.C:
-			if s.store.Clock.IsKnown() { // otherwise the entries would get the wrong time, so they stay in the queue while it has room
+			// otherwise the entries would get the wrong time, so they stay in the queue while it
+			// has room
+			if s.store.Clock.IsKnown() {
 				s.write(agedEntries)
 			}
 		}
 	}
 }
 
-// Sync writes all queued entries to files. It returns when they are durable. If the disk fails, they are lost, and the spool is empty.
+// Sync writes all queued entries to files. It returns when they are durable. If the disk fails,
+// they are lost, and the spool is empty.
 func (s *Spool) Sync() { s.write(allEntries) }
 
 // write takes all queued turns into the store, and writes the selected entries to files.
@@ -178,18 +198,19 @@ func (s *Spool) write(selected selection) {
 	}
 }
 
-// Ready returns a channel that has a value when the entries in memory fill a segment of the archive. If the archiver archives them at once, they need not be
-// written to files.
+// Ready returns a channel that has a value when the entries in memory fill a segment of the
+// archive. If the archiver archives them at once, they need not be written to files.
 func (s *Spool) Ready() <-chan struct{} { return s.ready }
 
-// waitingCall is a function to call when the entries up to an index are durable, see CallWhenDurable.
+// waitingCall is a function to call when the entries up to an index are durable, see
+// CallWhenDurable.
 type waitingCall struct {
 	index uint64
 	fn    func()
 }
 
-// callWaiting makes the last of the waiting calls whose entries are durable, and drops the earlier ones. It is called after each change of the store, with
-// mu held.
+// callWaiting makes the last of the waiting calls whose entries are durable, and drops the earlier
+// ones. It is called after each change of the store, with mu held.
 func (s *Spool) callWaiting() {
 	due := len(s.waiting) // if the store is empty, all entries are archived or lost
 	if s.store.last.Index != 0 {
@@ -201,11 +222,12 @@ func (s *Spool) callWaiting() {
 	}
 }
 
-// CallWhenDurable calls fn when all entries up to an index are in files, archived or lost. The raft log may then drop them. fn is called at once, or within
-// two syncIntervals, and must not block.
+// CallWhenDurable calls fn when all entries up to an index are in files, archived or lost. The raft
+// log may then drop them. fn is called at once, or within two syncIntervals, and must not block.
 //
-// CallWhenDurable causes no write of its own while Run is running, because under load the raft log is truncated several times a second. If several functions
-// are due at the same time, only the last one is called. The indexes must not decrease from call to call.
+// CallWhenDurable causes no write of its own while Run is running, because under load the raft log
+// is truncated several times a second. If several functions are due at the same time, only the last
+// one is called. The indexes must not decrease from call to call.
 func (s *Spool) CallWhenDurable(index uint64, fn func()) {
 	s.mu.Lock()
 	s.waiting = append(s.waiting, waitingCall{index, fn})
@@ -236,17 +258,20 @@ type Extent struct {
 	First uint64
 	Last  archive.Position
 	Bytes int64 // the size of the files
-	// Written is the size of all entries that the spool got since the start, including those that it no longer has.
+	// Written is the size of all entries that the spool got since the start, including those that
+	// it no longer has.
 	Written int64
 }
 
 // IsEmpty reports whether there are no entries.
 func (e Extent) IsEmpty() bool { return e.Last.Index == 0 }
 
-// Extent returns which entries the spool has, without those in the queue or in a write that is in progress. It does not wait.
+// Extent returns which entries the spool has, without those in the queue or in a write that is in
+// progress. It does not wait.
 func (s *Spool) Extent() Extent { return *s.extent.Load() }
 
-// publishExtent updates the result of Extent. It is called after each change of the store, with mu held.
+// publishExtent updates the result of Extent. It is called after each change of the store, with mu
+// held.
 func (s *Spool) publishExtent() {
 	e := &Extent{Last: s.store.last, Bytes: s.store.bytes(), Written: s.store.written}
 	switch {
@@ -258,8 +283,8 @@ func (s *Spool) publishExtent() {
 	s.extent.Store(e)
 }
 
-// Read returns the entries from an index on, as many as have records of up to maxBytes together, but at least one. If the spool does not have the entry at
-// this index, the result is empty.
+// Read returns the entries from an index on, as many as have records of up to maxBytes together,
+// but at least one. If the spool does not have the entry at this index, the result is empty.
 func (s *Spool) Read(from uint64, maxBytes int) ([]archive.Entry, error) {
 	r, err := s.ReadInto(&Buffer{}, from, maxBytes)
 	return r.Entries, err
@@ -276,8 +301,8 @@ func (s *Spool) ReadInto(b *Buffer, from uint64, maxBytes int) (Run, error) {
 	return r, err
 }
 
-// Trim drops entries that are archived. archived is the index of the last archived entry. The spool keeps this one, because the member recognises its
-// timeline by it.
+// Trim drops entries that are archived. archived is the index of the last archived entry. The spool
+// keeps this one, because the member recognises its timeline by it.
 func (s *Spool) Trim(archived uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

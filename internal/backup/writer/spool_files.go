@@ -19,7 +19,8 @@ import (
 )
 
 const (
-	// defaultFileBytes is the size at which the next file begins. The spool frees disk space by whole files.
+	// defaultFileBytes is the size at which the next file begins. The spool frees disk space by
+	// whole files.
 	defaultFileBytes = 8 << 20
 	// fileSuffix follows the index of a file's first entry, in 16 hexadecimal digits.
 	fileSuffix = ".log"
@@ -28,7 +29,8 @@ const (
 // errDamaged says that a file does not have the entries that were written to it.
 var errDamaged = errors.New("the spool of the backup is damaged")
 
-// store has the entries of a spool, the older ones in files and the newest in memory. There is no gap between them. Spool.mu guards it.
+// store has the entries of a spool, the older ones in files and the newest in memory. There is no
+// gap between them. Spool.mu guards it.
 type store struct {
 	SpoolOptions
 	segments []segment        // the files
@@ -73,8 +75,10 @@ func (s *store) bytes() (sum int64) {
 	return sum
 }
 
-// load finds the files at the start, and reads the newest one to find its last entry. A crash may have damaged its end, where the next file then begins. The
-// other files need not be read: each was durable before the next one began, and ends where the next one begins. If one does not, store.read notices it.
+// load finds the files at the start, and reads the newest one to find its last entry. A crash may
+// have damaged its end, where the next file then begins. The other files need not be read: each was
+// durable before the next one began, and ends where the next one begins. If one does not,
+// store.read notices it.
 func (s *store) load() error {
 	if err := files.MkdirAllDurably(s.Files, s.Dir); err != nil {
 		return fmt.Errorf("open the spool of the backup: %w", err)
@@ -123,7 +127,8 @@ func (s *store) syncOpened(first uint64) error {
 	return errors.Join(f.SyncData(), f.Close())
 }
 
-// listSegments lists the files in the order of their indexes. Each ends where the next one begins, and the end of the newest one is not known yet.
+// listSegments lists the files in the order of their indexes. Each ends where the next one begins,
+// and the end of the newest one is not known yet.
 func (s *store) listSegments() error {
 	names, err := s.Files.ReadDir(s.Dir)
 	if err != nil {
@@ -147,7 +152,8 @@ func (s *store) listSegments() error {
 	return nil
 }
 
-// decodeAll decodes the entries of a file up to the first one that is damaged or out of order. first is the index of the first entry.
+// decodeAll decodes the entries of a file up to the first one that is damaged or out of order.
+// first is the index of the first entry.
 func decodeAll(b []byte, first uint64) (entries []archive.Entry) {
 	for {
 		e, size := archive.DecodeRecord(b)
@@ -167,11 +173,14 @@ const (
 	allEntries
 )
 
-// write adds the entries of turns to the store, writes the selected entries to files, and makes them durable. After an error the store is empty.
+// write adds the entries of turns to the store, writes the selected entries to files, and makes
+// them durable. After an error the store is empty.
 func (s *store) write(turns []Turn, selected selection) {
 	err := s.appendTurns(turns)
 	if s.failed {
-		selected = allEntries // if the disk still fails, entries in memory would be lost soon, and some might be archived behind a gap before
+		// if the disk still fails, entries in memory would be lost soon, and some might be archived
+		// behind a gap before
+		selected = allEntries
 	}
 	switch {
 	case err != nil:
@@ -188,12 +197,13 @@ func (s *store) write(turns []Turn, selected selection) {
 	s.enforceLimit()
 }
 
-// appendTurns adds the entries of applied turns to the entries in memory. If there would be a gap, or if the older entries belong to another history, it
-// empties the store first.
+// appendTurns adds the entries of applied turns to the entries in memory. If there would be a gap,
+// or if the older entries belong to another history, it empties the store first.
 func (s *store) appendTurns(turns []Turn) error {
 	for _, t := range turns {
 		if s.last.Index != 0 && s.last.Index < t.skipped {
-			s.discard(fmt.Errorf("entries %d to %d are missing: another member has sent its data in their place", s.last.Index+1, t.skipped))
+			s.discard(fmt.Errorf("entries %d to %d are missing: another member has sent its data in their place",
+				s.last.Index+1, t.skipped))
 		}
 		applied := s.Clock.Time(t.Time)
 		for i, e := range t.Entries {
@@ -202,7 +212,10 @@ func (s *store) appendTurns(turns []Turn) error {
 				if !s.isReplaced(e) {
 					continue // a restart applies entries again
 				}
-				s.discard(fmt.Errorf("entry %d is another one than before: the data of this member was put back to an earlier state", index))
+				s.discard(
+					fmt.Errorf(
+						"entry %d is another one than before: the data of this member was put back to an earlier state",
+						index))
 			}
 			if s.last.Index != 0 && index != s.last.Index+1 {
 				s.discard(fmt.Errorf("entries %d to %d are missing", s.last.Index+1, index-1))
@@ -217,7 +230,8 @@ func (s *store) appendTurns(turns []Turn) error {
 	return nil
 }
 
-// newEntry returns an entry of the raft log without the secrets in it, and without its revision and time.
+// newEntry returns an entry of the raft log without the secrets in it, and without its revision and
+// time.
 func newEntry(e *raftpb.Entry) archive.Entry {
 	entry := archive.Entry{Index: e.GetIndex(), Term: e.GetTerm(), Type: e.GetType(), Data: e.GetData()}
 	if entry.Type == raftpb.EntryNormal {
@@ -226,10 +240,13 @@ func newEntry(e *raftpb.Entry) archive.Entry {
 	return entry
 }
 
-// isReplaced reports whether the entries in the store belong to another history than e, an applied entry with an index that the store already has. This
-// happens if a copy of the data directory has a spool that is newer than the raft log: the member then applies other entries with the same indexes.
+// isReplaced reports whether the entries in the store belong to another history than e, an applied
+// entry with an index that the store already has. This happens if a copy of the data directory has
+// a spool that is newer than the raft log: the member then applies other entries with the same
+// indexes.
 //
-// A higher term than that of the last entry proves it, because terms never decrease in a log. In the same term, the checksum of the last entry decides.
+// A higher term than that of the last entry proves it, because terms never decrease in a log. In
+// the same term, the checksum of the last entry decides.
 func (s *store) isReplaced(e *raftpb.Entry) bool {
 	if e.GetTerm() > s.last.Term {
 		return true
@@ -241,10 +258,12 @@ func (s *store) isReplaced(e *raftpb.Entry) bool {
 	return archive.EntryChecksum(&entry) != s.resumed.checksum
 }
 
-// entryTime returns the time of the next entry, which was applied at the given time. An entry that the raft log already had at the start gets the time at
-// which the log was last written, because it is applied later than it was committed.
+// entryTime returns the time of the next entry, which was applied at the given time. An entry that
+// the raft log already had at the start gets the time at which the log was last written, because it
+// is applied later than it was committed.
 //
-// The result is not before the time of the last entry, unless the clock was set back by more than archive.ClockTolerance: then the clock was wrong before.
+// The result is not before the time of the last entry, unless the clock was set back by more than
+// archive.ClockTolerance: then the clock was wrong before.
 func (s *store) entryTime(e *archive.Entry, applied time.Time) time.Time {
 	if e.Index <= s.logged.Index && e.Term <= s.logged.Term {
 		applied = s.logged.Time
@@ -286,7 +305,8 @@ func (s *store) writeChunks(count int) error {
 	return nil
 }
 
-// writeChunk writes the records of a chunk to the newest file. When that is full, it continues in a new one.
+// writeChunk writes the records of a chunk to the newest file. When that is full, it continues in a
+// new one.
 func (s *store) writeChunk(c *chunk) error {
 	begin, end := 0, 0 // the part of the records that belongs to the newest file and is not written yet
 	for index := c.first; index < c.end; index++ {
@@ -308,7 +328,8 @@ func (s *store) writeChunk(c *chunk) error {
 	return s.writeRecords(c.records[begin:])
 }
 
-// beginFile makes the newest file durable and closes it, if there is one. Then it creates the next file, for entries from the index first on.
+// beginFile makes the newest file durable and closes it, if there is one. Then it creates the next
+// file, for entries from the index first on.
 func (s *store) beginFile(first uint64) error {
 	if err := errors.Join(s.sync(), s.closeFile()); err != nil {
 		return err
@@ -349,7 +370,8 @@ func (s *store) sync() error {
 	return nil
 }
 
-// isSafe reports whether the raft log may drop the entries up to an index. It must keep those that the store has only in memory, because a crash loses them.
+// isSafe reports whether the raft log may drop the entries up to an index. It must keep those that
+// the store has only in memory, because a crash loses them.
 func (s *store) isSafe(index uint64) bool {
 	return index <= s.last.Index && (len(s.recent.chunks) == 0 || index < s.recent.chunks[0].first)
 }
@@ -364,7 +386,8 @@ func (s *store) closeFile() error {
 	return f.Close()
 }
 
-// discard empties the store and logs why, because entries are lost. The next entry must not follow a gap.
+// discard empties the store and logs why, because entries are lost. The next entry must not follow
+// a gap.
 func (s *store) discard(reason error) {
 	s.logLoss(reason)
 	s.clear()
@@ -373,12 +396,14 @@ func (s *store) discard(reason error) {
 // logLoss logs that entries are lost. Of several losses in a row, it logs only the first.
 func (s *store) logLoss(reason error) {
 	if !s.failed {
-		s.Logger.Warn("the spool of the backup has lost entries; if no other member archives them, a full snapshot takes their place", zap.Error(reason))
+		s.Logger.Warn(
+			"the spool of the backup has lost entries; if no other member archives them, a full snapshot takes their place", zap.Error(reason))
 	}
 	s.failed = true
 }
 
-// dropDamaged drops the damaged file i with all entries in it and before it. The entries behind it stay, because they have no gap.
+// dropDamaged drops the damaged file i with all entries in it and before it. The entries behind it
+// stay, because they have no gap.
 func (s *store) dropDamaged(i int, reason error) {
 	if i == len(s.segments)-1 && len(s.recent.chunks) == 0 {
 		s.discard(reason)
@@ -388,7 +413,8 @@ func (s *store) dropDamaged(i int, reason error) {
 	s.retireFiles(i + 1)
 }
 
-// clear removes all entries and all files. It removes retired files too, because the next entry may have a lower index than they have.
+// clear removes all entries and all files. It removes retired files too, because the next entry may
+// have a lower index than they have.
 func (s *store) clear() {
 	_ = s.closeFile() // the bytes that it may fail to write are not needed
 	for _, g := range s.segments {
@@ -409,7 +435,8 @@ func (s *store) remove(g segment) {
 	s.unnamed = true
 }
 
-// enforceLimit drops the oldest files while all files together are larger than the limit. The newest file always stays.
+// enforceLimit drops the oldest files while all files together are larger than the limit. The
+// newest file always stays.
 func (s *store) enforceLimit() {
 	limit, sum := s.Limit(), s.bytes()
 	if sum <= limit/2 {
@@ -418,7 +445,8 @@ func (s *store) enforceLimit() {
 	for len(s.segments) > 1 && sum > limit {
 		if !s.dropping {
 			s.dropping = true
-			s.Logger.Warn("the backlog of the backup has reached its limit: its oldest entries are dropped and will be missing in the archive",
+			s.Logger.Warn(
+				"the backlog of the backup has reached its limit: its oldest entries are dropped and will be missing in the archive",
 				zap.Int64("bytes", sum), zap.Int64("limit", limit))
 		}
 		sum -= s.segments[0].bytes
@@ -426,10 +454,12 @@ func (s *store) enforceLimit() {
 	}
 }
 
-// trim drops entries before the last archived one, which has the index archived. It drops whole files, and whole chunks of the entries in memory.
+// trim drops entries before the last archived one, which has the index archived. It drops whole
+// files, and whole chunks of the entries in memory.
 //
-// If it drops chunks, it must drop all files too, because there must be no gap between files and memory. The next write then has to create a file. So few
-// archived entries are not dropped from memory, and go to the newest file with the others.
+// If it drops chunks, it must drop all files too, because there must be no gap between files and
+// memory. The next write then has to create a file. So few archived entries are not dropped from
+// memory, and go to the newest file with the others.
 func (s *store) trim(archived uint64) {
 	if count, bytes := s.recent.countBefore(archived); bytes >= s.recent.chunkBytes {
 		s.recent.drop(count)
@@ -440,13 +470,16 @@ func (s *store) trim(archived uint64) {
 	}
 }
 
-// A program that copies the data directory of a running member lists the files first, and fails if a file no longer exists when it is copied. So a file that
-// is not needed any more is only emptied. It is removed an hour or two later.
+// A program that copies the data directory of a running member lists the files first, and fails if
+// a file no longer exists when it is copied. So a file that is not needed any more is only emptied.
+// It is removed an hour or two later.
 
-// retireInterval is how long an emptied file exists at least. The engine removes its files as rarely.
+// retireInterval is how long an emptied file exists at least. The engine removes its files as
+// rarely.
 const retireInterval = time.Hour
 
-// retiredFiles has the emptied files that still exist. A file is represented by the index of its first entry.
+// retiredFiles has the emptied files that still exist. A file is represented by the index of its
+// first entry.
 type retiredFiles struct {
 	recent []uint64 // emptied since the last call of removeRetired
 	old    []uint64 // emptied before
@@ -454,8 +487,8 @@ type retiredFiles struct {
 
 // retireFiles empties the oldest files. removeRetired removes them later.
 //
-// If all files are emptied, the next entry may have a gap before it. A crash must not bring the older entries back then, so the newest file is emptied
-// durably.
+// If all files are emptied, the next entry may have a gap before it. A crash must not bring the
+// older entries back then, so the newest file is emptied durably.
 func (s *store) retireFiles(count int) {
 	newest := len(s.segments) - 1
 	if count > newest {
@@ -479,7 +512,8 @@ func (s *store) retireFiles(count int) {
 	s.segments = s.segments[count:]
 }
 
-// removeRetired removes the files that were emptied before its last call. It is called once in retireInterval.
+// removeRetired removes the files that were emptied before its last call. It is called once in
+// retireInterval.
 func (s *store) removeRetired() {
 	for _, first := range s.retired.old {
 		s.remove(segment{first: first})

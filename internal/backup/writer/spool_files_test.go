@@ -22,8 +22,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/crashfs"
 )
 
-// TestCrashes cuts the power at random moments. The raft log is cut only behind what is in files or archived, so the next start finds the entry at
-// which the archive ends, and all that follow, in the spool or in the log.
+// TestCrashes cuts the power at random moments. The raft log is cut only behind what is in files or
+// archived, so the next start finds the entry at which the archive ends, and all that follow, in
+// the spool or in the log.
 func TestCrashes(t *testing.T) {
 	for seed := range uint64(300) {
 		rng := rand.New(rand.NewPCG(seed, 7))
@@ -74,7 +75,8 @@ func TestCrashes(t *testing.T) {
 				} else {
 					fsys = fsys.Crash(rng, rng.IntN(101))
 				}
-				from := released - min(released, rng.Uint64N(2)*rng.Uint64N(5)) // the newest checkpoint may not be durable
+				// the newest checkpoint may not be durable
+				from := released - min(released, rng.Uint64N(2)*rng.Uint64N(5))
 				s = open(makeEntries(from+1, int(logged-from), size), flushed)
 				applied = flushed
 				again := logged - applied
@@ -99,8 +101,9 @@ func TestCrashes(t *testing.T) {
 	}
 }
 
-// TestBusy: under a load that does not end, entries that are archived soon are never written to files, and the raft log is cut all the time.
-// Without an archive they go to files, and the log is cut a little later.
+// TestBusy: under a load that does not end, entries that are archived soon are never written to
+// files, and the raft log is cut all the time. Without an archive they go to files, and the log is
+// cut a little later.
 func TestBusy(t *testing.T) {
 	for name, isArchived := range map[string]bool{"archived": true, "not archived": false} {
 		t.Run(name, func(t *testing.T) {
@@ -156,7 +159,8 @@ func TestBusy(t *testing.T) {
 	}
 }
 
-// TestSlowDisk: the applier does not wait. What finds no room in memory is lost, and a new run begins.
+// TestSlowDisk: the applier does not wait. What finds no room in memory is lost, and a new run
+// begins.
 func TestSlowDisk(t *testing.T) {
 	s := OpenSpool(options(crashfs.New(crashfs.Options{})), nil, 0)
 	s.Add(makeTurn(1, 1, 0))
@@ -200,7 +204,8 @@ func TestFullDisk(t *testing.T) {
 	requireHolds(t, OpenSpool(o, nil, 0), 9, 10)
 }
 
-// TestFailingDisk: while the spool cannot be written it holds nothing. The last second's entries would be archived behind a gap, each time anew.
+// TestFailingDisk: while the spool cannot be written it holds nothing. The last second's entries
+// would be archived behind a gap, each time anew.
 func TestFailingDisk(t *testing.T) {
 	o := options(crashfs.New(crashfs.Options{}))
 	s := OpenSpool(o, nil, 0)
@@ -307,7 +312,8 @@ func TestReadPart(t *testing.T) {
 				}
 			}
 			last := entries[len(entries)-1].Index
-			require.True(t, last == count || len(entries) >= maxBytes/(2*size), "%d entries from %d on, of %d bytes", len(entries), from, maxBytes)
+			require.True(t, last == count || len(entries) >= maxBytes/(2*size), "%d entries from %d on, of %d bytes",
+				len(entries), from, maxBytes)
 		}
 	}
 	again := OpenSpool(o, nil, count)
@@ -316,7 +322,8 @@ func TestReadPart(t *testing.T) {
 	require.Len(t, entries, count)
 }
 
-// TestReadBehindTornFile: what a crash has left at the end of a file does not get between the records of a run.
+// TestReadBehindTornFile: what a crash has left at the end of a file does not get between the
+// records of a run.
 func TestReadBehindTornFile(t *testing.T) {
 	o := options(crashfs.New(crashfs.Options{}))
 	s := OpenSpool(o, nil, 0)

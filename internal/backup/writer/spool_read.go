@@ -14,7 +14,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// mark says where the record of an entry begins in its file. Marks make it possible to read a few entries without the rest of the file.
+// mark says where the record of an entry begins in its file. Marks make it possible to read a few
+// entries without the rest of the file.
 type mark struct {
 	index  uint64
 	offset int64
@@ -30,7 +31,8 @@ func (g *segment) addMark(index uint64) {
 	}
 }
 
-// selectPart returns the marks between which a file must be read to get the entry from, and maxBytes after it.
+// selectPart returns the marks between which a file must be read to get the entry from, and
+// maxBytes after it.
 func (g *segment) selectPart(from uint64, maxBytes int) (begin, end mark) {
 	begin, end = mark{index: g.first}, mark{g.end, g.bytes}
 	next := sort.Search(len(g.marks), func(i int) bool { return g.marks[i].index > from })
@@ -60,8 +62,9 @@ func (r Run) Before(index uint64) Run {
 	return r
 }
 
-// UpToUnique returns the part of a run that ends with its last unique entry, or all of it if it has none. Segments should end with a unique entry, because
-// members recognise their timeline by the last entry of a segment.
+// UpToUnique returns the part of a run that ends with its last unique entry, or all of it if it has
+// none. Segments should end with a unique entry, because members recognise their timeline by the
+// last entry of a segment.
 func (r Run) UpToUnique() Run {
 	for part := r; len(part.Entries) > 0; part = part.withoutLast() {
 		if part.Entries[len(part.Entries)-1].IsUnique() {
@@ -77,7 +80,8 @@ func (r Run) withoutLast() Run {
 	return Run{r.Entries[:n], r.Records[:len(r.Records)-r.Entries[n].RecordSize()]}
 }
 
-// Buffer is memory for the result of a read. Several reads can use it, one after the other. The zero value is ready.
+// Buffer is memory for the result of a read. Several reads can use it, one after the other. The
+// zero value is ready.
 type Buffer struct {
 	content []byte          // what was read from files and memory, perhaps with records before the wanted entries
 	begin   int             // the offset in content at which the records of entries begin
@@ -85,7 +89,8 @@ type Buffer struct {
 	entries []archive.Entry // the wanted entries, decoded
 }
 
-// grow extends content by size bytes, and returns these. Entries that were decoded before stay valid.
+// grow extends content by size bytes, and returns these. Entries that were decoded before stay
+// valid.
 func (b *Buffer) grow(size int) []byte {
 	n := len(b.content)
 	b.content = slices.Grow(b.content, size)[:n+size]
@@ -97,9 +102,12 @@ func (b *Buffer) reset() { b.content, b.begin, b.entries, b.bytes = b.content[:0
 // next returns the index of the next entry to read. from is the index of the first wanted entry.
 func (b *Buffer) next(from uint64) uint64 { return from + uint64(len(b.entries)) }
 
-// decode decodes records, which are at the end of content, and should be those of all entries from begin on and before end. It adds the entries from the index
-// from on to the buffer. If an entry is missing or damaged, decode stops there and returns the index of this entry, otherwise 0.
-func (b *Buffer) decode(records []byte, begin, end, from uint64, decode func([]byte) (archive.Entry, int)) (missing uint64) {
+// decode decodes records, which are at the end of content, and should be those of all entries from
+// begin on and before end. It adds the entries from the index from on to the buffer. If an entry is
+// missing or damaged, decode stops there and returns the index of this entry, otherwise 0.
+func (b *Buffer) decode(
+	records []byte, begin, end, from uint64, decode func([]byte) (archive.Entry, int),
+) (missing uint64) {
 	for index := begin; index < end; index++ {
 		e, size := decode(records)
 		if size == 0 || e.Index != index {
@@ -113,11 +121,13 @@ func (b *Buffer) decode(records []byte, begin, end, from uint64, decode func([]b
 		}
 		records = records[size:]
 	}
-	b.content = b.content[:len(b.content)-len(records)] // a crash may have left an incomplete record, which the next records replace
+	// a crash may have left an incomplete record, which the next records replace
+	b.content = b.content[:len(b.content)-len(records)]
 	return 0
 }
 
-// run returns the entries of the buffer, as many as have records of up to maxBytes together, but at least one.
+// run returns the entries of the buffer, as many as have records of up to maxBytes together, but at
+// least one.
 func (b *Buffer) run(maxBytes int) Run {
 	r := Run{b.entries, b.content[b.begin:][:b.bytes]}
 	for len(r.Entries) > 1 && len(r.Records) > maxBytes {
@@ -126,7 +136,8 @@ func (b *Buffer) run(maxBytes int) Run {
 	return r
 }
 
-// read implements Spool.ReadInto. It reads older entries from files, and then the newest ones from memory.
+// read implements Spool.ReadInto. It reads older entries from files, and then the newest ones from
+// memory.
 func (s *store) read(b *Buffer, from uint64, maxBytes int) (Run, error) {
 	b.reset()
 	for i, g := range s.segments {
@@ -158,8 +169,8 @@ func (s *store) read(b *Buffer, from uint64, maxBytes int) (Run, error) {
 	return b.run(maxBytes), nil
 }
 
-// readSegment reads the entries of a file from an index on into the buffer. It stops after maxBytes, at the next mark. The error is errDamaged if the file
-// does not have the entries.
+// readSegment reads the entries of a file from an index on into the buffer. It stops after
+// maxBytes, at the next mark. The error is errDamaged if the file does not have the entries.
 func (s *store) readSegment(b *Buffer, g *segment, from uint64, maxBytes int) error {
 	begin, end := g.selectPart(from, maxBytes)
 	records := b.grow(int(end.offset - begin.offset))
@@ -182,8 +193,8 @@ func (s *store) readSegment(b *Buffer, g *segment, from uint64, maxBytes int) er
 	return nil
 }
 
-// recent has the newest entries, which are in memory and not in files yet. Under high load, most of them are archived before they have to be written to
-// files.
+// recent has the newest entries, which are in memory and not in files yet. Under high load, most of
+// them are archived before they have to be written to files.
 type recent struct {
 	chunkBytes int // the size at which the next chunk begins
 	chunks     []chunk
@@ -199,8 +210,8 @@ type chunk struct {
 	aged       bool // the chunk existed at the last call of age; it gets no more entries
 }
 
-// selectPart returns the records of the entry from and of the following ones, until they have at least maxBytes. end is the index after the last one of
-// them.
+// selectPart returns the records of the entry from and of the following ones, until they have at
+// least maxBytes. end is the index after the last one of them.
 func (c *chunk) selectPart(from uint64, maxBytes int) (records []byte, end uint64) {
 	if from == c.first && len(c.records) <= maxBytes {
 		return c.records, c.end
@@ -227,7 +238,8 @@ func (r *recent) append(e *archive.Entry) (size int) {
 		if last := len(r.spare) - 1; last >= 0 {
 			next.records, r.spare = r.spare[last][:0], r.spare[:last]
 		} else if n > 0 && !r.chunks[n-1].aged {
-			next.records = make([]byte, 0, r.chunkBytes+r.chunkBytes/8) // the last chunk has become full, so this one probably will too
+			// the last chunk has become full, so this one probably will too
+			next.records = make([]byte, 0, r.chunkBytes+r.chunkBytes/8)
 		}
 		r.chunks, n = append(r.chunks, next), n+1
 		r.peak = max(r.peak, n)
@@ -240,8 +252,9 @@ func (r *recent) append(e *archive.Entry) (size int) {
 	return size
 }
 
-// age marks all chunks as aged. It is called once a second, after the chunks that were aged before have been written to files. So an entry is written only
-// if it was not archived within one to two seconds. age also frees spare memory that was not needed since the last call.
+// age marks all chunks as aged. It is called once a second, after the chunks that were aged before
+// have been written to files. So an entry is written only if it was not archived within one to two
+// seconds. age also frees spare memory that was not needed since the last call.
 func (r *recent) age() {
 	for i := range r.chunks {
 		r.chunks[i].aged = true
@@ -257,7 +270,8 @@ func (r *recent) countAged() int {
 	return sort.Search(len(r.chunks), func(i int) bool { return !r.chunks[i].aged })
 }
 
-// countBefore returns how many chunks end before the entry at an index, and their size. It does not count the last chunk, so that one always stays.
+// countBefore returns how many chunks end before the entry at an index, and their size. It does not
+// count the last chunk, so that one always stays.
 func (r *recent) countBefore(index uint64) (count, bytes int) {
 	for count+1 < len(r.chunks) && r.chunks[count].end <= index {
 		bytes += len(r.chunks[count].records)
@@ -277,27 +291,30 @@ func (r *recent) drop(count int) {
 	r.chunks = slices.Delete(r.chunks, 0, count)
 }
 
-// SpoolSettings are the settings of a member that change the effect of entries. state.Config has the same settings.
+// SpoolSettings are the settings of a member that change the effect of entries. state.Config has
+// the same settings.
 type SpoolSettings struct {
 	MinTTL      int64 `json:"min-ttl"`
 	MaxLearners int   `json:"max-learners"`
 }
 
-// period is a sequence of entries that the member has applied with the same settings. It ends where the next one begins.
+// period is a sequence of entries that the member has applied with the same settings. It ends where
+// the next one begins.
 type period struct {
 	First uint64 `json:"first"`
 	SpoolSettings
 }
 
 const (
-	// settingsFile has the periods, as JSON. They must survive a restart, because the spool can have entries that were applied with other settings.
+	// settingsFile has the periods, as JSON. They must survive a restart, because the spool can
+	// have entries that were applied with other settings.
 	settingsFile = "settings.json"
 	// maxPeriods limits the number of periods. Each restart with other settings adds one.
 	maxPeriods = 16
 )
 
-// openSettings reads the periods at the start. If the settings have changed, a new period begins after the entry applied, because the member applies all
-// later entries with the new settings.
+// openSettings reads the periods at the start. If the settings have changed, a new period begins
+// after the entry applied, because the member applies all later entries with the new settings.
 func (s *store) openSettings(applied uint64) error {
 	path := filepath.Join(s.Dir, settingsFile)
 	known, err := files.ReadJSON[[]period](s.Files, path)
@@ -318,8 +335,8 @@ func (s *store) openSettings(applied uint64) error {
 	return nil
 }
 
-// SettingsOf returns the settings with which the member has applied an entry, and the index of the first later entry that it has applied with other
-// settings.
+// SettingsOf returns the settings with which the member has applied an entry, and the index of the
+// first later entry that it has applied with other settings.
 func (s *Spool) SettingsOf(index uint64) (settings SpoolSettings, next uint64) {
 	next = math.MaxUint64
 	for _, p := range slices.Backward(s.store.periods) {

@@ -26,7 +26,13 @@ import (
 const dir = "member/backup"
 
 func options(fsys *crashfs.FS) SpoolOptions {
-	return SpoolOptions{Files: fsys, Dir: dir, Logger: zap.NewNop(), Limit: func() int64 { return 1 << 30 }, fileBytes: 2 << 10}
+	return SpoolOptions{
+		Files:     fsys,
+		Dir:       dir,
+		Logger:    zap.NewNop(),
+		Limit:     func() int64 { return 1 << 30 },
+		fileBytes: 2 << 10,
+	}
 }
 
 // makeEntries returns entries of the raft log. Their data says which they are.
@@ -34,7 +40,10 @@ func makeEntries(first uint64, count, size int) (all []*raftpb.Entry) {
 	for i := range uint64(count) {
 		data := fmt.Sprintf("entry %d ", first+i)
 		all = append(all, &raftpb.Entry{
-			Index: new(first + i), Term: new(1 + (first+i)/100), Type: raftpb.EntryNormal.Enum(), Data: []byte(data + strings.Repeat("x", size)),
+			Index: new(first + i),
+			Term:  new(1 + (first+i)/100),
+			Type:  raftpb.EntryNormal.Enum(),
+			Data:  []byte(data + strings.Repeat("x", size)),
 		})
 	}
 	return all
@@ -75,7 +84,8 @@ func requireHolds(t *testing.T, s *Spool, from, to uint64) {
 	require.True(t, bytes.Equal(archive.AppendRecords(nil, run.Entries), run.Records), "from entry %d", from)
 }
 
-// TestTimes: entries that the raft log had at the start are as old as the log, and a clock that is set back a little does not count.
+// TestTimes: entries that the raft log had at the start are as old as the log, and a clock that is
+// set back a little does not count.
 func TestSpoolTimes(t *testing.T) {
 	o := options(crashfs.New(crashfs.Options{}))
 	o.LogTime = noon.Add(time.Second)
@@ -100,8 +110,8 @@ func TestSpoolTimes(t *testing.T) {
 	require.Equal(t, []int64{1, 1, 1, 1, 7, 7, -3600, -3600, 0}, seconds)
 }
 
-// TestDataPutBack: a copied data directory can have a spool that is newer than its raft log. What is written then takes the place of what
-// was undone.
+// TestDataPutBack: a copied data directory can have a spool that is newer than its raft log. What
+// is written then takes the place of what was undone.
 func TestSpoolDataPutBack(t *testing.T) {
 	for name, c := range map[string]struct {
 		term  func(*raftpb.Entry) uint64
@@ -233,7 +243,8 @@ func TestExtentDuringSync(t *testing.T) {
 // TestSecrets: logins do not get into the spool.
 func TestSecrets(t *testing.T) {
 	s := OpenSpool(options(crashfs.New(crashfs.Options{})), nil, 0)
-	login := []byte{0xa2, 0x3f, 0x0a, 0x0a, 4, 'r', 'o', 'o', 't', 0x12, 2, 'p', 'w'} // InternalRaftRequest.authenticate
+	// InternalRaftRequest.authenticate
+	login := []byte{0xa2, 0x3f, 0x0a, 0x0a, 4, 'r', 'o', 'o', 't', 0x12, 2, 'p', 'w'}
 	turn := makeTurn(1, 2, 0)
 	turn.Entries[0].Data = login
 	turn.Entries[1].Data, turn.Entries[1].Type = login, raftpb.EntryConfChange.Enum()
@@ -284,7 +295,8 @@ func TestSpoolRun(t *testing.T) {
 		require.True(t, s.Extent().IsEmpty())
 		time.Sleep(syncInterval)
 		synctest.Wait()
-		require.Equal(t, archive.Position{Index: 1, Term: 1, Revision: 1001, Time: noon.Add(time.Second)}, s.Extent().Last)
+		require.Equal(t, archive.Position{Index: 1, Term: 1, Revision: 1001, Time: noon.Add(time.Second)},
+			s.Extent().Last)
 		s.Add(makeTurn(2, 1, wakeBytes))
 		synctest.Wait()
 		require.Equal(t, uint64(2), s.Extent().Last.Index)
@@ -326,8 +338,8 @@ func TestUnknownTime(t *testing.T) {
 	})
 }
 
-// TestCallWhenDurable: the raft log is cut behind what the spool has on the disk. That is not synced for each cut while Run syncs, and no cut is
-// forgotten.
+// TestCallWhenDurable: the raft log is cut behind what the spool has on the disk. That is not
+// synced for each cut while Run syncs, and no cut is forgotten.
 func TestCallWhenDurable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fsys := crashfs.New(crashfs.Options{})
@@ -383,7 +395,12 @@ func TestCallWhenDurable(t *testing.T) {
 
 // BenchmarkSpool measures an entry of a small put, from the applier to the disk.
 func BenchmarkSpool(b *testing.B) {
-	s := OpenSpool(SpoolOptions{Files: files.OS(), Dir: b.TempDir(), Logger: zap.NewNop(), Limit: func() int64 { return 64 << 20 }}, nil, 0)
+	s := OpenSpool(SpoolOptions{
+		Files:  files.OS(),
+		Dir:    b.TempDir(),
+		Logger: zap.NewNop(),
+		Limit:  func() int64 { return 64 << 20 },
+	}, nil, 0)
 	turn := makeTurn(1, 100, 300)
 	b.ReportAllocs()
 	index := uint64(0)
@@ -391,7 +408,12 @@ func BenchmarkSpool(b *testing.B) {
 		for range 100 { // as in a second
 			for i := range turn.Entries {
 				index++
-				turn.Entries[i] = &raftpb.Entry{Index: new(index), Term: new(uint64(1)), Type: raftpb.EntryNormal.Enum(), Data: turn.Entries[i].Data}
+				turn.Entries[i] = &raftpb.Entry{
+					Index: new(index),
+					Term:  new(uint64(1)),
+					Type:  raftpb.EntryNormal.Enum(),
+					Data:  turn.Entries[i].Data,
+				}
 			}
 			next := turn
 			next.Entries = slices.Clone(turn.Entries)
@@ -403,7 +425,8 @@ func BenchmarkSpool(b *testing.B) {
 	require.NoError(b, s.Close())
 }
 
-// TestSkip: entries that end before the data of a snapshot are dropped, while the member runs and when it starts.
+// TestSkip: entries that end before the data of a snapshot are dropped, while the member runs and
+// when it starts.
 func TestSkip(t *testing.T) {
 	fsys := crashfs.New(crashfs.Options{})
 	s := OpenSpool(options(fsys), nil, 0)
@@ -420,7 +443,8 @@ func TestSkip(t *testing.T) {
 	require.True(t, OpenSpool(options(fsys), nil, 30).Extent().IsEmpty())
 }
 
-// TestSettings: an entry keeps the settings with which the member has applied it, also after restarts with others.
+// TestSettings: an entry keeps the settings with which the member has applied it, also after
+// restarts with others.
 func TestSettings(t *testing.T) {
 	fsys := crashfs.New(crashfs.Options{})
 	open := func(minTTL int64, applied uint64) *Spool {

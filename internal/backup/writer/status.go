@@ -16,27 +16,33 @@ type Status struct {
 	// Enabled says that the member has a target.
 	Enabled bool   `json:"enabled"`
 	Target  string `json:"target,omitempty"` // without secrets
-	// Writer says that this member has archived the last entry. It is true on one member of a cluster.
+	// Writer says that this member has archived the last entry. It is true on one member of a
+	// cluster.
 	Writer bool   `json:"writer"`
 	Line   string `json:"line,omitempty"` // the ID of the timeline
 	// Cluster is the ID of this cluster in the archive.
 	Cluster string `json:"cluster,omitempty"`
-	// Archived is the last archived entry that this member knows of, and LastFull its newest full snapshot.
+	// Archived is the last archived entry that this member knows of, and LastFull its newest full
+	// snapshot.
 	Archived *Point `json:"archived,omitempty"`
 	LastFull *Point `json:"last-full,omitempty"`
-	// Oldest is the oldest state of the timeline that can be restored: its first full snapshot. Gaps may follow it, and earlier timelines may have older
-	// states. It may have expired since this member has listed it.
+	// Oldest is the oldest state of the timeline that can be restored: its first full snapshot.
+	// Gaps may follow it, and earlier timelines may have older states. It may have expired since
+	// this member has listed it.
 	Oldest *Point `json:"oldest,omitempty"`
 	// UploadingFull says that a full snapshot is under way.
 	UploadingFull bool `json:"uploading-full"`
-	// LagSeconds is how long the oldest change that cannot be restored from the archive has been missing there.
+	// LagSeconds is how long the oldest change that cannot be restored from the archive has been
+	// missing there.
 	LagSeconds float64 `json:"lag-seconds"`
-	// BacklogBytes is the size of the entries that this member keeps on its disk until they are archived.
+	// BacklogBytes is the size of the entries that this member keeps on its disk until they are
+	// archived.
 	BacklogBytes int64 `json:"backlog-bytes"`
 	Counters
 	// Clock compares the clock of this member with the time of the archive.
 	Clock *ClockStatus `json:"clock,omitempty"`
-	// Waiting says why this member leaves writing to others for a while. It is nil if it has no such reason.
+	// Waiting says why this member leaves writing to others for a while. It is nil if it has no
+	// such reason.
 	Waiting *Wait `json:"waiting,omitempty"`
 	// Drill has the results of drills, in which members restore the archive to test it.
 	Drill DrillStatus `json:"drill"`
@@ -58,10 +64,12 @@ type Errors struct {
 	FullError string `json:"full-error,omitempty"`
 }
 
-// ClockStatus compares the clock of a member with the time of the archive, on which most clocks agree.
+// ClockStatus compares the clock of a member with the time of the archive, on which most clocks
+// agree.
 type ClockStatus struct {
 	AheadSeconds float64 `json:"ahead-seconds"`
-	// Disputed says that no majority of clocks agrees. Then the times in the archive may be wrong, and nothing expires.
+	// Disputed says that no majority of clocks agrees. Then the times in the archive may be wrong,
+	// and nothing expires.
 	Disputed bool `json:"disputed"`
 }
 
@@ -115,11 +123,11 @@ func (b *statusBoard) addGap()              { b.change(func(s *Status) { s.Gaps+
 func (b *statusBoard) addFailure()          { b.change(func(s *Status) { s.Failures++ }) }
 func (b *statusBoard) addUpload(size int64) { b.change(func(s *Status) { s.UploadedBytes += size }) }
 
-// recordMissing records since when changes are missing in the archive. since is when the oldest change that is not archived was applied, zero if there is
-// none.
+// recordMissing records since when changes are missing in the archive. since is when the oldest
+// change that is not archived was applied, zero if there is none.
 //
-// Archived segments without a full snapshot before them cannot be restored, so their changes count as missing too. Until there is a full snapshot, the
-// recorded time therefore stays the same.
+// Archived segments without a full snapshot before them cannot be restored, so their changes count
+// as missing too. Until there is a full snapshot, the recorded time therefore stays the same.
 func (a *Archiver) recordMissing(since, now time.Time) {
 	if a.line != nil && lacksBase(a.line.first, a.line.full) {
 		before := a.status.missing // without the lock, because no other goroutine changes it
@@ -155,7 +163,8 @@ func (a *Archiver) updateStatus(err error) {
 			if a.line.full != nil {
 				s.LastFull, s.Oldest = newPoint(a.line.full.Position), newPoint(a.oldestFull().Position)
 			}
-			// A drill passes the newest full snapshot on its way to the last entry. So it must wait if this snapshot is newer than the last segment.
+			// A drill passes the newest full snapshot on its way to the last entry. So it must wait
+			// if this snapshot is newer than the last segment.
 			if a.line.isReplayable && a.line.full.Index <= a.line.end.Index {
 				a.status.point = a.line.point().String()
 			}
@@ -170,8 +179,8 @@ func (a *Archiver) updateStatus(err error) {
 	a.reportError(err)
 }
 
-// reportError records in the status why nothing can be archived at present. err is nil if archiving works. It logs only the first of several errors in a
-// row, and when archiving works again.
+// reportError records in the status why nothing can be archived at present. err is nil if archiving
+// works. It logs only the first of several errors in a row, and when archiving works again.
 func (a *Archiver) reportError(err error) {
 	var before bool
 	a.status.change(func(s *Status) {
@@ -207,16 +216,18 @@ func (a *Archiver) Status(now time.Time) Status {
 	return s
 }
 
-// Known returns what this member tells others of its archive: the URL of the target without secrets, and the name of the newest segment that it has seen
-// there. The URL is empty until the target was opened.
+// Known returns what this member tells others of its archive: the URL of the target without
+// secrets, and the name of the newest segment that it has seen there. The URL is empty until the
+// target was opened.
 func (a *Archiver) Known() (target, newest string) {
 	a.status.mu.Lock()
 	defer a.status.mu.Unlock()
 	return a.status.current.Target, a.status.newest
 }
 
-// Replayable returns what a drill needs: the URL of the target without secrets, and the point ID of the last archived entry. The ID is empty while fewer
-// than two full snapshots precede this entry, because a drill replays from one to the other.
+// Replayable returns what a drill needs: the URL of the target without secrets, and the point ID of
+// the last archived entry. The ID is empty while fewer than two full snapshots precede this entry,
+// because a drill replays from one to the other.
 func (a *Archiver) Replayable() (target, point string) {
 	a.status.mu.Lock()
 	defer a.status.mu.Unlock()
@@ -232,7 +243,8 @@ func NewMetrics(status func() Status) []prometheus.Collector {
 		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "dolmen_backup_" + name, Help: help}, read(value))
 	}
 	counter := func(name, help string, value func(*Status) int64) prometheus.Collector {
-		return prometheus.NewCounterFunc(prometheus.CounterOpts{Name: "dolmen_backup_" + name, Help: help}, read(func(s *Status) float64 { return float64(value(s)) }))
+		return prometheus.NewCounterFunc(prometheus.CounterOpts{Name: "dolmen_backup_" + name, Help: help},
+			read(func(s *Status) float64 { return float64(value(s)) }))
 	}
 	flag := func(on bool) float64 {
 		if on {
@@ -241,31 +253,45 @@ func NewMetrics(status func() Status) []prometheus.Collector {
 		return 0
 	}
 	return []prometheus.Collector{
-		gauge("enabled", "Whether this member has a target for its backup (--backup-to).", func(s *Status) float64 { return flag(s.Enabled) }),
+		gauge("enabled", "Whether this member has a target for its backup (--backup-to).", func(s *Status) float64 {
+			return flag(s.Enabled)
+		}),
 		// The end of the backup is the last archived entry, see Status.Writer.
-		gauge("writer", "Whether this member has written the end of the backup. One member of a cluster has.", func(s *Status) float64 { return flag(s.Writer) }),
-		gauge("lag_seconds", "For how long the oldest change has been missing in the backup.", func(s *Status) float64 { return s.LagSeconds }),
-		gauge("backlog_bytes", "Files with entries that wait for the backup.", func(s *Status) float64 { return float64(s.BacklogBytes) }),
-		gauge("last_full_timestamp_seconds", "The time of the newest full snapshot in the backup, in seconds since 1970, 0 if none is known.",
+		gauge("writer", "Whether this member has written the end of the backup. One member of a cluster has.",
+			func(s *Status) float64 { return flag(s.Writer) }),
+		gauge("lag_seconds", "For how long the oldest change has been missing in the backup.", func(s *Status) float64 {
+			return s.LagSeconds
+		}),
+		gauge("backlog_bytes", "Files with entries that wait for the backup.", func(s *Status) float64 {
+			return float64(s.BacklogBytes)
+		}),
+		gauge("last_full_timestamp_seconds",
+			"The time of the newest full snapshot in the backup, in seconds since 1970, 0 if none is known.",
 			func(s *Status) float64 {
 				if s.LastFull == nil {
 					return 0
 				}
 				return float64(s.LastFull.Time.Unix())
 			}),
-		gauge("last_verified_timestamp_seconds", "When a drill last restored the backup as members had it, in seconds since 1970, 0 if none has.",
+		gauge("last_verified_timestamp_seconds",
+			"When a drill last restored the backup as members had it, in seconds since 1970, 0 if none has.",
 			func(s *Status) float64 {
 				if s.Drill.Verified == nil {
 					return 0
 				}
 				return float64(s.Drill.Verified.At.Unix())
 			}),
-		gauge("drill_failed", "Whether the last drill could not restore the backup, or restored other data than members had.",
+		gauge("drill_failed",
+			"Whether the last drill could not restore the backup, or restored other data than members had.",
 			func(s *Status) float64 { return flag(s.Drill.Failure != "") }),
 		gauge("drill_skipped", "Whether a drill is due and cannot take place. /backup/status says why.",
 			func(s *Status) float64 { return flag(s.Drill.Skipped != "") }),
-		counter("uploaded_bytes_total", "Bytes written to the backup.", func(s *Status) int64 { return s.UploadedBytes }),
+		counter("uploaded_bytes_total", "Bytes written to the backup.", func(s *Status) int64 {
+			return s.UploadedBytes
+		}),
 		counter("gaps_total", "How often entries were missing in the backup.", func(s *Status) int64 { return s.Gaps }),
-		counter("failures_total", "Attempts to write the backup that failed.", func(s *Status) int64 { return s.Failures }),
+		counter("failures_total", "Attempts to write the backup that failed.", func(s *Status) int64 {
+			return s.Failures
+		}),
 	}
 }

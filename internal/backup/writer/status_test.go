@@ -30,7 +30,8 @@ func (m *member) askOthers(context.Context) (reports []DrillReport, err error) {
 	return reports, err
 }
 
-// TestLeaderWithoutBackup: the leader runs etcd. One other member begins the backup, and the next one if that fails. Both go on with it.
+// TestLeaderWithoutBackup: the leader runs etcd. One other member begins the backup, and the next
+// one if that fails. Both go on with it.
 func TestLeaderWithoutBackup(t *testing.T) {
 	for _, fails := range []bool{false, true} {
 		c := newCluster(t)
@@ -55,7 +56,8 @@ func TestLeaderWithoutBackup(t *testing.T) {
 	}
 }
 
-// TestWaiting: members that lack what comes next in the archive leave it to others for a while, and say so.
+// TestWaiting: members that lack what comes next in the archive leave it to others for a while, and
+// say so.
 func TestWaiting(t *testing.T) {
 	c := newCluster(t)
 	all := []*member{c.addMember(true), c.addMember(false)}
@@ -84,7 +86,8 @@ func TestWaiting(t *testing.T) {
 	}
 }
 
-// TestUnmountedForNewMember: a new member whose disk is not mounted leads, and does not begin another archive below the mount point.
+// TestUnmountedForNewMember: a new member whose disk is not mounted leads, and does not begin
+// another archive below the mount point.
 func TestUnmountedForNewMember(t *testing.T) {
 	c := newCluster(t)
 	old := c.addMember(true)
@@ -109,7 +112,8 @@ func TestUnmountedForNewMember(t *testing.T) {
 	c.requireArchived(1, 1)
 }
 
-// TestSettingsOfEntries: segments have the settings with which their entries were applied, not those of the upload.
+// TestSettingsOfEntries: segments have the settings with which their entries were applied, not
+// those of the upload.
 func TestSettingsOfEntries(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)
@@ -126,10 +130,11 @@ func TestSettingsOfEntries(t *testing.T) {
 	c.pass(20 * time.Second)
 	l := c.requireArchived(1, 1)
 	for _, s := range l.Segments {
-		require.NoError(t, archive.ReadSegment(bytes.NewReader(c.target.Objects[s.Name()]), func(h *archive.SegmentHeader, e *archive.Entry) error {
-			require.Equal(t, e.Index > 30, h.MinTTL == 7, "entry %d", e.Index)
-			return nil
-		}))
+		require.NoError(t, archive.ReadSegment(bytes.NewReader(c.target.Objects[s.Name()]),
+			func(h *archive.SegmentHeader, e *archive.Entry) error {
+				require.Equal(t, e.Index > 30, h.MinTTL == 7, "entry %d", e.Index)
+				return nil
+			}))
 	}
 }
 
@@ -153,7 +158,8 @@ func TestBusyMember(t *testing.T) {
 	}
 }
 
-// TestFullBySize: a full snapshot comes early if much was written since the last one, also over a restart.
+// TestFullBySize: a full snapshot comes early if much was written since the last one, also over a
+// restart.
 func TestFullBySize(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)
@@ -183,7 +189,8 @@ func TestFullBySize(t *testing.T) {
 	require.Equal(t, archive.PointID{Line: l.ID, Index: uint64(len(c.log))}.String(), point)
 }
 
-// TestReceivedSnapshot: a member that got the data of another one lacks entries, of which none is missing in the archive.
+// TestReceivedSnapshot: a member that got the data of another one lacks entries, of which none is
+// missing in the archive.
 func TestReceivedSnapshot(t *testing.T) {
 	c := newCluster(t)
 	c.addMember(true)
@@ -249,7 +256,8 @@ func TestPanics(t *testing.T) {
 	}
 }
 
-// TestUncreatableTarget: where the directory above the target is missing, the lag grows, and the status names the target.
+// TestUncreatableTarget: where the directory above the target is missing, the lag grows, and the
+// status names the target.
 func TestUncreatableTarget(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)
@@ -262,7 +270,8 @@ func TestUncreatableTarget(t *testing.T) {
 	require.Greater(t, status.LagSeconds, 120.0)
 }
 
-// TestRefusedFulls: segments alone cannot be restored, which the status says until there is a full snapshot.
+// TestRefusedFulls: segments alone cannot be restored, which the status says until there is a full
+// snapshot.
 func TestRefusedFulls(t *testing.T) {
 	c := newCluster(t)
 	m := c.addMember(true)
@@ -282,7 +291,8 @@ func TestRefusedFulls(t *testing.T) {
 	c.requireArchived(1, 1)
 }
 
-// TestOldestState: all members report the oldest full snapshot of the timeline, also after older ones have expired.
+// TestOldestState: all members report the oldest full snapshot of the timeline, also after older
+// ones have expired.
 func TestOldestState(t *testing.T) {
 	c := newCluster(t)
 	all := []*member{c.addMember(true), c.addMember(false)}

@@ -15,8 +15,9 @@ import (
 // progressFile is in ArchiverConfig.Dir.
 const progressFile = "state.json"
 
-// progress is what a member knows of its archive. It is stored in a file, because a restart needs it: without it, the member would take an empty directory
-// for a new target, although the archive is only not mounted.
+// progress is what a member knows of its archive. It is stored in a file, because a restart needs
+// it: without it, the member would take an empty directory for a new target, although the archive
+// is only not mounted.
 type progress struct {
 	// Target is the URL of the target, without secrets.
 	Target string `json:"target"`
@@ -26,14 +27,16 @@ type progress struct {
 	Last    string `json:"last"`  // the name of the newest segment of the timeline
 	First   uint64 `json:"first"` // the index from which on the segments up to Last have no gap
 	Full    uint64 `json:"full"`  // the index of the newest full snapshot
-	Size    int64  `json:"size"`  // the size in bytes of the entries that this member has applied since that full snapshot
+	// the size in bytes of the entries that this member has applied since that full snapshot
+	Size int64 `json:"size"`
 	// Recipients is the last result of electRecipients. Earlier versions do not write it.
 	Recipients string `json:"recipients,omitempty"`
 	// RenewAfter is the last index at which objects may have been written for other recipients.
 	RenewAfter uint64 `json:"renew-after,omitempty"`
 }
 
-// readProgress returns what the member knows of a target. If the file is about another target, it is nothing.
+// readProgress returns what the member knows of a target. If the file is about another target, it
+// is nothing.
 func readProgress(fsys files.System, dir, target string) (progress, error) {
 	p, err := files.ReadJSON[progress](fsys, filepath.Join(dir, progressFile))
 	if err != nil {
@@ -53,18 +56,20 @@ type knownArchive struct {
 	measured int64 // the value of Extent.Written when measureReplay updated Size last
 }
 
-// saveProgress writes the progress to its file, but only once a minute while the timeline stays the same. An older file is enough, because the next start
-// finds the end of the timeline: the spool still has the last archived entry. During a long outage of the target, the spool may have to drop this entry. So
-// saveProgress is also called after a round that has failed.
+// saveProgress writes the progress to its file, but only once a minute while the timeline stays the
+// same. An older file is enough, because the next start finds the end of the timeline: the spool
+// still has the last archived entry. During a long outage of the target, the spool may have to drop
+// this entry. So saveProgress is also called after a round that has failed.
 func (a *Archiver) saveProgress(now time.Time) error {
-	if a.known.Line == a.known.saved.Line && a.known.Recipients == a.known.saved.Recipients && now.Sub(a.known.savedAt) < time.Minute {
+	if a.known.Line == a.known.saved.Line && a.known.Recipients == a.known.saved.Recipients &&
+		now.Sub(a.known.savedAt) < time.Minute {
 		return nil
 	}
 	return a.writeProgress(now)
 }
 
-// writeProgress writes the progress to its file, if it has changed. It is called when the archiver stops: if the backup was turned off, the spool is
-// emptied, and the file must be up to date.
+// writeProgress writes the progress to its file, if it has changed. It is called when the archiver
+// stops: if the backup was turned off, the spool is emptied, and the file must be up to date.
 func (a *Archiver) writeProgress(now time.Time) error {
 	if a.known.progress == a.known.saved || a.known.Last == "" {
 		return nil
@@ -98,39 +103,46 @@ func (l *line) last() string {
 // point returns the end of the timeline.
 func (l *line) point() archive.PointID { return archive.PointID{Line: l.end.Line, Index: l.end.Index} }
 
-// followLine is called when the end of the timeline has changed. It records the end as progress, and drops the archived entries from the spool.
+// followLine is called when the end of the timeline has changed. It records the end as progress,
+// and drops the archived entries from the spool.
 func (a *Archiver) followLine() {
-	a.known.Cluster, a.known.Line, a.known.Last, a.known.First = a.line.origin.Cluster, a.line.end.Line, a.line.last(), a.line.first
+	a.known.Cluster, a.known.Line, a.known.Last, a.known.First = a.line.origin.Cluster, a.line.end.Line,
+		a.line.last(), a.line.first
 	a.Spool.Trim(a.line.end.Index)
 }
 
-// errLost says that a target no longer has an object that a member has seen there. A new archive must not begin there, because the old one may only be
-// missing for a while.
+// errLost says that a target no longer has an object that a member has seen there. A new archive
+// must not begin there, because the old one may only be missing for a while.
 type errLost struct{ target, object string }
 
 func (e *errLost) Error() string {
-	return fmt.Sprintf("%s does not have %s, which was there before: it is not mounted, it is not the directory that the members share, "+
-		"or it was emptied. Nothing is archived until the object is back; to begin a new archive, choose a target with another name", e.target, e.object)
+	return fmt.Sprintf(
+		"%s does not have %s, which was there before: it is not mounted, it is not the directory that the members share, "+
+			"or it was emptied. Nothing is archived until the object is back; to begin a new archive, choose a target with another name", e.target, e.object)
 }
 
 // survey is what the archiver found out when it last listed the archive, see updateSurvey.
 type survey struct {
-	at          time.Time
-	audited     time.Time     // when findHole last looked for missing segments
-	auditPause  time.Duration // how long to wait until findHole looks again
-	newestLine  time.Time     // when the newest timeline of the archive began, also if it belongs to another cluster; zero if there is none
-	mayHaveLine bool          // a timeline may belong to this cluster, but this member cannot tell
-	lostEnd     uint64        // see doubts
+	at         time.Time
+	audited    time.Time     // when findHole last looked for missing segments
+	auditPause time.Duration // how long to wait until findHole looks again
+	// when the newest timeline of the archive began, also if it belongs to another cluster; zero if
+	// there is none
+	newestLine  time.Time
+	mayHaveLine bool   // a timeline may belong to this cluster, but this member cannot tell
+	lostEnd     uint64 // see doubts
 	// orphan is the end of the newest timeline if a removed member of this cluster has written it.
 	orphan archive.PointID
 
-	// oldest is the oldest full snapshot of the timeline, and newestFull the value of progress.Full, when all full snapshots were last listed.
+	// oldest is the oldest full snapshot of the timeline, and newestFull the value of
+	// progress.Full, when all full snapshots were last listed.
 	oldest     archive.Full
 	newestFull uint64
 }
 
-// listsAllFulls reports whether a survey lists all full snapshots of the timeline, and not only the new ones. It does so if the oldest one may have
-// expired: members remove expired objects when they upload a full snapshot, and operators do so at any time.
+// listsAllFulls reports whether a survey lists all full snapshots of the timeline, and not only the
+// new ones. It does so if the oldest one may have expired: members remove expired objects when they
+// upload a full snapshot, and operators do so at any time.
 func (a *Archiver) listsAllFulls(isAudit bool) bool {
 	return isAudit || a.known.Full != a.survey.newestFull
 }
@@ -143,11 +155,14 @@ func (a *Archiver) oldestFull() archive.Full {
 	return a.survey.oldest
 }
 
-// auditInterval is how often findHole looks for missing segments. For each 10,000 segments that have to be listed, it waits so much longer.
+// auditInterval is how often findHole looks for missing segments. For each 10,000 segments that
+// have to be listed, it waits so much longer.
 const auditInterval = 10 * time.Minute
 
-// listArchive lists what is new in the archive since the last survey. It lists everything if this member has never seen the archive, or if the last segment
-// that it has seen is gone. isAudit says that the result has all segments since the newest full snapshot, so that findHole can look for missing ones.
+// listArchive lists what is new in the archive since the last survey. It lists everything if this
+// member has never seen the archive, or if the last segment that it has seen is gone. isAudit says
+// that the result has all segments since the newest full snapshot, so that findHole can look for
+// missing ones.
 func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archive.Catalog, isAudit bool, err error) {
 	if a.known.Last == "" {
 		found, err = archive.ReadCatalog(ctx, a.target)
@@ -172,8 +187,9 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 	if a.known.Cluster != "" && slices.ContainsFunc(found.Lines, hasLast) {
 		return found, isAudit, nil
 	}
-	// The last segment is lost, or retention has removed it while this member was down. Or the timeline has no origin, because an earlier version began it:
-	// then only the whole archive tells to which cluster it belongs.
+	// The last segment is lost, or retention has removed it while this member was down. Or the
+	// timeline has no origin, because an earlier version began it: then only the whole archive
+	// tells to which cluster it belongs.
 	if found, err = archive.ReadCatalog(ctx, a.target); err != nil {
 		return nil, false, err
 	}
@@ -184,8 +200,9 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 	return found, true, nil
 }
 
-// updateSurvey lists what is new in the archive, and sets a.line to the timeline that this member's raft log continues, or to nil if there is none. It also
-// lets the spool drop archived entries, and looks for missing segments from time to time.
+// updateSurvey lists what is new in the archive, and sets a.line to the timeline that this member's
+// raft log continues, or to nil if there is none. It also lets the spool drop archived entries, and
+// looks for missing segments from time to time.
 func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 	catalog, isAudit, err := a.listArchive(ctx, now)
 	if err != nil {
@@ -193,8 +210,9 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 	}
 	found, doubts, err := a.findLine(ctx, catalog)
 	if err == nil && doubts.ahead {
-		// This member may only be behind. Archived entries are always committed. So if a timeline still ends later when this member has applied all that is
-		// committed, it belongs to another cluster.
+		// This member may only be behind. Archived entries are always committed. So if a timeline
+		// still ends later when this member has applied all that is committed, it belongs to
+		// another cluster.
 		if err = a.Member.AwaitCommitted(ctx); err == nil {
 			a.Spool.Sync()
 			found, doubts, err = a.findLine(ctx, catalog)
@@ -205,16 +223,19 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 	}
 	if found != nil {
 		if err := a.joinBeginnings(ctx, catalog, found); err != nil {
-			if a.round.pause > 0 && a.Member.IsLeader() { // the last round failed too, perhaps because the target is full
+			// the last round failed too, perhaps because the target is full
+			if a.round.pause > 0 && a.Member.IsLeader() {
 				a.makeRoom(ctx, found, now)
 			}
 			return err
 		}
 	}
 	if before := a.line; before != nil && found != nil && before.end.Line == found.end.Line {
-		found.isReplayable = found.full != nil && (found.isReplayable || before.isReplayable || isNewerFull(found.full, before.full))
+		found.isReplayable = found.full != nil &&
+			(found.isReplayable || before.isReplayable || isNewerFull(found.full, before.full))
 	}
-	// mayHaveLine makes this member wait for another one that can tell. After a restore that would be useless: all timelines belong to other histories then.
+	// mayHaveLine makes this member wait for another one that can tell. After a restore that would
+	// be useless: all timelines belong to other histories then.
 	a.survey.mayHaveLine = found == nil && (doubts.lost || doubts.ahead && a.Spool.Extent().IsEmpty())
 	a.survey.at, a.line, a.survey.lostEnd, a.survey.newestLine = now, found, doubts.lostEnd, time.Time{}
 	if !a.round.isShort {
@@ -229,7 +250,8 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		i := slices.IndexFunc(catalog.Lines, func(l *archive.Line) bool { return l.ID == found.end.Line })
 		if isAudit {
 			a.findHole(catalog.Lines[i], found)
-			a.survey.audited, a.survey.auditPause = now, auditInterval*time.Duration(1+len(catalog.Lines[i].Segments)/10_000)
+			a.survey.audited, a.survey.auditPause = now, auditInterval*time.Duration(1+
+				len(catalog.Lines[i].Segments)/10_000)
 		}
 		if a.listsAllFulls(isAudit) && found.full != nil {
 			a.survey.oldest, a.survey.newestFull = catalog.Lines[i].Fulls[0], a.known.Full
@@ -246,8 +268,9 @@ func isNewerFull(f, before *archive.Full) bool {
 	return f != nil && before != nil && f.Index > before.Index
 }
 
-// measureReplay updates the size of the entries after the newest full snapshot, which decideFull needs. It adds what this member has applied since the last
-// call, or begins anew if there is a newer full snapshot.
+// measureReplay updates the size of the entries after the newest full snapshot, which decideFull
+// needs. It adds what this member has applied since the last call, or begins anew if there is a
+// newer full snapshot.
 func (a *Archiver) measureReplay() {
 	written := a.Spool.Extent().Written
 	if full := a.line.full; full != nil && full.Index != a.known.Full {
@@ -262,11 +285,13 @@ func (a *Archiver) measureReplay() {
 type doubts struct {
 	ahead bool // a timeline ends after the last entry that this member has applied
 	lost  bool // a timeline ends at an entry that this member no longer has
-	// lostEnd is the index of the entry that this member no longer has, if it knows that the timeline is its own. Otherwise it is 0.
+	// lostEnd is the index of the entry that this member no longer has, if it knows that the
+	// timeline is its own. Otherwise it is 0.
 	lostEnd uint64
 }
 
-// findLine returns the newest timeline that this member's raft log continues, nil if there is none, and the doubts about newer timelines.
+// findLine returns the newest timeline that this member's raft log continues, nil if there is none,
+// and the doubts about newer timelines.
 func (a *Archiver) findLine(ctx context.Context, c *archive.Catalog) (*line, doubts, error) {
 	var newer doubts
 	for _, l := range slices.Backward(c.Lines) {
@@ -293,11 +318,14 @@ func (a *Archiver) findLine(ctx context.Context, c *archive.Catalog) (*line, dou
 	return nil, newer, nil
 }
 
-// compareLine decides whether this member's raft log continues a timeline. It compares the last entry of the newest segment with the member's own entry.
+// compareLine decides whether this member's raft log continues a timeline. It compares the last
+// entry of the newest segment with the member's own entry.
 //
-// Equal entries prove it only if the entry is unique, because another cluster in the same target can have the same empty entry. Otherwise compareLine also
-// compares the segments before, back to one that ends with a unique entry or that the member has recognised before. If the member no longer has these
-// entries, compareLine reads the newest segment, and compares its last unique entry.
+// Equal entries prove it only if the entry is unique, because another cluster in the same target
+// can have the same empty entry. Otherwise compareLine also compares the segments before, back to
+// one that ends with a unique entry or that the member has recognised before. If the member no
+// longer has these entries, compareLine reads the newest segment, and compares its last unique
+// entry.
 func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, error) {
 	applied := a.Spool.Extent().Last.Index
 	for i, end := range slices.Backward(l.Segments) {
@@ -332,8 +360,9 @@ func (a *Archiver) readSpooled(index uint64) (*archive.Entry, error) {
 	return &held[0], nil
 }
 
-// readUnique reads a segment from the archive, and describes it as if it ended with its last unique entry. ok is false if it has none, or if this member
-// cannot read the segment, for example because it is encrypted.
+// readUnique reads a segment from the archive, and describes it as if it ended with its last unique
+// entry. ok is false if it has none, or if this member cannot read the segment, for example because
+// it is encrypted.
 func (a *Archiver) readUnique(ctx context.Context, s archive.Segment) (unique archive.Segment, ok bool) {
 	object, err := a.target.Open(ctx, s.Name())
 	if err != nil {
@@ -341,7 +370,13 @@ func (a *Archiver) readUnique(ctx context.Context, s archive.Segment) (unique ar
 	}
 	err = archive.ReadSegment(object, func(_ *archive.SegmentHeader, e *archive.Entry) error {
 		if e.IsUnique() {
-			unique = archive.Segment{Line: s.Line, First: s.First, Position: e.Position(), Checksum: archive.EntryChecksum(e), Member: s.Member}
+			unique = archive.Segment{
+				Line:     s.Line,
+				First:    s.First,
+				Position: e.Position(),
+				Checksum: archive.EntryChecksum(e),
+				Member:   s.Member,
+			}
 		}
 		return nil
 	})
@@ -349,14 +384,16 @@ func (a *Archiver) readUnique(ctx context.Context, s archive.Segment) (unique ar
 	return unique, err == nil && unique.Index > 0
 }
 
-// isRecognised reports whether this member knows that it has had the last entry of a segment. It does if a.known.Last, the last segment that it recognised,
-// is this one or a later one of the same timeline.
+// isRecognised reports whether this member knows that it has had the last entry of a segment. It
+// does if a.known.Last, the last segment that it recognised, is this one or a later one of the same
+// timeline.
 func (a *Archiver) isRecognised(s archive.Segment) bool {
 	seen, ok := archive.ParseSegment(a.known.Last)
 	return ok && s.Line == seen.Line && (s.Index < seen.Index || s.Name() == a.known.Last)
 }
 
-// nameLaterEnds returns the names of the newest segments of all timelines that began after the given one.
+// nameLaterEnds returns the names of the newest segments of all timelines that began after the
+// given one.
 func nameLaterEnds(c *archive.Catalog, line string) (names []string) {
 	for _, l := range c.Lines {
 		if n := len(l.Segments); n > 0 && l.ID > line {
@@ -366,7 +403,8 @@ func nameLaterEnds(c *archive.Catalog, line string) (names []string) {
 	return names
 }
 
-// describeLine returns what this member must know of the timeline l to continue it. l may have only the newest objects of the timeline.
+// describeLine returns what this member must know of the timeline l to continue it. l may have only
+// the newest objects of the timeline.
 func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 	last := l.Segments[len(l.Segments)-1]
 	found := &line{end: last}
@@ -393,9 +431,9 @@ func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 	return found
 }
 
-// findOrphanedEnd returns the end of a timeline if a member that this cluster has removed wrote it, and
-// otherwise the zero value. The remaining members may all have joined by a snapshot, so that no log
-// shows that the timeline is theirs.
+// findOrphanedEnd returns the end of a timeline if a member that this cluster has removed wrote it,
+// and otherwise the zero value. The remaining members may all have joined by a snapshot, so that no
+// log shows that the timeline is theirs.
 func (a *Archiver) findOrphanedEnd(l *archive.Line) archive.PointID {
 	if len(l.Segments) == 0 || l.Origin == nil || l.Origin.Raft != a.Header.Cluster {
 		return archive.PointID{}

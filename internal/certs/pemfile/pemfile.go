@@ -1,4 +1,5 @@
-// Package pemfile reads certificates and keys from PEM files in the variants that common tools write.
+// Package pemfile reads certificates and keys from PEM files in the variants that common tools
+// write.
 package pemfile
 
 import (
@@ -16,7 +17,8 @@ import (
 // ErrNoBlock and ErrEncrypted say why a file that could be read has no usable content.
 var (
 	ErrNoBlock   = errors.New("it holds no PEM block")
-	ErrEncrypted = errors.New("its key is encrypted, and a member cannot ask for the password; write it without one: openssl pkey -in FILE -out NEW")
+	ErrEncrypted = errors.New(
+		"its key is encrypted, and a member cannot ask for the password; write it without one: openssl pkey -in FILE -out NEW")
 )
 
 var beginBlock = []byte("-----BEGIN ")
@@ -24,8 +26,9 @@ var beginBlock = []byte("-----BEGIN ")
 // HasBlock reports whether a file contains a PEM block.
 func HasBlock(content []byte) bool { return bytes.Contains(normalize(content), beginBlock) }
 
-// Decode returns the PEM blocks of a file, and ignores text around them. It returns an error if a block is damaged or incomplete. Package
-// encoding/pem skips such blocks, so that a half-written file would look like a valid file with fewer certificates.
+// Decode returns the PEM blocks of a file, and ignores text around them. It returns an error if a
+// block is damaged or incomplete. Package encoding/pem skips such blocks, so that a half-written
+// file would look like a valid file with fewer certificates.
 func Decode(content []byte) ([]*pem.Block, error) {
 	content = normalize(content)
 	var blocks []*pem.Block
@@ -41,8 +44,8 @@ func Decode(content []byte) ([]*pem.Block, error) {
 	return blocks, nil
 }
 
-// normalize removes variations that encoding/pem does not accept: a byte order mark, UTF-16 as PowerShell writes it, and
-// spaces around lines.
+// normalize removes variations that encoding/pem does not accept: a byte order mark, UTF-16 as
+// PowerShell writes it, and spaces around lines.
 func normalize(content []byte) []byte {
 	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
 		if len(content) < 2 || order.Uint16(content) != 0xFEFF { // the byte order mark of UTF-16
@@ -85,8 +88,9 @@ func ParseCertificates(content []byte) ([]*x509.Certificate, error) {
 	return all, nil
 }
 
-// ParsePrivateKey returns the first private key of a file, in PKCS#8, PKCS#1 or SEC 1. Other blocks are ignored, such as the
-// parameters that openssl ecparam writes before its key. For an encrypted key the error is ErrEncrypted.
+// ParsePrivateKey returns the first private key of a file, in PKCS#8, PKCS#1 or SEC 1. Other blocks
+// are ignored, such as the parameters that openssl ecparam writes before its key. For an encrypted
+// key the error is ErrEncrypted.
 func ParsePrivateKey(content []byte) (crypto.Signer, error) {
 	blocks, err := Decode(content)
 	if err != nil {
@@ -110,12 +114,15 @@ func ParsePrivateKey(content []byte) (crypto.Signer, error) {
 		if key, err := x509.ParseECPrivateKey(block.Bytes); err == nil {
 			return key, nil
 		}
-		return nil, fmt.Errorf("its block %q is damaged or of an unknown kind; give an RSA, EC or Ed25519 key in PKCS#8, PKCS#1 or SEC 1", block.Type)
+		return nil, fmt.Errorf(
+			"its block %q is damaged or of an unknown kind; give an RSA, EC or Ed25519 key in PKCS#8, PKCS#1 or SEC 1",
+			block.Type)
 	}
 	return nil, fmt.Errorf("it holds no private key, but a block %q", blocks[0].Type)
 }
 
-// ParsePublicKey returns the first public key of a file: a key in PKIX or PKCS#1, or that of a certificate.
+// ParsePublicKey returns the first public key of a file: a key in PKIX or PKCS#1, or that of a
+// certificate.
 func ParsePublicKey(content []byte) (crypto.PublicKey, error) {
 	blocks, err := Decode(content)
 	if err != nil {

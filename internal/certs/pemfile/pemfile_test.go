@@ -14,7 +14,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// openssl runs an openssl command that writes to the file "out", and returns the contents of that file.
+// openssl runs an openssl command that writes to the file "out", and returns the contents of that
+// file.
 func openssl(t *testing.T, args ...string) []byte {
 	cmd := exec.Command("openssl", slices.Insert(args, 1, "-out", "out")...)
 	output, err := cmd.CombinedOutput()
@@ -55,7 +56,8 @@ func TestKeys(t *testing.T) {
 			require.NoError(t, err, "%s, %s", name, change)
 			key, err := ParsePublicKey(public)
 			require.NoError(t, err, "%s, %s", name, change)
-			require.True(t, key.(interface{ Equal(crypto.PublicKey) bool }).Equal(private.Public()), "%s, %s", name, change)
+			require.True(t, key.(interface{ Equal(crypto.PublicKey) bool }).Equal(private.Public()),
+				"%s, %s", name, change)
 		}
 		for _, args := range [][]string{{"pkcs8", "-topk8"}, {"pkey", "-traditional", "-aes256"}} {
 			if name == "Ed25519" && args[0] == "pkey" {

@@ -1,5 +1,6 @@
-// Package backup has the commands that read the archive of a continuous backup, and what "dolmen snapshot restore" shares with them. They need
-// the target and its credentials, and no running member.
+// Package backup has the commands that read the archive of a continuous backup, and what "dolmen
+// snapshot restore" shares with them. They need the target and its credentials, and no running
+// member.
 package backup
 
 import (
@@ -26,20 +27,25 @@ import (
 type Archive struct {
 	Target  archive.Target
 	Catalog *archive.Catalog
-	// Warnings gets a line for each damaged object that a restore does without, and for each difference that it accepts.
+	// Warnings gets a line for each damaged object that a restore does without, and for each
+	// difference that it accepts.
 	Warnings io.Writer
-	// Notes gets a description of the state that a command is about to take. It is io.Discard if the result is JSON, which describes the state too.
+	// Notes gets a description of the state that a command is about to take. It is io.Discard if
+	// the result is JSON, which describes the state too.
 	Notes io.Writer
 	// AcceptsDifferences lets a restore continue if the data differs from what a member had.
 	AcceptsDifferences bool
 	// Progress may be nil.
 	Progress func(step string, done, total int64)
 
-	// Args are the arguments of the command, with exact times. Errors suggest command lines that are made from them.
+	// Args are the arguments of the command, with exact times. Errors suggest command lines that
+	// are made from them.
 	Args []string
-	// NameState returns the flag, and its value, with which such a command line names another state. If NameState is nil, the flag is --at.
+	// NameState returns the flag, and its value, with which such a command line names another
+	// state. If NameState is nil, the flag is --at.
 	NameState func(state string) (flag, value string)
-	// damaged is set if a full snapshot was damaged and an older one has replaced it. It is the error of the damaged one.
+	// damaged is set if a full snapshot was damaged and an older one has replaced it. It is the
+	// error of the damaged one.
 	damaged *replay.ObjectError
 }
 
@@ -53,10 +59,17 @@ func (s *Source) Open(ctx context.Context, p *command.Process, url string) (*Arc
 	if err != nil {
 		return nil, err
 	}
-	return &Archive{Target: t, Catalog: c, Warnings: p.Stderr, Notes: io.Discard, Args: s.writeExactTime(p.Args, time.Now())}, nil
+	return &Archive{
+		Target:   t,
+		Catalog:  c,
+		Warnings: p.Stderr,
+		Notes:    io.Discard,
+		Args:     s.writeExactTime(p.Args, time.Now()),
+	}, nil
 }
 
-// requireArchive returns an error if there is no archive at the target. A target without an archive lists as empty.
+// requireArchive returns an error if there is no archive at the target. A target without an archive
+// lists as empty.
 func (a *Archive) requireArchive() error {
 	if len(a.Catalog.Lines) > 0 {
 		return nil
@@ -81,7 +94,8 @@ func DescribeState(revision int64, at time.Time) string {
 	return fmt.Sprintf("revision %d of %s", revision, when.When{Time: at.Local()})
 }
 
-// Find returns the point that the flags --at and --line name. scratch is a directory for temporary files.
+// Find returns the point that the flags --at and --line name. scratch is a directory for temporary
+// files.
 func (s *Source) Find(ctx context.Context, a *Archive, scratch string) (*Point, error) {
 	now := time.Now()
 	at, err := when.Parse(s.at, now)
@@ -95,8 +109,8 @@ func (s *Source) Find(ctx context.Context, a *Archive, scratch string) (*Point, 
 	return point, when.ExplainDay(err, s.at, now)
 }
 
-// FindState returns the point of a state, in the cluster and the timeline that the flags name. It warns if changes that followed the state may be
-// missing in the archive.
+// FindState returns the point of a state, in the cluster and the timeline that the flags name. It
+// warns if changes that followed the state may be missing in the archive.
 func (s *Source) FindState(ctx context.Context, a *Archive, at when.When, scratch string) (*Point, error) {
 	point, err := a.findPoint(ctx, at, s.choiceFor(a), scratch)
 	if err == nil && point.isLast {
@@ -105,8 +119,9 @@ func (s *Source) FindState(ctx context.Context, a *Archive, at when.When, scratc
 	return point, err
 }
 
-// findPoint returns the point of a state. If the archive does not say where the state ends, it replays the archive up to there. It also chooses by
-// how much a restore raises the revisions, unless at is a point ID, which says that.
+// findPoint returns the point of a state. If the archive does not say where the state ends, it
+// replays the archive up to there. It also chooses by how much a restore raises the revisions,
+// unless at is a point ID, which says that.
 func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Choice, scratch string) (*Point, error) {
 	if err := a.requireArchive(); err != nil {
 		return nil, err
@@ -127,16 +142,19 @@ func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Ch
 	return point, nil
 }
 
-// Restore writes the state of a point to a new snapshot file at path. It does not raise the revisions. scratch is a directory for temporary files.
+// Restore writes the state of a point to a new snapshot file at path. It does not raise the
+// revisions. scratch is a directory for temporary files.
 func (a *Archive) Restore(ctx context.Context, p *Point, scratch, path string) (*replay.Point, error) {
 	return a.replayPoint(ctx, p, func(plan *archive.Plan) (*replay.Point, error) {
 		return replay.Restore(ctx, a.replayOptions(plan, scratch), path)
 	})
 }
 
-// replayPoint calls run with a plan for a point, and sets the position of the point to the restored one. If a full snapshot is damaged, it calls
-// run again, as replayState does.
-func (a *Archive) replayPoint(ctx context.Context, p *Point, run func(*archive.Plan) (*replay.Point, error)) (restored *replay.Point, err error) {
+// replayPoint calls run with a plan for a point, and sets the position of the point to the restored
+// one. If a full snapshot is damaged, it calls run again, as replayState does.
+func (a *Archive) replayPoint(
+	ctx context.Context, p *Point, run func(*archive.Plan) (*replay.Point, error),
+) (restored *replay.Point, err error) {
 	err = a.replayState(ctx, when.When{Point: p.ID.String()}, archive.Choice{}, func(plan *archive.Plan) (err error) {
 		restored, err = run(plan)
 		return err
@@ -147,24 +165,30 @@ func (a *Archive) replayPoint(ctx context.Context, p *Point, run func(*archive.P
 	located := p.Time
 	p.Position = restored.Position
 	if !located.IsZero() {
-		p.Time = located // restored.Time may be wrong: the replay may have begun at a full snapshot of a member whose clock is ahead
+		// restored.Time may be wrong: the replay may have begun at a full snapshot of a member
+		// whose clock is ahead
+		p.Time = located
 	}
 	return restored, nil
 }
 
-// replayState calls run with a plan for a state. If the full snapshot is damaged, it calls run again with a plan that begins at an older one of the
-// same timeline.
-func (a *Archive) replayState(ctx context.Context, at when.When, choice archive.Choice, run func(*archive.Plan) error) error {
+// replayState calls run with a plan for a state. If the full snapshot is damaged, it calls run
+// again with a plan that begins at an older one of the same timeline.
+func (a *Archive) replayState(
+	ctx context.Context, at when.When, choice archive.Choice, run func(*archive.Plan) error,
+) error {
 	var damaged *replay.ObjectError
 	for {
 		plan, err := a.plan(ctx, at, choice)
 		if err != nil && damaged != nil {
-			return a.explainDamage(choice.Line, fmt.Errorf("%w; no other full snapshot leads to this state: %w", damaged, err))
+			return a.explainDamage(choice.Line,
+				fmt.Errorf("%w; no other full snapshot leads to this state: %w", damaged, err))
 		}
 		if err != nil {
 			return a.explainPlan(ctx, err, at, choice)
 		}
-		choice = archive.Choice{Line: plan.Line, AllowMissing: choice.AllowMissing} // another attempt stays in this timeline
+		// another attempt stays in this timeline
+		choice = archive.Choice{Line: plan.Line, AllowMissing: choice.AllowMissing}
 		if err = run(plan); err == nil {
 			return nil
 		}
@@ -176,8 +200,9 @@ func (a *Archive) replayState(ctx context.Context, at when.When, choice archive.
 	}
 }
 
-// plan returns the plan for a state. At some times, the clocks of members contradicted each other, so that a time may mean several states. Then
-// plan reads the archive to see whether the time means the same state by all clocks.
+// plan returns the plan for a state. At some times, the clocks of members contradicted each other,
+// so that a time may mean several states. Then plan reads the archive to see whether the time means
+// the same state by all clocks.
 func (a *Archive) plan(ctx context.Context, at when.When, choice archive.Choice) (*archive.Plan, error) {
 	plan, err := a.Catalog.Plan(at, choice)
 	var ambiguous *archive.AmbiguousError
@@ -197,8 +222,8 @@ func (a *Archive) findTimeline(id string) *archive.Line {
 	return a.Catalog.Lines[slices.IndexFunc(a.Catalog.Lines, func(l *archive.Line) bool { return l.ID == id })]
 }
 
-// dropFull removes a full snapshot from the catalog, but not from the archive, so that later plans do without it. It reports whether the snapshot
-// was there.
+// dropFull removes a full snapshot from the catalog, but not from the archive, so that later plans
+// do without it. It reports whether the snapshot was there.
 func (a *Archive) dropFull(timeline, name string) bool {
 	l := a.findTimeline(timeline)
 	before := len(l.Fulls)
@@ -206,7 +231,8 @@ func (a *Archive) dropFull(timeline, name string) bool {
 	return len(l.Fulls) < before
 }
 
-// explainDamage completes the error for a damaged segment, or for data that differs from a member's, with the last state that can be restored.
+// explainDamage completes the error for a damaged segment, or for data that differs from a
+// member's, with the last state that can be restored.
 func (a *Archive) explainDamage(timeline string, err error) error {
 	var difference *replay.DifferenceError
 	if errors.As(err, &difference) {
@@ -219,13 +245,15 @@ func (a *Archive) explainDamage(timeline string, err error) error {
 	return fmt.Errorf("%w; the last state before it is %s", err, a.describeRestorable(timeline, damaged.Before))
 }
 
-// explainDifference completes the error for data that differs from a member's: what the difference means, and how to go on.
+// explainDifference completes the error for data that differs from a member's: what the difference
+// means, and how to go on.
 func (a *Archive) explainDifference(timeline string, d *replay.DifferenceError, err error) error {
 	text := "Either that member had wrong data when it archived this, or the archive does not have the changes as the members applied them."
 	if d.Equal.Index != 0 {
 		text += "\nThe last state up to which nothing differed is " + a.describeRestorable(timeline, d.Equal)
 	}
-	return fmt.Errorf("%w\n%s\nTo restore a later state nevertheless, add --skip-hash-check to \"backup fetch\" or \"snapshot restore\"", err, text)
+	return fmt.Errorf(
+		"%w\n%s\nTo restore a later state nevertheless, add --skip-hash-check to \"backup fetch\" or \"snapshot restore\"", err, text)
 }
 
 // describeRestorable describes a state, and names the flag that restores it.
@@ -234,24 +262,29 @@ func (a *Archive) describeRestorable(timeline string, at archive.Position) strin
 	return fmt.Sprintf("%s: restore that with --at=%s", DescribeState(at.Revision, at.Time), id)
 }
 
-// replayOptions returns the options for package replay to execute a plan. scratch is a directory for temporary files.
+// replayOptions returns the options for package replay to execute a plan. scratch is a directory
+// for temporary files.
 func (a *Archive) replayOptions(plan *archive.Plan, scratch string) replay.Options {
 	o := replay.Options{Target: a.Target, Plan: plan, Files: files.OS(), Dir: scratch, Progress: a.Progress}
 	if a.AcceptsDifferences {
-		o.AcceptDifference = func(d *replay.DifferenceError) { fmt.Fprintf(a.Warnings, "Warning: %v; the restore goes on\n", d) }
+		o.AcceptDifference = func(d *replay.DifferenceError) {
+			fmt.Fprintf(a.Warnings, "Warning: %v; the restore goes on\n", d)
+		}
 	}
 	return o
 }
 
-// planVerification returns a plan for a point, and a full snapshot on the way. The replay begins at an older snapshot, so that the replayed state
-// can be compared with this one. The snapshot is nil if the replay has to begin with it.
+// planVerification returns a plan for a point, and a full snapshot on the way. The replay begins at
+// an older snapshot, so that the replayed state can be compared with this one. The snapshot is nil
+// if the replay has to begin with it.
 func (a *Archive) planVerification(p *Point) (*archive.Plan, *archive.Full, error) {
 	at := when.When{Point: p.ID.String()}
 	direct, err := a.Catalog.Plan(at, archive.Choice{})
 	if err != nil {
 		return nil, nil, err
 	}
-	// While the catalog lacks the snapshot at which a restore would begin, a plan begins at an older one.
+	// While the catalog lacks the snapshot at which a restore would begin, a plan begins at an
+	// older one.
 	timeline := a.findTimeline(direct.Line)
 	fulls := slices.Clone(timeline.Fulls)
 	a.dropFull(direct.Line, direct.Full.Name())
@@ -263,15 +296,19 @@ func (a *Archive) planVerification(p *Point) (*archive.Plan, *archive.Full, erro
 	return longer, &direct.Full, nil
 }
 
-// ReadKeys calls fn for the keys of a range that exist at a point, in ascending order. scratch is a directory for temporary files.
-func (a *Archive) ReadKeys(ctx context.Context, p *Point, r replay.Range, scratch string, fn func(*mvccpb.KeyValue) error) error {
+// ReadKeys calls fn for the keys of a range that exist at a point, in ascending order. scratch is a
+// directory for temporary files.
+func (a *Archive) ReadKeys(
+	ctx context.Context, p *Point, r replay.Range, scratch string, fn func(*mvccpb.KeyValue) error,
+) error {
 	_, err := a.replayPoint(ctx, p, func(plan *archive.Plan) (*replay.Point, error) {
 		return replay.ReadKeys(ctx, a.replayOptions(plan, scratch), r, fn)
 	})
 	return err
 }
 
-// FindRevision returns the point of a revision. If the archive does not have the revision, it returns the last point before it.
+// FindRevision returns the point of a revision. If the archive does not have the revision, it
+// returns the last point before it.
 func (s *Source) FindRevision(ctx context.Context, a *Archive, revision int64, scratch string) (*Point, error) {
 	choice := s.choiceFor(a)
 	choice.AllowMissing = true
@@ -281,16 +318,19 @@ func (s *Source) FindRevision(ctx context.Context, a *Archive, revision int64, s
 // Versions says which versions of keys to read from an archive.
 type Versions struct {
 	replay.Range
-	// Since is the time or revision from which on versions are needed. Reading begins at the last full snapshot before Since. If Since is zero, it
-	// begins at the last full snapshot before the end.
+	// Since is the time or revision from which on versions are needed. Reading begins at the last
+	// full snapshot before Since. If Since is zero, it begins at the last full snapshot before the
+	// end.
 	Since when.When
 	// Previous requests each event with the version before it.
 	Previous bool
 }
 
-// ReadVersions calls fn for the versions and deletions of keys up to a point, as [replay.ReadVersions] does. It returns the position of the full
-// snapshot at which they begin.
-func (a *Archive) ReadVersions(ctx context.Context, p *Point, v Versions, scratch string, fn func(replay.Version) error) (
+// ReadVersions calls fn for the versions and deletions of keys up to a point, as
+// [replay.ReadVersions] does. It returns the position of the full snapshot at which they begin.
+func (a *Archive) ReadVersions(
+	ctx context.Context, p *Point, v Versions, scratch string, fn func(replay.Version) error,
+) (
 	begin archive.Position, err error,
 ) {
 	if err := a.beginBefore(p, archive.Until{Revision: v.Since.Revision, Time: v.Since.Time}); err != nil {
@@ -303,8 +343,9 @@ func (a *Archive) ReadVersions(ctx context.Context, p *Point, v Versions, scratc
 	return begin, err
 }
 
-// beginBefore makes the next restore of a point begin at a full snapshot that is not after since. For that, it removes the later ones from the
-// catalog. If no snapshot is that old, the restore begins with the first one that leads to the point.
+// beginBefore makes the next restore of a point begin at a full snapshot that is not after since.
+// For that, it removes the later ones from the catalog. If no snapshot is that old, the restore
+// begins with the first one that leads to the point.
 func (a *Archive) beginBefore(p *Point, since archive.Until) error {
 	at := when.When{Point: p.ID.String()}
 	plan, err := a.Catalog.Plan(at, archive.Choice{})
@@ -324,15 +365,19 @@ func (a *Archive) beginBefore(p *Point, since archive.Until) error {
 }
 
 const (
-	// garbageShare is the part of the memory that may be garbage during a restore: an eighth, but at most maxGarbage bytes. Go's default is as much
-	// garbage as there is data. Then small amounts of data are collected many times a second.
+	// garbageShare is the part of the memory that may be garbage during a restore: an eighth, but
+	// at most maxGarbage bytes. Go's default is as much garbage as there is data. Then small
+	// amounts of data are collected many times a second.
 	garbageShare = 8
 	maxGarbage   = 512 << 20
 )
 
-// OpenForRestore opens the archive at a URL for a command that restores. The command shows its progress on standard error, unless its result is for
-// programs. end erases the progress bar, and must be called before the result is printed. It may be called again.
-func (s *Source) OpenForRestore(ctx context.Context, p *command.Process, url string, form command.Format) (a *Archive, end func(), err error) {
+// OpenForRestore opens the archive at a URL for a command that restores. The command shows its
+// progress on standard error, unless its result is for programs. end erases the progress bar, and
+// must be called before the result is printed. It may be called again.
+func (s *Source) OpenForRestore(
+	ctx context.Context, p *command.Process, url string, form command.Format,
+) (a *Archive, end func(), err error) {
 	a, err = s.Open(ctx, p, url)
 	if err != nil {
 		return nil, nil, err

@@ -68,7 +68,8 @@ func TestList(t *testing.T) {
 	dir, r := record(t, 200)
 	text := run(t, "list", dir)
 	require.Contains(t, text, "LINE ")
-	require.Contains(t, text, commandtest.Line+"  2024-05-06 14:30:01 UTC  "+r.Now().Time.Format("2006-01-02 15:04:05")+" UTC  1 to "+strconv.FormatInt(r.Now().Revision, 10))
+	require.Contains(t, text, commandtest.Line+"  2024-05-06 14:30:01 UTC  "+r.Now().Time.Format("2006-01-02 15:04:05")+
+		" UTC  1 to "+strconv.FormatInt(r.Now().Revision, 10))
 	var listed archiveRecord
 	require.NoError(t, json.Unmarshal([]byte(run(t, "list", dir, "--json")), &listed))
 	require.Len(t, listed.Lines, 1)
@@ -76,8 +77,14 @@ func TestList(t *testing.T) {
 	require.Equal(t, r.Now().Index, listed.Lines[0].Ranges[0].To.Index)
 
 	empty := t.TempDir()
-	for _, args := range [][]string{{"list", empty}, {"fetch", empty, "-o", "point.db"}, {"verify", empty}, {"prune", empty, "--keep=1h", "--dry-run"}} {
-		require.Contains(t, refuse(t, command.StatusFailed, args...), "there is no archive in file://"+empty+"; give the address")
+	for _, args := range [][]string{
+		{"list", empty},
+		{"fetch", empty, "-o", "point.db"},
+		{"verify", empty},
+		{"prune", empty, "--keep=1h", "--dry-run"},
+	} {
+		require.Contains(t, refuse(t, command.StatusFailed, args...),
+			"there is no archive in file://"+empty+"; give the address")
 	}
 	c := call(t, command.StatusFailed, "list", empty, "-w", "json")
 	require.JSONEq(t, `{"target":"file://`+empty+`","lines":[]}`, c.Out.String())
@@ -91,7 +98,8 @@ func TestFetch(t *testing.T) {
 	}
 	out := filepath.Join(t.TempDir(), "point.db")
 	text := run(t, "fetch", dir, "--at", strconv.FormatInt(want.Revision, 10), "-o", out)
-	require.Regexp(t, `^Wrote `+out+` in \S+: revision `+strconv.FormatInt(want.Revision, 10)+` of 2024-05-06 14:3\d:\d\d UTC\.\nPoint ID: `+
+	require.Regexp(t, `^Wrote `+out+` in \S+: revision `+strconv.FormatInt(want.Revision, 10)+
+		` of 2024-05-06 14:3\d:\d\d UTC\.\nPoint ID: `+
 		commandtest.Line+`\.`+strconv.FormatUint(want.Index, 10)+`\.\d+000000\n`, text)
 	require.Equal(t, want.Hash, hashOf(t, out))
 	entries, err := os.ReadDir(filepath.Dir(out))
@@ -102,7 +110,8 @@ func TestFetch(t *testing.T) {
 	want = r.Truths[100]
 	other := filepath.Join(t.TempDir(), "point.db")
 	var printed pointRecord
-	require.NoError(t, json.Unmarshal([]byte(run(t, "fetch", dir, "--at", want.Time.Format(time.RFC3339), "-o", other, "-w", "json")), &printed))
+	require.NoError(t, json.Unmarshal(
+		[]byte(run(t, "fetch", dir, "--at", want.Time.Format(time.RFC3339), "-o", other, "-w", "json")), &printed))
 	require.Equal(t, want.Hash, hashOf(t, other))
 	require.Equal(t, want.Revision, printed.Revision)
 	require.True(t, want.Time.Equal(printed.Time))
@@ -119,8 +128,8 @@ func TestFetch(t *testing.T) {
 	require.Equal(t, r.Now().Hash, hashOf(t, now), "the last change is years old")
 }
 
-// TestClockAhead: a restored state is not later than the time that was asked for, also if the full snapshot before it is of a member whose clock is
-// ahead.
+// TestClockAhead: a restored state is not later than the time that was asked for, also if the full
+// snapshot before it is of a member whose clock is ahead.
 func TestClockAhead(t *testing.T) {
 	dir, r := record(t, 200)
 	full := r.Fulls[len(r.Fulls)-1]
@@ -133,7 +142,8 @@ func TestClockAhead(t *testing.T) {
 	require.NoError(t, content.Close())
 	want := r.Truths[full.Index+1]
 	var printed pointRecord
-	text := run(t, "fetch", dir, "--at", want.Time.Format(time.RFC3339), "-o", filepath.Join(t.TempDir(), "point.db"), "-w", "json")
+	text := run(t, "fetch", dir, "--at", want.Time.Format(time.RFC3339), "-o",
+		filepath.Join(t.TempDir(), "point.db"), "-w", "json")
 	require.NoError(t, json.Unmarshal([]byte(text), &printed))
 	require.Equal(t, want.Index, printed.Index)
 	require.True(t, want.Time.Equal(printed.Time), "%v, not %v", printed.Time, want.Time)
@@ -154,7 +164,8 @@ func TestChooseFileBump(t *testing.T) {
 	}
 }
 
-// TestChooseBump: revisions never go back, also if the cluster of an earlier restore had no backup, or the last segment has no revision.
+// TestChooseBump: revisions never go back, also if the cluster of an earlier restore had no backup,
+// or the last segment has no revision.
 func TestChooseBump(t *testing.T) {
 	noon := time.Date(2026, 12, 20, 12, 0, 0, 0, time.UTC)
 	a := &Archive{Catalog: &archive.Catalog{Lines: []*archive.Line{{Segments: []archive.Segment{
@@ -173,14 +184,17 @@ func TestRefusals(t *testing.T) {
 	dir, _ := record(t, 200)
 	require.Contains(t, refuse(t, command.StatusUsage), "a command is missing")
 	require.Contains(t, refuse(t, command.StatusUsage, "fetch"), "the target is missing")
-	require.Contains(t, refuse(t, command.StatusUsage, "fetch", "my archive"), "type:\n  dolmen backup fetch 'my archive' -o point.db")
+	require.Contains(t, refuse(t, command.StatusUsage, "fetch", "my archive"),
+		"type:\n  dolmen backup fetch 'my archive' -o point.db")
 	require.Contains(t, refuse(t, command.StatusUsage, "fetch", "bk/prod", "--at", "2024-05-06 14:31", "--line=l"),
 		"type:\n  dolmen backup fetch bk/prod --at '2024-05-06 14:31:00 UTC' --line=l -o point.db")
-	require.Regexp(t, `dolmen backup fetch bk/prod '--at=20\d\d-\d\d-\d\d .* UTC' -o point.db\n`, refuse(t, command.StatusUsage, "fetch", "bk/prod", "--at=10m"),
+	require.Regexp(t, `dolmen backup fetch bk/prod '--at=20\d\d-\d\d-\d\d .* UTC' -o point.db\n`,
+		refuse(t, command.StatusUsage, "fetch", "bk/prod", "--at=10m"),
 		"ten minutes ago is another time when the command is typed")
 	exists := filepath.Join(t.TempDir(), "point.db")
 	require.NoError(t, os.WriteFile(exists, []byte("mine"), 0o600))
-	require.Contains(t, refuse(t, command.StatusFailed, "fetch", dir, "-o", exists), "exists already; choose another name")
+	require.Contains(t, refuse(t, command.StatusFailed, "fetch", dir, "-o", exists),
+		"exists already; choose another name")
 	for at, want := range map[string]string{
 		"2024-05-06 14:00": "before the first state in the archive; that is --at=",
 		"2024-05-07 14:00": "after the last state in the archive",
@@ -193,17 +207,22 @@ func TestRefusals(t *testing.T) {
 	}
 	require.Contains(t, refuse(t, command.StatusUsage, "prune", dir, "--keep=1h"), "give --dry-run")
 	for _, name := range []string{"list", "verify"} {
-		require.Contains(t, refuse(t, command.StatusFailed, name, dir, "--identity=none"), "read the private keys for backups")
+		require.Contains(t, refuse(t, command.StatusFailed, name, dir, "--identity=none"),
+			"read the private keys for backups")
 	}
 	for _, keep := range []string{"", "12:00", "2024-05-06 14:30", "now", "42", "0s"} {
-		require.Contains(t, refuse(t, command.StatusUsage, "prune", dir, "--dry-run", "--keep="+keep), "--keep="+keep+" is not a period")
+		require.Contains(t, refuse(t, command.StatusUsage, "prune", dir, "--dry-run", "--keep="+keep),
+			"--keep="+keep+" is not a period")
 	}
 	for _, keep := range []string{"1M", "1 M", "1M ago", "1d 1M", "1M2d"} {
-		require.Contains(t, refuse(t, command.StatusUsage, "prune", dir, "--yes", "--keep="+keep), "--keep="+keep+" may mean months or minutes; give days")
+		require.Contains(t, refuse(t, command.StatusUsage, "prune", dir, "--yes", "--keep="+keep),
+			"--keep="+keep+" may mean months or minutes; give days")
 	}
 	require.Contains(t, refuse(t, command.StatusFailed, "verify", dir, "--scratch-dir=none"), "--scratch-dir: ")
-	require.Contains(t, refuse(t, command.StatusFailed, "list", dir, "--backup-s3-credentials=mine"), "give files or instance")
-	for _, variable := range []string{"DOLMEN_BACKUP_S3_PATH_STYLE", "ETCD_BACKUP_S3_PATH_STYLE"} { // a member accepts both
+	require.Contains(t, refuse(t, command.StatusFailed, "list", dir, "--backup-s3-credentials=mine"),
+		"give files or instance")
+	// a member accepts both
+	for _, variable := range []string{"DOLMEN_BACKUP_S3_PATH_STYLE", "ETCD_BACKUP_S3_PATH_STYLE"} {
 		c := commandtest.New(t, "dolmen", "backup", "list", dir)
 		c.Environ = []string{variable + "=perhaps"}
 		require.Equal(t, command.StatusFailed, c.Run(NewCommand(&c.Process)).Status)
@@ -215,8 +234,10 @@ func TestVerify(t *testing.T) {
 	dir, r := record(t, 200)
 	text := run(t, "verify", dir, "--scratch-dir", t.TempDir())
 	require.Contains(t, text, "The archive is sound up to revision "+strconv.FormatInt(r.Now().Revision, 10)+" of ")
-	require.Contains(t, text, "checksums of members, and the full snapshot at revision "+strconv.FormatInt(r.Fulls[len(r.Fulls)-1].Revision, 10))
-	require.Regexp(t, `This state can be restored. .* dolmen snapshot restore `+dir+` --at=`+commandtest.Line+`\.\d+\.\d+ `, text)
+	require.Contains(t, text, "checksums of members, and the full snapshot at revision "+
+		strconv.FormatInt(r.Fulls[len(r.Fulls)-1].Revision, 10))
+	require.Regexp(t, `This state can be restored. .* dolmen snapshot restore `+dir+` --at=`+commandtest.Line+
+		`\.\d+\.\d+ `, text)
 	var verified pointRecord
 	first := strconv.FormatInt(r.Fulls[0].Revision, 10)
 	require.NoError(t, json.Unmarshal([]byte(run(t, "verify", dir, "--json", "--at", first)), &verified))
@@ -260,7 +281,8 @@ func damage(t *testing.T, dir, name string) {
 	require.NoError(t, os.WriteFile(path, b, 0o600))
 }
 
-// TestDamage: an older full snapshot replaces a damaged one. For a damaged segment the error has the point before it, which can be restored.
+// TestDamage: an older full snapshot replaces a damaged one. For a damaged segment the error has
+// the point before it, which can be restored.
 func TestDamage(t *testing.T) {
 	dir, r := record(t, 200)
 	damage(t, dir, r.Fulls[len(r.Fulls)-1].Name())
@@ -269,7 +291,8 @@ func TestDamage(t *testing.T) {
 	require.Contains(t, c.Errs.String(), "trying the full snapshot before it")
 	require.Equal(t, r.Now().Hash, hashOf(t, out))
 
-	require.Regexp(t, `damaged.* can be restored nevertheless, from another full snapshot: --at=`+commandtest.Line, refuse(t, command.StatusFailed, "verify", dir))
+	require.Regexp(t, `damaged.* can be restored nevertheless, from another full snapshot: --at=`+commandtest.Line,
+		refuse(t, command.StatusFailed, "verify", dir))
 
 	broken := r.Segments[len(r.Segments)-2]
 	damage(t, dir, broken.Name())
@@ -287,11 +310,12 @@ func TestDamage(t *testing.T) {
 			damage(t, dir, f.Name())
 		}
 	}
-	require.Contains(t, refuse(t, command.StatusFailed, "fetch", dir, "--at", strings.TrimSpace(id), "-o", out+"2"), "no other full snapshot leads to this state")
+	require.Contains(t, refuse(t, command.StatusFailed, "fetch", dir, "--at", strings.TrimSpace(id), "-o", out+"2"),
+		"no other full snapshot leads to this state")
 }
 
-// TestDamageOfSearch: an older full snapshot replaces a damaged one also where a revision has to be searched, because the archive does not know
-// those of some entries.
+// TestDamageOfSearch: an older full snapshot replaces a damaged one also where a revision has to be
+// searched, because the archive does not know those of some entries.
 func TestDamageOfSearch(t *testing.T) {
 	dir, r := record(t, 100)
 	r.Apply(`put:{key:"a"}`)
@@ -316,7 +340,8 @@ func TestDamageOfSearch(t *testing.T) {
 		refuse(t, command.StatusFailed, "verify", dir, at))
 }
 
-// TestDifference: a check of a member that was wrong stops a restore with the ways to go on. The verification always fails.
+// TestDifference: a check of a member that was wrong stops a restore with the ways to go on. The
+// verification always fails.
 func TestDifference(t *testing.T) {
 	for name, change := range map[string]func(*commandtest.Recorder, *archive.Check){
 		"checksum":       func(_ *commandtest.Recorder, c *archive.Check) { c.Hash++ },
@@ -386,7 +411,8 @@ func TestPrune(t *testing.T) {
 	require.Contains(t, run(t, "list", dir), commandtest.Line+"  "+oldest+"  ", "the preview has announced it")
 }
 
-// TestInterrupted: a signal ends a restore, which leaves nothing. The restore is repeated if it ends before the signal is noticed.
+// TestInterrupted: a signal ends a restore, which leaves nothing. The restore is repeated if it
+// ends before the signal is noticed.
 func TestInterrupted(t *testing.T) {
 	dir, _ := record(t, 200)
 	out := filepath.Join(t.TempDir(), "point.db")
@@ -406,7 +432,8 @@ func TestInterrupted(t *testing.T) {
 	require.Empty(t, entries)
 }
 
-// TestPruneWithWrongClock: the period ends at the present, although a clock that was ahead has put later changes into the archive.
+// TestPruneWithWrongClock: the period ends at the present, although a clock that was ahead has put
+// later changes into the archive.
 func TestPruneWithWrongClock(t *testing.T) {
 	dir, r := record(t, 200)
 	to, err := target.Open(dir, target.Options{})
@@ -415,7 +442,8 @@ func TestPruneWithWrongClock(t *testing.T) {
 	require.NoError(t, err)
 	oldest := r.Fulls[1]
 	const keep = 10 * time.Second
-	names, err := (&Archive{Target: to, Catalog: c}).prune(t.Context(), c.Clusters(), keep, oldest.Time.Add(keep), false)
+	names, err := (&Archive{Target: to, Catalog: c}).prune(t.Context(), c.Clusters(), keep,
+		oldest.Time.Add(keep), false)
 	require.NoError(t, err)
 	require.Contains(t, names, r.Fulls[0].Name())
 	c, err = archive.ReadCatalog(t.Context(), to)

@@ -14,7 +14,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command"
 )
 
-// NewCommand returns the command "backup". Its subcommands are those that read an archive, and the subcommands online, which ask running members.
+// NewCommand returns the command "backup". Its subcommands are those that read an archive, and the
+// subcommands online, which ask running members.
 func NewCommand(p *command.Process, online ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "backup COMMAND",
@@ -47,8 +48,9 @@ type pointRecord struct {
 	Keys      int64     `json:"keys"`
 	Cluster   string    `json:"cluster"`
 	Label     string    `json:"label,omitempty"`
-	// Only "verify" sets the following fields. Checksums is how many checksums of members were compared, and Compared names the full snapshot with
-	// which the state was compared. Gaps lists the gaps in the timelines of the cluster.
+	// Only "verify" sets the following fields. Checksums is how many checksums of members were
+	// compared, and Compared names the full snapshot with which the state was compared. Gaps lists
+	// the gaps in the timelines of the cluster.
 	Checksums *int        `json:"checksums,omitempty"`
 	Compared  string      `json:"compared_with,omitempty"`
 	Gaps      []gapRecord `json:"gaps,omitempty"`
@@ -56,8 +58,13 @@ type pointRecord struct {
 
 func newPointRecord(p *Point, r *replay.Point) pointRecord {
 	return pointRecord{
-		Point: p.ID.String(), Revision: r.Revision, Time: p.Time.Local(), Compacted: r.Compacted, Index: r.Index, Term: r.Term,
-		Keys: r.Keys, Cluster: p.Cluster.ID, Label: p.Cluster.Label,
+		Point:     p.ID.String(),
+		Revision:  r.Revision,
+		Time:      p.Time.Local(),
+		Compacted: r.Compacted,
+		Index:     r.Index,
+		Term:      r.Term,
+		Keys:      r.Keys, Cluster: p.Cluster.ID, Label: p.Cluster.Label,
 	}
 }
 
@@ -81,7 +88,8 @@ func fetchCommand(p *command.Process) *cobra.Command {
 		Args: command.OneArgument("target"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if out == "" {
-				return fmt.Errorf("the file to write is missing; type:\n  dolmen %s -o point.db", command.ShellQuote(source.writeExactTime(p.Args, time.Now())))
+				return fmt.Errorf("the file to write is missing; type:\n  dolmen %s -o point.db",
+					command.ShellQuote(source.writeExactTime(p.Args, time.Now())))
 			}
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
 				if _, err := os.Lstat(out); err == nil {
@@ -101,8 +109,11 @@ func fetchCommand(p *command.Process) *cobra.Command {
 				end() // erases the progress bar
 				record := newPointRecord(point, restored)
 				record.File = out
-				return form.Print(p.Stdout, record, fmt.Sprintf("Wrote %s in %v: %s.\nPoint ID: %s\nMake a member from it with: dolmen snapshot restore %s --data-dir new.etcd\n",
-					out, time.Since(start).Round(time.Millisecond), point, point.ID, command.ShellQuote([]string{out})))
+				return form.Print(p.Stdout, record,
+					fmt.Sprintf(
+						"Wrote %s in %v: %s.\nPoint ID: %s\nMake a member from it with: dolmen snapshot restore %s --data-dir new.etcd\n",
+						out, time.Since(start).Round(time.Millisecond), point, point.ID,
+						command.ShellQuote([]string{out})))
 			})
 		},
 	}
@@ -114,7 +125,8 @@ func fetchCommand(p *command.Process) *cobra.Command {
 	return cmd
 }
 
-// fetch writes the state that the flags name to the new snapshot file out. Temporary files are in a directory beside it.
+// fetch writes the state that the flags name to the new snapshot file out. Temporary files are in a
+// directory beside it.
 func (s *Source) fetch(ctx context.Context, a *Archive, out string) (*Point, *replay.Point, error) {
 	scratch := out + ".restoring"
 	point, err := s.Find(ctx, a, scratch)
@@ -172,7 +184,8 @@ func verifyCommand(p *command.Process) *cobra.Command {
 	return cmd
 }
 
-// describeVerified describes a state that was restored on trial, for people. next is the full snapshot with which it was compared.
+// describeVerified describes a state that was restored on trial, for people. next is the full
+// snapshot with which it was compared.
 func describeVerified(url string, point *Point, restored *replay.Point, next *archive.Full, gaps []gapRecord) string {
 	text := fmt.Sprintf("The archive is sound up to %s.\n", point)
 	if len(gaps) > 0 {
@@ -184,18 +197,21 @@ func describeVerified(url string, point *Point, restored *replay.Point, next *ar
 	text += fmt.Sprintf("Cluster: %s, with %d keys then.\n", DescribeCluster(point.Cluster), restored.Keys)
 	switch {
 	case restored.Compared:
-		text += fmt.Sprintf("Compared: %d checksums of members, and the full snapshot at revision %d.\n", restored.Checksums, next.Revision)
+		text += fmt.Sprintf("Compared: %d checksums of members, and the full snapshot at revision %d.\n",
+			restored.Checksums, next.Revision)
 	case restored.Checksums > 0:
 		text += fmt.Sprintf("Compared: %d checksums of members.\n", restored.Checksums)
 	default:
 		text += "Compared: nothing, for the archive has no checksum of a member on the way to this state.\n"
 	}
-	return text + fmt.Sprintf("Point ID: %s\nThis state can be restored. Make a member from it with: dolmen snapshot restore %s --at=%s --data-dir new.etcd\n",
-		point.ID, command.ShellQuote([]string{url}), point.ID)
+	return text +
+		fmt.Sprintf(
+			"Point ID: %s\nThis state can be restored. Make a member from it with: dolmen snapshot restore %s --at=%s --data-dir new.etcd\n",
+			point.ID, command.ShellQuote([]string{url}), point.ID)
 }
 
-// verify restores a state on trial and compares it with what members had. It also returns the full snapshot with which the state was compared, or
-// nil if there was none.
+// verify restores a state on trial and compares it with what members had. It also returns the full
+// snapshot with which the state was compared, or nil if there was none.
 func (s *Source) verify(ctx context.Context, p *command.Process, url string, form command.Format, scratch string) (
 	*Point, *replay.Point, *archive.Full, error,
 ) {

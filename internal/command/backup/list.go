@@ -40,7 +40,8 @@ type timelineRecord struct {
 	Gaps   []gapRecord   `json:"gaps,omitempty"`
 	// Cluster is the ID of its cluster.
 	Cluster string `json:"cluster"`
-	// From is the timeline from which this one branches off, and Restored says that it did so by a restore.
+	// From is the timeline from which this one branches off, and Restored says that it did so by a
+	// restore.
 	From     string `json:"from_line,omitempty"`
 	Restored bool   `json:"restored,omitempty"`
 }
@@ -56,7 +57,8 @@ type endRecord struct {
 	Index    uint64    `json:"raft_index"`
 }
 
-// gapRecord is a part of a timeline in which no state can be restored. After and Before are the states around it, nil if there is none.
+// gapRecord is a part of a timeline in which no state can be restored. After and Before are the
+// states around it, nil if there is none.
 type gapRecord struct {
 	Line   string     `json:"line"`
 	After  *endRecord `json:"after,omitempty"`
@@ -74,7 +76,8 @@ func (g gapRecord) String() string {
 	case g.Before == nil:
 		return fmt.Sprintf("Gap: after %s, objects of line %s are missing", describe(g.After), g.Line)
 	}
-	return fmt.Sprintf("Gap: between %s and %s, objects of line %s are missing", describe(g.After), describe(g.Before), g.Line)
+	return fmt.Sprintf("Gap: between %s and %s, objects of line %s are missing", describe(g.After),
+		describe(g.Before), g.Line)
 }
 
 // listGaps returns the gaps of a timeline.
@@ -142,7 +145,8 @@ func (a *Archive) describe(ctx context.Context, clusters []*archive.Cluster) *ar
 	return r
 }
 
-// newTimelineRecord describes a timeline of a cluster: what of it can be restored, its gaps and its size.
+// newTimelineRecord describes a timeline of a cluster: what of it can be restored, its gaps and its
+// size.
 func newTimelineRecord(c *archive.Cluster, l *archive.Line) timelineRecord {
 	t := timelineRecord{Line: l.ID, Ranges: []rangeRecord{}, Fulls: len(l.Fulls), Gaps: listGaps(l), Cluster: c.ID}
 	if l.Origin != nil {
@@ -181,7 +185,8 @@ func (r *archiveRecord) String() string {
 	return text.String()
 }
 
-// writeTimelines writes the timelines of a cluster as a table. Notes below it say where timelines branch off, and where they have gaps.
+// writeTimelines writes the timelines of a cluster as a table. Notes below it say where timelines
+// branch off, and where they have gaps.
 func writeTimelines(w *strings.Builder, cluster string, timelines []timelineRecord) {
 	table := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	var notes strings.Builder
@@ -195,7 +200,8 @@ func writeTimelines(w *strings.Builder, cluster string, timelines []timelineReco
 			fmt.Fprintf(table, "%s\tnothing can be restored\t\t\t%s\t%s\n", id, fulls, size)
 		}
 		for _, r := range l.Ranges {
-			fmt.Fprintf(table, "%s\t%s\t%s\t%d to %d\t%s\t%s\n", id, when.When{Time: r.From.Time}, when.When{Time: r.To.Time},
+			fmt.Fprintf(table, "%s\t%s\t%s\t%d to %d\t%s\t%s\n", id, when.When{Time: r.From.Time},
+				when.When{Time: r.To.Time},
 				r.From.Revision, r.To.Revision, fulls, size)
 			id, fulls, size = "", "", "" // they are about the whole timeline, and only in its first row
 		}
@@ -230,7 +236,9 @@ func labelCommand(p *command.Process) *cobra.Command {
 			if err := checkLabel(args[1]); err != nil {
 				return err
 			}
-			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error { return source.label(ctx, p, args[0], args[1]) })
+			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+				return source.label(ctx, p, args[0], args[1])
+			})
 		},
 	}
 	source.AddFlags(cmd.Flags())
@@ -241,12 +249,15 @@ func labelCommand(p *command.Process) *cobra.Command {
 // checkLabel refuses names that cannot be stored or typed.
 func checkLabel(name string) error {
 	if !archive.IsLabel(name) || strings.TrimSpace(name) != name {
-		return fmt.Errorf("the name of a cluster has at most %d bytes, without control characters and without spaces around it", archive.MaxLabel)
+		return fmt.Errorf(
+			"the name of a cluster has at most %d bytes, without control characters and without spaces around it",
+			archive.MaxLabel)
 	}
 	return nil
 }
 
-// label gives a cluster of the archive a name. If the archive has several, --cluster must say which one.
+// label gives a cluster of the archive a name. If the archive has several, --cluster must say which
+// one.
 func (s *Source) label(ctx context.Context, p *command.Process, url, name string) error {
 	a, err := s.Open(ctx, p, url)
 	if err != nil {

@@ -83,10 +83,12 @@ func pruneCommand(p *command.Process) *cobra.Command {
 // capitalM matches a number with the unit M, which may mean months or minutes.
 var capitalM = regexp.MustCompile(`[0-9]\s*M(?:[^A-Za-z]|$)`)
 
-// parsePeriod parses --keep. It refuses the unit M, which may mean months or minutes, as members do for --backup-keep.
+// parsePeriod parses --keep. It refuses the unit M, which may mean months or minutes, as members do
+// for --backup-keep.
 func parsePeriod(text string) (time.Duration, error) {
 	if capitalM.MatchString(text) {
-		return 0, fmt.Errorf("--keep=%s may mean months or minutes; give days, as in 30d, or write minutes as 10min", text)
+		return 0, fmt.Errorf("--keep=%s may mean months or minutes; give days, as in 30d, or write minutes as 10min",
+			text)
 	}
 	period, isPeriod := when.ParseAge(text)
 	if !isPeriod || period <= 0 {
@@ -95,7 +97,8 @@ func parsePeriod(text string) (time.Duration, error) {
 	return period, nil
 }
 
-// describePruned says how many objects prune removes, and from when on states can be restored without them.
+// describePruned says how many objects prune removes, and from when on states can be restored
+// without them.
 func describePruned(clusters []*archive.Cluster, names []string, dryRun bool) string {
 	verb, can := "Removed", "can no longer"
 	if dryRun {
@@ -108,8 +111,8 @@ func describePruned(clusters []*archive.Cluster, names []string, dryRun bool) st
 	return text
 }
 
-// findOldest returns the time of the oldest state that can be restored when the objects with the names in without are gone. It is zero if no state
-// can.
+// findOldest returns the time of the oldest state that can be restored when the objects with the
+// names in without are gone. It is zero if no state can.
 func findOldest(clusters []*archive.Cluster, without []string) (oldest time.Time) {
 	removed := make(map[string]bool, len(without))
 	for _, name := range without {
@@ -118,9 +121,13 @@ func findOldest(clusters []*archive.Cluster, without []string) (oldest time.Time
 	for _, c := range clusters {
 		for _, l := range c.Lines {
 			left := archive.Line{
-				ID:       l.ID,
-				Fulls:    slices.DeleteFunc(slices.Clone(l.Fulls), func(f archive.Full) bool { return removed[f.Name()] }),
-				Segments: slices.DeleteFunc(slices.Clone(l.Segments), func(s archive.Segment) bool { return removed[s.Name()] }),
+				ID: l.ID,
+				Fulls: slices.DeleteFunc(slices.Clone(l.Fulls), func(f archive.Full) bool {
+					return removed[f.Name()]
+				}),
+				Segments: slices.DeleteFunc(slices.Clone(l.Segments), func(s archive.Segment) bool {
+					return removed[s.Name()]
+				}),
 			}
 			for _, r := range left.Ranges() {
 				if oldest.IsZero() || r.From.Time.Before(oldest) {
@@ -132,9 +139,11 @@ func findOldest(clusters []*archive.Cluster, without []string) (oldest time.Time
 	return oldest
 }
 
-// prune removes the objects that are older than the period keep, except those that a state of this period needs. It returns the names of the
-// removed objects. With dryRun it only returns the names.
-func (a *Archive) prune(ctx context.Context, clusters []*archive.Cluster, keep time.Duration, now time.Time, dryRun bool) ([]string, error) {
+// prune removes the objects that are older than the period keep, except those that a state of this
+// period needs. It returns the names of the removed objects. With dryRun it only returns the names.
+func (a *Archive) prune(
+	ctx context.Context, clusters []*archive.Cluster, keep time.Duration, now time.Time, dryRun bool,
+) ([]string, error) {
 	if err := a.requireArchive(); err != nil {
 		return nil, err
 	}

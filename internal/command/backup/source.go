@@ -29,25 +29,29 @@ type Source struct {
 	// cluster, line and allowMissing are as in archive.Choice.
 	cluster, line string
 	allowMissing  bool
-	// running and current are the IDs of the running cluster and of its present timeline, see Follow.
+	// running and current are the IDs of the running cluster and of its present timeline, see
+	// Follow.
 	running, current string
 }
 
-// flagPrefix begins the names of the flags that members have too. A flag that was not given takes its value from the member's environment variable,
-// if that is set.
+// flagPrefix begins the names of the flags that members have too. A flag that was not given takes
+// its value from the member's environment variable, if that is set.
 const flagPrefix = "backup-s3-"
 
-// AddFlags defines the flags with which a command reaches the target. The flags for S3 have the same names as for a member.
+// AddFlags defines the flags with which a command reaches the target. The flags for S3 have the
+// same names as for a member.
 func (s *Source) AddFlags(flags *pflag.FlagSet) {
 	s.flags = flags
 	o := &s.options
 	flags.StringVar(&o.Endpoint, flagPrefix+"endpoint", "", "URL of an S3 server other than that of AWS")
 	flags.StringVar(&o.Region, flagPrefix+"region", "", "region of the bucket")
-	flags.BoolVar(&o.PathStyle, flagPrefix+"path-style", false, "put the bucket into the path of URLs, not into the host name")
+	flags.BoolVar(&o.PathStyle, flagPrefix+"path-style", false,
+		"put the bucket into the path of URLs, not into the host name")
 	flags.StringVar(&s.credentials, flagPrefix+"credentials", "files",
 		"files: from AWS_ variables and files; instance: from the role of the machine or pod")
 	flags.StringVar(&o.CAFile, flagPrefix+"ca-file", "", "CA that signed the server's certificate")
-	// Commands that only list objects need no key. They accept one, so that all commands take the same flags for a target.
+	// Commands that only list objects need no key. They accept one, so that all commands take the
+	// same flags for a target.
 	flags.StringVar(&o.IdentityFile, "identity", "", "file with the age key for an encrypted archive")
 }
 
@@ -57,23 +61,27 @@ func (s *Source) AddPointFlags(flags *pflag.FlagSet, at string) {
 	s.AddLineFlags(flags)
 }
 
-// AddLineFlags defines the flags of AddPointFlags except --at, for commands that name the state in another way.
+// AddLineFlags defines the flags of AddPointFlags except --at, for commands that name the state in
+// another way.
 func (s *Source) AddLineFlags(flags *pflag.FlagSet) {
 	s.addClusterFlag(flags)
 	flags.StringVar(&s.line, "line", "", "the line of history, if the time or revision is in several")
-	flags.BoolVar(&s.allowMissing, "allow-missing", false, "if objects of the archive are missing: take the last state before them")
+	flags.BoolVar(&s.allowMissing, "allow-missing", false,
+		"if objects of the archive are missing: take the last state before them")
 }
 
 func (s *Source) addClusterFlag(flags *pflag.FlagSet) {
-	flags.StringVar(&s.cluster, "cluster", "", "the cluster, if the archive has several: its label, or the beginning of its ID")
+	flags.StringVar(&s.cluster, "cluster", "",
+		"the cluster, if the archive has several: its label, or the beginning of its ID")
 }
 
-// FindGivenFlag returns the name of a given flag that makes sense only for an archive, or "" if there is none. "snapshot restore" refuses such a
-// flag for a snapshot file.
+// FindGivenFlag returns the name of a given flag that makes sense only for an archive, or "" if
+// there is none. "snapshot restore" refuses such a flag for a snapshot file.
 func (s *Source) FindGivenFlag() string {
 	var name string
 	s.flags.Visit(func(f *pflag.Flag) {
-		if slices.Contains([]string{"cluster", "line", "allow-missing", "identity"}, f.Name) || strings.HasPrefix(f.Name, flagPrefix) {
+		if slices.Contains([]string{"cluster", "line", "allow-missing", "identity"}, f.Name) ||
+			strings.HasPrefix(f.Name, flagPrefix) {
 			name = f.Name
 		}
 	})
@@ -92,8 +100,8 @@ func (s *Source) IsPointID() bool {
 	return err == nil
 }
 
-// SetFlag returns the arguments of a command with a new value for a flag. If the arguments lack the flag, it is added. Errors use SetFlag to
-// suggest a command line.
+// SetFlag returns the arguments of a command with a new value for a flag. If the arguments lack the
+// flag, it is added. Errors use SetFlag to suggest a command line.
 func SetFlag(args []string, name, value string) []string {
 	args, flag := slices.Clone(args), "--"+name
 	for i, arg := range slices.Backward(args) { // the last one counts
@@ -109,8 +117,8 @@ func SetFlag(args []string, name, value string) []string {
 	return append(args, flag+"="+value)
 }
 
-// writeExactTime returns the arguments of a command with the exact date and time of --at, so that they mean the same when they are typed later. It
-// changes nothing if --at is no time, or "now".
+// writeExactTime returns the arguments of a command with the exact date and time of --at, so that
+// they mean the same when they are typed later. It changes nothing if --at is no time, or "now".
 func (s *Source) writeExactTime(args []string, now time.Time) []string {
 	at, err := when.Parse(s.at, now)
 	if err != nil || at.Time.IsZero() || at.Time.Equal(now) {
@@ -119,8 +127,8 @@ func (s *Source) writeExactTime(args []string, now time.Time) []string {
 	return SetFlag(args, "at", at.String())
 }
 
-// openTarget opens the target at url with the settings of the command's flags. A flag that was not given takes its value
-// from the environment.
+// openTarget opens the target at url with the settings of the command's flags. A flag that was not
+// given takes its value from the environment.
 func (s *Source) openTarget(p *command.Process, url string) (archive.Target, error) {
 	var failed error
 	s.flags.VisitAll(func(f *pflag.Flag) {
@@ -154,23 +162,26 @@ func (s *Source) openTarget(p *command.Process, url string) (archive.Target, err
 // parallelCalls limits the concurrent calls to the target. No command makes so many.
 const parallelCalls = 16
 
-// boundTarget returns a target whose calls fail if the server does not answer for long. Some time before that, it writes to announcements that the
-// command waits.
+// boundTarget returns a target whose calls fail if the server does not answer for long. Some time
+// before that, it writes to announcements that the command waits.
 func boundTarget(t archive.Target, announcements io.Writer) archive.Target {
 	report := func() { fmt.Fprintf(announcements, "Waiting for %s: %v\n", t, target.ErrSilent) }
 	return target.NewBounded(t, target.NewCalls(parallelCalls, report))
 }
 
-// Follow makes later calls read the history of a running cluster. cluster is the ID of the cluster in the archive, and timeline the ID of the
-// timeline that its members write at present. Either may be empty; without the timeline, later calls read all timelines of the cluster.
+// Follow makes later calls read the history of a running cluster. cluster is the ID of the cluster
+// in the archive, and timeline the ID of the timeline that its members write at present. Either may
+// be empty; without the timeline, later calls read all timelines of the cluster.
 //
-// Follow has no effect if the archive has neither of them, or if the user has chosen a cluster or a timeline.
+// Follow has no effect if the archive has neither of them, or if the user has chosen a cluster or a
+// timeline.
 func (s *Source) Follow(cluster, timeline string) { s.running, s.current = cluster, timeline }
 
 // Follows reports whether the history in an archive is chosen by Follow.
 func (s *Source) Follows(a *Archive) bool { return s.ownHistory(a) != archive.Choice{} }
 
-// ownHistory returns the choice of the history that Follow has named. It is empty if Follow has no effect on this archive.
+// ownHistory returns the choice of the history that Follow has named. It is empty if Follow has no
+// effect on this archive.
 func (s *Source) ownHistory(a *Archive) archive.Choice {
 	switch {
 	case s.HasChoice(): // which takes precedence over Follow
@@ -188,7 +199,8 @@ func (s *Source) NamesTimeline(timeline string) bool { return s.line != "" && s.
 // HasChoice reports whether the user has chosen a cluster or a timeline.
 func (s *Source) HasChoice() bool { return s.cluster != "" || s.line != "" }
 
-// ChoiceFlags returns the names of the flags with which the user has chosen a cluster or a timeline.
+// ChoiceFlags returns the names of the flags with which the user has chosen a cluster or a
+// timeline.
 func (s *Source) ChoiceFlags() (names []string) {
 	for _, name := range []string{"cluster", "line"} {
 		if s.flags.Changed(name) {
@@ -198,7 +210,8 @@ func (s *Source) ChoiceFlags() (names []string) {
 	return names
 }
 
-// choiceFor returns the history in which to look for a state: the one that the user has chosen, otherwise that of the running cluster.
+// choiceFor returns the history in which to look for a state: the one that the user has chosen,
+// otherwise that of the running cluster.
 func (s *Source) choiceFor(a *Archive) archive.Choice {
 	choice := s.ownHistory(a)
 	if s.HasChoice() {
@@ -208,8 +221,8 @@ func (s *Source) choiceFor(a *Archive) archive.Choice {
 	return choice
 }
 
-// explainPlan completes the error for a state that is ambiguous or missing, with the command lines that choose a state. If the state is ambiguous,
-// the process ends with StatusAmbiguous.
+// explainPlan completes the error for a state that is ambiguous or missing, with the command lines
+// that choose a state. If the state is ambiguous, the process ends with StatusAmbiguous.
 func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choice archive.Choice) error {
 	var ambiguous *archive.AmbiguousError
 	var missing *archive.MissingError
@@ -217,31 +230,36 @@ func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choi
 	case errors.As(err, &ambiguous) && ambiguous.Candidates[0].Plan != nil: // clocks contradicted each other
 		return command.NewExitError(command.StatusAmbiguous, errors.New(a.explainClocks(ambiguous)))
 	case errors.As(err, &ambiguous):
-		text, _, _ := strings.Cut(ambiguous.Error(), "\n") // the next lines only list flags, and whole command lines replace them
+		// the next lines only list flags, and whole command lines replace them
+		text, _, _ := strings.Cut(ambiguous.Error(), "\n")
 		for _, c := range ambiguous.Candidates {
 			flag := "--line=" + c.Line
 			if c.Choice.Cluster != "" {
 				flag = "--cluster=" + c.Choice.Cluster
 			}
-			text += fmt.Sprintf("\n%s: the last change is %s\n  %s", a.describeCandidate(ctx, c), DescribeState(c.Last.Revision, c.Last.Time), a.commandWith(flag))
+			text += fmt.Sprintf("\n%s: the last change is %s\n  %s", a.describeCandidate(ctx, c),
+				DescribeState(c.Last.Revision, c.Last.Time), a.commandWith(flag))
 		}
 		return command.NewExitError(command.StatusAmbiguous, errors.New(text))
 	case errors.As(err, &missing) && !choice.AllowMissing:
 		choice.AllowMissing = true
 		if _, failed := a.Catalog.Plan(at, choice); failed == nil {
-			return fmt.Errorf("%w\nTo take the last state before it nevertheless, type:\n  %s", err, a.commandWith("--allow-missing"))
+			return fmt.Errorf("%w\nTo take the last state before it nevertheless, type:\n  %s", err,
+				a.commandWith("--allow-missing"))
 		}
 	}
 	return err
 }
 
-// explainClocks returns the text for a time that may mean several states, because clocks contradicted each other then. It lists the state by each
-// clock, with a complete command line, and says how many revisions lie between them.
+// explainClocks returns the text for a time that may mean several states, because clocks
+// contradicted each other then. It lists the state by each clock, with a complete command line, and
+// says how many revisions lie between them.
 func (a *Archive) explainClocks(e *archive.AmbiguousError) string {
 	text, _, _ := strings.Cut(e.Error(), "\n")
 	first, last := e.Candidates[0], e.Candidates[len(e.Candidates)-1]
 	for _, c := range e.Candidates {
-		text += fmt.Sprintf("\nIf %s was right, the last change is %s in the archive", c.Clock, DescribeState(c.Last.Revision, c.Last.Time))
+		text += fmt.Sprintf("\nIf %s was right, the last change is %s in the archive", c.Clock,
+			DescribeState(c.Last.Revision, c.Last.Time))
 		if c.Cluster.ID != first.Cluster.ID || c.Cluster.ID != last.Cluster.ID {
 			text += ", of cluster " + DescribeCluster(c.Cluster)
 		}
@@ -296,8 +314,9 @@ func DescribeCluster(c *archive.Cluster) string {
 // maxOriginBytes limits how much of an Origin object is read.
 const maxOriginBytes = 1 << 20
 
-// readMembers returns the names and addresses of a cluster's members, from the newest timeline that has them. They only help people to recognize
-// the cluster. So readMembers returns nil if it cannot read them, for example in an encrypted archive.
+// readMembers returns the names and addresses of a cluster's members, from the newest timeline that
+// has them. They only help people to recognize the cluster. So readMembers returns nil if it cannot
+// read them, for example in an encrypted archive.
 func (a *Archive) readMembers(ctx context.Context, c *archive.Cluster) []string {
 	for _, l := range slices.Backward(c.Lines) {
 		if l.Origin == nil {
@@ -326,10 +345,12 @@ func (a *Archive) readMembers(ctx context.Context, c *archive.Cluster) []string 
 	return nil
 }
 
-// AnnounceState writes which state a command is about to take, and up to when the archive has newer changes.
+// AnnounceState writes which state a command is about to take, and up to when the archive has newer
+// changes.
 func (a *Archive) AnnounceState(p *Point) {
 	text := fmt.Sprintf("This is cluster %s at %s, its last change by then.", DescribeCluster(p.Cluster), p)
-	// Newer entries that change no key do not count. They have the same revision, and follow within a second, as after the start of a member.
+	// Newer entries that change no key do not count. They have the same revision, and follow within
+	// a second, as after the start of a member.
 	if newest := newestChange(p.Cluster); newest.Revision > p.Revision || newest.Time.Sub(p.Time) > time.Second {
 		text += fmt.Sprintf(" Newer changes, up to %s, are left out.", DescribeState(newest.Revision, newest.Time))
 	}

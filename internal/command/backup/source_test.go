@@ -31,7 +31,9 @@ func recordTwo(t *testing.T) (dir string, prod, test *commandtest.Recorder) {
 	test.Line = testLine
 	test.Record(200)
 	for line, member := range map[string]string{commandtest.Line: "a", testLine: "b\x1b[2J"} {
-		content, err := json.Marshal(map[string]any{"members": []any{map[string]any{"name": member, "peerURLs": []string{"http://10.0.0.1:2380"}}}})
+		content, err := json.Marshal(map[string]any{
+			"members": []any{map[string]any{"name": member, "peerURLs": []string{"http://10.0.0.1:2380"}}},
+		})
 		require.NoError(t, err)
 		origin := archive.Origin{Line: line, Cluster: line, Raft: 1} // equal URLs give equal IDs
 		require.NoError(t, test.Target.Create(t.Context(), origin.Name(), strings.NewReader(string(content))))
@@ -39,14 +41,16 @@ func recordTwo(t *testing.T) (dir string, prod, test *commandtest.Recorder) {
 	return dir, prod, test
 }
 
-// TestTwoClusters: a time that both clusters have changes nothing, and the error has a complete command for each.
+// TestTwoClusters: a time that both clusters have changes nothing, and the error has a complete
+// command for each.
 func TestTwoClusters(t *testing.T) {
 	dir, prod, test := recordTwo(t)
 	out := filepath.Join(t.TempDir(), "point.db")
 	at := prod.Truths[150].Time.Format("2006-01-02 15:04:05")
 	text := refuse(t, command.StatusAmbiguous, "fetch", dir, "--at", at, "-o", out)
 	require.NoFileExists(t, out)
-	require.Contains(t, text, "Cluster "+testLine+" of b\uFFFD[2J at http://10.0.0.1:2380: the last change is revision ")
+	require.Contains(t, text,
+		"Cluster "+testLine+" of b\uFFFD[2J at http://10.0.0.1:2380: the last change is revision ")
 	commands := regexp.MustCompile(`(?m)^  dolmen backup (fetch .*)$`).FindAllStringSubmatch(text, -1)
 	require.Len(t, commands, 2, text)
 	for i, r := range []*commandtest.Recorder{prod, test} {
@@ -63,13 +67,22 @@ func TestTwoClusters(t *testing.T) {
 
 	text = refuse(t, command.StatusAmbiguous, "label", dir, "prod")
 	require.Contains(t, text, "\n  dolmen backup label "+dir+" prod --cluster="+commandtest.Line+"\n")
-	require.Contains(t, run(t, "label", dir, "prod", "--cluster="+commandtest.Line), "The name of the cluster is set: prod ("+commandtest.Line+").")
-	require.Contains(t, refuse(t, command.StatusFailed, "label", dir, "prod", "--cluster="+testLine), "another cluster of the archive has the name prod")
+	require.Contains(t, run(t, "label", dir, "prod", "--cluster="+commandtest.Line),
+		"The name of the cluster is set: prod ("+commandtest.Line+").")
+	require.Contains(t, refuse(t, command.StatusFailed, "label", dir, "prod", "--cluster="+testLine),
+		"another cluster of the archive has the name prod")
 	c := call(t, command.StatusOK, "fetch", dir, "--at", at, "-o", out, "--cluster=prod")
 	require.Equal(t, prod.Truths[150].Hash, hashOf(t, out))
-	require.Contains(t, c.Errs.String(), "This is cluster prod ("+commandtest.Line+") at revision "+strconv.FormatInt(prod.Truths[150].Revision, 10)+" of "+at)
-	require.Contains(t, c.Errs.String(), "Newer changes, up to revision "+strconv.FormatInt(prod.Now().Revision, 10)+" of ")
-	for _, args := range [][]string{{"label"}, {"label", dir}, {"label", dir, "a\nb"}, {"label", dir, strings.Repeat("x", 101)}} {
+	require.Contains(t, c.Errs.String(), "This is cluster prod ("+commandtest.Line+") at revision "+
+		strconv.FormatInt(prod.Truths[150].Revision, 10)+" of "+at)
+	require.Contains(t, c.Errs.String(),
+		"Newer changes, up to revision "+strconv.FormatInt(prod.Now().Revision, 10)+" of ")
+	for _, args := range [][]string{
+		{"label"},
+		{"label", dir},
+		{"label", dir, "a\nb"},
+		{"label", dir, strings.Repeat("x", 101)},
+	} {
 		refuse(t, command.StatusUsage, args...)
 	}
 
@@ -87,7 +100,8 @@ func TestTwoClusters(t *testing.T) {
 	require.Equal(t, []int{len(prod.Fulls), 1}, []int{listed.Lines[0].Fulls, listed.Lines[1].Fulls})
 }
 
-// TestMissingObjects: a command that cannot reach a state says which one it can, and takes that only with a flag.
+// TestMissingObjects: a command that cannot reach a state says which one it can, and takes that
+// only with a flag.
 func TestMissingObjects(t *testing.T) {
 	dir, r := record(t, 200)
 	lost := r.Segments[len(r.Segments)-2]
@@ -101,19 +115,21 @@ func TestMissingObjects(t *testing.T) {
 	for _, args := range [][]string{{"fetch", dir, "-o", out}, {"verify", dir}} {
 		text := refuse(t, command.StatusFailed, args...)
 		require.Contains(t, text, "the newest state in the archive cannot be restored, because objects are missing")
-		require.Contains(t, text, "To take the last state before it nevertheless, type:\n  dolmen backup "+strings.Join(args, " ")+" --allow-missing\n")
+		require.Contains(t, text, "To take the last state before it nevertheless, type:\n  dolmen backup "+
+			strings.Join(args, " ")+" --allow-missing\n")
 	}
 	run(t, "fetch", dir, "-o", out, "--allow-missing")
 	require.Equal(t, r.Truths[lost.First-1].Hash, hashOf(t, out))
-	require.Contains(t, run(t, "list", dir), "Gap: after revision "+strconv.FormatInt(r.Truths[lost.First-1].Revision, 10)+" of ")
+	require.Contains(t, run(t, "list", dir),
+		"Gap: after revision "+strconv.FormatInt(r.Truths[lost.First-1].Revision, 10)+" of ")
 	at := r.Truths[lost.First-1].Time.Format("2006-01-02 15:04:05")
 	text := run(t, "verify", dir, "--at", at)
 	require.Contains(t, text, "The archive has gaps, but revision ")
 	require.Contains(t, text, "\nGap: after revision ")
 }
 
-// TestDisputedTime: a time at which clocks contradicted each other changes nothing, and the error has a complete command for what it means by each. It is no
-// question if that is one state.
+// TestDisputedTime: a time at which clocks contradicted each other changes nothing, and the error
+// has a complete command for what it means by each. It is no question if that is one state.
 func TestDisputedTime(t *testing.T) {
 	dir, r := record(t, 200)
 	to, err := target.Open(dir, target.Options{})
@@ -130,12 +146,14 @@ func TestDisputedTime(t *testing.T) {
 	at := r.Truths[(first.Index+last.Index)/2].Time.Format(layout)
 	text := refuse(t, command.StatusAmbiguous, "fetch", dir, "--at", at, "-o", out)
 	require.NoFileExists(t, out)
-	require.Contains(t, text, at+" UTC may mean several states, because clocks contradicted each other by 2h0m0s then, and no majority agreed; choose one:\n")
+	require.Contains(t, text,
+		at+" UTC may mean several states, because clocks contradicted each other by 2h0m0s then, and no majority agreed; choose one:\n")
 	commands := regexp.MustCompile(`(?m)^  dolmen backup (fetch .*)$`).FindAllStringSubmatch(text, -1)
 	require.Len(t, commands, 2, text)
 	for i, want := range []uint64{first.First - 1, last.Index} {
 		truth := r.Truths[want]
-		require.Contains(t, text, fmt.Sprintf(" was right, the last change is revision %d of %s UTC in the archive\n", truth.Revision, truth.Time.Format(layout)))
+		require.Contains(t, text, fmt.Sprintf(" was right, the last change is revision %d of %s UTC in the archive\n",
+			truth.Revision, truth.Time.Format(layout)))
 		run(t, strings.Fields(commands[i][1])...)
 		require.Equal(t, truth.Hash, hashOf(t, out))
 		require.NoError(t, os.Remove(out))
@@ -154,7 +172,8 @@ func TestDisputedTime(t *testing.T) {
 	}
 }
 
-// TestCopiedFull: a person has copied a full snapshot of another cluster into the line of this one, beyond its end. The commands go on without it.
+// TestCopiedFull: a person has copied a full snapshot of another cluster into the line of this one,
+// beyond its end. The commands go on without it.
 func TestCopiedFull(t *testing.T) {
 	dir, prod, test := recordTwo(t)
 	test.Record(100)
@@ -193,7 +212,9 @@ func TestSilentTarget(t *testing.T) {
 		}()
 		time.Sleep(10 * time.Second)
 		synctest.Wait()
-		require.Equal(t, "Waiting for file:///mnt/backups: the backup target is not available: it has not answered for 5s\n", errs.String())
+		require.Equal(t,
+			"Waiting for file:///mnt/backups: the backup target is not available: it has not answered for 5s\n",
+			errs.String())
 		require.ErrorContains(t, <-ended, "has not answered for 1m0s")
 	})
 }

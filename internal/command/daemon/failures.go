@@ -21,16 +21,19 @@ import (
 	"github.com/dolmen-io/dolmen/internal/server/start"
 )
 
-// statusConfigError tells systemd that the same start would fail again. It is sysexits.h's EX_CONFIG, which systemd has a name for.
+// statusConfigError tells systemd that the same start would fail again. It is sysexits.h's
+// EX_CONFIG, which systemd has a name for.
 const statusConfigError = 78
 
-// restartPreventEnv is an environment variable that Dolmen's systemd unit sets. It says that systemd does not restart the program after
-// statusConfigError. Without the variable, the program exits with etcd's statuses, which other units may handle: the unit of the first release does
-// not restart it after status 2.
+// restartPreventEnv is an environment variable that Dolmen's systemd unit sets. It says that
+// systemd does not restart the program after statusConfigError. Without the variable, the program
+// exits with etcd's statuses, which other units may handle: the unit of the first release does not
+// restart it after status 2.
 const restartPreventEnv = "RESTART_PREVENT_EXIT_STATUS=78"
 
-// permanentFailureStatus returns the exit status of a start that fails until an operator changes something. It is statusConfigError if the
-// service manager knows it, otherwise status, which is etcd's.
+// permanentFailureStatus returns the exit status of a start that fails until an operator changes
+// something. It is statusConfigError if the service manager knows it, otherwise status, which is
+// etcd's.
 func (p *program) permanentFailureStatus(status int) int {
 	if slices.Contains(p.Environ, restartPreventEnv) {
 		return statusConfigError
@@ -43,9 +46,10 @@ type logError struct{ error }
 
 func (e *logError) Unwrap() error { return e.error }
 
-// setupFailureStatus returns the exit status of a start that failed before a member was opened. A wrong configuration or data directory is a
-// permanent failure, and so is a missing configuration file. Other errors of the operating system, and errors from opening the log, may pass with
-// time: openFailureStatus decides about them.
+// setupFailureStatus returns the exit status of a start that failed before a member was opened. A
+// wrong configuration or data directory is a permanent failure, and so is a missing configuration
+// file. Other errors of the operating system, and errors from opening the log, may pass with time:
+// openFailureStatus decides about them.
 func (p *program) setupFailureStatus(err error) int {
 	var (
 		log    *logError
@@ -57,11 +61,14 @@ func (p *program) setupFailureStatus(err error) int {
 	return p.permanentFailureStatus(command.StatusFailed)
 }
 
-// openFailureStatus returns the exit status of a start whose member could not be opened. Only the errors below are permanent failures. All others
-// may pass with time, such as a port that is in use, a name that is not resolved or a full disk.
+// openFailureStatus returns the exit status of a start whose member could not be opened. Only the
+// errors below are permanent failures. All others may pass with time, such as a port that is in
+// use, a name that is not resolved or a full disk.
 func (p *program) openFailureStatus(err error) int {
 	lasting := strings.Contains(err.Error(), "couldn't find local name") // in --initial-cluster; the text is etcd's
-	for _, known := range []error{datadir.ErrForeign, datadir.ErrMismatch, fs.ErrPermission, start.ErrRegistryFull, start.ErrBehindBackup} {
+	for _, known := range []error{
+		datadir.ErrForeign, datadir.ErrMismatch, fs.ErrPermission, start.ErrRegistryFull, start.ErrBehindBackup,
+	} {
 		lasting = lasting || errors.Is(err, known)
 	}
 	if lasting {
@@ -70,7 +77,8 @@ func (p *program) openFailureStatus(err error) int {
 	return command.StatusFailed
 }
 
-// logConfigError logs why the configuration is refused. The log lines are etcd's, because tools look for them.
+// logConfigError logs why the configuration is refused. The log lines are etcd's, because tools
+// look for them.
 func logConfigError(lg *zap.Logger, err error) {
 	var shadowed *config.ShadowedError
 	if errors.As(err, &shadowed) {
@@ -107,19 +115,22 @@ const (
 	discoveryFailed = "discovery failed"
 )
 
-// logStartError logs why the member could not be opened. etcd logs "discovery failed" for all reasons but two: a discovery token that is used up,
-// and an --initial-cluster that does not include the member. Some tools look for this text. So under the name etcd it is the last line, after the
-// one with the actual reason.
+// logStartError logs why the member could not be opened. etcd logs "discovery failed" for all
+// reasons but two: a discovery token that is used up, and an --initial-cluster that does not
+// include the member. Some tools look for this text. So under the name etcd it is the last line,
+// after the one with the actual reason.
 func (p *program) logStartError(lg *zap.Logger, cfg *config.Config, err error) {
 	err = files.ExplainAccess(err)
 	if errors.Is(err, start.ErrRegistryFull) {
-		lg.Warn("failed to bootstrap; discovery token was already used", zap.String("discovery-token", cfg.Discovery.Token),
+		lg.Warn("failed to bootstrap; discovery token was already used",
+			zap.String("discovery-token", cfg.Discovery.Token),
 			zap.Strings("discovery-endpoints", cfg.Discovery.Endpoints), zap.Error(err))
 		lg.Warn("do not reuse discovery token; generate a new one to bootstrap a cluster")
 		return
 	}
 	text := err.Error()
-	lacksMember := strings.Contains(text, "include") && strings.Contains(text, "--initial-cluster") // --initial-cluster does not include this member
+	// --initial-cluster does not include this member
+	lacksMember := strings.Contains(text, "include") && strings.Contains(text, "--initial-cluster")
 	if !lacksMember {
 		what := summarizeFailure(err)
 		if p.Name == command.EtcdName && what != discoveryFailed {
@@ -139,8 +150,8 @@ func (p *program) logStartError(lg *zap.Logger, cfg *config.Config, err error) {
 	}
 }
 
-// inspectDataDir logs what the data directory holds, in etcd's words. It returns an error if the directory holds data of etcd's former proxy for
-// the API v2, because no member can start from it.
+// inspectDataDir logs what the data directory holds, in etcd's words. It returns an error if the
+// directory holds data of etcd's former proxy for the API v2, because no member can start from it.
 func inspectDataDir(dir string, lg *zap.Logger) error {
 	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {

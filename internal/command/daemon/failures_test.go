@@ -26,7 +26,8 @@ func TestUnitKnowsHopeless(t *testing.T) {
 	require.Contains(t, string(unit), fmt.Sprintf("\nRestartPreventExitStatus=%d\n", statusConfigError))
 }
 
-// TestHopelessStarts: a unit that asks for it is told which starts fail until an operator changes something, and other units are not.
+// TestHopelessStarts: a unit that asks for it is told which starts fail until an operator changes
+// something, and other units are not.
 func TestHopelessStarts(t *testing.T) {
 	loop := filepath.Join(t.TempDir(), "loop") // reading it fails, and not for want of a right
 	require.NoError(t, os.Symlink(loop, loop))
@@ -42,13 +43,24 @@ func TestHopelessStarts(t *testing.T) {
 		"an unreadable configuration file": {args: []string{"--config-file", loop}, status: 1},
 		"an unreadable data directory":     {args: []string{"--data-dir", loop}, status: 1},
 		"a log that cannot be opened":      {args: []string{"--log-outputs", filepath.Join(loop, "log")}, status: 1},
-		"a log in an absent directory":     {args: []string{"--log-outputs", filepath.Join(filepath.Dir(loop), "absent", "log")}, status: 1},
-		"data of another program":          {open: fmt.Errorf("x: %w", datadir.ErrForeign), status: 1, hopeless: true},
-		"data of another engine":           {open: fmt.Errorf("x: %w", datadir.ErrMismatch), status: 1, hopeless: true},
-		"data of another user":             {open: &fs.PathError{Op: "open", Path: "x", Err: syscall.EACCES}, status: 1, hopeless: true},
-		"no such member":                   {open: errors.New(`couldn't find local name "a" in the initial cluster configuration`), status: 1, hopeless: true},
-		"a port in use":                    {open: fmt.Errorf("listen: %w", syscall.EADDRINUSE), status: 1},
-		"a full disk":                      {open: fmt.Errorf("write: %w", syscall.ENOSPC), status: 1},
+		"a log in an absent directory": {
+			args:   []string{"--log-outputs", filepath.Join(filepath.Dir(loop), "absent", "log")},
+			status: 1,
+		},
+		"data of another program": {open: fmt.Errorf("x: %w", datadir.ErrForeign), status: 1, hopeless: true},
+		"data of another engine":  {open: fmt.Errorf("x: %w", datadir.ErrMismatch), status: 1, hopeless: true},
+		"data of another user": {
+			open:     &fs.PathError{Op: "open", Path: "x", Err: syscall.EACCES},
+			status:   1,
+			hopeless: true,
+		},
+		"no such member": {
+			open:     errors.New(`couldn't find local name "a" in the initial cluster configuration`),
+			status:   1,
+			hopeless: true,
+		},
+		"a port in use": {open: fmt.Errorf("listen: %w", syscall.EADDRINUSE), status: 1},
+		"a full disk":   {open: fmt.Errorf("write: %w", syscall.ENOSPC), status: 1},
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
@@ -67,7 +79,8 @@ func TestHopelessStarts(t *testing.T) {
 	}
 }
 
-// TestHeadlines starts members that cannot start, and looks at the first line that is more than a warning.
+// TestHeadlines starts members that cannot start, and looks at the first line that is more than a
+// warning.
 func TestHeadlines(t *testing.T) {
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
@@ -80,7 +93,10 @@ func TestHeadlines(t *testing.T) {
 		{"port in use", "the member cannot listen on its addresses", "address already in use",
 			[]string{"--listen-client-urls=http://" + taken.Addr().String(), "--advertise-client-urls=" + free}},
 		{"bad certificate", "the certificates cannot be loaded", "bad.pem",
-			[]string{"--listen-client-urls=https://127.0.0.1:0", "--advertise-client-urls=https://127.0.0.1:0", "--cert-file=bad.pem", "--key-file=bad.pem"}},
+			[]string{
+				"--listen-client-urls=https://127.0.0.1:0", "--advertise-client-urls=https://127.0.0.1:0",
+				"--cert-file=bad.pem", "--key-file=bad.pem",
+			}},
 		{"directory of another program", "data directory cannot be used", "member", []string{"--data-dir=other"}},
 		{"unknown token", "discovery failed", "size key not found",
 			[]string{"--discovery-token=unknown", "--discovery-endpoints=" + embedtest.Start(t).Endpoints()[0]}},
@@ -89,8 +105,10 @@ func TestHeadlines(t *testing.T) {
 	} {
 		for _, name := range []string{"dolmen", command.EtcdName} {
 			t.Run(fmt.Sprintf("%s as %s", tc.name, name), func(t *testing.T) {
-				v := invoke(t, name, append([]string{"--listen-peer-urls=" + free, "--initial-advertise-peer-urls=" + free,
-					"--listen-client-urls=" + free, "--advertise-client-urls=" + free, "--storage-engine=memory"}, tc.args...)...)
+				v := invoke(t, name,
+					append([]string{"--listen-peer-urls=" + free, "--initial-advertise-peer-urls=" + free,
+						"--listen-client-urls=" + free, "--advertise-client-urls=" + free, "--storage-engine=memory"},
+						tc.args...)...)
 				v.open = newOpener(nil)
 				require.NoError(t, os.WriteFile("bad.pem", []byte("no certificate"), 0o600))
 				require.NoError(t, os.Mkdir("other", 0o700))

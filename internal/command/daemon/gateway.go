@@ -50,12 +50,15 @@ A member that cannot be reached gets no connections until it can be again. The g
 	flags := start.Flags()
 	flags.StringVar(&f.listen, "listen-addr", "127.0.0.1:23790", "address to accept clients at")
 	f.addFlags(flags)
-	flags.StringVar(&f.caFile, "trusted-ca-file", "", "authorities of which one must have signed the certificate of each member that --discovery-srv finds")
-	flags.DurationVar(&f.retryDelay, "retry-delay", time.Minute, "how long to wait before retrying a member that cannot be reached")
+	flags.StringVar(&f.caFile, "trusted-ca-file", "",
+		"authorities of which one must have signed the certificate of each member that --discovery-srv finds")
+	flags.DurationVar(&f.retryDelay, "retry-delay", time.Minute,
+		"how long to wait before retrying a member that cannot be reached")
 	return newProxyCommand(p, "gateway", "Forward TCP connections to the members of a cluster", start)
 }
 
-// newProxyCommand returns the command of a proxy. Its only subcommand is start, which runs the proxy.
+// newProxyCommand returns the command of a proxy. Its only subcommand is start, which runs the
+// proxy.
 func newProxyCommand(p *command.Process, name, short string, start *cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     name + " COMMAND",
@@ -69,7 +72,8 @@ func newProxyCommand(p *command.Process, name, short string, start *cobra.Comman
 	return cmd
 }
 
-// run forwards connections until ctx ends. given says that the user has set --endpoints, which the gateway uses if --discovery-srv finds no member.
+// run forwards connections until ctx ends. given says that the user has set --endpoints, which the
+// gateway uses if --discovery-srv finds no member.
 func (f *gatewayFlags) run(ctx context.Context, lg *zap.Logger, given bool) error {
 	if f.retryDelay < 0 {
 		return fmt.Errorf("--retry-delay=%v is below 0", f.retryDelay)
@@ -85,8 +89,11 @@ func (f *gatewayFlags) run(ctx context.Context, lg *zap.Logger, given bool) erro
 	if err != nil {
 		return err
 	}
-	if own := ln.Addr().(*net.TCPAddr); slices.ContainsFunc(targets, func(t *net.SRV) bool { return f.isListenAddress(ctx, own, t) }) {
-		return errors.Join(fmt.Errorf("--listen-addr=%s is also an endpoint: the gateway would forward to itself", f.listen), ln.Close())
+	if own := ln.Addr().(*net.TCPAddr); slices.ContainsFunc(targets, func(t *net.SRV) bool {
+		return f.isListenAddress(ctx, own, t)
+	}) {
+		return errors.Join(fmt.Errorf("--listen-addr=%s is also an endpoint: the gateway would forward to itself",
+			f.listen), ln.Close())
 	}
 	var addresses []string
 	for _, t := range targets {
@@ -97,8 +104,8 @@ func (f *gatewayFlags) run(ctx context.Context, lg *zap.Logger, given bool) erro
 	return proxy.NewTCP(proxy.TCPConfig{Endpoints: targets, RetryDelay: f.retryDelay, Logger: lg}).Serve(ctx, ln)
 }
 
-// forwardTargets returns the members to which the gateway forwards connections: those that --discovery-srv finds, or --endpoints if it finds none.
-// given is as for run.
+// forwardTargets returns the members to which the gateway forwards connections: those that
+// --discovery-srv finds, or --endpoints if it finds none. given is as for run.
 func (f *gatewayFlags) forwardTargets(ctx context.Context, lg *zap.Logger, given bool) (all []*net.SRV, err error) {
 	found, err := f.discoverMembers(ctx, lg, given)
 	if err != nil {
@@ -132,8 +139,8 @@ func (f *gatewayFlags) forwardTargets(ctx context.Context, lg *zap.Logger, given
 	return all, nil
 }
 
-// isListenAddress reports whether own, the address at which the gateway listens, is also that of the member t. The gateway would then forward
-// connections to itself.
+// isListenAddress reports whether own, the address at which the gateway listens, is also that of
+// the member t. The gateway would then forward connections to itself.
 func (f *gatewayFlags) isListenAddress(ctx context.Context, own *net.TCPAddr, t *net.SRV) bool {
 	if int(t.Port) != own.Port {
 		return false
@@ -153,9 +160,12 @@ func (f *gatewayFlags) isListenAddress(ctx context.Context, own *net.TCPAddr, t 
 // verifyTimeout limits the request for the certificate of one server.
 const verifyTimeout = 5 * time.Second
 
-// filterVerified removes the members whose certificate was signed by none of the authorities. authorities is the path of --trusted-ca-file; without
-// it, all members stay. A member without TLS stays, and so does one that does not answer, since it may come back.
-func filterVerified(ctx context.Context, lg *zap.Logger, found []config.SRVEndpoint, domain, authorities string) (kept []config.SRVEndpoint, err error) {
+// filterVerified removes the members whose certificate was signed by none of the authorities.
+// authorities is the path of --trusted-ca-file; without it, all members stay. A member without TLS
+// stays, and so does one that does not answer, since it may come back.
+func filterVerified(
+	ctx context.Context, lg *zap.Logger, found []config.SRVEndpoint, domain, authorities string,
+) (kept []config.SRVEndpoint, err error) {
 	if authorities == "" || len(found) == 0 {
 		return found, nil
 	}
@@ -166,7 +176,8 @@ func filterVerified(ctx context.Context, lg *zap.Logger, found []config.SRVEndpo
 	for _, e := range found {
 		if e.Secure {
 			if err := checkServerCertificate(ctx, e.Address(), pool); err != nil {
-				lg.Warn("ignoring a member that DNS lists: no authority in --trusted-ca-file has signed its certificate",
+				lg.Warn(
+					"ignoring a member that DNS lists: no authority in --trusted-ca-file has signed its certificate",
 					zap.String("endpoint", e.URL()), zap.Error(err))
 				continue
 			}
@@ -174,13 +185,14 @@ func filterVerified(ctx context.Context, lg *zap.Logger, found []config.SRVEndpo
 		kept = append(kept, e)
 	}
 	if len(kept) == 0 {
-		return nil, fmt.Errorf("--trusted-ca-file=%s has the authority of no member that --discovery-srv=%s lists", authorities, domain)
+		return nil, fmt.Errorf("--trusted-ca-file=%s has the authority of no member that --discovery-srv=%s lists",
+			authorities, domain)
 	}
 	return kept, nil
 }
 
-// checkServerCertificate connects to a server and returns why its certificate is not trusted. The result is nil if the certificate is trusted, or
-// if the server does not show one.
+// checkServerCertificate connects to a server and returns why its certificate is not trusted. The
+// result is nil if the certificate is trusted, or if the server does not show one.
 func checkServerCertificate(ctx context.Context, address string, trusted *x509.CertPool) (why error) {
 	ctx, cancel := context.WithTimeout(ctx, verifyTimeout)
 	defer cancel()
@@ -218,7 +230,8 @@ func listenTCP(ctx context.Context, flag, address string) (net.Listener, error) 
 	return ln, nil
 }
 
-// endpointFlags are the flags with the addresses of the members, or with the domain that lists them.
+// endpointFlags are the flags with the addresses of the members, or with the domain that lists
+// them.
 type endpointFlags struct {
 	endpoints       []string
 	domain, service string
@@ -229,15 +242,18 @@ type endpointFlags struct {
 // addFlags defines the flags. Their names are etcd's.
 func (f *endpointFlags) addFlags(flags *pflag.FlagSet) {
 	f.resolver = net.DefaultResolver
-	flags.StringSliceVar(&f.endpoints, "endpoints", []string{"127.0.0.1:2379"}, "client addresses of the cluster's members")
+	flags.StringSliceVar(&f.endpoints, "endpoints", []string{"127.0.0.1:2379"},
+		"client addresses of the cluster's members")
 	command.AllowSpaces(flags, "endpoints")
-	flags.StringVar(&f.domain, "discovery-srv", "", "domain whose SRV records list the members, in the place of --endpoints")
+	flags.StringVar(&f.domain, "discovery-srv", "",
+		"domain whose SRV records list the members, in the place of --endpoints")
 	flags.StringVar(&f.service, "discovery-srv-name", "", "suffix of the service's name in those records")
 	flags.BoolVar(&f.insecure, "insecure-discovery", false, "accept SRV records of members without TLS, too")
 }
 
-// discoverMembers returns the members that DNS lists for --discovery-srv, or none without this flag. It leaves out members without TLS unless
-// --insecure-discovery is set. If no member is left, it returns an error, unless given is set: then the caller uses --endpoints.
+// discoverMembers returns the members that DNS lists for --discovery-srv, or none without this
+// flag. It leaves out members without TLS unless --insecure-discovery is set. If no member is left,
+// it returns an error, unless given is set: then the caller uses --endpoints.
 func (f *endpointFlags) discoverMembers(ctx context.Context, lg *zap.Logger, given bool) ([]config.SRVEndpoint, error) {
 	if f.domain == "" {
 		return nil, nil
@@ -249,14 +265,16 @@ func (f *endpointFlags) discoverMembers(ctx context.Context, lg *zap.Logger, giv
 	var used []config.SRVEndpoint
 	for _, e := range found {
 		if !e.Secure && !f.insecure {
-			lg.Warn("ignoring a member that DNS lists without TLS; give --insecure-discovery to accept it", zap.String("endpoint", e.URL()))
+			lg.Warn("ignoring a member that DNS lists without TLS; give --insecure-discovery to accept it",
+				zap.String("endpoint", e.URL()))
 			continue
 		}
 		lg.Info("found a member in SRV records", zap.String("domain", f.domain), zap.String("endpoint", e.URL()))
 		used = append(used, e)
 	}
 	if len(used) == 0 && !given {
-		return nil, fmt.Errorf("--discovery-srv: %s lists no member with TLS; give --insecure-discovery to accept those without", f.domain)
+		return nil, fmt.Errorf(
+			"--discovery-srv: %s lists no member with TLS; give --insecure-discovery to accept those without", f.domain)
 	}
 	return used, nil
 }

@@ -27,10 +27,12 @@ import (
 )
 
 const (
-	// defaultRequestBytes is the default of --max-send-bytes, as in etcd. --max-send-bytes=0 means clientRequestBytes, the limit of etcd's client.
+	// defaultRequestBytes is the default of --max-send-bytes, as in etcd. --max-send-bytes=0 means
+	// clientRequestBytes, the limit of etcd's client.
 	defaultRequestBytes = 3 << 19
 	clientRequestBytes  = 2 << 20
-	// userVariable is the environment variable for --user, which keeps the password out of the list of processes.
+	// userVariable is the environment variable for --user, which keeps the password out of the list
+	// of processes.
 	userVariable = "GRPC_PROXY_USER"
 	// shutdownTimeout is the timeout for requests in flight after a signal.
 	shutdownTimeout = 5 * time.Second
@@ -58,8 +60,10 @@ each member. Clients keep their tokens and permissions. The proxy keeps no answe
 
 It runs until a signal stops it. --metrics-addr and --listen-addr also serve /health and /metrics of the members, and
 /proxy/health and /proxy/metrics of the proxy.`,
-		Example: "  " + p.ProgramName() + " grpc-proxy start --endpoints=10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 --listen-addr=0.0.0.0:23790\n" +
-			"  " + p.ProgramName() + " grpc-proxy start --endpoints=https://10.0.0.1:2379 --cacert=ca.crt --cert-file=proxy.crt --key-file=proxy.key\n" +
+		Example: "  " + p.ProgramName() +
+			" grpc-proxy start --endpoints=10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 --listen-addr=0.0.0.0:23790\n" +
+			"  " + p.ProgramName() +
+			" grpc-proxy start --endpoints=https://10.0.0.1:2379 --cacert=ca.crt --cert-file=proxy.crt --key-file=proxy.key\n" +
 			"  " + p.ProgramName() + " grpc-proxy start --endpoints=10.0.0.1:2379 --namespace=tenant-a/",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			f.user = cmp.Or(f.user, command.Getenv(p.Environ, userVariable))
@@ -86,26 +90,39 @@ func (f *proxyFlags) addFlags(flags *pflag.FlagSet) {
 	d := config.Default().GRPC
 	flags.StringVar(&f.listen, "listen-addr", "127.0.0.1:23790", "address to accept clients at")
 	flags.StringVar(&f.metrics, "metrics-addr", "", "URL to serve metrics and health at, besides --listen-addr")
-	flags.DurationVar(&f.proxy.SyncInterval, "endpoints-auto-sync-interval", 0, "how often to update the endpoints from the member list (0 is never)")
-	flags.StringVar(&f.user, "user", "", "user of the proxy itself, as name:password (or "+userVariable+"), to read the member list and to register while authentication is on")
-	flags.StringVar(&f.proxy.Registration.URL, "advertise-client-url", "127.0.0.1:23790", "address of this proxy in the member list; if it is empty, the list has the members")
-	flags.StringVar(&f.proxy.Registration.Prefix, "resolver-prefix", "", "prefix of the keys at which proxies register, all with the same")
-	flags.IntVar(&f.proxy.Registration.TTL, "resolver-ttl", 0, "seconds after which the registration of a failed proxy expires")
+	flags.DurationVar(&f.proxy.SyncInterval, "endpoints-auto-sync-interval", 0,
+		"how often to update the endpoints from the member list (0 is never)")
+	flags.StringVar(&f.user, "user", "", "user of the proxy itself, as name:password (or "+userVariable+
+		"), to read the member list and to register while authentication is on")
+	flags.StringVar(&f.proxy.Registration.URL, "advertise-client-url", "127.0.0.1:23790",
+		"address of this proxy in the member list; if it is empty, the list has the members")
+	flags.StringVar(&f.proxy.Registration.Prefix, "resolver-prefix", "",
+		"prefix of the keys at which proxies register, all with the same")
+	flags.IntVar(&f.proxy.Registration.TTL, "resolver-ttl", 0,
+		"seconds after which the registration of a failed proxy expires")
 	flags.StringVar(&f.proxy.Namespace, "namespace", "", "prefix that the keys of clients have in the cluster")
 	flags.BoolVar(&f.proxy.Pprof, "enable-pprof", false, "serve profiles at /debug/pprof/")
 	flags.IntVar(&f.proxy.RequestBytes, "max-send-bytes", defaultRequestBytes, "largest request to a member in bytes")
 	flags.IntVar(&f.proxy.ResponseBytes, "max-recv-bytes", math.MaxInt32, "largest answer of a member in bytes")
-	flags.DurationVar(&f.proxy.KeepAlive.MinTime, "grpc-keepalive-min-time", d.KeepAliveMinTime, "shortest interval between pings of a client")
-	flags.DurationVar(&f.proxy.KeepAlive.Interval, "grpc-keepalive-interval", d.KeepAliveInterval, "idle time after which the proxy pings a client (0 is no pings)")
-	flags.DurationVar(&f.proxy.KeepAlive.Timeout, "grpc-keepalive-timeout", d.KeepAliveTimeout, "how long a client may take to answer a ping")
-	flags.Uint32Var(&f.proxy.MaxConcurrentStreams, "max-concurrent-streams", math.MaxUint32, "most calls at once on one connection of a client")
-	flags.BoolVar(&f.proxy.Ordered, "experimental-serializable-ordering", false, "serializable reads never return an older revision than before")
-	flags.StringVar(&f.leasingPrefix, "experimental-leasing-prefix", "", "no effect: every read is answered by a member")
-	flags.BoolVar(&f.proxy.LogCalls, "experimental-enable-grpc-logging", false, "log every request and response, without passwords and tokens")
+	flags.DurationVar(&f.proxy.KeepAlive.MinTime, "grpc-keepalive-min-time", d.KeepAliveMinTime,
+		"shortest interval between pings of a client")
+	flags.DurationVar(&f.proxy.KeepAlive.Interval, "grpc-keepalive-interval", d.KeepAliveInterval,
+		"idle time after which the proxy pings a client (0 is no pings)")
+	flags.DurationVar(&f.proxy.KeepAlive.Timeout, "grpc-keepalive-timeout", d.KeepAliveTimeout,
+		"how long a client may take to answer a ping")
+	flags.Uint32Var(&f.proxy.MaxConcurrentStreams, "max-concurrent-streams", math.MaxUint32,
+		"most calls at once on one connection of a client")
+	flags.BoolVar(&f.proxy.Ordered, "experimental-serializable-ordering", false,
+		"serializable reads never return an older revision than before")
+	flags.StringVar(&f.leasingPrefix, "experimental-leasing-prefix", "",
+		"no effect: every read is answered by a member")
+	flags.BoolVar(&f.proxy.LogCalls, "experimental-enable-grpc-logging", false,
+		"log every request and response, without passwords and tokens")
 	flags.BoolVar(&f.debug, "debug", false, "log at level debug")
 }
 
-// validateFlags refuses flags that contradict each other. It also reads --user, and replaces size limits of 0 by their defaults.
+// validateFlags refuses flags that contradict each other. It also reads --user, and replaces size
+// limits of 0 by their defaults.
 func (f *proxyFlags) validateFlags() error {
 	r := f.proxy.Registration
 	switch {
@@ -132,10 +149,12 @@ func (f *proxyFlags) validateFlags() error {
 	return f.clients.validateFlags()
 }
 
-// run serves clients until ctx ends. given says that the user has set --endpoints, which the proxy uses if --discovery-srv finds no member.
+// run serves clients until ctx ends. given says that the user has set --endpoints, which the proxy
+// uses if --discovery-srv finds no member.
 func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, given bool) error {
 	if f.leasingPrefix != "" {
-		lg.Warn("setting has no effect", zap.String("flag", "experimental-leasing-prefix"), zap.String("reason", "every read is answered by a member"))
+		lg.Warn("setting has no effect", zap.String("flag", "experimental-leasing-prefix"),
+			zap.String("reason", "every read is answered by a member"))
 	}
 	found, err := f.discoverMembers(ctx, lg, given)
 	if err != nil {
@@ -185,7 +204,8 @@ func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, given bool) error 
 	return serveUntil(ctx, proxy, serving)
 }
 
-// serveUntil runs the functions in serving, which serve one listener each, until ctx ends or one of them fails. Then it shuts the proxy down.
+// serveUntil runs the functions in serving, which serve one listener each, until ctx ends or one of
+// them fails. Then it shuts the proxy down.
 func serveUntil(ctx context.Context, proxy *proxy.GRPCProxy, serving []func(*proxy.GRPCProxy) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -219,19 +239,33 @@ func (f *memberConnFlags) addFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&f.keyFile, "key", "", "key of that certificate")
 	flags.StringVar(&f.caFile, "cacert", "", "authorities that have signed the certificates of members")
 	flags.BoolVar(&f.skipVerify, "insecure-skip-tls-verify", false, "accept any certificate of members; for tests")
-	flags.DurationVar(&f.pingTime, "dial-keepalive-time", 30*time.Second, "idle time after which the proxy pings a member (0 is no pings)")
-	flags.DurationVar(&f.pingTimeout, "dial-keepalive-timeout", config.Default().GRPC.KeepAliveTimeout, "how long a member may take to answer a ping")
+	flags.DurationVar(&f.pingTime, "dial-keepalive-time", 30*time.Second,
+		"idle time after which the proxy pings a member (0 is no pings)")
+	flags.DurationVar(&f.pingTimeout, "dial-keepalive-timeout", config.Default().GRPC.KeepAliveTimeout,
+		"how long a member may take to answer a ping")
 	flags.BoolVar(&f.pingIdle, "permit-without-stream", false, "ping members also while there are no calls")
 }
 
-// clientConfig returns the configuration of the client with which the proxy connects to the members.
+// clientConfig returns the configuration of the client with which the proxy connects to the
+// members.
 func (f *memberConnFlags) clientConfig(lg *zap.Logger) (clientv3.Config, error) {
-	c := clientv3.Config{DialKeepAliveTime: f.pingTime, DialKeepAliveTimeout: f.pingTimeout, PermitWithoutStream: f.pingIdle}
+	c := clientv3.Config{
+		DialKeepAliveTime:    f.pingTime,
+		DialKeepAliveTimeout: f.pingTimeout,
+		PermitWithoutStream:  f.pingIdle,
+	}
 	if f.caFile == "" && f.certFile == "" && f.keyFile == "" && !f.skipVerify {
 		return c, nil
 	}
-	// EmptyCN refuses a certificate with a common name. Members would take that name for the user of every client.
-	info := transport.TLSInfo{TrustedCAFile: f.caFile, CertFile: f.certFile, KeyFile: f.keyFile, EmptyCN: f.certFile != "", Logger: lg}
+	// EmptyCN refuses a certificate with a common name. Members would take that name for the user
+	// of every client.
+	info := transport.TLSInfo{
+		TrustedCAFile: f.caFile,
+		CertFile:      f.certFile,
+		KeyFile:       f.keyFile,
+		EmptyCN:       f.certFile != "",
+		Logger:        lg,
+	}
 	secure, err := info.ClientConfig()
 	if err != nil {
 		return c, fmt.Errorf("use --cacert, --cert and --key: %w", err)
@@ -258,17 +292,20 @@ type clientTLSFlags struct {
 func (f *clientTLSFlags) addFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&f.certs.CertFile, "cert-file", "", "certificate to show to clients")
 	flags.StringVar(&f.certs.KeyFile, "key-file", "", "key of that certificate")
-	flags.StringVar(&f.certs.TrustedCAFile, "trusted-ca-file", "", "authorities of which one must have signed the certificate of each client")
+	flags.StringVar(&f.certs.TrustedCAFile, "trusted-ca-file", "",
+		"authorities of which one must have signed the certificate of each client")
 	flags.StringVar(&f.certs.CRLFile, "client-crl-file", "", "list of revoked certificates of clients")
 	flags.StringSliceVar(&f.cipherSuites, "listen-cipher-suites", nil, "TLS cipher suites for clients (Go's if empty)")
 	flags.StringVar(&f.minVersion, "tls-min-version", "TLS1.2", "lowest TLS version for clients: TLS1.2 or TLS1.3")
-	flags.StringVar(&f.maxVersion, "tls-max-version", "", "highest TLS version for clients: TLS1.2 or TLS1.3 (Go's if empty)")
+	flags.StringVar(&f.maxVersion, "tls-max-version", "",
+		"highest TLS version for clients: TLS1.2 or TLS1.3 (Go's if empty)")
 	flags.BoolVar(&f.auto, "auto-tls", false, "serve clients with a generated certificate")
 	flags.UintVar(&f.selfSignedValidity, "self-signed-cert-validity", 1, "years for which it is valid")
 	flags.StringVar(&f.dataDir, "data-dir", "default.proxy", "directory for it; nothing else is written")
 }
 
-// validateFlags refuses flags that contradict each other. It also reads the TLS versions and cipher suites into f.certs.
+// validateFlags refuses flags that contradict each other. It also reads the TLS versions and cipher
+// suites into f.certs.
 func (f *clientTLSFlags) validateFlags() (err error) {
 	if f.auto && f.selfSignedValidity == 0 {
 		return errors.New("--auto-tls needs a --self-signed-cert-validity of 1 or more years")
@@ -291,8 +328,9 @@ func (f *clientTLSFlags) validateFlags() (err error) {
 	return nil
 }
 
-// openCertificates returns the certificates for clients at an address, or nil if the proxy serves without TLS. With --auto-tls, it generates a
-// certificate for the address unless the flags name one.
+// openCertificates returns the certificates for clients at an address, or nil if the proxy serves
+// without TLS. With --auto-tls, it generates a certificate for the address unless the flags name
+// one.
 func (f *clientTLSFlags) openCertificates(address string, lg *zap.Logger) (*certs.Store, error) {
 	c := f.certs
 	if c.CertFile == "" && c.KeyFile == "" && c.TrustedCAFile == "" {
@@ -300,7 +338,8 @@ func (f *clientTLSFlags) openCertificates(address string, lg *zap.Logger) (*cert
 			return nil, nil
 		}
 		var err error
-		c.CertFile, c.KeyFile, err = certs.GenerateSelfSigned(filepath.Join(f.dataDir, "fixtures", "proxy"), []string{trimScheme(address)}, f.selfSignedValidity, time.Now(), lg)
+		c.CertFile, c.KeyFile, err = certs.GenerateSelfSigned(filepath.Join(f.dataDir, "fixtures", "proxy"),
+			[]string{trimScheme(address)}, f.selfSignedValidity, time.Now(), lg)
 		if err != nil {
 			return nil, fmt.Errorf("--auto-tls: %w", err)
 		}

@@ -1,4 +1,5 @@
-// Package daemon runs the processes that serve clients until a signal stops them: members and proxies.
+// Package daemon runs the processes that serve clients until a signal stops them: members and
+// proxies.
 package daemon
 
 import (
@@ -32,17 +33,21 @@ type program struct {
 	*command.Process
 	// suggest returns a hint to append to the error for an unknown flag, or "" if there is none.
 	suggest func() string
-	// newTriggers returns the channels that trigger a look at the configuration file. Until it is called, SIGHUP ends the process.
+	// newTriggers returns the channels that trigger a look at the configuration file. Until it is
+	// called, SIGHUP ends the process.
 	newTriggers func() reloadTriggers
 	open        opener
 }
 
-// RunMember runs a member until it ends. The flags, the environment and the configuration file describe the member. suggest returns a hint to
-// append to the error for an unknown flag, or "" if there is none. newConsole creates the console, if the flags ask for one.
+// RunMember runs a member until it ends. The flags, the environment and the configuration file
+// describe the member. suggest returns a hint to append to the error for an unknown flag, or "" if
+// there is none. newConsole creates the console, if the flags ask for one.
 func RunMember(process *command.Process, suggest func() string, newConsole host.NewConsole) command.Outcome {
 	p := &program{
 		Process: process, suggest: suggest, open: followPodRules(newOpener(newConsole), process.Environ),
-		newTriggers: func() reloadTriggers { return reloadTriggers{hangups: notifyHangups(), clock: time.Tick(pollInterval)} },
+		newTriggers: func() reloadTriggers {
+			return reloadTriggers{hangups: notifyHangups(), clock: time.Tick(pollInterval)}
+		},
 	}
 	return p.run()
 }
@@ -56,16 +61,18 @@ type runningMember interface {
 	Ready() <-chan struct{}
 	// Done is closed when the member has stopped for any reason.
 	Done() <-chan struct{}
-	// Err is why the member stopped by itself; nil if it was asked to or was removed. Valid after Done.
+	// Err is why the member stopped by itself; nil if it was asked to or was removed. Valid after
+	// Done.
 	Err() error
-	// Reload takes from a configuration what may change while the member runs. After an error nothing has changed.
+	// Reload takes from a configuration what may change while the member runs. After an error
+	// nothing has changed.
 	Reload(*config.Config) error
 	// Stop stops the member gracefully, in the time that the context allows.
 	Stop(context.Context) error
 }
 
-// run reads the settings, opens the log and runs the member. If the settings are wrong, it still opens the log and reports the error there, because
-// operators look there first.
+// run reads the settings, opens the log and runs the member. If the settings are wrong, it still
+// opens the log and reports the error there, because operators look there first.
 func (p *program) run() command.Outcome {
 	p.StopSignals() // from now on they do not end the process
 	cfg, notices, err := config.Parse(p.Args, p.Environ, engines.DescribeAll())
@@ -90,8 +97,9 @@ func (p *program) run() command.Outcome {
 	return o
 }
 
-// handleParseError handles the results of config.Parse that need no log: errors in the usage, and the requests --help and --version, which are
-// errors too. It returns done if the process should exit with status.
+// handleParseError handles the results of config.Parse that need no log: errors in the usage, and
+// the requests --help and --version, which are errors too. It returns done if the process should
+// exit with status.
 func (p *program) handleParseError(err error) (status int, done bool) {
 	var (
 		usage   *config.UsageError
@@ -115,9 +123,11 @@ func (p *program) handleParseError(err error) (status int, done bool) {
 	return 0, false
 }
 
-// runMember checks the configuration, opens a member and runs it until it ends. parseErr is the error of reading the settings, if there was one.
-// Then runMember only logs it.
-func (p *program) runMember(cfg *config.Config, notices config.Notices, parseErr error, log *telemetry.Logger) command.Outcome {
+// runMember checks the configuration, opens a member and runs it until it ends. parseErr is the
+// error of reading the settings, if there was one. Then runMember only logs it.
+func (p *program) runMember(
+	cfg *config.Config, notices config.Notices, parseErr error, log *telemetry.Logger,
+) command.Outcome {
 	lg := log.Logger
 	defer redirectGlobalLogs(cfg, lg, p.Environ)()
 	notices.Log(lg)
@@ -126,9 +136,12 @@ func (p *program) runMember(cfg *config.Config, notices config.Notices, parseErr
 		logConfigError(lg, parseErr)
 		return command.Outcome{Status: p.setupFailureStatus(parseErr)}
 	}
-	read := *cfg // for the reloader, which compares the file with the settings as they were read, without those that Complete adds
+	// for the reloader, which compares the file with the settings as they were read, without those
+	// that Complete adds
+	read := *cfg
 	var when reloadTriggers
-	if cfg.File.Path != "" || !p.Terminal { // without a configuration file, SIGHUP ends a member on a terminal, as in etcd
+	// without a configuration file, SIGHUP ends a member on a terminal, as in etcd
+	if cfg.File.Path != "" || !p.Terminal {
 		when = p.newTriggers()
 	}
 	cfg.Complete(netutil.GetDefaultHost).Log(lg)
@@ -137,10 +150,11 @@ func (p *program) runMember(cfg *config.Config, notices config.Notices, parseErr
 		return command.Outcome{Status: p.setupFailureStatus(err)}
 	}
 	var m runningMember
-	sig, err := p.RunUntilSignal(context.Background(), func(sig os.Signal) { logSignal(lg, sig) }, func(ctx context.Context) (err error) {
-		m, err = p.open(ctx, cfg, lg)
-		return err
-	})
+	sig, err := p.RunUntilSignal(context.Background(), func(sig os.Signal) { logSignal(lg, sig) },
+		func(ctx context.Context) (err error) {
+			m, err = p.open(ctx, cfg, lg)
+			return err
+		})
 	switch {
 	case sig != 0 && err != nil:
 		lg.Info("stopped before the member was open", zap.Error(err))
@@ -156,8 +170,8 @@ func (p *program) runMember(cfg *config.Config, notices config.Notices, parseErr
 	return p.superviseMember(m, cfg.ShutdownTimeout, lg)
 }
 
-// superviseMember waits until an open member ends by itself or a signal arrives. After a signal it stops the member, for which it waits at most for
-// patience.
+// superviseMember waits until an open member ends by itself or a signal arrives. After a signal it
+// stops the member, for which it waits at most for patience.
 func (p *program) superviseMember(m runningMember, patience time.Duration, lg *zap.Logger) command.Outcome {
 	ready := m.Ready()
 	for {
@@ -178,7 +192,8 @@ func (p *program) superviseMember(m runningMember, patience time.Duration, lg *z
 	}
 }
 
-// stopMember stops a member after a signal, and waits at most for patience. The process is then to end by the same signal.
+// stopMember stops a member after a signal, and waits at most for patience. The process is then to
+// end by the same signal.
 func stopMember(m runningMember, sig syscall.Signal, patience time.Duration, lg *zap.Logger) command.Outcome {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
@@ -188,10 +203,12 @@ func stopMember(m runningMember, sig syscall.Signal, patience time.Duration, lg 
 	return command.Outcome{Signal: sig}
 }
 
-// logFatal writes a line at fatal level and returns, so that the caller still closes what it has opened. zap's own Fatal exits instead. The line
-// has no stack trace, which would hide the message: the errors logged here are not faults of the program.
+// logFatal writes a line at fatal level and returns, so that the caller still closes what it has
+// opened. zap's own Fatal exits instead. The line has no stack trace, which would hide the message:
+// the errors logged here are not faults of the program.
 func logFatal(lg *zap.Logger, message string, fields ...zap.Field) {
-	ce := lg.WithOptions(zap.AddCallerSkip(1), zap.AddStacktrace(zapcore.InvalidLevel), zap.WithFatalHook(noExitHook{})).Check(zapcore.FatalLevel, message)
+	ce := lg.WithOptions(zap.AddCallerSkip(1), zap.AddStacktrace(zapcore.InvalidLevel),
+		zap.WithFatalHook(noExitHook{})).Check(zapcore.FatalLevel, message)
 	if ce != nil {
 		ce.Write(fields...)
 	}
@@ -210,7 +227,9 @@ func newOpener(newConsole host.NewConsole) opener {
 }
 
 // openMember starts the member that the configuration describes.
-func openMember(ctx context.Context, cfg *config.Config, lg *zap.Logger, newConsole host.NewConsole) (runningMember, error) {
+func openMember(
+	ctx context.Context, cfg *config.Config, lg *zap.Logger, newConsole host.NewConsole,
+) (runningMember, error) {
 	machine.RaiseGOMAXPROCS()
 	tuneMemory(cfg, machine.ReadMemory(os.DirFS("/")), os.Environ(), lg)
 	if cfg.MemoryMlock {
@@ -218,7 +237,8 @@ func openMember(ctx context.Context, cfg *config.Config, lg *zap.Logger, newCons
 			return nil, err
 		}
 	}
-	if path, err := os.Executable(); err == nil { // the member runs this program to restore its backup on trial, and skips that without a path
+	// the member runs this program to restore its backup on trial, and skips that without a path
+	if path, err := os.Executable(); err == nil {
 		cfg.Program = path
 	}
 	peers.SetTimeouts(cfg.RaftReadTimeout, cfg.RaftWriteTimeout)
@@ -229,8 +249,9 @@ func openMember(ctx context.Context, cfg *config.Config, lg *zap.Logger, newCons
 	return m, nil
 }
 
-// tuneMemory sets the garbage collector's target and memory limit to suit the memory of the machine. It belongs to the program and not to
-// the member, because it affects the whole process, and a program that embeds a member needs memory for other things.
+// tuneMemory sets the garbage collector's target and memory limit to suit the memory of the
+// machine. It belongs to the program and not to the member, because it affects the whole process,
+// and a program that embeds a member needs memory for other things.
 func tuneMemory(cfg *config.Config, has machine.Memory, environ []string, lg *zap.Logger) {
 	machine.TuneMalloc()
 	shares := machine.DivideMemory(cfg.MemoryBudget, has)
@@ -245,7 +266,8 @@ func tuneMemory(cfg *config.Config, has machine.Memory, environ []string, lg *za
 	lg.Info("soft limit of Go's memory, in bytes", zap.Int64("limit", limit))
 }
 
-// startTrimmer starts a goroutine that returns unused memory to the operating system whenever the process is idle. The returned function ends it.
+// startTrimmer starts a goroutine that returns unused memory to the operating system whenever the
+// process is idle. The returned function ends it.
 func startTrimmer() (end func()) {
 	done, ended := make(chan struct{}), make(chan struct{})
 	go func() {
@@ -259,19 +281,22 @@ func startTrimmer() (end func()) {
 }
 
 const (
-	// nonHeapShare reserves a tenth of the memory for uses outside Go's heap and outside every budget: thread stacks, pages of
-	// the program, and pages of files that are being written.
+	// nonHeapShare reserves a tenth of the memory for uses outside Go's heap and outside every
+	// budget: thread stacks, pages of the program, and pages of files that are being written.
 	nonHeapShare = 10
-	// minMemoryLimit is the lowest limit, in bytes. With a limit that the heap cannot meet, the collector would run all the time.
+	// minMemoryLimit is the lowest limit, in bytes. With a limit that the heap cannot meet, the
+	// collector would run all the time.
 	minMemoryLimit = 64 << 20
-	// garbageShare is the part of the memory budget that may always be garbage: an eighth, but at most maxGarbage bytes. With 100,000 keys
-	// the collector then runs once in 30,000 to 60,000 puts.
+	// garbageShare is the part of the memory budget that may always be garbage: an eighth, but at
+	// most maxGarbage bytes. With 100,000 keys the collector then runs once in 30,000 to 60,000
+	// puts.
 	garbageShare = 8
 	maxGarbage   = 64 << 20
 )
 
-// memoryLimit returns the limit for Go's heap in bytes: the memory of the process without the part that the engine uses outside the heap.
-// It is 0 if GOMEMLIMIT is set, or if the size of the memory is unknown.
+// memoryLimit returns the limit for Go's heap in bytes: the memory of the process without the part
+// that the engine uses outside the heap. It is 0 if GOMEMLIMIT is set, or if the size of the memory
+// is unknown.
 func memoryLimit(shares machine.Budget, engine string, has machine.Memory, environ []string) int64 {
 	if command.Getenv(environ, "GOMEMLIMIT") != "" {
 		return 0
@@ -299,10 +324,14 @@ type Versions struct {
 
 // ReadVersions returns the versions of this program.
 func ReadVersions() Versions {
-	return Versions{version.Version, httpapi.ReadCommit(), runtime.Version(), runtime.GOOS, runtime.GOARCH, httpapi.ReadDolmenVersion().Dolmen}
+	return Versions{
+		version.Version, httpapi.ReadCommit(), runtime.Version(), runtime.GOOS, runtime.GOARCH,
+		httpapi.ReadDolmenVersion().Dolmen,
+	}
 }
 
 // String returns etcd's four lines, which tools parse, and then Dolmen's own.
 func (v Versions) String() string {
-	return fmt.Sprintf("etcd Version: %s\nGit SHA: %s\nGo Version: %s\nGo OS/Arch: %s/%s\nDolmen Version: %s\n", v.Etcd, v.GitSHA, v.Go, v.OS, v.Arch, v.Dolmen)
+	return fmt.Sprintf("etcd Version: %s\nGit SHA: %s\nGo Version: %s\nGo OS/Arch: %s/%s\nDolmen Version: %s\n", v.Etcd,
+		v.GitSHA, v.Go, v.OS, v.Arch, v.Dolmen)
 }

@@ -102,7 +102,9 @@ func (v *invocation) messages(t *testing.T) []string {
 func TestHelp(t *testing.T) {
 	v := invoke(t, "dolmen", "--help")
 	require.Equal(t, command.Outcome{}, v.run())
-	for _, part := range []string{"dolmen [flags]", "  dolmen help\n", "  dolmen ctl put greeting hello\n", "  --name 'default'\n"} {
+	for _, part := range []string{
+		"dolmen [flags]", "  dolmen help\n", "  dolmen ctl put greeting hello\n", "  --name 'default'\n",
+	} {
 		require.Contains(t, v.out.String(), part)
 	}
 	require.Empty(t, v.errs.String(), "all of it goes through a pipe")
@@ -123,9 +125,11 @@ func TestRefusals(t *testing.T) {
 		{"dolmen", []string{"--listen-client-urls", "x"}, 2,
 			"invalid value \"x\" for flag -listen-client-urls: URL scheme must be http, https, unix, or unixs: x\n"},
 		{"dolmen", []string{"--heartbeat-interval", "0"}, 1, "--heartbeat-interval must be >0 (set to 0ms)"},
-		{"dolmen", []string{"--feature-gates", "Nothing=true"}, 2, "invalid value \"Nothing=true\" for flag -feature-gates: unrecognized feature gate: Nothing\n"},
+		{"dolmen", []string{"--feature-gates", "Nothing=true"}, 2,
+			"invalid value \"Nothing=true\" for flag -feature-gates: unrecognized feature gate: Nothing\n"},
 		{"dolmen", []string{"--log-level", "loud"}, 1, `--log-level: unrecognized level: "loud"`},
-		{"dolmen", []string{"--log-outputs", "absent/x.log"}, 1, "log output: open absent/x.log: no such file or directory"},
+		{"dolmen", []string{"--log-outputs", "absent/x.log"}, 1,
+			"log output: open absent/x.log: no such file or directory"},
 		{"dolmen", []string{"--config-file", "absent.yml"}, 1, "open absent.yml: no such file or directory"},
 	}
 	for _, tt := range tests {
@@ -149,7 +153,9 @@ func TestFileURL(t *testing.T) {
 	v := invoke(t, "dolmen", "--config-file", "f.yml")
 	require.NoError(t, os.WriteFile("f.yml", []byte("listen-peer-urls: x"), 0o600))
 	require.Equal(t, command.Outcome{Status: 1}, v.run())
-	require.Equal(t, "unexpected error setting up listen-peer-urls: URL scheme must be http, https, unix, or unixs: x\n", v.errs.String())
+	require.Equal(t,
+		"unexpected error setting up listen-peer-urls: URL scheme must be http, https, unix, or unixs: x\n",
+		v.errs.String())
 }
 
 func TestShadowedVariable(t *testing.T) {
@@ -166,7 +172,8 @@ func TestAdvertiseMissing(t *testing.T) {
 	v := invoke(t, "etcd", "--listen-client-urls", "http://127.0.0.1:1")
 	require.Equal(t, command.Outcome{Status: 1}, v.run())
 	messages := v.messages(t)
-	require.Equal(t, []string{"warn failed to verify flags", "warn advertise client URLs are not set"}, messages[len(messages)-2:])
+	require.Equal(t, []string{"warn failed to verify flags", "warn advertise client URLs are not set"},
+		messages[len(messages)-2:])
 }
 
 // TestRunUntilSignal is a normal life. No line of it is an error, and the signal is the outcome.

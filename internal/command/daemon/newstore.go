@@ -11,8 +11,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// packagedDataDir is the data directory of the systemd unit and of the container image. Both run the
-// member in the directory above it.
+// packagedDataDir is the data directory of the systemd unit and of the container image. Both run
+// the member in the directory above it.
 const packagedDataDir = "/var/lib/dolmen/data"
 
 // checkDefaultDataDir returns an error if the member would begin a new store in its default data
@@ -54,8 +54,8 @@ func formerDataDirs(given *config.Config) (dirs []string) {
 		dirs = append(dirs, name+".etcd")
 	}
 
-	// With --join the default name is that of the host, which changes with each container. A file may
-	// have lost the name.
+	// With --join the default name is that of the host, which changes with each container. A file
+	// may have lost the name.
 	if given.Name == config.Default().Name && (len(given.Join) > 0 || given.File.Path != "") {
 		entries, _ := os.ReadDir(".") // the member needs no right to list its working directory
 		for _, e := range entries {

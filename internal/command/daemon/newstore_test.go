@@ -38,7 +38,11 @@ func TestNoNewStoreBesideData(t *testing.T) {
 		"only comments":           {args: []string{file}, text: "#name: a\n", opens: "default.etcd"},
 		"only comments, and data": {data: "data", args: []string{file}, text: "#name: a\n", refusal: "data-dir: data"},
 		"a file hides a variable": {
-			data: "x/y", args: []string{file}, variable: "DOLMEN_DATA_DIR=x/y", text: "name: a", refusal: "data-dir: x/y",
+			data:     "x/y",
+			args:     []string{file},
+			variable: "DOLMEN_DATA_DIR=x/y",
+			text:     "name: a",
+			refusal:  "data-dir: x/y",
 		},
 		"a file hides a flag": {
 			data: "x/y", args: []string{file, "--data-dir=x/y"}, text: "name: a", refusal: "data-dir: x/y",

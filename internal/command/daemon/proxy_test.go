@@ -42,22 +42,42 @@ func parseProxy(t *testing.T, args ...string) *proxyFlags {
 	return f
 }
 
-// TestProxyFlags: each flag that is a setting of the proxy's connections reaches the package that has its effect.
+// TestProxyFlags: each flag that is a setting of the proxy's connections reaches the package that
+// has its effect.
 func TestProxyFlags(t *testing.T) {
-	f := parseProxy(t, "--endpoints=a:1, b:2", "--endpoints-auto-sync-interval=1m", "--user=u:p:w", "--dial-keepalive-time=11s", "--dial-keepalive-timeout=12s",
-		"--permit-without-stream", "--max-send-bytes=13", "--max-recv-bytes=14", "--grpc-keepalive-min-time=15s", "--grpc-keepalive-interval=16s",
-		"--grpc-keepalive-timeout=17s", "--max-concurrent-streams=18", "--namespace=n", "--advertise-client-url=u", "--resolver-prefix=p",
-		"--resolver-ttl=19", "--enable-pprof", "--experimental-serializable-ordering", "--experimental-enable-grpc-logging", "--debug",
-		"--tls-min-version=TLS1.2", "--tls-max-version=TLS1.3", "--listen-cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256")
+	f := parseProxy(t, "--endpoints=a:1, b:2", "--endpoints-auto-sync-interval=1m", "--user=u:p:w",
+		"--dial-keepalive-time=11s", "--dial-keepalive-timeout=12s",
+		"--permit-without-stream", "--max-send-bytes=13", "--max-recv-bytes=14", "--grpc-keepalive-min-time=15s",
+		"--grpc-keepalive-interval=16s",
+		"--grpc-keepalive-timeout=17s", "--max-concurrent-streams=18", "--namespace=n", "--advertise-client-url=u",
+		"--resolver-prefix=p",
+		"--resolver-ttl=19", "--enable-pprof", "--experimental-serializable-ordering",
+		"--experimental-enable-grpc-logging", "--debug",
+		"--tls-min-version=TLS1.2", "--tls-max-version=TLS1.3",
+		"--listen-cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256")
 	members, err := f.members.clientConfig(zap.NewNop())
 	require.NoError(t, err)
 	require.Equal(t, []string{"a:1", "b:2"}, f.endpoints)
 	require.Equal(t, clientv3.Config{DialKeepAliveTime: 11 * time.Second,
 		DialKeepAliveTimeout: 12 * time.Second, PermitWithoutStream: true}, members)
-	require.Equal(t, proxy.GRPCConfig{User: "u", Password: "p:w", SyncInterval: time.Minute, RequestBytes: 13, ResponseBytes: 14,
-		KeepAlive:            rpc.KeepAlive{MinTime: 15 * time.Second, Interval: 16 * time.Second, Timeout: 17 * time.Second},
-		MaxConcurrentStreams: 18, Namespace: "n", Registration: proxy.Registration{URL: "u", Prefix: "p", TTL: 19},
-		Pprof: true, Ordered: true, LogCalls: true}, f.proxy)
+	require.Equal(t, proxy.GRPCConfig{
+		User:          "u",
+		Password:      "p:w",
+		SyncInterval:  time.Minute,
+		RequestBytes:  13,
+		ResponseBytes: 14,
+		KeepAlive: rpc.KeepAlive{
+			MinTime:  15 * time.Second,
+			Interval: 16 * time.Second,
+			Timeout:  17 * time.Second,
+		},
+		MaxConcurrentStreams: 18,
+		Namespace:            "n",
+		Registration:         proxy.Registration{URL: "u", Prefix: "p", TTL: 19},
+		Pprof:                true,
+		Ordered:              true,
+		LogCalls:             true,
+	}, f.proxy)
 	require.Equal(t, certs.Config{MinVersion: tls.VersionTLS12, MaxVersion: tls.VersionTLS13,
 		CipherSuites: []uint16{tls.TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256}}, f.clients.certs)
 
@@ -84,7 +104,8 @@ func (fakeResolver) LookupNetIP(_ context.Context, _, host string) ([]netip.Addr
 	return []netip.Addr{a}, err
 }
 
-// TestProxyDiscovery: --discovery-srv replaces --endpoints, and takes members without TLS only if --insecure-discovery says so.
+// TestProxyDiscovery: --discovery-srv replaces --endpoints, and takes members without TLS only if
+// --insecure-discovery says so.
 func TestProxyDiscovery(t *testing.T) {
 	records := fakeResolver{
 		"etcd-client-ssl":     {{Target: "a.example.com.", Port: 1, Priority: 2}},
@@ -108,19 +129,23 @@ func TestProxyDiscovery(t *testing.T) {
 	require.Equal(t, []net.SRV{a, b}, targets)
 	_, err = gateway(false, gatewayFlags{endpointFlags: endpointFlags{service: "nowhere"}})
 	require.ErrorContains(t, err, "--insecure-discovery")
-	targets, err = gateway(true, gatewayFlags{endpointFlags: endpointFlags{service: "nowhere", endpoints: []string{"http://1.2.3.4:5/"}}})
+	targets, err = gateway(true,
+		gatewayFlags{endpointFlags: endpointFlags{service: "nowhere", endpoints: []string{"http://1.2.3.4:5/"}}})
 	require.NoError(t, err)
 	require.Equal(t, []net.SRV{{Target: "1.2.3.4", Port: 5}}, targets)
 	_, err = gateway(true, gatewayFlags{endpointFlags: endpointFlags{service: "absent"}})
 	require.ErrorIs(t, err, errNoRecord)
 }
 
-// TestGatewayVerifiesMembers: with --trusted-ca-file a member that DNS lists gets connections only if one of the authorities has
-// signed its certificate.
+// TestGatewayVerifiesMembers: with --trusted-ca-file a member that DNS lists gets connections only
+// if one of the authorities has signed its certificate.
 func TestGatewayVerifiesMembers(t *testing.T) {
 	good, bad := servertest.NewAuthority(t, "good"), servertest.NewAuthority(t, "bad")
 	member := func(a *servertest.Authority) *net.SRV {
-		ln, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{a.Issue("member", []string{"127.0.0.1"}).TLSCertificate()}})
+		ln, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{
+			MinVersion:   tls.VersionTLS12,
+			Certificates: []tls.Certificate{a.Issue("member", []string{"127.0.0.1"}).TLSCertificate()},
+		})
 		require.NoError(t, err)
 		t.Cleanup(func() { require.NoError(t, ln.Close()) })
 		go func() {
@@ -160,14 +185,16 @@ func TestGatewayToItself(t *testing.T) {
 	require.Contains(t, v.Errs.String(), "the gateway would forward to itself")
 }
 
-// TestAutoTLS: --auto-tls makes a certificate in --data-dir, valid for --self-signed-cert-validity years, and keeps it.
+// TestAutoTLS: --auto-tls makes a certificate in --data-dir, valid for --self-signed-cert-validity
+// years, and keeps it.
 func TestAutoTLS(t *testing.T) {
 	dir := t.TempDir()
 	f := parseProxy(t, "--auto-tls", "--self-signed-cert-validity=3", "--data-dir="+dir, "--listen-addr=127.0.0.1:1")
 	_, err := f.clients.openCertificates(f.listen, zap.NewNop())
 	require.NoError(t, err)
 	pair := func() tls.Certificate {
-		made, err := tls.LoadX509KeyPair(filepath.Join(dir, "fixtures", "proxy", "cert.pem"), filepath.Join(dir, "fixtures", "proxy", "key.pem"))
+		made, err := tls.LoadX509KeyPair(filepath.Join(dir, "fixtures", "proxy", "cert.pem"),
+			filepath.Join(dir, "fixtures", "proxy", "key.pem"))
 		require.NoError(t, err)
 		return made
 	}
@@ -180,7 +207,9 @@ func TestAutoTLS(t *testing.T) {
 }
 
 // startProxy starts a proxy that serves clients at the returned address. stop ends it by a signal.
-func startProxy(t *testing.T, newCommand func(*command.Process) *cobra.Command, args ...string) (address string, stop func()) {
+func startProxy(
+	t *testing.T, newCommand func(*command.Process) *cobra.Command, args ...string,
+) (address string, stop func()) {
 	c := commandtest.New(t, "dolmen", append(args, "start", "--listen-addr=127.0.0.1:0")...)
 	signals := make(chan os.Signal)
 	c.StopSignals = func() <-chan os.Signal { return signals }
@@ -197,10 +226,17 @@ func startProxy(t *testing.T, newCommand func(*command.Process) *cobra.Command, 
 // TestServeProxy has a client write through each proxy, which a signal then ends.
 func TestServeProxy(t *testing.T) {
 	endpoint := embedtest.Start(t).Endpoints()[0]
-	for name, newCommand := range map[string]func(*command.Process) *cobra.Command{"gateway": GatewayCommand, "grpc-proxy": GRPCCommand} {
+	for name, newCommand := range map[string]func(*command.Process) *cobra.Command{
+		"gateway":    GatewayCommand,
+		"grpc-proxy": GRPCCommand,
+	} {
 		t.Run(name, func(t *testing.T) {
 			address, stop := startProxy(t, newCommand, name, "--endpoints="+endpoint)
-			client, err := clientv3.New(clientv3.Config{Endpoints: []string{address}, DialTimeout: time.Minute, Logger: zap.NewNop()})
+			client, err := clientv3.New(clientv3.Config{
+				Endpoints:   []string{address},
+				DialTimeout: time.Minute,
+				Logger:      zap.NewNop(),
+			})
 			require.NoError(t, err)
 			_, err = client.Put(t.Context(), name, "")
 			require.NoError(t, err)
@@ -212,7 +248,8 @@ func TestServeProxy(t *testing.T) {
 
 // TestPlainMetrics: clients are served with TLS also if the metrics are not.
 func TestPlainMetrics(t *testing.T) {
-	address, stop := startProxy(t, GRPCCommand, "grpc-proxy", "--endpoints=127.0.0.1:1", "--auto-tls", "--metrics-addr=http://127.0.0.1:0")
+	address, stop := startProxy(t, GRPCCommand, "grpc-proxy", "--endpoints=127.0.0.1:1", "--auto-tls",
+		"--metrics-addr=http://127.0.0.1:0")
 	conn, err := (&tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true}}).DialContext(t.Context(), "tcp", address)
 	require.NoError(t, err)
 	require.NoError(t, conn.Close())
@@ -223,7 +260,8 @@ func TestPlainMetrics(t *testing.T) {
 func TestProxyClosesRevokedConnections(t *testing.T) {
 	ca, dir := servertest.NewAuthority(t, "authority"), t.TempDir()
 	cert, key := ca.Issue("proxy", []string{"127.0.0.1"}).WriteFiles(dir, "proxy")
-	address, stop := startProxy(t, GRPCCommand, "grpc-proxy", "--endpoints=127.0.0.1:1", "--cert-file="+cert, "--key-file="+key,
+	address, stop := startProxy(t, GRPCCommand, "grpc-proxy", "--endpoints=127.0.0.1:1", "--cert-file="+cert,
+		"--key-file="+key,
 		"--trusted-ca-file="+servertest.WriteFile(t, dir, "ca.crt", ca.PEM()),
 		"--client-crl-file="+servertest.WriteFile(t, dir, "crl", ca.RevocationList()))
 	defer stop()

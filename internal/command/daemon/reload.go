@@ -20,7 +20,8 @@ import (
 const (
 	// pollInterval is how often the configuration file is read to see whether it has changed.
 	pollInterval = 2 * time.Second
-	// reloadStopTimeout is how long the program waits at its end for a reload in progress, which may hang with its disk.
+	// reloadStopTimeout is how long the program waits at its end for a reload in progress, which
+	// may hang with its disk.
 	reloadStopTimeout = time.Second
 )
 
@@ -41,16 +42,19 @@ func notifyHangups() <-chan os.Signal {
 type reloader struct {
 	lg     *telemetry.Logger
 	member runningMember
-	// running is the configuration of the member, as it was read, without the defaults that Config.Complete adds.
+	// running is the configuration of the member, as it was read, without the defaults that
+	// Config.Complete adds.
 	running *config.Config
-	// lastSeen is the content of the file at the last look. lastTried is its content at the last reload, whether that succeeded or not.
+	// lastSeen is the content of the file at the last look. lastTried is its content at the last
+	// reload, whether that succeeded or not.
 	lastSeen, lastTried content
 }
 
 // content is the text of a file, or the reason for which it cannot be read.
 type content struct{ text, failure string }
 
-// readContent reads a file. An error becomes part of the content, so that it is reported only once while it lasts.
+// readContent reads a file. An error becomes part of the content, so that it is reported only once
+// while it lasts.
 func readContent(path string) content {
 	text, err := os.ReadFile(path)
 	if err != nil {
@@ -59,7 +63,8 @@ func readContent(path string) content {
 	return content{text: string(text)}
 }
 
-// startReloader starts a goroutine that applies changes of the configuration file to a member. The returned function ends it.
+// startReloader starts a goroutine that applies changes of the configuration file to a member. The
+// returned function ends it.
 func startReloader(r *reloader, when reloadTriggers) (end func()) {
 	r.lastTried = content{text: r.running.File.Text}
 	r.lastSeen = r.lastTried
@@ -78,7 +83,8 @@ func startReloader(r *reloader, when reloadTriggers) (end func()) {
 	}
 }
 
-// run reloads the file after each SIGHUP, and looks for changes of the file at each tick of the clock, until ctx ends.
+// run reloads the file after each SIGHUP, and looks for changes of the file at each tick of the
+// clock, until ctx ends.
 func (r *reloader) run(ctx context.Context, when reloadTriggers) {
 	path := r.running.File.Path
 	for {
@@ -87,7 +93,8 @@ func (r *reloader) run(ctx context.Context, when reloadTriggers) {
 			return
 		case <-when.hangups:
 			if path == "" {
-				r.lg.Warn("received SIGHUP, but there is nothing to reload: only settings from a --config-file can change while the member runs")
+				r.lg.Warn(
+					"received SIGHUP, but there is nothing to reload: only settings from a --config-file can change while the member runs")
 				continue
 			}
 			r.reload(readContent(path))
@@ -99,8 +106,9 @@ func (r *reloader) run(ctx context.Context, when reloadTriggers) {
 	}
 }
 
-// reloadIfChanged reloads the file if it differs from the last one that was tried, and was the same at the last look. A file that has just changed
-// may be half written, so it is reloaded at the next look.
+// reloadIfChanged reloads the file if it differs from the last one that was tried, and was the same
+// at the last look. A file that has just changed may be half written, so it is reloaded at the next
+// look.
 func (r *reloader) reloadIfChanged(now content) {
 	if now != r.lastTried && now == r.lastSeen {
 		r.reload(now)
@@ -108,7 +116,8 @@ func (r *reloader) reloadIfChanged(now content) {
 	r.lastSeen = now
 }
 
-// reload applies the present content of the file to the member, and logs the result. After an error the member keeps its configuration.
+// reload applies the present content of the file to the member, and logs the result. After an error
+// the member keeps its configuration.
 func (r *reloader) reload(now content) {
 	r.lastTried, r.lastSeen = now, now
 	path := zap.String("path", r.running.File.Path)
@@ -123,9 +132,11 @@ func (r *reloader) reload(now content) {
 		if len(weaker) > 0 {
 			r.lg.Warn("the reloaded configuration file reduces protection", path, zap.Stringers("weaker", weaker))
 		}
-		r.lg.Info("reloaded the configuration file", path, zap.Stringers("changed", changed), zap.Stringers("needs-restart", waiting))
+		r.lg.Info("reloaded the configuration file", path, zap.Stringers("changed", changed),
+			zap.Stringers("needs-restart", waiting))
 	}
-	// The line is logged with the more verbose of the two levels: before the level is raised, or after it is lowered.
+	// The line is logged with the more verbose of the two levels: before the level is raised, or
+	// after it is lowered.
 	level, _ := zapcore.ParseLevel(next.Log.Level) // it was validated
 	if level > zapcore.InfoLevel {
 		tell()
@@ -136,8 +147,9 @@ func (r *reloader) reload(now content) {
 	tell()
 }
 
-// reloadMember applies to the member those settings of a file that may change while it runs. next is the member's configuration from now on.
-// changed lists the settings that were applied, and waiting those that need a restart.
+// reloadMember applies to the member those settings of a file that may change while it runs. next
+// is the member's configuration from now on. changed lists the settings that were applied, and
+// waiting those that need a restart.
 func (r *reloader) reloadMember(now content) (next *config.Config, changed, waiting []config.Change, err error) {
 	if now.failure != "" {
 		return nil, nil, nil, errors.New(now.failure)

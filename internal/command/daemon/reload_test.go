@@ -39,10 +39,17 @@ type runningProgram struct {
 	ended   chan command.Outcome
 }
 
-// startWithFile runs a member with a configuration file. SIGHUP is the real one, and the clock the test's.
+// startWithFile runs a member with a configuration file. SIGHUP is the real one, and the clock the
+// test's.
 func startWithFile(t *testing.T, open opener, text string) *runningProgram {
 	// The channel holds far more lines than a test logs, so that logging never waits for the test.
-	f := &runningProgram{t: t, lines: make(chan logLine, 100_000), clock: make(chan time.Time), signals: make(chan os.Signal), ended: make(chan command.Outcome, 1)}
+	f := &runningProgram{
+		t:       t,
+		lines:   make(chan logLine, 100_000),
+		clock:   make(chan time.Time),
+		signals: make(chan os.Signal),
+		ended:   make(chan command.Outcome, 1),
+	}
 	v := invoke(t, "etcd", "--config-file=conf.yml")
 	f.write(text)
 	v.open = open
@@ -115,7 +122,8 @@ audit-policy: block
 `
 	f := startWithFile(t, newOpener(nil), always)
 	client, err := clientv3.New(clientv3.Config{
-		Endpoints: []string{f.awaitLine("serving client traffic insecurely; this is strongly discouraged!").Address}, Logger: zap.NewNop(),
+		Endpoints: []string{f.awaitLine("serving client traffic insecurely; this is strongly discouraged!").Address},
+		Logger:    zap.NewNop(),
 	})
 	require.NoError(t, err)
 	defer client.Close()
@@ -137,7 +145,8 @@ audit-policy: block
 	f.write(always + "log-level: debug\naudit-level: write\nmax-txn-ops: 1\nsnapshot-count: 5\n")
 	require.NoError(t, syscall.Kill(os.Getpid(), syscall.SIGHUP))
 	line := f.awaitLine(reloadedLine)
-	require.Equal(t, []string{"max-txn-ops: 128 -> 1", "log-level: info -> debug", "audit-level: none -> write"}, line.Changed)
+	require.Equal(t, []string{"max-txn-ops: 128 -> 1", "log-level: info -> debug", "audit-level: none -> write"},
+		line.Changed)
 	require.Equal(t, []string{"snapshot-count: 10000 -> 5"}, line.NeedsRestart)
 	put("audited")
 	require.Equal(t, "debug", f.awaitLine("request stats").Level)
@@ -151,7 +160,10 @@ audit-policy: block
 	f.write(always + "audit-rules: [kept/=write]\n")
 	f.tickClock(2)
 	line = f.awaitLine(reloadedLine)
-	require.Equal(t, []string{"max-txn-ops: 1 -> 128", "log-level: debug -> info", "audit-level: write -> none", `audit-rules: "" -> kept/=write`}, line.Changed)
+	require.Equal(t, []string{
+		"max-txn-ops: 1 -> 128", "log-level: debug -> info", "audit-level: write -> none",
+		`audit-rules: "" -> kept/=write`,
+	}, line.Changed)
 	require.Empty(t, line.NeedsRestart)
 	put("after")
 	put("kept/1")
@@ -176,7 +188,8 @@ audit-policy: block
 	require.Equal(t, []string{"settings", "audited", "still audited", "settings", "kept/1", "stop"}, keys)
 }
 
-// TestReloadLooksTwice: a file that changes is left alone until it is the same at two looks, and is reloaded once.
+// TestReloadLooksTwice: a file that changes is left alone until it is the same at two looks, and is
+// reloaded once.
 func TestReloadLooksTwice(t *testing.T) {
 	var log bytes.Buffer
 	lg, err := telemetry.NewLogger(telemetry.LogOptions{Level: "info", Outputs: []string{"stderr"}, Stderr: &log})
@@ -202,7 +215,8 @@ func TestReloadLooksTwice(t *testing.T) {
 		{content{text: "max-txn-ops: 4"}, nil, nil},
 		{content{text: "max-txn-ops: 4"}, errors.New("no room"), []string{"no room"}},
 		{content{text: "log-level: error"}, nil, nil},
-		{content{text: "log-level: error"}, nil, []string{"max-txn-ops: 23 -> 128", "log-level: info -> error"}}, // while it still can
+		// while it still can
+		{content{text: "log-level: error"}, nil, []string{"max-txn-ops: 23 -> 128", "log-level: info -> error"}},
 	} {
 		log.Reset()
 		m.reloadErr = step.refuses
@@ -221,7 +235,8 @@ func TestReloadLooksTwice(t *testing.T) {
 	require.False(t, lg.Core().Enabled(zap.InfoLevel))
 }
 
-// TestHangupWithoutFile: a member that has flags says that there is nothing to reload, and one at a terminal leaves SIGHUP alone.
+// TestHangupWithoutFile: a member that has flags says that there is nothing to reload, and one at a
+// terminal leaves SIGHUP alone.
 func TestHangupWithoutFile(t *testing.T) {
 	for _, terminal := range []bool{false, true} {
 		v := invoke(t, "etcd", "--log-outputs=log")

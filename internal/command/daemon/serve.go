@@ -17,8 +17,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// serve runs a proxy until it fails or a signal arrives. The proxy logs at level, in the format of a member. A signal cancels the context of run.
-// When run has returned, the process ends by the signal, as a member does.
+// serve runs a proxy until it fails or a signal arrives. The proxy logs at level, in the format of
+// a member. A signal cancels the context of run. When run has returned, the process ends by the
+// signal, as a member does.
 func serve(p *command.Process, level string, run func(context.Context, *zap.Logger) error) error {
 	cfg := config.Default()
 	cfg.Log.Level = level
@@ -28,9 +29,10 @@ func serve(p *command.Process, level string, run func(context.Context, *zap.Logg
 	}
 	defer func() { _ = lg.Close() }() // it has no file
 	defer redirectGlobalLogs(cfg, lg.Logger, p.Environ)()
-	stopped, err := p.RunUntilSignal(context.Background(), func(sig os.Signal) { logSignal(lg.Logger, sig) }, func(ctx context.Context) error {
-		return run(ctx, lg.Logger)
-	})
+	stopped, err := p.RunUntilSignal(context.Background(), func(sig os.Signal) { logSignal(lg.Logger, sig) },
+		func(ctx context.Context) error {
+			return run(ctx, lg.Logger)
+		})
 	if stopped == 0 {
 		return command.Failure(err)
 	}
@@ -40,8 +42,8 @@ func serve(p *command.Process, level string, run func(context.Context, *zap.Logg
 	return command.SignalError(stopped)
 }
 
-// openLog opens the log with the settings in cfg. The automatic format is readable text on a terminal and JSON elsewhere. Under the name etcd it is
-// always JSON, as in etcd.
+// openLog opens the log with the settings in cfg. The automatic format is readable text on a
+// terminal and JSON elsewhere. Under the name etcd it is always JSON, as in etcd.
 func openLog(p *command.Process, cfg *config.Config) (*telemetry.Logger, error) {
 	o := telemetry.LogOptions{
 		Level:   cfg.Log.Level,
@@ -63,8 +65,9 @@ func openLog(p *command.Process, cfg *config.Config) (*telemetry.Logger, error) 
 	return telemetry.NewLogger(o)
 }
 
-// redirectGlobalLogs sends to lg what libraries write to the global loggers of Go and gRPC, so that every line of the process has the same form.
-// With GODEBUG=http2debug, Go's logger stays as it is: etcd prints this trace in Go's own form, which its readers expect. undo restores the global
+// redirectGlobalLogs sends to lg what libraries write to the global loggers of Go and gRPC, so that
+// every line of the process has the same form. With GODEBUG=http2debug, Go's logger stays as it is:
+// etcd prints this trace in Go's own form, which its readers expect. undo restores the global
 // loggers.
 func redirectGlobalLogs(cfg *config.Config, lg *zap.Logger, environ []string) (undo func()) {
 	grpcLogger := lg

@@ -19,7 +19,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 )
 
-// TestStrayLogs: what a library prints becomes a line of ours, but for the trace of HTTP/2, which is Go's own text.
+// TestStrayLogs: what a library prints becomes a line of ours, but for the trace of HTTP/2, which
+// is Go's own text.
 func TestStrayLogs(t *testing.T) {
 	printed := func(godebug string) (ours int, plain string) {
 		core, lines := observer.New(zap.InfoLevel)
@@ -59,7 +60,9 @@ func TestServe(t *testing.T) {
 		return failed
 	})
 	require.Equal(t, command.SignalError(syscall.SIGINT), err)
-	for _, line := range []string{"successfully notified init daemon", "received signal; shutting down", "did not stop cleanly"} {
+	for _, line := range []string{
+		"successfully notified init daemon", "received signal; shutting down", "did not stop cleanly",
+	} {
 		require.Contains(t, c.Errs.String(), line)
 	}
 }

@@ -22,8 +22,9 @@ import (
 //	kind apps/v1 Deployment apps/v1.Deployment
 //	message apps/v1.DeploymentList 1:metadata:meta/v1.ListMeta 2:items:[]apps/v1.Deployment
 //
-// A field has its number, its name in JSON, and its type. A message field without a name is inlined. A type may begin with [] for a list, with {} for
-// a map, or with ? if JSON omits its zero value.
+// A field has its number, its name in JSON, and its type. A message field without a name is
+// inlined. A type may begin with [] for a list, with {} for a map, or with ? if JSON omits its zero
+// value.
 //
 //go:embed fields.txt
 var fieldTable string
@@ -40,7 +41,8 @@ type schema struct {
 	messages map[string]map[protowire.Number]field
 }
 
-// loadSchema parses the table when the first object is decoded, so other processes spend no memory on it.
+// loadSchema parses the table when the first object is decoded, so other processes spend no memory
+// on it.
 var loadSchema = sync.OnceValue(func() *schema {
 	s := &schema{kinds: map[[2]string]string{}, messages: map[string]map[protowire.Number]field{}}
 	for line := range strings.Lines(fieldTable) {
@@ -73,8 +75,9 @@ const maxDepth = 40
 
 var errDamaged = errors.New("the object is damaged")
 
-// Decode returns an object as JSON, with the fields that the API server would return. A field that is newer than the table is named by its number, as
-// in "#42". Of a kind that is newer than the table, only the metadata has names. Decode returns an error if the value is no object.
+// Decode returns an object as JSON, with the fields that the API server would return. A field that
+// is newer than the table is named by its number, as in "#42". Of a kind that is newer than the
+// table, only the metadata has names. Decode returns an error if the value is no object.
 func Decode(value []byte) ([]byte, error) {
 	o, message := openEnvelope(value)
 	if o == nil {
@@ -101,7 +104,9 @@ func Decode(value []byte) ([]byte, error) {
 }
 
 // decodeMessage adds the fields of a message to an object.
-func (s *schema) decodeMessage(object map[string]any, fields map[protowire.Number]field, message []byte, depth int) error {
+func (s *schema) decodeMessage(
+	object map[string]any, fields map[protowire.Number]field, message []byte, depth int,
+) error {
 	for len(message) > 0 {
 		r, rest, ok := cutRecord(message)
 		if !ok || depth > maxDepth {
@@ -148,7 +153,8 @@ func (s *schema) decodeField(object map[string]any, f field, r record, depth int
 	return nil
 }
 
-// decodeValue returns the value of a record for encoding/json. Some messages of Kubernetes, such as times, are scalars in JSON.
+// decodeValue returns the value of a record for encoding/json. Some messages of Kubernetes, such as
+// times, are scalars in JSON.
 func (s *schema) decodeValue(kind string, r record, depth int) (any, error) {
 	switch kind {
 	case "string":
@@ -198,7 +204,8 @@ func guessValue(r record) any {
 	return r.bytes
 }
 
-// formatTime returns the time in a message with seconds and nanoseconds. It returns nil for the zero time, whose message is empty.
+// formatTime returns the time in a message with seconds and nanoseconds. It returns nil for the
+// zero time, whose message is empty.
 func formatTime(message []byte, layout string) any {
 	if len(message) == 0 {
 		return nil
@@ -206,7 +213,8 @@ func formatTime(message []byte, layout string) any {
 	return time.Unix(int64(findRecord(message, 1).integer), int64(findRecord(message, 2).integer)).UTC().Format(layout)
 }
 
-// embedJSON returns the content of a field that has any JSON value. Other content is returned as bytes.
+// embedJSON returns the content of a field that has any JSON value. Other content is returned as
+// bytes.
 func embedJSON(content []byte) any {
 	switch {
 	case len(content) == 0:

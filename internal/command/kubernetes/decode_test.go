@@ -35,22 +35,26 @@ var objects = []struct {
 	want  string
 }{
 	{
-		"maps and bytes", envelope("v1", "Secret", metadata, message(2, message(1, "a"), message(2, "\xff")), message(2, message(1, "b"), message(2)), integer(5, 0)),
+		"maps and bytes", envelope("v1", "Secret", metadata, message(2, message(1, "a"), message(2, "\xff")),
+			message(2, message(1, "b"), message(2)), integer(5, 0)),
 		`{"apiVersion":"v1","data":{"a":"/w==","b":""},"immutable":false,"kind":"Secret","metadata":{"name":"front","namespace":"web"}}`,
 	},
 	{
 		"lists, inlined messages and quantities", envelope("v1", "Pod", message(2,
-			message(1, message(1, "data"), message(2, message(2, message(2, message(1, "1Gi"))))), message(2, message(1, "<a>"), message(4, "x"), message(4, "y")))),
+			message(1, message(1, "data"), message(2, message(2, message(2, message(1, "1Gi"))))),
+			message(2, message(1, "<a>"), message(4, "x"), message(4, "y")))),
 		`{"apiVersion":"v1","kind":"Pod","spec":{"containers":[{"args":["x","y"],"name":"<a>"}],"volumes":[{"emptyDir":{"sizeLimit":"1Gi"},"name":"data"}]}}`,
 	},
 	{
 		"times and embedded JSON", envelope("coordination.k8s.io/v1", "Lease",
-			message(1, message(8, integer(1, 60)), message(9), message(17, message(7, message(1, `{"f:a":{}}`)))), message(2, integer(2, -1), message(4, integer(2, 5000)))),
+			message(1, message(8, integer(1, 60)), message(9), message(17, message(7, message(1, `{"f:a":{}}`)))),
+			message(2, integer(2, -1), message(4, integer(2, 5000)))),
 		`{"apiVersion":"coordination.k8s.io/v1","kind":"Lease","metadata":{"creationTimestamp":"1970-01-01T00:01:00Z","managedFields":[{"fieldsV1":{"f:a":{}}}]},` +
 			`"spec":{"leaseDurationSeconds":-1,"renewTime":"1970-01-01T00:00:00.000005Z"}}`,
 	},
 	{
-		"numbers or texts", envelope("policy/v1", "PodDisruptionBudget", message(2, message(1, integer(2, 3)), message(3, integer(1, 1), message(3, "5%")))),
+		"numbers or texts", envelope("policy/v1", "PodDisruptionBudget",
+			message(2, message(1, integer(2, 3)), message(3, integer(1, 1), message(3, "5%")))),
 		`{"apiVersion":"policy/v1","kind":"PodDisruptionBudget","spec":{"maxUnavailable":"5%","minAvailable":3}}`,
 	},
 	{
@@ -74,13 +78,15 @@ func TestDecode(t *testing.T) {
 
 func TestIdentify(t *testing.T) {
 	require.Equal(t, "Pod web/front", Identify(envelope("v1", "Pod", metadata)).String())
-	require.Equal(t, &Object{"b/v1", "A", "", "c"}, Identify([]byte(` {"kind":"A","apiVersion":"b/v1","metadata":{"name":"c"}}`)))
+	require.Equal(t, &Object{"b/v1", "A", "", "c"},
+		Identify([]byte(` {"kind":"A","apiVersion":"b/v1","metadata":{"name":"c"}}`)))
 	for _, other := range []string{"", "k8s\x00", "k8s:enc:aescbc:v1:key:", `{"kind":"A"}`, `["kind"]`} {
 		require.Nil(t, Identify([]byte(other)), other)
 	}
 }
 
-// TestTableIsComplete: each type in the table is a message of the table, or a scalar that decodeValue knows.
+// TestTableIsComplete: each type in the table is a message of the table, or a scalar that
+// decodeValue knows.
 func TestTableIsComplete(t *testing.T) {
 	s := loadSchema()
 	require.NotEmpty(t, s.kinds)

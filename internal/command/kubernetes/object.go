@@ -1,7 +1,9 @@
-// Package kubernetes reads the objects that the API server of Kubernetes stores in a cluster: built-in kinds as protobuf, and custom resources as JSON.
+// Package kubernetes reads the objects that the API server of Kubernetes stores in a cluster:
+// built-in kinds as protobuf, and custom resources as JSON.
 //
-// It decodes protobuf with a table of fields, which tests/kubernetes generates from the Go types of Kubernetes. Those types would make each member larger
-// and its start slower; docs/dependencies.md has the figures.
+// It decodes protobuf with a table of fields, which tests/kubernetes generates from the Go types of
+// Kubernetes. Those types would make each member larger and its start slower; docs/dependencies.md
+// has the figures.
 package kubernetes
 
 import (
@@ -33,7 +35,8 @@ func (o *Object) String() string {
 	return telemetry.QuoteUnprintable(o.Kind + " " + name)
 }
 
-// Identify returns the names in a value that the API server has written. It returns nil for other values.
+// Identify returns the names in a value that the API server has written. It returns nil for other
+// values.
 func Identify(value []byte) *Object {
 	if o, message := openEnvelope(value); o != nil {
 		metadata := findBytes(message, 1)
@@ -53,8 +56,8 @@ func Identify(value []byte) *Object {
 	return &Object{o.APIVersion, o.Kind, o.Metadata.Namespace, o.Metadata.Name}
 }
 
-// openEnvelope returns the kind and the message of an object in protobuf, and nil for other values. The envelope is runtime.Unknown: field 1 is the
-// type, and field 2 the object.
+// openEnvelope returns the kind and the message of an object in protobuf, and nil for other values.
+// The envelope is runtime.Unknown: field 1 is the type, and field 2 the object.
 func openEnvelope(value []byte) (o *Object, message []byte) {
 	envelope, found := bytes.CutPrefix(value, []byte("k8s\x00"))
 	if !found {
@@ -76,7 +79,8 @@ type record struct {
 	integer uint64
 }
 
-// cutRecord returns the first record of a message, and the rest. ok is false if the message is empty or damaged.
+// cutRecord returns the first record of a message, and the rest. ok is false if the message is
+// empty or damaged.
 func cutRecord(message []byte) (r record, rest []byte, ok bool) {
 	number, kind, n := protowire.ConsumeTag(message)
 	if n < 0 {
@@ -99,7 +103,8 @@ func cutRecord(message []byte) (r record, rest []byte, ok bool) {
 	return r, message[n:], true
 }
 
-// findRecord returns the first record with a number in a message. It is empty if the message has none.
+// findRecord returns the first record with a number in a message. It is empty if the message has
+// none.
 func findRecord(message []byte, number protowire.Number) record {
 	for r, rest, ok := cutRecord(message); ok; r, rest, ok = cutRecord(rest) {
 		if r.number == number {

@@ -24,15 +24,16 @@ import (
 const (
 	// requestTimeout is the timeout of a request to the cluster.
 	requestTimeout = 5 * time.Second
-	// statusTimeout is the timeout of a status request. A member answers it at once unless it is starting, and is then asked
-	// again.
+	// statusTimeout is the timeout of a status request. A member answers it at once unless it is
+	// starting, and is then asked again.
 	statusTimeout = 2 * time.Second
-	// connectTimeout is the timeout of a connection attempt. If a firewall drops the packets, this is how long it takes to
-	// find out that nothing listens at an address.
+	// connectTimeout is the timeout of a connection attempt. If a firewall drops the packets, this
+	// is how long it takes to find out that nothing listens at an address.
 	connectTimeout = 2 * time.Second
 )
 
-// Client queries a cluster and each of its members. Its methods must be called from one goroutine at a time.
+// Client queries a cluster and each of its members. Its methods must be called from one goroutine
+// at a time.
 type Client struct {
 	plan     *Plan
 	password string
@@ -41,8 +42,8 @@ type Client struct {
 	etcd     *clientv3.Client // nil until a member has answered
 }
 
-// NewClient returns a client for the cluster of a plan. It does not connect before ReadCluster is called. The caller must close
-// it.
+// NewClient returns a client for the cluster of a plan. It does not connect before ReadCluster is
+// called. The caller must close it.
 func NewClient(p *Plan, password string) (*Client, error) {
 	c := &Client{plan: p, password: password}
 	info := transport.TLSInfo{TrustedCAFile: p.CACert, CertFile: p.Cert, KeyFile: p.Key}
@@ -66,10 +67,11 @@ func (c *Client) Close() {
 	}
 }
 
-// findMembers returns the member list from the first endpoint that answers. It tries the endpoint that answered last, and then all URLs of the
-// plan. The cluster answers only if it has a majority.
+// findMembers returns the member list from the first endpoint that answers. It tries the endpoint
+// that answered last, and then all URLs of the plan. The cluster answers only if it has a majority.
 func (c *Client) findMembers(ctx context.Context) (*clientv3.MemberListResponse, error) {
-	if c.etcd != nil && c.anyListens(ctx, c.etcd.Endpoints()) { // otherwise the client would wait for an endpoint that is down
+	// otherwise the client would wait for an endpoint that is down
+	if c.etcd != nil && c.anyListens(ctx, c.etcd.Endpoints()) {
 		if list, err := c.listMembers(ctx); err == nil {
 			return list, nil
 		}
@@ -100,7 +102,14 @@ func (c *Client) connect(ctx context.Context, u string) (*clientv3.MemberListRes
 	if err := c.checkListens(ctx, u); err != nil {
 		return nil, err
 	}
-	cfg := clientv3.Config{Endpoints: []string{u}, TLS: c.tls, DialTimeout: requestTimeout, MaxUnaryRetries: 2, Context: ctx, Logger: zap.NewNop()}
+	cfg := clientv3.Config{
+		Endpoints:       []string{u},
+		TLS:             c.tls,
+		DialTimeout:     requestTimeout,
+		MaxUnaryRetries: 2,
+		Context:         ctx,
+		Logger:          zap.NewNop(),
+	}
 	if c.plan.User != "" {
 		cfg.Username, cfg.Password = c.plan.User, c.password
 	}
@@ -144,8 +153,8 @@ func (c *Client) anyListens(ctx context.Context, urls []string) bool {
 	return open
 }
 
-// probeURLs reports whether a server listens at one of the URLs. If none does, refused reports whether a machine has refused
-// the connection.
+// probeURLs reports whether a server listens at one of the URLs. If none does, refused reports
+// whether a machine has refused the connection.
 func (c *Client) probeURLs(ctx context.Context, urls []string) (open, refused bool) {
 	for _, u := range urls {
 		err := c.checkListens(ctx, u)
@@ -157,7 +166,8 @@ func (c *Client) probeURLs(ctx context.Context, urls []string) (open, refused bo
 	return false, refused
 }
 
-// ReadCluster returns the present state of the cluster. It gets the member list from the cluster, and then asks each member for its own state.
+// ReadCluster returns the present state of the cluster. It gets the member list from the cluster,
+// and then asks each member for its own state.
 func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	list, err := c.findMembers(ctx)
 	if err != nil {
@@ -170,7 +180,14 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	}
 	seen := &Cluster{ID: list.Header.GetClusterId()}
 	for _, m := range list.Members {
-		s := MemberState{ID: m.GetID(), Name: m.GetName(), PeerURLs: m.GetPeerURLs(), ClientURLs: m.GetClientURLs(), Learner: m.GetIsLearner(), Kind: Unknown}
+		s := MemberState{
+			ID:         m.GetID(),
+			Name:       m.GetName(),
+			PeerURLs:   m.GetPeerURLs(),
+			ClientURLs: m.GetClientURLs(),
+			Learner:    m.GetIsLearner(),
+			Kind:       Unknown,
+		}
 		// A member that has not served yet has no client URLs in the list.
 		if planned := findMemberAt(c.plan.allMembers(), s.PeerURLs); planned != nil && len(s.ClientURLs) == 0 {
 			s.ClientURLs = planned.ClientURLs
@@ -195,7 +212,8 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	return seen, nil
 }
 
-// queryMember queries a member itself and records its answer in s. It returns nil if the member does not answer.
+// queryMember queries a member itself and records its answer in s. It returns nil if the member
+// does not answer.
 func (c *Client) queryMember(ctx context.Context, s *MemberState) *clientv3.StatusResponse {
 	s.Listens, s.ConnRefused = c.probeURLs(ctx, s.PeerURLs)
 	for _, u := range s.ClientURLs {
@@ -212,8 +230,15 @@ func (c *Client) queryMember(ctx context.Context, s *MemberState) *clientv3.Stat
 			continue
 		}
 		s.Answers, s.AnswerURL, s.OtherMemberAnswers = true, u, false
-		s.MemberStatus = MemberStatus{Version: says.Version, Leader: says.Leader, Term: says.RaftTerm, Index: says.RaftIndex, Applied: says.RaftAppliedIndex,
-			Revision: says.Header.GetRevision(), Size: says.DbSize}
+		s.MemberStatus = MemberStatus{
+			Version:  says.Version,
+			Leader:   says.Leader,
+			Term:     says.RaftTerm,
+			Index:    says.RaftIndex,
+			Applied:  says.RaftAppliedIndex,
+			Revision: says.Header.GetRevision(),
+			Size:     says.DbSize,
+		}
 		s.Kind, s.Sealed = c.detectKind(ctx, u)
 		return says
 	}
@@ -229,8 +254,8 @@ func (c *Client) requestStatus(ctx context.Context, u string) (*clientv3.StatusR
 	return c.etcd.Status(ctx, u)
 }
 
-// Only Dolmen serves these paths. versionPath, at client URLs, identifies the program. joiningPath, at peer URLs, has
-// the progress of a member that does not serve clients yet.
+// Only Dolmen serves these paths. versionPath, at client URLs, identifies the program. joiningPath,
+// at peer URLs, has the progress of a member that does not serve clients yet.
 const (
 	versionPath = "/dolmen/version"
 	joiningPath = "/dolmen/joining"
@@ -239,7 +264,8 @@ const (
 // maxResponse limits the size of the responses at these paths, which are a few words long.
 const maxResponse = 4 << 10
 
-// httpGet sends a GET request with the certificates of the plan. The caller must close the body of the response.
+// httpGet sends a GET request with the certificates of the plan. The caller must close the body of
+// the response.
 func (c *Client) httpGet(ctx context.Context, u string) (*http.Response, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, u, nil)
 	if err != nil {
@@ -248,8 +274,9 @@ func (c *Client) httpGet(ctx context.Context, u string) (*http.Response, error) 
 	return c.http.Do(req)
 }
 
-// detectKind asks a client URL which program the member runs. The result is Unknown if the URL serves only gRPC. sealed reports whether the cluster no
-// longer accepts members of etcd. Only members of Dolmen tell this.
+// detectKind asks a client URL which program the member runs. The result is Unknown if the URL
+// serves only gRPC. sealed reports whether the cluster no longer accepts members of etcd. Only
+// members of Dolmen tell this.
 func (c *Client) detectKind(ctx context.Context, u string) (kind Kind, sealed bool) {
 	resp, err := c.httpGet(ctx, strings.TrimSuffix(u, "/")+versionPath)
 	if err != nil {
@@ -267,8 +294,9 @@ func (c *Client) detectKind(ctx context.Context, u string) (kind Kind, sealed bo
 	return Unknown, false
 }
 
-// queryJoining asks a member that does not serve clients yet how much data it has received. The progress stays unknown if
-// the member does not answer, as with etcd, or with peers that refuse the certificate of a client.
+// queryJoining asks a member that does not serve clients yet how much data it has received. The
+// progress stays unknown if the member does not answer, as with etcd, or with peers that refuse the
+// certificate of a client.
 func (c *Client) queryJoining(ctx context.Context, s *MemberState) {
 	resp, err := c.httpGet(ctx, strings.TrimSuffix(s.PeerURLs[0], "/")+joiningPath)
 	if err != nil {
@@ -279,13 +307,14 @@ func (c *Client) queryJoining(ctx context.Context, s *MemberState) {
 		Received int64
 		Applied  uint64
 	}
-	if resp.StatusCode == http.StatusOK && json.NewDecoder(io.LimitReader(resp.Body, maxResponse)).Decode(&says) == nil {
+	if resp.StatusCode == http.StatusOK &&
+		json.NewDecoder(io.LimitReader(resp.Body, maxResponse)).Decode(&says) == nil {
 		s.Kind, s.Received, s.Applied = Dolmen, says.Received, says.Applied
 	}
 }
 
-// compareHashes compares the checksums of all voters at a revision that all of them have. If voters are compacted to different revisions, it
-// returns an error, and a later call may succeed.
+// compareHashes compares the checksums of all voters at a revision that all of them have. If voters
+// are compacted to different revisions, it returns an error, and a later call may succeed.
 func (c *Client) compareHashes(ctx context.Context, seen *Cluster) error {
 	type sum struct {
 		hash    uint32
@@ -313,10 +342,13 @@ func (c *Client) compareHashes(ctx context.Context, seen *Cluster) error {
 		case firstMember == nil:
 			first, firstMember = own, m
 		case own.compact != first.compact:
-			return fmt.Errorf("%s is compacted to revision %d and %s to %d", firstMember.Name, first.compact, m.Name, own.compact)
+			return fmt.Errorf("%s is compacted to revision %d and %s to %d", firstMember.Name, first.compact,
+				m.Name, own.compact)
 		case own.hash != first.hash:
-			return &BlockedError{fmt.Sprintf("%s and %s have different data at revision %d", firstMember.Name, m.Name, revision),
-				"find out which is right with `dolmen ctl endpoint hashkv --cluster` before anything is replaced", true}
+			return &BlockedError{
+				fmt.Sprintf("%s and %s have different data at revision %d", firstMember.Name, m.Name, revision),
+				"find out which is right with `dolmen ctl endpoint hashkv --cluster` before anything is replaced", true,
+			}
 		}
 	}
 	return nil

@@ -11,8 +11,8 @@ import (
 // Kind is the program that a member runs.
 type Kind string
 
-// The kinds. A member is Unknown if it does not say which program it runs, for example if HTTP is served at other
-// addresses.
+// The kinds. A member is Unknown if it does not say which program it runs, for example if HTTP is
+// served at other addresses.
 const (
 	Dolmen  Kind = "dolmen"
 	Etcd    Kind = "etcd"
@@ -27,7 +27,8 @@ type Cluster struct {
 	Alarms  []string
 	Auth    bool
 	Members []MemberState
-	// StrayServers are names from the plan that are not members of the cluster, although a server listens at their peer URLs.
+	// StrayServers are names from the plan that are not members of the cluster, although a server
+	// listens at their peer URLs.
 	StrayServers []string
 }
 
@@ -37,25 +38,30 @@ type MemberState struct {
 	Name                 string // "" until it has served for the first time
 	PeerURLs, ClientURLs []string
 	Learner              bool
-	// Listens says that the member's peer address is open, and Answers that it serves clients. OtherMemberAnswers says that another
-	// member answers at its client URLs, for example because it was started with an old data directory.
+	// Listens says that the member's peer address is open, and Answers that it serves clients.
+	// OtherMemberAnswers says that another member answers at its client URLs, for example because
+	// it was started with an old data directory.
 	Listens, Answers, OtherMemberAnswers bool
-	// ConnRefused says that the machine at the member's peer address can be reached, but no server listens there.
+	// ConnRefused says that the machine at the member's peer address can be reached, but no server
+	// listens there.
 	ConnRefused bool
-	// AnswerURL is the client URL at which the member has answered with its own ID. At its other URLs there may be
-	// another member, for example if the URL has the address 127.0.0.1.
+	// AnswerURL is the client URL at which the member has answered with its own ID. At its other
+	// URLs there may be another member, for example if the URL has the address 127.0.0.1.
 	AnswerURL string
-	// StatusError is the error with which the member has answered the status request, or "" if there was none.
+	// StatusError is the error with which the member has answered the status request, or "" if
+	// there was none.
 	StatusError string
 
-	// Received is the number of bytes that a joining member has received before it can answer. Only Dolmen reports it.
+	// Received is the number of bytes that a joining member has received before it can answer. Only
+	// Dolmen reports it.
 	Received int64
 	Kind     Kind
 	Sealed   bool // the cluster no longer accepts members of etcd
 	MemberStatus
 }
 
-// MemberStatus is the answer of a member to a status request. Applied may be known before the member answers.
+// MemberStatus is the answer of a member to a status request. Applied may be known before the
+// member answers.
 type MemberStatus struct {
 	Version        string
 	Leader, Term   uint64 // Leader is 0 if the member knows none
@@ -63,8 +69,8 @@ type MemberStatus struct {
 	Revision, Size int64
 }
 
-// noteAlarms records the alarms among the errors in a member's status. Every member knows all alarms. A separate request
-// for them would add an entry to the raft log each time.
+// noteAlarms records the alarms among the errors in a member's status. Every member knows all
+// alarms. A separate request for them would add an entry to the raft log each time.
 func (c *Cluster) noteAlarms(errors []string) {
 	for _, text := range errors {
 		text = strings.Join(strings.Fields(text), " ") // the spaces in protobuf's text differ between programs
@@ -74,8 +80,8 @@ func (c *Cluster) noteAlarms(errors []string) {
 	}
 }
 
-// findMember returns the cluster's entry for a member of the plan, or nil. It compares peer URLs, because a member has no name
-// before its first start.
+// findMember returns the cluster's entry for a member of the plan, or nil. It compares peer URLs,
+// because a member has no name before its first start.
 func (c *Cluster) findMember(m *PlannedMember) *MemberState {
 	for i := range c.Members {
 		if m.isAt(c.Members[i].PeerURLs) {
@@ -94,8 +100,8 @@ func (m *MemberState) describeSilence() string {
 	return text
 }
 
-// leaderOf returns the leader that the members in the newest term follow. A member that is cut off stays in its old term
-// or knows no leader.
+// leaderOf returns the leader that the members in the newest term follow. A member that is cut off
+// stays in its old term or knows no leader.
 func leaderOf(members []MemberState) (leader uint64) {
 	term := uint64(0)
 	for i := range members {
@@ -106,8 +112,8 @@ func leaderOf(members []MemberState) (leader uint64) {
 	return leader
 }
 
-// describeLag describes why a member that answers does not follow the others. It returns "" if the member follows. A member that
-// lags, because its disk hangs or it is cut off, counts as down.
+// describeLag describes why a member that answers does not follow the others. It returns "" if the
+// member follows. A member that lags, because its disk hangs or it is cut off, counts as down.
 func (c *Cluster) describeLag(m *MemberState) string {
 	switch index := c.leaderIndex(); {
 	case m.Leader == 0:
@@ -118,7 +124,8 @@ func (c *Cluster) describeLag(m *MemberState) string {
 	return ""
 }
 
-// describeStall describes the state of a member that was started and has made no progress for the time lasts.
+// describeStall describes the state of a member that was started and has made no progress for the
+// time lasts.
 func (m *MemberState) describeStall(lasts time.Duration) string {
 	peers := strings.Join(m.PeerURLs, " ")
 	switch {
@@ -142,7 +149,8 @@ func (c *Cluster) countVoters() (n int) {
 	return n
 }
 
-// leaderSize returns the size of the leader's data, which is about the amount that a joining member receives.
+// leaderSize returns the size of the leader's data, which is about the amount that a joining member
+// receives.
 func (c *Cluster) leaderSize() int64 {
 	for i := range c.Members {
 		if c.Members[i].ID == c.Leader {
@@ -160,7 +168,8 @@ func (c *Cluster) leaderIndex() (index uint64) {
 	return index
 }
 
-// SpareVoters returns how many voters may still fail before the cluster loses its majority. It is negative if the majority is lost already.
+// SpareVoters returns how many voters may still fail before the cluster loses its majority. It is
+// negative if the majority is lost already.
 func (c *Cluster) SpareVoters() int {
 	following := 0
 	for i := range c.Members {
@@ -171,14 +180,16 @@ func (c *Cluster) SpareVoters() int {
 	return following - (c.countVoters()/2 + 1)
 }
 
-// afterStep returns the expected state of the cluster after a step. Task.Forecast uses it to find the steps that follow.
+// afterStep returns the expected state of the cluster after a step. Task.Forecast uses it to find
+// the steps that follow.
 func (c *Cluster) afterStep(s Step) *Cluster {
 	next := *c
 	next.Members = slices.Clone(c.Members)
 	m := next.findMember(&s.Member)
 	switch s.Action {
 	case Add:
-		next.Members = append(next.Members, MemberState{ID: next.freeID(), PeerURLs: s.Member.PeerURLs, ClientURLs: s.Member.ClientURLs, Learner: true})
+		next.Members = append(next.Members,
+			MemberState{ID: next.freeID(), PeerURLs: s.Member.PeerURLs, ClientURLs: s.Member.ClientURLs, Learner: true})
 	case Start, Await:
 		m.Name, m.Listens, m.Answers, m.Leader, m.Applied = s.Member.Name, true, true, next.Leader, next.leaderIndex()
 	case Promote:
@@ -191,7 +202,8 @@ func (c *Cluster) afterStep(s Step) *Cluster {
 	return &next
 }
 
-// freeID returns an ID that no member has. The forecast needs it for members that have not joined yet.
+// freeID returns an ID that no member has. The forecast needs it for members that have not joined
+// yet.
 func (c *Cluster) freeID() uint64 {
 	id := uint64(1)
 	for slices.ContainsFunc(c.Members, func(m MemberState) bool { return m.ID == id }) {
@@ -213,7 +225,8 @@ type Row struct {
 	State   string `json:"state"`
 }
 
-// DescribeMembers describes the state of each member of the plan and of each other member of the cluster.
+// DescribeMembers describes the state of each member of the plan and of each other member of the
+// cluster.
 func DescribeMembers(p *Plan, c *Cluster) []Row {
 	var rows []Row
 	for i := range p.Members {
@@ -229,12 +242,22 @@ func DescribeMembers(p *Plan, c *Cluster) []Row {
 	return rows
 }
 
-// newRow describes a member, which is nil if it is not in the cluster. state says what the plan does with the member.
+// newRow describes a member, which is nil if it is not in the cluster. state says what the plan
+// does with the member.
 func (c *Cluster) newRow(name string, m *MemberState, state string) Row {
 	if m == nil {
 		return Row{Name: name, State: state}
 	}
-	r := Row{Name: name, ID: strconv.FormatUint(m.ID, 16), Kind: m.Kind, Version: m.Version, Role: "voter", Answers: m.Answers, Size: m.Size, State: state}
+	r := Row{
+		Name:    name,
+		ID:      strconv.FormatUint(m.ID, 16),
+		Kind:    m.Kind,
+		Version: m.Version,
+		Role:    "voter",
+		Answers: m.Answers,
+		Size:    m.Size,
+		State:   state,
+	}
 	switch {
 	case m.Learner:
 		r.Role = "learner"
@@ -251,8 +274,8 @@ func (c *Cluster) newRow(name string, m *MemberState, state string) Row {
 	return r
 }
 
-// oldState describes what happens to a member that the plan replaces by successor, whose name is by. Either member is nil if it is not in the
-// cluster.
+// oldState describes what happens to a member that the plan replaces by successor, whose name is
+// by. Either member is nil if it is not in the cluster.
 func oldState(old, successor *MemberState, by string) string {
 	switch {
 	case old == nil && successor == nil:
@@ -267,8 +290,8 @@ func oldState(old, successor *MemberState, by string) string {
 	return "to be replaced by " + by
 }
 
-// newState describes what happens to successor, the member that replaces the member with the name old. successor is nil if it is not in the
-// cluster.
+// newState describes what happens to successor, the member that replaces the member with the name
+// old. successor is nil if it is not in the cluster.
 func newState(successor *MemberState, old string) string {
 	switch {
 	case successor == nil:

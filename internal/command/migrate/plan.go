@@ -1,8 +1,10 @@
-// Package migrate replaces the members of a running cluster one at a time, and can also undo this one member at a time.
+// Package migrate replaces the members of a running cluster one at a time, and can also undo this
+// one member at a time.
 //
-// A [Plan] says which member replaces which, and how the operator starts and stops them. [Task.NextStep] decides the next
-// step from the present state of the cluster alone, and no progress is stored in a file. So after any interruption a new
-// run continues from the state of the cluster.
+// A [Plan] says which member replaces which, and how the operator starts and stops them.
+// [Task.NextStep] decides the next step from the present state of the cluster alone, and no
+// progress is stored in a file. So after any interruption a new run continues from the state of the
+// cluster.
 package migrate
 
 import (
@@ -27,7 +29,8 @@ type Plan struct {
 	CACert    string   `json:"cacert,omitempty"`
 	Cert      string   `json:"cert,omitempty"`
 	Key       string   `json:"key,omitempty"`
-	// User is the name of an administrator, if authentication is enabled. The password is not in the file.
+	// User is the name of an administrator, if authentication is enabled. The password is not in
+	// the file.
 	User string `json:"user,omitempty"`
 	// Timeout limits each command, and the time for which a started member may show no progress.
 	Timeout Duration `json:"timeout,omitempty"`
@@ -49,8 +52,8 @@ type PlannedMember struct {
 	// The URLs at which the member listens. By default they are PeerURLs and ClientURLs.
 	ListenPeerURLs   []string `json:"listen-peer-urls,omitempty"`
 	ListenClientURLs []string `json:"listen-client-urls,omitempty"`
-	// Clear is the command that moves the data directory away. It runs before the member joins, and never while the
-	// member is in the cluster.
+	// Clear is the command that moves the data directory away. It runs before the member joins, and
+	// never while the member is in the cluster.
 	Clear string `json:"clear,omitempty"`
 	Start string `json:"start"`
 	Stop  string `json:"stop"`
@@ -86,7 +89,8 @@ func (d *Duration) UnmarshalText(text []byte) error {
 
 func (d Duration) String() string { return time.Duration(d).String() }
 
-// defaultTimeout is long enough to send a snapshot of 8 GB, etcd's largest suggested size, over a gigabit link.
+// defaultTimeout is long enough to send a snapshot of 8 GB, etcd's largest suggested size, over a
+// gigabit link.
 const defaultTimeout = 10 * time.Minute
 
 // ReadPlan reads a plan from a file. The error lists everything that is wrong with the file.
@@ -102,7 +106,8 @@ func ReadPlan(path string) (*Plan, error) {
 	return p, nil
 }
 
-// parsePlan parses and validates the text of a plan. The error lists everything that is wrong with it.
+// parsePlan parses and validates the text of a plan. The error lists everything that is wrong with
+// it.
 func parsePlan(text []byte) (*Plan, error) {
 	p := &Plan{Timeout: Duration(defaultTimeout)}
 	if err := yaml.UnmarshalStrict(text, p); err != nil {
@@ -130,8 +135,8 @@ func parsePlan(text []byte) (*Plan, error) {
 	return p, nil
 }
 
-// validate returns what is wrong with a member of the plan, and sets the default listen URLs. names and peers map the names
-// and peer URLs of the members checked before to their places in the file.
+// validate returns what is wrong with a member of the plan, and sets the default listen URLs. names
+// and peers map the names and peer URLs of the members checked before to their places in the file.
 func (m *PlannedMember) validate(place string, names, peers map[string]string) (errs []error) {
 	wrong := func(field, format string, args ...any) {
 		errs = append(errs, fmt.Errorf("%s.%s: %s", place, field, fmt.Sprintf(format, args...)))
@@ -159,7 +164,8 @@ func (m *PlannedMember) validate(place string, names, peers map[string]string) (
 		}
 		*f.listen = f.urls
 		if slices.ContainsFunc(f.urls, namesHost) {
-			wrong("listen-"+f.field, "is missing; a member listens at an address and not at a name: try http://0.0.0.0:PORT")
+			wrong("listen-"+f.field,
+				"is missing; a member listens at an address and not at a name: try http://0.0.0.0:PORT")
 		}
 	}
 	for _, u := range m.PeerURLs {
@@ -191,7 +197,8 @@ func (p *Plan) UsesTLS() bool {
 // namesHost reports whether a URL has a host name, which a listener cannot use, and not an address.
 func namesHost(text string) bool {
 	u, err := url.Parse(text)
-	return err == nil && strings.HasPrefix(u.Scheme, "http") && u.Hostname() != "localhost" && net.ParseIP(u.Hostname()) == nil
+	return err == nil && strings.HasPrefix(u.Scheme, "http") && u.Hostname() != "localhost" &&
+		net.ParseIP(u.Hostname()) == nil
 }
 
 // Move is one replacement in the direction of a task.
@@ -210,7 +217,8 @@ func (p *Plan) Moves(back bool) []Move {
 	return all
 }
 
-// planTemplate is the template of a plan. The fields that only the operator knows are empty, and ReadPlan reports each of them.
+// planTemplate is the template of a plan. The fields that only the operator knows are empty, and
+// ReadPlan reports each of them.
 const planTemplate = `# A plan for "dolmen migrate". Fill in what is empty, and ask what it comes to:
 #
 #     dolmen migrate plan -f migration.yaml
@@ -257,7 +265,8 @@ members:{{range .Members}}
     clear: ""
 {{end}}`
 
-// Draft returns a plan that replaces every member of a cluster, for the operator to complete. p says how to reach the cluster.
+// Draft returns a plan that replaces every member of a cluster, for the operator to complete. p
+// says how to reach the cluster.
 func Draft(p *Plan, c *Cluster) ([]byte, error) {
 	t, err := template.New("draft").Parse(planTemplate)
 	if err != nil {

@@ -40,7 +40,8 @@ func TestRead(t *testing.T) {
 		{"endpoints: [http://127.0.0.1:2379]", "endpoints: []", "endpoints: name at least one"},
 		{"name: a2", "name: a", `members[0].replacement.name: members[0] has the name "a" too`},
 		{"name: a2", `name: ""`, `members[0].replacement.name: is missing`},
-		{"[http://a2:2380]", "[http://127.0.0.1:2380]", "members[0].replacement.peer-urls: members[0] has http://127.0.0.1:2380 too"},
+		{"[http://a2:2380]", "[http://127.0.0.1:2380]",
+			"members[0].replacement.peer-urls: members[0] has http://127.0.0.1:2380 too"},
 		{"[http://a2:2380]", "[]", "members[0].replacement.peer-urls: "},
 		{"http://localhost:2379", "http://a2:2379", "members[0].replacement.listen-client-urls: is missing"},
 	} {
@@ -60,14 +61,16 @@ func TestDraft(t *testing.T) {
 	_, err = parsePlan(text)
 	require.Error(t, err)
 	for line := range strings.Lines(err.Error()) {
-		require.Regexp(t, `^members\[[012]\](\.replacement)?\.(start|stop|peer-urls|client-urls|listen-(peer|client)-urls): `, line)
+		require.Regexp(t,
+			`^members\[[012]\](\.replacement)?\.(start|stop|peer-urls|client-urls|listen-(peer|client)-urls): `, line)
 	}
 	filled := string(text)
 	for _, name := range []string{"a", "b", "c"} {
 		filled = strings.Replace(filled, "peer-urls: []", "peer-urls: [http://"+name+"2:2380]", 1)
 		filled = strings.Replace(filled, "client-urls: []", "client-urls: [http://"+name+"2:2379]", 1)
 	}
-	filled = strings.NewReplacer(`start: ""`, "start: x", `stop: ""`, "stop: x\n    listen-peer-urls: [http://0.0.0.0:1]\n    listen-client-urls: [http://0.0.0.0:2]").Replace(filled)
+	filled = strings.NewReplacer(`start: ""`, "start: x", `stop: ""`,
+		"stop: x\n    listen-peer-urls: [http://0.0.0.0:1]\n    listen-client-urls: [http://0.0.0.0:2]").Replace(filled)
 	filled = strings.ReplaceAll(filled, "\n  stop: x\n    listen-peer-urls: [http://0.0.0.0:1]\n    listen-client-urls",
 		"\n  stop: x\n  listen-peer-urls: [http://0.0.0.0:1]\n  listen-client-urls")
 	p, err := parsePlan([]byte(filled))
@@ -83,7 +86,8 @@ func TestReport(t *testing.T) {
 		p.Members = append(p.Members, Replacement{m.Leaves, m.Joins})
 	}
 	c := healthyCluster(false, 1)
-	c.Members = append(c.Members[1:], newMemberState(planMember("a2"), 8, voter), newMemberState(planMember("b2"), 9, ready), newMemberState(planMember("x"), 10, down))
+	c.Members = append(c.Members[1:], newMemberState(planMember("a2"), 8, voter),
+		newMemberState(planMember("b2"), 9, ready), newMemberState(planMember("x"), 10, down))
 	c.Members[3].Applied = 4000
 	c.Leader = 8
 	var lines []string

@@ -18,8 +18,8 @@ import (
 // pollInterval is the time between two calls of ReadCluster while the run waits for a change.
 const pollInterval = 200 * time.Millisecond
 
-// Progress says how far a joining member has come. A member first receives the data of the others, counted in bytes, and
-// then the changes made meanwhile, counted in entries of the raft log.
+// Progress says how far a joining member has come. A member first receives the data of the others,
+// counted in bytes, and then the changes made meanwhile, counted in entries of the raft log.
 type Progress struct {
 	Name        string
 	Done, Total int64
@@ -38,9 +38,11 @@ type Runner struct {
 	Plan   *Plan
 	Task   *Task
 	Client *Client
-	// ErrorTimeout is how long an error may last before Run returns it. A cluster needs some time after each change.
+	// ErrorTimeout is how long an error may last before Run returns it. A cluster needs some time
+	// after each change.
 	ErrorTimeout time.Duration
-	// Print is called with a line before each step, and with a line for each failure that does not stop the run.
+	// Print is called with a line before each step, and with a line for each failure that does not
+	// stop the run.
 	Print func(line string)
 	// Progress is called with the progress of a joining member. It may be nil.
 	Progress func(Progress)
@@ -56,8 +58,8 @@ type Runner struct {
 	failingSince time.Time // when the present series of errors began; zero if there is none
 }
 
-// Run executes steps until the task is done. It returns early if ctx ends or an error lasts. The cluster then stays as
-// the last step left it, and another run continues from there.
+// Run executes steps until the task is done. It returns early if ctx ends or an error lasts. The
+// cluster then stays as the last step left it, and another run continues from there.
 func (r *Runner) Run(ctx context.Context) error {
 	r.compared, r.cleared = map[uint64]bool{}, map[string]bool{}
 	for {
@@ -89,9 +91,9 @@ func isFinal(err error) bool {
 	return errors.As(err, &failed) || errors.As(err, &blocked) && blocked.final
 }
 
-// runStep looks at the cluster and executes one step. Before a step that relies on the data of the voters, runStep compares the
-// data if there is a voter that was not compared yet. This may take minutes, so runStep then returns, and the next call
-// decides from the new state of the cluster.
+// runStep looks at the cluster and executes one step. Before a step that relies on the data of the
+// voters, runStep compares the data if there is a voter that was not compared yet. This may take
+// minutes, so runStep then returns, and the next call decides from the new state of the cluster.
 func (r *Runner) runStep(ctx context.Context) (Step, error) {
 	seen, err := r.Client.ReadCluster(ctx)
 	if err != nil {
@@ -121,7 +123,8 @@ func (r *Runner) runStep(ctx context.Context) (Step, error) {
 	return s, nil
 }
 
-// compareVoters compares the data of the voters unless all of them were compared before. It reports whether it had to compare.
+// compareVoters compares the data of the voters unless all of them were compared before. It reports
+// whether it had to compare.
 func (r *Runner) compareVoters(ctx context.Context, seen *Cluster) (compared bool, err error) {
 	known := true
 	for _, m := range seen.Members {
@@ -141,9 +144,10 @@ func (r *Runner) compareVoters(ctx context.Context, seen *Cluster) (compared boo
 	return true, nil
 }
 
-// trackProgress reports the progress of a member that was started and has not caught up yet. It returns an error if the member has made no progress
-// for the timeout of the plan. The timeout is long, because a member shows no progress while it receives a snapshot. If this machine can reach only
-// the client URLs, the member shows none until it serves.
+// trackProgress reports the progress of a member that was started and has not caught up yet. It
+// returns an error if the member has made no progress for the timeout of the plan. The timeout is
+// long, because a member shows no progress while it receives a snapshot. If this machine can reach
+// only the client URLs, the member shows none until it serves.
 func (r *Runner) trackProgress(seen *Cluster, s Step) error {
 	m := seen.findMember(&s.Member)
 	now := progressOf(seen, s.Member.Name, m)
@@ -162,12 +166,13 @@ func (r *Runner) trackProgress(seen *Cluster, s Step) error {
 		return nil
 	}
 	return &BlockedError{fmt.Sprintf("%s does not come up: %s", s.Member.Name, m.describeStall(limit)),
-		fmt.Sprintf("see its log, which may find data of before in its directory. `%s` goes on; with --lost %s it is taken out first and joins anew",
+		fmt.Sprintf(
+			"see its log, which may find data of before in its directory. `%s` goes on; with --lost %s it is taken out first and joins anew",
 			r.Task.Command, s.Member.Name), true}
 }
 
-// executeStep runs the member's command for a step, or changes the membership. A failed stop is only a warning, because
-// the member has been removed from the cluster before.
+// executeStep runs the member's command for a step, or changes the membership. A failed stop is
+// only a warning, because the member has been removed from the cluster before.
 func (r *Runner) executeStep(ctx context.Context, seen *Cluster, s Step) error {
 	m, limit := &s.Member, time.Duration(r.Plan.Timeout)
 	settings := r.Client.joinEnvironment(m, seen)
@@ -216,12 +221,15 @@ const (
 	stopTimeout = 5 * time.Second
 )
 
-// runCommand runs a command of the plan. The command gets the member's settings in its environment and on its standard
-// input, from which it can pass them to another machine.
+// runCommand runs a command of the plan. The command gets the member's settings in its environment
+// and on its standard input, from which it can pass them to another machine.
 //
-// The command may leave a member running. So its output goes to a file, which needs no reader. It also runs in its own
-// session, so that a signal that interrupts this program does not reach the member.
-func runCommand(ctx context.Context, m *PlannedMember, what, command string, settings []string, limit time.Duration) (err error) {
+// The command may leave a member running. So its output goes to a file, which needs no reader. It
+// also runs in its own session, so that a signal that interrupts this program does not reach the
+// member.
+func runCommand(
+	ctx context.Context, m *PlannedMember, what, command string, settings []string, limit time.Duration,
+) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	out, err := os.CreateTemp("", "dolmen-migrate-")
@@ -235,7 +243,8 @@ func runCommand(ctx context.Context, m *PlannedMember, what, command string, set
 	cmd := exec.CommandContext(ctx, "/bin/sh", "-c", command)
 	cmd.Stdout, cmd.Stderr = out, out
 	cmd.Stdin = strings.NewReader(strings.Join(settings, "\n") + "\n")
-	cmd.Env = append(slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "ETCD_") }), settings...)
+	cmd.Env = append(slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "ETCD_") }),
+		settings...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGTERM) }
 	cmd.WaitDelay = stopTimeout
@@ -262,8 +271,8 @@ func outputTail(out *os.File) string {
 	return strings.TrimSpace(string(text[:n]))
 }
 
-// joinEnvironment returns the settings of a member that joins the cluster, as the environment variables that both Dolmen and
-// etcd read.
+// joinEnvironment returns the settings of a member that joins the cluster, as the environment
+// variables that both Dolmen and etcd read.
 func (c *Client) joinEnvironment(m *PlannedMember, seen *Cluster) []string {
 	var cluster []string
 	for _, other := range seen.Members {

@@ -35,15 +35,17 @@ type testSite struct {
 	members map[string]*embed.Member
 }
 
-// member returns a member of a plan. Its start command writes the settings to a file, and its stop command creates
-// another file. runRequests reads these files.
+// member returns a member of a plan. Its start command writes the settings to a file, and its stop
+// command creates another file. runRequests reads these files.
 func (s *testSite) member(name string) PlannedMember {
 	file := filepath.Join(s.dir, name)
 	return PlannedMember{
-		Name: name, PeerURLs: []string{"http://" + servertest.Address(s.t)}, ClientURLs: []string{"http://" + servertest.Address(s.t)},
-		Start: "cat >" + file + ".new && mv " + file + ".new " + file + ".start",
-		Stop:  "touch " + file + ".stop && while test -e " + file + ".stop; do sleep 0.01; done",
-		Clear: "rm -rf " + file + ".etcd",
+		Name:       name,
+		PeerURLs:   []string{"http://" + servertest.Address(s.t)},
+		ClientURLs: []string{"http://" + servertest.Address(s.t)},
+		Start:      "cat >" + file + ".new && mv " + file + ".new " + file + ".start",
+		Stop:       "touch " + file + ".stop && while test -e " + file + ".stop; do sleep 0.01; done",
+		Clear:      "rm -rf " + file + ".etcd",
 	}
 }
 
@@ -52,11 +54,15 @@ func (s *testSite) start(ctx context.Context, name, settings string) error {
 	cfg := embed.NewConfig()
 	cfg.DataDir = filepath.Join(s.dir, name+".etcd")
 	cfg.StorageEngine = embed.EngineMemory
-	// With the strict check, changes of members would be refused during the first 5 seconds of a connection.
-	cfg.Flags = []string{"--strict-reconfig-check=false", "--unsafe-no-fsync", "--heartbeat-interval=50", "--election-timeout=500"}
+	// With the strict check, changes of members would be refused during the first 5 seconds of a
+	// connection.
+	cfg.Flags = []string{
+		"--strict-reconfig-check=false", "--unsafe-no-fsync", "--heartbeat-interval=50", "--election-timeout=500",
+	}
 	for line := range strings.Lines(settings) {
 		variable, value, _ := strings.Cut(strings.TrimSpace(line), "=")
-		cfg.Flags = append(cfg.Flags, "--"+strings.ToLower(strings.ReplaceAll(strings.TrimPrefix(variable, "ETCD_"), "_", "-"))+"="+value)
+		cfg.Flags = append(cfg.Flags,
+			"--"+strings.ToLower(strings.ReplaceAll(strings.TrimPrefix(variable, "ETCD_"), "_", "-"))+"="+value)
 	}
 	m, err := embed.Start(ctx, cfg)
 	if err == nil {
@@ -153,7 +159,8 @@ func TestRun(t *testing.T) {
 	r.Task.WantedKind = Dolmen
 	require.NoError(t, r.Run(t.Context()))
 	require.Equal(t, []string{
-		"add a2 as a learner, at " + p.Members[0].Successor.PeerURLs[0], "start a2", "start a2", "promote a2 to a voter",
+		"add a2 as a learner, at " + p.Members[0].Successor.PeerURLs[0], "start a2", "start a2",
+		"promote a2 to a voter",
 		"hand leadership over to a2", "remove a from the cluster", "stop a",
 	}, lines, "the second run goes on where the first ended")
 
@@ -174,14 +181,17 @@ func TestRun(t *testing.T) {
 	require.Equal(t, int64(1), got.Count)
 }
 
-// growingCluster is a cluster of two members that receives 5000 entries between two status requests.
+// growingCluster is a cluster of two members that receives 5000 entries between two status
+// requests.
 type growingCluster struct {
 	clientv3.Cluster
 	clientv3.Maintenance
 	more uint64
 }
 
-func (b *growingCluster) MemberList(ctx context.Context, opts ...clientv3.OpOption) (*clientv3.MemberListResponse, error) {
+func (b *growingCluster) MemberList(
+	ctx context.Context, opts ...clientv3.OpOption,
+) (*clientv3.MemberListResponse, error) {
 	list, err := b.Cluster.MemberList(ctx, opts...)
 	if err == nil {
 		list.Members = append(list.Members, list.Members[0])
@@ -197,8 +207,8 @@ func (b *growingCluster) Status(ctx context.Context, u string) (*clientv3.Status
 	return says, err
 }
 
-// TestLookAtBusyCluster: members are asked one after another. A member does not count as lagging only because others were
-// asked later.
+// TestLookAtBusyCluster: members are asked one after another. A member does not count as lagging
+// only because others were asked later.
 func TestLookAtBusyCluster(t *testing.T) {
 	_, p := newSite(t)
 	var lines []string
@@ -224,7 +234,8 @@ func TestKnock(t *testing.T) {
 	open, refused = c.probeURLs(t.Context(), []string{unreached})
 	require.False(t, open || refused)
 
-	require.Equal(t, "nothing listens at x", (&MemberState{PeerURLs: []string{"x"}, ConnRefused: true}).describeStall(time.Minute))
+	require.Equal(t, "nothing listens at x",
+		(&MemberState{PeerURLs: []string{"x"}, ConnRefused: true}).describeStall(time.Minute))
 	require.Equal(t, "no answer from x, which this machine has to reach to see it come up",
 		(&MemberState{PeerURLs: []string{"x"}}).describeStall(time.Minute))
 }
@@ -241,8 +252,9 @@ func (m *hookedHashKV) HashKV(ctx context.Context, u string, revision int64) (*c
 	return m.Maintenance.HashKV(ctx, u, revision)
 }
 
-// TestLookAgain: another run adds the member while this run compares data, which may take minutes. This run must then not
-// execute the step that it chose before. Above all, it must not move the data directory of a member that has started.
+// TestLookAgain: another run adds the member while this run compares data, which may take minutes.
+// This run must then not execute the step that it chose before. Above all, it must not move the
+// data directory of a member that has started.
 func TestLookAgain(t *testing.T) {
 	_, p := newSite(t)
 	cleared := filepath.Join(t.TempDir(), "cleared")
@@ -293,15 +305,16 @@ func TestRunEnds(t *testing.T) {
 	silent.Start()
 	defer silent.Close()
 	p.Timeout = Duration(time.Millisecond)
-	require.ErrorContains(t, newRunner(t, p, false, &lines).Run(t.Context()), "it runs, but has got nothing new for 1ms")
+	require.ErrorContains(t, newRunner(t, p, false, &lines).Run(t.Context()),
+		"it runs, but has got nothing new for 1ms")
 
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	require.ErrorContains(t, r.Run(ctx), "interrupted; `again` goes on from here")
 }
 
-// TestCompare finds members whose data differ: here of two clusters. Both advertise the first one's URL before their own, as
-// members do that advertise 127.0.0.1.
+// TestCompare finds members whose data differ: here of two clusters. Both advertise the first one's
+// URL before their own, as members do that advertise 127.0.0.1.
 func TestCompare(t *testing.T) {
 	var seen []MemberState
 	var client *Client
@@ -338,7 +351,10 @@ func TestCompare(t *testing.T) {
 func TestClient(t *testing.T) {
 	_, err := NewClient(&Plan{CACert: "absent"}, "")
 	require.ErrorContains(t, err, "cacert, cert and key: ")
-	nobody := &Plan{Endpoints: []string{"http://" + servertest.Address(t), servertest.Address(t), "http://%zz"}, User: "root"}
+	nobody := &Plan{
+		Endpoints: []string{"http://" + servertest.Address(t), servertest.Address(t), "http://%zz"},
+		User:      "root",
+	}
 	c, err := NewClient(nobody, "secret")
 	require.NoError(t, err)
 	_, err = c.ReadCluster(t.Context())
@@ -376,7 +392,8 @@ func TestRunCommand(t *testing.T) {
 	t.Setenv("ETCD_DATA_DIR", "elsewhere")
 	out := filepath.Join(t.TempDir(), "out")
 	run := func(command string, limit time.Duration) error {
-		return runCommand(t.Context(), &PlannedMember{Name: "m"}, "start", command, []string{"ETCD_NAME=m", "ETCD_X=a=b"}, limit)
+		return runCommand(t.Context(), &PlannedMember{Name: "m"}, "start", command,
+			[]string{"ETCD_NAME=m", "ETCD_X=a=b"}, limit)
 	}
 	require.NoError(t, run("{ echo $ETCD_NAME $ETCD_X $ETCD_DATA_DIR; cat; } >"+out, patience))
 	text, err := os.ReadFile(out)

@@ -51,7 +51,8 @@ func (s Step) String() string {
 	return "done"
 }
 
-// BlockedError is an error that says why a task cannot continue. The cluster stays as the last step left it.
+// BlockedError is an error that says why a task cannot continue. The cluster stays as the last step
+// left it.
 type BlockedError struct {
 	Problem, Remedy string
 	final           bool // whether a retry cannot help
@@ -65,9 +66,10 @@ func blockedf(remedy, format string, args ...any) error {
 
 // Task replaces members. Only RecordStep changes it.
 //
-// For each member, the number of voters goes from N to N+1 and back, and never below N. So a healthy cluster of three can
-// lose one member at any time. A member that is lost is removed first. This does not weaken the majority, which becomes
-// smaller, and many clusters refuse new members while one is down.
+// For each member, the number of voters goes from N to N+1 and back, and never below N. So a
+// healthy cluster of three can lose one member at any time. A member that is lost is removed first.
+// This does not weaken the majority, which becomes smaller, and many clusters refuse new members
+// while one is down.
 type Task struct {
 	Moves []Move
 	// Command is the command line that continues the task. Errors suggest it to the operator.
@@ -99,8 +101,8 @@ func (t *Task) RecordStep(s Step) {
 	}
 }
 
-// Forecast returns the remaining steps if nothing fails. If a problem prevents one of them, it returns the steps before
-// it and the problem.
+// Forecast returns the remaining steps if nothing fails. If a problem prevents one of them, it
+// returns the steps before it and the problem.
 func (t *Task) Forecast(c *Cluster) ([]Step, error) {
 	ahead := *t
 	ahead.started, ahead.stopped = maps.Clone(t.started), maps.Clone(t.stopped)
@@ -116,12 +118,13 @@ func (t *Task) Forecast(c *Cluster) ([]Step, error) {
 	}
 }
 
-// withoutEtcd36 is the version that a cluster gets when its last member of etcd 3.6 has left. From then on etcd 3.6
-// cannot join it.
+// withoutEtcd36 is the version that a cluster gets when its last member of etcd 3.6 has left. From
+// then on etcd 3.6 cannot join it.
 const withoutEtcd36 = "3.7.0"
 
-// LastOfEtcd36 returns the name of the member whose removal, in the steps of a forecast, leaves the cluster without etcd
-// 3.6. After that step etcd 3.6 cannot join again. The result is "" if the cluster has no such member or keeps one.
+// LastOfEtcd36 returns the name of the member whose removal, in the steps of a forecast, leaves the
+// cluster without etcd 3.6. After that step etcd 3.6 cannot join again. The result is "" if the
+// cluster has no such member or keeps one.
 func (t *Task) LastOfEtcd36(c *Cluster, steps []Step) (last string) {
 	left := map[uint64]bool{}
 	for i := range c.Members {
@@ -141,8 +144,9 @@ func (t *Task) LastOfEtcd36(c *Cluster, steps []Step) (last string) {
 	return last
 }
 
-// NextStep returns the next step for a cluster in this state. Its error is a *BlockedError. The order of the checks decides the order of the steps:
-// a replacement that has begun is completed before the next one begins.
+// NextStep returns the next step for a cluster in this state. Its error is a *BlockedError. The
+// order of the checks decides the order of the steps: a replacement that has begun is completed
+// before the next one begins.
 func (t *Task) NextStep(c *Cluster) (Step, error) {
 	if s, err := t.removeLost(c); err != nil || s.Action != "" {
 		return s, err
@@ -150,7 +154,8 @@ func (t *Task) NextStep(c *Cluster) (Step, error) {
 	if err := t.checkCluster(c); err != nil {
 		return Step{}, err
 	}
-	full := c.countVoters() > t.wantedVoters(c) // a replacement has its vote, so the member that it replaces has to leave first
+	// a replacement has its vote, so the member that it replaces has to leave first
+	full := c.countVoters() > t.wantedVoters(c)
 	for _, m := range t.Moves {
 		leaves, joins := c.findMember(&m.Leaves), c.findMember(&m.Joins)
 		switch {
@@ -158,7 +163,8 @@ func (t *Task) NextStep(c *Cluster) (Step, error) {
 			return Step{Action: Stop, Member: m.Leaves}, nil
 		case leaves != nil && leaves.Learner: // the direction of the migration was reversed
 			return Step{Action: Remove, Member: m.Leaves, ID: leaves.ID}, nil
-		case joins != nil && (joins.Learner && !full || !joins.Learner && !joins.Answers): // the replacement needs its data, its vote or a start
+		case joins != nil && (joins.Learner && !full || !joins.Learner && !joins.Answers):
+			// the replacement needs its data, its vote or a start
 			return t.promotionStep(c, &m.Joins, joins)
 		}
 	}
@@ -214,14 +220,15 @@ func (t *Task) removeLost(c *Cluster) (Step, error) {
 // oldestVersion is the oldest version of etcd with which Dolmen can share a cluster.
 const oldestVersion = "3.6.0"
 
-// checkCluster returns an error if the state of the cluster does not allow a change. A joining member that does not answer is no
-// error, because it still has to be started.
+// checkCluster returns an error if the state of the cluster does not allow a change. A joining
+// member that does not answer is no error, because it still has to be started.
 func (t *Task) checkCluster(c *Cluster) error {
 	if c.Leader == 0 {
 		return blockedf("look at its members' logs", "the cluster has no leader")
 	}
 	if len(c.Alarms) > 0 {
-		return blockedf("see to its cause, then `dolmen ctl alarm disarm`", "the cluster has an alarm: %s", strings.Join(c.Alarms, ", "))
+		return blockedf("see to its cause, then `dolmen ctl alarm disarm`", "the cluster has an alarm: %s",
+			strings.Join(c.Alarms, ", "))
 	}
 	for i := range c.Members {
 		m := &c.Members[i]
@@ -230,42 +237,54 @@ func (t *Task) checkCluster(c *Cluster) error {
 		case planned == nil && m.Learner:
 			return blockedf("promote it or remove it with `dolmen ctl member`",
 				"member %x %s is a learner that the plan does not name, and most clusters allow one", m.ID, m.Name)
-		case m.OtherMemberAnswers && planned != nil && !t.isLeaving(planned.Name): // its server has another ID, so it has an old data directory
-			return blockedf(fmt.Sprintf("stop it, put its data directory aside, and run `%s --lost %s`", t.Command, planned.Name),
+		case m.OtherMemberAnswers && planned != nil && !t.isLeaving(planned.Name):
+			// its server has another ID, so it has an old data directory
+			return blockedf(fmt.Sprintf("stop it, put its data directory aside, and run `%s --lost %s`", t.Command,
+				planned.Name),
 				"%s has started on the data of a member that was removed", planned.Name)
 		case m.OtherMemberAnswers:
 			return blockedf("give each member client URLs of its own with --advertise-client-urls",
-				"at the client URLs of member %x %s, %s, another one answers", m.ID, m.Name, strings.Join(m.ClientURLs, " "))
+				"at the client URLs of member %x %s, %s, another one answers", m.ID, m.Name,
+				strings.Join(m.ClientURLs, " "))
 		case m.Sealed && t.WantedKind == Etcd:
-			return blockedf("restore a snapshot with `etcdutl snapshot restore` instead", "the cluster is sealed, and sends its data to no member of etcd")
-		case m.Answers && t.WantedKind == Dolmen && m.Version != "" && !membership.VersionsCompatible(m.Version, oldestVersion):
-			return blockedf("bring all members to etcd 3.6 first, or copy the data with `dolmen mirror`", "%s runs etcd %s", m.Name, m.Version)
+			return blockedf("restore a snapshot with `etcdutl snapshot restore` instead",
+				"the cluster is sealed, and sends its data to no member of etcd")
+		case m.Answers && t.WantedKind == Dolmen && m.Version != "" &&
+			!membership.VersionsCompatible(m.Version, oldestVersion):
+			return blockedf("bring all members to etcd 3.6 first, or copy the data with `dolmen mirror`",
+				"%s runs etcd %s", m.Name, m.Version)
 		case m.Answers && !m.Learner && c.describeLag(m) != "": // it may catch up
 			return t.lagError(c, m, planned)
 		case m.Answers:
 		case planned == nil:
-			return blockedf("start it, or remove it with `dolmen ctl member remove`", "member %x %s %s", m.ID, m.Name, m.describeSilence())
+			return blockedf("start it, or remove it with `dolmen ctl member remove`", "member %x %s %s", m.ID, m.Name,
+				m.describeSilence())
 		case !m.Learner && t.isLeaving(planned.Name):
-			return blockedf(fmt.Sprintf("start it again; if it is lost for good, run `%s --lost %s`, which replaces it first", t.Command, planned.Name),
+			return blockedf(
+				fmt.Sprintf("start it again; if it is lost for good, run `%s --lost %s`, which replaces it first",
+					t.Command, planned.Name),
 				"%s %s", planned.Name, m.describeSilence())
 		}
 	}
 	return t.checkPlan(c)
 }
 
-// lagError returns the error for a voter that answers but does not follow the others. planned is nil if the plan does not name it.
+// lagError returns the error for a voter that answers but does not follow the others. planned is
+// nil if the plan does not name it.
 func (t *Task) lagError(c *Cluster, m *MemberState, planned *PlannedMember) error {
 	const remedy = "look at its log, its disk and its way to the others"
 	if planned == nil {
-		return blockedf(remedy+", or remove it with `dolmen ctl member remove`", "member %x %s %s", m.ID, m.Name, c.describeLag(m))
+		return blockedf(remedy+", or remove it with `dolmen ctl member remove`", "member %x %s %s", m.ID, m.Name,
+			c.describeLag(m))
 	}
-	return blockedf(fmt.Sprintf("%s; if it is lost for good, stop it and run `%s --lost %s`", remedy, t.Command, planned.Name),
+	return blockedf(fmt.Sprintf("%s; if it is lost for good, stop it and run `%s --lost %s`", remedy, t.Command,
+		planned.Name),
 		"%s %s", planned.Name, c.describeLag(m))
 }
 
-// checkPlan returns an error if the plan is for another cluster. If neither a member nor its replacement is in the
-// cluster, the member counts as lost. But if the cluster also has members that the plan does not name, one of these may
-// be the missing one, and checkPlan returns an error.
+// checkPlan returns an error if the plan is for another cluster. If neither a member nor its
+// replacement is in the cluster, the member counts as lost. But if the cluster also has members
+// that the plan does not name, one of these may be the missing one, and checkPlan returns an error.
 func (t *Task) checkPlan(c *Cluster) error {
 	others := t.unplannedMembers(c)
 	missing := 0
@@ -274,7 +293,8 @@ func (t *Task) checkPlan(c *Cluster) error {
 			continue
 		}
 		if missing++; len(others) > 0 || missing == len(t.Moves) {
-			return blockedf(fmt.Sprintf("correct its peer-urls in the plan, or, if it was removed, run `%s --lost %s`", t.Command, m.Leaves.Name),
+			return blockedf(fmt.Sprintf("correct its peer-urls in the plan, or, if it was removed, run `%s --lost %s`",
+				t.Command, m.Leaves.Name),
 				"neither %s nor %s is a member of the cluster", m.Leaves.Name, m.Joins.Name)
 		}
 	}
@@ -288,11 +308,13 @@ func (t *Task) isLeaving(name string) bool {
 	return slices.ContainsFunc(t.Moves, func(m Move) bool { return m.Leaves.Name == name })
 }
 
-// maxPromotionLag is how many entries a learner may lack when it becomes a voter. It receives them afterwards. The leader
-// makes its own check. A voter that lacks more entries does not count towards the majority.
+// maxPromotionLag is how many entries a learner may lack when it becomes a voter. It receives them
+// afterwards. The leader makes its own check. A voter that lacks more entries does not count
+// towards the majority.
 const maxPromotionLag = 1000
 
-// promotionStep returns the next step for a learner on its way to become a voter, or for a new voter that does not answer.
+// promotionStep returns the next step for a learner on its way to become a voter, or for a new
+// voter that does not answer.
 func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *MemberState) (Step, error) {
 	s := Step{Member: *m, ID: seen.ID}
 	switch {
@@ -301,7 +323,9 @@ func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *MemberState) (S
 	case !seen.Answers:
 		s.Action = Await
 	case t.WantedKind != "" && seen.Kind != t.WantedKind && (seen.Kind == Etcd || seen.Kind == Dolmen):
-		return s, blockedf(fmt.Sprintf("correct its start command, stop it, put its data directory aside, and run `%s --lost %s`", t.Command, m.Name),
+		return s, blockedf(fmt.Sprintf(
+			"correct its start command, stop it, put its data directory aside, and run `%s --lost %s`",
+			t.Command, m.Name),
 			"%s runs %s and not %s", m.Name, seen.Kind, t.WantedKind)
 	case seen.Applied+maxPromotionLag < c.leaderIndex():
 		s.Action = Await
@@ -311,8 +335,8 @@ func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *MemberState) (S
 	return s, nil
 }
 
-// nextToJoin returns the next member to add, or nil. Replacements of lost members come first, and the replacement of the
-// leader comes last.
+// nextToJoin returns the next member to add, or nil. Replacements of lost members come first, and
+// the replacement of the leader comes last.
 func (t *Task) nextToJoin(c *Cluster) (next *PlannedMember) {
 	best := 3 // above all ranks
 	for i, m := range t.Moves {
@@ -333,8 +357,8 @@ func (t *Task) nextToJoin(c *Cluster) (next *PlannedMember) {
 	return next
 }
 
-// addStep returns the step that adds a member. It returns an error if a server already listens at the member's peer URL: only the step after this
-// one starts the member.
+// addStep returns the step that adds a member. It returns an error if a server already listens at
+// the member's peer URL: only the step after this one starts the member.
 func (t *Task) addStep(c *Cluster, m *PlannedMember) (Step, error) {
 	if slices.Contains(c.StrayServers, m.Name) {
 		return Step{}, blockedf("stop what runs there; this starts it when it is a member",
@@ -343,8 +367,9 @@ func (t *Task) addStep(c *Cluster, m *PlannedMember) (Step, error) {
 	return Step{Action: Add, Member: *m}, nil
 }
 
-// removalStep returns the step that removes a member whose replacement is a voter. There must be one, because the cluster has more voters than it
-// needs. If the only such member is the leader, the step hands the leadership over first.
+// removalStep returns the step that removes a member whose replacement is a voter. There must be
+// one, because the cluster has more voters than it needs. If the only such member is the leader,
+// the step hands the leadership over first.
 func (t *Task) removalStep(c *Cluster) (Step, error) {
 	var handOver Step
 	for _, m := range t.Moves {
@@ -358,7 +383,8 @@ func (t *Task) removalStep(c *Cluster) (Step, error) {
 		handOver = Step{Action: HandOver, Member: m.Joins, ID: joins.ID}
 	}
 	if handOver.Action == "" {
-		return Step{}, blockedf("look at `dolmen ctl member list`", "the cluster has %d voters, which fits no step of the plan", c.countVoters())
+		return Step{}, blockedf("look at `dolmen ctl member list`",
+			"the cluster has %d voters, which fits no step of the plan", c.countVoters())
 	}
 	return handOver, nil
 }

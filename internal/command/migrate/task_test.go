@@ -23,7 +23,11 @@ const (
 )
 
 func planMember(name string) PlannedMember {
-	return PlannedMember{Name: name, PeerURLs: []string{"http://" + name + ":2380"}, ClientURLs: []string{"http://" + name + ":2379"}}
+	return PlannedMember{
+		Name:       name,
+		PeerURLs:   []string{"http://" + name + ":2380"},
+		ClientURLs: []string{"http://" + name + ":2379"},
+	}
 }
 
 // moves returns n moves, which replace a, b, ... by a2, b2, ...
@@ -36,8 +40,15 @@ func moves(n int) (all []Move) {
 }
 
 func newMemberState(m PlannedMember, id uint64, r role) MemberState {
-	s := MemberState{ID: id, Name: m.Name, PeerURLs: m.PeerURLs, ClientURLs: m.ClientURLs, MemberStatus: MemberStatus{Version: "3.7.3", Index: 5000, Applied: 5000},
-		Learner: r == fresh || r == stoppedHalf || r == ready, Answers: r == ready || r == voter}
+	s := MemberState{
+		ID:           id,
+		Name:         m.Name,
+		PeerURLs:     m.PeerURLs,
+		ClientURLs:   m.ClientURLs,
+		MemberStatus: MemberStatus{Version: "3.7.3", Index: 5000, Applied: 5000},
+		Learner:      r == fresh || r == stoppedHalf || r == ready,
+		Answers:      r == ready || r == voter,
+	}
 	s.Listens = s.Answers
 	if s.Answers {
 		s.Leader = 1
@@ -48,8 +59,8 @@ func newMemberState(m PlannedMember, id uint64, r role) MemberState {
 	return s
 }
 
-// eachState calls f with every possible state of a cluster for a plan with three moves, and for each state with every
-// possible leader. The cluster always has a majority and at most one learner.
+// eachState calls f with every possible state of a cluster for a plan with three moves, and for
+// each state with every possible leader. The cluster always has a majority and at most one learner.
 func eachState(f func(name string, c *Cluster, down []string)) {
 	ms := moves(3)
 	var sides []PlannedMember
@@ -94,9 +105,9 @@ func eachState(f func(name string, c *Cluster, down []string)) {
 	}
 }
 
-// TestEveryState begins in every possible state of a cluster, as a resumed run does, and completes the task. A member
-// that is down may be declared lost, or may come back late. The cluster always has a majority, and once it can lose one
-// member it always can.
+// TestEveryState begins in every possible state of a cluster, as a resumed run does, and completes
+// the task. A member that is down may be declared lost, or may come back late. The cluster always
+// has a majority, and once it can lose one member it always can.
 func TestEveryState(t *testing.T) {
 	states := 0
 	eachState(func(name string, c *Cluster, dead []string) {
@@ -151,7 +162,8 @@ func allReplaced(c *Cluster, task *Task) bool {
 	return len(c.Members) == len(task.Moves)
 }
 
-// healthyCluster returns a healthy cluster in which either none or all of the members were replaced.
+// healthyCluster returns a healthy cluster in which either none or all of the members were
+// replaced.
 func healthyCluster(replaced bool, leader int) *Cluster {
 	c := &Cluster{ID: 1}
 	for i, m := range moves(3) {
@@ -177,7 +189,8 @@ func TestOrder(t *testing.T) {
 	lost := healthyCluster(false, 1)
 	lost.Members[2].Answers = false
 	steps = runTask(t, "lost", lost, &Task{Moves: moves(3), Lost: []string{"c"}})
-	require.Equal(t, []string{"remove c", "add c2", "start c2", "promote c2", "add b2"}, steps[:5], "what is lost is first")
+	require.Equal(t, []string{"remove c", "add c2", "start c2", "promote c2", "add b2"}, steps[:5],
+		"what is lost is first")
 
 	halfway := healthyCluster(false, 1)
 	halfway.Members = append(halfway.Members, newMemberState(planMember("b2"), 9, stoppedHalf))
@@ -217,12 +230,16 @@ func TestDoubts(t *testing.T) {
 	}{
 		{func(c *Cluster, _ *Task) { c.Leader = 0 }, "no leader"},
 		{func(c *Cluster, _ *Task) { c.Alarms = []string{"NOSPACE"} }, "an alarm: NOSPACE"},
-		{func(c *Cluster, _ *Task) { c.Members[1].Answers = false }, "b does not answer at http://b:2379; start it again; if it is lost for good, run `run --lost b`"},
+		{func(c *Cluster, _ *Task) { c.Members[1].Answers = false },
+			"b does not answer at http://b:2379; start it again; if it is lost for good, run `run --lost b`"},
 		{func(_ *Cluster, task *Task) { task.Lost = []string{"b"} }, "b answers and is not lost"},
 		{func(_ *Cluster, task *Task) { task.Lost = []string{"z"} }, "names no member of the plan"},
-		{func(c *Cluster, _ *Task) { c.Members[1].Version = "3.5.21" }, "b runs etcd 3.5.21; bring all members to etcd 3.6 first"},
-		{func(c *Cluster, _ *Task) { c.Members[1].Answers, c.Members[1].StatusError = false, "busy" }, "b does not answer at http://b:2379: busy"},
-		{func(c *Cluster, _ *Task) { c.Members[1].Leader = 0 }, "b answers but knows no leader; look at its log, its disk and its way to the others; if it is lost for good, stop it and run `run --lost b`"},
+		{func(c *Cluster, _ *Task) { c.Members[1].Version = "3.5.21" },
+			"b runs etcd 3.5.21; bring all members to etcd 3.6 first"},
+		{func(c *Cluster, _ *Task) { c.Members[1].Answers, c.Members[1].StatusError = false, "busy" },
+			"b does not answer at http://b:2379: busy"},
+		{func(c *Cluster, _ *Task) { c.Members[1].Leader = 0 },
+			"b answers but knows no leader; look at its log, its disk and its way to the others; if it is lost for good, stop it and run `run --lost b`"},
 		{func(c *Cluster, _ *Task) { c.Members[1].Applied = 10 }, "b answers but is 4990 entries behind"},
 		{func(c *Cluster, _ *Task) {
 			c.Members = append(c.Members, newMemberState(planMember("b2"), 9, voter))
@@ -235,8 +252,10 @@ func TestDoubts(t *testing.T) {
 		{func(c *Cluster, task *Task) { c.Members[1].Sealed, task.WantedKind = true, Etcd }, "the cluster is sealed"},
 		{func(c *Cluster, _ *Task) { c.StrayServers = []string{"b2"} }, "something listens at the peer URL of b2"},
 		{func(c *Cluster, _ *Task) { c.Members[1].OtherMemberAnswers = true }, "another one answers"},
-		{func(c *Cluster, _ *Task) { c.Members = append(c.Members, other); c.Members[3].Learner = true }, "a learner that the plan does not name"},
-		{func(c *Cluster, _ *Task) { c.Members = append(c.Members, other); c.Members[3].Answers = false }, "member 9 x does not answer at http://x:2379; start it, or remove it"},
+		{func(c *Cluster, _ *Task) { c.Members = append(c.Members, other); c.Members[3].Learner = true },
+			"a learner that the plan does not name"},
+		{func(c *Cluster, _ *Task) { c.Members = append(c.Members, other); c.Members[3].Answers = false },
+			"member 9 x does not answer at http://x:2379; start it, or remove it"},
 		{func(c *Cluster, _ *Task) { c.Members[1] = other }, "neither b nor b2 is a member"},
 		{func(c *Cluster, _ *Task) {
 			c.Members = append(c.Members, newMemberState(planMember("b2"), 9, ready))
@@ -336,7 +355,8 @@ func TestAwait(t *testing.T) {
 	require.Equal(t, Start, next())
 	require.Equal(t, Await, next())
 	b2.Listens = true
-	require.Equal(t, Await, (func() Action { task.started = nil; return next() })(), "whoever resumes does not start what runs")
+	require.Equal(t, Await, (func() Action { task.started = nil; return next() })(),
+		"whoever resumes does not start what runs")
 	b2.Answers, b2.Applied = true, 100
 	require.Equal(t, Await, next())
 	b2.Applied = 4500

@@ -24,13 +24,14 @@ import (
 const (
 	// pageBytes limits the size of a page of keys in a response. A page of one key may be larger.
 	pageBytes = 32 << 20
-	// firstPage and maxPage limit the number of keys in a page. Pages grow while they are small, because etcd walks all
-	// following keys for each page.
+	// firstPage and maxPage limit the number of keys in a page. Pages grow while they are small,
+	// because etcd walks all following keys for each page.
 	firstPage, maxPage = 256, 10_000
 )
 
-// compareKeys compares the keys of both clusters at a revision, page by page, and returns how many keys it has compared. It ends after a number of
-// pages. Errors: ErrDiverged if any field of a key differs, ErrCompacted if a cluster has compacted the revision.
+// compareKeys compares the keys of both clusters at a revision, page by page, and returns how many
+// keys it has compared. It ends after a number of pages. Errors: ErrDiverged if any field of a key
+// differs, ErrCompacted if a cluster has compacted the revision.
 func (m *mirror) compareKeys(ctx context.Context, revision int64, pages int) (keys int, err error) {
 	defer func() { m.compared = 0 }()
 	pageKeys, next := int64(firstPage), []byte{0}
@@ -52,7 +53,8 @@ func (m *mirror) compareKeys(ctx context.Context, revision int64, pages int) (ke
 		keys += n
 		if !old.More && !copied.More || n == 0 {
 			if len(old.Kvs) != len(copied.Kvs) {
-				return 0, divergedError("at revision %d it has %d keys from %q on, and the old one %d", revision, len(copied.Kvs), next, len(old.Kvs))
+				return 0, divergedError("at revision %d it has %d keys from %q on, and the old one %d", revision,
+					len(copied.Kvs), next, len(old.Kvs))
 			}
 			return keys, nil
 		}
@@ -66,19 +68,23 @@ func (m *mirror) compareKeys(ctx context.Context, revision int64, pages int) (ke
 	return keys, nil
 }
 
-// differenceError describes how the key-value now of the new cluster differs from old, the key-value at its place in the old cluster.
+// differenceError describes how the key-value now of the new cluster differs from old, the
+// key-value at its place in the old cluster.
 func differenceError(old, now *mvccpb.KeyValue) error {
 	if !bytes.Equal(old.GetKey(), now.GetKey()) {
 		return divergedError("one has the key %q where the other has %q", old.GetKey(), now.GetKey())
 	}
-	return divergedError("the key %q has mod revision %d, create revision %d, version %d and lease %x in the old one, and %d, %d, %d and %x in the new one, or the values differ",
+	return divergedError(
+		"the key %q has mod revision %d, create revision %d, version %d and lease %x in the old one, and %d, %d, %d and %x in the new one, or the values differ",
 		old.GetKey(), old.GetModRevision(), old.GetCreateRevision(), old.GetVersion(), old.GetLease(),
 		now.GetModRevision(), now.GetCreateRevision(), now.GetVersion(), now.GetLease())
 }
 
-// readPage reads at most *pageKeys keys of a cluster, from a key on. If the response would be too large, it lowers *pageKeys for this page and the
-// next ones.
-func (m *mirror) readPage(ctx context.Context, client *clientv3.Client, revision int64, from []byte, pageKeys *int64) (*pb.RangeResponse, error) {
+// readPage reads at most *pageKeys keys of a cluster, from a key on. If the response would be too
+// large, it lowers *pageKeys for this page and the next ones.
+func (m *mirror) readPage(
+	ctx context.Context, client *clientv3.Client, revision int64, from []byte, pageKeys *int64,
+) (*pb.RangeResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for {
@@ -86,7 +92,12 @@ func (m *mirror) readPage(ctx context.Context, client *clientv3.Client, revision
 		if *pageKeys == 1 { // a page cannot be smaller
 			maxBytes = math.MaxInt32
 		}
-		res, err := clientv3.RetryKVClient(client).Range(ctx, &pb.RangeRequest{Key: from, RangeEnd: []byte{0}, Revision: revision, Limit: *pageKeys},
+		res, err := clientv3.RetryKVClient(client).Range(ctx, &pb.RangeRequest{
+			Key:      from,
+			RangeEnd: []byte{0},
+			Revision: revision,
+			Limit:    *pageKeys,
+		},
 			grpc.MaxCallRecvMsgSize(maxBytes))
 		switch {
 		case errors.Is(rpctypes.Error(err), rpctypes.ErrCompacted):
@@ -98,8 +109,10 @@ func (m *mirror) readPage(ctx context.Context, client *clientv3.Client, revision
 	}
 }
 
-// compareUsers warns of users and roles that differ between the clusters. The new cluster has got them from the snapshot, and a watch has no events
-// for later changes. The mirror does not copy them, because passwords cannot be read. For the same reason it does not notice a changed password.
+// compareUsers warns of users and roles that differ between the clusters. The new cluster has got
+// them from the snapshot, and a watch has no events for later changes. The mirror does not copy
+// them, because passwords cannot be read. For the same reason it does not notice a changed
+// password.
 func (m *mirror) compareUsers(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
@@ -112,13 +125,16 @@ func (m *mirror) compareUsers(ctx context.Context) error {
 		return fmt.Errorf("read the users of the new cluster: %w", err)
 	}
 	if m.CutOver && old[authentication] == "on" && now[authentication] == "off" {
-		return errors.New("authentication is on in the old cluster and off in the new one, where every client would have all permissions: restore it from a snapshot of the old one, " +
-			"which has the users, or make them there and call `dolmen ctl auth enable`")
+		return errors.New(
+			"authentication is on in the old cluster and off in the new one, where every client would have all permissions: restore it from a snapshot of the old one, " +
+				"which has the users, or make them there and call `dolmen ctl auth enable`")
 	}
 	for _, name := range slices.Sorted(maps.Keys(old)) {
 		if now[name] != old[name] {
-			m.OnWarning(fmt.Sprintf("%s is %s in the old cluster and %s in the new one; change the new one with `dolmen ctl user`, `role` and `auth`",
-				name, cmp.Or(old[name], "missing"), cmp.Or(now[name], "missing")))
+			m.OnWarning(
+				fmt.Sprintf(
+					"%s is %s in the old cluster and %s in the new one; change the new one with `dolmen ctl user`, `role` and `auth`",
+					name, cmp.Or(old[name], "missing"), cmp.Or(now[name], "missing")))
 		}
 		delete(now, name)
 	}
@@ -131,7 +147,8 @@ func (m *mirror) compareUsers(ctx context.Context) error {
 // authentication is the entry in accounts that tells whether authentication is on.
 const authentication = "authentication"
 
-// describeAccounts returns a description of each user and each role, and whether authentication is on.
+// describeAccounts returns a description of each user and each role, and whether authentication is
+// on.
 func describeAccounts(ctx context.Context, client *clientv3.Client) (map[string]string, error) {
 	status, err := client.AuthStatus(ctx)
 	if err != nil {

@@ -15,22 +15,24 @@ import (
 )
 
 const (
-	// maxFenceLag is how many revisions the new cluster may be behind when the old one is fenced. From then on clients cannot write, so
-	// the rest must be short.
+	// maxFenceLag is how many revisions the new cluster may be behind when the old one is fenced.
+	// From then on clients cannot write, so the rest must be short.
 	maxFenceLag = 1000
-	// minQuietPolls is how many polls in a row must find both clusters at the same revision with the same leases. By then, the old
-	// cluster has written all requests that were in flight when it was fenced.
+	// minQuietPolls is how many polls in a row must find both clusters at the same revision with
+	// the same leases. By then, the old cluster has written all requests that were in flight when
+	// it was fenced.
 	minQuietPolls = 3
-	// fenceValidity is for how long a mirror relies on the old cluster's answer that it is not fenced. A cut-over takes longer than that after it
-	// has set the fence, because it polls at least minQuietPolls times. So another mirror stops writing before the cut-over is done.
+	// fenceValidity is for how long a mirror relies on the old cluster's answer that it is not
+	// fenced. A cut-over takes longer than that after it has set the fence, because it polls at
+	// least minQuietPolls times. So another mirror stops writing before the cut-over is done.
 	fenceValidity = 2 * pollInterval
-	// fenceID is the member ID under which the fence's alarm is raised. No member has this ID, so lifting the fence clears no
-	// member's own alarm.
+	// fenceID is the member ID under which the fence's alarm is raised. No member has this ID, so
+	// lifting the fence clears no member's own alarm.
 	fenceID = 0x6d6972726f72
 )
 
-// runCutOver follows the old cluster until the new one can replace it, and then calls OnCutOver. After that it waits for KeepLeases, because the
-// leases are renewed only while it runs.
+// runCutOver follows the old cluster until the new one can replace it, and then calls OnCutOver.
+// After that it waits for KeepLeases, because the leases are renewed only while it runs.
 func (m *mirror) runCutOver(ctx context.Context) error {
 	res, err := m.fenceAndCompare(ctx)
 	if err != nil && ctx.Err() != nil {
@@ -44,14 +46,19 @@ func (m *mirror) runCutOver(ctx context.Context) error {
 	return nil
 }
 
-// fenceAndCompare does the cut-over: it fences the old cluster, so that clients cannot write there, waits until the new cluster has everything, and
-// compares both. After an error it lifts the fence again.
+// fenceAndCompare does the cut-over: it fences the old cluster, so that clients cannot write there,
+// waits until the new cluster has everything, and compares both. After an error it lifts the fence
+// again.
 func (m *mirror) fenceAndCompare(ctx context.Context) (res *Result, err error) {
 	m.step = "following before the cut-over"
-	if err := m.followChanges(ctx, func() bool { behind, _ := m.lag.behind(m.revision, time.Now()); return behind <= maxFenceLag }); err != nil {
+	if err := m.followChanges(ctx, func() bool {
+		behind, _ := m.lag.behind(m.revision, time.Now())
+		return behind <= maxFenceLag
+	}); err != nil {
 		return nil, err
 	}
-	if err := m.fence.check(ctx); err != nil { // if another mirror has fenced the cluster, a failure of this one must not lift that fence
+	// if another mirror has fenced the cluster, a failure of this one must not lift that fence
+	if err := m.fence.check(ctx); err != nil {
 		return nil, err
 	}
 	if !m.NoFence {
@@ -73,21 +80,24 @@ func (m *mirror) fenceAndCompare(ctx context.Context) (res *Result, err error) {
 	if err != nil {
 		return nil, err
 	}
-	// During the comparison the old cluster may have changed again: the fence stops neither deletions nor the end of leases.
+	// During the comparison the old cluster may have changed again: the fence stops neither
+	// deletions nor the end of leases.
 	if err := m.awaitQuiet(ctx); err != nil {
 		return nil, err
 	}
 	if err := m.compareUsers(ctx); err != nil {
 		return nil, err
 	}
-	// The clients need leases that are alive. If these cannot be renewed, the clients have to stay at the old cluster, so this comes before OnCutOver.
+	// The clients need leases that are alive. If these cannot be renewed, the clients have to stay
+	// at the old cluster, so this comes before OnCutOver.
 	if err := newLeaseKeeper(m.to, m.leases.foreign).renewAll(ctx); err != nil {
 		return nil, fmt.Errorf("renew the leases of the new cluster: %w", err)
 	}
 	return &Result{Revision: m.revision, Keys: keys, Leases: len(m.leases.known)}, nil
 }
 
-// awaitQuiet follows the old cluster until minQuietPolls polls in a row have found no difference in revisions and leases.
+// awaitQuiet follows the old cluster until minQuietPolls polls in a row have found no difference in
+// revisions and leases.
 func (m *mirror) awaitQuiet(ctx context.Context) error {
 	m.step, m.quietPolls = "waiting until nothing changes", 0
 	m.leases.matched = time.Time{} // the next poll compares the leases
@@ -99,7 +109,8 @@ func (m *mirror) awaitQuiet(ctx context.Context) error {
 	})
 }
 
-// fence is the mark of a cut-over: a NOSPACE alarm, with which the old cluster refuses puts and new leases.
+// fence is the mark of a cut-over: a NOSPACE alarm, with which the old cluster refuses puts and new
+// leases.
 type fence struct {
 	cluster *clientv3.Client // the old cluster
 	isOwn   bool             // whether this mirror has raised it
@@ -110,30 +121,40 @@ type fence struct {
 func (f *fence) set(ctx context.Context, action pb.AlarmRequest_AlarmAction) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	_, err := pb.NewMaintenanceClient(f.cluster.ActiveConnection()).Alarm(ctx, &pb.AlarmRequest{Action: action, MemberID: fenceID, Alarm: pb.AlarmType_NOSPACE})
+	_, err := pb.NewMaintenanceClient(f.cluster.ActiveConnection()).Alarm(ctx, &pb.AlarmRequest{
+		Action:   action,
+		MemberID: fenceID,
+		Alarm:    pb.AlarmType_NOSPACE,
+	})
 	return err
 }
 
-// ensureAbsent returns errFenced if another mirror has fenced the old cluster for a cut-over. It is called before each write to the new
-// cluster, and asks the old one unless that has answered within fenceValidity.
+// ensureAbsent returns errFenced if another mirror has fenced the old cluster for a cut-over. It is
+// called before each write to the new cluster, and asks the old one unless that has answered within
+// fenceValidity.
 //
-// No transaction can have the fence as a condition: the fence is in the other cluster, and a key for it in the new one would take a
-// revision. So a request that was sent before the cut-over may still arrive after it, if it was on its way for more than a second:
+// No transaction can have the fence as a condition: the fence is in the other cluster, and a key
+// for it in the new one would take a revision. So a request that was sent before the cut-over may
+// still arrive after it, if it was on its way for more than a second:
 //
-//   - The transaction of a revision. The new cluster has had that revision since before the cut-over, so the conditions of the transaction
-//     hold only if its keys have returned to the versions that they had before it.
-//   - The revocation of a lease. It had ended in the old cluster, and the cut-over has ended it in the new one.
+//   - The transaction of a revision. The new cluster has had that revision since before the
+//     cut-over, so the conditions of the transaction hold only if its keys have returned to the
+//     versions that they had before it.
+//   - The revocation of a lease. It had ended in the old cluster, and the cut-over has ended it in
+//     the new one.
 //   - The grant of a lease. It has no keys, and ends by itself.
 //   - A keep-alive. The lease lives longer than its client needs it, at most for its TTL.
 func (f *fence) ensureAbsent(ctx context.Context) error {
-	// Round(0) selects the wall clock, which also counts the time in which this machine was suspended.
+	// Round(0) selects the wall clock, which also counts the time in which this machine was
+	// suspended.
 	if age := time.Now().Round(0).Sub(f.absent); f.isOwn || age >= 0 && age < fenceValidity {
 		return nil
 	}
 	return f.check(ctx)
 }
 
-// check asks the old cluster whether it is fenced, and returns errFenced if it is. Each question is an entry in the cluster's log.
+// check asks the old cluster whether it is fenced, and returns errFenced if it is. Each question is
+// an entry in the cluster's log.
 func (f *fence) check(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -149,8 +170,8 @@ func (f *fence) check(ctx context.Context) error {
 	return nil
 }
 
-// lift clears the fence after a cut-over that failed. It always returns an error, which tells the operator whether the old cluster accepts writes
-// again.
+// lift clears the fence after a cut-over that failed. It always returns an error, which tells the
+// operator whether the old cluster accepts writes again.
 func (f *fence) lift(ctx context.Context) error {
 	if err := f.set(ctx, pb.AlarmRequest_DEACTIVATE); err != nil {
 		return fmt.Errorf("the old cluster is still fenced, open it with `dolmen ctl alarm disarm` there: %w", err)

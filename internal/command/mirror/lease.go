@@ -18,15 +18,18 @@ import (
 )
 
 const (
-	// renewInterval is how often the keeper looks for leases that are due. By default, the shortest TTL that a member grants is 2 s.
+	// renewInterval is how often the keeper looks for leases that are due. By default, the shortest
+	// TTL that a member grants is 2 s.
 	renewInterval = 400 * time.Millisecond
-	// renewBatch is how many keep-alives are sent before the responses are read. It is small enough that neither side blocks
-	// until the other one reads.
+	// renewBatch is how many keep-alives are sent before the responses are read. It is small enough
+	// that neither side blocks until the other one reads.
 	renewBatch = 500
-	// silenceTimeout is how long a member may be silent before the keeper asks another one. A member that is paused or has lost
-	// its power does not close the connection, and the shortest leases expire soon.
+	// silenceTimeout is how long a member may be silent before the keeper asks another one. A
+	// member that is paused or has lost its power does not close the connection, and the shortest
+	// leases expire soon.
 	silenceTimeout = time.Second
-	// maxLeaseChanges bounds how many leases leaseMatcher.match grants and revokes in one call. The mirror writes no revisions meanwhile.
+	// maxLeaseChanges bounds how many leases leaseMatcher.match grants and revokes in one call. The
+	// mirror writes no revisions meanwhile.
 	maxLeaseChanges = 1000
 )
 
@@ -35,10 +38,11 @@ type leaseKeeper struct {
 	memberConn
 	foreign *leaseSet           // leases that the keeper does not renew, see leaseMatcher; nil for none
 	due     map[int64]time.Time // when to renew each lease of the cluster
-	// responseTimeout is how long the member may be silent. It begins with silenceTimeout and doubles after each failure, since all
-	// members may be slow.
+	// responseTimeout is how long the member may be silent. It begins with silenceTimeout and
+	// doubles after each failure, since all members may be slow.
 	responseTimeout time.Duration
-	// stream is the open keep-alive stream, or nil. It is kept, because a client with a password logs in for each stream.
+	// stream is the open keep-alive stream, or nil. It is kept, because a client with a password
+	// logs in for each stream.
 	stream pb.Lease_LeaseKeepAliveClient
 	cancel context.CancelFunc // of the stream
 }
@@ -84,8 +88,9 @@ func (s *leaseSet) intersect(ids map[int64]bool) {
 	maps.DeleteFunc(s.ids, func(id int64, _ bool) bool { return !ids[id] })
 }
 
-// run renews the leases that are due until ctx ends. Then it renews every lease once more, so that the next mirror or the clients have the whole
-// TTL to take over, and returns the error of that renewal. It keeps trying while the new cluster does not answer. That is not too late for the
+// run renews the leases that are due until ctx ends. Then it renews every lease once more, so that
+// the next mirror or the clients have the whole TTL to take over, and returns the error of that
+// renewal. It keeps trying while the new cluster does not answer. That is not too late for the
 // leases, because a new leader extends all of them to their whole TTL.
 func (k *leaseKeeper) run(ctx context.Context) error {
 	clock := time.NewTicker(renewInterval)
@@ -100,8 +105,9 @@ func (k *leaseKeeper) run(ctx context.Context) error {
 	}
 }
 
-// renewAll renews every lease, even if it is not due, and closes the connection. Afterwards the keeper renews no leases, so each lease must have
-// its whole TTL left for the clients or the next mirror. After an error renewAll tries the next member, until requestTimeout has passed.
+// renewAll renews every lease, even if it is not due, and closes the connection. Afterwards the
+// keeper renews no leases, so each lease must have its whole TTL left for the clients or the next
+// mirror. After an error renewAll tries the next member, until requestTimeout has passed.
 func (k *leaseKeeper) renewAll(ctx context.Context) error {
 	defer k.closeStream()
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
@@ -115,8 +121,8 @@ func (k *leaseKeeper) renewAll(ctx context.Context) error {
 	}
 }
 
-// renew renews the leases that are due, or every lease if all is set. After an error the next call uses another member, and waits longer for its
-// responses.
+// renew renews the leases that are due, or every lease if all is set. After an error the next call
+// uses another member, and waits longer for its responses.
 func (k *leaseKeeper) renew(ctx context.Context, all bool) error {
 	now := time.Now()
 	batch, err := k.dueLeases(ctx, now, all)
@@ -132,8 +138,8 @@ func (k *leaseKeeper) renew(ctx context.Context, all bool) error {
 	return nil
 }
 
-// dueLeases lists the leases of the new cluster and returns those that are due at now, or every lease if all is set. A lease that the keeper has
-// not renewed yet is due at once.
+// dueLeases lists the leases of the new cluster and returns those that are due at now, or every
+// lease if all is set. A lease that the keeper has not renewed yet is due at once.
 func (k *leaseKeeper) dueLeases(ctx context.Context, now time.Time, all bool) (batch []int64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, k.responseTimeout)
 	defer cancel()
@@ -155,7 +161,8 @@ func (k *leaseKeeper) dueLeases(ctx context.Context, now time.Time, all bool) (b
 	return batch, nil
 }
 
-// sendRenewals renews the leases of a batch. It fails when no response has arrived for k.responseTimeout.
+// sendRenewals renews the leases of a batch. It fails when no response has arrived for
+// k.responseTimeout.
 func (k *leaseKeeper) sendRenewals(batch []int64, now time.Time, all bool) error {
 	if err := k.openStream(); err != nil {
 		return err
@@ -173,7 +180,8 @@ func (k *leaseKeeper) sendRenewals(batch []int64, now time.Time, all bool) error
 	return nil
 }
 
-// openStream opens the keep-alive stream unless it is open. It fails if the member does not respond within k.responseTimeout.
+// openStream opens the keep-alive stream unless it is open. It fails if the member does not respond
+// within k.responseTimeout.
 func (k *leaseKeeper) openStream() (err error) {
 	if k.stream != nil {
 		return nil
@@ -188,7 +196,8 @@ func (k *leaseKeeper) openStream() (err error) {
 	return err
 }
 
-// exchangeKeepAlives sends a keep-alive for each lease and reads the responses. Each response resets late, the timer that ends the stream.
+// exchangeKeepAlives sends a keep-alive for each lease and reads the responses. Each response
+// resets late, the timer that ends the stream.
 func (k *leaseKeeper) exchangeKeepAlives(ids []int64, now time.Time, late *time.Timer) error {
 	for _, id := range ids {
 		if err := k.stream.Send(&pb.LeaseKeepAliveRequest{ID: id}); err != nil {
@@ -217,13 +226,17 @@ func (k *leaseKeeper) closeStream() {
 
 // leaseMatcher gives the new cluster the leases of the old one.
 type leaseMatcher struct {
-	from, to    memberConn // of the old cluster and of the new one
-	fence       *fence
-	known       map[int64]bool // leases of the new cluster, without foreign ones, as of the last comparison and the grants since
-	seen        map[int64]bool // leases that the old cluster has had since this mirror began
-	foreign     *leaseSet      // leases of the new cluster that have no keys, and that the old cluster has not had since this mirror began
-	matched     time.Time      // when the leases of the clusters were last compared
-	differences int            // how many leases still differed then
+	from, to memberConn // of the old cluster and of the new one
+	fence    *fence
+	// leases of the new cluster, without foreign ones, as of the last comparison and the grants
+	// since
+	known map[int64]bool
+	seen  map[int64]bool // leases that the old cluster has had since this mirror began
+	// leases of the new cluster that have no keys, and that the old cluster has not had since this
+	// mirror began
+	foreign     *leaseSet
+	matched     time.Time // when the leases of the clusters were last compared
+	differences int       // how many leases still differed then
 }
 
 func (l *leaseMatcher) disconnect() {
@@ -242,12 +255,13 @@ func (l *leaseMatcher) matchIfDue(ctx context.Context) (err error) {
 	return err
 }
 
-// match grants the leases of the old cluster in the new one, and revokes those that have ended in the old one. A lease with
-// keys in the new cluster stays until the mirror has written the revisions that delete these keys. match returns how many
-// leases still differ.
+// match grants the leases of the old cluster in the new one, and revokes those that have ended in
+// the old one. A lease with keys in the new cluster stays until the mirror has written the
+// revisions that delete these keys. match returns how many leases still differ.
 //
-// It revokes only leases that this mirror has seen in the old cluster. Any other lease may belong to a client of the new cluster,
-// for example if --from and --to were swapped. The mirror does not renew such a lease, so it expires unless a client keeps it alive.
+// It revokes only leases that this mirror has seen in the old cluster. Any other lease may belong
+// to a client of the new cluster, for example if --from and --to were swapped. The mirror does not
+// renew such a lease, so it expires unless a client keeps it alive.
 func (l *leaseMatcher) match(ctx context.Context) (left int, err error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -259,7 +273,8 @@ func (l *leaseMatcher) match(ctx context.Context) (left int, err error) {
 	if err != nil {
 		return 0, err
 	}
-	if err := l.fence.ensureAbsent(ctx); err != nil { // even if no lease differs: a mirror that was forgotten ends after another one's cut-over
+	// even if no lease differs: a mirror that was forgotten ends after another one's cut-over
+	if err := l.fence.ensureAbsent(ctx); err != nil {
 		return 0, err
 	}
 	l.foreign.intersect(here)
@@ -297,8 +312,9 @@ func (l *leaseMatcher) match(ctx context.Context) (left int, err error) {
 	return left, nil
 }
 
-// grant grants a lease in the new cluster with its ID and TTL from the old one. If the lease has ended in the old cluster, grant does nothing,
-// unless needed says that a revision still attaches a key to the lease. Then the lease gets endedTTL.
+// grant grants a lease in the new cluster with its ID and TTL from the old one. If the lease has
+// ended in the old cluster, grant does nothing, unless needed says that a revision still attaches a
+// key to the lease. Then the lease gets endedTTL.
 func (l *leaseMatcher) grant(ctx context.Context, id int64, needed bool) error {
 	if err := l.fence.ensureAbsent(ctx); err != nil {
 		return err
@@ -323,11 +339,13 @@ func (l *leaseMatcher) grant(ctx context.Context, id int64, needed bool) error {
 	return nil
 }
 
-// endEmpty ends a lease of the new cluster that the list of the old one lacks. It returns kept if the lease has to stay for now, because it still
-// has keys in the new cluster or has not ended in the old one after all.
+// endEmpty ends a lease of the new cluster that the list of the old one lacks. It returns kept if
+// the lease has to stay for now, because it still has keys in the new cluster or has not ended in
+// the old one after all.
 //
-// To find that out, it first asks the leader of the old cluster: if several members share an address, the list may come from one that lags. A lease
-// that this mirror has never seen in the old cluster is not revoked but becomes foreign.
+// To find that out, it first asks the leader of the old cluster: if several members share an
+// address, the list may come from one that lags. A lease that this mirror has never seen in the old
+// cluster is not revoked but becomes foreign.
 func (l *leaseMatcher) endEmpty(ctx context.Context, id int64) (kept bool, err error) {
 	if there, err := l.from.client.TimeToLive(ctx, clientv3.LeaseID(id)); err != nil || there.GrantedTTL > 0 {
 		return true, err
@@ -340,18 +358,22 @@ func (l *leaseMatcher) endEmpty(ctx context.Context, id int64) (kept bool, err e
 		l.foreign.set(id, true)
 	} else if err := l.fence.ensureAbsent(ctx); err != nil {
 		return true, err
-	} else if _, err = l.to.client.Revoke(ctx, clientv3.LeaseID(id)); err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) {
+	} else if _, err = l.to.client.Revoke(ctx, clientv3.LeaseID(id)); err != nil &&
+		!errors.Is(err, rpctypes.ErrLeaseNotFound) {
 		return true, err
 	}
 	delete(l.known, id)
 	return false, nil
 }
 
-// grantMissingLeases grants the leases that revisions need and the new cluster may lack. It returns no error: if a lease is missing, the
-// write of its revision fails with the cause.
+// grantMissingLeases grants the leases that revisions need and the new cluster may lack. It returns
+// no error: if a lease is missing, the write of its revision fails with the cause.
 func (m *mirror) grantMissingLeases(ctx context.Context, revisions []revision) {
 	for _, r := range revisions {
-		if slices.ContainsFunc(r.events, func(e *mvccpb.Event) bool { id := e.GetKv().GetLease(); return id != 0 && !m.leases.known[id] }) {
+		if slices.ContainsFunc(r.events, func(e *mvccpb.Event) bool {
+			id := e.GetKv().GetLease()
+			return id != 0 && !m.leases.known[id]
+		}) {
 			if m.grantLeasesFor(ctx, r) != nil {
 				return
 			}
@@ -359,8 +381,9 @@ func (m *mirror) grantMissingLeases(ctx context.Context, revisions []revision) {
 	}
 }
 
-// grantLeasesFor grants the leases to which a revision attaches keys, unless the new cluster has them. A temporary error is only recorded: if a
-// lease is still missing, the write of the revision fails and calls grantLeasesFor again.
+// grantLeasesFor grants the leases to which a revision attaches keys, unless the new cluster has
+// them. A temporary error is only recorded: if a lease is still missing, the write of the revision
+// fails and calls grantLeasesFor again.
 func (m *mirror) grantLeasesFor(ctx context.Context, r revision) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -385,8 +408,9 @@ func (m *mirror) grantLeasesFor(ctx context.Context, r revision) error {
 	return nil
 }
 
-// memberConn is a connection to one member of a cluster. After disconnect, it connects to the next member. The requests of a clientv3.Client
-// go to all members in turn instead: a retry may reach the silent member again, and two responses may show different states.
+// memberConn is a connection to one member of a cluster. After disconnect, it connects to the next
+// member. The requests of a clientv3.Client go to all members in turn instead: a retry may reach
+// the silent member again, and two responses may show different states.
 type memberConn struct {
 	client       *clientv3.Client
 	nextEndpoint int              // the index of the client's endpoint to which connect goes next
@@ -412,8 +436,8 @@ func (m *memberConn) disconnect() {
 
 // listLeases lists the leases of the cluster. After an error the next call asks the next member.
 //
-// A member lists the leases that it has applied, however far it lags. So listLeases first sends a linearizable read, which the member
-// answers only when it has caught up.
+// A member lists the leases that it has applied, however far it lags. So listLeases first sends a
+// linearizable read, which the member answers only when it has caught up.
 func (m *memberConn) listLeases(ctx context.Context) (ids map[int64]bool, err error) {
 	defer func() {
 		if err != nil {
@@ -426,7 +450,8 @@ func (m *memberConn) listLeases(ctx context.Context) (ids map[int64]bool, err er
 	}
 	look, cancel := context.WithTimeout(ctx, revisionTimeout)
 	defer cancel()
-	if _, err := pb.NewKVClient(conn).Range(look, &pb.RangeRequest{Key: []byte("revision"), CountOnly: true}); err != nil {
+	if _, err := pb.NewKVClient(conn).Range(look,
+		&pb.RangeRequest{Key: []byte("revision"), CountOnly: true}); err != nil {
 		return nil, err
 	}
 	res, err := pb.NewLeaseClient(conn).LeaseLeases(ctx, &pb.LeaseLeasesRequest{})

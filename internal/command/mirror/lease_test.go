@@ -17,7 +17,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// pausedConn is a connection to a member that neither responds nor closes the connection while its flag is set.
+// pausedConn is a connection to a member that neither responds nor closes the connection while its
+// flag is set.
 type pausedConn struct {
 	net.Conn
 	now *atomic.Bool
@@ -38,28 +39,31 @@ func (p pausedConn) Write(b []byte) (int, error) {
 	return p.Conn.Write(b)
 }
 
-// newPausableClient is a client of a cluster that appears to have two members, of which the first can be paused.
+// newPausableClient is a client of a cluster that appears to have two members, of which the first
+// can be paused.
 func newPausableClient(t *testing.T, c *cluster) (client *clientv3.Client, pause *atomic.Bool) {
 	pause = new(atomic.Bool)
 	cfg := c.cfg
 	address := cfg.Endpoints[0]
 	cfg.Endpoints = []string{strings.Replace(address, "127.0.0.1", "127.0.0.2", 1), address}
-	cfg.DialOptions = []grpc.DialOption{grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
-		first := strings.HasPrefix(address, "127.0.0.2")
-		conn, err := new(net.Dialer).DialContext(ctx, "tcp", strings.Replace(address, "127.0.0.2", "127.0.0.1", 1))
-		if err == nil && first {
-			conn = pausedConn{conn, pause}
-		}
-		return conn, err
-	})}
+	cfg.DialOptions = []grpc.DialOption{
+		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+			first := strings.HasPrefix(address, "127.0.0.2")
+			conn, err := new(net.Dialer).DialContext(ctx, "tcp", strings.Replace(address, "127.0.0.2", "127.0.0.1", 1))
+			if err == nil && first {
+				conn = pausedConn{conn, pause}
+			}
+			return conn, err
+		}),
+	}
 	client, err := clientv3.New(cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { client.Close() })
 	return client, pause
 }
 
-// TestKeeperLeavesSilentMember: if a member neither responds nor closes the connection, the keeper uses another one before leases
-// expire.
+// TestKeeperLeavesSilentMember: if a member neither responds nor closes the connection, the keeper
+// uses another one before leases expire.
 func TestKeeperLeavesSilentMember(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t)
@@ -81,8 +85,8 @@ func TestKeeperLeavesSilentMember(t *testing.T) {
 	require.Equal(t, silenceTimeout, k.responseTimeout)
 }
 
-// TestLeasesOfLaggingMember: a lagging member of the old cluster returns an old list of leases. The mirror must neither miss a new lease
-// nor revoke one because of that.
+// TestLeasesOfLaggingMember: a lagging member of the old cluster returns an old list of leases. The
+// mirror must neither miss a new lease nor revoke one because of that.
 func TestLeasesOfLaggingMember(t *testing.T) {
 	t.Parallel()
 	from, to := startCluster(t), startCluster(t)
@@ -91,21 +95,23 @@ func TestLeasesOfLaggingMember(t *testing.T) {
 		cutOff  bool
 		failing error
 	)
-	from.cfg.DialOptions = []grpc.DialOption{grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, req, reply any,
-		cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-		err := invoke(ctx, method, req, reply, cc, opts...)
-		switch r := reply.(type) {
-		case *pb.RangeResponse: // for which it has caught up
-			var now pb.LeaseLeasesResponse
-			if err == nil && !cutOff {
-				err = invoke(ctx, pb.Lease_LeaseLeases_FullMethodName, &pb.LeaseLeasesRequest{}, &now, cc)
-				applied = now.Leases
+	from.cfg.DialOptions = []grpc.DialOption{
+		grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, req, reply any,
+			cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+			err := invoke(ctx, method, req, reply, cc, opts...)
+			switch r := reply.(type) {
+			case *pb.RangeResponse: // for which it has caught up
+				var now pb.LeaseLeasesResponse
+				if err == nil && !cutOff {
+					err = invoke(ctx, pb.Lease_LeaseLeases_FullMethodName, &pb.LeaseLeasesRequest{}, &now, cc)
+					applied = now.Leases
+				}
+			case *pb.LeaseLeasesResponse:
+				r.Leases, err = applied, errors.Join(err, failing)
 			}
-		case *pb.LeaseLeasesResponse:
-			r.Leases, err = applied, errors.Join(err, failing)
-		}
-		return err
-	})}
+			return err
+		}),
+	}
 	client, err := clientv3.New(from.cfg)
 	require.NoError(t, err)
 	defer client.Close()
@@ -148,17 +154,20 @@ func (u unrenewedStream) SendMsg(m any) error {
 	return u.ClientStream.SendMsg(m)
 }
 
-// TestLastRenewal: if the leases cannot be renewed before the cut-over, the cut-over fails. After it, a failed renewal is only a warning.
+// TestLastRenewal: if the leases cannot be renewed before the cut-over, the cut-over fails. After
+// it, a failed renewal is only a warning.
 func TestLastRenewal(t *testing.T) {
 	t.Parallel()
 	from, to := startCluster(t), startCluster(t)
 	from.grant(1000)
 	var failing atomic.Bool
-	to.cfg.DialOptions = []grpc.DialOption{grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn,
-		method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-		stream, err := open(ctx, desc, cc, method, opts...)
-		return unrenewedStream{stream, &failing}, err
-	})}
+	to.cfg.DialOptions = []grpc.DialOption{
+		grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn,
+			method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+			stream, err := open(ctx, desc, cc, method, opts...)
+			return unrenewedStream{stream, &failing}, err
+		}),
+	}
 	failing.Store(true)
 	res, err := mirrorOf(t, from, to, cutOver).end()
 	require.ErrorContains(t, err, "renew the leases of the new cluster: ")

@@ -1,14 +1,16 @@
-// Package mirror copies the changes of an etcd cluster to a Dolmen cluster that began with its snapshot, and cuts over from the
-// old cluster to the new one. Every key has the same revisions, version and lease in both.
+// Package mirror copies the changes of an etcd cluster to a Dolmen cluster that began with its
+// snapshot, and cuts over from the old cluster to the new one. Every key has the same revisions,
+// version and lease in both.
 //
-// A mirror is a client of both clusters. It watches all changes of the old cluster and writes those of one revision in one
-// transaction. The new cluster's revision is the position of the mirror, which has no other state: it can end and begin
-// again at any time. This holds only while the mirror is the only writer of the new cluster. So each transaction has
-// conditions, and the mirror checks the revision of each response. At the first mismatch it ends with an error that says what
+// A mirror is a client of both clusters. It watches all changes of the old cluster and writes those
+// of one revision in one transaction. The new cluster's revision is the position of the mirror,
+// which has no other state: it can end and begin again at any time. This holds only while the
+// mirror is the only writer of the new cluster. So each transaction has conditions, and the mirror
+// checks the revision of each response. At the first mismatch it ends with an error that says what
 // to do.
 //
-// Leases take no revision. The mirror grants them in the new cluster with the IDs of the old one, and keeps them alive as long
-// as it runs: the old cluster decides when they end.
+// Leases take no revision. The mirror grants them in the new cluster with the IDs of the old one,
+// and keeps them alive as long as it runs: the old cluster decides when they end.
 package mirror
 
 import (
@@ -37,24 +39,30 @@ const (
 	leaseInterval = 5 * time.Second
 	// watchTimeout is how long a watch may send nothing while the old cluster is ahead.
 	watchTimeout = 30 * time.Second
-	// startTimeout is how long the mirror waits for the first response of a cluster. The operator may start the new cluster after
-	// the mirror, so that its leases are kept alive from the beginning.
+	// startTimeout is how long the mirror waits for the first response of a cluster. The operator
+	// may start the new cluster after the mirror, so that its leases are kept alive from the
+	// beginning.
 	startTimeout = 2 * time.Minute
 )
 
 // Options configure a mirror.
 type Options struct {
-	// From is the old cluster. To is the new one, which was restored from a snapshot of the old one.
+	// From is the old cluster. To is the new one, which was restored from a snapshot of the old
+	// one.
 	From, To clientv3.Config
-	// CutOver ends the mirror when the new cluster can replace the old one. Without CutOver, it runs until its context ends.
+	// CutOver ends the mirror when the new cluster can replace the old one. Without CutOver, it
+	// runs until its context ends.
 	CutOver bool
-	// NoFence leaves the old cluster open for writes at the cut-over. The operator has to stop the writers.
+	// NoFence leaves the old cluster open for writes at the cut-over. The operator has to stop the
+	// writers.
 	NoFence bool
-	// KeepLeases is how long the new cluster's leases are kept alive after the cut-over, for clients that are slow to come.
+	// KeepLeases is how long the new cluster's leases are kept alive after the cut-over, for
+	// clients that are slow to come.
 	KeepLeases time.Duration
-	// OnProgress is called a few times a second. OnWarning is called with a text for the operator, for example about users that the mirror does not
-	// copy.
-	// OnCutOver is called once, when the clients can move to the new cluster. None is called after Run has returned.
+	// OnProgress is called a few times a second. OnWarning is called with a text for the operator,
+	// for example about users that the mirror does not copy.
+	// OnCutOver is called once, when the clients can move to the new cluster. None is called after
+	// Run has returned.
 	OnProgress func(Progress)
 	OnWarning  func(string)
 	OnCutOver  func(Result)
@@ -77,7 +85,8 @@ type Result struct {
 	Keys, Leases int
 }
 
-// mirror is a running mirror. One goroutine owns its fields. A second one renews the leases, and a third one reads the watch.
+// mirror is a running mirror. One goroutine owns its fields. A second one renews the leases, and a
+// third one reads the watch.
 type mirror struct {
 	Options
 	from, to *clientv3.Client
@@ -85,22 +94,27 @@ type mirror struct {
 	leases   leaseMatcher
 	pipeline *pipeline
 
-	revision     int64 // the new cluster's revision up to which all writes are confirmed
-	sentRevision int64 // the last revision that was sent to the new cluster; the request may still be without a response
-	unverified   bool  // whether the keys of m.revision are still to be compared, as a proof that both clusters have one history
-	step         string
-	lag          lagTracker
-	compared     int       // how many keys the present comparison has compared
-	lastHeard    time.Time // when the watch last sent something, or began
-	quietPolls   int       // how many polls in a row found both clusters at the same revision
-	lastError    error
+	revision int64 // the new cluster's revision up to which all writes are confirmed
+	// the last revision that was sent to the new cluster; the request may still be without a
+	// response
+	sentRevision int64
+	// whether the keys of m.revision are still to be compared, as a proof that both clusters have
+	// one history
+	unverified bool
+	step       string
+	lag        lagTracker
+	compared   int       // how many keys the present comparison has compared
+	lastHeard  time.Time // when the watch last sent something, or began
+	quietPolls int       // how many polls in a row found both clusters at the same revision
+	lastError  error
 }
 
-// Run mirrors the old cluster. With CutOver it returns after the cut-over, and it is an error if ctx ends before. Otherwise it runs
-// until ctx ends, which is no error. At any time the new cluster is a copy of the old one at the new cluster's revision, so the next
-// Run continues there.
+// Run mirrors the old cluster. With CutOver it returns after the cut-over, and it is an error if
+// ctx ends before. Otherwise it runs until ctx ends, which is no error. At any time the new cluster
+// is a copy of the old one at the new cluster's revision, so the next Run continues there.
 func Run(ctx context.Context, o Options) error {
-	// By default gRPC waits up to two minutes before it reconnects to a member. Leases would expire meanwhile.
+	// By default gRPC waits up to two minutes before it reconnects to a member. Leases would expire
+	// meanwhile.
 	again := grpc.WithConnectParams(grpc.ConnectParams{MinConnectTimeout: revisionTimeout,
 		Backoff: backoff.Config{BaseDelay: retryPause / 2, Multiplier: 1.5, MaxDelay: 2 * retryPause}})
 	o.From.DialOptions = append(slices.Clone(o.From.DialOptions), again)
@@ -133,20 +147,38 @@ func Run(ctx context.Context, o Options) error {
 	case renewErr == nil || err != nil:
 		return err
 	case o.CutOver: // the clients are on their way, and the leases were renewed before
-		o.OnWarning(fmt.Sprintf("the leases of the new cluster could not be renewed once more, so have the clients go over at once: %s", status.Convert(renewErr).Message()))
+		o.OnWarning(
+			fmt.Sprintf(
+				"the leases of the new cluster could not be renewed once more, so have the clients go over at once: %s",
+				status.Convert(renewErr).Message()))
 		return nil
 	}
 	return fmt.Errorf("renew the leases of the new cluster for the last time: %w", renewErr)
 }
 
 func newMirror(o Options, from, to *clientv3.Client) *mirror {
-	m := &mirror{Options: o, from: from, to: to, fence: fence{cluster: from}, pipeline: &pipeline{to: to, cfg: o.To, window: maxPipeline}, unverified: true, step: "starting"}
-	m.leases = leaseMatcher{from: memberConn{client: from}, to: memberConn{client: to}, fence: &m.fence, known: map[int64]bool{}, seen: map[int64]bool{}, foreign: &leaseSet{}}
+	m := &mirror{
+		Options:    o,
+		from:       from,
+		to:         to,
+		fence:      fence{cluster: from},
+		pipeline:   &pipeline{to: to, cfg: o.To, window: maxPipeline},
+		unverified: true,
+		step:       "starting",
+	}
+	m.leases = leaseMatcher{
+		from:    memberConn{client: from},
+		to:      memberConn{client: to},
+		fence:   &m.fence,
+		known:   map[int64]bool{},
+		seen:    map[int64]bool{},
+		foreign: &leaseSet{},
+	}
 	return m
 }
 
-// run checks that the new cluster is a copy of the old one, and then follows the old cluster. With CutOver it returns after the cut-over, otherwise
-// when ctx ends.
+// run checks that the new cluster is a copy of the old one, and then follows the old cluster. With
+// CutOver it returns after the cut-over, otherwise when ctx ends.
 func (m *mirror) run(ctx context.Context) error {
 	err := m.checkCopy(ctx)
 	if err == nil && m.CutOver {
@@ -161,8 +193,8 @@ func (m *mirror) run(ctx context.Context) error {
 	return m.addAdvice(context.WithoutCancel(ctx), err)
 }
 
-// checkCopy reads the revision of the new cluster, from which the mirror continues, and checks that the cluster is a copy of the old one. It writes
-// no revision.
+// checkCopy reads the revision of the new cluster, from which the mirror continues, and checks that
+// the cluster is a copy of the old one. It writes no revision.
 func (m *mirror) checkCopy(ctx context.Context) error {
 	if _, err := m.awaitRevision(ctx, m.from, "the old cluster"); err != nil {
 		return err
@@ -178,7 +210,9 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 	m.sentRevision = m.revision
 	m.lag.addSample(there, time.Now())
 	if m.revision > there {
-		return divergedError("it is at revision %d and the old one at %d, so it has changes of its own, as after a cut-over", m.revision, there)
+		return divergedError(
+			"it is at revision %d and the old one at %d, so it has changes of its own, as after a cut-over",
+			m.revision, there)
 	}
 	if err := m.fence.check(ctx); err != nil {
 		return err
@@ -188,21 +222,23 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 		return fmt.Errorf("ask the new cluster for its alarms: %w", err)
 	}
 	if len(alarms.Alarms) > 0 {
-		return fmt.Errorf("the new cluster has the alarm %v, which a snapshot may have brought: when its cause is gone, use `dolmen ctl alarm disarm` there",
+		return fmt.Errorf(
+			"the new cluster has the alarm %v, which a snapshot may have brought: when its cause is gone, use `dolmen ctl alarm disarm` there",
 			alarms.Alarms[0].GetAlarm())
 	}
 	if err := m.checkDistinct(ctx); err != nil {
 		return err
 	}
-	// The watch will check the last revision only. A page of keys may show other differences at once.
+	// The watch will check the last revision only. A page of keys may show other differences at
+	// once.
 	if _, err := m.compareKeys(ctx, m.revision, 1); err != nil {
 		return err
 	}
 	return m.compareUsers(ctx)
 }
 
-// awaitRevision waits until a cluster answers, and returns its revision. If the cluster does not answer within startTimeout, it returns the last
-// error, which has the cause.
+// awaitRevision waits until a cluster answers, and returns its revision. If the cluster does not
+// answer within startTimeout, it returns the last error, which has the cause.
 func (m *mirror) awaitRevision(ctx context.Context, client *clientv3.Client, name string) (int64, error) {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
@@ -221,12 +257,16 @@ func (m *mirror) awaitRevision(ctx context.Context, client *clientv3.Client, nam
 	}
 }
 
-// checkDistinct returns an error if --from and --to are the same cluster. It cannot compare cluster IDs, which are made from names and addresses
-// and may be equal in two clusters. So it grants a lease in the new cluster, looks for it in the old one, and revokes it. If the mirror stops before
+// checkDistinct returns an error if --from and --to are the same cluster. It cannot compare cluster
+// IDs, which are made from names and addresses and may be equal in two clusters. So it grants a
+// lease in the new cluster, looks for it in the old one, and revokes it. If the mirror stops before
 // that, the lease ends after endedTTL, a minute.
 func (m *mirror) checkDistinct(ctx context.Context) error {
 	id := clientv3.LeaseID(rand.Int64N(1<<62) + 1)
-	if _, err := pb.NewLeaseClient(m.to.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: int64(id), TTL: endedTTL}); err != nil {
+	if _, err := pb.NewLeaseClient(m.to.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{
+		ID:  int64(id),
+		TTL: endedTTL,
+	}); err != nil {
 		return fmt.Errorf("grant a lease in the new cluster: %w", err)
 	}
 	there, err := m.from.TimeToLive(ctx, id)
@@ -239,7 +279,8 @@ func (m *mirror) checkDistinct(ctx context.Context) error {
 	return nil
 }
 
-// followChanges writes the changes of the old cluster to the new one until enough returns true. It calls enough after each poll of the clusters.
+// followChanges writes the changes of the old cluster to the new one until enough returns true. It
+// calls enough after each poll of the clusters.
 func (m *mirror) followChanges(ctx context.Context, enough func() bool) error {
 	for {
 		if err := m.followWatch(ctx, enough); !errors.Is(err, errSilent) {
@@ -248,16 +289,20 @@ func (m *mirror) followChanges(ctx context.Context, enough func() bool) error {
 	}
 }
 
-// errSilent says that a watch sends no events although there are some, for example because the disk of its member hangs.
+// errSilent says that a watch sends no events although there are some, for example because the disk
+// of its member hangs.
 var errSilent = errors.New("the watch of the old cluster is silent")
 
-// followWatch does the work of followChanges with a single watch. It returns errSilent if another watch is needed.
+// followWatch does the work of followChanges with a single watch. It returns errSilent if another
+// watch is needed.
 func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	m.lastHeard = time.Now()
 	g := gatherer{next: m.revision + 1}
-	if m.unverified { // the watch begins with the last revision that the new cluster already has, so that writeRevisions can verify it
+	// the watch begins with the last revision that the new cluster already has, so that
+	// writeRevisions can verify it
+	if m.unverified {
 		g = gatherer{next: m.revision, mayMiss: true}
 	}
 	changes := watchChanges(ctx, m.from, g)
@@ -282,8 +327,9 @@ func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 	}
 }
 
-// writeRevisions writes the revisions that a watch has sent to the new cluster. It first tries to write many revisions at once with writePipelined,
-// and writes a revision by itself if that has written none.
+// writeRevisions writes the revisions that a watch has sent to the new cluster. It first tries to
+// write many revisions at once with writePipelined, and writes a revision by itself if that has
+// written none.
 func (m *mirror) writeRevisions(ctx context.Context, n watchBatch) error {
 	m.lastHeard = time.Now()
 	m.grantMissingLeases(ctx, n.revisions)
@@ -311,19 +357,22 @@ func (m *mirror) writeRevisions(ctx context.Context, n watchBatch) error {
 	return nil
 }
 
-// pollClusters compares the revisions and the leases of both clusters. If a cluster does not answer, pollClusters records the error, and the next
-// poll tries again. It returns errSilent if the watch has missed changes for watchTimeout.
+// pollClusters compares the revisions and the leases of both clusters. If a cluster does not
+// answer, pollClusters records the error, and the next poll tries again. It returns errSilent if
+// the watch has missed changes for watchTimeout.
 func (m *mirror) pollClusters(ctx context.Context) error {
 	defer m.reportProgress()
 	there, err := revisionOf(ctx, m.from)
 	if err == nil {
 		m.lag.addSample(there, time.Now())
 		if there < m.revision {
-			return divergedError("the old one went back to revision %d from %d or more, as after a backup was restored", there, m.revision)
+			return divergedError("the old one went back to revision %d from %d or more, as after a backup was restored",
+				there, m.revision)
 		}
 	}
-	// The new cluster is asked even if the old one does not answer. After a cut-over, the old one may be gone and clients write to the new one. The
-	// mirror then has to end, so that it does not keep their leases alive for ever.
+	// The new cluster is asked even if the old one does not answer. After a cut-over, the old one
+	// may be gone and clients write to the new one. The mirror then has to end, so that it does not
+	// keep their leases alive for ever.
 	here, failed := revisionOf(ctx, m.to)
 	if failed == nil && (here < m.revision || here > m.sentRevision) {
 		return revisionError(here, m.revision)
@@ -352,7 +401,13 @@ func (m *mirror) pollClusters(ctx context.Context) error {
 }
 
 func (m *mirror) reportProgress() {
-	p := Progress{Step: m.step, Compared: m.compared, Revision: m.revision, Leases: len(m.leases.known), Err: m.lastError}
+	p := Progress{
+		Step:     m.step,
+		Compared: m.compared,
+		Revision: m.revision,
+		Leases:   len(m.leases.known),
+		Err:      m.lastError,
+	}
 	p.Behind, p.Lag = m.lag.behind(m.revision, time.Now())
 	m.OnProgress(p)
 }
@@ -365,13 +420,16 @@ var (
 	ErrCompacted = errors.New("the old cluster has compacted what the new one needs")
 )
 
-// errFenced says that an earlier cut-over has fenced the old cluster, which the new one must not follow any more.
-var errFenced = finalError{errors.New("the old cluster is fenced, as after a cut-over: its clients have gone over to the new one; " +
-	"if they have not, as after a cut-over that was killed, open it with `dolmen ctl alarm disarm` there and start the mirror again")}
+// errFenced says that an earlier cut-over has fenced the old cluster, which the new one must not
+// follow any more.
+var errFenced = finalError{
+	errors.New("the old cluster is fenced, as after a cut-over: its clients have gone over to the new one; " +
+		"if they have not, as after a cut-over that was killed, open it with `dolmen ctl alarm disarm` there and start the mirror again"),
+}
 
-// restartAdvice tells the operator what to do when the new cluster cannot follow any more. A mirror cannot know whether clients have gone
-// over: the old cluster may have been opened again since, or was never fenced. So the advice begins with the case in which a restart
-// would lose their writes.
+// restartAdvice tells the operator what to do when the new cluster cannot follow any more. A mirror
+// cannot know whether clients have gone over: the old cluster may have been opened again since, or
+// was never fenced. So the advice begins with the case in which a restart would lose their writes.
 const restartAdvice = "if clients use the new cluster already, keep it and start no mirror, because their writes are only there; " +
 	"if none does, begin again: save a new snapshot of the old cluster, restore it for each member of the new one, and start the mirror at once"
 
@@ -383,8 +441,9 @@ func compactedError(need, has int64) error {
 	return finalError{fmt.Errorf("%w: revision %d is needed, and it keeps those from %d on", ErrCompacted, need, has)}
 }
 
-// addAdvice adds to an error what the operator should do, if the new cluster cannot follow the old one any more. If another mirror has cut over to
-// the new cluster, the advice is to keep that cluster.
+// addAdvice adds to an error what the operator should do, if the new cluster cannot follow the old
+// one any more. If another mirror has cut over to the new cluster, the advice is to keep that
+// cluster.
 func (m *mirror) addAdvice(ctx context.Context, err error) error {
 	if !errors.Is(err, ErrDiverged) && !errors.Is(err, ErrCompacted) {
 		return err
@@ -406,7 +465,9 @@ func isFinal(err error) bool {
 	if errors.As(err, &f) {
 		return true
 	}
-	for _, known := range []error{rpctypes.ErrPermissionDenied, rpctypes.ErrAuthFailed, rpctypes.ErrUserEmpty, rpctypes.ErrRootRoleNotExist} {
+	for _, known := range []error{
+		rpctypes.ErrPermissionDenied, rpctypes.ErrAuthFailed, rpctypes.ErrUserEmpty, rpctypes.ErrRootRoleNotExist,
+	} {
 		if errors.Is(rpctypes.Error(err), known) {
 			return true
 		}
@@ -414,10 +475,12 @@ func isFinal(err error) bool {
 	return status.Code(err) == codes.Unimplemented
 }
 
-// maxSamples bounds how many revisions of the old cluster are remembered. They cover a quarter of an hour.
+// maxSamples bounds how many revisions of the old cluster are remembered. They cover a quarter of
+// an hour.
 const maxSamples = 3600
 
-// lagTracker measures how far the new cluster is behind. It remembers which revision the old cluster had at which time.
+// lagTracker measures how far the new cluster is behind. It remembers which revision the old
+// cluster had at which time.
 type lagTracker struct {
 	samples []lagSample // in order; the first is the newest that the new cluster has reached
 }
@@ -437,9 +500,11 @@ func (l *lagTracker) addSample(revision int64, at time.Time) {
 	l.samples = append(l.samples, lagSample{revision, at})
 }
 
-// behind returns by how many revisions the new cluster, which has the given revision, is behind the old one, and for how long it has been behind.
+// behind returns by how many revisions the new cluster, which has the given revision, is behind the
+// old one, and for how long it has been behind.
 func (l *lagTracker) behind(revision int64, now time.Time) (int64, time.Duration) {
-	for len(l.samples) > 1 && l.samples[1].revision <= revision { // keep only the newest sample that the new cluster has reached
+	// keep only the newest sample that the new cluster has reached
+	for len(l.samples) > 1 && l.samples[1].revision <= revision {
 		l.samples = l.samples[1:]
 	}
 	if len(l.samples) == 0 {

@@ -147,7 +147,8 @@ func (r *running) end() (*Result, error) {
 func awaitCopy(t *testing.T, from, to *cluster) {
 	t.Helper()
 	want := from.all()
-	require.Eventually(t, func() bool { return to.all().Header.Revision >= want.Header.Revision }, testTimeout, 10*time.Millisecond)
+	require.Eventually(t, func() bool { return to.all().Header.Revision >= want.Header.Revision }, testTimeout,
+		10*time.Millisecond)
 	got := to.all()
 	require.Equal(t, want.Header.Revision, got.Header.Revision)
 	require.Len(t, got.Kvs, len(want.Kvs))
@@ -224,8 +225,9 @@ func TestFollowAndCutOver(t *testing.T) {
 	require.Len(t, alarms.Alarms, 1)
 }
 
-// TestForgottenMirror: a mirror that still runs when another one cuts over changes nothing in the new cluster, although leases end in the
-// old one. It ends, and does not advise to replace the new cluster, also when that has writes of its own.
+// TestForgottenMirror: a mirror that still runs when another one cuts over changes nothing in the
+// new cluster, although leases end in the old one. It ends, and does not advise to replace the new
+// cluster, also when that has writes of its own.
 func TestForgottenMirror(t *testing.T) {
 	t.Parallel()
 	from, to := startCluster(t), startCluster(t)
@@ -248,8 +250,9 @@ func TestForgottenMirror(t *testing.T) {
 	require.NotContains(t, err.Error(), "snapshot")
 }
 
-// TestFenceBeforeWrites: when the old cluster is fenced, nothing that the mirror has already received is written: no revision, alone or
-// with others, and neither the beginning nor the end of a lease.
+// TestFenceBeforeWrites: when the old cluster is fenced, nothing that the mirror has already
+// received is written: no revision, alone or with others, and neither the beginning nor the end of
+// a lease.
 func TestFenceBeforeWrites(t *testing.T) {
 	t.Parallel()
 	from, to := startCluster(t), startCluster(t)
@@ -281,8 +284,9 @@ func TestFenceBeforeWrites(t *testing.T) {
 	}
 }
 
-// TestLeasesOfClients: a lease without keys that only the new cluster has may belong to a client, for example if --from and --to were
-// swapped or the clients already use the new cluster. The mirror does not revoke it.
+// TestLeasesOfClients: a lease without keys that only the new cluster has may belong to a client,
+// for example if --from and --to were swapped or the clients already use the new cluster. The
+// mirror does not revoke it.
 func TestLeasesOfClients(t *testing.T) {
 	t.Parallel()
 	from, to := startCluster(t), startCluster(t)
@@ -309,12 +313,15 @@ func TestLeasesOfClients(t *testing.T) {
 	alive()
 }
 
-// TestLargeRevisions: the deletion of a range or the end of a lease can change more keys than fit into one request.
+// TestLargeRevisions: the deletion of a range or the end of a lease can change more keys than fit
+// into one request.
 func TestLargeRevisions(t *testing.T) {
 	t.Parallel()
-	// An entry of the log has an ID, which may be some bytes longer in one cluster than in the other.
+	// An entry of the log has an ID, which may be some bytes longer in one cluster than in the
+	// other.
 	const most = 3994
-	from, to := startCluster(t, fmt.Sprint("--max-request-bytes=", most)), startCluster(t, "--max-request-bytes=4000", "--max-txn-ops=64")
+	from, to := startCluster(t, fmt.Sprint("--max-request-bytes=", most)), startCluster(t, "--max-request-bytes=4000",
+		"--max-txn-ops=64")
 	mirrorOf(t, from, to)
 	lease := from.grant(1000)
 	long := strings.Repeat("x", 250)
@@ -354,9 +361,12 @@ func TestRefused(t *testing.T) {
 		want    error
 		text    string
 	}{
-		"ahead":         {func(_, to *cluster) { to.put("a", "") }, ErrDiverged, "it is at revision 2 and the old one at 1"},
-		"other history": {func(from, to *cluster) { from.put("a", "1"); to.put("b", "1") }, ErrDiverged, `the key "a" where the other has "b"`},
-		"other value":   {func(from, to *cluster) { from.put("a", "1"); to.put("a", "2") }, ErrDiverged, `the key "a" has mod revision 2`},
+		"ahead": {func(_, to *cluster) { to.put("a", "") }, ErrDiverged,
+			"it is at revision 2 and the old one at 1"},
+		"other history": {func(from, to *cluster) { from.put("a", "1"); to.put("b", "1") }, ErrDiverged,
+			`the key "a" where the other has "b"`},
+		"other value": {func(from, to *cluster) { from.put("a", "1"); to.put("a", "2") }, ErrDiverged,
+			`the key "a" has mod revision 2`},
 		"missing key": {func(from, to *cluster) {
 			from.put("a", "")
 			from.put("b", "")
@@ -396,7 +406,8 @@ func TestRefused(t *testing.T) {
 	})
 }
 
-// TestForeignWriter: a write by another client to the new cluster ends the mirror, whether the old cluster is busy or quiet.
+// TestForeignWriter: a write by another client to the new cluster ends the mirror, whether the old
+// cluster is busy or quiet.
 func TestForeignWriter(t *testing.T) {
 	t.Parallel()
 	for _, busy := range []bool{false, true} {
@@ -421,7 +432,8 @@ func TestForeignWriter(t *testing.T) {
 	}
 }
 
-// TestCompactedMeanwhile: the watch fails with ErrCompacted if the old cluster has compacted a revision that the mirror needs.
+// TestCompactedMeanwhile: the watch fails with ErrCompacted if the old cluster has compacted a
+// revision that the mirror needs.
 func TestCompactedMeanwhile(t *testing.T) {
 	t.Parallel()
 	from := startCluster(t)
@@ -505,7 +517,8 @@ func TestFailedCutOver(t *testing.T) {
 	from.put("a", "")
 }
 
-// TestUsers mirrors between clusters with authentication, and expects a warning for each user or role that differs.
+// TestUsers mirrors between clusters with authentication, and expects a warning for each user or
+// role that differs.
 func TestUsers(t *testing.T) {
 	t.Parallel()
 	from, to := startCluster(t), startCluster(t)
@@ -542,7 +555,8 @@ func TestUsers(t *testing.T) {
 	slices.Sort(m.warnings)
 	m.warnings = slices.Compact(m.warnings)
 	require.Len(t, m.warnings, 3)
-	require.Contains(t, m.warnings[0], `role reader is with the permissions READ "a" to "b" in the old cluster and missing in the new one`)
+	require.Contains(t, m.warnings[0],
+		`role reader is with the permissions READ "a" to "b" in the old cluster and missing in the new one`)
 	require.Contains(t, m.warnings[1], "role writer is not in the old cluster")
 	require.Contains(t, m.warnings[2], "user alice is with the roles ")
 

@@ -15,23 +15,29 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// fanOut is the largest number of operations at one level of a transaction. More operations are nested in inner transactions. The
-// operations of each level count against --max-txn-ops for the levels below. So the default of 128 has room for four levels of 32,
-// a million operations.
+// fanOut is the largest number of operations at one level of a transaction. More operations are
+// nested in inner transactions. The operations of each level count against --max-txn-ops for the
+// levels below. So the default of 128 has room for four levels of 32, a million operations.
 const fanOut = 32
 
-// newTransaction returns a request that repeats the changes of a revision. It keeps their order, which is part of a key's revision.
+// newTransaction returns a request that repeats the changes of a revision. It keeps their order,
+// which is part of a key's revision.
 //
-// The request has the condition that the keys are as they were in the old cluster before the revision. If there are many keys, only the first ones
-// have a condition.
+// The request has the condition that the keys are as they were in the old cluster before the
+// revision. If there are many keys, only the first ones have a condition.
 //
-// A copy of the request may arrive late, after a broken connection, and must not be applied again. The condition of a put does not hold after the
-// put. The condition of a deletion does, so if the first change is a deletion, the request also requires that the key exists.
+// A copy of the request may arrive late, after a broken connection, and must not be applied again.
+// The condition of a put does not hold after the put. The condition of a deletion does, so if the
+// first change is a deletion, the request also requires that the key exists.
 func newTransaction(r revision) *pb.TxnRequest {
 	t := &pb.TxnRequest{Success: nestOps(replayOps(r.events))}
 	if first := r.events[0]; first.GetType() == mvccpb.Event_DELETE {
-		t.Compare = append(t.Compare, &pb.Compare{Key: first.GetKv().GetKey(), Target: pb.Compare_VERSION, Result: pb.Compare_GREATER,
-			TargetUnion: &pb.Compare_Version{}})
+		t.Compare = append(t.Compare, &pb.Compare{
+			Key:         first.GetKv().GetKey(),
+			Target:      pb.Compare_VERSION,
+			Result:      pb.Compare_GREATER,
+			TargetUnion: &pb.Compare_Version{},
+		})
 	}
 	for _, e := range r.events[:min(len(r.events), fanOut-2)] { // pipelineTransactions adds one
 		t.Compare = append(t.Compare, beforeCondition(e))
@@ -39,8 +45,9 @@ func newTransaction(r revision) *pb.TxnRequest {
 	return t
 }
 
-// beforeCondition returns the condition that a key is as it was before an event. The event of a put has the key's version. That of a deletion does
-// not, so its condition is only that the key was last written before the event.
+// beforeCondition returns the condition that a key is as it was before an event. The event of a put
+// has the key's version. That of a deletion does not, so its condition is only that the key was
+// last written before the event.
 func beforeCondition(e *mvccpb.Event) *pb.Compare {
 	kv := e.GetKv()
 	if e.GetType() == mvccpb.Event_DELETE {
@@ -66,7 +73,9 @@ func replayOps(events []*mvccpb.Event) []*pb.RequestOp {
 }
 
 func deleteOp(key, end []byte) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key, RangeEnd: end}}}
+	return &pb.RequestOp{
+		Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key, RangeEnd: end}},
+	}
 }
 
 // nestOps puts the operations into inner transactions, so that no level has more than fanOut.
@@ -74,7 +83,8 @@ func nestOps(ops []*pb.RequestOp) []*pb.RequestOp {
 	for len(ops) > fanOut {
 		var outer []*pb.RequestOp
 		for some := range slices.Chunk(ops, fanOut) {
-			outer = append(outer, &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{Success: some}}})
+			outer = append(outer,
+				&pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{Success: some}}})
 		}
 		ops = outer
 	}
@@ -84,8 +94,8 @@ func nestOps(ops []*pb.RequestOp) []*pb.RequestOp {
 // countFunc returns how many keys the new cluster has from first to last, both included.
 type countFunc func(first, last []byte) (int64, error)
 
-// shortTransaction returns the smallest request that repeats the changes of a revision. It has no conditions, and deletes a range
-// at once if the events delete every key in it.
+// shortTransaction returns the smallest request that repeats the changes of a revision. It has no
+// conditions, and deletes a range at once if the events delete every key in it.
 func shortTransaction(r revision, count countFunc) (*pb.TxnRequest, error) {
 	var puts [][]byte
 	for _, e := range r.events {
@@ -114,7 +124,8 @@ func shortTransaction(r revision, count countFunc) (*pb.TxnRequest, error) {
 // nextKey returns the smallest key that is larger than key.
 func nextKey(key []byte) []byte { return append(bytes.Clone(key), 0) }
 
-// countAscending returns how many of the first events are deletions in the order of their keys, the order in which a range is deleted.
+// countAscending returns how many of the first events are deletions in the order of their keys, the
+// order in which a range is deleted.
 func countAscending(events []*mvccpb.Event) int {
 	n := 0
 	for n < len(events) && events[n].GetType() == mvccpb.Event_DELETE &&
@@ -124,8 +135,8 @@ func countAscending(events []*mvccpb.Event) int {
 	return n
 }
 
-// countAdjacent returns how many of the first deletions can be replaced by the deletion of one range. The range must contain no other
-// key, and the revision must put no key into it.
+// countAdjacent returns how many of the first deletions can be replaced by the deletion of one
+// range. The range must contain no other key, and the revision must put no key into it.
 func countAdjacent(deletions []*mvccpb.Event, puts [][]byte, count countFunc) (int, error) {
 	var failed error
 	// isAlone reports whether the range of the first n deletions has no other key.
@@ -139,8 +150,9 @@ func countAdjacent(deletions []*mvccpb.Event, puts [][]byte, count countFunc) (i
 		failed = err
 		return err == nil && keys == int64(n)
 	}
-	// A binary search works because a longer range contains all keys of a shorter one. few deletions are alone in their range, and many are not.
-	// Until many is known, the number to try doubles, because most ranges are very short or cover all deletions.
+	// A binary search works because a longer range contains all keys of a shorter one. few
+	// deletions are alone in their range, and many are not. Until many is known, the number to try
+	// doubles, because most ranges are very short or cover all deletions.
 	few, many := min(1, len(deletions)), len(deletions)+1
 	for n := 2; n < many; n = min(2*n, max(n+1, len(deletions))) {
 		if !isAlone(n) {
@@ -153,18 +165,20 @@ func countAdjacent(deletions []*mvccpb.Event, puts [][]byte, count countFunc) (i
 }
 
 const (
-	// maxPipeline is how many revisions may be in flight. One at a time, a disk and a network allow about a thousand a second,
-	// and the old cluster may write more.
+	// maxPipeline is how many revisions may be in flight. One at a time, a disk and a network allow
+	// about a thousand a second, and the old cluster may write more.
 	maxPipeline = 256
-	// maxPipelinedBytes is the largest transaction, in bytes, that is sent without waiting. Members of Dolmen take requests up to this size
-	// in the order of their arrival.
+	// maxPipelinedBytes is the largest transaction, in bytes, that is sent without waiting. Members
+	// of Dolmen take requests up to this size in the order of their arrival.
 	maxPipelinedBytes = 16 << 10
 )
 
-// pipeline is a connection to one member of the new cluster for transactions that do not wait for each other.
+// pipeline is a connection to one member of the new cluster for transactions that do not wait for
+// each other.
 //
-// It does not guarantee that a transaction is applied. Each has the condition that the one before it was applied, so a transaction
-// that arrives out of order changes nothing. The mirror then writes the missing revisions one by one.
+// It does not guarantee that a transaction is applied. Each has the condition that the one before
+// it was applied, so a transaction that arrives out of order changes nothing. The mirror then
+// writes the missing revisions one by one.
 type pipeline struct {
 	to     *clientv3.Client
 	cfg    clientv3.Config
@@ -173,8 +187,8 @@ type pipeline struct {
 	window int              // how many transactions may be in flight; it shrinks after some were not applied
 }
 
-// connect connects to the next member unless there is a connection. It logs in itself and gives the client the token, because a client with a
-// password would log in for each transaction.
+// connect connects to the next member unless there is a connection. It logs in itself and gives the
+// client the token, because a client with a password would log in for each transaction.
 func (p *pipeline) connect(ctx context.Context) error {
 	if p.client != nil {
 		return nil
@@ -204,9 +218,11 @@ func (p *pipeline) close() {
 	}
 }
 
-// pipelineTransactions returns transactions for the first revisions, as many as can be in flight together. Each but the first has the condition
-// that the one before it was applied. The first key of the earlier revision shows that: after a put it has that revision, and after a deletion it
-// is missing. But a missing key proves nothing if another transaction in flight has written it, so the chain ends there.
+// pipelineTransactions returns transactions for the first revisions, as many as can be in flight
+// together. Each but the first has the condition that the one before it was applied. The first key
+// of the earlier revision shows that: after a put it has that revision, and after a deletion it is
+// missing. But a missing key proves nothing if another transaction in flight has written it, so the
+// chain ends there.
 func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 	var all []*pb.TxnRequest
 	written := map[string]bool{}
@@ -225,14 +241,17 @@ func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 			t.Compare = append(t.Compare, appliedCondition(last))
 		}
 		all = append(all, t)
-		if len(r.events) > 1 { // members check several operations on another goroutine, so a later transaction could overtake this one
+		// members check several operations on another goroutine, so a later transaction could
+		// overtake this one
+		if len(r.events) > 1 {
 			break
 		}
 	}
 	return all
 }
 
-// appliedCondition returns the condition that an event was applied, and that its key has not changed since.
+// appliedCondition returns the condition that an event was applied, and that its key has not
+// changed since.
 func appliedCondition(e *mvccpb.Event) *pb.Compare {
 	revision := e.GetKv().GetModRevision()
 	if e.GetType() == mvccpb.Event_DELETE {
@@ -242,8 +261,9 @@ func appliedCondition(e *mvccpb.Event) *pb.Compare {
 		TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}}
 }
 
-// writePipelined writes the first of the revisions without waiting for each response. It returns how many revisions it has written. This may be
-// none, for example if only one revision is due: the caller then writes one by itself.
+// writePipelined writes the first of the revisions without waiting for each response. It returns
+// how many revisions it has written. This may be none, for example if only one revision is due: the
+// caller then writes one by itself.
 func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (written int) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -259,7 +279,8 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (writ
 	var streams []grpc.ClientStream
 	for i, t := range all {
 		// The unary call is opened as a stream, so that its message is sent now and in this order.
-		stream, err := p.client.ActiveConnection().NewStream(ctx, &grpc.StreamDesc{}, pb.KV_Txn_FullMethodName, grpc.WaitForReady(true))
+		stream, err := p.client.ActiveConnection().NewStream(ctx, &grpc.StreamDesc{}, pb.KV_Txn_FullMethodName,
+			grpc.WaitForReady(true))
 		if err != nil {
 			break
 		}
@@ -270,7 +291,8 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (writ
 		}
 	}
 	broken := len(streams) < len(all)
-	for i, stream := range streams { // reads all responses, also after a failure, so that no transaction stays in flight
+	// reads all responses, also after a failure, so that no transaction stays in flight
+	for i, stream := range streams {
 		var res pb.TxnResponse
 		err := stream.RecvMsg(&res)
 		broken = broken || err != nil

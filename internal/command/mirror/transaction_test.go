@@ -57,7 +57,14 @@ func (s *store) apply(ops []*pb.RequestOp, revision int64) (events []*mvccpb.Eve
 			events = append(events, s.apply(op.GetRequestTxn().Success, revision)...)
 		case op.GetRequestPut() != nil:
 			put := op.GetRequestPut()
-			kv := &mvccpb.KeyValue{Key: put.Key, Value: put.Value, Lease: put.Lease, CreateRevision: revision, ModRevision: revision, Version: 1}
+			kv := &mvccpb.KeyValue{
+				Key:            put.Key,
+				Value:          put.Value,
+				Lease:          put.Lease,
+				CreateRevision: revision,
+				ModRevision:    revision,
+				Version:        1,
+			}
 			if old := s.keys[string(put.Key)]; old != nil {
 				kv.CreateRevision, kv.Version = old.CreateRevision, old.Version+1
 			}
@@ -66,7 +73,10 @@ func (s *store) apply(ops []*pb.RequestOp, revision int64) (events []*mvccpb.Eve
 		default:
 			for _, key := range s.within(op.GetRequestDeleteRange()) {
 				delete(s.keys, key)
-				events = append(events, &mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: &mvccpb.KeyValue{Key: []byte(key), ModRevision: revision}})
+				events = append(events, &mvccpb.Event{
+					Type: mvccpb.Event_DELETE,
+					Kv:   &mvccpb.KeyValue{Key: []byte(key), ModRevision: revision},
+				})
 			}
 		}
 	}
@@ -96,13 +106,15 @@ func (s *store) requireEqual(t *testing.T, want *store) {
 	}
 	for key, kv := range want.keys {
 		got := s.keys[key]
-		if got.GetModRevision() != kv.ModRevision || got.CreateRevision != kv.CreateRevision || got.Version != kv.Version || !bytes.Equal(got.Value, kv.Value) {
+		if got.GetModRevision() != kv.ModRevision || got.CreateRevision != kv.CreateRevision ||
+			got.Version != kv.Version || !bytes.Equal(got.Value, kv.Value) {
 			t.Fatalf("%v and %v", kv, got)
 		}
 	}
 }
 
-// randomChange is a transaction as clients make them: mostly one put, seldom many operations. No key is written twice.
+// randomChange is a transaction as clients make them: mostly one put, seldom many operations. No
+// key is written twice.
 func randomChange(r *rand.Rand) *pb.TxnRequest {
 	key := func() []byte { return fmt.Appendf(nil, "%02d", r.IntN(60)) }
 	t := &pb.TxnRequest{}
@@ -153,8 +165,8 @@ func history(t *testing.T, r *rand.Rand, changes int) (revisions []revision, aft
 	return revisions, after
 }
 
-// TestTransactionsRepeatHistory: after each transaction, in both forms, the copy has the same keys with the same revisions. A transaction
-// that arrives twice is applied once.
+// TestTransactionsRepeatHistory: after each transaction, in both forms, the copy has the same keys
+// with the same revisions. A transaction that arrives twice is applied once.
 func TestTransactionsRepeatHistory(t *testing.T) {
 	for seed := range uint64(5) {
 		revisions, after := history(t, rand.New(rand.NewPCG(seed, 0)), 200)
@@ -173,22 +185,27 @@ func TestTransactionsRepeatHistory(t *testing.T) {
 			require.NoError(t, err)
 			events, done = short.txn(few)
 			require.True(t, done)
-			require.True(t, slices.EqualFunc(r.events, events, func(a, b *mvccpb.Event) bool { return proto.Equal(a, b) }))
+			require.True(t, slices.EqualFunc(r.events, events, func(a, b *mvccpb.Event) bool {
+				return proto.Equal(a, b)
+			}))
 			short.requireEqual(t, after[r.number])
 		}
 	}
 }
 
-// TestManyDeletionsOnce: a transaction with more changes than conditions is applied once, also when its keys are there again.
+// TestManyDeletionsOnce: a transaction with more changes than conditions is applied once, also when
+// its keys are there again.
 func TestManyDeletionsOnce(t *testing.T) {
 	s := newStore()
 	r := revision{number: 102}
 	for i := range 100 {
 		key := fmt.Appendf(nil, "%02d", i)
 		s.txn(&pb.TxnRequest{Success: []*pb.RequestOp{put(key, "")}})
-		r.events = append(r.events, &mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: &mvccpb.KeyValue{Key: key, ModRevision: r.number}})
+		r.events = append(r.events,
+			&mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: &mvccpb.KeyValue{Key: key, ModRevision: r.number}})
 	}
-	r.events = append(r.events, &mvccpb.Event{Kv: &mvccpb.KeyValue{Key: []byte("put"), ModRevision: r.number, Version: 1}})
+	r.events = append(r.events,
+		&mvccpb.Event{Kv: &mvccpb.KeyValue{Key: []byte("put"), ModRevision: r.number, Version: 1}})
 	once := newTransaction(r)
 	require.LessOrEqual(t, len(once.Compare), fanOut)
 	_, done := s.txn(once)
@@ -202,8 +219,8 @@ func TestManyDeletionsOnce(t *testing.T) {
 	require.False(t, done)
 }
 
-// TestChainInAnyOrder: in whatever order the transactions of a chain arrive, the copy is always equal to an earlier state of the old
-// cluster.
+// TestChainInAnyOrder: in whatever order the transactions of a chain arrive, the copy is always
+// equal to an earlier state of the old cluster.
 func TestChainInAnyOrder(t *testing.T) {
 	longest := 0
 	for seed := range uint64(5) {
@@ -237,7 +254,8 @@ func TestShortTransactionOfAdjacentKeys(t *testing.T) {
 		key := fmt.Appendf(nil, "%04d", i)
 		s.txn(&pb.TxnRequest{Success: []*pb.RequestOp{put(key, "")}})
 		if i != 500 {
-			events = append(events, &mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: &mvccpb.KeyValue{Key: key, ModRevision: 1002}})
+			events = append(events,
+				&mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: &mvccpb.KeyValue{Key: key, ModRevision: 1002}})
 		}
 	}
 	few, err := shortTransaction(revision{1002, events}, s.count)
@@ -294,15 +312,19 @@ func TestGatherer(t *testing.T) {
 	require.ErrorContains(t, err, "changes more than 256 MiB at once")
 }
 
-// slowLog lets the first put time out, but applies it before the next request that goes through the log. It refuses requests with
-// conditions as too large, so that conditions cannot keep the put from being applied twice.
+// slowLog lets the first put time out, but applies it before the next request that goes through the
+// log. It refuses requests with conditions as too large, so that conditions cannot keep the put
+// from being applied twice.
 type slowLog struct {
 	sync.Mutex
 	slow bool // whether the put has come
 	late func() error
 }
 
-func (s *slowLog) intercept(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+func (s *slowLog) intercept(
+	ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker,
+	opts ...grpc.CallOption,
+) error {
 	s.Lock()
 	defer s.Unlock()
 	switch r := req.(type) {
@@ -334,7 +356,9 @@ func TestTimeoutWithoutConditions(t *testing.T) {
 	t.Parallel()
 	from, to := startCluster(t), startCluster(t)
 	var log slowLog
-	mirrorOf(t, from, to, func(o *Options) { o.To.DialOptions = []grpc.DialOption{grpc.WithChainUnaryInterceptor(log.intercept)} })
+	mirrorOf(t, from, to, func(o *Options) {
+		o.To.DialOptions = []grpc.DialOption{grpc.WithChainUnaryInterceptor(log.intercept)}
+	})
 	from.put("a", "1")
 	awaitCopy(t, from, to)
 	from.put("a", "2")

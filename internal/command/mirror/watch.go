@@ -19,20 +19,23 @@ import (
 )
 
 const (
-	// readAhead is how many responses of the watch are buffered while a transaction is in flight. Most have one revision, and
-	// none but the last of a revision more than 2 MiB. The rest waits in the old cluster.
+	// readAhead is how many responses of the watch are buffered while a transaction is in flight.
+	// Most have one revision, and none but the last of a revision more than 2 MiB. The rest waits
+	// in the old cluster.
 	readAhead = 64
 	// retryPause is the time between two attempts to reach a cluster.
 	retryPause = 500 * time.Millisecond
 )
 
-// watchBatch has revisions from a watch, or the error that interrupted it. The watch goes on unless the error is final, see isFinal.
+// watchBatch has revisions from a watch, or the error that interrupted it. The watch goes on unless
+// the error is final, see isFinal.
 type watchBatch struct {
 	revisions []revision
 	err       error
 }
 
-// appendPending adds the batches that already wait in the channel, up to the number of revisions that can be in flight together.
+// appendPending adds the batches that already wait in the channel, up to the number of revisions
+// that can be in flight together.
 func (n watchBatch) appendPending(more <-chan watchBatch) watchBatch {
 	for n.err == nil && len(n.revisions) < maxPipeline {
 		select {
@@ -48,8 +51,9 @@ func (n watchBatch) appendPending(more <-chan watchBatch) watchBatch {
 	return n
 }
 
-// watchChanges sends all changes of the old cluster, from the gatherer's next revision on, until ctx ends or a final error occurs. It
-// reads the gRPC stream itself, because etcd's client buffers without limit.
+// watchChanges sends all changes of the old cluster, from the gatherer's next revision on, until
+// ctx ends or a final error occurs. It reads the gRPC stream itself, because etcd's client buffers
+// without limit.
 func watchChanges(ctx context.Context, client *clientv3.Client, g gatherer) <-chan watchBatch {
 	out := make(chan watchBatch, readAhead)
 	go func() {
@@ -71,7 +75,8 @@ func watchChanges(ctx context.Context, client *clientv3.Client, g gatherer) <-ch
 	return out
 }
 
-// readStream opens one watch stream and sends its revisions to out until the stream fails. It returns the reason.
+// readStream opens one watch stream and sends its revisions to out until the stream fails. It
+// returns the reason.
 func readStream(ctx context.Context, client *clientv3.Client, g *gatherer, out chan<- watchBatch) error {
 	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
 	defer cancel()
@@ -80,8 +85,10 @@ func readStream(ctx context.Context, client *clientv3.Client, g *gatherer, out c
 		return err
 	}
 	all := []byte{0}
-	if err := stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
-		Key: all, RangeEnd: all, StartRevision: g.next, Fragment: true}}}); err != nil {
+	if err := stream.Send(&pb.WatchRequest{
+		RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
+			Key: all, RangeEnd: all, StartRevision: g.next, Fragment: true}},
+	}); err != nil {
 		return err
 	}
 	for {
@@ -118,8 +125,9 @@ func cancelError(resp *pb.WatchResponse, next int64) error {
 	return err
 }
 
-// maxRevisionBytes bounds the memory for the events of one revision. By default a member accepts requests up to 1.5 MiB, but a
-// small request can delete many keys, and the watch sends an event for each.
+// maxRevisionBytes bounds the memory for the events of one revision. By default a member accepts
+// requests up to 1.5 MiB, but a small request can delete many keys, and the watch sends an event
+// for each.
 const maxRevisionBytes = 256 << 20
 
 // revision has all events of one revision, in their order.
@@ -128,19 +136,21 @@ type revision struct {
 	events []*mvccpb.Event
 }
 
-// gatherer joins the events from a watch of all keys to complete revisions. The last revision of a response may continue in the
-// next response if the response is a fragment.
+// gatherer joins the events from a watch of all keys to complete revisions. The last revision of a
+// response may continue in the next response if the response is a fragment.
 type gatherer struct {
 	next int64 // the next revision that the watch has to send
-	// mayMiss says that the first revision may have no events, because they were compacted or the store was empty.
+	// mayMiss says that the first revision may have no events, because they were compacted or the
+	// store was empty.
 	mayMiss bool
 
 	partial revision
 	bytes   int // the size of partial
 }
 
-// add takes the events of a response and returns the revisions that are complete. fragment says that the last revision may continue in the next
-// response. It is an error if a revision is missing or too large, which no retry would change.
+// add takes the events of a response and returns the revisions that are complete. fragment says
+// that the last revision may continue in the next response. It is an error if a revision is missing
+// or too large, which no retry would change.
 func (g *gatherer) add(events []*mvccpb.Event, fragment bool) (whole []revision, err error) {
 	for _, e := range events {
 		number := e.GetKv().GetModRevision()
@@ -158,8 +168,10 @@ func (g *gatherer) add(events []*mvccpb.Event, fragment bool) (whole []revision,
 		}
 		g.partial.number, g.partial.events = number, append(g.partial.events, e)
 		if g.bytes += proto.Size(e); g.bytes > maxRevisionBytes {
-			return whole, fmt.Errorf("revision %d of the old cluster changes more than %d MiB at once; restore a snapshot that was saved after it",
-				number, maxRevisionBytes>>20)
+			return whole,
+				fmt.Errorf(
+					"revision %d of the old cluster changes more than %d MiB at once; restore a snapshot that was saved after it",
+					number, maxRevisionBytes>>20)
 		}
 	}
 	if !fragment && len(g.partial.events) > 0 {

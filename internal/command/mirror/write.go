@@ -20,22 +20,26 @@ import (
 )
 
 const (
-	// requestTimeout is the timeout of one request. A member gives up after 7 s if it cannot commit the request.
+	// requestTimeout is the timeout of one request. A member gives up after 7 s if it cannot commit
+	// the request.
 	requestTimeout = 10 * time.Second
 	// revisionTimeout is the timeout of a request for a cluster's revision.
 	revisionTimeout = 3 * time.Second
-	// endedTTL is the TTL, in seconds, of leases in the new cluster that the mirror revokes later. If the mirror stops before that, they end by
-	// themselves. Such a lease has ended in the old cluster, but a revision still attaches a key to it, or the mirror needs it only for a check.
+	// endedTTL is the TTL, in seconds, of leases in the new cluster that the mirror revokes later.
+	// If the mirror stops before that, they end by themselves. Such a lease has ended in the old
+	// cluster, but a revision still attaches a key to it, or the mirror needs it only for a check.
 	endedTTL = 60
 )
 
-// writeFunc is one way to write the changes of a revision. It returns the new cluster's revision afterwards, and whether the changes
-// were applied.
+// writeFunc is one way to write the changes of a revision. It returns the new cluster's revision
+// afterwards, and whether the changes were applied.
 type writeFunc func(ctx context.Context, r revision) (at int64, done bool, err error)
 
-// writeRevision writes the next revision to the new cluster. It retries until the revision is applied or a retry cannot help.
+// writeRevision writes the next revision to the new cluster. It retries until the revision is
+// applied or a retry cannot help.
 func (m *mirror) writeRevision(ctx context.Context, r revision) error {
-	forms := []writeFunc{m.writeGuarded, m.writeRevoke, m.writeShort} // if the cluster refuses one as too large, the next is tried
+	// if the cluster refuses one as too large, the next is tried
+	forms := []writeFunc{m.writeGuarded, m.writeRevoke, m.writeShort}
 	for {
 		if err := m.awaitUnfenced(ctx); err != nil {
 			return err
@@ -47,7 +51,8 @@ func (m *mirror) writeRevision(ctx context.Context, r revision) error {
 		case err == nil && at == r.number && done:
 			m.sentRevision = max(m.sentRevision, r.number)
 			return nil
-		case err == nil && at >= r.number && at <= m.sentRevision && !done: // an earlier copy of the request was applied
+		case err == nil && at >= r.number && at <= m.sentRevision && !done:
+			// an earlier copy of the request was applied
 			return m.verifyRevision(ctx, r)
 		case err == nil && at == r.number-1: // nothing was written, because a condition did not hold
 			return m.findDifference(ctx, r)
@@ -73,8 +78,8 @@ func (m *mirror) writeRevision(ctx context.Context, r revision) error {
 	}
 }
 
-// awaitUnfenced returns nil when the old cluster has answered that it is not fenced, and errFenced if it is. It asks until the cluster answers,
-// because no revision may be written without that.
+// awaitUnfenced returns nil when the old cluster has answered that it is not fenced, and errFenced
+// if it is. It asks until the cluster answers, because no revision may be written without that.
 func (m *mirror) awaitUnfenced(ctx context.Context) error {
 	for {
 		err := m.fence.ensureAbsent(ctx)
@@ -95,15 +100,20 @@ func (m *mirror) pauseAfter(ctx context.Context, err error) {
 // isRefused reports whether the new cluster would refuse the same request again.
 func isRefused(err error) bool {
 	known := rpctypes.Error(err)
-	return revert.IsTooLarge(err) || slices.ContainsFunc([]error{rpctypes.ErrNoSpace, rpctypes.ErrDuplicateKey, rpctypes.ErrEmptyKey, rpctypes.ErrCorrupt},
-		func(e error) bool { return errors.Is(known, e) })
+	return revert.IsTooLarge(err) ||
+		slices.ContainsFunc([]error{
+			rpctypes.ErrNoSpace, rpctypes.ErrDuplicateKey, rpctypes.ErrEmptyKey, rpctypes.ErrCorrupt,
+		},
+			func(e error) bool { return errors.Is(known, e) })
 }
 
 func revisionError(at, due int64) error {
-	return divergedError("it is at revision %d where %d was due, so another client writes to it, or a lease ended in it while no mirror kept it alive", at, due)
+	return divergedError(
+		"it is at revision %d where %d was due, so another client writes to it, or a lease ended in it while no mirror kept it alive", at, due)
 }
 
-// readKey returns a key of the new cluster at a revision, or nil if the key did not exist. It retries until the cluster answers.
+// readKey returns a key of the new cluster at a revision, or nil if the key did not exist. It
+// retries until the cluster answers.
 func (m *mirror) readKey(ctx context.Context, key []byte, revision int64) (*mvccpb.KeyValue, error) {
 	for {
 		ask, cancel := context.WithTimeout(ctx, requestTimeout)
@@ -123,8 +133,9 @@ func (m *mirror) readKey(ctx context.Context, key []byte, revision int64) (*mvcc
 	}
 }
 
-// findDifference returns an ErrDiverged for a revision that was not written because the conditions of its transaction did not hold. The error names
-// a key that had another version in the old cluster before the revision.
+// findDifference returns an ErrDiverged for a revision that was not written because the conditions
+// of its transaction did not hold. The error names a key that had another version in the old
+// cluster before the revision.
 func (m *mirror) findDifference(ctx context.Context, r revision) error {
 	for _, e := range r.events[:min(len(r.events), fanOut)] {
 		kv := e.GetKv()
@@ -140,7 +151,8 @@ func (m *mirror) findDifference(ctx context.Context, r revision) error {
 	return divergedError("the keys of revision %d are not as they were in the old one", r.number)
 }
 
-// explainRefusal returns an error that tells the operator what to do about a revision that the new cluster refuses.
+// explainRefusal returns an error that tells the operator what to do about a revision that the new
+// cluster refuses.
 func (m *mirror) explainRefusal(r revision, err error) error {
 	size := 0
 	for _, e := range r.events {
@@ -148,20 +160,25 @@ func (m *mirror) explainRefusal(r revision, err error) error {
 	}
 	switch known := rpctypes.Error(err); {
 	case errors.Is(known, rpctypes.ErrNoSpace):
-		return fmt.Errorf("the new cluster has no space (%w): raise --quota-backend-bytes of its members, then `dolmen ctl alarm disarm` there, and start the mirror again", err)
+		return fmt.Errorf(
+			"the new cluster has no space (%w): raise --quota-backend-bytes of its members, then `dolmen ctl alarm disarm` there, and start the mirror again", err)
 	case errors.Is(known, rpctypes.ErrTooManyOps):
-		return fmt.Errorf("revision %d has %d changes (%w): restart the new cluster's members with --max-txn-ops=128 or more, and start the mirror again", r.number, len(r.events), err)
+		return fmt.Errorf(
+			"revision %d has %d changes (%w): restart the new cluster's members with --max-txn-ops=128 or more, and start the mirror again", r.number, len(r.events), err)
 	case revert.IsTooLarge(err):
 		const mib = 1 << 20
-		return fmt.Errorf("revision %d has %d changes in %d bytes (%w): restart the new cluster's members with --max-request-bytes=%d, and start the mirror again",
+		return fmt.Errorf(
+			"revision %d has %d changes in %d bytes (%w): restart the new cluster's members with --max-request-bytes=%d, and start the mirror again",
 			r.number, len(r.events), size, err, (size/mib+2)*mib)
 	}
-	return fmt.Errorf("the new cluster refuses revision %d of the old one: %w; restore a snapshot that was saved after it", r.number, err)
+	return fmt.Errorf(
+		"the new cluster refuses revision %d of the old one: %w; restore a snapshot that was saved after it",
+		r.number, err)
 }
 
-// awaitOutcome finds out whether a request without a response was applied, so that the caller does not send it twice. It first waits a little,
-// so that a request in flight arrives. Then it waits until the new cluster has applied its log, in which a slow disk may still hold up the
-// request.
+// awaitOutcome finds out whether a request without a response was applied, so that the caller does
+// not send it twice. It first waits a little, so that a request in flight arrives. Then it waits
+// until the new cluster has applied its log, in which a slow disk may still hold up the request.
 func (m *mirror) awaitOutcome(ctx context.Context, r revision) (applied bool, err error) {
 	for ctx.Err() == nil {
 		command.Sleep(ctx, retryPause)
@@ -189,8 +206,8 @@ func (m *mirror) awaitOutcome(ctx context.Context, r revision) (applied bool, er
 	return false, ctx.Err()
 }
 
-// awaitApplied commits entries in the new cluster that change no revision: it grants and revokes a lease. When it returns, all earlier
-// entries have been applied.
+// awaitApplied commits entries in the new cluster that change no revision: it grants and revokes a
+// lease. When it returns, all earlier entries have been applied.
 func (m *mirror) awaitApplied(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -202,7 +219,8 @@ func (m *mirror) awaitApplied(ctx context.Context) error {
 	return err
 }
 
-// verifyRevision returns ErrDiverged unless the new cluster had the keys of a revision as the old one had them.
+// verifyRevision returns ErrDiverged unless the new cluster had the keys of a revision as the old
+// one had them.
 func (m *mirror) verifyRevision(ctx context.Context, r revision) error {
 	for _, e := range r.events[:min(len(r.events), fanOut)] {
 		want := e.GetKv()
@@ -223,16 +241,19 @@ func revisionOf(ctx context.Context, client *clientv3.Client) (int64, error) {
 	ctx, cancel := context.WithTimeout(ctx, revisionTimeout)
 	defer cancel()
 	// client.Get would report an unreachable cluster only as a timeout, without the cause.
-	res, err := clientv3.RetryKVClient(client).Range(ctx, &pb.RangeRequest{Key: []byte("revision"), CountOnly: true}, grpc.WaitForReady(true))
+	res, err := clientv3.RetryKVClient(client).Range(ctx, &pb.RangeRequest{Key: []byte("revision"), CountOnly: true},
+		grpc.WaitForReady(true))
 	return res.GetHeader().GetRevision(), err
 }
 
-// writeGuarded writes a revision if its keys are as they were in the old cluster before it. This is the usual form.
+// writeGuarded writes a revision if its keys are as they were in the old cluster before it. This is
+// the usual form.
 func (m *mirror) writeGuarded(ctx context.Context, r revision) (int64, bool, error) {
 	return m.commitTxn(ctx, newTransaction(r))
 }
 
-// writeShort writes a revision in the smallest request, which has no conditions. writeRevision tries it last.
+// writeShort writes a revision in the smallest request, which has no conditions. writeRevision
+// tries it last.
 func (m *mirror) writeShort(ctx context.Context, r revision) (int64, bool, error) {
 	t, err := shortTransaction(r, func(first, last []byte) (int64, error) {
 		res, err := m.to.Get(ctx, string(first), clientv3.WithRange(string(nextKey(last))), clientv3.WithCountOnly())
@@ -251,14 +272,16 @@ func (m *mirror) writeShort(ctx context.Context, r revision) (int64, bool, error
 	return m.commitTxn(ctx, t)
 }
 
-// commitTxn returns the revision after a transaction, and whether the conditions of the transaction held.
+// commitTxn returns the revision after a transaction, and whether the conditions of the transaction
+// held.
 func (m *mirror) commitTxn(ctx context.Context, t *pb.TxnRequest) (int64, bool, error) {
 	res, err := pb.NewKVClient(m.to.ActiveConnection()).Txn(ctx, t)
 	return res.GetHeader().GetRevision(), res.GetSucceeded(), err
 }
 
-// writeRevoke revokes a lease if that has the same effect as the revision: the deletion of the lease's keys, in their order. Otherwise it returns
-// the error "too large", so that writeRevision tries the next form.
+// writeRevoke revokes a lease if that has the same effect as the revision: the deletion of the
+// lease's keys, in their order. Otherwise it returns the error "too large", so that writeRevision
+// tries the next form.
 func (m *mirror) writeRevoke(ctx context.Context, r revision) (int64, bool, error) {
 	tooLarge := rpctypes.ErrGRPCRequestTooLarge
 	if countAscending(r.events) < len(r.events) {
@@ -277,7 +300,9 @@ func (m *mirror) writeRevoke(ctx context.Context, r revision) (int64, bool, erro
 		return 0, false, err
 	}
 	slices.SortFunc(lease.Keys, bytes.Compare)
-	if !slices.EqualFunc(lease.Keys, r.events, func(key []byte, e *mvccpb.Event) bool { return bytes.Equal(key, e.GetKv().GetKey()) }) {
+	if !slices.EqualFunc(lease.Keys, r.events, func(key []byte, e *mvccpb.Event) bool {
+		return bytes.Equal(key, e.GetKv().GetKey())
+	}) {
 		return 0, false, tooLarge
 	}
 	res, err := m.to.Revoke(ctx, id)

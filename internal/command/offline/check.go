@@ -1,5 +1,5 @@
-// Package offline has the commands that work on files without a running member: data directories of stopped members, raft logs and
-// snapshots. It has etcdutl's commands too, which do the same.
+// Package offline has the commands that work on files without a running member: data directories of
+// stopped members, raft logs and snapshots. It has etcdutl's commands too, which do the same.
 package offline
 
 import (
@@ -25,7 +25,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// statusUnknown is the exit status if the files cannot be checked: they are in use, missing or unreadable.
+// statusUnknown is the exit status if the files cannot be checked: they are in use, missing or
+// unreadable.
 const statusUnknown = 3
 
 // defaultDataDir is the data directory of a member without flags.
@@ -89,11 +90,13 @@ func CheckCommand(p *command.Process) *cobra.Command {
 	return cmd
 }
 
-// Check reads the whole data directory of a stopped member and checks that its parts fit together. walDir is empty unless the raft
-// log has a directory of its own. Check needs as much memory as the member.
+// Check reads the whole data directory of a stopped member and checks that its parts fit together.
+// walDir is empty unless the raft log has a directory of its own. Check needs as much memory as the
+// member.
 //
-// Damage is part of the report and no error. Errors are ErrInUse, ErrNoData, datadir.ErrForeign for a directory that a newer
-// version wrote, and those of the file system. There is no report with an error.
+// Damage is part of the report and no error. Errors are ErrInUse, ErrNoData, datadir.ErrForeign for
+// a directory that a newer version wrote, and those of the file system. There is no report with an
+// error.
 func Check(dataDir, walDir string) (*Report, error) {
 	if err := datadir.CheckAccess(files.OS(), dataDir, walDir); err != nil {
 		return nil, err
@@ -130,7 +133,8 @@ func (r *Report) addFinding(where, do, format string, args ...any) {
 
 func fileExists(path string) bool { return files.Exists(files.OS(), path) }
 
-// detectKind finds out whether Dolmen or etcd wrote the directory. It returns ErrNoData if neither did.
+// detectKind finds out whether Dolmen or etcd wrote the directory. It returns ErrNoData if neither
+// did.
 func (r *Report) detectKind(at datadir.Layout) error {
 	if _, err := os.Stat(r.DataDir); err != nil {
 		return fmt.Errorf("%w: %w", ErrNoData, err)
@@ -143,12 +147,14 @@ func (r *Report) detectKind(at datadir.Layout) error {
 		r.addFinding("FORMAT", "Restore the file, or the member from a backup: without it no member starts here.",
 			"%s is missing, though there is a raft log or an engine that it belongs to", at.Format)
 	default:
-		return fmt.Errorf("%w: neither dolmen nor etcd has written to %s; name another --data-dir", ErrNoData, r.DataDir)
+		return fmt.Errorf("%w: neither dolmen nor etcd has written to %s; name another --data-dir",
+			ErrNoData, r.DataDir)
 	}
 	return nil
 }
 
-// lockAll locks the files that running members lock, so that no member starts during the check. It returns ErrInUse if one is running.
+// lockAll locks the files that running members lock, so that no member starts during the check. It
+// returns ErrInUse if one is running.
 func lockAll(at datadir.Layout) (unlock func(), err error) {
 	var held []io.Closer
 	unlock = func() {
@@ -175,7 +181,8 @@ func lockAll(at datadir.Layout) (unlock func(), err error) {
 	return unlock, nil
 }
 
-// shareLock takes a shared lock on a file that a running member locks exclusively. It needs only read permission for the file.
+// shareLock takes a shared lock on a file that a running member locks exclusively. It needs only
+// read permission for the file.
 func shareLock(path string) (io.Closer, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -187,17 +194,18 @@ func shareLock(path string) (io.Closer, error) {
 	return f, nil
 }
 
-// checkDolmen checks the parts of a Dolmen member's directory, and whether they fit together. Damage becomes a finding.
-// An error means that the directory could not be checked.
+// checkDolmen checks the parts of a Dolmen member's directory, and whether they fit together.
+// Damage becomes a finding. An error means that the directory could not be checked.
 func (r *Report) checkDolmen(at datadir.Layout) error {
 	options := datadir.Options{Files: files.OS(), DataDir: r.DataDir, WALDir: at.WAL}
-	// If the FORMAT file is missing or damaged, format.Product is empty. This is a finding by itself, and the errors that follow from it below are
-	// left out.
+	// If the FORMAT file is missing or damaged, format.Product is empty. This is a finding by
+	// itself, and the errors that follow from it below are left out.
 	format, err := datadir.ReadFormat(files.OS(), at.Format)
 	switch {
 	case errors.Is(err, fs.ErrNotExist): // detectKind has reported it
 	case errors.Is(err, datadir.ErrForeign) && format.Product == "":
-		r.addFinding("FORMAT", "Restore the file, or the member from a backup: without it no member starts here.", "%v", err)
+		r.addFinding("FORMAT", "Restore the file, or the member from a backup: without it no member starts here.", "%v",
+			err)
 	case err != nil:
 		return err
 	}
@@ -214,8 +222,9 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 		return err
 	}
 	if condition.Copied {
-		r.addNote("the directory is a copy that was made while a member ran on it; the next start makes its parts fit together, " +
-			"and the figures below can be older than what is in the raft log")
+		r.addNote(
+			"the directory is a copy that was made while a member ran on it; the next start makes its parts fit together, " +
+				"and the figures below can be older than what is in the raft log")
 	}
 	if err := r.checkEngine(dir, format.Engine, condition.Copied); err != nil {
 		return err
@@ -245,20 +254,22 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 	return nil
 }
 
-// noteUnapplied adds a note if the raft log has committed entries that the store, which is the engine or etcd's database, has not applied. This is
-// normal after a crash.
+// noteUnapplied adds a note if the raft log has committed entries that the store, which is the
+// engine or etcd's database, has not applied. This is normal after a crash.
 func (r *Report) noteUnapplied() {
 	s := r.store()
 	if r.Keys == nil || r.Log == nil || r.Log.Commit <= s.applied {
 		return
 	}
 	n := int(r.Log.Commit - s.applied)
-	r.addNote("the member has crashed, or this is a copy of one that ran: %s of the log %s not in the %s yet, and the figures below are without what they did; "+
-		"the next start applies them", plural(n, "entry"), english.PluralWord(n, "is", "are"), s.name)
+	r.addNote(
+		"the member has crashed, or this is a copy of one that ran: %s of the log %s not in the %s yet, and the figures below are without what they did; "+
+			"the next start applies them", plural(n, "entry"), english.PluralWord(n, "is", "are"), s.name)
 }
 
-// checkMember reports a finding if the store does not list the member that wrote the raft log as a member of the cluster. The log may then belong
-// to another directory. If members were removed from the cluster, the member is probably one of them, which is only a note.
+// checkMember reports a finding if the store does not list the member that wrote the raft log as a
+// member of the cluster. The log may then belong to another directory. If members were removed from
+// the cluster, the member is probably one of them, which is only a note.
 func (r *Report) checkMember() {
 	s := r.store()
 	if s.isUnreadable || r.Cluster.Member == "" || len(r.Cluster.Members) == 0 {
@@ -275,8 +286,9 @@ func (r *Report) checkMember() {
 		"it is that of member %s, which the %s does not list as a member", r.Cluster.Member, s.name)
 }
 
-// checkEngine reads the engine in dir. name is the kind of engine that the FORMAT file names, and copied says that dir was copied while a member
-// ran on it. Damage becomes a finding. An error means that the engine could not be checked.
+// checkEngine reads the engine in dir. name is the kind of engine that the FORMAT file names, and
+// copied says that dir was copied while a member ran on it. Damage becomes a finding. An error
+// means that the engine could not be checked.
 func (r *Report) checkEngine(dir, name string, copied bool) error {
 	if name == "" { // FORMAT could not be read
 		return nil
@@ -296,13 +308,15 @@ func (r *Report) checkEngine(dir, name string, copied bool) error {
 	if err := r.readEngine(eng, name); err != nil {
 		r.addFinding("engine", restoreAdvice, "%v", err)
 	}
-	if err := eng.Close(); err != nil && len(r.Findings) == 0 { // the error may only follow from damage that was found before
+	// the error may only follow from damage that was found before
+	if err := eng.Close(); err != nil && len(r.Findings) == 0 {
 		r.addFinding("engine", restoreAdvice, "%v", err)
 	}
 	return nil
 }
 
-// readEngine adds the content of the engine to the report. An error means that the engine is damaged.
+// readEngine adds the content of the engine to the report. An error means that the engine is
+// damaged.
 func (r *Report) readEngine(eng engine.Engine, name string) error {
 	applied, err := state.DurableApplied(eng)
 	if err != nil {
@@ -331,7 +345,8 @@ func openState(eng engine.Engine) (*state.State, error) {
 	return state.Open(eng, state.Config{MinTTL: 1, MaxLearners: 1, LoadOptions: mvcc.LoadOptions{MaxValueBytes: 1}})
 }
 
-// countRevisions returns the number of revisions that the engine stores, without those of a log entry that it has applied only in part.
+// countRevisions returns the number of revisions that the engine stores, without those of a log
+// entry that it has applied only in part.
 func countRevisions(eng engine.Engine) (n int64, err error) {
 	sn, err := eng.Snapshot()
 	if err != nil {
@@ -353,8 +368,14 @@ func countRevisions(eng engine.Engine) (n int64, err error) {
 func (r *Report) describeState(st *state.State, revisions int64) {
 	v := st.AcquireView()
 	defer v.Release()
-	r.Keys = &Keys{Revision: v.KV.CurrentRevision(), Keys: v.KV.KeyCount(), Revisions: revisions, Bytes: v.KV.StoredBytes(),
-		Compacted: max(0, v.KV.CompactedRevision()), Finished: max(0, st.FinishedCompaction())}
+	r.Keys = &Keys{
+		Revision:  v.KV.CurrentRevision(),
+		Keys:      v.KV.KeyCount(),
+		Revisions: revisions,
+		Bytes:     v.KV.StoredBytes(),
+		Compacted: max(0, v.KV.CompactedRevision()),
+		Finished:  max(0, st.FinishedCompaction()),
+	}
 	r.Cluster.Version, r.Cluster.Removed = v.Members.ClusterVersion(), len(v.Members.RemovedIDs())
 	for _, m := range v.Members.Members() {
 		r.Cluster.Members = append(r.Cluster.Members, newClusterMember(m))
@@ -366,7 +387,12 @@ func (r *Report) describeState(st *state.State, revisions int64) {
 	for _, a := range v.Alarms.Alarms {
 		r.Alarms = append(r.Alarms, Alarm{Member: string(hex(a.Member)), Type: a.Type.String()})
 	}
-	r.Auth = &Auth{Enabled: v.Auth.Enabled(), Revision: v.Auth.Revision(), Users: len(v.Auth.UserNames()), Roles: len(v.Auth.RoleNames())}
+	r.Auth = &Auth{
+		Enabled:  v.Auth.Enabled(),
+		Revision: v.Auth.Revision(),
+		Users:    len(v.Auth.UserNames()),
+		Roles:    len(v.Auth.RoleNames()),
+	}
 }
 
 var (
@@ -374,7 +400,8 @@ var (
 	ErrInUse = errors.New("a member is running on it")
 	// ErrNoData says that there is nothing to inspect.
 	ErrNoData = errors.New("there is no member's data")
-	// ErrNoDatabase says that a path in the data directory of a Dolmen member names etcd's database, which only members of etcd have.
+	// ErrNoDatabase says that a path in the data directory of a Dolmen member names etcd's
+	// database, which only members of etcd have.
 	ErrNoDatabase = errors.New("this is the data directory of a Dolmen member, which has no database of etcd's; " +
 		"save a snapshot of the member, or look at the directory with: dolmen check --data-dir")
 )

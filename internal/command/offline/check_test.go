@@ -40,7 +40,8 @@ func startMember(t *testing.T, dir, engine string) *embed.Member {
 	return m
 }
 
-// stoppedMember returns the data directory of a stopped member that has done a little of everything.
+// stoppedMember returns the data directory of a stopped member that has done a little of
+// everything.
 func stoppedMember(t *testing.T, engine string) string {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), "data")
@@ -86,8 +87,10 @@ func text(t *testing.T, r *offline.Report, dir string) string {
 	t.Helper()
 	s := strings.ReplaceAll(r.String(), dir, "DIR")
 	for _, mask := range [][2]string{
-		{`\b[0-9a-f]{13,16}\b`, "ID"}, {`127\.0\.0\.1:\d+`, "ADDRESS"}, {`engine( +)(\w+), [\d.]+ \w+`, "engine${1}ENGINE, SIZE"},
-		{`index \d+ of term \d`, "index N of term N"}, {`\d+ entries, 1 to \d+; term \d, committed to \d+`, "N entries"}, {`reads from \d+`, "reads from N"},
+		{`\b[0-9a-f]{13,16}\b`, "ID"}, {`127\.0\.0\.1:\d+`, "ADDRESS"},
+		{`engine( +)(\w+), [\d.]+ \w+`, "engine${1}ENGINE, SIZE"},
+		{`index \d+ of term \d`, "index N of term N"},
+		{`\d+ entries, 1 to \d+; term \d, committed to \d+`, "N entries"}, {`reads from \d+`, "reads from N"},
 		{`stored, [\d.]+ kB`, "stored, SIZE"}, {`etcd's, [\d.]+ kB`, "etcd's, SIZE"},
 		{`that ran: \d+ entries`, "that ran: N"},
 	} {
@@ -119,7 +122,14 @@ sound
 `, text(t, r, dir))
 			require.Equal(t, engine, r.Engine.Name)
 			require.Equal(t, r.Log.Last, r.Engine.Applied)
-			require.Equal(t, &offline.Keys{Revision: 22, Keys: 4, Revisions: 15, Bytes: r.Keys.Bytes, Compacted: 12, Finished: 12}, r.Keys)
+			require.Equal(t, &offline.Keys{
+				Revision:  22,
+				Keys:      4,
+				Revisions: 15,
+				Bytes:     r.Keys.Bytes,
+				Compacted: 12,
+				Finished:  12,
+			}, r.Keys)
 			encoded, err := json.Marshal(r)
 			require.NoError(t, err)
 			var decoded offline.Report
@@ -140,12 +150,16 @@ func TestReportText(t *testing.T) {
 	r := &offline.Report{
 		DataDir: "d", Kind: "dolmen", Format: 1,
 		Cluster: offline.Cluster{Member: "a", ID: "c", Removed: 1, Members: []offline.ClusterMember{
-			{ID: "a", Name: "one", PeerURLs: []string{"http://a:2380", "http://b:2380"}}, {ID: "b", PeerURLs: []string{"http://c:2380"}, Learner: true}}},
-		Keys:     &offline.Keys{Revision: 9, Keys: 1, Revisions: 1, Bytes: 20, Compacted: 7, Finished: 5},
-		Alarms:   []offline.Alarm{{Member: "a", Type: "NOSPACE"}},
-		Auth:     &offline.Auth{Enabled: true, Revision: 5, Users: 2, Roles: 1},
-		Notes:    []string{"something"},
-		Findings: []offline.Finding{{Where: "engine", What: "is broken", Advice: "Mend it."}, {Where: "raft log", What: "is gone", Advice: "Find it."}},
+			{ID: "a", Name: "one", PeerURLs: []string{"http://a:2380", "http://b:2380"}},
+			{ID: "b", PeerURLs: []string{"http://c:2380"}, Learner: true}}},
+		Keys:   &offline.Keys{Revision: 9, Keys: 1, Revisions: 1, Bytes: 20, Compacted: 7, Finished: 5},
+		Alarms: []offline.Alarm{{Member: "a", Type: "NOSPACE"}},
+		Auth:   &offline.Auth{Enabled: true, Revision: 5, Users: 2, Roles: 1},
+		Notes:  []string{"something"},
+		Findings: []offline.Finding{
+			{Where: "engine", What: "is broken", Advice: "Mend it."},
+			{Where: "raft log", What: "is gone", Advice: "Find it."},
+		},
 	}
 	require.Equal(t, `data directory  d, written by dolmen (format 1)
 member          a of cluster c
@@ -195,11 +209,17 @@ func TestCheckDamage(t *testing.T) {
 		damage       func(t *testing.T, dir string)
 		where, what  string
 	}{
-		{"a bit in a table", embed.EnginePebble, func(t *testing.T, dir string) { flipByte(t, glob(t, dir, "engine/*.sst"), 100) },
+		{"a bit in a table", embed.EnginePebble, func(t *testing.T, dir string) {
+			flipByte(t, glob(t, dir, "engine/*.sst"), 100)
+		},
 			"engine", `corrupt data.*\.sst`},
-		{"a table missing", embed.EnginePebble, func(t *testing.T, dir string) { require.NoError(t, os.Remove(glob(t, dir, "engine/*.sst"))) },
+		{"a table missing", embed.EnginePebble, func(t *testing.T, dir string) {
+			require.NoError(t, os.Remove(glob(t, dir, "engine/*.sst")))
+		},
 			"engine", `corrupt data`},
-		{"a bit in a checkpoint", embed.EngineMemory, func(t *testing.T, dir string) { flipByte(t, glob(t, dir, "engine/checkpoint-*"), 100) },
+		{"a bit in a checkpoint", embed.EngineMemory, func(t *testing.T, dir string) {
+			flipByte(t, glob(t, dir, "engine/checkpoint-*"), 100)
+		},
 			"engine", `checkpoint file checkpoint-\w+: .*checksum does not match`},
 		{"a bit in the log", embed.EnginePebble, func(t *testing.T, dir string) {
 			// In an entry's data: what pads records is in no checksum.
@@ -218,7 +238,9 @@ func TestCheckDamage(t *testing.T) {
 			file := glob(t, dir, segment)
 			require.NoError(t, os.Rename(file, strings.Replace(file, "0000-0", "0003-0", 1)))
 		}, "", ""},
-		{"FORMAT missing", embed.EnginePebble, func(t *testing.T, dir string) { require.NoError(t, os.Remove(glob(t, dir, "FORMAT"))) },
+		{"FORMAT missing", embed.EnginePebble, func(t *testing.T, dir string) {
+			require.NoError(t, os.Remove(glob(t, dir, "FORMAT")))
+		},
 			"FORMAT", `FORMAT is missing`},
 		{"FORMAT lost in a crash", embed.EnginePebble, func(t *testing.T, dir string) {
 			require.NoError(t, os.WriteFile(glob(t, dir, "FORMAT"), make([]byte, 50), 0o600))
@@ -231,7 +253,8 @@ func TestCheckDamage(t *testing.T) {
 			require.NoError(t, err)
 			require.NoError(t, m.Close(context.WithoutCancel(t.Context())))
 			require.NoError(t, os.RemoveAll(filepath.Join(dir, "member", "wal")))
-			require.NoError(t, os.CopyFS(filepath.Join(dir, "member", "wal"), os.DirFS(filepath.Join(other, "member", "wal"))))
+			require.NoError(t, os.CopyFS(filepath.Join(dir, "member", "wal"),
+				os.DirFS(filepath.Join(other, "member", "wal"))))
 		}, "raft log", `has lost its end`},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -262,7 +285,8 @@ func TestCheckUnflushed(t *testing.T) {
 		dir := stoppedMember(t, engine)
 		require.NoError(t, os.RemoveAll(filepath.Join(dir, "member", "engine")))
 		r := checkSound(t, dir)
-		require.Contains(t, text(t, r, dir), "note            the engine has not been flushed yet: everything is in the raft log\n")
+		require.Contains(t, text(t, r, dir),
+			"note            the engine has not been flushed yet: everything is in the raft log\n")
 		require.Equal(t, uint64(0), r.Log.ReadFrom)
 	}
 }
@@ -278,8 +302,8 @@ func TestCheckTornLog(t *testing.T) {
 	require.Regexp(t, `a crash has torn the end of the raft log, .*\.wal at offset \d+`, r.Notes[0])
 }
 
-// TestCheckAfterCrash copies the directory of a member that runs. Without the mark of a running member in the copy, it is what a crash
-// leaves.
+// TestCheckAfterCrash copies the directory of a member that runs. Without the mark of a running
+// member in the copy, it is what a crash leaves.
 func TestCheckAfterCrash(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "data")
 	m := startMember(t, dir, embed.EnginePebble)
@@ -291,10 +315,12 @@ func TestCheckAfterCrash(t *testing.T) {
 	r := checkSound(t, crashed)
 	require.Len(t, r.Notes, 1)
 	require.Regexp(t, `the directory is a copy that was made while a member ran on it`, r.Notes[0])
-	require.NoError(t, os.Chtimes(glob(t, crashed, "PROGRESS"), info.ModTime(), info.ModTime()), "as a program that keeps times")
+	require.NoError(t, os.Chtimes(glob(t, crashed, "PROGRESS"), info.ModTime(), info.ModTime()),
+		"as a program that keeps times")
 	r = checkSound(t, crashed)
 	require.Len(t, r.Notes, 1)
-	require.Regexp(t, `the member has crashed, or this is a copy of one that ran: \d+ entr(y|ies) of the log (is|are) not in the engine yet`, r.Notes[0])
+	require.Regexp(t,
+		`the member has crashed, or this is a copy of one that ran: \d+ entr(y|ies) of the log (is|are) not in the engine yet`, r.Notes[0])
 }
 
 // TestCheckIncompleteCopy: a copy that lacks acknowledged writes is not sound.
@@ -324,8 +350,8 @@ func TestCheckWALDir(t *testing.T) {
 	require.Equal(t, elsewhere, r.Log.Dir)
 }
 
-// stoppedEtcd returns the data directory of a stopped member as etcd would have left it, and its database: the log
-// goes on a little behind that.
+// stoppedEtcd returns the data directory of a stopped member as etcd would have left it, and its
+// database: the log goes on a little behind that.
 func stoppedEtcd(t *testing.T) (dir, db string) {
 	t.Helper()
 	dir = stoppedMember(t, embed.EnginePebble)
@@ -389,7 +415,8 @@ sound
 func TestCheckEtcd35(t *testing.T) {
 	dir := t.TempDir()
 	for _, name := range []string{"etcd-3.5.19", "etcd-v2"} {
-		out, err := exec.CommandContext(t.Context(), "tar", "-xzf", "../../server/testdata/released/"+name+".tar.gz", "-C", dir).CombinedOutput()
+		out, err := exec.CommandContext(t.Context(), "tar", "-xzf", "../../server/testdata/released/"+name+".tar.gz",
+			"-C", dir).CombinedOutput()
 		require.NoError(t, err, "%s", out)
 	}
 	var learners []string
@@ -442,7 +469,8 @@ func TestCheckInterruptedTakeOver(t *testing.T) {
 	require.NoError(t, os.Rename(filepath.Join(member, "engine"), filepath.Join(member, "engine.import")))
 	r := checkSound(t, dir)
 	require.NotZero(t, r.Engine.Applied)
-	require.Contains(t, text(t, r, dir), "note            taking over the directory of an etcd member was interrupted; the next start completes it\n")
+	require.Contains(t, text(t, r, dir),
+		"note            taking over the directory of an etcd member was interrupted; the next start completes it\n")
 }
 
 func TestCheckRefuses(t *testing.T) {
@@ -463,7 +491,8 @@ func TestCheckRefuses(t *testing.T) {
 	require.ErrorContains(t, err, `this version knows no engine "granite"`)
 }
 
-// TestHashKV: the checksum of a stopped member, and that of its snapshot, is the one that the member told.
+// TestHashKV: the checksum of a stopped member, and that of its snapshot, is the one that the
+// member told.
 func TestHashKV(t *testing.T) {
 	for _, engine := range built {
 		t.Run(engine, func(t *testing.T) {

@@ -24,7 +24,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// checkEtcd checks a directory that etcd wrote. It applies the rules by which Dolmen takes over such a directory.
+// checkEtcd checks a directory that etcd wrote. It applies the rules by which Dolmen takes over
+// such a directory.
 func (r *Report) checkEtcd(at datadir.Layout) error {
 	if err := r.checkDatabase(at); err != nil {
 		return err
@@ -41,7 +42,8 @@ func (r *Report) checkEtcd(at datadir.Layout) error {
 	return nil
 }
 
-// checkDatabase reads etcd's database in the same way as a start of Dolmen that takes over the directory. Damage becomes a finding.
+// checkDatabase reads etcd's database in the same way as a start of Dolmen that takes over the
+// directory. Damage becomes a finding.
 func (r *Report) checkDatabase(at datadir.Layout) (err error) {
 	path := at.EtcdDatabase
 	now, cancel := context.WithCancel(context.Background())
@@ -81,7 +83,8 @@ func (r *Report) checkDatabase(at datadir.Layout) (err error) {
 	return nil
 }
 
-// databaseScan collects the figures of the report that etcdfile.Contents lacks, from the records of etcd's database.
+// databaseScan collects the figures of the report that etcdfile.Contents lacks, from the records of
+// etcd's database.
 type databaseScan struct {
 	report   *Report
 	auth     Auth
@@ -89,7 +92,8 @@ type databaseScan struct {
 	attached map[string]int64 // for each existing key that names a lease: the ID of the lease
 }
 
-// addRecord adds a record to the figures. The scan has validated it. table is 0 for a key-value, or one of the tables of package engine.
+// addRecord adds a record to the figures. The scan has validated it. table is 0 for a key-value, or
+// one of the tables of package engine.
 func (d *databaseScan) addRecord(table byte, key, value []byte) error {
 	r := d.report
 	switch table {
@@ -125,13 +129,20 @@ func (d *databaseScan) addRecord(table byte, key, value []byte) error {
 	return nil
 }
 
-// fillReport writes the figures of the database to the report. c has those that the scan itself has counted.
+// fillReport writes the figures of the database to the report. c has those that the scan itself has
+// counted.
 func (d *databaseScan) fillReport(c *etcdfile.Contents) {
 	r := d.report
 	r.Database = &Database{Bytes: c.Size, Version: c.Version, Applied: c.Index, AppliedTerm: c.Term}
 	r.Cluster.Version, r.Cluster.Removed = c.ClusterVersion, c.Removed
-	r.Keys = &Keys{Revision: max(1, c.Revision, c.Scheduled, c.Finished), Keys: int64(c.Keys), Revisions: int64(c.Revisions),
-		Bytes: c.Bytes, Compacted: max(c.Scheduled, c.Finished), Finished: c.Finished}
+	r.Keys = &Keys{
+		Revision:  max(1, c.Revision, c.Scheduled, c.Finished),
+		Keys:      int64(c.Keys),
+		Revisions: int64(c.Revisions),
+		Bytes:     c.Bytes,
+		Compacted: max(c.Scheduled, c.Finished),
+		Finished:  c.Finished,
+	}
 	r.Leases = &Leases{Leases: c.Leases}
 	for _, lease := range d.attached {
 		if d.leases[lease] { // a key may name a lease that has ended
@@ -146,8 +157,9 @@ func newClusterMember(m membership.Member) ClusterMember {
 	return ClusterMember{ID: string(hex(m.ID)), Name: m.Name, PeerURLs: m.PeerURLs, Learner: m.IsLearner}
 }
 
-// CheckDatabase returns an error if there is no file at path. In the data directory of a Dolmen member, the path of etcd's database names no file.
-// Then the error wraps both ErrNoDatabase and fs.ErrNotExist.
+// CheckDatabase returns an error if there is no file at path. In the data directory of a Dolmen
+// member, the path of etcd's database names no file. Then the error wraps both ErrNoDatabase and
+// fs.ErrNotExist.
 func CheckDatabase(path string) error {
 	_, err := os.Stat(path)
 	if _, ours := databaseDataDir(path); ours && errors.Is(err, fs.ErrNotExist) {
@@ -156,20 +168,22 @@ func CheckDatabase(path string) error {
 	return err
 }
 
-// databaseDataDir returns the data directory in which path would be etcd's database. ours is true if path really is the place of the database
-// there, and the directory belongs to a Dolmen member.
+// databaseDataDir returns the data directory in which path would be etcd's database. ours is true
+// if path really is the place of the database there, and the directory belongs to a Dolmen member.
 func databaseDataDir(path string) (dir string, ours bool) {
 	dir = filepath.Dir(filepath.Dir(filepath.Dir(path)))
 	at := datadir.NewLayout(files.OS(), dir, "")
 	return dir, filepath.Clean(path) == at.EtcdDatabase && fileExists(at.Format)
 }
 
-// HashKV returns the checksum of the history up to a revision, which members compare with each other. Revision 0 is the newest. path
-// names a snapshot, or the database of an etcd member. A Dolmen member has no such database: the same path in its data directory
-// stands for the content of its engine, and the member must be stopped. HashKV waits until ctx ends for another process to close
-// the file. It needs as much memory as the index of the member.
+// HashKV returns the checksum of the history up to a revision, which members compare with each
+// other. Revision 0 is the newest. path names a snapshot, or the database of an etcd member. A
+// Dolmen member has no such database: the same path in its data directory stands for the content of
+// its engine, and the member must be stopped. HashKV waits until ctx ends for another process to
+// close the file. It needs as much memory as the index of the member.
 //
-// Errors: ErrInUse, mvcc.ErrCompacted, mvcc.ErrFuture, those of package etcdfile and of the file system.
+// Errors: ErrInUse, mvcc.ErrCompacted, mvcc.ErrFuture, those of package etcdfile and of the file
+// system.
 func HashKV(ctx context.Context, path string, revision int64) (hash mvcc.Hash, err error) {
 	if err := CheckDatabase(path); errors.Is(err, ErrNoDatabase) {
 		dir, _ := databaseDataDir(path)

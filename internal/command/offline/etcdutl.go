@@ -34,8 +34,8 @@ const (
 	statusBadArgs   = 128
 )
 
-// RunEtcdutl runs etcdutl's commands and returns the exit status. Flags, texts, standard output and statuses are
-// etcdutl's. On standard error there are messages where etcdutl has lines of a log.
+// RunEtcdutl runs etcdutl's commands and returns the exit status. Flags, texts, standard output and
+// statuses are etcdutl's. On standard error there are messages where etcdutl has lines of a log.
 func RunEtcdutl(p *command.Process) int {
 	cobra.EnablePrefixMatching = true // a global switch of cobra's, but this process runs no other command
 	root := etcdutlRoot(p)
@@ -44,7 +44,8 @@ func RunEtcdutl(p *command.Process) int {
 	if err == nil {
 		return command.StatusOK
 	}
-	// cobra has already printed errors about the arguments, above the usage. etcdutl prints them again below the usage.
+	// cobra has already printed errors about the arguments, above the usage. etcdutl prints them
+	// again below the usage.
 	fmt.Fprintln(p.Stderr, "Error:", err)
 	var exit *command.ExitError
 	if errors.As(err, &exit) {
@@ -64,25 +65,31 @@ type etcdutlCall struct {
 func etcdutlRoot(p *command.Process) *cobra.Command {
 	u := &etcdutlCall{Process: p}
 	root := &cobra.Command{Use: EtcdutlName, Short: "An administrative command line tool for etcd3."}
-	root.PersistentFlags().DurationVar(&u.timeout, "timeout", 10*time.Second, "time to wait to obtain a file lock on db file, 0 to block indefinitely")
-	root.PersistentFlags().StringVarP(&u.format, "write-out", "w", "simple", "set the output format (fields, json, protobuf, simple, table)")
-	formats := cobra.FixedCompletions([]string{"fields", "json", "protobuf", "simple", "table"}, cobra.ShellCompDirectiveDefault)
+	root.PersistentFlags().DurationVar(&u.timeout, "timeout", 10*time.Second,
+		"time to wait to obtain a file lock on db file, 0 to block indefinitely")
+	root.PersistentFlags().StringVarP(&u.format, "write-out", "w", "simple",
+		"set the output format (fields, json, protobuf, simple, table)")
+	formats := cobra.FixedCompletions([]string{"fields", "json", "protobuf", "simple", "table"},
+		cobra.ShellCompDirectiveDefault)
 	must(root.RegisterFlagCompletionFunc("write-out", formats))
 	snapshot := &cobra.Command{Use: "snapshot <subcommand>", Short: "Manages etcd node snapshots"}
 	snapshot.AddCommand(u.restoreCommand(), u.statusCommand())
-	root.AddCommand(u.defragCommand(), snapshot, u.hashKVCommand(), u.versionCommand(), u.completionCommand(), u.migrateCommand())
+	root.AddCommand(u.defragCommand(), snapshot, u.hashKVCommand(), u.versionCommand(), u.completionCommand(),
+		u.migrateCommand())
 	root.SetHelpTemplate(`{{.UsageString}}`)
 	return root
 }
 
-// must panics if one of errs is not nil, which means that a command was defined with a misspelled flag.
+// must panics if one of errs is not nil, which means that a command was defined with a misspelled
+// flag.
 func must(errs ...error) {
 	if err := errors.Join(errs...); err != nil {
 		panic(err)
 	}
 }
 
-// commandBody returns the RunE of a command. Errors of body are printed without the usage, because they are not about the arguments.
+// commandBody returns the RunE of a command. Errors of body are printed without the usage, because
+// they are not about the arguments.
 func commandBody(body func(ctx context.Context, args []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
 		cmd.SilenceErrors, cmd.SilenceUsage = true, true
@@ -111,7 +118,8 @@ func (u *etcdutlCall) restoreCommand() *cobra.Command {
 				return err
 			}
 			if (f.bump > 0) != f.compacted {
-				return command.NewExitError(statusBadArgs, errors.New("--mark-compacted required if --revision-bump > 0"))
+				return command.NewExitError(statusBadArgs,
+					errors.New("--mark-compacted required if --revision-bump > 0"))
 			}
 			messages := *u.Process
 			messages.Stdout = u.Stderr // etcdutl's standard output is empty
@@ -121,12 +129,15 @@ func (u *etcdutlCall) restoreCommand() *cobra.Command {
 	flags := cmd.Flags()
 	flags.StringVar(&f.dataDir, "data-dir", "", "Path to the output data directory")
 	flags.StringVar(&f.walDir, "wal-dir", "", "Path to the WAL directory (use --data-dir if none given)")
-	flags.StringVar(&f.cluster, "initial-cluster", def.InitialCluster, "Initial cluster configuration for restore bootstrap")
-	flags.StringVar(&f.token, "initial-cluster-token", def.InitialClusterToken, "Initial cluster token for the etcd cluster during restore bootstrap")
+	flags.StringVar(&f.cluster, "initial-cluster", def.InitialCluster,
+		"Initial cluster configuration for restore bootstrap")
+	flags.StringVar(&f.token, "initial-cluster-token", def.InitialClusterToken,
+		"Initial cluster token for the etcd cluster during restore bootstrap")
 	flags.StringVar(&f.peerURLs, "initial-advertise-peer-urls", def.AdvertisePeerURLs[0].String(),
 		"List of this member's peer URLs to advertise to the rest of the cluster")
 	flags.StringVar(&f.name, "name", def.Name, "Human-readable name for this member")
-	flags.BoolVar(&f.skipHash, "skip-hash-check", false, "Ignore snapshot integrity hash value (required if copied from data directory)")
+	flags.BoolVar(&f.skipHash, "skip-hash-check", false,
+		"Ignore snapshot integrity hash value (required if copied from data directory)")
 	flags.Uint64Var(&f.mmap, "initial-memory-map-size", 10<<30,
 		"Initial memory map size of the database in bytes. It uses the default value if not defined or defined to 0")
 	flags.Uint64Var(&f.bump, "bump-revision", 0, "How much to increase the latest revision after restore")
@@ -206,7 +217,8 @@ func (u *etcdutlCall) checkFormat() error {
 	return command.NewExitError(statusBadFormat, errors.New("unsupported output format"))
 }
 
-// printRecord writes a record in the format of --write-out. As in etcdutl, protobuf is a valid format that these commands do not support.
+// printRecord writes a record in the format of --write-out. As in etcdutl, protobuf is a valid
+// format that these commands do not support.
 func (u *etcdutlCall) printRecord(r record) error {
 	if u.format == "protobuf" {
 		return command.NewExitError(statusBadFormat, errors.New("protobuf not supported as output format"))
@@ -225,8 +237,8 @@ func (u *etcdutlCall) versionCommand() *cobra.Command {
 	}
 }
 
-// isDolmenDir reports whether a data directory belongs to a Dolmen member, and not to a member of etcd. If it belongs to neither, isDolmenDir
-// returns the error of etcdutl.
+// isDolmenDir reports whether a data directory belongs to a Dolmen member, and not to a member of
+// etcd. If it belongs to neither, isDolmenDir returns the error of etcdutl.
 func isDolmenDir(dir string) (ours bool, err error) {
 	at := datadir.NewLayout(files.OS(), dir, "")
 	if files.Exists(files.OS(), at.Format) {
@@ -244,7 +256,8 @@ func (u *etcdutlCall) defragCommand() *cobra.Command {
 		Short: "Defragments the storage of the etcd",
 		RunE: commandBody(func(ctx context.Context, _ []string) error {
 			if err := u.defragment(ctx, dir); err != nil {
-				return fmt.Errorf("Failed to defragment etcd data[%s] (%w)", dir, err) //nolint:staticcheck // etcdutl's words
+				return fmt.Errorf("Failed to defragment etcd data[%s] (%w)", dir,
+					err) //nolint:staticcheck // etcdutl's words
 			}
 			return nil
 		}),
@@ -254,7 +267,8 @@ func (u *etcdutlCall) defragCommand() *cobra.Command {
 	return cmd
 }
 
-// defragment rewrites the database of an etcd member without free pages. It has nothing to do for a Dolmen member.
+// defragment rewrites the database of an etcd member without free pages. It has nothing to do for a
+// Dolmen member.
 func (u *etcdutlCall) defragment(ctx context.Context, dir string) error {
 	ours, err := isDolmenDir(dir)
 	switch {
@@ -269,8 +283,9 @@ func (u *etcdutlCall) defragment(ctx context.Context, dir string) error {
 	return etcdfile.Defragment(ctx, datadir.NewLayout(files.OS(), dir, "").EtcdDatabase)
 }
 
-// migrateCommand returns the command "etcdutl migrate". It changes no files: a Dolmen member's directory is only compatible with one version of
-// etcd, and the directory of an etcd member is left to etcd's own etcdutl.
+// migrateCommand returns the command "etcdutl migrate". It changes no files: a Dolmen member's
+// directory is only compatible with one version of etcd, and the directory of an etcd member is
+// left to etcd's own etcdutl.
 func (u *etcdutlCall) migrateCommand() *cobra.Command {
 	var (
 		dir, target string
@@ -289,13 +304,16 @@ func (u *etcdutlCall) migrateCommand() *cobra.Command {
 			case err != nil:
 				return err
 			case !ours:
-				return fmt.Errorf("%s was written by etcd; migrate it with etcd's own etcdutl, or start a member on it, which takes it over", dir)
+				return fmt.Errorf(
+					"%s was written by etcd; migrate it with etcd's own etcdutl, or start a member on it, which takes it over", dir)
 			}
 			if own := semver.New(version.Version); to.Major != own.Major || to.Minor != own.Minor {
-				return fmt.Errorf("%s is of a Dolmen member, and etcd %s does not start on it; make it etcd's first: dolmen migrate back --data-dir %s",
+				return fmt.Errorf(
+					"%s is of a Dolmen member, and etcd %s does not start on it; make it etcd's first: dolmen migrate back --data-dir %s",
 					dir, target, dir)
 			}
-			_, err = fmt.Fprintf(u.Stderr, "Nothing to do: %s is of a Dolmen member, which is compatible with etcd %s.\n", dir, target)
+			_, err = fmt.Fprintf(u.Stderr,
+				"Nothing to do: %s is of a Dolmen member, which is compatible with etcd %s.\n", dir, target)
 			return err
 		}),
 	}
@@ -303,7 +321,8 @@ func (u *etcdutlCall) migrateCommand() *cobra.Command {
 	flags.StringVar(&dir, "data-dir", "", "Path to the etcd data dir")
 	flags.StringVar(&target, "target-version", "",
 		`Target etcd version to migrate contents of data dir. Minimal value 3.5. Format "X.Y" for example 3.6.`)
-	flags.BoolVar(&force, "force", false, "Ignore migration failure and forcefully override storage version. Not recommended.")
+	flags.BoolVar(&force, "force", false,
+		"Ignore migration failure and forcefully override storage version. Not recommended.")
 	must(cmd.MarkFlagRequired("data-dir"), cmd.MarkFlagDirname("data-dir"), cmd.MarkFlagRequired("target-version"))
 	return cmd
 }
@@ -323,7 +342,8 @@ func parseTarget(target string) (*semver.Version, error) {
 	return to, nil
 }
 
-// completionCommand returns etcdctl's command "completion", which prints the script of the program that it belongs to.
+// completionCommand returns etcdctl's command "completion", which prints the script of the program
+// that it belongs to.
 func (u *etcdutlCall) completionCommand() *cobra.Command {
 	cmd := etcdctl.NewCompletionCommand()
 	cmd.GroupID = "" // etcdctl has groups of commands, and etcdutl has none
@@ -331,7 +351,8 @@ func (u *etcdutlCall) completionCommand() *cobra.Command {
 	return cmd
 }
 
-// record is the result of a command that etcdutl has too. It can be printed in all formats of etcdutl.
+// record is the result of a command that etcdutl has too. It can be printed in all formats of
+// etcdutl.
 type record struct {
 	heads, cells []string // for the format table; simple prints the cells
 	fields       []string // for the format fields: the names of values
@@ -342,8 +363,11 @@ type record struct {
 // statusRecord is the record of "snapshot status".
 func statusRecord(c *etcdfile.Contents) record {
 	return record{
-		heads:  []string{"HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"},
-		cells:  []string{fmt.Sprintf("%x", c.Hash), fmt.Sprint(c.Revision), fmt.Sprint(c.EtcdKeys), command.FormatBytes(c.Size), c.Version},
+		heads: []string{"HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"},
+		cells: []string{
+			fmt.Sprintf("%x", c.Hash), fmt.Sprint(c.Revision), fmt.Sprint(c.EtcdKeys),
+			command.FormatBytes(c.Size), c.Version,
+		},
 		fields: []string{"Hash", "Revision", "Keys", "Size", "Version"},
 		values: []any{c.Hash, c.Revision, c.EtcdKeys, c.Size, c.Version},
 		object: struct {

@@ -16,14 +16,16 @@ import (
 // restoreAdvice is the advice for damage that cannot be repaired.
 const restoreAdvice = "If the cluster has other members, remove this one from it and add it again empty. Otherwise restore it from a backup."
 
-// store describes the data with which a raft log is compared: the engine of a Dolmen member, or the database of an etcd member.
+// store describes the data with which a raft log is compared: the engine of a Dolmen member, or the
+// database of an etcd member.
 type store struct {
 	name          string // "engine" or "database", for the report
 	applied, term uint64 // index and term of the last entry that the store has applied
 	isUnreadable  bool
 }
 
-// store returns the store that the report describes. checkEngine or checkDatabase must have read it before.
+// store returns the store that the report describes. checkEngine or checkDatabase must have read it
+// before.
 func (r *Report) store() store {
 	switch {
 	case r.Engine != nil:
@@ -47,8 +49,8 @@ type logCheck struct {
 	unreadable  int // the number of entries whose request cannot be decoded
 }
 
-// checkRecord checks one record of the log, and keeps what compareWithStore needs. Damage becomes a problem and not an error, so that the following
-// records are read too.
+// checkRecord checks one record of the log, and keeps what compareWithStore needs. Damage becomes a
+// problem and not an error, so that the following records are read too.
 func (c *logCheck) checkRecord(r wal.Record) error {
 	switch {
 	case r.Metadata != nil:
@@ -56,7 +58,8 @@ func (c *logCheck) checkRecord(r wal.Record) error {
 			c.metadata = r.Metadata
 		}
 		if *c.metadata != *r.Metadata {
-			c.addProblem("%s belongs to member %x of cluster %x, the segments before to %x of %x", filepath.Base(r.Path),
+			c.addProblem("%s belongs to member %x of cluster %x, the segments before to %x of %x",
+				filepath.Base(r.Path),
 				r.Metadata.NodeID, r.Metadata.ClusterID, c.metadata.NodeID, c.metadata.ClusterID)
 		}
 	case r.Checkpoint != nil:
@@ -72,8 +75,9 @@ func (c *logCheck) checkRecord(r wal.Record) error {
 	return nil
 }
 
-// checkEntry checks that the term of an entry is not lower than that of the entry before, and that its request can be decoded. Only the first
-// request that cannot is described. compareWithStore adds the number of the others.
+// checkEntry checks that the term of an entry is not lower than that of the entry before, and that
+// its request can be decoded. Only the first request that cannot is described. compareWithStore
+// adds the number of the others.
 func (c *logCheck) checkEntry(r wal.Record) {
 	if before, found := c.history.Term(r.Entry.GetIndex() - 1); found && r.Entry.GetTerm() < before {
 		c.addProblem("%s follows on one of term %d: terms never go back", r, before)
@@ -94,7 +98,8 @@ func (c *logCheck) addProblem(format string, args ...any) {
 	}
 }
 
-// compareWithStore checks that log and store fit together, by the rules that a member applies at its start. It is called after the last record.
+// compareWithStore checks that log and store fit together, by the rules that a member applies at
+// its start. It is called after the last record.
 func (c *logCheck) compareWithStore() {
 	if c.unreadable > 1 {
 		c.addProblem("the requests in %d more entries cannot be decoded either", c.unreadable-1)
@@ -106,18 +111,21 @@ func (c *logCheck) compareWithStore() {
 	case !c.hasSnapshot:
 		c.addProblem("it has no snapshot record to read from")
 	case c.hardState == nil && c.applied > 0:
-		c.addProblem("it has no state although the %s has applied index %d: it belongs to another member or was lost", c.name, c.applied)
+		c.addProblem("it has no state although the %s has applied index %d: it belongs to another member or was lost",
+			c.name, c.applied)
 	case checkpoint == nil && c.applied+1 < c.history.FirstIndex():
 		c.addProblem("it begins behind index %d but the %s has applied only up to %d: the %s is older than the log",
 			c.history.FirstIndex()-1, c.name, c.applied, c.name)
 	case checkpoint == nil:
-		c.addProblem("it has no snapshot record for its entries, which begin at %d: those before are missing", c.history.FirstIndex())
+		c.addProblem("it has no snapshot record for its entries, which begin at %d: those before are missing",
+			c.history.FirstIndex())
 	case c.hardState != nil:
 		c.checkRange(checkpoint)
 	}
 }
 
-// newestCheckpoint returns the snapshot record from which a start reads the log: the newest that is committed and not ahead of the store.
+// newestCheckpoint returns the snapshot record from which a start reads the log: the newest that is
+// committed and not ahead of the store.
 func (c *logCheck) newestCheckpoint() *wal.Checkpoint {
 	limit := c.hardState.GetCommit()
 	if !c.isUnreadable {
@@ -132,13 +140,15 @@ func (c *logCheck) newestCheckpoint() *wal.Checkpoint {
 	return newest
 }
 
-// checkRange checks that the log has all entries from the checkpoint, at which a start begins to read, to the last committed one. It also checks
-// that the last entry that the store has applied is the same in the log.
+// checkRange checks that the log has all entries from the checkpoint, at which a start begins to
+// read, to the last committed one. It also checks that the last entry that the store has applied is
+// the same in the log.
 func (c *logCheck) checkRange(checkpoint *wal.Checkpoint) {
 	c.log.ReadFrom = checkpoint.Index
 	last := c.history.LastIndex()
 	if last < c.applied {
-		c.addProblem("it ends at index %d but the %s has applied up to %d: it has lost its end", last, c.name, c.applied)
+		c.addProblem("it ends at index %d but the %s has applied up to %d: it has lost its end", last,
+			c.name, c.applied)
 	} else if commit := c.hardState.GetCommit(); last < commit {
 		c.addProblem("it ends at index %d but says that it is committed up to %d: it has lost its end", last, commit)
 	}
@@ -148,19 +158,21 @@ func (c *logCheck) checkRange(checkpoint *wal.Checkpoint) {
 	}
 }
 
-// compareCopy does the work of compareWithStore for a log that was copied while a member used it. Log and store may then be of different moments,
-// and a start repairs the log to fit the store. So compareCopy checks whether that repair would succeed. reached is an index up to which log or
+// compareCopy does the work of compareWithStore for a log that was copied while a member used it.
+// Log and store may then be of different moments, and a start repairs the log to fit the store. So
+// compareCopy checks whether that repair would succeed. reached is an index up to which log or
 // store must have entries.
 func (c *logCheck) compareCopy(reached uint64) {
-	if err := wal.VerifyWith(c.log.Dir, c.applied, wal.Options{Files: files.OS(), Copied: true, Reached: reached}); err != nil {
+	if err := wal.VerifyWith(c.log.Dir, c.applied,
+		wal.Options{Files: files.OS(), Copied: true, Reached: reached}); err != nil {
 		c.addProblem("%v", err)
 	} else if checkpoint := c.newestCheckpoint(); checkpoint != nil {
 		c.log.ReadFrom = checkpoint.Index
 	}
 }
 
-// checkLog reads the log in dir and compares it with the store, which was read before. Damage becomes a finding. An error means that the log could
-// not be read.
+// checkLog reads the log in dir and compares it with the store, which was read before. Damage
+// becomes a finding. An error means that the log could not be read.
 func (r *Report) checkLog(dir string, condition datadir.Condition) error {
 	c := &logCheck{log: Log{Dir: dir}, store: r.store()}
 	segments, err := wal.SegmentFiles(files.OS(), dir)
@@ -187,11 +199,13 @@ func (r *Report) checkLog(dir string, condition datadir.Condition) error {
 	default:
 		c.compareWithStore()
 		if last := max(c.history.LastIndex(), c.applied); last < condition.Reached {
-			c.addProblem("it ends at index %d but had entries up to %d that were committed: it has lost its end", last, condition.Reached)
+			c.addProblem("it ends at index %d but had entries up to %d that were committed: it has lost its end", last,
+				condition.Reached)
 		}
 	}
 	if torn != nil {
-		r.addNote("a crash has torn the end of the raft log, %s at offset %d; the next start cuts it off, nothing in it was acknowledged",
+		r.addNote(
+			"a crash has torn the end of the raft log, %s at offset %d; the next start cuts it off, nothing in it was acknowledged",
 			torn.Path, torn.Offset)
 	}
 	if c.metadata != nil {

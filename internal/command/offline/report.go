@@ -46,7 +46,8 @@ type Engine struct {
 	AppliedTerm uint64 `json:"applied_term"`
 }
 
-// Database describes the database of an etcd member. Version is the storage version, which is empty before etcd 3.6.
+// Database describes the database of an etcd member. Version is the storage version, which is empty
+// before etcd 3.6.
 type Database struct {
 	Bytes       int64  `json:"bytes"`
 	Version     string `json:"version,omitempty"`
@@ -68,7 +69,8 @@ type Log struct {
 	ReadFrom uint64 `json:"read_from"`
 }
 
-// Cluster has the member's identity, from its raft log, and the members of its cluster, from its store. IDs are hexadecimal.
+// Cluster has the member's identity, from its raft log, and the members of its cluster, from its
+// store. IDs are hexadecimal.
 type Cluster struct {
 	Member  string          `json:"member_id,omitempty"`
 	ID      string          `json:"cluster_id,omitempty"`
@@ -154,7 +156,8 @@ func (r *Report) String() string {
 	return b.String()
 }
 
-// writeCluster adds the member, its cluster and the other members to the text of the report. line adds one line.
+// writeCluster adds the member, its cluster and the other members to the text of the report. line
+// adds one line.
 func (r *Report) writeCluster(line func(name, format string, args ...any)) {
 	c := r.Cluster
 	if c.ID != "" {
@@ -179,7 +182,8 @@ func (r *Report) writeCluster(line func(name, format string, args ...any)) {
 	}
 }
 
-// writeContent adds the keys, leases, alarms and users in the data directory to the text of the report. line adds one line.
+// writeContent adds the keys, leases, alarms and users in the data directory to the text of the
+// report. line adds one line.
 func (r *Report) writeContent(line func(name, format string, args ...any)) {
 	if k := r.Keys; k != nil {
 		line("keys", "%s at revision %d; %s stored, %s", plural(int(k.Keys), "key"), k.Revision,
@@ -200,7 +204,8 @@ func (r *Report) writeContent(line func(name, format string, args ...any)) {
 		line("alarm", "%s of member %s", a.Type, a.Member)
 	}
 	if a := r.Auth; a != nil {
-		line("authentication", "%s; %s, %s, revision %d", onOff(a.Enabled), plural(a.Users, "user"), plural(a.Roles, "role"), a.Revision)
+		line("authentication", "%s; %s, %s, revision %d", onOff(a.Enabled), plural(a.Users, "user"),
+			plural(a.Roles, "role"), a.Revision)
 	}
 }
 

@@ -17,8 +17,8 @@ import (
 
 // Request is the decoded request of a log entry.
 type Request struct {
-	// Kind is the field of etcd's InternalRaftRequest, as in "put"; "conf_change" or "conf_change_v2"; "empty" for
-	// the entry with which a leader begins; "unreadable".
+	// Kind is the field of etcd's InternalRaftRequest, as in "put"; "conf_change" or
+	// "conf_change_v2"; "empty" for the entry with which a leader begins; "unreadable".
 	Kind   string
 	fields []field
 	// Err says why the request is unreadable.
@@ -39,8 +39,8 @@ type (
 	valueList  []any   // a repeated field, whose values have one of the other types
 )
 
-// visibility tells how much of a string or bytes field is printed. The content of unlisted fields is not printed, so that a new
-// field with a secret stays hidden.
+// visibility tells how much of a string or bytes field is printed. The content of unlisted fields
+// is not printed, so that a new field with a secret stays hidden.
 type visibility int
 
 const (
@@ -72,7 +72,8 @@ func isID(name protoreflect.Name) bool {
 	return false
 }
 
-// decodeRequest decodes the request of an entry. values says whether the result has the values of keys, or only their sizes.
+// decodeRequest decodes the request of an entry. values says whether the result has the values of
+// keys, or only their sizes.
 func decodeRequest(e *raftpb.Entry, values bool) Request {
 	var m proto.Message
 	kind := ""
@@ -102,16 +103,21 @@ func decodeRequest(e *raftpb.Entry, values bool) Request {
 	}
 	f.addRequest(&r, m.ProtoReflect())
 	if r.Kind == "" {
-		return Request{Kind: "unreadable", Err: fmt.Errorf("%d bytes hold no request that this version knows", len(e.GetData()))}
+		return Request{
+			Kind: "unreadable",
+			Err:  fmt.Errorf("%d bytes hold no request that this version knows", len(e.GetData())),
+		}
 	}
 	return r
 }
 
-// formatter renders messages by their protobuf descriptors, so that it covers all requests and all their fields.
+// formatter renders messages by their protobuf descriptors, so that it covers all requests and all
+// their fields.
 type formatter struct{ values bool }
 
-// addRequest adds to r the request that an InternalRaftRequest carries, in one of its fields. The name of this field becomes the kind of the
-// request. The fields of the header follow those of the request.
+// addRequest adds to r the request that an InternalRaftRequest carries, in one of its fields. The
+// name of this field becomes the kind of the request. The fields of the header follow those of the
+// request.
 func (f formatter) addRequest(r *Request, m protoreflect.Message) {
 	m.Range(func(d protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		switch {
@@ -159,8 +165,8 @@ func (f formatter) formatMessage(m protoreflect.Message) fieldList {
 	return fields
 }
 
-// shownAtZero reports whether a field is printed although it has its zero value: the target and result of a comparison, and the type
-// of a permission.
+// shownAtZero reports whether a field is printed although it has its zero value: the target and
+// result of a comparison, and the type of a permission.
 func shownAtZero(d protoreflect.FieldDescriptor) bool {
 	in := d.Parent().Name()
 	return d.Kind() == protoreflect.EnumKind && (in == "Compare" || in == "Permission")
@@ -240,8 +246,9 @@ func formatValue(value any) string {
 	}
 }
 
-// jsonFields renders fields for encoding/json. Numbers become strings, because some JSON readers round them. A hidden field shows
-// its size, under its name with the suffix _bytes. Bytes that are no text are quoted as in Go, under the suffix _quoted.
+// jsonFields renders fields for encoding/json. Numbers become strings, because some JSON readers
+// round them. A hidden field shows its size, under its name with the suffix _bytes. Bytes that are
+// no text are quoted as in Go, under the suffix _quoted.
 func jsonFields(fields []field) map[string]any {
 	object := make(map[string]any, len(fields))
 	for _, f := range fields {

@@ -29,7 +29,8 @@ type restoreFlags struct {
 	skipHash, compacted            bool
 	bump, mmap                     uint64
 	format                         command.Format
-	// source and keep are for a restore from an archive. keep says that the new cluster has the revisions of the archive, and does not raise them.
+	// source and keep are for a restore from an archive. keep says that the new cluster has the
+	// revisions of the archive, and does not raise them.
 	source backup.Source
 	keep   bool
 	// asMember, join and expect make the restore read the member's settings, see usesSettings.
@@ -201,11 +202,14 @@ With --skip-hash-check, FILE can be the data directory of a stopped member, or i
 		},
 	}
 	flags := cmd.Flags()
-	flags.StringVar(&f.dataDir, "data-dir", "", "directory to create, which must be empty or not exist (default <name>.etcd)")
+	flags.StringVar(&f.dataDir, "data-dir", "",
+		"directory to create, which must be empty or not exist (default <name>.etcd)")
 	flags.StringVar(&f.walDir, "wal-dir", "", "directory for the raft log; not there (default in --data-dir)")
-	flags.StringVar(&f.cluster, "initial-cluster", def.InitialCluster, "members of the new cluster, as name=url,name=url")
+	flags.StringVar(&f.cluster, "initial-cluster", def.InitialCluster,
+		"members of the new cluster, as name=url,name=url")
 	flags.StringVar(&f.token, "initial-cluster-token", def.InitialClusterToken, "token that keeps clusters apart")
-	flags.StringVar(&f.peerURLs, "initial-advertise-peer-urls", def.AdvertisePeerURLs[0].String(), "peer URLs of this member, as in --initial-cluster")
+	flags.StringVar(&f.peerURLs, "initial-advertise-peer-urls", def.AdvertisePeerURLs[0].String(),
+		"peer URLs of this member, as in --initial-cluster")
 	flags.StringVar(&f.name, "name", def.Name, "name of this member")
 	flags.BoolVar(&f.asMember, "as-member", false,
 		"take the settings that no flag gives from the member's variables or configuration file; --at must then be "+
@@ -213,14 +217,18 @@ With --skip-hash-check, FILE can be the data directory of a stopped member, or i
 	flags.StringVar(&f.join, "join", "",
 		"instead of --initial-cluster: the member's --join; write https:// before the addresses if members use TLS")
 	flags.StringVar(&f.expect, "expect", "", "with --join: the member's --expect")
-	flags.StringVar(&f.engine, "storage-engine", def.StorageEngine, "engine that the member is to run with: "+command.JoinWithOr(engines.DescribeAll().Names()))
+	flags.StringVar(&f.engine, "storage-engine", def.StorageEngine,
+		"engine that the member is to run with: "+command.JoinWithOr(engines.DescribeAll().Names()))
 	flags.BoolVar(&f.skipHash, "skip-hash-check", false, "accept data without a checksum: a member's directory, or "+
 		"an etcd member's own file; with --at: accept data whose checksum differs from that of a member")
-	flags.Uint64Var(&f.bump, "bump-revision", 0, "increase the revision by this number, so that no client sees an older one than before; needs --mark-compacted")
-	flags.BoolVar(&f.compacted, "mark-compacted", false, "compact all revisions before the bumped one; needs --bump-revision")
+	flags.Uint64Var(&f.bump, "bump-revision", 0,
+		"increase the revision by this number, so that no client sees an older one than before; needs --mark-compacted")
+	flags.BoolVar(&f.compacted, "mark-compacted", false,
+		"compact all revisions before the bumped one; needs --bump-revision")
 	f.source.AddFlags(flags)
 	f.source.AddPointFlags(flags, "")
-	flags.BoolVar(&f.keep, "keep-revisions", false, "with --at: do not raise the revisions; clients that run must be restarted")
+	flags.BoolVar(&f.keep, "keep-revisions", false,
+		"with --at: do not raise the revisions; clients that run must be restarted")
 	flags.Uint64Var(&f.mmap, "initial-memory-map-size", 0, "accepted for etcdutl's sake, without effect")
 	f.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	must(flags.MarkHidden("initial-memory-map-size"), cmd.MarkFlagDirname("data-dir"), cmd.MarkFlagDirname("wal-dir"))
@@ -234,16 +242,20 @@ func describeAlarms(names []string) (text string) {
 		if name == alarm.NoSpace.String() {
 			refused = "writes that add data"
 		}
-		text += fmt.Sprintf("The alarm %s is still raised: the cluster refuses %s until you type: dolmen ctl alarm disarm\n", name, refused)
+		text += fmt.Sprintf(
+			"The alarm %s is still raised: the cluster refuses %s until you type: dolmen ctl alarm disarm\n",
+			name, refused)
 	}
 	return text
 }
 
-// oldTokensText warns after a restore that has not raised the revisions. The caller appends how to raise them.
+// oldTokensText warns after a restore that has not raised the revisions. The caller appends how to
+// raise them.
 const oldTokensText = "Revisions go back to those of the backup, and with them the fencing tokens of locks: a resource that has seen later tokens refuses the " +
 	"new holders until its record is reset. To avoid that, "
 
-// RestoreSnapshot makes the data directory of a member of a new cluster. cfg names the member, the initial cluster and the directories.
+// RestoreSnapshot makes the data directory of a member of a new cluster. cfg names the member, the
+// initial cluster and the directories.
 func RestoreSnapshot(ctx context.Context, cfg *config.Config, o datadir.RestoreOptions) (*datadir.Restored, error) {
 	members, err := config.InitialClusterForRestore(ctx, cfg, zap.NewNop())
 	if err != nil {
@@ -264,13 +276,15 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 	case hasPoint && !isFile(from):
 		return nil
 	case !isFile(from) && (strings.Contains(from, "://") || fileExists(from)):
-		return fmt.Errorf("%s is no snapshot file; if it is the target of a continuous backup, say which state to restore, as in --at=latest", from)
+		return fmt.Errorf(
+			"%s is no snapshot file; if it is the target of a continuous backup, say which state to restore, as in --at=latest", from)
 	case f.keep:
 		return errors.New("--keep-revisions goes with --at and a continuous backup; " +
 			"the revisions of a snapshot file stay unless --bump-revision or --at is given")
 	}
 	if name := f.source.FindGivenFlag(); name != "" {
-		return fmt.Errorf("--%s goes with --at, for a restore from a continuous backup; a snapshot file needs no such flag", name)
+		return fmt.Errorf(
+			"--%s goes with --at, for a restore from a continuous backup; a snapshot file needs no such flag", name)
 	}
 	return nil
 }
@@ -328,7 +342,8 @@ type restoredPoint struct {
 	} `json:"archived"`
 }
 
-// writeRestoredPoint prints the result of a restore from an archive, and how to restore the other members from the same state.
+// writeRestoredPoint prints the result of a restore from an archive, and how to restore the other
+// members from the same state.
 func (f *restoreFlags) writeRestoredPoint(
 	p *command.Process, url string, m newMember, point *backup.Point, r *datadir.Restored, took time.Duration,
 ) error {
@@ -336,7 +351,8 @@ func (f *restoreFlags) writeRestoredPoint(
 	record := restoredPoint{contents: newRestoredContents(url, dir, r), Point: point.ID.String()}
 	record.Archived.Revision, record.Archived.Time = point.Revision, point.Time.Local()
 	record.Archived.Cluster, record.Archived.Label = point.Cluster.ID, point.Cluster.Label
-	text := fmt.Sprintf("Restored %s to %s in %v: %d keys, %d leases, %d users.\n", point, dir, took.Round(time.Millisecond), r.Keys, r.Leases, r.Users)
+	text := fmt.Sprintf("Restored %s to %s in %v: %d keys, %d leases, %d users.\n", point, dir,
+		took.Round(time.Millisecond), r.Keys, r.Leases, r.Users)
 	if point.ID.Bump > 0 {
 		text += fmt.Sprintf("Revisions are raised by %d, to %d: clients read anew.\n", point.ID.Bump, r.Revision)
 	}
@@ -347,7 +363,8 @@ func (f *restoreFlags) writeRestoredPoint(
 	return f.format.Print(p.Stdout, record, text)
 }
 
-// dataDirOptions returns the options for a data directory. An empty engine means the one that the directory already has.
+// dataDirOptions returns the options for a data directory. An empty engine means the one that the
+// directory already has.
 func dataDirOptions(data, wal, engine string) datadir.Options {
 	lg := zap.NewNop()
 	o := datadir.Options{Files: files.OS(), Logger: lg, DataDir: data, WALDir: wal, Engine: engine}
@@ -355,14 +372,16 @@ func dataDirOptions(data, wal, engine string) datadir.Options {
 	return o
 }
 
-// ConvertToEtcd converts the data directory of a stopped Dolmen member to one from which etcd starts, and prints a description of the data.
+// ConvertToEtcd converts the data directory of a stopped Dolmen member to one from which etcd
+// starts, and prints a description of the data.
 func ConvertToEtcd(ctx context.Context, p *command.Process, at DataDirFlags, form command.Format) error {
 	o := dataDirOptions(at.data, at.wal, "")
 	if record, err := datadir.ReadForceRecord(o.Files, datadir.MemberDir(at.data)); err != nil {
 		return err
 	} else if record.Interrupted() {
-		return errors.New("a start with --force-new-cluster was interrupted: etcd could rejoin the old cluster with a log that disagrees; " +
-			"start the member with the flag again first, or replace it")
+		return errors.New(
+			"a start with --force-new-cluster was interrupted: etcd could rejoin the old cluster with a log that disagrees; " +
+				"start the member with the flag again first, or replace it")
 	}
 	bar := p.ProgressBar()
 	start := time.Now()

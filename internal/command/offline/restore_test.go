@@ -25,7 +25,8 @@ import (
 
 func TestSnapshotRestore(t *testing.T) {
 	file := snapshotFile(t)
-	v := commandtest.New(t, "dolmen", "snapshot", "restore", file, "--bump-revision=10", "--mark-compacted", "--storage-engine=memory")
+	v := commandtest.New(t, "dolmen", "snapshot", "restore", file, "--bump-revision=10", "--mark-compacted",
+		"--storage-engine=memory")
 	v.Terminal = true
 	require.Equal(t, command.Outcome{}, run(v))
 	require.Contains(t, v.Out.String(), "Restored "+file+" to default.etcd in ")
@@ -42,7 +43,8 @@ func TestSnapshotRestore(t *testing.T) {
 
 	said := map[string]bool{}
 	for name, url := range map[string]string{"a": "http://a:1", "b": "http://b:1"} {
-		each := call(t, command.StatusOK, "snapshot", "restore", file, "--name="+name, "--initial-advertise-peer-urls="+url,
+		each := call(t, command.StatusOK, "snapshot", "restore", file, "--name="+name,
+			"--initial-advertise-peer-urls="+url,
 			"--initial-cluster=a=http://a:1,b=http://b:1")
 		_, advice, _ := strings.Cut(each.Out.String(), "\n")
 		require.Regexp(t, "^It is of cluster [0-9a-f]+: restore each other member", advice)
@@ -95,7 +97,8 @@ func hashMember(t *testing.T, dir string) uint32 {
 func TestRestorePoint(t *testing.T) {
 	dir, r := recordArchive(t)
 	want := r.Truths[70]
-	v := call(t, command.StatusOK, "snapshot", "restore", dir, "--at", want.Time.Format("2006-01-02T15:04:05Z07:00"), "--json")
+	v := call(t, command.StatusOK, "snapshot", "restore", dir, "--at",
+		want.Time.Format("2006-01-02T15:04:05Z07:00"), "--json")
 	var restored restoredPoint
 	require.NoError(t, json.Unmarshal(v.Out.Bytes(), &restored))
 	require.Equal(t, want.Revision, restored.Archived.Revision)
@@ -105,8 +108,10 @@ func TestRestorePoint(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, entries, 1, "there is more than the member")
 
-	v = call(t, command.StatusOK, "snapshot", "restore", dir, "--at", strconv.FormatInt(want.Revision, 10), "--keep-revisions")
-	require.Regexp(t, `^Restored revision `+strconv.FormatInt(want.Revision, 10)+` of 2024-05-06 14:3\d:\d\d UTC to default.etcd in \S+: \d+ keys`, v.Out.String())
+	v = call(t, command.StatusOK, "snapshot", "restore", dir, "--at", strconv.FormatInt(want.Revision, 10),
+		"--keep-revisions")
+	require.Regexp(t, `^Restored revision `+strconv.FormatInt(want.Revision, 10)+
+		` of 2024-05-06 14:3\d:\d\d UTC to default.etcd in \S+: \d+ keys`, v.Out.String())
 	require.Regexp(t, `Point ID: `+commandtest.Line+`\.\d+\.0\n`, v.Out.String())
 	require.NotContains(t, v.Out.String(), "raised")
 
@@ -117,13 +122,15 @@ func TestRestorePoint(t *testing.T) {
 
 	// The variables of a member, which may have none of these settings.
 	for _, name := range []string{"", "a"} {
-		v = call(t, command.StatusOK, "snapshot", "restore", dir, "--at=latest", "--data-dir=alone", "--name="+name, "--initial-cluster=",
+		v = call(t, command.StatusOK, "snapshot", "restore", dir, "--at=latest", "--data-dir=alone", "--name="+name,
+			"--initial-cluster=",
 			"--initial-advertise-peer-urls=", "--initial-cluster-token=", "--storage-engine=", "--wal-dir=")
 		require.Contains(t, v.Out.String(), "It is the only member of a new cluster.")
 	}
 }
 
-// TestRestorePointWithWrongChecksum: the operator decides whether a state is restored that a member has not confirmed.
+// TestRestorePointWithWrongChecksum: the operator decides whether a state is restored that a member
+// has not confirmed.
 func TestRestorePointWithWrongChecksum(t *testing.T) {
 	dir, r := recordArchive(t)
 	wrong := r.Checks[len(r.Checks)-1]
@@ -137,16 +144,20 @@ func TestRestorePointWithWrongChecksum(t *testing.T) {
 	require.Contains(t, v.Errs.String(), "Warning: the restored data differs")
 }
 
-// TestRestorePointOfCluster: members of one cluster are restored only with a point ID, and then begin with the same data.
+// TestRestorePointOfCluster: members of one cluster are restored only with a point ID, and then
+// begin with the same data.
 func TestRestorePointOfCluster(t *testing.T) {
 	dir, _ := recordArchive(t)
 	id, hashes := "", map[uint32]bool{}
 	for _, name := range []string{"a", "b", "c"} {
-		args := []string{"snapshot", "restore", dir, "--name=" + name, "--initial-advertise-peer-urls=http://" + name + ":1",
-			"--initial-cluster=a=http://a:1,b=http://b:1,c=http://c:1"}
+		args := []string{
+			"snapshot", "restore", dir, "--name=" + name, "--initial-advertise-peer-urls=http://" + name + ":1",
+			"--initial-cluster=a=http://a:1,b=http://b:1,c=http://c:1",
+		}
 		v := call(t, command.StatusFailed, append(args, "--at=2024-05-06 14:31")...)
 		require.NoDirExists(t, name+".etcd")
-		printed := regexp.MustCompile(`Restore every member, also those on other machines, with --at=(\S+); for this one type:\n  dolmen snapshot restore .* --at=(\S+)\n`).
+		printed := regexp.MustCompile(
+			`Restore every member, also those on other machines, with --at=(\S+); for this one type:\n  dolmen snapshot restore .* --at=(\S+)\n`).
 			FindStringSubmatch(v.Errs.String())
 		require.NotNil(t, printed, v.Errs.String())
 		require.Equal(t, printed[1], printed[2])
@@ -160,8 +171,9 @@ func TestRestorePointOfCluster(t *testing.T) {
 	require.Len(t, hashes, 1)
 }
 
-// TestOtherPointOtherCluster restores two members from points that differ only in how much they raise revisions, as the IDs do that two
-// machines print for the same time. The members must not find each other.
+// TestOtherPointOtherCluster restores two members from points that differ only in how much they
+// raise revisions, as the IDs do that two machines print for the same time. The members must not
+// find each other.
 func TestOtherPointOtherCluster(t *testing.T) {
 	dir, _ := recordArchive(t)
 	v := call(t, command.StatusOK, "snapshot", "restore", dir, "--at=latest", "--data-dir=alone", "--write-out=json")
@@ -170,8 +182,10 @@ func TestOtherPointOtherCluster(t *testing.T) {
 	id, err := archive.ParsePointID(alone.Point)
 	require.NoError(t, err)
 	restore := func(name string, id archive.PointID) string {
-		v := call(t, command.StatusOK, "snapshot", "restore", dir, "--name="+name, "--initial-advertise-peer-urls=http://"+name+":1",
-			"--initial-cluster=a=http://a:1,b=http://b:1", "--initial-cluster-token=new", "--at="+id.String(), "--write-out=json")
+		v := call(t, command.StatusOK, "snapshot", "restore", dir, "--name="+name,
+			"--initial-advertise-peer-urls=http://"+name+":1",
+			"--initial-cluster=a=http://a:1,b=http://b:1", "--initial-cluster-token=new", "--at="+id.String(),
+			"--write-out=json")
 		var r restoredPoint
 		require.NoError(t, json.Unmarshal(v.Out.Bytes(), &r))
 		return r.Cluster
@@ -181,7 +195,8 @@ func TestOtherPointOtherCluster(t *testing.T) {
 	require.NotEqual(t, a, restore("b", id))
 }
 
-// TestRestoreAnnounces: the state is named before it is written, and then the alarms with which the new cluster begins.
+// TestRestoreAnnounces: the state is named before it is written, and then the alarms with which the
+// new cluster begins.
 func TestRestoreAnnounces(t *testing.T) {
 	dir, r := recordArchive(t)
 	r.Apply("alarm:{action:ACTIVATE memberID:1 alarm:NOSPACE}")
@@ -190,9 +205,11 @@ func TestRestoreAnnounces(t *testing.T) {
 	r.Apply(`delete_range:{key:"\x00" range_end:"\x00"}`)
 	r.ArchiveSegment()
 	v := call(t, command.StatusOK, "snapshot", "restore", dir, "--at", want.Time.Format("2006-01-02 15:04:05"))
-	require.Regexp(t, `^This is cluster `+commandtest.Line+` at revision \d+ of .*, its last change by then. Newer changes, up to revision \d+ of .*, are left out.\n`+
+	require.Regexp(t, `^This is cluster `+commandtest.Line+
+		` at revision \d+ of .*, its last change by then. Newer changes, up to revision \d+ of .*, are left out.\n`+
 		`It has \d+ keys, which default.etcd gets now.\n$`, v.Errs.String())
-	require.Contains(t, v.Out.String(), "The alarm NOSPACE is still raised: the cluster refuses writes that add data until you type: dolmen ctl alarm disarm\n")
+	require.Contains(t, v.Out.String(),
+		"The alarm NOSPACE is still raised: the cluster refuses writes that add data until you type: dolmen ctl alarm disarm\n")
 
 	v = call(t, command.StatusOK, "snapshot", "restore", dir, "--at", "latest", "--data-dir=second.etcd", "--json")
 	require.Empty(t, v.Errs.String(), "scripts read both streams")
@@ -237,7 +254,8 @@ func TestGiveBack(t *testing.T) {
 	require.NoError(t, giveBack(command.FormatSimple))
 	require.NoFileExists(t, datadir.ForceRecordPath(member))
 	require.Contains(t, v.Out.String(), " is etcd's again after ")
-	require.Contains(t, v.Out.String(), ": revision 4, 1 keys, 1 leases, 0 users.\nStart etcd on it with the flags that it had.\n")
+	require.Contains(t, v.Out.String(),
+		": revision 4, 1 keys, 1 leases, 0 users.\nStart etcd on it with the flags that it had.\n")
 	require.Contains(t, v.Errs.String(), "%")
 	require.FileExists(t, filepath.Join("default.etcd", "member", "snap", "db"))
 	require.ErrorContains(t, giveBack(command.FormatSimple), "already belongs to etcd")

@@ -115,8 +115,9 @@ func (f *restoreFlags) findFilePoint(
 
 	switch {
 	case backup.IsAheadOfClock(id.revision, now):
-		fmt.Fprintf(p.Stderr, "Warning: the revision of this file is too close to the time to tell two restores apart. "+
-			"If the file was restored before, this restore %s.\n", backup.RepeatsRevisions)
+		fmt.Fprintf(p.Stderr,
+			"Warning: the revision of this file is too close to the time to tell two restores apart. "+
+				"If the file was restored before, this restore %s.\n", backup.RepeatsRevisions)
 	case !backup.IsFresh(id.revision+id.bump, now):
 		fmt.Fprintf(p.Stderr, "Warning: if a cluster has already run from this ID or a later one, this restore %s. "+
 			"For a new restore, get a fresh ID with --at=latest.\n", backup.RepeatsRevisions)

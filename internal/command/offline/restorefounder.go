@@ -10,8 +10,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/datadir"
 )
 
-// RestoreFounder creates the data directory in cfg from a point of an archive, as "snapshot restore"
-// does for a member with --join. founders are the initial members of the new cluster.
+// RestoreFounder creates the data directory in cfg from a point of an archive, as "snapshot
+// restore" does for a member with --join. founders are the initial members of the new cluster.
 func RestoreFounder(
 	ctx context.Context, cfg *config.Config, founders config.InitialCluster, a *backup.Archive, point *backup.Point,
 ) error {

@@ -164,7 +164,11 @@ func TestPointRestoredBefore(t *testing.T) {
 // A file is restored with unused revisions, or the command says that it may repeat some.
 func TestFileRestoredBefore(t *testing.T) {
 	file := snapshotFile(t)
-	for _, args := range [][]string{{file}, {file, "--json"}, {file, "--bump-revision=1000000000", "--mark-compacted"}} {
+	for _, args := range [][]string{
+		{file},
+		{file, "--json"},
+		{file, "--bump-revision=1000000000", "--mark-compacted"},
+	} {
 		require.Contains(t, restoreWith(t, command.StatusOK, nil, args...).Errs.String(), "hands out revisions again")
 	}
 

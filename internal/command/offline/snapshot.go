@@ -15,8 +15,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 )
 
-// SnapshotCommand returns the command "snapshot", whose subcommands work on snapshot files without a running member. They have etcdutl's flags and
-// print the same figures.
+// SnapshotCommand returns the command "snapshot", whose subcommands work on snapshot files without
+// a running member. They have etcdutl's flags and print the same figures.
 func SnapshotCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "snapshot COMMAND",
@@ -35,7 +35,8 @@ etcd's, and copies of an etcd member's own file (member/snap/db). No member need
 	return cmd
 }
 
-// scanSnapshot reads a whole snapshot file. If check is set, it also verifies the checksum at the end of the file.
+// scanSnapshot reads a whole snapshot file. If check is set, it also verifies the checksum at the
+// end of the file.
 func scanSnapshot(ctx context.Context, p *command.Process, path string, check bool) (c *etcdfile.Contents, err error) {
 	now, cancel := context.WithCancel(ctx)
 	cancel() // with a canceled context, Open does not wait for a file that a member has open
@@ -46,7 +47,8 @@ func scanSnapshot(ctx context.Context, p *command.Process, path string, check bo
 	defer func() { err = errors.Join(err, file.Close()) }()
 	bar := p.ProgressBar()
 	defer bar.Clear()
-	// step returns the function that shows the progress of a step, or nil if the progress is not shown.
+	// step returns the function that shows the progress of a step, or nil if the progress is not
+	// shown.
 	step := func(name string) func(int64) {
 		if progress := bar.ProgressFunc(); progress != nil {
 			return func(n int64) { progress(name, n, file.Size()) }
@@ -114,11 +116,13 @@ the message says where.`,
 		},
 	}
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
-	cmd.Flags().BoolVar(&skipHash, "skip-hash-check", false, "do not check the checksum: a copy of an etcd member's own file has none")
+	cmd.Flags().BoolVar(&skipHash, "skip-hash-check", false,
+		"do not check the checksum: a copy of an etcd member's own file has none")
 	return cmd
 }
 
-// describeSnapshot describes a sound snapshot file for people. checked says whether its checksum was verified.
+// describeSnapshot describes a sound snapshot file for people. checked says whether its checksum
+// was verified.
 func describeSnapshot(path string, c *etcdfile.Contents, checked bool) string {
 	checksum := "right"
 	if !checked {
@@ -136,7 +140,8 @@ users           %d, with %d roles, authentication %s
 members         %d, and %d removed ones
 alarms          %d
 raft index      %d, of term %d
-`, path, checksum, c.Size, cmp.Or(c.Version, "none, as before etcd 3.6"), c.Revision, max(c.Scheduled, c.Finished), c.Keys, c.Revisions, c.Leases,
+`, path, checksum, c.Size, cmp.Or(c.Version, "none, as before etcd 3.6"), c.Revision, max(c.Scheduled, c.Finished),
+		c.Keys, c.Revisions, c.Leases,
 		c.Users, c.Roles, onOff(c.AuthEnabled), c.Members, c.Removed, c.Alarms, c.Index, c.Term)
 }
 
@@ -166,10 +171,19 @@ type contents struct {
 }
 
 func newContents(c *etcdfile.Contents) contents {
-	return contents{Size: c.Size, Version: c.Version, Revision: c.Revision, Compacted: max(c.Scheduled, c.Finished), Inventory: c.Inventory, Index: c.Index, Term: c.Term}
+	return contents{
+		Size:      c.Size,
+		Version:   c.Version,
+		Revision:  c.Revision,
+		Compacted: max(c.Scheduled, c.Finished),
+		Inventory: c.Inventory,
+		Index:     c.Index,
+		Term:      c.Term,
+	}
 }
 
-// newRestoredContents describes the data directory that was restored from a file or the target of a backup.
+// newRestoredContents describes the data directory that was restored from a file or the target of a
+// backup.
 func newRestoredContents(from, dir string, r *datadir.Restored) contents {
 	c := newContents(r.Contents)
 	c.File, c.DataDir, c.Cluster = from, dir, strconv.FormatUint(r.Cluster, 16)

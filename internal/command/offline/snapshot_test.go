@@ -30,7 +30,13 @@ func snapshotFile(t *testing.T) string {
 	defer func() { require.NoError(t, eng.Close()) }()
 	var b engine.Batch
 	for i, key := range []string{"a", "b"} {
-		kv := mvcc.KeyValue{Key: []byte(key), Value: []byte("v"), CreateRevision: int64(i + 2), ModRevision: int64(i + 2), Version: 1}
+		kv := mvcc.KeyValue{
+			Key:            []byte(key),
+			Value:          []byte("v"),
+			CreateRevision: int64(i + 2),
+			ModRevision:    int64(i + 2),
+			Version:        1,
+		}
 		b.Put(mvcc.Revision{Main: int64(i + 2)}.EngineKey(false), kv.Encode())
 	}
 	b.Put(mvcc.Revision{Main: 4}.EngineKey(true), (&mvcc.KeyValue{Key: []byte("a")}).Encode())
@@ -82,7 +88,8 @@ func TestSnapshotVerify(t *testing.T) {
 	file := snapshotFile(t)
 	v := call(t, command.StatusOK, "snapshot", "verify", file)
 	for _, line := range []string{
-		file + " is sound.", "checksum        right", "version         3.7.0", "keys            1, with 3 revisions", "leases          1",
+		file + " is sound.", "checksum        right", "version         3.7.0", "keys            1, with 3 revisions",
+		"leases          1",
 		"users           0, with 0 roles, authentication off", "raft index      9, of term 2",
 	} {
 		require.Contains(t, v.Out.String(), line+"\n")
@@ -109,7 +116,10 @@ func TestSnapshotUsage(t *testing.T) {
 		{[]string{"status", "x", "-w", "xml"}, "--write-out=xml is not a format"},
 		{[]string{"restore", "x", "--bump-revision=1"}, "go together"},
 		{[]string{"restore", "x", "--mark-compacted"}, "go together"},
-		{[]string{"restore", "x", "--mark-compacted", "--bump-revision=9223372036854775808"}, "larger than any revision"},
+		{
+			[]string{"restore", "x", "--mark-compacted", "--bump-revision=9223372036854775808"},
+			"larger than any revision",
+		},
 		{[]string{"restore", "x", "--storage-engine=bolt"}, "--storage-engine=bolt is not an engine"},
 		{[]string{"restore", "x", "--initial-advertise-peer-urls=x"}, "--initial-advertise-peer-urls"},
 	} {
@@ -120,8 +130,8 @@ func TestSnapshotUsage(t *testing.T) {
 	require.Contains(t, v.Errs.String(), "none: ")
 }
 
-// TestEtcdutl calls etcdutl's commands on a snapshot, on a member's directory that was restored from it, and wrongly. tests/compat compares
-// them with etcd's own program.
+// TestEtcdutl calls etcdutl's commands on a snapshot, on a member's directory that was restored
+// from it, and wrongly. tests/compat compares them with etcd's own program.
 func TestEtcdutl(t *testing.T) {
 	v := commandtest.New(t, EtcdutlName, "snapshot", "restore", snapshotFile(t), "--data-dir", "a.etcd")
 	file := v.Args[2]
@@ -139,15 +149,21 @@ func TestEtcdutl(t *testing.T) {
 		{"snapshot status " + file + " -w xml", statusBadFormat, `^$`, "unsupported output format"},
 		{"snapshot status", statusBadArgs, `^$`, "snapshot status requires exactly one argument"},
 		{"snapshot status absent", command.StatusFailed, `^$`, "absent"},
-		{"snapshot restore x --mark-compacted", statusBadArgs, `^$`, "--mark-compacted required if --revision-bump > 0"},
-		{"hashkv " + file + " -w fields --timeout 0s", command.StatusOK, `^"Hash" : \d+\n"Hash revision" : 4\n"Compact revision" : -1\n$`, ""},
+		{"snapshot restore x --mark-compacted", statusBadArgs, `^$`,
+			"--mark-compacted required if --revision-bump > 0"},
+		{"hashkv " + file + " -w fields --timeout 0s", command.StatusOK,
+			`^"Hash" : \d+\n"Hash revision" : 4\n"Compact revision" : -1\n$`, ""},
 		{"hashkv " + file + " --rev 3", command.StatusOK, `^\d+, 3, -1\n$`, ""},
 		{"version", command.StatusOK, `^etcdutl version: 3\.7\.5\nAPI version: 3\.7\n$`, ""},
-		{"defrag --data-dir a.etcd", command.StatusOK, `^$`, "Nothing to do: the Dolmen member of a.etcd frees space while it runs."},
+		{"defrag --data-dir a.etcd", command.StatusOK, `^$`,
+			"Nothing to do: the Dolmen member of a.etcd frees space while it runs."},
 		{"defrag --data-dir absent", command.StatusFailed, `^$`, "Failed to defragment etcd data[absent]"},
-		{"migrate --data-dir a.etcd --target-version 3.7", command.StatusOK, `^$`, "Nothing to do: a.etcd is of a Dolmen member"},
-		{"migrate --data-dir a.etcd --target-version 3.6", command.StatusFailed, `^$`, "dolmen migrate back --data-dir a.etcd"},
-		{"migrate --data-dir a.etcd --target-version 3.4", statusBadArgs, `^$`, `target version "3.4" not supported. Minimal "3.5"`},
+		{"migrate --data-dir a.etcd --target-version 3.7", command.StatusOK, `^$`,
+			"Nothing to do: a.etcd is of a Dolmen member"},
+		{"migrate --data-dir a.etcd --target-version 3.6", command.StatusFailed, `^$`,
+			"dolmen migrate back --data-dir a.etcd"},
+		{"migrate --data-dir a.etcd --target-version 3.4", statusBadArgs, `^$`,
+			`target version "3.4" not supported. Minimal "3.5"`},
 		{"migrate --data-dir a.etcd --target-version 3", statusBadArgs, `^$`, "wrong target version format"},
 		{"migrate --data-dir absent --target-version 3.7", command.StatusFailed, `^$`, "absent"},
 	} {

@@ -73,21 +73,23 @@ func dumpCommand(p *command.Process) *cobra.Command {
 	at.AddFlags(cmd)
 	cmd.Flags().Uint64Var(&o.From, "from", 0, "the first index to print")
 	cmd.Flags().Uint64Var(&o.To, "to", 0, "the last index to print; 0 is the end")
-	cmd.Flags().StringSliceVar(&o.Kinds, "kind", nil, "kinds of records and requests to print, by commas; all without it")
+	cmd.Flags().StringSliceVar(&o.Kinds, "kind", nil,
+		"kinds of records and requests to print, by commas; all without it")
 	cmd.Flags().BoolVar(&o.Values, "values", false, "also print the values of keys")
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd
 }
 
-// dumpLog prints a raft log, and notes on standard error if its end may be incomplete. The exit status is StatusFailed if the log is damaged, and
-// statusUnknown if it cannot be read.
+// dumpLog prints a raft log, and notes on standard error if its end may be incomplete. The exit
+// status is StatusFailed if the log is damaged, and statusUnknown if it cannot be read.
 func dumpLog(p *command.Process, dir string, o DumpOptions) error {
 	done, err := DumpLog(p.Stdout, dir, o)
 	if done.Running {
 		fmt.Fprintln(p.Stderr, "note: a member has this log open; its end may be incomplete")
 	}
 	if done.Torn != nil {
-		fmt.Fprintf(p.Stderr, "note: a crash has torn the end, %s at offset %d; a member's start cuts it off\n", done.Torn.Path, done.Torn.Offset)
+		fmt.Fprintf(p.Stderr, "note: a crash has torn the end, %s at offset %d; a member's start cuts it off\n",
+			done.Torn.Path, done.Torn.Offset)
 	}
 	switch {
 	case errors.Is(err, wal.ErrCorrupt), errors.Is(err, ErrBadRequest):
@@ -100,8 +102,8 @@ func dumpLog(p *command.Process, dir string, o DumpOptions) error {
 
 // DumpOptions select the records of a log to print, and the format.
 type DumpOptions struct {
-	// From and To are the first and the last index of the entries and snapshot records to print; To 0 is the end.
-	// With either set, records that have no index are left out.
+	// From and To are the first and the last index of the entries and snapshot records to print; To
+	// 0 is the end. With either set, records that have no index are left out.
 	From, To uint64
 	// Kinds are names of records or of requests, out of DumpKinds; none means all.
 	Kinds []string
@@ -111,12 +113,16 @@ type DumpOptions struct {
 	JSON bool
 }
 
-// recordKinds returns the kinds that are not fields of a request: the types of records, and the kinds of entries without such a request.
+// recordKinds returns the kinds that are not fields of a request: the types of records, and the
+// kinds of entries without such a request.
 func recordKinds() []string {
-	return []string{"crc", "metadata", "snapshot", "state", "entry", "conf_change", "conf_change_v2", "empty", "unreadable"}
+	return []string{
+		"crc", "metadata", "snapshot", "state", "entry", "conf_change", "conf_change_v2", "empty", "unreadable",
+	}
 }
 
-// DumpKinds returns the valid values of DumpOptions.Kinds: the names of records, and of requests in entries.
+// DumpKinds returns the valid values of DumpOptions.Kinds: the names of records, and of requests in
+// entries.
 func DumpKinds() []string {
 	kinds := recordKinds()
 	fields := (&pb.InternalRaftRequest{}).ProtoReflect().Descriptor().Fields()
@@ -139,10 +145,12 @@ type DumpSummary struct {
 // ErrBadRequest says that entries are intact, but their requests cannot be decoded.
 var ErrBadRequest = errors.New("a request in the raft log cannot be read")
 
-// DumpLog prints the raft log in dir to w. etcd or Dolmen may have written the log. Only one record is in memory at a time.
+// DumpLog prints the raft log in dir to w. etcd or Dolmen may have written the log. Only one record
+// is in memory at a time.
 //
-// Errors: ErrNoData if there is no log; wal.ErrCorrupt, as *wal.CorruptionError, after the records before the damage are printed;
-// ErrBadRequest after all records are printed; those of w and the file system.
+// Errors: ErrNoData if there is no log; wal.ErrCorrupt, as *wal.CorruptionError, after the records
+// before the damage are printed; ErrBadRequest after all records are printed; those of w and the
+// file system.
 func DumpLog(w io.Writer, dir string, o DumpOptions) (DumpSummary, error) {
 	d := &dumper{o: o, out: bufio.NewWriter(w)}
 	segments, err := wal.SegmentFiles(files.OS(), dir)
@@ -190,7 +198,10 @@ func (d *dumper) dumpRecord(r wal.Record) error {
 		line.Index, line.Term = &r.Checkpoint.Index, &r.Checkpoint.Term
 	case r.HardState != nil:
 		line.Term = new(r.HardState.GetTerm())
-		line.fields = []field{{"vote", hex(r.HardState.GetVote())}, {"commit", rawText(fmt.Sprint(r.HardState.GetCommit()))}}
+		line.fields = []field{
+			{"vote", hex(r.HardState.GetVote())},
+			{"commit", rawText(fmt.Sprint(r.HardState.GetCommit()))},
+		}
 	case r.Entry != nil:
 		index = r.Entry.GetIndex()
 		kind = d.fillEntry(&line, r.Entry)
@@ -218,8 +229,8 @@ func (d *dumper) fillEntry(line *dumpLine, e *raftpb.Entry) string {
 	return req.Kind
 }
 
-// matchesOptions reports whether the options select a record. record is its type, kind that of the request in an entry, and index is 0 for a record
-// without an index.
+// matchesOptions reports whether the options select a record. record is its type, kind that of the
+// request in an entry, and index is 0 for a record without an index.
 func (d *dumper) matchesOptions(record, kind string, index uint64) bool {
 	if len(d.o.Kinds) > 0 && !slices.Contains(d.o.Kinds, record) && !slices.Contains(d.o.Kinds, kind) {
 		return false
@@ -241,7 +252,8 @@ type dumpLine struct {
 	fields      []field
 }
 
-// printLine prints a line as JSON or as text. In text, the name of a file comes once, before its first record.
+// printLine prints a line as JSON or as text. In text, the name of a file comes once, before its
+// first record.
 func (d *dumper) printLine(line *dumpLine) error {
 	if d.o.JSON {
 		b, err := json.Marshal(line)

@@ -34,16 +34,29 @@ func requests() []*pb.InternalRaftRequest {
 		{Put: &pb.PutRequest{Key: []byte{0xff, 'k'}, Value: []byte{0xfe}}},
 		{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}},
 		{Txn: &pb.TxnRequest{
-			Compare: []*pb.Compare{{Key: []byte("k"), Target: pb.Compare_VALUE, TargetUnion: &pb.Compare_Value{Value: []byte("value")}}},
-			Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("k"), Value: []byte("value")}}}},
+			Compare: []*pb.Compare{
+				{Key: []byte("k"), Target: pb.Compare_VALUE, TargetUnion: &pb.Compare_Value{Value: []byte("value")}},
+			},
+			Success: []*pb.RequestOp{
+				{Request: &pb.RequestOp_RequestPut{
+					RequestPut: &pb.PutRequest{Key: []byte("k"), Value: []byte("value")},
+				}},
+			},
 		}},
 		{LeaseRevoke: &pb.LeaseRevokeRequest{ID: -1}},
 		{Alarm: &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 0xff, Alarm: pb.AlarmType_NOSPACE}},
 		{AuthEnable: &pb.AuthEnableRequest{}},
 		{AuthUserAdd: &pb.AuthUserAddRequest{Name: "u", Password: secretText, HashedPassword: secretText}},
-		{AuthUserChangePassword: &pb.AuthUserChangePasswordRequest{Name: "u", Password: secretText, HashedPassword: secretText}},
+		{AuthUserChangePassword: &pb.AuthUserChangePasswordRequest{
+			Name:           "u",
+			Password:       secretText,
+			HashedPassword: secretText,
+		}},
 		{Authenticate: &pb.InternalAuthenticateRequest{Name: "u", Password: secretText, SimpleToken: secretText}},
-		{AuthRoleGrantPermission: &pb.AuthRoleGrantPermissionRequest{Name: "r", Perm: &authpb.Permission{Key: []byte("a"), RangeEnd: []byte("b")}}},
+		{AuthRoleGrantPermission: &pb.AuthRoleGrantPermissionRequest{
+			Name: "r",
+			Perm: &authpb.Permission{Key: []byte("a"), RangeEnd: []byte("b")},
+		}},
 		{ID: 5},
 	}
 }
@@ -52,9 +65,14 @@ func requests() []*pb.InternalRaftRequest {
 func buildLog(t *testing.T) string {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), "wal")
-	l, err := wal.Create(zap.NewNop(), dir, wal.Metadata{NodeID: 0x11, ClusterID: 0x22}, wal.Options{UnsafeNoFsync: true})
+	l, err := wal.Create(zap.NewNop(), dir, wal.Metadata{NodeID: 0x11, ClusterID: 0x22},
+		wal.Options{UnsafeNoFsync: true})
 	require.NoError(t, err)
-	change, err := proto.Marshal(&raftpb.ConfChange{Type: raftpb.ConfChangeAddNode.Enum(), NodeId: new(uint64(0x11)), Context: []byte(`{"id":17}`)})
+	change, err := proto.Marshal(&raftpb.ConfChange{
+		Type:    raftpb.ConfChangeAddNode.Enum(),
+		NodeId:  new(uint64(0x11)),
+		Context: []byte(`{"id":17}`),
+	})
 	require.NoError(t, err)
 	ents := []*raftpb.Entry{
 		{Index: new(uint64(1)), Term: new(uint64(1)), Type: raftpb.EntryConfChange.Enum(), Data: change},
@@ -65,7 +83,11 @@ func buildLog(t *testing.T) string {
 		require.NoError(t, err)
 		ents = append(ents, &raftpb.Entry{Index: new(uint64(len(ents) + 1)), Term: new(uint64(2)), Data: data})
 	}
-	require.NoError(t, l.Append(&raftpb.HardState{Term: new(uint64(2)), Vote: new(uint64(0x11)), Commit: new(uint64(3))}, ents))
+	require.NoError(t, l.Append(&raftpb.HardState{
+		Term:   new(uint64(2)),
+		Vote:   new(uint64(0x11)),
+		Commit: new(uint64(3)),
+	}, ents))
 	require.NoError(t, l.Checkpoint(3, 2, &raftpb.ConfState{Voters: []uint64{0x11}}))
 	require.NoError(t, l.Close())
 	return dir
@@ -121,7 +143,8 @@ func TestDumpDamage(t *testing.T) {
 	require.NotNil(t, damage.LastRecord)
 	last := strings.TrimSpace(out.String())
 	last = last[strings.LastIndex(last, "\n")+1:]
-	require.True(t, strings.HasPrefix(strings.TrimSpace(last), fmt.Sprintf("%d ", damage.LastRecord.Offset)), "what precedes the damage is printed: %s", last)
+	require.True(t, strings.HasPrefix(strings.TrimSpace(last), fmt.Sprintf("%d ", damage.LastRecord.Offset)),
+		"what precedes the damage is printed: %s", last)
 
 	_, err = DumpLog(&out, t.TempDir(), DumpOptions{})
 	require.ErrorIs(t, err, ErrNoData)
@@ -152,22 +175,38 @@ func TestDumpWriteFails(t *testing.T) {
 	}
 }
 
-// TestNothingSecretIsShown looks at every text a request can hold. One that is not listed here as safe is printed as
-// its size at most, also with values.
+// TestNothingSecretIsShown looks at every text a request can hold. One that is not listed here as
+// safe is printed as its size at most, also with values.
 func TestNothingSecretIsShown(t *testing.T) {
 	safe := map[string]bool{
-		"etcdserverpb.RequestHeader.username": true, "etcdserverpb.RangeRequest.key": true, "etcdserverpb.RangeRequest.range_end": true,
-		"etcdserverpb.PutRequest.key": true, "etcdserverpb.DeleteRangeRequest.key": true, "etcdserverpb.DeleteRangeRequest.range_end": true,
-		"etcdserverpb.Compare.key": true, "etcdserverpb.Compare.range_end": true, "etcdserverpb.InternalAuthenticateRequest.name": true,
-		"etcdserverpb.AuthUserAddRequest.name": true, "etcdserverpb.AuthUserGetRequest.name": true, "etcdserverpb.AuthUserDeleteRequest.name": true,
+		"etcdserverpb.RequestHeader.username":             true,
+		"etcdserverpb.RangeRequest.key":                   true,
+		"etcdserverpb.RangeRequest.range_end":             true,
+		"etcdserverpb.PutRequest.key":                     true,
+		"etcdserverpb.DeleteRangeRequest.key":             true,
+		"etcdserverpb.DeleteRangeRequest.range_end":       true,
+		"etcdserverpb.Compare.key":                        true,
+		"etcdserverpb.Compare.range_end":                  true,
+		"etcdserverpb.InternalAuthenticateRequest.name":   true,
+		"etcdserverpb.AuthUserAddRequest.name":            true,
+		"etcdserverpb.AuthUserGetRequest.name":            true,
+		"etcdserverpb.AuthUserDeleteRequest.name":         true,
 		"etcdserverpb.AuthUserChangePasswordRequest.name": true, "etcdserverpb.AuthUserGrantRoleRequest.user": true,
 		"etcdserverpb.AuthUserGrantRoleRequest.role": true, "etcdserverpb.AuthUserRevokeRoleRequest.name": true,
-		"etcdserverpb.AuthUserRevokeRoleRequest.role": true, "etcdserverpb.AuthRoleAddRequest.name": true, "etcdserverpb.AuthRoleGetRequest.role": true,
-		"etcdserverpb.AuthRoleDeleteRequest.role": true, "etcdserverpb.AuthRoleGrantPermissionRequest.name": true,
-		"authpb.Permission.key": true, "authpb.Permission.range_end": true, "etcdserverpb.AuthRoleRevokePermissionRequest.role": true,
-		"etcdserverpb.AuthRoleRevokePermissionRequest.key": true, "etcdserverpb.AuthRoleRevokePermissionRequest.range_end": true,
-		"etcdserverpb.DowngradeVersionTestRequest.ver": true, "membershippb.ClusterVersionSetRequest.ver": true,
-		"membershippb.Attributes.name": true, "membershippb.Attributes.client_urls": true, "membershippb.DowngradeInfoSetRequest.ver": true,
+		"etcdserverpb.AuthUserRevokeRoleRequest.role": true,
+		"etcdserverpb.AuthRoleAddRequest.name":        true,
+		"etcdserverpb.AuthRoleGetRequest.role":        true,
+		"etcdserverpb.AuthRoleDeleteRequest.role":     true, "etcdserverpb.AuthRoleGrantPermissionRequest.name": true,
+		"authpb.Permission.key":                                  true,
+		"authpb.Permission.range_end":                            true,
+		"etcdserverpb.AuthRoleRevokePermissionRequest.role":      true,
+		"etcdserverpb.AuthRoleRevokePermissionRequest.key":       true,
+		"etcdserverpb.AuthRoleRevokePermissionRequest.range_end": true,
+		"etcdserverpb.DowngradeVersionTestRequest.ver":           true,
+		"membershippb.ClusterVersionSetRequest.ver":              true,
+		"membershippb.Attributes.name":                           true,
+		"membershippb.Attributes.client_urls":                    true,
+		"membershippb.DowngradeInfoSetRequest.ver":               true,
 	}
 	values := map[string]bool{"etcdserverpb.PutRequest.value": true, "etcdserverpb.Compare.value": true}
 	seen := map[protoreflect.FullName]bool{}
@@ -197,7 +236,8 @@ func TestNothingSecretIsShown(t *testing.T) {
 		}
 	}
 	walk((&pb.InternalRaftRequest{}).ProtoReflect().Descriptor())
-	require.Len(t, DumpKinds(), len(recordKinds())+(&pb.InternalRaftRequest{}).ProtoReflect().Descriptor().Fields().Len()-2)
+	require.Len(t, DumpKinds(),
+		len(recordKinds())+(&pb.InternalRaftRequest{}).ProtoReflect().Descriptor().Fields().Len()-2)
 }
 
 // TestRequestOfEtcd35 describes an entry that a cluster wrote when it was of version 3.5.
@@ -212,7 +252,8 @@ func TestRequestOfEtcd35(t *testing.T) {
 	require.Contains(t, r.String(), "3.5.0")
 }
 
-// FuzzRequest: whatever bytes an entry holds, they are described, as valid JSON too, and no value shows.
+// FuzzRequest: whatever bytes an entry holds, they are described, as valid JSON too, and no value
+// shows.
 func FuzzRequest(f *testing.F) {
 	for _, req := range requests() {
 		data, err := proto.Marshal(req)

@@ -1,4 +1,5 @@
-// Package online has the commands that are clients of a running cluster: those of etcdctl, and Dolmen's own.
+// Package online has the commands that are clients of a running cluster: those of etcdctl, and
+// Dolmen's own.
 package online
 
 import (
@@ -40,7 +41,8 @@ type access struct {
 	user, password, token string
 	// dialTimeout bounds connecting, timeout a request.
 	dialTimeout, timeout time.Duration
-	// flagPrefix is the beginning of the flags' names, for errors: "from-" if they are --from-cacert and so on.
+	// flagPrefix is the beginning of the flags' names, for errors: "from-" if they are
+	// --from-cacert and so on.
 	flagPrefix string
 	// browser carries all requests of the console of a member. It is nil for all other tools.
 	browser *host.Browser
@@ -49,7 +51,8 @@ type access struct {
 // accessFlags returns the names of etcdctl's global flags for the access to a cluster.
 func accessFlags() []string {
 	return []string{
-		"endpoints", "cacert", "cert", "key", "insecure-skip-tls-verify", "user", "password", "auth-jwt-token", "dial-timeout", "command-timeout",
+		"endpoints", "cacert", "cert", "key", "insecure-skip-tls-verify", "user", "password", "auth-jwt-token",
+		"dial-timeout", "command-timeout",
 	}
 }
 
@@ -62,8 +65,9 @@ func addAccessFlags(flags *pflag.FlagSet, names ...string) {
 	}
 }
 
-// readAccess reads the flags for the access to a cluster. A tool may have only some of them. As in etcdctl, a flag that was not given is
-// read from the environment, for example --endpoints from ETCDCTL_ENDPOINTS.
+// readAccess reads the flags for the access to a cluster. A tool may have only some of them. As in
+// etcdctl, a flag that was not given is read from the environment, for example --endpoints from
+// ETCDCTL_ENDPOINTS.
 func readAccess(flags *pflag.FlagSet, environ []string) (*access, error) {
 	completeUserFlag(flags, environ)
 	for _, name := range accessFlags() {
@@ -102,8 +106,8 @@ func completeUserFlag(flags *pflag.FlagSet, environ []string) {
 	}
 }
 
-// repeatTLSFlags returns the flags for certificates that were given, quoted for a shell, so that a message can name another command for the same
-// cluster.
+// repeatTLSFlags returns the flags for certificates that were given, quoted for a shell, so that a
+// message can name another command for the same cluster.
 func repeatTLSFlags(flags *pflag.FlagSet) (text string) {
 	flags.Visit(func(f *pflag.Flag) {
 		if slices.Contains([]string{"cacert", "cert", "key", "insecure-skip-tls-verify"}, f.Name) {
@@ -113,16 +117,19 @@ func repeatTLSFlags(flags *pflag.FlagSet) (text string) {
 	return text
 }
 
-// repeatUserFlag returns the flag for a user, quoted for a shell. The command then asks for the password.
+// repeatUserFlag returns the flag for a user, quoted for a shell. The command then asks for the
+// password.
 func repeatUserFlag(name string) string { return " --user=" + command.ShellQuote([]string{name}) }
 
-// commandLine returns a command of dolmen for the same endpoints. flags are the other flags for the access, quoted for a shell.
+// commandLine returns a command of dolmen for the same endpoints. flags are the other flags for the
+// access, quoted for a shell.
 func (a *access) commandLine(words, flags string) string {
 	return "dolmen " + words + " --endpoints=" + command.ShellQuote([]string{strings.Join(a.endpoints, ",")}) + flags
 }
 
-// credentials returns the user and the password. Without --user, the name is empty. As in etcdctl, the password may follow the user after a colon.
-// If there is no password, credentials asks for it with out and reads it from in.
+// credentials returns the user and the password. Without --user, the name is empty. As in etcdctl,
+// the password may follow the user after a colon. If there is no password, credentials asks for it
+// with out and reads it from in.
 func (a *access) credentials(in io.Reader, out io.Writer) (name, password string, err error) {
 	if a.browser != nil && a.password == "" { // the browser's certificate names the user, so there is no login
 		return "", "", nil
@@ -149,7 +156,8 @@ func askPassword(in io.Reader, out io.Writer) (string, error) {
 	return string(password), err
 }
 
-// usesTLS reports whether to use TLS for an endpoint without a scheme. As in etcdctl, each of the flags for certificates means it.
+// usesTLS reports whether to use TLS for an endpoint without a scheme. As in etcdctl, each of the
+// flags for certificates means it.
 func (a *access) usesTLS() bool { return a.skipVerify || a.cacert != "" || a.cert != "" || a.key != "" }
 
 // tlsConfig returns the TLS configuration with the certificates that the flags name.
@@ -200,8 +208,8 @@ func (a *access) connect(in io.Reader, out io.Writer) (*clientv3.Client, error) 
 	return client, nil
 }
 
-// logIn returns a token of a user, or "" while authentication is off. It logs in over gRPC, as etcdctl does: the JSON gateway may be off, and it
-// refuses clients whose certificates name a user.
+// logIn returns a token of a user, or "" while authentication is off. It logs in over gRPC, as
+// etcdctl does: the JSON gateway may be off, and it refuses clients whose certificates name a user.
 func (a *access) logIn(name, password string) (token string, err error) {
 	client, err := a.withoutUser().connect(nil, nil) // a client that logs in by itself does not return its token
 	if err != nil {
@@ -211,7 +219,10 @@ func (a *access) logIn(name, password string) (token string, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), a.dialTimeout+a.timeout)
 	defer cancel()
 	// client.Authenticate would keep waiting for an endpoint that serves no gRPC.
-	answer, err := pb.NewAuthClient(client.ActiveConnection()).Authenticate(ctx, &pb.AuthenticateRequest{Name: name, Password: password})
+	answer, err := pb.NewAuthClient(client.ActiveConnection()).Authenticate(ctx, &pb.AuthenticateRequest{
+		Name:     name,
+		Password: password,
+	})
 	switch {
 	case errors.Is(rpctypes.Error(err), rpctypes.ErrAuthNotEnabled):
 		return "", nil
@@ -234,7 +245,13 @@ func newMemberClient(a *access, in io.Reader, out io.Writer) (*memberClient, err
 	if err != nil {
 		return nil, err
 	}
-	m := &memberClient{client: &http.Client{Transport: &http.Transport{TLSClientConfig: cfg, IdleConnTimeout: time.Minute}, Timeout: a.dialTimeout + a.timeout}, token: a.token}
+	m := &memberClient{
+		client: &http.Client{
+			Transport: &http.Transport{TLSClientConfig: cfg, IdleConnTimeout: time.Minute},
+			Timeout:   a.dialTimeout + a.timeout,
+		},
+		token: a.token,
+	}
 	if a.browser != nil {
 		m.client.Transport = a.browser
 	}
@@ -259,13 +276,15 @@ func newMemberClient(a *access, in io.Reader, out io.Writer) (*memberClient, err
 		return m, err
 	}
 	m.token, err = a.logIn(name, password)
-	if code := status.Code(err); code == codes.Unavailable || code == codes.Unimplemented { // the URL may serve only HTTP
+	// the URL may serve only HTTP
+	if code := status.Code(err); code == codes.Unavailable || code == codes.Unimplemented {
 		m.token, err = m.logInOverHTTP(name, password)
 	}
 	return m, err
 }
 
-// logInOverHTTP returns a token from the JSON gateway, for URLs that serve no gRPC (--listen-client-http-urls).
+// logInOverHTTP returns a token from the JSON gateway, for URLs that serve no gRPC
+// (--listen-client-http-urls).
 func (m *memberClient) logInOverHTTP(name, password string) (string, error) {
 	request, err := json.Marshal(map[string]string{"name": name, "password": password})
 	if err != nil {
@@ -276,8 +295,8 @@ func (m *memberClient) logInOverHTTP(name, password string) (string, error) {
 	return answer.Token, err
 }
 
-// requestJSON sends a request to one member after the other until one responds, and decodes the response. The next request goes to this member
-// first.
+// requestJSON sends a request to one member after the other until one responds, and decodes the
+// response. The next request goes to this member first.
 func (m *memberClient) requestJSON(ctx context.Context, method, path string, body []byte, answer any) error {
 	var failed []error
 	for i, url := range m.urls {
@@ -301,7 +320,8 @@ func (m *memberClient) getJSON(ctx context.Context, url string, answer any) erro
 	return decodeResponse(url, resp, answer)
 }
 
-// send sends a request with the token, if there is one. The caller must close the body of the response.
+// send sends a request with the token, if there is one. The caller must close the body of the
+// response.
 func (m *memberClient) send(ctx context.Context, method, url string, body []byte) (*http.Response, error) {
 	req, err := http.NewRequestWithContext(ctx, method, url, bytes.NewReader(body))
 	if err != nil {
@@ -319,8 +339,8 @@ var (
 	errNoAdministrator = errors.New("name an administrator with --user")
 )
 
-// decodeResponse reads the body of resp, closes it, and decodes it into answer. The error for a failed request says what
-// to do.
+// decodeResponse reads the body of resp, closes it, and decodes it into answer. The error for a
+// failed request says what to do.
 func decodeResponse(url string, resp *http.Response, answer any) error {
 	text, err := io.ReadAll(resp.Body)
 	err = errors.Join(err, resp.Body.Close())

@@ -164,7 +164,8 @@ func addHeads(expected *audit.Expected, texts ...string) error {
 	return nil
 }
 
-// verifyFiles verifies files. It asks for the heads before it reads, because the members go on writing.
+// verifyFiles verifies files. It asks for the heads before it reads, because the members go on
+// writing.
 func verifyFiles(
 	p *command.Process, cmd *cobra.Command, paths []string, expected audit.Expected,
 ) (*audit.Report, error) {

@@ -54,7 +54,8 @@ func (c *backupCall) addFlags(cmd *cobra.Command) {
 // refuseArguments refuses positional arguments. For a target it names the command that takes one.
 func refuseArguments(cmd *cobra.Command, args []string) error {
 	if len(args) > 0 && isTarget(args[0]) {
-		return fmt.Errorf("%s asks a member, which knows its target; to see what is in a target, type:\n  dolmen backup list %s",
+		return fmt.Errorf(
+			"%s asks a member, which knows its target; to see what is in a target, type:\n  dolmen backup list %s",
 			cmd.CommandPath(), command.ShellQuote(args[:1]))
 	}
 	return command.OnlyFlags("endpoints")(cmd, args)
@@ -111,8 +112,9 @@ func backupStatusCommand(p *command.Process) *cobra.Command {
 	return cmd
 }
 
-// describeBackupStatus describes the status that the member at an address has returned. A member that has just started or was restored knows what
-// the archive has only after it has looked at the target. Until then another member may be archiving.
+// describeBackupStatus describes the status that the member at an address has returned. A member
+// that has just started or was restored knows what the archive has only after it has looked at the
+// target. Until then another member may be archiving.
 func describeBackupStatus(s *writer.Status, address string) string {
 	var text strings.Builder
 	line := func(name, format string, args ...any) {
@@ -147,7 +149,8 @@ func describeBackupStatus(s *writer.Status, address string) string {
 	}
 	verified := "never"
 	if v := s.Drill.Verified; v != nil {
-		verified = fmt.Sprintf("%s, restored at %s", backup.DescribeState(v.Revision, v.Time), when.When{Time: v.At.Local()})
+		verified = fmt.Sprintf("%s, restored at %s", backup.DescribeState(v.Revision, v.Time),
+			when.When{Time: v.At.Local()})
 	}
 	line("verified", "%s", verified)
 	if s.Drill.Skipped != "" {
@@ -156,7 +159,8 @@ func describeBackupStatus(s *writer.Status, address string) string {
 	if c := s.Clock; c != nil && c.Disputed {
 		line("times", "may be wrong: no majority of clocks agrees, those of the members and of the target")
 	} else if c != nil && math.Abs(c.AheadSeconds) > archive.ClockTolerance.Seconds() {
-		line("clock of member", "wrong by %v; the backup has the time of the other clocks", time.Duration(c.AheadSeconds)*time.Second)
+		line("clock of member", "wrong by %v; the backup has the time of the other clocks",
+			time.Duration(c.AheadSeconds)*time.Second)
 	}
 	switch {
 	case s.Waiting == nil:
@@ -166,7 +170,8 @@ func describeBackupStatus(s *writer.Status, address string) string {
 		line("writes nothing", "until %s: %s", when.When{Time: s.Waiting.Until.Local()}, s.Waiting.Reason)
 	}
 	line("waiting", "%s on the member's disk", command.FormatBytes(s.BacklogBytes))
-	line("since its start", "%s written, %d gaps, %d failures", command.FormatBytes(s.UploadedBytes), s.Gaps, s.Failures)
+	line("since its start", "%s written, %d gaps, %d failures", command.FormatBytes(s.UploadedBytes),
+		s.Gaps, s.Failures)
 	return text.String()
 }
 

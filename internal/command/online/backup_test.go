@@ -21,7 +21,9 @@ func TestBackup(t *testing.T) {
 	at := time.Date(2026, 12, 20, 14, 3, 5, 0, time.UTC)
 	var status writer.Status
 	mux := http.NewServeMux()
-	mux.HandleFunc("GET "+httpapi.BackupStatusPath, func(w http.ResponseWriter, _ *http.Request) { require.NoError(t, json.NewEncoder(w).Encode(status)) })
+	mux.HandleFunc("GET "+httpapi.BackupStatusPath, func(w http.ResponseWriter, _ *http.Request) {
+		require.NoError(t, json.NewEncoder(w).Encode(status))
+	})
 	mux.HandleFunc("POST "+httpapi.BackupNowPath, func(w http.ResponseWriter, _ *http.Request) {
 		if status.Error != "" {
 			http.Error(w, status.Error, http.StatusServiceUnavailable)
@@ -32,7 +34,8 @@ func TestBackup(t *testing.T) {
 	})
 	mux.HandleFunc("POST /v3/auth/authenticate", func(w http.ResponseWriter, _ *http.Request) {
 		w.WriteHeader(http.StatusBadRequest)
-		_, _ = io.WriteString(w, `{"code":3, "message":"etcdserver: authentication failed, invalid user ID or password", "details":[]}`)
+		_, _ = io.WriteString(w,
+			`{"code":3, "message":"etcdserver: authentication failed, invalid user ID or password", "details":[]}`)
 	})
 	server := httptest.NewServer(mux)
 	defer server.Close()
@@ -46,21 +49,36 @@ func TestBackup(t *testing.T) {
 
 	status = writer.Status{Enabled: true, Target: "s3://bucket/prod"}
 	out, _ = run(command.StatusOK, "status")
-	require.Regexp(t, `^member +`+server.URL+`\ntarget +s3://bucket/prod\narchived up to +not known yet to this member; another one may be archiving\nverified `, out)
+	require.Regexp(t, `^member +`+server.URL+
+		`\ntarget +s3://bucket/prod\narchived up to +not known yet to this member; another one may be archiving\nverified `, out)
 
 	point := &writer.Point{Index: 9, Revision: 7, Time: at}
-	status = writer.Status{Enabled: true, Target: "s3://bucket/\x1b[2J", Line: "l", Archived: point, LagSeconds: 2.25, BacklogBytes: 1500, Counters: writer.Counters{Gaps: 1}}
+	status = writer.Status{
+		Enabled:      true,
+		Target:       "s3://bucket/\x1b[2J",
+		Line:         "l",
+		Archived:     point,
+		LagSeconds:   2.25,
+		BacklogBytes: 1500,
+		Counters:     writer.Counters{Gaps: 1},
+	}
 	out, _ = run(command.StatusOK, "status")
 	require.Regexp(t, `target +s3://bucket/�\[2J\n`, out)
-	require.Regexp(t, `archived up to +revision 7 of 2026-12-\d\d \d\d:\d\d:05 \S+\nbehind by +2.3s\nfull snapshot +none\n`, out)
+	require.Regexp(t,
+		`archived up to +revision 7 of 2026-12-\d\d \d\d:\d\d:05 \S+\nbehind by +2.3s\nfull snapshot +none\n`, out)
 	require.Contains(t, out, "1 gaps, 0 failures")
 	require.Regexp(t, `verified +never\n`, out)
 	require.NotContains(t, out, "oldest state", "an older member does not tell it")
 	status.Oldest = &writer.Point{Index: 4, Revision: 2, Time: at}
 	status.Waiting = &writer.Wait{Until: at.Add(time.Minute), Reason: "another member may have them"}
-	status.Drill.Skipped, status.Drill.Verified = "no room", &writer.Restored{At: at.Add(time.Hour), Revision: 5, Time: at}
+	status.Drill.Skipped, status.Drill.Verified = "no room", &writer.Restored{
+		At:       at.Add(time.Hour),
+		Revision: 5,
+		Time:     at,
+	}
 	out, _ = run(command.StatusOK, "status")
-	require.Regexp(t, `verified +revision 5 of 2026-12-\d\d \d\d:\d\d:05 \S+, restored at 2026-12-\d\d \d\d:\d\d:05 \S+\nnot verified +no room\n`, out)
+	require.Regexp(t,
+		`verified +revision 5 of 2026-12-\d\d \d\d:\d\d:05 \S+, restored at 2026-12-\d\d \d\d:\d\d:05 \S+\nnot verified +no room\n`, out)
 	require.Regexp(t, `line of history +l\noldest state +revision 2 of `, out)
 	require.Regexp(t, `writes nothing +until 2026-12-\d\d \d\d:\d\d:05 \S+: another member may have them\n`, out)
 	out, _ = run(command.StatusOK, "now")

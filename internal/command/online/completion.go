@@ -69,12 +69,14 @@ func writeScript(root *cobra.Command, shell string) error {
 	return err
 }
 
-// loadCompdef loads zsh's completion system, unless the user's settings have done that. It becomes the second line of the script for zsh: the first
-// line must stay first, because zsh looks for it in scripts that are installed in a directory.
+// loadCompdef loads zsh's completion system, unless the user's settings have done that. It becomes
+// the second line of the script for zsh: the first line must stay first, because zsh looks for it
+// in scripts that are installed in a directory.
 const loadCompdef = `(( $+functions[compdef] )) || { autoload -Uz compinit && compinit -i }
 `
 
-// bashHelpers replaces the functions that the script for bash would otherwise need from the package bash-completion.
+// bashHelpers replaces the functions that the script for bash would otherwise need from the package
+// bash-completion.
 //
 //go:embed completion.bash
 var bashHelpers string
@@ -86,8 +88,8 @@ var (
 	filedirCall        = regexp.MustCompile(`\b_filedir\b`)
 )
 
-// writeBashCompletion writes cobra's script for bash. It replaces the functions of the package bash-completion by bashHelpers, so that the package
-// does not have to be installed.
+// writeBashCompletion writes cobra's script for bash. It replaces the functions of the package
+// bash-completion by bashHelpers, so that the package does not have to be installed.
 func writeBashCompletion(out io.Writer, script string) error {
 	if !initCompletionFunc.MatchString(script) || !initCompletionCall.MatchString(script) {
 		return errors.New("the script for bash is not as expected; please report this")
@@ -98,7 +100,8 @@ func writeBashCompletion(out io.Writer, script string) error {
 	return err
 }
 
-// completeArgs returns the completions of the last argument in a tree of commands. It runs the hidden command that cobra's scripts call for that.
+// completeArgs returns the completions of the last argument in a tree of commands. It runs the
+// hidden command that cobra's scripts call for that.
 func completeArgs(root *cobra.Command, args []string) ([]string, cobra.ShellCompDirective) {
 	var out bytes.Buffer
 	root.SetOut(&out)
@@ -107,7 +110,8 @@ func completeArgs(root *cobra.Command, args []string) ([]string, cobra.ShellComp
 	if err := root.Execute(); err != nil {
 		return nil, cobra.ShellCompDirectiveError
 	}
-	// The output has one proposal on each line. The last line is a colon and the directive, a number that tells the shell how to use the proposals.
+	// The output has one proposal on each line. The last line is a colon and the directive, a
+	// number that tells the shell how to use the proposals.
 	lines := strings.Split(strings.TrimSpace(out.String()), "\n")
 	last := len(lines) - 1
 	directive, err := strconv.Atoi(strings.TrimPrefix(lines[last], ":"))
@@ -123,7 +127,8 @@ func IsMemberCompletion(args []string) bool {
 		(args[0] == cobra.ShellCompRequestCmd || args[0] == cobra.ShellCompNoDescRequestCmd)
 }
 
-// CompleteMemberFlags writes the completions of the last argument of a command line that runs a member.
+// CompleteMemberFlags writes the completions of the last argument of a command line that runs a
+// member.
 func CompleteMemberFlags(out io.Writer, args []string) {
 	// A member's flags may have one dash or two, but cobra completes only those with two.
 	long := make([]string, 0, len(args))
@@ -162,7 +167,8 @@ func memberCommand() *cobra.Command {
 		var err error
 		switch {
 		case f.Choices != nil:
-			err = cmd.RegisterFlagCompletionFunc(f.Name, cobra.FixedCompletions(f.Choices, cobra.ShellCompDirectiveNoFileComp))
+			err = cmd.RegisterFlagCompletionFunc(f.Name,
+				cobra.FixedCompletions(f.Choices, cobra.ShellCompDirectiveNoFileComp))
 		case directoryFlags.MatchString(f.Name):
 			err = cmd.MarkFlagDirname(f.Name)
 		case !fileFlags.MatchString(f.Name):

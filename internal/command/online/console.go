@@ -53,9 +53,12 @@ func ConsoleCommand(p *command.Process) *cobra.Command {
 		},
 	}
 	addAccessFlags(cmd.Flags(), accessFlags()...)
-	cmd.Flags().StringVar(&c.listen, "listen", "localhost:2388", "address of the console. Pages and passwords are not encrypted")
-	cmd.Flags().StringVar(&c.url, "url", "", "URL of the console for browsers, if it is behind a proxy, as in https://example.com/console/")
-	cmd.Flags().BoolVar(&c.noBrowser, "no-browser", false, "only print the address. Otherwise a console in a terminal opens $BROWSER or the desktop's browser")
+	cmd.Flags().StringVar(&c.listen, "listen", "localhost:2388",
+		"address of the console. Pages and passwords are not encrypted")
+	cmd.Flags().StringVar(&c.url, "url", "",
+		"URL of the console for browsers, if it is behind a proxy, as in https://example.com/console/")
+	cmd.Flags().BoolVar(&c.noBrowser, "no-browser", false,
+		"only print the address. Otherwise a console in a terminal opens $BROWSER or the desktop's browser")
 	return cmd
 }
 
@@ -102,14 +105,16 @@ func (c *consoleCall) serve(ctx context.Context) error {
 	return nil
 }
 
-// parseListen returns the host and port of --listen. It accepts a URL too, because the flags of a member have that form.
+// parseListen returns the host and port of --listen. It accepts a URL too, because the flags of a
+// member have that form.
 func parseListen(flag string) (string, error) {
 	scheme, address, isURL := strings.Cut(flag, "://")
 	if !isURL {
 		return flag, nil
 	}
 	if address = strings.TrimSuffix(address, "/"); scheme != "http" || address == "" || strings.Contains(address, "/") {
-		return "", fmt.Errorf("--listen=%s: give a host and port, as in localhost:2388; for TLS or a path, use a proxy and --url", flag)
+		return "", fmt.Errorf(
+			"--listen=%s: give a host and port, as in localhost:2388; for TLS or a path, use a proxy and --url", flag)
 	}
 	return address, nil
 }
@@ -132,7 +137,8 @@ func (c *consoleCall) findURL(listening net.Addr) (*neturl.URL, error) {
 		name = ""
 	}
 	ip, port, err := net.SplitHostPort(listening.String()) // --listen may have port 0
-	// The name localhost has two addresses. On the other one, another user of the machine could receive the key.
+	// The name localhost has two addresses. On the other one, another user of the machine could
+	// receive the key.
 	if name == "localhost" {
 		name = ip
 	}

@@ -28,7 +28,11 @@ func TestConsoleServe(t *testing.T) {
 	warnings, stderr := io.Pipe()
 	down := httptest.NewServer(nil)
 	down.Close()
-	c := &consoleCall{Process: &command.Process{Stdout: stdout, Stderr: stderr}, listen: "127.0.0.1:0", access: &access{endpoints: []string{down.URL}}}
+	c := &consoleCall{
+		Process: &command.Process{Stdout: stdout, Stderr: stderr},
+		listen:  "127.0.0.1:0",
+		access:  &access{endpoints: []string{down.URL}},
+	}
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error, 1)
 	go func() { ended <- c.serve(ctx) }()
@@ -77,7 +81,9 @@ func TestConsoleWarnings(t *testing.T) {
 	defer peer.Close()
 	address := peer.Listener.Addr().String()
 	for endpoint, cause := range map[string]string{
-		"127.0.0.1": "it has no port", "htp://" + address: "its scheme is unknown", address: peer.URL + " has no metrics: it may be a peer URL",
+		"127.0.0.1":          "it has no port",
+		"htp://" + address:   "its scheme is unknown",
+		address:              peer.URL + " has no metrics: it may be a peer URL",
 		"https://" + address: "it has no TLS",
 	} {
 		a := access{endpoints: []string{endpoint}, user: "root", password: "secret"}
@@ -95,7 +101,8 @@ func TestConsoleWarnings(t *testing.T) {
 	do(c.UserGrantRole(t.Context(), "root", "root"))
 	do(c.AuthEnable(t.Context()))
 	require.Empty(t, warn(access{endpoints: []string{member}, user: "root", password: "secret"}))
-	require.Contains(t, warn(access{endpoints: []string{member}, user: "root", password: "wrong"}), member+" refuses the user root")
+	require.Contains(t, warn(access{endpoints: []string{member}, user: "root", password: "wrong"}),
+		member+" refuses the user root")
 }
 
 // TestExplainMissingCertificate: the alert of a member with --client-cert-auth leads to the flags.
@@ -105,7 +112,14 @@ func TestExplainMissingCertificate(t *testing.T) {
 }
 
 func TestConsoleListen(t *testing.T) {
-	for flag, want := range map[string]string{":1": ":1", "http://a:1": "a:1", "http://[::1]:1/": "[::1]:1", "https://a:1": "", "http://a:1/b": "", "http://": ""} {
+	for flag, want := range map[string]string{
+		":1":              ":1",
+		"http://a:1":      "a:1",
+		"http://[::1]:1/": "[::1]:1",
+		"https://a:1":     "",
+		"http://a:1/b":    "",
+		"http://":         "",
+	} {
 		address, err := parseListen(flag)
 		require.Equal(t, want, address)
 		require.Equal(t, want == "", err != nil, flag)
@@ -128,9 +142,15 @@ func TestConsoleURL(t *testing.T) {
 	require.ErrorContains(t, err, "--url=example.com is no URL")
 }
 
-// TestConsoleCommandLine: the command that a page shows names the key of the page, or there is none.
+// TestConsoleCommandLine: the command that a page shows names the key of the page, or there is
+// none.
 func TestConsoleCommandLine(t *testing.T) {
-	c := &consoleCluster{pastClient: &pastClient{access: &access{endpoints: []string{"a:1", "b:1"}}, Client: &revert.Client{Client: &clientv3.Client{}}}}
+	c := &consoleCluster{
+		pastClient: &pastClient{
+			access: &access{endpoints: []string{"a:1", "b:1"}},
+			Client: &revert.Client{Client: &clientv3.Client{}},
+		},
+	}
 	begin := "dolmen ctl get --endpoints=a:1,b:1"
 	require.Equal(t, begin+" k", c.Command("ctl get", "k"))
 	require.Equal(t, begin+" 'a b'", c.Command("ctl get", "a b"))

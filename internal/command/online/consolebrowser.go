@@ -15,8 +15,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command"
 )
 
-// leadToConsole opens an address with a one-time key in the user's browser. If there is none, it prints how to reach the console from another machine. The
-// caller must call the result when the console ends.
+// leadToConsole opens an address with a one-time key in the user's browser. If there is none, it
+// prints how to reach the console from another machine. The caller must call the result when the
+// console ends.
 func (c *consoleCall) leadToConsole(console *neturl.URL, withKey string) (end func()) {
 	if program := findBrowser(c.Environ, runtime.GOOS); program != "" && c.Terminal && !c.noBrowser {
 		remove, err := openBrowser(program, withKey, c.Environ)
@@ -31,8 +32,8 @@ func (c *consoleCall) leadToConsole(console *neturl.URL, withKey string) (end fu
 	return func() {}
 }
 
-// findBrowser returns the program that opens an address in the user's browser, "" if the user does not sit at this machine's screen. system is a value of
-// runtime.GOOS.
+// findBrowser returns the program that opens an address in the user's browser, "" if the user does
+// not sit at this machine's screen. system is a value of runtime.GOOS.
 func findBrowser(environ []string, system string) string {
 	has := func(name string) bool { return command.Getenv(environ, name) != "" }
 	switch {
@@ -48,8 +49,9 @@ func findBrowser(environ []string, system string) string {
 	return ""
 }
 
-// openBrowser starts a browser that goes to an address, and returns a function that removes its traces. The address has a one-time key, and all users of a
-// machine can read command lines. So the browser gets a private file that leads to the address.
+// openBrowser starts a browser that goes to an address, and returns a function that removes its
+// traces. The address has a one-time key, and all users of a machine can read command lines. So the
+// browser gets a private file that leads to the address.
 func openBrowser(program, address string, environ []string) (remove func(), err error) {
 	dir, err := os.MkdirTemp("", "dolmen-console-")
 	if err != nil {
@@ -57,7 +59,9 @@ func openBrowser(program, address string, environ []string) (remove func(), err 
 	}
 	remove = func() { _ = os.RemoveAll(dir) } // a file that is left has a key that is worthless now
 	file := filepath.Join(dir, "open.html")
-	page := fmt.Sprintf(`<!doctype html><meta http-equiv="refresh" content="0; url=%[1]s"><a href="%[1]s">Dolmen console</a>`, html.EscapeString(address))
+	page := fmt.Sprintf(
+		`<!doctype html><meta http-equiv="refresh" content="0; url=%[1]s"><a href="%[1]s">Dolmen console</a>`,
+		html.EscapeString(address))
 	browser := exec.Command(program, file)
 	browser.Env = environ
 	if err = os.WriteFile(file, []byte(page), 0o600); err == nil {
@@ -71,7 +75,8 @@ func openBrowser(program, address string, environ []string) (remove func(), err 
 	return remove, nil
 }
 
-// describeTunnel returns the command with which a user reaches a console on loopback from another machine. It returns "" for other addresses.
+// describeTunnel returns the command with which a user reaches a console on loopback from another
+// machine. It returns "" for other addresses.
 func describeTunnel(address *neturl.URL, environ []string) string {
 	if ip := net.ParseIP(address.Hostname()); !ip.IsLoopback() && address.Hostname() != "localhost" {
 		return ""

@@ -33,7 +33,14 @@ func TestOpenBrowser(t *testing.T) {
 	require.NoError(t, syscall.Mkfifo(told, 0o600))
 	require.NoError(t, os.WriteFile(program, []byte("#!/bin/sh\nprintf %s \"$*\" >\"$TOLD\"\n"), 0o700))
 	var out bytes.Buffer
-	c := &consoleCall{Process: &command.Process{Stdout: &out, Stderr: &out, Terminal: true, Environ: []string{"BROWSER=" + program, "TOLD=" + told}}}
+	c := &consoleCall{
+		Process: &command.Process{
+			Stdout:   &out,
+			Stderr:   &out,
+			Terminal: true,
+			Environ:  []string{"BROWSER=" + program, "TOLD=" + told},
+		},
+	}
 	end := c.leadToConsole(&neturl.URL{Host: "127.0.0.1:41"}, "http://127.0.0.1:41/?key=K")
 	require.Empty(t, out.String())
 	file, err := os.ReadFile(told) // waits for the browser

@@ -30,15 +30,16 @@ type consoleCluster struct {
 	loggedIn time.Time  // when the administrator was opened
 }
 
-// tokenLifetime is how long the console uses a token for the HTTP pages of members. A login costs a member about as much as a page may take, and a token
-// expires after five minutes by default.
+// tokenLifetime is how long the console uses a token for the HTTP pages of members. A login costs a
+// member about as much as a page may take, and a token expires after five minutes by default.
 const tokenLifetime = time.Minute
 
 // API implements console.Cluster.
 func (c *consoleCluster) API() *clientv3.Client { return c.Client.Client }
 
-// openMembers returns a client for the HTTP pages of members, with the rights of the user. Each caller gets its own copy. If the login fails, as without
-// a majority, openMembers returns a client without a token beside the error.
+// openMembers returns a client for the HTTP pages of members, with the rights of the user. Each
+// caller gets its own copy. If the login fails, as without a majority, openMembers returns a client
+// without a token beside the error.
 func (c *consoleCluster) openMembers() (*memberClient, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -91,17 +92,25 @@ func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map
 	return found
 }
 
-// ReadStatus implements console.Cluster. Like the command, it goes on without a login if the cluster has no majority.
+// ReadStatus implements console.Cluster. Like the command, it goes on without a login if the
+// cluster has no majority.
 func (c *consoleCluster) ReadStatus(ctx context.Context) (*console.Status, error) {
 	members, err := c.openMembers()
 	if members == nil {
 		return nil, err
 	}
-	s := &statusCall{access: c.userAccess(), client: members, timeout: surveyTimeout, flags: c.flags(), prefersToken: true}
+	s := &statusCall{
+		access:       c.userAccess(),
+		client:       members,
+		timeout:      surveyTimeout,
+		flags:        c.flags(),
+		prefersToken: true,
+	}
 	cluster := s.survey(ctx)
 	found := &console.Status{Rows: tabulate(cluster.Members)}
 	for _, p := range s.report(cluster) {
-		found.Problems = append(found.Problems, console.Problem{Sentence: p.begin(), Advice: p.Advice, Command: p.Command})
+		found.Problems = append(found.Problems,
+			console.Problem{Sentence: p.begin(), Advice: p.Advice, Command: p.Command})
 	}
 	return found, nil
 }
@@ -126,14 +135,16 @@ func (c *consoleCluster) ReadBackup(ctx context.Context) (*console.Backup, error
 	if err := m.requestJSON(ctx, http.MethodGet, httpapi.BackupStatusPath, nil, &found.Status); err != nil {
 		return nil, classifyRefusal(err)
 	}
-	found.List, found.Fetch = "dolmen backup list "+c.Quote(found.Target), "dolmen backup fetch "+c.Quote(found.Target)+" -o state.db"
+	found.List, found.Fetch = "dolmen backup list "+c.Quote(found.Target), "dolmen backup fetch "+c.Quote(found.Target)+
+		" -o state.db"
 	if found.Line != "" { // the archive may have other clusters
 		found.Fetch += " --line=" + c.Quote(found.Line)
 	}
 	return found, nil
 }
 
-// classifyRefusal returns the error of the console for a page that a member does not have, or does not show to this user. It passes other errors on.
+// classifyRefusal returns the error of the console for a page that a member does not have, or does
+// not show to this user. It passes other errors on.
 func classifyRefusal(err error) error {
 	switch {
 	case errors.Is(err, errNoAdministrator):
@@ -168,7 +179,8 @@ func (c *consoleCluster) flags() string {
 	return c.tlsFlags + repeatUserFlag(c.Username)
 }
 
-// maxArgument is the size in bytes from which on Linux refuses an argument of a program (MAX_ARG_STRLEN).
+// maxArgument is the size in bytes from which on Linux refuses an argument of a program
+// (MAX_ARG_STRLEN).
 const maxArgument = 128 << 10
 
 // Command implements console.Cluster.
@@ -189,7 +201,8 @@ func (c *consoleCluster) Command(words string, arguments ...string) string {
 	return text
 }
 
-// Quote implements console.Cluster. If the word has characters that are not printable, the result is in the form of bash and zsh for bytes.
+// Quote implements console.Cluster. If the word has characters that are not printable, the result
+// is in the form of bash and zsh for bytes.
 func (c *consoleCluster) Quote(word string) string {
 	if telemetry.QuoteUnprintable(word) == word {
 		return command.ShellQuote([]string{word})

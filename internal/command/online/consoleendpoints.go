@@ -18,8 +18,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// warnOfAccess prints each endpoint at which no member answers, and a password that the cluster refuses. The console runs anyway, because the cluster
-// may start later.
+// warnOfAccess prints each endpoint at which no member answers, and a password that the cluster
+// refuses. The console runs anyway, because the cluster may start later.
 func (c *consoleCall) warnOfAccess(ctx context.Context) {
 	warn := func(err error) {
 		if ctx.Err() == nil {
@@ -47,7 +47,8 @@ func (c *consoleCall) warnOfAccess(ctx context.Context) {
 	_ = cluster.Close() // no request is in flight
 }
 
-// explainLogin returns the error of the console for a client that has failed to connect or to log in.
+// explainLogin returns the error of the console for a client that has failed to connect or to log
+// in.
 func explainLogin(err error) error {
 	if errors.Is(err, rpctypes.ErrAuthFailed) {
 		return rpctypes.ErrAuthFailed
@@ -73,8 +74,8 @@ func (a *access) checkEndpoints(ctx context.Context) error {
 	return a.checkConnection(ctx, client.ActiveConnection())
 }
 
-// checkConnection returns a console.EndpointError if conn reaches none of the endpoints. It sends requests only to find the causes, so a connection
-// that works adds nothing to the audit log.
+// checkConnection returns a console.EndpointError if conn reaches none of the endpoints. It sends
+// requests only to find the causes, so a connection that works adds nothing to the audit log.
 func (a *access) checkConnection(ctx context.Context, conn *grpc.ClientConn) error {
 	if a.awaitState(ctx, conn, connectivity.Ready, connectivity.TransientFailure) == connectivity.Ready {
 		return nil
@@ -84,14 +85,18 @@ func (a *access) checkConnection(ctx context.Context, conn *grpc.ClientConn) err
 	if err != nil {
 		return err
 	}
-	if conn.GetState() == connectivity.Ready || isAnswered && a.awaitState(ctx, conn, connectivity.Ready) == connectivity.Ready {
+	if conn.GetState() == connectivity.Ready ||
+		isAnswered && a.awaitState(ctx, conn, connectivity.Ready) == connectivity.Ready {
 		return nil
 	}
 	return &console.EndpointError{Endpoints: strings.Join(causes, ", ")}
 }
 
-// awaitState waits until a connection has one of the states, at most for the timeout of a dial. It returns the last state.
-func (a *access) awaitState(ctx context.Context, conn *grpc.ClientConn, states ...connectivity.State) connectivity.State {
+// awaitState waits until a connection has one of the states, at most for the timeout of a dial. It
+// returns the last state.
+func (a *access) awaitState(
+	ctx context.Context, conn *grpc.ClientConn, states ...connectivity.State,
+) connectivity.State {
 	ctx, cancel := context.WithTimeout(ctx, max(a.dialTimeout, surveyTimeout))
 	defer cancel()
 	for {
@@ -102,8 +107,8 @@ func (a *access) awaitState(ctx context.Context, conn *grpc.ClientConn, states .
 	}
 }
 
-// explainEndpoints returns each endpoint with the cause for which gRPC cannot connect to it, as "status" finds it. isAnswered says that a member
-// has answered at one of them.
+// explainEndpoints returns each endpoint with the cause for which gRPC cannot connect to it, as
+// "status" finds it. isAnswered says that a member has answered at one of them.
 func (a *access) explainEndpoints(ctx context.Context) (causes []string, isAnswered bool, err error) {
 	members, err := newMemberClient(a.withoutUser(), nil, nil)
 	if err != nil {
@@ -119,12 +124,14 @@ func (a *access) explainEndpoints(ctx context.Context) (causes []string, isAnswe
 			cause = found[at].Error
 		}
 		isAnswered = isAnswered || cause == ""
-		causes = append(causes, fmt.Sprintf("%s (%s)", a.endpoints[i], cmp.Or(cause, "it serves only HTTP: give one of the member's --listen-client-urls")))
+		causes = append(causes, fmt.Sprintf("%s (%s)", a.endpoints[i],
+			cmp.Or(cause, "it serves only HTTP: give one of the member's --listen-client-urls")))
 	}
 	return causes, isAnswered, nil
 }
 
-// explainMalformed returns the fault in the URL of an endpoint, "" if it has none. Unlike HTTP, gRPC has no default port.
+// explainMalformed returns the fault in the URL of an endpoint, "" if it has none. Unlike HTTP,
+// gRPC has no default port.
 func explainMalformed(url string) string {
 	u, err := neturl.Parse(url)
 	switch {

@@ -47,8 +47,9 @@ func etcdctlRoot() *cobra.Command {
 	return root
 }
 
-// CtlCommand returns the command "ctl". It passes all arguments after its name to etcdctl's commands. They are in a command tree of their own,
-// because they read the global flags, and the name of the program for their texts, from their root.
+// CtlCommand returns the command "ctl". It passes all arguments after its name to etcdctl's
+// commands. They are in a command tree of their own, because they read the global flags, and the
+// name of the program for their texts, from their root.
 func CtlCommand(p *command.Process) *cobra.Command {
 	return &cobra.Command{
 		Use:                CtlName + " COMMAND",
@@ -56,7 +57,8 @@ func CtlCommand(p *command.Process) *cobra.Command {
 		Example:            "  dolmen ctl put greeting hello\n  dolmen ctl --endpoints=10.0.0.1:2379 endpoint status -w table\n  dolmen help ctl get",
 		DisableFlagParsing: true,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			// As in etcdctl, the beginning of a command's name is enough. This is a global switch of cobra's, but this process runs no other command.
+			// As in etcdctl, the beginning of a command's name is enough. This is a global switch
+			// of cobra's, but this process runs no other command.
 			cobra.EnablePrefixMatching = true
 			root := ctlRoot(p, cmd.Root())
 			root.SetArgs(args)
@@ -67,15 +69,17 @@ func CtlCommand(p *command.Process) *cobra.Command {
 		},
 		ValidArgsFunction: func(cmd *cobra.Command, args []string, last string) ([]string, cobra.ShellCompDirective) {
 			root := ctlRoot(p, cmd.Root())
-			// The global flags are hidden, so that the help of each command does not repeat them. But every command accepts them.
+			// The global flags are hidden, so that the help of each command does not repeat them.
+			// But every command accepts them.
 			root.PersistentFlags().VisitAll(func(f *pflag.Flag) { f.Hidden = false })
 			return completeArgs(root, append(args, last))
 		},
 	}
 }
 
-// FindCtlCommand returns the command of "dolmen ctl" that the arguments name, and the remaining arguments. cmd is nil if they name none. Errors use
-// it to suggest "dolmen ctl" for a command that lacks "ctl".
+// FindCtlCommand returns the command of "dolmen ctl" that the arguments name, and the remaining
+// arguments. cmd is nil if they name none. Errors use it to suggest "dolmen ctl" for a command that
+// lacks "ctl".
 func FindCtlCommand(p *command.Process, args []string) (cmd *cobra.Command, rest []string) {
 	cmd, rest, err := ctlRoot(p, nil).Find(args)
 	if err != nil || !cmd.HasParent() {
@@ -84,8 +88,9 @@ func FindCtlCommand(p *command.Process, args []string) (cmd *cobra.Command, rest
 	return cmd, rest
 }
 
-// FindCtlGroup finds the group of "dolmen ctl" in arguments that name a group of commands, but no command in it, as in "snapshot restore". rest has
-// the other arguments, beginning with the unknown name. group is nil if the arguments name a command, or if nothing follows the group. The caller
+// FindCtlGroup finds the group of "dolmen ctl" in arguments that name a group of commands, but no
+// command in it, as in "snapshot restore". rest has the other arguments, beginning with the unknown
+// name. group is nil if the arguments name a command, or if nothing follows the group. The caller
 // reports the unknown name, because etcdctl would print the help of the group and succeed.
 func FindCtlGroup(p *command.Process, args []string) (group *cobra.Command, rest []string) {
 	defer func(was bool) { cobra.EnablePrefixMatching = was }(cobra.EnablePrefixMatching)
@@ -93,15 +98,16 @@ func FindCtlGroup(p *command.Process, args []string) (group *cobra.Command, rest
 	group, rest, _ = ctlRoot(p, nil).Find(args) // an error of the root itself is reported later
 	group.InitDefaultHelpFlag()
 	group.FParseErrWhitelist.UnknownFlags = true
-	if group.Runnable() || group.ParseFlags(rest) != nil || group.Flags().NArg() == 0 || group.Flags().Arg(0) == "help" {
+	if group.Runnable() || group.ParseFlags(rest) != nil || group.Flags().NArg() == 0 ||
+		group.Flags().Arg(0) == "help" {
 		return nil, nil
 	}
 	at := slices.Index(rest, group.Flags().Arg(0)) // flags may come before the unknown name
 	return group, slices.Concat(rest[at:at+1], rest[:at], rest[at+1:])
 }
 
-// warnExtraPutArgs makes "put" warn about arguments after the value. etcdctl ignores them silently, for example if a value with spaces has
-// no quotes.
+// warnExtraPutArgs makes "put" warn about arguments after the value. etcdctl ignores them silently,
+// for example if a value with spaces has no quotes.
 func warnExtraPutArgs(p *command.Process, root *cobra.Command) {
 	for _, cmd := range root.Commands() {
 		if cmd.Name() != "put" {
@@ -109,16 +115,21 @@ func warnExtraPutArgs(p *command.Process, root *cobra.Command) {
 		}
 		cmd.PreRun = func(_ *cobra.Command, args []string) {
 			if len(args) > 2 {
-				fmt.Fprintln(p.Stderr, "Warning: put stores one value and leaves out what follows it; put a value with spaces in quotes")
+				fmt.Fprintln(p.Stderr,
+					"Warning: put stores one value and leaves out what follows it; put a value with spaces in quotes")
 			}
 		}
 	}
 }
 
-// ctlRoot returns the command tree of "dolmen ctl": etcdctl's commands and those that only a Dolmen cluster supports. Their texts call the program
-// "dolmen ctl". program is the root of all commands of dolmen, for the completion script; it may be nil if no command is run.
+// ctlRoot returns the command tree of "dolmen ctl": etcdctl's commands and those that only a Dolmen
+// cluster supports. Their texts call the program "dolmen ctl". program is the root of all commands
+// of dolmen, for the completion script; it may be nil if no command is run.
 func ctlRoot(p *command.Process, program *cobra.Command) *cobra.Command {
-	root := &cobra.Command{Use: CtlName, Annotations: map[string]string{cobra.CommandDisplayNameAnnotation: "dolmen " + CtlName}}
+	root := &cobra.Command{
+		Use:         CtlName,
+		Annotations: map[string]string{cobra.CommandDisplayNameAnnotation: "dolmen " + CtlName},
+	}
 	addCtlCommands(root, ctlCompletionCommand(program), clusterCommand(p))
 	renameProgram(root)
 	addCtlJSONFlags(root)
@@ -131,14 +142,16 @@ func ctlRoot(p *command.Process, program *cobra.Command) *cobra.Command {
 	return root
 }
 
-// dropShadowedVariables removes the environment variables of the flags that were given, so that the flag takes precedence, as in the other
-// commands. etcdctl's commands end with a stack trace if both are set.
+// dropShadowedVariables removes the environment variables of the flags that were given, so that the
+// flag takes precedence, as in the other commands. etcdctl's commands end with a stack trace if
+// both are set.
 func dropShadowedVariables(flags *pflag.FlagSet) {
-	flags.Visit(func(f *pflag.Flag) { _ = os.Unsetenv(envflags.FlagToEnv("ETCDCTL", f.Name)) }) // it fails only for a name that no variable has
+	// it fails only for a name that no variable has
+	flags.Visit(func(f *pflag.Flag) { _ = os.Unsetenv(envflags.FlagToEnv("ETCDCTL", f.Name)) })
 }
 
-// addCtlCommands adds etcdctl's commands and flags to a root, as etcdctl does, and the commands in more. All of them write to the standard output
-// and error of the process.
+// addCtlCommands adds etcdctl's commands and flags to a root, as etcdctl does, and the commands in
+// more. All of them write to the standard output and error of the process.
 func addCtlCommands(root *cobra.Command, more ...*cobra.Command) {
 	root.Short = "A simple command line client for etcd3."
 	addCtlFlags(root)
@@ -146,9 +159,12 @@ func addCtlCommands(root *cobra.Command, more ...*cobra.Command) {
 		etcdctl.NewAuthenticationGroup(), etcdctl.NewUtilityGroup())
 	root.AddCommand(
 		etcdctl.NewGetCommand(), etcdctl.NewPutCommand(), etcdctl.NewDelCommand(), etcdctl.NewTxnCommand(),
-		etcdctl.NewCompactionCommand(), etcdctl.NewAlarmCommand(), etcdctl.NewDefragCommand(), etcdctl.NewEndpointCommand(),
-		etcdctl.NewMoveLeaderCommand(), etcdctl.NewWatchCommand(), etcdctl.NewVersionCommand(), etcdctl.NewLeaseCommand(),
-		etcdctl.NewMemberCommand(), etcdctl.NewSnapshotCommand(), etcdctl.NewMakeMirrorCommand(), etcdctl.NewLockCommand(),
+		etcdctl.NewCompactionCommand(), etcdctl.NewAlarmCommand(), etcdctl.NewDefragCommand(),
+		etcdctl.NewEndpointCommand(),
+		etcdctl.NewMoveLeaderCommand(), etcdctl.NewWatchCommand(), etcdctl.NewVersionCommand(),
+		etcdctl.NewLeaseCommand(),
+		etcdctl.NewMemberCommand(), etcdctl.NewSnapshotCommand(), etcdctl.NewMakeMirrorCommand(),
+		etcdctl.NewLockCommand(),
 		etcdctl.NewElectCommand(), etcdctl.NewAuthCommand(), etcdctl.NewUserCommand(), etcdctl.NewRoleCommand(),
 		etcdctl.NewCheckCommand(), etcdctl.NewDowngradeCommand(), etcdctl.NewOptionsCommand(root),
 	)
@@ -160,11 +176,14 @@ func addCtlCommands(root *cobra.Command, more ...*cobra.Command) {
 	help := root.HelpFunc()
 	root.SetHelpFunc(func(cmd *cobra.Command, args []string) {
 		help(cmd, args)
-		fmt.Fprintf(cmd.OutOrStdout(), "Use \"%s options\" for a list of global command-line options (applies to all commands).\n", root.DisplayName())
+		fmt.Fprintf(cmd.OutOrStdout(),
+			"Use \"%s options\" for a list of global command-line options (applies to all commands).\n",
+			root.DisplayName())
 	})
 }
 
-// addCtlFlags defines the global flags, which the commands read by their names. Names, defaults and texts are etcdctl's; a test compares them.
+// addCtlFlags defines the global flags, which the commands read by their names. Names, defaults and
+// texts are etcdctl's; a test compares them.
 func addCtlFlags(root *cobra.Command) {
 	f := root.PersistentFlags()
 	f.StringSlice("endpoints", []string{"127.0.0.1:2379"}, "gRPC endpoints")
@@ -176,7 +195,8 @@ func addCtlFlags(root *cobra.Command) {
 	f.Duration("command-timeout", 5*time.Second, "timeout for short running command (excluding dial timeout)")
 	f.Duration("keepalive-time", 2*time.Second, "keepalive time for client connections")
 	f.Duration("keepalive-timeout", 6*time.Second, "keepalive timeout for client connections")
-	f.Int("max-request-bytes", 0, "client-side request send limit in bytes (if 0, it defaults to 2.0 MiB (2 * 1024 * 1024).)")
+	f.Int("max-request-bytes", 0,
+		"client-side request send limit in bytes (if 0, it defaults to 2.0 MiB (2 * 1024 * 1024).)")
 	f.Int("max-recv-bytes", 0, `client-side response receive limit in bytes (if 0, it defaults to "math.MaxInt32")`)
 	f.Bool("insecure-transport", true, "disable transport security for client connections")
 	f.Bool("insecure-discovery", true, "accept insecure SRV records describing cluster endpoints")
@@ -188,16 +208,19 @@ func addCtlFlags(root *cobra.Command) {
 	f.String("auth-jwt-token", "",
 		"JWT token used for authentication (if this option is used, --user and --password should not be set)")
 	f.String("user", "", "username[:password] for authentication (prompt if password is not supplied)")
-	f.String("password", "", "password for authentication (if this option is used, --user option shouldn't include password)")
+	f.String("password", "",
+		"password for authentication (if this option is used, --user option shouldn't include password)")
 	f.StringP("discovery-srv", "d", "", "domain name to query for SRV records describing cluster endpoints")
 	f.String("discovery-srv-name", "", "service name to query when using DNS discovery")
-	formats := cobra.FixedCompletions([]string{"fields", "json", "protobuf", "simple", "table"}, cobra.ShellCompDirectiveDefault)
+	formats := cobra.FixedCompletions([]string{"fields", "json", "protobuf", "simple", "table"},
+		cobra.ShellCompDirectiveDefault)
 	if err := root.RegisterFlagCompletionFunc("write-out", formats); err != nil {
 		panic(err) // only without the flag above
 	}
 }
 
-// ctlCompletionCommand returns etcdctl's command "completion", which here prints the script for the whole program.
+// ctlCompletionCommand returns etcdctl's command "completion", which here prints the script for the
+// whole program.
 func ctlCompletionCommand(program *cobra.Command) *cobra.Command {
 	cmd := etcdctl.NewCompletionCommand()
 	cmd.Long = strings.NewReplacer("etcdctl completion", "dolmen completion", "etcdctl", "dolmen").Replace(cmd.Long)
@@ -206,7 +229,8 @@ func ctlCompletionCommand(program *cobra.Command) *cobra.Command {
 	return cmd
 }
 
-// etcdctlCall matches the command etcdctl in a text, but not a path or an address that ends in etcdctl.
+// etcdctlCall matches the command etcdctl in a text, but not a path or an address that ends in
+// etcdctl.
 var etcdctlCall = regexp.MustCompile(`(^|[^/\w])etcdctl `)
 
 // renameProgram replaces etcdctl's name in the texts of a command tree by the name of this program.
@@ -219,7 +243,8 @@ func renameProgram(cmd *cobra.Command) {
 	}
 }
 
-// addCtlJSONFlags adds --json to a command of etcdctl and its subcommands. The flag is hidden, so that the help texts stay etcdctl's.
+// addCtlJSONFlags adds --json to a command of etcdctl and its subcommands. The flag is hidden, so
+// that the help texts stay etcdctl's.
 func addCtlJSONFlags(cmd *cobra.Command) {
 	command.AddJSONFlag(cmd.Flags(), cmd.Root().PersistentFlags())
 	cmd.Flags().Lookup(command.FormatJSON).Hidden = true
@@ -228,10 +253,13 @@ func addCtlJSONFlags(cmd *cobra.Command) {
 	}
 }
 
-// clusterCommand returns the command "cluster", whose subcommands only a cluster of Dolmen supports.
+// clusterCommand returns the command "cluster", whose subcommands only a cluster of Dolmen
+// supports.
 func clusterCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "cluster <subcommand>", Short: "Cluster related commands that etcd does not have", GroupID: etcdctl.NewClusterMaintenanceGroup().ID,
+		Use:     "cluster <subcommand>",
+		Short:   "Cluster related commands that etcd does not have",
+		GroupID: etcdctl.NewClusterMaintenanceGroup().ID,
 	}
 	var yes bool
 	seal := &cobra.Command{
@@ -259,7 +287,8 @@ It is refused while a member of etcd is in the cluster, or one that does not ans
 			if err := sealCluster(p, cmd); err != nil {
 				return err
 			}
-			return form.Print(p.Stdout, map[string]bool{"sealed": true}, "The cluster is sealed: members of etcd can no longer join\n")
+			return form.Print(p.Stdout, map[string]bool{"sealed": true},
+				"The cluster is sealed: members of etcd can no longer join\n")
 		},
 	}
 	seal.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask")
@@ -267,7 +296,8 @@ It is refused while a member of etcd is in the cluster, or one that does not ans
 	return cmd
 }
 
-// sealCluster excludes members of etcd from the cluster that the flags name. The request is a downgrade with an action that etcd does not know.
+// sealCluster excludes members of etcd from the cluster that the flags name. The request is a
+// downgrade with an action that etcd does not know.
 func sealCluster(p *command.Process, cmd *cobra.Command) error {
 	a, err := readAccess(cmd.Flags(), p.Environ)
 	if err != nil {
@@ -279,8 +309,10 @@ func sealCluster(p *command.Process, cmd *cobra.Command) error {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), a.timeout)
 	defer cancel()
-	_, err = pb.NewMaintenanceClient(client.ActiveConnection()).Downgrade(ctx, &pb.DowngradeRequest{Action: etcdapi.SealAction})
-	if err != nil && strings.HasSuffix(status.Convert(err).Message(), "unknown method") { // etcd's error for an unknown action
+	_, err = pb.NewMaintenanceClient(client.ActiveConnection()).
+		Downgrade(ctx, &pb.DowngradeRequest{Action: etcdapi.SealAction})
+		// etcd's error for an unknown action
+	if err != nil && strings.HasSuffix(status.Convert(err).Message(), "unknown method") {
 		err = errors.New("the member at this endpoint runs etcd, which cannot be sealed")
 	}
 	if err = errors.Join(err, client.Close()); err != nil {

@@ -61,7 +61,8 @@ func TestScripts(t *testing.T) {
 	require.ErrorContains(t, writeBashCompletion(nil, "a script of another version"), "please report this")
 }
 
-// TestProposals: a member's flags are completed with one dash and with two, and so are their values.
+// TestProposals: a member's flags are completed with one dash and with two, and so are their
+// values.
 func TestProposals(t *testing.T) {
 	require.True(t, IsMemberCompletion([]string{cobra.ShellCompRequestCmd, "--na"}))
 	require.False(t, IsMemberCompletion([]string{cobra.ShellCompRequestCmd, "check", "--data"}))

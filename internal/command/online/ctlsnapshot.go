@@ -36,7 +36,8 @@ func warnOutdatedSnapshot(p *command.Process, root *cobra.Command) {
 }
 
 // copyAccessFlags returns new flags for the access to a cluster, with the values that were given.
-// etcdctl's commands apply the environment to their flags themselves, and would get each endpoint twice.
+// etcdctl's commands apply the environment to their flags themselves, and would get each endpoint
+// twice.
 func copyAccessFlags(given *pflag.FlagSet) *pflag.FlagSet {
 	own := pflag.NewFlagSet("", pflag.ContinueOnError)
 	addAccessFlags(own, accessFlags()...)
@@ -59,7 +60,11 @@ func checkCurrent(a *access) error {
 
 	ctx, cancel := context.WithTimeout(context.Background(), a.dialTimeout)
 	defer cancel()
-	_, err = pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte(probeKey), CountOnly: true, Serializable: true})
+	_, err = pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{
+		Key:          []byte(probeKey),
+		CountOnly:    true,
+		Serializable: true,
+	})
 	if err != nil && !isRefusal(err) {
 		return nil
 	}

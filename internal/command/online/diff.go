@@ -49,7 +49,9 @@ func DiffCommand(p *command.Process) *cobra.Command {
 				return err
 			}
 			return f.runPast(cmd, keys, func(c *pastClient) error {
-				return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error { return f.printDiff(ctx, c, keys, before, after) })
+				return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+					return f.printDiff(ctx, c, keys, before, after)
+				})
 			})
 		},
 	}
@@ -73,7 +75,9 @@ func (f *pastFlags) printDiff(ctx context.Context, c *pastClient, k revert.Keys,
 	defer func() { err = errors.Join(err, after.close()) }()
 	fmt.Fprintf(f.format.Messages(f.Process), "From %v to %v:\n", before, after)
 	list := changeList{out: f.Stdout, asJSON: f.format == command.FormatJSON, values: f.values}
-	if err := c.Compare(ctx, k, before.state(), after.state(), func(c revert.Change) error { return list.printStep(revert.Step{Change: c}) }); err != nil {
+	if err := c.Compare(ctx, k, before.state(), after.state(), func(c revert.Change) error {
+		return list.printStep(revert.Step{Change: c})
+	}); err != nil {
 		return err
 	}
 	if _, err := fmt.Fprintln(f.format.Messages(f.Process), list.summary()); err != nil {
@@ -118,7 +122,8 @@ func (l *changeList) printStep(s revert.Step) error {
 		l.changed++
 	}
 	if l.asJSON {
-		return json.NewEncoder(l.out).Encode(changeRecord{c.Key(), newVersionRecord(c.Before, l.values), newVersionRecord(c.After, l.values)})
+		return json.NewEncoder(l.out).
+			Encode(changeRecord{c.Key(), newVersionRecord(c.Before, l.values), newVersionRecord(c.After, l.values)})
 	}
 	if o := kubernetes.Identify(cmp.Or(c.After, c.Before).Value); o != nil {
 		what = "  " + o.String()
@@ -136,10 +141,11 @@ func (l *changeList) printStep(s revert.Step) error {
 	return err
 }
 
-// describeSizes returns the size of the value before and after a change, or only one size if the key was created or deleted. If the value is the
-// same, only the lease has changed.
+// describeSizes returns the size of the value before and after a change, or only one size if the
+// key was created or deleted. If the value is the same, only the lease has changed.
 func describeSizes(c revert.Change) string {
-	before, after := command.FormatBytes(int64(len(c.Before.GetValue()))), command.FormatBytes(int64(len(c.After.GetValue())))
+	before, after := command.FormatBytes(int64(len(c.Before.GetValue()))),
+		command.FormatBytes(int64(len(c.After.GetValue())))
 	switch {
 	case c.Before == nil:
 		return after
@@ -165,8 +171,8 @@ func (l *changeList) summary() string {
 // maxDiffCells bounds the memory for a comparison: the product of the numbers of lines that differ.
 const maxDiffCells = 1 << 22
 
-// diffLines compares two texts. It returns the removed lines with "-" in front, and the added lines with "+". For long texts it may return more
-// lines than necessary.
+// diffLines compares two texts. It returns the removed lines with "-" in front, and the added lines
+// with "+". For long texts it may return more lines than necessary.
 func diffLines(before, after []string) []string {
 	for len(before) > 0 && len(after) > 0 && before[0] == after[0] {
 		before, after = before[1:], after[1:]
@@ -178,7 +184,8 @@ func diffLines(before, after []string) []string {
 	if len(before)*len(after) <= maxDiffCells {
 		common := commonLengths(before, after)
 		for len(before) > 0 && len(after) > 0 {
-			i, j := len(common)-1-len(before), len(common[0])-1-len(after) // the positions of the remaining lines in the texts
+			// the positions of the remaining lines in the texts
+			i, j := len(common)-1-len(before), len(common[0])-1-len(after)
 			switch {
 			case before[0] == after[0]:
 				before, after = before[1:], after[1:]
@@ -198,7 +205,8 @@ func diffLines(before, after []string) []string {
 	return slices.Clip(changes)
 }
 
-// commonLengths returns a table for diffLines. lengths[i][j] is the length of the longest common subsequence of the lines a[i:] and b[j:].
+// commonLengths returns a table for diffLines. lengths[i][j] is the length of the longest common
+// subsequence of the lines a[i:] and b[j:].
 func commonLengths(a, b []string) [][]int32 {
 	lengths := make([][]int32, len(a)+1)
 	for i := len(a); i >= 0; i-- {
@@ -217,11 +225,15 @@ func commonLengths(a, b []string) [][]int32 {
 // quoteKey returns the name of a key for a terminal.
 func quoteKey(key []byte) string { return telemetry.QuoteUnprintable(string(key)) }
 
-// valueLines returns the lines of a value for a terminal. A binary value becomes one line, with its first bytes in quotes.
+// valueLines returns the lines of a value for a terminal. A binary value becomes one line, with its
+// first bytes in quotes.
 func valueLines(value []byte) []string {
 	if !telemetry.IsText(value) {
 		const shown = 48
-		return []string{fmt.Sprintf("binary, %s, begins with %q", command.FormatBytes(int64(len(value))), value[:min(len(value), shown)])}
+		return []string{
+			fmt.Sprintf("binary, %s, begins with %q", command.FormatBytes(int64(len(value))),
+				value[:min(len(value), shown)]),
+		}
 	}
 	text := strings.ReplaceAll(strings.TrimSuffix(string(value), "\n"), "\r\n", "\n")
 	return strings.Split(command.PrintableLines(text), "\n")

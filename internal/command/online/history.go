@@ -47,7 +47,8 @@ the last full snapshot before the compaction on. --since begins earlier.`,
 				return err
 			}
 			if diffs && f.format == command.FormatJSON {
-				return errors.New("--diff is for people and does not go with JSON; --values adds the whole values to it")
+				return errors.New(
+					"--diff is for people and does not go with JSON; --values adds the whole values to it")
 			}
 			begin, err := f.parseSince(since)
 			if err != nil {
@@ -55,8 +56,13 @@ the last full snapshot before the compaction on. --since begins earlier.`,
 			}
 			return f.runPast(cmd, keys, func(c *pastClient) error {
 				l := versionList{
-					client: c, messages: p.Stderr, out: p.Stdout, asJSON: f.format == command.FormatJSON, values: f.values, diffs: diffs,
-					keys: keys, since: begin,
+					client:   c,
+					messages: p.Stderr,
+					out:      p.Stdout,
+					asJSON:   f.format == command.FormatJSON,
+					values:   f.values,
+					diffs:    diffs,
+					keys:     keys, since: begin,
 				}
 				return p.RunInterruptible(cmd.Context(), l.print)
 			})
@@ -74,7 +80,8 @@ func (f *pastFlags) parseSince(text string) (when.When, error) {
 		return when.When{}, nil
 	}
 	if f.archive.url == "" {
-		return when.When{}, errors.New("--since goes with --backup; without it all versions are listed that the cluster has")
+		return when.When{},
+			errors.New("--since goes with --backup; without it all versions are listed that the cluster has")
 	}
 	state, err := f.archive.parseState("since", text)
 	if err == nil && state.when.Point != "" {
@@ -98,7 +105,8 @@ type versionRecord struct {
 	Value          []byte             `json:"value,omitempty"` // with --values
 }
 
-// newVersionRecord describes a version of a key. It returns nil if kv is nil, because the key does not exist.
+// newVersionRecord describes a version of a key. It returns nil if kv is nil, because the key does
+// not exist.
 func newVersionRecord(kv *mvccpb.KeyValue, withValue bool) *versionRecord {
 	if kv == nil {
 		return nil
@@ -131,14 +139,16 @@ type versionList struct {
 // maxPendingVersions and maxPendingBytes limit how many versions are printed together.
 const maxPendingVersions, maxPendingBytes = 100, 8 << 20
 
-// print prints the versions of the keys, and then the notes. Versions that the cluster has compacted come from the
-// archive, if one is named.
+// print prints the versions of the keys, and then the notes. Versions that the cluster has
+// compacted come from the archive, if one is named.
 func (l *versionList) print(ctx context.Context) error {
 	options := revert.VersionOptions{Previous: l.diffs, Dir: l.client.archive.scratch}
 	if l.client.archive.url != "" {
 		options.Older = func(compacted int64) error { return l.addArchived(ctx, compacted) }
 	}
-	compacted, err := l.client.ListVersions(ctx, l.keys, options, func(e *mvccpb.Event) error { return l.add(ctx, replay.Version{Event: e}) })
+	compacted, err := l.client.ListVersions(ctx, l.keys, options, func(e *mvccpb.Event) error {
+		return l.add(ctx, replay.Version{Event: e})
+	})
 	if err == nil {
 		err = l.flush(ctx)
 	}
@@ -149,7 +159,8 @@ func (l *versionList) print(ctx context.Context) error {
 	case compacted == 0 && options.Older != nil:
 		l.notes = append(l.notes, "The cluster has its whole history; the archive was not read.")
 	case compacted > 0 && options.Older == nil:
-		l.notes = append(l.notes, fmt.Sprintf("The history before revision %d has been compacted.", compacted), l.client.suggestArchive(ctx))
+		l.notes = append(l.notes, fmt.Sprintf("The history before revision %d has been compacted.", compacted),
+			l.client.suggestArchive(ctx))
 	}
 	for _, note := range l.notes {
 		fmt.Fprintln(l.messages, note)
@@ -160,8 +171,8 @@ func (l *versionList) print(ctx context.Context) error {
 	return nil
 }
 
-// addArchived adds the versions that the cluster has compacted, up to the revision compacted, from the archive. Notes say which versions are still
-// missing, and how to list them.
+// addArchived adds the versions that the cluster has compacted, up to the revision compacted, from
+// the archive. Notes say which versions are still missing, and how to list them.
 func (l *versionList) addArchived(ctx context.Context, compacted int64) error {
 	versions := backup.Versions{Range: newReplayRange(l.keys), Since: l.since, Previous: l.diffs}
 	found, err := l.client.archive.readVersions(ctx, compacted, versions, func(v replay.Version) error {
@@ -171,21 +182,24 @@ func (l *versionList) addArchived(ctx context.Context, compacted int64) error {
 		return err
 	}
 	if found.end.Revision < compacted {
-		l.notes = append(l.notes, fmt.Sprintf("The archive ends at %v. Versions between that and revision %d are missing.", found.end, compacted))
+		l.notes = append(l.notes,
+			fmt.Sprintf("The archive ends at %v. Versions between that and revision %d are missing.",
+				found.end, compacted))
 	}
 	note := fmt.Sprintf("The archive was read from its full snapshot at %v on.", found.begin)
 	if found.hasOlder && l.since == (when.When{}) {
 		note += " If it has older versions, --since 7d lists them too."
 	}
 	if found.previousTimeline != "" {
-		note += fmt.Sprintf(" For versions from before the cluster was restored, add --line=%s, or another line that `dolmen backup list` shows.", found.previousTimeline)
+		note += fmt.Sprintf(
+			" For versions from before the cluster was restored, add --line=%s, or another line that `dolmen backup list` shows.", found.previousTimeline)
 	}
 	l.notes = append(l.notes, note)
 	return nil
 }
 
-// explainEmpty returns the error for keys without a version. If a single key was named, and longer keys begin with its name, the error suggests
-// --prefix.
+// explainEmpty returns the error for keys without a version. If a single key was named, and longer
+// keys begin with its name, the error suggests --prefix.
 func (l *versionList) explainEmpty(ctx context.Context) error {
 	err := errors.New("the history has no version of such a key")
 	if l.keys.End != "" {
@@ -194,7 +208,8 @@ func (l *versionList) explainEmpty(ctx context.Context) error {
 	hint := l.client.suggestPrefix(ctx, l.keys)
 	if hint == "" { // keys that begin with this name may have been deleted; their first version ends the listing
 		found := errors.New("found")
-		_, failed := l.client.ListVersions(ctx, revert.WithPrefix(l.keys.Start), revert.VersionOptions{}, func(*mvccpb.Event) error { return found })
+		_, failed := l.client.ListVersions(ctx, revert.WithPrefix(l.keys.Start), revert.VersionOptions{},
+			func(*mvccpb.Event) error { return found })
 		if !errors.Is(failed, found) {
 			return err
 		}
@@ -252,19 +267,21 @@ func (l *versionList) complete(ctx context.Context) {
 	}
 }
 
-// printHeader prints the heads of the columns. There is a column with users if the cluster tells them to this user, or if one of the first versions
-// has a user.
+// printHeader prints the heads of the columns. There is a column with users if the cluster tells
+// them to this user, or if one of the first versions has a user.
 func (l *versionList) printHeader() {
 	l.showsUsers = l.client.tellsWriters && l.client.administrator.token != "" ||
 		slices.ContainsFunc(l.pending, func(v replay.Version) bool { return v.Writer != nil && v.Writer.User != "" })
 	header := fmt.Sprintf("%-*s  %-19s  %-8s  %s", l.revisionWidth(), "REVISION", "TIME", "SIZE", "LEASE")
 	if l.showsUsers {
-		header = fmt.Sprintf("%-*s  %-19s  %-8s  %-16s  %s", l.revisionWidth(), "REVISION", "TIME", "SIZE", "LEASE", "USER")
+		header = fmt.Sprintf("%-*s  %-19s  %-8s  %-16s  %s", l.revisionWidth(), "REVISION", "TIME", "SIZE",
+			"LEASE", "USER")
 	}
 	fmt.Fprintln(l.out, header)
 }
 
-// revisionWidth returns the width of the first column. Restored clusters have revisions of 16 digits.
+// revisionWidth returns the width of the first column. Restored clusters have revisions of 16
+// digits.
 func (l *versionList) revisionWidth() int {
 	return max(10, len(strconv.FormatInt(l.client.current, 10)))
 }
@@ -280,7 +297,8 @@ func describeWriter(w history.Writer) string {
 	return "-"
 }
 
-// printVersion prints a version as JSON, or as a line. The value, or the lines that the version has changed, follow if the flags ask for them.
+// printVersion prints a version as JSON, or as a line. The value, or the lines that the version has
+// changed, follow if the flags ask for them.
 func (l *versionList) printVersion(v replay.Version) error {
 	e, written := v.Event, v.Written
 	r := newVersionRecord(e.Kv, l.values)
@@ -321,13 +339,14 @@ func (l *versionList) printVersion(v replay.Version) error {
 	return err
 }
 
-// nextSecond returns the first full second that is not before t. Versions are printed with this time: if it is given as --to, the state includes
-// the version.
+// nextSecond returns the first full second that is not before t. Versions are printed with this
+// time: if it is given as --to, the state includes the version.
 func nextSecond(t time.Time) time.Time {
 	return t.Add(time.Second - time.Nanosecond).Truncate(time.Second)
 }
 
-// diffValues returns the lines that differ between two versions of a key, either of which may be nil.
+// diffValues returns the lines that differ between two versions of a key, either of which may be
+// nil.
 func diffValues(before, after *mvccpb.KeyValue) []string {
 	lines := func(kv *mvccpb.KeyValue) []string {
 		if len(kv.GetValue()) == 0 {

@@ -66,7 +66,8 @@ Each run finds the next step from the state of the cluster. So after an interrup
 	return cmd
 }
 
-// addCommonFlags defines the flags that all subcommands of "migrate" have. The first of the formats is the default.
+// addCommonFlags defines the flags that all subcommands of "migrate" have. The first of the formats
+// is the default.
 func (f *migrateFlags) addCommonFlags(cmd *cobra.Command, formats ...string) {
 	f.cmd = cmd
 	cmd.Flags().StringVarP(&f.file, "file", "f", "", "the plan")
@@ -77,8 +78,10 @@ func (f *migrateFlags) addCommonFlags(cmd *cobra.Command, formats ...string) {
 // addChangeFlags defines the flags of the subcommands that change the cluster.
 func (f *migrateFlags) addChangeFlags(cmd *cobra.Command) {
 	cmd.Flags().BoolVarP(&f.yes, "yes", "y", false, "do not ask before the first change")
-	cmd.Flags().StringSliceVar(&f.lost, "lost", nil, "members that are down and will not return: they are removed first")
-	cmd.Flags().DurationVar(&f.errorTimeout, "patience", 30*time.Second, "how long an error may last before the command ends with it")
+	cmd.Flags().StringSliceVar(&f.lost, "lost", nil,
+		"members that are down and will not return: they are removed first")
+	cmd.Flags().DurationVar(&f.errorTimeout, "patience", 30*time.Second,
+		"how long an error may last before the command ends with it")
 }
 
 // migratePlanCommand returns the command "migrate plan".
@@ -100,7 +103,9 @@ Nothing is changed.`,
 				if f.file == "" {
 					return f.draftPlan(ctx)
 				}
-				return f.withPlan(ctx, func(m *migration) error { return f.printForecast(p.Stdout, m, f.newTask(m.plan, false)) })
+				return f.withPlan(ctx, func(m *migration) error {
+					return f.printForecast(p.Stdout, m, f.newTask(m.plan, false))
+				})
 			})
 		},
 	}
@@ -162,7 +167,8 @@ func (f *migrateFlags) withPlan(ctx context.Context, then func(*migration) error
 	return f.withCluster(ctx, p, then)
 }
 
-// withCluster connects to the cluster of a plan, reads its state, and calls then with both. The connection is closed afterwards.
+// withCluster connects to the cluster of a plan, reads its state, and calls then with both. The
+// connection is closed afterwards.
 func (f *migrateFlags) withCluster(ctx context.Context, p *migrate.Plan, then func(*migration) error) error {
 	password, err := f.completeAccess(p)
 	if err != nil {
@@ -180,8 +186,8 @@ func (f *migrateFlags) withCluster(ctx context.Context, p *migrate.Plan, then fu
 	return then(&migration{p, client, seen})
 }
 
-// completeAccess adds the access settings that the plan lacks, and returns the user's password. A flag takes precedence over the plan, and
-// the plan over the environment.
+// completeAccess adds the access settings that the plan lacks, and returns the user's password. A
+// flag takes precedence over the plan, and the plan over the environment.
 func (f *migrateFlags) completeAccess(p *migrate.Plan) (password string, err error) {
 	flags := f.cmd.Flags()
 	a, err := readAccess(flags, f.Environ)
@@ -235,17 +241,23 @@ func (f *migrateFlags) draftPlan(ctx context.Context) error {
 	})
 }
 
-// newTask returns the task that replaces the members of a plan, or the task that brings the old members back if back is set.
+// newTask returns the task that replaces the members of a plan, or the task that brings the old
+// members back if back is set.
 func (f *migrateFlags) newTask(p *migrate.Plan, back bool) *migrate.Task {
-	t := &migrate.Task{Moves: p.Moves(back), Command: "dolmen migrate run -f " + f.file, WantedKind: migrate.Dolmen, Lost: f.lost}
+	t := &migrate.Task{
+		Moves:      p.Moves(back),
+		Command:    "dolmen migrate run -f " + f.file,
+		WantedKind: migrate.Dolmen,
+		Lost:       f.lost,
+	}
 	if back {
 		t.Command, t.WantedKind = "dolmen migrate back -f "+f.file, migrate.Etcd
 	}
 	return t
 }
 
-// runPlan replaces the members of a plan, or brings the old members back if back is set. Until the operator has confirmed the steps, a signal ends
-// the process at once, as usual.
+// runPlan replaces the members of a plan, or brings the old members back if back is set. Until the
+// operator has confirmed the steps, a signal ends the process at once, as usual.
 func (f *migrateFlags) runPlan(ctx context.Context, back bool) error {
 	return command.Failure(f.withPlan(ctx, func(m *migration) error {
 		task := f.newTask(m.plan, back)
@@ -258,7 +270,12 @@ func (f *migrateFlags) runPlan(ctx context.Context, back bool) error {
 			}
 		}
 		return f.RunInterruptible(ctx, func(ctx context.Context) error {
-			return f.replaceMembers(ctx, &migrate.Runner{Plan: m.plan, Task: task, Client: m.client, ErrorTimeout: f.errorTimeout})
+			return f.replaceMembers(ctx, &migrate.Runner{
+				Plan:         m.plan,
+				Task:         task,
+				Client:       m.client,
+				ErrorTimeout: f.errorTimeout,
+			})
 		})
 	}))
 }
@@ -276,18 +293,21 @@ func askConfirmation(out io.Writer, in io.Reader) error {
 	return nil
 }
 
-// migrateEvent is one line of the output of a run, in JSON. If all members of the plan are in place, the last line has Done.
+// migrateEvent is one line of the output of a run, in JSON. If all members of the plan are in
+// place, the last line has Done.
 type migrateEvent struct {
 	Message string `json:"says,omitempty"`
 	Done    bool   `json:"done,omitempty"`
 }
 
-// replaceMembers runs the steps of the migration, prints each of them, and shows the progress of the joining member.
+// replaceMembers runs the steps of the migration, prints each of them, and shows the progress of
+// the joining member.
 func (f *migrateFlags) replaceMembers(ctx context.Context, r *migrate.Runner) error {
 	bar := f.ProgressBar()
 	r.Print = func(line string) {
 		bar.Clear()
-		_ = f.format.Print(f.Stdout, migrateEvent{Message: line}, line+"\n") // a reader that is gone does not end the migration
+		// a reader that is gone does not end the migration
+		_ = f.format.Print(f.Stdout, migrateEvent{Message: line}, line+"\n")
 	}
 	if progress := bar.ProgressFunc(); progress != nil {
 		r.Progress = func(p migrate.Progress) {
@@ -328,11 +348,14 @@ Exit status: 0 etcd is back; 1 it is not, and the message says why; 2 the comman
 			inPlace := cmd.Flags().Changed("data-dir")
 			switch {
 			case inPlace == (f.file != ""):
-				return errors.New("say what goes back: a running cluster by its plan with -f, or a stopped member with --data-dir")
+				return errors.New(
+					"say what goes back: a running cluster by its plan with -f, or a stopped member with --data-dir")
 			case !inPlace:
 				return f.runPlan(cmd.Context(), true)
 			}
-			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error { return offline.ConvertToEtcd(ctx, p, at, f.format) })
+			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+				return offline.ConvertToEtcd(ctx, p, at, f.format)
+			})
 		},
 	}
 	f.addCommonFlags(cmd, command.FormatSimple, command.FormatJSON)
@@ -341,8 +364,8 @@ Exit status: 0 etcd is back; 1 it is not, and the message says why; 2 the comman
 	return cmd
 }
 
-// planOrDirectory refuses positional arguments, as command.OnlyFlags does. The error names --data-dir if the first argument is a directory, and
-// otherwise --file.
+// planOrDirectory refuses positional arguments, as command.OnlyFlags does. The error names
+// --data-dir if the first argument is a directory, and otherwise --file.
 func planOrDirectory(cmd *cobra.Command, args []string) error {
 	if len(args) > 0 {
 		if info, err := os.Stat(args[0]); err == nil && info.IsDir() {
@@ -365,24 +388,30 @@ type forecast struct {
 	SpareVoters int           `json:"voters_that_may_fail"`
 	Members     []migrate.Row `json:"members"`
 	Steps       []string      `json:"steps"`
-	// LastOfEtcd36 is the last member of etcd 3.6, if the steps remove it. After that no member of etcd 3.6 can join any more.
+	// LastOfEtcd36 is the last member of etcd 3.6, if the steps remove it. After that no member of
+	// etcd 3.6 can join any more.
 	LastOfEtcd36 string `json:"last_of_etcd_3_6,omitempty"`
 	// Obstacle is the reason for which the steps end early.
 	Obstacle string `json:"in_the_way,omitempty"`
 }
 
-// printForecast prints the state of the cluster and the steps of the migration. It returns an error if a problem prevents one of the steps.
+// printForecast prints the state of the cluster and the steps of the migration. It returns an error
+// if a problem prevents one of the steps.
 func (f *migrateFlags) printForecast(out io.Writer, m *migration, task *migrate.Task) error {
 	c := m.cluster
 	steps, obstacle := task.Forecast(c)
 	w := forecast{
-		Cluster: strconv.FormatUint(c.ID, 16), SpareVoters: max(0, c.SpareVoters()), Members: migrate.DescribeMembers(m.plan, c), Steps: []string{},
+		Cluster:      strconv.FormatUint(c.ID, 16),
+		SpareVoters:  max(0, c.SpareVoters()),
+		Members:      migrate.DescribeMembers(m.plan, c),
+		Steps:        []string{},
 		LastOfEtcd36: task.LastOfEtcd36(c, steps),
 	}
 	for _, step := range steps {
 		w.Steps = append(w.Steps, step.String())
 	}
-	text := fmt.Sprintf("Cluster %s, members: %d, voters that may fail: %d\n\n%s", w.Cluster, len(c.Members), w.SpareVoters, formatMembers(w.Members))
+	text := fmt.Sprintf("Cluster %s, members: %d, voters that may fail: %d\n\n%s", w.Cluster, len(c.Members),
+		w.SpareVoters, formatMembers(w.Members))
 	switch {
 	case obstacle != nil:
 		w.Obstacle = obstacle.Error()

@@ -17,7 +17,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command/migrate"
 )
 
-// TestMigrate looks at a cluster of one member, which is in the place of another already, and does what is left to be done.
+// TestMigrate looks at a cluster of one member, which is in the place of another already, and does
+// what is left to be done.
 func TestMigrate(t *testing.T) {
 	cfg := embed.NewConfig()
 	cfg.Name, cfg.DataDir, cfg.StorageEngine = "a2", t.TempDir(), embed.EngineMemory
@@ -37,7 +38,8 @@ func TestMigrate(t *testing.T) {
 
 	dir := t.TempDir()
 	file, stopped := filepath.Join(dir, "plan.yaml"), filepath.Join(dir, "stopped")
-	plan := fmt.Sprintf(`{endpoints: ["%s"], members: [{name: a, peer-urls: ["http://127.0.0.1:1"], client-urls: ["http://127.0.0.1:2"],
+	plan := fmt.Sprintf(
+		`{endpoints: ["%s"], members: [{name: a, peer-urls: ["http://127.0.0.1:1"], client-urls: ["http://127.0.0.1:2"],
   start: "exit 3", stop: "touch %s", replacement: {name: a2, peer-urls: ["%s"], client-urls: ["%s"], start: "true", stop: "true"}}]}`,
 		address, stopped, peer, address)
 	require.NoError(t, os.WriteFile(file, []byte(plan), 0o600))
@@ -76,10 +78,19 @@ func TestMigrate(t *testing.T) {
 	require.Contains(t, errs, "the start command of a failed: exit status 3")
 }
 
-// TestForecastOfEtcd36 says before anything is done that a plan ends the way back by which etcd 3.6 would come.
+// TestForecastOfEtcd36 says before anything is done that a plan ends the way back by which etcd 3.6
+// would come.
 func TestForecastOfEtcd36(t *testing.T) {
-	old := migrate.PlannedMember{Name: "a", PeerURLs: []string{"http://127.0.0.1:1"}, ClientURLs: []string{"http://127.0.0.1:2"}}
-	joins := migrate.PlannedMember{Name: "a2", PeerURLs: []string{"http://127.0.0.1:3"}, ClientURLs: []string{"http://127.0.0.1:4"}}
+	old := migrate.PlannedMember{
+		Name:       "a",
+		PeerURLs:   []string{"http://127.0.0.1:1"},
+		ClientURLs: []string{"http://127.0.0.1:2"},
+	}
+	joins := migrate.PlannedMember{
+		Name:       "a2",
+		PeerURLs:   []string{"http://127.0.0.1:3"},
+		ClientURLs: []string{"http://127.0.0.1:4"},
+	}
 	p := &migrate.Plan{Members: []migrate.Replacement{{PlannedMember: old, Successor: joins}}}
 	for version, told := range map[string]bool{"3.6.5": true, "3.7.5": false} {
 		c := &migrate.Cluster{Leader: 1, Members: []migrate.MemberState{{
@@ -93,7 +104,8 @@ func TestForecastOfEtcd36(t *testing.T) {
 	}
 }
 
-// TestMigrateReaches: what the plan does not say of how its cluster is reached comes from the environment, and a flag wins over both.
+// TestMigrateReaches: what the plan does not say of how its cluster is reached comes from the
+// environment, and a flag wins over both.
 func TestMigrateReaches(t *testing.T) {
 	const plain, secure = "http://127.0.0.1:2379", "https://127.0.0.1:2379"
 	for _, tc := range []struct {
@@ -110,7 +122,8 @@ func TestMigrateReaches(t *testing.T) {
 		{"ETCDCTL_CACERT=a.pem", "", migrate.Plan{Endpoints: []string{plain}}, "", "", ""},
 		{"ETCDCTL_CACERT=a.pem", "", migrate.Plan{Endpoints: []string{secure}}, "", "", "a.pem"},
 		{"ETCDCTL_CACERT=a.pem", "", migrate.Plan{Endpoints: []string{secure}, CACert: "b.pem"}, "", "", "b.pem"},
-		{"ETCDCTL_CACERT=a.pem", "--cacert=c.pem", migrate.Plan{Endpoints: []string{secure}, CACert: "b.pem"}, "", "", "c.pem"},
+		{"ETCDCTL_CACERT=a.pem", "--cacert=c.pem", migrate.Plan{Endpoints: []string{secure}, CACert: "b.pem"},
+			"", "", "c.pem"},
 	} {
 		cmd := &cobra.Command{}
 		f := migrateFlags{Process: &command.Process{Environ: strings.Fields(tc.environ)}}
@@ -118,11 +131,13 @@ func TestMigrateReaches(t *testing.T) {
 		require.NoError(t, cmd.ParseFlags(append(strings.Fields(tc.args), "--file=plan.yaml")))
 		password, err := f.completeAccess(&tc.plan)
 		require.NoError(t, err, tc)
-		require.Equal(t, []string{tc.user, tc.password, tc.cacert}, []string{tc.plan.User, password, tc.plan.CACert}, tc)
+		require.Equal(t, []string{tc.user, tc.password, tc.cacert},
+			[]string{tc.plan.User, password, tc.plan.CACert}, tc)
 	}
 }
 
-// TestMigrateUserWithoutPassword: the user of the environment is not dropped if the password is missing.
+// TestMigrateUserWithoutPassword: the user of the environment is not dropped if the password is
+// missing.
 func TestMigrateUserWithoutPassword(t *testing.T) {
 	cmd, plan := &cobra.Command{}, migrate.Plan{}
 	f := migrateFlags{Process: &command.Process{Environ: []string{"ETCDCTL_USER=root"}}}

@@ -19,15 +19,15 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command/mirror"
 )
 
-// clusterFlags are the flags for the access to one of the two clusters. Without endpoints, the old cluster is the one that etcdctl's environment
-// variables name.
+// clusterFlags are the flags for the access to one of the two clusters. Without endpoints, the old
+// cluster is the one that etcdctl's environment variables name.
 type clusterFlags struct {
 	access
 	name string // of the flag with the endpoints
 }
 
-// addFlags defines the flags of a cluster. Their names begin with name, and their texts call the cluster old or new. The user and the password can
-// come from the environment instead.
+// addFlags defines the flags of a cluster. Their names begin with name, and their texts call the
+// cluster old or new. The user and the password can come from the environment instead.
 func (f *clusterFlags) addFlags(cmd *cobra.Command, name, cluster string, environ []string) {
 	f.name, f.flagPrefix, f.dialTimeout = name, name+"-", loginTimeout
 	flags := cmd.Flags()
@@ -37,12 +37,13 @@ func (f *clusterFlags) addFlags(cmd *cobra.Command, name, cluster string, enviro
 	flags.StringVar(&f.cert, name+"-cert", "", "certificate to show to the "+cluster+" cluster")
 	flags.StringVar(&f.key, name+"-key", "", "key of that certificate")
 	variable := "MIRROR_" + strings.ToUpper(name) + "_USER"
-	flags.StringVar(&f.user, name+"-user", "", "an administrator of the "+cluster+" cluster, as name:password (or "+variable+")")
+	flags.StringVar(&f.user, name+"-user", "",
+		"an administrator of the "+cluster+" cluster, as name:password (or "+variable+")")
 	f.user = command.Getenv(environ, variable)
 }
 
-// useEnvironment reads all settings from etcdctl's environment if no endpoints are given. Otherwise it reads none, because the environment
-// describes a single cluster.
+// useEnvironment reads all settings from etcdctl's environment if no endpoints are given. Otherwise
+// it reads none, because the environment describes a single cluster.
 func (f *clusterFlags) useEnvironment(environ []string) error {
 	if len(f.endpoints) > 0 || command.Getenv(environ, "ETCDCTL_ENDPOINTS") == "" {
 		return nil
@@ -62,17 +63,21 @@ func (f *clusterFlags) useEnvironment(environ []string) error {
 }
 
 const (
-	// pingInterval and pingTimeout find a connection that has died silently. Members refuse more than a ping in 5 s.
+	// pingInterval and pingTimeout find a connection that has died silently. Members refuse more
+	// than a ping in 5 s.
 	pingInterval = 10 * time.Second
 	pingTimeout  = 5 * time.Second
 	loginTimeout = 10 * time.Second
 )
 
-// clientConfig returns the configuration of a client for the cluster. It returns an error if a flag is missing or contradicts another one.
+// clientConfig returns the configuration of a client for the cluster. It returns an error if a flag
+// is missing or contradicts another one.
 func (f *clusterFlags) clientConfig() (cfg clientv3.Config, err error) {
 	switch {
 	case len(f.endpoints) == 0:
-		return cfg, fmt.Errorf("--%s is missing: give the client addresses of a cluster's members, as in 10.0.0.1:2379,10.0.0.2:2379", f.name)
+		return cfg, fmt.Errorf(
+			"--%s is missing: give the client addresses of a cluster's members, as in 10.0.0.1:2379,10.0.0.2:2379",
+			f.name)
 	case (f.cert == "") != (f.key == ""):
 		return cfg, fmt.Errorf("--%s-cert and --%[1]s-key go together: give both or neither", f.name)
 	case f.user != "" && f.password == "" && !strings.Contains(f.user, ":"):
@@ -116,15 +121,19 @@ keys, and ends. If anything is wrong the old cluster takes writes again and the 
 			if o.To, err = to.clientConfig(); err != nil {
 				return err
 			}
-			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error { return runMirror(ctx, p, o, form) })
+			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+				return runMirror(ctx, p, o, form)
+			})
 		},
 	}
 	from.addFlags(cmd, "from", "old", p.Environ)
 	to.addFlags(cmd, "to", "new", p.Environ)
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	cmd.Flags().BoolVar(&o.CutOver, "cut-over", false, "stop when the new cluster can replace the old one")
-	cmd.Flags().BoolVar(&o.NoFence, "no-fence", false, "with --cut-over: do not make the old cluster refuse puts, because no client writes to it any more")
-	cmd.Flags().DurationVar(&o.KeepLeases, "keep-leases", 0, "with --cut-over: how long to keep the leases alive afterwards, until their clients have reconnected")
+	cmd.Flags().BoolVar(&o.NoFence, "no-fence", false,
+		"with --cut-over: do not make the old cluster refuse puts, because no client writes to it any more")
+	cmd.Flags().DurationVar(&o.KeepLeases, "keep-leases", 0,
+		"with --cut-over: how long to keep the leases alive afterwards, until their clients have reconnected")
 	return cmd
 }
 
@@ -145,13 +154,22 @@ func runMirror(ctx context.Context, p *command.Process, o mirror.Options, form c
 		line.clearLine()
 		if form == command.FormatJSON {
 			// An error is ignored, because the cut-over is done even if the output is closed.
-			_ = json.NewEncoder(p.Stdout).Encode(cutOverResult{Revision: r.Revision, Keys: r.Keys, Leases: r.Leases, To: o.To.Endpoints, Fenced: !o.NoFence})
+			_ = json.NewEncoder(p.Stdout).Encode(cutOverResult{
+				Revision: r.Revision,
+				Keys:     r.Keys,
+				Leases:   r.Leases,
+				To:       o.To.Endpoints,
+				Fenced:   !o.NoFence,
+			})
 			return
 		}
-		fmt.Fprintf(p.Stdout, "Cut over at revision %d: %d keys are equal, %d leases are alive.\nNow point the clients to %s.\n",
+		fmt.Fprintf(p.Stdout,
+			"Cut over at revision %d: %d keys are equal, %d leases are alive.\nNow point the clients to %s.\n",
 			r.Revision, r.Keys, r.Leases, strings.Join(o.To.Endpoints, ","))
 		if !o.NoFence {
-			fmt.Fprintf(p.Stdout, "The old cluster refuses puts. To go back to it: dolmen ctl --endpoints=%s alarm disarm\n", strings.Join(o.From.Endpoints, ","))
+			fmt.Fprintf(p.Stdout,
+				"The old cluster refuses puts. To go back to it: dolmen ctl --endpoints=%s alarm disarm\n",
+				strings.Join(o.From.Endpoints, ","))
 		}
 		if o.KeepLeases > 0 {
 			fmt.Fprintf(p.Stdout, "The leases are kept alive for %v, or until Ctrl-C.\n", o.KeepLeases)
@@ -163,7 +181,8 @@ func runMirror(ctx context.Context, p *command.Process, o mirror.Options, form c
 		return errors.New(trimRPCPrefix(err))
 	}
 	if !o.CutOver && form != command.FormatJSON {
-		_, err = fmt.Fprintln(p.Stdout, "The mirror has ended. Start it again before the shortest lease of the new cluster is over.")
+		_, err = fmt.Fprintln(p.Stdout,
+			"The mirror has ended. Start it again before the shortest lease of the new cluster is over.")
 	}
 	return err
 }
@@ -173,7 +192,8 @@ func trimRPCPrefix(err error) string {
 	return regexp.MustCompile(`rpc error: code = \w+ desc = `).ReplaceAllString(err.Error(), "")
 }
 
-// progressLine writes the progress of a mirror. On a terminal it redraws one line, and elsewhere it writes a new line every logInterval.
+// progressLine writes the progress of a mirror. On a terminal it redraws one line, and elsewhere it
+// writes a new line every logInterval.
 type progressLine struct {
 	out         io.Writer
 	terminal    bool
@@ -183,16 +203,19 @@ type progressLine struct {
 	isShown     bool      // whether there is a line on the terminal
 }
 
-// logInterval is the time between two lines with progress if out is no terminal, and between two errors.
+// logInterval is the time between two lines with progress if out is no terminal, and between two
+// errors.
 const logInterval = 5 * time.Second
 
-// showProgress writes the progress, and the error that holds the mirror up. A new step is always written at once.
+// showProgress writes the progress, and the error that holds the mirror up. A new step is always
+// written at once.
 func (l *progressLine) showProgress(p mirror.Progress) {
 	if p.Err != nil && time.Since(l.lastTrouble) >= logInterval {
 		l.lastTrouble = time.Now()
 		l.printLine("trying again: " + trimRPCPrefix(p.Err))
 	}
-	text := fmt.Sprintf("%s: revision %d, %d behind (%v), %d leases", p.Step, p.Revision, p.Behind, p.Lag.Round(100*time.Millisecond), p.Leases)
+	text := fmt.Sprintf("%s: revision %d, %d behind (%v), %d leases", p.Step, p.Revision, p.Behind,
+		p.Lag.Round(100*time.Millisecond), p.Leases)
 	if p.Compared > 0 {
 		text += fmt.Sprintf(", %d keys compared", p.Compared)
 	}

@@ -13,15 +13,29 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command/mirror"
 )
 
-// TestMirrorLine: a terminal has one line, a log one for each step, and what goes wrong is told once.
+// TestMirrorLine: a terminal has one line, a log one for each step, and what goes wrong is told
+// once.
 func TestMirrorLine(t *testing.T) {
 	show := func(terminal bool) string {
 		var out strings.Builder
 		l := progressLine{out: &out, terminal: terminal}
 		l.showProgress(mirror.Progress{Step: "starting"})
-		l.showProgress(mirror.Progress{Step: "starting", Err: errors.New("rpc error: code = Unavailable desc = no leader")})
-		l.showProgress(mirror.Progress{Step: "starting", Err: errors.New("rpc error: code = Unavailable desc = no leader")})
-		l.showProgress(mirror.Progress{Step: "following", Revision: 7, Behind: 3, Lag: 1234 * time.Millisecond, Leases: 2, Compared: 9})
+		l.showProgress(mirror.Progress{
+			Step: "starting",
+			Err:  errors.New("rpc error: code = Unavailable desc = no leader"),
+		})
+		l.showProgress(mirror.Progress{
+			Step: "starting",
+			Err:  errors.New("rpc error: code = Unavailable desc = no leader"),
+		})
+		l.showProgress(mirror.Progress{
+			Step:     "following",
+			Revision: 7,
+			Behind:   3,
+			Lag:      1234 * time.Millisecond,
+			Leases:   2,
+			Compared: 9,
+		})
 		l.clearLine()
 		return out.String()
 	}
@@ -40,12 +54,19 @@ func TestMirrorLine(t *testing.T) {
 	require.True(t, strings.HasSuffix(terminal, "\r\x1b[K"))
 }
 
-// TestMirrorOfEnvironment: without --from the old cluster is the one that etcdctl would ask, and with it none of that counts.
+// TestMirrorOfEnvironment: without --from the old cluster is the one that etcdctl would ask, and
+// with it none of that counts.
 func TestMirrorOfEnvironment(t *testing.T) {
-	environ := []string{"ETCDCTL_ENDPOINTS=10.0.0.1:2379, 10.0.0.2:2379", "ETCDCTL_USER=root:secret", "ETCDCTL_CACERT=absent.pem"}
+	environ := []string{
+		"ETCDCTL_ENDPOINTS=10.0.0.1:2379, 10.0.0.2:2379", "ETCDCTL_USER=root:secret", "ETCDCTL_CACERT=absent.pem",
+	}
 	var f clusterFlags
 	require.NoError(t, f.useEnvironment(environ))
-	require.Equal(t, access{endpoints: []string{"10.0.0.1:2379", "10.0.0.2:2379"}, user: "root:secret", cacert: "absent.pem"}, f.access)
+	require.Equal(t, access{
+		endpoints: []string{"10.0.0.1:2379", "10.0.0.2:2379"},
+		user:      "root:secret",
+		cacert:    "absent.pem",
+	}, f.access)
 	given := access{endpoints: []string{"10.0.0.3:2379"}}
 	f.access = given
 	require.NoError(t, f.useEnvironment(environ))

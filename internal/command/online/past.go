@@ -34,7 +34,8 @@ type pastFlags struct {
 func (f *pastFlags) addFlags(cmd *cobra.Command) {
 	addAccessFlags(cmd.Flags(), accessFlags()...)
 	f.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
-	cmd.Flags().StringVar(&f.prefix, "prefix", "", "instead of a key: all keys that begin with this, or all keys if it is empty")
+	cmd.Flags().StringVar(&f.prefix, "prefix", "",
+		"instead of a key: all keys that begin with this, or all keys if it is empty")
 	cmd.Flags().BoolVar(&f.values, "values", false, "show values")
 	f.archive.addFlags(cmd.Flags(), f.Process, &f.format)
 }
@@ -46,11 +47,13 @@ func (f *pastFlags) parseKeys(cmd *cobra.Command, args []string) (revert.Keys, e
 	case (len(args) > 1 || len(args) == 1 && isPrefix) && command.IsClockTime(args[len(args)-1]):
 		return revert.Keys{}, command.ErrUnquotedTime
 	case len(args) > 1 || len(args) == 1 && isPrefix:
-		return revert.Keys{}, fmt.Errorf("%s takes one key or --prefix; for several keys call it several times", cmd.CommandPath())
+		return revert.Keys{}, fmt.Errorf("%s takes one key or --prefix; for several keys call it several times",
+			cmd.CommandPath())
 	case isPrefix:
 		return revert.WithPrefix(f.prefix), nil
 	case len(args) == 0 || args[0] == "":
-		return revert.Keys{}, fmt.Errorf("the key is missing; type:\n  %[1]s KEY\n  %[1]s --prefix KEYS/", cmd.CommandPath())
+		return revert.Keys{}, fmt.Errorf("the key is missing; type:\n  %[1]s KEY\n  %[1]s --prefix KEYS/",
+			cmd.CommandPath())
 	}
 	return revert.Keys{Start: args[0]}, nil
 }
@@ -61,17 +64,20 @@ type pastClient struct {
 	access  *access
 	archive *pastArchive
 	members *memberClient // for the times of revisions, which etcd's API does not have
-	// administrator requests what members tell only administrators. It is nil until openAdministrator is called.
+	// administrator requests what members tell only administrators. It is nil until
+	// openAdministrator is called.
 	administrator    *memberClient
-	tellsWriters     bool            // a member has answered findWriters
-	withholdsWriters bool            // a member has refused to tell them, because the user is no administrator
-	silent           map[string]bool // the URLs of members that have not answered findWriters; it does not ask them again
-	current          int64           // the cluster's revision when the client was opened, or when an archive was last read
-	clusterID        uint64          // the ID that raft uses for the cluster
+	tellsWriters     bool // a member has answered findWriters
+	withholdsWriters bool // a member has refused to tell them, because the user is no administrator
+	// the URLs of members that have not answered findWriters; it does not ask them again
+	silent map[string]bool
+	// the cluster's revision when the client was opened, or when an archive was last read
+	current   int64
+	clusterID uint64 // the ID that raft uses for the cluster
 }
 
-// openClient connects to the cluster and reads its current revision. It reads the header of a request for k, because the user may have permission
-// for these keys only.
+// openClient connects to the cluster and reads its current revision. It reads the header of a
+// request for k, because the user may have permission for these keys only.
 func (f *pastFlags) openClient(cmd *cobra.Command, k revert.Keys) (*pastClient, error) {
 	a, err := readAccess(cmd.Flags(), f.Environ)
 	if err != nil {
@@ -83,7 +89,8 @@ func (f *pastFlags) openClient(cmd *cobra.Command, k revert.Keys) (*pastClient, 
 	}
 	c.archive = &f.archive
 	c.OnSlowProgress = func() {
-		fmt.Fprintln(f.Stderr, "Note: this member is an etcd before 3.5.8, which may take 20 minutes to say that it has sent all changes")
+		fmt.Fprintln(f.Stderr,
+			"Note: this member is an etcd before 3.5.8, which may take 20 minutes to say that it has sent all changes")
 	}
 	now, err := c.ReadHeader(cmd.Context(), k, 0)
 	if err != nil {
@@ -93,7 +100,8 @@ func (f *pastFlags) openClient(cmd *cobra.Command, k revert.Keys) (*pastClient, 
 	return c, nil
 }
 
-// newPastClient connects to the cluster. The times of revisions are requested without a login, which they do not need.
+// newPastClient connects to the cluster. The times of revisions are requested without a login,
+// which they do not need.
 func newPastClient(a *access, in io.Reader, out io.Writer) (*pastClient, error) {
 	members, err := newMemberClient(a.withoutUser(), nil, nil)
 	if err != nil {
@@ -109,13 +117,15 @@ func newPastClient(a *access, in io.Reader, out io.Writer) (*pastClient, error) 
 	}, nil
 }
 
-// runPast connects to the cluster and calls run with the client. An error of run is not about the arguments: the process ends with the status of
-// the error, or with StatusFailed. If the cluster does not have a state that run needs, and --backup was not given, the error suggests --backup.
+// runPast connects to the cluster and calls run with the client. An error of run is not about the
+// arguments: the process ends with the status of the error, or with StatusFailed. If the cluster
+// does not have a state that run needs, and --backup was not given, the error suggests --backup.
 func (f *pastFlags) runPast(cmd *cobra.Command, k revert.Keys, run func(*pastClient) error) error {
 	c, err := f.openClient(cmd, k)
 	if err == nil {
 		if f.archive.url != "" {
-			// An archive may have several clusters and timelines. Those of the running cluster are read, unless the user has chosen others.
+			// An archive may have several clusters and timelines. Those of the running cluster are
+			// read, unless the user has chosen others.
 			status := c.backupStatus(cmd.Context())
 			f.archive.source.Follow(status.Cluster, status.Line)
 			f.archive.isOther = f.archive.source.HasChoice() && !f.archive.source.NamesTimeline(status.Line)
@@ -132,8 +142,9 @@ func (f *pastFlags) runPast(cmd *cobra.Command, k revert.Keys, run func(*pastCli
 	return nil
 }
 
-// suggestPrefix returns a line that suggests --prefix, if a single key was named that does not exist while longer keys begin with its name. It
-// looks at the current keys and at the states. Otherwise it returns "".
+// suggestPrefix returns a line that suggests --prefix, if a single key was named that does not
+// exist while longer keys begin with its name. It looks at the current keys and at the states.
+// Otherwise it returns "".
 func (c *pastClient) suggestPrefix(ctx context.Context, k revert.Keys, states ...*pastState) string {
 	if k.End != "" { // several keys were named
 		return ""
@@ -144,14 +155,16 @@ func (c *pastClient) suggestPrefix(ctx context.Context, k revert.Keys, states ..
 			revisions = append(revisions, s.Revision)
 		}
 	}
-	if found, err := c.IsOnlyPrefix(ctx, k.Start, revisions...); err != nil || !found { // an error adds nothing to the result
+	// an error adds nothing to the result
+	if found, err := c.IsOnlyPrefix(ctx, k.Start, revisions...); err != nil || !found {
 		return ""
 	}
 	return describePrefix(k.Start)
 }
 
-// explainAbsence explains why a comparison of states has found no difference: if the states have none of the keys, the time or the prefix may be
-// wrong. It returns "" if they have some of the keys, or if all states are from an archive.
+// explainAbsence explains why a comparison of states has found no difference: if the states have
+// none of the keys, the time or the prefix may be wrong. It returns "" if they have some of the
+// keys, or if all states are from an archive.
 func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states ...*pastState) string {
 	if hint := c.suggestPrefix(ctx, k, states...); hint != "" {
 		return hint
@@ -163,7 +176,8 @@ func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states .
 	request, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	// The states are equal, so it is enough to look at one of them.
-	res, err := c.Get(request, k.Start, clientv3.WithRange(k.End), clientv3.WithRev(states[live].Revision), clientv3.WithKeysOnly(), clientv3.WithLimit(1))
+	res, err := c.Get(request, k.Start, clientv3.WithRange(k.End), clientv3.WithRev(states[live].Revision),
+		clientv3.WithKeysOnly(), clientv3.WithLimit(1))
 	name := command.ShellQuote([]string{k.Start})
 	switch {
 	case err != nil || len(res.Kvs) > 0: // an error adds nothing to the result
@@ -173,16 +187,19 @@ func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states .
 	case k.End == "":
 		return fmt.Sprintf("Neither state has a key %s. For all keys that begin with it, give --prefix %[1]s\n", name)
 	default:
-		return fmt.Sprintf("In neither state does a key begin with %s. Check the prefix; if the keys were deleted before, give an earlier time.\n", name)
+		return fmt.Sprintf(
+			"In neither state does a key begin with %s. Check the prefix; if the keys were deleted before, give an earlier time.\n", name)
 	}
 }
 
 func describePrefix(key string) string {
-	return fmt.Sprintf("There is no key %s, but keys begin with it: perhaps you meant --prefix %[1]s\n", command.ShellQuote([]string{key}))
+	return fmt.Sprintf("There is no key %s, but keys begin with it: perhaps you meant --prefix %[1]s\n",
+		command.ShellQuote([]string{key}))
 }
 
-// findRevisions asks for the revisions at some times, or for the times of some revisions. at has them as text. If a member does not know one of
-// them, the next member is asked. If no member knows it, its result has an Error.
+// findRevisions asks for the revisions at some times, or for the times of some revisions. at has
+// them as text. If a member does not know one of them, the next member is asked. If no member knows
+// it, its result has an Error.
 func (m *memberClient) findRevisions(ctx context.Context, at []string) (found []revisionTime, err error) {
 	var failed []error
 	for _, member := range m.urls {
@@ -240,8 +257,8 @@ func formatRevisions(revisions []int64) []string {
 	return texts
 }
 
-// openAdministrator returns a client for what members tell only administrators. The first call logs in if there is a user, and later calls return
-// the same client.
+// openAdministrator returns a client for what members tell only administrators. The first call logs
+// in if there is a user, and later calls return the same client.
 func (c *pastClient) openAdministrator() (*memberClient, error) {
 	if c.administrator != nil {
 		return c.administrator, nil
@@ -255,8 +272,8 @@ func (c *pastClient) openAdministrator() (*memberClient, error) {
 	return m, err
 }
 
-// findWriters returns which users have written revisions, as far as members know that and tell it to this user. Each member is asked for the
-// revisions that the members before it do not know.
+// findWriters returns which users have written revisions, as far as members know that and tell it
+// to this user. Each member is asked for the revisions that the members before it do not know.
 func (c *pastClient) findWriters(ctx context.Context, revisions []int64) map[int64]*history.Writer {
 	m, err := c.openAdministrator()
 	if err != nil {
@@ -268,7 +285,8 @@ func (c *pastClient) findWriters(ctx context.Context, revisions []int64) map[int
 			continue
 		}
 		var answer []httpapi.RevisionWriter
-		if err := m.getJSON(ctx, member+httpapi.WritersPath+"?"+url.Values{"of": formatRevisions(revisions)}.Encode(), &answer); err != nil {
+		if err := m.getJSON(ctx, member+httpapi.WritersPath+"?"+url.Values{"of": formatRevisions(revisions)}.Encode(),
+			&answer); err != nil {
 			c.silent[member], c.withholdsWriters = true, c.withholdsWriters || errors.Is(err, errNoAdministrator)
 			continue // the member is of etcd or of an older version, or the user is no administrator
 		}

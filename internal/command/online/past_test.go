@@ -25,7 +25,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 )
 
-// startMember runs a member with an engine in memory until the test ends. The client sends requests of any size.
+// startMember runs a member with an engine in memory until the test ends. The client sends requests
+// of any size.
 func startMember(t *testing.T, flags ...string) (*embed.Member, *clientv3.Client) {
 	m := embedtest.Start(t, flags...)
 	client, err := clientv3.New(clientv3.Config{Endpoints: m.Endpoints(), MaxCallSendMsgSize: math.MaxInt32})
@@ -46,7 +47,8 @@ func call(t *testing.T, endpoint string, args ...string) (status int, out, errs 
 	c := commandtest.New(t, "dolmen", args...)
 	c.Environ = []string{"ETCDCTL_ENDPOINTS=" + endpoint}
 	p := &c.Process
-	status = c.Run(HistoryCommand(p), DiffCommand(p), UndoCommand(p), MigrateCommand(p), MirrorCommand(p), TopCommand(p), backup.NewCommand(p, BackupCommands(p)...)).Status
+	status = c.Run(HistoryCommand(p), DiffCommand(p), UndoCommand(p), MigrateCommand(p), MirrorCommand(p),
+		TopCommand(p), backup.NewCommand(p, BackupCommands(p)...)).Status
 	return status, c.Out.String(), c.Errs.String()
 }
 
@@ -61,14 +63,16 @@ func pod(namespace, name string) string {
 	}
 	metadata := field(1, field(1, []byte(name)), field(3, []byte(namespace)))
 	version := protowire.AppendVarint(protowire.AppendTag(nil, 9, protowire.VarintType), 7)
-	return "k8s\x00" + string(append(field(1, field(1, []byte("v1")), field(2, []byte("Pod"))), field(2, version, metadata)...))
+	return "k8s\x00" +
+		string(append(field(1, field(1, []byte("v1")), field(2, []byte("Pod"))), field(2, version, metadata)...))
 }
 
 // TestPast follows a key through history, diff and undo.
 func TestPast(t *testing.T) {
 	m, client := startMember(t)
 	for _, kv := range [][2]string{ // revisions 2 to 6
-		{"app/config", "color: red\nsize: 1\n"}, {"app/config", "color: blue\nsize: 1\n"}, {"app/pod", pod("web", "front")}, {"app/\x1b[2J", "\x1b[2J"},
+		{"app/config", "color: red\nsize: 1\n"}, {"app/config", "color: blue\nsize: 1\n"},
+		{"app/pod", pod("web", "front")}, {"app/\x1b[2J", "\x1b[2J"},
 		{"app/crd", `{"apiVersion":"x/v1","kind":"Crontab","metadata":{"name":"daily"}}`},
 	} {
 		_, err := client.Put(t.Context(), kv[0], kv[1])
@@ -83,7 +87,8 @@ func TestPast(t *testing.T) {
 		c.Environ = []string{"ETCDCTL_ENDPOINTS=" + m.Endpoints()[0]}
 		undo := UndoCommand(&c.Process)
 		undo.SetIn(strings.NewReader(stdin))
-		require.Equal(t, status, c.Run(HistoryCommand(&c.Process), DiffCommand(&c.Process), undo).Status, "%v: %s", args, c.Errs.String())
+		require.Equal(t, status, c.Run(HistoryCommand(&c.Process), DiffCommand(&c.Process), undo).Status, "%v: %s",
+			args, c.Errs.String())
 		return c.Out.String(), c.Errs.String()
 	}
 
@@ -103,12 +108,14 @@ func TestPast(t *testing.T) {
 	require.Equal(t, &kubernetes.Object{APIVersion: "v1", Kind: "Pod", Namespace: "web", Name: "front"}, third.Object)
 	require.Equal(t, pod("web", "front"), string(third.Value))
 	_, errs := run("", command.StatusFailed, "history", "app")
-	require.Equal(t, "Error: the history has no version of such a key\nThere is no key app, but keys begin with it: perhaps you meant --prefix app\n", errs)
+	require.Equal(t,
+		"Error: the history has no version of such a key\nThere is no key app, but keys begin with it: perhaps you meant --prefix app\n", errs)
 	_, errs = run("", command.StatusFailed, "history", "none")
 	require.Equal(t, "Error: the history has no version of such a key\n", errs)
 	for _, args := range []string{"diff app/ --from 6", "undo app/ --to 6"} {
 		out, _ = run("", command.StatusOK, strings.Fields(args)...)
-		require.True(t, strings.HasSuffix(out, "\nThere is no key app/, but keys begin with it: perhaps you meant --prefix app/\n"), out)
+		require.True(t, strings.HasSuffix(out,
+			"\nThere is no key app/, but keys begin with it: perhaps you meant --prefix app/\n"), out)
 	}
 
 	for args, want := range map[string]string{
@@ -124,11 +131,13 @@ func TestPast(t *testing.T) {
 
 	out, _ = run("", command.StatusOK, "diff", "--prefix", "app/", "--from", "6", "--values")
 	require.Regexp(t, `^From revision 6 to revision 7 \(.*\):\n`, out)
-	require.Contains(t, out, "- \"app/\\x1b[2J\"  4 B\n    -binary, 4 B, begins with \"\\x1b[2J\"\n- app/config  20 B\n    -color: blue\n    -size: 1\n- app/crd  66 B  Crontab daily\n")
+	require.Contains(t, out,
+		"- \"app/\\x1b[2J\"  4 B\n    -binary, 4 B, begins with \"\\x1b[2J\"\n- app/config  20 B\n    -color: blue\n    -size: 1\n- app/crd  66 B  Crontab daily\n")
 	require.Contains(t, out, "- app/pod  33 B  Pod web/front\n    -binary, 33 B, begins with \"k8s\\x00")
 	require.True(t, strings.HasSuffix(out, "\n0 created, 0 changed, 4 deleted\n"), out)
 	out, _ = run("", command.StatusOK, "diff", "app/config", "--from", "2", "--to", "3", "-w", "json")
-	require.JSONEq(t, `{"key":"YXBwL2NvbmZpZw==","before":{"key":"YXBwL2NvbmZpZw==","revision":2,"create_revision":2,"version":1,"size":19},
+	require.JSONEq(t,
+		`{"key":"YXBwL2NvbmZpZw==","before":{"key":"YXBwL2NvbmZpZw==","revision":2,"create_revision":2,"version":1,"size":19},
 		"after":{"key":"YXBwL2NvbmZpZw==","revision":3,"create_revision":2,"version":2,"size":20}}`, out)
 
 	out, errs = run("", command.StatusFailed, "undo", "--prefix", "app/", "--to", "6")
@@ -136,7 +145,8 @@ func TestPast(t *testing.T) {
 	require.Contains(t, out, "Back to revision 6:\n+ \"app/\\x1b[2J\"  4 B\n")
 	require.Contains(t, out, "4 created, 0 changed, 0 deleted\n\nBegin? [y/N] ")
 	out, _ = run("y\n", command.StatusOK, "undo", "--prefix", "app/", "--to", "6")
-	require.Contains(t, out, "Restored 4 and deleted 0 keys at revision 8.\nTo take that back, repeat the command with --changed-between 7,8 instead of --to.\n")
+	require.Contains(t, out,
+		"Restored 4 and deleted 0 keys at revision 8.\nTo take that back, repeat the command with --changed-between 7,8 instead of --to.\n")
 	out, errs = run("", command.StatusOK, "undo", "--prefix", "app/", "--to", "6", "--yes", "--json")
 	require.JSONEq(t, `{"restored":0,"deleted":0,"skipped":0,"transactions":0}`, out)
 	require.True(t, strings.HasSuffix(errs, "There is nothing to write.\n"), "the keys exist: %s", errs)
@@ -151,9 +161,12 @@ func TestPast(t *testing.T) {
 		require.Contains(t, errs, want, args)
 	}
 	_, errs = run("", command.StatusOK, "history", "app/config")
-	require.Equal(t, "The history before revision 5 has been compacted.\nIf the cluster has a continuous backup, add its target, as in --backup s3://bucket/prefix\n", errs)
+	require.Equal(t,
+		"The history before revision 5 has been compacted.\nIf the cluster has a continuous backup, add its target, as in --backup s3://bucket/prefix\n", errs)
 
-	for _, op := range []clientv3.Op{clientv3.OpPut("app/new", ""), clientv3.OpPut("app/config", "changed"), clientv3.OpDelete("app/crd")} {
+	for _, op := range []clientv3.Op{
+		clientv3.OpPut("app/new", ""), clientv3.OpPut("app/config", "changed"), clientv3.OpDelete("app/crd"),
+	} {
 		_, err := client.Do(t.Context(), op)
 		require.NoError(t, err)
 	}
@@ -168,8 +181,8 @@ type lateAnswer func()
 // Read implements io.Reader.
 func (a lateAnswer) Read(b []byte) (int, error) { a(); return copy(b, "y\n"), nil }
 
-// TestUndoOfChangedKey: a key that changes before the answer is left alone, which is a failure. Its value may be larger than a client sends
-// by default.
+// TestUndoOfChangedKey: a key that changes before the answer is left alone, which is a failure. Its
+// value may be larger than a client sends by default.
 func TestUndoOfChangedKey(t *testing.T) {
 	m, client := startMember(t, "--max-request-bytes=8388608")
 	put := func(value string) {
@@ -184,7 +197,8 @@ func TestUndoOfChangedKey(t *testing.T) {
 		status       int
 		errors, left string
 	}{
-		{func() { put("newer") }, command.StatusFailed, "Error: 1 keys were left alone because they have changed since the preview", "newer"},
+		{func() { put("newer") }, command.StatusFailed,
+			"Error: 1 keys were left alone because they have changed since the preview", "newer"},
 		{func() {}, command.StatusOK, "", large},
 	} {
 		v := commandtest.New(t, "dolmen", "undo", "a", "--to", "2")
@@ -233,7 +247,9 @@ func TestPastRefuses(t *testing.T) {
 func TestParseStates(t *testing.T) {
 	now := time.Now()
 	for text, want := range map[string]time.Duration{
-		"2026-12-19 14:00, 14:05": 5 * time.Minute, "2026-12-19 23:50,00:10": 20 * time.Minute, "2026-12-19T14:00:00Z,14:00:01": time.Second,
+		"2026-12-19 14:00, 14:05":           5 * time.Minute,
+		"2026-12-19 23:50,00:10":            20 * time.Minute,
+		"2026-12-19T14:00:00Z,14:00:01":     time.Second,
 		"2026-12-19 14:00,2026-12-20 14:05": 24*time.Hour + 5*time.Minute, "2h,30m": 90 * time.Minute,
 	} {
 		a := &pastArchive{}
@@ -243,13 +259,15 @@ func TestParseStates(t *testing.T) {
 		args := a.writeExactTimes([]string{"undo", "--changed-between=" + text})
 		require.Equal(t, "--changed-between="+states[0].when.String()+","+states[1].when.String(), args[1])
 	}
-	states, err := (&pastArchive{}).parseStates("changed-between", now.Add(-time.Hour).Format("15:04:05")+","+now.Add(time.Hour).Format("15:04:05"))
+	states, err := (&pastArchive{}).parseStates("changed-between",
+		now.Add(-time.Hour).Format("15:04:05")+","+now.Add(time.Hour).Format("15:04:05"))
 	require.NoError(t, err)
 	require.True(t, states[1].isCurrent, "the end is still to come")
 	require.Equal(t, 2*time.Hour, states[1].when.Time.Sub(states[0].when.Time))
 }
 
-// TestPastWithoutMember: the error names the addresses that were asked, also if a user has to log in first.
+// TestPastWithoutMember: the error names the addresses that were asked, also if a user has to log
+// in first.
 func TestPastWithoutMember(t *testing.T) {
 	silent := httptest.NewServer(http.NotFoundHandler()) // serves no gRPC, as a peer port
 	defer silent.Close()
@@ -277,7 +295,11 @@ func TestResolveTimes(t *testing.T) {
 	etcd, young := serve(""), serve(`[{"error":"too early"}]`)
 	known := serve(`[{"revision":12,"time":"2026-12-19T13:03:00Z"}]`)
 	resolve := func(urls ...string) (revisionTime, error) {
-		c := pastClient{Client: &revert.Client{}, members: &memberClient{client: http.DefaultClient, urls: urls}, current: 20}
+		c := pastClient{
+			Client:  &revert.Client{},
+			members: &memberClient{client: http.DefaultClient, urls: urls},
+			current: 20,
+		}
 		f, err := (&pastArchive{}).parseState("to", "2026-12-19T13:03:00Z")
 		require.NoError(t, err)
 		return c.resolve(t.Context(), f)
@@ -286,17 +308,20 @@ func TestResolveTimes(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, revisionTime{Revision: 12, Time: time.Date(2026, 12, 19, 13, 3, 0, 0, time.UTC)}, got)
 	_, err = resolve(etcd)
-	require.ErrorContains(t, err, `--to="2026-12-19T13:03:00Z": only members of Dolmen know the times of revisions; give a revision instead`)
+	require.ErrorContains(t, err,
+		`--to="2026-12-19T13:03:00Z": only members of Dolmen know the times of revisions; give a revision instead`)
 	_, err = resolve(etcd, young)
 	require.EqualError(t, err, `--to="2026-12-19T13:03:00Z": too early`)
 }
 
 func TestDiffLines(t *testing.T) {
 	for _, c := range []struct{ before, after, want string }{
-		{"", "", ""}, {"a", "a", ""}, {"a", "b", "-a +b"}, {"a b c", "a x c", "-b +x"}, {"a b c d", "b c e", "-a -d +e"}, {"", "a b", "+a +b"}, {"a b", "", "-a -b"},
+		{"", "", ""}, {"a", "a", ""}, {"a", "b", "-a +b"}, {"a b c", "a x c", "-b +x"},
+		{"a b c d", "b c e", "-a -d +e"}, {"", "a b", "+a +b"}, {"a b", "", "-a -b"},
 		{"a b a b", "b a b a", "-a +a"},
 	} {
-		require.Equal(t, c.want, strings.Join(diffLines(strings.Fields(c.before), strings.Fields(c.after)), " "), "%s | %s", c.before, c.after)
+		require.Equal(t, c.want, strings.Join(diffLines(strings.Fields(c.before), strings.Fields(c.after)), " "),
+			"%s | %s", c.before, c.after)
 	}
 }
 
@@ -313,7 +338,8 @@ func FuzzDecodeObject(f *testing.F) {
 	})
 }
 
-// TestHistoryUsers: administrators see which user wrote a version, also after a restart of the member. Other users see the versions alone.
+// TestHistoryUsers: administrators see which user wrote a version, also after a restart of the
+// member. Other users see the versions alone.
 func TestHistoryUsers(t *testing.T) {
 	cfg := embed.NewConfig()
 	cfg.DataDir, cfg.StorageEngine = t.TempDir(), embed.EngineMemory
@@ -330,7 +356,8 @@ func TestHistoryUsers(t *testing.T) {
 	require.NoError(t, err)
 	_, err = anonymous.RoleAdd(t.Context(), "all")
 	require.NoError(t, err)
-	_, err = anonymous.RoleGrantPermission(t.Context(), "all", "\x00", "\x00", clientv3.PermissionType(clientv3.PermReadWrite))
+	_, err = anonymous.RoleGrantPermission(t.Context(), "all", "\x00", "\x00",
+		clientv3.PermissionType(clientv3.PermReadWrite))
 	require.NoError(t, err)
 	for name, role := range map[string]string{"root": "root", "ali\x1bce": "all", "bob": "all"} {
 		_, err = anonymous.UserAdd(t.Context(), name, name)
@@ -365,7 +392,9 @@ func TestHistoryUsers(t *testing.T) {
 	check := func() {
 		lines := run("root")
 		require.Equal(t, "REVISION TIME SIZE LEASE USER", lines[0])
-		for i, want := range []string{` 1 B - -$`, ` 1 B - "ali\\x1bce"$`, ` 1 B [0-9a-f]{16} bob$`, ` deleted - \(lease ended\)$`} {
+		for i, want := range []string{
+			` 1 B - -$`, ` 1 B - "ali\\x1bce"$`, ` 1 B [0-9a-f]{16} bob$`, ` deleted - \(lease ended\)$`,
+		} {
 			require.Regexp(t, want, lines[i+1])
 		}
 		var second versionRecord

@@ -22,7 +22,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command/revert"
 )
 
-// pastArchive is the archive of the continuous backup. From it, "history", "diff" and "undo" read the history that the cluster has compacted.
+// pastArchive is the archive of the continuous backup. From it, "history", "diff" and "undo" read
+// the history that the cluster has compacted.
 type pastArchive struct {
 	process *command.Process
 	source  backup.Source
@@ -34,13 +35,15 @@ type pastArchive struct {
 	format  *command.Format // of the command's result
 }
 
-// typedValue is the exact value of a flag that names states. It means the same when it is typed later, unlike "14:03" or "10m".
+// typedValue is the exact value of a flag that names states. It means the same when it is typed
+// later, unlike "14:03" or "10m".
 type typedValue struct{ flag, exact string }
 
 // addFlags defines the flags. format is the format of the command's result.
 func (a *pastArchive) addFlags(flags *pflag.FlagSet, p *command.Process, format *command.Format) {
 	a.process, a.format = p, format
-	flags.StringVar(&a.url, "backup", "", "target of the continuous backup, to read what the cluster has compacted: s3://bucket/prefix or a directory")
+	flags.StringVar(&a.url, "backup", "",
+		"target of the continuous backup, to read what the cluster has compacted: s3://bucket/prefix or a directory")
 	flags.StringVar(&a.scratch, "scratch-dir", "", "directory for temporary files (default that of the system)")
 	a.source.AddFlags(flags)
 	a.source.AddLineFlags(flags)
@@ -50,12 +53,13 @@ func (a *pastArchive) addFlags(flags *pflag.FlagSet, p *command.Process, format 
 type openedArchive struct {
 	*backup.Archive
 	scratch string // the directory for temporary files
-	// endProgress erases the progress bar, which is not drawn again. It must be called before something else is printed.
+	// endProgress erases the progress bar, which is not drawn again. It must be called before
+	// something else is printed.
 	endProgress func()
 }
 
-// use opens the archive and calls read. While read runs, a signal cancels its context, so that no temporary files stay. Afterwards a signal ends
-// the process at once again.
+// use opens the archive and calls read. While read runs, a signal cancels its context, so that no
+// temporary files stay. Afterwards a signal ends the process at once again.
 func (a *pastArchive) use(ctx context.Context, read func(context.Context, *openedArchive) error) (err error) {
 	scratch, err := os.MkdirTemp(a.scratch, "dolmen-past-")
 	if err != nil {
@@ -83,12 +87,14 @@ func (a *pastArchive) use(ctx context.Context, read func(context.Context, *opene
 				progress(step, done, total)
 			}
 		}
-		// A restore removes its directory and makes it again. Inside scratch, no other user can take the name meanwhile.
+		// A restore removes its directory and makes it again. Inside scratch, no other user can
+		// take the name meanwhile.
 		return read(ctx, &openedArchive{opened, filepath.Join(scratch, "restore"), endProgress})
 	})
 }
 
-// readState finds the archived state that a flag names, and reads the keys k of it. The caller must close the result.
+// readState finds the archived state that a flag names, and reads the keys k of it. The caller must
+// close the result.
 func (a *pastArchive) readState(ctx context.Context, f stateFlag, k revert.Keys) (*pastState, error) {
 	var point *backup.Point
 	saved := revert.NewSavedKeys(a.scratch)
@@ -115,22 +121,28 @@ func (a *pastArchive) readState(ctx context.Context, f stateFlag, k revert.Keys)
 	}, nil
 }
 
-// requireCluster returns an error if a timeline is of another cluster than the one to which "undo" writes the keys. The header of the timeline's
-// last segment has the ID of its cluster. A timeline that the user has chosen, or that the running cluster writes, needs no check.
+// requireCluster returns an error if a timeline is of another cluster than the one to which "undo"
+// writes the keys. The header of the timeline's last segment has the ID of its cluster. A timeline
+// that the user has chosen, or that the running cluster writes, needs no check.
 func (a *pastArchive) requireCluster(ctx context.Context, opened *openedArchive, timeline string) error {
 	if a.cluster == 0 || a.source.Follows(opened.Archive) {
 		return nil
 	}
-	i := slices.IndexFunc(opened.Catalog.Lines, func(l *archive.Line) bool { return l.ID == timeline && len(l.Segments) > 0 })
+	i := slices.IndexFunc(opened.Catalog.Lines, func(l *archive.Line) bool {
+		return l.ID == timeline && len(l.Segments) > 0
+	})
 	if i < 0 {
-		return fmt.Errorf("the archive does not tell which cluster line %s is of; if it is the right one, add --line=%[1]s", timeline)
+		return fmt.Errorf(
+			"the archive does not tell which cluster line %s is of; if it is the right one, add --line=%[1]s", timeline)
 	}
 	segments := opened.Catalog.Lines[i].Segments
 	switch h, err := archive.ReadSegmentHeader(ctx, opened.Target, segments[len(segments)-1]); {
 	case err != nil:
-		return fmt.Errorf("%w; it would tell which cluster line %s is of; if it is the right one, add --line=%[2]s", err, timeline)
+		return fmt.Errorf("%w; it would tell which cluster line %s is of; if it is the right one, add --line=%[2]s",
+			err, timeline)
 	case h.Cluster != a.cluster:
-		return fmt.Errorf("this state is of cluster %x, and the keys would be written to cluster %x; if you want that, as after a restore, add --line=%s",
+		return fmt.Errorf(
+			"this state is of cluster %x, and the keys would be written to cluster %x; if you want that, as after a restore, add --line=%s",
 			h.Cluster, a.cluster, timeline)
 	}
 	return nil
@@ -140,14 +152,16 @@ func newReplayRange(k revert.Keys) replay.Range {
 	return replay.Range{Key: []byte(k.Start), End: []byte(k.End)}
 }
 
-// archivedVersions says which versions of keys were read from an archive, and where older ones may be.
+// archivedVersions says which versions of keys were read from an archive, and where older ones may
+// be.
 type archivedVersions struct {
 	begin, end       revisionTime // the versions between these revisions were read
 	hasOlder         bool         // the same timeline has full snapshots before begin
 	previousTimeline string       // the ID of the timeline before, empty if there is none
 }
 
-// describeTimelines records whether the archive has versions from before begin, in the same timeline or in the one before it.
+// describeTimelines records whether the archive has versions from before begin, in the same
+// timeline or in the one before it.
 func (v *archivedVersions) describeTimelines(c *archive.Cluster, timeline string, begin archive.Position) {
 	i := slices.IndexFunc(c.Lines, func(l *archive.Line) bool { return l.ID == timeline })
 	if i < 0 {
@@ -163,8 +177,8 @@ func (v *archivedVersions) describeTimelines(c *archive.Cluster, timeline string
 	}
 }
 
-// readVersions calls fn for the versions of keys up to the revision until, or up to the end of the archive if that is earlier. found says which
-// versions these were.
+// readVersions calls fn for the versions of keys up to the revision until, or up to the end of the
+// archive if that is earlier. found says which versions these were.
 func (a *pastArchive) readVersions(ctx context.Context, until int64, v backup.Versions, fn func(replay.Version) error) (
 	found archivedVersions, err error,
 ) {
@@ -177,7 +191,10 @@ func (a *pastArchive) readVersions(ctx context.Context, until int64, v backup.Ve
 			opened.endProgress()
 			return fn(v)
 		})
-		found.begin, found.end = revisionTime{Revision: first.Revision, Time: first.Time}, revisionTime{Revision: point.Revision, Time: point.Time}
+		found.begin, found.end = revisionTime{Revision: first.Revision, Time: first.Time}, revisionTime{
+			Revision: point.Revision,
+			Time:     point.Time,
+		}
 		found.describeTimelines(point.Cluster, point.ID.Line, first)
 		return err
 	})
@@ -187,7 +204,8 @@ func (a *pastArchive) readVersions(ctx context.Context, until int64, v backup.Ve
 	return found, err
 }
 
-// suggestArchive returns advice for history that the cluster has compacted: to repeat the command with the target of the continuous backup.
+// suggestArchive returns advice for history that the cluster has compacted: to repeat the command
+// with the target of the continuous backup.
 func (c *pastClient) suggestArchive(ctx context.Context) string {
 	target := c.backupStatus(ctx).Target
 	if target == "" {
@@ -197,7 +215,8 @@ func (c *pastClient) suggestArchive(ctx context.Context) string {
 	return "The continuous backup may have it; type:\n  dolmen " + command.ShellQuote(args)
 }
 
-// writeExactTimes returns the arguments of a call with exact dates and times, so that they mean the same when they are typed later.
+// writeExactTimes returns the arguments of a call with exact dates and times, so that they mean the
+// same when they are typed later.
 func (a *pastArchive) writeExactTimes(args []string) []string {
 	args = slices.Clone(args)
 	for _, v := range a.typed {
@@ -206,11 +225,13 @@ func (a *pastArchive) writeExactTimes(args []string) []string {
 	return args
 }
 
-// backupStatus returns what a member knows of the continuous backup. It is empty if no member answers, or if the user is no administrator.
+// backupStatus returns what a member knows of the continuous backup. It is empty if no member
+// answers, or if the user is no administrator.
 //
-// In the first seconds after its start, a member does not know which timeline of the archive the cluster writes. So backupStatus asks the members
-// at the endpoints, and then all others, until one of them knows the timeline. If none does, it returns the first status that has the target and
-// the ID of the cluster, or else the first one with the target.
+// In the first seconds after its start, a member does not know which timeline of the archive the
+// cluster writes. So backupStatus asks the members at the endpoints, and then all others, until one
+// of them knows the timeline. If none does, it returns the first status that has the target and the
+// ID of the cluster, or else the first one with the target.
 func (c *pastClient) backupStatus(ctx context.Context) (known writer.Status) {
 	m, err := c.openAdministrator()
 	if err != nil {

@@ -55,14 +55,19 @@ func TestPastArchive(t *testing.T) {
 		return out, errs
 	}
 	out, _ := runAndCleanUp(command.StatusOK, "diff --prefix app/ --from 3 --backup "+dir)
-	require.Regexp(t, `^From revision 3 \(2024-05-0.*\) in the archive of cluster `+commandtest.Line+` to revision 5 `, out)
-	require.True(t, strings.HasSuffix(out, ":\n- app/color  3 B\n+ app/new  1 B\n- app/size  5 B\n1 created, 0 changed, 2 deleted\n"), out)
+	require.Regexp(t, `^From revision 3 \(2024-05-0.*\) in the archive of cluster `+commandtest.Line+` to revision 5 `,
+		out)
+	require.True(t, strings.HasSuffix(out,
+		":\n- app/color  3 B\n+ app/new  1 B\n- app/size  5 B\n1 created, 0 changed, 2 deleted\n"), out)
 
-	out, _ = runAndCleanUp(command.StatusOK, "undo --prefix app/ --to "+commandtest.Line+".3.0 --yes --backup "+dir) // the entry of revision 3
-	require.Regexp(t, `^Back to revision 3 \(2024-05-0.*\) in the archive of cluster `+commandtest.Line+`:\n\+ app/color  3 B\n- app/new  1 B\n\+ app/size  5 B\n`, out)
+	// the entry of revision 3
+	out, _ = runAndCleanUp(command.StatusOK, "undo --prefix app/ --to "+commandtest.Line+".3.0 --yes --backup "+dir)
+	require.Regexp(t, `^Back to revision 3 \(2024-05-0.*\) in the archive of cluster `+commandtest.Line+
+		`:\n\+ app/color  3 B\n- app/new  1 B\n\+ app/size  5 B\n`, out)
 	require.Contains(t, out, "Restored 2 and deleted 1 keys at revision 6.\n")
 
-	out, _ = runAndCleanUp(command.StatusOK, "undo --prefix app/ --to 3 --yes --line "+commandtest.Line+" --backup "+dir)
+	out, _ = runAndCleanUp(command.StatusOK,
+		"undo --prefix app/ --to 3 --yes --line "+commandtest.Line+" --backup "+dir)
 	require.Contains(t, out, "There is nothing to write.")
 
 	out, errs := runAndCleanUp(command.StatusOK, "history app/color --diff --backup "+dir)
@@ -73,29 +78,40 @@ func TestPastArchive(t *testing.T) {
 	require.Regexp(t, `^4 +2024-05-0\d \d\d:\d\d:\d\d  deleted `, lines[3])
 	require.Equal(t, "    -red", lines[4])
 	require.Regexp(t, `^6 .* 3 B `, lines[5])
-	require.Regexp(t, `The archive was read from its full snapshot at revision 1 \(2024-05-0[^)]*\) on\.\n$`, errs, "there is nothing older")
+	require.Regexp(t, `The archive was read from its full snapshot at revision 1 \(2024-05-0[^)]*\) on\.\n$`, errs,
+		"there is nothing older")
 
 	for args, want := range map[string]string{
-		"undo app/color --to 3 --backup /none/such":                "Error: --to: reading the archive: ",
-		"undo app/color --to 3 --yes --backup " + dir:              "if you want that, as after a restore, add --line=" + commandtest.Line,
-		"undo app/color --to 2024-05-06T00:00:00Z --backup " + dir: "is before the first state in the archive; that is --to=",
+		"undo app/color --to 3 --backup /none/such": "Error: --to: reading the archive: ",
+		"undo app/color --to 3 --yes --backup " +
+			dir: "if you want that, as after a restore, add --line=" + commandtest.Line,
+		"undo app/color --to 2024-05-06T00:00:00Z --backup " +
+			dir: "is before the first state in the archive; that is --to=",
 	} {
 		_, errs := runAndCleanUp(command.StatusFailed, args)
 		require.Contains(t, errs, want, args)
 	}
 
-	note := archive.ClockNote{Line: r.Line, Index: 1, Time: r.Truths[2].Time, Earliest: r.Truths[2].Time.Add(-time.Hour), Latest: r.Truths[2].Time}
+	note := archive.ClockNote{
+		Line:     r.Line,
+		Index:    1,
+		Time:     r.Truths[2].Time,
+		Earliest: r.Truths[2].Time.Add(-time.Hour),
+		Latest:   r.Truths[2].Time,
+	}
 	require.NoError(t, r.Target.Create(t.Context(), note.Name(), strings.NewReader("")))
 	for flags, want := range map[string]string{
-		"--to 2024-05-06T14:30:03Z":                                   "--to " + commandtest.Line + `\.3\.\d+`,
-		"--changed-between 2024-05-06T14:30:03Z,2024-05-06T14:30:04Z": "--changed-between '?" + commandtest.Line + `\.3\.\d+,2024-05-06 14:30:04 UTC'`,
+		"--to 2024-05-06T14:30:03Z": "--to " + commandtest.Line + `\.3\.\d+`,
+		"--changed-between 2024-05-06T14:30:03Z,2024-05-06T14:30:04Z": "--changed-between '?" + commandtest.Line +
+			`\.3\.\d+,2024-05-06 14:30:04 UTC'`,
 	} {
 		_, errs := runAndCleanUp(command.StatusAmbiguous, "undo --prefix app/ "+flags+" --backup "+dir)
 		require.Regexp(t, "(?m)^  dolmen undo --prefix app/ "+want+" --backup ", errs, "a command for each clock")
 	}
 }
 
-// TestChangedBetweenInArchive: which keys changed again later is read from the archive, as far as the cluster has compacted it.
+// TestChangedBetweenInArchive: which keys changed again later is read from the archive, as far as
+// the cluster has compacted it.
 func TestChangedBetweenInArchive(t *testing.T) {
 	dir := t.TempDir()
 	r := commandtest.NewDirRecorder(t, dir, 1)
@@ -128,18 +144,25 @@ func TestChangedBetweenInArchive(t *testing.T) {
 	compact(9)
 	remove("a/3")
 
-	undo := []string{"undo", "--prefix", "a/", "--yes", "--backup", dir, "--line", commandtest.Line, "--changed-between", "4,6"}
+	undo := []string{
+		"undo", "--prefix", "a/", "--yes", "--backup", dir, "--line", commandtest.Line, "--changed-between", "4,6",
+	}
 	out, _ := run(t, m.Endpoints()[0], command.StatusOK, undo...)
-	require.Contains(t, out, "+ a/1  1 B\n! a/2  1 B  skipped: it has changed again since\n1 created, 0 changed, 0 deleted, 1 skipped\n"+
-		"Left alone because of later changes: 1. To take one back with its later changes, give its name and --to "+commandtest.Line)
-	require.Contains(t, out, "Restored 1 and deleted 0 keys at revision 11; skipped 1.\nTo take that back, repeat the command with --changed-between 10,11 instead of --changed-between 4,6 and --line.\n")
+	require.Contains(t, out,
+		"+ a/1  1 B\n! a/2  1 B  skipped: it has changed again since\n1 created, 0 changed, 0 deleted, 1 skipped\n"+
+			"Left alone because of later changes: 1. To take one back with its later changes, give its name and --to "+
+			commandtest.Line)
+	require.Contains(t, out,
+		"Restored 1 and deleted 0 keys at revision 11; skipped 1.\nTo take that back, repeat the command with --changed-between 10,11 instead of --changed-between 4,6 and --line.\n")
 
 	compact(11)
 	_, errs := run(t, m.Endpoints()[0], command.StatusFailed, undo...)
-	require.Contains(t, errs, "nor the cluster has all from revision 6 to 11, which would tell which keys were deleted again")
+	require.Contains(t, errs,
+		"nor the cluster has all from revision 6 to 11, which would tell which keys were deleted again")
 }
 
-// TestCompactionWhileArchiveIsRead: no deletion is missed if the cluster compacts its history while the archive is read.
+// TestCompactionWhileArchiveIsRead: no deletion is missed if the cluster compacts its history while
+// the archive is read.
 func TestCompactionWhileArchiveIsRead(t *testing.T) {
 	dir := t.TempDir()
 	r := commandtest.NewDirRecorder(t, dir, 1)
@@ -183,7 +206,8 @@ func TestCompactionWhileArchiveIsRead(t *testing.T) {
 	require.ElementsMatch(t, []string{"a/1", "a/2"}, deleted)
 }
 
-// TestOwnHistory: a target may have several clusters. Commands that talk to a running one take its history.
+// TestOwnHistory: a target may have several clusters. Commands that talk to a running one take its
+// history.
 func TestOwnHistory(t *testing.T) {
 	dir := t.TempDir()
 	commandtest.NewDirRecorder(t, dir, 1).Record(100)
@@ -211,8 +235,10 @@ func TestOwnHistory(t *testing.T) {
 	}, time.Minute, 200*time.Millisecond)
 	require.Regexp(t, `^Back to revision 2 \(.*\) in the archive of cluster prod \(`+full.Line+`\):\n`, out)
 	for _, to := range []string{"latest", time.Now().Format(time.RFC3339Nano), "2"} {
-		_, out = run("undo", "--prefix", "", "--to", to, "--backup", dir, "--cluster", commandtest.Line, "--allow-missing")
-		require.Regexp(t, `^Back to revision \d+ \(.*\) in the archive of cluster `+commandtest.Line+`:\n`, out, "the running cluster has such a state too")
+		_, out = run("undo", "--prefix", "", "--to", to, "--backup", dir, "--cluster", commandtest.Line,
+			"--allow-missing")
+		require.Regexp(t, `^Back to revision \d+ \(.*\) in the archive of cluster `+commandtest.Line+`:\n`, out,
+			"the running cluster has such a state too")
 	}
 	_, out = run("history", "a", "--backup", dir)
 	require.Equal(t, 4, strings.Count(out, "\n"), "a header and three versions: %s", out)
@@ -228,11 +254,13 @@ func (l memberList) MemberList(context.Context, ...clientv3.OpOption) (*clientv3
 	return &clientv3.MemberListResponse{Members: []*pb.Member{{ClientURLs: l.urls}}}, nil
 }
 
-// TestOwnHistoryAfterRestart: some members do not know yet which line of the archive they continue. Others are asked, also those that no endpoint
-// names.
+// TestOwnHistoryAfterRestart: some members do not know yet which line of the archive they continue.
+// Others are asked, also those that no endpoint names.
 func TestOwnHistoryAfterRestart(t *testing.T) {
 	serve := func(s writer.Status) string {
-		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { require.NoError(t, json.NewEncoder(w).Encode(s)) }))
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			require.NoError(t, json.NewEncoder(w).Encode(s))
+		}))
 		t.Cleanup(server.Close)
 		return server.URL
 	}
@@ -250,13 +278,18 @@ func TestOwnHistoryAfterRestart(t *testing.T) {
 		{[]string{started}, nil, "", ""},
 		{[]string{off, started, off}, nil, "", ""},
 	} {
-		c := pastClient{Client: &revert.Client{Client: &clientv3.Client{Cluster: memberList{urls: tc.others}}}, access: &access{endpoints: tc.endpoints}}
+		c := pastClient{
+			Client: &revert.Client{Client: &clientv3.Client{Cluster: memberList{urls: tc.others}}},
+			access: &access{endpoints: tc.endpoints},
+		}
 		status := c.backupStatus(t.Context())
-		require.Equal(t, writer.Status{Enabled: true, Target: "s3://bucket/prod", Cluster: tc.cluster, Line: tc.line}, status)
+		require.Equal(t, writer.Status{Enabled: true, Target: "s3://bucket/prod", Cluster: tc.cluster, Line: tc.line},
+			status)
 	}
 }
 
-// TestDescribeTimelines: older versions are in full snapshots of the same line, or in the line before.
+// TestDescribeTimelines: older versions are in full snapshots of the same line, or in the line
+// before.
 func TestDescribeTimelines(t *testing.T) {
 	fulls := []archive.Full{{Position: archive.Position{Index: 5}}, {Position: archive.Position{Index: 9}}}
 	c := &archive.Cluster{Lines: []*archive.Line{{ID: "old", Fulls: fulls}, {ID: "restored", Fulls: fulls}}}
@@ -280,21 +313,32 @@ func TestDescribeTimelines(t *testing.T) {
 func TestSuggestArchive(t *testing.T) {
 	status := writer.Status{Enabled: true, Target: "s3://bucket/prod"}
 	mux := http.NewServeMux()
-	mux.HandleFunc("GET "+httpapi.BackupStatusPath, func(w http.ResponseWriter, _ *http.Request) { require.NoError(t, json.NewEncoder(w).Encode(status)) })
+	mux.HandleFunc("GET "+httpapi.BackupStatusPath, func(w http.ResponseWriter, _ *http.Request) {
+		require.NoError(t, json.NewEncoder(w).Encode(status))
+	})
 	server := httptest.NewServer(mux)
 	defer server.Close()
 	c := pastClient{
-		Client: &revert.Client{Client: &clientv3.Client{Cluster: memberList{}}}, access: &access{endpoints: []string{server.URL}},
-		archive: &pastArchive{process: &command.Process{Args: []string{"diff", "--prefix", "10m", "--from", "10m", "--to=2026-12-20 14:03 UTC"}}},
+		Client: &revert.Client{Client: &clientv3.Client{Cluster: memberList{}}},
+		access: &access{endpoints: []string{server.URL}},
+		archive: &pastArchive{
+			process: &command.Process{
+				Args: []string{"diff", "--prefix", "10m", "--from", "10m", "--to=2026-12-20 14:03 UTC"},
+			},
+		},
 	}
 	from, err := c.archive.parseState("from", "10m")
 	require.NoError(t, err)
 	_, err = c.archive.parseState("to", "2026-12-20 14:03 UTC")
 	require.NoError(t, err)
 	require.Equal(t, "The continuous backup may have it; type:\n  dolmen diff --prefix 10m --from '"+from.when.String()+
-		"' '--to=2026-12-20 14:03:00 UTC' --backup=s3://bucket/prod", c.suggestArchive(t.Context()), "ten minutes ago is another time when the command is typed")
-	c.archive.process.Args, c.archive.typed = []string{"diff", "--backup", "", "--prefix", "/app/"}, nil // from a variable that is not set
-	require.Equal(t, "The continuous backup may have it; type:\n  dolmen diff --backup s3://bucket/prod --prefix /app/", c.suggestArchive(t.Context()))
+		"' '--to=2026-12-20 14:03:00 UTC' --backup=s3://bucket/prod", c.suggestArchive(t.Context()),
+		"ten minutes ago is another time when the command is typed")
+	// from a variable that is not set
+	c.archive.process.Args, c.archive.typed = []string{"diff", "--backup", "", "--prefix", "/app/"}, nil
+	require.Equal(t, "The continuous backup may have it; type:\n  dolmen diff --backup s3://bucket/prod --prefix /app/",
+		c.suggestArchive(t.Context()))
 	status = writer.Status{}
-	require.Equal(t, "If the cluster has a continuous backup, add its target, as in --backup s3://bucket/prefix", c.suggestArchive(t.Context()))
+	require.Equal(t, "If the cluster has a continuous backup, add its target, as in --backup s3://bucket/prefix",
+		c.suggestArchive(t.Context()))
 }

@@ -26,7 +26,8 @@ type stateFlag struct {
 	parsedAt      time.Time // the time that when.Parse took for now
 }
 
-// parseState parses the value of a flag like "--to 14:03". It also records the exact value, for command lines that errors suggest.
+// parseState parses the value of a flag like "--to 14:03". It also records the exact value, for
+// command lines that errors suggest.
 func (a *pastArchive) parseState(name, text string) (stateFlag, error) {
 	f, err := a.parseStateAt(name, text, time.Now())
 	if exact := f.exactText(); exact != text {
@@ -35,12 +36,13 @@ func (a *pastArchive) parseState(name, text string) (stateFlag, error) {
 	return f, err
 }
 
-// parseStates parses the value of a flag that names two states, like "--changed-between 14:00,14:05". If the second is a time of day without a date,
-// it is the next one after the first.
+// parseStates parses the value of a flag that names two states, like "--changed-between
+// 14:00,14:05". If the second is a time of day without a date, it is the next one after the first.
 func (a *pastArchive) parseStates(name, text string) ([]stateFlag, error) {
 	texts, now := strings.Split(text, ","), time.Now()
 	if len(texts) != 2 {
-		return nil, fmt.Errorf("--%s takes two times or revisions with a comma between them, as in --%[1]s 14:00,14:05", name)
+		return nil, fmt.Errorf("--%s takes two times or revisions with a comma between them, as in --%[1]s 14:00,14:05",
+			name)
 	}
 	begin, err := a.parseStateAt(name, strings.TrimSpace(texts[0]), now)
 	if err != nil {
@@ -54,7 +56,8 @@ func (a *pastArchive) parseStates(name, text string) ([]stateFlag, error) {
 	if err != nil {
 		return nil, err
 	}
-	if first, last := begin.when, end.when; last.Revision > 0 && first.Revision >= last.Revision || !last.Time.IsZero() && !first.Time.Before(last.Time) {
+	if first, last := begin.when, end.when; last.Revision > 0 && first.Revision >= last.Revision ||
+		!last.Time.IsZero() && !first.Time.Before(last.Time) {
 		return nil, fmt.Errorf("--%s: %s is not before %s", name, begin.exactText(), end.exactText())
 	}
 	end.isCurrent = end.isCurrent || end.when.Time.After(now) // a time that is still to come means the present state
@@ -63,21 +66,25 @@ func (a *pastArchive) parseStates(name, text string) ([]stateFlag, error) {
 	return []stateFlag{begin, end}, nil
 }
 
-// parseStateAt parses a state that the flag name has. A time of day without a date is the last one that is not after now.
+// parseStateAt parses a state that the flag name has. A time of day without a date is the last one
+// that is not after now.
 func (a *pastArchive) parseStateAt(name, text string, now time.Time) (stateFlag, error) {
 	w, err := when.Parse(text, now)
 	if err == nil && w.Point != "" {
 		if _, err = archive.ParsePointID(w.Point); err == nil && a.url == "" {
-			err = fmt.Errorf("%s is a point of an archive, and not of the live history; name the archive with --backup, or give a time or a revision", w.Point)
+			err = fmt.Errorf(
+				"%s is a point of an archive, and not of the live history; name the archive with --backup, or give a time or a revision", w.Point)
 		}
 	}
 	if err != nil {
 		return stateFlag{}, fmt.Errorf("--%s: %w", name, err)
 	}
-	return stateFlag{name: name, text: text, when: w, isCurrent: w == when.When{} || w.Time.Equal(now), parsedAt: now}, nil
+	return stateFlag{name: name, text: text, when: w, isCurrent: w == when.When{} || w.Time.Equal(now),
+		parsedAt: now}, nil
 }
 
-// exactText returns the state with the date and the seconds of its time, so that it means the same when it is typed later.
+// exactText returns the state with the date and the seconds of its time, so that it means the same
+// when it is typed later.
 func (f stateFlag) exactText() string {
 	if f.isCurrent || f.when.Time.IsZero() {
 		return f.text
@@ -85,7 +92,8 @@ func (f stateFlag) exactText() string {
 	return f.when.String()
 }
 
-// revisionTime is a revision and a time at which it was current, as /revision of a member returns them.
+// revisionTime is a revision and a time at which it was current, as /revision of a member returns
+// them.
 type revisionTime struct {
 	Revision int64     `json:"revision"`
 	Time     time.Time `json:"time,omitzero"`
@@ -135,20 +143,23 @@ func (s *pastState) close() error {
 // unknownTimeError says that the cluster does not know the revision at a time.
 type unknownTimeError struct{ error }
 
-// isMissing reports whether an error means that the cluster does not have a state. An archive may have it.
+// isMissing reports whether an error means that the cluster does not have a state. An archive may
+// have it.
 func isMissing(err error) bool {
 	return errors.As(err, new(*revert.CompactedError)) || errors.As(err, new(unknownTimeError))
 }
 
-// listDeleted calls fn for the keys that were deleted after a state, up to the current revision. It may call fn several times for a key. Deletions
-// that the cluster has compacted are read from the archive.
+// listDeleted calls fn for the keys that were deleted after a state, up to the current revision. It
+// may call fn several times for a key. Deletions that the cluster has compacted are read from the
+// archive.
 func (c *pastClient) listDeleted(ctx context.Context, k revert.Keys, after *pastState, fn func(key []byte)) error {
 	compacted, err := c.ListDeleted(ctx, k, after.Revision, c.current, fn)
 	if err != nil || compacted == 0 {
 		return err
 	}
-	// The cluster has compacted the first deletions. Those that it still has are read before those in the archive, because reading the archive may
-	// take so long that the next compaction removes them.
+	// The cluster has compacted the first deletions. Those that it still has are read before those
+	// in the archive, because reading the archive may take so long that the next compaction removes
+	// them.
 	for next := compacted; next != 0; {
 		compacted = next
 		if next, err = c.ListDeleted(ctx, k, compacted, c.current, fn); err != nil {
@@ -156,7 +167,8 @@ func (c *pastClient) listDeleted(ctx context.Context, k revert.Keys, after *past
 		}
 	}
 	if after.saved == nil {
-		return fmt.Errorf("the history was compacted while it was read: %w", &revert.CompactedError{Revision: after.Revision, First: compacted})
+		return fmt.Errorf("the history was compacted while it was read: %w",
+			&revert.CompactedError{Revision: after.Revision, First: compacted})
 	}
 	versions := backup.Versions{Range: newReplayRange(k), Since: when.When{Revision: after.Revision}}
 	found, err := c.archive.readVersions(ctx, compacted, versions, func(v replay.Version) error {
@@ -169,22 +181,26 @@ func (c *pastClient) listDeleted(ctx context.Context, k revert.Keys, after *past
 		return err
 	}
 	if found.begin.Revision > after.Revision || found.end.Revision < compacted {
-		return fmt.Errorf("neither the archive, which has the changes from %v to %v, nor the cluster has all from revision %d to %d, which would tell which keys were "+
-			"deleted again; take the keys back one by one with --to", found.begin, found.end, after.Revision, compacted)
+		return fmt.Errorf(
+			"neither the archive, which has the changes from %v to %v, nor the cluster has all from revision %d to %d, which would tell which keys were "+
+				"deleted again; take the keys back one by one with --to", found.begin, found.end,
+			after.Revision, compacted)
 	}
 	return nil
 }
 
-// find returns the state that a flag names. The state is from the archive if the cluster does not have it. The caller must close it.
+// find returns the state that a flag names. The state is from the archive if the cluster does not
+// have it. The caller must close it.
 func (c *pastClient) find(ctx context.Context, f stateFlag, k revert.Keys) (*pastState, error) {
 	s, err := c.findState(ctx, f, k)
 	return s, when.ExplainDay(err, f.text, f.parsedAt)
 }
 
-// findState looks for a state in the cluster, and then in the archive. If the user has chosen another history than that of the running cluster, it
-// looks only in the archive.
+// findState looks for a state in the cluster, and then in the archive. If the user has chosen
+// another history than that of the running cluster, it looks only in the archive.
 func (c *pastClient) findState(ctx context.Context, f stateFlag, k revert.Keys) (*pastState, error) {
-	// "now" always means the running cluster. "latest", the zero When, means the end of the history that the user has chosen.
+	// "now" always means the running cluster. "latest", the zero When, means the end of the history
+	// that the user has chosen.
 	isNow := f.isCurrent && f.when != when.When{}
 	if f.when.Point == "" && (isNow || !c.archive.isOther) {
 		live, err := c.resolve(ctx, f)
@@ -202,7 +218,8 @@ func (c *pastClient) findState(ctx context.Context, f stateFlag, k revert.Keys) 
 	if err != nil {
 		return nil, err
 	}
-	// Reading the archive may have taken minutes, in which the cluster has changed and compacted its keys.
+	// Reading the archive may have taken minutes, in which the cluster has changed and compacted
+	// its keys.
 	now, err := c.ReadHeader(ctx, k, 0)
 	if err != nil {
 		return nil, errors.Join(err, s.close())
@@ -211,11 +228,13 @@ func (c *pastClient) findState(ctx context.Context, f stateFlag, k revert.Keys) 
 	return s, nil
 }
 
-// resolve returns the revision of the cluster that a flag names. It asks members for the revision at a time.
+// resolve returns the revision of the cluster that a flag names. It asks members for the revision
+// at a time.
 func (c *pastClient) resolve(ctx context.Context, f stateFlag) (revisionTime, error) {
 	switch {
 	case f.when.Revision > c.current:
-		return revisionTime{}, fmt.Errorf("--%s: revision %d does not exist yet; the current one is %d", f.name, f.when.Revision, c.current)
+		return revisionTime{}, fmt.Errorf("--%s: revision %d does not exist yet; the current one is %d", f.name,
+			f.when.Revision, c.current)
 	case f.when.Revision != 0:
 		return revisionTime{Revision: f.when.Revision}, nil
 	case f.isCurrent:
@@ -223,8 +242,10 @@ func (c *pastClient) resolve(ctx context.Context, f stateFlag) (revisionTime, er
 	}
 	found, err := c.members.findRevisions(ctx, []string{f.when.Time.Format(time.RFC3339Nano)})
 	if err != nil {
-		return revisionTime{}, unknownTimeError{fmt.Errorf("--%s=%q: only members of Dolmen know the times of revisions; give a revision instead, "+
-			"which `dolmen history` lists: %w", f.name, f.text, err)}
+		return revisionTime{}, unknownTimeError{
+			fmt.Errorf("--%s=%q: only members of Dolmen know the times of revisions; give a revision instead, "+
+				"which `dolmen history` lists: %w", f.name, f.text, err),
+		}
 	}
 	if found[0].Error != "" {
 		return revisionTime{}, unknownTimeError{fmt.Errorf("--%s=%q: %s", f.name, f.text, found[0].Error)}

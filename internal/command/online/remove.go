@@ -18,7 +18,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// removePatience is how long the cluster may refuse to remove a member. It does so until the other members have been connected for five seconds.
+// removePatience is how long the cluster may refuse to remove a member. It does so until the other
+// members have been connected for five seconds.
 const removePatience = 15 * time.Second
 
 // removeCommand returns the command "cluster remove".
@@ -79,16 +80,20 @@ also succeeds if no member answers, but only if each MEMBER is a URL whose host 
 	return cmd
 }
 
-// removeMembers removes members by their names, IDs or addresses, in this order, and returns the names of the removed ones. It removes none unless all other
-// voters answer. The cluster itself refuses a removal that would cost it the majority. Each request has the given timeout.
-func removeMembers(ctx context.Context, client *clientv3.Client, timeout time.Duration, names []string) (removed []string, err error) {
+// removeMembers removes members by their names, IDs or addresses, in this order, and returns the
+// names of the removed ones. It removes none unless all other voters answer. The cluster itself
+// refuses a removal that would cost it the majority. Each request has the given timeout.
+func removeMembers(
+	ctx context.Context, client *clientv3.Client, timeout time.Duration, names []string,
+) (removed []string, err error) {
 	request := func(send func(context.Context) error) error {
 		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
 		return send(ctx)
 	}
 	var list *clientv3.MemberListResponse
-	if err := request(func(ctx context.Context) (err error) { list, err = client.MemberList(ctx); return err }); err != nil {
+	if err := request(func(ctx context.Context) (err error) { list, err = client.MemberList(ctx); return err }); err !=
+		nil {
 		return nil, fmt.Errorf("list the members: %w", err)
 	}
 	fits := func(m *pb.Member, text string) bool {
@@ -101,13 +106,15 @@ func removeMembers(ctx context.Context, client *clientv3.Client, timeout time.Du
 		}
 		err := errors.New("it has never run")
 		for _, url := range m.ClientURLs {
-			if err = request(func(ctx context.Context) error { _, err := client.Status(ctx, url); return err }); err == nil {
+			if err = request(func(ctx context.Context) error { _, err := client.Status(ctx, url); return err }); err ==
+				nil {
 				staying = append(staying, url)
 				break
 			}
 		}
 		if err != nil {
-			return nil, fmt.Errorf("nothing is removed, because member %s does not answer; start or replace it first: %w", m.Name, err)
+			return nil, fmt.Errorf(
+				"nothing is removed, because member %s does not answer; start or replace it first: %w", m.Name, err)
 		}
 	}
 	if len(staying) == 0 {
@@ -125,7 +132,8 @@ func removeMembers(ctx context.Context, client *clientv3.Client, timeout time.Du
 		remove := func(ctx context.Context) error { _, err := client.MemberRemove(ctx, list.Members[i].ID); return err }
 		err := request(remove)
 		for began := time.Now(); err != nil && time.Since(began) < removePatience && command.Sleep(ctx, time.Second); {
-			if err = request(remove); errors.Is(err, rpctypes.ErrMemberNotFound) { // the response of an earlier attempt was lost
+			// the response of an earlier attempt was lost
+			if err = request(remove); errors.Is(err, rpctypes.ErrMemberNotFound) {
 				err = nil
 			}
 		}

@@ -24,8 +24,9 @@ import (
 )
 
 const (
-	// replaceInterval is the time between two surveys of the cluster, and replacePatience how long an error may last before the replacement has begun. A
-	// cluster adds a member only when the others have been connected for five seconds.
+	// replaceInterval is the time between two surveys of the cluster, and replacePatience how long
+	// an error may last before the replacement has begun. A cluster adds a member only when the
+	// others have been connected for five seconds.
 	replaceInterval, replacePatience = 500 * time.Millisecond, 15 * time.Second
 	// replaceTimeout is the timeout of a membership change.
 	replaceTimeout = 10 * time.Second
@@ -50,8 +51,8 @@ type replaceCall struct {
 	address string // --address
 	bar     *command.ProgressBar
 
-	// lost is the lost member, and successor the new one. They are zero as long as they are unknown: lost if an earlier call has removed it, and
-	// successor until it is in the cluster.
+	// lost is the lost member, and successor the new one. They are zero as long as they are
+	// unknown: lost if an earlier call has removed it, and successor until it is in the cluster.
 	lost, successor membership.Member
 	target          membership.Replacement
 	chosen          bool   // lost and target are set
@@ -111,23 +112,25 @@ func (v *clusterView) find(id uint64) *telemetry.Member {
 	return nil
 }
 
-// look asks all members for their health, and one of them for the list of members. It prefers the leader, but no member of etcd: in a cluster of three,
-// etcd adds no member while one is down.
+// look asks all members for their health, and one of them for the list of members. It prefers the
+// leader, but no member of etcd: in a cluster of three, etcd adds no member while one is down.
 func (c *replaceCall) look(ctx context.Context) (*clusterView, error) {
 	v := &clusterView{Cluster: c.survey(ctx)}
 	if err := c.checkPassword(); err != nil {
 		return nil, finalError{err}
 	}
 	if !v.HasQuorum() {
-		return nil, fmt.Errorf("no member can be replaced without a majority, which the cluster lacks without %s; start them, "+
-			"or if their data is lost, see `%s`", nameMembers(v.Missing()), c.access.commandLine("status", c.flags))
+		return nil, fmt.Errorf(
+			"no member can be replaced without a majority, which the cluster lacks without %s; start them, "+
+				"or if their data is lost, see `%s`", nameMembers(v.Missing()), c.access.commandLine("status", c.flags))
 	}
 
 	v.contact = telemetry.ChooseContact(slices.DeleteFunc(v.Voters(), func(m *telemetry.Member) bool {
 		return strings.HasPrefix(m.Build, "etcd ")
 	}))
 	if v.contact == nil || !v.contact.Serves {
-		return nil, fmt.Errorf("no member of Dolmen serves requests; check --endpoints, and see `%s`", c.access.commandLine("status", c.flags))
+		return nil, fmt.Errorf("no member of Dolmen serves requests; check --endpoints, and see `%s`",
+			c.access.commandLine("status", c.flags))
 	}
 
 	list := func(ctx context.Context, cluster pb.ClusterClient) ([]*pb.Member, error) {
@@ -152,8 +155,11 @@ func (c *replaceCall) logIn(url string) (err error) {
 	return err
 }
 
-// request sends a request to the contact. The response has all members of the cluster, which request stores in v.
-func (c *replaceCall) request(ctx context.Context, v *clusterView, send func(context.Context, pb.ClusterClient) ([]*pb.Member, error)) error {
+// request sends a request to the contact. The response has all members of the cluster, which
+// request stores in v.
+func (c *replaceCall) request(
+	ctx context.Context, v *clusterView, send func(context.Context, pb.ClusterClient) ([]*pb.Member, error),
+) error {
 	a := *c.access
 	a.endpoints, a.user, a.token = []string{v.contact.Address}, "", c.client.token
 	client, err := a.connect(nil, nil)
@@ -170,7 +176,11 @@ func (c *replaceCall) request(ctx context.Context, v *clusterView, send func(con
 	v.members = nil
 	for _, m := range list {
 		v.members = append(v.members, membership.Member{
-			ID: m.GetID(), Name: m.GetName(), PeerURLs: m.GetPeerURLs(), ClientURLs: m.GetClientURLs(), IsLearner: m.GetIsLearner(),
+			ID:         m.GetID(),
+			Name:       m.GetName(),
+			PeerURLs:   m.GetPeerURLs(),
+			ClientURLs: m.GetClientURLs(),
+			IsLearner:  m.GetIsLearner(),
 		})
 	}
 	return nil
@@ -198,8 +208,8 @@ func (c *replaceCall) change(ctx context.Context, v *clusterView, next membershi
 // finalError is an error that ends the command at once.
 type finalError struct{ error }
 
-// run replaces the member that name names. Before the replacement has begun, a lasting error ends the command. Afterwards the command waits until the
-// error is gone.
+// run replaces the member that name names. Before the replacement has begun, a lasting error ends
+// the command. Afterwards the command waits until the error is gone.
 func (c *replaceCall) run(ctx context.Context, name string) error {
 	defer c.bar.Clear()
 	healthy := time.Now() // the time of the last attempt without an error
@@ -225,7 +235,8 @@ func (c *replaceCall) run(ctx context.Context, name string) error {
 	}
 }
 
-// advance makes all changes that are possible now. The error says why it cannot make the next one. It is never nil.
+// advance makes all changes that are possible now. The error says why it cannot make the next one.
+// It is never nil.
 func (c *replaceCall) advance(ctx context.Context, name string) error {
 	v, err := c.look(ctx)
 	if err != nil {
@@ -246,7 +257,8 @@ func (c *replaceCall) advance(ctx context.Context, name string) error {
 			return c.explain(ctx, v, err)
 		}
 		if next.Kind == membership.RemoveNode && next.ID == c.target.Lost {
-			c.target.PeerURLs = c.successor.PeerURLs // afterwards, nothing else tells the new member from other learners
+			// afterwards, nothing else tells the new member from other learners
+			c.target.PeerURLs = c.successor.PeerURLs
 		}
 		if err := c.change(ctx, v, next); err != nil {
 			return err
@@ -292,15 +304,21 @@ func (c *replaceCall) tell(e replaceEvent) {
 	_ = c.form.Print(c.Stdout, e, text) // a reader that is gone does not end the replacement
 }
 
-// explain tells the operator why there is no next change. The error is that of membership.Replacement.Next. explain returns it in the words of this command.
+// explain tells the operator why there is no next change. The error is that of
+// membership.Replacement.Next. explain returns it in the words of this command.
 func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) error {
 	lost := c.lost.Label()
 	switch {
 	case errors.Is(err, membership.ErrReplaced):
-		c.tell(replaceEvent{Step: "done", Text: fmt.Sprintf("Member %s has the vote of the lost member now.", describeMember(c.successor))})
+		c.tell(replaceEvent{
+			Step: "done",
+			Text: fmt.Sprintf("Member %s has the vote of the lost member now.", describeMember(c.successor)),
+		})
 		return err
-	case errors.Is(err, membership.ErrLearnerNotReady) && c.successor.HasRun() && v.health(c.successor.ID) == membership.Down:
-		return fmt.Errorf("the new member %s does not answer; start it, or if its data is lost too, run `dolmen ctl member remove %s`",
+	case errors.Is(err, membership.ErrLearnerNotReady) && c.successor.HasRun() &&
+		v.health(c.successor.ID) == membership.Down:
+		return fmt.Errorf(
+			"the new member %s does not answer; start it, or if its data is lost too, run `dolmen ctl member remove %s`",
 			describeMember(c.successor), types.ID(c.successor.ID))
 	case errors.Is(err, membership.ErrLearnerNotReady):
 		c.tellStart(v)
@@ -309,7 +327,9 @@ func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) er
 	case errors.Is(err, membership.ErrVoterDown):
 		return fmt.Errorf("%s; `dolmen status` says why", strings.TrimPrefix(err.Error(), "membership: "))
 	case errors.Is(err, membership.ErrTooManyLearners):
-		return finalError{errors.New("there are several learners; name the address of the one that takes the place with --address")}
+		return finalError{
+			errors.New("there are several learners; name the address of the one that takes the place with --address"),
+		}
 	case !errors.Is(err, membership.ErrNotLost):
 		return err
 	case slices.ContainsFunc(v.members, membership.Member.IsBeingReplaced):
@@ -322,10 +342,12 @@ func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) er
 
 // describeMember returns the name, the ID and the peer URLs of a member.
 func describeMember(m membership.Member) string {
-	return fmt.Sprintf("%s (%s) at %s", cmp.Or(m.Name, "without a name"), types.ID(m.ID), strings.Join(m.PeerURLs, ", "))
+	return fmt.Sprintf("%s (%s) at %s", cmp.Or(m.Name, "without a name"), types.ID(m.ID),
+		strings.Join(m.PeerURLs, ", "))
 }
 
-// showProgress shows how much of the data the new member has: bytes of a snapshot, and then entries of the log.
+// showProgress shows how much of the data the new member has: bytes of a snapshot, and then entries
+// of the log.
 func (c *replaceCall) showProgress(ctx context.Context, v *clusterView) {
 	show := c.bar.ProgressFunc()
 	if show == nil {
@@ -356,7 +378,8 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 		c.begun, c.target.PeerURLs = true, m.PeerURLs
 		return nil
 	case m.IsLearner:
-		return fmt.Errorf("member %s has no vote that another one could get; if its data is lost, run `dolmen ctl member remove %s` and add it again",
+		return fmt.Errorf(
+			"member %s has no vote that another one could get; if its data is lost, run `dolmen ctl member remove %s` and add it again",
 			m.Label(), types.ID(m.ID))
 	}
 	c.lost, c.target.Lost, c.begun = m, m.ID, m.IsBeingReplaced()
@@ -366,7 +389,8 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 			first, c.access.commandLine("cluster replace "+command.ShellQuote([]string{first}), c.flags))
 	}
 	if seen := v.find(m.ID); !c.begun && seen != nil && seen.Error == "" {
-		return fmt.Errorf("member %s runs, and answers at %s; stop it first if you want to replace it", m.Label(), seen.Address)
+		return fmt.Errorf("member %s runs, and answers at %s; stop it first if you want to replace it",
+			m.Label(), seen.Address)
 	}
 	if c.address == "" {
 		return nil
@@ -386,7 +410,8 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 func findMember(members []membership.Member, text string) (membership.Member, error) {
 	text = strings.TrimSpace(text)
 	for _, fits := range []func(m membership.Member) bool{
-		func(m membership.Member) bool { return m.IsBeingReplaced() && isNamed(m, text) }, // the new member can have the same name
+		// the new member can have the same name
+		func(m membership.Member) bool { return m.IsBeingReplaced() && isNamed(m, text) },
 		func(m membership.Member) bool { return m.Name == text },
 		func(m membership.Member) bool { return isNamed(m, text) },
 	} {
@@ -397,7 +422,8 @@ func findMember(members []membership.Member, text string) (membership.Member, er
 		case 1:
 			return found[0], nil
 		}
-		return membership.Member{}, fmt.Errorf("several members fit %q; give the ID of one, see `dolmen ctl member list`", text)
+		return membership.Member{},
+			fmt.Errorf("several members fit %q; give the ID of one, see `dolmen ctl member list`", text)
 	}
 
 	var names []string
@@ -405,10 +431,12 @@ func findMember(members []membership.Member, text string) (membership.Member, er
 	for _, m := range members {
 		names = append(names, m.Label())
 		if m.IsLearner && membership.MayLackVote(members) {
-			hint = fmt.Sprintf("; if an interrupted replacement has removed the lost member, name the new one, %s, to give it the vote", m.Label())
+			hint = fmt.Sprintf(
+				"; if an interrupted replacement has removed the lost member, name the new one, %s, to give it the vote", m.Label())
 		}
 	}
-	return membership.Member{}, fmt.Errorf("no member is called %q; there are %s%s", text, strings.Join(names, ", "), hint)
+	return membership.Member{}, fmt.Errorf("no member is called %q; there are %s%s", text,
+		strings.Join(names, ", "), hint)
 }
 
 // isNamed reports whether a text is the name, the ID or an address of a member.
@@ -423,7 +451,8 @@ func isNamed(m membership.Member, text string) bool {
 	})
 }
 
-// completeAddress returns the peer URL for an address that may lack the scheme and the port. They are then those of the lost member.
+// completeAddress returns the peer URL for an address that may lack the scheme and the port. They
+// are then those of the lost member.
 func completeAddress(address string, lost []string) ([]string, error) {
 	like, err := neturl.Parse(slices.Concat(lost, []string{"http://:2380"})[0])
 	if err != nil {

@@ -17,13 +17,23 @@ func TestFindMember(t *testing.T) {
 		return membership.Member{ID: id, Name: name, PeerURLs: []string{peer}, ClientURLs: []string{client}}
 	}
 	members := []membership.Member{
-		member(0xa1, "a", "http://10.0.0.1:2380", "http://10.0.0.1:2379"), member(0xb2, "B", "http://node2:2380", "http://node2:2379"),
-		member(0xc3, "c", "http://127.0.0.1:0", ""), member(0xd4, "c", "http://10.0.0.3:2380", ""), member(0xe5, "A", "http://[::1]:1", ""),
+		member(0xa1, "a", "http://10.0.0.1:2380", "http://10.0.0.1:2379"),
+		member(0xb2, "B", "http://node2:2380", "http://node2:2379"),
+		member(0xc3, "c", "http://127.0.0.1:0", ""), member(0xd4, "c", "http://10.0.0.3:2380", ""),
+		member(0xe5, "A", "http://[::1]:1", ""),
 	}
 	members[2].PeerURLs = append(members[2].PeerURLs, "http://127.0.0.1:0?http://10.0.0.3:2380")
 	for text, want := range map[string]uint64{
-		"a": 0xa1, "A": 0xe5, "b": 0xb2, " B ": 0xb2, "b2": 0xb2, "0xB2": 0xb2, "10.0.0.1": 0xa1, "10.0.0.1:2379": 0xa1, "http://node2:2380/": 0xb2,
-		"::1": 0xe5, "c": 0xc3, "10.0.0.3": 0xc3, "d4": 0xd4,
+		"a":                  0xa1,
+		"A":                  0xe5,
+		"b":                  0xb2,
+		" B ":                0xb2,
+		"b2":                 0xb2,
+		"0xB2":               0xb2,
+		"10.0.0.1":           0xa1,
+		"10.0.0.1:2379":      0xa1,
+		"http://node2:2380/": 0xb2,
+		"::1":                0xe5, "c": 0xc3, "10.0.0.3": 0xc3, "d4": 0xd4,
 	} {
 		m, err := findMember(members, text)
 		require.NoError(t, err, text)
@@ -45,8 +55,11 @@ func TestFindMember(t *testing.T) {
 func TestCompleteAddress(t *testing.T) {
 	lost := []string{"https://10.0.0.3:2390"}
 	for text, want := range map[string]string{
-		"10.0.0.9": "https://10.0.0.9:2390", "node9:1/": "https://node9:1", "http://node9": "http://node9:2390", "::1": "https://[::1]:2390",
-		"[::1]:1": "https://[::1]:1",
+		"10.0.0.9":     "https://10.0.0.9:2390",
+		"node9:1/":     "https://node9:1",
+		"http://node9": "http://node9:2390",
+		"::1":          "https://[::1]:2390",
+		"[::1]:1":      "https://[::1]:1",
 	} {
 		urls, err := completeAddress(text, lost)
 		require.NoError(t, err, text)
@@ -59,7 +72,10 @@ func TestCompleteAddress(t *testing.T) {
 }
 
 func TestStartCommand(t *testing.T) {
-	members := []membership.Member{{ID: 1, Name: "a", PeerURLs: []string{"http://node1:2380"}}, {ID: 3, Name: "c", PeerURLs: []string{"http://127.0.0.1:0"}}}
+	members := []membership.Member{
+		{ID: 1, Name: "a", PeerURLs: []string{"http://node1:2380"}},
+		{ID: 3, Name: "c", PeerURLs: []string{"http://127.0.0.1:0"}},
+	}
 	for own, want := range map[string]string{
 		"http://node4:2380":  "dolmen --name=c --join=node1,node4 --listen-client-urls=http://0.0.0.0:4001",
 		"http://10.0.0.4:81": "dolmen --name=c --join=node1,10.0.0.4:81 --listen-peer-urls=http://10.0.0.4:81 --listen-client-urls=http://10.0.0.4:4001",
@@ -69,7 +85,10 @@ func TestStartCommand(t *testing.T) {
 			successor: membership.Member{ID: 4, PeerURLs: []string{own}},
 		}
 		line := func() string {
-			settings, _ := c.startSettings(&clusterView{Cluster: &telemetry.Cluster{}, members: append(members, c.successor)})
+			settings, _ := c.startSettings(&clusterView{
+				Cluster: &telemetry.Cluster{},
+				members: append(members, c.successor),
+			})
 			text := "dolmen"
 			for _, s := range settings {
 				text += " --" + s.Flag + "=" + s.Value
@@ -87,19 +106,31 @@ func TestExplainReplacement(t *testing.T) {
 	var stdout strings.Builder
 	p := &command.Process{Stdout: &stdout, Stderr: io.Discard}
 	c := &replaceCall{statusCall: statusCall{Process: p}, bar: p.ProgressBar()}
-	c.lost = membership.Member{ID: 0xa1, Name: "a", PeerURLs: []string{"http://127.0.0.1:0", "http://127.0.0.1:0?https://10.0.0.1:2380"}}
+	c.lost = membership.Member{
+		ID:       0xa1,
+		Name:     "a",
+		PeerURLs: []string{"http://127.0.0.1:0", "http://127.0.0.1:0?https://10.0.0.1:2380"},
+	}
 	c.successor = membership.Member{ID: 0xb2, PeerURLs: []string{"https://10.0.0.1:2380"}, IsLearner: true}
-	v := &clusterView{Cluster: &telemetry.Cluster{}, members: []membership.Member{c.lost, c.successor, {ID: 0xc3, Name: "c", PeerURLs: []string{"https://10.0.0.3:2380"}}}}
+	v := &clusterView{
+		Cluster: &telemetry.Cluster{},
+		members: []membership.Member{
+			c.lost, c.successor, {ID: 0xc3, Name: "c", PeerURLs: []string{"https://10.0.0.3:2380"}},
+		},
+	}
 	require.ErrorIs(t, c.explain(t.Context(), v, membership.ErrLearnerNotReady), membership.ErrLearnerNotReady)
-	require.Contains(t, stdout.String(), "dolmen --name=a --join=https://10.0.0.1,https://10.0.0.3 --listen-peer-urls=https://10.0.0.1:2380\n")
+	require.Contains(t, stdout.String(),
+		"dolmen --name=a --join=https://10.0.0.1,https://10.0.0.3 --listen-peer-urls=https://10.0.0.1:2380\n")
 	require.Contains(t, stdout.String(), "\n    DOLMEN_NAME=a\n")
 	require.Contains(t, stdout.String(), "--initial-cluster-state=existing")
 	require.Contains(t, stdout.String(), "flags for TLS")
 	require.ErrorIs(t, c.explain(t.Context(), v, membership.ErrReplaced), membership.ErrReplaced)
 	require.Contains(t, stdout.String(), "Member without a name (b2) at https://10.0.0.1:2380 has the vote")
 	for reason, text := range map[error]string{
-		membership.ErrVoterDown: "`dolmen status` says why", membership.ErrTooManyLearners: "--address", membership.ErrNotLost: "stop one of them",
-		io.ErrUnexpectedEOF: "unexpected EOF",
+		membership.ErrVoterDown:       "`dolmen status` says why",
+		membership.ErrTooManyLearners: "--address",
+		membership.ErrNotLost:         "stop one of them",
+		io.ErrUnexpectedEOF:           "unexpected EOF",
 	} {
 		require.ErrorContains(t, c.explain(t.Context(), v, reason), text)
 	}

@@ -41,7 +41,8 @@ func (c *replaceCall) tellStart(v *clusterView) {
 	}
 
 	c.tell(replaceEvent{
-		Step: "start", Text: fmt.Sprintf("Start the new member %s with an empty data directory:", types.ID(c.successor.ID)),
+		Step:    "start",
+		Text:    fmt.Sprintf("Start the new member %s with an empty data directory:", types.ID(c.successor.ID)),
 		Command: command.ShellQuote(args), Environment: lines,
 		Hint: hint + "This command waits until the new member has all data. You can interrupt and repeat it.\n",
 	})
@@ -75,7 +76,9 @@ func (c *replaceCall) startSettings(v *clusterView) (all []telemetry.Setting, is
 		}
 		addresses, isUsual = append(addresses, address), isUsual && u.Port() == own.Port()
 	}
-	all = []telemetry.Setting{telemetry.NewSetting("name", name), telemetry.NewSetting("join", strings.Join(addresses, ","))}
+	all = []telemetry.Setting{
+		telemetry.NewSetting("name", name), telemetry.NewSetting("join", strings.Join(addresses, ",")),
+	}
 	if !isUsual {
 		all = append(all, telemetry.NewSetting("listen-peer-urls", listenURL(*own)))
 	}
@@ -95,7 +98,8 @@ func (c *replaceCall) startSettings(v *clusterView) (all []telemetry.Setting, is
 	return append(all, shared...), isComplete
 }
 
-// listenURL returns the URL at which a member listens that others reach at u. A member can listen only at IP addresses.
+// listenURL returns the URL at which a member listens that others reach at u. A member can listen
+// only at IP addresses.
 func listenURL(u neturl.URL) string {
 	if net.ParseIP(u.Hostname()) == nil {
 		u.Host = net.JoinHostPort("0.0.0.0", u.Port())

@@ -20,10 +20,11 @@ import (
 )
 
 const (
-	// statusTimeout bounds the requests to one member, so that the command ends within three seconds
-	// even if members hang. surveyTimeout is that of the console. statusLoginTimeout bounds each of two
-	// attempts to log in.
-	statusTimeout, surveyTimeout, statusLoginTimeout = 2500 * time.Millisecond, 1700 * time.Millisecond, 900 * time.Millisecond
+	// statusTimeout bounds the requests to one member, so that the command ends within three
+	// seconds even if members hang. surveyTimeout is that of the console. statusLoginTimeout bounds
+	// each of two attempts to log in.
+	statusTimeout, surveyTimeout, statusLoginTimeout = 2500 * time.Millisecond, 1700 * time.Millisecond,
+		900 * time.Millisecond
 	// statusInterval is the time between two pages of --watch.
 	statusInterval = 2 * time.Second
 )
@@ -41,8 +42,8 @@ type statusCall struct {
 	client  *memberClient
 	timeout time.Duration // of the requests to one member
 	flags   string        // for the access, but not the endpoints, and quoted for a shell
-	// prefersToken says that all requests carry the token that the client has already. The audit log
-	// then names the user of a console in each line.
+	// prefersToken says that all requests carry the token that the client has already. The audit
+	// log then names the user of a console in each line.
 	prefersToken bool
 	// loginErr says why the last survey could not use the user.
 	loginErr error
@@ -72,8 +73,10 @@ func StatusCommand(p *command.Process) *cobra.Command {
 	names := accessFlags()
 	addAccessFlags(cmd.Flags(), names[:slices.Index(names, "dial-timeout")]...)
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
-	cmd.Flags().BoolVar(&c.watch, "watch", false, "show it again and again, until q or Ctrl-C; once if the output is no terminal")
-	cmd.Flags().BoolVar(&c.security, "security", false, "show what is open to attackers, and the settings that close it")
+	cmd.Flags().BoolVar(&c.watch, "watch", false,
+		"show it again and again, until q or Ctrl-C; once if the output is no terminal")
+	cmd.Flags().BoolVar(&c.security, "security", false,
+		"show what is open to attackers, and the settings that close it")
 	cmd.Flags().StringSliceVar(&c.accepted, "accept", nil, "checks of --security that may be open, as in metrics-tls")
 	return cmd
 }
@@ -151,10 +154,11 @@ func (c *statusCall) surveyOnce(ctx context.Context) (*telemetry.Cluster, error)
 // run shows the cluster, and returns the exit status.
 func (c *statusCall) run(ctx context.Context) (exit int, err error) {
 	if window := command.WindowOf(c.Stdout); window != nil && c.watch && c.form != command.FormatJSON {
-		return command.StatusOK, refreshWindow(ctx, window, statusInterval, func(ctx context.Context, _, _ int) (string, error) {
-			cluster := c.survey(ctx)
-			return c.describe(cluster, c.report(cluster), false), c.checkPassword()
-		})
+		return command.StatusOK, refreshWindow(ctx, window, statusInterval,
+			func(ctx context.Context, _, _ int) (string, error) {
+				cluster := c.survey(ctx)
+				return c.describe(cluster, c.report(cluster), false), c.checkPassword()
+			})
 	}
 	cluster, err := c.surveyOnce(ctx)
 	if err != nil {
@@ -194,8 +198,12 @@ func (c *statusCall) report(cluster *telemetry.Cluster) []reportedProblem {
 		m := f.Member
 		texts, commands := c.placeholders(cluster, m, plain), c.placeholders(cluster, m, quoted)
 		r := reportedProblem{
-			Problem: f.Key, Severity: f.Severity, Page: f.Page, Sentence: texts.Replace(f.Sentence), Advice: texts.Replace(f.Advice),
-			Command: cmp.Or(commands.Replace(f.Command), c.access.commandLine("status", c.flags)),
+			Problem:  f.Key,
+			Severity: f.Severity,
+			Page:     f.Page,
+			Sentence: texts.Replace(f.Sentence),
+			Advice:   texts.Replace(f.Advice),
+			Command:  cmp.Or(commands.Replace(f.Command), c.access.commandLine("status", c.flags)),
 		}
 		if !f.OfCluster {
 			r.Member = cmp.Or(m.Name, m.ID)
@@ -220,7 +228,9 @@ func (c *statusCall) report(cluster *telemetry.Cluster) []reportedProblem {
 
 // placeholders returns the values of the placeholders in the texts of a problem that a member has.
 // quote prepares a word for the kind of text.
-func (c *statusCall) placeholders(cluster *telemetry.Cluster, m *telemetry.Member, quote func(string) string) *strings.Replacer {
+func (c *statusCall) placeholders(
+	cluster *telemetry.Cluster, m *telemetry.Member, quote func(string) string,
+) *strings.Replacer {
 	client, user := "", ""
 	if m.Top != nil && len(m.Top.Clients) > 0 {
 		client = m.Top.Clients[0].Name
@@ -284,7 +294,8 @@ func describeCorrections(settings []telemetry.Setting) string {
 		}
 	}
 	if len(edits) > 0 {
-		steps = slices.Insert(steps, 0, strings.Join(edits, " and ")+" in its "+environmentFile+" (or the flags of these names)")
+		steps = slices.Insert(steps, 0,
+			strings.Join(edits, " and ")+" in its "+environmentFile+" (or the flags of these names)")
 	}
 	return strings.Join(steps, ", ")
 }
@@ -345,14 +356,17 @@ func wrapText(indent, text string) string {
 }
 
 const (
-	// statusWidth is the width of the table. Names and builds are cut to maxStatusName and maxBuild characters, and addresses to what is left.
+	// statusWidth is the width of the table. Names and builds are cut to maxStatusName and maxBuild
+	// characters, and addresses to what is left.
 	statusWidth             = 120
 	maxStatusName, maxBuild = 16, 12
 )
 
 // tabulate returns the cells of a table with a row for each member, below the heads of the columns.
 func tabulate(members []*telemetry.Member) [][]string {
-	rows := [][]string{{"NAME", "ADDRESS", "BUILD", "ROLE", "LAG", "FREE", "MEMORY", "ALARMS", "CERT", "CLOCK", "BACKUP"}}
+	rows := [][]string{
+		{"NAME", "ADDRESS", "BUILD", "ROLE", "LAG", "FREE", "MEMORY", "ALARMS", "CERT", "CLOCK", "BACKUP"},
+	}
 	count := func(n telemetry.Number, unit string) string {
 		if !n.IsKnown() {
 			return ""
@@ -373,7 +387,8 @@ func tabulate(members []*telemetry.Member) [][]string {
 		}
 		_, address, _ := strings.Cut(m.Address, "://")
 		rows = append(rows, []string{
-			cutText(m.Name, maxStatusName), address, build, m.Role, count(m.Lag, ""), size(m.DiskFree), size(m.Memory), strings.Join(m.Alarms, ","),
+			cutText(m.Name, maxStatusName), address, build, m.Role, count(m.Lag, ""), size(m.DiskFree), size(m.Memory),
+			strings.Join(m.Alarms, ","),
 			count(m.CertificateDays, "d"), count(m.Clock, "s"), count(m.BackupLag, "s"),
 		})
 	}

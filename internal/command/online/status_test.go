@@ -31,7 +31,8 @@ etcd_debugging_server_alarms{alarm_type="CORRUPT",server_id="a1"} 1
 dolmen_member_disk_level{name="a member with a very long name",server_id="a1"} 1
 `
 
-// TestStatus asks a member and an address that hangs. Tests with processes are in tests/integration.
+// TestStatus asks a member and an address that hangs. Tests with processes are in
+// tests/integration.
 func TestStatus(t *testing.T) {
 	member := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path != "/metrics" {
@@ -47,7 +48,11 @@ func TestStatus(t *testing.T) {
 	defer close(done)
 	run := func(args ...string) string {
 		t.Helper()
-		c := commandtest.New(t, "dolmen", append([]string{"status", "--insecure-skip-tls-verify", "--user=root:secret", "--endpoints", member.URL + "," + silent.URL}, args...)...)
+		c := commandtest.New(t, "dolmen",
+			append([]string{
+				"status", "--insecure-skip-tls-verify", "--user=root:secret", "--endpoints",
+				member.URL + "," + silent.URL,
+			}, args...)...)
 		began := time.Now()
 		require.Equal(t, command.StatusFailed, c.Run(StatusCommand(&c.Process)).Status)
 		require.Less(t, time.Since(began), 2*statusTimeout)
@@ -61,7 +66,8 @@ func TestStatus(t *testing.T) {
 		"  Free some space there, or enlarge the volume. Delete nothing below member/. Then check:\n"+
 		"    dolmen status --endpoints="+member.URL+","+silent.URL+" --insecure-skip-tls-verify=true --user=root\n")
 	access := "--endpoints=" + member.URL + " --insecure-skip-tls-verify=true --user=root"
-	require.Contains(t, out, "dolmen ctl "+access+" alarm disarm && dolmen cluster replace 'a member with a very long name' "+access+"\n")
+	require.Contains(t, out,
+		"dolmen ctl "+access+" alarm disarm && dolmen cluster replace 'a member with a very long name' "+access+"\n")
 	for line := range strings.Lines(out) {
 		require.True(t, len(line) <= statusWidth+1 || strings.HasPrefix(line, "    dolmen "), line)
 	}
@@ -69,10 +75,27 @@ func TestStatus(t *testing.T) {
 	var page struct{ Members, Problems []map[string]any }
 	require.NoError(t, json.Unmarshal([]byte(run("--json")), &page))
 	require.Len(t, page.Members, 2)
-	slices.SortFunc(page.Members, func(a, b map[string]any) int { return strings.Compare(b["id"].(string), a["id"].(string)) })
-	require.Equal(t, map[string]any{"name": "a member with a very long name", "address": member.URL, "id": "a1", "build": "etcd 3.7.3", "role": "leader",
-		"lag_entries": nil, "disk_free_bytes": nil, "memory_bytes": nil, "alarms": []any{"CORRUPT"}, "certificate_days": nil,
-		"clock_difference_seconds": nil, "backup_lag_seconds": nil, "cluster": "", "serves": false, "foreign": false}, page.Members[0])
+	slices.SortFunc(page.Members, func(a, b map[string]any) int {
+		return strings.Compare(b["id"].(string), a["id"].(string))
+	})
+	require.Equal(t, map[string]any{
+		"name":                     "a member with a very long name",
+		"address":                  member.URL,
+		"id":                       "a1",
+		"build":                    "etcd 3.7.3",
+		"role":                     "leader",
+		"lag_entries":              nil,
+		"disk_free_bytes":          nil,
+		"memory_bytes":             nil,
+		"alarms":                   []any{"CORRUPT"},
+		"certificate_days":         nil,
+		"clock_difference_seconds": nil,
+		"backup_lag_seconds":       nil,
+		"cluster":                  "",
+		"serves":                   false,
+		"foreign":                  false,
+	},
+		page.Members[0])
 	for _, name := range []string{"problem", "severity", "member", "sentence", "advice", "command", "page"} {
 		require.Contains(t, page.Problems[0], name)
 	}
@@ -84,7 +107,9 @@ func TestStatusExplainsSilence(t *testing.T) {
 	defer plain.Close()
 	secure := httptest.NewTLSServer(http.NotFoundHandler())
 	defer secure.Close()
-	closing := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }))
+	closing := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+		panic(http.ErrAbortHandler)
+	}))
 	defer closing.Close()
 	refusing := httptest.NewServer(nil)
 	refusing.Close()
@@ -100,9 +125,12 @@ func TestStatusExplainsSilence(t *testing.T) {
 	}
 }
 
-// TestStatusDamagedMetrics: a page that crashes the parser of metrics is an error. The console asks from within a member, which must not end.
+// TestStatusDamagedMetrics: a page that crashes the parser of metrics is an error. The console asks
+// from within a member, which must not end.
 func TestStatusDamagedMetrics(t *testing.T) {
-	damaged := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "{} 1\n") }))
+	damaged := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = io.WriteString(w, "{} 1\n")
+	}))
 	defer damaged.Close()
 	c := commandtest.New(t, "dolmen", "status", "--endpoints="+damaged.URL)
 	require.Equal(t, command.StatusFailed, c.Run(StatusCommand(&c.Process)).Status)

@@ -103,7 +103,8 @@ func (c *statusCall) probe(ctx context.Context, m *telemetry.Member) (p telemetr
 }
 
 // probeAuthentication reads with a token that no member has issued. A read without a token would
-// prove nothing, because the operator's certificate may name a user. AuthStatus would enter the log.
+// prove nothing, because the operator's certificate may name a user. AuthStatus would enter the
+// log.
 func (c *statusCall) probeAuthentication(ctx context.Context, url string) telemetry.Exposure {
 	one := c.access.withoutUser()
 	one.endpoints, one.token = []string{url}, telemetry.StatusMark
@@ -115,7 +116,10 @@ func (c *statusCall) probeAuthentication(ctx context.Context, url string) teleme
 
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	_, err = pb.NewKVClient(client.ActiveConnection()).Range(ctx, &pb.RangeRequest{Key: []byte(probeKey), CountOnly: true})
+	_, err = pb.NewKVClient(client.ActiveConnection()).Range(ctx, &pb.RangeRequest{
+		Key:       []byte(probeKey),
+		CountOnly: true,
+	})
 	switch {
 	case err == nil:
 		return telemetry.Open
@@ -125,7 +129,8 @@ func (c *statusCall) probeAuthentication(ctx context.Context, url string) teleme
 	return telemetry.Unknown
 }
 
-// peerPortAnswers reports whether a peer URL tells its version on a connection with this configuration.
+// peerPortAnswers reports whether a peer URL tells its version on a connection with this
+// configuration.
 func (c *statusCall) peerPortAnswers(ctx context.Context, url string, cfg *tls.Config) bool {
 	// The operator need not know the authority of the members, and the request has no secret.
 	cfg = cfg.Clone()

@@ -25,7 +25,11 @@ func TestStatusSecurity(t *testing.T) {
 		{[]string{"--security"}, command.StatusFailed, "\nclient-tls: clients can connect without TLS"},
 		{[]string{"--security", "--json"}, command.StatusFailed, `{"state":"open","checks":[{"check":"client-tls",`},
 		{[]string{"--security", accept}, command.StatusOK, "\nAll members have passed.\n"},
-		{[]string{"--security", accept, "--endpoints=" + servertest.Address(t)}, statusUnchecked, "was not fully checked: it does not answer"},
+		{
+			[]string{"--security", accept, "--endpoints=" + servertest.Address(t)},
+			statusUnchecked,
+			"was not fully checked: it does not answer",
+		},
 		{[]string{"--security", "--cacert=/missing"}, statusUnchecked, ""},
 		{[]string{"--security", "--accept=tls"}, command.StatusUsage, ""},
 		{[]string{"--security", "--watch"}, command.StatusUsage, ""},

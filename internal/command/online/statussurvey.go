@@ -39,8 +39,8 @@ import (
 type survey struct {
 	*statusCall
 	anonymous *memberClient // for the pages that need no user
-	// logIn returns the token of the user, "" if there is none. It logs in at most once. Only members
-	// of etcd and of older versions need that: the others verify the password themselves.
+	// logIn returns the token of the user, "" if there is none. It logs in at most once. Only
+	// members of etcd and of older versions need that: the others verify the password themselves.
 	logIn    func() string
 	requests sync.WaitGroup
 
@@ -199,8 +199,8 @@ func awaitRead(ctx context.Context, read <-chan error) error {
 	}
 }
 
-// askMetrics adds the metrics of a member to its answer, or why they are missing. It reports whether
-// the address serves HTTP pages.
+// askMetrics adds the metrics of a member to its answer, or why they are missing. It reports
+// whether the address serves HTTP pages.
 func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *telemetry.Answer) bool {
 	var connected atomic.Bool
 	failure := s.readMetrics(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
@@ -249,7 +249,8 @@ func (s *survey) readStatusPage(ctx context.Context, a *telemetry.Answer) error 
 	case !s.mayGetCredentials(url):
 	case s.prefersToken && s.client.token != "":
 		client.token = s.client.token
-	case s.access.user != "" && s.access.token == "" && s.access.browser == nil && !strings.Contains(s.access.user, ":"):
+	case s.access.user != "" && s.access.token == "" && s.access.browser == nil &&
+		!strings.Contains(s.access.user, ":"):
 		client.token = "Basic " + base64.StdEncoding.EncodeToString([]byte(s.access.user+":"+s.access.password))
 	default:
 		client.token = s.logIn()
@@ -261,13 +262,15 @@ func (s *survey) readStatusPage(ctx context.Context, a *telemetry.Answer) error 
 	}
 	a.Page = page
 	for _, m := range page.Members {
-		a.List = append(a.List, &pb.Member{ID: m.ID, Name: m.Name, PeerURLs: m.PeerURLs, ClientURLs: m.ClientURLs, IsLearner: m.IsLearner})
+		a.List = append(a.List,
+			&pb.Member{ID: m.ID, Name: m.Name, PeerURLs: m.PeerURLs, ClientURLs: m.ClientURLs, IsLearner: m.IsLearner})
 	}
 	return nil
 }
 
 // askOverGRPC asks a member without a status page for the list of members and its busiest clients.
-// If the member lacksMetrics, it asks for some of their values, and returns the error of this request.
+// If the member lacksMetrics, it asks for some of their values, and returns the error of this
+// request.
 func (s *survey) askOverGRPC(ctx context.Context, conn *grpc.ClientConn, a *telemetry.Answer, lacksMetrics bool) error {
 	cluster := pb.NewClusterClient(conn)
 	list, err := cluster.MemberList(ctx, &pb.MemberListRequest{})
@@ -297,7 +300,9 @@ func (s *survey) askOverGRPC(ctx context.Context, conn *grpc.ClientConn, a *tele
 
 // isRefusal reports whether a member has refused a request because of its user.
 func isRefusal(err error) bool {
-	refusals := []error{rpctypes.ErrUserEmpty, rpctypes.ErrPermissionDenied, rpctypes.ErrInvalidAuthToken, rpctypes.ErrAuthOldRevision}
+	refusals := []error{
+		rpctypes.ErrUserEmpty, rpctypes.ErrPermissionDenied, rpctypes.ErrInvalidAuthToken, rpctypes.ErrAuthOldRevision,
+	}
 	return err != nil && slices.ContainsFunc(refusals, func(r error) bool { return errors.Is(rpctypes.Error(err), r) })
 }
 
@@ -308,8 +313,9 @@ const (
 	readRetryDelay = 100 * time.Millisecond
 )
 
-// tryRead makes a linearizable read, and repeats it if the leader changes. Members check permissions
-// after they have caught up with the leader, so a refusal for lack of them counts as a success.
+// tryRead makes a linearizable read, and repeats it if the leader changes. Members check
+// permissions after they have caught up with the leader, so a refusal for lack of them counts as a
+// success.
 func tryRead(ctx context.Context, conn *grpc.ClientConn) error {
 	for {
 		_, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte(probeKey), CountOnly: true})
@@ -332,7 +338,9 @@ func explainReadError(err error) string {
 
 // readMetrics reads the metrics of a member, and when its certificate expires.
 func (s *survey) readMetrics(ctx context.Context, url string, a *telemetry.Answer) (err error) {
-	defer rpc.CatchPanic(&err) // expfmt panics on some damaged pages, and this goroutine may be in a member that serves a console
+	// expfmt panics on some damaged pages, and this goroutine may be in a member that serves a
+	// console
+	defer rpc.CatchPanic(&err)
 	resp, err := s.anonymous.send(ctx, http.MethodGet, url+"/metrics", nil)
 	var invalid x509.CertificateInvalidError
 	if errors.As(err, &invalid) {
@@ -367,16 +375,19 @@ func readStatus(ctx context.Context, conn *grpc.ClientConn, a *telemetry.Answer)
 	}
 	a.ID, a.Cluster = types.ID(st.GetHeader().GetMemberId()).String(), types.ID(st.GetHeader().GetClusterId()).String()
 	a.Metrics = telemetry.NewMetrics(map[string]float64{
-		"etcd_server_has_leader": one(st.GetLeader() != 0), "etcd_server_is_leader": one(st.GetLeader() == st.GetHeader().GetMemberId()),
-		"etcd_server_is_learner": one(st.GetIsLearner()), "etcd_server_proposals_committed_total": float64(st.GetRaftIndex()),
-		"etcd_server_proposals_applied_total": float64(st.GetRaftAppliedIndex()),
+		"etcd_server_has_leader":                one(st.GetLeader() != 0),
+		"etcd_server_is_leader":                 one(st.GetLeader() == st.GetHeader().GetMemberId()),
+		"etcd_server_is_learner":                one(st.GetIsLearner()),
+		"etcd_server_proposals_committed_total": float64(st.GetRaftIndex()),
+		"etcd_server_proposals_applied_total":   float64(st.GetRaftAppliedIndex()),
 	})
 	return nil
 }
 
 const noResponse = "no response in time"
 
-// explainSilence returns the reason of a failed request, without the URL, and which flag corrects it.
+// explainSilence returns the reason of a failed request, without the URL, and which flag corrects
+// it.
 func explainSilence(err error) string {
 	var request *neturl.Error
 	var call *os.SyscallError
@@ -392,7 +403,8 @@ func explainSilence(err error) string {
 		return "it has no TLS: write http://"
 	case errors.As(err, &authority):
 		return "its certificate is of an unknown authority: give --cacert"
-	case strings.HasSuffix(err.Error(), "tls: certificate required"): // crypto/tls does not export the type of a received alert
+	case strings.HasSuffix(err.Error(), "tls: certificate required"):
+		// crypto/tls does not export the type of a received alert
 		return "it demands a certificate: give --cert and --key"
 	case strings.Contains(err.Error(), "malformed HTTP"): // the error quotes the bytes of HTTP/2
 		return "it serves no HTTP pages"

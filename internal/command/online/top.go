@@ -63,7 +63,8 @@ func TopCommand(p *command.Process) *cobra.Command {
 	return cmd
 }
 
-// showTop refreshes a page in the window until the user quits. If the output is no terminal, or with --once or --json, it prints a single page.
+// showTop refreshes a page in the window until the user quits. If the output is no terminal, or
+// with --once or --json, it prints a single page.
 func (f *topFlags) showTop(p *command.Process, m *memberClient) error {
 	if window := command.WindowOf(p.Stdout); window != nil && !f.once && f.format != command.FormatJSON {
 		return p.RunInterruptible(context.Background(), func(ctx context.Context) error {
@@ -73,7 +74,8 @@ func (f *topFlags) showTop(p *command.Process, m *memberClient) error {
 					return "", err
 				}
 				var text bytes.Buffer
-				err = writeTop(&text, truncateLists(page, distributeLines(page, height)), max(width-numbersWidth, minName))
+				err = writeTop(&text, truncateLists(page, distributeLines(page, height)),
+					max(width-numbersWidth, minName))
 				return text.String(), err
 			})
 		})
@@ -92,7 +94,10 @@ func (f *topFlags) showTop(p *command.Process, m *memberClient) error {
 const minInterval = 100 * time.Millisecond
 
 // refreshWindow shows one page after the other until a key quits it or ctx ends.
-func refreshWindow(ctx context.Context, w *command.Window, interval time.Duration, next func(ctx context.Context, width, height int) (string, error)) error {
+func refreshWindow(
+	ctx context.Context, w *command.Window, interval time.Duration,
+	next func(ctx context.Context, width, height int) (string, error),
+) error {
 	ctx, quit := context.WithCancel(ctx)
 	defer quit()
 	restore, err := command.QuitByKey(os.Stdin, quit)
@@ -128,7 +133,8 @@ func refreshWindow(ctx context.Context, w *command.Window, interval time.Duratio
 // slowestTimeout is how long fetchTop waits for other members after the first page has arrived.
 const slowestTimeout = 2 * time.Second
 
-// fetchTop returns the pages of all members as one. NotShown lists the members that do not answer. It is an error if no member answers.
+// fetchTop returns the pages of all members as one. NotShown lists the members that do not answer.
+// It is an error if no member answers.
 func (m *memberClient) fetchTop(ctx context.Context) (*telemetry.TopPage, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -162,14 +168,15 @@ func (m *memberClient) fetchTop(ctx context.Context) (*telemetry.TopPage, error)
 const (
 	// topRows is how many rows each list gets where there is no window.
 	topRows = 8
-	// maxKey is how much of a key is shown, and minName how much of a name in the narrowest window, in characters.
+	// maxKey is how much of a key is shown, and minName how much of a name in the narrowest window,
+	// in characters.
 	maxKey, minName = 60, 8
 	// numbersWidth is the width of the columns with numbers after a name.
 	numbersWidth = 25
 )
 
-// truncateLists returns a page with shorter lists. rows returns the number of rows to keep of a list with this length. It is called for
-// each list, in the order in which they are shown.
+// truncateLists returns a page with shorter lists. rows returns the number of rows to keep of a
+// list with this length. It is called for each list, in the order in which they are shown.
 func truncateLists(p *telemetry.TopPage, rows func(length int) int) *telemetry.TopPage {
 	page, r := *p, *p.Report
 	page.Report = &r
@@ -182,8 +189,9 @@ func truncateLists(p *telemetry.TopPage, rows func(length int) int) *telemetry.T
 	return &page
 }
 
-// distributeLines distributes the lines of a window with this height among the lists. Each list in turn gets one more row while there is room. The
-// returned function is for truncateLists, which calls it once for each list, in the same order.
+// distributeLines distributes the lines of a window with this height among the lists. Each list in
+// turn gets one more row while there is room. The returned function is for truncateLists, which
+// calls it once for each list, in the same order.
 func distributeLines(p *telemetry.TopPage, height int) func(int) int {
 	var lengths, rows []int
 	truncateLists(p, func(length int) int {
@@ -220,18 +228,26 @@ func writeTop(out io.Writer, p *telemetry.TopPage, name int) error {
 		notShown = "; not shown: " + strings.Join(p.NotShown, ", ")
 	}
 	fmt.Fprintf(w, "%s, the last %d seconds; %d watches on %d streams, %d behind, %d events waiting%s\n",
-		telemetry.ReplaceUnprintable(p.Member), p.Seconds, p.Watches.Watches, p.Watches.Streams, p.Watches.Behind, p.Watches.Waiting, notShown)
+		telemetry.ReplaceUnprintable(p.Member), p.Seconds, p.Watches.Watches, p.Watches.Streams, p.Watches.Behind,
+		p.Watches.Waiting, notShown)
 	perSecond := max(p.Seconds, 1)
 	for _, list := range []struct {
 		title string
 		hot   []telemetry.NameStats
-	}{{"MEMBER", p.Members}, {"KEYS BELOW", p.Prefixes}, {"CLIENT", p.Clients}, {"USER", p.Users}, {"METHOD", p.Methods}} {
+	}{
+		{"MEMBER", p.Members},
+		{"KEYS BELOW", p.Prefixes},
+		{"CLIENT", p.Clients},
+		{"USER", p.Users},
+		{"METHOD", p.Methods},
+	} {
 		if len(list.hot) == 0 {
 			continue
 		}
 		fmt.Fprintf(w, "\n%s\tREQUESTS/S\tBYTES/S\n", list.title)
 		for _, h := range list.hot {
-			fmt.Fprintf(w, "%s\t%.0f\t%s\n", truncateName(h.Name, name), float64(h.Requests)/float64(perSecond), command.FormatBytes(h.Bytes/perSecond))
+			fmt.Fprintf(w, "%s\t%.0f\t%s\n", truncateName(h.Name, name), float64(h.Requests)/float64(perSecond),
+				command.FormatBytes(h.Bytes/perSecond))
 		}
 	}
 	for _, list := range []struct {
@@ -251,7 +267,8 @@ func writeTop(out io.Writer, p *telemetry.TopPage, name int) error {
 			if s.Keys >= 0 {
 				keys = strconv.FormatInt(s.Keys, 10)
 			}
-			fmt.Fprintf(w, "%s\t%v\t%s\t%s\t%s\t%s\t%s\n", telemetry.ReplaceUnprintable(s.Method), s.Took.Round(10*time.Microsecond), keys, command.FormatBytes(s.Bytes),
+			fmt.Fprintf(w, "%s\t%v\t%s\t%s\t%s\t%s\t%s\n", telemetry.ReplaceUnprintable(s.Method),
+				s.Took.Round(10*time.Microsecond), keys, command.FormatBytes(s.Bytes),
 				telemetry.ReplaceUnprintable(s.Client), telemetry.ReplaceUnprintable(s.User), key)
 		}
 	}

@@ -32,10 +32,25 @@ func pageServer(t *testing.T) *httptest.Server {
 			http.Error(w, "etcdserver: user name is empty", http.StatusForbidden)
 			return
 		}
-		require.NoError(t, json.NewEncoder(w).Encode(telemetry.TopPage{Member: "a", Watches: telemetry.Watches{Streams: 2, Watches: 3}, Report: &telemetry.Report{
-			Seconds: 50, Prefixes: []telemetry.NameStats{{Name: "/pods/", Requests: 5000, Bytes: 5_000_000}},
-			Slowest: []telemetry.RequestStats{{Method: "Range", Client: "10.0.0.1", User: "e\x1b[2J\tve", Key: "/pods/", End: "/pods0", Keys: 7, Bytes: 1500, Took: time.Second}},
-		}}))
+		require.NoError(t, json.NewEncoder(w).Encode(telemetry.TopPage{
+			Member:  "a",
+			Watches: telemetry.Watches{Streams: 2, Watches: 3},
+			Report: &telemetry.Report{
+				Seconds: 50, Prefixes: []telemetry.NameStats{{Name: "/pods/", Requests: 5000, Bytes: 5_000_000}},
+				Slowest: []telemetry.RequestStats{
+					{
+						Method: "Range",
+						Client: "10.0.0.1",
+						User:   "e\x1b[2J\tve",
+						Key:    "/pods/",
+						End:    "/pods0",
+						Keys:   7,
+						Bytes:  1500,
+						Took:   time.Second,
+					},
+				},
+			},
+		}))
 	})
 	server := httptest.NewServer(mux)
 	t.Cleanup(server.Close)
@@ -66,10 +81,14 @@ func TestTop(t *testing.T) {
 	_, errs = run(command.StatusFailed, "--cacert", "absent")
 	require.Contains(t, errs, "use --cacert, --cert and --key: ")
 
-	// Endpoints that do not answer are left out, in whatever way the list is written, and the environment is etcdctl's.
-	silent := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }))
+	// Endpoints that do not answer are left out, in whatever way the list is written, and the
+	// environment is etcdctl's.
+	silent := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+		panic(http.ErrAbortHandler)
+	}))
 	defer silent.Close()
-	out, _ = run(command.StatusOK, "--endpoints", silent.URL+", "+strings.TrimPrefix(server.URL, "http://")+" ,", "--user", "root:a:b", "--json")
+	out, _ = run(command.StatusOK, "--endpoints", silent.URL+", "+strings.TrimPrefix(server.URL, "http://")+" ,",
+		"--user", "root:a:b", "--json")
 	var page telemetry.TopPage
 	require.NoError(t, json.Unmarshal([]byte(out), &page))
 	require.Equal(t, "/pods/", page.Prefixes[0].Name)
@@ -81,10 +100,25 @@ func TestTop(t *testing.T) {
 	require.Contains(t, out, "/pods/")
 }
 
-// TestShareLines: each list of a page gets a row before one gets a second, and no more lines are used than there are.
+// TestShareLines: each list of a page gets a row before one gets a second, and no more lines are
+// used than there are.
 func TestShareLines(t *testing.T) {
-	p := &telemetry.TopPage{Report: &telemetry.Report{Prefixes: make([]telemetry.NameStats, 20), Methods: make([]telemetry.NameStats, 2), Slowest: make([]telemetry.RequestStats, 20)}}
-	for height, want := range map[int][3]int{1: {0, 0, 0}, 4: {1, 0, 0}, 9: {2, 2, 0}, 10: {1, 1, 1}, 12: {2, 2, 1}, 24: {8, 2, 7}, 100: {20, 2, 20}} {
+	p := &telemetry.TopPage{
+		Report: &telemetry.Report{
+			Prefixes: make([]telemetry.NameStats, 20),
+			Methods:  make([]telemetry.NameStats, 2),
+			Slowest:  make([]telemetry.RequestStats, 20),
+		},
+	}
+	for height, want := range map[int][3]int{
+		1:   {0, 0, 0},
+		4:   {1, 0, 0},
+		9:   {2, 2, 0},
+		10:  {1, 1, 1},
+		12:  {2, 2, 1},
+		24:  {8, 2, 7},
+		100: {20, 2, 20},
+	} {
 		s := truncateLists(p, distributeLines(p, height))
 		require.Equal(t, want, [3]int{len(s.Prefixes), len(s.Methods), len(s.Slowest)}, height)
 		var text bytes.Buffer
@@ -99,9 +133,14 @@ func TestTopOfAllEndpoints(t *testing.T) {
 	for i, member := range []string{"a", "b"} {
 		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			requests := int64(6000 * (1 + 9*i))
-			require.NoError(t, json.NewEncoder(w).Encode(telemetry.TopPage{Member: member, Report: &telemetry.Report{Seconds: 60,
-				Clients: []telemetry.NameStats{{Name: "10.0.0.1", Requests: 600}, {Name: "of " + member, Requests: requests - 600}},
-				Methods: []telemetry.NameStats{{Name: "Range", Requests: requests}}}}))
+			require.NoError(t, json.NewEncoder(w).Encode(telemetry.TopPage{Member: member, Report: &telemetry.Report{
+				Seconds: 60,
+				Clients: []telemetry.NameStats{
+					{Name: "10.0.0.1", Requests: 600},
+					{Name: "of " + member, Requests: requests - 600},
+				},
+				Methods: []telemetry.NameStats{{Name: "Range", Requests: requests}},
+			}}))
 		}))
 		defer server.Close()
 		endpoints = append(endpoints, server.URL)
@@ -124,7 +163,8 @@ Range +1100 .*
 $`, c.Out.String())
 }
 
-// TestSkipVerifyMeansTLS: --insecure-skip-tls-verify alone has an endpoint without a scheme asked over TLS, as etcdctl does.
+// TestSkipVerifyMeansTLS: --insecure-skip-tls-verify alone has an endpoint without a scheme asked
+// over TLS, as etcdctl does.
 func TestSkipVerifyMeansTLS(t *testing.T) {
 	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		assert.NoError(t, json.NewEncoder(w).Encode(telemetry.TopPage{Member: "a"}))

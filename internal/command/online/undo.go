@@ -62,16 +62,20 @@ others. If the command is interrupted, the same command with the revision that i
 	}
 	f.addFlags(cmd)
 	cmd.Flags().StringVar(&f.to, "to", "", "the time or revision to go back to")
-	cmd.Flags().StringVar(&f.between, "changed-between", "", "instead of --to: two times or revisions; only what has changed between them is taken back")
+	cmd.Flags().StringVar(&f.between, "changed-between", "",
+		"instead of --to: two times or revisions; only what has changed between them is taken back")
 	cmd.Flags().BoolVarP(&f.yes, "yes", "y", false, "do not ask before the changes are written")
-	cmd.Flags().BoolVar(&f.deletedOnly, "deleted-only", false, "only bring back keys that were deleted, and leave those that exist as they are")
-	cmd.Flags().BoolVar(&f.withoutLease, "without-lease", false, "restore keys whose lease has ended without a lease, so that they stay")
+	cmd.Flags().BoolVar(&f.deletedOnly, "deleted-only", false,
+		"only bring back keys that were deleted, and leave those that exist as they are")
+	cmd.Flags().BoolVar(&f.withoutLease, "without-lease", false,
+		"restore keys whose lease has ended without a lease, so that they stay")
 	cmd.Flags().BoolVar(&f.leased, "include-leased", false,
 		"also write and delete keys with a live lease; a lock can then have two holders")
 	return cmd
 }
 
-// parseStates returns the states that the flags name: the one to go back to, and with --changed-between also the end of that period.
+// parseStates returns the states that the flags name: the one to go back to, and with
+// --changed-between also the end of that period.
 func (f *undoFlags) parseStates() ([]stateFlag, error) {
 	switch {
 	case f.to != "" && f.between != "":
@@ -85,7 +89,8 @@ func (f *undoFlags) parseStates() ([]stateFlag, error) {
 	return []stateFlag{to}, err
 }
 
-// undoGoal is what to go back to: a state and, with --changed-between, the end of the changes that are taken back.
+// undoGoal is what to go back to: a state and, with --changed-between, the end of the changes that
+// are taken back.
 type undoGoal struct{ to, end *pastState }
 
 // findGoal finds the states that parseStates has returned. The caller must close the goal.
@@ -120,23 +125,35 @@ func (g undoGoal) close() error {
 	return errors.Join(g.to.close(), g.end.close())
 }
 
-// undo shows the changes, asks, and writes them. A signal ends the process at once, as usual, except while an archive is read and while keys are
-// written.
+// undo shows the changes, asks, and writes them. A signal ends the process at once, as usual,
+// except while an archive is read and while keys are written.
 func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, states []stateFlag) (err error) {
 	if c.archive.url != "" && states[0].when.Point == "" && !f.archive.source.HasChoice() {
-		c.archive.cluster = c.clusterID // unless the user has chosen another history, only keys of this cluster are written to it
+		// unless the user has chosen another history, only keys of this cluster are written to it
+		c.archive.cluster = c.clusterID
 	}
 	goal, err := c.findGoal(cmd.Context(), states, k)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, goal.close()) }()
-	u := &revert.Undo{Client: c.Client, Keys: k, Preview: c.current, Target: goal.to.state(), DeletedOnly: f.deletedOnly, WithoutLease: f.withoutLease,
-		Leased: f.leased, Dir: f.archive.scratch}
+	u := &revert.Undo{
+		Client:       c.Client,
+		Keys:         k,
+		Preview:      c.current,
+		Target:       goal.to.state(),
+		DeletedOnly:  f.deletedOnly,
+		WithoutLease: f.withoutLease,
+		Leased:       f.leased,
+		Dir:          f.archive.scratch,
+	}
 	if goal.end != nil {
-		u.Window = &revert.Window{End: goal.end.state(), ListDeleted: func(ctx context.Context, fn func(key []byte)) error {
-			return c.listDeleted(ctx, k, goal.end, fn)
-		}}
+		u.Window = &revert.Window{
+			End: goal.end.state(),
+			ListDeleted: func(ctx context.Context, fn func(key []byte)) error {
+				return c.listDeleted(ctx, k, goal.end, fn)
+			},
+		}
 	}
 	defer func() { err = errors.Join(err, u.Close()) }()
 	people := f.format.Messages(f.Process)
@@ -146,7 +163,8 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 	}
 	if list.created+list.changed+list.deleted == 0 {
 		if list.isEmpty() {
-			fmt.Fprint(people, c.explainAbsence(cmd.Context(), k, goal.to, &pastState{revisionTime: revisionTime{Revision: c.current}}))
+			fmt.Fprint(people, c.explainAbsence(cmd.Context(), k, goal.to,
+				&pastState{revisionTime: revisionTime{Revision: c.current}}))
 		}
 		return f.printResult(revert.Result{Skipped: list.skipped})
 	}
@@ -158,7 +176,8 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 	return f.RunInterruptible(cmd.Context(), func(ctx context.Context) error { return f.write(ctx, u, goal) })
 }
 
-// preview prints the changes that an undo will write, and explains which keys it leaves alone. It returns the list of changes with their numbers.
+// preview prints the changes that an undo will write, and explains which keys it leaves alone. It
+// returns the list of changes with their numbers.
 func (f *undoFlags) preview(ctx context.Context, people io.Writer, u *revert.Undo, goal undoGoal) (*changeList, error) {
 	fmt.Fprintf(people, "%v:\n", goal)
 	list, left := &changeList{out: people, values: f.values}, map[string]int{}
@@ -170,7 +189,8 @@ func (f *undoFlags) preview(ctx context.Context, people io.Writer, u *revert.Und
 	}
 	fmt.Fprintln(people, list.summary())
 	if n := left[revert.ChangedAgain]; n > 0 {
-		fmt.Fprintf(people, "Left alone because of later changes: %d. To take one back with its later changes, give its name and --to %s\n", n, goal.to.exactName())
+		fmt.Fprintf(people,
+			"Left alone because of later changes: %d. To take one back with its later changes, give its name and --to %s\n", n, goal.to.exactName())
 	}
 	if n := left[revert.Leased]; n > 0 {
 		fmt.Fprintf(people,
@@ -187,7 +207,8 @@ func (f *undoFlags) preview(ctx context.Context, people io.Writer, u *revert.Und
 	return list, nil
 }
 
-// write writes the changes that the preview has shown. It prints each key that it has to leave alone after all.
+// write writes the changes that the preview has shown. It prints each key that it has to leave
+// alone after all.
 func (f *undoFlags) write(ctx context.Context, u *revert.Undo, goal undoGoal) error {
 	left := map[string]int{}
 	result, err := u.Write(ctx, func(s revert.Step) {
@@ -195,7 +216,8 @@ func (f *undoFlags) write(ctx context.Context, u *revert.Undo, goal undoGoal) er
 		fmt.Fprintf(f.format.Messages(f.Process), "! %s  skipped: %s\n", quoteKey(s.Key()), s.Skipped)
 	})
 	if err != nil {
-		return fmt.Errorf("after %d keys: %w\nSome of the others may have been written too. To write the rest, repeat the command with %s",
+		return fmt.Errorf(
+			"after %d keys: %w\nSome of the others may have been written too. To write the rest, repeat the command with %s",
 			result.Restored+result.Deleted, err, goal.flag())
 	}
 	if err := f.printResult(result); err != nil {
@@ -204,15 +226,20 @@ func (f *undoFlags) write(ctx context.Context, u *revert.Undo, goal undoGoal) er
 	return explainLeft(left, goal)
 }
 
-// explainLeft returns an error if keys were left alone that another call can write. left counts these keys by the reason.
+// explainLeft returns an error if keys were left alone that another call can write. left counts
+// these keys by the reason.
 func explainLeft(left map[string]int, goal undoGoal) error {
 	var errs []error
 	if n := left[revert.Changed]; n > 0 {
-		errs = append(errs, fmt.Errorf("%d keys were left alone because they have changed since the preview; repeat the command to see what they are now", n))
+		errs = append(errs,
+			fmt.Errorf(
+				"%d keys were left alone because they have changed since the preview; repeat the command to see what they are now", n))
 	}
 	if n := left[revert.TooLarge]; n > 0 {
-		errs = append(errs, fmt.Errorf("%d keys were left alone because they are larger than the cluster accepts; raise --max-request-bytes of all members, "+
-			"and repeat the command with %s", n, goal.flag()))
+		errs = append(errs,
+			fmt.Errorf(
+				"%d keys were left alone because they are larger than the cluster accepts; raise --max-request-bytes of all members, "+
+					"and repeat the command with %s", n, goal.flag()))
 	}
 	return errors.Join(errs...)
 }
@@ -227,7 +254,8 @@ func (f *undoFlags) printResult(r revert.Result) error {
 	}
 	text := fmt.Sprintf("Restored %d and deleted %d keys at revision %d", r.Restored, r.Deleted, r.Revision)
 	if r.Transactions > 1 {
-		text = fmt.Sprintf("Restored %d and deleted %d keys in %d transactions, the last at revision %d", r.Restored, r.Deleted, r.Transactions, r.Revision)
+		text = fmt.Sprintf("Restored %d and deleted %d keys in %d transactions, the last at revision %d", r.Restored,
+			r.Deleted, r.Transactions, r.Revision)
 	}
 	if r.Skipped > 0 {
 		text += fmt.Sprintf("; skipped %d", r.Skipped)
@@ -236,10 +264,13 @@ func (f *undoFlags) printResult(r revert.Result) error {
 	if f.between != "" {
 		flags[0] = "--changed-between " + f.between
 	}
-	flags = append(flags, f.archive.source.ChoiceFlags()...) // they choose another history than that of the running cluster, which has the revisions
+	// they choose another history than that of the running cluster, which has the revisions
+	flags = append(flags, f.archive.source.ChoiceFlags()...)
 	if f.deletedOnly {
 		flags = append(flags, "--deleted-only") // it would leave the keys alone that were brought back
 	}
-	_, err := fmt.Fprintf(f.Stdout, "%s.\nTo take that back, repeat the command with --changed-between %d,%d instead of %s.\n", text, r.Previous, r.Revision, strings.Join(flags, " and "))
+	_, err := fmt.Fprintf(f.Stdout,
+		"%s.\nTo take that back, repeat the command with --changed-between %d,%d instead of %s.\n", text, r.Previous,
+		r.Revision, strings.Join(flags, " and "))
 	return err
 }

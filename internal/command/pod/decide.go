@@ -8,14 +8,14 @@ import (
 
 // A restore has two phases, so that a rolling update can carry it through all pods:
 //
-//  1. Each pod stages the point beside its data, and does not start its member. It then reports that
-//     it is ready, so that Kubernetes goes on to the next pod. If staging fails, the update stops at
-//     the first pod, and the other members still serve.
+//  1. Each pod stages the point beside its data, and does not start its member. It then reports
+//     that it is ready, so that Kubernetes goes on to the next pod. If staging fails, the update
+//     stops at the first pod, and the other members still serve.
 //  2. When all founders, the pods of --join, have staged the point, they start from it. The other
 //     pods then join them without data.
 //
-// A staged directory has the ID of a member, but none of its votes. So a founder starts from it only
-// if each other founder confirms that this member has never run.
+// A staged directory has the ID of a member, but none of its votes. So a founder starts from it
+// only if each other founder confirms that this member has never run.
 
 // verdict is what a pod does next about a restore.
 type verdict int

@@ -112,8 +112,9 @@ func (p *Pod) checkScheme() error {
 // claim returns the name of this pod's PersistentVolumeClaim.
 func (p *Pod) claim() string { return "data-" + p.cfg.Name }
 
-// Attend writes the record when the member serves, and notes on the volume if the member is removed.
-// It returns when the member has stopped. The caller must end ctx before it stops the member.
+// Attend writes the record when the member serves, and notes on the volume if the member is
+// removed. It returns when the member has stopped. The caller must end ctx before it stops the
+// member.
 func (p *Pod) Attend(ctx context.Context, m Member) error {
 	select {
 	case <-m.Done():

@@ -84,7 +84,8 @@ func (p *Pod) writeRecord(ctx context.Context) error {
 	}
 	owners := []object{{"apiVersion": "v1", "kind": "Service", "name": owner, "uid": service.Metadata.UID}}
 
-	// Each key has its own field manager, so that a pod without a point does not remove that of others.
+	// Each key has its own field manager, so that a pod without a point does not remove that of
+	// others.
 	for _, entry := range []struct{ manager, key, value string }{
 		{"dolmen", "DOLMEN_INITIAL_CLUSTER_STATE", config.ClusterExisting},
 		{"dolmen-restore", "DOLMEN_POD_RESTORED", p.cfg.Pod.RestorePoint},

@@ -136,7 +136,8 @@ func (r *restore) awaitVerdict(ctx context.Context, client *peers.Client, s situ
 	}
 }
 
-// askFounders asks the other pods of --join. clusters has the IDs that the restored cluster can have.
+// askFounders asks the other pods of --join. clusters has the IDs that the restored cluster can
+// have.
 func (r *restore) askFounders(ctx context.Context, client *peers.Client, clusters []uint64) (all []founder) {
 	for _, m := range r.founders.Members {
 		if m.ID == r.founders.Self.ID {

@@ -20,7 +20,8 @@ import (
 var errUsed = errors.New("a cluster has run from the point, or from a later one")
 
 // stage restores the point to the staged directory. A pod that is no founder only checks that the
-// archive has the point. The error is errUsed if an archive shows that the point was restored before.
+// archive has the point. The error is errUsed if an archive shows that the point was restored
+// before.
 func (r *restore) stage(ctx context.Context) error {
 	source, err := r.newSource()
 	if err != nil {

@@ -27,7 +27,8 @@ import (
 // forwardedServices returns the services that the proxy forwards.
 func forwardedServices() []*grpc.ServiceDesc {
 	return []*grpc.ServiceDesc{
-		&pb.KV_ServiceDesc, &pb.Watch_ServiceDesc, &pb.Lease_ServiceDesc, &pb.Cluster_ServiceDesc, &pb.Maintenance_ServiceDesc,
+		&pb.KV_ServiceDesc, &pb.Watch_ServiceDesc, &pb.Lease_ServiceDesc, &pb.Cluster_ServiceDesc,
+		&pb.Maintenance_ServiceDesc,
 		&pb.Auth_ServiceDesc, &v3lockpb.Lock_ServiceDesc, &v3electionpb.Election_ServiceDesc,
 	}
 }
@@ -38,8 +39,8 @@ type forwarder struct {
 	// longLived is the connection for streams, and for calls that wait for other clients.
 	longLived grpc.ClientConnInterface
 	options   []grpc.CallOption
-	// rewrites holds the rewrite of each method whose messages the proxy changes. All other messages are forwarded without
-	// decoding.
+	// rewrites holds the rewrite of each method whose messages the proxy changes. All other
+	// messages are forwarded without decoding.
 	rewrites map[string]rewrite
 	// listMembers answers requests for the member list. If it is nil, they are forwarded.
 	listMembers func(context.Context) *pb.MemberListResponse
@@ -55,8 +56,8 @@ type rewrite struct {
 	toMember, toClient      func(proto.Message)
 }
 
-// forwardUnchanged returns the rewrite for messages of any type that the proxy does not change. They are decoded into an empty message, which keeps
-// all fields as unknown fields.
+// forwardUnchanged returns the rewrite for messages of any type that the proxy does not change.
+// They are decoded into an empty message, which keeps all fields as unknown fields.
 func forwardUnchanged() rewrite {
 	empty, keep := func() proto.Message { return &emptypb.Empty{} }, func(proto.Message) {}
 	return rewrite{empty, empty, keep, keep}
@@ -76,7 +77,8 @@ func newRewrite[Q, S proto.Message](toMember func(Q), toClient func(S)) rewrite 
 	}
 }
 
-// forwardingDesc returns a copy of a member's service description whose handlers forward to members.
+// forwardingDesc returns a copy of a member's service description whose handlers forward to
+// members.
 func (f *forwarder) forwardingDesc(member *grpc.ServiceDesc) (*grpc.ServiceDesc, error) {
 	own := &grpc.ServiceDesc{ServiceName: member.ServiceName, HandlerType: (*any)(nil), Metadata: member.Metadata}
 	for _, m := range member.Methods {
@@ -98,7 +100,8 @@ func (f *forwarder) forwardingDesc(member *grpc.ServiceDesc) (*grpc.ServiceDesc,
 	return own, nil
 }
 
-// rewriteOf returns the rewrite of a method. If the log needs all messages decoded, the rewrite decodes them into their own types.
+// rewriteOf returns the rewrite of a method. If the log needs all messages decoded, the rewrite
+// decodes them into their own types.
 func (f *forwarder) rewriteOf(service, method string) (rewrite, error) {
 	change, found := f.rewrites["/"+service+"/"+method]
 	if !found {
@@ -110,10 +113,12 @@ func (f *forwarder) rewriteOf(service, method string) (rewrite, error) {
 	return change, change.useMessageTypes(service, method)
 }
 
-// unaryHandler returns the handler of a unary method. It forwards each call to a member. Only requests for the member list are answered by
-// listMembers, if it is set.
+// unaryHandler returns the handler of a unary method. It forwards each call to a member. Only
+// requests for the member list are answered by listMembers, if it is set.
 func (f *forwarder) unaryHandler(method string, change *rewrite) grpc.MethodHandler {
-	return func(srv any, ctx context.Context, decode func(any) error, interceptor grpc.UnaryServerInterceptor) (any, error) {
+	return func(
+		srv any, ctx context.Context, decode func(any) error, interceptor grpc.UnaryServerInterceptor,
+	) (any, error) {
 		req := change.newRequest()
 		if err := decode(req); err != nil {
 			return nil, err
@@ -132,7 +137,9 @@ func (f *forwarder) unaryHandler(method string, change *rewrite) grpc.MethodHand
 }
 
 // forwardCall forwards a unary call to a member and returns the response.
-func (f *forwarder) forwardCall(ctx context.Context, method string, change *rewrite, req proto.Message) (proto.Message, error) {
+func (f *forwarder) forwardCall(
+	ctx context.Context, method string, change *rewrite, req proto.Message,
+) (proto.Message, error) {
 	change.toMember(req)
 	members := f.members
 	if waitsForOthers(method) {
@@ -146,7 +153,8 @@ func (f *forwarder) forwardCall(ctx context.Context, method string, change *rewr
 		return resp, nil
 	}
 	resp, err := invoke()
-	if err == nil && f.order != nil { // the response may be older than an earlier one; a second request then replaces it
+	// the response may be older than an earlier one; a second request then replaces it
+	if err == nil && f.order != nil {
 		resp, err = f.order.ensureFresh(req, resp, invoke)
 	}
 	if err != nil {
@@ -156,19 +164,22 @@ func (f *forwarder) forwardCall(ctx context.Context, method string, change *rewr
 	return resp, nil
 }
 
-// streamHandler returns the handler of a streaming method. Each stream of a client has its own stream to a member, and both end
-// together. No event is lost, because a client that resumes a watch on another stream sends the revision to start from.
+// streamHandler returns the handler of a streaming method. Each stream of a client has its own
+// stream to a member, and both end together. No event is lost, because a client that resumes a
+// watch on another stream sends the revision to start from.
 func (f *forwarder) streamHandler(method string, clientStreams bool, change *rewrite) grpc.StreamHandler {
 	return func(_ any, client grpc.ServerStream) error {
 		ctx, cancel := context.WithCancelCause(outgoingContext(client.Context()))
 		defer cancel(nil)
-		member, err := f.longLived.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method, f.options...)
+		member, err := f.longLived.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true},
+			method, f.options...)
 		if err != nil {
 			return err
 		}
 		if clientStreams {
 			go func() {
-				if err := change.sendRequests(client, member); err != nil { // after a normal end the member can still respond
+				// after a normal end the member can still respond
+				if err := change.sendRequests(client, member); err != nil {
 					cancel(err)
 				}
 			}()
@@ -181,7 +192,8 @@ func (f *forwarder) streamHandler(method string, clientStreams bool, change *rew
 	}
 }
 
-// sendRequests forwards the requests of a stream until the client closes its side or either stream ends.
+// sendRequests forwards the requests of a stream until the client closes its side or either stream
+// ends.
 func (r *rewrite) sendRequests(client grpc.ServerStream, member grpc.ClientStream) (err error) {
 	defer rpc.CatchPanic(&err)
 	for {
@@ -202,7 +214,8 @@ func (r *rewrite) sendRequest(client grpc.ServerStream, member grpc.ClientStream
 	return member.CloseSend()
 }
 
-// forwardRequest forwards the next request of a stream. It returns io.EOF if the client sends no more.
+// forwardRequest forwards the next request of a stream. It returns io.EOF if the client sends no
+// more.
 func (r *rewrite) forwardRequest(client grpc.ServerStream, member grpc.ClientStream) error {
 	req := r.newRequest()
 	if err := client.RecvMsg(req); err != nil {
@@ -215,7 +228,8 @@ func (r *rewrite) forwardRequest(client grpc.ServerStream, member grpc.ClientStr
 	return nil // after io.EOF the member has ended the stream, and RecvMsg returns the reason
 }
 
-// sendResponses forwards the responses of a stream and returns the error with which the member ended it.
+// sendResponses forwards the responses of a stream and returns the error with which the member
+// ended it.
 func (r *rewrite) sendResponses(member grpc.ClientStream, client grpc.ServerStream) error {
 	for {
 		resp := r.newResponse()
@@ -233,8 +247,9 @@ func (r *rewrite) sendResponses(member grpc.ClientStream, client grpc.ServerStre
 	}
 }
 
-// outgoingContext returns a context for a call to a member, with the metadata of the client's call: its token, its API version, and
-// whether it requires a leader. Metadata that describes the client's connection is left out.
+// outgoingContext returns a context for a call to a member, with the metadata of the client's call:
+// its token, its API version, and whether it requires a leader. Metadata that describes the
+// client's connection is left out.
 func outgoingContext(ctx context.Context) context.Context {
 	received, _ := metadata.FromIncomingContext(ctx) // a call without metadata gives an empty map
 	md := make(metadata.MD, len(received))
@@ -248,31 +263,36 @@ func outgoingContext(ctx context.Context) context.Context {
 
 func isConnectionHeader(name string) bool {
 	return strings.HasPrefix(name, ":") || strings.HasPrefix(name, "grpc-") ||
-		slices.Contains([]string{"accept-encoding", "connection", "content-length", "content-type", "host", "te", "user-agent"}, name)
+		slices.Contains([]string{
+			"accept-encoding", "connection", "content-length", "content-type", "host", "te", "user-agent",
+		}, name)
 }
 
 const (
-	// openTimeout is how long a long-lasting call waits for a free stream to a member. It is longer than connectTimeout, so
-	// that a failing connection is reported as such.
+	// openTimeout is how long a long-lasting call waits for a free stream to a member. It is longer
+	// than connectTimeout, so that a failing connection is reported as such.
 	openTimeout = connectTimeout + time.Second
 	// warnInterval is the shortest time between two warnings that no stream was free.
 	warnInterval = time.Minute
 )
 
-// errNoStream is the error of a long-lasting call above the members' limit of streams. Clients may retry calls that fail
-// with Unavailable: etcd's client then reopens its watch or its keep-alive stream, and gives up neither.
+// errNoStream is the error of a long-lasting call above the members' limit of streams. Clients may
+// retry calls that fail with Unavailable: etcd's client then reopens its watch or its keep-alive
+// stream, and gives up neither.
 var errNoStream = status.Error(codes.Unavailable,
 	"dolmen: the members accept no more streams from the proxy; raise their --max-concurrent-streams or end watches")
 
-// longLivedConn forwards long-lasting calls: streams, and unary calls that wait for other clients. They have a connection of their
-// own, because members limit the streams per connection, and grpc-go blocks all further calls at the limit.
+// longLivedConn forwards long-lasting calls: streams, and unary calls that wait for other clients.
+// They have a connection of their own, because members limit the streams per connection, and
+// grpc-go blocks all further calls at the limit.
 type longLivedConn struct {
 	members grpc.ClientConnInterface
 	timeout time.Duration
 	log     *zap.Logger
 }
 
-// newLongLivedConn returns a longLivedConn that forwards calls to members. A timeout of 0 means openTimeout.
+// newLongLivedConn returns a longLivedConn that forwards calls to members. A timeout of 0 means
+// openTimeout.
 func newLongLivedConn(members grpc.ClientConnInterface, timeout time.Duration, log *zap.Logger) *longLivedConn {
 	if timeout == 0 {
 		timeout = openTimeout
@@ -281,26 +301,30 @@ func newLongLivedConn(members grpc.ClientConnInterface, timeout time.Duration, l
 	return &longLivedConn{members: members, timeout: timeout, log: log.WithOptions(zap.WrapCore(seldom))}
 }
 
-// waitsForOthers reports whether a unary method blocks until another client releases a lock or resigns.
+// waitsForOthers reports whether a unary method blocks until another client releases a lock or
+// resigns.
 func waitsForOthers(method string) bool {
 	return method == v3lockpb.Lock_Lock_FullMethodName || method == v3electionpb.Election_Campaign_FullMethodName
 }
 
-// NewStream implements grpc.ClientConnInterface. It fails with errNoStream if no stream becomes free within the timeout. The caller must cancel ctx
-// when the stream ends.
-func (l *longLivedConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+// NewStream implements grpc.ClientConnInterface. It fails with errNoStream if no stream becomes
+// free within the timeout. The caller must cancel ctx when the stream ends.
+func (l *longLivedConn) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	late := time.AfterFunc(l.timeout, cancel)
 	stream, err := l.members.NewStream(ctx, desc, method, opts...)
 	if late.Stop() { // the timeout has not expired
 		return stream, err
 	}
-	l.log.Warn("the members accept no more streams from this proxy; raise their --max-concurrent-streams", zap.String("method", method))
+	l.log.Warn("the members accept no more streams from this proxy; raise their --max-concurrent-streams",
+		zap.String("method", method))
 	return nil, errNoStream
 }
 
-// Invoke implements grpc.ClientConnInterface. It sends the unary call as a stream, so that the timeout limits only the wait for a free stream. The
-// call itself may wait long for other clients.
+// Invoke implements grpc.ClientConnInterface. It sends the unary call as a stream, so that the
+// timeout limits only the wait for a free stream. The call itself may wait long for other clients.
 func (l *longLivedConn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -314,14 +338,17 @@ func (l *longLivedConn) Invoke(ctx context.Context, method string, req, resp any
 	return stream.RecvMsg(resp)
 }
 
-// revisionOrder ensures that serializable reads do not return an older revision than earlier responses did, even if another member
-// serves them.
+// revisionOrder ensures that serializable reads do not return an older revision than earlier
+// responses did, even if another member serves them.
 type revisionOrder struct{ newest atomic.Int64 }
 
-// ensureFresh returns resp, or the response of a repeated request. It repeats a serializable read as a linearizable one if the
-// member was behind a revision that the proxy has already returned. The first read is always repeated, since clients may
-// have seen a newer revision through an earlier proxy.
-func (o *revisionOrder) ensureFresh(req, resp proto.Message, repeat func() (proto.Message, error)) (proto.Message, error) {
+// ensureFresh returns resp, or the response of a repeated request. It repeats a serializable read
+// as a linearizable one if the member was behind a revision that the proxy has already returned.
+// The first read is always repeated, since clients may have seen a newer revision through an
+// earlier proxy.
+func (o *revisionOrder) ensureFresh(
+	req, resp proto.Message, repeat func() (proto.Message, error),
+) (proto.Message, error) {
 	seen := o.newest.Load()
 	if (seen == 0 || headerRevision(resp) < seen) && makeLinearizable(req) {
 		var err error
@@ -335,7 +362,8 @@ func (o *revisionOrder) ensureFresh(req, resp proto.Message, repeat func() (prot
 	return resp, nil
 }
 
-// headerRevision returns the revision in a response's header, 0 if the proxy does not decode the response.
+// headerRevision returns the revision in a response's header, 0 if the proxy does not decode the
+// response.
 func headerRevision(resp proto.Message) int64 {
 	if r, ok := resp.(interface{ GetHeader() *pb.ResponseHeader }); ok {
 		return r.GetHeader().GetRevision()
@@ -343,8 +371,8 @@ func headerRevision(resp proto.Message) int64 {
 	return 0
 }
 
-// makeLinearizable makes a serializable read linearizable. It returns false for other requests, which must not be repeated because
-// they may write.
+// makeLinearizable makes a serializable read linearizable. It returns false for other requests,
+// which must not be repeated because they may write.
 func makeLinearizable(req proto.Message) bool {
 	var reads []*pb.RangeRequest
 	switch r := req.(type) {

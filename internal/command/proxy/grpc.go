@@ -1,11 +1,13 @@
 // Package proxy has the two proxies between clients and the members of a cluster.
 //
-// GRPCProxy replaces etcd's grpc-proxy. It forwards each call to a member as a call, and each stream as a stream. It caches no responses and does not merge
-// watches. So a read is as fresh as the member's response, members check permissions, and watches, progress requests and
-// leases behave as without a proxy. The proxy saves connections: it has two to each member, one for short calls and
-// one for long-lasting ones.
+// GRPCProxy replaces etcd's grpc-proxy. It forwards each call to a member as a call, and each
+// stream as a stream. It caches no responses and does not merge watches. So a read is as fresh as
+// the member's response, members check permissions, and watches, progress requests and leases
+// behave as without a proxy. The proxy saves connections: it has two to each member, one for short
+// calls and one for long-lasting ones.
 //
-// TCPProxy forwards TCP connections, as etcd's gateway does. It does not interpret the data, so TLS is end to end between clients and members.
+// TCPProxy forwards TCP connections, as etcd's gateway does. It does not interpret the data, so TLS
+// is end to end between clients and members.
 package proxy
 
 import (
@@ -40,13 +42,15 @@ import (
 )
 
 const (
-	// minConnectBackoff and maxConnectBackoff are the shortest and longest pause between attempts to connect to a member. With grpc-go's
-	// default of up to two minutes, a restarted member would stay idle for that long.
+	// minConnectBackoff and maxConnectBackoff are the shortest and longest pause between attempts
+	// to connect to a member. With grpc-go's default of up to two minutes, a restarted member would
+	// stay idle for that long.
 	minConnectBackoff = 100 * time.Millisecond
 	maxConnectBackoff = time.Second
 	// connectTimeout limits one attempt to connect.
 	connectTimeout = 5 * time.Second
-	// leaderInterval is how often the server checks for a leader. It is long because the members do this check.
+	// leaderInterval is how often the server checks for a leader. It is long because the members do
+	// this check.
 	leaderInterval = time.Hour
 )
 
@@ -54,16 +58,18 @@ const (
 type GRPCConfig struct {
 	// Members configures the connections to the members.
 	Members clientv3.Config
-	// User and Password are for the requests of the proxy itself: for the member list, and to register. Calls of clients do not use them. They
-	// are needed while authentication is on.
+	// User and Password are for the requests of the proxy itself: for the member list, and to
+	// register. Calls of clients do not use them. They are needed while authentication is on.
 	User, Password string
 	// SyncInterval is how often the endpoints are updated from the member list; 0 means never.
 	SyncInterval time.Duration
-	// RequestBytes limits the size of a message to a member, and ResponseBytes the size of a message from a member.
+	// RequestBytes limits the size of a message to a member, and ResponseBytes the size of a
+	// message from a member.
 	RequestBytes, ResponseBytes int
 	// Namespace is a key prefix that the proxy adds in requests and removes in responses.
 	Namespace string
-	// Ordered ensures that serializable reads do not return an older revision than earlier responses did.
+	// Ordered ensures that serializable reads do not return an older revision than earlier
+	// responses did.
 	Ordered      bool
 	Registration Registration
 
@@ -83,10 +89,11 @@ type GRPCConfig struct {
 
 // Registration says how proxies appear in the member list that clients get.
 type Registration struct {
-	// URL is the URL of this proxy, which the member list has instead of the members. If it is empty, clients get the members themselves.
+	// URL is the URL of this proxy, which the member list has instead of the members. If it is
+	// empty, clients get the members themselves.
 	URL string
-	// Prefix, if not empty, is the key prefix under which proxies register their URLs, with a lease of TTL seconds. The member list then has all
-	// registered proxies.
+	// Prefix, if not empty, is the key prefix under which proxies register their URLs, with a lease
+	// of TTL seconds. The member list then has all registered proxies.
 	Prefix string
 	TTL    int
 }
@@ -105,35 +112,57 @@ type GRPCProxy struct {
 	background sync.WaitGroup
 }
 
-// NewGRPC returns a proxy. It connects to the members at the first call, or at once to register itself if its Registration has a Prefix. The
-// caller must call Shutdown even if the proxy never served.
+// NewGRPC returns a proxy. It connects to the members at the first call, or at once to register
+// itself if its Registration has a Prefix. The caller must call Shutdown even if the proxy never
+// served.
 func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 	cfg.Members.Logger = cfg.Logger.Named("client")
-	// The client for the requests of the proxy itself logs in as its own user, and keeps the interceptors of clientv3.
+	// The client for the requests of the proxy itself logs in as its own user, and keeps the
+	// interceptors of clientv3.
 	own := cfg.Members
 	own.Username, own.Password = cfg.User, cfg.Password
 	cfg.Members.DialOptions = append(cfg.Members.DialOptions,
-		grpc.WithConnectParams(grpc.ConnectParams{MinConnectTimeout: connectTimeout,
-			Backoff: backoff.Config{BaseDelay: minConnectBackoff, Multiplier: 1.6, Jitter: 0.2, MaxDelay: maxConnectBackoff}}),
-		// clientv3's own interceptors would retry calls, and replace the API version that the caller has sent.
+		grpc.WithConnectParams(grpc.ConnectParams{
+			MinConnectTimeout: connectTimeout,
+			Backoff: backoff.Config{
+				BaseDelay:  minConnectBackoff,
+				Multiplier: 1.6,
+				Jitter:     0.2,
+				MaxDelay:   maxConnectBackoff,
+			},
+		}),
+		// clientv3's own interceptors would retry calls, and replace the API version that the
+		// caller has sent.
 		grpc.WithUnaryInterceptor(invokeOnce), grpc.WithStreamInterceptor(openOnce))
-	// Calls on this client wait while no member can be reached, until the caller's deadline, like calls of clientv3.
+	// Calls on this client wait while no member can be reached, until the caller's deadline, like
+	// calls of clientv3.
 	patient := cfg.Members
-	patient.DialOptions = append(slices.Clone(patient.DialOptions), grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
+	patient.DialOptions = append(slices.Clone(patient.DialOptions),
+		grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
 	client, err := clientv3.New(patient)
 	if err != nil {
 		return nil, fmt.Errorf("connect to the members: %w", err)
 	}
-	// Long-lasting calls fail at once if no member can be reached. longLivedConn limits how long they wait.
+	// Long-lasting calls fail at once if no member can be reached. longLivedConn limits how long
+	// they wait.
 	lasting, err := clientv3.New(cfg.Members)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("connect to the members: %w", err), client.Close())
 	}
 	useNamespace(client, cfg.Namespace)
 	ctx, cancel := context.WithCancel(context.Background())
-	p := &GRPCProxy{cfg: cfg, client: client, longLivedClient: lasting, own: ownClient{cfg: own}, stop: cancel, registry: prometheus.NewRegistry(),
+	p := &GRPCProxy{
+		cfg:             cfg,
+		client:          client,
+		longLivedClient: lasting,
+		own:             ownClient{cfg: own},
+		stop:            cancel,
+		registry:        prometheus.NewRegistry(),
 		// Requests for metrics are rare, and a connection that is kept for them could go silent.
-		web: &http.Client{Transport: &http.Transport{TLSClientConfig: cfg.Members.TLS.Clone(), DisableKeepAlives: true}}}
+		web: &http.Client{
+			Transport: &http.Transport{TLSClientConfig: cfg.Members.TLS.Clone(), DisableKeepAlives: true},
+		},
+	}
 	if err := p.newServer(); err != nil {
 		cancel()
 		return nil, errors.Join(err, p.disconnect())
@@ -152,15 +181,22 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 	return p, nil
 }
 
-func invokeOnce(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+func invokeOnce(
+	ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker,
+	opts ...grpc.CallOption,
+) error {
 	return invoke(ctx, method, req, reply, cc, opts...)
 }
 
-func openOnce(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+func openOnce(
+	ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer,
+	opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	return open(ctx, desc, cc, method, opts...)
 }
 
-// proxyMembership is the rpc.Membership of the proxy. It passes all checks, because the member that gets the call applies them.
+// proxyMembership is the rpc.Membership of the proxy. It passes all checks, because the member that
+// gets the call applies them.
 type proxyMembership struct{}
 
 func (proxyMembership) HasLeader() bool { return true }
@@ -168,7 +204,8 @@ func (proxyMembership) IsLearner() bool { return false }
 
 // newServer sets p.rpc to a server whose services forward each call to a member.
 func (p *GRPCProxy) newServer() (err error) {
-	p.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	p.registry.MustRegister(collectors.NewGoCollector(),
+		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	c := rpc.Config{
 		Live:                 live.New(live.Settings{MaxRequestBytes: p.cfg.RequestBytes, SlowRequest: math.MaxInt64}),
 		MaxConcurrentStreams: p.cfg.MaxConcurrentStreams,
@@ -183,10 +220,14 @@ func (p *GRPCProxy) newServer() (err error) {
 	if p.rpc, err = rpc.New(c); err != nil {
 		return err
 	}
-	f := &forwarder{members: p.client.ActiveConnection(),
+	f := &forwarder{
+		members:   p.client.ActiveConnection(),
 		longLived: newLongLivedConn(p.longLivedClient.ActiveConnection(), p.cfg.OpenTimeout, p.cfg.Logger),
-		options:   []grpc.CallOption{grpc.MaxCallSendMsgSize(p.cfg.RequestBytes), grpc.MaxCallRecvMsgSize(p.cfg.ResponseBytes)},
-		decodeAll: p.cfg.LogCalls}
+		options: []grpc.CallOption{
+			grpc.MaxCallSendMsgSize(p.cfg.RequestBytes), grpc.MaxCallRecvMsgSize(p.cfg.ResponseBytes),
+		},
+		decodeAll: p.cfg.LogCalls,
+	}
 	if p.cfg.Namespace != "" || p.cfg.Ordered {
 		f.rewrites = namespace(p.cfg.Namespace).rewrites(p.cfg.Ordered)
 	}
@@ -206,20 +247,34 @@ func (p *GRPCProxy) newServer() (err error) {
 	return nil
 }
 
-// Serve serves clients on a listener until Shutdown, or until the listener fails. It closes the listener. secure is the TLS
-// configuration, nil for connections without TLS.
+// Serve serves clients on a listener until Shutdown, or until the listener fails. It closes the
+// listener. secure is the TLS configuration, nil for connections without TLS.
 func (p *GRPCProxy) Serve(ln net.Listener, secure *tls.Config) error {
-	return p.rpc.Serve(rpc.Endpoint{Listener: ln, Plain: secure == nil, TLS: secure, GRPC: true, Handler: p.httpHandler(p.cfg.Pprof)})
+	return p.rpc.Serve(rpc.Endpoint{
+		Listener: ln,
+		Plain:    secure == nil,
+		TLS:      secure,
+		GRPC:     true,
+		Handler:  p.httpHandler(p.cfg.Pprof),
+	})
 }
 
 // ServeMetrics is Serve for an endpoint that has only metrics and health.
 func (p *GRPCProxy) ServeMetrics(ln net.Listener, secure *tls.Config) error {
-	return p.rpc.Serve(rpc.Endpoint{Listener: ln, Plain: secure == nil, TLS: secure, Handler: p.httpHandler(false), Unlimited: true})
+	return p.rpc.Serve(rpc.Endpoint{
+		Listener:  ln,
+		Plain:     secure == nil,
+		TLS:       secure,
+		Handler:   p.httpHandler(false),
+		Unlimited: true,
+	})
 }
 
-// Shutdown removes the registration of the proxy, ends streams, waits for other calls until ctx ends, and closes the connections to members.
+// Shutdown removes the registration of the proxy, ends streams, waits for other calls until ctx
+// ends, and closes the connections to members.
 func (p *GRPCProxy) Shutdown(ctx context.Context) error {
-	defer context.AfterFunc(ctx, func() { _ = p.disconnect() })() // do not wait longer for a member that does not respond
+	// do not wait longer for a member that does not respond
+	defer context.AfterFunc(ctx, func() { _ = p.disconnect() })()
 	p.stop()
 	p.background.Wait()
 	err := p.rpc.Shutdown(ctx)
@@ -239,9 +294,11 @@ func (p *GRPCProxy) disconnect() (err error) {
 // callLog logs the messages of one call in the format of etcd's proxy.
 type callLog struct{ *zap.Logger }
 
-// newCallLog returns the log for a call of a method. Its lines name the service, the method and the address of the client.
+// newCallLog returns the log for a call of a method. Its lines name the service, the method and the
+// address of the client.
 func (p *GRPCProxy) newCallLog(ctx context.Context, method string) callLog {
-	lg := p.cfg.Logger.With(zap.String("grpc.service", path.Dir(method)[1:]), zap.String("grpc.method", path.Base(method)))
+	lg := p.cfg.Logger.With(zap.String("grpc.service", path.Dir(method)[1:]),
+		zap.String("grpc.method", path.Base(method)))
 	if peer := rpc.CallMetadataOf(ctx).Peer(); peer != nil && peer.Addr != nil {
 		lg = lg.With(zap.Stringer("peer.address", peer.Addr))
 	}
@@ -249,17 +306,19 @@ func (p *GRPCProxy) newCallLog(ctx context.Context, method string) callLog {
 }
 
 func (l callLog) logRequest(m any, err error) {
-	l.Info("received payload logged as grpc.request.content field", zap.String("grpc.request.content", redactedJSON(m, err)),
+	l.Info("received payload logged as grpc.request.content field",
+		zap.String("grpc.request.content", redactedJSON(m, err)),
 		zap.NamedError("grpc.request.error", err))
 }
 
 func (l callLog) logResponse(m any, err error) {
-	l.Info("returned response payload logged as grpc.response.content field", zap.String("grpc.response.content", redactedJSON(m, err)),
+	l.Info("returned response payload logged as grpc.response.content field",
+		zap.String("grpc.response.content", redactedJSON(m, err)),
 		zap.NamedError("grpc.response.error", err))
 }
 
-// redactedJSON returns a message as JSON, without passwords and tokens. It returns "" if there was an error, because there is no
-// message then.
+// redactedJSON returns a message as JSON, without passwords and tokens. It returns "" if there was
+// an error, because there is no message then.
 func redactedJSON(m any, err error) string {
 	message, ok := m.(proto.Message)
 	if err != nil || !ok {
@@ -282,7 +341,9 @@ func redactedJSON(m any, err error) string {
 }
 
 // logUnary is the server interceptor that logs unary calls.
-func (p *GRPCProxy) logUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+func (p *GRPCProxy) logUnary(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
 	lg := p.newCallLog(ctx, info.FullMethod)
 	lg.logRequest(req, nil)
 	resp, err := handler(ctx, req)
@@ -290,7 +351,9 @@ func (p *GRPCProxy) logUnary(ctx context.Context, req any, info *grpc.UnaryServe
 	return resp, err
 }
 
-func (p *GRPCProxy) logStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+func (p *GRPCProxy) logStream(
+	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
+) error {
 	return handler(srv, &loggedStream{ServerStream: ss, log: p.newCallLog(ss.Context(), info.FullMethod)})
 }
 
@@ -299,7 +362,8 @@ type loggedStream struct {
 	log callLog
 }
 
-// RecvMsg receives a request and logs it. It does not log io.EOF, which is only the end of the requests.
+// RecvMsg receives a request and logs it. It does not log io.EOF, which is only the end of the
+// requests.
 func (s *loggedStream) RecvMsg(m any) error {
 	err := s.ServerStream.RecvMsg(m)
 	if !errors.Is(err, io.EOF) {
@@ -314,7 +378,8 @@ func (s *loggedStream) SendMsg(m any) error {
 	return err
 }
 
-// useMessageTypes makes the rewrite decode the messages of a method into their own types. Only the log needs that.
+// useMessageTypes makes the rewrite decode the messages of a method into their own types. Only the
+// log needs that.
 func (r *rewrite) useMessageTypes(service, method string) error {
 	found, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(service + "." + method))
 	if err != nil {

@@ -25,8 +25,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command/proxy"
 )
 
-// TestForward: a member gets the client's request with its token and with fields that the proxy does not know, and the
-// client gets the member's error.
+// TestForward: a member gets the client's request with its token and with fields that the proxy
+// does not know, and the client gets the member's error.
 func TestForward(t *testing.T) {
 	m := startMember(t)
 	m.setAnswer(func(ctx context.Context, _ proto.Message) (proto.Message, error) {
@@ -36,7 +36,8 @@ func TestForward(t *testing.T) {
 		return nil, rpctypes.ErrGRPCAuthOldRevision
 	})
 	kv := pb.NewKVClient(dial(t, startProxy(t, m, proxy.GRPCConfig{})))
-	ctx := metadata.AppendToOutgoingContext(t.Context(), rpctypes.TokenFieldNameGRPC, "a token", rpctypes.MetadataRequireLeaderKey, "true")
+	ctx := metadata.AppendToOutgoingContext(t.Context(), rpctypes.TokenFieldNameGRPC, "a token",
+		rpctypes.MetadataRequireLeaderKey, "true")
 	req := &pb.RangeRequest{Key: []byte("k")}
 	req.ProtoReflect().SetUnknown([]byte{0xfa, 0x3f, 1, 'x'})
 	_, err := kv.Range(ctx, req)
@@ -51,12 +52,14 @@ func TestRestart(t *testing.T) {
 	ln, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	m := serveMember(t, &restarting{Listener: ln})
-	_, err = pb.NewKVClient(dial(t, startProxy(t, m, proxy.GRPCConfig{}))).Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
+	_, err = pb.NewKVClient(dial(t, startProxy(t, m, proxy.GRPCConfig{}))).Put(t.Context(),
+		&pb.PutRequest{Key: []byte("k")})
 	require.NoError(t, err)
 	require.Len(t, m.taken(), 1)
 }
 
-// TestLimits: --max-send-bytes and --max-recv-bytes limit the messages between the proxy and the members.
+// TestLimits: --max-send-bytes and --max-recv-bytes limit the messages between the proxy and the
+// members.
 func TestLimits(t *testing.T) {
 	m := startMember(t)
 	m.setAnswer(func(_ context.Context, req proto.Message) (proto.Message, error) {
@@ -95,7 +98,9 @@ func TestWatch(t *testing.T) {
 		}
 	}
 	watches := pb.NewWatchClient(dial(t, startProxy(t, m, proxy.GRPCConfig{})))
-	progress := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}
+	progress := &pb.WatchRequest{
+		RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}},
+	}
 	ctx, cancel := context.WithCancel(t.Context())
 	left, err := watches.Watch(ctx)
 	require.NoError(t, err)
@@ -118,7 +123,8 @@ func TestWatch(t *testing.T) {
 	require.Equal(t, rpctypes.ErrGRPCNoLeader.Error(), err.Error())
 }
 
-// TestShutdown: streams end with an error after which clientv3 resumes the watch at another endpoint.
+// TestShutdown: streams end with an error after which clientv3 resumes the watch at another
+// endpoint.
 func TestShutdown(t *testing.T) {
 	m := startMember(t)
 	var stream pb.Watch_WatchClient
@@ -140,8 +146,8 @@ func TestShutdown(t *testing.T) {
 	require.Equal(t, codes.Unavailable, status.Code(err), err)
 }
 
-// TestOrdered: with Config.Ordered a serializable read is repeated as a linearizable one if another member has served it
-// from older data. Writes are never repeated.
+// TestOrdered: with Config.Ordered a serializable read is repeated as a linearizable one if another
+// member has served it from older data. Writes are never repeated.
 func TestOrdered(t *testing.T) {
 	m := startMember(t)
 	header := func(linearizable bool) *pb.ResponseHeader {
@@ -186,7 +192,8 @@ func TestLogCalls(t *testing.T) {
 	core, lines := observer.New(zap.InfoLevel)
 	m := startMember(t)
 	conn := dial(t, startProxy(t, m, proxy.GRPCConfig{LogCalls: true, Logger: zap.New(core)}))
-	_, err := pb.NewAuthClient(conn).Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: "secret"})
+	_, err := pb.NewAuthClient(conn).Authenticate(t.Context(),
+		&pb.AuthenticateRequest{Name: "root", Password: "secret"})
 	require.NoError(t, err)
 	m.setAnswer(func(context.Context, proto.Message) (proto.Message, error) { return nil, rpctypes.ErrGRPCCompacted })
 	_, err = pb.NewKVClient(conn).Range(t.Context(), &pb.RangeRequest{Key: []byte("k"), Revision: 5})
@@ -210,25 +217,34 @@ func TestLogCalls(t *testing.T) {
 func TestLogStreams(t *testing.T) {
 	core, lines := observer.New(zap.InfoLevel)
 	m := startMember(t)
-	stream, err := pb.NewWatchClient(dial(t, startProxy(t, m, proxy.GRPCConfig{LogCalls: true, Logger: zap.New(core)}))).Watch(t.Context())
+	stream, err := pb.NewWatchClient(
+		dial(t, startProxy(t, m, proxy.GRPCConfig{LogCalls: true, Logger: zap.New(core)}))).
+		Watch(t.Context())
 	require.NoError(t, err)
-	require.NoError(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k")}}}))
+	require.NoError(t, stream.Send(&pb.WatchRequest{
+		RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k")}},
+	}))
 	_, err = stream.Recv()
 	require.NoError(t, err)
 	_, err = stream.Recv()
 	require.Equal(t, io.EOF, err)
 	request := lines.FilterMessage("received payload logged as grpc.request.content field").All()[0].ContextMap()
 	require.JSONEq(t, `{"createRequest":{"key":"aw=="}}`, request["grpc.request.content"].(string))
-	response := lines.FilterMessage("returned response payload logged as grpc.response.content field").All()[0].ContextMap()
+	response := lines.FilterMessage("returned response payload logged as grpc.response.content field").
+		All()[0].ContextMap()
 	require.JSONEq(t, `{"header":{"clusterId":"1"},"created":true}`, response["grpc.response.content"].(string))
 }
 
-// TestMemberList: the list of members has the proxy's advertised URL, so that clients stay with the proxy. Without such a
-// URL it has the members.
+// TestMemberList: the list of members has the proxy's advertised URL, so that clients stay with the
+// proxy. Without such a URL it has the members.
 func TestMemberList(t *testing.T) {
 	m := startMember(t)
-	for advertised, want := range map[string]string{"http://proxy:23790": "http://proxy:23790", "": "http://" + m.address} {
-		clusters := pb.NewClusterClient(dial(t, startProxy(t, m, proxy.GRPCConfig{Registration: proxy.Registration{URL: advertised}})))
+	for advertised, want := range map[string]string{
+		"http://proxy:23790": "http://proxy:23790",
+		"":                   "http://" + m.address,
+	} {
+		clusters := pb.NewClusterClient(
+			dial(t, startProxy(t, m, proxy.GRPCConfig{Registration: proxy.Registration{URL: advertised}})))
 		resp, err := clusters.MemberList(t.Context(), &pb.MemberListRequest{})
 		require.NoError(t, err)
 		require.Len(t, resp.Members, 1)
@@ -237,7 +253,8 @@ func TestMemberList(t *testing.T) {
 	}
 }
 
-// TestHealth: the proxy is healthy if a member responds. An error that asks for a user counts as a response.
+// TestHealth: the proxy is healthy if a member responds. An error that asks for a user counts as a
+// response.
 func TestHealth(t *testing.T) {
 	m := startMember(t)
 	address := startProxy(t, m, proxy.GRPCConfig{Pprof: true})
@@ -260,7 +277,8 @@ func TestHealth(t *testing.T) {
 	}
 	get(http.StatusServiceUnavailable, "/proxy/health") // the member ends the stream of a watch
 	m.setAnswer(func(context.Context, proto.Message) (proto.Message, error) { return nil, rpctypes.ErrGRPCNoLeader })
-	require.Equal(t, `{"health":"false","reason":"GET ERROR:etcdserver: no leader"}`, get(http.StatusServiceUnavailable, "/health"))
+	require.Equal(t, `{"health":"false","reason":"GET ERROR:etcdserver: no leader"}`,
+		get(http.StatusServiceUnavailable, "/health"))
 
 	require.Contains(t, get(http.StatusOK, "/proxy/metrics"), "go_goroutines")
 	get(http.StatusOK, "/debug/pprof/cmdline")
@@ -268,7 +286,8 @@ func TestHealth(t *testing.T) {
 	get(http.StatusNotFound, "/v3/kv/range")
 }
 
-// TestHealthWithUsers: the proxy is healthy if a member refuses its reads and watches for lack of a user, however many checks run at once.
+// TestHealthWithUsers: the proxy is healthy if a member refuses its reads and watches for lack of a
+// user, however many checks run at once.
 func TestHealthWithUsers(t *testing.T) {
 	m := startMember(t)
 	m.setAnswer(func(context.Context, proto.Message) (proto.Message, error) { return nil, rpctypes.ErrGRPCUserEmpty })
@@ -277,8 +296,13 @@ func TestHealthWithUsers(t *testing.T) {
 			if _, err := s.Recv(); err != nil {
 				return err
 			}
-			refusal := &pb.WatchResponse{Header: &pb.ResponseHeader{ClusterId: 1}, WatchId: -1, Created: true, Canceled: true,
-				CancelReason: rpctypes.ErrGRPCUserEmpty.Error()}
+			refusal := &pb.WatchResponse{
+				Header:       &pb.ResponseHeader{ClusterId: 1},
+				WatchId:      -1,
+				Created:      true,
+				Canceled:     true,
+				CancelReason: rpctypes.ErrGRPCUserEmpty.Error(),
+			}
 			if err := s.Send(refusal); err != nil {
 				return err
 			}
@@ -306,8 +330,8 @@ func TestHealthWithUsers(t *testing.T) {
 	}
 }
 
-// TestFollowsMembers: while authentication is on, the proxy logs in as its own user for the member list, and then uses the members in it that
-// are no learners. Without a user it says so once.
+// TestFollowsMembers: while authentication is on, the proxy logs in as its own user for the member
+// list, and then uses the members in it that are no learners. Without a user it says so once.
 func TestFollowsMembers(t *testing.T) {
 	listed, learner, first := startMember(t), startMember(t), startMember(t)
 	first.setAnswer(func(ctx context.Context, req proto.Message) (proto.Message, error) {
@@ -323,7 +347,8 @@ func TestFollowsMembers(t *testing.T) {
 		}}, nil
 	})
 	const interval = 5 * time.Millisecond
-	kv := pb.NewKVClient(dial(t, startProxy(t, first, proxy.GRPCConfig{SyncInterval: interval, User: "proxy", Password: "p"})))
+	kv := pb.NewKVClient(
+		dial(t, startProxy(t, first, proxy.GRPCConfig{SyncInterval: interval, User: "proxy", Password: "p"})))
 	require.Eventually(t, func() bool {
 		_, err := kv.Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
 		if err != nil {
@@ -346,8 +371,8 @@ func TestFollowsMembers(t *testing.T) {
 	require.Contains(t, lines.All()[0].Message, "name a user for the proxy with --user")
 }
 
-// TestStreamLimit: when watches and waiting lock requests use all streams that a member allows, further ones fail until one
-// ends. Short calls still work.
+// TestStreamLimit: when watches and waiting lock requests use all streams that a member allows,
+// further ones fail until one ends. Short calls still work.
 func TestStreamLimit(t *testing.T) {
 	m := startMember(t, grpc.MaxConcurrentStreams(2))
 	m.watch = func(stream pb.Watch_WatchServer) error {

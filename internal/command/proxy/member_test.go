@@ -20,7 +20,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command/proxy"
 )
 
-// fakeMember records the requests that it gets and returns the test's responses, or empty ones if the test sets none.
+// fakeMember records the requests that it gets and returns the test's responses, or empty ones if
+// the test sets none.
 type fakeMember struct {
 	pb.UnimplementedKVServer
 	pb.UnimplementedWatchServer
@@ -44,7 +45,8 @@ func startMember(t *testing.T, opts ...grpc.ServerOption) *fakeMember {
 	return serveMember(t, ln, opts...)
 }
 
-// restarting is the listener of a member that refuses the first connection, as if the member were still starting.
+// restarting is the listener of a member that refuses the first connection, as if the member were
+// still starting.
 type restarting struct {
 	net.Listener
 	first sync.Once
@@ -125,12 +127,15 @@ func (m *fakeMember) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse
 	return answered(ctx, m, r, &pb.TxnResponse{Header: &pb.ResponseHeader{}})
 }
 
-func (m *fakeMember) LeaseTimeToLive(ctx context.Context, r *pb.LeaseTimeToLiveRequest) (*pb.LeaseTimeToLiveResponse, error) {
+func (m *fakeMember) LeaseTimeToLive(
+	ctx context.Context, r *pb.LeaseTimeToLiveRequest,
+) (*pb.LeaseTimeToLiveResponse, error) {
 	return answered(ctx, m, r, &pb.LeaseTimeToLiveResponse{Header: &pb.ResponseHeader{}})
 }
 
 func (m *fakeMember) MemberList(ctx context.Context, r *pb.MemberListRequest) (*pb.MemberListResponse, error) {
-	return answered(ctx, m, r, &pb.MemberListResponse{Members: []*pb.Member{{Name: "a member", ClientURLs: []string{"http://" + m.address}}}})
+	return answered(ctx, m, r,
+		&pb.MemberListResponse{Members: []*pb.Member{{Name: "a member", ClientURLs: []string{"http://" + m.address}}}})
 }
 
 func (m *fakeMember) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
@@ -161,7 +166,8 @@ func (m *fakeMember) Watch(stream pb.Watch_WatchServer) error {
 func startProxy(t *testing.T, m *fakeMember, cfg proxy.GRPCConfig) (address string) {
 	t.Helper()
 	cfg.Members.Endpoints = []string{m.address}
-	cfg.Logger, cfg.RequestBytes, cfg.ResponseBytes = cmp.Or(cfg.Logger, zap.NewNop()), cmp.Or(cfg.RequestBytes, 1<<20), cmp.Or(cfg.ResponseBytes, 1<<20)
+	cfg.Logger, cfg.RequestBytes, cfg.ResponseBytes = cmp.Or(cfg.Logger, zap.NewNop()), cmp.Or(cfg.RequestBytes, 1<<20),
+		cmp.Or(cfg.ResponseBytes, 1<<20)
 	proxy, err := proxy.NewGRPC(cfg)
 	require.NoError(t, err)
 	ln, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
@@ -180,7 +186,8 @@ func startProxy(t *testing.T, m *fakeMember, cfg proxy.GRPCConfig) (address stri
 // dial returns a connection that does not retry calls.
 func dial(t *testing.T, address string) *grpc.ClientConn {
 	t.Helper()
-	conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDisableRetry())
+	conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithDisableRetry())
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, conn.Close()) })
 	return conn

@@ -25,7 +25,8 @@ import (
 // ownTimeout limits a login and a request for the member list.
 const ownTimeout = 5 * time.Second
 
-// ownClient is the client with which the proxy logs in as its own user. Calls of clients never use it.
+// ownClient is the client with which the proxy logs in as its own user. Calls of clients never use
+// it.
 type ownClient struct {
 	cfg clientv3.Config // with the user
 
@@ -42,8 +43,8 @@ func useNamespace(client *clientv3.Client, prefix string) {
 	}
 }
 
-// clientForItself returns the client for the requests of the proxy itself. If GRPCConfig has a user, the first call logs in, which fails if no
-// member answers.
+// clientForItself returns the client for the requests of the proxy itself. If GRPCConfig has a
+// user, the first call logs in, which fails if no member answers.
 func (p *GRPCProxy) clientForItself(ctx context.Context) (*clientv3.Client, error) {
 	o := &p.own
 	if o.cfg.Username == "" {
@@ -55,7 +56,8 @@ func (p *GRPCProxy) clientForItself(ctx context.Context) (*clientv3.Client, erro
 		return o.client, nil
 	}
 	cfg := o.cfg
-	// The client is used after ctx has ended. So it has a context of its own, which ctx cancels only during the login.
+	// The client is used after ctx has ended. So it has a context of its own, which ctx cancels
+	// only during the login.
 	lifetime, cancel := context.WithCancel(context.Background())
 	cfg.Context, cfg.DialTimeout = lifetime, ownTimeout
 	detach := context.AfterFunc(ctx, cancel)
@@ -81,7 +83,8 @@ func (p *GRPCProxy) openClients() []*clientv3.Client {
 	return all
 }
 
-// followMembers updates the endpoints from the member list until ctx ends. It logs an error only once while it lasts.
+// followMembers updates the endpoints from the member list until ctx ends. It logs an error only
+// once while it lasts.
 func (p *GRPCProxy) followMembers(ctx context.Context) {
 	ticker := time.NewTicker(p.cfg.SyncInterval)
 	defer ticker.Stop()
@@ -99,17 +102,19 @@ func (p *GRPCProxy) followMembers(ctx context.Context) {
 		case ctx.Err() != nil || err.Error() == reported:
 		case errors.Is(err, rpctypes.ErrUserEmpty):
 			reported = err.Error()
-			p.cfg.Logger.Warn("cannot update the endpoints from the member list, because authentication is on; name a user for the proxy with --user",
+			p.cfg.Logger.Warn(
+				"cannot update the endpoints from the member list, because authentication is on; name a user for the proxy with --user",
 				zap.Error(err))
 		default:
 			reported = err.Error()
-			p.cfg.Logger.Warn("cannot update the endpoints from the member list; trying again", zap.Duration("interval", p.cfg.SyncInterval), zap.Error(err))
+			p.cfg.Logger.Warn("cannot update the endpoints from the member list; trying again",
+				zap.Duration("interval", p.cfg.SyncInterval), zap.Error(err))
 		}
 	}
 }
 
-// updateEndpoints replaces the endpoints by the client URLs of the members. As in etcd's client, it leaves out learners, and members without a
-// name, which have not started yet.
+// updateEndpoints replaces the endpoints by the client URLs of the members. As in etcd's client, it
+// leaves out learners, and members without a name, which have not started yet.
 func (p *GRPCProxy) updateEndpoints(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, ownTimeout)
 	defer cancel()
@@ -141,7 +146,8 @@ func (p *GRPCProxy) updateEndpoints(ctx context.Context) error {
 }
 
 const (
-	// listTimeout limits the time to list the registered proxies. If it expires, the list has only this proxy.
+	// listTimeout limits the time to list the registered proxies. If it expires, the list has only
+	// this proxy.
 	listTimeout = 2 * time.Second
 	// registerInterval is the pause after a failed registration.
 	registerInterval = time.Second
@@ -157,8 +163,8 @@ func hostname() string {
 	return name
 }
 
-// listProxies returns the response to a request for the member list. It has proxies instead of members, so that clients that update their endpoints
-// stay with the proxies.
+// listProxies returns the response to a request for the member list. It has proxies instead of
+// members, so that clients that update their endpoints stay with the proxies.
 func (p *GRPCProxy) listProxies(ctx context.Context) *pb.MemberListResponse {
 	members := p.registeredProxies(ctx)
 	if len(members) == 0 {
@@ -167,8 +173,8 @@ func (p *GRPCProxy) listProxies(ctx context.Context) *pb.MemberListResponse {
 	return &pb.MemberListResponse{Header: &pb.ResponseHeader{}, Members: members}
 }
 
-// registeredProxies returns the registered proxies that the caller has permission to read, in the form of members. It returns nil if proxies do not
-// register or the list cannot be read.
+// registeredProxies returns the registered proxies that the caller has permission to read, in the
+// form of members. It returns nil if proxies do not register or the list cannot be read.
 func (p *GRPCProxy) registeredProxies(ctx context.Context) []*pb.Member {
 	if p.cfg.Registration.Prefix == "" {
 		return nil
@@ -202,28 +208,31 @@ func (p *GRPCProxy) keepRegistered(ctx context.Context) {
 		session, err := p.registerOnce(ctx)
 		if err != nil {
 			if ctx.Err() == nil {
-				p.cfg.Logger.Warn("cannot register this proxy; retrying", zap.String("prefix", p.cfg.Registration.Prefix), zap.Error(err))
+				p.cfg.Logger.Warn("cannot register this proxy; retrying",
+					zap.String("prefix", p.cfg.Registration.Prefix), zap.Error(err))
 			}
 			if command.Sleep(ctx, registerInterval) {
 				continue
 			}
 			return
 		}
-		p.cfg.Logger.Info("registered this proxy", zap.String("prefix", p.cfg.Registration.Prefix), zap.String("url", p.cfg.Registration.URL))
+		p.cfg.Logger.Info("registered this proxy", zap.String("prefix", p.cfg.Registration.Prefix),
+			zap.String("url", p.cfg.Registration.URL))
 		select {
 		case <-session.Done():
 			p.cfg.Logger.Warn("the registration of this proxy has expired; registering it again")
 		case <-ctx.Done():
 			if err := session.Close(); err != nil {
-				p.cfg.Logger.Warn("cannot remove the registration of this proxy; it expires", zap.Int("ttl", p.cfg.Registration.TTL), zap.Error(err))
+				p.cfg.Logger.Warn("cannot remove the registration of this proxy; it expires",
+					zap.Int("ttl", p.cfg.Registration.TTL), zap.Error(err))
 			}
 			return
 		}
 	}
 }
 
-// registerOnce writes the URL of this proxy below the prefix, with a lease. The session that it returns keeps the lease
-// alive.
+// registerOnce writes the URL of this proxy below the prefix, with a lease. The session that it
+// returns keeps the lease alive.
 func (p *GRPCProxy) registerOnce(ctx context.Context) (*concurrency.Session, error) {
 	client, err := p.clientForItself(ctx)
 	if err != nil {
@@ -233,7 +242,8 @@ func (p *GRPCProxy) registerOnce(ctx context.Context) (*concurrency.Session, err
 	if err != nil {
 		return nil, fmt.Errorf("grant a lease: %w", err)
 	}
-	session, err := concurrency.NewSession(client, concurrency.WithLease(lease.ID), concurrency.WithTTL(p.cfg.Registration.TTL))
+	session, err := concurrency.NewSession(client, concurrency.WithLease(lease.ID),
+		concurrency.WithTTL(p.cfg.Registration.TTL))
 	if err != nil {
 		return nil, fmt.Errorf("keep the lease alive: %w", err)
 	}
@@ -246,7 +256,8 @@ func (p *GRPCProxy) registerOnce(ctx context.Context) (*concurrency.Session, err
 		return nil, err
 	}
 	entry := endpoints.Endpoint{Addr: p.cfg.Registration.URL, Metadata: string(about)}
-	if err := manager.AddEndpoint(ctx, p.cfg.Registration.Prefix+"/"+p.cfg.Registration.URL, entry, clientv3.WithLease(lease.ID)); err != nil {
+	if err := manager.AddEndpoint(ctx, p.cfg.Registration.Prefix+"/"+p.cfg.Registration.URL, entry,
+		clientv3.WithLease(lease.ID)); err != nil {
 		_ = session.Close() // if this fails, the lease expires
 		return nil, fmt.Errorf("write the entry: %w", err)
 	}

@@ -13,8 +13,8 @@ import (
 // namespace is a key prefix that exists in the cluster but is hidden from clients.
 type namespace []byte
 
-// rewrites returns the rewrites of all methods whose messages have keys. As in etcd, names of locks and elections are not
-// changed. If ordered is set, RangeStream requests are made linearizable.
+// rewrites returns the rewrites of all methods whose messages have keys. As in etcd, names of locks
+// and elections are not changed. If ordered is set, RangeStream requests are made linearizable.
 func (n namespace) rewrites(ordered bool) map[string]rewrite {
 	streamRequest := n.rangeRequest
 	if ordered {
@@ -44,8 +44,8 @@ func (n namespace) addToKey(key []byte) []byte {
 
 func (n namespace) withPrefix(key []byte) []byte { return append(n[:len(n):len(n)], key...) }
 
-// addToEnd adds the namespace to the end of a range. An empty end means a single key and stays empty. An open end means all following keys, and
-// becomes the end of the namespace.
+// addToEnd adds the namespace to the end of a range. An empty end means a single key and stays
+// empty. An open end means all following keys, and becomes the end of the namespace.
 func (n namespace) addToEnd(end []byte) []byte {
 	switch {
 	case len(end) == 0:
@@ -140,7 +140,8 @@ func (n namespace) watchResponse(r *pb.WatchResponse) {
 	}
 }
 
-// timeToLiveResponse removes the namespace from the keys of a lease. It drops keys outside the namespace, which the client must not see.
+// timeToLiveResponse removes the namespace from the keys of a lease. It drops keys outside the
+// namespace, which the client must not see.
 func (n namespace) timeToLiveResponse(r *pb.LeaseTimeToLiveResponse) {
 	kept := r.Keys[:0]
 	for _, key := range r.Keys {

@@ -22,7 +22,8 @@ func operations() map[string]clientv3.Op {
 		clientv3.Compare(clientv3.Value("k"), "=", "v"), clientv3.Compare(clientv3.Version("k").WithPrefix(), ">", 0),
 		clientv3.Compare(clientv3.CreateRevision("k").WithRange("z"), ">", 0),
 	}
-	inner := clientv3.OpTxn(compared, []clientv3.Op{clientv3.OpPut("k", "v")}, []clientv3.Op{clientv3.OpDelete("k", clientv3.WithPrefix())})
+	inner := clientv3.OpTxn(compared, []clientv3.Op{clientv3.OpPut("k", "v")},
+		[]clientv3.Op{clientv3.OpDelete("k", clientv3.WithPrefix())})
 	return map[string]clientv3.Op{
 		"get":             clientv3.OpGet("k"),
 		"get range":       clientv3.OpGet("k", clientv3.WithRange("z")),
@@ -33,11 +34,13 @@ func operations() map[string]clientv3.Op {
 		"put":             clientv3.OpPut("k", "v", clientv3.WithPrevKV()),
 		"delete":          clientv3.OpDelete("k"),
 		"delete all":      clientv3.OpDelete("\x00", clientv3.WithFromKey()),
-		"txn":             clientv3.OpTxn(compared, []clientv3.Op{clientv3.OpGet("k"), inner}, []clientv3.Op{clientv3.OpPut("k", "v")}),
+		"txn": clientv3.OpTxn(compared, []clientv3.Op{clientv3.OpGet("k"), inner},
+			[]clientv3.Op{clientv3.OpPut("k", "v")}),
 	}
 }
 
-// TestNamespace: a member gets the same requests from the proxy with a namespace as from clientv3 with that namespace.
+// TestNamespace: a member gets the same requests from the proxy with a namespace as from clientv3
+// with that namespace.
 func TestNamespace(t *testing.T) {
 	m := startMember(t)
 	for _, prefix := range []string{"ns/", "\xff"} {
@@ -60,8 +63,9 @@ func TestNamespace(t *testing.T) {
 	}
 }
 
-// TestEndOfNamespace: a range without an end reaches no key outside the namespace. With etcd's client it does after a prefix that ends in 0xff:
-// the end for "a\xff" is "b\x00" there, which includes the key "b".
+// TestEndOfNamespace: a range without an end reaches no key outside the namespace. With etcd's
+// client it does after a prefix that ends in 0xff: the end for "a\xff" is "b\x00" there, which
+// includes the key "b".
 func TestEndOfNamespace(t *testing.T) {
 	m := startMember(t)
 	for prefix, want := range map[string]string{"ns/": "ns0", "a\xff": "b", "a\xff\xff": "b", "\xff\xff": "\x00"} {
@@ -101,7 +105,8 @@ func TestNamespaceOfAnswers(t *testing.T) {
 	put := &pb.PutResponse{PrevKv: kv()}
 	deleted := &pb.DeleteRangeResponse{PrevKvs: []*mvccpb.KeyValue{kv(), kv()}}
 	written := &pb.TxnResponse{Responses: []*pb.ResponseOp{
-		{Response: &pb.ResponseOp_ResponsePut{ResponsePut: put}}, {Response: &pb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: deleted}},
+		{Response: &pb.ResponseOp_ResponsePut{ResponsePut: put}},
+		{Response: &pb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: deleted}},
 	}}
 	m.setAnswer(func(_ context.Context, req proto.Message) (proto.Message, error) {
 		switch req.(type) {
@@ -113,7 +118,8 @@ func TestNamespaceOfAnswers(t *testing.T) {
 			return deleted, nil
 		case *pb.TxnRequest:
 			return &pb.TxnResponse{Responses: []*pb.ResponseOp{
-				{Response: &pb.ResponseOp_ResponseRange{ResponseRange: read}}, {Response: &pb.ResponseOp_ResponseTxn{ResponseTxn: written}},
+				{Response: &pb.ResponseOp_ResponseRange{ResponseRange: read}},
+				{Response: &pb.ResponseOp_ResponseTxn{ResponseTxn: written}},
 			}}, nil
 		}
 		return &pb.LeaseTimeToLiveResponse{Keys: [][]byte{[]byte("ns/k"), []byte("other/k"), []byte("n")}}, nil

@@ -57,7 +57,8 @@ func TestGRPCProxyLeavesSilentConnections(t *testing.T) {
 	require.Equal(t, codes.Unavailable, status.Code(err), err)
 }
 
-// TestMetricsAfterSilence: the proxy keeps no connection for a member's metrics that could go silent.
+// TestMetricsAfterSilence: the proxy keeps no connection for a member's metrics that could go
+// silent.
 func TestMetricsAfterSilence(t *testing.T) {
 	member := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
 	defer member.Close()

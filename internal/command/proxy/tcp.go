@@ -19,21 +19,23 @@ import (
 )
 
 const (
-	// dialTimeout limits the attempt to connect to one endpoint, whose machine may not respond at all.
+	// dialTimeout limits the attempt to connect to one endpoint, whose machine may not respond at
+	// all.
 	dialTimeout = 5 * time.Second
 	// halfClosedTimeout is how long one side of a connection may be silent after the other side has
 	// ended. A member closes its side at once, unless the connection to it has gone silent.
 	halfClosedTimeout = time.Minute
-	// minAcceptBackoff and maxAcceptBackoff are the shortest and longest pause after a temporary error of Accept, such as a lack of file
-	// descriptors.
+	// minAcceptBackoff and maxAcceptBackoff are the shortest and longest pause after a temporary
+	// error of Accept, such as a lack of file descriptors.
 	minAcceptBackoff = 5 * time.Millisecond
 	maxAcceptBackoff = time.Second
 )
 
 // TCPConfig configures a TCPProxy.
 type TCPConfig struct {
-	// Endpoints are the members. As RFC 2782 specifies, those with the lowest priority get the connections, in proportion to
-	// their weights; the others are used only while none of these can be reached.
+	// Endpoints are the members. As RFC 2782 specifies, those with the lowest priority get the
+	// connections, in proportion to their weights; the others are used only while none of these can
+	// be reached.
 	Endpoints []*net.SRV
 	// RetryDelay is how long an endpoint that could not be reached is skipped.
 	RetryDelay time.Duration
@@ -67,14 +69,17 @@ func NewTCP(cfg TCPConfig) *TCPProxy {
 	}
 	p := &TCPProxy{cfg: cfg}
 	for _, srv := range cfg.Endpoints {
-		p.mu.endpoints = append(p.mu.endpoints, &endpoint{address: net.JoinHostPort(srv.Target, strconv.Itoa(int(srv.Port))),
-			priority: srv.Priority, weight: srv.Weight})
+		p.mu.endpoints = append(p.mu.endpoints, &endpoint{
+			address:  net.JoinHostPort(srv.Target, strconv.Itoa(int(srv.Port))),
+			priority: srv.Priority,
+			weight:   srv.Weight,
+		})
 	}
 	return p
 }
 
-// Serve forwards the connections of a listener until ctx ends, or until the listener fails. When ctx ends, it closes the
-// listener and all connections and returns nil.
+// Serve forwards the connections of a listener until ctx ends, or until the listener fails. When
+// ctx ends, it closes the listener and all connections and returns nil.
 func (p *TCPProxy) Serve(ctx context.Context, ln net.Listener) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var forwarding sync.WaitGroup
@@ -101,7 +106,8 @@ func (p *TCPProxy) Serve(ctx context.Context, ln net.Listener) error {
 	}
 }
 
-// forwardConn copies data between a client and a member until both have closed their sides or one of them fails.
+// forwardConn copies data between a client and a member until both have closed their sides or one
+// of them fails.
 func (p *TCPProxy) forwardConn(ctx context.Context, client net.Conn) {
 	defer func() { _ = client.Close() }()
 	member := p.connectMember(ctx)
@@ -116,8 +122,9 @@ func (p *TCPProxy) forwardConn(ctx context.Context, client net.Conn) {
 	back.Wait()
 }
 
-// copyAndClose copies data from one connection to the other, and then closes the write side of the target, so that it sees the end of the data.
-// After an error it closes both connections. Otherwise it limits the silence of the other direction.
+// copyAndClose copies data from one connection to the other, and then closes the write side of the
+// target, so that it sees the end of the data. After an error it closes both connections. Otherwise
+// it limits the silence of the other direction.
 func copyAndClose(to, from net.Conn) {
 	n, err := io.Copy(to, from)
 	for n > 0 && errors.Is(err, os.ErrDeadlineExceeded) { // slow, but not silent
@@ -169,20 +176,24 @@ func (p *TCPProxy) recordResult(e *endpoint, err error) {
 	p.mu.Unlock()
 	switch {
 	case err != nil && !was:
-		p.cfg.Logger.Warn("deactivated endpoint", zap.String("address", e.address), zap.Duration("interval", p.cfg.RetryDelay), zap.Error(err))
+		p.cfg.Logger.Warn("deactivated endpoint", zap.String("address", e.address),
+			zap.Duration("interval", p.cfg.RetryDelay), zap.Error(err))
 	case err != nil:
-		p.cfg.Logger.Warn("failed to activate endpoint (stay inactive for another interval)", zap.String("address", e.address),
+		p.cfg.Logger.Warn("failed to activate endpoint (stay inactive for another interval)",
+			zap.String("address", e.address),
 			zap.Duration("interval", p.cfg.RetryDelay), zap.Error(err))
 	case was:
 		p.cfg.Logger.Info("activated", zap.String("address", e.address))
 	}
 }
 
-// zeroWeight is the weight of an endpoint with weight 0 among others with weights: RFC 2782 requires a very small one.
+// zeroWeight is the weight of an endpoint with weight 0 among others with weights: RFC 2782
+// requires a very small one.
 const zeroWeight = 0.01
 
-// orderEndpoints returns the endpoints in the order in which a new connection tries them. Endpoints that are down come last. If all
-// are down they are tried before their RetryDelay is over, so that the next client finds a cluster that has restarted.
+// orderEndpoints returns the endpoints in the order in which a new connection tries them. Endpoints
+// that are down come last. If all are down they are tried before their RetryDelay is over, so that
+// the next client finds a cluster that has restarted.
 func (p *TCPProxy) orderEndpoints() []*endpoint {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -191,8 +202,9 @@ func (p *TCPProxy) orderEndpoints() []*endpoint {
 	for _, e := range all {
 		weighted[e.priority] = weighted[e.priority] || e.weight > 0
 	}
-	// Endpoints without weights take turns. The others are drawn by weight: each gets an exponentially distributed key with
-	// its weight as the rate, and the probability of having the smallest key is proportional to the rate.
+	// Endpoints without weights take turns. The others are drawn by weight: each gets an
+	// exponentially distributed key with its weight as the rate, and the probability of having the
+	// smallest key is proportional to the rate.
 	keys := make(map[*endpoint]float64, len(all))
 	for i, e := range all {
 		keys[e] = float64((i + p.mu.turn) % len(all))

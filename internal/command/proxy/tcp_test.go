@@ -19,8 +19,8 @@ import (
 
 var errRefused = errors.New("refused")
 
-// network provides a listener for the proxy and fake members. Each member responds with "NAME: " and the data of the client.
-// Nothing in it depends on time.
+// network provides a listener for the proxy and fake members. Each member responds with "NAME: "
+// and the data of the client. Nothing in it depends on time.
 type network struct {
 	t       *testing.T
 	clients chan net.Conn
@@ -88,7 +88,8 @@ func (n *network) dial(_ context.Context, _, address string) (net.Conn, error) {
 	return near, nil
 }
 
-// ask connects through the proxy and returns the name of the member that responds, "" if the connection is closed.
+// ask connects through the proxy and returns the name of the member that responds, "" if the
+// connection is closed.
 func (n *network) ask() string {
 	near, far := net.Pipe()
 	defer near.Close()
@@ -107,7 +108,12 @@ func (n *network) ask() string {
 func (n *network) serve(endpoints ...*net.SRV) (stop func()) {
 	ctx, cancel := context.WithCancel(n.t.Context())
 	ended := make(chan error, 1)
-	proxy := proxy.NewTCP(proxy.TCPConfig{Endpoints: endpoints, RetryDelay: time.Minute, Logger: zap.NewNop(), Dial: n.dial})
+	proxy := proxy.NewTCP(proxy.TCPConfig{
+		Endpoints:  endpoints,
+		RetryDelay: time.Minute,
+		Logger:     zap.NewNop(),
+		Dial:       n.dial,
+	})
 	go func() { ended <- proxy.Serve(ctx, n) }()
 	return func() {
 		cancel()
@@ -115,8 +121,8 @@ func (n *network) serve(endpoints ...*net.SRV) (stop func()) {
 	}
 }
 
-// TestTurns: endpoints without priorities and weights take turns, and one that is down is skipped until it can be reached
-// again.
+// TestTurns: endpoints without priorities and weights take turns, and one that is down is skipped
+// until it can be reached again.
 func TestTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
@@ -138,8 +144,8 @@ func TestTurns(t *testing.T) {
 	})
 }
 
-// TestAllDown: if no endpoint can be reached, the client's connection is closed. The next client gets an endpoint as soon as
-// one is up.
+// TestAllDown: if no endpoint can be reached, the client's connection is closed. The next client
+// gets an endpoint as soon as one is up.
 func TestAllDown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
@@ -151,12 +157,13 @@ func TestAllDown(t *testing.T) {
 	})
 }
 
-// TestPriorities: while an endpoint with the lowest priority can be reached, only those get connections, in proportion to
-// their weights.
+// TestPriorities: while an endpoint with the lowest priority can be reached, only those get
+// connections, in proportion to their weights.
 func TestPriorities(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
-		defer n.serve(&net.SRV{Target: "often", Port: 1, Priority: 1, Weight: 30}, &net.SRV{Target: "seldom", Port: 1, Priority: 1, Weight: 10},
+		defer n.serve(&net.SRV{Target: "often", Port: 1, Priority: 1, Weight: 30},
+			&net.SRV{Target: "seldom", Port: 1, Priority: 1, Weight: 10},
 			&net.SRV{Target: "spare", Port: 1, Priority: 2, Weight: 100})()
 		counts := map[string]int{}
 		for range 2000 {
@@ -170,8 +177,8 @@ func TestPriorities(t *testing.T) {
 	})
 }
 
-// TestHalfClose: a client that has closed its write side still gets the response. When the proxy ends, it closes open
-// connections.
+// TestHalfClose: a client that has closed its write side still gets the response. When the proxy
+// ends, it closes open connections.
 func TestHalfClose(t *testing.T) {
 	member, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	require.NoError(t, err)
@@ -192,7 +199,11 @@ func TestHalfClose(t *testing.T) {
 		}
 	}()
 	address := member.Addr().(*net.TCPAddr)
-	proxy := proxy.NewTCP(proxy.TCPConfig{Endpoints: []*net.SRV{{Target: address.IP.String(), Port: uint16(address.Port)}}, RetryDelay: time.Minute, Logger: zap.NewNop()})
+	proxy := proxy.NewTCP(proxy.TCPConfig{
+		Endpoints:  []*net.SRV{{Target: address.IP.String(), Port: uint16(address.Port)}},
+		RetryDelay: time.Minute,
+		Logger:     zap.NewNop(),
+	})
 	ln, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	ctx, cancel := context.WithCancel(t.Context())

@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	// healthTimeout and watchTimeout limit the read and the watch of a health check; they are etcd's figures. metricsTimeout
-	// limits the wait for a member's metrics.
+	// healthTimeout and watchTimeout limit the read and the watch of a health check; they are
+	// etcd's figures. metricsTimeout limits the wait for a member's metrics.
 	healthTimeout  = time.Second
 	watchTimeout   = 3 * time.Second
 	metricsTimeout = 5 * time.Second
@@ -68,8 +68,8 @@ func serveHealth(check func(context.Context) error) http.HandlerFunc {
 	}
 }
 
-// checkReadable returns an error unless a member responds to a linearizable read. A refusal for lack of a user counts as a
-// response, since health checks do not log in.
+// checkReadable returns an error unless a member responds to a linearizable read. A refusal for
+// lack of a user counts as a response, since health checks do not log in.
 func (p *GRPCProxy) checkReadable(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, healthTimeout)
 	defer cancel()
@@ -80,15 +80,18 @@ func (p *GRPCProxy) checkReadable(ctx context.Context) error {
 	return fmt.Errorf("GET ERROR:%w", err)
 }
 
-// checkWatchable returns an error unless a member responds to a watch request, if only with a refusal. Each check has a stream of its own,
-// because etcd's client may stop serving a stream on which several watches were refused.
+// checkWatchable returns an error unless a member responds to a watch request, if only with a
+// refusal. Each check has a stream of its own, because etcd's client may stop serving a stream on
+// which several watches were refused.
 func (p *GRPCProxy) checkWatchable(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, watchTimeout)
 	defer cancel()
 	stream, err := pb.NewWatchClient(p.client.ActiveConnection()).Watch(ctx)
 	if err == nil {
-		err = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
-			Key: []byte(p.cfg.Namespace + healthKey)}}})
+		err = stream.Send(&pb.WatchRequest{
+			RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
+				Key: []byte(p.cfg.Namespace + healthKey)}},
+		})
 	}
 	if err == nil {
 		_, err = stream.Recv()
@@ -118,7 +121,8 @@ func (p *GRPCProxy) memberMetrics(w http.ResponseWriter, r *http.Request) {
 	http.Error(w, "no member answers with its metrics", http.StatusBadGateway)
 }
 
-// webURL returns the URL of a member for HTTP requests. An endpoint without a scheme uses TLS if gRPC calls do.
+// webURL returns the URL of a member for HTTP requests. An endpoint without a scheme uses TLS if
+// gRPC calls do.
 func (p *GRPCProxy) webURL(endpoint string) string {
 	switch {
 	case strings.Contains(endpoint, "://"):

@@ -1,5 +1,6 @@
-// Package revert compares the keys of a running cluster at two revisions, lists the versions of keys, and writes earlier versions again. It
-// uses only etcd's API, and its memory does not grow with the number of keys.
+// Package revert compares the keys of a running cluster at two revisions, lists the versions of
+// keys, and writes earlier versions again. It uses only etcd's API, and its memory does not grow
+// with the number of keys.
 package revert
 
 import (
@@ -20,7 +21,8 @@ import (
 type Client struct {
 	*clientv3.Client
 	Timeout time.Duration // of a request
-	// OnSlowProgress is called when a member takes minutes to say that it has sent all events, as etcd before 3.5.8 does. It may be nil.
+	// OnSlowProgress is called when a member takes minutes to say that it has sent all events, as
+	// etcd before 3.5.8 does. It may be nil.
 	OnSlowProgress func()
 }
 
@@ -40,29 +42,34 @@ type CompactedError struct {
 }
 
 func (e *CompactedError) Error() string {
-	return fmt.Sprintf("revision %d has been compacted; the cluster has its history from revision %d on", e.Revision, e.First)
+	return fmt.Sprintf("revision %d has been compacted; the cluster has its history from revision %d on",
+		e.Revision, e.First)
 }
 
-// IsTooLarge reports whether a request or its response was larger than one side accepts, or than the member has memory for.
+// IsTooLarge reports whether a request or its response was larger than one side accepts, or than
+// the member has memory for.
 func IsTooLarge(err error) bool {
 	known := rpctypes.Error(err)
 	return errors.Is(known, rpctypes.ErrRequestTooLarge) || errors.Is(known, rpctypes.ErrTooManyOps) ||
 		status.Code(err) == codes.ResourceExhausted && messageSize.MatchString(err.Error())
 }
 
-// messageSize matches the error text of gRPC and of members for a message that is too long. Other limits have the same status code.
+// messageSize matches the error text of gRPC and of members for a message that is too long. Other
+// limits have the same status code.
 var messageSize = regexp.MustCompile(`(larger|longer) than|ask for pages`)
 
 // get reads keys at a revision, 0 for the current one.
-func (c *Client) get(ctx context.Context, k Keys, revision int64, options ...clientv3.OpOption) (*clientv3.GetResponse, error) {
+func (c *Client) get(
+	ctx context.Context, k Keys, revision int64, options ...clientv3.OpOption,
+) (*clientv3.GetResponse, error) {
 	request, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	res, err := c.Get(request, k.Start, append(options, clientv3.WithRange(k.End), clientv3.WithRev(revision))...)
 	return res, c.explainCompaction(ctx, k, revision, err)
 }
 
-// explainCompaction converts the error of a read at a compacted revision to a CompactedError, which says from which revision on the history can be
-// read. It returns other errors unchanged.
+// explainCompaction converts the error of a read at a compacted revision to a CompactedError, which
+// says from which revision on the history can be read. It returns other errors unchanged.
 func (c *Client) explainCompaction(ctx context.Context, k Keys, revision int64, err error) error {
 	if !errors.Is(err, rpctypes.ErrCompacted) {
 		return err
@@ -77,8 +84,9 @@ func (c *Client) explainCompaction(ctx context.Context, k Keys, revision int64, 
 	return err
 }
 
-// ReadHeader returns the header of a response, which has the ID and the current revision of the cluster. It reads the keys at a revision, 0 for the
-// current one, and returns a CompactedError if that revision cannot be read any more. It needs only the permission to read the keys.
+// ReadHeader returns the header of a response, which has the ID and the current revision of the
+// cluster. It reads the keys at a revision, 0 for the current one, and returns a CompactedError if
+// that revision cannot be read any more. It needs only the permission to read the keys.
 func (c *Client) ReadHeader(ctx context.Context, k Keys, revision int64) (*pb.ResponseHeader, error) {
 	res, err := c.get(ctx, k, revision, clientv3.WithKeysOnly(), clientv3.WithLimit(1))
 	if err != nil {
@@ -87,7 +95,8 @@ func (c *Client) ReadHeader(ctx context.Context, k Keys, revision int64) (*pb.Re
 	return res.Header, nil
 }
 
-// IsOnlyPrefix reports whether a key exists at none of the revisions, while longer keys that begin with it exist at one of them.
+// IsOnlyPrefix reports whether a key exists at none of the revisions, while longer keys that begin
+// with it exist at one of them.
 func (c *Client) IsOnlyPrefix(ctx context.Context, key string, revisions ...int64) (bool, error) {
 	found := false
 	for _, revision := range revisions {

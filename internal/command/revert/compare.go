@@ -15,7 +15,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Change is a key that differs between two revisions. Before or After is nil if the key does not exist there.
+// Change is a key that differs between two revisions. Before or After is nil if the key does not
+// exist there.
 type Change struct{ Before, After *mvccpb.KeyValue }
 
 // Key returns the name of the key.
@@ -28,15 +29,17 @@ func (c Change) Key() []byte {
 
 // isSame reports whether a key has equal values and leases. It may have been written in between.
 func (c Change) isSame() bool {
-	return c.Before != nil && c.After != nil && bytes.Equal(c.Before.Value, c.After.Value) && c.Before.Lease == c.After.Lease
+	return c.Before != nil && c.After != nil && bytes.Equal(c.Before.Value, c.After.Value) &&
+		c.Before.Lease == c.After.Lease
 }
 
-// Compare calls fn, in the order of the keys, for each key whose value or lease in the second state differs from that in the first.
+// Compare calls fn, in the order of the keys, for each key whose value or lease in the second state
+// differs from that in the first.
 func (c *Client) Compare(ctx context.Context, k Keys, from, to State, fn func(Change) error) error {
 	before, after := c.newCursor(k, from), c.newCursor(k, to)
 	values := valueLoader{client: c, keys: k, from: from, to: to, batchSize: 8, maxReads: 2 * maxPending, fn: fn}
-	// A key with equal revisions has not changed, but only if both states are of one history. Saved keys may be from before a restore, after which
-	// the cluster has used the same revisions again.
+	// A key with equal revisions has not changed, but only if both states are of one history. Saved
+	// keys may be from before a restore, after which the cluster has used the same revisions again.
 	isOneHistory := from.Saved == nil && to.Saved == nil
 	for {
 		a, err := before.peek(ctx)
@@ -80,9 +83,11 @@ type valueLoader struct {
 }
 
 const (
-	// maxPending keeps a transaction that reads two versions of each key below etcd's limit of 128 operations.
+	// maxPending keeps a transaction that reads two versions of each key below etcd's limit of 128
+	// operations.
 	maxPending = 60
-	// The number of keys in a request grows while responses are below smallResponse bytes, and shrinks above largeResponse.
+	// The number of keys in a request grows while responses are below smallResponse bytes, and
+	// shrinks above largeResponse.
 	smallResponse, largeResponse = 1 << 20, 8 << 20
 )
 
@@ -102,8 +107,8 @@ type valueRead struct {
 	from State
 }
 
-// load reads the values of the pending changes from the cluster, and passes the changes to fn. Changes of a key that has equal values and leases in
-// both states are left out.
+// load reads the values of the pending changes from the cluster, and passes the changes to fn.
+// Changes of a key that has equal values and leases in both states are left out.
 func (l *valueLoader) load(ctx context.Context) error {
 	var reads []valueRead
 	for i := range l.pending {
@@ -162,7 +167,8 @@ func (l *valueLoader) read(ctx context.Context, reads []valueRead) (size int, er
 	return size, nil
 }
 
-// lowestRevision returns the lowest revision of some reads. If a compaction has made one of the reads fail, it has also removed this revision.
+// lowestRevision returns the lowest revision of some reads. If a compaction has made one of the
+// reads fail, it has also removed this revision.
 func lowestRevision(reads []valueRead) int64 {
 	lowest := reads[0].from.Revision
 	for _, r := range reads {
@@ -171,17 +177,19 @@ func lowestRevision(reads []valueRead) int64 {
 	return lowest
 }
 
-// State is a state of the keys: the one that the cluster has at Revision, or Saved if that is not nil.
+// State is a state of the keys: the one that the cluster has at Revision, or Saved if that is not
+// nil.
 type State struct {
 	Revision int64
 	Saved    *SavedKeys
 }
 
-// SavedKeys are keys with their values that were not read from the cluster. The owner must close them.
+// SavedKeys are keys with their values that were not read from the cluster. The owner must close
+// them.
 type SavedKeys struct{ records recordFile }
 
-// NewSavedKeys returns an empty state. Many keys are kept in a temporary file in dir. If dir is empty, the file is in the system's directory for
-// temporary files.
+// NewSavedKeys returns an empty state. Many keys are kept in a temporary file in dir. If dir is
+// empty, the file is in the system's directory for temporary files.
 func NewSavedKeys(dir string) *SavedKeys { return &SavedKeys{recordFile{dir: dir}} }
 
 // Add adds a key. Keys come in ascending order.
@@ -193,7 +201,8 @@ func (s *SavedKeys) Close() error { return s.records.close() }
 // pageKeys is the number of keys that a cursor reads at a time, without their values.
 const pageKeys = 1000
 
-// cursor reads the keys of a state in ascending order. Keys that it reads from the cluster have no values.
+// cursor reads the keys of a state in ascending order. Keys that it reads from the cluster have no
+// values.
 type cursor struct {
 	client   *Client
 	keys     Keys // that are still to be read
@@ -254,8 +263,8 @@ func (c *cursor) next() *mvccpb.KeyValue {
 // memoryBytes is how much of a recordFile stays in memory. Most previews need no more.
 const memoryBytes = 4 << 20
 
-// recordFile keeps a sequence of records. If they do not fit into memory, it moves them to a temporary file. The file has no name, so the system
-// removes it however the process ends.
+// recordFile keeps a sequence of records. If they do not fit into memory, it moves them to a
+// temporary file. The file has no name, so the system removes it however the process ends.
 type recordFile struct {
 	dir  string   // of the file; empty for the system's directory for temporary files
 	file *os.File // nil until it is needed
@@ -272,12 +281,14 @@ func (f *recordFile) add(record proto.Message) error {
 		return nil
 	}
 	if err := f.writeTail(); err != nil {
-		return fmt.Errorf("keep old values in a temporary file: %w; --scratch-dir chooses another directory for it", err)
+		return fmt.Errorf("keep old values in a temporary file: %w; --scratch-dir chooses another directory for it",
+			err)
 	}
 	return nil
 }
 
-// writeTail moves the records in memory to the file. It creates the file first if there is none, and removes the file's name.
+// writeTail moves the records in memory to the file. It creates the file first if there is none,
+// and removes the file's name.
 func (f *recordFile) writeTail() error {
 	if f.file == nil {
 		file, err := os.CreateTemp(f.dir, "dolmen-")

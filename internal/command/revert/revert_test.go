@@ -39,14 +39,16 @@ func remove(t *testing.T, c *revert.Client, key string, options ...clientv3.OpOp
 
 // compare returns one text for each change, as in "a/1: x -> y".
 func compare(t *testing.T, c *revert.Client, k revert.Keys, from, to int64) (changes []string) {
-	require.NoError(t, c.Compare(t.Context(), k, revert.State{Revision: from}, revert.State{Revision: to}, func(ch revert.Change) error {
-		changes = append(changes, fmt.Sprintf("%s: %s -> %s", ch.Key(), ch.Before.GetValue(), ch.After.GetValue()))
-		return nil
-	}))
+	require.NoError(t, c.Compare(t.Context(), k, revert.State{Revision: from}, revert.State{Revision: to},
+		func(ch revert.Change) error {
+			changes = append(changes, fmt.Sprintf("%s: %s -> %s", ch.Key(), ch.Before.GetValue(), ch.After.GetValue()))
+			return nil
+		}))
 	return changes
 }
 
-// undo finds the steps and writes them. It returns the keys that were skipped, each with the reason.
+// undo finds the steps and writes them. It returns the keys that were skipped, each with the
+// reason.
 func undo(t *testing.T, u *revert.Undo) (result revert.Result, skipped []string) {
 	list := func(s revert.Step) {
 		if s.Skipped != "" {
@@ -83,8 +85,10 @@ func TestCompare(t *testing.T) {
 	put(t, c, "a/temporary", "2")
 	remove(t, c, "a/temporary")
 	to := put(t, c, "b", "2")
-	require.Equal(t, []string{"a/changed: 1 -> 2", "a/created:  -> 2", "a/deleted: 1 -> "}, compare(t, c, revert.WithPrefix("a/"), from, to))
-	require.Equal(t, []string{"a/changed: 2 -> 1", "a/created: 2 -> ", "a/deleted:  -> 1"}, compare(t, c, revert.WithPrefix("a/"), to, from))
+	require.Equal(t, []string{"a/changed: 1 -> 2", "a/created:  -> 2", "a/deleted: 1 -> "},
+		compare(t, c, revert.WithPrefix("a/"), from, to))
+	require.Equal(t, []string{"a/changed: 2 -> 1", "a/created: 2 -> ", "a/deleted:  -> 1"},
+		compare(t, c, revert.WithPrefix("a/"), to, from))
 	require.Equal(t, []string{"b: 1 -> 2"}, compare(t, c, revert.Keys{Start: "b"}, from, to))
 	require.Len(t, compare(t, c, revert.WithPrefix(""), 1, to), 5)
 	require.Empty(t, compare(t, c, revert.WithPrefix(""), to, to))
@@ -92,7 +96,8 @@ func TestCompare(t *testing.T) {
 	_, err := c.Compact(t.Context(), to)
 	require.NoError(t, err)
 	err = c.Compare(t.Context(), revert.WithPrefix("a/"), revert.State{Revision: from}, revert.State{Revision: to}, nil)
-	require.EqualError(t, err, fmt.Sprintf("revision %d has been compacted; the cluster has its history from revision %d on", from, to))
+	require.EqualError(t, err,
+		fmt.Sprintf("revision %d has been compacted; the cluster has its history from revision %d on", from, to))
 	_, compacted := c.ReadHeader(t.Context(), revert.WithPrefix("a/"), from)
 	require.Equal(t, err, compacted)
 	_, err = c.ReadHeader(t.Context(), revert.WithPrefix("a/"), to)
@@ -108,12 +113,22 @@ func TestSavedState(t *testing.T) {
 	saved := revert.NewSavedKeys(t.TempDir())
 	defer func() { require.NoError(t, saved.Close()) }()
 	for i, value := range []string{"old", "new", "old"} {
-		require.NoError(t, saved.Add(&mvccpb.KeyValue{Key: fmt.Append(nil, "a/", 2*i), ModRevision: int64(i + 1), Value: []byte(value)}))
+		require.NoError(t, saved.Add(&mvccpb.KeyValue{
+			Key:         fmt.Append(nil, "a/", 2*i),
+			ModRevision: int64(i + 1),
+			Value:       []byte(value),
+		}))
 	}
-	u := &revert.Undo{Client: c, Keys: revert.WithPrefix("a/"), Preview: 4, Target: revert.State{Revision: 9, Saved: saved}}
+	u := &revert.Undo{
+		Client:  c,
+		Keys:    revert.WithPrefix("a/"),
+		Preview: 4,
+		Target:  revert.State{Revision: 9, Saved: saved},
+	}
 	result, _ := undo(t, u)
 	require.Equal(t, revert.Result{Restored: 2, Deleted: 2, Transactions: 1, Revision: 5, Previous: 4}, result)
-	require.Equal(t, []string{"a/0:  -> old", "a/1: new -> ", "a/3: new -> ", "a/4:  -> old"}, compare(t, c, u.Keys, 4, 5))
+	require.Equal(t, []string{"a/0:  -> old", "a/1: new -> ", "a/3: new -> ", "a/4:  -> old"},
+		compare(t, c, u.Keys, 4, 5))
 	require.NoError(t, c.Compare(t.Context(), u.Keys, u.Target, revert.State{Revision: 5}, func(revert.Change) error {
 		t.Fatal("the states differ")
 		return nil
@@ -130,7 +145,14 @@ func TestIsOnlyPrefix(t *testing.T) {
 		key       string
 		revisions []int64
 		found     bool
-	}{{"app/", []int64{2, 5}, true}, {"app/", []int64{5}, false}, {"app/config", []int64{2}, false}, {"b", []int64{5}, false}, {"b", []int64{2}, false}, {"x", []int64{2}, false}} {
+	}{
+		{"app/", []int64{2, 5}, true},
+		{"app/", []int64{5}, false},
+		{"app/config", []int64{2}, false},
+		{"b", []int64{5}, false},
+		{"b", []int64{2}, false},
+		{"x", []int64{2}, false},
+	} {
 		found, err := c.IsOnlyPrefix(t.Context(), want.key, want.revisions...)
 		require.NoError(t, err)
 		require.Equal(t, want.found, found, want)
@@ -157,7 +179,12 @@ func TestManyKeys(t *testing.T) {
 	require.Len(t, compare(t, c, revert.WithPrefix("a/"), last, large), 2)
 	require.Len(t, compare(t, c, revert.WithPrefix("a/"), last, deleted), keys)
 
-	result, _ := undo(t, &revert.Undo{Client: c, Keys: revert.WithPrefix("a/"), Preview: deleted, Target: revert.State{Revision: large}})
+	result, _ := undo(t, &revert.Undo{
+		Client:  c,
+		Keys:    revert.WithPrefix("a/"),
+		Preview: deleted,
+		Target:  revert.State{Revision: large},
+	})
 	require.Equal(t, keys, result.Restored)
 	require.Greater(t, result.Transactions, keys/100)
 	require.Empty(t, compare(t, c, revert.WithPrefix("a/"), large, result.Revision))
@@ -240,10 +267,22 @@ func TestUndo(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, int64(leases[1]), res.Kvs[0].Lease)
 
-	result, skipped = undo(t, &revert.Undo{Client: c, Keys: all, Preview: result.Revision, Target: revert.State{Revision: target}, WithoutLease: true})
+	result, skipped = undo(t, &revert.Undo{
+		Client:       c,
+		Keys:         all,
+		Preview:      result.Revision,
+		Target:       revert.State{Revision: target},
+		WithoutLease: true,
+	})
 	require.Empty(t, skipped)
 	require.Equal(t, 2, result.Restored)
-	result, _ = undo(t, &revert.Undo{Client: c, Keys: all, Preview: result.Revision, Target: revert.State{Revision: target}, WithoutLease: true})
+	result, _ = undo(t, &revert.Undo{
+		Client:       c,
+		Keys:         all,
+		Preview:      result.Revision,
+		Target:       revert.State{Revision: target},
+		WithoutLease: true,
+	})
 	require.Equal(t, revert.Result{}, result, "there is nothing left to undo")
 }
 
@@ -266,12 +305,18 @@ func TestWindow(t *testing.T) {
 	}
 	preview := remove(t, c, "a/twice") // it exists neither at the end of the window nor now
 	for _, saved := range []bool{false, true} {
-		u := &revert.Undo{Client: c, Keys: revert.WithPrefix("a/"), Preview: preview, Target: revert.State{Revision: begin}, Window: &revert.Window{
-			End: revert.State{Revision: end}, ListDeleted: func(ctx context.Context, fn func([]byte)) error {
-				compacted, err := c.ListDeleted(ctx, revert.WithPrefix("a/"), end, preview, fn)
-				require.Zero(t, compacted)
-				return err
-			}}}
+		u := &revert.Undo{
+			Client:  c,
+			Keys:    revert.WithPrefix("a/"),
+			Preview: preview,
+			Target:  revert.State{Revision: begin},
+			Window: &revert.Window{
+				End: revert.State{Revision: end}, ListDeleted: func(ctx context.Context, fn func([]byte)) error {
+					compacted, err := c.ListDeleted(ctx, revert.WithPrefix("a/"), end, preview, fn)
+					require.Zero(t, compacted)
+					return err
+				}},
+		}
 		if saved {
 			u.Preview = put(t, c, "b", "")
 			u.Window.End.Saved = revert.NewSavedKeys(t.TempDir())
@@ -283,14 +328,17 @@ func TestWindow(t *testing.T) {
 			}
 		}
 		result, skipped := undo(t, u)
-		require.Equal(t, []string{"a/again: " + revert.ChangedAgain, "a/recreated: " + revert.ChangedAgain, "a/twice: " + revert.ChangedAgain}, skipped)
+		require.Equal(t, []string{
+			"a/again: " + revert.ChangedAgain, "a/recreated: " + revert.ChangedAgain, "a/twice: " + revert.ChangedAgain,
+		}, skipped)
 		if saved { // the first round has written everything
 			require.Equal(t, revert.Result{Skipped: 3}, result)
 			continue
 		}
 		require.Equal(t, 2, result.Restored)
 		require.Equal(t, 1, result.Deleted)
-		require.Equal(t, []string{"a/changed: 2 -> 1", "a/created: 2 -> ", "a/deleted:  -> 1"}, compare(t, c, u.Keys, preview, result.Revision))
+		require.Equal(t, []string{"a/changed: 2 -> 1", "a/created: 2 -> ", "a/deleted:  -> 1"},
+			compare(t, c, u.Keys, preview, result.Revision))
 	}
 }
 
@@ -307,7 +355,11 @@ func TestUndoLeaseEnds(t *testing.T) {
 			Target: revert.State{Revision: target}, WithoutLease: withoutLease,
 			Leased: true}
 		steps := 0
-		require.NoError(t, u.Steps(t.Context(), func(s revert.Step) error { steps++; require.Empty(t, s.Skipped); return nil }))
+		require.NoError(t, u.Steps(t.Context(), func(s revert.Step) error {
+			steps++
+			require.Empty(t, s.Skipped)
+			return nil
+		}))
 		require.Equal(t, 2, steps)
 		_, err = c.Revoke(t.Context(), lease.ID)
 		require.NoError(t, err)
@@ -324,7 +376,8 @@ func TestUndoLeaseEnds(t *testing.T) {
 	}
 }
 
-// TestUndoAfterCompaction: the old values may be gone from the cluster when they are written. Many are in a file, of which nothing is left.
+// TestUndoAfterCompaction: the old values may be gone from the cluster when they are written. Many
+// are in a file, of which nothing is left.
 func TestUndoAfterCompaction(t *testing.T) {
 	for _, keys := range []int{3, 12} { // of which the second do not fit into memory
 		c := newClient(t)
@@ -335,7 +388,13 @@ func TestUndoAfterCompaction(t *testing.T) {
 		}
 		put(t, c, "a/new", "new")
 		preview := remove(t, c, "a/0", clientv3.WithPrefix())
-		u := &revert.Undo{Client: c, Keys: revert.WithPrefix("a/"), Preview: preview, Target: revert.State{Revision: target}, Dir: t.TempDir()}
+		u := &revert.Undo{
+			Client:  c,
+			Keys:    revert.WithPrefix("a/"),
+			Preview: preview,
+			Target:  revert.State{Revision: target},
+			Dir:     t.TempDir(),
+		}
 		require.NoError(t, u.Steps(t.Context(), func(revert.Step) error { return nil }))
 		entries, err := os.ReadDir(u.Dir)
 		require.NoError(t, err)
@@ -356,7 +415,8 @@ func TestUndoAfterCompaction(t *testing.T) {
 	}
 }
 
-// TestNoRoomForPreview: without a place for the old values nothing is written, and the error says what to do.
+// TestNoRoomForPreview: without a place for the old values nothing is written, and the error says
+// what to do.
 func TestNoRoomForPreview(t *testing.T) {
 	c := newClient(t)
 	var target int64
@@ -364,7 +424,13 @@ func TestNoRoomForPreview(t *testing.T) {
 		target = put(t, c, fmt.Sprint("a/", i), strings.Repeat("x", 1_000_000))
 	}
 	preview := remove(t, c, "a/", clientv3.WithPrefix())
-	u := &revert.Undo{Client: c, Keys: revert.WithPrefix("a/"), Preview: preview, Target: revert.State{Revision: target}, Dir: filepath.Join(t.TempDir(), "missing")}
+	u := &revert.Undo{
+		Client:  c,
+		Keys:    revert.WithPrefix("a/"),
+		Preview: preview,
+		Target:  revert.State{Revision: target},
+		Dir:     filepath.Join(t.TempDir(), "missing"),
+	}
 	err := u.Steps(t.Context(), func(revert.Step) error { return nil })
 	require.ErrorContains(t, err, "--scratch-dir chooses another directory")
 	require.NoError(t, u.Close())
@@ -382,7 +448,12 @@ func TestFewOperations(t *testing.T) {
 			last = put(t, c, fmt.Sprintf("a/%02d", i), "new")
 		}
 		require.Len(t, compare(t, c, revert.WithPrefix("a/"), target, last), 50)
-		result, _ := undo(t, &revert.Undo{Client: c, Keys: revert.WithPrefix("a/"), Preview: last, Target: revert.State{Revision: target}})
+		result, _ := undo(t, &revert.Undo{
+			Client:  c,
+			Keys:    revert.WithPrefix("a/"),
+			Preview: last,
+			Target:  revert.State{Revision: target},
+		})
 		require.Equal(t, 50, result.Restored)
 	}
 }
@@ -398,7 +469,8 @@ func putLargest(t *testing.T, c *revert.Client, key string, limit int) (revision
 	}
 }
 
-// TestValueAtRequestLimit: a put takes a larger value than a transaction with a condition. The keys after it are restored too.
+// TestValueAtRequestLimit: a put takes a larger value than a transaction with a condition. The keys
+// after it are restored too.
 func TestValueAtRequestLimit(t *testing.T) {
 	c := newClient(t, "--max-request-bytes=4000")
 	put(t, c, "a/0", "old")
@@ -412,7 +484,12 @@ func TestValueAtRequestLimit(t *testing.T) {
 	deleted := remove(t, c, "a/", clientv3.WithPrefix())
 	put(t, c, "a/0", "new")
 	preview := put(t, c, long, "new")
-	result, skipped := undo(t, &revert.Undo{Client: c, Keys: revert.WithPrefix("a/"), Preview: preview, Target: revert.State{Revision: target}})
+	result, skipped := undo(t, &revert.Undo{
+		Client:  c,
+		Keys:    revert.WithPrefix("a/"),
+		Preview: preview,
+		Target:  revert.State{Revision: target},
+	})
 	require.Empty(t, skipped)
 	require.Equal(t, 8, result.Restored)
 	require.Equal(t, 1, result.Deleted)
@@ -433,32 +510,49 @@ func (kv changingKV) Do(ctx context.Context, op clientv3.Op) (clientv3.OpRespons
 	return kv.KV.Do(ctx, op)
 }
 
-// TestChangeAtRequestLimit: without a condition, a change of another client can be replaced. The error says where it is.
+// TestChangeAtRequestLimit: without a condition, a change of another client can be replaced. The
+// error says where it is.
 func TestChangeAtRequestLimit(t *testing.T) {
 	c := newClient(t, "--max-request-bytes=4000")
 	target := putLargest(t, c, "a", 4000) // revision 2
 	preview := put(t, c, "a", "new")
 	direct := c.KV
-	u := &revert.Undo{Client: c, Keys: revert.Keys{Start: "a"}, Preview: preview, Target: revert.State{Revision: target}}
+	u := &revert.Undo{
+		Client:  c,
+		Keys:    revert.Keys{Start: "a"},
+		Preview: preview,
+		Target:  revert.State{Revision: target},
+	}
 	require.NoError(t, u.Steps(t.Context(), func(revert.Step) error { return nil }))
 	c.KV = changingKV{direct, func() {
 		_, err := direct.Put(t.Context(), "a", "newer")
 		require.NoError(t, err)
 	}}
 	_, err := u.Write(t.Context(), nil)
-	require.EqualError(t, err, `the key "a" was changed at the same moment, and that change was replaced at revision 5; to see it, read the key at revision 4`)
+	require.EqualError(t, err,
+		`the key "a" was changed at the same moment, and that change was replaced at revision 5; to see it, read the key at revision 4`)
 	require.NoError(t, u.Close())
 }
 
-// TestTooLargeValues: values that the cluster does not accept, from an archive or from before its limit was lowered, are skipped alone.
+// TestTooLargeValues: values that the cluster does not accept, from an archive or from before its
+// limit was lowered, are skipped alone.
 func TestTooLargeValues(t *testing.T) {
 	c := newClient(t, "--max-request-bytes=4000")
 	saved := revert.NewSavedKeys(t.TempDir())
 	defer func() { require.NoError(t, saved.Close()) }()
 	for i, size := range []int{1, 5000, 2, 1 << 20, 3} { // a member reads no message of the fourth size
-		require.NoError(t, saved.Add(&mvccpb.KeyValue{Key: fmt.Append(nil, "a/", i), ModRevision: 9, Value: make([]byte, size)}))
+		require.NoError(t, saved.Add(&mvccpb.KeyValue{
+			Key:         fmt.Append(nil, "a/", i),
+			ModRevision: 9,
+			Value:       make([]byte, size),
+		}))
 	}
-	result, skipped := undo(t, &revert.Undo{Client: c, Keys: revert.WithPrefix("a/"), Preview: 1, Target: revert.State{Revision: 9, Saved: saved}})
+	result, skipped := undo(t, &revert.Undo{
+		Client:  c,
+		Keys:    revert.WithPrefix("a/"),
+		Preview: 1,
+		Target:  revert.State{Revision: 9, Saved: saved},
+	})
 	require.Equal(t, []string{"a/1: " + revert.TooLarge, "a/3: " + revert.TooLarge}, skipped)
 	require.Equal(t, 3, result.Restored)
 }

@@ -12,7 +12,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// Undo brings keys back to an earlier state: Steps finds what has to change, and Write changes it. The caller must close it.
+// Undo brings keys back to an earlier state: Steps finds what has to change, and Write changes it.
+// The caller must close it.
 type Undo struct {
 	Client *Client
 	Keys   Keys
@@ -21,7 +22,8 @@ type Undo struct {
 	Target  State
 	// Window, if not nil, limits the undo to the keys that changed in this period.
 	Window *Window
-	// DeletedOnly restores keys that do not exist at the preview, and leaves all others as they are.
+	// DeletedOnly restores keys that do not exist at the preview, and leaves all others as they
+	// are.
 	DeletedOnly bool
 	// WithoutLease restores keys without a lease if theirs has ended. Otherwise they are skipped.
 	WithoutLease bool
@@ -29,17 +31,20 @@ type Undo struct {
 	// they are skipped: such a key can be a lock, and only its owner knows whether it holds the
 	// lock.
 	Leased bool
-	// Dir is the directory for a temporary file, which is made only for many changes. If it is empty, the system's directory is used.
+	// Dir is the directory for a temporary file, which is made only for many changes. If it is
+	// empty, the system's directory is used.
 	Dir string
 
 	leases map[int64]bool // by the ID of a lease: whether it exists
-	// kept has an event for each step that was not skipped: PrevKv has the key and its revision at the preview, and Kv is the key-value to
-	// restore, nil for a deletion. A compaction may remove the old values from the cluster before they are written.
+	// kept has an event for each step that was not skipped: PrevKv has the key and its revision at
+	// the preview, and Kv is the key-value to restore, nil for a deletion. A compaction may remove
+	// the old values from the cluster before they are written.
 	kept    recordFile
 	skipped int
 }
 
-// Step is a key that an Undo changes: Before is its state at the preview, and After the one to restore.
+// Step is a key that an Undo changes: Before is its state at the preview, and After the one to
+// restore.
 type Step struct {
 	Change
 	Skipped string // why the key is not changed, empty if it is
@@ -57,7 +62,8 @@ const (
 	TooLarge       = "it is larger than the cluster accepts (--max-request-bytes)"
 )
 
-// Steps calls fn for each key that differs between the preview and the target, in the order of the keys. It keeps for Write what it has read.
+// Steps calls fn for each key that differs between the preview and the target, in the order of the
+// keys. It keeps for Write what it has read.
 func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 	u.kept.dir = u.Dir
 	var window *windowReader
@@ -125,7 +131,10 @@ func (u *Undo) keep(s Step) error {
 		u.skipped++
 		return nil
 	}
-	return u.kept.add(&mvccpb.Event{PrevKv: &mvccpb.KeyValue{Key: s.Key(), ModRevision: s.Before.GetModRevision()}, Kv: s.After})
+	return u.kept.add(&mvccpb.Event{
+		PrevKv: &mvccpb.KeyValue{Key: s.Key(), ModRevision: s.Before.GetModRevision()},
+		Kv:     s.After,
+	})
 }
 
 // Close discards what Steps has kept.
@@ -134,7 +143,8 @@ func (u *Undo) Close() error { return u.kept.close() }
 // maxLeases bounds how many leases Undo.leases has.
 const maxLeases = 10_000
 
-// leaseExists reports whether a lease is alive. It stores the answer for the other keys of the lease.
+// leaseExists reports whether a lease is alive. It stores the answer for the other keys of the
+// lease.
 func (u *Undo) leaseExists(ctx context.Context, id int64) (bool, error) {
 	exists, known := u.leases[id]
 	if known {
@@ -161,21 +171,30 @@ type Result struct {
 	Skipped      int   `json:"skipped"`
 	Transactions int   `json:"transactions"`
 	Revision     int64 `json:"revision,omitempty"` // of the last transaction
-	// Previous is the revision before the first transaction. Another Undo takes this one back with it.
+	// Previous is the revision before the first transaction. Another Undo takes this one back with
+	// it.
 	Previous int64 `json:"previous_revision,omitempty"`
 }
 
 const (
-	// maxSteps and maxStepBytes keep a transaction below etcd's default limits of 128 operations and 1.5 MiB.
+	// maxSteps and maxStepBytes keep a transaction below etcd's default limits of 128 operations
+	// and 1.5 MiB.
 	maxSteps     = 100
 	maxStepBytes = 1 << 20
 )
 
-// Write changes the keys as Steps has found, and calls onSkip for each key that it has to leave alone after all. Many keys take several
-// transactions, so clients may see some of the changes before the others. After an error the result counts what was written, and another Undo
-// writes the rest.
+// Write changes the keys as Steps has found, and calls onSkip for each key that it has to leave
+// alone after all. Many keys take several transactions, so clients may see some of the changes
+// before the others. After an error the result counts what was written, and another Undo writes the
+// rest.
 func (u *Undo) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
-	w := stepWriter{client: u.Client, onSkip: onSkip, withoutLease: u.WithoutLease, batchSize: maxSteps, result: Result{Skipped: u.skipped}}
+	w := stepWriter{
+		client:       u.Client,
+		onSkip:       onSkip,
+		withoutLease: u.WithoutLease,
+		batchSize:    maxSteps,
+		result:       Result{Skipped: u.skipped},
+	}
 	for steps := u.kept.read(); ; {
 		var e mvccpb.Event
 		more, err := steps.next(&e)
@@ -226,8 +245,9 @@ func (w *stepWriter) flush(ctx context.Context) error {
 	return err
 }
 
-// commit writes steps in one transaction. The transaction fails as a whole if one of the keys has changed since the preview, if a lease has ended,
-// or if a limit of the cluster is exceeded. Then commit writes each half of the steps by itself. A single key that cannot be written is skipped.
+// commit writes steps in one transaction. The transaction fails as a whole if one of the keys has
+// changed since the preview, if a lease has ended, or if a limit of the cluster is exceeded. Then
+// commit writes each half of the steps by itself. A single key that cannot be written is skipped.
 func (w *stepWriter) commit(ctx context.Context, steps []Step) error {
 	if len(steps) == 0 {
 		return nil
@@ -264,7 +284,8 @@ func (w *stepWriter) commit(ctx context.Context, steps []Step) error {
 	return nil
 }
 
-// writeTogether writes steps in one transaction. written is false if one of the keys has changed since the preview. Then nothing is written.
+// writeTogether writes steps in one transaction. written is false if one of the keys has changed
+// since the preview. Then nothing is written.
 func (w *stepWriter) writeTogether(ctx context.Context, steps []Step) (revision int64, written bool, err error) {
 	var unchanged []clientv3.Cmp
 	var writes []clientv3.Op
@@ -282,8 +303,9 @@ func (w *stepWriter) writeTogether(ctx context.Context, steps []Step) (revision 
 	return res.Header.Revision, res.Succeeded, nil
 }
 
-// writeAlone writes a step without a transaction. The condition of a transaction takes room in the request, so a transaction with a very large
-// value is refused although a plain put of it is accepted. Instead of the condition, writeAlone reads the revision of the key before and after the
+// writeAlone writes a step without a transaction. The condition of a transaction takes room in the
+// request, so a transaction with a very large value is refused although a plain put of it is
+// accepted. Instead of the condition, writeAlone reads the revision of the key before and after the
 // write. It returns an error if another client has changed the key in between.
 func (w *stepWriter) writeAlone(ctx context.Context, s Step) (revision int64, written bool, err error) {
 	before, err := w.readRevision(ctx, s, 0)
@@ -303,14 +325,15 @@ func (w *stepWriter) writeAlone(ctx context.Context, s Step) (revision int64, wr
 	}
 	replaced, err := w.readRevision(ctx, s, revision-1)
 	if err == nil && replaced != before {
-		err = fmt.Errorf("the key %q was changed at the same moment, and that change was replaced at revision %d; to see it, read the key at revision %d",
+		err = fmt.Errorf(
+			"the key %q was changed at the same moment, and that change was replaced at revision %d; to see it, read the key at revision %d",
 			s.Key(), revision, revision-1)
 	}
 	return revision, true, err
 }
 
-// readRevision returns the revision at which the key of a step was last written, as seen at the revision at, 0 for the current one. It returns 0 if
-// the key does not exist.
+// readRevision returns the revision at which the key of a step was last written, as seen at the
+// revision at, 0 for the current one. It returns 0 if the key does not exist.
 func (w *stepWriter) readRevision(ctx context.Context, s Step, at int64) (int64, error) {
 	res, err := w.client.get(ctx, Keys{Start: string(s.Key())}, at, clientv3.WithKeysOnly())
 	if err != nil || len(res.Kvs) == 0 {
@@ -342,11 +365,12 @@ func (w *stepWriter) count(steps []Step, revision int64) {
 	}
 }
 
-// Window limits an Undo to the keys that changed between its target and a later state, End. Keys that changed again after End are skipped.
+// Window limits an Undo to the keys that changed between its target and a later state, End. Keys
+// that changed again after End are skipped.
 type Window struct {
 	End State
-	// ListDeleted calls fn for the keys that were deleted after End, up to the preview. It is called only if a key exists neither at End nor at the
-	// preview.
+	// ListDeleted calls fn for the keys that were deleted after End, up to the preview. It is
+	// called only if a key exists neither at End nor at the preview.
 	ListDeleted func(ctx context.Context, fn func(key []byte)) error
 }
 
@@ -354,7 +378,8 @@ type Window struct {
 type windowReader struct {
 	*Window
 	cursor *cursor
-	// deleted has the hashes of the keys that were deleted after the window. It is nil until it is needed.
+	// deleted has the hashes of the keys that were deleted after the window. It is nil until it is
+	// needed.
 	deleted map[uint64]struct{}
 	seed    maphash.Seed
 }
@@ -363,8 +388,9 @@ func (c *Client) newWindowReader(k Keys, w *Window) *windowReader {
 	return &windowReader{Window: w, cursor: c.newCursor(k, w.End), seed: maphash.MakeSeed()}
 }
 
-// check reports whether a key changed in the window, and whether it changed again between the end of the window and the preview. The window begins
-// at the target of the undo: c.After is the key there, and c.Before is the key at the preview.
+// check reports whether a key changed in the window, and whether it changed again between the end
+// of the window and the preview. The window begins at the target of the undo: c.After is the key
+// there, and c.Before is the key at the preview.
 func (r *windowReader) check(ctx context.Context, c Change) (inside, again bool, err error) {
 	end, err := r.find(ctx, c.Key())
 	if err != nil || isSameVersion(end, c.After) {
@@ -373,10 +399,12 @@ func (r *windowReader) check(ctx context.Context, c Change) (inside, again bool,
 	if end != nil || c.Before != nil {
 		return true, !isSameVersion(end, c.Before), nil
 	}
-	// The key exists neither at the end of the window nor at the preview. But it may have been created and deleted in between.
+	// The key exists neither at the end of the window nor at the preview. But it may have been
+	// created and deleted in between.
 	if r.deleted == nil {
 		r.deleted = map[uint64]struct{}{}
-		if err := r.ListDeleted(ctx, func(key []byte) { r.deleted[maphash.Bytes(r.seed, key)] = struct{}{} }); err != nil {
+		if err := r.ListDeleted(ctx, func(key []byte) { r.deleted[maphash.Bytes(r.seed, key)] = struct{}{} }); err !=
+			nil {
 			return false, false, err
 		}
 	}
@@ -384,7 +412,8 @@ func (r *windowReader) check(ctx context.Context, c Change) (inside, again bool,
 	return true, again, nil
 }
 
-// find returns a key at the end of the window, without its value, or nil if it does not exist there. Calls must come in the order of the keys.
+// find returns a key at the end of the window, without its value, or nil if it does not exist
+// there. Calls must come in the order of the keys.
 func (r *windowReader) find(ctx context.Context, key []byte) (*mvccpb.KeyValue, error) {
 	for {
 		kv, err := r.cursor.peek(ctx)

@@ -17,9 +17,9 @@ import (
 type VersionOptions struct {
 	// Previous requests each event with the version before it, unless that version is compacted.
 	Previous bool
-	// Older lists the versions up to a compaction, which the cluster does not have any more. It is called once, before the later versions are
-	// passed on. Without it, a single key begins with the version that was current at the compaction, and of a range only later changes are
-	// listed.
+	// Older lists the versions up to a compaction, which the cluster does not have any more. It is
+	// called once, before the later versions are passed on. Without it, a single key begins with
+	// the version that was current at the compaction, and of a range only later changes are listed.
 	Older func(compacted int64) error
 	// Dir is the directory for a temporary file, as in Undo. It is used only with Older.
 	Dir string
@@ -27,9 +27,11 @@ type VersionOptions struct {
 
 var errCompactedMeanwhile = errors.New("the history was compacted while it was read; run the command again")
 
-// ListVersions calls fn for each version and each deletion of the keys, in the order of revisions. It returns the revision of the compaction,
-// 0 if there was none.
-func (c *Client) ListVersions(ctx context.Context, k Keys, o VersionOptions, fn func(*mvccpb.Event) error) (compacted int64, err error) {
+// ListVersions calls fn for each version and each deletion of the keys, in the order of revisions.
+// It returns the revision of the compaction, 0 if there was none.
+func (c *Client) ListVersions(
+	ctx context.Context, k Keys, o VersionOptions, fn func(*mvccpb.Event) error,
+) (compacted int64, err error) {
 	now, err := c.ReadHeader(ctx, k, 0)
 	if err != nil {
 		return 0, err
@@ -57,9 +59,11 @@ func (c *Client) ListVersions(ctx context.Context, k Keys, o VersionOptions, fn 
 	return compacted, c.readRest(ctx, k, o, compacted, last, fn)
 }
 
-// readRest calls fn for the events after the compaction at revision compacted, up to the revision last. If a newer compaction has removed some of these
-// events, the error is errCompactedMeanwhile.
-func (c *Client) readRest(ctx context.Context, k Keys, o VersionOptions, compacted, last int64, fn func(*mvccpb.Event) error) error {
+// readRest calls fn for the events after the compaction at revision compacted, up to the revision
+// last. If a newer compaction has removed some of these events, the error is errCompactedMeanwhile.
+func (c *Client) readRest(
+	ctx context.Context, k Keys, o VersionOptions, compacted, last int64, fn func(*mvccpb.Event) error,
+) error {
 	if compacted >= last {
 		return nil
 	}
@@ -70,9 +74,12 @@ func (c *Client) readRest(ctx context.Context, k Keys, o VersionOptions, compact
 	return err
 }
 
-// listWithOlder lists the versions up to a compaction with o.Older, and then the events after it. It reads these events first and keeps them:
-// o.Older may take so long that the next compaction removes them.
-func (c *Client) listWithOlder(ctx context.Context, k Keys, o VersionOptions, compacted, last int64, fn func(*mvccpb.Event) error) (err error) {
+// listWithOlder lists the versions up to a compaction with o.Older, and then the events after it.
+// It reads these events first and keeps them: o.Older may take so long that the next compaction
+// removes them.
+func (c *Client) listWithOlder(
+	ctx context.Context, k Keys, o VersionOptions, compacted, last int64, fn func(*mvccpb.Event) error,
+) (err error) {
 	later := recordFile{dir: o.Dir}
 	defer func() { err = errors.Join(err, later.close()) }()
 	if err := c.readRest(ctx, k, o, compacted, last, func(e *mvccpb.Event) error { return later.add(e) }); err != nil {
@@ -93,10 +100,12 @@ func (c *Client) listWithOlder(ctx context.Context, k Keys, o VersionOptions, co
 	}
 }
 
-// progressInterval is how often a member is asked whether it has sent all events of a watch. It answers only then.
+// progressInterval is how often a member is asked whether it has sent all events of a watch. It
+// answers only then.
 const progressInterval = 50 * time.Millisecond
 
-// eventReader reads the events of keys up to a revision. It reads the gRPC stream itself, because etcd's client buffers without limit.
+// eventReader reads the events of keys up to a revision. It reads the gRPC stream itself, because
+// etcd's client buffers without limit.
 type eventReader struct {
 	client   *Client
 	keys     Keys
@@ -104,7 +113,8 @@ type eventReader struct {
 	previous bool // whether each event has the version before it
 	filters  []pb.WatchCreateRequest_FilterType
 	fn       func(*mvccpb.Event) error
-	// next is the revision to continue with. fn was already called for the first done events of this revision.
+	// next is the revision to continue with. fn was already called for the first done events of
+	// this revision.
 	next int64
 	done int
 }
@@ -112,27 +122,37 @@ type eventReader struct {
 // errStream marks errors of a stream, after which another one may continue.
 var errStream = errors.New("the watch was interrupted")
 
-// readEvents calls fn for the events from one revision to another. If a compaction has removed the first of these revisions, readEvents calls fn
-// for none, and returns the revision of the compaction.
-func (c *Client) readEvents(ctx context.Context, k Keys, from, to int64, previous bool, fn func(*mvccpb.Event) error) (compacted int64, err error) {
+// readEvents calls fn for the events from one revision to another. If a compaction has removed the
+// first of these revisions, readEvents calls fn for none, and returns the revision of the
+// compaction.
+func (c *Client) readEvents(
+	ctx context.Context, k Keys, from, to int64, previous bool, fn func(*mvccpb.Event) error,
+) (compacted int64, err error) {
 	r := &eventReader{client: c, keys: k, until: to, previous: previous, fn: fn, next: from}
 	return r.read(ctx)
 }
 
-// ListDeleted calls fn for the keys that were deleted after a revision, up to the revision last. If a compaction has removed the first of these
-// revisions, ListDeleted calls fn for none, and returns the revision of the compaction.
-func (c *Client) ListDeleted(ctx context.Context, k Keys, after, last int64, fn func(key []byte)) (compacted int64, err error) {
+// ListDeleted calls fn for the keys that were deleted after a revision, up to the revision last. If
+// a compaction has removed the first of these revisions, ListDeleted calls fn for none, and returns
+// the revision of the compaction.
+func (c *Client) ListDeleted(
+	ctx context.Context, k Keys, after, last int64, fn func(key []byte),
+) (compacted int64, err error) {
 	if after >= last {
 		return 0, nil
 	}
 	return c.readDeletions(ctx, k, after+1, last, func(e *mvccpb.Event) error { fn(e.Kv.Key); return nil })
 }
 
-// ListDeletions calls fn for the revisions that have deleted a key, from the compaction up to the revision last. It returns the revision of the
-// compaction, 0 if there was none.
-func (c *Client) ListDeletions(ctx context.Context, key string, last int64, fn func(revision int64) error) (compacted int64, err error) {
+// ListDeletions calls fn for the revisions that have deleted a key, from the compaction up to the
+// revision last. It returns the revision of the compaction, 0 if there was none.
+func (c *Client) ListDeletions(
+	ctx context.Context, key string, last int64, fn func(revision int64) error,
+) (compacted int64, err error) {
 	for from := int64(1); from <= last; from = max(compacted, from+1) {
-		newer, err := c.readDeletions(ctx, Keys{Start: key}, from, last, func(e *mvccpb.Event) error { return fn(e.Kv.ModRevision) })
+		newer, err := c.readDeletions(ctx, Keys{Start: key}, from, last, func(e *mvccpb.Event) error {
+			return fn(e.Kv.ModRevision)
+		})
 		if err != nil || newer == 0 {
 			return compacted, err
 		}
@@ -142,12 +162,22 @@ func (c *Client) ListDeletions(ctx context.Context, key string, last int64, fn f
 }
 
 // readDeletions is like readEvents, but the member sends only deletions.
-func (c *Client) readDeletions(ctx context.Context, k Keys, from, to int64, fn func(*mvccpb.Event) error) (compacted int64, err error) {
-	r := &eventReader{client: c, keys: k, until: to, filters: []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_NOPUT}, fn: fn, next: from}
+func (c *Client) readDeletions(
+	ctx context.Context, k Keys, from, to int64, fn func(*mvccpb.Event) error,
+) (compacted int64, err error) {
+	r := &eventReader{
+		client:  c,
+		keys:    k,
+		until:   to,
+		filters: []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_NOPUT},
+		fn:      fn,
+		next:    from,
+	}
 	return r.read(ctx)
 }
 
-// read reads all events. If a stream fails after it has brought some events, another stream continues.
+// read reads all events. If a stream fails after it has brought some events, another stream
+// continues.
 func (r *eventReader) read(ctx context.Context) (compacted int64, err error) {
 	for {
 		next, done := r.next, r.done
@@ -165,19 +195,27 @@ func (r *eventReader) read(ctx context.Context) (compacted int64, err error) {
 	}
 }
 
-// readStream reads one stream until the last event has arrived or the stream fails. Every progressInterval it asks the member whether it has sent
-// all events, because the last event may be older than r.until.
+// readStream reads one stream until the last event has arrived or the stream fails. Every
+// progressInterval it asks the member whether it has sent all events, because the last event may be
+// older than r.until.
 func (r *eventReader) readStream(ctx context.Context) (compacted int64, err error) {
 	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
 	defer cancel()
 	stream, err := pb.NewWatchClient(r.client.ActiveConnection()).Watch(ctx, grpc.MaxCallRecvMsgSize(math.MaxInt32))
 	if err == nil {
-		err = stream.Send(progressRequest()) // the answer, or its absence, tells progressReader whether the member is an old etcd
+		// the answer, or its absence, tells progressReader whether the member is an old etcd
+		err = stream.Send(progressRequest())
 	}
 	if err == nil {
-		err = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
-			Key: []byte(r.keys.Start), RangeEnd: []byte(r.keys.End), StartRevision: r.next, PrevKv: r.previous, Filters: r.filters,
-			Fragment: true, ProgressNotify: true}}})
+		err = stream.Send(&pb.WatchRequest{
+			RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
+				Key:           []byte(r.keys.Start),
+				RangeEnd:      []byte(r.keys.End),
+				StartRevision: r.next,
+				PrevKv:        r.previous,
+				Filters:       r.filters,
+				Fragment:      true, ProgressNotify: true}},
+		})
 	}
 	if err != nil {
 		return 0, fmt.Errorf("%w: %w", errStream, err)
@@ -223,15 +261,18 @@ func progressRequest() *pb.WatchRequest {
 
 // progressReader finds out up to which revision a stream has brought all events of its only watch.
 //
-// Members answer a progress request only when they have sent all events. But etcd before 3.5.8 answers at once, even if events are still to come.
-// Such a member also answers a request that comes before the watch, by which it is recognized. Of its responses only the regular ones count, which
-// members send by themselves: they name the watch, and come every 10 minutes by default, but not in an interval with events.
+// Members answer a progress request only when they have sent all events. But etcd before 3.5.8
+// answers at once, even if events are still to come. Such a member also answers a request that
+// comes before the watch, by which it is recognized. Of its responses only the regular ones count,
+// which members send by themselves: they name the watch, and come every 10 minutes by default, but
+// not in an interval with events.
 type progressReader struct {
 	hasWatch bool
 	isHasty  bool // the member answers progress requests too early
 }
 
-// read returns the revision up to which the stream has brought all events, or 0 if this response does not tell.
+// read returns the revision up to which the stream has brought all events, or 0 if this response
+// does not tell.
 func (p *progressReader) read(res *pb.WatchResponse) int64 {
 	switch {
 	case res.Created:
@@ -248,8 +289,11 @@ func (p *progressReader) read(res *pb.WatchResponse) int64 {
 	return 0
 }
 
-// receiveResponses receives the responses of a stream, one at a time, until the stream fails or ctx ends.
-func receiveResponses(ctx context.Context, stream pb.Watch_WatchClient) (responses chan *pb.WatchResponse, failed chan error) {
+// receiveResponses receives the responses of a stream, one at a time, until the stream fails or ctx
+// ends.
+func receiveResponses(
+	ctx context.Context, stream pb.Watch_WatchClient,
+) (responses chan *pb.WatchResponse, failed chan error) {
 	responses, failed = make(chan *pb.WatchResponse), make(chan error, 1)
 	go func() {
 		for {
@@ -268,10 +312,11 @@ func receiveResponses(ctx context.Context, stream pb.Watch_WatchClient) (respons
 	return responses, failed
 }
 
-// passEvents calls fn for the events of a response. finished says that an event after the last wanted revision has arrived.
+// passEvents calls fn for the events of a response. finished says that an event after the last
+// wanted revision has arrived.
 //
-// A stream that continues another one sends the events of the revision r.next again. passEvents leaves out the first r.done of them, for which fn
-// was already called. skipped counts them.
+// A stream that continues another one sends the events of the revision r.next again. passEvents
+// leaves out the first r.done of them, for which fn was already called. skipped counts them.
 func (r *eventReader) passEvents(events []*mvccpb.Event, skipped *int) (finished bool, err error) {
 	for _, e := range events {
 		revision := e.Kv.ModRevision

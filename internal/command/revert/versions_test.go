@@ -33,14 +33,21 @@ func (s countingStream) RecvMsg(m any) error {
 	return err
 }
 
-// TestSlowReader: a program that reads slowly holds up the cluster's answers, so that they do not gather in memory.
+// TestSlowReader: a program that reads slowly holds up the cluster's answers, so that they do not
+// gather in memory.
 func TestSlowReader(t *testing.T) {
 	var received atomic.Int64
-	client, err := clientv3.New(clientv3.Config{Endpoints: embedtest.Start(t).Endpoints(), DialOptions: []grpc.DialOption{grpc.WithChainStreamInterceptor(
-		func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, o ...grpc.CallOption) (grpc.ClientStream, error) {
-			stream, err := open(ctx, desc, conn, method, o...)
-			return countingStream{stream, &received}, err
-		})}})
+	client, err := clientv3.New(clientv3.Config{
+		Endpoints: embedtest.Start(t).Endpoints(),
+		DialOptions: []grpc.DialOption{grpc.WithChainStreamInterceptor(
+			func(
+				ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer,
+				o ...grpc.CallOption,
+			) (grpc.ClientStream, error) {
+				stream, err := open(ctx, desc, conn, method, o...)
+				return countingStream{stream, &received}, err
+			})},
+	})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, client.Close()) }()
 	const versions, size = 15, 1_400_000
@@ -52,7 +59,8 @@ func TestSlowReader(t *testing.T) {
 	_, err = c.ListVersions(t.Context(), Keys{Start: "a"}, VersionOptions{}, func(*mvccpb.Event) error {
 		passed++
 		_, err := client.Get(t.Context(), "b") // which gives other answers time to arrive
-		require.Less(t, received.Load(), (passed+3)*size, "more than one answer that waits, and one that is being received")
+		require.Less(t, received.Load(), (passed+3)*size,
+			"more than one answer that waits, and one that is being received")
 		return err
 	})
 	require.NoError(t, err)
@@ -83,7 +91,8 @@ func TestContinuedStream(t *testing.T) {
 	require.Equal(t, []string{"2a", "3a", "3b", "3c", "4a", "5a"}, got)
 }
 
-// hastyMember answers progress requests as etcd did before 3.5.8: at once, and not after the events before.
+// hastyMember answers progress requests as etcd did before 3.5.8: at once, and not after the events
+// before.
 type hastyMember struct{ pb.UnimplementedWatchServer }
 
 func (hastyMember) Watch(stream pb.Watch_WatchServer) error {
@@ -98,7 +107,10 @@ func (hastyMember) Watch(stream pb.Watch_WatchServer) error {
 			responses = []*pb.WatchResponse{
 				{Header: &pb.ResponseHeader{Revision: current}, Created: true},
 				responses[0], // to a request that followed
-				{Header: &pb.ResponseHeader{Revision: current}, Events: []*mvccpb.Event{{Kv: &mvccpb.KeyValue{Key: []byte("a"), ModRevision: 3}}}},
+				{
+					Header: &pb.ResponseHeader{Revision: current},
+					Events: []*mvccpb.Event{{Kv: &mvccpb.KeyValue{Key: []byte("a"), ModRevision: 3}}},
+				},
 			}
 			if create.ProgressNotify {
 				responses = append(responses, &pb.WatchResponse{Header: &pb.ResponseHeader{Revision: current}})
@@ -130,7 +142,9 @@ func TestHastyProgress(t *testing.T) {
 	waits := 0
 	c := &Client{Client: client, Timeout: time.Minute, OnSlowProgress: func() { waits++ }}
 	var deleted []string
-	_, err = c.ListDeleted(t.Context(), Keys{Start: "a"}, 1, 5, func(key []byte) { deleted = append(deleted, string(key)) })
+	_, err = c.ListDeleted(t.Context(), Keys{Start: "a"}, 1, 5, func(key []byte) {
+		deleted = append(deleted, string(key))
+	})
 	require.NoError(t, err)
 	require.Equal(t, []string{"a"}, deleted)
 	require.Equal(t, 1, waits)

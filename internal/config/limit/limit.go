@@ -1,6 +1,6 @@
-// Package limit limits what clients use: the requests that each client makes in a second, and the connections, watches
-// and leases that it has. The limits themselves are settings in package live. Callers pass the name of the client and
-// the time.
+// Package limit limits what clients use: the requests that each client makes in a second, and the
+// connections, watches and leases that it has. The limits themselves are settings in package live.
+// Callers pass the name of the client and the time.
 package limit
 
 import (
@@ -9,15 +9,17 @@ import (
 	"time"
 )
 
-// maxClients is the number of clients that a RateLimiter distinguishes. It limits the memory to some megabytes. If there are more
-// clients, the additional ones share one rate.
+// maxClients is the number of clients that a RateLimiter distinguishes. It limits the memory to
+// some megabytes. If there are more clients, the additional ones share one rate.
 const maxClients = 16384
 
-// overflowClient is the common name of the clients above maxClients. No address and no user has this name.
+// overflowClient is the common name of the clients above maxClients. No address and no user has
+// this name.
 const overflowClient = "\x00"
 
-// RateLimiter limits the requests of each client in a second. Each client has a token bucket. Instead of the tokens in it, the limiter stores the
-// time at which the bucket will be full again (the generic cell rate algorithm, ITU-T I.371). The zero value is ready to use.
+// RateLimiter limits the requests of each client in a second. Each client has a token bucket.
+// Instead of the tokens in it, the limiter stores the time at which the bucket will be full again
+// (the generic cell rate algorithm, ITU-T I.371). The zero value is ready to use.
 type RateLimiter struct {
 	mu struct {
 		sync.Mutex
@@ -25,14 +27,14 @@ type RateLimiter struct {
 	}
 }
 
-// Allow counts a request of a client and reports whether it may be served. perSecond is the rate, and also the number of requests that may
-// come at once; 0 is no limit.
+// Allow counts a request of a client and reports whether it may be served. perSecond is the rate,
+// and also the number of requests that may come at once; 0 is no limit.
 func (r *RateLimiter) Allow(client string, now time.Time, perSecond int) bool {
 	return r.AllowOrDelay(client, now, perSecond) == 0
 }
 
-// AllowOrDelay is Allow for a request that can wait. If the request may be served, AllowOrDelay counts it and returns 0. Otherwise it returns the
-// time after which the caller tries again.
+// AllowOrDelay is Allow for a request that can wait. If the request may be served, AllowOrDelay
+// counts it and returns 0. Otherwise it returns the time after which the caller tries again.
 func (r *RateLimiter) AllowOrDelay(client string, now time.Time, perSecond int) (wait time.Duration) {
 	if perSecond <= 0 {
 		return 0
@@ -62,7 +64,8 @@ func (r *RateLimiter) AllowOrDelay(client string, now time.Time, perSecond int) 
 	return 0
 }
 
-// forgetIdle removes the clients whose buckets are full. They are treated like new clients, so nothing is lost.
+// forgetIdle removes the clients whose buckets are full. They are treated like new clients, so
+// nothing is lost.
 func (r *RateLimiter) forgetIdle(now time.Time) {
 	for client, full := range r.mu.full {
 		if !full.After(now) {
@@ -71,8 +74,8 @@ func (r *RateLimiter) forgetIdle(now time.Time) {
 	}
 }
 
-// Slots counts things of one kind that clients have, such as connections. The zero value is ready to use. Its memory is bounded by the limit for all
-// clients.
+// Slots counts things of one kind that clients have, such as connections. The zero value is ready
+// to use. Its memory is bounded by the limit for all clients.
 type Slots struct {
 	mu struct {
 		sync.Mutex
@@ -90,8 +93,8 @@ const (
 	tooManyOfClient
 )
 
-// acquire counts one more thing of a client, unless a limit is reached. all is the limit for all clients together, and each the limit for one client.
-// 0 is no limit.
+// acquire counts one more thing of a client, unless a limit is reached. all is the limit for all
+// clients together, and each the limit for one client. 0 is no limit.
 func (h *Slots) acquire(client string, all, each int) acquireResult {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -138,15 +141,22 @@ const (
 // String returns the name of the limit in metrics and logs.
 func (k Kind) String() string {
 	return [NumKinds]string{
-		Requests: "client_requests", Connections: "connections", ClientConnections: "client_connections", Watches: "watches",
-		ClientWatches: "client_watches", Leases: "leases", ClientLeases: "client_leases", SilentConnections: "silent_connections",
+		Requests:          "client_requests",
+		Connections:       "connections",
+		ClientConnections: "client_connections",
+		Watches:           "watches",
+		ClientWatches:     "client_watches",
+		Leases:            "leases",
+		ClientLeases:      "client_leases",
+		SilentConnections: "silent_connections",
 	}[k]
 }
 
 // Limits has the limit of each kind. 0 is no limit.
 type Limits [NumKinds]int
 
-// Clients counts what the clients of a member use. The zero value is ready to use. It must not be copied.
+// Clients counts what the clients of a member use. The zero value is ready to use. It must not be
+// copied.
 type Clients struct {
 	Requests             RateLimiter // of requests
 	Messages             RateLimiter // of streams
@@ -173,9 +183,10 @@ func (c *Clients) CountRefusal(k Kind, client string) {
 	c.last[k].Store(&client)
 }
 
-// Acquire counts one more thing that a client holds, unless a limit is reached. all is the limit for all clients together,
-// and each is the limit for one client. If Acquire returns true, the caller must call h.Release later. Otherwise by is the
-// limit that was reached, and the refusal is counted.
+// Acquire counts one more thing that a client holds, unless a limit is reached. all is the limit
+// for all clients together, and each is the limit for one client. If Acquire returns true, the
+// caller must call h.Release later. Otherwise by is the limit that was reached, and the refusal is
+// counted.
 func (c *Clients) Acquire(h *Slots, client string, m *Limits, all, each Kind) (by Kind, granted bool) {
 	switch h.acquire(client, m[all], m[each]) {
 	case tooManyOfAll:

@@ -72,7 +72,8 @@ func TestAcquire(t *testing.T) {
 	c.Watches.Release("b")
 	require.Empty(t, c.Watches.mu.by)
 	require.Zero(t, c.Watches.mu.all)
-	require.Equal(t, []int64{1, 1, 0}, []int64{c.RefusalCount(Watches), c.RefusalCount(ClientWatches), c.RefusalCount(Leases)})
+	require.Equal(t, []int64{1, 1, 0},
+		[]int64{c.RefusalCount(Watches), c.RefusalCount(ClientWatches), c.RefusalCount(Leases)})
 }
 
 func BenchmarkAllow(b *testing.B) {

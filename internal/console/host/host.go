@@ -1,7 +1,9 @@
 // Package host connects a console to the member that serves it.
 //
-// The console is a client of its member, over connections in memory. Each request carries the address and the certificate of the browser for which it
-// is made, so permissions, audit log and limits apply to the browser. The package has no pages, so that programs that embed a member do not link them.
+// The console is a client of its member, over connections in memory. Each request carries the
+// address and the certificate of the browser for which it is made, so permissions, audit log and
+// limits apply to the browser. The package has no pages, so that programs that embed a member do
+// not link them.
 package host
 
 import (
@@ -49,14 +51,16 @@ type Member struct {
 	// Listener leads to its gRPC services, and Handler serves its HTTP paths.
 	Listener *Listener
 	Handler  http.Handler
-	// TLS returns the configuration for a connection to the client URL of another member, nil for Go's default.
+	// TLS returns the configuration for a connection to the client URL of another member, nil for
+	// Go's default.
 	TLS func() *tls.Config
 }
 
 // Listener accepts the in-memory connections of a console.
 type Listener struct{ *bufconn.Listener }
 
-// connectionBuffer is the capacity of each direction of a connection, in bytes. It is small, because each session has a connection.
+// connectionBuffer is the capacity of each direction of a connection, in bytes. It is small,
+// because each session has a connection.
 const connectionBuffer = 32 << 10
 
 // Listen returns a new Listener.
@@ -77,12 +81,14 @@ type consoleConn struct{ net.Conn }
 // RemoteAddr implements net.Conn.
 func (consoleConn) RemoteAddr() net.Addr { return etcdapi.ConsoleAddr{} }
 
-// ClientOf returns the client that has sent a request, as the member's limits name it: an IPv4 address or an IPv6 network.
+// ClientOf returns the client that has sent a request, as the member's limits name it: an IPv4
+// address or an IPv6 network.
 func ClientOf(r *http.Request) string {
 	return rpc.ClientID(rpc.CallMetadataOf(httpapi.WithPeer(r)), nil)
 }
 
-// CertificateOf returns the common name of the verified certificate with which a request was sent, "" if there is none.
+// CertificateOf returns the common name of the verified certificate with which a request was sent,
+// "" if there is none.
 func CertificateOf(r *http.Request) string {
 	name, _ := etcdapi.CommonName(r.TLS)
 	return name
@@ -114,12 +120,14 @@ func (b *Browser) User() string {
 	return b.certificate
 }
 
-// noUser is a token that is never valid. Other members may demand a certificate, and the console has only that of its member. Its common name may be
-// the name of a user. But members never take the user from the certificate if a request has a token, so each request to another member has one.
+// noUser is a token that is never valid. Other members may demand a certificate, and the console
+// has only that of its member. Its common name may be the name of a user. But members never take
+// the user from the certificate if a request has a token, so each request to another member has
+// one.
 const noUser = "none"
 
-// Configure completes the configuration of a gRPC client with one endpoint. If that is the URL of another member, the client cannot log in: it has the
-// rights of cfg.Token, or none.
+// Configure completes the configuration of a gRPC client with one endpoint. If that is the URL of
+// another member, the client cannot log in: it has the rights of cfg.Token, or none.
 func (b *Browser) Configure(cfg *clientv3.Config) {
 	if !slices.Contains(b.member.URLs, cfg.Endpoints[0]) {
 		cfg.TLS, cfg.Username, cfg.Password = b.member.TLS(), "", ""
@@ -129,7 +137,9 @@ func (b *Browser) Configure(cfg *clientv3.Config) {
 		return
 	}
 	cfg.DialOptions = append(cfg.DialOptions,
-		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return b.member.Listener.DialContext(ctx) }),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+			return b.member.Listener.DialContext(ctx)
+		}),
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithPerRPCCredentials(browserCredentials{b}))
 }
 
@@ -164,7 +174,8 @@ func (b *Browser) RoundTrip(r *http.Request) (*http.Response, error) {
 // askOwnMember calls the member's handler as if the browser had requested the path.
 func (b *Browser) askOwnMember(r *http.Request, path string) (_ *http.Response, err error) {
 	defer rpc.CatchPanic(&err) // the caller may be a goroutine of its own, whose panic would end the member
-	// The values of r's context belong to the browser's request for a page. The handler must not take a token or a peer from them.
+	// The values of r's context belong to the browser's request for a page. The handler must not
+	// take a token or a peer from them.
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	defer context.AfterFunc(r.Context(), cancel)()
@@ -176,7 +187,11 @@ func (b *Browser) askOwnMember(r *http.Request, path string) (_ *http.Response, 
 	w := &recorder{header: http.Header{}, status: http.StatusOK}
 	b.member.Handler.ServeHTTP(w, inner)
 	return &http.Response{
-		StatusCode: w.status, Status: fmt.Sprint(w.status, " ", http.StatusText(w.status)), Header: w.header, Body: io.NopCloser(&w.Buffer), Request: r,
+		StatusCode: w.status,
+		Status:     fmt.Sprint(w.status, " ", http.StatusText(w.status)),
+		Header:     w.header,
+		Body:       io.NopCloser(&w.Buffer),
+		Request:    r,
 	}, nil
 }
 

@@ -26,11 +26,18 @@ const ownURL = "https://127.0.0.1:1" // nothing may connect to it
 func newBrowser(m *Member, certificate string) *Browser {
 	m.URLs, m.TLS = []string{ownURL}, func() *tls.Config { return nil }
 	chain := []*x509.Certificate{{Subject: pkix.Name{CommonName: certificate}}}
-	return m.NewBrowser(&http.Request{RemoteAddr: "192.0.2.1:5", TLS: &tls.ConnectionState{VerifiedChains: [][]*x509.Certificate{chain}}})
+	return m.NewBrowser(&http.Request{
+		RemoteAddr: "192.0.2.1:5",
+		TLS:        &tls.ConnectionState{VerifiedChains: [][]*x509.Certificate{chain}},
+	})
 }
 
 func TestClientOf(t *testing.T) {
-	for address, client := range map[string]string{"192.0.2.1:5": "192.0.2.1", "[2001:db8::1]:5": "2001:db8::/64", "@": "@"} {
+	for address, client := range map[string]string{
+		"192.0.2.1:5":     "192.0.2.1",
+		"[2001:db8::1]:5": "2001:db8::/64",
+		"@":               "@",
+	} {
 		require.Equal(t, client, ClientOf(&http.Request{RemoteAddr: address}))
 	}
 }
@@ -47,7 +54,8 @@ func TestRoundTrip(t *testing.T) {
 			panic("on purpose")
 		}
 		w.WriteHeader(http.StatusTeapot)
-		fmt.Fprintf(w, "%v token=%s certificate=%s %s", r.URL, r.Header.Get("Authorization"), CertificateOf(r), ClientOf(r))
+		fmt.Fprintf(w, "%v token=%s certificate=%s %s", r.URL, r.Header.Get("Authorization"),
+			CertificateOf(r), ClientOf(r))
 	})
 	other := httptest.NewServer(describe)
 	defer other.Close()
@@ -80,10 +88,12 @@ type describingKV struct{ pb.UnimplementedKVServer }
 
 func (describingKV) Range(ctx context.Context, _ *pb.RangeRequest) (*pb.RangeResponse, error) {
 	p, _ := peer.FromContext(ctx)
-	return nil, fmt.Errorf("%v %s %s", p.Addr, rpc.ClientAddr(rpc.CallMetadataOf(ctx)), metadata.ValueFromIncomingContext(ctx, "dolmen-console-certificate"))
+	return nil, fmt.Errorf("%v %s %s", p.Addr, rpc.ClientAddr(rpc.CallMetadataOf(ctx)),
+		metadata.ValueFromIncomingContext(ctx, "dolmen-console-certificate"))
 }
 
-// TestConfigure: requests to the own member stay in memory and have the browser's latest address. Other members get a token, and no password.
+// TestConfigure: requests to the own member stay in memory and have the browser's latest address.
+// Other members get a token, and no password.
 func TestConfigure(t *testing.T) {
 	m, services := &Member{Listener: Listen()}, grpc.NewServer()
 	pb.RegisterKVServer(services, describingKV{})

@@ -1,5 +1,5 @@
-// Package engines lists the storage engines that a member can run on, and opens them by name. No other package of the
-// program imports one.
+// Package engines lists the storage engines that a member can run on, and opens them by name. No
+// other package of the program imports one.
 package engines
 
 import (
@@ -15,8 +15,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine/rocksdb"
 )
 
-// drivers returns all engines, the default first. A new engine is an entry here: flags, help texts and the tests that run on
-// each engine follow.
+// drivers returns all engines, the default first. A new engine is an entry here: flags, help texts
+// and the tests that run on each engine follow.
 func drivers() []engine.Driver {
 	return []engine.Driver{pebble.Driver(), memory.Driver(), rocksdb.Driver()}
 }
@@ -24,7 +24,8 @@ func drivers() []engine.Driver {
 // ErrUnavailable says that this program cannot open an engine of that name.
 var ErrUnavailable = errors.New("the storage engine is not available")
 
-// DescribeAll describes the engines, the default first, and those that this program was built without.
+// DescribeAll describes the engines, the default first, and those that this program was built
+// without.
 func DescribeAll() engine.Descriptions {
 	var all engine.Descriptions
 	for _, d := range drivers() {
@@ -39,8 +40,8 @@ func IsInMemory(name string) bool {
 	return d != nil && d.InMemory
 }
 
-// Open opens or creates the engine in a directory. The error is that of engine.Descriptions.CheckAvailable if the program cannot
-// run with the engine.
+// Open opens or creates the engine in a directory. The error is that of
+// engine.Descriptions.CheckAvailable if the program cannot run with the engine.
 func Open(name, path string, o engine.Options) (engine.Engine, error) {
 	if err := DescribeAll().CheckAvailable(name); err != nil {
 		return nil, err
@@ -48,8 +49,8 @@ func Open(name, path string, o engine.Options) (engine.Engine, error) {
 	return findDriver(name).Open(path, o)
 }
 
-// OpenReadOnly opens the engine in a directory to read it, and changes nothing there. copied says that it is the copy of an engine that was
-// in use meanwhile.
+// OpenReadOnly opens the engine in a directory to read it, and changes nothing there. copied says
+// that it is the copy of an engine that was in use meanwhile.
 func OpenReadOnly(name, path string, copied bool) (engine.Engine, error) {
 	d := findDriver(name)
 	switch {
@@ -81,14 +82,16 @@ type Opener struct {
 // Check returns why this program cannot run with an engine.
 func (o Opener) Check(name string) error { return DescribeAll().CheckAvailable(name) }
 
-// Open opens or creates the engine in a directory. The engine calls fatal, from any goroutine, when it cannot go on.
+// Open opens or creates the engine in a directory. The engine calls fatal, from any goroutine, when
+// it cannot go on.
 func (o Opener) Open(name, path string, fatal func(error)) (engine.Engine, error) {
 	return Open(name, path, o.engineOptions(false, fatal))
 }
 
-// OpenCopy opens the copy of an engine that was in use while it was copied. Such a copy may lack files, so it is opened in the newest state for which
-// it has all files. Before OpenCopy changes anything, it calls check with the engine in this state, or with nil if the copy has no engine. If check
-// returns an error, OpenCopy returns it and leaves the copy unchanged.
+// OpenCopy opens the copy of an engine that was in use while it was copied. Such a copy may lack
+// files, so it is opened in the newest state for which it has all files. Before OpenCopy changes
+// anything, it calls check with the engine in this state, or with nil if the copy has no engine. If
+// check returns an error, OpenCopy returns it and leaves the copy unchanged.
 func (o Opener) OpenCopy(name, path string, check func(engine.Engine) error, fatal func(error)) (engine.Engine, error) {
 	readOnly, err := OpenReadOnly(name, path, true)
 	switch {

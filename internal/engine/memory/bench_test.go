@@ -19,7 +19,8 @@ import (
 // benchValue is the size of a benchmark's values, in bytes.
 const benchValue = 256
 
-// randomText is text that packs about as well as what is stored in a cluster: names that come again, and numbers that do not.
+// randomText is text that packs about as well as what is stored in a cluster: names that come
+// again, and numbers that do not.
 func randomText(rng *rand.Rand) []byte {
 	v := make([]byte, 0, benchValue+32)
 	for len(v) < benchValue {
@@ -36,7 +37,8 @@ func revision(main uint64) []byte {
 	return k
 }
 
-// fill commits revisions from+1 to from+n as a member does, some dozens at a time with what belongs to the applied index.
+// fill commits revisions from+1 to from+n as a member does, some dozens at a time with what belongs
+// to the applied index.
 func fill(b *testing.B, e engine.Engine, from, n uint64) {
 	b.Helper()
 	rng := rand.New(rand.NewPCG(1, 2))
@@ -91,8 +93,8 @@ func heapBytes() int64 {
 	return int64(m.HeapAlloc)
 }
 
-// BenchmarkMemory shows what a revision costs besides the bytes of its key and value: as it was committed, after most
-// were removed again, and after a start.
+// BenchmarkMemory shows what a revision costs besides the bytes of its key and value: as it was
+// committed, after most were removed again, and after a start.
 func BenchmarkMemory(b *testing.B) {
 	const keys = 200_000
 	for b.Loop() {
@@ -150,8 +152,8 @@ func BenchmarkFlush(b *testing.B) {
 	require.NoError(b, e.Close())
 }
 
-// BenchmarkCommitBesideFlush shows how long commits take while everything is written again and again, and while
-// nothing is.
+// BenchmarkCommitBesideFlush shows how long commits take while everything is written again and
+// again, and while nothing is.
 func BenchmarkCommitBesideFlush(b *testing.B) {
 	for _, flushing := range []bool{false, true} {
 		b.Run(fmt.Sprintf("flushing=%v", flushing), func(b *testing.B) {
@@ -188,7 +190,8 @@ func BenchmarkCommitBesideFlush(b *testing.B) {
 	}
 }
 
-// BenchmarkCollect shows what the collector's work is for a million keys, in seconds of a processor a cycle.
+// BenchmarkCollect shows what the collector's work is for a million keys, in seconds of a processor
+// a cycle.
 func BenchmarkCollect(b *testing.B) {
 	e := openDisk(b, b.TempDir())
 	fill(b, e, 0, 1_000_000)

@@ -36,7 +36,8 @@ func readAll(t *testing.T, e engine.Engine) map[string]string {
 	return m
 }
 
-// openWithBase gives d a checkpoint of 50 keys of 40 bytes, number 1, which takes some flushes of changes.
+// openWithBase gives d a checkpoint of 50 keys of 40 bytes, number 1, which takes some flushes of
+// changes.
 func openWithBase(t *testing.T, d *crashfs.FS) *memory.Engine {
 	t.Helper()
 	e := open(t, d)
@@ -98,8 +99,8 @@ func TestChanges(t *testing.T) {
 	require.NoError(t, e.Close())
 }
 
-// TestRemovalShrinksTheFiles checks that a file is replaced when most of its content was removed, however small the changes
-// were that removed it.
+// TestRemovalShrinksTheFiles checks that a file is replaced when most of its content was removed,
+// however small the changes were that removed it.
 func TestRemovalShrinksTheFiles(t *testing.T) {
 	d := newFiles()
 	e := openWithBase(t, d)
@@ -117,8 +118,8 @@ func TestRemovalShrinksTheFiles(t *testing.T) {
 	require.NoError(t, e.Close())
 }
 
-// openDamaged opens the engine after one of its files was given other bytes, or removed if they are nil. It holds that the
-// damage is reported with the file's name, and that nothing is removed.
+// openDamaged opens the engine after one of its files was given other bytes, or removed if they are
+// nil. It holds that the damage is reported with the file's name, and that nothing is removed.
 func openDamaged(t *testing.T, d *crashfs.FS, file string, content []byte, what string) error {
 	t.Helper()
 	if content == nil {
@@ -134,8 +135,8 @@ func openDamaged(t *testing.T, d *crashfs.FS, file string, content []byte, what 
 	return err
 }
 
-// TestDamageInAChain damages each file of a chain at every byte: cut short there, and with a flipped bit. Each is
-// refused by name, and nothing is removed.
+// TestDamageInAChain damages each file of a chain at every byte: cut short there, and with a
+// flipped bit. Each is refused by name, and nothing is removed.
 func TestDamageInAChain(t *testing.T) {
 	d := newFiles()
 	e := openWithBase(t, d)
@@ -162,7 +163,8 @@ func TestDamageInAChain(t *testing.T) {
 	}
 }
 
-// TestForeignFileInAChain checks that a file of another engine is refused, although it is undamaged and has the right name.
+// TestForeignFileInAChain checks that a file of another engine is refused, although it is undamaged
+// and has the right name.
 func TestForeignFileInAChain(t *testing.T) {
 	d := newFiles()
 	e := openWithBase(t, d)
@@ -193,8 +195,8 @@ func writeFormat1(t *testing.T) (dir string) {
 	return dir
 }
 
-// TestFormat1 opens a checkpoint of the first format. What follows it is a whole one of this format: the program that
-// wrote the first would not see changes.
+// TestFormat1 opens a checkpoint of the first format. What follows it is a whole one of this
+// format: the program that wrote the first would not see changes.
 func TestFormat1(t *testing.T) {
 	want := map[string]string{"large": strings.Repeat("x", 600<<10), "none": "", "\x80\x01": "table"}
 	for i := range 3000 {
@@ -240,8 +242,8 @@ func TestFormat1Damage(t *testing.T) {
 	}
 }
 
-// TestNoRoom checks that changes are added, however many, if the disk has no room for a full checkpoint, and that the engine
-// goes on.
+// TestNoRoom checks that changes are added, however many, if the disk has no room for a full
+// checkpoint, and that the engine goes on.
 func TestNoRoom(t *testing.T) {
 	core, logs := observer.New(zapcore.WarnLevel)
 	d := newFiles()
@@ -301,7 +303,8 @@ func TestProgress(t *testing.T) {
 	})
 }
 
-// TestStableScan checks that the slices that Scan gave stay unchanged after later commits and after Close.
+// TestStableScan checks that the slices that Scan gave stay unchanged after later commits and after
+// Close.
 func TestStableScan(t *testing.T) {
 	e := openWithBase(t, newFiles())
 	require.True(t, e.StableScan())

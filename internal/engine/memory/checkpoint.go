@@ -12,8 +12,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// A checkpoint file holds one version of the tree, or what has changed since the version in another file. Integers
-// are little-endian, checksums CRC32C.
+// A checkpoint file holds one version of the tree, or what has changed since the version in another
+// file. Integers are little-endian, checksums CRC32C.
 //
 //	header   +-----------------+-------------+-------------+-----------+-------------+------------+-----------+
 //	         | "DOLMENCP", 8 B | format, 4 B | number, 8 B | crc, 4 B  | parent, 8 B | total, 4 B | crc, 4 B  |
@@ -26,23 +26,24 @@ import (
 //	         | zero, 4 B   | count, 8 B | total, 4 B  |
 //	         +-------------+------------+-------------+
 //
-// number is the one in the file's name. parent is the number of the file whose version the entries change, and is
-// followed by that file's total, so that files of different engines do not fit together; both are zero in a file
-// that holds everything, and that has no removed keys.
+// number is the one in the file's name. parent is the number of the file whose version the entries
+// change, and is followed by that file's total, so that files of different engines do not fit
+// together; both are zero in a file that holds everything, and that has no removed keys.
 //
-// Keys ascend strictly over the whole file. An entry never crosses blocks, so a large one makes a block
-// of its own. raw is the size of the entries if they are packed, as one block of S2, and zero if they are not.
-// Nothing follows the footer.
+// Keys ascend strictly over the whole file. An entry never crosses blocks, so a large one makes a
+// block of its own. raw is the size of the entries if they are packed, as one block of S2, and zero
+// if they are not. Nothing follows the footer.
 //
-// The first crc is of the 20 bytes before it: so much of the header all formats share. The second is of the 36 bytes
-// before it; a block's of its length, raw and content; the total of the header, of the 12 bytes before each block's
-// content, and of the zero and the count.
+// The first crc is of the 20 bytes before it: so much of the header all formats share. The second
+// is of the 36 bytes before it; a block's of its length, raw and content; the total of the header,
+// of the 12 bytes before each block's content, and of the zero and the count.
 //
-// The block checksums say where damage is and keep the reader from believing a length. The total says
-// that no block is missing, doubled or from another file.
+// The block checksums say where damage is and keep the reader from believing a length. The total
+// says that no block is missing, doubled or from another file.
 //
-// Format 1, which is still read, knows no parents and does not pack: its header ends at the first crc, a block lacks
-// raw, an entry has len(value) as it is, and the total is of all bytes before it.
+// Format 1, which is still read, knows no parents and does not pack: its header ends at the first
+// crc, a block lacks raw, an entry has len(value) as it is, and the total is of all bytes before
+// it.
 const (
 	checkpointMagic = "DOLMENCP"
 	formatVersion   = 2
@@ -53,15 +54,17 @@ const (
 	// blockHeader is the size of a block's header, in bytes.
 	blockHeader = 12
 
-	// blockSize is the size of the entries after which a block is closed, in bytes: large enough for the
-	// disk, and all that writing a checkpoint holds in memory besides the tree.
+	// blockSize is the size of the entries after which a block is closed, in bytes: large enough
+	// for the disk, and all that writing a checkpoint holds in memory besides the tree.
 	blockSize = 256 << 10
 
-	// maxEntrySize limits an entry, and thereby a block, in bytes. Commit refuses what is larger. Requests
-	// that large are refused long before; the limit keeps a damaged length from being believed.
+	// maxEntrySize limits an entry, and thereby a block, in bytes. Commit refuses what is larger.
+	// Requests that large are refused long before; the limit keeps a damaged length from being
+	// believed.
 	maxEntrySize = 1 << 30
 
-	// minSaving is what packing a block must save, as a part of its size: otherwise reading it costs more than the disk.
+	// minSaving is what packing a block must save, as a part of its size: otherwise reading it
+	// costs more than the disk.
 	minSaving = 8
 )
 
@@ -87,7 +90,8 @@ type checkpointWriter struct {
 	count      uint64
 }
 
-// newCheckpointWriter writes the header of a checkpoint. The entries are changes of the checkpoint parent. If parent is zero, they are all entries.
+// newCheckpointWriter writes the header of a checkpoint. The entries are changes of the checkpoint
+// parent. If parent is zero, they are all entries.
 func newCheckpointWriter(w io.Writer, number uint64, parent checkpointFile) (*checkpointWriter, error) {
 	c := &checkpointWriter{w: w, block: make([]byte, blockHeader, blockSize+blockSize/8)}
 	h := make([]byte, 0, headerSize)
@@ -128,8 +132,8 @@ func (c *checkpointWriter) add(key, value []byte, removed bool) error {
 	return nil
 }
 
-// closeBlock writes the buffered entries as one block. tail is the large value of the last entry, which is not in the buffer, or nil. A block with a
-// tail is not compressed.
+// closeBlock writes the buffered entries as one block. tail is the large value of the last entry,
+// which is not in the buffer, or nil. A block with a tail is not compressed.
 func (c *checkpointWriter) closeBlock(tail []byte) error {
 	if len(c.block) == blockHeader { // there are no entries
 		return nil
@@ -156,7 +160,8 @@ func (c *checkpointWriter) closeBlock(tail []byte) error {
 	return err
 }
 
-// compressBlock returns the compressed block and the uncompressed size. If compression saves too little, it returns the block unchanged and 0.
+// compressBlock returns the compressed block and the uncompressed size. If compression saves too
+// little, it returns the block unchanged and 0.
 func (c *checkpointWriter) compressBlock() (out []byte, raw int) {
 	entries := c.block[blockHeader:]
 	if most := s2.MaxEncodedLen(len(entries)); most < 0 || len(entries) > 2*blockSize {
@@ -185,7 +190,8 @@ func (c *checkpointWriter) writeFooter() error {
 	return err
 }
 
-// meteredFile writes to a file, syncs it every syncIntervalBytes bytes, and adds its size to a meter.
+// meteredFile writes to a file, syncs it every syncIntervalBytes bytes, and adds its size to a
+// meter.
 type meteredFile struct {
 	f        files.File
 	written  int64
@@ -206,5 +212,6 @@ func (m *meteredFile) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// subtractSize subtracts the file's size from the meter, because the file was removed or has become the current checkpoint.
+// subtractSize subtracts the file's size from the meter, because the file was removed or has become
+// the current checkpoint.
 func (m *meteredFile) subtractSize() { m.meter.Add(-m.written) }

@@ -42,7 +42,8 @@ func decode(b []byte) ([]entry, error) {
 	return entries, err
 }
 
-// decodeFrom reads a checkpoint that holds everything or changes another; then removed has the removed keys.
+// decodeFrom reads a checkpoint that holds everything or changes another; then removed has the
+// removed keys.
 func decodeFrom(r io.Reader) (entries []entry, removed []string, err error) {
 	c := newCheckpointReader(r)
 	if err := c.readHeader(testNumber); err != nil {
@@ -92,7 +93,8 @@ func TestCheckpointRoundTrip(t *testing.T) {
 			{[]byte("b"), []byte("small")},
 			{[]byte("c"), bytes.Repeat([]byte("y"), 3*blockSize+1)},
 		}},
-		{"key larger than a block", []entry{{bytes.Repeat([]byte("k"), 3*blockSize), []byte("v")}, {[]byte("z"), []byte("w")}}},
+		{"key larger than a block",
+			[]entry{{bytes.Repeat([]byte("k"), 3*blockSize), []byte("v")}, {[]byte("z"), []byte("w")}}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			b := encodeEntries(t, testNumber, test.entries)
@@ -100,7 +102,8 @@ func TestCheckpointRoundTrip(t *testing.T) {
 			require.NoError(t, err)
 			require.Len(t, got, len(test.entries))
 			for i, want := range test.entries {
-				require.True(t, bytes.Equal(want.key, got[i].key) && bytes.Equal(want.value, got[i].value), "entry %d", i)
+				require.True(t, bytes.Equal(want.key, got[i].key) && bytes.Equal(want.value, got[i].value),
+					"entry %d", i)
 			}
 		})
 	}
@@ -209,7 +212,8 @@ func TestCheckpointOtherFormat(t *testing.T) {
 	require.ErrorContains(t, err, "format 3, this program reads up to 2")
 }
 
-// TestCheckpointHugeLength checks that an impossible length does not allocate memory before the bytes are there.
+// TestCheckpointHugeLength checks that an impossible length does not allocate memory before the
+// bytes are there.
 func TestCheckpointHugeLength(t *testing.T) {
 	b := encodeEntries(t, testNumber, nil)[:headerSize]
 	for _, length := range []uint32{maxEntrySize, maxEntrySize + 2*blockSize, 1<<32 - 1} {

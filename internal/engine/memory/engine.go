@@ -1,13 +1,15 @@
-// Package memory is the engine that keeps all data in memory and makes it durable by checkpoint files.
+// Package memory is the engine that keeps all data in memory and makes it durable by checkpoint
+// files.
 //
-// The data is a copy-on-write B+ tree. A commit copies the nodes that it changes and then publishes the new root with one
-// atomic store. Readers take no lock, a snapshot is a root pointer, and a checkpoint is written from a snapshot while
-// commits continue. Replaced nodes stay in memory as long as a snapshot or the last checkpoint refers to them. Besides its
-// data, the engine therefore holds in memory everything that was overwritten or deleted since the last Flush.
+// The data is a copy-on-write B+ tree. A commit copies the nodes that it changes and then publishes
+// the new root with one atomic store. Readers take no lock, a snapshot is a root pointer, and a
+// checkpoint is written from a snapshot while commits continue. Replaced nodes stay in memory as
+// long as a snapshot or the last checkpoint refers to them. Besides its data, the engine therefore
+// holds in memory everything that was overwritten or deleted since the last Flush.
 //
-// A Flush writes the changes since the last one to a file of their own. It finds them by the nodes that commits have made
-// since. When such files have grown to half the size of the file with all data, a new file with all data replaces them.
-// While that is written, the disk holds both.
+// A Flush writes the changes since the last one to a file of their own. It finds them by the nodes
+// that commits have made since. When such files have grown to half the size of the file with all
+// data, a new file with all data replaces them. While that is written, the disk holds both.
 package memory
 
 import (
@@ -23,7 +25,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// Options are those of all engines. Free keeps a checkpoint of everything from filling a disk that the raft log needs too.
+// Options are those of all engines. Free keeps a checkpoint of everything from filling a disk that
+// the raft log needs too.
 type Options = engine.Options
 
 // withDefaults returns the options with defaults for the fields that must not be nil.
@@ -51,16 +54,18 @@ type Engine struct {
 	readOnly bool
 	copied   bool
 
-	// writeToken is a channel with one token. Only the goroutine that has taken the token may write a checkpoint and use the two fields below.
+	// writeToken is a channel with one token. Only the goroutine that has taken the token may write
+	// a checkpoint and use the two fields below.
 	writeToken chan struct{}
-	// number is the number of the last checkpoint that was begun. A failed attempt uses up its number: its file may exist
-	// after a crash, and must not be overwritten.
+	// number is the number of the last checkpoint that was begun. A failed attempt uses up its
+	// number: its file may exist after a crash, and must not be overwritten.
 	number uint64
 	// chain is the files of the durable version.
 	chain chain
 
-	// chainBytes is the size of the chain's files. extraBytes is the size of the file being written and of files not yet
-	// removed. fullBytes is the size that a single file with all data would have.
+	// chainBytes is the size of the chain's files. extraBytes is the size of the file being written
+	// and of files not yet removed. fullBytes is the size that a single file with all data would
+	// have.
 	chainBytes atomic.Int64
 	extraBytes atomic.Int64
 	fullBytes  atomic.Int64
@@ -72,16 +77,24 @@ var (
 	_ engine.StableScanner = (*Engine)(nil)
 )
 
-// Open loads the newest checkpoint in dir, or begins empty if there is none. It creates dir if it does not exist, locks it
-// against other processes, and removes files that a crash left unfinished. The error wraps engine.ErrCorrupt and names the
-// file if a checkpoint, or one that it changes, is damaged or missing; nothing is removed then.
+// Open loads the newest checkpoint in dir, or begins empty if there is none. It creates dir if it
+// does not exist, locks it against other processes, and removes files that a crash left unfinished.
+// The error wraps engine.ErrCorrupt and names the file if a checkpoint, or one that it changes, is
+// damaged or missing; nothing is removed then.
 func Open(dir string, opts Options) (*Engine, error) {
 	opts = withDefaults(opts)
 	d, err := openDirectory(dir, opts)
 	if err != nil {
 		return nil, fmt.Errorf("memory: open %s: %w", dir, err)
 	}
-	e := &Engine{name: dir, dir: d, log: opts.Logger, free: opts.Free, copied: opts.Copied, writeToken: make(chan struct{}, 1)}
+	e := &Engine{
+		name:       dir,
+		dir:        d,
+		log:        opts.Logger,
+		free:       opts.Free,
+		copied:     opts.Copied,
+		writeToken: make(chan struct{}, 1),
+	}
 	v, err := e.loadAndClean()
 	if err != nil {
 		return nil, errors.Join(engine.WithAdvice(fmt.Errorf("memory: open %s: %w", dir, err)), e.dir.Close())
@@ -92,8 +105,8 @@ func Open(dir string, opts Options) (*Engine, error) {
 	return e, nil
 }
 
-// Commit implements engine.Engine. It refuses a batch with an empty key or with an entry too large for
-// a checkpoint, as a whole.
+// Commit implements engine.Engine. It refuses a batch with an empty key or with an entry too large
+// for a checkpoint, as a whole.
 func (e *Engine) Commit(b *engine.Batch) error {
 	if e.closed.Load() {
 		return fmt.Errorf("memory: commit: %w", engine.ErrClosed)
@@ -110,7 +123,8 @@ func (e *Engine) Commit(b *engine.Batch) error {
 		case op.Kind == engine.OpPut && len(op.Key) > maxKeySize:
 			return fmt.Errorf("memory: commit: key of %d bytes, the limit is %d", len(op.Key), maxKeySize)
 		case op.Kind == engine.OpPut && len(op.Key)+len(op.Value) > maxEntrySize:
-			return fmt.Errorf("memory: commit: entry of %d bytes, the limit is %d", len(op.Key)+len(op.Value), maxEntrySize)
+			return fmt.Errorf("memory: commit: entry of %d bytes, the limit is %d",
+				len(op.Key)+len(op.Value), maxEntrySize)
 		}
 	}
 	edit := e.current.Load().beginEdit()
@@ -129,7 +143,8 @@ func (e *Engine) Commit(b *engine.Batch) error {
 // Get implements engine.Engine.
 func (e *Engine) Get(key []byte) ([]byte, error) { return e.getFrom(&e.current, key) }
 
-// GetDurable implements engine.Engine. It answers from the tree that was written to the last checkpoint.
+// GetDurable implements engine.Engine. It answers from the tree that was written to the last
+// checkpoint.
 func (e *Engine) GetDurable(key []byte) ([]byte, error) { return e.getFrom(&e.durable, key) }
 
 // getFrom reads a key from the current or the durable version.
@@ -144,22 +159,25 @@ func (e *Engine) getFrom(v *atomic.Pointer[version], key []byte) ([]byte, error)
 	return value, nil
 }
 
-// Stats implements engine.Engine. LiveBytes is the estimated size of a full checkpoint, with the compression ratio of the
-// last one. MemoryBytes is the data of the last commit with its share of the tree. It does not include data that only
-// snapshots and the last checkpoint refer to.
+// Stats implements engine.Engine. LiveBytes is the estimated size of a full checkpoint, with the
+// compression ratio of the last one. MemoryBytes is the data of the last commit with its share of
+// the tree. It does not include data that only snapshots and the last checkpoint refer to.
 func (e *Engine) Stats() engine.Stats {
 	files, durable, v := e.chainBytes.Load(), e.durable.Load(), e.current.Load()
 	return engine.Stats{
-		DiskBytes: files + e.extraBytes.Load(), RetainedBytes: e.dir.retainer.Bytes(), LiveBytes: min(files, e.fullBytes.Load()),
-		MemoryBytes: v.memoryBytes(), GarbageBytes: v.garbageBytes - durable.garbageBytes,
+		DiskBytes:     files + e.extraBytes.Load(),
+		RetainedBytes: e.dir.retainer.Bytes(),
+		LiveBytes:     min(files, e.fullBytes.Load()),
+		MemoryBytes:   v.memoryBytes(), GarbageBytes: v.garbageBytes - durable.garbageBytes,
 	}
 }
 
-// StableScan implements engine.StableScanner. A caller that keeps a value keeps only this value in memory. A key also keeps the other keys of its
-// leaf, up to maxEntries.
+// StableScan implements engine.StableScanner. A caller that keeps a value keeps only this value in
+// memory. A key also keeps the other keys of its leaf, up to maxEntries.
 func (*Engine) StableScan() bool { return true }
 
-// Close implements engine.Engine. If the last flush fails, Close still unlocks the directory, and a later Open loads the previous checkpoint.
+// Close implements engine.Engine. If the last flush fails, Close still unlocks the directory, and a
+// later Open loads the previous checkpoint.
 func (e *Engine) Close() error {
 	<-e.writeToken
 	defer func() { e.writeToken <- struct{}{} }()
@@ -173,7 +191,8 @@ func (e *Engine) Close() error {
 	return err
 }
 
-// Snapshot implements engine.Engine. A snapshot needs no memory itself, but keeps the data that commits replace while it is open.
+// Snapshot implements engine.Engine. A snapshot needs no memory itself, but keeps the data that
+// commits replace while it is open.
 func (e *Engine) Snapshot() (engine.Snapshot, error) {
 	if e.closed.Load() {
 		return nil, fmt.Errorf("memory: snapshot: %w", engine.ErrClosed)
@@ -183,14 +202,15 @@ func (e *Engine) Snapshot() (engine.Snapshot, error) {
 	return s, nil
 }
 
-// snapshot is an engine.Snapshot. Close drops the version, so that a forgotten snapshot value does not
-// keep a tree alive.
+// snapshot is an engine.Snapshot. Close drops the version, so that a forgotten snapshot value does
+// not keep a tree alive.
 type snapshot struct {
 	engine  *Engine
 	version atomic.Pointer[version]
 }
 
-// openVersion returns the version of the snapshot, or ErrClosed if the snapshot or the engine is closed.
+// openVersion returns the version of the snapshot, or ErrClosed if the snapshot or the engine is
+// closed.
 func (s *snapshot) openVersion() (*version, error) {
 	v := s.version.Load()
 	if v == nil || s.engine.closed.Load() {
@@ -239,12 +259,17 @@ func (s *snapshot) Close() error {
 
 // Driver describes and opens this engine.
 func Driver() engine.Driver {
-	return engine.NewDriver(engine.Description{Name: "memory", Storage: "in memory with checkpoint files", InMemory: true}, Open, OpenReadOnly)
+	return engine.NewDriver(engine.Description{
+		Name:     "memory",
+		Storage:  "in memory with checkpoint files",
+		InMemory: true,
+	}, Open, OpenReadOnly)
 }
 
-// OpenReadOnly opens the engine in dir for reading. It writes nothing and takes no lock, so the caller must know that no other process writes to dir.
-// Commit and Flush return an error. The newest checkpoint is read completely and checked, with the files on which it builds. The error wraps
-// fs.ErrNotExist if there is no checkpoint, and engine.ErrCorrupt if one is damaged.
+// OpenReadOnly opens the engine in dir for reading. It writes nothing and takes no lock, so the
+// caller must know that no other process writes to dir. Commit and Flush return an error. The
+// newest checkpoint is read completely and checked, with the files on which it builds. The error
+// wraps fs.ErrNotExist if there is no checkpoint, and engine.ErrCorrupt if one is damaged.
 func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 	opts = withDefaults(opts)
 	e := &Engine{name: dir, dir: &directory{fsys: opts.Files, path: dir}, log: opts.Logger, copied: opts.Copied,

@@ -65,9 +65,10 @@ func TestFlippedBits(t *testing.T) {
 		enginetest.Put(t, e, fmt.Sprintf("%05d", i), strings.Repeat("v", i))
 	}
 	require.NoError(t, e.Close())
-	enginetest.RunBitFlips(t, dir, []enginetest.FileKind{{Pattern: "checkpoint-*", Step: 1}}, func(dir string) (*memory.Engine, error) {
-		return memory.OpenReadOnly(dir, memory.Options{})
-	})
+	enginetest.RunBitFlips(t, dir, []enginetest.FileKind{{Pattern: "checkpoint-*", Step: 1}},
+		func(dir string) (*memory.Engine, error) {
+			return memory.OpenReadOnly(dir, memory.Options{})
+		})
 }
 
 func BenchmarkEngine(b *testing.B) { enginetest.Benchmark(b, harness) }
@@ -107,7 +108,8 @@ func TestReadOnly(t *testing.T) {
 	require.ErrorContains(t, err, "checkpoint-0000000000000001")
 }
 
-// TestFilesAreRetained lists an engine's directory as a program does that copies it, and reads the files later.
+// TestFilesAreRetained lists an engine's directory as a program does that copies it, and reads the
+// files later.
 func TestFilesAreRetained(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "engine")
 	e, err := memory.Open(dir, memory.Options{Retain: true})
@@ -136,7 +138,8 @@ func TestFilesAreRetained(t *testing.T) {
 	require.Len(t, left, 2, "a later start removes what was retained")
 }
 
-// TestCopyThatMissedAFile: a directory that was listed while files were made may lack one that another changes.
+// TestCopyThatMissedAFile: a directory that was listed while files were made may lack one that
+// another changes.
 func TestCopyThatMissedAFile(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "engine")
 	e, err := memory.Open(dir, memory.Options{})
@@ -152,7 +155,9 @@ func TestCopyThatMissedAFile(t *testing.T) {
 	require.NoError(t, os.Remove(filepath.Join(dir, "checkpoint-0000000000000002")))
 	_, err = memory.Open(dir, memory.Options{})
 	require.ErrorIs(t, err, engine.ErrCorrupt)
-	for i, open := range []func(string, memory.Options) (*memory.Engine, error){memory.OpenReadOnly, memory.Open, memory.Open} {
+	for i, open := range []func(string, memory.Options) (*memory.Engine, error){
+		memory.OpenReadOnly, memory.Open, memory.Open,
+	} {
 		e, err = open(dir, memory.Options{Copied: i < 2, Retain: true}) // the last start has no flush behind it
 		require.NoError(t, err)
 		require.Equal(t, "1", value(t, e, "a"))

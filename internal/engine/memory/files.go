@@ -17,7 +17,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// A checkpoint has its final name only after its bytes are synced; until then it has the suffix too.
+// A checkpoint has its final name only after its bytes are synced; until then it has the suffix
+// too.
 const (
 	checkpointPrefix = "checkpoint-"
 	unfinishedSuffix = ".tmp"
@@ -25,7 +26,8 @@ const (
 
 func checkpointName(number uint64) string { return fmt.Sprintf("%s%016x", checkpointPrefix, number) }
 
-// parseCheckpointName returns the number in the name of a complete checkpoint. ok is false for any other name.
+// parseCheckpointName returns the number in the name of a complete checkpoint. ok is false for any
+// other name.
 func parseCheckpointName(name string) (number uint64, ok bool) {
 	digits, ok := strings.CutPrefix(name, checkpointPrefix)
 	if !ok {
@@ -35,15 +37,16 @@ func parseCheckpointName(name string) (number uint64, ok bool) {
 	return number, err == nil && checkpointName(number) == name
 }
 
-// A chain is the list of files that together have the durable version: a full checkpoint, and the checkpoints with later changes, in order.
+// A chain is the list of files that together have the durable version: a full checkpoint, and the
+// checkpoints with later changes, in order.
 type chain struct {
 	files []checkpointFile
 	// changedBytes is the size of all files but the first, in bytes.
 	changedBytes int64
 	// contentBytes is the size of the keys and values in the first file, without compression.
 	contentBytes int64
-	// oldFormat says that the first file has the old format. The next checkpoint must then be a full one, because a program that only knows the old format
-	// would ignore files with changes.
+	// oldFormat says that the first file has the old format. The next checkpoint must then be a
+	// full one, because a program that only knows the old format would ignore files with changes.
 	oldFormat bool
 }
 
@@ -77,7 +80,8 @@ func (c *chain) containsFile(number uint64) bool {
 	return false
 }
 
-// estimateFullBytes estimates the size of a full checkpoint of v, in bytes. It assumes the compression ratio of the last full checkpoint.
+// estimateFullBytes estimates the size of a full checkpoint of v, in bytes. It assumes the
+// compression ratio of the last full checkpoint.
 func (c *chain) estimateFullBytes(v *version) int64 {
 	if c.contentBytes == 0 {
 		return v.size
@@ -85,17 +89,21 @@ func (c *chain) estimateFullBytes(v *version) int64 {
 	return int64(float64(c.files[0].size) * (float64(v.size) / float64(c.contentBytes)))
 }
 
-// changedShare limits the files with changes to 1/changedShare of the full checkpoint's size. Above this limit, a new full checkpoint is written. So
-// each byte that changes is written at most about four times, and a start reads at most half as much again as a full checkpoint.
+// changedShare limits the files with changes to 1/changedShare of the full checkpoint's size. Above
+// this limit, a new full checkpoint is written. So each byte that changes is written at most about
+// four times, and a start reads at most half as much again as a full checkpoint.
 const changedShare = 2
 
-// maxFiles limits the files of a chain, so that a start does not have to open thousands of tiny files.
+// maxFiles limits the files of a chain, so that a start does not have to open thousands of tiny
+// files.
 const maxFiles = 1000
 
-// needsFullCheckpoint reports whether the next checkpoint of v must hold all entries. That is so if there is no file to which changes can
-// be added, if the changes have become large or many, or if much of the first file's content was removed.
+// needsFullCheckpoint reports whether the next checkpoint of v must hold all entries. That is so if
+// there is no file to which changes can be added, if the changes have become large or many, or if
+// much of the first file's content was removed.
 func (c *chain) needsFullCheckpoint(v *version) bool {
-	return len(c.files) == 0 || c.oldFormat || c.changedBytes > c.files[0].size/changedShare || len(c.files) >= maxFiles ||
+	return len(c.files) == 0 || c.oldFormat || c.changedBytes > c.files[0].size/changedShare ||
+		len(c.files) >= maxFiles ||
 		v.size < c.contentBytes/changedShare
 }
 
@@ -108,8 +116,9 @@ func (e *Engine) loadAndClean() (*version, error) {
 	if err != nil {
 		return nil, err
 	}
-	// If a crash followed the rename of the newest checkpoint, its name may not be durable. The name must be durable before older checkpoints are removed,
-	// and before GetDurable returns data of this checkpoint.
+	// If a crash followed the rename of the newest checkpoint, its name may not be durable. The
+	// name must be durable before older checkpoints are removed, and before GetDurable returns data
+	// of this checkpoint.
 	if err := e.dir.Sync(); err != nil {
 		return nil, fmt.Errorf("sync the directory: %w", err)
 	}
@@ -118,7 +127,8 @@ func (e *Engine) loadAndClean() (*version, error) {
 	return v, err
 }
 
-// loadNewest loads the newest checkpoint and the checkpoints that it builds on. It returns an empty version if there is none.
+// loadNewest loads the newest checkpoint and the checkpoints that it builds on. It returns an empty
+// version if there is none.
 func (e *Engine) loadNewest() (*version, error) {
 	names, err := e.dir.List()
 	if err != nil {
@@ -136,7 +146,8 @@ func (e *Engine) loadNewest() (*version, error) {
 	slices.Sort(complete)
 	e.number = complete[len(complete)-1]
 	numbers, err := e.chainNumbers(e.number)
-	// A program that copies the directory of a running member may miss a file on which the newest checkpoint builds. Then an older checkpoint is loaded.
+	// A program that copies the directory of a running member may miss a file on which the newest
+	// checkpoint builds. Then an older checkpoint is loaded.
 	for i := len(complete) - 2; err != nil && e.copied && i >= 0; i-- {
 		numbers, err = e.chainNumbers(complete[i])
 	}
@@ -153,19 +164,23 @@ func (e *Engine) loadNewest() (*version, error) {
 	v := l.currentVersion()
 	e.chainBytes.Store(e.chain.totalBytes())
 	e.fullBytes.Store(e.chain.estimateFullBytes(v))
-	e.log.Info("loaded checkpoint", zap.String("directory", e.name), zap.Int("files", len(numbers)), zap.Int("keys", v.count),
-		zap.Int64("file-bytes", e.chain.totalBytes()), zap.Int64("content-bytes", v.size), zap.Duration("took", time.Since(l.begun)))
+	e.log.Info("loaded checkpoint", zap.String("directory", e.name), zap.Int("files", len(numbers)),
+		zap.Int("keys", v.count),
+		zap.Int64("file-bytes", e.chain.totalBytes()), zap.Int64("content-bytes", v.size),
+		zap.Duration("took", time.Since(l.begun)))
 	return v, nil
 }
 
-// chainNumbers returns the numbers of the files that are needed to load a checkpoint, from the full checkpoint to its own.
+// chainNumbers returns the numbers of the files that are needed to load a checkpoint, from the full
+// checkpoint to its own.
 func (e *Engine) chainNumbers(number uint64) ([]uint64, error) {
 	numbers := []uint64{number}
 	for {
 		r, closeFile, err := e.openCheckpoint(number)
 		if err != nil {
 			if errors.Is(err, fs.ErrNotExist) && len(numbers) > 1 {
-				err = fmt.Errorf("%w: it is missing, and checkpoint file %s changes it", engine.ErrCorrupt, checkpointName(numbers[1]))
+				err = fmt.Errorf("%w: it is missing, and checkpoint file %s changes it", engine.ErrCorrupt,
+					checkpointName(numbers[1]))
 			}
 			return nil, fmt.Errorf("checkpoint file %s: %w", checkpointName(number), err)
 		}
@@ -198,11 +213,13 @@ type checkpointLoader struct {
 	begun    time.Time
 	reported time.Time
 
-	// leaves has the content of the first file, with count entries and size bytes of keys and values.
+	// leaves has the content of the first file, with count entries and size bytes of keys and
+	// values.
 	leaves []*node
 	count  int
 	size   int64
-	// edit is the tree to which the changes in later files are applied. It is nil until there are any.
+	// edit is the tree to which the changes in later files are applied. It is nil until there are
+	// any.
 	edit *edit
 }
 
@@ -214,14 +231,16 @@ func (l *checkpointLoader) loadFile(number uint64) error {
 	}
 	c := &l.engine.chain
 	if r.parent.number != c.lastFile().number || r.parent.checksum != c.lastFile().checksum {
-		return errors.Join(r.corruptError("it changes a checkpoint %d that is not the one in this directory", r.parent.number), closeFile())
+		return errors.Join(r.corruptError("it changes a checkpoint %d that is not the one in this directory",
+			r.parent.number), closeFile())
 	}
 	before := c.totalBytes()
 	err = r.readBlocks(func(d *decodedBlock) {
 		l.addBlock(d)
 		if time.Since(l.reported) >= progressInterval {
 			l.reported = time.Now()
-			l.engine.log.Info("loading checkpoint", zap.String("directory", l.engine.name), zap.String("file", checkpointName(number)),
+			l.engine.log.Info("loading checkpoint", zap.String("directory", l.engine.name),
+				zap.String("file", checkpointName(number)),
 				zap.Int64("bytes", before+r.offset), zap.Duration("took", time.Since(l.begun)))
 		}
 	})
@@ -276,7 +295,9 @@ func (e *Engine) removeObsolete() error {
 			continue
 		}
 		remove := e.dir.Remove
-		if e.copied { // at once, because the next start will not know that this was a copy, and would load a newer, incomplete checkpoint
+		// at once, because the next start will not know that this was a copy, and would load a
+		// newer, incomplete checkpoint
+		if e.copied {
 			remove = e.dir.RemoveNow
 		}
 		if err := remove(name); err != nil {
@@ -323,7 +344,8 @@ func openDirectory(path string, opts Options) (*directory, error) {
 	return d, nil
 }
 
-// Create creates an empty file that gets its final name from Publish. Until then it has a temporary name, if the file system requires one.
+// Create creates an empty file that gets its final name from Publish. Until then it has a temporary
+// name, if the file system requires one.
 func (d *directory) Create(temporary string) (*files.PendingFile, error) {
 	return files.NewPendingFile(d.fsys, filepath.Join(d.path, temporary))
 }
@@ -359,7 +381,8 @@ func (d *directory) Remove(name string) error {
 	return nil
 }
 
-// List returns the names in the directory. It also updates d.retained: files that the retainer has removed meanwhile are no longer in it.
+// List returns the names in the directory. It also updates d.retained: files that the retainer has
+// removed meanwhile are no longer in it.
 func (d *directory) List() ([]string, error) {
 	entries, err := d.fsys.ReadDir(d.path)
 	if err != nil {

@@ -108,12 +108,15 @@ func TestLeftoversAreRemoved(t *testing.T) {
 	e := open(t, d)
 	enginetest.Put(t, e, "a", "1")
 	require.NoError(t, e.Close())
-	for _, name := range []string{"checkpoint-0000000000000001.tmp", "checkpoint-0000000000000002.tmp", "checkpoint-x", "notes"} {
+	for _, name := range []string{
+		"checkpoint-0000000000000001.tmp", "checkpoint-0000000000000002.tmp", "checkpoint-x", "notes",
+	} {
 		write(t, d, name, []byte("half"))
 	}
 	e = open(t, d)
 	require.Equal(t, "1", value(t, e, "a"))
-	require.Equal(t, []string{"checkpoint-0000000000000001", "checkpoint-x", "notes"}, checkpoints(t, d), "strangers stay")
+	require.Equal(t, []string{"checkpoint-0000000000000001", "checkpoint-x", "notes"}, checkpoints(t, d),
+		"strangers stay")
 	require.NoError(t, e.Close())
 }
 
@@ -132,8 +135,8 @@ func TestDamageIsRefused(t *testing.T) {
 	require.Equal(t, []string{name}, checkpoints(t, d), "nothing is removed")
 }
 
-// TestDiskFailures lets every operation of a flush fail in turn. The flush says so, the engine goes on,
-// a later flush succeeds, and what is on the disk is whole at any time.
+// TestDiskFailures lets every operation of a flush fail in turn. The flush says so, the engine goes
+// on, a later flush succeeds, and what is on the disk is whole at any time.
 func TestDiskFailures(t *testing.T) {
 	broken := errors.New("no space left")
 	for n := range 100 {
@@ -171,8 +174,8 @@ func TestDiskFailures(t *testing.T) {
 	t.Fatal("a flush takes fewer than 100 operations")
 }
 
-// TestKillThenPowerCut ends the process within a flush, starts the engine on what the operating system
-// still shows, and cuts the power then. What the start called durable must be there.
+// TestKillThenPowerCut ends the process within a flush, starts the engine on what the operating
+// system still shows, and cuts the power then. What the start called durable must be there.
 func TestKillThenPowerCut(t *testing.T) {
 	killed := errors.New("process killed")
 	seen := map[string]bool{}
@@ -271,7 +274,8 @@ func TestFlushesShare(t *testing.T) {
 	enginetest.Put(t, e, "a", "1")
 	flush()
 	<-begun
-	// The first checkpoint was begun without this commit. All flushes from now on need a second one, and can share it.
+	// The first checkpoint was begun without this commit. All flushes from now on need a second
+	// one, and can share it.
 	enginetest.Put(t, e, "a", "2")
 	for range 10 {
 		flush()

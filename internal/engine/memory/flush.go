@@ -11,8 +11,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
-// Flush implements engine.Engine. It writes a checkpoint in the caller's goroutine. Concurrent callers share checkpoints: one that begins
-// after a call also serves that call. A failed Flush loses nothing and may be repeated.
+// Flush implements engine.Engine. It writes a checkpoint in the caller's goroutine. Concurrent
+// callers share checkpoints: one that begins after a call also serves that call. A failed Flush
+// loses nothing and may be repeated.
 func (e *Engine) Flush() error {
 	want := e.current.Load().seq
 	<-e.writeToken
@@ -23,7 +24,8 @@ func (e *Engine) Flush() error {
 	return e.flushUpTo(want)
 }
 
-// Compact implements engine.Compactor. It writes a full checkpoint, which replaces all earlier files.
+// Compact implements engine.Compactor. It writes a full checkpoint, which replaces all earlier
+// files.
 func (e *Engine) Compact() error {
 	<-e.writeToken
 	defer func() { e.writeToken <- struct{}{} }()
@@ -40,7 +42,8 @@ func (e *Engine) Compact() error {
 	return e.writeCheckpoint(v, true)
 }
 
-// checkWritable returns the reason why the engine must not be written, if there is one. The caller must hold the token.
+// checkWritable returns the reason why the engine must not be written, if there is one. The caller
+// must hold the token.
 func (e *Engine) checkWritable(what string) error {
 	switch {
 	case e.closed.Load():
@@ -51,8 +54,9 @@ func (e *Engine) checkWritable(what string) error {
 	return nil
 }
 
-// flushUpTo writes a checkpoint, unless the last one already includes the commit with the number want. The checkpoint has all data or only the
-// changes since the last one, see chain.needsFullCheckpoint. The caller must hold the token.
+// flushUpTo writes a checkpoint, unless the last one already includes the commit with the number
+// want. The checkpoint has all data or only the changes since the last one, see
+// chain.needsFullCheckpoint. The caller must hold the token.
 func (e *Engine) flushUpTo(want uint64) error {
 	if e.durable.Load().seq >= want {
 		return nil
@@ -67,12 +71,13 @@ func (e *Engine) flushUpTo(want uint64) error {
 	return e.writeCheckpoint(v, whole)
 }
 
-// minFreeBytes is the free space that a full checkpoint must leave on the disk. The raft log needs about this much, and the
-// member refuses writes when it finds less. A checkpoint of changes is no larger than the raft log that they came in, so the
-// free space is not checked for it.
+// minFreeBytes is the free space that a full checkpoint must leave on the disk. The raft log needs
+// about this much, and the member refuses writes when it finds less. A checkpoint of changes is no
+// larger than the raft log that they came in, so the free space is not checked for it.
 const minFreeBytes = 256 << 20
 
-// hasSpace reports whether the disk has room for this many more bytes. If the free space is unknown, it reports true.
+// hasSpace reports whether the disk has room for this many more bytes. If the free space is
+// unknown, it reports true.
 func (e *Engine) hasSpace(bytes int64) bool {
 	if e.free == nil {
 		return true
@@ -81,8 +86,9 @@ func (e *Engine) hasSpace(bytes int64) bool {
 	return err != nil || free >= bytes+minFreeBytes
 }
 
-// writeCheckpoint writes a checkpoint of v and makes v the durable version. If whole is set, the checkpoint has all data and replaces the earlier
-// files. Otherwise it has the changes since the last checkpoint.
+// writeCheckpoint writes a checkpoint of v and makes v the durable version. If whole is set, the
+// checkpoint has all data and replaces the earlier files. Otherwise it has the changes since the
+// last checkpoint.
 func (e *Engine) writeCheckpoint(v *version, whole bool) error {
 	old := e.durable.Load()
 	if whole {
@@ -111,12 +117,12 @@ func (e *Engine) writeCheckpoint(v *version, whole bool) error {
 	return nil
 }
 
-// syncIntervalBytes is the number of bytes of a checkpoint that are written between two syncs. The raft log shares the disk, and its
-// small syncs would have to wait for a sync of a gigabyte.
+// syncIntervalBytes is the number of bytes of a checkpoint that are written between two syncs. The
+// raft log shares the disk, and its small syncs would have to wait for a sync of a gigabyte.
 const syncIntervalBytes = 16 << 20
 
-// writeFile writes the checkpoint file with the current number. It has the changes in v since old, or all of v if old is nil. The file gets its final
-// name only when it is complete and synced.
+// writeFile writes the checkpoint file with the current number. It has the changes in v since old,
+// or all of v if old is nil. The file gets its final name only when it is complete and synced.
 func (e *Engine) writeFile(v, old *version) (_ checkpointFile, err error) {
 	name := checkpointName(e.number)
 	f, err := e.dir.Create(name + unfinishedSuffix)
@@ -141,7 +147,8 @@ func (e *Engine) writeFile(v, old *version) (_ checkpointFile, err error) {
 	return checkpointFile{number: e.number, checksum: total, size: out.written}, nil
 }
 
-// encodeCheckpoint writes the content of a checkpoint file to out and syncs it, see writeFile. It returns the checksum of the whole file.
+// encodeCheckpoint writes the content of a checkpoint file to out and syncs it, see writeFile. It
+// returns the checksum of the whole file.
 func (e *Engine) encodeCheckpoint(out *meteredFile, v, old *version) (total uint32, err error) {
 	var parent checkpointFile
 	if old != nil {
@@ -156,8 +163,10 @@ func (e *Engine) encodeCheckpoint(out *meteredFile, v, old *version) (total uint
 	add := func(key, value []byte, removed bool) error {
 		if c.count%progressCheckEntries == 0 && time.Since(reported) >= progressInterval {
 			reported = time.Now()
-			e.log.Info("writing checkpoint", zap.String("directory", e.name), zap.String("file", checkpointName(e.number)),
-				zap.Uint64("keys", c.count), zap.Int("keys-in-all", v.count), zap.Int64("bytes", out.written), zap.Duration("took", time.Since(begun)))
+			e.log.Info("writing checkpoint", zap.String("directory", e.name),
+				zap.String("file", checkpointName(e.number)),
+				zap.Uint64("keys", c.count), zap.Int("keys-in-all", v.count), zap.Int64("bytes", out.written),
+				zap.Duration("took", time.Since(begun)))
 		}
 		return c.add(key, value, removed)
 	}
@@ -184,11 +193,12 @@ func (e *Engine) encodeCheckpoint(out *meteredFile, v, old *version) (total uint
 // progressCheckEntries is the number of entries between two looks at the clock.
 const progressCheckEntries = 1024
 
-// forEachChange calls fn, in ascending order, for every key that was changed or removed between old and v. old is an earlier version of the same
-// engine. If fn returns an error, forEachChange stops and returns it.
+// forEachChange calls fn, in ascending order, for every key that was changed or removed between old
+// and v. old is an earlier version of the same engine. If fn returns an error, forEachChange stops
+// and returns it.
 //
-// The two versions share all nodes below which nothing has changed. So it compares only the leaves that they do not share. The cost depends on the
-// number of nodes that commits have made since old.
+// The two versions share all nodes below which nothing has changed. So it compares only the leaves
+// that they do not share. The cost depends on the number of nodes that commits have made since old.
 func (v *version) forEachChange(old *version, fn func(key, value []byte, removed bool) error) error {
 	shared := map[*node]struct{}{} // the highest nodes that both versions have
 	now := leafCursor{leaves: v.root.collectLeaves(nil, func(n *node) bool {
@@ -264,7 +274,8 @@ func (c *leafCursor) skipEmptyLeaves() {
 	}
 }
 
-// compare compares the keys of two cursors. At least one of them must not be at its end. The end counts as larger than every key.
+// compare compares the keys of two cursors. At least one of them must not be at its end. The end
+// counts as larger than every key.
 func (c *leafCursor) compare(other *leafCursor) int {
 	switch {
 	case c.done():

@@ -24,8 +24,9 @@ const (
 	blockHeaderV1 = 8
 )
 
-// A checkpointReader reads one checkpoint file: first its header, then its blocks. It reads several blocks at a time (a round) and decodes them
-// concurrently. The error is engine.ErrCorrupt for damaged data, errUnknownFormat for a format that is not supported, or the error of the underlying
+// A checkpointReader reads one checkpoint file: first its header, then its blocks. It reads several
+// blocks at a time (a round) and decodes them concurrently. The error is engine.ErrCorrupt for
+// damaged data, errUnknownFormat for a format that is not supported, or the error of the underlying
 // reader.
 type checkpointReader struct {
 	r        *bufio.Reader
@@ -51,11 +52,13 @@ type block struct {
 	err      error
 }
 
-// headerBuffer is the size in bytes of the buffer for the headers between blocks. The content of a block bypasses this buffer.
+// headerBuffer is the size in bytes of the buffer for the headers between blocks. The content of a
+// block bypasses this buffer.
 const headerBuffer = 4 << 10
 
-// roundPerProcessor is the number of blocks per processor that are decoded in one round. Besides the tree, only the blocks
-// of a round are in memory while a checkpoint is read; maxRound bounds their number.
+// roundPerProcessor is the number of blocks per processor that are decoded in one round. Besides
+// the tree, only the blocks of a round are in memory while a checkpoint is read; maxRound bounds
+// their number.
 const (
 	roundPerProcessor = 4
 	maxRound          = 64
@@ -74,7 +77,8 @@ func (c *checkpointReader) corruptError(format string, args ...any) error {
 	return corruptBefore(c.offset, format, args...)
 }
 
-// readContent reads n bytes into buf. n may be wrong in a damaged file, so the buffer grows only as bytes arrive.
+// readContent reads n bytes into buf. n may be wrong in a damaged file, so the buffer grows only as
+// bytes arrive.
 func (c *checkpointReader) readContent(buf *bytes.Buffer, n int64) error {
 	buf.Reset()
 	got, err := buf.ReadFrom(io.LimitReader(c.r, n))
@@ -88,7 +92,8 @@ func (c *checkpointReader) readContent(buf *bytes.Buffer, n int64) error {
 	return nil
 }
 
-// readFixed reads the next n bytes, at most the size of a header. They are valid until the next call.
+// readFixed reads the next n bytes, at most the size of a header. They are valid until the next
+// call.
 func (c *checkpointReader) readFixed(n int) ([]byte, error) {
 	got, err := io.ReadFull(c.r, c.head[:n])
 	c.offset += int64(got)
@@ -119,7 +124,8 @@ func (c *checkpointReader) readHeader(number uint64) error {
 	}
 	c.format = binary.LittleEndian.Uint32(h[8:])
 	if c.format != formatV1 && c.format != formatVersion {
-		return fmt.Errorf("%w %d, this program reads up to %d: start the version that wrote it", errUnknownFormat, c.format, formatVersion)
+		return fmt.Errorf("%w %d, this program reads up to %d: start the version that wrote it", errUnknownFormat,
+			c.format, formatVersion)
 	}
 	if n := binary.LittleEndian.Uint64(h[12:]); n != number {
 		return c.corruptError("it is checkpoint %d under the name of %d", n, number)
@@ -148,8 +154,9 @@ func (c *checkpointReader) fileRead(number uint64) checkpointFile {
 	return checkpointFile{number: number, checksum: c.checksum, size: c.offset}
 }
 
-// readBlocks reads everything after the header and calls take for every block, in order. The file is valid only if readBlocks returns nil, because
-// the total checksum comes last. take may keep the decoded data, except for the keys of operations, which are valid until take returns.
+// readBlocks reads everything after the header and calls take for every block, in order. The file
+// is valid only if readBlocks returns nil, because the total checksum comes last. take may keep the
+// decoded data, except for the keys of operations, which are valid until take returns.
 func (c *checkpointReader) readBlocks(take func(*decodedBlock)) error {
 	for range min(roundPerProcessor*runtime.GOMAXPROCS(0), maxRound) {
 		c.round = append(c.round, &block{})
@@ -174,8 +181,8 @@ func (c *checkpointReader) readBlocks(take func(*decodedBlock)) error {
 	}
 }
 
-// fillRound reads the next n blocks: as many as the round may have, or fewer if the file has no more. In this case last is true, and the footer is
-// next.
+// fillRound reads the next n blocks: as many as the round may have, or fewer if the file has no
+// more. In this case last is true, and the footer is next.
 func (c *checkpointReader) fillRound() (n int, last bool, err error) {
 	for n < len(c.round) {
 		more, err := c.readBlock(c.round[n])
@@ -243,8 +250,8 @@ func (c *checkpointReader) decodeBlocks(blocks []*block) {
 	others.Wait()
 }
 
-// decode verifies, decompresses and decodes the content of the block. whole says that the checkpoint has all entries and not only changes. If the
-// block is damaged, decode sets b.err.
+// decode verifies, decompresses and decodes the content of the block. whole says that the
+// checkpoint has all entries and not only changes. If the block is damaged, decode sets b.err.
 func (b *block) decode(format uint32, whole bool) {
 	b.entries, b.err = decodedBlock{}, nil
 	content := b.stored.Bytes()
@@ -269,7 +276,8 @@ func (b *block) decode(format uint32, whole bool) {
 	}
 }
 
-// acceptBlock checks that the keys of a decoded block follow those of the previous blocks, and passes the block to take.
+// acceptBlock checks that the keys of a decoded block follow those of the previous blocks, and
+// passes the block to take.
 func (c *checkpointReader) acceptBlock(b *block, take func(*decodedBlock)) error {
 	if bytes.Compare(c.last, b.entries.first) >= 0 {
 		return corruptBefore(b.end, "keys out of order")
@@ -280,7 +288,8 @@ func (c *checkpointReader) acceptBlock(b *block, take func(*decodedBlock)) error
 	return nil
 }
 
-// readFooter reads the footer after its first 4 bytes, and checks the number of entries, the total checksum, and that the file ends there.
+// readFooter reads the footer after its first 4 bytes, and checks the number of entries, the total
+// checksum, and that the file ends there.
 func (c *checkpointReader) readFooter() error {
 	f, err := c.readFixed(footerSize - 4)
 	if err != nil {
@@ -308,7 +317,8 @@ type operation struct {
 	removed    bool
 }
 
-// decodedBlock is the content of a block: leaves if the checkpoint holds all entries, operations if it holds only changes.
+// decodedBlock is the content of a block: leaves if the checkpoint holds all entries, operations if
+// it holds only changes.
 type decodedBlock struct {
 	leaves     []*node
 	operations []operation
@@ -319,11 +329,13 @@ type decodedBlock struct {
 	size int64
 }
 
-// loadedGen is the generation of nodes that were loaded from a checkpoint, as if the first commit had made them.
+// loadedGen is the generation of nodes that were loaded from a checkpoint, as if the first commit
+// had made them.
 const loadedGen = 1
 
-// decodeEntries decodes the entries of a block into leaves, or into operations if the checkpoint has only changes (whole is false). It copies each
-// value, and the keys of leaves. Otherwise the whole block would stay in memory as long as one of its values.
+// decodeEntries decodes the entries of a block into leaves, or into operations if the checkpoint
+// has only changes (whole is false). It copies each value, and the keys of leaves. Otherwise the
+// whole block would stay in memory as long as one of its values.
 func (d *decodedBlock) decodeEntries(b []byte, format uint32, whole bool) error {
 	for len(b) > 0 {
 		klen, n := binary.Uvarint(b)
@@ -371,15 +383,21 @@ func (d *decodedBlock) appendEntry(key, value []byte) {
 		n = d.leaves[len(d.leaves)-1]
 	}
 	if n == nil || len(n.slots) == maxEntries {
-		n = &node{gen: loadedGen, slots: make([]slot, 0, maxEntries), keys: make([]byte, 0, min(len(key), longKey)*maxEntries)}
+		n = &node{
+			gen:   loadedGen,
+			slots: make([]slot, 0, maxEntries),
+			keys:  make([]byte, 0, min(len(key), longKey)*maxEntries),
+		}
 		d.leaves = append(d.leaves, n)
 	}
 	n.keys = append(n.keys, key...)
-	n.slots = append(n.slots, slot{value: unsafe.SliceData(value), length: uint32(len(value)), end: uint32(len(n.keys))})
+	n.slots = append(n.slots,
+		slot{value: unsafe.SliceData(value), length: uint32(len(value)), end: uint32(len(n.keys))})
 }
 
-// buildVersion builds a version from leaves in ascending order. It builds the tree from the bottom, one level after the other. count is the number of
-// entries, and size that of their keys and values in bytes.
+// buildVersion builds a version from leaves in ascending order. It builds the tree from the bottom,
+// one level after the other. count is the number of entries, and size that of their keys and values
+// in bytes.
 func buildVersion(leaves []*node, count int, size int64) *version {
 	v := &version{root: &node{gen: loadedGen}, seq: loadedGen, count: count, size: size}
 	level := make([]child, 0, len(leaves))

@@ -15,7 +15,8 @@ type version struct {
 	// count is the number of entries, size the bytes of their keys and values.
 	count int
 	size  int64
-	// garbageBytes is the memory of all entries that commits since Open have removed or overwritten, in bytes.
+	// garbageBytes is the memory of all entries that commits since Open have removed or
+	// overwritten, in bytes.
 	garbageBytes int64
 }
 
@@ -42,8 +43,9 @@ func (e *edit) publish() *version {
 	return &v
 }
 
-// mutableNode returns n itself if the edit has made it, otherwise a copy that the edit may change. If more is set, the copy has room for as
-// many entries as a node may have, otherwise only for those in n.
+// mutableNode returns n itself if the edit has made it, otherwise a copy that the edit may change.
+// If more is set, the copy has room for as many entries as a node may have, otherwise only for
+// those in n.
 func (e *edit) mutableNode(n *node, more bool) *node {
 	if n.gen == e.gen {
 		return n
@@ -62,12 +64,12 @@ func (e *edit) mutableNode(n *node, more bool) *node {
 	return c
 }
 
-// longKey is the average length of keys, in bytes, above which a leaf allocates no room for further keys, because this could waste much memory. Keys of
-// revisions have 17 or 18 bytes.
+// longKey is the average length of keys, in bytes, above which a leaf allocates no room for further
+// keys, because this could waste much memory. Keys of revisions have 17 or 18 bytes.
 const longKey = 64
 
-// keyCapacity returns the capacity for the keys of a leaf that will grow. It assumes that further keys are as long as those in n, as keys of
-// revisions are.
+// keyCapacity returns the capacity for the keys of a leaf that will grow. It assumes that further
+// keys are as long as those in n, as keys of revisions are.
 func keyCapacity(n *node) int {
 	average := (len(n.keys) + max(0, len(n.slots)-1)) / max(1, len(n.slots))
 	if average > longKey {
@@ -88,8 +90,8 @@ func (e *edit) put(key, value []byte) {
 	e.root = root
 }
 
-// insertBelow inserts an entry below n, which must belong to the edit. If n had to be split, it returns the new right half and the lower
-// limit of its keys.
+// insertBelow inserts an entry below n, which must belong to the edit. If n had to be split, it
+// returns the new right half and the lower limit of its keys.
 func (e *edit) insertBelow(n *node, key, value []byte) (right *node, bound []byte) {
 	if n.leaf() {
 		return e.insertEntry(n, key, value)
@@ -103,8 +105,8 @@ func (e *edit) insertBelow(n *node, key, value []byte) (right *node, bound []byt
 	return e.insertChild(n, i+1, child{half, bound})
 }
 
-// insertEntry stores value under key in the leaf n, and splits the leaf if it is full. The results are those of
-// insertBelow.
+// insertEntry stores value under key in the leaf n, and splits the leaf if it is full. The results
+// are those of insertBelow.
 func (e *edit) insertEntry(n *node, key, value []byte) (right *node, bound []byte) {
 	i, found := n.search(key)
 	if found {
@@ -152,11 +154,13 @@ func (e *edit) insertChild(n *node, i int, c child) (right *node, bound []byte) 
 	return right, right.children[0].bound
 }
 
-// splitAt returns the index at which to split a full node for an insertion at index i, and whether the new entry belongs to the left part.
+// splitAt returns the index at which to split a full node for an insertion at index i, and whether
+// the new entry belongs to the left part.
 //
-// Most insertions continue a run: revisions are appended at the end of theirs, just before the tables. So if the insertion follows the last
-// one, the node is split there and not in the middle. This leaves full nodes behind the run instead of half-full ones, and separates the
-// run from the keys after it.
+// Most insertions continue a run: revisions are appended at the end of theirs, just before the
+// tables. So if the insertion follows the last one, the node is split there and not in the middle.
+// This leaves full nodes behind the run instead of half-full ones, and separates the run from the
+// keys after it.
 func (n *node) splitAt(i int) (at int, left bool) {
 	if i != n.insertHint {
 		return maxEntries / 2, i <= maxEntries/2
@@ -191,12 +195,13 @@ func (e *edit) removeBelow(n *node, key []byte) {
 	e.rebalanceChild(n, i)
 }
 
-// maxJoinedEntries is the largest number of entries that two neighbours may have together to be joined. It is below the size of a full
-// node, which would be split again by the next insertion.
+// maxJoinedEntries is the largest number of entries that two neighbours may have together to be
+// joined. It is below the size of a full node, which would be split again by the next insertion.
 const maxJoinedEntries = maxEntries * 7 / 8
 
-// rebalanceChild is called after an entry was removed below child i of n. It removes the child if it is empty, and joins it with a neighbour if both
-// together have at most maxJoinedEntries. So nodes remain about half full on average.
+// rebalanceChild is called after an entry was removed below child i of n. It removes the child if
+// it is empty, and joins it with a neighbour if both together have at most maxJoinedEntries. So
+// nodes remain about half full on average.
 func (e *edit) rebalanceChild(n *node, i int) {
 	c := n.children[i].node
 	if c.len() == 0 {
@@ -247,15 +252,17 @@ func (e *edit) collapseRoot() {
 	}
 }
 
-// maxEntries is the most entries of a leaf and the most children of an inner node. A commit copies one
-// node a level, so small nodes make small commits cheap and large ones make scans cheap and waste less.
+// maxEntries is the most entries of a leaf and the most children of an inner node. A commit copies
+// one node a level, so small nodes make small commits cheap and large ones make scans cheap and
+// waste less.
 const maxEntries = 32
 
 // maxKeySize limits a key, in bytes: all keys of a leaf together must be counted by 32 bits.
 const maxKeySize = 1 << 26
 
-// A node belongs to the edit whose generation it carries. That edit may change the node; all other code may only read it.
-// Generations are not reused, so a node is frozen once its edit is published.
+// A node belongs to the edit whose generation it carries. That edit may change the node; all other
+// code may only read it. Generations are not reused, so a node is frozen once its edit is
+// published.
 //
 //	leaf    keys   +------+------+------+        the keys one after the other, in ascending order
 //	               | key0 | key1 | key2 |
@@ -263,8 +270,9 @@ const maxKeySize = 1 << 26
 //	        slots  [end of key0, value0] [end of key1, value1] [end of key2, value2]
 //	inner   children, at least one; slots and keys are nil
 //
-// Keys are copied into the leaf and a value is a bare pointer with a length: two slices would cost 48 bytes an
-// entry and an allocation for each key, and the collector would follow twice as many pointers.
+// Keys are copied into the leaf and a value is a bare pointer with a length: two slices would cost
+// 48 bytes an entry and an allocation for each key, and the collector would follow twice as many
+// pointers.
 type node struct {
 	gen      uint64
 	keys     []byte
@@ -281,15 +289,16 @@ type slot struct {
 	end    uint32
 }
 
-// child is a subtree of an inner node. bound is above every key of the child before, and not above any key of this one. The bound of the
-// first child is not used, because that of the parent applies.
+// child is a subtree of an inner node. bound is above every key of the child before, and not above
+// any key of this one. The bound of the first child is not used, because that of the parent
+// applies.
 type child struct {
 	node  *node
 	bound []byte
 }
 
-// entryOverhead is the memory of an entry in a full leaf besides the bytes of its key and value: a slot, and its share of
-// the leaf and of the nodes above. BenchmarkMemory measures it.
+// entryOverhead is the memory of an entry in a full leaf besides the bytes of its key and value: a
+// slot, and its share of the leaf and of the nodes above. BenchmarkMemory measures it.
 const entryOverhead = 24
 
 func (n *node) leaf() bool { return n.children == nil }
@@ -303,7 +312,8 @@ func (n *node) key(i int) []byte {
 	return n.keys[from:end:end]
 }
 
-// keyStart returns the offset at which key i begins. For i == len it returns the end of the last key.
+// keyStart returns the offset at which key i begins. For i == len it returns the end of the last
+// key.
 func (n *node) keyStart(i int) uint32 {
 	if i == 0 {
 		return 0
@@ -319,7 +329,8 @@ func (n *node) entrySize(i int) int64 {
 	return int64(n.slots[i].end-n.keyStart(i)) + int64(n.slots[i].length)
 }
 
-// search returns the index of the first entry whose key is not below key, and whether it is that key itself.
+// search returns the index of the first entry whose key is not below key, and whether it is that
+// key itself.
 func (n *node) search(key []byte) (int, bool) {
 	lo, hi := 0, len(n.slots)
 	for lo < hi {
@@ -353,7 +364,8 @@ func (n *node) get(key []byte) ([]byte, bool) {
 	return n.value(i), true
 }
 
-// ascend calls fn for the entries in [lo, hi) until fn returns false; a nil hi means no limit. It returns false if fn did.
+// ascend calls fn for the entries in [lo, hi) until fn returns false; a nil hi means no limit. It
+// returns false if fn did.
 func (n *node) ascend(lo, hi []byte, fn func(key, value []byte) bool) bool {
 	if n.leaf() {
 		for i, _ := n.search(lo); i < len(n.slots); i++ {

@@ -22,7 +22,8 @@ func checkTree(t *testing.T, n *node, lo, hi []byte, root bool) int {
 		require.EqualValues(t, n.keyStart(n.len()), len(n.keys))
 		for i := range n.slots {
 			require.True(t, i == 0 || bytes.Compare(n.key(i-1), n.key(i)) < 0, "leaf in order")
-			require.True(t, bytes.Compare(lo, n.key(i)) <= 0 && (hi == nil || bytes.Compare(n.key(i), hi) < 0), "key within the bounds above")
+			require.True(t, bytes.Compare(lo, n.key(i)) <= 0 && (hi == nil || bytes.Compare(n.key(i), hi) < 0),
+				"key within the bounds above")
 		}
 		return 1
 	}
@@ -125,7 +126,10 @@ func TestTreeAgainstModel(t *testing.T) {
 			want = slices.DeleteFunc(want, func(x string) bool { return x < lo || x >= hi })
 			var up, down []string
 			v.root.ascend([]byte(lo), []byte(hi), func(k, _ []byte) bool { up = append(up, string(k)); return true })
-			v.root.descend([]byte(lo), []byte(hi), func(k, _ []byte) bool { down = append(down, string(k)); return true })
+			v.root.descend([]byte(lo), []byte(hi), func(k, _ []byte) bool {
+				down = append(down, string(k))
+				return true
+			})
 			slices.Reverse(down)
 			require.True(t, slices.Equal(want, up), "seed %d step %d: %v %v", seed, step, want, up)
 			require.True(t, slices.Equal(want, down), "seed %d step %d: %v %v", seed, step, want, down)
@@ -133,7 +137,8 @@ func TestTreeAgainstModel(t *testing.T) {
 	}
 }
 
-// TestTreeAppendBeforeTables appends revisions, which lie right below the tables. The leaves that stay behind must be full.
+// TestTreeAppendBeforeTables appends revisions, which lie right below the tables. The leaves that
+// stay behind must be full.
 func TestTreeAppendBeforeTables(t *testing.T) {
 	e := emptyVersion().beginEdit()
 	for i := range 16 {
@@ -161,8 +166,8 @@ func TestTreeAppendBeforeTables(t *testing.T) {
 	require.Equal(t, n+16, v.count)
 }
 
-// TestTreeSplitThenDelete checks that a bound does not share memory with its leaf, because the leaf changes within the same
-// edit.
+// TestTreeSplitThenDelete checks that a bound does not share memory with its leaf, because the leaf
+// changes within the same edit.
 func TestTreeSplitThenDelete(t *testing.T) {
 	e := emptyVersion().beginEdit()
 	model := map[string]string{"b": ""}
@@ -206,7 +211,8 @@ func content(v *version) map[string]string {
 	return m
 }
 
-// TestChangesAgainstModel applies the changes to the old version and expects the new one. Equal keys must not be reported.
+// TestChangesAgainstModel applies the changes to the old version and expects the new one. Equal
+// keys must not be reported.
 func TestChangesAgainstModel(t *testing.T) {
 	for seed := range uint64(10) {
 		rng := rand.New(rand.NewPCG(seed, 9))
@@ -254,8 +260,8 @@ func TestChangesAgainstModel(t *testing.T) {
 	}
 }
 
-// TestChangesOfOneAppend checks that the cost depends on the changes only: after one append to a large tree, changes must
-// not walk the tree.
+// TestChangesOfOneAppend checks that the cost depends on the changes only: after one append to a
+// large tree, changes must not walk the tree.
 func TestChangesOfOneAppend(t *testing.T) {
 	e := emptyVersion().beginEdit()
 	for i := range 100_000 {

@@ -10,8 +10,8 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Compact implements engine.Compactor. If any compaction fails meanwhile, Compact returns the error, and Pebble tries again later. Overlapping calls
-// share one compaction.
+// Compact implements engine.Compactor. If any compaction fails meanwhile, Compact returns the
+// error, and Pebble tries again later. Overlapping calls share one compaction.
 func (e *Engine) Compact() error {
 	if err := e.enter("compact"); err != nil {
 		return err
@@ -41,7 +41,8 @@ type compaction struct {
 	err    error
 }
 
-// startCompaction starts a compaction of all data and returns it without waiting. If one is running, it returns that one.
+// startCompaction starts a compaction of all data and returns it without waiting. If one is
+// running, it returns that one.
 func (e *Engine) startCompaction() *compaction {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -57,16 +58,18 @@ func (e *Engine) startCompaction() *compaction {
 	e.mu.compact = c
 	go func() {
 		defer close(c.done)
-		// This is above every key of the engine. The highest keys begin with the byte of a table, see engine.TableMeta.
+		// This is above every key of the engine. The highest keys begin with the byte of a table,
+		// see engine.TableMeta.
 		end := bytes.Repeat([]byte{0xff}, 64)
 		c.err = e.db.Compact(ctx, nonEmptyKey(nil), end, false)
 	}()
 	return c
 }
 
-// cancelCompaction prevents further compactions, and ends the one that startCompaction has begun. Usually it waits for its end. But while commits are
-// stalled, Pebble's Compact waits as well and ignores its context (v2.1.7, db.go: maybeInduceWriteStall). If an error has stopped the engine, this
-// may last for ever. So cancelCompaction then waits only for failedCloseTimeout.
+// cancelCompaction prevents further compactions, and ends the one that startCompaction has begun.
+// Usually it waits for its end. But while commits are stalled, Pebble's Compact waits as well and
+// ignores its context (v2.1.7, db.go: maybeInduceWriteStall). If an error has stopped the engine,
+// this may last for ever. So cancelCompaction then waits only for failedCloseTimeout.
 func (e *Engine) cancelCompaction() {
 	e.events.scheduler.stopCompactions()
 	e.mu.Lock()
@@ -90,9 +93,10 @@ func (e *Engine) cancelCompaction() {
 	}
 }
 
-// scheduler starts compactions only after the engine is open. Pebble's own scheduler starts them while Open runs. If Open then fails, it
-// closes files that a compaction still uses, and the process ends with a panic that hides the reason. Apart from that, both schedulers run
-// as many compactions at a time as the database allows.
+// scheduler starts compactions only after the engine is open. Pebble's own scheduler starts them
+// while Open runs. If Open then fails, it closes files that a compaction still uses, and the
+// process ends with a panic that hides the reason. Apart from that, both schedulers run as many
+// compactions at a time as the database allows.
 type scheduler struct {
 	db           pebble.DBForCompaction
 	wake         chan struct{}
@@ -104,21 +108,23 @@ type scheduler struct {
 		sync.Mutex
 		allowed bool
 		running int
-		// until is the end of the pause after a failed compaction: no compaction begins before. pause is the length of the last pause, 0 after a success.
+		// until is the end of the pause after a failed compaction: no compaction begins before.
+		// pause is the length of the last pause, 0 after a success.
 		until time.Time
 		pause time.Duration
 	}
 }
 
-// After a failed compaction the next one begins after a pause, which doubles with each failure. Without a pause, Pebble would try again at once, and
-// use a whole processor as long as the disk is full.
+// After a failed compaction the next one begins after a pause, which doubles with each failure.
+// Without a pause, Pebble would try again at once, and use a whole processor as long as the disk is
+// full.
 const (
 	minBackoff = pollInterval
 	maxBackoff = 30 * time.Second
 )
 
-// pollInterval is the interval at which the scheduler asks the database how many compactions it allows, because the database does not report
-// every change. It is that of Pebble's own scheduler.
+// pollInterval is the interval at which the scheduler asks the database how many compactions it
+// allows, because the database does not report every change. It is that of Pebble's own scheduler.
 const pollInterval = 100 * time.Millisecond
 
 func newScheduler() *scheduler {
@@ -152,8 +158,9 @@ func (s *scheduler) run() {
 	}
 }
 
-// stopCompactions prevents further compactions. The caller may then cancel a call of Pebble's Compact that waits for its turn. Before, Pebble would
-// panic if the scheduler started the cancelled compaction.
+// stopCompactions prevents further compactions. The caller may then cancel a call of Pebble's
+// Compact that waits for its turn. Before, Pebble would panic if the scheduler started the
+// cancelled compaction.
 func (s *scheduler) stopCompactions() {
 	s.mu.Lock()
 	s.mu.allowed = false
@@ -221,8 +228,8 @@ func (s *scheduler) UpdateGetAllowedWithoutPermission() {
 	}
 }
 
-// Unregister implements pebble.CompactionScheduler. Pebble calls it when it closes an open database. After it, the scheduler calls no
-// method of the database.
+// Unregister implements pebble.CompactionScheduler. Pebble calls it when it closes an open
+// database. After it, the scheduler calls no method of the database.
 func (s *scheduler) Unregister() {
 	close(s.closed)
 	<-s.done

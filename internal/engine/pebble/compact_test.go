@@ -22,14 +22,16 @@ func commitValue(e *Engine, value []byte) error {
 	return e.Commit(b)
 }
 
-// setRunning sets the number of compactions that the scheduler counts. With 100 no further one begins.
+// setRunning sets the number of compactions that the scheduler counts. With 100 no further one
+// begins.
 func setRunning(s *scheduler, n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mu.running = n
 }
 
-// openWithFullL0 returns an engine that has as many runs in L0 as are allowed, and a value to be flushed. No compaction begins.
+// openWithFullL0 returns an engine that has as many runs in L0 as are allowed, and a value to be
+// flushed. No compaction begins.
 func openWithFullL0(t *testing.T) *Engine {
 	t.Helper()
 	e, err := Open("engine", Options{FS: vfs.NewMem()})
@@ -43,12 +45,14 @@ func openWithFullL0(t *testing.T) *Engine {
 	return e
 }
 
-// TestCloseWaitsForCompactions closes an engine that has as many runs in L0 as are allowed: the flush at the end needs a compaction first.
+// TestCloseWaitsForCompactions closes an engine that has as many runs in L0 as are allowed: the
+// flush at the end needs a compaction first.
 func TestCloseWaitsForCompactions(t *testing.T) {
 	e := openWithFullL0(t)
 	closed := make(chan error, 1)
 	go func() { closed <- e.Close() }()
-	require.Eventually(t, func() bool { return errors.Is(commitValue(e, nil), engine.ErrClosed) }, time.Minute, time.Millisecond)
+	require.Eventually(t, func() bool { return errors.Is(commitValue(e, nil), engine.ErrClosed) }, time.Minute,
+		time.Millisecond)
 	setRunning(e.events.scheduler, 0)
 	e.events.scheduler.UpdateGetAllowedWithoutPermission()
 	require.NoError(t, <-closed)
@@ -80,7 +84,8 @@ func (d *fullDisk) Create(name string, category vfs.DiskWriteCategory) (vfs.File
 	return d.FS.Create(name, category)
 }
 
-// TestCloseWithStalledCompact: a compaction that waits for flushes or for other compactions does not keep Close waiting once these fail.
+// TestCloseWithStalledCompact: a compaction that waits for flushes or for other compactions does
+// not keep Close waiting once these fail.
 func TestCloseWithStalledCompact(t *testing.T) {
 	t.Run("flushes fail", func(t *testing.T) {
 		disk := &fullDisk{FS: vfs.NewMem(), full: make(chan struct{})}
@@ -114,7 +119,8 @@ func TestCloseWithStalledCompact(t *testing.T) {
 	})
 }
 
-// heldFS holds up the first compaction until the database is being closed, and then fails to write the manifest.
+// heldFS holds up the first compaction until the database is being closed, and then fails to write
+// the manifest.
 type heldFS struct {
 	vfs.FS
 	held, closing chan struct{} // closed when the compaction is held up, and by the test when it may go on
@@ -144,7 +150,8 @@ func (f heldFile) Write(b []byte) (int, error) {
 	}
 }
 
-// TestCloseAfterFatalError: Pebble ends a compaction in the middle when it cannot write the manifest, and closing does not wait for that.
+// TestCloseAfterFatalError: Pebble ends a compaction in the middle when it cannot write the
+// manifest, and closing does not wait for that.
 func TestCloseAfterFatalError(t *testing.T) {
 	fs := &heldFS{FS: vfs.NewMem(), held: make(chan struct{}), closing: make(chan struct{})}
 	e, err := Open("engine", Options{FS: fs})
@@ -166,8 +173,8 @@ type allowing struct{ pebble.DBForCompaction }
 
 func (allowing) GetAllowedWithoutPermission() int { return 10 }
 
-// TestPauseAfterFailedCompaction checks that a failed compaction is retried after growing pauses, and that a success resets
-// them.
+// TestPauseAfterFailedCompaction checks that a failed compaction is retried after growing pauses,
+// and that a success resets them.
 func TestPauseAfterFailedCompaction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScheduler()

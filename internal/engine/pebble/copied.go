@@ -18,30 +18,36 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// A program that copies the directory of a running engine lists the names first, and reads the files later. The copy has all tables that were in use
-// when the names were listed, because removed tables are retained for a while. But the manifest was read later, and may name newer tables that the
-// copy lacks. Each record of the manifest leads to a state that the engine had after a flush or a compaction. So the copy is opened in the newest of
-// these states for which it has all tables.
+// A program that copies the directory of a running engine lists the names first, and reads the
+// files later. The copy has all tables that were in use when the names were listed, because removed
+// tables are retained for a while. But the manifest was read later, and may name newer tables that
+// the copy lacks. Each record of the manifest leads to a state that the engine had after a flush or
+// a compaction. So the copy is opened in the newest of these states for which it has all tables.
 
-// copiedFS is a file system that shows the directory of a copied engine as it was at an earlier record of the manifest.
+// copiedFS is a file system that shows the directory of a copied engine as it was at an earlier
+// record of the manifest.
 type copiedFS struct {
 	vfs.FS
 	dir string
 	// hiddenMarkers are the markers of newer manifests.
 	hiddenMarkers []string
-	// manifest is the path of the manifest, of which only the first manifestBytes bytes are visible.
+	// manifest is the path of the manifest, of which only the first manifestBytes bytes are
+	// visible.
 	manifest      string
 	manifestBytes int64
 }
 
-// maxCopyAttempts is the number of states of a manifest that are tried. A copy takes at most files.RetainFor, and an engine under load
-// makes some hundred flushes and compactions in that time. The longer the manifest, the longer an attempt takes.
+// maxCopyAttempts is the number of states of a manifest that are tried. A copy takes at most
+// files.RetainFor, and an engine under load makes some hundred flushes and compactions in that
+// time. The longer the manifest, the longer an attempt takes.
 const maxCopyAttempts = 2000
 
-// manifestMarker is the prefix of the names of markers. An increasing number and the name of the manifest in use follow.
+// manifestMarker is the prefix of the names of markers. An increasing number and the name of the
+// manifest in use follow.
 const manifestMarker = markerPrefix + "manifest."
 
-// findCompleteState finds the newest state for which a copy has all files. It returns a directory without a manifest unchanged.
+// findCompleteState finds the newest state for which a copy has all files. It returns a directory
+// without a manifest unchanged.
 func (o Options) findCompleteState(fs vfs.FS, dir string) (copiedFS, error) {
 	names, err := fs.List(dir)
 	if err != nil {
@@ -69,12 +75,14 @@ func (o Options) findCompleteState(fs vfs.FS, dir string) (copiedFS, error) {
 		firstErr = cmp.Or(firstErr, err)
 	}
 	if firstErr != nil {
-		return copiedFS{}, fmt.Errorf("%w: a copy that was made while the engine was in use lacks files: %w", engine.ErrCorrupt, firstErr)
+		return copiedFS{}, fmt.Errorf("%w: a copy that was made while the engine was in use lacks files: %w",
+			engine.ErrCorrupt, firstErr)
 	}
 	return copiedFS{FS: fs}, nil
 }
 
-// recordEnds returns the offsets at which the complete records of a manifest end. The copy may end in the middle of the last record.
+// recordEnds returns the offsets at which the complete records of a manifest end. The copy may end
+// in the middle of the last record.
 func recordEnds(fs vfs.FS, name string) (ends []int64, err error) {
 	f, err := fs.Open(name)
 	if err != nil {
@@ -96,7 +104,8 @@ func recordEnds(fs vfs.FS, name string) (ends []int64, err error) {
 	}
 }
 
-// tryOpen opens a view in the same way as Open, which checks that all tables exist with the right size. It changes nothing.
+// tryOpen opens a view in the same way as Open, which checks that all tables exist with the right
+// size. It changes nothing.
 func (o Options) tryOpen(view copiedFS) error {
 	popts := o.pebbleOptions(newEventHandler(nil, nil))
 	popts.FS, popts.ReadOnly = readOnlyFS{view}, true
@@ -107,7 +116,8 @@ func (o Options) tryOpen(view copiedFS) error {
 	return db.Close()
 }
 
-// materialize changes the files of the copy to the state that the view shows: it cuts the manifest, and removes the markers of newer manifests.
+// materialize changes the files of the copy to the state that the view shows: it cuts the manifest,
+// and removes the markers of newer manifests.
 func (c copiedFS) materialize() error {
 	if c.manifest == "" {
 		return nil
@@ -178,7 +188,8 @@ type prefixFile struct {
 // Read implements vfs.File.
 func (b prefixFile) Read(p []byte) (int, error) { return b.prefix.Read(p) }
 
-// checkFiles looks for damage that Pebble does not detect, or for which Pebble's error does not name the file.
+// checkFiles looks for damage that Pebble does not detect, or for which Pebble's error does not
+// name the file.
 func checkFiles(fs vfs.FS, dir string) error {
 	desc, err := pebble.Peek(dir, fs)
 	if err != nil {
@@ -193,9 +204,11 @@ func checkFiles(fs vfs.FS, dir string) error {
 	return checkOptions(fs, dir, desc.OptionsFilename)
 }
 
-// checkMissingMarker refuses a directory that has tables but no marker, the file whose name tells which manifest is in use. Pebble would create a new
-// database there and remove the tables (v2.1.7, version_set.go: findCurrentManifest, and open.go: Open). The marker is an empty file, which some
-// copying programs leave out. A crash cannot be the reason, because the first marker is durable before the first table is written.
+// checkMissingMarker refuses a directory that has tables but no marker, the file whose name tells
+// which manifest is in use. Pebble would create a new database there and remove the tables (v2.1.7,
+// version_set.go: findCurrentManifest, and open.go: Open). The marker is an empty file, which some
+// copying programs leave out. A crash cannot be the reason, because the first marker is durable
+// before the first table is written.
 func checkMissingMarker(fs vfs.FS, dir string) error {
 	names, err := fs.List(dir)
 	if errors.Is(err, os.ErrNotExist) {
@@ -206,8 +219,9 @@ func checkMissingMarker(fs vfs.FS, dir string) error {
 	}
 	for _, name := range names {
 		if strings.HasSuffix(name, ".sst") {
-			return fmt.Errorf("%w: %s has tables, and no file %smanifest.* that says which are in use; if the directory is a copy, copy "+
-				"that file too, it is empty; else, %s",
+			return fmt.Errorf(
+				"%w: %s has tables, and no file %smanifest.* that says which are in use; if the directory is a copy, copy "+
+					"that file too, it is empty; else, %s",
 				engine.ErrCorrupt, dir, markerPrefix, files.ReplaceAdvice)
 		}
 	}
@@ -227,8 +241,9 @@ func readFile(fs vfs.FS, name string) ([]byte, error) {
 	return content, nil
 }
 
-// checkOptions refuses an engine whose OPTIONS file is damaged. Some of Pebble's options must never change for a database. They are the same in all
-// versions of Dolmen, so another value in the file means damage.
+// checkOptions refuses an engine whose OPTIONS file is damaged. Some of Pebble's options must never
+// change for a database. They are the same in all versions of Dolmen, so another value in the file
+// means damage.
 func checkOptions(fs vfs.FS, dir, name string) error {
 	content, err := readFile(fs, name)
 	if err != nil {
@@ -242,9 +257,10 @@ func checkOptions(fs vfs.FS, dir, name string) error {
 	return nil
 }
 
-// checkManifest refuses a manifest that is damaged in the middle. Pebble assumes that a power cut has torn the last record, and ignores the manifest
-// from the first corrupt chunk on. It would silently return to an old state and remove all newer tables. If only the last record is torn or damaged,
-// this is right: the engine opens in the state before this record.
+// checkManifest refuses a manifest that is damaged in the middle. Pebble assumes that a power cut
+// has torn the last record, and ignores the manifest from the first corrupt chunk on. It would
+// silently return to an old state and remove all newer tables. If only the last record is torn or
+// damaged, this is right: the engine opens in the state before this record.
 func checkManifest(fs vfs.FS, name string) error {
 	f, err := fs.Open(name)
 	if err != nil {

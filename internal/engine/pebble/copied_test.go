@@ -20,8 +20,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/enginetest"
 )
 
-// TestCopyOfAnEngineInUse lists the directory, and reads the files after flushes and compactions that have replaced all tables, and after
-// a restart, which begins another manifest.
+// TestCopyOfAnEngineInUse lists the directory, and reads the files after flushes and compactions
+// that have replaced all tables, and after a restart, which begins another manifest.
 func TestCopyOfAnEngineInUse(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "engine")
 	opts := pebble.ManualOnly(pebble.Options{Options: engine.Options{Retain: true}})
@@ -112,7 +112,8 @@ const (
 	minFiller = 5
 )
 
-// manifest is the manifest of a closed engine in memory that holds a=1, and its last edit brings b=2.
+// manifest is the manifest of a closed engine in memory that holds a=1, and its last edit brings
+// b=2.
 type manifest struct {
 	fs    *vfs.MemFS
 	name  string
@@ -148,7 +149,8 @@ func newManifest(t *testing.T) *manifest {
 	return m
 }
 
-// filler returns an edit of n bytes that changes nothing: a compaction pointer, which Pebble reads and ignores.
+// filler returns an edit of n bytes that changes nothing: a compaction pointer, which Pebble reads
+// and ignores.
 func filler(n int) []byte {
 	size := n - minFiller
 	edit := make([]byte, n)
@@ -156,7 +158,8 @@ func filler(n int) []byte {
 	return edit
 }
 
-// write writes the manifest by Pebble's own writer, with fillers before the last edit, and returns where the last edit begins.
+// write writes the manifest by Pebble's own writer, with fillers before the last edit, and returns
+// where the last edit begins.
 func (m *manifest) write(t *testing.T, fillers func(w *record.Writer)) (content []byte, last int) {
 	t.Helper()
 	var b bytes.Buffer
@@ -181,7 +184,8 @@ func fillUntil(t *testing.T, w *record.Writer, offset int) {
 	require.NoError(t, err)
 }
 
-// open opens a copy of the engine with the content as its manifest, for reading and for use, and returns all that it holds.
+// open opens a copy of the engine with the content as its manifest, for reading and for use, and
+// returns all that it holds.
 func (m *manifest) open(t *testing.T, content []byte) ([]string, error) {
 	t.Helper()
 	fs := vfs.NewMem()
@@ -212,8 +216,8 @@ func (m *manifest) open(t *testing.T, content []byte) ([]string, error) {
 	return all, nil
 }
 
-// TestRecordsAtTheEndOfABlock: Pebble's writer begins a record wherever a chunk's header fits, and leaves its first chunk
-// empty where nothing else does.
+// TestRecordsAtTheEndOfABlock: Pebble's writer begins a record wherever a chunk's header fits, and
+// leaves its first chunk empty where nothing else does.
 func TestRecordsAtTheEndOfABlock(t *testing.T) {
 	m := newManifest(t)
 	for left := range 65 {
@@ -244,20 +248,26 @@ func TestLargeManifest(t *testing.T) {
 	require.Equal(t, []string{"a=1", "b=2"}, all)
 }
 
-// TestTornEdit: a power cut leaves any part of an edit that was not synced. The engine opens at the edit before. An edit
-// behind a damaged one shows that the damaged one was synced.
+// TestTornEdit: a power cut leaves any part of an edit that was not synced. The engine opens at the
+// edit before. An edit behind a damaged one shows that the damaged one was synced.
 func TestTornEdit(t *testing.T) {
 	m := newManifest(t)
 	for _, left := range []int{3, 7, 8, 10, 11, 18, 19, 20, 40} {
 		content, last := m.write(t, func(w *record.Writer) { fillUntil(t, w, manifestBlock-left) })
-		for _, lost := range [][2]int{{last, manifestBlock}, {last, last + 1}, {manifestBlock, manifestBlock + 8}, {manifestBlock, len(content)}} {
+		for _, lost := range [][2]int{
+			{last, manifestBlock},
+			{last, last + 1},
+			{manifestBlock, manifestBlock + 8},
+			{manifestBlock, len(content)},
+		} {
 			torn := bytes.Clone(content)
 			clear(torn[min(lost[0], lost[1]):lost[1]])
 			if bytes.Equal(torn, content) {
 				continue
 			}
 			all, err := m.open(t, torn)
-			require.NoError(t, err, "a record %d bytes before the end of a block, %d to %d lost", left, lost[0], lost[1])
+			require.NoError(t, err, "a record %d bytes before the end of a block, %d to %d lost", left,
+				lost[0], lost[1])
 			require.Equal(t, []string{"a=1"}, all)
 
 			var next bytes.Buffer

@@ -1,9 +1,10 @@
 // Package pebble is the engine that keeps data on disk in a log-structured merge tree, by Pebble.
 //
-// Pebble's own log is off, because the raft log serves as one. A commit goes to the memtable, and memtables become tables in
-// the order in which they were filled. A flush writes the oldest ones, and adds their tables to the manifest with one synced
-// entry. A memtable holds whole batches, and a batch too large for one becomes a table of its own in the same queue. A crash
-// therefore leaves a prefix of the batches. Checked in Pebble v2.1.7: compaction.go, flush1; version_set.go,
+// Pebble's own log is off, because the raft log serves as one. A commit goes to the memtable, and
+// memtables become tables in the order in which they were filled. A flush writes the oldest ones,
+// and adds their tables to the manifest with one synced entry. A memtable holds whole batches, and
+// a batch too large for one becomes a table of its own in the same queue. A crash therefore leaves
+// a prefix of the batches. Checked in Pebble v2.1.7: compaction.go, flush1; version_set.go,
 // UpdateVersionLocked; db.go, makeRoomForWrite.
 //
 // Do not use Pebble's Ingest on an engine in service: ingested tables overtake the memtables.
@@ -53,7 +54,8 @@ var (
 
 const dirMode = 0o700
 
-// wrapError wraps an error of Pebble with the operation and the directory, and with engine.ErrCorrupt if it reports damaged data.
+// wrapError wraps an error of Pebble with the operation and the directory, and with
+// engine.ErrCorrupt if it reports damaged data.
 func (e *Engine) wrapError(op string, err error) error {
 	switch {
 	case err == nil:
@@ -63,7 +65,8 @@ func (e *Engine) wrapError(op string, err error) error {
 	case errors.Is(err, pebble.ErrReadOnly):
 		return fmt.Errorf("pebble: %s: %w", op, engine.ErrReadOnly)
 	case pebble.IsCorruptionError(err) && !errors.Is(err, engine.ErrCorrupt):
-		// Pebble has also reported the damage as an event. The event names the file, which the error often does not.
+		// Pebble has also reported the damage as an event. The event names the file, which the
+		// error often does not.
 		if failure := e.events.failure.Err(); errors.Is(failure, engine.ErrCorrupt) {
 			return fmt.Errorf("pebble: %s: %w", op, failure)
 		}
@@ -73,9 +76,10 @@ func (e *Engine) wrapError(op string, err error) error {
 	}
 }
 
-// wrapOpenError is wrapError for errors of pebble.Open. Pebble does not report it as damage if a file that the manifest names is missing or has the
-// wrong length. wrapOpenError does. The directory exists and is locked, so no other file can be missing. A wrong length is recognized by the text of
-// the error, which a test checks.
+// wrapOpenError is wrapError for errors of pebble.Open. Pebble does not report it as damage if a
+// file that the manifest names is missing or has the wrong length. wrapOpenError does. The
+// directory exists and is locked, so no other file can be missing. A wrong length is recognized by
+// the text of the error, which a test checks.
 func (e *Engine) wrapOpenError(err error) error {
 	damaged := errors.Is(err, os.ErrNotExist) || strings.Contains(err.Error(), "object size mismatch")
 	if damaged && !pebble.IsCorruptionError(err) {
@@ -89,13 +93,14 @@ func (e *Engine) enter(op string) error {
 	return e.gate.EnterUnlessFailed(e.events.failure, "pebble", op)
 }
 
-// maxBatchBytes is the largest batch, in bytes. Pebble panics if its own encoding of a batch reaches 4 GiB (v2.1.7,
-// batch.go: maxBatchSize); that encoding is shorter than the size that engine.Batch counts. internal/state commits larger
-// changes in parts.
+// maxBatchBytes is the largest batch, in bytes. Pebble panics if its own encoding of a batch
+// reaches 4 GiB (v2.1.7, batch.go: maxBatchSize); that encoding is shorter than the size that
+// engine.Batch counts. internal/state commits larger changes in parts.
 const maxBatchBytes = 2 << 30
 
-// Commit implements engine.Engine. It refuses a batch with an empty key, or with more than 2 GiB, as a whole. While Options.MemTables bytes are not
-// flushed, it waits for a flush. If flushes fail, it waits for ever.
+// Commit implements engine.Engine. It refuses a batch with an empty key, or with more than 2 GiB,
+// as a whole. While Options.MemTables bytes are not flushed, it waits for a flush. If flushes fail,
+// it waits for ever.
 func (e *Engine) Commit(b *engine.Batch) error {
 	if err := e.enter("commit"); err != nil {
 		return err
@@ -134,8 +139,8 @@ func fillBatch(batch *pebble.Batch, ops []engine.Op) error {
 	return nil
 }
 
-// nonEmptyKey returns lo, or the lowest possible key if lo is empty. Pebble built for tests reads the first byte of a key that it
-// seeks.
+// nonEmptyKey returns lo, or the lowest possible key if lo is empty. Pebble built for tests reads
+// the first byte of a key that it seeks.
 func nonEmptyKey(lo []byte) []byte {
 	if len(lo) == 0 {
 		return []byte{0}
@@ -168,8 +173,8 @@ func (e *Engine) getValue(r pebble.Reader, key []byte) ([]byte, error) {
 	return value, e.wrapError("get", closer.Close())
 }
 
-// GetDurable implements engine.Engine. It ignores memtables and reads only tables, whose entries in the manifest are synced (v2.1.7, options.go:
-// IterOptions.OnlyReadGuaranteedDurable).
+// GetDurable implements engine.Engine. It ignores memtables and reads only tables, whose entries in
+// the manifest are synced (v2.1.7, options.go: IterOptions.OnlyReadGuaranteedDurable).
 func (e *Engine) GetDurable(key []byte) ([]byte, error) {
 	if err := e.enter("durable"); err != nil {
 		return nil, err
@@ -206,9 +211,10 @@ func (e *Engine) Flush() error {
 	return e.flushMemtables(nil)
 }
 
-// flushMemtables flushes all memtables. It starts the flush on a separate goroutine, because AsyncFlush blocks while too many memtables wait for a
-// flush or too many tables for a compaction. If that work fails, AsyncFlush may block for ever. So flushMemtables stops to wait for AsyncFlush if the
-// engine has failed, or when compactionFailed is closed. compactionFailed may be nil.
+// flushMemtables flushes all memtables. It starts the flush on a separate goroutine, because
+// AsyncFlush blocks while too many memtables wait for a flush or too many tables for a compaction.
+// If that work fails, AsyncFlush may block for ever. So flushMemtables stops to wait for AsyncFlush
+// if the engine has failed, or when compactionFailed is closed. compactionFailed may be nil.
 func (e *Engine) flushMemtables(compactionFailed <-chan struct{}) error {
 	type result struct {
 		flushed <-chan struct{}
@@ -244,7 +250,8 @@ func (e *Engine) flushMemtables(compactionFailed <-chan struct{}) error {
 // Stats implements engine.Engine, from an engine.StatsCache.
 func (e *Engine) Stats() engine.Stats { return e.stats.Get(e.gate, e.enter, e.computeStats) }
 
-// computeStats returns the current sizes. The bytes of tables that are obsolete or were deleted by later tables count as garbage, and not as live.
+// computeStats returns the current sizes. The bytes of tables that are obsolete or were deleted by
+// later tables count as garbage, and not as live.
 func (e *Engine) computeStats() engine.Stats {
 	m := e.db.Metrics()
 	disk := int64(m.DiskSpaceUsage())
@@ -272,8 +279,8 @@ func (e *Engine) Snapshot() (engine.Snapshot, error) {
 // snapshot is an engine.Snapshot.
 type snapshot struct {
 	engine *Engine
-	// mu prevents that Close releases the snapshot during a Get, or at the beginning of a Scan. Later a Scan does not need it, because its iterator keeps
-	// the data that it reads.
+	// mu prevents that Close releases the snapshot during a Get, or at the beginning of a Scan.
+	// Later a Scan does not need it, because its iterator keeps the data that it reads.
 	mu struct {
 		sync.RWMutex
 		snap *pebble.Snapshot // nil when closed
@@ -312,7 +319,8 @@ func (s *snapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) 
 	defer s.engine.gate.Leave()
 	lo = nonEmptyKey(lo)
 	if hi != nil && bytes.Compare(lo, hi) >= 0 {
-		// The range is empty. It is read all the same, because a closed snapshot must return an error.
+		// The range is empty. It is read all the same, because a closed snapshot must return an
+		// error.
 		hi = lo
 	}
 	it, err := s.newIterator(lo, hi)
@@ -371,7 +379,12 @@ func (e *Engine) Metrics() []engine.Metric {
 	for i := range m.Levels {
 		l := &m.Levels[i]
 		all = append(all,
-			engine.Metric{Name: "level_bytes", Help: "Bytes of the tables of a level.", Level: i, Value: float64(l.TablesSize)},
+			engine.Metric{
+				Name:  "level_bytes",
+				Help:  "Bytes of the tables of a level.",
+				Level: i,
+				Value: float64(l.TablesSize),
+			},
 			engine.Metric{Name: "level_tables", Help: "Tables of a level.", Level: i, Value: float64(l.TablesCount)})
 	}
 	total := m.Total()
@@ -385,7 +398,8 @@ func (e *Engine) Metrics() []engine.Metric {
 	counter("compactions_total", "Compactions of tables.", float64(m.Compact.Count))
 	counter("compacted_bytes_total", "Bytes of tables that compactions wrote.", float64(total.TableBytesCompacted))
 	gauge("compactions_running", "Compactions of tables that run.", float64(m.Compact.NumInProgress))
-	gauge("compaction_debt_bytes", "Bytes to be compacted before the tree has its shape.", float64(m.Compact.EstimatedDebt))
+	gauge("compaction_debt_bytes", "Bytes to be compacted before the tree has its shape.",
+		float64(m.Compact.EstimatedDebt))
 	gauge("garbage_bytes", "Bytes in tables that are deleted and not yet removed, an estimate.",
 		float64(m.Table.Garbage.PointDeletionsBytesEstimate+m.Table.Garbage.RangeDeletionsBytesEstimate))
 	gauge("read_runs", "Sorted runs that a scan merges.", float64(m.ReadAmp()))

@@ -38,7 +38,10 @@ type disk struct {
 func newDisk(fs *vfs.MemFS) *disk { return &disk{fs: fs} }
 
 func (d *disk) Open() (engine.Engine, error) {
-	o := pebble.Options{FS: errorfs.Wrap(d.fs, errorfs.InjectorFunc(d.step)), Options: engine.Options{MemTables: 3 * memTableBytes, BlockCache: 1 << 20}}
+	o := pebble.Options{
+		FS:      errorfs.Wrap(d.fs, errorfs.InjectorFunc(d.step)),
+		Options: engine.Options{MemTables: 3 * memTableBytes, BlockCache: 1 << 20},
+	}
 	if d.manual {
 		o = pebble.ManualOnly(o)
 	}
@@ -99,15 +102,17 @@ var harness = enginetest.Harness{
 
 func TestEngine(t *testing.T) { enginetest.Run(t, harness) }
 
-// TestFaults uses small batches: a commit that waits for a flush would not learn that the flush has failed.
+// TestFaults uses small batches: a commit that waits for a flush would not learn that the flush has
+// failed.
 func TestFaults(t *testing.T) {
 	if raceEnabled && testing.Short() {
 		return // `make test` runs it without the race detector
 	}
 	enginetest.RunFaults(t, func() enginetest.FailingDisk {
 		d := newDisk(vfs.NewCrashableMem())
-		// Pebble for the race detector has checks of its own, and one that ends the process when a compaction fails
-		// while a flush is being recorded. `make test` runs this without the race detector too.
+		// Pebble for the race detector has checks of its own, and one that ends the process when a
+		// compaction fails while a flush is being recorded. `make test` runs this without the race
+		// detector too.
 		d.manual = raceEnabled
 		return d
 	}, 0)
@@ -172,7 +177,8 @@ func TestFlippedBits(t *testing.T) {
 	require.NoError(t, e.Close())
 	enginetest.RunBitFlips(t, dir, []enginetest.FileKind{
 		{Pattern: "*.sst", Step: 31, Harmless: 20},
-		// The last record is not told from one that a power cut tore, and the engine opens at the flush before.
+		// The last record is not told from one that a power cut tore, and the engine opens at the
+		// flush before.
 		{Pattern: "MANIFEST-*", Step: 1, Harmless: 20, Torn: 70},
 		{Pattern: "OPTIONS-*", Step: 17, Harmless: 1000},
 		{Pattern: "*.log", Step: 1, Harmless: 1000}, // Pebble's own log, in which nothing is

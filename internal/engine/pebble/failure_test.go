@@ -49,7 +49,9 @@ func TestDamagedTable(t *testing.T) {
 	enginetest.FlipBit(t, table, 40)
 
 	var told []error
-	e, err = pebble.Open(dir, pebble.Options{Options: engine.Options{Fatal: func(err error) { told = append(told, err) }}})
+	e, err = pebble.Open(dir, pebble.Options{
+		Options: engine.Options{Fatal: func(err error) { told = append(told, err) }},
+	})
 	require.NoError(t, err)
 	_, err = e.Get([]byte("00000"))
 	require.ErrorIs(t, err, engine.ErrCorrupt)
@@ -88,8 +90,8 @@ func TestDamagedTableInScan(t *testing.T) {
 	require.ErrorIs(t, e.Close(), engine.ErrCorrupt)
 }
 
-// TestMissingMarker removes the empty files that say which manifest is in use. Pebble would begin a new database and remove
-// all tables.
+// TestMissingMarker removes the empty files that say which manifest is in use. Pebble would begin a
+// new database and remove all tables.
 func TestMissingMarker(t *testing.T) {
 	for _, patterns := range [][]string{{"marker.manifest.*"}, {"marker.*"}} {
 		dir := t.TempDir()
@@ -173,7 +175,9 @@ func TestDamagedOrMissingFilesAtOpen(t *testing.T) {
 			}
 		}},
 		{"table missing", func(t *testing.T, dir string) { require.NoError(t, os.Remove(files(t, dir, "*.sst")[0])) }},
-		{"table cut", func(t *testing.T, dir string) { require.NoError(t, os.Truncate(files(t, dir, "*.sst")[0], 100)) }},
+		{"table cut", func(t *testing.T, dir string) {
+			require.NoError(t, os.Truncate(files(t, dir, "*.sst")[0], 100))
+		}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			dir := t.TempDir()
@@ -209,8 +213,8 @@ func failing(on *atomic.Bool, match func(path string) bool) vfs.FS {
 	}))
 }
 
-// TestFlushFails checks that the engine stops when a flush cannot write its table or record it in the manifest: waiting
-// callers get the error, Fatal is called once, and Close does not hang.
+// TestFlushFails checks that the engine stops when a flush cannot write its table or record it in
+// the manifest: waiting callers get the error, Fatal is called once, and Close does not hang.
 func TestFlushFails(t *testing.T) {
 	for _, test := range []struct{ name, file string }{
 		{"table", ".sst"},
@@ -247,7 +251,8 @@ func TestOpenFails(t *testing.T) {
 	var on atomic.Bool
 	on.Store(true)
 	fs := failing(&on, func(path string) bool { return strings.Contains(path, "MANIFEST-") })
-	_, err := pebble.Open("data", pebble.Options{FS: fs, Options: engine.Options{Fatal: func(error) { t.Error("Open returns its errors") }}})
+	_, err := pebble.Open("data",
+		pebble.Options{FS: fs, Options: engine.Options{Fatal: func(error) { t.Error("Open returns its errors") }}})
 	require.ErrorIs(t, err, errDisk)
 	on.Store(false)
 	e, err := pebble.Open("data", pebble.Options{FS: fs})
@@ -255,8 +260,8 @@ func TestOpenFails(t *testing.T) {
 	require.NoError(t, e.Close())
 }
 
-// TestCrashInOpen cuts the power before each operation of the first open of a disk, and of a later one, many times: each cut
-// keeps some names and loses others.
+// TestCrashInOpen cuts the power before each operation of the first open of a disk, and of a later
+// one, many times: each cut keeps some names and loses others.
 func TestCrashInOpen(t *testing.T) {
 	used := newDisk(vfs.NewCrashableMem())
 	e, err := used.Open()

@@ -12,8 +12,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// privateFS is the file system of the operating system, but only the owner can read the files that it creates. Pebble itself leaves this to the
-// umask. The files belong to the owner of the directory, see files.InheritOwner.
+// privateFS is the file system of the operating system, but only the owner can read the files that
+// it creates. Pebble itself leaves this to the umask. The files belong to the owner of the
+// directory, see files.InheritOwner.
 type privateFS struct{ vfs.FS }
 
 // Create implements vfs.FS.
@@ -43,12 +44,13 @@ func (p privateFS) Unwrap() vfs.FS { return p.FS }
 
 // orderedFS makes the names of files, and the manifest, as durable as Pebble assumes.
 //
-// When names cannot be synced, Pebble panics on a goroutine of its own, which would end the process without a message.
-// orderedFS stops the engine instead.
+// When names cannot be synced, Pebble panics on a goroutine of its own, which would end the process
+// without a message. orderedFS stops the engine instead.
 //
-// Pebble creates a manifest, then the marker that names it, and syncs both names at once. On a file system that does not
-// keep names in the order of their creation, a power cut in between may leave the marker without the manifest. orderedFS
-// therefore syncs the names before a marker is created or removed, which is rare.
+// Pebble creates a manifest, then the marker that names it, and syncs both names at once. On a file
+// system that does not keep names in the order of their creation, a power cut in between may leave
+// the marker without the manifest. orderedFS therefore syncs the names before a marker is created
+// or removed, which is rare.
 type orderedFS struct {
 	vfs.FS
 	events *eventHandler
@@ -77,7 +79,8 @@ func (s orderedFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File
 	return f, nil
 }
 
-// syncBeforeMarker makes the names in the directory of a marker durable. It does nothing for other files.
+// syncBeforeMarker makes the names in the directory of a marker durable. It does nothing for other
+// files.
 func (s orderedFS) syncBeforeMarker(name string) error {
 	if !strings.HasPrefix(s.PathBase(name), markerPrefix) {
 		return nil
@@ -89,9 +92,10 @@ func (s orderedFS) syncBeforeMarker(name string) error {
 	return errors.Join(dir.Sync(), dir.Close())
 }
 
-// manifestFile refuses all writes after a write or a sync has failed. Pebble expects the process to end then, but only the
-// goroutine does, and it unlocks the manifest. Linux marks the pages of a failed sync as clean, so they may be lost. An edit
-// after a lost one would leave a damaged manifest after the next start of the machine. Pebble calls one method at a time.
+// manifestFile refuses all writes after a write or a sync has failed. Pebble expects the process to
+// end then, but only the goroutine does, and it unlocks the manifest. Linux marks the pages of a
+// failed sync as clean, so they may be lost. An edit after a lost one would leave a damaged
+// manifest after the next start of the machine. Pebble calls one method at a time.
 type manifestFile struct {
 	vfs.File
 	failed error
@@ -132,8 +136,9 @@ type stoppingDir struct {
 	events *eventHandler
 }
 
-// Sync implements vfs.File. A failure stops the engine and ends the goroutine, which is one of Pebble's. During Close it only
-// returns the error, because it then runs on the goroutine that closes the database.
+// Sync implements vfs.File. A failure stops the engine and ends the goroutine, which is one of
+// Pebble's. During Close it only returns the error, because it then runs on the goroutine that
+// closes the database.
 func (d stoppingDir) Sync() error {
 	err := d.File.Sync()
 	if err != nil && !d.events.closing.Load() {
@@ -142,10 +147,12 @@ func (d stoppingDir) Sync() error {
 	return err
 }
 
-// Remove implements vfs.FS. Pebble removes the old marker before it syncs the name of the new one (v2.1.7, vfs/atomicfs/marker.go: Move). A power cut
-// could then leave neither, so Remove syncs the names first.
+// Remove implements vfs.FS. Pebble removes the old marker before it syncs the name of the new one
+// (v2.1.7, vfs/atomicfs/marker.go: Move). A power cut could then leave neither, so Remove syncs the
+// names first.
 //
-// With a retainer, the file is removed only after some time. Pebble does not use a name twice, and its next start removes files that are left.
+// With a retainer, the file is removed only after some time. Pebble does not use a name twice, and
+// its next start removes files that are left.
 func (s orderedFS) Remove(name string) error {
 	if err := s.syncBeforeMarker(name); err != nil {
 		return err
@@ -167,8 +174,9 @@ func (s orderedFS) retainFile(name string) error {
 	return nil
 }
 
-// Rename implements vfs.FS. Pebble renames files when they are complete, to names that are not in use. With a retainer, a file keeps its old name as
-// well for some time, because a program that copies the directory may have listed it.
+// Rename implements vfs.FS. Pebble renames files when they are complete, to names that are not in
+// use. With a retainer, a file keeps its old name as well for some time, because a program that
+// copies the directory may have listed it.
 func (s orderedFS) Rename(from, to string) error {
 	if s.retainer == nil || s.FS.Link(from, to) != nil {
 		return s.FS.Rename(from, to)
@@ -178,11 +186,12 @@ func (s orderedFS) Rename(from, to string) error {
 
 var _ vfs.FS = orderedFS{}
 
-// tableWriteBytes is the size of a write to a table's file, in bytes. Pebble writes each block by itself (v2.1.7,
-// objstorageprovider/vfs_writable.go), and its blocks are small.
+// tableWriteBytes is the size of a write to a table's file, in bytes. Pebble writes each block by
+// itself (v2.1.7, objstorageprovider/vfs_writable.go), and its blocks are small.
 const tableWriteBytes = 64 << 10
 
-// tableFile is the file of a new table. It buffers small writes. This is safe, because Pebble reads the file only after Close.
+// tableFile is the file of a new table. It buffers small writes. This is safe, because Pebble reads
+// the file only after Close.
 type tableFile struct {
 	vfs.File
 	unwritten []byte
@@ -207,8 +216,9 @@ func (f *tableFile) Write(p []byte) (n int, err error) {
 	return n, f.failed
 }
 
-// flush writes the buffered bytes. After an error the content of the file is unknown, so all later calls return the same error. flush then also
-// closes the file, because Pebble does not close a file that it cannot sync (v2.1.7, vfs/syncing_file.go: Close).
+// flush writes the buffered bytes. After an error the content of the file is unknown, so all later
+// calls return the same error. flush then also closes the file, because Pebble does not close a
+// file that it cannot sync (v2.1.7, vfs/syncing_file.go: Close).
 func (f *tableFile) flush() error {
 	if f.failed != nil || len(f.unwritten) == 0 {
 		return f.failed

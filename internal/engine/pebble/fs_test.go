@@ -96,8 +96,8 @@ func TestTableFile(t *testing.T) {
 	}
 }
 
-// TestTableFileFails fills the disk. The error must reach the caller at the latest when the table is synced, and the file must be
-// closed once, whatever Pebble does with it afterwards.
+// TestTableFileFails fills the disk. The error must reach the caller at the latest when the table
+// is synced, and the file must be closed once, whatever Pebble does with it afterwards.
 func TestTableFileFails(t *testing.T) {
 	for _, size := range []int{100, tableWriteBytes, 3 * tableWriteBytes} {
 		disk := createLimited(t, vfs.NewMem(), size-1)

@@ -17,8 +17,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// Open opens the engine in dir. It creates dir if necessary, and locks it against other processes. The error wraps engine.ErrCorrupt if the data that
-// Open reads is damaged.
+// Open opens the engine in dir. It creates dir if necessary, and locks it against other processes.
+// The error wraps engine.ErrCorrupt if the data that Open reads is damaged.
 func Open(dir string, opts Options) (*Engine, error) {
 	fs := opts.FS
 	if fs == nil {
@@ -81,8 +81,8 @@ func (e *Engine) closeRetainer() {
 	}
 }
 
-// openDB opens the database on a separate goroutine. After a fatal error of Pebble this goroutine never ends, but openDB returns the error. The
-// process should then end.
+// openDB opens the database on a separate goroutine. After a fatal error of Pebble this goroutine
+// never ends, but openDB returns the error. The process should then end.
 func (e *Engine) openDB(opts *pebble.Options) (*pebble.DB, error) {
 	type result struct {
 		db  *pebble.DB
@@ -126,13 +126,15 @@ func makeDirectory(fs vfs.FS, dir string) error {
 	return errors.Join(d.Sync(), d.Close())
 }
 
-// failedCloseTimeout is how long Close waits for running calls, and for a compaction, if an error has stopped the engine.
+// failedCloseTimeout is how long Close waits for running calls, and for a compaction, if an error
+// has stopped the engine.
 const failedCloseTimeout = time.Second
 
 // Close implements engine.Engine. It waits for running calls, flushes and closes the database.
 //
-// If an error has stopped the engine, Close returns this error, and does not flush. The process is then about to end, so Close does not wait for
-// long. But if no call is running any more, it still closes the database, because Pebble would otherwise repeat a failed flush again and again.
+// If an error has stopped the engine, Close returns this error, and does not flush. The process is
+// then about to end, so Close does not wait for long. But if no call is running any more, it still
+// closes the database, because Pebble would otherwise repeat a failed flush again and again.
 func (e *Engine) Close() error {
 	if !e.gate.Close() {
 		return fmt.Errorf("pebble: close: %w", engine.ErrClosed)
@@ -145,14 +147,17 @@ func (e *Engine) Close() error {
 	}
 	var err error
 	if e.events.failure.Err() == nil && !e.readOnly {
-		err = e.flushMemtables(e.events.compactionFailed()) // before cancelCompaction, because a flush may have to wait for compactions
+		// before cancelCompaction, because a flush may have to wait for compactions
+		err = e.flushMemtables(e.events.compactionFailed())
 	}
 	e.cancelCompaction()
 	if failure := e.events.failure.Err(); failure != nil {
 		err = fmt.Errorf("pebble: close: the engine has stopped: %w", failure)
 		select {
 		case <-e.gate.Drained():
-		case <-time.After(failedCloseTimeout): // a call may wait for ever, such as a commit that waits for a flush; the database must stay open for it
+		case <-time.After(failedCloseTimeout):
+			// a call may wait for ever, such as a commit that waits for a flush; the database must
+			// stay open for it
 			return err
 		}
 	}
@@ -165,8 +170,9 @@ func (e *Engine) Close() error {
 	return errors.Join(err, e.closeDB())
 }
 
-// closeDB closes the database on a separate goroutine, because Pebble waits for running compactions. A fatal error of Pebble stops a compaction in
-// the middle. Then this goroutine never ends, but closeDB returns the error.
+// closeDB closes the database on a separate goroutine, because Pebble waits for running
+// compactions. A fatal error of Pebble stops a compaction in the middle. Then this goroutine never
+// ends, but closeDB returns the error.
 func (e *Engine) closeDB() error {
 	closed := make(chan error, 1)
 	go func() { closed <- e.db.Close() }()
@@ -178,9 +184,10 @@ func (e *Engine) closeDB() error {
 	}
 }
 
-// OpenReadOnly opens the engine in dir for reading. It writes nothing and takes no lock, so the caller must know that no
-// other process writes to dir. Commit and Flush fail. The error wraps fs.ErrNotExist if there is no engine in dir, and
-// engine.ErrCorrupt if the data that it reads is damaged.
+// OpenReadOnly opens the engine in dir for reading. It writes nothing and takes no lock, so the
+// caller must know that no other process writes to dir. Commit and Flush fail. The error wraps
+// fs.ErrNotExist if there is no engine in dir, and engine.ErrCorrupt if the data that it reads is
+// damaged.
 func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 	inner := opts.FS
 	if inner == nil {
@@ -224,8 +231,8 @@ func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 	return e, nil
 }
 
-// Verify reads all data of the engine. It checks the checksum of each block, and that the levels of the tree do not contradict each other. The error
-// wraps engine.ErrCorrupt and names the file.
+// Verify reads all data of the engine. It checks the checksum of each block, and that the levels of
+// the tree do not contradict each other. The error wraps engine.ErrCorrupt and names the file.
 func (e *Engine) Verify() error {
 	if err := e.enter("verify"); err != nil {
 		return err
@@ -267,7 +274,8 @@ func (readOnlyFS) ReuseForWrite(_, name string, _ vfs.DiskWriteCategory) (vfs.Fi
 
 func (readOnlyFS) MkdirAll(name string, _ os.FileMode) error { return permissionError("make", name) }
 
-// Lock does not lock anything, because the lock file would have to be created or opened for writing.
+// Lock does not lock anything, because the lock file would have to be created or opened for
+// writing.
 func (readOnlyFS) Lock(string) (io.Closer, error) { return noLock{}, nil }
 
 // Unwrap implements vfs.FS.

@@ -18,12 +18,13 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
-// Options configures an engine. Unflushed data takes up to MemTables bytes, and cached blocks take up to BlockCache bytes, or more while unflushed
-// data takes less.
+// Options configures an engine. Unflushed data takes up to MemTables bytes, and cached blocks take
+// up to BlockCache bytes, or more while unflushed data takes less.
 //
-// Pebble begins with a memtable of 256 KiB. The next memtable is twice as large if the last one was at least half full, up to a third of
-// MemTables or maxMemTableBytes. Pebble also keeps one memtable for reuse (v2.1.7, db.go: newMemTable, makeRoomForWrite). A batch of at least half a memtable becomes a
-// table of its own (open.go: largeBatchThreshold).
+// Pebble begins with a memtable of 256 KiB. The next memtable is twice as large if the last one was
+// at least half full, up to a third of MemTables or maxMemTableBytes. Pebble also keeps one
+// memtable for reuse (v2.1.7, db.go: newMemTable, makeRoomForWrite). A batch of at least half a
+// memtable becomes a table of its own (open.go: largeBatchThreshold).
 type Options struct {
 	engine.Options
 	// FS is the file system; nil means the operating system's.
@@ -33,66 +34,74 @@ type Options struct {
 }
 
 const (
-	// defaultCacheBytes holds the tables' indexes and the blocks around recent revisions. Only reads fill it: flushes
-	// and compactions go past it.
+	// defaultCacheBytes holds the tables' indexes and the blocks around recent revisions. Only
+	// reads fill it: flushes and compactions go past it.
 	defaultCacheBytes = 16 << 20
 
-	// maxMemTableBytes is the largest and the default size of a memtable. Larger ones did not make BenchmarkLoad faster with values of 256 bytes, nor did
-	// it write fewer bytes. A member flushes every 10,000 entries or 64 MiB of log in any case. 10,000 such puts need just over 4 MiB.
+	// maxMemTableBytes is the largest and the default size of a memtable. Larger ones did not make
+	// BenchmarkLoad faster with values of 256 bytes, nor did it write fewer bytes. A member flushes
+	// every 10,000 entries or 64 MiB of log in any case. 10,000 such puts need just over 4 MiB.
 	maxMemTableBytes = 6 << 20
 
-	// formatVersion is the format that Pebble writes on disk. It is fixed so that a new Pebble does not silently make a
-	// directory unreadable for the previous Dolmen. This version has checksums in table footers. It is the last one before
-	// values may be stored in separate files. Those would save one of two writes when data is loaded (BenchmarkLoad). But
-	// the space of deleted values would only be freed when their files are rewritten, which depends on the share of garbage
-	// in them.
+	// formatVersion is the format that Pebble writes on disk. It is fixed so that a new Pebble does
+	// not silently make a directory unreadable for the previous Dolmen. This version has checksums
+	// in table footers. It is the last one before values may be stored in separate files. Those
+	// would save one of two writes when data is loaded (BenchmarkLoad). But the space of deleted
+	// values would only be freed when their files are rewritten, which depends on the share of
+	// garbage in them.
 	formatVersion = pebble.FormatTableFormatV6
 
-	// minMemTables is the smallest number of memtables that share Options.MemTables: one is filled, one is flushed, and one
-	// may wait before commits do. Pebble counts their bytes, those of large batches included (v2.1.7, db.go: maybeInduceWriteStall).
+	// minMemTables is the smallest number of memtables that share Options.MemTables: one is filled,
+	// one is flushed, and one may wait before commits do. Pebble counts their bytes, those of large
+	// batches included (v2.1.7, db.go: maybeInduceWriteStall).
 	minMemTables = 3
 
-	// Block sizes, in bytes. A value that is not resident is read by exact revision, which reads a block, allocates and
-	// clears memory for it, and decodes it: one of 4 KiB in 11.6 us of a processor where one of 8 KiB takes 14.2 and one of 32 KiB 28
-	// (BenchmarkExactRead). The block cache holds the index blocks of about 15 GiB of tables. Beyond that a read often loads one: with 64 KiB
-	// it then takes 40 us of a processor, and with 256 KiB 94. A cached one costs the same with both.
+	// Block sizes, in bytes. A value that is not resident is read by exact revision, which reads a
+	// block, allocates and clears memory for it, and decodes it: one of 4 KiB in 11.6 us of a
+	// processor where one of 8 KiB takes 14.2 and one of 32 KiB 28 (BenchmarkExactRead). The block
+	// cache holds the index blocks of about 15 GiB of tables. Beyond that a read often loads one:
+	// with 64 KiB it then takes 40 us of a processor, and with 256 KiB 94. A cached one costs the
+	// same with both.
 	//
-	// Blocks are packed by Snappy, Pebble's default. Zstandard on the last level makes tables smaller by a third and
-	// more, but an exact read takes a third longer and a load a fifth.
+	// Blocks are packed by Snappy, Pebble's default. Zstandard on the last level makes tables
+	// smaller by a third and more, but an exact read takes a third longer and a load a fifth.
 	dataBlockBytes  = 4 << 10
 	indexBlockBytes = 64 << 10
 
 	// Tables of 64 MiB: a member of a few GiB has tens of files and not thousands.
 	tableBytes = 64 << 20
 
-	// A flush adds two tables to L0: one with revisions and one with all other keys. L0 is compacted after four flushes.
-	// Commits are held up only at 24 runs, all of which a scan would have to merge.
+	// A flush adds two tables to L0: one with revisions and one with all other keys. L0 is
+	// compacted after four flushes. Commits are held up only at 24 runs, all of which a scan would
+	// have to merge.
 	l0CompactionTables = 8
 	l0CompactionRuns   = 4
 	l0StopRuns         = 24
 
-	// Data goes down a level once the first one below L0 has as much as a member of ordinary size holds.
+	// Data goes down a level once the first one below L0 has as much as a member of ordinary size
+	// holds.
 	baseLevelBytes = 512 << 20
 
-	// Compactions run one at a time, and two at a time when they fall behind: the machine is the raft
-	// log's and the clients' first.
+	// Compactions run one at a time, and two at a time when they fall behind: the machine is the
+	// raft log's and the clients' first.
 	minCompactions = 1
 	maxCompactions = 2
 
-	// maxOpenFiles is far above the number of tables, and far below a usual limit of 1024 descriptors.
+	// maxOpenFiles is far above the number of tables, and far below a usual limit of 1024
+	// descriptors.
 	maxOpenFiles = 500
 
-	// syncBytes spreads the writing of a table, in bytes: the raft log's small syncs would wait behind
-	// the table's one.
+	// syncBytes spreads the writing of a table, in bytes: the raft log's small syncs would wait
+	// behind the table's one.
 	syncBytes = 1 << 20
 
-	// deletionRate is how fast obsolete tables are removed, in bytes a second: some file systems stall
-	// the log's syncs on large removals.
+	// deletionRate is how fast obsolete tables are removed, in bytes a second: some file systems
+	// stall the log's syncs on large removals.
 	deletionRate = 512 << 20
 )
 
-// pebbleOptions returns Pebble's options. There is no bloom filter: keys are read by exact revision,
-// nearly always one that is there, and an unknown one lies outside most tables' bounds.
+// pebbleOptions returns Pebble's options. There is no bloom filter: keys are read by exact
+// revision, nearly always one that is there, and an unknown one lies outside most tables' bounds.
 func (o Options) pebbleOptions(events *eventHandler) *pebble.Options {
 	memTables, cache := cmp.Or(o.MemTables, minMemTables*maxMemTableBytes), cmp.Or(o.BlockCache, defaultCacheBytes)
 	memTable := min(memTables/minMemTables, maxMemTableBytes)
@@ -124,17 +133,21 @@ func (o Options) pebbleOptions(events *eventHandler) *pebble.Options {
 		p.Levels[i].IndexBlockSize = indexBlockBytes
 		p.TargetFileSizes[i] = tableBytes
 	}
-	// The output of a flush is soon rewritten by a compaction. Compressing it took 3 to 5 % of the time of puts.
+	// The output of a flush is soon rewritten by a compaction. Compressing it took 3 to 5 % of the
+	// time of puts.
 	p.Levels[0].Compression = func() *sstable.CompressionProfile { return sstable.NoCompression }
 	return p
 }
 
-// splitAtRevisionsEnd makes Pebble end a table where the revisions end, so that revisions and other keys are in separate tables.
+// splitAtRevisionsEnd makes Pebble end a table where the revisions end, so that revisions and other
+// keys are in separate tables.
 //
-// Revisions are appended, and every batch overwrites the applied index, whose key is above all revisions. If both were in one table, the range of
-// keys of each table would include all later revisions. Tables would then overlap, and every compaction would rewrite the newest table of the level
-// below. With separate tables, those of revisions overlap only where a compaction of the key space has deleted revisions. So a value is written only
-// twice: by the flush, and by the compaction that moves it out of L0.
+// Revisions are appended, and every batch overwrites the applied index, whose key is above all
+// revisions. If both were in one table, the range of keys of each table would include all later
+// revisions. Tables would then overlap, and every compaction would rewrite the newest table of the
+// level below. With separate tables, those of revisions overlap only where a compaction of the key
+// space has deleted revisions. So a value is written only twice: by the flush, and by the
+// compaction that moves it out of L0.
 func splitAtRevisionsEnd(start []byte) (policy pebble.SpanPolicy, end []byte, err error) {
 	if bytes.Compare(start, engine.RevisionsEnd) < 0 {
 		return pebble.SpanPolicy{}, engine.RevisionsEnd, nil
@@ -142,13 +155,14 @@ func splitAtRevisionsEnd(start []byte) (policy pebble.SpanPolicy, end []byte, er
 	return pebble.SpanPolicy{}, nil, nil
 }
 
-// eventHandler receives the reports of Pebble's own goroutines. It logs them, and keeps the first error after which the engine
-// must not continue. It is also Pebble's Logger.
+// eventHandler receives the reports of Pebble's own goroutines. It logs them, and keeps the first
+// error after which the engine must not continue. It is also Pebble's Logger.
 type eventHandler struct {
 	log     *zap.Logger
 	failure *engine.Failure
-	// stuck is closed by markStuck if a goroutine of Pebble was ended in the middle of its work, or may wait for ever. The database is then not closed,
-	// because that could wait for this goroutine.
+	// stuck is closed by markStuck if a goroutine of Pebble was ended in the middle of its work, or
+	// may wait for ever. The database is then not closed, because that could wait for this
+	// goroutine.
 	stuck     chan struct{}
 	stuckOnce sync.Once
 	// closing is set while Engine.closeDB closes the database.
@@ -159,7 +173,8 @@ type eventHandler struct {
 
 	mu struct {
 		sync.Mutex
-		// failing is closed when a compaction fails, and then replaced by a new channel. failed is the error of the last failed compaction.
+		// failing is closed when a compaction fails, and then replaced by a new channel. failed is
+		// the error of the last failed compaction.
 		failing chan struct{}
 		failed  error
 	}
@@ -167,12 +182,14 @@ type eventHandler struct {
 	// lastFlush is the result of the last flush.
 	lastFlush atomic.Pointer[error]
 
-	// stalled is the number of times that a commit had to wait for flushes or compactions, and waited the total duration in nanoseconds. stallBegan is the
-	// time at which the current wait began, 0 if no commit waits. Only one commit waits at a time.
+	// stalled is the number of times that a commit had to wait for flushes or compactions, and
+	// waited the total duration in nanoseconds. stallBegan is the time at which the current wait
+	// began, 0 if no commit waits. Only one commit waits at a time.
 	stalled, waited, stallBegan atomic.Int64
 }
 
-// stallStats returns how often commits have waited for flushes or compactions, and for how long, including the current wait.
+// stallStats returns how often commits have waited for flushes or compactions, and for how long,
+// including the current wait.
 func (v *eventHandler) stallStats() (n int64, waited time.Duration) {
 	n, waited = v.stalled.Load(), time.Duration(v.waited.Load())
 	if began := v.stallBegan.Load(); began > 0 {
@@ -186,13 +203,18 @@ func newEventHandler(log *zap.Logger, fatal func(error)) *eventHandler {
 	if log == nil {
 		log = zap.NewNop()
 	}
-	v := &eventHandler{log: log, failure: engine.NewFailure(fatal), stuck: make(chan struct{}), scheduler: newScheduler()}
+	v := &eventHandler{
+		log:       log,
+		failure:   engine.NewFailure(fatal),
+		stuck:     make(chan struct{}),
+		scheduler: newScheduler(),
+	}
 	v.mu.failing = make(chan struct{})
 	return v
 }
 
-// newListener returns the functions with which Pebble reports events. Pebble calls most of them while it holds its locks, so they must not call the
-// database.
+// newListener returns the functions with which Pebble reports events. Pebble calls most of them
+// while it holds its locks, so they must not call the database.
 func (v *eventHandler) newListener() pebble.EventListener {
 	return pebble.EventListener{
 		BackgroundError: v.backgroundError,
@@ -207,8 +229,12 @@ func (v *eventHandler) newListener() pebble.EventListener {
 			v.scheduler.compactionEnded(info.Err)
 			v.log.Debug("compacted", zap.Stringer("compaction", info))
 		},
-		DiskSlow:     func(info pebble.DiskSlowInfo) { v.log.Warn("the disk is slow", zap.Stringer("operation", info)) },
-		LowDiskSpace: func(info pebble.LowDiskSpaceInfo) { v.log.Warn("the disk fills up", zap.Stringer("space", info)) },
+		DiskSlow: func(info pebble.DiskSlowInfo) {
+			v.log.Warn("the disk is slow", zap.Stringer("operation", info))
+		},
+		LowDiskSpace: func(info pebble.LowDiskSpaceInfo) {
+			v.log.Warn("the disk fills up", zap.Stringer("space", info))
+		},
 		WriteStallBegin: func(info pebble.WriteStallBeginInfo) {
 			v.stalled.Add(1)
 			v.stallBegan.Store(time.Now().UnixNano())
@@ -224,8 +250,9 @@ func (v *eventHandler) newListener() pebble.EventListener {
 	}
 }
 
-// backgroundError handles the error of a flush or a compaction. A failed compaction loses no data and is retried. A failed flush stops the engine:
-// the disk does not accept data that must be written, and Pebble would retry without a pause for as long as the process runs.
+// backgroundError handles the error of a flush or a compaction. A failed compaction loses no data
+// and is retried. A failed flush stops the engine: the disk does not accept data that must be
+// written, and Pebble would retry without a pause for as long as the process runs.
 func (v *eventHandler) backgroundError(err error) {
 	// The error is that of a flush if the last flush has ended with it.
 	if last := v.lastFlush.Load(); last != nil && errors.Is(err, *last) && *last != nil {
@@ -270,8 +297,9 @@ func (v *eventHandler) Infof(format string, args ...any) {
 // Errorf implements pebble.Logger.
 func (v *eventHandler) Errorf(format string, args ...any) { v.log.Error(fmt.Sprintf(format, args...)) }
 
-// Fatalf implements pebble.Logger. Pebble calls it when it cannot continue, for example because the manifest could not be written, and
-// expects that it does not return. So Fatalf ends the calling goroutine.
+// Fatalf implements pebble.Logger. Pebble calls it when it cannot continue, for example because the
+// manifest could not be written, and expects that it does not return. So Fatalf ends the calling
+// goroutine.
 func (v *eventHandler) Fatalf(format string, args ...any) {
 	err := fmt.Errorf("pebble: "+format, args...)
 	for _, arg := range args {
@@ -292,7 +320,8 @@ func (e *fatalError) Error() string { return e.text }
 
 func (e *fatalError) Unwrap() error { return e.cause }
 
-// giveUp records the error that stops the engine, and ends the calling goroutine, which is one of Pebble's.
+// giveUp records the error that stops the engine, and ends the calling goroutine, which is one of
+// Pebble's.
 func (v *eventHandler) giveUp(err error) {
 	v.failure.RecordError(err)
 	v.markStuck()

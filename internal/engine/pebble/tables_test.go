@@ -43,7 +43,8 @@ func values(size int) [][]byte {
 	return list
 }
 
-// load writes revisions as a member does: a hundred a turn, with the applied index, and a flush now and then.
+// load writes revisions as a member does: a hundred a turn, with the applied index, and a flush now
+// and then.
 func load(t testing.TB, db *library.DB, n int, list [][]byte) {
 	t.Helper()
 	for rev := 0; rev < n; {
@@ -61,7 +62,8 @@ func load(t testing.TB, db *library.DB, n int, list [][]byte) {
 	}
 }
 
-// TestTablesApart: no table holds revisions and something else, and what is loaded is written about twice, the second time packed.
+// TestTablesApart: no table holds revisions and something else, and what is loaded is written about
+// twice, the second time packed.
 func TestTablesApart(t *testing.T) {
 	e, err := pebble.Open("data", pebble.Options{FS: vfs.NewMem()})
 	require.NoError(t, err)
@@ -89,11 +91,14 @@ func TestTablesApart(t *testing.T) {
 	require.NoError(t, e.Close())
 }
 
-// TestOpensWhatWasWrittenBefore: directories of versions that had larger blocks and tables over all keys stay readable
-// and writable, and read again what they held.
+// TestOpensWhatWasWrittenBefore: directories of versions that had larger blocks and tables over all
+// keys stay readable and writable, and read again what they held.
 func TestOpensWhatWasWrittenBefore(t *testing.T) {
 	mem := vfs.NewMem()
-	before := pebble.PebbleOptions(pebble.Options{FS: mem, Options: engine.Options{BlockCache: 64 << 20, MemTables: 3 * (64 << 20)}})
+	before := pebble.PebbleOptions(pebble.Options{
+		FS:      mem,
+		Options: engine.Options{BlockCache: 64 << 20, MemTables: 3 * (64 << 20)},
+	})
 	before.Experimental.SpanPolicyFunc, before.MemTableSize, before.MemTableStopWritesThreshold = nil, 64<<20, 3
 	for i := range before.Levels {
 		before.Levels[i].BlockSize = 32 << 10
@@ -105,7 +110,8 @@ func TestOpensWhatWasWrittenBefore(t *testing.T) {
 
 	e, err := pebble.Open("data", pebble.Options{FS: mem})
 	require.NoError(t, err)
-	require.Equal(t, library.FormatTableFormatV6, pebble.DB(e).FormatMajorVersion(), "the version before must open it too")
+	require.Equal(t, library.FormatTableFormatV6, pebble.DB(e).FormatMajorVersion(),
+		"the version before must open it too")
 	list := values(20)
 	check := func() {
 		for _, rev := range []int{1, flushEvery, 12*flushEvery - 1} {
@@ -134,7 +140,10 @@ func TestMetrics(t *testing.T) {
 	for _, f := range e.Metrics() {
 		sums[f.Name] += f.Value
 	}
-	for _, name := range []string{"level_bytes", "level_tables", "memtable_bytes", "cache_misses_total", "flushes_total", "flushed_bytes_total", "read_runs"} {
+	for _, name := range []string{
+		"level_bytes", "level_tables", "memtable_bytes", "cache_misses_total", "flushes_total",
+		"flushed_bytes_total", "read_runs",
+	} {
 		require.Positive(t, sums[name], name)
 	}
 	require.NoError(t, e.Close())
@@ -161,8 +170,8 @@ func TestStalls(t *testing.T) {
 	})
 }
 
-// BenchmarkLoad and BenchmarkExactRead are where the options come from. An operation is the load of 200,000 values of
-// 256 bytes, or one read by revision where the cache holds a small part of them.
+// BenchmarkLoad and BenchmarkExactRead are where the options come from. An operation is the load of
+// 200,000 values of 256 bytes, or one read by revision where the cache holds a small part of them.
 //
 //	go test -run '^$' -bench Load -benchtime 3x ./internal/engine/pebble
 //	go test -run '^$' -bench ExactRead -benchtime 20000x ./internal/engine/pebble
@@ -180,7 +189,8 @@ func BenchmarkLoad(b *testing.B) {
 				m := db.Metrics()
 				require.NoError(b, db.Close())
 				cpu += (cpuTime() - start).Seconds()
-				written += float64(m.Total().TableBytesFlushed + m.Total().BlobBytesFlushed + m.Total().TableBytesCompacted)
+				written += float64(m.Total().TableBytesFlushed + m.Total().BlobBytesFlushed +
+					m.Total().TableBytesCompacted)
 				disk += float64(diskBytes(b, dir))
 			}
 			b.ReportMetric(written/float64(b.N)/n/size, "written/byte")
@@ -234,8 +244,9 @@ func variants() []variant {
 			}
 		}
 	}
-	// indexBlocks sets the size of index blocks. Without automatic compactions BenchmarkExactRead's own one writes tables of full size, whose
-	// indexes are larger than a block. A cache of one byte makes each read load its index block.
+	// indexBlocks sets the size of index blocks. Without automatic compactions BenchmarkExactRead's
+	// own one writes tables of full size, whose indexes are larger than a block. A cache of one
+	// byte makes each read load its index block.
 	indexBlocks := func(size int, cache int64) func(*library.Options) {
 		return func(o *library.Options) {
 			o.DisableAutomaticCompactions = true
@@ -264,14 +275,19 @@ func variants() []variant {
 			o.FormatMajorVersion = library.FormatValueSeparation
 			o.Experimental.ValueSeparationPolicy = func() library.ValueSeparationPolicy {
 				return library.ValueSeparationPolicy{
-					Enabled: true, MinimumSize: 100, MaxBlobReferenceDepth: 10, RewriteMinimumAge: time.Minute, TargetGarbageRatio: 0.3,
+					Enabled:               true,
+					MinimumSize:           100,
+					MaxBlobReferenceDepth: 10,
+					RewriteMinimumAge:     time.Minute,
+					TargetGarbageRatio:    0.3,
 				}
 			}
 		}},
 	}
 }
 
-// cpuTime is the time that the process has spent on processors: on a machine with others, times of a clock say little.
+// cpuTime is the time that the process has spent on processors: on a machine with others, times of
+// a clock say little.
 func cpuTime() time.Duration {
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {

@@ -23,11 +23,11 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/enginetest"
 )
 
-// uptimes runs an engine through random work, clean closes and power cuts. The draws follow from the seed alone, not from
-// what the engine's goroutines do.
+// uptimes runs an engine through random work, clean closes and power cuts. The draws follow from
+// the seed alone, not from what the engine's goroutines do.
 //
-// Long keys stand for long uptimes: the manifest has the bounds of each table, so that it grows by some KiB with each flush.
-// Many flushes are aimed to end near the end of one of its blocks.
+// Long keys stand for long uptimes: the manifest has the bounds of each table, so that it grows by
+// some KiB with each flush. Many flushes are aimed to end near the end of one of its blocks.
 type uptimes struct {
 	seed  uint64
 	round int
@@ -66,8 +66,8 @@ type heldSnapshot struct {
 type powerCut struct {
 	sync.Mutex
 	armed bool
-	// in is how many changes come before the cut. edits says that only syncs of a manifest count that end another of its blocks
-	// than the sync before.
+	// in is how many changes come before the cut. edits says that only syncs of a manifest count
+	// that end another of its blocks than the sync before.
 	in    int
 	edits bool
 	block int
@@ -94,7 +94,8 @@ func (u *uptimes) run() error {
 		u.note("round %d", u.round)
 		if err := u.live(); err != nil {
 			last := u.trace[max(0, len(u.trace)-30):]
-			return fmt.Errorf("seed %d, round %d: %w; the last steps:\n%s", u.seed, u.round, err, strings.Join(last, "\n"))
+			return fmt.Errorf("seed %d, round %d: %w; the last steps:\n%s", u.seed, u.round, err,
+				strings.Join(last, "\n"))
 		}
 	}
 	return nil
@@ -136,8 +137,8 @@ func (u *uptimes) live() error {
 	return nil
 }
 
-// arm plans the power cut of a round. Half of the cuts come when an edit of the manifest that lies in two blocks is written and
-// not yet synced.
+// arm plans the power cut of a round. Half of the cuts come when an edit of the manifest that lies
+// in two blocks is written and not yet synced.
 func (u *uptimes) arm() {
 	u.cut.Lock()
 	defer u.cut.Unlock()
@@ -226,8 +227,8 @@ func (u *uptimes) open() error {
 	return nil
 }
 
-// look returns what the engine holds when it is opened for reading, nil if it holds nothing. A power cut in the first opening
-// leaves no engine.
+// look returns what the engine holds when it is opened for reading, nil if it holds nothing. A
+// power cut in the first opening leaves no engine.
 func (u *uptimes) look() ([]string, error) {
 	e, err := pebble.OpenReadOnly(uptimeDir, u.options())
 	if errors.Is(err, fs.ErrNotExist) && !errors.Is(err, engine.ErrCorrupt) && u.durable.Load() == 0 {
@@ -256,8 +257,8 @@ func (u *uptimes) checkManifest() error {
 	return u.refuse(content)
 }
 
-// checkContent holds that an engine that was just opened has the effect of the first batches, up to the last durable one at
-// least. Those that are missing are forgotten.
+// checkContent holds that an engine that was just opened has the effect of the first batches, up to
+// the last durable one at least. Those that are missing are forgotten.
 func (u *uptimes) checkContent(all []string) error {
 	n, err := u.counter(u.engine.Get)
 	if err != nil {
@@ -269,7 +270,8 @@ func (u *uptimes) checkContent(all []string) error {
 	}
 	u.ledger.truncate(n)
 	if want := lines(u.ledger.base); !slices.Equal(all, want) {
-		return fmt.Errorf("at batch %d the engine has %d keys that are not the %d of the ledger", n, len(all), len(want))
+		return fmt.Errorf("at batch %d the engine has %d keys that are not the %d of the ledger", n,
+			len(all), len(want))
 	}
 	u.durable.Store(int64(n))
 	return nil
@@ -429,7 +431,8 @@ func (u *uptimes) flush() error {
 	return nil
 }
 
-// randomBatch returns a batch that puts revisions and other keys and deletes old ones, so that the content stays small.
+// randomBatch returns a batch that puts revisions and other keys and deletes old ones, so that the
+// content stays small.
 func (u *uptimes) randomBatch() *engine.Batch {
 	b := &engine.Batch{}
 	for range u.rng.IntN(4) {
@@ -454,8 +457,8 @@ func (u *uptimes) key(n int) []byte {
 	return engine.TableKey(engine.TableLease, append([]byte{byte(u.rng.IntN(256))}, bytes.Repeat([]byte("k"), n)...))
 }
 
-// aimedFlush flushes one key, of a size with which the next edit of the manifest begins near the end of a block. Such an edit
-// begins with a chunk that has little room, or none.
+// aimedFlush flushes one key, of a size with which the next edit of the manifest begins near the
+// end of a block. Such an edit begins with a chunk that has little room, or none.
 func (u *uptimes) aimedFlush() error {
 	size := 1 + u.rng.IntN([]int{100, longKey}[u.rng.IntN(2)])
 	tail := chunkHeader - 3 + u.rng.IntN(7)

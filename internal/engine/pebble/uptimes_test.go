@@ -19,8 +19,8 @@ var (
 	firstSeed = flag.Uint64("first-seed", 1, "first seed that TestUptimes runs")
 )
 
-// TestUptimes runs engines through random work, closes and power cuts. A failure names its seed; -seeds 1 -first-seed N runs
-// that one alone.
+// TestUptimes runs engines through random work, closes and power cuts. A failure names its seed;
+// -seeds 1 -first-seed N runs that one alone.
 func TestUptimes(t *testing.T) {
 	n := *seeds
 	switch {
@@ -42,8 +42,8 @@ func TestUptimes(t *testing.T) {
 	})
 }
 
-// forSeeds calls fn for n seeds, some at a time because an engine waits more than it works. It begins no more when fn has
-// returned false.
+// forSeeds calls fn for n seeds, some at a time because an engine waits more than it works. It
+// begins no more when fn has returned false.
 func forSeeds(first uint64, n int, fn func(seed uint64) bool) {
 	var next atomic.Uint64
 	var workers sync.WaitGroup
@@ -71,7 +71,8 @@ var (
 	errTornEdit   = errors.New("a torn edit is taken for damage")
 )
 
-// TestUptimesFindRefusals holds that the harness finds both kinds of sound manifests that formerCheck refuses.
+// TestUptimesFindRefusals holds that the harness finds both kinds of sound manifests that
+// formerCheck refuses.
 func TestUptimesFindRefusals(t *testing.T) {
 	const most = 1000
 	var found sync.Map
@@ -95,8 +96,9 @@ func TestUptimesFindRefusals(t *testing.T) {
 	}
 }
 
-// formerCheck is a wrong check of the manifest: it takes each empty chunk for unsound, and each sound chunk behind an unsound one
-// for a proof of damage. It returns which of the two mistakes it has made.
+// formerCheck is a wrong check of the manifest: it takes each empty chunk for unsound, and each
+// sound chunk behind an unsound one for a proof of damage. It returns which of the two mistakes it
+// has made.
 func formerCheck(content []byte) error {
 	at := 0
 	for at < len(content) {

@@ -13,8 +13,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/crashfs"
 )
 
-// volume gives Pebble a crashfs. After a power cut on it, names survive in any order and bytes in sectors of 512, where
-// Pebble's own vfs.MemFS keeps blocks of 4 KiB and undoes each removal.
+// volume gives Pebble a crashfs. After a power cut on it, names survive in any order and bytes in
+// sectors of 512, where Pebble's own vfs.MemFS keeps blocks of 4 KiB and undoes each removal.
 type volume struct {
 	files *crashfs.FS
 	// before is called before each change, by the goroutine that makes it.

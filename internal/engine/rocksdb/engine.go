@@ -46,8 +46,8 @@ type Engine struct {
 	stats    engine.StatsCache
 	files    *retainedFiles // nil without Options.Retain
 
-	// The following objects belong to C. freeObjects frees them once no call is running. test is for checkStopped, and persisted for
-	// GetDurable.
+	// The following objects belong to C. freeObjects frees them once no call is running. test is
+	// for checkStopped, and persisted for GetDurable.
 	db          *C.rocksdb_t
 	write, test *C.rocksdb_writeoptions_t
 	read        *C.rocksdb_readoptions_t
@@ -93,8 +93,9 @@ func newEngine(dir string, db *C.rocksdb_t, opts Options) *Engine {
 	return e
 }
 
-// persistedTier is RocksDB's kPersistedTier, for which its C API has no name. With this option and without RocksDB's own log, a read ignores
-// memtables. This applies only after the first commit (db/db_impl/db_impl.cc: GetImpl, has_unpersisted_data_).
+// persistedTier is RocksDB's kPersistedTier, for which its C API has no name. With this option and
+// without RocksDB's own log, a read ignores memtables. This applies only after the first commit
+// (db/db_impl/db_impl.cc: GetImpl, has_unpersisted_data_).
 const persistedTier = 2
 
 // freeObjects closes the database and frees all objects of the C API. No call may be running.
@@ -128,15 +129,16 @@ func (e *Engine) enterWriting(op string) error {
 }
 
 const (
-	// maxBatchBytes is the largest batch, in bytes, the same as for the pebble engine. internal/state commits larger changes in parts.
+	// maxBatchBytes is the largest batch, in bytes, the same as for the pebble engine.
+	// internal/state commits larger changes in parts.
 	maxBatchBytes = 2 << 30
 
 	// maxKeptBytes bounds the buffers that Commit keeps for the next batch, in bytes.
 	maxKeptBytes = 1 << 20
 )
 
-// Commit implements engine.Engine. It refuses a batch with an empty key, or with more than 2 GiB, as a whole. It
-// waits while more than three memtables are not flushed.
+// Commit implements engine.Engine. It refuses a batch with an empty key, or with more than 2 GiB,
+// as a whole. It waits while more than three memtables are not flushed.
 func (e *Engine) Commit(b *engine.Batch) error {
 	if err := e.enterWriting("commit"); err != nil {
 		return err
@@ -170,7 +172,8 @@ func bytesPointer(b []byte) *C.char {
 	return (*C.char)(unsafe.Pointer(unsafe.SliceData(b)))
 }
 
-// bytesView returns bytes of C code without a copy. They are valid for as long as C code keeps them.
+// bytesView returns bytes of C code without a copy. They are valid for as long as C code keeps
+// them.
 func bytesView(p *C.char, n C.size_t) []byte { return unsafe.Slice((*byte)(unsafe.Pointer(p)), int(n)) }
 
 // Get implements engine.Engine.
@@ -182,7 +185,8 @@ func (e *Engine) Get(key []byte) ([]byte, error) {
 	return e.getValue("get", e.read, key)
 }
 
-// GetDurable implements engine.Engine. It ignores memtables and reads only tables, whose entries in the manifest are synced.
+// GetDurable implements engine.Engine. It ignores memtables and reads only tables, whose entries in
+// the manifest are synced.
 func (e *Engine) GetDurable(key []byte) ([]byte, error) {
 	if err := e.enter("durable"); err != nil {
 		return nil, err
@@ -191,7 +195,8 @@ func (e *Engine) GetDurable(key []byte) ([]byte, error) {
 	return e.getValue("durable", e.persisted, key)
 }
 
-// getValue reads a value. The value must outlive the engine, so it is copied once, directly from RocksDB's pinned memory.
+// getValue reads a value. The value must outlive the engine, so it is copied once, directly from
+// RocksDB's pinned memory.
 func (e *Engine) getValue(op string, options *C.rocksdb_readoptions_t, key []byte) ([]byte, error) {
 	if len(key) == 0 {
 		return nil, engine.ErrNotFound
@@ -232,7 +237,8 @@ func (e *Engine) Compact() error {
 	defer e.gate.Leave()
 	options := C.rocksdb_compactoptions_create()
 	defer C.rocksdb_compactoptions_destroy(options)
-	// Automatic compactions continue meanwhile. Otherwise commits would have to wait for this compaction.
+	// Automatic compactions continue meanwhile. Otherwise commits would have to wait for this
+	// compaction.
 	C.rocksdb_compactoptions_set_exclusive_manual_compaction(options, 0)
 	C.rocksdb_compact_range_opt(e.db, options, nil, 0, nil, 0)
 	select {
@@ -244,8 +250,8 @@ func (e *Engine) Compact() error {
 	return e.checkStopped("compact")
 }
 
-// Close implements engine.Engine. It ends compactions, waits for all other running calls, and flushes. If an error has stopped the engine, Close does
-// not flush, and returns this error.
+// Close implements engine.Engine. It ends compactions, waits for all other running calls, and
+// flushes. If an error has stopped the engine, Close does not flush, and returns this error.
 func (e *Engine) Close() error {
 	if !e.gate.Close() {
 		return fmt.Errorf("rocksdb: close: %w", engine.ErrClosed)
@@ -268,8 +274,9 @@ func (e *Engine) Close() error {
 	return err
 }
 
-// Checkpoint writes a copy of the engine to dir, which must not exist. The copy has everything that was committed before the call, and can be opened
-// with Open. It is durable when Checkpoint returns. If dir is on the same file system, tables are linked and not copied.
+// Checkpoint writes a copy of the engine to dir, which must not exist. The copy has everything that
+// was committed before the call, and can be opened with Open. It is durable when Checkpoint
+// returns. If dir is on the same file system, tables are linked and not copied.
 func (e *Engine) Checkpoint(dir string) error {
 	if err := e.enterWriting("checkpoint"); err != nil {
 		return err
@@ -284,13 +291,14 @@ func (e *Engine) Checkpoint(dir string) error {
 	defer C.rocksdb_checkpoint_object_destroy(checkpoint)
 	name := C.CString(dir)
 	defer C.free(unsafe.Pointer(name))
-	// 0 means that memtables are always flushed first. This is necessary, because their data is in no log.
+	// 0 means that memtables are always flushed first. This is necessary, because their data is in
+	// no log.
 	C.rocksdb_checkpoint_create(checkpoint, name, 0, &cerr)
 	return e.wrapRead(op, cerr)
 }
 
-// Verify reads all data of the engine, including deleted ranges, and so checks the checksum of each block. The error wraps engine.ErrCorrupt and
-// names the file.
+// Verify reads all data of the engine, including deleted ranges, and so checks the checksum of each
+// block. The error wraps engine.ErrCorrupt and names the file.
 func (e *Engine) Verify() error {
 	if err := e.enter("verify"); err != nil {
 		return err
@@ -317,8 +325,8 @@ func (e *Engine) Snapshot() (engine.Snapshot, error) {
 	return s, nil
 }
 
-// releaseSnapshots releases the snapshots that were not closed, and returns an error if there were any. No call may be
-// running.
+// releaseSnapshots releases the snapshots that were not closed, and returns an error if there were
+// any. No call may be running.
 func (e *Engine) releaseSnapshots() error {
 	e.snapshots.Lock()
 	leaked := e.snapshots.open
@@ -339,8 +347,9 @@ func (e *Engine) releaseSnapshots() error {
 type snapshot struct {
 	engine *Engine
 	closed atomic.Bool
-	// users is the number of running calls, plus one until Close. snap and read are freed when it becomes 0, and not by Close itself: a function that Scan
-	// calls may close the snapshot that is being scanned.
+	// users is the number of running calls, plus one until Close. snap and read are freed when it
+	// becomes 0, and not by Close itself: a function that Scan calls may close the snapshot that is
+	// being scanned.
 	users atomic.Int64
 	snap  *C.rocksdb_snapshot_t
 	read  *C.rocksdb_readoptions_t
@@ -395,8 +404,8 @@ func (s *snapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) 
 	return s.engine.scanRange("scan", options, lo, hi, reverse, fn)
 }
 
-// scanRange calls fn for the keys from lo up to hi, exclusive, until fn returns false. The slices point to RocksDB's own memory, and are valid until
-// fn returns. scanRange frees options.
+// scanRange calls fn for the keys from lo up to hi, exclusive, until fn returns false. The slices
+// point to RocksDB's own memory, and are valid until fn returns. scanRange frees options.
 func (e *Engine) scanRange(op string, options *C.rocksdb_readoptions_t, lo, hi []byte, reverse bool,
 	fn func(key, value []byte) bool,
 ) error {
@@ -433,10 +442,12 @@ func (s *snapshot) Close() error {
 	return nil
 }
 
-// opHeader is the size of an operation without its key and value, in the form that dolmen_write reads.
+// opHeader is the size of an operation without its key and value, in the form that dolmen_write
+// reads.
 const opHeader = 9
 
-// encodeOps appends operations to b in the form that dolmen_write reads. So a batch is passed to C in one call and contains no pointers.
+// encodeOps appends operations to b in the form that dolmen_write reads. So a batch is passed to C
+// in one call and contains no pointers.
 func encodeOps(b []byte, ops []engine.Op) ([]byte, error) {
 	size := 0
 	for _, op := range ops {

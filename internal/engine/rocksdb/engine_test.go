@@ -22,15 +22,15 @@ import (
 // memTableBytes makes tests flush on their own now and then. It is the least that RocksDB takes.
 const memTableBytes = 64 << 10
 
-// disk is an enginetest.Disk for this engine. Its files are in dir; an engine that is open has copies of them in a
-// place that is watched.
+// disk is an enginetest.Disk for this engine. Its files are in dir; an engine that is open has
+// copies of them in a place that is watched.
 type disk struct {
 	dir    *crashfs.FS // its root is the engine's directory
 	faults enginetest.Injector
 }
 
-// newDisk returns an empty disk. RocksDB syncs the directory after it has put another manifest in the place of the one
-// before, and not also in between: it relies on the order of names.
+// newDisk returns an empty disk. RocksDB syncs the directory after it has put another manifest in
+// the place of the one before, and not also in between: it relies on the order of names.
 func newDisk() *disk {
 	return &disk{dir: crashfs.New(crashfs.Options{Ordered: true})}
 }
@@ -174,8 +174,8 @@ func TestFaults(t *testing.T) {
 	enginetest.RunFaults(t, func() enginetest.FailingDisk { return newDisk() }, memTableBytes)
 }
 
-// TestModelNotices shows that the disk under test forgets what is not synced: an engine whose syncs do nothing
-// fails.
+// TestModelNotices shows that the disk under test forgets what is not synced: an engine whose syncs
+// do nothing fails.
 func TestModelNotices(t *testing.T) {
 	noticed := 0
 	for seed := range uint64(20) {
@@ -187,7 +187,8 @@ func TestModelNotices(t *testing.T) {
 	require.Greater(t, noticed, 5)
 }
 
-// TestCrashInOpen cuts the power before each operation of the first open of a disk, and of a later one.
+// TestCrashInOpen cuts the power before each operation of the first open of a disk, and of a later
+// one.
 func TestCrashInOpen(t *testing.T) {
 	used := newDisk()
 	e, err := used.Open()
@@ -226,7 +227,8 @@ func TestCrashInOpen(t *testing.T) {
 	}
 }
 
-// fileDisk is a directory of the operating system, for benchmarks with the options of a member. It cannot crash.
+// fileDisk is a directory of the operating system, for benchmarks with the options of a member. It
+// cannot crash.
 type fileDisk struct {
 	enginetest.Disk
 	dir string
@@ -253,8 +255,10 @@ func TestMetrics(t *testing.T) {
 	for _, name := range []string{"level_tables", "memtable_bytes", "table_bytes"} {
 		require.Positive(t, sums[name], name)
 	}
-	for _, name := range []string{"cache_bytes", "compactions_running", "flushes_running", "compaction_debt_bytes", "writes_stopped",
-		"delayed_write_bytes_per_second"} {
+	for _, name := range []string{
+		"cache_bytes", "compactions_running", "flushes_running", "compaction_debt_bytes", "writes_stopped",
+		"delayed_write_bytes_per_second",
+	} {
 		require.Contains(t, sums, name)
 	}
 	require.NoError(t, e.Close())
@@ -272,7 +276,8 @@ func TestReadOnlyTakesNoCheckpoint(t *testing.T) {
 	require.NoError(t, e.Close())
 }
 
-// TestCopyOfAnEngineInUse lists the directory, and reads the files after flushes and compactions that have replaced all tables.
+// TestCopyOfAnEngineInUse lists the directory, and reads the files after flushes and compactions
+// that have replaced all tables.
 func TestCopyOfAnEngineInUse(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "engine")
 	e, err := rocksdb.Open(dir, rocksdb.Options{Retain: true})

@@ -28,8 +28,8 @@ func takeErrorText(cerr *C.char) string {
 // corruption is the prefix of RocksDB's errors about damaged data.
 const corruption = "Corruption: "
 
-// systemErrors are the errors of the operating system that callers look for. They are recognized by their texts, because the C API provides
-// nothing else.
+// systemErrors are the errors of the operating system that callers look for. They are recognized by
+// their texts, because the C API provides nothing else.
 func systemErrors() map[string]syscall.Errno {
 	return map[string]syscall.Errno{
 		"Permission denied":       syscall.EACCES,
@@ -40,8 +40,9 @@ func systemErrors() map[string]syscall.Errno {
 	}
 }
 
-// translateError converts the text of an error of RocksDB to an error. The error names the operation. It wraps engine.ErrCorrupt if data is damaged,
-// and then names the file, or at least the directory. It wraps an error of the operating system if the text has one.
+// translateError converts the text of an error of RocksDB to an error. The error names the
+// operation. It wraps engine.ErrCorrupt if data is damaged, and then names the file, or at least
+// the directory. It wraps an error of the operating system if the text has one.
 func (e *Engine) translateError(op, text string) error { return translateError(e.name, op, text) }
 
 // translateError is Engine.translateError for the database in dir.
@@ -62,7 +63,8 @@ func translateError(dir, op, text string) error {
 	return fmt.Errorf("rocksdb: %s: %s", op, text)
 }
 
-// wrapRead converts the error of a call that changes nothing, nil if there is none. Damaged data stops the engine.
+// wrapRead converts the error of a call that changes nothing, nil if there is none. Damaged data
+// stops the engine.
 func (e *Engine) wrapRead(op string, cerr *C.char) error {
 	if cerr == nil {
 		return nil
@@ -75,8 +77,8 @@ func (e *Engine) wrapRead(op string, cerr *C.char) error {
 	return err
 }
 
-// wrapWrite converts the error of a commit or a flush, nil if there is none. Any such error stops the engine, because RocksDB refuses all further
-// writes after it.
+// wrapWrite converts the error of a commit or a flush, nil if there is none. Any such error stops
+// the engine, because RocksDB refuses all further writes after it.
 func (e *Engine) wrapWrite(op string, cerr *C.char) error {
 	if cerr == nil {
 		return nil
@@ -86,8 +88,9 @@ func (e *Engine) wrapWrite(op string, cerr *C.char) error {
 	return err
 }
 
-// checkStopped checks whether an error in the background has stopped RocksDB, so that it refuses commits. The C API does not tell this, so
-// checkStopped commits an empty batch. It returns the error of this commit, and records it.
+// checkStopped checks whether an error in the background has stopped RocksDB, so that it refuses
+// commits. The C API does not tell this, so checkStopped commits an empty batch. It returns the
+// error of this commit, and records it.
 func (e *Engine) checkStopped(op string) error {
 	var cerr *C.char
 	C.rocksdb_write(e.db, e.test, e.emptyBatch, &cerr)
@@ -98,12 +101,13 @@ func (e *Engine) checkStopped(op string) error {
 	return e.wrapWrite(op, cerr)
 }
 
-// watchInterval is the interval at which watchFailures looks for errors of flushes and compactions in the background. The C API has no callback for
-// them, and they are not returned by any call until the next commit or flush.
+// watchInterval is the interval at which watchFailures looks for errors of flushes and compactions
+// in the background. The C API has no callback for them, and they are not returned by any call
+// until the next commit or flush.
 const watchInterval = time.Second
 
-// watchFailures looks for errors in the background until the engine closes or has stopped. It also logs when commits have to wait, and passes removed
-// files to the retainer.
+// watchFailures looks for errors in the background until the engine closes or has stopped. It also
+// logs when commits have to wait, and passes removed files to the retainer.
 func (e *Engine) watchFailures() {
 	defer close(e.watched)
 	ticker := time.NewTicker(watchInterval)
@@ -122,9 +126,11 @@ func (e *Engine) watchFailures() {
 		files.InheritOwners(e.name)
 		if n := e.intProperty(propErrors); n != seen {
 			seen = n
-			// A compaction that fails for lack of space loses nothing and is retried. Every other error stops RocksDB.
+			// A compaction that fails for lack of space loses nothing and is retried. Every other
+			// error stops RocksDB.
 			if e.checkStopped("background work") == nil {
-				e.log.Error("a compaction failed and will be retried; check whether the disk is full", zap.String("directory", e.name))
+				e.log.Error("a compaction failed and will be retried; check whether the disk is full",
+					zap.String("directory", e.name))
 			}
 		}
 		if now := e.intProperty(propStopped) != 0; now != waiting {

@@ -62,8 +62,8 @@ func singleFile(t *testing.T, dir, pattern string) string {
 	return names[0]
 }
 
-// TestDamagedTable flips a bit in a table's first block. Reads say so and name the file, and the member is told
-// once.
+// TestDamagedTable flips a bit in a table's first block. Reads say so and name the file, and the
+// member is told once.
 func TestDamagedTable(t *testing.T) {
 	dir := newEngineDir(t)
 	table := singleFile(t, dir, "*.sst")
@@ -118,19 +118,37 @@ func TestDamagedOrMissingFilesAtOpen(t *testing.T) {
 		name   string
 		damage func(t *testing.T, dir string)
 	}{
-		{"manifest cut", func(t *testing.T, dir string) { require.NoError(t, os.Truncate(singleFile(t, dir, "MANIFEST-*"), 20)) }},
-		{"manifest flipped", func(t *testing.T, dir string) { enginetest.FlipBit(t, singleFile(t, dir, "MANIFEST-*"), 20) }},
-		{"manifest missing", func(t *testing.T, dir string) { require.NoError(t, os.Remove(singleFile(t, dir, "MANIFEST-*"))) }},
-		{"CURRENT empty", func(t *testing.T, dir string) { require.NoError(t, os.Truncate(singleFile(t, dir, "CURRENT"), 0)) }},
-		{"CURRENT flipped", func(t *testing.T, dir string) { enginetest.FlipBit(t, singleFile(t, dir, "CURRENT"), 12) }},
-		{"CURRENT missing", func(t *testing.T, dir string) { require.NoError(t, os.Remove(singleFile(t, dir, "CURRENT"))) }},
-		{"table missing", func(t *testing.T, dir string) { require.NoError(t, os.Remove(singleFile(t, dir, "*.sst"))) }},
-		{"table cut", func(t *testing.T, dir string) { require.NoError(t, os.Truncate(singleFile(t, dir, "*.sst"), 100)) }},
+		{"manifest cut", func(t *testing.T, dir string) {
+			require.NoError(t, os.Truncate(singleFile(t, dir, "MANIFEST-*"), 20))
+		}},
+		{"manifest flipped", func(t *testing.T, dir string) {
+			enginetest.FlipBit(t, singleFile(t, dir, "MANIFEST-*"), 20)
+		}},
+		{"manifest missing", func(t *testing.T, dir string) {
+			require.NoError(t, os.Remove(singleFile(t, dir, "MANIFEST-*")))
+		}},
+		{"CURRENT empty", func(t *testing.T, dir string) {
+			require.NoError(t, os.Truncate(singleFile(t, dir, "CURRENT"), 0))
+		}},
+		{"CURRENT flipped", func(t *testing.T, dir string) {
+			enginetest.FlipBit(t, singleFile(t, dir, "CURRENT"), 12)
+		}},
+		{"CURRENT missing", func(t *testing.T, dir string) {
+			require.NoError(t, os.Remove(singleFile(t, dir, "CURRENT")))
+		}},
+		{"table missing", func(t *testing.T, dir string) {
+			require.NoError(t, os.Remove(singleFile(t, dir, "*.sst")))
+		}},
+		{"table cut", func(t *testing.T, dir string) {
+			require.NoError(t, os.Truncate(singleFile(t, dir, "*.sst"), 100))
+		}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			dir := newEngineDir(t)
 			test.damage(t, dir)
-			for _, open := range []func(string, rocksdb.Options) (*rocksdb.Engine, error){rocksdb.OpenReadOnly, rocksdb.Open} {
+			for _, open := range []func(string, rocksdb.Options) (*rocksdb.Engine, error){
+				rocksdb.OpenReadOnly, rocksdb.Open,
+			} {
 				_, err := open(dir, rocksdb.Options{Fatal: func(error) { t.Error("Open returns its errors") }})
 				require.ErrorIs(t, err, engine.ErrCorrupt)
 				require.ErrorContains(t, err, dir)
@@ -141,11 +159,14 @@ func TestDamagedOrMissingFilesAtOpen(t *testing.T) {
 	}
 }
 
-// TestFlippedBits flips bits in each kind of file. Only flips in the manifest's last record are not found, because it then
-// reads like a record that a power cut has torn. After a flush that record holds nothing that the one before does not.
+// TestFlippedBits flips bits in each kind of file. Only flips in the manifest's last record are not
+// found, because it then reads like a record that a power cut has torn. After a flush that record
+// holds nothing that the one before does not.
 func TestFlippedBits(t *testing.T) {
 	enginetest.RunBitFlips(t, newEngineDir(t), []enginetest.FileKind{
-		{Pattern: "*.sst", Step: 701, Harmless: 40, Misnamed: 20}, // RocksDB names the manifest where it reads a table's properties; the footer has bytes that mean nothing
+		// RocksDB names the manifest where it reads a table's properties; the footer has bytes that
+		// mean nothing
+		{Pattern: "*.sst", Step: 701, Harmless: 40, Misnamed: 20},
 		{Pattern: "MANIFEST-*", Step: 1, Harmless: 20},
 		{Pattern: "CURRENT", Step: 1, Misnamed: 16},      // by the manifest that it names then
 		{Pattern: "IDENTITY", Step: 7, Harmless: 40},     // the engine does not read this name
@@ -186,8 +207,8 @@ func failOn(part string, errno syscall.Errno, calls ...rune) func(rune, string) 
 	}
 }
 
-// TestFlushFails checks that the engine stops when a flush cannot write its table or record it in the manifest: waiting
-// callers get the error, Fatal is called once, and Close does not hang.
+// TestFlushFails checks that the engine stops when a flush cannot write its table or record it in
+// the manifest: waiting callers get the error, Fatal is called once, and Close does not hang.
 func TestFlushFails(t *testing.T) {
 	for _, test := range []struct {
 		name, file string
@@ -231,7 +252,8 @@ func TestFlushFails(t *testing.T) {
 	}
 }
 
-// TestBackgroundFailure checks that a failure in the background is found without a call that meets it.
+// TestBackgroundFailure checks that a failure in the background is found without a call that meets
+// it.
 func TestBackgroundFailure(t *testing.T) {
 	told := make(chan error, 10)
 	e, err := newDisk().open(rocksdb.Options{Fatal: func(err error) { told <- err }})
@@ -249,7 +271,8 @@ func TestBackgroundFailure(t *testing.T) {
 	require.ErrorIs(t, e.Close(), syscall.EIO)
 }
 
-// TestCompactionWithoutRoom checks that a compaction without enough disk space is retried, and that the engine goes on.
+// TestCompactionWithoutRoom checks that a compaction without enough disk space is retried, and that
+// the engine goes on.
 func TestCompactionWithoutRoom(t *testing.T) {
 	core, logged := observer.New(zap.ErrorLevel)
 	arrived := make(chan struct{}, 1)
@@ -279,7 +302,8 @@ func TestCompactionWithoutRoom(t *testing.T) {
 	require.NoError(t, e.Close())
 }
 
-// TestReadFails checks that a failed read returns an error, and that the data can be read when the disk works again.
+// TestReadFails checks that a failed read returns an error, and that the data can be read when the
+// disk works again.
 func TestReadFails(t *testing.T) {
 	d := newDisk()
 	// One table, so that no compaction meets the error.
@@ -306,8 +330,8 @@ func TestReadFails(t *testing.T) {
 	require.NoError(t, e.Close())
 }
 
-// TestOpenCannotRead lets every read during Open fail in turn. Open must return the error, lose no data and release the
-// lock.
+// TestOpenCannotRead lets every read during Open fail in turn. Open must return the error, lose no
+// data and release the lock.
 func TestOpenCannotRead(t *testing.T) {
 	d := newDisk()
 	// One table, so that no compaction begins during Open and meets the error.
@@ -359,7 +383,8 @@ func TestLeakedSnapshot(t *testing.T) {
 	require.ErrorIs(t, s.Scan(nil, nil, false, nil), engine.ErrClosed)
 }
 
-// TestCloseSnapshotInItsScan closes a snapshot in the function that its Scan calls. The scan must go on.
+// TestCloseSnapshotInItsScan closes a snapshot in the function that its Scan calls. The scan must
+// go on.
 func TestCloseSnapshotInItsScan(t *testing.T) {
 	e, err := newDisk().open(rocksdb.Options{})
 	require.NoError(t, err)
@@ -486,7 +511,8 @@ func TestRefusedBatches(t *testing.T) {
 	require.NoError(t, e.Close())
 }
 
-// TestErrorsOfTheSystem checks that errors.Is recognises the error for a directory without write permission.
+// TestErrorsOfTheSystem checks that errors.Is recognises the error for a directory without write
+// permission.
 func TestErrorsOfTheSystem(t *testing.T) {
 	d := newDisk()
 	path, err := d.copyOut()

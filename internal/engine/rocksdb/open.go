@@ -24,8 +24,8 @@ import (
 */
 import "C"
 
-// Open opens the engine in dir. It creates dir if necessary, and locks it against other processes. The error wraps engine.ErrCorrupt if the data that
-// Open reads is damaged.
+// Open opens the engine in dir. It creates dir if necessary, and locks it against other processes.
+// The error wraps engine.ErrCorrupt if the data that Open reads is damaged.
 func Open(dir string, opts Options) (*Engine, error) {
 	if err := files.MkdirAllDurably(files.OS(), dir); err != nil {
 		return nil, fmt.Errorf("rocksdb: create %s: %w", dir, err)
@@ -44,8 +44,8 @@ func Open(dir string, opts Options) (*Engine, error) {
 	}
 	e := newEngine(dir, db, opts)
 	e.files = retained
-	// An empty first commit tells RocksDB that memtables hold data that no log has. Without it, a GetDurable that overlaps the
-	// first real commit might return data that is not on disk.
+	// An empty first commit tells RocksDB that memtables hold data that no log has. Without it, a
+	// GetDurable that overlaps the first real commit might return data that is not on disk.
 	if err := e.checkStopped("open " + dir); err != nil {
 		e.freeObjects()
 		return nil, err
@@ -56,9 +56,10 @@ func Open(dir string, opts Options) (*Engine, error) {
 	return e, nil
 }
 
-// OpenReadOnly opens the engine in dir for reading. It writes nothing and takes no lock, so the caller must know that no
-// other process writes to dir. Commit and Flush fail. The error wraps fs.ErrNotExist if there is no engine in dir, and
-// engine.ErrCorrupt if the data that it reads is damaged.
+// OpenReadOnly opens the engine in dir for reading. It writes nothing and takes no lock, so the
+// caller must know that no other process writes to dir. Commit and Flush fail. The error wraps
+// fs.ErrNotExist if there is no engine in dir, and engine.ErrCorrupt if the data that it reads is
+// damaged.
 func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 	err := checkCurrent(dir)
 	if err == nil {
@@ -81,8 +82,11 @@ func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 	return e, nil
 }
 
-// openWith opens a database with the first of the given compressions that RocksDB's library supports.
-func openWith(dir string, opts Options, files *retainedFiles, readOnly bool, compressions ...string) (*C.rocksdb_t, error) {
+// openWith opens a database with the first of the given compressions that RocksDB's library
+// supports.
+func openWith(
+	dir string, opts Options, files *retainedFiles, readOnly bool, compressions ...string,
+) (*C.rocksdb_t, error) {
 	for _, compression := range compressions {
 		db, err := openDB(dir, rocksOptions(opts, compression), readOnly, files)
 		if err != nil && strings.Contains(err.Error(), "not linked with the binary") {
@@ -96,7 +100,8 @@ func openWith(dir string, opts Options, files *retainedFiles, readOnly bool, com
 	return nil, errors.New("rocksdb: the library has no compression that could be used")
 }
 
-// openDB opens the database in dir. text has the options in the form of RocksDB's OPTIONS files. files may be nil.
+// openDB opens the database in dir. text has the options in the form of RocksDB's OPTIONS files.
+// files may be nil.
 func openDB(dir, text string, readOnly bool, files *retainedFiles) (*C.rocksdb_t, error) {
 	defaults, options := C.rocksdb_options_create(), C.rocksdb_options_create()
 	defer C.rocksdb_options_destroy(defaults)
@@ -122,8 +127,9 @@ func openDB(dir, text string, readOnly bool, files *retainedFiles) (*C.rocksdb_t
 	return db, nil
 }
 
-// translateOpenError is translateError for errors of opening a database. RocksDB does not report it as damage if the manifest is missing.
-// translateOpenError does: the directory exists, so no other file can be missing.
+// translateOpenError is translateError for errors of opening a database. RocksDB does not report it
+// as damage if the manifest is missing. translateOpenError does: the directory exists, so no other
+// file can be missing.
 func translateOpenError(dir, text string) error {
 	switch {
 	case strings.Contains(text, "While lock file") && strings.Contains(text, "Permission denied"):
@@ -131,9 +137,10 @@ func translateOpenError(dir, text string) error {
 	case strings.Contains(text, "While lock file") || strings.Contains(text, "lock hold by current process"):
 		return fmt.Errorf("rocksdb: lock %s: it is in use by another process, stop it first: %s", dir, text)
 	case strings.Contains(text, "Direct I/O is not supported"):
-		// The engine does not request direct I/O. RocksDB returns this error when its first attempt to open this file failed
-		// and the second one succeeded.
-		return engine.WithAdvice(fmt.Errorf("rocksdb: open %s: open the file %s at first: %w", dir, currentFile, syscall.EIO))
+		// The engine does not request direct I/O. RocksDB returns this error when its first attempt
+		// to open this file failed and the second one succeeded.
+		return engine.WithAdvice(fmt.Errorf("rocksdb: open %s: open the file %s at first: %w", dir,
+			currentFile, syscall.EIO))
 	case strings.HasPrefix(text, "IO error: No such file"):
 		text = corruption + text
 	}
@@ -143,7 +150,8 @@ func translateOpenError(dir, text string) error {
 // currentFile names the manifest, and is there from the moment that a new database is complete.
 const currentFile = "CURRENT"
 
-// checkCurrent refuses a directory whose CURRENT file is missing, because RocksDB would create a new database in it.
+// checkCurrent refuses a directory whose CURRENT file is missing, because RocksDB would create a
+// new database in it.
 func checkCurrent(dir string) error {
 	if _, err := os.Stat(filepath.Join(dir, currentFile)); !errors.Is(err, fs.ErrNotExist) {
 		return err
@@ -160,17 +168,20 @@ func checkCurrent(dir string) error {
 	return nil
 }
 
-// After a power cut, any part of the last change of the manifest may be lost, because it was not synced. If the manifest ends in the middle of a
-// record, RocksDB ignores this record. But if a part in the middle is lost, or the beginning of a record at the end of a block, RocksDB may report a
-// damaged manifest (db/log_reader.cc at 073c1f1e: Reader::ReadRecord). The functions below then open the database without the last change.
+// After a power cut, any part of the last change of the manifest may be lost, because it was not
+// synced. If the manifest ends in the middle of a record, RocksDB ignores this record. But if a
+// part in the middle is lost, or the beginning of a record at the end of a block, RocksDB may
+// report a damaged manifest (db/log_reader.cc at 073c1f1e: Reader::ReadRecord). The functions below
+// then open the database without the last change.
 
-// maxTornRecords is the maximum number of records that can follow a lost record in the same change. A flush writes two records, and RocksDB writes
-// changes that wait for each other together.
+// maxTornRecords is the maximum number of records that can follow a lost record in the same change.
+// A flush writes two records, and RocksDB writes changes that wait for each other together.
 const maxTornRecords = 3
 
-// checkManifest returns the path of the manifest, and the offset at which a last change begins that was torn by a power cut. The offset is -1 if
-// there is none. If the manifest is damaged before its last change, the error wraps engine.ErrCorrupt. RocksDB does not always notice this: it
-// silently skips the rest of a block after zeros, with the records in it.
+// checkManifest returns the path of the manifest, and the offset at which a last change begins that
+// was torn by a power cut. The offset is -1 if there is none. If the manifest is damaged before its
+// last change, the error wraps engine.ErrCorrupt. RocksDB does not always notice this: it silently
+// skips the rest of a block after zeros, with the records in it.
 func checkManifest(dir string) (path string, torn int64, err error) {
 	current, err := os.ReadFile(filepath.Join(dir, currentFile))
 	if err != nil {
@@ -201,7 +212,8 @@ func checkManifest(dir string) (path string, torn int64, err error) {
 	return path, found.CorruptOffset, nil
 }
 
-// openUntorn opens a database. If a power cut has torn the last change of its manifest, it removes this change first.
+// openUntorn opens a database. If a power cut has torn the last change of its manifest, it removes
+// this change first.
 func openUntorn(dir string, opts Options, files *retainedFiles) (*C.rocksdb_t, error) {
 	if _, _, err := checkManifest(dir); err != nil {
 		return nil, engine.WithAdvice(fmt.Errorf("rocksdb: open %s: %w", dir, err))
@@ -224,7 +236,8 @@ func openUntorn(dir string, opts Options, files *retainedFiles) (*C.rocksdb_t, e
 		return nil, errors.Join(err, appendFile(path, tail))
 	}
 	if opts.Logger != nil {
-		opts.Logger.Warn("a power cut has torn the last change of the engine's manifest, which was not in use yet", zap.String("file", path))
+		opts.Logger.Warn("a power cut has torn the last change of the engine's manifest, which was not in use yet",
+			zap.String("file", path))
 	}
 	return db, nil
 }
@@ -254,9 +267,10 @@ func appendFile(path string, tail []byte) error {
 	return errors.Join(err, f.Close())
 }
 
-// openUntornReadOnly is openUntorn for a database that must not be changed. If the last change of the manifest is torn, it creates a directory with
-// links to the files and with a copy of the manifest without this change, and opens that. It returns the path of this directory as links. The caller
-// must remove the directory after it has closed the database.
+// openUntornReadOnly is openUntorn for a database that must not be changed. If the last change of
+// the manifest is torn, it creates a directory with links to the files and with a copy of the
+// manifest without this change, and opens that. It returns the path of this directory as links. The
+// caller must remove the directory after it has closed the database.
 func openUntornReadOnly(dir string, opts Options) (db *C.rocksdb_t, links string, err error) {
 	path, torn, err := checkManifest(dir)
 	if err != nil {
@@ -278,8 +292,8 @@ func openUntornReadOnly(dir string, opts Options) (db *C.rocksdb_t, links string
 	return nil, "", errors.Join(err, os.RemoveAll(links))
 }
 
-// linkTruncated creates a temporary directory with links to the files in dir. Instead of a link to the file path, it has a copy of this file's first
-// end bytes.
+// linkTruncated creates a temporary directory with links to the files in dir. Instead of a link to
+// the file path, it has a copy of this file's first end bytes.
 func linkTruncated(dir, path string, end int64) (links string, err error) {
 	if dir, err = filepath.Abs(dir); err != nil {
 		return "", err

@@ -33,7 +33,9 @@ func appendRecord(content, record []byte) []byte {
 		}
 		n := min(len(record), left-7)
 		last := n == len(record)
-		kind := map[[2]bool]byte{{true, true}: 1, {true, false}: 2, {false, false}: 3, {false, true}: 4}[[2]bool{first, last}]
+		kind := map[[2]bool]byte{{true, true}: 1, {true, false}: 2, {false, false}: 3, {false, true}: 4}[[2]bool{
+			first, last,
+		}]
 		sum := crc32.Checksum(append([]byte{kind}, record[:n]...), crc32.MakeTable(crc32.Castagnoli))
 		content = binary.LittleEndian.AppendUint32(content, (sum>>15|sum<<17)+0xa282ead8)
 		content = append(binary.LittleEndian.AppendUint16(content, uint16(n)), kind)
@@ -44,7 +46,8 @@ func appendRecord(content, record []byte) []byte {
 	}
 }
 
-// filler is a record of n bytes that changes nothing: it says again and again that there was no log before this one.
+// filler is a record of n bytes that changes nothing: it says again and again that there was no log
+// before this one.
 func filler(n int) []byte {
 	record := bytes.Repeat([]byte{9, 0}, n/2)
 	if n%2 == 1 {
@@ -53,8 +56,8 @@ func filler(n int) []byte {
 	return record
 }
 
-// TestTornManifest: a power cut leaves any part of the manifest's last record. What it takes back is the flush that wrote it. Where
-// another record follows, it is damage.
+// TestTornManifest: a power cut leaves any part of the manifest's last record. What it takes back
+// is the flush that wrote it. Where another record follows, it is damage.
 func TestTornManifest(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "engine")
 	e, err := rocksdb.Open(dir, rocksdb.Options{})
@@ -88,7 +91,12 @@ func TestTornManifest(t *testing.T) {
 		sound = appendFlush(sound)
 		require.NoError(t, os.WriteFile(name, sound, 0o600))
 		require.Equal(t, []string{"a=1", "b=2"}, contents(t, dir), "a record %d bytes before the end of a block", left)
-		for _, lost := range [][2]int{{begin, manifestBlock}, {begin, begin + 20}, {manifestBlock, len(sound)}, {begin, len(sound) - 10}} {
+		for _, lost := range [][2]int{
+			{begin, manifestBlock},
+			{begin, begin + 20},
+			{manifestBlock, len(sound)},
+			{begin, len(sound) - 10},
+		} {
 			torn := bytes.Clone(sound)
 			clear(torn[min(lost[0], lost[1]):lost[1]])
 			if bytes.Equal(torn, sound) {
@@ -96,7 +104,8 @@ func TestTornManifest(t *testing.T) {
 			}
 			require.NoError(t, os.WriteFile(name, torn, 0o600))
 			image := enginetest.DirectoryState(t, dir)
-			require.Equal(t, []string{"a=1"}, contents(t, dir), "a record %d bytes before the end of a block, %v lost", left, lost)
+			require.Equal(t, []string{"a=1"}, contents(t, dir), "a record %d bytes before the end of a block, %v lost",
+				left, lost)
 			require.Equal(t, image, enginetest.DirectoryState(t, dir))
 
 			opened := filepath.Join(t.TempDir(), "opened")
@@ -112,14 +121,16 @@ func TestTornManifest(t *testing.T) {
 			require.NoError(t, os.WriteFile(name, torn, 0o600))
 			image = enginetest.DirectoryState(t, dir)
 			_, err = rocksdb.Open(dir, rocksdb.Options{})
-			require.ErrorIs(t, err, engine.ErrCorrupt, "a record %d bytes before the end of a block, %v lost", left, lost)
+			require.ErrorIs(t, err, engine.ErrCorrupt, "a record %d bytes before the end of a block, %v lost", left,
+				lost)
 			require.Equal(t, image[name], enginetest.DirectoryState(t, dir)[name])
 		}
 	}
 }
 
-// TestLeaks repeats every operation many times, with success and with an error. The address sanitizer ("make asan") reports
-// at the end the memory that C allocated and that was not freed. It reports a use after free at once.
+// TestLeaks repeats every operation many times, with success and with an error. The address
+// sanitizer ("make asan") reports at the end the memory that C allocated and that was not freed. It
+// reports a use after free at once.
 func TestLeaks(t *testing.T) {
 	const rounds = 50
 	dir := filepath.Join(t.TempDir(), "engine")
@@ -144,8 +155,8 @@ func TestLeaks(t *testing.T) {
 	for range 3 {
 		failOnce(t)
 	}
-	// The sanitizer takes what looks like a pointer for one, wherever Go has left it. So the objects that held
-	// pointers are collected, and others written in their places.
+	// The sanitizer takes what looks like a pointer for one, wherever Go has left it. So the
+	// objects that held pointers are collected, and others written in their places.
 	runtime.GC()
 	var kept [][]byte
 	for size := 8; size <= 2048; size += 8 {

@@ -21,10 +21,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/crashfs"
 )
 
-// RocksDB's C API has no file system to put in the place of the operating system's. So the tests run in a process
-// that has a library of ours loaded before the C library, which tells a server in this file of every call on a file
-// below a directory. The server keeps a crashfs.FS in step with the files: it knows what a power cut
-// would leave, and makes calls fail.
+// RocksDB's C API has no file system to put in the place of the operating system's. So the tests
+// run in a process that has a library of ours loaded before the C library, which tells a server in
+// this file of every call on a file below a directory. The server keeps a crashfs.FS in step with
+// the files: it knows what a power cut would leave, and makes calls fail.
 
 //go:embed testdata/shim.c
 var shimSource []byte
@@ -113,8 +113,8 @@ const (
 	callRemove   = 'u'
 )
 
-// message is a call that is about to be made. name, and to where a call gives a file another name, are those within
-// the place.
+// message is a call that is about to be made. name, and to where a call gives a file another name,
+// are those within the place.
 type message struct {
 	call     rune
 	file     int32
@@ -285,7 +285,8 @@ func (s *fileServer) follow(p *place, m message) error {
 	return nil
 }
 
-// follow is fileServer.follow for a file that is written. RocksDB only appends, and cuts off what it allocated.
+// follow is fileServer.follow for a file that is written. RocksDB only appends, and cuts off what
+// it allocated.
 func (f *openFile) follow(m message) error {
 	switch {
 	case m.call == callSync:

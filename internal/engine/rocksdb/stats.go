@@ -56,7 +56,8 @@ func (e *Engine) computeStats() engine.Stats {
 	}
 }
 
-// diskBytes returns the size of all files in dir. RocksDB's own number does not include files that are about to be removed.
+// diskBytes returns the size of all files in dir. RocksDB's own number does not include files that
+// are about to be removed.
 func diskBytes(dir string) int64 {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
@@ -76,8 +77,8 @@ var _ engine.Monitored = (*Engine)(nil)
 // levels is how many levels RocksDB has by default.
 const levels = 7
 
-// Metrics implements engine.Monitored. RocksDB counts hits of its cache and stalls only with its statistics on, which
-// cost each read.
+// Metrics implements engine.Monitored. RocksDB counts hits of its cache and stalls only with its
+// statistics on, which cost each read.
 func (e *Engine) Metrics() []engine.Metric {
 	if e.enter("metrics") != nil {
 		return nil
@@ -94,17 +95,24 @@ func (e *Engine) Metrics() []engine.Metric {
 		{"table_bytes", "Bytes of the tables that are in use.", "rocksdb.live-sst-files-size\x00"},
 		{"compactions_running", "Compactions of tables that run.", "rocksdb.num-running-compactions\x00"},
 		{"flushes_running", "Flushes of memtables that run.", "rocksdb.num-running-flushes\x00"},
-		{"compaction_debt_bytes", "Bytes to be compacted before the tree has its shape.", "rocksdb.estimate-pending-compaction-bytes\x00"},
+		{"compaction_debt_bytes", "Bytes to be compacted before the tree has its shape.",
+			"rocksdb.estimate-pending-compaction-bytes\x00"},
 		{"writes_stopped", "Whether commits wait for flushes or compactions.", propStopped},
 		{"delayed_write_bytes_per_second", "How fast commits may be while they are slowed down, 0 if they are not.",
 			"rocksdb.actual-delayed-write-rate\x00"},
 	} {
-		all = append(all, engine.Metric{Name: f.name, Help: f.help, Level: engine.NoLevel, Value: float64(e.intProperty(f.property))})
+		all = append(all, engine.Metric{
+			Name:  f.name,
+			Help:  f.help,
+			Level: engine.NoLevel,
+			Value: float64(e.intProperty(f.property)),
+		})
 	}
 	return all
 }
 
-// floatProperty returns a number that RocksDB reports as text, or 0 if it does not know the property.
+// floatProperty returns a number that RocksDB reports as text, or 0 if it does not know the
+// property.
 func (e *Engine) floatProperty(name string) float64 {
 	c := C.CString(name)
 	defer C.free(unsafe.Pointer(c))
@@ -120,8 +128,9 @@ func (e *Engine) floatProperty(name string) float64 {
 	return n
 }
 
-// retainedFiles keeps files that RocksDB wants to remove for files.RetainFor. This needs a file system of our own, which RocksDB's C API does not
-// support. So it is written in C++ (retain.cc). The methods of a nil *retainedFiles do nothing.
+// retainedFiles keeps files that RocksDB wants to remove for files.RetainFor. This needs a file
+// system of our own, which RocksDB's C API does not support. So it is written in C++ (retain.cc).
+// The methods of a nil *retainedFiles do nothing.
 type retainedFiles struct {
 	removed  *C.dolmen_files
 	retainer *files.Retainer
@@ -164,7 +173,8 @@ func (f *retainedFiles) bytes() int64 {
 	return f.retainer.Bytes()
 }
 
-// close is called after the database was closed. Files that are still retained are removed when RocksDB opens the directory again.
+// close is called after the database was closed. Files that are still retained are removed when
+// RocksDB opens the directory again.
 func (f *retainedFiles) close() {
 	if f != nil {
 		f.retainer.Close()

@@ -47,8 +47,8 @@ func (st *stream) finishWithError(err error) {
 	st.finish(StatusOf(err))
 }
 
-// beginHandler creates the context of the handler, which ends with the request's deadline, with the connection, or when the stream closes. It returns
-// false if the stream is closed already.
+// beginHandler creates the context of the handler, which ends with the request's deadline, with the
+// connection, or when the stream closes. It returns false if the stream is closed already.
 func (st *stream) beginHandler() bool {
 	var ctx context.Context
 	var cancel context.CancelFunc
@@ -76,7 +76,8 @@ func (st *stream) endHandler() {
 	st.c.mu.runningHandlers--
 }
 
-// callUnary runs the handler of a unary call and sends its response. If it returns an error, no response was sent, and the caller sends the error.
+// callUnary runs the handler of a unary call and sends its response. If it returns an error, no
+// response was sent, and the caller sends the error.
 func (st *stream) callUnary(ctx context.Context) error {
 	data, err := st.receiveMessage(ctx)
 	if err != nil {
@@ -99,8 +100,8 @@ func (st *stream) callUnary(ctx context.Context) error {
 	return st.respondSafely(resp)
 }
 
-// respondSafely is respond with a recovery of panics, because encoding may panic outside of the interceptors that recover
-// panics of handlers.
+// respondSafely is respond with a recovery of panics, because encoding may panic outside of the
+// interceptors that recover panics of handlers.
 func (st *stream) respondSafely(v any) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
@@ -134,7 +135,8 @@ func (st *stream) receiveMessage(ctx context.Context) ([]byte, error) {
 	return data, nil
 }
 
-// callStreaming runs the handler of a streaming call, inside the interceptor if there is one, and returns its error. The caller sends the status.
+// callStreaming runs the handler of a streaming call, inside the interceptor if there is one, and
+// returns its error. The caller sends the status.
 func (st *stream) callStreaming(ctx *callContext) error {
 	ss := &serverStream{st: st, ctx: ctx}
 	m, intercept := st.method, st.c.srv.cfg.Stream
@@ -146,8 +148,8 @@ func (st *stream) callStreaming(ctx *callContext) error {
 	}, m.stream.Handler)
 }
 
-// serverStream is the grpc.ServerStream of a streaming call. As gRPC requires, one goroutine may send while another
-// receives.
+// serverStream is the grpc.ServerStream of a streaming call. As gRPC requires, one goroutine may
+// send while another receives.
 type serverStream struct {
 	st       *stream
 	ctx      context.Context
@@ -162,7 +164,8 @@ func (s *serverStream) SetTrailer(md metadata.MD) { _ = s.st.SetTrailer(md) } //
 
 func (s *serverStream) Context() context.Context { return s.ctx }
 
-// SendMsg implements grpc.ServerStream. A small message is encoded directly in the connection's output buffer if possible.
+// SendMsg implements grpc.ServerStream. A small message is encoded directly in the connection's
+// output buffer if possible.
 func (s *serverStream) SendMsg(v any) error {
 	defer ReservationOf(v).Release()
 	if raw, ok := v.(Marshaler); ok && s.st.sendInPlace(raw) {
@@ -175,8 +178,8 @@ func (s *serverStream) SendMsg(v any) error {
 	return s.st.sendData(s.ctx, b)
 }
 
-// TrySend sends a message if that is possible without blocking. If it returns false, the caller still owns the message. Any
-// goroutine may call it while no other goroutine sends.
+// TrySend sends a message if that is possible without blocking. If it returns false, the caller
+// still owns the message. Any goroutine may call it while no other goroutine sends.
 func (s *serverStream) TrySend(raw Marshaler) bool {
 	if !s.st.sendInPlace(raw) {
 		return false
@@ -187,12 +190,14 @@ func (s *serverStream) TrySend(raw Marshaler) bool {
 
 // grpc-go's errors for a method that takes one message and gets none, or several.
 var (
-	errNoRequest       = status.Error(codes.Internal, "cardinality violation: received no request message from non-client-streaming RPC")
-	errSeveralRequests = status.Error(codes.Internal, "cardinality violation: received multiple request messages for non-client-streaming RPC")
+	errNoRequest = status.Error(codes.Internal,
+		"cardinality violation: received no request message from non-client-streaming RPC")
+	errSeveralRequests = status.Error(codes.Internal,
+		"cardinality violation: received multiple request messages for non-client-streaming RPC")
 )
 
-// RecvMsg implements grpc.ServerStream. For a method that takes one message it waits until the client has closed its side,
-// as grpc-go does.
+// RecvMsg implements grpc.ServerStream. For a method that takes one message it waits until the
+// client has closed its side, as grpc-go does.
 func (s *serverStream) RecvMsg(v any) error {
 	one := !s.st.method.stream.ClientStreams
 	data, err := s.receiveMessage()
@@ -273,7 +278,8 @@ func (st *stream) SetTrailer(md metadata.MD) error {
 	return nil
 }
 
-// callContext is the context of a handler. It builds the metadata on first use, because few handlers read it.
+// callContext is the context of a handler. It builds the metadata on first use, because few
+// handlers read it.
 type callContext struct {
 	context.Context
 	st   *stream
@@ -296,8 +302,8 @@ func (c *callContext) Value(key any) any {
 	return c.meta.Value(key)
 }
 
-// chooseCompression selects the compressor that the client uses. Responses use the same one, as in grpc-go. If the compressor is not known, it
-// returns the error response; otherwise it returns nil.
+// chooseCompression selects the compressor that the client uses. Responses use the same one, as in
+// grpc-go. If the compressor is not known, it returns the error response; otherwise it returns nil.
 func (st *stream) chooseCompression() *earlyResponse {
 	name := st.request.encoding
 	if name == "" || name == "identity" {

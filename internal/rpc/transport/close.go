@@ -12,8 +12,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
-// closeStream closes a stream: nothing is received or sent on it afterwards. It releases the stream's part of the connection's limits, and ends the
-// context of the handler. why is the reason, as an error for a handler that still uses the stream. Called with the lock; further calls do nothing.
+// closeStream closes a stream: nothing is received or sent on it afterwards. It releases the
+// stream's part of the connection's limits, and ends the context of the handler. why is the reason,
+// as an error for a handler that still uses the stream. Called with the lock; further calls do
+// nothing.
 func (c *conn) closeStream(st *stream, why error) {
 	if st.closed != nil {
 		return
@@ -29,7 +31,8 @@ func (c *conn) closeStream(st *stream, why error) {
 	c.mu.headerBytes -= st.weight
 	in := &st.inbox
 	c.mu.large.partial -= int64(len(in.incoming.data))
-	// After the end of a streaming call, goroutines of its handler may still receive the messages that have arrived.
+	// After the end of a streaming call, goroutines of its handler may still receive the messages
+	// that have arrived.
 	if !errors.Is(why, errFinished) || st.method == nil || st.method.unary != nil {
 		in.messages, in.first, in.queued = nil, [1]message{}, 0
 	}
@@ -59,8 +62,9 @@ var (
 	errFinished = errors.New("transport: the request has been answered")
 )
 
-// endedStreams remembers the last few streams that have ended, of two kinds, because the client may still send frames that it
-// sent before it learned of the end. Such frames arrive within a round trip. The connection's lock guards it.
+// endedStreams remembers the last few streams that have ended, of two kinds, because the client may
+// still send frames that it sent before it learned of the end. Such frames arrive within a round
+// trip. The connection's lock guards it.
 type endedStreams struct {
 	clientEnded recentIDs // streams that the client has ended: a further frame on one is an error (RFC 9113, 5.1)
 	toldToStop  recentIDs // streams whose client was told, by a ping or a reset, to stop sending
@@ -90,16 +94,16 @@ func (e *endedStreams) markClientEnded(id uint32) {
 // hasClientEnded reports whether the client has ended its side of a closed stream.
 func (e *endedStreams) hasClientEnded(id uint32) bool { return e.clientEnded.has(id) }
 
-// resetLocked sends a reset for a stream with an error. Frames of the stream that are still on their way are ignored. Called
-// with the lock.
+// resetLocked sends a reset for a stream with an error. Frames of the stream that are still on
+// their way are ignored. Called with the lock.
 func (c *conn) resetLocked(id uint32, code http2.ErrCode) {
 	c.mu.out.appendReset(id, code)
 	c.mu.endedStreams.toldToStop.add(id)
 	c.wakeWriter()
 }
 
-// closeFinished closes a stream whose response is complete, and tells the client to stop sending if its request may not be complete.
-// Called with the lock.
+// closeFinished closes a stream whose response is complete, and tells the client to stop sending if
+// its request may not be complete. Called with the lock.
 func (st *stream) closeFinished() {
 	c := st.c
 	if !st.inbox.ended && !st.hasWholeRequest() {
@@ -109,7 +113,8 @@ func (st *stream) closeFinished() {
 	c.closeStream(st, errFinished)
 }
 
-// hasWholeRequest reports whether the request is complete except for the flag that ends the client's side.
+// hasWholeRequest reports whether the request is complete except for the flag that ends the
+// client's side.
 func (st *stream) hasWholeRequest() bool {
 	in := &st.inbox
 	switch {
@@ -121,10 +126,11 @@ func (st *stream) hasWholeRequest() bool {
 	return in.hasMessage && in.incoming.prefixLen == 0 && in.err == nil
 }
 
-// stopUpload tells a client that it need not send the rest of a request that was answered (RFC 9113, 8.1). That takes a
-// reset, but curl and older versions of Envoy drop a response that they have not processed when the reset arrives. So the
-// server first sends a ping, and sends the reset when the ping's answer shows that the client has read the response; see
-// resetAfterRead. Called with the lock.
+// stopUpload tells a client that it need not send the rest of a request that was answered (RFC
+// 9113, 8.1). That takes a reset, but curl and older versions of Envoy drop a response that they
+// have not processed when the reset arrives. So the server first sends a ping, and sends the reset
+// when the ping's answer shows that the client has read the response; see resetAfterRead. Called
+// with the lock.
 func (c *conn) stopUpload(id uint32) {
 	if c.mu.endedStreams.toldToStop.has(id) || len(c.mu.out.buf) > maxUnsent {
 		return
@@ -142,8 +148,8 @@ func stopUploadPing(id uint32) (data [8]byte) {
 	return data
 }
 
-// resetAfterRead resets a stream after its client has read the response, unless the client has ended its side meanwhile: the stream
-// is closed then and must not be reset (RFC 9113, 5.1).
+// resetAfterRead resets a stream after its client has read the response, unless the client has
+// ended its side meanwhile: the stream is closed then and must not be reset (RFC 9113, 5.1).
 func (c *conn) resetAfterRead(id uint32) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -153,7 +159,8 @@ func (c *conn) resetAfterRead(id uint32) {
 	}
 }
 
-// errSlowReader ends a response whose client reads it too slowly. Clients see the reset or the GOAWAY.
+// errSlowReader ends a response whose client reads it too slowly. Clients see the reset or the
+// GOAWAY.
 var errSlowReader = errors.New("transport: the client reads the response too slowly")
 
 // slowReaderReason is the text of the GOAWAY that a client gets whose connection is stuck.

@@ -13,9 +13,9 @@ import (
 	testpb "google.golang.org/grpc/interop/grpc_testing"
 )
 
-// TestEndInItsOwnFrame: clients that end their side in a separate frame after the message get their responses and no reset,
-// however late the frame is and however many requests there are. Older versions of Envoy drop a response that is followed by
-// a reset.
+// TestEndInItsOwnFrame: clients that end their side in a separate frame after the message get their
+// responses and no reset, however late the frame is and however many requests there are. Older
+// versions of Envoy drop a response that is followed by a reset.
 func TestEndInItsOwnFrame(t *testing.T) {
 	r := dialRaw(t, start(t, nil))
 	const streams = 500
@@ -42,14 +42,20 @@ func TestEndInItsOwnFrame(t *testing.T) {
 			require.NoError(t, r.WriteData(id, true, nil))
 		} else {
 			block := r.block("x-last", "v")
-			require.NoError(t, r.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block, EndHeaders: true, EndStream: true}))
+			require.NoError(t, r.WriteHeaders(http2.HeadersFrameParam{
+				StreamID:      id,
+				BlockFragment: block,
+				EndHeaders:    true,
+				EndStream:     true,
+			}))
 		}
 	}
 	require.NoError(t, r.WritePing(false, [8]byte{}))
 	quiet(func(f http2.Frame) bool { return f.Header().Type == http2.FramePing })
 }
 
-// TestUploadAfterResponse: a client that continues to send after the response gets one reset, after it has read the response.
+// TestUploadAfterResponse: a client that continues to send after the response gets one reset, after
+// it has read the response.
 func TestUploadAfterResponse(t *testing.T) {
 	r := dialRaw(t, start(t, nil))
 	r.call(1, "UnaryCall")
@@ -83,8 +89,8 @@ func TestUploadAfterResponse(t *testing.T) {
 	require.Equal(t, 1, resets)
 }
 
-// TestGoAwayAfterError: a client that continues to send after a protocol error still gets the GOAWAY with the reason, even if the
-// connection does not support closing one side.
+// TestGoAwayAfterError: a client that continues to send after a protocol error still gets the
+// GOAWAY with the reason, even if the connection does not support closing one side.
 func TestGoAwayAfterError(t *testing.T) {
 	s := newFuzzed(t)
 	ours, theirs := net.Pipe() // writes to a pipe block until they are read
@@ -142,8 +148,8 @@ func (c *interrupted) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// TestEndedAtStart: a connection that the server ends while the client's preface arrives is closed, whatever the client
-// does.
+// TestEndedAtStart: a connection that the server ends while the client's preface arrives is closed,
+// whatever the client does.
 func TestEndedAtStart(t *testing.T) {
 	for name, end := range map[string]func(*conn){
 		"failed":  func(c *conn) { c.fail(ErrStopped) },
@@ -170,9 +176,10 @@ func TestEndedAtStart(t *testing.T) {
 					}
 				}
 			}()
-			_, err := theirs.Write(append([]byte(http2.ClientPreface), script(func(fr *http2.Framer, _ func(...string) []byte) {
-				_ = fr.WriteSettings()
-			})...))
+			_, err := theirs.Write(append([]byte(http2.ClientPreface),
+				script(func(fr *http2.Framer, _ func(...string) []byte) {
+					_ = fr.WriteSettings()
+				})...))
 			require.NoError(t, err)
 			select {
 			case <-ended:
@@ -183,7 +190,8 @@ func TestEndedAtStart(t *testing.T) {
 	}
 }
 
-// TestCutCalls: a client whose calls are cut by a shutdown gets the end of the connection, not a cancellation.
+// TestCutCalls: a client whose calls are cut by a shutdown gets the end of the connection, not a
+// cancellation.
 func TestCutCalls(t *testing.T) {
 	p := start(t, nil)
 	r := dialRaw(t, p, http2.Setting{ID: http2.SettingInitialWindowSize, Val: maxWindow})

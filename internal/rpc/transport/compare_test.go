@@ -36,14 +36,25 @@ var calls = map[string]func(context.Context, testpb.TestServiceClient) string{
 	"answer of frame": unary(&testpb.SimpleRequest{ResponseSize: 16384 - 30}),
 	"large request":   unary(&testpb.SimpleRequest{Payload: &testpb.Payload{Body: make([]byte, maxReceived-100)}}),
 	"too large":       unary(&testpb.SimpleRequest{Payload: &testpb.Payload{Body: make([]byte, maxReceived)}}),
-	"compressed":      unary(&testpb.SimpleRequest{Payload: &testpb.Payload{Body: make([]byte, 100_000)}, ResponseSize: 100_000}, grpc.UseCompressor(gzip.Name)),
-	"bomb":            unary(&testpb.SimpleRequest{Payload: &testpb.Payload{Body: make([]byte, 2*maxReceived)}}, grpc.UseCompressor(gzip.Name)),
-	"status":          unary(&testpb.SimpleRequest{ResponseStatus: &testpb.EchoStatus{Code: 9, Message: "etcdserver: not so"}}),
-	"odd status":      unary(&testpb.SimpleRequest{ResponseStatus: &testpb.EchoStatus{Code: 5, Message: "\t\nünïcode 100% 😈\x00 "}}),
-	"no status":       unary(&testpb.SimpleRequest{ResponseStatus: &testpb.EchoStatus{Message: "plain"}}),
-	"long status":     unary(&testpb.SimpleRequest{ResponseStatus: &testpb.EchoStatus{Code: 5, Message: strings.Repeat("long ", 8000)}}),
+	"compressed": unary(&testpb.SimpleRequest{
+		Payload:      &testpb.Payload{Body: make([]byte, 100_000)},
+		ResponseSize: 100_000,
+	}, grpc.UseCompressor(gzip.Name)),
+	"bomb": unary(&testpb.SimpleRequest{Payload: &testpb.Payload{Body: make([]byte, 2*maxReceived)}},
+		grpc.UseCompressor(gzip.Name)),
+	"status": unary(&testpb.SimpleRequest{
+		ResponseStatus: &testpb.EchoStatus{Code: 9, Message: "etcdserver: not so"},
+	}),
+	"odd status": unary(&testpb.SimpleRequest{
+		ResponseStatus: &testpb.EchoStatus{Code: 5, Message: "\t\nünïcode 100% 😈\x00 "},
+	}),
+	"no status": unary(&testpb.SimpleRequest{ResponseStatus: &testpb.EchoStatus{Message: "plain"}}),
+	"long status": unary(&testpb.SimpleRequest{
+		ResponseStatus: &testpb.EchoStatus{Code: 5, Message: strings.Repeat("long ", 8000)},
+	}),
 	"metadata": func(ctx context.Context, c testpb.TestServiceClient) string {
-		ctx = metadata.AppendToOutgoingContext(ctx, "x-text", "a", "x-text", "b", "x-binary-bin", "\x00\xff\x10", "x-binary-bin", "")
+		ctx = metadata.AppendToOutgoingContext(ctx, "x-text", "a", "x-text", "b", "x-binary-bin", "\x00\xff\x10",
+			"x-binary-bin", "")
 		return unary(&testpb.SimpleRequest{})(ctx, c)
 	},
 	"deadline": func(ctx context.Context, c testpb.TestServiceClient) string {
@@ -71,7 +82,8 @@ var calls = map[string]func(context.Context, testpb.TestServiceClient) string{
 			return err.Error()
 		}
 		for _, n := range []int{1, 0, 200_000, maxReceived - 100, 70_000} {
-			if err := ss.Send(&testpb.StreamingInputCallRequest{Payload: &testpb.Payload{Body: make([]byte, n)}}); err != nil {
+			if err := ss.Send(
+				&testpb.StreamingInputCallRequest{Payload: &testpb.Payload{Body: make([]byte, n)}}); err != nil {
 				return err.Error()
 			}
 		}
@@ -163,54 +175,88 @@ type odd struct {
 
 var ordinary = framed(&testpb.SimpleRequest{})
 
-// oddities are unusual requests to which the response must equal grpc-go's. They exclude requests that grpc-go does not
-// answer, such as one that ends with its header, and those for which this server is stricter, such as unknown pseudo-header
-// fields.
+// oddities are unusual requests to which the response must equal grpc-go's. They exclude requests
+// that grpc-go does not answer, such as one that ends with its header, and those for which this
+// server is stricter, such as unknown pseudo-header fields.
 var oddities = map[string]odd{
-	"none":                       {data: ordinary},
-	"sub-type":                   {fields: []string{"content-type", "application/grpc+proto"}, data: ordinary},
-	"unknown sub-type":           {fields: []string{"content-type", "application/grpc+thrift"}, data: ordinary},
-	"no content type":            {fields: []string{"content-type", ""}, data: ordinary},
-	"other content type":         {fields: []string{"content-type", "application/json"}, data: ordinary},
-	"grpc-web":                   {fields: []string{"content-type", "application/grpc-web"}, data: ordinary},
-	"no te":                      {fields: []string{"te", ""}, data: ordinary},
-	"get":                        {fields: []string{":method", "GET"}, data: ordinary},
-	"no method of that name":     {fields: []string{":path", "/grpc.testing.TestService/No"}, data: ordinary},
-	"no service of that name":    {fields: []string{":path", "/no.Service/No"}, data: ordinary},
-	"path without a method":      {fields: []string{":path", "/UnaryCall"}, data: ordinary},
-	"path without a slash":       {fields: []string{":path", "grpc.testing.TestService/UnaryCall"}, data: ordinary},
-	"host alone":                 {fields: []string{":authority", ""}, more: []string{"host", "b"}, data: ordinary},
-	"no authority":               {fields: []string{":authority", ""}, data: ordinary},
-	"host and authority":         {more: []string{"host", "b"}, data: ordinary},
-	"two hosts":                  {more: []string{"host", "b", "host", "b"}, data: ordinary},
-	"connection":                 {more: []string{"connection", "close"}, data: ordinary},
-	"timeout of zero":            {more: []string{"grpc-timeout", "0S"}, data: ordinary},
-	"malformed binary metadata":  {more: []string{"x-binary-bin", "*"}, data: ordinary},
-	"padded binary metadata":     {more: []string{"x-binary-bin", "AP8QAA=="}, data: ordinary},
-	"binary metadata twice":      {more: []string{"x-binary-bin", "AP8", "x-binary-bin", ""}, data: ordinary},
-	"unknown encoding":           {more: []string{"grpc-encoding", "zstd"}, data: ordinary},
-	"identity":                   {more: []string{"grpc-encoding", "identity"}, data: ordinary},
-	"gzip, not compressed":       {more: []string{"grpc-encoding", "gzip"}, data: ordinary},
-	"gzip of garbage":            {more: []string{"grpc-encoding", "gzip"}, data: []byte{1, 0, 0, 0, 2, 5, 5}},
-	"compressed, no encoding":    {data: []byte{1, 0, 0, 0, 0}},
-	"unknown flag":               {data: []byte{2, 0, 0, 0, 0}},
-	"empty body":                 {data: []byte{}},
-	"part of a message":          {data: []byte{0, 0, 0, 0, 9, 1}},
-	"not protobuf":               {data: []byte{0, 0, 0, 0, 1, 0xff}},
-	"too large":                  {data: binary.BigEndian.AppendUint32([]byte{0}, 1<<31), open: true},
-	"not ended":                  {data: ordinary, open: true},
-	"fails, not ended":           {data: framed(&testpb.SimpleRequest{ResponseStatus: &testpb.EchoStatus{Code: 3, Message: "no"}}), open: true},
-	"message that is not UTF-8":  {more: []string{"x-say-bin", "//4u"}, data: framed(&testpb.SimpleRequest{ResponseStatus: &testpb.EchoStatus{Code: 3, Message: "say"}})},
-	"unknown method, not ended":  {fields: []string{":path", "/grpc.testing.TestService/No"}, data: ordinary, open: true},
-	"upper case":                 {more: []string{"X-Text", "a"}, data: ordinary},
-	"transport's own fields":     {more: []string{"grpc-status", "3", "grpc-message", "m", "user-agent", "u", "x-text", "a"}, data: ordinary},
-	"stream with half a message": {fields: []string{":path", "/grpc.testing.TestService/FullDuplexCall"}, data: []byte{0, 0, 0, 0, 9, 1}},
-	"stream of not protobuf":     {fields: []string{":path", "/grpc.testing.TestService/FullDuplexCall"}, data: []byte{0, 0, 0, 0, 1, 0xff}},
-	"none for a server stream":   {fields: []string{":path", "/grpc.testing.TestService/StreamingOutputCall"}, data: []byte{}},
-	"one for a server stream":    {fields: []string{":path", "/grpc.testing.TestService/StreamingOutputCall"}, data: ordinary},
-	"two for a server stream":    {fields: []string{":path", "/grpc.testing.TestService/StreamingOutputCall"}, data: slices.Concat(ordinary, ordinary)},
-	"one and a half":             {fields: []string{":path", "/grpc.testing.TestService/StreamingOutputCall"}, data: append(slices.Clone(ordinary), 0, 0, 0, 0, 9, 1)},
-	"empty stream of requests":   {fields: []string{":path", "/grpc.testing.TestService/StreamingInputCall"}, data: []byte{}},
+	"none":                      {data: ordinary},
+	"sub-type":                  {fields: []string{"content-type", "application/grpc+proto"}, data: ordinary},
+	"unknown sub-type":          {fields: []string{"content-type", "application/grpc+thrift"}, data: ordinary},
+	"no content type":           {fields: []string{"content-type", ""}, data: ordinary},
+	"other content type":        {fields: []string{"content-type", "application/json"}, data: ordinary},
+	"grpc-web":                  {fields: []string{"content-type", "application/grpc-web"}, data: ordinary},
+	"no te":                     {fields: []string{"te", ""}, data: ordinary},
+	"get":                       {fields: []string{":method", "GET"}, data: ordinary},
+	"no method of that name":    {fields: []string{":path", "/grpc.testing.TestService/No"}, data: ordinary},
+	"no service of that name":   {fields: []string{":path", "/no.Service/No"}, data: ordinary},
+	"path without a method":     {fields: []string{":path", "/UnaryCall"}, data: ordinary},
+	"path without a slash":      {fields: []string{":path", "grpc.testing.TestService/UnaryCall"}, data: ordinary},
+	"host alone":                {fields: []string{":authority", ""}, more: []string{"host", "b"}, data: ordinary},
+	"no authority":              {fields: []string{":authority", ""}, data: ordinary},
+	"host and authority":        {more: []string{"host", "b"}, data: ordinary},
+	"two hosts":                 {more: []string{"host", "b", "host", "b"}, data: ordinary},
+	"connection":                {more: []string{"connection", "close"}, data: ordinary},
+	"timeout of zero":           {more: []string{"grpc-timeout", "0S"}, data: ordinary},
+	"malformed binary metadata": {more: []string{"x-binary-bin", "*"}, data: ordinary},
+	"padded binary metadata":    {more: []string{"x-binary-bin", "AP8QAA=="}, data: ordinary},
+	"binary metadata twice":     {more: []string{"x-binary-bin", "AP8", "x-binary-bin", ""}, data: ordinary},
+	"unknown encoding":          {more: []string{"grpc-encoding", "zstd"}, data: ordinary},
+	"identity":                  {more: []string{"grpc-encoding", "identity"}, data: ordinary},
+	"gzip, not compressed":      {more: []string{"grpc-encoding", "gzip"}, data: ordinary},
+	"gzip of garbage":           {more: []string{"grpc-encoding", "gzip"}, data: []byte{1, 0, 0, 0, 2, 5, 5}},
+	"compressed, no encoding":   {data: []byte{1, 0, 0, 0, 0}},
+	"unknown flag":              {data: []byte{2, 0, 0, 0, 0}},
+	"empty body":                {data: []byte{}},
+	"part of a message":         {data: []byte{0, 0, 0, 0, 9, 1}},
+	"not protobuf":              {data: []byte{0, 0, 0, 0, 1, 0xff}},
+	"too large":                 {data: binary.BigEndian.AppendUint32([]byte{0}, 1<<31), open: true},
+	"not ended":                 {data: ordinary, open: true},
+	"fails, not ended": {
+		data: framed(&testpb.SimpleRequest{ResponseStatus: &testpb.EchoStatus{Code: 3, Message: "no"}}),
+		open: true,
+	},
+	"message that is not UTF-8": {
+		more: []string{"x-say-bin", "//4u"},
+		data: framed(&testpb.SimpleRequest{ResponseStatus: &testpb.EchoStatus{Code: 3, Message: "say"}}),
+	},
+	"unknown method, not ended": {
+		fields: []string{":path", "/grpc.testing.TestService/No"},
+		data:   ordinary,
+		open:   true,
+	},
+	"upper case": {more: []string{"X-Text", "a"}, data: ordinary},
+	"transport's own fields": {
+		more: []string{"grpc-status", "3", "grpc-message", "m", "user-agent", "u", "x-text", "a"},
+		data: ordinary,
+	},
+	"stream with half a message": {
+		fields: []string{":path", "/grpc.testing.TestService/FullDuplexCall"},
+		data:   []byte{0, 0, 0, 0, 9, 1},
+	},
+	"stream of not protobuf": {
+		fields: []string{":path", "/grpc.testing.TestService/FullDuplexCall"},
+		data:   []byte{0, 0, 0, 0, 1, 0xff},
+	},
+	"none for a server stream": {
+		fields: []string{":path", "/grpc.testing.TestService/StreamingOutputCall"},
+		data:   []byte{},
+	},
+	"one for a server stream": {
+		fields: []string{":path", "/grpc.testing.TestService/StreamingOutputCall"},
+		data:   ordinary,
+	},
+	"two for a server stream": {
+		fields: []string{":path", "/grpc.testing.TestService/StreamingOutputCall"},
+		data:   slices.Concat(ordinary, ordinary),
+	},
+	"one and a half": {
+		fields: []string{":path", "/grpc.testing.TestService/StreamingOutputCall"},
+		data:   append(slices.Clone(ordinary), 0, 0, 0, 0, 9, 1),
+	},
+	"empty stream of requests": {
+		fields: []string{":path", "/grpc.testing.TestService/StreamingInputCall"},
+		data:   []byte{},
+	},
 }
 
 // TestOddRequests: unusual requests get the same response as from grpc-go.
@@ -228,8 +274,10 @@ func TestOddRequests(t *testing.T) {
 // ask sends the request on a new connection and returns a description of the response.
 func (o *odd) ask(t *testing.T, address string) string {
 	r := dialRaw(t, &place{address: address})
-	fields := []string{":method", "POST", ":scheme", "http", ":path", "/grpc.testing.TestService/UnaryCall", ":authority", "a",
-		"content-type", "application/grpc", "te", "trailers"}
+	fields := []string{
+		":method", "POST", ":scheme", "http", ":path", "/grpc.testing.TestService/UnaryCall", ":authority", "a",
+		"content-type", "application/grpc", "te", "trailers",
+	}
 	for i := 0; i < len(o.fields); i += 2 {
 		at := slices.Index(fields, o.fields[i])
 		switch {
@@ -250,15 +298,16 @@ func (o *odd) ask(t *testing.T, address string) string {
 	return r.answer(1, o.open)
 }
 
-// answer reads until a stream has ended. If the client has not closed its side, it continues to send after the response
-// until the server resets the stream.
+// answer reads until a stream has ended. If the client has not closed its side, it continues to
+// send after the response until the server resets the stream.
 func (r *raw) answer(id uint32, open bool) string {
 	var said strings.Builder
 	ended, more := false, open
 	for !ended || open {
 		if ended && more {
 			more = false
-			_ = r.WriteData(id, false, []byte{0}) // an error means that the connection has ended, which reading reports too
+			// an error means that the connection has ended, which reading reports too
+			_ = r.WriteData(id, false, []byte{0})
 		}
 		frame, err := r.ReadFrame()
 		if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) {
@@ -300,8 +349,8 @@ func startBare(t *testing.T) string {
 	return serve(t, s, nil)
 }
 
-// TestClientSaysGoAway: after a GOAWAY from the client, which concerns streams of the server, the client can still open
-// streams.
+// TestClientSaysGoAway: after a GOAWAY from the client, which concerns streams of the server, the
+// client can still open streams.
 func TestClientSaysGoAway(t *testing.T) {
 	r := dialRaw(t, start(t, nil))
 	require.NoError(t, r.WriteGoAway(0, http2.ErrCodeNo, nil))
@@ -351,7 +400,8 @@ func (r *raw) pings(n int) {
 	}
 }
 
-// TestPingers: clients may ping as often as grpc-go allows, and after too many pings get grpc-go's error.
+// TestPingers: clients may ping as often as grpc-go allows, and after too many pings get grpc-go's
+// error.
 func TestPingers(t *testing.T) {
 	ours, theirs := startBare(t), startReference(t)
 	for name, talk := range pingers {

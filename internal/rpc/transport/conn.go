@@ -25,17 +25,18 @@ const (
 	readBufferSize = 32 << 10
 	// prefaceTimeout is how long a client may take to send its preface and first SETTINGS.
 	prefaceTimeout = 20 * time.Second
-	// writeTimeout is how long a client may read nothing before its connection ends. It covers a client that is alive for TCP
-	// while the socket's buffer stays full. No client that means to continue pauses this long. At least half of it is left for
-	// each write.
+	// writeTimeout is how long a client may read nothing before its connection ends. It covers a
+	// client that is alive for TCP while the socket's buffer stays full. No client that means to
+	// continue pauses this long. At least half of it is left for each write.
 	writeTimeout = 2 * time.Minute
-	// writeSize is the largest number of bytes in one write. A client that reads a large buffer slowly makes progress with each
-	// write.
+	// writeSize is the largest number of bytes in one write. A client that reads a large buffer
+	// slowly makes progress with each write.
 	writeSize = 64 << 10
-	// lingerTimeout is how long a client may take to read the final frames, which say why its connection ends.
+	// lingerTimeout is how long a client may take to read the final frames, which say why its
+	// connection ends.
 	lingerTimeout = time.Second
-	// drainTimeout is how long a client may take to answer drain's ping. The answer shows which streams it had opened
-	// before it read the GOAWAY.
+	// drainTimeout is how long a client may take to answer drain's ping. The answer shows which
+	// streams it had opened before it read the GOAWAY.
 	drainTimeout = time.Second
 )
 
@@ -48,11 +49,12 @@ type conn struct {
 	cancel context.CancelCauseFunc
 
 	// Used by the reader alone.
-	frames         frameReader
-	headers        headerDecoder
-	lastStream     uint32         // the highest that the client opened
-	refused        *status.Status // the status that answers all requests of a refused connection; nil if requests are served
-	unacknowledged int64          // bytes of DATA received since the last update of the connection's window
+	frames     frameReader
+	headers    headerDecoder
+	lastStream uint32 // the highest that the client opened
+	// the status that answers all requests of a refused connection; nil if requests are served
+	refused        *status.Status
+	unacknowledged int64 // bytes of DATA received since the last update of the connection's window
 
 	flood       floodLimiter
 	wake        chan struct{} // wakes the writer
@@ -76,9 +78,9 @@ type socket struct {
 // recordRead records the time at which the client has sent something.
 func (s *socket) recordRead() { s.lastRead.Store(int64(time.Since(s.begun))) }
 
-// discardInput reads, for at most lingerTimeout, data that a client still sends after it was sent the reason for the connection's
-// end. If a socket is closed while it has unread data, the kernel resets the connection and the client may lose the last
-// frames.
+// discardInput reads, for at most lingerTimeout, data that a client still sends after it was sent
+// the reason for the connection's end. If a socket is closed while it has unread data, the kernel
+// resets the connection and the client may lose the last frames.
 func (s *socket) discardInput() {
 	if s.SetReadDeadline(time.Now().Add(lingerTimeout)) == nil {
 		_, _ = io.Copy(io.Discard, s.Conn) // it ends with the client, or by the deadline
@@ -94,19 +96,29 @@ type connShared struct {
 	endedStreams    endedStreams
 	headerBytes     int64 // sum of the weights of all streams
 	runningHandlers int   // running handlers, also of streams that the client has reset
-	writeHolds      int   // how many batches (the reader's, and ResponseBatches) still add responses; the last one to finish wakes the writer
-	batched         bool  // the connection is in a ResponseBatch
+	// how many batches (the reader's, and ResponseBatches) still add responses; the last one to
+	// finish wakes the writer
+	writeHolds int
+	batched    bool // the connection is in a ResponseBatch
 
-	draining           bool // no further stream is accepted
-	goAwaySent         bool // the first GOAWAY was sent: the client should open no further stream
-	finalGoAwaySent    bool // the second GOAWAY was sent: it names the last stream that is served, after which the connection ends
+	draining   bool // no further stream is accepted
+	goAwaySent bool // the first GOAWAY was sent: the client should open no further stream
+	// the second GOAWAY was sent: it names the last stream that is served, after which the
+	// connection ends
+	finalGoAwaySent    bool
 	failed             error
 	respondedSincePing bool // a response was sent since the client's last ping, so the client may ping again
 	hasResponse        bool // out contains a response
 }
 
 func newConn(s *Server, nc net.Conn, state *tls.ConnectionState, web http.Handler) *conn {
-	c := &conn{srv: s, nc: socket{Conn: nc, tls: state, begun: time.Now()}, web: web, wake: make(chan struct{}, 1), done: make(chan struct{})}
+	c := &conn{
+		srv:  s,
+		nc:   socket{Conn: nc, tls: state, begun: time.Now()},
+		web:  web,
+		wake: make(chan struct{}, 1),
+		done: make(chan struct{}),
+	}
 	p := &peer.Peer{Addr: nc.RemoteAddr(), LocalAddr: nc.LocalAddr()}
 	if state != nil {
 		p.AuthInfo = credentials.TLSInfo{
@@ -123,13 +135,13 @@ func newConn(s *Server, nc net.Conn, state *tls.ConnectionState, web http.Handle
 	return c
 }
 
-// refusedFor is how long a refused connection stays open. Each of its requests fails with the reason, because clients show
-// the error of a request to their users, but not that of a GOAWAY. After a GOAWAY they would also reconnect at once, whereas
-// after a failed request they back off.
+// refusedFor is how long a refused connection stays open. Each of its requests fails with the
+// reason, because clients show the error of a request to their users, but not that of a GOAWAY.
+// After a GOAWAY they would also reconnect at once, whereas after a failed request they back off.
 const refusedFor = 2 * time.Second
 
-// serve runs the connection until it ends. If refused is not empty, each request gets it as its error, and the connection
-// ends after refusedFor.
+// serve runs the connection until it ends. If refused is not empty, each request gets it as its
+// error, and the connection ends after refusedFor.
 func (c *conn) serve(refused string) {
 	c.sendSettings()
 	if refused != "" {
@@ -162,8 +174,9 @@ func (c *conn) serve(refused string) {
 	}
 }
 
-// closeRemaining closes the remaining streams: all of them, or only those without a complete response. The latter must be closed before
-// their contexts end, so that the errors that their handlers return then do not reach a client that has cancelled nothing.
+// closeRemaining closes the remaining streams: all of them, or only those without a complete
+// response. The latter must be closed before their contexts end, so that the errors that their
+// handlers return then do not reach a client that has cancelled nothing.
 func (c *conn) closeRemaining(all bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -176,8 +189,8 @@ func (c *conn) closeRemaining(all bool) {
 
 var errConnectionEnded = errors.New("transport: the client's connection has ended")
 
-// fail ends the connection: the writer sends the frames that are ready and, for an HTTP/2 error, a GOAWAY with the reason,
-// and then the socket is closed. Only the first call has an effect.
+// fail ends the connection: the writer sends the frames that are ready and, for an HTTP/2 error, a
+// GOAWAY with the reason, and then the socket is closed. Only the first call has an effect.
 func (c *conn) fail(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -221,7 +234,8 @@ func (e *goAwayError) Error() string { return fmt.Sprintf("transport: %v: %s", e
 // wakeWriter wakes the writer. It may be called with or without the lock.
 func (c *conn) wakeWriter() { signal(c.wake) }
 
-// signal wakes the goroutine that waits for a channel with a buffer of one element. It does nothing for a nil channel.
+// signal wakes the goroutine that waits for a channel with a buffer of one element. It does nothing
+// for a nil channel.
 func signal(ch chan struct{}) {
 	select {
 	case ch <- struct{}{}:
@@ -264,7 +278,8 @@ func (c *conn) writeFrames() {
 				return
 			}
 			<-c.wake
-			// Often other goroutines are about to add responses too. Yield to them, so that one write sends all of these.
+			// Often other goroutines are about to add responses too. Yield to them, so that one
+			// write sends all of these.
 			runtime.Gosched()
 			continue
 		}
@@ -295,8 +310,8 @@ func (c *conn) write(b []byte) error {
 	}
 }
 
-// renewWriteDeadline gives the client writeTimeout from now on if less than half of it is left. A failed connection keeps the
-// deadline for its final frames. Called by the writer, with the lock.
+// renewWriteDeadline gives the client writeTimeout from now on if less than half of it is left. A
+// failed connection keeps the deadline for its final frames. Called by the writer, with the lock.
 func (c *conn) renewWriteDeadline() {
 	if now := time.Now(); c.mu.failed == nil && c.writeDeadline.Sub(now) < writeTimeout/2 {
 		c.writeDeadline = now.Add(writeTimeout)
@@ -304,8 +319,9 @@ func (c *conn) renewWriteDeadline() {
 	}
 }
 
-// closeWriteSide shuts down the write side and gives the client lingerTimeout to close its own side, for which the reader waits. If the
-// socket were closed while it has unread data, the client could lose the last frames.
+// closeWriteSide shuts down the write side and gives the client lingerTimeout to close its own
+// side, for which the reader waits. If the socket were closed while it has unread data, the client
+// could lose the last frames.
 func (c *conn) closeWriteSide() {
 	if half, ok := c.nc.Conn.(interface{ CloseWrite() error }); ok {
 		_ = half.CloseWrite() // it fails only if the socket is gone, which the reader sees
@@ -320,9 +336,9 @@ func (c *conn) closeWriteSide() {
 // idleLocked reports whether all streams have ended and all frames were sent. Called with the lock.
 func (c *conn) idleLocked() bool { return len(c.mu.streams) == 0 && c.mu.out.empty() }
 
-// drain ends the connection after its open streams (RFC 9113, 6.8). The first GOAWAY asks the client to open no further
-// streams, and does not name a last stream. finishDrain names it when the client's answer to the ping shows that it has read
-// the GOAWAY, or after drainTimeout.
+// drain ends the connection after its open streams (RFC 9113, 6.8). The first GOAWAY asks the
+// client to open no further streams, and does not name a last stream. finishDrain names it when the
+// client's answer to the ping shows that it has read the GOAWAY, or after drainTimeout.
 func (c *conn) drain() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -341,8 +357,8 @@ const drainReason = "graceful_stop"
 
 var drainPing = [8]byte{'d', 'r', 'a', 'i', 'n'}
 
-// finishDrain sends the GOAWAY that names the last stream to be served. The connection ends after that stream and those
-// before it.
+// finishDrain sends the GOAWAY that names the last stream to be served. The connection ends after
+// that stream and those before it.
 func (c *conn) finishDrain() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -354,8 +370,8 @@ func (c *conn) finishDrain() {
 	c.wakeWriter()
 }
 
-// keepAlive pings a client that has been idle for KeepAlive.Interval, and ends the connection if no answer comes within
-// KeepAlive.Timeout. It runs until stop is called.
+// keepAlive pings a client that has been idle for KeepAlive.Interval, and ends the connection if no
+// answer comes within KeepAlive.Timeout. It runs until stop is called.
 func (c *conn) keepAlive() (stop func()) {
 	if !c.srv.cfg.KeepAlive.Pings() {
 		return func() {}
@@ -364,7 +380,8 @@ func (c *conn) keepAlive() (stop func()) {
 	c.nc.recordRead()
 	var mu sync.Mutex
 	var timer *time.Timer
-	// pinged is when the last ping was sent, if the client has not answered it yet. It is zero if no ping waits for an answer.
+	// pinged is when the last ping was sent, if the client has not answered it yet. It is zero if
+	// no ping waits for an answer.
 	pinged := time.Time{}
 	check := func() {
 		mu.Lock()

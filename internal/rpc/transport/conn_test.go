@@ -54,8 +54,9 @@ func (r *raw) block(fields ...string) []byte {
 }
 
 func (r *raw) call(id uint32, method string, more ...string) {
-	block := r.block(append([]string{":method", "POST", ":scheme", "http", ":path", "/grpc.testing.TestService/" + method,
-		":authority", "a", "content-type", "application/grpc", "te", "trailers"}, more...)...)
+	block := r.block(
+		append([]string{":method", "POST", ":scheme", "http", ":path", "/grpc.testing.TestService/" + method,
+			":authority", "a", "content-type", "application/grpc", "te", "trailers"}, more...)...)
 	// Write errors are ignored, because reading reports the end of the connection.
 	_ = r.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block, EndHeaders: true})
 }
@@ -99,7 +100,8 @@ func (r *raw) until(f func(http2.Frame) bool) {
 	}
 }
 
-// goAway reads until the server has closed the connection, and returns the code and text of the GOAWAY.
+// goAway reads until the server has closed the connection, and returns the code and text of the
+// GOAWAY.
 func (r *raw) goAway() (code http2.ErrCode, debug string) {
 	r.t.Helper()
 	for {
@@ -140,7 +142,8 @@ func TestPings(t *testing.T) {
 	require.False(t, p.allow(now, false))
 }
 
-// TestFreePings: on a port that serves gRPC and HTTP over TLS, pings are limited only by the budget against floods.
+// TestFreePings: on a port that serves gRPC and HTTP over TLS, pings are limited only by the budget
+// against floods.
 func TestFreePings(t *testing.T) {
 	s := newFuzzed(t)
 	s.cfg.KeepAlive.MinTime = time.Hour
@@ -170,13 +173,14 @@ func TestFreePings(t *testing.T) {
 	require.NoError(t, ln.Close())
 }
 
-// TestHeaderList: a header list that is too large fails its request, but not the connection, whether it has many fields or a
-// single large one.
+// TestHeaderList: a header list that is too large fails its request, but not the connection,
+// whether it has many fields or a single large one.
 func TestHeaderList(t *testing.T) {
 	r := dialRaw(t, start(t, nil))
 	for i, size := range []int{maxHeaderList - 100, maxHeaderList + 100} {
 		id := uint32(4*i + 1)
-		block := r.block(":method", "POST", ":scheme", "http", ":path", "/", ":authority", "a", "x", strings.Repeat("~", size))
+		block := r.block(":method", "POST", ":scheme", "http", ":path", "/", ":authority", "a", "x",
+			strings.Repeat("~", size))
 		require.NoError(t, r.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block[:10000]}))
 		for block = block[10000:]; len(block) > 0; {
 			n := min(len(block), 10000)
@@ -195,7 +199,8 @@ func TestHeaderList(t *testing.T) {
 	}
 }
 
-// TestLargeMessages: messages that exceed their streams' windows take turns, and all of them arrive in any order of frames.
+// TestLargeMessages: messages that exceed their streams' windows take turns, and all of them arrive
+// in any order of frames.
 func TestLargeMessages(t *testing.T) {
 	p := start(t, func(c *Config) { c.MaxRecvBytes = func() int { return 48 << 20 } })
 	r := dialRaw(t, p, http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 20})
@@ -268,12 +273,15 @@ func TestRefused(t *testing.T) {
 	})
 }
 
-// TestHandlersEnd: the contexts of handlers end when the client disconnects or resets a stream, and when the server is cut.
+// TestHandlersEnd: the contexts of handlers end when the client disconnects or resets a stream, and
+// when the server is cut.
 func TestHandlersEnd(t *testing.T) {
 	for name, end := range map[string]func(r *raw, p *place){
-		"reset":   func(r *raw, _ *place) { require.NoError(t, r.WriteRSTStream(1, http2.ErrCodeCancel)) },
-		"closed":  func(r *raw, _ *place) { require.NoError(t, r.conn.Close()) },
-		"garbage": func(r *raw, _ *place) { require.NoError(t, r.WriteRawFrame(http2.FramePing, 0, 1, make([]byte, 8))) },
+		"reset":  func(r *raw, _ *place) { require.NoError(t, r.WriteRSTStream(1, http2.ErrCodeCancel)) },
+		"closed": func(r *raw, _ *place) { require.NoError(t, r.conn.Close()) },
+		"garbage": func(r *raw, _ *place) {
+			require.NoError(t, r.WriteRawFrame(http2.FramePing, 0, 1, make([]byte, 8)))
+		},
 		"cut": func(_ *raw, p *place) {
 			ctx, cancel := context.WithCancel(context.Background())
 			cancel()
@@ -291,7 +299,8 @@ func TestHandlersEnd(t *testing.T) {
 	}
 }
 
-// TestShutdown: requests in progress are completed, new ones are refused, and the client learns which ones were served.
+// TestShutdown: requests in progress are completed, new ones are refused, and the client learns
+// which ones were served.
 func TestShutdown(t *testing.T) {
 	p := start(t, nil)
 	c := dial(t, p.address)
@@ -336,21 +345,28 @@ func TestKeepAlive(t *testing.T) {
 	require.Equal(t, 4, pings)
 }
 
-// TestLateEnd: a client that ends its side after its message gets one response, of one handler call.
+// TestLateEnd: a client that ends its side after its message gets one response, of one handler
+// call.
 func TestLateEnd(t *testing.T) {
 	for name, end := range map[string]func(r *raw){
 		"data":        func(r *raw) { require.NoError(t, r.WriteData(1, true, nil)) },
 		"another one": func(r *raw) { require.NoError(t, r.WriteData(1, true, framed(&testpb.SimpleRequest{}))) },
 		"header and end": func(r *raw) {
 			block := r.block("x-trailer", "v")
-			require.NoError(t, r.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: block, EndHeaders: true, EndStream: true}))
+			require.NoError(t, r.WriteHeaders(http2.HeadersFrameParam{
+				StreamID:      1,
+				BlockFragment: block,
+				EndHeaders:    true,
+				EndStream:     true,
+			}))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p := start(t, nil)
 			r := dialRaw(t, p)
 			r.call(1, "UnaryCall")
-			require.NoError(t, r.WriteData(1, false, framed(&testpb.SimpleRequest{ResponseStatus: &testpb.EchoStatus{Message: "block"}})))
+			require.NoError(t, r.WriteData(1, false,
+				framed(&testpb.SimpleRequest{ResponseStatus: &testpb.EchoStatus{Message: "block"}})))
 			require.Eventually(t, func() bool { return p.service.running.Load() == 1 }, time.Minute, time.Millisecond)
 			end(r)
 			require.NoError(t, r.WritePing(false, [8]byte{3}))
@@ -443,7 +459,9 @@ func TestNonBlocking(t *testing.T) {
 		require.GreaterOrEqual(t, cap(b)-len(b), 64)
 		v, ok := c.Field("x-text")
 		require.Equal(t, ok, v != "")
-		c.Respond(inPlaceAnswer{&testpb.SimpleResponse{Payload: &testpb.Payload{Body: make([]byte, r.GetResponseSize())}, Username: v}})
+		c.Respond(inPlaceAnswer{
+			&testpb.SimpleResponse{Payload: &testpb.Payload{Body: make([]byte, r.GetResponseSize())}, Username: v},
+		})
 		require.Equal(t, r.GetResponseSize() <= 16_000, c.Release(), "a longer response waits for its turn")
 		return true
 	})
@@ -454,17 +472,23 @@ func TestNonBlocking(t *testing.T) {
 		require.NoError(t, err)
 		require.Len(t, resp.GetPayload().GetBody(), int(size))
 	}
-	_, err := c.UnaryCall(ctx, &testpb.SimpleRequest{ResponseStatus: &testpb.EchoStatus{Code: 5, Message: "by the handler"}})
+	_, err := c.UnaryCall(ctx, &testpb.SimpleRequest{
+		ResponseStatus: &testpb.EchoStatus{Code: 5, Message: "by the handler"},
+	})
 	require.ErrorContains(t, err, "by the handler")
 	require.Equal(t, 6, direct)
 }
 
-// TestRefusedConnectionServesNothing: every kind of request on a refused connection gets the reason as its error.
+// TestRefusedConnectionServesNothing: every kind of request on a refused connection gets the reason
+// as its error.
 func TestRefusedConnectionServesNothing(t *testing.T) {
 	p := start(t, func(c *Config) { c.CountConnection = func(net.Addr) (func(), string) { return nil, "too many" } })
 	message := framed(&testpb.StreamingOutputCallRequest{ResponseParameters: []*testpb.ResponseParameters{{Size: 1}}})
 	for name, begin := range map[string]func(*raw){
-		"unary":                   func(r *raw) { r.call(1, "UnaryCall"); _ = r.WriteData(1, true, framed(&testpb.SimpleRequest{})) },
+		"unary": func(r *raw) {
+			r.call(1, "UnaryCall")
+			_ = r.WriteData(1, true, framed(&testpb.SimpleRequest{}))
+		},
 		"unary without a message": func(r *raw) { r.call(1, "UnaryCall"); _ = r.WriteData(1, true, nil) },
 		"server stream":           func(r *raw) { r.call(1, "StreamingOutputCall"); _ = r.WriteData(1, true, message) },
 		"client stream":           func(r *raw) { r.call(1, "StreamingInputCall"); _ = r.WriteData(1, true, message) },
@@ -478,7 +502,8 @@ func TestRefusedConnectionServesNothing(t *testing.T) {
 				require.False(t, data, "it was served")
 				head, ok := f.(*http2.MetaHeadersFrame)
 				if ok {
-					require.Equal(t, []string{"8", "too many"}, []string{field(head, "grpc-status"), field(head, "grpc-message")})
+					require.Equal(t, []string{"8", "too many"},
+						[]string{field(head, "grpc-status"), field(head, "grpc-message")})
 				}
 				return ok
 			})
@@ -488,7 +513,8 @@ func TestRefusedConnectionServesNothing(t *testing.T) {
 		h2 := &http.Transport{Protocols: new(http.Protocols)}
 		h2.Protocols.SetUnencryptedHTTP2(true)
 		defer h2.CloseIdleConnections()
-		resp, err := (&http.Client{Transport: h2}).Post("http://"+p.address+"/echo", "text/plain", strings.NewReader("served")) //nolint:noctx // it ends at once
+		resp, err := (&http.Client{Transport: h2}).Post("http://"+p.address+"/echo", "text/plain",
+			strings.NewReader("served")) //nolint:noctx // it ends at once
 		require.NoError(t, err)
 		body, err := io.ReadAll(resp.Body)
 		require.NoError(t, err)
@@ -508,8 +534,8 @@ func field(head *http2.MetaHeadersFrame, name string) string {
 	return ""
 }
 
-// TestRefusedConnections: a refused client gets the reason, first the frames that HTTP/2 requires, and holds no place in the
-// count.
+// TestRefusedConnections: a refused client gets the reason, first the frames that HTTP/2 requires,
+// and holds no place in the count.
 func TestRefusedConnections(t *testing.T) {
 	var open atomic.Int64
 	p := start(t, func(c *Config) {
@@ -535,14 +561,16 @@ func TestRefusedConnections(t *testing.T) {
 	second.until(func(f http2.Frame) bool {
 		head, ok := f.(*http2.MetaHeadersFrame)
 		if ok {
-			require.Equal(t, []string{"8", "too many"}, []string{field(head, "grpc-status"), field(head, "grpc-message")})
+			require.Equal(t, []string{"8", "too many"},
+				[]string{field(head, "grpc-status"), field(head, "grpc-message")})
 		}
 		return ok
 	})
 	code, debug := second.goAway()
 	require.Equal(t, http2.ErrCodeEnhanceYourCalm, code)
 	require.Equal(t, "too many", debug)
-	require.Eventually(t, func() bool { return p.Connections() == 1 }, time.Minute, time.Millisecond, "it does not wait for the client")
+	require.Eventually(t, func() bool { return p.Connections() == 1 }, time.Minute, time.Millisecond,
+		"it does not wait for the client")
 	require.Zero(t, p.Floods())
 
 	require.NoError(t, first.conn.Close())

@@ -7,8 +7,8 @@ import (
 	"golang.org/x/net/http2"
 )
 
-// handleFrame processes a frame of the client. An http2.StreamError concerns only that stream; any other error ends the
-// connection.
+// handleFrame processes a frame of the client. An http2.StreamError concerns only that stream; any
+// other error ends the connection.
 func (c *conn) handleFrame(f http2.Frame) error {
 	switch f := f.(type) {
 	case *http2.DataFrame:
@@ -32,8 +32,8 @@ func (c *conn) handleFrame(f http2.Frame) error {
 		}
 		return c.flood.charge()
 	case *http2.GoAwayFrame:
-		// GOAWAY concerns streams that the server opens, and a client that fails closes the connection itself: RFC 9113,
-		// 6.8.
+		// GOAWAY concerns streams that the server opens, and a client that fails closes the
+		// connection itself: RFC 9113, 6.8.
 		return c.flood.charge()
 	case *http2.PushPromiseFrame:
 		return http2.ConnectionError(http2.ErrCodeProtocol)
@@ -85,17 +85,20 @@ func (c *conn) handleHeaders() error {
 	return c.openStream(h)
 }
 
-// isFull reports whether new streams are refused at the moment, because the connection has reached a limit of streams, handlers or memory. Handlers
-// of streams that were reset may run on for a while, and count too. There may be twice as many handlers as streams, so that a client can replace all
-// of its streams at once.
+// isFull reports whether new streams are refused at the moment, because the connection has reached
+// a limit of streams, handlers or memory. Handlers of streams that were reset may run on for a
+// while, and count too. There may be twice as many handlers as streams, so that a client can
+// replace all of its streams at once.
 func (c *conn) isFull() bool {
 	most := int64(c.srv.cfg.MaxConcurrentStreams)
-	return most > 0 && (int64(len(c.mu.streams)) >= most || int64(c.mu.runningHandlers) >= 2*most) || c.mu.out.queue.held > maxHeld ||
+	return most > 0 && (int64(len(c.mu.streams)) >= most || int64(c.mu.runningHandlers) >= 2*most) ||
+		c.mu.out.queue.held > maxHeld ||
 		len(c.mu.out.buf) > maxUnsent ||
 		c.mu.large.partial > maxPartial || c.mu.headerBytes > maxHeaders
 }
 
-// openStream creates the stream of a request and starts its handler, unless that has to wait for the message.
+// openStream creates the stream of a request and starts its handler, unless that has to wait for
+// the message.
 func (c *conn) openStream(h *headerBlock) error {
 	st := c.newStream(h.id, h.req, h.endStream)
 	st.outbox.window = c.mu.out.initialWindow
@@ -111,7 +114,8 @@ func (c *conn) openStream(h *headerBlock) error {
 		return nil
 	}
 	st.openBodyWindow()
-	// The handler of a unary call starts when the message has arrived, or the end of a request without one.
+	// The handler of a unary call starts when the message has arrived, or the end of a request
+	// without one.
 	if st.method == nil || st.method.unary == nil || h.endStream {
 		st.handler.started = true
 		c.srv.runOnWorker(st)
@@ -135,8 +139,8 @@ func (c *conn) handleTrailers(st *stream) error {
 	return err
 }
 
-// handleWindowUpdate enlarges the send window of the connection or of a stream, and sends data that has waited for it.
-// Many small updates count as a flood.
+// handleWindowUpdate enlarges the send window of the connection or of a stream, and sends data that
+// has waited for it. Many small updates count as a flood.
 func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 	n := int64(f.Increment)
 	c.mu.Lock()
@@ -160,7 +164,8 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 	}
 	if len(c.mu.out.queue.streams) > 0 {
 		if f.StreamID == 0 && n >= smallUpdate {
-			// The streams that wait go first. Otherwise responses to requests that arrived with the update would use up the window.
+			// The streams that wait go first. Otherwise responses to requests that arrived with the
+			// update would use up the window.
 			c.fillOutput()
 		}
 		c.framesReady()
@@ -171,8 +176,8 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 	return nil
 }
 
-// handleReset closes a stream that the client has cancelled. Requests that are cancelled at once are cheap for the client but not for the server, so
-// they are charged to the floodLimiter.
+// handleReset closes a stream that the client has cancelled. Requests that are cancelled at once
+// are cheap for the client but not for the server, so they are charged to the floodLimiter.
 func (c *conn) handleReset(f *http2.RSTStreamFrame) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -192,7 +197,8 @@ func (c *conn) handleReset(f *http2.RSTStreamFrame) error {
 	return c.flood.chargeCancellation()
 }
 
-// handleSettings applies the client's settings and acknowledges them. They are charged to the floodLimiter, as all frames that belong to no request.
+// handleSettings applies the client's settings and acknowledges them. They are charged to the
+// floodLimiter, as all frames that belong to no request.
 func (c *conn) handleSettings(f *http2.SettingsFrame) error {
 	if f.IsAck() {
 		return c.flood.charge()
@@ -236,8 +242,9 @@ func (c *conn) applySetting(s http2.Setting) error {
 	return nil
 }
 
-// resizeWindows changes the windows of all open streams by grown bytes after the client has changed the initial window size (RFC 9113, 6.9.2). It
-// charges the floodLimiter in proportion to the number of streams. Called with the lock.
+// resizeWindows changes the windows of all open streams by grown bytes after the client has changed
+// the initial window size (RFC 9113, 6.9.2). It charges the floodLimiter in proportion to the
+// number of streams. Called with the lock.
 func (c *conn) resizeWindows(grown int64) error {
 	if grown == 0 {
 		return nil
@@ -256,8 +263,9 @@ func (c *conn) resizeWindows(grown int64) error {
 	return nil
 }
 
-// handlePing answers a ping of the client. An acknowledgement shows that the client has read everything that was sent
-// before the server's ping: then a drain can be completed, or a stream be reset.
+// handlePing answers a ping of the client. An acknowledgement shows that the client has read
+// everything that was sent before the server's ping: then a drain can be completed, or a stream be
+// reset.
 func (c *conn) handlePing(f *http2.PingFrame) error {
 	if f.IsAck() {
 		if f.Data == drainPing {

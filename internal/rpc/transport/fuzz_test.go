@@ -66,10 +66,14 @@ type echoes struct {
 	testpb.UnimplementedTestServiceServer
 }
 
-// answer returns a response with the checksum of the request's payload and as many bytes as requested, up to a limit.
+// answer returns a response with the checksum of the request's payload and as many bytes as
+// requested, up to a limit.
 func (echoes) answer(r *testpb.SimpleRequest) *testpb.SimpleResponse {
 	size := min(max(r.GetResponseSize(), 0), 100_000)
-	return &testpb.SimpleResponse{Username: checksum(r.GetPayload().GetBody()), Payload: &testpb.Payload{Body: make([]byte, size)}}
+	return &testpb.SimpleResponse{
+		Username: checksum(r.GetPayload().GetBody()),
+		Payload:  &testpb.Payload{Body: make([]byte, size)},
+	}
 }
 
 func checksum(b []byte) string { return strconv.Itoa(int(crc32.ChecksumIEEE(b))) }
@@ -78,7 +82,9 @@ func (e echoes) UnaryCall(_ context.Context, r *testpb.SimpleRequest) (*testpb.S
 	return e.answer(r), nil
 }
 
-func (echoes) FullDuplexCall(ss grpc.BidiStreamingServer[testpb.StreamingOutputCallRequest, testpb.StreamingOutputCallResponse]) error {
+func (echoes) FullDuplexCall(
+	ss grpc.BidiStreamingServer[testpb.StreamingOutputCallRequest, testpb.StreamingOutputCallResponse],
+) error {
 	for {
 		r, err := ss.Recv()
 		if errors.Is(err, io.EOF) {
@@ -93,8 +99,8 @@ func (echoes) FullDuplexCall(ss grpc.BidiStreamingServer[testpb.StreamingOutputC
 	}
 }
 
-// newFuzzed returns a server for fuzz tests. Unary requests are answered on the reader, so that they are complete before the
-// connection ends.
+// newFuzzed returns a server for fuzz tests. Unary requests are answered on the reader, so that
+// they are complete before the connection ends.
 func newFuzzed(tb testing.TB) *Server {
 	s := New(Config{MaxRecvBytes: func() int { return maxReceived }, MaxConcurrentStreams: 100})
 	testpb.RegisterTestServiceServer(s, echoes{})
@@ -111,7 +117,8 @@ func newFuzzed(tb testing.TB) *Server {
 	return s
 }
 
-// converse serves a connection whose client sends the given bytes, and calls each for every frame that the client gets.
+// converse serves a connection whose client sends the given bytes, and calls each for every frame
+// that the client gets.
 func converse(t *testing.T, s *Server, said []byte, each func(http2.Frame)) {
 	nc := &tape{}
 	nc.said.Write(said)
@@ -154,27 +161,35 @@ func script(write func(*http2.Framer, func(fields ...string) []byte)) []byte {
 	write(http2.NewFramer(&out, nil), func(fields ...string) []byte {
 		block.Reset()
 		for i := 0; i < len(fields); i += 2 {
-			_ = enc.WriteField(hpack.HeaderField{Name: fields[i], Value: fields[i+1]}) // writing to a buffer cannot fail
+			// writing to a buffer cannot fail
+			_ = enc.WriteField(hpack.HeaderField{Name: fields[i], Value: fields[i+1]})
 		}
 		return bytes.Clone(block.Bytes())
 	})
 	return out.Bytes()
 }
 
-var unaryFields = []string{":method", "POST", ":scheme", "http", ":path", "/grpc.testing.TestService/UnaryCall", ":authority", "a",
-	"content-type", "application/grpc", "te", "trailers"}
+var unaryFields = []string{
+	":method", "POST", ":scheme", "http", ":path", "/grpc.testing.TestService/UnaryCall", ":authority", "a",
+	"content-type", "application/grpc", "te", "trailers",
+}
 
-// FuzzBytes: after any bytes that follow the client's preface, the connection ends, its resources are released, and the
-// server's frames are valid.
+// FuzzBytes: after any bytes that follow the client's preface, the connection ends, its resources
+// are released, and the server's frames are valid.
 func FuzzBytes(f *testing.F) {
 	request := framed(&testpb.SimpleRequest{ResponseSize: 70_000})
 	f.Add(script(func(fr *http2.Framer, block func(...string) []byte) {
 		_ = fr.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 10})
 		for id := uint32(1); id < 6; id += 2 {
-			_ = fr.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block(unaryFields...), EndHeaders: true})
+			_ = fr.WriteHeaders(http2.HeadersFrameParam{
+				StreamID:      id,
+				BlockFragment: block(unaryFields...),
+				EndHeaders:    true,
+			})
 			_ = fr.WriteData(id, id > 1, request)
 		}
-		_ = fr.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 65535}, http2.Setting{ID: http2.SettingHeaderTableSize})
+		_ = fr.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 65535},
+			http2.Setting{ID: http2.SettingHeaderTableSize})
 		_ = fr.WriteWindowUpdate(0, 1<<20)
 		_ = fr.WriteWindowUpdate(1, 1<<20)
 		_ = fr.WriteRSTStream(3, http2.ErrCodeCancel)
@@ -182,12 +197,20 @@ func FuzzBytes(f *testing.F) {
 	}))
 	f.Add(script(func(fr *http2.Framer, block func(...string) []byte) {
 		_ = fr.WriteSettings()
-		_ = fr.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: block(":method", "POST", ":scheme", "http", ":path", "/echo"),
-			Priority: http2.PriorityParam{StreamDep: 5, Weight: 3}})
+		_ = fr.WriteHeaders(http2.HeadersFrameParam{
+			StreamID:      1,
+			BlockFragment: block(":method", "POST", ":scheme", "http", ":path", "/echo"),
+			Priority:      http2.PriorityParam{StreamDep: 5, Weight: 3},
+		})
 		_ = fr.WriteContinuation(1, true, block(":authority", "a", "content-length", "6"))
 		_ = fr.WriteDataPadded(1, false, []byte("abc"), make([]byte, 200))
 		_ = fr.WriteData(1, false, []byte("def"))
-		_ = fr.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: block("x-last", "v"), EndHeaders: true, EndStream: true})
+		_ = fr.WriteHeaders(http2.HeadersFrameParam{
+			StreamID:      1,
+			BlockFragment: block("x-last", "v"),
+			EndHeaders:    true,
+			EndStream:     true,
+		})
 		_ = fr.WritePriority(7, http2.PriorityParam{StreamDep: 1})
 		_ = fr.WriteGoAway(0, http2.ErrCodeNo, nil)
 	}))
@@ -206,11 +229,17 @@ func FuzzBytes(f *testing.F) {
 	})
 }
 
-// steps are the possible next frames of a client on a stream. n is a size or a choice, and rest the remaining fuzz data.
+// steps are the possible next frames of a client on a stream. n is a size or a choice, and rest the
+// remaining fuzz data.
 var steps = []func(fr *http2.Framer, block func(...string) []byte, id uint32, n int, rest []byte){
 	func(fr *http2.Framer, block func(...string) []byte, id uint32, n int, _ []byte) {
 		fields := append(unaryFields[:len(unaryFields):len(unaryFields)], "grpc-timeout", "1M")
-		_ = fr.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block(fields...), EndHeaders: true, EndStream: n == 0})
+		_ = fr.WriteHeaders(http2.HeadersFrameParam{
+			StreamID:      id,
+			BlockFragment: block(fields...),
+			EndHeaders:    true,
+			EndStream:     n == 0,
+		})
 	},
 	func(fr *http2.Framer, block func(...string) []byte, id uint32, n int, _ []byte) {
 		fields := append([]string{":path", "/grpc.testing.TestService/FullDuplexCall"}, unaryFields[:4]...)
@@ -224,13 +253,19 @@ var steps = []func(fr *http2.Framer, block func(...string) []byte, id uint32, n 
 		_ = fr.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block(fields...), EndHeaders: true})
 	},
 	func(fr *http2.Framer, block func(...string) []byte, id uint32, n int, _ []byte) {
-		_ = fr.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block("x-last", "v"), EndHeaders: true, EndStream: n > 0})
+		_ = fr.WriteHeaders(http2.HeadersFrameParam{
+			StreamID:      id,
+			BlockFragment: block("x-last", "v"),
+			EndHeaders:    true,
+			EndStream:     n > 0,
+		})
 	},
 	func(fr *http2.Framer, _ func(...string) []byte, id uint32, n int, _ []byte) {
 		_ = fr.WriteData(id, n%2 == 0, framed(&testpb.SimpleRequest{ResponseSize: int32(n) << 9}))
 	},
 	func(fr *http2.Framer, _ func(...string) []byte, id uint32, n int, _ []byte) {
-		_ = fr.WriteData(id, false, binary.BigEndian.AppendUint32([]byte{0}, uint32(n)<<10)) // the prefix of a message that may follow
+		// the prefix of a message that may follow
+		_ = fr.WriteData(id, false, binary.BigEndian.AppendUint32([]byte{0}, uint32(n)<<10))
 		_ = fr.WriteData(id, false, make([]byte, n<<5))
 	},
 	func(fr *http2.Framer, _ func(...string) []byte, id uint32, n int, rest []byte) {
@@ -244,15 +279,16 @@ var steps = []func(fr *http2.Framer, block func(...string) []byte, id uint32, n 
 		_ = fr.WriteRSTStream(id, http2.ErrCodeCancel)
 	},
 	func(fr *http2.Framer, _ func(...string) []byte, id uint32, n int, _ []byte) {
-		_ = fr.WriteSettings(http2.Setting{ID: http2.SettingID(id), Val: uint32(n) << 7}, http2.Setting{ID: http2.SettingInitialWindowSize, Val: uint32(n)})
+		_ = fr.WriteSettings(http2.Setting{ID: http2.SettingID(id), Val: uint32(n) << 7},
+			http2.Setting{ID: http2.SettingInitialWindowSize, Val: uint32(n)})
 	},
 	func(fr *http2.Framer, _ func(...string) []byte, id uint32, n int, rest []byte) {
 		_ = fr.WriteRawFrame(http2.FrameType(n), http2.Flags(n>>3), id, rest[:min(n, len(rest))])
 	},
 }
 
-// FuzzFrames is FuzzBytes for a client that sends valid frames in any order. Each step is encoded in three bytes: the step,
-// the stream and n.
+// FuzzFrames is FuzzBytes for a client that sends valid frames in any order. Each step is encoded
+// in three bytes: the step, the stream and n.
 func FuzzFrames(f *testing.F) {
 	f.Add([]byte{0, 1, 1, 4, 1, 200, 7, 1, 255, 0, 3, 1, 4, 3, 2})
 	f.Add([]byte{1, 1, 9, 5, 1, 100, 5, 1, 3, 8, 1, 0, 0, 3, 1, 4, 3, 7})
@@ -270,13 +306,14 @@ func FuzzFrames(f *testing.F) {
 	})
 }
 
-// FuzzHeaders: after any header block, either its request ends once or the connection ends, and a following request is
-// answered.
+// FuzzHeaders: after any header block, either its request ends once or the connection ends, and a
+// following request is answered.
 func FuzzHeaders(f *testing.F) {
 	for _, fields := range [][]string{
 		unaryFields,
 		append([]string{":path", "/"}, unaryFields...),
-		append(unaryFields[:len(unaryFields):len(unaryFields)], "grpc-timeout", "1S", "grpc-encoding", "gzip", "x-bin", "AAE=", "host", "b"),
+		append(unaryFields[:len(unaryFields):len(unaryFields)], "grpc-timeout", "1S", "grpc-encoding", "gzip", "x-bin",
+			"AAE=", "host", "b"),
 		{":method", "GET", ":scheme", "http", ":path", "/", ":authority", "a", "cookie", "a=b", "cookie", "c=d"},
 		{":method", "CONNECT", ":authority", "a"},
 	} {
@@ -294,7 +331,11 @@ func FuzzHeaders(f *testing.F) {
 			_ = fr.WriteSettings()
 			_ = fr.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, EndStream: true, BlockFragment: block[:first]})
 			_ = fr.WriteContinuation(1, true, block[first:])
-			_ = fr.WriteHeaders(http2.HeadersFrameParam{StreamID: 3, EndHeaders: true, BlockFragment: encode(unaryFields...)})
+			_ = fr.WriteHeaders(http2.HeadersFrameParam{
+				StreamID:      3,
+				EndHeaders:    true,
+				BlockFragment: encode(unaryFields...),
+			})
 			_ = fr.WriteData(3, true, framed(&testpb.SimpleRequest{ResponseSize: 1}))
 		})
 		ends := map[uint32]int{}
@@ -331,7 +372,11 @@ func FuzzMessages(f *testing.F) {
 		want := framed(&testpb.SimpleRequest{ResponseSize: 12, Payload: &testpb.Payload{Body: body}})
 		said := script(func(fr *http2.Framer, block func(...string) []byte) {
 			_ = fr.WriteSettings()
-			_ = fr.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, EndHeaders: true, BlockFragment: block(unaryFields...)})
+			_ = fr.WriteHeaders(http2.HeadersFrameParam{
+				StreamID:      1,
+				EndHeaders:    true,
+				BlockFragment: block(unaryFields...),
+			})
 			for i, rest := 0, want; len(rest) > 0; i++ {
 				cut := int(cuts[i%len(cuts)])
 				n := min(len(rest), 1+cut*cut, maxFrame-256)
@@ -353,11 +398,13 @@ func FuzzMessages(f *testing.F) {
 	})
 }
 
-// FuzzRepeated: a request has exactly the fields that its client has sent, however often header blocks repeat and however
-// the HPACK table changes between them. A token of another request would be that of another user.
+// FuzzRepeated: a request has exactly the fields that its client has sent, however often header
+// blocks repeat and however the HPACK table changes between them. A token of another request would
+// be that of another user.
 func FuzzRepeated(f *testing.F) {
 	f.Add([]byte{1, 1, 1, 2, 2, 1, 1, 250, 1, 1, 2, 2, 251, 1, 1, 1, 3, 4, 5, 6, 7, 8, 9, 1, 1})
-	f.Add([]byte{1, 1, 1, 250, 255, 5, 5}) // the table is emptied, so that the bytes of the third block mean another token
+	// the table is emptied, so that the bytes of the third block mean another token
+	f.Add([]byte{1, 1, 1, 250, 255, 5, 5})
 	f.Add(bytes.Repeat([]byte{11, 11, 70, 70, 130, 130, 130, 200}, 10))
 	s := newFuzzed(f)
 	s.HandleNonBlocking("/grpc.testing.TestService/UnaryCall", Room{Headroom: 5, Tailroom: 64}, func(c *Call) bool {
@@ -387,7 +434,11 @@ func FuzzRepeated(f *testing.F) {
 					_ = fr.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block.Bytes()[:cut-100]})
 					_ = fr.WriteContinuation(id, true, block.Bytes()[cut-100:])
 				} else {
-					_ = fr.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block.Bytes(), EndHeaders: true})
+					_ = fr.WriteHeaders(http2.HeadersFrameParam{
+						StreamID:      id,
+						BlockFragment: block.Bytes(),
+						EndHeaders:    true,
+					})
 				}
 				_ = fr.WriteData(id, true, framed(&testpb.SimpleRequest{}))
 			}

@@ -16,8 +16,8 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// requestHeader is the decoded header of a request. Requests with identical header blocks share it, so it must not be changed once
-// its block is complete.
+// requestHeader is the decoded header of a request. Requests with identical header blocks share it,
+// so it must not be changed once its block is complete.
 type requestHeader struct {
 	method, scheme, path, authority string
 	hosts, authorities              int    // the numbers of host and :authority fields
@@ -56,7 +56,8 @@ func (d *headerDecoder) init(onField func(hpack.HeaderField)) {
 		}
 		d.block.addField(f)
 	})
-	d.hpack.SetMaxStringLength(2 * maxHeaderBlock) // the block is bounded by itself; a single field that is too large fails only its request
+	// the block is bounded by itself; a single field that is too large fails only its request
+	d.hpack.SetMaxStringLength(2 * maxHeaderBlock)
 }
 
 // begin starts the block of a HEADERS frame.
@@ -64,8 +65,9 @@ func (d *headerDecoder) begin(id uint32, endStream, dependsOnSelf bool) {
 	d.block = headerBlock{id: id, endStream: endStream, dependsOnSelf: dependsOnSelf}
 }
 
-// decode decodes a fragment of the block that begin has started. last says that the fragment completes the block. An error ends the connection: the
-// state of the HPACK table is then unknown, or the block is too large.
+// decode decodes a fragment of the block that begin has started. last says that the fragment
+// completes the block. An error ends the connection: the state of the HPACK table is then unknown,
+// or the block is too large.
 func (d *headerDecoder) decode(fragment []byte, last bool) error {
 	h := &d.block
 	if h.fragments == 0 && last && d.onField == nil && d.cache.lookup(fragment, h) {
@@ -110,8 +112,8 @@ type headerBlock struct {
 	seen     struct{ method, scheme, path, authority bool }
 }
 
-// headerCache caches decoded header blocks by their bytes. Most clients send the same few fields with each request, encoded
-// as references to the HPACK table.
+// headerCache caches decoded header blocks by their bytes. Most clients send the same few fields
+// with each request, encoded as references to the HPACK table.
 type headerCache struct {
 	all  [4]cachedHeader
 	next int
@@ -122,8 +124,9 @@ type cachedHeader struct {
 	header headerBlock
 }
 
-// onlyIndexed reports whether a block consists only of one-byte table references (RFC 7541, 6.1). Such a block does not
-// change the table, and decodes to the same fields until another block changes it.
+// onlyIndexed reports whether a block consists only of one-byte table references (RFC 7541, 6.1).
+// Such a block does not change the table, and decodes to the same fields until another block
+// changes it.
 func onlyIndexed(block []byte) bool {
 	for _, b := range block {
 		if b <= 0x80 || b == 0xff {
@@ -146,8 +149,8 @@ func (k *headerCache) lookup(block []byte, h *headerBlock) bool {
 	return false
 }
 
-// store adds a decoded header to the cache, or clears the cache if the block may have changed the HPACK table. last is the
-// last fragment of the block.
+// store adds a decoded header to the cache, or clears the cache if the block may have changed the
+// HPACK table. last is the last fragment of the block.
 func (k *headerCache) store(last []byte, h *headerBlock) {
 	switch {
 	case len(last) != h.bytes || !onlyIndexed(last):
@@ -158,8 +161,8 @@ func (k *headerCache) store(last []byte, h *headerBlock) {
 	}
 }
 
-// addField processes one header field. It does not return an error: the HPACK decoder must see the whole block, even of an
-// invalid header, to keep its table right.
+// addField processes one header field. It does not return an error: the HPACK decoder must see the
+// whole block, even of an invalid header, to keep its table right.
 func (h *headerBlock) addField(f hpack.HeaderField) {
 	if h.req == nil {
 		h.req = &requestHeader{contentLength: -1}
@@ -211,7 +214,8 @@ func (h *headerBlock) addField(f hpack.HeaderField) {
 	}
 }
 
-// addPseudoField processes a field whose name begins with a colon. A malformed one makes the block invalid.
+// addPseudoField processes a field whose name begins with a colon. A malformed one makes the block
+// invalid.
 func (h *headerBlock) addPseudoField(f hpack.HeaderField) {
 	r := h.req
 	if h.regular || !httpguts.ValidHeaderFieldValue(f.Value) {
@@ -233,7 +237,8 @@ func (h *headerBlock) addPseudoField(f hpack.HeaderField) {
 		r.path = f.Value
 		h.invalid = h.invalid || f.Value == ""
 	case ":authority":
-		// Several are not malformed here: gRPC answers them with an error of its own, see refuseRequest.
+		// Several are not malformed here: gRPC answers them with an error of its own, see
+		// refuseRequest.
 		r.authorities++
 		r.authority = f.Value
 	default:
@@ -280,7 +285,8 @@ var (
 		'm': time.Millisecond, 'u': time.Microsecond, 'n': time.Nanosecond}
 )
 
-// parseTimeout parses the value of grpc-timeout. A timeout that exceeds a Duration becomes the longest Duration.
+// parseTimeout parses the value of grpc-timeout. A timeout that exceeds a Duration becomes the
+// longest Duration.
 func parseTimeout(s string) (time.Duration, error) {
 	if len(s) < 2 || len(s) > 9 {
 		return 0, fmt.Errorf("%q: %w", s, errTimeoutFormat)
@@ -297,7 +303,8 @@ func parseTimeout(s string) (time.Duration, error) {
 	return time.Duration(n) * unit, nil
 }
 
-// metadata returns the fields as a handler sees them. As with grpc-go, a host field takes the place of a missing :authority.
+// metadata returns the fields as a handler sees them. As with grpc-go, a host field takes the place
+// of a missing :authority.
 func (r *requestHeader) metadata() metadata.MD {
 	md := make(metadata.MD, len(r.fields)+1)
 	if r.authorities > 0 {
@@ -347,9 +354,9 @@ func decodeBinary(v string) string {
 	return string(b)
 }
 
-// percentEncode encodes a status message as gRPC's protocol requires: it escapes the percent sign and everything but
-// printable ASCII. Each invalid UTF-8 byte becomes the replacement character, as in grpc-go, because clients decode the
-// message as UTF-8.
+// percentEncode encodes a status message as gRPC's protocol requires: it escapes the percent sign
+// and everything but printable ASCII. Each invalid UTF-8 byte becomes the replacement character, as
+// in grpc-go, because clients decode the message as UTF-8.
 func percentEncode(s string) string {
 	if !utf8.ValidString(s) {
 		s = string([]rune(s))

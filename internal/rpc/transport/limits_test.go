@@ -13,8 +13,8 @@ import (
 	testpb "google.golang.org/grpc/interop/grpc_testing"
 )
 
-// floods are sequences of frames that cost a client almost nothing and can be repeated without end, by the name of the known
-// attack. Each function sends the frames of one round.
+// floods are sequences of frames that cost a client almost nothing and can be repeated without end,
+// by the name of the known attack. Each function sends the frames of one round.
 var floods = map[string]func(r *raw, i int){
 	"rapid reset, CVE-2023-44487": func(r *raw, i int) {
 		id := uint32(2*i + 1)
@@ -58,13 +58,21 @@ var floods = map[string]func(r *raw, i int){
 	},
 	"fields without names, CVE-2019-9516": func(r *raw, i int) {
 		// Literals with an empty name and an empty value, three bytes each.
-		_ = r.WriteHeaders(http2.HeadersFrameParam{StreamID: uint32(2*i + 1), BlockFragment: make([]byte, 3*100), EndHeaders: true})
+		_ = r.WriteHeaders(http2.HeadersFrameParam{
+			StreamID:      uint32(2*i + 1),
+			BlockFragment: make([]byte, 3*100),
+			EndHeaders:    true,
+		})
 	},
 	"a field of the table over and over": func(r *raw, i int) {
 		if i == 0 {
 			r.call(1, "EmptyCall", "x", strings.Repeat("~", 4000))
 		}
-		_ = r.WriteHeaders(http2.HeadersFrameParam{StreamID: uint32(2*i + 3), BlockFragment: bytes.Repeat([]byte{0x80 | firstDynamic}, 100), EndHeaders: true})
+		_ = r.WriteHeaders(http2.HeadersFrameParam{
+			StreamID:      uint32(2*i + 3),
+			BlockFragment: bytes.Repeat([]byte{0x80 | firstDynamic}, 100),
+			EndHeaders:    true,
+		})
 	},
 }
 
@@ -78,13 +86,15 @@ func onStream(frames func(*raw)) func(*raw, int) {
 	}
 }
 
-// stopTheClock keeps the budget from being refilled: on a busy machine a flood may be slower than the refill.
+// stopTheClock keeps the budget from being refilled: on a busy machine a flood may be slower than
+// the refill.
 func stopTheClock(cfg *Config) {
 	now := time.Now()
 	cfg.clock = func() time.Time { return now }
 }
 
-// TestFloods: a flood ends the client's connection with ENHANCE_YOUR_CALM before it costs more than the budget.
+// TestFloods: a flood ends the client's connection with ENHANCE_YOUR_CALM before it costs more than
+// the budget.
 func TestFloods(t *testing.T) {
 	for name, flood := range floods {
 		t.Run(name, func(t *testing.T) {
@@ -99,9 +109,14 @@ func TestFloods(t *testing.T) {
 	}
 }
 
-// TestSavedReplies: data that a client has read allows a bounded number of useless frames, and no cancelled requests.
+// TestSavedReplies: data that a client has read allows a bounded number of useless frames, and no
+// cancelled requests.
 func TestSavedReplies(t *testing.T) {
-	for name, most := range map[string]int{"unknown": maxReplies, "rapid reset, CVE-2023-44487": 0, "made to reset by a header, CVE-2019-9514": 0} {
+	for name, most := range map[string]int{
+		"unknown":                     maxReplies,
+		"rapid reset, CVE-2023-44487": 0,
+		"made to reset by a header, CVE-2019-9514": 0,
+	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			r := dialRaw(t, start(t, stopTheClock), http2.Setting{ID: http2.SettingInitialWindowSize, Val: maxWindow})
@@ -117,7 +132,8 @@ func TestSavedReplies(t *testing.T) {
 				for i := range most + 3*maxAllowance {
 					floods[name](r, i+1)
 				}
-				_ = r.conn.(*net.TCPConn).CloseWrite() // fails if the server has closed the connection, which is expected
+				// fails if the server has closed the connection, which is expected
+				_ = r.conn.(*net.TCPConn).CloseWrite()
 			})
 		})
 	}
@@ -130,7 +146,8 @@ func (p *place) only(t *testing.T) *conn {
 	return p.all()[0]
 }
 
-// TestManyWindows: SETTINGS that change the windows of many streams use more of the client's budget than others.
+// TestManyWindows: SETTINGS that change the windows of many streams use more of the client's budget
+// than others.
 func TestManyWindows(t *testing.T) {
 	p := start(t, stopTheClock)
 	r := dialRaw(t, p)
@@ -142,8 +159,10 @@ func TestManyWindows(t *testing.T) {
 	go func() {
 		defer close(done)
 		for i := range 2 * maxAllowance {
-			// Only the last value in a frame is applied. Otherwise one frame would cost as much as thousands.
-			_ = r.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 7}, http2.Setting{ID: http2.SettingInitialWindowSize, Val: uint32(i % 2)})
+			// Only the last value in a frame is applied. Otherwise one frame would cost as much as
+			// thousands.
+			_ = r.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 7},
+				http2.Setting{ID: http2.SettingInitialWindowSize, Val: uint32(i % 2)})
 		}
 	}()
 	taken := 0
@@ -163,13 +182,17 @@ func TestManyWindows(t *testing.T) {
 	<-done
 }
 
-// TestShutWindows: responses without a window are not scanned until the window grows, and are sent then.
+// TestShutWindows: responses without a window are not scanned until the window grows, and are sent
+// then.
 func TestShutWindows(t *testing.T) {
 	p := start(t, nil)
 	r := dialRaw(t, p, http2.Setting{ID: http2.SettingInitialWindowSize, Val: 0})
 	const streams = 100
 	held := int64(0)
-	answer := framed(&testpb.SimpleResponse{Payload: &testpb.Payload{Body: make([]byte, 1000)}, Username: "/grpc.testing.TestService/UnaryCall"})
+	answer := framed(&testpb.SimpleResponse{
+		Payload:  &testpb.Payload{Body: make([]byte, 1000)},
+		Username: "/grpc.testing.TestService/UnaryCall",
+	})
 	for i := range uint32(streams) {
 		r.ask(2*i+1, "UnaryCall", &testpb.SimpleRequest{ResponseSize: 1000})
 		held += int64(len(answer))
@@ -203,7 +226,8 @@ func (r *raw) ends(id uint32) {
 	})
 }
 
-// TestShutConnection: responses that wait for the connection's window are dropped when their requests are reset.
+// TestShutConnection: responses that wait for the connection's window are dropped when their
+// requests are reset.
 func TestShutConnection(t *testing.T) {
 	p := start(t, nil)
 	r := dialRaw(t, p, http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 20})
@@ -216,7 +240,8 @@ func TestShutConnection(t *testing.T) {
 		return func() bool {
 			c.mu.Lock()
 			defer c.mu.Unlock()
-			return len(c.mu.streams) == most && len(c.mu.out.queue.streams) <= 2*most+1 && c.mu.out.queue.held <= int64(most)*(2*initialWindow+100)
+			return len(c.mu.streams) == most && len(c.mu.out.queue.streams) <= 2*most+1 &&
+				c.mu.out.queue.held <= int64(most)*(2*initialWindow+100)
 		}
 	}
 	require.Eventually(t, func() bool {
@@ -233,8 +258,8 @@ func TestShutConnection(t *testing.T) {
 	r.ends(2*streams - 1)
 }
 
-// TestUnread: if a client with open windows does not read (CVE-2019-9517), responses are kept up to a limit, and further
-// requests are refused.
+// TestUnread: if a client with open windows does not read (CVE-2019-9517), responses are kept up to
+// a limit, and further requests are refused.
 func TestUnread(t *testing.T) {
 	p := start(t, nil)
 	r := dialRaw(t, p, http2.Setting{ID: http2.SettingInitialWindowSize, Val: maxWindow})
@@ -269,7 +294,8 @@ func TestUnread(t *testing.T) {
 		// One request at a time, because responses in progress do not count as held yet.
 		require.Eventually(t, answered, time.Minute, time.Millisecond)
 	}
-	// The socket still accepts some of the held data, so the next request may be accepted, but never all of these.
+	// The socket still accepts some of the held data, so the next request may be accepted, but
+	// never all of these.
 	first := 2*asked + 1
 	for range 4 {
 		ask()
@@ -285,8 +311,8 @@ func TestUnread(t *testing.T) {
 	})
 }
 
-// TestResetHandlers: handlers that continue after their streams were reset count towards the limit, so that a client cannot
-// exceed it by resets.
+// TestResetHandlers: handlers that continue after their streams were reset count towards the limit,
+// so that a client cannot exceed it by resets.
 func TestResetHandlers(t *testing.T) {
 	const most = 10
 	p := start(t, func(cfg *Config) { cfg.MaxConcurrentStreams = most })
@@ -318,8 +344,8 @@ func TestResetHandlers(t *testing.T) {
 	require.Eventually(t, ask, time.Minute, time.Millisecond)
 }
 
-// TestBodiesLeaveRoom: requests that are not gRPC leave room for large messages on their connection, however long they take
-// and whether or not their bodies end.
+// TestBodiesLeaveRoom: requests that are not gRPC leave room for large messages on their
+// connection, however long they take and whether or not their bodies end.
 func TestBodiesLeaveRoom(t *testing.T) {
 	for name, c := range map[string]struct {
 		ended bool
@@ -333,8 +359,10 @@ func TestBodiesLeaveRoom(t *testing.T) {
 			r := dialRaw(t, start(t, func(cfg *Config) { cfg.MaxRecvBytes = func() int { return 48 << 20 } }))
 			id := uint32(1)
 			for range 2 * maxLarge / bodyWindow {
-				fields := r.block(":method", "POST", ":scheme", "http", ":path", "/wait", ":authority", "a", "content-type", "application/json")
-				require.NoError(t, r.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: fields, EndHeaders: true}))
+				fields := r.block(":method", "POST", ":scheme", "http", ":path", "/wait", ":authority", "a",
+					"content-type", "application/json")
+				require.NoError(t,
+					r.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: fields, EndHeaders: true}))
 				require.NoError(t, r.WriteData(id, c.ended, []byte("{}")))
 				id += 2
 			}

@@ -27,7 +27,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// task is a call with a payload of some size. It returns nil, or an error that the end of its context explains.
+// task is a call with a payload of some size. It returns nil, or an error that the end of its
+// context explains.
 type task func(ctx context.Context, c testpb.TestServiceClient, r *rand.Rand) error
 
 var tasks = []task{
@@ -40,7 +41,8 @@ var tasks = []task{
 		return err
 	},
 	func(ctx context.Context, c testpb.TestServiceClient, r *rand.Rand) error {
-		_, err := c.UnaryCall(ctx, &testpb.SimpleRequest{ResponseSize: 10, Payload: sized(r)}, grpc.UseCompressor(gzip.Name))
+		_, err := c.UnaryCall(ctx, &testpb.SimpleRequest{ResponseSize: 10, Payload: sized(r)},
+			grpc.UseCompressor(gzip.Name))
 		return err
 	},
 	func(ctx context.Context, c testpb.TestServiceClient, r *rand.Rand) error {
@@ -93,7 +95,8 @@ func sized(r *rand.Rand) *testpb.Payload {
 	return &testpb.Payload{Body: make([]byte, n)}
 }
 
-// TestLoad: many concurrent calls of all kinds, some of them cancelled, all end and leave no state on the server.
+// TestLoad: many concurrent calls of all kinds, some of them cancelled, all end and leave no state
+// on the server.
 func TestLoad(t *testing.T) {
 	p := start(t, nil)
 	small := []grpc.DialOption{grpc.WithInitialWindowSize(1 << 16), grpc.WithInitialConnWindowSize(1 << 16)}
@@ -145,21 +148,26 @@ func (c *conn) left() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	held := []int64{
-		int64(len(c.mu.streams)), c.mu.headerBytes, c.mu.out.queue.held, int64(len(c.mu.out.queue.streams) - c.mu.out.queue.closed),
+		int64(len(c.mu.streams)), c.mu.headerBytes, c.mu.out.queue.held,
+		int64(len(c.mu.out.queue.streams) - c.mu.out.queue.closed),
 		c.mu.large.partial, c.mu.large.granted, int64(len(c.mu.large.waiting)),
 	}
 	if !slices.ContainsFunc(held, func(n int64) bool { return n != 0 }) {
 		return ""
 	}
-	return fmt.Sprint("streams, their headers, answers, streams that wait, parts of messages, windows for large ones, who waits for those: ", held)
+	return fmt.Sprint(
+		"streams, their headers, answers, streams that wait, parts of messages, windows for large ones, who waits for those: ", held)
 }
 
-// habit describes the frames that a client library sends in reply to the server's, besides its requests.
+// habit describes the frames that a client library sends in reply to the server's, besides its
+// requests.
 type habit struct {
 	ownEnd  bool // requests end with an empty DATA frame
 	lateEnd bool // that frame follows the response
 	resets  bool // the client resets a stream if the response arrives before the end of its request
-	each    bool // each DATA frame is acknowledged on both windows; otherwise a window is updated when half of it is used
+	// each DATA frame is acknowledged on both windows; otherwise a window is updated when half of
+	// it is used
+	each    bool
 	probes  bool // the client answers DATA with a ping that measures the round trip, unless one is pending
 	flushes bool // before such a ping the client updates the connection's window by the data received
 }
@@ -204,7 +212,8 @@ func (m *mimic) ask(id uint32) {
 	}
 }
 
-// read processes a frame and replies as the library does. It reports whether the frame ended a stream.
+// read processes a frame and replies as the library does. It reports whether the frame ended a
+// stream.
 func (m *mimic) read() (ended bool) {
 	if m.in.Buffered() == 0 {
 		require.NoError(m.t, m.out.Flush())
@@ -257,8 +266,8 @@ func (m *mimic) acknowledge(f *http2.DataFrame) {
 	}
 }
 
-// TestHabits: no client library loses its connection or a response because of the frames that it sends in reply, however
-// many requests it makes.
+// TestHabits: no client library loses its connection or a response because of the frames that it
+// sends in reply, however many requests it makes.
 func TestHabits(t *testing.T) {
 	for name, h := range habits {
 		t.Run(name, func(t *testing.T) {
@@ -268,7 +277,8 @@ func TestHabits(t *testing.T) {
 				cfg.KeepAlive.MinTime = time.Hour
 			})
 			m := newMimic(t, p, h)
-			// The number of requests exceeds the allowance, so the replies must be covered by what the client gets.
+			// The number of requests exceeds the allowance, so the replies must be covered by what
+			// the client gets.
 			for _, atOnce := range []int{1, 100, 3000} {
 				m.talk(t, 4*maxAllowance/10, atOnce)
 			}
@@ -293,7 +303,8 @@ func (m *mimic) talk(t *testing.T, requests, atOnce int) {
 	}
 }
 
-// caller is a connection whose client sends unary requests, one batch per read, and discards the responses.
+// caller is a connection whose client sends unary requests, one batch per read, and discards the
+// responses.
 type caller struct {
 	tape
 	batch  []byte
@@ -304,14 +315,16 @@ type caller struct {
 	length int // number of requests in a batch
 }
 
-// newCaller returns the client of n requests. Each request has a HEADERS frame and the frames that data writes.
+// newCaller returns the client of n requests. Each request has a HEADERS frame and the frames that
+// data writes.
 func newCaller(n, length int, data func(fr *http2.Framer, id uint32)) *caller {
 	var block, first, frames bytes.Buffer
 	enc := hpack.NewEncoder(&block)
 	encode := func() []byte {
 		block.Reset()
 		for i := 0; i < len(unaryFields); i += 2 {
-			_ = enc.WriteField(hpack.HeaderField{Name: unaryFields[i], Value: unaryFields[i+1]}) // writing to a buffer cannot fail
+			// writing to a buffer cannot fail
+			_ = enc.WriteField(hpack.HeaderField{Name: unaryFields[i], Value: unaryFields[i+1]})
 		}
 		return bytes.Clone(block.Bytes())
 	}
@@ -319,7 +332,8 @@ func newCaller(n, length int, data func(fr *http2.Framer, id uint32)) *caller {
 	fr := http2.NewFramer(&first, nil)
 	_ = fr.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 20})
 	_ = fr.WriteWindowUpdate(0, maxWindow-initialWindow)
-	_ = fr.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: encode(), EndHeaders: true}) // adds the fields to the HPACK table
+	// adds the fields to the HPACK table
+	_ = fr.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: encode(), EndHeaders: true})
 	_ = fr.WriteRSTStream(1, http2.ErrCodeCancel)
 	c := &caller{left: n, next: 3, length: length}
 	c.said.Write(first.Bytes())
@@ -373,11 +387,12 @@ func BenchmarkUnary(b *testing.B) {
 		b.Run(name, func(b *testing.B) {
 			s := newFuzzed(b)
 			answer := constant(make([]byte, 200))
-			s.HandleNonBlocking("/grpc.testing.TestService/UnaryCall", Room{Headroom: 5, Tailroom: 64}, func(c *Call) bool {
-				c.Respond(answer)
-				c.Release()
-				return true
-			})
+			s.HandleNonBlocking("/grpc.testing.TestService/UnaryCall", Room{Headroom: 5, Tailroom: 64},
+				func(c *Call) bool {
+					c.Respond(answer)
+					c.Release()
+					return true
+				})
 			s.cfg.clock = func() time.Time { return time.Now() }
 			b.ReportAllocs()
 			var nc net.Conn = newCaller(b.N, 32, data)

@@ -10,8 +10,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
-// Call is a unary request that starts on its connection's reader, without a goroutine for a handler. It is also the context
-// of that work. The work must not block: Done returns nil.
+// Call is a unary request that starts on its connection's reader, without a goroutine for a
+// handler. It is also the context of that work. The work must not block: Done returns nil.
 type Call stream
 
 // earlyStart is the additional state of a stream whose request starts as a Call.
@@ -22,24 +22,25 @@ type earlyStart struct {
 	unused  bool   // the response was sent, and nothing of the connection refers to the stream; see Release
 }
 
-// NonBlockingHandler starts a unary request on its connection's reader. It must not block, because other requests of the connection
-// wait. It either answers the call, now or later, or returns false to have the method's handler run on a worker. It must not use a call that
-// another goroutine is to answer: that may release the call at any time.
+// NonBlockingHandler starts a unary request on its connection's reader. It must not block, because
+// other requests of the connection wait. It either answers the call, now or later, or returns false
+// to have the method's handler run on a worker. It must not use a call that another goroutine is to
+// answer: that may release the call at any time.
 type NonBlockingHandler func(*Call) bool
 
-// Room is the free space in bytes that a NonBlockingHandler needs before and after a message, to build another message around it without
-// a copy.
+// Room is the free space in bytes that a NonBlockingHandler needs before and after a message, to
+// build another message around it without a copy.
 type Room struct{ Headroom, Tailroom int }
 
-// HandleNonBlocking registers d for a method: its requests start on their connections' readers. It must be called after RegisterService
-// and before the first Serve.
+// HandleNonBlocking registers d for a method: its requests start on their connections' readers. It
+// must be called after RegisterService and before the first Serve.
 func (s *Server) HandleNonBlocking(full string, room Room, d NonBlockingHandler) {
 	s.methods[full].nonBlocking, s.methods[full].room = d, room
 }
 
-// Buffer returns the buffer that holds the message, which ends with the message, and the offset of the message in it. The
-// method's Room is before the message and, up to the capacity, after it; the owner of the call may write there. If the
-// message arrived in pieces, there is no Room.
+// Buffer returns the buffer that holds the message, which ends with the message, and the offset of
+// the message in it. The method's Room is before the message and, up to the capacity, after it; the
+// owner of the call may write there. If the message arrived in pieces, there is no Room.
 func (c *Call) Buffer() (b []byte, from int) {
 	if c.inbox.roomBuffer == nil {
 		return c.early.message, 0
@@ -50,8 +51,8 @@ func (c *Call) Buffer() (b []byte, from int) {
 // Message returns the encoded request. The buffer belongs to the call and is never changed.
 func (c *Call) Message() []byte { return c.early.message }
 
-// Field returns the first value of a field of the request's metadata, which must not be binary. ok is false if there is
-// none.
+// Field returns the first value of a field of the request's metadata, which must not be binary. ok
+// is false if there is none.
 func (c *Call) Field(name string) (value string, ok bool) {
 	for i := range c.request.fields {
 		if f := &c.request.fields[i]; f.Name == name {
@@ -77,7 +78,8 @@ func (c *Call) Peer() *peer.Peer {
 	return p
 }
 
-// Deadline implements context.Context. Done is never closed, so the owner of the call must end the call at its deadline.
+// Deadline implements context.Context. Done is never closed, so the owner of the call must end the
+// call at its deadline.
 func (c *Call) Deadline() (at time.Time, set bool) { return c.deadline, !c.deadline.IsZero() }
 
 // Done implements context.Context.
@@ -92,8 +94,8 @@ func (c *Call) Value(key any) any { return c.c.base.Value(key) }
 // MustNotBlock marks the context for request.MayBlock.
 func (*Call) MustNotBlock() {}
 
-// MarkChecked records that the call has passed the checks that precede its method. If a handler answers the call after all,
-// the checks are not repeated.
+// MarkChecked records that the call has passed the checks that precede its method. If a handler
+// answers the call after all, the checks are not repeated.
 func (c *Call) MarkChecked() { c.early.checked = true }
 
 type checkedKey struct{}
@@ -104,8 +106,9 @@ func Checked(ctx context.Context) bool {
 	return checked
 }
 
-// Respond ends the call with a message. It may be called once, on any goroutine, and does not block. If encoding the message
-// panics, the message's reservation is released, and the caller can still Fail the call.
+// Respond ends the call with a message. It may be called once, on any goroutine, and does not
+// block. If encoding the message panics, the message's reservation is released, and the caller can
+// still Fail the call.
 func (c *Call) Respond(v Marshaler) {
 	encoded := false
 	defer func() {
@@ -117,9 +120,10 @@ func (c *Call) Respond(v Marshaler) {
 	encoded = true
 }
 
-// Release takes back the memory of a call whose response the connection has copied, so that another request can use it. Otherwise it returns
-// false, and the garbage collector frees the call. Only the owner of the call may call Release, as its last use of the call. After true, the
-// transport does not read the message of Respond any more either.
+// Release takes back the memory of a call whose response the connection has copied, so that another
+// request can use it. Otherwise it returns false, and the garbage collector frees the call. Only
+// the owner of the call may call Release, as its last use of the call. After true, the transport
+// does not read the message of Respond any more either.
 func (c *Call) Release() bool {
 	if !c.early.unused {
 		return false
@@ -128,8 +132,8 @@ func (c *Call) Release() bool {
 	return true
 }
 
-// AddTo delays the sending of the call's response until the batch is sent, unless the connection has something to send earlier. It
-// must be called before the call is answered.
+// AddTo delays the sending of the call's response until the batch is sent, unless the connection
+// has something to send earlier. It must be called before the call is answered.
 func (c *Call) AddTo(batch *request.ResponseBatch) {
 	c.c.mu.Lock()
 	defer c.c.mu.Unlock()
@@ -157,7 +161,8 @@ func (c *conn) endBatched() {
 // RunHandler passes the call to the method's handler, on a worker.
 func (c *Call) RunHandler() { c.c.srv.runOnWorker((*stream)(c)) }
 
-// Fail ends the call with an error status. It may be called once, on any goroutine, and does not block.
+// Fail ends the call with an error status. It may be called once, on any goroutine, and does not
+// block.
 func (c *Call) Fail(s *status.Status) {
 	st := (*stream)(c)
 	st.c.mu.Lock()
@@ -165,7 +170,8 @@ func (c *Call) Fail(s *status.Status) {
 	st.finish(s)
 }
 
-// startRequest starts a stream's NonBlockingHandler, or its handler. Called by the reader, without the lock.
+// startRequest starts a stream's NonBlockingHandler, or its handler. Called by the reader, without
+// the lock.
 func (c *conn) startRequest(st *stream) {
 	if m := st.method; m != nil && m.nonBlocking != nil && st.compressor == nil {
 		// Only the reader uses messages until the handler runs, so no lock is needed.

@@ -15,8 +15,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
-// output holds the encoded frames that are ready to be sent, and the state that their encoding depends on. The connection's
-// lock guards it.
+// output holds the encoded frames that are ready to be sent, and the state that their encoding
+// depends on. The connection's lock guards it.
 type output struct {
 	buf, spare   []byte
 	lastSize     int // size of the buffer that was taken last, as an estimate for the next one
@@ -50,8 +50,8 @@ func (q *sendQueue) pop() *stream {
 	return st
 }
 
-// lastDataFrame is the DATA frame at the end of buf. Further messages of its stream are appended to that frame. Some clients end a
-// connection on which many small DATA frames wait to be read.
+// lastDataFrame is the DATA frame at the end of buf. Further messages of its stream are appended to
+// that frame. Some clients end a connection on which many small DATA frames wait to be read.
 type lastDataFrame struct {
 	id         uint32 // the stream; 0 if buf does not end with DATA
 	begin, end int    // in buf
@@ -63,7 +63,8 @@ func (t lastDataFrame) endsBuffer(id uint32, size int) bool { return t.id == id 
 const (
 	// firstBuffer is the size of a connection's first buffer, in bytes.
 	firstBuffer = 2 << 10
-	// keptBuffer is the size in bytes up to which a buffer stays with its connection after it was sent.
+	// keptBuffer is the size in bytes up to which a buffer stays with its connection after it was
+	// sent.
 	keptBuffer = 64 << 10
 )
 
@@ -83,7 +84,8 @@ func (o *output) grow(n int) {
 
 func (o *output) empty() bool { return len(o.buf) == 0 }
 
-// takeFrames returns the frames to send, nil if there are none. The caller returns the buffer with recycleBuffer.
+// takeFrames returns the frames to send, nil if there are none. The caller returns the buffer with
+// recycleBuffer.
 func (o *output) takeFrames() []byte {
 	if o.empty() {
 		return nil // the buffer is kept for later frames
@@ -152,15 +154,16 @@ func (o *output) appendGoAway(last uint32, code http2.ErrCode, debug string) {
 	o.buf = append(o.buf, debug...)
 }
 
-// beginFrame starts a frame whose payload the caller appends to buf; endFrame fills in the frame's length.
+// beginFrame starts a frame whose payload the caller appends to buf; endFrame fills in the frame's
+// length.
 func (o *output) beginFrame(t http2.FrameType, id uint32) (at int) {
 	at = len(o.buf)
 	o.appendFrameHeader(0, t, 0, id)
 	return at
 }
 
-// endFrame completes the frame that beginFrame has started. A header block that exceeds the client's frame size is split into
-// CONTINUATION frames.
+// endFrame completes the frame that beginFrame has started. A header block that exceeds the
+// client's frame size is split into CONTINUATION frames.
 func (o *output) endFrame(at int, flags http2.Flags) {
 	n := len(o.buf) - at - frameHeader
 	t := http2.FrameType(o.buf[at+3])
@@ -174,8 +177,8 @@ func (o *output) endFrame(at int, flags http2.Flags) {
 	o.buf[at], o.buf[at+1], o.buf[at+2], o.buf[at+4] = byte(n>>16), byte(n>>8), byte(n), byte(flags)
 }
 
-// beginData starts or continues a DATA frame for n bytes. It continues the last frame in buf if that is DATA of the same
-// stream and the bytes fit.
+// beginData starts or continues a DATA frame for n bytes. It continues the last frame in buf if
+// that is DATA of the same stream and the bytes fit.
 func (o *output) beginData(id uint32, n int) (at int) {
 	if t := o.lastData; t.endsBuffer(id, len(o.buf)) && t.end-t.begin-frameHeader+n <= maxFrame {
 		return t.begin
@@ -189,8 +192,8 @@ func (o *output) endData(at int) {
 	o.lastData = lastDataFrame{binary.BigEndian.Uint32(o.buf[at+5:]), at, len(o.buf)}
 }
 
-// endStream ends a stream: with a flag on its last DATA frame if that is still at the end of buf, otherwise with an empty
-// one.
+// endStream ends a stream: with a flag on its last DATA frame if that is still at the end of buf,
+// otherwise with an empty one.
 func (o *output) endStream(id uint32) {
 	if t := o.lastData; t.endsBuffer(id, len(o.buf)) {
 		o.buf[t.begin+4] |= byte(http2.FlagDataEndStream)
@@ -200,7 +203,8 @@ func (o *output) endStream(id uint32) {
 	o.appendFrameHeader(0, http2.FrameData, http2.FlagDataEndStream, id)
 }
 
-// splitHeaders replaces the HEADERS frame that begins at this offset of buf by smaller frames: one HEADERS frame, followed by CONTINUATION frames.
+// splitHeaders replaces the HEADERS frame that begins at this offset of buf by smaller frames: one
+// HEADERS frame, followed by CONTINUATION frames.
 func (o *output) splitHeaders(at int, flags http2.Flags) {
 	id := binary.BigEndian.Uint32(o.buf[at+5:])
 	block := append([]byte(nil), o.buf[at+frameHeader:]...)
@@ -218,8 +222,9 @@ func (o *output) splitHeaders(at int, flags http2.Flags) {
 	}
 }
 
-// hpackTable mirrors the HPACK table (RFC 7541) of the client's decoder. The server adds only two fields to the table, which
-// all responses share, and none if the client wants no table. All other fields are sent as literals without indexing.
+// hpackTable mirrors the HPACK table (RFC 7541) of the client's decoder. The server adds only two
+// fields to the table, which all responses share, and none if the client wants no table. All other
+// fields are sent as literals without indexing.
 type hpackTable struct {
 	disabled     bool // the client's table is smaller than RFC 9113's default, so it is not used
 	clearPending bool // the next header block must set the table's size to 0
@@ -264,8 +269,9 @@ func (o *output) appendStatus(code int) {
 
 const grpcContentType = "application/grpc"
 
-// appendResponseHeaders appends the two fields with which each response begins: :status and content-type. The first response adds the content type to
-// the HPACK table. A new field gets the lowest dynamic index, and the index of the other field grows by one.
+// appendResponseHeaders appends the two fields with which each response begins: :status and
+// content-type. The first response adds the content type to the HPACK table. A new field gets the
+// lowest dynamic index, and the index of the other field grows by one.
 func (o *output) appendResponseHeaders(contentType string) {
 	o.appendIndexed(staticStatus200)
 	f := &o.table
@@ -310,7 +316,8 @@ func (o *output) appendLiteral(name, value string) {
 	o.appendString([]byte(value))
 }
 
-// appendString appends a string literal without Huffman coding: RFC 7541, 5.2, with the integer of 5.1.
+// appendString appends a string literal without Huffman coding: RFC 7541, 5.2, with the integer of
+// 5.1.
 func (o *output) appendString(s []byte) {
 	n := len(s)
 	if n < 127 {

@@ -36,8 +36,8 @@ func (c *conn) readSafely() (err error) {
 	return c.readFrames()
 }
 
-// readFrames processes frames until the connection ends. Responses that are ready while the frames of one read of the socket are
-// processed are sent together.
+// readFrames processes frames until the connection ends. Responses that are ready while the frames
+// of one read of the socket are processed are sent together.
 func (c *conn) readFrames() error {
 	if err := c.readPreface(); err != nil {
 		return err
@@ -79,8 +79,8 @@ func (c *conn) readFrames() error {
 	}
 }
 
-// handleFrameError handles an error of a frame. An error of a single stream resets that stream. An error that ends the connection is
-// returned.
+// handleFrameError handles an error of a frame. An error of a single stream resets that stream. An
+// error that ends the connection is returned.
 func (c *conn) handleFrameError(err error) error {
 	if err == nil {
 		return nil
@@ -89,7 +89,8 @@ func (c *conn) handleFrameError(err error) error {
 	if !errors.As(err, &fault) {
 		return err
 	}
-	if fault.Code != http2.ErrCodeRefusedStream { // a refused stream is the server's decision, not an error of the client
+	// a refused stream is the server's decision, not an error of the client
+	if fault.Code != http2.ErrCodeRefusedStream {
 		if err := c.flood.chargeCancellation(); err != nil {
 			return err
 		}
@@ -130,8 +131,8 @@ func (c *conn) readPreface() error {
 	return nil
 }
 
-// endPreface removes the read deadline that applied to the preface. If the connection is being ended, the deadline stays: it
-// ends the reader.
+// endPreface removes the read deadline that applied to the preface. If the connection is being
+// ended, the deadline stays: it ends the reader.
 func (c *conn) endPreface() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -140,8 +141,8 @@ func (c *conn) endPreface() {
 	}
 }
 
-// buffered returns the next frame, including its header, if the read buffer has all of it, otherwise nil. The slice is part of
-// the read buffer.
+// buffered returns the next frame, including its header, if the read buffer has all of it,
+// otherwise nil. The slice is part of the read buffer.
 func (r *frameReader) buffered() []byte {
 	if r.buffer.Buffered() < frameHeader {
 		return nil
@@ -155,7 +156,8 @@ func (r *frameReader) buffered() []byte {
 	return frame
 }
 
-// beginBatch delays the writer until endBatch, so that the responses to all buffered frames leave in one write.
+// beginBatch delays the writer until endBatch, so that the responses to all buffered frames leave
+// in one write.
 func (c *conn) beginBatch() {
 	if c.frames.inBatch {
 		return
@@ -176,16 +178,17 @@ func (c *conn) endBatch() {
 	c.endWriteHold()
 }
 
-// endWriteHold ends one batch's delay of the writer. The last batch wakes the writer if there is something to send. Called
-// with the lock.
+// endWriteHold ends one batch's delay of the writer. The last batch wakes the writer if there is
+// something to send. Called with the lock.
 func (c *conn) endWriteHold() {
 	if c.mu.writeHolds--; c.mu.writeHolds == 0 && (len(c.mu.out.buf) > 0 || len(c.mu.out.queue.streams) > 0) {
 		c.wakeWriter()
 	}
 }
 
-// handlePlainFrame processes a buffered frame without the Framer if it is a plain DATA or HEADERS frame, as most frames of requests
-// are. It returns taken = false for all other frames, and for invalid ones: the Framer reads and checks those.
+// handlePlainFrame processes a buffered frame without the Framer if it is a plain DATA or HEADERS
+// frame, as most frames of requests are. It returns taken = false for all other frames, and for
+// invalid ones: the Framer reads and checks those.
 func (c *conn) handlePlainFrame(frame []byte, first bool) (taken bool, err error) {
 	if first || c.headers.block.incomplete || frame == nil {
 		return false, nil
@@ -209,8 +212,8 @@ func (c *conn) handlePlainFrame(frame []byte, first bool) (taken bool, err error
 	return true, err
 }
 
-// dataFrame is a DATA frame. length includes padding, and last is set if the frame ends the client's side. data is part of
-// the read buffer.
+// dataFrame is a DATA frame. length includes padding, and last is set if the frame ends the
+// client's side. data is part of the read buffer.
 type dataFrame struct {
 	id     uint32
 	data   []byte
@@ -231,7 +234,8 @@ func (c *conn) receiveData(f dataFrame) (begin *stream, err error) {
 	n := int64(f.length)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	// The connection's window only covers data in flight; the data that streams keep is limited per stream.
+	// The connection's window only covers data in flight; the data that streams keep is limited per
+	// stream.
 	if c.unacknowledged += n; c.unacknowledged > connWindow {
 		return nil, http2.ConnectionError(http2.ErrCodeFlowControl)
 	}

@@ -18,11 +18,13 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
-// outbox is the part of a response that is not yet in the connection's output buffer. The connection's lock guards it.
+// outbox is the part of a response that is not yet in the connection's output buffer. The
+// connection's lock guards it.
 type outbox struct {
-	window        int64
-	headers       bool                 // the response's header has been written
-	pending       [][]byte             // data that waits for a flow-control window or for room in the output buffer, in order
+	window  int64
+	headers bool // the response's header has been written
+	// data that waits for a flow-control window or for room in the output buffer, in order
+	pending       [][]byte
 	parts         PartMarshaler        // encodes what follows pending; nil if nothing does
 	pendingBytes  int64                // sum of the sizes in pending, and of what follows
 	sent          int64                // bytes that have left pending
@@ -96,7 +98,8 @@ func (st *stream) respondMarshaler(raw Marshaler) {
 	}
 	st.c.srv.cfg.OnSent(n)
 	if long, ok := raw.(PartMarshaler); ok && n >= minInParts {
-		st.respondLater(binary.BigEndian.AppendUint32([]byte{0}, uint32(n)), ReservationOf(raw), st.c.srv.buffers.get(partSize), long, n)
+		st.respondLater(binary.BigEndian.AppendUint32([]byte{0}, uint32(n)), ReservationOf(raw),
+			st.c.srv.buffers.get(partSize), long, n)
 		return
 	}
 	b := append(st.c.srv.buffers.get(prefixSize+n), 0)
@@ -104,8 +107,9 @@ func (st *stream) respondMarshaler(raw Marshaler) {
 	st.respondLater(b, ReservationOf(raw), b, nil, 0)
 }
 
-// respondLater queues a response. b is its beginning, and parts encodes the rest bytes that follow, if there are any. pooled is a buffer that is
-// returned to the pool once the response is sent; it may be nil.
+// respondLater queues a response. b is its beginning, and parts encodes the rest bytes that follow,
+// if there are any. pooled is a buffer that is returned to the pool once the response is sent; it
+// may be nil.
 func (st *stream) respondLater(b []byte, held *request.Reservation, pooled []byte, parts PartMarshaler, rest int) {
 	st.c.mu.Lock()
 	defer st.c.mu.Unlock()
@@ -123,7 +127,8 @@ func (st *stream) respondLater(b []byte, held *request.Reservation, pooled []byt
 	st.finish(nil)
 }
 
-// releaseResponse releases the buffer and the memory that the response has reserved. Called with the lock; it may be called again.
+// releaseResponse releases the buffer and the memory that the response has reserved. Called with
+// the lock; it may be called again.
 func (st *stream) releaseResponse() {
 	if st.outbox.pooled != nil {
 		st.c.srv.buffers.put(st.outbox.pooled)
@@ -133,8 +138,8 @@ func (st *stream) releaseResponse() {
 	st.outbox.reservation = nil
 }
 
-// respondInPlace encodes a response of n bytes directly in the output buffer, if flow control allows sending it at once.
-// Otherwise it returns false.
+// respondInPlace encodes a response of n bytes directly in the output buffer, if flow control
+// allows sending it at once. Otherwise it returns false.
 func (st *stream) respondInPlace(raw Marshaler, n int) bool {
 	st.c.mu.Lock()
 	defer st.c.mu.Unlock()
@@ -144,16 +149,19 @@ func (st *stream) respondInPlace(raw Marshaler, n int) bool {
 	if !st.encodeInPlace(raw, n) {
 		return false
 	}
-	listed := st.outbox.queued || st.inbox.waitsForGrant // a list of the connection may have the stream for some time after its end
+	// a list of the connection may have the stream for some time after its end
+	listed := st.outbox.queued || st.inbox.waitsForGrant
 	st.finish(nil)
 	st.early.unused = !listed
 	return true
 }
 
-// sendInPlace sends one message of a stream without blocking. It encodes the message directly in the output buffer, or queues it on the stream in two
-// cases: flow control does not allow sending it at once, or frames of other streams follow the stream's last frame in the buffer. In the second case,
-// the message later shares a frame with further ones, because some clients end a connection with many small frames. It returns false if it has not
-// taken the message: the stream is closed, its quota is used up, or the message is large or must be compressed.
+// sendInPlace sends one message of a stream without blocking. It encodes the message directly in
+// the output buffer, or queues it on the stream in two cases: flow control does not allow sending
+// it at once, or frames of other streams follow the stream's last frame in the buffer. In the
+// second case, the message later shares a frame with further ones, because some clients end a
+// connection with many small frames. It returns false if it has not taken the message: the stream
+// is closed, its quota is used up, or the message is large or must be compressed.
 func (st *stream) sendInPlace(raw Marshaler) bool {
 	n := raw.Size()
 	if n > maxFrame-prefixSize || st.compressor != nil {
@@ -184,8 +192,9 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 	return true
 }
 
-// queueSmall queues a message of n bytes on the stream if that stays within streamQuota. It appends the message to the last queued
-// piece if that has room for it. Called with the lock. The caller wakes the writer.
+// queueSmall queues a message of n bytes on the stream if that stays within streamQuota. It appends
+// the message to the last queued piece if that has room for it. Called with the lock. The caller
+// wakes the writer.
 func (st *stream) queueSmall(raw Marshaler, n int) bool {
 	s, size := &st.outbox, n+prefixSize
 	if s.pendingBytes+int64(size) > streamQuota {
@@ -193,7 +202,8 @@ func (st *stream) queueSmall(raw Marshaler, n int) bool {
 	}
 	last := len(s.pending) - 1
 	if last < 0 || cap(s.pending[last])-len(s.pending[last]) < size {
-		// A piece is as long as those before it together, so that many messages take few allocations.
+		// A piece is as long as those before it together, so that many messages take few
+		// allocations.
 		s.pending = append(s.pending, appendFramed(make([]byte, 0, max(size, int(s.pendingBytes))), raw, n))
 	} else {
 		s.pending[last] = appendFramed(s.pending[last], raw, n)
@@ -210,8 +220,8 @@ func appendFramed(b []byte, raw Marshaler, n int) []byte {
 	return raw.AppendTo(binary.BigEndian.AppendUint32(append(b, 0), uint32(n)))
 }
 
-// encodeInPlace encodes a message of n bytes directly in the output buffer. It returns false if the message may not be sent at
-// once. Called with the lock.
+// encodeInPlace encodes a message of n bytes directly in the output buffer. It returns false if the
+// message may not be sent at once. Called with the lock.
 func (st *stream) encodeInPlace(raw Marshaler, n int) bool {
 	o, size := &st.c.mu.out, int64(n)+prefixSize
 	if st.outbox.pendingBytes > 0 || size > st.outbox.window || size > o.window || len(o.buf) > maxReady {
@@ -237,19 +247,22 @@ func (st *stream) encodeInPlace(raw Marshaler, n int) bool {
 	return true
 }
 
-// PartMarshaler is a Marshaler that can be encoded in parts, so that a long message is never encoded as a whole.
+// PartMarshaler is a Marshaler that can be encoded in parts, so that a long message is never
+// encoded as a whole.
 type PartMarshaler interface {
 	Marshaler
-	// NextPart appends the next part of the encoding to b, which is empty, and returns it. The part fits the capacity of b, which is
-	// at least 1 KiB. All parts together are what AppendTo appends. NextPart is called with a lock held, on any goroutine, where
-	// nothing recovers a panic.
+	// NextPart appends the next part of the encoding to b, which is empty, and returns it. The part
+	// fits the capacity of b, which is at least 1 KiB. All parts together are what AppendTo
+	// appends. NextPart is called with a lock held, on any goroutine, where nothing recovers a
+	// panic.
 	NextPart(b []byte) []byte
 }
 
 const (
 	// partSize is the size of the buffer for a part, in bytes.
 	partSize = 64 << 10
-	// minInParts is the size of a message in bytes from which on it is sent in parts. Buffers for shorter ones are pooled.
+	// minInParts is the size of a message in bytes from which on it is sent in parts. Buffers for
+	// shorter ones are pooled.
 	minInParts = 1 << 20
 )
 
@@ -258,7 +271,8 @@ func (s *outbox) encodeNextPart() {
 	s.pending = append(s.pending[:0], s.parts.NextPart(s.pooled[:0]))
 }
 
-// EncodesInParts reports whether a PartMarshaler is encoded in parts on this stream. That is not so if it is compressed.
+// EncodesInParts reports whether a PartMarshaler is encoded in parts on this stream. That is not so
+// if it is compressed.
 func (st *stream) EncodesInParts() bool { return st.compressor == nil }
 
 // compress returns the compressed data, with free space for the message prefix before it.
@@ -275,8 +289,8 @@ func compress(c encoding.Compressor, data []byte) ([]byte, error) {
 	return out.Bytes(), nil
 }
 
-// decompress returns the decompressed data. It fails if that is more than limit bytes, without allocating more. The error
-// texts are grpc-go's.
+// decompress returns the decompressed data. It fails if that is more than limit bytes, without
+// allocating more. The error texts are grpc-go's.
 func decompress(c encoding.Compressor, data []byte, limit int) ([]byte, error) {
 	r, err := c.Decompress(bytes.NewReader(data))
 	if err != nil {
@@ -287,19 +301,21 @@ func decompress(c encoding.Compressor, data []byte, limit int) ([]byte, error) {
 		return nil, status.Errorf(codes.Internal, "grpc: failed to read decompressed data: %v", err)
 	}
 	if len(out) > limit {
-		return nil, status.Errorf(codes.ResourceExhausted, "grpc: received message after decompression larger than max %d", limit)
+		return nil, status.Errorf(codes.ResourceExhausted,
+			"grpc: received message after decompression larger than max %d", limit)
 	}
 	return out, nil
 }
 
-// bufferPool pools the buffers in which responses are encoded and sent. Zeroing and collecting a new buffer of a hundred KiB
-// for each page of keys would cost as much as copying the page. All connections share the pool, so that an idle connection
-// holds no buffer. The garbage collector frees unused buffers.
+// bufferPool pools the buffers in which responses are encoded and sent. Zeroing and collecting a
+// new buffer of a hundred KiB for each page of keys would cost as much as copying the page. All
+// connections share the pool, so that an idle connection holds no buffer. The garbage collector
+// frees unused buffers.
 type bufferPool [bufferClasses]sync.Pool
 
 const (
-	// smallestBuffer is the size in bytes of the smallest pooled buffer. There is a class for each power of two from there
-	// up to largestBuffer; larger buffers are not pooled.
+	// smallestBuffer is the size in bytes of the smallest pooled buffer. There is a class for each
+	// power of two from there up to largestBuffer; larger buffers are not pooled.
 	smallestBuffer = 1 << smallestShift
 	smallestShift  = 14
 	bufferClasses  = 8
@@ -318,8 +334,8 @@ func (p *bufferPool) get(n int) []byte {
 	return make([]byte, 0, smallestBuffer<<class)
 }
 
-// put returns a buffer to the pool. The caller must not use any part of it afterwards. Buffers of a size that is not pooled
-// are ignored.
+// put returns a buffer to the pool. The caller must not use any part of it afterwards. Buffers of a
+// size that is not pooled are ignored.
 func (p *bufferPool) put(b []byte) {
 	request.OverwriteBuffer(b[:cap(b)])
 	if n := cap(b); n >= smallestBuffer && n <= largestBuffer {

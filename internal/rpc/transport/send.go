@@ -10,7 +10,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// queueData adds bytes to the data that the stream has to send, and queues the stream. Called with the lock.
+// queueData adds bytes to the data that the stream has to send, and queues the stream. Called with
+// the lock.
 func (st *stream) queueData(b []byte) {
 	if st.closed != nil || len(b) == 0 {
 		return
@@ -37,28 +38,32 @@ func (st *stream) requeue() {
 	}
 }
 
-// responseReady wakes the writer, unless a batch is about to add more responses and wakes it afterwards. Called with the lock.
+// responseReady wakes the writer, unless a batch is about to add more responses and wakes it
+// afterwards. Called with the lock.
 func (c *conn) responseReady() {
 	c.mu.respondedSincePing, c.mu.hasResponse = true, true
 	c.framesReady()
 }
 
-// framesReady wakes the writer unless a batch does so at its end, which for the reader is before it waits for the client. Called with
-// the lock.
+// framesReady wakes the writer unless a batch does so at its end, which for the reader is before it
+// waits for the client. Called with the lock.
 func (c *conn) framesReady() {
 	if c.mu.writeHolds == 0 {
 		c.wakeWriter()
 	}
 }
 
-// fillOutput moves data from the waiting streams to the output buffer, one frame per stream and turn, as far as the flow-control
-// windows and maxReady allow. A stream whose own window is used up leaves the queue.
+// fillOutput moves data from the waiting streams to the output buffer, one frame per stream and
+// turn, as far as the flow-control windows and maxReady allow. A stream whose own window is used up
+// leaves the queue.
 //
-// While the connection's window is used up, the queue is not scanned at all, unless half of it is closed streams: a client
-// that keeps its windows shut must not make the server scan the queue again and again. Called with the lock.
+// While the connection's window is used up, the queue is not scanned at all, unless half of it is
+// closed streams: a client that keeps its windows shut must not make the server scan the queue
+// again and again. Called with the lock.
 func (c *conn) fillOutput() {
 	o := &c.mu.out
-	for len(o.queue.streams) > 0 && len(o.buf) < maxReady && (o.window > 0 || 2*o.queue.closed >= len(o.queue.streams)) {
+	for len(o.queue.streams) > 0 && len(o.buf) < maxReady &&
+		(o.window > 0 || 2*o.queue.closed >= len(o.queue.streams)) {
 		onlyRemove := o.window <= 0 // nothing can be sent: this pass only removes closed streams
 		progress := false           // a stream has sent something or left the queue
 		for range len(o.queue.streams) {
@@ -69,7 +74,8 @@ func (c *conn) fillOutput() {
 			more, sent := st.sendFrame()
 			progress = progress || sent || !more
 			if more {
-				o.queue.streams = append(o.queue.streams, st) // at the end, so that the other streams come first, also in the next call
+				// at the end, so that the other streams come first, also in the next call
+				o.queue.streams = append(o.queue.streams, st)
 				continue
 			}
 			st.outbox.queued = false
@@ -86,8 +92,9 @@ func (c *conn) fillOutput() {
 	}
 }
 
-// sendFrame writes one DATA frame of the stream to the output buffer, as large as the flow-control windows allow. After the last data it also writes
-// the end of a finished response. more says that the stream has further data and stays in the queue, and sent that something was written.
+// sendFrame writes one DATA frame of the stream to the output buffer, as large as the flow-control
+// windows allow. After the last data it also writes the end of a finished response. more says that
+// the stream has further data and stays in the queue, and sent that something was written.
 func (st *stream) sendFrame() (more, sent bool) {
 	o, s := &st.c.mu.out, &st.outbox
 	if st.closed != nil || s.pendingBytes > 0 && s.window <= 0 {
@@ -122,8 +129,8 @@ func (st *stream) sendFrame() (more, sent bool) {
 	return false, true
 }
 
-// moveTo moves n bytes from pending to the output buffer. When pending is empty, it encodes the next part of the message. It reports whether the last
-// piece that it touched was moved entirely.
+// moveTo moves n bytes from pending to the output buffer. When pending is empty, it encodes the
+// next part of the message. It reports whether the last piece that it touched was moved entirely.
 func (s *outbox) moveTo(o *output, n int) (whole bool) {
 	for n > 0 {
 		if len(s.pending) == 0 {
@@ -142,7 +149,8 @@ func (s *outbox) moveTo(o *output, n int) (whole bool) {
 	return true
 }
 
-// dequeueBytes records that n bytes are no longer pending, and wakes a sender that waits for the stream's quota.
+// dequeueBytes records that n bytes are no longer pending, and wakes a sender that waits for the
+// stream's quota.
 func (st *stream) dequeueBytes(n int64) {
 	st.outbox.pendingBytes -= n
 	st.outbox.sent += n
@@ -161,7 +169,8 @@ func (st *stream) discardQueued() {
 	st.dequeueBytes(st.outbox.pendingBytes)
 }
 
-// sendData sends a message of a stream. It blocks while more than streamQuota bytes of the stream are unsent.
+// sendData sends a message of a stream. It blocks while more than streamQuota bytes of the stream
+// are unsent.
 func (st *stream) sendData(ctx context.Context, b []byte) error {
 	c := st.c
 	c.mu.Lock()
@@ -188,7 +197,8 @@ func (st *stream) sendData(ctx context.Context, b []byte) error {
 	}
 }
 
-// openResponseLocked writes the header of the response, once. Called with the locks of the connection and of meta.
+// openResponseLocked writes the header of the response, once. Called with the locks of the
+// connection and of meta.
 func (st *stream) openResponseLocked() {
 	if st.outbox.headers {
 		return
@@ -217,8 +227,8 @@ func (st *stream) openResponse() {
 	}
 }
 
-// finish marks the response as complete, with its status; nil is OK. The end of the response is written now, or by sendFrame after the data that
-// still waits. Called with the lock.
+// finish marks the response as complete, with its status; nil is OK. The end of the response is
+// written now, or by sendFrame after the data that still waits. Called with the lock.
 func (st *stream) finish(s *status.Status) {
 	if st.closed != nil || st.outbox.finished {
 		return
@@ -233,8 +243,8 @@ func (st *stream) finish(s *status.Status) {
 	st.c.responseReady()
 }
 
-// writeStreamEnd writes the trailer, or the frame that ends a response that is not gRPC, and closes the stream. Called with the
-// lock.
+// writeStreamEnd writes the trailer, or the frame that ends a response that is not gRPC, and closes
+// the stream. Called with the lock.
 func (st *stream) writeStreamEnd() {
 	o := &st.c.mu.out
 	switch {
@@ -246,8 +256,8 @@ func (st *stream) writeStreamEnd() {
 	st.closeFinished()
 }
 
-// writeTrailer writes the last frame of a gRPC response, with its status and trailer. It also has the header, if that
-// was not sent before. Called with the lock.
+// writeTrailer writes the last frame of a gRPC response, with its status and trailer. It also has
+// the header, if that was not sent before. Called with the lock.
 func (st *stream) writeTrailer() {
 	st.meta.Lock()
 	defer st.meta.Unlock()
@@ -270,8 +280,9 @@ func (st *stream) writeTrailer() {
 	o.endFrame(at, http2.FlagHeadersEndStream)
 }
 
-// respondEarly sends a response that consists only of an error: as text if the request is for the HTTP handler (st.web), otherwise
-// as a gRPC status. Called with the lock; the stream needs no handler.
+// respondEarly sends a response that consists only of an error: as text if the request is for the
+// HTTP handler (st.web), otherwise as a gRPC status. Called with the lock; the stream needs no
+// handler.
 func (st *stream) respondEarly(e *earlyResponse) {
 	if e.http == http.StatusOK {
 		st.finish(e.grpc)

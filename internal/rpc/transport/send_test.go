@@ -24,7 +24,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
-// TestIdleWriterBuffers: a connection needs only two buffers, even if the writer is woken without data.
+// TestIdleWriterBuffers: a connection needs only two buffers, even if the writer is woken without
+// data.
 func TestIdleWriterBuffers(t *testing.T) {
 	var o output
 	send := func() {
@@ -40,7 +41,8 @@ func TestIdleWriterBuffers(t *testing.T) {
 	require.Zero(t, testing.AllocsPerRun(100, send))
 }
 
-// TestSlowClient: a client that reads a large buffer slowly keeps its connection, and one that reads nothing loses it.
+// TestSlowClient: a client that reads a large buffer slowly keeps its connection, and one that
+// reads nothing loses it.
 func TestSlowClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, client := net.Pipe()
@@ -64,8 +66,8 @@ func TestSlowClient(t *testing.T) {
 	})
 }
 
-// TestSharedFrames: messages of a stream that are ready together share few frames, even if messages of other streams come
-// between them.
+// TestSharedFrames: messages of a stream that are ready together share few frames, even if messages
+// of other streams come between them.
 func TestSharedFrames(t *testing.T) {
 	const messages, streams = 300, 3
 	c := newConn(newFuzzed(t), &tape{}, nil, nil)
@@ -99,8 +101,8 @@ func TestSharedFrames(t *testing.T) {
 	require.LessOrEqual(t, frames, 2*streams)
 }
 
-// TestSendWithoutWindow: messages that flow control holds back are taken without blocking up to the stream's quota, in few pieces, and
-// are sent when the window grows.
+// TestSendWithoutWindow: messages that flow control holds back are taken without blocking up to the
+// stream's quota, in few pieces, and are sent when the window grows.
 func TestSendWithoutWindow(t *testing.T) {
 	c := newConn(newFuzzed(t), &tape{}, nil, nil)
 	st := c.newStream(1, &requestHeader{grpc: true, contentType: grpcContentType}, false)
@@ -132,8 +134,8 @@ func TestSendWithoutWindow(t *testing.T) {
 	require.True(t, ss.TrySend(inPlaceAnswer{m}))
 }
 
-// TestWaitingStreamsGoFirst: when the connection's window grows, streams that wait for it send before responses to requests that arrive
-// with the update.
+// TestWaitingStreamsGoFirst: when the connection's window grows, streams that wait for it send
+// before responses to requests that arrive with the update.
 func TestWaitingStreamsGoFirst(t *testing.T) {
 	c := newConn(newFuzzed(t), &tape{}, nil, nil)
 	m := inPlaceAnswer{&testpb.SimpleResponse{Payload: &testpb.Payload{Body: make([]byte, 1000)}}}
@@ -161,7 +163,8 @@ func TestWaitingStreamsGoFirst(t *testing.T) {
 	require.Equal(t, []uint32{1, 3}, order)
 }
 
-// TestTurnsOfStreams: streams get the same share of a connection's window, also if it grows by less than a frame of each.
+// TestTurnsOfStreams: streams get the same share of a connection's window, also if it grows by less
+// than a frame of each.
 func TestTurnsOfStreams(t *testing.T) {
 	const streams, update = 10, 40_000
 	c := newConn(newFuzzed(t), &tape{}, nil, nil)
@@ -201,7 +204,8 @@ func (batchedAnswer) MoreFollows() bool { return false }
 
 func (b batchedAnswer) Batch() *request.ResponseBatch { return b.batch }
 
-// TestBatchedMessages: the writer is woken once for the messages that a goroutine sends on several streams of a connection.
+// TestBatchedMessages: the writer is woken once for the messages that a goroutine sends on several
+// streams of a connection.
 func TestBatchedMessages(t *testing.T) {
 	c := newConn(newFuzzed(t), &tape{}, nil, nil)
 	var batch request.ResponseBatch
@@ -228,7 +232,8 @@ type heldAnswer struct {
 
 func (a heldAnswer) Reservation() *request.Reservation { return a.held }
 
-// TestDeliveries: a response tells what it waits for. Ending it resets its stream, or closes a connection that is stuck.
+// TestDeliveries: a response tells what it waits for. Ending it resets its stream, or closes a
+// connection that is stuck.
 func TestDeliveries(t *testing.T) {
 	const size = 200_000
 	for name, test := range map[string]struct {
@@ -245,12 +250,17 @@ func TestDeliveries(t *testing.T) {
 			share, err := budget.Reserve(size)
 			require.NoError(t, err)
 			p := start(t, func(cfg *Config) {
-				cfg.Unary = func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+				cfg.Unary = func(
+					ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
+				) (any, error) {
 					if info.FullMethod == "/grpc.testing.TestService/EmptyCall" {
 						return next(ctx, req)
 					}
 					delivered <- grpc.ServerTransportStreamFromContext(ctx).(request.Delivery)
-					return heldAnswer{inPlaceAnswer{&testpb.SimpleResponse{Payload: &testpb.Payload{Body: make([]byte, size)}}}, share}, nil
+					return heldAnswer{
+						inPlaceAnswer{&testpb.SimpleResponse{Payload: &testpb.Payload{Body: make([]byte, size)}}},
+						share,
+					}, nil
 				}
 			})
 			r := dialRaw(t, p, http2.Setting{ID: http2.SettingInitialWindowSize, Val: test.streamWindow})
@@ -260,7 +270,9 @@ func TestDeliveries(t *testing.T) {
 			r.ask(1, "UnaryCall", &testpb.SimpleRequest{})
 			d := <-delivered
 			want := int64(min(test.streamWindow, initialWindow+test.connectionWindow))
-			require.Eventually(t, func() bool { return d.Progress().Sent == want && d.Progress().ConnectionSent >= want }, time.Minute, time.Millisecond)
+			require.Eventually(t, func() bool {
+				return d.Progress().Sent == want && d.Progress().ConnectionSent >= want
+			}, time.Minute, time.Millisecond)
 			now := d.Progress()
 			require.Greater(t, now.Sent+now.Unsent, int64(size))
 			require.Equal(t, test.awaitsConnection, now.AwaitsConnection)
@@ -285,11 +297,13 @@ func TestDeliveries(t *testing.T) {
 	}
 }
 
-// TestBuffers: get returns a buffer of at least the requested size, even after buffers of any size were returned with put.
+// TestBuffers: get returns a buffer of at least the requested size, even after buffers of any size
+// were returned with put.
 func TestBuffers(t *testing.T) {
 	var p bufferPool
 	for _, n := range []int{
-		0, 1, smallestBuffer / 2, smallestBuffer/2 + 1, smallestBuffer, smallestBuffer + 1, 100_000, largestBuffer - 1, largestBuffer, largestBuffer + 1,
+		0, 1, smallestBuffer / 2, smallestBuffer/2 + 1, smallestBuffer, smallestBuffer + 1, 100_000, largestBuffer - 1,
+		largestBuffer, largestBuffer + 1,
 	} {
 		b := p.get(n)
 		require.Empty(t, b)
@@ -330,7 +344,9 @@ func TestPanics(t *testing.T) {
 				panic("as asked")
 			}
 		}
-		cfg.Unary = func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+		cfg.Unary = func(
+			ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+		) (any, error) {
 			if size > 0 {
 				share, err := budget.Reserve(int64(size))
 				return heldAnswer{bomb(size), share}, err

@@ -1,4 +1,5 @@
-// Package transport is a gRPC server over HTTP/2 (RFC 9113), on golang.org/x/net/http2's Framer and hpack's decoder.
+// Package transport is a gRPC server over HTTP/2 (RFC 9113), on golang.org/x/net/http2's Framer and
+// hpack's decoder.
 //
 // A connection has two goroutines and one output buffer:
 //
@@ -6,13 +7,15 @@
 //	                                                                  | the response's frames, encoded in place
 //	socket <- writer: one Write for all frames in the buffer <- out <-+
 //
-// The reader never waits for the writer, and no handler waits for the socket: data that does not fit the client's
-// flow-control windows or the buffer is kept by its stream, and such streams take turns. The state that both directions
-// share is guarded by one lock per connection, which is not held during I/O.
+// The reader never waits for the writer, and no handler waits for the socket: data that does not
+// fit the client's flow-control windows or the buffer is kept by its stream, and such streams take
+// turns. The state that both directions share is guarded by one lock per connection, which is not
+// held during I/O.
 //
-// Everything that a client can make grow is bounded by a constant or a field of Config: unsent bytes, responses that wait
-// for windows, incomplete messages, header lists, pending replies to control frames, and the number of streams that a client
-// may reset and of useless frames that it may send.
+// Everything that a client can make grow is bounded by a constant or a field of Config: unsent
+// bytes, responses that wait for windows, incomplete messages, header lists, pending replies to
+// control frames, and the number of streams that a client may reset and of useless frames that it
+// may send.
 package transport
 
 import (
@@ -42,23 +45,27 @@ var ErrStopped = errors.New("transport: the server has been stopped")
 type Marshaler interface {
 	// Size returns the number of bytes that AppendTo appends.
 	Size() int
-	// AppendTo appends the message's encoding to b and returns it. It may be called on any goroutine, with a lock held.
+	// AppendTo appends the message's encoding to b and returns it. It may be called on any
+	// goroutine, with a lock held.
 	AppendTo(b []byte) []byte
 }
 
-// Batchable is implemented by messages of a stream after which another message may be ready at once.
+// Batchable is implemented by messages of a stream after which another message may be ready at
+// once.
 type Batchable interface {
 	// MoreFollows reports whether another message follows at once. Then both are sent in one write.
 	MoreFollows() bool
-	// Batch returns the batch of the goroutine that sends the message, nil without one. The message leaves with the batch.
+	// Batch returns the batch of the goroutine that sends the message, nil without one. The message
+	// leaves with the batch.
 	Batch() *request.ResponseBatch
 }
 
 // ReservationHolder is a message that holds a reservation of the memory for responses.
 type ReservationHolder interface {
-	// Reservation returns the reservation, nil for none. It is released when the message has been copied to the buffer that the
-	// connection's writer sends next, or when its call has ended. For a message within a stream it is released when at most
-	// streamQuota bytes of the stream are unsent.
+	// Reservation returns the reservation, nil for none. It is released when the message has been
+	// copied to the buffer that the connection's writer sends next, or when its call has ended. For
+	// a message within a stream it is released when at most streamQuota bytes of the stream are
+	// unsent.
 	Reservation() *request.Reservation
 }
 
@@ -72,10 +79,11 @@ func ReservationOf(v any) *request.Reservation {
 
 // KeepAlive says how often the two sides of a connection may or must ping each other.
 type KeepAlive struct {
-	// MinTime is the shortest interval between a client's pings that is tolerated; 0 means five minutes, as in grpc-go.
+	// MinTime is the shortest interval between a client's pings that is tolerated; 0 means five
+	// minutes, as in grpc-go.
 	MinTime time.Duration
-	// Interval is the idle time after which the server pings, and Timeout how long it then waits before it closes the connection.
-	// If either is 0, the server does not ping.
+	// Interval is the idle time after which the server pings, and Timeout how long it then waits
+	// before it closes the connection. If either is 0, the server does not ping.
 	Interval, Timeout time.Duration
 }
 
@@ -90,22 +98,25 @@ type Config struct {
 	MaxConcurrentStreams uint32
 	KeepAlive            KeepAlive
 
-	// CountConnection counts a connection from an address. It returns either a function that stops counting the connection,
-	// or the reason to refuse it. It may be nil.
+	// CountConnection counts a connection from an address. It returns either a function that stops
+	// counting the connection, or the reason to refuse it. It may be nil.
 	CountConnection func(net.Addr) (leave func(), refused string)
-	// OnEstablished, if not nil, is called for a connection when the client's preface and SETTINGS are complete. If it returns
-	// false, the connection is closed and no request is served. It must not block.
+	// OnEstablished, if not nil, is called for a connection when the client's preface and SETTINGS
+	// are complete. If it returns false, the connection is closed and no request is served. It must
+	// not block.
 	OnEstablished func(net.Conn) bool
-	// OnHeaderField, if not nil, is called for each header field of each request. It is for debugging clients.
+	// OnHeaderField, if not nil, is called for each header field of each request. It is for
+	// debugging clients.
 	OnHeaderField func(hpack.HeaderField)
 
-	// OnSent and OnReceived are called with the sizes of messages, from many goroutines. They may be nil.
+	// OnSent and OnReceived are called with the sizes of messages, from many goroutines. They may
+	// be nil.
 	OnSent, OnReceived func(bytes int)
 
 	Unary  grpc.UnaryServerInterceptor  // nil = none
 	Stream grpc.StreamServerInterceptor // nil = none
-	// OnPanic is called for panics outside of handlers and for those that no interceptor has recovered. what names the
-	// request or connection that failed.
+	// OnPanic is called for panics outside of handlers and for those that no interceptor has
+	// recovered. what names the request or connection that failed.
 	OnPanic func(what string, p any)
 	Logger  *zap.Logger
 
@@ -123,7 +134,8 @@ type method struct {
 	stream      *grpc.StreamDesc
 }
 
-// Server is a gRPC server. Register the services first, then call Serve for each listener; Shutdown ends them.
+// Server is a gRPC server. Register the services first, then call Serve for each listener; Shutdown
+// ends them.
 type Server struct {
 	cfg      Config
 	methods  map[string]*method // by full name
@@ -175,7 +187,8 @@ func New(cfg Config) *Server {
 	return s
 }
 
-// Floods returns how many connections were ended because their clients sent too many frames that belong to no request.
+// Floods returns how many connections were ended because their clients sent too many frames that
+// belong to no request.
 func (s *Server) Floods() uint64 { return s.floods.Load() }
 
 // Connections returns how many connections there are.
@@ -185,8 +198,8 @@ func (s *Server) Connections() int {
 	return len(s.mu.conns)
 }
 
-// RegisterService adds a service. Like grpc-go's it panics if impl does not implement the service or the name is already
-// registered. It must not be called after the first Serve.
+// RegisterService adds a service. Like grpc-go's it panics if impl does not implement the service
+// or the name is already registered. It must not be called after the first Serve.
 func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	if impl != nil {
 		if want := reflect.TypeOf(desc.HandlerType).Elem(); !reflect.TypeOf(impl).Implements(want) {
@@ -223,9 +236,9 @@ func (s *Server) unknownMethodText(path string) string {
 	return fmt.Sprintf("unknown method %v for service %v", method, service)
 }
 
-// Serve serves the connections of a listener until Shutdown, and then returns ErrStopped, or until the listener fails. It
-// closes the listener. A TLS listener must return a *tls.Conn only after its handshake. web serves requests that are not gRPC; if
-// it is nil, they get the status 415.
+// Serve serves the connections of a listener until Shutdown, and then returns ErrStopped, or until
+// the listener fails. It closes the listener. A TLS listener must return a *tls.Conn only after its
+// handshake. web serves requests that are not gRPC; if it is nil, they get the status 415.
 func (s *Server) Serve(ln net.Listener, web http.Handler) error {
 	if !s.trackListener(ln) {
 		return errors.Join(ErrStopped, ln.Close())
@@ -250,7 +263,8 @@ func (s *Server) serveConn(nc net.Conn, web http.Handler) {
 		st := secure.ConnectionState()
 		state = &st
 		if st.NegotiatedProtocol != "h2" {
-			s.cfg.Logger.Debug("a client did not choose h2 in its TLS handshake", zap.Stringer("remote", nc.RemoteAddr()))
+			s.cfg.Logger.Debug("a client did not choose h2 in its TLS handshake",
+				zap.Stringer("remote", nc.RemoteAddr()))
 			_ = nc.Close() // the client would not understand an HTTP/2 error
 			return
 		}
@@ -277,11 +291,12 @@ func (s *Server) serveConn(nc net.Conn, web http.Handler) {
 	c.serve(refused)
 }
 
-// maxRefusing is the most refused connections that stay open at a time, for refusedFor each, to tell their clients the
-// reason.
+// maxRefusing is the most refused connections that stay open at a time, for refusedFor each, to
+// tell their clients the reason.
 const maxRefusing = 64
 
-// trackListener registers a listener, which Shutdown closes. It returns false if the server is already stopping.
+// trackListener registers a listener, which Shutdown closes. It returns false if the server is
+// already stopping.
 func (s *Server) trackListener(ln net.Listener) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -305,7 +320,8 @@ func (s *Server) isDraining() bool {
 	return s.mu.draining
 }
 
-// trackConn registers a connection, for which Shutdown waits. It returns false if the server is already stopping.
+// trackConn registers a connection, for which Shutdown waits. It returns false if the server is
+// already stopping.
 func (s *Server) trackConn(c *conn) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -325,8 +341,9 @@ func (s *Server) untrackConn(c *conn) {
 	}
 }
 
-// Shutdown stops accepting connections and streams, and waits until the open ones have ended. When ctx ends, it closes the
-// remaining connections and returns ctx's error; the contexts of their handlers are cancelled. Further calls do nothing.
+// Shutdown stops accepting connections and streams, and waits until the open ones have ended. When
+// ctx ends, it closes the remaining connections and returns ctx's error; the contexts of their
+// handlers are cancelled. Further calls do nothing.
 func (s *Server) Shutdown(ctx context.Context) error {
 	s.mu.Lock()
 	if s.mu.draining {
@@ -360,8 +377,8 @@ func (s *Server) Shutdown(ctx context.Context) error {
 }
 
 const (
-	// maxWorkerRequests is how many requests a worker runs before it ends, which frees a stack that one of the requests has made
-	// large.
+	// maxWorkerRequests is how many requests a worker runs before it ends, which frees a stack that
+	// one of the requests has made large.
 	maxWorkerRequests = 1 << 14
 	// workerIdleTimeout is how long an idle worker waits for the next request.
 	workerIdleTimeout = 5 * time.Second
@@ -376,8 +393,8 @@ func (s *Server) runOnWorker(st *stream) {
 	}
 }
 
-// workerLoop runs requests one after the other. Reusing a goroutine saves growing its stack, which costs more than a small
-// request: the stacks of handlers are deep.
+// workerLoop runs requests one after the other. Reusing a goroutine saves growing its stack, which
+// costs more than a small request: the stacks of handlers are deep.
 func (s *Server) workerLoop(st *stream) {
 	st.serveRequest()
 	timer := time.NewTimer(workerIdleTimeout)

@@ -59,7 +59,10 @@ func (s *service) UnaryCall(ctx context.Context, r *testpb.SimpleRequest) (*test
 	case e.GetCode() != 0:
 		return nil, status.Error(codes.Code(e.GetCode()), e.GetMessage())
 	}
-	return &testpb.SimpleResponse{Payload: &testpb.Payload{Body: make([]byte, r.GetResponseSize())}, Username: grpcMethod(ctx)}, nil
+	return &testpb.SimpleResponse{
+		Payload:  &testpb.Payload{Body: make([]byte, r.GetResponseSize())},
+		Username: grpcMethod(ctx),
+	}, nil
 }
 
 func grpcMethod(ctx context.Context) string {
@@ -67,11 +70,15 @@ func grpcMethod(ctx context.Context) string {
 	return name
 }
 
-func (s *service) StreamingOutputCall(r *testpb.StreamingOutputCallRequest, ss grpc.ServerStreamingServer[testpb.StreamingOutputCallResponse]) error {
+func (s *service) StreamingOutputCall(
+	r *testpb.StreamingOutputCallRequest, ss grpc.ServerStreamingServer[testpb.StreamingOutputCallResponse],
+) error {
 	s.running.Add(1)
 	defer s.running.Add(-1)
 	for _, p := range r.GetResponseParameters() {
-		if err := ss.Send(&testpb.StreamingOutputCallResponse{Payload: &testpb.Payload{Body: make([]byte, p.GetSize())}}); err != nil {
+		if err := ss.Send(&testpb.StreamingOutputCallResponse{
+			Payload: &testpb.Payload{Body: make([]byte, p.GetSize())},
+		}); err != nil {
 			return err
 		}
 	}
@@ -81,7 +88,9 @@ func (s *service) StreamingOutputCall(r *testpb.StreamingOutputCallRequest, ss g
 	return nil
 }
 
-func (s *service) StreamingInputCall(ss grpc.ClientStreamingServer[testpb.StreamingInputCallRequest, testpb.StreamingInputCallResponse]) error {
+func (s *service) StreamingInputCall(
+	ss grpc.ClientStreamingServer[testpb.StreamingInputCallRequest, testpb.StreamingInputCallResponse],
+) error {
 	sum := 0
 	for {
 		r, err := ss.Recv()
@@ -95,7 +104,9 @@ func (s *service) StreamingInputCall(ss grpc.ClientStreamingServer[testpb.Stream
 	}
 }
 
-func (s *service) FullDuplexCall(ss grpc.BidiStreamingServer[testpb.StreamingOutputCallRequest, testpb.StreamingOutputCallResponse]) error {
+func (s *service) FullDuplexCall(
+	ss grpc.BidiStreamingServer[testpb.StreamingOutputCallRequest, testpb.StreamingOutputCallResponse],
+) error {
 	s.running.Add(1)
 	defer s.running.Add(-1)
 	for {
@@ -155,7 +166,9 @@ func startReference(t *testing.T) string {
 
 func dial(t *testing.T, address string, opts ...grpc.DialOption) testpb.TestServiceClient {
 	t.Helper()
-	opts = append([]grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithAuthority("server")}, opts...)
+	opts = append([]grpc.DialOption{
+		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithAuthority("server"),
+	}, opts...)
 	cc, err := grpc.NewClient("passthrough:///"+address, opts...)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = cc.Close() })

@@ -15,7 +15,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// stream is one request and its response. The connection's lock guards the fields for which nothing else is said.
+// stream is one request and its response. The connection's lock guards the fields for which nothing
+// else is said.
 type stream struct {
 	c  *conn
 	id uint32
@@ -35,7 +36,8 @@ type stream struct {
 	handler handlerRun
 	closed  error // the reason for which the stream was closed; nil while it is open
 
-	// meta has a lock of its own: gRPC allows SetHeader, SendHeader and SetTrailer on any goroutine.
+	// meta has a lock of its own: gRPC allows SetHeader, SendHeader and SetTrailer on any
+	// goroutine.
 	meta struct {
 		sync.Mutex
 		header, trailer metadata.MD
@@ -45,7 +47,8 @@ type stream struct {
 // handlerRun is the run of a request's handler.
 type handlerRun struct {
 	started bool // the handler has started, or is about to
-	// ctx is created when the handler starts. Without a handler nothing has to be cancelled when the stream closes.
+	// ctx is created when the handler starts. Without a handler nothing has to be cancelled when
+	// the stream closes.
 	ctx    context.Context
 	cancel context.CancelFunc
 }
@@ -89,8 +92,9 @@ type message struct {
 
 const prefixSize = 5
 
-// receiveData processes a DATA frame of n bytes, padding included, with the payload data; last is set if it ends the client's
-// side. It reports whether the stream's handler can start. Called by the reader, with the lock.
+// receiveData processes a DATA frame of n bytes, padding included, with the payload data; last is
+// set if it ends the client's side. It reports whether the stream's handler can start. Called by
+// the reader, with the lock.
 func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err error) {
 	in := &st.inbox
 	if in.ended {
@@ -128,8 +132,8 @@ func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err er
 	return start, nil
 }
 
-// appendBody appends data to the part of the body that the handler has not taken yet. It is one slice, so that a body that
-// arrives byte by byte does not take a message for each.
+// appendBody appends data to the part of the body that the handler has not taken yet. It is one
+// slice, so that a body that arrives byte by byte does not take a message for each.
 func (st *stream) appendBody(data []byte) {
 	in := &st.inbox
 	if len(data) == 0 {
@@ -142,7 +146,8 @@ func (st *stream) appendBody(data []byte) {
 	in.queued += int64(len(data))
 }
 
-// returnPadding returns to the client the flow-control window of padding, which no handler consumes.
+// returnPadding returns to the client the flow-control window of padding, which no handler
+// consumes.
 func (st *stream) returnPadding(n int) {
 	if n > 0 && !st.inbox.ended {
 		st.inbox.window += int64(n)
@@ -151,7 +156,8 @@ func (st *stream) returnPadding(n int) {
 	}
 }
 
-// assembleMessages appends data to the incomplete message, and moves complete messages to the handler's queue.
+// assembleMessages appends data to the incomplete message, and moves complete messages to the
+// handler's queue.
 func (st *stream) assembleMessages(data []byte) {
 	in, m := &st.inbox, &st.inbox.incoming
 	for len(data) > 0 && in.err == nil {
@@ -163,7 +169,8 @@ func (st *stream) assembleMessages(data []byte) {
 			}
 			size := binary.BigEndian.Uint32(m.prefix[1:])
 			if limit := st.c.srv.cfg.MaxRecvBytes(); uint64(size) > uint64(limit) {
-				in.err = status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)", size, limit)
+				in.err = status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)",
+					size, limit)
 				return
 			}
 			m.length = int(size)
@@ -188,8 +195,8 @@ func (st *stream) allocateMessage(here int) {
 		in.incoming.data = in.roomBuffer[m.room.Headroom:m.room.Headroom]
 		return
 	}
-	// The length is the client's claim. Allocate only in proportion to the data that has arrived: a message that is here in
-	// full is copied once.
+	// The length is the client's claim. Allocate only in proportion to the data that has arrived: a
+	// message that is here in full is copied once.
 	in.roomBuffer, in.incoming.data = nil, make([]byte, 0, min(length, max(2*here, firstPartial)))
 }
 
@@ -206,7 +213,8 @@ func (st *stream) completeMessage() {
 	st.releaseGrant()
 }
 
-// releaseGrant releases the part of maxLarge that the stream has for a large message or body, and grants it to waiting streams.
+// releaseGrant releases the part of maxLarge that the stream has for a large message or body, and
+// grants it to waiting streams.
 func (st *stream) releaseGrant() {
 	l := &st.c.mu.large
 	l.granted -= st.inbox.largeGrant
@@ -226,8 +234,8 @@ func (st *stream) releaseGrant() {
 	}
 }
 
-// extendWindow extends the stream's window if the incomplete message does not fit it, or queues the stream until there is room for
-// that.
+// extendWindow extends the stream's window if the incomplete message does not fit it, or queues the
+// stream until there is room for that.
 func (st *stream) extendWindow() {
 	in := &st.inbox
 	if in.ended || in.discard || st.web || in.err != nil || in.incoming.prefixLen < prefixSize || in.waitsForGrant {
@@ -242,8 +250,8 @@ func (st *stream) extendWindow() {
 	}
 }
 
-// tryExtendWindow extends the window to the rest of the incomplete message, if maxLarge allows it. One message is always allowed,
-// however large it is.
+// tryExtendWindow extends the window to the rest of the incomplete message, if maxLarge allows it.
+// One message is always allowed, however large it is.
 func (st *stream) tryExtendWindow() bool {
 	in, l := &st.inbox, &st.c.mu.large
 	rest := int64(in.incoming.missing()) - in.window
@@ -261,7 +269,8 @@ func (st *stream) tryExtendWindow() bool {
 	return true
 }
 
-// returnWindow returns window to the client for data that the handler has taken, once at least half of the window is free.
+// returnWindow returns window to the client for data that the handler has taken, once at least half
+// of the window is free.
 func (st *stream) returnWindow() {
 	in := &st.inbox
 	if in.ended || in.discard || st.closed != nil || in.bodyLeft >= 0 && in.window >= in.bodyLeft {
@@ -280,8 +289,8 @@ func (st *stream) returnWindow() {
 	st.c.wakeWriter()
 }
 
-// openBodyWindow extends the window of a request that is not gRPC, so that the client can send a large body without waiting, if
-// the limits of the connection allow it. Called with the lock.
+// openBodyWindow extends the window of a request that is not gRPC, so that the client can send a
+// large body without waiting, if the limits of the connection allow it. Called with the lock.
 func (st *stream) openBodyWindow() {
 	in, l := &st.inbox, &st.c.mu.large
 	size := int64(bodyWindow)
@@ -300,7 +309,8 @@ func (st *stream) openBodyWindow() {
 	st.c.wakeWriter()
 }
 
-// nextMessage waits for the next message, and returns io.EOF after the last. Called by the handler, without the lock.
+// nextMessage waits for the next message, and returns io.EOF after the last. Called by the handler,
+// without the lock.
 func (st *stream) nextMessage(ctx context.Context) (message, error) {
 	c, in := st.c, &st.inbox
 	for {
@@ -357,14 +367,16 @@ func (c *conn) newStream(id uint32, r *requestHeader, last bool) *stream {
 	return st
 }
 
-// earlyResponse is an error response that needs no handler, because of the request's header or a refused connection.
+// earlyResponse is an error response that needs no handler, because of the request's header or a
+// refused connection.
 type earlyResponse struct {
 	http int
 	grpc *status.Status
 }
 
-// refuseRequest returns the error response to a request that is not served: because of its header, with grpc-go's texts, or because
-// its connection was refused. It returns nil for a request that is served.
+// refuseRequest returns the error response to a request that is not served: because of its header,
+// with grpc-go's texts, or because its connection was refused. It returns nil for a request that is
+// served.
 func (c *conn) refuseRequest(r *requestHeader) *earlyResponse {
 	bad := func(http int, code codes.Code, format string, args ...any) *earlyResponse {
 		return &earlyResponse{http, status.Newf(code, format, args...)}
@@ -376,17 +388,20 @@ func (c *conn) refuseRequest(r *requestHeader) *earlyResponse {
 		return &earlyResponse{http.StatusTooManyRequests, c.refused}
 	case r.hosts > 1 || r.authorities > 1:
 		return bad(http.StatusBadRequest, codes.Internal,
-			"num values of :authority: %v, num values of host: %v, both must only have 1 value as per HTTP/2 spec", r.authorities, r.hosts)
+			"num values of :authority: %v, num values of host: %v, both must only have 1 value as per HTTP/2 spec",
+			r.authorities, r.hosts)
 	case !r.grpc && c.web != nil:
 		return nil
 	case !r.grpc:
-		return bad(http.StatusUnsupportedMediaType, codes.InvalidArgument, "invalid gRPC request content-type %q", r.contentType)
+		return bad(http.StatusUnsupportedMediaType, codes.InvalidArgument, "invalid gRPC request content-type %q",
+			r.contentType)
 	case r.malformed != nil:
 		return &earlyResponse{http.StatusBadRequest, status.New(codes.Internal, r.malformed.Error())}
 	case r.hosts+r.authorities == 0:
 		return bad(http.StatusBadRequest, codes.Internal, "no host or :authority header present")
 	case r.method != http.MethodPost:
-		return bad(http.StatusMethodNotAllowed, codes.Internal, "Received a HEADERS frame with :method %q which should be POST", r.method)
+		return bad(http.StatusMethodNotAllowed, codes.Internal,
+			"Received a HEADERS frame with :method %q which should be POST", r.method)
 	case r.hasTimeout && r.timeout <= 0:
 		return bad(http.StatusOK, codes.DeadlineExceeded, "%v", context.DeadlineExceeded)
 	case c.srv.methods[r.path] == nil:

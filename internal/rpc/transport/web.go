@@ -95,7 +95,8 @@ type webBody struct {
 	err             error
 }
 
-// Read implements io.Reader. The first call tells a client that waits for "100 Continue" to send the body.
+// Read implements io.Reader. The first call tells a client that waits for "100 Continue" to send
+// the body.
 func (b *webBody) Read(p []byte) (int, error) {
 	if b.expectsContinue {
 		b.expectsContinue = false
@@ -117,7 +118,8 @@ func (b *webBody) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-// sendContinue sends the status 100 to a client that waits for it before it sends the body, unless the response has begun.
+// sendContinue sends the status 100 to a client that waits for it before it sends the body, unless
+// the response has begun.
 func (st *stream) sendContinue() {
 	st.c.mu.Lock()
 	defer st.c.mu.Unlock()
@@ -138,8 +140,8 @@ func (b *webBody) Close() error {
 	return nil
 }
 
-// webWriter is the http.ResponseWriter of a request that is not gRPC. The response is the same as net/http's, but without
-// trailers.
+// webWriter is the http.ResponseWriter of a request that is not gRPC. The response is the same as
+// net/http's, but without trailers.
 type webWriter struct {
 	st          *stream
 	header      http.Header
@@ -149,8 +151,8 @@ type webWriter struct {
 	buf         []byte
 }
 
-// webBufferSize is how many bytes of a response are buffered before they are sent. A response that fits the buffer gets a
-// Content-Length.
+// webBufferSize is how many bytes of a response are buffered before they are sent. A response that
+// fits the buffer gets a Content-Length.
 const webBufferSize = 4 << 10
 
 // Header implements http.ResponseWriter.
@@ -170,7 +172,8 @@ func (w *webWriter) hasBody() bool {
 
 func (w *webWriter) isHead() bool { return w.st.request.method == http.MethodHead }
 
-// completeHeader adds the header fields that the handler has not set. done is set if buf is the whole body.
+// completeHeader adds the header fields that the handler has not set. done is set if buf is the
+// whole body.
 func (w *webWriter) completeHeader(done bool) {
 	add := func(name, value string) {
 		if _, ok := w.finalHeader[name]; !ok {
@@ -186,7 +189,8 @@ func (w *webWriter) completeHeader(done bool) {
 	add("Date", time.Now().UTC().Format(http.TimeFormat))
 }
 
-// sendHeader sends the status code and the header, once. done says that buf is the whole body. The header ends the response if there is no body.
+// sendHeader sends the status code and the header, once. done says that buf is the whole body. The
+// header ends the response if there is no body.
 func (w *webWriter) sendHeader(done bool) {
 	w.WriteHeader(http.StatusOK) // it has no effect if the handler has set a code
 	if w.headerSent {
@@ -247,7 +251,8 @@ func (w *webWriter) Write(p []byte) (int, error) {
 // Flush implements http.Flusher.
 func (w *webWriter) Flush() { _ = w.flush() } // the next Write returns the error
 
-// flush sends the header, if it was not sent before, and the buffered part of the body. It blocks while the client reads too slowly.
+// flush sends the header, if it was not sent before, and the buffered part of the body. It blocks
+// while the client reads too slowly.
 func (w *webWriter) flush() error {
 	w.sendHeader(false)
 	b := w.buf

@@ -51,7 +51,8 @@ var pages = map[string]http.HandlerFunc{
 	},
 	"/request": func(w http.ResponseWriter, r *http.Request) {
 		body, err := io.ReadAll(r.Body)
-		fmt.Fprintf(w, "%s %s %s %s %d %q %v %v", r.Method, r.Proto, r.URL, r.Host, r.ContentLength, r.Header, len(body), err)
+		fmt.Fprintf(w, "%s %s %s %s %d %q %v %v", r.Method, r.Proto, r.URL, r.Host, r.ContentLength, r.Header,
+			len(body), err)
 	},
 }
 
@@ -94,7 +95,8 @@ func fetch(t *testing.T, address, method, path string) string {
 	if answer.Header.Get("Date") != "some day" && answer.Header.Get("Date") != "" {
 		answer.Header.Set("Date", "now")
 	}
-	return fmt.Sprintf("%s %q length %d: %d bytes, %.300s %v", answer.Status, answer.Header, answer.ContentLength, len(text), text, err)
+	return fmt.Sprintf("%s %q length %d: %d bytes, %.300s %v", answer.Status, answer.Header, answer.ContentLength,
+		len(text), text, err)
 }
 
 func serveOwnWeb(t *testing.T, handler http.Handler) (address string) {
@@ -129,7 +131,8 @@ func serveNetHTTP(t *testing.T, handler http.Handler) (address string) {
 	return ln.Addr().String()
 }
 
-// TestBodyOfBytes: a body that arrives byte by byte takes no more memory than one that arrives in large pieces.
+// TestBodyOfBytes: a body that arrives byte by byte takes no more memory than one that arrives in
+// large pieces.
 func TestBodyOfBytes(t *testing.T) {
 	taken, enough := make(chan int, 1), make(chan struct{})
 	s := New(Config{})
@@ -153,21 +156,29 @@ func TestBodyOfBytes(t *testing.T) {
 	require.Equal(t, 10_000, <-taken)
 }
 
-// TestRefusalBeforeTheBody: a client that gets its response before it has sent the whole body is reset only after it has
-// read the response. Otherwise curl drops the response.
+// TestRefusalBeforeTheBody: a client that gets its response before it has sent the whole body is
+// reset only after it has read the response. Otherwise curl drops the response.
 func TestRefusalBeforeTheBody(t *testing.T) {
 	for name, change := range map[string]func(*Config){
-		"by a handler":   nil,
-		"by a limit":     func(c *Config) { c.CountConnection = func(net.Addr) (func(), string) { return nil, "too many" } },
+		"by a handler": nil,
+		"by a limit": func(c *Config) {
+			c.CountConnection = func(net.Addr) (func(), string) { return nil, "too many" }
+		},
 		"by its headers": nil,
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := dialRaw(t, start(t, change))
-			fields := []string{":method", "POST", ":scheme", "http", ":path", "/", ":authority", "a", "content-type", "text/plain"}
+			fields := []string{
+				":method", "POST", ":scheme", "http", ":path", "/", ":authority", "a", "content-type", "text/plain",
+			}
 			if name == "by its headers" {
 				fields = append(fields, "host", "a", "host", "b")
 			}
-			require.NoError(t, r.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: r.block(fields...), EndHeaders: true}))
+			require.NoError(t, r.WriteHeaders(http2.HeadersFrameParam{
+				StreamID:      1,
+				BlockFragment: r.block(fields...),
+				EndHeaders:    true,
+			}))
 			var ping *http2.PingFrame
 			ended := false
 			r.until(func(f http2.Frame) bool {
@@ -192,7 +203,8 @@ func TestRefusalBeforeTheBody(t *testing.T) {
 	}
 }
 
-// TestUploadWindows: a client can send a large body with few waits for window updates, each of which costs a round trip.
+// TestUploadWindows: a client can send a large body with few waits for window updates, each of
+// which costs a round trip.
 func TestUploadWindows(t *testing.T) {
 	const size = 1_300_000
 	for name, one := range map[string]struct {
@@ -204,12 +216,19 @@ func TestUploadWindows(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			taken := make(chan int64, 1)
-			r := dialRaw(t, &place{address: serveOwnWeb(t, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-				n, _ := io.Copy(io.Discard, r.Body)
-				taken <- n
-			}))})
-			fields := append([]string{":method", "POST", ":scheme", "http", ":path", "/", ":authority", "a"}, one.fields...)
-			require.NoError(t, r.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: r.block(fields...), EndHeaders: true}))
+			r := dialRaw(t, &place{
+				address: serveOwnWeb(t, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+					n, _ := io.Copy(io.Discard, r.Body)
+					taken <- n
+				})),
+			})
+			fields := append([]string{":method", "POST", ":scheme", "http", ":path", "/", ":authority", "a"},
+				one.fields...)
+			require.NoError(t, r.WriteHeaders(http2.HeadersFrameParam{
+				StreamID:      1,
+				BlockFragment: r.block(fields...),
+				EndHeaders:    true,
+			}))
 			for _, greeting := range []http2.FrameType{http2.FrameSettings, http2.FrameWindowUpdate} {
 				f, err := r.ReadFrame()
 				require.NoError(t, err)
@@ -241,19 +260,29 @@ func TestUploadWindows(t *testing.T) {
 	}
 }
 
-// TestContinue: a client that waits for the status 100 gets it when the handler reads the body, as from net/http.
+// TestContinue: a client that waits for the status 100 gets it when the handler reads the body, as
+// from net/http.
 func TestContinue(t *testing.T) {
 	mux := http.NewServeMux()
 	mux.HandleFunc("/reads", func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(w, r.Body)
 		fmt.Fprint(w, r.Header["Expect"])
 	})
-	mux.HandleFunc("/refuses", func(w http.ResponseWriter, _ *http.Request) { http.Error(w, "no", http.StatusForbidden) })
+	mux.HandleFunc("/refuses", func(w http.ResponseWriter, _ *http.Request) {
+		http.Error(w, "no", http.StatusForbidden)
+	})
 	ours, theirs := serveOwnWeb(t, mux), serveNetHTTP(t, mux)
 	ask := func(address, path string) string {
 		r := dialRaw(t, &place{address: address})
-		fields := []string{":method", "POST", ":scheme", "http", ":path", path, ":authority", "a", "content-length", "4", "expect", "100-continue"}
-		require.NoError(t, r.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: r.block(fields...), EndHeaders: true}))
+		fields := []string{
+			":method", "POST", ":scheme", "http", ":path", path, ":authority", "a", "content-length", "4", "expect",
+			"100-continue",
+		}
+		require.NoError(t, r.WriteHeaders(http2.HeadersFrameParam{
+			StreamID:      1,
+			BlockFragment: r.block(fields...),
+			EndHeaders:    true,
+		}))
 		var said []string
 		r.until(func(f http2.Frame) bool {
 			switch f := f.(type) {
@@ -280,14 +309,21 @@ func TestNoResetOfAClosedStream(t *testing.T) {
 	for name, end := range map[string]func(*raw) error{
 		"data": func(r *raw) error { return r.WriteData(1, true, []byte("rest")) },
 		"trailers": func(r *raw) error {
-			return r.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: r.block("a", "b"), EndHeaders: true, EndStream: true})
+			return r.WriteHeaders(http2.HeadersFrameParam{
+				StreamID:      1,
+				BlockFragment: r.block("a", "b"),
+				EndHeaders:    true,
+				EndStream:     true,
+			})
 		},
 		"reset": func(r *raw) error { return r.WriteRSTStream(1, http2.ErrCodeCancel) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := dialRaw(t, start(t, nil))
-			fields := r.block(":method", "POST", ":scheme", "http", ":path", "/", ":authority", "a", "content-type", "text/plain")
-			require.NoError(t, r.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: fields, EndHeaders: true}))
+			fields := r.block(":method", "POST", ":scheme", "http", ":path", "/", ":authority", "a",
+				"content-type", "text/plain")
+			require.NoError(t,
+				r.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: fields, EndHeaders: true}))
 			var read [8]byte
 			r.until(func(f http2.Frame) bool {
 				ping, ok := f.(*http2.PingFrame)

@@ -1,5 +1,6 @@
-// Package metrics provides the metrics of a running member. Some are recorded while the member works, and others are read from its parts when metrics
-// are gathered. The metrics that etcd has too have the same names.
+// Package metrics provides the metrics of a running member. Some are recorded while the member
+// works, and others are read from its parts when metrics are gathered. The metrics that etcd has
+// too have the same names.
 package metrics
 
 import (
@@ -34,7 +35,8 @@ type Recorder struct {
 	all metricSet
 }
 
-// NewRecorder returns a recorder. It can record at once, but its metrics are served only after Register.
+// NewRecorder returns a recorder. It can record at once, but its metrics are served only after
+// Register.
 func NewRecorder() *Recorder {
 	f := &metricSet{}
 	m := &Recorder{
@@ -76,7 +78,8 @@ func newEngineRecorder(f *metricSet) engineRecorder {
 		snapshots: f.newGauge("etcd_mvcc_db_open_read_transactions", "Views of the engine that are open."),
 		defragment: f.newHistogram("etcd_disk_backend_defrag_duration_seconds",
 			"How long the engine reclaimed space for Defragment requests. It serves meanwhile.", .1, 13),
-		defragmenting: f.newGauge("etcd_disk_defrag_inflight", "1 while the engine reclaims space for a Defragment request."),
+		defragmenting: f.newGauge("etcd_disk_defrag_inflight",
+			"1 while the engine reclaims space for a Defragment request."),
 	}
 }
 
@@ -92,7 +95,8 @@ func (m *engineRecorder) SnapshotOpened() { m.snapshots.Inc() }
 // SnapshotClosed implements engine.Observer.
 func (m *engineRecorder) SnapshotClosed() { m.snapshots.Dec() }
 
-// CompactionStarted implements engine.Observer. The engine calls done when the compaction for a Defragment request has ended.
+// CompactionStarted implements engine.Observer. The engine calls done when the compaction for a
+// Defragment request has ended.
 func (m *engineRecorder) CompactionStarted() (done func()) {
 	m.defragmenting.Inc()
 	begun := time.Now()
@@ -111,11 +115,15 @@ type leaseRecorder struct {
 // newLeaseRecorder creates the metrics of a leaseRecorder and adds them to f.
 func newLeaseRecorder(f *metricSet) leaseRecorder {
 	return leaseRecorder{
-		ttl:     f.newHistogram("etcd_debugging_lease_ttl_total", "Times to live of leases that were granted, in seconds.", 1, 24),
+		ttl: f.newHistogram("etcd_debugging_lease_ttl_total",
+			"Times to live of leases that were granted, in seconds.", 1, 24),
 		granted: f.newCounter("etcd_debugging_lease_granted_total", "Leases that were granted."),
-		revoked: f.newCounter("etcd_debugging_lease_revoked_total", "Leases that were revoked, by clients or because their time was over."),
-		renewed: f.newCounter("etcd_debugging_lease_renewed_total", "Leases that this member has renewed while it led."),
-		expired: f.newCounter("etcd_debugging_server_lease_expired_total", "Leases whose time was over while this member led."),
+		revoked: f.newCounter("etcd_debugging_lease_revoked_total",
+			"Leases that were revoked, by clients or because their time was over."),
+		renewed: f.newCounter("etcd_debugging_lease_renewed_total",
+			"Leases that this member has renewed while it led."),
+		expired: f.newCounter("etcd_debugging_server_lease_expired_total",
+			"Leases whose time was over while this member led."),
 	}
 }
 
@@ -125,8 +133,9 @@ func (m *leaseRecorder) Renewed() { m.renewed.Inc() }
 // Expired records that a lease has expired while this member led.
 func (m *leaseRecorder) Expired() { m.expired.Inc() }
 
-// RecordTurn records a turn of the applier, which has applied a number of entries together in the time took. If took is longer than slow, all entries
-// of the turn count as slow. outcomes has the results of those entries that have a request ID. Only the applier calls RecordTurn.
+// RecordTurn records a turn of the applier, which has applied a number of entries together in the
+// time took. If took is longer than slow, all entries of the turn count as slow. outcomes has the
+// results of those entries that have a request ID. Only the applier calls RecordTurn.
 func (m *Recorder) RecordTurn(outcomes []state.Outcome, entries int, took, slow time.Duration) {
 	m.turns.Observe(float64(entries))
 	if took > slow {
@@ -151,12 +160,14 @@ func (m *Recorder) RecordTurn(outcomes []state.Outcome, entries int, took, slow 
 	}
 }
 
-// RecordProposal records that a proposed request has ended. known is false if its outcome is unknown, for example after a timeout.
+// RecordProposal records that a proposed request has ended. known is false if its outcome is
+// unknown, for example after a timeout.
 func (m *Recorder) RecordProposal(r *pb.InternalRaftRequest, known bool, took time.Duration) {
 	m.requests.observe(state.RequestKind(r), known, took)
 }
 
-// RecordRPC records the end of a gRPC request that does not go through the log. It ignores the others, because RecordProposal records them.
+// RecordRPC records the end of a gRPC request that does not go through the log. It ignores the
+// others, because RecordProposal records them.
 func (m *Recorder) RecordRPC(e rpc.FinishedRequest) {
 	switch ok := !e.Failed; e.Method {
 	case pb.KV_Range_FullMethodName:
@@ -175,24 +186,27 @@ func (m *Recorder) RecordRPC(e rpc.FinishedRequest) {
 	}
 }
 
-// durations is a metric with a histogram for each kind of operation and for success and failure. As in etcd, a histogram is served from its first
-// value on.
+// durations is a metric with a histogram for each kind of operation and for success and failure. As
+// in etcd, a histogram is served from its first value on.
 type durations struct {
 	all    *prometheus.HistogramVec
 	labels []string // the values of the labels before those for kind and success
-	// successes caches the histograms of successful operations by kind, because looking up a histogram in all takes longer than adding a value to it. A
-	// published map is never changed, only replaced.
+	// successes caches the histograms of successful operations by kind, because looking up a
+	// histogram in all takes longer than adding a value to it. A published map is never changed,
+	// only replaced.
 	successes atomic.Pointer[map[string]prometheus.Observer]
 }
 
-// newDurations returns the durations with the histograms in all. labels has the values of the labels that are equal for all operations.
+// newDurations returns the durations with the histograms in all. labels has the values of the
+// labels that are equal for all operations.
 func newDurations(all *prometheus.HistogramVec, labels ...string) *durations {
 	d := &durations{all: all, labels: labels}
 	d.successes.Store(&map[string]prometheus.Observer{})
 	return d
 }
 
-// observe adds the duration of an operation. kind is "" if the metric has no label for the kind. Any goroutine may call observe.
+// observe adds the duration of an operation. kind is "" if the metric has no label for the kind.
+// Any goroutine may call observe.
 func (d *durations) observe(kind string, ok bool, took time.Duration) {
 	if ok {
 		if h := (*d.successes.Load())[kind]; h != nil {
@@ -208,12 +222,15 @@ func (d *durations) observe(kind string, ok bool, took time.Duration) {
 	if ok {
 		next := maps.Clone(*d.successes.Load())
 		next[kind] = h
-		d.successes.Store(&next) // if another goroutine stores a map at the same time, one kind is missing in the cache until its next operation
+		// if another goroutine stores a map at the same time, one kind is missing in the cache
+		// until its next operation
+		d.successes.Store(&next)
 	}
 	h.Observe(took.Seconds())
 }
 
-// metricSet is a list of metrics that are registered together. Its methods create a metric and add it.
+// metricSet is a list of metrics that are registered together. Its methods create a metric and add
+// it.
 type metricSet []prometheus.Collector
 
 func (f *metricSet) add(all ...prometheus.Collector) { *f = append(*f, all...) }
@@ -251,21 +268,25 @@ func (f *metricSet) addGaugeFunc(name, help string, value func() float64) {
 	f.add(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, value))
 }
 
-// addInfoMetric adds a gauge that is always 1. Its information is in a label, for example a version.
+// addInfoMetric adds a gauge that is always 1. Its information is in a label, for example a
+// version.
 func (f *metricSet) addInfoMetric(metric, label, value string) {
 	f.add(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: metric, Help: "Always 1; the label has the value.", ConstLabels: prometheus.Labels{label: value},
 	}, func() float64 { return 1 }))
 }
 
-// newHistogram adds a histogram. The upper bound of its first bucket is start, and each further bucket has twice the bound of the previous one.
+// newHistogram adds a histogram. The upper bound of its first bucket is start, and each further
+// bucket has twice the bound of the previous one.
 func (f *metricSet) newHistogram(name, help string, start float64, buckets int) prometheus.Histogram {
 	h := prometheus.NewHistogram(histogramOpts(name, help, start, buckets))
 	f.add(h)
 	return h
 }
 
-func (f *metricSet) newHistogramVec(name, help string, start float64, buckets int, labels ...string) *prometheus.HistogramVec {
+func (f *metricSet) newHistogramVec(
+	name, help string, start float64, buckets int, labels ...string,
+) *prometheus.HistogramVec {
 	h := prometheus.NewHistogramVec(histogramOpts(name, help, start, buckets), labels)
 	f.add(h)
 	return h
@@ -275,10 +296,12 @@ func histogramOpts(name, help string, start float64, buckets int) prometheus.His
 	return prometheus.HistogramOpts{Name: name, Help: help, Buckets: prometheus.ExponentialBuckets(start, 2, buckets)}
 }
 
-// engineCollector collects the metrics of the engine in use. Each kind of engine has its own metrics, so they are not known before the engine is open.
+// engineCollector collects the metrics of the engine in use. Each kind of engine has its own
+// metrics, so they are not known before the engine is open.
 type engineCollector struct{ eng *engine.Swappable }
 
-// Describe implements prometheus.Collector. It describes no metrics, so that Collect may return any.
+// Describe implements prometheus.Collector. It describes no metrics, so that Collect may return
+// any.
 func (c engineCollector) Describe(chan<- *prometheus.Desc) {}
 
 // Collect implements prometheus.Collector.
@@ -287,8 +310,18 @@ func (c engineCollector) Collect(out chan<- prometheus.Metric) {
 	for _, m := range append([]engine.Metric{
 		{Name: "disk_bytes", Help: "Bytes of the engine's files, obsolete ones included.", Level: engine.NoLevel,
 			Value: float64(s.DiskBytes + s.RetainedBytes)},
-		{Name: "live_bytes", Help: "Bytes of the engine's files that are not known to be obsolete.", Level: engine.NoLevel, Value: float64(s.LiveBytes)},
-		{Name: "memory_bytes", Help: "Memory of the caches and of the writes that are not flushed yet.", Level: engine.NoLevel, Value: float64(s.MemoryBytes)},
+		{
+			Name:  "live_bytes",
+			Help:  "Bytes of the engine's files that are not known to be obsolete.",
+			Level: engine.NoLevel,
+			Value: float64(s.LiveBytes),
+		},
+		{
+			Name:  "memory_bytes",
+			Help:  "Memory of the caches and of the writes that are not flushed yet.",
+			Level: engine.NoLevel,
+			Value: float64(s.MemoryBytes),
+		},
 	}, c.eng.Metrics()...) {
 		kind := prometheus.GaugeValue
 		if m.Counter {
@@ -298,6 +331,7 @@ func (c engineCollector) Collect(out chan<- prometheus.Metric) {
 		if m.Level != engine.NoLevel { // the metric is about one level of an LSM tree
 			labels, values = []string{"level"}, []string{strconv.Itoa(m.Level)}
 		}
-		out <- prometheus.MustNewConstMetric(prometheus.NewDesc("dolmen_engine_"+m.Name, m.Help, labels, nil), kind, m.Value, values...)
+		out <- prometheus.MustNewConstMetric(prometheus.NewDesc("dolmen_engine_"+m.Name, m.Help, labels, nil), kind,
+			m.Value, values...)
 	}
 }

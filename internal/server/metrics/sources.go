@@ -47,7 +47,8 @@ type Sources struct {
 	Collectors []prometheus.Collector
 }
 
-// Register registers all metrics of a member: those that m records, and those that are read from its parts in s.
+// Register registers all metrics of a member: those that m records, and those that are read from
+// its parts in s.
 func (m *Recorder) Register(r prometheus.Registerer, s Sources) error {
 	f := slices.Clone(m.all)
 	f.addRaft(&s)
@@ -59,10 +60,12 @@ func (m *Recorder) Register(r prometheus.Registerer, s Sources) error {
 	f.addLimits(s.Clients)
 	f.addResponseBudget(s.Responses)
 	f.addMemoryBudget(s.Memory)
-	f.add(engineCollector{s.Engine}, knownPeers(&s), raisedAlarms(s.State), diskLevels(s.Disks), featureGates(s.FeatureGates))
+	f.add(engineCollector{s.Engine}, knownPeers(&s), raisedAlarms(s.State), diskLevels(s.Disks),
+		featureGates(s.FeatureGates))
 	f.add(s.Collectors...)
 	f.add(s.Applier.CompactionMetrics()...)
-	f.addCounterFunc("dolmen_audit_dropped_total", "Lines of the audit log that were dropped because its queue was full.",
+	f.addCounterFunc("dolmen_audit_dropped_total",
+		"Lines of the audit log that were dropped because its queue was full.",
 		func() float64 { return float64(s.Audit.Dropped()) })
 	f.addCounterFunc("dolmen_audit_summarized_total", "Requests without a login that the audit log has only counted.",
 		func() float64 { return float64(s.Audit.Summarized()) })
@@ -79,9 +82,15 @@ func (m *Recorder) Register(r prometheus.Registerer, s Sources) error {
 // addRaft adds the metrics about leadership, proposals and reads.
 func (f *metricSet) addRaft(s *Sources) {
 	c := s.Consensus.Counters()
-	f.addGaugeFunc("etcd_server_has_leader", "Whether a leader is known.", func() float64 { return boolValue(s.Requests.KnowsLeader()) })
-	f.addGaugeFunc("etcd_server_is_leader", "Whether this member leads.", func() float64 { return boolValue(s.Requests.IsLeader()) })
-	f.addGaugeFunc("etcd_server_is_learner", "Whether this member has no vote.", func() float64 { return boolValue(s.Requests.IsLearner()) })
+	f.addGaugeFunc("etcd_server_has_leader", "Whether a leader is known.", func() float64 {
+		return boolValue(s.Requests.KnowsLeader())
+	})
+	f.addGaugeFunc("etcd_server_is_leader", "Whether this member leads.", func() float64 {
+		return boolValue(s.Requests.IsLeader())
+	})
+	f.addGaugeFunc("etcd_server_is_learner", "Whether this member has no vote.", func() float64 {
+		return boolValue(s.Requests.IsLearner())
+	})
 	f.addGaugeFunc("etcd_server_proposals_committed_total", "The committed index of the raft log.",
 		func() float64 { return float64(s.Consensus.Status().Commit) })
 	f.addGaugeFunc("etcd_server_proposals_applied_total", "The applied index of the raft log.",
@@ -95,17 +104,22 @@ func (f *metricSet) addRaft(s *Sources) {
 	f.addCounterFunc("etcd_server_heartbeat_send_failures_total",
 		"Heartbeats that this member, as the leader, sent more than an interval late. The cause is a lack of processor time, not the disk.",
 		func() float64 { return float64(c.LateHeartbeats.Load()) })
-	f.addCounterFunc("etcd_server_slow_read_indexes_total", "Read-index requests that were repeated because no response came.",
+	f.addCounterFunc("etcd_server_slow_read_indexes_total",
+		"Read-index requests that were repeated because no response came.",
 		func() float64 { return float64(c.SlowReadRounds.Load()) })
 	f.addCounterFunc("etcd_server_read_indexes_failed_total", "Reads that got no read index.",
 		func() float64 { return float64(c.ReadsFailed.Load()) })
 }
 
-// addStore adds the metrics about the stored data: its size, its keys and revisions, and the memory of the key index.
+// addStore adds the metrics about the stored data: its size, its keys and revisions, and the memory
+// of the key index.
 func (f *metricSet) addStore(s *Sources) {
 	view := func(get func(*state.View) float64) func() float64 { return viewFunc(s.State, get) }
-	f.addGaugeFunc("etcd_server_quota_backend_bytes", "The quota in bytes.", func() float64 { return float64(s.Requests.QuotaBytes()) })
-	f.addGaugeFunc("etcd_mvcc_db_total_size_in_bytes", "Bytes of the engine on disk, or the bytes in use if these are more.",
+	f.addGaugeFunc("etcd_server_quota_backend_bytes", "The quota in bytes.", func() float64 {
+		return float64(s.Requests.QuotaBytes())
+	})
+	f.addGaugeFunc("etcd_mvcc_db_total_size_in_bytes",
+		"Bytes of the engine on disk, or the bytes in use if these are more.",
 		func() float64 { total, _ := s.DatabaseSizes(); return float64(total) })
 	f.addGaugeFunc("etcd_mvcc_db_total_size_in_use_in_bytes", "Live bytes, which the quota counts.",
 		func() float64 { _, inUse := s.DatabaseSizes(); return float64(inUse) })
@@ -117,11 +131,13 @@ func (f *metricSet) addStore(s *Sources) {
 		view(func(v *state.View) float64 { return float64(v.KV.CompactedRevision()) }))
 	f.addGaugeFunc("etcd_debugging_auth_revision", "The revision of users and roles.",
 		func() float64 { return float64(s.State.Users().Revision()) })
-	f.addGaugeFunc("etcd_server_snapshot_apply_in_progress_total", "1 while a snapshot from another member is installed.",
+	f.addGaugeFunc("etcd_server_snapshot_apply_in_progress_total",
+		"1 while a snapshot from another member is installed.",
 		func() float64 { return boolValue(s.Applier.InstallingSnapshot()) })
 	f.addGaugeFunc("dolmen_mvcc_revisions", "Revisions of keys that are stored.",
 		view(func(v *state.View) float64 { return float64(v.KV.RevisionCount()) }))
-	f.addGaugeFunc("dolmen_mvcc_index_bytes", "Memory of the key index without keys and values, reckoned at 80 bytes a key and 15 for each older revision.",
+	f.addGaugeFunc("dolmen_mvcc_index_bytes",
+		"Memory of the key index without keys and values, reckoned at 80 bytes a key and 15 for each older revision.",
 		view(func(v *state.View) float64 {
 			keys := v.KV.KeyCount()
 			return float64(indexBytesPerKey*keys + indexBytesPerOldRevision*(v.KV.RevisionCount()-keys))
@@ -130,13 +146,15 @@ func (f *metricSet) addStore(s *Sources) {
 		func() float64 { return float64(s.State.RetiredViewCount()) })
 	f.addGaugeFunc("dolmen_mvcc_resident_bytes", "Newest values that are in memory, in bytes.",
 		view(func(v *state.View) float64 { bytes, _ := v.KV.ResidentBytes(); return float64(bytes) }))
-	f.addGaugeFunc("dolmen_mvcc_recent_roots", "Roots of the key index that are retained for reads at revisions of the last minute.",
+	f.addGaugeFunc("dolmen_mvcc_recent_roots",
+		"Roots of the key index that are retained for reads at revisions of the last minute.",
 		view(func(v *state.View) float64 { roots, _ := v.KV.RetainedRoots(); return float64(roots) }))
 	f.addGaugeFunc("dolmen_mvcc_recent_bytes", "Memory that only the retained roots of the key index use.",
 		view(func(v *state.View) float64 { _, bytes := v.KV.RetainedRoots(); return float64(bytes) }))
 }
 
-// The key index needs about this many bytes for a key, as BenchmarkMemory of package mvcc has measured, and for a revision that is not the newest.
+// The key index needs about this many bytes for a key, as BenchmarkMemory of package mvcc has
+// measured, and for a revision that is not the newest.
 const (
 	indexBytesPerKey         = 80
 	indexBytesPerOldRevision = 15
@@ -167,20 +185,33 @@ func (f *metricSet) addOperations(w *state.Metrics) {
 // addDisk adds the metrics about slow and full disks, and about open files.
 func (f *metricSet) addDisk(s *Sources) {
 	c := s.Consensus.Counters()
-	f.addGaugeFunc("dolmen_disk_stalled", "Whether the raft log has been waiting for the disk for an election timeout or longer.",
+	f.addGaugeFunc("dolmen_disk_stalled",
+		"Whether the raft log has been waiting for the disk for an election timeout or longer.",
 		func() float64 { return boolValue(s.Consensus.Status().DiskStalled) })
-	f.addCounterFunc("dolmen_disk_stalls_total", "How often the raft log has waited for the disk for an election timeout or longer.", func() float64 { return float64(c.DiskStalls.Load()) })
-	f.addCounterFunc("dolmen_disk_stall_handovers_total", "Leadership transfers that this member started because its disk stalled.",
+	f.addCounterFunc("dolmen_disk_stalls_total",
+		"How often the raft log has waited for the disk for an election timeout or longer.", func() float64 {
+			return float64(c.DiskStalls.Load())
+		})
+	f.addCounterFunc("dolmen_disk_stall_handovers_total",
+		"Leadership transfers that this member started because its disk stalled.",
 		func() float64 { return float64(c.StallTransfers.Load()) })
-	f.addGaugeFunc("dolmen_disk_slowest_write_seconds", "How long the slowest write of the raft log took in the last ten seconds, its sync included.",
+	f.addGaugeFunc("dolmen_disk_slowest_write_seconds",
+		"How long the slowest write of the raft log took in the last ten seconds, its sync included.",
 		func() float64 { return c.SlowestWrite.Add(time.Now(), 0).Seconds() })
-	f.addGaugeFunc("dolmen_disk_full", "Whether less than dolmen_disk_reserve_bytes is free on the disk.", func() float64 { return boolValue(s.Disks.Usage().Low) })
-	f.addGaugeFunc("dolmen_disk_free_bytes", "How much can still be written where the data or the raft log is, whichever has less left.",
+	f.addGaugeFunc("dolmen_disk_full", "Whether less than dolmen_disk_reserve_bytes is free on the disk.",
+		func() float64 { return boolValue(s.Disks.Usage().Low) })
+	f.addGaugeFunc("dolmen_disk_free_bytes",
+		"How much can still be written where the data or the raft log is, whichever has less left.",
 		func() float64 { return float64(s.Disks.Usage().Free) })
-	f.addGaugeFunc("dolmen_disk_reserve_bytes", "How much should stay free on that disk. Below half of it the member takes no more writes.",
+	f.addGaugeFunc("dolmen_disk_reserve_bytes",
+		"How much should stay free on that disk. Below half of it the member takes no more writes.",
 		func() float64 { return float64(s.Disks.Usage().Reserve) })
-	f.addGaugeFunc("os_fd_limit", "How many files and connections the process may have open.", func() float64 { return float64(machine.OpenFileLimit()) })
-	f.addGaugeFunc("os_fd_used", "How many files and connections the process has open.", func() float64 { return float64(machine.CountOpenFiles()) })
+	f.addGaugeFunc("os_fd_limit", "How many files and connections the process may have open.", func() float64 {
+		return float64(machine.OpenFileLimit())
+	})
+	f.addGaugeFunc("os_fd_used", "How many files and connections the process has open.", func() float64 {
+		return float64(machine.CountOpenFiles())
+	})
 }
 
 // addWatches adds the metrics about watches and their events.
@@ -203,14 +234,17 @@ func (f *metricSet) addWatches(hub *watch.Hub) {
 func (f *metricSet) addLimits(c *limit.Clients) {
 	for k := range limit.NumKinds {
 		f.add(prometheus.NewCounterFunc(prometheus.CounterOpts{
-			Name: "dolmen_limited_total", Help: "Requests and connections refused because a client limit was reached.", ConstLabels: prometheus.Labels{"limit": k.String()},
+			Name:        "dolmen_limited_total",
+			Help:        "Requests and connections refused because a client limit was reached.",
+			ConstLabels: prometheus.Labels{"limit": k.String()},
 		}, func() float64 { return float64(c.RefusalCount(k)) }))
 	}
 }
 
 // addNetwork adds the metrics of connections to other members.
 func (f *metricSet) addNetwork(t *peers.Transport, received *snapshots.Receiver) {
-	f.addCounterFunc("dolmen_snapshots_refused_total", "Snapshots of other members that were damaged or not what their message says.",
+	f.addCounterFunc("dolmen_snapshots_refused_total",
+		"Snapshots of other members that were damaged or not what their message says.",
 		func() float64 { return float64(received.Refused()) })
 	addMismatches := func(direction string, value func(received, sent uint64) uint64) {
 		f.add(prometheus.NewCounterFunc(prometheus.CounterOpts{
@@ -223,7 +257,8 @@ func (f *metricSet) addNetwork(t *peers.Transport, received *snapshots.Receiver)
 	addMismatches("sent", func(_, sent uint64) uint64 { return sent })
 }
 
-// addEtcdOnly adds metrics for things that only etcd has. They are always 0, and exist because dashboards may query them.
+// addEtcdOnly adds metrics for things that only etcd has. They are always 0, and exist because
+// dashboards may query them.
 func (f *metricSet) addEtcdOnly() {
 	const help = "Always 0: only etcd has this."
 	zero := func() float64 { return 0 }
@@ -231,7 +266,8 @@ func (f *metricSet) addEtcdOnly() {
 		f.newHistogram("etcd_debugging_disk_backend_commit_"+part+"_duration_seconds", help, 0.001, 14)
 	}
 	for _, name := range []string{
-		"etcd_debugging_store_expires_total", "etcd_debugging_store_watch_requests_total", "etcd_grpc_proxy_events_coalescing_total",
+		"etcd_debugging_store_expires_total", "etcd_debugging_store_watch_requests_total",
+		"etcd_grpc_proxy_events_coalescing_total",
 	} {
 		f.addCounterFunc(name, help, zero)
 	}
@@ -245,12 +281,15 @@ func (f *metricSet) addEtcdOnly() {
 
 // addResponseBudget adds the metrics of the memory budget of responses.
 func (f *metricSet) addResponseBudget(b *request.Budget) {
-	f.addGaugeFunc("dolmen_answers_bytes", "Bytes of answers that are being made and sent.", func() float64 { return float64(b.Used()) })
+	f.addGaugeFunc("dolmen_answers_bytes", "Bytes of answers that are being made and sent.", func() float64 {
+		return float64(b.Used())
+	})
 	f.addGaugeFunc("dolmen_answers_limit_bytes", "Bytes that answers under way may have; one of them may have more.",
 		func() float64 { return float64(b.Limit()) })
 	f.addCounterFunc("dolmen_answers_refused_total", "Answers refused because those under way left no room.",
 		func() float64 { return float64(b.Refused()) })
-	f.addCounterFunc("dolmen_answers_cut_total", "Answers that were ended because their clients read them too slowly while others were refused.",
+	f.addCounterFunc("dolmen_answers_cut_total",
+		"Answers that were ended because their clients read them too slowly while others were refused.",
 		func() float64 { return float64(b.EndedDeliveries()) })
 }
 
@@ -265,8 +304,9 @@ func (f *metricSet) addMemoryBudget(b machine.Budget) {
 	}
 }
 
-// seriesCollector is a gauge whose label values may change, for example because they are the members. Each time metrics are gathered, it calls
-// series, which calls add for each combination of label values.
+// seriesCollector is a gauge whose label values may change, for example because they are the
+// members. Each time metrics are gathered, it calls series, which calls add for each combination of
+// label values.
 type seriesCollector struct {
 	desc   *prometheus.Desc
 	series func(add func(value float64, labels ...string))
@@ -285,7 +325,8 @@ func (c seriesCollector) Collect(out chan<- prometheus.Metric) {
 // knownPeers returns a metric with a series for each member. As in etcd, this member has one too.
 func knownPeers(s *Sources) seriesCollector {
 	return seriesCollector{
-		prometheus.NewDesc("etcd_network_known_peers", "1 for each member of the cluster.", []string{"Local", "Remote"}, nil),
+		prometheus.NewDesc("etcd_network_known_peers", "1 for each member of the cluster.",
+			[]string{"Local", "Remote"}, nil),
 		func(add func(float64, ...string)) {
 			v := s.State.AcquireView()
 			defer v.Release()
@@ -318,7 +359,8 @@ func activePeers(s *Sources) seriesCollector {
 // raisedAlarms returns a metric with a series for each raised alarm.
 func raisedAlarms(st *state.State) seriesCollector {
 	return seriesCollector{
-		prometheus.NewDesc("etcd_debugging_server_alarms", "1 for each alarm that is raised.", []string{"server_id", "alarm_type"}, nil),
+		prometheus.NewDesc("etcd_debugging_server_alarms", "1 for each alarm that is raised.",
+			[]string{"server_id", "alarm_type"}, nil),
 		func(add func(float64, ...string)) {
 			for _, a := range st.Alarms().Alarms {
 				add(1, types.ID(a.Member).String(), a.Type.String())
@@ -330,7 +372,8 @@ func raisedAlarms(st *state.State) seriesCollector {
 // diskLevels returns a metric with a series for the disk of each member.
 func diskLevels(disks *member.DiskMonitor) seriesCollector {
 	return seriesCollector{
-		prometheus.NewDesc("dolmen_member_disk_level", "0 for a member whose disk has room, 1 if it is nearly full, 2 if it is full.",
+		prometheus.NewDesc("dolmen_member_disk_level",
+			"0 for a member whose disk has room, 1 if it is nearly full, 2 if it is full.",
 			[]string{"server_id", "name"}, nil),
 		func(add func(float64, ...string)) {
 			disks.EachLevel(func(m membership.Member, level member.DiskLevel) {
@@ -340,10 +383,12 @@ func diskLevels(disks *member.DiskMonitor) seriesCollector {
 	}
 }
 
-// featureGates returns a metric with a series for each feature gate. As in etcd, AllAlpha and AllBeta are gates too.
+// featureGates returns a metric with a series for each feature gate. As in etcd, AllAlpha and
+// AllBeta are gates too.
 func featureGates(gates *config.FeatureGates) seriesCollector {
 	return seriesCollector{
-		prometheus.NewDesc("etcd_server_feature_enabled", "Whether a feature gate is on.", []string{"name", "stage"}, nil),
+		prometheus.NewDesc("etcd_server_feature_enabled", "Whether a feature gate is on.",
+			[]string{"name", "stage"}, nil),
 		func(add func(float64, ...string)) {
 			for _, stage := range []string{"ALPHA", "BETA"} {
 				name := config.StageGateName(stage)

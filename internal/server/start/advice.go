@@ -18,8 +18,8 @@ type Contact struct {
 	HasUsers bool
 }
 
-// Command returns a command of dolmen for the log, between backticks. It has the flags with which it
-// reaches the contact from the machine of the member that cfg describes.
+// Command returns a command of dolmen for the log, between backticks. It has the flags with which
+// it reaches the contact from the machine of the member that cfg describes.
 func (c Contact) Command(cfg *config.Config, words ...string) string {
 	words = slices.Concat([]string{"dolmen"}, words)
 	if len(c.Member.ClientURLs) > 0 {

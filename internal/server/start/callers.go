@@ -104,7 +104,8 @@ func explainSilentCaller(c Caller) string {
 		c.URL, types.ID(c.Cluster))
 }
 
-// explainForeignCaller says that a machine waits because of a caller whose cluster does not list it.
+// explainForeignCaller says that a machine waits because of a caller whose cluster does not list
+// it.
 func explainForeignCaller(c Caller) string {
 	return fmt.Sprintf("an operator: %[1]s calls this machine for cluster %[2]s, of which this machine is no member. "+
 		"To join that cluster, add %[1]s to --join. To have another cluster here, add --ignore-cluster=%[2]s",

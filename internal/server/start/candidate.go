@@ -11,18 +11,23 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// Candidate is the state of a machine without data that looks for its cluster by --join. The machine has it on its disk, and reports it to the other
-// machines. Machines change only their own state, by Step, after reading those of the others. So lost, late or repeated messages do no harm.
+// Candidate is the state of a machine without data that looks for its cluster by --join. The
+// machine has it on its disk, and reports it to the other machines. Machines change only their own
+// state, by Step, after reading those of the others. So lost, late or repeated messages do no harm.
 //
-// If the machines at all addresses of --join are candidates, the first N of them in alphabetical order found a cluster. This is a two-phase commit:
+// If the machines at all addresses of --join are candidates, the first N of them in alphabetical
+// order found a cluster. This is a two-phase commit:
 //
 //  1. The first machine proposes the cluster, with a random token.
-//  2. All others agree, also those that are no founders: they adopt the proposal. They drop it only if the proposer has withdrawn it.
-//  3. The proposer commits its proposal when all have agreed. Before, it withdraws it if it finds a reason against it.
-//  4. Each founder that reads of the commit starts as with --initial-cluster. So the members vote and serve only when a majority of them runs.
+//  2. All others agree, also those that are no founders: they adopt the proposal. They drop it only
+//     if the proposer has withdrawn it.
+//  3. The proposer commits its proposal when all have agreed. Before, it withdraws it if it finds a
+//     reason against it.
+//  4. Each founder that reads of the commit starts as with --initial-cluster. So the members vote
+//     and serve only when a majority of them runs.
 //
-// Machines may have different --join flags for a while, because an operator changes them one after the other. Two proposals cannot both be committed as
-// long as their lists have a common machine.
+// Machines may have different --join flags for a while, because an operator changes them one after
+// the other. Two proposals cannot both be committed as long as their lists have a common machine.
 //
 // There is no second cluster: a member of the first one either says that it belongs to a cluster,
 // or does not answer. In both cases no other machine of --join founds one. Machines that have all
@@ -39,9 +44,11 @@ type Candidate struct {
 	// Proposal is the proposal that this machine has made or adopted, nil for none.
 	Proposal  *Proposal `json:"proposal,omitempty"`
 	Committed bool      `json:"committed,omitempty"`
-	// Place has the name and the peer URL of this machine in its cluster. It is zero before the machine has found its cluster.
+	// Place has the name and the peer URL of this machine in its cluster. It is zero before the
+	// machine has found its cluster.
 	Place Place `json:"place,omitzero"`
-	// Joins says that this machine has asked a running cluster to add it. It then also asks for its vote.
+	// Joins says that this machine has asked a running cluster to add it. It then also asks for its
+	// vote.
 	Joins bool `json:"joins,omitempty"`
 	// Callers are the members that have called this machine. It founds no cluster while it has any.
 	Callers []Caller `json:"callers,omitempty"`
@@ -72,7 +79,8 @@ type Place struct {
 // Answer is the state of the machine at an address. Machines that do not answer have none.
 type Answer struct {
 	Candidate
-	// Cluster is the ID of the cluster to which the machine belongs, 0 for none. Members that were not started with --join have no Candidate.
+	// Cluster is the ID of the cluster to which the machine belongs, 0 for none. Members that were
+	// not started with --join have no Candidate.
 	Cluster uint64
 }
 
@@ -80,12 +88,13 @@ type Answer struct {
 type View struct {
 	// Join has the sorted addresses of --join.
 	Join []string
-	// Varies says that a name in --join has several addresses. Then Join may lack some of them, and can be different on each machine.
+	// Varies says that a name in --join has several addresses. Then Join may lack some of them, and
+	// can be different on each machine.
 	Varies bool
 	// Answers has the present answers by address.
 	Answers map[string]Answer
-	// Listening says that a member of an existing cluster may still call, so that the candidate must
-	// not agree to a new one yet.
+	// Listening says that a member of an existing cluster may still call, so that the candidate
+	// must not agree to a new one yet.
 	Listening bool
 }
 
@@ -93,7 +102,8 @@ type View struct {
 type Outlook struct {
 	// Join is the address of a member whose cluster this machine has to join, "" for none.
 	Join string
-	// Founders has the machines that found a new cluster now, if there is no backup of an earlier one. It is empty while they cannot.
+	// Founders has the machines that found a new cluster now, if there is no backup of an earlier
+	// one. It is empty while they cannot.
 	Founders []Founder
 	// Wait says for what the machine waits, and what an operator can do about it.
 	Wait string
@@ -108,7 +118,8 @@ func (p *Proposal) clusterID() uint64 {
 	return membership.ClusterID(members)
 }
 
-// initialCluster returns what --initial-cluster and --initial-cluster-token would say to the founder with a name.
+// initialCluster returns what --initial-cluster and --initial-cluster-token would say to the
+// founder with a name.
 func (p *Proposal) initialCluster(name string) (config.InitialCluster, error) {
 	urls := types.URLsMap{}
 	for _, f := range p.Founders {
@@ -152,8 +163,8 @@ func (c Candidate) callerURLs() (urls []string) {
 	return urls
 }
 
-// Step returns the next state of the machine. newToken returns a random text. The caller must make the next state durable before it reports it to other
-// machines or follows the outlook.
+// Step returns the next state of the machine. newToken returns a random text. The caller must make
+// the next state durable before it reports it to other machines or follows the outlook.
 func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook Outlook) {
 	join, answers := v.Join, v.Answers
 	if c.Proposal != nil && !c.Committed {
@@ -163,7 +174,8 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 		return c, Outlook{Wait: c.explainOpenProposal(answers)}
 	}
 
-	// The operator has chosen the machines of --join, so their cluster comes before that of a caller.
+	// The operator has chosen the machines of --join, so their cluster comes before that of a
+	// caller.
 	for _, addresses := range [][]string{join, c.callerURLs()} {
 		if outlook, found := findMember(addresses, answers); found {
 			return c, outlook
@@ -198,7 +210,13 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 		}
 	}
 	c.Round++
-	c.Proposal = &Proposal{Proposer: c.ID, Round: c.Round, Token: newToken(), Founders: founders, Others: machines[c.Expect:]}
+	c.Proposal = &Proposal{
+		Proposer: c.ID,
+		Round:    c.Round,
+		Token:    newToken(),
+		Founders: founders,
+		Others:   machines[c.Expect:],
+	}
 	return c, Outlook{Founders: founders, Wait: c.explainOpenProposal(answers)}
 }
 
@@ -238,8 +256,9 @@ func (c Candidate) learnOutcome(v View) Candidate {
 			return c
 		}
 	}
-	// If the disk of the proposer is lost and no other founder knows of a commit, there will be none. If a commit is on its way nevertheless, this machine
-	// finds that cluster later, unless other machines can be in --join then.
+	// If the disk of the proposer is lost and no other founder knows of a commit, there will be
+	// none. If a commit is on its way nevertheless, this machine finds that cluster later, unless
+	// other machines can be in --join then.
 	isLost, allAnswer := false, !v.Varies
 	for _, f := range p.Founders {
 		a, answered := v.Answers[f.URL]
@@ -257,8 +276,9 @@ func (c Candidate) learnOutcome(v View) Candidate {
 	return c
 }
 
-// decide commits the proposal of c, which is its own, if all machines have agreed. It withdraws the proposal if one of them cannot agree any more, or if
-// there is a cluster to join. While other machines do not answer, it does neither.
+// decide commits the proposal of c, which is its own, if all machines have agreed. It withdraws the
+// proposal if one of them cannot agree any more, or if there is a cluster to join. While other
+// machines do not answer, it does neither.
 func (c Candidate) decide(v View) Candidate {
 	p, agreed := c.Proposal, 1
 	for _, a := range v.Answers {
@@ -271,7 +291,8 @@ func (c Candidate) decide(v View) Candidate {
 	for i, m := range machines {
 		a, answered := v.Answers[m.URL]
 		switch {
-		case len(p.Founders) != c.Expect || len(machines) != len(v.Join) || v.Join[i] != m.URL || answered && a.ID != m.ID:
+		case len(p.Founders) != c.Expect || len(machines) != len(v.Join) || v.Join[i] != m.URL ||
+			answered && a.ID != m.ID:
 			c.Proposal = nil // the flags have changed, or another machine or disk is there now
 			return c
 		case m.ID != c.ID && a.holds(p):
@@ -284,7 +305,8 @@ func (c Candidate) decide(v View) Candidate {
 	return c
 }
 
-// commit returns c after a commit of its proposal. If c is no founder, it has no proposal then, and joins the cluster later.
+// commit returns c after a commit of its proposal. If c is no founder, it has no proposal then, and
+// joins the cluster later.
 func (c Candidate) commit() Candidate {
 	i := slices.IndexFunc(c.Proposal.Founders, func(f Founder) bool { return f.ID == c.ID })
 	if i < 0 {
@@ -295,17 +317,21 @@ func (c Candidate) commit() Candidate {
 	return c
 }
 
-// findMachines returns the machines of --join, if all of them answer and can found a cluster. Otherwise wait says what is missing.
+// findMachines returns the machines of --join, if all of them answer and can found a cluster.
+// Otherwise wait says what is missing.
 func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 	join := v.Join
 	if c.Expect == 0 {
-		return nil, "a cluster at " + strings.Join(join, ", ") + "; to found one, start all its machines with --expect and their number"
+		return nil, "a cluster at " + strings.Join(join, ", ") +
+			"; to found one, start all its machines with --expect and their number"
 	}
 	if len(join) < c.Expect {
 		return nil, fmt.Sprintf("%d addresses in --join: there are only %s", c.Expect, strings.Join(join, ", "))
 	}
-	if v.Varies && len(join) >= 2*c.Expect { // with fewer machines, any two groups of founders have a common one, which agrees only once
-		return nil, fmt.Sprintf("a --join that lists %d machines: it has a name with several addresses, and of %d machines two groups could found clusters",
+	// with fewer machines, any two groups of founders have a common one, which agrees only once
+	if v.Varies && len(join) >= 2*c.Expect {
+		return nil, fmt.Sprintf(
+			"a --join that lists %d machines: it has a name with several addresses, and of %d machines two groups could found clusters",
 			c.Expect, len(join))
 	}
 	var silent []string
@@ -320,7 +346,8 @@ func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 		case twice:
 			return nil, fmt.Sprintf("another --join: %s and %s are the same machine", other, url)
 		case a.Expect != c.Expect:
-			return nil, fmt.Sprintf("the same --expect on all machines: %s has %d, this one has %d", url, a.Expect, c.Expect)
+			return nil, fmt.Sprintf("the same --expect on all machines: %s has %d, this one has %d", url,
+				a.Expect, c.Expect)
 		}
 		name := config.UniqueName(a.Name, names)
 		names[name], found[a.ID] = true, url
@@ -334,7 +361,8 @@ func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 		}
 		return nil, strings.Join(silent, ", ") + advice
 	case found[c.ID] == "":
-		return nil, strings.Join(join, ", ") + " to found a cluster, which this machine joins then. To found one with it, add its address to --join"
+		return nil, strings.Join(join, ", ") +
+			" to found a cluster, which this machine joins then. To found one with it, add its address to --join"
 	}
 	return machines, ""
 }
@@ -350,6 +378,7 @@ func (c Candidate) explainOpenProposal(answers map[string]Answer) string {
 	if len(missing) == 0 {
 		return c.Proposal.Founders[0].URL + " to found the cluster"
 	}
-	return strings.Join(missing, ", ") + " to confirm the new cluster; start each with the same --join and --expect. If one is lost for good " +
+	return strings.Join(missing, ", ") +
+		" to confirm the new cluster; start each with the same --join and --expect. If one is lost for good " +
 		"and no member serves clients yet, remove the data directories of the others and start them with another --join"
 }

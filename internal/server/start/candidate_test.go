@@ -11,7 +11,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// machines simulates machines that look for their cluster. Each has a disk, and its state is on the disk before others read it.
+// machines simulates machines that look for their cluster. Each has a disk, and its state is on the
+// disk before others read it.
 type machines struct {
 	t      *testing.T
 	rand   *rand.Rand
@@ -23,7 +24,13 @@ type machines struct {
 }
 
 func newMachines(t *testing.T, seed uint64, count, expect int) *machines {
-	m := &machines{t: t, rand: rand.New(rand.NewPCG(seed, 0)), expect: expect, disks: map[string]Candidate{}, past: map[string][]Answer{}}
+	m := &machines{
+		t:      t,
+		rand:   rand.New(rand.NewPCG(seed, 0)),
+		expect: expect,
+		disks:  map[string]Candidate{},
+		past:   map[string][]Answer{},
+	}
 	for i := range count {
 		m.join = append(m.join, fmt.Sprintf("http://10.0.0.%d:2380", i+1))
 	}
@@ -51,7 +58,8 @@ func (m *machines) newToken() string {
 	return fmt.Sprint("t", m.tokens)
 }
 
-// step lets one machine take a step. lossy loses some answers, delivers others late, and sometimes crashes the machine before it has written its state.
+// step lets one machine take a step. lossy loses some answers, delivers others late, and sometimes
+// crashes the machine before it has written its state.
 func (m *machines) step(url string, lossy bool) Outlook {
 	answers, c := map[string]Answer{}, m.disks[url]
 	for _, other := range c.Addresses(m.join) {
@@ -81,8 +89,9 @@ func (m *machines) clusters() (tokens []string) {
 	return tokens
 }
 
-// TestFoundOnce: whatever answers are lost or late, whenever machines crash, and if disks are replaced, there is one cluster at most. When the
-// disturbances end, there is one to which all machines belong, or which they join.
+// TestFoundOnce: whatever answers are lost or late, whenever machines crash, and if disks are
+// replaced, there is one cluster at most. When the disturbances end, there is one to which all
+// machines belong, or which they join.
 func TestFoundOnce(t *testing.T) {
 	for seed := range uint64(1000) {
 		expect := 1 + int(seed%5)
@@ -90,7 +99,8 @@ func TestFoundOnce(t *testing.T) {
 		disturbances := m.rand.IntN(300)
 		for range disturbances {
 			url := m.join[m.rand.IntN(len(m.join))]
-			// A disk is lost only before there is a cluster, because a cluster whose disks are all lost is gone.
+			// A disk is lost only before there is a cluster, because a cluster whose disks are all
+			// lost is gone.
 			if m.rand.IntN(50) == 0 && len(m.clusters()) == 0 {
 				m.replaceDisk(url)
 			}
@@ -106,12 +116,14 @@ func TestFoundOnce(t *testing.T) {
 		require.Len(t, m.clusters(), 1, "seed %d", seed)
 		for i, url := range m.join {
 			require.True(t, m.disks[url].Committed != joining[url], "seed %d: %s waits", seed, url)
-			require.False(t, i >= expect && m.disks[url].Committed, "seed %d: %s has founded a cluster, although it is surplus", seed, url)
+			require.False(t, i >= expect && m.disks[url].Committed,
+				"seed %d: %s has founded a cluster, although it is surplus", seed, url)
 		}
 	}
 }
 
-// TestLostDisk: once there is a cluster, a machine that has lost its disk joins it and founds no second one, even if only one member is left.
+// TestLostDisk: once there is a cluster, a machine that has lost its disk joins it and founds no
+// second one, even if only one member is left.
 func TestLostDisk(t *testing.T) {
 	m := newMachines(t, 1, 3, 3)
 	for range 4 {
@@ -135,7 +147,12 @@ func TestWaiting(t *testing.T) {
 	machine := func(id uint64, expect int) Answer {
 		return Answer{Candidate: Candidate{ID: id, Name: "n", Expect: expect}}
 	}
-	proposal := &Proposal{Proposer: 1, Round: 1, Token: "t", Founders: []Founder{{1, Place{"n", a}}, {2, Place{"n-2", b}}, {3, Place{"n-3", c}}}}
+	proposal := &Proposal{
+		Proposer: 1,
+		Round:    1,
+		Token:    "t",
+		Founders: []Founder{{1, Place{"n", a}}, {2, Place{"n-2", b}}, {3, Place{"n-3", c}}},
+	}
 	for want, tc := range map[string]struct {
 		self    Candidate
 		join    []string
@@ -145,13 +162,41 @@ func TestWaiting(t *testing.T) {
 		c + "; start each with the same --join and --expect, and open its port, or remove it": {
 			Candidate{ID: 1, Expect: 2}, []string{a, b, c}, map[string]Answer{a: machine(1, 2), b: machine(2, 2)},
 		},
-		"3 addresses in --join: there are only " + a + ", " + b:        {Candidate{ID: 1, Expect: 3}, []string{a, b}, nil},
-		b + ", " + c + "; start each with the same --join":             {Candidate{ID: 1, Expect: 3}, []string{a, b, c}, map[string]Answer{a: machine(1, 3)}},
-		a + " and " + b + " are the same machine":                      {Candidate{ID: 1, Expect: 2}, []string{a, b}, map[string]Answer{a: machine(1, 2), b: machine(1, 2)}},
-		"the same --expect on all machines: " + b + " has 3":           {Candidate{ID: 1, Expect: 2}, []string{a, b}, map[string]Answer{a: machine(1, 2), b: machine(2, 3)}},
-		a + ", " + b + " to found a cluster, which this machine joins": {Candidate{ID: 3, Expect: 2}, []string{a, b}, map[string]Answer{a: machine(1, 2), b: machine(2, 2)}},
-		a + " to found the cluster":                                    {Candidate{ID: 2, Expect: 2}, []string{a, b}, map[string]Answer{a: machine(1, 2), b: machine(2, 2)}},
-		a + ", " + c + " to confirm the new cluster; start each with":  {Candidate{ID: 2, Expect: 3, Proposal: proposal}, []string{a, b, c}, map[string]Answer{b: machine(2, 3)}},
+		"3 addresses in --join: there are only " + a + ", " + b: {
+			Candidate{ID: 1, Expect: 3},
+			[]string{a, b},
+			nil,
+		},
+		b + ", " + c + "; start each with the same --join": {
+			Candidate{ID: 1, Expect: 3},
+			[]string{a, b, c},
+			map[string]Answer{a: machine(1, 3)},
+		},
+		a + " and " + b + " are the same machine": {
+			Candidate{ID: 1, Expect: 2},
+			[]string{a, b},
+			map[string]Answer{a: machine(1, 2), b: machine(1, 2)},
+		},
+		"the same --expect on all machines: " + b + " has 3": {
+			Candidate{ID: 1, Expect: 2},
+			[]string{a, b},
+			map[string]Answer{a: machine(1, 2), b: machine(2, 3)},
+		},
+		a + ", " + b + " to found a cluster, which this machine joins": {
+			Candidate{ID: 3, Expect: 2},
+			[]string{a, b},
+			map[string]Answer{a: machine(1, 2), b: machine(2, 2)},
+		},
+		a + " to found the cluster": {
+			Candidate{ID: 2, Expect: 2},
+			[]string{a, b},
+			map[string]Answer{a: machine(1, 2), b: machine(2, 2)},
+		},
+		a + ", " + c + " to confirm the new cluster; start each with": {
+			Candidate{ID: 2, Expect: 3, Proposal: proposal},
+			[]string{a, b, c},
+			map[string]Answer{b: machine(2, 3)},
+		},
 		a + " to found": {Candidate{ID: 2, Expect: 3, Proposal: proposal}, []string{a, b, c}, map[string]Answer{
 			a: {Candidate: Candidate{ID: 1, Proposal: proposal}}, c: {Candidate: Candidate{ID: 3, Proposal: proposal}},
 		}},
@@ -181,8 +226,8 @@ func TestChangedFlags(t *testing.T) {
 	require.Equal(t, m.join[2], m.disks[first].Proposal.Founders[2].URL)
 }
 
-// TestDifferentFlags: while an operator changes --join on one machine after the other, two machines can be the first ones of their lists. A machine in both
-// lists agrees to only one of them.
+// TestDifferentFlags: while an operator changes --join on one machine after the other, two machines
+// can be the first ones of their lists. A machine in both lists agrees to only one of them.
 func TestDifferentFlags(t *testing.T) {
 	m := newMachines(t, 1, 3, 1)
 	a, b, both := m.join[0], m.join[1], m.join[2]
@@ -199,7 +244,12 @@ func TestDifferentFlags(t *testing.T) {
 
 // TestFreeName: the machine that replaces a lost member can have its name.
 func TestFreeName(t *testing.T) {
-	lost := membership.Member{ID: 1, Name: "a", PeerURLs: []string{"http://10.0.0.1:2380"}, ClientURLs: []string{"http://10.0.0.1:2379"}}
+	lost := membership.Member{
+		ID:         1,
+		Name:       "a",
+		PeerURLs:   []string{"http://10.0.0.1:2380"},
+		ClientURLs: []string{"http://10.0.0.1:2379"},
+	}
 	members := []membership.Member{lost, {ID: 2, Name: "b"}, {ID: 3, IsLearner: true}}
 	require.Equal(t, "a-2", freeName("a", members, 3))
 	change, err := membership.Replacement{Lost: 1}.Next(members[:2], func(id uint64) membership.Health {

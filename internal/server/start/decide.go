@@ -13,8 +13,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// A member that starts without data may be new, or it may have run before and lost its data. In the second case it must not run, because the other
-// members rely on votes that it has forgotten. Only the other members know which case it is. This file decides what the member does about the answer
+// A member that starts without data may be new, or it may have run before and lost its data. In the
+// second case it must not run, because the other members rely on votes that it has forgotten. Only
+// the other members know which case it is. This file decides what the member does about the answer
 // of each other member. The table in rules has all decisions.
 
 // intent is what the flags of a member without data ask for.
@@ -22,9 +23,11 @@ type intent struct {
 	config.InitialCluster
 	// id is the ID of the cluster that the member founds or joins.
 	id uint64
-	// joins says that the member joins an existing cluster (--initial-cluster-state=existing), and does not found a new one.
+	// joins says that the member joins an existing cluster (--initial-cluster-state=existing), and
+	// does not found a new one.
 	joins bool
-	// strangers has the members of other clusters for which checkNewCluster has logged a warning, so that FirstRun does not repeat it. It may be nil.
+	// strangers has the members of other clusters for which checkNewCluster has logged a warning,
+	// so that FirstRun does not repeat it. It may be nil.
 	strangers map[uint64]bool
 }
 
@@ -32,24 +35,30 @@ type intent struct {
 type verdict int
 
 const (
-	// askAgain: the answer of the other member does not decide anything yet. This member exchanges no raft messages with it, and asks it again.
+	// askAgain: the answer of the other member does not decide anything yet. This member exchanges
+	// no raft messages with it, and asks it again.
 	askAgain verdict = iota + 1
-	// takePart: the other member belongs to the same cluster, and confirms that this member never ran before.
+	// takePart: the other member belongs to the same cluster, and confirms that this member never
+	// ran before.
 	takePart
-	// ignore: the other member belongs to another cluster. This member asks it again, because it may be started anew for this cluster.
+	// ignore: the other member belongs to another cluster. This member asks it again, because it
+	// may be started anew for this cluster.
 	ignore
 	// refuse: this member must not run with these flags and without data.
 	refuse
 )
 
-// clusterRelation is how the cluster of another member is related to the cluster that the flags describe.
+// clusterRelation is how the cluster of another member is related to the cluster that the flags
+// describe.
 type clusterRelation int
 
 const (
 	sameCluster clusterRelation = iota + 1
-	// sameToken: it is a different cluster, but its --initial-cluster-token is the same or may be the same.
+	// sameToken: it is a different cluster, but its --initial-cluster-token is the same or may be
+	// the same.
 	sameToken
-	// otherToken: it is a different cluster, and the flags have another --initial-cluster-token. The operator wants a new cluster in its place.
+	// otherToken: it is a different cluster, and the flags have another --initial-cluster-token.
+	// The operator wants a new cluster in its place.
 	otherToken
 )
 
@@ -61,22 +70,29 @@ const (
 	unclear                     // the other member cannot tell yet, because it may not have applied its log
 	unlisted                    // this member does not belong to the other member's cluster
 	listed                      // this member belongs to the cluster and has not run
-	added                       // as listed, but "member add" has added this member, so that it has another ID than the flags give it
-	ran                         // this member belongs to the cluster and has run, so it had data
-	called                      // the other member tries to connect to this one, so this member belongs to its cluster; nothing else is known
+	// as listed, but "member add" has added this member, so that it has another ID than the flags
+	// give it
+	added
+	ran // this member belongs to the cluster and has run, so it had data
+	// the other member tries to connect to this one, so this member belongs to its cluster; nothing
+	// else is known
+	called
 )
 
-// rule is a row of the table in rules: for a value of intent.joins, a relation and a status, it has the verdict.
+// rule is a row of the table in rules: for a value of intent.joins, a relation and a status, it has
+// the verdict.
 type rule struct {
 	joins    bool
 	relation clusterRelation
 	status   selfStatus
 	verdict  verdict
-	// explain returns the reason for the verdicts ignore and refuse. self is this member as the other one knows it.
+	// explain returns the reason for the verdicts ignore and refuse. self is this member as the
+	// other one knows it.
 	explain func(t intent, running runningCluster, self membership.Member) error
 }
 
-// rules returns the table of all decisions. The first rule that fits decides, and there is always one that fits.
+// rules returns the table of all decisions. The first rule that fits decides, and there is always
+// one that fits.
 func rules() []rule {
 	return []rule{ // joins, relation, status, verdict, explain
 		// The flags ask for a new cluster.
@@ -103,7 +119,8 @@ func rules() []rule {
 	}
 }
 
-// decide returns the verdict about another member, by its answer or call. If the verdict is ignore or refuse, the error has the reason.
+// decide returns the verdict about another member, by its answer or call. If the verdict is ignore
+// or refuse, the error has the reason.
 func (t intent) decide(running runningCluster) (verdict, error) {
 	r, self := t.findRule(running)
 	if r.explain == nil {
@@ -112,7 +129,8 @@ func (t intent) decide(running runningCluster) (verdict, error) {
 	return r.verdict, r.explain(t, running, self)
 }
 
-// findRule returns the first rule that fits the answer of another member, and this member as the other one knows it.
+// findRule returns the first rule that fits the answer of another member, and this member as the
+// other one knows it.
 func (t intent) findRule(running runningCluster) (r rule, self membership.Member) {
 	relation := t.relationOf(running)
 	self, status := t.findSelfIn(running, relation)
@@ -125,8 +143,10 @@ func (t intent) findRule(running runningCluster) (r rule, self membership.Member
 
 // relationOf compares the cluster of another member with the cluster that the flags describe.
 //
-// A member does not report its --initial-cluster-token. But the ID of each initial member is derived from its peer URLs and the token. So the tokens
-// are equal if the token in the flags results in the ID of one of the members. If it does not, relationOf assumes that the tokens differ.
+// A member does not report its --initial-cluster-token. But the ID of each initial member is
+// derived from its peer URLs and the token. So the tokens are equal if the token in the flags
+// results in the ID of one of the members. If it does not, relationOf assumes that the tokens
+// differ.
 func (t intent) relationOf(running runningCluster) clusterRelation {
 	if running.id == t.id {
 		return sameCluster
@@ -145,15 +165,21 @@ func (t intent) relationOf(running runningCluster) clusterRelation {
 	return otherToken
 }
 
-// findSelfIn returns this member as another member knows it, and its status. It looks for the ID that the flags give this member, and then for its peer
-// URLs, because "member add" gives a member another ID. relation is the result of relationOf.
-func (t intent) findSelfIn(running runningCluster, relation clusterRelation) (self membership.Member, status selfStatus) {
+// findSelfIn returns this member as another member knows it, and its status. It looks for the ID
+// that the flags give this member, and then for its peer URLs, because "member add" gives a member
+// another ID. relation is the result of relationOf.
+func (t intent) findSelfIn(
+	running runningCluster, relation clusterRelation,
+) (self membership.Member, status selfStatus) {
 	if running.isCaller {
 		return self, called
 	}
 	self, found := running.member(t.Self.ID)
-	if !found && (!t.joins || relation != sameCluster) { // a member that joins this cluster already has the ID from "member add"
-		i := slices.IndexFunc(running.members, func(m membership.Member) bool { return slices.Equal(sortedURLs(m.PeerURLs), t.Self.PeerURLs) })
+	// a member that joins this cluster already has the ID from "member add"
+	if !found && (!t.joins || relation != sameCluster) {
+		i := slices.IndexFunc(running.members, func(m membership.Member) bool {
+			return slices.Equal(sortedURLs(m.PeerURLs), t.Self.PeerURLs)
+		})
 		if found = i >= 0; found {
 			self = running.members[i]
 		}
@@ -165,7 +191,8 @@ func (t intent) findSelfIn(running runningCluster, relation clusterRelation) (se
 		return self, unclear
 	case !found:
 		return self, unlisted
-	case self.ID != t.Self.ID && !self.Started(): // it has no name yet, while initial members have theirs from the beginning
+	case self.ID != t.Self.ID && !self.Started():
+		// it has no name yet, while initial members have theirs from the beginning
 		return self, added
 	}
 	return self, listed
@@ -186,48 +213,61 @@ func (t intent) explainLostData(running runningCluster, self membership.Member) 
 	return errors.New(text)
 }
 
-// explainAdded returns the error for a member that was added to a running cluster, but whose flags ask for a new one.
+// explainAdded returns the error for a member that was added to a running cluster, but whose flags
+// ask for a new one.
 func (t intent) explainAdded(running runningCluster, self membership.Member) error {
-	return fmt.Errorf("this member was added to the cluster of %s as %s; start it with --initial-cluster-state=existing and the --initial-cluster "+
-		`that "member add" has printed; %s`, running.url, describeMember(self), otherTokenAdvice)
+	return fmt.Errorf(
+		"this member was added to the cluster of %s as %s; start it with --initial-cluster-state=existing and the --initial-cluster "+
+			`that "member add" has printed; %s`, running.url, describeMember(self), otherTokenAdvice)
 }
 
-// explainFoundedBefore returns the error for a member whose log belongs to another cluster than the one that has added it.
+// explainFoundedBefore returns the error for a member whose log belongs to another cluster than the
+// one that has added it.
 func (t intent) explainFoundedBefore(running runningCluster, self membership.Member) error {
-	return fmt.Errorf("the raft log is of cluster %s, which an earlier start of this member has begun to found, but the member was added to cluster %s "+
-		"of %s, as %s", types.ID(t.id), types.ID(running.id), running.url, describeMember(self))
+	return fmt.Errorf(
+		"the raft log is of cluster %s, which an earlier start of this member has begun to found, but the member was added to cluster %s "+
+			"of %s, as %s", types.ID(t.id), types.ID(running.id), running.url, describeMember(self))
 }
 
 // explainRemoved returns the error for an initial member that its cluster has removed.
 func (t intent) explainRemoved(running runningCluster, _ membership.Member) error {
-	return fmt.Errorf("member %s=%s with ID %s is no member of the cluster any more, as %s says: it was removed, and its ID never comes back; "+
-		"add it again and start it with --initial-cluster-state=existing and an empty data directory",
+	return fmt.Errorf(
+		"member %s=%s with ID %s is no member of the cluster any more, as %s says: it was removed, and its ID never comes back; "+
+			"add it again and start it with --initial-cluster-state=existing and an empty data directory",
 		t.Self.Name, strings.Join(t.Self.PeerURLs, ","), types.ID(t.Self.ID), running.url)
 }
 
-// ErrAlreadyMember says that this member must not found a cluster, because members of another cluster try to connect to it.
+// ErrAlreadyMember says that this member must not found a cluster, because members of another
+// cluster try to connect to it.
 var ErrAlreadyMember = errors.New("this member belongs to a cluster already")
 
-// explainCalled returns the error for a member without data to which members of a running cluster try to connect.
+// explainCalled returns the error for a member without data to which members of a running cluster
+// try to connect.
 func (t intent) explainCalled(running runningCluster, _ membership.Member) error {
-	return fmt.Errorf(`%w: %s of cluster %s calls it here as member %s, but there is no data; if "member add" has just added it, start it with the `+
-		"--initial-cluster that was printed and --initial-cluster-state=existing; if it had data, %s; %s",
-		ErrAlreadyMember, describeMember(running.members[0]), types.ID(running.id), types.ID(running.calledAs), replaceAdvice, otherTokenAdvice)
+	return fmt.Errorf(
+		`%w: %s of cluster %s calls it here as member %s, but there is no data; if "member add" has just added it, start it with the `+
+			"--initial-cluster that was printed and --initial-cluster-state=existing; if it had data, %s; %s",
+		ErrAlreadyMember, describeMember(running.members[0]), types.ID(running.id), types.ID(running.calledAs),
+		replaceAdvice, otherTokenAdvice)
 }
 
 var errClusterIDMismatch = errors.New("cluster ID mismatch")
 
-// explainOtherCluster returns the error for a member of --initial-cluster that belongs to another cluster. The probable cause depends on whether both
-// clusters have the same peer URLs.
+// explainOtherCluster returns the error for a member of --initial-cluster that belongs to another
+// cluster. The probable cause depends on whether both clusters have the same peer URLs.
 func (t intent) explainOtherCluster(running runningCluster, _ membership.Member) error {
-	sameURLs := len(running.members) == len(t.Members) && !slices.ContainsFunc(running.members, func(m membership.Member) bool {
-		return !slices.ContainsFunc(t.Members, func(own membership.Member) bool { return slices.Equal(sortedURLs(m.PeerURLs), own.PeerURLs) })
-	})
+	sameURLs := len(running.members) == len(t.Members) &&
+		!slices.ContainsFunc(running.members, func(m membership.Member) bool {
+			return !slices.ContainsFunc(t.Members, func(own membership.Member) bool {
+				return slices.Equal(sortedURLs(m.PeerURLs), own.PeerURLs)
+			})
+		})
 	why := "its members are others: " + running.describeDifference(t.InitialCluster)
 	if sameURLs {
 		why = "the URLs are the same, so the tokens differ, or members were replaced since it began; " +
 			"give all members the same --initial-cluster-token, or join it with --initial-cluster-state=existing"
 	}
-	return fmt.Errorf("%w: %s is of cluster %s, but --initial-cluster=%s with --initial-cluster-token=%s makes cluster %s: %s",
+	return fmt.Errorf(
+		"%w: %s is of cluster %s, but --initial-cluster=%s with --initial-cluster-token=%s makes cluster %s: %s",
 		errClusterIDMismatch, cmp.Or(running.url, "a member"), types.ID(running.id), t, t.Token, types.ID(t.id), why)
 }

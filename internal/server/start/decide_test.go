@@ -73,33 +73,47 @@ func TestDecisions(t *testing.T) {
 		want  verdict
 		why   string
 	}{
-		"it knows no member yet":                   {own, runningCluster{id: 7}, askAgain, ""},
-		"it may not have applied its log":          {own, unsettled, askAgain, ""},
-		"it founds the cluster too":                {own, there(own.id, usual, self(usual, false)), takePart, ""},
-		"this member has run":                      {own, there(own.id, usual, self(usual, true)), refuse, "has already been bootstrapped"},
-		"it was removed":                           {own, there(own.id, usual, nil), refuse, "was removed"},
-		"it was removed, and added again":          {own, there(own.id, usual, wasAdded("")), refuse, "was added"},
-		"members were replaced since":              {own, there(7, usual, self(usual, true)), refuse, "has already been bootstrapped"},
-		"this member replaced another one":         {own, there(7, usual, wasAdded("b", "http://c")), refuse, "has already been bootstrapped"},
-		"it was added":                             {own, there(7, usual, wasAdded("")), refuse, "was added to the cluster of http://a:1"},
-		"other members":                            {own, there(7, usual, nil), ignore, "its members are others"},
-		"a token that the flags leave out":         {own, there(7, "old", self("old", true)), refuse, "an --initial-cluster-token of its own"},
+		"it knows no member yet":          {own, runningCluster{id: 7}, askAgain, ""},
+		"it may not have applied its log": {own, unsettled, askAgain, ""},
+		"it founds the cluster too":       {own, there(own.id, usual, self(usual, false)), takePart, ""},
+		"this member has run": {own, there(own.id, usual, self(usual, true)), refuse,
+			"has already been bootstrapped"},
+		"it was removed":                  {own, there(own.id, usual, nil), refuse, "was removed"},
+		"it was removed, and added again": {own, there(own.id, usual, wasAdded("")), refuse, "was added"},
+		"members were replaced since": {own, there(7, usual, self(usual, true)), refuse,
+			"has already been bootstrapped"},
+		"this member replaced another one": {own, there(7, usual, wasAdded("b", "http://c")), refuse,
+			"has already been bootstrapped"},
+		"it was added": {own, there(7, usual, wasAdded("")), refuse,
+			"was added to the cluster of http://a:1"},
+		"other members": {own, there(7, usual, nil), ignore, "its members are others"},
+		"a token that the flags leave out": {own, there(7, "old", self("old", true)), refuse,
+			"an --initial-cluster-token of its own"},
 		"it was added to a cluster with the token": {named, there(7, "named", wasAdded("")), refuse, "was added"},
-		"another token":                            {named, there(7, usual, self(usual, true)), ignore, "the tokens differ"},
-		"it is called":                             {own, calls("old"), refuse, "this member belongs to a cluster already"},
-		"it is called, and began this cluster alone": {own, runningCluster{id: own.id, isCaller: true, members: calls(usual).members}, refuse,
+		"another token": {named, there(7, usual, self(usual, true)), ignore,
+			"the tokens differ"},
+		"it is called": {own, calls("old"), refuse,
+			"this member belongs to a cluster already"},
+		"it is called, and began this cluster alone": {own, runningCluster{
+			id:       own.id,
+			isCaller: true,
+			members:  calls(usual).members,
+		}, refuse,
 			"this member belongs to a cluster already"},
 		"it is called with the same token": {named, calls("named"), refuse, "this member belongs to a cluster already"},
 		"it is called with another token":  {named, calls(usual), ignore, "cluster ID mismatch"},
 
-		"joins":                                           {joins(7), there(7, "old", wasAdded("")), takePart, ""},
-		"joins, and has run":                              {joins(7), there(7, "old", wasAdded("b", "http://c")), refuse, "has already been bootstrapped"},
-		"joins, and a member does not know it":            {joins(7), there(7, "old", nil), askAgain, ""},
-		"joins, with the log of a new cluster":            {joins(8), there(7, "old", wasAdded("")), refuse, "an earlier start"},
+		"joins": {joins(7), there(7, "old", wasAdded("")), takePart, ""},
+		"joins, and has run": {joins(7), there(7, "old", wasAdded("b", "http://c")),
+			refuse, "has already been bootstrapped"},
+		"joins, and a member does not know it": {joins(7), there(7, "old", nil), askAgain, ""},
+		"joins, with the log of a new cluster": {joins(8), there(7, "old", wasAdded("")), refuse,
+			"an earlier start"},
 		"joins, and it is silent about another cluster":   {joins(8), runningCluster{id: 7}, askAgain, ""},
 		"it is silent about a cluster with another token": {named, runningCluster{id: 7}, askAgain, ""},
 		"it is silent about this cluster":                 {own, runningCluster{id: own.id}, askAgain, ""},
-		"joins another cluster":                           {joins(8), there(7, "old", nil), ignore, "cluster ID mismatch"},
+		"joins another cluster": {joins(8), there(7, "old", nil), ignore,
+			"cluster ID mismatch"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			got, why := tc.flags.decide(tc.there)
@@ -147,14 +161,20 @@ func (r *runningMembers) change(f func()) {
 	f()
 }
 
-// TestMembersAddedInAFirstRun: a member that joins for a long time also asks those that were added meanwhile. One of them may lead.
+// TestMembersAddedInAFirstRun: a member that joins for a long time also asks those that were added
+// meanwhile. One of them may lead.
 func TestMembersAddedInAFirstRun(t *testing.T) {
 	self := membership.Member{ID: 9, PeerURLs: []string{"http://self:1"}}
 	there := &runningMembers{members: []membership.Member{self}}
 	first := there.add(t, 1)
-	n := Starter{Config: config.Default(), Logger: zap.NewNop(), Client: peers.NewClient(zap.NewNop(), time.Minute, nil)}
+	n := Starter{
+		Config: config.Default(),
+		Logger: zap.NewNop(),
+		Client: peers.NewClient(zap.NewNop(), time.Minute, nil),
+	}
 	confirmed := &consensus.ConfirmedPeers{}
-	f := n.newFirstRun(intent{InitialCluster: config.InitialCluster{Self: self}, id: 7, joins: true}, []membership.Member{self, first}, confirmed)
+	f := n.newFirstRun(intent{InitialCluster: config.InitialCluster{Self: self}, id: 7, joins: true},
+		[]membership.Member{self, first}, confirmed)
 	ended := make(chan error, 1)
 	go func() { ended <- f.Run(t.Context()) }()
 	require.Eventually(t, func() bool { return confirmed.Has(1) }, time.Minute, time.Millisecond)
@@ -168,14 +188,20 @@ func TestMembersAddedInAFirstRun(t *testing.T) {
 	require.ErrorContains(t, f.End(there.members[0]), "has already been bootstrapped")
 }
 
-// TestPublicationEndsNoFirstRun: after the end of its first run, a member is seen to run by the others. That is no reason to stop.
+// TestPublicationEndsNoFirstRun: after the end of its first run, a member is seen to run by the
+// others. That is no reason to stop.
 func TestPublicationEndsNoFirstRun(t *testing.T) {
 	self := membership.Member{ID: 9, Name: "z", PeerURLs: []string{"http://self:1"}, ClientURLs: []string{"http://c"}}
 	there := &runningMembers{members: []membership.Member{self}}
 	first := there.add(t, 1)
-	n := Starter{Config: config.Default(), Logger: zap.NewNop(), Client: peers.NewClient(zap.NewNop(), time.Minute, nil)}
+	n := Starter{
+		Config: config.Default(),
+		Logger: zap.NewNop(),
+		Client: peers.NewClient(zap.NewNop(), time.Minute, nil),
+	}
 	for range 20 {
-		f := n.newFirstRun(intent{InitialCluster: config.InitialCluster{Self: self}, id: 7, joins: true}, []membership.Member{self, first}, &consensus.ConfirmedPeers{})
+		f := n.newFirstRun(intent{InitialCluster: config.InitialCluster{Self: self}, id: 7, joins: true},
+			[]membership.Member{self, first}, &consensus.ConfirmedPeers{})
 		close(f.over)
 		require.NoError(t, f.Run(t.Context()))
 	}

@@ -20,8 +20,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/datadir"
 )
 
-// initialCluster returns the initial members of the cluster. They come from --initial-cluster, or from the discovery registry or the DNS records that
-// the flags name. With a registry, initialCluster waits until all members have registered.
+// initialCluster returns the initial members of the cluster. They come from --initial-cluster, or
+// from the discovery registry or the DNS records that the flags name. With a registry,
+// initialCluster waits until all members have registered.
 func (n Starter) initialCluster(ctx context.Context) (config.InitialCluster, error) {
 	switch d := n.Config.Discovery; {
 	case len(n.Config.Join) > 0:
@@ -34,9 +35,11 @@ func (n Starter) initialCluster(ctx context.Context) (config.InitialCluster, err
 	return config.ReadInitialCluster(n.Config)
 }
 
-// initialClusterOnRestart returns the initial members for a member that has a log. Such a member normally does not need them any more, so they come
-// from --initial-cluster, and the result is empty if that flag is invalid by now. isTorn says that a crash has torn the first write of the log. Only
-// then the member needs the initial members again, and asks the registry or DNS if the flags name one.
+// initialClusterOnRestart returns the initial members for a member that has a log. Such a member
+// normally does not need them any more, so they come from --initial-cluster, and the result is
+// empty if that flag is invalid by now. isTorn says that a crash has torn the first write of the
+// log. Only then the member needs the initial members again, and asks the registry or DNS if the
+// flags name one.
 func (n Starter) initialClusterOnRestart(ctx context.Context, isTorn bool) (config.InitialCluster, error) {
 	if len(n.Config.Join) > 0 {
 		c, err := ReadCandidate(n.Disk.FileSystem(), n.memberDir())
@@ -74,19 +77,23 @@ func (n Starter) discoverByDNS(ctx context.Context) (config.InitialCluster, erro
 	n.Logger.Info("got bootstrap from DNS for etcd-server", zap.String("cluster", cluster))
 	urls, err := types.NewURLsMap(cluster)
 	if err != nil {
-		return config.InitialCluster{}, fmt.Errorf("read the members in the SRV records of %s, %s: %w", n.Config.Discovery.SRVDomain, cluster, err)
+		return config.InitialCluster{}, fmt.Errorf("read the members in the SRV records of %s, %s: %w",
+			n.Config.Discovery.SRVDomain, cluster, err)
 	}
 	return config.NewInitialCluster(n.Config.Name, urls, n.Config.InitialClusterToken)
 }
 
-// discoverByRegistry registers this member in the discovery registry, waits until all members of the new cluster have registered, and returns them.
+// discoverByRegistry registers this member in the discovery registry, waits until all members of
+// the new cluster have registered, and returns them.
 func (n Starter) discoverByRegistry(ctx context.Context) (config.InitialCluster, error) {
 	d := n.Config.Discovery
 	if n.Config.InitialClusterState == config.ClusterExisting {
-		return config.InitialCluster{}, errors.New("discovery URL should not be set when joining existing initial cluster; " +
-			"give --initial-cluster with its members instead of --discovery-endpoints")
+		return config.InitialCluster{},
+			errors.New("discovery URL should not be set when joining existing initial cluster; " +
+				"give --initial-cluster with its members instead of --discovery-endpoints")
 	}
-	alone, err := config.NewInitialCluster(n.Config.Name, types.URLsMap{n.Config.Name: n.Config.AdvertisePeerURLs}, d.Token)
+	alone, err := config.NewInitialCluster(n.Config.Name, types.URLsMap{n.Config.Name: n.Config.AdvertisePeerURLs},
+		d.Token)
 	if err != nil {
 		return config.InitialCluster{}, err
 	}
@@ -121,29 +128,32 @@ func registryClient(d config.Discovery) clientv3.ConfigSpec {
 var (
 	// ErrNotListed is returned if DNS does not list this member.
 	ErrNotListed = errors.New("cannot find local etcd member")
-	// errUnresolved is returned if the SRV records list a host that DNS cannot resolve. etcd leaves out such a member, but then this member would
-	// compute another cluster ID than the others.
+	// errUnresolved is returned if the SRV records list a host that DNS cannot resolve. etcd leaves
+	// out such a member, but then this member would compute another cluster ID than the others.
 	errUnresolved = errors.New("cannot resolve a member in SRV records")
 )
 
 // srvQuery describes the DNS records that list the members of a new cluster.
 type srvQuery struct {
-	// Domain has the SRV records. If Suffix is not empty, it follows the names of the services after a dash.
+	// Domain has the SRV records. If Suffix is not empty, it follows the names of the services
+	// after a dash.
 	Domain, Suffix string
 	// Name is the name of this member, and Advertised has its peer URLs.
 	Name       string
 	Advertised []url.URL
 }
 
-// LookUp returns the members that the SRV records list, in the form of --initial-cluster. The service _etcd-server-ssl._tcp lists members with https
-// URLs, and _etcd-server._tcp lists members with http URLs.
+// LookUp returns the members that the SRV records list, in the form of --initial-cluster. The
+// service _etcd-server-ssl._tcp lists members with https URLs, and _etcd-server._tcp lists members
+// with http URLs.
 //
-// The records have no names. This member, which LookUp recognizes by its advertised addresses, gets the name from the flags. The other members get
-// numbers as names, in the order of their hosts and ports. Each member may choose other names, because the IDs of members do not depend on their
+// The records have no names. This member, which LookUp recognizes by its advertised addresses, gets
+// the name from the flags. The other members get numbers as names, in the order of their hosts and
+// ports. Each member may choose other names, because the IDs of members do not depend on their
 // names.
 //
-// Errors: ErrNotListed, errUnresolved, those of the look-ups if neither service has a usable record, and an error if the records lack an advertised
-// URL.
+// Errors: ErrNotListed, errUnresolved, those of the look-ups if neither service has a usable
+// record, and an error if the records lack an advertised URL.
 func (q srvQuery) LookUp(ctx context.Context, r config.SRVResolver, lg *zap.Logger) (string, error) {
 	cluster, err := q.findMembers(ctx, r, lg)
 	if err != nil {
@@ -166,8 +176,10 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 			s.service += "-" + q.Suffix
 		}
 		services[i], err = q.lookUpService(ctx, r, s.scheme, s.service, own)
-		lg.Info("get cluster for "+s.service+" SRV", zap.String("service-scheme", s.scheme), zap.String("service-name", s.service),
-			zap.String("server-name", q.Name), zap.String("discovery-srv", q.Domain), zap.Stringers("found-cluster", services[i]), zap.Error(err))
+		lg.Info("get cluster for "+s.service+" SRV", zap.String("service-scheme", s.scheme),
+			zap.String("service-name", s.service),
+			zap.String("server-name", q.Name), zap.String("discovery-srv", q.Domain),
+			zap.Stringers("found-cluster", services[i]), zap.Error(err))
 		if errors.Is(err, errUnresolved) {
 			return "", err
 		}
@@ -202,13 +214,19 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 	case len(members) == 0:
 		return "", errors.Join(failures...)
 	case len(seen) == 0:
-		return "", fmt.Errorf("%w %q in SRV records: %s has %s, and none of them is at the addresses of --initial-advertise-peer-urls=%s; "+
-			"correct the records or the URLs: %w", ErrNotListed, q.Name, q.Domain, cluster, joinURLs(q.Advertised), errors.Join(failures...))
+		return "",
+			fmt.Errorf(
+				"%w %q in SRV records: %s has %s, and none of them is at the addresses of --initial-advertise-peer-urls=%s; "+
+					"correct the records or the URLs: %w", ErrNotListed, q.Name, q.Domain, cluster,
+				joinURLs(q.Advertised),
+				errors.Join(failures...))
 	}
 	for _, u := range q.Advertised {
 		if !seen[u.String()] {
-			return "", fmt.Errorf("--initial-advertise-peer-urls has %s but missing from --initial-cluster=%s, which the SRV records of %s make; "+
-				"correct the records or the URLs", u.String(), cluster, q.Domain)
+			return "",
+				fmt.Errorf(
+					"--initial-advertise-peer-urls has %s but missing from --initial-cluster=%s, which the SRV records of %s make; "+
+						"correct the records or the URLs", u.String(), cluster, q.Domain)
 		}
 	}
 	return cluster, nil
@@ -240,7 +258,8 @@ func resolveAll(ctx context.Context, r config.SRVResolver, urls []url.URL) (all 
 	return all, nil
 }
 
-// resolve returns the addresses of a host, which may be an IP address or a name, each with the port.
+// resolve returns the addresses of a host, which may be an IP address or a name, each with the
+// port.
 func resolve(ctx context.Context, r config.SRVResolver, host, port string) (all []netip.AddrPort, err error) {
 	number, err := strconv.ParseUint(port, 10, 16)
 	if err != nil {
@@ -262,7 +281,8 @@ func resolve(ctx context.Context, r config.SRVResolver, host, port string) (all 
 type srvRecord struct {
 	scheme, hostPort string
 	addrs            []netip.AddrPort
-	// own is the advertised URL of this member with the same address and port, nil if there is none.
+	// own is the advertised URL of this member with the same address and port, nil if there is
+	// none.
 	own *url.URL
 }
 
@@ -271,7 +291,8 @@ func (r srvRecord) String() string { return r.scheme + "://" + r.hostPort }
 
 func (r srvRecord) isOwn() bool { return r.own != nil }
 
-// isAdvertised reports whether this member advertises the record's address with the record's scheme.
+// isAdvertised reports whether this member advertises the record's address with the record's
+// scheme.
 func (r srvRecord) isAdvertised() bool { return r.isOwn() && r.own.Scheme == r.scheme }
 
 // sharesPort reports whether two records lead to the same listener.
@@ -286,15 +307,18 @@ func (r srvRecord) sharesMachine(other srvRecord) bool {
 	})
 }
 
-// lookUpService returns the records of one service. own has the advertised URLs of this member. If a
-// record of this member has another scheme than the advertised URL, lookUpService also returns an
+// lookUpService returns the records of one service. own has the advertised URLs of this member. If
+// a record of this member has another scheme than the advertised URL, lookUpService also returns an
 // error.
-func (q srvQuery) lookUpService(ctx context.Context, r config.SRVResolver, scheme, service string, own []advertisedURL) ([]srvRecord, error) {
+func (q srvQuery) lookUpService(
+	ctx context.Context, r config.SRVResolver, scheme, service string, own []advertisedURL,
+) ([]srvRecord, error) {
 	_, answers, err := r.LookupSRV(ctx, service, "tcp", q.Domain)
 	if err != nil {
 		return nil, fmt.Errorf("error querying DNS SRV records for _%s %w", service, err)
 	}
-	// The resolver shuffles the records. They are sorted, so that the other members get the same numbers at each start.
+	// The resolver shuffles the records. They are sorted, so that the other members get the same
+	// numbers at each start.
 	answers = slices.Clone(answers)
 	slices.SortFunc(answers, func(a, b *net.SRV) int {
 		return cmp.Or(strings.Compare(a.Target, b.Target), cmp.Compare(a.Port, b.Port))
@@ -313,8 +337,9 @@ func (q srvQuery) lookUpService(ctx context.Context, r config.SRVResolver, schem
 			rec.own = &own[mine].url
 		}
 		if rec.isOwn() && !rec.isAdvertised() {
-			failures = append(failures, fmt.Errorf("bootstrap at %s from DNS for %s has scheme mismatch with expected peer %s",
-				rec, service, rec.own))
+			failures = append(failures,
+				fmt.Errorf("bootstrap at %s from DNS for %s has scheme mismatch with expected peer %s",
+					rec, service, rec.own))
 		}
 		records = append(records, rec)
 	}

@@ -21,7 +21,8 @@ import (
 // TestRegistryClient: each option of discovery reaches the client of the registry.
 func TestRegistryClient(t *testing.T) {
 	cfg, _, err := config.Parse([]string{
-		"--discovery-token=x", "--discovery-endpoints=a:1,b:2", "--discovery-dial-timeout=1s", "--discovery-request-timeout=2s",
+		"--discovery-token=x", "--discovery-endpoints=a:1,b:2", "--discovery-dial-timeout=1s",
+		"--discovery-request-timeout=2s",
 		"--discovery-keepalive-time=3s", "--discovery-keepalive-timeout=4s", "--discovery-insecure-transport=false",
 		"--discovery-insecure-skip-tls-verify", "--discovery-cert=cert", "--discovery-key=key", "--discovery-cacert=ca",
 		"--discovery-user=user", "--discovery-password=password",
@@ -87,35 +88,79 @@ func TestSRVRecords(t *testing.T) {
 		is      error
 		text    string
 	}{
-		"plain": {records: map[string][]*net.SRV{plain: records("c.d", "b.d", "a.d")}, self: []string{"http://b.d:2380"},
-			want: "0=http://a.d:2380,m=http://b.d:2380,1=http://c.d:2380"},
+		"plain": {
+			records: map[string][]*net.SRV{plain: records("c.d", "b.d", "a.d")},
+			self:    []string{"http://b.d:2380"},
+			want:    "0=http://a.d:2380,m=http://b.d:2380,1=http://c.d:2380",
+		},
 		"with TLS": {records: map[string][]*net.SRV{secure: records("a.d", "b.d")}, self: []string{"https://b.d:2380"},
 			want: "0=https://a.d:2380,m=https://b.d:2380"},
-		"by another name": {records: map[string][]*net.SRV{plain: records("a.d", "alias.d")}, self: []string{"http://b.d:2380"},
-			want: "0=http://a.d:2380,m=http://alias.d:2380"},
-		"by its address": {records: map[string][]*net.SRV{plain: records("a.d", "b.d")}, self: []string{"http://10.0.0.2:2380"},
-			want: "0=http://a.d:2380,m=http://b.d:2380"},
-		"with a suffix": {records: map[string][]*net.SRV{"_etcd-server-x._tcp.d": records("a.d", "b.d"), plain: records("c.d")}, suffix: "x",
-			self: []string{"http://b.d:2380"}, want: "0=http://a.d:2380,m=http://b.d:2380"},
-		"both services": {records: map[string][]*net.SRV{plain: records("b.d", "a.d"), secure: records("c.d")}, self: []string{"http://b.d:2380"},
-			want: "0=https://c.d:2380,1=http://a.d:2380,m=http://b.d:2380"},
+		"by another name": {
+			records: map[string][]*net.SRV{plain: records("a.d", "alias.d")},
+			self:    []string{"http://b.d:2380"},
+			want:    "0=http://a.d:2380,m=http://alias.d:2380",
+		},
+		"by its address": {
+			records: map[string][]*net.SRV{plain: records("a.d", "b.d")},
+			self:    []string{"http://10.0.0.2:2380"},
+			want:    "0=http://a.d:2380,m=http://b.d:2380",
+		},
+		"with a suffix": {
+			records: map[string][]*net.SRV{"_etcd-server-x._tcp.d": records("a.d", "b.d"), plain: records("c.d")},
+			suffix:  "x",
+			self:    []string{"http://b.d:2380"},
+			want:    "0=http://a.d:2380,m=http://b.d:2380",
+		},
+		"both services": {
+			records: map[string][]*net.SRV{plain: records("b.d", "a.d"), secure: records("c.d")},
+			self:    []string{"http://b.d:2380"},
+			want:    "0=https://c.d:2380,1=http://a.d:2380,m=http://b.d:2380",
+		},
 
-		"none": {self: []string{"http://b.d:2380"}, is: errNoSuchHost, text: "error querying DNS SRV records for _etcd-server-ssl"},
-		"not listed": {records: map[string][]*net.SRV{plain: records("a.d", "c.d")}, self: []string{"http://b.d:2380"}, is: ErrNotListed,
-			text: `cannot find local etcd member "m" in SRV records: d has 0=http://a.d:2380,1=http://c.d:2380, and none of them`},
-		"at another port": {records: map[string][]*net.SRV{plain: records("a.d", "b.d")}, self: []string{"http://b.d:1"}, is: ErrNotListed},
-		"another scheme": {records: map[string][]*net.SRV{plain: records("a.d", "b.d")}, self: []string{"https://b.d:2380"}, is: ErrNotListed,
-			text: "bootstrap at http://b.d:2380 from DNS for etcd-server has scheme mismatch with expected peer https://b.d:2380"},
-		"one of two URLs": {records: map[string][]*net.SRV{plain: records("a.d", "b.d")}, self: []string{"http://b.d:2380", "http://c.d:2380"},
-			text: "--initial-advertise-peer-urls has http://c.d:2380 but missing from --initial-cluster=0=http://a.d:2380,m=http://b.d:2380"},
-		"a host that is not known": {records: map[string][]*net.SRV{plain: records("a.d", "b.d", "gone.d")}, self: []string{"http://b.d:2380"},
-			is: errUnresolved, text: "_etcd-server._tcp.d lists gone.d:2380: no such host"},
-		"its own host is not known": {records: map[string][]*net.SRV{plain: records("a.d")}, self: []string{"http://gone.d:2380"}, is: errNoSuchHost,
-			text: "resolve http://gone.d:2380 of --initial-advertise-peer-urls"},
+		"none": {
+			self: []string{"http://b.d:2380"},
+			is:   errNoSuchHost,
+			text: "error querying DNS SRV records for _etcd-server-ssl",
+		},
+		"not listed": {
+			records: map[string][]*net.SRV{plain: records("a.d", "c.d")},
+			self:    []string{"http://b.d:2380"},
+			is:      ErrNotListed,
+			text:    `cannot find local etcd member "m" in SRV records: d has 0=http://a.d:2380,1=http://c.d:2380, and none of them`,
+		},
+		"at another port": {
+			records: map[string][]*net.SRV{plain: records("a.d", "b.d")},
+			self:    []string{"http://b.d:1"},
+			is:      ErrNotListed,
+		},
+		"another scheme": {
+			records: map[string][]*net.SRV{plain: records("a.d", "b.d")},
+			self:    []string{"https://b.d:2380"},
+			is:      ErrNotListed,
+			text:    "bootstrap at http://b.d:2380 from DNS for etcd-server has scheme mismatch with expected peer https://b.d:2380",
+		},
+		"one of two URLs": {
+			records: map[string][]*net.SRV{plain: records("a.d", "b.d")},
+			self:    []string{"http://b.d:2380", "http://c.d:2380"},
+			text:    "--initial-advertise-peer-urls has http://c.d:2380 but missing from --initial-cluster=0=http://a.d:2380,m=http://b.d:2380",
+		},
+		"a host that is not known": {
+			records: map[string][]*net.SRV{plain: records("a.d", "b.d", "gone.d")},
+			self:    []string{"http://b.d:2380"},
+			is:      errUnresolved,
+			text:    "_etcd-server._tcp.d lists gone.d:2380: no such host",
+		},
+		"its own host is not known": {
+			records: map[string][]*net.SRV{plain: records("a.d")},
+			self:    []string{"http://gone.d:2380"},
+			is:      errNoSuchHost,
+			text:    "resolve http://gone.d:2380 of --initial-advertise-peer-urls",
+		},
 		"no port": {records: map[string][]*net.SRV{plain: records("a.d")}, self: []string{"unix://x"}, text: "port"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			got, err := srvQuery{Domain: "d", Suffix: tc.suffix, Name: "m", Advertised: urls(t, tc.self...)}.LookUp(t.Context(),
+			got, err := srvQuery{Domain: "d", Suffix: tc.suffix, Name: "m",
+				Advertised: urls(t, tc.self...)}.LookUp(t.Context(),
 				fakeResolver{tc.records, hosts}, zap.NewNop())
 			if tc.want != "" {
 				require.NoError(t, err)
@@ -131,16 +176,21 @@ func TestSRVRecords(t *testing.T) {
 	}
 }
 
-// TestSRVRecordsWithNumberForName: a member whose name is a number keeps it, and no other member gets the same number.
+// TestSRVRecordsWithNumberForName: a member whose name is a number keeps it, and no other member
+// gets the same number.
 func TestSRVRecordsWithNumberForName(t *testing.T) {
 	got, err := srvQuery{Domain: "d", Name: "0", Advertised: urls(t, "http://b.d:2380")}.LookUp(t.Context(),
-		fakeResolver{map[string][]*net.SRV{"_etcd-server._tcp.d": records("a.d", "b.d")}, map[string]string{"a.d": "10.0.0.1", "b.d": "10.0.0.2"}},
+		fakeResolver{
+			map[string][]*net.SRV{"_etcd-server._tcp.d": records("a.d", "b.d")},
+			map[string]string{"a.d": "10.0.0.1", "b.d": "10.0.0.2"},
+		},
 		zap.NewNop())
 	require.NoError(t, err)
 	require.Equal(t, "1=http://a.d:2380,0=http://b.d:2380", got)
 }
 
-// nameServer starts a DNS server with the records of names, over UDP on loopback, and returns a resolver for it.
+// nameServer starts a DNS server with the records of names, over UDP on loopback, and returns a
+// resolver for it.
 func nameServer(t *testing.T, n fakeResolver) *net.Resolver {
 	t.Helper()
 	conn, err := net.ListenPacket("udp", "127.0.0.1:0")
@@ -191,7 +241,8 @@ func (n fakeResolver) answer(packet []byte) ([]byte, error) {
 		}
 	}
 	if text := n.hosts[name]; q.Type == dnsmessage.TypeA && text != "" {
-		m.Answers = append(m.Answers, dnsmessage.Resource{Header: header, Body: &dnsmessage.AResource{A: netip.MustParseAddr(text).As4()}})
+		m.Answers = append(m.Answers,
+			dnsmessage.Resource{Header: header, Body: &dnsmessage.AResource{A: netip.MustParseAddr(text).As4()}})
 	}
 	if !known {
 		m.RCode = dnsmessage.RCodeNameError
@@ -202,14 +253,18 @@ func (n fakeResolver) answer(packet []byte) ([]byte, error) {
 // TestSRVRecordsOfNameServer looks up records with Go's resolver and a DNS server.
 func TestSRVRecordsOfNameServer(t *testing.T) {
 	r := nameServer(t, fakeResolver{
-		map[string][]*net.SRV{"_etcd-server._tcp.cluster.test": records("a.cluster.test", "b.cluster.test", "c.cluster.test")},
+		map[string][]*net.SRV{
+			"_etcd-server._tcp.cluster.test": records("a.cluster.test", "b.cluster.test", "c.cluster.test"),
+		},
 		map[string]string{"a.cluster.test": "127.0.0.1", "b.cluster.test": "127.0.0.2", "c.cluster.test": "127.0.0.3"},
 	})
-	got, err := srvQuery{Domain: "cluster.test", Name: "b", Advertised: urls(t, "http://b.cluster.test:2380")}.LookUp(t.Context(), r,
+	got, err := srvQuery{Domain: "cluster.test", Name: "b",
+		Advertised: urls(t, "http://b.cluster.test:2380")}.LookUp(t.Context(), r,
 		zap.NewNop())
 	require.NoError(t, err)
 	require.Equal(t, "0=http://a.cluster.test:2380,b=http://b.cluster.test:2380,1=http://c.cluster.test:2380", got)
-	_, err = srvQuery{Domain: "other.test", Name: "b", Advertised: urls(t, "http://b.cluster.test:2380")}.LookUp(t.Context(), r,
+	_, err = srvQuery{Domain: "other.test", Name: "b",
+		Advertised: urls(t, "http://b.cluster.test:2380")}.LookUp(t.Context(), r,
 		zap.NewNop())
 	var missing *net.DNSError
 	require.ErrorAs(t, err, &missing)

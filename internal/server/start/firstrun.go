@@ -28,28 +28,36 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// FirstRun is the first run of a member that has begun without data, in a cluster with other members. It protects the cluster from a member that has
-// run before and lost its data: the others may rely on votes that this member has forgotten, so it must not vote again. The first run has two phases:
+// FirstRun is the first run of a member that has begun without data, in a cluster with other
+// members. It protects the cluster from a member that has run before and lost its data: the others
+// may rely on votes that this member has forgotten, so it must not vote again. The first run has
+// two phases:
 //
-//  1. Run asks the other members whether this one has run before. The member exchanges raft messages with another one only when enough members have
-//     confirmed that it never ran, see [membership.Confirmations].
-//  2. When the member can make a linearizable read, the caller passes the result to End, which checks that the cluster has no record of an earlier
-//     run. From then on the member is like any other.
+//  1. Run asks the other members whether this one has run before. The member exchanges raft
+//     messages with another one only when enough members have confirmed that it never ran, see
+//     [membership.Confirmations].
+//  2. When the member can make a linearizable read, the caller passes the result to End, which
+//     checks that the cluster has no record of an earlier run. From then on the member is like any
+//     other.
 //
-// The data directory has a [datadir.FirstRun] until the end. A restart before that begins the first run again.
+// The data directory has a [datadir.FirstRun] until the end. A restart before that begins the first
+// run again.
 type FirstRun struct {
 	starter Starter
 	intent  intent
-	// others has the other members that are known at the start. Their answers name the members that were added since.
+	// others has the other members that are known at the start. Their answers name the members that
+	// were added since.
 	others []membership.Member
 	// confirmed has the members with which consensus may exchange messages.
 	confirmed *consensus.ConfirmedPeers
-	ran       atomic.Pointer[[]membership.Member] // the members that have run, according to the answers; nil before the first answer
-	over      chan struct{}                       // closed by End
+	// the members that have run, according to the answers; nil before the first answer
+	ran  atomic.Pointer[[]membership.Member]
+	over chan struct{} // closed by End
 }
 
-// settleTime is for members that do not report whether they have applied their log: members of etcd and of older versions of Dolmen. Their list of
-// members may be incomplete until they have applied it. After they have answered for this time, their list counts as complete.
+// settleTime is for members that do not report whether they have applied their log: members of etcd
+// and of older versions of Dolmen. Their list of members may be incomplete until they have applied
+// it. After they have answered for this time, their list counts as complete.
 const settleTime = time.Second
 
 func (n Starter) newFirstRun(t intent, others []membership.Member, confirmed *consensus.ConfirmedPeers) *FirstRun {
@@ -63,7 +71,8 @@ type answer struct {
 	err     error               // the reason why this member must not run, nil if there is none
 }
 
-// Run asks all other members until the first run ends, or until ctx ends. It returns an error if this member must not run.
+// Run asks all other members until the first run ends, or until ctx ends. It returns an error if
+// this member must not run.
 func (f *FirstRun) Run(ctx context.Context) error {
 	defer f.starter.Client.CloseIdleConnections()
 	ctx, cancel := context.WithCancel(ctx)
@@ -85,7 +94,8 @@ func (f *FirstRun) Run(ctx context.Context) error {
 				if f.isOver() {
 					return nil // the first run has just ended, and the other member already has a record of it
 				}
-				return fmt.Errorf("%w; then remove the data directory %s, which this member has made without that", a.err, f.starter.Config.DataDir)
+				return fmt.Errorf("%w; then remove the data directory %s, which this member has made without that",
+					a.err, f.starter.Config.DataDir)
 			}
 			members = a.members
 			confirmed := confirmations.Add(a.from, members)
@@ -101,9 +111,10 @@ func (f *FirstRun) Run(ctx context.Context) error {
 	}
 }
 
-// CompleteRuns returns the given members, with the names and client URLs of those that have run according to the other members. A member in its first
-// run may not have applied the entries with these attributes yet, and must not report that no member has run. f is nil for a member that is not in its
-// first run.
+// CompleteRuns returns the given members, with the names and client URLs of those that have run
+// according to the other members. A member in its first run may not have applied the entries with
+// these attributes yet, and must not report that no member has run. f is nil for a member that is
+// not in its first run.
 func (f *FirstRun) CompleteRuns(members []membership.Member) []membership.Member {
 	if f == nil || f.ran.Load() == nil {
 		return members
@@ -113,11 +124,13 @@ func (f *FirstRun) CompleteRuns(members []membership.Member) []membership.Member
 
 func (f *FirstRun) isOver() bool { return member.IsClosed(f.over) }
 
-// membersInterval is how often a member is asked again after it has confirmed that this one never ran. Its answer names the members that were added
-// meanwhile. They must be asked too, because one of them may lead. The first run takes long if the member joins a cluster with much data.
+// membersInterval is how often a member is asked again after it has confirmed that this one never
+// ran. Its answer names the members that were added meanwhile. They must be asked too, because one
+// of them may lead. The first run takes long if the member joins a cluster with much data.
 const membersInterval = time.Second
 
-// askRepeatedly asks the member m until ctx ends, and sends its decisive answers to the channel answers.
+// askRepeatedly asks the member m until ctx ends, and sends its decisive answers to the channel
+// answers.
 func (f *FirstRun) askRepeatedly(ctx context.Context, m membership.Member, answers chan<- answer) {
 	ticker := time.NewTicker(askInterval)
 	defer ticker.Stop()
@@ -138,19 +151,21 @@ func (f *FirstRun) askRepeatedly(ctx context.Context, m membership.Member, answe
 	}
 }
 
-// question is the question to one other member whether this one has run before. It has the state of the repeated attempts.
+// question is the question to one other member whether this one has run before. It has the state of
+// the repeated attempts.
 type question struct {
 	*FirstRun
-	to              membership.Member
-	begun           time.Time // when the member was asked for the first time
-	respondingSince time.Time // the first response since the last request that failed; zero if the last request has failed
-	warned          bool      // a warning was logged that the member belongs to another cluster
-	reported        bool      // a warning was logged that the member does not respond
-	answered        bool      // the member has confirmed that this one never ran
+	to    membership.Member
+	begun time.Time // when the member was asked for the first time
+	// the first response since the last request that failed; zero if the last request has failed
+	respondingSince time.Time
+	warned          bool // a warning was logged that the member belongs to another cluster
+	reported        bool // a warning was logged that the member does not respond
+	answered        bool // the member has confirmed that this one never ran
 }
 
-// ask asks the other member once. decided is true if a has a confirmation that this member never ran, or the reason why it must not run. Otherwise the
-// member has to be asked again.
+// ask asks the other member once. decided is true if a has a confirmation that this member never
+// ran, or the reason why it must not run. Otherwise the member has to be asked again.
 func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 	running, err := q.starter.askMember(ctx, q.to)
 	if err != nil {
@@ -180,21 +195,24 @@ func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 	return a, false
 }
 
-// silenceTime is how long a member may not respond until a warning is logged. If a majority of the members runs, the first run has ended by then.
+// silenceTime is how long a member may not respond until a warning is logged. If a majority of the
+// members runs, the first run has ended by then.
 const silenceTime = 10 * time.Second
 
-// reportSilence logs once that the other member does not respond, because this member may have to wait for it. err is the error of the last request.
+// reportSilence logs once that the other member does not respond, because this member may have to
+// wait for it. err is the error of the last request.
 func (q *question) reportSilence(err error) {
 	if q.reported || q.answered || time.Since(q.begun) < silenceTime {
 		return
 	}
 	q.reported = true
-	q.starter.Logger.Warn("another member has not said yet whether this one has run before; this one has no vote until enough others have said so",
+	q.starter.Logger.Warn(
+		"another member has not said yet whether this one has run before; this one has no vote until enough others have said so",
 		zap.Stringer("remote-peer-id", types.ID(q.to.ID)), zap.Strings("peer-urls", q.to.PeerURLs), zap.Error(err))
 }
 
-// End ends the first run. self is this member according to a linearizable read. If self shows that the member has run before, End returns an error,
-// and the member must stop.
+// End ends the first run. self is this member according to a linearizable read. If self shows that
+// the member has run before, End returns an error, and the member must stop.
 func (f *FirstRun) End(self membership.Member) error {
 	if self.HasRun() {
 		return f.intent.explainLostData(runningCluster{url: "the cluster"}, self)
@@ -207,7 +225,8 @@ func (f *FirstRun) End(self membership.Member) error {
 	return nil
 }
 
-// askMember asks another member for its cluster. It tries the URLs of the member one after the other until one responds.
+// askMember asks another member for its cluster. It tries the URLs of the member one after the
+// other until one responds.
 func (n Starter) askMember(ctx context.Context, m membership.Member) (running runningCluster, err error) {
 	for _, url := range m.PeerURLs {
 		if running, err = n.askCluster(ctx, url, newClusterTimeout); err == nil {
@@ -217,13 +236,17 @@ func (n Starter) askMember(ctx context.Context, m membership.Member) (running ru
 	return running, err
 }
 
-// warnOtherCluster logs that a member of --initial-cluster belongs to another cluster. err says to which.
+// warnOtherCluster logs that a member of --initial-cluster belongs to another cluster. err says to
+// which.
 func (n Starter) warnOtherCluster(err error) {
-	n.Logger.Warn("a member of --initial-cluster is of another cluster; none is founded with it until it is started anew", zap.Error(err))
+	n.Logger.Warn(
+		"a member of --initial-cluster is of another cluster; none is founded with it until it is started anew",
+		zap.Error(err))
 }
 
-// checkNewCluster returns an error if this member must not found the cluster that the flags describe, because it belongs to a running one. It ignores
-// members that do not answer. They may not run yet, and FirstRun asks them again.
+// checkNewCluster returns an error if this member must not found the cluster that the flags
+// describe, because it belongs to a running one. It ignores members that do not answer. They may
+// not run yet, and FirstRun asks them again.
 func (n Starter) checkNewCluster(ctx context.Context, t intent) error {
 	if len(t.Members) == 1 {
 		return n.checkCallers(ctx, t)
@@ -249,14 +272,16 @@ func (n Starter) checkNewCluster(ctx context.Context, t intent) error {
 }
 
 const (
-	// checkCallers waits for other members in callerRounds rounds of callerRound each, so the first start takes 200 ms longer. This is enough,
-	// because the members of a running cluster try to connect ten times a second (rafthttp.Transport.DialRetryFrequency). There are several rounds
+	// checkCallers waits for other members in callerRounds rounds of callerRound each, so the first
+	// start takes 200 ms longer. This is enough, because the members of a running cluster try to
+	// connect ten times a second (rafthttp.Transport.DialRetryFrequency). There are several rounds
 	// because a busy machine delays each of them, and so waits longer in all.
 	callerRounds = 4
 	callerRound  = 50 * time.Millisecond
 	// callerReadTimeout is the timeout for reading the request of a caller.
 	callerReadTimeout = 200 * time.Millisecond
-	// maxCallerBytes is how much of a request is read. The request of a member has only a few short headers.
+	// maxCallerBytes is how much of a request is read. The request of a member has only a few short
+	// headers.
 	maxCallerBytes = 16 << 10
 )
 
@@ -266,11 +291,13 @@ type PeerListener struct {
 	TLS *tls.Config // nil for a URL without TLS
 }
 
-// mayBeCalled reports whether members of an existing cluster may know an address of this member, which is about to found a cluster of one member. If
-// they cannot know it, checkCallers does not have to wait for them. This saves time in tests that start many members.
+// mayBeCalled reports whether members of an existing cluster may know an address of this member,
+// which is about to found a cluster of one member. If they cannot know it, checkCallers does not
+// have to wait for them. This saves time in tests that start many members.
 //
-// Other members cannot know the address in three cases: the member listens at the default address, it listens at a port that the system has chosen,
-// or its peer URLs in the flags all point to ports of this machine at which it does not listen.
+// Other members cannot know the address in three cases: the member listens at the default address,
+// it listens at a port that the system has chosen, or its peer URLs in the flags all point to ports
+// of this machine at which it does not listen.
 func mayBeCalled(cfg *config.Config, self membership.Member) bool {
 	defaults := config.Default().ListenPeerURLs
 	if slices.Equal(types.URLs(cfg.ListenPeerURLs).StringSlice(), types.URLs(defaults).StringSlice()) {
@@ -292,8 +319,9 @@ func mayBeCalled(cfg *config.Config, self membership.Member) bool {
 	})
 }
 
-// checkCallers listens at the peer URLs for a moment, before this member founds a cluster of one member. If members of another cluster try to connect,
-// this member belongs to their cluster and must not found its own. The error is ErrAlreadyMember then.
+// checkCallers listens at the peer URLs for a moment, before this member founds a cluster of one
+// member. If members of another cluster try to connect, this member belongs to their cluster and
+// must not found its own. The error is ErrAlreadyMember then.
 func (n Starter) checkCallers(ctx context.Context, t intent) error {
 	if len(n.Config.Join) > 0 || !mayBeCalled(n.Config, t.Self) { // with --join, gather has listened
 		return nil
@@ -308,8 +336,8 @@ func (n Starter) checkCallers(ctx context.Context, t intent) error {
 	return ctx.Err()
 }
 
-// awaitCallers accepts connections for the duration d. It returns an error as soon as a member connects to whose cluster this one belongs. Afterwards
-// the listener has no deadline, as before.
+// awaitCallers accepts connections for the duration d. It returns an error as soon as a member
+// connects to whose cluster this one belongs. Afterwards the listener has no deadline, as before.
 func (l PeerListener) awaitCallers(ctx context.Context, d time.Duration, t intent) error {
 	withDeadline, able := l.Listener.(interface{ SetDeadline(time.Time) error })
 	if !able {
@@ -341,8 +369,9 @@ func (l PeerListener) awaitCallers(ctx context.Context, d time.Duration, t inten
 	return nil
 }
 
-// readCaller reads an HTTP request from a connection, and responds that the sender should try again later. If the sender is a member of a cluster, its
-// headers tell the cluster, and isMember is true.
+// readCaller reads an HTTP request from a connection, and responds that the sender should try again
+// later. If the sender is a member of a cluster, its headers tell the cluster, and isMember is
+// true.
 func readCaller(conn net.Conn) (running runningCluster, isMember bool) {
 	defer func() { _ = conn.Close() }()
 	if err := conn.SetDeadline(time.Now().Add(callerReadTimeout)); err != nil {
@@ -360,5 +389,10 @@ func readCaller(conn net.Conn) (running runningCluster, isMember bool) {
 	caller, _ := types.IDFromString(r.Header.Get("X-Server-From")) // 0 without such a header
 	calledAs, _ := types.IDFromString(r.Header.Get("X-Raft-To"))
 	from := membership.Member{ID: uint64(caller), PeerURLs: strings.Split(r.Header.Get(peers.URLsHeader), ",")}
-	return runningCluster{id: uint64(cluster), members: []membership.Member{from}, isCaller: true, calledAs: uint64(calledAs)}, true
+	return runningCluster{
+		id:       uint64(cluster),
+		members:  []membership.Member{from},
+		isCaller: true,
+		calledAs: uint64(calledAs),
+	}, true
 }

@@ -19,9 +19,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// ErrForceInterrupted says that a crash has interrupted a start with --force-new-cluster. The member cannot return to its old cluster, and has no
-// cluster of its own yet.
-var ErrForceInterrupted = errors.New("a start with --force-new-cluster was interrupted, and the raft log may disagree with those of the other members")
+// ErrForceInterrupted says that a crash has interrupted a start with --force-new-cluster. The
+// member cannot return to its old cluster, and has no cluster of its own yet.
+var ErrForceInterrupted = errors.New(
+	"a start with --force-new-cluster was interrupted, and the raft log may disagree with those of the other members")
 
 const (
 	finishForceAdvice = "if the majority is lost for good, stop the other members and start this one with --force-new-cluster; " +
@@ -29,12 +30,13 @@ const (
 	forceAgainAdvice = "if the majority is lost for good, stop the other members, start this one once without the flag and then with it"
 )
 
-// ForceOnce makes the member the only one of its cluster if --force-new-cluster is set. If an earlier start has already obeyed or refused the flag,
-// ForceOnce ignores it, because the flag may have stayed in a unit file by mistake. A start without the flag allows the next forced start; a record
-// in the data directory remembers all this, see datadir.ForceRecord.
+// ForceOnce makes the member the only one of its cluster if --force-new-cluster is set. If an
+// earlier start has already obeyed or refused the flag, ForceOnce ignores it, because the flag may
+// have stayed in a unit file by mistake. A start without the flag allows the next forced start; a
+// record in the data directory remembers all this, see datadir.ForceRecord.
 //
-// forced says whether this start has forced the member. In this case ForceOnce has changed *from, which is the state from which the member starts. eng
-// has the data of the member, at a revision.
+// forced says whether this start has forced the member. In this case ForceOnce has changed *from,
+// which is the state from which the member starts. eng has the data of the member, at a revision.
 func (n Starter) ForceOnce(
 	ctx context.Context, eng engine.Engine, revision int64, from *Result,
 ) (forced bool, err error) {
@@ -45,7 +47,8 @@ func (n Starter) ForceOnce(
 	interrupted := record.Interrupted()
 	switch {
 	case !n.Config.ForceNewCluster && interrupted:
-		if err := n.recordForce(datadir.ForceBegun); err != nil { // the next start with the flag tries again, even if an earlier one was refused
+		// the next start with the flag tries again, even if an earlier one was refused
+		if err := n.recordForce(datadir.ForceBegun); err != nil {
 			return false, err
 		}
 		return false, fmt.Errorf("%w; %s", ErrForceInterrupted, finishForceAdvice)
@@ -54,11 +57,14 @@ func (n Starter) ForceOnce(
 	case !n.Config.ForceNewCluster:
 		return false, nil
 	case record == datadir.ForceSuspended: // an interrupted start was tried again, but another member was running
-		return false, fmt.Errorf("%w, of which one was running; replace this member: remove it from the cluster, remove its data, and add it again; or %s",
-			ErrForceInterrupted, forceAgainAdvice)
+		return false,
+			fmt.Errorf(
+				"%w, of which one was running; replace this member: remove it from the cluster, remove its data, and add it again; or %s",
+				ErrForceInterrupted, forceAgainAdvice)
 	case record != "" && !interrupted:
 		n.Logger.Warn("--force-new-cluster is ignored, because an earlier start had it; remove the flag. "+
-			"To force the member again, start it once without the flag and then with it", zap.String("path", datadir.ForceRecordPath(n.memberDir())))
+			"To force the member again, start it once without the flag and then with it",
+			zap.String("path", datadir.ForceRecordPath(n.memberDir())))
 		return false, nil
 	}
 	// There is no record, or a crash has interrupted the last forced start, which is repeated now.
@@ -76,7 +82,8 @@ func (n Starter) ForceOnce(
 		if from.Consensus, err = n.makeSole(eng, from); err != nil {
 			return false, err
 		}
-		from.InitialMembers, from.FirstRun, from.Consensus.ConfirmedPeers = nil, nil, nil // there are no other members to ask
+		// there are no other members to ask
+		from.InitialMembers, from.FirstRun, from.Consensus.ConfirmedPeers = nil, nil, nil
 		if err := datadir.RemoveFirstRun(n.Disk.FileSystem(), n.memberDir()); err != nil {
 			return false, err
 		}
@@ -105,11 +112,12 @@ func (n Starter) recordForce(record datadir.ForceRecord) error {
 	return record.Write(n.Disk.FileSystem(), n.memberDir())
 }
 
-// requireOthersDown returns an error unless all other members of the cluster are down. If they were running, there would be two clusters after
-// --force-new-cluster, each with a part of the writes.
+// requireOthersDown returns an error unless all other members of the cluster are down. If they were
+// running, there would be two clusters after --force-new-cluster, each with a part of the writes.
 //
-// requireOthersDown also records the refusal, so that later starts do not obey the flag. Otherwise the next restart could come while the other
-// members run but cannot be reached. interrupted says that an earlier forced start was interrupted by a crash.
+// requireOthersDown also records the refusal, so that later starts do not obey the flag. Otherwise
+// the next restart could come while the other members run but cannot be reached. interrupted says
+// that an earlier forced start was interrupted by a crash.
 func (n Starter) requireOthersDown(ctx context.Context, eng engine.Engine, from *Result, interrupted bool) error {
 	others, err := LoggedMembers(eng, n.Config.MaxLearners, from.Member, from.Consensus)
 	if err != nil {
@@ -125,22 +133,26 @@ func (n Starter) requireOthersDown(ctx context.Context, eng engine.Engine, from 
 				return fmt.Errorf("--force-new-cluster: ask the other members: %w", ctx.Err())
 			}
 			// requireDown has found a member that runs or may run.
-			record, advice := datadir.ForceRefused, "the member was not changed, and later starts with the flag go on as without it; "+forceAgainAdvice
+			record, advice := datadir.ForceRefused,
+				"the member was not changed, and later starts with the flag go on as without it; "+forceAgainAdvice
 			if interrupted {
 				record, advice = datadir.ForceSuspended, ErrForceInterrupted.Error()+"; "+finishForceAdvice
 			}
-			return errors.Join(fmt.Errorf("--force-new-cluster: %s %w; %s", describeMember(other), err, advice), n.recordForce(record))
+			return errors.Join(fmt.Errorf("--force-new-cluster: %s %w; %s", describeMember(other), err, advice),
+				n.recordForce(record))
 		}
 	}
 	return nil
 }
 
-// Options are the options of MakeSoleMember. They describe the member that becomes the only one of its cluster.
+// Options are the options of MakeSoleMember. They describe the member that becomes the only one of
+// its cluster.
 type Options struct {
 	Logger *zap.Logger
 	// ClusterID and MemberID are the IDs in the metadata of the log.
 	ClusterID, MemberID uint64
-	// PeerURLs are the peer URLs of this member. They are needed only if neither the state nor the log has the member.
+	// PeerURLs are the peer URLs of this member. They are needed only if neither the state nor the
+	// log has the member.
 	PeerURLs []string
 	// Engine has the state, from which the membership is read.
 	Engine engine.Engine
@@ -153,14 +165,16 @@ type Options struct {
 // forcing is one call of MakeSoleMember.
 type forcing struct{ Options }
 
-// MakeSoleMember makes the member the only one of its cluster, by entries that it appends to the raft log, see the package comment. c is the state
-// from which the member would start otherwise. MakeSoleMember returns the state from which consensus starts instead.
+// MakeSoleMember makes the member the only one of its cluster, by entries that it appends to the
+// raft log, see the package comment. c is the state from which the member would start otherwise.
+// MakeSoleMember returns the state from which consensus starts instead.
 func MakeSoleMember(o Options, c consensus.Config) (consensus.Config, error) {
 	return (&forcing{o}).makeSoleMember(c)
 }
 
-// makeSoleMember does the work of MakeSoleMember. It keeps the entries that a majority may have acknowledged, appends the entries after them again in
-// a new term, and then appends the membership changes that make this member the only one. All entries of the resulting log count as committed.
+// makeSoleMember does the work of MakeSoleMember. It keeps the entries that a majority may have
+// acknowledged, appends the entries after them again in a new term, and then appends the membership
+// changes that make this member the only one. All entries of the resulting log count as committed.
 func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 	replayed, err := loadMembership(f.Engine, f.MaxLearners, f.MemberID, c)
 	if err != nil {
@@ -197,7 +211,8 @@ func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 	c.Bootstrap, c.Entries = nil, c.Entries[:kept:kept]
 	c.Entries = append(c.Entries, forced...)
 	if last = max(last, consensus.LastIndex(forced)); last > c.HardState.GetCommit() {
-		if c.HardState, err = f.writeForced(c.Log, &raftpb.HardState{Term: new(term + 1), Vote: &f.MemberID, Commit: &last}, commit, forced); err != nil {
+		if c.HardState, err = f.writeForced(c.Log,
+			&raftpb.HardState{Term: new(term + 1), Vote: &f.MemberID, Commit: &last}, commit, forced); err != nil {
 			return c, err
 		}
 	}
@@ -215,12 +230,14 @@ func memberIDs(ids []uint64) []types.ID {
 	return list
 }
 
-// writeForced writes the forced entries to the log, and then the hard state hs, by which the whole log is committed. commit is the commit index
-// before that.
+// writeForced writes the forced entries to the log, and then the hard state hs, by which the whole
+// log is committed. commit is the commit index before that.
 //
-// If there are forced entries, the term and the vote of hs are written before them. So if a crash interrupts the second write, the log has no entries
-// of a term above that of its hard state.
-func (f *forcing) writeForced(log consensus.Log, hs *raftpb.HardState, commit uint64, forced []*raftpb.Entry) (*raftpb.HardState, error) {
+// If there are forced entries, the term and the vote of hs are written before them. So if a crash
+// interrupts the second write, the log has no entries of a term above that of its hard state.
+func (f *forcing) writeForced(
+	log consensus.Log, hs *raftpb.HardState, commit uint64, forced []*raftpb.Entry,
+) (*raftpb.HardState, error) {
 	if err := f.BeforeWrite(); err != nil {
 		return nil, err
 	}
@@ -235,20 +252,26 @@ func (f *forcing) writeForced(log consensus.Log, hs *raftpb.HardState, commit ui
 // errNotMember says that a member cannot become the only one of its cluster.
 var errNotMember = errors.New("this member cannot be made the only one of its cluster")
 
-// confChangeEntries returns the entries that make this member the only one of its cluster, and the IDs of the members that they remove. The first
-// entry has the index after last. replayed is the membership after the entry last.
+// confChangeEntries returns the entries that make this member the only one of its cluster, and the
+// IDs of the members that they remove. The first entry has the index after last. replayed is the
+// membership after the entry last.
 //
-// This member is first added or promoted if necessary, and the others are removed after that, because the cluster must always have a voter.
-func (f *forcing) confChangeEntries(replayed *replayedMembership, last, term uint64) (forced []*raftpb.Entry, dropped []uint64, err error) {
+// This member is first added or promoted if necessary, and the others are removed after that,
+// because the cluster must always have a voter.
+func (f *forcing) confChangeEntries(
+	replayed *replayedMembership, last, term uint64,
+) (forced []*raftpb.Entry, dropped []uint64, err error) {
 	var changes []membership.Change
 	id, view := f.MemberID, replayed.table.CurrentView()
 	self, found := view.Member(id)
 	switch {
 	case view.Removed(id):
-		return nil, nil, fmt.Errorf("%w: its log says that member %s was removed, and an ID never comes back; force one that was not, "+
-			"or restore a backup", errNotMember, types.ID(id))
+		return nil, nil, fmt.Errorf(
+			"%w: its log says that member %s was removed, and an ID never comes back; force one that was not, "+
+				"or restore a backup", errNotMember, types.ID(id))
 	case !found:
-		// The log does not have this member yet: the member was about to join, or a crash has torn the first write of its log.
+		// The log does not have this member yet: the member was about to join, or a crash has torn
+		// the first write of its log.
 		changes = append(changes, membership.Change{Kind: membership.AddNode, ID: id,
 			Member: membership.Member{ID: id, PeerURLs: f.PeerURLs}})
 	case self.IsLearner:
@@ -262,7 +285,8 @@ func (f *forcing) confChangeEntries(replayed *replayedMembership, last, term uin
 	}
 	for i, change := range changes {
 		if err := replayed.table.Apply(&replayed.scratch, change); err != nil {
-			return nil, nil, fmt.Errorf("%w: member %s at %v: %w", errNotMember, types.ID(change.ID), change.Member.PeerURLs, err)
+			return nil, nil, fmt.Errorf("%w: member %s at %v: %w", errNotMember, types.ID(change.ID),
+				change.Member.PeerURLs, err)
 		}
 		e, err := confChangeEntry(change, last+1+uint64(i), term)
 		if err != nil {
@@ -288,12 +312,13 @@ func confChangeEntry(change membership.Change, index, term uint64) (*raftpb.Entr
 	return &raftpb.Entry{Type: raftpb.EntryConfChange.Enum(), Term: &term, Index: &index, Data: data}, nil
 }
 
-// downTimeout is the timeout for connecting to a member that should be down. It is longer than the three seconds after which Linux reports that a
-// machine on the same network is switched off.
+// downTimeout is the timeout for connecting to a member that should be down. It is longer than the
+// three seconds after which Linux reports that a machine on the same network is switched off.
 const downTimeout = 5 * time.Second
 
-// requireDown returns nil if no member of the cluster runs at a peer URL. Otherwise, or if it cannot find that out, it returns an error whose text
-// follows the name of the member, such as "still answers".
+// requireDown returns nil if no member of the cluster runs at a peer URL. Otherwise, or if it
+// cannot find that out, it returns an error whose text follows the name of the member, such as
+// "still answers".
 func (n Starter) requireDown(ctx context.Context, peerURL string, cluster uint64) error {
 	if err := n.Client.WithTimeout(downTimeout).Probe(ctx, peerURL); err != nil {
 		if isDownError(err) {
@@ -314,8 +339,9 @@ func (n Starter) requireDown(ctx context.Context, peerURL string, cluster uint64
 	return nil // a member of another cluster runs at this address now
 }
 
-// isDownError reports whether the error of a connection attempt means that the machine is down or that nothing listens at the address. Other errors
-// tell nothing about the member, because the cause may be on this machine, for example a missing network, resolver or permission.
+// isDownError reports whether the error of a connection attempt means that the machine is down or
+// that nothing listens at the address. Other errors tell nothing about the member, because the
+// cause may be on this machine, for example a missing network, resolver or permission.
 func isDownError(err error) bool {
 	var dnsErr *net.DNSError
 	if errors.As(err, &dnsErr) {

@@ -85,7 +85,12 @@ func TestForcedEntries(t *testing.T) {
 		return e
 	}
 	plain := func(index uint64) *raftpb.Entry {
-		return &raftpb.Entry{Type: raftpb.EntryNormal.Enum(), Index: &index, Term: new(uint64(2)), Data: fmt.Append(nil, "put ", index)}
+		return &raftpb.Entry{
+			Type:  raftpb.EntryNormal.Enum(),
+			Index: &index,
+			Term:  new(uint64(2)),
+			Data:  fmt.Append(nil, "put ", index),
+		}
 	}
 	// The state has applied up to 10, where these are the members.
 	three := []membership.Member{member(1, false), member(2, false), member(3, false)}
@@ -101,42 +106,118 @@ func TestForcedEntries(t *testing.T) {
 		discards int64
 	}{
 		"all of the log is committed": {
-			members: three, commit: 12, entries: []*raftpb.Entry{plain(11), plain(12)}, kept: 2, forced: []string{"13/3: 1 2", "14/3: 1 3"},
+			members: three,
+			commit:  12,
+			entries: []*raftpb.Entry{plain(11), plain(12)},
+			kept:    2,
+			forced:  []string{"13/3: 1 2", "14/3: 1 3"},
 		},
 		"the commit index is older than the state": {
-			members: three, commit: 9, entries: []*raftpb.Entry{plain(11)}, kept: 1, forced: []string{"12/3: 1 2", "13/3: 1 3"},
+			members: three,
+			commit:  9,
+			entries: []*raftpb.Entry{plain(11)},
+			kept:    1,
+			forced:  []string{"12/3: 1 2", "13/3: 1 3"},
 		},
 		"a member was added": {
 			members: three[:2], commit: 11, entries: []*raftpb.Entry{add(11, member(9, true)), plain(12)}, kept: 2,
 			forced: []string{"13/3: 1 2", "14/3: 1 9"},
 		},
-		"a member was removed":          {members: three[:2], commit: 11, entries: []*raftpb.Entry{remove(11, 2)}, kept: 1},
-		"its removal was not committed": {members: three[:2], commit: 10, entries: []*raftpb.Entry{remove(11, 1)}, forced: []string{"11/3: 1 2"}, discards: 1},
+		"a member was removed": {
+			members: three[:2],
+			commit:  11,
+			entries: []*raftpb.Entry{remove(11, 2)},
+			kept:    1,
+		},
+		"its removal was not committed": {
+			members:  three[:2],
+			commit:   10,
+			entries:  []*raftpb.Entry{remove(11, 1)},
+			forced:   []string{"11/3: 1 2"},
+			discards: 1,
+		},
 		"a change that may not be committed": {
-			members: three, commit: 10, entries: []*raftpb.Entry{plain(11), add(12, member(9, true)), plain(13)}, kept: 3,
-			forced: []string{"14/3: 1 2", "15/3: 1 3", "16/3: 1 9"},
+			members: three,
+			commit:  10,
+			entries: []*raftpb.Entry{plain(11), add(12, member(9, true)), plain(13)},
+			kept:    3,
+			forced:  []string{"14/3: 1 2", "15/3: 1 3", "16/3: 1 9"},
 		},
-		"the removal of the only other member may not be committed": {members: three[:2], commit: 10, entries: []*raftpb.Entry{remove(11, 2)}, kept: 1},
+		"the removal of the only other member may not be committed": {
+			members: three[:2],
+			commit:  10,
+			entries: []*raftpb.Entry{remove(11, 2)},
+			kept:    1,
+		},
 		"its own removal may not be committed": {
-			members: three, commit: 10, entries: []*raftpb.Entry{plain(11), remove(12, 1), plain(13), remove(14, 2), plain(15)}, kept: 1,
-			forced: []string{"12/3: put 13", "13/3: 1 2", "14/3: put 15", "15/3: 1 3"}, discards: 1,
+			members: three,
+			commit:  10,
+			entries: []*raftpb.Entry{plain(11), remove(12, 1), plain(13), remove(14, 2), plain(15)},
+			kept:    1,
+			forced:  []string{"12/3: put 13", "13/3: 1 2", "14/3: put 15", "15/3: 1 3"}, discards: 1,
 		},
-		"only voter: all of its log":       {members: three[:1], commit: 10, entries: []*raftpb.Entry{plain(11), plain(12)}, kept: 2},
-		"only voter, until it had another": {members: three[:1], commit: 10, entries: []*raftpb.Entry{plain(11), add(12, three[1]), plain(13)}, kept: 3, forced: []string{"14/3: 1 2"}, known: 12},
-		"a learner":                        {members: []membership.Member{member(1, true), member(2, false)}, commit: 10, forced: []string{"11/3: 0 1 promoted", "12/3: 1 2"}},
-		"not yet a member":                 {members: three[1:], commit: 10, forced: []string{"11/3: 0 1", "12/3: 1 2", "13/3: 1 3"}},
-		"nothing at all":                   {commit: 10, forced: []string{"11/3: 0 1"}},
-		"removed":                          {members: three[1:], removed: []uint64{1}, commit: 10, refused: "member 1 was removed, and an ID never comes back"},
-		"removed by what is not applied":   {members: three, commit: 11, entries: []*raftpb.Entry{remove(11, 1)}, refused: "member 1 was removed"},
-		"its address is another's":         {members: []membership.Member{{ID: 2, PeerURLs: []string{"http://self:1"}}}, commit: 10, refused: "member 1 at [http://self:1]"},
-		"the log has lost its end":         {members: three, commit: 12, entries: []*raftpb.Entry{plain(11)}, refused: "it has lost its end"},
+		"only voter: all of its log": {
+			members: three[:1],
+			commit:  10,
+			entries: []*raftpb.Entry{plain(11), plain(12)},
+			kept:    2,
+		},
+		"only voter, until it had another": {
+			members: three[:1],
+			commit:  10,
+			entries: []*raftpb.Entry{plain(11), add(12, three[1]), plain(13)},
+			kept:    3,
+			forced:  []string{"14/3: 1 2"},
+			known:   12,
+		},
+		"a learner": {
+			members: []membership.Member{member(1, true), member(2, false)},
+			commit:  10,
+			forced:  []string{"11/3: 0 1 promoted", "12/3: 1 2"},
+		},
+		"not yet a member": {
+			members: three[1:],
+			commit:  10,
+			forced:  []string{"11/3: 0 1", "12/3: 1 2", "13/3: 1 3"},
+		},
+		"nothing at all": {commit: 10, forced: []string{"11/3: 0 1"}},
+		"removed": {
+			members: three[1:],
+			removed: []uint64{1},
+			commit:  10,
+			refused: "member 1 was removed, and an ID never comes back",
+		},
+		"removed by what is not applied": {
+			members: three,
+			commit:  11,
+			entries: []*raftpb.Entry{remove(11, 1)},
+			refused: "member 1 was removed",
+		},
+		"its address is another's": {
+			members: []membership.Member{{ID: 2, PeerURLs: []string{"http://self:1"}}},
+			commit:  10,
+			refused: "member 1 at [http://self:1]",
+		},
+		"the log has lost its end": {
+			members: three,
+			commit:  12,
+			entries: []*raftpb.Entry{plain(11)},
+			refused: "it has lost its end",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			eng := engineOf(t, tc.members, tc.removed)
 			core, lines := observer.New(zapcore.InfoLevel)
 			log, begun := &recordedLog{}, 0
-			o := Options{Logger: zap.New(core), MemberID: self, ClusterID: 5, PeerURLs: []string{"http://self:1"}, Engine: eng, MaxLearners: 1,
-				BeforeWrite: func() error { begun++; return nil }}
+			o := Options{
+				Logger:      zap.New(core),
+				MemberID:    self,
+				ClusterID:   5,
+				PeerURLs:    []string{"http://self:1"},
+				Engine:      eng,
+				MaxLearners: 1,
+				BeforeWrite: func() error { begun++; return nil },
+			}
 			conf := &raftpb.ConfState{}
 			for _, m := range tc.members {
 				if m.IsLearner {
@@ -147,8 +228,9 @@ func TestForcedEntries(t *testing.T) {
 			}
 			got, err := MakeSoleMember(o, consensus.Config{
 				Log: log, Bootstrap: []consensus.Peer{{ID: 2}}, Restored: consensus.Restored{
-					HardState: &raftpb.HardState{Term: new(uint64(2)), Commit: &tc.commit}, PrevEntry: consensus.PrevEntry{Index: 10, Term: 2},
-					Applied: 10, ConfState: conf, Entries: tc.entries},
+					HardState: &raftpb.HardState{Term: new(uint64(2)), Commit: &tc.commit},
+					PrevEntry: consensus.PrevEntry{Index: 10, Term: 2},
+					Applied:   10, ConfState: conf, Entries: tc.entries},
 			})
 			if tc.refused != "" {
 				require.ErrorContains(t, err, tc.refused)
@@ -165,7 +247,8 @@ func TestForcedEntries(t *testing.T) {
 				require.Len(t, log.states, 2)
 				require.Equal(t, 1, begun)
 				for i, commit := range []uint64{max(10, tc.commit, tc.known), consensus.LastIndex(got.Entries)} {
-					require.Equal(t, []uint64{3, self, commit}, []uint64{log.states[i].GetTerm(), log.states[i].GetVote(), log.states[i].GetCommit()})
+					require.Equal(t, []uint64{3, self, commit},
+						[]uint64{log.states[i].GetTerm(), log.states[i].GetVote(), log.states[i].GetCommit()})
 				}
 				require.Equal(t, got.HardState, log.states[1])
 			}
@@ -230,30 +313,39 @@ func TestMeansDown(t *testing.T) {
 	}
 }
 
-// TestForceRequiresThatOthersAreDown: a member that accepts connections but does not respond may still run, so it counts as up.
+// TestForceRequiresThatOthersAreDown: a member that accepts connections but does not respond may
+// still run, so it counts as up.
 func TestForceRequiresThatOthersAreDown(t *testing.T) {
 	server := httptest.NewServer(http.NotFoundHandler())
 	defer server.Close()
 	n := Starter{Client: peers.NewClient(zap.NewNop(), time.Minute, nil)}
 	require.ErrorContains(t, n.requireDown(t.Context(), server.URL, 1), "accepts connections")
-	require.ErrorContains(t, n.requireDown(t.Context(), strings.Replace(server.URL, "http", "https", 1), 1), "accepts connections")
+	require.ErrorContains(t, n.requireDown(t.Context(), strings.Replace(server.URL, "http", "https", 1), 1),
+		"accepts connections")
 	require.NoError(t, n.requireDown(t.Context(), "http://"+closedAddress(t), 1))
 }
 
-// TestMembersOfTheLog: the state has members 1 and 2; the log adds 3, removes 2, and may have removed 3 again.
+// TestMembersOfTheLog: the state has members 1 and 2; the log adds 3, removes 2, and may have
+// removed 3 again.
 func TestMembersOfTheLog(t *testing.T) {
 	members := []membership.Member{{ID: 1, PeerURLs: []string{"http://h:1"}}, {ID: 2, PeerURLs: []string{"http://h:2"}}}
 	third := membership.Member{ID: 3, PeerURLs: []string{"http://h:3"}}
 	var entries []*raftpb.Entry
 	for i, change := range []membership.Change{
-		{Kind: membership.AddNode, ID: 3, Member: third}, {Kind: membership.RemoveNode, ID: 2}, {Kind: membership.RemoveNode, ID: 3},
+		{Kind: membership.AddNode, ID: 3, Member: third}, {Kind: membership.RemoveNode, ID: 2},
+		{Kind: membership.RemoveNode, ID: 3},
 	} {
 		e, err := confChangeEntry(change, 11+uint64(i), 2)
 		require.NoError(t, err)
 		entries = append(entries, e)
 	}
-	c := consensus.Config{Restored: consensus.Restored{HardState: &raftpb.HardState{Commit: new(uint64(12))}, PrevEntry: consensus.PrevEntry{Index: 10, Term: 2}, Applied: 10,
-		ConfState: &raftpb.ConfState{Voters: []uint64{1, 2}}, Entries: entries}}
+	c := consensus.Config{Restored: consensus.Restored{
+		HardState: &raftpb.HardState{Commit: new(uint64(12))},
+		PrevEntry: consensus.PrevEntry{Index: 10, Term: 2},
+		Applied:   10,
+		ConfState: &raftpb.ConfState{Voters: []uint64{1, 2}},
+		Entries:   entries,
+	}}
 	eng := engineOf(t, members, nil)
 	removed, err := CommittedRemovals(eng, 1, 1, c)
 	require.NoError(t, err)

@@ -17,8 +17,10 @@ var (
 	firstFormation = flag.Uint64("first-formation", 1, "the seed of the first of them")
 )
 
-// formation simulates machines that look for their cluster, and their operator. A machine asks the others one after the other, while these go on. So what
-// it knows can be out of date when it takes a step. The operator replaces machines, and restarts the others with the new flags one after the other.
+// formation simulates machines that look for their cluster, and their operator. A machine asks the
+// others one after the other, while these go on. So what it knows can be out of date when it takes
+// a step. The operator replaces machines, and restarts the others with the new flags one after the
+// other.
 type formation struct {
 	rng      *rand.Rand
 	bugs     formationBugs
@@ -31,7 +33,8 @@ type formation struct {
 	trace    []string
 }
 
-// formationBugs are faults that a correct machine does not have. TestFormationBugs shows that the checkers notice them.
+// formationBugs are faults that a correct machine does not have. TestFormationBugs shows that the
+// checkers notice them.
 type formationBugs struct {
 	commitEarly   bool // the proposer commits when a majority has agreed
 	showEarly     bool // others read a state that is not on the disk yet
@@ -56,7 +59,12 @@ type machine struct {
 }
 
 func newFormation(seed uint64, bugs formationBugs) *formation {
-	f := &formation{rng: rand.New(rand.NewPCG(seed, 0)), bugs: bugs, machines: map[string]*machine{}, agreed: map[string][]uint64{}}
+	f := &formation{
+		rng:      rand.New(rand.NewPCG(seed, 0)),
+		bugs:     bugs,
+		machines: map[string]*machine{},
+		agreed:   map[string][]uint64{},
+	}
 	f.flags.expect = 1 + f.rng.IntN(5)
 	surplus := f.rng.IntN(3)
 	if f.varies = f.rng.IntN(5) == 0; f.varies {
@@ -121,7 +129,8 @@ func (f *formation) disturb(m *machine) {
 		f.addMachine()
 	case n < 41:
 		f.flags.expect = 1 + f.rng.IntN(len(f.flags.join))
-	case n < 47 && (m.expect != f.flags.expect || !slices.Equal(m.join, f.flags.join)): // it starts again with the new flags
+	case n < 47 && (m.expect != f.flags.expect || !slices.Equal(m.join, f.flags.join)):
+		// it starts again with the new flags
 		f.stop(m)
 	}
 }
@@ -148,7 +157,8 @@ func (f *formation) act(m *machine) error {
 	return nil
 }
 
-// ask lets m read the state of the machine at an address, unless that is down or the answer is lost.
+// ask lets m read the state of the machine at an address, unless that is down or the answer is
+// lost.
 func (f *formation) ask(m *machine, url string) {
 	other := f.machines[url]
 	if other == nil || other.shown == nil || !f.calm && other != m && f.rng.IntN(20) == 0 {
@@ -261,7 +271,8 @@ func (f *formation) settle() error {
 	return nil
 }
 
-// followAdvice does what explainOpenProposal says if a founder is lost for good and there is no member: it removes the data directories of the others.
+// followAdvice does what explainOpenProposal says if a founder is lost for good and there is no
+// member: it removes the data directories of the others.
 func (f *formation) followAdvice() {
 	isStuck := false
 	for _, m := range f.machines {
@@ -293,7 +304,8 @@ func (f *formation) run() error {
 	return f.settle()
 }
 
-// TestFormation simulates formations. There are never two clusters, no founder starts unless all have agreed, and all machines get into the cluster.
+// TestFormation simulates formations. There are never two clusters, no founder starts unless all
+// have agreed, and all machines get into the cluster.
 func TestFormation(t *testing.T) {
 	for i := range *formationSeeds {
 		seed := *firstFormation + uint64(i)
@@ -307,8 +319,10 @@ func TestFormation(t *testing.T) {
 // TestFormationBugs shows that the checkers of TestFormation notice each bug.
 func TestFormationBugs(t *testing.T) {
 	for name, bugs := range map[string]formationBugs{
-		"commit early": {commitEarly: true}, "show early": {showEarly: true}, "ignore silent machines": {ignoreSilent: true},
-		"ignore members": {ignoreMembers: true}, "reuse an ID": {reuseID: true},
+		"commit early":           {commitEarly: true},
+		"show early":             {showEarly: true},
+		"ignore silent machines": {ignoreSilent: true},
+		"ignore members":         {ignoreMembers: true}, "reuse an ID": {reuseID: true},
 	} {
 		var err error
 		seed := uint64(0)

@@ -37,7 +37,8 @@ const joinInterval = time.Second
 // waitLogInterval is the time after which a line about the same reason to wait is logged again.
 const waitLogInterval = time.Minute
 
-// gathering is the search of a machine for its cluster by --join, until the cluster is founded or found.
+// gathering is the search of a machine for its cluster by --join, until the cluster is founded or
+// found.
 type gathering struct {
 	Starter
 	candidate Candidate
@@ -48,7 +49,8 @@ type gathering struct {
 	logged    time.Time
 }
 
-// ReadCandidate returns the Candidate of this machine. It is zero unless the member was started with --join.
+// ReadCandidate returns the Candidate of this machine. It is zero unless the member was started
+// with --join.
 func ReadCandidate(fsys files.System, memberDir string) (Candidate, error) {
 	c, err := files.ReadJSON[Candidate](fsys, datadir.FoundingPath(memberDir))
 	if err != nil {
@@ -57,8 +59,9 @@ func ReadCandidate(fsys files.System, memberDir string) (Candidate, error) {
 	return c, nil
 }
 
-// gather finds the cluster of a member without data by --join. It blocks until the machines have founded one, or until one of them belongs to one. Then
-// it sets the settings in n.Config that the flags have left open.
+// gather finds the cluster of a member without data by --join. It blocks until the machines have
+// founded one, or until one of them belongs to one. Then it sets the settings in n.Config that the
+// flags have left open.
 func (n Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 	g := &gathering{Starter: n}
 	var err error
@@ -116,7 +119,9 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 			hasBackup, err := g.HasBackup(ctx)
 			switch {
 			case err != nil:
-				next, outlook = g.candidate, Outlook{Wait: "the backup, which can have the data of an earlier cluster: " + err.Error()}
+				next, outlook = g.candidate, Outlook{
+					Wait: "the backup, which can have the data of an earlier cluster: " + err.Error(),
+				}
 			case hasBackup:
 				next, outlook, interval = g.candidate, Outlook{Wait: g.explainBackup(outlook.Founders)}, joinInterval
 			}
@@ -125,7 +130,8 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 			return config.InitialCluster{}, err
 		}
 		if next.Committed {
-			g.Logger.Info("founding a cluster", zap.Any("members", next.Proposal.Founders), zap.String("initial-cluster-token", next.Proposal.Token))
+			g.Logger.Info("founding a cluster", zap.Any("members", next.Proposal.Founders),
+				zap.String("initial-cluster-token", next.Proposal.Token))
 			return g.resumeGathered(next)
 		}
 		if outlook.Join != "" {
@@ -149,8 +155,8 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 	}
 }
 
-// resumeGathered returns the initial members of the cluster that c has found, if c has founded it. It sets the name and the advertised URLs in n.Config
-// as far as the flags leave them open.
+// resumeGathered returns the initial members of the cluster that c has found, if c has founded it.
+// It sets the name and the advertised URLs in n.Config as far as the flags leave them open.
 func (n Starter) resumeGathered(c Candidate) (found config.InitialCluster, err error) {
 	host := n.localHost()
 	if c.Place.URL != "" {
@@ -174,7 +180,8 @@ func (n Starter) resumeGathered(c Candidate) (found config.InitialCluster, err e
 	return found, nil
 }
 
-// ownURL returns the peer URL of this machine: its address in --join if it is there, and otherwise the one that it advertises.
+// ownURL returns the peer URL of this machine: its address in --join if it is there, and otherwise
+// the one that it advertises.
 func (g *gathering) ownURL(v View) string {
 	for _, address := range v.Join {
 		if v.Answers[address].ID == g.candidate.ID {
@@ -184,7 +191,8 @@ func (g *gathering) ownURL(v View) string {
 	return types.URLs(replaceAnyHost(g.Config.AdvertisePeerURLs, g.localHost())).StringSlice()[0]
 }
 
-// localHost returns the address of this machine from which it reaches the machines of --join, or "localhost" if it has no route to any of them.
+// localHost returns the address of this machine from which it reaches the machines of --join, or
+// "localhost" if it has no route to any of them.
 func (n Starter) localHost() string {
 	for _, u := range n.Config.Join {
 		if conn, err := net.Dial("udp", u.Host); err == nil { // this sends nothing
@@ -195,7 +203,8 @@ func (n Starter) localHost() string {
 	return "localhost"
 }
 
-// replaceAnyHost returns the URLs with host in the place of 0.0.0.0 and [::], at which other machines reach nothing.
+// replaceAnyHost returns the URLs with host in the place of 0.0.0.0 and [::], at which other
+// machines reach nothing.
 func replaceAnyHost(urls []url.URL, host string) (replaced []url.URL) {
 	for _, u := range urls {
 		if ip := net.ParseIP(u.Hostname()); ip != nil && ip.IsUnspecified() {
@@ -206,8 +215,8 @@ func replaceAnyHost(urls []url.URL, host string) (replaced []url.URL) {
 	return replaced
 }
 
-// freeName returns the name for the member with an ID: name itself, or name with a number if another member has it. A member that is being replaced leaves
-// its name to the new one.
+// freeName returns the name for the member with an ID: name itself, or name with a number if
+// another member has it. A member that is being replaced leaves its name to the new one.
 func freeName(name string, members []membership.Member, id uint64) string {
 	taken := map[string]bool{}
 	for _, m := range members {
@@ -218,9 +227,12 @@ func freeName(name string, members []membership.Member, id uint64) string {
 	return config.UniqueName(name, taken)
 }
 
-// joinRunning finds the place of this machine in the cluster of the member at an address, or asks for one if that member is in --join. wait says
-// for what the machine has to wait. If it is empty, the result has the members of the cluster, and this one as the cluster knows it.
-func (g *gathering) joinRunning(ctx context.Context, address string, v View) (found config.InitialCluster, wait string, err error) {
+// joinRunning finds the place of this machine in the cluster of the member at an address, or asks
+// for one if that member is in --join. wait says for what the machine has to wait. If it is empty,
+// the result has the members of the cluster, and this one as the cluster knows it.
+func (g *gathering) joinRunning(
+	ctx context.Context, address string, v View,
+) (found config.InitialCluster, wait string, err error) {
 	own := g.ownURL(v)
 	running, err := g.askCluster(ctx, address, newClusterTimeout)
 	if err != nil || len(running.members) == 0 {
@@ -241,7 +253,8 @@ func (g *gathering) joinRunning(ctx context.Context, address string, v View) (fo
 		if err := g.save(next); err != nil {
 			return found, "", err
 		}
-		g.Logger.Info("joining a cluster", zap.Stringer("cluster-id", types.ID(running.id)), zap.String("member", address), zap.String("peer-url", own))
+		g.Logger.Info("joining a cluster", zap.Stringer("cluster-id", types.ID(running.id)),
+			zap.String("member", address), zap.String("peer-url", own))
 		_, err := g.resumeGathered(next)
 		running.members[i].Name = g.Config.Name
 		return config.InitialCluster{Members: running.members, Self: running.members[i]}, "", err
@@ -255,9 +268,13 @@ func (g *gathering) joinRunning(ctx context.Context, address string, v View) (fo
 			"place, run %s, and otherwise start this one with another --name",
 			lost.Name, strings.Join(lost.OriginalPeerURLs(), ","), g.replaceCommand(running, *lost, own)), nil
 	}
-	if u, err := url.Parse(address); err != nil || !g.Config.PeerTLS.HasCertificate() && !g.Config.Insecure && !config.IsLoopback(u.Hostname()) {
-		return found, "", cmp.Or(err, fmt.Errorf("%s belongs to a cluster, which this machine may join only with a certificate: give it --peer-cert-file, "+
-			"--peer-key-file and --peer-trusted-ca-file, or --insecure if nobody else can reach the network of the members", address))
+	if u, err := url.Parse(address); err != nil || !g.Config.PeerTLS.HasCertificate() && !g.Config.Insecure &&
+		!config.IsLoopback(u.Hostname()) {
+		return found, "",
+			cmp.Or(err,
+				fmt.Errorf(
+					"%s belongs to a cluster, which this machine may join only with a certificate: give it --peer-cert-file, "+
+						"--peer-key-file and --peer-trusted-ca-file, or --insecure if nobody else can reach the network of the members", address))
 	}
 	next := g.candidate
 	next.Joins = true
@@ -315,7 +332,9 @@ func (g *gathering) replaceCommand(running runningCluster, lost membership.Membe
 }
 
 // findSilent returns the first member that fits and does not answer, nil if there is none.
-func (g *gathering) findSilent(ctx context.Context, members []membership.Member, fits func(membership.Member) bool) *membership.Member {
+func (g *gathering) findSilent(
+	ctx context.Context, members []membership.Member, fits func(membership.Member) bool,
+) *membership.Member {
 	for _, m := range members {
 		if !fits(m) {
 			continue
@@ -327,8 +346,9 @@ func (g *gathering) findSilent(ctx context.Context, members []membership.Member,
 	return nil
 }
 
-// askForPlace asks the cluster to add this machine as a learner, and returns for what it waits. If the cluster has enough learners, they get the request
-// too, because they may wait for another machine before they ask for their votes.
+// askForPlace asks the cluster to add this machine as a learner, and returns for what it waits. If
+// the cluster has enough learners, they get the request too, because they may wait for another
+// machine before they ask for their votes.
 func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own string) (wait string) {
 	client := g.Client.WithTimeout(joinTimeout)
 	err := client.Join(ctx, []string{running.url}, own)
@@ -342,7 +362,8 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 	}
 	if errors.Is(err, peers.ErrJoinNeedsAdmin) {
 		running.hasUsers = true // older versions tell it only in this way
-		add := running.contact(0).Command(g.Config, "ctl", "member", "add", g.Config.Name, "--learner", "--peer-urls="+own)
+		add := running.contact(0).Command(g.Config, "ctl", "member", "add", g.Config.Name, "--learner",
+			"--peer-urls="+own)
 		wait = fmt.Sprintf("an administrator to add it, because %v: run %s. If it fails with \"unhealthy cluster\", "+
 			"repeat it after five seconds. If it fails with \"too many learner members\", first follow the log of the "+
 			"machine that was added before", err, add)
@@ -369,7 +390,8 @@ func newToken() string {
 	return strconv.FormatUint(rand.Uint64(), 36) + strconv.FormatUint(rand.Uint64(), 36)
 }
 
-// explainBackup says how to restore the backup of an earlier cluster on this machine. founders are the machines that could found a new one.
+// explainBackup says how to restore the backup of an earlier cluster on this machine. founders are
+// the machines that could found a new one.
 func (g *gathering) explainBackup(founders []Founder) string {
 	var cluster, join []string
 	var own Place
@@ -421,9 +443,9 @@ func (n Starter) askMachines(
 	return answers, failures
 }
 
-// explainFailures returns for what a machine waits, and the error behind that, if any. That is wait,
-// unless another machine accepts connections but cannot be asked. Its port is open then, and the
-// settings for TLS do not fit.
+// explainFailures returns for what a machine waits, and the error behind that, if any. That is
+// wait, unless another machine accepts connections but cannot be asked. Its port is open then, and
+// the settings for TLS do not fit.
 func explainFailures(wait string, failures map[string]error) (string, error) {
 	for _, address := range slices.Sorted(maps.Keys(failures)) {
 		err := failures[address]
@@ -438,8 +460,8 @@ func explainFailures(wait string, failures map[string]error) (string, error) {
 	return wait, nil
 }
 
-// logWait logs for what this machine waits, if that has changed or was logged long ago. cause may be
-// nil. It does not count as a change, because its text can have ports and times.
+// logWait logs for what this machine waits, if that has changed or was logged long ago. cause may
+// be nil. It does not count as a change, because its text can have ports and times.
 func (g *gathering) logWait(why string, cause error) {
 	if why == g.waits && time.Since(g.logged) < waitLogInterval {
 		return
@@ -448,16 +470,23 @@ func (g *gathering) logWait(why string, cause error) {
 	g.Logger.Info("this machine belongs to no cluster yet, and waits", zap.String("for", why), zap.Error(cause))
 }
 
-// serve answers the questions of other machines on the peer listeners. The returned function ends that, and leaves the listeners open for the member.
+// serve answers the questions of other machines on the peer listeners. The returned function ends
+// that, and leaves the listeners open for the member.
 func (g *gathering) serve() (stop func() error) {
-	server := &http.Server{ReadHeaderTimeout: joinTimeout, ErrorLog: zap.NewStdLog(zap.NewNop()), Handler: http.HandlerFunc(g.answer)}
+	server := &http.Server{
+		ReadHeaderTimeout: joinTimeout,
+		ErrorLog:          zap.NewStdLog(zap.NewNop()),
+		Handler:           http.HandlerFunc(g.answer),
+	}
 	var serving sync.WaitGroup
 	for _, l := range g.PeerListeners {
 		var ln net.Listener = borrowedListener{l.Listener}
 		if l.TLS != nil {
 			ln = tls.NewListener(ln, l.TLS)
 		}
-		serving.Go(func() { _ = server.Serve(ln) }) // it ends with http.ErrServerClosed; if it fails, this machine does not see itself and waits
+		// it ends with http.ErrServerClosed; if it fails, this machine does not see itself and
+		// waits
+		serving.Go(func() { _ = server.Serve(ln) })
 	}
 	return func() error {
 		err := server.Close()
@@ -469,7 +498,8 @@ func (g *gathering) serve() (stop func() error) {
 	}
 }
 
-// answer responds with the state of this machine. All other requests are those of members, which try again later.
+// answer responds with the state of this machine. All other requests are those of members, which
+// try again later.
 func (g *gathering) answer(w http.ResponseWriter, r *http.Request) {
 	g.calls.record(r)
 	if r.URL.Path != peers.CandidatePath {

@@ -19,20 +19,24 @@ import (
 )
 
 const (
-	// joinTimeout is the timeout for asking an existing cluster for its members. newClusterTimeout is the timeout for asking a member of a new
-	// cluster, which may not have started yet. Both values are those of etcd.
+	// joinTimeout is the timeout for asking an existing cluster for its members. newClusterTimeout
+	// is the timeout for asking a member of a new cluster, which may not have started yet. Both
+	// values are those of etcd.
 	joinTimeout       = 10 * time.Second
 	newClusterTimeout = time.Second
-	// startingTimeout is how long a joining member waits if all members of the cluster are starting and have not applied their raft logs yet.
+	// startingTimeout is how long a joining member waits if all members of the cluster are starting
+	// and have not applied their raft logs yet.
 	startingTimeout = 10 * time.Second
-	// askInterval is how often a member without data asks another one. rafthttp tries to connect to other members as often.
+	// askInterval is how often a member without data asks another one. rafthttp tries to connect to
+	// other members as often.
 	askInterval = 100 * time.Millisecond
 	// resolveTimeout is the timeout for resolving host names while URLs are compared.
 	resolveTimeout = 30 * time.Second
 )
 
-// findSelf asks the running cluster that this member joins for its members. It returns an intent in which Self is this member as the cluster knows
-// it, and all members. The cluster must have added this member before. findSelf also checks that this program can join the cluster.
+// findSelf asks the running cluster that this member joins for its members. It returns an intent in
+// which Self is this member as the cluster knows it, and all members. The cluster must have added
+// this member before. findSelf also checks that this program can join the cluster.
 func (n Starter) findSelf(ctx context.Context, flags config.InitialCluster) (intent, []membership.Member, error) {
 	running, err := n.findCluster(ctx, flags)
 	if err != nil {
@@ -67,13 +71,15 @@ func otherURLs(c config.InitialCluster) (urls []string) {
 	return urls
 }
 
-// findCluster asks the other members of --initial-cluster for their cluster until one of them can tell its members. Members that are starting cannot
-// tell them before they have applied their raft logs, so findCluster asks them again for up to startingTimeout.
+// findCluster asks the other members of --initial-cluster for their cluster until one of them can
+// tell its members. Members that are starting cannot tell them before they have applied their raft
+// logs, so findCluster asks them again for up to startingTimeout.
 func (n Starter) findCluster(ctx context.Context, flags config.InitialCluster) (runningCluster, error) {
 	const noAnswer = "could not retrieve cluster information from the given URLs"
 	urls := otherURLs(flags)
 	if len(urls) == 0 {
-		return runningCluster{}, fmt.Errorf("%s: --initial-cluster=%s has this member alone; add one that runs", noAnswer, flags)
+		return runningCluster{}, fmt.Errorf("%s: --initial-cluster=%s has this member alone; add one that runs",
+			noAnswer, flags)
 	}
 	for until := time.Now().Add(startingTimeout); ; {
 		running, reasons, starting := n.askAny(ctx, urls)
@@ -81,18 +87,21 @@ func (n Starter) findCluster(ctx context.Context, flags config.InitialCluster) (
 		case len(running.members) > 0:
 			return running, nil
 		case !starting:
-			return runningCluster{}, fmt.Errorf("%s: no other member of --initial-cluster=%s has answered; start one, or correct the URLs: %w",
+			return runningCluster{}, fmt.Errorf(
+				"%s: no other member of --initial-cluster=%s has answered; start one, or correct the URLs: %w",
 				noAnswer, flags, errors.Join(reasons...))
 		}
 		if err := sleep(ctx, askInterval); err != nil || time.Now().After(until) {
-			return runningCluster{}, fmt.Errorf("failed to get raft cluster member(s) from the given URLs: the other members are starting, and none "+
-				"of them has read its raft log yet; try again: %w", errors.Join(reasons...))
+			return runningCluster{}, fmt.Errorf(
+				"failed to get raft cluster member(s) from the given URLs: the other members are starting, and none "+
+					"of them has read its raft log yet; try again: %w", errors.Join(reasons...))
 		}
 	}
 }
 
-// askAny asks the members at the URLs one after the other, and returns the first response with a list of members. If there is none, reasons has an
-// error for each URL, and starting says whether one of the members is starting and can probably answer soon.
+// askAny asks the members at the URLs one after the other, and returns the first response with a
+// list of members. If there is none, reasons has an error for each URL, and starting says whether
+// one of the members is starting and can probably answer soon.
 func (n Starter) askAny(ctx context.Context, urls []string) (running runningCluster, reasons []error, starting bool) {
 	for _, url := range urls {
 		running, err := n.askCluster(ctx, url, joinTimeout)
@@ -110,20 +119,25 @@ func (n Starter) askAny(ctx context.Context, urls []string) (running runningClus
 	return runningCluster{}, reasons, starting
 }
 
-// matchMembers checks that --initial-cluster has the same members as the running cluster, by their peer URLs. It returns this member as the running
-// cluster knows it. Like etcd, it resolves host names, so that different URLs can match.
+// matchMembers checks that --initial-cluster has the same members as the running cluster, by their
+// peer URLs. It returns this member as the running cluster knows it. Like etcd, it resolves host
+// names, so that different URLs can match.
 //
-// --initial-cluster may lack a member that is being replaced. So this member can start with the flags of the one that it replaces.
-func (n Starter) matchMembers(ctx context.Context, flags config.InitialCluster, running runningCluster) (self membership.Member, err error) {
+// --initial-cluster may lack a member that is being replaced. So this member can start with the
+// flags of the one that it replaces.
+func (n Starter) matchMembers(
+	ctx context.Context, flags config.InitialCluster, running runningCluster,
+) (self membership.Member, err error) {
 	flags.Members = slices.DeleteFunc(slices.Clone(flags.Members), membership.Member.IsBeingReplaced)
 	running.members = slices.DeleteFunc(slices.Clone(running.members), membership.Member.IsBeingReplaced)
 	if len(flags.Members) != len(running.members) {
-		return self, fmt.Errorf("member count is unequal: %s says that the cluster has %d members, --initial-cluster has %d: %s",
-			running.url, len(running.members), len(flags.Members), running.describeDifference(flags))
+		return self,
+			fmt.Errorf("member count is unequal: %s says that the cluster has %d members, --initial-cluster has %d: %s",
+				running.url, len(running.members), len(flags.Members), running.describeDifference(flags))
 	}
 
-	// Equal URLs are matched first, and leave both lists. So the name of a stopped member, which may
-	// be gone from DNS, is resolved only if the two lists have different URLs for that member.
+	// Equal URLs are matched first, and leave both lists. So the name of a stopped member, which
+	// may be gone from DNS, is resolved only if the two lists have different URLs for that member.
 	unlisted, listed := slices.Clone(running.members), slices.Clone(flags.Members)
 	resolverErrs := map[uint64]error{} // by the ID of the running member
 	match := func(ctx context.Context) {
@@ -151,13 +165,15 @@ func (n Starter) matchMembers(ctx context.Context, flags config.InitialCluster, 
 
 	if len(unlisted) > 0 {
 		m := unlisted[0]
-		return self, fmt.Errorf("unmatched member while checking PeerURLs: no match found for existing member (%s, %v), "+
-			"last resolver error (%v), as %s tells: %s", types.ID(m.ID), m.PeerURLs, resolverErrs[m.ID],
-			running.url, running.describeDifference(flags))
+		return self,
+			fmt.Errorf("unmatched member while checking PeerURLs: no match found for existing member (%s, %v), "+
+				"last resolver error (%v), as %s tells: %s", types.ID(m.ID), m.PeerURLs, resolverErrs[m.ID],
+				running.url, running.describeDifference(flags))
 	}
 	if self.ID == 0 {
-		return self, fmt.Errorf("unmatched member while checking PeerURLs: %s says that %s=%s is no member of the cluster: %s",
-			running.url, flags.Self.Name, strings.Join(flags.Self.PeerURLs, ","), running.describeDifference(flags))
+		return self,
+			fmt.Errorf("unmatched member while checking PeerURLs: %s says that %s=%s is no member of the cluster: %s",
+				running.url, flags.Self.Name, strings.Join(flags.Self.PeerURLs, ","), running.describeDifference(flags))
 	}
 	return self, nil
 }
@@ -168,8 +184,9 @@ func sortedURLs(urls []string) []string {
 	return urls
 }
 
-// checkVersions returns an error if this program cannot join a cluster because of its version. It asks all members except self. At least one of them
-// must report a version of the cluster, and all reported versions must be supported.
+// checkVersions returns an error if this program cannot join a cluster because of its version. It
+// asks all members except self. At least one of them must report a version of the cluster, and all
+// reported versions must be supported.
 func (n Starter) checkVersions(ctx context.Context, members []membership.Member, self uint64) error {
 	var reasons []error
 	known := false
@@ -179,32 +196,39 @@ func (n Starter) checkVersions(ctx context.Context, members []membership.Member,
 		}
 		server, cluster, err := n.Client.WithTimeout(newClusterTimeout).Versions(ctx, m.PeerURLs)
 		if err != nil {
-			n.Logger.Warn("failed to get version of a member", zap.Stringer("remote-member-id", types.ID(m.ID)), zap.Error(err))
+			n.Logger.Warn("failed to get version of a member", zap.Stringer("remote-member-id", types.ID(m.ID)),
+				zap.Error(err))
 			reasons = append(reasons, fmt.Errorf("%s: %w", describeMember(m), err))
 			continue
 		}
 		if membership.WritesV2Requests(server, cluster) {
-			return fmt.Errorf("%s runs etcd %s in a cluster of version %s: before version 3.6 its log holds requests that this program cannot apply; "+
-				"upgrade the whole cluster to etcd 3.6 first", describeMember(m), server, cluster)
+			return fmt.Errorf(
+				"%s runs etcd %s in a cluster of version %s: before version 3.6 its log holds requests that this program cannot apply; "+
+					"upgrade the whole cluster to etcd 3.6 first", describeMember(m), server, cluster)
 		}
 		if cluster == "not_decided" {
-			reasons = append(reasons, fmt.Errorf("%s says that the cluster has not decided its version yet", describeMember(m)))
+			reasons = append(reasons,
+				fmt.Errorf("%s says that the cluster has not decided its version yet", describeMember(m)))
 			continue
 		}
 		if !membership.VersionsCompatible(version.Version, cluster) {
-			return fmt.Errorf("%s says that the cluster has version %s, which this program of version %s does not serve; "+
-				"use a program of that version, or downgrade the cluster first", describeMember(m), cluster, version.Version)
+			return fmt.Errorf(
+				"%s says that the cluster has version %s, which this program of version %s does not serve; "+
+					"use a program of that version, or downgrade the cluster first", describeMember(m), cluster,
+				version.Version)
 		}
 		known = true
 	}
 	if known {
 		return nil
 	}
-	return fmt.Errorf("no member of it could be asked for its version, which must be one that this program of version %s serves; "+
-		"try again when one runs: %w", version.Version, errors.Join(reasons...))
+	return fmt.Errorf(
+		"no member of it could be asked for its version, which must be one that this program of version %s serves; "+
+			"try again when one runs: %w", version.Version, errors.Join(reasons...))
 }
 
-// runningCluster is what another member has told about its cluster, in an answer or, if isCaller is set, in its own request to this member.
+// runningCluster is what another member has told about its cluster, in an answer or, if isCaller is
+// set, in its own request to this member.
 type runningCluster struct {
 	url     string // the URL at which the other member has answered
 	id      uint64 // the ID of the cluster
@@ -213,9 +237,11 @@ type runningCluster struct {
 	logApplied bool
 	// hasUsers says that the cluster is known to require authentication.
 	hasUsers bool
-	// listComplete says that members can be trusted, because the other member has probably applied its log.
+	// listComplete says that members can be trusted, because the other member has probably applied
+	// its log.
 	listComplete bool
-	// isCaller says that the other member has tried to connect to this one, which it knows as the member calledAs. Then members has only the caller.
+	// isCaller says that the other member has tried to connect to this one, which it knows as the
+	// member calledAs. Then members has only the caller.
 	isCaller bool
 	calledAs uint64
 }
@@ -226,7 +252,12 @@ func (n Starter) askCluster(ctx context.Context, url string, timeout time.Durati
 	// A member that knows of a member that has run has applied enough of its log.
 	listComplete := c.LogApplied || slices.ContainsFunc(c.Members, membership.Member.HasRun)
 	return runningCluster{
-		url: url, id: c.ID, members: c.Members, logApplied: c.LogApplied, hasUsers: c.HasUsers, listComplete: listComplete,
+		url:          url,
+		id:           c.ID,
+		members:      c.Members,
+		logApplied:   c.LogApplied,
+		hasUsers:     c.HasUsers,
+		listComplete: listComplete,
 	}, err
 }
 
@@ -259,15 +290,18 @@ func (f runningCluster) learners() (n int) {
 }
 
 func tooManyLearnersError(learners, most int) error {
-	return fmt.Errorf("membership: too many learner members in cluster: it has %d, and --max-learners=%d allows no more than that; "+
-		"give all members the same --max-learners", learners, most)
+	return fmt.Errorf(
+		"membership: too many learner members in cluster: it has %d, and --max-learners=%d allows no more than that; "+
+			"give all members the same --max-learners", learners, most)
 }
 
-// describeDifference returns a text for errors. It lists the members that only the running cluster or only --initial-cluster has, and says how to
-// correct the flag.
+// describeDifference returns a text for errors. It lists the members that only the running cluster
+// or only --initial-cluster has, and says how to correct the flag.
 func (f runningCluster) describeDifference(flags config.InitialCluster) string {
 	hasURLsOf := func(list []membership.Member, m membership.Member) bool {
-		return slices.ContainsFunc(list, func(o membership.Member) bool { return slices.Equal(sortedURLs(o.PeerURLs), sortedURLs(m.PeerURLs)) })
+		return slices.ContainsFunc(list, func(o membership.Member) bool {
+			return slices.Equal(sortedURLs(o.PeerURLs), sortedURLs(m.PeerURLs))
+		})
 	}
 	var parts []string
 	for _, m := range f.members {
@@ -283,7 +317,8 @@ func (f runningCluster) describeDifference(flags config.InitialCluster) string {
 	if len(parts) == 0 {
 		parts = append(parts, "both have the same URLs")
 	}
-	return strings.Join(parts, ", ") + `; give --initial-cluster as "member add" has printed it, after all members are added or removed`
+	return strings.Join(parts, ", ") +
+		`; give --initial-cluster as "member add" has printed it, after all members are added or removed`
 }
 
 // member returns the member with an ID, and whether there is one.
@@ -296,14 +331,16 @@ func (f runningCluster) member(id uint64) (membership.Member, bool) {
 	return membership.Member{}, false
 }
 
-// CheckRestartFlags compares the flags of a restarted member with v, the membership in its state. id is the ID of the member. It returns an error if
-// the cluster has more learners than --max-learners allows. It only logs a warning if the peer URLs differ, because --initial-advertise-peer-urls has
-// no effect on a member that has a log.
+// CheckRestartFlags compares the flags of a restarted member with v, the membership in its state.
+// id is the ID of the member. It returns an error if the cluster has more learners than
+// --max-learners allows. It only logs a warning if the peer URLs differ, because
+// --initial-advertise-peer-urls has no effect on a member that has a log.
 func (n Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 	if learners := (runningCluster{members: v.Members()}).learners(); learners > n.Config.MaxLearners {
 		return tooManyLearnersError(learners, n.Config.MaxLearners)
 	}
-	if founders := max(len(n.Config.Join), int(n.Config.Expect)); n.Config.Expect > 0 && 2*founders < len(v.Members()) &&
+	if founders := max(len(n.Config.Join), int(n.Config.Expect)); n.Config.Expect > 0 &&
+		2*founders < len(v.Members()) &&
 		n.Config.InitialClusterState == config.ClusterNew {
 		n.Logger.Warn("the cluster has outgrown --join: if these machines lose their disks while no other member " +
 			"reaches them, they found a second cluster; list all members in --join, and remove --expect")
@@ -314,8 +351,9 @@ func (n Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 		slices.Equal(advertised, types.URLs(config.Default().AdvertisePeerURLs).StringSlice()) {
 		return nil
 	}
-	n.Logger.Warn("other members know this one by other URLs than --initial-advertise-peer-urls, which applies only to a new member; "+
-		`change them with "member update", or give the --data-dir of this member`,
+	n.Logger.Warn(
+		"other members know this one by other URLs than --initial-advertise-peer-urls, which applies only to a new member; "+
+			`change them with "member update", or give the --data-dir of this member`,
 		zap.Stringer("local-member-id", types.ID(self.ID)), zap.String("known-as", self.Name),
 		zap.Strings("peer-urls", self.PeerURLs), zap.Strings("initial-advertise-peer-urls", advertised))
 	return nil

@@ -14,11 +14,13 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// TestJoinResolvesOnlyDifferentURLs: the name of a stopped member is gone from DNS. A joining member
-// does not wait for it, and still recognizes another member by its address.
+// TestJoinResolvesOnlyDifferentURLs: the name of a stopped member is gone from DNS. A joining
+// member does not wait for it, and still recognizes another member by its address.
 func TestJoinResolvesOnlyDifferentURLs(t *testing.T) {
 	defer func(r *net.Resolver) { net.DefaultResolver = r }(net.DefaultResolver) // etcd's comparison uses it
-	net.DefaultResolver = nameServer(t, fakeResolver{hosts: map[string]string{"b.test": "10.0.0.2", "c.test": "10.0.0.3"}})
+	net.DefaultResolver = nameServer(t, fakeResolver{
+		hosts: map[string]string{"b.test": "10.0.0.2", "c.test": "10.0.0.3"},
+	})
 
 	listed, err := types.NewURLsMap("a=http://gone.test:2380,b=http://10.0.0.2:2380,c=http://c.test:2380")
 	require.NoError(t, err)
@@ -37,10 +39,16 @@ func TestJoinResolvesOnlyDifferentURLs(t *testing.T) {
 	require.Empty(t, warnings.All())
 }
 
-// TestSRVRecordsOfBothSchemes: each member finds the same members, with the URLs that they advertise.
+// TestSRVRecordsOfBothSchemes: each member finds the same members, with the URLs that they
+// advertise.
 func TestSRVRecordsOfBothSchemes(t *testing.T) {
 	hosts := map[string]string{
-		"a.d": "10.0.0.1", "b.d": "10.0.0.2", "c.d": "10.0.0.3", "a.e": "10.1.0.1", "b.e": "10.1.0.2", "c.e": "10.1.0.3",
+		"a.d": "10.0.0.1",
+		"b.d": "10.0.0.2",
+		"c.d": "10.0.0.3",
+		"a.e": "10.1.0.1",
+		"b.e": "10.1.0.2",
+		"c.e": "10.1.0.3",
 	}
 	on := func(port uint16, hosts ...string) []*net.SRV {
 		all := records(hosts...)

@@ -19,7 +19,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// DiscoveryError wraps every error of a discovery, through a registry or DNS. It has the text of the wrapped error.
+// DiscoveryError wraps every error of a discovery, through a registry or DNS. It has the text of
+// the wrapped error.
 type DiscoveryError struct{ error }
 
 // Unwrap returns the wrapped error.
@@ -38,24 +39,31 @@ var (
 )
 
 const (
-	// registryPrefix is the prefix of all keys in the registry, as in etcd. The token of a cluster follows it.
+	// registryPrefix is the prefix of all keys in the registry, as in etcd. The token of a cluster
+	// follows it.
 	registryPrefix = "/_etcd/registry"
-	// initialBackoff is the backoff after the first failed request. It doubles up to maxBackoff, which is the same as in etcd.
+	// initialBackoff is the backoff after the first failed request. It doubles up to maxBackoff,
+	// which is the same as in etcd.
 	initialBackoff = time.Second
 	maxBackoff     = 256 * time.Second
-	// registryPoll is the longest time between two reads of the registrations while some are missing. A watch usually triggers the next read earlier.
+	// registryPoll is the longest time between two reads of the registrations while some are
+	// missing. A watch usually triggers the next read earlier.
 	registryPoll = 10 * time.Second
-	// maxRegistrations limits how many registrations are read. They are read from the oldest on, and the oldest ones form the cluster.
+	// maxRegistrations limits how many registrations are read. They are read from the oldest on,
+	// and the oldest ones form the cluster.
 	maxRegistrations = 1000
 	// maxResponseBytes bounds a response of the registry.
 	maxResponseBytes = 16 << 20
 )
 
-// Registry is etcd's discovery service: a running cluster in which the members of a new cluster register, and so find each other.
+// Registry is etcd's discovery service: a running cluster in which the members of a new cluster
+// register, and so find each other.
 type Registry struct {
-	// Client configures the connection to the registry. Its RequestTimeout is the timeout of each request.
+	// Client configures the connection to the registry. Its RequestTimeout is the timeout of each
+	// request.
 	Client clientv3.ConfigSpec
-	// Token names the new cluster. The operator must have written the size of the cluster to the registry, below this token.
+	// Token names the new cluster. The operator must have written the size of the cluster to the
+	// registry, below this token.
 	Token string
 }
 
@@ -68,12 +76,13 @@ type registryJoiner struct {
 	backoff time.Duration // the backoff after the next failure
 }
 
-// Join registers this member, waits until the registry has as many members as the new cluster needs, and returns these members in the form of
-// --initial-cluster. If more members register, the oldest registrations form the cluster. A member that registers again after a restart keeps its
+// Join registers this member, waits until the registry has as many members as the new cluster
+// needs, and returns these members in the form of --initial-cluster. If more members register, the
+// oldest registrations form the cluster. A member that registers again after a restart keeps its
 // place. self has only this member. Failed requests are retried until ctx ends.
 //
-// Errors: ErrSizeNotFound, ErrBadSize, ErrRegistryFull, ErrInvalidPeerURL, ErrDuplicateMember, those of certificates, users and permissions, and
-// ctx's.
+// Errors: ErrSizeNotFound, ErrBadSize, ErrRegistryFull, ErrInvalidPeerURL, ErrDuplicateMember,
+// those of certificates, users and permissions, and ctx's.
 func (r Registry) Join(ctx context.Context, lg *zap.Logger, self config.InitialCluster) (string, error) {
 	lg = lg.With(zap.String("discovery-token", r.Token), zap.Strings("discovery-endpoints", r.Client.Endpoints))
 	j := &registryJoiner{lg: lg, cfg: r, self: self, backoff: initialBackoff}
@@ -105,23 +114,27 @@ func (j *registryJoiner) join(ctx context.Context) (string, error) {
 	if err := j.retry(ctx, "connect", j.connect); err != nil {
 		return "", err
 	}
-	if _, err := j.readRegistrations(ctx); err != nil { // before the registration, because a member must not register if the cluster is full
+	// before the registration, because a member must not register if the cluster is full
+	if _, err := j.readRegistrations(ctx); err != nil {
 		return "", err
 	}
 	if err := j.retry(ctx, "register member itself", j.registerSelf); err != nil {
 		return "", err
 	}
-	j.lg.Info("register member itself successfully", zap.String("memberKey", j.key()), zap.String("memberInfo", j.self.String()))
+	j.lg.Info("register member itself successfully", zap.String("memberKey", j.key()),
+		zap.String("memberInfo", j.self.String()))
 	for {
 		r, err := j.readRegistrations(ctx)
 		if err != nil {
 			return "", err
 		}
 		if len(r.members) >= r.size {
-			j.lg.Info("found all needed peers from discovery service", zap.Int("clusterSize", r.size), zap.Int("found-peers", len(r.members)))
+			j.lg.Info("found all needed peers from discovery service", zap.Int("clusterSize", r.size),
+				zap.Int("found-peers", len(r.members)))
 			return r.initialCluster()
 		}
-		j.lg.Info("waiting for peers from discovery service", zap.Int("clusterSize", r.size), zap.Int("found-peers", len(r.members)),
+		j.lg.Info("waiting for peers from discovery service", zap.Int("clusterSize", r.size),
+			zap.Int("found-peers", len(r.members)),
 			zap.Strings("found", r.values()), zap.Duration("next-look-within", registryPoll))
 		if err := j.awaitChange(ctx, r.revision); err != nil {
 			return "", err
@@ -135,7 +148,8 @@ func (j *registryJoiner) connect(ctx context.Context) error {
 	if err != nil {
 		return permanentError{fmt.Errorf("read the certificates of --discovery-*: %w", err)}
 	}
-	cfg.Context, cfg.Logger, cfg.MaxCallRecvMsgSize = ctx, j.lg.WithOptions(telemetry.AtLeast(zap.WarnLevel)), maxResponseBytes
+	cfg.Context, cfg.Logger, cfg.MaxCallRecvMsgSize = ctx, j.lg.WithOptions(telemetry.AtLeast(zap.WarnLevel)),
+		maxResponseBytes
 	j.client, err = clientv3.New(*cfg)
 	return err
 }
@@ -145,7 +159,8 @@ type permanentError struct{ error }
 
 func (p permanentError) Unwrap() error { return p.error }
 
-// isPermanent reports whether a retry after err is useless, because only an operator can remove its cause.
+// isPermanent reports whether a retry after err is useless, because only an operator can remove its
+// cause.
 func isPermanent(err error) bool {
 	var p permanentError
 	if errors.As(err, &p) {
@@ -162,7 +177,8 @@ func isPermanent(err error) bool {
 	return false
 }
 
-// retry calls do until it succeeds, ctx ends, or the error is permanent. It waits longer after each failure. what names the task for log lines.
+// retry calls do until it succeeds, ctx ends, or the error is permanent. It waits longer after each
+// failure. what names the task for log lines.
 func (j *registryJoiner) retry(ctx context.Context, what string, do func(context.Context) error) error {
 	for {
 		err := do(ctx)
@@ -175,7 +191,8 @@ func (j *registryJoiner) retry(ctx context.Context, what string, do func(context
 		case isPermanent(err):
 			return fmt.Errorf("%s: %w", what, err)
 		}
-		j.lg.Warn("retry connecting to discovery service", zap.String("reason", what), zap.Duration("backoff", j.backoff), zap.Error(err))
+		j.lg.Warn("retry connecting to discovery service", zap.String("reason", what),
+			zap.Duration("backoff", j.backoff), zap.Error(err))
 		if err := sleep(ctx, j.backoff); err != nil {
 			return err
 		}
@@ -183,7 +200,8 @@ func (j *registryJoiner) retry(ctx context.Context, what string, do func(context
 	}
 }
 
-// retryRequest is retry for a single request to the registry: each attempt has the timeout of a request.
+// retryRequest is retry for a single request to the registry: each attempt has the timeout of a
+// request.
 func (j *registryJoiner) retryRequest(ctx context.Context, what string, do func(context.Context) error) error {
 	return j.retry(ctx, what, func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, j.cfg.Client.RequestTimeout)
@@ -195,7 +213,8 @@ func (j *registryJoiner) retryRequest(ctx context.Context, what string, do func(
 func (j *registryJoiner) prefix() string { return path.Join(registryPrefix, j.cfg.Token) }
 func (j *registryJoiner) key() string    { return j.membersPrefix() + types.ID(j.self.Self.ID).String() }
 
-// membersPrefix returns the prefix of the keys under which members register. It ends with a slash, unlike the prefix that etcd uses.
+// membersPrefix returns the prefix of the keys under which members register. It ends with a slash,
+// unlike the prefix that etcd uses.
 func (j *registryJoiner) membersPrefix() string { return path.Join(j.prefix(), "members") + "/" }
 
 // registerSelf writes this member and its peer URLs to the registry.
@@ -218,8 +237,8 @@ type registration struct {
 	key, value string
 }
 
-// readRegistrations reads the size of the cluster and the registrations. It returns ErrRegistryFull if enough other members have registered before this
-// one.
+// readRegistrations reads the size of the cluster and the registrations. It returns ErrRegistryFull
+// if enough other members have registered before this one.
 func (j *registryJoiner) readRegistrations(ctx context.Context) (r registeredCluster, err error) {
 	if r.size, err = j.readSize(ctx); err != nil {
 		return r, err
@@ -237,14 +256,17 @@ func (j *registryJoiner) readRegistrations(ctx context.Context) (r registeredClu
 	for _, kv := range res.Kvs {
 		m := registration{key: strings.TrimSpace(string(kv.GetKey())), value: strings.TrimSpace(string(kv.GetValue()))}
 		if !strings.Contains(m.value, "=") {
-			j.lg.Warn("invalid peer info returned from discovery service", zap.String("memberKey", m.key), zap.String("memberInfo", m.value))
+			j.lg.Warn("invalid peer info returned from discovery service", zap.String("memberKey", m.key),
+				zap.String("memberInfo", m.value))
 			continue
 		}
 		r.members = append(r.members, m)
 	}
-	place := slices.IndexFunc(r.members, func(m registration) bool { return m.key == j.key() }) // -1 if this member is not registered
+	// -1 if this member is not registered
+	place := slices.IndexFunc(r.members, func(m registration) bool { return m.key == j.key() })
 	if place >= r.size || place < 0 && len(r.members) >= r.size {
-		return r, fmt.Errorf("%w: its %d members are %s; begin each cluster with a token of its own, whose size is in %s",
+		return r, fmt.Errorf(
+			"%w: its %d members are %s; begin each cluster with a token of its own, whose size is in %s",
 			ErrRegistryFull, r.size, strings.Join(r.values()[:r.size], " "), j.sizeKey())
 	}
 	return r, nil
@@ -252,7 +274,8 @@ func (j *registryJoiner) readRegistrations(ctx context.Context) (r registeredClu
 
 func (j *registryJoiner) sizeKey() string { return path.Join(j.prefix(), "_config/size") }
 
-// readSize reads how many members the new cluster needs. The operator has written this number to the registry.
+// readSize reads how many members the new cluster needs. The operator has written this number to
+// the registry.
 func (j *registryJoiner) readSize(ctx context.Context) (int, error) {
 	var res *clientv3.GetResponse
 	err := j.retryRequest(ctx, "cluster status check", func(ctx context.Context) (err error) {
@@ -273,12 +296,15 @@ func (j *registryJoiner) readSize(ctx context.Context) (int, error) {
 	return size, nil
 }
 
-// awaitChange returns when the registrations have changed after the given revision, or after registryPoll. The caller then reads them again, so if the
-// watch fails, awaitChange only takes longer. The error is that of ctx.
+// awaitChange returns when the registrations have changed after the given revision, or after
+// registryPoll. The caller then reads them again, so if the watch fails, awaitChange only takes
+// longer. The error is that of ctx.
 func (j *registryJoiner) awaitChange(ctx context.Context, revision int64) error {
-	limited, cancel := context.WithTimeout(ctx, registryPoll) // the timeout also ends a watch that the registry does not answer
+	// the timeout also ends a watch that the registry does not answer
+	limited, cancel := context.WithTimeout(ctx, registryPoll)
 	defer cancel()
-	for res := range j.client.Watch(clientv3.WithRequireLeader(limited), j.membersPrefix(), clientv3.WithPrefix(), clientv3.WithRev(revision+1)) {
+	for res := range j.client.Watch(clientv3.WithRequireLeader(limited), j.membersPrefix(), clientv3.WithPrefix(),
+		clientv3.WithRev(revision+1)) {
 		if res.Err() == nil && len(res.Events) > 0 {
 			return nil
 		}
@@ -296,8 +322,9 @@ func (r registeredCluster) values() []string {
 	return list
 }
 
-// initialCluster returns the members of the new cluster in the form of --initial-cluster: the oldest registrations, as many as the cluster needs. It
-// returns an error if a registration is malformed, or if two members have the same name or URL.
+// initialCluster returns the members of the new cluster in the form of --initial-cluster: the
+// oldest registrations, as many as the cluster needs. It returns an error if a registration is
+// malformed, or if two members have the same name or URL.
 func (r registeredCluster) initialCluster() (string, error) {
 	r.members = r.members[:r.size]
 	names, urls := map[string]string{}, map[string]string{} // the registration keys, by member name and by URL
@@ -308,13 +335,15 @@ func (r registeredCluster) initialCluster() (string, error) {
 		}
 		for name, list := range parsed {
 			if other, found := names[name]; found {
-				return "", fmt.Errorf("%w: %s and %s are both called %q; give each its own --name, and begin with a new token",
-					ErrDuplicateMember, other, m.key, name)
+				return "",
+					fmt.Errorf("%w: %s and %s are both called %q; give each its own --name, and begin with a new token",
+						ErrDuplicateMember, other, m.key, name)
 			}
 			names[name] = m.key
 			for _, u := range list {
 				if other, found := urls[u.String()]; found && other != m.key {
-					return "", fmt.Errorf("%w: %s and %s are both at %s; begin with a new token", ErrDuplicateMember, other, m.key, u.String())
+					return "", fmt.Errorf("%w: %s and %s are both at %s; begin with a new token", ErrDuplicateMember,
+						other, m.key, u.String())
 				}
 				urls[u.String()] = m.key
 			}

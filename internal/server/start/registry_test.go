@@ -84,7 +84,11 @@ func (s *registry) config(token string) start.Registry {
 }
 
 func member(n int) config.InitialCluster {
-	m := membership.Member{ID: uint64(0xa0 + n), Name: fmt.Sprintf("m%d", n), PeerURLs: []string{fmt.Sprintf("http://127.0.0.1:%d", 12000+n)}}
+	m := membership.Member{
+		ID:       uint64(0xa0 + n),
+		Name:     fmt.Sprintf("m%d", n),
+		PeerURLs: []string{fmt.Sprintf("http://127.0.0.1:%d", 12000+n)},
+	}
 	return config.InitialCluster{Members: []membership.Member{m}, Self: m}
 }
 
@@ -121,9 +125,12 @@ func TestJoin(t *testing.T) {
 	for _, done := range []<-chan joined{first, second, third} {
 		got := <-done
 		require.NoError(t, got.err)
-		require.Equal(t, "m1=http://127.0.0.1:12001,m0=http://127.0.0.1:12000,m2=http://127.0.0.1:12002", got.cluster, "by age")
+		require.Equal(t, "m1=http://127.0.0.1:12001,m0=http://127.0.0.1:12000,m2=http://127.0.0.1:12002",
+			got.cluster, "by age")
 	}
-	require.Equal(t, []string{"/_etcd/registry/t/members/a0", "/_etcd/registry/t/members/a1", "/_etcd/registry/t/members/a2"}, s.registered("t"))
+	require.Equal(t, []string{
+		"/_etcd/registry/t/members/a0", "/_etcd/registry/t/members/a1", "/_etcd/registry/t/members/a2",
+	}, s.registered("t"))
 	waits := lines.FilterMessage("waiting for peers from discovery service").All()
 	require.Equal(t, int64(1), waits[0].ContextMap()["found-peers"])
 	require.Equal(t, int64(3), waits[0].ContextMap()["clusterSize"])
@@ -139,7 +146,8 @@ func TestJoin(t *testing.T) {
 	require.Equal(t, "m1=http://127.0.0.1:12001,m0=http://127.0.0.1:12000,m2=http://127.0.0.1:12002", got.cluster)
 }
 
-// TestJoinTogether registers more members at once than the cluster has room for. It fills up, and its members agree on the list.
+// TestJoinTogether registers more members at once than the cluster has room for. It fills up, and
+// its members agree on the list.
 func TestJoinTogether(t *testing.T) {
 	const size, all = 3, 6
 	s, ctx := startRegistry(t), testContext(t)
@@ -172,16 +180,40 @@ func TestJoinFails(t *testing.T) {
 		text    string
 		members int
 	}{
-		"no size":         {is: start.ErrSizeNotFound, text: "write how many members the cluster is to have to /_etcd/registry/no size/_config/size"},
+		"no size": {
+			is:   start.ErrSizeNotFound,
+			text: "write how many members the cluster is to have to /_etcd/registry/no size/_config/size",
+		},
 		"size is a word":  {size: "three", is: start.ErrBadSize, text: `is "three", which is no number above 0`},
 		"size is nothing": {size: "0", is: start.ErrBadSize},
 		"size is less":    {size: "-1", is: start.ErrBadSize},
-		"the same name": {size: "2", there: map[string]string{"1": "m0=http://h:1"}, is: start.ErrDuplicateMember, members: 2,
-			text: `/_etcd/registry/the same name/members/1 and /_etcd/registry/the same name/members/a0 are both called "m0"`},
-		"the same URL": {size: "2", there: map[string]string{"1": "x=http://127.0.0.1:12000"}, is: start.ErrDuplicateMember, members: 2,
-			text: "are both at http://127.0.0.1:12000"},
-		"no URL":             {size: "2", there: map[string]string{"1": "x=h"}, is: start.ErrInvalidPeerURL, members: 2, text: `/members/1 is "x=h"`},
-		"full with a leader": {size: "1", there: map[string]string{"1": "x=http://h:1"}, is: start.ErrRegistryFull, members: 1},
+		"the same name": {
+			size:    "2",
+			there:   map[string]string{"1": "m0=http://h:1"},
+			is:      start.ErrDuplicateMember,
+			members: 2,
+			text:    `/_etcd/registry/the same name/members/1 and /_etcd/registry/the same name/members/a0 are both called "m0"`,
+		},
+		"the same URL": {
+			size:    "2",
+			there:   map[string]string{"1": "x=http://127.0.0.1:12000"},
+			is:      start.ErrDuplicateMember,
+			members: 2,
+			text:    "are both at http://127.0.0.1:12000",
+		},
+		"no URL": {
+			size:    "2",
+			there:   map[string]string{"1": "x=h"},
+			is:      start.ErrInvalidPeerURL,
+			members: 2,
+			text:    `/members/1 is "x=h"`,
+		},
+		"full with a leader": {
+			size:    "1",
+			there:   map[string]string{"1": "x=http://h:1"},
+			is:      start.ErrRegistryFull,
+			members: 1,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			if tc.size != "" {
@@ -210,7 +242,8 @@ func TestNonsenseIsNoMember(t *testing.T) {
 	require.NotZero(t, lines.FilterMessage("invalid peer info returned from discovery service").Len())
 }
 
-// TestJoinEndsWithContext: a member that waits for others, or for the discovery service, can be stopped and can join again.
+// TestJoinEndsWithContext: a member that waits for others, or for the discovery service, can be
+// stopped and can join again.
 func TestJoinEndsWithContext(t *testing.T) {
 	s := startRegistry(t)
 	s.size("t", "2")
@@ -269,7 +302,8 @@ func TestJoinWithUsers(t *testing.T) {
 		_, err = s.UserGrantRole(ctx, role, role)
 		require.NoError(t, err)
 	}
-	_, err := s.RoleGrantPermission(ctx, "member", "/_etcd/registry/t/", clientv3.GetPrefixRangeEnd("/_etcd/registry/t/"),
+	_, err := s.RoleGrantPermission(ctx, "member", "/_etcd/registry/t/",
+		clientv3.GetPrefixRangeEnd("/_etcd/registry/t/"),
 		clientv3.PermissionType(clientv3.PermReadWrite))
 	require.NoError(t, err)
 	_, err = s.AuthEnable(ctx)
@@ -299,7 +333,8 @@ func TestJoinWithTLS(t *testing.T) {
 	clientCert, clientKey := authority.Issue("client", nil).WriteFiles(dir, "client")
 	s := startRegistry(t, func(c *embed.Config) {
 		c.ListenClientURLs = []string{"https://127.0.0.1:0"}
-		c.Flags = append(c.Flags, "--cert-file="+certFile, "--key-file="+keyFile, "--trusted-ca-file="+ca, "--client-cert-auth")
+		c.Flags = append(c.Flags, "--cert-file="+certFile, "--key-file="+keyFile, "--trusted-ca-file="+ca,
+			"--client-cert-auth")
 	})
 	s.size("t", "1")
 	cfg := s.config("t")

@@ -14,7 +14,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// replayedMembership is the membership after a certain entry of the log. A start computes it in memory, before the member applies the log.
+// replayedMembership is the membership after a certain entry of the log. A start computes it in
+// memory, before the member applies the log.
 type replayedMembership struct {
 	table   *membership.Table
 	conf    *raftpb.ConfState
@@ -22,8 +23,11 @@ type replayedMembership struct {
 	scratch engine.Batch // takes the writes of table, which are not needed
 }
 
-// loadMembership returns the membership that the engine of a starting member has, after the last applied entry. c has the state from which it starts.
-func loadMembership(eng engine.Engine, maxLearners int, self uint64, c consensus.Config) (p *replayedMembership, err error) {
+// loadMembership returns the membership that the engine of a starting member has, after the last
+// applied entry. c has the state from which it starts.
+func loadMembership(
+	eng engine.Engine, maxLearners int, self uint64, c consensus.Config,
+) (p *replayedMembership, err error) {
 	sn, err := eng.Snapshot()
 	if err != nil {
 		return nil, err
@@ -36,7 +40,8 @@ func loadMembership(eng engine.Engine, maxLearners int, self uint64, c consensus
 	return &replayedMembership{table: table, conf: c.ConfState, self: self}, nil
 }
 
-// replayRange applies the membership changes in the entries with an index above after and at most last.
+// replayRange applies the membership changes in the entries with an index above after and at most
+// last.
 func (p *replayedMembership) replayRange(entries []*raftpb.Entry, after, last uint64) error {
 	for _, e := range entries {
 		if i := e.GetIndex(); i <= after || i > last || e.GetType() != raftpb.EntryConfChange {
@@ -49,12 +54,15 @@ func (p *replayedMembership) replayRange(entries []*raftpb.Entry, after, last ui
 	return nil
 }
 
-// countKept returns how many entries of the log stay as they are when --force-new-cluster makes this member the only one. The log keeps even entries
-// that are not known to be committed, because a majority may have acknowledged them. It keeps everything before the first uncommitted entry that
-// removes this member or has an unexpected type.
+// countKept returns how many entries of the log stay as they are when --force-new-cluster makes
+// this member the only one. The log keeps even entries that are not known to be committed, because
+// a majority may have acknowledged them. It keeps everything before the first uncommitted entry
+// that removes this member or has an unexpected type.
 //
-// commit points to the index of the last entry that is known to be committed. countKept advances it over entries that the log got while this member was
-// the only voter, because such entries are committed as soon as they are written. It also applies the membership changes of the kept entries to p.
+// commit points to the index of the last entry that is known to be committed. countKept advances it
+// over entries that the log got while this member was the only voter, because such entries are
+// committed as soon as they are written. It also applies the membership changes of the kept entries
+// to p.
 func (p *replayedMembership) countKept(entries []*raftpb.Entry, applied uint64, commit *uint64) (n int, err error) {
 	for n = 0; n < len(entries); n++ {
 		e := entries[n]
@@ -76,9 +84,12 @@ func (p *replayedMembership) countKept(entries []*raftpb.Entry, applied uint64, 
 	return n, nil
 }
 
-// renumberEntries returns copies of the entries that countKept has not counted, with a new term and with indexes after last. It leaves out removals of
-// this member and entries without content. The remaining entries close the gaps.
-func (p *replayedMembership) renumberEntries(entries []*raftpb.Entry, last, term uint64) (renumbered []*raftpb.Entry, err error) {
+// renumberEntries returns copies of the entries that countKept has not counted, with a new term and
+// with indexes after last. It leaves out removals of this member and entries without content. The
+// remaining entries close the gaps.
+func (p *replayedMembership) renumberEntries(
+	entries []*raftpb.Entry, last, term uint64,
+) (renumbered []*raftpb.Entry, err error) {
 	for _, e := range entries {
 		switch {
 		case e.GetType() == raftpb.EntryNormal && len(e.GetData()) > 0:
@@ -90,7 +101,8 @@ func (p *replayedMembership) renumberEntries(entries []*raftpb.Entry, last, term
 			continue // left out
 		}
 		last++
-		renumbered = append(renumbered, &raftpb.Entry{Type: e.GetType().Enum(), Term: &term, Index: new(last), Data: e.GetData()})
+		renumbered = append(renumbered,
+			&raftpb.Entry{Type: e.GetType().Enum(), Term: &term, Index: new(last), Data: e.GetData()})
 	}
 	return renumbered, nil
 }
@@ -98,7 +110,8 @@ func (p *replayedMembership) renumberEntries(entries []*raftpb.Entry, last, term
 // removesSelf reports whether a membership change removes this member.
 func (p *replayedMembership) removesSelf(e *raftpb.Entry) bool {
 	cc := &raftpb.ConfChange{}
-	return proto.Unmarshal(e.GetData(), cc) == nil && cc.GetType() == raftpb.ConfChangeRemoveNode && cc.GetNodeId() == p.self
+	return proto.Unmarshal(e.GetData(), cc) == nil && cc.GetType() == raftpb.ConfChangeRemoveNode &&
+		cc.GetNodeId() == p.self
 }
 
 // isSoleVoter reports whether this member is the only voter.
@@ -106,7 +119,8 @@ func (p *replayedMembership) isSoleVoter() bool {
 	return slices.Equal(p.conf.GetVoters(), []uint64{p.self}) && len(p.conf.GetVotersOutgoing()) == 0
 }
 
-// replayChange applies the membership change of an entry to p. If the change is invalid, it has no effect, as when the member applies the entry later.
+// replayChange applies the membership change of an entry to p. If the change is invalid, it has no
+// effect, as when the member applies the entry later.
 func (p *replayedMembership) replayChange(e *raftpb.Entry) error {
 	cc := &raftpb.ConfChange{}
 	if err := proto.Unmarshal(e.GetData(), cc); err != nil {
@@ -121,16 +135,20 @@ func (p *replayedMembership) replayChange(e *raftpb.Entry) error {
 	return err
 }
 
-// LoggedMembers returns the other members of the cluster of a starting member, by its state and by the later entries of its raft log. The result can
-// have more members than the cluster, because the last entries may not be committed.
-func LoggedMembers(eng engine.Engine, maxLearners int, self uint64, c consensus.Config) (others []membership.Member, err error) {
+// LoggedMembers returns the other members of the cluster of a starting member, by its state and by
+// the later entries of its raft log. The result can have more members than the cluster, because the
+// last entries may not be committed.
+func LoggedMembers(
+	eng engine.Engine, maxLearners int, self uint64, c consensus.Config,
+) (others []membership.Member, err error) {
 	p, err := loadMembership(eng, maxLearners, self, c)
 	if err != nil {
 		return nil, err
 	}
 	seen := map[uint64]bool{self: true}
 	after := c.Applied
-	// It is unknown whether the changes after the commit index have taken effect. So the members before and after these changes are returned.
+	// It is unknown whether the changes after the commit index have taken effect. So the members
+	// before and after these changes are returned.
 	for _, last := range []uint64{c.HardState.GetCommit(), consensus.LastIndex(c.Entries)} {
 		if err := p.replayRange(c.Entries, after, last); err != nil {
 			return nil, err
@@ -145,9 +163,12 @@ func LoggedMembers(eng engine.Engine, maxLearners int, self uint64, c consensus.
 	return others, nil
 }
 
-// CommittedRemovals returns the members whose removal is committed in the raft log of a starting member, but not applied to the state yet. The member
-// must refuse their messages from the start: if --force-new-cluster has removed them, they may still run and have other entries in their log.
-func CommittedRemovals(eng engine.Engine, maxLearners int, self uint64, c consensus.Config) (removed []uint64, err error) {
+// CommittedRemovals returns the members whose removal is committed in the raft log of a starting
+// member, but not applied to the state yet. The member must refuse their messages from the start:
+// if --force-new-cluster has removed them, they may still run and have other entries in their log.
+func CommittedRemovals(
+	eng engine.Engine, maxLearners int, self uint64, c consensus.Config,
+) (removed []uint64, err error) {
 	p, err := loadMembership(eng, maxLearners, self, c)
 	if err != nil {
 		return nil, err

@@ -1,24 +1,30 @@
-// Package start decides from which state a member starts, and opens or creates its raft log accordingly. It runs no member. The cases are:
+// Package start decides from which state a member starts, and opens or creates its raft log
+// accordingly. It runs no member. The cases are:
 //
 //   - The member has a log and continues it.
-//   - The member founds a new cluster. The flags, a discovery registry or DNS records name its members.
+//   - The member founds a new cluster. The flags, a discovery registry or DNS records name its
+//     members.
 //   - The member joins a running cluster, which has added it before.
 //   - --force-new-cluster makes the member the only one of its old cluster.
 //
 // # A forced member
 //
-// --force-new-cluster makes a member the only one of its cluster. It is for clusters that have lost a
-// majority for good. The log keeps its entries, because a majority may have acknowledged them. etcd keeps only the entries
-// that it knows to be committed. MakeSoleMember then appends entries that no other member has voted for:
+// --force-new-cluster makes a member the only one of its cluster. It is for clusters that have lost
+// a majority for good. The log keeps its entries, because a majority may have acknowledged them.
+// etcd keeps only the entries that it knows to be committed. MakeSoleMember then appends entries
+// that no other member has voted for:
 //
 //	... kept entries | a vote for itself | promote or add itself, if needed | remove each other member
 //
-// The membership changes when these entries are applied, as it always does. The vote is written first, in a new term.
+// The membership changes when these entries are applied, as it always does. The vote is written
+// first, in a new term.
 //
-// The vote does not make these entries unique. The other members may elect a leader in the same term and write other entries
-// with the same indexes, and raft distinguishes entries only by index and term. A member whose log has a part of the forced
-// entries must therefore never rejoin its old cluster. Options.BeforeWrite is called before the first of them is written; it
-// records [datadir.ForceBegun]. If the next start after a crash finds that record, it has to force the member again.
+// The vote does not make these entries unique. The other members may elect a leader in the same
+// term and write other entries with the same indexes, and raft distinguishes entries only by index
+// and term. A member whose log has a part of the forced entries must therefore never rejoin its old
+// cluster. Options.BeforeWrite is called before the first of them is written; it records
+// [datadir.ForceBegun]. If the next start after a crash finds that record, it has to force the
+// member again.
 package start
 
 import (
@@ -41,19 +47,21 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// Identity has the IDs of this member and of its cluster. They are recorded when the log is created, and never change.
+// Identity has the IDs of this member and of its cluster. They are recorded when the log is
+// created, and never change.
 type Identity struct{ Member, Cluster uint64 }
 
 // Result is the state from which a member starts.
 type Result struct {
 	Identity
-	// InitialMembers are the members that this one knows before it has applied the log entries that add them: the members of a new cluster, or
-	// those of the cluster that it joins.
+	// InitialMembers are the members that this one knows before it has applied the log entries that
+	// add them: the members of a new cluster, or those of the cluster that it joins.
 	InitialMembers []membership.Member
 	Consensus      consensus.Config
 	// Reopened says that the log existed before this start.
 	Reopened bool
-	// FirstRun is the first run of a member that has begun without data. It is nil if the first run has ended, or if the cluster has no other member.
+	// FirstRun is the first run of a member that has begun without data. It is nil if the first run
+	// has ended, or if the cluster has no other member.
 	FirstRun *FirstRun
 }
 
@@ -63,8 +71,8 @@ type Disk interface {
 	HasLog() bool
 	// CreateLog creates the log of a new member.
 	CreateLog(wal.Metadata) (*wal.Log, error)
-	// OpenLog opens the log and reads it from the newest checkpoint that is not above applied. applied is the index of the last entry that the engine
-	// has applied.
+	// OpenLog opens the log and reads it from the newest checkpoint that is not above applied.
+	// applied is the index of the last entry that the engine has applied.
 	OpenLog(applied uint64) (*wal.Log, *wal.Restored, error)
 	FileSystem() files.System
 }
@@ -81,12 +89,14 @@ type Starter struct {
 	PeerListeners []PeerListener
 	// HasBackup reports whether the target of the continuous backup has data of a cluster.
 	HasBackup func(context.Context) (bool, error)
-	// OpenBackup returns the target of the continuous backup. It is called only if the flags name one.
+	// OpenBackup returns the target of the continuous backup. It is called only if the flags name
+	// one.
 	OpenBackup func() (archive.Target, error)
 }
 
-// OpenLog opens the raft log. If there is none, it creates the log of a member that founds a cluster or joins one, as the flags say. applied is what
-// the engine has applied; it is 0 for a member without data.
+// OpenLog opens the raft log. If there is none, it creates the log of a member that founds a
+// cluster or joins one, as the flags say. applied is what the engine has applied; it is 0 for a
+// member without data.
 func (n Starter) OpenLog(ctx context.Context, applied state.Applied) (Result, error) {
 	if n.Disk.HasLog() {
 		return n.reopenLog(ctx, applied)
@@ -96,9 +106,13 @@ func (n Starter) OpenLog(ctx context.Context, applied state.Applied) (Result, er
 			"%w: the engine has applied index %d but there is no raft log in %s; give the --wal-dir that the member had; if it is lost: %s",
 			datadir.ErrMismatch, applied.Index, datadir.WALDir(n.Config.DataDir, n.Config.WALDir), files.ReplaceAdvice)
 	}
-	if c, err := ReadCandidate(n.Disk.FileSystem(), n.memberDir()); err != nil || c.Proposal != nil && len(n.Config.Join) == 0 {
-		return Result{}, cmp.Or(err, fmt.Errorf("this member has agreed to found a cluster with other machines; start it with --join again, or remove its "+
-			"data directory %s", n.Config.DataDir))
+	if c, err := ReadCandidate(n.Disk.FileSystem(), n.memberDir()); err != nil ||
+		c.Proposal != nil && len(n.Config.Join) == 0 {
+		return Result{},
+			cmp.Or(err,
+				fmt.Errorf(
+					"this member has agreed to found a cluster with other machines; start it with --join again, or remove its "+
+						"data directory %s", n.Config.DataDir))
 	}
 	flags, err := n.initialCluster(ctx)
 	if err != nil {
@@ -110,7 +124,8 @@ func (n Starter) OpenLog(ctx context.Context, applied state.Applied) (Result, er
 	return n.createCluster(ctx, flags)
 }
 
-// joinCluster creates the log of a member that joins an existing cluster. That cluster must have added the member before.
+// joinCluster creates the log of a member that joins an existing cluster. That cluster must have
+// added the member before.
 func (n Starter) joinCluster(ctx context.Context, flags config.InitialCluster) (Result, error) {
 	if err := flags.CheckDuplicates(); err != nil {
 		return Result{}, err
@@ -124,9 +139,11 @@ func (n Starter) joinCluster(ctx context.Context, flags config.InitialCluster) (
 	return o, err
 }
 
-// createCluster creates the log of an initial member of a new cluster. It refuses if members of a running cluster know this member.
+// createCluster creates the log of an initial member of a new cluster. It refuses if members of a
+// running cluster know this member.
 func (n Starter) createCluster(ctx context.Context, flags config.InitialCluster) (o Result, err error) {
-	if n.Config.Discovery.SRVDomain == "" && len(n.Config.Join) == 0 { // else the member has found its own address there
+	// else the member has found its own address there
+	if n.Config.Discovery.SRVDomain == "" && len(n.Config.Join) == 0 {
 		err = flags.CheckAdvertised(ctx, n.Config, n.Logger)
 	}
 	if err == nil {
@@ -147,8 +164,9 @@ func (n Starter) createCluster(ctx context.Context, flags config.InitialCluster)
 	return o, err
 }
 
-// createLog creates the log of a member without data, and completes o. If the cluster has other members, it first records on the disk that the first
-// run has begun: if the member is stopped before the other members have confirmed that it is new, the next start must ask them again.
+// createLog creates the log of a member without data, and completes o. If the cluster has other
+// members, it first records on the disk that the first run has begun: if the member is stopped
+// before the other members have confirmed that it is new, the next start must ask them again.
 func (n Starter) createLog(o *Result, t intent) (err error) {
 	o.Identity = Identity{Member: t.Self.ID, Cluster: t.id}
 	if len(o.InitialMembers) > 1 {
@@ -156,7 +174,8 @@ func (n Starter) createLog(o *Result, t intent) (err error) {
 		o.FirstRun = n.newFirstRun(t, o.InitialMembers, o.Consensus.ConfirmedPeers)
 		err = datadir.FirstRun{Members: o.InitialMembers}.Write(n.Disk.FileSystem(), n.memberDir())
 	} else {
-		err = datadir.RemoveFirstRun(n.Disk.FileSystem(), n.memberDir()) // an earlier start with other flags may have written it
+		// an earlier start with other flags may have written it
+		err = datadir.RemoveFirstRun(n.Disk.FileSystem(), n.memberDir())
 	}
 	if err != nil {
 		return err
@@ -170,22 +189,28 @@ func (n Starter) createLog(o *Result, t intent) (err error) {
 	return nil
 }
 
-// reopenLog opens the existing log and returns the state from which consensus continues. The --initial-* flags matter only in two cases: a crash has
-// interrupted the creation of the log, or the first run has not ended.
+// reopenLog opens the existing log and returns the state from which consensus continues. The
+// --initial-* flags matter only in two cases: a crash has interrupted the creation of the log, or
+// the first run has not ended.
 func (n Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, error) {
 	log, restored, err := n.Disk.OpenLog(applied.Index)
 	if err != nil {
 		return Result{}, err
 	}
-	o := Result{Reopened: true, Identity: Identity{Member: restored.Metadata.NodeID, Cluster: restored.Metadata.ClusterID}}
+	o := Result{
+		Reopened: true,
+		Identity: Identity{Member: restored.Metadata.NodeID, Cluster: restored.Metadata.ClusterID},
+	}
 	o.Consensus = consensus.Config{ID: o.Member, Log: log, Restored: consensus.Restored{
 		HardState: restored.HardState, Entries: restored.Entries,
 		PrevEntry: consensus.PrevEntry{Index: restored.Checkpoint.Index, Term: restored.Checkpoint.Term},
 		Applied:   applied.Index, ConfState: applied.ConfState,
 	}}
 	flags, err := n.initialClusterOnRestart(ctx, restored.HardState == nil)
-	if err == nil && n.Config.InitialClusterState == config.ClusterNew && membership.ClusterID(flags.Members) == o.Cluster {
-		// Consensus uses Bootstrap only if a crash has torn the very first write of the log. The member then writes the initial members again.
+	if err == nil && n.Config.InitialClusterState == config.ClusterNew &&
+		membership.ClusterID(flags.Members) == o.Cluster {
+		// Consensus uses Bootstrap only if a crash has torn the very first write of the log. The
+		// member then writes the initial members again.
 		o.InitialMembers = flags.Members
 		o.Consensus.Bootstrap, err = bootstrapPeers(flags.Members)
 	}
@@ -198,22 +223,27 @@ func (n Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 	return o, nil
 }
 
-// resumeFirstRun begins the first run again if the member was stopped before its end, see FirstRun. The flags may have changed since. So the IDs of
-// the member and its cluster come from the log, and the other members come from the record of the first run.
+// resumeFirstRun begins the first run again if the member was stopped before its end, see FirstRun.
+// The flags may have changed since. So the IDs of the member and its cluster come from the log, and
+// the other members come from the record of the first run.
 func (n Starter) resumeFirstRun(o *Result, flags config.InitialCluster) error {
 	record, err := datadir.ReadFirstRun(n.Disk.FileSystem(), n.memberDir())
 	if err != nil || len(record.Members) == 0 { // without members there is no record
 		return err
 	}
-	flags.Self = membership.Member{ID: o.Member, Name: n.Config.Name, PeerURLs: sortedURLs(types.URLs(n.Config.AdvertisePeerURLs).StringSlice())}
+	flags.Self = membership.Member{
+		ID:       o.Member,
+		Name:     n.Config.Name,
+		PeerURLs: sortedURLs(types.URLs(n.Config.AdvertisePeerURLs).StringSlice()),
+	}
 	t := intent{InitialCluster: flags, id: o.Cluster, joins: n.Config.InitialClusterState == config.ClusterExisting}
 	o.InitialMembers, o.Consensus.ConfirmedPeers = record.Members, &consensus.ConfirmedPeers{}
 	o.FirstRun = n.newFirstRun(t, record.Members, o.Consensus.ConfirmedPeers)
 	return nil
 }
 
-// bootstrapPeers returns the initial members in the form in which raft takes them. Raft writes a membership change for each of them to the beginning
-// of the log.
+// bootstrapPeers returns the initial members in the form in which raft takes them. Raft writes a
+// membership change for each of them to the beginning of the log.
 func bootstrapPeers(members []membership.Member) ([]consensus.Peer, error) {
 	peers := make([]consensus.Peer, 0, len(members))
 	for _, m := range members {

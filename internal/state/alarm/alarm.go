@@ -1,6 +1,6 @@
-// Package alarm stores the alarms that members have raised. While an alarm is raised the whole cluster refuses some
-// requests, so alarms are replicated: a Table belongs to the applier and changes only by applied entries. Readers on
-// other goroutines use its immutable View.
+// Package alarm stores the alarms that members have raised. While an alarm is raised the whole
+// cluster refuses some requests, so alarms are replicated: a Table belongs to the applier and
+// changes only by applied entries. Readers on other goroutines use its immutable View.
 package alarm
 
 import (
@@ -45,7 +45,8 @@ func compareAlarms(a, b Alarm) int {
 	return cmp.Or(cmp.Compare(a.Member, b.Member), cmp.Compare(a.Type, b.Type))
 }
 
-// View is the raised alarms at one applied index. It never changes and may be read from any goroutine.
+// View is the raised alarms at one applied index. It never changes and may be read from any
+// goroutine.
 type View struct {
 	// Alarms are ordered by member, then type. They must not be modified.
 	Alarms []Alarm
@@ -80,12 +81,14 @@ func newView(alarms []Alarm) *View {
 	return v
 }
 
-// Table is the alarms as the applier changes them. It is not safe for concurrent use; its views are.
+// Table is the alarms as the applier changes them. It is not safe for concurrent use; its views
+// are.
 type Table struct {
 	view *View
 }
 
-// Load reads the table from an engine. Errors: ErrCorrupt or an error of the engine. In both cases the member must stop.
+// Load reads the table from an engine. Errors: ErrCorrupt or an error of the engine. In both cases
+// the member must stop.
 func Load(s engine.Snapshot) (*Table, error) {
 	var (
 		alarms []Alarm
@@ -152,8 +155,8 @@ const (
 //	| TableAlarm | etcdserverpb.AlarmMember{memberID=1, alarm=2} | -> nothing
 //	+------------+----------------------------------------------+
 //
-// The message is used as a key, so it must have exactly one encoding: fields in order, zero fields omitted. A type is
-// always written.
+// The message is used as a key, so it must have exactly one encoding: fields in order, zero fields
+// omitted. A type is always written.
 func engineKey(a Alarm) []byte {
 	k := []byte{engine.TableAlarm}
 	if a.Member != 0 {

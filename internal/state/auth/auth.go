@@ -1,12 +1,15 @@
-// Package auth stores users, roles and their permissions, checks access to keys, and authenticates requests.
+// Package auth stores users, roles and their permissions, checks access to keys, and authenticates
+// requests.
 //
-// Users and roles are replicated: a Table belongs to the applier and changes only by applied entries, in the same order
-// on every member. The table holds one immutable View and replaces it with each change, so that readers on other
-// goroutines check permissions without a lock and without an allocation. Stored records are byte for byte those of etcd.
+// Users and roles are replicated: a Table belongs to the applier and changes only by applied
+// entries, in the same order on every member. The table holds one immutable View and replaces it
+// with each change, so that readers on other goroutines check permissions without a lock and
+// without an allocation. Stored records are byte for byte those of etcd.
 //
-// Tokens and verified passwords are not replicated: each member keeps its own, and the changes of its Table tell which
-// of them end. The clock, the files and the randomness of tokens are arguments. bcrypt and signatures use their own
-// randomness, and the Table uses neither. The package starts no goroutine.
+// Tokens and verified passwords are not replicated: each member keeps its own, and the changes of
+// its Table tell which of them end. The clock, the files and the randomness of tokens are
+// arguments. bcrypt and signatures use their own randomness, and the Table uses neither. The
+// package starts no goroutine.
 //
 // The error texts are etcd's, because some of them reach clients unchanged.
 package auth
@@ -27,7 +30,8 @@ import (
 var (
 	// ErrNotEnabled says that users cannot authenticate because auth is off.
 	ErrNotEnabled = errors.New("auth: authentication is not enabled")
-	// ErrRootUserNotFound and ErrRootRoleNotFound refuse to turn auth on: no user would be allowed to turn it off again.
+	// ErrRootUserNotFound and ErrRootRoleNotFound refuse to turn auth on: no user would be allowed
+	// to turn it off again.
 	ErrRootUserNotFound = errors.New("auth: root user does not exist")
 	ErrRootRoleNotFound = errors.New("auth: root user does not have root role")
 	// ErrUserEmpty says that a name or an identity is missing.
@@ -43,20 +47,23 @@ var (
 	ErrPermissionNotGiven = errors.New("auth: permission not given")
 	// ErrPermissionNotGranted says that the role has no permission with exactly that key and end.
 	ErrPermissionNotGranted = errors.New("auth: permission is not granted to the role")
-	// ErrInvalidManagement says that a change would lock out every administrator, or that a range is empty.
+	// ErrInvalidManagement says that a change would lock out every administrator, or that a range
+	// is empty.
 	ErrInvalidManagement = errors.New("auth: invalid auth management")
 	// ErrPermissionDenied says that the user lacks the permission for the request.
 	ErrPermissionDenied = errors.New("auth: permission denied")
 	// ErrOldRevision says that users or roles changed after the identity was established.
 	ErrOldRevision = errors.New("auth: revision in header is old")
-	// ErrInvalidCredentials says that there is no such user or that the password is wrong, without telling which.
+	// ErrInvalidCredentials says that there is no such user or that the password is wrong, without
+	// telling which.
 	ErrInvalidCredentials = errors.New("auth: authentication failed, invalid user ID or password")
 	// ErrNoPasswordUser says that the user can authenticate by certificate only.
 	ErrNoPasswordUser = errors.New("auth: authentication failed, password was given for no password user")
 )
 
-// MaxNameBytes is the longest name of a new user or role: what etcd's file takes as a key (bbolt v1.5.0, bucket.go: MaxKeySize). An
-// etcd member ends when it applies a longer one. Entries and records of versions without this limit stay valid.
+// MaxNameBytes is the longest name of a new user or role: what etcd's file takes as a key (bbolt
+// v1.5.0, bucket.go: MaxKeySize). An etcd member ends when it applies a longer one. Entries and
+// records of versions without this limit stay valid.
 const MaxNameBytes = 32768
 
 // ErrNameTooLong says that a name is longer than MaxNameBytes.
@@ -92,21 +99,21 @@ const (
 // Permission allows an access to a key or to a range of keys.
 type Permission struct {
 	Access Access
-	// Key and End are the range, as in requests: no End for one key, an End of one zero byte for all keys
-	// from Key on.
+	// Key and End are the range, as in requests: no End for one key, an End of one zero byte for
+	// all keys from Key on.
 	Key, End []byte
 }
 
-// Identity is the user that sent a request, and the revision of the auth table at which the user was authenticated. The
-// zero value means that the request is not authenticated. An identity from a certificate may have an empty name, but its
-// revision is not 0.
+// Identity is the user that sent a request, and the revision of the auth table at which the user
+// was authenticated. The zero value means that the request is not authenticated. An identity from a
+// certificate may have an empty name, but its revision is not 0.
 type Identity struct {
 	User     string
 	Revision uint64
 }
 
-// ForwardedCaller identifies the original caller of a request that one member sends to another: by the caller's token or, without
-// one, by the user name in the caller's certificate.
+// ForwardedCaller identifies the original caller of a request that one member sends to another: by
+// the caller's token or, without one, by the user name in the caller's certificate.
 type ForwardedCaller struct{ Token, User string }
 
 // Login is an applied request to authenticate.
@@ -114,8 +121,8 @@ type Login struct {
 	User string
 	// Revision is the revision of the table when the request was applied.
 	Revision uint64
-	// Prefix is the random part of a simple token, chosen by the proposer; empty if it issues no such
-	// tokens. Index is the raft index of the entry.
+	// Prefix is the random part of a simple token, chosen by the proposer; empty if it issues no
+	// such tokens. Index is the raft index of the entry.
 	Prefix string
 	Index  uint64
 }
@@ -127,9 +134,11 @@ type ChangeKind uint8
 const (
 	// Authenticated: a user logged in; Login is set.
 	Authenticated ChangeKind = iota
-	// CredentialsChanged: a user was deleted or got another password. The user's tokens and cached passwords end. Login.User is set.
+	// CredentialsChanged: a user was deleted or got another password. The user's tokens and cached
+	// passwords end. Login.User is set.
 	CredentialsChanged
-	// Reset: auth was turned off, or the table was loaded from an engine. All tokens and cached passwords end.
+	// Reset: auth was turned off, or the table was loaded from an engine. All tokens and cached
+	// passwords end.
 	Reset
 )
 
@@ -262,8 +271,8 @@ func scan(s engine.Snapshot, table byte, fn func(key, value []byte) error) error
 	return bad
 }
 
-// load reads whether auth is on, the revision, and all roles and users from an engine into an empty view. It reads the roles first, because the
-// permissions of users are derived from them.
+// load reads whether auth is on, the revision, and all roles and users from an engine into an empty
+// view. It reads the roles first, because the permissions of users are derived from them.
 func (v *View) load(s engine.Snapshot) error {
 	enabled, err := get(s, enabledKey)
 	if err != nil {

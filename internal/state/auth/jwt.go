@@ -28,12 +28,12 @@ const (
 	claimExpiry   = "exp"
 )
 
-// reloadInterval is how often the key files are read to see whether they changed. A replaced key takes effect within
-// seconds, and the reads cost next to nothing.
+// reloadInterval is how often the key files are read to see whether they changed. A replaced key
+// takes effect within seconds, and the reads cost next to nothing.
 const reloadInterval = 5 * time.Second
 
-// jwtTokens signs and verifies JSON web tokens. It does not store issued tokens: a token is valid until it expires, and
-// the revision in it tells whether users or roles have changed since.
+// jwtTokens signs and verifies JSON web tokens. It does not store issued tokens: a token is valid
+// until it expires, and the revision in it tells whether users or roles have changed since.
 type jwtTokens struct {
 	method         jwt.SigningMethod
 	ttl            time.Duration
@@ -70,7 +70,9 @@ func newJWT(cfg TokenConfig, now time.Time) (*jwtTokens, error) {
 			text += "s" // a number without a unit means seconds, as for --auth-token-ttl
 		}
 		if j.ttl, err = time.ParseDuration(text); err != nil || j.ttl <= 0 {
-			return nil, fmt.Errorf("%w: ttl %q of --auth-token is not a duration above zero, such as 10m, or a number of seconds", ErrInvalidOptions, text)
+			return nil, fmt.Errorf(
+				"%w: ttl %q of --auth-token is not a duration above zero, such as 10m, or a number of seconds",
+				ErrInvalidOptions, text)
 		}
 	}
 	files, err := j.readKeyFiles()
@@ -96,8 +98,9 @@ func (j *jwtTokens) readKeyFiles() (f keyFiles, err error) {
 	return f, err
 }
 
-// readKey reads a key file. It returns nil if the option names no file. An empty file is an error, because the file may just be replaced: if it were
-// treated like a missing private key, the member would stop to issue tokens.
+// readKey reads a key file. It returns nil if the option names no file. An empty file is an error,
+// because the file may just be replaced: if it were treated like a missing private key, the member
+// would stop to issue tokens.
 func (j *jwtTokens) readKey(option, name string) ([]byte, error) {
 	if name == "" {
 		return nil, nil
@@ -112,8 +115,8 @@ func (j *jwtTokens) readKey(option, name string) ([]byte, error) {
 	return key, nil
 }
 
-// Maintain reads the key files if the last read was at least reloadInterval ago. If they have changed, it replaces the keys, and tokens that were
-// signed with the old keys become invalid.
+// Maintain reads the key files if the last read was at least reloadInterval ago. If they have
+// changed, it replaces the keys, and tokens that were signed with the old keys become invalid.
 func (j *jwtTokens) Maintain(now time.Time) (reloaded bool, err error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -168,17 +171,20 @@ func (j *jwtTokens) Issue(l Login, now time.Time) (string, error) {
 	return token, nil
 }
 
-// Identify verifies a token. A token without expiry never expires, as in etcd: the holder of the private key may have
-// issued it that way.
+// Identify verifies a token. A token without expiry never expires, as in etcd: the holder of the
+// private key may have issued it that way.
 func (j *jwtTokens) Identify(token string, _ uint64, now time.Time) (Identity, error) {
 	k := j.keys.Load()
 	if who, ok := k.verified.find(token, now); ok {
 		return who, nil
 	}
-	// Only the configured method is accepted. Otherwise a forged token could choose a method for which a public key is a valid secret.
-	parser := jwt.NewParser(jwt.WithValidMethods([]string{j.method.Alg()}), jwt.WithTimeFunc(func() time.Time { return now }))
+	// Only the configured method is accepted. Otherwise a forged token could choose a method for
+	// which a public key is a valid secret.
+	parser := jwt.NewParser(jwt.WithValidMethods([]string{j.method.Alg()}),
+		jwt.WithTimeFunc(func() time.Time { return now }))
 	claims := jwt.MapClaims{}
-	if _, err := parser.ParseWithClaims(token, claims, func(*jwt.Token) (any, error) { return k.verify, nil }); err != nil {
+	if _, err := parser.ParseWithClaims(token, claims,
+		func(*jwt.Token) (any, error) { return k.verify, nil }); err != nil {
 		return Identity{}, fmt.Errorf("%w: %w", ErrInvalidToken, err)
 	}
 	user, ok := claims[claimUser].(string)
@@ -196,8 +202,8 @@ func (j *jwtTokens) Identify(token string, _ uint64, now time.Time) (Identity, e
 	return who, nil
 }
 
-// verifiedTokens caches tokens whose signatures were verified. Verifying one takes up to 0.1 ms, and each request
-// carries one. The zero value is an empty cache.
+// verifiedTokens caches tokens whose signatures were verified. Verifying one takes up to 0.1 ms,
+// and each request carries one. The zero value is an empty cache.
 type verifiedTokens struct {
 	sync.RWMutex
 	all map[string]verifiedToken
@@ -211,8 +217,8 @@ type verifiedToken struct {
 const (
 	// maxVerified is the most tokens in the cache. When it is full, it is emptied.
 	maxVerified = 1024
-	// maxVerifiedBytes is the longest token that is cached. Tokens signed with RSA keys of 4,096 bits have about 900
-	// bytes.
+	// maxVerifiedBytes is the longest token that is cached. Tokens signed with RSA keys of 4,096
+	// bits have about 900 bytes.
 	maxVerifiedBytes = 4 << 10
 )
 
@@ -241,7 +247,8 @@ func (v *verifiedTokens) add(token string, who Identity, ends *jwt.NumericDate) 
 	v.all[strings.Clone(token)] = t
 }
 
-// keyFiles are the contents of the key files, nil for a file that is not configured, and their names.
+// keyFiles are the contents of the key files, nil for a file that is not configured, and their
+// names.
 type keyFiles struct {
 	public, private         []byte
 	publicName, privateName string
@@ -263,26 +270,28 @@ func (j *jwtTokens) KeyFingerprint() string {
 	return hex.EncodeToString(sum[:4])
 }
 
-// signingKeys sign and verify tokens. They never change. If sign is nil, this member only verifies tokens.
+// signingKeys sign and verify tokens. They never change. If sign is nil, this member only verifies
+// tokens.
 type signingKeys struct {
 	sign, verify any
 	verified     verifiedTokens
 }
 
-// signingMethod returns the signing method with a name. It refuses "none", which the library supports: unsigned tokens
-// would be accepted.
+// signingMethod returns the signing method with a name. It refuses "none", which the library
+// supports: unsigned tokens would be accepted.
 func signingMethod(name string) (jwt.SigningMethod, error) {
 	switch method := jwt.GetSigningMethod(name).(type) {
 	case *jwt.SigningMethodRSA, *jwt.SigningMethodRSAPSS, *jwt.SigningMethodECDSA, *jwt.SigningMethodEd25519,
 		*jwt.SigningMethodHMAC:
 		return method, nil
 	}
-	return nil, fmt.Errorf("%w: sign-method %q of --auth-token is neither EdDSA nor HS, RS, PS or ES with 256, 384 or 512",
+	return nil, fmt.Errorf(
+		"%w: sign-method %q of --auth-token is neither EdDSA nor HS, RS, PS or ES with 256, 384 or 512",
 		ErrInvalidOptions, name)
 }
 
-// parseKeys parses the keys for a signing method. Errors: ErrMissingKey; ErrKeyMismatch; ErrInvalidOptions if the key is not for this method; or an
-// error of parsing.
+// parseKeys parses the keys for a signing method. Errors: ErrMissingKey; ErrKeyMismatch;
+// ErrInvalidOptions if the key is not for this method; or an error of parsing.
 func (f keyFiles) parseKeys(method jwt.SigningMethod) (*signingKeys, error) {
 	switch m := method.(type) {
 	case *jwt.SigningMethodRSA, *jwt.SigningMethodRSAPSS:
@@ -293,7 +302,8 @@ func (f keyFiles) parseKeys(method jwt.SigningMethod) (*signingKeys, error) {
 			return nil, err
 		}
 		if public, ok := k.verify.(*ecdsa.PublicKey); !ok || public.Curve.Params().BitSize != m.CurveBits {
-			return nil, fmt.Errorf("%w: sign-method %s needs a key on the curve of %d bits", ErrInvalidOptions, m.Alg(), m.CurveBits)
+			return nil, fmt.Errorf("%w: sign-method %s needs a key on the curve of %d bits", ErrInvalidOptions,
+				m.Alg(), m.CurveBits)
 		}
 		return k, nil
 	case *jwt.SigningMethodEd25519:
@@ -312,9 +322,12 @@ type publicKey interface {
 	Equal(x crypto.PublicKey) bool
 }
 
-// parseKeyPair parses a private key, a public key, or both. Two keys must belong together. Without a private key, the result only verifies tokens.
-// notPrivate and notPublic are the errors for keys of another type.
-func parseKeyPair[Private crypto.Signer, Public publicKey](f keyFiles, notPrivate, notPublic error) (*signingKeys, error) {
+// parseKeyPair parses a private key, a public key, or both. Two keys must belong together. Without
+// a private key, the result only verifies tokens. notPrivate and notPublic are the errors for keys
+// of another type.
+func parseKeyPair[Private crypto.Signer, Public publicKey](
+	f keyFiles, notPrivate, notPublic error,
+) (*signingKeys, error) {
 	var k signingKeys
 	if len(f.private) > 0 {
 		key, err := pemfile.ParsePrivateKey(f.private)

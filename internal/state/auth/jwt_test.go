@@ -49,7 +49,12 @@ func newFiles(t *testing.T) files {
 		require.NoError(t, err)
 		f.add(t, name, key)
 	}
-	for name, curve := range map[string]elliptic.Curve{"p256": elliptic.P256(), "p256b": elliptic.P256(), "p384": elliptic.P384(), "p521": elliptic.P521()} {
+	for name, curve := range map[string]elliptic.Curve{
+		"p256":  elliptic.P256(),
+		"p256b": elliptic.P256(),
+		"p384":  elliptic.P384(),
+		"p521":  elliptic.P521(),
+	} {
 		key, err := ecdsa.GenerateKey(curve, rand.Reader)
 		require.NoError(t, err)
 		f.add(t, name, key)
@@ -181,15 +186,16 @@ func TestJWTBadOptions(t *testing.T) {
 	require.Equal(t, 10*time.Minute, tokens.(*jwtTokens).ttl)
 }
 
-// TestJWTKeyForms signs with a key file of openssl ecparam, which has the curve parameters first, and checks that the
-// error about an encrypted key names its file.
+// TestJWTKeyForms signs with a key file of openssl ecparam, which has the curve parameters first,
+// and checks that the error about an encrypted key names its file.
 func TestJWTKeyForms(t *testing.T) {
 	f := newFiles(t)
 	private, err := pemfile.ParsePrivateKey(f["p256.key"])
 	require.NoError(t, err)
 	der, err := x509.MarshalECPrivateKey(private.(*ecdsa.PrivateKey))
 	require.NoError(t, err)
-	f["ecparam.key"] = append([]byte("\uFEFF-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n"),
+	f["ecparam.key"] = append(
+		[]byte("\uFEFF-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n"),
 		pem.EncodeToMemory(&pem.Block{Type: "EC PRIVATE KEY", Bytes: der})...)
 	tokens, err := f.tokens("jwt,sign-method=ES256,priv-key=ecparam.key,pub-key=p256.pub")
 	require.NoError(t, err)
@@ -316,8 +322,8 @@ func TestJWTReload(t *testing.T) {
 	require.True(t, valid(second))
 }
 
-// TestVerifiedTokens: a verified token is cached until it expires, only for the keys that verified it, and the cache is
-// bounded.
+// TestVerifiedTokens: a verified token is cached until it expires, only for the keys that verified
+// it, and the cache is bounded.
 func TestVerifiedTokens(t *testing.T) {
 	f, now := newFiles(t), start()
 	tokens, err := f.tokens("jwt,pub-key=rsa.pub,priv-key=rsa.key,sign-method=RS256,ttl=10m")

@@ -21,9 +21,11 @@ var ErrTooManyChecks = errors.New("auth: too many passwords are waiting to be ch
 const (
 	// DefaultCost is the default of bcrypt and etcd: about 50 ms a password.
 	DefaultCost = bcrypt.DefaultCost
-	// DefaultMaxWaiting is the maximum number of callers that wait for bcrypt in each of the two queues. The last of them waits some seconds.
+	// DefaultMaxWaiting is the maximum number of callers that wait for bcrypt in each of the two
+	// queues. The last of them waits some seconds.
 	DefaultMaxWaiting = 128
-	// DefaultMaxRemembered is the maximum number of verified passwords in the cache, and that of logins. Each takes about 100 bytes.
+	// DefaultMaxRemembered is the maximum number of verified passwords in the cache, and that of
+	// logins. Each takes about 100 bytes.
 	DefaultMaxRemembered = 4096
 )
 
@@ -31,11 +33,14 @@ const (
 type PasswordConfig struct {
 	// Cost is the logarithm of bcrypt's rounds, 4 to 31. Any other value means DefaultCost.
 	Cost int
-	// MaxConcurrent is the maximum number of passwords that are hashed at the same time, 1 if 0. Each of them occupies a core.
+	// MaxConcurrent is the maximum number of passwords that are hashed at the same time, 1 if 0.
+	// Each of them occupies a core.
 	MaxConcurrent int
-	// MaxWaiting is the maximum number of callers that wait for their turn in each queue, DefaultMaxWaiting if 0.
+	// MaxWaiting is the maximum number of callers that wait for their turn in each queue,
+	// DefaultMaxWaiting if 0.
 	MaxWaiting int
-	// MaxRemembered is the maximum number of verified passwords in the cache, and that of logins, DefaultMaxRemembered if 0.
+	// MaxRemembered is the maximum number of verified passwords in the cache, and that of logins,
+	// DefaultMaxRemembered if 0.
 	MaxRemembered int
 	// Random is a source of secrets: crypto/rand.Reader outside tests.
 	Random io.Reader
@@ -49,15 +54,18 @@ type Client struct {
 	User string
 }
 
-// Passwords hashes and verifies passwords. It works in the caller's goroutine, which must not be the applier's, and is
-// safe for concurrent use.
+// Passwords hashes and verifies passwords. It works in the caller's goroutine, which must not be
+// the applier's, and is safe for concurrent use.
 //
-// Verified passwords are cached, because bcrypt is slow on purpose, and after an outage a thousand clients may reconnect with a few users. The cache
-// has only keyed hashes of the stored hash and the password. The key exists only in memory. Wrong passwords are never cached, so each guess costs a
-// full bcrypt hash. If several callers check the same password at the same time, they share one bcrypt hash.
+// Verified passwords are cached, because bcrypt is slow on purpose, and after an outage a thousand
+// clients may reconnect with a few users. The cache has only keyed hashes of the stored hash and
+// the password. The key exists only in memory. Wrong passwords are never cached, so each guess
+// costs a full bcrypt hash. If several callers check the same password at the same time, they share
+// one bcrypt hash.
 //
-// A client is known if it has a token, or if the user has logged in from its address before. Known clients have their own queue. So wrong passwords
-// from other clients cannot keep them from logging in, or an administrator from changing a password.
+// A client is known if it has a token, or if the user has logged in from its address before. Known
+// clients have their own queue. So wrong passwords from other clients cannot keep them from logging
+// in, or an administrator from changing a password.
 type Passwords struct {
 	cost   int
 	key    []byte
@@ -73,11 +81,14 @@ type Passwords struct {
 
 type fingerprint [sha256.Size]byte
 
-// recentSet has the fingerprints that were added last. When it is full, a new one replaces the oldest.
+// recentSet has the fingerprints that were added last. When it is full, a new one replaces the
+// oldest.
 type recentSet struct {
 	known map[fingerprint]struct{}
 	order []fingerprint // a ring in the order of their addition
-	next  int           // where the next fingerprint is written to the ring; the oldest one is there if the ring is full
+	// where the next fingerprint is written to the ring; the oldest one is there if the ring is
+	// full
+	next int
 }
 
 func newRecentSet(most int) recentSet {
@@ -112,7 +123,11 @@ func NewPasswords(cfg PasswordConfig) (*Passwords, error) {
 	if cfg.MaxRemembered <= 0 {
 		cfg.MaxRemembered = DefaultMaxRemembered
 	}
-	p := &Passwords{cost: cfg.Cost, key: make([]byte, sha256.Size), turns: turns{free: max(cfg.MaxConcurrent, 1), most: cfg.MaxWaiting}}
+	p := &Passwords{
+		cost:  cfg.Cost,
+		key:   make([]byte, sha256.Size),
+		turns: turns{free: max(cfg.MaxConcurrent, 1), most: cfg.MaxWaiting},
+	}
 	if _, err := io.ReadFull(cfg.Random, p.key); err != nil {
 		return nil, fmt.Errorf("auth: make a key for verified passwords: %w", err)
 	}
@@ -126,7 +141,8 @@ func (p *Passwords) Cost() int { return p.cost }
 // maxPassword is the most bytes of a password that bcrypt accepts.
 const maxPassword = 72
 
-// ValidatePasswordLength refuses a password that is too long to be hashed, at once and with the same error as Hash.
+// ValidatePasswordLength refuses a password that is too long to be hashed, at once and with the
+// same error as Hash.
 func ValidatePasswordLength(password string) error {
 	if len(password) > maxPassword {
 		return bcrypt.ErrPasswordTooLong
@@ -140,8 +156,9 @@ func IsEmptyPassword(password string) bool {
 	return strings.Trim(password[:min(len(password), maxPassword)], "\x00") == ""
 }
 
-// Hash returns bcrypt's hash of a password, which is to be stored. It waits for its turn. Errors: ErrTooManyChecks; the context's; bcrypt's for a
-// password of more than 72 bytes, which clients receive unchanged.
+// Hash returns bcrypt's hash of a password, which is to be stored. It waits for its turn. Errors:
+// ErrTooManyChecks; the context's; bcrypt's for a password of more than 72 bytes, which clients
+// receive unchanged.
 func (p *Passwords) Hash(ctx context.Context, c Client, password string) ([]byte, error) {
 	queue, name := otherClients, c.Address
 	if c.User != "" {
@@ -154,15 +171,17 @@ func (p *Passwords) Hash(ctx context.Context, c Client, password string) ([]byte
 	return bcrypt.GenerateFromPassword([]byte(password), p.cost)
 }
 
-// Prefixes of the names in the queue of known clients, where clients with the same name share their turns. Clients with a user's token have another
-// name than clients that log in as this user. So guesses at the user's password do not take their turns.
+// Prefixes of the names in the queue of known clients, where clients with the same name share their
+// turns. Clients with a user's token have another name than clients that log in as this user. So
+// guesses at the user's password do not take their turns.
 const (
 	tokenPrefix = "token "
 	loginPrefix = "login "
 )
 
-// Verify compares a password with the stored hash of the user's password. It may wait for its turn to use bcrypt. Errors: ErrInvalidCredentials if
-// they do not match; ErrTooManyChecks; the context's.
+// Verify compares a password with the stored hash of the user's password. It may wait for its turn
+// to use bcrypt. Errors: ErrInvalidCredentials if they do not match; ErrTooManyChecks; the
+// context's.
 func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []byte, password string) error {
 	login := p.fingerprint([]byte(user), c.Address)
 	id, name := checkID{p.fingerprint(stored, password), otherClients}, c.Address
@@ -180,12 +199,13 @@ func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []
 		if err == nil || !shared || errors.Is(err, ErrInvalidCredentials) || errors.Is(err, errCheckPanicked) {
 			return err
 		}
-		// This call has waited for the check of another caller, which did not get its turn or has given up. So it tries again.
+		// This call has waited for the check of another caller, which did not get its turn or has
+		// given up. So it tries again.
 	}
 }
 
-// compare waits for a turn of the client with this name, and then compares a password with a stored hash. It does not wait if the password is in the
-// cache.
+// compare waits for a turn of the client with this name, and then compares a password with a stored
+// hash. It does not wait if the password is in the cache.
 func (p *Passwords) compare(ctx context.Context, id checkID, name string, stored []byte, password string) error {
 	if p.has(&p.mu.verified, id.fingerprint) {
 		return nil
@@ -204,7 +224,8 @@ func (p *Passwords) compare(ctx context.Context, id checkID, name string, stored
 	return nil
 }
 
-// ApplyChanges removes all verified passwords from the cache if a password was changed, a user was deleted or auth was turned off.
+// ApplyChanges removes all verified passwords from the cache if a password was changed, a user was
+// deleted or auth was turned off.
 func (p *Passwords) ApplyChanges(changes []Change) {
 	for _, c := range changes {
 		if c.Kind == CredentialsChanged || c.Kind == Reset {
@@ -216,8 +237,8 @@ func (p *Passwords) ApplyChanges(changes []Change) {
 	}
 }
 
-// fingerprint returns a keyed hash of a pair: a stored hash and a password, or a user and an address. It includes the length of the first element, so
-// that no other pair has the same input.
+// fingerprint returns a keyed hash of a pair: a stored hash and a password, or a user and an
+// address. It includes the length of the first element, so that no other pair has the same input.
 func (p *Passwords) fingerprint(first []byte, second string) (f fingerprint) {
 	h := hmac.New(sha256.New, p.key)
 	h.Write(binary.BigEndian.AppendUint64(nil, uint64(len(first))))
@@ -245,15 +266,16 @@ func (p *Passwords) remember(set *recentSet, f fingerprint) {
 // maxSharing is the maximum number of callers that wait for the results of other callers' checks.
 const maxSharing = 4096
 
-// sharedChecks lets callers that check the same password at the same time share one check. So many clients with the same outdated password cost as
-// much as one client.
+// sharedChecks lets callers that check the same password at the same time share one check. So many
+// clients with the same outdated password cost as much as one client.
 type sharedChecks struct {
 	mu      sync.Mutex
 	running map[checkID]*check
 	waiting int
 }
 
-// checkID identifies the checks with the same result. Callers that wait in different queues do not share one.
+// checkID identifies the checks with the same result. Callers that wait in different queues do not
+// share one.
 type checkID struct {
 	fingerprint
 	queue int
@@ -267,8 +289,9 @@ type check struct {
 // errCheckPanicked is the result of a check that ended in a panic, for the callers that share it.
 var errCheckPanicked = errors.New("auth: the password could not be checked because of an internal error")
 
-// do calls f. If another caller is already running its f for the same ID, do waits for it instead and returns its error. shared is then true. Errors
-// besides those of f: ErrTooManyChecks; errCheckPanicked; the context's.
+// do calls f. If another caller is already running its f for the same ID, do waits for it instead
+// and returns its error. shared is then true. Errors besides those of f: ErrTooManyChecks;
+// errCheckPanicked; the context's.
 func (s *sharedChecks) do(ctx context.Context, id checkID, f func() error) (shared bool, err error) {
 	s.mu.Lock()
 	other := s.running[id]
@@ -307,8 +330,9 @@ func (s *sharedChecks) do(ctx context.Context, id checkID, f func() error) (shar
 	}
 }
 
-// turns decides which caller may use bcrypt next. Known and other clients wait in separate queues, which are served alternately. So unknown clients
-// neither delay known ones for long nor fill their queue.
+// turns decides which caller may use bcrypt next. Known and other clients wait in separate queues,
+// which are served alternately. So unknown clients neither delay known ones for long nor fill their
+// queue.
 type turns struct {
 	mu     sync.Mutex
 	free   int // how many more callers may use bcrypt now; 0 while callers wait
@@ -323,8 +347,9 @@ const (
 	otherClients
 )
 
-// fairQueue is a queue in which clients take turns, even if one client has many more waiting callers than another. If the queue is full, a new caller
-// replaces the last caller of the client with the most callers, unless its own client has as many.
+// fairQueue is a queue in which clients take turns, even if one client has many more waiting
+// callers than another. If the queue is full, a new caller replaces the last caller of the client
+// with the most callers, unless its own client has as many.
 type fairQueue struct {
 	length  int            // the number of waiting callers
 	clients []*clientQueue // the first one has the next turn; each has at least one caller
@@ -335,12 +360,12 @@ type clientQueue struct {
 	callers []caller
 }
 
-// caller is the channel on which a waiting caller receives nil when it is its turn, or the error that ends its wait. The channel has room for one
-// value, so that the sender never blocks.
+// caller is the channel on which a waiting caller receives nil when it is its turn, or the error
+// that ends its wait. The channel has room for one value, so that the sender never blocks.
 type caller chan error
 
-// acquire waits until the caller may use bcrypt. The caller must then call release. name identifies the client to which the caller belongs. Errors:
-// ErrTooManyChecks; the context's.
+// acquire waits until the caller may use bcrypt. The caller must then call release. name identifies
+// the client to which the caller belongs. Errors: ErrTooManyChecks; the context's.
 func (t *turns) acquire(ctx context.Context, queue int, name string) error {
 	t.mu.Lock()
 	if t.free > 0 {
@@ -368,7 +393,8 @@ func (t *turns) acquire(ctx context.Context, queue int, name string) error {
 	return ctx.Err()
 }
 
-// release ends the turn of a caller, and gives it to the next one. It looks first into the queue that did not have the last turn.
+// release ends the turn of a caller, and gives it to the next one. It looks first into the queue
+// that did not have the last turn.
 func (t *turns) release() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -386,8 +412,9 @@ func (q *fairQueue) find(name string) int {
 	return slices.IndexFunc(q.clients, func(c *clientQueue) bool { return c.name == name })
 }
 
-// add adds a caller of the client with this name. most is the maximum length of the queue. If the queue is full, the new caller replaces another one as
-// fairQueue describes, or add returns ErrTooManyChecks.
+// add adds a caller of the client with this name. most is the maximum length of the queue. If the
+// queue is full, the new caller replaces another one as fairQueue describes, or add returns
+// ErrTooManyChecks.
 func (q *fairQueue) add(name string, c caller, most int) error {
 	at, others := q.find(name), 0 // others is the number of callers that the client already has
 	if at >= 0 {

@@ -38,7 +38,8 @@ func TestPasswords(t *testing.T) {
 			require.ErrorIs(t, p.Verify(ctx, Client{}, "u", stored, wrong), ErrInvalidCredentials, wrong)
 		}
 		require.ErrorIs(t, p.Verify(ctx, Client{}, "u", empty, "secret"), ErrInvalidCredentials)
-		require.ErrorIs(t, p.Verify(ctx, Client{}, "u", nil, ""), ErrInvalidCredentials, "nothing fits a user without a stored password")
+		require.ErrorIs(t, p.Verify(ctx, Client{}, "u", nil, ""), ErrInvalidCredentials,
+			"nothing fits a user without a stored password")
 		require.ErrorIs(t, p.Verify(ctx, Client{}, "u", []byte("junk"), "junk"), ErrInvalidCredentials)
 	}
 	require.Len(t, p.mu.verified.known, 2)
@@ -65,7 +66,8 @@ func TestVerifiedPasswordsAreForgotten(t *testing.T) {
 		require.NoError(t, err)
 		hashes = append(hashes, h)
 		require.NoError(t, p.Verify(ctx, Client{}, "u", h, fmt.Sprint(i)))
-		p.remember(&p.mu.verified, p.fingerprint(h, fmt.Sprint(i))) // A second goroutine may have verified the same password at the same time.
+		// A second goroutine may have verified the same password at the same time.
+		p.remember(&p.mu.verified, p.fingerprint(h, fmt.Sprint(i)))
 	}
 	require.Len(t, p.mu.verified.known, 3)
 	for i, h := range hashes {
@@ -80,13 +82,15 @@ func TestVerifiedPasswordsAreForgotten(t *testing.T) {
 	p.ApplyChanges([]Change{{Kind: Reset}})
 	require.Empty(t, p.mu.verified.known)
 
-	// A fingerprint depends on the member's key, on the hash, on the password, and on the boundary between the two.
+	// A fingerprint depends on the member's key, on the hash, on the password, and on the boundary
+	// between the two.
 	q := newPasswords(t, PasswordConfig{})
 	require.NotEqual(t, p.fingerprint([]byte("ab"), "c"), q.fingerprint([]byte("ab"), "c"))
 	require.NotEqual(t, p.fingerprint([]byte("ab"), "c"), p.fingerprint([]byte("a"), "bc"))
 }
 
-// withBusyHasher runs a test in which one caller hashes until release is called, and the others wait.
+// withBusyHasher runs a test in which one caller hashes until release is called, and the others
+// wait.
 func withBusyHasher(t *testing.T, test func(t *testing.T, p *Passwords, release func())) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPasswords(t, PasswordConfig{MaxConcurrent: 1, MaxWaiting: 4})
@@ -132,7 +136,8 @@ func TestPasswordChecksAreBounded(t *testing.T) {
 	})
 }
 
-// TestKnownClients: clients with a token, and those from which the user has logged in before, do not wait for others, however many these are.
+// TestKnownClients: clients with a token, and those from which the user has logged in before, do
+// not wait for others, however many these are.
 func TestKnownClients(t *testing.T) {
 	withBusyHasher(t, func(t *testing.T, p *Passwords, release func()) {
 		stored, err := bcrypt.GenerateFromPassword([]byte("right"), bcrypt.MinCost)
@@ -148,7 +153,9 @@ func TestKnownClients(t *testing.T) {
 				return p.Verify(t.Context(), Client{Address: fmt.Sprint(i)}, "alice", nil, fmt.Sprint(i))
 			})
 		}
-		call("stranger", func() error { return p.Verify(t.Context(), Client{Address: "new"}, "alice", stored, "right") })
+		call("stranger", func() error {
+			return p.Verify(t.Context(), Client{Address: "new"}, "alice", stored, "right")
+		})
 		require.Equal(t, "stranger: "+ErrTooManyChecks.Error(), <-results)
 		call("alice", func() error { return p.Verify(t.Context(), Client{Address: "known"}, "alice", stored, "right") })
 		call("guess", func() error { return p.Verify(t.Context(), Client{Address: "known"}, "alice", stored, "wrong") })
@@ -196,7 +203,8 @@ func TestTurns(t *testing.T) {
 
 func errorOf[T any](_ T, err error) error { return err }
 
-// TestSharedChecks: callers with the same password share one check. If the caller that makes it gives up, another one does.
+// TestSharedChecks: callers with the same password share one check. If the caller that makes it
+// gives up, another one does.
 func TestSharedChecks(t *testing.T) {
 	withBusyHasher(t, func(t *testing.T, p *Passwords, release func()) {
 		stored, err := bcrypt.GenerateFromPassword([]byte("right"), bcrypt.MinCost)
@@ -232,7 +240,8 @@ func TestSharedChecks(t *testing.T) {
 	})
 }
 
-// TestSharedCheckPanics: a server recovers the panic of one request, and the callers that share its check must not take it for a success.
+// TestSharedCheckPanics: a server recovers the panic of one request, and the callers that share its
+// check must not take it for a success.
 func TestSharedCheckPanics(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPasswords(t, PasswordConfig{})

@@ -9,18 +9,20 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
-// Table is the users and roles as the applier changes them. It is not safe for concurrent use; its views are.
+// Table is the users and roles as the applier changes them. It is not safe for concurrent use; its
+// views are.
 //
-// A method that takes a batch adds its writes to the batch and raises the revision by 1, unless its comment says otherwise. If it returns an error,
-// neither the table nor the batch has changed. The errors that its comment lists reject the request. Any other error means that a record cannot be
+// A method that takes a batch adds its writes to the batch and raises the revision by 1, unless its
+// comment says otherwise. If it returns an error, neither the table nor the batch has changed. The
+// errors that its comment lists reject the request. Any other error means that a record cannot be
 // encoded, and the member must stop.
 type Table struct {
 	view    *View
 	changes []Change
 }
 
-// Load reads the table from an engine. A table that was never changed has the revision 1, which is stored only with the first change. The first call of
-// DrainChanges reports a Reset.
+// Load reads the table from an engine. A table that was never changed has the revision 1, which is
+// stored only with the first change. The first call of DrainChanges reports a Reset.
 //
 // Errors: ErrCorrupt or an error of the engine. In both cases the member must stop.
 func Load(s engine.Snapshot) (*Table, error) {
@@ -35,8 +37,8 @@ func Load(s engine.Snapshot) (*Table, error) {
 // CurrentView returns the current view of the table.
 func (t *Table) CurrentView() *View { return t.view }
 
-// DrainChanges returns the changes since the last call, in order. After each turn the applier passes them to Tokens and Passwords, before clients get
-// their responses.
+// DrainChanges returns the changes since the last call, in order. After each turn the applier
+// passes them to Tokens and Passwords, before clients get their responses.
 func (t *Table) DrainChanges() []Change {
 	c := t.changes
 	t.changes = nil
@@ -84,8 +86,9 @@ func (t *Table) Disable(b *engine.Batch) {
 	t.changes = append(t.changes, Change{Kind: Reset})
 }
 
-// Authenticate applies a login. The member that has proposed the login has verified the password. Nothing is stored, and the revision does not
-// change. prefix and index become parts of the token, see Login.
+// Authenticate applies a login. The member that has proposed the login has verified the password.
+// Nothing is stored, and the revision does not change. prefix and index become parts of the token,
+// see Login.
 //
 // Errors: ErrNotEnabled; ErrInvalidCredentials if the user is gone or has no password.
 func (t *Table) Authenticate(name, prefix string, index uint64) (Login, error) {
@@ -102,8 +105,9 @@ func (t *Table) Authenticate(name, prefix string, index uint64) (Login, error) {
 	return l, nil
 }
 
-// UserAdd adds a user. password is bcrypt's hash of the password in standard base64, as in log entries. If noPassword is set, the user can
-// authenticate by certificate only, and password is ignored.
+// UserAdd adds a user. password is bcrypt's hash of the password in standard base64, as in log
+// entries. If noPassword is set, the user can authenticate by certificate only, and password is
+// ignored.
 //
 // Errors: ErrUserEmpty; ErrUserExists; ErrNoPasswordUser for a password that is not base64.
 func (t *Table) UserAdd(b *engine.Batch, name, password string, noPassword bool) error {
@@ -114,7 +118,12 @@ func (t *Table) UserAdd(b *engine.Batch, name, password string, noPassword bool)
 	if found {
 		return ErrUserExists
 	}
-	u := &user{name: name, noPassword: noPassword, earlierDeletion: t.view.lastDeletion, credentialsRevision: t.view.revision + 1}
+	u := &user{
+		name:                name,
+		noPassword:          noPassword,
+		earlierDeletion:     t.view.lastDeletion,
+		credentialsRevision: t.view.revision + 1,
+	}
 	if err := u.setPassword(password); err != nil {
 		return err
 	}
@@ -129,7 +138,8 @@ func (t *Table) UserAdd(b *engine.Batch, name, password string, noPassword bool)
 	return nil
 }
 
-// setPassword sets the hash of a user's password, which is given as for UserAdd. A user without password stays without.
+// setPassword sets the hash of a user's password, which is given as for UserAdd. A user without
+// password stays without.
 func (u *user) setPassword(password string) error {
 	u.password = nil
 	if u.noPassword {
@@ -166,8 +176,9 @@ func (t *Table) credentialsChanged(name string) {
 	t.changes = append(t.changes, Change{CredentialsChanged, Login{User: name}})
 }
 
-// UserChangePassword replaces a user's password, which is given as for UserAdd, and ends the user's tokens. If password is empty, no password matches
-// afterwards. A user without password stays without.
+// UserChangePassword replaces a user's password, which is given as for UserAdd, and ends the user's
+// tokens. If password is empty, no password matches afterwards. A user without password stays
+// without.
 //
 // Errors: ErrUserNotFound; ErrNoPasswordUser for a password that is not base64.
 func (t *Table) UserChangePassword(b *engine.Batch, name, password string) error {
@@ -182,7 +193,8 @@ func (t *Table) UserChangePassword(b *engine.Batch, name, password string) error
 	return nil
 }
 
-// UserGrantRole grants a role to a user. If the user already has the role, nothing changes. The root role can be granted even if it does not exist.
+// UserGrantRole grants a role to a user. If the user already has the role, nothing changes. The
+// root role can be granted even if it does not exist.
 //
 // Errors: ErrUserNotFound, ErrRoleNotFound.
 func (t *Table) UserGrantRole(b *engine.Batch, name, role string) error {
@@ -204,8 +216,8 @@ func (t *Table) UserGrantRole(b *engine.Batch, name, role string) error {
 
 // UserRevokeRole revokes a role from a user.
 //
-// Errors: ErrInvalidManagement for the root role of the root user while auth is on; ErrUserNotFound;
-// ErrRoleNotGranted.
+// Errors: ErrInvalidManagement for the root role of the root user while auth is on;
+// ErrUserNotFound; ErrRoleNotGranted.
 func (t *Table) UserRevokeRole(b *engine.Batch, name, role string) error {
 	if t.view.enabled && name == RootUser && role == RootRole {
 		return ErrInvalidManagement
@@ -219,8 +231,8 @@ func (t *Table) UserRevokeRole(b *engine.Batch, name, role string) error {
 	})
 }
 
-// updateUser calls change with a copy of a user. It then stores the copy and makes it a part of the view. If change returns an error, nothing is
-// changed.
+// updateUser calls change with a copy of a user. It then stores the copy and makes it a part of the
+// view. If change returns an error, nothing is changed.
 func (t *Table) updateUser(b *engine.Batch, name string, change func(*user) error) error {
 	i, found := slices.BinarySearchFunc(t.view.users, name, compareUserName)
 	if !found {
@@ -305,8 +317,9 @@ func (t *Table) RoleDelete(b *engine.Batch, name string) error {
 	return nil
 }
 
-// RoleGrantPermission adds a permission to a role, or replaces the permission for the same range. This raises the revision even if the new permission
-// equals the old one. p is nil if the request has no permission. The table keeps the slices of p.
+// RoleGrantPermission adds a permission to a role, or replaces the permission for the same range.
+// This raises the revision even if the new permission equals the old one. p is nil if the request
+// has no permission. The table keeps the slices of p.
 //
 // Errors: ErrPermissionNotGiven; ErrInvalidManagement for an empty key or range; ErrRoleNotFound.
 func (t *Table) RoleGrantPermission(b *engine.Batch, name string, p *Permission) error {
@@ -318,10 +331,14 @@ func (t *Table) RoleGrantPermission(b *engine.Batch, name string, p *Permission)
 	}
 	return t.updateRole(b, name, func(r *role) error {
 		r.permissions = slices.Clone(r.permissions)
-		// As in etcd, only the first of several permissions with the same key is compared, and the sort is not stable. All members must get the same
-		// order, because it decides which permission the next change replaces.
-		i := sort.Search(len(r.permissions), func(i int) bool { return bytes.Compare(r.permissions[i].Key, p.Key) >= 0 })
-		if i < len(r.permissions) && bytes.Equal(r.permissions[i].Key, p.Key) && bytes.Equal(r.permissions[i].End, p.End) {
+		// As in etcd, only the first of several permissions with the same key is compared, and the
+		// sort is not stable. All members must get the same order, because it decides which
+		// permission the next change replaces.
+		i := sort.Search(len(r.permissions), func(i int) bool {
+			return bytes.Compare(r.permissions[i].Key, p.Key) >= 0
+		})
+		if i < len(r.permissions) && bytes.Equal(r.permissions[i].Key, p.Key) &&
+			bytes.Equal(r.permissions[i].End, p.End) {
 			r.permissions[i].Access = p.Access
 			return nil
 		}
@@ -356,8 +373,8 @@ func (t *Table) RoleRevokePermission(b *engine.Batch, name string, key, end []by
 	})
 }
 
-// updateRole calls change with a copy of a role. It then stores the copy, and updates the permissions of the users that have the role. If change
-// returns an error, nothing is changed.
+// updateRole calls change with a copy of a role. It then stores the copy, and updates the
+// permissions of the users that have the role. If change returns an error, nothing is changed.
 func (t *Table) updateRole(b *engine.Batch, name string, change func(*role) error) error {
 	i, found := slices.BinarySearchFunc(t.view.roles, name, compareRoleName)
 	if !found {

@@ -130,8 +130,8 @@ func (s *scenario) change(d *datadriven.TestData, b *engine.Batch) error {
 	return nil
 }
 
-// run applies a command and prints the revision, the error, and the changes for tokens. After every change the table
-// loaded from the engine must be the same; a rejection must change nothing.
+// run applies a command and prints the revision, the error, and the changes for tokens. After every
+// change the table loaded from the engine must be the same; a rejection must change nothing.
 func (s *scenario) run(d *datadriven.TestData) string {
 	if out, ok := s.ask(d); ok {
 		return out
@@ -303,8 +303,9 @@ func TestLoadReportsFailures(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// TestRandomChangesSurviveRestart: after any changes, the table in memory equals the one that a restart loads, including
-// the derived permissions of all users, and the revision equals the number of changes.
+// TestRandomChangesSurviveRestart: after any changes, the table in memory equals the one that a
+// restart loads, including the derived permissions of all users, and the revision equals the number
+// of changes.
 func TestRandomChangesSurviveRestart(t *testing.T) {
 	for seed := range uint64(20) {
 		r := rand.New(rand.NewPCG(seed, 2))
@@ -408,12 +409,17 @@ func FuzzRecords(f *testing.F) {
 }
 
 func FuzzTokens(f *testing.F) {
-	for _, seed := range []string{"", "simple", "jwt,sign-method=RS256,priv-key=k,ttl=5m", "AAAAAAAAAAAAAAAA.7", "a.b.c"} {
+	for _, seed := range []string{
+		"", "simple", "jwt,sign-method=RS256,priv-key=k,ttl=5m", "AAAAAAAAAAAAAAAA.7", "a.b.c",
+	} {
 		f.Add(seed)
 	}
 	o, err := ParseTokenOptions("jwt,sign-method=HS256,priv-key=k")
 	require.NoError(f, err)
-	signed, err := NewTokens(TokenConfig{Options: o, ReadFile: func(string) ([]byte, error) { return []byte("unknown"), nil }}, start())
+	signed, err := NewTokens(TokenConfig{
+		Options:  o,
+		ReadFile: func(string) ([]byte, error) { return []byte("unknown"), nil },
+	}, start())
 	require.NoError(f, err)
 	simple := newSimpleTokens(TokenConfig{})
 	simple.ApplyChanges([]Change{login("u", "known", 7)}, start())

@@ -15,7 +15,8 @@ import (
 var (
 	// ErrInvalidToken says that a token is unknown, expired or forged.
 	ErrInvalidToken = errors.New("auth: invalid auth token")
-	// ErrInvalidOptions says that the value of --auth-token, or a file that it names, cannot be used.
+	// ErrInvalidOptions says that the value of --auth-token, or a file that it names, cannot be
+	// used.
 	ErrInvalidOptions = errors.New("auth: invalid auth options")
 	// ErrMissingKey says that tokens cannot be verified because no key is given.
 	ErrMissingKey = errors.New("auth: missing key data")
@@ -25,36 +26,42 @@ var (
 	ErrVerifyOnly = errors.New("auth: token signing attempted with verify-only key")
 )
 
-// Tokens issues and verifies the tokens that users send instead of a password with each request. Its methods are safe
-// for concurrent use; the times passed to them need not be in order.
+// Tokens issues and verifies the tokens that users send instead of a password with each request.
+// Its methods are safe for concurrent use; the times passed to them need not be in order.
 //
 // A login takes these steps:
-//   - The member that has received the login verifies the password, calls NewPrefix and proposes an entry.
+//   - The member that has received the login verifies the password, calls NewPrefix and proposes an
+//     entry.
 //   - All members apply the entry, and pass the result of Table.DrainChanges to ApplyChanges.
 //   - The first member calls Issue, and sends the token to the client.
 type Tokens interface {
-	// NewPrefix returns the random part of a token, which becomes a part of the entry. It is empty if tokens need none. It returns an error only if the
-	// source of randomness does.
+	// NewPrefix returns the random part of a token, which becomes a part of the entry. It is empty
+	// if tokens need none. It returns an error only if the source of randomness does.
 	NewPrefix() (string, error)
 
-	// Issue returns the token of a login whose log entry this member has applied. Errors: ErrVerifyOnly; ErrInvalidCredentials if no tokens are issued
-	// at all.
+	// Issue returns the token of a login whose log entry this member has applied. Errors:
+	// ErrVerifyOnly; ErrInvalidCredentials if no tokens are issued at all.
 	Issue(l Login, now time.Time) (string, error)
 
-	// RequiredIndex returns the index of the log entry that this member must have applied before it knows the token, 0 if there is none. It is a part
-	// of the token. A forged token may have an index that is never reached, so the caller must not wait for it longer than its request may last.
+	// RequiredIndex returns the index of the log entry that this member must have applied before it
+	// knows the token, 0 if there is none. It is a part of the token. A forged token may have an
+	// index that is never reached, so the caller must not wait for it longer than its request may
+	// last.
 	RequiredIndex(token string) uint64
 
-	// Identify returns the user of a token. revision is the current revision of the Table, which becomes that of the identity if the token has none.
-	// Error: ErrInvalidToken, with the reason if it is known.
+	// Identify returns the user of a token. revision is the current revision of the Table, which
+	// becomes that of the identity if the token has none. Error: ErrInvalidToken, with the reason
+	// if it is known.
 	Identify(token string, revision uint64, now time.Time) (Identity, error)
 
-	// ApplyChanges follows the changes of the Table in a turn. It must be called before clients get the responses of the turn.
+	// ApplyChanges follows the changes of the Table in a turn. It must be called before clients get
+	// the responses of the turn.
 	ApplyChanges(changes []Change, now time.Time)
 
-	// Maintain removes expired tokens and reloads changed key files. It should be called every second. reloaded reports whether new keys are in use now.
-	// An error says why changed files cannot be used, for example because only one of two files has been replaced so far. The previous keys then stay
-	// in use. The error is returned once, until the files change again.
+	// Maintain removes expired tokens and reloads changed key files. It should be called every
+	// second. reloaded reports whether new keys are in use now. An error says why changed files
+	// cannot be used, for example because only one of two files has been replaced so far. The
+	// previous keys then stay in use. The error is returned once, until the files change again.
 	Maintain(now time.Time) (reloaded bool, err error)
 }
 
@@ -93,14 +100,16 @@ type TokenOptions struct {
 // IsSimple reports whether tokens are simple tokens: stored on each member instead of signed.
 func (o TokenOptions) IsSimple() bool { return o.kind == kindSimple }
 
-// ParseTokenOptions parses the value of --auth-token. It does not read the key files. Error: ErrInvalidOptions with the reason.
+// ParseTokenOptions parses the value of --auth-token. It does not read the key files. Error:
+// ErrInvalidOptions with the reason.
 func ParseTokenOptions(text string) (TokenOptions, error) {
 	parts := strings.Split(text, ",")
 	o := TokenOptions{kind: parts[0], values: map[string]string{}}
 	for _, part := range parts[1:] {
 		pair := strings.Split(part, "=")
 		if len(pair) != 2 {
-			return TokenOptions{}, fmt.Errorf("%w: %q in --auth-token is not of the form name=value", ErrInvalidOptions, part)
+			return TokenOptions{}, fmt.Errorf("%w: %q in --auth-token is not of the form name=value",
+				ErrInvalidOptions, part)
 		}
 		if _, twice := o.values[pair[0]]; twice {
 			return TokenOptions{}, fmt.Errorf("%w: --auth-token has the option %q twice", ErrInvalidOptions, pair[0])
@@ -112,7 +121,8 @@ func ParseTokenOptions(text string) (TokenOptions, error) {
 		return o, nil
 	case kindJWT:
 	default:
-		return TokenOptions{}, fmt.Errorf("%w: --auth-token has the unknown type %q; use simple or jwt", ErrInvalidOptions, o.kind)
+		return TokenOptions{}, fmt.Errorf("%w: --auth-token has the unknown type %q; use simple or jwt",
+			ErrInvalidOptions, o.kind)
 	}
 	known := []string{optionMethod, optionPublicKey, optionPrivateKey, optionTTL}
 	for name := range o.values {
@@ -129,8 +139,8 @@ type TokenConfig struct {
 	Options TokenOptions
 	// SimpleTTL is how long a simple token lives without being used; DefaultSimpleTTL if 0 or less.
 	SimpleTTL time.Duration
-	// MaxSimpleTokens is the maximum number of simple tokens, DefaultMaxSimpleTokens if 0. If there are as many, a new token replaces the least recently
-	// used one.
+	// MaxSimpleTokens is the maximum number of simple tokens, DefaultMaxSimpleTokens if 0. If there
+	// are as many, a new token replaces the least recently used one.
 	MaxSimpleTokens int
 	// Random is the source of simple tokens: crypto/rand.Reader outside tests.
 	Random io.Reader
@@ -140,7 +150,8 @@ type TokenConfig struct {
 
 // NewTokens returns the kind of Tokens that the options select, and reads the key files.
 //
-// Errors: ErrInvalidOptions, ErrMissingKey, ErrKeyMismatch, or an error of reading or parsing a key.
+// Errors: ErrInvalidOptions, ErrMissingKey, ErrKeyMismatch, or an error of reading or parsing a
+// key.
 func NewTokens(cfg TokenConfig, now time.Time) (Tokens, error) {
 	switch cfg.Options.kind {
 	case kindSimple:
@@ -173,17 +184,18 @@ const (
 	// prefixLength letters hold 91 random bits. etcd uses the same length.
 	prefixLength = 16
 
-	// DefaultMaxSimpleTokens limits the memory for simple tokens to about 30 MB. A client needs one token; only clients that
-	// log in again for every request come near the limit.
+	// DefaultMaxSimpleTokens limits the memory for simple tokens to about 30 MB. A client needs one
+	// token; only clients that log in again for every request come near the limit.
 	DefaultMaxSimpleTokens = 100_000
 
-	// simpleResolution is the resolution of the last use of a token, one second as in etcd. Without it each use of a
-	// token would need the write lock.
+	// simpleResolution is the resolution of the last use of a token, one second as in etcd. Without
+	// it each use of a token would need the write lock.
 	simpleResolution = time.Second
 )
 
-// simpleTokens issues tokens of the form PREFIX.INDEX. Every member can derive a token from the entry of the login, and stores it. A token expires on
-// each member separately, if it was not used there for some time.
+// simpleTokens issues tokens of the form PREFIX.INDEX. Every member can derive a token from the
+// entry of the login, and stores it. A token expires on each member separately, if it was not used
+// there for some time.
 type simpleTokens struct {
 	ttl    time.Duration
 	max    int
@@ -217,8 +229,9 @@ func newSimpleTokens(cfg TokenConfig) *simpleTokens {
 
 // NewPrefix returns random letters.
 func (s *simpleTokens) NewPrefix() (string, error) {
-	// A random byte is reduced to a letter by a modulo. Bytes from the largest multiple of len(tokenLetters) on are dropped, because they would make the
-	// first letters more likely than others.
+	// A random byte is reduced to a letter by a modulo. Bytes from the largest multiple of
+	// len(tokenLetters) on are dropped, because they would make the first letters more likely than
+	// others.
 	const fair = 256 / len(tokenLetters) * len(tokenLetters)
 	prefix := make([]byte, 0, prefixLength)
 	var buf [prefixLength]byte
@@ -237,11 +250,12 @@ func (s *simpleTokens) NewPrefix() (string, error) {
 
 func (s *simpleTokens) Issue(l Login, _ time.Time) (string, error) { return l.token(), nil }
 
-// token returns the simple token of a login. As in etcd, it has the index before that of the entry: members of etcd and Dolmen must derive the same
-// token.
+// token returns the simple token of a login. As in etcd, it has the index before that of the entry:
+// members of etcd and Dolmen must derive the same token.
 func (l Login) token() string { return l.Prefix + "." + strconv.FormatUint(l.Index-1, 10) }
 
-// RequiredIndex returns the index of the login's entry, which is one more than the index in the token.
+// RequiredIndex returns the index of the login's entry, which is one more than the index in the
+// token.
 func (s *simpleTokens) RequiredIndex(token string) uint64 {
 	_, text, found := strings.Cut(token, ".")
 	if !found {
@@ -273,8 +287,8 @@ func (s *simpleTokens) Identify(token string, revision uint64, now time.Time) (I
 	return Identity{r.user, revision}, nil
 }
 
-// expired reports whether a token has expired. used is the recorded time of its last use. The real last use may be later by up to simpleResolution,
-// because Identify does not record each use.
+// expired reports whether a token has expired. used is the recorded time of its last use. The real
+// last use may be later by up to simpleResolution, because Identify does not record each use.
 func (s *simpleTokens) expired(used, now time.Time) bool {
 	return now.Sub(used) >= s.ttl+simpleResolution
 }
@@ -311,8 +325,8 @@ func (s *simpleTokens) ApplyChanges(changes []Change, now time.Time) {
 
 // addToken stores the token of a login. The caller holds the lock.
 func (s *simpleTokens) addToken(l Login, now time.Time) {
-	// The member that has proposed this login issues signed tokens, and has therefore chosen no random prefix. A simple token without one could be
-	// guessed.
+	// The member that has proposed this login issues signed tokens, and has therefore chosen no
+	// random prefix. A simple token without one could be guessed.
 	if l.Prefix == "" {
 		return
 	}

@@ -29,7 +29,8 @@ func newTokens(t *testing.T, options string, change func(*TokenConfig)) Tokens {
 	return tokens
 }
 
-// login returns the change of a login whose simple token ends with number, which is the index before the entry's.
+// login returns the change of a login whose simple token ends with number, which is the index
+// before the entry's.
 func login(user, prefix string, number uint64) Change {
 	return Change{Authenticated, Login{User: user, Revision: 5, Prefix: prefix, Index: number + 1}}
 }
@@ -146,8 +147,8 @@ func TestSimpleTokens(t *testing.T) {
 	tokens.ApplyChanges(nil, now)
 }
 
-// TestSimpleTokenNeedsPrefix: a member that issues signed tokens proposes logins without a random part. The simple token
-// of such a login could be forged by guessing its index.
+// TestSimpleTokenNeedsPrefix: a member that issues signed tokens proposes logins without a random
+// part. The simple token of such a login could be forged by guessing its index.
 func TestSimpleTokenNeedsPrefix(t *testing.T) {
 	tokens := newTokens(t, "simple", nil)
 	tokens.ApplyChanges([]Change{login("root", "", 7)}, start())
@@ -238,8 +239,8 @@ func TestSimpleTokensFromManyGoroutines(t *testing.T) {
 	wg.Wait()
 	close(errs)
 	for err := range errs {
-		// A token that is in use may have been evicted as the least recently used one. A wrong identity must never be
-		// returned.
+		// A token that is in use may have been evicted as the least recently used one. A wrong
+		// identity must never be returned.
 		require.ErrorIs(t, err, ErrInvalidToken)
 	}
 	s := tokens.(*simpleTokens)

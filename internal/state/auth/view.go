@@ -11,13 +11,16 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
-// View is the users and roles at one applied index. It never changes and may be read from any goroutine.
+// View is the users and roles at one applied index. It never changes and may be read from any
+// goroutine.
 type View struct {
 	enabled  bool
 	revision uint64
-	// minTokenRevision is the revision at which the table was loaded, or auth was last turned off. Older signed tokens are refused, see CheckToken.
+	// minTokenRevision is the revision at which the table was loaded, or auth was last turned off.
+	// Older signed tokens are refused, see CheckToken.
 	minTokenRevision uint64
-	// lastDeletion is the revision at which a user was last deleted, 0 if none was since the table was loaded.
+	// lastDeletion is the revision at which a user was last deleted, 0 if none was since the table
+	// was loaded.
 	lastDeletion uint64
 	users        []*user // by name
 	roles        []*role // by name
@@ -29,14 +32,14 @@ type user struct {
 	password   []byte   // bcrypt's text; empty if no password fits
 	roles      []string // ascending; may name the root role without a record
 	noPassword bool
-	// credentialsRevision is the revision at which the user was added or got the current password. It is not stored, so it is 0 if that was before the
-	// table was loaded.
+	// credentialsRevision is the revision at which the user was added or got the current password.
+	// It is not stored, so it is 0 if that was before the table was loaded.
 	credentialsRevision uint64
-	// earlierDeletion is View.lastDeletion when the user was added. A former user with the same name
-	// existed only before that revision.
+	// earlierDeletion is View.lastDeletion when the user was added. A former user with the same
+	// name existed only before that revision.
 	earlierDeletion uint64
-	// lacksOptions says that an old version of etcd has written the record, without options. To keep the record the same on all members, it is also
-	// written back without them.
+	// lacksOptions says that an old version of etcd has written the record, without options. To
+	// keep the record the same on all members, it is also written back without them.
 	lacksOptions bool
 
 	// The fields below are derived from the roles.
@@ -75,15 +78,16 @@ func (v *View) Enabled() bool { return v.enabled }
 // Revision returns the revision of the table, at least 1. It grows by 1 with every change.
 func (v *View) Revision() uint64 { return v.revision }
 
-// Identity returns the identity of a user that has just been authenticated, by a certificate or as the member itself.
-// The user need not exist.
+// Identity returns the identity of a user that has just been authenticated, by a certificate or as
+// the member itself. The user need not exist.
 func (v *View) Identity(user string) Identity { return Identity{user, v.revision} }
 
-// CheckAccess returns an error unless the user may access all keys of a range. The range is given as in requests: no end means one key, and an end of
-// one zero byte means all keys from key on. CheckAccess does not allocate, unless the end is not after the key.
+// CheckAccess returns an error unless the user may access all keys of a range. The range is given
+// as in requests: no end means one key, and an end of one zero byte means all keys from key on.
+// CheckAccess does not allocate, unless the end is not after the key.
 //
-// Errors: ErrUserEmpty for a request that is not authenticated; ErrOldRevision; ErrPermissionDenied, also for a deleted
-// user.
+// Errors: ErrUserEmpty for a request that is not authenticated; ErrOldRevision;
+// ErrPermissionDenied, also for a deleted user.
 func (v *View) CheckAccess(who Identity, key, end []byte, access Access) error {
 	if !v.enabled {
 		return nil
@@ -101,13 +105,15 @@ func (v *View) CheckAccess(who Identity, key, end []byte, access Access) error {
 	case u.root:
 		return nil
 	case !u.allows(key, end, access),
-		isInverted(key, end) && !u.intervalTrees.allows(key, end, access): // such a range is empty, but etcd may refuse it, see intervalTrees
+		// such a range is empty, but etcd may refuse it, see intervalTrees
+		isInverted(key, end) && !u.intervalTrees.allows(key, end, access):
 		return ErrPermissionDenied
 	}
 	return nil
 }
 
-// allows reports whether the user's permissions cover a range. A kind of access that is unknown is not allowed.
+// allows reports whether the user's permissions cover a range. A kind of access that is unknown is
+// not allowed.
 func (u *user) allows(key, end []byte, access Access) bool {
 	switch access {
 	case Read:
@@ -150,8 +156,8 @@ func (v *View) WasDeleted(who Identity) bool {
 // HasUser reports whether a user exists.
 func (v *View) HasUser(name string) bool { return v.findUser(name) != nil }
 
-// CheckAdmin returns an error unless the user is an administrator. Unlike CheckAccess it accepts an identity from before the last change of users and
-// roles.
+// CheckAdmin returns an error unless the user is an administrator. Unlike CheckAccess it accepts an
+// identity from before the last change of users and roles.
 //
 // Errors: ErrUserEmpty, ErrUserNotFound, ErrPermissionDenied.
 func (v *View) CheckAdmin(who Identity) error {
@@ -171,8 +177,9 @@ func (v *View) CheckAdmin(who Identity) error {
 	return nil
 }
 
-// CheckToken refuses a signed token that was issued before its user was added, before the user's password was changed, or before auth was turned off.
-// The table does not know when this happened if it was before the table was loaded. So it also refuses all tokens from before that. Error:
+// CheckToken refuses a signed token that was issued before its user was added, before the user's
+// password was changed, or before auth was turned off. The table does not know when this happened
+// if it was before the table was loaded. So it also refuses all tokens from before that. Error:
 // ErrOldRevision.
 func (v *View) CheckToken(who Identity) error {
 	since := v.minTokenRevision
@@ -185,7 +192,8 @@ func (v *View) CheckToken(who Identity) error {
 	return nil
 }
 
-// CheckUserGet decides whether a user's record may be read: by administrators and by the user itself. Errors: as CheckAdmin.
+// CheckUserGet decides whether a user's record may be read: by administrators and by the user
+// itself. Errors: as CheckAdmin.
 func (v *View) CheckUserGet(who Identity, name string) error {
 	if err := v.CheckAdmin(who); err != nil && who.User != name {
 		return err
@@ -193,7 +201,8 @@ func (v *View) CheckUserGet(who Identity, name string) error {
 	return nil
 }
 
-// CheckRoleGet decides whether a role's record may be read: by administrators and by users that have the role. Errors: as CheckAdmin.
+// CheckRoleGet decides whether a role's record may be read: by administrators and by users that
+// have the role. Errors: as CheckAdmin.
 func (v *View) CheckRoleGet(who Identity, name string) error {
 	if err := v.CheckAdmin(who); err != nil && !v.HasRole(who.User, name) {
 		return err
@@ -227,7 +236,8 @@ func (v *View) UserNames() []string {
 	return names
 }
 
-// UserRoles returns the roles of a user in ascending order. They must not be modified. Error: ErrUserNotFound.
+// UserRoles returns the roles of a user in ascending order. They must not be modified. Error:
+// ErrUserNotFound.
 func (v *View) UserRoles(name string) ([]string, error) {
 	u := v.findUser(name)
 	if u == nil {
@@ -245,8 +255,8 @@ func (v *View) RoleNames() []string {
 	return names
 }
 
-// RolePermissions returns the permissions of a role by ascending key. They must not be modified. The root role has
-// one permission for everything, whatever is stored. Error: ErrRoleNotFound.
+// RolePermissions returns the permissions of a role by ascending key. They must not be modified.
+// The root role has one permission for everything, whatever is stored. Error: ErrRoleNotFound.
 func (v *View) RolePermissions(name string) ([]Permission, error) {
 	r := v.findRole(name)
 	switch {
@@ -258,8 +268,9 @@ func (v *View) RolePermissions(name string) ([]Permission, error) {
 	return r.permissions, nil
 }
 
-// PasswordHash returns bcrypt's hash of a user's password, which must not be modified. It is empty if no password matches. The password may change
-// between its verification and the login. So the caller compares the view's revision with Login.Revision, and verifies the password again if they
+// PasswordHash returns bcrypt's hash of a user's password, which must not be modified. It is empty
+// if no password matches. The password may change between its verification and the login. So the
+// caller compares the view's revision with Login.Revision, and verifies the password again if they
 // differ.
 //
 // Errors: ErrNotEnabled; ErrInvalidCredentials for an unknown user; ErrNoPasswordUser.
@@ -277,8 +288,8 @@ func (v *View) PasswordHash(name string) ([]byte, error) {
 	return u.password, nil
 }
 
-// derivePermissions derives a user's permissions from the roles of the view. A user with a single role shares the role's spans, so that a change of a
-// role with thousands of users is cheap.
+// derivePermissions derives a user's permissions from the roles of the view. A user with a single
+// role shares the role's spans, so that a change of a role with thousands of users is cheap.
 func (v *View) derivePermissions(u *user) {
 	u.root = u.hasRole(RootRole)
 	u.read, u.write = nil, nil
@@ -318,15 +329,16 @@ func (r *role) deriveSpans() {
 	r.read, r.write = merge(read), merge(write)
 }
 
-// span is the keys [lo, hi), or all keys from lo on if open is set. The open end is a field and not a special hi: a
-// range without an upper limit must never be mistaken for one key or for an empty range.
+// span is the keys [lo, hi), or all keys from lo on if open is set. The open end is a field and not
+// a special hi: a range without an upper limit must never be mistaken for one key or for an empty
+// range.
 type span struct {
 	lo, hi []byte
 	open   bool
 }
 
-// spans is a set of keys: ascending spans that neither overlap nor touch. A range is in the set if and only if one span
-// contains all of it.
+// spans is a set of keys: ascending spans that neither overlap nor touch. A range is in the set if
+// and only if one span contains all of it.
 type spans []span
 
 // newSpan converts the range of a permission; ok is false if the range is empty.
@@ -366,8 +378,9 @@ func merge(all []span) spans {
 	return merged
 }
 
-// covers reports whether every key of a request's range is in the set. A range that is empty or ends before its key is
-// treated as its first key; see intervalTrees for the further check of such a range.
+// covers reports whether every key of a request's range is in the set. A range that is empty or
+// ends before its key is treated as its first key; see intervalTrees for the further check of such
+// a range.
 func (all spans) covers(key, end []byte) bool {
 	// Only the last span that begins at or before key can contain it.
 	lo, hi := 0, len(all)
@@ -392,9 +405,11 @@ func (all spans) covers(key, end []byte) bool {
 	return len(end) == 0 || bytes.Compare(end, s.hi) <= 0
 }
 
-// intervalTrees has a user's permissions as intervals in a tree, as in etcd. It is used only for inverted ranges, whose end is not after their key.
-// Such a range has no keys. But if a member refuses it, it also refuses the transaction that contains it. So all members must decide like etcd, where
-// the result depends on the shape of the tree. Ordinary clients do not send such ranges, so the trees are built on first use.
+// intervalTrees has a user's permissions as intervals in a tree, as in etcd. It is used only for
+// inverted ranges, whose end is not after their key. Such a range has no keys. But if a member
+// refuses it, it also refuses the transaction that contains it. So all members must decide like
+// etcd, where the result depends on the shape of the tree. Ordinary clients do not send such
+// ranges, so the trees are built on first use.
 type intervalTrees struct {
 	roles []*role // in the order of their names
 
@@ -407,7 +422,8 @@ func isInverted(key, end []byte) bool {
 	return len(end) > 0 && !request.IsOpenEnd(end) && bytes.Compare(key, end) >= 0
 }
 
-// buildTrees adds the permissions to the trees in the same order as etcd, so that the trees have the same shape.
+// buildTrees adds the permissions to the trees in the same order as etcd, so that the trees have
+// the same shape.
 func (s *intervalTrees) buildTrees() {
 	s.read, s.write = adt.NewIntervalTree(), adt.NewIntervalTree()
 	for _, r := range s.roles {
@@ -433,6 +449,7 @@ func (s *intervalTrees) buildTrees() {
 // allows reports whether etcd would allow the access to an inverted range.
 func (s *intervalTrees) allows(key, end []byte, access Access) bool {
 	s.once.Do(s.buildTrees)
-	i := adt.NewBytesAffineInterval(bytes.Clone(key), bytes.Clone(end)) // cloned only here, so that CheckAccess does not allocate for other ranges
+	// cloned only here, so that CheckAccess does not allocate for other ranges
+	i := adt.NewBytesAffineInterval(bytes.Clone(key), bytes.Clone(end))
 	return (access == Write || s.read.Contains(i)) && (access == Read || s.write.Contains(i))
 }

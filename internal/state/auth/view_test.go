@@ -15,8 +15,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
-// universe returns every key of one or two letters out of a few, including the zero byte and the largest byte. It is
-// small enough for a model to check each key.
+// universe returns every key of one or two letters out of a few, including the zero byte and the
+// largest byte. It is small enough for a model to check each key.
 func universe() [][]byte {
 	alphabet := []byte{0, 1, 'a', 'b', 0xff}
 	var keys [][]byte
@@ -40,8 +40,8 @@ func holds(key, end, k []byte) bool {
 	return bytes.Compare(k, key) >= 0 && bytes.Compare(k, end) < 0
 }
 
-// probes returns keys that represent all others: those of the universe, each with its successor and a later key, and one
-// key after all of them.
+// probes returns keys that represent all others: those of the universe, each with its successor and
+// a later key, and one key after all of them.
 func probes() [][]byte {
 	all := [][]byte{{0xff, 0xff, 0xff, 0xff}}
 	for _, k := range universe() {
@@ -50,7 +50,8 @@ func probes() [][]byte {
 	return all
 }
 
-// model reports whether each key of a range is in some permission. It applies the rule directly, without intervals.
+// model reports whether each key of a range is in some permission. It applies the rule directly,
+// without intervals.
 func model(permissions []Permission, access Access, key, end []byte) bool {
 	if !bytes.Equal(end, []byte{0}) && bytes.Compare(end, key) <= 0 {
 		end = nil
@@ -144,10 +145,12 @@ func TestCheckAgainstModels(t *testing.T) {
 				theirs := etcd.Contains(interval(key, end))
 				require.Equal(t, theirs, got, "seed %d: etcd: %q %q %d of %v", seed, key, end, access, all)
 				if isInverted(key, end) {
-					require.True(t, !got || model(all, access, key, end), "seed %d: %q %q %d of %v", seed, key, end, access, all)
+					require.True(t, !got || model(all, access, key, end), "seed %d: %q %q %d of %v", seed, key,
+						end, access, all)
 					continue
 				}
-				require.Equal(t, model(all, access, key, end), got, "seed %d: %q %q %d of %v", seed, key, end, access, all)
+				require.Equal(t, model(all, access, key, end), got, "seed %d: %q %q %d of %v", seed, key,
+					end, access, all)
 				if got {
 					allowed++
 				} else {
@@ -160,8 +163,8 @@ func TestCheckAgainstModels(t *testing.T) {
 	require.Greater(t, denied, 3_000)
 }
 
-// TestOpenEndIsNeverOneKey covers the advisory GHSA-xg4h-6gfc-h4m8: an open-ended range was checked as one key, so that
-// a user with access to one key could watch all keys after it.
+// TestOpenEndIsNeverOneKey covers the advisory GHSA-xg4h-6gfc-h4m8: an open-ended range was checked
+// as one key, so that a user with access to one key could watch all keys after it.
 func TestOpenEndIsNeverOneKey(t *testing.T) {
 	for _, p := range []Permission{
 		{ReadWrite, []byte("k"), nil},
@@ -176,8 +179,10 @@ func TestOpenEndIsNeverOneKey(t *testing.T) {
 		u.read, u.write = r.read, r.write
 		v := &View{enabled: true, revision: 1, users: []*user{u}}
 		for access := Read; access <= ReadWrite; access++ {
-			require.ErrorIs(t, v.CheckAccess(v.Identity(""), []byte("k"), []byte{0}, access), ErrPermissionDenied, "%q", p)
-			require.ErrorIs(t, v.CheckAccess(v.Identity(""), []byte{0}, []byte{0}, access), ErrPermissionDenied, "%q", p)
+			require.ErrorIs(t, v.CheckAccess(v.Identity(""), []byte("k"), []byte{0}, access),
+				ErrPermissionDenied, "%q", p)
+			require.ErrorIs(t, v.CheckAccess(v.Identity(""), []byte{0}, []byte{0}, access),
+				ErrPermissionDenied, "%q", p)
 		}
 	}
 }
@@ -264,7 +269,8 @@ func TestStoredForm(t *testing.T) {
 		{engine.TableAuthRole, "r", stored(&authpb.Role{Name: []byte("r"), KeyPermission: permissions})},
 		{engine.TableAuthUser, "root", stored(&authpb.User{Name: []byte("root"), Password: []byte("hash"),
 			Roles: []string{"r", "root"}, Options: &authpb.UserAddOptions{}})},
-		{engine.TableAuthUser, "n", stored(&authpb.User{Name: []byte("n"), Options: &authpb.UserAddOptions{NoPassword: true}})},
+		{engine.TableAuthUser, "n",
+			stored(&authpb.User{Name: []byte("n"), Options: &authpb.UserAddOptions{NoPassword: true}})},
 	} {
 		got, err := e.Get(engine.TableKey(want.table, []byte(want.key)))
 		require.NoError(t, err)
@@ -281,7 +287,8 @@ func TestStoredForm(t *testing.T) {
 	require.Equal(t, []byte{0}, got)
 }
 
-// TestOldRecords loads records of older etcd versions: users without options, roles in any order, empty ranges.
+// TestOldRecords loads records of older etcd versions: users without options, roles in any order,
+// empty ranges.
 func TestOldRecords(t *testing.T) {
 	e := open(t)
 	var b engine.Batch
@@ -291,7 +298,8 @@ func TestOldRecords(t *testing.T) {
 		b.Put(engine.TableKey(table, []byte(name)), value)
 		return value
 	}
-	old := put(engine.TableAuthUser, "u", &authpb.User{Name: []byte("u"), Password: []byte("p"), Roles: []string{"root", "r", "gone"}})
+	old := put(engine.TableAuthUser, "u",
+		&authpb.User{Name: []byte("u"), Password: []byte("p"), Roles: []string{"root", "r", "gone"}})
 	put(engine.TableAuthRole, "r", &authpb.Role{Name: []byte("r"), KeyPermission: []*authpb.Permission{
 		{Key: nil, RangeEnd: []byte{0}}, {Key: []byte("b"), RangeEnd: []byte("a")}, {Key: []byte("c")}}})
 	require.NoError(t, e.Commit(&b))

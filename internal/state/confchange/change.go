@@ -1,4 +1,5 @@
-// Package confchange computes how a change of the members changes raft's configuration, in the same way as raft.
+// Package confchange computes how a change of the members changes raft's configuration, in the same
+// way as raft.
 package confchange
 
 import (
@@ -11,15 +12,18 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Change is a membership change from the log, which the applier has either applied or rejected. All members decide alike.
+// Change is a membership change from the log, which the applier has either applied or rejected. All
+// members decide alike.
 type Change struct {
 	*raftpb.ConfChange
 	Rejected bool
 }
 
-// NextConfState returns the configuration after a change, as raft will compute it. The applier stores the result together with the applied index. cs is
-// the configuration before the change, and is not modified. A rejected change leaves the configuration as it is. The error says that raft would refuse
-// the change, for example because no voter would remain. The applier must reject such changes beforehand.
+// NextConfState returns the configuration after a change, as raft will compute it. The applier
+// stores the result together with the applied index. cs is the configuration before the change, and
+// is not modified. A rejected change leaves the configuration as it is. The error says that raft
+// would refuse the change, for example because no voter would remain. The applier must reject such
+// changes beforehand.
 func NextConfState(cs *raftpb.ConfState, cc Change) (*raftpb.ConfState, error) {
 	cs = CloneConfState(cs)
 	if cc.Rejected {
@@ -42,8 +46,8 @@ func NextConfState(cs *raftpb.ConfState, cc Change) (*raftpb.ConfState, error) {
 	return changer.Tracker.ConfState(), nil
 }
 
-// ForRaft returns the change to pass to raft. A rejected change gets node ID 0, as in etcd, so that raft knows that the
-// change is no longer pending.
+// ForRaft returns the change to pass to raft. A rejected change gets node ID 0, as in etcd, so that
+// raft knows that the change is no longer pending.
 func (cc Change) ForRaft() *raftpb.ConfChange {
 	if !cc.Rejected {
 		return cc.ConfChange

@@ -22,11 +22,14 @@ func TestNextConfState(t *testing.T) {
 		{nil, cc(raftpb.ConfChangeAddNode, 1), []uint64{1}, nil, ""},
 		{one, cc(raftpb.ConfChangeAddNode, 2), []uint64{1, 2}, nil, ""},
 		{one, cc(raftpb.ConfChangeAddLearnerNode, 2), []uint64{1}, []uint64{2}, ""},
-		{&raftpb.ConfState{Voters: []uint64{1}, Learners: []uint64{2}}, cc(raftpb.ConfChangeAddNode, 2), []uint64{1, 2}, nil, ""},
+		{&raftpb.ConfState{Voters: []uint64{1}, Learners: []uint64{2}}, cc(raftpb.ConfChangeAddNode, 2),
+			[]uint64{1, 2}, nil, ""},
 		{one, Change{ConfChange: cc(raftpb.ConfChangeRemoveNode, 1).ConfChange, Rejected: true}, []uint64{1}, nil, ""},
-		{one, cc(raftpb.ConfChangeRemoveNode, 1), nil, nil, "next configuration: ConfChangeRemoveNode of member 1: removed all voters"},
+		{one, cc(raftpb.ConfChangeRemoveNode, 1), nil, nil,
+			"next configuration: ConfChangeRemoveNode of member 1: removed all voters"},
 		{one, Change{}, nil, nil, "no change given"},
-		{&raftpb.ConfState{Learners: []uint64{1}, Voters: []uint64{1}}, cc(raftpb.ConfChangeAddNode, 1), nil, nil, "restore"},
+		{&raftpb.ConfState{Learners: []uint64{1}, Voters: []uint64{1}}, cc(raftpb.ConfChangeAddNode, 1), nil,
+			nil, "restore"},
 	} {
 		before := proto.Clone(tc.from)
 		got, err := NextConfState(tc.from, tc.change)

@@ -11,14 +11,15 @@ import (
 
 // Options configure an Expiry. A zero field gets its default.
 type Options struct {
-	// RevokeRate is the maximum number of leases that may expire in a second after a change of leader. If more would expire, some of them get more
-	// time. Default 1000, as in etcd.
+	// RevokeRate is the maximum number of leases that may expire in a second after a change of
+	// leader. If more would expire, some of them get more time. Default 1000, as in etcd.
 	RevokeRate int
-	// RetryAfter is the time after which ExpiredLeases returns a lease again if it still exists, because the proposal to revoke it may be lost.
-	// Default 7 s, the deadline of a proposal at default timeouts.
+	// RetryAfter is the time after which ExpiredLeases returns a lease again if it still exists,
+	// because the proposal to revoke it may be lost. Default 7 s, the deadline of a proposal at
+	// default timeouts.
 	RetryAfter time.Duration
-	// CheckpointEvery is how often the remaining time of a lease is checkpointed. Leases with less time left have no checkpoints. Default 5 min, as in
-	// etcd.
+	// CheckpointEvery is how often the remaining time of a lease is checkpointed. Leases with less
+	// time left have no checkpoints. Default 5 min, as in etcd.
 	CheckpointEvery time.Duration
 }
 
@@ -32,12 +33,13 @@ func (o Options) withDefaults() Options {
 // forever is the expiry of a lease on a member that is not the leader.
 const forever = time.Duration(math.MaxInt64)
 
-// Expiry has the leases with their expiry times. On every member it follows the changes of the Table. But only the leader decides which leases have
-// expired, so an Expiry has times only between Promote and Demote.
+// Expiry has the leases with their expiry times. On every member it follows the changes of the
+// Table. But only the leader decides which leases have expired, so an Expiry has times only between
+// Promote and Demote.
 //
-// All methods are safe for concurrent use. Each takes the current time as an argument; a clock that steps back only
-// makes leases live longer. The cost is O(log n) for each lease changed, except for methods that visit all leases, such
-// as Promote and IDsByExpiry.
+// All methods are safe for concurrent use. Each takes the current time as an argument; a clock that
+// steps back only makes leases live longer. The cost is O(log n) for each lease changed, except for
+// methods that visit all leases, such as Promote and IDsByExpiry.
 type Expiry struct {
 	opts Options
 	base time.Time // items store their times as durations since base, which need less memory than a time.Time
@@ -52,8 +54,8 @@ type Expiry struct {
 	}
 }
 
-// NewExpiry returns an Expiry without leases, for a member that is not the leader yet. now must not be later than the time in the first call of a
-// method.
+// NewExpiry returns an Expiry without leases, for a member that is not the leader yet. now must not
+// be later than the time in the first call of a method.
 func NewExpiry(opts Options, now time.Time) *Expiry {
 	e := &Expiry{opts: opts.withDefaults(), base: now}
 	e.mu.leases = make(map[int64]itemIndex)
@@ -99,8 +101,8 @@ func (e *Expiry) ApplyChanges(changes []Change, now time.Time) {
 	}
 }
 
-// ReloadLeases replaces all leases after a snapshot of another member has replaced the Table. loaded are the first changes of the new Table: a grant
-// for each lease.
+// ReloadLeases replaces all leases after a snapshot of another member has replaced the Table.
+// loaded are the first changes of the new Table: a grant for each lease.
 func (e *Expiry) ReloadLeases(loaded []Change, now time.Time) {
 	known := make(map[int64]bool, len(loaded))
 	for _, c := range loaded {
@@ -116,7 +118,8 @@ func (e *Expiry) ReloadLeases(loaded []Change, now time.Time) {
 	e.ApplyChanges(loaded, now)
 }
 
-// findLease returns the item of a lease and its index in the arena. The item is nil if there is no such lease.
+// findLease returns the item of a lease and its index in the arena. The item is nil if there is no
+// such lease.
 func (e *Expiry) findLease(id int64) (itemIndex, *item) {
 	p, ok := e.mu.leases[id]
 	if !ok {
@@ -142,7 +145,8 @@ func (e *Expiry) scheduleExpiry(p itemIndex, expiry time.Duration) {
 	e.mu.expire.scheduleItem(p, expiry)
 }
 
-// scheduleCheckpoint schedules the next checkpoint of a lease, CheckpointEvery after the time at. A lease with less time left needs none.
+// scheduleCheckpoint schedules the next checkpoint of a lease, CheckpointEvery after the time at. A
+// lease with less time left needs none.
 func (e *Expiry) scheduleCheckpoint(p itemIndex, at time.Duration) {
 	if e.mu.arena.itemAt(p).startTTL() > e.opts.CheckpointEvery {
 		e.mu.checkpoints.scheduleItem(p, saturatingAdd(at, e.opts.CheckpointEvery))
@@ -151,7 +155,8 @@ func (e *Expiry) scheduleCheckpoint(p itemIndex, at time.Duration) {
 	e.mu.checkpoints.remove(p)
 }
 
-// saturatingAdd adds without overflow, which a lease with a time to live of MaxTTL would cause: that is 97 % of the largest Duration.
+// saturatingAdd adds without overflow, which a lease with a time to live of MaxTTL would cause:
+// that is 97 % of the largest Duration.
 func saturatingAdd(at, d time.Duration) time.Duration {
 	if at > forever-1-d {
 		return forever - 1
@@ -159,9 +164,11 @@ func saturatingAdd(at, d time.Duration) time.Duration {
 	return at + d
 }
 
-// Promote sets the expiry times of all leases when this member has become the leader. Each lease gets the remaining time of its last checkpoint, or
-// its whole time to live if it has no checkpoint. extend is added to make up for the time without a leader, in which clients could not renew their
-// leases. If more than RevokeRate leases would expire within a second, some of them get more time.
+// Promote sets the expiry times of all leases when this member has become the leader. Each lease
+// gets the remaining time of its last checkpoint, or its whole time to live if it has no
+// checkpoint. extend is added to make up for the time without a leader, in which clients could not
+// renew their leases. If more than RevokeRate leases would expire within a second, some of them get
+// more time.
 func (e *Expiry) Promote(now time.Time, extend time.Duration) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -179,16 +186,18 @@ func (e *Expiry) Promote(now time.Time, extend time.Duration) {
 		e.spreadExpiries(all)
 	}
 	for _, l := range all {
-		e.scheduleExpiry(l.index, l.expiry) // fast, because the heap needs no reordering if items arrive in the order of their expiry
+		// fast, because the heap needs no reordering if items arrive in the order of their expiry
+		e.scheduleExpiry(l.index, l.expiry)
 		e.scheduleCheckpoint(l.index, at)
 	}
 }
 
-// spreadExpiries delays expiries so that at most three quarters of RevokeRate leases expire in a second. The rest of the rate is for leases that are
-// granted or renewed later. No lease loses time. all is sorted by expiry, and remains sorted. The algorithm is that of etcd's lessor.
+// spreadExpiries delays expiries so that at most three quarters of RevokeRate leases expire in a
+// second. The rest of the rate is for leases that are granted or renewed later. No lease loses
+// time. all is sorted by expiry, and remains sorted. The algorithm is that of etcd's lessor.
 //
-// A window begins with a lease and lasts a second. If too many leases expire in it, the later ones are distributed evenly behind it, and the window
-// grows with them.
+// A window begins with a lease and lasts a second. If too many leases expire in it, the later ones
+// are distributed evenly behind it, and the window grows with them.
 func (e *Expiry) spreadExpiries(all []leaseExpiry) {
 	rate := max(1, 3*e.opts.RevokeRate/4)
 	start := all[0].expiry
@@ -219,12 +228,14 @@ func (e *Expiry) Demote() {
 const (
 	// RenewLater is the result of RenewAll for a lease that cannot be renewed yet.
 	RenewLater int64 = -1
-	// RenewalRetry is the time after which the caller should try again to renew a lease whose result was RenewLater.
+	// RenewalRetry is the time after which the caller should try again to renew a lease whose
+	// result was RenewLater.
 	RenewalRetry = 50 * time.Millisecond
 )
 
-// RenewAll renews several leases, see Renew. For each lease it returns the time to live in seconds, 0 if the lease does not exist, or RenewLater.
-// RenewLater means that the lease is being revoked, or that an older checkpoint must be cleared first. The caller must propose the checkpoints in
+// RenewAll renews several leases, see Renew. For each lease it returns the time to live in seconds,
+// 0 if the lease does not exist, or RenewLater. RenewLater means that the lease is being revoked,
+// or that an older checkpoint must be cleared first. The caller must propose the checkpoints in
 // stale, which do that. Error: ErrNotPrimary.
 func (e *Expiry) RenewAll(ids []int64, now time.Time) (ttls []int64, stale []Checkpoint, err error) {
 	ttls = make([]int64, len(ids))
@@ -249,19 +260,25 @@ func (e *Expiry) RenewAll(ids []int64, now time.Time) (ttls []int64, stale []Che
 type Renewal struct {
 	// TTL is the renewed time to live, in seconds.
 	TTL int64
-	// ClearCheckpoint says that the lease has an older checkpoint, which is stored or in flight. From this checkpoint, the next leader would give the
-	// lease less time than the client expects. So the caller must propose a checkpoint of 0 seconds, which clears it. It must not answer the client
-	// before another call of Renew has succeeded without ClearCheckpoint. (etcd ignores checkpoints in flight.)
+	// ClearCheckpoint says that the lease has an older checkpoint, which is stored or in flight.
+	// From this checkpoint, the next leader would give the lease less time than the client expects.
+	// So the caller must propose a checkpoint of 0 seconds, which clears it. It must not answer the
+	// client before another call of Renew has succeeded without ClearCheckpoint. (etcd ignores
+	// checkpoints in flight.)
 	ClearCheckpoint bool
 }
 
 // Renew restarts the time to live of a lease.
 //
-// An expired lease can still be renewed until ExpiredLeases has returned it: its keys exist, and its client may have sent the keep-alive in time.
+// An expired lease can still be renewed until ExpiredLeases has returned it: its keys exist, and
+// its client may have sent the keep-alive in time.
 //
-// Errors: ErrNotPrimary, ErrNotFound, and these two, after which the caller should try again a little later:
-//   - ErrExpired: ExpiredLeases has returned the lease. It is about to be revoked, and a proposal to revoke cannot be undone.
-//   - ErrClearing: an earlier call has set ClearCheckpoint, and the checkpoint of 0 seconds is not applied yet.
+// Errors: ErrNotPrimary, ErrNotFound, and these two, after which the caller should try again a
+// little later:
+//   - ErrExpired: ExpiredLeases has returned the lease. It is about to be revoked, and a proposal
+//     to revoke cannot be undone.
+//   - ErrClearing: an earlier call has set ClearCheckpoint, and the checkpoint of 0 seconds is not
+//     applied yet.
 func (e *Expiry) Renew(id int64, now time.Time) (Renewal, error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -283,8 +300,9 @@ func (e *Expiry) Renew(id int64, now time.Time) (Renewal, error) {
 	return Renewal{TTL: it.TTL, ClearCheckpoint: it.clearing}, nil
 }
 
-// RemainingTTL returns the remaining time of a lease, and its granted time to live in seconds. The remaining time is negative if the lease has
-// expired but is not revoked yet. Errors: ErrNotPrimary, ErrNotFound.
+// RemainingTTL returns the remaining time of a lease, and its granted time to live in seconds. The
+// remaining time is negative if the lease has expired but is not revoked yet. Errors:
+// ErrNotPrimary, ErrNotFound.
 func (e *Expiry) RemainingTTL(id int64, now time.Time) (left time.Duration, granted int64, err error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -298,8 +316,9 @@ func (e *Expiry) RemainingTTL(id int64, now time.Time) (left time.Duration, gran
 	return it.expiry - e.itemTime(now), it.TTL, nil
 }
 
-// ExpiredLeases returns up to limit expired leases, which the caller proposes to revoke. Those that expired first come first. If a lease still exists
-// after Options.RetryAfter, it is returned again. On a member that is not the leader there are none.
+// ExpiredLeases returns up to limit expired leases, which the caller proposes to revoke. Those that
+// expired first come first. If a lease still exists after Options.RetryAfter, it is returned again.
+// On a member that is not the leader there are none.
 func (e *Expiry) ExpiredLeases(now time.Time, limit int) []int64 {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -324,8 +343,9 @@ type Checkpoint struct {
 	RemainingTTL int64
 }
 
-// DueCheckpoints returns up to limit checkpoints that are due, which the caller proposes. A lease is due again after Options.CheckpointEvery, even if
-// this checkpoint is lost. On a member that is not the leader there are none.
+// DueCheckpoints returns up to limit checkpoints that are due, which the caller proposes. A lease
+// is due again after Options.CheckpointEvery, even if this checkpoint is lost. On a member that is
+// not the leader there are none.
 func (e *Expiry) DueCheckpoints(now time.Time, limit int) []Checkpoint {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -344,7 +364,8 @@ func (e *Expiry) DueCheckpoints(now time.Time, limit int) []Checkpoint {
 			continue
 		}
 		q.scheduleItem(p, saturatingAdd(at, max(e.opts.CheckpointEvery, 1)))
-		// A lease that was just renewed, or extended past its time to live by Promote, needs no checkpoint.
+		// A lease that was just renewed, or extended past its time to live by Promote, needs no
+		// checkpoint.
 		if r := roundUpSeconds(left); r < it.TTL {
 			due = append(due, Checkpoint{ID: it.ID, RemainingTTL: r})
 			it.pendingCheckpoints++
@@ -353,9 +374,10 @@ func (e *Expiry) DueCheckpoints(now time.Time, limit int) []Checkpoint {
 	return due
 }
 
-// FinalCheckpoints returns the checkpoints that a leader proposes before it stops. Without them, the next leader would restart the whole time to live
-// of each lease. A lease that has its whole time left, and no other checkpoint, needs none. An expired lease gets one second. On a member that is not
-// the leader there are no checkpoints.
+// FinalCheckpoints returns the checkpoints that a leader proposes before it stops. Without them,
+// the next leader would restart the whole time to live of each lease. A lease that has its whole
+// time left, and no other checkpoint, needs none. An expired lease gets one second. On a member
+// that is not the leader there are no checkpoints.
 func (e *Expiry) FinalCheckpoints(now time.Time) []Checkpoint {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -377,11 +399,13 @@ func (e *Expiry) FinalCheckpoints(now time.Time) []Checkpoint {
 	return all
 }
 
-// roundUpSeconds converts to whole seconds. It rounds up, so that no client loses a part of the time it was promised.
+// roundUpSeconds converts to whole seconds. It rounds up, so that no client loses a part of the
+// time it was promised.
 func roundUpSeconds(left time.Duration) int64 { return 1 + int64((left-1)/time.Second) }
 
-// ClearingCheckpoints returns checkpoints of 0 seconds, which clear older ones, for up to limit leases that have a checkpoint stored or in flight.
-// The leader proposes them if a member runs etcd, which treats checkpoints differently. On a member that is not the leader there are none.
+// ClearingCheckpoints returns checkpoints of 0 seconds, which clear older ones, for up to limit
+// leases that have a checkpoint stored or in flight. The leader proposes them if a member runs
+// etcd, which treats checkpoints differently. On a member that is not the leader there are none.
 func (e *Expiry) ClearingCheckpoints(limit int) []Checkpoint {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -398,8 +422,9 @@ func (e *Expiry) ClearingCheckpoints(limit int) []Checkpoint {
 	return due
 }
 
-// CheckpointsDropped records that proposed checkpoints are no longer in flight, because they will certainly never be in the log. The caller need not
-// report checkpoints that are lost because this member is no longer the leader: Promote assumes that none are in flight.
+// CheckpointsDropped records that proposed checkpoints are no longer in flight, because they will
+// certainly never be in the log. The caller need not report checkpoints that are lost because this
+// member is no longer the leader: Promote assumes that none are in flight.
 func (e *Expiry) CheckpointsDropped(checkpoints []Checkpoint) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -410,7 +435,8 @@ func (e *Expiry) CheckpointsDropped(checkpoints []Checkpoint) {
 	}
 }
 
-// IDsByExpiry returns the IDs of all leases, ordered by remaining time and then by ID. On a member that is not the leader they are ordered by ID.
+// IDsByExpiry returns the IDs of all leases, ordered by remaining time and then by ID. On a member
+// that is not the leader they are ordered by ID.
 func (e *Expiry) IDsByExpiry() []int64 {
 	e.mu.Lock()
 	all := make([]leaseExpiry, 0, len(e.mu.leases))
@@ -437,8 +463,8 @@ func (e *Expiry) Len() int {
 	return len(e.mu.leases)
 }
 
-// leaseExpiry is the expiry of a lease and the index of its item. Promote sorts these instead of items: with a million
-// leases, sorting takes most of its time.
+// leaseExpiry is the expiry of a lease and the index of its item. Promote sorts these instead of
+// items: with a million leases, sorting takes most of its time.
 type leaseExpiry struct {
 	expiry time.Duration
 	id     int64

@@ -47,8 +47,8 @@ func (m *model) expired(now time.Time, limit int, retry time.Duration) []int64 {
 	return ids
 }
 
-// TestExpiryAgainstModel compares Expiry with the model under random grants, renewals, revocations and changes of
-// leader.
+// TestExpiryAgainstModel compares Expiry with the model under random grants, renewals, revocations
+// and changes of leader.
 func TestExpiryAgainstModel(t *testing.T) {
 	for seed := range uint64(20) {
 		rnd := rand.New(rand.NewPCG(seed, 1))
@@ -109,8 +109,8 @@ func TestExpiryAgainstModel(t *testing.T) {
 	}
 }
 
-// TestPromoteSpreads checks the guarantee of Promote: at most the revoke rate expires in a second, no lease loses time,
-// and leases outside a crowded second keep their expiry.
+// TestPromoteSpreads checks the guarantee of Promote: at most the revoke rate expires in a second,
+// no lease loses time, and leases outside a crowded second keep their expiry.
 func TestPromoteSpreads(t *testing.T) {
 	const rate, n = 1000, 10_000
 	start := time.Unix(1, 0)
@@ -156,8 +156,8 @@ func TestLongestTTL(t *testing.T) {
 	}
 }
 
-// TestExpiryConcurrent is for the race detector: keep-alives on many goroutines while leases come, go
-// and change leader.
+// TestExpiryConcurrent is for the race detector: keep-alives on many goroutines while leases come,
+// go and change leader.
 func TestExpiryConcurrent(t *testing.T) {
 	start := time.Unix(1, 0)
 	e := NewExpiry(Options{}, start)
@@ -196,7 +196,8 @@ func TestExpiryConcurrent(t *testing.T) {
 	}
 }
 
-// BenchmarkMillionLeases shows that the cost of ExpiredLeases depends on the leases it returns and not on all leases.
+// BenchmarkMillionLeases shows that the cost of ExpiredLeases depends on the leases it returns and
+// not on all leases.
 func BenchmarkMillionLeases(b *testing.B) {
 	const n = 1_000_000
 	start := time.Unix(1, 0)
@@ -245,8 +246,8 @@ func TestReloadLeases(t *testing.T) {
 	require.ErrorIs(t, err, ErrNotFound)
 }
 
-// TestRenewalDuringACheckpoint: a checkpoint that is in flight when its lease is renewed must be cleared like a stored
-// one, because it enters the log before the next leader begins.
+// TestRenewalDuringACheckpoint: a checkpoint that is in flight when its lease is renewed must be
+// cleared like a stored one, because it enters the log before the next leader begins.
 func TestRenewalDuringACheckpoint(t *testing.T) {
 	now := time.Unix(5000, 0)
 	e := NewExpiry(Options{CheckpointEvery: 10 * time.Second}, now)
@@ -269,7 +270,10 @@ func TestRenewalDuringACheckpoint(t *testing.T) {
 	first := checkpoint()
 	require.True(t, clears(), "it is not applied, but it will be")
 	second := checkpoint()
-	e.ApplyChanges([]Change{{Checkpointed, Lease{ID: 1, RemainingTTL: first[0].RemainingTTL}}, {Checkpointed, Lease{ID: 1}}}, now)
+	e.ApplyChanges([]Change{
+		{Checkpointed, Lease{ID: 1, RemainingTTL: first[0].RemainingTTL}},
+		{Checkpointed, Lease{ID: 1}},
+	}, now)
 	require.True(t, clears(), "the second is still on its way")
 	e.ApplyChanges([]Change{{Checkpointed, Lease{ID: 1, RemainingTTL: second[0].RemainingTTL}}}, now)
 	_, err := e.Renew(1, now)

@@ -6,31 +6,35 @@ import (
 	"time"
 )
 
-// maxWaitingKeepAlives is the maximum number of leases with waiting keep-alives on one stream, and of waiting keep-alives for one lease.
+// maxWaitingKeepAlives is the maximum number of leases with waiting keep-alives on one stream, and
+// of waiting keep-alives for one lease.
 const maxWaitingKeepAlives = 4096
 
-// keptLeases is the number of leases whose entries a stream keeps between keep-alives. Most streams have fewer, so they need no allocation for a
-// keep-alive.
+// keptLeases is the number of leases whose entries a stream keeps between keep-alives. Most streams
+// have fewer, so they need no allocation for a keep-alive.
 const keptLeases = 16
 
 // NothingWaits is the time that KeepAlives.Take returns if no keep-alive is waiting.
 const NothingWaits time.Duration = -1
 
-// KeepAlive is a lease that is to be renewed now. Requests is the number of keep-alives that the client has sent for it: it gets one response for each.
+// KeepAlive is a lease that is to be renewed now. Requests is the number of keep-alives that the
+// client has sent for it: it gets one response for each.
 type KeepAlive struct {
 	ID       int64
 	Requests int
 }
 
-// KeepAlives is the queue of the keep-alives that wait on one stream of a client. The zero value is ready to use. Like Expiry it has no
-// clock; unlike Expiry it has no lock.
+// KeepAlives is the queue of the keep-alives that wait on one stream of a client. The zero value is
+// ready to use. Like Expiry it has no clock; unlike Expiry it has no lock.
 //
-// etcd's client repeats a keep-alive every 500 ms until it gets a response. So the waiting keep-alives of one lease are merged: the lease is renewed
-// once, and the response is sent once for each keep-alive. A keep-alive that arrives during a renewal waits for the next renewal, because the client
-// may count the lease's time from its latest request.
+// etcd's client repeats a keep-alive every 500 ms until it gets a response. So the waiting
+// keep-alives of one lease are merged: the lease is renewed once, and the response is sent once for
+// each keep-alive. A keep-alive that arrives during a renewal waits for the next renewal, because
+// the client may count the lease's time from its latest request.
 //
-// If the client's rate of requests is limited, keep-alives wait until the rate allows them, but never longer than half of the time that their lease has
-// left. If the expiry of the lease is unknown, the keep-alive does not wait.
+// If the client's rate of requests is limited, keep-alives wait until the rate allows them, but
+// never longer than half of the time that their lease has left. If the expiry of the lease is
+// unknown, the keep-alive does not wait.
 type KeepAlives struct {
 	leases  map[int64]*streamLease
 	sweepAt int            // expired leases are removed when the map has reached this size
@@ -47,15 +51,16 @@ type streamLease struct {
 	retryAt time.Time // the earliest time at which the lease can be renewed; zero if it can be renewed at any time
 }
 
-// Add queues a keep-alive. It returns true if the queue is full. The caller should then call Take until it has returned a lease, before it adds more.
+// Add queues a keep-alive. It returns true if the queue is full. The caller should then call Take
+// until it has returned a lease, before it adds more.
 func (q *KeepAlives) Add(id int64, now time.Time) (full bool) {
 	l := q.leaseEntry(id, now)
 	if l.queued++; l.queued == 1 {
 		l.retryAt = time.Time{}
 		q.insert(l, now.Add(max(l.expires.Sub(now), 0)/2))
 	}
-	// A repeated keep-alive takes no memory, so it does not make the queue full, even if many leases wait. The next keep-alive on the stream may be for
-	// a lease that is about to expire.
+	// A repeated keep-alive takes no memory, so it does not make the queue full, even if many
+	// leases wait. The next keep-alive on the stream may be for a lease that is about to expire.
 	q.full = l.queued == 1 && len(q.waiting) >= maxWaitingKeepAlives || l.queued >= maxWaitingKeepAlives
 	return q.full
 }
@@ -67,7 +72,8 @@ func (q *KeepAlives) insert(l *streamLease, due time.Time) {
 	q.waiting = slices.Insert(q.waiting, at, l)
 }
 
-// leaseEntry returns the entry of a lease, and creates it if there is none. It removes expired leases before the map becomes too large.
+// leaseEntry returns the entry of a lease, and creates it if there is none. It removes expired
+// leases before the map becomes too large.
 func (q *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
 	if l := q.leases[id]; l != nil {
 		return l
@@ -88,12 +94,15 @@ func (q *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
 	return l
 }
 
-// Take removes the leases that are to be renewed now from the queue and returns them. wait is the time until the next of the remaining leases can be
-// renewed, or NothingWaits. The caller then calls Take again, or earlier if it has added a keep-alive.
+// Take removes the leases that are to be renewed now from the queue and returns them. wait is the
+// time until the next of the remaining leases can be renewed, or NothingWaits. The caller then
+// calls Take again, or earlier if it has added a keep-alive.
 //
-// Take calls delay for a lease that can still wait. If the client's rate of requests allows a keep-alive now, delay counts it and returns 0.
-// Otherwise delay returns the time until the next keep-alive is allowed. If the queue is full, Take returns one lease without regard to the rate, so
-// that the caller can read the next keep-alive of the stream. It may be for a lease that is about to expire.
+// Take calls delay for a lease that can still wait. If the client's rate of requests allows a
+// keep-alive now, delay counts it and returns 0. Otherwise delay returns the time until the next
+// keep-alive is allowed. If the queue is full, Take returns one lease without regard to the rate,
+// so that the caller can read the next keep-alive of the stream. It may be for a lease that is
+// about to expire.
 func (q *KeepAlives) Take(now time.Time, delay func() time.Duration) (due []KeepAlive, wait time.Duration) {
 	wait = NothingWaits
 	rateDelay := time.Duration(0)
@@ -123,7 +132,8 @@ func (q *KeepAlives) Take(now time.Time, delay func() time.Duration) (due []Keep
 	return due, wait
 }
 
-// Retry queues the keep-alives of a lease that could not be renewed yet. Take does not return the lease before the time at.
+// Retry queues the keep-alives of a lease that could not be renewed yet. Take does not return the
+// lease before the time at.
 func (q *KeepAlives) Retry(k KeepAlive, at, now time.Time) {
 	l := q.leaseEntry(k.ID, now)
 	if l.queued == 0 {
@@ -133,8 +143,9 @@ func (q *KeepAlives) Retry(k KeepAlive, at, now time.Time) {
 	l.retryAt = at
 }
 
-// Renewed records that a lease was renewed for ttl. If the lease does not exist, ttl is 0. limited says that the client's rate of requests is
-// limited. Only then keep-alives wait, and the queue must know when the lease expires.
+// Renewed records that a lease was renewed for ttl. If the lease does not exist, ttl is 0. limited
+// says that the client's rate of requests is limited. Only then keep-alives wait, and the queue
+// must know when the lease expires.
 func (q *KeepAlives) Renewed(id int64, ttl time.Duration, now time.Time, limited bool) {
 	l := q.leaseEntry(id, now)
 	l.expires = time.Time{} // unknown

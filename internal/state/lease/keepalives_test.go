@@ -49,7 +49,8 @@ func (k *keeper) renewUntil(end time.Time, ttl func(id int64) int64) []KeepAlive
 
 func sameID(id int64) int64 { return id }
 
-// TestKeepAlivesAreMerged: all that wait are renewed together, each lease once, in the order in which they arrived.
+// TestKeepAlivesAreMerged: all that wait are renewed together, each lease once, in the order in
+// which they arrived.
 func TestKeepAlivesAreMerged(t *testing.T) {
 	k := &keeper{now: time.Unix(1000, 0)}
 	k.add(3, 1, 2, 1, 3, 1)
@@ -63,7 +64,8 @@ func TestKeepAlivesAreMerged(t *testing.T) {
 	require.Equal(t, NothingWaits, wait)
 }
 
-// TestKeepAlivesThatMustWait: a lease that cannot be renewed yet does not hold up the others, and none of its requests is forgotten.
+// TestKeepAlivesThatMustWait: a lease that cannot be renewed yet does not hold up the others, and
+// none of its requests is forgotten.
 func TestKeepAlivesThatMustWait(t *testing.T) {
 	k := &keeper{now: time.Unix(1000, 0)}
 	k.add(1, 1, 2)
@@ -87,7 +89,8 @@ func TestKeepAlivesThatMustWait(t *testing.T) {
 	require.Equal(t, []KeepAlive{{1, 1}, {2, 1}}, due, "without a limit there is no rate to wait for")
 }
 
-// TestKeepAlivesWaitForTheirRate: keep-alives wait for the client's rate, but at most for half of the time that their lease has left.
+// TestKeepAlivesWaitForTheirRate: keep-alives wait for the client's rate, but at most for half of
+// the time that their lease has left.
 func TestKeepAlivesWaitForTheirRate(t *testing.T) {
 	begun := time.Unix(1000, 0)
 	k := &keeper{now: begun, perSecond: 1}
@@ -107,7 +110,8 @@ func TestKeepAlivesWaitForTheirRate(t *testing.T) {
 	require.Equal(t, 21*time.Second, k.now.Sub(begun), "the limit is gone")
 }
 
-// TestKeepAlivesInTime: no lease expires because its client is limited, whatever else the client has sent before.
+// TestKeepAlivesInTime: no lease expires because its client is limited, whatever else the client
+// has sent before.
 func TestKeepAlivesInTime(t *testing.T) {
 	const leases = 20
 	ttl := func(id int64) int64 { return 2 + id%4*10 }
@@ -116,7 +120,8 @@ func TestKeepAlivesInTime(t *testing.T) {
 	ends := map[int64]time.Time{}
 	renewed := 0
 	for sent := begun; k.now.Sub(begun) < time.Minute; {
-		for ; !sent.After(k.now); sent = sent.Add(500 * time.Millisecond) { // clientv3's interval, and a flood for one lease
+		// clientv3's interval, and a flood for one lease
+		for ; !sent.After(k.now); sent = sent.Add(500 * time.Millisecond) {
 			k.add(3, 3, 3, 3, 3)
 			for id := range int64(leases) {
 				k.add(id)
@@ -134,7 +139,8 @@ func TestKeepAlivesInTime(t *testing.T) {
 	require.Less(t, renewed, 600, "most wait")
 }
 
-// TestKeepAlivesAfterAnOutage: all leases of a client are due at once. None of them expires, and a new lease does not queue behind them.
+// TestKeepAlivesAfterAnOutage: all leases of a client are due at once. None of them expires, and a
+// new lease does not queue behind them.
 func TestKeepAlivesAfterAnOutage(t *testing.T) {
 	const ttl, leases = 60, 1000
 	begun := time.Unix(1000, 0)
@@ -158,7 +164,8 @@ func TestKeepAlivesAfterAnOutage(t *testing.T) {
 	require.Greater(t, k.now.Sub(begun), (ttl/2+8)*time.Second, "at the client's rate")
 }
 
-// TestKeepAlivesAreBounded: the queue asks its caller to add no more, and then does not make the caller wait for long.
+// TestKeepAlivesAreBounded: the queue asks its caller to add no more, and then does not make the
+// caller wait for long.
 func TestKeepAlivesAreBounded(t *testing.T) {
 	for name, lease := range map[string]func(i int64) int64{
 		"of one lease":   func(int64) int64 { return 0 },

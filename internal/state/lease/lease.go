@@ -1,9 +1,10 @@
 // Package lease stores leases and their keys, and decides when leases expire.
 //
-// The package has two passive parts. Table is replicated: the applier owns it, it changes only by applied entries, it is
-// the same on every member and it has no clock times. Expiry serves the leader: it holds the expiry times, receives the
-// table's changes as values, and returns the leases that are due. Neither has a goroutine or a clock: the node calls
-// Expiry at intervals and proposes the revocations and checkpoints that it returns.
+// The package has two passive parts. Table is replicated: the applier owns it, it changes only by
+// applied entries, it is the same on every member and it has no clock times. Expiry serves the
+// leader: it holds the expiry times, receives the table's changes as values, and returns the leases
+// that are due. Neither has a goroutine or a clock: the node calls Expiry at intervals and proposes
+// the revocations and checkpoints that it returns.
 //
 //	applied entry -> Table -> []Change -> Expiry -> ExpiredLeases, DueCheckpoints -> proposals -> applied entry
 package lease
@@ -23,7 +24,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
-// MaxTTL is the largest time to live that can be granted, in seconds. Clients of etcd know this limit.
+// MaxTTL is the largest time to live that can be granted, in seconds. Clients of etcd know this
+// limit.
 const MaxTTL = 9_000_000_000
 
 var (
@@ -37,7 +39,8 @@ var (
 	ErrNotPrimary = errors.New("lease: this member is not the leader and keeps no expiry times")
 	// ErrExpired says that the lease has expired, and that a proposal to revoke it is in flight.
 	ErrExpired = errors.New("lease: expired, revocation is pending")
-	// ErrClearing says that an older checkpoint of the lease must be cleared before the lease can be renewed, and that this is in progress.
+	// ErrClearing says that an older checkpoint of the lease must be cleared before the lease can
+	// be renewed, and that this is in progress.
 	ErrClearing = errors.New("lease: an older checkpoint is being cleared")
 	// ErrCorrupt says that a stored lease cannot be decoded. The member must stop.
 	ErrCorrupt = errors.New("lease: stored lease is corrupt")
@@ -47,8 +50,9 @@ var (
 type Lease struct {
 	ID  int64
 	TTL int64
-	// RemainingTTL is the remaining time at the last checkpoint. The leader checkpoints it now and then, so that the next leader does not restart
-	// the whole time to live. 0 means that there is no checkpoint, and TTL applies.
+	// RemainingTTL is the remaining time at the last checkpoint. The leader checkpoints it now and
+	// then, so that the next leader does not restart the whole time to live. 0 means that there is
+	// no checkpoint, and TTL applies.
 	RemainingTTL int64
 }
 
@@ -60,7 +64,8 @@ type TimeToLive struct {
 	Keys    []string
 }
 
-// startTTL returns the time to live that a new leader gives the lease: the checkpointed one, if there is a checkpoint.
+// startTTL returns the time to live that a new leader gives the lease: the checkpointed one, if
+// there is a checkpoint.
 func (l Lease) startTTL() time.Duration {
 	if l.RemainingTTL > 0 {
 		return ttlDuration(l.RemainingTTL)
@@ -68,7 +73,8 @@ func (l Lease) startTTL() time.Duration {
 	return ttlDuration(l.TTL)
 }
 
-// ttlDuration converts seconds without overflow: MaxTTL fits a Duration, but a stored value might not.
+// ttlDuration converts seconds without overflow: MaxTTL fits a Duration, but a stored value might
+// not.
 func ttlDuration(s int64) time.Duration {
 	return time.Duration(min(s, MaxTTL)) * time.Second
 }
@@ -91,18 +97,20 @@ type Change struct {
 
 // Table holds the granted leases and the keys attached to each.
 //
-// Only the applier may call the methods that change the table, and DrainChanges and StoredBytes. Get, Exists, AttachedKeys and Len are safe
-// for concurrent use; they may see a part of a turn's changes.
+// Only the applier may call the methods that change the table, and DrainChanges and StoredBytes.
+// Get, Exists, AttachedKeys and Len are safe for concurrent use; they may see a part of a turn's
+// changes.
 //
-// The newest version of a key in mvcc records its lease, so the table does not map keys to leases. The keys of a lease
-// are not stored either: at a start the owner attaches them again from the newest versions.
+// The newest version of a key in mvcc records its lease, so the table does not map keys to leases.
+// The keys of a lease are not stored either: at a start the owner attaches them again from the
+// newest versions.
 type Table struct {
 	minTTL  int64
 	changes []Change // of this turn; the applier's alone
 	bytes   int64    // keys and values of all stored leases; the applier's alone
 
-	// With a million leases, maps with pointers would keep the garbage collector busier than all else. So the map of
-	// leases has no pointers, and only leases with keys are in the other map.
+	// With a million leases, maps with pointers would keep the garbage collector busier than all
+	// else. So the map of leases has no pointers, and only leases with keys are in the other map.
 	mu struct {
 		sync.RWMutex
 		leases map[int64]leaseEntry
@@ -116,8 +124,9 @@ type leaseEntry struct {
 	size         int // of the stored lease, key and value
 }
 
-// Load reads all leases from the engine. minTTL is the shortest time to live that is granted, in seconds. A lease must outlive an election, so
-// members use 1.5 election timeouts, rounded up. The first call of DrainChanges reports the loaded leases, ordered by ID.
+// Load reads all leases from the engine. minTTL is the shortest time to live that is granted, in
+// seconds. A lease must outlive an election, so members use 1.5 election timeouts, rounded up. The
+// first call of DrainChanges reports the loaded leases, ordered by ID.
 //
 // Errors: ErrCorrupt or an error of the engine. In both cases the member must stop.
 func Load(s engine.Snapshot, minTTL int64) (*Table, error) {
@@ -168,8 +177,9 @@ func (t *Table) Grant(b *engine.Batch, id, ttl int64) (int64, error) {
 	return l.TTL, nil
 }
 
-// Revoke removes a lease and returns its keys, which the caller must delete in the same batch. The keys are in ascending order, because every member
-// must delete them in the same order. Error: ErrNotFound.
+// Revoke removes a lease and returns its keys, which the caller must delete in the same batch. The
+// keys are in ascending order, because every member must delete them in the same order. Error:
+// ErrNotFound.
 func (t *Table) Revoke(b *engine.Batch, id int64) ([]string, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -186,8 +196,8 @@ func (t *Table) Revoke(b *engine.Batch, id int64) ([]string, error) {
 	return keys, nil
 }
 
-// Checkpoint records how many seconds a lease had left; 0 clears the record. It ignores a lease that does not exist: the lease was revoked after the
-// checkpoint had been proposed.
+// Checkpoint records how many seconds a lease had left; 0 clears the record. It ignores a lease
+// that does not exist: the lease was revoked after the checkpoint had been proposed.
 func (t *Table) Checkpoint(b *engine.Batch, id, remaining int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -202,7 +212,8 @@ func (t *Table) Checkpoint(b *engine.Batch, id, remaining int64) {
 	t.changes = append(t.changes, Change{Checkpointed, l})
 }
 
-// Attach attaches a key to a lease. The caller must have detached it from any other lease. Error: ErrNotFound.
+// Attach attaches a key to a lease. The caller must have detached it from any other lease. Error:
+// ErrNotFound.
 func (t *Table) Attach(id int64, key string) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -218,7 +229,8 @@ func (t *Table) Attach(id int64, key string) error {
 	return nil
 }
 
-// Detach detaches a key from a lease. It is no error if the key is not attached. Error: ErrNotFound.
+// Detach detaches a key from a lease. It is no error if the key is not attached. Error:
+// ErrNotFound.
 func (t *Table) Detach(id int64, key string) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -231,7 +243,8 @@ func (t *Table) Detach(id int64, key string) error {
 	return nil
 }
 
-// DrainChanges returns the changes since the last call, in order. The applier passes them to an Expiry after each turn.
+// DrainChanges returns the changes since the last call, in order. The applier passes them to an
+// Expiry after each turn.
 func (t *Table) DrainChanges() []Change {
 	c := t.changes
 	t.changes = nil
@@ -285,7 +298,8 @@ func appendKey(b []byte, id int64) []byte {
 	return binary.BigEndian.AppendUint64(append(b, engine.TableLease), uint64(id))
 }
 
-// putLease stores a lease and returns the size of its key and value. It encodes both by hand into one allocation.
+// putLease stores a lease and returns the size of its key and value. It encodes both by hand into
+// one allocation.
 func putLease(b *engine.Batch, l Lease) (size int) {
 	kv := appendKey(make([]byte, 0, keySize+3*(1+binary.MaxVarintLen64)), l.ID)
 	for i, v := range [...]int64{l.ID, l.TTL, l.RemainingTTL} {
@@ -314,8 +328,9 @@ func decodeLease(k, v []byte) (Lease, error) {
 	return Lease{ID: id, TTL: p.TTL, RemainingTTL: p.RemainingTTL}, nil
 }
 
-// maxSliceKeys is the size at which a keySet turns from a slice into a map. Most leases have one or two keys, and a million
-// maps would need ten times the memory of the leases. Scanning eight strings is cheaper than hashing one.
+// maxSliceKeys is the size at which a keySet turns from a slice into a map. Most leases have one or
+// two keys, and a million maps would need ten times the memory of the leases. Scanning eight
+// strings is cheaper than hashing one.
 const maxSliceKeys = 8
 
 // keySet is a set of keys: a slice at first, and a map once it has had more than maxSliceKeys.

@@ -152,7 +152,11 @@ func TestScenarios(t *testing.T) {
 
 // TestStoredLease: a stored lease is etcd's message in protobuf's encoding.
 func TestStoredLease(t *testing.T) {
-	for _, l := range []Lease{{ID: 1, TTL: 2}, {ID: math.MaxInt64, TTL: MaxTTL, RemainingTTL: MaxTTL}, {ID: -1, TTL: 300, RemainingTTL: 7}} {
+	for _, l := range []Lease{
+		{ID: 1, TTL: 2},
+		{ID: math.MaxInt64, TTL: MaxTTL, RemainingTTL: MaxTTL},
+		{ID: -1, TTL: 300, RemainingTTL: 7},
+	} {
 		var b engine.Batch
 		size := putLease(&b, l)
 		want, err := proto.Marshal(&leasepb.Lease{ID: l.ID, TTL: l.TTL, RemainingTTL: l.RemainingTTL})

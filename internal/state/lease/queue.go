@@ -13,19 +13,22 @@ const (
 type item struct {
 	Lease
 	expiry time.Duration
-	// dueAt is the time at which the item is due in each queue. In expiryQueue it equals expiry until ExpiredLeases has returned the lease. Then it is
-	// the time at which ExpiredLeases returns the lease again.
+	// dueAt is the time at which the item is due in each queue. In expiryQueue it equals expiry
+	// until ExpiredLeases has returned the lease. Then it is the time at which ExpiredLeases
+	// returns the lease again.
 	dueAt [queueCount]time.Duration
-	// pos is the item's index in the heap of each queue, if the heap has the item there. Otherwise the item is not queued, and pos is meaningless. So a
-	// queue can be emptied without a visit to each of its items.
+	// pos is the item's index in the heap of each queue, if the heap has the item there. Otherwise
+	// the item is not queued, and pos is meaningless. So a queue can be emptied without a visit to
+	// each of its items.
 	pos [queueCount]int32
-	// pendingCheckpoints is the number of checkpoints with a remaining time that are in flight. clearing says that a checkpoint of 0 seconds is in
-	// flight, or about to be proposed.
+	// pendingCheckpoints is the number of checkpoints with a remaining time that are in flight.
+	// clearing says that a checkpoint of 0 seconds is in flight, or about to be proposed.
 	pendingCheckpoints int32
 	clearing           bool
 }
 
-// checkpointEnded records that a checkpoint is no longer in flight: it is applied or lost. remaining is its time in seconds.
+// checkpointEnded records that a checkpoint is no longer in flight: it is applied or lost.
+// remaining is its time in seconds.
 func (it *item) checkpointEnded(remaining int64) {
 	if remaining == 0 {
 		it.clearing = false
@@ -34,14 +37,16 @@ func (it *item) checkpointEnded(remaining int64) {
 	it.pendingCheckpoints = max(it.pendingCheckpoints-1, 0)
 }
 
-// isReported reports whether ExpiredLeases has returned the lease since its expiry was last set. The lease is then being revoked.
+// isReported reports whether ExpiredLeases has returned the lease since its expiry was last set.
+// The lease is then being revoked.
 func (it *item) isReported() bool { return it.dueAt[expiryQueue] > it.expiry }
 
 // itemIndex is the position of an item in the arena.
 type itemIndex int32
 
-// itemArena allocates items in chunks that do not move. The queues refer to items by their indexes, and items contain no pointers. So the garbage
-// collector does not scan them, even if there are a million. An item takes 64 bytes. The memory of removed items is reused but not released.
+// itemArena allocates items in chunks that do not move. The queues refer to items by their indexes,
+// and items contain no pointers. So the garbage collector does not scan them, even if there are a
+// million. An item takes 64 bytes. The memory of removed items is reused but not released.
 type itemArena struct {
 	chunks []*[chunkItems]item
 	free   []itemIndex // of removed items
@@ -75,7 +80,8 @@ func (s *itemArena) remove(p itemIndex) {
 	s.free = append(s.free, p)
 }
 
-// queue is a binary heap of items, ordered by the time at which they are due in this queue, then by ID.
+// queue is a binary heap of items, ordered by the time at which they are due in this queue, then by
+// ID.
 type queue struct {
 	kind  int // expiryQueue or checkpointQueue
 	items []itemIndex
@@ -124,7 +130,8 @@ func (q *queue) placeItem(p itemIndex, i int) {
 	q.arena.itemAt(p).pos[q.kind] = int32(i)
 }
 
-// fix moves the item at i up or down to its place in the heap, after the item or its time has changed.
+// fix moves the item at i up or down to its place in the heap, after the item or its time has
+// changed.
 func (q *queue) fix(i int) {
 	p := q.items[i]
 	it := q.arena.itemAt(p)

@@ -1,9 +1,10 @@
-// Package membership stores the members of the cluster, the IDs of removed members, the cluster version and a downgrade
-// in progress.
+// Package membership stores the members of the cluster, the IDs of removed members, the cluster
+// version and a downgrade in progress.
 //
-// It is passive and replicated: a Table belongs to the applier and changes only by applied entries, in the same order on
-// every member. The table holds one immutable View and replaces it with each change, so that readers on other goroutines
-// can keep it. Copying the view is cheap: it has few records, which change a few times a year.
+// It is passive and replicated: a Table belongs to the applier and changes only by applied entries,
+// in the same order on every member. The table holds one immutable View and replaces it with each
+// change, so that readers on other goroutines can keep it. Copying the view is cheap: it has few
+// records, which change a few times a year.
 package membership
 
 import (
@@ -20,7 +21,8 @@ import (
 )
 
 var (
-	// ErrRemoved says that the ID belonged to a member that was removed; it can never be used again.
+	// ErrRemoved says that the ID belonged to a member that was removed; it can never be used
+	// again.
 	ErrRemoved = errors.New("membership: member was removed")
 	// ErrExists says that a member with the ID already exists.
 	ErrExists = errors.New("membership: member exists")
@@ -32,7 +34,8 @@ var (
 	ErrNotLearner = errors.New("membership: member is not a learner")
 	// ErrTooManyLearners says that the cluster already has the most learners allowed.
 	ErrTooManyLearners = errors.New("membership: too many learners")
-	// ErrCorrupt says that a stored record or a committed entry cannot be decoded. The member must stop.
+	// ErrCorrupt says that a stored record or a committed entry cannot be decoded. The member must
+	// stop.
 	ErrCorrupt = errors.New("membership: corrupt record")
 )
 
@@ -52,7 +55,8 @@ type View struct {
 	sealed    bool
 }
 
-// Members returns the members by ascending ID. The slice and what it refers to must not be modified.
+// Members returns the members by ascending ID. The slice and what it refers to must not be
+// modified.
 func (v *View) Members() []Member { return v.members }
 
 // Member returns the member with the ID and whether there is one. Its slices must not be modified.
@@ -70,8 +74,8 @@ func (v *View) Removed(id uint64) bool {
 	return found
 }
 
-// RemovedIDs returns the IDs of removed members, which can never be used again, ascending. The slice must not be
-// modified.
+// RemovedIDs returns the IDs of removed members, which can never be used again, ascending. The
+// slice must not be modified.
 func (v *View) RemovedIDs() []uint64 { return v.removed }
 
 // ClusterVersion returns the cluster version as "3.7.0", or "" if it is not decided yet.
@@ -83,8 +87,8 @@ func (v *View) Sealed() bool { return v.sealed }
 // Downgrade returns the downgrade in progress.
 func (v *View) Downgrade() Downgrade { return v.downgrade }
 
-// Member is one member of the cluster. etcd uses its JSON in three places: in its bucket of members, between peers, and
-// as the context of a membership change.
+// Member is one member of the cluster. etcd uses its JSON in three places: in its bucket of
+// members, between peers, and as the context of a membership change.
 type Member struct {
 	ID       uint64   `json:"id"`
 	PeerURLs []string `json:"peerURLs"`
@@ -106,14 +110,17 @@ func (m Member) Label() string {
 // Started reports whether the member has ever published its name.
 func (m Member) Started() bool { return m.Name != "" }
 
-// HasRun reports whether the member has published its client URLs. The names of initial members are known before they run.
+// HasRun reports whether the member has published its client URLs. The names of initial members are
+// known before they run.
 func (m Member) HasRun() bool { return len(m.ClientURLs) > 0 }
 
-// NewMember returns a member whose ID is derived in the same way as in etcd: the first 8 bytes, big-endian, of a SHA-1. Its input is the sorted peer
-// URLs, the token, and the time now in decimal Unix seconds, unless it is nil.
+// NewMember returns a member whose ID is derived in the same way as in etcd: the first 8 bytes,
+// big-endian, of a SHA-1. Its input is the sorted peer URLs, the token, and the time now in decimal
+// Unix seconds, unless it is nil.
 //
-// For the members of a new cluster, the caller passes the cluster's token and no time, so that each of them computes the same IDs. For a member that
-// is added later, it passes the time and no token, so that the ID of a removed member is not used again for the same URLs.
+// For the members of a new cluster, the caller passes the cluster's token and no time, so that each
+// of them computes the same IDs. For a member that is added later, it passes the time and no token,
+// so that the ID of a removed member is not used again for the same URLs.
 func NewMember(name string, peerURLs []string, token string, isLearner bool, now *time.Time) Member {
 	urls := slices.Clone(peerURLs)
 	slices.Sort(urls)
@@ -129,14 +136,14 @@ func NewMember(name string, peerURLs []string, token string, isLearner bool, now
 // big-endian, of the SHA-1 of their ascending IDs, each in 8 bytes big-endian.
 func ClusterID(members []Member) uint64 { return clusterID(members, nil) }
 
-// RestoredClusterID derives the ID of a cluster that is restored from the data of another one, at a revision. former are
-// the IDs of all members that the other cluster ever had.
+// RestoredClusterID derives the ID of a cluster that is restored from the data of another one, at a
+// revision. former are the IDs of all members that the other cluster ever had.
 //
-// If all members have new IDs, the result is the ID that etcd would give the cluster. But the same peer URLs with the
-// same token yield the same member IDs, and ClusterID would return the ID of the old cluster. A member of the old
-// cluster that still runs could then connect, and its longer log would replace the restored data. Therefore the revision
-// becomes part of the ID in this case. It also keeps members apart that were restored from backups of different
-// revisions.
+// If all members have new IDs, the result is the ID that etcd would give the cluster. But the same
+// peer URLs with the same token yield the same member IDs, and ClusterID would return the ID of the
+// old cluster. A member of the old cluster that still runs could then connect, and its longer log
+// would replace the restored data. Therefore the revision becomes part of the ID in this case. It
+// also keeps members apart that were restored from backups of different revisions.
 func RestoredClusterID(members []Member, former []uint64, revision int64) uint64 {
 	if !slices.ContainsFunc(members, func(m Member) bool { return slices.Contains(former, m.ID) }) {
 		return ClusterID(members)
@@ -144,11 +151,12 @@ func RestoredClusterID(members []Member, former []uint64, revision int64) uint64
 	return clusterID(members, binary.BigEndian.AppendUint64(nil, uint64(revision)))
 }
 
-// PointClusterID derives the ID of a cluster that is restored from a point of an archive. Members that were restored from different points get
-// different IDs, and do not connect.
+// PointClusterID derives the ID of a cluster that is restored from a point of an archive. Members
+// that were restored from different points get different IDs, and do not connect.
 func PointClusterID(members []Member, point string) uint64 { return clusterID(members, []byte(point)) }
 
-// clusterID derives the ID of a cluster from its members and from the bytes more, as described for ClusterID.
+// clusterID derives the ID of a cluster from its members and from the bytes more, as described for
+// ClusterID.
 func clusterID(members []Member, more []byte) uint64 {
 	ids := make([]uint64, 0, len(members))
 	for _, m := range members {
@@ -214,8 +222,8 @@ func encode(v any) ([]byte, error) {
 	return b, nil
 }
 
-// ParseChangeContext parses the context of a committed membership change. The context of an UpdateNode has no promotion flag,
-// so isPromote is false. Error: ErrCorrupt.
+// ParseChangeContext parses the context of a committed membership change. The context of an
+// UpdateNode has no promotion flag, so isPromote is false. Error: ErrCorrupt.
 func ParseChangeContext(context []byte) (m Member, isPromote bool, err error) {
 	var c changeContext
 	if err := json.Unmarshal(context, &c); err != nil {
@@ -224,7 +232,8 @@ func ParseChangeContext(context []byte) (m Member, isPromote bool, err error) {
 	return c.Member, c.IsPromote, nil
 }
 
-// ParseChange parses a committed membership change. The initial members of a cluster are AddNode changes too.
+// ParseChange parses a committed membership change. The initial members of a cluster are AddNode
+// changes too.
 //
 // Error: ErrCorrupt. No member writes such an entry, so this member must stop.
 func ParseChange(kind ChangeKind, id uint64, context []byte) (Change, error) {
@@ -242,7 +251,8 @@ func ParseChange(kind ChangeKind, id uint64, context []byte) (Change, error) {
 	}
 	c.Member, c.Promote = m, promote && kind != UpdateNode
 	if c.Member.ID != id {
-		return Change{}, fmt.Errorf("%w: membership change for member %x carries member %x", ErrCorrupt, id, c.Member.ID)
+		return Change{}, fmt.Errorf("%w: membership change for member %x carries member %x", ErrCorrupt,
+			id, c.Member.ID)
 	}
 	return c, nil
 }

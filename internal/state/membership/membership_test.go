@@ -103,8 +103,8 @@ func (f *fixture) load() *Table {
 	return table
 }
 
-// do makes one change of the table. Views taken before the change must stay the same, and the engine must load as the
-// new view.
+// do makes one change of the table. Views taken before the change must stay the same, and the
+// engine must load as the new view.
 func (f *fixture) do(change func(b *engine.Batch) error) error {
 	before := f.table.CurrentView()
 	was, err := json.Marshal(before.Members())
@@ -246,7 +246,8 @@ func TestVersions(t *testing.T) {
 	require.NoError(t, f.do(func(b *engine.Batch) error { return f.table.SetDowngrade(b, down) }))
 	require.Equal(t, down, f.table.CurrentView().Downgrade())
 	require.Equal(t, `{"target-version":"3.6.0","enabled":true}`, f.stored([]byte("\x85downgrade")))
-	require.ErrorIs(t, f.do(func(b *engine.Batch) error { return f.table.SetDowngrade(b, Downgrade{"", true}) }), ErrCorrupt)
+	require.ErrorIs(t, f.do(func(b *engine.Batch) error { return f.table.SetDowngrade(b, Downgrade{"", true}) }),
+		ErrCorrupt)
 	require.NoError(t, f.do(func(b *engine.Batch) error { return f.table.SetDowngrade(b, Downgrade{}) }))
 	require.Equal(t, `{"target-version":"","enabled":false}`, f.stored([]byte("\x85downgrade")))
 }

@@ -6,7 +6,8 @@ import (
 )
 
 var (
-	// ErrNotEnoughStarted says that a change would leave fewer started members than the quorum after it.
+	// ErrNotEnoughStarted says that a change would leave fewer started members than the quorum
+	// after it.
 	ErrNotEnoughStarted = errors.New("membership: not enough started members")
 	// ErrUnhealthy says that too few voters are connected to this member to risk a change.
 	ErrUnhealthy = errors.New("membership: too few voters are connected")
@@ -36,7 +37,8 @@ func (v *View) countVoters(except uint64) (all, started int) {
 	return all, started
 }
 
-// countConnected counts the voters to which the member self has a stable connection. It includes self if that is a voter.
+// countConnected counts the voters to which the member self has a stable connection. It includes
+// self if that is a voter.
 func (v *View) countConnected(self uint64, ask func(id uint64) ConnectionState) (n int) {
 	for _, m := range v.members {
 		if !m.IsLearner && (m.ID == self || ask(m.ID).Stable) {
@@ -48,20 +50,23 @@ func (v *View) countConnected(self uint64, ask func(id uint64) ConnectionState) 
 
 func quorum(voters int) int { return voters/2 + 1 }
 
-// The checks below are made before a change of the members is proposed, so that the change does not cost the cluster its quorum. They depend on the
-// connections of the member that proposes the change, so they are not repeated when the change is applied. Their limits are those of etcd.
+// The checks below are made before a change of the members is proposed, so that the change does not
+// cost the cluster its quorum. They depend on the connections of the member that proposes the
+// change, so they are not repeated when the change is applied. Their limits are those of etcd.
 
-// CheckAdd returns an error if adding a member could cost the cluster its quorum. The new member may not start, so there must be a quorum without it.
-// But a cluster of one member may always add the second one, as after a restore. self is this member, and ask returns the state of its connection to
-// another one.
+// CheckAdd returns an error if adding a member could cost the cluster its quorum. The new member
+// may not start, so there must be a quorum without it. But a cluster of one member may always add
+// the second one, as after a restore. self is this member, and ask returns the state of its
+// connection to another one.
 //
-// During a Replacement, a learner may be added if a majority of the voters is connected, because it gets no vote before that one is removed.
-// In a cluster of three, etcd would refuse it.
+// During a Replacement, a learner may be added if a majority of the voters is connected, because it
+// gets no vote before that one is removed. In a cluster of three, etcd would refuse it.
 //
 // Errors: ErrNotEnoughStarted, only for a new voter; ErrUnhealthy.
 func (v *View) CheckAdd(isLearner bool, self uint64, ask func(id uint64) ConnectionState) error {
 	all, started := v.countVoters(0)
-	if isLearner && slices.ContainsFunc(v.members, Member.IsBeingReplaced) && v.countConnected(self, ask) >= min(all-1, quorum(all)) {
+	if isLearner && slices.ContainsFunc(v.members, Member.IsBeingReplaced) &&
+		v.countConnected(self, ask) >= min(all-1, quorum(all)) {
 		return nil
 	}
 	isSecond := all == 1 && started == 1
@@ -74,8 +79,9 @@ func (v *View) CheckAdd(isLearner bool, self uint64, ask func(id uint64) Connect
 	return nil
 }
 
-// CheckRemove returns an error if removing a member could cost the cluster its quorum. A learner may always be removed. An unknown ID is not an error
-// here: the change is rejected when it is applied. self and ask are those of CheckAdd. Errors: ErrNotEnoughStarted, ErrUnhealthy.
+// CheckRemove returns an error if removing a member could cost the cluster its quorum. A learner
+// may always be removed. An unknown ID is not an error here: the change is rejected when it is
+// applied. self and ask are those of CheckAdd. Errors: ErrNotEnoughStarted, ErrUnhealthy.
 func (v *View) CheckRemove(id, self uint64, ask func(id uint64) ConnectionState) error {
 	if m, found := v.Member(id); found && m.IsLearner {
 		return nil
@@ -93,7 +99,8 @@ func (v *View) CheckRemove(id, self uint64, ask func(id uint64) ConnectionState)
 	return nil
 }
 
-// CheckPromote returns ErrNotEnoughStarted if promoting a learner to a voter could cost the cluster its quorum. The learner counts as started.
+// CheckPromote returns ErrNotEnoughStarted if promoting a learner to a voter could cost the cluster
+// its quorum. The learner counts as started.
 func (v *View) CheckPromote() error {
 	all, started := v.countVoters(0)
 	if started+1 < quorum(all+1) {
@@ -108,18 +115,22 @@ func (v *View) isLastVoter(id uint64) bool {
 	return all == 0
 }
 
-// Confirmations records which members have confirmed that this member never ran before. A member that starts without data needs these confirmations,
-// because it may have lost its data. It would then vote a second time, or lack writes that it has acknowledged. The zero value has no confirmations.
+// Confirmations records which members have confirmed that this member never ran before. A member
+// that starts without data needs these confirmations, because it may have lost its data. It would
+// then vote a second time, or lack writes that it has acknowledged. The zero value has no
+// confirmations.
 type Confirmations struct {
 	said map[uint64]bool // the IDs of the members that have confirmed it
 	ran  []Member        // the members that have run before, as the others have said
 }
 
-// Add records the confirmation of the member from, and the members that it knows. It returns the members with which this member may exchange raft
-// messages from now on. While too few members have confirmed, there are none.
+// Add records the confirmation of the member from, and the members that it knows. It returns the
+// members with which this member may exchange raft messages from now on. While too few members have
+// confirmed, there are none.
 //
-// If no member has run before, the cluster is new, and one confirmation is enough. Otherwise this member may have run, acknowledged writes together
-// with any majority, and lost its data since. A member that was not in this majority does not know that. So at least one member of each possible
+// If no member has run before, the cluster is new, and one confirmation is enough. Otherwise this
+// member may have run, acknowledged writes together with any majority, and lost its data since. A
+// member that was not in this majority does not know that. So at least one member of each possible
 // majority must have confirmed.
 func (c *Confirmations) Add(from uint64, members []Member) (confirmed []uint64) {
 	if c.said == nil {
@@ -144,8 +155,9 @@ func (c *Confirmations) Add(from uint64, members []Member) (confirmed []uint64) 
 // Ran returns the members that have run before, as the others have said.
 func (c *Confirmations) Ran() []Member { return slices.Clone(c.ran) }
 
-// CompleteRuns returns members with the names and client URLs from ran, if they have none. A member without data applies the log from its beginning,
-// and its own state shows the others at first as members that have not run. It must not pass this on.
+// CompleteRuns returns members with the names and client URLs from ran, if they have none. A member
+// without data applies the log from its beginning, and its own state shows the others at first as
+// members that have not run. It must not pass this on.
 func CompleteRuns(members, ran []Member) []Member {
 	members = slices.Clone(members)
 	for i, m := range members {
@@ -158,7 +170,8 @@ func CompleteRuns(members, ran []Member) []Member {
 
 func (m Member) hasSameID(other Member) bool { return m.ID == other.ID }
 
-// overlapMajorities reports whether each possible majority of the voters has a member that has confirmed.
+// overlapMajorities reports whether each possible majority of the voters has a member that has
+// confirmed.
 func (c *Confirmations) overlapMajorities(members []Member) bool {
 	voters, confirmed := 0, 0
 	for _, m := range members {

@@ -22,8 +22,8 @@ func cluster(kinds string) *View {
 	return v
 }
 
-// links returns the connections of member 1 to the others: "+" steadily connected, "~" just connected, "-" not
-// connected.
+// links returns the connections of member 1 to the others: "+" steadily connected, "~" just
+// connected, "-" not connected.
 func links(kinds string) func(uint64) ConnectionState {
 	return func(id uint64) ConnectionState {
 		kind := kinds[id-1]
@@ -86,7 +86,12 @@ func TestCheckRemove(t *testing.T) {
 
 func TestCheckPromote(t *testing.T) {
 	for members, want := range map[string]error{
-		"sl": nil, "-l": ErrNotEnoughStarted, "ssl": nil, "s-l": nil, "s--l": ErrNotEnoughStarted, "--l": ErrNotEnoughStarted,
+		"sl":   nil,
+		"-l":   ErrNotEnoughStarted,
+		"ssl":  nil,
+		"s-l":  nil,
+		"s--l": ErrNotEnoughStarted,
+		"--l":  ErrNotEnoughStarted,
 	} {
 		require.Equal(t, want, cluster(members).CheckPromote(), members)
 	}
@@ -118,7 +123,8 @@ func TestConfirmations(t *testing.T) {
 		require.Empty(t, c.Add(100, running), "a learner does not count")
 		for asked := 1; asked < voters; asked++ {
 			// A member that has been away all the time does not know that others have run.
-			require.Equal(t, asked >= least, len(c.Add(uint64(asked), members)) == asked+1, "%d of %d voters", asked, voters)
+			require.Equal(t, asked >= least, len(c.Add(uint64(asked), members)) == asked+1, "%d of %d voters",
+				asked, voters)
 		}
 
 		var early Confirmations // another new member answers before it knows that others have run

@@ -7,47 +7,54 @@ import (
 	"strings"
 )
 
-// Replacement replaces a lost voter by a new member. Next decides the changes, which are those that an operator of etcd makes:
+// Replacement replaces a lost voter by a new member. Next decides the changes, which are those that
+// an operator of etcd makes:
 //
 //  1. The lost member gets a peer URL that leads nowhere, so that the new one can have its address.
 //  2. The new member is added under a new ID, as a learner.
 //  3. When the learner has caught up, the lost member is removed.
-//  4. The learner is promoted. This comes last, because a majority of four voters would need the new one.
+//  4. The learner is promoted. This comes last, because a majority of four voters would need the
+//     new one.
 //
-// The members themselves show how far a replacement has come, so anyone can continue one that was interrupted. Nothing else is recorded.
+// The members themselves show how far a replacement has come, so anyone can continue one that was
+// interrupted. Nothing else is recorded.
 //
-// The number of healthy voters never decreases. The lost member keeps its vote until another copy of the data exists. If it comes back before that,
-// it gets its URLs back and stays.
+// The number of healthy voters never decreases. The lost member keeps its vote until another copy
+// of the data exists. If it comes back before that, it gets its URLs back and stays.
 type Replacement struct {
 	// Lost is the ID of the lost member.
 	Lost uint64
-	// PeerURLs are those of the new member. If they are nil, the new member has those of the lost one.
+	// PeerURLs are those of the new member. If they are nil, the new member has those of the lost
+	// one.
 	PeerURLs []string
-	// OthersMayBeDown lets the replacement go on while other voters are down, if a majority is healthy.
-	// Only an operator can know that the lost member will not be needed.
+	// OthersMayBeDown lets the replacement go on while other voters are down, if a majority is
+	// healthy. Only an operator can know that the lost member will not be needed.
 	OthersMayBeDown bool
 }
 
 // Health is what the caller of Replacement.Next knows about a member.
 type Health int
 
-// The values of Health. A member is Lagging if it runs, but knows no leader or lacks many entries of the log.
+// The values of Health. A member is Lagging if it runs, but knows no leader or lacks many entries
+// of the log.
 const (
 	Down Health = iota
 	Lagging
 	Healthy
 )
 
-// maxHealthyLag is the number of entries from which on a member is not healthy. It leaves room for those that are written while the members are asked.
+// maxHealthyLag is the number of entries from which on a member is not healthy. It leaves room for
+// those that are written while the members are asked.
 const maxHealthyLag = 1000
 
-// HasCaughtUp reports whether a member that has the log up to an index is healthy. last is the index of the last entry. As in etcd, a member that lacks a
-// tenth of the log has not caught up.
+// HasCaughtUp reports whether a member that has the log up to an index is healthy. last is the
+// index of the last entry. As in etcd, a member that lacks a tenth of the log has not caught up.
 func HasCaughtUp(index, last uint64) bool {
 	return index >= last || last-index < maxHealthyLag && 10*(last-index) <= last
 }
 
-// MayLackVote reports whether a replacement may have ended between its last two changes: there is a learner, and an even number of voters.
+// MayLackVote reports whether a replacement may have ended between its last two changes: there is a
+// learner, and an even number of voters.
 func MayLackVote(members []Member) bool {
 	learners := 0
 	for _, m := range members {
@@ -63,13 +70,15 @@ var (
 	ErrReplaced = errors.New("membership: the member is replaced")
 	// ErrNotLost says that the member to replace runs.
 	ErrNotLost = errors.New("membership: the member runs")
-	// ErrVoterDown says that a voter other than the lost one is not healthy. A copy of the data that is lost only for a while may then be needed.
+	// ErrVoterDown says that a voter other than the lost one is not healthy. A copy of the data
+	// that is lost only for a while may then be needed.
 	ErrVoterDown = errors.New("membership: another voter is not healthy")
 	// ErrLearnerNotReady says that the new member has not caught up with the log.
 	ErrLearnerNotReady = errors.New("membership: the new member has not caught up")
 )
 
-// nowhere is the peer URL of a member that is being replaced. No server can listen at port 0, and a connection to it does not leave the machine.
+// nowhere is the peer URL of a member that is being replaced. No server can listen at port 0, and a
+// connection to it does not leave the machine.
 //
 // Because each URL belongs to only one member, the cluster refuses to replace two members at once.
 const nowhere = "http://127.0.0.1:0"
@@ -90,7 +99,8 @@ func (m Member) OriginalPeerURLs() (urls []string) {
 	return urls
 }
 
-// unreachablePeerURLs returns the peer URLs for a member whose replacement begins. They contain the original ones, in a form that leads nowhere.
+// unreachablePeerURLs returns the peer URLs for a member whose replacement begins. They contain the
+// original ones, in a form that leads nowhere.
 func (m Member) unreachablePeerURLs() []string {
 	urls := []string{nowhere}
 	for _, u := range m.PeerURLs {
@@ -99,10 +109,11 @@ func (m Member) unreachablePeerURLs() []string {
 	return urls
 }
 
-// Next returns the next change. members are those of the cluster, and health returns the health of one of them. An added member has no ID yet.
+// Next returns the next change. members are those of the cluster, and health returns the health of
+// one of them. An added member has no ID yet.
 //
-// Errors: ErrReplaced, ErrNotLost, ErrVoterDown with the names of these voters, ErrLearnerNotReady, and ErrTooManyLearners if it is unclear which
-// learner is the new member.
+// Errors: ErrReplaced, ErrNotLost, ErrVoterDown with the names of these voters, ErrLearnerNotReady,
+// and ErrTooManyLearners if it is unclear which learner is the new member.
 func (r Replacement) Next(members []Member, health func(id uint64) Health) (Change, error) {
 	lost, isMember := r.findLost(members)
 	successor, err := r.FindSuccessor(members)
@@ -115,7 +126,9 @@ func (r Replacement) Next(members []Member, health func(id uint64) Health) (Chan
 	if err := r.checkVoters(members, health); err != nil {
 		return Change{}, err
 	}
-	other := slices.IndexFunc(members, func(m Member) bool { return m.IsLearner && !m.HasRun() && health(m.ID) == Down })
+	other := slices.IndexFunc(members, func(m Member) bool {
+		return m.IsLearner && !m.HasRun() && health(m.ID) == Down
+	})
 	switch {
 	case isMember && !lost.IsBeingReplaced():
 		return updateURLs(lost, lost.unreachablePeerURLs()), nil
@@ -146,8 +159,9 @@ func (r Replacement) findLost(members []Member) (lost Member, found bool) {
 	return members[i], true
 }
 
-// FindSuccessor returns the member that takes the place of the lost one, or the zero Member if there is none. Without r.PeerURLs, a learner that has
-// joined earlier takes the place. With them, a learner that has never run gives way. Error: ErrTooManyLearners if there are several.
+// FindSuccessor returns the member that takes the place of the lost one, or the zero Member if
+// there is none. Without r.PeerURLs, a learner that has joined earlier takes the place. With them,
+// a learner that has never run gives way. Error: ErrTooManyLearners if there are several.
 func (r Replacement) FindSuccessor(members []Member) (Member, error) {
 	lost, _ := r.findLost(members)
 	var learners []Member
@@ -198,8 +212,8 @@ func (r Replacement) checkVoters(members []Member, health func(id uint64) Health
 	return fmt.Errorf("%w: %s", ErrVoterDown, strings.Join(names, ", "))
 }
 
-// returnPlace returns the next change that ends a replacement because the lost member runs again. A new member that has its URLs is removed first, unless
-// it runs too.
+// returnPlace returns the next change that ends a replacement because the lost member runs again. A
+// new member that has its URLs is removed first, unless it runs too.
 func returnPlace(lost, successor Member, health func(id uint64) Health) (Change, error) {
 	urls := lost.OriginalPeerURLs()
 	hasURL := slices.ContainsFunc(urls, func(u string) bool { return slices.Contains(successor.PeerURLs, u) })

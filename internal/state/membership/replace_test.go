@@ -11,7 +11,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
-// replacedCluster is a model of a cluster in which the voter 1 is lost. Everything that can happen to it is a copy with one difference.
+// replacedCluster is a model of a cluster in which the voter 1 is lost. Everything that can happen
+// to it is a copy with one difference.
 type replacedCluster struct {
 	view   *View
 	health map[uint64]Health
@@ -20,7 +21,8 @@ type replacedCluster struct {
 func newReplacedCluster(voters int) replacedCluster {
 	c := replacedCluster{&View{}, map[uint64]Health{}}
 	for id := uint64(1); id <= uint64(voters); id++ {
-		c.view.members = append(c.view.members, Member{ID: id, Name: fmt.Sprint(id), PeerURLs: []string{fmt.Sprintf("http://%d:1", id)}})
+		c.view.members = append(c.view.members,
+			Member{ID: id, Name: fmt.Sprint(id), PeerURLs: []string{fmt.Sprintf("http://%d:1", id)}})
 		c.health[id] = Healthy
 	}
 	c.health[1] = Down
@@ -80,7 +82,8 @@ func (c replacedCluster) apply(t *testing.T, change Change) replacedCluster {
 	return c
 }
 
-// finish makes changes until there is none, and returns the last error. A new member gets its data at once.
+// finish makes changes until there is none, and returns the last error. A new member gets its data
+// at once.
 func (c replacedCluster) finish(t *testing.T, r Replacement) (replacedCluster, error) {
 	for range 10 {
 		next, err := r.Next(c.view.members, c.healthOf)
@@ -98,8 +101,9 @@ func (c replacedCluster) finish(t *testing.T, r Replacement) (replacedCluster, e
 
 func (c replacedCluster) healthOf(id uint64) Health { return c.health[id] }
 
-// TestReplacement visits every state that a cluster can get into while a voter is replaced: the command or the leader ends after any change and another one
-// continues, the lost voter comes back, another voter fails, and the new member lags or fails.
+// TestReplacement visits every state that a cluster can get into while a voter is replaced: the
+// command or the leader ends after any change and another one continues, the lost voter comes back,
+// another voter fails, and the new member lags or fails.
 func TestReplacement(t *testing.T) {
 	for voters := 3; voters <= 6; voters++ {
 		begin := newReplacedCluster(voters)
@@ -145,7 +149,9 @@ func (c replacedCluster) requireSafe(t *testing.T, next Change, after replacedCl
 	if next.Kind == RemoveNode && next.ID == 1 {
 		require.Equal(t, Down, c.health[1], text)
 		require.Equal(t, voters, healthyAfter, "another voter may need the data of the lost one: %s", text)
-		require.True(t, slices.ContainsFunc(c.view.members, func(m Member) bool { return m.IsLearner && c.health[m.ID] == Healthy }), text)
+		require.True(t, slices.ContainsFunc(c.view.members, func(m Member) bool {
+			return m.IsLearner && c.health[m.ID] == Healthy
+		}), text)
 	}
 	if next.Promote {
 		require.Equal(t, Healthy, c.health[next.ID], text)

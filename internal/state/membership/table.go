@@ -12,8 +12,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
-// Keys in engine.TableCluster, and the value that marks a removed member. All are etcd's except sealKey, which etcd does
-// not know.
+// Keys in engine.TableCluster, and the value that marks a removed member. All are etcd's except
+// sealKey, which etcd does not know.
 const (
 	versionKey   = "clusterVersion"
 	downgradeKey = "downgrade"
@@ -21,16 +21,18 @@ const (
 	removedMark  = "removed"
 )
 
-// Table is the membership as the applier changes it. It is not safe for concurrent use; its views are.
+// Table is the membership as the applier changes it. It is not safe for concurrent use; its views
+// are.
 //
-// A method that takes a batch adds its writes to the batch. If it returns an error, neither the table nor the batch has
-// changed.
+// A method that takes a batch adds its writes to the batch. If it returns an error, neither the
+// table nor the batch has changed.
 type Table struct {
 	maxLearners int
 	view        *View
 }
 
-// Load reads the table from an engine. maxLearners is the maximum number of learners in the cluster.
+// Load reads the table from an engine. maxLearners is the maximum number of learners in the
+// cluster.
 //
 // Errors: ErrCorrupt or an error of the engine. In both cases the member must stop.
 func Load(s engine.Snapshot, maxLearners int) (*Table, error) {
@@ -60,8 +62,9 @@ func Load(s engine.Snapshot, maxLearners int) (*Table, error) {
 	return newTable(maxLearners, v), nil
 }
 
-// NewTable returns a table with members, removed members and a cluster version that come from elsewhere than an engine. The lists may have any order.
-// version may be empty. Error: ErrCorrupt if version is not a valid version.
+// NewTable returns a table with members, removed members and a cluster version that come from
+// elsewhere than an engine. The lists may have any order. version may be empty. Error: ErrCorrupt
+// if version is not a valid version.
 func NewTable(maxLearners int, members []Member, removed []uint64, version string) (*Table, error) {
 	v := &View{members: members, removed: removed}
 	if version != "" {
@@ -80,7 +83,8 @@ func newTable(maxLearners int, v *View) *Table {
 	return &Table{maxLearners: maxLearners, view: v}
 }
 
-// WriteToBatch adds the records of the members, the removed members and the cluster version to a batch, for an engine that has none of them.
+// WriteToBatch adds the records of the members, the removed members and the cluster version to a
+// batch, for an engine that has none of them.
 func (v *View) WriteToBatch(b *engine.Batch) error {
 	for _, m := range v.members {
 		value, err := encode(m)
@@ -158,8 +162,9 @@ func scan(s engine.Snapshot, table byte, fn func(id uint64, value []byte) error)
 // CurrentView returns the current view of the table.
 func (t *Table) CurrentView() *View { return t.view }
 
-// Check returns an error if the change is impossible with the current members. The request is then rejected, with the same error on every member:
-// ErrRemoved, ErrExists, ErrNotFound, ErrPeerURLExists, ErrNotLearner, ErrTooManyLearners or ErrLastVoter.
+// Check returns an error if the change is impossible with the current members. The request is then
+// rejected, with the same error on every member: ErrRemoved, ErrExists, ErrNotFound,
+// ErrPeerURLExists, ErrNotLearner, ErrTooManyLearners or ErrLastVoter.
 func (t *Table) Check(c Change) error {
 	if t.view.Removed(c.ID) {
 		return ErrRemoved
@@ -240,8 +245,9 @@ func (t *Table) Apply(b *engine.Batch, c Change) error {
 	return t.put(b, c.Member)
 }
 
-// SetAttributes stores the name and client URLs that a member publishes when it starts. It ignores a removed member. Error: ErrNotFound for an ID
-// that was never that of a member. No member writes such an entry, so this member must stop.
+// SetAttributes stores the name and client URLs that a member publishes when it starts. It ignores
+// a removed member. Error: ErrNotFound for an ID that was never that of a member. No member writes
+// such an entry, so this member must stop.
 func (t *Table) SetAttributes(b *engine.Batch, id uint64, name string, clientURLs []string) error {
 	if t.view.Removed(id) {
 		return nil
@@ -254,7 +260,8 @@ func (t *Table) SetAttributes(b *engine.Batch, id uint64, name string, clientURL
 	})
 }
 
-// SetVersion sets the cluster version, such as "3.7.0". Error: ErrCorrupt if version is not a valid version.
+// SetVersion sets the cluster version, such as "3.7.0". Error: ErrCorrupt if version is not a valid
+// version.
 func (t *Table) SetVersion(b *engine.Batch, version string) error {
 	version, err := parseVersion(version)
 	if err != nil {
@@ -267,8 +274,8 @@ func (t *Table) SetVersion(b *engine.Batch, version string) error {
 	return nil
 }
 
-// SetDowngrade begins a downgrade, or ends it if d is the zero value. Error: ErrCorrupt if the target is not a valid
-// version.
+// SetDowngrade begins a downgrade, or ends it if d is the zero value. Error: ErrCorrupt if the
+// target is not a valid version.
 func (t *Table) SetDowngrade(b *engine.Batch, d Downgrade) error {
 	if err := d.check(); err != nil {
 		return err
@@ -284,8 +291,8 @@ func (t *Table) SetDowngrade(b *engine.Batch, d Downgrade) error {
 	return nil
 }
 
-// SealMark represents Seal in the log: a request that ends a downgrade has it in place of the target version. etcd
-// ignores the mark and only ends the downgrade.
+// SealMark represents Seal in the log: a request that ends a downgrade has it in place of the
+// target version. etcd ignores the mark and only ends the downgrade.
 const SealMark = "sealed"
 
 // Seal records permanently that no etcd member may join the cluster any more.

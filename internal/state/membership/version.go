@@ -8,13 +8,16 @@ import (
 	"github.com/coreos/go-semver/semver"
 )
 
-// MinVersion is the version of a cluster as long as the version of one of its members has never been known.
+// MinVersion is the version of a cluster as long as the version of one of its members has never
+// been known.
 const MinVersion = "3.0.0"
 
-// ErrInvalidVersion says that a text is not a valid version, or that a downgrade does not lead to the next lower minor version.
+// ErrInvalidVersion says that a text is not a valid version, or that a downgrade does not lead to
+// the next lower minor version.
 var ErrInvalidVersion = errors.New("membership: invalid version")
 
-// ParseClusterVersion converts a version such as "3.6" or "3.6.1" to a cluster version, "3.6.0". Error: ErrInvalidVersion.
+// ParseClusterVersion converts a version such as "3.6" or "3.6.1" to a cluster version, "3.6.0".
+// Error: ErrInvalidVersion.
 func ParseClusterVersion(text string) (string, error) {
 	v, err := parseMinor(text)
 	if err != nil {
@@ -34,12 +37,14 @@ func parseMinor(text string) (semver.Version, error) {
 	return semver.Version{Major: v.Major, Minor: v.Minor}, nil
 }
 
-// firstWithoutV2 is the first version whose members do not write requests of etcd's v2 store to the log.
+// firstWithoutV2 is the first version whose members do not write requests of etcd's v2 store to the
+// log.
 var firstWithoutV2 = semver.Version{Major: 3, Minor: 6}
 
-// WritesV2Requests reports whether a member writes requests of etcd's v2 store to the log, which etcd 3.7 cannot apply.
-// server and cluster are the versions that the member reports of itself and of its cluster. The cluster version
-// MinVersion says nothing about the members, and an unknown version does not count as old.
+// WritesV2Requests reports whether a member writes requests of etcd's v2 store to the log, which
+// etcd 3.7 cannot apply. server and cluster are the versions that the member reports of itself and
+// of its cluster. The cluster version MinVersion says nothing about the members, and an unknown
+// version does not count as old.
 func WritesV2Requests(server, cluster string) bool {
 	s, err := parseMinor(server)
 	if err == nil && s.LessThan(firstWithoutV2) {
@@ -54,8 +59,8 @@ func previousMinor(v semver.Version) semver.Version {
 	return semver.Version{Major: v.Major, Minor: v.Minor - 1}
 }
 
-// CanDowngrade reports whether a cluster may be downgraded from one version to another, which must be the next lower
-// minor version. Both are cluster versions, such as "3.7.0".
+// CanDowngrade reports whether a cluster may be downgraded from one version to another, which must
+// be the next lower minor version. Both are cluster versions, such as "3.7.0".
 func CanDowngrade(from, to string) bool {
 	f, err := parseMinor(from)
 	if err != nil {
@@ -65,8 +70,8 @@ func CanDowngrade(from, to string) bool {
 	return err == nil && t.Equal(previousMinor(f))
 }
 
-// VersionsCompatible reports whether a member with a server version may be in a cluster with a cluster version. The server must not
-// be older; patch numbers are ignored.
+// VersionsCompatible reports whether a member with a server version may be in a cluster with a
+// cluster version. The server must not be older; patch numbers are ignored.
 func VersionsCompatible(server, cluster string) bool {
 	s, err := parseMinor(server)
 	if err != nil {
@@ -76,11 +81,12 @@ func VersionsCompatible(server, cluster string) bool {
 	return err == nil && !s.LessThan(c)
 }
 
-// NextVersion returns the version that the leader should set for the cluster, or "" if it should not change. This is the version of the oldest
-// member, or the target of a downgrade in progress. servers are the versions of all members, "" for an unknown one.
+// NextVersion returns the version that the leader should set for the cluster, or "" if it should
+// not change. This is the version of the oldest member, or the target of a downgrade in progress.
+// servers are the versions of all members, "" for an unknown one.
 //
-// Error: ErrInvalidVersion if the target of a downgrade is not the next lower minor version of both the cluster and its oldest member. The leader
-// then does not change the version.
+// Error: ErrInvalidVersion if the target of a downgrade is not the next lower minor version of both
+// the cluster and its oldest member. The leader then does not change the version.
 func (v *View) NextVersion(servers []string) (string, error) {
 	oldest, known := oldestMinor(servers)
 	switch {
@@ -102,9 +108,11 @@ func (v *View) NextVersion(servers []string) (string, error) {
 		case target == v.version:
 			return "", nil
 		case !CanDowngrade(v.version, target):
-			return "", fmt.Errorf("%w: the cluster's version %s cannot be downgraded to %s", ErrInvalidVersion, v.version, target)
+			return "", fmt.Errorf("%w: the cluster's version %s cannot be downgraded to %s", ErrInvalidVersion,
+				v.version, target)
 		case !CanDowngrade(oldest.String(), target):
-			return "", fmt.Errorf("%w: a member of version %s cannot be downgraded to %s", ErrInvalidVersion, oldest, target)
+			return "", fmt.Errorf("%w: a member of version %s cannot be downgraded to %s", ErrInvalidVersion,
+				oldest, target)
 		}
 		return target, nil
 	}
@@ -124,7 +132,8 @@ func (v *View) isLeftAtV2(servers []string) bool {
 	return !v.downgrade.Enabled && WritesV2Requests("", v.version) && !slices.ContainsFunc(servers, isOld)
 }
 
-// DowngradeComplete reports whether a downgrade is under way and all members run its target version.
+// DowngradeComplete reports whether a downgrade is under way and all members run its target
+// version.
 func (v *View) DowngradeComplete(servers []string) bool {
 	if !v.downgrade.Enabled {
 		return false
@@ -138,7 +147,8 @@ func (v *View) DowngradeComplete(servers []string) bool {
 	return true
 }
 
-// oldestMinor returns the lowest of the members' versions, with the patch number 0. known is false if the version of a member is unknown.
+// oldestMinor returns the lowest of the members' versions, with the patch number 0. known is false
+// if the version of a member is unknown.
 func oldestMinor(servers []string) (oldest semver.Version, known bool) {
 	for i, text := range servers {
 		v, err := parseMinor(text)

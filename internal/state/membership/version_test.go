@@ -7,7 +7,12 @@ import (
 )
 
 func TestParseClusterVersion(t *testing.T) {
-	for text, want := range map[string]string{"3.6": "3.6.0", "3.6.0": "3.6.0", "3.6.9": "3.6.0", "3.6.1-rc.0": "3.6.0"} {
+	for text, want := range map[string]string{
+		"3.6":        "3.6.0",
+		"3.6.0":      "3.6.0",
+		"3.6.9":      "3.6.0",
+		"3.6.1-rc.0": "3.6.0",
+	} {
 		got, err := ParseClusterVersion(text)
 		require.NoError(t, err, text)
 		require.Equal(t, want, got, text)
@@ -76,8 +81,10 @@ func TestWritesV2Requests(t *testing.T) {
 		server, cluster string
 		want            bool
 	}{
-		{"3.7.3", "3.7.0", false}, {"3.6.0", "3.6.0", false}, {"3.6.4", MinVersion, false}, {"3.6.0-rc.1", "not_decided", false},
-		{"3.5.21", "3.5.0", true}, {"3.5.21", MinVersion, true}, {"3.6.4", "3.5.0", true}, {"3.5.0", "not_decided", true}, {"", "", false},
+		{"3.7.3", "3.7.0", false}, {"3.6.0", "3.6.0", false}, {"3.6.4", MinVersion, false},
+		{"3.6.0-rc.1", "not_decided", false},
+		{"3.5.21", "3.5.0", true}, {"3.5.21", MinVersion, true}, {"3.6.4", "3.5.0", true},
+		{"3.5.0", "not_decided", true}, {"", "", false},
 	} {
 		require.Equal(t, tc.want, WritesV2Requests(tc.server, tc.cluster), "%+v", tc)
 	}

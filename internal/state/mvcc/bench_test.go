@@ -32,7 +32,8 @@ func filledStore(t testing.TB, n int) (*Store, engine.Engine) {
 
 func benchKey(i int) []byte { return fmt.Appendf(nil, "key-%08d", i) }
 
-// TestReadsDoNotAllocatePerKey checks that a read of resident keys allocates only its result and the list it is made from.
+// TestReadsDoNotAllocatePerKey checks that a read of resident keys allocates only its result and
+// the list it is made from.
 func TestReadsDoNotAllocatePerKey(t *testing.T) {
 	s, _ := filledStore(t, 2000)
 	v := s.Publish()
@@ -50,7 +51,8 @@ func TestReadsDoNotAllocatePerKey(t *testing.T) {
 	require.LessOrEqual(t, allocations(RangeOptions{Key: benchKey(10), End: benchKey(1900), CountOnly: true}), 1.0)
 }
 
-// TestEventsHaveNoRoomLeft checks that events have no spare capacity, because watchers may keep them for long.
+// TestEventsHaveNoRoomLeft checks that events have no spare capacity, because watchers may keep
+// them for long.
 func TestEventsHaveNoRoomLeft(t *testing.T) {
 	s, _ := filledStore(t, 1)
 	for changes := range 5 {
@@ -135,8 +137,9 @@ func BenchmarkPut(b *testing.B) {
 	b.Run("new", func(b *testing.B) { run(b, func(i int) []byte { return benchKey(100_000 + i) }) })
 }
 
-// BenchmarkTurn measures what overwriting random ones of 100,000 keys costs in turns of 128, where their values are not in the
-// processor's caches: with keys that the store is told of before, and without.
+// BenchmarkTurn measures what overwriting random ones of 100,000 keys costs in turns of 128, where
+// their values are not in the processor's caches: with keys that the store is told of before, and
+// without.
 func BenchmarkTurn(b *testing.B) {
 	const n, puts = 100_000, 128
 	value, between := make([]byte, 256), make([]byte, 1<<20)
@@ -185,13 +188,15 @@ func BenchmarkTurn(b *testing.B) {
 	}
 }
 
-// discardingEngine is an engine that holds nothing, so that what is measured is the key space alone.
+// discardingEngine is an engine that holds nothing, so that what is measured is the key space
+// alone.
 type discardingEngine struct{ engine.Engine }
 
 func (discardingEngine) Commit(*engine.Batch) error { return nil }
 
-// BenchmarkMemory loads a million keys of 40 bytes with values of 256, in random order, and says what each
-// costs: with its value, and without the encoded KeyValue; and how long a collection of all that takes.
+// BenchmarkMemory loads a million keys of 40 bytes with values of 256, in random order, and says
+// what each costs: with its value, and without the encoded KeyValue; and how long a collection of
+// all that takes.
 func BenchmarkMemory(b *testing.B) {
 	const n = 1_000_000
 	for b.Loop() {
@@ -210,7 +215,8 @@ func BenchmarkMemory(b *testing.B) {
 				s.BeginTurn(batch, 0)
 			}
 			txn := s.BeginTxn()
-			if _, err := txn.Put(fmt.Appendf(nil, "/registry/pods/namespace-%02d/pod-%08d", k%100, k/100), value, 0); err != nil {
+			if _, err := txn.Put(fmt.Appendf(nil, "/registry/pods/namespace-%02d/pod-%08d", k%100, k/100), value,
+				0); err != nil {
 				b.Fatal(err)
 			}
 			txn.End()

@@ -8,18 +8,21 @@ import (
 
 // Reserver decides whether memory may be spent.
 type Reserver interface {
-	// Reserve reserves memory for a range, in bytes, in addition to earlier calls. memory is the amount that the range is
-	// about to allocate, and returned the part of it that holds returned key-values. An error ends the range, which returns
-	// it.
+	// Reserve reserves memory for a range, in bytes, in addition to earlier calls. memory is the
+	// amount that the range is about to allocate, and returned the part of it that holds returned
+	// key-values. An error ends the range, which returns it.
 	Reserve(memory, returned int64) error
 }
 
 const (
-	// keyOverhead is the memory that a range needs for each key besides its key-value, in bytes. 32 of them are for a version that was overwritten.
+	// keyOverhead is the memory that a range needs for each key besides its key-value, in bytes. 32
+	// of them are for a version that was overwritten.
 	keyOverhead = 96
-	// keysPerReserve is the number of keys whose sizes are reserved in one call, because a call for each key would be slow.
+	// keysPerReserve is the number of keys whose sizes are reserved in one call, because a call for
+	// each key would be slow.
 	keysPerReserve = 1024
-	// maxInitialKeys bounds the keys for which a range allocates at its start. The response may become too long before it needs more.
+	// maxInitialKeys bounds the keys for which a range allocates at its start. The response may
+	// become too long before it needs more.
 	maxInitialKeys = 64 * keysPerReserve
 )
 
@@ -43,15 +46,17 @@ func (o *RangeOptions) responseSize(f *foundKey) int64 {
 // sortsValues reports whether sorting loads the values of all that is found.
 func (o *RangeOptions) sortsValues() bool { return o.Target == SortByValue }
 
-// rangeCollector collects the keys of a range that pass its filters. It reserves memory before it is used, so that a range for which there is too
-// little memory ends early. It reserves memory for the list of keys while the list grows, and memory for the key-values before they are loaded. The
+// rangeCollector collects the keys of a range that pass its filters. It reserves memory before it
+// is used, so that a range for which there is too little memory ends early. It reserves memory for
+// the list of keys while the list grows, and memory for the key-values before they are loaded. The
 // index has their sizes.
 type rangeCollector struct {
 	o       *RangeOptions
 	list    []foundKey
 	maxKeys int64
-	// returnsAll says that the range will return the first o.Limit keys of the list, or all keys if there is no limit. Then memory for the response
-	// is reserved while keys are collected. Otherwise the sort order or o.MaxBytes decides later which keys are returned.
+	// returnsAll says that the range will return the first o.Limit keys of the list, or all keys if
+	// there is no limit. Then memory for the response is reserved while keys are collected.
+	// Otherwise the sort order or o.MaxBytes decides later which keys are returned.
 	returnsAll bool
 	// memory and returned are the bytes that the next call of reserve passes to Reserver.Reserve.
 	memory, returned int64
@@ -59,7 +64,11 @@ type rangeCollector struct {
 
 func newRangeCollector(o *RangeOptions) rangeCollector {
 	maxKeys := o.collectLimit()
-	return rangeCollector{o: o, maxKeys: maxKeys, returnsAll: o.MaxBytes <= 0 && (o.Limit <= 0 || maxKeys > 0 && o.Target == SortByKey)}
+	return rangeCollector{
+		o:          o,
+		maxKeys:    maxKeys,
+		returnsAll: o.MaxBytes <= 0 && (o.Limit <= 0 || maxKeys > 0 && o.Target == SortByKey),
+	}
 }
 
 func (g *rangeCollector) full() bool { return g.maxKeys > 0 && int64(len(g.list)) >= g.maxKeys }
@@ -73,7 +82,8 @@ func (g *rangeCollector) grow(more int) error {
 	return nil
 }
 
-// add adds a key to the list, and counts the memory that the range will need for it. It reserves this memory once for keysPerReserve keys.
+// add adds a key to the list, and counts the memory that the range will need for it. It reserves
+// this memory once for keysPerReserve keys.
 func (g *rangeCollector) add(f foundKey) error {
 	if len(g.list) == cap(g.list) {
 		if err := g.grow(max(16, len(g.list))); err != nil {
@@ -114,7 +124,8 @@ func (g *rangeCollector) reserve() error {
 	return g.o.reserve(memory, returned)
 }
 
-// truncateList cuts the sorted keys so that their key-values do not exceed o.MaxBytes, and reserves memory for the response.
+// truncateList cuts the sorted keys so that their key-values do not exceed o.MaxBytes, and reserves
+// memory for the response.
 func (g *rangeCollector) truncateList(list []foundKey) ([]foundKey, error) {
 	if g.returnsAll {
 		return list, nil // add has reserved the memory
@@ -132,8 +143,8 @@ func (g *rangeCollector) truncateList(list []foundKey) ([]foundKey, error) {
 	return list, g.reserve()
 }
 
-// byTarget sorts the result of a range. sort.Sort decides the order of equal elements. etcd sorts the same input with the
-// same library, so the responses agree.
+// byTarget sorts the result of a range. sort.Sort decides the order of equal elements. etcd sorts
+// the same input with the same library, so the responses agree.
 type byTarget struct {
 	list []foundKey
 	less func(a, b *foundKey) bool
@@ -145,7 +156,8 @@ func (s byTarget) Swap(i, j int) { s.list[i], s.list[j] = s.list[j], s.list[i] }
 
 func (s byTarget) Less(i, j int) bool { return s.less(&s.list[i], &s.list[j]) }
 
-// sort sorts list by the requested target and order. If a target other than the key has no order, it sorts in ascending order.
+// sort sorts list by the requested target and order. If a target other than the key has no order,
+// it sorts in ascending order.
 func (r reader) sort(list []foundKey, o *RangeOptions) error {
 	if o.Target == SortByKey && o.Order != SortDescend {
 		return nil

@@ -23,7 +23,8 @@ func (c *counting) Get(key []byte) ([]byte, error) {
 	return c.Engine.Get(key)
 }
 
-// recordingReserver is a Reserver that remembers what it was asked for, and refuses what comes above its limit; 0 is none.
+// recordingReserver is a Reserver that remembers what it was asked for, and refuses what comes
+// above its limit; 0 is none.
 type recordingReserver struct {
 	memory, returned, limit int64
 	times                   int
@@ -60,16 +61,19 @@ func overwrittenStore(t *testing.T, n, long, short int) (*View, *counting) {
 	return s.Publish(), eng
 }
 
-// TestReserve: what a range is about to load is known exactly, and nothing is loaded if it may not be. The keys are
-// read as they were before they were all overwritten, which takes a read of the engine for each.
+// TestReserve: what a range is about to load is known exactly, and nothing is loaded if it may not
+// be. The keys are read as they were before they were all overwritten, which takes a read of the
+// engine for each.
 func TestReserve(t *testing.T) {
 	const n = 3 * keysPerReserve
 	v, eng := overwrittenStore(t, n, 100, 5)
 	for _, o := range []RangeOptions{
 		{}, {Limit: 10}, {Limit: n - 1}, {Limit: n}, {Limit: 2, Order: SortDescend}, {Order: SortDescend},
-		{Target: SortByValue, Order: SortDescend}, {Target: SortByMod, Order: SortAscend}, {Target: SortByVersion, Limit: 3},
+		{Target: SortByValue, Order: SortDescend}, {Target: SortByMod, Order: SortAscend},
+		{Target: SortByVersion, Limit: 3},
 		{MaxBytes: 5000}, {MaxBytes: 50000, Limit: n - 1}, {MaxBytes: 1},
-		{RevisionFilter: RevisionFilter{MinModRevision: 1, MaxModRevision: 2}}, {RevisionFilter: RevisionFilter{MinModRevision: 3}},
+		{RevisionFilter: RevisionFilter{MinModRevision: 1, MaxModRevision: 2}},
+		{RevisionFilter: RevisionFilter{MinModRevision: 3}},
 		{KeysOnly: true}, {KeysOnly: true, Limit: 7}, {KeysOnly: true, MaxBytes: 60},
 		{Key: []byte("k00100")}, {Key: []byte("k00100"), KeysOnly: true}, {Key: []byte("none")}, {CountOnly: true},
 	} {
@@ -117,7 +121,15 @@ func TestReserveForSorting(t *testing.T) {
 	v, eng := overwrittenStore(t, 10, 100, 1000)
 	for _, measure := range []bool{false, true} {
 		a, before := &recordingReserver{}, eng.gets
-		_, err := v.Range(RangeOptions{Key: []byte("k"), End: []byte("l"), Target: SortByValue, Order: SortAscend, Limit: 1, Reserve: a, ReserveOnly: measure})
+		_, err := v.Range(RangeOptions{
+			Key:         []byte("k"),
+			End:         []byte("l"),
+			Target:      SortByValue,
+			Order:       SortAscend,
+			Limit:       1,
+			Reserve:     a,
+			ReserveOnly: measure,
+		})
 		require.NoError(t, err)
 		require.Greater(t, a.memory, int64(10_000))
 		require.Less(t, a.returned, int64(1100))
@@ -125,13 +137,16 @@ func TestReserveForSorting(t *testing.T) {
 	}
 }
 
-// TestReserveKeys: memory for the keys themselves is reserved before they are gathered, and only for those that pass the filters.
+// TestReserveKeys: memory for the keys themselves is reserved before they are gathered, and only
+// for those that pass the filters.
 func TestReserveKeys(t *testing.T) {
 	const n = 20 * keysPerReserve
 	v, _ := overwrittenStore(t, n, 10, 10)
 	for _, o := range []RangeOptions{
-		{}, {Limit: 1, Order: SortDescend}, {Limit: 1, Target: SortByMod, Order: SortAscend}, {Limit: 1, Target: SortByValue, Order: SortAscend},
-		{RevisionFilter: RevisionFilter{MinModRevision: 1}}, {RevisionFilter: RevisionFilter{MinModRevision: 1}, Limit: n - 1},
+		{}, {Limit: 1, Order: SortDescend}, {Limit: 1, Target: SortByMod, Order: SortAscend},
+		{Limit: 1, Target: SortByValue, Order: SortAscend},
+		{RevisionFilter: RevisionFilter{MinModRevision: 1}},
+		{RevisionFilter: RevisionFilter{MinModRevision: 1}, Limit: n - 1},
 		{RevisionFilter: RevisionFilter{MinModRevision: 1}, Limit: 5, Order: SortDescend},
 	} {
 		for _, at := range []int64{2, 3} {
@@ -145,15 +160,27 @@ func TestReserveKeys(t *testing.T) {
 			o.Reserve = little
 			bytes := allocated(func() { _, err = v.Range(o) })
 			require.ErrorIs(t, err, errRefused, "%+v", o)
-			require.Less(t, bytes, uint64(4*keysPerReserve*keyOverhead), "%+v: keys were gathered before it was asked", o)
+			require.Less(t, bytes, uint64(4*keysPerReserve*keyOverhead),
+				"%+v: keys were gathered before it was asked", o)
 		}
 	}
 	a := &recordingReserver{}
-	res, err := v.Range(RangeOptions{Key: []byte("k"), End: []byte("l"), RevisionFilter: RevisionFilter{MinModRevision: 4}, Reserve: a})
+	res, err := v.Range(RangeOptions{
+		Key:            []byte("k"),
+		End:            []byte("l"),
+		RevisionFilter: RevisionFilter{MinModRevision: 4},
+		Reserve:        a,
+	})
 	require.NoError(t, err)
 	require.EqualValues(t, n, res.Count)
 	require.Zero(t, a.memory, "what a filter leaves out is not gathered")
-	res, err = v.Range(RangeOptions{Key: []byte("k"), End: []byte("l"), RevisionFilter: RevisionFilter{MinModRevision: 3}, Limit: 5, Reserve: a})
+	res, err = v.Range(RangeOptions{
+		Key:            []byte("k"),
+		End:            []byte("l"),
+		RevisionFilter: RevisionFilter{MinModRevision: 3},
+		Limit:          5,
+		Reserve:        a,
+	})
 	require.NoError(t, err)
 	require.True(t, res.More)
 	require.Len(t, res.KVs, 5)

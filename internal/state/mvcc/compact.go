@@ -2,7 +2,8 @@ package mvcc
 
 import "github.com/dolmen-io/dolmen/internal/engine"
 
-// Keys of the engine's meta table for the progress of compaction. The values are engine keys of revisions, as in etcd's file.
+// Keys of the engine's meta table for the progress of compaction. The values are engine keys of
+// revisions, as in etcd's file.
 var (
 	scheduledKey = engine.TableKey(engine.TableMeta, []byte("scheduledCompactRev"))
 	finishedKey  = engine.TableKey(engine.TableMeta, []byte("finishedCompactRev"))
@@ -12,27 +13,30 @@ var (
 type Compaction struct {
 	// Previous is the compaction that was complete before, -1 for none; Revision is this one's.
 	Previous, Revision int64
-	// HashComparable says that the compaction before this one was complete when this one was accepted. Otherwise members may have
-	// carried out both as one or separately, and their checksums cannot be compared.
+	// HashComparable says that the compaction before this one was complete when this one was
+	// accepted. Otherwise members may have carried out both as one or separately, and their
+	// checksums cannot be compared.
 	HashComparable bool
 }
 
-// removal is a compaction in progress. It removes the revisions that no read can request any more from the index and the engine, a few at a
-// time and in key order.
+// removal is a compaction in progress. It removes the revisions that no read can request any more
+// from the index and the engine, a few at a time and in key order.
 type removal struct {
 	active bool
 	Compaction
-	// nextKey is the first key that was not examined yet. pending has the versions of the key before it that remain to be removed from the engine,
-	// newest first. They are removed from the end of the list, oldest first: if a delete were removed before the versions that it deleted, a crash
-	// in between would bring the key back.
+	// nextKey is the first key that was not examined yet. pending has the versions of the key
+	// before it that remain to be removed from the engine, newest first. They are removed from the
+	// end of the list, oldest first: if a delete were removed before the versions that it deleted,
+	// a crash in between would bring the key back.
 	nextKey []byte
 	pending []removedVersion
-	// keysDone says that all keys have been examined. Keys that are created later are newer than the compaction.
+	// keysDone says that all keys have been examined. Keys that are created later are newer than
+	// the compaction.
 	keysDone bool
 }
 
-// removedVersion is a version that was removed from the index. It has only what its removal from the engine needs, because a compaction may remove
-// millions of versions of one key.
+// removedVersion is a version that was removed from the index. It has only what its removal from
+// the engine needs, because a compaction may remove millions of versions of one key.
 type removedVersion struct {
 	rev       Revision
 	size      uint32 // of the stored bytes
@@ -42,8 +46,9 @@ type removedVersion struct {
 // engineKey returns the key under which the engine has the version.
 func (v removedVersion) engineKey() []byte { return v.rev.EngineKey(v.tombstone) }
 
-// Compact accepts a compaction: reads at revisions before main fail from now on. RemoveCompacted removes the data later. Errors: ErrFuture if main is
-// above the current revision; ErrCompacted if main is not above the last compaction.
+// Compact accepts a compaction: reads at revisions before main fail from now on. RemoveCompacted
+// removes the data later. Errors: ErrFuture if main is above the current revision; ErrCompacted if
+// main is not above the last compaction.
 func (s *Store) Compact(main int64) error {
 	if main <= s.compacted {
 		return ErrCompacted
@@ -51,18 +56,20 @@ func (s *Store) Compact(main int64) error {
 	if main > s.current {
 		return ErrFuture
 	}
-	// Members compare the checksums of a compaction only if the previous one was complete, see Compaction.HashComparable.
+	// Members compare the checksums of a compaction only if the previous one was complete, see
+	// Compaction.HashComparable.
 	s.hashComparable = !s.removal.active && s.compacted == s.finished
 	s.compacted = main
 	s.batch.Put(scheduledKey, Revision{Main: main}.EngineKey(false))
-	// This fixes the revision of the removal. Otherwise a compaction that is accepted before the removal begins would replace this one, and this one
-	// would get no checksum.
+	// This fixes the revision of the removal. Otherwise a compaction that is accepted before the
+	// removal begins would replace this one, and this one would get no checksum.
 	s.BeginRemoval()
 	return nil
 }
 
-// RemovalDue reports whether RemoveCompacted has work to do, and below which revision it would remove data. RemoveCompacted must not be called while
-// a View with a lower CompactedRevision is in use, because that view may still read the data.
+// RemovalDue reports whether RemoveCompacted has work to do, and below which revision it would
+// remove data. RemoveCompacted must not be called while a View with a lower CompactedRevision is in
+// use, because that view may still read the data.
 func (s *Store) RemovalDue() (below int64, due bool) {
 	if s.removal.active {
 		return s.removal.Revision, true
@@ -70,14 +77,18 @@ func (s *Store) RemovalDue() (below int64, due bool) {
 	return s.compacted, s.compacted > s.finished
 }
 
-// BeginRemoval returns the compaction in progress. If there is none, it begins the removal for the last accepted compaction. Compactions that are
-// accepted afterwards wait until this one is complete. due is false if all compactions are complete.
+// BeginRemoval returns the compaction in progress. If there is none, it begins the removal for the
+// last accepted compaction. Compactions that are accepted afterwards wait until this one is
+// complete. due is false if all compactions are complete.
 func (s *Store) BeginRemoval() (c Compaction, due bool) {
 	if !s.removal.active {
 		if s.compacted <= s.finished {
 			return Compaction{}, false
 		}
-		s.removal = removal{active: true, Compaction: Compaction{Previous: s.finished, Revision: s.compacted, HashComparable: s.hashComparable}}
+		s.removal = removal{
+			active:     true,
+			Compaction: Compaction{Previous: s.finished, Revision: s.compacted, HashComparable: s.hashComparable},
+		}
 	}
 	return s.removal.Compaction, true
 }
@@ -93,8 +104,9 @@ type RemovalResult struct {
 	Finished int64
 }
 
-// RemoveCompacted continues the compaction in progress. It examines keys and removes revisions, about limit of both together, and adds the deletes to
-// the turn's batch. If finish is set and nothing is left to remove, it records that the compaction is complete.
+// RemoveCompacted continues the compaction in progress. It examines keys and removes revisions,
+// about limit of both together, and adds the deletes to the turn's batch. If finish is set and
+// nothing is left to remove, it records that the compaction is complete.
 func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 	if _, due := s.BeginRemoval(); !due {
 		return res
@@ -142,10 +154,12 @@ func (s *Store) finishRemoval(res *RemovalResult) {
 	res.Done, res.Finished = true, s.finished
 }
 
-// cutCompacted cuts the versions of an item after a compaction at revision main. It keeps the version that a read at main returns, and all newer
-// ones. It appends the others to removed, newest first. If the key was deleted before main, it removes the delete too. If the delete is also the
-// newest version, gone is true: nothing of the key is needed. The item then still has the delete, because retained roots may refer to the item. A
-// delete exactly at main is kept, because a watch from main must still deliver it.
+// cutCompacted cuts the versions of an item after a compaction at revision main. It keeps the
+// version that a read at main returns, and all newer ones. It appends the others to removed, newest
+// first. If the key was deleted before main, it removes the delete too. If the delete is also the
+// newest version, gone is true: nothing of the key is needed. The item then still has the delete,
+// because retained roots may refer to the item. A delete exactly at main is kept, because a watch
+// from main must still deliver it.
 func (it *item) cutCompacted(main int64, removed []removedVersion) (_ []removedVersion, gone bool) {
 	kept, found := 0, false // found: the version that the key has at main was found
 	for v := range it.versions {
@@ -182,7 +196,8 @@ func (n *node) seekItems(key []byte, items []*item) []*item {
 	return items
 }
 
-// readCompactionMark returns the revision that is stored under scheduledKey or finishedKey, -1 if there is none.
+// readCompactionMark returns the revision that is stored under scheduledKey or finishedKey, -1 if
+// there is none.
 func readCompactionMark(sn engine.Snapshot, key []byte) (int64, error) {
 	b, err := sn.Get(key)
 	if err != nil {

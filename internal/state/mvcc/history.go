@@ -13,12 +13,14 @@ import (
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
-// ReadEvents reads the changes of a range of keys in the revisions [from, to] from the engine. key and end are the range, as in RangeOptions.
-// ReadEvents calls fn for each change, in order, until fn returns false. The bytes of an event are immutable, and fn may keep them. The view must not
-// be older than to.
+// ReadEvents reads the changes of a range of keys in the revisions [from, to] from the engine. key
+// and end are the range, as in RangeOptions. ReadEvents calls fn for each change, in order, until
+// fn returns false. The bytes of an event are immutable, and fn may keep them. The view must not be
+// older than to.
 //
-// ReadEvents returns ErrCompacted if from is below the last compaction in the view. It does not notice if a later compaction removes some of the
-// revisions meanwhile. The caller must check this afterwards.
+// ReadEvents returns ErrCompacted if from is below the last compaction in the view. It does not
+// notice if a later compaction removes some of the revisions meanwhile. The caller must check this
+// afterwards.
 func (v *View) ReadEvents(from, to int64, key, end []byte, fn func(watch.Event) bool) (err error) {
 	if from < v.compacted {
 		return ErrCompacted
@@ -32,11 +34,12 @@ func (v *View) ReadEvents(from, to int64, key, end []byte, fn func(watch.Event) 
 	var failed error
 	more := true
 	for _, r := range v.narrowRevisions(revisionRange{from, to}, key, end) {
-		err = sn.Scan(Revision{Main: r.first}.EngineKey(false), Revision{Main: r.last + 1}.EngineKey(false), false, func(k, value []byte) bool {
-			ev, ok, err := v.decodeEvent(sp, k, value)
-			failed, more = err, err == nil && (!ok || fn(ev))
-			return more
-		})
+		err = sn.Scan(Revision{Main: r.first}.EngineKey(false), Revision{Main: r.last + 1}.EngineKey(false), false,
+			func(k, value []byte) bool {
+				ev, ok, err := v.decodeEvent(sp, k, value)
+				failed, more = err, err == nil && (!ok || fn(ev))
+				return more
+			})
 		if err = errors.Join(err, failed); err != nil {
 			return fmt.Errorf("mvcc: history: %w", err)
 		}
@@ -50,11 +53,13 @@ func (v *View) ReadEvents(from, to int64, key, end []byte, fn func(watch.Event) 
 // revisionRange is the main revisions from first to last, inclusive.
 type revisionRange struct{ first, last int64 }
 
-// seekCost is about how many revisions a scan reads in the time that it takes to begin another scan.
+// seekCost is about how many revisions a scan reads in the time that it takes to begin another
+// scan.
 const seekCost = 16
 
-// narrowRevisions returns the parts of a range of revisions that can have changes of the given keys, in order. For a single key, the index has these
-// revisions. The whole range is returned for several keys, and if the key has so many versions that one scan is cheaper.
+// narrowRevisions returns the parts of a range of revisions that can have changes of the given
+// keys, in order. For a single key, the index has these revisions. The whole range is returned for
+// several keys, and if the key has so many versions that one scan is cheaper.
 func (v *View) narrowRevisions(all revisionRange, key, end []byte) []revisionRange {
 	if len(end) > 0 {
 		return []revisionRange{all}
@@ -107,8 +112,8 @@ func (v *View) decodeEvent(sp span, k, value []byte) (watch.Event, bool, error) 
 	return ev, true, nil
 }
 
-// setPrev sets the previous version of an event: its bytes if they are in memory, otherwise its revision. A nil version means that the key
-// did not exist.
+// setPrev sets the previous version of an event: its bytes if they are in memory, otherwise its
+// revision. A nil version means that the key did not exist.
 func setPrev(ev *watch.Event, v *version) {
 	if v == nil {
 		return
@@ -138,7 +143,8 @@ func readKV(eng engine.Engine, rev Revision) ([]byte, error) {
 	return kv, nil
 }
 
-// versionBefore returns the version of key just before revision main. It is nil if the key did not exist or the version is compacted.
+// versionBefore returns the version of key just before revision main. It is nil if the key did not
+// exist or the version is compacted.
 func (v *View) versionBefore(key []byte, main int64) *version {
 	if main-1 < v.compacted {
 		return nil
@@ -153,31 +159,36 @@ func (v *View) versionBefore(key []byte, main int64) *version {
 // Hash is a checksum over the history of the key space up to a revision.
 type Hash struct {
 	Sum uint32
-	// Compacted is the revision of the compaction that the checksum takes into account, -1 for none. Revision is the last revision in
-	// the checksum.
+	// Compacted is the revision of the compaction that the checksum takes into account, -1 for
+	// none. Revision is the last revision in the checksum.
 	Compacted, Revision int64
 }
 
-// historyHasher computes a checksum over the history of keys, which equals that of etcd. It is the CRC-32C of the name of etcd's bucket and of the
-// stored revisions up to last, oldest first.
+// historyHasher computes a checksum over the history of keys, which equals that of etcd. It is the
+// CRC-32C of the name of etcd's bucket and of the stored revisions up to last, oldest first.
 //
-// A compaction at revision compacted may still be removing revisions, and some members have removed more than others. So from the revisions up to
-// compacted, the checksum includes only those that are still the newest of their key at revision last. No member has removed these.
+// A compaction at revision compacted may still be removing revisions, and some members have removed
+// more than others. So from the revisions up to compacted, the checksum includes only those that
+// are still the newest of their key at revision last. No member has removed these.
 type historyHasher struct {
 	crc             hash.Hash32
 	root            *node
 	compacted, last int64
-	// isKept reports whether the checksum includes a version that is the newest of its key at revision last. HashByRev
-	// and checksums of compactions differ in which deletes they include.
+	// isKept reports whether the checksum includes a version that is the newest of its key at
+	// revision last. HashByRev and checksums of compactions differ in which deletes they include.
 	isKept func(*version) bool
-	// anyKept says that isKept is true for at least one key. If it is true for none, etcd includes all revisions that the compaction has left.
-	// survivesCompaction then decides whether a revision is one of these.
+	// anyKept says that isKept is true for at least one key. If it is true for none, etcd includes
+	// all revisions that the compaction has left. survivesCompaction then decides whether a
+	// revision is one of these.
 	anyKept            bool
 	survivesCompaction func(*item, Revision) bool
 }
 
-// newHistoryHasher returns a hasher to which no revisions were added yet. The parameters are its fields of the same names.
-func (v *View) newHistoryHasher(compacted, last int64, isKept func(*version) bool, survivesCompaction func(*item, Revision) bool) *historyHasher {
+// newHistoryHasher returns a hasher to which no revisions were added yet. The parameters are its
+// fields of the same names.
+func (v *View) newHistoryHasher(
+	compacted, last int64, isKept func(*version) bool, survivesCompaction func(*item, Revision) bool,
+) *historyHasher {
 	h := &historyHasher{
 		crc: crc32.New(castagnoli), root: v.root,
 		compacted: compacted, last: last, isKept: isKept, survivesCompaction: survivesCompaction,
@@ -191,7 +202,8 @@ func (v *View) newHistoryHasher(compacted, last int64, isKept func(*version) boo
 	return h
 }
 
-// add adds a stored revision to the checksum, if the checksum includes it. more is false if the revision is behind the last one that is included.
+// add adds a stored revision to the checksum, if the checksum includes it. more is false if the
+// revision is behind the last one that is included.
 func (h *historyHasher) add(key, value []byte) (more bool, err error) {
 	rev, tombstone, err := ParseEngineKey(key)
 	if err != nil || rev.Main > h.last {
@@ -214,7 +226,8 @@ func (h *historyHasher) add(key, value []byte) (more bool, err error) {
 	return true, nil
 }
 
-// includesRevision reports whether the checksum includes a revision up to the compaction. it is the item of the revision's key, nil if there is none.
+// includesRevision reports whether the checksum includes a revision up to the compaction. it is the
+// item of the revision's key, nil if there is none.
 func (h *historyHasher) includesRevision(it *item, rev Revision) bool {
 	if !h.anyKept {
 		return h.survivesCompaction(it, rev)
@@ -230,8 +243,9 @@ func (h *historyHasher) sum() Hash {
 	return Hash{Sum: h.crc.Sum32(), Compacted: h.compacted, Revision: h.last}
 }
 
-// HashByRev computes the checksum by which members compare their data, over the history up to a revision; 0 means the current revision. It reads the
-// whole history from the engine. Errors: ErrCompacted, ErrFuture, the engine's.
+// HashByRev computes the checksum by which members compare their data, over the history up to a
+// revision; 0 means the current revision. It reads the whole history from the engine. Errors:
+// ErrCompacted, ErrFuture, the engine's.
 func (v *View) HashByRev(revision int64) (Hash, error) {
 	return v.hashUntil(func() error { return nil }, revision)
 }
@@ -242,7 +256,8 @@ func (v *View) HashCurrent(ctx context.Context) (Hash, error) { return v.hashUnt
 // hashCheckKeys is the number of revisions between two calls of hashUntil's argument ended.
 const hashCheckKeys = 1024
 
-// hashUntil is HashByRev, but calls ended now and then. If ended returns an error, hashUntil stops and returns the error.
+// hashUntil is HashByRev, but calls ended now and then. If ended returns an error, hashUntil stops
+// and returns the error.
 func (v *View) hashUntil(ended func() error, revision int64) (Hash, error) {
 	switch {
 	case revision > 0 && revision < v.compacted:
@@ -284,18 +299,20 @@ func (v *View) hashUntil(ended func() error, revision int64) (Hash, error) {
 	return h.sum(), nil
 }
 
-// CompactionHash is the checksum of a compaction. It covers all revisions since the previous compaction, and those that this
-// compaction keeps of the older ones. It is computed in steps while revisions are removed, from an engine snapshot that was
-// taken before. Until Close it holds that snapshot and the key index as it was then, which takes at most the memory of one
-// more index. Only one goroutine may use it.
+// CompactionHash is the checksum of a compaction. It covers all revisions since the previous
+// compaction, and those that this compaction keeps of the older ones. It is computed in steps while
+// revisions are removed, from an engine snapshot that was taken before. Until Close it holds that
+// snapshot and the key index as it was then, which takes at most the memory of one more index. Only
+// one goroutine may use it.
 type CompactionHash struct {
 	h    *historyHasher
 	sn   engine.Snapshot
 	next []byte
 }
 
-// NewCompactionHash begins the checksum of a compaction. It must be called on a view that knows of the compaction, and before
-// its first revision is removed. No later compaction may begin to remove revisions before the checksum is complete.
+// NewCompactionHash begins the checksum of a compaction. It must be called on a view that knows of
+// the compaction, and before its first revision is removed. No later compaction may begin to remove
+// revisions before the checksum is complete.
 func (v *View) NewCompactionHash(c Compaction) (*CompactionHash, error) {
 	sn, err := v.eng.Snapshot()
 	if err != nil {
@@ -307,10 +324,12 @@ func (v *View) NewCompactionHash(c Compaction) (*CompactionHash, error) {
 	return &CompactionHash{h: h, sn: sn}, nil
 }
 
-// hashStepBytes bounds a step of a checksum where values are large: about what a disk reads in 10 ms.
+// hashStepBytes bounds a step of a checksum where values are large: about what a disk reads in 10
+// ms.
 const hashStepBytes = 4 << 20
 
-// AddRevisions adds up to limit revisions to the checksum, or fewer if they are large. done reports whether the checksum is complete.
+// AddRevisions adds up to limit revisions to the checksum, or fewer if they are large. done reports
+// whether the checksum is complete.
 func (c *CompactionHash) AddRevisions(limit int) (done bool, err error) {
 	var failed error
 	n, size, cut := 0, 0, false // cut says that revisions are left for the next call

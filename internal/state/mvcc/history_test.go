@@ -53,8 +53,8 @@ func TestEventsOfOneKey(t *testing.T) {
 	}
 }
 
-// TestHashIgnoresHowFarRemovalIs compares a hash right after a compaction was accepted with the same
-// hash when everything it calls for is gone.
+// TestHashIgnoresHowFarRemovalIs compares a hash right after a compaction was accepted with the
+// same hash when everything it calls for is gone.
 func TestHashIgnoresHowFarRemovalIs(t *testing.T) {
 	for seed := range uint64(5) {
 		w := newWorld(t, seed)
@@ -115,8 +115,8 @@ func TestHashIsOfStoredBytes(t *testing.T) {
 	require.NotEqual(t, got.Sum, empty.Sum)
 }
 
-// compactionSum is the checksum of a compaction by the protocol's rule: everything that the compaction
-// before has left, without what of that this one drops, unless nothing at all is kept.
+// compactionSum is the checksum of a compaction by the protocol's rule: everything that the
+// compaction before has left, without what of that this one drops, unless nothing at all is kept.
 func (m *model) compactionSum(c Compaction) uint32 {
 	any := false
 	for i, ch := range m.changes {
@@ -156,8 +156,8 @@ func (w *modelTest) commit(change func()) {
 	w.views = []*View{w.store.Publish()}
 }
 
-// TestCompactionHash takes the checksums of compactions in steps of random sizes, with steps of the removal
-// and writes between them.
+// TestCompactionHash takes the checksums of compactions in steps of random sizes, with steps of the
+// removal and writes between them.
 func TestCompactionHash(t *testing.T) {
 	for seed := range uint64(8) {
 		w := newWorld(t, seed)
@@ -170,7 +170,8 @@ func TestCompactionHash(t *testing.T) {
 				w.commit(func() {
 					txn := w.store.BeginTxn()
 					for i, d := range must(deleteRange(txn, []byte{0}, []byte{0})) {
-						w.model.changes = append(w.model.changes, modelChange{rev: Revision{txn.Revision(), int64(i)}, kv: KeyValue{Key: d.Key}, del: true})
+						w.model.changes = append(w.model.changes,
+							modelChange{rev: Revision{txn.Revision(), int64(i)}, kv: KeyValue{Key: d.Key}, del: true})
 					}
 					w.model.current = txn.End()
 				})
@@ -195,7 +196,8 @@ func TestCompactionHash(t *testing.T) {
 					w.write()
 				}
 				if hashed && w.rng.IntN(2) == 0 { // one that is complete must stay as it is
-					require.Equal(t, Hash{Sum: w.model.compactionSum(c), Compacted: c.Previous, Revision: c.Revision}, h.Sum())
+					require.Equal(t, Hash{Sum: w.model.compactionSum(c), Compacted: c.Previous, Revision: c.Revision},
+						h.Sum())
 				}
 				if hashed {
 					for !removed {
@@ -220,8 +222,8 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// TestCompactionsAreFixed: a compaction that is accepted while one is under way is carried out after it, and
-// neither it nor one taken up after a restart is whole.
+// TestCompactionsAreFixed: a compaction that is accepted while one is under way is carried out
+// after it, and neither it nor one taken up after a restart is whole.
 func TestCompactionsAreFixed(t *testing.T) {
 	w := newWorld(t, 3)
 	_, due := w.store.BeginRemoval()
@@ -280,8 +282,9 @@ func TestCompactionHashErrors(t *testing.T) {
 	require.ErrorContains(t, err, "revision key")
 }
 
-// TestBumpedRevision loads what "snapshot restore --bump-revision" leaves, twice over: the newest of its entries
-// counts for revision and hash, compaction removes the older one, and no read sees any.
+// TestBumpedRevision loads what "snapshot restore --bump-revision" leaves, twice over: the newest
+// of its entries counts for revision and hash, compaction removes the older one, and no read sees
+// any.
 func TestBumpedRevision(t *testing.T) {
 	eng, err := memory.Open(t.TempDir(), memory.Options{})
 	require.NoError(t, err)

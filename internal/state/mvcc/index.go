@@ -12,8 +12,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
-// An index file has the key index at one revision: each key with its versions, without values. A start with such a file reads only newer revisions
-// from the engine.
+// An index file has the key index at one revision: each key with its versions, without values. A
+// start with such a file reads only newer revisions from the engine.
 //
 //	file    = block* footer length(4, of the footer) crc(4, of the footer) "DOLMIDX1"
 //	block   = payload crc(4)
@@ -21,17 +21,20 @@ import (
 //	key     = shared suffix-length suffix versions (main sub size<<1|tombstone [create ver lease])*
 //	footer  = revision compacted keys bytes check-main check-sub check-tombstone check-crc(4) blocks length*
 //
-// Numbers with a length in parentheses are big-endian, all others are varints. A key is stored as the length of the prefix that it shares with the
-// previous key in the block, and the rest. Versions are stored newest first. The main revision of each, except for the first, is stored as the
-// difference to the previous one. Checksums (crc) are CRC-32C.
+// Numbers with a length in parentheses are big-endian, all others are varints. A key is stored as
+// the length of the prefix that it shares with the previous key in the block, and the rest.
+// Versions are stored newest first. The main revision of each, except for the first, is stored as
+// the difference to the previous one. Checksums (crc) are CRC-32C.
 //
-// The four check fields are a fingerprint of the history: the newest revision of the index, and the checksum of the engine's value for it. If an engine
-// has this revision with this value, the index fits the engine.
+// The four check fields are a fingerprint of the history: the newest revision of the index, and the
+// checksum of the engine's value for it. If an engine has this revision with this value, the index
+// fits the engine.
 const (
 	indexMagic  = "DOLMIDX1"
 	trailerSize = 4 + 4 + len(indexMagic)
 
-	// indexBlockBytes is the minimum size of a block in bytes. A block is read at once, and several are decoded at the same time.
+	// indexBlockBytes is the minimum size of a block in bytes. A block is read at once, and several
+	// are decoded at the same time.
 	indexBlockBytes = 256 << 10
 )
 
@@ -40,9 +43,11 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // ErrCompacting says that an index cannot be written before the compaction under way is complete.
 var ErrCompacting = errors.New("mvcc: a compaction is under way")
 
-// WriteIndex writes the key index to w, as a file that makes the next start faster, see LoadOptions.IndexFile. The caller must flush the engine
-// before it uses the file: after a crash, the engine might otherwise lack revisions that the index has. WriteIndex returns ErrCompacting if the
-// view's last compaction is not complete. While it runs, no compaction removes what it reads, see Store.RemovalDue.
+// WriteIndex writes the key index to w, as a file that makes the next start faster, see
+// LoadOptions.IndexFile. The caller must flush the engine before it uses the file: after a crash,
+// the engine might otherwise lack revisions that the index has. WriteIndex returns ErrCompacting if
+// the view's last compaction is not complete. While it runs, no compaction removes what it reads,
+// see Store.RemovalDue.
 func (v *View) WriteIndex(w io.Writer) (err error) {
 	if v.finished != v.compacted {
 		return ErrCompacting
@@ -71,7 +76,8 @@ func (v *View) WriteIndex(w io.Writer) (err error) {
 	return nil
 }
 
-// indexFooter returns the footer of the index file without its last part, the number and lengths of the blocks.
+// indexFooter returns the footer of the index file without its last part, the number and lengths of
+// the blocks.
 func (v *View) indexFooter() ([]byte, error) {
 	check, err := engineFingerprint(v.eng, v.current)
 	if err != nil {
@@ -84,8 +90,9 @@ func (v *View) indexFooter() ([]byte, error) {
 	return check.appendTo(b), nil
 }
 
-// historyFingerprint has a revision and the checksum of the engine's value for it. Two engines with the same fingerprint have the same history up to
-// this revision. The zero value means a history without revisions.
+// historyFingerprint has a revision and the checksum of the engine's value for it. Two engines with
+// the same fingerprint have the same history up to this revision. The zero value means a history
+// without revisions.
 type historyFingerprint struct {
 	rev       Revision
 	tombstone bool
@@ -103,8 +110,9 @@ func (c historyFingerprint) appendTo(b []byte) []byte {
 	return binary.BigEndian.AppendUint32(append(b, mark), c.sum)
 }
 
-// engineFingerprint returns the fingerprint of the engine's history up to the revision main. An index file contains the fingerprint of the engine from
-// which it was made. At a start, the file is used only if the engine still has the same fingerprint, see loadIndexFile.
+// engineFingerprint returns the fingerprint of the engine's history up to the revision main. An
+// index file contains the fingerprint of the engine from which it was made. At a start, the file is
+// used only if the engine still has the same fingerprint, see loadIndexFile.
 func engineFingerprint(eng engine.Engine, main int64) (c historyFingerprint, err error) {
 	sn, err := eng.Snapshot()
 	if err != nil {
@@ -114,7 +122,8 @@ func engineFingerprint(eng engine.Engine, main int64) (c historyFingerprint, err
 	return c, errors.Join(err, sn.Close())
 }
 
-// snapshotFingerprint is engineFingerprint for a snapshot of an engine. It reads only the newest revision up to main.
+// snapshotFingerprint is engineFingerprint for a snapshot of an engine. It reads only the newest
+// revision up to main.
 func snapshotFingerprint(sn engine.Snapshot, main int64) (c historyFingerprint, err error) {
 	var failed error
 	err = sn.Scan(nil, Revision{Main: main + 1}.EngineKey(false), true, func(key, value []byte) bool {
@@ -134,7 +143,8 @@ type indexWriter struct {
 	err          error
 }
 
-// add adds a key with its versions up to revision main to the current block. It writes the block when it is large enough.
+// add adds a key with its versions up to revision main to the current block. It writes the block
+// when it is large enough.
 func (x *indexWriter) add(it *item, main int64) {
 	versions := 0
 	for v := range it.versions {
@@ -217,11 +227,12 @@ type indexFile struct {
 // blockHandle is the position of a block in the file.
 type blockHandle struct{ offset, length int64 }
 
-// loadIndexFile returns the content of the index file as the first part of the history. It returns nil if there is no file or if the file does not
-// fit the engine.
+// loadIndexFile returns the content of the index file as the first part of the history. It returns
+// nil if there is no file or if the file does not fit the engine.
 //
-// The file fits if it has the same history as the engine, and if the engine was not compacted beyond the revision of the index. A compaction up to
-// this revision may have removed versions that the index still has. They are removed from the index here. This requires that the compaction is
+// The file fits if it has the same history as the engine, and if the engine was not compacted
+// beyond the revision of the index. A compaction up to this revision may have removed versions that
+// the index still has. They are removed from the index here. This requires that the compaction is
 // complete, so no file fits while a compaction is in progress.
 func (l *loader) loadIndexFile(s *Store) *part {
 	if l.IndexFile == nil {
@@ -242,7 +253,8 @@ func (l *loader) loadIndexFile(s *Store) *part {
 	return p
 }
 
-// tryLoadIndexFile is loadIndexFile, but returns an error if the file does not fit. The error's text completes the sentence "the index file is ...".
+// tryLoadIndexFile is loadIndexFile, but returns an error if the file does not fit. The error's
+// text completes the sentence "the index file is ...".
 func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 	x, err := openIndexFile(l.IndexFile)
 	if err != nil {
@@ -252,11 +264,13 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 		return nil, fmt.Errorf("of no use before the compaction at %d is complete", s.compacted)
 	}
 	if x.revision < s.compacted || x.compacted > s.finished {
-		return nil, fmt.Errorf("older than the last compaction: it is of revision %d, compacted to %d, and the data are compacted to %d",
+		return nil, fmt.Errorf(
+			"older than the last compaction: it is of revision %d, compacted to %d, and the data are compacted to %d",
 			x.revision, x.compacted, s.compacted)
 	}
 	if l.BeforeRevision > 0 && x.revision >= l.BeforeRevision {
-		return nil, fmt.Errorf("newer than the data: it is of revision %d, and the data end before %d", x.revision, l.BeforeRevision)
+		return nil, fmt.Errorf("newer than the data: it is of revision %d, and the data end before %d", x.revision,
+			l.BeforeRevision)
 	}
 	check, err := snapshotFingerprint(l.sn, x.revision)
 	if err != nil {
@@ -292,7 +306,8 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 	return whole, nil
 }
 
-// openIndexFile reads and checks the end of an index file: the footer, its length and checksum, and the magic text.
+// openIndexFile reads and checks the end of an index file: the footer, its length and checksum, and
+// the magic text.
 func openIndexFile(r *io.SectionReader) (*indexFile, error) {
 	damaged := func(what string) error { return fmt.Errorf("%w: %s", errIndexCorrupt, what) }
 	end := r.Size() - int64(trailerSize)
@@ -321,7 +336,8 @@ func openIndexFile(r *io.SectionReader) (*indexFile, error) {
 	x.keys, x.bytes = int64(d.uvarint()), int64(d.uvarint())
 	x.fingerprint.rev = Revision{Main: int64(d.uvarint()), Sub: int64(d.uvarint())}
 	x.fingerprint.tombstone = string(d.next(1)) == "\x01"
-	x.fingerprint.sum = binary.BigEndian.Uint32(append(d.next(4), 0, 0, 0, 0)) // the zeros are used if the footer is too short, and next returns nil
+	// the zeros are used if the footer is too short, and next returns nil
+	x.fingerprint.sum = binary.BigEndian.Uint32(append(d.next(4), 0, 0, 0, 0))
 	at := int64(0)
 	for n := d.uvarint(); n > 0 && !d.bad; n-- {
 		b := blockHandle{at, int64(d.uvarint())}
@@ -336,8 +352,9 @@ func openIndexFile(r *io.SectionReader) (*indexFile, error) {
 	return x, nil
 }
 
-// readBlocks reads the keys of some blocks. It leaves out the versions that were compacted after the file was written. The bytes field of the result
-// is the size of the versions that were left out.
+// readBlocks reads the keys of some blocks. It leaves out the versions that were compacted after
+// the file was written. The bytes field of the result is the size of the versions that were left
+// out.
 func (l *loader) readBlocks(x *indexFile, blocks []blockHandle) (*part, error) {
 	p := &part{loader: l}
 	var buf []byte
@@ -367,8 +384,9 @@ func (l *loader) readBlocks(x *indexFile, blocks []blockHandle) (*part, error) {
 	return p, nil
 }
 
-// addIndexed decodes a key with its versions, newest first, and adds it to the part. It leaves out the versions that the compaction at finished has
-// removed. The values stay in the engine. If the data is damaged, it sets d.bad.
+// addIndexed decodes a key with its versions, newest first, and adds it to the part. It leaves out
+// the versions that the compaction at finished has removed. The values stay in the engine. If the
+// data is damaged, it sets d.bad.
 func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 	key := d.key()
 	n := d.uvarint()
@@ -423,7 +441,8 @@ func (s *slab) makeNewest(key []byte, rev Revision, size int64, tombstone bool, 
 	return v
 }
 
-// addCompactedItem adds a key to the part, without the versions that the compaction at main has removed. It adds their size to p.bytes.
+// addCompactedItem adds a key to the part, without the versions that the compaction at main has
+// removed. It adds their size to p.bytes.
 func (p *part) addCompactedItem(it *item, main int64) {
 	removed, gone := it.cutCompacted(main, nil)
 	for _, v := range removed {
@@ -435,7 +454,8 @@ func (p *part) addCompactedItem(it *item, main int64) {
 	}
 }
 
-// decoder decodes numbers and keys from bytes. If the bytes are invalid, it sets bad and returns zeros.
+// decoder decodes numbers and keys from bytes. If the bytes are invalid, it sets bad and returns
+// zeros.
 type decoder struct {
 	b       []byte
 	lastKey []byte // the key that was decoded last
@@ -446,7 +466,8 @@ func (d *decoder) uvarint() uint64 { return readVarint(d, binary.Uvarint) }
 
 func (d *decoder) varint() int64 { return readVarint(d, binary.Varint) }
 
-// readVarint reads a number with binary.Uvarint or binary.Varint. If the bytes are invalid, it sets d.bad and returns 0.
+// readVarint reads a number with binary.Uvarint or binary.Varint. If the bytes are invalid, it sets
+// d.bad and returns 0.
 func readVarint[T int64 | uint64](d *decoder, read func([]byte) (T, int)) T {
 	n, width := read(d.b)
 	if width <= 0 {
@@ -468,8 +489,8 @@ func (d *decoder) next(n uint64) []byte {
 	return b
 }
 
-// key reads a key, which is stored as the length of the prefix that it shares with the previous key, and the rest. The result is valid until the next
-// call.
+// key reads a key, which is stored as the length of the prefix that it shares with the previous
+// key, and the rest. The result is valid until the next call.
 func (d *decoder) key() []byte {
 	shared := d.uvarint()
 	if shared > uint64(len(d.lastKey)) {

@@ -56,14 +56,18 @@ func compactTo(t testing.TB, s *Store, eng engine.Engine, main int64, whole bool
 	s.Publish()
 }
 
-// TestIndex checks that a store is the same whether it is loaded with an index or without, whatever was written after the
-// index.
+// TestIndex checks that a store is the same whether it is loaded with an index or without, whatever
+// was written after the index.
 func TestIndex(t *testing.T) {
 	const keys, few = 1000, 6000
 	for name, after := range map[string]func(t *testing.T, s *Store, eng engine.Engine, rng *rand.Rand){
-		"nothing":    func(*testing.T, *Store, engine.Engine, *rand.Rand) {},
-		"changes":    func(t *testing.T, s *Store, eng engine.Engine, rng *rand.Rand) { writeMore(t, s, eng, rng, keys, 5000) },
-		"compaction": func(t *testing.T, s *Store, eng engine.Engine, _ *rand.Rand) { compactTo(t, s, eng, 3000, true) },
+		"nothing": func(*testing.T, *Store, engine.Engine, *rand.Rand) {},
+		"changes": func(t *testing.T, s *Store, eng engine.Engine, rng *rand.Rand) {
+			writeMore(t, s, eng, rng, keys, 5000)
+		},
+		"compaction": func(t *testing.T, s *Store, eng engine.Engine, _ *rand.Rand) {
+			compactTo(t, s, eng, 3000, true)
+		},
 		"both": func(t *testing.T, s *Store, eng engine.Engine, rng *rand.Rand) {
 			writeMore(t, s, eng, rng, keys, 2000)
 			compactTo(t, s, eng, 3200, true)
@@ -85,7 +89,13 @@ func TestIndex(t *testing.T) {
 			after(t, s, eng, rng)
 			for _, parts := range []int{1, 4} {
 				without, leases := loadStore(t, eng, LoadOptions{Parts: parts, Run: runParallel, MaxValueBytes: 1})
-				o := LoadOptions{Parts: parts, Run: runParallel, MaxValueBytes: 1, IndexFile: newSection(index), minPartRevisions: few}
+				o := LoadOptions{
+					Parts:            parts,
+					Run:              runParallel,
+					MaxValueBytes:    1,
+					IndexFile:        newSection(index),
+					minPartRevisions: few,
+				}
 				o.IndexRefused = func(err error) { t.Error(err) }
 				with, l := loadStore(t, eng, o)
 				checkInvariants(t, with.tree.root, nil, nil, with.tree.gen)
@@ -106,8 +116,8 @@ func loadStore(t testing.TB, eng engine.Engine, o LoadOptions) (*Store, []string
 	return s, leases
 }
 
-// TestIndexRefused checks that an index that does not fit is refused with the reason, and that the store is loaded without
-// it.
+// TestIndexRefused checks that an index that does not fit is refused with the reason, and that the
+// store is loaded without it.
 func TestIndexRefused(t *testing.T) {
 	rng := rand.New(rand.NewPCG(3, 4))
 	eng := openEngine(t)
@@ -117,7 +127,8 @@ func TestIndexRefused(t *testing.T) {
 	index := indexOf(t, s)
 	refusal := func(t *testing.T, eng engine.Engine, index []byte) (reason error) {
 		want, leases := loadStore(t, eng, LoadOptions{})
-		got, l := loadStore(t, eng, LoadOptions{IndexFile: newSection(index), IndexRefused: func(err error) { reason = err }})
+		got, l := loadStore(t, eng,
+			LoadOptions{IndexFile: newSection(index), IndexRefused: func(err error) { reason = err }})
 		require.Equal(t, history(want), history(got))
 		require.Equal(t, leases, l)
 		return reason
@@ -209,7 +220,8 @@ func TestIndexThatCannotBeWritten(t *testing.T) {
 	require.Error(t, broken.Publish().WriteIndex(io.Discard))
 }
 
-// TestLoadOfStableEngine checks that the bytes of an engine in memory are not copied, and that it needs no index.
+// TestLoadOfStableEngine checks that the bytes of an engine in memory are not copied, and that it
+// needs no index.
 func TestLoadOfStableEngine(t *testing.T) {
 	s, eng := filledStore(t, 100)
 	s.Publish()

@@ -7,9 +7,10 @@ import (
 	"unsafe"
 )
 
-// item is a key and its versions. head is the newest. The versions that the current turn has replaced follow it, linked by
-// version.prev. past has all older ones. Only the applier changes them, and readers may run at the same time. The head always
-// has bytes that begin with the key, so the item needs no copy of it.
+// item is a key and its versions. head is the newest. The versions that the current turn has
+// replaced follow it, linked by version.prev. past has all older ones. Only the applier changes
+// them, and readers may run at the same time. The head always has bytes that begin with the key, so
+// the item needs no copy of it.
 type item struct {
 	head atomic.Pointer[version]
 	past atomic.Pointer[past]
@@ -21,15 +22,16 @@ func newItem(v *version) *item {
 	return it
 }
 
-// key returns the key. It is a part of the newest version's bytes: a caller that keeps the key for longer than those must
-// copy it.
+// key returns the key. It is a part of the newest version's bytes: a caller that keeps the key for
+// longer than those must copy it.
 func (it *item) key() []byte {
 	for {
 		v := it.head.Load()
 		if v.size() == 0 {
 			return nil
 		}
-		// If v has only a summary, the applier has meanwhile added a newer version, which has the key.
+		// If v has only a summary, the applier has meanwhile added a newer version, which has the
+		// key.
 		if data := v.data.Load(); *data != formSummary {
 			return keyFromData(data)
 		}
@@ -45,18 +47,20 @@ func keyFromKV(kv []byte) []byte {
 	return kv[1+width : 1+width+int(n)]
 }
 
-// version is the state of a key from one revision on. It has 32 bytes, because there is one for each key. Main and sub, and
-// all of state but the mark of use, are fixed once the version is reachable.
+// version is the state of a key from one revision on. It has 32 bytes, because there is one for
+// each key. Main and sub, and all of state but the mark of use, are fixed once the version is
+// reachable.
 //
-// data points to everything else that is known about the version. There are three forms, told apart by the first byte. The
-// form is changed by compare-and-swap, and readers that have the old bytes keep them:
+// data points to everything else that is known about the version. There are three forms, told apart
+// by the first byte. The form is changed by compare-and-swap, and readers that have the old bytes
+// keep them:
 //
 //	resident  the encoded KeyValue, which says all of it; of a tombstone the encoded key, as the engine holds it
 //	cold      the key and a summary: the newest version of a key whose value is read from the engine
 //	summary   a summary: an older version, whose value is read from the engine
 //
-// An encoded KeyValue begins with the tag of its first field, and no field has the number 0, so formCold
-// and formSummary cannot be taken for one.
+// An encoded KeyValue begins with the tag of its first field, and no field has the number 0, so
+// formCold and formSummary cannot be taken for one.
 type version struct {
 	main int64
 	sub  uint32
@@ -70,11 +74,13 @@ const (
 	formSummary = 1
 	formCold    = 2
 
-	// tombstoneBit says that the key was deleted, usedBit that the value was read or written lately.
+	// tombstoneBit says that the key was deleted, usedBit that the value was read or written
+	// lately.
 	tombstoneBit = 1 << 31
 	usedBit      = 1 << 30
 
-	// maxStored is the maximum length of a version's bytes: just below 1 GiB, far above the limit of any request.
+	// maxStored is the maximum length of a version's bytes: just below 1 GiB, far above the limit
+	// of any request.
 	maxStored = 1<<30 - 1
 )
 
@@ -124,7 +130,8 @@ func (v *version) form(data *byte) byte {
 	return *data
 }
 
-// residentBytes returns the stored bytes if they are resident, otherwise nil. data must be the data of the version.
+// residentBytes returns the stored bytes if they are resident, otherwise nil. data must be the data
+// of the version.
 func (v *version) residentBytes(data *byte) ([]byte, bool) {
 	if f := v.form(data); f == formCold || f == formSummary {
 		return nil, false
@@ -132,7 +139,8 @@ func (v *version) residentBytes(data *byte) ([]byte, bool) {
 	return unsafe.Slice(data, v.size()), true
 }
 
-// residentKV returns the encoded KeyValue; ok is false for a tombstone and for a version that is read from the engine.
+// residentKV returns the encoded KeyValue; ok is false for a tombstone and for a version that is
+// read from the engine.
 func (v *version) residentKV() (kv []byte, ok bool) {
 	if v.tombstone() {
 		return nil, false
@@ -179,8 +187,9 @@ func (v *version) summaryOf(data *byte) (s summary) {
 	}
 	if kv, ok := v.residentBytes(data); ok {
 		if len(kv) == 0 {
-			// "snapshot restore --bump-revision" writes a revision without bytes, to raise the current revision. etcd's index has it as a change
-			// of a key with an empty name. Compactions and checksums include it, but no read finds it.
+			// "snapshot restore --bump-revision" writes a revision without bytes, to raise the
+			// current revision. etcd's index has it as a change of a key with an empty name.
+			// Compactions and checksums include it, but no read finds it.
 			return summary{create: v.main, ver: 1}
 		}
 		d, _ := DecodeKeyValue(kv) // checked when it was loaded, or encoded here
@@ -236,8 +245,8 @@ func (it *item) memorySize() int64 {
 	return int64(unsafe.Sizeof(*it)+unsafe.Sizeof(version{})) + it.head.Load().size()
 }
 
-// at returns the newest version at or before main, nil if the key did not exist yet. The result may be
-// a tombstone.
+// at returns the newest version at or before main, nil if the key did not exist yet. The result may
+// be a tombstone.
 func (it *item) at(main int64) *version {
 	v := it.head.Load()
 	for v != nil && v.main > main {
@@ -257,8 +266,9 @@ func (it *item) liveAt(main int64) *version {
 	return nil
 }
 
-// slab allocates the parts of keys, many in one allocation. This leaves fewer objects to the garbage collector, and makes loading faster.
-// Parts that are allocated one after the other should also become garbage together.
+// slab allocates the parts of keys, many in one allocation. This leaves fewer objects to the
+// garbage collector, and makes loading faster. Parts that are allocated one after the other should
+// also become garbage together.
 type slab struct {
 	items    []item
 	versions []version
@@ -266,8 +276,9 @@ type slab struct {
 	records  []byte // a buffer for the records of one key
 }
 
-// slabSize is the number of items and versions that are allocated at once. slabBytes is the size of the allocation for the
-// bytes of about as many. The memory is freed when none of them is in use any more.
+// slabSize is the number of items and versions that are allocated at once. slabBytes is the size of
+// the allocation for the bytes of about as many. The memory is freed when none of them is in use
+// any more.
 const (
 	slabSize  = 32
 	slabBytes = 2 << 10

@@ -19,12 +19,19 @@ func TestVersionSize(t *testing.T) {
 	require.EqualValues(t, 16, unsafe.Sizeof(item{}))
 }
 
-// TestVersionForms checks that a version gives the same facts before and after its bytes are evicted, and that the newest
-// one keeps its key.
+// TestVersionForms checks that a version gives the same facts before and after its bytes are
+// evicted, and that the newest one keeps its key.
 func TestVersionForms(t *testing.T) {
 	for name, kv := range map[string]KeyValue{
-		"small":    {Key: []byte("a"), CreateRevision: 2, ModRevision: 7, Version: 3},
-		"large":    {Key: bytes.Repeat([]byte("k"), 300), Value: make([]byte, 70_000), CreateRevision: 1 << 40, ModRevision: 7, Version: 1 << 33, LeaseID: math.MaxInt64},
+		"small": {Key: []byte("a"), CreateRevision: 2, ModRevision: 7, Version: 3},
+		"large": {
+			Key:            bytes.Repeat([]byte("k"), 300),
+			Value:          make([]byte, 70_000),
+			CreateRevision: 1 << 40,
+			ModRevision:    7,
+			Version:        1 << 33,
+			LeaseID:        math.MaxInt64,
+		},
 		"negative": {Key: []byte("a"), CreateRevision: 2, ModRevision: 7, Version: 3, LeaseID: -1},
 	} {
 		stored := kv.Encode()
@@ -94,9 +101,11 @@ func TestVersionsWithoutValue(t *testing.T) {
 	require.False(t, newItem(moved).exists())
 }
 
-// TestValuesBound checks that the limit is not exceeded, and that values for which there is no room stay cold.
+// TestValuesBound checks that the limit is not exceeded, and that values for which there is no room
+// stay cold.
 func TestValuesBound(t *testing.T) {
-	kv := (&KeyValue{Key: []byte("a"), Value: make([]byte, 100), CreateRevision: 2, ModRevision: 2, Version: 1}).Encode()
+	kv := (&KeyValue{Key: []byte("a"), Value: make([]byte, 100), CreateRevision: 2, ModRevision: 2,
+		Version: 1}).Encode()
 	r := &valueCache{maxBytes: 2*int64(len(kv)) - 1}
 	var versions []*version
 	for range 3 {
@@ -123,7 +132,12 @@ func TestVersionLimits(t *testing.T) {
 
 func (kv *KeyValue) proto() *mvccpb.KeyValue {
 	return &mvccpb.KeyValue{
-		Key: kv.Key, Value: kv.Value, CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version, Lease: kv.LeaseID,
+		Key:            kv.Key,
+		Value:          kv.Value,
+		CreateRevision: kv.CreateRevision,
+		ModRevision:    kv.ModRevision,
+		Version:        kv.Version,
+		Lease:          kv.LeaseID,
 	}
 }
 
@@ -132,7 +146,14 @@ func TestEncodeIsProtobuf(t *testing.T) {
 		{},
 		{Key: []byte("k")},
 		{Key: []byte("k"), Value: []byte("v"), CreateRevision: 5, ModRevision: 5, Version: 1},
-		{Key: make([]byte, 300), Value: make([]byte, 70000), CreateRevision: 1 << 40, ModRevision: 1 << 62, Version: 127, LeaseID: -1},
+		{
+			Key:            make([]byte, 300),
+			Value:          make([]byte, 70000),
+			CreateRevision: 1 << 40,
+			ModRevision:    1 << 62,
+			Version:        127,
+			LeaseID:        -1,
+		},
 	} {
 		want, err := proto.MarshalOptions{Deterministic: true}.Marshal(kv.proto())
 		require.NoError(t, err)
@@ -143,7 +164,8 @@ func TestEncodeIsProtobuf(t *testing.T) {
 }
 
 func FuzzDecodeKeyValue(f *testing.F) {
-	f.Add((&KeyValue{Key: []byte("k"), Value: []byte("v"), CreateRevision: 5, ModRevision: 5, Version: 1, LeaseID: -3}).Encode())
+	f.Add((&KeyValue{Key: []byte("k"), Value: []byte("v"), CreateRevision: 5, ModRevision: 5, Version: 1,
+		LeaseID: -3}).Encode())
 	f.Add([]byte{0xa, 5, 'x'})
 	f.Fuzz(func(t *testing.T, b []byte) {
 		kv, err := DecodeKeyValue(b)

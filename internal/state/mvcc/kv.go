@@ -17,7 +17,8 @@ const (
 	tombstoneMark     = 't'
 )
 
-// Revision is a point in history. Main counts transactions from 1, Sub the changes inside one from 0.
+// Revision is a point in history. Main counts transactions from 1, Sub the changes inside one
+// from 0.
 type Revision struct{ Main, Sub int64 }
 
 // appendKey appends the engine key of the revision, etcd's own encoding, to b.
@@ -36,11 +37,13 @@ func (r Revision) EngineKey(tombstone bool) []byte {
 	return r.appendKey(make([]byte, 0, tombstoneLen), tombstone)
 }
 
-// ParseEngineKey is the inverse of EngineKey. Keys of other shapes are an error that says what is wrong.
+// ParseEngineKey is the inverse of EngineKey. Keys of other shapes are an error that says what is
+// wrong.
 func ParseEngineKey(k []byte) (r Revision, tombstone bool, err error) {
 	switch {
 	case len(k) != revisionLen && len(k) != tombstoneLen:
-		return r, false, fmt.Errorf("mvcc: revision key %x is %d bytes long, want %d or %d", k, len(k), revisionLen, tombstoneLen)
+		return r, false, fmt.Errorf("mvcc: revision key %x is %d bytes long, want %d or %d", k, len(k),
+			revisionLen, tombstoneLen)
 	case k[8] != revisionSeparator:
 		return r, false, fmt.Errorf("mvcc: revision key %x has no separator at byte 8", k)
 	case len(k) == tombstoneLen && k[revisionLen] != tombstoneMark:
@@ -110,8 +113,8 @@ func (kv *KeyValue) size() int {
 		sizeIntField(kv.Version) + sizeBytesField(len(kv.Value)) + sizeIntField(kv.LeaseID)
 }
 
-// Encode returns the protobuf encoding of kv in one allocation of the exact size, the same bytes that
-// protobuf's deterministic marshalling gives. They are what HashKV hashes on every member.
+// Encode returns the protobuf encoding of kv in one allocation of the exact size, the same bytes
+// that protobuf's deterministic marshalling gives. They are what HashKV hashes on every member.
 func (kv *KeyValue) Encode() []byte { return kv.appendTo(make([]byte, 0, kv.size())) }
 
 // appendTo appends what Encode returns.

@@ -22,35 +22,41 @@ type Attachment struct {
 	Key   []byte
 }
 
-// LoadOptions say how a store is loaded. The zero value loads it in place, without reporting progress, and keeps all of the
-// newest values in memory.
+// LoadOptions say how a store is loaded. The zero value loads it in place, without reporting
+// progress, and keeps all of the newest values in memory.
 type LoadOptions struct {
-	// Parts is the number of parts in which the history is read, at most maxParts. The result does not depend on it.
+	// Parts is the number of parts in which the history is read, at most maxParts. The result does
+	// not depend on it.
 	Parts int
-	// Run runs tasks, in any order and also at once, and returns when all have ended; nil for one after the other.
+	// Run runs tasks, in any order and also at once, and returns when all have ended; nil for one
+	// after the other.
 	Run func(tasks []func())
-	// MaxValueBytes is the maximum number of resident bytes of encoded KeyValues, 0 for no limit. A turn may exceed it by the bytes that it
-	// writes. Other values are read from the engine by their revision. An engine whose bytes are in memory anyway, see
-	// engine.StableScanner, is not bounded.
+	// MaxValueBytes is the maximum number of resident bytes of encoded KeyValues, 0 for no limit. A
+	// turn may exceed it by the bytes that it writes. Other values are read from the engine by
+	// their revision. An engine whose bytes are in memory anyway, see engine.StableScanner, is not
+	// bounded.
 	MaxValueBytes int64
-	// MaxLoadedBytes replaces MaxValueBytes until the store is loaded, 0 for the same limit. A lower one leaves room for the
-	// values of another store that is still in use.
+	// MaxLoadedBytes replaces MaxValueBytes until the store is loaded, 0 for the same limit. A
+	// lower one leaves room for the values of another store that is still in use.
 	MaxLoadedBytes int64
 	// BeforeRevision leaves out the revisions from this one on, 0 for none.
 	BeforeRevision int64
-	// IndexFile is a file that View.WriteIndex wrote for this engine earlier, nil if there is none. With it only newer revisions
-	// are read from the engine. IndexRead is called with its revision. If the file does not fit it is ignored, and
-	// IndexRefused is called with the reason. Both functions may be nil.
+	// IndexFile is a file that View.WriteIndex wrote for this engine earlier, nil if there is none.
+	// With it only newer revisions are read from the engine. IndexRead is called with its revision.
+	// If the file does not fit it is ignored, and IndexRefused is called with the reason. Both
+	// functions may be nil.
 	IndexFile    *io.SectionReader
 	IndexRefused func(error)
 	IndexRead    func(revision int64)
-	// Progress is called now and then with the number of keys of the index and revisions read, from any of the tasks.
+	// Progress is called now and then with the number of keys of the index and revisions read, from
+	// any of the tasks.
 	Progress func(revisions int64)
 	// minPartRevisions replaces the constant of that name, unless it is 0.
 	minPartRevisions int64
 	// Attach is called for each existing key with a lease, in key order.
 	Attach func(Attachment)
-	// Unobserved is for a store without watchers and clients. Its turns have no events, and reads at revisions before the current one are slow.
+	// Unobserved is for a store without watchers and clients. Its turns have no events, and reads
+	// at revisions before the current one are slow.
 	Unobserved bool
 }
 
@@ -68,7 +74,8 @@ func (o *LoadOptions) run(tasks []func()) {
 	}
 }
 
-// Load builds a store from the revisions in the engine. If a compaction had been accepted but was not complete, RemoveCompacted continues it.
+// Load builds a store from the revisions in the engine. If a compaction had been accepted but was
+// not complete, RemoveCompacted continues it.
 func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	sn, err := eng.Snapshot()
 	if err != nil {
@@ -90,7 +97,8 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	s.compacted = max(s.finished, scheduled)
 	l := &loader{LoadOptions: &o, sn: sn, values: s.values}
 	if st, ok := eng.(engine.StableScanner); ok && st.StableScan() {
-		// The values refer to the engine's own memory, so a limit would save nothing. An index file is not used, because it has no values.
+		// The values refer to the engine's own memory, so a limit would save nothing. An index file
+		// is not used, because it has no values.
 		s.values.stable, s.values.maxBytes, o.MaxValueBytes, o.IndexFile = true, 0, 0, nil
 	}
 	parts, err := l.readParts(s)
@@ -124,7 +132,8 @@ type loader struct {
 	readCount atomic.Int64
 }
 
-// reportProgress adds n revisions to the progress. It calls LoadOptions.Progress only once for progressEvery of them.
+// reportProgress adds n revisions to the progress. It calls LoadOptions.Progress only once for
+// progressEvery of them.
 func (l *loader) reportProgress(n int64) {
 	if after := l.readCount.Add(n); l.Progress != nil && after/progressEvery != (after-n)/progressEvery {
 		l.Progress(after)
@@ -137,7 +146,8 @@ const progressEvery = 500_000
 // part is a stretch of history that was read: its keys with the versions they have in it.
 type part struct {
 	loader *loader
-	// tree has the keys; once they are to be joined with those of other parts, items has them, in order.
+	// tree has the keys; once they are to be joined with those of other parts, items has them, in
+	// order.
 	tree  *tree
 	items []*item
 	// leases says that a version in it has a lease.
@@ -147,11 +157,13 @@ type part struct {
 	bytes, revisions int64
 }
 
-// minPartRevisions is the number of revisions after an index up to which they are added to the index at once, and not read as separate parts.
+// minPartRevisions is the number of revisions after an index up to which they are added to the
+// index at once, and not read as separate parts.
 const minPartRevisions = 100_000
 
-// readParts reads the history in parts of about equally many revisions, in parallel, and returns the parts oldest first. If there is an index file, its
-// content is the first part, and only newer revisions are read from the engine. If these are few, they are added to the first part.
+// readParts reads the history in parts of about equally many revisions, in parallel, and returns
+// the parts oldest first. If there is an index file, its content is the first part, and only newer
+// revisions are read from the engine. If these are few, they are added to the first part.
 func (l *loader) readParts(s *Store) ([]*part, error) {
 	var lo []byte
 	var parts []*part
@@ -186,8 +198,8 @@ func (l *loader) endKey() []byte {
 	return engine.RevisionsEnd
 }
 
-// splitHistory returns the n+1 engine keys that divide the history of [lo, hi), or fewer if it is short, and the number of its
-// revisions.
+// splitHistory returns the n+1 engine keys that divide the history of [lo, hi), or fewer if it is
+// short, and the number of its revisions.
 func splitHistory(sn engine.Snapshot, lo, hi []byte, n int) (bounds [][]byte, revisions int64, err error) {
 	var ends [2]Revision // the oldest and the newest revision
 	found := false
@@ -279,8 +291,9 @@ func (p *part) add(key, value []byte) error {
 	return nil
 }
 
-// makeVersion returns the version for a revision that was read from the engine. Its value stays in memory if the memory limit allows it. Otherwise the
-// version is cold. The version is not marked as used, so that values that no request reads are evicted first.
+// makeVersion returns the version for a revision that was read from the engine. Its value stays in
+// memory if the memory limit allows it. Otherwise the version is cold. The version is not marked as
+// used, so that values that no request reads are evicted first.
 func (p *part) makeVersion(rev Revision, tombstone bool, value []byte, kv *KeyValue) (*version, error) {
 	cold := !tombstone && len(value) > 0 && !p.loader.values.tryReserve(int64(len(value)))
 	stored := value
@@ -295,12 +308,13 @@ func (p *part) makeVersion(rev Revision, tombstone bool, value []byte, kv *KeyVa
 	return v, err
 }
 
-// bulkNodeItems is the number of items per node in a tree that is built as a whole. It is the fill of nodes that grew by keys in
-// random order, so that the next insertions do not split every node.
+// bulkNodeItems is the number of items per node in a tree that is built as a whole. It is the fill
+// of nodes that grew by keys in random order, so that the next insertions do not split every node.
 const bulkNodeItems = 48
 
-// joinParts builds the tree from the parts of the history, which are given oldest first. It also returns the items of the existing keys with a lease,
-// in order. It divides the key space into stretches, and joins the parts of each stretch in parallel.
+// joinParts builds the tree from the parts of the history, which are given oldest first. It also
+// returns the items of the existing keys with a lease, in order. It divides the key space into
+// stretches, and joins the parts of each stretch in parallel.
 func (l *loader) joinParts(parts []*part) (*tree, []*item) {
 	leases := slices.ContainsFunc(parts, func(p *part) bool { return p.leases })
 	if len(parts) == 1 {
@@ -317,7 +331,8 @@ func (l *loader) joinParts(parts []*part) (*tree, []*item) {
 	tasks := make([]func(), len(done))
 	from := make([]int, len(parts))
 	for i := range done {
-		// The parts are divided before the first task runs, because joinItems makes the keys of older items unreadable.
+		// The parts are divided before the first task runs, because joinItems makes the keys of
+		// older items unreadable.
 		sources := make([][]*item, len(parts))
 		for j, part := range parts {
 			to := len(part.items)
@@ -350,7 +365,8 @@ func partTasks(parts []*part, do func(*part)) (tasks []func()) {
 	return tasks
 }
 
-// leasedItems returns the items that exist and have a lease. If anyLease is false, no version has a lease, and the items need not be read.
+// leasedItems returns the items that exist and have a lease. If anyLease is false, no version has a
+// lease, and the items need not be read.
 func leasedItems(anyLease bool, items iter.Seq[*item]) (leased []*item) {
 	if !anyLease {
 		return nil
@@ -363,8 +379,8 @@ func leasedItems(anyLease bool, items iter.Seq[*item]) (leased []*item) {
 	return leased
 }
 
-// keyBounds returns the keys that divide the key space into as many stretches as there are parts. It takes them evenly from the largest
-// part, and returns none if that is too small.
+// keyBounds returns the keys that divide the key space into as many stretches as there are parts.
+// It takes them evenly from the largest part, and returns none if that is too small.
 func keyBounds(parts []*part) (bounds [][]byte) {
 	largest := slices.MaxFunc(parts, func(a, b *part) int { return len(a.items) - len(b.items) }).items
 	for i := 1; i < len(parts) && len(largest) >= len(parts); i++ {
@@ -378,8 +394,9 @@ func (p *part) countBelow(key []byte) int {
 	return sort.Search(len(p.items), func(i int) bool { return bytes.Compare(p.items[i].key(), key) >= 0 })
 }
 
-// joinItems merges the sorted items of several parts, which are given oldest first. If a key is in several parts, joinItems moves the versions of the
-// older parts to the past of the newest part's item, without their values and keys.
+// joinItems merges the sorted items of several parts, which are given oldest first. If a key is in
+// several parts, joinItems moves the versions of the older parts to the past of the newest part's
+// item, without their values and keys.
 func joinItems(sources [][]*item, values *valueCache) []*item {
 	total := 0
 	keys := make([][]byte, len(sources)) // the next key of each
@@ -416,7 +433,8 @@ func joinItems(sources [][]*item, values *valueCache) []*item {
 	}
 }
 
-// splitEvenly divides 0..n into ranges of equal length, none longer than bulkNodeItems, and calls fn for each.
+// splitEvenly divides 0..n into ranges of equal length, none longer than bulkNodeItems, and calls
+// fn for each.
 func splitEvenly(n int, fn func(from, to int)) {
 	groups := (n + bulkNodeItems - 1) / bulkNodeItems
 	for i := range groups {

@@ -23,7 +23,8 @@ func runParallel(tasks []func()) {
 	all.Wait()
 }
 
-// writtenEngine is an engine with a history of keys that are overwritten, deleted and come back, some with leases.
+// writtenEngine is an engine with a history of keys that are overwritten, deleted and come back,
+// some with leases.
 func writtenEngine(t testing.TB, keys, changes int) engine.Engine {
 	eng := openEngine(t)
 	s, err := Load(eng, LoadOptions{})
@@ -59,7 +60,9 @@ func formatChains(s *Store) string {
 		for v := range it.versions {
 			kv, _ := v.residentBytes(v.data.Load())
 			s := v.summary()
-			for _, n := range []int64{v.main, int64(v.sub), int64(v.state.Load() &^ usedBit), s.create, s.ver, s.lease} {
+			for _, n := range []int64{
+				v.main, int64(v.sub), int64(v.state.Load() &^ usedBit), s.create, s.ver, s.lease,
+			} {
 				b = strconv.AppendInt(append(b, ' '), n, 10)
 			}
 			b = hex.AppendEncode(append(b, ' '), kv)
@@ -94,8 +97,8 @@ func TestLoadInParts(t *testing.T) {
 	}
 }
 
-// TestLoadedValuesAreUnused: values that a load keeps in memory can be evicted at once. A value that a request has read from the engine
-// counts as used, like one that was in memory.
+// TestLoadedValuesAreUnused: values that a load keeps in memory can be evicted at once. A value
+// that a request has read from the engine counts as used, like one that was in memory.
 func TestLoadedValuesAreUnused(t *testing.T) {
 	eng := writtenEngine(t, 100, 1000)
 	s, err := Load(eng, LoadOptions{})
@@ -127,7 +130,8 @@ func TestLoadOfLittle(t *testing.T) {
 	}
 }
 
-// TestLoadInPartsRefusesDamage checks that damage in any part is found, and that the error says where it is.
+// TestLoadInPartsRefusesDamage checks that damage in any part is found, and that the error says
+// where it is.
 func TestLoadInPartsRefusesDamage(t *testing.T) {
 	for _, main := range []int64{2, 500, 900} {
 		eng := writtenEngine(t, 1000, 1000)
@@ -140,8 +144,8 @@ func TestLoadInPartsRefusesDamage(t *testing.T) {
 	}
 }
 
-// TestLoadRefusesWrongKeys checks that a key that is no revision is reported as damage at any place: first, in the middle,
-// last.
+// TestLoadRefusesWrongKeys checks that a key that is no revision is reported as damage at any
+// place: first, in the middle, last.
 func TestLoadRefusesWrongKeys(t *testing.T) {
 	for _, key := range []string{"\x00", string(Revision{Main: 500}.EngineKey(false)) + "xy", "\x7f"} {
 		eng := writtenEngine(t, 1000, 1000)

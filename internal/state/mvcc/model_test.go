@@ -63,7 +63,8 @@ type modelTest struct {
 	model model
 	views []*View
 	now   time.Time
-	// index is what was written last, indexed and refused count the loads that used one or could not.
+	// index is what was written last, indexed and refused count the loads that used one or could
+	// not.
 	index            []byte
 	indexed, refused int
 	cooledTo         []byte
@@ -74,7 +75,12 @@ type modelTest struct {
 }
 
 func newWorld(t *testing.T, seed uint64) *modelTest {
-	w := &modelTest{t: t, rng: rand.New(rand.NewPCG(seed, 0)), eng: openEngine(t), model: model{current: 1, compacted: -1}}
+	w := &modelTest{
+		t:     t,
+		rng:   rand.New(rand.NewPCG(seed, 0)),
+		eng:   openEngine(t),
+		model: model{current: 1, compacted: -1},
+	}
 	w.load()
 	return w
 }
@@ -395,8 +401,10 @@ func TestStoreAgainstModel(t *testing.T) {
 			indexed, refused, cooled = indexed+w.indexed, refused+w.refused, cooled+w.cooled
 		})
 	}
-	require.True(t, reads.walked > 50 && reads.forward > 50 && reads.undone > 50, "some way is hardly taken: %+v", reads)
-	require.True(t, 12*indexed > 10*int(seeds) && refused > 1 && cooled > 1000, "indexes used %d, refused %d; cooled %d", indexed, refused, cooled)
+	require.True(t, reads.walked > 50 && reads.forward > 50 && reads.undone > 50,
+		"some way is hardly taken: %+v", reads)
+	require.True(t, 12*indexed > 10*int(seeds) && refused > 1 && cooled > 1000,
+		"indexes used %d, refused %d; cooled %d", indexed, refused, cooled)
 }
 
 // drain finishes all compaction and checks that the engine holds exactly what may still be read.

@@ -7,16 +7,19 @@ import (
 	"unsafe"
 )
 
-// past has the versions of a key that newer ones have replaced, oldest first. Between two compactions there may be many times more of them than keys,
-// so all those of a key are in one allocation without pointers, which the garbage collector does not scan. The values are read from the engine.
+// past has the versions of a key that newer ones have replaced, oldest first. Between two
+// compactions there may be many times more of them than keys, so all those of a key are in one
+// allocation without pointers, which the garbage collector does not scan. The values are read from
+// the engine.
 //
 //	past   = header record*
 //	record = main sub size<<1|tombstone summary length(1)
 //
-// Numbers are varints, and summary is that form of version.data. The length of a record is at its end, because readers begin with the newest.
+// Numbers are varints, and summary is that form of version.data. The length of a record is at its
+// end, because readers begin with the newest.
 //
-// Only the owner of the store appends records. Readers may run at the same time. They read only records below the end that they have loaded, and
-// these never change.
+// Only the owner of the store appends records. Readers may run at the same time. They read only
+// records below the end that they have loaded, and these never change.
 type past struct {
 	end      atomic.Int64 // of the records, from the beginning of the header
 	capacity int          // of the allocation
@@ -24,7 +27,8 @@ type past struct {
 
 const (
 	pastHeader = int(unsafe.Sizeof(past{}))
-	// maxRecord is the maximum length of a record: six long varints, a short one, the form and the length.
+	// maxRecord is the maximum length of a record: six long varints, a short one, the form and the
+	// length.
 	maxRecord = 6*binary.MaxVarintLen64 + binary.MaxVarintLen32 + 2
 	// pastSpareShare is the part of a past's length that is allocated for more records.
 	pastSpareShare = 4
@@ -119,7 +123,8 @@ func (p *past) at(main int64) *version {
 	return nil
 }
 
-// all calls yield for all versions, newest first. A version is valid only during the call, because all of them use the same memory.
+// all calls yield for all versions, newest first. A version is valid only during the call, because
+// all of them use the same memory.
 func (p *past) all(yield func(*version) bool) {
 	if p == nil {
 		return
@@ -146,11 +151,12 @@ func (p *past) newest(n int) *past {
 	return (*past)(nil).append(p.bytes()[from:end])
 }
 
-// addPast appends a version to the past of the item, and replaces the bytes of the version by a summary. The engine must have them. Only the owner
-// of the item may call addPast.
+// addPast appends a version to the past of the item, and replaces the bytes of the version by a
+// summary. The engine must have them. Only the owner of the item may call addPast.
 //
-// The summary is a small allocation of its own, because the version may share a slab with versions that remain in use for long. A pointer into the
-// past would then retain this past after a larger one has replaced it.
+// The summary is a small allocation of its own, because the version may share a slab with versions
+// that remain in use for long. A pointer into the past would then retain this past after a larger
+// one has replaced it.
 func (it *item) addPast(v *version, values *valueCache) {
 	var room [maxRecord]byte
 	s := v.summary()
@@ -164,8 +170,8 @@ func (it *item) addPast(v *version, values *valueCache) {
 	}
 }
 
-// packOverwritten moves all versions but the newest to the past of the item. The engine must have them. Readers that already have these versions
-// continue to use them.
+// packOverwritten moves all versions but the newest to the past of the item. The engine must have
+// them. Readers that already have these versions continue to use them.
 func (it *item) packOverwritten(values *valueCache) {
 	newest := it.head.Load()
 	var room [4]*version
@@ -182,7 +188,8 @@ func (it *item) packOverwritten(values *valueCache) {
 	newest.prev.Store(nil) // last, so that readers find each version in one of the two places
 }
 
-// joinOlder moves the versions of another item, which must be older, to the past of this one. The other item must not be used afterwards.
+// joinOlder moves the versions of another item, which must be older, to the past of this one. The
+// other item must not be used afterwards.
 func (it *item) joinOlder(older *item, values *valueCache) {
 	newer := it.past.Load()
 	it.past.Store(older.past.Swap(nil)) // older may share a slab with items in use, which would retain its past
@@ -190,7 +197,8 @@ func (it *item) joinOlder(older *item, values *valueCache) {
 	it.past.Store(it.past.Load().append(newer.records()))
 }
 
-// versions calls yield for the versions of the key, newest first. A version is valid only during the call, see past.all.
+// versions calls yield for the versions of the key, newest first. A version is valid only during
+// the call, see past.all.
 func (it *item) versions(yield func(*version) bool) {
 	var last *version
 	for v := it.head.Load(); v != nil; v = v.prev.Load() {

@@ -8,7 +8,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
-// TestManyPastVersions checks that a walk through the versions of a key does not allocate memory for each, and that a compaction removes them.
+// TestManyPastVersions checks that a walk through the versions of a key does not allocate memory
+// for each, and that a compaction removes them.
 func TestManyPastVersions(t *testing.T) {
 	const n = 1000
 	values := &valueCache{}
@@ -48,7 +49,8 @@ func TestManyPastVersions(t *testing.T) {
 	require.Nil(t, it.at(n-3))
 }
 
-// TestPutAndRemoveInOneTurn checks that a compaction removes versions of keys that the same turn changes. These versions are in both places of an item.
+// TestPutAndRemoveInOneTurn checks that a compaction removes versions of keys that the same turn
+// changes. These versions are in both places of an item.
 func TestPutAndRemoveInOneTurn(t *testing.T) {
 	eng := openEngine(t)
 	s, err := Load(eng, LoadOptions{})

@@ -1,10 +1,12 @@
 package mvcc
 
-// A lookup follows five pointers from the last inner node to the key, and each of them may be a cache miss. The functions in this file take one such step
-// for many keys in a short loop, so that the processor waits for their misses at the same time. Go has no instruction for prefetching. So they read
-// bytes, and return their sum only to keep the compiler from removing the reads.
+// A lookup follows five pointers from the last inner node to the key, and each of them may be a
+// cache miss. The functions in this file take one such step for many keys in a short loop, so that
+// the processor waits for their misses at the same time. Go has no instruction for prefetching. So
+// they read bytes, and return their sum only to keep the compiler from removing the reads.
 
-// prefetched has the item that each of the next transactions will probably look up first, nil for none.
+// prefetched has the item that each of the next transactions will probably look up first, nil for
+// none.
 type prefetched struct {
 	items  []*item
 	next   int     // the index of the next transaction's
@@ -69,8 +71,9 @@ func prefetchLeaves(leaves []*node) (sum byte) {
 	return sum
 }
 
-// findByHint returns the item of a leaf that probably has the key. It only compares hints, and does not read the item. It returns nil if the leaf
-// certainly does not have the key, or if the key is nil.
+// findByHint returns the item of a leaf that probably has the key. It only compares hints, and does
+// not read the item. It returns nil if the leaf certainly does not have the key, or if the key is
+// nil.
 func (n *node) findByHint(key []byte) *item {
 	if key == nil || comparePrefix(key, n.prefix) != 0 || len(key) < len(n.prefix) {
 		return nil

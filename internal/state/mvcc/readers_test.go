@@ -16,16 +16,16 @@ import (
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
-// pinned is a view in use: the owner removes nothing while a view that does not know of the compaction
-// has readers.
+// pinned is a view in use: the owner removes nothing while a view that does not know of the
+// compaction has readers.
 type pinned struct {
 	*View
 	readers sync.WaitGroup
 }
 
-// TestReadersBesideTheOwner writes a new number to all existing keys in every turn, and adds or removes one key. Meanwhile
-// views of different ages are read at their revisions. A reader must find the same number everywhere, and as many keys as
-// the count says.
+// TestReadersBesideTheOwner writes a new number to all existing keys in every turn, and adds or
+// removes one key. Meanwhile views of different ages are read at their revisions. A reader must
+// find the same number everywhere, and as many keys as the count says.
 func TestReadersBesideTheOwner(t *testing.T) {
 	eng := openEngine(t)
 	s, err := Load(eng, LoadOptions{})
@@ -71,7 +71,8 @@ func TestReadersBesideTheOwner(t *testing.T) {
 	readers.Wait()
 }
 
-// removeAll removes what compaction has made unreadable, as far as the published view knows of the compaction.
+// removeAll removes what compaction has made unreadable, as far as the published view knows of the
+// compaction.
 func removeAll(t *testing.T, eng engine.Engine, s *Store, mu *sync.Mutex, published *atomic.Pointer[pinned]) {
 	for {
 		below, due := s.RemovalDue()
@@ -124,7 +125,8 @@ func readTurn(v *View, rng *rand.Rand) error {
 	}
 	res, err := v.Range(o)
 	if err != nil {
-		return fmt.Errorf("at %d of view %d, compacted %d: %w", o.Revision, v.CurrentRevision(), v.CompactedRevision(), err)
+		return fmt.Errorf("at %d of view %d, compacted %d: %w", o.Revision, v.CurrentRevision(),
+			v.CompactedRevision(), err)
 	}
 	if int64(len(res.KVs)) != res.Count || o.Revision == 0 && res.Count != v.KeyCount() {
 		return fmt.Errorf("%d keys, count %d, view says %d", len(res.KVs), res.Count, v.KeyCount())
@@ -221,10 +223,11 @@ func TestEngineErrors(t *testing.T) {
 func TestLoadRefusesDamage(t *testing.T) {
 	good := KeyValue{Key: []byte("a"), CreateRevision: 2, ModRevision: 2, Version: 1}
 	for name, tc := range map[string]struct{ key, value []byte }{
-		"key":       {[]byte("short"), good.Encode()},
-		"value":     {Revision{2, 0}.EngineKey(false), []byte{0xff}},
-		"revision":  {Revision{3, 0}.EngineKey(false), good.Encode()},
-		"version":   {Revision{2, 0}.EngineKey(false), (&KeyValue{Key: good.Key, CreateRevision: 2, ModRevision: 2}).Encode()},
+		"key":      {[]byte("short"), good.Encode()},
+		"value":    {Revision{2, 0}.EngineKey(false), []byte{0xff}},
+		"revision": {Revision{3, 0}.EngineKey(false), good.Encode()},
+		"version": {Revision{2, 0}.EngineKey(false),
+			(&KeyValue{Key: good.Key, CreateRevision: 2, ModRevision: 2}).Encode()},
 		"order":     {Revision{2, 0}.EngineKey(false), []byte("\x10\x02\x18\x02\x20\x01\x0a\x01a")},
 		"keys":      {Revision{2, 0}.EngineKey(true), []byte("\x0a\x01a\x0a\x01b")},
 		"scheduled": {scheduledKey, []byte("x")},
@@ -247,8 +250,8 @@ func TestLoadRefusesDamage(t *testing.T) {
 	require.Zero(t, s.KeyCount())
 }
 
-// TestKeyWhileOverwritten checks that readers find a key while its newest version is replaced and the one before is
-// evicted.
+// TestKeyWhileOverwritten checks that readers find a key while its newest version is replaced and
+// the one before is evicted.
 func TestKeyWhileOverwritten(t *testing.T) {
 	eng := openEngine(t)
 	s, err := Load(eng, LoadOptions{})

@@ -7,25 +7,28 @@ import (
 	"time"
 )
 
-// Pages after the first one read at the revision of the first page, so the roots of about the last minute are retained.
-// There is no root for each revision: most transactions only overwrite keys, which changes no count. Where keys appear and
-// disappear, a root is retained after a number of these changes. The changes between two roots are listed. A revision
-// between them is read from the nearer root and the few changes that lead from it to the revision.
+// Pages after the first one read at the revision of the first page, so the roots of about the last
+// minute are retained. There is no root for each revision: most transactions only overwrite keys,
+// which changes no count. Where keys appear and disappear, a root is retained after a number of
+// these changes. The changes between two roots are listed. A revision between them is read from the
+// nearer root and the few changes that lead from it to the revision.
 //
 //	roots [ root 4   ][ root 90   ][ root 230   ]           View
 //	         root        root         root                  root
 //	           changes ->   changes ->    open changes  ->
 //
-// The memory that the retained roots hold besides the newest tree is counted, see rootLimits. Above a limit, roots are merged
-// where the fewest changes lie between them: reads there cost more, but nothing is lost. The oldest root is dropped only
-// if that does not suffice. A revision before the oldest root is read by a walk over its range.
+// The memory that the retained roots hold besides the newest tree is counted, see rootLimits. Above
+// a limit, roots are merged where the fewest changes lie between them: reads there cost more, but
+// nothing is lost. The oldest root is dropped only if that does not suffice. A revision before the
+// oldest root is read by a walk over its range.
 //
 // rootRetention is the age of revisions that reads must still be cheap at.
 const rootRetention = time.Minute
 
 // rootLimits limit what is retained for reading at recent revisions.
 type rootLimits struct {
-	// changesPerRoot is how many changes lie between two roots as long as no other bound is reached.
+	// changesPerRoot is how many changes lie between two roots as long as no other bound is
+	// reached.
 	changesPerRoot int
 	// maxRoots limits their number: the list of them is copied when one is added.
 	maxRoots int
@@ -35,12 +38,14 @@ type rootLimits struct {
 	maxBytes int64
 }
 
-// retainsNone says that no roots are retained. Then a read at an earlier revision walks over its range.
+// retainsNone says that no roots are retained. Then a read at an earlier revision walks over its
+// range.
 func (l *rootLimits) retainsNone() bool { return l.maxRoots == 0 }
 
-// defaultRootLimits returns the limits of a store with clients. If up to 500 keys a second are created or deleted, a read at a revision of the last
-// minute has to apply at most 64 changes to the nearest root, which takes a few microseconds. At 10,000 keys a second it applies at most 1,200
-// changes.
+// defaultRootLimits returns the limits of a store with clients. If up to 500 keys a second are
+// created or deleted, a read at a revision of the last minute has to apply at most 64 changes to
+// the nearest root, which takes a few microseconds. At 10,000 keys a second it applies at most
+// 1,200 changes.
 func defaultRootLimits() rootLimits {
 	return rootLimits{changesPerRoot: 128, maxRoots: 256, maxChanges: 8192, maxBytes: 32 << 20}
 }
@@ -58,16 +63,17 @@ func (c keyChange) appeared() bool  { return c.code&1 != 0 }
 // changeSize is the size of a change in bytes.
 const changeSize = 16
 
-// retainedRoot is the key space at the end of a transaction: the root then, and what changed from there to the
-// next retained root, in order. They are read by all and never changed; a list with a new one is a new list.
+// retainedRoot is the key space at the end of a transaction: the root then, and what changed from
+// there to the next retained root, in order. They are read by all and never changed; a list with a
+// new one is a new list.
 type retainedRoot struct {
 	main    int64
 	root    *node
 	changes []keyChange
 }
 
-// replacedMemory is memory that left the tree: bytes of a node that was made in generation gen. For the item of a
-// key that compaction removed, gen is 0: it may have been in any of the roots before.
+// replacedMemory is memory that left the tree: bytes of a node that was made in generation gen. For
+// the item of a key that compaction removed, gen is 0: it may have been in any of the roots before.
 type replacedMemory struct {
 	gen   uint64
 	bytes int64
@@ -80,7 +86,8 @@ type rootState struct {
 	replaced []replacedMemory
 }
 
-// retainedRoots are the roots that are retained. Readers see roots and openChanges as a view took them over.
+// retainedRoots are the roots that are retained. Readers see roots and openChanges as a view took
+// them over.
 type retainedRoots struct {
 	limits      rootLimits
 	roots       []retainedRoot
@@ -105,7 +112,8 @@ func (r *retainedRoots) addChange(it *item, main int64, appeared bool) {
 	r.bytes += changeSize
 }
 
-// addReplaced adds memory that was replaced in the tree to the memory of the last retained root, which still refers to it.
+// addReplaced adds memory that was replaced in the tree to the memory of the last retained root,
+// which still refers to it.
 func (r *retainedRoots) addReplaced(replaced []replacedMemory) {
 	last := &r.states[len(r.states)-1]
 	for _, m := range replaced {
@@ -114,8 +122,9 @@ func (r *retainedRoots) addReplaced(replaced []replacedMemory) {
 	last.replaced = append(last.replaced, replaced...)
 }
 
-// addRoot retains a root of generation gen, which has the keys that exist at revision main. If no key was created or deleted since the last retained
-// root, the new root replaces the last one. addRoot then drops or merges roots until the limits are kept.
+// addRoot retains a root of generation gen, which has the keys that exist at revision main. If no
+// key was created or deleted since the last retained root, the new root replaces the last one.
+// addRoot then drops or merges roots until the limits are kept.
 func (r *retainedRoots) addRoot(main int64, root *node, gen uint64) {
 	last := len(r.roots) - 1
 	same := last >= 0 && len(r.openChanges) == 0
@@ -140,9 +149,10 @@ func (r *retainedRoots) addRoot(main int64, root *node, gen uint64) {
 	}
 }
 
-// shrinkRoots removes one of the retained roots, which are the key tree at earlier revisions, to limit their number and memory. It chooses the root with
-// the fewest changes between its two neighbours, and adds its changes to those of the root before it. If that would exceed limits.maxChanges for every
-// root, it drops the oldest root instead.
+// shrinkRoots removes one of the retained roots, which are the key tree at earlier revisions, to
+// limit their number and memory. It chooses the root with the fewest changes between its two
+// neighbours, and adds its changes to those of the root before it. If that would exceed
+// limits.maxChanges for every root, it drops the oldest root instead.
 func (r *retainedRoots) shrinkRoots() {
 	best, least := 0, r.limits.maxChanges+1
 	for i := 1; i < len(r.roots)-1; i++ {
@@ -157,8 +167,9 @@ func (r *retainedRoots) shrinkRoots() {
 	r.mergeRoot(best)
 }
 
-// mergeRoot removes root i, which is neither the first nor the last. Its changes are appended to those of root i-1. Replaced memory that
-// root i-1 refers to as well is counted for that root from then on. No reader may have the list of roots yet.
+// mergeRoot removes root i, which is neither the first nor the last. Its changes are appended to
+// those of root i-1. Replaced memory that root i-1 refers to as well is counted for that root from
+// then on. No reader may have the list of roots yet.
 func (r *retainedRoots) mergeRoot(i int) {
 	r.roots[i-1].changes = slices.Concat(r.roots[i-1].changes, r.roots[i].changes)
 	r.roots = slices.Delete(r.roots, i, i+1)
@@ -173,7 +184,8 @@ func (r *retainedRoots) mergeRoot(i int) {
 	r.states = slices.Delete(r.states, i, i+1)
 }
 
-// dropOldest removes the n oldest roots, of which one must remain. No reader may have the list of roots yet.
+// dropOldest removes the n oldest roots, of which one must remain. No reader may have the list of
+// roots yet.
 func (r *retainedRoots) dropOldest(n int) {
 	for i := range n {
 		r.bytes -= changeSize * int64(len(r.roots[i].changes))
@@ -185,7 +197,8 @@ func (r *retainedRoots) dropOldest(n int) {
 	r.states = slices.Delete(r.states, 0, n)
 }
 
-// dropOldRoots drops the roots that no read at a revision of the last minute needs. It reports whether there were any.
+// dropOldRoots drops the roots that no read at a revision of the last minute needs. It reports
+// whether there were any.
 func (r *retainedRoots) dropOldRoots(now time.Time) bool {
 	// Roots that were added since the last call are taken to be as old as this call.
 	for i := len(r.states) - 1; i >= 0 && r.states[i].seenAt.IsZero(); i-- {
@@ -203,8 +216,9 @@ func (r *retainedRoots) dropOldRoots(now time.Time) bool {
 	return true
 }
 
-// DropOldRoots drops the retained roots that only speed up reads at revisions older than a minute. It reports whether there were any; the next
-// Publish frees their memory. The applier calls it every few seconds, between turns. The limits of the number and the memory of roots do not depend
+// DropOldRoots drops the retained roots that only speed up reads at revisions older than a minute.
+// It reports whether there were any; the next Publish frees their memory. The applier calls it
+// every few seconds, between turns. The limits of the number and the memory of roots do not depend
 // on it.
 func (s *Store) DropOldRoots(now time.Time) bool {
 	if s.retained.limits.retainsNone() {
@@ -212,13 +226,15 @@ func (s *Store) DropOldRoots(now time.Time) bool {
 	}
 	s.retainRootIfDue()
 	if len(s.retained.openChanges) > 0 || len(s.retained.states[len(s.retained.states)-1].replaced) > 0 {
-		s.retainRoot() // otherwise the last root, with the memory that was replaced since, could not be dropped until more keys change
+		// otherwise the last root, with the memory that was replaced since, could not be dropped
+		// until more keys change
+		s.retainRoot()
 	}
 	return s.retained.dropOldRoots(now)
 }
 
-// RetainedRoots returns the number of roots that are retained for reads at recent revisions, and the bytes of memory that are in use
-// only because of them and the changes between them.
+// RetainedRoots returns the number of roots that are retained for reads at recent revisions, and
+// the bytes of memory that are in use only because of them and the changes between them.
 func (v *View) RetainedRoots() (roots int, bytes int64) { return len(v.roots), v.rootBytes }
 
 // retainRoot adds the tree as it is now to the retained roots.
@@ -231,28 +247,31 @@ func (s *Store) retainRoot() {
 	s.tree.retainedGen = gen
 }
 
-// retainRootIfDue adds the tree as it is now to the retained roots if many keys have changed since the last one, or if a
-// compaction has removed so many that the retained roots take too much memory.
+// retainRootIfDue adds the tree as it is now to the retained roots if many keys have changed since
+// the last one, or if a compaction has removed so many that the retained roots take too much
+// memory.
 func (s *Store) retainRootIfDue() {
 	if s.retained.limits.retainsNone() {
 		return
 	}
 	s.retained.addReplaced(s.tree.drainReplaced())
-	if len(s.retained.openChanges) >= s.retained.limits.changesPerRoot || s.retained.bytes > s.retained.limits.maxBytes {
+	if len(s.retained.openChanges) >= s.retained.limits.changesPerRoot ||
+		s.retained.bytes > s.retained.limits.maxBytes {
 		s.retainRoot()
 	}
 }
 
-// adjustedRoot describes which keys exist at a revision: those of a root near the revision, adjusted by some changes. Usually the root is older, and
-// the changes lead from the root to the revision. If undo is set, the root is newer, and the changes must be undone.
+// adjustedRoot describes which keys exist at a revision: those of a root near the revision,
+// adjusted by some changes. Usually the root is older, and the changes lead from the root to the
+// revision. If undo is set, the root is newer, and the changes must be undone.
 type adjustedRoot struct {
 	root    *node
 	changes []keyChange
 	undo    bool
 }
 
-// rootAt returns the retained root that is nearest to a revision, with the changes between them. ok is false if the revision is older than all retained
-// roots.
+// rootAt returns the retained root that is nearest to a revision, with the changes between them. ok
+// is false if the revision is older than all retained roots.
 func (v *View) rootAt(main int64) (e adjustedRoot, ok bool) {
 	i := sort.Search(len(v.roots), func(i int) bool { return v.roots[i].main > main }) - 1
 	if i < 0 {
@@ -285,8 +304,9 @@ func (e *adjustedRoot) count(sp span) int {
 	return n
 }
 
-// ascend calls fn for the keys of the span that exist at revision main, in order, until fn returns false. For this it merges the keys of the root
-// with the keys that exist at main but may be missing at the root.
+// ascend calls fn for the keys of the span that exist at revision main, in order, until fn returns
+// false. For this it merges the keys of the root with the keys that exist at main but may be
+// missing at the root.
 func (e *adjustedRoot) ascend(sp span, main int64, fn func(*item, *version) bool) {
 	missing := e.missing(sp, main)
 	more := true
@@ -310,7 +330,8 @@ func (e *adjustedRoot) ascend(sp span, main int64, fn func(*item, *version) bool
 	}
 }
 
-// missing returns the keys of the span that exist at revision main and may be missing at the root, in order.
+// missing returns the keys of the span that exist at revision main and may be missing at the root,
+// in order.
 func (e *adjustedRoot) missing(sp span, main int64) (items []*item) {
 	for _, c := range e.changes {
 		if c.appeared() != e.undo && sp.contains(c.it.key()) && c.it.liveAt(main) != nil {

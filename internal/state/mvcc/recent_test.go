@@ -24,8 +24,9 @@ func (n *node) nodes(set map[*node]bool) {
 	}
 }
 
-// check holds the retained roots against what they promise: their order and bounds, and that the bytes which are
-// counted are those of the nodes that only they reach. newest is the root published last.
+// check holds the retained roots against what they promise: their order and bounds, and that the
+// bytes which are counted are those of the nodes that only they reach. newest is the root published
+// last.
 func (r *retainedRoots) check(t *testing.T, newest *node) {
 	t.Helper()
 	require.Len(t, r.states, len(r.roots))
@@ -42,7 +43,8 @@ func (r *retainedRoots) check(t *testing.T, newest *node) {
 			require.Less(t, from, to)
 		}
 		for _, c := range m.changes {
-			require.True(t, from < c.revision() && c.revision() <= to, "change at %d between %d and %d", c.revision(), from, to)
+			require.True(t, from < c.revision() && c.revision() <= to, "change at %d between %d and %d",
+				c.revision(), from, to)
 		}
 		for _, l := range r.states[i].replaced {
 			if l.gen == 0 {
@@ -71,7 +73,10 @@ func (s *scenario) runRecent(d *datadriven.TestData) (string, bool) {
 	switch d.Cmd {
 	case "bounds":
 		s.store.retained.limits = rootLimits{
-			changesPerRoot: number(d, "every"), maxRoots: number(d, "moments"), maxChanges: number(d, "between"), maxBytes: int64(number(d, "bytes")),
+			changesPerRoot: number(d, "every"),
+			maxRoots:       number(d, "moments"),
+			maxChanges:     number(d, "between"),
+			maxBytes:       int64(number(d, "bytes")),
 		}
 		return "", true
 	case "expire":
@@ -112,8 +117,8 @@ func formatChanges(changes []keyChange) string {
 	return b.String()
 }
 
-// TestRecentMemoryIsBounded checks that the memory of retained roots stays within its bound while a compaction removes most
-// of the keys, and that it is freed when the roots are a minute old.
+// TestRecentMemoryIsBounded checks that the memory of retained roots stays within its bound while a
+// compaction removes most of the keys, and that it is freed when the roots are a minute old.
 func TestRecentMemoryIsBounded(t *testing.T) {
 	const n = 20_000
 	s, eng := filledStore(t, n)
@@ -156,8 +161,8 @@ func TestRecentMemoryIsBounded(t *testing.T) {
 	require.Zero(t, bytes)
 }
 
-// agedView is a store of 100,000 keys, and a revision after which thirty seconds of writes came, 1,000 a second,
-// of which a tenth makes keys appear and disappear.
+// agedView is a store of 100,000 keys, and a revision after which thirty seconds of writes came,
+// 1,000 a second, of which a tenth makes keys appear and disappear.
 func agedView(tb testing.TB) (*View, int64) {
 	const n = 100_000
 	s, eng := filledStore(tb, n)
@@ -226,7 +231,8 @@ func TestHighRevisions(t *testing.T) {
 	for _, first := range []int64{1 << 61, 1<<62 - 3, 1 << 62, 1<<63 - 100} {
 		eng := openEngine(t)
 		var b engine.Batch
-		b.Put(Revision{Main: first}.EngineKey(false), (&KeyValue{Key: []byte("a"), CreateRevision: first, ModRevision: first, Version: 1}).Encode())
+		b.Put(Revision{Main: first}.EngineKey(false),
+			(&KeyValue{Key: []byte("a"), CreateRevision: first, ModRevision: first, Version: 1}).Encode())
 		require.NoError(t, eng.Commit(&b))
 		s, err := Load(eng, LoadOptions{})
 		require.NoError(t, err)

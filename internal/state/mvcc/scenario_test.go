@@ -87,7 +87,8 @@ func (s *scenario) run(d *datadriven.TestData) string {
 func (s *scenario) reload() string {
 	var b strings.Builder
 	var err error
-	s.store, err = Load(s.eng, LoadOptions{Attach: func(a Attachment) { fmt.Fprintf(&b, "%s has lease %d\n", a.Key, a.Lease) }})
+	s.store, err = Load(s.eng,
+		LoadOptions{Attach: func(a Attachment) { fmt.Fprintf(&b, "%s has lease %d\n", a.Key, a.Lease) }})
 	require.NoError(s.t, err)
 	s.view = s.store.Publish()
 	return b.String() + s.sizes()
@@ -104,7 +105,8 @@ func (s *scenario) sizes() string {
 	}))
 	require.NoError(s.t, sn.Close())
 	require.Equal(s.t, stored, v.RevisionCount())
-	require.Equal(s.t, []int64{s.store.CurrentRevision(), s.store.CompactedRevision(), s.store.KeyCount(), s.store.StoredBytes()},
+	require.Equal(s.t,
+		[]int64{s.store.CurrentRevision(), s.store.CompactedRevision(), s.store.KeyCount(), s.store.StoredBytes()},
 		[]int64{v.CurrentRevision(), v.CompactedRevision(), v.KeyCount(), v.StoredBytes()})
 	return fmt.Sprintf("current %d compacted %d finished %d keys %d bytes %d\n",
 		v.CurrentRevision(), v.CompactedRevision(), s.store.FinishedCompaction(), v.KeyCount(), v.StoredBytes())

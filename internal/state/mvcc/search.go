@@ -10,7 +10,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
-// hint32 returns the first four bytes of a key after the prefix of its node, as a number that orders like them.
+// hint32 returns the first four bytes of a key after the prefix of its node, as a number that
+// orders like them.
 func hint32(rest []byte) uint32 {
 	if len(rest) >= 4 {
 		return binary.BigEndian.Uint32(rest)
@@ -30,14 +31,16 @@ func hint64(rest []byte) uint64 {
 	return binary.BigEndian.Uint64(b[:])
 }
 
-// comparePrefix compares the beginning of a key with a prefix. It returns 0 if the key begins with the prefix.
+// comparePrefix compares the beginning of a key with a prefix. It returns 0 if the key begins with
+// the prefix.
 func comparePrefix(key []byte, prefix string) int {
 	head := key[:min(len(key), len(prefix))]
 	return strings.Compare(unsafe.String(unsafe.SliceData(head), len(head)), prefix)
 }
 
-// lowerBound returns the position of the first element that is not below one, in ascending order. The choice of a half is no branch, because
-// the processor would predict it wrongly every other time.
+// lowerBound returns the position of the first element that is not below one, in ascending order.
+// The choice of a half is no branch, because the processor would predict it wrongly every other
+// time.
 func lowerBound[T uint32 | uint64](all []T, one T) (at int) {
 	for n := len(all); n > 0; {
 		half := (n + 1) / 2
@@ -109,7 +112,8 @@ func (s span) empty() bool { return !s.open && bytes.Compare(s.lo, s.hi) >= 0 }
 // contains reports whether key lies in the span.
 func (s span) contains(key []byte) bool { return bytes.Compare(key, s.lo) >= 0 && s.endsAfter(key) }
 
-// RangeContains reports whether a key lies in the range that Key and End of RangeOptions would give.
+// RangeContains reports whether a key lies in the range that Key and End of RangeOptions would
+// give.
 func RangeContains(key, from, end []byte) bool {
 	if len(end) == 0 {
 		return bytes.Equal(key, from)

@@ -1,12 +1,14 @@
-// Package mvcc keeps every revision of every key: which keys exist, their values at each revision, and what compaction has
-// removed.
+// Package mvcc keeps every revision of every key: which keys exist, their values at each revision,
+// and what compaction has removed.
 //
-// A Store is the writable side. It has one owner, the applier, and no lock, goroutine or clock. A View is the readable side:
-// a root of the key index and a revision. It is immutable, and each turn publishes a new one.
+// A Store is the writable side. It has one owner, the applier, and no lock, goroutine or clock. A
+// View is the readable side: a root of the key index and a revision. It is immutable, and each turn
+// publishes a new one.
 //
-// The key index is a counted copy-on-write B+tree of items. An item is a key with its versions. Putting a key that exists
-// changes no tree node: one atomic store makes the new version the newest of the item, and a reader of an older View goes on
-// to the versions before it. Only a key that appears, disappears or comes back changes the tree, because then counts change.
+// The key index is a counted copy-on-write B+tree of items. An item is a key with its versions.
+// Putting a key that exists changes no tree node: one atomic store makes the new version the newest
+// of the item, and a reader of an older View goes on to the versions before it. Only a key that
+// appears, disappears or comes back changes the tree, because then counts change.
 //
 //	View{root, revision}
 //	   |
@@ -17,10 +19,11 @@
 //	        +-- head: version(rev 9)             the encoded mvccpb.KeyValue, which begins with the key
 //	        +-- past: records(rev 2, rev 4 ...)  summaries; the values are read from the engine by revision
 //
-// Each revision is stored as exactly the encoded mvccpb.KeyValue that clients receive. Ranges, watches, transactions and the
-// engine share those bytes, and none of them modifies them. The index has no copy of a key either: besides its encoded
-// KeyValue a key costs an item of 16 bytes, a version of 32 and its share of a leaf (BenchmarkMemory). A newest value that is
-// not used for a while can be evicted, see LoadOptions.MaxValueBytes: the key and a summary then replace it.
+// Each revision is stored as exactly the encoded mvccpb.KeyValue that clients receive. Ranges,
+// watches, transactions and the engine share those bytes, and none of them modifies them. The index
+// has no copy of a key either: besides its encoded KeyValue a key costs an item of 16 bytes, a
+// version of 32 and its share of a leaf (BenchmarkMemory). A newest value that is not used for a
+// while can be evicted, see LoadOptions.MaxValueBytes: the key and a summary then replace it.
 package mvcc
 
 import (
@@ -33,7 +36,8 @@ import (
 )
 
 var (
-	// ErrCanceled says that a range was stopped because its caller had given up, see RangeOptions.Canceled.
+	// ErrCanceled says that a range was stopped because its caller had given up, see
+	// RangeOptions.Canceled.
 	ErrCanceled = errors.New("mvcc: the range was canceled")
 	// ErrCompacted says that the revision asked for is older than the last compaction.
 	ErrCompacted = errors.New("mvcc: required revision has been compacted")
@@ -43,12 +47,12 @@ var (
 	ErrCold = errors.New("mvcc: the value is not in memory")
 )
 
-// Store is the changing side of the key space. It has one owner; nothing here may be called from two
-// goroutines at once. What it hands out as View may be read by all.
+// Store is the changing side of the key space. It has one owner; nothing here may be called from
+// two goroutines at once. What it hands out as View may be read by all.
 //
-// Changes are gathered over a turn: they go into the turn's engine batch and event list, and are visible
-// to transactions of the same turn at once. The owner commits the batch and then calls Publish, after
-// which readers see the turn.
+// Changes are gathered over a turn: they go into the turn's engine batch and event list, and are
+// visible to transactions of the same turn at once. The owner commits the batch and then calls
+// Publish, after which readers see the turn.
 type Store struct {
 	eng  engine.Engine
 	tree *tree
@@ -73,8 +77,8 @@ type Store struct {
 type extent struct {
 	// current is the revision of the last transaction that changed something, at least 1.
 	current int64
-	// compacted is the revision of the last accepted compaction, -1 before any; finished is the last
-	// one whose removal is complete.
+	// compacted is the revision of the last accepted compaction, -1 before any; finished is the
+	// last one whose removal is complete.
 	compacted, finished int64
 
 	keys  int64 // existing keys
@@ -89,7 +93,8 @@ func (e *extent) CurrentRevision() int64 { return e.current }
 // CompactedRevision returns the revision of the last accepted compaction, -1 before any.
 func (e *extent) CompactedRevision() int64 { return e.compacted }
 
-// FinishedCompaction returns the revision of the last compaction whose removal is complete, -1 before any.
+// FinishedCompaction returns the revision of the last compaction whose removal is complete, -1
+// before any.
 func (e *extent) FinishedCompaction() int64 { return e.finished }
 
 // KeyCount returns the number of keys that exist.
@@ -110,14 +115,15 @@ type turn struct {
 	evicted        int // of changedItems, by EvictWritten
 }
 
-// BeginTurn starts a turn whose changes go into batch. The list of the turn's events is allocated for the expected number.
+// BeginTurn starts a turn whose changes go into batch. The list of the turn's events is allocated
+// for the expected number.
 func (s *Store) BeginTurn(batch *engine.Batch, expectedEvents int) {
 	s.batch, s.events, s.expectedEvents = batch, nil, expectedEvents
 	s.prefetched.forget() // a compaction may have removed some of the items from the index
 }
 
-// TurnEvents returns the turn's events in revision order. They belong to the caller, which may keep them for long. The slice is
-// therefore copied if most of its capacity is unused.
+// TurnEvents returns the turn's events in revision order. They belong to the caller, which may keep
+// them for long. The slice is therefore copied if most of its capacity is unused.
 func (s *Store) TurnEvents() []watch.Event {
 	if 2*len(s.events) < cap(s.events) {
 		s.events = slices.Clone(s.events)
@@ -125,8 +131,9 @@ func (s *Store) TurnEvents() []watch.Event {
 	return s.events
 }
 
-// Publish ends the turn and returns its View. The turn's batch must have been committed. Publish also evicts the values that the turn has overwritten,
-// and new values while the memory limit is exceeded: the engine has all of them.
+// Publish ends the turn and returns its View. The turn's batch must have been committed. Publish
+// also evicts the values that the turn has overwritten, and new values while the memory limit is
+// exceeded: the engine has all of them.
 func (s *Store) Publish() *View {
 	prefetchVersions(s.changedItems, (*item).previousVersion) // packOverwritten reads them
 	prefetchPasts(s.changedItems)
@@ -143,7 +150,8 @@ func (s *Store) Publish() *View {
 	}
 }
 
-// EvictWritten evicts values that the turn has written, until the memory limit is kept. They must have been committed to the engine.
+// EvictWritten evicts values that the turn has written, until the memory limit is kept. They must
+// have been committed to the engine.
 func (s *Store) EvictWritten() {
 	for ; s.evicted < len(s.changedItems) && s.values.overLimit(); s.evicted++ {
 		s.values.evictNewest(s.changedItems[s.evicted].head.Load())
@@ -154,7 +162,8 @@ func (s *Store) EvictWritten() {
 type Txn struct {
 	s   *Store
 	rev Revision // of the next change
-	// lastItem is the key that was looked up last, nil for none: most transactions compare the key that they then change.
+	// lastItem is the key that was looked up last, nil for none: most transactions compare the key
+	// that they then change.
 	lastItem *item
 	// eventsDropped: the transaction's changes are in the turn's batches, and not in its events.
 	eventsDropped bool
@@ -166,8 +175,9 @@ func (s *Store) BeginTxn() *Txn {
 	return &s.txn
 }
 
-// DropEvents leaves the changes of this transaction out of the turn's events. Watchers then read them from the engine. It is
-// for a transaction so large that its events would take too much memory.
+// DropEvents leaves the changes of this transaction out of the turn's events. Watchers then read
+// them from the engine. It is for a transaction so large that its events would take too much
+// memory.
 func (t *Txn) DropEvents() {
 	if t.eventsDropped {
 		return
@@ -185,8 +195,8 @@ func (t *Txn) DropEvents() {
 // Changed reports whether the transaction has changed something.
 func (t *Txn) Changed() bool { return t.rev.Sub > 0 }
 
-// Revision is what a response at this point reports: the transaction's own revision once it has changed
-// something, before that the one it started at.
+// Revision is what a response at this point reports: the transaction's own revision once it has
+// changed something, before that the one it started at.
 func (t *Txn) Revision() int64 {
 	if t.Changed() {
 		return t.rev.Main
@@ -194,8 +204,8 @@ func (t *Txn) Revision() int64 {
 	return t.s.current
 }
 
-// End finishes the transaction and returns the current revision after it. A transaction that changed nothing does not use up
-// a revision.
+// End finishes the transaction and returns the current revision after it. A transaction that
+// changed nothing does not use up a revision.
 func (t *Txn) End() int64 {
 	if t.Changed() {
 		t.s.current = t.rev.Main
@@ -204,7 +214,8 @@ func (t *Txn) End() int64 {
 	return t.s.current
 }
 
-// PreviousVersion is the version that a change replaced. The zero value means that the key did not exist.
+// PreviousVersion is the version that a change replaced. The zero value means that the key did not
+// exist.
 type PreviousVersion struct {
 	s *Store
 	v *version
@@ -212,7 +223,8 @@ type PreviousVersion struct {
 	Lease int64
 }
 
-// KV returns the encoded KeyValue, nil when the key did not exist. It is to be called before the turn ends.
+// KV returns the encoded KeyValue, nil when the key did not exist. It is to be called before the
+// turn ends.
 func (p PreviousVersion) KV() ([]byte, error) {
 	if p.v == nil {
 		return nil, nil
@@ -220,8 +232,9 @@ func (p PreviousVersion) KV() ([]byte, error) {
 	return p.s.loadKV(p.v)
 }
 
-// get returns the item of a key, nil if there is none. It first tries the item of the last lookup, and the prefetched item. Both are still in the
-// index, because nothing is removed from it while a transaction runs.
+// get returns the item of a key, nil if there is none. It first tries the item of the last lookup,
+// and the prefetched item. Both are still in the index, because nothing is removed from it while a
+// transaction runs.
 func (t *Txn) get(key []byte) *item {
 	if t.lastItem != nil && bytes.Equal(t.lastItem.key(), key) {
 		return t.lastItem
@@ -236,7 +249,8 @@ func (t *Txn) get(key []byte) *item {
 	return t.lastItem
 }
 
-// Lookup returns the newest version of a key, within this transaction. It returns false if the key does not exist.
+// Lookup returns the newest version of a key, within this transaction. It returns false if the key
+// does not exist.
 func (t *Txn) Lookup(key []byte) (PreviousVersion, bool) {
 	it := t.get(key)
 	if it == nil {
@@ -249,7 +263,8 @@ func (t *Txn) Lookup(key []byte) (PreviousVersion, bool) {
 	return PreviousVersion{t.s, v, v.summary().lease}, true
 }
 
-// KeyMetadata returns the newest KeyValue of a key without its value, within this transaction. ok is false if the key does not exist.
+// KeyMetadata returns the newest KeyValue of a key without its value, within this transaction. ok
+// is false if the key does not exist.
 func (t *Txn) KeyMetadata(key []byte) (kv KeyValue, ok bool) {
 	it := t.get(key)
 	if it == nil || !it.exists() {
@@ -276,7 +291,14 @@ func (t *Txn) Put(key, value []byte, lease int64) (PreviousVersion, error) {
 	if it != nil {
 		old = it.head.Load()
 	}
-	kv := KeyValue{Key: key, CreateRevision: t.rev.Main, ModRevision: t.rev.Main, Version: 1, Value: value, LeaseID: lease}
+	kv := KeyValue{
+		Key:            key,
+		CreateRevision: t.rev.Main,
+		ModRevision:    t.rev.Main,
+		Version:        1,
+		Value:          value,
+		LeaseID:        lease,
+	}
 	var prev PreviousVersion
 	exists := old != nil && !old.tombstone()
 	if exists {
@@ -310,9 +332,11 @@ func (t *Txn) Put(key, value []byte, lease int64) (PreviousVersion, error) {
 	return prev, nil
 }
 
-// eventPrev returns the version that the event of a change at revision main reports as the previous one. As in etcd, this is the newest version from
-// before the transaction. It is nil if the key did not exist before the transaction, or if the transaction has deleted it before the change. v is the
-// version that the change replaces, and exists says whether the key existed just before the change.
+// eventPrev returns the version that the event of a change at revision main reports as the previous
+// one. As in etcd, this is the newest version from before the transaction. It is nil if the key did
+// not exist before the transaction, or if the transaction has deleted it before the change. v is
+// the version that the change replaces, and exists says whether the key existed just before the
+// change.
 func eventPrev(v *version, exists bool, main int64) *version {
 	for exists && v != nil && v.main >= main {
 		v = v.prev.Load()
@@ -329,8 +353,9 @@ type DeletedKey struct {
 	PreviousVersion
 }
 
-// DeleteRange deletes the keys from key up to end, in key order. end has the same meaning as in RangeOptions. If each is not nil, DeleteRange calls it
-// after every deleted key, and stops if each returns an error.
+// DeleteRange deletes the keys from key up to end, in key order. end has the same meaning as in
+// RangeOptions. If each is not nil, DeleteRange calls it after every deleted key, and stops if each
+// returns an error.
 func (t *Txn) DeleteRange(key, end []byte, each func(DeletedKey) error) error {
 	s := t.s
 	var items []*item
@@ -353,14 +378,16 @@ func (t *Txn) DeleteRange(key, end []byte, each func(DeletedKey) error) error {
 		if each == nil {
 			continue
 		}
-		if err := each(DeletedKey{Key: key, PreviousVersion: PreviousVersion{s, old, old.summary().lease}}); err != nil {
+		if err := each(DeletedKey{Key: key, PreviousVersion: PreviousVersion{s, old, old.summary().lease}}); err !=
+			nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// writeTombstone deletes an existing key: it adds a tombstone as the newest version. old is the version before.
+// writeTombstone deletes an existing key: it adds a tombstone as the newest version. old is the
+// version before.
 func (t *Txn) writeTombstone(it *item, old *version, key []byte) error {
 	stored := (&KeyValue{Key: key}).Encode()
 	v, err := newVersion(t.rev, true, stored)
@@ -374,7 +401,8 @@ func (t *Txn) writeTombstone(it *item, old *version, key []byte) error {
 	t.s.retained.addChange(it, t.rev.Main, false)
 	var event []byte
 	if !t.eventsDropped {
-		event = (&KeyValue{Key: key, ModRevision: t.rev.Main}).Encode() // unlike the stored tombstone, it has the revision
+		// unlike the stored tombstone, it has the revision
+		event = (&KeyValue{Key: key, ModRevision: t.rev.Main}).Encode()
 	}
 	t.record(it, stored, event, eventPrev(old, true, t.rev.Main), true)
 	return nil
@@ -383,7 +411,8 @@ func (t *Txn) writeTombstone(it *item, old *version, key []byte) error {
 // keyBlockSize is the size in bytes of the memory that engine keys share: that of 128 keys.
 const keyBlockSize = 128 * tombstoneLen
 
-// newEngineKey is Revision.EngineKey without an allocation for each key. The engine owns the keys, so their memory is not used again.
+// newEngineKey is Revision.EngineKey without an allocation for each key. The engine owns the keys,
+// so their memory is not used again.
 func (s *Store) newEngineKey(r Revision, tombstone bool) []byte {
 	if cap(s.keyBlock)-len(s.keyBlock) < tombstoneLen {
 		s.keyBlock = make([]byte, 0, keyBlockSize)
@@ -393,8 +422,9 @@ func (s *Store) newEngineKey(r Revision, tombstone bool) []byte {
 	return s.keyBlock[begin:len(s.keyBlock):len(s.keyBlock)]
 }
 
-// record adds a change to the turn's batch and events, and moves on to the next sub-revision. stored is the value for the engine, event the KeyValue of
-// the event, and prev the previous version for the event, see eventPrev.
+// record adds a change to the turn's batch and events, and moves on to the next sub-revision.
+// stored is the value for the engine, event the KeyValue of the event, and prev the previous
+// version for the event, see eventPrev.
 func (t *Txn) record(it *item, stored, event []byte, prev *version, tombstone bool) {
 	s := t.s
 	key := s.newEngineKey(t.rev, tombstone)

@@ -6,21 +6,21 @@ import (
 	"unsafe"
 )
 
-// Node sizes. A leaf has at most 64 items so that one word says which of them exist; inner nodes are
-// wide because they are copied only when keys appear or disappear. A node is merged with a neighbour
-// when both together fill no more than maxMergedItems, well below the maximum so that a split does not
-// follow at once.
+// Node sizes. A leaf has at most 64 items so that one word says which of them exist; inner nodes
+// are wide because they are copied only when keys appear or disappear. A node is merged with a
+// neighbour when both together fill no more than maxMergedItems, well below the maximum so that a
+// split does not follow at once.
 const (
 	maxItems       = 64
 	maxMergedItems = 40
 )
 
-// node is a leaf (items) or an inner node (children and separators). A node belongs to the generation
-// it was made in; a younger tree copies it before a change. Everything reachable from a published root
-// is thus immutable.
+// node is a leaf (items) or an inner node (children and separators). A node belongs to the
+// generation it was made in; a younger tree copies it before a change. Everything reachable from a
+// published root is thus immutable.
 //
-// A key is three steps away from its leaf: item, version, bytes. So a leaf has, of each key, the four bytes
-// behind what all of its keys begin with: they almost always decide a search.
+// A key is three steps away from its leaf: item, version, bytes. So a leaf has, of each key, the
+// four bytes behind what all of its keys begin with: they almost always decide a search.
 type node struct {
 	gen uint64
 	// live counts the items below that exist at this root's revision.
@@ -28,13 +28,14 @@ type node struct {
 	// bits says for each item of a leaf whether it exists.
 	bits  uint64
 	items []*item
-	// prefix is a prefix that all keys of a leaf share, perhaps not the longest; hints are the four bytes behind it,
-	// big-endian, with zeros behind the end of a key.
+	// prefix is a prefix that all keys of a leaf share, perhaps not the longest; hints are the four
+	// bytes behind it, big-endian, with zeros behind the end of a key.
 	prefix string
 	hints  []uint32
-	// children[i] holds the keys in [seps[i-1], seps[i]). Separators are as short as possible. For them, prefix and sepHints
-	// are what prefix and hints are for the keys of a leaf, with eight bytes: there are few of these nodes, and most searches
-	// begin where keys have much in common. Copies of a node share seps and sepHints, which are never changed but replaced.
+	// children[i] holds the keys in [seps[i-1], seps[i]). Separators are as short as possible. For
+	// them, prefix and sepHints are what prefix and hints are for the keys of a leaf, with eight
+	// bytes: there are few of these nodes, and most searches begin where keys have much in common.
+	// Copies of a node share seps and sepHints, which are never changed but replaced.
 	children []*node
 	seps     []string
 	sepHints []uint64
@@ -42,7 +43,8 @@ type node struct {
 
 func (n *node) leaf() bool { return n.children == nil }
 
-// setPrefix sets the prefix of a leaf, with which all of its keys must begin, and computes the hints anew.
+// setPrefix sets the prefix of a leaf, with which all of its keys must begin, and computes the
+// hints anew.
 func (n *node) setPrefix(prefix string) {
 	n.prefix = prefix
 	for i, it := range n.items {
@@ -64,8 +66,8 @@ func commonPrefixLen(a, b []byte) int {
 // separator returns a copy of the shortest beginning of next that is above last, the key before it.
 func separator(last, next []byte) string { return string(next[:commonPrefixLen(last, next)+1]) }
 
-// setSeps replaces the separators of an inner node, and computes their common prefix and the hints. Copies of the node share the
-// separators, so they must not be changed afterwards.
+// setSeps replaces the separators of an inner node, and computes their common prefix and the hints.
+// Copies of the node share the separators, so they must not be changed afterwards.
 func (n *node) setSeps(seps []string) {
 	seps = slices.Clip(seps) // so that a later insertion makes a copy
 	n.seps, n.prefix, n.sepHints = seps, "", make([]uint64, len(seps))
@@ -84,22 +86,24 @@ type tree struct {
 	gen  uint64
 	size int
 
-	// retainedGen is the generation of the last retained root, 0 for none; replaced lists the memory that was replaced in the tree since
-	// and is held on to by it.
+	// retainedGen is the generation of the last retained root, 0 for none; replaced lists the
+	// memory that was replaced in the tree since and is held on to by it.
 	retainedGen uint64
 	replaced    []replacedMemory
 }
 
 func newTree() *tree { return &tree{root: &node{gen: 1}, gen: 1} }
 
-// recordReplaced records that n is no longer in the tree. If a retained root still refers to n, its memory counts for that root.
+// recordReplaced records that n is no longer in the tree. If a retained root still refers to n, its
+// memory counts for that root.
 func (t *tree) recordReplaced(n *node) {
 	if n.gen <= t.retainedGen {
 		t.replaced = append(t.replaced, replacedMemory{n.gen, n.memorySize()})
 	}
 }
 
-// drainReplaced returns the memory that was replaced since the last call. The result is valid until the next change of the tree.
+// drainReplaced returns the memory that was replaced since the last call. The result is valid until
+// the next change of the tree.
 func (t *tree) drainReplaced() []replacedMemory {
 	r := t.replaced
 	t.replaced = t.replaced[:0]
@@ -117,7 +121,8 @@ func (t *tree) publish() *node {
 	return t.root
 }
 
-// mutableNode returns n if it belongs to the current generation. Otherwise readers may use n, and mutableNode returns a copy that can be changed.
+// mutableNode returns n if it belongs to the current generation. Otherwise readers may use n, and
+// mutableNode returns a copy that can be changed.
 func (t *tree) mutableNode(n *node) *node {
 	if n.gen == t.gen {
 		return n
@@ -147,7 +152,8 @@ func (n *node) get(key []byte) *item {
 	return nil
 }
 
-// insert adds an item whose key is not in the tree. exists is false if the newest version of the key is a delete.
+// insert adds an item whose key is not in the tree. exists is false if the newest version of the
+// key is a delete.
 func (t *tree) insert(it *item, exists bool) {
 	t.size++
 	root, right, sep := t.insertAt(t.root, it.key(), it, exists)
@@ -158,8 +164,9 @@ func (t *tree) insert(it *item, exists bool) {
 	t.root = root
 }
 
-// insertAt inserts an item below n, and returns n or the copy that replaces it. exists is false if the newest version of the key is a delete. If the node
-// was split, right is its new right half, and sep separates the keys of both.
+// insertAt inserts an item below n, and returns n or the copy that replaces it. exists is false if
+// the newest version of the key is a delete. If the node was split, right is its new right half,
+// and sep separates the keys of both.
 func (t *tree) insertAt(n *node, key []byte, it *item, exists bool) (_, right *node, sep string) {
 	n = t.mutableNode(n)
 	if n.leaf() {
@@ -193,7 +200,8 @@ func (t *tree) insertAt(n *node, key []byte, it *item, exists bool) (_, right *n
 	return n, right, sep
 }
 
-// insertItem inserts an item into a leaf with free room, at position i. exists is false if the newest version of the key is a delete.
+// insertItem inserts an item into a leaf with free room, at position i. exists is false if the
+// newest version of the key is a delete.
 func (n *node) insertItem(i int, key []byte, it *item, exists bool) {
 	if c := commonPrefixLen(key, []byte(n.prefix)); c < len(n.prefix) {
 		n.setPrefix(n.prefix[:c])
@@ -207,8 +215,9 @@ func (n *node) insertItem(i int, key []byte, it *item, exists bool) {
 	}
 }
 
-// splitLeaf moves the upper half of a full leaf into a new leaf, because an item is to be inserted at position at. If that is the end of the leaf,
-// only the last item moves: keys are often created in ascending order, and then leave full leaves behind. sep separates the keys of both leaves.
+// splitLeaf moves the upper half of a full leaf into a new leaf, because an item is to be inserted
+// at position at. If that is the end of the leaf, only the last item moves: keys are often created
+// in ascending order, and then leave full leaves behind. sep separates the keys of both leaves.
 func (t *tree) splitLeaf(n *node, at int) (right *node, sep string) {
 	cut := maxItems / 2
 	if at == maxItems {
@@ -232,7 +241,8 @@ func (t *tree) splitLeaf(n *node, at int) (right *node, sep string) {
 	return right, sep
 }
 
-// splitInner moves the upper half of an inner node into a new node. sep is the separator between the two, which the parent gets.
+// splitInner moves the upper half of an inner node into a new node. sep is the separator between
+// the two, which the parent gets.
 func (t *tree) splitInner(n *node) (right *node, sep string) {
 	cut := len(n.children) / 2
 	right = &node{
@@ -255,7 +265,8 @@ func (n *node) sumLive() (sum int) {
 	return sum
 }
 
-// setExists flips whether the item under key exists. The key must be in the tree and in the other state.
+// setExists flips whether the item under key exists. The key must be in the tree and in the other
+// state.
 func (t *tree) setExists(key []byte, exists bool) {
 	delta := 1
 	if !exists {
@@ -285,8 +296,8 @@ func (t *tree) remove(key []byte) {
 	}
 }
 
-// removeAt removes an item below n. It returns n, or the copy that replaces it. The counts of existing keys do not change, because the key was deleted
-// before.
+// removeAt removes an item below n. It returns n, or the copy that replaces it. The counts of
+// existing keys do not change, because the key was deleted before.
 func (t *tree) removeAt(n *node, key []byte) *node {
 	n = t.mutableNode(n)
 	if n.leaf() {
@@ -310,7 +321,8 @@ func (t *tree) removeAt(n *node, key []byte) *node {
 	return n
 }
 
-// mergeChildren merges the children i and i+1 of n if they fit into one small node. It reports whether it did.
+// mergeChildren merges the children i and i+1 of n if they fit into one small node. It reports
+// whether it did.
 func (t *tree) mergeChildren(n *node, i int) bool {
 	l, r := n.children[i], n.children[i+1]
 	if len(l.items)+len(r.items) > maxMergedItems || len(l.children)+len(r.children) > maxMergedItems {
@@ -358,8 +370,9 @@ func (n *node) count(s span) int {
 	return n.rank(s.hi) - n.rank(s.lo)
 }
 
-// ascend calls fn for the items of the span in key order, until fn returns false. If existing is set, it skips the items of deleted keys, and subtrees
-// that have no others. It returns false if the caller need not continue with the next node: fn has returned false, or the span has ended.
+// ascend calls fn for the items of the span in key order, until fn returns false. If existing is
+// set, it skips the items of deleted keys, and subtrees that have no others. It returns false if
+// the caller need not continue with the next node: fn has returned false, or the span has ended.
 func (n *node) ascend(s span, existing bool, fn func(*item) bool) bool {
 	if existing && n.live == 0 {
 		return true

@@ -13,8 +13,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// checkInvariants checks everything below n, whose keys must lie in [lo, hi), nil for no limit, and returns the
-// depth, which must be the same everywhere.
+// checkInvariants checks everything below n, whose keys must lie in [lo, hi), nil for no limit, and
+// returns the depth, which must be the same everywhere.
 func checkInvariants(t *testing.T, n *node, lo, hi []byte, gen uint64) (depth int) {
 	t.Helper()
 	require.LessOrEqual(t, n.gen, gen, "a node from the future")
@@ -154,8 +154,8 @@ func (im image) check(t *testing.T, rng *rand.Rand) {
 	}
 }
 
-// TestTreeAgainstSlice adds keys in order, at random and from the end, removes and restores them, and drops runs of them, so
-// that nodes split, empty and merge. Published roots must not change.
+// TestTreeAgainstSlice adds keys in order, at random and from the end, removes and restores them,
+// and drops runs of them, so that nodes split, empty and merge. Published roots must not change.
 func TestTreeAgainstSlice(t *testing.T) {
 	for seed := range uint64(2) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

@@ -5,9 +5,10 @@ import (
 	"unsafe"
 )
 
-// valueCache counts the bytes of the values in memory (resident values) of a store and its views, and enforces their limit. A value becomes resident
-// when it is written, or when it is read and there is room. It is evicted when its key is overwritten, or by View.EvictUnread if it was not used for
-// a while.
+// valueCache counts the bytes of the values in memory (resident values) of a store and its views,
+// and enforces their limit. A value becomes resident when it is written, or when it is read and
+// there is room. It is evicted when its key is overwritten, or by View.EvictUnread if it was not
+// used for a while.
 type valueCache struct {
 	// maxBytes is LoadOptions.MaxValueBytes.
 	maxBytes int64
@@ -33,8 +34,8 @@ func (r *valueCache) tryReserve(n int64) bool {
 	return false
 }
 
-// evictNewest evicts the value of a key's newest version, and keeps the key and the metadata. The engine must have the value. It returns the number
-// of bytes that it evicted.
+// evictNewest evicts the value of a key's newest version, and keeps the key and the metadata. The
+// engine must have the value. It returns the number of bytes that it evicted.
 func (r *valueCache) evictNewest(v *version) int64 {
 	data := v.data.Load()
 	kv, ok := v.residentBytes(data)
@@ -48,8 +49,8 @@ func (r *valueCache) evictNewest(v *version) int64 {
 	return v.size()
 }
 
-// makeResident keeps the value of a cold version in memory from now on, if there is room, and marks the version as used. kv is the encoded KeyValue,
-// which the caller has read from the engine.
+// makeResident keeps the value of a cold version in memory from now on, if there is room, and marks
+// the version as used. kv is the encoded KeyValue, which the caller has read from the engine.
 func (r *valueCache) makeResident(v *version, kv []byte) {
 	data := v.data.Load()
 	if v.form(data) != formCold || int64(len(kv)) != v.size() || !r.tryReserve(v.size()) {
@@ -65,22 +66,25 @@ func (r *valueCache) makeResident(v *version, kv []byte) {
 // ResidentBytes returns the bytes of values in memory and their limit, 0 for none.
 func (v *View) ResidentBytes() (bytes, most int64) { return v.values.bytes.Load(), v.values.maxBytes }
 
-// EvictUnread evicts values that were not read or written since it or MarkUnread last looked at them. It looks at up to limit keys,
-// beginning with from, or with the first key if from is nil. It returns the key to continue with, nil at the end, and the number of
-// bytes that it evicted.
+// EvictUnread evicts values that were not read or written since it or MarkUnread last looked at
+// them. It looks at up to limit keys, beginning with from, or with the first key if from is nil. It
+// returns the key to continue with, nil at the end, and the number of bytes that it evicted.
 //
-// It must be called on the newest view and by one goroutine at a time. Readers and the applier may run at the same time.
+// It must be called on the newest view and by one goroutine at a time. Readers and the applier may
+// run at the same time.
 func (v *View) EvictUnread(from []byte, limit int) (next []byte, freed int64) {
 	return v.scanValues(from, limit, v.values.evictNewest)
 }
 
-// MarkUnread is EvictUnread without the eviction: a value that is not read or written afterwards counts as unread.
+// MarkUnread is EvictUnread without the eviction: a value that is not read or written afterwards
+// counts as unread.
 func (v *View) MarkUnread(from []byte, limit int) (next []byte) {
 	next, _ = v.scanValues(from, limit, func(*version) int64 { return 0 })
 	return next
 }
 
-// scanValues calls unread for the newest versions that were not used since the last scan, and removes the mark of use from the others.
+// scanValues calls unread for the newest versions that were not used since the last scan, and
+// removes the mark of use from the others.
 func (v *View) scanValues(from []byte, limit int, unread func(*version) int64) (next []byte, freed int64) {
 	if v.values.stable {
 		return nil, 0

@@ -45,7 +45,8 @@ const (
 
 // RangeOptions describe a range request. The zero value of every field but Key is the default.
 type RangeOptions struct {
-	// Key and End are the range: no End for one key, an End of one zero byte for all keys from Key on.
+	// Key and End are the range: no End for one key, an End of one zero byte for all keys from Key
+	// on.
 	Key, End []byte
 	// Revision to read at; 0 or less for the newest.
 	Revision int64
@@ -59,28 +60,30 @@ type RangeOptions struct {
 	Order  SortOrder
 	Target SortTarget
 	RevisionFilter
-	// MaxBytes ends the result, as Limit does, before the returned key-values exceed this number of bytes. The first one is
-	// always returned. 0 is no limit.
+	// MaxBytes ends the result, as Limit does, before the returned key-values exceed this number of
+	// bytes. The first one is always returned. 0 is no limit.
 	MaxBytes int64
 	// Buffer is a slice whose memory is used for RangeResult.KVs if it has room for them.
 	Buffer [][]byte
 	// Reserve is called before memory is allocated, unless it is nil.
 	Reserve Reserver
-	// ReserveOnly calls Reserve as usual, but loads no values and returns only the count. With SortByValue it does not sort, and takes the
-	// first keys for those within Limit.
+	// ReserveOnly calls Reserve as usual, but loads no values and returns only the count. With
+	// SortByValue it does not sort, and takes the first keys for those within Limit.
 	ReserveOnly bool
-	// Canceled, if not nil, is called now and then during the range. If it returns true, the caller has given up and the
-	// range ends with ErrCanceled.
+	// Canceled, if not nil, is called now and then during the range. If it returns true, the caller
+	// has given up and the range ends with ErrCanceled.
 	Canceled func() bool
 }
 
-// The number of keys looked at, and of values gathered, between two calls of Canceled: each takes a part of a millisecond.
+// The number of keys looked at, and of values gathered, between two calls of Canceled: each takes a
+// part of a millisecond.
 const (
 	keysPerCancelCheck   = 4096
 	valuesPerCancelCheck = 64
 )
 
-// canceled reports whether the caller has given up. done is the number of steps so far. It asks the caller only once in between steps.
+// canceled reports whether the caller has given up. done is the number of steps so far. It asks the
+// caller only once in between steps.
 func (o *RangeOptions) canceled(done, between int) bool {
 	return o.Canceled != nil && done%between == between-1 && o.Canceled()
 }
@@ -102,7 +105,8 @@ func (f *RevisionFilter) passes(v *version) bool {
 		return true
 	}
 	create := v.summary().create
-	return (f.MaxCreateRevision == 0 || create <= f.MaxCreateRevision) && (f.MinCreateRevision == 0 || create >= f.MinCreateRevision)
+	return (f.MaxCreateRevision == 0 || create <= f.MaxCreateRevision) &&
+		(f.MinCreateRevision == 0 || create >= f.MinCreateRevision)
 }
 
 // RangeResult is the result of a range.
@@ -129,8 +133,8 @@ type View struct {
 	rootBytes   int64
 }
 
-// Range reads a range at o.Revision. It returns ErrFuture and ErrCompacted for revisions that cannot be
-// read; other errors are the engine's.
+// Range reads a range at o.Revision. It returns ErrFuture and ErrCompacted for revisions that
+// cannot be read; other errors are the engine's.
 func (v *View) Range(o RangeOptions) (RangeResult, error) {
 	res := RangeResult{Revision: v.current}
 	r, err := v.newReader(&o)
@@ -172,8 +176,8 @@ func (v *View) newReader(o *RangeOptions) (reader, error) {
 type reader struct {
 	v        *View
 	revision int64
-	// root has the keys that exist at the revision. hasRoot is false if the revision is too old. Then a range must examine all keys of its span,
-	// also to count them.
+	// root has the keys that exist at the revision. hasRoot is false if the revision is too old.
+	// Then a range must examine all keys of its span, also to count them.
 	root    adjustedRoot
 	hasRoot bool
 }
@@ -187,7 +191,8 @@ func (r *reader) selectRoot() {
 	}
 }
 
-// each calls fn for the keys of the span that exist at the reader's revision, in order, until fn returns false.
+// each calls fn for the keys of the span that exist at the reader's revision, in order, until fn
+// returns false.
 func (r reader) each(sp span, fn func(*item, *version) bool) {
 	if r.hasRoot {
 		r.root.ascend(sp, r.revision, fn)
@@ -206,7 +211,8 @@ type foundKey struct {
 	kv []byte
 }
 
-// findKey returns the version of a key at the reader's revision. ok is false if the key does not exist.
+// findKey returns the version of a key at the reader's revision. ok is false if the key does not
+// exist.
 func (r reader) findKey(key []byte) (f foundKey, ok bool) {
 	if it := r.v.root.get(key); it != nil {
 		f = foundKey{it: it, v: it.liveAt(r.revision)}
@@ -241,9 +247,10 @@ func (r reader) readKey(o RangeOptions, res RangeResult) (RangeResult, error) {
 	return res, nil
 }
 
-// collectLimit returns the maximum number of keys to collect, 0 for all. If the index already has the keys in the requested order, one more than the
-// limit is enough: it tells whether there are more. Otherwise all keys must be sorted first. As in etcd, a range with a sort target but no sort order
-// sorts only the first keys, unless it has filters.
+// collectLimit returns the maximum number of keys to collect, 0 for all. If the index already has
+// the keys in the requested order, one more than the limit is enough: it tells whether there are
+// more. Otherwise all keys must be sorted first. As in etcd, a range with a sort target but no sort
+// order sorts only the first keys, unless it has filters.
 func (o *RangeOptions) collectLimit() int64 {
 	inOrder := o.Target == SortByKey && o.Order != SortDescend
 	if o.Limit > 0 && o.Limit < math.MaxInt64 && (inOrder || o.Order == SortNone && !o.Filters()) {
@@ -252,7 +259,8 @@ func (o *RangeOptions) collectLimit() int64 {
 	return 0
 }
 
-// readRange collects the keys of a span, sorts them, cuts the list to o.Limit and o.MaxBytes, and loads the values.
+// readRange collects the keys of a span, sorts them, cuts the list to o.Limit and o.MaxBytes, and
+// loads the values.
 func (r reader) readRange(sp span, o RangeOptions, res RangeResult) (RangeResult, error) {
 	g := newRangeCollector(&o)
 	if err := r.collectKeys(sp, &g, &res); err != nil {
@@ -288,7 +296,8 @@ func (r reader) readRange(sp span, o RangeOptions, res RangeResult) (RangeResult
 	return res, nil
 }
 
-// collectKeys collects the keys of a span in g. If the reader has no root, it also counts all keys of the span.
+// collectKeys collects the keys of a span in g. If the reader has no root, it also counts all keys
+// of the span.
 func (r reader) collectKeys(sp span, g *rangeCollector, res *RangeResult) (err error) {
 	if r.hasRoot && !g.o.Filters() { // the number of keys is known, so their list can be allocated at once
 		n := res.Count

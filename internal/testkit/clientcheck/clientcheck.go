@@ -1,5 +1,5 @@
-// Package clientcheck checks whether a correct cluster could have given its clients the answers that they got. The simulator
-// and the tests with real processes record the answers:
+// Package clientcheck checks whether a correct cluster could have given its clients the answers
+// that they got. The simulator and the tests with real processes record the answers:
 //
 //   - History.CheckResponse compares one answer with the revisions of the store.
 //   - CheckLinearizable looks for an order of all operations on a key that explains their answers.
@@ -54,7 +54,8 @@ var kindNames = [...]string{"get", "get-serializable", "range", "put", "delete",
 
 func (k Kind) String() string { return kindNames[k] }
 
-// Operation is a request with its answer, as the client saw them. Times are since the begin of the run.
+// Operation is a request with its answer, as the client saw them. Times are since the begin of the
+// run.
 type Operation struct {
 	Client int
 	Kind   Kind
@@ -63,11 +64,11 @@ type Operation struct {
 	Value  string // that a write puts; never ""
 	Expect string // value for which a Swap puts its own, "" for a key that does not exist
 	Lease  int64  // of the key that a Put writes
-	// Mark is a key under which a Delete puts Value, in one transaction with the deletion. Without one, a Delete of a key
-	// that does not exist makes no revision.
+	// Mark is a key under which a Delete puts Value, in one transaction with the deletion. Without
+	// one, a Delete of a key that does not exist makes no revision.
 	Mark string
-	// ReadsKey is set for a write that also asks for the value of its key: a Put for the previous one, a Swap for the one
-	// that was not expected.
+	// ReadsKey is set for a write that also asks for the value of its key: a Put for the previous
+	// one, a Swap for the one that was not expected.
 	ReadsKey bool
 	// Seen is the newest revision that any client had seen when the request was sent.
 	Seen             int64
@@ -107,8 +108,8 @@ func (op *Operation) String() string {
 	return text + op.Key
 }
 
-// CheckResponse compares an answer with the history, which must reach up to the newest revision that any member has made. It
-// returns nil if they agree or if there is no answer.
+// CheckResponse compares an answer with the history, which must reach up to the newest revision
+// that any member has made. It returns nil if they agree or if there is no answer.
 func (h *History) CheckResponse(op *Operation) *Violation {
 	if !op.Answered {
 		return nil
@@ -172,10 +173,12 @@ func (op *Operation) checkFound(value string, mod int64) *Violation {
 	if op.Found == value && op.Mod == mod {
 		return nil
 	}
-	return op.violation(RuleAnswers, "found %q of revision %d, the history has %q of revision %d", op.Found, op.Mod, value, mod)
+	return op.violation(RuleAnswers, "found %q of revision %d, the history has %q of revision %d", op.Found,
+		op.Mod, value, mod)
 }
 
-// checkWrite checks that the effect of an acknowledged write is at the revision that its answer names.
+// checkWrite checks that the effect of an acknowledged write is at the revision that its answer
+// names.
 func (h *History) checkWrite(op *Operation) *Violation {
 	key := op.Key
 	switch op.Kind {
@@ -185,7 +188,8 @@ func (h *History) checkWrite(op *Operation) *Violation {
 		}
 	case Delete:
 		if value, mod := h.ValueAt(op.Key, op.Revision); mod != 0 {
-			return op.violation(RuleLostWrite, "an acknowledged write is lost: the key still has %q of revision %d", value, mod)
+			return op.violation(RuleLostWrite, "an acknowledged write is lost: the key still has %q of revision %d",
+				value, mod)
 		}
 		if key = op.Mark; key == "" {
 			return nil
@@ -197,7 +201,8 @@ func (h *History) checkWrite(op *Operation) *Violation {
 	return nil
 }
 
-// History is the keys of a store at each of its revisions. It is built in the order of the revisions.
+// History is the keys of a store at each of its revisions. It is built in the order of the
+// revisions.
 type History struct {
 	newest int64
 	keys   map[string][]change
@@ -231,7 +236,8 @@ func (h *History) addChange(key string, c change) {
 // NewestRevision returns the newest revision.
 func (h *History) NewestRevision() int64 { return h.newest }
 
-// ValueAt returns the value of a key at a revision, and the revision that wrote it. They are "" and 0 if the key did not exist.
+// ValueAt returns the value of a key at a revision, and the revision that wrote it. They are "" and
+// 0 if the key did not exist.
 func (h *History) ValueAt(key string, revision int64) (value string, mod int64) {
 	all := h.keys[key]
 	n, _ := slices.BinarySearchFunc(all, revision+1, func(c change, r int64) int { return cmp.Compare(c.revision, r) })
@@ -266,11 +272,12 @@ func (h *History) Deletions(key string) []int64 {
 	return all
 }
 
-// searchTimeout bounds the search for an order of the operations on one key, which usually takes milliseconds.
+// searchTimeout bounds the search for an order of the operations on one key, which usually takes
+// milliseconds.
 const searchTimeout = 20 * time.Second
 
-// register is the model of a key for porcupine. Its state is the value, "" if the key does not exist; the output of an
-// operation is the operation.
+// register is the model of a key for porcupine. Its state is the value, "" if the key does not
+// exist; the output of an operation is the operation.
 var register = porcupine.Model{
 	Init: func() any { return "" },
 	Step: func(state, _, output any) (bool, any) {
@@ -297,27 +304,35 @@ var register = porcupine.Model{
 	DescribeState:     func(state any) string { return fmt.Sprintf("%q", state) },
 }
 
-// CheckLinearizable checks that for each key there is an order of its operations that explains all responses, with each operation
-// between its call and its return. It skips operations that need not fit into such an order, and keys with a lease, which
-// are deleted without an operation.
+// CheckLinearizable checks that for each key there is an order of its operations that explains all
+// responses, with each operation between its call and its return. It skips operations that need not
+// fit into such an order, and keys with a lease, which are deleted without an operation.
 //
-// An operation without a response must have been applied. The caller leaves out the others, and sets Returned to a time at
-// which the effect was known. If the caller knows the outcome from another source, it sets it as the response.
+// An operation without a response must have been applied. The caller leaves out the others, and
+// sets Returned to a time at which the effect was known. If the caller knows the outcome from
+// another source, it sets it as the response.
 //
-// givenUp is the number of keys for which the search took too long. No violation was found for them.
+// givenUp is the number of keys for which the search took too long. No violation was found for
+// them.
 func CheckLinearizable(operations []*Operation) (violations []*Violation, givenUp int) {
 	byKey := map[string][]porcupine.Operation{}
 	for _, op := range operations {
 		if op.Kind != SerializableGet && op.Kind != Range && op.Lease == 0 {
-			byKey[op.Key] = append(byKey[op.Key], porcupine.Operation{ClientId: op.Client, Call: int64(op.Called), Return: int64(op.Returned),
-				Input: op, Output: op})
+			byKey[op.Key] = append(byKey[op.Key], porcupine.Operation{
+				ClientId: op.Client,
+				Call:     int64(op.Called),
+				Return:   int64(op.Returned),
+				Input:    op,
+				Output:   op,
+			})
 		}
 	}
 	for _, key := range slices.Sorted(maps.Keys(byKey)) {
 		switch porcupine.CheckOperationsTimeout(register, byKey[key], searchTimeout) {
 		case porcupine.Illegal:
-			violations = append(violations, newViolation(RuleLinearizability, "no order of the %d operations on %s explains their answers",
-				len(byKey[key]), key))
+			violations = append(violations,
+				newViolation(RuleLinearizability, "no order of the %d operations on %s explains their answers",
+					len(byKey[key]), key))
 		case porcupine.Unknown:
 			givenUp++
 		}
@@ -325,8 +340,9 @@ func CheckLinearizable(operations []*Operation) (violations []*Violation, givenU
 	return violations, givenUp
 }
 
-// Leases checks that no lease ends before the time that its client was promised. The caller chooses the names of leases. The
-// methods may be called in any order of the times that they get. They return nil if there is no violation.
+// Leases checks that no lease ends before the time that its client was promised. The caller chooses
+// the names of leases. The methods may be called in any order of the times that they get. They
+// return nil if there is no violation.
 type Leases struct{ byName map[string]*lease }
 
 type lease struct {
@@ -350,7 +366,8 @@ func (c *Leases) get(name string) *lease {
 	return l
 }
 
-// RecordPromise records that a member has answered a grant or a renewal, which promises that the lease lives until a time.
+// RecordPromise records that a member has answered a grant or a renewal, which promises that the
+// lease lives until a time.
 func (c *Leases) RecordPromise(name string, until time.Duration) *Violation {
 	l := c.get(name)
 	l.until = max(l.until, until)
@@ -383,10 +400,12 @@ func (c *Leases) CheckMissing(name string, at time.Duration) *Violation {
 	if !c.MustLive(name, at) {
 		return nil
 	}
-	return newViolation(RuleLeases, "the lease of %s is said to be gone at %v, it was promised until %v", name, at, c.get(name).until)
+	return newViolation(RuleLeases, "the lease of %s is said to be gone at %v, it was promised until %v", name, at,
+		c.get(name).until)
 }
 
-// MustLive reports whether the lease was promised to live at a time and its client had not released it by then.
+// MustLive reports whether the lease was promised to live at a time and its client had not released
+// it by then.
 func (c *Leases) MustLive(name string, at time.Duration) bool {
 	l := c.get(name)
 	return at < min(l.until, l.released)

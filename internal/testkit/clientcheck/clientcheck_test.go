@@ -7,7 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// run is a few operations that are right, and the history that they made. Tests change one thing in it.
+// run is a few operations that are right, and the history that they made. Tests change one thing in
+// it.
 type run struct {
 	operations map[string]*Operation
 	history    *History
@@ -28,12 +29,44 @@ func newRun() *run {
 		"put":     {Kind: Put, Value: "a", Called: 10, Returned: 11, Revision: 2, ReadsKey: true},
 		"swap":    {Kind: Swap, Value: "b", Expect: "a", Called: 20, Returned: 21, Revision: 3, Swapped: true},
 		"no swap": {Kind: Swap, Value: "x", Expect: "a", Called: 22, Returned: 23, Revision: 3},
-		"no swap that reads": {Kind: Swap, Value: "y", Expect: "a", Called: 24, Returned: 25, Revision: 3, ReadsKey: true, Found: "b",
-			Mod: 3},
-		"get":                  {Kind: Get, Called: 26, Returned: 27, Revision: 3, Found: "b", Mod: 3, Seen: 3},
-		"range":                {Kind: Range, Prefix: "", Called: 28, Returned: 29, Revision: 3, Pairs: []Pair{{"k", "b", 3}}},
-		"range in the past":    {Kind: Range, Prefix: "k", Called: 28, Returned: 29, Revision: 3, At: 2, Pairs: []Pair{{"k", "a", 2}}},
-		"marked delete":        {Kind: Delete, Value: "c", Mark: "mark", Called: 30, Returned: 31, Revision: 4, Removed: true},
+		"no swap that reads": {
+			Kind:     Swap,
+			Value:    "y",
+			Expect:   "a",
+			Called:   24,
+			Returned: 25,
+			Revision: 3,
+			ReadsKey: true,
+			Found:    "b",
+			Mod:      3,
+		},
+		"get": {Kind: Get, Called: 26, Returned: 27, Revision: 3, Found: "b", Mod: 3, Seen: 3},
+		"range": {
+			Kind:     Range,
+			Prefix:   "",
+			Called:   28,
+			Returned: 29,
+			Revision: 3,
+			Pairs:    []Pair{{"k", "b", 3}},
+		},
+		"range in the past": {
+			Kind:     Range,
+			Prefix:   "k",
+			Called:   28,
+			Returned: 29,
+			Revision: 3,
+			At:       2,
+			Pairs:    []Pair{{"k", "a", 2}},
+		},
+		"marked delete": {
+			Kind:     Delete,
+			Value:    "c",
+			Mark:     "mark",
+			Called:   30,
+			Returned: 31,
+			Revision: 4,
+			Removed:  true,
+		},
 		"marked delete again":  {Kind: Delete, Value: "d", Mark: "mark", Called: 32, Returned: 33, Revision: 5},
 		"delete of nothing":    {Kind: Delete, Called: 34, Returned: 35, Revision: 5},
 		"put after that":       {Kind: Put, Value: "e", Called: 40, Returned: 41, Revision: 6},
@@ -41,12 +74,21 @@ func newRun() *run {
 		"delete in one's wake": {Kind: Delete, Called: 52, Returned: 53, Revision: 7},
 		"get of nothing":       {Kind: Get, Called: 54, Returned: 55, Revision: 7},
 		"last put":             {Kind: Put, Value: "f", Called: 60, Returned: 61, Revision: 8},
-		"old get":              {Kind: SerializableGet, Called: 62, Returned: 63, Revision: 3, Found: "b", Mod: 3, Seen: 8},
-		"last get":             {Kind: Get, Called: 64, Returned: 65, Revision: 9, Found: "f", Mod: 8, Seen: 9},
+		"old get": {
+			Kind:     SerializableGet,
+			Called:   62,
+			Returned: 63,
+			Revision: 3,
+			Found:    "b",
+			Mod:      3,
+			Seen:     8,
+		},
+		"last get": {Kind: Get, Called: 64, Returned: 65, Revision: 9, Found: "f", Mod: 8, Seen: 9},
 	}}
 }
 
-// check returns the rules that the run violates, by operation, and whether its operations have an order.
+// check returns the rules that the run violates, by operation, and whether its operations have an
+// order.
 func (r *run) check() (rules map[string]string, linear bool) {
 	rules = map[string]string{}
 	var all []*Operation
@@ -128,12 +170,20 @@ func TestLeases(t *testing.T) {
 		act  func(c *Leases) *Violation
 		want string
 	}{
-		"ends in time":           {func(c *Leases) *Violation { return c.RecordEnd("l", promised) }, ""},
-		"ends early":             {func(c *Leases) *Violation { return c.RecordEnd("l", promised-1) }, "ended at 9.999999999s, it was promised until 10s"},
-		"is gone":                {func(c *Leases) *Violation { return c.CheckMissing("l", promised) }, ""},
-		"is said to be gone":     {func(c *Leases) *Violation { return c.CheckMissing("l", 6*time.Second) }, "said to be gone at 6s"},
-		"is released, then ends": {func(c *Leases) *Violation { c.RecordRevoke("l", 5*time.Second); return c.RecordEnd("l", 6*time.Second) }, ""},
-		"ends, then is released": {func(c *Leases) *Violation { c.RecordRevoke("l", 7*time.Second); return c.RecordEnd("l", 6*time.Second) }, "ended at 6s"},
+		"ends in time": {func(c *Leases) *Violation { return c.RecordEnd("l", promised) }, ""},
+		"ends early": {func(c *Leases) *Violation { return c.RecordEnd("l", promised-1) },
+			"ended at 9.999999999s, it was promised until 10s"},
+		"is gone": {func(c *Leases) *Violation { return c.CheckMissing("l", promised) }, ""},
+		"is said to be gone": {func(c *Leases) *Violation { return c.CheckMissing("l", 6*time.Second) },
+			"said to be gone at 6s"},
+		"is released, then ends": {func(c *Leases) *Violation {
+			c.RecordRevoke("l", 5*time.Second)
+			return c.RecordEnd("l", 6*time.Second)
+		}, ""},
+		"ends, then is released": {func(c *Leases) *Violation {
+			c.RecordRevoke("l", 7*time.Second)
+			return c.RecordEnd("l", 6*time.Second)
+		}, "ended at 6s"},
 		"is extended after its end": {func(c *Leases) *Violation {
 			if v := c.RecordEnd("l", 11*time.Second); v != nil {
 				return v

@@ -23,7 +23,13 @@ type Call struct {
 func New(t *testing.T, name string, args ...string) *Call {
 	t.Chdir(t.TempDir())
 	c := &Call{}
-	c.Process = command.Process{Name: name, Args: args, Stdout: &c.Out, Stderr: &c.Errs, StopSignals: func() <-chan os.Signal { return nil }}
+	c.Process = command.Process{
+		Name:        name,
+		Args:        args,
+		Stdout:      &c.Out,
+		Stderr:      &c.Errs,
+		StopSignals: func() <-chan os.Signal { return nil },
+	}
 	return c
 }
 

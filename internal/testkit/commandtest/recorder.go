@@ -34,7 +34,8 @@ import (
 // Truth is the state of the member after an entry.
 type Truth struct {
 	archive.Position
-	// Hash covers all buckets of the file that would be made then: keys with their history, leases, users, roles, members and alarms.
+	// Hash covers all buckets of the file that would be made then: keys with their history, leases,
+	// users, roles, members and alarms.
 	Hash uint32
 	// HashKV covers the keys with their history.
 	HashKV uint32
@@ -43,7 +44,8 @@ type Truth struct {
 // Recorder is a member that archives what it applies.
 type Recorder struct {
 	Target archive.Target
-	// Entries and Truths are those of the member. Truths[i] is the state after entry i, and the first one is empty.
+	// Entries and Truths are those of the member. Truths[i] is the state after entry i, and the
+	// first one is empty.
 	Entries []archive.Entry
 	Truths  []Truth
 	// Fulls, Segments and Checks are those in the target.
@@ -52,7 +54,8 @@ type Recorder struct {
 	Checks   []archive.Check
 	// Unarchived is the index of the first entry that is in no segment yet.
 	Unarchived uint64
-	// Line is the line of history that the member writes. Tests may change it before anything is archived.
+	// Line is the line of history that the member writes. Tests may change it before anything is
+	// archived.
 	Line string
 	// Origin says which cluster that line is of. It is only written if a test sets it.
 	Origin archive.Origin
@@ -98,7 +101,14 @@ func (r *Recorder) ApplyEntry(kind raftpb.EntryType, data []byte) {
 	}
 	now := archive.Position{Index: index, Term: e.Term, Time: began.Add(time.Duration(index) * time.Second)}
 	now.Revision, _ = r.state.Revisions()
-	r.Entries = append(r.Entries, archive.Entry{Index: index, Term: e.Term, Type: kind, Data: archive.Scrub(data), Revision: now.Revision, Time: now.Time})
+	r.Entries = append(r.Entries, archive.Entry{
+		Index:    index,
+		Term:     e.Term,
+		Type:     kind,
+		Data:     archive.Scrub(data),
+		Revision: now.Revision,
+		Time:     now.Time,
+	})
 	r.Truths = append(r.Truths, Truth{Position: now, Hash: hashAll(r.t, r.eng), HashKV: r.checksum()})
 }
 
@@ -150,7 +160,14 @@ func (r *Recorder) ArchiveFull() {
 	full.Size = int64(compressed.Len())
 	require.NoError(r.t, r.Target.Create(r.t.Context(), full.Name(), &compressed))
 	r.Fulls = append(r.Fulls, full)
-	check := archive.Check{Line: r.Line, Index: full.Index, Revision: full.Revision, Compacted: full.Compacted, Hash: r.Now().HashKV, Member: 1}
+	check := archive.Check{
+		Line:      r.Line,
+		Index:     full.Index,
+		Revision:  full.Revision,
+		Compacted: full.Compacted,
+		Hash:      r.Now().HashKV,
+		Member:    1,
+	}
 	require.NoError(r.t, r.Target.Create(r.t.Context(), check.Name(), bytes.NewReader(nil)))
 	r.Checks = append(r.Checks, check)
 }
@@ -169,7 +186,13 @@ func (r *Recorder) ArchiveSegment() {
 // WriteSegment stores a segment.
 func (r *Recorder) WriteSegment(entries []archive.Entry) archive.Segment {
 	last := entries[len(entries)-1]
-	h := archive.SegmentHeader{Line: r.Line, First: entries[0].Index, Last: last.Index, MinTTL: r.cfg.MinTTL, MaxLearners: r.cfg.MaxLearners}
+	h := archive.SegmentHeader{
+		Line:        r.Line,
+		First:       entries[0].Index,
+		Last:        last.Index,
+		MinTTL:      r.cfg.MinTTL,
+		MaxLearners: r.cfg.MaxLearners,
+	}
 	if n := len(r.Segments); n > 0 {
 		h.Previous = r.Segments[n-1].Name()
 	}
@@ -178,8 +201,14 @@ func (r *Recorder) WriteSegment(entries []archive.Entry) archive.Segment {
 	}
 	var compressed bytes.Buffer
 	require.NoError(r.t, (&archive.SegmentWriter{}).Write(&compressed, h, archive.AppendRecords(nil, entries)))
-	s := archive.Segment{Line: r.Line, First: h.First, Checksum: archive.EntryChecksum(&last), Member: 1, Size: int64(compressed.Len()),
-		Position: last.Position()}
+	s := archive.Segment{
+		Line:     r.Line,
+		First:    h.First,
+		Checksum: archive.EntryChecksum(&last),
+		Member:   1,
+		Size:     int64(compressed.Len()),
+		Position: last.Position(),
+	}
 	require.NoError(r.t, r.Target.Create(r.t.Context(), s.Name(), &compressed))
 	return s
 }
@@ -200,9 +229,15 @@ func (r *Recorder) Apply(text string) {
 	if id, isChange := strings.CutPrefix(text, "member "); isChange {
 		kind, member, _ := strings.Cut(id, " ")
 		node := uint64(member[0] - '0')
-		data, err := proto.Marshal(&raftpb.ConfChange{Id: new(uint64(index)), NodeId: &node,
-			Type:    map[string]raftpb.ConfChangeType{"add": raftpb.ConfChangeAddNode, "remove": raftpb.ConfChangeRemoveNode}[kind].Enum(),
-			Context: fmt.Appendf(nil, `{"id":%d,"peerURLs":["http://%d"]}`, node, node)})
+		data, err := proto.Marshal(&raftpb.ConfChange{
+			Id:     new(uint64(index)),
+			NodeId: &node,
+			Type: map[string]raftpb.ConfChangeType{
+				"add":    raftpb.ConfChangeAddNode,
+				"remove": raftpb.ConfChangeRemoveNode,
+			}[kind].Enum(),
+			Context: fmt.Appendf(nil, `{"id":%d,"peerURLs":["http://%d"]}`, node, node),
+		})
 		require.NoError(r.t, err)
 		r.ApplyEntry(raftpb.EntryConfChange, data)
 		return
@@ -228,8 +263,9 @@ func (r *Recorder) RandomRequest() string {
 		fmt.Sprintf(`put:{key:%q value:"%d"}`, key(), n(99)),
 		fmt.Sprintf(`put:{key:%q ignore_value:true}`, key()),
 		fmt.Sprintf(`delete_range:{key:%q range_end:%q}`, key(), key()),
-		fmt.Sprintf(`txn:{compare:{key:%q target:VALUE value:"%d" result:GREATER} success:{request_put:{key:%q value:"t"}} `+
-			`success:{request_delete_range:{key:"x"}} success:{request_put:{key:"x" value:"s"}} failure:{request_delete_range:{key:%q}}}`, key(), n(9), key(), key()),
+		fmt.Sprintf(
+			`txn:{compare:{key:%q target:VALUE value:"%d" result:GREATER} success:{request_put:{key:%q value:"t"}} `+
+				`success:{request_delete_range:{key:"x"}} success:{request_put:{key:"x" value:"s"}} failure:{request_delete_range:{key:%q}}}`, key(), n(9), key(), key()),
 		fmt.Sprintf(`lease_grant:{ID:%d TTL:%d}`, 1+n(2), 1+n(9)),
 		fmt.Sprintf(`lease_revoke:{ID:%d}`, 1+n(2)),
 		fmt.Sprintf(`lease_checkpoint:{checkpoints:{ID:%d remaining_TTL:%d}}`, 1+n(2), n(60)),
@@ -241,7 +277,8 @@ func (r *Recorder) RandomRequest() string {
 		fmt.Sprintf(`auth_role_grant_permission:{name:"r%d" perm:{permType:READWRITE key:%q}}`, n(2), key()),
 		fmt.Sprintf(`header:{username:"u%d" auth_revision:%d} put:{key:%q value:"as"}`, n(3), n(30), key()),
 		`authenticate:{name:"u1" simple_token:"secret"}`,
-		fmt.Sprintf(`alarm:{action:%s memberID:1 alarm:NOSPACE}`, []string{"ACTIVATE", "DEACTIVATE", "DEACTIVATE", "DEACTIVATE"}[n(4)]),
+		fmt.Sprintf(`alarm:{action:%s memberID:1 alarm:NOSPACE}`,
+			[]string{"ACTIVATE", "DEACTIVATE", "DEACTIVATE", "DEACTIVATE"}[n(4)]),
 		`alarm:{action:DEACTIVATE memberID:1 alarm:NOSPACE}`,
 		`cluster_version_set:{ver:"3.7.0"}`,
 		fmt.Sprintf("member add %d", 2+n(3)), fmt.Sprintf("member remove %d", 2+n(3)),
@@ -249,7 +286,8 @@ func (r *Recorder) RandomRequest() string {
 	return requests[n(len(requests))]
 }
 
-// Record applies n random entries, and archives them in segments and full snapshots of random lengths.
+// Record applies n random entries, and archives them in segments and full snapshots of random
+// lengths.
 func (r *Recorder) Record(n int) {
 	r.Apply("member add 1")
 	r.ArchiveFull()
@@ -268,7 +306,8 @@ func (r *Recorder) Record(n int) {
 	r.ArchiveSegment()
 }
 
-// Memory is a target that keeps its objects in memory. Tests may change Objects while no method runs.
+// Memory is a target that keeps its objects in memory. Tests may change Objects while no method
+// runs.
 type Memory struct {
 	mu      sync.Mutex
 	Objects map[string][]byte

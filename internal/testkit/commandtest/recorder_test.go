@@ -9,7 +9,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 )
 
-// TestRecorder: what a Recorder has archived is one range up to its last entry, and the state changes on the way.
+// TestRecorder: what a Recorder has archived is one range up to its last entry, and the state
+// changes on the way.
 func TestRecorder(t *testing.T) {
 	r := NewRecorder(t, NewMemory(), 1)
 	r.Record(200)

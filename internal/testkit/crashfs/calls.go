@@ -18,8 +18,8 @@ func pathError(op Op, name string, err error) error {
 	return &fs.PathError{Op: op.String(), Path: name, Err: err}
 }
 
-// lookupPath returns the node of a path, and its directory with the name in it. The node is nil if the directory has no such
-// name. Relative paths begin at the root.
+// lookupPath returns the node of a path, and its directory with the name in it. The node is nil if
+// the directory has no such name. Relative paths begin at the root.
 func (f *FS) lookupPath(op Op, name string) (dir *node, base string, n *node, err error) {
 	n = f.mu.root
 	rest := strings.Trim(path.Clean("/"+name), "/")

@@ -1,8 +1,9 @@
-// Package crashfs is a file system in memory that simulates power cuts. It implements files.System for tests and
-// simulations.
+// Package crashfs is a file system in memory that simulates power cuts. It implements files.System
+// for tests and simulations.
 //
-// Synced data survives a power cut. Of the rest any part may survive: bytes in sectors of 512, and changes of names one by
-// one. All random choices come from the generator that the caller passes, so a seed leads to the same result each time.
+// Synced data survives a power cut. Of the rest any part may survive: bytes in sectors of 512, and
+// changes of names one by one. All random choices come from the generator that the caller passes,
+// so a seed leads to the same result each time.
 package crashfs
 
 import (
@@ -15,11 +16,12 @@ import (
 
 // Options configures a file system.
 type Options struct {
-	// Ordered makes changes of names survive a power cut in the order in which they were made: none without those before
-	// it. POSIX does not promise that. File systems that keep a journal of names do (ext4, XFS, Btrfs).
+	// Ordered makes changes of names survive a power cut in the order in which they were made: none
+	// without those before it. POSIX does not promise that. File systems that keep a journal of
+	// names do (ext4, XFS, Btrfs).
 	Ordered bool
-	// Size is the size of the volume in bytes. Writes that need more fail with syscall.ENOSPC. 0 means that there is
-	// always room.
+	// Size is the size of the volume in bytes. Writes that need more fail with syscall.ENOSPC. 0
+	// means that there is always room.
 	Size int64
 	// DropSyncs makes the file system lie: each sync reports success and does nothing.
 	DropSyncs bool
@@ -32,12 +34,15 @@ type FS struct {
 	mu struct {
 		sync.Mutex
 		root *node
-		// pending are the changes of names that are not durable yet, in the order in which they were made.
+		// pending are the changes of names that are not durable yet, in the order in which they
+		// were made.
 		pending []change
 		used    int64
-		// process is the number of the running process. Files that an earlier one opened are closed.
+		// process is the number of the running process. Files that an earlier one opened are
+		// closed.
 		process int
-		// endAfter is after how many more changes the process ends, negative if that is not planned. ended says that it has.
+		// endAfter is after how many more changes the process ends, negative if that is not
+		// planned. ended says that it has.
 		endAfter int
 		ended    bool
 		inject   func(op Op, name string) error
@@ -86,11 +91,13 @@ func (o Op) String() string { return opNames[o] }
 // IsReadOnly reports whether operations of this kind change nothing.
 func (o Op) IsReadOnly() bool { return o < OpCreate }
 
-// InjectFaults makes fault decide before each operation whether it fails. The operation then returns the error that fault
-// returned, in an fs.PathError, and does nothing. A nil fault ends that.
+// InjectFaults makes fault decide before each operation whether it fails. The operation then
+// returns the error that fault returned, in an fs.PathError, and does nothing. A nil fault ends
+// that.
 //
-// A sync of a file that fails does what Linux does: the written pages count as clean from then on although they are not
-// on the disk. They can still be read, the next sync succeeds, and a power cut loses them.
+// A sync of a file that fails does what Linux does: the written pages count as clean from then on
+// although they are not on the disk. They can still be read, the next sync succeeds, and a power
+// cut loses them.
 func (f *FS) InjectFaults(fault func(op Op, name string) error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -100,8 +107,9 @@ func (f *FS) InjectFaults(fault func(op Op, name string) error) {
 // ErrProcessEnded is the error of all operations after EndProcessAfter has ended the process.
 var ErrProcessEnded = errors.New("the process has ended")
 
-// EndProcessAfter ends the process after n more changes: from then on each operation fails with ErrProcessEnded and does
-// nothing, until EndProcess. A power cut in the middle of something is this and a Crash afterwards.
+// EndProcessAfter ends the process after n more changes: from then on each operation fails with
+// ErrProcessEnded and does nothing, until EndProcess. A power cut in the middle of something is
+// this and a Crash afterwards.
 func (f *FS) EndProcessAfter(n int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -115,8 +123,8 @@ func (f *FS) ProcessEnded() bool {
 	return f.mu.ended
 }
 
-// EndProcess closes all open files and releases their locks, as the end of a process does. What was written stays, and the
-// next process begins.
+// EndProcess closes all open files and releases their locks, as the end of a process does. What was
+// written stays, and the next process begins.
 func (f *FS) EndProcess() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -134,8 +142,9 @@ func (f *FS) releaseLocks(n *node) {
 	}
 }
 
-// Crash returns what a power cut at this moment would leave. Each sector and each change of a name that is not durable
-// survives with a probability of percent. The file system itself does not change.
+// Crash returns what a power cut at this moment would leave. Each sector and each change of a name
+// that is not durable survives with a probability of percent. The file system itself does not
+// change.
 func (f *FS) Crash(rng *rand.Rand, percent int) *FS {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -150,8 +159,9 @@ type powerCut struct {
 	image  *FS
 }
 
-// CrashAt records what a power cut just before change n from now, counted from zero, would leave. before is called
-// first, while the operation waits. The function returned ends the recording. It returns nil if there were no n changes.
+// CrashAt records what a power cut just before change n from now, counted from zero, would leave.
+// before is called first, while the operation waits. The function returned ends the recording. It
+// returns nil if there were no n changes.
 func (f *FS) CrashAt(n int, rng *rand.Rand, before func()) func() *FS {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -165,7 +175,8 @@ func (f *FS) CrashAt(n int, rng *rand.Rand, before func()) func() *FS {
 	}
 }
 
-// beginOp is called before each operation, with f.mu held. It returns the failure that the operation is to have.
+// beginOp is called before each operation, with f.mu held. It returns the failure that the
+// operation is to have.
 func (f *FS) beginOp(op Op, name string) error {
 	if f.mu.endAfter == 0 && !op.IsReadOnly() {
 		f.mu.ended = true
@@ -200,8 +211,9 @@ func (f *FS) crashLocked(rng *rand.Rand, percent int) *FS {
 	return after
 }
 
-// WriteBack makes some of what is not durable durable, each sector with a probability of percent, as an operating
-// system does at any time. A sector that is written again afterwards may then survive with its content in between.
+// WriteBack makes some of what is not durable durable, each sector with a probability of percent,
+// as an operating system does at any time. A sector that is written again afterwards may then
+// survive with its content in between.
 func (f *FS) WriteBack(rng *rand.Rand, percent int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

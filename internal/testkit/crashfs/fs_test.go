@@ -45,8 +45,8 @@ func list(t *testing.T, fsys files.System, name string) string {
 	return strings.Join(all, " ")
 }
 
-// TestNames cuts the power after some changes of names. With order a later one never survives without those before it,
-// and without order it may. A file never loses both names in a rename.
+// TestNames cuts the power after some changes of names. With order a later one never survives
+// without those before it, and without order it may. A file never loses both names in a rename.
 func TestNames(t *testing.T) {
 	for _, ordered := range []bool{true, false} {
 		seen := map[string]bool{}
@@ -86,7 +86,8 @@ func TestSyncDir(t *testing.T) {
 	require.Empty(t, list(t, after, "x/y"))
 }
 
-// TestMkdirAllDurably: a directory that a process has made survives, and also one that it had no time to sync.
+// TestMkdirAllDurably: a directory that a process has made survives, and also one that it had no
+// time to sync.
 func TestMkdirAllDurably(t *testing.T) {
 	d := crashfs.New(crashfs.Options{})
 	require.NoError(t, files.MkdirAllDurably(d, "/a/b/c"))
@@ -120,7 +121,10 @@ func TestSectors(t *testing.T) {
 		all = append(all, s)
 	}
 	slices.Sort(all)
-	require.Equal(t, []string{"ab", "ab\x00\x00", "ab\x00e", "abd", "abd\x00", "abde", "ac", "ac\x00\x00", "ac\x00e", "acd", "acd\x00", "acde"}, all)
+	require.Equal(t, []string{
+		"ab", "ab\x00\x00", "ab\x00e", "abd", "abd\x00", "abde", "ac", "ac\x00\x00", "ac\x00e", "acd",
+		"acd\x00", "acde",
+	}, all)
 }
 
 // TestTruncated: a file that is written anew has its old content or a part of the new one.
@@ -136,7 +140,8 @@ func TestTruncated(t *testing.T) {
 	require.Equal(t, map[string]bool{"before": true, "": true, "now": true, "\x00\x00\x00": true}, seen)
 }
 
-// TestFailedSync: after a sync that failed the data can be read and the next sync succeeds, but it is not on the disk.
+// TestFailedSync: after a sync that failed the data can be read and the next sync succeeds, but it
+// is not on the disk.
 func TestFailedSync(t *testing.T) {
 	d := crashfs.New(crashfs.Options{})
 	f := create(t, d, "f", "old")
@@ -206,7 +211,8 @@ func TestEndProcessAfter(t *testing.T) {
 	d.EndProcess()
 	require.Equal(t, "12", read(t, d, "f"))
 	require.NoError(t, d.SyncDir("."))
-	require.Equal(t, "12", read(t, d.Crash(newRand(1), 100), "f"), "the sync that did not happen has not lost what was written")
+	require.Equal(t, "12", read(t, d.Crash(newRand(1), 100), "f"),
+		"the sync that did not happen has not lost what was written")
 }
 
 func TestSpace(t *testing.T) {

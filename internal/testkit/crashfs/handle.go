@@ -184,7 +184,8 @@ func (h *handle) Sync() error {
 // SyncData implements files.File.
 func (h *handle) SyncData() error { return h.Sync() }
 
-// Close implements files.File. It can fail only for a file that was written. The file is closed all the same.
+// Close implements files.File. It can fail only for a file that was written. The file is closed all
+// the same.
 func (h *handle) Close() error {
 	h.fs.mu.Lock()
 	defer h.fs.mu.Unlock()

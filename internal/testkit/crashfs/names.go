@@ -11,7 +11,8 @@ import (
 type node struct {
 	dir  bool
 	perm fs.FileMode
-	// names are the entries of a directory as processes see them, durable those that are on the disk.
+	// names are the entries of a directory as processes see them, durable those that are on the
+	// disk.
 	names, durable names
 	content
 	opens    int
@@ -52,7 +53,8 @@ func (n *names) set(name string, to *node) {
 	}
 }
 
-// change is one change of names, which survives a power cut as a whole or not at all. A rename has two parts.
+// change is one change of names, which survives a power cut as a whole or not at all. A rename has
+// two parts.
 type change struct {
 	parts   []part
 	durable bool
@@ -73,13 +75,15 @@ func (f *FS) changeNames(parts ...part) {
 	f.mu.pending = append(f.mu.pending, change{parts: parts})
 }
 
-// syncNames makes the pending changes of a directory durable, with all changes that must have come before them.
+// syncNames makes the pending changes of a directory durable, with all changes that must have come
+// before them.
 func (f *FS) syncNames(dir *node) {
 	touched := []*node{dir}
 	later := false // whether a later change becomes durable
 	for i := range slices.Backward(f.mu.pending) {
 		c := &f.mu.pending[i]
-		c.durable = later && f.opts.Ordered || slices.ContainsFunc(c.parts, func(p part) bool { return slices.Contains(touched, p.dir) })
+		c.durable = later && f.opts.Ordered ||
+			slices.ContainsFunc(c.parts, func(p part) bool { return slices.Contains(touched, p.dir) })
 		if !c.durable {
 			continue
 		}
@@ -111,8 +115,8 @@ type survivors struct {
 	names map[*node]names
 }
 
-// replayChanges lets some of the pending changes survive. Without order, a change is lost with an earlier one of the same name or
-// file.
+// replayChanges lets some of the pending changes survive. Without order, a change is lost with an
+// earlier one of the same name or file.
 func (s *survivors) replayChanges(pending []change, ordered bool) {
 	lostNames, lostNodes := map[part]bool{}, map[*node]bool{}
 	for _, c := range pending {
@@ -188,8 +192,8 @@ type content struct {
 	data, disk []byte
 	// dirty has a bit for each sector of data that was written since the last sync.
 	dirty []uint64
-	// minSize is the smallest size since the last sync. Of the bytes on the disk only those below it are still part of the
-	// file.
+	// minSize is the smallest size since the last sync. Of the bytes on the disk only those below
+	// it are still part of the file.
 	minSize int
 }
 
@@ -265,8 +269,8 @@ func (c *content) writeBack(chance func() bool) {
 	})
 }
 
-// survivingBytes returns the bytes that a power cut leaves. A sector that is lost has its old content, or zeros where the file
-// was shorter.
+// survivingBytes returns the bytes that a power cut leaves. A sector that is lost has its old
+// content, or zeros where the file was shorter.
 func (c *content) survivingBytes(chance func() bool) []byte {
 	if c.minSize < len(c.disk) && !chance() {
 		return slices.Clone(c.disk) // it was truncated after the last sync, and that is lost with what followed

@@ -17,7 +17,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/crashfs"
 )
 
-// TestSameAsOS makes random calls to this file system and to that of the operating system, and compares all answers.
+// TestSameAsOS makes random calls to this file system and to that of the operating system, and
+// compares all answers.
 func TestSameAsOS(t *testing.T) {
 	for seed := range uint64(40) {
 		ours := &caller{sys: crashfs.New(crashfs.Options{}), root: "/data"}

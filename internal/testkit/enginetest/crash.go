@@ -16,18 +16,19 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
-// counterKey is the key under which each batch of a history stores its number. The first batch has the number 1.
+// counterKey is the key under which each batch of a history stores its number. The first batch has
+// the number 1.
 var counterKey = engine.TableKey(engine.TableMeta, []byte("n"))
 
-// A history is the list of batches that were committed to one engine. After a power cut the engine must hold the effect of the first n
-// batches, where n is the value of the counter.
+// A history is the list of batches that were committed to one engine. After a power cut the engine
+// must hold the effect of the first n batches, where n is the value of the counter.
 type history struct {
 	large   int
 	batches [][]engine.Op
 }
 
-// nextBatch creates a random batch and adds it to the history. Like a member, it appends revisions, overwrites a small set of keys, and
-// deletes some of both.
+// nextBatch creates a random batch and adds it to the history. Like a member, it appends revisions,
+// overwrites a small set of keys, and deletes some of both.
 func (h *history) nextBatch(rng *rand.Rand) *engine.Batch {
 	n := uint64(len(h.batches) + 1)
 	b := &engine.Batch{}
@@ -97,8 +98,8 @@ func modelLines(m map[string]string) []string {
 	return lines
 }
 
-// checkPrefix reports whether the engine shows the effect of the first n batches for an n of at least atLeast,
-// and returns n.
+// checkPrefix reports whether the engine shows the effect of the first n batches for an n of at
+// least atLeast, and returns n.
 func (h *history) checkPrefix(e engine.Engine, atLeast int) (n int, err error) {
 	if n, err = readCounter(e.Get(counterKey)); err != nil {
 		return 0, fmt.Errorf("read the counter: %w", err)
@@ -168,9 +169,9 @@ const (
 	commitsPerLife = 30
 )
 
-// CrashPrefix runs a random history from a seed over several power cuts: after each of them the engine
-// must open with the effect of a prefix of the batches that reaches at least to the last Flush. It
-// returns nil if it does. largeBatch is Harness.LargeBatch.
+// CrashPrefix runs a random history from a seed over several power cuts: after each of them the
+// engine must open with the effect of a prefix of the batches that reaches at least to the last
+// Flush. It returns nil if it does. largeBatch is Harness.LargeBatch.
 func CrashPrefix(d Disk, largeBatch int, seed uint64) error {
 	rng := rand.New(rand.NewPCG(seed, 3))
 	hist := &history{large: largeBatch}
@@ -209,8 +210,8 @@ func checkDurable(e engine.Engine, n int) error {
 	return nil
 }
 
-// liveAndCrash commits and flushes at random, with a power cut somewhere, and returns what the cut left
-// and the batch up to which that must reach. flushed is the batch up to which the disk is now.
+// liveAndCrash commits and flushes at random, with a power cut somewhere, and returns what the cut
+// left and the batch up to which that must reach. flushed is the batch up to which the disk is now.
 func liveAndCrash(d Disk, e engine.Engine, hist *history, flushed int, rng *rand.Rand) (Disk, int, error) {
 	// guaranteed is read when the cut is recorded, from a goroutine of the engine's choosing.
 	var guaranteed, atCut atomic.Int64
@@ -286,8 +287,8 @@ func testCrashPrefix(t *testing.T, h Harness) {
 	}
 }
 
-// testCrashInLife cuts the power before each file system operation of a life in turn: two openings with commits, flushes
-// and a compaction, and two closes.
+// testCrashInLife cuts the power before each file system operation of a life in turn: two openings
+// with commits, flushes and a compaction, and two closes.
 func testCrashInLife(t *testing.T, h Harness) {
 	step := 1
 	if testing.Short() {

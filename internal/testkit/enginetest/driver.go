@@ -72,7 +72,8 @@ func testUnusable(t *testing.T, d engine.Driver) {
 	}
 }
 
-// testReadOnly checks that an engine that is open for reading has all data, changes no file and refuses writes.
+// testReadOnly checks that an engine that is open for reading has all data, changes no file and
+// refuses writes.
 func testReadOnly(t *testing.T, d engine.Driver) {
 	dir := filepath.Join(t.TempDir(), "engine")
 	e := openDriver(t, d, dir)
@@ -142,8 +143,8 @@ func DirectoryState(t *testing.T, dir string) map[string]any {
 	return all
 }
 
-// CopyListed copies the files that a directory had when it was listed, like a program that copies the directory while it is in use. It
-// returns the path of the copy.
+// CopyListed copies the files that a directory had when it was listed, like a program that copies
+// the directory while it is in use. It returns the path of the copy.
 func CopyListed(t *testing.T, dir string, listed []os.DirEntry) string {
 	t.Helper()
 	copied := filepath.Join(t.TempDir(), "engine")
@@ -156,8 +157,8 @@ func CopyListed(t *testing.T, dir string, listed []os.DirEntry) string {
 	return copied
 }
 
-// CheckRetainedBytes checks that the stats of an engine that retains files account for all files in its directory. Engines remove files in
-// the background, so it waits for that.
+// CheckRetainedBytes checks that the stats of an engine that retains files account for all files in
+// its directory. Engines remove files in the background, so it waits for that.
 func CheckRetainedBytes(t *testing.T, e engine.Engine, dir string) {
 	t.Helper()
 	require.Eventually(t, func() bool {
@@ -174,7 +175,8 @@ func CheckRetainedBytes(t *testing.T, e engine.Engine, dir string) {
 	}, time.Minute, 10*time.Millisecond)
 }
 
-// ReadOnlyFindsNothing checks that opening an engine for reading fails with fs.ErrNotExist where there is no engine, and creates nothing.
+// ReadOnlyFindsNothing checks that opening an engine for reading fails with fs.ErrNotExist where
+// there is no engine, and creates nothing.
 func ReadOnlyFindsNothing(t *testing.T, open func(dir string) error) {
 	t.Helper()
 	require.ErrorIs(t, open(filepath.Join(t.TempDir(), "absent")), fs.ErrNotExist)
@@ -185,8 +187,9 @@ func ReadOnlyFindsNothing(t *testing.T, open func(dir string) error) {
 	require.Len(t, DirectoryState(t, empty), 1)
 }
 
-// CloseDuringScan checks that Close waits for a running scan, and that calls made within the scan are refused meanwhile. The engine must be
-// empty. It is closed while the snapshot of the scan is open, which Close reports as an error.
+// CloseDuringScan checks that Close waits for a running scan, and that calls made within the scan
+// are refused meanwhile. The engine must be empty. It is closed while the snapshot of the scan is
+// open, which Close reports as an error.
 func CloseDuringScan(t *testing.T, e engine.Engine) {
 	t.Helper()
 	Put(t, e, "a", "1")

@@ -1,5 +1,6 @@
-// Package enginetest checks that an engine keeps the contract of package engine. It has a conformance suite, tests with
-// power cuts, failing disks and flipped bits, and benchmarks. An engine's own test runs each with one call:
+// Package enginetest checks that an engine keeps the contract of package engine. It has a
+// conformance suite, tests with power cuts, failing disks and flipped bits, and benchmarks. An
+// engine's own test runs each with one call:
 //
 //	                                memory              pebble                     rocksdb
 //	file system that forgets        Directory           vfs.NewCrashableMem        Directory, kept in step by a library of
@@ -16,11 +17,12 @@
 //	RunBitFlips: a bit of each kind       checkpoint          table, manifest (2),       table (3), manifest (2), CURRENT,
 //	  of file                                           options, log               identity, options, log
 //
-// (1) A commit that waits for room among memtables does not learn that they cannot be flushed any more; the process ends
-// then.
+// (1) A commit that waits for room among memtables does not learn that they cannot be flushed any
+// more; the process ends then.
 //
-// (2) Except in the last record, or on rocksdb in its length: the file then reads like one that a power cut has torn, and
-// the engine opens at the flush before. A member notices this, because its log begins later.
+// (2) Except in the last record, or on rocksdb in its length: the file then reads like one that a
+// power cut has torn, and the engine opens at the flush before. A member notices this, because its
+// log begins later.
 //
 // (3) RocksDB names the manifest in an error that it finds in a table's properties when it opens.
 package enginetest
@@ -37,17 +39,18 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
-// Disk is a directory for the engine under test, on a file system that can simulate power cuts. Only one engine is open on
-// it at a time.
+// Disk is a directory for the engine under test, on a file system that can simulate power cuts.
+// Only one engine is open on it at a time.
 type Disk interface {
 	// Open opens the engine on the disk's present contents.
 	Open() (engine.Engine, error)
-	// Crash returns the disk as a power cut at this moment would leave it, keeping each piece that was
-	// not synced with a probability of keep percent. The engine goes on with the old disk.
+	// Crash returns the disk as a power cut at this moment would leave it, keeping each piece that
+	// was not synced with a probability of keep percent. The engine goes on with the old disk.
 	Crash(rng *rand.Rand, keep int) Disk
-	// CrashAt records the disk as a power cut would leave it just before the file system operation with number op, counted
-	// from now. before is called right before the recording. taken ends the recording and returns the disk, or nil if there
-	// were fewer operations. rng is used until then.
+	// CrashAt records the disk as a power cut would leave it just before the file system operation
+	// with number op, counted from now. before is called right before the recording. taken ends the
+	// recording and returns the disk, or nil if there were fewer operations. rng is used until
+	// then.
 	CrashAt(op int, rng *rand.Rand, before func()) (taken func() Disk)
 }
 
@@ -55,8 +58,8 @@ type Disk interface {
 type Harness struct {
 	// NewDisk returns an empty disk.
 	NewDisk func() Disk
-	// LargeBatch is a batch size in bytes that the engine treats differently from a small one, 0 if it
-	// does not.
+	// LargeBatch is a batch size in bytes that the engine treats differently from a small one, 0 if
+	// it does not.
 	LargeBatch int
 	// Seeds is how many random histories Run tries with power cuts.
 	Seeds int
@@ -281,7 +284,8 @@ func testSnapshot(t *testing.T, h Harness) {
 	require.ErrorIs(t, s.Close(), engine.ErrClosed)
 }
 
-// testBytes checks the ownership of bytes: a batch can be reused, and what Get returned does not change.
+// testBytes checks the ownership of bytes: a batch can be reused, and what Get returned does not
+// change.
 func testBytes(t *testing.T, h Harness) {
 	e := open(t, h.NewDisk())
 	var b engine.Batch

@@ -75,22 +75,24 @@ func (i *Injector) CheckOp(reads bool, name string) error {
 // FailingDisk is a Disk whose file system can be made to fail.
 type FailingDisk interface {
 	Disk
-	// Faults returns the injector of the disk's file system. Disks that Crash and CrashAt return do not fail.
+	// Faults returns the injector of the disk's file system. Disks that Crash and CrashAt return do
+	// not fail.
 	Faults() *Injector
 }
 
 // maxLifeOps limits the number of file system operations in one life of an engine.
 const maxLifeOps = 3000
 
-// quietLives is after how many lives in a row that no failure has reached RunFaults ends: engines work in the background,
-// so a life may take a few operations more or less.
+// quietLives is after how many lives in a row that no failure has reached RunFaults ends: engines
+// work in the background, so a life may take a few operations more or less.
 const quietLives = 3
 
-// RunFaults lets the operations on the file system fail in turn over a whole life of an engine, from its opening to its
-// close: the first, the second, and so forth, and with each of them all that follow, or it alone. Calls that meet the failure
-// return it, with the file's name, and with advice if the disk is full; they never call it damage. Whatever happened, the
-// engine opens with a prefix of the batches that reaches to the last flush that succeeded: when the process has ended, and
-// after a power cut. largeBatch is Harness.LargeBatch.
+// RunFaults lets the operations on the file system fail in turn over a whole life of an engine,
+// from its opening to its close: the first, the second, and so forth, and with each of them all
+// that follow, or it alone. Calls that meet the failure return it, with the file's name, and with
+// advice if the disk is full; they never call it damage. Whatever happened, the engine opens with a
+// prefix of the batches that reaches to the last flush that succeeded: when the process has ended,
+// and after a power cut. largeBatch is Harness.LargeBatch.
 func RunFaults(t *testing.T, newDisk func() FailingDisk, largeBatch int) {
 	for _, test := range []struct {
 		name  string
@@ -125,7 +127,8 @@ func RunFaults(t *testing.T, newDisk func() FailingDisk, largeBatch int) {
 	}
 }
 
-// faultyLife is one life of an engine, from its opening to its close, in which a file system operation fails.
+// faultyLife is one life of an engine, from its opening to its close, in which a file system
+// operation fails.
 type faultyLife struct {
 	disk        FailingDisk
 	fault       Fault
@@ -183,7 +186,8 @@ func (l *faultyLife) run() error {
 	return nil
 }
 
-// runWithFault uses the engine until an operation fails. Nothing is written to the engine after that.
+// runWithFault uses the engine until an operation fails. Nothing is written to the engine after
+// that.
 func (l *faultyLife) runWithFault() error {
 	e, err := l.disk.Open()
 	if err != nil {
@@ -207,14 +211,17 @@ func (l *faultyLife) runWithFault() error {
 	return err
 }
 
-// checkError checks that err is the injected error, and that it names the file and gives advice where it should.
+// checkError checks that err is the injected error, and that it names the file and gives advice
+// where it should.
 func (l *faultyLife) checkError(err error) error {
 	if err == nil {
 		return nil
 	}
 	l.reported = true
 	text := err.Error()
-	named := slices.ContainsFunc(l.disk.Faults().FailedFiles(), func(name string) bool { return strings.Contains(text, path.Base(name)) })
+	named := slices.ContainsFunc(l.disk.Faults().FailedFiles(), func(name string) bool {
+		return strings.Contains(text, path.Base(name))
+	})
 	switch {
 	case !errors.Is(err, l.fault.Err):
 		return fmt.Errorf("it is not the error that was injected: %w", err)
@@ -241,20 +248,23 @@ func (l *faultyLife) reopen(d Disk) error {
 type FileKind struct {
 	// Pattern is that of their names, as filepath.Match takes it.
 	Pattern string
-	// Step is the number of bytes between two flips, except in the last 200 bytes of a file, where every byte is tried.
+	// Step is the number of bytes between two flips, except in the last 200 bytes of a file, where
+	// every byte is tried.
 	Step int
 	// Harmless is how many flips may go unnoticed, with everything reading as before.
 	Harmless int
-	// Torn is the number of flips that may read like a flush that a power cut has undone. The engine then holds its content
-	// from before the flush. This needs keys that were written in ascending order.
+	// Torn is the number of flips that may read like a flush that a power cut has undone. The
+	// engine then holds its content from before the flush. This needs keys that were written in
+	// ascending order.
 	Torn int
 	// Misnamed is the number of flips whose error may name another file.
 	Misnamed int
 }
 
-// RunBitFlips flips single bits throughout the files of a closed engine in dir. Each flip must either be found, as
-// engine.ErrCorrupt with the file's name, or leave everything readable as before. Every file must match one of the kinds.
-// open opens the engine for reading. RunBitFlips reads all its data, and calls Verify if the engine has that method.
+// RunBitFlips flips single bits throughout the files of a closed engine in dir. Each flip must
+// either be found, as engine.ErrCorrupt with the file's name, or leave everything readable as
+// before. Every file must match one of the kinds. open opens the engine for reading. RunBitFlips
+// reads all its data, and calls Verify if the engine has that method.
 func RunBitFlips[E engine.Engine](t *testing.T, dir string, kinds []FileKind, open func(dir string) (E, error)) {
 	t.Helper()
 	read := func(dir string) ([]string, error) {

@@ -27,7 +27,11 @@ func TestInjector(t *testing.T) {
 		{enginetest.Fault{}, []bool{false, false, false, false, false}, nil},
 		{enginetest.Fault{Err: bad, From: 2}, []bool{false, false, true, true, true}, []string{"c", "d", "e"}},
 		{enginetest.Fault{Err: bad, From: 1, Once: true}, []bool{false, true, false, false, false}, []string{"b"}},
-		{enginetest.Fault{Err: bad, Reads: true}, []bool{false, false, false, false, false}, []string{"r", "r", "r", "r", "r"}},
+		{
+			enginetest.Fault{Err: bad, Reads: true},
+			[]bool{false, false, false, false, false},
+			[]string{"r", "r", "r", "r", "r"},
+		},
 	} {
 		var i enginetest.Injector
 		i.Inject(test.fault)
@@ -56,12 +60,14 @@ func TestRunBitFlips(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []string{"key=value"}, all)
 	require.NoError(t, e.Close())
-	enginetest.RunBitFlips(t, dir, []enginetest.FileKind{{Pattern: "checkpoint-*", Step: 1}}, func(dir string) (*memory.Engine, error) {
-		return memory.OpenReadOnly(dir, memory.Options{})
-	})
+	enginetest.RunBitFlips(t, dir, []enginetest.FileKind{{Pattern: "checkpoint-*", Step: 1}},
+		func(dir string) (*memory.Engine, error) {
+			return memory.OpenReadOnly(dir, memory.Options{})
+		})
 }
 
-// complaining is an engine that does not close well while a snapshot is open, as those on a library do.
+// complaining is an engine that does not close well while a snapshot is open, as those on a library
+// do.
 type complaining struct {
 	engine.Engine
 	closed atomic.Bool
@@ -92,7 +98,10 @@ func TestHelpers(t *testing.T) {
 	require.Equal(t, "arc", string(content))
 	require.NotEqual(t, before, enginetest.DirectoryState(t, dir))
 
-	enginetest.ReadOnlyFindsNothing(t, func(dir string) error { _, err := fs.Stat(os.DirFS(dir), "engine"); return err })
+	enginetest.ReadOnlyFindsNothing(t, func(dir string) error {
+		_, err := fs.Stat(os.DirFS(dir), "engine")
+		return err
+	})
 	e, err := memory.Open(filepath.Join(t.TempDir(), "engine"), memory.Options{})
 	require.NoError(t, err)
 	enginetest.CloseDuringScan(t, &complaining{Engine: e})
@@ -219,8 +228,8 @@ func (r *resurrector) Commit(b *engine.Batch) error {
 	return r.Engine.Commit(&kept)
 }
 
-// TestCheckerNotices runs the crash test on engines that break the contract, each in one way. A test
-// that they pass would prove nothing about the others.
+// TestCheckerNotices runs the crash test on engines that break the contract, each in one way. A
+// test that they pass would prove nothing about the others.
 func TestCheckerNotices(t *testing.T) {
 	for _, test := range []struct {
 		name      string

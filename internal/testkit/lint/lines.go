@@ -15,8 +15,8 @@ type LogLine struct {
 	Fields      []string
 }
 
-// LogLines finds the log lines of the program in its source, ordered by text. It leaves out lines whose text is built at run
-// time.
+// LogLines finds the log lines of the program in its source, ordered by text. It leaves out lines
+// whose text is built at run time.
 func LogLines(files []*File) []LogLine {
 	var all []LogLine
 	for _, f := range files {
@@ -29,7 +29,9 @@ func LogLines(files []*File) []LogLine {
 			}
 		}
 	}
-	slices.SortFunc(all, func(a, b LogLine) int { return cmp.Or(cmp.Compare(a.Text, b.Text), cmp.Compare(a.Level, b.Level)) })
+	slices.SortFunc(all, func(a, b LogLine) int {
+		return cmp.Or(cmp.Compare(a.Text, b.Text), cmp.Compare(a.Level, b.Level))
+	})
 	// The same text with different fields in several places is one line for an operator.
 	merged := all[:0]
 	for _, l := range all {
@@ -68,7 +70,11 @@ func logLinesIn(fn *ast.FuncDecl) (lines []LogLine) {
 		if ok && method.Sel.Name == "Check" && len(call.Args) == 2 {
 			// Its level is a variable, and its fields are written apart.
 			if text, ok := stringLiteral(call.Args[1]); ok && text != "" {
-				lines = append(lines, LogLine{Level: "varies", Text: text, Fields: fieldsIn(&ast.FuncLit{Type: fn.Type, Body: fn.Body}, nil)})
+				lines = append(lines, LogLine{
+					Level:  "varies",
+					Text:   text,
+					Fields: fieldsIn(&ast.FuncLit{Type: fn.Type, Body: fn.Body}, nil),
+				})
 			}
 		}
 		if !ok || !slices.Contains([]string{"Debug", "Info", "Warn", "Error", "Fatal", "Panic"}, method.Sel.Name) {
@@ -86,7 +92,8 @@ func logLinesIn(fn *ast.FuncDecl) (lines []LogLine) {
 	return lines
 }
 
-// fieldsIn returns the names of the fields that an expression makes, and those of the variables in it.
+// fieldsIn returns the names of the fields that an expression makes, and those of the variables in
+// it.
 func fieldsIn(e ast.Expr, shared map[string][]string) (names []string) {
 	ast.Inspect(e, func(n ast.Node) bool {
 		switch n := n.(type) {

@@ -34,8 +34,8 @@ type File struct {
 	fileSet *token.FileSet
 }
 
-// IsTest reports whether the file is only built into tests: by its own name, or because its package is a
-// suite that tests call.
+// IsTest reports whether the file is only built into tests: by its own name, or because its package
+// is a suite that tests call.
 func (f *File) IsTest() bool { return f.isTestFile() || strings.HasSuffix(f.Package, "test") }
 
 func (f *File) isTestFile() bool { return strings.HasSuffix(f.Path, "_test.go") }
@@ -135,7 +135,8 @@ func skipFolder(full, name string) error {
 	return nil
 }
 
-// Check runs every rule. goroutines is the text of GoroutinePage. The findings are in the order of their paths.
+// Check runs every rule. goroutines is the text of GoroutinePage. The findings are in the order of
+// their paths.
 func Check(files []*File, goroutines string) []Finding {
 	var all []Finding
 	for _, rule := range []func([]*File) []Finding{checkDocs, checkForbidden, checkWords} {
@@ -215,7 +216,8 @@ func checkForbidden(files []*File) []Finding {
 		for _, decl := range f.Syntax.Decls {
 			function, ok := decl.(*ast.FuncDecl)
 			if ok && function.Recv == nil && function.Name.Name == "init" {
-				all = append(all, f.newFinding(function.Pos(), "no init functions: what a package needs is handed to it"))
+				all = append(all, f.newFinding(function.Pos(),
+					"no init functions: what a package needs is handed to it"))
 			}
 		}
 		if f.IsTest() {
@@ -261,7 +263,8 @@ func forbiddenIn(f *File, decl ast.Decl) []Finding {
 		switch name := selector.Sel.Name; {
 		case of == nil:
 		case of.Name == "time" && name == "Sleep" && !simulated:
-			all = append(all, f.newFinding(n.Pos(), "no time.Sleep in a test: wait for the condition, or use testing/synctest"))
+			all = append(all, f.newFinding(n.Pos(),
+				"no time.Sleep in a test: wait for the condition, or use testing/synctest"))
 		case of.Name != "t" && of.Name != "b" && of.Name != "tb":
 		case name == "Skip" || name == "Skipf" || name == "SkipNow":
 			all = append(all, f.newFinding(n.Pos(), "no skipped tests: a test that cannot run here belongs elsewhere"))
@@ -285,7 +288,10 @@ func checkGoroutines(files []*File, table string) []Finding {
 		listed[row[1]] = true
 		for _, cell := range row[2:] {
 			if strings.TrimSpace(cell) == "" {
-				all = append(all, Finding{Path: GoroutinePage, Text: "goroutine " + row[1] + " needs an owner, a queue and a stop"})
+				all = append(all, Finding{
+					Path: GoroutinePage,
+					Text: "goroutine " + row[1] + " needs an owner, a queue and a stop",
+				})
 				break
 			}
 		}
@@ -310,14 +316,17 @@ func checkGoroutines(files []*File, table string) []Finding {
 	}
 	for where := range listed {
 		if !used[where] {
-			all = append(all, Finding{Path: GoroutinePage, Text: "goroutine " + where + " is listed but not started there"})
+			all = append(all, Finding{
+				Path: GoroutinePage,
+				Text: "goroutine " + where + " is listed but not started there",
+			})
 		}
 	}
 	return all
 }
 
-// goStatements are the go statements in a declaration, and the calls of a method Go with a function, which is
-// how sync.WaitGroup and errgroup start goroutines.
+// goStatements are the go statements in a declaration, and the calls of a method Go with a
+// function, which is how sync.WaitGroup and errgroup start goroutines.
 func goStatements(decl ast.Decl) []token.Pos {
 	var all []token.Pos
 	ast.Inspect(decl, func(n ast.Node) bool {
@@ -335,7 +344,8 @@ func goStatements(decl ast.Decl) []token.Pos {
 	return all
 }
 
-// vagueSubjects are words that stand for a subject without naming it: the client, the caller, the member.
+// vagueSubjects are words that stand for a subject without naming it: the client, the caller, the
+// member.
 var vagueSubjects = regexp.MustCompile(`(?i)\b(who|whom|whoever|nobody|somebody)\b`)
 
 // maxVagueSubjects is how many of these words 1,000 lines of comments or documentation may have.
@@ -349,7 +359,8 @@ func checkWords(files []*File) []Finding {
 			for _, c := range group.List {
 				lines[f.Package] += 1 + strings.Count(c.Text, "\n")
 				for _, word := range vagueSubjects.FindAllString(c.Text, -1) {
-					words[f.Package] = append(words[f.Package], f.newFinding(c.Pos(), "a comment says %q: name the subject", word))
+					words[f.Package] = append(words[f.Package],
+						f.newFinding(c.Pos(), "a comment says %q: name the subject", word))
 				}
 			}
 		}
@@ -373,7 +384,8 @@ func CheckPages(pages map[string]string) []Finding {
 		for i, line := range strings.Split(text, "\n") {
 			lines++
 			for _, word := range vagueSubjects.FindAllString(line, -1) {
-				found = append(found, Finding{Path: name, Line: i + 1, Text: fmt.Sprintf("the page says %q: name the subject", word)})
+				found = append(found,
+					Finding{Path: name, Line: i + 1, Text: fmt.Sprintf("the page says %q: name the subject", word)})
 			}
 		}
 	}

@@ -43,7 +43,8 @@ func listDependencies(t *testing.T, name string) []string {
 	return strings.Fields(string(out))
 }
 
-// TestOfflineToolsRunNoMember: the commands on the files of a stopped member, and what they use, have no part that runs one.
+// TestOfflineToolsRunNoMember: the commands on the files of a stopped member, and what they use,
+// have no part that runs one.
 func TestOfflineToolsRunNoMember(t *testing.T) {
 	linked := listDependencies(t, "./internal/command/offline")
 	for _, used := range []string{"datadir", "etcdfile"} {
@@ -61,7 +62,8 @@ func TestNothingOfEtcdsServerIsLinked(t *testing.T) {
 	const server = "go.etcd.io/etcd/server/v3/"
 	for _, path := range linked {
 		name, ofServer := strings.CutPrefix(path, server)
-		if ofServer && !strings.HasPrefix(name, "etcdserver/api/") && !slices.Contains([]string{"lease/leasepb", "storage/wal/walpb"}, name) {
+		if ofServer && !strings.HasPrefix(name, "etcdserver/api/") &&
+			!slices.Contains([]string{"lease/leasepb", "storage/wal/walpb"}, name) {
 			t.Errorf("%s is linked: it is a part of etcd that this project replaces", path)
 		}
 	}
@@ -84,7 +86,11 @@ func TestCheckTests(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []Finding{
 		{Path: "harness", Text: "package has no comment that begins \"Package harness \""},
-		{Path: "harness/a.go", Line: 2, Text: "no time.Sleep in a test: wait for the condition, or use testing/synctest"},
+		{
+			Path: "harness/a.go",
+			Line: 2,
+			Text: "no time.Sleep in a test: wait for the condition, or use testing/synctest",
+		},
 	}, CheckTests([]*File{f}))
 }
 
@@ -108,9 +114,12 @@ func check(t *testing.T, architecture string, sources ...source) []string {
 const mvccDoc = "// Package mvcc is documented.\npackage mvcc\n"
 
 func TestDocs(t *testing.T) {
-	require.Empty(t, check(t, "", source{"internal/state/mvcc/a.go", mvccDoc}, source{"internal/state/mvcc/b.go", "package mvcc"}))
+	require.Empty(t, check(t, "", source{"internal/state/mvcc/a.go", mvccDoc},
+		source{"internal/state/mvcc/b.go", "package mvcc"}))
 	require.Empty(t, check(t, "", source{"cmd/dolmen/main.go", "// Command dolmen runs.\npackage main"}))
-	for _, bad := range []string{"package mvcc", "// Something else.\npackage mvcc", "// Package mvcc\n\npackage mvcc"} {
+	for _, bad := range []string{
+		"package mvcc", "// Something else.\npackage mvcc", "// Package mvcc\n\npackage mvcc",
+	} {
 		require.Equal(t, []string{`internal/state/mvcc: package has no comment that begins "Package mvcc "`},
 			check(t, "", source{"internal/state/mvcc/a.go", bad}))
 	}
@@ -132,19 +141,29 @@ func TestForbidden(t *testing.T) {
 }
 
 func TestGoroutines(t *testing.T) {
-	code := source{"internal/state/mvcc/a.go", mvccDoc + "func (t *T) run() {\n go f()\n}\nfunc g() {\n wg.Go(f)\n x.Go()\n}\n"}
+	code := source{
+		"internal/state/mvcc/a.go", mvccDoc + "func (t *T) run() {\n go f()\n}\nfunc g() {\n wg.Go(f)\n x.Go()\n}\n",
+	}
 	table := "| `internal/state/mvcc/a.go:T.run` | T | none | ends |\n| `internal/state/mvcc/a.go:g` | T | none | ends |\n"
 	require.Empty(t, check(t, table, code))
 
 	found := check(t, "", code)
 	require.Len(t, found, 2)
-	require.True(t, strings.HasPrefix(found[0], "internal/state/mvcc/a.go:4: goroutine is not listed; add `internal/state/mvcc/a.go:T.run` "), found[0])
-	require.True(t, strings.HasPrefix(found[1], "internal/state/mvcc/a.go:7: goroutine is not listed; add `internal/state/mvcc/a.go:g` "), found[1])
+	require.True(t, strings.HasPrefix(found[0],
+		"internal/state/mvcc/a.go:4: goroutine is not listed; add `internal/state/mvcc/a.go:T.run` "), found[0])
+	require.True(t, strings.HasPrefix(found[1],
+		"internal/state/mvcc/a.go:7: goroutine is not listed; add `internal/state/mvcc/a.go:g` "), found[1])
 
-	require.Equal(t, []string{"docs/goroutines.md: goroutine internal/state/mvcc/a.go:gone is listed but not started there"},
+	require.Equal(t, []string{
+		"docs/goroutines.md: goroutine internal/state/mvcc/a.go:gone is listed but not started there",
+	},
 		check(t, table+"| `internal/state/mvcc/a.go:gone` | T | none | ends |\n", code))
-	require.Equal(t, []string{"docs/goroutines.md: goroutine internal/state/mvcc/a.go:g needs an owner, a queue and a stop"},
-		check(t, "| `internal/state/mvcc/a.go:T.run` | T | none | ends |\n| `internal/state/mvcc/a.go:g` | T |  | ends |\n", code))
+	require.Equal(t, []string{
+		"docs/goroutines.md: goroutine internal/state/mvcc/a.go:g needs an owner, a queue and a stop",
+	},
+		check(t,
+			"| `internal/state/mvcc/a.go:T.run` | T | none | ends |\n| `internal/state/mvcc/a.go:g` | T |  | ends |\n",
+			code))
 }
 
 func TestLoad(t *testing.T) {
@@ -178,7 +197,8 @@ func TestWords(t *testing.T) {
 	few := mvccDoc + strings.Repeat("// The caller waits.\n", 400)
 	require.Empty(t, check(t, "", source{"internal/state/mvcc/a.go", few + "// Somebody waits, and nobody answers.\n"}))
 	require.Equal(t, []string{`internal/state/mvcc/a.go:3: a comment says "Whoever": name the subject`},
-		check(t, "", source{"internal/state/mvcc/a.go", mvccDoc + "// Whoever waits gets it. Its whole time is whose?\n"}))
+		check(t, "",
+			source{"internal/state/mvcc/a.go", mvccDoc + "// Whoever waits gets it. Its whole time is whose?\n"}))
 	require.Equal(t, []Finding{{Path: "a.md", Line: 2, Text: `the page says "who": name the subject`}},
 		CheckPages(map[string]string{"a.md": "Clients\nwho wait\n", "b.md": "Members\n"}))
 }
@@ -259,7 +279,8 @@ func TestLogPage(t *testing.T) {
 		for _, name := range l.Fields {
 			fields = append(fields, "`"+name+"`")
 		}
-		fmt.Fprintf(&b, "| %s | %s | %s |\n", strings.ReplaceAll(l.Text, "|", "\\|"), l.Level, strings.Join(fields, " "))
+		fmt.Fprintf(&b, "| %s | %s | %s |\n", strings.ReplaceAll(l.Text, "|", "\\|"), l.Level,
+			strings.Join(fields, " "))
 	}
 	if *updateDocs {
 		require.NoError(t, os.WriteFile(logPage, []byte(b.String()), 0o644))
@@ -278,5 +299,8 @@ func f() {
 	lg.Debug(text)
 }`))
 	require.NoError(t, err)
-	require.Equal(t, []LogLine{{"warn", "failed", []string{"error", "took"}}, {"info", "moved it", []string{"from", "n"}}}, LogLines([]*File{f}))
+	require.Equal(t, []LogLine{
+		{"warn", "failed", []string{"error", "took"}},
+		{"info", "moved it", []string{"from", "n"}},
+	}, LogLines([]*File{f}))
 }

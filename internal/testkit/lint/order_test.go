@@ -9,8 +9,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// order has the folders of the program from top to bottom. A package imports packages of its own folder and of later ones.
-var order = strings.Fields(`cmd testkit command embed server console api rpc snapshots peers member consensus datadir backup etcdfile
+// order has the folders of the program from top to bottom. A package imports packages of its own
+// folder and of later ones.
+var order = strings.Fields(
+	`cmd testkit command embed server console api rpc snapshots peers member consensus datadir backup etcdfile
 	wal config audit telemetry machine when state engine certs files deadline watch request concurrency lockqueue`)
 
 func TestImportsFollowTheOrder(t *testing.T) {

@@ -1,18 +1,21 @@
-// Package metamorphic plays one list of operations in many ways that must give the same results, and compares the results.
+// Package metamorphic plays one list of operations in many ways that must give the same results,
+// and compares the results.
 //
-// A Script is made from a seed: requests as the raft log holds them (puts, deletes, transactions, leases, compactions),
-// reads at all kinds of revisions, views that are held for a time, histories, checksums. A run plays the script on a state
-// over one engine. Between the operations it does other work, which must not change what readers see:
+// A Script is made from a seed: requests as the raft log holds them (puts, deletes, transactions,
+// leases, compactions), reads at all kinds of revisions, views that are held for a time, histories,
+// checksums. A run plays the script on a state over one engine. Between the operations it does
+// other work, which must not change what readers see:
 //
 //	script    apply ── read ── hold ── apply ── hash ── read ── ...       the same for all runs
 //	             │       │       │       │        │       │
 //	run     turns of    flush, compact the engine, remove what compaction left, restart, crash and replay,
 //	        any size    move to a new engine by way of etcd's file                     a dice of its own
 //
-// A Variant is an engine with its options, options of the state, and how often a run does the other work. The history of a
-// run is the answers to all reads and requests, in order, and the final content of the engine. The histories of all variants
-// must be equal. If two differ, a Difference names the seed and the operation, and Shrink removes the operations from the
-// script that the difference does not need.
+// A Variant is an engine with its options, options of the state, and how often a run does the other
+// work. The history of a run is the answers to all reads and requests, in order, and the final
+// content of the engine. The histories of all variants must be equal. If two differ, a Difference
+// names the seed and the operation, and Shrink removes the operations from the script that the
+// difference does not need.
 //
 // Only tests run it.
 package metamorphic
@@ -33,7 +36,8 @@ import (
 type Difference struct {
 	Script  Script
 	Variant string
-	// Op is the number of the operation that showed it, the script's length if it showed in the end.
+	// Op is the number of the operation that showed it, the script's length if it showed in the
+	// end.
 	Op int
 	// Text describes the difference, and OtherWork lists the other work of the run.
 	Text, OtherWork string
@@ -52,8 +56,8 @@ func (d *Difference) Error() string {
 		d.Script.Seed, d.Variant, d.Op, len(d.Script.Ops), what, d.Text, d.OtherWork)
 }
 
-// Compare runs a script with each variant and returns the first difference from the first variant, or nil. The variants write their files
-// to dir.
+// Compare runs a script with each variant and returns the first difference from the first variant,
+// or nil. The variants write their files to dir.
 func Compare(s Script, variants []Variant, dir string) *Difference {
 	first, err := playScript(s, variants[0], dir)
 	if err != nil {
@@ -75,8 +79,9 @@ func Compare(s Script, variants []Variant, dir string) *Difference {
 		for _, revision := range slices.Sorted(maps.Keys(r.sums)) {
 			sum := r.sums[revision]
 			if before, known := sums[revision]; known && before != sum {
-				return newDifference(s, r, len(s.Ops), fmt.Sprintf("the checksum of compaction %d is %08x, and of a variant before %08x",
-					revision, sum, before))
+				return newDifference(s, r, len(s.Ops),
+					fmt.Sprintf("the checksum of compaction %d is %08x, and of a variant before %08x",
+						revision, sum, before))
 			}
 			sums[revision] = sum
 		}
@@ -94,7 +99,8 @@ func newDifference(s Script, r *run, op int, text string) *Difference {
 	return &Difference{Script: s, Variant: r.variant.Name, Op: op, Text: text, OtherWork: strings.Join(did, ", ")}
 }
 
-// firstDifference finds the first difference between two runs. One that failed is compared as far as it went.
+// firstDifference finds the first difference between two runs. One that failed is compared as far
+// as it went.
 func firstDifference(want, got *run) (op int, text string, differs bool) {
 	for i, l := range got.history {
 		if i == len(want.history) {
@@ -134,8 +140,8 @@ func Shrink(d *Difference, variants []Variant, dir string) *Difference {
 // Disk is a directory for the engine of a run. Only one engine is open on it at a time.
 type Disk interface {
 	Open() (engine.Engine, error)
-	// Crash returns the disk as a crash at this moment leaves it. The engine is still open on the old one, which is
-	// given up.
+	// Crash returns the disk as a crash at this moment leaves it. The engine is still open on the
+	// old one, which is given up.
 	Crash(rng *rand.Rand) (Disk, error)
 }
 
@@ -146,10 +152,12 @@ type Variant struct {
 	NewDisk func() (Disk, error)
 	// Options of the state. Options that influence responses must be the same for all variants.
 	State state.Config
-	// Each is a number of operations in a thousand. Before these operations, the engine is flushed, the index for the next start is written, the
-	// engine is compacted, a step of removal runs, the store restarts, it crashes, or it moves to a new engine by way of etcd's file.
+	// Each is a number of operations in a thousand. Before these operations, the engine is flushed,
+	// the index for the next start is written, the engine is compacted, a step of removal runs, the
+	// store restarts, it crashes, or it moves to a new engine by way of etcd's file.
 	Flush, Index, Compact, Remove, Restart, Crash, Move int
-	// Cut is the number of turns in a thousand that a crash interrupts before one of their first commits.
+	// Cut is the number of turns in a thousand that a crash interrupts before one of their first
+	// commits.
 	Cut int
 	// MaxTurn is how many requests are applied at a time, at most.
 	MaxTurn int
@@ -157,7 +165,8 @@ type Variant struct {
 
 var errCut = errors.New("the power was cut")
 
-// limitedEngine is an engine that refuses commits after a number of them; a negative number is no limit.
+// limitedEngine is an engine that refuses commits after a number of them; a negative number is no
+// limit.
 type limitedEngine struct {
 	engine.Engine
 	commitsLeft int
@@ -177,7 +186,8 @@ func (c *limitedEngine) StableScan() bool {
 	return ok && s.StableScan()
 }
 
-// holdsViews reports whether the run holds a view. It must not restart then, because a view does not outlive the process.
+// holdsViews reports whether the run holds a view. It must not restart then, because a view does
+// not outlive the process.
 func (r *run) holdsViews() bool { return r.held != [maxViews]*state.View{} }
 
 func (r *run) releaseViews() {

@@ -29,7 +29,8 @@ var (
 	length    = flag.Int("operations", 100, "how many operations a script has")
 )
 
-// TestSeeds plays scripts by all variants and compares. A failure prints the seed; -first-seed and -seeds 1 repeat it.
+// TestSeeds plays scripts by all variants and compares. A failure prints the seed; -first-seed and
+// -seeds 1 repeat it.
 func TestSeeds(t *testing.T) {
 	all, dir := variants(t), t.TempDir()
 	for seed := *firstSeed; seed < *firstSeed+uint64(*seeds); seed++ {
@@ -49,8 +50,10 @@ func TestScriptsReachMuch(t *testing.T) {
 		require.NoError(t, err)
 		here := map[string]bool{}
 		for _, l := range r.history {
-			for _, what := range []string{"range: 0 more", "more true", "compacted", "future revision", "lease not found",
-				"hash at", "history from", "Succeeded", "event"} {
+			for _, what := range []string{
+				"range: 0 more", "more true", "compacted", "future revision", "lease not found",
+				"hash at", "history from", "Succeeded", "event",
+			} {
 				here[what] = here[what] || strings.Contains(l.text, what)
 			}
 		}
@@ -101,9 +104,13 @@ func copied(batch *engine.Batch, keep func(i int, op engine.Op) bool) *engine.Ba
 func (b *broken) Commit(batch *engine.Batch) error {
 	switch b.how {
 	case "loses a delete":
-		return b.Engine.Commit(copied(batch, func(_ int, op engine.Op) bool { return op.Kind != engine.OpDelete || !b.due() }))
+		return b.Engine.Commit(copied(batch, func(_ int, op engine.Op) bool {
+			return op.Kind != engine.OpDelete || !b.due()
+		}))
 	case "loses a put":
-		return b.Engine.Commit(copied(batch, func(_ int, op engine.Op) bool { return op.Kind != engine.OpPut || !b.due() }))
+		return b.Engine.Commit(copied(batch, func(_ int, op engine.Op) bool {
+			return op.Kind != engine.OpPut || !b.due()
+		}))
 	case "swaps batches":
 		if b.held == nil && b.due() {
 			b.held = copied(batch, func(int, engine.Op) bool { return true })
@@ -169,8 +176,9 @@ func (d brokenDisk) Crash(rng *rand.Rand) (Disk, error) {
 	return brokenDisk{left, d.how}, err
 }
 
-// TestNotices plays scripts on engines that are broken on purpose, each in one way. A script that passes them would prove nothing
-// about other engines. The operation is named, and the script shrinks.
+// TestNotices plays scripts on engines that are broken on purpose, each in one way. A script that
+// passes them would prove nothing about other engines. The operation is named, and the script
+// shrinks.
 func TestNotices(t *testing.T) {
 	for _, how := range []string{"loses a delete", "loses a put", "swaps batches", "reads what was", "does not flush"} {
 		t.Run(how, func(t *testing.T) {
@@ -193,7 +201,8 @@ func TestNotices(t *testing.T) {
 				if noticed++; noticed > 1 {
 					continue
 				}
-				require.ErrorContains(t, d, fmt.Sprintf("seed %d, variant %s, operation %d of 150", seed, all[1].Name, d.Op))
+				require.ErrorContains(t, d,
+					fmt.Sprintf("seed %d, variant %s, operation %d of 150", seed, all[1].Name, d.Op))
 				small := Shrink(d, all, dir)
 				t.Log(small)
 				require.Less(t, len(small.Script.Ops), 80)
@@ -237,8 +246,8 @@ func onPebble(opts pebble.Options) func() (Disk, error) {
 	return func() (Disk, error) { return pebbleDisk{vfs.NewCrashableMem(), opts}, nil }
 }
 
-// rocksDisk is a directory of the operating system. What a crash leaves of it is what the end of the process does: this
-// engine's own tests are where its file system forgets.
+// rocksDisk is a directory of the operating system. What a crash leaves of it is what the end of
+// the process does: this engine's own tests are where its file system forgets.
 type rocksDisk struct {
 	dir  string
 	opts rocksdb.Options
@@ -246,8 +255,8 @@ type rocksDisk struct {
 
 func (d rocksDisk) Open() (engine.Engine, error) { return rocksdb.Open(d.dir, d.opts) }
 
-// Crash copies the files, the manifest first: what it names was complete before, and what it does not name yet is not
-// looked at. A table that has gone meanwhile is a reason to begin again.
+// Crash copies the files, the manifest first: what it names was complete before, and what it does
+// not name yet is not looked at. A table that has gone meanwhile is a reason to begin again.
 func (d rocksDisk) Crash(*rand.Rand) (Disk, error) {
 	var err error
 	for range 100 {
@@ -295,15 +304,19 @@ func onRocksDB(t testing.TB, opts rocksdb.Options) func() (Disk, error) {
 	}
 }
 
-// inParts reads the history in as many parts, beside each other, and keeps as many bytes of values in memory, 0 for all.
+// inParts reads the history in as many parts, beside each other, and keeps as many bytes of values
+// in memory, 0 for all.
 func inParts(n int, most int64) state.Config {
-	return state.Config{MinTTL: 5, LoadOptions: mvcc.LoadOptions{Parts: n, MaxValueBytes: most, Run: func(tasks []func()) {
-		var wg sync.WaitGroup
-		for _, task := range tasks {
-			wg.Go(task)
-		}
-		wg.Wait()
-	}}}
+	return state.Config{
+		MinTTL: 5,
+		LoadOptions: mvcc.LoadOptions{Parts: n, MaxValueBytes: most, Run: func(tasks []func()) {
+			var wg sync.WaitGroup
+			for _, task := range tasks {
+				wg.Go(task)
+			}
+			wg.Wait()
+		}},
+	}
 }
 
 // small has the state commit entries in parts of so many bytes.
@@ -318,8 +331,8 @@ const (
 	cache = 16 << 10
 )
 
-// variants are all ways to run a script. The first does nothing besides: it is what the others are compared with. A new
-// option of an engine or of the state gets a line here.
+// variants are all ways to run a script. The first does nothing besides: it is what the others are
+// compared with. A new option of an engine or of the state gets a line here.
 func variants(t testing.TB) []Variant {
 	all := []Variant{
 		{Name: "memory", NewDisk: inMemory, State: inParts(1, 0), MaxTurn: 1},
@@ -331,19 +344,62 @@ func variants(t testing.TB) []Variant {
 			Flush: 50, Index: 20, Remove: 100, Restart: 10, Crash: 20, Move: 5, Cut: 700},
 		{Name: "pebble", NewDisk: onPebble(pebble.Options{}), State: inParts(2, 0), MaxTurn: 10,
 			Flush: 20, Index: 30, Compact: 10, Remove: 100, Restart: 20, Crash: 20, Move: 5},
-		{Name: "pebble with tiny memtables", NewDisk: onPebble(pebble.Options{Options: engine.Options{MemTables: 3 * tiny, BlockCache: cache}}),
-			State: inParts(4, 2000), MaxTurn: 2, Flush: 100, Index: 30, Compact: 50, Remove: 200, Restart: 20, Crash: 50, Move: 3},
-		{Name: "pebble without a cache", NewDisk: onPebble(pebble.Options{Options: engine.Options{MemTables: 3 << 20, BlockCache: 1}}),
-			State: inParts(1, 1), MaxTurn: 100, Flush: 50, Index: 60, Remove: 50, Restart: 50, Crash: 10},
-		{Name: "pebble with small parts", NewDisk: onPebble(pebble.Options{Options: engine.Options{MemTables: 3 * tiny}}),
-			State: small(500, inParts(2, 1000)), MaxTurn: 20, Flush: 100, Index: 60, Remove: 50, Restart: 20, Crash: 20, Cut: 500},
+		{
+			Name:    "pebble with tiny memtables",
+			NewDisk: onPebble(pebble.Options{Options: engine.Options{MemTables: 3 * tiny, BlockCache: cache}}),
+			State: inParts(4,
+				2000),
+			MaxTurn: 2,
+			Flush:   100,
+			Index:   30,
+			Compact: 50,
+			Remove:  200,
+			Restart: 20,
+			Crash:   50,
+			Move:    3,
+		},
+		{
+			Name:    "pebble without a cache",
+			NewDisk: onPebble(pebble.Options{Options: engine.Options{MemTables: 3 << 20, BlockCache: 1}}),
+			State:   inParts(1, 1),
+			MaxTurn: 100,
+			Flush:   50,
+			Index:   60,
+			Remove:  50,
+			Restart: 50,
+			Crash:   10,
+		},
+		{
+			Name:    "pebble with small parts",
+			NewDisk: onPebble(pebble.Options{Options: engine.Options{MemTables: 3 * tiny}}),
+			State: small(500,
+				inParts(2, 1000)),
+			MaxTurn: 20,
+			Flush:   100,
+			Index:   60,
+			Remove:  50,
+			Restart: 20,
+			Crash:   20,
+			Cut:     500,
+		},
 	}
 	if rocksdb.Built {
 		all = append(all,
 			Variant{Name: "rocksdb", NewDisk: onRocksDB(t, rocksdb.Options{}), State: inParts(2, 5000), MaxTurn: 10,
 				Flush: 20, Index: 20, Compact: 10, Remove: 100, Restart: 10, Crash: 10, Move: 3},
-			Variant{Name: "rocksdb with tiny memtables", NewDisk: onRocksDB(t, rocksdb.Options{MemTables: 3 * tiny, BlockCache: cache}),
-				State: small(100, inParts(3, 100)), Cut: 50, MaxTurn: 3, Flush: 100, Compact: 30, Remove: 200, Restart: 10, Crash: 20})
+			Variant{
+				Name:    "rocksdb with tiny memtables",
+				NewDisk: onRocksDB(t, rocksdb.Options{MemTables: 3 * tiny, BlockCache: cache}),
+				State: small(100, inParts(3,
+					100)),
+				Cut:     50,
+				MaxTurn: 3,
+				Flush:   100,
+				Compact: 30,
+				Remove:  200,
+				Restart: 10,
+				Crash:   20,
+			})
 	}
 	for i, v := range all {
 		for _, other := range all[:i] {

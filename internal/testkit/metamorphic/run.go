@@ -23,8 +23,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// line is one line of a run's history. op is the number of the operation in the script, or the script's length for the
-// checks at the end.
+// line is one line of a run's history. op is the number of the operation in the script, or the
+// script's length for the checks at the end.
 type line struct {
 	op   int
 	text string
@@ -52,13 +52,15 @@ type run struct {
 
 	op      int
 	history []line
-	// sums are the checksums of compactions that were computed during their removal. A run that crashes meanwhile has none.
+	// sums are the checksums of compactions that were computed during their removal. A run that
+	// crashes meanwhile has none.
 	sums map[int64]uint32
 	// otherWork lists the other work of the run. It helps to find the cause of a difference.
 	otherWork []line
 }
 
-// playScript runs a script and returns the finished run. An error is a failure that must not happen in any run.
+// playScript runs a script and returns the finished run. An error is a failure that must not happen
+// in any run.
 func playScript(s Script, v Variant, dir string) (*run, error) {
 	r := &run{variant: v, dir: dir, sums: map[int64]uint32{}}
 	err := r.start()
@@ -182,7 +184,8 @@ func (r *run) compact(*rand.Rand) error {
 	return nil
 }
 
-// removeCompacted takes the checksum of a compaction if it has just begun, and removes some revisions.
+// removeCompacted takes the checksum of a compaction if it has just begun, and removes some
+// revisions.
 func (r *run) removeCompacted(rng *rand.Rand) error {
 	c, due := r.state.BeginRemoval()
 	if !due {
@@ -212,7 +215,8 @@ func hashCompaction(v *mvcc.View, c mvcc.Compaction, step int) (uint32, error) {
 	return h.Sum().Sum, errors.Join(err, h.Close())
 }
 
-// moveEngine makes a packed file of the state, which leaves nothing out, and goes on with a new engine that is filled from it.
+// moveEngine makes a packed file of the state, which leaves nothing out, and goes on with a new
+// engine that is filled from it.
 func (r *run) moveEngine(*rand.Rand) error {
 	if r.holdsViews() {
 		return nil
@@ -359,7 +363,8 @@ func (r *run) applyRequests(requests []*pb.InternalRaftRequest, dice uint64) err
 	return nil
 }
 
-// addEvents adds to a turn the events of an entry that was committed in parts, the last one that changed something.
+// addEvents adds to a turn the events of an entry that was committed in parts, the last one that
+// changed something.
 func (r *run) addEvents(turn *state.ApplyResult, before int64) error {
 	current := turn.View.KV.CurrentRevision()
 	if n := len(turn.Events); current == before || n > 0 && turn.Events[n-1].Main == current {
@@ -399,7 +404,8 @@ func (r *run) readEvents(from, to int64) {
 	r.recordf("history from %d: %s %v", from, text, errors.Join(err, failed))
 }
 
-// finish removes all that compactions have left, and looks at everything, before and after a restart.
+// finish removes all that compactions have left, and looks at everything, before and after a
+// restart.
 func (r *run) finish() error {
 	r.releaseViews()
 	for r.state.RemovalDue() {
@@ -419,7 +425,8 @@ func (r *run) finish() error {
 func (r *run) recordContents() (err error) {
 	v := r.state.AcquireView()
 	defer v.Release()
-	r.recordf("bytes %d keys %d compacted %d applied %d", v.QuotaBytes, v.KV.KeyCount(), v.KV.CompactedRevision(), v.Applied.Index)
+	r.recordf("bytes %d keys %d compacted %d applied %d", v.QuotaBytes, v.KV.KeyCount(), v.KV.CompactedRevision(),
+		v.Applied.Index)
 	r.readRange(v, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}, 0)
 	sn, err := r.eng.Snapshot()
 	if err != nil {

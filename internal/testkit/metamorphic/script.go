@@ -39,13 +39,13 @@ type Op struct {
 	kind     kind
 	requests []*pb.InternalRaftRequest
 	read     *pb.RangeRequest
-	// at is a revision, in thousandths of the current one; above 1000 it is one that has not happened yet, and below
-	// 0 the newest.
+	// at is a revision, in thousandths of the current one; above 1000 it is one that has not
+	// happened yet, and below 0 the newest.
 	at int64
 	// hold is the view that is meant, lease the lease.
 	hold, lease int
-	// seed is the seed for the other work that a run does at this operation. It belongs to the operation, so that its
-	// neighbours can be removed from the script without changing that work.
+	// seed is the seed for the other work that a run does at this operation. It belongs to the
+	// operation, so that its neighbours can be removed from the script without changing that work.
 	seed uint64
 }
 
@@ -169,7 +169,8 @@ func (g *generator) keyRange() (key, end []byte) {
 	}
 }
 
-// value returns a random value. Some values are so large that the smallest memtables hold only a few of them.
+// value returns a random value. Some values are so large that the smallest memtables hold only a
+// few of them.
 func (g *generator) value() []byte {
 	n := g.IntN(60)
 	switch g.IntN(30) {
@@ -289,8 +290,8 @@ func (g *generator) txnOps(depth int) (ops []*pb.RequestOp) {
 			}
 			o.Request = &pb.RequestOp_RequestRange{RequestRange: r}
 		default:
-			// Inner transactions only read: they could put a key that the outer one puts too, which is refused before the
-			// log.
+			// Inner transactions only read: they could put a key that the outer one puts too, which
+			// is refused before the log.
 			t := g.txnRequest(depth + 1)
 			onlyReads := func(o *pb.RequestOp) bool { return o.GetRequestRange() == nil }
 			t.Success, t.Failure = slices.DeleteFunc(t.Success, onlyReads), slices.DeleteFunc(t.Failure, onlyReads)
@@ -318,7 +319,8 @@ func kvText(b []byte) string {
 	if err != nil {
 		return "not a KeyValue: " + shortText(b)
 	}
-	return fmt.Sprintf("%s=%s@%d.%d.%d/%d", kv.Key, shortText(kv.Value), kv.CreateRevision, kv.ModRevision, kv.Version, kv.LeaseID)
+	return fmt.Sprintf("%s=%s@%d.%d.%d/%d", kv.Key, shortText(kv.Value), kv.CreateRevision, kv.ModRevision,
+		kv.Version, kv.LeaseID)
 }
 
 func eventText(e watch.Event) string {

@@ -11,7 +11,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Has reports whether the page of a file that begins at an offset is in the page cache. It does not read the page.
+// Has reports whether the page of a file that begins at an offset is in the page cache. It does not
+// read the page.
 func Has(t testing.TB, path string, offset int64) bool {
 	t.Helper()
 	f, err := os.Open(path)
@@ -20,13 +21,15 @@ func Has(t testing.TB, path string, offset int64) bool {
 	require.NoError(t, err)
 	require.NoError(t, f.Close())
 	var state byte
-	_, _, errno := unix.Syscall(unix.SYS_MINCORE, uintptr(unsafe.Pointer(&page[0])), uintptr(len(page)), uintptr(unsafe.Pointer(&state)))
+	_, _, errno := unix.Syscall(unix.SYS_MINCORE, uintptr(unsafe.Pointer(&page[0])), uintptr(len(page)),
+		uintptr(unsafe.Pointer(&state)))
 	require.Zero(t, errno)
 	require.NoError(t, unix.Munmap(page))
 	return state&1 != 0
 }
 
-// KeepsAll reports whether temporary files seem to stay in the page cache after a request to remove them, as with tmpfs or gVisor.
+// KeepsAll reports whether temporary files seem to stay in the page cache after a request to remove
+// them, as with tmpfs or gVisor.
 func KeepsAll(t testing.TB) bool {
 	t.Helper()
 	f, err := os.Create(filepath.Join(t.TempDir(), "probe"))

@@ -1,4 +1,5 @@
-// Package servertest picks addresses for servers that tests start, and makes certificate authorities, certificates and revocation lists for them.
+// Package servertest picks addresses for servers that tests start, and makes certificate
+// authorities, certificates and revocation lists for them.
 package servertest
 
 import (
@@ -58,8 +59,8 @@ func newKey(tb testing.TB) *ecdsa.PrivateKey {
 	return key
 }
 
-// newSerial returns a random serial number. Numbers must be unique across authorities, because a revocation applies to
-// certificates of all of them.
+// newSerial returns a random serial number. Numbers must be unique across authorities, because a
+// revocation applies to certificates of all of them.
 func newSerial(tb testing.TB) *big.Int {
 	serial, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 64))
 	require.NoError(tb, err)
@@ -76,8 +77,8 @@ func (a *Authority) CertPool() *x509.CertPool {
 	return pool
 }
 
-// Issue returns a new certificate for servers and clients. Hosts are DNS names and IP addresses; changes modify the template
-// before it is signed.
+// Issue returns a new certificate for servers and clients. Hosts are DNS names and IP addresses;
+// changes modify the template before it is signed.
 func (a *Authority) Issue(commonName string, hosts []string, changes ...func(*x509.Certificate)) *Pair {
 	a.tb.Helper()
 	template := &x509.Certificate{
@@ -105,7 +106,12 @@ func (a *Authority) Issue(commonName string, hosts []string, changes ...func(*x5
 	require.NoError(a.tb, err)
 	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
 	require.NoError(a.tb, err)
-	return &Pair{tb: a.tb, Certificate: parsed, PEM: encodePEM("CERTIFICATE", der), KeyPEM: encodePEM("PRIVATE KEY", keyDER)}
+	return &Pair{
+		tb:          a.tb,
+		Certificate: parsed,
+		PEM:         encodePEM("CERTIFICATE", der),
+		KeyPEM:      encodePEM("PRIVATE KEY", keyDER),
+	}
 }
 
 // RevocationList returns a list, in DER, that revokes the certificates.
@@ -128,13 +134,14 @@ func (a *Authority) RevocationListPEM(revoked ...*Pair) []byte {
 	return encodePEM("X509 CRL", a.RevocationList(revoked...))
 }
 
-// ClientConfig returns the configuration of a client that trusts the authority. The client shows the certificate, unless it is
-// nil.
+// ClientConfig returns the configuration of a client that trusts the authority. The client shows
+// the certificate, unless it is nil.
 func (a *Authority) ClientConfig(certificate *Pair) *tls.Config {
 	cfg := &tls.Config{RootCAs: a.CertPool(), MinVersion: tls.VersionTLS12}
 	if certificate != nil {
 		own := certificate.TLSCertificate()
-		// With the field Certificates, crypto/tls would leave out a certificate whose authority is not in the server's list.
+		// With the field Certificates, crypto/tls would leave out a certificate whose authority is
+		// not in the server's list.
 		cfg.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &own, nil }
 	}
 	return cfg
@@ -177,10 +184,12 @@ func encodePEM(kind string, der []byte) []byte {
 // TB returns the test that the authority belongs to.
 func (a *Authority) TB() testing.TB { return a.tb }
 
-// Linux takes the ports of outgoing connections from those above the last one. A connection could take such a port before the server listens.
+// Linux takes the ports of outgoing connections from those above the last one. A connection could
+// take such a port before the server listens.
 const firstPort, lastPort = 10_000, 32_767
 
-// tried counts the ports that were tried, from a random one on, so that no two servers of a process get the same port.
+// tried counts the ports that were tried, from a random one on, so that no two servers of a process
+// get the same port.
 var tried = func() *atomic.Uint32 {
 	var n atomic.Uint32
 	n.Store(mathrand.Uint32N(lastPort - firstPort))

@@ -18,8 +18,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
-// removeBatch is the number of revisions that a step of compaction removes. It is small, so that crashes come between two
-// steps.
+// removeBatch is the number of revisions that a step of compaction removes. It is small, so that
+// crashes come between two steps.
 const removeBatch = 20
 
 // applyBatch applies a batch and passes on its results, in the order of internal/server's applier.
@@ -179,7 +179,8 @@ func (h history) ReadKV(at watch.KVRef) ([]byte, error) { return h.state.ReadKV(
 // Revisions implements watch.History.
 func (h history) Revisions() (current, compacted int64) { return h.state.Revisions() }
 
-// flush makes the engine durable and then lets the log go below that. Entries are applied in between.
+// flush makes the engine durable and then lets the log go below that. Entries are applied in
+// between.
 func (m *simMember) flush() {
 	if m.flushing {
 		return
@@ -198,7 +199,8 @@ func (m *simMember) flush() {
 	})
 }
 
-// flushDuringApply flushes the engine between two batches of one turn, now and then while a flush is due.
+// flushDuringApply flushes the engine between two batches of one turn, now and then while a flush
+// is due.
 func (m *simMember) flushDuringApply() error {
 	if !m.flushing || m.eng == nil || !m.world.chance(10) {
 		return nil
@@ -218,7 +220,8 @@ func (m *simMember) flushEngine() (state.Applied, error) {
 	return durable, err
 }
 
-// releaseLog has the log record how far the engine is durable, and release what is not needed any more.
+// releaseLog has the log record how far the engine is durable, and release what is not needed any
+// more.
 func (m *simMember) releaseLog(durable state.Applied) {
 	if durable.Index <= m.checkpoint {
 		return
@@ -301,8 +304,8 @@ func (m *simMember) closeReplaced() error {
 	return nil
 }
 
-// sendSnapshot makes the snapshot that a message speaks of from what is applied now, and sends it, as internal/server
-// does with internal/peers.
+// sendSnapshot makes the snapshot that a message speaks of from what is applied now, and sends it,
+// as internal/server does with internal/peers.
 func (c memberTransport) sendSnapshot(promise *raftpb.Message) {
 	w := c.world
 	content, err := readContent(c.eng)
@@ -389,7 +392,8 @@ func (m *simMember) receiveSnapshot(msg *raftpb.Message, content []*engine.Batch
 		report(err != nil)
 		m.afterTurns(2, func() { m.removeUnusedStaged(index) })
 	})
-	// A stream breaks with its receiver, which its sender notices, however long a disk hangs before that.
+	// A stream breaks with its receiver, which its sender notices, however long a disk hangs before
+	// that.
 	var look func()
 	look = func() {
 		switch {
@@ -403,7 +407,8 @@ func (m *simMember) receiveSnapshot(msg *raftpb.Message, content []*engine.Batch
 	m.world.afterFunc(5*time.Second, look)
 }
 
-// afterTurns calls a function when the member's loop has taken so many turns, however long the member stands still before that.
+// afterTurns calls a function when the member's loop has taken so many turns, however long the
+// member stands still before that.
 func (m *simMember) afterTurns(n int, run func()) {
 	if n == 0 {
 		m.afterFunc(m.world.randomDuration(time.Millisecond, 5*time.Millisecond), run)
@@ -438,8 +443,9 @@ func (m *simMember) stageSnapshot(index uint64, content []*engine.Batch) error {
 	return m.dir.SyncStaged(index)
 }
 
-// removeUnusedStaged removes a staged engine whose snapshot raft has not accepted. If raft accepts a snapshot, it moves its commit index
-// to the snapshot's. removeUnusedStaged also removes staged engines that are older than the state.
+// removeUnusedStaged removes a staged engine whose snapshot raft has not accepted. If raft accepts
+// a snapshot, it moves its commit index to the snapshot's. removeUnusedStaged also removes staged
+// engines that are older than the state.
 func (m *simMember) removeUnusedStaged(index uint64) {
 	var gone []uint64
 	for i := range m.staged {

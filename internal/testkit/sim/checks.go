@@ -17,7 +17,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
-// checks are all checkers. The world reports to them the actions of every member and the responses to every client.
+// checks are all checkers. The world reports to them the actions of every member and the responses
+// to every client.
 type checks struct {
 	log        *check.CommittedLog
 	memberLogs *check.MemberLogs
@@ -56,10 +57,11 @@ func (w *world) checkSent(m *simMember, msg *raftpb.Message) {
 	default:
 		return
 	}
-	// A member whose disk hangs could not record that it leads. A write of two messages may be found slow one tick late: the
-	// second was handed over after the first.
+	// A member whose disk hangs could not record that it leads. A write of two messages may be
+	// found slow one tick late: the second was handed over after the first.
 	if silent := m.ticks - m.writingSince; m.writing && m.appending && silent > electionTicks+1 {
-		w.reportViolation("stall", "%s asks %x for its vote, and its disk has not come back from a write for %d ticks", m.name, msg.GetTo(), silent)
+		w.reportViolation("stall", "%s asks %x for its vote, and its disk has not come back from a write for %d ticks",
+			m.name, msg.GetTo(), silent)
 	}
 }
 
@@ -84,16 +86,16 @@ func (w *world) checkApplied(m *simMember, turn *state.ApplyResult) {
 	w.tracef("%s applies up to %d", m.name, turn.View.Applied.Index)
 }
 
-// checkContents checks the content of a member's engine. Until a member has removed what a compaction leaves to remove, its content
-// is its own.
+// checkContents checks the content of a member's engine. Until a member has removed what a
+// compaction leaves to remove, its content is its own.
 func (w *world) checkContents(m *simMember) {
 	if !m.state.RemovalDue() {
 		w.contents.CheckMember(&m.who, m.state.Applied().Index, m.eng.sum)
 	}
 }
 
-// promisedUntil returns the time until which a lease lives at least, by the fastest clock, if a member has answered so to a client
-// that asked at a time.
+// promisedUntil returns the time until which a lease lives at least, by the fastest clock, if a
+// member has answered so to a client that asked at a time.
 func promisedUntil(asked time.Duration, ttl int64) time.Duration {
 	return asked + time.Duration(ttl)*time.Second*100/(100+maxSkew)
 }
@@ -124,13 +126,15 @@ type Failure struct {
 
 // Error implements error.
 func (f *Failure) Error() string {
-	return fmt.Sprintf("seed %d, step %d, at %v: %s: %s\n  %s", f.Seed, f.Step, f.At, f.Checker, f.Text, strings.Join(f.Trace, "\n  "))
+	return fmt.Sprintf("seed %d, step %d, at %v: %s: %s\n  %s", f.Seed, f.Step, f.At, f.Checker, f.Text,
+		strings.Join(f.Trace, "\n  "))
 }
 
 // traceLines is how much of a trace a failure shows.
 const traceLines = 60
 
-// trace is the list of events of a run, one line for each. The newest lines are always there, all of them only if asked for.
+// trace is the list of events of a run, one line for each. The newest lines are always there, all
+// of them only if asked for.
 type trace struct {
 	all    bool
 	lines  []string
@@ -163,8 +167,9 @@ func (w *world) reportViolation(checker, format string, args ...any) {
 
 const watcherCount = 3
 
-// watcher is a client that watches a range. When its member stops, it continues at another one from its next revision. It
-// checks that it gets every event of its range once and in order, as the history has them.
+// watcher is a client that watches a range. When its member stops, it continues at another one from
+// its next revision. It checks that it gets every event of its range once and in order, as the
+// history has them.
 type watcher struct {
 	*world
 	number  int
@@ -243,7 +248,8 @@ func (x *watcher) checkWatchResponse(r watch.Response) {
 	case r.CompactRevision > 0:
 		// Compacted events are lost to the watcher. It continues after them.
 		if r.CompactRevision <= x.next {
-			x.reportViolation("watch", "watcher %d wants revision %d and is told that %d was compacted", x.number, x.next, r.CompactRevision)
+			x.reportViolation("watch", "watcher %d wants revision %d and is told that %d was compacted", x.number,
+				x.next, r.CompactRevision)
 		}
 		x.tracef("watcher %d misses revisions %d to %d", x.number, x.next, r.CompactRevision-1)
 		x.next = r.CompactRevision
@@ -266,9 +272,12 @@ func (x *watcher) checkEvent(e *watch.Event) {
 	x.result.Watched++
 	switch {
 	case want == nil:
-		x.reportViolation("watch", "watcher %d is given %s of revision %d, there is nothing from %d on", x.number, e.Key, e.Main, x.next)
-	case want.Main != e.Main || want.Sub != e.Sub || want.Delete != e.Delete || !bytes.Equal(want.Key, e.Key) || !bytes.Equal(want.KV, e.KV):
-		x.reportViolation("watch", "watcher %d is given %s of revision %d.%d, the next is %s of revision %d.%d", x.number, e.Key, e.Main, e.Sub,
+		x.reportViolation("watch", "watcher %d is given %s of revision %d, there is nothing from %d on", x.number,
+			e.Key, e.Main, x.next)
+	case want.Main != e.Main || want.Sub != e.Sub || want.Delete != e.Delete || !bytes.Equal(want.Key, e.Key) ||
+		!bytes.Equal(want.KV, e.KV):
+		x.reportViolation("watch", "watcher %d is given %s of revision %d.%d, the next is %s of revision %d.%d",
+			x.number, e.Key, e.Main, e.Sub,
 			want.Key, want.Main, want.Sub)
 	}
 	x.checked++
@@ -296,8 +305,9 @@ func (x *watcher) checkComplete() {
 	}
 }
 
-// oneRound is a context that makes the waiting methods of the watch package return when they have no more work. They look at
-// Done before they wait. The context ends when there is nothing left to do, and not while the hub has been woken.
+// oneRound is a context that makes the waiting methods of the watch package return when they have
+// no more work. They look at Done before they wait. The context ends when there is nothing left to
+// do, and not while the hub has been woken.
 type oneRound struct {
 	asked bool
 	ended bool

@@ -15,8 +15,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/clientcheck"
 )
 
-// requestTimeout is how long a client waits for an answer. It is shorter than the timeout of consensus, so that some answers come
-// too late.
+// requestTimeout is how long a client waits for an answer. It is shorter than the timeout of
+// consensus, so that some answers come too late.
 const requestTimeout = 2 * time.Second
 
 // client is one client of the cluster. It has one request at a time.
@@ -70,8 +70,9 @@ func (c *client) finishRequest() {
 	c.afterFunc(think, c.startRequest)
 }
 
-// callMember runs ask at the client's member. The first reply ends the request. lost is called if there is none when requestTimeout has
-// ended or the member's life has, and then what was asked may have happened or happen later.
+// callMember runs ask at the client's member. The first reply ends the request. lost is called if
+// there is none when requestTimeout has ended or the member's life has, and then what was asked may
+// have happened or happen later.
 func (c *client) callMember(ask func(m *simMember, reply func(func())), lost func()) {
 	if c.at.gone || !c.at.up || c.chance(3) {
 		c.at = c.pickRunning()
@@ -200,7 +201,8 @@ func (op *operation) raftRequest() *pb.InternalRaftRequest {
 		Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}}}}
 }
 
-// recordWrite notes the answer to a write. An error other than errLost says that the request certainly was not carried out.
+// recordWrite notes the answer to a write. An error other than errLost says that the request
+// certainly was not carried out.
 func (c *client) recordWrite(op *operation, r request.Result, err error) {
 	if errors.Is(err, errLost) {
 		c.recordLost(op)
@@ -256,7 +258,8 @@ func (c *client) readData(m *simMember, op *operation, reply func(func())) {
 			if err != nil {
 				c.reportViolation("failure", "%s has read what is no key-value: %v", m.name, err)
 			}
-			op.Pairs = append(op.Pairs, clientcheck.Pair{Key: string(kv.Key), Value: string(kv.Value), Mod: kv.ModRevision})
+			op.Pairs = append(op.Pairs,
+				clientcheck.Pair{Key: string(kv.Key), Value: string(kv.Value), Mod: kv.ModRevision})
 		}
 		if len(op.Pairs) > 0 && op.Kind != clientcheck.Range {
 			op.Found, op.Mod = op.Pairs[0].Value, op.Pairs[0].Mod
@@ -294,7 +297,8 @@ func (c *client) requestCompaction() {
 	}, func() { c.result.Unknown++ })
 }
 
-// responseChecker checks the responses that clients got about data keys. It knows all writes of the clients.
+// responseChecker checks the responses that clients got about data keys. It knows all writes of the
+// clients.
 type responseChecker struct {
 	*world
 	operations []*operation        // that were answered, and writes that were not
@@ -316,8 +320,8 @@ func (a *responseChecker) recordCall(op *operation) {
 	}
 }
 
-// likelyValue returns a value that a key may have: mostly the newest that was applied anywhere, so that swaps succeed, else one of
-// the last few that were written.
+// likelyValue returns a value that a key may have: mostly the newest that was applied anywhere, so
+// that swaps succeed, else one of the last few that were written.
 func (a *responseChecker) likelyValue(rng *prng.Rand, key string) string {
 	value, _ := a.revisions.ValueAt(key, a.revisions.NewestRevision())
 	if all := a.written[key]; len(all) > 0 && rng.IntN(4) == 0 {
@@ -341,8 +345,8 @@ func (a *responseChecker) checkResponse(op *operation) {
 	a.seen = max(a.seen, op.Revision)
 }
 
-// checkAllAgain looks at all answers again: the history must still hold them, and so must the end of it on every member. And there
-// must be an order of all operations that explains them.
+// checkAllAgain looks at all answers again: the history must still hold them, and so must the end
+// of it on every member. And there must be an order of all operations that explains them.
 func (a *responseChecker) checkAllAgain() {
 	var applied []*clientcheck.Operation
 	for _, op := range a.operations {
@@ -358,7 +362,8 @@ func (a *responseChecker) checkAllAgain() {
 	}
 	for _, m := range a.presentMembers() {
 		if current, _ := m.state.Revisions(); current != a.revisions.NewestRevision() {
-			a.reportViolation(clientcheck.RuleLostWrite, "%s ends at revision %d, %d was made", m.name, current, a.revisions.NewestRevision())
+			a.reportViolation(clientcheck.RuleLostWrite, "%s ends at revision %d, %d was made", m.name, current,
+				a.revisions.NewestRevision())
 		}
 	}
 	violations, _ := clientcheck.CheckLinearizable(applied)

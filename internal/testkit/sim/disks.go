@@ -21,15 +21,17 @@ import (
 const (
 	// diskReserve is the space that should be free on each disk. The unit does not matter.
 	diskReserve = 100
-	// refusalGrace is how long other members may take a disk for full that has room again: until the last report about it has expired, also
-	// if it arrived late. haltGrace is how long the log may get what a member had accepted before its disk was full, also if the disk hangs
-	// and the machine stands still.
+	// refusalGrace is how long other members may take a disk for full that has room again: until
+	// the last report about it has expired, also if it arrived late. haltGrace is how long the log
+	// may get what a member had accepted before its disk was full, also if the disk hangs and the
+	// machine stands still.
 	refusalGrace, haltGrace = 12 * time.Second, 20 * time.Second
 	// handOverPause is the pause between two attempts to hand leadership over.
 	handOverPause = 10 * electionTimeout
 )
 
-// diskMonitor is what a member's process knows about the free space, as internal/member.Monitor keeps it.
+// diskMonitor is what a member's process knows about the free space, as internal/member.Monitor
+// keeps it.
 type diskMonitor struct {
 	levels       *member.DiskLevels
 	decision     member.DiskDecision
@@ -59,7 +61,8 @@ func (v *volumeSpace) take(missing int64, now time.Duration) {
 	v.full = missing > 0 && (v.full || missing > diskReserve/2)
 }
 
-// lacksRoom reports whether other members may take the disk for nearly full, and isFull whether they may take it for full.
+// lacksRoom reports whether other members may take the disk for nearly full, and isFull whether
+// they may take it for full.
 func (v *volumeSpace) lacksRoom(now time.Duration) bool {
 	return v.missing > 0 || v.lackedUntil > 0 && now < v.lackedUntil+refusalGrace
 }
@@ -90,7 +93,8 @@ func (w *world) fillDisks() {
 	w.afterFunc(w.randomDuration(5*time.Second, 30*time.Second), w.fillDisks)
 }
 
-// fillDisk leaves less than the reserve on the member's disk, mostly a little later even less, and then makes room.
+// fillDisk leaves less than the reserve on the member's disk, mostly a little later even less, and
+// then makes room.
 func (m *simMember) fillDisk() {
 	w := m.world
 	if m.space.missing > 0 {
@@ -137,7 +141,8 @@ func (m *simMember) monitorDisk() {
 		d.nextHandOver = w.now + handOverPause
 		m.node.HandOver(d.decision.Successors)
 	}
-	if m.ticks%uint64(member.ReportInterval/tickInterval) == 0 && (own != member.DiskAmple || d.reported != member.DiskAmple) {
+	if m.ticks%uint64(member.ReportInterval/tickInterval) == 0 &&
+		(own != member.DiskAmple || d.reported != member.DiskAmple) {
 		d.reported = own
 		m.reportDisk(member.DiskReport{Member: m.id, Level: own})
 	}
@@ -150,7 +155,8 @@ func (m *simMember) isConnected(id uint64) bool {
 	return other != nil && other.up && w.net.cut[link{m.id, id}] == 0 && w.net.cut[link{id, m.id}] == 0
 }
 
-// reportDisk tells the other members about the member's disk. They answer with the same about theirs.
+// reportDisk tells the other members about the member's disk. They answer with the same about
+// theirs.
 func (m *simMember) reportDisk(own member.DiskReport) {
 	w := m.world
 	for _, other := range w.presentMembers() {
@@ -169,7 +175,8 @@ func (m *simMember) reportDisk(own member.DiskReport) {
 	}
 }
 
-// mayRefuseWrites reports whether a majority of the voters has no room, or none that is full is left out and the others are no majority.
+// mayRefuseWrites reports whether a majority of the voters has no room, or none that is full is
+// left out and the others are no majority.
 func (m *simMember) mayRefuseWrites() bool {
 	voters, now := m.node.Status().Voters, m.world.now
 	room, able, anyFull := 0, 0, false
@@ -191,7 +198,8 @@ func (m *simMember) mayRefuseWrites() bool {
 	return room <= len(voters)/2 || anyFull && able <= len(voters)/2
 }
 
-// admitWrite returns state.ErrNoSpace if the member refuses an operation for lack of space. That is a violation if a majority has room.
+// admitWrite returns state.ErrNoSpace if the member refuses an operation for lack of space. That is
+// a violation if a majority has room.
 func (m *simMember) admitWrite(op *operation) error {
 	d := &m.disks.decision
 	if !d.RefuseData || !d.RefuseAll && op.Kind == clientcheck.Delete {
@@ -203,7 +211,8 @@ func (m *simMember) admitWrite(op *operation) error {
 	return state.ErrNoSpace
 }
 
-// recordRefusal records that an operation was certainly not carried out for lack of space. The client tries another member.
+// recordRefusal records that an operation was certainly not carried out for lack of space. The
+// client tries another member.
 func (c *client) recordRefusal(op *operation, err error) {
 	c.tracef("client %d: %s %s: %v", c.number, op.Kind, op.Key, err)
 	c.retryOp, c.at = op, c.pickRunning()
@@ -215,12 +224,14 @@ type limitedLog struct {
 	member *simMember
 }
 
-// Append implements consensus.Log. It is a violation if a member that takes no more entries writes some with data.
+// Append implements consensus.Log. It is a violation if a member that takes no more entries writes
+// some with data.
 func (l limitedLog) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 	m := l.member
 	hasData := slices.ContainsFunc(ents, func(e *raftpb.Entry) bool { return len(e.GetData()) > 0 })
 	if d := &m.disks; hasData && d.decision.Halt && m.world.now-d.haltedSince > haltGrace {
-		m.world.reportViolation("space", "%s writes entry %d, and its disk has been full for %v", m.name, ents[0].GetIndex(), m.world.now-d.haltedSince)
+		m.world.reportViolation("space", "%s writes entry %d, and its disk has been full for %v", m.name,
+			ents[0].GetIndex(), m.world.now-d.haltedSince)
 	}
 	return l.Log.Append(hs, ents)
 }
@@ -237,8 +248,9 @@ type BrokenLog struct {
 	consensus.Log
 	faults Faults
 	held   func() error // write that was reported and not done; nil if there is none
-	// installed is the index of the newest installed snapshot and followers are the entries since then. before is the index of
-	// the snapshot before it, and overtaken are the entries between the two.
+	// installed is the index of the newest installed snapshot and followers are the entries since
+	// then. before is the index of the snapshot before it, and overtaken are the entries between
+	// the two.
 	installed, before    uint64
 	followers, overtaken []*raftpb.Entry
 }
@@ -248,8 +260,9 @@ func NewBrokenLog(log consensus.Log, faults Faults) *BrokenLog {
 	return &BrokenLog{Log: log, faults: faults}
 }
 
-// OvertakenEntries returns the entries between the last two installed snapshots, if the log keeps them and the member has adopted
-// neither. A member with this fault applies them before the newer snapshot.
+// OvertakenEntries returns the entries between the last two installed snapshots, if the log keeps
+// them and the member has adopted neither. A member with this fault applies them before the newer
+// snapshot.
 func (l *BrokenLog) OvertakenEntries(adopted uint64) []*raftpb.Entry {
 	if !l.faults.KeepFollowers || l.before <= adopted {
 		return nil
@@ -306,10 +319,11 @@ func (l *BrokenLog) Close() error {
 	return l.Log.Close()
 }
 
-// oldReader reads entries as members did that relied on etcd's reader (Dolmen up to commit 5869719). It returns all entries
-// above a checkpoint, also those that lower entries had replaced, and leaves out only those from before an installed snapshot. The
-// present log hides replaced entries from etcd's reader, because it begins a segment with such a checkpoint. oldReader therefore
-// begins in the segment before.
+// oldReader reads entries as members did that relied on etcd's reader (Dolmen up to commit
+// 5869719). It returns all entries above a checkpoint, also those that lower entries had replaced,
+// and leaves out only those from before an installed snapshot. The present log hides replaced
+// entries from etcd's reader, because it begins a segment with such a checkpoint. oldReader
+// therefore begins in the segment before.
 type oldReader struct {
 	checkpoint wal.Checkpoint
 	segment    string // where etcd's reader begins
@@ -328,7 +342,8 @@ func ReadOld(volume *crashfs.FS, dir string, mark wal.Checkpoint) ([]*raftpb.Ent
 	r := oldReader{checkpoint: mark}
 	for _, e := range all {
 		var seq, first uint64
-		if n, _ := fmt.Sscanf(e.Name(), "%016x-%016x.wal", &seq, &first); n == 2 && (first < mark.Index || r.segment == "") {
+		if n, _ := fmt.Sscanf(e.Name(), "%016x-%016x.wal", &seq, &first); n == 2 &&
+			(first < mark.Index || r.segment == "") {
 			r.segment = filepath.Join(dir, e.Name())
 		}
 	}

@@ -19,8 +19,8 @@ type heldLease struct {
 	renewals int // still to come
 }
 
-// useLease takes the next step in the life of the client's lease: grant, key, keep-alives, and then the client revokes
-// it or lets it run out.
+// useLease takes the next step in the life of the client's lease: grant, key, keep-alives, and then
+// the client revokes it or lets it run out.
 func (c *client) useLease() {
 	switch {
 	case c.quiescing:
@@ -43,16 +43,17 @@ func (c *client) useLease() {
 func (c *client) grantLease() {
 	id, ttl, invoked := int64(c.newID()), 2+c.rng.Int64N(5), c.now
 	c.callMember(func(m *simMember, reply func(func())) {
-		m.propose(&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id, TTL: ttl}}, func(r request.Result, err error) {
-			reply(func() {
-				if err = errors.Join(err, r.Err); err != nil {
-					return
-				}
-				c.result.Operations++
-				c.lease = heldLease{id: id, renewals: c.rng.IntN(12)}
-				c.leases.RecordPromise(id, promisedUntil(invoked, r.Response.(state.LeaseResponse).TTL))
+		m.propose(&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id, TTL: ttl}},
+			func(r request.Result, err error) {
+				reply(func() {
+					if err = errors.Join(err, r.Err); err != nil {
+						return
+					}
+					c.result.Operations++
+					c.lease = heldLease{id: id, renewals: c.rng.IntN(12)}
+					c.leases.RecordPromise(id, promisedUntil(invoked, r.Response.(state.LeaseResponse).TTL))
+				})
 			})
-		})
 	}, func() { c.result.Unknown++ })
 }
 
@@ -105,21 +106,23 @@ func (c *client) revokeLease() {
 	c.lease = heldLease{}
 	c.leases.RecordRevoke(id, c.now)
 	c.callMember(func(m *simMember, reply func(func())) {
-		m.propose(&pb.InternalRaftRequest{LeaseRevoke: &pb.LeaseRevokeRequest{ID: id}}, func(_ request.Result, err error) {
-			reply(func() {
-				if err == nil {
-					c.result.Operations++
-				}
+		m.propose(&pb.InternalRaftRequest{LeaseRevoke: &pb.LeaseRevokeRequest{ID: id}},
+			func(_ request.Result, err error) {
+				reply(func() {
+					if err == nil {
+						c.result.Operations++
+					}
+				})
 			})
-		})
 	}, func() { c.result.Unknown++ })
 }
 
 const (
-	// keepAliveInterval is how often clientv3 looks for leases that are due, and repeats what was not answered.
+	// keepAliveInterval is how often clientv3 looks for leases that are due, and repeats what was
+	// not answered.
 	keepAliveInterval = 500 * time.Millisecond
-	// manyLeases is how many leases the client holds when nothing is wrong. fewLeases is how many it holds before that, because faults end
-	// them all the time.
+	// manyLeases is how many leases the client holds when nothing is wrong. fewLeases is how many
+	// it holds before that, because faults end them all the time.
 	manyLeases, fewLeases = 300, 30
 	// While nothing is wrong, the client's leases must live on from calmAfter to calmUntil.
 	calmAfter, calmUntil = 3 * time.Second, 9 * time.Second
@@ -149,7 +152,8 @@ func (w *world) startLeaseHolder() {
 	}
 }
 
-// keepAlive sends a keep-alive for each lease that is due. In the end the client gives up its leases.
+// keepAlive sends a keep-alive for each lease that is due. In the end the client gives up its
+// leases.
 func (h *leaseHolder) keepAlive() {
 	if !h.isCalm() {
 		h.calmSince = h.now
@@ -177,8 +181,8 @@ func (h *leaseHolder) keepAlive() {
 	h.afterFunc(h.net.messageDelay(), func() { s.member.afterFunc(0, func() { s.receive(due) }) })
 }
 
-// isCalm reports whether nothing is wrong, and nothing that has begun will be. A member that stops is still up for some seconds, and the others may
-// have no quorum without it.
+// isCalm reports whether nothing is wrong, and nothing that has begun will be. A member that stops
+// is still up for some seconds, and the others may have no quorum without it.
 func (w *world) isCalm() bool {
 	for _, m := range w.members {
 		if !m.gone && (!m.up || m.stopping) {
@@ -188,7 +192,8 @@ func (w *world) isCalm() bool {
 	return w.quiescing && !w.operating && w.leader() != nil
 }
 
-// connect opens a stream to a follower if the client has none, or its member has ended or does not answer.
+// connect opens a stream to a follower if the client has none, or its member has ended or does not
+// answer.
 func (h *leaseHolder) connect() bool {
 	if s := h.stream; s != nil && s.member.up && s.member.lives == s.life && h.now-s.answered < requestTimeout {
 		return true
@@ -216,13 +221,14 @@ func (h *leaseHolder) grantLeases() {
 		h.granting++
 		h.grantedAt = h.now
 		id, ttl, invoked := int64(h.newID()), minTTL+h.rng.Int64N(3), h.now
-		h.stream.member.propose(&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id, TTL: ttl}}, func(r request.Result, err error) {
-			h.granting = max(h.granting-1, 0)
-			if err == nil && r.Err == nil {
-				h.order, h.leases[id] = append(h.order, id), &renewedLease{next: h.now}
-				h.world.leases.RecordPromise(id, promisedUntil(invoked, ttl))
-			}
-		})
+		h.stream.member.propose(&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id, TTL: ttl}},
+			func(r request.Result, err error) {
+				h.granting = max(h.granting-1, 0)
+				if err == nil && r.Err == nil {
+					h.order, h.leases[id] = append(h.order, id), &renewedLease{next: h.now}
+					h.world.leases.RecordPromise(id, promisedUntil(invoked, ttl))
+				}
+			})
 	}
 }
 
@@ -252,7 +258,8 @@ func (h *leaseHolder) renewed(id, ttl int64, answers int) {
 	}
 }
 
-// keepAliveStream is a member's side of a client's stream of keep-alives, as in internal/api/etcdapi.
+// keepAliveStream is a member's side of a client's stream of keep-alives, as in
+// internal/api/etcdapi.
 type keepAliveStream struct {
 	member   *simMember
 	life     int
@@ -313,7 +320,8 @@ func (s *keepAliveStream) renew() {
 	s.member.afterFunc(2*electionTimeout, func() { end(nil) })
 }
 
-// answer sends the answers for leases that were renewed, and queues the others again. ttls is nil if none was.
+// answer sends the answers for leases that were renewed, and queues the others again. ttls is nil
+// if none was.
 func (s *keepAliveStream) answer(due []lease.KeepAlive, ttls []int64) {
 	w, now := s.member.world, s.member.now()
 	w.tracef("%s has renewed %d leases: %t", s.member.name, len(due), ttls != nil)

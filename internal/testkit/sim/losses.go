@@ -49,8 +49,8 @@ func (w *world) loseMost() {
 	w.loseOthers(pick(w, able))
 }
 
-// loseOthers ends all members but m for good. It starts with --force-new-cluster the next time, and the operator adds members to it
-// again.
+// loseOthers ends all members but m for good. It starts with --force-new-cluster the next time, and
+// the operator adds members to it again.
 func (w *world) loseOthers(m *simMember) {
 	w.tracef("all members are lost but %s", m.name)
 	for _, other := range w.presentMembers() {
@@ -80,14 +80,16 @@ func (w *world) loseOthers(m *simMember) {
 	}
 }
 
-// forceLast makes the last of two members the only one if it does not know any more that the other one was removed: a power cut may
-// take the commit index, and the other one gives no vote to a shorter log than its own. etcd has the same case.
+// forceLast makes the last of two members the only one if it does not know any more that the other
+// one was removed: a power cut may take the commit index, and the other one gives no vote to a
+// shorter log than its own. etcd has the same case.
 func (w *world) forceLast(removed *simMember) {
 	if w.leaving != removed.id {
 		return
 	}
 	able := w.recoverableMembers()
-	if removed.up && removed.membershipHas(func(v *membership.View) bool { return v.Removed(removed.id) }) && len(able) == 1 {
+	if removed.up && removed.membershipHas(func(v *membership.View) bool { return v.Removed(removed.id) }) &&
+		len(able) == 1 {
 		w.loseOthers(able[0])
 		return
 	}
@@ -109,8 +111,9 @@ func (w *world) rescueLast() {
 	w.operatorAfterFunc(10*time.Second, w.rescueLast)
 }
 
-// recoverableMembers returns the members that may be made the only one without any loss: their logs have every entry that any member has
-// applied, so every write that was acknowledged. A member that was removed cannot come back.
+// recoverableMembers returns the members that may be made the only one without any loss: their logs
+// have every entry that any member has applied, so every write that was acknowledged. A member that
+// was removed cannot come back.
 func (w *world) recoverableMembers() (able []*simMember) {
 	last, term := w.log.LastApplied()
 	if last == 0 {
@@ -128,7 +131,8 @@ func (w *world) recoverableMembers() (able []*simMember) {
 	return able
 }
 
-// followForce makes the member the only one if it is told to and has not done so before, as internal/server does.
+// followForce makes the member the only one if it is told to and has not done so before, as
+// internal/server does.
 func (m *simMember) followForce(c consensus.Config) (consensus.Config, error) {
 	w, dir := m.world, datadir.MemberDir(dataDir)
 	record, err := datadir.ReadForceRecord(m.volume, dir)
@@ -153,7 +157,12 @@ func (m *simMember) followForce(c consensus.Config) (consensus.Config, error) {
 		c.Entries = knownCommitted(c)
 	}
 	c, err = start.MakeSoleMember(start.Options{
-		Logger: zap.NewNop(), ClusterID: clusterID, MemberID: m.id, PeerURLs: m.who.PeerURLs, Engine: m.eng, MaxLearners: maxLearners,
+		Logger:      zap.NewNop(),
+		ClusterID:   clusterID,
+		MemberID:    m.id,
+		PeerURLs:    m.who.PeerURLs,
+		Engine:      m.eng,
+		MaxLearners: maxLearners,
 		BeforeWrite: func() error { return datadir.ForceBegun.Write(m.volume, dir) },
 	}, c)
 	if err != nil {
@@ -163,7 +172,8 @@ func (m *simMember) followForce(c consensus.Config) (consensus.Config, error) {
 		return c, err
 	}
 	w.result.Forced++
-	w.tracef("%s is the only member, in term %d with a log up to %d", m.name, c.HardState.GetTerm(), consensus.LastIndex(c.Entries))
+	w.tracef("%s is the only member, in term %d with a log up to %d", m.name, c.HardState.GetTerm(),
+		consensus.LastIndex(c.Entries))
 	w.log.RecordForced(c.HardState.GetTerm())
 	return c, nil
 }
@@ -177,15 +187,18 @@ func knownCommitted(c consensus.Config) []*raftpb.Entry {
 	return c.Entries[:n:n]
 }
 
-// askInterval is how often a member without data asks the others, and publishInterval how often a member tries to publish its URLs.
+// askInterval is how often a member without data asks the others, and publishInterval how often a
+// member tries to publish its URLs.
 const askInterval, publishInterval = 100 * time.Millisecond, 500 * time.Millisecond
 
-// settledAfter is how many entries after a change of the membership all members know durably that it was committed. After a crash, one that does
-// not may wait for the vote of a removed member. If another one has lost its data by then, no leader can be elected.
+// settledAfter is how many entries after a change of the membership all members know durably that
+// it was committed. After a crash, one that does not may wait for the vote of a removed member. If
+// another one has lost its data by then, no leader can be elected.
 const settledAfter = 50
 
-// loseData isolates a minority of the members for a while. Then all members crash, and one that was not isolated loses its data. It starts
-// under its old ID, perhaps before those that have the last writes, and the operator removes or replaces it.
+// loseData isolates a minority of the members for a while. Then all members crash, and one that was
+// not isolated loses its data. It starts under its old ID, perhaps before those that have the last
+// writes, and the operator removes or replaces it.
 func (w *world) loseData() {
 	all := w.presentMembers()
 	switch {
@@ -238,8 +251,8 @@ func (m *simMember) recordFirstRun() error {
 	return datadir.FirstRun{Members: []membership.Member{m.who}}.Write(m.volume, datadir.MemberDir(dataDir))
 }
 
-// resumeFirstRun begins the first run, also again after a restart. The member exchanges no messages with others until they have said that it
-// never ran.
+// resumeFirstRun begins the first run, also again after a restart. The member exchanges no messages
+// with others until they have said that it never ran.
 func (m *simMember) resumeFirstRun(cfg *consensus.Config) error {
 	if !m.world.scenario.loses {
 		return nil
@@ -260,7 +273,8 @@ func (m *simMember) resumeFirstRun(cfg *consensus.Config) error {
 	return nil
 }
 
-// askOthers asks the other members whether this one has run before, again and again until the end of the first run.
+// askOthers asks the other members whether this one has run before, again and again until the end
+// of the first run.
 func (f *firstRun) askOthers() {
 	m, w := f.member, f.member.world
 	if m.firstRun != f {
@@ -281,7 +295,8 @@ func (f *firstRun) askOthers() {
 	}
 }
 
-// listMembers returns the members as this one tells them to others. known is false while it has not applied its log.
+// listMembers returns the members as this one tells them to others. known is false while it has not
+// applied its log.
 func (m *simMember) listMembers() (members []membership.Member, known bool) {
 	v := m.state.AcquireView()
 	defer v.Release()
@@ -300,7 +315,8 @@ func (m *simMember) knowsMembers() bool {
 	return known
 }
 
-// recordAnswer records what another member says. A member that does not know this one yet is asked again.
+// recordAnswer records what another member says. A member that does not know this one yet is asked
+// again.
 func (f *firstRun) recordAnswer(from uint64, members []membership.Member) {
 	at := slices.IndexFunc(members, func(o membership.Member) bool { return o.ID == f.member.id })
 	switch {
@@ -325,7 +341,8 @@ func (m *simMember) refuseStart() {
 	m.gone = true
 }
 
-// publish ends the first run once the member can read from the cluster, and then publishes the member's URLs, which show that it has run.
+// publish ends the first run once the member can read from the cluster, and then publishes the
+// member's URLs, which show that it has run.
 func (m *simMember) publish() {
 	if m.firstRun == nil && m.hasPublished() {
 		return

@@ -37,12 +37,13 @@ type simMember struct {
 	up     bool
 	gone   bool // for ever: it was removed from the cluster
 	wiped  bool // it has lost its data
-	// batchBytes is the size from which on a batch for the engine ends a turn. It may differ between members.
+	// batchBytes is the size from which on a batch for the engine ends a turn. It may differ
+	// between members.
 	batchBytes int
 	// paused is the time until which the whole machine stands still.
 	paused time.Duration
-	// Until slowDisk writes take long. Writes that begin before hungDisk do not end until then. Until slowApply applying
-	// takes long.
+	// Until slowDisk writes take long. Writes that begin before hungDisk do not end until then.
+	// Until slowApply applying takes long.
 	slowDisk, hungDisk, slowApply time.Duration
 	space                         volumeSpace
 	// force says that the member is started with --force-new-cluster.
@@ -71,7 +72,8 @@ type life struct {
 
 	turning, writing, applying, removing, flushing, stopping bool
 
-	appending           bool   // the write under way has messages that raft or another member waits for, not only a checkpoint
+	// the write under way has messages that raft or another member waits for, not only a checkpoint
+	appending           bool
 	ticks, writingSince uint64 // since the start, and at the begin of the write under way
 	stallTransfers      uint64 // because of the disk
 
@@ -99,7 +101,12 @@ type wait struct {
 }
 
 func (m *simMember) stateConfig() state.Config {
-	c := state.Config{MinTTL: minTTL, MaxLearners: maxLearners, LoadOptions: mvcc.LoadOptions{MaxValueBytes: 2 << 10}, BatchBytes: m.batchBytes}
+	c := state.Config{
+		MinTTL:      minTTL,
+		MaxLearners: maxLearners,
+		LoadOptions: mvcc.LoadOptions{MaxValueBytes: 2 << 10},
+		BatchBytes:  m.batchBytes,
+	}
 	if m.world.options.bugs.largeBatches {
 		c.BatchBytes = 0
 	}
@@ -112,7 +119,8 @@ const maxLearners = 1
 // minTTL is one and a half elections in seconds, as internal/server computes it.
 const minTTL = 2
 
-// addMember creates a member and starts it. peers are the initial members of a new cluster, none if the member joins.
+// addMember creates a member and starts it. peers are the initial members of a new cluster, none if
+// the member joins.
 func (w *world) addMember(who membership.Member, peers []consensus.Peer) {
 	m := &simMember{world: w, name: who.Name, id: who.ID, who: who, peers: peers, volume: w.newVolume(),
 		batchBytes: pick(w, []int{200, 1000, 3000})}
@@ -156,8 +164,13 @@ func (m *simMember) start() {
 // openAndRun opens what is on the volume and starts a life.
 func (m *simMember) openAndRun() error {
 	w := m.world
-	m.life = life{began: w.now, speed: 1 + float64(w.rng.IntN(2*maxSkew+1)-maxSkew)/100, staged: map[uint64]*summedEngine{},
-		pending: map[uint64]pendingRequest{}, streams: map[*watcher]bool{}}
+	m.life = life{
+		began:   w.now,
+		speed:   1 + float64(w.rng.IntN(2*maxSkew+1)-maxSkew)/100,
+		staged:  map[uint64]*summedEngine{},
+		pending: map[uint64]pendingRequest{},
+		streams: map[*watcher]bool{},
+	}
 	if err := m.openState(); err != nil {
 		return err
 	}
@@ -187,7 +200,8 @@ func (m *simMember) openAndRun() error {
 	if m.stepper, err = m.node.NewStepper(); err != nil {
 		return err
 	}
-	w.tracef("%s begins at index %d, term %d, log %d+%d", m.name, cfg.Applied, cfg.HardState.GetTerm(), cfg.PrevEntry.Index, len(cfg.Entries))
+	w.tracef("%s begins at index %d, term %d, log %d+%d", m.name, cfg.Applied, cfg.HardState.GetTerm(),
+		cfg.PrevEntry.Index, len(cfg.Entries))
 	w.log.CheckStart(&m.who, m.state.Applied().Index, cfg.HardState.GetTerm())
 	m.monitorDisk()
 	m.afterFunc(w.randomDuration(0, tickInterval), m.tick)
@@ -214,7 +228,8 @@ func (m *simMember) openState() (err error) {
 	m.expiry = lease.NewExpiry(lease.Options{CheckpointEvery: checkpointEvery, RetryAfter: time.Second}, m.now())
 	m.expiry.ApplyChanges(m.state.LoadedLeases(), m.now())
 	m.hub = watch.New(history{m}, watch.Options{})
-	// If the last life ended while it applied entries, no checker has seen them, and clients can read their changes before the next turn.
+	// If the last life ended while it applied entries, no checker has seen them, and clients can
+	// read their changes before the next turn.
 	v := m.state.AcquireView()
 	defer v.Release()
 	return m.world.revisions.CheckApplied(&m.who, m.state, m.revision, &state.ApplyResult{View: v})
@@ -263,7 +278,8 @@ func (m *simMember) breakLog(log *wal.Log) consensus.Log {
 	return log
 }
 
-// readOldLog reads the log of a member with brokenlog.ReadOld, and appends to the log the replaced entries that came back.
+// readOldLog reads the log of a member with brokenlog.ReadOld, and appends to the log the replaced
+// entries that came back.
 func (m *simMember) readOldLog(log *wal.Log, restored *wal.Restored) ([]*raftpb.Entry, error) {
 	entries, err := ReadOld(m.volume, datadir.WALDir(dataDir, ""), restored.Checkpoint)
 	if err != nil || len(entries) <= len(restored.Entries) {
@@ -282,7 +298,8 @@ func (m *simMember) now() time.Time {
 	return time.Unix(0, 0).Add(m.began + time.Duration(float64(m.world.now-m.began)*m.speed))
 }
 
-// afterFunc lets something happen at this member after d, in this life, and not while it stands still.
+// afterFunc lets something happen at this member after d, in this life, and not while it stands
+// still.
 func (m *simMember) afterFunc(d time.Duration, run func()) {
 	life := m.lives
 	m.world.afterFunc(d, func() {
@@ -299,7 +316,8 @@ func (m *simMember) afterFunc(d time.Duration, run func()) {
 	})
 }
 
-// stallTicks is from when on members take a disk for stalled: as in internal/server, unless they are broken.
+// stallTicks is from when on members take a disk for stalled: as in internal/server, unless they
+// are broken.
 func (w *world) stallTicks() int {
 	if w.options.bugs.trustDisk {
 		return 1 << 30
@@ -343,8 +361,8 @@ func (m *simMember) reportFailure(doing string, err error) {
 	}
 }
 
-// scheduleSteps arranges the member's next steps: a turn if something waits for the loop, a write if something waits for the
-// log, a batch if one is there.
+// scheduleSteps arranges the member's next steps: a turn if something waits for the loop, a write
+// if something waits for the log, a batch if one is there.
 func (m *simMember) scheduleSteps() {
 	if !m.up {
 		return
@@ -430,7 +448,8 @@ func (m *simMember) describe() string {
 		return m.name + " is down;"
 	}
 	st := m.node.Status()
-	return fmt.Sprintf("%s %v of term %d follows %x, commit %d, applied %d, voters %d, %d wait;", m.name, st.RaftState, st.Term, st.Lead,
+	return fmt.Sprintf("%s %v of term %d follows %x, commit %d, applied %d, voters %d, %d wait;", m.name, st.RaftState,
+		st.Term, st.Lead,
 		st.Commit, m.state.Applied().Index, len(st.Voters), len(m.waits))
 }
 
@@ -441,8 +460,12 @@ const dataDir = "/data"
 func (m *simMember) openDirectory() (*datadir.Directory, error) {
 	s := &m.world.scenario
 	return datadir.Open(context.Background(), datadir.Options{
-		Files: m.volume, Logger: zap.NewNop(), DataDir: dataDir, Engine: "memory", Engines: engines{m.volume, m.flushDuringApply},
-		WAL: wal.Options{SegmentBytes: s.segmentBytes, Inline: true, MaxWALs: s.segments},
+		Files:   m.volume,
+		Logger:  zap.NewNop(),
+		DataDir: dataDir,
+		Engine:  "memory",
+		Engines: engines{m.volume, m.flushDuringApply},
+		WAL:     wal.Options{SegmentBytes: s.segmentBytes, Inline: true, MaxWALs: s.segments},
 	})
 }
 
@@ -476,8 +499,9 @@ type summedEngine struct {
 	flush func() error
 }
 
-// maxBatchBytes is the largest batch that the engine takes. Those on disks have such a limit, too. The largest entry that is not committed in
-// parts has the remaining times of 100 leases, 7 KB, and may follow on a batch that is just not full (member.batchBytes).
+// maxBatchBytes is the largest batch that the engine takes. Those on disks have such a limit, too.
+// The largest entry that is not committed in parts has the remaining times of 100 leases, 7 KB, and
+// may follow on a batch that is just not full (member.batchBytes).
 const maxBatchBytes = 12 << 10
 
 // Commit implements engine.Engine.

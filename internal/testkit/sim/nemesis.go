@@ -13,8 +13,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/clientcheck"
 )
 
-// startNemesis begins what goes wrong in the world. It may do so to all members at a time: safety never depends on how
-// many are well, and progress is asked for only in the long run, because everything that goes wrong ends after a while.
+// startNemesis begins what goes wrong in the world. It may do so to all members at a time: safety
+// never depends on how many are well, and progress is asked for only in the long run, because
+// everything that goes wrong ends after a while.
 func (w *world) startNemesis() {
 	w.net.loss, w.net.slow, w.net.duplicate = w.rng.IntN(4), w.rng.IntN(6), w.rng.IntN(4)
 	w.afterFunc(w.randomDuration(time.Second, 3*time.Second), w.injectFault)
@@ -79,7 +80,8 @@ func (w *world) presentMembers() []*simMember {
 	return slices.DeleteFunc(slices.Clone(w.members), func(m *simMember) bool { return m.gone })
 }
 
-// crashSoon makes the member crash: between two steps, during the present write, or during the next one.
+// crashSoon makes the member crash: between two steps, during the present write, or during the next
+// one.
 func (m *simMember) crashSoon(away time.Duration) {
 	w := m.world
 	switch {
@@ -102,7 +104,8 @@ func (w *world) crashAll() {
 	}
 }
 
-// partition cuts links for a while: those of one member, in one or both directions, or those between two halves.
+// partition cuts links for a while: those of one member, in one or both directions, or those
+// between two halves.
 func (w *world) partition() {
 	var cut []link
 	one := w.pickVictim()
@@ -144,8 +147,8 @@ func (w *world) slowDownDisk(m *simMember) {
 	w.tracef("the disk of %s is slow until %v", m.name, m.slowDisk)
 }
 
-// slowDownApply makes a member apply slowly. Most of the time it is also cut off again and again, so that snapshots overtake what
-// it applies.
+// slowDownApply makes a member apply slowly. Most of the time it is also cut off again and again,
+// so that snapshots overtake what it applies.
 func (w *world) slowDownApply(m *simMember) {
 	m.slowApply = w.now + w.randomDuration(time.Second, 10*time.Second)
 	w.tracef("%s applies slowly until %v", m.name, m.slowApply)
@@ -218,7 +221,8 @@ func (w *world) endFaults() {
 // link is a way from one member to another.
 type link struct{ from, to uint64 }
 
-// network carries messages between members. Each may be lost, late, twice, and behind one that was sent later.
+// network carries messages between members. Each may be lost, late, twice, and behind one that was
+// sent later.
 type network struct {
 	*world
 	cut       map[link]int // how often each link is cut
@@ -262,11 +266,14 @@ func (c memberTransport) sendMessage(m *raftpb.Message) {
 	w := c.world
 	to := w.memberByID(m.GetTo())
 	if to == nil || !to.up || w.net.isLost(c.id, to.id) {
-		c.afterFunc(w.randomDuration(time.Millisecond, 100*time.Millisecond), func() { c.node.ReportUnreachable(m.GetTo()) })
+		c.afterFunc(w.randomDuration(time.Millisecond, 100*time.Millisecond), func() {
+			c.node.ReportUnreachable(m.GetTo())
+		})
 		return
 	}
 	w.afterFunc(w.net.messageDelay(), func() { to.receiveMessage(m) })
-	// A proposal that is forwarded is the one message that raft does not bear twice; a transport repeats none.
+	// A proposal that is forwarded is the one message that raft does not bear twice; a transport
+	// repeats none.
 	if w.chance(w.net.duplicate) && m.GetType() != raftpb.MsgProp {
 		w.afterFunc(w.net.messageDelay(), func() { to.receiveMessage(m) })
 	}
@@ -291,9 +298,9 @@ func (m *simMember) isRemoved(id uint64) bool {
 	return v.Members.Removed(id) || slices.Contains(m.removed, id)
 }
 
-// flood sends many writes to a member that no other one hears, and then keeps the clients quiet for a while. If it leads,
-// its log gets a long end that is never committed and that few entries replace later. Members stop, crash and start again
-// in that time.
+// flood sends many writes to a member that no other one hears, and then keeps the clients quiet for
+// a while. If it leads, its log gets a long end that is never committed and that few entries
+// replace later. Members stop, crash and start again in that time.
 func (w *world) flood(m *simMember) {
 	if !m.up || w.quietUntil > 0 && w.now < w.quietUntil+5*time.Second {
 		return // clients need time for their work, too
@@ -301,7 +308,8 @@ func (w *world) flood(m *simMember) {
 	alone := w.randomDuration(200*time.Millisecond, 5*time.Second)
 	quiet := alone + w.randomDuration(time.Second, 8*time.Second)
 	writes := 1 + w.rng.IntN(120)
-	w.tracef("%s is alone until %v and gets %d writes, clients are quiet until %v", m.name, w.now+alone, writes, w.now+quiet)
+	w.tracef("%s is alone until %v and gets %d writes, clients are quiet until %v", m.name, w.now+alone,
+		writes, w.now+quiet)
 	w.isolateMember(m, alone)
 	w.quietUntil = w.now + quiet
 	for range writes {
@@ -336,11 +344,19 @@ func (w *world) isolateMember(m *simMember, d time.Duration) {
 	w.cutLinks(d, cut)
 }
 
-// proposeFloodWrite proposes a write of a client that does not wait for the answer before its next one.
+// proposeFloodWrite proposes a write of a client that does not wait for the answer before its next
+// one.
 func (m *simMember) proposeFloodWrite() {
 	w := m.world
 	id := w.newID()
-	op := &operation{Operation: clientcheck.Operation{Client: -1, Kind: clientcheck.Put, Key: fmt.Sprintf("flood/%d", id%40), Value: fmt.Sprintf("f%d", id)}}
+	op := &operation{
+		Operation: clientcheck.Operation{
+			Client: -1,
+			Kind:   clientcheck.Put,
+			Key:    fmt.Sprintf("flood/%d", id%40),
+			Value:  fmt.Sprintf("f%d", id),
+		},
+	}
 	w.responses.recordCall(op)
 	op.request = m.propose(op.raftRequest(), func(r request.Result, err error) {
 		if err != nil || r.Err != nil {
@@ -360,7 +376,9 @@ func (w *world) deleteFloodKeys() {
 		return
 	}
 	m.afterFunc(0, func() {
-		m.propose(&pb.InternalRaftRequest{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("flood/"), RangeEnd: []byte("flood0")}},
+		m.propose(&pb.InternalRaftRequest{
+			DeleteRange: &pb.DeleteRangeRequest{Key: []byte("flood/"), RangeEnd: []byte("flood0")},
+		},
 			func(request.Result, error) {})
 	})
 }

@@ -12,14 +12,15 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// startOperator starts to replace members, one after the other. A new member joins as a learner and is promoted when it has
-// caught up; then an old one is removed. A removed member can only come back with a new name.
+// startOperator starts to replace members, one after the other. A new member joins as a learner and
+// is promoted when it has caught up; then an old one is removed. A removed member can only come
+// back with a new name.
 func (w *world) startOperator() {
 	w.operatorAfterFunc(w.randomDuration(5*time.Second, 15*time.Second), w.replaceMember)
 }
 
-// operatorAfterFunc runs an operator's step after d. The step is dropped if the operator has begun anew since, because most members were
-// lost.
+// operatorAfterFunc runs an operator's step after d. The step is dropped if the operator has begun
+// anew since, because most members were lost.
 func (w *world) operatorAfterFunc(d time.Duration, run func()) {
 	era := w.era
 	w.afterFunc(d, func() {
@@ -29,7 +30,8 @@ func (w *world) operatorAfterFunc(d time.Duration, run func()) {
 	})
 }
 
-// changeMembership proposes a membership change through any member, again and again, until a member has applied it.
+// changeMembership proposes a membership change through any member, again and again, until a member
+// has applied it.
 func (w *world) changeMembership(c membership.Change, is func(*membership.View) bool, then func()) {
 	w.repair.checkChange(c)
 	m := w.pickRunning()
@@ -42,7 +44,8 @@ func (w *world) changeMembership(c membership.Change, is func(*membership.View) 
 	}
 	w.operatorAfterFunc(w.randomDuration(time.Second, 3*time.Second), func() {
 		for _, m := range w.members {
-			if m.up && m.membershipHas(is) && (m.id != w.leaving || len(w.presentMembers()) > 2) { // the last one must know that it is alone
+			// the last one must know that it is alone
+			if m.up && m.membershipHas(is) && (m.id != w.leaving || len(w.presentMembers()) > 2) {
 				w.result.Changes++
 				w.changedAt = w.applyIndex
 				then()
@@ -60,8 +63,8 @@ func (m *simMember) membershipHas(is func(*membership.View) bool) bool {
 	return is(v.Members)
 }
 
-// replaceMember adds a learner. When that has become a voter, another member is removed, unless there are fewer than at the
-// start.
+// replaceMember adds a learner. When that has become a voter, another member is removed, unless
+// there are fewer than at the start.
 func (w *world) replaceMember() {
 	if w.quiescing {
 		return
@@ -90,7 +93,9 @@ func (w *world) replaceMember() {
 		w.tracef("%s joins", who.Name)
 		w.addMember(who, nil)
 		if w.chance(40) { // in its first writes
-			w.afterFunc(w.randomDuration(0, 200*time.Millisecond), func() { w.memberByID(who.ID).crashSoon(w.randomDuration(0, time.Second)) })
+			w.afterFunc(w.randomDuration(0, 200*time.Millisecond), func() {
+				w.memberByID(who.ID).crashSoon(w.randomDuration(0, time.Second))
+			})
 		}
 		w.promoteLearner(who)
 	})
@@ -105,17 +110,18 @@ func (w *world) promoteLearner(who membership.Member) {
 	}
 	voter := who
 	voter.IsLearner = false
-	w.changeMembership(membership.Change{Kind: membership.AddNode, ID: who.ID, Member: voter, Promote: true}, func(v *membership.View) bool {
-		m, found := v.Member(who.ID)
-		return found && !m.IsLearner
-	}, func() {
-		if len(w.presentMembers()) > w.scenario.members {
-			w.removeMember(who.ID, func() { w.endChange(5*time.Second, 20*time.Second) })
-			return
-		}
-		w.result.Regrown++
-		w.endChange(time.Second, 5*time.Second)
-	})
+	w.changeMembership(membership.Change{Kind: membership.AddNode, ID: who.ID, Member: voter, Promote: true},
+		func(v *membership.View) bool {
+			m, found := v.Member(who.ID)
+			return found && !m.IsLearner
+		}, func() {
+			if len(w.presentMembers()) > w.scenario.members {
+				w.removeMember(who.ID, func() { w.endChange(5*time.Second, 20*time.Second) })
+				return
+			}
+			w.result.Regrown++
+			w.endChange(time.Second, 5*time.Second)
+		})
 }
 
 // endChange ends a change. The next one follows after a while.
@@ -163,7 +169,9 @@ func (w *world) removeMember(except uint64, then func()) {
 // dismissMember removes a member, which goes some time after, and then calls then.
 func (w *world) dismissMember(m *simMember, then func()) {
 	w.leaving = m.id
-	w.changeMembership(membership.Change{Kind: membership.RemoveNode, ID: m.id}, func(v *membership.View) bool { return v.Removed(m.id) }, func() {
+	w.changeMembership(membership.Change{Kind: membership.RemoveNode, ID: m.id}, func(v *membership.View) bool {
+		return v.Removed(m.id)
+	}, func() {
 		w.operatorAfterFunc(w.randomDuration(0, 2*time.Second), func() {
 			if m.up {
 				m.endLife()
@@ -177,14 +185,15 @@ func (w *world) dismissMember(m *simMember, then func()) {
 	})
 }
 
-// plannedCrash is how a life is going to end: the machine loses its power, or only the process ends.
+// plannedCrash is how a life is going to end: the machine loses its power, or only the process
+// ends.
 type plannedCrash struct {
 	power    bool
 	downtime time.Duration // until the next start
 }
 
-// planCrash makes the member crash during its next writes, after this number of changes to files. If it does not write that
-// much, it crashes between two steps, after a while.
+// planCrash makes the member crash during its next writes, after this number of changes to files.
+// If it does not write that much, it crashes between two steps, after a while.
 func (m *simMember) planCrash(away time.Duration, changes int) {
 	w := m.world
 	m.crash = &plannedCrash{power: w.chance(70), downtime: away}
@@ -197,8 +206,8 @@ func (m *simMember) planCrash(away time.Duration, changes int) {
 	})
 }
 
-// crashIfEnded ends the life of a member whose process has ended within its last step. It reports whether the member is down, for any
-// reason.
+// crashIfEnded ends the life of a member whose process has ended within its last step. It reports
+// whether the member is down, for any reason.
 func (m *simMember) crashIfEnded() bool {
 	if m.up && m.volume.ProcessEnded() {
 		m.crashNow()
@@ -224,8 +233,9 @@ func (m *simMember) crashNow() {
 // transferTimeout is how long a member that stops waits for another leader.
 const transferTimeout = 2 * time.Second
 
-// stop stops the member in good order, as internal/server does: it notes the remaining times of its leases, hands leadership
-// over, answers what is under way, flushes, marks in the log how far the engine is, and closes everything.
+// stop stops the member in good order, as internal/server does: it notes the remaining times of its
+// leases, hands leadership over, answers what is under way, flushes, marks in the log how far the
+// engine is, and closes everything.
 func (m *simMember) stop(away time.Duration) {
 	w := m.world
 	if !m.up || m.stopping {
@@ -245,8 +255,8 @@ func (m *simMember) stop(away time.Duration) {
 	m.checkpointLeases(func() { m.resignLeadership(finish) })
 }
 
-// checkpointLeases notes the remaining times of all leases if the member leads, and calls then when that is applied, or
-// after two elections.
+// checkpointLeases notes the remaining times of all leases if the member leads, and calls then when
+// that is applied, or after two elections.
 func (m *simMember) checkpointLeases(then func()) {
 	once := sync.OnceFunc(then)
 	var due []lease.Checkpoint
@@ -266,7 +276,8 @@ func (m *simMember) checkpointLeases(then func()) {
 	m.afterFunc(2*electionTimeout, once)
 }
 
-// resignLeadership hands leadership over, if the member leads and another one can take it, and then calls then.
+// resignLeadership hands leadership over, if the member leads and another one can take it, and then
+// calls then.
 func (m *simMember) resignLeadership(then func()) {
 	w := m.world
 	if st := m.node.Status(); st.Lead == st.ID {
@@ -280,7 +291,8 @@ func (m *simMember) resignLeadership(then func()) {
 	m.awaitSuccessor(w.now+transferTimeout, then)
 }
 
-// finishStop closes everything and ends the life. The process may end before that, as in any other write.
+// finishStop closes everything and ends the life. The process may end before that, as in any other
+// write.
 func (m *simMember) finishStop(away time.Duration) {
 	w := m.world
 	if w.chance(10) {
@@ -298,7 +310,8 @@ func (m *simMember) finishStop(away time.Duration) {
 	w.afterFunc(away, m.start)
 }
 
-// awaitSuccessor calls then once the member does not lead, has no other voters, or the simulated time until has come.
+// awaitSuccessor calls then once the member does not lead, has no other voters, or the simulated
+// time until has come.
 func (m *simMember) awaitSuccessor(until time.Duration, then func()) {
 	if st := m.node.Status(); st.Lead != st.ID || len(st.Voters) <= 1 || m.world.now >= until {
 		then()

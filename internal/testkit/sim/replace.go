@@ -8,7 +8,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// repairBug is a fault of the replacement of a lost member. Each breaks one rule of membership.Replacement.
+// repairBug is a fault of the replacement of a lost member. Each breaks one rule of
+// membership.Replacement.
 type repairBug int
 
 const (
@@ -19,7 +20,8 @@ const (
 	overlapsChanges                      // it does not wait for the removal before it promotes
 )
 
-// replaceLost replaces a member that has lost its data by a new one, with the steps of "dolmen cluster replace" and --replace-after, and then calls then.
+// replaceLost replaces a member that has lost its data by a new one, with the steps of "dolmen
+// cluster replace" and --replace-after, and then calls then.
 func (w *world) replaceLost(lost *simMember, successor membership.Member, then func()) {
 	again := func() { w.replaceLost(lost, successor, then) }
 	var members []membership.Member // as the cluster knows them
@@ -31,20 +33,26 @@ func (w *world) replaceLost(lost *simMember, successor membership.Member, then f
 			})
 		}
 	}
-	next, err := membership.Replacement{Lost: lost.id, PeerURLs: successor.PeerURLs}.Next(members, func(id uint64) membership.Health {
-		switch m := w.memberByID(id); {
-		case m == nil || m == lost:
-			return membership.Down
-		case w.options.bugs.repair.assumesHealthy(members, id == successor.ID):
-			return membership.Healthy
-		case !m.up:
-			return membership.Down
-		case membership.HasCaughtUp(m.state.Applied().Index, w.applyIndex):
-			return membership.Healthy
-		}
-		return membership.Lagging
-	})
-	promotion := membership.Change{Kind: membership.AddNode, ID: successor.ID, Member: membership.Member{ID: successor.ID}, Promote: true}
+	next, err := membership.Replacement{Lost: lost.id, PeerURLs: successor.PeerURLs}.Next(members,
+		func(id uint64) membership.Health {
+			switch m := w.memberByID(id); {
+			case m == nil || m == lost:
+				return membership.Down
+			case w.options.bugs.repair.assumesHealthy(members, id == successor.ID):
+				return membership.Healthy
+			case !m.up:
+				return membership.Down
+			case membership.HasCaughtUp(m.state.Applied().Index, w.applyIndex):
+				return membership.Healthy
+			}
+			return membership.Lagging
+		})
+	promotion := membership.Change{
+		Kind:    membership.AddNode,
+		ID:      successor.ID,
+		Member:  membership.Member{ID: successor.ID},
+		Promote: true,
+	}
 	switch {
 	case members == nil || err != nil && !errors.Is(err, membership.ErrReplaced):
 		w.operatorAfterFunc(500*time.Millisecond, again)
@@ -70,7 +78,8 @@ func (w *world) replaceLost(lost *simMember, successor membership.Member, then f
 	}
 }
 
-// assumesHealthy reports whether a replacement with this fault takes the new member, or another voter, for healthy without asking it.
+// assumesHealthy reports whether a replacement with this fault takes the new member, or another
+// voter, for healthy without asking it.
 func (b repairBug) assumesHealthy(members []membership.Member, isSuccessor bool) bool {
 	switch {
 	case isSuccessor:
@@ -81,7 +90,8 @@ func (b repairBug) assumesHealthy(members []membership.Member, isSuccessor bool)
 	return b == beginsUnhealthy
 }
 
-// showsChange returns a function that reports whether a change of a replacement has been applied to a membership.
+// showsChange returns a function that reports whether a change of a replacement has been applied to
+// a membership.
 func showsChange(c membership.Change) func(*membership.View) bool {
 	return func(v *membership.View) bool {
 		m, found := v.Member(c.ID)
@@ -97,8 +107,9 @@ func showsChange(c membership.Change) func(*membership.View) bool {
 	}
 }
 
-// repairChecker checks that a replacement never risks the data or the quorum. A risk rarely turns into a loss, because that takes a second failure at the
-// right moment. So the checker compares each change with the true state of the members, and does not ask membership.Replacement.
+// repairChecker checks that a replacement never risks the data or the quorum. A risk rarely turns
+// into a loss, because that takes a second failure at the right moment. So the checker compares
+// each change with the true state of the members, and does not ask membership.Replacement.
 type repairChecker struct {
 	world   *world
 	members *membership.View // the newest that any member has applied
@@ -121,15 +132,18 @@ func (r *repairChecker) countVoters() (n int) {
 	return n
 }
 
-// checkMembers checks the newest membership. One more voter than before would raise the quorum, while the lost member cannot help to reach it.
+// checkMembers checks the newest membership. One more voter than before would raise the quorum,
+// while the lost member cannot help to reach it.
 func (r *repairChecker) checkMembers(v *membership.View) {
 	r.members = v
 	if r.lost != nil && r.countVoters() > r.voters {
-		r.world.reportViolation("repair: voters", "the replacement of %s has made %d voters of %d", r.lost.name, r.countVoters(), r.voters)
+		r.world.reportViolation("repair: voters", "the replacement of %s has made %d voters of %d", r.lost.name,
+			r.countVoters(), r.voters)
 	}
 }
 
-// checkChange checks a change when it is proposed for the first time. Members may fail after that, which no replacement can know.
+// checkChange checks a change when it is proposed for the first time. Members may fail after that,
+// which no replacement can know.
 func (r *repairChecker) checkChange(c membership.Change) {
 	w, last := r.world, r.last
 	if r.lost == nil || last != nil && last.Kind == c.Kind && last.ID == c.ID {
@@ -137,7 +151,8 @@ func (r *repairChecker) checkChange(c membership.Change) {
 	}
 	r.last = &c
 	if last != nil && !showsChange(*last)(r.members) {
-		w.reportViolation("repair: order", "change %d of %x is proposed before change %d of %x is applied", c.Kind, c.ID, last.Kind, last.ID)
+		w.reportViolation("repair: order", "change %d of %x is proposed before change %d of %x is applied", c.Kind,
+			c.ID, last.Kind, last.ID)
 	}
 	removes, hasSuccessor := c.Kind == membership.RemoveNode && c.ID == r.lost.id, false
 	for _, m := range r.members.Members() {
@@ -146,9 +161,11 @@ func (r *repairChecker) checkChange(c membership.Change) {
 		case m.IsLearner:
 			hasSuccessor = hasSuccessor || hasCopy
 		case !hasCopy && last == nil:
-			w.reportViolation("repair: begin", "the replacement of %s begins while the voter %s is down or lags", r.lost.name, m.Label())
+			w.reportViolation("repair: begin", "the replacement of %s begins while the voter %s is down or lags",
+				r.lost.name, m.Label())
 		case !hasCopy && removes:
-			w.reportViolation("repair: majority", "%s is removed while the voter %s is down or lags", r.lost.name, m.Label())
+			w.reportViolation("repair: majority", "%s is removed while the voter %s is down or lags",
+				r.lost.name, m.Label())
 		}
 	}
 	if removes && !hasSuccessor {
@@ -162,10 +179,13 @@ func (r *repairChecker) hasCopy(id uint64) bool {
 	return m != nil && m.up && 10*m.state.Applied().Index >= 9*r.world.applyIndex
 }
 
-// checkEnd checks that the successor has taken the place of the lost member, and ends the checks of this replacement.
+// checkEnd checks that the successor has taken the place of the lost member, and ends the checks of
+// this replacement.
 func (r *repairChecker) checkEnd(successor uint64) {
-	if m, found := r.members.Member(successor); !found || m.IsLearner || !r.members.Removed(r.lost.id) || r.countVoters() != r.voters {
-		r.world.reportViolation("repair: end", "the replacement of %s ends with the members %v", r.lost.name, r.members.Members())
+	if m, found := r.members.Member(successor); !found || m.IsLearner || !r.members.Removed(r.lost.id) ||
+		r.countVoters() != r.voters {
+		r.world.reportViolation("repair: end", "the replacement of %s ends with the members %v", r.lost.name,
+			r.members.Members())
 	}
 	r.lost = nil
 }

@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	// leaseInterval is how often a leader looks for expired leases, checkpointEvery how often it records their remaining
-	// time.
+	// leaseInterval is how often a leader looks for expired leases, checkpointEvery how often it
+	// records their remaining time.
 	leaseInterval   = 500 * time.Millisecond
 	checkpointEvery = 2 * time.Second
 )
@@ -41,7 +41,8 @@ func (m *simMember) propose(req *pb.InternalRaftRequest, done func(request.Resul
 	return m.proposeIn(0, req, done)
 }
 
-// proposeIn is propose for what may enter the log only in a term that this member leads, if that is not 0.
+// proposeIn is propose for what may enter the log only in a term that this member leads, if that is
+// not 0.
 func (m *simMember) proposeIn(term uint64, req *pb.InternalRaftRequest, done func(request.Result, error)) uint64 {
 	id := m.world.newID()
 	req.Header = &pb.RequestHeader{ID: id}
@@ -116,7 +117,8 @@ func (m *simMember) proposeConfChange(c membership.Change, done func(request.Res
 	m.proposeEntry(id, consensus.Proposal{Type: raftpb.EntryConfChange, Data: data}, done)
 }
 
-// awaitReadIndex calls done when the state reflects all that was acknowledged before, at once if it need not.
+// awaitReadIndex calls done when the state reflects all that was acknowledged before, at once if it
+// need not.
 func (m *simMember) awaitReadIndex(linearizable bool, done func(error)) {
 	if !linearizable || m.node.Status().SoleMember {
 		done(nil)
@@ -155,7 +157,8 @@ func (m *simMember) manageLeases() {
 	m.proposeCheckpoints(m.expiry.DueCheckpoints(m.now(), checkpointBatch), func() {})
 }
 
-// revokeExpired proposes to revoke expired leases when the other voters have confirmed that this member still leads.
+// revokeExpired proposes to revoke expired leases when the other voters have confirmed that this
+// member still leads.
 func (m *simMember) revokeExpired(_ uint64, err error) {
 	at, ok := m.guard.Confirm(m.now(), electionTimeout, err)
 	if !ok || !m.primary || m.stopping && !m.world.options.bugs.drainFirst {
@@ -170,7 +173,8 @@ func (m *simMember) revokeExpired(_ uint64, err error) {
 // checkpointBatch is the most checkpoints in one entry.
 const checkpointBatch = 100
 
-// proposeCheckpoints proposes checkpoints as the leader of this term. done is called for each entry that is applied or dropped.
+// proposeCheckpoints proposes checkpoints as the leader of this term. done is called for each entry
+// that is applied or dropped.
 func (m *simMember) proposeCheckpoints(due []lease.Checkpoint, done func()) {
 	for batch := range slices.Chunk(due, checkpointBatch) {
 		req := &pb.LeaseCheckpointRequest{}
@@ -181,7 +185,8 @@ func (m *simMember) proposeCheckpoints(due []lease.Checkpoint, done func()) {
 	}
 }
 
-// startLeaseClocks starts the clocks of all leases when this leader has applied all that was committed before it.
+// startLeaseClocks starts the clocks of all leases when this leader has applied all that was
+// committed before it.
 func (m *simMember) startLeaseClocks() {
 	if m.promoting {
 		return
@@ -203,8 +208,8 @@ func (m *simMember) startLeaseClocks() {
 	})
 }
 
-// proposeAsLeader proposes what only the leader of this term may. due are the checkpoints in it. done is called when it is
-// applied or dropped.
+// proposeAsLeader proposes what only the leader of this term may. due are the checkpoints in it.
+// done is called when it is applied or dropped.
 func (m *simMember) proposeAsLeader(req *pb.InternalRaftRequest, due []lease.Checkpoint, done func()) {
 	term := m.node.Status().Term
 	bound := term
@@ -238,8 +243,9 @@ func (m *simMember) renewAtLeader(ids []int64, answer func(ttls []int64, err err
 	})
 }
 
-// renewLeases renews leases at the member that leads, as internal/member does. It is asked for its leadership first: one that was deposed and
-// does not know would promise time that its successor does not give.
+// renewLeases renews leases at the member that leads, as internal/member does. It is asked for its
+// leadership first: one that was deposed and does not know would promise time that its successor
+// does not give.
 func (m *simMember) renewLeases(ids []int64, done func(ttls []int64, err error)) {
 	st := m.node.Status()
 	if st.Lead != st.ID {

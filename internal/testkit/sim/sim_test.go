@@ -52,12 +52,14 @@ func TestSeeds(t *testing.T) {
 		all.add(r)
 		if *progress > 0 && time.Since(said) > *progress {
 			said = time.Now()
-			fmt.Fprintf(os.Stderr, "sim: %d of %d seeds from %d on in %v, %d failed\n", i+1, *seeds, *firstSeed, said.Sub(began).Round(time.Second), failures)
+			fmt.Fprintf(os.Stderr, "sim: %d of %d seeds from %d on in %v, %d failed\n", i+1, *seeds, *firstSeed,
+				said.Sub(began).Round(time.Second), failures)
 		}
 	}
 	t.Logf("%d seeds in %v: %+v", *seeds, time.Since(began), all)
 	if *progress > 0 {
-		fmt.Fprintf(os.Stderr, "sim: %d seeds from %d on in %v, %d failed: %s\n", *seeds, *firstSeed, time.Since(began).Round(time.Second), failures, all.short())
+		fmt.Fprintf(os.Stderr, "sim: %d seeds from %d on in %v, %d failed: %s\n", *seeds, *firstSeed,
+			time.Since(began).Round(time.Second), failures, all.short())
 	}
 }
 
@@ -84,10 +86,12 @@ func (r *Result) add(s *Result) {
 }
 
 func (r *Result) short() string {
-	return fmt.Sprintf("%d operations, %d of unknown outcome, %d lost with their leader, %d leaders, %d installs, %d crashes, %d membership changes, "+
-		"%d events watched, %d leases run out, %d hand-overs for a disk, %d members forced to be the only one, %d after an interruption, "+
-		"%d clusters shrunk to one member, %d members without their data, %d disks filled up, %v simulated",
-		r.Operations, r.Unknown, r.Lost, r.Leaders, r.Installs, r.Crashes, r.Changes, r.Watched, r.Expired, r.StallTransfers, r.Forced, r.Interrupted, r.Shrunk, r.Wiped, r.Filled, r.Time.Round(time.Second))
+	return fmt.Sprintf(
+		"%d operations, %d of unknown outcome, %d lost with their leader, %d leaders, %d installs, %d crashes, %d membership changes, "+
+			"%d events watched, %d leases run out, %d hand-overs for a disk, %d members forced to be the only one, %d after an interruption, "+
+			"%d clusters shrunk to one member, %d members without their data, %d disks filled up, %v simulated",
+		r.Operations, r.Unknown, r.Lost, r.Leaders, r.Installs, r.Crashes, r.Changes, r.Watched, r.Expired,
+		r.StallTransfers, r.Forced, r.Interrupted, r.Shrunk, r.Wiped, r.Filled, r.Time.Round(time.Second))
 }
 
 // TestASeedReplays runs seeds twice: everything that happens is the same.
@@ -125,8 +129,8 @@ func TestAFailureReplays(t *testing.T) {
 	require.LessOrEqual(t, len(once.Trace), traceLines)
 }
 
-// TestStandstillIsNoticed lets a cluster run of which no two members hear each other: nothing wrong happens, and nothing
-// else either.
+// TestStandstillIsNoticed lets a cluster run of which no two members hear each other: nothing wrong
+// happens, and nothing else either.
 func TestStandstillIsNoticed(t *testing.T) {
 	defer replaceEntropy(1)()
 	w := newWorld(Options{Seed: 3}) // in which no member crashes at its start
@@ -145,7 +149,8 @@ func TestStandstillIsNoticed(t *testing.T) {
 	require.Contains(t, w.failure.Text, "m1 State")
 }
 
-// TestLeaderWhoseDiskFills hands over to a member with room. When the disk is full, the others go on without it, and it catches up later.
+// TestLeaderWhoseDiskFills hands over to a member with room. When the disk is full, the others go
+// on without it, and it catches up later.
 func TestLeaderWhoseDiskFills(t *testing.T) {
 	defer replaceEntropy(1)()
 	w := newWorld(Options{Seed: 3}) // in which no member crashes at its start
@@ -167,7 +172,8 @@ func TestLeaderWhoseDiskFills(t *testing.T) {
 	require.Nil(t, w.failure)
 }
 
-// TestLeaderWhoseDiskHangs hands over to members whose disks do not, and is one of them again later.
+// TestLeaderWhoseDiskHangs hands over to members whose disks do not, and is one of them again
+// later.
 func TestLeaderWhoseDiskHangs(t *testing.T) {
 	defer replaceEntropy(1)()
 	w := newWorld(Options{Seed: 3}) // in which no member crashes at its start
@@ -205,12 +211,28 @@ type broken struct {
 }
 
 var faults = map[string]broken{
-	"the log loses what it said was durable": {bugs{log: Faults{LateSyncs: true}}, 2, []string{"entries", "log", "durability"}},
-	"and nobody compares logs":               {bugs{log: Faults{LateSyncs: true}, without: []string{"entries", "log"}}, 22, []string{"revisions", "state"}},
-	"nor revisions":                          {bugs{log: Faults{LateSyncs: true}, without: []string{"entries", "log", "revisions", "state", "durability"}}, 60, []string{"lost write"}},
-	"entries are applied out of order":       {bugs{reorder: true}, 1, []string{"revisions", "state", "answers"}},
-	"reads are served without a read index":  {bugs{staleReads: true}, 1, []string{"real time"}},
-	"and nobody compares revisions":          {bugs{staleReads: true, without: []string{"real time"}}, 1, []string{"linearizability"}},
+	"the log loses what it said was durable": {
+		bugs{log: Faults{LateSyncs: true}},
+		2,
+		[]string{"entries", "log", "durability"},
+	},
+	"and nobody compares logs": {
+		bugs{log: Faults{LateSyncs: true}, without: []string{"entries", "log"}},
+		22,
+		[]string{"revisions", "state"},
+	},
+	"nor revisions": {
+		bugs{log: Faults{LateSyncs: true}, without: []string{"entries", "log", "revisions", "state", "durability"}},
+		60,
+		[]string{"lost write"},
+	},
+	"entries are applied out of order":      {bugs{reorder: true}, 1, []string{"revisions", "state", "answers"}},
+	"reads are served without a read index": {bugs{staleReads: true}, 1, []string{"real time"}},
+	"and nobody compares revisions": {
+		bugs{staleReads: true, without: []string{"real time"}},
+		1,
+		[]string{"linearizability"},
+	},
 	"a deposed leader renews leases":         {bugs{trustLeader: true}, 55, []string{"leases"}},
 	"a leader ignores its unapplied entries": {bugs{trustApplier: true}, 5, []string{"leases"}},
 	"a new leader loses the time of leases":  {bugs{forgetLeases: true}, 1, []string{"leases"}},
@@ -220,15 +242,27 @@ var faults = map[string]broken{
 	"an installed snapshot is not recorded":  {bugs{log: Faults{ForgetInstalled: true}}, 20, []string{"start"}},
 	"replaced entries of the log come back":  {bugs{oldReader: true}, 50, []string{"entries"}},
 	"a turn is one batch, however large":     {bugs{largeBatches: true}, 28, []string{"failure"}},
-	"entries of a replaced snapshot stay":    {bugs{log: Faults{KeepFollowers: true}, without: []string{"log"}}, 187, []string{"failure"}},
-	"a leader that stops ends leases":        {bugs{drainFirst: true}, 146, []string{"leases"}},
-	"nobody notices that a disk hangs":       {bugs{trustDisk: true}, 64, []string{"stall"}},
-	"requests are sent to two leaders":       {bugs{resend: true}, 1, []string{"log"}},
-	"a nearly full disk refuses writes":      {bugs{refuseWhenLow: true}, 10, []string{"space"}},
-	"a full disk goes on taking entries":     {bugs{ignoreFull: true}, 85, []string{"space"}},
-	"a forced member keeps what it knows":    {bugs{forceKnown: true}, 81, []string{"log", "revisions", "state", "lost write", "real time", "answers"}},
-	"a member without data trusts silence":   {bugs{trustSilence: true}, 91, []string{"log", "revisions", "state", "lost write"}},
-	"each renewal takes a round of its own":  {bugs{singleRenewal: true}, 3, []string{"leases"}},
+	"entries of a replaced snapshot stay": {
+		bugs{log: Faults{KeepFollowers: true}, without: []string{"log"}},
+		187,
+		[]string{"failure"},
+	},
+	"a leader that stops ends leases":    {bugs{drainFirst: true}, 146, []string{"leases"}},
+	"nobody notices that a disk hangs":   {bugs{trustDisk: true}, 64, []string{"stall"}},
+	"requests are sent to two leaders":   {bugs{resend: true}, 1, []string{"log"}},
+	"a nearly full disk refuses writes":  {bugs{refuseWhenLow: true}, 10, []string{"space"}},
+	"a full disk goes on taking entries": {bugs{ignoreFull: true}, 85, []string{"space"}},
+	"a forced member keeps what it knows": {
+		bugs{forceKnown: true},
+		81,
+		[]string{"log", "revisions", "state", "lost write", "real time", "answers"},
+	},
+	"a member without data trusts silence": {
+		bugs{trustSilence: true},
+		91,
+		[]string{"log", "revisions", "state", "lost write"},
+	},
+	"each renewal takes a round of its own": {bugs{singleRenewal: true}, 3, []string{"leases"}},
 
 	"a repair begins while a voter is down":  {bugs{repair: beginsUnhealthy}, 56, []string{"repair: begin"}},
 	"a repair removes a copy that is needed": {bugs{repair: removesNeeded}, 91, []string{"repair: majority"}},
@@ -237,8 +271,9 @@ var faults = map[string]broken{
 	"a repair makes two changes at a time":   {bugs{repair: overlapsChanges}, 14, []string{"repair: order"}},
 }
 
-// TestCheckersNotice breaks a member or its disk on purpose, each time in one way, and holds that a checker notices, and
-// which. Not every seed gets into the situation in which it matters, and in some another checker is first.
+// TestCheckersNotice breaks a member or its disk on purpose, each time in one way, and holds that a
+// checker notices, and which. Not every seed gets into the situation in which it matters, and in
+// some another checker is first.
 func TestCheckersNotice(t *testing.T) {
 	const tries = 100
 	for name, tc := range faults {

@@ -69,8 +69,9 @@ func (s *succession) awaitAnswers() {
 	require.Nil(s.t, s.failure)
 }
 
-// TestSilentLeader has the leader stand still, or crash. Requests at the other members do not wait for it: the next leader answers reads and
-// writes, and only writes that the old one may have received are given up.
+// TestSilentLeader has the leader stand still, or crash. Requests at the other members do not wait
+// for it: the next leader answers reads and writes, and only writes that the old one may have
+// received are given up.
 func TestSilentLeader(t *testing.T) {
 	t.Run("it stands still", func(t *testing.T) {
 		testSilentLeader(t, electionTimeout/2, func(m *simMember) { m.paused = m.world.now + 20*electionTimeout })
@@ -110,7 +111,8 @@ func testSilentLeader(t *testing.T, noticed time.Duration, silence func(*simMemb
 	require.Positive(t, lost)
 }
 
-// TestHandOvers transfers leadership again and again. No request at a member that does not lead is lost.
+// TestHandOvers transfers leadership again and again. No request at a member that does not lead is
+// lost.
 func TestHandOvers(t *testing.T) {
 	defer replaceEntropy(1)()
 	s := newSuccession(t)
@@ -134,8 +136,9 @@ func TestHandOvers(t *testing.T) {
 	}
 }
 
-// TestLostQuorumEndsNoLease cuts all members off from each other, again and again. The client of a short lease can renew it only in between, so the
-// lease is often over when the members reach each other again. Then the client must be able to renew it before a leader revokes it.
+// TestLostQuorumEndsNoLease cuts all members off from each other, again and again. The client of a
+// short lease can renew it only in between, so the lease is often over when the members reach each
+// other again. Then the client must be able to renew it before a leader revokes it.
 func TestLostQuorumEndsNoLease(t *testing.T) {
 	defer replaceEntropy(1)()
 	s := newSuccession(t)
@@ -169,13 +172,17 @@ func TestLostQuorumEndsNoLease(t *testing.T) {
 	for range 200 {
 		healed := s.now + s.randomDuration(electionTimeout/2, 3*electionTimeout)
 		s.cutLinks(healed-s.now, all)
-		s.runUntil(time.Minute, "a leader", func() bool { return s.now > healed+3*electionTimeout && s.leader() != nil })
+		s.runUntil(time.Minute, "a leader", func() bool {
+			return s.now > healed+3*electionTimeout && s.leader() != nil
+		})
 		require.Nil(t, s.failure)
 	}
 	require.Greater(t, renewed, 200)
 
 	next = math.MaxInt64 // the client renews no more
 	s.leases.RecordRevoke(id, s.now)
-	s.runUntil(minTTL*time.Second+2*electionTimeout, "the end of the lease", func() bool { return s.leader().state.Leases().Len() == 0 })
+	s.runUntil(minTTL*time.Second+2*electionTimeout, "the end of the lease", func() bool {
+		return s.leader().state.Leases().Len() == 0
+	})
 	require.Nil(t, s.failure)
 }

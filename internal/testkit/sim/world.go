@@ -1,9 +1,10 @@
-// Package sim runs a whole cluster in one goroutine, from one seed, and checks that it behaves correctly.
+// Package sim runs a whole cluster in one goroutine, from one seed, and checks that it behaves
+// correctly.
 //
-// Its members run the code of real ones: internal/datadir, internal/wal, internal/engine/memory, internal/state, and
-// internal/consensus, driven by hand. Each has a volume of its own, a crashfs.FS, which knows what a power cut leaves. The
-// rest of the world is simulated. A scheduler runs all events in the order of simulated time, and all random numbers come
-// from the seed:
+// Its members run the code of real ones: internal/datadir, internal/wal, internal/engine/memory,
+// internal/state, and internal/consensus, driven by hand. Each has a volume of its own, a
+// crashfs.FS, which knows what a power cut leaves. The rest of the world is simulated. A scheduler
+// runs all events in the order of simulated time, and all random numbers come from the seed:
 //
 //	        clients, watchers, operator              nemesis
 //	                 │ requests                         │ crashes, partitions, slow disks, skewed clocks
@@ -13,18 +14,20 @@
 //	                 v               v
 //	volume:        engine           log: what was not synced may be gone after a crash
 //
-// The operator replaces members. In some seeds the operator also shrinks the cluster to one member, or all members but one are lost and
-// that one is made the only member, as --force-new-cluster does; then the cluster grows again. In others a member loses its data while some
-// lag, and starts under its old ID.
+// The operator replaces members. In some seeds the operator also shrinks the cluster to one member,
+// or all members but one are lost and that one is made the only member, as --force-new-cluster
+// does; then the cluster grows again. In others a member loses its data while some lag, and starts
+// under its old ID.
 //
-// Checkers observe the cluster from outside. Those in internal/testkit/sim/check follow the members, internal/testkit/clientcheck checks the
-// responses to clients, and watchers compare their events with the history. The first violation ends the run with a Failure,
-// which names the seed, the step and the last events. The same seed fails in the same way.
+// Checkers observe the cluster from outside. Those in internal/testkit/sim/check follow the
+// members, internal/testkit/clientcheck checks the responses to clients, and watchers compare their
+// events with the history. The first violation ends the run with a Failure, which names the seed,
+// the step and the last events. The same seed fails in the same way.
 //
-// raft takes its election timeouts from crypto/rand.Reader, which is global to the process. While Run runs, it replaces that
-// reader by one that depends on the seed, and holds a lock. Seeds of one process therefore run one after the other; several
-// processes can run more of them at a time. A program that runs simulations must do nothing else that needs randomness at
-// the same time.
+// raft takes its election timeouts from crypto/rand.Reader, which is global to the process. While
+// Run runs, it replaces that reader by one that depends on the seed, and holds a lock. Seeds of one
+// process therefore run one after the other; several processes can run more of them at a time. A
+// program that runs simulations must do nothing else that needs randomness at the same time.
 package sim
 
 import (
@@ -49,7 +52,8 @@ type Options struct {
 	bugs bugs
 }
 
-// bugs are faults of a member or its disk that a correct one does not have. Tests use them to show that a checker notices.
+// bugs are faults of a member or its disk that a correct one does not have. Tests use them to show
+// that a checker notices.
 type bugs struct {
 	log           Faults
 	repair        repairBug
@@ -86,11 +90,12 @@ const (
 	tickInterval    = 100 * time.Millisecond
 	electionTicks   = 10
 	electionTimeout = electionTicks * tickInterval
-	// runTimeout bounds the simulated time of a run, and quiesceTimeout that of coming to rest after all faults have ended.
-	// A healthy run mostly takes a twentieth of the former.
+	// runTimeout bounds the simulated time of a run, and quiesceTimeout that of coming to rest
+	// after all faults have ended. A healthy run mostly takes a twentieth of the former.
 	runTimeout     = 40 * time.Minute
 	quiesceTimeout = 2 * time.Minute
-	// maxSteps is ten times the events of the busiest sound run. Members that are broken on purpose may send each other messages for ever.
+	// maxSteps is ten times the events of the busiest sound run. Members that are broken on purpose
+	// may send each other messages for ever.
 	maxSteps = 2_000_000
 	// maxSkew is how much faster or slower than time a member's clock may go, in percent.
 	maxSkew = 5
@@ -210,8 +215,8 @@ func (w *world) start() error {
 	return nil
 }
 
-// newIdentity returns a member that never was: with a URL of its own, or with that of a member that has gone, and then
-// with another ID.
+// newIdentity returns a member that never was: with a URL of its own, or with that of a member that
+// has gone, and then with another ID.
 func (w *world) newIdentity(learner bool) membership.Member {
 	if len(w.freed) > 0 && w.chance(50) {
 		old := w.freed[0]
@@ -220,7 +225,8 @@ func (w *world) newIdentity(learner bool) membership.Member {
 		return membership.NewMember(old.Name+"'", old.PeerURLs, "", learner, &now)
 	}
 	w.urls++
-	return membership.NewMember(fmt.Sprintf("m%d", w.urls), []string{fmt.Sprintf("http://m%d", w.urls)}, "sim", learner, nil)
+	return membership.NewMember(fmt.Sprintf("m%d", w.urls), []string{fmt.Sprintf("http://m%d", w.urls)},
+		"sim", learner, nil)
 }
 
 // goalsReached reports whether the seed has done all that it has to do.
@@ -232,13 +238,14 @@ func (w *world) goalsReached() bool {
 	return w.result.Operations >= wantOperations && w.result.Leaders >= wantLeaders && w.result.Installs >= wantInstalls
 }
 
-// runUntil runs events until done returns true. It is a violation if that takes too long: a cluster must be correct, and it
-// must also make progress.
+// runUntil runs events until done returns true. It is a violation if that takes too long: a cluster
+// must be correct, and it must also make progress.
 func (w *world) runUntil(limit time.Duration, what string, done func() bool) {
 	end := w.now + limit
 	for w.failure == nil && !done() {
 		if w.now > end || w.step > maxSteps || !w.runNext() {
-			w.reportViolation("progress", "%s: not done after %v: %d operations, %d leaders, %d installs; %s", what, limit,
+			w.reportViolation("progress", "%s: not done after %v: %d operations, %d leaders, %d installs; %s", what,
+				limit,
 				w.result.Operations, w.result.Leaders, w.result.Installs, w.describe())
 			return
 		}
@@ -287,7 +294,8 @@ func (w *world) isQuiescent() bool {
 		if applied == 0 {
 			applied = at
 		}
-		if st.Lead == 0 || at != applied || st.Commit != at || m.state.RemovalDue() || m.state.Leases().Len() > 0 || len(m.waits) > 0 {
+		if st.Lead == 0 || at != applied || st.Commit != at || m.state.RemovalDue() || m.state.Leases().Len() > 0 ||
+			len(m.waits) > 0 {
 			return false
 		}
 	}
@@ -316,8 +324,8 @@ func (w *world) newID() uint64 {
 	return w.nextID
 }
 
-// schedule is the queue of future events, ordered by simulated time since the start. Events at the same time keep the order in which they
-// were added.
+// schedule is the queue of future events, ordered by simulated time since the start. Events at the
+// same time keep the order in which they were added.
 type schedule struct {
 	now  time.Duration
 	step uint64 // events that have happened
@@ -396,17 +404,18 @@ func seedBytes(seed uint64) (b [32]byte) {
 	return b
 }
 
-// scenario describes the world of a seed. Seeds differ in it on purpose: a failure that is rare among many other faults is
-// frequent where its fault is the only one.
+// scenario describes the world of a seed. Seeds differ in it on purpose: a failure that is rare
+// among many other faults is frequent where its fault is the only one.
 type scenario struct {
 	members int
 	clients int
 	keys    int // over which clients meet: few, so that they do
-	// flushEvery is after how many entries an engine is flushed, keep how many stay in memory for members that lag:
-	// little, so that a member that was away for a moment gets a snapshot.
+	// flushEvery is after how many entries an engine is flushed, keep how many stay in memory for
+	// members that lag: little, so that a member that was away for a moment gets a snapshot.
 	flushEvery int
 	keep       uint64
-	// segmentBytes is the size of a segment of the log, and segments how many stay: small ones, as after a long uptime.
+	// segmentBytes is the size of a segment of the log, and segments how many stay: small ones, as
+	// after a long uptime.
 	segmentBytes int64
 	segments     uint
 	ordered      bool          // names survive power cuts in the order in which they were changed
@@ -467,6 +476,17 @@ const (
 	flooding
 )
 
-// faultWeights is how much more often than others each may be at most. A seed does without most of those that it need
-// not have; changes of the leader and members that fall behind each has.
-var faultWeights = [...]int{crashing: 25, powerCut: 3, shuttingDown: 6, partitioning: 25, slowing: 10, pausing: 10, transferring: 15, losing: 10, lagging: 12, flooding: 12}
+// faultWeights is how much more often than others each may be at most. A seed does without most of
+// those that it need not have; changes of the leader and members that fall behind each has.
+var faultWeights = [...]int{
+	crashing:     25,
+	powerCut:     3,
+	shuttingDown: 6,
+	partitioning: 25,
+	slowing:      10,
+	pausing:      10,
+	transferring: 15,
+	losing:       10,
+	lagging:      12,
+	flooding:     12,
+}

@@ -15,8 +15,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Disk delays the syncs of the processes that use it. The kernel holds their system calls until Disk allows them to
-// continue. Then it runs them as usual.
+// Disk delays the syncs of the processes that use it. The kernel holds their system calls until
+// Disk allows them to continue. Then it runs them as usual.
 type Disk struct {
 	socket string
 	l      *net.UnixListener
@@ -62,7 +62,8 @@ func (d *Disk) Close() error {
 	return d.mu.err
 }
 
-// SetDelay makes every sync take at least delay. For one that already waits, the new delay counts from its beginning.
+// SetDelay makes every sync take at least delay. For one that already waits, the new delay counts
+// from its beginning.
 func (d *Disk) SetDelay(delay time.Duration) {
 	d.changeFaults(func(f *faults) { f.delay = delay })
 }
@@ -152,8 +153,8 @@ type (
 // goOn is SECCOMP_USER_NOTIF_FLAG_CONTINUE: the kernel runs the system call.
 const goOn = 1
 
-// supervise answers the notifications of one process until it has ended. Each thread has at most one system call, which bounds the number
-// of waiting calls.
+// supervise answers the notifications of one process until it has ended. Each thread has at most
+// one system call, which bounds the number of waiting calls.
 func (d *Disk) supervise(fd int) error {
 	var waiting sync.WaitGroup
 	defer waiting.Wait()
@@ -177,7 +178,8 @@ func (d *Disk) supervise(fd int) error {
 			continue
 		}
 		var n notification
-		_, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(fd), unix.SECCOMP_IOCTL_NOTIF_RECV, uintptr(unsafe.Pointer(&n)))
+		_, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(fd), unix.SECCOMP_IOCTL_NOTIF_RECV,
+			uintptr(unsafe.Pointer(&n)))
 		if errno == unix.EINTR || errno == unix.ENOENT {
 			continue // the caller was killed meanwhile
 		}
@@ -255,8 +257,8 @@ const (
 	launchWithReadsWord = "launch-on-slow-disk-with-reads"
 )
 
-// Launcher returns what precedes a command that is to use the disk. It starts the program of this process again, which must call ExecLaunched
-// before it does anything else.
+// Launcher returns what precedes a command that is to use the disk. It starts the program of this
+// process again, which must call ExecLaunched before it does anything else.
 func (d *Disk) Launcher() []string { return []string{os.Args[0], launchWord, d.socket} }
 
 // ExecLaunched replaces this process by the command behind Launcher, if there is one.
@@ -268,7 +270,8 @@ func ExecLaunched() {
 	}
 }
 
-// execOnDisk replaces this process by a command, whose syncs wait for the Disk that listens at a socket. It returns only after an error.
+// execOnDisk replaces this process by a command, whose syncs wait for the Disk that listens at a
+// socket. It returns only after an error.
 func execOnDisk(socket string, command []string, reads bool) error {
 	runtime.LockOSThread() // the filter is on this thread, which exec makes the whole process
 	if err := superviseCalls(socket, reads); err != nil {
@@ -277,7 +280,8 @@ func execOnDisk(socket string, command []string, reads bool) error {
 	return syscall.Exec(command[0], command, os.Environ())
 }
 
-// superviseCalls puts the calling thread under notifyFilter and sends the filter's listener to the Disk.
+// superviseCalls puts the calling thread under notifyFilter and sends the filter's listener to the
+// Disk.
 func superviseCalls(socket string, reads bool) error {
 	conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: socket})
 	if err != nil {
@@ -289,9 +293,11 @@ func superviseCalls(socket string, reads bool) error {
 	}
 	filter := notifyFilter(reads)
 	program := unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]}
-	// The second flag keeps signals of Go's scheduler from restarting a system call that waits for the listener.
+	// The second flag keeps signals of Go's scheduler from restarting a system call that waits for
+	// the listener.
 	listener, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER,
-		unix.SECCOMP_FILTER_FLAG_NEW_LISTENER|unix.SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV, uintptr(unsafe.Pointer(&program)))
+		unix.SECCOMP_FILTER_FLAG_NEW_LISTENER|unix.SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV,
+		uintptr(unsafe.Pointer(&program)))
 	if errno != 0 {
 		return os.NewSyscallError("seccomp", errno)
 	}

@@ -23,7 +23,8 @@ func TestDisk(t *testing.T) {
 	require.NoError(t, err)
 	sync := func() *exec.Cmd {
 		// dd syncs once, after it has written.
-		command := append(d.Launcher(), "/bin/dd", "if=/dev/zero", "bs=1", "count=1", "conv=fsync", "of="+filepath.Join(t.TempDir(), "file"))
+		command := append(d.Launcher(), "/bin/dd", "if=/dev/zero", "bs=1", "count=1", "conv=fsync",
+			"of="+filepath.Join(t.TempDir(), "file"))
 		cmd := exec.Command(command[0], command[1:]...)
 		cmd.Stderr = os.Stderr
 		return cmd

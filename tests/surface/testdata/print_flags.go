@@ -11,13 +11,15 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// beforeCommand is a hook in cobra. Cobra calls it with the root of a tree of commands before it reads a command line.
+// beforeCommand is a hook in cobra. Cobra calls it with the root of a tree of commands before it
+// reads a command line.
 //
 //go:linkname beforeCommand github.com/spf13/cobra.preExecHookFn
 var beforeCommand func(*cobra.Command)
 
-// init has the program print flags instead of reading a command line: those of a member if PRINT_FLAGS is "member", otherwise those of the tree of
-// commands whose root has this name. flag.BeforeParse exists only in the program that the tests build.
+// init has the program print flags instead of reading a command line: those of a member if
+// PRINT_FLAGS is "member", otherwise those of the tree of commands whose root has this name.
+// flag.BeforeParse exists only in the program that the tests build.
 func init() {
 	switch tree := os.Getenv("PRINT_FLAGS"); tree {
 	case "":

@@ -16,9 +16,10 @@ const leasePrefix = "lease/"
 // LeaseKey returns the key that clients put on a lease.
 func LeaseKey(id int64) string { return fmt.Sprintf("%s%d", leasePrefix, id) }
 
-// Leases checks that no lease, and no key attached to one, is removed before the time that its client was promised. It also
-// checks that a leader does not revoke a lease after it has refused a renewal that was in time, and that no lease expires whose client
-// renews it in time while nothing is wrong.
+// Leases checks that no lease, and no key attached to one, is removed before the time that its
+// client was promised. It also checks that a leader does not revoke a lease after it has refused a
+// renewal that was in time, and that no lease expires whose client renews it in time while nothing
+// is wrong.
 type Leases struct {
 	report   Report
 	promises *clientcheck.Leases
@@ -70,7 +71,8 @@ func (c *Leases) RecordRevoke(id int64, now time.Duration) {
 	c.promises.RecordRevoke(LeaseKey(id), now)
 }
 
-// RecordRenewed records that a client renews its lease in time, and that nothing is wrong until the client releases it.
+// RecordRenewed records that a client renews its lease in time, and that nothing is wrong until the
+// client releases it.
 func (c *Leases) RecordRenewed(id int64) { c.get(id).renewed = true }
 
 // RecordRefusal records that a leader has refused to renew a lease.
@@ -93,7 +95,8 @@ func (c *Leases) CheckExpiry(m *membership.Member, id int64) {
 	}
 }
 
-// CheckApplied checks a turn, if no member has applied as much before. It returns how many leases have expired in it.
+// CheckApplied checks a turn, if no member has applied as much before. It returns how many leases
+// have expired in it.
 func (c *Leases) CheckApplied(turn *state.ApplyResult, now time.Duration) (expired int) {
 	if turn.View.Applied.Index <= c.newest {
 		return 0
@@ -108,7 +111,8 @@ func (c *Leases) CheckApplied(turn *state.ApplyResult, now time.Duration) (expir
 		if !l.released {
 			expired++
 			if l.renewed {
-				c.report(clientcheck.RuleLeases, "lease %d has expired, although its client renews it in time and nothing is wrong", change.Lease.ID)
+				c.report(clientcheck.RuleLeases,
+					"lease %d has expired, although its client renews it in time and nothing is wrong", change.Lease.ID)
 			}
 		}
 		c.reportIfAny(c.promises.RecordEnd(LeaseKey(change.Lease.ID), now))

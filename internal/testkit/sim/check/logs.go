@@ -1,6 +1,7 @@
-// Package check compares the behaviour of the members of a simulated cluster with the rules of a correct cluster. Each
-// checker follows one rule over the whole life of all members, crashes included. The simulation reports events to the
-// checker, which changes nothing and returns violations. internal/testkit/clientcheck checks the responses to clients.
+// Package check compares the behaviour of the members of a simulated cluster with the rules of a
+// correct cluster. Each checker follows one rule over the whole life of all members, crashes
+// included. The simulation reports events to the checker, which changes nothing and returns
+// violations. internal/testkit/clientcheck checks the responses to clients.
 package check
 
 import (
@@ -18,15 +19,16 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/clientcheck"
 )
 
-// CommittedLog checks that there is one log: all members apply the same entry at an index, a term has one leader, and a
-// member votes once in a term. It also checks that after a crash a member still has everything that was durable and
-// everything that it has acknowledged.
+// CommittedLog checks that there is one log: all members apply the same entry at an index, a term
+// has one leader, and a member votes once in a term. It also checks that after a crash a member
+// still has everything that was durable and everything that it has acknowledged.
 type CommittedLog struct {
 	report  Report
 	entries []logEntry // by index
 	leaders map[uint64]uint64
 	members map[uint64]*durable
-	// applied is when a member first applied a request, removals the members whose removal was applied.
+	// applied is when a member first applied a request, removals the members whose removal was
+	// applied.
 	applied  map[uint64]time.Duration
 	removals map[uint64]bool
 	proposed map[uint64]proposal // that are bound to a term, by request
@@ -50,8 +52,15 @@ type proposal struct {
 
 // NewCommittedLog returns a checker of an empty log.
 func NewCommittedLog(report Report) *CommittedLog {
-	return &CommittedLog{report: report, leaders: map[uint64]uint64{}, members: map[uint64]*durable{}, applied: map[uint64]time.Duration{},
-		removals: map[uint64]bool{}, proposed: map[uint64]proposal{}, forced: map[uint64]bool{}}
+	return &CommittedLog{
+		report:   report,
+		leaders:  map[uint64]uint64{},
+		members:  map[uint64]*durable{},
+		applied:  map[uint64]time.Duration{},
+		removals: map[uint64]bool{},
+		proposed: map[uint64]proposal{},
+		forced:   map[uint64]bool{},
+	}
 }
 
 func (c *CommittedLog) durable(m *membership.Member) *durable {
@@ -64,7 +73,8 @@ func (c *CommittedLog) durable(m *membership.Member) *durable {
 // ForgetMember forgets what a member has done, because it has lost its data.
 func (c *CommittedLog) ForgetMember(id uint64) { delete(c.members, id) }
 
-// CheckStart checks what a member has read from its disk: the index up to which it has applied the log, and its term.
+// CheckStart checks what a member has read from its disk: the index up to which it has applied the
+// log, and its term.
 func (c *CommittedLog) CheckStart(m *membership.Member, applied, term uint64) {
 	d := c.durable(m)
 	if applied < d.flushed {
@@ -155,12 +165,13 @@ func (c *CommittedLog) addRequest(e *raftpb.Entry, now time.Duration) {
 	c.applied[id] = now
 	// A member that makes itself the only one may repeat entries in its new term.
 	if p, bound := c.proposed[id]; bound && p.term != e.GetTerm() && !c.forced[e.GetTerm()] {
-		c.report(clientcheck.RuleLeases, "what %s said about leases as leader of term %d is in the log in term %d", p.leader, p.term, e.GetTerm())
+		c.report(clientcheck.RuleLeases, "what %s said about leases as leader of term %d is in the log in term %d",
+			p.leader, p.term, e.GetTerm())
 	}
 }
 
-// RecordForced records that a member has made itself the only one in a new term. The leaders of this and later terms are gone, and
-// their entries with them.
+// RecordForced records that a member has made itself the only one in a new term. The leaders of
+// this and later terms are gone, and their entries with them.
 func (c *CommittedLog) RecordForced(term uint64) {
 	c.forced[term] = true
 	maps.DeleteFunc(c.leaders, func(t, _ uint64) bool { return t >= term })
@@ -184,8 +195,8 @@ func (c *CommittedLog) LastApplied() (index, term uint64) {
 	return index, c.entries[index].term
 }
 
-// MemberLogs checks that a member starts with the log that it had: with all entries that were durable, and without those
-// that others had replaced.
+// MemberLogs checks that a member starts with the log that it had: with all entries that were
+// durable, and without those that others had replaced.
 type MemberLogs struct {
 	report Report
 	logs   map[uint64]*memberLog
@@ -199,7 +210,8 @@ func NewMemberLogs(report Report) *MemberLogs {
 // memberLog is the logical log of a member, as consensus has written it.
 type memberLog struct {
 	terms []uint64 // by index; 0 where an installed snapshot stands for the entry
-	// writing are entries that are being written, installing the index of a snapshot that is being recorded.
+	// writing are entries that are being written, installing the index of a snapshot that is being
+	// recorded.
 	writing    []*raftpb.Entry
 	installing uint64
 }
@@ -217,7 +229,8 @@ func (l *memberLog) withEntries(ents []*raftpb.Entry) []uint64 {
 	return terms
 }
 
-// possibleLogs returns what the log may be after a crash, which may have left a part of the last write.
+// possibleLogs returns what the log may be after a crash, which may have left a part of the last
+// write.
 func (l *memberLog) possibleLogs() [][]uint64 {
 	all := [][]uint64{l.terms}
 	for n := range l.writing {
@@ -239,20 +252,22 @@ func (c *MemberLogs) get(id uint64) *memberLog {
 // ForgetMember forgets the log of a member, because it has lost its data.
 func (c *MemberLogs) ForgetMember(id uint64) { delete(c.logs, id) }
 
-// HasEntry reports whether the log of a member has an entry, or an installed snapshot that stands for it.
+// HasEntry reports whether the log of a member has an entry, or an installed snapshot that stands
+// for it.
 func (c *MemberLogs) HasEntry(id, index, term uint64) bool {
 	terms := c.get(id).terms
 	return index < uint64(len(terms)) && (terms[index] == 0 || terms[index] == term)
 }
 
-// CheckStart checks that the log that a member has read at its start is one that it may have. It returns the member's log,
-// wrapped so that the checker sees all writes.
+// CheckStart checks that the log that a member has read at its start is one that it may have. It
+// returns the member's log, wrapped so that the checker sees all writes.
 func (c *MemberLogs) CheckStart(m *membership.Member, cfg *consensus.Config) consensus.Log {
 	l := c.get(m.ID)
 	possible := l.possibleLogs()
 	at := slices.IndexFunc(possible, func(terms []uint64) bool { return isLog(terms, cfg) })
 	if at < 0 {
-		c.report("entries", "%s comes back with a log up to index %d that is not the one it had, which was up to %d", m.Name,
+		c.report("entries", "%s comes back with a log up to index %d that is not the one it had, which was up to %d",
+			m.Name,
 			cfg.PrevEntry.Index+uint64(len(cfg.Entries)), len(l.terms)-1)
 	} else {
 		*l = memberLog{terms: possible[at]}

@@ -14,8 +14,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
-// Revisions checks that a revision is used once: every member changes the same keys in the same way in it. The changes that it has seen
-// are the history of the store, with which answers and watches are compared.
+// Revisions checks that a revision is used once: every member changes the same keys in the same way
+// in it. The changes that it has seen are the history of the store, with which answers and watches
+// are compared.
 type Revisions struct {
 	*clientcheck.History
 	report Report
@@ -31,13 +32,15 @@ func NewRevisions(report Report) *Revisions {
 // Events returns the events of all revisions, in order. The caller does not change them.
 func (c *Revisions) Events() []watch.Event { return c.events }
 
-// CheckApplied checks what a turn has made of a member that was at revision from before. It fails if the member cannot read events.
+// CheckApplied checks what a turn has made of a member that was at revision from before. It fails
+// if the member cannot read events.
 func (c *Revisions) CheckApplied(m *membership.Member, st *state.State, from int64, turn *state.ApplyResult) error {
 	index, current := turn.View.Applied.Index, turn.View.KV.CurrentRevision()
 	events, from := turn.Events, min(from, c.NewestRevision())
 	if countRevisions(events) < current-from {
-		// The turn has no events of an entry that changes much, nor of what this member had applied when it crashed.
-		// Watchers read them too. Compacted events are left out if another member has shown them.
+		// The turn has no events of an entry that changes much, nor of what this member had applied
+		// when it crashed. Watchers read them too. Compacted events are left out if another member
+		// has shown them.
 		if compacted := turn.View.KV.CompactedRevision(); compacted <= c.NewestRevision() {
 			from = max(from, compacted)
 		}
@@ -59,7 +62,8 @@ func (c *Revisions) CheckApplied(m *membership.Member, st *state.State, from int
 		events = events[n:]
 	}
 	if current > c.NewestRevision() {
-		c.report("revisions", "%s is at revision %d at index %d, nothing has led there from %d", m.Name, current, index, c.NewestRevision())
+		c.report("revisions", "%s is at revision %d at index %d, nothing has led there from %d", m.Name, current, index,
+			c.NewestRevision())
 	}
 	return nil
 }
@@ -91,7 +95,8 @@ func (c *Revisions) checkRevision(m *membership.Member, index uint64, events []w
 	}
 	known := c.eventsOf(main)
 	same := slices.EqualFunc(known, events, func(a, b watch.Event) bool {
-		return a.Main == b.Main && a.Sub == b.Sub && a.Delete == b.Delete && bytes.Equal(a.Key, b.Key) && bytes.Equal(a.KV, b.KV)
+		return a.Main == b.Main && a.Sub == b.Sub && a.Delete == b.Delete && bytes.Equal(a.Key, b.Key) &&
+			bytes.Equal(a.KV, b.KV)
 	})
 	if !same {
 		c.report("revisions", "%s makes revision %d at index %d out of %s, another member has made it out of %s",
@@ -129,7 +134,8 @@ func keysOf(events []watch.Event) string {
 	return strings.Join(all, " ")
 }
 
-// Contents checks that members which have applied the same entries have the same content, tables included.
+// Contents checks that members which have applied the same entries have the same content, tables
+// included.
 type Contents struct {
 	report Report
 	at     map[uint64]Sum // by applied index
@@ -142,19 +148,20 @@ type Contents struct {
 // NewContents returns a checker that has seen no member.
 func NewContents(report Report) *Contents { return &Contents{report: report, at: map[uint64]Sum{}} }
 
-// CheckMember compares the content of a member. The caller leaves out members that are removing compacted revisions, which each
-// does at its own pace.
+// CheckMember compares the content of a member. The caller leaves out members that are removing
+// compacted revisions, which each does at its own pace.
 func (c *Contents) CheckMember(m *membership.Member, index uint64, got Sum) {
 	want, known := c.at[index]
 	if !known {
 		c.at[index] = got
 	} else if want != got {
-		c.report("state", "%s has another content at index %d than another member: %x, not %x", m.Name, index, got, want)
+		c.report("state", "%s has another content at index %d than another member: %x, not %x", m.Name,
+			index, got, want)
 	}
 }
 
-// CheckFinal compares a member with the others at the end of the run, when all have applied the same: by a sum of its engine that
-// is taken anew, and by the hash that operators see.
+// CheckFinal compares a member with the others at the end of the run, when all have applied the
+// same: by a sum of its engine that is taken anew, and by the hash that operators see.
 func (c *Contents) CheckFinal(m *membership.Member, eng engine.Engine, sum Sum, st *state.State) {
 	again, err := SumOf(eng)
 	if err != nil {
@@ -173,12 +180,14 @@ func (c *Contents) CheckFinal(m *membership.Member, eng engine.Engine, sum Sum, 
 	case c.first == "":
 		c.first, c.sum, c.hash = m.Name, sum, hash.Sum
 	case sum != c.sum || hash.Sum != c.hash:
-		c.report("state", "at the end %s and %s differ: %x and %x, %x and %x", c.first, m.Name, c.sum, sum, c.hash, hash.Sum)
+		c.report("state", "at the end %s and %s differ: %x and %x, %x and %x", c.first, m.Name, c.sum, sum,
+			c.hash, hash.Sum)
 	}
 }
 
-// Sum is a checksum of the content of an engine, which can follow each batch: the sum of the hashes of all pairs of key and
-// value. Revisions are apart from the tables, because a compaction removes them at each member's own pace.
+// Sum is a checksum of the content of an engine, which can follow each batch: the sum of the hashes
+// of all pairs of key and value. Revisions are apart from the tables, because a compaction removes
+// them at each member's own pace.
 type Sum struct{ revisions, tables uint64 }
 
 // SumOf returns the checksum of all that an engine holds.
@@ -248,7 +257,8 @@ func (s *Sum) addPair(key []byte, by uint64) {
 	}
 }
 
-// PairSum is FNV-1a over the key's length, key and value, mixed at the end so that sums of it do not cancel out.
+// PairSum is FNV-1a over the key's length, key and value, mixed at the end so that sums of it do
+// not cancel out.
 func PairSum(key, value []byte) uint64 {
 	const offset, prime = 14695981039346656037, 1099511628211
 	h := (offset ^ uint64(len(key))) * prime
