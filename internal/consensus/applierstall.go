@@ -37,8 +37,8 @@ func (n *Node) ReportCaughtUp(voter, applied uint64) {
 	_ = n.inbox.addCommand(command{kind: reportCaughtUp, member: voter, index: applied}) // the caller repeats it
 }
 
-// applierStall measures for how long the applier has had work without completing any. It is pure;
-// time is in ticks.
+// applierStall measures for how long the applier has had work without completing any. It does no
+// I/O and reads no clock; time is in ticks.
 type applierStall struct {
 	bound   uint64 // the ticks without progress after which the applier counts as stalled
 	applied uint64 // the applied index at the last update
@@ -46,6 +46,7 @@ type applierStall struct {
 
 	// successors are the voters that have applied more than this leader during the stall.
 	successors []uint64
+
 	// transferAt is the value of ticks from which one of the successors should lead.
 	transferAt uint64
 }
@@ -81,6 +82,7 @@ func (l *loop) checkApplierStall() {
 	s := &l.applier
 	s.ticks++
 	l.updateApplierStall()
+
 	if l.core.soft.RaftState != raft.StateLeader {
 		s.successors = nil // the reports are outdated when this member leads again
 	}

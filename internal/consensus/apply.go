@@ -18,6 +18,7 @@ import (
 type Batch struct {
 	Entries  []*raftpb.Entry
 	Snapshot *raftpb.SnapshotMetadata
+
 	// ConfState is the configuration before the first entry. If the last entry is a conf change,
 	// confchange.NextConfState computes the configuration after it. The applier must not modify
 	// ConfState.
@@ -49,7 +50,7 @@ func (b Batch) isEmpty() bool { return len(b.Entries) == 0 && b.Snapshot == nil 
 
 // applyQueue holds the committed entries that are not applied yet, and cuts them into batches for
 // the applier. The entries take at most maxApplyingBytes: raft hands out further ones only when it
-// is told that some are applied.
+// is told that some are applied. The loop owns the queue.
 type applyQueue struct {
 	msgs     []*raftpb.Message // MsgStorageApply messages with entries that are in no batch yet
 	consumed int               // the number of entries of msgs[0] that are in a batch already
@@ -58,11 +59,16 @@ type applyQueue struct {
 	// The other messages follow on the snapshot.
 	snapshot       *raftpb.SnapshotMetadata
 	beforeSnapshot int
+
 	// replacedResponses are the responses of messages that addSnapshot has dropped.
 	replacedResponses []*raftpb.Message
 
-	inFlight     []uint64 // last index of each batch that the applier has not acknowledged yet, in order
-	awaitingConf bool     // the newest of these batches changes the configuration, so no further batch can be made
+	// inFlight has the last index of each batch that the applier has not acknowledged, in order.
+	inFlight []uint64
+
+	// awaitingConf is set while the newest batch in flight changes the configuration. No further
+	// batch can be made until it is acknowledged.
+	awaitingConf bool
 
 	// conf is the configuration after the last acknowledged batch, and applied the index of the
 	// last entry of that batch.
@@ -116,6 +122,7 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 	if q.awaitingConf || len(q.msgs) == 0 {
 		return Batch{}, false
 	}
+
 	b := Batch{ConfState: q.conf}
 	for len(q.msgs) > 0 && !q.awaitingConf && (q.snapshot == nil || q.beforeSnapshot > 0) {
 		m := q.msgs[0]
@@ -127,21 +134,24 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 			}
 		}
 		q.consumed += len(ents)
+
 		if b.Entries == nil {
-			// without spare capacity, so that append copies the slice, which belongs to raft
+			// The slice belongs to raft. Without spare capacity, a later append copies it.
 			b.Entries = ents[:len(ents):len(ents)]
 		} else {
 			b.Entries = append(b.Entries, ents...)
 		}
+
 		if q.consumed < len(m.GetEntries()) {
-			// the batch ends at a conf change; the responses belong to the batch with the last
-			// entry of the message
+			// The batch ends at a conf change inside the message. The responses belong to the batch
+			// with the message's last entry.
 			break
 		}
 		b.responses = append(b.responses, m.GetResponses()...)
 		q.msgs[0], q.msgs, q.consumed = nil, q.msgs[1:], 0
 		q.beforeSnapshot = max(q.beforeSnapshot-1, 0)
 	}
+
 	q.inFlight = append(q.inFlight, b.lastIndex())
 	return b, true
 }
@@ -164,6 +174,7 @@ func (q *applyQueue) ackBatch(b Batch, changes []confchange.Change) error {
 		return fmt.Errorf("%w: the applier decided on %d conf changes in the batch up to index %d, which has %d",
 			ErrImpossible, len(changes), b.lastIndex(), want)
 	}
+
 	for _, cc := range changes {
 		next, err := confchange.NextConfState(q.conf, cc)
 		if err != nil {
@@ -171,6 +182,7 @@ func (q *applyQueue) ackBatch(b Batch, changes []confchange.Change) error {
 		}
 		q.conf, q.awaitingConf = next, false
 	}
+
 	q.inFlight = q.inFlight[1:]
 	q.applied = b.lastIndex()
 	if b.Snapshot != nil {

@@ -14,13 +14,13 @@ import (
 // raft's limits. Together they bound the entries that a member has between their proposal and their
 // apply. No entry is refused after it is committed.
 const (
-	// maxSizePerMsg is the size of the entries in one message to another member; etcd's figure. It
-	// is large enough to amortise a round trip, small enough that a lost or probing message costs
+	// maxSizePerMsg is the size of the entries in one message to another member, as in etcd. It is
+	// large enough to amortise a round trip, small enough that a lost or probing message costs
 	// little, and below the 64 MiB that rafthttp reads at most.
 	maxSizePerMsg = 1 << 20
 
-	// maxInflightMsgs is the number of messages with entries that are on their way to one member;
-	// etcd's figure (4096/8).
+	// maxInflightMsgs is the number of messages with entries that are in flight to one member, as
+	// in etcd (4096/8).
 	maxInflightMsgs = 512
 
 	// maxInflightBytes bounds the entries that are kept in memory for a slow member. With a round
@@ -39,17 +39,21 @@ const (
 )
 
 // core is raft with the additional state that this package keeps for it. It has no goroutine,
-// clock, disk or network: its methods take events as input, and ready returns the effects.
+// clock, disk or network: its methods take events as input, and ready returns the effects. The loop
+// owns it.
 type core struct {
 	id      uint64
 	rn      *raft.RawNode
 	storage *raftStorage
 
+	// soft, term and commit are raft's state as of the last call of ready. Within a turn,
+	// rn.BasicStatus can be newer.
 	soft   raft.SoftState
 	term   uint64
 	commit uint64
 
 	applied applyQueue
+
 	// conf is the configuration as raft has it. It can be ahead of applied.conf only while the
 	// entries of a bootstrap are applied, or those before a snapshot.
 	conf *raftpb.ConfState
@@ -58,12 +62,13 @@ type core struct {
 	// members may have applied the entries up to it, and may have told clients about them.
 	othersApplied uint64
 
-	// snapshotIndex is the index of the newest snapshot that raft has taken. From then on raft's
-	// configuration is that of the snapshot, also while changes before it are still applied.
+	// snapshotIndex is the index of the newest snapshot that raft has accepted. From then on raft
+	// has the snapshot's configuration, even while the applier still applies earlier conf changes.
 	snapshotIndex uint64
 
-	// campaignAt is the applied index from which on a sole voter campaigns at once. Before it, raft
-	// might have a configuration change to apply and would refuse. Afterwards it is hasCampaigned.
+	// campaignAt is the applied index at which a sole voter campaigns without an election timeout.
+	// Below it, raft might have an unapplied conf change and would refuse. Once it is reached,
+	// campaignAt becomes hasCampaigned.
 	campaignAt uint64
 
 	// pendingConfIndex is the index up to which entries must be applied before conf changes are
@@ -89,9 +94,10 @@ const hasCampaigned = math.MaxUint64
 type proposedData struct {
 	// uncommitted is the size of the data that raft has accepted as the leader of term and that is
 	// not applied yet. raft counts the same, but not the data that detach removes. It logs a
-	// warning for each proposal above its limit, so proposalRoom must refuse such proposals before.
+	// warning for each proposal above its limit, so stepProposal must refuse such proposals first.
 	uncommitted uint64
 	term        uint64
+
 	// detached is the data of entries that raft has taken since the last ready, in order; see
 	// detach.
 	detached [][]byte
@@ -115,6 +121,7 @@ func newCore(cfg Config, storage *raftStorage) (c *core, err error) {
 			c, err = nil, fmt.Errorf("start raft: %w", panicError(r))
 		}
 	}()
+
 	initial := storage.hardState
 	c = &core{id: cfg.ID, storage: storage, term: initial.GetTerm(), commit: initial.GetCommit(), conf: storage.conf,
 		campaignAt: initial.GetCommit(), applied: applyQueue{applied: cfg.Applied, conf: storage.conf}}
@@ -138,6 +145,7 @@ func newCore(cfg Config, storage *raftStorage) (c *core, err error) {
 	if err != nil {
 		return nil, fmt.Errorf("start raft: %w", err)
 	}
+
 	if len(cfg.Bootstrap) > 0 {
 		if err := c.bootstrap(cfg.Bootstrap); err != nil {
 			return nil, err
@@ -153,6 +161,7 @@ func (c *core) bootstrap(peers []raft.Peer) error {
 	if err := c.rn.Bootstrap(peers); err != nil {
 		return fmt.Errorf("bootstrap the raft log: %w", err)
 	}
+
 	conf := &raftpb.ConfState{}
 	for _, p := range peers {
 		conf.Voters = append(conf.Voters, p.ID)
@@ -163,8 +172,7 @@ func (c *core) bootstrap(peers []raft.Peer) error {
 }
 
 // tick advances raft's clock. The clock makes a leader send heartbeats, and other members campaign.
-// While the state of its disk forbids this member to campaign, its clock therefore stands still
-// unless it leads.
+// So the clock of a member that does not lead is stopped while its disk forbids a campaign.
 func (c *core) tick() {
 	if !c.disk.mayCampaign() && c.rn.BasicStatus().RaftState != raft.StateLeader {
 		return
@@ -181,6 +189,7 @@ func (c *core) maybeCampaign() error {
 		return nil
 	}
 	c.campaignAt = hasCampaigned
+
 	if !isSoleVoter(c.conf, c.id) {
 		return nil
 	}
@@ -198,6 +207,7 @@ func (c *core) step(m *raftpb.Message) {
 		_ = c.stepProposal(m)
 		return
 	}
+
 	if m.GetType() == raftpb.MsgReadIndex && !c.answersReads() {
 		return // the member that sent it asks again
 	}
@@ -210,6 +220,7 @@ func (c *core) step(m *raftpb.Message) {
 			return // the message would start a campaign, or make this member the leader
 		}
 	}
+
 	_ = c.rn.Step(m)
 }
 
@@ -233,12 +244,14 @@ func (c *core) stepProposal(m *raftpb.Message) error {
 	if payloadSize(m.GetEntries()) > c.proposalRoom() {
 		return raft.ErrProposalDropped
 	}
+
 	restore := c.detach(m.GetEntries())
 	err := c.rn.Step(m)
 	restore(err == nil)
 	if err != nil {
 		return err
 	}
+
 	if c.rn.BasicStatus().RaftState == raft.StateLeader {
 		c.proposed.uncommitted += payloadSize(m.GetEntries()) // after raft has replaced conf changes by empty entries
 	}
@@ -272,6 +285,8 @@ func (c *core) finishAppend(m *raftpb.Message) error {
 	if err := c.storage.append(m.GetEntries()); err != nil {
 		return err
 	}
+
+	// The storage must have the entries first: on these responses raft drops its own copy of them.
 	for _, resp := range m.GetResponses() {
 		if resp.GetTo() == c.id {
 			c.step(resp)
@@ -280,7 +295,7 @@ func (c *core) finishAppend(m *raftpb.Message) error {
 	return nil
 }
 
-// installSnapshot lets the log in memory begin after a durable snapshot of another member, and
+// installSnapshot resets the in-memory log to begin after a durable snapshot of another member, and
 // queues the snapshot for the applier. raft counts the snapshot as applied when it gets the
 // responses of the MsgStorageAppend.
 func (c *core) installSnapshot(meta *raftpb.SnapshotMetadata) {
@@ -297,6 +312,7 @@ func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 		return err
 	}
 	c.storage.setSnapshotMeta(c.applied.applied, c.applied.conf)
+
 	for _, cc := range changes {
 		if b.lastIndex() <= c.snapshotIndex {
 			continue // the snapshot includes its result
@@ -311,10 +327,11 @@ func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 			c.conf = got
 		}
 		if isSoleMember(c.conf, c.id) && !isSoleMember(was, c.id) {
-			// a read without a round must wait for this index, see canReadLocally
+			// A read without a round must wait for this index; see canReadLocally.
 			c.othersApplied = c.rn.BasicStatus().GetCommit()
 		}
 	}
+
 	for _, m := range b.responses {
 		c.step(m)
 		if m.GetType() == raftpb.MsgStorageApplyResp {
@@ -339,6 +356,7 @@ func (c *core) ready() effects {
 	var eff effects
 	for c.rn.HasReady() {
 		rd := c.rn.Ready()
+
 		if rd.SoftState != nil {
 			if rd.Lead != c.soft.Lead {
 				eff.leaderChanged = true
@@ -353,11 +371,12 @@ func (c *core) ready() effects {
 			c.term, c.commit = rd.GetTerm(), rd.GetCommit()
 		}
 		if n := len(rd.Entries); n > 0 && c.pendingConfIndex == noIndexYet {
-			// these entries include the conf change that proposeEntries has just proposed
+			// These entries include the conf change that proposeEntries has just proposed.
 			c.pendingConfIndex = rd.Entries[n-1].GetIndex()
 		}
 		eff.reads = append(eff.reads, rd.ReadStates...)
-		// requests for votes are sent only after the log writer has stored the new term
+
+		// Vote requests are sent only after the log writer has stored the new term.
 		for _, m := range delayVoteRequests(rd.Messages) {
 			switch m.GetTo() {
 			case raft.LocalAppendThread:
@@ -391,6 +410,7 @@ func delayVoteRequests(msgs []*raftpb.Message) []*raftpb.Message {
 	if !slices.ContainsFunc(msgs, isRequest) {
 		return msgs
 	}
+
 	write := slices.IndexFunc(msgs, func(m *raftpb.Message) bool { return m.GetTo() == raft.LocalAppendThread })
 	if write < 0 {
 		panic(impossibleState{"raft asks for votes in a term that it does not want stored"})
@@ -404,10 +424,10 @@ func delayVoteRequests(msgs []*raftpb.Message) []*raftpb.Message {
 }
 
 // raft copies every proposal with its data. In a cluster of one member, this takes some percent of
-// the processor time of a put. raft needs the data of ordinary entries only to limit their size,
-// and here core.proposalRoom does that. So the leader of such a cluster proposes entries without
-// their data (detach). The entries that raft creates from the proposals get the data back before
-// they are written (reattach).
+// the CPU time of a put. raft needs the data of ordinary entries only to limit their size, and here
+// core.proposalRoom does that. So the leader of such a cluster proposes entries without their data
+// (detach). The entries that raft creates from the proposals get the data back before they are
+// written (reattach).
 
 // withoutData stands for data that was detached. It is empty but not nil, unlike the data of the
 // entry with which a leader begins its term.
@@ -421,6 +441,7 @@ func (c *core) detach(ents []*raftpb.Entry) (restore func(taken bool)) {
 	if c.rn.BasicStatus().RaftState != raft.StateLeader || !isSoleMember(c.conf, c.id) {
 		return func(bool) {}
 	}
+
 	before := len(c.proposed.detached)
 	offered := make([]*raftpb.Entry, 0, len(ents)) // the entries without their data; raft may replace elements of ents
 	for _, e := range ents {
@@ -433,6 +454,7 @@ func (c *core) detach(ents []*raftpb.Entry) (restore func(taken bool)) {
 			e.Data = withoutData
 		}
 	}
+
 	return func(taken bool) {
 		for i, e := range offered {
 			e.Data = c.proposed.detached[before+i]
@@ -450,6 +472,7 @@ func (c *core) reattach(ents []*raftpb.Entry) {
 	if len(c.proposed.detached) == 0 {
 		return // another member's entries may have empty data that is not nil, and keep it
 	}
+
 	n := 0
 	for _, e := range ents {
 		if e.Data != nil && len(e.Data) == 0 {
@@ -460,6 +483,7 @@ func (c *core) reattach(ents []*raftpb.Entry) {
 	if n != len(c.proposed.detached) {
 		panic(impossibleState{"raft has taken proposals and not written them"})
 	}
+
 	clear(c.proposed.detached)
 	c.proposed.detached = c.proposed.detached[:0]
 }
@@ -476,7 +500,7 @@ func isSoleMember(cs *raftpb.ConfState, id uint64) bool {
 	return isSoleVoter(cs, id) && len(cs.GetLearners()) == 0 && len(cs.GetLearnersNext()) == 0
 }
 
-// isMember reports whether id votes or learns.
+// isMember reports whether id is a voter or a learner.
 func isMember(cs *raftpb.ConfState, id uint64) bool {
 	return slices.Contains(cs.GetVoters(), id) || slices.Contains(cs.GetVotersOutgoing(), id) ||
 		slices.Contains(cs.GetLearners(), id) || slices.Contains(cs.GetLearnersNext(), id)

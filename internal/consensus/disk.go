@@ -16,18 +16,18 @@ import (
 // network had lost them. For the cluster the member is then a slow one: it acknowledges nothing
 // new, so the leader sends little more, and does not count it for a commit.
 //
-// It still writes what needs next to no room and never grows: terms, votes, and the first entry of
-// a leader's term, which has no data. So a majority of full disks can elect a leader, which serves
-// reads. If that leader has entries that the full disks lack, it can commit nothing, and makes way
-// for a member with a shorter log; see loop.abdicateIfBlocked.
+// It still writes records that need almost no room and never grow: terms, votes, and the first
+// entry of a leader's term, which has no data. So a majority of full disks can elect a leader,
+// which serves reads. If that leader has entries that the full disks lack, it can commit nothing,
+// and makes way for a member with a shorter log; see loop.abdicateIfBlocked.
 
-// ErrDiskFull says that the disk has no room for more entries: ask another member.
+// ErrDiskFull means that the disk has no room for more entries. The caller may try another member.
 var ErrDiskFull = errors.New("consensus: the disk has no room for more entries")
 
-// SetDiskFull says whether the disk has no room for more entries. As long as it has none, Propose
-// refuses, and the node drops entries and snapshots of the leader from its next turn on. The log
-// gets what the node had accepted before. The member does not campaign either, unless mayLead is
-// set, because a leader has to write.
+// SetDiskFull sets whether the disk has no room for more entries. While it is full, Propose
+// refuses. From its next turn on, the node also drops the leader's entries and snapshots. Entries
+// that it has already accepted are still written. Unless mayLead is set, the member does not
+// campaign, because a leader has to write.
 func (n *Node) SetDiskFull(full, mayLead bool) {
 	n.yields.Store(full && !mayLead)
 	n.diskFull.Store(full)
@@ -37,23 +37,25 @@ func (n *Node) SetDiskFull(full, mayLead bool) {
 // caller must not change ids afterwards.
 func (n *Node) SetFullVoters(ids []uint64) { n.fullVoters.Store(&ids) }
 
-// HandOver transfers leadership to the active one of these voters that has most of the log. It does
-// nothing if this member does not lead.
+// HandOver transfers leadership to one of the given voters: the active one with the highest match
+// index. It does nothing if this member does not lead.
 func (n *Node) HandOver(to []uint64) {
 	_ = n.inbox.addCommand(command{kind: handOver, members: to}) // the caller sees that this member still leads
 }
 
-// diskState is what core has to know of the disk of the raft log.
+// diskState is core's view of the disk that holds the raft log.
 type diskState struct {
 	stalled bool // the disk hangs; the loop sets it, because core has no clock
 	full    bool // the disk has no room for entries; see Node.SetDiskFull
 	yields  bool // the disk is full, and other members can lead
+
 	// matchedTerm is the term of the leader that knows up to which index this log equals its own;
 	// see core.fitToDisk.
 	matchedTerm uint64
 
 	// blockedTicks is how long full disks have kept this leader from committing its first entry.
 	blockedTicks uint64
+
 	// abdicationTicks is how long this member still leaves leadership to the others.
 	abdicationTicks uint64
 }
@@ -81,6 +83,7 @@ func (c *core) fitToDisk(m *raftpb.Message) *raftpb.Message {
 	case m.GetType() != raftpb.MsgApp:
 		return m
 	}
+
 	var fitting []*raftpb.Entry
 	if c.hasEntry(m.GetIndex(), m.GetLogTerm()) {
 		c.disk.matchedTerm = m.GetTerm()
@@ -93,6 +96,7 @@ func (c *core) fitToDisk(m *raftpb.Message) *raftpb.Message {
 	} else if c.disk.matchedTerm == m.GetTerm() {
 		return nil // a further entry, which follows on entries that were left out here
 	}
+
 	return &raftpb.Message{
 		Type: m.Type, To: m.To, From: m.From, Term: m.Term, LogTerm: m.LogTerm, Index: m.Index, Commit: m.Commit,
 		Entries: fitting,
@@ -103,6 +107,7 @@ const (
 	// blockedElections is the number of election timeouts after which a blocked leader abdicates.
 	// Followers with its whole log have acknowledged its first entry long before.
 	blockedElections = 2
+
 	// abdicationElections is the number of election timeouts for which it then does not campaign:
 	// up to two until raft steps down, and the rest for the others to elect a leader.
 	abdicationElections = 10
@@ -136,6 +141,7 @@ func (c *core) isBlockedBy(full []uint64) bool {
 	if len(full) == 0 || !c.leadsIn(c.term) || c.applied.committedTerm == c.term {
 		return false
 	}
+
 	lacking := 0
 	c.rn.WithProgress(func(id uint64, _ raft.ProgressType, p tracker.Progress) {
 		if term, err := c.storage.Term(p.Match); slices.Contains(full, id) && (err != nil || term != c.term) {
@@ -171,20 +177,21 @@ func (c *core) handOver(to []uint64) {
 	}
 }
 
-// mostCurrentVoter returns the active voter besides this leader that has most of its log, of those
-// that eligible accepts. It returns None if there is none, if this member does not lead, or if it
-// is transferring leadership already.
+// mostCurrentVoter returns the voter with the highest match index among the other active voters
+// that eligible accepts. It returns None if there is none, if this member does not lead, or if a
+// leader transfer is already in progress.
 func (c *core) mostCurrentVoter(eligible func(id uint64, p tracker.Progress) bool) uint64 {
 	st := c.rn.BasicStatus()
 	if st.RaftState != raft.StateLeader || st.LeadTransferee != raft.None {
 		return raft.None
 	}
+
 	best, match := raft.None, uint64(0)
 	c.rn.WithProgress(func(id uint64, kind raft.ProgressType, p tracker.Progress) {
 		switch {
 		case id == c.id, kind != raft.ProgressTypePeer, !p.RecentActive, !eligible(id, p):
 		case best == raft.None, p.Match > match, p.Match == match && id < best:
-			// the lowest ID, because WithProgress has no fixed order
+			// Among equal match indexes, the lowest ID wins.
 			best, match = id, p.Match
 		}
 	})
@@ -194,10 +201,11 @@ func (c *core) mostCurrentVoter(eligible func(id uint64, p tracker.Progress) boo
 // Ticks and other members do not wait for this member's disk: a leader whose disk hangs continues
 // to send entries and heartbeats, and the other members commit without it. Only the clients of this
 // member and lease work wait, and the whole cluster does once one more member fails.
+//
 // A leader whose log writer has been silent for an election timeout therefore transfers leadership
-// to a member that has proved that it can write. An election timeout is also how long members
-// tolerate a leader that they do not hear. A member whose disk hangs does not campaign. It could
-// win with the votes of the others before its own is durable, and would forget the term in a crash.
+// to a member that has proved that it can write. Members tolerate a silent leader for the same
+// time. A member whose disk hangs does not campaign, because a candidate must make its term and
+// vote durable (see delayVoteRequests).
 
 // stallTransferPause is the number of election timeouts between two transfers of leadership because
 // of the disk. It bounds how often leadership moves when all disks are bad. It also bounds the time
@@ -205,13 +213,13 @@ func (c *core) mostCurrentVoter(eligible func(id uint64, p tracker.Progress) boo
 // after one election timeout.
 const stallTransferPause = 10
 
-// stallDetector measures how long the log writer has been silent while messages wait for it. It is
-// pure; time is in ticks.
+// stallDetector measures how long the log writer has been silent while messages wait for it. It
+// does no I/O and reads no clock; time is in ticks.
 type stallDetector struct {
-	bound    uint64 // the ticks of silence after which the disk counts as stalled
-	waiting  []*raftpb.Message
-	since    uint64 // when the writer last was idle or returned a message
-	recorded termVote
+	bound    uint64            // the ticks of silence after which the disk counts as stalled
+	waiting  []*raftpb.Message // queued for the log writer and not durable yet, in order
+	since    uint64            // when the writer last was idle or returned a message
+	recorded termVote          // the newest term and vote that were queued for the log writer
 }
 
 // addWrites records the messages that the log writer is given. A message that only moves the commit
@@ -245,13 +253,13 @@ func (s *stallDetector) isStalled(now uint64) bool {
 	return len(s.waiting) > 0 && now-s.since >= s.bound
 }
 
-// checkDiskStall notes in the core and in the server's log when the disk begins to stall and when
-// it writes again.
+// checkDiskStall updates core.disk.stalled, and logs when a stall begins or ends.
 func (l *loop) checkDiskStall() {
 	stalled := l.disk.isStalled(l.now)
 	if stalled == l.core.disk.stalled {
 		return
 	}
+
 	l.core.disk.stalled = stalled
 	if !stalled {
 		l.node.cfg.Logger.Info("the disk of the raft log completes writes again",
@@ -277,6 +285,7 @@ func (l *loop) transferIfStalled() {
 	if to == raft.None {
 		return
 	}
+
 	l.nextStallTransfer = l.now + stallTransferPause*uint64(l.node.cfg.ElectionTicks)
 	l.node.counters.StallTransfers.Add(1)
 	l.node.cfg.Logger.Warn("transferring leadership because the disk stalls",

@@ -11,35 +11,40 @@ import (
 // Clients that are answered together send their next requests at nearly the same time. If the log
 // writer wrote the first of these at once, the others would wait for its sync and then for their
 // own. It therefore waits briefly until all these requests have come, and writes them with one
-// sync. On a slow disk this saves time, and on a fast one the processor time of writes.
+// sync. On a slow disk this saves time, and on a fast one the CPU time of writes.
 //
 // Leader and followers do the same. The leader sends entries before they are durable, so all
 // members wait at the same time, and their waits do not add up.
 
 const (
-	// minGroupWrite is the duration of a write from which on the next one may wait. hungWrite is
-	// the duration above which it does not: the disk was held up.
+	// A write waits for a group only if the previous write took between minGroupWrite and
+	// hungWrite. A longer write means that the disk was held up.
 	minGroupWrite, hungWrite = 50 * time.Microsecond, 100 * time.Millisecond
+
 	// A write waits at most as long as the last one took, but not longer than fullGroupWait, within
 	// which clients on the same network send their next requests. After a slow write, it waits up
 	// to 1/groupWaitShare of the time of that write, if this is longer.
 	fullGroupWait  = 500 * time.Microsecond
 	groupWaitShare = 4
-	// maxGroupBytes is the data from which on a write takes its time for the data and not for the
-	// sync. The next one then does not wait.
+
+	// maxGroupBytes is the size from which the data, not the sync, dominates the time of a write.
+	// The next write then does not wait.
 	maxGroupBytes = 1 << 20
-	// maxSkippedWaits bounds how many waits are left out after some that were in vain.
+
+	// maxSkippedWaits bounds the backoff: the number of waits that are skipped after a wait has
+	// timed out.
 	maxSkippedWaits = 64
 )
 
-// groupCommit is what the log writer knows of its last write with entries, to decide whether the
-// next one waits for more entries.
+// groupCommit describes the last write with entries. The log writer owns it, and decides from it
+// whether the next write waits for more entries.
 type groupCommit struct {
-	began    time.Time // of the write under way; zero with a Stepper, which reads no clock
-	took     time.Duration
-	expected int // the entries that the next write waits for
-	// skip is the number of waits that are still left out. skipped is how many were left out after
-	// the last wait in vain; it doubles with each.
+	began    time.Time     // start of the current write; zero with a Stepper, which reads no clock
+	took     time.Duration // duration of the last write with entries; 0 if that reached maxGroupBytes
+	expected int           // the number of entries that the next write waits for
+
+	// skip is the number of waits that are still to be skipped. skipped is the value that skip got
+	// at the last timeout. It doubles with each timeout, and a successful wait resets it.
 	skip, skipped int
 }
 
@@ -49,8 +54,8 @@ func maxGroupWait(took time.Duration) time.Duration {
 }
 
 // awaitGroup delays the next write until the expected entries are queued, so that one sync covers
-// them all. It waits at most for maxGroupWait. If that was in vain, it does not delay some of the
-// following writes. The timer wakes the writer, as new entries do.
+// them all. It waits at most for maxGroupWait. After a timeout it backs off and skips some of the
+// following waits. The timer wakes the writer, as new entries do.
 func (w *logWriter) awaitGroup() {
 	g := &w.group
 	if g.took < minGroupWrite || g.took > hungWrite {
@@ -63,15 +68,19 @@ func (w *logWriter) awaitGroup() {
 		g.skip--
 		return
 	}
+
+	// From here on, addMessages wakes the writer only for a complete group or an urgent message.
 	w.mu.Lock()
 	w.mu.awaited = g.expected
 	w.mu.Unlock()
+
 	began, limit := time.Now(), maxGroupWait(g.took)
 	if w.timer == nil {
 		w.timer = w.newTimer(w.wakeWriter)
 	}
 	w.timer.Set(limit)
 	defer w.timer.Set(0)
+
 	for w.countQueuedEntries() < g.expected {
 		if time.Since(began) >= limit {
 			g.skipped = min(max(2*g.skipped, 1), maxSkippedWaits)
@@ -83,10 +92,11 @@ func (w *logWriter) awaitGroup() {
 	g.skipped = 0
 }
 
-// recordWrite records the duration of a write of entries, and how many entries the next write waits
-// for: as many again, because the clients of these entries send their next requests, and those that
-// other clients have queued meanwhile, including the deferred proposals. It is called before raft
-// or another member learns of the write.
+// recordWrite records the duration of a write, and computes how many entries the next write waits
+// for. It expects one entry for each written one, because those clients send their next requests.
+// It adds the entries that other clients have queued meanwhile, and the deferred proposals.
+//
+// It must be called before raft or another member learns of the write.
 func (w *logWriter) recordWrite(ents []*raftpb.Entry, deferred int) {
 	g := &w.group
 	if len(ents) == 0 || g.began.IsZero() {
@@ -99,28 +109,29 @@ func (w *logWriter) recordWrite(ents []*raftpb.Entry, deferred int) {
 		g.took = 0 // the data took the time, not the sync: the next write does not wait
 		return
 	}
+
 	g.expected = len(ents) + deferred
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, m := range w.mu.msgs {
 		if m.GetCommit() >= ents[len(ents)-1].GetIndex() {
-			// a majority of other members was faster: the clients have their answers, and the
-			// queued entries are their next requests
+			// A majority of other members was faster. The clients have their responses, and the
+			// queued entries are their next requests.
 			return
 		}
 		g.expected += len(m.GetEntries())
 	}
 }
 
-// countQueuedEntries returns the number of queued entries, or the largest number if something is
-// queued that must not wait.
+// countQueuedEntries returns the number of queued entries, or math.MaxInt if the writer must not
+// wait: an urgent message is queued, or stop was called.
 func (w *logWriter) countQueuedEntries() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.countEntriesLocked()
 }
 
-// countEntriesLocked is countQueuedEntries, called with the lock.
+// countEntriesLocked is countQueuedEntries, called with w.mu held.
 func (w *logWriter) countEntriesLocked() (count int) {
 	if w.mu.stopped || slices.ContainsFunc(w.mu.msgs, isUrgent) {
 		return math.MaxInt

@@ -34,7 +34,7 @@ type arrivals struct {
 	commands  []command
 	applied   []appliedBatch
 	written   []*raftpb.Message // MsgStorageAppend that are durable, in order
-	released  checkpoint        // up to where entries may leave the memory
+	released  checkpoint        // entries up to it may be dropped from memory; index 0 if there is none
 }
 
 // reset empties the arrivals, but keeps their slices for the next turn.
@@ -94,21 +94,27 @@ func (c command) aboutSnapshot() bool {
 // logWriter.awaitGroup.
 type inbox struct {
 	wake chan struct{} // of capacity 1: a token means that there is input for the loop
+
 	// maxProposals is the maximum number of queued proposals.
 	maxProposals int
-	// isSoleVoter is set by the loop.
+
+	// isSoleVoter says that this member is the only voter. The loop sets it in each turn.
 	isSoleVoter atomic.Bool
 
 	mu struct {
 		sync.Mutex
+
 		arrivals
-		// The number of proposals, their bytes and the number of reads that wait here or in the
-		// loop and are not in raft yet.
+
+		// queued and queuedBytes count the proposals that raft has not accepted yet, here and in
+		// loop.waiting. queuedReads counts the reads that are not answered yet. The loop decreases
+		// them with releaseRoom.
 		queued, queuedBytes, queuedReads int
-		stopped                          bool
-		full                             bool // proposals are refused until more of the log is flushed, see setFull
-		writing                          bool // between beginWrite and addWritten
-		failure                          error
+
+		stopped bool
+		full    bool  // proposals are refused until more of the log is flushed, see setFull
+		writing bool  // between beginWrite and addWritten
+		failure error // the first error passed to setFailure
 	}
 }
 
@@ -128,12 +134,14 @@ func (in *inbox) wakeLoop() {
 func (in *inbox) addProposal(p Proposal) error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
+
 	switch {
 	case in.mu.stopped:
 		return ErrStopped
 	case !in.admitLocked(1, len(p.Data)):
 		return ErrBusy
 	}
+
 	in.mu.proposals = append(in.mu.proposals, p)
 	if isDeferred := in.mu.writing && in.isSoleVoter.Load() && in.mu.queued < maxDeferredProposals &&
 		in.mu.queuedBytes < maxDeferredBytes; !isDeferred {
@@ -161,8 +169,8 @@ func (in *inbox) admitLocked(proposals, bytes int) bool {
 	return true
 }
 
-// addRead queues a linearizable read, whose done the loop calls with its index. It returns ErrBusy
-// if too many reads wait, and ErrStopped after stop.
+// addRead queues a linearizable read, for which the loop calls done with the read index. It returns
+// ErrBusy if too many reads wait, and ErrStopped after stop.
 func (in *inbox) addRead(done func(uint64, error)) error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -248,7 +256,7 @@ func (in *inbox) addWritten(msgs []*raftpb.Message) {
 	in.wakeLoop()
 }
 
-// setReleased tells the loop that entries up to the checkpoint may leave the memory.
+// setReleased tells the loop that entries up to the checkpoint may be dropped from memory.
 func (in *inbox) setReleased(cp checkpoint) {
 	in.mu.Lock()
 	defer in.mu.Unlock()

@@ -8,17 +8,17 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// succession follows the leaders of this member. It decides two questions about proposals: whether
-// to pass them on to the leader now, and from when on those that were passed on to an earlier
-// leader are lost. It is pure; time is in ticks.
+// succession tracks changes of the leader. It decides whether to pass proposals on to the leader
+// now, and when proposals that were passed on to an earlier leader count as lost. It does no I/O
+// and reads no clock; time is in ticks.
 //
 // A proposal is never passed on twice, because both leaders could append it. If it is missing when
 // the first entry of the next leader is applied here, the entry that the earlier leader may have
 // appended is replaced and does not come back. Only a message that the earlier leader has not
 // processed yet can still bring the proposal into the log, because a deposed leader forwards it to
 // the next one. A leader that transfers leadership does that at once, so its proposals get one more
-// election timeout. A leader that has fallen silent does it when it comes back. Nothing waits for
-// that: the outcome of the proposal is unknown.
+// election timeout. A leader that has fallen silent does it when it comes back. This member does
+// not wait for that, so the outcome of the proposal is unknown.
 type succession struct {
 	self    uint64
 	silence uint64 // the ticks without a message after which a leader counts as silent
@@ -27,12 +27,14 @@ type succession struct {
 	leader      uint64
 	heard       uint64 // when the leader sent its last message, or when the leader changed
 	unreachable bool   // a message to the leader was lost since then
-	// the previous leader was alive to the end, so it may still pass on proposals that it did not
-	// append
+
+	// handsOver says that the previous leader was alive to the end. It may still pass on proposals
+	// that it did not append.
 	handsOver bool
 
 	appliedTerm      uint64 // the newest term of which an entry is applied
 	appliedTermSince uint64 // when the first entry of appliedTerm was applied
+
 	// settled is the term before which no proposal is open: each proposal that raft accepted in an
 	// earlier term is either applied or lost.
 	settled uint64
@@ -49,8 +51,8 @@ func (s *succession) hear(now, from uint64) {
 	}
 }
 
-// loseContact records that a message to a member was not delivered. If the leader is dead, this is
-// known long before it is missed.
+// loseContact records that a message to a member was not delivered. This detects a dead leader long
+// before its silence does.
 func (s *succession) loseContact(to uint64) {
 	if to == s.leader {
 		s.unreachable = true
@@ -58,8 +60,8 @@ func (s *succession) loseContact(to uint64) {
 }
 
 // isSilent reports whether the leader, another member, has sent nothing for a while, or nothing
-// since a message to it was lost. Proposals wait then for its next message or for the next leader:
-// they would be lost with a leader that does not come back.
+// since a message to it was lost. Proposals then wait for its next message or for the next leader,
+// because they would be lost with a leader that does not come back.
 func (s *succession) isSilent(now uint64) bool {
 	return s.unreachable || s.silentFor(now) >= s.silence
 }
@@ -91,6 +93,7 @@ func (s *succession) update(now, leader, term, applied uint64) {
 		}
 		s.leader, s.heard, s.unreachable = leader, now, false
 	}
+
 	if applied != term || s.settled == term {
 		return
 	}
@@ -114,6 +117,7 @@ func (l *loop) endForLackOfLeader() {
 	if l.succession.leaderlessFor(l.now) >= patience {
 		l.failReads(l.reads.abandonRounds(), ErrLeaderChanged) // their clients can ask another member
 	}
+
 	// A proposal that another member has forwarded must not enter the log this late. That member
 	// has told its client by now that the outcome is unknown, and the client may have written
 	// something newer.
@@ -138,12 +142,14 @@ func (c *core) resignBeforeRemoval(ents []*raftpb.Entry) bool {
 		!slices.ContainsFunc(ents, c.removesSelf) {
 		return false
 	}
+
 	if c.resigned.term != st.GetTerm() {
 		c.resigned.term, c.resigned.times = st.GetTerm(), 0
 	}
 	if c.resigned.times == maxResignations {
 		return false
 	}
+
 	c.resigned.times++
 	c.rn.TransferLeader(voters[0] ^ voters[1] ^ c.id) // to the other voter
 	return true

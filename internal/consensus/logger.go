@@ -11,15 +11,15 @@ import (
 // they keep their text and level, under etcd's logger name.
 type raftLogger struct{ lg *zap.Logger }
 
-// impossibleState is what raft's own panics are turned into: the loop recovers it and stops the
-// member with its text.
+// impossibleState is the panic value for a violated invariant, in raft or in this package. The loop
+// recovers it and stops the member with its text.
 type impossibleState struct{ text string }
 
 // lostEntries is the value with which raft panics if the leader says that entries are committed
 // which this member's log does not have. A leader says so only of entries that this member has
 // acknowledged in the leader's term (bcastHeartbeat and sendHeartbeat in raft.go of raft v3.7.0).
-// So raft is not to blame: the member was started on an old copy of its directory, or its disk has
-// lost data.
+// So the cause is outside raft: the member was started on an old copy of its directory, or its disk
+// has lost data.
 type lostEntries struct{ committed, last any }
 
 // lostEntriesFormat is the text of that panic (commitTo in log.go of raft v3.7.0).
@@ -44,9 +44,10 @@ func (l raftLogger) logf(level zapcore.Level, format string, v []any) {
 	}
 }
 
-// infoLevel returns the level for an info message of raft. The message about entries that are
-// acknowledged again while they are in the log already is for debugging. With asynchronous storage
-// writes it comes with every other append. etcd does not use them and never prints it.
+// infoLevel returns the level for an info message of raft. It lowers one message to debug level:
+// that about a repeated acknowledgement of entries that are already in the log. With asynchronous
+// storage writes, raft logs it for every other append. etcd does not use such writes and never
+// prints it.
 func infoLevel(format string) zapcore.Level {
 	if format == "entry at index %d missing from unstable log; ignoring" {
 		return zapcore.DebugLevel

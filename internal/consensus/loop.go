@@ -13,37 +13,48 @@ import (
 )
 
 const (
-	// maxTurnBytes bounds what one turn gives to raft. A turn that writes this much gains nothing
-	// from more, and the turns after it overlap with its fsync.
+	// maxTurnBytes bounds the proposal data that one turn passes to raft. A larger write gains
+	// nothing, and the following turns overlap with this turn's fsync.
 	maxTurnBytes = 8 << 20
 
 	// readRetryInterval is etcd's interval after which an unanswered read-index round is repeated.
 	readRetryInterval = 500 * time.Millisecond
 
-	// baseRequestTimeout and two election timeouts are what a request may wait for a leader or an
-	// answer, as in etcd.
+	// baseRequestTimeout plus two election timeouts is how long a request may wait for a leader or
+	// a response, as in etcd.
 	baseRequestTimeout = 5 * time.Second
 )
 
 // loop owns raft. All its methods run on one goroutine: that of Node.Run, or the caller of the
-// Stepper.
+// Stepper. Only that goroutine uses its fields.
 type loop struct {
-	node           *Node
-	core           *core
+	node *Node
+	core *core
+
 	now            uint64 // in ticks since Run
 	requestTimeout uint64 // the ticks that a proposal or a read may wait
-	waiting        []waitingProposal
-	spareEntries   []raftpb.Entry // a buffer of offerProposals
-	reads          readRounds
-	succession     succession
-	full           bool // the inbox was told to refuse proposals because too much of the log is not flushed
-	arrivals       arrivals
+
+	// waiting holds the proposals that raft has not accepted yet, in arrival order. Each one
+	// occupies room in the inbox until raft accepts it or it is dropped.
+	waiting      []waitingProposal
+	spareEntries []raftpb.Entry // a buffer of offerProposals
+
+	reads      readRounds
+	succession succession
+
+	// full mirrors inbox.mu.full: proposals are refused because too much of the log is not flushed.
+	full bool
+
+	// arrivals is the input of the current or last turn. The next turn returns its memory to the
+	// inbox.
+	arrivals arrivals
 
 	disk              stallDetector
 	applier           applierStall
 	nextStallTransfer uint64 // the first tick at which leadership may be transferred again because of a stall
 
-	// waiting requests for progress; they arrive as commands, which are bounded
+	// matchQueries holds the callbacks of pending Matches calls. They arrive as commands, which are
+	// bounded.
 	matchQueries []func(map[uint64]uint64, error)
 }
 
@@ -56,6 +67,7 @@ func newLoop(n *Node, c *core, firstRound uint64, hs *raftpb.HardState) *loop {
 	if stallTicks == 0 {
 		stallTicks = n.cfg.ElectionTicks
 	}
+
 	return &loop{
 		node:           n,
 		core:           c,
@@ -74,6 +86,7 @@ func (n *Node) Run(ctx context.Context) error {
 	if !n.started.CompareAndSwap(false, true) {
 		return errors.New("run consensus: it runs or ran already")
 	}
+
 	written := make(chan error, 1)
 	go func() {
 		err := n.runLogWriter()
@@ -82,13 +95,19 @@ func (n *Node) Run(ctx context.Context) error {
 		}
 		written <- err
 	}()
+
 	err := n.loop.run(ctx)
+
+	// The loop has returned, so the log writer gets no further messages. It writes its queue and
+	// exits.
 	n.loop.stop()
 	n.writer.stop()
-	// often the loop has returned the log writer's error, which setFailure passes to it
+	// The loop often returns the log writer's own error, which it got through setFailure.
 	if werr := <-written; !errors.Is(err, werr) {
 		err = errors.Join(err, werr)
 	}
+
+	// The log writer has exited, so no other call of the Log is in progress.
 	if cerr := n.cfg.Log.Close(); cerr != nil {
 		err = errors.Join(err, fmt.Errorf("close the raft log: %w", cerr))
 	}
@@ -107,9 +126,11 @@ func (l *loop) run(ctx context.Context) (err error) {
 	defer l.node.recoverPanic(&err)
 	ticker := time.NewTicker(l.node.cfg.TickInterval)
 	defer ticker.Stop()
-	// the first turn needs no input: it can write the first entries of a new log, or make a sole
-	// voter the leader
+
+	// The first turn needs no input: it can write the first entries of a new log, or make a sole
+	// voter the leader.
 	l.node.inbox.wakeLoop()
+
 	ticked := time.Now()
 	for {
 		select {
@@ -136,6 +157,7 @@ func (l *loop) reportLateHeartbeats(after time.Duration) {
 	if after <= 2*interval || s.Lead != s.ID || others < 1 {
 		return
 	}
+
 	l.node.counters.LateHeartbeats.Add(uint64(others))
 	l.node.cfg.Logger.Warn("leader failed to send out heartbeat on time; it had too little processor time",
 		zap.Duration("heartbeat-interval", interval), zap.Duration("expected-duration", 2*interval),
@@ -153,7 +175,7 @@ func (n *Node) recoverPanic(err *error) {
 	}
 }
 
-// runTurn runs a turn: it takes all input that has arrived, and carries out what follows from it.
+// runTurn runs a turn: it takes all input that has arrived, and carries out its effects.
 func (l *loop) runTurn() error {
 	l.core.disk.full, l.core.disk.yields = l.node.diskFull.Load(), l.node.yields.Load()
 	in, err := l.node.inbox.takeArrivals(l.arrivals)
@@ -171,12 +193,15 @@ func (l *loop) runTurn() error {
 func (l *loop) tick() {
 	l.now++
 	l.node.writer.tick()
+
+	// The stall checks precede raft's tick, because a stall can stop raft's clock.
 	l.checkDiskStall()
 	l.checkApplierStall()
 	l.tickRaft()
 	l.forgetSilentLeader()
 	l.abdicateIfBlocked()
 	l.transferIfStalled()
+
 	if l.core.hasLeader() {
 		for _, id := range l.reads.overdueRounds(l.now) {
 			l.node.counters.SlowReadRounds.Add(1)
@@ -186,7 +211,9 @@ func (l *loop) tick() {
 		l.endForLackOfLeader()
 	}
 	l.failReads(l.reads.removeExpired(l.now), ErrTimeout)
-	n := 0 // the number of expired proposals; they come first, because proposals are in the order of their arrival
+
+	// Proposals are in arrival order, so the expired ones are the first n.
+	n := 0
 	for n < len(l.waiting) && l.now-l.waiting[n].since >= l.requestTimeout {
 		n++
 	}
@@ -216,6 +243,7 @@ func (l *loop) queueRequests(in *arrivals) {
 // proposals.
 func (l *loop) processArrivals(in *arrivals) error {
 	l.node.counters.Turns.Add(1)
+
 	if len(in.written) > 0 {
 		l.disk.completeWrites(l.now, in.written)
 		l.checkDiskStall()
@@ -225,17 +253,20 @@ func (l *loop) processArrivals(in *arrivals) error {
 			return err
 		}
 	}
+
 	for _, a := range in.applied {
 		if err := l.core.finishApply(a.batch, a.changes); err != nil {
 			return err
 		}
 	}
 	l.updateApplierStall()
-	// the engine is durable up to this index, so raft's storage can drop older entries
+
+	// The engine is durable up to this index, so raft's storage can drop older entries.
 	if cp := in.released; cp.index > 0 {
 		l.core.storage.markFlushed(cp.index)
 		l.core.storage.compact(l.core.compactableIndex(cp.index), cp.keep)
 	}
+
 	l.stepMessages(in.messages)
 	for _, c := range in.commands {
 		c.run(l.core)
@@ -246,10 +277,13 @@ func (l *loop) processArrivals(in *arrivals) error {
 			l.applier.addSuccessor(c.member, c.index)
 		}
 	}
+
+	// Node.Matches promises a result that reflects the messages and applied batches above.
 	for _, done := range l.matchQueries {
 		done(matchIndexes(l.core.rn), nil)
 	}
 	l.matchQueries = nil
+
 	if err := l.core.maybeCampaign(); err != nil {
 		return err
 	}
@@ -260,8 +294,11 @@ func (l *loop) processArrivals(in *arrivals) error {
 			l.core.readIndex(id)
 		}
 	}
+
 	l.executeEffects(l.core.ready())
 	l.node.inbox.isSoleVoter.Store(isSoleVoter(l.core.conf, l.core.id))
+
+	// The log writer resumes only now, so that its next write includes the entries of this turn.
 	if len(in.written) > 0 {
 		l.node.writer.resume()
 	}
@@ -275,10 +312,12 @@ func (l *loop) executeEffects(eff effects) {
 	l.succession.update(l.now, l.core.soft.Lead, l.core.term, l.core.applied.appliedTerm)
 	n.settledTerm.Store(l.succession.settled)
 	l.publishStatus()
+
 	if full := l.core.storage.unflushed > n.cfg.MaxUnflushedBytes; full != l.full {
 		l.full = full
 		n.inbox.setFull(full)
 	}
+
 	if eff.leaderChanged {
 		n.counters.LeaderChanges.Add(eff.newLeaders)
 		next := make(chan struct{})
@@ -287,11 +326,15 @@ func (l *loop) executeEffects(eff effects) {
 			l.reads.restartRounds() // the previous leader will not answer
 		}
 	}
+
+	// OnLeaderAppend must see entries before they can be committed, so it runs before they are sent
+	// or written.
 	if n.cfg.OnLeaderAppend != nil && l.core.soft.RaftState == raft.StateLeader {
 		for _, m := range eff.write {
 			n.cfg.OnLeaderAppend(m.GetEntries(), l.core.applied.applied)
 		}
 	}
+
 	if len(eff.send) > 0 && n.cfg.Transport != nil {
 		n.cfg.Transport.Send(eff.send)
 	}
@@ -300,6 +343,7 @@ func (l *loop) executeEffects(eff effects) {
 		n.entryTimes.Accepted.recordLast(eff.write, n.cfg.Now)
 		n.writer.addMessages(eff.write)
 	}
+
 	for len(n.committed) < cap(n.committed) { // only this goroutine sends, so the send does not block
 		b, ok := l.core.applied.nextBatch()
 		if !ok {
@@ -307,6 +351,7 @@ func (l *loop) executeEffects(eff effects) {
 		}
 		n.committed <- b
 	}
+
 	for _, rs := range eff.reads {
 		if id, ok := roundOf(rs); ok {
 			readers := l.reads.completeRound(id)
@@ -316,6 +361,7 @@ func (l *loop) executeEffects(eff effects) {
 			}
 		}
 	}
+
 	// Requests may have waited for an event of this turn: a leader, the first commit of its term,
 	// or the end of a read-index round. They need another turn.
 	if len(l.reads.waiting) > 0 && len(l.reads.rounds) < maxReadRounds && l.core.canRead() {
@@ -345,6 +391,7 @@ func (l *loop) publishStatus() {
 	for _, id := range c.conf.GetLearners() {
 		s.IsLearner = s.IsLearner || id == c.id
 	}
+
 	old := l.node.status.Load()
 	if old != nil {
 		s.LeaderSince = old.LeaderSince
@@ -352,6 +399,7 @@ func (l *loop) publishStatus() {
 	if now := l.node.cfg.Now; now != nil && s.Lead != raft.None && (old == nil || s.Lead != old.Lead) {
 		s.LeaderSince = now()
 	}
+
 	if old == nil || !s.equal(old) {
 		changed := s // a copy, so that s itself is not allocated on the heap in turns that change nothing
 		l.node.status.Store(&changed)
@@ -363,12 +411,15 @@ func (l *loop) publishStatus() {
 func (l *loop) stop() {
 	in := l.node.inbox.stop()
 	l.queueRequests(&in)
+
 	for _, done := range l.matchQueries {
 		done(nil, ErrStopped)
 	}
 	l.matchQueries = nil
+
 	l.dropProposals(l.waiting, ErrStopped)
 	l.waiting = nil
+
 	l.failReads(l.reads.abandonRounds(), ErrStopped)
 	waiting := l.reads.waiting
 	l.reads.waiting = nil
@@ -411,7 +462,7 @@ func (s *Stepper) RunTurn() (took bool, err error) {
 	}
 }
 
-// LogWritePending reports whether something is queued that the log writer would write at once.
+// LogWritePending reports whether the log writer has been woken and would write now.
 func (s *Stepper) LogWritePending() bool { return len(s.node.writer.wake) > 0 }
 
 // AppendPending reports whether the log writer's queue holds messages that raft or another member
@@ -442,6 +493,7 @@ func (s *Stepper) Close() error {
 	s.node.loop.stop()
 	s.node.writer.stop()
 	err := s.WriteLog()
+
 	if cerr := s.node.cfg.Log.Close(); cerr != nil {
 		err = errors.Join(err, fmt.Errorf("close the raft log: %w", cerr))
 	}

@@ -23,6 +23,7 @@ func validateMessage(m *raftpb.Message) error {
 	case m.GetFrom() == raft.None, raft.IsLocalMsgTarget(m.GetFrom()):
 		return fmt.Errorf("%x is no member id", m.GetFrom())
 	}
+
 	switch m.GetType() {
 	case raftpb.MsgSnap:
 		meta := m.GetSnapshot().GetMetadata()
@@ -75,17 +76,17 @@ func validateProposals(ents []*raftpb.Entry) error {
 	return nil
 }
 
-// ErrUnconfirmed says that a snapshot is refused because its sender is not among the
+// ErrUnconfirmed means that a snapshot is refused because its sender is not among the
 // ConfirmedPeers.
 var ErrUnconfirmed = errors.New("consensus: its sender has not said yet whether this member has run before")
 
 // ConfirmedPeers are the peers with which a member that has begun without data exchanges messages.
-// The zero value has none.
+// The zero value has none. It is safe for concurrent use.
 //
 // A majority may count on votes and acknowledgements of a member that has lost its data since. With
-// an empty log the member would vote for a leader that lacks what it had acknowledged. So it
-// exchanges nothing with a peer until the peer has confirmed that the member never ran. Until then,
-// the peer is unreachable for raft.
+// an empty log the member would vote for a leader that lacks entries which the member had
+// acknowledged. So it exchanges no messages with a peer until the peer has confirmed that the
+// member never ran. Until then, the peer is unreachable for raft.
 //
 // Peers are never removed. A response that waits for the disk is therefore for a peer that is still
 // confirmed when it is sent, and a member's own vote is only counted together with those of
@@ -111,7 +112,7 @@ func (c *ConfirmedPeers) Add(id uint64) {
 // AddEveryone confirms all peers, also future ones.
 func (c *ConfirmedPeers) AddEveryone() { c.everyone.Store(true) }
 
-// Has reports whether a peer is confirmed. A nil *ConfirmedPeers has everyone.
+// Has reports whether a peer is confirmed. A nil *ConfirmedPeers confirms all peers.
 func (c *ConfirmedPeers) Has(id uint64) bool {
 	if c == nil || c.everyone.Load() {
 		return true

@@ -1,23 +1,23 @@
 // Package consensus is the loop around go.etcd.io/raft: it turns proposals into an ordered,
 // durable, committed log.
 //
-// One turn of the loop takes everything that waits (proposals, reads, peers' messages, finished
-// writes, applied batches), steps it through raft, and hands out what follows from it:
+// One turn of the loop takes all pending input (proposals, reads, peers' messages, finished writes,
+// applied batches), steps it through raft, and carries out the effects:
 //
 //	Propose, ReadIndex, Step, BatchApplied ──> inbox ──> loop ──┬──> log writer: one Log.Append for all that waits
 //	                                             ^               ├──> Transport.Send (before our own fsync ends)
 //	                                             │               └──> Committed(): batches for the applier
 //	                                             └── written, applied ──┘
 //
-// Two goroutines run here: the loop owns raft (core, storage, queues), the log writer owns the Log.
-// The applier is the caller's: it pulls batches from Committed, applies them and says so with
-// BatchApplied; it never waits for the loop.
+// The package runs two goroutines. The loop owns raft (core, storage, queues), and the log writer
+// owns the Log. The caller runs the applier, which receives batches from Committed, applies them,
+// and calls BatchApplied. That call never waits for the loop.
 //
-// A Stepper drives the same two without goroutines, clock or waiting, for a simulation of many
-// members in one goroutine.
+// A Stepper drives the loop and the log writer without goroutines, clock or blocking, so that one
+// goroutine can simulate many members.
 //
-// raft runs with asynchronous storage writes, so only entries that are in our own durable log are
-// ever applied. A single voter is a cluster of one through the same code.
+// raft runs with asynchronous storage writes, so a member applies only entries that are durable in
+// its own log. A cluster of one member runs the same code.
 package consensus
 
 import (
@@ -42,22 +42,24 @@ import (
 
 // Errors of this package. Errors of the Log are returned by Run, wrapped.
 var (
-	// ErrBusy says that a queue is full: try again later.
+	// ErrBusy means that a queue is full. The caller may retry later.
 	ErrBusy = errors.New("consensus: too many requests are waiting")
-	// ErrStopped says that the node does not run any more.
+
+	// ErrStopped means that the node has stopped.
 	ErrStopped = errors.New("consensus: stopped")
-	// ErrLeaderChanged says that the leader whose term a proposal was bound to is leader no more,
-	// or that the leader that was asked for a read index was lost and no other one is known: ask
-	// again.
+
+	// ErrLeaderChanged means that a proposal was bound to a term in which this member no longer
+	// leads, or that a read lost its leader and no other leader is known. The caller may retry.
 	ErrLeaderChanged = errors.New("consensus: the leader changed")
-	// ErrTimeout says that something waited for a leader or for an answer longer than a request
-	// may.
+
+	// ErrTimeout means that a request has waited too long for a leader or for a response.
 	ErrTimeout = errors.New("consensus: timed out")
-	// ErrLostEntries says that the log lacks entries that this member has acknowledged to the
-	// leader: the member stops.
+
+	// ErrLostEntries means that the log lacks entries that this member has acknowledged to the
+	// leader. The member stops.
 	ErrLostEntries = errors.New("this member has lost writes that it had acknowledged")
-	// ErrImpossible says that raft, or the applier, is in a state that must not be: the member
-	// stops.
+
+	// ErrImpossible means that raft or the applier has violated an invariant. The member stops.
 	ErrImpossible = errors.New("consensus: impossible state")
 )
 
@@ -73,25 +75,27 @@ type Config struct {
 
 	Restored
 
-	// Bootstrap is the initial cluster for a member of a new one. It is used only if the log has no
-	// hard state: it is new, or its very first write was torn by a crash (its entries are then
-	// written again).
+	// Bootstrap lists the initial members of a new cluster. It is used only if the log has no hard
+	// state. Such a log is new, or a crash has torn its first write. The entries of that write are
+	// then written again.
 	Bootstrap []Peer
 
 	TickInterval   time.Duration
 	ElectionTicks  int // at least HeartbeatTicks+1
 	HeartbeatTicks int // at least 1
 	PreVote        bool
-	// StallTicks is for how long the Log may be silent before this member neither leads nor
-	// campaigns if it can be helped. 0 is ElectionTicks.
+
+	// StallTicks is how long a write to the Log may take before the disk counts as stalled. The
+	// member then tries to transfer leadership and does not campaign. 0 means ElectionTicks.
 	StallTicks int
 
 	// QueuedProposals is how many proposals may wait for the loop; 0 is 16,384.
 	QueuedProposals int
-	// MaxUnflushedBytes bounds the log's data above the newest checkpoint, which is in memory:
-	// beyond it Propose refuses, because flushing the engine hangs or is too slow. It must be well
-	// above what is applied between two checkpoints, else nothing would ever ask for the next one.
-	// 0 is defaultMaxUnflushedBytes.
+
+	// MaxUnflushedBytes bounds the entry data above the newest checkpoint, which is held in memory.
+	// Beyond the bound Propose refuses, because the engine's flush hangs or is too slow. The bound
+	// must be well above the data applied between two checkpoints. Otherwise the next checkpoint
+	// would never be triggered. 0 means defaultMaxUnflushedBytes.
 	MaxUnflushedBytes uint64
 
 	// OnLeaderAppend, if not nil, gets the entries that this member appends to its log as the
@@ -102,21 +106,23 @@ type Config struct {
 	// Now, if not nil, is the clock of Status.LeaderSince and of EntryTimes.
 	Now func() time.Time
 
-	// NewTimer returns the timer of the log writer, whose waits can be shorter than 100 us. nil is
-	// machine.NewTimer, which tests with a clock of their own need.
+	// NewTimer returns the timer of the log writer, whose waits can be shorter than 100 us. nil
+	// means machine.NewTimer, which tests with a fake clock need.
 	NewTimer func(f func()) machine.Timer
 
 	Transport Transport // nil for a single member
+
 	// ConfirmedPeers, if not nil, are the only peers with which messages are exchanged: they have
 	// confirmed that this member never ran before.
 	ConfirmedPeers *ConfirmedPeers
-	Logger         *zap.Logger
+
+	Logger *zap.Logger
 }
 
-// Restored is what a member begins with after a restart. It is empty for a new one.
+// Restored is the state from which a member restarts. It is empty for a new member.
 type Restored struct {
-	// HardState and Entries are what the log held, the entries following on PrevEntry without a
-	// gap. PrevEntry is the checkpoint at which the log was opened, zero for a new log.
+	// HardState and Entries are the content of the log. Entries follows PrevEntry without a gap.
+	// PrevEntry is the checkpoint at which the log was opened, or zero for a new log.
 	HardState *raftpb.HardState
 	Entries   []*raftpb.Entry
 	PrevEntry PrevEntry
@@ -126,8 +132,8 @@ type Restored struct {
 	ConfState *raftpb.ConfState
 }
 
-// defaultMaxUnflushedBytes must not be reached by any sound policy of flushing. The laziest one
-// writes an engine in memory as a whole when a quarter of it has changed: 2 GiB of log at 8 GiB,
+// defaultMaxUnflushedBytes must be out of reach of any sound flush policy. The laziest policy
+// writes a whole in-memory engine when a quarter of it has changed. That is 2 GiB of log for 8 GiB,
 // the largest database that etcd advises.
 const defaultMaxUnflushedBytes = 4 << 30
 
@@ -138,42 +144,62 @@ type PrevEntry struct{ Index, Term uint64 }
 type Proposal struct {
 	Type raftpb.EntryType // EntryNormal, or EntryConfChange with an encoded raftpb.ConfChange
 	Data []byte
-	// Term, if not 0, is the only term in which the proposal may enter the log, and only through
-	// this member as its leader: it rests on what no other leader vouches for. Without it a
-	// proposal waits for any leader and is forwarded.
+
+	// Term, if not 0, binds the proposal to this member's leadership: it may enter the log only
+	// while this member leads in Term. It is for decisions that another leader might not make. With
+	// Term 0, the proposal waits for any leader and is forwarded to it.
 	Term uint64
+
 	// Dropped, if not nil, is called at most once, by the loop, and must not block. It is called
 	// only if the proposal certainly never entered the log: with raft.ErrProposalDropped during a
 	// leader transfer, ErrTimeout if no leader appeared in time, ErrLeaderChanged if Term is over,
-	// ErrDiskFull, ErrStopped. If it is not called, the entry may still be lost, because a leader
-	// that loses its office may lose the entry too.
+	// ErrDiskFull, ErrStopped. Without a call the entry may still be lost, when its leader is
+	// deposed.
 	Dropped func(id uint64, err error)
+
 	// ID is passed to Dropped, so that all proposals can share one function.
 	ID uint64
-	// State, if not nil, lets the proposer take the proposal back. It belongs to this proposal
-	// alone.
+
+	// State, if not nil, lets the proposer withdraw the proposal. Proposals must not share it.
 	State *ProposalState
 }
 
 // Node is one member's part in the consensus. All methods may be called by any goroutine and none
 // of them blocks, except Run.
 type Node struct {
-	cfg       Config
-	loop      *loop
-	inbox     *inbox
-	writer    *logWriter
+	cfg Config
+
+	// loop belongs to the goroutine of Run, or to the caller of the Stepper. Other goroutines reach
+	// it through inbox.
+	loop   *loop
+	inbox  *inbox
+	writer *logWriter
+
+	// committed carries batches to the applier. Only the loop sends on it.
 	committed chan Batch
-	status    atomic.Pointer[Status]
-	leader    atomic.Pointer[chan struct{}]
-	started   atomic.Bool
-	// diskFull and yields are set by SetDiskFull.
+
+	// status is replaced by the loop. A published Status is immutable.
+	status atomic.Pointer[Status]
+
+	// leader is the channel of LeaderChanged. The loop replaces and closes it after it has
+	// published the status with the new leader.
+	leader atomic.Pointer[chan struct{}]
+
+	// started is set by the first call of Run or NewStepper.
+	started atomic.Bool
+
+	// diskFull and yields are set by SetDiskFull. The loop copies them to diskState at the
+	// beginning of each turn.
 	diskFull, yields atomic.Bool
-	// fullVoters is set by SetFullVoters.
+
+	// fullVoters is set by SetFullVoters and read by the loop.
 	fullVoters atomic.Pointer[[]uint64]
-	// settledTerm is succession.settled.
+
+	// settledTerm is the loop's succession.settled, published for IsLost.
 	settledTerm atomic.Uint64
-	counters    Counters
-	entryTimes  EntryTimes
+
+	counters   Counters
+	entryTimes EntryTimes
 }
 
 // Open checks cfg and builds a node. It starts nothing and writes nothing.
@@ -182,6 +208,7 @@ func Open(cfg Config) (*Node, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if raft.IsEmptyHardState(hs) {
 		cfg.Entries = nil // the log is new, or a crash has torn its first write: begin again from Bootstrap
 	} else {
@@ -193,6 +220,7 @@ func Open(cfg Config) (*Node, error) {
 	if cfg.Transport != nil && cfg.ConfirmedPeers != nil {
 		cfg.Transport = confirmedTransport{cfg.Transport, cfg.ConfirmedPeers}
 	}
+
 	t := newRaftStorage(hs, confchange.CloneConfState(cfg.ConfState),
 		position{cfg.PrevEntry.Index, cfg.PrevEntry.Term}, cfg.Entries)
 	t.markFlushed(cfg.Applied) // the engine has these entries on disk
@@ -202,10 +230,12 @@ func Open(cfg Config) (*Node, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open consensus: %w", err)
 	}
+
 	var seed [8]byte
 	if _, err := rand.Read(seed[:]); err != nil {
 		return nil, fmt.Errorf("open consensus: %w", err)
 	}
+
 	// Committed has capacity 1: one batch waits while another is applied. Entries that are
 	// committed meanwhile enlarge the next batch.
 	n := &Node{
@@ -218,9 +248,11 @@ func Open(cfg Config) (*Node, error) {
 	if cfg.NewTimer != nil {
 		n.writer.newTimer = cfg.NewTimer
 	}
+
 	// The IDs of read-index rounds begin at a random number. Otherwise, an answer to a round from
 	// before a restart could be taken for the answer to a new round.
 	n.loop = newLoop(n, c, binary.BigEndian.Uint64(seed[:])>>1, hs)
+
 	changed := make(chan struct{})
 	n.leader.Store(&changed)
 	n.loop.publishStatus()
@@ -239,6 +271,7 @@ func (cfg *Config) validate() (*raftpb.HardState, error) {
 	case cfg.TickInterval <= 0:
 		return nil, fmt.Errorf("open consensus: tick interval is %v, must be positive", cfg.TickInterval)
 	}
+
 	last := cfg.PrevEntry.Index
 	for _, e := range cfg.Entries {
 		if e.GetIndex() != last+1 {
@@ -252,6 +285,7 @@ func (cfg *Config) validate() (*raftpb.HardState, error) {
 	if n := len(cfg.Entries); n > 0 {
 		lastTerm = cfg.Entries[n-1].GetTerm()
 	}
+
 	hs := &raftpb.HardState{Term: new(cfg.HardState.GetTerm()), Vote: new(cfg.HardState.GetVote()),
 		Commit: new(max(cfg.HardState.GetCommit(), cfg.Applied))}
 	if raft.IsEmptyHardState(cfg.HardState) {
@@ -266,6 +300,9 @@ func (cfg *Config) validate() (*raftpb.HardState, error) {
 		}
 		return hs, nil
 	}
+
+	// The engine's applied index must lie within the log, and the commit index must not lie beyond
+	// its end.
 	switch {
 	case cfg.PrevEntry.Index > cfg.Applied:
 		return nil, fmt.Errorf(
@@ -278,6 +315,7 @@ func (cfg *Config) validate() (*raftpb.HardState, error) {
 		return nil, fmt.Errorf("open consensus: the raft log ends at index %d but says that it is committed up to %d: "+
 			"it is corrupted; %s", last, cfg.HardState.GetCommit(), files.ReplaceAdvice)
 	}
+
 	if lastTerm > hs.GetTerm() {
 		// A crash has interrupted an append after its entries and before its hard state. The member
 		// was already in the term of the last entry, but had sent no message in it, so it has not
@@ -301,6 +339,7 @@ func (n *Node) Propose(p Proposal) error {
 	default:
 		return fmt.Errorf("propose: entry type %v is not in use", p.Type)
 	}
+
 	if n.diskFull.Load() {
 		return ErrDiskFull
 	}
@@ -311,9 +350,11 @@ func (n *Node) Propose(p Proposal) error {
 	return err
 }
 
-// ReadIndex asks for an index such that a state that has applied it reflects every write
-// acknowledged before the call. done is called exactly once: by the loop, when it must not block,
-// or before ReadIndex returns. Its error is ErrBusy, ErrLeaderChanged, ErrTimeout or ErrStopped.
+// ReadIndex requests the index for a linearizable read: a state that has applied this index
+// reflects every write acknowledged before the call.
+//
+// done is called exactly once, either by the loop or before ReadIndex returns. It must not block
+// the loop. Its error is ErrBusy, ErrLeaderChanged, ErrTimeout or ErrStopped.
 func (n *Node) ReadIndex(done func(index uint64, err error)) {
 	if err := n.inbox.addRead(done); err != nil {
 		done(0, err)
@@ -330,9 +371,9 @@ func (n *Node) Committed() <-chan Batch { return n.committed }
 // empty if there is none.
 func (n *Node) BatchApplied(b Batch, changes []confchange.Change) { n.inbox.addApplied(b, changes) }
 
-// Checkpoint says that the engine is durable up to index. term is the term of the entry at index,
-// and cs the configuration after it. The log writer records the checkpoint and releases the log
-// below it. The last keep entries up to index stay in memory for members that lag. If the
+// Checkpoint reports that the engine is durable up to index. term is the term of the entry at
+// index, and cs the configuration after it. The log writer records the checkpoint and releases the
+// log below it. The last keep entries up to index stay in memory for members that lag. If the
 // checkpoint cannot be recorded, Run fails. Checkpoints that are queued when Run's context ends are
 // still recorded.
 func (n *Node) Checkpoint(index, term uint64, cs *raftpb.ConfState, keep uint64) {
@@ -353,7 +394,7 @@ func (n *Node) Release(index, keep uint64) {
 // must be durable beside the log. If raft accepts the snapshot, the applier gets it as a Batch.
 // Step ignores messages of peers that are not among Config.ConfirmedPeers, and returns
 // ErrUnconfirmed for their snapshots. Other errors: ErrBusy if too many messages wait, ErrStopped,
-// the context's error, and the fault of a message that no correct member sends.
+// the context's error, and an error for a malformed message.
 func (n *Node) Step(ctx context.Context, m *raftpb.Message) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -361,6 +402,7 @@ func (n *Node) Step(ctx context.Context, m *raftpb.Message) error {
 	if err := validateMessage(m); err != nil {
 		return fmt.Errorf("step a message from member %x: %w", m.GetFrom(), err)
 	}
+
 	switch {
 	case n.cfg.ConfirmedPeers.Has(m.GetFrom()):
 		return n.inbox.addMessage(m)
@@ -376,17 +418,19 @@ func (n *Node) TransferLeader(id uint64) {
 	_ = n.inbox.addCommand(command{kind: transferLeader, member: id})
 }
 
-// Matches asks up to which index each member's log is known to match this one's; the answer is nil
-// unless this member leads. The node has processed all earlier messages and applied batches by
-// then. done is called once, by the loop, when it must not block, or before Matches returns. Its
-// error is ErrBusy or ErrStopped.
+// Matches requests each member's match index, up to which its log is known to equal this member's.
+// The result is nil unless this member leads. It reflects all messages and applied batches that
+// were queued before the call.
+//
+// done is called once, either by the loop or before Matches returns. It must not block the loop.
+// Its error is ErrBusy or ErrStopped.
 func (n *Node) Matches(done func(matches map[uint64]uint64, err error)) {
 	if err := n.inbox.addCommand(command{kind: queryMatches, done: done}); err != nil {
 		done(nil, err)
 	}
 }
 
-// ReportUnreachable says that a message to a member was not delivered.
+// ReportUnreachable reports that a message to a member was not delivered.
 func (n *Node) ReportUnreachable(id uint64) {
 	_ = n.inbox.addCommand(command{kind: reportUnreachable, member: id}) // raft learns of it by itself, later
 }
@@ -396,14 +440,14 @@ func (n *Node) ReportSnapshot(id uint64, failed bool) {
 	_ = n.inbox.addCommand(command{kind: reportSnapshot, member: id, failed: failed})
 }
 
-// RetainEntries keeps the entries above index in memory, whatever Checkpoint says, until
-// ReleaseEntries: a snapshot that ends at index is on its way to a member, and what follows on it
-// must be there when it has arrived.
+// RetainEntries keeps the entries above index in memory until ReleaseEntries, even if a later
+// Checkpoint covers them. A snapshot that ends at index is in flight to the member, which needs
+// these entries next. maxRetainedBytes bounds the memory.
 func (n *Node) RetainEntries(member, index uint64) {
 	_ = n.inbox.addCommand(command{kind: retainEntries, member: member, index: index}) // nothing is sent after the end
 }
 
-// ReleaseEntries ends what RetainEntries has begun for a member.
+// ReleaseEntries undoes RetainEntries for a member.
 func (n *Node) ReleaseEntries(member uint64) {
 	_ = n.inbox.addCommand(command{kind: releaseEntries, member: member}) // nothing is held after the end
 }
@@ -428,9 +472,9 @@ func (n *Node) IsLost(p *ProposalState) bool { return p.submittedBefore(n.settle
 
 type lostSignalKey struct{}
 
-// WithLostSignal returns a context for a write whose result matters even if it comes late. When the
-// write is lost with the leader, it does not end: signal is called, perhaps several times, and must
-// not block. A leader that was silent can still pass the write on when it comes back.
+// WithLostSignal returns a context for a write whose result matters even if it comes late. If the
+// write is lost with the leader, it keeps waiting and signal is called, perhaps several times.
+// signal must not block. A leader that was silent can still pass the write on when it comes back.
 func WithLostSignal(ctx context.Context, signal func()) context.Context {
 	return context.WithValue(ctx, lostSignalKey{}, signal)
 }

@@ -12,14 +12,14 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
-// ProposalState is the state of one proposal. The proposer, which may time out, and the loop, which
-// passes the proposal to raft, share it. A proposal that raft has accepted may enter the log at any
-// later time, and a client that retries it would write twice. A proposer that times out therefore
-// has to know whether raft has the proposal. The zero value is a proposal that raft does not have
-// yet.
+// ProposalState is the state of one proposal. The proposer and the loop share it. A proposal that
+// raft has accepted may enter the log at any later time, and a client that retries it would write
+// twice. A proposer that times out therefore has to know whether raft has the proposal. The zero
+// value is a proposal that raft does not have yet.
 type ProposalState struct {
 	// submitted is the term in which raft got the proposal, or is about to get it, or one of the
-	// values below.
+	// values below. Proposer and loop both leave proposalWaiting by compare-and-swap, so only one
+	// of them succeeds.
 	submitted atomic.Uint64
 }
 
@@ -48,6 +48,7 @@ func markSubmitted(ps []waitingProposal, term uint64) (offered, withdrawn []wait
 	late := func(p waitingProposal) bool {
 		return p.State != nil && !p.State.submitted.CompareAndSwap(proposalWaiting, term)
 	}
+
 	for i, p := range ps {
 		if late(p) {
 			if withdrawn == nil {
@@ -76,7 +77,8 @@ func markWaiting(ps []waitingProposal) {
 
 type waitingProposal struct {
 	Proposal
-	since uint64
+	since uint64 // the tick at which the loop queued the proposal
+
 	// forwarded marks a proposal of another member, which would not learn that the proposal was
 	// dropped.
 	forwarded bool
@@ -93,10 +95,14 @@ func (l *loop) proposeWaiting() {
 	if len(l.waiting) == 0 || !l.core.hasLeader() || l.succession.isSilent(l.now) {
 		return
 	}
+
 	taken, kept, more := l.selectProposals()
 	if len(taken) == 0 {
 		return
 	}
+
+	// Proposals are marked before raft gets them, so that Withdraw cannot succeed for a proposal
+	// that raft has.
 	all := l.waiting
 	if offered, withdrawn := markSubmitted(taken, l.core.rn.BasicStatus().GetTerm()); len(withdrawn) > 0 {
 		l.dropProposals(withdrawn, ErrTimeout)
@@ -107,6 +113,7 @@ func (l *loop) proposeWaiting() {
 			return
 		}
 	}
+
 	// If raft panics, proposals that could be in the log must not be reported as dropped.
 	l.waiting = nil
 	v, replaced, bytes := l.offerProposals(taken)
@@ -122,6 +129,7 @@ func (l *loop) proposeWaiting() {
 		l.dropProposals(dropped, raft.ErrProposalDropped)
 		return
 	}
+
 	// raft has replaced further conf changes by empty entries, because it accepts one at a time.
 	// They wait again, before the other proposals.
 	for i := len(replaced) - 1; i >= 0; i-- {
@@ -130,6 +138,7 @@ func (l *loop) proposeWaiting() {
 		markWaiting([]waitingProposal{p})
 		kept = append([]waitingProposal{p}, kept...)
 	}
+
 	count := len(taken) - len(replaced)
 	l.node.counters.Proposed.Add(uint64(count))
 	l.node.inbox.releaseRoom(count, bytes, 0)
@@ -156,10 +165,12 @@ func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, 
 		ents[i] = e
 		bytes += len(p.Data)
 	}
+
 	leads := l.core.rn.BasicStatus().RaftState == raft.StateLeader
 	v, replaced = l.core.proposeEntries(ents)
-	// raft has copied the entries (raft.go: appendEntry). A follower keeps them for its message to
-	// the leader
+
+	// On a leader, raft has copied the entries (raft.go: appendEntry), so their memory can be
+	// reused. On a follower, raft keeps them in its message to the leader.
 	if leads {
 		l.spareEntries = request.Recycle(backing)
 	}
@@ -167,15 +178,18 @@ func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, 
 }
 
 // selectProposals splits the waiting proposals into those that are offered to raft in this turn and
-// those that are kept. It takes no more bytes than raft has room for, which grows with the next
-// apply, and at most one conf change: raft accepts no second one before the first is applied. more
-// says that a turn should follow at once. If taken is empty, kept may be incomplete and must be
-// ignored.
+// those that are kept. It takes no more bytes than raft has room for; the room grows with the next
+// apply. It takes at most one conf change, because raft accepts no second one before the first is
+// applied.
+//
+// more says that a turn should follow at once. If taken is empty, kept may be incomplete and must
+// be ignored.
 func (l *loop) selectProposals() (taken, kept []waitingProposal, more bool) {
 	conf, room := !l.core.hasPendingConfChange(), l.core.proposalRoom()
 	if l.allWaitingFit(min(room, maxTurnBytes)) {
 		return l.waiting, nil, false
 	}
+
 	bytes := 0
 	for i, p := range l.waiting {
 		if p.Type != raftpb.EntryNormal {
@@ -220,6 +234,7 @@ func (l *loop) dropIf(condition func(waitingProposal) bool, err error) {
 	if !slices.ContainsFunc(l.waiting, condition) {
 		return
 	}
+
 	var kept, dropped []waitingProposal
 	for _, p := range l.waiting {
 		if condition(p) {
@@ -253,7 +268,7 @@ func (l *loop) stepMessages(msgs []*raftpb.Message) {
 			continue // this member would be of no use as the leader
 		}
 		if m.GetType() == raftpb.MsgProp {
-			// A follower that knows the leader passes it on.
+			// On a follower that knows the leader, step below forwards the proposal.
 			if st := l.core.rn.BasicStatus(); st.RaftState == raft.StateLeader || st.Lead == raft.None {
 				l.proposeForwarded(m.GetEntries())
 				continue
@@ -311,9 +326,9 @@ func splitRefused(all []waitingProposal, transfers bool) (staying, dropped []wai
 type verdict int
 
 const (
-	accepted verdict = iota // it is on its way into the log, here or at the leader
-	retry                   // it is not, but may be offered again
-	refused                 // it is not: a leader transfer is under way, or this member was removed
+	accepted verdict = iota // the entries are on their way into the log, here or at the leader
+	retry                   // not accepted, but they may be offered again
+	refused                 // not accepted: a leader transfer is in progress, or this member was removed
 )
 
 // proposeEntries offers entries to raft in one message. It returns the verdict on all of them, and
@@ -326,6 +341,9 @@ func (c *core) proposeEntries(ents []*raftpb.Entry) (verdict, []int) {
 	if c.disk.full && c.rn.BasicStatus().RaftState == raft.StateLeader {
 		return retry, nil // at the next leader
 	}
+
+	// raft replaces a conf change that it does not accept within the message's slice. It gets a
+	// copy of the slice, so that the comparison below finds the replacements.
 	offered := make([]*raftpb.Entry, len(ents))
 	copy(offered, ents)
 	err := c.stepProposal(&raftpb.Message{Type: raftpb.MsgProp.Enum(), From: new(c.id), Entries: offered})
@@ -339,6 +357,7 @@ func (c *core) proposeEntries(ents []*raftpb.Entry) (verdict, []int) {
 		}
 		return retry, nil
 	}
+
 	var replaced []int
 	conf := false
 	for i := range offered {

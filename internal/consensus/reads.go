@@ -7,16 +7,17 @@ import (
 )
 
 // readRounds batches linearizable reads: all reads that wait in a turn share one read-index round,
-// in which the leader confirms that it still leads. It is pure; time is in ticks.
+// in which the leader confirms that it still leads. It does no I/O and reads no clock; time is in
+// ticks. The loop owns it.
 type readRounds struct {
 	nextID   uint64
 	waiting  []pendingRead // reads that are in no round yet, in the order of their arrival
-	rounds   []readRound   // rounds under way, in the order of their start
+	rounds   []readRound   // rounds in flight, oldest first; at most maxReadRounds
 	retry    uint64        // ticks after which an unanswered round is repeated
 	deadline uint64        // ticks after which a read fails
 }
 
-// maxReadRounds bounds the rounds under way. If there could be only one, a read that arrives during
+// maxReadRounds bounds the rounds in flight. If there could be only one, a read that arrives during
 // a round would wait for two. More than a few rounds only cause more heartbeats.
 const maxReadRounds = 4
 
@@ -38,7 +39,7 @@ func (r *readRounds) addReads(now uint64, done []func(uint64, error)) {
 }
 
 // startRound starts a round for all waiting reads and returns its ID, with which the caller asks
-// the leader. It returns false if no read waits, or if maxReadRounds are under way.
+// the leader. It returns false if no read waits, or if maxReadRounds are in flight.
 func (r *readRounds) startRound(now uint64) (uint64, bool) {
 	if len(r.waiting) == 0 || len(r.rounds) >= maxReadRounds {
 		return 0, false
@@ -87,7 +88,9 @@ func (r *readRounds) removeExpired(now uint64) []pendingRead {
 		}
 		return rs
 	}
+
 	r.waiting = cut(r.waiting)
+
 	open := r.rounds[:0]
 	for _, round := range r.rounds {
 		if round.reads = cut(round.reads); len(round.reads) > 0 {
@@ -99,13 +102,13 @@ func (r *readRounds) removeExpired(now uint64) []pendingRead {
 	return out
 }
 
-// restartRounds ends all rounds under way, because there is another leader. Their reads wait for
+// restartRounds ends all rounds in flight, because there is another leader. Their reads wait for
 // the next round.
 func (r *readRounds) restartRounds() {
 	r.waiting = append(r.abandonRounds(), r.waiting...)
 }
 
-// abandonRounds ends all rounds under way and returns their reads. Reads that are in no round yet
+// abandonRounds ends all rounds in flight and returns their reads. Reads that are in no round yet
 // continue to wait.
 func (r *readRounds) abandonRounds() []pendingRead {
 	var out []pendingRead
@@ -118,24 +121,24 @@ func (r *readRounds) abandonRounds() []pendingRead {
 
 // canRead reports whether a read-index round can be answered: a leader is known, and if this member
 // leads, an entry of its own term is committed. raft itself checks the latter only if there are
-// other voters. But the commit index of a sole voter that has restarted can also be lower than what
-// was acknowledged before, until it has committed an entry of its new term.
+// other voters. But the commit index of a sole voter that has restarted can also be below writes
+// that it acknowledged earlier, until it has committed an entry of its new term.
 func (c *core) canRead() bool {
 	return c.hasLeader() && (c.soft.Lead != c.id || c.applied.committedTerm == c.term)
 }
 
 // answersReads reports whether raft may see the read-index request of another member. As the only
-// voter it would answer at once, from a commit index that may still lie behind what was
-// acknowledged before a restart, see canRead. With other voters it waits by itself (raft.go,
-// committedEntryInCurrentTerm), and a member that does not lead passes the request on.
+// voter, raft would answer at once. Its commit index may then still be below writes that were
+// acknowledged before a restart; see canRead. With other voters raft waits by itself (raft.go,
+// committedEntryInCurrentTerm). A member that does not lead forwards the request.
 func (c *core) answersReads() bool {
 	st := c.rn.BasicStatus()
 	return st.RaftState != raft.StateLeader || c.applied.committedTerm == st.GetTerm() || !isSoleVoter(c.conf, c.id)
 }
 
-// canReadLocally reports whether a read needs no round: we lead, there is no other member, and
-// everything acknowledged before is applied. Any other member, a learner too, may have applied an
-// entry earlier than this one, and answered for it.
+// canReadLocally reports whether a read needs no round: this member leads, is the only member, and
+// has applied all writes that were acknowledged earlier. Any other member, even a learner, could
+// apply an entry before this member does and respond to its client.
 func (c *core) canReadLocally() bool {
 	return c.soft.RaftState == raft.StateLeader && isSoleMember(c.conf, c.id) && c.applied.appliedTerm == c.term &&
 		c.applied.applied >= c.othersApplied

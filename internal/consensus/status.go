@@ -13,22 +13,24 @@ import (
 type Status struct {
 	ID   uint64
 	Lead uint64 // 0 if unknown
-	// LeaderSince is when this member learnt of the newest leader, also if that is known no more.
-	// Zero before the first.
-	LeaderSince time.Time
-	Term        uint64
-	Commit      uint64
-	Applied     uint64 // as told by BatchApplied
-	RaftState   raft.StateType
-	IsLearner   bool
-	Voters      []uint64 // ascending; must not be changed
 
-	// SoleMember says that a linearizable read needs no round: this member leads, is the only one,
-	// and what was acknowledged before its term or by members that have gone is applied. It must be
-	// read before the state is.
+	// LeaderSince is when this member learnt of the newest leader. It keeps its value while no
+	// leader is known, and is zero before the first leader.
+	LeaderSince time.Time
+
+	Term      uint64
+	Commit    uint64
+	Applied   uint64 // as told by BatchApplied
+	RaftState raft.StateType
+	IsLearner bool
+	Voters    []uint64 // ascending; must not be changed
+
+	// SoleMember says that a linearizable read needs no round. This member leads and is the only
+	// member. It has applied all writes that were acknowledged before its term or by removed
+	// members. The caller must read SoleMember before it reads the state.
 	SoleMember bool
 
-	// DiskStalled says that the raft log's disk does not come back from a write.
+	// DiskStalled says that a write to the raft log hangs.
 	DiskStalled bool
 
 	// ApplierStalled says that the applier has had entries for two election timeouts and has
@@ -50,10 +52,11 @@ func (s *Status) equal(t *Status) bool {
 		len(s.Voters) == len(t.Voters) && (len(s.Voters) == 0 || &s.Voters[0] == &t.Voters[0])
 }
 
-// Counters counts since Open. They are for metrics: each is read by itself.
+// Counters holds metrics that count from Open. They are independent atomics, so a reader gets no
+// consistent snapshot.
 type Counters struct {
 	Turns            atomic.Uint64 // of the loop
-	Proposed         atomic.Uint64 // entries that raft took
+	Proposed         atomic.Uint64 // entries that raft accepted
 	ProposalsDropped atomic.Uint64 // Dropped was called
 	ProposalsRefused atomic.Uint64 // Propose returned ErrBusy
 	Appends          atomic.Uint64 // calls of Log.Append
@@ -61,7 +64,7 @@ type Counters struct {
 	ReadRounds       atomic.Uint64 // read-index rounds begun
 	SlowReadRounds   atomic.Uint64 // rounds repeated because no answer came
 	ReadsFailed      atomic.Uint64
-	LeaderChanges    atomic.Uint64 // to a leader: losing one counts only when there is the next, as in etcd
+	LeaderChanges    atomic.Uint64 // changes to a new leader; as in etcd, the loss of a leader does not count
 	LateHeartbeats   atomic.Uint64 // to one member each, an interval or more late
 	DiskStalls       atomic.Uint64 // how often the disk has stalled
 	StallTransfers   atomic.Uint64 // transfers of leadership begun because of that
@@ -71,8 +74,11 @@ type Counters struct {
 // RecentMax is the longest of the durations that were added in the last ten seconds. The zero value
 // is ready to use.
 type RecentMax struct {
-	mu            sync.Mutex
-	begun         time.Time // when now began to count
+	mu sync.Mutex
+
+	// now is the maximum since begun, and lastHalf that of the window before. Add starts a new
+	// window after five seconds. mu guards all three.
+	begun         time.Time
 	now, lastHalf time.Duration
 }
 
@@ -80,6 +86,7 @@ type RecentMax struct {
 func (m *RecentMax) Add(at time.Time, took time.Duration) time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	const half = 5 * time.Second
 	if since := at.Sub(m.begun); since >= half {
 		if m.lastHalf = m.now; since >= 2*half {
@@ -87,14 +94,15 @@ func (m *RecentMax) Add(at time.Time, took time.Duration) time.Duration {
 		}
 		m.begun, m.now = at, 0
 	}
+
 	m.now = max(m.now, took)
 	return max(m.now, m.lastHalf)
 }
 
 // IndexTimes records when the entries of the log reached a certain stage, for example when they
-// became durable. The time of a single entry explains later why a request was slow. There is one
-// note for all entries of a turn, so that the cost does not depend on their number, and only the
-// latest notes are kept.
+// became durable. These times help to explain why a request was slow. There is one note for all
+// entries of a turn, so that the cost does not depend on their number, and only the latest notes
+// are kept.
 type IndexTimes struct {
 	mu struct {
 		sync.Mutex
@@ -124,6 +132,7 @@ func (p *IndexTimes) Record(index uint64, at time.Time) {
 func (p *IndexTimes) TimeOf(index uint64) (at time.Time, known bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	for i := range maxIndexTimes { // from the newest note to the oldest
 		n := &p.mu.notes[(p.mu.last-i+maxIndexTimes)%maxIndexTimes]
 		if n.index < index {

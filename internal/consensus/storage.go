@@ -11,9 +11,9 @@ import (
 // and type, and the pointer to it.
 const entryOverhead = 160
 
-// raftStorage is the raft.Storage of a member: the durable log's newest part, in memory. The loop
-// owns it, so it has no lock: entries are appended when the loop learns that they are durable,
-// before raft does.
+// raftStorage is the raft.Storage of a member: the newest part of the durable log, in memory. The
+// loop owns it, so it has no lock. The loop appends entries when they are durable, before it tells
+// raft so.
 //
 //	  prev             entries[0]                          last
 //	┌────────────────┬──────────────────────────────────────────┐
@@ -27,20 +27,28 @@ const entryOverhead = 160
 // maxQueuedBytes and maxUncommittedBytes. So are the entries of another leader, which the bound of
 // that leader limits.
 type raftStorage struct {
+	// hardState and conf are the state at the start, for InitialState. They are not updated.
 	hardState *raftpb.HardState
 	conf      *raftpb.ConfState
-	prev      position // the entry before entries[0]: only its term is known
-	entries   []*raftpb.Entry
-	bytes     uint64 // of entries, as entrySize counts
 
-	flushed   uint64 // the engine is durable up to here
-	unflushed uint64 // bytes of data in the entries above flushed
+	prev    position // the entry before entries[0]: only its term is known
+	entries []*raftpb.Entry
+	bytes   uint64 // of entries, as entrySize counts
+
+	// The engine is durable up to flushed. Invariant: prev.index <= flushed <= lastIndex().
+	flushed uint64
+
+	// unflushed is the size of the data in the entries above flushed.
+	unflushed uint64
+
+	// sendsSnapshots says that this member has a transport.
+	sendsSnapshots bool
 
 	// snapshotMeta is the metadata of the snapshot that raft promises to a lagging member: the
-	// applied position and its configuration. It is nil if this member cannot send snapshots. The
-	// snapshot that is sent may be newer.
-	sendsSnapshots bool
-	snapshotMeta   *raftpb.SnapshotMetadata
+	// applied position and its configuration. It is nil unless sendsSnapshots is set. The snapshot
+	// that is sent may be newer.
+	snapshotMeta *raftpb.SnapshotMetadata
+
 	// retained maps each member that is being sent a snapshot to the index above which entries are
 	// kept for it. The entries after the snapshot must still be in memory when it has arrived.
 	retained map[uint64]uint64
@@ -98,6 +106,7 @@ func (t *raftStorage) append(ents []*raftpb.Entry) error {
 		return fmt.Errorf("append entry %d to a log of entries %d to %d: out of order", from, t.prev.index+1,
 			t.lastIndex())
 	}
+
 	keep := from - t.prev.index - 1
 	for _, e := range t.entries[keep:] {
 		t.bytes -= entrySize(e)
@@ -106,10 +115,11 @@ func (t *raftStorage) append(ents []*raftpb.Entry) error {
 		}
 	}
 	if keep < uint64(len(t.entries)) {
-		// without spare capacity, so that append copies the slice: raft may still use the replaced
-		// entries
+		// raft may still use the replaced entries. Without spare capacity, append copies the slice
+		// and leaves them intact.
 		t.entries = t.entries[:keep:keep]
 	}
+
 	t.entries = append(t.entries, ents...)
 	for _, e := range ents {
 		t.bytes += entrySize(e)
@@ -163,6 +173,7 @@ func (t *raftStorage) compact(index, keep uint64) {
 	if index <= t.prev.index {
 		return
 	}
+
 	to := t.prev.index // the last entry to drop
 	if keep < index {
 		to = max(to, index-keep)
@@ -175,6 +186,7 @@ func (t *raftStorage) compact(index, keep uint64) {
 			break
 		}
 	}
+
 	n := to - t.prev.index
 	if n == 0 {
 		return
@@ -183,6 +195,7 @@ func (t *raftStorage) compact(index, keep uint64) {
 		t.bytes -= entrySize(e)
 	}
 	t.prev = position{index: to, term: t.entries[n-1].GetTerm()}
+
 	// Copy the rest to a new array. The old one can then be freed, and is unchanged as long as raft
 	// uses it. The new one has room for as many entries as the old one had, because about as many
 	// arrive before the next flush.
@@ -202,6 +215,7 @@ func (t *raftStorage) Entries(lo, hi, maxSize uint64) ([]*raftpb.Entry, error) {
 	if hi > t.lastIndex()+1 || lo >= hi {
 		return nil, raft.ErrUnavailable
 	}
+
 	ents := t.entries[lo-t.prev.index-1 : hi-t.prev.index-1]
 	var size uint64
 	for i, e := range ents {

@@ -11,8 +11,8 @@ import (
 )
 
 // Log is the durable raft log as the log writer needs it. Only the log writer calls it, one call at
-// a time, from Run's start until Run returns. Any error is final: the log writer calls nothing but
-// Close after one, and the member stops, because what is on disk is no longer known.
+// a time, from Run's start until Run returns. Any error is final, because the content on disk is
+// then unknown: only Close is called afterwards, and the member stops.
 //
 // Entries and hard states are shared with raft: they must not be changed, and may be kept.
 type Log interface {
@@ -33,13 +33,13 @@ type Log interface {
 
 	// Install durably records that a snapshot of another member replaces everything up to index.
 	// term is the term of the entry at index, and cs the configuration after it. The snapshot
-	// itself must be durable already, and index is committed. All entries that the log held before
-	// are void, also those above index: the next entry follows on index. A crash before Install
-	// returns leaves the log as it was, or installed.
+	// itself must be durable already, and index is committed. All earlier entries are discarded,
+	// even those above index: the next entry follows on index. A crash before Install returns
+	// leaves the log as it was, or installed.
 	Install(index, term uint64, cs *raftpb.ConfState) error
 
-	// Release gives back the space of entries at or below index; the log may keep more than that.
-	// Never past the last Checkpoint.
+	// Release frees the space of entries at or below index. The log may keep some of them. index is
+	// never above the last Checkpoint.
 	Release(index uint64) error
 
 	// Close makes everything appended durable and releases the files. It is called once, also after
@@ -47,11 +47,11 @@ type Log interface {
 	Close() error
 }
 
-// Transport carries messages to other members. It is called by the loop and by the log writer,
-// possibly at once.
+// Transport carries messages to other members. The loop and the log writer may call it
+// concurrently.
 type Transport interface {
-	// Send queues messages, each for the member in its To field, and never blocks: raft bears lost
-	// messages, and a message that cannot be queued is dropped. The messages must not be changed.
+	// Send queues each message for the member in its To field. It never blocks: it drops a message
+	// that cannot be queued, and raft tolerates the loss. The messages must not be changed.
 	Send(msgs []*raftpb.Message)
 }
 
@@ -65,33 +65,54 @@ type checkpoint struct {
 // logWriter owns the Log. One goroutine writes the messages that the loop queues, all queued ones
 // at once, and returns them through the inbox when they are durable.
 //
-// Its queue needs no bound of its own: raft hands out a leader's entries only up to
+// Other goroutines only use mu and send on wake.
+//
+// The queue needs no bound of its own: raft hands out a leader's entries only up to
 // maxUncommittedBytes, and a follower's only in answer to messages, whose number is bounded.
 type logWriter struct {
-	log            Log
-	transport      Transport // nil with one member
-	self           uint64
-	inbox          *inbox
-	counters       *Counters
-	wake           chan struct{} // of capacity 1
-	spare          []*raftpb.Message
+	log       Log
+	transport Transport // nil with one member
+	self      uint64
+	inbox     *inbox
+	counters  *Counters
+	wake      chan struct{} // of capacity 1: a token makes the writer look at mu
+
+	// spare is the slice of the last write. takeQueued reuses it as the next queue.
+	spare []*raftpb.Message
+
+	// lastCheckpoint is the newest checkpoint or installed snapshot that this writer has recorded.
+	// A queued checkpoint is written only if its index is higher.
 	lastCheckpoint checkpoint
-	now            func() time.Time // may be nil
-	durable        *IndexTimes
-	newTimer       func(func()) machine.Timer
-	timer          machine.Timer // nil before the first wait for a group
-	group          groupCommit
+
+	now     func() time.Time // may be nil
+	durable *IndexTimes
+
+	newTimer func(func()) machine.Timer
+	timer    machine.Timer // nil before the first wait for a group
+	group    groupCommit
 
 	mu struct {
 		sync.Mutex
-		msgs       []*raftpb.Message
-		idle       bool // the last of msgs only moves the commit index, see termVote.onlyMovesCommit
-		awaited    int  // the number of queued entries from which on messages wake the writer, see awaitGroup
+
+		// msgs holds the queued MsgStorageAppend messages, in raft's order.
+		msgs []*raftpb.Message
+
+		// idle says that the last of msgs only moves the commit index; see
+		// termVote.onlyMovesCommit.
+		idle bool
+
+		// awaited is the number of queued entries at which addMessages wakes the writer, or 0 if
+		// the writer does not wait for a group; see awaitGroup.
+		awaited int
+
 		recorded   termVote
-		checkpoint checkpoint
+		checkpoint checkpoint // the newest one queued; it stays here after it is written
 		stopped    bool
 		paused     bool // see pause
-		quiet      int  // 1 and the ticks since the last message with a hard state; 0 if all are durable
+
+		// quiet is 1 plus the ticks since the last message with a hard state. Above quietTicks the
+		// writer syncs the log and resets quiet to 0.
+		quiet int
 	}
 }
 
@@ -101,8 +122,8 @@ const quietTicks = 2
 
 // tick is called at each tick. If no message has come for quietTicks, it makes the writer sync the
 // newest commit index. Otherwise the log would not record that the last entries are committed until
-// further entries come. A member needs this when it starts as a new cluster after all members have
-// crashed.
+// further entries come. A member needs that record when it is started as a new cluster after all
+// members have crashed.
 func (w *logWriter) tick() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -159,6 +180,7 @@ func (w *logWriter) wakeWriter() {
 func (w *logWriter) addMessages(msgs []*raftpb.Message) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	awaited := false
 	for _, m := range msgs {
 		if m.GetTerm() != 0 {
@@ -173,6 +195,7 @@ func (w *logWriter) addMessages(msgs []*raftpb.Message) {
 		w.mu.idle = idle
 		awaited = awaited || !idle
 	}
+
 	if awaited && (w.mu.awaited == 0 || w.countEntriesLocked() >= w.mu.awaited) {
 		w.wakeWriter()
 	}
@@ -228,6 +251,7 @@ func (w *logWriter) takeQueued(spare []*raftpb.Message) (msgs []*raftpb.Message,
 	clear(spare)
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	msgs, cp, stopped = w.mu.msgs, w.mu.checkpoint, w.mu.stopped
 	if sync = w.mu.quiet > quietTicks; sync {
 		w.mu.quiet = 0
@@ -244,11 +268,13 @@ func (w *logWriter) run() error {
 			w.timer.Close()
 		}
 	}()
+
 	for range w.wake {
 		if w.isPaused() {
 			continue
 		}
 		w.awaitGroup()
+
 		began := time.Now()
 		w.group.began = began
 		stopped, err := w.writeQueued()
@@ -273,6 +299,8 @@ func (w *logWriter) writeQueued() (stopped bool, err error) {
 			return stopped, fmt.Errorf("write the commit index to the raft log: %w", err)
 		}
 	}
+
+	// The checkpoint comes last, because a snapshot among the messages can make it obsolete.
 	if cp.index > w.lastCheckpoint.index {
 		if err := w.writeCheckpoint(cp); err != nil {
 			return stopped, err
@@ -290,9 +318,12 @@ func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 		return nil
 	}
 	w.inbox.beginWrite()
+
+	// hs and ents collect the messages for the next Append.
 	var hs *raftpb.HardState
 	var ents []*raftpb.Entry
 	for _, m := range msgs {
+		// A snapshot replaces the log, so earlier messages are written before it.
 		if meta := m.GetSnapshot().GetMetadata(); meta.GetIndex() > 0 {
 			if err := w.appendEntries(hs, ents); err != nil {
 				return err
@@ -305,6 +336,8 @@ func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 			// replaces, and must not be written.
 			w.lastCheckpoint.position = position{meta.GetIndex(), meta.GetTerm()}
 		}
+
+		// Entries that do not continue the collected ones need an Append of their own.
 		next := m.GetEntries()
 		if len(ents) > 0 && len(next) > 0 && next[0].GetIndex() != ents[len(ents)-1].GetIndex()+1 {
 			if err := w.appendEntries(hs, ents); err != nil {
@@ -312,6 +345,7 @@ func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 			}
 			hs, ents = nil, nil
 		}
+
 		if len(ents) == 0 {
 			ents = next[:len(next):len(next)]
 		} else {
@@ -324,12 +358,16 @@ func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 	if err := w.appendEntries(hs, ents); err != nil {
 		return err
 	}
+
+	// The pause must begin before addWritten, which causes the turn that ends it.
 	deferred := w.inbox.countDeferred()
 	if deferred > 0 {
 		w.pause()
 	}
 	w.recordWrite(ents, deferred)
 	w.durable.recordLast(msgs, w.now)
+
+	// The messages are durable, so raft and other members may learn of them.
 	w.inbox.addWritten(msgs)
 	w.sendResponses(msgs)
 	return nil
