@@ -19,7 +19,8 @@ import (
 const slowSync = time.Second
 
 // appender appends records to the newest segment of a log, and begins another segment when that one
-// is full. After an error its state is unknown, and only close may be called.
+// is full. After an error its state is unknown, and only close may be called. It belongs to a Log,
+// and has no lock.
 type appender struct {
 	lg           *zap.Logger
 	fsys         files.System
@@ -32,10 +33,11 @@ type appender struct {
 	state   *raftpb.HardState // the newest hard state in the log, which each segment repeats too
 	last    uint64            // the index of the newest entry
 
-	// segments are the segments that a restart may need. The appender writes to the last one. files
-	// are the open files, which keep the segments locked.
+	// segments are the segments that a restart may need, oldest first. The appender writes to the
+	// last one. files[i] is the open file of segments[i], and keeps it locked.
 	segments []segment
 	files    []files.File
+
 	pipeline *segmentPipeline
 	previous string // the path of the segment that this process wrote before the last one, empty if there is none
 }
@@ -70,6 +72,7 @@ func (t *appender) resume(newest files.File, c *logContents, checkpoint uint64) 
 		t.files = append(t.files, f)
 	}
 	t.files = append(t.files, newest)
+
 	t.encoder.file, t.encoder.path, t.encoder.offset, t.encoder.crc = newest, c.end.path, c.end.offset, c.end.crc
 	t.encoder.size = c.end.size
 	return t.rewriteUnsynced(c.end)
@@ -98,6 +101,7 @@ func (t *appender) rewriteUnsynced(e logEnd) error {
 			return t.encoder.pathError("allocate", err)
 		}
 	}
+
 	buf := make([]byte, min(windowBytes, e.offset-e.synced))
 	for at := e.synced; at < e.offset; at += int64(len(buf)) {
 		buf = buf[:min(int64(len(buf)), e.offset-at)]
@@ -108,20 +112,22 @@ func (t *appender) rewriteUnsynced(e logEnd) error {
 			return t.encoder.pathError("write", err)
 		}
 	}
+
 	if t.noSync {
 		return nil
 	}
 	if err := f.Sync(); err != nil {
 		return t.encoder.pathError("fsync", err)
 	}
+
 	// The directory entries of the segment and of the log's directory may not be durable yet
 	// either.
 	return errors.Join(t.fsys.SyncDir(t.dir), files.SyncParent(t.fsys, t.dir))
 }
 
-// ignoreNoSpace returns err, unless it says that the volume is full; it then logs the error and
-// returns nil. A member must start on a full volume, so that its operator can make room by deleting
-// keys.
+// ignoreNoSpace logs an error that means a full volume, and returns nil for it. It returns other
+// errors unchanged. A member must start on a full volume, so that its operator can make room by
+// deleting keys.
 func (t *appender) ignoreNoSpace(err error) error {
 	if isNoSpace(err) {
 		t.lg.Warn("the disk has no room for a copy of the torn end of the raft log, or for the rest of the segment",
@@ -152,6 +158,9 @@ func (t *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 		return nil
 	}
 	mustSync := len(ents) > 0 || hs.GetTerm() != t.state.GetTerm() || hs.GetVote() != t.state.GetVote()
+
+	// The entries precede the hard state, so that a crash cannot leave a commit index without its
+	// entries. syncTracker relies on this order too.
 	newest, begin := &t.segments[len(t.segments)-1], t.encoder.offset
 	for _, e := range ents {
 		if err := t.encoder.encodeEntry(e); err != nil {
@@ -166,9 +175,10 @@ func (t *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 			return err
 		}
 	}
+
 	switch {
 	case t.encoder.offset >= t.segmentBytes:
-		return t.cut(t.last+1, nil)
+		return t.cut(t.last+1, nil) // cut also syncs
 	case mustSync:
 		if err := t.encoder.flush(); err != nil {
 			return err
@@ -193,6 +203,8 @@ func (t *appender) writeCheckpoint(hs *raftpb.HardState, s *walpb.Snapshot) erro
 	if err := walpb.ValidateSnapshotForWrite(s); err != nil {
 		return err
 	}
+
+	// A reader ignores a checkpoint above the commit index, so the hard state comes first.
 	if hs.GetCommit() > t.state.GetCommit() {
 		if err := t.appendEntries(hs, nil); err != nil {
 			return err
@@ -215,6 +227,7 @@ func (t *appender) replacedAbove(index uint64) bool {
 	if index < t.last { // the next entry replaces them for etcd too
 		return false
 	}
+
 	for i := len(t.segments) - 1; i >= 0; i-- {
 		if t.segments[i].highest > index {
 			return true
@@ -250,6 +263,7 @@ func (t *appender) sync() error {
 	if t.noSync {
 		return nil
 	}
+
 	start := time.Now()
 	err := t.encoder.file.SyncData()
 	took := time.Since(start)
@@ -263,7 +277,7 @@ func (t *appender) sync() error {
 	return nil
 }
 
-// cut ends the present segment and begins the next one. first is the index in the name of the new
+// cut ends the current segment and begins the next one. first is the index in the name of the new
 // segment. If s is not nil, the new segment begins with this snapshot record.
 func (t *appender) cut(first uint64, s *walpb.Snapshot) error {
 	if err := t.encoder.flush(); err != nil {
@@ -272,9 +286,13 @@ func (t *appender) cut(first uint64, s *walpb.Snapshot) error {
 	if err := t.encoder.file.Truncate(t.encoder.offset); err != nil {
 		return t.encoder.pathError("truncate", err)
 	}
+
+	// Only the last segment may end in a torn record, so this one must be durable before a newer
+	// one exists.
 	if err := t.sync(); err != nil {
 		return err
 	}
+
 	return t.beginSegment(t.segments[len(t.segments)-1].seq+1, first, s)
 }
 
@@ -286,18 +304,22 @@ func (t *appender) beginSegment(seq, first uint64, s *walpb.Snapshot) error {
 	if spare.err != nil {
 		return spare.err
 	}
+
 	file := spare.file
 	next := segment{seq: seq, first: first, name: segmentName(seq, first)}
 	t.segments, t.files = append(t.segments, next), append(t.files, file)
 	t.previous = t.encoder.path
 	t.encoder.file, t.encoder.path, t.encoder.offset = file, filepath.Join(t.dir, next.name), 0
 	t.encoder.size, t.encoder.zeroed = t.segmentBytes, spare.zeroed
+
 	if err := t.writeHead(s); err != nil {
 		return err
 	}
 	if err := file.Publish(t.encoder.path); err != nil {
 		return err
 	}
+
+	// The new name is not durable until the directory is synced.
 	if !t.noSync {
 		if err := t.fsys.SyncDir(t.dir); err != nil {
 			return fmt.Errorf("sync %s: %w", t.dir, err)
@@ -316,6 +338,7 @@ func (t *appender) writeHead(s *walpb.Snapshot) error {
 	if err := t.encoder.encodeRecord(metadataType, t.metadata, nil); err != nil {
 		return err
 	}
+
 	if t.state != nil {
 		if err := t.encoder.encodeMessage(stateType, t.state); err != nil {
 			return err
@@ -326,6 +349,7 @@ func (t *appender) writeHead(s *walpb.Snapshot) error {
 			return err
 		}
 	}
+
 	return t.sync()
 }
 

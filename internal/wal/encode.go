@@ -35,7 +35,7 @@ func newEncoder(p *pageWriter, crc uint32) *encoder {
 
 // encodeEntry writes an entry.
 func (e *encoder) encodeEntry(ent *raftpb.Entry) error {
-	// the entry is from a later version of raft, with fields that appendEntryHead does not know
+	// An entry from a later version of raft can have fields that appendEntryHead does not know.
 	if len(ent.ProtoReflect().GetUnknown()) > 0 {
 		return e.encodeMessage(entryType, ent)
 	}
@@ -66,21 +66,22 @@ func (e *encoder) encodeRecord(kind int64, front, back []byte) error {
 	return e.put(head, front, back, make([]byte, frameSize)[:padding])
 }
 
-// maxRecordHead is the maximum size of what appendRecordHead appends: the length field, three tags,
-// and their values of at most one, five and ten bytes.
+// maxRecordHead is the maximum size of the head that appendRecordHead appends: the length field,
+// three tags, and their values of at most one, five and ten bytes.
 const maxRecordHead = frameSize + 3 + 1 + 5 + 10
 
 // appendRecordHead appends everything that precedes a record's data, and returns the length of the
 // padding after the data.
 func appendRecordHead(b []byte, kind int64, crc uint32, size int) (head []byte, padding int) {
 	start := len(b)
-	b = append(b, make([]byte, frameSize)...)
+	b = append(b, make([]byte, frameSize)...) // the length field, which is filled in below
 	b = appendUint(b, 1, uint64(kind))
 	b = appendUint(b, 2, uint64(crc))
 	if kind != crcType { // a checksum record has no data field; in other records the field can be empty
 		b = protowire.AppendTag(b, 3, protowire.BytesType)
 		b = protowire.AppendVarint(b, uint64(size))
 	}
+
 	length := len(b) - start - frameSize + size
 	field := uint64(length)
 	if length%frameSize != 0 {
@@ -119,9 +120,11 @@ const (
 	// bufferBytes is the maximum size of one write. It is larger than most appends, and small
 	// enough for the cache of a processor.
 	bufferBytes = 256 << 10
+
 	// pageBytes is the size of a page, as in etcd. It is a multiple of the sectors that disks
 	// write.
 	pageBytes = 8 * sectorSize
+
 	// zeroBytes is the number of zeros that writeZerosAhead writes at a time. A sync that includes
 	// them takes a few milliseconds.
 	zeroBytes = 1 << 20
@@ -131,7 +134,7 @@ const (
 //
 // An append that is larger than the buffer needs several writes. All of them except the last one
 // end at the end of a page. So if a crash comes between two writes, whole sectors of the record are
-// missing and thus zero. By these a reader recognizes a record that is torn and not damaged.
+// missing and thus zero. A reader uses such sectors to tell a torn record from a damaged one.
 type pageWriter struct {
 	file    files.File
 	path    string // the final name of the file, which it gets after its first records are written
@@ -192,7 +195,7 @@ func (p *pageWriter) writeBuffered(n int) error {
 	return nil
 }
 
-// zeros is what writeZerosAhead writes.
+// zeros is the source of all zero fills. It is shared, and must never be modified.
 var zeros [zeroBytes]byte
 
 // writeZerosAhead makes later syncs faster: it writes zeros after the last record, and the next
@@ -203,16 +206,20 @@ var zeros [zeroBytes]byte
 // other files in it. With zeros written ahead, only one sync for each MiB waits for the journal.
 //
 // File systems that never write in place gain nothing from this. Neither does an append that is
-// larger than the zeros. So such an append, which began at the position from, writes none.
+// larger than the zeros. So no zeros follow such an append. from is the offset at which the append
+// began.
 func (p *pageWriter) writeZerosAhead(from int64) error {
 	if p.offset <= p.zeroed || p.offset-from >= zeroBytes {
 		return nil
 	}
+
 	at := (p.offset + pageBytes - 1) / pageBytes * pageBytes
 	n := min(zeroBytes, at, p.size-at) // a small log gets no more zeros than it has data
 	if n <= 0 {
 		return nil
 	}
+
+	// The zeros are only an optimization, so a full disk is no error here.
 	p.zeroed = at + n
 	if _, err := p.file.WriteAt(zeros[:n], at); err != nil && !isNoSpace(err) {
 		return p.pathError("write zeros", err)

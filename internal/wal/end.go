@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// TornWrite is the place at which a write was interrupted by a crash. The data from the offset on
+// TornWrite is the position at which a crash has interrupted a write. The data from the offset on
 // was never acknowledged.
 type TornWrite struct {
 	Path   string
@@ -24,6 +24,7 @@ type logEnd struct {
 	offset int64  // in the last segment, after the last sound record
 	crc    uint32 // the checksum over the data of all records
 	torn   bool   // a crash has left an incomplete record, or parts of later ones, at offset
+
 	// synced is the offset up to which the previous process certainly synced the segment, see
 	// syncTracker.
 	synced int64
@@ -41,7 +42,7 @@ type logEnd struct {
 //     length zero. But the encoding of a record also contains the size of its data. So if the
 //     record is complete and its checksum is right, its length was damaged later. A crash cannot
 //     lose a part of the length, because lengths are aligned to eight bytes.
-//   - The disk has lost a page that was synced. If records behind the page were written after that
+//   - The disk has lost a page that was synced. If records beyond the page were written after that
 //     sync, the page was not lost in a crash.
 //
 // In a copy that was made while the log was being written, both can occur without damage: the
@@ -54,6 +55,7 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 	corrupt := func(text string) (logEnd, error) {
 		return logEnd{}, w.corruptionError(last, r.offset, errors.New(text))
 	}
+
 	torn := errors.Is(cause, errTorn)
 	switch {
 	case !torn && !errors.Is(cause, io.EOF) && !w.copied: // such as a wrong checksum, without a lost sector
@@ -70,6 +72,7 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 		e.torn = hasData || !errors.Is(cause, io.EOF)
 		return e, err
 	}
+
 	damaged, err := r.lengthDamaged()
 	if err != nil {
 		return logEnd{}, err
@@ -77,6 +80,7 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 	if damaged {
 		return corrupt("the record has a damaged length")
 	}
+
 	later, hasData, err := r.findLaterSync()
 	if err != nil {
 		return logEnd{}, err
@@ -87,6 +91,7 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 				"the record is lost although it was on disk: the records at offset %d were written after it was synced",
 				later))
 	}
+
 	e.torn = torn || hasData
 	return e, nil
 }
@@ -104,6 +109,7 @@ func (r *reader) lengthDamaged() (bool, error) {
 		// lost only the first of these sectors.
 		return false, nil
 	}
+
 	h, ok, err := r.headAt(r.offset + frameSize)
 	if err != nil || !ok || h.dataSize == 0 {
 		return false, err
@@ -112,6 +118,7 @@ func (r *reader) lengthDamaged() (bool, error) {
 	if err != nil || int64(len(data)) < h.dataSize || crc32.Update(r.crc, castagnoli, data) != h.crc {
 		return false, err
 	}
+
 	// The upper byte of the length field describes the padding and is not compared. A record that
 	// lacks only its padding is torn, not damaged.
 	return h.dataOffset+h.dataSize-r.offset-frameSize != int64(length&^(0xff<<56)), nil
@@ -132,6 +139,7 @@ func (r *reader) headAt(offset int64) (h recordHead, ok bool, err error) {
 	if err != nil {
 		return h, false, err
 	}
+
 	at := 0
 	field := func(want protowire.Number, typ protowire.Type) (uint64, bool) {
 		num, t, n := protowire.ConsumeTag(b[at:])
@@ -145,6 +153,7 @@ func (r *reader) headAt(offset int64) (h recordHead, ok bool, err error) {
 		at += n + m
 		return v, true
 	}
+
 	kind, typed := field(1, protowire.VarintType)
 	crc, summed := field(2, protowire.VarintType)
 	size, sized := field(3, protowire.BytesType)
@@ -153,10 +162,10 @@ func (r *reader) headAt(offset int64) (h recordHead, ok bool, err error) {
 		size <= uint64(r.size-h.dataOffset), nil
 }
 
-// findLaterSync searches the file behind the reader's position for a proof that data there was
-// synced. The proof is a record that was written after another record behind this position had been
-// synced. later is the offset of that record, 0 if there is none. hasData reports whether anything
-// behind the position is not zero.
+// findLaterSync searches the file beyond the reader's position for proof that data there was
+// synced. The proof is a record that was written after another record beyond this position had been
+// synced. later is the offset of that record, 0 if there is none. hasData reports whether any byte
+// beyond the position is not zero.
 //
 // The search cannot mistake other data for records, because the checksum of a record includes that
 // of the record before.
@@ -171,6 +180,7 @@ func (r *reader) findLaterSync() (later int64, hasData bool, err error) {
 			at += int64(len(b))
 			continue
 		}
+
 		hasData = true
 		for until := at + int64(len(b)); at < until; {
 			next, proof, err := r.recordsAt(at)
@@ -187,6 +197,7 @@ func (r *reader) findLaterSync() (later int64, hasData bool, err error) {
 // after the last one, 0 if there are fewer than two. proof is the offset of the first record that
 // was written after an earlier one of them had been synced, 0 if there is none.
 func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
+	// A record can begin here only if its length field is well formed and agrees with its head.
 	frame, err := r.readBytes(offset, frameSize)
 	if err != nil || len(frame) < frameSize {
 		return 0, 0, err
@@ -201,6 +212,7 @@ func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
 	if err != nil || !ok || h.dataOffset+h.dataSize != offset+frameSize+size {
 		return 0, 0, err
 	}
+
 	// The checksum of the first record cannot be checked, because the record before it is unknown.
 	// following reads the records after it.
 	following := &reader{
@@ -212,12 +224,14 @@ func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
 		windowStart: r.windowStart,
 	}
 	defer func() { r.window, r.windowStart = following.window, following.windowStart }() // they share one buffer
+
 	var s syncTracker
 	first, err := following.readBytes(h.dataOffset, h.dataSize)
 	if err != nil {
 		return 0, 0, err
 	}
 	s.addRecord(record{kind: h.kind, data: first}, following.offset)
+
 	for {
 		at := following.offset
 		rec, err := following.nextRecord()
@@ -246,7 +260,7 @@ func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
 type syncTracker struct {
 	synced     int64 // the file was synced up to this offset
 	pending    int64 // the file is synced up to this offset before the next append begins
-	ended      bool  // the present append is complete, so the next record belongs to another one
+	ended      bool  // the current append is complete, so the next record belongs to another one
 	afterEntry bool  // the last record is an entry
 	known      bool  // there was a hard state, which had this term and vote
 	term, vote uint64
@@ -258,6 +272,7 @@ func (s *syncTracker) addRecord(rec record, offset int64) {
 		s.synced = s.pending
 	}
 	s.ended = false
+
 	switch rec.kind {
 	case entryType:
 		s.pending = offset

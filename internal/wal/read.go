@@ -22,18 +22,20 @@ type logContents struct {
 	end      logEnd
 }
 
-// readNeededSegments reads the part of a log that an engine needs which has applied all entries up
-// to an index. It also returns the checkpoint after which the engine needs the entries. With
-// Options.Retain, it skips older segments, so that a member starts faster.
+// readNeededSegments reads the part of a log that an engine with this applied index needs. It also
+// returns the checkpoint after which the engine needs the entries. With Options.Retain, it skips
+// older segments, so that a member starts faster.
 func readNeededSegments(dir string, applied uint64, opts Options) (*logContents, Checkpoint, error) {
 	all, err := listSegments(opts.Files, dir)
 	if err != nil {
 		return nil, Checkpoint{}, err
 	}
+
 	older := 0
 	if opts.Retain && !opts.Copied {
 		older = countReleasable(all, applied)
 	}
+
 	// The engine may be ahead of its last checkpoint, which may then be in an older segment. So
 	// each attempt reads more of them.
 	for more := 0; more < older; more = 2*more + 1 {
@@ -47,6 +49,8 @@ func readNeededSegments(dir string, applied uint64, opts Options) (*logContents,
 			return c, checkpoint, nil
 		}
 	}
+
+	// No segment can be skipped.
 	c, err := readSegments(dir, all, applied, opts)
 	if err != nil {
 		return nil, Checkpoint{}, err
@@ -55,7 +59,7 @@ func readNeededSegments(dir string, applied uint64, opts Options) (*logContents,
 	return c, checkpoint, errors.Join(err, c.checkReached(applied, opts.Reached))
 }
 
-// readLog reads all segments of a log for an engine that has applied all entries up to an index.
+// readLog reads all segments of a log for an engine with this applied index.
 func readLog(dir string, applied uint64, opts Options) (*logContents, error) {
 	all, err := listSegments(opts.Files, dir)
 	if err != nil {
@@ -67,7 +71,7 @@ func readLog(dir string, applied uint64, opts Options) (*logContents, error) {
 // readSegments reads some segments of a log, which must be consecutive.
 func readSegments(dir string, all []segment, applied uint64, opts Options) (*logContents, error) {
 	c := &logContents{walker: newWalker(dir, all, opts), log: &LogicalLog{applied: applied}}
-	var state []byte
+	var state []byte // the newest hard state, decoded only after the walk
 	var err error
 	c.end, err = c.walker.walk(func(at recordPos, rec record) error {
 		if rec.kind == stateType {
@@ -78,12 +82,14 @@ func readSegments(dir string, all []segment, applied uint64, opts Options) (*log
 	if err != nil {
 		return nil, err
 	}
+
 	if len(c.metadata) == 0 {
 		return nil, fmt.Errorf("%w: its segments have no metadata", ErrCorrupt)
 	}
 	if c.owner, err = decodeMetadata(c.metadata); err != nil {
 		return nil, fmt.Errorf("%w: its metadata cannot be decoded: %w", ErrCorrupt, err)
 	}
+
 	hs := &raftpb.HardState{}
 	if err := proto.Unmarshal(state, hs); err != nil {
 		return nil, fmt.Errorf("%w: its state cannot be decoded: %w", ErrCorrupt, err)
@@ -94,8 +100,8 @@ func readSegments(dir string, all []segment, applied uint64, opts Options) (*log
 	return c, nil
 }
 
-// addRecord adds the next record of the log, which is at the position at. An error is about the
-// content of the record.
+// addRecord adds the next record of the log; at is its position. An error means that the record's
+// content is invalid.
 func (c *logContents) addRecord(at recordPos, rec record) error {
 	switch rec.kind {
 	case crcType:
@@ -134,6 +140,7 @@ func (c *logContents) chooseCheckpoint(applied uint64) (Checkpoint, error) {
 	if len(c.log.checkpoints) == 0 {
 		return Checkpoint{}, fmt.Errorf("%w: it has no checkpoint, with which every log begins", ErrCorrupt)
 	}
+
 	var newest *Checkpoint
 	for _, checkpoint := range c.log.Checkpoints() {
 		if checkpoint.Index <= applied && (newest == nil || checkpoint.Index >= newest.Index) {
@@ -170,6 +177,7 @@ func (c *logContents) entriesAfter(index uint64) (ents []*raftpb.Entry, err erro
 	}
 	wanted := h.entries[index+1-h.first : h.last+1-h.first]
 	ents = make([]*raftpb.Entry, 0, len(wanted))
+
 	var r *reader // of the open segment, nil if none is open
 	open := int32(-1)
 	defer func() {
@@ -177,6 +185,7 @@ func (c *logContents) entriesAfter(index uint64) (ents []*raftpb.Entry, err erro
 			err = errors.Join(err, r.file.Close())
 		}
 	}()
+
 	for _, at := range wanted {
 		if at.segment != open {
 			if r != nil {
@@ -194,6 +203,7 @@ func (c *logContents) entriesAfter(index uint64) (ents []*raftpb.Entry, err erro
 			}
 			open = at.segment
 		}
+
 		r.offset, r.crc = at.offset, at.crc
 		rec, err := r.nextRecord()
 		if err != nil {
@@ -209,7 +219,7 @@ func (c *logContents) entriesAfter(index uint64) (ents []*raftpb.Entry, err erro
 }
 
 // Checkpoints returns the checkpoints from which the log in dir can be read, oldest first. It
-// changes nothing. Of the options it uses Files and Copied.
+// changes nothing. It uses only the options Files and Copied.
 func Checkpoints(dir string, opts Options) ([]Checkpoint, error) {
 	c, err := readLog(dir, 0, Options{Files: opts.Files, Copied: opts.Copied}.withDefaults())
 	if err != nil {
@@ -218,9 +228,8 @@ func Checkpoints(dir string, opts Options) ([]Checkpoint, error) {
 	return c.log.Checkpoints(), nil
 }
 
-// VerifyWith returns an error if Open could not open the log in dir for an engine that has applied
-// all entries up to an index. It changes nothing and takes no lock. Of the options it uses Files,
-// Copied and Reached.
+// VerifyWith returns an error if Open could not open the log in dir for an engine with this applied
+// index. It changes nothing and takes no lock. It uses only the options Files, Copied and Reached.
 func VerifyWith(dir string, applied uint64, opts Options) error {
 	opts = Options{Files: opts.Files, Copied: opts.Copied, Reached: opts.Reached}.withDefaults()
 	if _, _, err := readNeededSegments(dir, applied, opts); err != nil {
@@ -229,9 +238,9 @@ func VerifyWith(dir string, applied uint64, opts Options) error {
 	return nil
 }
 
-// Verify returns an error if Open could not open the log in dir for an engine that has applied all
-// entries up to an index, or if the log ends before this index. It locks and reads the whole log,
-// and changes nothing.
+// Verify returns an error if Open could not open the log in dir for an engine with this applied
+// index, or if the log ends before this index. It locks and reads the whole log, and changes
+// nothing.
 func Verify(fsys files.System, dir string, applied uint64) error {
 	if err := verifyLog(fsys, dir, applied); err != nil {
 		return fmt.Errorf("check raft log %s: %w", dir, withAdvice(err))
@@ -249,6 +258,7 @@ func verifyLog(fsys files.System, dir string, applied uint64) error {
 	if err = errors.Join(err, lock.Close()); err != nil {
 		return err
 	}
+
 	if _, err := c.chooseCheckpoint(applied); err != nil {
 		return err
 	}
@@ -277,18 +287,28 @@ func verifyLog(fsys files.System, dir string, applied uint64) error {
 // LogicalLog keeps the terms and positions of entries, but not their data.
 type LogicalLog struct {
 	first, last uint64 // the indexes of the first and the last entry; first is 0 before the first record
+
 	// baseTerm is the term of the entry before first, from the checkpoint with which the log
 	// begins. baseKnown says that there is one.
 	baseTerm  uint64
 	baseKnown bool
-	entries   []entryPos // from first on; those above last were replaced
+
+	// entries[i] is the entry with index first+i. Elements above last are replaced entries, which
+	// are kept for the exception above.
+	entries []entryPos
+
 	// begun says that an entry was read. The first entry can have any index, because older segments
 	// may be deleted.
-	begun            bool
-	lastCheckpointed bool // there is a checkpoint for last, and no entry was written since
-	commit           uint64
-	checkpoints      []Checkpoint
-	pendingInstall   *Checkpoint // a snapshot that may have been installed; the next record shows whether it was
+	begun bool
+
+	lastCheckpointed bool         // there is a checkpoint for last, and no entry was written since
+	commit           uint64       // the commit index of the newest hard state
+	checkpoints      []Checkpoint // all snapshot records, including unusable ones; see Checkpoints
+
+	// pendingInstall is a snapshot that may have been installed. The next record shows whether it
+	// was.
+	pendingInstall *Checkpoint
+
 	// applied is the applied index of the engine. Entries up to it are dropped as soon as there is
 	// a checkpoint for them.
 	applied uint64
@@ -344,6 +364,7 @@ func (h *LogicalLog) addEntry(index uint64, e entryPos) error {
 			h.installSnapshot(*p)
 		}
 	}
+
 	// After a checkpoint for the last entry, an entry may continue replaced ones: see the exception
 	// at LogicalLog.
 	continuesReplaced := h.lastCheckpointed && index-h.first <= uint64(len(h.entries))
@@ -355,6 +376,7 @@ func (h *LogicalLog) addEntry(index uint64, e entryPos) error {
 	case index > h.last+1 && !continuesReplaced:
 		return fmt.Errorf("entries %d to %d are missing before it", h.last+1, index-1)
 	}
+
 	if at := index - h.first; at == uint64(len(h.entries)) {
 		h.entries = append(h.entries, e)
 	} else {
@@ -385,6 +407,7 @@ func (h *LogicalLog) addCheckpoint(m Checkpoint) {
 	case h.first == 0, m.Index+1 == h.first && !h.baseKnown: // the log begins with this checkpoint
 		h.dropUpTo(m)
 	}
+
 	h.pendingInstall = nil
 	term, found := h.Term(m.Index)
 	switch {

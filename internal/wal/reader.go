@@ -24,10 +24,12 @@ const (
 )
 
 const (
-	// frameSize is the length field before each record.
+	// frameSize is the size of the length field before each record.
 	frameSize = 8
+
 	// sectorSize is the unit that disks write whole.
 	sectorSize = 512
+
 	// windowBytes is how much a reader reads at once.
 	windowBytes = 1 << 20
 )
@@ -35,11 +37,13 @@ const (
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 var (
-	// errTorn says that a record is incomplete, and that a crash can be the reason: the file ends
+	// errTorn means that a record is incomplete, and that a crash can be the reason: the file ends
 	// within the record, or a whole sector of the record is zero.
 	errTorn = fmt.Errorf("the record is cut short: %w", io.ErrUnexpectedEOF)
-	// errChecksum says that the checksum of a record is wrong.
+
+	// errChecksum means that the checksum of a record is wrong.
 	errChecksum = errors.New("crc mismatch")
+
 	errEncoding = errors.New("the encoding is damaged")
 )
 
@@ -92,6 +96,7 @@ func (r *reader) readBytes(offset, n int64) ([]byte, error) {
 	if n = min(n, r.size-offset); n <= 0 {
 		return nil, nil
 	}
+
 	if offset < r.windowStart || offset+n > r.windowStart+int64(len(r.window)) {
 		want := min(max(n, windowBytes), r.size-offset)
 		if int64(cap(r.window)) < want {
@@ -125,6 +130,7 @@ func (r *reader) nextRecord() (record, error) {
 	if length == 0 {
 		return record{}, io.EOF
 	}
+
 	size, padding := frameLength(length)
 	if size > r.size-r.offset-frameSize-padding {
 		return record{}, errTorn
@@ -136,6 +142,8 @@ func (r *reader) nextRecord() (record, error) {
 	if int64(len(data)) < size+padding {
 		return record{}, errTorn
 	}
+
+	// An invalid record counts as torn if one of its sectors is zero, and otherwise as damaged.
 	rec, err := decodeRawRecord(data[:size])
 	crc := r.crc
 	if err == nil && rec.kind != crcType { // a checksum record has no data; walkSegment compares its checksum
@@ -149,6 +157,7 @@ func (r *reader) nextRecord() (record, error) {
 		}
 		return record{}, err
 	}
+
 	rec.size = frameSize + size + padding
 	r.offset, r.crc = r.offset+rec.size, crc
 	return rec, nil
@@ -209,6 +218,7 @@ func decodeFields(b []byte, ints []*uint64, bytesField protowire.Number, bytes *
 			return errEncoding
 		}
 		b = b[n:]
+
 		switch {
 		case typ == protowire.VarintType && int(num) < len(ints) && ints[num] != nil:
 			*ints[num], n = protowire.ConsumeVarint(b)
@@ -236,6 +246,7 @@ func decodeEntryPosition(data []byte) (index, term uint64, err error) {
 type CorruptionError struct {
 	Path   string
 	Offset int64
+
 	// LastRecord is the last sound record; nil if there is none.
 	LastRecord *Record
 	Err        error
@@ -266,13 +277,15 @@ type walker struct {
 	fsys     files.System
 	dir      string
 	segments []segment
+
 	// unsynced says that the log was written without syncing. A crash can then leave holes
 	// anywhere, so a hole is no sign of damage.
 	unsynced bool
-	copied   bool        // the log is a copy that was made while the original was being written
-	last     recordPos   // the last sound record, if hasLast is set
-	hasLast  bool        // there is a sound record
-	syncs    syncTracker // of the last segment
+
+	copied  bool        // the log is a copy that was made while the original was being written
+	last    recordPos   // the last sound record, if hasLast is set
+	hasLast bool        // there is a sound record
+	syncs   syncTracker // of the last segment
 }
 
 // newWalker returns a walker for all segments, or for consecutive ones.
@@ -297,7 +310,7 @@ func listSegments(fsys files.System, dir string) ([]segment, error) {
 // walk returns where the log ends.
 //
 // Errors: *CorruptionError for the first damaged record, and for an error of fn, which means that
-// the record's content is invalid; those of the file system.
+// the record's content is invalid. Errors of the file system are returned unchanged.
 func (w *walker) walk(fn func(recordPos, record) error) (logEnd, error) {
 	var crc uint32
 	for i, s := range w.segments {
@@ -331,6 +344,7 @@ func (w *walker) walkSegment(i int, crc uint32, fn func(recordPos, record) error
 	if err != nil {
 		return logEnd{}, err
 	}
+
 	for {
 		at := recordPos{segment: int32(i), crc: r.crc, offset: r.offset}
 		rec, err := r.nextRecord()
@@ -345,6 +359,7 @@ func (w *walker) walkSegment(i int, crc uint32, fn func(recordPos, record) error
 		default:
 			return logEnd{}, w.corruptionError(i, at.offset, err)
 		}
+
 		if rec.kind == crcType {
 			// For the oldest segment, nothing can be compared, because the segment before it was
 			// deleted.
@@ -355,6 +370,7 @@ func (w *walker) walkSegment(i int, crc uint32, fn func(recordPos, record) error
 			}
 			r.crc = rec.crc
 		}
+
 		if err := fn(at, rec); err != nil {
 			return logEnd{}, w.corruptionError(i, at.offset, err)
 		}
@@ -389,6 +405,7 @@ func (w *walker) readRecordAt(at recordPos) (_ Record, err error) {
 	if err != nil {
 		return Record{}, err
 	}
+
 	r.offset = at.offset
 	rec, err := r.nextRecord()
 	if err != nil {

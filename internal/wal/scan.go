@@ -24,6 +24,7 @@ type Record struct {
 	Checkpoint *Checkpoint
 	HardState  *raftpb.HardState
 	Entry      *raftpb.Entry
+
 	// Checksum is the content of a checksum record: the running checksum of the log before this
 	// segment.
 	Checksum uint32
@@ -70,6 +71,7 @@ func SegmentFiles(fsys files.System, dir string) ([]SegmentFile, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	found := make([]SegmentFile, 0, len(all))
 	for _, s := range all {
 		path := filepath.Join(dir, s.name)
@@ -84,8 +86,8 @@ func SegmentFiles(fsys files.System, dir string) ([]SegmentFile, error) {
 
 // Scan reads the log in dir from its beginning and calls fn for each record, until fn returns an
 // error. It writes nothing, takes no lock, and has one record at a time in memory. If a crash has
-// cut a write short, torn is the place where the valid records end. Of the options Scan uses Files
-// and Copied.
+// cut a write short, torn is the place where the valid records end. Scan uses only the options
+// Files and Copied.
 //
 // Errors: *CorruptionError, which wraps ErrCorrupt, for the first damaged record; the error of fn;
 // those of the file system. A log that is being written to may look damaged at its end.
@@ -95,6 +97,7 @@ func Scan(dir string, opts Options, fn func(Record) error) (torn *TornWrite, err
 	if err != nil {
 		return nil, err
 	}
+
 	w := newWalker(dir, all, opts)
 	var fnErr error
 	var hasMetadata, hasCheckpoint bool
@@ -107,6 +110,8 @@ func Scan(dir string, opts Options, fn func(Record) error) (torn *TornWrite, err
 		fnErr = fn(r)
 		return fnErr
 	})
+
+	// fnErr comes first, because walk reports an error of its callback as damage.
 	switch {
 	case fnErr != nil:
 		return nil, fnErr
@@ -173,6 +178,7 @@ func decodeEntry(data []byte) (*raftpb.Entry, error) {
 		kind        raftpb.EntryType
 		term, index uint64
 	}{}
+
 	for b := data; len(b) > 0; {
 		num, typ, tag := protowire.ConsumeTag(b)
 		n := -1
@@ -194,6 +200,7 @@ func decodeEntry(data []byte) (*raftpb.Entry, error) {
 			v, n = protowire.ConsumeBytes(b[tag:])
 			e.Data = append(make([]byte, 0, len(v)), v...)
 		}
+
 		if n < 0 { // an unknown field, which a later version may have written, or damage: package proto decides
 			var other raftpb.Entry
 			return &other, proto.Unmarshal(data, &other)

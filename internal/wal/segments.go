@@ -21,8 +21,9 @@ type segment struct {
 	name  string
 	seq   uint64 // the sequence number in the name
 	first uint64 // the index in the name, that of the first entry
-	// the highest index of an entry in the segment, including replaced entries; 0 if there is none
-	// or the segment was not read
+
+	// highest is the highest index of an entry in the segment, including replaced entries. It is 0
+	// if there is none, or if the segment was not read.
 	highest uint64
 }
 
@@ -37,6 +38,7 @@ func findSegments(fsys files.System, dir string) ([]segment, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var out []segment
 	for _, e := range entries {
 		s := segment{name: e.Name()}
@@ -46,6 +48,8 @@ func findSegments(fsys files.System, dir string) ([]segment, error) {
 		}
 		out = append(out, s)
 	}
+
+	// The numbers in the names have a fixed width, so the names sort by sequence number.
 	slices.SortFunc(out, func(a, b segment) int { return strings.Compare(a.name, b.name) })
 	return out, nil
 }
@@ -61,6 +65,7 @@ func checkEmptyDir(fsys files.System, dir string) error {
 	if err != nil {
 		return err
 	}
+
 	for _, e := range entries {
 		if (!e.Type().IsRegular() || !strings.HasSuffix(e.Name(), ".tmp")) && e.Name() != "lost+found" {
 			return fmt.Errorf("%w: %s holds %s", ErrOccupied, dir, e.Name())
@@ -80,6 +85,7 @@ func lockNewestSegment(fsys files.System, dir string) (files.File, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	// Another process may have begun another segment and closed the log before f was locked.
 	now, err := listSegments(fsys, dir)
 	if err == nil && now[len(now)-1].name != all[len(all)-1].name {
@@ -106,13 +112,16 @@ func lockSegment(fsys files.System, path string) (files.File, error) {
 // the log grows: see pageWriter.writeZerosAhead. With Options.Inline it has no goroutine, creates
 // the segment when it is needed, and writes no zeros.
 //
-// Before it writes zeros, it removes as much of the previous segment from the page cache, so that
-// the zeros get these pages. The segment in use stays cached, because a restart reads it.
+// Before it writes zeros, it evicts the same amount of the previous segment from the page cache, so
+// that the zeros reuse these pages. The segment in use stays cached, because a restart reads it.
 type segmentPipeline struct {
 	fsys  files.System
 	dir   string
 	bytes int64 // the size of a segment
-	next  int   // the number of the next segment, for its temporary name
+
+	// next is the number of the next segment, for its temporary name. The pipeline's goroutine owns
+	// it, or with Options.Inline the caller of nextSegment.
+	next int
 
 	made    chan spareSegment // unbuffered, so there is only one spare segment; nil with Options.Inline
 	grown   chan string       // gets the path of the previous segment each time the log has grown by zeroBytes
@@ -125,6 +134,7 @@ type segmentPipeline struct {
 type spareSegment struct {
 	file *files.PendingFile
 	err  error
+
 	// zeroed is the number of bytes that were written with zeros and synced.
 	zeroed int64
 }
@@ -135,6 +145,7 @@ func newSegmentPipeline(opts Options, dir string) *segmentPipeline {
 	if opts.Inline {
 		return s
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	s.made, s.grown, s.cancel = make(chan spareSegment), make(chan string, 8), cancel
 	s.running.Go(func() { s.run(ctx) })
@@ -153,6 +164,7 @@ func (s *segmentPipeline) run(ctx context.Context) {
 				continue
 			default:
 			}
+
 			select {
 			case s.made <- next:
 				taken = true
@@ -177,6 +189,7 @@ func (n *spareSegment) writeZeros(size int64) error {
 	if n.err != nil || n.zeroed >= size {
 		return nil
 	}
+
 	part := zeros[:min(zeroBytes, size-n.zeroed)]
 	if _, err := n.file.WriteAt(part, n.zeroed); err != nil {
 		return err
@@ -214,8 +227,8 @@ func (s *segmentPipeline) nextSegment() spareSegment {
 	}
 	next := <-s.made
 	if next.err != nil {
-		// This attempt to create a segment was made long ago, when the present segment was begun.
-		// The disk may have room now, so the result of a second attempt counts.
+		// This attempt may be as old as the current segment. The disk may have room by now, so use
+		// the result of a second attempt.
 		next = <-s.made
 	}
 	return next
@@ -234,10 +247,12 @@ func (s *segmentPipeline) createSegment() (next spareSegment) {
 	// Two temporary names alternate, because the previous segment may not have its final name yet.
 	path := filepath.Join(s.dir, fmt.Sprintf("%d.tmp", s.next%2))
 	s.next++
+
 	// A crash may have left a file of this name that is not empty.
 	if err := s.fsys.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return spareSegment{err: err}
 	}
+
 	file, err := files.NewPendingFile(s.fsys, path)
 	if err != nil {
 		return spareSegment{err: err}
@@ -260,7 +275,10 @@ type purger struct {
 	running     sync.WaitGroup
 
 	retainer *files.Retainer // nil without Options.Retain
-	retained uint64          // the retainer already has the segments with lower sequence numbers
+
+	// retained is the lowest sequence number that the retainer does not have yet. The purger's
+	// goroutine owns it.
+	retained uint64
 
 	mu struct {
 		sync.Mutex
@@ -285,7 +303,7 @@ func newPurger(lg *zap.Logger, dir string, opts Options) *purger {
 	return p
 }
 
-// wakeUp makes run continue. It does not block.
+// wakeUp wakes the purger's goroutine. It does not block.
 func (p *purger) wakeUp() {
 	select {
 	case p.wake <- struct{}{}:
@@ -293,12 +311,13 @@ func (p *purger) wakeUp() {
 	}
 }
 
-// releaseUpTo has the segments deleted that only hold entries at or below index.
+// releaseUpTo requests the deletion of the segments that hold only entries at or below index.
 func (p *purger) releaseUpTo(index uint64) {
 	if p.wake == nil {
 		p.purgeOrWarn(index)
 		return
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.mu.index = max(p.mu.index, index)
@@ -311,8 +330,11 @@ func (p *purger) stop() {
 	p.mu.Lock()
 	p.mu.stopped = true
 	p.mu.Unlock()
+
 	p.wakeUp()
 	p.running.Wait()
+
+	// The goroutine has exited, so the retainer gets no further segments.
 	if p.retainer != nil {
 		p.retainer.Close()
 	}
@@ -331,8 +353,8 @@ func (p *purger) run() {
 	}
 }
 
-// purgeOrWarn calls purge and logs its error. The member goes on, because the next release tries
-// again.
+// purgeOrWarn calls purge and logs its error. The member keeps running, because the next release
+// retries.
 func (p *purger) purgeOrWarn(index uint64) {
 	if err := p.purge(index); err != nil {
 		p.lg.Warn("cannot delete released raft log segments; check the permissions of the directory",
@@ -350,6 +372,7 @@ func (p *purger) purge(index uint64) error {
 	if err != nil {
 		return err
 	}
+
 	for i, s := range all[:countReleasable(all, index)] {
 		if uint(len(all)-i) <= p.maxSegments {
 			return nil
@@ -370,6 +393,7 @@ func (p *purger) discardSegment(s segment) error {
 	if s.seq < p.retained { // the retainer has it already
 		return nil
 	}
+
 	info, err := p.fsys.Stat(path)
 	if err != nil {
 		return err

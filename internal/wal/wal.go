@@ -7,7 +7,7 @@
 //
 //	member/wal/0000000000000000-0000000000000000.wal   crc, metadata, checkpoint 0, entries, hard states ...
 //	member/wal/0000000000000001-00000000000186a3.wal   crc, metadata, hard state, entries, checkpoints ...
-//	member/wal/0.tmp                                   the next segment, preallocated, where a file needs a name
+//	member/wal/0.tmp                                   the preallocated next segment, if files cannot be unnamed
 //
 // A record is preceded by its length in eight bytes and aligned to eight bytes. Its checksum covers
 // its data and the checksum of the record before, and so everything before it in the log.
@@ -43,15 +43,20 @@ import (
 
 // Errors that Create and Open wrap. Other errors come from the file system.
 var (
-	// ErrExists says that the directory holds a log already.
+	// ErrExists means that the directory already holds a log.
 	ErrExists = errors.New("a raft log exists already")
-	// ErrOccupied says that the directory for a new log holds something else.
+
+	// ErrOccupied means that the directory for a new log holds something else.
 	ErrOccupied = errors.New("the directory for the raft log is not empty; choose another one or clear it")
-	// ErrCorrupt says that a part of the log is missing or was changed after it was written.
+
+	// ErrCorrupt means that a part of the log is missing or was changed after it was written.
 	ErrCorrupt = errors.New("the raft log is damaged")
-	// ErrLocked says that another process uses the log.
+
+	// ErrLocked means that another process uses the log.
 	ErrLocked = errors.New("the raft log is in use by another process; stop that first")
-	// ErrNoCheckpoint says that the log begins after the engine's applied index, or ends before it.
+
+	// ErrNoCheckpoint means that the log begins after the engine's applied index, or ends before
+	// it.
 	ErrNoCheckpoint = errors.New("the raft log does not fit the engine")
 )
 
@@ -70,28 +75,35 @@ const DefaultSegmentBytes = 64 * 1000 * 1000
 // of each segment, as etcd's etcdserverpb.Metadata.
 type Metadata struct{ NodeID, ClusterID uint64 }
 
-// Options of a log.
+// Options configures a log.
 type Options struct {
 	// Files is the file system that the log is on; nil is that of the operating system.
 	Files files.System
+
 	// SegmentBytes is the size at which a segment ends; 0 is DefaultSegmentBytes.
 	SegmentBytes int64
+
 	// Inline creates spare segments and deletes released ones within the calls that need it, and
 	// not on separate goroutines. This makes a simulation reproducible.
 	Inline bool
-	// UnsafeNoFsync leaves it to the operating system when data is written to the disk. A crash of
-	// the machine then loses acknowledged writes.
+
+	// UnsafeNoFsync skips syncs, so the operating system decides when data reaches the disk. A
+	// crash of the machine then loses acknowledged writes.
 	UnsafeNoFsync bool
+
 	// MaxWALs is the number of segments to keep. If there are more, the log deletes released
 	// segments, oldest first. It never deletes segments that a restart needs. 0 keeps all segments.
 	MaxWALs uint
+
 	// Retain keeps each released segment for files.RetainFor longer, for programs that copy the
 	// directory while the log is open. Open then reads only the segments that it needs.
 	Retain bool
+
 	// Copied says that the directory is a copy that was made while the log was open. The end of
 	// such a copy can have holes. So Open uses only the records before the first unsound one. They
 	// include everything that was acknowledged when the copying began.
 	Copied bool
+
 	// Reached is an index that the log or the engine had reached before. If both end earlier, Open
 	// fails with ErrCorrupt.
 	Reached uint64
@@ -131,16 +143,25 @@ func (r *Restored) Term(index uint64) (term uint64, found bool) {
 	return r.Entries[index-r.Checkpoint.Index-1].GetTerm(), true
 }
 
-// Log is an open raft log. Append, Checkpoint, Install, Release and Close must be called one at a
-// time.
+// Log is an open raft log. It has no lock: its methods must be called one at a time, except
+// Committed.
 type Log struct {
 	dir      string
 	appender *appender
-	hs       *raftpb.HardState // the newest hard state
-	// committed is the commit index that was last written.
+
+	// hs is the newest hard state, or nil if the log has none. raiseCommit raises its commit index
+	// before a checkpoint or a snapshot is written.
+	hs *raftpb.HardState
+
+	// committed is the commit index of the last successful Append or Install, or the one that Open
+	// has read. Any goroutine may read it.
 	committed atomic.Uint64
-	failed    error // the error of the first failed write; the content on disk is unknown since then
-	purger    *purger
+
+	// failed is the error of the first failed write, and is never reset. The content on disk is
+	// unknown from then on.
+	failed error
+
+	purger *purger
 }
 
 // Exist reports whether dir holds a log. It returns false if a crash has interrupted Create.
@@ -171,10 +192,12 @@ func createLog(lg *zap.Logger, dir string, md Metadata, opts Options) (*Log, err
 	if err := checkEmptyDir(fsys, dir); err != nil {
 		return nil, err
 	}
+
 	data, err := proto.Marshal(&etcdserverpb.Metadata{NodeID: &md.NodeID, ClusterID: &md.ClusterID})
 	if err != nil {
 		return nil, fmt.Errorf("encode metadata: %w", err)
 	}
+
 	if err := fsys.Mkdir(dir, files.DirMode); err != nil && !errors.Is(err, fs.ErrExist) {
 		return nil, err
 	}
@@ -182,6 +205,8 @@ func createLog(lg *zap.Logger, dir string, md Metadata, opts Options) (*Log, err
 	if err := t.beginSegment(0, 0, &walpb.Snapshot{Index: new(uint64), Term: new(uint64)}); err != nil {
 		return nil, errors.Join(err, t.close(false))
 	}
+
+	// The new directory is not durable until its parent is synced.
 	if err := files.SyncParent(fsys, dir); err != nil {
 		return nil, errors.Join(err, t.close(false))
 	}
@@ -208,6 +233,7 @@ func openLog(lg *zap.Logger, dir string, applied uint64, opts Options) (_ *Log, 
 	if err != nil {
 		return nil, nil, err
 	}
+
 	var t *appender
 	defer func() {
 		if err != nil && t != nil {
@@ -216,6 +242,7 @@ func openLog(lg *zap.Logger, dir string, applied uint64, opts Options) (_ *Log, 
 			err = errors.Join(err, newest.Close())
 		}
 	}()
+
 	c, checkpoint, err := readNeededSegments(dir, applied, opts)
 	if err != nil {
 		return nil, nil, err
@@ -224,10 +251,12 @@ func openLog(lg *zap.Logger, dir string, applied uint64, opts Options) (_ *Log, 
 	if err != nil {
 		return nil, nil, err
 	}
+
 	t = newAppender(lg, dir, c.metadata, c.log.last, opts)
 	if err := t.resume(newest, c, checkpoint.Index); err != nil { // from here on, t closes newest
 		return nil, nil, err
 	}
+
 	l := newLog(t, opts)
 	l.hs = c.state
 	l.committed.Store(l.hs.GetCommit())
@@ -261,6 +290,7 @@ func (l *Log) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 			// that a crash has interrupted: see syncTracker.
 			hs = l.hs
 		}
+
 		if ents, err = l.appendBeforeChanges(hs, ents); err == nil {
 			err = l.appender.appendEntries(hs, ents)
 		}
@@ -295,6 +325,7 @@ func (l *Log) appendBeforeChanges(hs *raftpb.HardState, ents []*raftpb.Entry) ([
 	if l.appender.state.GetTerm() == 0 { // the first write
 		return ents, nil
 	}
+
 	for i := 0; i < len(ents); i++ {
 		commit := min(hs.GetCommit(), ents[i].GetIndex()-1)
 		if ents[i].GetType() == raftpb.EntryNormal || commit <= l.appender.state.GetCommit() {
@@ -349,8 +380,8 @@ func (l *Log) Install(index, term uint64, cs *raftpb.ConfState) error {
 	})
 }
 
-// Release allows to delete the segments that only hold entries at or below index, which must not be
-// above the last checkpoint. They are deleted in the background, see Options.MaxWALs.
+// Release permits the deletion of segments that hold only entries at or below index. index must not
+// be above the last checkpoint. The segments are deleted in the background; see Options.MaxWALs.
 func (l *Log) Release(index uint64) error {
 	if err := l.appender.releaseSegments(index); err != nil {
 		return fmt.Errorf("release raft log %s up to index %d: %w", l.dir, index, err)
@@ -363,6 +394,7 @@ func (l *Log) Release(index uint64) error {
 // closes the log without a sync.
 func (l *Log) Close() error {
 	l.purger.stop()
+
 	// After a failed sync, another sync may succeed without writing the lost data, see
 	// rewriteUnsynced.
 	if err := l.appender.close(l.failed == nil); err != nil {
@@ -384,6 +416,7 @@ func newMetrics() metrics {
 		return registerMetric(prometheus.NewHistogram(prometheus.HistogramOpts{Name: name, Help: help,
 			Buckets: prometheus.ExponentialBuckets(0.001, 2, 14)}))
 	}
+
 	return metrics{
 		syncSeconds: seconds("etcd_disk_wal_fsync_duration_seconds",
 			"The latency distributions of fsync called by WAL."),
