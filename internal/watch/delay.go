@@ -7,15 +7,15 @@ import (
 )
 
 // DelayEvents makes the stream pause after it has sent events, and join the events of a watch that
-// arrive meanwhile. Few large responses cost member and client much less than one for each write.
-// Other responses wait for the end of the pause too, but the first event after a quiet time does
-// not. The pause ends early when the queue is half full, so that no watch falls behind because of
-// it.
+// arrive meanwhile. A few large responses cost the member and the client much less than one for
+// each write. Other responses also wait for the end of the pause. The first event after an idle
+// period is sent at once. The pause ends early when the queue is half full, so that no watch falls
+// behind because of it.
 //
 // It must be called before Next, and in place of SetTrySend.
 func (s *Stream) DelayEvents(pause time.Duration) { s.delay.pause = pause }
 
-// eventDelay is the state of DelayEvents. The zero value does nothing.
+// eventDelay is the state of DelayEvents. The zero value does nothing. Stream.turn guards it.
 type eventDelay struct {
 	pause      time.Duration
 	isPauseDue bool // events were sent since the last pause
@@ -24,12 +24,13 @@ type eventDelay struct {
 // joinResponses joins successive responses with events of the same watch, in place. It schedules a
 // pause if there are any events.
 //
-// It leaves responses alone that need values from the history, because the limits of the queue do
-// not count these.
+// It does not join responses that need values from the history, because the limits of the queue do
+// not count these values.
 func (d *eventDelay) joinResponses(all []Response) []Response {
 	if d.pause == 0 {
 		return all
 	}
+
 	joined, canJoin := all[:0], false // canJoin: the last joined response is joinable
 	for _, r := range all {
 		d.isPauseDue = d.isPauseDue || len(r.Events) > 0
@@ -51,7 +52,10 @@ func (d *eventDelay) joinResponses(all []Response) []Response {
 func (s *Stream) pause(ctx context.Context) {
 	s.delay.isPauseDue, s.mu.isPausing = false, true
 	s.mu.Unlock()
+
+	// Unlike a sleep in Next, a pause keeps Stream.turn, so the hub cannot send meanwhile.
 	s.awaitWake(ctx, s.delay.pause)
+
 	s.mu.Lock()
 	s.mu.isPausing = false
 	s.mu.Unlock()

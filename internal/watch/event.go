@@ -7,17 +7,22 @@ type Event struct {
 	// Main and Sub are the revision. Main increases by one with each transaction; Sub numbers the
 	// changes of a transaction from 0.
 	Main, Sub int64
+
 	// Key is the user key.
 	Key []byte
+
 	// KV is the encoded mvccpb.KeyValue of the event as clients get it: the complete key-value for
 	// a put, key and mod_revision for a delete.
 	KV []byte
+
 	// Prev is the encoded key-value that this change replaced. It is nil if there was none, if a
 	// compaction has removed it, or if it is not in memory; see PrevRef.
 	Prev []byte
+
 	// PrevRef is the revision of the replaced key-value if that exists but is not in memory. It can
 	// be read with History.ReadKV.
 	PrevRef KVRef
+
 	// Delete is set for a delete.
 	Delete bool
 }
@@ -26,6 +31,7 @@ type Event struct {
 // none.
 type KVRef struct {
 	Main, Sub int64
+
 	// Size is the length of the encoded key-value.
 	Size int64
 }
@@ -33,6 +39,7 @@ type KVRef struct {
 var (
 	// ErrCompacted is returned by a History for events below the compacted revision.
 	ErrCompacted = errors.New("watch: revision has been compacted")
+
 	// ErrClosed is returned by the methods of a closed stream.
 	ErrClosed = errors.New("watch: stream is closed")
 )

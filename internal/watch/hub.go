@@ -23,27 +23,33 @@ import (
 
 // Options holds the limits of a hub. Zero fields get their defaults.
 type Options struct {
-	// RingBytes bounds the memory of the newest events, from which watchers that are slightly
-	// behind are served without reading the engine; see also keptRevisions. Default 32 MiB.
+	// RingBytes bounds the memory of the newest events. Watchers that are slightly behind read
+	// these instead of the engine; see also keptRevisions. Default 32 MiB.
 	RingBytes int
+
 	// QueueResponses and QueueBytes bound the responses queued on one stream. A watch whose
 	// response does not fit reads the history later, at its client's pace. The defaults are 128, as
 	// in etcd, and 4 MiB. A single response in an empty queue may exceed QueueBytes. Up to 32
 	// responses and 64 KiB that are being sent do not count.
 	QueueResponses int
 	QueueBytes     int
+
 	// QueueControls bounds the created, cancelled and progress responses queued on one stream. At
 	// the limit Create, Refuse, Cancel and RequestProgress block. Default 64.
 	QueueControls int
+
 	// StreamWatches bounds the watches of one stream. Default 1,048,576.
 	StreamWatches int
+
 	// BatchRevisions and BatchBytes bound one catch-up response. Defaults 1000, as in etcd, and 16
 	// MiB; a revision is never split.
 	BatchRevisions int
 	BatchBytes     int
+
 	// Budget limits the memory for the events of catch-up responses. A stream holds its reservation
 	// until its client has read the response. The default is no limit.
 	Budget *request.Budget
+
 	// ProgressInterval is the time between progress notifications of watches that have asked for
 	// them. Default 10 min, at least 100 ms. Each stream adds up to 10 %, so that streams do not
 	// tick together.
@@ -71,17 +77,21 @@ const (
 	// maxDispatchRevisions is how many revisions are dispatched during one hold of the hub's lock.
 	// It bounds how long Create and Cancel wait when a thousand watchers want each revision.
 	maxDispatchRevisions = 32
+
 	// trySendStreams is the number of streams to which the hub itself sends dispatched events. For
 	// further streams it wakes their goroutines, which a machine with many processors runs in
 	// parallel.
 	trySendStreams = 256
+
 	// flushStreams is the number of streams to which the hub sends before it flushes. Many streams
 	// can share a connection, which then needs one write. 32 streams with full queues take about a
 	// millisecond, which is how long the first one waits.
 	flushStreams = 32
+
 	// scanFactor times BatchRevisions is how many revisions one step of a catch-up reads, so that a
 	// watch of a rarely changed key does not delay the others on its stream.
 	scanFactor = 10
+
 	// keptRevisions is how many dispatched revisions the ring keeps while no watcher catches up.
 	// They serve watches that begin at a recent revision. With small values, a full ring has ten
 	// times as many, which every garbage collection would scan.
@@ -91,31 +101,38 @@ const (
 // Hub delivers events to all watches of a member. Each event is delivered exactly once because of
 // one rule: every watcher has a number, nextRevision, the lowest revision that it has not been
 // given. Dispatching and catching up both skip revisions below nextRevision, and both advance it. A
-// watcher is live, that is, in the index, only while nextRevision is above the dispatched revision.
-// So the transition between the two loses and repeats nothing.
+// watcher becomes live, that is, enters the index, only when nextRevision is above the dispatched
+// revision. So no event is lost or repeated when a watcher changes between catching up and being
+// live.
 type Hub struct {
 	opts    Options
 	history History
 	ring    *ring
-	wake    chan struct{}
+	wake    chan struct{} // of capacity 1: Publish wakes Run through it
 	streams atomic.Uint64 // number of streams opened so far; spreads their progress ticks
 	stats   counters
 
-	// Used by Run alone.
+	// Only the goroutine of Run uses these two lists. It empties them in each call of dispatch.
 	sleepingStreams []*Stream // streams whose goroutine sleeps, and for which dispatch has queued events
 	flushes         []func()  // the flush functions of streams on which the hub has sent since the last flush
 
 	// Lock order: Stream.turn, Hub.mu, Stream.mu, ring.mu.
 	mu struct {
 		sync.Mutex
-		index      index
-		dispatched int64 // every live watcher was given its events up to this revision; changed by Run alone
+
+		index index
+
+		// dispatched is the revision up to which every live watcher has been given its events. Only
+		// Run changes it, and it never decreases.
+		dispatched int64
+
 		// reading is the revision up to which readHistory reads events for the watchers that are
 		// live at that time. A watcher that catches up becomes live only when it has been given
 		// everything up to this revision.
-		reading  int64
+		reading int64
+
 		awaiting []progressRequest
-		touched  []*watcherSet // the memory of a list in dispatchRevision, kept for reuse
+		touched  []*watcherSet // scratch space of dispatchRevision
 	}
 }
 
@@ -140,10 +157,10 @@ func New(h History, opts Options) *Hub {
 	return hub
 }
 
-// Publish passes the events of a turn to the hub, in the order of their revisions and with all
-// events of a revision in one call. current is the newest revision. If it is above the last
-// event's, or if revisions are missing between the events, this member has received a snapshot, and
-// watchers read the missing events from the history.
+// Publish passes the events of a turn to the hub, in revision order. All events of a revision must
+// come in one call. current is the newest revision. A gap between the events, or between the last
+// event and current, means that this member has received a snapshot. Watchers then read the missing
+// events from the history.
 //
 // Only one goroutine may call it, and only after the state at these revisions can be read. It does
 // not wait for any watcher. The hub keeps the slice, which must not be changed afterwards.
@@ -184,6 +201,7 @@ func (h *Hub) dispatchPublished(ctx context.Context) error {
 			}
 			return nil
 		}
+
 		var last int64 // the revision up to which groups has all events
 		switch {
 		case from >= low:
@@ -191,7 +209,7 @@ func (h *Hub) dispatchPublished(ctx context.Context) error {
 		case h.skipUnwatched(low - 1):
 			from = low
 			continue
-		default: // the ring begins behind from
+		default: // the ring begins after from, and there are live watchers
 			var err error
 			groups, last, err = h.readHistory(from, low-1)
 			if errors.Is(err, ErrCompacted) {
@@ -203,9 +221,10 @@ func (h *Hub) dispatchPublished(ctx context.Context) error {
 				return err
 			}
 		}
+
 		h.dispatch(groups, last)
 		from = last + 1
-		clear(buf)
+		clear(buf) // do not keep events alive that the ring drops
 	}
 	return nil
 }
@@ -237,9 +256,13 @@ func (h *Hub) dispatchedTo() int64 {
 func (h *Hub) readHistory(from, to int64) (groups []revisionEvents, last int64, err error) {
 	to = min(to, from+int64(h.opts.BatchRevisions)-1)
 	last = to
+
+	// reading must be set before the events are filtered. Otherwise a watcher could become live
+	// after its events were skipped as unwatched.
 	h.mu.Lock()
 	h.mu.reading = to
 	h.mu.Unlock()
+
 	var events []Event
 	bytes := 0
 	err = h.history.ReadEvents(from, to, all, all, func(e Event) bool {
@@ -271,8 +294,8 @@ func (h *Hub) isWatched(key []byte) (found bool) {
 }
 
 // startCatchUps makes every live watcher that lacks events of the revisions [from, to] read them
-// from the history by itself. It is called if a compaction has removed some of these events. The
-// watchers that are affected then tell their clients.
+// from the history by itself. It is called if a compaction has removed some of these events. A
+// watcher whose next events were removed then reports the compaction to its client.
 func (h *Hub) startCatchUps(from, to int64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -285,7 +308,7 @@ func (h *Hub) startCatchUps(from, to int64) {
 	h.advanceDispatched(to)
 }
 
-// startSetCatchUp is startCatchUps for one set.
+// startSetCatchUp is startCatchUps for one set. Hub.mu is held.
 func (h *Hub) startSetCatchUp(s *watcherSet, from, to int64) {
 	for i := len(s.watchers) - 1; i >= 0; i-- { // from the end, because remove puts the last watcher in the place of w
 		w := s.watchers[i]
@@ -299,16 +322,18 @@ func (h *Hub) startSetCatchUp(s *watcherSet, from, to int64) {
 	}
 }
 
-// dispatch queues events for the live watchers and has them sent. groups has all events up to the
-// revision last that are not dispatched yet.
+// dispatch queues events for the live watchers, and then sends them or wakes their streams. groups
+// has all events up to the revision last that are not dispatched yet.
 func (h *Hub) dispatch(groups []revisionEvents, last int64) {
 	h.queueRevisions(groups, last)
+
 	// Wake the streams beyond trySendStreams first: their goroutines work while this one sends to
 	// the others.
 	own := h.sleepingStreams[:min(len(h.sleepingStreams), trySendStreams)]
 	for _, s := range h.sleepingStreams[len(own):] {
 		s.wakeUp()
 	}
+
 	for streams := range slices.Chunk(own, flushStreams) {
 		for _, s := range streams {
 			if !s.trySendQueued() {
@@ -317,6 +342,7 @@ func (h *Hub) dispatch(groups []revisionEvents, last int64) {
 		}
 		h.flushSent()
 	}
+
 	clear(h.sleepingStreams)
 	h.sleepingStreams = h.sleepingStreams[:0]
 }
@@ -342,7 +368,7 @@ func (h *Hub) queueRevisions(groups []revisionEvents, last int64) {
 }
 
 // advanceDispatched sets the dispatched revision and answers the progress requests that waited for
-// it.
+// it. Hub.mu is held.
 func (h *Hub) advanceDispatched(to int64) {
 	h.mu.dispatched = to
 	kept := h.mu.awaiting[:0]
@@ -357,7 +383,7 @@ func (h *Hub) advanceDispatched(to int64) {
 
 // dispatchRevision queues the events of one revision on the streams of their watchers. It first
 // finds the events for each set of watchers, so that a watcher gets all its events of the revision
-// in one response.
+// in one response. Hub.mu is held.
 func (h *Hub) dispatchRevision(g *revisionEvents) {
 	touched := h.mu.touched[:0] // the sets that have events
 	for i := range g.events {
@@ -369,6 +395,7 @@ func (h *Hub) dispatchRevision(g *revisionEvents) {
 			s.matched = append(s.matched, int32(i))
 		})
 	}
+
 	for _, s := range touched {
 		h.dispatchSet(g, s)
 	}
@@ -377,11 +404,12 @@ func (h *Hub) dispatchRevision(g *revisionEvents) {
 }
 
 // dispatchSet queues the set's events of one revision for each watcher of the set. Watchers with
-// the same filter share the selected events.
+// the same filter share the selected events. Hub.mu is held.
 func (h *Hub) dispatchSet(g *revisionEvents, s *watcherSet) {
 	var made [4]bool           // by filter: whether variants has the events
 	var variants [4]eventBatch // by filter
 	var locked *Stream         // watchers of one stream are mostly neighbours, so its lock is taken once for them
+
 	// Iterate from the end: if a watcher leaves the set, the last one, which has been served
 	// already, takes its place.
 	for i := len(s.watchers) - 1; i >= 0; i-- {
@@ -389,6 +417,7 @@ func (h *Hub) dispatchSet(g *revisionEvents, s *watcherSet) {
 		if w.nextRevision > g.rev {
 			continue // it already has this revision, or starts later
 		}
+
 		f := w.filter
 		if !made[f] {
 			made[f], variants[f] = true, selectEvents(g, s.matched, f)
@@ -396,6 +425,7 @@ func (h *Hub) dispatchSet(g *revisionEvents, s *watcherSet) {
 		if len(variants[f].events) == 0 {
 			continue
 		}
+
 		if w.stream != locked {
 			if locked != nil {
 				locked.mu.Unlock()
@@ -410,6 +440,7 @@ func (h *Hub) dispatchSet(g *revisionEvents, s *watcherSet) {
 	if locked != nil {
 		locked.mu.Unlock()
 	}
+
 	// Free the slice after a huge transaction has matched.
 	if cap(s.matched) > 1024 {
 		s.matched = nil
@@ -436,6 +467,7 @@ func selectEvents(g *revisionEvents, matched []int32, f filter) eventBatch {
 			return eventBatch{events, eventBytes(events)}
 		}
 	}
+
 	var events []Event
 	for _, i := range matched {
 		if f.passes(&g.events[i]) {
@@ -445,6 +477,7 @@ func selectEvents(g *revisionEvents, matched []int32, f filter) eventBatch {
 	return eventBatch{events, eventBytes(events)}
 }
 
+// counters holds the values behind Stats. They are updated by the hub and by the streams.
 type counters struct {
 	streams  atomic.Int64
 	watchers atomic.Int64
@@ -463,8 +496,7 @@ type Stats struct {
 	Behind   int64 // published revisions that have not been dispatched to watches
 }
 
-// Stats returns the counts. They are read one after the other, so they may not fit together
-// exactly.
+// Stats returns the counts. They are read one after the other, so they are no consistent snapshot.
 func (h *Hub) Stats() Stats {
 	current, _ := h.history.Revisions()
 	return Stats{

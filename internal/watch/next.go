@@ -13,7 +13,7 @@ import (
 
 // Next returns the next response to send, and blocks until there is one. It alternates between
 // queued responses and watches that are catching up. Next reads the history for these watches
-// itself, so that only their own client has to wait for the engine.
+// itself, so that only their own client waits for the engine.
 //
 // Errors: ErrClosed, the context's error, or an error of reading the history. Only one goroutine
 // may call Next.
@@ -25,10 +25,13 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 		if s.returned < len(s.dequeued) {
 			return s.nextDequeued()
 		}
+
+		// The caller has sent the previous response, so its reservation can be released.
 		s.mu.Lock()
 		s.releaseReservation()
 		s.hasReservation = false
 		if len(s.mu.notify) > 0 || len(s.mu.due) > 0 {
+			// queueProgress takes Hub.mu, which precedes Stream.mu in the lock order.
 			s.mu.Unlock()
 			s.queueProgress(time.Now())
 			s.mu.Lock()
@@ -37,6 +40,8 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 			s.mu.Unlock()
 			return Response{}, ErrClosed
 		}
+
+		// Each case releases Stream.mu.
 		w := s.nextLaggard()
 		switch {
 		case w != nil && (!s.mu.queued || s.queueLen() == 0):
@@ -92,6 +97,7 @@ func (s *Stream) dequeueResponses() {
 		bytes += e.bytes
 		e.More = s.queueLen() > 0 && len(s.mu.laggards) == 0
 		s.dequeued = append(s.dequeued, e.Response)
+
 		if !e.More || e.control || len(s.dequeued) == maxDequeuedResponses {
 			break
 		}
@@ -99,6 +105,7 @@ func (s *Stream) dequeueResponses() {
 			break
 		}
 	}
+
 	s.hub.stats.pending.Add(-int64(events))
 	s.hub.stats.events.Add(int64(events))
 }
@@ -127,14 +134,15 @@ func (s *Stream) trySendQueued() (done bool) {
 	if s.trySend == nil {
 		return false
 	}
+
 	s.hub.flushes = append(s.hub.flushes, s.flush)
 	defer func() {
 		if recover() != nil {
-			// Next returns the same response, and the panic then happens on the stream's own
-			// goroutine
+			// Next returns the same response, so the panic recurs on the stream's own goroutine.
 			s.trySend, done = nil, false
 		}
 	}()
+
 	for {
 		s.mu.Lock()
 		// The hub leaves catch-ups, progress notifications and the end of the stream to Next.
@@ -144,6 +152,7 @@ func (s *Stream) trySendQueued() (done bool) {
 			s.mu.Unlock()
 			return onlyQueued
 		}
+
 		s.dequeueResponses()
 		s.mu.Unlock()
 		for ; s.returned < len(s.dequeued); s.returned++ {
@@ -181,6 +190,7 @@ func (s *Stream) loadPrevValues(r Response) (Response, error) {
 		if !copied {
 			r.Events, copied = slices.Clone(r.Events), true
 		}
+
 		kv, err := s.hub.history.ReadKV(at)
 		if err != nil {
 			return Response{}, fmt.Errorf("watch: read revision %d: %w", at.Main, err)
@@ -190,8 +200,8 @@ func (s *Stream) loadPrevValues(r Response) (Response, error) {
 	return r, nil
 }
 
-// awaitWake blocks until the stream is woken or closed, the context ends, or the time tick has
-// passed; 0 means that no tick is due.
+// awaitWake blocks until the stream is woken or closed, the context ends, or the duration tick has
+// passed. A tick of 0 sets no timer.
 func (s *Stream) awaitWake(ctx context.Context, tick time.Duration) {
 	var ticked <-chan time.Time
 	if tick > 0 {
@@ -218,6 +228,7 @@ func (s *Stream) popResponse() queuedResponse {
 	if s.mu.head == len(s.mu.queue) {
 		s.mu.queue, s.mu.head = s.mu.queue[:0], 0
 	}
+
 	s.mu.popped++
 	s.mu.bytes -= e.bytes
 	if e.control {
@@ -229,7 +240,8 @@ func (s *Stream) popResponse() queuedResponse {
 }
 
 // nextLaggard returns the watcher whose turn it is to catch up. It returns nil if there is none, or
-// if responses that were queued before the watcher fell behind have to be sent first.
+// if responses that were queued before the watcher fell behind have to be sent first. Stream.mu is
+// held.
 func (s *Stream) nextLaggard() *watcher {
 	for len(s.mu.laggards) > 0 && s.mu.laggards[0].state != lagging { // it was cancelled
 		s.mu.laggards = s.mu.laggards[1:]
@@ -249,6 +261,9 @@ func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error
 	if from < compactedRev {
 		return s.endCompacted(w, compactedRev)
 	}
+
+	// Reserve memory before reading; the granted bytes limit the response. On return, the
+	// reservation is resized to the response, or released if there is none.
 	reservation, bytes := s.hub.opts.Budget.GrowChunk(nil, int64(s.hub.opts.BatchBytes))
 	defer func() {
 		if ok {
@@ -258,6 +273,7 @@ func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error
 			reservation.Release()
 		}
 	}()
+
 	c := collector{
 		w: w, compacted: compactedRev, revisionsLeft: s.hub.opts.BatchRevisions, bytesLeft: int(bytes),
 	}
@@ -276,6 +292,7 @@ func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error
 	case c.aborted:
 		return Response{}, false, ErrClosed
 	}
+
 	next := to + 1
 	if c.nextRevision != 0 { // the response was full before revision to
 		next = c.nextRevision
@@ -334,19 +351,24 @@ func (s *Stream) advanceLaggard(w *watcher, next, current int64, sent bool) bool
 	defer s.hub.mu.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.mu.closed || w.state != lagging {
 		return false
 	}
+
 	w.nextRevision = next
 	if sent {
 		w.sent = true
 		s.mu.floor = max(s.mu.floor, current)
 	}
+
 	s.mu.laggards = s.mu.laggards[1:]
 	if next <= max(s.hub.mu.dispatched, s.hub.mu.reading, current) {
 		s.mu.laggards = append(s.mu.laggards, w)
 		return true
 	}
+
+	// Hub.mu is held, so the hub cannot dispatch between the check above and the insertion.
 	s.mu.unsynced--
 	s.hub.stats.slow.Add(-1)
 	w.state = live
@@ -362,9 +384,12 @@ func (s *Stream) endCompacted(w *watcher, rev int64) (Response, bool, error) {
 	defer s.hub.mu.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.mu.closed || w.state != lagging {
 		return Response{}, false, nil
 	}
+
+	// The watcher still counts in unsynced, which suppresses responses to progress requests.
 	s.mu.laggards = s.mu.laggards[1:]
 	s.hub.stats.slow.Add(-1)
 	s.hub.stats.watchers.Add(-1)
@@ -382,6 +407,7 @@ func (s *Stream) RequestProgress(ctx context.Context) error {
 	if err := s.acquireControl(ctx); err != nil {
 		return err
 	}
+
 	h := s.hub
 	current, _ := h.history.Revisions()
 	h.mu.Lock()
@@ -399,13 +425,18 @@ func (s *Stream) RequestProgress(ctx context.Context) error {
 func (s *Stream) answerProgress(target, dispatched int64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.mu.closed || len(s.mu.watchers) == 0 || s.mu.unsynced > 0 {
 		s.releaseControl()
 		return true
 	}
+
+	// The response must not have a lower revision than a header that the client already has.
 	if dispatched < max(target, s.mu.floor) {
 		return false
 	}
+
+	// A watch that starts after the dispatched revision suppresses the response.
 	for id, w := range s.mu.future {
 		if w.startRevision > dispatched {
 			s.releaseControl()
@@ -413,11 +444,12 @@ func (s *Stream) answerProgress(target, dispatched int64) bool {
 		}
 		delete(s.mu.future, id)
 	}
+
 	s.pushControl(Response{WatchID: NoWatch, Revision: dispatched})
 	return true
 }
 
-// addNotify adds a watcher to those that get progress notifications.
+// addNotify adds a watcher to those that get progress notifications. Stream.mu is held.
 func (s *Stream) addNotify(w *watcher) {
 	if s.mu.notify == nil {
 		s.mu.notify = make(map[int64]*watcher)
@@ -453,10 +485,13 @@ func (s *Stream) queueProgress(now time.Time) {
 	if !room {
 		return
 	}
+
+	// Hub.mu precedes Stream.mu in the lock order, so Stream.mu was released above.
 	s.hub.mu.Lock()
 	defer s.hub.mu.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	rev := s.hub.mu.dispatched
 	n := 0
 	for ; n < len(s.mu.due) && s.mu.responses < s.hub.opts.QueueResponses; n++ {

@@ -33,11 +33,14 @@ type ring struct {
 
 	mu struct {
 		sync.Mutex
+
 		groups []revisionEvents // groups[head:] are in the ring, ascending
 		head   int
-		bytes  int
-		low    int64
-		high   int64
+		bytes  int // of the groups in the ring; at most limit whenever mu is free
+
+		// The ring has one group for each revision in [low, high]. If it is empty, low is high+1.
+		low  int64
+		high int64
 	}
 }
 
@@ -53,6 +56,7 @@ func newRing(limit int, high int64) *ring {
 func (r *ring) append(events []Event, high int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	for len(events) > 0 {
 		n := 1
 		for n < len(events) && events[n].Main == events[0].Main {
@@ -60,6 +64,7 @@ func (r *ring) append(events []Event, high int64) {
 		}
 		g := revisionEvents{rev: events[0].Main, bytes: eventBytes(events[:n]), events: events[:n:n]}
 		events = events[n:]
+
 		if g.rev <= r.mu.high {
 			continue // published before
 		}
@@ -71,10 +76,12 @@ func (r *ring) append(events []Event, high int64) {
 		r.mu.bytes += g.bytes
 		r.mu.high = g.rev
 	}
+
 	if high > r.mu.high { // the last revisions have no events here, so they are missing too
 		r.dropOldest(len(r.mu.groups) - r.mu.head)
 		r.mu.low, r.mu.high = high+1, high
 	}
+
 	for r.mu.bytes > r.limit {
 		r.dropOldest(1)
 	}
@@ -89,7 +96,7 @@ func (r *ring) dropBelow(rev int64) {
 	}
 }
 
-// dropOldest removes the oldest n groups.
+// dropOldest removes the oldest n groups. ring.mu is held.
 func (r *ring) dropOldest(n int) {
 	for i := r.mu.head; i < r.mu.head+n; i++ {
 		g := &r.mu.groups[i]
@@ -98,6 +105,7 @@ func (r *ring) dropOldest(n int) {
 		*g = revisionEvents{}
 	}
 	r.mu.head += n
+
 	// Moving the remaining groups only when half of the slice is free costs one move per group on
 	// average.
 	if 2*r.mu.head > len(r.mu.groups) {
@@ -116,6 +124,7 @@ func (r *ring) read(from int64, limit int, buf []revisionEvents) (groups []revis
 	if from < low || from > high {
 		return buf, low, high
 	}
+
 	live := r.mu.groups[r.mu.head:]
 	i := sort.Search(len(live), func(i int) bool { return live[i].rev >= from })
 	return append(buf, live[i:min(i+limit, len(live))]...), low, high

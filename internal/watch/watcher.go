@@ -42,18 +42,24 @@ type watcher struct {
 
 	// state is guarded by Stream.mu. Transitions to and from live also require Hub.mu.
 	state state
+
 	// nextRevision is the lowest revision that the watcher has not been given. It is guarded by
 	// Hub.mu while the watcher is live. While it is lagging, nextRevision is guarded by Stream.mu
-	// and changed only by the goroutine of Next.
+	// and changed only by the goroutine of Next. Dispatching advances it only for revisions that
+	// have events for the watcher.
 	nextRevision int64
 
 	// Guarded by Hub.mu: the watcher's set in the index, and its position there.
 	set      *watcherSet
 	setIndex int
 
-	// Guarded by Stream.mu.
-	barrier uint64 // value of Stream.mu.pushed when the watcher fell behind; the responses queued before are sent first
-	sent    bool   // an event was queued or returned since the last progress tick
+	// barrier is the value of Stream.mu.pushed when the watcher fell behind. The responses queued
+	// before then are sent first. It is guarded by Stream.mu.
+	barrier uint64
+
+	// sent says that an event was queued or returned since the last progress tick. It is guarded by
+	// Stream.mu.
+	sent bool
 }
 
 // newResponse returns a response of this watch with the given events.
@@ -70,10 +76,12 @@ type collector struct {
 	rev           int64 // the revision of the last event
 	events        []Event
 	seen          int // the number of calls of add
+
 	// nextRevision is the revision at which the next response starts, if the response is full;
 	// otherwise 0.
 	nextRevision int64
-	aborted      bool // the stream was closed
+
+	aborted bool // the stream was closed
 }
 
 // add adds an event if it matches the watch. It returns false if the response is full or the stream
@@ -88,9 +96,11 @@ func (c *collector) add(e *Event) bool {
 		default:
 		}
 	}
+
 	if !c.w.span.contains(e.Key) {
 		return true
 	}
+
 	if e.Main != c.rev {
 		if c.revisionsLeft == 0 || c.bytesLeft <= 0 {
 			c.nextRevision = e.Main
@@ -99,9 +109,11 @@ func (c *collector) add(e *Event) bool {
 		c.rev = e.Main
 		c.revisionsLeft--
 	}
+
 	if !c.w.filter.passes(e) {
 		return true
 	}
+
 	c.bytesLeft -= len(e.Key) + len(e.KV) + len(e.Prev) + eventOverhead
 	if c.w.prevKV {
 		c.bytesLeft -= int(e.PrevRef.Size)
@@ -133,6 +145,7 @@ func newSpan(key, end []byte) (s span, ok bool) {
 	if len(key) == 0 {
 		s.lo = "\x00"
 	}
+
 	switch {
 	case len(end) == 0:
 		s.single = true
@@ -170,11 +183,11 @@ func (s *span) bounds() (key, end []byte) {
 var all = []byte{0}
 
 // index finds the live watchers of a key. Watchers of equal spans share a set, so that a thousand
-// watchers of one prefix cost a single lookup. It is guarded by the hub's lock.
+// watchers of one prefix cost a single lookup. It is guarded by Hub.mu, as are its sets.
 type index struct {
-	keys   map[string]*watcherSet
-	ranges map[span]*watcherSet
-	tree   tree
+	keys   map[string]*watcherSet // the sets of single keys
+	ranges map[span]*watcherSet   // all other sets
+	tree   tree                   // the same sets as ranges, for lookup by key
 }
 
 func newIndex() index {
@@ -184,7 +197,7 @@ func newIndex() index {
 // watcherSet holds the live watchers of one span.
 type watcherSet struct {
 	span     span
-	watchers []*watcher
+	watchers []*watcher // never empty while the set is in the index; watchers[w.setIndex] == w
 
 	// The events of the revision being dispatched that match the set; valid only if rev is that
 	// revision.
@@ -204,6 +217,7 @@ func (x *index) add(w *watcher) {
 			x.tree.insert(s)
 		}
 	}
+
 	w.setIndex = len(s.watchers)
 	w.set = s
 	s.watchers = append(s.watchers, w)
@@ -225,6 +239,7 @@ func (x *index) remove(w *watcher) {
 	s.watchers[last] = nil
 	s.watchers = s.watchers[:last]
 	w.set = nil
+
 	if last > 0 {
 		return
 	}
@@ -255,9 +270,12 @@ type tree struct {
 type node struct {
 	set         *watcherSet
 	left, right *node
-	priority    uint64
-	maxHi       string
-	maxOpen     bool
+	priority    uint64 // not below the priorities of the children
+
+	// maxHi is the highest upper end in the subtree. maxOpen says that a span in the subtree has no
+	// upper end.
+	maxHi   string
+	maxOpen bool
 }
 
 // spanLess orders spans by their beginning, and then by their end.
@@ -312,6 +330,7 @@ func removeNode(n *node, s *watcherSet) *node {
 	if n.set == s {
 		return merge(n.left, n.right)
 	}
+
 	if spanLess(&s.span, &n.set.span) {
 		n.left = removeNode(n.left, s)
 	} else {
@@ -361,7 +380,7 @@ func (t *tree) stab(n *node, key []byte, fn func(*watcherSet)) {
 		}
 		t.stab(n.left, key, fn)
 		if n.set.span.lo > string(key) {
-			return // this span and all to the right begin behind the key
+			return // this span and all to the right begin after the key
 		}
 		if n.set.span.contains(key) {
 			fn(n.set)
