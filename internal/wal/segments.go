@@ -119,9 +119,9 @@ type segmentPipeline struct {
 	dir   string
 	bytes int64 // the size of a segment
 
-	// next is the number of the next segment, for its temporary name. The pipeline's goroutine owns
-	// it, or with Options.Inline the caller of nextSegment.
-	next int
+	// taken counts the spare segments that were handed out, and selects the temporary name of the
+	// next one. The pipeline's goroutine owns it, or with Options.Inline the caller of nextSegment.
+	taken int
 
 	made    chan spareSegment // unbuffered, so there is only one spare segment; nil with Options.Inline
 	grown   chan string       // gets the path of the previous segment each time the log has grown by zeroBytes
@@ -180,6 +180,7 @@ func (s *segmentPipeline) run(ctx context.Context) {
 				return
 			}
 		}
+		s.taken++
 	}
 }
 
@@ -223,7 +224,9 @@ func (s *segmentPipeline) noteGrowth(from, to int64, previous string) {
 // nextSegment again.
 func (s *segmentPipeline) nextSegment() spareSegment {
 	if s.made == nil {
-		return s.createSegment()
+		next := s.createSegment()
+		s.taken++
+		return next
 	}
 	next := <-s.made
 	if next.err != nil {
@@ -245,8 +248,7 @@ func (s *segmentPipeline) stop() {
 // createSegment creates and locks an empty file of full size for the next segment.
 func (s *segmentPipeline) createSegment() (next spareSegment) {
 	// Two temporary names alternate, because the previous segment may not have its final name yet.
-	path := filepath.Join(s.dir, fmt.Sprintf("%d.tmp", s.next%2))
-	s.next++
+	path := filepath.Join(s.dir, fmt.Sprintf("%d.tmp", s.taken%2))
 
 	// A crash may have left a file of this name that is not empty.
 	if err := s.fsys.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {

@@ -161,6 +161,30 @@ func TestSegmentPipeline(t *testing.T) {
 	s.stop()
 }
 
+// A spare segment is replaced while the log still writes the head of the segment before it. On a
+// file system without unnamed files, the replacement must not take that segment's temporary name.
+func TestReplacedSpareLeavesTheTakenSegment(t *testing.T) {
+	dir := t.TempDir()
+	onlyNamed := struct{ files.System }{files.OS()}
+	s := newSegmentPipeline(Options{SegmentBytes: 8192, Files: onlyNamed, Inline: true}.withDefaults(), dir)
+
+	taken := s.nextSegment()
+	require.NoError(t, taken.err)
+	defer taken.file.Close()
+	_, err := taken.file.WriteAt([]byte("head"), 0)
+	require.NoError(t, err)
+
+	spare := s.replaceSegment(s.createSegment())
+	require.NoError(t, spare.err)
+	defer spare.file.Close()
+
+	segment := filepath.Join(dir, "segment")
+	require.NoError(t, taken.file.Publish(segment))
+	content, err := os.ReadFile(segment)
+	require.NoError(t, err)
+	require.Equal(t, "head", string(content[:4]))
+}
+
 // zeroRecorder counts the bytes of zeros that are written to a segment, and notes where they end.
 type zeroRecorder struct {
 	files.File
