@@ -511,6 +511,43 @@ func TestTrySendPanics(t *testing.T) {
 	})
 }
 
+// One dispatch can list a stream twice. If the client's connection refuses a response the first
+// time, the second attempt must not overwrite the responses that are left for Next.
+func TestTrySendTwiceLosesNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newScenario(t, Options{})
+		defer s.close()
+		st := s.hub.NewStream()
+		defer st.Close()
+		st.SetTrySend(func(Response) bool { return false }, func() {})
+		if err := st.Create(t.Context(), CreateRequest{Key: []byte("k")}); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := st.Next(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+
+		const puts = maxDequeuedResponses + 2
+		first := s.history.current + 1
+		for range puts {
+			s.hub.Publish(s.history.commit("k=v"), s.history.current)
+			synctest.Wait()
+		}
+
+		// The hub gets its turn twice before the stream's goroutine wakes.
+		st.turn.Unlock()
+		st.trySendQueued()
+		st.trySendQueued()
+		st.turn.Lock()
+
+		for want := first; want < first+puts; want++ {
+			if r, err := st.Next(t.Context()); err != nil || r.Revision != want {
+				t.Fatalf("got revision %d and error %v, want revision %d", r.Revision, err, want)
+			}
+		}
+	})
+}
+
 // TestNobodyWatches: revisions that fell out of the ring are not read from the history while there
 // is no watcher.
 func TestNobodyWatches(t *testing.T) {

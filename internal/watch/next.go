@@ -131,7 +131,9 @@ func (s *Stream) trySendQueued() (done bool) {
 		return false
 	}
 	defer s.turn.Unlock()
-	if s.trySend == nil {
+
+	// Responses that an earlier call has left for Next must be sent before any other.
+	if s.trySend == nil || s.returned < len(s.dequeued) {
 		return false
 	}
 
