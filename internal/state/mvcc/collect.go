@@ -6,7 +6,7 @@ import (
 	"sort"
 )
 
-// Reserver decides whether memory may be spent.
+// Reserver decides whether a range may allocate memory.
 type Reserver interface {
 	// Reserve reserves memory for a range, in bytes, in addition to earlier calls. memory is the
 	// amount that the range is about to allocate, and returned the part of it that holds returned
@@ -18,9 +18,11 @@ const (
 	// keyOverhead is the memory that a range needs for each key besides its key-value, in bytes. 32
 	// of them are for a version that was overwritten.
 	keyOverhead = 96
+
 	// keysPerReserve is the number of keys whose sizes are reserved in one call, because a call for
 	// each key would be slow.
 	keysPerReserve = 1024
+
 	// maxInitialKeys bounds the keys for which a range allocates at its start. The response may
 	// become too long before it needs more.
 	maxInitialKeys = 64 * keysPerReserve
@@ -34,7 +36,7 @@ func (o *RangeOptions) reserve(memory, returned int64) error {
 	return o.Reserve.Reserve(memory, returned)
 }
 
-// responseSize returns the bytes of the answer for one key.
+// responseSize returns the size of the response for one key, in bytes.
 func (o *RangeOptions) responseSize(f *foundKey) int64 {
 	if !o.KeysOnly {
 		return f.v.size()
@@ -43,7 +45,7 @@ func (o *RangeOptions) responseSize(f *foundKey) int64 {
 	return int64(kv.size())
 }
 
-// sortsValues reports whether sorting loads the values of all that is found.
+// sortsValues reports whether sorting loads the values of all collected keys.
 func (o *RangeOptions) sortsValues() bool { return o.Target == SortByValue }
 
 // rangeCollector collects the keys of a range that pass its filters. It reserves memory before it
@@ -53,11 +55,13 @@ func (o *RangeOptions) sortsValues() bool { return o.Target == SortByValue }
 type rangeCollector struct {
 	o       *RangeOptions
 	list    []foundKey
-	maxKeys int64
+	maxKeys int64 // the limit of len(list), 0 for none; see collectLimit
+
 	// returnsAll says that the range will return the first o.Limit keys of the list, or all keys if
 	// there is no limit. Then memory for the response is reserved while keys are collected.
 	// Otherwise the sort order or o.MaxBytes decides later which keys are returned.
 	returnsAll bool
+
 	// memory and returned are the bytes that the next call of reserve passes to Reserver.Reserve.
 	memory, returned int64
 }
@@ -91,6 +95,7 @@ func (g *rangeCollector) add(f foundKey) error {
 		}
 	}
 	g.list = append(g.list, f)
+
 	if g.o.Reserve == nil {
 		return nil
 	}
@@ -130,6 +135,7 @@ func (g *rangeCollector) truncateList(list []foundKey) ([]foundKey, error) {
 	if g.returnsAll {
 		return list, nil // add has reserved the memory
 	}
+
 	bytes := int64(0)
 	for i := range list {
 		size := g.o.responseSize(&list[i])
@@ -139,6 +145,7 @@ func (g *rangeCollector) truncateList(list []foundKey) ([]foundKey, error) {
 		}
 		bytes += size
 	}
+
 	g.countReturned(bytes)
 	return list, g.reserve()
 }
@@ -162,6 +169,7 @@ func (r reader) sort(list []foundKey, o *RangeOptions) error {
 	if o.Target == SortByKey && o.Order != SortDescend {
 		return nil
 	}
+
 	var less func(a, b *foundKey) bool
 	switch o.Target {
 	case SortByVersion:
@@ -187,6 +195,7 @@ func (r reader) sort(list []foundKey, o *RangeOptions) error {
 	default:
 		less = func(a, b *foundKey) bool { return bytes.Compare(a.it.key(), b.it.key()) < 0 }
 	}
+
 	var by sort.Interface = byTarget{list, less}
 	if o.Order == SortDescend {
 		by = sort.Reverse(by)

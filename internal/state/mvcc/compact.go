@@ -9,10 +9,12 @@ var (
 	finishedKey  = engine.TableKey(engine.TableMeta, []byte("finishedCompactRev"))
 )
 
-// Compaction is one compaction that is carried out.
+// Compaction describes a compaction whose removal has begun.
 type Compaction struct {
-	// Previous is the compaction that was complete before, -1 for none; Revision is this one's.
+	// Previous is the revision of the last complete compaction before this one, -1 for none.
+	// Revision is the revision of this one.
 	Previous, Revision int64
+
 	// HashComparable says that the compaction before this one was complete when this one was
 	// accepted. Otherwise members may have carried out both as one or separately, and their
 	// checksums cannot be compared.
@@ -22,21 +24,25 @@ type Compaction struct {
 // removal is a compaction in progress. It removes the revisions that no read can request any more
 // from the index and the engine, a few at a time and in key order.
 type removal struct {
+	// active says that a removal is in progress. Otherwise all fields are zero.
 	active bool
 	Compaction
-	// nextKey is the first key that was not examined yet. pending has the versions of the key
-	// before it that remain to be removed from the engine, newest first. They are removed from the
-	// end of the list, oldest first: if a delete were removed before the versions that it deleted,
-	// a crash in between would bring the key back.
+
+	// nextKey is the first key that was not examined yet.
 	nextKey []byte
+
+	// pending has the versions of the last examined key that are still in the engine, newest first.
+	// They are removed from the end of the list, oldest first. If a delete were removed before the
+	// versions that it deleted, a crash in between would bring the key back.
 	pending []removedVersion
+
 	// keysDone says that all keys have been examined. Keys that are created later are newer than
 	// the compaction.
 	keysDone bool
 }
 
-// removedVersion is a version that was removed from the index. It has only what its removal from
-// the engine needs, because a compaction may remove millions of versions of one key.
+// removedVersion is a version that was removed from the index. It has only the fields that its
+// removal from the engine needs, because a compaction may remove millions of versions of one key.
 type removedVersion struct {
 	rev       Revision
 	size      uint32 // of the stored bytes
@@ -56,11 +62,13 @@ func (s *Store) Compact(main int64) error {
 	if main > s.current {
 		return ErrFuture
 	}
+
 	// Members compare the checksums of a compaction only if the previous one was complete, see
 	// Compaction.HashComparable.
 	s.hashComparable = !s.removal.active && s.compacted == s.finished
 	s.compacted = main
 	s.batch.Put(scheduledKey, Revision{Main: main}.EngineKey(false))
+
 	// This fixes the revision of the removal. Otherwise a compaction that is accepted before the
 	// removal begins would replace this one, and this one would get no checksum.
 	s.BeginRemoval()
@@ -97,9 +105,11 @@ func (s *Store) BeginRemoval() (c Compaction, due bool) {
 type RemovalResult struct {
 	// Removed is the number of removed revisions.
 	Removed int
+
 	// Empty says that nothing is left to remove.
 	Empty bool
-	// Done says that this call completed the compaction at revision FinishedCompaction.
+
+	// Done says that this call completed a compaction. Finished is then its revision.
 	Done     bool
 	Finished int64
 }
@@ -111,11 +121,13 @@ func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 	if _, due := s.BeginRemoval(); !due {
 		return res
 	}
+
 	r := &s.removal
 	work := 0
 	var room [itemsPerSeek]*item
 	var next []*item // the first keys from r.nextKey on, which were looked up together
 	for work < limit {
+		// Finish the previous key before the next one is examined.
 		if n := len(r.pending); n > 0 {
 			s.deleteVersion(r.pending[n-1])
 			r.pending = r.pending[:n-1]
@@ -123,6 +135,7 @@ func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 			work++
 			continue
 		}
+
 		if len(next) == 0 && !r.keysDone {
 			next = s.tree.root.seekItems(r.nextKey, room[:0])
 			prefetchVersions(next, (*item).newestVersion)
@@ -134,6 +147,9 @@ func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 			}
 			return res
 		}
+
+		// Cut the next key in the index. The following iterations delete its versions from the
+		// engine.
 		it := next[0]
 		next = next[1:]
 		r.nextKey = append(append(r.nextKey[:0], it.key()...), 0)
@@ -154,14 +170,16 @@ func (s *Store) finishRemoval(res *RemovalResult) {
 	res.Done, res.Finished = true, s.finished
 }
 
-// cutCompacted cuts the versions of an item after a compaction at revision main. It keeps the
-// version that a read at main returns, and all newer ones. It appends the others to removed, newest
-// first. If the key was deleted before main, it removes the delete too. If the delete is also the
-// newest version, gone is true: nothing of the key is needed. The item then still has the delete,
-// because retained roots may refer to the item. A delete exactly at main is kept, because a watch
-// from main must still deliver it.
+// cutCompacted removes the versions of an item that a compaction at revision main has made
+// unreadable. It keeps the version that a read at main returns, and all newer ones. It appends the
+// others to removed, newest first.
+//
+// If the key was deleted before main, the delete is removed too. If that delete is the newest
+// version, gone is true: the key is no longer needed. The item then still has the delete, because
+// retained roots may refer to the item. A delete exactly at main is kept, because a watch from main
+// must still deliver it.
 func (it *item) cutCompacted(main int64, removed []removedVersion) (_ []removedVersion, gone bool) {
-	kept, found := 0, false // found: the version that the key has at main was found
+	kept, found := 0, false // found: the loop has passed the version that the key has at main
 	for v := range it.versions {
 		if found || v.main < main && v.tombstone() {
 			removed = append(removed, removedVersion{rev: v.rev(), size: uint32(v.size()), tombstone: v.tombstone()})
@@ -170,6 +188,7 @@ func (it *item) cutCompacted(main int64, removed []removedVersion) (_ []removedV
 		}
 		found = found || v.main <= main
 	}
+
 	if len(removed) > 0 {
 		it.keepNewest(max(kept, 1))
 	}

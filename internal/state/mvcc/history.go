@@ -25,11 +25,13 @@ func (v *View) ReadEvents(from, to int64, key, end []byte, fn func(watch.Event) 
 	if from < v.compacted {
 		return ErrCompacted
 	}
+
 	sn, err := v.eng.Snapshot()
 	if err != nil {
 		return fmt.Errorf("mvcc: history: %w", err)
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
+
 	sp := newSpan(key, end)
 	var failed error
 	more := true
@@ -68,6 +70,9 @@ func (v *View) narrowRevisions(all revisionRange, key, end []byte) []revisionRan
 	if it == nil {
 		return nil
 	}
+
+	// budget is the cost of one scan of the whole range. Each version costs 1, and each part
+	// seekCost.
 	var parts []revisionRange // the newest first
 	budget := all.last - all.first
 	for ver := range it.versions {
@@ -82,6 +87,7 @@ func (v *View) narrowRevisions(all revisionRange, key, end []byte) []revisionRan
 			return []revisionRange{all}
 		}
 	}
+
 	slices.Reverse(parts)
 	return parts
 }
@@ -99,6 +105,7 @@ func (v *View) decodeEvent(sp span, k, value []byte) (watch.Event, bool, error) 
 	if !sp.contains(kv.Key) {
 		return watch.Event{}, false, nil
 	}
+
 	ev := watch.Event{Main: rev.Main, Sub: rev.Sub, Delete: tombstone}
 	if tombstone {
 		ev.KV = (&KeyValue{Key: kv.Key, ModRevision: rev.Main}).Encode()
@@ -106,6 +113,8 @@ func (v *View) decodeEvent(sp span, k, value []byte) (watch.Event, bool, error) 
 		ev.KV = bytes.Clone(value)
 	}
 	ev.Key = keyFromKV(ev.KV) // it shares the memory of ev.KV, because keys can be large
+
+	// A put that creates its key has no previous version.
 	if tombstone || kv.CreateRevision != kv.ModRevision {
 		setPrev(&ev, v.versionBefore(kv.Key, rev.Main))
 	}
@@ -159,6 +168,7 @@ func (v *View) versionBefore(key []byte, main int64) *version {
 // Hash is a checksum over the history of the key space up to a revision.
 type Hash struct {
 	Sum uint32
+
 	// Compacted is the revision of the compaction that the checksum takes into account, -1 for
 	// none. Revision is the last revision in the checksum.
 	Compacted, Revision int64
@@ -174,9 +184,11 @@ type historyHasher struct {
 	crc             hash.Hash32
 	root            *node
 	compacted, last int64
+
 	// isKept reports whether the checksum includes a version that is the newest of its key at
 	// revision last. HashByRev and checksums of compactions differ in which deletes they include.
 	isKept func(*version) bool
+
 	// anyKept says that isKept is true for at least one key. If it is true for none, etcd includes
 	// all revisions that the compaction has left. survivesCompaction then decides whether a
 	// revision is one of these.
@@ -194,6 +206,7 @@ func (v *View) newHistoryHasher(
 		compacted: compacted, last: last, isKept: isKept, survivesCompaction: survivesCompaction,
 	}
 	_, _ = h.crc.Write([]byte("key"))
+
 	v.root.ascend(span{open: true}, false, func(it *item) bool {
 		ver := it.at(last)
 		h.anyKept = ver != nil && isKept(ver)
@@ -203,12 +216,13 @@ func (v *View) newHistoryHasher(
 }
 
 // add adds a stored revision to the checksum, if the checksum includes it. more is false if the
-// revision is behind the last one that is included.
+// revision is after the last one that is included.
 func (h *historyHasher) add(key, value []byte) (more bool, err error) {
 	rev, tombstone, err := ParseEngineKey(key)
 	if err != nil || rev.Main > h.last {
 		return false, err
 	}
+
 	if rev.Main == h.compacted && tombstone {
 		return true, nil // some versions of etcd remove a delete at the compacted revision, others keep it
 	}
@@ -221,6 +235,7 @@ func (h *historyHasher) add(key, value []byte) (more bool, err error) {
 			return true, nil
 		}
 	}
+
 	_, _ = h.crc.Write(key)
 	_, _ = h.crc.Write(value)
 	return true, nil
@@ -256,7 +271,7 @@ func (v *View) HashCurrent(ctx context.Context) (Hash, error) { return v.hashUnt
 // hashCheckKeys is the number of revisions between two calls of hashUntil's argument ended.
 const hashCheckKeys = 1024
 
-// hashUntil is HashByRev, but calls ended now and then. If ended returns an error, hashUntil stops
+// hashUntil is HashByRev, but calls ended periodically. If ended returns an error, hashUntil stops
 // and returns the error.
 func (v *View) hashUntil(ended func() error, revision int64) (Hash, error) {
 	switch {
@@ -267,6 +282,7 @@ func (v *View) hashUntil(ended func() error, revision int64) (Hash, error) {
 	case revision == 0: // as in etcd, a negative revision is not the current one, but one before all history
 		revision = v.current
 	}
+
 	sn, err := v.eng.Snapshot()
 	if err != nil {
 		return Hash{}, fmt.Errorf("mvcc: hash: %w", err)
@@ -280,6 +296,7 @@ func (v *View) hashUntil(ended func() error, revision int64) (Hash, error) {
 			ver := it.liveAt(v.compacted)
 			return ver != nil && ver.rev() == rev
 		})
+
 	var failed error
 	scanned := 0
 	err = sn.Scan(nil, engine.RevisionsEnd, false, func(key, value []byte) bool {
@@ -307,7 +324,7 @@ func (v *View) hashUntil(ended func() error, revision int64) (Hash, error) {
 type CompactionHash struct {
 	h    *historyHasher
 	sn   engine.Snapshot
-	next []byte
+	next []byte // the engine key at which AddRevisions continues
 }
 
 // NewCompactionHash begins the checksum of a compaction. It must be called on a view that knows of
@@ -324,8 +341,8 @@ func (v *View) NewCompactionHash(c Compaction) (*CompactionHash, error) {
 	return &CompactionHash{h: h, sn: sn}, nil
 }
 
-// hashStepBytes bounds a step of a checksum where values are large: about what a disk reads in 10
-// ms.
+// hashStepBytes limits a step of a checksum if values are large. A disk reads this amount in about
+// 10 ms.
 const hashStepBytes = 4 << 20
 
 // AddRevisions adds up to limit revisions to the checksum, or fewer if they are large. done reports
@@ -338,6 +355,7 @@ func (c *CompactionHash) AddRevisions(limit int) (done bool, err error) {
 			c.next = bytes.Clone(key)
 			return false
 		}
+
 		n++
 		size += len(key) + len(value)
 		var more bool

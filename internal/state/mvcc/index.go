@@ -40,14 +40,14 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// ErrCompacting says that an index cannot be written before the compaction under way is complete.
+// ErrCompacting says that an index cannot be written before the compaction in progress is complete.
 var ErrCompacting = errors.New("mvcc: a compaction is under way")
 
 // WriteIndex writes the key index to w, as a file that makes the next start faster, see
 // LoadOptions.IndexFile. The caller must flush the engine before it uses the file: after a crash,
 // the engine might otherwise lack revisions that the index has. WriteIndex returns ErrCompacting if
-// the view's last compaction is not complete. While it runs, no compaction removes what it reads,
-// see Store.RemovalDue.
+// the view's last compaction is not complete. While it runs, no compaction removes the data that it
+// reads, see Store.RemovalDue.
 func (v *View) WriteIndex(w io.Writer) (err error) {
 	if v.finished != v.compacted {
 		return ErrCompacting
@@ -56,12 +56,15 @@ func (v *View) WriteIndex(w io.Writer) (err error) {
 	if err != nil {
 		return fmt.Errorf("mvcc: write index: %w", err)
 	}
+
 	x := &indexWriter{w: bufio.NewWriterSize(w, 64<<10)}
 	v.root.ascend(span{open: true}, false, func(it *item) bool {
 		x.add(it, v.current)
 		return x.err == nil
 	})
 	x.flush()
+
+	// The footer ends with the lengths of the blocks, which are known only now.
 	footer = binary.AppendUvarint(footer, uint64(len(x.blockLengths)))
 	for _, n := range x.blockLengths {
 		footer = binary.AppendUvarint(footer, uint64(n))
@@ -70,6 +73,7 @@ func (v *View) WriteIndex(w io.Writer) (err error) {
 	footer = binary.BigEndian.AppendUint32(footer, length)
 	footer = binary.BigEndian.AppendUint32(footer, sum)
 	x.write(append(footer, indexMagic...))
+
 	if err := errors.Join(x.err, x.w.Flush()); err != nil {
 		return fmt.Errorf("mvcc: write index: %w", err)
 	}
@@ -140,12 +144,13 @@ type indexWriter struct {
 	block        []byte
 	lastKey      []byte // the key that was added last
 	blockLengths []int
-	err          error
+	err          error // the first error of w; later writes are skipped
 }
 
 // add adds a key with its versions up to revision main to the current block. It writes the block
 // when it is large enough.
 func (x *indexWriter) add(it *item, main int64) {
+	// The applier may have added versions after main, because it shares the item with the view.
 	versions := 0
 	for v := range it.versions {
 		if v.main <= main {
@@ -155,6 +160,7 @@ func (x *indexWriter) add(it *item, main int64) {
 	if versions == 0 {
 		return
 	}
+
 	key := it.key()
 	shared := commonPrefixLen(x.lastKey, key)
 	if len(x.block) == 0 {
@@ -163,12 +169,14 @@ func (x *indexWriter) add(it *item, main int64) {
 	b := binary.AppendUvarint(x.block, uint64(shared))
 	b = binary.AppendUvarint(b, uint64(len(key)-shared))
 	b = append(b, key[shared:]...)
+
 	b = binary.AppendUvarint(b, uint64(versions))
 	before := int64(0)
 	for v := range it.versions {
 		if v.main > main {
 			continue
 		}
+
 		delta := before - v.main
 		if before == 0 { // v is the newest
 			delta = v.main
@@ -176,6 +184,7 @@ func (x *indexWriter) add(it *item, main int64) {
 		before = v.main
 		b = binary.AppendUvarint(b, uint64(delta))
 		b = binary.AppendUvarint(b, uint64(v.sub))
+
 		size := uint64(v.size()) << 1
 		if v.tombstone() {
 			b = binary.AppendUvarint(b, size|1)
@@ -184,6 +193,7 @@ func (x *indexWriter) add(it *item, main int64) {
 		b = binary.AppendUvarint(b, size)
 		b = v.summary().appendTo(b)
 	}
+
 	x.block = b
 	if x.lastKey = append(x.lastKey[:0], key...); len(x.block) >= indexBlockBytes {
 		x.flush()
@@ -220,6 +230,7 @@ type indexFile struct {
 	keys, bytes int64
 	fingerprint historyFingerprint
 	blocks      []blockHandle
+
 	// finished is the last complete compaction of the engine.
 	finished int64
 }
@@ -238,6 +249,7 @@ func (l *loader) loadIndexFile(s *Store) *part {
 	if l.IndexFile == nil {
 		return nil
 	}
+
 	p, err := l.tryLoadIndexFile(s)
 	if err != nil {
 		l.readCount.Store(0) // the engine's revisions will be read from the beginning
@@ -247,6 +259,7 @@ func (l *loader) loadIndexFile(s *Store) *part {
 		}
 		return nil
 	}
+
 	if l.IndexRead != nil {
 		l.IndexRead(p.current)
 	}
@@ -260,6 +273,8 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// Check that the file fits the engine before any block is read.
 	if s.compacted != s.finished {
 		return nil, fmt.Errorf("of no use before the compaction at %d is complete", s.compacted)
 	}
@@ -279,6 +294,8 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 	if check != x.fingerprint {
 		return nil, errIndexMismatch
 	}
+
+	// Each task decodes consecutive blocks, so the parts are in key order.
 	x.finished = s.finished
 	parts := make([]*part, min(max(l.Parts, 1), maxParts, max(len(x.blocks), 1)))
 	errs := make([]error, len(parts))
@@ -291,6 +308,7 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 	if err := errors.Join(errs...); err != nil {
 		return nil, err
 	}
+
 	whole := &part{loader: l, current: x.revision, bytes: x.bytes}
 	var leaves []*node
 	for _, p := range parts {
@@ -310,6 +328,7 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 // the magic text.
 func openIndexFile(r *io.SectionReader) (*indexFile, error) {
 	damaged := func(what string) error { return fmt.Errorf("%w: %s", errIndexCorrupt, what) }
+
 	end := r.Size() - int64(trailerSize)
 	if end < 0 {
 		return nil, damaged("it is too short")
@@ -322,6 +341,7 @@ func openIndexFile(r *io.SectionReader) (*indexFile, error) {
 	if string(trailer[8:]) != indexMagic || length > end {
 		return nil, damaged("it does not end as one")
 	}
+
 	footer := make([]byte, length)
 	if _, err := r.ReadAt(footer, end-length); err != nil {
 		return nil, err
@@ -329,6 +349,7 @@ func openIndexFile(r *io.SectionReader) (*indexFile, error) {
 	if crc32.Checksum(footer, castagnoli) != binary.BigEndian.Uint32(trailer[4:]) {
 		return nil, damaged("the checksum of its footer is wrong")
 	}
+
 	x := &indexFile{r: r}
 	d := decoder{b: footer}
 	x.revision = int64(d.uvarint())
@@ -336,8 +357,10 @@ func openIndexFile(r *io.SectionReader) (*indexFile, error) {
 	x.keys, x.bytes = int64(d.uvarint()), int64(d.uvarint())
 	x.fingerprint.rev = Revision{Main: int64(d.uvarint()), Sub: int64(d.uvarint())}
 	x.fingerprint.tombstone = string(d.next(1)) == "\x01"
-	// the zeros are used if the footer is too short, and next returns nil
+	// If the footer is too short, next returns nil, and the zeros prevent a panic.
 	x.fingerprint.sum = binary.BigEndian.Uint32(append(d.next(4), 0, 0, 0, 0))
+
+	// The blocks must fill the file exactly up to the footer.
 	at := int64(0)
 	for n := d.uvarint(); n > 0 && !d.bad; n-- {
 		b := blockHandle{at, int64(d.uvarint())}
@@ -371,6 +394,7 @@ func (l *loader) readBlocks(x *indexFile, blocks []blockHandle) (*part, error) {
 		if crc32.Checksum(payload, castagnoli) != binary.BigEndian.Uint32(buf[len(payload):]) {
 			return nil, fmt.Errorf("%w: the checksum of the block at %d is wrong", errIndexCorrupt, b.offset)
 		}
+
 		before := len(p.items)
 		d := decoder{b: payload}
 		for len(d.b) > 0 && !d.bad {
@@ -392,6 +416,7 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 	n := d.uvarint()
 	it := slab.allocItem()
 	slab.records = slab.records[:0]
+
 	main := int64(0)
 	for i := uint64(0); i < n && !d.bad; i++ {
 		if delta := int64(d.uvarint()); i == 0 {
@@ -406,6 +431,8 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 		if !tombstone {
 			s = d.summary()
 		}
+
+		// The first version becomes the head of the item. The others become records of its past.
 		p.revisions++
 		if i > 0 {
 			slab.records = appendRecord(slab.records, rev, stored, tombstone, s)
@@ -418,6 +445,7 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 		d.bad = true
 		return
 	}
+
 	it.past.Store(newPast(slab.records))
 	p.addCompactedItem(it, finished)
 }
@@ -427,6 +455,7 @@ func (s *slab) makeNewest(key []byte, rev Revision, size int64, tombstone bool, 
 	v := s.allocVersion()
 	v.main, v.sub = rev.Main, uint32(rev.Sub)
 	v.state.Store(uint32(size))
+
 	var data []byte
 	switch {
 	case tombstone:

@@ -48,26 +48,31 @@ func keyFromKV(kv []byte) []byte {
 }
 
 // version is the state of a key from one revision on. It has 32 bytes, because there is one for
-// each key. Main and sub, and all of state but the mark of use, are fixed once the version is
-// reachable.
+// each key. Once the version is reachable, main and sub never change, and in state only usedBit
+// does.
 //
-// data points to everything else that is known about the version. There are three forms, told apart
-// by the first byte. The form is changed by compare-and-swap, and readers that have the old bytes
-// keep them:
+// data points to the rest of the version. It has one of three forms, which its first byte
+// identifies. The applier, readers and the evictor change the form by replacing the pointer
+// atomically. The bytes are never modified, so readers may continue to use the old ones:
 //
-//	resident  the encoded KeyValue, which says all of it; of a tombstone the encoded key, as the engine holds it
+//	resident  the encoded KeyValue; for a tombstone, the encoded key as in the engine
 //	cold      the key and a summary: the newest version of a key whose value is read from the engine
 //	summary   a summary: an older version, whose value is read from the engine
 //
 // An encoded KeyValue begins with the tag of its first field, and no field has the number 0, so
-// formCold and formSummary cannot be taken for one.
+// formCold and formSummary cannot be mistaken for one.
 type version struct {
 	main int64
 	sub  uint32
-	// state is the length of the stored bytes, wherever they are, and the marks.
+
+	// state has the length of the stored bytes (resident or not), tombstoneBit and usedBit.
 	state atomic.Uint32
-	data  atomic.Pointer[byte]
-	prev  atomic.Pointer[version] // the version that this one has replaced in the current turn
+
+	data atomic.Pointer[byte]
+
+	// prev is the version that this one has replaced in the current turn. Readers only load it.
+	// It is nil in the newest version once the turn is published.
+	prev atomic.Pointer[version]
 }
 
 const (
@@ -75,7 +80,7 @@ const (
 	formCold    = 2
 
 	// tombstoneBit says that the key was deleted, usedBit that the value was read or written
-	// lately.
+	// recently.
 	tombstoneBit = 1 << 31
 	usedBit      = 1 << 30
 
@@ -98,6 +103,7 @@ func (v *version) setStored(rev Revision, tombstone bool, stored []byte) error {
 	if len(stored) > maxStored || rev.Sub > int64(^uint32(0)) {
 		return errTooLarge
 	}
+
 	v.main, v.sub = rev.Main, uint32(rev.Sub)
 	state := uint32(len(stored)) | usedBit
 	if tombstone {
@@ -173,8 +179,8 @@ func uvarintAt(data *byte, at int) (n uint64, end int) {
 
 // summary is the metadata of a version: everything except the value.
 type summary struct {
-	// create is the revision at which this life of the key began, ver counts its changes from 1. A
-	// tombstone has ver 0.
+	// create is the revision at which the key was last created. ver counts its changes since then,
+	// from 1. A tombstone has ver 0.
 	create, ver, lease int64
 }
 
@@ -185,6 +191,7 @@ func (v *version) summaryOf(data *byte) (s summary) {
 	if v.tombstone() {
 		return summary{}
 	}
+
 	if kv, ok := v.residentBytes(data); ok {
 		if len(kv) == 0 {
 			// "snapshot restore --bump-revision" writes a revision without bytes, to raise the
@@ -195,6 +202,8 @@ func (v *version) summaryOf(data *byte) (s summary) {
 		d, _ := DecodeKeyValue(kv) // checked when it was loaded, or encoded here
 		return summary{create: d.CreateRevision, ver: d.Version, lease: d.LeaseID}
 	}
+
+	// Both other forms end with the summary. The cold form has the key before it.
 	at := 1
 	if *data == formCold {
 		n, end := uvarintAt(data, at)
@@ -258,7 +267,7 @@ func (it *item) at(main int64) *version {
 	return v
 }
 
-// liveAt is at, but returns nil for a tombstone.
+// liveAt is like at, but returns nil for a tombstone.
 func (it *item) liveAt(main int64) *version {
 	if v := it.at(main); v != nil && !v.tombstone() {
 		return v

@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// Lengths of encoded revisions: 8 bytes main, '_', 8 bytes sub, and 't' behind those of deletes.
+// Lengths of encoded revisions: 8 bytes main, '_', 8 bytes sub, and a final 't' for deletes.
 const (
 	revisionLen  = 17
 	tombstoneLen = revisionLen + 1
@@ -37,8 +37,8 @@ func (r Revision) EngineKey(tombstone bool) []byte {
 	return r.appendKey(make([]byte, 0, tombstoneLen), tombstone)
 }
 
-// ParseEngineKey is the inverse of EngineKey. Keys of other shapes are an error that says what is
-// wrong.
+// ParseEngineKey is the inverse of EngineKey. It returns an error that describes the defect of a
+// malformed key.
 func ParseEngineKey(k []byte) (r Revision, tombstone bool, err error) {
 	switch {
 	case len(k) != revisionLen && len(k) != tombstoneLen:
@@ -49,6 +49,7 @@ func ParseEngineKey(k []byte) (r Revision, tombstone bool, err error) {
 	case len(k) == tombstoneLen && k[revisionLen] != tombstoneMark:
 		return r, false, fmt.Errorf("mvcc: revision key %x ends in 0x%02x, want 't'", k, k[revisionLen])
 	}
+
 	r.Main = int64(binary.BigEndian.Uint64(k))
 	r.Sub = int64(binary.BigEndian.Uint64(k[9:]))
 	if r.Main < 0 || r.Sub < 0 {
@@ -114,10 +115,11 @@ func (kv *KeyValue) size() int {
 }
 
 // Encode returns the protobuf encoding of kv in one allocation of the exact size, the same bytes
-// that protobuf's deterministic marshalling gives. They are what HashKV hashes on every member.
+// that protobuf's deterministic marshalling gives. HashKV hashes these bytes, so they must be the
+// same on every member.
 func (kv *KeyValue) Encode() []byte { return kv.appendTo(make([]byte, 0, kv.size())) }
 
-// appendTo appends what Encode returns.
+// appendTo appends the result of Encode to b.
 func (kv *KeyValue) appendTo(b []byte) []byte {
 	b = appendBytesField(b, fieldKey, kv.Key)
 	b = appendIntField(b, fieldCreate, kv.CreateRevision)
@@ -136,6 +138,7 @@ func DecodeKeyValue(b []byte) (kv KeyValue, err error) {
 			return KeyValue{}, errBadKeyValue
 		}
 		b = b[n:]
+
 		switch {
 		case typ == protowire.BytesType && num == fieldKey:
 			kv.Key, n = protowire.ConsumeBytes(b)

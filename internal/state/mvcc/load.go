@@ -22,25 +22,30 @@ type Attachment struct {
 	Key   []byte
 }
 
-// LoadOptions say how a store is loaded. The zero value loads it in place, without reporting
-// progress, and keeps all of the newest values in memory.
+// LoadOptions say how a store is loaded. The zero value loads it on the calling goroutine, without
+// reporting progress, and keeps all of the newest values in memory.
 type LoadOptions struct {
 	// Parts is the number of parts in which the history is read, at most maxParts. The result does
 	// not depend on it.
 	Parts int
-	// Run runs tasks, in any order and also at once, and returns when all have ended; nil for one
-	// after the other.
+
+	// Run runs tasks in any order, possibly in parallel, and returns when all have ended. If it is
+	// nil, the tasks run one after the other.
 	Run func(tasks []func())
+
 	// MaxValueBytes is the maximum number of resident bytes of encoded KeyValues, 0 for no limit. A
 	// turn may exceed it by the bytes that it writes. Other values are read from the engine by
 	// their revision. An engine whose bytes are in memory anyway, see engine.StableScanner, is not
 	// bounded.
 	MaxValueBytes int64
+
 	// MaxLoadedBytes replaces MaxValueBytes until the store is loaded, 0 for the same limit. A
 	// lower one leaves room for the values of another store that is still in use.
 	MaxLoadedBytes int64
+
 	// BeforeRevision leaves out the revisions from this one on, 0 for none.
 	BeforeRevision int64
+
 	// IndexFile is a file that View.WriteIndex wrote for this engine earlier, nil if there is none.
 	// With it only newer revisions are read from the engine. IndexRead is called with its revision.
 	// If the file does not fit it is ignored, and IndexRefused is called with the reason. Both
@@ -48,19 +53,23 @@ type LoadOptions struct {
 	IndexFile    *io.SectionReader
 	IndexRefused func(error)
 	IndexRead    func(revision int64)
-	// Progress is called now and then with the number of keys of the index and revisions read, from
-	// any of the tasks.
+
+	// Progress is called periodically with the number of index keys and revisions read so far. Any
+	// task may call it, so calls may be concurrent.
 	Progress func(revisions int64)
+
 	// minPartRevisions replaces the constant of that name, unless it is 0.
 	minPartRevisions int64
+
 	// Attach is called for each existing key with a lease, in key order.
 	Attach func(Attachment)
+
 	// Unobserved is for a store without watchers and clients. Its turns have no events, and reads
 	// at revisions before the current one are slow.
 	Unobserved bool
 }
 
-// maxParts bounds the parts: joining them looks at each of them for each key.
+// maxParts limits the number of parts, because joining them examines every part for every key.
 const maxParts = 16
 
 // run runs tasks with o.Run, or one after the other if it is nil.
@@ -82,11 +91,13 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 		return nil, fmt.Errorf("mvcc: load: %w", err)
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
+
 	s := &Store{eng: eng, values: &valueCache{}, extent: extent{current: 1}, noEvents: o.Unobserved}
 	if !o.Unobserved {
 		s.retained.limits = defaultRootLimits()
 	}
 	s.values.maxBytes = cmp.Or(o.MaxLoadedBytes, o.MaxValueBytes)
+
 	if s.finished, err = readCompactionMark(sn, finishedKey); err != nil {
 		return nil, fmt.Errorf("mvcc: load: finished compaction: %w", err)
 	}
@@ -95,6 +106,7 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 		return nil, fmt.Errorf("mvcc: load: scheduled compaction: %w", err)
 	}
 	s.compacted = max(s.finished, scheduled)
+
 	l := &loader{LoadOptions: &o, sn: sn, values: s.values}
 	if st, ok := eng.(engine.StableScanner); ok && st.StableScan() {
 		// The values refer to the engine's own memory, so a limit would save nothing. An index file
@@ -105,17 +117,20 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	if err != nil {
 		return nil, fmt.Errorf("mvcc: load: %w", err)
 	}
+
 	for _, part := range parts {
 		s.current = max(s.current, part.current)
 		s.bytes += part.bytes
 		s.revisions += part.revisions
 	}
+
 	var leased []*item
 	s.tree, leased = l.joinParts(parts)
 	s.keys = int64(s.tree.root.live)
 	s.current = max(s.current, s.compacted) // some versions of etcd remove a delete at the compacted revision
 	s.retainRoot()
 	s.values.maxBytes = o.MaxValueBytes // MaxLoadedBytes was for loading only
+
 	if o.Attach != nil {
 		for _, it := range leased {
 			o.Attach(Attachment{Lease: it.head.Load().summary().lease, Key: it.key()})
@@ -124,7 +139,8 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	return s, nil
 }
 
-// loader loads a store.
+// loader has the state that all tasks of one Load share. The tasks may run in parallel, and change
+// only the atomic counters.
 type loader struct {
 	*LoadOptions
 	sn        engine.Snapshot
@@ -140,25 +156,31 @@ func (l *loader) reportProgress(n int64) {
 	}
 }
 
-// progressEvery is how many revisions lie between two reports of a load.
+// progressEvery is the number of revisions between two calls of LoadOptions.Progress.
 const progressEvery = 500_000
 
-// part is a stretch of history that was read: its keys with the versions they have in it.
+// part is a section of the history that was read: its keys, with their versions in this section.
+// Only one task changes a part at a time.
 type part struct {
 	loader *loader
-	// tree has the keys; once they are to be joined with those of other parts, items has them, in
-	// order.
+
+	// tree has the keys while the part is read. Before parts are joined, flattenTree moves the keys
+	// to items, in order.
 	tree  *tree
 	items []*item
-	// leases says that a version in it has a lease.
-	leases  bool
+
+	// leases says that a version in the part has a lease.
+	leases bool
+
+	// current is the newest main revision in the part.
 	current int64
+
 	// revisions is the number of stored revisions in the part, and bytes their size in the engine.
 	bytes, revisions int64
 }
 
-// minPartRevisions is the number of revisions after an index up to which they are added to the
-// index at once, and not read as separate parts.
+// minPartRevisions is the maximum number of revisions after an index file that are added directly
+// to its part. More revisions are read as separate parts.
 const minPartRevisions = 100_000
 
 // readParts reads the history in parts of about equally many revisions, in parallel, and returns
@@ -171,6 +193,7 @@ func (l *loader) readParts(s *Store) ([]*part, error) {
 		parts = append(parts, first)
 		lo = Revision{Main: first.current + 1}.EngineKey(false)
 	}
+
 	hi := l.endKey()
 	bounds, span, err := splitHistory(l.sn, lo, hi, min(max(l.Parts, 1), maxParts))
 	if err != nil {
@@ -179,6 +202,7 @@ func (l *loader) readParts(s *Store) ([]*part, error) {
 	if len(parts) > 0 && span <= cmp.Or(l.minPartRevisions, minPartRevisions) {
 		return parts, parts[0].read(lo, hi)
 	}
+
 	errs := make([]error, len(bounds)-1)
 	tasks := make([]func(), len(errs))
 	for i := range tasks {
@@ -220,6 +244,7 @@ func splitHistory(sn engine.Snapshot, lo, hi []byte, n int) (bounds [][]byte, re
 	if found {
 		revisions = ends[1].Main - ends[0].Main + 1
 	}
+
 	bounds = [][]byte{lo}
 	for i := 1; i < n && revisions > int64(n); i++ {
 		bounds = append(bounds, Revision{Main: ends[0].Main + revisions/int64(n)*int64(i)}.EngineKey(false))
@@ -260,10 +285,13 @@ func (p *part) add(key, value []byte) error {
 	if err != nil {
 		return fmt.Errorf("%w: value of revision %d.%d is not a KeyValue", ErrCorrupt, rev.Main, rev.Sub)
 	}
+
 	p.current = rev.Main
 	p.bytes += int64(len(key) + len(value))
 	p.revisions++
 	p.leases = p.leases || kv.LeaseID != 0
+
+	// A revision without bytes is valid, see version.summaryOf.
 	if !tombstone && len(value) > 0 && (kv.Version <= 0 || kv.CreateRevision <= 0 || kv.ModRevision != rev.Main) {
 		return fmt.Errorf("%w: revision %d.%d holds version %d, created %d, modified %d",
 			ErrCorrupt, rev.Main, rev.Sub, kv.Version, kv.CreateRevision, kv.ModRevision)
@@ -271,6 +299,7 @@ func (p *part) add(key, value []byte) error {
 	if !bytes.Equal(keyFromKV(value), kv.Key) {
 		return fmt.Errorf("%w: value of revision %d.%d does not begin with its key", ErrCorrupt, rev.Main, rev.Sub)
 	}
+
 	v, err := p.makeVersion(rev, tombstone, value, &kv)
 	if err != nil {
 		return fmt.Errorf("%w: revision %d.%d: %w", ErrCorrupt, rev.Main, rev.Sub, err)
@@ -281,6 +310,7 @@ func (p *part) add(key, value []byte) error {
 		p.tree.insert(it, it.exists())
 		return nil
 	}
+
 	existed := it.exists()
 	v.prev.Store(it.head.Load())
 	it.head.Store(v)
@@ -308,21 +338,24 @@ func (p *part) makeVersion(rev Revision, tombstone bool, value []byte, kv *KeyVa
 	return v, err
 }
 
-// bulkNodeItems is the number of items per node in a tree that is built as a whole. It is the fill
-// of nodes that grew by keys in random order, so that the next insertions do not split every node.
+// bulkNodeItems is the number of items per node in a tree that is built as a whole. Nodes are about
+// this full when keys are inserted in random order. The free room keeps the next insertions from
+// splitting every node.
 const bulkNodeItems = 48
 
 // joinParts builds the tree from the parts of the history, which are given oldest first. It also
-// returns the items of the existing keys with a lease, in order. It divides the key space into
-// stretches, and joins the parts of each stretch in parallel.
+// returns the items of the existing keys with a lease, in order. It divides the key space into key
+// ranges (stretches), and joins the stretches in parallel.
 func (l *loader) joinParts(parts []*part) (*tree, []*item) {
 	leases := slices.ContainsFunc(parts, func(p *part) bool { return p.leases })
 	if len(parts) == 1 {
 		t := parts[0].tree
 		return t, leasedItems(leases, func(yield func(*item) bool) { t.root.ascend(span{open: true}, true, yield) })
 	}
+
 	l.run(partTasks(parts, (*part).flattenTree))
 	bounds := keyBounds(parts)
+
 	type stretch struct {
 		leaves []*node
 		leased []*item
@@ -348,6 +381,7 @@ func (l *loader) joinParts(parts []*part) (*tree, []*item) {
 		}
 	}
 	l.run(tasks)
+
 	var leaves []*node
 	var leased []*item
 	for _, s := range done {
@@ -405,10 +439,12 @@ func joinItems(sources [][]*item, values *valueCache) []*item {
 			keys[i] = items[0].key()
 		}
 	}
+
 	joined := make([]*item, 0, total)
 	for {
 		var it *item
 		var key []byte
+
 		// Find the lowest next key. If several parts have it, the item of the newest part is used.
 		for i := len(sources) - 1; i >= 0; i-- {
 			if len(sources[i]) > 0 && (it == nil || bytes.Compare(keys[i], key) < 0) {
@@ -418,6 +454,8 @@ func joinItems(sources [][]*item, values *valueCache) []*item {
 		if it == nil {
 			return joined
 		}
+
+		// Take the key from each part that has it, newest first, as joinOlder requires.
 		for i := len(sources) - 1; i >= 0; i-- {
 			if len(sources[i]) == 0 || !bytes.Equal(keys[i], key) {
 				continue
@@ -465,6 +503,7 @@ func buildTree(leaves []*node) *tree {
 	if len(leaves) == 0 {
 		return t
 	}
+
 	seps := make([]string, len(leaves)-1) // seps[i] separates the nodes i and i+1 of the current level
 	for i, n := range leaves {
 		t.size += len(n.items)
@@ -472,6 +511,7 @@ func buildTree(leaves []*node) *tree {
 			seps[i-1] = separator(leaves[i-1].items[len(leaves[i-1].items)-1].key(), n.items[0].key())
 		}
 	}
+
 	level := leaves
 	for len(level) > 1 {
 		var up []*node

@@ -15,22 +15,28 @@ import (
 //	past   = header record*
 //	record = main sub size<<1|tombstone summary length(1)
 //
-// Numbers are varints, and summary is that form of version.data. The length of a record is at its
-// end, because readers begin with the newest.
+// Numbers are varints, and summary is the summary form of version.data. The length of a record is
+// at its end, because readers begin with the newest.
 //
 // Only the owner of the store appends records. Readers may run at the same time. They read only
 // records below the end that they have loaded, and these never change.
 type past struct {
-	end      atomic.Int64 // of the records, from the beginning of the header
-	capacity int          // of the allocation
+	// end is the offset at which the records end, counted from the beginning of the header.
+	// Invariant: pastHeader <= end <= capacity.
+	end atomic.Int64
+
+	// capacity is the size of the allocation, including the header. It never changes.
+	capacity int
 }
 
 const (
 	pastHeader = int(unsafe.Sizeof(past{}))
+
 	// maxRecord is the maximum length of a record: six long varints, a short one, the form and the
 	// length.
 	maxRecord = 6*binary.MaxVarintLen64 + binary.MaxVarintLen32 + 2
-	// pastSpareShare is the part of a past's length that is allocated for more records.
+
+	// pastSpareShare sets the spare room of a past that grows: its length divided by this number.
 	pastSpareShare = 4
 )
 
@@ -55,6 +61,8 @@ func (p *past) append(records []byte) *past {
 		p.capacity = cap(grown)
 		copy(p.bytes()[pastHeader:], old)
 	}
+
+	// Write the records before the new end, because readers read everything below the end.
 	copy(p.bytes()[end-len(records):], records)
 	p.end.Store(int64(end))
 	return p
@@ -65,6 +73,8 @@ func newPast(records []byte) *past {
 	if len(records) == 0 {
 		return nil
 	}
+
+	// append allocates the memory. The loop then overwrites the records in reverse order.
 	p := (*past)(nil).append(records)
 	sorted := p.records()[:0]
 	for end := len(records); end > 0; {
@@ -164,6 +174,9 @@ func (it *item) addPast(v *version, values *valueCache) {
 	if v.size() == 0 {
 		return // it has no first byte to mark its form
 	}
+
+	// Swap, because a reader or the evictor may change the form at the same time. The old form says
+	// whether the value was counted as resident.
 	data := v.data.Swap(exactCopy(s.appendTo(append(room[:0], formSummary))))
 	if _, resident := v.residentBytes(data); resident && !v.tombstone() {
 		values.bytes.Add(-v.size())
@@ -182,6 +195,7 @@ func (it *item) packOverwritten(values *valueCache) {
 	if len(overwritten) == 0 {
 		return
 	}
+
 	for _, v := range slices.Backward(overwritten) {
 		it.addPast(v, values)
 	}
@@ -207,6 +221,7 @@ func (it *item) versions(yield func(*version) bool) {
 		}
 		last = v
 	}
+
 	for v := range it.past.Load().all {
 		if v.main > last.main || v.main == last.main && v.sub >= last.sub {
 			continue // it was moved to the past meanwhile
@@ -223,6 +238,9 @@ func (it *item) keepNewest(n int) {
 	for n--; n > 0 && v.prev.Load() != nil; n-- {
 		v = v.prev.Load()
 	}
-	it.past.Store(it.past.Load().newest(n)) // first, so that no reader finds a removed version behind those that remain
+
+	// Cut the past before the list, so that no reader finds a removed version after those that
+	// remain.
+	it.past.Store(it.past.Load().newest(n))
 	v.prev.Store(nil)
 }

@@ -9,7 +9,7 @@ package mvcc
 // none.
 type prefetched struct {
 	items  []*item
-	next   int     // the index of the next transaction's
+	next   int     // the index in items for the next transaction
 	leaves []*node // a buffer of Prefetch
 }
 
@@ -19,10 +19,12 @@ func (p *prefetched) forget() {
 	p.items = p.items[:0]
 }
 
-// Prefetch looks up the first key of each of the next transactions, nil for none.
+// Prefetch looks up keys ahead of their use. keys has the first key of each of the next
+// transactions, or nil if a transaction has none.
 func (s *Store) Prefetch(keys [][]byte) {
 	p := &s.prefetched
 	p.items, p.next, p.leaves = p.items[:0], 0, p.leaves[:0]
+
 	height := s.tree.root.height()
 	for _, key := range keys {
 		n := s.tree.root
@@ -32,6 +34,7 @@ func (s *Store) Prefetch(keys [][]byte) {
 		p.leaves = append(p.leaves, n)
 	}
 	prefetchLeaves(p.leaves)
+
 	for i, key := range keys {
 		p.items = append(p.items, p.leaves[i].findByHint(key))
 	}
@@ -39,7 +42,8 @@ func (s *Store) Prefetch(keys [][]byte) {
 	prefetchVersions(p.items, (*item).newestVersion)
 }
 
-// AdvancePrefetch goes on to the prefetched item of the transaction after the next one.
+// AdvancePrefetch moves to the next prefetched item. The caller calls it once for each key that it
+// passed to Prefetch, after the transaction of this key.
 func (s *Store) AdvancePrefetch() { s.prefetched.next++ }
 
 // height returns the number of inner nodes on the way to a leaf. It is the same for all leaves.

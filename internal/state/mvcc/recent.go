@@ -7,11 +7,11 @@ import (
 	"time"
 )
 
-// Pages after the first one read at the revision of the first page, so the roots of about the last
-// minute are retained. There is no root for each revision: most transactions only overwrite keys,
-// which changes no count. Where keys appear and disappear, a root is retained after a number of
-// these changes. The changes between two roots are listed. A revision between them is read from the
-// nearer root and the few changes that lead from it to the revision.
+// A client that reads a range in pages requests all pages at the revision of the first one. So the
+// roots of about the last minute are retained. There is no root for each revision: most
+// transactions only overwrite keys, which changes no count. Where keys appear and disappear, a root
+// is retained after a number of these changes. The changes between two roots are listed. A revision
+// between them is read from the nearer root and the few changes that lead from it to the revision.
 //
 //	roots [ root 4   ][ root 90   ][ root 230   ]           View
 //	         root        root         root                  root
@@ -21,19 +21,21 @@ import (
 // a limit, roots are merged where the fewest changes lie between them: reads there cost more, but
 // nothing is lost. The oldest root is dropped only if that does not suffice. A revision before the
 // oldest root is read by a walk over its range.
-//
-// rootRetention is the age of revisions that reads must still be cheap at.
+
+// rootRetention is the age up to which reads at a revision must be cheap.
 const rootRetention = time.Minute
 
-// rootLimits limit what is retained for reading at recent revisions.
+// rootLimits limit the roots and changes that are retained for reads at recent revisions.
 type rootLimits struct {
-	// changesPerRoot is how many changes lie between two roots as long as no other bound is
-	// reached.
+	// changesPerRoot is the number of changes between two roots, unless another limit is reached.
 	changesPerRoot int
-	// maxRoots limits their number: the list of them is copied when one is added.
+
+	// maxRoots limits the number of roots, because their list is copied whenever one is added.
 	maxRoots int
-	// maxChanges limits the changes between two, and so the cost of a read.
+
+	// maxChanges limits the changes between two roots, and so the cost of a read.
 	maxChanges int
+
 	// maxBytes limits the memory that is in use only because of the retained roots and changes.
 	maxBytes int64
 }
@@ -53,6 +55,7 @@ func defaultRootLimits() rootLimits {
 // keyChange records that a key was created or deleted.
 type keyChange struct {
 	it *item
+
 	// code is twice the main revision, plus one if the key appeared.
 	code uint64
 }
@@ -63,17 +66,18 @@ func (c keyChange) appeared() bool  { return c.code&1 != 0 }
 // changeSize is the size of a change in bytes.
 const changeSize = 16
 
-// retainedRoot is the key space at the end of a transaction: the root then, and what changed from
-// there to the next retained root, in order. They are read by all and never changed; a list with a
-// new one is a new list.
+// retainedRoot is the key space at the end of a transaction. It has the root at that time, and the
+// changes from there to the next retained root, in order. Views share the list of roots, so the
+// store copies the list before it changes it.
 type retainedRoot struct {
 	main    int64
 	root    *node
 	changes []keyChange
 }
 
-// replacedMemory is memory that left the tree: bytes of a node that was made in generation gen. For
-// the item of a key that compaction removed, gen is 0: it may have been in any of the roots before.
+// replacedMemory is memory that has left the tree: a node that was created in generation gen, or
+// the item of a key that compaction has removed. For an item gen is 0, because any earlier root may
+// refer to it.
 type replacedMemory struct {
 	gen   uint64
 	bytes int64
@@ -86,14 +90,24 @@ type rootState struct {
 	replaced []replacedMemory
 }
 
-// retainedRoots are the roots that are retained. Readers see roots and openChanges as a view took
-// them over.
+// retainedRoots are the roots that are retained. Only the owner of the store uses this struct. Each
+// view gets the slices roots and openChanges as they are at Publish.
 type retainedRoots struct {
-	limits      rootLimits
-	roots       []retainedRoot
-	openChanges []keyChange // behind the last root
-	states      []rootState
-	bytes       int64
+	limits rootLimits
+
+	// roots is ordered by revision. After Load it is never empty, unless limits.retainsNone.
+	roots []retainedRoot
+
+	// openChanges has the changes after the last root. Views share it, so it is only appended to or
+	// replaced.
+	openChanges []keyChange
+
+	// states[i] belongs to roots[i].
+	states []rootState
+
+	// bytes is the memory that is in use only because of the roots: all changes, and the replaced
+	// memory in states.
+	bytes int64
 }
 
 // addChange records that a key was created or deleted at revision main.
@@ -124,13 +138,14 @@ func (r *retainedRoots) addReplaced(replaced []replacedMemory) {
 
 // addRoot retains a root of generation gen, which has the keys that exist at revision main. If no
 // key was created or deleted since the last retained root, the new root replaces the last one.
-// addRoot then drops or merges roots until the limits are kept.
+// addRoot then drops or merges roots until they are within the limits.
 func (r *retainedRoots) addRoot(main int64, root *node, gen uint64) {
 	last := len(r.roots) - 1
 	same := last >= 0 && len(r.openChanges) == 0
 	if same {
 		main = r.roots[last].main // the new root is valid from there on
 	}
+
 	roots := append(make([]retainedRoot, 0, len(r.roots)+1), r.roots...) // a copy, because views share the list
 	if last >= 0 {
 		roots[last].changes = r.openChanges
@@ -138,21 +153,23 @@ func (r *retainedRoots) addRoot(main int64, root *node, gen uint64) {
 	r.roots = append(roots, retainedRoot{main: main, root: root})
 	r.openChanges = nil
 	r.states = append(r.states, rootState{gen: gen})
+
 	switch {
 	case same && last == 0:
 		r.dropOldest(1)
 	case same:
 		r.mergeRoot(last)
 	}
+
 	for len(r.roots) > 1 && (len(r.roots) > r.limits.maxRoots || r.bytes > r.limits.maxBytes) {
 		r.shrinkRoots()
 	}
 }
 
-// shrinkRoots removes one of the retained roots, which are the key tree at earlier revisions, to
-// limit their number and memory. It chooses the root with the fewest changes between its two
-// neighbours, and adds its changes to those of the root before it. If that would exceed
-// limits.maxChanges for every root, it drops the oldest root instead.
+// shrinkRoots removes one of the retained roots, to limit their number and memory. It chooses the
+// root with the fewest changes between its two neighbours, and adds its changes to those of the
+// root before it. If that would exceed limits.maxChanges for every root, it drops the oldest root
+// instead.
 func (r *retainedRoots) shrinkRoots() {
 	best, least := 0, r.limits.maxChanges+1
 	for i := 1; i < len(r.roots)-1; i++ {
@@ -160,6 +177,7 @@ func (r *retainedRoots) shrinkRoots() {
 			best, least = i, n
 		}
 	}
+
 	if best == 0 {
 		r.dropOldest(1)
 		return
@@ -169,10 +187,11 @@ func (r *retainedRoots) shrinkRoots() {
 
 // mergeRoot removes root i, which is neither the first nor the last. Its changes are appended to
 // those of root i-1. Replaced memory that root i-1 refers to as well is counted for that root from
-// then on. No reader may have the list of roots yet.
+// then on. The list of roots must not be shared with a view yet.
 func (r *retainedRoots) mergeRoot(i int) {
 	r.roots[i-1].changes = slices.Concat(r.roots[i-1].changes, r.roots[i].changes)
 	r.roots = slices.Delete(r.roots, i, i+1)
+
 	before := &r.states[i-1]
 	for _, l := range r.states[i].replaced {
 		if l.gen <= before.gen {
@@ -184,8 +203,8 @@ func (r *retainedRoots) mergeRoot(i int) {
 	r.states = slices.Delete(r.states, i, i+1)
 }
 
-// dropOldest removes the n oldest roots, of which one must remain. No reader may have the list of
-// roots yet.
+// dropOldest removes the n oldest roots, but at least one root must remain. The list of roots must
+// not be shared with a view yet.
 func (r *retainedRoots) dropOldest(n int) {
 	for i := range n {
 		r.bytes -= changeSize * int64(len(r.roots[i].changes))
@@ -204,6 +223,7 @@ func (r *retainedRoots) dropOldRoots(now time.Time) bool {
 	for i := len(r.states) - 1; i >= 0 && r.states[i].seenAt.IsZero(); i-- {
 		r.states[i].seenAt = now
 	}
+
 	old := 0 // the number of roots to drop: a root is needed until the next one is a minute old
 	for old+1 < len(r.states) && now.Sub(r.states[old+1].seenAt) > rootRetention {
 		old++
@@ -211,6 +231,8 @@ func (r *retainedRoots) dropOldRoots(now time.Time) bool {
 	if old == 0 {
 		return false
 	}
+
+	// Views share the list, and dropOldest changes it in place.
 	r.roots = slices.Clone(r.roots)
 	r.dropOldest(old)
 	return true
@@ -224,10 +246,11 @@ func (s *Store) DropOldRoots(now time.Time) bool {
 	if s.retained.limits.retainsNone() {
 		return false
 	}
+
 	s.retainRootIfDue()
 	if len(s.retained.openChanges) > 0 || len(s.retained.states[len(s.retained.states)-1].replaced) > 0 {
-		// otherwise the last root, with the memory that was replaced since, could not be dropped
-		// until more keys change
+		// Without a newer root, the last one and the memory that it retains could not be dropped
+		// until more keys change.
 		s.retainRoot()
 	}
 	return s.retained.dropOldRoots(now)
@@ -277,10 +300,13 @@ func (v *View) rootAt(main int64) (e adjustedRoot, ok bool) {
 	if i < 0 {
 		return e, false
 	}
+
 	between, next := v.openChanges, v.root // the changes after root i, and the root to which they lead
 	if i+1 < len(v.roots) {
 		between, next = v.roots[i].changes, v.roots[i+1].root
 	}
+
+	// The first n changes are at or before main. Start from the side with fewer changes to apply.
 	n := sort.Search(len(between), func(i int) bool { return between[i].revision() > main })
 	if n <= len(between)-n {
 		return adjustedRoot{root: v.roots[i].root, changes: between[:n]}, true
@@ -320,11 +346,14 @@ func (e *adjustedRoot) ascend(sp span, main int64, fn func(*item, *version) bool
 		if len(missing) > 0 && missing[0] == it {
 			missing = missing[1:]
 		}
+
 		if v := it.liveAt(main); v != nil {
 			more = fn(it, v)
 		}
 		return more
 	})
+
+	// The remaining missing keys sort after all keys of the root.
 	for ; more && len(missing) > 0; missing = missing[1:] {
 		more = fn(missing[0], missing[0].liveAt(main))
 	}

@@ -38,9 +38,9 @@ func comparePrefix(key []byte, prefix string) int {
 	return strings.Compare(unsafe.String(unsafe.SliceData(head), len(head)), prefix)
 }
 
-// lowerBound returns the position of the first element that is not below one, in ascending order.
-// The choice of a half is no branch, because the processor would predict it wrongly every other
-// time.
+// lowerBound returns the position of the first element that is not less than one. all must be in
+// ascending order. The loop chooses a half without a branch, because the processor would mispredict
+// it every other time.
 func lowerBound[T uint32 | uint64](all []T, one T) (at int) {
 	for n := len(all); n > 0; {
 		half := (n + 1) / 2
@@ -54,7 +54,8 @@ func lowerBound[T uint32 | uint64](all []T, one T) (at int) {
 	return at
 }
 
-// equalRange returns the stretch of the elements that equal one, in ascending order.
+// equalRange returns the positions [from, to) of the elements that equal one. all must be in
+// ascending order.
 func equalRange[T uint32 | uint64](all []T, one T) (from, to int) {
 	from = lowerBound(all, one)
 	for to = from; to < len(all) && all[to] == one; to++ {
@@ -69,6 +70,8 @@ func (n *node) find(key []byte) (int, bool) {
 	} else if c > 0 {
 		return len(n.items), false
 	}
+
+	// Only keys with the same hint must be read and compared.
 	lo, hi := equalRange(n.hints, hint32(key[len(n.prefix):]))
 	i, found := sort.Find(hi-lo, func(i int) int { return bytes.Compare(key, n.items[lo+i].key()) })
 	return lo + i, found
@@ -87,12 +90,12 @@ func (n *node) childIndex(key []byte) int {
 
 // span is a range of keys as requests give it, in the form that comparisons need.
 type span struct {
-	lo, hi []byte // hi is not used when unbounded
+	lo, hi []byte // [lo, hi); hi is not used if open is set
 	open   bool   // no upper limit
 }
 
-// newSpan reads key and end by the protocol's rules: no end means just key, an end of one zero byte
-// means all keys from key on, anything else [key, end).
+// newSpan converts a range of the protocol. An empty end selects only key. An end of one zero byte
+// selects all keys from key on. Any other end selects [key, end).
 func newSpan(key, end []byte) span {
 	switch {
 	case len(end) == 0:

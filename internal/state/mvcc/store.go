@@ -1,5 +1,5 @@
 // Package mvcc keeps every revision of every key: which keys exist, their values at each revision,
-// and what compaction has removed.
+// and the progress of compaction.
 //
 // A Store is the writable side. It has one owner, the applier, and no lock, goroutine or clock. A
 // View is the readable side: a root of the key index and a revision. It is immutable, and each turn
@@ -7,8 +7,8 @@
 //
 // The key index is a counted copy-on-write B+tree of items. An item is a key with its versions.
 // Putting a key that exists changes no tree node: one atomic store makes the new version the newest
-// of the item, and a reader of an older View goes on to the versions before it. Only a key that
-// appears, disappears or comes back changes the tree, because then counts change.
+// of the item, and a reader of an older View follows the links to the versions before it. The tree
+// changes only when a key is created, deleted or created again, because that changes the counts.
 //
 //	View{root, revision}
 //	   |
@@ -39,51 +39,62 @@ var (
 	// ErrCanceled says that a range was stopped because its caller had given up, see
 	// RangeOptions.Canceled.
 	ErrCanceled = errors.New("mvcc: the range was canceled")
-	// ErrCompacted says that the revision asked for is older than the last compaction.
+
+	// ErrCompacted says that the requested revision is older than the last compaction.
 	ErrCompacted = errors.New("mvcc: required revision has been compacted")
-	// ErrFuture says that the revision asked for has not happened yet.
+
+	// ErrFuture says that the requested revision is newer than the current one.
 	ErrFuture = errors.New("mvcc: required revision is a future revision")
-	// ErrCold says that a value is not in memory, where that was asked for.
+
+	// ErrCold says that a range with ColdRefuse needs a value that is not in memory.
 	ErrCold = errors.New("mvcc: the value is not in memory")
 )
 
-// Store is the changing side of the key space. It has one owner; nothing here may be called from
-// two goroutines at once. What it hands out as View may be read by all.
+// Store is the writable side of the key space. One goroutine owns it: its methods are not safe for
+// concurrent use. Any goroutine may read the views that it publishes.
 //
-// Changes are gathered over a turn: they go into the turn's engine batch and event list, and are
-// visible to transactions of the same turn at once. The owner commits the batch and then calls
-// Publish, after which readers see the turn.
+// A turn collects changes: they go into the turn's engine batch and event list, and are visible to
+// transactions of the same turn at once. The owner commits the batch and then calls Publish, after
+// which readers see the turn.
 type Store struct {
 	eng  engine.Engine
 	tree *tree
-	// values counts what is resident, for the store and all its views.
+
+	// values counts the resident values. The store shares it with all its views.
 	values *valueCache
 
+	// extent includes the changes of the current turn. Each view has a copy.
 	extent
+
 	// hashComparable is Compaction.HashComparable of the compaction accepted last.
 	hashComparable bool
-	removal        removal
-	retained       retainedRoots
+
+	removal  removal
+	retained retainedRoots
 
 	turn
-	txn        Txn // the transaction under way
+	txn        Txn // the current transaction; BeginTxn reuses it
 	prefetched prefetched
 	keyBlock   []byte // see newEngineKey
+
 	// noEvents is LoadOptions.Unobserved.
 	noEvents bool
 }
 
-// extent says how far a key space goes and how much it holds.
+// extent has the revisions and the sizes of a key space.
 type extent struct {
 	// current is the revision of the last transaction that changed something, at least 1.
 	current int64
-	// compacted is the revision of the last accepted compaction, -1 before any; finished is the
-	// last one whose removal is complete.
+
+	// compacted is the revision of the last accepted compaction. finished is that of the last
+	// compaction whose removal is complete. Both are -1 before the first one.
+	// Invariant: finished <= compacted <= current.
 	compacted, finished int64
 
 	keys  int64 // existing keys
 	bytes int64 // engine bytes of all revisions not yet removed
-	// revisions is the number of revisions not yet removed: each has a place in the index.
+
+	// revisions is the number of revisions that are not yet removed from the engine.
 	revisions int64
 }
 
@@ -106,13 +117,17 @@ func (e *extent) StoredBytes() int64 { return e.bytes }
 // RevisionCount returns the number of revisions of keys that are not yet removed.
 func (e *extent) RevisionCount() int64 { return e.revisions }
 
-// turn is what a Store gathers between two calls of Publish.
+// turn has the changes that a Store collects between two calls of Publish.
 type turn struct {
 	batch          *engine.Batch
 	events         []watch.Event
 	expectedEvents int // expected number of events of this turn
-	changedItems   []*item
-	evicted        int // of changedItems, by EvictWritten
+
+	// changedItems has an item for each change of the turn, so an item may occur more than once.
+	changedItems []*item
+
+	// evicted is the number of changedItems that EvictWritten has visited.
+	evicted int
 }
 
 // BeginTurn starts a turn whose changes go into batch. The list of the turn's events is allocated
@@ -122,8 +137,8 @@ func (s *Store) BeginTurn(batch *engine.Batch, expectedEvents int) {
 	s.prefetched.forget() // a compaction may have removed some of the items from the index
 }
 
-// TurnEvents returns the turn's events in revision order. They belong to the caller, which may keep
-// them for long. The slice is therefore copied if most of its capacity is unused.
+// TurnEvents returns the turn's events in revision order. The caller owns them and may retain them
+// for a long time. The slice is therefore copied if most of its capacity is unused.
 func (s *Store) TurnEvents() []watch.Event {
 	if 2*len(s.events) < cap(s.events) {
 		s.events = slices.Clone(s.events)
@@ -140,9 +155,12 @@ func (s *Store) Publish() *View {
 	for _, it := range s.changedItems {
 		it.packOverwritten(s.values)
 	}
+
+	// Evict new values only now, because dropping the overwritten ones may have made enough room.
 	s.EvictWritten()
 	clear(s.changedItems)
 	s.changedItems, s.evicted = s.changedItems[:0], 0
+
 	s.retainRootIfDue()
 	return &View{
 		eng: s.eng, values: s.values, root: s.tree.publish(), extent: s.extent,
@@ -150,22 +168,26 @@ func (s *Store) Publish() *View {
 	}
 }
 
-// EvictWritten evicts values that the turn has written, until the memory limit is kept. They must
-// have been committed to the engine.
+// EvictWritten evicts values that the turn has written, until the resident values are within the
+// limit. They must have been committed to the engine.
 func (s *Store) EvictWritten() {
 	for ; s.evicted < len(s.changedItems) && s.values.overLimit(); s.evicted++ {
 		s.values.evictNewest(s.changedItems[s.evicted].head.Load())
 	}
 }
 
-// Txn is one transaction: all its changes share a main revision. It must be ended.
+// Txn is one transaction: all its changes share a main revision. The caller must call End if the
+// transaction has changed something.
 type Txn struct {
 	s   *Store
 	rev Revision // of the next change
+
 	// lastItem is the key that was looked up last, nil for none: most transactions compare the key
 	// that they then change.
 	lastItem *item
-	// eventsDropped: the transaction's changes are in the turn's batches, and not in its events.
+
+	// eventsDropped says that the changes of the transaction go into the turn's batches, but not
+	// into its events.
 	eventsDropped bool
 }
 
@@ -183,6 +205,8 @@ func (t *Txn) DropEvents() {
 		return
 	}
 	t.eventsDropped = true
+
+	// The events that the transaction has so far are the last ones of the turn.
 	s := t.s
 	n := len(s.events)
 	for n > 0 && s.events[n-1].Main == t.rev.Main {
@@ -195,8 +219,9 @@ func (t *Txn) DropEvents() {
 // Changed reports whether the transaction has changed something.
 func (t *Txn) Changed() bool { return t.rev.Sub > 0 }
 
-// Revision is what a response at this point reports: the transaction's own revision once it has
-// changed something, before that the one it started at.
+// Revision returns the revision that a response reports at this point. It is the transaction's own
+// revision once the transaction has changed something, and the store's current revision before
+// that.
 func (t *Txn) Revision() int64 {
 	if t.Changed() {
 		return t.rev.Main
@@ -219,12 +244,13 @@ func (t *Txn) End() int64 {
 type PreviousVersion struct {
 	s *Store
 	v *version
+
 	// Lease is the lease that the key was attached to, 0 for none.
 	Lease int64
 }
 
-// KV returns the encoded KeyValue, nil when the key did not exist. It is to be called before the
-// turn ends.
+// KV returns the encoded KeyValue, nil when the key did not exist. The caller must call it before
+// the turn ends.
 func (p PreviousVersion) KV() ([]byte, error) {
 	if p.v == nil {
 		return nil, nil
@@ -245,6 +271,7 @@ func (t *Txn) get(key []byte) *item {
 			return it
 		}
 	}
+
 	t.lastItem = t.s.tree.get(key)
 	return t.lastItem
 }
@@ -291,6 +318,7 @@ func (t *Txn) Put(key, value []byte, lease int64) (PreviousVersion, error) {
 	if it != nil {
 		old = it.head.Load()
 	}
+
 	kv := KeyValue{
 		Key:            key,
 		CreateRevision: t.rev.Main,
@@ -306,12 +334,16 @@ func (t *Txn) Put(key, value []byte, lease int64) (PreviousVersion, error) {
 		prev = PreviousVersion{s, old, was.lease}
 		kv.CreateRevision, kv.Version = was.create, was.ver+1
 	}
+
 	stored := kv.Encode()
 	v, err := newVersion(t.rev, false, stored)
 	if err != nil {
 		return prev, err
 	}
 	s.values.bytes.Add(int64(len(stored)))
+
+	// Link the old version before v becomes the head. Readers of published views share the item,
+	// and must always find their version.
 	v.prev.Store(old)
 	switch {
 	case it == nil:
@@ -324,6 +356,7 @@ func (t *Txn) Put(key, value []byte, lease int64) (PreviousVersion, error) {
 		it.head.Store(v)
 		s.tree.setExists(key, true)
 	}
+
 	if !exists {
 		s.keys++
 		s.retained.addChange(it, t.rev.Main, true)
@@ -358,6 +391,8 @@ type DeletedKey struct {
 // returns an error.
 func (t *Txn) DeleteRange(key, end []byte, each func(DeletedKey) error) error {
 	s := t.s
+
+	// Collect the items first, because deleting a key changes the tree.
 	var items []*item
 	if len(end) == 0 {
 		if it := t.get(key); it != nil && !it.head.Load().tombstone() {
@@ -369,17 +404,21 @@ func (t *Txn) DeleteRange(key, end []byte, each func(DeletedKey) error) error {
 			return true
 		})
 	}
+
 	for _, it := range items {
 		old := it.head.Load()
 		key := it.key()
 		if err := t.writeTombstone(it, old, key); err != nil {
 			return err
 		}
+
 		if each == nil {
 			continue
 		}
-		if err := each(DeletedKey{Key: key, PreviousVersion: PreviousVersion{s, old, old.summary().lease}}); err !=
-			nil {
+		if err := each(DeletedKey{
+			Key:             key,
+			PreviousVersion: PreviousVersion{s, old, old.summary().lease},
+		}); err != nil {
 			return err
 		}
 	}
@@ -394,21 +433,25 @@ func (t *Txn) writeTombstone(it *item, old *version, key []byte) error {
 	if err != nil {
 		return err
 	}
+
+	// As in Put, link the old version before v becomes the head.
 	v.prev.Store(old)
 	it.head.Store(v)
 	t.s.tree.setExists(key, false)
 	t.s.keys--
 	t.s.retained.addChange(it, t.rev.Main, false)
+
 	var event []byte
 	if !t.eventsDropped {
-		// unlike the stored tombstone, it has the revision
+		// Unlike the stored tombstone, the event has the revision.
 		event = (&KeyValue{Key: key, ModRevision: t.rev.Main}).Encode()
 	}
 	t.record(it, stored, event, eventPrev(old, true, t.rev.Main), true)
 	return nil
 }
 
-// keyBlockSize is the size in bytes of the memory that engine keys share: that of 128 keys.
+// keyBlockSize is the size in bytes of a block from which engine keys are allocated. It holds 128
+// keys.
 const keyBlockSize = 128 * tombstoneLen
 
 // newEngineKey is Revision.EngineKey without an allocation for each key. The engine owns the keys,
@@ -432,8 +475,10 @@ func (t *Txn) record(it *item, stored, event []byte, prev *version, tombstone bo
 	s.bytes += int64(len(key) + len(stored))
 	s.revisions++
 	s.changedItems = append(s.changedItems, it)
+
 	sub := t.rev.Sub
 	t.rev.Sub++
+
 	if t.eventsDropped {
 		return
 	}
@@ -447,6 +492,7 @@ func (t *Txn) record(it *item, stored, event []byte, prev *version, tombstone bo
 
 // Range reads within the transaction: its own changes are visible when o.Revision is 0.
 func (t *Txn) Range(o RangeOptions) (RangeResult, error) {
+	// This view reads the unpublished tree, so it is valid only during the call.
 	v := &View{
 		eng: t.s.eng, values: t.s.values, root: t.s.tree.root, extent: t.s.extent,
 		roots: t.s.retained.roots, openChanges: t.s.retained.openChanges,
@@ -457,5 +503,5 @@ func (t *Txn) Range(o RangeOptions) (RangeResult, error) {
 	return v.Range(o)
 }
 
-// ErrCorrupt says that what the engine holds cannot have been written by this package.
+// ErrCorrupt says that the engine has data that this package cannot have written.
 var ErrCorrupt = errors.New("mvcc: damaged data")

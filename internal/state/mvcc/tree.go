@@ -6,36 +6,47 @@ import (
 	"unsafe"
 )
 
-// Node sizes. A leaf has at most 64 items so that one word says which of them exist; inner nodes
-// are wide because they are copied only when keys appear or disappear. A node is merged with a
-// neighbour when both together fill no more than maxMergedItems, well below the maximum so that a
-// split does not follow at once.
+// Node sizes. A leaf has at most 64 items, so that one word can say which of them exist. Inner
+// nodes are wide, because they are copied only when keys appear or disappear. A node is merged with
+// a neighbour if both together have at most maxMergedItems. This is well below the maximum, so that
+// a split does not follow at once.
 const (
 	maxItems       = 64
 	maxMergedItems = 40
 )
 
 // node is a leaf (items) or an inner node (children and separators). A node belongs to the
-// generation it was made in; a younger tree copies it before a change. Everything reachable from a
-// published root is thus immutable.
+// generation in which it was created. A later generation copies the node before it changes it. So
+// all nodes below a published root are immutable.
 //
-// A key is three steps away from its leaf: item, version, bytes. So a leaf has, of each key, the
-// four bytes behind what all of its keys begin with: they almost always decide a search.
+// A key is three pointers away from its leaf: item, version, bytes. So a leaf stores a hint for
+// each key: the four bytes after the common prefix of the leaf. The hints almost always decide a
+// search.
 type node struct {
+	// gen is the generation of the tree in which the node was created.
 	gen uint64
-	// live counts the items below that exist at this root's revision.
+
+	// live is the number of items below this node whose keys exist. It is the number of set bits in
+	// a leaf, and the sum over the children in an inner node.
 	live int
-	// bits says for each item of a leaf whether it exists.
+
+	// bits has bit i set if the key of items[i] exists. items is sorted by key.
 	bits  uint64
 	items []*item
-	// prefix is a prefix that all keys of a leaf share, perhaps not the longest; hints are the four
-	// bytes behind it, big-endian, with zeros behind the end of a key.
+
+	// prefix is a prefix that all keys of a leaf share, not always the longest. hints[i] has the
+	// next four bytes of the key of items[i], big-endian and padded with zeros.
 	prefix string
 	hints  []uint32
-	// children[i] holds the keys in [seps[i-1], seps[i]). Separators are as short as possible. For
-	// them, prefix and sepHints are what prefix and hints are for the keys of a leaf, with eight
-	// bytes: there are few of these nodes, and most searches begin where keys have much in common.
-	// Copies of a node share seps and sepHints, which are never changed but replaced.
+
+	// children is nil in a leaf. children[i] holds the keys in [seps[i-1], seps[i]). Separators are
+	// as short as possible.
+	//
+	// In an inner node, prefix and sepHints describe the separators, as prefix and hints describe
+	// the keys of a leaf. These hints have eight bytes: there are few inner nodes, and most
+	// searches begin where keys have much in common.
+	//
+	// Copies of a node share seps and sepHints, so both are replaced and never modified.
 	children []*node
 	seps     []string
 	sepHints []uint64
@@ -52,7 +63,7 @@ func (n *node) setPrefix(prefix string) {
 	}
 }
 
-// commonPrefixLen returns how many bytes a and b begin with alike.
+// commonPrefixLen returns the length of the longest common prefix of a and b.
 func commonPrefixLen(a, b []byte) int {
 	n := min(len(a), len(b))
 	for i := range n {
@@ -63,7 +74,8 @@ func commonPrefixLen(a, b []byte) int {
 	return n
 }
 
-// separator returns a copy of the shortest beginning of next that is above last, the key before it.
+// separator returns a copy of the shortest prefix of next that sorts after last. last must sort
+// before next.
 func separator(last, next []byte) string { return string(next[:commonPrefixLen(last, next)+1]) }
 
 // setSeps replaces the separators of an inner node, and computes their common prefix and the hints.
@@ -80,16 +92,24 @@ func (n *node) setSeps(seps []string) {
 	}
 }
 
-// tree is the working copy of the index. Only its owner may use it; roots from publish are for all.
+// tree is the working copy of the index. Only its owner may use it. Any goroutine may read the
+// roots that publish returns.
 type tree struct {
 	root *node
-	gen  uint64
+
+	// gen is the current generation. Nodes of this generation are not published yet, and may be
+	// changed in place.
+	gen uint64
+
+	// size is the number of items, including those of deleted keys.
 	size int
 
-	// retainedGen is the generation of the last retained root, 0 for none; replaced lists the
-	// memory that was replaced in the tree since and is held on to by it.
+	// retainedGen is the generation of the last retained root, 0 for none.
 	retainedGen uint64
-	replaced    []replacedMemory
+
+	// replaced lists the memory that has left the tree since the last drainReplaced, and that a
+	// retained root still refers to.
+	replaced []replacedMemory
 }
 
 func newTree() *tree { return &tree{root: &node{gen: 1}, gen: 1} }
@@ -127,6 +147,7 @@ func (t *tree) mutableNode(n *node) *node {
 	if n.gen == t.gen {
 		return n
 	}
+
 	t.recordReplaced(n)
 	c := &node{gen: t.gen, live: n.live, bits: n.bits, prefix: n.prefix}
 	if n.leaf() {
@@ -182,6 +203,7 @@ func (t *tree) insertAt(n *node, key []byte, it *item, exists bool) (_, right *n
 		target.live = bits.OnesCount64(target.bits)
 		return n, right, sep
 	}
+
 	c := n.childIndex(key)
 	left, r, s := t.insertAt(n.children[c], key, it, exists)
 	n.children[c] = left
@@ -191,6 +213,8 @@ func (t *tree) insertAt(n *node, key []byte, it *item, exists bool) (_, right *n
 	if r == nil {
 		return n, nil, ""
 	}
+
+	// The child was split. Adding its right half may overfill n in turn.
 	n.children = slices.Insert(n.children, c+1, r)
 	n.setSeps(slices.Insert(n.seps, c, s))
 	if len(n.children) <= maxItems {
@@ -206,8 +230,10 @@ func (n *node) insertItem(i int, key []byte, it *item, exists bool) {
 	if c := commonPrefixLen(key, []byte(n.prefix)); c < len(n.prefix) {
 		n.setPrefix(n.prefix[:c])
 	}
+
 	n.items = slices.Insert(n.items, i, it)
 	n.hints = slices.Insert(n.hints, i, hint32(key[len(n.prefix):]))
+
 	low := n.bits & (1<<i - 1)
 	n.bits = low | (n.bits&^(1<<i-1))<<1 // the bits from i on move up by one
 	if exists {
@@ -223,6 +249,7 @@ func (t *tree) splitLeaf(n *node, at int) (right *node, sep string) {
 	if at == maxItems {
 		cut = maxItems - 1
 	}
+
 	right = &node{
 		gen: t.gen, bits: n.bits >> cut,
 		items: append(make([]*item, 0, maxItems), n.items[cut:]...),
@@ -232,8 +259,11 @@ func (t *tree) splitLeaf(n *node, at int) (right *node, sep string) {
 	n.items, n.hints = n.items[:cut], n.hints[:cut]
 	n.bits &= 1<<cut - 1
 	n.live, right.live = bits.OnesCount64(n.bits), bits.OnesCount64(right.bits)
+
 	first := right.items[0].key()
 	sep = separator(n.items[cut-1].key(), first)
+
+	// The keys of each half may share a longer prefix than those of the full leaf.
 	for _, half := range []*node{n, right} {
 		low, high := half.items[0].key(), half.items[len(half.items)-1].key()
 		half.setPrefix(string(low[:commonPrefixLen(low, high)]))
@@ -251,6 +281,7 @@ func (t *tree) splitInner(n *node) (right *node, sep string) {
 	}
 	right.setSeps(slices.Clone(n.seps[cut:]))
 	sep = n.seps[cut-1]
+
 	clear(n.children[cut:])
 	n.children = n.children[:cut]
 	n.setSeps(n.seps[:cut-1])
@@ -272,6 +303,8 @@ func (t *tree) setExists(key []byte, exists bool) {
 	if !exists {
 		delta = -1
 	}
+
+	// The count changes in every node on the path to the leaf.
 	t.root = t.mutableNode(t.root)
 	n := t.root
 	for {
@@ -311,6 +344,7 @@ func (t *tree) removeAt(n *node, key []byte) *node {
 		n.hints = slices.Delete(n.hints, i, i+1)
 		return n
 	}
+
 	c := n.childIndex(key)
 	n.children[c] = t.removeAt(n.children[c], key)
 	switch { // merge the child with its left neighbour, or else with its right one
@@ -328,6 +362,7 @@ func (t *tree) mergeChildren(n *node, i int) bool {
 	if len(l.items)+len(r.items) > maxMergedItems || len(l.children)+len(r.children) > maxMergedItems {
 		return false
 	}
+
 	l = t.mutableNode(l)
 	t.recordReplaced(r)
 	if l.leaf() {
@@ -340,6 +375,7 @@ func (t *tree) mergeChildren(n *node, i int) bool {
 		l.children = append(l.children, r.children...)
 	}
 	l.live += r.live
+
 	n.children[i] = l
 	n.children = slices.Delete(n.children, i+1, i+2)
 	n.setSeps(slices.Concat(n.seps[:i], n.seps[i+1:]))
@@ -377,6 +413,7 @@ func (n *node) ascend(s span, existing bool, fn func(*item) bool) bool {
 	if existing && n.live == 0 {
 		return true
 	}
+
 	if n.leaf() {
 		i, _ := n.find(s.lo)
 		for ; i < len(n.items); i++ {
@@ -392,13 +429,14 @@ func (n *node) ascend(s span, existing bool, fn func(*item) bool) bool {
 		}
 		return true
 	}
+
 	for c := n.childIndex(s.lo); c < len(n.children); c++ {
 		if c > 0 && !s.endsAfterString(n.seps[c-1]) {
 			return false
 		}
 		in := s
 		if c < len(n.seps) && s.endsAfterString(n.seps[c]) {
-			in.open = true // all of the child is below the end, so no key of it needs to be looked at
+			in.open = true // the whole child is below the end, so its keys need no comparison
 		}
 		if !n.children[c].ascend(in, existing, fn) {
 			return false

@@ -10,11 +10,14 @@ import (
 // there is room. It is evicted when its key is overwritten, or by View.EvictUnread if it was not
 // used for a while.
 type valueCache struct {
-	// maxBytes is LoadOptions.MaxValueBytes.
+	// maxBytes is LoadOptions.MaxValueBytes, 0 for no limit. It does not change after Load.
 	maxBytes int64
-	// stable says that the engine keeps the bytes in memory anyway.
+
+	// stable says that the engine keeps the bytes in memory anyway. It does not change after Load.
 	stable bool
-	// bytes counts the stored bytes of resident versions that are no tombstones.
+
+	// bytes is the size of all resident versions other than tombstones. The applier, readers and
+	// the evictor change it concurrently.
 	bytes atomic.Int64
 }
 
@@ -42,6 +45,9 @@ func (r *valueCache) evictNewest(v *version) int64 {
 	if !ok || len(kv) == 0 || v.tombstone() {
 		return 0
 	}
+
+	// The swap fails if another goroutine has evicted or overwritten the version. That goroutine
+	// then adjusts the count.
 	if !v.data.CompareAndSwap(data, encodeCold(keyFromKV(kv), v.summaryOf(data))) {
 		return 0
 	}
@@ -56,6 +62,7 @@ func (r *valueCache) makeResident(v *version, kv []byte) {
 	if v.form(data) != formCold || int64(len(kv)) != v.size() || !r.tryReserve(v.size()) {
 		return
 	}
+
 	v.markUsed() // first, so that the evictor does not find it unused
 	if !v.data.CompareAndSwap(data, unsafe.SliceData(kv)) {
 		// Another reader was first, or the version was overwritten.
@@ -66,9 +73,9 @@ func (r *valueCache) makeResident(v *version, kv []byte) {
 // ResidentBytes returns the bytes of values in memory and their limit, 0 for none.
 func (v *View) ResidentBytes() (bytes, most int64) { return v.values.bytes.Load(), v.values.maxBytes }
 
-// EvictUnread evicts values that were not read or written since it or MarkUnread last looked at
-// them. It looks at up to limit keys, beginning with from, or with the first key if from is nil. It
-// returns the key to continue with, nil at the end, and the number of bytes that it evicted.
+// EvictUnread evicts values that were not read or written since it or MarkUnread last visited them.
+// It visits up to limit keys, beginning with from, or with the first key if from is nil. It returns
+// the key to continue with, nil at the end, and the number of bytes that it evicted.
 //
 // It must be called on the newest view and by one goroutine at a time. Readers and the applier may
 // run at the same time.
@@ -84,11 +91,12 @@ func (v *View) MarkUnread(from []byte, limit int) (next []byte) {
 }
 
 // scanValues calls unread for the newest versions that were not used since the last scan, and
-// removes the mark of use from the others.
+// clears usedBit in the others.
 func (v *View) scanValues(from []byte, limit int, unread func(*version) int64) (next []byte, freed int64) {
 	if v.values.stable {
 		return nil, 0
 	}
+
 	seen := 0
 	v.root.ascend(span{lo: from, open: true}, true, func(it *item) bool {
 		if seen == limit {
@@ -96,6 +104,7 @@ func (v *View) scanValues(from []byte, limit int, unread func(*version) int64) (
 			return false
 		}
 		seen++
+
 		ver := it.head.Load()
 		switch {
 		case ver.main > v.current:

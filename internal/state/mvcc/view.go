@@ -45,45 +45,56 @@ const (
 
 // RangeOptions describe a range request. The zero value of every field but Key is the default.
 type RangeOptions struct {
-	// Key and End are the range: no End for one key, an End of one zero byte for all keys from Key
-	// on.
+	// Key and End are the range. An empty End selects only Key. An End of one zero byte selects all
+	// keys from Key on.
 	Key, End []byte
-	// Revision to read at; 0 or less for the newest.
+
+	// Revision is the revision to read at, 0 or less for the newest.
 	Revision int64
-	// Limit on the number of results, 0 for none.
-	Limit     int64
+
+	// Limit is the maximum number of results, 0 for no limit.
+	Limit int64
+
 	CountOnly bool
+
 	// KeysOnly leaves out values, and nothing else.
 	KeysOnly bool
+
 	// Cold says how values that are not in memory are treated.
-	Cold   ColdPolicy
+	Cold ColdPolicy
+
 	Order  SortOrder
 	Target SortTarget
 	RevisionFilter
+
 	// MaxBytes ends the result, as Limit does, before the returned key-values exceed this number of
 	// bytes. The first one is always returned. 0 is no limit.
 	MaxBytes int64
+
 	// Buffer is a slice whose memory is used for RangeResult.KVs if it has room for them.
 	Buffer [][]byte
+
 	// Reserve is called before memory is allocated, unless it is nil.
 	Reserve Reserver
+
 	// ReserveOnly calls Reserve as usual, but loads no values and returns only the count. With
-	// SortByValue it does not sort, and takes the first keys for those within Limit.
+	// SortByValue it does not sort, and assumes that the first keys are those within Limit.
 	ReserveOnly bool
-	// Canceled, if not nil, is called now and then during the range. If it returns true, the caller
+
+	// Canceled, if not nil, is called periodically during the range. If it returns true, the caller
 	// has given up and the range ends with ErrCanceled.
 	Canceled func() bool
 }
 
-// The number of keys looked at, and of values gathered, between two calls of Canceled: each takes a
-// part of a millisecond.
+// The number of keys examined, and of values loaded, between two calls of Canceled. Each amount
+// takes less than a millisecond.
 const (
 	keysPerCancelCheck   = 4096
 	valuesPerCancelCheck = 64
 )
 
-// canceled reports whether the caller has given up. done is the number of steps so far. It asks the
-// caller only once in between steps.
+// canceled reports whether the caller has given up. done is the number of steps so far. It calls
+// Canceled only once per between steps.
 func (o *RangeOptions) canceled(done, between int) bool {
 	return o.Canceled != nil && done%between == between-1 && o.Canceled()
 }
@@ -113,9 +124,13 @@ func (f *RevisionFilter) passes(v *version) bool {
 type RangeResult struct {
 	// KVs are encoded KeyValues, shared and immutable.
 	KVs [][]byte
-	// Count is the number of keys in the range at that revision, whatever limit and filters say.
+
+	// Count is the number of keys in the range at that revision, regardless of limit and filters.
 	Count int64
-	More  bool
+
+	// More says that Limit or MaxBytes has cut the result.
+	More bool
+
 	// Revision is the store's current revision, for the header.
 	Revision int64
 }
@@ -127,10 +142,13 @@ type View struct {
 	root   *node
 	extent
 
-	// roots are the retained roots, openChanges the changes from the last one to the view's root.
+	// roots are the retained roots. openChanges are the changes from the last of them to root. The
+	// store may append to openChanges later, but only beyond the length of this slice.
 	roots       []retainedRoot
 	openChanges []keyChange
-	rootBytes   int64
+
+	// rootBytes is retainedRoots.bytes at the time of publishing.
+	rootBytes int64
 }
 
 // Range reads a range at o.Revision. It returns ErrFuture and ErrCompacted for revisions that
@@ -144,10 +162,13 @@ func (v *View) Range(o RangeOptions) (RangeResult, error) {
 	if len(o.End) == 0 {
 		return r.readKey(o, res)
 	}
+
 	sp := newSpan(o.Key, o.End)
 	if sp.empty() {
 		return res, nil
 	}
+
+	// A root for the revision gives the count without visiting the keys.
 	r.selectRoot()
 	if r.hasRoot {
 		res.Count = int64(r.root.count(sp))
@@ -176,6 +197,7 @@ func (v *View) newReader(o *RangeOptions) (reader, error) {
 type reader struct {
 	v        *View
 	revision int64
+
 	// root has the keys that exist at the revision. hasRoot is false if the revision is too old.
 	// Then a range must examine all keys of its span, also to count them.
 	root    adjustedRoot
@@ -208,7 +230,7 @@ func (r reader) each(sp span, fn func(*item, *version) bool) {
 type foundKey struct {
 	it *item
 	v  *version
-	kv []byte
+	kv []byte // the encoded KeyValue once loadKV has loaded it
 }
 
 // findKey returns the version of a key at the reader's revision. ok is false if the key does not
@@ -230,6 +252,7 @@ func (r reader) readKey(o RangeOptions, res RangeResult) (RangeResult, error) {
 	if o.CountOnly || !o.passes(f.v) {
 		return res, nil
 	}
+
 	if o.Reserve != nil {
 		size := o.responseSize(&f)
 		if err := o.Reserve.Reserve(size, size); err != nil {
@@ -239,6 +262,7 @@ func (r reader) readKey(o RangeOptions, res RangeResult) (RangeResult, error) {
 	if o.ReserveOnly {
 		return res, nil
 	}
+
 	kv, err := r.encodeResult(&o, &f)
 	if err != nil {
 		return res, err
@@ -266,12 +290,14 @@ func (r reader) readRange(sp span, o RangeOptions, res RangeResult) (RangeResult
 	if err := r.collectKeys(sp, &g, &res); err != nil {
 		return res, err
 	}
+
 	list := g.list
 	if !o.ReserveOnly || !o.sortsValues() { // ReserveOnly must not load values, but sorting by value would
 		if err := r.sort(list, &o); err != nil {
 			return res, err
 		}
 	}
+
 	if o.Limit > 0 && int64(len(list)) > o.Limit {
 		list = list[:o.Limit]
 		res.More = true
@@ -282,6 +308,8 @@ func (r reader) readRange(sp span, o RangeOptions, res RangeResult) (RangeResult
 	if err != nil || o.ReserveOnly || len(list) == 0 {
 		return res, err
 	}
+
+	// The memory for the values is reserved by now, so they can be loaded.
 	res.KVs = slices.Grow(o.Buffer[:0], len(list))[:len(list)]
 	for i := range list {
 		if o.canceled(i, valuesPerCancelCheck) {
@@ -308,6 +336,7 @@ func (r reader) collectKeys(sp span, g *rangeCollector, res *RangeResult) (err e
 			return err
 		}
 	}
+
 	seen := 0
 	r.each(sp, func(it *item, v *version) bool {
 		if g.o.canceled(seen, keysPerCancelCheck) {
@@ -315,12 +344,15 @@ func (r reader) collectKeys(sp span, g *rangeCollector, res *RangeResult) (err e
 			return false
 		}
 		seen++
+
 		if !r.hasRoot {
 			res.Count++
 		}
 		if !g.o.CountOnly && !g.full() && g.o.passes(v) {
 			err = g.add(foundKey{it: it, v: v})
 		}
+
+		// Without a root, the walk continues after the list is full, to count the remaining keys.
 		return err == nil && (!r.hasRoot || !g.full())
 	})
 	if err != nil {
@@ -357,6 +389,7 @@ func (r reader) loadKV(f *foundKey) ([]byte, error) {
 		f.kv = kv
 		return kv, nil
 	}
+
 	kv, err := readKV(r.v.eng, f.v.rev())
 	if isNotFound(err) {
 		// A compaction has passed this revision since the view was published.
@@ -365,6 +398,7 @@ func (r reader) loadKV(f *foundKey) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	f.kv = kv
 	r.v.values.makeResident(f.v, kv)
 	return kv, nil
