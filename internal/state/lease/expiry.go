@@ -14,10 +14,12 @@ type Options struct {
 	// RevokeRate is the maximum number of leases that may expire in a second after a change of
 	// leader. If more would expire, some of them get more time. Default 1000, as in etcd.
 	RevokeRate int
+
 	// RetryAfter is the time after which ExpiredLeases returns a lease again if it still exists,
 	// because the proposal to revoke it may be lost. Default 7 s, the deadline of a proposal at
 	// default timeouts.
 	RetryAfter time.Duration
+
 	// CheckpointEvery is how often the remaining time of a lease is checkpointed. Leases with less
 	// time left have no checkpoints. Default 5 min, as in etcd.
 	CheckpointEvery time.Duration
@@ -42,13 +44,24 @@ const forever = time.Duration(math.MaxInt64)
 // methods that visit all leases, such as Promote and IDsByExpiry.
 type Expiry struct {
 	opts Options
-	base time.Time // items store their times as durations since base, which need less memory than a time.Time
+
+	// base is the origin of all times in items. A duration since base needs less memory than a
+	// time.Time. base never changes.
+	base time.Time
 
 	mu struct {
 		sync.Mutex
-		primary     bool // whether this member leads, and items have times
-		leases      map[int64]itemIndex
-		arena       itemArena
+
+		// primary is true between Promote and Demote. Only then are the times in items valid.
+		// Otherwise both queues are empty.
+		primary bool
+
+		// leases maps the ID of each lease to its item in arena.
+		leases map[int64]itemIndex
+		arena  itemArena
+
+		// expire has every lease while primary is set. checkpoints has only the leases for which a
+		// checkpoint is scheduled.
 		expire      queue
 		checkpoints queue
 	}
@@ -63,7 +76,7 @@ func NewExpiry(opts Options, now time.Time) *Expiry {
 	return e
 }
 
-// dropQueues empties both queues.
+// dropQueues empties both queues. The caller must hold e.mu, unless e is not shared yet.
 func (e *Expiry) dropQueues() {
 	e.mu.expire = queue{kind: expiryQueue, arena: &e.mu.arena}
 	e.mu.checkpoints = queue{kind: checkpointQueue, arena: &e.mu.arena}
@@ -72,10 +85,11 @@ func (e *Expiry) dropQueues() {
 // itemTime converts a time to the time since base, as items store it.
 func (e *Expiry) itemTime(now time.Time) time.Duration { return now.Sub(e.base) }
 
-// ApplyChanges follows the changes of the Table in a turn.
+// ApplyChanges applies the changes that a turn has made to the Table.
 func (e *Expiry) ApplyChanges(changes []Change, now time.Time) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	at := e.itemTime(now)
 	for _, c := range changes {
 		switch c.Kind {
@@ -108,6 +122,7 @@ func (e *Expiry) ReloadLeases(loaded []Change, now time.Time) {
 	for _, c := range loaded {
 		known[c.Lease.ID] = true
 	}
+
 	e.mu.Lock()
 	for id := range e.mu.leases {
 		if !known[id] {
@@ -115,11 +130,12 @@ func (e *Expiry) ReloadLeases(loaded []Change, now time.Time) {
 		}
 	}
 	e.mu.Unlock()
+
 	e.ApplyChanges(loaded, now)
 }
 
 // findLease returns the item of a lease and its index in the arena. The item is nil if there is no
-// such lease.
+// such lease. The caller must hold e.mu.
 func (e *Expiry) findLease(id int64) (itemIndex, *item) {
 	p, ok := e.mu.leases[id]
 	if !ok {
@@ -128,7 +144,8 @@ func (e *Expiry) findLease(id int64) (itemIndex, *item) {
 	return p, e.mu.arena.itemAt(p)
 }
 
-// removeLease removes a lease from the queues and from the arena, if it exists.
+// removeLease removes a lease from the queues and from the arena, if it exists. The caller must
+// hold e.mu.
 func (e *Expiry) removeLease(id int64) {
 	p, it := e.findLease(id)
 	if it == nil {
@@ -140,13 +157,15 @@ func (e *Expiry) removeLease(id int64) {
 	e.mu.arena.remove(p)
 }
 
+// scheduleExpiry sets the expiry of a lease and queues the lease for that time. The caller must
+// hold e.mu.
 func (e *Expiry) scheduleExpiry(p itemIndex, expiry time.Duration) {
 	e.mu.arena.itemAt(p).expiry = expiry
 	e.mu.expire.scheduleItem(p, expiry)
 }
 
 // scheduleCheckpoint schedules the next checkpoint of a lease, CheckpointEvery after the time at. A
-// lease with less time left needs none.
+// lease with less time left needs none. The caller must hold e.mu.
 func (e *Expiry) scheduleCheckpoint(p itemIndex, at time.Duration) {
 	if e.mu.arena.itemAt(p).startTTL() > e.opts.CheckpointEvery {
 		e.mu.checkpoints.scheduleItem(p, saturatingAdd(at, e.opts.CheckpointEvery))
@@ -172,8 +191,10 @@ func saturatingAdd(at, d time.Duration) time.Duration {
 func (e *Expiry) Promote(now time.Time, extend time.Duration) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	e.dropQueues()
 	e.mu.primary = true
+
 	at := e.itemTime(now)
 	all := make([]leaseExpiry, 0, len(e.mu.leases))
 	for id, p := range e.mu.leases {
@@ -181,12 +202,15 @@ func (e *Expiry) Promote(now time.Time, extend time.Duration) {
 		it.pendingCheckpoints, it.clearing = 0, false // checkpoints from earlier terms are applied by now, or lost
 		all = append(all, leaseExpiry{saturatingAdd(saturatingAdd(at, it.startTTL()), extend), id, p})
 	}
+
 	slices.SortFunc(all, leaseExpiry.compare)
 	if len(all) >= e.opts.RevokeRate {
 		e.spreadExpiries(all)
 	}
+
+	// This is fast, because the heap needs no reordering if items arrive in the order of their
+	// expiry.
 	for _, l := range all {
-		// fast, because the heap needs no reordering if items arrive in the order of their expiry
 		e.scheduleExpiry(l.index, l.expiry)
 		e.scheduleCheckpoint(l.index, at)
 	}
@@ -203,12 +227,14 @@ func (e *Expiry) spreadExpiries(all []leaseExpiry) {
 	start := all[0].expiry
 	end := saturatingAdd(start, time.Second)
 	n := 0 // the number of leases in the window
+
 	for i := range all {
 		l := &all[i]
 		if l.expiry > end {
 			start, end, n = l.expiry, saturatingAdd(l.expiry, time.Second), 1
 			continue
 		}
+
 		n++
 		if n > rate {
 			l.expiry = max(l.expiry, saturatingAdd(start, time.Duration(float64(time.Second)*float64(n)/float64(rate))))
@@ -228,6 +254,7 @@ func (e *Expiry) Demote() {
 const (
 	// RenewLater is the result of RenewAll for a lease that cannot be renewed yet.
 	RenewLater int64 = -1
+
 	// RenewalRetry is the time after which the caller should try again to renew a lease whose
 	// result was RenewLater.
 	RenewalRetry = 50 * time.Millisecond
@@ -260,6 +287,7 @@ func (e *Expiry) RenewAll(ids []int64, now time.Time) (ttls []int64, stale []Che
 type Renewal struct {
 	// TTL is the renewed time to live, in seconds.
 	TTL int64
+
 	// ClearCheckpoint says that the lease has an older checkpoint, which is stored or in flight.
 	// From this checkpoint, the next leader would give the lease less time than the client expects.
 	// So the caller must propose a checkpoint of 0 seconds, which clears it. It must not answer the
@@ -282,6 +310,7 @@ type Renewal struct {
 func (e *Expiry) Renew(id int64, now time.Time) (Renewal, error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	if !e.mu.primary {
 		return Renewal{}, ErrNotPrimary
 	}
@@ -292,6 +321,8 @@ func (e *Expiry) Renew(id int64, now time.Time) (Renewal, error) {
 	if it.isReported() {
 		return Renewal{}, ErrExpired
 	}
+
+	// The expiry is extended even if the client must wait for a checkpoint to be cleared.
 	e.scheduleExpiry(p, saturatingAdd(e.itemTime(now), ttlDuration(it.TTL)))
 	if it.clearing {
 		return Renewal{}, ErrClearing
@@ -306,6 +337,7 @@ func (e *Expiry) Renew(id int64, now time.Time) (Renewal, error) {
 func (e *Expiry) RemainingTTL(id int64, now time.Time) (left time.Duration, granted int64, err error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	if !e.mu.primary {
 		return 0, 0, ErrNotPrimary
 	}
@@ -322,6 +354,7 @@ func (e *Expiry) RemainingTTL(id int64, now time.Time) (left time.Duration, gran
 func (e *Expiry) ExpiredLeases(now time.Time, limit int) []int64 {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	at := e.itemTime(now)
 	var ids []int64
 	q := &e.mu.expire
@@ -331,6 +364,9 @@ func (e *Expiry) ExpiredLeases(now time.Time, limit int) []int64 {
 		if it.dueAt[expiryQueue] > at {
 			break
 		}
+
+		// Queue the lease again for the retry. Its expiry stays, so it now counts as reported, see
+		// item.isReported.
 		ids = append(ids, it.ID)
 		q.scheduleItem(p, saturatingAdd(at, max(e.opts.RetryAfter, 1)))
 	}
@@ -349,6 +385,7 @@ type Checkpoint struct {
 func (e *Expiry) DueCheckpoints(now time.Time, limit int) []Checkpoint {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	at := e.itemTime(now)
 	var due []Checkpoint
 	q := &e.mu.checkpoints
@@ -358,12 +395,14 @@ func (e *Expiry) DueCheckpoints(now time.Time, limit int) []Checkpoint {
 		if it.dueAt[checkpointQueue] > at {
 			break
 		}
+
 		left := it.expiry - at
 		if left <= 0 { // the lease is about to be revoked
 			q.remove(p)
 			continue
 		}
 		q.scheduleItem(p, saturatingAdd(at, max(e.opts.CheckpointEvery, 1)))
+
 		// A lease that was just renewed, or extended past its time to live by Promote, needs no
 		// checkpoint.
 		if r := roundUpSeconds(left); r < it.TTL {
@@ -384,6 +423,7 @@ func (e *Expiry) FinalCheckpoints(now time.Time) []Checkpoint {
 	if !e.mu.primary {
 		return nil
 	}
+
 	at := e.itemTime(now)
 	var all []Checkpoint
 	for id, p := range e.mu.leases {
@@ -395,6 +435,7 @@ func (e *Expiry) FinalCheckpoints(now time.Time) []Checkpoint {
 		all = append(all, Checkpoint{ID: id, RemainingTTL: min(remaining, it.TTL)})
 		it.pendingCheckpoints++ // until it is applied, a renewal must clear it
 	}
+
 	slices.SortFunc(all, func(a, b Checkpoint) int { return cmp.Compare(a.ID, b.ID) })
 	return all
 }
@@ -409,6 +450,7 @@ func roundUpSeconds(left time.Duration) int64 { return 1 + int64((left-1)/time.S
 func (e *Expiry) ClearingCheckpoints(limit int) []Checkpoint {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	var due []Checkpoint
 	for id, p := range e.mu.leases {
 		if len(due) == limit || !e.mu.primary {
@@ -418,6 +460,7 @@ func (e *Expiry) ClearingCheckpoints(limit int) []Checkpoint {
 			due = append(due, Checkpoint{ID: id})
 		}
 	}
+
 	slices.SortFunc(due, func(a, b Checkpoint) int { return cmp.Compare(a.ID, b.ID) })
 	return due
 }
@@ -448,6 +491,8 @@ func (e *Expiry) IDsByExpiry() []int64 {
 		all = append(all, l)
 	}
 	e.mu.Unlock()
+
+	// Sort without the lock, so that renewals do not wait for it.
 	slices.SortFunc(all, leaseExpiry.compare)
 	ids := make([]int64, len(all))
 	for i, d := range all {

@@ -10,8 +10,8 @@ import (
 // of waiting keep-alives for one lease.
 const maxWaitingKeepAlives = 4096
 
-// keptLeases is the number of leases whose entries a stream keeps between keep-alives. Most streams
-// have fewer, so they need no allocation for a keep-alive.
+// keptLeases is the number of leases whose entries a stream retains between keep-alives. Most
+// streams have fewer, so they need no allocation for a keep-alive.
 const keptLeases = 16
 
 // NothingWaits is the time that KeepAlives.Take returns if no keep-alive is waiting.
@@ -25,7 +25,7 @@ type KeepAlive struct {
 }
 
 // KeepAlives is the queue of the keep-alives that wait on one stream of a client. The zero value is
-// ready to use. Like Expiry it has no clock; unlike Expiry it has no lock.
+// ready to use. It has no clock, and it is not safe for concurrent use.
 //
 // etcd's client repeats a keep-alive every 500 ms until it gets a response. So the waiting
 // keep-alives of one lease are merged: the lease is renewed once, and the response is sent once for
@@ -36,10 +36,19 @@ type KeepAlive struct {
 // never longer than half of the time that their lease has left. If the expiry of the lease is
 // unknown, the keep-alive does not wait.
 type KeepAlives struct {
-	leases  map[int64]*streamLease
-	sweepAt int            // expired leases are removed when the map has reached this size
-	waiting []*streamLease // the leases with waiting keep-alives, ordered by due
-	full    bool           // the last result of Add, until Take has returned a lease
+	// leases has an entry for each lease in waiting, and for some leases that were renewed earlier.
+	leases map[int64]*streamLease
+
+	// sweepAt is the size of leases at which expired entries are removed. No sweep happens below
+	// maxWaitingKeepAlives.
+	sweepAt int
+
+	// waiting has the leases with waiting keep-alives, ordered by due. Invariant: a lease is in
+	// waiting if and only if its queued is above 0.
+	waiting []*streamLease
+
+	// full is the last result of Add, until Take has returned a lease.
+	full bool
 }
 
 // streamLease is a lease for which the stream has sent a keep-alive.
@@ -59,6 +68,7 @@ func (q *KeepAlives) Add(id int64, now time.Time) (full bool) {
 		l.retryAt = time.Time{}
 		q.insert(l, now.Add(max(l.expires.Sub(now), 0)/2))
 	}
+
 	// A repeated keep-alive takes no memory, so it does not make the queue full, even if many
 	// leases wait. The next keep-alive on the stream may be for a lease that is about to expire.
 	q.full = l.queued == 1 && len(q.waiting) >= maxWaitingKeepAlives || l.queued >= maxWaitingKeepAlives
@@ -78,6 +88,7 @@ func (q *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
 	if l := q.leases[id]; l != nil {
 		return l
 	}
+
 	if q.leases == nil {
 		q.leases = map[int64]*streamLease{}
 	}
@@ -89,6 +100,7 @@ func (q *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
 		}
 		q.sweepAt = 2 * len(q.leases)
 	}
+
 	l := &streamLease{id: id}
 	q.leases[id] = l
 	return l
@@ -117,6 +129,7 @@ func (q *KeepAlives) Take(now time.Time, delay func() time.Duration) (due []Keep
 				left = min(left, rateDelay)
 			}
 		}
+
 		if left > 0 {
 			kept = append(kept, l)
 			if wait == NothingWaits || left < wait {
@@ -124,9 +137,11 @@ func (q *KeepAlives) Take(now time.Time, delay func() time.Duration) (due []Keep
 			}
 			continue
 		}
+
 		due = append(due, KeepAlive{ID: l.id, Requests: l.queued})
 		l.queued, q.full = 0, false
 	}
+
 	clear(q.waiting[len(kept):])
 	q.waiting = kept
 	return due, wait
@@ -144,8 +159,8 @@ func (q *KeepAlives) Retry(k KeepAlive, at, now time.Time) {
 }
 
 // Renewed records that a lease was renewed for ttl. If the lease does not exist, ttl is 0. limited
-// says that the client's rate of requests is limited. Only then keep-alives wait, and the queue
-// must know when the lease expires.
+// says that the client's rate of requests is limited. Keep-alives wait for the rate only in that
+// case, so only then does the queue need the expiry of the lease.
 func (q *KeepAlives) Renewed(id int64, ttl time.Duration, now time.Time, limited bool) {
 	l := q.leaseEntry(id, now)
 	l.expires = time.Time{} // unknown

@@ -3,8 +3,8 @@
 // The package has two passive parts. Table is replicated: the applier owns it, it changes only by
 // applied entries, it is the same on every member and it has no clock times. Expiry serves the
 // leader: it holds the expiry times, receives the table's changes as values, and returns the leases
-// that are due. Neither has a goroutine or a clock: the node calls Expiry at intervals and proposes
-// the revocations and checkpoints that it returns.
+// that are due. Neither has a goroutine or a clock: the member calls Expiry at intervals and
+// proposes the revocations and checkpoints that it returns.
 //
 //	applied entry -> Table -> []Change -> Expiry -> ExpiredLeases, DueCheckpoints -> proposals -> applied entry
 package lease
@@ -31,17 +31,23 @@ const MaxTTL = 9_000_000_000
 var (
 	// ErrNotFound says that no lease has the ID.
 	ErrNotFound = errors.New("lease: not found")
+
 	// ErrExists says that a lease with the ID already exists.
 	ErrExists = errors.New("lease: already exists")
+
 	// ErrTTLTooLarge says that the requested time to live is longer than MaxTTL.
 	ErrTTLTooLarge = errors.New("lease: time to live is too large")
+
 	// ErrNotPrimary says that this member is not the leader, and therefore has no expiry times.
 	ErrNotPrimary = errors.New("lease: this member is not the leader and keeps no expiry times")
+
 	// ErrExpired says that the lease has expired, and that a proposal to revoke it is in flight.
 	ErrExpired = errors.New("lease: expired, revocation is pending")
+
 	// ErrClearing says that an older checkpoint of the lease must be cleared before the lease can
 	// be renewed, and that this is in progress.
 	ErrClearing = errors.New("lease: an older checkpoint is being cleared")
+
 	// ErrCorrupt says that a stored lease cannot be decoded. The member must stop.
 	ErrCorrupt = errors.New("lease: stored lease is corrupt")
 )
@@ -50,13 +56,14 @@ var (
 type Lease struct {
 	ID  int64
 	TTL int64
-	// RemainingTTL is the remaining time at the last checkpoint. The leader checkpoints it now and
-	// then, so that the next leader does not restart the whole time to live. 0 means that there is
-	// no checkpoint, and TTL applies.
+
+	// RemainingTTL is the remaining time at the last checkpoint. The leader checkpoints it
+	// periodically, so that the next leader does not restart the whole time to live. 0 means that
+	// there is no checkpoint, and TTL applies.
 	RemainingTTL int64
 }
 
-// TimeToLive is what the leader knows of a lease that exists.
+// TimeToLive describes an existing lease, as the leader sees it.
 type TimeToLive struct {
 	Remaining time.Duration
 	// Granted is the granted time to live in seconds.
@@ -79,7 +86,7 @@ func ttlDuration(s int64) time.Duration {
 	return time.Duration(min(s, MaxTTL)) * time.Second
 }
 
-// ChangeKind says what happened to a lease.
+// ChangeKind is the kind of a Change.
 type ChangeKind uint8
 
 // The kinds of changes.
@@ -105,12 +112,20 @@ type Change struct {
 // The keys of a lease are not stored either: at a start the owner attaches them again from the
 // newest versions.
 type Table struct {
-	minTTL  int64
-	changes []Change // of this turn; the applier's alone
-	bytes   int64    // keys and values of all stored leases; the applier's alone
+	// minTTL is the minimum time to live in seconds. It never changes.
+	minTTL int64
 
-	// With a million leases, maps with pointers would keep the garbage collector busier than all
-	// else. So the map of leases has no pointers, and only leases with keys are in the other map.
+	// changes has the changes since the last DrainChanges. Only the applier uses it.
+	changes []Change
+
+	// bytes is the sum of leaseEntry.size over all leases. Only the applier uses it.
+	bytes int64
+
+	// mu guards the maps, which the applier changes and any goroutine reads. Invariant: every ID in
+	// keys is also in leases, and no set in keys is empty.
+	//
+	// With a million leases, maps with pointers would dominate the work of the garbage collector.
+	// So the map of leases has no pointers, and only leases with keys are in the other map.
 	mu struct {
 		sync.RWMutex
 		leases map[int64]leaseEntry
@@ -118,6 +133,7 @@ type Table struct {
 	}
 }
 
+// leaseEntry is a lease in a Table. Times are in seconds, as in Lease.
 type leaseEntry struct {
 	ttl          int64
 	remainingTTL int64
@@ -132,6 +148,7 @@ type leaseEntry struct {
 func Load(s engine.Snapshot, minTTL int64) (*Table, error) {
 	t := &Table{minTTL: minTTL}
 	t.mu.leases, t.mu.keys = make(map[int64]leaseEntry), make(map[int64]*keySet)
+
 	var bad error
 	lo, hi := engine.TableRange(engine.TableLease)
 	err := s.Scan(lo, hi, false, func(k, v []byte) bool {
@@ -139,6 +156,7 @@ func Load(s engine.Snapshot, minTTL int64) (*Table, error) {
 		if l, bad = decodeLease(k, v); bad != nil {
 			return false
 		}
+
 		l.TTL = max(l.TTL, minTTL)
 		t.mu.leases[l.ID] = leaseEntry{ttl: l.TTL, remainingTTL: l.RemainingTTL, size: len(k) + len(v)}
 		t.bytes += int64(len(k) + len(v))
@@ -164,11 +182,13 @@ func (t *Table) Grant(b *engine.Batch, id, ttl int64) (int64, error) {
 	if ttl > MaxTTL {
 		return 0, ErrTTLTooLarge
 	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if _, exists := t.mu.leases[id]; exists {
 		return 0, ErrExists
 	}
+
 	l := Lease{ID: id, TTL: max(ttl, t.minTTL)}
 	size := putLease(b, l)
 	t.mu.leases[id] = leaseEntry{ttl: l.TTL, size: size}
@@ -187,6 +207,7 @@ func (t *Table) Revoke(b *engine.Batch, id int64) ([]string, error) {
 	if !exists {
 		return nil, ErrNotFound
 	}
+
 	keys := t.mu.keys[id].sortedKeys()
 	delete(t.mu.leases, id)
 	delete(t.mu.keys, id)
@@ -205,6 +226,7 @@ func (t *Table) Checkpoint(b *engine.Batch, id, remaining int64) {
 	if !exists {
 		return
 	}
+
 	l := Lease{ID: id, TTL: e.ttl, RemainingTTL: remaining}
 	size := putLease(b, l)
 	t.bytes += int64(size - e.size)
@@ -220,6 +242,7 @@ func (t *Table) Attach(id int64, key string) error {
 	if _, exists := t.mu.leases[id]; !exists {
 		return ErrNotFound
 	}
+
 	keys := t.mu.keys[id]
 	if keys == nil {
 		keys = &keySet{}
@@ -285,7 +308,7 @@ func (t *Table) Len() int {
 	return len(t.mu.leases)
 }
 
-// A stored lease:
+// engineKey returns the key of a lease in the engine. A stored lease has this format:
 //
 //	+------------+-------------+    +---------------------------------------+
 //	| TableLease | ID, 8 B BE  | -> | leasepb.Lease{ID, TTL, RemainingTTL}  |
@@ -317,6 +340,7 @@ func decodeLease(k, v []byte) (Lease, error) {
 		return Lease{}, fmt.Errorf("%w: key %x is not 9 bytes long", ErrCorrupt, k)
 	}
 	id := int64(binary.BigEndian.Uint64(k[1:]))
+
 	var p leasepb.Lease
 	if err := proto.Unmarshal(v, &p); err != nil {
 		return Lease{}, fmt.Errorf("%w: lease %016x: %w", ErrCorrupt, uint64(id), err)
@@ -334,6 +358,7 @@ func decodeLease(k, v []byte) (Lease, error) {
 const maxSliceKeys = 8
 
 // keySet is a set of keys: a slice at first, and a map once it has had more than maxSliceKeys.
+// Invariant: few is nil if many is not.
 type keySet struct {
 	few  []string
 	many map[string]struct{}
@@ -345,6 +370,7 @@ func (s *keySet) add(key string) {
 		s.many[key] = struct{}{}
 		return
 	}
+
 	if slices.Contains(s.few, key) {
 		return
 	}
@@ -352,6 +378,7 @@ func (s *keySet) add(key string) {
 		s.few = append(s.few, key)
 		return
 	}
+
 	s.many = make(map[string]struct{}, 2*maxSliceKeys)
 	for _, k := range s.few {
 		s.many[k] = struct{}{}
@@ -377,11 +404,13 @@ func (s *keySet) sortedKeys() []string {
 	if s == nil {
 		return nil
 	}
+
 	if s.many == nil {
 		keys := slices.Clone(s.few)
 		slices.Sort(keys)
 		return keys
 	}
+
 	keys := make([]string, 0, len(s.many))
 	for k := range s.many {
 		keys = append(keys, k)

@@ -12,19 +12,25 @@ const (
 // item is a lease in an Expiry. Its times count from the Expiry's base.
 type item struct {
 	Lease
+
+	// expiry is the time at which the lease expires. It is valid only while this member leads.
 	expiry time.Duration
+
 	// dueAt is the time at which the item is due in each queue. In expiryQueue it equals expiry
 	// until ExpiredLeases has returned the lease. Then it is the time at which ExpiredLeases
 	// returns the lease again.
 	dueAt [queueCount]time.Duration
+
 	// pos is the item's index in the heap of each queue, if the heap has the item there. Otherwise
 	// the item is not queued, and pos is meaningless. So a queue can be emptied without a visit to
 	// each of its items.
 	pos [queueCount]int32
+
 	// pendingCheckpoints is the number of checkpoints with a remaining time that are in flight.
-	// clearing says that a checkpoint of 0 seconds is in flight, or about to be proposed.
 	pendingCheckpoints int32
-	clearing           bool
+
+	// clearing says that a checkpoint of 0 seconds is in flight, or about to be proposed.
+	clearing bool
 }
 
 // checkpointEnded records that a checkpoint is no longer in flight: it is applied or lost.
@@ -50,7 +56,7 @@ type itemIndex int32
 type itemArena struct {
 	chunks []*[chunkItems]item
 	free   []itemIndex // of removed items
-	next   itemIndex
+	next   itemIndex   // the first index that was never used
 }
 
 // chunkItems is how many items are allocated together: 64 KiB.
@@ -70,6 +76,7 @@ func (s *itemArena) add(it item) itemIndex {
 			s.chunks = append(s.chunks, new([chunkItems]item))
 		}
 	}
+
 	*s.itemAt(p) = it
 	return p
 }
@@ -81,7 +88,7 @@ func (s *itemArena) remove(p itemIndex) {
 }
 
 // queue is a binary heap of items, ordered by the time at which they are due in this queue, then by
-// ID.
+// ID. Expiry.mu guards the queue and its arena.
 type queue struct {
 	kind  int // expiryQueue or checkpointQueue
 	items []itemIndex
@@ -135,10 +142,14 @@ func (q *queue) placeItem(p itemIndex, i int) {
 func (q *queue) fix(i int) {
 	p := q.items[i]
 	it := q.arena.itemAt(p)
+
+	// Move up while the item is due before its parent.
 	for i > 0 && q.less(it, q.arena.itemAt(q.items[(i-1)/2])) {
 		q.placeItem(q.items[(i-1)/2], i)
 		i = (i - 1) / 2
 	}
+
+	// Move down while a child is due before the item.
 	for {
 		c := 2*i + 1
 		if c >= len(q.items) {
@@ -153,5 +164,6 @@ func (q *queue) fix(i int) {
 		q.placeItem(q.items[c], i)
 		i = c
 	}
+
 	q.placeItem(p, i)
 }
