@@ -24,16 +24,22 @@ var (
 	// ErrRemoved says that the ID belonged to a member that was removed; it can never be used
 	// again.
 	ErrRemoved = errors.New("membership: member was removed")
+
 	// ErrExists says that a member with the ID already exists.
 	ErrExists = errors.New("membership: member exists")
+
 	// ErrNotFound says that no member has the ID.
 	ErrNotFound = errors.New("membership: no such member")
+
 	// ErrPeerURLExists says that another member has one of the peer URLs.
 	ErrPeerURLExists = errors.New("membership: peer URL belongs to another member")
+
 	// ErrNotLearner says that a member cannot be promoted because it is a voter.
 	ErrNotLearner = errors.New("membership: member is not a learner")
-	// ErrTooManyLearners says that the cluster already has the most learners allowed.
+
+	// ErrTooManyLearners says that the cluster already has the maximum number of learners.
 	ErrTooManyLearners = errors.New("membership: too many learners")
+
 	// ErrCorrupt says that a stored record or a committed entry cannot be decoded. The member must
 	// stop.
 	ErrCorrupt = errors.New("membership: corrupt record")
@@ -55,8 +61,8 @@ type View struct {
 	sealed    bool
 }
 
-// Members returns the members by ascending ID. The slice and what it refers to must not be
-// modified.
+// Members returns the members by ascending ID. The caller must not modify the slice or the slices
+// in its members.
 func (v *View) Members() []Member { return v.members }
 
 // Member returns the member with the ID and whether there is one. Its slices must not be modified.
@@ -92,8 +98,10 @@ func (v *View) Downgrade() Downgrade { return v.downgrade }
 type Member struct {
 	ID       uint64   `json:"id"`
 	PeerURLs []string `json:"peerURLs"`
+
 	// IsLearner says that the member receives the log but has no vote.
 	IsLearner bool `json:"isLearner,omitempty"`
+
 	// Name and ClientURLs are empty until the member has started and published them.
 	Name       string   `json:"name,omitempty"`
 	ClientURLs []string `json:"clientURLs,omitempty"`
@@ -128,6 +136,7 @@ func NewMember(name string, peerURLs []string, token string, isLearner bool, now
 	if now != nil {
 		text += strconv.FormatInt(now.Unix(), 10)
 	}
+
 	sum := sha1.Sum([]byte(text))
 	return Member{ID: binary.BigEndian.Uint64(sum[:]), PeerURLs: urls, IsLearner: isLearner, Name: name}
 }
@@ -137,7 +146,7 @@ func NewMember(name string, peerURLs []string, token string, isLearner bool, now
 func ClusterID(members []Member) uint64 { return clusterID(members, nil) }
 
 // RestoredClusterID derives the ID of a cluster that is restored from the data of another one, at a
-// revision. former are the IDs of all members that the other cluster ever had.
+// revision. former has the IDs of all members that the other cluster ever had.
 //
 // If all members have new IDs, the result is the ID that etcd would give the cluster. But the same
 // peer URLs with the same token yield the same member IDs, and ClusterID would return the ID of the
@@ -163,6 +172,7 @@ func clusterID(members []Member, more []byte) uint64 {
 		ids = append(ids, m.ID)
 	}
 	slices.Sort(ids)
+
 	var text []byte
 	for _, id := range ids {
 		text = binary.BigEndian.AppendUint64(text, id)
@@ -187,10 +197,13 @@ const (
 // Change is one membership change, as read from the log by ParseChange.
 type Change struct {
 	Kind ChangeKind
+
 	// ID is the ID of the changed member. For changes other than RemoveNode it equals Member.ID.
 	ID uint64
+
 	// Member holds the new data of AddNode, AddLearnerNode and UpdateNode.
 	Member Member
+
 	// Promote marks an AddNode as the promotion of the learner with the ID.
 	Promote bool
 }
@@ -245,6 +258,7 @@ func ParseChange(kind ChangeKind, id uint64, context []byte) (Change, error) {
 	default:
 		return Change{}, fmt.Errorf("%w: membership change of unknown kind %d for member %x", ErrCorrupt, kind, id)
 	}
+
 	m, promote, err := ParseChangeContext(context)
 	if err != nil {
 		return Change{}, err

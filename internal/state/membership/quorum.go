@@ -9,16 +9,19 @@ var (
 	// ErrNotEnoughStarted says that a change would leave fewer started members than the quorum
 	// after it.
 	ErrNotEnoughStarted = errors.New("membership: not enough started members")
+
 	// ErrUnhealthy says that too few voters are connected to this member to risk a change.
 	ErrUnhealthy = errors.New("membership: too few voters are connected")
+
 	// ErrLastVoter says that a removal would leave a cluster without a voter.
 	ErrLastVoter = errors.New("membership: the only voter cannot be removed")
 )
 
 // ConnectionState is the state of the connection from this member to another one.
 type ConnectionState struct {
-	// Connected says that there is a connection, however young.
+	// Connected says that there is a connection, even if it was just established.
 	Connected bool
+
 	// Stable says that the connection has held long enough to count for a quorum.
 	Stable bool
 }
@@ -59,8 +62,9 @@ func quorum(voters int) int { return voters/2 + 1 }
 // the second one, as after a restore. self is this member, and ask returns the state of its
 // connection to another one.
 //
-// During a Replacement, a learner may be added if a majority of the voters is connected, because it
-// gets no vote before that one is removed. In a cluster of three, etcd would refuse it.
+// During a Replacement, a learner may be added if a majority of the voters is connected, or all
+// voters but one. The learner gets no vote before the lost member is removed. In a cluster of
+// three, etcd would refuse it.
 //
 // Errors: ErrNotEnoughStarted, only for a new voter; ErrUnhealthy.
 func (v *View) CheckAdd(isLearner bool, self uint64, ask func(id uint64) ConnectionState) error {
@@ -69,6 +73,7 @@ func (v *View) CheckAdd(isLearner bool, self uint64, ask func(id uint64) Connect
 		v.countConnected(self, ask) >= min(all-1, quorum(all)) {
 		return nil
 	}
+
 	isSecond := all == 1 && started == 1
 	if !isLearner && !isSecond && started < quorum(all+1) {
 		return ErrNotEnoughStarted
@@ -89,6 +94,7 @@ func (v *View) CheckRemove(id, self uint64, ask func(id uint64) ConnectionState)
 	if all, started := v.countVoters(id); started < quorum(all) {
 		return ErrNotEnoughStarted
 	}
+
 	if id != self && !ask(id).Connected {
 		return nil // the member is down, so the cluster does not lose a working voter
 	}
@@ -118,10 +124,10 @@ func (v *View) isLastVoter(id uint64) bool {
 // Confirmations records which members have confirmed that this member never ran before. A member
 // that starts without data needs these confirmations, because it may have lost its data. It would
 // then vote a second time, or lack writes that it has acknowledged. The zero value has no
-// confirmations.
+// confirmations. It is not safe for concurrent use.
 type Confirmations struct {
 	said map[uint64]bool // the IDs of the members that have confirmed it
-	ran  []Member        // the members that have run before, as the others have said
+	ran  []Member        // the members that have run before, as reported by the others
 }
 
 // Add records the confirmation of the member from, and the members that it knows. It returns the
@@ -142,9 +148,11 @@ func (c *Confirmations) Add(from uint64, members []Member) (confirmed []uint64) 
 			c.ran = append(c.ran, m)
 		}
 	}
+
 	if len(c.ran) > 0 && !c.overlapMajorities(members) {
 		return nil
 	}
+
 	for id := range c.said {
 		confirmed = append(confirmed, id)
 	}
@@ -152,12 +160,12 @@ func (c *Confirmations) Add(from uint64, members []Member) (confirmed []uint64) 
 	return confirmed
 }
 
-// Ran returns the members that have run before, as the others have said.
+// Ran returns the members that have run before, as reported by the others.
 func (c *Confirmations) Ran() []Member { return slices.Clone(c.ran) }
 
-// CompleteRuns returns members with the names and client URLs from ran, if they have none. A member
-// without data applies the log from its beginning, and its own state shows the others at first as
-// members that have not run. It must not pass this on.
+// CompleteRuns returns a copy of members in which those without client URLs have the names and
+// client URLs from ran. A member without data applies the log from its beginning, so its state at
+// first shows the others as members that have not run. It must not report that to other members.
 func CompleteRuns(members, ran []Member) []Member {
 	members = slices.Clone(members)
 	for i, m := range members {

@@ -16,23 +16,25 @@ import (
 //  4. The learner is promoted. This comes last, because a majority of four voters would need the
 //     new one.
 //
-// The members themselves show how far a replacement has come, so anyone can continue one that was
-// interrupted. Nothing else is recorded.
+// The membership itself shows the progress of a replacement, so any caller can continue one that
+// was interrupted. Nothing else is recorded.
 //
 // The number of healthy voters never decreases. The lost member keeps its vote until another copy
 // of the data exists. If it comes back before that, it gets its URLs back and stays.
 type Replacement struct {
 	// Lost is the ID of the lost member.
 	Lost uint64
+
 	// PeerURLs are those of the new member. If they are nil, the new member has those of the lost
 	// one.
 	PeerURLs []string
-	// OthersMayBeDown lets the replacement go on while other voters are down, if a majority is
+
+	// OthersMayBeDown lets the replacement continue while other voters are down, if a majority is
 	// healthy. Only an operator can know that the lost member will not be needed.
 	OthersMayBeDown bool
 }
 
-// Health is what the caller of Replacement.Next knows about a member.
+// Health is the state of a member, as the caller of Replacement.Next sees it.
 type Health int
 
 // The values of Health. A member is Lagging if it runs, but knows no leader or lacks many entries
@@ -43,8 +45,8 @@ const (
 	Healthy
 )
 
-// maxHealthyLag is the number of entries from which on a member is not healthy. It leaves room for
-// those that are written while the members are asked.
+// maxHealthyLag is the lag, in entries, at which a member is no longer healthy. It allows for the
+// entries that are written while the caller queries the members.
 const maxHealthyLag = 1000
 
 // HasCaughtUp reports whether a member that has the log up to an index is healthy. last is the
@@ -53,8 +55,8 @@ func HasCaughtUp(index, last uint64) bool {
 	return index >= last || last-index < maxHealthyLag && 10*(last-index) <= last
 }
 
-// MayLackVote reports whether a replacement may have ended between its last two changes: there is a
-// learner, and an even number of voters.
+// MayLackVote reports whether a replacement may have ended between its last two changes: there is
+// exactly one learner, and an even number of voters.
 func MayLackVote(members []Member) bool {
 	learners := 0
 	for _, m := range members {
@@ -68,11 +70,14 @@ func MayLackVote(members []Member) bool {
 var (
 	// ErrReplaced says that a replacement is complete.
 	ErrReplaced = errors.New("membership: the member is replaced")
-	// ErrNotLost says that the member to replace runs.
+
+	// ErrNotLost says that the member to replace is running.
 	ErrNotLost = errors.New("membership: the member runs")
-	// ErrVoterDown says that a voter other than the lost one is not healthy. A copy of the data
-	// that is lost only for a while may then be needed.
+
+	// ErrVoterDown says that a voter other than the lost one is not healthy. The data of the lost
+	// member may then still be needed, in case it comes back.
 	ErrVoterDown = errors.New("membership: another voter is not healthy")
+
 	// ErrLearnerNotReady says that the new member has not caught up with the log.
 	ErrLearnerNotReady = errors.New("membership: the new member has not caught up")
 )
@@ -123,12 +128,18 @@ func (r Replacement) Next(members []Member, health func(id uint64) Health) (Chan
 	case isMember && health(lost.ID) != Down:
 		return returnPlace(lost, successor, health)
 	}
+
 	if err := r.checkVoters(members, health); err != nil {
 		return Change{}, err
 	}
+
+	// other is a learner that has never run and is down. If the lost member has no successor, this
+	// learner is removed before the new one is added.
 	other := slices.IndexFunc(members, func(m Member) bool {
 		return m.IsLearner && !m.HasRun() && health(m.ID) == Down
 	})
+
+	// The cases follow the steps that Replacement lists.
 	switch {
 	case isMember && !lost.IsBeingReplaced():
 		return updateURLs(lost, lost.unreachablePeerURLs()), nil
@@ -160,8 +171,9 @@ func (r Replacement) findLost(members []Member) (lost Member, found bool) {
 }
 
 // FindSuccessor returns the member that takes the place of the lost one, or the zero Member if
-// there is none. Without r.PeerURLs, a learner that has joined earlier takes the place. With them,
-// a learner that has never run gives way. Error: ErrTooManyLearners if there are several.
+// there is none. If r.PeerURLs is nil, a learner that has joined earlier is the successor.
+// Otherwise a learner at other URLs is not the successor, unless it has run at the lost member's
+// URLs. Error: ErrTooManyLearners if several learners could be the successor.
 func (r Replacement) FindSuccessor(members []Member) (Member, error) {
 	lost, _ := r.findLost(members)
 	var learners []Member
@@ -176,6 +188,7 @@ func (r Replacement) FindSuccessor(members []Member) (Member, error) {
 			learners = append(learners, m)
 		}
 	}
+
 	switch len(learners) {
 	case 0:
 		return Member{}, nil
@@ -206,6 +219,7 @@ func (r Replacement) checkVoters(members []Member, health func(id uint64) Health
 			names = append(names, m.Label())
 		}
 	}
+
 	if names == nil || r.OthersMayBeDown && lagging == 0 && healthy >= quorum(voters) {
 		return nil
 	}

@@ -28,7 +28,10 @@ const (
 // table nor the batch has changed.
 type Table struct {
 	maxLearners int
-	view        *View
+
+	// view is the current membership, never nil. Readers may hold it, so each change replaces it
+	// with a modified copy.
+	view *View
 }
 
 // Load reads the table from an engine. maxLearners is the maximum number of learners in the
@@ -50,21 +53,23 @@ func Load(s engine.Snapshot, maxLearners int) (*Table, error) {
 	}); err != nil {
 		return nil, err
 	}
+
 	if err := scan(s, engine.TableMemberRemoved, func(id uint64, _ []byte) error {
 		v.removed = append(v.removed, id)
 		return nil
 	}); err != nil {
 		return nil, err
 	}
+
 	if err := v.loadCluster(s); err != nil {
 		return nil, err
 	}
 	return newTable(maxLearners, v), nil
 }
 
-// NewTable returns a table with members, removed members and a cluster version that come from
-// elsewhere than an engine. The lists may have any order. version may be empty. Error: ErrCorrupt
-// if version is not a valid version.
+// NewTable returns a table with the given members, removed members and cluster version, without
+// reading an engine. The lists may have any order: NewTable sorts them in place and keeps them.
+// version may be empty. Error: ErrCorrupt if version is not a valid version.
 func NewTable(maxLearners int, members []Member, removed []uint64, version string) (*Table, error) {
 	v := &View{members: members, removed: removed}
 	if version != "" {
@@ -93,9 +98,11 @@ func (v *View) WriteToBatch(b *engine.Batch) error {
 		}
 		b.Put(memberKey(engine.TableMember, m.ID), value)
 	}
+
 	for _, id := range v.removed {
 		b.Put(memberKey(engine.TableMemberRemoved, id), []byte(removedMark))
 	}
+
 	if v.version != "" {
 		b.Put(clusterKey(versionKey), []byte(v.version))
 	}
@@ -113,11 +120,13 @@ func (v *View) loadCluster(s engine.Snapshot) error {
 			return err
 		}
 	}
+
 	sealed, err := get(s, sealKey)
 	if err != nil {
 		return err
 	}
 	v.sealed = sealed != nil
+
 	downgrade, err := get(s, downgradeKey)
 	if err != nil || downgrade == nil {
 		return err
@@ -169,6 +178,7 @@ func (t *Table) Check(c Change) error {
 	if t.view.Removed(c.ID) {
 		return ErrRemoved
 	}
+
 	m, found := t.view.Member(c.ID)
 	switch {
 	case c.Promote && !found, c.Kind == RemoveNode && !found:
@@ -191,6 +201,7 @@ func (t *Table) Check(c Change) error {
 	case found:
 		return ErrExists
 	}
+
 	// The change adds a member.
 	if err := t.checkPeerURLs(c.Member); err != nil {
 		return err
@@ -232,6 +243,7 @@ func (t *Table) Apply(b *engine.Batch, c Change) error {
 	if err := t.Check(c); err != nil {
 		return err
 	}
+
 	switch {
 	case c.Kind == RemoveNode:
 		t.remove(b, c.ID)
@@ -268,6 +280,7 @@ func (t *Table) SetVersion(b *engine.Batch, version string) error {
 		return err
 	}
 	b.Put(clusterKey(versionKey), []byte(version))
+
 	next := *t.view
 	next.version = version
 	t.view = &next
@@ -280,11 +293,13 @@ func (t *Table) SetDowngrade(b *engine.Batch, d Downgrade) error {
 	if err := d.check(); err != nil {
 		return err
 	}
+
 	value, err := encode(d)
 	if err != nil {
 		return err
 	}
 	b.Put(clusterKey(downgradeKey), value)
+
 	next := *t.view
 	next.downgrade = d
 	t.view = &next
@@ -335,6 +350,7 @@ func (t *Table) put(b *engine.Batch, m Member) error {
 		return err
 	}
 	b.Put(memberKey(engine.TableMember, m.ID), value)
+
 	next := *t.view
 	next.members = slices.Clone(next.members)
 	i, found := slices.BinarySearchFunc(next.members, m.ID, byID)
@@ -351,6 +367,7 @@ func (t *Table) put(b *engine.Batch, m Member) error {
 func (t *Table) remove(b *engine.Batch, id uint64) {
 	b.Delete(memberKey(engine.TableMember, id))
 	b.Put(memberKey(engine.TableMemberRemoved, id), []byte(removedMark))
+
 	next := *t.view
 	next.members = slices.DeleteFunc(slices.Clone(next.members), func(m Member) bool { return m.ID == id })
 	i, _ := slices.BinarySearch(next.removed, id)

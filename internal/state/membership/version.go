@@ -8,8 +8,8 @@ import (
 	"github.com/coreos/go-semver/semver"
 )
 
-// MinVersion is the version of a cluster as long as the version of one of its members has never
-// been known.
+// MinVersion is the version of a cluster until the versions of all its members have been known
+// once.
 const MinVersion = "3.0.0"
 
 // ErrInvalidVersion says that a text is not a valid version, or that a downgrade does not lead to
@@ -99,10 +99,12 @@ func (v *View) NextVersion(servers []string) (string, error) {
 	case !known:
 		return "", nil
 	}
+
 	current, err := parseMinor(v.version)
 	if err != nil {
 		return "", err
 	}
+
 	if target := v.downgrade.TargetVersion; v.downgrade.Enabled {
 		switch {
 		case target == v.version:
@@ -116,6 +118,8 @@ func (v *View) NextVersion(servers []string) (string, error) {
 		}
 		return target, nil
 	}
+
+	// Without a downgrade, the version only rises, and only within its major version.
 	if current.Major == oldest.Major && current.LessThan(oldest) {
 		return oldest.String(), nil
 	}
@@ -123,16 +127,17 @@ func (v *View) NextVersion(servers []string) (string, error) {
 }
 
 // isLeftAtV2 reports whether the cluster still has a version before 3.6, although none of the
-// members that answer is that old. This is so after a takeover from etcd 3.5.
+// members that answer is that old. This happens after a takeover from etcd 3.5.
 //
 // No member can join such a cluster, so a lost member could never be replaced. The cluster need not
-// wait for its answer: it cannot come back with etcd 3.5, which forms no cluster with this program.
+// wait for the version of the lost member. That member cannot come back with etcd 3.5, which does
+// not form a cluster with Dolmen.
 func (v *View) isLeftAtV2(servers []string) bool {
 	isOld := func(server string) bool { return WritesV2Requests(server, "") }
 	return !v.downgrade.Enabled && WritesV2Requests("", v.version) && !slices.ContainsFunc(servers, isOld)
 }
 
-// DowngradeComplete reports whether a downgrade is under way and all members run its target
+// DowngradeComplete reports whether a downgrade is in progress and all members run its target
 // version.
 func (v *View) DowngradeComplete(servers []string) bool {
 	if !v.downgrade.Enabled {
