@@ -32,25 +32,31 @@ func (s *State) Apply(entries []Entry) (*ApplyResult, error) {
 	if err := s.beginTurn(len(entries)); err != nil {
 		return nil, err
 	}
+
 	var requests [prefetchBatch]*pb.InternalRaftRequest
 	for i := range entries {
 		e := &entries[i]
 		if i%prefetchBatch == 0 {
 			s.prefetchEntries(entries[i:min(i+prefetchBatch, len(entries))], &requests)
 		}
+
 		if e.Index != s.applied.Index+1 {
 			return nil, fmt.Errorf("state: entry %d follows entry %d", e.Index, s.applied.Index)
 		}
 		if e.ConfChange != nil && i != len(entries)-1 {
-			// Raft must take the change before anything after it is applied.
+			// Raft must receive the change before a later entry is applied.
 			return nil, fmt.Errorf("state: entry %d is a membership change but not the last of its turn", e.Index)
 		}
+
 		if err := s.applyEntry(t, e, requests[i%prefetchBatch]); err != nil {
 			return nil, fmt.Errorf("state: apply entry %d of term %d: %w", e.Index, e.Term, err)
 		}
 		s.applied.Index, s.applied.Term = e.Index, e.Term
 		s.store.AdvancePrefetch()
 		t.AppliedEntries++
+
+		// End the turn early if the entry was committed in parts, or if batch and responses take
+		// too much memory.
 		if s.endEntry() || s.batch.ByteSize()+t.responseBytes >= s.cfg.BatchBytes {
 			break
 		}
@@ -63,7 +69,7 @@ func (s *State) Apply(entries []Entry) (*ApplyResult, error) {
 }
 
 // RecycleOutcomes removes the outcomes from a result, so that the next call of Apply needs no new
-// memory for its own. Nothing may refer to them any more.
+// memory for its own. The caller must not use them afterwards.
 func (s *State) RecycleOutcomes(t *ApplyResult) {
 	s.spareOutcomes, t.Outcomes = request.Recycle(t.Outcomes), nil
 }
@@ -108,6 +114,7 @@ func (s *State) applyEntry(t *ApplyResult, e *Entry, req *pb.InternalRaftRequest
 	if e.ConfChange != nil {
 		return s.applyConfChange(t, e.ConfChange)
 	}
+
 	if req == nil {
 		if len(e.Data) == 0 {
 			return nil // a leader's first entry
@@ -117,6 +124,8 @@ func (s *State) applyEntry(t *ApplyResult, e *Entry, req *pb.InternalRaftRequest
 			return err
 		}
 	}
+
+	// Compare with the size before the write, because the estimated cost is added to it.
 	overQuota := s.cfg.Quota != nil && ExceedsQuota(s.quotaBytes(), EstimateCost(req), s.cfg.Quota())
 	res, err := s.applyRequest(req)
 	if err != nil {
@@ -132,6 +141,7 @@ func (s *State) applyEntry(t *ApplyResult, e *Entry, req *pb.InternalRaftRequest
 		res = request.Result{Err: ErrNoSpace, Revision: s.store.CurrentRevision()}
 		t.OverQuotaIndex = e.Index
 	}
+
 	res.Index = e.Index
 	if id := RequestID(req); id != 0 && !s.cfg.Unobserved {
 		t.Outcomes = append(t.Outcomes, Outcome{ID: id, Request: req, Result: res})
@@ -187,6 +197,7 @@ func (s *State) applyRequest(req *pb.InternalRaftRequest) (request.Result, error
 	if err := s.authorizeRequest(req); err != nil {
 		return request.Result{}, err
 	}
+
 	switch {
 	case req.Put != nil:
 		return s.applyPut(req.Put)
@@ -210,6 +221,7 @@ func (s *State) applyRequest(req *pb.InternalRaftRequest) (request.Result, error
 		res, err := s.store.BeginTxn().Range(RangeOptions(req.Range))
 		return request.Result{Revision: res.Revision, Response: res}, classifyError(err)
 	}
+
 	index := s.applied.Index + 1 // of this entry, which is not yet recorded as applied
 	if res, known, err := s.applyAuth(req, index); known {
 		return res, err
@@ -243,6 +255,7 @@ func (s *State) applyCluster(req *pb.InternalRaftRequest) (request.Result, error
 	case req.DowngradeVersionTest != nil:
 		return ok, nil // etcd's tests put these into a log; they mean nothing
 	}
+
 	// If this member skipped the entry, its state would differ from that of members that know the
 	// request.
 	return request.Result{}, fatalError{ErrUnknownRequest}
@@ -274,6 +287,7 @@ func (s *State) applyLeaseRevoke(req *pb.LeaseRevokeRequest) (request.Result, er
 	if err != nil {
 		return request.Result{}, classifyError(err)
 	}
+
 	txn := s.store.BeginTxn()
 	for _, key := range keys {
 		if err := txn.DeleteRange([]byte(key), nil, nil); err != nil {
@@ -284,6 +298,7 @@ func (s *State) applyLeaseRevoke(req *pb.LeaseRevokeRequest) (request.Result, er
 		}
 		s.step.deletes++
 	}
+
 	s.metrics.addStep(&s.step)
 	return request.Result{Revision: txn.End()}, nil
 }
@@ -301,6 +316,7 @@ func (s *State) applyAlarm(req *pb.AlarmRequest) (request.Result, error) {
 	kind := alarm.Type(req.GetAlarm())
 	changed := []alarm.Alarm{{Member: req.GetMemberID(), Type: kind}}
 	res := AlarmResponse{}
+
 	switch req.GetAction() {
 	case pb.AlarmRequest_GET:
 		res.Alarms = s.alarms.CurrentView().ByType(kind)
@@ -316,6 +332,7 @@ func (s *State) applyAlarm(req *pb.AlarmRequest) (request.Result, error) {
 	default:
 		return request.Result{}, ErrUnknownAction
 	}
+
 	return request.Result{Revision: s.store.CurrentRevision(), Response: res}, nil
 }
 
@@ -326,6 +343,7 @@ func (s *State) applyConfChange(t *ApplyResult, cc *raftpb.ConfChange) error {
 	if err != nil {
 		return err
 	}
+
 	conf := confchange.Change{ConfChange: cc}
 	rejected := s.members.Check(change)
 	if rejected == nil {
@@ -341,8 +359,11 @@ func (s *State) applyConfChange(t *ApplyResult, cc *raftpb.ConfChange) error {
 			return err
 		}
 	}
+
+	// Raft must also learn of a rejected change, see confchange.Change.ForRaft.
 	conf.Rejected = rejected != nil
 	t.ConfChanges = append(t.ConfChanges, conf)
+
 	if id := cc.GetId(); id != 0 && !s.cfg.Unobserved {
 		t.Outcomes = append(t.Outcomes, Outcome{ID: id, Result: request.Result{
 			Err: rejected, Response: MembersResponse{Members: s.members.CurrentView().Members()},
@@ -354,13 +375,16 @@ func (s *State) applyConfChange(t *ApplyResult, cc *raftpb.ConfChange) error {
 // Entry is a committed log entry to apply.
 type Entry struct {
 	Index, Term uint64
+
 	// Data is an encoded InternalRaftRequest; empty for the entry with which a leader begins its
 	// term.
 	Data []byte
+
 	// Request is Data decoded, if the caller has it: from the proposer on this member, or from
 	// DecodeFrequent. Otherwise it is nil.
 	Request *pb.InternalRaftRequest
-	// ConfChange is set for a membership change instead of the two above.
+
+	// ConfChange is set for a membership change, instead of Data and Request.
 	ConfChange *raftpb.ConfChange
 }
 
@@ -369,22 +393,30 @@ type ApplyResult struct {
 	// AppliedEntries is the number of entries that were applied. The caller must apply the others
 	// in the next turn.
 	AppliedEntries int
+
 	// Outcomes are the results of the entries that carried a request ID, in order.
 	Outcomes []Outcome
-	// Events are the changes of keys in revision order, without those of an entry that was
-	// committed in parts: watchers read them from the history.
+
+	// Events are the changes of keys in revision order. They omit the changes of an entry that was
+	// committed in parts: watchers read those from the history.
 	Events []watch.Event
+
 	// LeaseChanges are the changes of leases in order.
 	LeaseChanges []lease.Change
-	// AuthChanges are the logins and the changes that end tokens and cached passwords, in order.
-	// The caller must pass them to auth.Tokens and auth.Passwords before it hands out the outcomes.
+
+	// AuthChanges are the logins and the changes that invalidate tokens and cached passwords, in
+	// order. The caller must pass them to auth.Tokens and auth.Passwords before it delivers the
+	// outcomes.
 	AuthChanges []auth.Change
+
 	// ConfChanges are the membership changes, in order.
 	ConfChanges []confchange.Change
+
 	// OverQuotaIndex is the index of the last write that was applied although it exceeded the space
 	// quota, 0 for none. The member then proposes the alarm that makes all members refuse further
 	// writes.
 	OverQuotaIndex uint64
+
 	// View is the state after the turn, already published.
 	View *View
 
@@ -419,8 +451,8 @@ type TxnResponse struct {
 	Ops       []OpResponse
 }
 
-// OpResponse answers one operation inside a transaction. Exactly one field is set, none for an
-// operation without content.
+// OpResponse answers one operation inside a transaction. Exactly one of the pointers is set, none
+// for an empty operation.
 type OpResponse struct {
 	Revision int64
 	Range    *mvcc.RangeResult
@@ -435,7 +467,8 @@ type LeaseResponse struct{ ID, TTL int64 }
 // AlarmResponse answers an alarm request.
 type AlarmResponse struct{ Alarms []alarm.Alarm }
 
-// AuthStatusResponse answers whether authentication is on. Logging in is answered by an auth.Login.
+// AuthStatusResponse says whether authentication is enabled. The response to a login is an
+// auth.Login.
 type AuthStatusResponse struct {
 	Enabled  bool
 	Revision uint64

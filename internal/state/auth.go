@@ -24,9 +24,8 @@ func requestIdentity(req *pb.InternalRaftRequest) auth.Identity {
 	return auth.Identity{User: h.GetUsername(), Revision: h.GetAuthRevision()}
 }
 
-// authorizePut checks a put. Write access to the key is not enough if the put names a lease:
-// attaching a key to a lease allows a client to have the lease's other keys deleted, so it needs
-// write access to those too.
+// authorizePut checks a put. If the put names a lease, the user also needs write access to the
+// other keys of that lease. Attaching a key to a lease allows a client to have these keys deleted.
 func (a *authorizer) authorizePut(r *pb.PutRequest) error {
 	if err := a.users.CheckAccess(a.identity, r.GetKey(), nil, auth.Write); err != nil {
 		return err
@@ -98,6 +97,7 @@ func (a *authorizer) authorizeLeaseKeys(id int64, kind auth.Access) error {
 	if id == 0 || a.leases == nil || a.users.CheckAdmin(a.identity) == nil {
 		return nil
 	}
+
 	for _, key := range a.leases.AttachedKeys(id) {
 		if err := a.users.CheckAccess(a.identity, []byte(key), nil, kind); err != nil {
 			return err
@@ -130,6 +130,7 @@ func (s *State) authorizeRequest(req *pb.InternalRaftRequest) error {
 	if !users.Enabled() {
 		return nil
 	}
+
 	a := &authorizer{users: users, leases: s.leases, identity: requestIdentity(req)}
 	switch {
 	case req.Put != nil:

@@ -14,7 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// DefaultBatchBytes equals the size of the entries that the log hands out at a time. A larger batch
+// DefaultBatchBytes equals the size of the entries that the log delivers at a time. A larger batch
 // would need much memory: for itself, its copy in the engine, its events and its responses. Engines
 // refuse batches above 2 GiB.
 const DefaultBatchBytes = 16 << 20
@@ -23,9 +23,10 @@ const DefaultBatchBytes = 16 << 20
 // Examples are the delete of a range, and the end of a lease with millions of keys. Such an entry
 // is committed in parts.
 //
-// Every part but the last contains only new revisions of keys. Its position in the log is still
-// that of the previous entry, with the revision of the unfinished entry as Applied.PartialRevision.
-// The last part contains all other changes and the position of the entry itself.
+// Of the entry's changes, every part but the last contains only new revisions of keys. The position
+// of such a part in the log is still that of the previous entry, with the revision of the
+// unfinished entry as Applied.PartialRevision. The last part contains all other changes and the
+// position of the entry itself.
 //
 // So if a crash interrupts the entry, the engine has the state before the entry, and some revisions
 // from Applied.PartialRevision on. A State ignores these when it loads the engine, and deletes them
@@ -36,6 +37,7 @@ type entryInBatch struct {
 	// priorOps is the number of operations at the beginning of the batch that belong to earlier
 	// entries.
 	priorOps int
+
 	// startBytes is the size of the batch at the beginning of the entry, or after a part of the
 	// entry was committed.
 	startBytes int
@@ -50,6 +52,7 @@ func (s *State) beginTurn(events int) error {
 		}
 		s.partialRevision = 0
 	}
+
 	s.store.BeginTurn(&s.batch, events)
 	s.entry = entryInBatch{}
 	return nil
@@ -66,6 +69,8 @@ func (s *State) discardPartialEntry() error {
 		if err != nil {
 			return err
 		}
+
+		// Fill one batch with deletes. next remains nil unless revisions are left over.
 		from := next
 		next = nil
 		err = sn.Scan(from, engine.RevisionsEnd, false, func(key, _ []byte) bool {
@@ -82,6 +87,7 @@ func (s *State) discardPartialEntry() error {
 		if err != nil {
 			return err
 		}
+
 		if next == nil { // this is the last batch
 			s.batch.Put(appliedKey, s.applied.encode(s.encodedConfState))
 		}
@@ -100,17 +106,24 @@ func (s *State) commitPart(txn *mvcc.Txn) error {
 	if s.batch.ByteSize()-s.entry.startBytes < s.cfg.BatchBytes || !txn.Changed() {
 		return nil
 	}
+
+	// The events of so large an entry would take too much memory.
 	txn.DropEvents()
+
+	// The part stores the position of the previous entry, so it must contain all changes up to that
+	// entry. Of the current entry it takes only revisions, which a start after a crash can ignore.
 	s.applied.PartialRevision = txn.Revision()
 	var part engine.Batch
 	s.batch.MoveTo(&part, func(i int, key []byte) bool {
 		return i < s.entry.priorOps || bytes.Compare(key, engine.RevisionsEnd) < 0
 	})
 	part.Put(appliedKey, s.applied.encode(s.encodedConfState))
+
 	s.tableSizes.countOps(part.Ops())
 	if err := s.eng.Commit(&part); err != nil {
 		return fmt.Errorf("commit a part: %w", err)
 	}
+
 	s.store.EvictWritten() // the engine has the values now
 	s.entry.priorOps, s.entry.startBytes = 0, s.batch.ByteSize()
 	return nil
@@ -133,6 +146,7 @@ func responseBytes(response any) (n int) {
 			n += len(kv)
 		}
 	}
+
 	switch r := response.(type) {
 	case *PutResponse:
 		n += len(r.Prev)
@@ -176,10 +190,11 @@ func responseBytes(response any) (n int) {
 // refuses to open the engine, and does not mistake a part for the whole entry.
 var appliedKey = engine.TableKey(engine.TableMeta, []byte("applied"))
 
-// Applied is a position in the raft log with the configuration in force there.
+// Applied is a position in the raft log, with the raft configuration at this position.
 type Applied struct {
 	Index, Term uint64
 	ConfState   *raftpb.ConfState
+
 	// PartialRevision is 0, unless the engine has a part of the next entry. Then it is the revision
 	// of that entry, which readers of the engine must ignore, see AppliedRevisionsEnd.
 	PartialRevision int64
@@ -202,11 +217,13 @@ func decodeApplied(b []byte) (Applied, error) {
 		return Applied{}, fmt.Errorf("state: the applied index is %d bytes long, want at least 16: %w", len(b),
 			engine.ErrCorrupt)
 	}
+
 	a := Applied{
 		Index:     binary.BigEndian.Uint64(b),
 		Term:      binary.BigEndian.Uint64(b[8:]),
 		ConfState: &raftpb.ConfState{},
 	}
+
 	conf := b[16:]
 	if len(conf) > 8 && conf[0] == 0 {
 		a.PartialRevision, conf = int64(binary.BigEndian.Uint64(conf[1:])), conf[9:]
@@ -262,6 +279,7 @@ func readApplied(b []byte, err error) (Applied, error) {
 // RemovalResult is the result of RemoveCompacted.
 type RemovalResult struct {
 	mvcc.RemovalResult
+
 	// Blocked says that nothing was removed, because a reader may still use the revisions. The
 	// caller should try again later.
 	Blocked bool
@@ -289,6 +307,7 @@ func (s *State) RemoveCompacted(limit int, finish bool) (RemovalResult, error) {
 	if s.views.oldestReadable() < below {
 		return RemovalResult{Blocked: true}, nil
 	}
+
 	if err := s.beginTurn(0); err != nil {
 		return RemovalResult{}, err
 	}
@@ -338,5 +357,7 @@ func (s *State) commitTurn() (*View, error) {
 	if err != nil {
 		return nil, fmt.Errorf("state: commit at index %d: %w", s.applied.Index, err)
 	}
+
+	// Publish only after the commit: readers load evicted values and events from the engine.
 	return s.publishView(), nil
 }

@@ -17,16 +17,16 @@ import (
 // field is a field of a message in canonical form.
 type field struct {
 	number byte
-	bytes  bool
-	value  uint64 // of a number
+	bytes  bool   // whether the field is length-delimited; otherwise it is a varint
+	value  uint64 // unless bytes is set
 	data   []byte // if bytes is set
 }
 
 // fieldReader reads the fields of a message one after the other. bad is set when the message is not
 // in canonical form.
 type fieldReader struct {
-	rest []byte
-	last byte
+	rest []byte // the unread part of the message
+	last byte   // the number of the previous field
 	bad  bool
 }
 
@@ -37,18 +37,25 @@ func (f *fieldReader) next(repeated, optional uint16) (field, bool) {
 	if len(f.rest) == 0 || f.bad {
 		return field{}, false
 	}
+
 	f.bad = true // until the field turns out to be canonical
+
+	// The tag must fit into one byte, field numbers must ascend, and only two wire types are known.
 	tag := f.rest[0]
 	got := field{number: tag >> 3, bytes: protowire.Type(tag&7) == protowire.BytesType}
 	again := got.number == f.last && repeated&(1<<got.number) != 0
 	if tag >= 0x80 || got.number <= f.last && !again || !got.bytes && protowire.Type(tag&7) != protowire.VarintType {
 		return field{}, false
 	}
-	v, n := protowire.ConsumeVarint(f.rest[1:]) // the value of a number, or the length of bytes
+
+	// v is the value of a varint field, or the length of a bytes field. Its encoding must be
+	// minimal.
+	v, n := protowire.ConsumeVarint(f.rest[1:])
 	if n < 0 || n != protowire.SizeVarint(v) || v == 0 && (repeated|optional)&(1<<got.number) == 0 {
 		return field{}, false
 	}
 	f.rest, f.last = f.rest[1+n:], got.number
+
 	if !got.bytes {
 		f.bad, got.value = false, v
 		return got, true
@@ -89,6 +96,7 @@ func decodeInto(b []byte, targets []any) bool {
 		if int(got.number) >= len(targets) {
 			return false
 		}
+
 		switch to := targets[got.number].(type) {
 		case *[]byte:
 			*to, ok = got.data, got.bytes
@@ -155,6 +163,7 @@ func AppendGrant(b []byte, r *pb.LeaseGrantRequest) []byte {
 type DecodedTxn struct {
 	Request pb.TxnRequest
 
+	// Request points into the fields below, so a DecodedTxn must not be copied after decoding.
 	compare          pb.Compare
 	compares         [1]*pb.Compare // backs Request.Compare
 	put              putOp
@@ -162,8 +171,8 @@ type DecodedTxn struct {
 	success, failure [1]*pb.RequestOp // back those of Request
 }
 
-// putOp and rangeOp are operations of a transaction, each in one piece of memory. They are free
-// while their Request is nil.
+// putOp and rangeOp are operations of a transaction, each in one allocation. They are unused while
+// their Request is nil.
 type (
 	putOp struct {
 		pb.RequestOp
@@ -185,6 +194,9 @@ func DecodeTxn(b []byte, t *DecodedTxn) bool {
 		if !f.bytes {
 			return false
 		}
+
+		// Field 1 is a compare. Fields 2 and 3 are operations of the success and the failure
+		// branch.
 		if f.number == 1 {
 			c := &t.compare
 			if r.Compare == nil {
@@ -195,6 +207,7 @@ func DecodeTxn(b []byte, t *DecodedTxn) bool {
 			r.Compare = append(r.Compare, c)
 			return decodeCompare(f.data, c)
 		}
+
 		op := t.decodeOp(f.data)
 		switch f.number {
 		case 2:
@@ -223,6 +236,7 @@ func decodeCompare(b []byte, c *pb.Compare) bool {
 		if f.number >= 4 && c.TargetUnion != nil {
 			return false // a second value to compare with
 		}
+
 		switch f.number {
 		case 1:
 			c.Result = pb.Compare_CompareResult(f.value)
@@ -253,13 +267,14 @@ func decodeCompare(b []byte, c *pb.Compare) bool {
 
 // decodeOp decodes an operation of a transaction: a range, a put or a delete. It returns nil if
 // protobuf must decode it. The first range and the first put use the memory of t. Any other
-// operation is one allocation, with its request and the message between them.
+// operation takes one allocation, which includes its request and the oneof wrapper.
 func (t *DecodedTxn) decodeOp(b []byte) *pb.RequestOp {
 	f := fieldReader{rest: b}
 	got, ok := f.next(0, 1<<1|1<<2|1<<3)
 	if !ok || !got.bytes || len(f.rest) > 0 {
 		return nil
 	}
+
 	switch got.number {
 	case 1:
 		op := &t.get

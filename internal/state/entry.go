@@ -65,6 +65,7 @@ func EncodeEntry(r *pb.InternalRaftRequest, body request.Body) ([]byte, error) {
 	if !utf8.ValidString(r.Header.GetUsername()) {
 		return nil, errors.New("the name of the user is not valid UTF-8") // protobuf could not decode the entry
 	}
+
 	var field protowire.Number
 	switch {
 	case r.Put != nil:
@@ -76,9 +77,11 @@ func EncodeEntry(r *pb.InternalRaftRequest, body request.Body) ([]byte, error) {
 	default:
 		field = fieldTxn
 	}
+
 	var room [BodyTailroom]byte
 	n, header := body.To-body.From, appendHeader(room[:0], r.Header)
 	b := ensureRoom(body, 1+protowire.SizeVarint(uint64(n)), 2+protowire.SizeBytes(len(header)))
+
 	b = protowire.AppendVarint(protowire.AppendTag(b, field, protowire.BytesType), uint64(n))
 	b = b[:len(b)+n] // the body, which ensureRoom has left at this place
 	return protowire.AppendBytes(protowire.AppendTag(b, fieldHeader, protowire.BytesType), header), nil
@@ -110,6 +113,7 @@ func EntryID(b []byte) uint64 {
 			return 0
 		}
 		b = b[n:]
+
 		if num != fieldHeader || typ != protowire.BytesType {
 			if n = protowire.ConsumeFieldValue(num, typ, b); n < 0 {
 				return 0
@@ -117,6 +121,8 @@ func EntryID(b []byte) uint64 {
 			b = b[n:]
 			continue
 		}
+
+		// Fields are encoded in order, so the ID is the first field of the header.
 		header, n := protowire.ConsumeBytes(b)
 		if n < 0 {
 			return 0
@@ -196,7 +202,8 @@ func decodeEntry(b []byte) (req *pb.InternalRaftRequest, ok bool) {
 	if !read || !body.bytes {
 		return nil, false
 	}
-	r := &struct { // one allocation for both
+
+	r := &struct { // one allocation for the request, its header and a put
 		pb.InternalRaftRequest
 		header pb.RequestHeader
 		put    pb.PutRequest // the most frequent request
@@ -216,6 +223,7 @@ func decodeEntry(b []byte) (req *pb.InternalRaftRequest, ok bool) {
 		r.LeaseGrant = &pb.LeaseGrantRequest{}
 		ok = DecodeGrant(body.data, r.LeaseGrant)
 	}
+
 	r.Header = &r.header
 	return &r.InternalRaftRequest, ok && decodeHeader(f.rest, &r.header)
 }
@@ -246,6 +254,7 @@ const (
 var (
 	// ErrV2Client is returned for a request that a client has made with etcd's API v2.
 	ErrV2Client = errors.New("a client's request of etcd's API v2")
+
 	// errNotV2Request says that an entry is not a request of the v2 store.
 	errNotV2Request = errors.New("not a request of etcd's v2 store")
 )
@@ -258,6 +267,7 @@ func DecodeV2Request(data []byte) (*pb.InternalRaftRequest, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	req := &pb.InternalRaftRequest{Header: &pb.RequestHeader{ID: id}}
 	member, isMember := strings.CutPrefix(path, v2MembersPath)
 	member, isAttributes := strings.CutSuffix(member, v2AttributesSuffix)
@@ -272,6 +282,7 @@ func DecodeV2Request(data []byte) (*pb.InternalRaftRequest, error) {
 	case !isMember || !isAttributes:
 		return nil, fmt.Errorf("%w: a write to %q", ErrV2Client, path)
 	}
+
 	memberID, err := strconv.ParseUint(member, 16, 64)
 	if err != nil {
 		return nil, fmt.Errorf("%w: a write to %q", ErrV2Client, path)
@@ -283,6 +294,7 @@ func DecodeV2Request(data []byte) (*pb.InternalRaftRequest, error) {
 	if err := json.Unmarshal([]byte(value), &attributes); err != nil {
 		return nil, fmt.Errorf("%w: attributes of member %s: %w", errNotV2Request, member, err)
 	}
+
 	req.ClusterMemberAttrSet = &membershippb.ClusterMemberAttrSetRequest{
 		Member_ID:        memberID,
 		MemberAttributes: &membershippb.Attributes{Name: attributes.Name, ClientUrls: attributes.ClientURLs},
@@ -297,6 +309,7 @@ func decodeRequest(data []byte) (*pb.InternalRaftRequest, error) {
 	if err == nil {
 		return req, nil
 	}
+
 	v2, v2Err := DecodeV2Request(data)
 	if v2Err != nil {
 		return nil, fmt.Errorf("not a request: %w", errors.Join(err, v2Err))
@@ -314,6 +327,7 @@ func decodeV2Fields(b []byte) (id uint64, method, path, value string, err error)
 			return 0, "", "", "", errNotV2Request
 		}
 		b = b[n:]
+
 		switch into := texts[number]; {
 		case number == 1 && kind == protowire.VarintType:
 			id, n = protowire.ConsumeVarint(b)
@@ -335,8 +349,11 @@ func decodeV2Fields(b []byte) (id uint64, method, path, value string, err error)
 // may lack these until it has applied its log. After a crash this can take long, because the member
 // no longer knows that the last entries are committed. So LoggedMembers also looks into the log.
 type LoggedMembers struct {
-	committed uint64 // the last entry that was known to be committed at the start
-	// the client URLs and names in the entries after committed, by member ID
+	// committed is the index of the last entry that was known to be committed at the start.
+	committed uint64
+
+	// published has the requests after committed in which members publish their names and client
+	// URLs, by member ID.
 	published map[uint64]*pb.InternalRaftRequest
 }
 
@@ -348,7 +365,8 @@ func ReadLoggedMembers(committed uint64, entries []*raftpb.Entry) LoggedMembers 
 		if e.GetIndex() <= committed || e.GetType() != raftpb.EntryNormal || DecodeFrequent(e.GetData()) != nil {
 			continue
 		}
-		// the applier reports entries that cannot be decoded
+
+		// An entry that cannot be decoded is skipped here. The applier reports it.
 		if req, err := decodeRequest(e.GetData()); err == nil && req.ClusterMemberAttrSet != nil {
 			l.published[req.ClusterMemberAttrSet.GetMember_ID()] = req
 		}
@@ -363,8 +381,8 @@ func (l LoggedMembers) Members(v *View) (members []membership.Member, known bool
 	return l.complete(v.Members.Members(), v.Applied.Index)
 }
 
-// complete returns the applied members, with the names and client URLs that only the log has. index
-// is the last applied entry. Otherwise it is Members.
+// complete implements Members. It adds the names and client URLs that only the log has to the
+// applied members. index is the index of the last applied entry.
 func (l LoggedMembers) complete(applied []membership.Member, index uint64) (members []membership.Member, known bool) {
 	members = slices.Clone(applied)
 	for i, m := range members {

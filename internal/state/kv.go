@@ -46,6 +46,7 @@ func (s *State) applyPut(req *pb.PutRequest) (request.Result, error) {
 		}
 		return request.Result{}, err
 	}
+
 	res, err := s.executePut(txn, req)
 	if err != nil {
 		return request.Result{}, fatalError{err}
@@ -72,6 +73,7 @@ func (s *State) executePut(txn *mvcc.Txn, req *pb.PutRequest) (*PutResponse, err
 		if err != nil {
 			return nil, err
 		}
+
 		if req.GetIgnoreValue() {
 			value = kv.Value
 		}
@@ -79,6 +81,7 @@ func (s *State) executePut(txn *mvcc.Txn, req *pb.PutRequest) (*PutResponse, err
 			id = kv.LeaseID
 		}
 	}
+
 	s.step.countPut(req, len(value))
 	prev, err := txn.Put(req.GetKey(), value, id)
 	if err != nil {
@@ -89,6 +92,7 @@ func (s *State) executePut(txn *mvcc.Txn, req *pb.PutRequest) (*PutResponse, err
 			return nil, err
 		}
 	}
+
 	res := withoutPrev
 	if req.GetPrevKv() {
 		res = &PutResponse{}
@@ -120,6 +124,7 @@ func (s *State) executeDelete(txn *mvcc.Txn, req *pb.DeleteRangeRequest) (*Delet
 	if req.GetPrevKv() {
 		s.step.ranges++
 	}
+
 	res := &DeleteResponse{}
 	return res, txn.DeleteRange(req.GetKey(), req.GetRangeEnd(), func(d mvcc.DeletedKey) error {
 		res.Deleted++
@@ -147,12 +152,14 @@ func (s *State) applyTxn(req *pb.TxnRequest) (request.Result, error) {
 	if err != nil {
 		return request.Result{}, fatalError{err}
 	}
+
 	err = p.checkOps(txn, s.leases, revisionLimits{s.store.CurrentRevision(), s.store.CompactedRevision()})
 	s.step.ranges = p.totalRanges()
 	s.metrics.addStep(&s.step) // the first of the two steps that Metrics describes
 	if err = classifyError(err); err != nil {
 		return request.Result{}, err
 	}
+
 	res, err := s.executeTxn(txn, &p)
 	if err != nil {
 		// Some operations may have been executed, and they cannot be undone.
@@ -187,6 +194,7 @@ func (s *State) executeTxn(txn *mvcc.Txn, p *txnPlan) (*TxnResponse, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		out.Revision = txn.Revision()
 	}
 	return res, nil
@@ -256,6 +264,7 @@ func (c *content) moveToLease(key string, from, to int64) error {
 			return fmt.Errorf("detach %q from lease %x: %w", key, from, err)
 		}
 	}
+
 	if to != 0 {
 		if err := c.attachToLease(to, key); err != nil {
 			return fmt.Errorf("attach %q to lease %x: %w", key, to, err)

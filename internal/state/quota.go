@@ -8,7 +8,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// The estimates of etcd, in bytes.
+// Estimated costs in bytes, the same as in etcd.
 const (
 	putOverhead = 256 // of a put, besides its key and value
 	grantCost   = 64  // of a granted lease
@@ -47,6 +47,7 @@ func txnCost(r *pb.TxnRequest) int64 {
 		}
 		return sum
 	}
+
 	return max(branch(r.GetSuccess()), branch(r.GetFailure()))
 }
 
@@ -61,11 +62,11 @@ func (s *State) quotaBytes() int64 {
 }
 
 // tableSizes has the sizes of the small tables in the engine: members, alarms, users, roles and the
-// applied index. It counts for the quota. The revisions of keys and the table of leases are counted
-// by their own packages.
+// applied index. They count towards the quota. The revisions of keys and the table of leases are
+// counted by their own packages.
 type tableSizes struct {
 	entries map[string]int // the size of each key with its value, by key
-	total   int64
+	total   int64          // the sum of entries
 }
 
 // isCountedKey reports whether an engine key belongs to one of the small tables.

@@ -4,7 +4,7 @@
 // A turn applies a number of committed entries, in order. Each entry is checked and executed
 // against mvcc, leases, membership, alarms and users. All changes go into one engine batch,
 // together with the raft index of the last entry. The batch is committed and a new View is
-// published. Only then are proposers told the outcomes, and watchers the events.
+// published. Only then do proposers receive the outcomes, and watchers the events.
 //
 // Applying is deterministic: it depends on no clock, no randomness and nothing that differs between
 // members. An entry that cannot be carried out, because a lease is gone or an alarm is raised,
@@ -36,15 +36,18 @@ import (
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
-// Rejections. Packages below have their own.
+// Rejections of this package. Its subpackages define further ones.
 var (
 	// ErrKeyNotFound says that a put that keeps the value or the lease of its key found no such
 	// key.
 	ErrKeyNotFound = errors.New("state: key not found")
+
 	// ErrNoSpace says that a NOSPACE alarm is raised.
 	ErrNoSpace = errors.New("state: the space quota is exceeded")
+
 	// ErrCorrupt says that a CORRUPT alarm is raised.
 	ErrCorrupt = errors.New("state: the data of a member is corrupt")
+
 	// ErrUnknownAction says that an alarm request names no known action.
 	ErrUnknownAction = errors.New("state: unknown alarm action")
 )
@@ -56,44 +59,68 @@ var ErrUnknownRequest = errors.New(
 
 // Config is the configuration of a State. MinTTL and MaxLearners must be the same on all members.
 type Config struct {
-	// MinTTL is the least time to live of a lease in seconds.
+	// MinTTL is the minimum time to live of a lease, in seconds.
 	MinTTL int64
-	// MaxLearners is how many members may be learners at a time.
+
+	// MaxLearners is the maximum number of learners in the cluster.
 	MaxLearners int
+
 	// LoadOptions say how Open and Reload read the key space. They influence only time and memory.
 	// State itself sets Attach.
 	LoadOptions mvcc.LoadOptions
+
 	// Quota returns the space quota in bytes. If it is nil or returns 0 or less, there is no limit.
 	// A write that exceeds the quota is applied, but its client gets ErrNoSpace, and the member
 	// asks for an alarm. The quota may differ between members.
 	Quota func() int64
+
 	// BatchBytes limits the batches for the engine, DefaultBatchBytes if 0. A turn ends when its
 	// batch has reached this size. If a single entry reaches it, the entry is committed in parts.
 	// The limit may differ between members.
 	BatchBytes int
+
 	// Unobserved is for a state without clients and watchers: Outcomes and Events of each
 	// ApplyResult are empty, and reads at revisions before the current one are slow.
 	Unobserved bool
 }
 
-// State is the state machine. Apply, RemoveCompacted and the other methods of the applier must be
-// called from one goroutine. AcquireView and Leases may be called from any.
+// State is the state machine.
+//
+// Apply, RemoveCompacted and the other methods of the applier must be called from one goroutine.
+// The applier owns all fields, unless their comments say otherwise. Any goroutine may call
+// AcquireView, Leases, Metrics, and the methods that only read the newest view.
 type State struct {
+	// eng and cfg do not change after Open. A snapshot may replace the engine behind eng, see
+	// Reload.
 	eng engine.Engine
 	cfg Config
+
 	content
 
+	// metrics is shared with all views. Any goroutine may use it.
 	metrics *Metrics
-	step    stepCounts // what the current step has done, not yet in metrics
 
-	// of the last compactions, oldest first; views share the slice, so it is replaced and never
-	// changed
+	// step counts the operations of the current step, which are not in metrics yet.
+	step stepCounts
+
+	// compactionHashes has the checksums of the last compactions, oldest first. Views share the
+	// slice, so the applier replaces it and never modifies it.
 	compactionHashes []mvcc.Hash
-	batch            engine.Batch // the changes of the current turn
-	spareOutcomes    []Outcome    // see RecycleOutcomes
-	entry            entryInBatch
-	views            views
-	publishedLeases  atomic.Pointer[lease.Table] // content.leases, for all goroutines but the applier
+
+	// batch has the uncommitted changes of the current turn. It is empty between turns.
+	batch engine.Batch
+
+	// spareOutcomes is the memory for the outcomes of the next turn, see RecycleOutcomes.
+	spareOutcomes []Outcome
+
+	entry entryInBatch
+
+	// views has the published views. Readers on any goroutine acquire the newest one.
+	views views
+
+	// publishedLeases is content.leases for goroutines other than the applier. They must not read
+	// content, because Reload replaces it.
+	publishedLeases atomic.Pointer[lease.Table]
 }
 
 // content is the state that was loaded from an engine. Reload replaces all of it.
@@ -109,28 +136,39 @@ type content struct {
 	alarms     *alarm.Table
 	users      *auth.Table
 
-	applied          Applied
-	encodedConfState []byte // applied.ConfState, encoded
-	tableSizes       tableSizes
-	// partialRevision is set if a crash has left a part of an unfinished entry in the engine. It is
-	// the revision of this entry. The next turn deletes the part.
+	// applied is the position of the last applied entry. During a turn it is ahead of the engine
+	// and of the newest view.
+	applied Applied
+
+	// encodedConfState is always the encoding of applied.ConfState. Every batch contains it.
+	encodedConfState []byte
+
+	tableSizes tableSizes
+
+	// partialRevision is the revision of an unfinished entry of which a crash has left a part in
+	// the engine, 0 for none. The next turn deletes the part.
 	partialRevision int64
 }
 
-// View is all of the state at the end of one turn. It never changes.
+// View is the whole state at the end of one turn. It never changes.
 type View struct {
 	KV      *mvcc.View
 	Members *membership.View
 	Alarms  *alarm.View
 	Auth    *auth.View
 	Applied Applied
+
 	// QuotaBytes is the size that counts towards the space quota.
 	QuotaBytes int64
+
 	// CompactionHashes are the checksums of the last compactions that this process has carried out,
 	// by revision.
 	CompactionHashes []mvcc.Hash
 
-	pins    atomic.Int64 // the number of callers that have acquired the view and not released it
+	// pins is the number of callers that have acquired the view and not released it. Any goroutine
+	// may change it.
+	pins atomic.Int64
+
 	metrics *Metrics
 	engine  *pinnedEngine
 }
@@ -143,8 +181,8 @@ func (v *View) EngineSnapshot() (engine.Snapshot, error) { return v.engine.Snaps
 func (v *View) Range(o mvcc.RangeOptions) (mvcc.RangeResult, error) {
 	res, err := v.KV.Range(o)
 	if err == nil || errors.Is(err, mvcc.ErrFuture) || errors.Is(err, mvcc.ErrCompacted) {
-		// after other errors, such as mvcc.ErrCold, the caller may repeat the range with other
-		// options
+		// Other errors are not counted. After mvcc.ErrCold, for example, the caller may repeat the
+		// range with other options.
 		v.metrics.Ranges.Add(1)
 	}
 	return res, err
@@ -165,16 +203,18 @@ func Open(eng engine.Engine, cfg Config) (_ *State, err error) {
 		return nil, fmt.Errorf("state: open: %w", err)
 	}
 	s.cfg.LoadOptions.IndexFile = nil // the file does not fit the content that Reload loads
+
 	s.publishedLeases.Store(s.leases)
 	s.publishView()
 	return s, nil
 }
 
-// Reload loads the state anew. The applier calls it after a snapshot of another member has replaced
-// the engine's content. Afterwards LoadedLeases returns the new leases, as after Open, and
-// AuthChanges of the next turn end all tokens and cached passwords. The checksums of earlier
-// compactions are dropped. Older views continue to read the engine that was replaced. After an
-// error the member must stop.
+// Reload loads the state again. The applier calls it after a snapshot of another member has
+// replaced the engine's content. After an error the member must stop.
+//
+// Afterwards LoadedLeases returns the new leases, as after Open. The AuthChanges of the next turn
+// invalidate all tokens and cached passwords. The checksums of earlier compactions are dropped.
+// Older views continue to read the engine that was replaced.
 func (s *State) Reload() (*View, error) {
 	cfg := s.cfg
 	if resident, most := s.views.newest.Load().KV.ResidentBytes(); most > 0 {
@@ -182,6 +222,7 @@ func (s *State) Reload() (*View, error) {
 		// the limit.
 		cfg.LoadOptions.MaxLoadedBytes = max(1, most-resident)
 	}
+
 	next, err := loadContent(s.eng, cfg)
 	if err == nil && next.applied.Index < s.applied.Index {
 		next.viewEngine.release()
@@ -191,12 +232,18 @@ func (s *State) Reload() (*View, error) {
 	if err != nil {
 		return nil, fmt.Errorf("state: reload: %w", err)
 	}
+
 	replaced := s.viewEngine
 	s.content, s.compactionHashes = next, nil
 	s.publishedLeases.Store(s.leases)
 	v := s.publishView()
-	replaced.markReplaced(s.views.retired) // publishView has added the last view of the old state, if it is in use
-	s.views.forgetRetired()                // readers of the old engine do not delay compactions of the new one
+
+	// The order matters: publishView has retired the last view of the old state if it is in use, so
+	// retired now has all views that read the old engine.
+	replaced.markReplaced(s.views.retired)
+
+	// Readers of the old engine must not delay compactions of the new one.
+	s.views.forgetRetired()
 	return v, nil
 }
 
@@ -213,11 +260,13 @@ func loadContent(eng engine.Engine, cfg Config) (c content, err error) {
 			c.viewEngine.release()
 		}
 	}()
+
 	sn, err := c.viewEngine.Snapshot()
 	if err != nil {
 		return c, err
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
+
 	if c.applied, err = readApplied(sn.Get(appliedKey)); err != nil {
 		return c, err
 	}
@@ -227,6 +276,7 @@ func loadContent(eng engine.Engine, cfg Config) (c content, err error) {
 	if c.encodedConfState, err = proto.Marshal(c.applied.ConfState); err != nil {
 		return c, err
 	}
+
 	if c.members, err = membership.Load(sn, cfg.MaxLearners); err != nil {
 		return c, err
 	}
@@ -242,6 +292,8 @@ func loadContent(eng engine.Engine, cfg Config) (c content, err error) {
 	if c.tableSizes, err = loadTableSizes(sn); err != nil {
 		return c, err
 	}
+
+	// The keys come last, because loading attaches them to their leases.
 	var attachErr error
 	o := cfg.LoadOptions
 	o.BeforeRevision, o.Unobserved = c.partialRevision, cfg.Unobserved
@@ -258,7 +310,8 @@ func (s *State) Applied() Applied { return s.applied }
 // AppliedIndex returns the index up to which readers see entries. Any goroutine may call it.
 func (s *State) AppliedIndex() uint64 { return s.views.newest.Load().Applied.Index }
 
-// RetiredViewCount returns how many older views were still read at the end of the last turn.
+// RetiredViewCount returns the number of older views that still had readers at the end of the last
+// turn.
 func (s *State) RetiredViewCount() int64 { return s.views.retiredCount.Load() }
 
 // Metrics returns the numbers of operations on keys since Open.
@@ -271,8 +324,8 @@ func (s *State) Leases() *lease.Table { return s.publishedLeases.Load() }
 // applier calls it once after Open or Reload.
 func (s *State) LoadedLeases() []lease.Change { return s.leases.DrainChanges() }
 
-// AcquireView returns the newest view. The caller must Release it soon: while it is held,
-// compaction removes nothing that it can read.
+// AcquireView returns the newest view. The caller must Release it soon: compaction does not remove
+// data that a held view can read.
 func (s *State) AcquireView() *View { return s.views.acquire() }
 
 // publishView makes the current state visible to readers, and returns its view. The batch must have
@@ -311,7 +364,7 @@ func (s *State) ReadEvents(from, to int64, key, end []byte, fn func(watch.Event)
 	return err
 }
 
-// ReadKV returns what a revision of a key holds, nil if a compaction has removed it.
+// ReadKV returns the encoded key-value of a revision, nil if a compaction has removed it.
 func (s *State) ReadKV(at watch.KVRef) ([]byte, error) {
 	v := s.AcquireView()
 	defer v.Release()
@@ -321,7 +374,7 @@ func (s *State) ReadKV(at watch.KVRef) ([]byte, error) {
 // Users returns the users and roles of the newest view.
 func (s *State) Users() *auth.View { return s.views.newest.Load().Auth }
 
-// QuotaBytes returns what the space quota counts, as of the newest view.
+// QuotaBytes returns the size that counts towards the space quota, as of the newest view.
 func (s *State) QuotaBytes() int64 { return s.views.newest.Load().QuotaBytes }
 
 // Alarms returns the alarms of the newest view.
@@ -336,16 +389,22 @@ func (s *State) Revisions() (current, compacted int64) {
 // views has the newest view, which any goroutine may acquire, and the older views that still have
 // readers.
 type views struct {
+	// newest is the view that readers acquire. Only the applier replaces it. It is never nil after
+	// Open.
 	newest atomic.Pointer[View]
-	// retired has the older views. Only the applier uses it. Others read retiredCount, its length
-	// at the end of the last turn.
-	retired      []*View
+
+	// retired has the older views that had readers at the last call of publish. Only the applier
+	// uses it.
+	retired []*View
+
+	// retiredCount is len(retired), for other goroutines.
 	retiredCount atomic.Int64
 }
 
 // acquire returns the newest view and counts the caller as a reader, without a lock. The applier
-// may publish another view between the two steps. It may then have seen no reader, and not know
-// that the view is in use. So acquire tries again.
+// may publish another view between loading and pinning. It may then have seen no reader of the old
+// view, and not retired it. So acquire checks that the pinned view is still the newest, and retries
+// otherwise.
 func (l *views) acquire() *View {
 	for {
 		v := l.newest.Load()
@@ -360,6 +419,8 @@ func (l *views) acquire() *View {
 // publish replaces the newest view. It adds the old one to retired if it has readers, and removes
 // those that have none any more.
 func (l *views) publish(v *View) {
+	// Swap before reading pins. A reader that pins the old view later notices the swap and retries,
+	// see acquire.
 	old := l.newest.Swap(v)
 	l.retired = slices.DeleteFunc(l.retired, func(r *View) bool { return r.pins.Load() == 0 })
 	if old != nil && old.pins.Load() != 0 {
@@ -391,10 +452,15 @@ func (l *views) oldestReadable() int64 {
 // the engine, it stays open until the last of these views is released.
 type pinnedEngine struct {
 	engine.Engine
+
+	// release unpins the engine. It may be called more than once.
 	release func()
 
+	// replaced is set once the engine is replaced or the State is closed. It is set after mu.views
+	// is complete.
 	replaced atomic.Bool
-	mu       struct {
+
+	mu struct {
 		sync.Mutex
 		views []*View // the views that were in use when the engine was replaced
 	}
@@ -416,6 +482,9 @@ func (c *pinnedEngine) markReplaced(views []*View) {
 	c.mu.Lock()
 	c.mu.views = append(c.mu.views, views...)
 	c.mu.Unlock()
+
+	// Set replaced before checking the pins. Either this check sees that the last reader has left,
+	// or that reader sees replaced and checks again in View.Release.
 	c.replaced.Store(true)
 	c.releaseIfUnused()
 }
@@ -437,8 +506,10 @@ func (c *pinnedEngine) releaseIfUnused() {
 // Reading a key for a compare or for a previous value counts as a range.
 type Metrics struct {
 	Ranges, Puts, Deletes atomic.Int64
+
 	// Txns is the number of steps with more than one operation.
 	Txns atomic.Int64
+
 	// PutBytes is the size of the keys and values that were put.
 	PutBytes atomic.Int64
 }
@@ -452,6 +523,7 @@ func (w *Metrics) addStep(s *stepCounts) {
 	if s.ranges+s.puts+s.deletes > 1 {
 		w.Txns.Add(1)
 	}
+
 	w.Ranges.Add(s.ranges)
 	if s.puts > 0 {
 		w.Puts.Add(s.puts)
@@ -460,6 +532,7 @@ func (w *Metrics) addStep(s *stepCounts) {
 	if s.deletes > 0 {
 		w.Deletes.Add(s.deletes)
 	}
+
 	*s = stepCounts{}
 }
 
@@ -493,6 +566,7 @@ func RequestKind(r *pb.InternalRaftRequest) string {
 	case r.LeaseRevoke != nil:
 		return "LeaseRevoke"
 	}
+
 	kind := "Unknown"
 	r.ProtoReflect().Range(func(d protoreflect.FieldDescriptor, _ protoreflect.Value) bool {
 		if d.Message() == nil || d.Name() == "header" {

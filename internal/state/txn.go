@@ -25,6 +25,7 @@ type txnPlan struct {
 	succeeded bool            // whether all compares hold
 	ops       []*pb.RequestOp // the operations of the chosen branch
 	nested    []txnPlan       // for the nested transactions among ops, in order
+
 	// ranges is the number of reads before the execution, for Metrics. checkOps adds the reads of
 	// keys whose value or lease a put keeps.
 	ranges int64
@@ -54,6 +55,7 @@ func planTxn(r rangeReader, req *pb.TxnRequest) (txnPlan, error) {
 			break
 		}
 	}
+
 	for _, op := range p.ops {
 		if t, ok := op.GetRequest().(*pb.RequestOp_RequestTxn); ok {
 			n, err := planTxn(r, t.RequestTxn)
@@ -82,10 +84,12 @@ func compareHolds(r rangeReader, c *pb.Compare) (bool, error) {
 		kv, _ := txn.KeyMetadata(c.GetKey())
 		return compareKV(c, &kv), nil
 	}
+
 	o := mvcc.RangeOptions{Key: c.GetKey(), End: c.GetRangeEnd(), Limit: comparePageKeys, MaxBytes: comparePageBytes}
 	if c.GetTarget() != pb.Compare_VALUE {
 		o.Cold = mvcc.ColdOmit
 	}
+
 	for first := true; ; first = false {
 		res, err := r.Range(o)
 		if err != nil {
@@ -94,6 +98,7 @@ func compareHolds(r rangeReader, c *pb.Compare) (bool, error) {
 		if len(res.KVs) == 0 {
 			return !first || c.GetTarget() != pb.Compare_VALUE && compareKV(c, &mvcc.KeyValue{}), nil
 		}
+
 		var kv mvcc.KeyValue
 		for _, b := range res.KVs {
 			if kv, err = mvcc.DecodeKeyValue(b); err != nil {
@@ -103,10 +108,11 @@ func compareHolds(r rangeReader, c *pb.Compare) (bool, error) {
 				return false, nil
 			}
 		}
+
 		if !res.More {
 			return true, nil
 		}
-		o.Key = append(bytes.Clone(kv.Key), 0)
+		o.Key = append(bytes.Clone(kv.Key), 0) // the next page begins after the last key
 	}
 }
 
@@ -127,6 +133,7 @@ func compareKV(c *pb.Compare, kv *mvcc.KeyValue) bool {
 	case pb.Compare_LEASE:
 		order = cmp.Compare(kv.LeaseID, c.GetLease())
 	}
+
 	switch c.GetResult() {
 	case pb.Compare_EQUAL:
 		return order == 0
@@ -143,8 +150,8 @@ func compareKV(c *pb.Compare, kv *mvcc.KeyValue) bool {
 // revisionLimits are the newest and the oldest revision at which a transaction may read.
 type revisionLimits struct{ current, compacted int64 }
 
-// checkOps rejects a transaction of which an operation would fail, because executed operations
-// cannot be undone. It runs before the first change.
+// checkOps rejects a transaction if one of its operations would fail. It runs before the first
+// change, because executed operations cannot be undone.
 func (p *txnPlan) checkOps(r rangeReader, leases *lease.Table, l revisionLimits) error {
 	nested := p.nested
 	for _, op := range p.ops {
@@ -239,12 +246,14 @@ func (v *View) ReadTxn(req *pb.TxnRequest, reserve mvcc.Reserver, canceled func(
 	if err != nil {
 		return request.Result{Err: err}
 	}
+
 	res := &TxnResponse{Succeeded: p.succeeded}
 	for _, op := range p.ops {
 		t, ok := op.GetRequest().(*pb.RequestOp_RequestRange)
 		if !ok {
 			return request.Result{Err: errWriteInRead}
 		}
+
 		o := RangeOptions(t.RequestRange)
 		o.Reserve = reserve
 		r, err := reader.Range(o)
@@ -253,6 +262,7 @@ func (v *View) ReadTxn(req *pb.TxnRequest, reserve mvcc.Reserver, canceled func(
 		}
 		res.Ops = append(res.Ops, OpResponse{Revision: r.Revision, Range: &r})
 	}
+
 	if p.totalRanges()+int64(len(p.ops)) > 1 { // a single operation is not counted as a transaction, see Metrics
 		v.metrics.Txns.Add(1)
 	}
