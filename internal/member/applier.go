@@ -28,23 +28,29 @@ type ApplierConfig struct {
 	Config
 	Engine  engine.Engine
 	Flusher *Flusher
-	// Requests has the requests of this member, Expiry the times at which leases expire, and Hub
-	// the watches.
+
+	// Requests tracks the requests of this member. Expiry has the expiry times of leases. Hub
+	// delivers events to watches.
 	Requests *Tracker
 	Expiry   *lease.Expiry
 	Hub      *watch.Hub
+
 	// Pace is the pace of compactions. Zero fields mean etcd's defaults.
 	Pace CompactionPace
-	// ReplayEnd is the index of the last entry that the log had at the start.
+
+	// ReplayEnd is the index of the last entry that was in the log when the member started.
 	ReplayEnd uint64
 
-	// TurnApplied is called when readers can see a turn, before its requests are answered. entries
-	// are those of the log that the turn has applied. They are shared and must not be changed.
+	// TurnApplied is called after a turn becomes visible to readers, and before its requests are
+	// answered. entries are the log entries that the turn has applied. They are shared and must not
+	// be changed.
 	TurnApplied func(entries []*raftpb.Entry, t *state.ApplyResult, now time.Time, took time.Duration)
-	// InstallSnapshot replaces the engine in use by that of a snapshot, and StateReplaced is called
-	// when the state has followed.
+
+	// InstallSnapshot replaces the engine in use by that of a snapshot. StateReplaced is called
+	// after the state has been loaded from the new engine.
 	InstallSnapshot func(b consensus.Batch) error
 	StateReplaced   func(v *state.View, now time.Time)
+
 	// UpdateMembers is called with the current members at the start, and whenever they or the
 	// cluster version change.
 	UpdateMembers func(v *membership.View) error
@@ -53,13 +59,19 @@ type ApplierConfig struct {
 // Applier owns the state: no other goroutine applies entries or removes compacted revisions.
 type Applier struct {
 	ApplierConfig
+
+	// Only the goroutine of Run uses remover, members and entries. It passes jobs to hasher, which
+	// runs on the goroutine of RunHasher.
 	remover *remover
 	hasher  *hasher
 	members *membership.View // as last passed to UpdateMembers
-	entries []state.Entry    // a buffer of decodeEntries
+	entries []state.Entry    // reused by decodeEntries
 
+	// installing is true while replaceState runs. Any goroutine may read it.
 	installing atomic.Bool
-	// replacing is held while a snapshot replaces the engine and its state.
+
+	// replacing is held while a snapshot replaces the engine and its state. KeyIndexWriter takes it
+	// to get an engine and a state that belong together.
 	replacing sync.Mutex
 }
 
@@ -81,8 +93,8 @@ func NewApplier(c ApplierConfig) *Applier {
 // CompactionMetrics returns etcd's metrics about compactions.
 func (a *Applier) CompactionMetrics() []prometheus.Collector { return a.remover.metrics.collectors() }
 
-// InstallingSnapshot reports whether a snapshot is replacing the state. The time that takes grows
-// with the data.
+// InstallingSnapshot reports whether a snapshot is replacing the state. The duration of that grows
+// with the size of the data.
 func (a *Applier) InstallingSnapshot() bool { return a.installing.Load() }
 
 // RunHasher computes the checksums of compactions until ctx ends.
@@ -94,24 +106,26 @@ const dropRootsInterval = 5 * time.Second
 
 // Run applies committed entries until consensus closes the queue.
 //
-// It also carries out compactions: between the batches, it removes the revisions that a compaction
-// has made unreadable, a few in each step. The hasher computes a checksum of the store for each
-// compaction, by which members compare their data, and needs the same revisions for it. So the
-// removal begins when the hasher has taken a snapshot of them, and the compaction is complete when
-// the checksum has arrived too.
+// Run also carries out compactions. Between batches, it removes the revisions that a compaction has
+// made unreadable, a few in each step. The hasher needs the same revisions for the compaction's
+// checksum, by which members compare their data. So removal begins only when the hasher has taken a
+// snapshot of them. The compaction is complete when they are removed and the checksum has arrived.
 func (a *Applier) Run() error {
 	dropRoots := time.NewTicker(dropRootsInterval)
 	defer dropRoots.Stop()
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	var nextStep <-chan time.Time // receives when the next step of a compaction is due; nil if none is planned
+	var nextStep <-chan time.Time // fires when the next compaction step is due; nil if none is planned
+
 	a.remover.resumeInterrupted()
+
 	v := a.State.AcquireView()
 	err := a.updateMembers(v.Members)
 	v.Release()
 	if err != nil {
 		return err
 	}
+
 	for {
 		var pause time.Duration // before the next step
 		snapshotTaken, hashComputed := a.remover.hashChannels()
@@ -138,6 +152,7 @@ func (a *Applier) Run() error {
 			a.Flusher.noteRemoved()
 			pause = a.remover.stepPause()
 		}
+
 		if nextStep == nil && a.remover.stepDue() {
 			timer.Reset(pause)
 			nextStep = timer.C
@@ -145,16 +160,19 @@ func (a *Applier) Run() error {
 	}
 }
 
-// applyBatch applies a batch from consensus: it installs the snapshot, or applies the entries in as
-// many turns as they need. The Flusher then counts the entries, to flush the engine in time.
+// applyBatch applies a batch from consensus. It installs the batch's snapshot, or applies its
+// entries in as many turns as they need. It reports the entries to the Flusher, which decides when
+// a flush is due.
 func (a *Applier) applyBatch(b consensus.Batch) error {
 	if b.Snapshot != nil {
 		return a.replaceState(b)
 	}
+
 	entries, size, err := a.decodeEntries(b.Entries)
 	if err != nil {
 		return err
 	}
+
 	for rest := entries; len(rest) > 0; {
 		n, err := a.applyTurn(b, rest)
 		if err != nil {
@@ -162,45 +180,56 @@ func (a *Applier) applyBatch(b consensus.Batch) error {
 		}
 		rest = rest[n:]
 	}
+
 	a.Flusher.noteApplied(len(entries), size)
 	a.entries = request.Recycle(entries)
 	return nil
 }
 
-// applyTurn applies as many of the entries as fit in one turn, and returns their number. entries
-// are those of the batch that earlier turns have not applied. When the new state can be read,
-// applyTurn informs the parts of the member that depend on it, and answers the clients whose
-// requests were applied.
+// applyTurn applies as many of the entries as fit in one turn, and returns their number. entries is
+// the part of the batch that earlier turns have not applied. Once the new state is readable,
+// applyTurn informs the parts of the member that depend on it. It then answers the applied
+// requests.
 func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, error) {
 	start := time.Now()
 	turn, err := a.State.Apply(entries)
 	if err != nil {
 		return 0, err
 	}
+
 	now, index := time.Now(), turn.View.Applied.Index
 	took := now.Sub(start)
 	a.Requests.applyStarted.Record(index, start)
 	a.Requests.applyFinished.Record(index, now)
+
 	logged := b.Entries[len(b.Entries)-len(entries):]
 	a.TurnApplied(logged[:turn.AppliedEntries], turn, now, took)
+
+	// Expiry must have the changes before the applied index advances below. From then on, renewals
+	// no longer find these entries in UnappliedLeases.
 	if len(turn.LeaseChanges) > 0 {
 		a.Expiry.ApplyChanges(turn.LeaseChanges, now)
 	}
-	// also without events: progress notifications need the revision
+
+	// Publish a turn without events too: progress notifications need the revision.
 	a.Hub.Publish(turn.Events, turn.View.KV.CurrentRevision())
-	// An entry that the log had at the start has raised its alarm before, and the alarm may have
-	// been disarmed since.
+
+	// A replayed entry has raised its alarm before the restart, and the alarm may have been
+	// disarmed since.
 	if turn.OverQuotaIndex > a.ReplayEnd {
 		a.Requests.quota.reportExceeded()
 	}
-	// This comes before the answers: a client with the answer to a membership change may ask at
-	// once whether raft has applied it.
+
+	// Inform consensus before the clients. A client that has the response to a membership change
+	// may ask at once whether raft has applied it.
 	if turn.AppliedEntries == len(entries) {
 		a.Consensus.BatchApplied(b, turn.ConfChanges)
 	}
+
 	a.Requests.pending.answerApplied(turn.Outcomes)
 	a.State.RecycleOutcomes(turn)
 	a.Requests.applied.Advance(index)
+
 	if slow := a.Live.Load().SlowApply; took > slow {
 		a.Logger.Warn("apply request took too long", zap.Duration("took", took),
 			zap.Duration("expected-duration", slow),
@@ -215,21 +244,28 @@ func (a *Applier) replaceState(b consensus.Batch) error {
 	start := time.Now()
 	a.installing.Store(true)
 	defer a.installing.Store(false)
+
+	// Abandon the compaction first, so that the hasher ignores errors from the replaced engine.
 	a.remover.abandonCompaction()
 	view, err := a.installSnapshot(b)
 	if err != nil {
 		return err
 	}
+
+	// The order is that of applyTurn: the dependent parts learn of the new state before waiting
+	// requests are woken.
 	a.StateReplaced(view, time.Now())
 	a.Expiry.ReloadLeases(a.State.LoadedLeases(), time.Now())
 	a.Hub.Publish(nil, view.KV.CurrentRevision())
 	a.Consensus.BatchApplied(b, nil)
 	a.Requests.removed.Advance(removedUpTo(a.State.FinishedCompaction()))
 	a.Requests.applied.Advance(view.Applied.Index)
+
 	if err := a.updateMembers(view.Members); err != nil {
 		return err
 	}
-	a.Flusher.RequestFlush() // after it, the log from before the snapshot can be cut
+
+	a.Flusher.RequestFlush() // the flush allows the log before the snapshot to be cut
 	a.Logger.Info("applied snapshot", zap.Uint64("snapshot-index", view.Applied.Index),
 		zap.Uint64("snapshot-term", view.Applied.Term),
 		zap.Int64("current-revision", view.KV.CurrentRevision()), zap.Duration("took", time.Since(start)))
@@ -247,8 +283,8 @@ func (a *Applier) installSnapshot(b consensus.Batch) (*state.View, error) {
 	return a.State.Reload()
 }
 
-// updateMembers calls UpdateMembers if the members of the cluster or the cluster version have
-// changed: v is then another pointer.
+// updateMembers calls UpdateMembers if the members or the cluster version have changed. Each change
+// yields a new view, so comparing the pointers is enough.
 func (a *Applier) updateMembers(v *membership.View) error {
 	if v == a.members {
 		return nil
@@ -277,6 +313,7 @@ func (a *Applier) decodeEntries(in []*raftpb.Entry) (out []state.Entry, size int
 				e.GetIndex(), e.GetType())
 		}
 	}
+
 	a.Requests.pending.fillRequests(out)
 	return out, size, nil
 }

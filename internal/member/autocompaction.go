@@ -19,6 +19,7 @@ func (t *Tracker) RunAutoCompaction(ctx context.Context, cfg *config.Config) err
 	if err != nil || retention <= 0 {
 		return err
 	}
+
 	var policy compactionPolicy
 	mode, kept := "periodic", zap.Duration("compact-period", retention)
 	if cfg.AutoCompactionMode == config.CompactionRevision {
@@ -28,6 +29,7 @@ func (t *Tracker) RunAutoCompaction(ctx context.Context, cfg *config.Config) err
 		current, _ := t.cfg.State.Revisions()
 		policy = newPeriodicCompaction(retention, time.Now(), current)
 	}
+
 	Every(ctx, policy.Interval(), func(time.Time) {
 		now := time.Now() // the tick may be old after a slow compaction
 		current, _ := t.cfg.State.Revisions()
@@ -35,12 +37,14 @@ func (t *Tracker) RunAutoCompaction(ctx context.Context, cfg *config.Config) err
 		if !due {
 			return
 		}
+
 		t.cfg.Logger.Info("starting auto "+mode+" compaction", zap.Int64("revision", revision), kept)
 		if err := t.Compact(ctx, revision); err != nil {
 			t.cfg.Logger.Warn("failed auto "+mode+" compaction", zap.Int64("revision", revision), kept,
 				zap.Duration("retry-interval", policy.Interval()), zap.Error(err))
 			return
 		}
+
 		t.cfg.Logger.Info("completed auto "+mode+" compaction", zap.Int64("revision", revision), kept,
 			zap.Duration("took", time.Since(now)))
 		policy.CompactionDone(time.Now(), revision)
@@ -48,7 +52,8 @@ func (t *Tracker) RunAutoCompaction(ctx context.Context, cfg *config.Config) err
 	return nil
 }
 
-// Compact compacts to a revision. It returns nil if that was done before.
+// Compact compacts the store up to a revision. It returns nil if the store is already compacted
+// that far.
 func (t *Tracker) Compact(ctx context.Context, revision int64) error {
 	err := t.Commit(ctx, &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: revision}})
 	if errors.Is(err, mvcc.ErrCompacted) {
@@ -61,26 +66,30 @@ func (t *Tracker) Compact(ctx context.Context, revision int64) error {
 type compactionPolicy interface {
 	// Interval returns the interval at which CompactionDue must be called.
 	Interval() time.Duration
-	// CompactionDue gets the time and the current revision, and returns the revision to compact to,
-	// if a compaction is due. It is due only on the leader. The other members call CompactionDue
-	// too, so that they know the earlier revisions if they become the leader.
+
+	// CompactionDue takes the time and the current revision. If a compaction is due, it returns the
+	// revision to compact to. A compaction is due only on the leader. The other members call
+	// CompactionDue too, so that they know the earlier revisions if they become the leader.
 	CompactionDue(now time.Time, current int64, isLeader bool) (revision int64, due bool)
+
 	// CompactionDone records that the store is compacted up to revision. It is not called for a
 	// failed compaction, so that the next CompactionDue tries again.
 	CompactionDone(now time.Time, revision int64)
 }
 
 const (
-	// samplesPerWindow is how many times per window the revision is recorded; etcd's figure.
+	// samplesPerWindow is how many times per window the revision is recorded, as in etcd.
 	samplesPerWindow = 10
-	// maxWindow is the longest time between two compactions, however long revisions are kept;
-	// etcd's figure.
+
+	// maxWindow is the longest time between two compactions, however long revisions are kept. The
+	// value is etcd's.
 	maxWindow = time.Hour
+
 	// minInterval is the shortest interval, so that a retention of nanoseconds does not keep a
 	// processor busy.
 	minInterval = time.Millisecond
-	// revisionInterval is the interval of the policy that keeps a number of revisions; etcd's
-	// figure.
+
+	// revisionInterval is the interval of revisionCompaction, as in etcd.
 	revisionInterval = 5 * time.Minute
 )
 
@@ -91,19 +100,26 @@ const (
 type periodicCompaction struct {
 	period, interval time.Duration
 	maxSamples       int // number of samples to keep
-	samples          []int64
-	wait             time.Duration // from last to the next compaction
-	last             time.Time     // when the last compaction ended, at first the start
-	done             int64         // the revision of that compaction
+
+	// samples has the recorded revisions, oldest first. Invariant: 1 <= len(samples) <= maxSamples.
+	samples []int64
+
+	wait time.Duration // the time between last and the next compaction
+	last time.Time     // when the last compaction ended; initially the start
+	done int64         // the revision of that compaction
 }
 
-// newPeriodicCompaction returns the policy for a period above 0. It starts at the time now, when
-// the store was at the revision current.
+// newPeriodicCompaction returns the policy for a period, which must be positive. now and current
+// are the time and the store's revision at the start.
 func newPeriodicCompaction(period time.Duration, now time.Time, current int64) *periodicCompaction {
 	every := max(min(period, maxWindow)/samplesPerWindow, minInterval)
 	return &periodicCompaction{
-		period: period, interval: every, maxSamples: int(period/every) + 1,
-		samples: []int64{current}, wait: period, last: now,
+		period:     period,
+		interval:   every,
+		maxSamples: int(period/every) + 1,
+		samples:    []int64{current},
+		wait:       period,
+		last:       now,
 	}
 }
 
@@ -115,10 +131,12 @@ func (p *periodicCompaction) Interval() time.Duration { return p.interval }
 func (p *periodicCompaction) CompactionDue(now time.Time, current int64, isLeader bool) (revision int64, due bool) {
 	revision = p.samples[0]
 	due = isLeader && now.Sub(p.last) >= p.wait && revision != p.done
+
 	p.samples = append(p.samples, current)
 	if len(p.samples) > p.maxSamples {
 		p.samples = p.samples[1:]
 	}
+
 	if due {
 		p.wait = min(p.period, maxWindow) // only the first compaction waits for a whole period
 	}
@@ -132,6 +150,7 @@ func (p *periodicCompaction) CompactionDone(now time.Time, revision int64) {
 
 // revisionCompaction keeps a fixed number of revisions.
 type revisionCompaction struct {
+	// retention is the number of revisions to keep. done is the revision of the last compaction.
 	retention, done int64
 }
 

@@ -24,15 +24,18 @@ const (
 	// sliceRevisions is how many revisions and keys are examined between two checks of the clock.
 	// They take about 125 µs of processor time.
 	sliceRevisions = 100
-	// maxStepTime ends a step before its batch is complete. Writes wait while a step runs; compared
-	// with the sync of the log this delay is small.
+
+	// maxStepTime ends a step before its batch is complete. Writes wait while a step runs, but this
+	// delay is small compared with a sync of the log.
 	maxStepTime = 500 * time.Microsecond
+
 	// removalShare limits removal to 1/removalShare of the applier's time. If steps take long,
 	// because the processors or the engine are busy, the pauses grow with them.
 	removalShare = 5
 )
 
-// pauseAfter returns the pause after a step that examined looked revisions in the time took.
+// pauseAfter returns the pause after a step. looked is the number of revisions that the step has
+// examined, and took is its duration.
 func (p CompactionPace) pauseAfter(looked int, took time.Duration) time.Duration {
 	part := time.Duration(float64(p.Pause) * float64(looked) / float64(p.Batch))
 	return max(part, (removalShare-1)*took)
@@ -54,9 +57,9 @@ func (p CompactionPace) withDefaults() CompactionPace {
 	return p
 }
 
-// remover executes compactions, one at a time and in steps between the applier's turns. It belongs
-// to the applier. A compaction is finished when nothing is left to remove and the hasher has
-// computed its checksum.
+// remover executes compactions one at a time, in steps between the applier's turns. Only the
+// applier's goroutine uses it. A compaction is finished when nothing is left to remove and the
+// hasher has computed its checksum.
 type remover struct {
 	lg      *zap.Logger
 	state   *state.State
@@ -64,27 +67,36 @@ type remover struct {
 	hasher  *hasher
 	pace    CompactionPace
 	metrics *compactionMetrics
-	// removed is the watermark of removal, for which physical compactions wait.
+
+	// removed advances when a compaction has finished; see removedUpTo. Requests for a physical
+	// compaction wait for it.
 	removed *watermark
 
-	phase        removalPhase
-	job          *hashJob // of the current compaction
+	phase removalPhase
+
+	// These fields describe the current compaction. They are valid unless phase is removalIdle.
+	job          *hashJob
 	began        time.Time
-	removedCount int // the number of revisions that the current compaction has removed
-	nextPause    time.Duration
-	hash         *mvcc.Hash // of the current compaction, nil until the hasher has computed it
+	removedCount int           // revisions removed so far
+	nextPause    time.Duration // the pause before the next step
+	hash         *mvcc.Hash    // nil until the hasher has computed it
 }
 
+// removalPhase is the state of a remover. A compaction passes through the phases in order, and then
+// returns to removalIdle. An abandoned compaction returns there at once.
 type removalPhase uint8
 
 const (
 	// removalIdle: no compaction is under way.
 	removalIdle removalPhase = iota
-	// removalWaiting: the hasher has not begun; nothing may be removed.
+
+	// removalWaiting: the hasher has no snapshot yet, so nothing may be removed.
 	removalWaiting
+
 	// removalRunning: steps are due.
 	removalRunning
-	// removalEmpty: nothing is left to remove.
+
+	// removalEmpty: nothing is left to remove. The last step is due once the checksum is known.
 	removalEmpty
 )
 
@@ -96,8 +108,8 @@ func (r *remover) hashBegun() {
 	}
 }
 
-// hashChannels returns the channels of the current hash job: begun receives when the removal may
-// begin, and done when the checksum is known. They are nil if there is no job.
+// hashChannels returns the channels of the current hash job, or nil if there is no job. begun
+// receives when the removal may begin. done receives the checksum.
 func (r *remover) hashChannels() (begun <-chan struct{}, done <-chan mvcc.Hash) {
 	if r.phase == removalIdle {
 		return nil, nil
@@ -134,8 +146,8 @@ func (r *remover) resumeInterrupted() {
 	}
 }
 
-// removedUpTo converts the revision of a compaction into the value of a watermark. Revision 0 is a
-// valid one, and -1 stands for none.
+// removedUpTo converts the revision of a compaction into the value of a watermark. It adds one
+// because revision 0 is valid, and -1 stands for no compaction.
 func removedUpTo(revision int64) uint64 { return uint64(revision + 1) }
 
 // stepDue reports whether step has work to do.
@@ -152,18 +164,23 @@ func (r *remover) stepPause() time.Duration {
 	return r.nextPause
 }
 
-// step carries out the next step of the compaction: it removes some revisions, up to pace.Batch or
-// for maxStepTime. When nothing is left to remove and the checksum is known, it records the
-// compaction as complete.
+// step carries out the next step of the compaction. It examines up to pace.Batch revisions, and
+// stops early after maxStepTime. When nothing is left to remove and the checksum is known, it
+// records the compaction as complete.
 func (r *remover) step() error {
 	if !r.stepDue() {
 		return nil // a snapshot has replaced the state since the step was planned
 	}
+
 	start := time.Now()
+
+	// Add the checksum before the last step, so that the view that shows the compaction as finished
+	// has it.
 	finish := r.phase == removalEmpty
 	if finish && r.job.HashComparable {
 		r.state.AddCompactionHash(*r.hash)
 	}
+
 	var (
 		looked, removed int
 		done            state.RemovalResult
@@ -176,6 +193,7 @@ func (r *remover) step() error {
 		}
 		looked, removed = looked+slice, removed+done.Removed
 	}
+
 	took := time.Since(start)
 	if done.Blocked { // a reader still uses the revisions
 		r.nextPause = r.pace.Pause
@@ -183,6 +201,7 @@ func (r *remover) step() error {
 		r.nextPause = r.pace.pauseAfter(looked, took)
 		r.metrics.observeStep(removed, took)
 	}
+
 	r.removedCount += removed
 	if done.Empty {
 		r.phase = removalEmpty
@@ -200,6 +219,7 @@ func (r *remover) step() error {
 func (r *remover) finishCompaction(revision int64) {
 	took, files, live := time.Since(r.began), r.eng.Stats().DiskBytes, r.state.QuotaBytes()
 	r.metrics.observeCompaction(took, time.Now())
+
 	r.lg.Info("finished scheduled compaction", zap.Int64("compact-revision", revision), zap.Duration("took", took),
 		zap.Int("number-of-keys-compacted", r.removedCount), zap.Uint32("hash", r.hash.Sum),
 		zap.Int64("current-db-size-bytes", max(files, live)), zap.Int64("current-db-size-in-use-bytes", live))
@@ -210,6 +230,7 @@ func (r *remover) finishCompaction(revision int64) {
 		r.lg.Info("previous compaction was interrupted, skip storing compaction hash value",
 			zap.Int64("compact-revision", revision))
 	}
+
 	r.removed.Advance(removedUpTo(revision))
 }
 
@@ -218,20 +239,23 @@ func (r *remover) finishCompaction(revision int64) {
 type hasher struct {
 	state *state.State
 	pace  CompactionPace
-	// jobs holds the next job. There is one job at a time, but an abandoned one may still be
-	// running.
+
+	// jobs holds the next job, and has capacity 1. Only the applier sends on it. At most one job is
+	// current, but an abandoned one may still be running.
 	jobs chan *hashJob
 }
 
 // hashJob is the computation of one compaction's checksum.
 type hashJob struct {
 	mvcc.Compaction
-	// begun receives a value when the applier may begin to remove, done when the checksum is known.
-	// Both are buffered, so that the hasher never blocks.
+
+	// begun receives a value when the applier may begin to remove. done receives the checksum. Both
+	// are buffered, so that the hasher never blocks.
 	begun chan struct{}
 	done  chan mvcc.Hash
-	// abandoned says that the state was replaced. The checksum is then useless, and an error while
-	// computing it is ignored.
+
+	// abandoned is set by the applier when the state is replaced. The checksum is then useless, and
+	// the hasher ignores an error in computing it.
 	abandoned atomic.Bool
 }
 
@@ -239,14 +263,17 @@ func newHasher(s *state.State, p CompactionPace) *hasher {
 	return &hasher{state: s, pace: p, jobs: make(chan *hashJob, 1)}
 }
 
-// startJob starts a job. It is called by the applier, which has abandoned the previous job or has
-// its checksum.
+// startJob queues a job for the hasher, and does not block. Only the applier calls it, after it has
+// abandoned the previous job or received its checksum.
 func (h *hasher) startJob(c mvcc.Compaction) *hashJob {
 	job := &hashJob{Compaction: c, begun: make(chan struct{}, 1), done: make(chan mvcc.Hash, 1)}
+
+	// Make room: the previous job is still queued if it was abandoned before it began.
 	select {
-	case <-h.jobs: // it was abandoned before it began
+	case <-h.jobs:
 	default:
 	}
+
 	h.jobs <- job
 	return job
 }
@@ -276,7 +303,10 @@ func (h *hasher) computeHash(ctx context.Context, job *hashJob) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, sum.Close()) }()
+
+	// sum reads from its own snapshot of the engine, so the applier may remove revisions now.
 	job.begun <- struct{}{}
+
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for {
@@ -288,6 +318,7 @@ func (h *hasher) computeHash(ctx context.Context, job *hashJob) (err error) {
 		if job.abandoned.Load() {
 			return nil
 		}
+
 		done, err := sum.AddRevisions(h.pace.Batch)
 		if err != nil {
 			return err
@@ -300,8 +331,8 @@ func (h *hasher) computeHash(ctx context.Context, job *hashJob) (err error) {
 	}
 }
 
-// compactionMetrics are etcd's metrics of compactions. A step here compacts the index and the
-// engine together, so both pauses have the same value.
+// compactionMetrics are etcd's metrics of compactions. One step compacts the index and the engine
+// together, so indexPause and pause get the same values.
 type compactionMetrics struct {
 	indexPause, pause, total prometheus.Histogram
 	last                     prometheus.Gauge

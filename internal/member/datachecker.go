@@ -17,6 +17,7 @@ import (
 var (
 	// ErrInconsistent says that other members have different data at the same revision.
 	ErrInconsistent = errors.New("found data inconsistency with peers")
+
 	// ErrOtherCluster says that the member that was asked belongs to another cluster.
 	ErrOtherCluster = errors.New("cluster ID mismatch")
 )
@@ -24,14 +25,16 @@ var (
 // DataHash is a checksum, together with the state of the member that computed it.
 type DataHash struct {
 	mvcc.Hash
+
 	// CurrentRevision is the member's revision when it computed the checksum.
 	CurrentRevision int64
-	// CompactionFinished says that the compaction which the checksum takes into account has
-	// finished. It is set only in this member's own answers.
+
+	// CompactionFinished is true if the compaction that the checksum takes into account has
+	// finished. It is set only in this member's own checksums.
 	CompactionFinished bool
 }
 
-// PeerHash is another member with its answer, or with the error if it did not answer.
+// PeerHash is the checksum of another member, or the error if that member did not answer.
 type PeerHash struct {
 	ID   uint64
 	URLs []string
@@ -44,32 +47,41 @@ type PeerHash struct {
 type DataCheckerConfig struct {
 	Logger   *zap.Logger
 	MemberID uint64
+
 	// PeerCount returns the number of other members.
 	PeerCount func() int
+
 	// LocalHash computes this member's checksum up to a revision. The revision 0 is the current
 	// one.
 	LocalHash func(revision int64) (DataHash, error)
+
 	// CompactionHashes returns the checksums of this member's last compactions, oldest first. All
 	// of these compactions have finished.
 	CompactionHashes func() []mvcc.Hash
+
 	// FetchPeerHashes asks all other members for their checksum up to a revision. The result has an
 	// entry for each of them.
 	FetchPeerHashes func(ctx context.Context, revision int64) []PeerHash
+
 	// AwaitCommitted returns when this member has applied all entries that were committed before
 	// the call.
 	AwaitCommitted func(ctx context.Context) error
+
 	// RaiseAlarm raises the CORRUPT alarm for a member. The ID 0 means that the corrupt member is
 	// unknown. An alarm that is already raised does not change.
 	RaiseAlarm func(ctx context.Context, member uint64) error
 }
 
-// DataChecker runs the checks. Only one goroutine may use it at a time.
+// DataChecker compares the data of the members by checksums. Only one goroutine may use it at a
+// time.
 type DataChecker struct {
 	DataCheckerConfig
-	// lastEqual is the revision of the last compaction at which all members were equal. mismatches
-	// has the differences found at later compactions, by revision. It has at most as many entries
-	// as CompactionHashes returns.
-	lastEqual  int64
+
+	// lastEqual is the revision of the last compaction at which all members were equal.
+	lastEqual int64
+
+	// mismatches has the differences found at later compactions, by revision. It has at most as
+	// many entries as CompactionHashes returns.
 	mismatches map[int64]hashMismatch
 }
 
@@ -88,12 +100,14 @@ func (c *DataChecker) InitialCheck(ctx context.Context) error {
 	if c.PeerCount() == 0 {
 		return nil
 	}
+
 	self := zap.String("local-member-id", hexID(c.MemberID))
 	c.Logger.Info("starting initial corruption check", self)
 	own, err := c.LocalHash(0)
 	if err != nil {
 		return fmt.Errorf("%s failed to fetch hash (%w)", hexID(c.MemberID), err)
 	}
+
 	different := false
 	for _, p := range c.FetchPeerHashes(ctx, own.Revision) {
 		fields := append(localFields(c.MemberID, own), zap.String("remote-peer-id", hexID(p.ID)),
@@ -102,18 +116,22 @@ func (c *DataChecker) InitialCheck(ctx context.Context) error {
 			c.Logger.Warn(fetchErrorText(p.Err), append(fields, zap.Error(p.Err))...)
 			continue
 		}
+
 		if p.Sum == own.Sum {
 			continue
 		}
+
 		fields = append(fields, zap.Int64("remote-peer-revision", p.CurrentRevision),
 			zap.Int64("remote-peer-compact-revision", p.Compacted), zap.Uint32("remote-peer-hash", p.Sum))
 		if p.Compacted != own.Compacted {
 			c.Logger.Warn("found different compact revision values from remote peer", fields...)
 			continue
 		}
+
 		c.Logger.Warn("found different hash values from remote peer", fields...)
 		different = true
 	}
+
 	if different {
 		return fmt.Errorf("%s %w", hexID(c.MemberID), ErrInconsistent)
 	}
@@ -157,10 +175,12 @@ func (c *DataChecker) PeriodicCheck(ctx context.Context) error {
 	if err != nil || len(first) == 0 {
 		return err
 	}
+
 	second, err := c.findDifferences(ctx)
 	if err != nil {
 		return err
 	}
+
 	for _, s := range first {
 		if slices.Contains(second, s) {
 			c.Logger.Error(s.what+"; raising the CORRUPT alarm", zap.String("suspect-member-id", hexID(s.member)),
@@ -172,14 +192,15 @@ func (c *DataChecker) PeriodicCheck(ctx context.Context) error {
 }
 
 // findDifferences compares this member, the leader, with all others once. It computes its own
-// checksum before and after it asks them. The first one has the revision that the others are asked
-// for. The second one shows whether this member's own data has changed without a write.
+// checksum before and after it asks them. The first checksum gives the revision to ask for. The
+// second shows whether this member's data has changed without a write.
 func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, err error) {
 	before, err := c.LocalHash(0)
 	if err != nil {
 		return nil, err
 	}
 	peers := c.FetchPeerHashes(ctx, before.Revision)
+
 	if err := c.AwaitCommitted(ctx); err != nil {
 		return nil, err
 	}
@@ -187,10 +208,12 @@ func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, 
 	if err != nil {
 		return nil, err
 	}
+
 	if !before.CompactionFinished || !after.CompactionFinished {
 		c.Logger.Info("skipped peer corruption check; a compaction is under way")
 		return nil, nil
 	}
+
 	suspect := func(what string, member uint64, fields ...zap.Field) {
 		c.Logger.Warn(what, append(localFields(c.MemberID, before), fields...)...)
 		found = append(found, difference{what, member, before.Compacted})
@@ -198,6 +221,7 @@ func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, 
 	if after.Revision == before.Revision && after.Compacted == before.Compacted && after.Sum != before.Sum {
 		suspect("found hash mismatch", c.MemberID, zap.Uint32("hash-2", after.Sum))
 	}
+
 	checked := 0
 	for _, p := range peers {
 		if p.Err != nil {
@@ -208,8 +232,9 @@ func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, 
 			zap.String("follower-peer-id", hexID(p.ID)), zap.Int64("follower-revision", p.CurrentRevision),
 			zap.Int64("follower-compact-revision", p.Compacted), zap.Uint32("follower-hash", p.Sum),
 		}
-		// This member is the leader and has applied all committed entries since, so no follower can
-		// have applied more.
+
+		// This member leads, and has applied all committed entries after the follower answered. So
+		// the follower cannot be ahead.
 		if p.CurrentRevision > after.CurrentRevision {
 			suspect("revision from follower must be less than or equal to leader's", p.ID, fields...)
 		}
@@ -220,6 +245,7 @@ func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, 
 			suspect("same compact revision then hashes must match", p.ID, fields...)
 		}
 	}
+
 	c.Logger.Info("finished peer corruption check", zap.Int("number-of-peers-checked", checked))
 	return found, nil
 }
@@ -230,11 +256,10 @@ func sortIDs(ids []uint64) []uint64 {
 	return ids
 }
 
-// hashMismatch is a difference between the members' checksums of one compaction. It has the members
-// by checksum.
+// hashMismatch is a difference between the members' checksums of one compaction.
 type hashMismatch struct {
-	hash    mvcc.Hash // the checksum of this member
-	members map[uint32][]uint64
+	hash    mvcc.Hash           // the checksum of this member
+	members map[uint32][]uint64 // sorted member IDs by checksum
 }
 
 func (f hashMismatch) equal(g hashMismatch) bool {
@@ -242,8 +267,8 @@ func (f hashMismatch) equal(g hashMismatch) bool {
 }
 
 // suspectIDs returns the members whose checksum differs from that of the majority. If no checksum
-// has a majority of the cluster's members, the corrupt ones cannot be identified, and the only ID
-// is 0.
+// has a majority of the cluster's members, the corrupt ones cannot be identified. suspectIDs then
+// returns only the ID 0.
 func (f hashMismatch) suspectIDs(clusterSize int) (ids []uint64) {
 	majority, found := uint32(0), false
 	for sum, group := range f.members {
@@ -254,6 +279,7 @@ func (f hashMismatch) suspectIDs(clusterSize int) (ids []uint64) {
 	if !found {
 		return []uint64{0}
 	}
+
 	for sum, group := range f.members {
 		if sum != majority {
 			ids = append(ids, group...)
@@ -262,16 +288,17 @@ func (f hashMismatch) suspectIDs(clusterSize int) (ids []uint64) {
 	return sortIDs(ids)
 }
 
-// CompactHashCheck compares the checksums that the members took at the same compactions, newest
-// first, until all members are equal at one. All members compact to the same revisions, so no
-// checksum has to be computed for this check. Members that do not answer or have not finished a
-// compaction are skipped. The alarm is raised if two checks in a row find the same difference at
-// the same compaction.
+// CompactHashCheck compares the checksums that the members computed at the same compactions. It
+// begins with the newest compaction, and stops at one where all members are equal. All members
+// compact to the same revisions, so the check computes no checksums. It skips members that do not
+// answer or have not finished a compaction. It raises the alarm if two checks in a row find the
+// same difference at the same compaction.
 func (c *DataChecker) CompactHashCheck(ctx context.Context) error {
 	others := c.PeerCount()
 	if others == 0 {
 		return nil
 	}
+
 	c.Logger.Info("starting compact hash check", zap.String("local-member-id", hexID(c.MemberID)))
 	hashes := c.uncheckedHashes()
 	n := 0
@@ -285,6 +312,7 @@ func (c *DataChecker) CompactHashCheck(ctx context.Context) error {
 			break
 		}
 	}
+
 	c.Logger.Info("finished compaction hash check", zap.Int("number-of-hashes-checked", n))
 	return nil
 }
@@ -295,6 +323,7 @@ func (c *DataChecker) uncheckedHashes() []mvcc.Hash {
 	hashes := slices.Clone(c.CompactionHashes())
 	slices.Reverse(hashes)
 	hashes = slices.DeleteFunc(hashes, func(h mvcc.Hash) bool { return h.Revision <= c.lastEqual })
+
 	maps.DeleteFunc(c.mismatches, func(revision int64, _ hashMismatch) bool {
 		return !slices.ContainsFunc(hashes, func(h mvcc.Hash) bool { return h.Revision == revision })
 	})
@@ -309,6 +338,7 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 		zap.String("leader-id", hexID(c.MemberID)), zap.Int64("leader-revision", own.Revision),
 		zap.Int64("leader-compact-revision", own.Compacted), zap.Uint32("leader-hash", own.Sum),
 	}
+
 	peers := c.FetchPeerHashes(ctx, own.Revision)
 	now := hashMismatch{hash: own, members: map[uint32][]uint64{own.Sum: {c.MemberID}}}
 	checked := 0
@@ -321,6 +351,8 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 		checked++
 		now.members[p.Sum] = sortIDs(append(now.members[p.Sum], p.ID))
 	}
+
+	// All members that answered agree.
 	if len(now.members) == 1 {
 		delete(c.mismatches, own.Revision)
 		if checked < len(peers) {
@@ -328,11 +360,14 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 				append(fields, zap.Int("number-of-peers-checked", checked), zap.Int("number-of-peers", len(peers)))...)
 			return false, nil
 		}
+
 		c.Logger.Info("successfully checked hash on whole cluster",
 			append(fields, zap.Int("number-of-peers-checked", checked))...)
 		c.lastEqual = max(c.lastEqual, own.Revision)
 		return true, nil
 	}
+
+	// An alarm stops all writes, so the first sighting of a mismatch is only recorded.
 	before, again := c.mismatches[own.Revision]
 	c.mismatches[own.Revision] = now
 	if !again || !before.equal(now) {

@@ -20,9 +20,11 @@ type DiskLevel int
 const (
 	// DiskAmple says that there is room.
 	DiskAmple DiskLevel = iota
-	// DiskLow says that less than the reserve is free. The member goes on, and another one should
-	// lead.
+
+	// DiskLow says that less than the reserve is free. The member keeps working, but another one
+	// should lead.
 	DiskLow
+
 	// DiskFull says that the next segment of the raft log and a flush of the engine do not fit. The
 	// member takes no more data.
 	DiskFull
@@ -39,38 +41,42 @@ func levelOf(s datadir.Space) DiskLevel {
 	return DiskAmple
 }
 
-// DiskReport is what a member tells the others about its disk.
+// DiskReport tells the other members how full a member's disk is.
 type DiskReport struct {
 	Member uint64    `json:"member"`
 	Level  DiskLevel `json:"level"`
 }
 
 const (
-	// ReportInterval is how often a member whose disk is not DiskAmple tells the others.
+	// ReportInterval is how often a member sends its DiskReport while its level is not DiskAmple.
 	ReportInterval = time.Second
-	// reportLifetime is how long a report counts. A member that cannot be heard may have room by
-	// now.
+
+	// reportLifetime is how long a report is valid. A member that has gone silent may have room
+	// again.
 	reportLifetime = 5 * ReportInterval
 )
 
-// DiskLevels has what a member knows about the disks of its cluster. Members that have not reported
-// count as DiskAmple: those of etcd and of older versions never do. DiskLevels knows no clock, and
-// it is not safe for concurrent use.
+// DiskLevels has the disk levels of a cluster, as one member knows them. Members that have not
+// reported count as DiskAmple. Members of etcd and of older versions never report. DiskLevels takes
+// the time as an argument, and is not safe for concurrent use.
 type DiskLevels struct {
 	self     uint64
 	measured DiskLevel // of this member's disk
+
 	// lacksSnapshot says that this member needs a snapshot that does not fit its disk.
 	lacksSnapshot bool
-	others        map[uint64]heard
+
+	// others has the last report of each other member, unless that report was DiskAmple.
+	others map[uint64]heard
 }
 
 // heard is the last report of another member.
 type heard struct {
 	level DiskLevel
-	until time.Time
+	until time.Time // when the report expires
 }
 
-// NewDiskLevels returns the DiskLevels of a member that knows of no disk that fills up.
+// NewDiskLevels returns DiskLevels in which all members are DiskAmple.
 func NewDiskLevels(self uint64) *DiskLevels {
 	return &DiskLevels{self: self, others: map[uint64]heard{}}
 }
@@ -84,7 +90,7 @@ func (l *DiskLevels) Own() DiskLevel {
 }
 
 // Measure sets the level of this member's disk. A disk that was full counts as full until the whole
-// reserve is free. Otherwise the member would stop and go on again for each segment.
+// reserve is free. Otherwise the member would halt and resume for each segment.
 func (l *DiskLevels) Measure(s datadir.Space) {
 	next := levelOf(s)
 	if next == DiskLow && l.measured == DiskFull {
@@ -113,36 +119,44 @@ func (l *DiskLevels) Of(id uint64, now time.Time) DiskLevel {
 	return DiskAmple
 }
 
-// DiskDecision is what a member does about the disks of its cluster.
+// DiskDecision says how a member reacts to the disk levels of its cluster.
 type DiskDecision struct {
 	// RefuseData says that writes that add data are refused, because too few voters have room for
 	// them.
 	RefuseData bool
+
 	// RefuseAll says that all writes are refused, because full disks leave no majority that could
 	// take them.
 	RefuseAll bool
-	// AwaitMembers says that there will be such a majority when disconnected members are back.
+
+	// AwaitMembers says that such a majority will exist when disconnected members reconnect. It
+	// implies RefuseAll.
 	AwaitMembers bool
+
 	// Halt says that this member takes no more data, because its disk is full.
 	Halt bool
-	// MayLead says that this member may lead. With a full disk it may only if the other members are
-	// no majority, so that the cluster can serve reads.
+
+	// MayLead says that this member may lead. With a full disk it may lead only if the other
+	// members form no majority, so that the cluster can still serve reads.
 	MayLead bool
+
 	// Successors are the connected voters that should lead in place of this member.
 	Successors []uint64
+
 	// FullVoters are the other voters that are connected and whose disks are full.
 	FullVoters []uint64
 }
 
-// Decide returns what this member does, depending on how full the disks of all voters are.
-// Disconnected voters alone are no reason to refuse writes.
+// Decide returns this member's reaction to the disk levels of all voters. Disconnected voters alone
+// are no reason to refuse writes.
 func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, now time.Time) (d DiskDecision) {
-	if len(voters) == 0 { // a member that starts, and has not applied its own addition
+	if len(voters) == 0 { // a starting member has not applied its own addition yet
 		voters = []uint64{l.self}
 	}
+
 	own := l.Own()
-	// the numbers of voters with room for data, of those that are connected and not full, and of
-	// those that are full
+	// Count the voters: room have room for data, able are connected and not full, and full have a
+	// full disk.
 	room, able, full := 0, 0, 0
 	for _, id := range voters {
 		level, connected := l.Of(id, now), id == l.self || isConnected(id)
@@ -155,6 +169,7 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 		if level == DiskFull {
 			full++
 		}
+
 		if id != l.self && connected && level == DiskFull {
 			d.FullVoters = append(d.FullVoters, id)
 		}
@@ -162,15 +177,18 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 			d.Successors = append(d.Successors, id)
 		}
 	}
-	// no other member can take over, so deletes and compactions, which make room, must stay
-	// possible
+
+	// No other member can take over from the only voter. So it must still accept deletes and
+	// compactions, which make room.
 	if len(voters) == 1 && voters[0] == l.self {
 		return DiskDecision{RefuseData: room == 0, MayLead: true}
 	}
+
 	quorum := len(voters)/2 + 1
 	d.RefuseAll = full > 0 && able < quorum
 	d.AwaitMembers = d.RefuseAll && len(voters)-full >= quorum
 	d.RefuseData = room < quorum || d.RefuseAll
+
 	d.Halt = own == DiskFull
 	d.MayLead = !d.Halt || able < quorum
 	if d.Halt && d.MayLead {
@@ -187,12 +205,13 @@ func (l DiskLevel) describe(member string) string {
 	return telemetry.Describe(telemetry.DiskLow, member)
 }
 
-// RunReports tells the other members about this member's disk while that is not DiskAmple, until
-// ctx ends. A cluster with room exchanges nothing.
+// RunReports sends this member's DiskReport to the others until ctx ends. It reports while the
+// level is not DiskAmple, and once more when the level returns to DiskAmple. So a cluster with room
+// exchanges no reports.
 func (m *DiskMonitor) RunReports(ctx context.Context) error {
 	ticker := time.NewTicker(ReportInterval)
 	defer ticker.Stop()
-	told := DiskAmple // the level that the other members know
+	told := DiskAmple // the level at the previous iteration
 	for {
 		select {
 		case <-ctx.Done():
@@ -200,6 +219,7 @@ func (m *DiskMonitor) RunReports(ctx context.Context) error {
 		case <-m.changed:
 		case <-ticker.C:
 		}
+
 		own := m.ownReport()
 		if own.Level != DiskAmple || told != DiskAmple {
 			m.sendReports(ctx, own)
@@ -214,8 +234,8 @@ func (m *DiskMonitor) ownReport() DiskReport {
 	return DiskReport{m.cfg.MemberID, m.mu.levels.Own()}
 }
 
-// sendReports sends a report to all other members and waits for their answers. Members that do not
-// answer learn of it later, or from this member's silence.
+// sendReports sends a report to all connected members and waits for their responses. A member that
+// misses it gets a later report, or its last one expires.
 func (m *DiskMonitor) sendReports(ctx context.Context, own DiskReport) {
 	var sending sync.WaitGroup
 	for _, member := range m.cfg.Members() {
@@ -229,7 +249,7 @@ func (m *DiskMonitor) sendReports(ctx context.Context, own DiskReport) {
 					zap.Stringer("remote-member-id", types.ID(member.ID)), zap.Error(err))
 				return
 			}
-			if answer.Member == member.ID { // a member of etcd or of an older version says nothing
+			if answer.Member == member.ID { // members of etcd and of older versions return no report
 				m.record(member, answer)
 			}
 		})
@@ -255,6 +275,7 @@ func (m *DiskMonitor) record(from membership.Member, r DiskReport) {
 	before := m.mu.levels.Of(r.Member, now)
 	m.mu.levels.Record(r, now)
 	m.mu.Unlock()
+
 	if r.Level > before {
 		m.cfg.Logger.Warn("the disk of another member fills up; free some space on it",
 			zap.String("remote-member-name", from.Name),

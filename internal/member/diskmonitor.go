@@ -21,13 +21,14 @@ const (
 	// pollInterval is how often the free space is checked. Less than half the reserve can be
 	// written to a disk in that time.
 	pollInterval = 250 * time.Millisecond
-	// handOverPause is the number of election timeouts between two attempts to hand leadership
-	// over, and fullHandOverPause that of a member that cannot write. raft gives up an attempt
-	// after one.
+
+	// handOverPause is the number of election timeouts between two attempts to transfer leadership.
+	// fullHandOverPause applies instead if this member cannot write. raft aborts an attempt after
+	// one election timeout.
 	handOverPause, fullHandOverPause = 10, 2
 )
 
-// DiskConsensus is what a DiskMonitor needs of consensus.Node.
+// DiskConsensus is the part of consensus.Node that a DiskMonitor uses.
 type DiskConsensus interface {
 	Status() consensus.Status
 	SetDiskFull(full, mayLead bool)
@@ -41,14 +42,19 @@ type DiskMonitorConfig struct {
 	MemberID        uint64
 	Consensus       DiskConsensus
 	ElectionTimeout time.Duration
-	// ReadSpace returns the free space of the disk. RequestFlush asks for a flush of the engine,
-	// after which the log is cut, and does not block.
-	ReadSpace    func() (datadir.Space, error)
+
+	// ReadSpace returns the free space of the disk.
+	ReadSpace func() (datadir.Space, error)
+
+	// RequestFlush asks for a flush of the engine, after which the log is cut. It does not block.
 	RequestFlush func()
+
 	// Members returns all members of the cluster.
 	Members func() []membership.Member
+
 	// IsConnected reports whether another member is connected.
 	IsConnected func(id uint64) bool
+
 	// SendReport sends a report to another member and returns that member's own.
 	SendReport func(context.Context, membership.Member, DiskReport) (DiskReport, error)
 }
@@ -56,22 +62,31 @@ type DiskMonitorConfig struct {
 // DiskMonitor monitors the free space of a member and of the others. Its methods may be called from
 // any goroutine.
 type DiskMonitor struct {
-	cfg     DiskMonitorConfig
-	changed chan struct{} // of capacity 1: the level of this member's disk has changed
+	cfg DiskMonitorConfig
 
+	// changed wakes RunReports when the level of this member's disk changes. It has capacity 1.
+	changed chan struct{}
+
+	// These flags publish the last DiskDecision. Only update writes them and the other atomic
+	// fields.
 	refusesData, refusesAll, refusesUntilReconnect atomic.Bool
-	// halted is closed while this member takes no more entries.
+
+	// halted points to a channel that is closed while this member takes no more entries. setHalted
+	// replaces the channel when the member resumes.
 	halted atomic.Pointer[chan struct{}]
+
 	// free and reserve are from the last check, in bytes.
 	free, reserve atomic.Int64
+
 	// nextHandOver is when leadership may be handed over again. Only update uses it.
 	nextHandOver time.Time
 
 	mu struct {
 		sync.Mutex
 		levels *DiskLevels
-		// A snapshot of another member was refused for lack of space. It needs snapshotBytes, and
-		// counts until a time.
+
+		// After a snapshot was refused for lack of space, snapshotBytes is the space that it needs.
+		// The refusal expires at snapshotUntil. Both are zero without a refusal.
 		snapshotBytes int64
 		snapshotUntil time.Time
 	}
@@ -94,14 +109,15 @@ func (m *DiskMonitor) Run(ctx context.Context) error {
 	return nil
 }
 
-// update checks the free space, and carries out what DiskLevels.Decide says. If the free space
-// cannot be read, the disk counts as having room.
+// update checks the free space, and carries out the decision of DiskLevels.Decide. If the free
+// space cannot be read, the disk counts as having room.
 func (m *DiskMonitor) update(now time.Time) {
 	space, err := m.cfg.ReadSpace()
 	if err == nil {
 		m.free.Store(space.Free)
 		m.reserve.Store(space.Reserve)
 	}
+
 	st := m.cfg.Consensus.Status()
 	m.mu.Lock()
 	before := m.mu.levels.Own()
@@ -114,14 +130,17 @@ func (m *DiskMonitor) update(now time.Time) {
 	if own != before {
 		m.reportChange(before, own, err == nil)
 	}
+
 	m.cfg.Consensus.SetDiskFull(d.Halt, d.MayLead)
 	m.cfg.Consensus.SetFullVoters(d.FullVoters)
 	m.setHalted(d.Halt)
+
 	m.refusesUntilReconnect.Store(d.AwaitMembers)
 	m.refusesAll.Store(d.RefuseAll)
 	if m.refusesData.Swap(d.RefuseData) != d.RefuseData {
 		m.logRefusal(d.RefuseData)
 	}
+
 	if st.Lead == st.ID && len(d.Successors) > 0 && !now.Before(m.nextHandOver) {
 		pause := handOverPause
 		if d.Halt {
@@ -160,6 +179,7 @@ func (m *DiskMonitor) setHalted(halt bool) {
 		return
 	}
 	free, reserve := zap.Int64("free-bytes", m.free.Load()), zap.Int64("reserve-bytes", m.reserve.Load())
+
 	if halt {
 		m.nextHandOver = time.Time{} // hand over leadership at once, without the pause after the last attempt
 		close(*m.halted.Load())
@@ -168,6 +188,7 @@ func (m *DiskMonitor) setHalted(halt bool) {
 				"and this member catches up by itself", free, reserve)
 		return
 	}
+
 	next := make(chan struct{})
 	m.halted.Store(&next)
 	m.cfg.Logger.Info("this member takes writes again", free, reserve)
@@ -191,8 +212,8 @@ func (m *DiskMonitor) RefusesData() bool { return m.refusesData.Load() }
 // could take them.
 func (m *DiskMonitor) RefusesAll() bool { return m.refusesAll.Load() }
 
-// RefusesUntilReconnect reports whether writes are refused only until members are back that are not
-// connected now.
+// RefusesUntilReconnect reports whether writes are refused only until disconnected members
+// reconnect.
 func (m *DiskMonitor) RefusesUntilReconnect() bool { return m.refusesUntilReconnect.Load() }
 
 // Halted returns a channel that is closed while this member takes no more entries. It applies the
@@ -215,6 +236,7 @@ func (m *DiskMonitor) level(id uint64) DiskLevel {
 // DiskUsage is the free space of this member's disk, in bytes.
 type DiskUsage struct {
 	Free, Reserve int64
+
 	// Low says that less than Reserve is free.
 	Low bool
 }
@@ -224,8 +246,8 @@ func (m *DiskMonitor) Usage() DiskUsage {
 	return DiskUsage{Free: m.free.Load(), Reserve: m.reserve.Load(), Low: m.level(m.cfg.MemberID) != DiskAmple}
 }
 
-// IsLeftBehind reports whether the others go on without this member, because its disk is full.
-// Clients should use them.
+// IsLeftBehind reports whether the other members continue without this one because its disk is
+// full. Clients should then use the other members.
 func (m *DiskMonitor) IsLeftBehind() bool { return m.IsHalted() && !m.RefusesAll() }
 
 // Check returns an error if clients should use other members because of this member's disk.
@@ -243,7 +265,7 @@ func (m *DiskMonitor) Check() error {
 	return fmt.Errorf("%s: %d MiB are free, and %d MiB must stay free", problem, u.Free>>20, u.Reserve>>20)
 }
 
-// CheckLeftBehind returns an error if the others go on without this member.
+// CheckLeftBehind returns the error of Check if IsLeftBehind is true.
 func (m *DiskMonitor) CheckLeftBehind() error {
 	if m.IsLeftBehind() {
 		return m.Check()
@@ -285,6 +307,7 @@ const (
 	// snapshotPatience is how long a member that has refused a snapshot for lack of space counts as
 	// full. After that the leader sends another one, which may be smaller, or the entries.
 	snapshotPatience = 5 * time.Minute
+
 	// snapshotStep is how many bytes of a snapshot are written between two checks of the free
 	// space.
 	snapshotStep = 4 << 20
@@ -292,21 +315,26 @@ const (
 
 // AdmitSnapshot is called before more bytes of another member's snapshot are written. It returns
 // datadir.ErrNoRoom if they would fill the disk. total is the space that the snapshot needs, as far
-// as this is known. After a refusal, this member counts as full until so much is free, but at most
+// as it is known. After a refusal, this member counts as full until total bytes fit, but at most
 // for snapshotPatience. Meanwhile the leader sends no other snapshot.
 func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
 	space, err := m.cfg.ReadSpace()
 	if err != nil || space.FitsData(more) {
 		return nil // an unknown space is no reason to refuse
 	}
-	if space.DataReserve > 0 && !space.IsFull() { // the messages name the volume that lacks the room
+
+	// The messages below must describe the volume that lacks the room.
+	if space.DataReserve > 0 && !space.IsFull() {
 		space.Free, space.Reserve = space.DataFree, space.DataReserve
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	first := m.mu.snapshotUntil.IsZero()
 	m.mu.snapshotBytes, m.mu.snapshotUntil = max(m.mu.snapshotBytes, total), time.Now().Add(snapshotPatience)
-	if first { // members of etcd and of older versions go on sending snapshots
+
+	// Log only the first refusal: members of etcd and of older versions keep sending snapshots.
+	if first {
 		m.cfg.Logger.Warn(
 			"refused a snapshot from another member, because the disk has no room for it; free some space",
 			zap.Int64("free-bytes", space.Free), zap.Int64("reserve-bytes", space.Reserve))
@@ -318,7 +346,7 @@ func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
 // snapshotLacksSpaceLocked reports whether there is still no room for a snapshot that was refused.
 // The caller holds m.mu.
 func (m *DiskMonitor) snapshotLacksSpaceLocked(s datadir.Space, now time.Time) bool {
-	// snapshotUntil is zero if no snapshot was refused
+	// If no snapshot was refused, snapshotUntil is zero and so in the past.
 	if now.After(m.mu.snapshotUntil) || s.FitsData(m.mu.snapshotBytes) {
 		m.mu.snapshotBytes, m.mu.snapshotUntil = 0, time.Time{}
 		return false
@@ -326,16 +354,17 @@ func (m *DiskMonitor) snapshotLacksSpaceLocked(s datadir.Space, now time.Time) b
 	return true
 }
 
-// LimitSnapshot returns a reader of a snapshot of another member, which is written to the disk. It
-// fails before the disk is full.
+// LimitSnapshot wraps the body of another member's snapshot, which the caller writes to disk. The
+// returned reader fails before the disk is full.
 func (m *DiskMonitor) LimitSnapshot(body io.ReadCloser) io.ReadCloser {
 	return &limitedSnapshot{ReadCloser: body, monitor: m}
 }
 
+// limitedSnapshot checks the free space after every snapshotStep bytes.
 type limitedSnapshot struct {
 	io.ReadCloser
 	monitor       *DiskMonitor
-	read, checked int64
+	read, checked int64 // bytes read in total, and up to the last check
 }
 
 // Read implements io.Reader. The snapshot needs its size twice: for its file, and for the engine
@@ -347,6 +376,7 @@ func (l *limitedSnapshot) Read(p []byte) (int, error) {
 			return 0, err
 		}
 	}
+
 	n, err := l.ReadCloser.Read(p)
 	l.read += int64(n)
 	return n, err

@@ -25,21 +25,23 @@ type Flusher struct {
 	eng    engine.Engine
 	cutLog CutLog
 	policy FlushPolicy
-	wake   chan struct{}
+	wake   chan struct{} // signalled by RequestFlush; capacity 1
 
-	// entries and bytes belong to the applier and count what was applied since it last asked for a
-	// flush.
+	// entries and bytes count the log that was applied since noteApplied last asked for a flush.
+	// Only the applier uses them.
 	entries uint64
 	bytes   int
-	// appliedBytes is the total of bytes applied since the start.
+
+	// appliedBytes is the total of bytes applied since the start. The applier adds to it, and Run
+	// reads it.
 	appliedBytes atomic.Int64
-	// checkpointIndex is the index of the newest checkpoint. It belongs to the goroutine that
-	// flushes.
+
+	// checkpointIndex is the index of the newest checkpoint. It only grows, and only Flush uses it.
 	checkpointIndex uint64
 }
 
-// CutLog cuts the raft log after a flush, as consensus.Node.Checkpoint does: the engine durably
-// holds everything up to index. The last keep entries before it stay in memory.
+// CutLog cuts the raft log after a flush, as consensus.Node.Checkpoint does. All entries up to
+// index are durable in the engine. The last keep entries up to index stay in memory.
 type CutLog func(index, term uint64, members *raftpb.ConfState, keep uint64)
 
 // FlushPolicy says when a flush is due: after Entries entries or Bytes bytes of log, whichever
@@ -47,10 +49,12 @@ type CutLog func(index, term uint64, members *raftpb.ConfState, keep uint64)
 type FlushPolicy struct {
 	Entries uint64
 	Bytes   int
+
 	// CatchUpEntries is how many entries before a checkpoint stay in memory for members that lag.
 	CatchUpEntries uint64
-	// HasRoom reports whether a flush fits the disk. A flush that does not waits, because an engine
-	// cannot go on after one that fails. nil means that there is always room.
+
+	// HasRoom reports whether a flush fits the disk. Run delays a flush until it fits, because an
+	// engine cannot continue after a failed flush. nil means that there is always room.
 	HasRoom func() bool
 }
 
@@ -60,14 +64,16 @@ func NewFlusher(lg *zap.Logger, eng engine.Engine, cutLog CutLog, p FlushPolicy)
 }
 
 const (
-	// FlushBytes is the most log that is kept before a flush, in bytes, if the disk has room for
-	// it.
+	// FlushBytes is the maximum size of the log between two flushes, in bytes, if the disk has room
+	// for it.
 	FlushBytes = 64 << 20
+
 	// A member without writes for idleAfter flushes if at least idleBytes of log were applied since
 	// the last flush. Otherwise the log and the engine would keep them in memory.
 	idleAfter = 20 * time.Second
 	idleBytes = 1 << 20
-	// roomPoll is how often a flush that waits for room looks for it.
+
+	// roomPoll is how often a delayed flush checks the disk for room.
 	roomPoll = time.Second
 )
 
@@ -77,6 +83,7 @@ func (f *Flusher) noteApplied(entries, bytes int) {
 	f.entries += uint64(entries)
 	f.bytes += bytes
 	f.appliedBytes.Add(int64(bytes))
+
 	if f.entries < f.policy.Entries && f.bytes < f.policy.Bytes {
 		return
 	}
@@ -97,12 +104,14 @@ func (f *Flusher) RequestFlush() {
 	Wake(f.wake)
 }
 
-// Run flushes the engine until ctx ends: when RequestFlush was called, and when there were no
-// writes for a while.
+// Run flushes the engine until ctx ends. It flushes after RequestFlush, and when writes have paused
+// for idleAfter.
 func (f *Flusher) Run(ctx context.Context) error {
 	idle := time.NewTicker(idleAfter)
 	defer idle.Stop()
-	seen, flushed := f.appliedBytes.Load(), int64(0) // appliedBytes at the last tick, and at the last flush
+
+	// seen is appliedBytes at the last tick, and flushed is appliedBytes at the last flush.
+	seen, flushed := f.appliedBytes.Load(), int64(0)
 	for {
 		select {
 		case <-ctx.Done():
@@ -115,9 +124,11 @@ func (f *Flusher) Run(ctx context.Context) error {
 			}
 		case <-f.wake:
 		}
+
 		if !f.awaitRoom(ctx) {
 			return nil
 		}
+
 		flushed = f.appliedBytes.Load()
 		if err := f.Flush(); err != nil {
 			return err
@@ -125,12 +136,13 @@ func (f *Flusher) Run(ctx context.Context) error {
 	}
 }
 
-// awaitRoom waits until a flush fits the disk. It returns false if ctx ends before. The log is not
+// awaitRoom waits until a flush fits the disk. It returns false if ctx ends first. The log is not
 // cut meanwhile.
 func (f *Flusher) awaitRoom(ctx context.Context) bool {
 	if f.policy.HasRoom == nil || f.policy.HasRoom() {
 		return true
 	}
+
 	f.lg.Warn("the disk has no room for a flush of the engine, which waits until there is some; free some space")
 	ticker := time.NewTicker(roomPoll)
 	defer ticker.Stop()
@@ -151,6 +163,9 @@ func (f *Flusher) Flush() error {
 	if err := f.eng.Flush(); err != nil {
 		return fmt.Errorf("flush the engine: %w", err)
 	}
+
+	// The applier may have committed more batches during the flush. The log may be cut only up to
+	// the index that is durable, so ask the engine for it.
 	durable, err := state.DurableApplied(f.eng)
 	if err != nil {
 		return err
@@ -158,10 +173,12 @@ func (f *Flusher) Flush() error {
 	if durable.Index <= f.checkpointIndex {
 		return nil
 	}
+
 	keep := f.policy.CatchUpEntries
 	if c := durable.ConfState; len(c.GetVoters())+len(c.GetLearners()) == 1 {
-		keep = 0 // there are no other members that could lag, and one that joins is sent a snapshot
+		keep = 0 // no other member can lag, and a joining member gets a snapshot
 	}
+
 	f.cutLog(durable.Index, durable.Term, durable.ConfState, keep)
 	f.checkpointIndex = durable.Index
 	f.lg.Info("saved snapshot to disk", zap.Uint64("snapshot-index", durable.Index),
@@ -175,9 +192,13 @@ type Defragmenter struct {
 	lg  *zap.Logger
 	eng engine.Engine
 
+	// running counts the goroutine that compacts the engine.
 	running sync.WaitGroup
-	mu      struct {
+
+	mu struct {
 		sync.Mutex
+
+		// busy is true while a compaction runs. stopped is true after Stop.
 		busy, stopped bool
 	}
 }
@@ -187,10 +208,12 @@ func NewDefragmenter(lg *zap.Logger, eng engine.Engine) *Defragmenter {
 	return &Defragmenter{lg: lg, eng: eng}
 }
 
-// Start begins to compact the engine, unless it is being compacted or cannot be. It does not block.
+// Start begins to compact the engine, and does not block. It does nothing if a compaction is
+// running, or if the engine does not support compaction.
 func (d *Defragmenter) Start() {
 	d.lg.Info("starting defragment")
 	compactor, able := d.eng.(engine.Compactor)
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	switch {
@@ -203,6 +226,7 @@ func (d *Defragmenter) Start() {
 		d.lg.Info("finished defragment", zap.String("reason", "the engine is being compacted already"))
 		return
 	}
+
 	d.mu.busy = true
 	d.running.Go(func() { d.compact(compactor) })
 }
@@ -211,9 +235,11 @@ func (d *Defragmenter) Start() {
 func (d *Defragmenter) compact(c engine.Compactor) {
 	before, begun := d.eng.Stats().DiskBytes, time.Now()
 	err := c.Compact()
+
 	d.mu.Lock()
 	d.mu.busy = false
 	d.mu.Unlock()
+
 	switch {
 	case errors.Is(err, engine.ErrClosed):
 		return // the member is stopping
@@ -221,6 +247,7 @@ func (d *Defragmenter) compact(c engine.Compactor) {
 		d.lg.Warn("failed to defragment", zap.Error(err))
 		return
 	}
+
 	d.lg.Info("finished defragmenting directory",
 		zap.Int64("current-db-size-bytes-diff", d.eng.Stats().DiskBytes-before),
 		zap.Int64("current-db-size-bytes", d.eng.Stats().DiskBytes), zap.Duration("took", time.Since(begun)))
@@ -238,14 +265,16 @@ func (d *Defragmenter) Stop() {
 // Wait returns when no compaction is running.
 func (d *Defragmenter) Wait() { d.running.Wait() }
 
-// KeyIndexWriter writes the index of keys into a file beside the engine, when the member stops and
-// at intervals. The next start reads this file and the revisions after it instead of the whole
-// history.
+// KeyIndexWriter writes the key index to a file beside the engine, at intervals and when the member
+// stops. The next start reads this file and the later revisions instead of the whole history. Write
+// must not be called while Run runs.
 type KeyIndexWriter struct {
 	applier *Applier
 	files   files.System
-	// path returns where the key index of the engine in use belongs.
+
+	// path returns the path of the key index file for the engine in use.
 	path func() string
+
 	// savedRevision is the revision of the file at savedPath, 0 if there is none.
 	savedRevision int64
 	savedPath     string
@@ -258,12 +287,13 @@ func NewKeyIndexWriter(a *Applier, fsys files.System, path func() string, writte
 }
 
 const (
-	// indexCheckInterval is how often Run checks whether the file should be renewed, and so the
-	// least time between two files.
+	// indexCheckInterval is how often Run checks whether the file should be renewed. It is also the
+	// minimum time between two files.
 	indexCheckInterval = time.Minute
-	// minIndexChanges is the least number of new revisions for which the file is renewed: a start
-	// reads that many in a fraction of a second. In a large store, 1/indexShare of the keys must
-	// have changed.
+
+	// minIndexChanges is the minimum number of new revisions for which the file is renewed. A
+	// starting member reads that many in a fraction of a second. In a large store, the number must
+	// also exceed 1/indexShare of the keys.
 	minIndexChanges = 100_000
 	indexShare      = 4
 )
@@ -296,14 +326,17 @@ func (k *KeyIndexWriter) fileRevision() int64 {
 	return k.savedRevision
 }
 
-// Write renews the file if there are new revisions. Failing to write it is logged and is no failure
-// of the member: the next start just takes longer.
+// Write renews the file if there are new revisions. It only logs a failure, because the next start
+// merely takes longer without the file.
 func (k *KeyIndexWriter) Write() {
 	start := time.Now()
-	k.applier.replacing.Lock() // the view must belong to the engine beside which the file is written
+
+	// The view must belong to the engine beside which the file is written.
+	k.applier.replacing.Lock()
 	path, v := k.path(), k.applier.State.AcquireView()
 	k.applier.replacing.Unlock()
 	defer v.Release()
+
 	revision, size, err := k.writeTo(path, v)
 	switch {
 	case errors.Is(err, mvcc.ErrCompacting):
@@ -324,13 +357,15 @@ func (k *KeyIndexWriter) writeTo(path string, v *state.View) (revision, size int
 	if v.KV.CurrentRevision() == k.fileRevision() {
 		return 0, 0, nil
 	}
+
 	err = files.WriteAtomic(k.files, path, func(w io.Writer) error {
 		counted := &countingWriter{Writer: w}
 		err := v.KV.WriteIndex(counted)
 		size = counted.bytes
 		return err
 	}, func() error {
-		// After a crash the engine must have all revisions of the index, so it is flushed first.
+		// After a crash, the engine must have all revisions of the index. So flush it before the
+		// new file replaces the old one.
 		if err := k.applier.Engine.Flush(); err != nil {
 			return fmt.Errorf("flush the engine: %w", err)
 		}

@@ -9,44 +9,51 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
-// Evictor evicts values when the memory for them runs out, those first that were not used for the
-// longest time. The memory runs out when little is left of their share of the memory budget, or of
-// Go's memory limit.
+// Evictor evicts the least recently used values when memory runs low. Memory is low when the values
+// have nearly used up their share of the memory budget, or when the heap is close to Go's memory
+// limit.
 //
-// It goes through the keys in rounds, like the hand of a clock. The hand removes the mark of use
-// from each value that it passes, and a value that has none when the hand comes back was not used
-// for a round. Such values are evicted if there is little room left.
+// It uses the clock algorithm: a hand sweeps over the keys in rounds, and clears the mark of use on
+// each value that it passes. A value that is still unmarked when the hand returns was not used for
+// a whole round. Such values are evicted while memory is low.
+//
+// Only the goroutine of Run uses the fields.
 type Evictor struct {
 	state    *state.State
 	readHeap func() machine.Heap
 	nextKey  []byte // the position of the hand, nil for the first key
 
 	// heapBound is how many bytes of values the heap had room for after its last garbage
-	// collection, and collections the number of that.
+	// collection. collections is the number of that collection.
 	heapBound   int64
 	collections uint64
 }
 
 const (
 	evictInterval = time.Second
-	// The hand stands still while less than one part in restShare of the memory for values is in
-	// use. Above it a round takes about roundSteps intervals. If the memory runs out earlier, the
-	// hand goes on as fast as need be.
+
+	// The hand rests while less than 1/restShare of the memory for values is in use. Above that, a
+	// round takes about roundSteps intervals. If memory runs low earlier, the hand moves as fast as
+	// necessary.
 	restShare  = 2
 	roundSteps = 60
-	// maxScannedKeys is the most keys scanned in an interval, which takes about 20 ms.
-	// lowMemoryKeys is how many are scanned at a time before the room is looked at again: each may
-	// free more than a MiB.
+
+	// maxScannedKeys is the maximum number of keys scanned in an interval, which takes about 20 ms.
+	// lowMemoryKeys is the number scanned between two checks of the free memory. It is small
+	// because each key may free more than a MiB.
 	maxScannedKeys = 250_000
 	lowMemoryKeys  = 16
-	// spareShare is the part of the memory for values that is kept free for new ones.
+
+	// 1/spareShare of the memory for values is kept free for new values.
 	spareShare = 8
-	// garbageShare is the part of Go's memory limit that is kept free for garbage. With less the
-	// collector runs ever more often.
+
+	// 1/garbageShare of Go's memory limit is kept free for garbage. With less, the collector runs
+	// more and more often.
 	garbageShare = 4
-	// heapStepShare is the part of the values that may be evicted for the heap after a collection.
-	// Only the next one shows what that has freed. minValuesShare of the memory for values is
-	// theirs even if the heap stays too large, because then other data fills it.
+
+	// To shrink the heap, at most 1/heapStepShare of the values is evicted after a collection. Only
+	// the next collection shows how much that has freed. The values keep 1/minValuesShare of their
+	// memory even if the heap stays too large, because other data fills it then.
 	heapStepShare  = 8
 	minValuesShare = 8
 )
@@ -62,15 +69,17 @@ func (c *Evictor) Run(ctx context.Context) error {
 	return nil
 }
 
-// advance moves the hand on by as many keys as are due, and evicts unused values until there is
-// room.
+// advance moves the hand by the number of keys that is due in an interval. If memory is low, it
+// evicts unused values until there is room, or until it has scanned maxScannedKeys.
 func (c *Evictor) advance() {
 	v := c.state.AcquireView()
 	defer v.Release()
+
 	resident, limit := v.KV.ResidentBytes()
 	if limit == 0 {
 		return // the memory for values is not limited
 	}
+
 	bound := min(limit-limit/spareShare, c.boundByHeap(resident, limit))
 	switch {
 	case resident > bound:
@@ -91,6 +100,7 @@ func (c *Evictor) boundByHeap(resident, limit int64) int64 {
 	if heap.Collections == c.collections {
 		return c.heapBound
 	}
+
 	c.collections, c.heapBound = heap.Collections, math.MaxInt64
 	if heap.Live > heap.Limit-heap.Limit/garbageShare {
 		c.heapBound = max(resident-resident/heapStepShare, limit/minValuesShare)

@@ -17,47 +17,56 @@ import (
 
 const (
 	// progressInterval is how often a member asks the others for their Progress, and how long it
-	// waits for the answers. It has to ask, because raft does not tell a follower how much it
-	// lacks.
+	// waits for the responses. It has to ask, because raft does not tell a follower how far it
+	// lags.
 	progressInterval = time.Second
-	// lagRounds is the number of intervals after which a member must have applied the entries that
-	// another one had applied. It is well below the timeout of a request. An answer is valid as
-	// long.
+
+	// lagRounds is the number of intervals within which a member must apply the entries that
+	// another one has applied. That time is well below the timeout of a request. A Progress stays
+	// valid for the same number of intervals.
 	lagRounds = 3
+
 	// watchMoveTime is how long clients have to move their watches to another member.
 	watchMoveTime = 5 * time.Second
-	// maxRefusals limits the reasons that are remembered as logged. Other members choose their
-	// text.
+
+	// maxRefusals limits how many logged refusals are remembered, because other members choose
+	// their text.
 	maxRefusals = 16
 )
 
-// ForwardingSlots returns how many calls with a timeout a member forwards at once, if it may open
-// this number of files. As many calls without a timeout come on top. Each call takes a connection.
-// The upper bound protects an executing member that may open fewer files.
+// ForwardingSlots returns how many calls with a timeout a member forwards at once, given its limit
+// of open files. Calls without a timeout get the same number of slots again. Each call takes a
+// connection. The upper bound protects an executing member that has a lower limit of open files.
 func ForwardingSlots(openFiles int) int { return min(max(openFiles/16, 8), 64) }
 
-// Progress is a member's answer to the question whether it can execute forwarded calls.
+// Progress tells another member whether this one can execute forwarded calls.
 type Progress struct {
 	Member      uint64 `json:"member"`
 	Applied     uint64 `json:"applied"`
 	CanServe    bool   `json:"canServe"`
 	KnowsLeader bool   `json:"knowsLeader"`
-	// Refusal is set if the member is sound, but takes no calls of the member that asks.
+
+	// Refusal is set if the member is sound, but accepts no calls from the asking member.
 	Refusal request.Refusal `json:"refusal,omitempty"`
 }
 
 // ForwarderConfig configures a Forwarder.
 type ForwarderConfig struct {
 	Config
+
 	// Stopping is closed when the member begins to stop.
 	Stopping <-chan struct{}
+
 	// Slots is the result of ForwardingSlots.
 	Slots int
+
 	// OtherMembers returns the members besides this one.
 	OtherMembers func() []membership.Member
-	// AskProgress asks another member for its Progress. It is zero for members of etcd and of older
-	// versions.
+
+	// AskProgress asks another member for its Progress. The result is zero for members of etcd and
+	// of older versions.
 	AskProgress func(context.Context, membership.Member) (Progress, error)
+
 	// Send sends a call to another member; see Forwarder.Forward.
 	Send func(
 		context.Context, membership.Member, *request.ForwardedCall, func(int64) error,
@@ -71,34 +80,44 @@ type ForwarderConfig struct {
 // Its methods may be called from any goroutine.
 type Forwarder struct {
 	cfg ForwarderConfig
-	// view is the result of the last round of questions. Only Run replaces it.
+
+	// view is the result of the last round of Run. Only Run replaces it.
 	view atomic.Pointer[forwardingView]
-	// shown is the newest log entry whose effect a client may have seen in a forwarded response.
+
+	// shown is the index of the newest log entry whose effect a client may have seen in a forwarded
+	// response. It only grows.
 	shown atomic.Uint64
-	// timed and waiting have an element for each call in flight. Calls that may wait have their own
-	// slots, so that they cannot starve the others.
+
+	// timed and waiting are semaphores with one element for each call in flight. Calls that may
+	// wait have their own slots, so that they cannot starve the others.
 	timed, waiting chan struct{}
 
 	mu struct {
 		sync.Mutex
-		// logged has the refusals that are in the log.
+
+		// logged has the refusals that were logged, at most maxRefusals.
 		logged []request.Refusal
 	}
 }
 
-// forwardingView is immutable.
+// forwardingView is the result of one round of Run. It is immutable once it is published.
 type forwardingView struct {
 	// targets are the members that can execute calls, the best one first.
 	targets []target
-	lags    bool
-	// following ends when this member stops following the cluster's changes while another goes on.
+
+	// lags is true if this member lags behind a sound member; see lagDetector.record.
+	lags bool
+
+	// following ends when this member stops following the cluster's changes while another member
+	// continues. abandon cancels it.
 	following context.Context
 	abandon   context.CancelFunc
-	// abandoned is when following has ended, zero before.
+
+	// abandoned is the time at which following ended, or zero.
 	abandoned time.Time
 }
 
-// target is a sound member, according to its answer of age rounds ago.
+// target is a sound member. age is the number of rounds since it sent progress.
 type target struct {
 	member   membership.Member
 	progress Progress
@@ -119,6 +138,7 @@ func (f *Forwarder) Run(ctx context.Context) error {
 	var lag lagDetector
 	var sound []target
 	forwarded := false
+
 	round := func(time.Time) {
 		next := *f.view.Load()
 		sound = f.findTargets(ctx, sound)
@@ -181,8 +201,8 @@ func (f *Forwarder) logRefusal(m membership.Member, reason request.Refusal) {
 	f.cfg.Logger.Warn("cannot forward requests to another member", zap.String("member", m.Name), zap.Error(reason))
 }
 
-// findTargets asks all other members for their progress, and returns the sound ones.
-// A member that does not answer stays a target for some rounds if it is among the previous ones.
+// findTargets asks all other members for their progress, and returns the sound ones. A previous
+// target that does not answer stays a target until its progress is lagRounds old.
 func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target {
 	ctx, cancel := context.WithTimeout(ctx, progressInterval)
 	defer cancel()
@@ -205,27 +225,30 @@ func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target
 	return rankTargets(targets)
 }
 
-// rankTargets removes the members that are not sound, and sorts the others.
+// rankTargets removes the members that are not sound, and sorts the others, best first. It prefers
+// members that know a leader, then recent responses, then high applied indexes.
 func rankTargets(targets []target) []target {
 	targets = slices.DeleteFunc(targets, func(t target) bool {
 		// After a replacement, another member may answer at the same URL.
 		return !t.progress.CanServe && t.progress.Refusal == "" || t.progress.Member != t.member.ID ||
 			t.age >= lagRounds
 	})
+
 	doubt := func(t target) int {
 		if !t.progress.KnowsLeader {
 			return t.age + lagRounds
 		}
 		return t.age
 	}
+
 	slices.SortFunc(targets, func(a, b target) int {
 		return cmp.Or(cmp.Compare(doubt(a), doubt(b)), cmp.Compare(b.progress.Applied, a.progress.Applied))
 	})
 	return targets
 }
 
-// lagDetector has the applied indexes of the last rounds, the oldest first. It counts rounds and
-// not time, so that a process that was suspended gets the time to catch up.
+// lagDetector has the applied indexes of the last rounds, oldest first. It counts rounds instead of
+// time, so that a suspended process has time to catch up.
 type lagDetector struct {
 	rounds [lagRounds]struct{ own, best uint64 }
 }
@@ -261,7 +284,7 @@ func (f *Forwarder) MissingIndex() uint64 {
 	return 0
 }
 
-// Following returns a context that has ended while this member learns of no changes and another
+// Following returns a context that is cancelled while this member receives no changes and another
 // member does.
 func (f *Forwarder) Following() context.Context { return f.view.Load().following }
 
@@ -272,8 +295,8 @@ func (f *Forwarder) IsMovingWatches() bool {
 	return v.following.Err() != nil && (v.abandoned.IsZero() || time.Since(v.abandoned) < watchMoveTime)
 }
 
-// Lacks reports whether this member has not applied a log entry, and is in a trouble that makes it
-// useless to wait for the entry.
+// Lacks reports whether this member has not applied a log entry, and waiting for it is useless.
+// That is so if the member lags, or its disk is full or stalled.
 func (f *Forwarder) Lacks(index uint64) bool {
 	return index > f.cfg.State.AppliedIndex() && f.isTroubled(f.view.Load())
 }
@@ -320,8 +343,9 @@ func (f *Forwarder) Forward(
 		if errors.Is(err, request.ErrNotForwarded) {
 			continue
 		}
-		// Serializable reads must not raise shown, or they would be forwarded as long as writes go
-		// on.
+
+		// Serializable reads must not raise shown. Otherwise they would be forwarded for as long as
+		// writes continue.
 		if err == nil && call.MinIndex == 0 {
 			f.raiseShown(res.Applied)
 		}
@@ -330,12 +354,14 @@ func (f *Forwarder) Forward(
 	return request.ForwardedResult{}, request.ErrNotForwarded
 }
 
-// limitCall returns the context for a forwarded call.
+// limitCall returns the context for a forwarded call. A call that may wait has no timeout, but ends
+// when this member begins to stop.
 func (f *Forwarder) limitCall(ctx context.Context, mayWait bool) (context.Context, context.CancelFunc) {
 	if !mayWait {
 		// The executing member times out first, and its error names the cause.
 		return context.WithTimeout(ctx, f.cfg.RequestTimeout+2*f.cfg.ElectionTimeout)
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {
 		defer cancel()
@@ -347,6 +373,7 @@ func (f *Forwarder) limitCall(ctx context.Context, mayWait bool) (context.Contex
 	return ctx, cancel
 }
 
+// raiseShown sets shown to index, unless shown is higher.
 func (f *Forwarder) raiseShown(index uint64) {
 	for {
 		if shown := f.shown.Load(); index <= shown || f.shown.CompareAndSwap(shown, index) {

@@ -14,16 +14,19 @@ import (
 )
 
 const (
-	// maxRevokeRate is the most leases revoked in a second, as in etcd.
+	// maxRevokeRate is the maximum number of leases revoked per second, as in etcd.
 	maxRevokeRate = 1000
-	// checkpointBatch is the most remaining times in one entry, as in etcd.
+
+	// checkpointBatch is the maximum number of checkpoints in one entry, as in etcd.
 	checkpointBatch = 1000
+
 	// renewalRetry is the time within which a refused renewal is repeated: clients and other
 	// members retry at least twice a second.
 	renewalRetry = 2 * time.Second
-	// slowConfirmation is the time after which a leader that still has no confirmation may have
-	// been without a quorum. It is longer than a round trip around the world, and no longer than
-	// the time after which consensus repeats a read-index round whose messages were lost.
+
+	// slowConfirmation is the duration above which a confirmation suggests that the leader was
+	// without a quorum. It is longer than a round trip around the world. It is no longer than the
+	// time after which consensus repeats a read-index round whose messages were lost.
 	slowConfirmation = 400 * time.Millisecond
 )
 
@@ -34,12 +37,16 @@ var ErrRunsEtcd = errors.New("is a member of etcd")
 type LessorConfig struct {
 	Config
 	Requests *Tracker
+
 	// Unapplied must get the entries of consensus.Config.OnLeaderAppend.
 	Unapplied *UnappliedLeases
-	// CheckInterval is how often expired leases are looked for.
+
+	// CheckInterval is how often Run looks for expired leases.
 	CheckInterval time.Duration
+
 	// Stopping is closed when the member begins to stop.
 	Stopping <-chan struct{}
+
 	// OnRenewed and OnExpired are called for each lease that was renewed or has expired while this
 	// member led.
 	OnRenewed, OnExpired func()
@@ -48,13 +55,19 @@ type LessorConfig struct {
 // Lessor keeps the expiry times of leases while this member leads, and asks the leader otherwise.
 type Lessor struct {
 	LessorConfig
+
 	// Expiry holds the expiry times.
 	Expiry *lease.Expiry
-	// primaryTerm is the term for which Expiry keeps times, 0 while it keeps none.
+
+	// primaryTerm is the term for which Expiry keeps times, or 0. Only Run writes it. Invariant: if
+	// it is not 0, Expiry is promoted and has the changes of all earlier terms.
 	primaryTerm atomic.Uint64
+
 	// allDolmen says that all members run Dolmen, as far as this member learned while it led.
 	allDolmen atomic.Bool
-	forwards  forwards
+
+	// forwards queues the renewals that this member passes on to the leader.
+	forwards forwards
 }
 
 // NewLessor returns a lessor. Run starts it.
@@ -75,12 +88,15 @@ func (l *Lessor) AllDolmen() bool { return l.allDolmen.Load() }
 func (l *Lessor) Run(ctx context.Context) error {
 	ticker := time.NewTicker(l.CheckInterval)
 	defer ticker.Stop()
-	var term uint64 // the term for which Expiry keeps times; 0 while it keeps none
+
+	var term uint64 // Run's copy of primaryTerm
 	var guard RevocationGuard
 	confirmed := make(chan error, 1) // the result of the confirmation that guard has asked for
 	for {
+		// Take the channel before reading the term, so that no change of leader is missed.
 		changed := l.Consensus.LeaderChanged()
 		leading := l.Requests.LeadingTerm()
+
 		if term != 0 && leading != term {
 			// This also applies if this member leads again in a later term: it does not know the
 			// renewals that another leader has granted in between.
@@ -88,6 +104,7 @@ func (l *Lessor) Run(ctx context.Context) error {
 			l.primaryTerm.Store(0)
 			l.Expiry.Demote()
 		}
+
 		if term == 0 && leading != 0 && l.Requests.ReadIndex(ctx) == nil && l.Requests.LeadingTerm() == leading {
 			// ReadIndex returns when this leader has applied all entries committed before its term:
 			// Promote must know every checkpoint. If ReadIndex fails, the next iteration tries
@@ -96,6 +113,7 @@ func (l *Lessor) Run(ctx context.Context) error {
 			l.Expiry.Promote(time.Now(), l.ElectionTimeout)
 			l.primaryTerm.Store(term)
 		}
+
 		select {
 		case <-ctx.Done():
 			return nil
@@ -104,9 +122,11 @@ func (l *Lessor) Run(ctx context.Context) error {
 			if term == 0 || l.isStopping() {
 				break
 			}
+
 			if guard.Check(now) {
 				l.Consensus.ReadIndex(func(_ uint64, err error) { confirmed <- err })
 			}
+
 			if l.allDolmen.Load() { // members of etcd treat checkpoints differently, see UpdateAllDolmen
 				l.proposeCheckpoints(l.Expiry.DueCheckpoints(now, checkpointBatch), term)
 			}
@@ -122,17 +142,22 @@ func (l *Lessor) Run(ctx context.Context) error {
 // client may be about to renew it with the next leader, or after this member has restarted.
 func (l *Lessor) isStopping() bool { return IsClosed(l.Stopping) }
 
-// RevocationGuard decides when a leader may revoke expired leases. A leader renews no lease unless
-// the other voters confirm that it still leads, and leases must not end for that reason. So a lease
-// is revoked only after a confirmation that was requested after its expiry. After a failed or slow
-// confirmation, revocations are postponed until clients have had time to retry.
+// RevocationGuard decides when a leader may revoke expired leases. A leader renews a lease only if
+// the other voters confirm that it still leads. Leases must not end just because that confirmation
+// is missing. So a lease is revoked only after a confirmation that was requested after its expiry.
+// After a failed or slow confirmation, revocations are postponed until clients have had time to
+// retry.
 //
 // A lag of the applier postpones nothing, because renewals do not wait for the applier.
 type RevocationGuard struct {
-	requested time.Time // when the pending confirmation was requested; zero if there is none
+	// requested is when the pending confirmation was requested, or zero if there is none. At most
+	// one confirmation is pending.
+	requested time.Time
+
 	// took is how long the last confirmation took. On an overloaded cluster, all of them take long.
 	took time.Duration
-	// Revocations are postponed without a break between these times.
+
+	// since and until bound the latest uninterrupted period in which revocations are postponed.
 	since, until time.Time
 }
 
@@ -171,8 +196,8 @@ func (g *RevocationGuard) Confirm(
 	return expired, err == nil && !expired.Before(g.since)
 }
 
-// revokeExpired proposes to revoke the leases that had expired at a time. It does not wait for the
-// outcome: if a proposal is lost, Expiry returns the lease again later.
+// revokeExpired proposes to revoke the leases that had expired by the time at. It does not wait for
+// the outcome: if a proposal is lost, Expiry returns the lease again later.
 func (l *Lessor) revokeExpired(at time.Time, term uint64) {
 	most := max(int(maxRevokeRate*l.CheckInterval/time.Second), 1)
 	for _, id := range l.Expiry.ExpiredLeases(at, most) {
@@ -211,21 +236,27 @@ func (l *Lessor) CheckpointAll() {
 	if !l.IsPrimary() || term == 0 {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), 2*l.ElectionTimeout)
 	defer cancel()
 	if l.UpdateAllDolmen(ctx, updateAllDolmenTimeout); !l.allDolmen.Load() {
 		return
 	}
+
 	due := l.Expiry.FinalCheckpoints(time.Now())
 	if len(due) == 0 {
 		return
 	}
 	l.proposeCheckpoints(due, term)
-	// The empty request follows the others in the log: once it is applied, so are they.
-	if _, err := l.Requests.proposeInTerm(ctx, &pb.InternalRaftRequest{LeaseCheckpoint: checkpointRequest(nil)},
-		term); err != nil {
+
+	// Wait by proposing an empty request. It follows the checkpoints in the log, so it is applied
+	// after them.
+	if _, err := l.Requests.proposeInTerm(
+		ctx, &pb.InternalRaftRequest{LeaseCheckpoint: checkpointRequest(nil)}, term,
+	); err != nil {
 		l.Logger.Warn(
-			"could not save the remaining times of all leases; the next leader gives some leases their whole time to live", zap.Error(err))
+			"could not save the remaining times of all leases; the next leader gives some leases their whole time to live",
+			zap.Error(err))
 	}
 }
 
@@ -253,9 +284,11 @@ const updateAllDolmenTimeout = time.Second
 func (l *Lessor) UpdateAllDolmen(ctx context.Context, patience time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
+
 	v := l.State.AcquireView()
 	members := v.Members.Members()
 	v.Release()
+
 	switch err := l.CheckAllDolmen(ctx, members); {
 	case err == nil:
 		l.allDolmen.Store(true)

@@ -32,7 +32,7 @@ type Operator struct {
 // Defragment asks the engine to reclaim disk space in the background. It does not block.
 func (o *Operator) Defragment() { o.Defragmenter.Start() }
 
-// steadyAfter is how long a connection must have held to count for a quorum, as in etcd.
+// steadyAfter is how long a connection must have been up to count for a quorum, as in etcd.
 const steadyAfter = 5 * time.Second
 
 // Reconfigure proposes a membership change and returns all members after it. It waits until the
@@ -42,6 +42,7 @@ func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]memb
 	if ctx.Err() != nil {
 		return nil, o.Requests.contextError(ctx, time.Now(), false)
 	}
+
 	context, err := c.EncodeContext()
 	if err != nil {
 		return nil, err
@@ -55,6 +56,7 @@ func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]memb
 	if len(data) > o.Live.Load().MaxRequestBytes {
 		return nil, request.ErrTooLarge
 	}
+
 	res, err := o.Requests.proposeEntry(ctx, id, nil, consensus.Proposal{Type: raftpb.EntryConfChange, Data: data})
 	if err == nil {
 		err = res.Err
@@ -62,24 +64,27 @@ func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]memb
 	if err != nil {
 		return nil, err
 	}
-	// Raft applies the change shortly after the state does, and refuses another change until then.
-	// readMatches returns after that.
+
+	// raft applies the change shortly after the state does, and refuses another change until then.
+	// readMatches serves as a barrier: it returns only after raft has applied the change.
 	if _, err := o.readMatches(ctx); err != nil {
 		return nil, err
 	}
+
 	o.Logger.Info("applied a configuration change through raft", zap.Stringer("local-member-id", types.ID(o.MemberID)),
 		zap.Stringer("raft-conf-change", kind), zap.Stringer("raft-conf-change-node-id", types.ID(c.ID)))
 	return res.Response.(state.MembersResponse).Members, nil
 }
 
 // readMatches returns, for each member, the index up to which its log matches the leader's. It
-// returns nil unless this member leads. The loop of consensus answers after it has processed
-// everything that was queued before, such as applied entries.
+// returns nil unless this member leads. The consensus loop first processes all earlier input, such
+// as applied batches.
 func (o *Operator) readMatches(ctx context.Context) (map[uint64]uint64, error) {
 	type answer struct {
 		matches map[uint64]uint64
 		err     error
 	}
+
 	got, begun := make(chan answer, 1), time.Now()
 	o.Consensus.Matches(func(matches map[uint64]uint64, err error) { got <- answer{matches, err} })
 	select {
@@ -123,9 +128,12 @@ func (o *Operator) PromoteByLeader(
 ) ([]membership.Member, error) {
 	ctx, cancel := context.WithTimeout(ctx, o.RequestTimeout)
 	defer cancel()
+
 	ticker := time.NewTicker(LeaderPoll)
 	defer ticker.Stop()
-	for asked := false; ; { // asked: a leader has got the request, and may have executed it
+
+	// asked is true once a leader was asked. That leader may have executed the request.
+	for asked := false; ; {
 		members, found, err := o.askToPromote(ctx, id, by)
 		switch {
 		case asked && errors.Is(err, rpctypes.ErrGRPCMemberNotLearner):
@@ -133,6 +141,7 @@ func (o *Operator) PromoteByLeader(
 		case found && (err == nil || isFinalPromotionError(err)):
 			return members, err
 		}
+
 		asked = asked || found
 		select {
 		case <-ticker.C:
@@ -165,8 +174,8 @@ func isFinalPromotionError(err error) bool {
 	return errors.Is(err, membership.ErrNotFound) || slices.Contains(FinalPromotionErrors(), err)
 }
 
-// askToPromote asks the leader once, and not for longer than it leads. found is false if there is
-// none.
+// askToPromote asks the leader once, and gives up when the leader changes. found is false if there
+// is no leader.
 func (o *Operator) askToPromote(
 	ctx context.Context, id uint64, by auth.ForwardedCaller,
 ) (members []membership.Member, found bool, err error) {
@@ -175,6 +184,7 @@ func (o *Operator) askToPromote(
 	if !found {
 		return nil, false, nil
 	}
+
 	ctx, end := o.Requests.whileLeading(ctx, changed)
 	defer end()
 	if members, err = o.Peers.Promote(ctx, leader, id, by); err != nil {
@@ -194,8 +204,8 @@ func (o *Operator) members(ctx context.Context) ([]membership.Member, error) {
 	return v.Members.Members(), nil
 }
 
-// CheckAllDolmen returns an error that names the members that run etcd or do not answer, nil if all
-// of them run Dolmen.
+// CheckAllDolmen returns nil if all members run Dolmen. Otherwise the error names the members that
+// run etcd or do not answer.
 func (c *Config) CheckAllDolmen(ctx context.Context, members []membership.Member) error {
 	var errs []error
 	for _, m := range members {
@@ -231,6 +241,7 @@ var errNoneConnected = errors.New("unhealthy cluster: no other voting member is 
 func (o *Operator) MoveLeader(ctx context.Context, target uint64) error {
 	done := o.startTransfer(target)
 	for {
+		// Take the channel before reading the status, so that no change of leader is missed.
 		changed := o.Consensus.LeaderChanged()
 		if o.Consensus.Status().Lead == target {
 			done(target)
@@ -246,15 +257,15 @@ func (o *Operator) MoveLeader(ctx context.Context, target uint64) error {
 	}
 }
 
-// startTransfer begins to transfer leadership from this member to another voter, and logs that.
-// When the transfer has succeeded, the caller must call done with the new leader, which logs the
-// end.
+// startTransfer begins to transfer leadership from this member to another voter, and logs the
+// start. After a successful transfer, the caller must call done with the new leader to log the end.
 func (o *Operator) startTransfer(target uint64) (done func(leader uint64)) {
 	self, begun := types.ID(o.MemberID), time.Now()
 	o.Logger.Info("leadership transfer starting", zap.Stringer("local-member-id", self),
 		zap.Stringer("current-leader-member-id", self),
 		zap.Stringer("transferee-member-id", types.ID(target)))
 	o.Consensus.TransferLeader(target)
+
 	return func(leader uint64) {
 		o.Logger.Info("leadership transfer finished", zap.Stringer("local-member-id", self),
 			zap.Stringer("old-leader-member-id", self),
@@ -276,6 +287,7 @@ func (o *Operator) ResignLeadership() {
 		o.Logger.Info("skipped leadership transfer for single voting member cluster", self, leader)
 		return
 	}
+
 	err := errNoneConnected
 	for _, target := range o.transferCandidates(st) {
 		if err = o.transferLeadership(target); err == nil {
@@ -285,6 +297,7 @@ func (o *Operator) ResignLeadership() {
 			break // this member has lost the majority
 		}
 	}
+
 	o.Logger.Warn("leadership transfer failed", self, zap.Error(err))
 }
 
@@ -298,6 +311,7 @@ func (o *Operator) transferCandidates(st consensus.Status) (ids []uint64) {
 			ids = append(ids, id)
 		}
 	}
+
 	full := func(id uint64) int {
 		if o.Disks.IsFull(id) {
 			return 1
@@ -316,6 +330,7 @@ func (o *Operator) transferCandidates(st consensus.Status) (ids []uint64) {
 func (o *Operator) transferLeadership(target uint64) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*o.ElectionTimeout)
 	defer cancel()
+
 	done := o.startTransfer(target)
 	look := time.NewTicker(o.HeartbeatInterval)
 	defer look.Stop()
@@ -325,6 +340,7 @@ func (o *Operator) transferLeadership(target uint64) error {
 			done(now)
 			return nil
 		}
+
 		select {
 		case <-changed:
 		case <-look.C:

@@ -20,11 +20,13 @@ import (
 )
 
 // Propose proposes a request and returns the result of applying it. The request's header names the
-// user; Propose sets its ID. The request must not be changed afterwards. If the request was
-// rejected, the result's Err says why. A returned error means that the result is unknown or that
-// there is none: request.ErrTooLarge, consensus.ErrBusy, consensus.ErrDiskFull, request.ErrTimeout
-// and the errors that wrap it, request.ErrCanceled, consensus.ErrStopped, or
-// context.DeadlineExceeded without a leader.
+// user, and Propose sets its ID. The request must not be changed afterwards. If the request was
+// rejected, the result's Err says why.
+//
+// A returned error means that the result is unknown or that there is none. Errors:
+// request.ErrTooLarge, consensus.ErrBusy, consensus.ErrDiskFull, request.ErrTimeout and the errors
+// that wrap it, request.ErrCanceled, consensus.ErrStopped, or context.DeadlineExceeded without a
+// leader.
 func (t *Tracker) Propose(ctx context.Context, req *pb.InternalRaftRequest) (request.Result, error) {
 	res, err := t.proposeInTerm(ctx, req, 0)
 	if err == nil && errors.Is(res.Err, state.ErrNoSpace) {
@@ -52,6 +54,7 @@ func (t *Tracker) proposeInTerm(ctx context.Context, req *pb.InternalRaftRequest
 	if ctx.Err() != nil {
 		return request.Result{}, t.contextError(ctx, time.Now(), false)
 	}
+
 	if req.Header == nil {
 		req.Header = &pb.RequestHeader{}
 	}
@@ -70,6 +73,7 @@ func (t *Tracker) proposeInTerm(ctx context.Context, req *pb.InternalRaftRequest
 func (t *Tracker) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, dropped func()) {
 	req.Header = t.rootHeader()
 	req.Header.ID = t.nextRequestID()
+
 	data, err := proto.Marshal(req)
 	if err == nil {
 		p := consensus.Proposal{Type: raftpb.EntryNormal, Data: data, Term: term}
@@ -78,6 +82,7 @@ func (t *Tracker) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, drop
 		}
 		err = t.cfg.Consensus.Propose(p)
 	}
+
 	if err != nil && dropped != nil {
 		dropped()
 	}
@@ -86,18 +91,21 @@ func (t *Tracker) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, drop
 	}
 }
 
-// TryPropose proposes a request and does not wait for the result. If it returns an error, the
-// request was not proposed, and the proposal's Receiver is not called. The error is
-// request.ErrWouldBlock if there is no leader, or consensus.ErrBusy, for example. If it returns
-// nil, Receiver gets the result, or an error of Propose if there is no result or it is unknown.
+// TryPropose proposes a request and does not wait for the result.
+//
+// If it returns nil, the proposal's Receiver gets the result, or an error of Propose if the result
+// is missing or unknown. If it returns an error, the request was not proposed and Receiver is not
+// called. Examples are request.ErrWouldBlock without a leader, and consensus.ErrBusy.
 func (t *Tracker) TryPropose(p request.Proposal) error {
 	if st := t.cfg.Consensus.Status(); st.Lead == 0 || st.LeaderSilent {
 		return request.ErrWouldBlock // a request that waits for a leader must be withdrawn when its client gives up
 	}
+
 	id, data, err := t.encodeRequest(p.Request, p.Body)
 	if err != nil {
 		return err
 	}
+
 	c := t.pending.memory.Acquire() // answerApplied releases it
 	c.data, c.request, c.begun, c.deadline, c.proposer = data, p.Request, time.Now(), p.Deadline, p.Receiver
 	return t.submitEntry(id, c, consensus.Proposal{Type: raftpb.EntryNormal, Data: data})
@@ -111,6 +119,7 @@ func (t *Tracker) encodeRequest(req *pb.InternalRaftRequest, body request.Body) 
 	if entry, err = state.EncodeEntry(req, body); err != nil {
 		return 0, nil, fmt.Errorf("encode the request: %w", err)
 	}
+
 	if len(entry) > t.cfg.Live.Load().MaxRequestBytes {
 		return 0, nil, request.ErrTooLarge
 	}
@@ -127,16 +136,21 @@ func (t *Tracker) proposeEntry(
 	if err := t.submitEntry(id, c, p); err != nil {
 		return request.Result{}, err
 	}
+
 	select {
 	case a := <-ended:
 		*request.StagesOf(ctx) = t.WriteStages(a.result.Index, c.begun)
 		return a.result, a.err
 	case <-ctx.Done():
 	}
+
+	// The goroutine that removes a call ends it. If another one was first, its result is on the
+	// way.
 	if t.pending.remove(id) == nil {
-		a := <-ended // the call ended just before remove
+		a := <-ended
 		return a.result, a.err
 	}
+
 	*request.StagesOf(ctx) = t.WriteStages(0, c.begun)
 	t.recordUnanswered(c)
 	return request.Result{}, t.contextError(ctx, c.begun, !c.proposalState.Withdraw())
@@ -145,9 +159,13 @@ func (t *Tracker) proposeEntry(
 // submitEntry proposes an entry with the request ID. If it returns nil, the call's proposer gets
 // the result of the entry, or an error if there is none or it is unknown.
 func (t *Tracker) submitEntry(id uint64, c *call, p consensus.Proposal) error {
+	// Register the call first, because the entry may be applied before Propose returns.
 	if err := t.pending.add(id, c); err != nil {
 		return err
 	}
+
+	// If Propose fails but the call is gone, another goroutine has ended it. The error must then
+	// not be returned too.
 	p.State, p.ID, p.Dropped = &c.proposalState, id, t.dropped
 	if err := t.cfg.Consensus.Propose(p); err != nil && t.pending.remove(id) != nil {
 		return err
@@ -155,8 +173,8 @@ func (t *Tracker) submitEntry(id uint64, c *call, p consensus.Proposal) error {
 	return nil
 }
 
-// dropCall ends the call with a request ID, if it has not ended, because its entry never got into
-// the log.
+// dropCall ends the call with a request ID because its entry never got into the log. It does
+// nothing if the call has already ended.
 func (t *Tracker) dropCall(id uint64, err error) {
 	c := t.pending.remove(id)
 	if c == nil {
@@ -193,18 +211,20 @@ func RequestTimeout(electionTimeout time.Duration) time.Duration {
 // timeoutPoll is how often RunTimeouts looks for requests that have timed out or are lost.
 const timeoutPoll = 100 * time.Millisecond
 
-// RunTimeouts ends requests that have timed out, and those that are lost with an earlier leader,
-// until ctx ends.
+// RunTimeouts ends requests that have timed out or were lost with an earlier leader. It returns
+// when ctx ends.
 func (t *Tracker) RunTimeouts(ctx context.Context) error {
 	Every(ctx, timeoutPoll, func(now time.Time) {
 		t.readQueue.endExpired(now)
+
 		patience := t.cfg.RequestTimeout
 		if t.cfg.Disks.IsHalted() {
-			patience = t.cfg.ElectionTimeout // this member applies nothing more, and other members answer
+			patience = t.cfg.ElectionTimeout // this member applies no more entries, but other members can answer
 		}
 		for _, c := range t.pending.removeTimedOut(now, patience) {
 			t.failCall(c, t.proposalTimeoutError(c.begun, !c.proposalState.Withdraw()))
 		}
+
 		for _, c := range t.pending.removeLost(t.cfg.Consensus.IsLost) {
 			t.failCall(c, request.ErrTimeoutLeaderFail)
 		}
@@ -212,8 +232,8 @@ func (t *Tracker) RunTimeouts(ctx context.Context) error {
 	return nil
 }
 
-// contextError returns the error of a request that began at begun and whose context has ended.
-// taken is as for proposalTimeoutError.
+// contextError returns the error of a request whose context has ended. begun and taken are as for
+// proposalTimeoutError.
 func (t *Tracker) contextError(ctx context.Context, begun time.Time, taken bool) error {
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return request.ErrCanceled
@@ -221,30 +241,36 @@ func (t *Tracker) contextError(ctx context.Context, begun time.Time, taken bool)
 	return t.proposalTimeoutError(begun, taken)
 }
 
-// proposalTimeoutError returns the error of a request that began at begun and has timed out; taken
-// says that raft has accepted it. A request that was not accepted and has no leader gets
+// proposalTimeoutError returns the error of a request that has timed out. begun is its start, and
+// taken is true if raft has accepted it. Without a leader, a request that was not accepted gets
 // DeadlineExceeded, because etcd does not propose it at all.
 func (t *Tracker) proposalTimeoutError(begun time.Time, taken bool) error {
 	st := t.cfg.Consensus.Status()
 	if !taken && st.Lead == 0 {
 		return context.DeadlineExceeded
 	}
+
 	v := t.cfg.State.AcquireView()
 	defer v.Release()
 	return timeoutCause(begun, &st, t.cfg.ElectionTimeout, v.Members.Members(), t.cfg.Peers.ActiveSince)
 }
 
 // timeoutCause returns the error for the likely cause of a timeout, by etcd's rules.
+//
 // ErrTimeoutLeaderFail means that the request began less than two election timeouts before the
-// current leader was elected. ErrTimeoutConnectionLost means that a connection has not held since
-// the request began: on a follower the one to the leader, and on the leader so many that the others
-// and itself are no majority of all members.
-func timeoutCause(begun time.Time, st *consensus.Status, election time.Duration, members []membership.Member,
+// current leader was elected.
+//
+// ErrTimeoutConnectionLost means that a connection has not been up for the whole request. On a
+// follower, this is the connection to the leader. On the leader, so many connections are affected
+// that the remaining members and the leader are no majority of all members.
+func timeoutCause(
+	begun time.Time, st *consensus.Status, election time.Duration, members []membership.Member,
 	activeSince func(id uint64) time.Time,
 ) error {
 	if begun.After(st.LeaderSince.Add(-2*election)) && begun.Before(st.LeaderSince) {
 		return request.ErrTimeoutLeaderFail
 	}
+
 	held := func(id uint64) bool {
 		since := activeSince(id)
 		return !since.IsZero() && since.Before(begun)
@@ -263,14 +289,17 @@ func timeoutCause(begun time.Time, st *consensus.Status, election time.Duration,
 	default:
 		connected = held(st.Lead)
 	}
+
 	if !connected {
 		return request.ErrTimeoutConnectionLost
 	}
 	return request.ErrTimeout
 }
 
-// WriteStages returns how long each stage of a write took that began at begun and has the entry at
-// index. An index of 0 means that the request has no result yet: all its time is attributed to the
+// WriteStages returns the duration of each stage of a write. begun is the start of the write, and
+// index is the index of its entry.
+//
+// An index of 0 means that the request has no result yet. All its time is then attributed to the
 // queue if there is no leader, and to raft otherwise. Stages that were passed too many turns ago
 // are unknown and stay 0.
 func (t *Tracker) WriteStages(index uint64, begun time.Time) (s request.Stages) {
@@ -282,6 +311,7 @@ func (t *Tracker) WriteStages(index uint64, begun time.Time) (s request.Stages) 
 		*waits = time.Since(begun)
 		return s
 	}
+
 	log, last := t.cfg.Consensus.EntryTimes(), begun
 	for _, stage := range []struct {
 		when func(uint64) (time.Time, bool)
@@ -303,27 +333,36 @@ func (t *Tracker) WriteStages(index uint64, begun time.Time) (s request.Stages) 
 
 // call is a request that this member has proposed and that has not ended.
 type call struct {
+	// proposalState is shared with consensus, which records in it whether raft has the proposal.
 	proposalState consensus.ProposalState
+
 	// data is the encoded entry, and request the request in it, nil for a membership change. Both
 	// are immutable until proposer has the result.
 	data    []byte
 	request *pb.InternalRaftRequest
-	// inApplier says that the applier has received the entry. In rare cases two members use the
-	// same request ID: the outcome of the other member's entry must not end this call, because the
-	// applier may still have to read request.
+
+	// inApplier is true once the applier has received the entry. pendingCalls.mu guards it.
+	//
+	// In rare cases, two members use the same request ID. The outcome of the other member's entry
+	// must not end this call, because the applier may still have to read request.
 	inApplier bool
-	begun     time.Time
+
+	begun time.Time
+
 	// deadline is the client's deadline for a call that no goroutine waits for; zero for none.
 	deadline time.Time
-	// ctx is the context of the goroutine that waits, nil if none does. Only a lost call is asked
-	// for its consensus.LostSignal, because looking up a value that is not there allocates in the
+
+	// ctx is the context of the waiting goroutine, or nil if none waits. Its consensus.LostSignal
+	// is looked up only for a lost call, because looking up a missing value allocates in the
 	// transport.
 	ctx context.Context
+
 	// proposer is called once, with the result or with an error.
 	proposer request.ResultReceiver
 }
 
-// resultChan is a request.ResultReceiver for a goroutine that waits for the result.
+// resultChan is a request.ResultReceiver for a goroutine that waits for the result. It must have
+// capacity 1, so that Done does not block.
 type resultChan chan callResult
 
 type callResult struct {
@@ -339,19 +378,20 @@ func (p resultChan) Done(res request.Result, err error, _ *request.ResponseBatch
 // pendingCalls holds the calls of this member by request ID. Consensus limits their number: each is
 // in its queue, in the log, or about to be applied. The code that removes a call must also end it.
 type pendingCalls struct {
+	// ended is called when a request has ended; see NewTracker.
 	ended func(*pb.InternalRaftRequest, bool, time.Duration)
-	// memory has that of the calls of TryPropose. Only those are returned to it that are answered
-	// with a result: their entries were in the log, so consensus does not read their ProposalStates
-	// any more.
+
+	// memory pools the calls of TryPropose. A call returns to the pool only if it was answered with
+	// a result. Its entry was then in the log, so consensus no longer reads its ProposalState.
 	memory request.Pool[call]
 
 	mu struct {
 		sync.Mutex
 		calls   map[uint64]*call
-		stopped error
+		stopped error // set by stop; calls stays empty from then on
 	}
 
-	// finished and answers are buffers of the applier.
+	// finished and answers are buffers of answerApplied. Only the applier uses them.
 	finished []finishedCall
 	answers  request.ResponseBatch
 }
@@ -396,22 +436,24 @@ func (p *pendingCalls) fillRequests(entries []state.Entry) {
 	if len(p.mu.calls) == 0 {
 		return
 	}
+
 	for i := range entries {
 		e := &entries[i]
 		id := e.ConfChange.GetId()
 		if e.ConfChange == nil {
 			id = state.EntryID(e.Data)
 		}
-		// Only one entry gets the request, because its proposer may use the memory again once that
-		// is applied.
+
+		// Only one entry gets the request, because the proposer may reuse its memory once that
+		// entry is applied.
 		if c := p.mu.calls[id]; c != nil && !c.inApplier && bytes.Equal(c.data, e.Data) {
 			c.inApplier, e.Request = true, c.request
 		}
 	}
 }
 
-// answerBatch is how many answers are collected before connections send them. Collecting that many
-// takes about 0.1 ms.
+// answerBatch is how many responses are collected before connections send them. Collecting that
+// many takes about 0.1 ms.
 const answerBatch = 128
 
 // answerApplied ends the calls whose entries were applied in a turn.
@@ -425,19 +467,22 @@ func (p *pendingCalls) answerApplied(outcomes []state.Outcome) {
 		}
 	}
 	p.mu.Unlock()
+
+	// The removed calls now belong to this goroutine, so it answers them without the lock.
 	now := time.Now()
 	for i, e := range p.finished {
 		if e.request != nil {
 			p.ended(e.request, true, now.Sub(e.begun))
 		}
 		e.proposer.Done(*e.result, nil, &p.answers)
-		if e.ctx == nil { // no goroutine waits for it
+		if e.ctx == nil { // a call of TryPropose, which comes from the pool
 			p.memory.Release(e.call)
 		}
 		if i%answerBatch == answerBatch-1 {
 			p.answers.Send()
 		}
 	}
+
 	p.answers.Send()
 	clear(p.finished)
 	p.finished = p.finished[:0]
@@ -452,8 +497,8 @@ func (p *pendingCalls) removeTimedOut(now time.Time, patience time.Duration) []*
 }
 
 // removeLost removes and returns the calls whose proposals are lost. A call whose context has a
-// consensus.LostSignal gets that signal instead, and goes on waiting. isLost is
-// consensus.Node.IsLost, which does not know what the applier has received.
+// consensus.LostSignal gets that signal instead, and keeps waiting. isLost is
+// consensus.Node.IsLost, which does not know which entries the applier has received.
 func (p *pendingCalls) removeLost(isLost func(*consensus.ProposalState) bool) []*call {
 	return p.removeIf(func(c *call) bool {
 		if c.inApplier || !isLost(&c.proposalState) {
@@ -462,6 +507,7 @@ func (p *pendingCalls) removeLost(isLost func(*consensus.ProposalState) bool) []
 		if c.ctx == nil {
 			return true
 		}
+
 		signal := consensus.LostSignal(c.ctx)
 		if signal != nil {
 			signal()
@@ -470,6 +516,7 @@ func (p *pendingCalls) removeLost(isLost func(*consensus.ProposalState) bool) []
 	})
 }
 
+// removeIf removes and returns the calls that meet a condition. It calls condition with p.mu held.
 func (p *pendingCalls) removeIf(condition func(*call) bool) (all []*call) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -490,8 +537,10 @@ func (p *pendingCalls) stop(err error) {
 	calls := p.mu.calls
 	p.mu.calls = map[uint64]*call{}
 	p.mu.Unlock()
+
 	for _, c := range calls {
-		c.proposalState.Withdraw() // what still waits for a leader must not be written after this answer
+		// A proposal that still waits for a leader must not be written after this error.
+		c.proposalState.Withdraw()
 		c.proposer.Done(request.Result{}, err, nil)
 	}
 }

@@ -21,19 +21,23 @@ const largeQuota = 8 << 30
 // makes the state refuse writes on all members.
 type quota struct {
 	Config
+
 	// propose proposes to activate the alarm and returns when that is applied.
 	propose func(context.Context, *pb.InternalRaftRequest) error
-	// wake holds one wake-up. It is sent when the applier has applied a write that exceeds the
-	// quota.
+
+	// wake wakes run when the applier has applied a write that exceeds the quota. It has capacity
+	// 1.
 	wake chan struct{}
 
 	mu struct {
 		sync.Mutex
-		raising chan struct{} // closed when the current proposal has ended; nil if there is none
+
+		// raising is closed when the proposal in flight has ended. It is nil if there is none.
+		raising chan struct{}
 	}
 }
 
-// limit returns the most live bytes. A negative limit means none.
+// limit returns the quota for live bytes. A negative value means no limit.
 func (q *quota) limit() int64 { return q.Live.Load().QuotaBytes }
 
 // logStart logs the quota at the start of the member, with etcd's messages.
@@ -51,15 +55,16 @@ func (q *quota) logStart() {
 }
 
 // ampleQuota is how many bytes of the quota must be left to admit a write on the non-blocking path.
-// It is more than the writes in flight can have, so none of them exceeds the quota and has to wait
-// for the alarm.
+// It is larger than all writes in flight together. So none of them exceeds the quota and has to
+// wait for the alarm.
 const ampleQuota = 256 << 20
 
 // Admit returns state.ErrNoSpace if there is no room for the data that a request adds. If the space
-// quota is exceeded, this member's alarm has been raised by then. If the context must not block,
-// Admit returns request.ErrWouldBlock unless there is so much room that none of the requests in
-// flight can be refused for lack of it. It returns request.ErrNoLeader while writes are refused
-// only until disconnected members are back.
+// quota is exceeded, Admit first raises this member's alarm. It returns request.ErrNoLeader while
+// writes are refused only until disconnected members reconnect.
+//
+// If the context must not block, Admit returns request.ErrWouldBlock unless there is ample room for
+// all requests in flight.
 func (t *Tracker) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 	switch {
 	case t.cfg.Disks.RefusesUntilReconnect():
@@ -67,16 +72,19 @@ func (t *Tracker) Admit(ctx context.Context, req *pb.InternalRaftRequest) error 
 	case t.cfg.Disks.RefusesAll():
 		return state.ErrNoSpace
 	}
+
 	cost := state.EstimateCost(req)
 	if cost == 0 {
 		return nil // the request adds no data
 	}
+
 	if !request.MayBlock(ctx) {
 		if t.cfg.Disks.RefusesData() || state.ExceedsQuota(t.cfg.State.QuotaBytes(), cost+ampleQuota, t.quota.limit()) {
 			return request.ErrWouldBlock
 		}
 		return nil
 	}
+
 	if state.ExceedsQuota(t.cfg.State.QuotaBytes(), cost, t.quota.limit()) {
 		t.quota.raiseAlarm(ctx, t.quota.ownAlarmRaised)
 		return state.ErrNoSpace
@@ -105,10 +113,10 @@ func (q *quota) run(ctx context.Context) error {
 	}
 }
 
-// ownAlarmRaised reports whether this member has raised the alarm, anyAlarmRaised whether any
-// member has.
+// ownAlarmRaised reports whether this member has raised the alarm.
 func (q *quota) ownAlarmRaised() bool { return q.State.Alarms().IsRaised(q.MemberID, alarm.NoSpace) }
 
+// anyAlarmRaised reports whether any member has raised the alarm.
 func (q *quota) anyAlarmRaised() bool { return q.State.Alarms().NoSpace }
 
 // raiseAlarm raises this member's NOSPACE alarm and waits until that is applied. It does nothing if
@@ -118,6 +126,8 @@ func (q *quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 	if isRaised() {
 		return
 	}
+
+	// The first caller proposes the alarm. The others wait for its proposal.
 	q.mu.Lock()
 	raising := q.mu.raising
 	first := raising == nil
@@ -133,6 +143,7 @@ func (q *quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 		}
 		return
 	}
+
 	defer func() {
 		q.mu.Lock()
 		q.mu.raising = nil
@@ -142,6 +153,7 @@ func (q *quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 	if isRaised() { // another goroutine may have raised the alarm before this one took the lock
 		return
 	}
+
 	q.Logger.Warn("message exceeded backend quota; raising alarm",
 		zap.Int64("quota-size-bytes", q.limit()), zap.Int64("live-bytes", q.State.QuotaBytes()))
 	err := q.propose(ctx, &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{

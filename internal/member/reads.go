@@ -13,14 +13,17 @@ import (
 )
 
 // Read returns the newest view, which the caller must release. A linearizable read sees every write
-// that any member acknowledged before the call. Errors: request.ErrTimeout,
-// consensus.ErrLeaderChanged, consensus.ErrStopped or the context's, and request.ErrWouldBlock if
-// the context must not block and the read has to wait.
+// that any member acknowledged before the call.
+//
+// Errors: request.ErrTimeout, consensus.ErrBusy, consensus.ErrLeaderChanged, consensus.ErrDiskFull,
+// consensus.ErrStopped or the context's. If the read has to wait and the context must not block,
+// the error is request.ErrWouldBlock.
 func (t *Tracker) Read(ctx context.Context, linearizable bool) (*state.View, error) {
 	if linearizable && !t.cfg.Consensus.Status().SoleMember {
 		if !request.MayBlock(ctx) {
 			return nil, request.ErrWouldBlock
 		}
+
 		begun := time.Now()
 		err := t.ReadIndex(ctx)
 		request.StagesOf(ctx).Raft = time.Since(begun)
@@ -36,6 +39,7 @@ func (t *Tracker) Read(ctx context.Context, linearizable bool) (*state.View, err
 func (t *Tracker) ReadIndex(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, t.cfg.RequestTimeout, request.ErrTimeout)
 	defer cancel()
+
 	index, err := t.requestReadIndex(ctx)
 	if err != nil {
 		return err
@@ -52,6 +56,7 @@ func (t *Tracker) requestReadIndex(ctx context.Context) (uint64, error) {
 	}
 	got := make(chan position, 1)
 	t.cfg.Consensus.ReadIndex(func(index uint64, err error) { got <- position{index, err} })
+
 	select {
 	case p := <-got:
 		return p.index, readIndexError(p.err)
@@ -80,7 +85,7 @@ func readContextError(ctx context.Context) error {
 }
 
 // AwaitIndex returns when the entry at an index is applied on this member. Errors:
-// request.ErrTimeout, consensus.ErrStopped or the context's.
+// request.ErrTimeout, consensus.ErrDiskFull, consensus.ErrStopped or the context's.
 func (t *Tracker) AwaitIndex(ctx context.Context, index uint64) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, t.cfg.RequestTimeout, request.ErrTimeout)
 	defer cancel()
@@ -105,6 +110,7 @@ func (t *Tracker) awaitIndex(ctx context.Context, index uint64) error {
 	if t.applied.Reached(index) {
 		return nil
 	}
+
 	reached, forget := t.applied.Wait(index)
 	defer forget()
 	select {
@@ -123,11 +129,12 @@ func (t *Tracker) awaitIndex(ctx context.Context, index uint64) error {
 const ApplyTimeout = time.Second
 
 // AwaitCommitted waits until this member, the leader, has applied all entries committed before the
-// call. Other members may have applied more entries than the leader, and may have told their
-// clients about leases that it does not know yet. Error: request.ErrApplyTimeout.
+// call. Other members may have applied more entries than the leader. Their clients may therefore
+// know of leases that the leader does not know yet. Error: request.ErrApplyTimeout.
 func (t *Tracker) AwaitCommitted(ctx context.Context) error {
 	waiting, cancel := context.WithTimeout(ctx, ApplyTimeout)
 	defer cancel()
+
 	err := t.awaitIndex(waiting, t.cfg.Consensus.Status().Commit)
 	if err != nil && waiting.Err() != nil && ctx.Err() == nil {
 		return request.ErrApplyTimeout
@@ -162,36 +169,50 @@ func (t *Tracker) TryRead(done request.WaitingRead) bool {
 	return true
 }
 
-// maxQueuedReads is the most reads that may wait in readQueue. Further reads wait on their own
+// maxQueuedReads is the maximum number of reads in readQueue. Further reads wait on their own
 // goroutines.
 const maxQueuedReads = 16384
 
 // readQueue answers linearizable reads that have to wait for the leader or for the applier. One
-// goroutine serves them all, so a waiting read needs no stack, and the answers to all reads of one
+// goroutine serves them all, so a waiting read needs no stack. The responses to all reads of one
 // read-index round are sent together.
 type readQueue struct {
 	applied        *watermark
 	requestTimeout time.Duration
-	halted         func() <-chan struct{} // of DiskMonitor
-	wake           chan struct{}
+	halted         func() <-chan struct{} // DiskMonitor.Halted
+	wake           chan struct{}          // signalled when ready gets a read; capacity 1
 
 	mu struct {
 		sync.Mutex
-		waiting int           // reads that wait for an index, or are in ready
-		open    []*queuedRead // reads that have not ended
-		ready   []*queuedRead
+
+		// waiting counts the reads that wait for an index or are in ready. It never exceeds
+		// maxQueuedReads.
+		waiting int
+
+		// open has the reads that have not ended. Invariant: open[i].at == i. The goroutine that
+		// removes a read from open answers it, so each read is answered once.
+		open []*queuedRead
+
+		// ready has the reads whose read-index round is complete, until run takes them. Some of
+		// them may have ended already.
+		ready []*queuedRead
+
 		stopped bool
 	}
 }
 
 // queuedRead is a waiting read. It may be answered once index is applied, or fails with err.
 type queuedRead struct {
-	index    uint64
-	err      error
+	// setIndex writes index and err before it passes the read to run.
+	index uint64
+	err   error
+
 	begun    time.Time
 	deadline time.Time // the client's; zero for none
-	done     request.WaitingRead
-	at       int // index in readQueue.mu.open; negative once the read has ended
+
+	// readQueue.mu guards done and at. Once the read has ended, done is nil and at is negative.
+	done request.WaitingRead
+	at   int // index in readQueue.mu.open
 }
 
 func newReadQueue(applied *watermark, patience time.Duration, halted func() <-chan struct{}) *readQueue {
@@ -202,27 +223,31 @@ func newReadQueue(applied *watermark, patience time.Duration, halted func() <-ch
 // too many reads wait.
 func (r *readQueue) admit(done request.WaitingRead) *queuedRead {
 	read := &queuedRead{begun: time.Now(), deadline: done.Deadline(), done: done}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.mu.stopped || r.mu.waiting >= maxQueuedReads {
 		return nil
 	}
+
 	r.mu.waiting++
 	read.at = len(r.mu.open)
 	r.mu.open = append(r.mu.open, read)
 	return read
 }
 
-// setIndex is called with the result of a read's read-index round: the index that must be applied
-// before the read is answered, or an error. It passes the read to run.
+// setIndex records the result of a read's read-index round, and passes the read to run. The result
+// is an error, or the index that must be applied before the read is answered.
 func (r *readQueue) setIndex(read *queuedRead, index uint64, err error) {
 	read.index, read.err = index, readIndexError(err)
+
 	r.mu.Lock()
 	stopped := r.mu.stopped
 	if !stopped {
 		r.mu.ready = append(r.mu.ready, read)
 	}
 	r.mu.Unlock()
+
 	if stopped {
 		r.answerRead(read, consensus.ErrStopped, nil)
 		return
@@ -247,6 +272,8 @@ func (r *readQueue) closeLocked(read *queuedRead) (done request.WaitingRead) {
 	if read.at < 0 {
 		return nil
 	}
+
+	// Move the last read into the gap.
 	last := len(r.mu.open) - 1
 	r.mu.open[read.at] = r.mu.open[last]
 	r.mu.open[read.at].at = read.at
@@ -260,12 +287,15 @@ func (r *readQueue) closeLocked(read *queuedRead) (done request.WaitingRead) {
 func (r *readQueue) endExpired(now time.Time) {
 	var late []request.WaitingRead
 	r.mu.Lock()
+
+	// Iterate backwards, because closeLocked moves the last read into the gap.
 	for i := len(r.mu.open) - 1; i >= 0; i-- {
 		if read := r.mu.open[i]; !read.deadline.IsZero() && !now.Before(read.deadline) {
 			late = append(late, r.closeLocked(read))
 		}
 	}
 	r.mu.Unlock()
+
 	for _, done := range late {
 		done.Done(context.DeadlineExceeded, nil)
 	}
@@ -286,6 +316,7 @@ func (r *readQueue) takeReady(spare []*queuedRead) []*queuedRead {
 // ends.
 func (r *readQueue) run(ctx context.Context) error {
 	defer r.stop()
+
 	var batch []*queuedRead
 	var answers request.ResponseBatch
 	for {
@@ -294,12 +325,16 @@ func (r *readQueue) run(ctx context.Context) error {
 			return nil
 		case <-r.wake:
 		}
+
 		batch = r.takeReady(batch)
+
+		// Answer the failed reads first, because they need not wait for an index.
 		for _, read := range batch {
-			if read.err != nil { // a failed read need not wait for an index
+			if read.err != nil {
 				r.answerRead(read, read.err, &answers)
 			}
 		}
+
 		for i, read := range batch {
 			if read.err == nil {
 				r.answerRead(read, r.awaitIndex(ctx, read, &answers), &answers)
@@ -308,22 +343,27 @@ func (r *readQueue) run(ctx context.Context) error {
 				answers.Send()
 			}
 		}
+
 		answers.Send()
 	}
 }
 
-// awaitIndex returns when a read's index is applied. run can wait for one read after the other
-// without delaying any: they come in the order of their rounds, and a later round has the same
-// index or a higher one. Before awaitIndex waits, it sends the responses that are ready.
+// awaitIndex returns when a read's index is applied. Before it waits, it sends the responses that
+// are ready.
+//
+// run can wait for one read after the other without delaying any. The reads come in the order of
+// their rounds, and a later round never has a lower index.
 func (r *readQueue) awaitIndex(ctx context.Context, read *queuedRead, answers *request.ResponseBatch) error {
 	if r.applied.Reached(read.index) {
 		return nil
 	}
+
 	answers.Send()
 	reached, forget := r.applied.Wait(read.index)
 	defer forget()
 	timer := time.NewTimer(time.Until(read.begun.Add(r.requestTimeout)))
 	defer timer.Stop()
+
 	select {
 	case <-reached:
 		return nil
@@ -343,6 +383,7 @@ func (r *readQueue) stop() {
 	r.mu.ready = nil
 	left := slices.Clone(r.mu.open)
 	r.mu.Unlock()
+
 	for _, read := range left {
 		r.answerRead(read, consensus.ErrStopped, nil)
 	}

@@ -13,9 +13,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// Renew renews leases and returns the time to live of each in seconds, 0 if the lease does not
-// exist. lease.RenewLater stands for a lease that cannot be renewed yet. The caller asks for it
-// again after lease.RenewalRetry, so that it does not hold up the others.
+// Renew renews leases and returns the time to live of each in seconds, or 0 if the lease does not
+// exist. The value lease.RenewLater means that the lease cannot be renewed yet. The caller retries
+// that lease after lease.RenewalRetry, so that it does not hold up the others.
 func (l *Lessor) Renew(ctx context.Context, ids []int64) (ttls []int64, err error) {
 	err = l.withLeader(ctx, func(ctx context.Context) error {
 		ttls, err = l.RenewLocally(ctx, ids)
@@ -94,56 +94,68 @@ func (l *Lessor) confirmLeadership(ctx context.Context) error {
 }
 
 const (
-	// maxForwards is how many requests with renewals are under way to the leader. With one, a
-	// renewal that just misses it waits for two.
+	// maxForwards is the maximum number of renewal requests in flight to the leader. With only one,
+	// a renewal that just misses a request would wait for two round trips.
 	maxForwards = 4
-	// maxForwarded is the most leases in one of them.
+
+	// maxForwarded is the maximum number of leases in one such request.
 	maxForwarded = 8192
 )
 
-// forwards are the renewals that are passed on to the leader. Those of all streams that wait go
-// together in one request.
+// forwards queues the renewals that are passed on to the leader. The waiting renewals of all
+// streams share one request.
 type forwards struct {
 	sync.Mutex
-	waiting  []*forwardedRenewals
+
+	// waiting has the requests that are not sent yet, oldest first. Only the last one still grows.
+	waiting []*forwardedRenewals
+
+	// underWay is the number of goroutines that run sendForwards. Invariant: underWay <=
+	// maxForwards, and underWay > 0 if waiting is not empty.
 	underWay int
 }
 
 // forwardedRenewals is a request to the leader.
 type forwardedRenewals struct {
-	to   leadership
-	ids  []int64
-	done chan struct{} // closed when ttls and err are set
+	to  leadership
+	ids []int64 // guarded by the lock of forwards while the request waits, immutable afterwards
+
+	// sendForwards sets ttls and err, and then closes done.
+	done chan struct{}
 	ttls []int64
 	err  error
 }
 
-// add adds renewals to the last request that waits, or to a new one. at is the index of their
-// results, and start says that the caller must start sendForwards.
+// add appends renewals to the last waiting request, or to a new one. at is the offset of their
+// results in r.ttls. If start is true, the caller must start sendForwards.
 func (f *forwards) add(to leadership, ids []int64) (r *forwardedRenewals, at int, start bool) {
 	f.Lock()
 	defer f.Unlock()
+
 	if n := len(f.waiting); n > 0 {
 		r = f.waiting[n-1]
 	}
-	// none, for an earlier leader, or full
+	// Begin a new request if none waits, or if the last one is full or for an earlier leader.
 	if r == nil || r.to.changed != to.changed || len(r.ids)+len(ids) > maxForwarded {
 		r = &forwardedRenewals{to: to, done: make(chan struct{})}
 		f.waiting = append(f.waiting, r)
 	}
+
 	at = len(r.ids)
 	r.ids = append(r.ids, ids...)
+
 	if start = f.underWay < maxForwards; start {
 		f.underWay++
 	}
 	return r, at, start
 }
 
-// next returns the next request to send. If there is none, it returns nil and no longer counts the
-// caller, sendForwards, which must end.
+// next returns the next request to send. If there is none, it returns nil and decrements underWay.
+// The calling sendForwards must then return.
 func (f *forwards) next() *forwardedRenewals {
 	f.Lock()
 	defer f.Unlock()
+
 	if len(f.waiting) == 0 {
 		f.underWay--
 		return nil
@@ -153,18 +165,20 @@ func (f *forwards) next() *forwardedRenewals {
 	return r
 }
 
-// forwardRenewals asks the leader to renew leases, in one request with the renewals of other
-// streams that wait.
+// forwardRenewals asks the leader to renew leases. The request also carries the waiting renewals of
+// other streams.
 func (l *Lessor) forwardRenewals(ctx context.Context, to leadership, ids []int64) ([]int64, error) {
 	r, at, start := l.forwards.add(to, ids)
 	if start {
 		go l.sendForwards()
 	}
+
 	select {
 	case <-r.done:
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+
 	if r.err != nil {
 		return nil, r.err
 	}
@@ -174,13 +188,14 @@ func (l *Lessor) forwardRenewals(ctx context.Context, to leadership, ids []int64
 // sendForwards sends renewals to the leader until none waits.
 func (l *Lessor) sendForwards() {
 	for r := l.forwards.next(); r != nil; r = l.forwards.next() {
-		// A request without an answer for that long has lost its connection. Its callers repeat it
-		// on another one.
+		// A request that gets no response within this timeout has lost its connection. Its callers
+		// retry on another one.
 		ctx, cancel := context.WithTimeout(context.Background(), 2*l.ElectionTimeout)
 		leading, end := l.Requests.whileLeading(ctx, r.to.changed)
 		r.ttls, r.err = l.Peers.Renew(leading, r.to.Member, r.ids)
 		end()
 		cancel()
+
 		close(r.done)
 	}
 }
@@ -188,29 +203,32 @@ func (l *Lessor) sendForwards() {
 // LeaderPoll is the interval at which a request to the leader is repeated, as in etcd.
 const LeaderPoll = 50 * time.Millisecond
 
-// leadership is the time in which a member leads.
+// leadership is a member for as long as it leads.
 type leadership struct {
 	membership.Member
-	changed <-chan struct{} // closed when it ends
+	changed <-chan struct{} // closed when the leader changes
 }
 
-// withLeader executes a request that only the leader can answer: with local if this member leads,
-// and otherwise with remote, which asks the leader. The context of remote ends when the leader
-// changes, because a leader that was replaced may never answer.
+// withLeader executes a request that only the leader can answer. It calls local if this member
+// leads. Otherwise it calls remote, which asks the leader. The context of remote ends when the
+// leader changes, because a replaced leader may never answer.
 //
-// It retries while there is no leader, after lease.ErrNotPrimary of local, and after each error of
-// remote except lease.ErrNotFound, until the request times out.
+// withLeader retries until the request times out: while there is no leader, if local returns
+// lease.ErrNotPrimary, and if remote returns any error but lease.ErrNotFound.
 func (l *Lessor) withLeader(
 	ctx context.Context, local func(context.Context) error, remote func(context.Context, leadership) error,
 ) error {
-	if l.Requests.IsLeader() { // the usual case on a leader, without the cost of a timeout: local has its own
+	// Fast path on the leader. It saves the cost of a timeout, because local has its own.
+	if l.Requests.IsLeader() {
 		if err := local(ctx); !errors.Is(err, lease.ErrNotPrimary) {
 			return err
 		}
 	}
+
 	ctx, end := withLazyTimeout(ctx, l.RequestTimeout)
 	defer end()
-	var ticker *time.Ticker
+
+	var ticker *time.Ticker // created at the first retry
 	for {
 		var err error
 		changed := l.Consensus.LeaderChanged()
@@ -229,6 +247,7 @@ func (l *Lessor) withLeader(
 				return err
 			}
 		}
+
 		if ticker == nil {
 			ticker = time.NewTicker(LeaderPoll)
 			defer ticker.Stop()

@@ -17,49 +17,65 @@ import (
 const (
 	// replaceCheckInterval is how often the leader looks for lost voters.
 	replaceCheckInterval = time.Second
-	// vacancyTime is how long the place of a lost voter is free for a machine that waits to join
-	// the cluster. Then a new member at the address of the lost one gets it.
+
+	// vacancyTime is how long the place of a lost voter stays free for a machine that waits to join
+	// the cluster. After that, a new member at the address of the lost one gets the place.
 	vacancyTime = 10 * time.Second
 )
 
-// Replacer replaces lost voters while this member leads, see membership.Replacement. It remembers
-// only in memory how long they have been lost. So each leader counts anew, and nothing about it
-// enters the log. Members of etcd in the cluster turn it off.
+// Replacer replaces lost voters while this member leads; see membership.Replacement. It keeps the
+// times of the losses only in memory, not in the log. So each leader counts anew. It replaces no
+// voter while the cluster has members of etcd.
+//
+// Only the goroutine of Run uses the unexported fields.
 type Replacer struct {
 	*Operator
+
 	// After is how long a voter must have been disconnected from the leader before it is replaced.
 	After time.Duration
+
 	// NeedsSnapshot reports whether a member runs, but lacks entries that the log no longer has.
 	NeedsSnapshot func(id uint64) bool
 
-	lostSince   map[uint64]time.Time // the disconnected voters
-	vacantSince time.Time            // since when a lost voter has had no successor; zero if there is none
-	// lost and successor are the IDs of the voter that is being replaced and of the learner that
-	// takes its place. Every member knows them, so that the next leader can promote the learner if
-	// this one fails directly after the removal of the lost voter.
+	// lostSince has the time at which this leader first saw each voter disconnected.
+	lostSince map[uint64]time.Time
+
+	// vacantSince is the time since which a lost voter has had no successor, or zero.
+	vacantSince time.Time
+
+	// lost is the ID of the voter that is being replaced. successor is the ID of the learner that
+	// takes its place. Followers track them too. So the next leader can promote the learner if this
+	// one fails right after it has removed the lost voter.
 	lost, successor uint64
+
 	// matches and earlier are the results of Operator.Matches at the last two checks. They are nil
 	// while nothing is to be replaced.
 	matches, earlier map[uint64]uint64
-	logged           string // the last logged error
+
+	logged string // the last logged error
 }
 
 // Run replaces lost voters until ctx ends.
 func (r *Replacer) Run(ctx context.Context) error {
 	Every(ctx, replaceCheckInterval, func(time.Time) {
+		// Followers call findBegun too, to keep lost and successor current.
 		begun := r.findBegun(r.appliedMembers())
 		if !r.Requests.IsLeader() {
 			r.lostSince, r.matches, r.vacantSince = nil, nil, time.Time{}
 			return
 		}
+
 		ctx, cancel := context.WithTimeout(ctx, r.RequestTimeout)
 		defer cancel()
 		err := r.check(ctx, time.Now(), begun) // the tick may be old after a slow check
+
+		// These errors are normal during a replacement, and are not logged.
 		for _, usual := range []error{membership.ErrReplaced, membership.ErrLearnerNotReady, membership.ErrNotLost} {
 			if errors.Is(err, usual) {
 				err = nil
 			}
 		}
+
 		if err != nil && ctx.Err() == nil && err.Error() != r.logged {
 			r.logged = err.Error()
 			r.Logger.Warn("cannot replace a lost member at the moment", zap.Error(err))
@@ -68,26 +84,31 @@ func (r *Replacer) Run(ctx context.Context) error {
 	return nil
 }
 
-// check makes the changes of the membership that are due. task is the result of findBegun. The
-// error says why check cannot make the next change.
+// check makes the membership changes that are due. task is the result of findBegun. The error says
+// why the next change is not possible.
 func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Replacement) error {
 	lost := r.findLost(now)
 	if task.Lost = cmp.Or(task.Lost, lost); task.Lost == 0 {
 		r.matches, r.vacantSince = nil, time.Time{}
 		return nil
 	}
+
 	members, err := r.members(ctx)
 	if err != nil {
 		return err
 	}
-	matches, err := r.Matches(ctx) // after the members, so that it shows which of them have the latest change
+
+	// Read the matches after the members, so that they show which members have the latest change.
+	matches, err := r.Matches(ctx)
 	if err != nil {
 		return err
 	}
+
 	r.earlier, r.matches = r.matches, matches
-	if r.earlier == nil || r.matches == nil { // nil: this member does not lead any more
+	if r.earlier == nil || r.matches == nil { // r.matches is nil if this member no longer leads
 		return nil
 	}
+
 	for {
 		next, err := task.Next(members, func(id uint64) membership.Health { return r.health(members, id) })
 		if next.Kind != membership.AddLearnerNode {
@@ -98,6 +119,7 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 		if err != nil {
 			return err
 		}
+
 		if next.Kind == membership.AddLearnerNode {
 			if r.vacantSince = cmp.Or(r.vacantSince, now); now.Sub(r.vacantSince) < min(vacancyTime, r.After) {
 				return nil
@@ -105,12 +127,14 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 			next.Member = membership.NewMember("", next.Member.PeerURLs, "", true, &now)
 			next.ID = next.Member.ID
 		}
+
 		others := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool {
 			return m.ID == task.Lost || !m.HasRun()
 		})
 		if err := r.CheckAllDolmen(ctx, others); err != nil {
 			return err
 		}
+
 		r.Logger.Info("replacing a lost member", zap.Stringer("lost-member-id", types.ID(task.Lost)),
 			zap.Stringer("changed-member-id", types.ID(next.ID)),
 			zap.Strings("peer-urls", next.Member.PeerURLs), zap.Bool("promotes", next.Promote))
@@ -118,7 +142,9 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 			return err
 		}
 		r.vacantSince = time.Time{}
-		if next.Kind != membership.RemoveNode { // the promotion follows at once; all other changes need new matches
+
+		// After a removal, the promotion follows at once. All other changes need new matches first.
+		if next.Kind != membership.RemoveNode {
 			r.matches = nil
 			return nil
 		}
@@ -135,8 +161,8 @@ func (r *Replacer) appliedMembers() *membership.View {
 	return v.Members
 }
 
-// findBegun returns the replacement that has begun and is not complete, the zero value if there is
-// none. It leaves alone the learners that an operator has added for another purpose.
+// findBegun returns the replacement that is in progress, or the zero value if there is none. It
+// ignores learners that an operator has added for another purpose.
 func (r *Replacer) findBegun(v *membership.View) membership.Replacement {
 	members := v.Members()
 	if i := slices.IndexFunc(members, membership.Member.IsBeingReplaced); i >= 0 {
@@ -145,9 +171,12 @@ func (r *Replacer) findBegun(v *membership.View) membership.Replacement {
 		r.lost, r.successor = begun.Lost, successor.ID
 		return begun
 	}
+
+	// The lost voter has been removed, but its successor is still a learner.
 	if m, found := v.Member(r.successor); found && m.IsLearner && v.Removed(r.lost) {
 		return membership.Replacement{Lost: r.lost, PeerURLs: m.PeerURLs}
 	}
+
 	r.lost, r.successor = 0, 0
 	return membership.Replacement{}
 }
@@ -165,6 +194,7 @@ func (r *Replacer) findLost(now time.Time) (lost uint64) {
 			lost = m.ID
 		}
 	}
+
 	r.lostSince = since
 	return lost
 }
@@ -173,15 +203,16 @@ func (r *Replacer) findLost(now time.Time) (lost uint64) {
 func (r *Replacer) health(members []membership.Member, id uint64) membership.Health {
 	i := slices.IndexFunc(members, func(m membership.Member) bool { return m.ID == id })
 	last, match, connection := r.matches[r.MemberID], r.matches[id], r.Connected(id)
+
 	switch {
 	case id == r.MemberID && !r.isCorrupt(id):
 		return membership.Healthy
 	case id == r.MemberID:
 		return membership.Lagging
 	case members[i].IsBeingReplaced():
-		// This member cannot connect to it. But if it runs, it connects to this one, and
-		// acknowledges entries. One of them is the change of its URLs. If the log no longer has the
-		// entries, it needs a snapshot first.
+		// This member cannot connect to the replaced one. But if that one runs, it connects to this
+		// member and acknowledges entries, such as the change of its URLs. If the log no longer has
+		// these entries, it needs a snapshot first.
 		if match == last || match > r.earlier[id] || r.NeedsSnapshot(id) {
 			return membership.Healthy
 		}

@@ -1,4 +1,4 @@
-// Package member has the work of a running member between its services and the raft log.
+// Package member implements the parts of a running member between its services and the raft log.
 //
 //   - Tracker proposes writes and delivers their results. It delays linearizable reads until the
 //     state is recent enough, and refuses writes while space is short.
@@ -17,15 +17,16 @@
 //     is suspect. It raises an alarm only when two checks have found the same difference, because a
 //     CORRUPT alarm stops all writes of a cluster.
 //   - Forwarder passes the calls of clients on to another member while this one cannot serve them.
-//   - DiskMonitor reads the free space, tells other members of it, and carries out what DiskLevels
-//     decides.
+//   - DiskMonitor reads the free space, reports it to the other members, and carries out the
+//     decisions of DiskLevels.
 //
 // # Full disks
 //
-// A member writes everything that the cluster decides, so it saves no space by refusing the writes
-// of its own clients. They are refused only when a majority of the members has no room. Until then
-// a member whose disk fills up hands leadership over and goes on, and when the disk is full, it
-// takes no more entries and leaves the work to the other members. It catches up when there is room.
+// A member writes every entry that the cluster commits, so it saves no space by refusing the writes
+// of its own clients. Writes are refused only when a majority of the members has no room. Until
+// then, a member whose disk fills up transfers leadership and keeps working. When its disk is full,
+// it takes no more entries and leaves the work to the other members. It catches up when there is
+// room again.
 package member
 
 import (
@@ -48,7 +49,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// Config is what the parts of a running member share.
+// Config has the dependencies and settings that the parts of a running member share.
 type Config struct {
 	Logger              *zap.Logger
 	Live                *live.Current
@@ -57,53 +58,63 @@ type Config struct {
 	Consensus           *consensus.Node
 	Peers               Peers
 	Disks               *DiskMonitor
+
 	// RequestTimeout is the longest time for a request.
 	RequestTimeout, ElectionTimeout time.Duration
 }
 
 // Peers sends requests to the other members. Its methods may be called from any goroutine.
 type Peers interface {
-	// ActiveSince returns when the current connection to a member was made, the zero time without
-	// one.
+	// ActiveSince returns when the current connection to a member was made. It returns the zero
+	// time if there is no connection.
 	ActiveSince(id uint64) time.Time
-	// ServerVersion asks a member for the version of its program, as "3.7.3", and RunsDolmen
-	// whether it runs Dolmen and not etcd.
+
+	// ServerVersion asks a member for the version of its program, such as "3.7.3".
 	ServerVersion(ctx context.Context, m membership.Member) (string, error)
+
+	// RunsDolmen asks a member whether it runs Dolmen and not etcd.
 	RunsDolmen(ctx context.Context, m membership.Member) (bool, error)
-	// ReportDisk tells a member about the disk of this one and returns what that member answers.
+
+	// ReportDisk sends this member's disk report to another member, and returns that member's
+	// report.
 	ReportDisk(ctx context.Context, m membership.Member, own DiskReport) (DiskReport, error)
+
 	// Promote asks the leader to promote a learner in an administrator's name, and returns all
 	// members after the promotion.
 	Promote(
 		ctx context.Context, leader membership.Member, id uint64, by auth.ForwardedCaller,
 	) ([]membership.Member, error)
+
 	// Renew asks the leader to renew up to maxForwarded leases, with the results of Lessor.Renew.
 	// Error: lease.ErrNotPrimary if the member does not lead.
 	Renew(ctx context.Context, leader membership.Member, ids []int64) (ttls []int64, err error)
+
 	// TimeToLive asks the leader for the remaining time of a lease. Errors: lease.ErrNotFound,
 	// lease.ErrNotPrimary, request.ErrApplyTimeout.
 	TimeToLive(ctx context.Context, leader membership.Member, id int64) (lease.TimeToLive, error)
 }
 
-// Tracker tracks the requests of this member until they are answered. The applier tells it what is
-// applied.
+// Tracker tracks the requests of this member until they are answered. The applier reports its
+// progress to the Tracker. Any goroutine may submit requests.
 type Tracker struct {
 	cfg       Config
 	ids       *idutil.Generator
 	pending   *pendingCalls
 	readQueue *readQueue
 	quota     *quota
-	halted    chan struct{} // closed by Halt
-	haltOnce  sync.Once
 
-	// dropped is dropCall, for all proposals.
+	halted   chan struct{} // closed by Halt
+	haltOnce sync.Once
+
+	// dropped is the method value dropCall, which all proposals share.
 	dropped func(id uint64, err error)
 
-	// applied is the index of the last entry that readers see. removed says which compactions have
-	// removed all that they should.
+	// applied is the index of the last entry that readers see. removed tracks the last compaction
+	// whose revisions are removed; see removedUpTo. Only the applier advances them.
 	applied, removed *watermark
-	// applyStarted and applyFinished record when the turn of an entry began, and when it was
-	// applied.
+
+	// applyStarted and applyFinished record when the turn of an entry began, and when the entry was
+	// applied. Only the applier writes them.
 	applyStarted, applyFinished consensus.IndexTimes
 }
 
@@ -116,8 +127,10 @@ func NewTracker(c Config, ended func(r *pb.InternalRaftRequest, known bool, took
 		ids:     idutil.NewGenerator(uint16(c.MemberID), time.Now()),
 		pending: newPendingCalls(ended),
 		halted:  make(chan struct{}),
-		applied: newWatermark(c.State.AppliedIndex()), removed: newWatermark(removedUpTo(c.State.FinishedCompaction())),
+		applied: newWatermark(c.State.AppliedIndex()),
+		removed: newWatermark(removedUpTo(c.State.FinishedCompaction())),
 	}
+
 	t.dropped = t.dropCall
 	t.readQueue = newReadQueue(t.applied, c.RequestTimeout, c.Disks.Halted)
 	t.quota = &quota{Config: c, propose: t.Commit, wake: make(chan struct{}, 1)}
@@ -154,7 +167,7 @@ func (t *Tracker) nextLeaseID() int64 { return int64(t.ids.Next() & math.MaxInt6
 // PendingRequests returns the number of proposed requests that have not ended.
 func (t *Tracker) PendingRequests() int { return t.pending.size() }
 
-// QuotaBytes returns the space quota, below 0 for none.
+// QuotaBytes returns the space quota. A negative value means no limit.
 func (t *Tracker) QuotaBytes() int64 { return t.quota.limit() }
 
 // rootHeader returns a request header in the name of root, because permissions must not stop the
@@ -179,8 +192,9 @@ func (t *Tracker) Users() *auth.View { return t.cfg.State.Users() }
 // KnowsLeader reports whether this member knows a leader.
 func (t *Tracker) KnowsLeader() bool { return t.cfg.Consensus.Status().Lead != 0 }
 
-// HasLeader reports whether clients that ask for a leader, as watches of Kubernetes do, may use
-// this member. A member whose disk is full learns of no changes, like one without a leader.
+// HasLeader reports whether this member may serve clients that require a leader, such as the
+// watches of Kubernetes. A member whose disk is full receives no changes, so it counts as having no
+// leader.
 func (t *Tracker) HasLeader() bool { return t.KnowsLeader() && !t.cfg.Disks.IsLeftBehind() }
 
 // IsLearner reports whether this member has no vote.
@@ -198,7 +212,7 @@ func (t *Tracker) timeoutError(ctx context.Context) error {
 // IsLeader reports whether this member leads.
 func (t *Tracker) IsLeader() bool { return t.LeadingTerm() != 0 }
 
-// LeadingTerm returns the term that this member leads, 0 if it does not lead.
+// LeadingTerm returns the term in which this member leads, or 0 if it does not lead.
 func (t *Tracker) LeadingTerm() uint64 {
 	if st := t.cfg.Consensus.Status(); st.Lead == st.ID {
 		return st.Term

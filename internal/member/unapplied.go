@@ -12,17 +12,23 @@ import (
 )
 
 // UnappliedLeases has the grants and revocations of leases that this member has appended to the log
-// as the leader, and has not applied yet. Other members may have applied them, and may have told
-// their clients. For all other leases the leader's lease.Expiry is current, however far its applier
-// lags: the leader keeps expiry times only after it has applied the entries of earlier terms.
+// as the leader, but has not applied yet. Other members may have applied them and told their
+// clients. For all other leases, the leader's lease.Expiry is current however far its applier lags.
+// This holds because the leader keeps expiry times only after it has applied the entries of earlier
+// terms.
 //
 // Consensus bounds the entries that a leader has not applied. The zero value is ready to use, and
 // the methods are safe for concurrent use.
 type UnappliedLeases struct {
 	mu struct {
 		sync.Mutex
-		term    uint64
-		entries LeaseEntries // an element never changes, because Since shares the slice
+
+		// term is the term of all entries.
+		term uint64
+
+		// entries is appended to and resliced. Its elements never change, because Since shares the
+		// slice.
+		entries LeaseEntries
 	}
 }
 
@@ -40,12 +46,14 @@ type leaseEntry struct {
 func (u *UnappliedLeases) Record(entries []*raftpb.Entry, applied uint64) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
 	u.mu.entries = u.mu.entries.after(applied)
 	for _, e := range entries {
 		if e.GetTerm() != u.mu.term {
 			// The entries of earlier terms are replaced, or are applied before a lease is renewed.
 			u.mu.term, u.mu.entries = e.GetTerm(), nil
 		}
+
 		if e.GetType() != raftpb.EntryNormal {
 			continue
 		}
@@ -67,9 +75,9 @@ func (entries LeaseEntries) after(index uint64) LeaseEntries {
 	return entries[sort.Search(len(entries), func(i int) bool { return entries[i].index > index }):]
 }
 
-// Withhold replaces each result of lease.Expiry.RenewAll that one of the entries contradicts by
-// lease.RenewLater. These are the times to live of leases that are being revoked, and the zeros of
-// leases that are being granted. The caller must get the entries before it calls RenewAll.
+// Withhold sets a result of lease.Expiry.RenewAll to lease.RenewLater if one of the entries
+// contradicts it. A revocation contradicts a time to live, and a grant contradicts a zero. The
+// caller must get the entries before it calls RenewAll.
 //
 // Withhold returns the index of the last contradicting entry, 0 if there is none.
 func (entries LeaseEntries) Withhold(ids, ttls []int64) (last uint64) {

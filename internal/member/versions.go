@@ -32,6 +32,7 @@ type VersionConfig struct {
 	Requests      *Tracker
 	Lessor        *Lessor
 	Flusher       *Flusher
+
 	// DowngradeCheckInterval is how often the leader checks whether a downgrade is complete; 0
 	// means never.
 	DowngradeCheckInterval time.Duration
@@ -40,13 +41,17 @@ type VersionConfig struct {
 // VersionMonitor follows the cluster version, and decides it while this member leads.
 type VersionMonitor struct {
 	VersionConfig
+
+	// storageVersion is never nil. Only Run replaces it, and any goroutine may read it.
 	storageVersion atomic.Pointer[string]
-	metric         *prometheus.GaugeVec
-	// membersChanged has room for one value, which it gets after each change of the members or of
-	// the cluster version.
+
+	metric *prometheus.GaugeVec
+
+	// membersChanged wakes Run after a change of the members or of the cluster version. It has
+	// capacity 1.
 	membersChanged chan struct{}
 
-	// clusterVersion and sealed are the latest values that Run has seen.
+	// clusterVersion and sealed are the latest values that Run has seen. Only Run uses them.
 	clusterVersion string
 	sealed         bool
 }
@@ -56,6 +61,7 @@ type VersionMonitor struct {
 func NewVersionMonitor(c VersionConfig) (*VersionMonitor, error) {
 	v := c.State.AcquireView()
 	defer v.Release()
+
 	k := &VersionMonitor{
 		VersionConfig:  c,
 		clusterVersion: v.Members.ClusterVersion(),
@@ -67,6 +73,7 @@ func NewVersionMonitor(c VersionConfig) (*VersionMonitor, error) {
 	if err := k.checkDowngrade(k.clusterVersion); err != nil {
 		return nil, err
 	}
+
 	k.storageVersion.Store(new(string))
 	if k.clusterVersion != "" {
 		k.metric.WithLabelValues(version.Cluster(k.clusterVersion)).Set(1)
@@ -85,7 +92,7 @@ func (k *VersionMonitor) StorageVersion() string { return *k.storageVersion.Load
 // Metric returns the metric of the cluster version.
 func (k *VersionMonitor) Metric() *prometheus.GaugeVec { return k.metric }
 
-// MembersChanged has Run look at the members and the cluster version. It does not block.
+// MembersChanged makes Run check the members and the cluster version again. It does not block.
 func (k *VersionMonitor) MembersChanged() {
 	Wake(k.membersChanged)
 }
@@ -104,21 +111,25 @@ func (k *VersionMonitor) checkDowngrade(cluster string) error {
 func (k *VersionMonitor) Run(ctx context.Context) error {
 	ticker := time.NewTicker(VersionInterval)
 	defer ticker.Stop()
+
 	var downgrade <-chan time.Time
 	if k.DowngradeCheckInterval > 0 {
 		ticker := time.NewTicker(k.DowngradeCheckInterval)
 		defer ticker.Stop()
 		downgrade = ticker.C
 	}
+
 	for {
 		changed := k.Consensus.LeaderChanged()
 		if err := k.applyClusterVersion(); err != nil {
 			return err
 		}
+
 		if k.Requests.IsLeader() {
 			k.proposeClusterVersion(ctx)
 			k.Lessor.UpdateAllDolmen(ctx, VersionInterval)
 		}
+
 		select {
 		case <-ctx.Done():
 			return nil
@@ -133,16 +144,18 @@ func (k *VersionMonitor) Run(ctx context.Context) error {
 	}
 }
 
-// applyClusterVersion compares the cluster version in the state with the one that this member
-// knows. It logs a change, updates the metric and etcd's storage version, and returns ErrDowngrade
-// if this program is too old for the new version.
+// applyClusterVersion adopts the cluster version in the state. It logs a change, and updates the
+// metric and etcd's storage version. It returns ErrDowngrade if this program is too old for the new
+// version.
 func (k *VersionMonitor) applyClusterVersion() error {
 	v := k.State.AcquireView()
 	defer v.Release()
+
 	if sealed := v.Members.Sealed(); sealed != k.sealed {
 		k.sealed = sealed
 		k.Logger.Info("the cluster is sealed: members of etcd can no longer join")
 	}
+
 	from, to := k.clusterVersion, v.Members.ClusterVersion()
 	if to == "" {
 		return nil
@@ -153,17 +166,20 @@ func (k *VersionMonitor) applyClusterVersion() error {
 		}
 		k.setClusterVersion(from, to)
 	}
+
 	storage := k.StorageVersion()
-	// MinVersion says nothing about the members, so it is no storage version
+	// MinVersion says nothing about the members, so it does not become the storage version.
 	if to == membership.MinVersion || storage == to {
 		return nil
 	}
+
 	if storage != "" {
 		k.Logger.Info("cluster version differs from storage version.", zap.String("cluster-version", to),
 			zap.String("storage-version", storage))
 	}
 	k.storageVersion.Store(&to)
 	k.Logger.Info("updated storage version", zap.String("new-storage-version", to))
+
 	if d := v.Members.Downgrade(); d.Enabled {
 		k.Logger.Info("The server is ready to downgrade", zap.String("target-version", d.TargetVersion),
 			zap.String("server-version", k.ServerVersion))
@@ -171,14 +187,15 @@ func (k *VersionMonitor) applyClusterVersion() error {
 	return nil
 }
 
-// setClusterVersion records a change of the cluster version in the log and the metric, as etcd
-// does. After a downgrade it asks for a flush of the engine, in place of etcd's snapshot. from is
-// empty for the first version.
+// setClusterVersion logs a change of the cluster version and updates the metric, as etcd does.
+// After a downgrade it asks for a flush of the engine, in place of etcd's snapshot. from is empty
+// for the first version.
 func (k *VersionMonitor) setClusterVersion(from, to string) {
 	k.clusterVersion = to
 	ids := []zap.Field{
 		zap.Stringer("cluster-id", types.ID(k.ClusterID)), zap.Stringer("local-member-id", types.ID(k.MemberID)),
 	}
+
 	if from == "" {
 		k.Logger.Info("set initial cluster version", append(ids, zap.String("cluster-version", version.Cluster(to)))...)
 	} else {
@@ -187,6 +204,7 @@ func (k *VersionMonitor) setClusterVersion(from, to string) {
 		k.metric.WithLabelValues(version.Cluster(from)).Set(0)
 	}
 	k.metric.WithLabelValues(version.Cluster(to)).Set(1)
+
 	if membership.VersionsCompatible(from, to) && from != "" { // to is older than from
 		k.Logger.Info("Cluster version downgrade detected, forcing snapshot",
 			zap.String("prev-cluster-version", from), zap.String("new-cluster-version", to))
@@ -201,6 +219,7 @@ func (k *VersionMonitor) proposeClusterVersion(ctx context.Context) {
 	if err != nil {
 		return
 	}
+
 	next, err := members.NextVersion(k.serverVersions(ctx, members))
 	if err != nil {
 		k.Logger.Error("Failed to monitor cluster version", zap.Error(err))
@@ -208,6 +227,7 @@ func (k *VersionMonitor) proposeClusterVersion(ctx context.Context) {
 	if next == "" {
 		return
 	}
+
 	if from := members.ClusterVersion(); from == "" {
 		k.Logger.Info("setting up initial cluster version using v3 API",
 			zap.String("cluster-version", version.Cluster(next)))
@@ -215,6 +235,7 @@ func (k *VersionMonitor) proposeClusterVersion(ctx context.Context) {
 		k.Logger.Info("updating cluster version using v3 API",
 			zap.String("from", version.Cluster(from)), zap.String("to", version.Cluster(next)))
 	}
+
 	k.propose(ctx, "failed to update cluster version", &pb.InternalRaftRequest{
 		ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: next},
 	})
@@ -237,12 +258,15 @@ func (k *VersionMonitor) endDowngrade(ctx context.Context) {
 	if err != nil || !members.Downgrade().Enabled || !members.DowngradeComplete(k.serverVersions(ctx, members)) {
 		return
 	}
+
 	k.Logger.Info("the cluster has been downgraded", zap.String("cluster-version", members.Downgrade().TargetVersion))
 	k.propose(ctx, "failed to cancel downgrade", &pb.InternalRaftRequest{
 		DowngradeInfoSet: &membershippb.DowngradeInfoSetRequest{},
 	})
 }
 
+// propose proposes a request and waits for it. If that fails, it logs the message failed, unless
+// the member is stopping.
 func (k *VersionMonitor) propose(ctx context.Context, failed string, req *pb.InternalRaftRequest) {
 	res, err := k.Requests.Propose(ctx, req)
 	if err := errors.Join(err, res.Err); err != nil && ctx.Err() == nil && !errors.Is(err, consensus.ErrStopped) {
@@ -254,6 +278,7 @@ func (k *VersionMonitor) propose(ctx context.Context, failed string, req *pb.Int
 func (k *VersionMonitor) serverVersions(ctx context.Context, members *membership.View) []string {
 	ctx, cancel := context.WithTimeout(ctx, VersionInterval)
 	defer cancel()
+
 	var all []string
 	for _, m := range members.Members() {
 		server := k.ServerVersion

@@ -21,7 +21,7 @@ func Every(ctx context.Context, interval time.Duration, do func(now time.Time)) 
 	}
 }
 
-// IsClosed reports whether a channel that gets no values is closed.
+// IsClosed reports whether a channel is closed. No values may be sent on the channel.
 func IsClosed(ch <-chan struct{}) bool {
 	select {
 	case <-ch:
@@ -31,7 +31,7 @@ func IsClosed(ch <-chan struct{}) bool {
 	}
 }
 
-// Wake wakes the goroutine that receives from a channel with room for one value. It does not block.
+// Wake wakes the goroutine that receives from ch, which must have capacity 1. It does not block.
 func Wake(ch chan<- struct{}) {
 	select {
 	case ch <- struct{}{}:
@@ -39,13 +39,14 @@ func Wake(ch chan<- struct{}) {
 	}
 }
 
-// watermark is a number that only grows. Goroutines can wait until it reaches a value. A client can
-// make a goroutine wait for a value that is never reached, so a waiter uses no processor time until
-// then.
+// watermark is a number that only grows. Goroutines can wait until it reaches a value. A waiter
+// uses no CPU time, because a client can make it wait for a value that is never reached.
 type watermark struct {
 	mu struct {
 		sync.Mutex
 		reached uint64
+
+		// waiting is a min-heap. Invariant: each waiter's value is greater than reached.
 		waiting waiters
 	}
 }
@@ -69,12 +70,14 @@ func newWatermark(reached uint64) *watermark {
 // channel is not needed any more.
 func (p *watermark) Wait(value uint64) (reached <-chan struct{}, cancel func()) {
 	w := &waiter{value: value, ch: make(chan struct{})}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.mu.reached >= value {
 		close(w.ch)
 		return w.ch, func() {}
 	}
+
 	heap.Push(&p.mu.waiting, w)
 	return w.ch, func() {
 		p.mu.Lock()
@@ -144,9 +147,12 @@ type lazyTimeout struct {
 
 	mu struct {
 		sync.Mutex
-		inner  context.Context // nil until the first call of Done or Err
+
+		// inner is the context with the timer. It is nil until the first call of Done or Err.
+		inner context.Context
+
 		cancel context.CancelFunc
-		ended  bool
+		ended  bool // end was called
 	}
 }
 
@@ -167,7 +173,7 @@ func (p *lazyTimeout) end() {
 	}
 }
 
-// startTimer returns the context with the timer, which the first call creates.
+// startTimer returns the context with the timer. The first call creates it.
 func (p *lazyTimeout) startTimer() context.Context {
 	p.mu.Lock()
 	defer p.mu.Unlock()
