@@ -20,10 +20,12 @@ func (st *stream) serveRequest() {
 		return
 	}
 	defer st.endHandler()
+
 	if st.web {
 		st.serveWeb()
 		return
 	}
+
 	ctx := &callContext{Context: st.handler.ctx, st: st}
 	if st.method.unary == nil {
 		st.finishWithError(st.callStreaming(ctx))
@@ -47,8 +49,9 @@ func (st *stream) finishWithError(err error) {
 	st.finish(StatusOf(err))
 }
 
-// beginHandler creates the context of the handler, which ends with the request's deadline, with the
-// connection, or when the stream closes. It returns false if the stream is closed already.
+// beginHandler creates the handler's context. That context ends at the request's deadline, with the
+// connection, or when the stream closes. beginHandler returns false if the stream is already
+// closed.
 func (st *stream) beginHandler() bool {
 	var ctx context.Context
 	var cancel context.CancelFunc
@@ -57,12 +60,14 @@ func (st *stream) beginHandler() bool {
 	} else {
 		ctx, cancel = context.WithDeadline(st.c.base, st.deadline)
 	}
+
 	st.c.mu.Lock()
 	defer st.c.mu.Unlock()
 	if st.closed != nil {
 		cancel()
 		return false
 	}
+
 	st.handler.ctx, st.handler.cancel = ctx, cancel
 	st.c.mu.runningHandlers++
 	return true
@@ -86,12 +91,14 @@ func (st *stream) callUnary(ctx context.Context) error {
 		}
 		return err
 	}
+
 	decode := func(v any) error {
 		if err := unmarshal(data, v); err != nil {
 			return status.Errorf(codes.Internal, "grpc: error unmarshalling request: %v", err)
 		}
 		return nil
 	}
+
 	m := st.method
 	resp, err := m.unary(m.service, ctx, decode, st.c.srv.cfg.Unary)
 	if err != nil {
@@ -100,8 +107,8 @@ func (st *stream) callUnary(ctx context.Context) error {
 	return st.respondSafely(resp)
 }
 
-// respondSafely is respond with a recovery of panics, because encoding may panic outside of the
-// interceptors that recover panics of handlers.
+// respondSafely calls respond and recovers from a panic. Encoding runs outside of the interceptors
+// that recover the panics of handlers.
 func (st *stream) respondSafely(v any) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
@@ -119,6 +126,7 @@ func (st *stream) receiveMessage(ctx context.Context) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	data := m.data
 	switch {
 	case m.compressed == 0:
@@ -131,6 +139,7 @@ func (st *stream) receiveMessage(ctx context.Context) ([]byte, error) {
 			return nil, err
 		}
 	}
+
 	st.c.srv.cfg.OnReceived(len(data))
 	return data, nil
 }
@@ -153,7 +162,7 @@ func (st *stream) callStreaming(ctx *callContext) error {
 type serverStream struct {
 	st       *stream
 	ctx      context.Context
-	received bool // a message was received
+	received bool // a message was received; only the receiving goroutine uses it
 }
 
 func (s *serverStream) SetHeader(md metadata.MD) error { return s.st.SetHeader(md) }
@@ -171,6 +180,7 @@ func (s *serverStream) SendMsg(v any) error {
 	if raw, ok := v.(Marshaler); ok && s.st.sendInPlace(raw) {
 		return nil
 	}
+
 	b, err := s.st.encodeMessage(v)
 	if err != nil {
 		return err
@@ -207,10 +217,13 @@ func (s *serverStream) RecvMsg(v any) error {
 	if err != nil {
 		return err
 	}
+
 	s.received = true
 	if err := unmarshal(data, v); err != nil {
 		return status.Errorf(codes.Internal, "grpc: failed to unmarshal the received message: %v", err)
 	}
+
+	// A method that takes one message must get the end of the request next.
 	if !one {
 		return nil
 	}
@@ -282,7 +295,9 @@ func (st *stream) SetTrailer(md metadata.MD) error {
 // handlers read it.
 type callContext struct {
 	context.Context
-	st   *stream
+	st *stream
+
+	// once builds meta, which has the metadata and the grpc.ServerTransportStream.
 	once sync.Once
 	meta context.Context
 }
@@ -295,6 +310,7 @@ func (c *callContext) Value(key any) any {
 	if v := c.Context.Value(key); v != nil {
 		return v
 	}
+
 	c.once.Do(func() {
 		ctx := metadata.NewIncomingContext(context.Background(), c.st.request.metadata())
 		c.meta = grpc.NewContextWithServerTransportStream(ctx, c.st)
@@ -309,6 +325,7 @@ func (st *stream) chooseCompression() *earlyResponse {
 	if name == "" || name == "identity" {
 		return nil
 	}
+
 	comp := encoding.GetCompressor(name)
 	if comp == nil {
 		return &earlyResponse{200, status.New(codes.Unimplemented,

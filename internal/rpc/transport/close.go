@@ -12,15 +12,15 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
-// closeStream closes a stream: nothing is received or sent on it afterwards. It releases the
-// stream's part of the connection's limits, and ends the context of the handler. why is the reason,
-// as an error for a handler that still uses the stream. Called with the lock; further calls do
-// nothing.
+// closeStream closes a stream, so that nothing is received or sent on it afterwards. It releases
+// the stream's share of the connection's limits, and ends the handler's context. A handler that
+// still uses the stream gets why as its error. Called with the lock; further calls do nothing.
 func (c *conn) closeStream(st *stream, why error) {
 	if st.closed != nil {
 		return
 	}
 	st.closed = why
+
 	if st.outbox.queued {
 		c.mu.out.queue.closed++ // fillOutput removes the stream from the queue
 	}
@@ -29,8 +29,10 @@ func (c *conn) closeStream(st *stream, why error) {
 	}
 	delete(c.mu.streams, st.id)
 	c.mu.headerBytes -= st.weight
+
 	in := &st.inbox
 	c.mu.large.partial -= int64(len(in.incoming.data))
+
 	// After the end of a streaming call, goroutines of its handler may still receive the messages
 	// that have arrived.
 	if !errors.Is(why, errFinished) || st.method == nil || st.method.unary != nil {
@@ -41,17 +43,23 @@ func (c *conn) closeStream(st *stream, why error) {
 		in.waitsForGrant = false
 		c.mu.large.dropClosed()
 	}
+
 	st.releaseGrant()
 	st.discardQueued()
 	signal(in.ready) // wake nextMessage, which returns the reason
+
+	// Drop the header fields if no handler will read them, because the closed stream may stay in a
+	// queue for a while. Other requests may share the header, so change a copy.
 	if st.handler.ctx == nil && !st.early.begun {
 		r := *st.request
-		r.fields = nil // no handler reads them, and the closed stream may stay in a queue for a while
+		r.fields = nil
 		st.request = &r
 	}
+
 	if st.handler.cancel != nil {
 		st.handler.cancel()
 	}
+
 	if c.mu.finalGoAwaySent && c.idleLocked() {
 		c.wakeWriter() // this was the last stream of a drained connection, which the writer ends
 	}
@@ -62,12 +70,16 @@ var (
 	errFinished = errors.New("transport: the request has been answered")
 )
 
-// endedStreams remembers the last few streams that have ended, of two kinds, because the client may
-// still send frames that it sent before it learned of the end. Such frames arrive within a round
-// trip. The connection's lock guards it.
+// endedStreams remembers the last few streams that have ended. The client may have sent frames on
+// them before it learned of the end. Such frames arrive within a round trip. The connection's lock
+// guards the fields.
 type endedStreams struct {
-	clientEnded recentIDs // streams that the client has ended: a further frame on one is an error (RFC 9113, 5.1)
-	toldToStop  recentIDs // streams whose client was told, by a ping or a reset, to stop sending
+	// clientEnded has streams that the client has ended. A further frame on one of them is an error
+	// (RFC 9113, 5.1).
+	clientEnded recentIDs
+
+	// toldToStop has streams whose client was told to stop sending, by a ping or a reset.
+	toldToStop recentIDs
 }
 
 // recentIDs holds the IDs of the last 64 streams that were added.
@@ -94,8 +106,8 @@ func (e *endedStreams) markClientEnded(id uint32) {
 // hasClientEnded reports whether the client has ended its side of a closed stream.
 func (e *endedStreams) hasClientEnded(id uint32) bool { return e.clientEnded.has(id) }
 
-// resetLocked sends a reset for a stream with an error. Frames of the stream that are still on
-// their way are ignored. Called with the lock.
+// resetLocked sends a reset for a stream with an error. Frames of the stream that are still in
+// flight are ignored. Called with the lock.
 func (c *conn) resetLocked(id uint32, code http2.ErrCode) {
 	c.mu.out.appendReset(id, code)
 	c.mu.endedStreams.toldToStop.add(id)
@@ -127,10 +139,9 @@ func (st *stream) hasWholeRequest() bool {
 }
 
 // stopUpload tells a client that it need not send the rest of a request that was answered (RFC
-// 9113, 8.1). That takes a reset, but curl and older versions of Envoy drop a response that they
-// have not processed when the reset arrives. So the server first sends a ping, and sends the reset
-// when the ping's answer shows that the client has read the response; see resetAfterRead. Called
-// with the lock.
+// 9113, 8.1). That takes a reset. But curl and older versions of Envoy drop a response that they
+// have not processed when the reset arrives. So stopUpload only sends a ping. Its reply shows that
+// the client has read the response, and resetAfterRead then sends the reset. Called with the lock.
 func (c *conn) stopUpload(id uint32) {
 	if c.mu.endedStreams.toldToStop.has(id) || len(c.mu.out.buf) > maxUnsent {
 		return
@@ -148,8 +159,8 @@ func stopUploadPing(id uint32) (data [8]byte) {
 	return data
 }
 
-// resetAfterRead resets a stream after its client has read the response, unless the client has
-// ended its side meanwhile: the stream is closed then and must not be reset (RFC 9113, 5.1).
+// resetAfterRead resets a stream after its client has read the response. It does nothing if the
+// client has ended its side meanwhile, because a closed stream must not be reset (RFC 9113, 5.1).
 func (c *conn) resetAfterRead(id uint32) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -163,7 +174,7 @@ func (c *conn) resetAfterRead(id uint32) {
 // GOAWAY.
 var errSlowReader = errors.New("transport: the client reads the response too slowly")
 
-// slowReaderReason is the text of the GOAWAY that a client gets whose connection is stuck.
+// slowReaderReason is the text of the GOAWAY that ends a stuck connection.
 const slowReaderReason = "responses are read too slowly"
 
 // Progress implements request.Delivery.
@@ -181,6 +192,7 @@ func (st *stream) Abort(closeConnection bool) {
 	c := st.c
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	switch {
 	case st.closed != nil:
 	case closeConnection:

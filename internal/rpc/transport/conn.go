@@ -23,24 +23,30 @@ import (
 
 const (
 	readBufferSize = 32 << 10
+
 	// prefaceTimeout is how long a client may take to send its preface and first SETTINGS.
 	prefaceTimeout = 20 * time.Second
-	// writeTimeout is how long a client may read nothing before its connection ends. It covers a
-	// client that is alive for TCP while the socket's buffer stays full. No client that means to
-	// continue pauses this long. At least half of it is left for each write.
+
+	// writeTimeout is how long a client may read nothing before its connection ends. It catches a
+	// client that TCP considers alive while the socket's buffer stays full. No working client
+	// pauses this long. Each write has at least half of this time.
 	writeTimeout = 2 * time.Minute
+
 	// writeSize is the largest number of bytes in one write. A client that reads a large buffer
 	// slowly makes progress with each write.
 	writeSize = 64 << 10
+
 	// lingerTimeout is how long a client may take to read the final frames, which say why its
 	// connection ends.
 	lingerTimeout = time.Second
+
 	// drainTimeout is how long a client may take to answer drain's ping. The answer shows which
 	// streams it had opened before it read the GOAWAY.
 	drainTimeout = time.Second
 )
 
-// conn is one connection.
+// conn is one connection of a client. The goroutine of serve is its reader, and the goroutine of
+// writeFrames is its writer.
 type conn struct {
 	srv    *Server
 	nc     socket
@@ -48,67 +54,103 @@ type conn struct {
 	base   context.Context // parent context of the streams: has the peer, ends with the connection
 	cancel context.CancelCauseFunc
 
-	// Used by the reader alone.
+	// Only the reader uses the fields from frames to unacknowledged.
 	frames     frameReader
 	headers    headerDecoder
-	lastStream uint32 // the highest that the client opened
-	// the status that answers all requests of a refused connection; nil if requests are served
-	refused        *status.Status
-	unacknowledged int64 // bytes of DATA received since the last update of the connection's window
+	lastStream uint32 // the highest stream ID that the client has used
 
-	flood       floodLimiter
-	wake        chan struct{} // wakes the writer
-	done        chan struct{} // closed when both goroutines have ended
-	sendBatched func()        // endBatched, which would be allocated for each batch otherwise
+	// refused is the status that answers all requests of a refused connection. It is nil if
+	// requests are served.
+	refused *status.Status
 
-	writeDeadline time.Time // of the socket; used by the writer alone
+	// unacknowledged is the number of DATA bytes received since the last update of the connection's
+	// window.
+	unacknowledged int64
+
+	// flood belongs to the reader, except for flood.earned.
+	flood floodLimiter
+
+	wake chan struct{} // wakes the writer; capacity 1
+	done chan struct{} // closed when both goroutines have ended
+
+	// sendBatched is the method value endBatched. Storing it saves an allocation for each batch.
+	sendBatched func()
+
+	// writeDeadline is the deadline that renewWriteDeadline last set. Only the writer uses it.
+	writeDeadline time.Time
 
 	mu connShared
 }
 
-// socket is the network connection to a client, with what has passed through it.
+// socket is the network connection to a client, with a record of its activity.
 type socket struct {
 	net.Conn
-	tls      *tls.ConnectionState // nil without TLS
-	begun    time.Time
-	lastRead atomic.Int64 // nanoseconds since begun, for keep-alive: a wall clock may jump
-	sent     atomic.Int64 // bytes written
+	tls   *tls.ConnectionState // nil without TLS
+	begun time.Time
+
+	// lastRead is the time of the last read, for keep-alive. It is in nanoseconds since begun,
+	// because a wall clock may jump. Only the reader writes it.
+	lastRead atomic.Int64
+
+	// sent is the number of bytes written. Only the writer adds to it.
+	sent atomic.Int64
 }
 
-// recordRead records the time at which the client has sent something.
+// recordRead records that the client has just sent data.
 func (s *socket) recordRead() { s.lastRead.Store(int64(time.Since(s.begun))) }
 
-// discardInput reads, for at most lingerTimeout, data that a client still sends after it was sent
-// the reason for the connection's end. If a socket is closed while it has unread data, the kernel
-// resets the connection and the client may lose the last frames.
+// discardInput reads and drops data for at most lingerTimeout, after the client was told why its
+// connection ends. If a socket is closed while it has unread data, the kernel resets the
+// connection. The client may then lose the last frames.
 func (s *socket) discardInput() {
 	if s.SetReadDeadline(time.Now().Add(lingerTimeout)) == nil {
 		_, _ = io.Copy(io.Discard, s.Conn) // it ends with the client, or by the deadline
 	}
 }
 
-// connShared is the state that the reader, the writer and the handlers share.
+// connShared is the state that the reader, the writer and the handlers share. Its mutex is "the
+// lock" of the connection. It also guards most fields of the connection's streams.
 type connShared struct {
 	sync.Mutex
-	streams         map[uint32]*stream
-	out             output
-	large           largeMessages
-	endedStreams    endedStreams
+
+	// streams has the open streams by ID. Invariant: st.closed is nil for each of them.
+	streams map[uint32]*stream
+
+	out          output
+	large        largeMessages
+	endedStreams endedStreams
+
 	headerBytes     int64 // sum of the weights of all streams
 	runningHandlers int   // running handlers, also of streams that the client has reset
-	// how many batches (the reader's, and ResponseBatches) still add responses; the last one to
-	// finish wakes the writer
-	writeHolds int
-	batched    bool // the connection is in a ResponseBatch
 
-	draining   bool // no further stream is accepted
-	goAwaySent bool // the first GOAWAY was sent: the client should open no further stream
-	// the second GOAWAY was sent: it names the last stream that is served, after which the
-	// connection ends
-	finalGoAwaySent    bool
-	failed             error
-	respondedSincePing bool // a response was sent since the client's last ping, so the client may ping again
-	hasResponse        bool // out contains a response
+	// writeHolds is the number of batches that are still adding responses: the reader's batch, and
+	// a ResponseBatch. While it is positive, framesReady does not wake the writer. The last batch
+	// to finish wakes it.
+	writeHolds int
+
+	// batched is true while the connection is in a ResponseBatch, which counts as one write hold.
+	batched bool
+
+	// draining is true once new streams are refused: after the second GOAWAY or after a failure.
+	draining bool
+
+	// goAwaySent is true after the first GOAWAY of drain, which asks the client to open no further
+	// streams.
+	goAwaySent bool
+
+	// finalGoAwaySent is true after the second GOAWAY, which names the last stream to be served.
+	// The connection ends when its streams have ended.
+	finalGoAwaySent bool
+
+	// failed is the first error that ended the connection, or nil. It is set only once.
+	failed error
+
+	// respondedSincePing is true if a response was sent since the client's last ping. The client
+	// may then ping again.
+	respondedSincePing bool
+
+	// hasResponse is true if a response became ready since the writer last took the frames of out.
+	hasResponse bool
 }
 
 func newConn(s *Server, nc net.Conn, state *tls.ConnectionState, web http.Handler) *conn {
@@ -119,6 +161,7 @@ func newConn(s *Server, nc net.Conn, state *tls.ConnectionState, web http.Handle
 		wake: make(chan struct{}, 1),
 		done: make(chan struct{}),
 	}
+
 	p := &peer.Peer{Addr: nc.RemoteAddr(), LocalAddr: nc.LocalAddr()}
 	if state != nil {
 		p.AuthInfo = credentials.TLSInfo{
@@ -126,6 +169,7 @@ func newConn(s *Server, nc net.Conn, state *tls.ConnectionState, web http.Handle
 		}
 	}
 	c.base, c.cancel = context.WithCancelCause(peer.NewContext(context.Background(), p))
+
 	c.frames.init(nc)
 	c.headers.init(s.cfg.OnHeaderField)
 	c.flood = newFloodLimiter(s.cfg.clock, newPingPolicy(s.cfg.KeepAlive.MinTime, state != nil && web != nil))
@@ -148,35 +192,45 @@ func (c *conn) serve(refused string) {
 		c.refused = status.New(codes.ResourceExhausted, refused)
 		defer time.AfterFunc(refusedFor, func() { c.fail(&goAwayError{http2.ErrCodeEnhanceYourCalm, refused}) }).Stop()
 	}
+
 	written := make(chan struct{})
 	go func() {
 		defer close(written)
 		c.writeFrames()
 	}()
+
 	stopPinging := c.keepAlive()
 	err := c.readSafely()
+
+	// The reader has ended. End the requests whose responses are not complete. The writer may still
+	// send the complete ones.
 	c.fail(err)
 	stopPinging()
 	c.closeRemaining(false)
 	c.cancel(errConnectionEnded)
+
+	// Give the writer lingerTimeout for the last frames. It does not renew the deadline of a failed
+	// connection.
 	c.mu.Lock()
 	_ = c.nc.SetWriteDeadline(time.Now().Add(lingerTimeout)) // it fails only if the socket is gone
 	c.mu.Unlock()
 	<-written
+
 	if !errors.Is(err, io.EOF) && !errors.Is(err, net.ErrClosed) {
 		c.nc.discardInput()
 	}
 	_ = c.nc.Close() // the connection has failed, or everything was sent
 	c.closeRemaining(true)
 	close(c.done)
+
 	if !errors.Is(err, io.EOF) && !errors.Is(err, net.ErrClosed) {
 		c.srv.cfg.Logger.Debug("a client's connection ended", zap.Stringer("remote", c.nc.RemoteAddr()), zap.Error(err))
 	}
 }
 
-// closeRemaining closes the remaining streams: all of them, or only those without a complete
-// response. The latter must be closed before their contexts end, so that the errors that their
-// handlers return then do not reach a client that has cancelled nothing.
+// closeRemaining closes the remaining streams. Unless all is set, it closes only those without a
+// complete response. These must be closed before their contexts end. Otherwise their handlers would
+// send cancellation errors to a client that has cancelled nothing.
 func (c *conn) closeRemaining(all bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -189,8 +243,9 @@ func (c *conn) closeRemaining(all bool) {
 
 var errConnectionEnded = errors.New("transport: the client's connection has ended")
 
-// fail ends the connection: the writer sends the frames that are ready and, for an HTTP/2 error, a
-// GOAWAY with the reason, and then the socket is closed. Only the first call has an effect.
+// fail ends the connection. The writer sends the frames that are ready. For an HTTP/2 error, it
+// also sends a GOAWAY with the reason. Then the socket is closed. Only the first call has an
+// effect.
 func (c *conn) fail(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -202,10 +257,12 @@ func (c *conn) failLocked(err error) {
 	if c.mu.failed != nil {
 		return
 	}
+
 	if err == nil {
 		err = io.EOF
 	}
 	c.mu.failed, c.mu.draining = err, true
+
 	var fault http2.ConnectionError
 	var said *goAwayError
 	switch {
@@ -219,7 +276,9 @@ func (c *conn) failLocked(err error) {
 	case errors.Is(err, http2.ErrFrameTooLarge):
 		c.mu.out.appendGoAway(c.mu.out.lastStream, http2.ErrCodeFrameSize, "")
 	}
-	_ = c.nc.SetReadDeadline(time.Unix(1, 0)) // ends the reader; it fails only if the socket is gone
+
+	// A deadline in the past ends the reader.
+	_ = c.nc.SetReadDeadline(time.Unix(1, 0)) // it fails only if the socket is gone
 	c.wakeWriter()
 }
 
@@ -234,8 +293,8 @@ func (e *goAwayError) Error() string { return fmt.Sprintf("transport: %v: %s", e
 // wakeWriter wakes the writer. It may be called with or without the lock.
 func (c *conn) wakeWriter() { signal(c.wake) }
 
-// signal wakes the goroutine that waits for a channel with a buffer of one element. It does nothing
-// for a nil channel.
+// signal wakes the goroutine that receives from ch, which must have capacity 1. It does not block,
+// and does nothing for a nil channel.
 func signal(ch chan struct{}) {
 	select {
 	case ch <- struct{}{}:
@@ -247,6 +306,7 @@ func signal(ch chan struct{}) {
 func (c *conn) sendSettings() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	settings := []http2.Setting{
 		{ID: http2.SettingInitialWindowSize, Val: streamWindow},
 		{ID: http2.SettingMaxHeaderListSize, Val: maxHeaderList},
@@ -254,6 +314,7 @@ func (c *conn) sendSettings() {
 	if n := c.srv.cfg.MaxConcurrentStreams; n > 0 && n < 1<<32-1 {
 		settings = append(settings, http2.Setting{ID: http2.SettingMaxConcurrentStreams, Val: n})
 	}
+
 	c.mu.out.appendSettings(settings)
 	c.mu.out.appendWindowUpdate(0, connWindow-initialWindow)
 }
@@ -261,6 +322,8 @@ func (c *conn) sendSettings() {
 // writeFrames is the writer's loop: it sends the contents of out until the connection ends.
 func (c *conn) writeFrames() {
 	for {
+		// Take the ready frames under the lock, and write them without it. Meanwhile other
+		// goroutines add frames to a second buffer.
 		c.mu.Lock()
 		c.fillOutput()
 		b := c.mu.out.takeFrames()
@@ -272,6 +335,7 @@ func (c *conn) writeFrames() {
 		ended := c.mu.failed != nil || c.mu.finalGoAwaySent && c.idleLocked()
 		c.renewWriteDeadline()
 		c.mu.Unlock()
+
 		if len(b) == 0 {
 			if ended {
 				c.closeWriteSide()
@@ -283,24 +347,28 @@ func (c *conn) writeFrames() {
 			runtime.Gosched()
 			continue
 		}
+
 		if err := c.write(b); err != nil {
 			c.fail(err)
 			_ = c.nc.Close() // the client can no longer receive anything
 			return
 		}
+
 		c.mu.Lock()
 		c.mu.out.recycleBuffer(b)
 		c.mu.Unlock()
 	}
 }
 
-// write writes frames, at least one. It renews the deadline after each writeSize bytes.
+// write writes b, which must not be empty, to the socket. It renews the deadline after each
+// writeSize bytes.
 func (c *conn) write(b []byte) error {
 	for {
 		n, err := c.nc.Write(b[:min(len(b), writeSize)])
 		if c.nc.sent.Add(int64(n)); err != nil {
 			return err
 		}
+
 		if b = b[n:]; len(b) == 0 {
 			return nil
 		}
@@ -315,17 +383,18 @@ func (c *conn) write(b []byte) error {
 func (c *conn) renewWriteDeadline() {
 	if now := time.Now(); c.mu.failed == nil && c.writeDeadline.Sub(now) < writeTimeout/2 {
 		c.writeDeadline = now.Add(writeTimeout)
-		_ = c.nc.SetWriteDeadline(c.writeDeadline) // it fails only if the socket is gone, which Write says
+		_ = c.nc.SetWriteDeadline(c.writeDeadline) // it fails only if the socket is gone, and then Write fails too
 	}
 }
 
-// closeWriteSide shuts down the write side and gives the client lingerTimeout to close its own
-// side, for which the reader waits. If the socket were closed while it has unread data, the client
-// could lose the last frames.
+// closeWriteSide shuts down the write side of the socket. It gives the client lingerTimeout to
+// close its own side, and the reader waits for that. If the socket were closed while it has unread
+// data, the client could lose the last frames.
 func (c *conn) closeWriteSide() {
 	if half, ok := c.nc.Conn.(interface{ CloseWrite() error }); ok {
 		_ = half.CloseWrite() // it fails only if the socket is gone, which the reader sees
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.mu.failed == nil {
@@ -336,15 +405,17 @@ func (c *conn) closeWriteSide() {
 // idleLocked reports whether all streams have ended and all frames were sent. Called with the lock.
 func (c *conn) idleLocked() bool { return len(c.mu.streams) == 0 && c.mu.out.empty() }
 
-// drain ends the connection after its open streams (RFC 9113, 6.8). The first GOAWAY asks the
-// client to open no further streams, and does not name a last stream. finishDrain names it when the
-// client's answer to the ping shows that it has read the GOAWAY, or after drainTimeout.
+// drain ends the connection once its open streams have ended (RFC 9113, 6.8). It sends a ping and a
+// first GOAWAY, which asks the client to open no further streams. That GOAWAY names no last stream,
+// because new streams may be in flight. finishDrain names the last stream when the reply to the
+// ping shows that the client has read the GOAWAY, or after drainTimeout.
 func (c *conn) drain() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.mu.failed != nil || c.mu.goAwaySent {
 		return
 	}
+
 	c.mu.goAwaySent = true
 	c.mu.out.appendGoAway(1<<31-1, http2.ErrCodeNo, drainReason)
 	c.mu.out.appendPing(false, drainPing)
@@ -365,6 +436,7 @@ func (c *conn) finishDrain() {
 	if c.mu.failed != nil || c.mu.finalGoAwaySent {
 		return
 	}
+
 	c.mu.finalGoAwaySent, c.mu.draining = true, true
 	c.mu.out.appendGoAway(c.mu.out.lastStream, http2.ErrCodeNo, drainReason)
 	c.wakeWriter()
@@ -376,13 +448,17 @@ func (c *conn) keepAlive() (stop func()) {
 	if !c.srv.cfg.KeepAlive.Pings() {
 		return func() {}
 	}
+
 	interval, timeout := c.srv.cfg.KeepAlive.Interval, c.srv.cfg.KeepAlive.Timeout
 	c.nc.recordRead()
+
+	// mu guards timer and pinged. It comes before the connection's lock in the lock order.
 	var mu sync.Mutex
 	var timer *time.Timer
-	// pinged is when the last ping was sent, if the client has not answered it yet. It is zero if
-	// no ping waits for an answer.
+	// pinged is the time of the last ping. It is zero if no ping waits for a reply. Any frame from
+	// the client counts as a reply.
 	pinged := time.Time{}
+
 	check := func() {
 		mu.Lock()
 		defer mu.Unlock()
@@ -403,6 +479,7 @@ func (c *conn) keepAlive() (stop func()) {
 			timer.Reset(interval - idle)
 		}
 	}
+
 	mu.Lock()
 	defer mu.Unlock()
 	timer = time.AfterFunc(interval, check)

@@ -52,11 +52,15 @@ func (c *conn) receiveHeaders(fragment []byte, last bool) error {
 // handleHeaders processes a complete header block: a new request or the trailer of one.
 func (c *conn) handleHeaders() error {
 	h := &c.headers.block
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if st := c.mu.streams[h.id]; st != nil {
 		return c.handleTrailers(st)
 	}
+
+	// The stream is not open. A new stream must have a higher ID than all earlier ones.
 	switch {
 	case h.id%2 == 0: // clients use odd IDs
 		return http2.ConnectionError(http2.ErrCodeProtocol)
@@ -67,10 +71,14 @@ func (c *conn) handleHeaders() error {
 	case h.id <= c.lastStream: // a stream that has ended, or that the client has skipped
 		return http2.ConnectionError(http2.ErrCodeStreamClosed)
 	}
+
+	// The ID counts as used even if the request is refused below. A later GOAWAY must not name a
+	// higher stream than the final one of drain.
 	c.lastStream = h.id
 	if !c.mu.finalGoAwaySent {
 		c.mu.out.lastStream = h.id
 	}
+
 	fault := func(code http2.ErrCode) error { return http2.StreamError{StreamID: h.id, Code: code} }
 	switch {
 	case h.tooLarge:
@@ -82,40 +90,46 @@ func (c *conn) handleHeaders() error {
 	case c.mu.draining, c.isFull():
 		return fault(http2.ErrCodeRefusedStream)
 	}
+
 	return c.openStream(h)
 }
 
-// isFull reports whether new streams are refused at the moment, because the connection has reached
-// a limit of streams, handlers or memory. Handlers of streams that were reset may run on for a
-// while, and count too. There may be twice as many handlers as streams, so that a client can
-// replace all of its streams at once.
+// isFull reports whether the connection has reached a limit of streams, handlers or memory. New
+// streams are then refused. Handlers of streams that were reset may keep running for a while, and
+// count too. There may be twice as many handlers as streams, so that a client can replace all of
+// its streams at once. Called with the lock.
 func (c *conn) isFull() bool {
 	most := int64(c.srv.cfg.MaxConcurrentStreams)
 	return most > 0 && (int64(len(c.mu.streams)) >= most || int64(c.mu.runningHandlers) >= 2*most) ||
 		c.mu.out.queue.held > maxHeld ||
 		len(c.mu.out.buf) > maxUnsent ||
-		c.mu.large.partial > maxPartial || c.mu.headerBytes > maxHeaders
+		c.mu.large.partial > maxPartial ||
+		c.mu.headerBytes > maxHeaders
 }
 
-// openStream creates the stream of a request and starts its handler, unless that has to wait for
-// the message.
+// openStream creates the stream of a request and starts its handler, unless the handler has to wait
+// for the message. Called with the lock.
 func (c *conn) openStream(h *headerBlock) error {
 	st := c.newStream(h.id, h.req, h.endStream)
 	st.outbox.window = c.mu.out.initialWindow
 	st.weight = int64(h.size + streamWeight)
 	c.mu.headerBytes += st.weight
+
 	wrong := c.refuseRequest(st.request)
 	if wrong == nil && st.method != nil {
 		wrong = st.chooseCompression()
 	}
+
 	c.mu.streams[h.id] = st
 	if wrong != nil {
 		st.respondEarly(wrong)
 		return nil
 	}
+
 	st.openBodyWindow()
-	// The handler of a unary call starts when the message has arrived, or the end of a request
-	// without one.
+
+	// The handler of a unary call starts only when the message has arrived, or when the request has
+	// ended without one.
 	if st.method == nil || st.method.unary == nil || h.endStream {
 		st.handler.started = true
 		c.srv.runOnWorker(st)
@@ -123,7 +137,8 @@ func (c *conn) openStream(h *headerBlock) error {
 	return nil
 }
 
-// handleTrailers processes a header block that ends the client's side of a stream.
+// handleTrailers processes a header block that ends the client's side of a stream. Called with the
+// lock.
 func (c *conn) handleTrailers(st *stream) error {
 	h := &c.headers.block
 	switch {
@@ -132,6 +147,7 @@ func (c *conn) handleTrailers(st *stream) error {
 	case !h.endStream || h.tooLarge || h.dependsOnSelf || !h.isTrailer():
 		return http2.StreamError{StreamID: h.id, Code: http2.ErrCodeProtocol}
 	}
+
 	start, err := st.receiveData(nil, 0, true)
 	if start {
 		c.srv.runOnWorker(st)
@@ -145,6 +161,7 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 	n := int64(f.Increment)
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if f.StreamID == 0 {
 		if c.mu.out.window += n; c.mu.out.window > maxWindow {
 			return http2.ConnectionError(http2.ErrCodeFlowControl)
@@ -162,6 +179,7 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 		}
 		st.requeue()
 	}
+
 	if len(c.mu.out.queue.streams) > 0 {
 		if f.StreamID == 0 && n >= smallUpdate {
 			// The streams that wait go first. Otherwise responses to requests that arrived with the
@@ -170,6 +188,7 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 		}
 		c.framesReady()
 	}
+
 	if n < smallUpdate {
 		return c.flood.charge()
 	}
@@ -181,14 +200,17 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 func (c *conn) handleReset(f *http2.RSTStreamFrame) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if f.StreamID > c.lastStream {
 		return http2.ConnectionError(http2.ErrCodeProtocol)
 	}
+
 	st := c.mu.streams[f.StreamID]
 	c.mu.endedStreams.markClientEnded(f.StreamID)
 	if st == nil {
 		return c.flood.charge()
 	}
+
 	// A request that has lasted quickCancelAge counts as answered.
 	answered := st.outbox.headers || c.nc.lastRead.Load()-st.begunAt >= int64(quickCancelAge)
 	if c.closeStream(st, errReset); answered {
@@ -197,8 +219,8 @@ func (c *conn) handleReset(f *http2.RSTStreamFrame) error {
 	return c.flood.chargeCancellation()
 }
 
-// handleSettings applies the client's settings and acknowledges them. They are charged to the
-// floodLimiter, as all frames that belong to no request.
+// handleSettings applies the client's settings and acknowledges them. It charges the floodLimiter,
+// as for all frames that belong to no request.
 func (c *conn) handleSettings(f *http2.SettingsFrame) error {
 	if f.IsAck() {
 		return c.flood.charge()
@@ -208,6 +230,7 @@ func (c *conn) handleSettings(f *http2.SettingsFrame) error {
 			return err
 		}
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	before := c.mu.out.initialWindow
@@ -217,6 +240,7 @@ func (c *conn) handleSettings(f *http2.SettingsFrame) error {
 	if err := c.resizeWindows(c.mu.out.initialWindow - before); err != nil {
 		return err
 	}
+
 	c.mu.out.appendSettingsAck()
 	c.wakeWriter()
 	if c.mu.out.control > maxControl {
@@ -230,6 +254,7 @@ func (c *conn) applySetting(s http2.Setting) error {
 	if err := s.Valid(); err != nil {
 		return err
 	}
+
 	o := &c.mu.out
 	switch s.ID {
 	case http2.SettingInitialWindowSize:
@@ -249,12 +274,14 @@ func (c *conn) resizeWindows(grown int64) error {
 	if grown == 0 {
 		return nil
 	}
+
 	for _, st := range c.mu.streams {
 		if st.outbox.window += grown; st.outbox.window > maxWindow {
 			return http2.ConnectionError(http2.ErrCodeFlowControl)
 		}
 		st.requeue()
 	}
+
 	for range len(c.mu.streams) / resizedPerFrame {
 		if err := c.flood.charge(); err != nil {
 			return err
@@ -263,9 +290,9 @@ func (c *conn) resizeWindows(grown int64) error {
 	return nil
 }
 
-// handlePing answers a ping of the client. An acknowledgement shows that the client has read
-// everything that was sent before the server's ping: then a drain can be completed, or a stream be
-// reset.
+// handlePing answers a ping of the client, or processes an acknowledgement. An acknowledgement
+// shows that the client has read all frames before the server's ping. The server can then complete
+// a drain or reset a stream.
 func (c *conn) handlePing(f *http2.PingFrame) error {
 	if f.IsAck() {
 		if f.Data == drainPing {
@@ -276,10 +303,12 @@ func (c *conn) handlePing(f *http2.PingFrame) error {
 		}
 		return c.flood.charge()
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.mu.out.appendPing(true, f.Data)
 	c.framesReady()
+
 	answered := c.mu.respondedSincePing
 	c.mu.respondedSincePing = false
 	if !c.flood.pings.allow(time.Now(), answered) {

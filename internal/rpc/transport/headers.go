@@ -20,15 +20,18 @@ import (
 // so it must not be changed once its block is complete.
 type requestHeader struct {
 	method, scheme, path, authority string
-	hosts, authorities              int    // the numbers of host and :authority fields
-	contentType                     string // also used for the response
-	grpc                            bool
-	hasTimeout                      bool
-	timeout                         time.Duration
-	encoding                        string
-	fields                          []hpack.HeaderField // the fields that the transport does not use itself
-	contentLength                   int64               // content-length; -1 if there is none
-	malformed                       error               // an error in the header that gRPC answers with a status
+	hosts, authorities              int // the numbers of host and :authority fields
+
+	contentType string // also used for the response
+	grpc        bool
+
+	hasTimeout bool
+	timeout    time.Duration
+	encoding   string
+
+	fields        []hpack.HeaderField // the fields that the transport does not use itself
+	contentLength int64               // -1 if the request has none
+	malformed     error               // an error in the header that gRPC answers with a status
 }
 
 // contentTypeOr returns the content type of a gRPC request, and other for any other request.
@@ -44,7 +47,7 @@ type headerDecoder struct {
 	hpack   *hpack.Decoder
 	onField func(hpack.HeaderField) // Config.OnHeaderField
 	cache   headerCache
-	block   headerBlock // the latest
+	block   headerBlock // the block that is being decoded, or the last one
 }
 
 // init creates the HPACK decoder, which passes each decoded field to the current block.
@@ -56,7 +59,9 @@ func (d *headerDecoder) init(onField func(hpack.HeaderField)) {
 		}
 		d.block.addField(f)
 	})
-	// the block is bounded by itself; a single field that is too large fails only its request
+
+	// decode bounds the size of a block. The string limit is higher than that bound, so that one
+	// oversized field fails only its request and not the connection.
 	d.hpack.SetMaxStringLength(2 * maxHeaderBlock)
 }
 
@@ -73,20 +78,24 @@ func (d *headerDecoder) decode(fragment []byte, last bool) error {
 	if h.fragments == 0 && last && d.onField == nil && d.cache.lookup(fragment, h) {
 		return nil
 	}
+
 	h.incomplete = !last
 	h.fragments++
 	if h.bytes += len(fragment); h.bytes > maxHeaderBlock || h.fragments > 1+maxContinuations {
 		return errFlood
 	}
+
 	if _, err := d.hpack.Write(fragment); err != nil {
 		return http2.ConnectionError(http2.ErrCodeCompression)
 	}
 	if !last {
 		return nil
 	}
+
 	if err := d.hpack.Close(); err != nil {
 		return http2.ConnectionError(http2.ErrCodeCompression)
 	}
+
 	if h.req == nil {
 		h.req = &requestHeader{contentLength: -1} // the block has no fields
 	}
@@ -101,8 +110,8 @@ type headerBlock struct {
 	endStream     bool
 	dependsOnSelf bool
 	incomplete    bool // CONTINUATION frames follow, and no other frame is allowed between them
-	fragments     int  // number of frames so far
-	bytes         int  // of the block
+	fragments     int  // frames so far
+	bytes         int  // encoded bytes so far
 
 	req      *requestHeader // nil until the first field
 	size     int            // size of the header list, as RFC 9113 counts it
@@ -113,10 +122,11 @@ type headerBlock struct {
 }
 
 // headerCache caches decoded header blocks by their bytes. Most clients send the same few fields
-// with each request, encoded as references to the HPACK table.
+// with each request, encoded as references to the HPACK table. Invariant: the table has not changed
+// since the cached blocks were decoded.
 type headerCache struct {
 	all  [4]cachedHeader
-	next int
+	next int // the entry that store replaces next
 }
 
 type cachedHeader struct {
@@ -136,7 +146,8 @@ func onlyIndexed(block []byte) bool {
 	return len(block) > 0
 }
 
-// lookup fills in a started header from the cache, if its whole block is known.
+// lookup fills in h from the cache, and reports whether block was found. h keeps the fields that
+// headerDecoder.begin has set.
 func (k *headerCache) lookup(block []byte, h *headerBlock) bool {
 	for i := range k.all {
 		if known := &k.all[i]; len(block) > 0 && bytes.Equal(block, known.bytes) {
@@ -161,25 +172,29 @@ func (k *headerCache) store(last []byte, h *headerBlock) {
 	}
 }
 
-// addField processes one header field. It does not return an error: the HPACK decoder must see the
-// whole block, even of an invalid header, to keep its table right.
+// addField processes one header field. It returns no error, because the HPACK decoder must see the
+// whole block to keep its table in sync, even if the header is invalid.
 func (h *headerBlock) addField(f hpack.HeaderField) {
 	if h.req == nil {
 		h.req = &requestHeader{contentLength: -1}
 	}
+
 	h.size += int(f.Size())
 	if h.tooLarge = h.tooLarge || h.size > maxHeaderList; h.tooLarge {
 		return
 	}
+
 	if strings.HasPrefix(f.Name, ":") {
 		h.addPseudoField(f)
 		return
 	}
+
 	h.regular = true
 	if !validName(f.Name) || !httpguts.ValidHeaderFieldValue(f.Value) {
 		h.invalid = true
 		return
 	}
+
 	r := h.req
 	switch f.Name {
 	case "connection", "proxy-connection", "keep-alive", "transfer-encoding", "upgrade":
@@ -221,10 +236,12 @@ func (h *headerBlock) addPseudoField(f hpack.HeaderField) {
 	if h.regular || !httpguts.ValidHeaderFieldValue(f.Value) {
 		h.invalid = true // RFC 9113, 8.3: pseudo-header fields come first
 	}
+
 	twice := func(seen *bool) {
 		h.invalid = h.invalid || *seen
 		*seen = true
 	}
+
 	switch f.Name {
 	case ":method":
 		twice(&h.seen.method)
@@ -237,8 +254,8 @@ func (h *headerBlock) addPseudoField(f hpack.HeaderField) {
 		r.path = f.Value
 		h.invalid = h.invalid || f.Value == ""
 	case ":authority":
-		// Several are not malformed here: gRPC answers them with an error of its own, see
-		// refuseRequest.
+		// A repeated :authority does not make the block invalid, because gRPC answers it with an
+		// error of its own; see refuseRequest.
 		r.authorities++
 		r.authority = f.Value
 	default:
@@ -281,8 +298,10 @@ func isGRPC(contentType string) bool {
 
 var (
 	errTimeoutFormat = errors.New("it is not one to eight digits and a unit of H, M, S, m, u or n")
-	timeoutUnits     = map[byte]time.Duration{'H': time.Hour, 'M': time.Minute, 'S': time.Second,
-		'm': time.Millisecond, 'u': time.Microsecond, 'n': time.Nanosecond}
+	timeoutUnits     = map[byte]time.Duration{
+		'H': time.Hour, 'M': time.Minute, 'S': time.Second,
+		'm': time.Millisecond, 'u': time.Microsecond, 'n': time.Nanosecond,
+	}
 )
 
 // parseTimeout parses the value of grpc-timeout. A timeout that exceeds a Duration becomes the
@@ -291,11 +310,13 @@ func parseTimeout(s string) (time.Duration, error) {
 	if len(s) < 2 || len(s) > 9 {
 		return 0, fmt.Errorf("%q: %w", s, errTimeoutFormat)
 	}
+
 	unit, known := timeoutUnits[s[len(s)-1]]
 	n, err := strconv.ParseUint(s[:len(s)-1], 10, 32)
 	if !known || err != nil {
 		return 0, fmt.Errorf("%q: %w", s, errTimeoutFormat)
 	}
+
 	const longest = 1<<63 - 1
 	if n > uint64(longest/unit) {
 		return longest, nil
@@ -310,6 +331,7 @@ func (r *requestHeader) metadata() metadata.MD {
 	if r.authorities > 0 {
 		md[":authority"] = []string{r.authority}
 	}
+
 	for _, f := range r.fields {
 		v := f.Value
 		if strings.HasSuffix(f.Name, "-bin") {
@@ -338,6 +360,8 @@ func (r *requestHeader) checkBinary() {
 	}
 }
 
+// binaryEncoding returns the base64 encoding of a binary field's value, which may or may not be
+// padded.
 func binaryEncoding(v string) *base64.Encoding {
 	if len(v)%4 == 0 {
 		return base64.StdEncoding
@@ -361,8 +385,11 @@ func percentEncode(s string) string {
 	if !utf8.ValidString(s) {
 		s = string([]rune(s))
 	}
+
 	const hex = "0123456789ABCDEF"
 	clean := func(b byte) bool { return b >= ' ' && b <= '~' && b != '%' }
+
+	// Most messages need no escaping, and are returned without a copy.
 	at := 0
 	for at < len(s) && clean(s[at]) {
 		at++
@@ -370,6 +397,7 @@ func percentEncode(s string) string {
 	if at == len(s) {
 		return s
 	}
+
 	b := append(make([]byte, 0, len(s)+16), s[:at]...)
 	for ; at < len(s); at++ {
 		if clean(s[at]) {

@@ -13,26 +13,32 @@ const (
 	maxWindow     = 1<<31 - 1
 	maxFrame      = 16384 // the largest frame that a client may send; RFC 9113's default
 
-	// streamWindow is how many bytes a stream may send before the handler takes its messages:
-	// enough for most requests as a whole.
+	// streamWindow is how many bytes a client may send on a stream before the handler takes its
+	// messages. Most requests fit it entirely.
 	streamWindow = 64 << 10
-	// connWindow is the flow-control window of a connection. It is extended as data arrives, since
-	// streams have limits of their own; it only has to cover the data in flight during a round
-	// trip.
+
+	// connWindow is the flow-control window of a connection. It is extended as data arrives,
+	// because streams have limits of their own. So it only has to cover the data in flight during a
+	// round trip.
 	connWindow = 16 << 20
-	// bodyWindow is how many bytes a request that is not gRPC may send before its handler reads
-	// them, if the length of the body is not known. maxBodyWindow is the limit if the length is
-	// known: on a link with high latency each further window costs a round trip.
+
+	// bodyWindow is how many bytes of a body of unknown length a client may send before the handler
+	// reads them. maxBodyWindow is the limit if the length is known. It is large because each
+	// further window costs a round trip. Both apply only to requests that are not gRPC.
 	bodyWindow    = 1 << 20
 	maxBodyWindow = 4 << 20
+
 	// maxLarge bounds the memory, per connection, for messages and bodies that exceed the window of
 	// a stream. Further messages wait for their turn, and further bodies arrive in small pieces.
 	maxLarge = 64 << 20
-	// maxBodies is the part of maxLarge that bodies of requests that are not gRPC may take: such a
+
+	// maxBodies is the part of maxLarge that bodies of requests that are not gRPC may take. Such a
 	// body may stay in memory as long as its response lasts.
 	maxBodies = maxLarge / 2
+
 	// firstPartial is the smallest buffer, in bytes, for a message that has not arrived in full.
 	firstPartial = 512
+
 	// maxPartial bounds the memory, per connection, of incomplete messages. Beyond it further
 	// streams are refused until some messages are complete.
 	maxPartial = 64 << 20
@@ -40,80 +46,101 @@ const (
 	// maxHeaderList is the largest header list (RFC 9113, 6.5.2) of a request; signed tokens take a
 	// few KiB.
 	maxHeaderList = 128 << 10
+
 	// maxHeaderBlock is the largest header block in bytes, over all of its frames, and
 	// maxContinuations the most CONTINUATION frames of a block.
 	maxHeaderBlock   = 2 * maxHeaderList
 	maxContinuations = 64
-	// maxCachedHeader is the largest header list that is cached in headerCache, of which a
-	// connection has a few.
+
+	// maxCachedHeader is the size of the largest header list that headerCache stores. A connection
+	// caches a few lists.
 	maxCachedHeader = 4 << 10
+
 	// maxHeaders bounds the memory, per connection, of the headers of open streams, in bytes. Each
-	// stream counts with streamWeight besides. It allows hundreds of thousands of streams unless
-	// their headers are large.
+	// stream counts as the size of its header plus streamWeight. The limit allows hundreds of
+	// thousands of streams unless their headers are large.
 	maxHeaders   = 256 << 20
 	streamWeight = 512
-	// smallUpdate is the size of a window update below which it counts as a useless frame: handling
-	// it costs the server more than it costs the client to send it.
+
+	// smallUpdate is the size below which a window update counts as a useless frame. Handling such
+	// an update costs the server more than sending it costs the client.
 	smallUpdate = 1024
-	// resizedPerFrame is how many streams may have their windows changed by a SETTINGS frame for
-	// the price of one useless frame, which takes about as long to handle.
+
+	// A SETTINGS frame is charged as one useless frame for every resizedPerFrame streams whose
+	// windows it changes. Both take about the same time to handle.
 	resizedPerFrame = 16
 
-	// maxReady is the size in bytes of the output buffer from which on streams keep their data.
+	// maxReady is the size of the output buffer, in bytes, at which streams stop adding data to it.
 	maxReady = 1 << 20
-	// maxUnsent is the size in bytes of the output buffer from which on further requests are
-	// refused: the client does not read.
+
+	// maxUnsent is the size of the output buffer, in bytes, above which new requests are refused.
+	// Such a backlog means that the client does not read.
 	maxUnsent = 4 << 20
-	// maxControl is the most replies to control frames that may wait to be sent.
+
+	// maxControl is the maximum number of unsent replies to control frames.
 	maxControl = 4096
+
 	// maxHeld bounds the memory, per connection, of responses that flow control holds back, in
 	// bytes. Beyond it further requests are refused until the client has read some.
 	maxHeld = 256 << 20
-	// streamQuota is how many bytes of a stream may be unsent before its handler blocks; grpc-go's
-	// figure.
+
+	// streamQuota is how many bytes of a stream may be unsent before its handler blocks, as in
+	// grpc-go.
 	streamQuota = 64 << 10
 )
 
-// floodLimiter bounds the work that a client can cause at almost no cost to itself. Each received
-// frame that belongs to no request costs one unit. Units come first from replies: a frame that the
-// server sends at the client's request adds as many units as a correct client may send frames in
-// reply. After that they come from an allowance that is refilled over time. A request that is
-// cancelled at once always costs one unit of the allowance, since it is no reply to anything.
+// floodLimiter bounds the work that a client can cause at almost no cost to itself.
+//
+// Each received frame that belongs to no request costs one unit. The limiter takes units from
+// replies first. When the server sends a frame at the client's request, replies grows by the number
+// of frames that a correct client may send back. When replies is used up, units come from an
+// allowance that is refilled over time. A request that is cancelled at once always costs one unit
+// of the allowance, because it is not a reply.
+//
+// Only the connection's reader uses the fields, except for earned.
 type floodLimiter struct {
 	replies    int64 // frames that the client may still send in reply to ours, at most maxReplies
-	allowance  int   // rest of the allowance at the time in refilledAt
+	allowance  int   // units left since the refill at refilledAt
 	refilledAt time.Time
 	clock      func() time.Time
-	// earned are the replies that were allowed since the last charge. Any goroutine may add to it,
-	// the reader alone uses the others.
+
+	// earned counts the replies that were granted but not moved to replies yet. Any goroutine may
+	// add to it.
 	earned atomic.Int64
-	pings  pingPolicy
+
+	pings pingPolicy
 }
 
 const (
 	maxAllowance  = 10_000
-	allowanceRate = 1_000 // a second
+	allowanceRate = 1_000 // units per second
 
 	// repliesToData is how many frames a client may send in reply to a DATA frame: an update of
 	// each window, a ping that measures the round trip, and a reset if it wants no more of the
 	// stream.
 	repliesToData = 4
+
 	// bytesPerReply is the number of bytes of a DATA frame that allow one more window update: some
 	// clients acknowledge a frame in parts.
 	bytesPerReply = 256
-	// maxReplies is the most replies that a client may save up. It covers the replies to 10 MB of
-	// small messages, which is what the kernels of both sides buffer for a client that pauses.
+
+	// maxReplies is the maximum number of replies that a client may accumulate. It covers the
+	// replies to 10 MB of small messages. The kernels of both sides buffer that much for a client
+	// that pauses.
 	maxReplies = 1 << 18
+
 	// repliesToEnd is how many frames may reply to the end of a stream: the client's own end of the
 	// stream, and a ping.
 	repliesToEnd = 2
-	// smallPiece is the size in bytes below which a piece of a message allows no replies: the
-	// window update that permits the piece costs the client less than the piece costs the server.
-	// Clients that extend their windows by the data received cause few such pieces.
+
+	// smallPiece is the size in bytes below which a piece of a message earns no replies. The window
+	// update that permits such a piece costs the client less than the piece costs the server.
+	// Clients that extend their windows by the amount received cause few such pieces.
 	smallPiece = 64
-	// quickCancelAge is the age below which the cancellation of an unanswered request counts
-	// against the allowance. Deadlines are longer, and a client that waits this long occupies a
-	// stream for that time like any other request.
+
+	// quickCancelAge is the age below which cancelling an unanswered request counts against the
+	// allowance. Deadlines are longer than this. A client that waits this long occupies a stream
+	// meanwhile, as with any other request.
 	quickCancelAge = 5 * time.Millisecond
 )
 
@@ -134,9 +161,9 @@ func (b *floodLimiter) charge() error {
 	return b.chargeCancellation()
 }
 
-// chargeCancellation takes a unit of the allowance, also if there are replies left. It is called
-// for a request that the client has cancelled at once, or that the server has reset because of an
-// error of the client. It returns errFlood if the allowance is used up.
+// chargeCancellation takes a unit of the allowance, even if replies are left. It is called for a
+// request that the client has cancelled at once, or that the server has reset because of a client
+// error. It returns errFlood if the allowance is used up.
 func (b *floodLimiter) chargeCancellation() error {
 	if b.allowance == 0 { // refill it for the time since the last refill
 		now := b.clock()
@@ -158,12 +185,12 @@ var errFlood = &goAwayError{http2.ErrCodeEnhanceYourCalm, "too many frames that 
 // allows clients without streams to ping as often as those with streams: some clients check that
 // way whether an idle connection still works.
 //
-// On a port that serves gRPC and HTTP over TLS, etcd's connections are read by net/http, which has
-// no such policy. So there all pings are allowed that the floodLimiter covers.
+// On a port that serves gRPC and HTTP over TLS, etcd reads connections with net/http, which has no
+// such policy. On such a port the policy is unlimited, and only the floodLimiter limits pings.
 type pingPolicy struct {
 	unlimited bool
 	minTime   time.Duration
-	last      time.Time
+	last      time.Time // of the client's last ping
 	strikes   int
 }
 
@@ -188,6 +215,7 @@ func (p *pingPolicy) allow(now time.Time, answered bool) bool {
 		p.strikes = 0
 		return true
 	}
+
 	if last.Add(p.minTime).After(now) {
 		p.strikes++
 	}
@@ -196,15 +224,22 @@ func (p *pingPolicy) allow(now time.Time, answered bool) bool {
 
 var errTooManyPings = &goAwayError{http2.ErrCodeEnhanceYourCalm, "too_many_pings"}
 
-// largeMessages tracks the incomplete messages that exceed their streams' windows. Each stream gets
-// the window for the rest of its message when it is its turn, so that messages that have begun can
-// be completed. Bodies of requests that are not gRPC share the limit.
+// largeMessages tracks the incomplete messages that exceed their streams' windows. In its turn,
+// each stream gets the window for the whole rest of its message, so that a message that has begun
+// can be completed. Bodies of requests that are not gRPC share the limit. The connection's lock
+// guards the fields.
 type largeMessages struct {
-	partial       int64 // bytes received of all incomplete messages
-	granted       int64 // bytes by which windows were extended for large messages and bodies
-	bodies        int64 // the part of granted that is for bodies
+	partial int64 // bytes received of all incomplete messages
+
+	// granted is the number of bytes by which windows were extended for large messages and bodies.
+	// bodies is the part for bodies. Invariant: bodies <= granted, and bodies <= maxBodies.
+	granted int64
+	bodies  int64
+
+	// waiting has the streams that wait for a grant, in arrival order. closedWaiting is the number
+	// of closed streams in it.
 	waiting       []*stream
-	closedWaiting int // how many streams in waiting are closed
+	closedWaiting int
 }
 
 // dropClosed records that a waiting stream was closed. Closed streams are removed from the queue

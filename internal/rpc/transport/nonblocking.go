@@ -11,21 +11,28 @@ import (
 )
 
 // Call is a unary request that starts on its connection's reader, without a goroutine for a
-// handler. It is also the context of that work. The work must not block: Done returns nil.
+// handler. It is also the context of that work. The work must not block, so Done returns nil.
 type Call stream
 
 // earlyStart is the additional state of a stream whose request starts as a Call.
 type earlyStart struct {
-	message []byte // the request's message
-	begun   bool   // a NonBlockingHandler was called, which may read the request at any time
-	checked bool   // see MarkChecked; set by the reader, before the handler begins
-	unused  bool   // the response was sent, and nothing of the connection refers to the stream; see Release
+	// The reader sets message and begun before it calls the NonBlockingHandler. That handler may
+	// read the request at any time afterwards.
+	message []byte
+	begun   bool
+
+	// checked is set by MarkChecked, on the reader and before the handler begins.
+	checked bool
+
+	// unused is true if the response is in the output buffer and the connection no longer refers to
+	// the stream; see Release.
+	unused bool
 }
 
 // NonBlockingHandler starts a unary request on its connection's reader. It must not block, because
-// other requests of the connection wait. It either answers the call, now or later, or returns false
-// to have the method's handler run on a worker. It must not use a call that another goroutine is to
-// answer: that may release the call at any time.
+// the other requests of the connection wait. It either answers the call, now or later, or returns
+// false to have the method's handler run on a worker. It must not use a call after passing it to
+// another goroutine, which may release the call at any time.
 type NonBlockingHandler func(*Call) bool
 
 // Room is the free space in bytes that a NonBlockingHandler needs before and after a message, to
@@ -38,9 +45,9 @@ func (s *Server) HandleNonBlocking(full string, room Room, d NonBlockingHandler)
 	s.methods[full].nonBlocking, s.methods[full].room = d, room
 }
 
-// Buffer returns the buffer that holds the message, which ends with the message, and the offset of
-// the message in it. The method's Room is before the message and, up to the capacity, after it; the
-// owner of the call may write there. If the message arrived in pieces, there is no Room.
+// Buffer returns the buffer that holds the message. The message is b[from:]. The method's Room lies
+// before the message, and after it up to the capacity of b. The owner of the call may write there.
+// If the message arrived in pieces, there is no Room.
 func (c *Call) Buffer() (b []byte, from int) {
 	if c.inbox.roomBuffer == nil {
 		return c.early.message, 0
@@ -120,10 +127,10 @@ func (c *Call) Respond(v Marshaler) {
 	encoded = true
 }
 
-// Release takes back the memory of a call whose response the connection has copied, so that another
-// request can use it. Otherwise it returns false, and the garbage collector frees the call. Only
-// the owner of the call may call Release, as its last use of the call. After true, the transport
-// does not read the message of Respond any more either.
+// Release returns the call to the pool and reports true, if the connection has copied its response.
+// The transport then no longer reads the message of Respond either. Otherwise Release returns
+// false, and the garbage collector frees the call. Only the owner of the call may call Release, as
+// its last use of the call.
 func (c *Call) Release() bool {
 	if !c.early.unused {
 		return false
@@ -150,7 +157,7 @@ func (c *conn) addTo(batch *request.ResponseBatch) {
 	batch.Add(c.sendBatched)
 }
 
-// endBatched wakes the writer when a batch is sent that the connection is in.
+// endBatched ends the write hold of addTo. The batch calls it when it is sent.
 func (c *conn) endBatched() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -18,28 +18,38 @@ import (
 // output holds the encoded frames that are ready to be sent, and the state that their encoding
 // depends on. The connection's lock guards it.
 type output struct {
-	buf, spare   []byte
+	// buf collects frames until the writer takes it. spare is an empty buffer that then replaces
+	// it, or nil.
+	buf, spare []byte
+
 	lastSize     int // size of the buffer that was taken last, as an estimate for the next one
-	messageBytes int // bytes of the messages encoded in buf, which Config.OnSent gets when the writer takes buf
+	messageBytes int // bytes of small messages that the writer has yet to report to Config.OnSent
 	buffers      *bufferPool
 	control      int // frames in buf that reply to control frames or reset streams
 	lastData     lastDataFrame
 	takeCount    uint64 // how often takeFrames has returned buf
 
-	lastStream    uint32 // the highest stream that was opened
-	window        int64  // flow-control window of the connection
-	initialWindow int64  // initial window of a stream
+	lastStream    uint32 // the stream ID that a GOAWAY names; fixed after the final GOAWAY of a drain
+	window        int64  // send window of the connection
+	initialWindow int64  // initial send window of a stream
 	peerMaxFrame  int    // the largest frame that the client accepts
 	table         hpackTable
 
 	queue sendQueue
 }
 
-// sendQueue has the streams that have data to send, and window for it, in the order of their turns.
+// sendQueue has the streams that wait to send data, in the order of their turns. A stream whose
+// window is used up leaves the queue in its next turn, and so does a closed stream.
 type sendQueue struct {
+	// streams has each stream at most once. Invariant: a stream is in it exactly if its
+	// outbox.queued is set.
 	streams []*stream
-	closed  int   // how many of them are closed
-	held    int64 // unsent bytes that all streams keep
+
+	// closed is the number of closed streams in the queue.
+	closed int
+
+	// held is the sum of outbox.pendingBytes over all streams, including those outside the queue.
+	held int64
 }
 
 // pop removes the stream whose turn it is.
@@ -54,7 +64,7 @@ func (q *sendQueue) pop() *stream {
 // that frame. Some clients end a connection on which many small DATA frames wait to be read.
 type lastDataFrame struct {
 	id         uint32 // the stream; 0 if buf does not end with DATA
-	begin, end int    // in buf
+	begin, end int    // offsets in buf
 }
 
 // endsBuffer reports whether a buffer of this size ends with DATA of the stream id.
@@ -63,8 +73,9 @@ func (t lastDataFrame) endsBuffer(id uint32, size int) bool { return t.id == id 
 const (
 	// firstBuffer is the size of a connection's first buffer, in bytes.
 	firstBuffer = 2 << 10
-	// keptBuffer is the size in bytes up to which a buffer stays with its connection after it was
-	// sent.
+
+	// keptBuffer is the largest capacity, in bytes, of a buffer that stays with its connection
+	// after it was sent.
 	keptBuffer = 64 << 10
 )
 
@@ -90,6 +101,7 @@ func (o *output) takeFrames() []byte {
 	if o.empty() {
 		return nil // the buffer is kept for later frames
 	}
+
 	b := o.buf
 	o.takeCount++
 	o.lastSize = min(len(b), maxReady)
@@ -97,6 +109,8 @@ func (o *output) takeFrames() []byte {
 	return b
 }
 
+// recycleBuffer takes back a buffer of takeFrames after it was sent. A small buffer becomes the
+// spare one, and a large one goes to the pool.
 func (o *output) recycleBuffer(b []byte) {
 	if cap(b) <= keptBuffer {
 		request.OverwriteBuffer(b[:cap(b)])
@@ -106,6 +120,7 @@ func (o *output) recycleBuffer(b []byte) {
 	o.buffers.put(b)
 }
 
+// frameHeader is the size of a frame's header in bytes (RFC 9113, 4.1).
 const frameHeader = 9
 
 func (o *output) appendFrameHeader(n int, t http2.FrameType, flags http2.Flags, id uint32) {
@@ -171,6 +186,7 @@ func (o *output) endFrame(at int, flags http2.Flags) {
 		o.splitHeaders(at, flags)
 		return
 	}
+
 	if t == http2.FrameHeaders {
 		flags |= http2.FlagHeadersEndHeaders
 	}
@@ -192,8 +208,8 @@ func (o *output) endData(at int) {
 	o.lastData = lastDataFrame{binary.BigEndian.Uint32(o.buf[at+5:]), at, len(o.buf)}
 }
 
-// endStream ends a stream: with a flag on its last DATA frame if that is still at the end of buf,
-// otherwise with an empty one.
+// endStream ends a stream. If the stream's last DATA frame is still at the end of buf, it sets the
+// flag on that frame. Otherwise it appends an empty DATA frame with the flag.
 func (o *output) endStream(id uint32) {
 	if t := o.lastData; t.endsBuffer(id, len(o.buf)) {
 		o.buf[t.begin+4] |= byte(http2.FlagDataEndStream)
@@ -209,6 +225,7 @@ func (o *output) splitHeaders(at int, flags http2.Flags) {
 	id := binary.BigEndian.Uint32(o.buf[at+5:])
 	block := append([]byte(nil), o.buf[at+frameHeader:]...)
 	o.buf = o.buf[:at]
+
 	t := http2.FrameHeaders
 	for first := true; first || len(block) > 0; first = false {
 		part := block[:min(len(block), o.peerMaxFrame)]
@@ -216,6 +233,7 @@ func (o *output) splitHeaders(at int, flags http2.Flags) {
 		if len(block) == 0 {
 			flags |= http2.FlagHeadersEndHeaders
 		}
+
 		o.appendFrameHeader(len(part), t, flags, id)
 		o.buf = append(o.buf, part...)
 		t, flags = http2.FrameContinuation, 0
@@ -223,13 +241,16 @@ func (o *output) splitHeaders(at int, flags http2.Flags) {
 }
 
 // hpackTable mirrors the HPACK table (RFC 7541) of the client's decoder. The server adds only two
-// fields to the table, which all responses share, and none if the client wants no table. All other
+// fields to the table, which all responses share. It adds none if the table is disabled. All other
 // fields are sent as literals without indexing.
 type hpackTable struct {
 	disabled     bool // the client's table is smaller than RFC 9113's default, so it is not used
 	clearPending bool // the next header block must set the table's size to 0
-	contentType  int  // index in the table; 0 if not yet added
-	statusOK     int
+
+	// contentType and statusOK are the indices of the two fields in the table, or 0 for a field
+	// that is not added yet.
+	contentType int
+	statusOK    int
 }
 
 const (
@@ -274,6 +295,7 @@ const grpcContentType = "application/grpc"
 // lowest dynamic index, and the index of the other field grows by one.
 func (o *output) appendResponseHeaders(contentType string) {
 	o.appendIndexed(staticStatus200)
+
 	f := &o.table
 	switch {
 	case contentType != grpcContentType || f.disabled:
@@ -348,11 +370,13 @@ func (o *output) appendMetadata(md metadata.MD) {
 	if len(md) == 0 {
 		return
 	}
+
 	names := make([]string, 0, len(md))
 	for name := range md {
 		names = append(names, name)
 	}
 	slices.Sort(names)
+
 	for _, name := range names {
 		if isReservedField(name) {
 			continue // the transport sets these fields itself

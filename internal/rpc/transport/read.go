@@ -15,7 +15,7 @@ import (
 type frameReader struct {
 	buffer  *bufio.Reader
 	framer  *http2.Framer
-	inBatch bool // the responses to the frames that have been read are sent together
+	inBatch bool // the reader holds one of connShared.writeHolds; see beginBatch
 }
 
 func (r *frameReader) init(nc net.Conn) {
@@ -36,13 +36,16 @@ func (c *conn) readSafely() (err error) {
 	return c.readFrames()
 }
 
-// readFrames processes frames until the connection ends. Responses that are ready while the frames
-// of one read of the socket are processed are sent together.
+// readFrames processes frames until the connection ends. It treats the frames from one read of the
+// socket as a batch. Responses that become ready during a batch are sent together.
 func (c *conn) readFrames() error {
 	if err := c.readPreface(); err != nil {
 		return err
 	}
+
 	for first := true; ; first = false {
+		// The next read may block if no whole frame is buffered. So end the batch first, which lets
+		// the writer send the responses.
 		frame := c.frames.buffered()
 		if frame == nil {
 			c.endBatch()
@@ -50,6 +53,7 @@ func (c *conn) readFrames() error {
 			c.nc.recordRead()
 			frame = c.frames.buffered()
 		}
+
 		if taken, err := c.handlePlainFrame(frame, first); taken {
 			if err := c.handleFrameError(err); err != nil {
 				c.endBatch()
@@ -57,8 +61,12 @@ func (c *conn) readFrames() error {
 			}
 			continue
 		}
+
+		// The Framer reads all other frames.
 		f, err := c.frames.framer.ReadFrame()
 		c.nc.recordRead()
+
+		// The first frame must be the client's SETTINGS, which completes the preface.
 		if err == nil && first {
 			if s, ok := f.(*http2.SettingsFrame); !ok || s.IsAck() {
 				return http2.ConnectionError(http2.ErrCodeProtocol)
@@ -68,6 +76,7 @@ func (c *conn) readFrames() error {
 			}
 			c.endPreface()
 		}
+
 		if err == nil {
 			c.beginBatch()
 			err = c.handleFrame(f)
@@ -79,8 +88,8 @@ func (c *conn) readFrames() error {
 	}
 }
 
-// handleFrameError handles an error of a frame. An error of a single stream resets that stream. An
-// error that ends the connection is returned.
+// handleFrameError handles the error of a frame. For an error of a single stream, it resets that
+// stream. It returns any error that ends the connection.
 func (c *conn) handleFrameError(err error) error {
 	if err == nil {
 		return nil
@@ -89,12 +98,15 @@ func (c *conn) handleFrameError(err error) error {
 	if !errors.As(err, &fault) {
 		return err
 	}
-	// a refused stream is the server's decision, not an error of the client
+
+	// A refused stream is the server's decision and not an error of the client, so it is not
+	// charged.
 	if fault.Code != http2.ErrCodeRefusedStream {
 		if err := c.flood.chargeCancellation(); err != nil {
 			return err
 		}
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	st := c.mu.streams[fault.StreamID]
@@ -104,6 +116,7 @@ func (c *conn) handleFrameError(err error) error {
 	if len(c.mu.out.buf) > 2*maxUnsent {
 		return errFlood // the client does not read, but goes on sending
 	}
+
 	c.resetLocked(fault.StreamID, fault.Code)
 	if st != nil {
 		c.closeStream(st, errReset)
@@ -111,9 +124,10 @@ func (c *conn) handleFrameError(err error) error {
 	return nil
 }
 
+// readPreface reads the client's fixed preface. It sets a read deadline, which endPreface removes.
 func (c *conn) readPreface() error {
 	c.mu.Lock()
-	err := c.mu.failed // fail has set a read deadline that must stay
+	err := c.mu.failed // after fail, its read deadline must stay
 	if err == nil {
 		err = c.nc.SetReadDeadline(time.Now().Add(prefaceTimeout))
 	}
@@ -121,6 +135,7 @@ func (c *conn) readPreface() error {
 	if err != nil {
 		return err
 	}
+
 	var b [len(http2.ClientPreface)]byte
 	if _, err := io.ReadFull(c.frames.buffer, b[:]); err != nil {
 		return err
@@ -168,6 +183,7 @@ func (c *conn) beginBatch() {
 	c.mu.Unlock()
 }
 
+// endBatch ends the batch of beginBatch, if there is one.
 func (c *conn) endBatch() {
 	if !c.frames.inBatch {
 		return
@@ -193,6 +209,7 @@ func (c *conn) handlePlainFrame(frame []byte, first bool) (taken bool, err error
 	if first || c.headers.block.incomplete || frame == nil {
 		return false, nil
 	}
+
 	n := len(frame) - frameHeader
 	kind, flags, id := http2.FrameType(frame[3]), http2.Flags(frame[4]), binary.BigEndian.Uint32(frame[5:])
 	data := kind == http2.FrameData && flags&^http2.FlagDataEndStream == 0
@@ -200,6 +217,7 @@ func (c *conn) handlePlainFrame(frame []byte, first bool) (taken bool, err error
 	if !data && !headers || id == 0 || id >= 1<<31 || n > maxFrame {
 		return false, nil
 	}
+
 	c.beginBatch()
 	payload, last := frame[frameHeader:], flags&http2.FlagDataEndStream != 0
 	if data {
@@ -221,6 +239,7 @@ type dataFrame struct {
 	last   bool
 }
 
+// handleData processes a DATA frame, and starts the request if the frame allows that.
 func (c *conn) handleData(f dataFrame) error {
 	st, err := c.receiveData(f)
 	if st != nil {
@@ -234,8 +253,9 @@ func (c *conn) receiveData(f dataFrame) (begin *stream, err error) {
 	n := int64(f.length)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	// The connection's window only covers data in flight; the data that streams keep is limited per
-	// stream.
+
+	// The connection's window covers only data in flight, so it is returned on arrival. Each stream
+	// limits the data that it keeps.
 	if c.unacknowledged += n; c.unacknowledged > connWindow {
 		return nil, http2.ConnectionError(http2.ErrCodeFlowControl)
 	}
@@ -244,6 +264,7 @@ func (c *conn) receiveData(f dataFrame) (begin *stream, err error) {
 		c.unacknowledged = 0
 		c.framesReady()
 	}
+
 	st := c.mu.streams[f.id]
 	if st == nil {
 		switch {
@@ -258,12 +279,15 @@ func (c *conn) receiveData(f dataFrame) (begin *stream, err error) {
 		}
 		return nil, c.flood.charge()
 	}
-	// Padding is returned to the client's window, so it must not be cheaper to send than data.
+
+	// Charge for empty frames and for small padded ones. Padding is returned to the client's
+	// window, so it must not be cheaper to send than data.
 	if len(f.data) == 0 && !f.last || len(f.data) < smallUpdate && int(n) > len(f.data) {
 		if err := c.flood.charge(); err != nil {
 			return nil, err
 		}
 	}
+
 	start, err := st.receiveData(f.data, int(n), f.last)
 	if !start {
 		st = nil

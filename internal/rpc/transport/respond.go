@@ -21,21 +21,40 @@ import (
 // outbox is the part of a response that is not yet in the connection's output buffer. The
 // connection's lock guards it.
 type outbox struct {
-	window  int64
-	headers bool // the response's header has been written
-	// data that waits for a flow-control window or for room in the output buffer, in order
-	pending       [][]byte
-	parts         PartMarshaler        // encodes what follows pending; nil if nothing does
-	pendingBytes  int64                // sum of the sizes in pending, and of what follows
-	sent          int64                // bytes that have left pending
-	reservation   *request.Reservation // memory reserved by a unary response in pending; nil without one
-	pooled        []byte               // the pooled buffer of a unary response; nil if the response is not in one
-	queued        bool                 // the stream is in sendQueue.streams
-	lastInPlace   uint64               // output.takeCount + 1 as of the last message encoded in place
-	finished      bool                 // the handler adds nothing more
-	endedByHeader bool                 // the header has ended the response, which is not gRPC
-	status        *status.Status
-	quotaFreed    chan struct{} // signalled when pendingBytes falls to streamQuota; nil if no sender has waited yet
+	window  int64 // send window of the stream; a SETTINGS frame can make it negative
+	headers bool  // the response's header has been written
+
+	// pending is the data that waits for a flow-control window or for room in the output buffer, in
+	// order.
+	pending [][]byte
+
+	// parts encodes the rest of the message, which follows pending. It is nil unless the message is
+	// sent in parts.
+	parts PartMarshaler
+
+	// pendingBytes is the size of pending, plus the bytes that parts has not encoded yet.
+	pendingBytes int64
+
+	sent int64 // bytes that have left pending
+
+	// reservation and pooled are the reserved memory and the pooled buffer of a unary response.
+	// Either may be nil. releaseResponse releases them when pendingBytes falls to 0.
+	reservation *request.Reservation
+	pooled      []byte
+
+	queued bool // the stream is in sendQueue.streams
+
+	// lastInPlace is output.takeCount + 1 at the time of the last message that sendInPlace encoded
+	// in place. Until takeCount grows, that message is still in the output buffer.
+	lastInPlace uint64
+
+	finished      bool           // the handler adds nothing more
+	endedByHeader bool           // the header has ended the response, which is not gRPC
+	status        *status.Status // the status of a finished response; nil is OK
+
+	// quotaFreed is signalled when pendingBytes falls to streamQuota or below. It is nil until a
+	// sender first has to wait.
+	quotaFreed chan struct{}
 }
 
 // encodeMessage encodes a message with its gRPC prefix, compressed if the client uses compression.
@@ -53,6 +72,7 @@ func (st *stream) encodeMessage(v any) ([]byte, error) {
 		return nil, status.Errorf(codes.Internal, "grpc: error while marshaling: rpc: cannot encode a %T", v)
 	}
 	st.c.srv.cfg.OnSent(len(b) - prefixSize)
+
 	compressed := byte(0)
 	if comp := st.compressor; comp != nil && len(b) > prefixSize {
 		if b, err = compress(comp, b[prefixSize:]); err != nil {
@@ -60,6 +80,7 @@ func (st *stream) encodeMessage(v any) ([]byte, error) {
 		}
 		compressed = 1
 	}
+
 	b[0] = compressed
 	binary.BigEndian.PutUint32(b[1:], uint32(len(b)-prefixSize))
 	return b, nil
@@ -80,6 +101,7 @@ func (st *stream) respond(v any) error {
 		st.respondMarshaler(raw)
 		return nil
 	}
+
 	b, err := st.encodeMessage(v)
 	if err != nil {
 		ReservationOf(v).Release()
@@ -91,34 +113,43 @@ func (st *stream) respond(v any) error {
 
 // respondMarshaler is respond for a message that encodes itself.
 func (st *stream) respondMarshaler(raw Marshaler) {
+	// A response that fits one frame goes directly into the output buffer, if flow control allows
+	// it.
 	n := raw.Size()
 	if n <= maxFrame-prefixSize && st.respondInPlace(raw, n) {
 		ReservationOf(raw).Release()
 		return
 	}
+
 	st.c.srv.cfg.OnSent(n)
+
+	// A long response is encoded part by part while it is sent.
 	if long, ok := raw.(PartMarshaler); ok && n >= minInParts {
 		st.respondLater(binary.BigEndian.AppendUint32([]byte{0}, uint32(n)), ReservationOf(raw),
 			st.c.srv.buffers.get(partSize), long, n)
 		return
 	}
+
+	// Any other response is encoded as a whole, and waits on the stream.
 	b := append(st.c.srv.buffers.get(prefixSize+n), 0)
 	b = raw.AppendTo(binary.BigEndian.AppendUint32(b, uint32(n)))
 	st.respondLater(b, ReservationOf(raw), b, nil, 0)
 }
 
-// respondLater queues a response. b is its beginning, and parts encodes the rest bytes that follow,
-// if there are any. pooled is a buffer that is returned to the pool once the response is sent; it
-// may be nil.
+// respondLater queues a response. b is its beginning. If rest is not 0, parts encodes that many
+// further bytes. pooled is a buffer that returns to the pool once the response is sent. It may be
+// nil.
 func (st *stream) respondLater(b []byte, held *request.Reservation, pooled []byte, parts PartMarshaler, rest int) {
 	st.c.mu.Lock()
 	defer st.c.mu.Unlock()
+
 	s := &st.outbox
 	s.reservation, s.pooled = held, pooled
 	if st.closed != nil {
 		st.releaseResponse()
 		return
 	}
+
 	held.Deliver(st)
 	s.parts = parts
 	st.queueData(b)
@@ -143,35 +174,42 @@ func (st *stream) releaseResponse() {
 func (st *stream) respondInPlace(raw Marshaler, n int) bool {
 	st.c.mu.Lock()
 	defer st.c.mu.Unlock()
+
 	if st.closed != nil {
 		return true // the client has gone or has cancelled the call
 	}
 	if !st.encodeInPlace(raw, n) {
 		return false
 	}
-	// a list of the connection may have the stream for some time after its end
+
+	// The send queue and the queue for grants may refer to the stream for some time after it is
+	// closed. Call.Release must not recycle it then.
 	listed := st.outbox.queued || st.inbox.waitsForGrant
 	st.finish(nil)
 	st.early.unused = !listed
 	return true
 }
 
-// sendInPlace sends one message of a stream without blocking. It encodes the message directly in
-// the output buffer, or queues it on the stream in two cases: flow control does not allow sending
-// it at once, or frames of other streams follow the stream's last frame in the buffer. In the
-// second case, the message later shares a frame with further ones, because some clients end a
-// connection with many small frames. It returns false if it has not taken the message: the stream
-// is closed, its quota is used up, or the message is large or must be compressed.
+// sendInPlace sends one message of a stream without blocking. It returns false if it has not taken
+// the message: the stream is closed, its quota is used up, or the message is large or must be
+// compressed.
+//
+// It usually encodes the message directly in the output buffer. It queues the message on the stream
+// if flow control does not allow sending it at once. It also queues the message if frames of other
+// streams follow the stream's last frame in the buffer. The message then shares a frame with later
+// ones, because some clients end a connection that has many small frames.
 func (st *stream) sendInPlace(raw Marshaler) bool {
 	n := raw.Size()
 	if n > maxFrame-prefixSize || st.compressor != nil {
 		return false
 	}
+
 	st.c.mu.Lock()
 	defer st.c.mu.Unlock()
 	if st.closed != nil {
 		return false
 	}
+
 	o := &st.c.mu.out
 	split := st.outbox.lastInPlace == o.takeCount+1 && !o.lastData.endsBuffer(st.id, len(o.buf))
 	if !split && st.encodeInPlace(raw, n) {
@@ -179,6 +217,7 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 	} else if !st.queueSmall(raw, n) {
 		return false
 	}
+
 	if next, ok := raw.(Batchable); ok {
 		if batch := next.Batch(); batch != nil {
 			st.c.addTo(batch)
@@ -200,6 +239,7 @@ func (st *stream) queueSmall(raw Marshaler, n int) bool {
 	if s.pendingBytes+int64(size) > streamQuota {
 		return false
 	}
+
 	last := len(s.pending) - 1
 	if last < 0 || cap(s.pending[last])-len(s.pending[last]) < size {
 		// A piece is as long as those before it together, so that many messages take few
@@ -208,6 +248,7 @@ func (st *stream) queueSmall(raw Marshaler, n int) bool {
 	} else {
 		s.pending[last] = appendFramed(s.pending[last], raw, n)
 	}
+
 	s.pendingBytes += int64(size)
 	st.c.mu.out.queue.held += int64(size)
 	st.c.mu.out.messageBytes += n
@@ -227,19 +268,25 @@ func (st *stream) encodeInPlace(raw Marshaler, n int) bool {
 	if st.outbox.pendingBytes > 0 || size > st.outbox.window || size > o.window || len(o.buf) > maxReady {
 		return false
 	}
+
 	o.grow(frameHeader + int(size))
 	st.openResponse()
+
+	// If encoding panics, remove the partial frame, so that the connection's other requests
+	// continue.
 	before, whole := len(o.buf), false
 	defer func() {
-		if !whole { // encoding has panicked: remove the partial frame, so that the connection's other requests continue
+		if !whole {
 			o.buf = o.buf[:before]
 		}
 	}()
+
 	at := o.beginData(st.id, int(size))
 	o.buf = append(o.buf, 0, byte(n>>24), byte(n>>16), byte(n>>8), byte(n))
 	o.buf = raw.AppendTo(o.buf)
 	o.endData(at)
 	whole = true
+
 	o.messageBytes += n
 	st.outbox.window -= size
 	o.window -= size
@@ -251,18 +298,20 @@ func (st *stream) encodeInPlace(raw Marshaler, n int) bool {
 // encoded as a whole.
 type PartMarshaler interface {
 	Marshaler
+
 	// NextPart appends the next part of the encoding to b, which is empty, and returns it. The part
-	// fits the capacity of b, which is at least 1 KiB. All parts together are what AppendTo
-	// appends. NextPart is called with a lock held, on any goroutine, where nothing recovers a
-	// panic.
+	// fits the capacity of b, which is at least 1 KiB. All parts together equal the output of
+	// AppendTo. NextPart may be called on any goroutine, with a lock held. It must not panic,
+	// because nothing recovers the panic there.
 	NextPart(b []byte) []byte
 }
 
 const (
 	// partSize is the size of the buffer for a part, in bytes.
 	partSize = 64 << 10
-	// minInParts is the size of a message in bytes from which on it is sent in parts. Buffers for
-	// shorter ones are pooled.
+
+	// minInParts is the size in bytes of the shortest message that is sent in parts. Buffers for
+	// shorter messages are pooled.
 	minInParts = 1 << 20
 )
 
@@ -271,8 +320,8 @@ func (s *outbox) encodeNextPart() {
 	s.pending = append(s.pending[:0], s.parts.NextPart(s.pooled[:0]))
 }
 
-// EncodesInParts reports whether a PartMarshaler is encoded in parts on this stream. That is not so
-// if it is compressed.
+// EncodesInParts reports whether a PartMarshaler is encoded in parts on this stream. Compressed
+// messages are not.
 func (st *stream) EncodesInParts() bool { return st.compressor == nil }
 
 // compress returns the compressed data, with free space for the message prefix before it.
@@ -282,6 +331,7 @@ func compress(c encoding.Compressor, data []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	_, err = w.Write(data)
 	if err = errors.Join(err, w.Close()); err != nil {
 		return nil, err
@@ -296,10 +346,12 @@ func decompress(c encoding.Compressor, data []byte, limit int) ([]byte, error) {
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "grpc: failed to decompress the message: %v", err)
 	}
+
 	out, err := io.ReadAll(io.LimitReader(r, int64(limit)+1))
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "grpc: failed to read decompressed data: %v", err)
 	}
+
 	if len(out) > limit {
 		return nil, status.Errorf(codes.ResourceExhausted,
 			"grpc: received message after decompression larger than max %d", limit)
@@ -327,6 +379,7 @@ func (p *bufferPool) get(n int) []byte {
 	if n <= smallestBuffer/2 || n > largestBuffer {
 		return make([]byte, 0, n)
 	}
+
 	class := max(bits.Len(uint(n-1))-smallestShift, 0)
 	if b, _ := p[class].Get().(*[]byte); b != nil {
 		return (*b)[:0]

@@ -45,8 +45,8 @@ func (c *conn) responseReady() {
 	c.framesReady()
 }
 
-// framesReady wakes the writer unless a batch does so at its end, which for the reader is before it
-// waits for the client. Called with the lock.
+// framesReady wakes the writer, unless a batch holds it. The end of the batch then wakes it. The
+// reader ends its batch before it waits for the client. Called with the lock.
 func (c *conn) framesReady() {
 	if c.mu.writeHolds == 0 {
 		c.wakeWriter()
@@ -57,8 +57,8 @@ func (c *conn) framesReady() {
 // turn, as far as the flow-control windows and maxReady allow. A stream whose own window is used up
 // leaves the queue.
 //
-// While the connection's window is used up, the queue is not scanned at all, unless half of it is
-// closed streams: a client that keeps its windows shut must not make the server scan the queue
+// While the connection's window is used up, fillOutput scans the queue only if half of its streams
+// are closed. Otherwise a client that keeps its windows shut could make the server scan the queue
 // again and again. Called with the lock.
 func (c *conn) fillOutput() {
 	o := &c.mu.out
@@ -70,46 +70,54 @@ func (c *conn) fillOutput() {
 			if len(o.buf) >= maxReady || o.window <= 0 && !onlyRemove {
 				break
 			}
+
 			st := o.queue.pop()
 			more, sent := st.sendFrame()
 			progress = progress || sent || !more
 			if more {
-				// at the end, so that the other streams come first, also in the next call
+				// Requeue at the end, so that the other streams come first, also in the next call.
 				o.queue.streams = append(o.queue.streams, st)
 				continue
 			}
+
 			st.outbox.queued = false
 			if st.closed != nil {
 				o.queue.closed--
 			}
 		}
+
 		if !progress {
 			return // nothing can be sent until a window grows
 		}
 	}
+
 	if len(o.queue.streams) == 0 {
 		o.queue.streams = nil
 	}
 }
 
 // sendFrame writes one DATA frame of the stream to the output buffer, as large as the flow-control
-// windows allow. After the last data it also writes the end of a finished response. more says that
-// the stream has further data and stays in the queue, and sent that something was written.
+// windows allow. After the last data of a finished response, it also writes the end of the stream.
+// more is true if the stream has further data and stays in the queue. sent is true if it wrote
+// something. Called with the lock.
 func (st *stream) sendFrame() (more, sent bool) {
 	o, s := &st.c.mu.out, &st.outbox
 	if st.closed != nil || s.pendingBytes > 0 && s.window <= 0 {
 		return false, false // requeue queues the stream again when its window grows
 	}
+
 	if s.pendingBytes > 0 {
 		n := min(s.pendingBytes, s.window, o.window, int64(o.peerMaxFrame))
 		if n <= 0 {
 			return true, false
 		}
+
 		st.openResponse()
 		o.grow(frameHeader + int(n))
 		at := o.beginData(st.id, int(n))
 		whole := s.moveTo(o, int(n))
 		o.endData(at)
+
 		s.window -= n
 		o.window -= n
 		if n >= smallPiece || whole {
@@ -119,9 +127,11 @@ func (st *stream) sendFrame() (more, sent bool) {
 		st.dequeueBytes(n)
 		sent = true
 	}
+
 	if s.pendingBytes > 0 {
 		return true, sent
 	}
+
 	s.pending = nil
 	if s.finished {
 		st.writeStreamEnd()
@@ -136,6 +146,7 @@ func (s *outbox) moveTo(o *output, n int) (whole bool) {
 		if len(s.pending) == 0 {
 			s.encodeNextPart()
 		}
+
 		b := s.pending[0]
 		part := b[:min(n, len(b))]
 		o.buf = append(o.buf, part...)
@@ -155,6 +166,7 @@ func (st *stream) dequeueBytes(n int64) {
 	st.outbox.pendingBytes -= n
 	st.outbox.sent += n
 	st.c.mu.out.queue.held -= n
+
 	if st.outbox.pendingBytes == 0 {
 		st.releaseResponse()
 	}
@@ -175,6 +187,7 @@ func (st *stream) sendData(ctx context.Context, b []byte) error {
 	c := st.c
 	c.mu.Lock()
 	st.queueData(b)
+
 	for {
 		err := st.closed
 		if err != nil || st.outbox.pendingBytes <= streamQuota {
@@ -184,6 +197,8 @@ func (st *stream) sendData(ctx context.Context, b []byte) error {
 			}
 			return err
 		}
+
+		// Create the channel under the lock, so that dequeueBytes cannot miss this sender.
 		if st.outbox.quotaFreed == nil {
 			st.outbox.quotaFreed = make(chan struct{}, 1)
 		}
@@ -207,6 +222,7 @@ func (st *stream) openResponseLocked() {
 	if st.web {
 		return // webWriter.sendHeader writes the header itself
 	}
+
 	o := &st.c.mu.out
 	at := o.beginFrame(http2.FrameHeaders, st.id)
 	o.beginHeaderBlock()
@@ -233,6 +249,7 @@ func (st *stream) finish(s *status.Status) {
 	if st.closed != nil || st.outbox.finished {
 		return
 	}
+
 	st.outbox.finished, st.outbox.status = true, s
 	if st.outbox.pendingBytes > 0 {
 		st.enqueue()
@@ -256,14 +273,16 @@ func (st *stream) writeStreamEnd() {
 	st.closeFinished()
 }
 
-// writeTrailer writes the last frame of a gRPC response, with its status and trailer. It also has
-// the header, if that was not sent before. Called with the lock.
+// writeTrailer writes the last frame of a gRPC response, with its status and trailer. The frame
+// also carries the response's header if that was not sent before. Called with the lock.
 func (st *stream) writeTrailer() {
 	st.meta.Lock()
 	defer st.meta.Unlock()
+
 	if len(st.meta.header) > 0 {
-		st.openResponseLocked() // as grpc-go does: the header is a frame of its own
+		st.openResponseLocked() // as in grpc-go, a header with metadata gets a frame of its own
 	}
+
 	o := &st.c.mu.out
 	at := o.beginFrame(http2.FrameHeaders, st.id)
 	o.beginHeaderBlock()
@@ -271,6 +290,7 @@ func (st *stream) writeTrailer() {
 		st.outbox.headers = true
 		o.appendResponseHeaders(st.request.contentType)
 	}
+
 	if s := st.outbox.status; s.Code() == codes.OK {
 		o.appendStatusOK()
 	} else {
@@ -280,18 +300,20 @@ func (st *stream) writeTrailer() {
 	o.endFrame(at, http2.FlagHeadersEndStream)
 }
 
-// respondEarly sends a response that consists only of an error: as text if the request is for the
-// HTTP handler (st.web), otherwise as a gRPC status. Called with the lock; the stream needs no
-// handler.
+// respondEarly sends a response that consists only of an error, without a handler. The error is
+// plain text if the request is for the HTTP handler (st.web), and otherwise a gRPC status. Called
+// with the lock.
 func (st *stream) respondEarly(e *earlyResponse) {
 	if e.http == http.StatusOK {
 		st.finish(e.grpc)
 		return
 	}
+
 	o := &st.c.mu.out
 	at := o.beginFrame(http2.FrameHeaders, st.id)
 	o.beginHeaderBlock()
 	o.appendStatus(e.http)
+
 	if st.web {
 		o.appendLiteral("content-type", "text/plain; charset=utf-8")
 		o.endFrame(at, 0)
@@ -302,6 +324,7 @@ func (st *stream) respondEarly(e *earlyResponse) {
 		st.finish(nil)
 		return
 	}
+
 	o.appendLiteral("content-type", st.request.contentTypeOr(grpcContentType))
 	o.appendError(e.grpc)
 	o.endFrame(at, http2.FlagHeadersEndStream)

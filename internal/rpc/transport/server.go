@@ -7,15 +7,15 @@
 //	                                                                  | the response's frames, encoded in place
 //	socket <- writer: one Write for all frames in the buffer <- out <-+
 //
-// The reader never waits for the writer, and no handler waits for the socket: data that does not
-// fit the client's flow-control windows or the buffer is kept by its stream, and such streams take
-// turns. The state that both directions share is guarded by one lock per connection, which is not
-// held during I/O.
+// The reader never waits for the writer, and no handler waits for the socket. A stream keeps the
+// data that does not fit the client's flow-control windows or the buffer. Such streams take turns
+// to send. One lock per connection guards the state that both directions share. It is not held
+// during I/O, and comments in this package call it "the lock".
 //
-// Everything that a client can make grow is bounded by a constant or a field of Config: unsent
-// bytes, responses that wait for windows, incomplete messages, header lists, pending replies to
-// control frames, and the number of streams that a client may reset and of useless frames that it
-// may send.
+// A constant or a field of Config bounds each resource that a client can consume: unsent bytes,
+// responses that wait for windows, incomplete messages, header lists and pending replies to control
+// frames. The numbers of streams that a client may reset and of useless frames that it may send are
+// bounded too.
 package transport
 
 import (
@@ -45,27 +45,27 @@ var ErrStopped = errors.New("transport: the server has been stopped")
 type Marshaler interface {
 	// Size returns the number of bytes that AppendTo appends.
 	Size() int
+
 	// AppendTo appends the message's encoding to b and returns it. It may be called on any
 	// goroutine, with a lock held.
 	AppendTo(b []byte) []byte
 }
 
-// Batchable is implemented by messages of a stream after which another message may be ready at
-// once.
+// Batchable is a message of a stream that may share a write with other messages.
 type Batchable interface {
 	// MoreFollows reports whether another message follows at once. Then both are sent in one write.
 	MoreFollows() bool
-	// Batch returns the batch of the goroutine that sends the message, nil without one. The message
-	// leaves with the batch.
+
+	// Batch returns the batch of the goroutine that sends the message, or nil. The message is sent
+	// with that batch.
 	Batch() *request.ResponseBatch
 }
 
 // ReservationHolder is a message that holds a reservation of the memory for responses.
 type ReservationHolder interface {
-	// Reservation returns the reservation, nil for none. It is released when the message has been
-	// copied to the buffer that the connection's writer sends next, or when its call has ended. For
-	// a message within a stream it is released when at most streamQuota bytes of the stream are
-	// unsent.
+	// Reservation returns the reservation, or nil. The transport releases it when the message has
+	// been copied to the connection's output buffer, or when its call has ended. For a message
+	// within a stream, it is released when at most streamQuota bytes of the stream are unsent.
 	Reservation() *request.Reservation
 }
 
@@ -79,9 +79,10 @@ func ReservationOf(v any) *request.Reservation {
 
 // KeepAlive says how often the two sides of a connection may or must ping each other.
 type KeepAlive struct {
-	// MinTime is the shortest interval between a client's pings that is tolerated; 0 means five
-	// minutes, as in grpc-go.
+	// MinTime is the shortest tolerated interval between a client's pings. 0 means five minutes, as
+	// in grpc-go.
 	MinTime time.Duration
+
 	// Interval is the idle time after which the server pings, and Timeout how long it then waits
 	// before it closes the connection. If either is 0, the server does not ping.
 	Interval, Timeout time.Duration
@@ -94,17 +95,21 @@ func (k KeepAlive) Pings() bool { return k.Interval > 0 && k.Timeout > 0 }
 type Config struct {
 	// MaxRecvBytes returns the current limit of the size of a request's message.
 	MaxRecvBytes func() int
-	// MaxConcurrentStreams is the most streams at once on a connection; 0 means no limit.
+
+	// MaxConcurrentStreams is the maximum number of open streams on a connection. 0 means no limit.
 	MaxConcurrentStreams uint32
-	KeepAlive            KeepAlive
+
+	KeepAlive KeepAlive
 
 	// CountConnection counts a connection from an address. It returns either a function that stops
 	// counting the connection, or the reason to refuse it. It may be nil.
 	CountConnection func(net.Addr) (leave func(), refused string)
+
 	// OnEstablished, if not nil, is called for a connection when the client's preface and SETTINGS
 	// are complete. If it returns false, the connection is closed and no request is served. It must
 	// not block.
 	OnEstablished func(net.Conn) bool
+
 	// OnHeaderField, if not nil, is called for each header field of each request. It is for
 	// debugging clients.
 	OnHeaderField func(hpack.HeaderField)
@@ -115,10 +120,12 @@ type Config struct {
 
 	Unary  grpc.UnaryServerInterceptor  // nil = none
 	Stream grpc.StreamServerInterceptor // nil = none
-	// OnPanic is called for panics outside of handlers and for those that no interceptor has
-	// recovered. what names the request or connection that failed.
+
+	// OnPanic is called for panics outside of handlers, and for those that no interceptor has
+	// recovered. Its first argument names the request or connection that failed.
 	OnPanic func(what string, p any)
-	Logger  *zap.Logger
+
+	Logger *zap.Logger
 
 	// clock is the time source of the floodLimiter; nil means time.Now.
 	clock func() time.Time
@@ -137,23 +144,31 @@ type method struct {
 // Server is a gRPC server. Register the services first, then call Serve for each listener; Shutdown
 // ends them.
 type Server struct {
-	cfg      Config
+	cfg Config
+
+	// methods and services do not change after the first Serve, so they need no lock.
 	methods  map[string]*method // by full name
 	services map[string]bool    // by name
 
-	work    chan *stream // to idle workers
+	// work passes requests to idle workers. It is unbuffered, so no request waits for a busy
+	// worker.
+	work chan *stream
+
 	buffers bufferPool
 	streams request.Pool[stream] // newStream takes one, Call.Release returns it
 	floods  atomic.Uint64        // connections ended because of a flood
+
 	// refusing is the number of open connections that were refused and are being told the reason.
 	refusing atomic.Int64
 
+	// Lock order: mu comes before the lock of a connection.
 	mu struct {
 		sync.Mutex
-		draining  bool
+		draining  bool // set by Shutdown; no listener or connection is added afterwards
 		conns     map[*conn]struct{}
 		listeners map[net.Listener]struct{}
 	}
+
 	drained chan struct{} // receives an element when the last connection ends during a shutdown
 	stopped chan struct{} // closed when Shutdown ends, so that idle workers end
 }
@@ -178,10 +193,14 @@ func New(cfg Config) *Server {
 	if cfg.clock == nil {
 		cfg.clock = time.Now
 	}
+
 	s := &Server{
-		cfg: cfg, methods: map[string]*method{}, services: map[string]bool{},
-		work: make(chan *stream), drained: make(chan struct{}, 1),
-		stopped: make(chan struct{}),
+		cfg:      cfg,
+		methods:  map[string]*method{},
+		services: map[string]bool{},
+		work:     make(chan *stream),
+		drained:  make(chan struct{}, 1),
+		stopped:  make(chan struct{}),
 	}
 	s.mu.conns, s.mu.listeners = map[*conn]struct{}{}, map[net.Listener]struct{}{}
 	return s
@@ -209,6 +228,7 @@ func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	if s.services[desc.ServiceName] {
 		panic("transport: the service " + desc.ServiceName + " is registered already")
 	}
+
 	for i := range desc.Methods {
 		m := &desc.Methods[i]
 		full := "/" + desc.ServiceName + "/" + m.MethodName
@@ -219,6 +239,7 @@ func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
 		full := "/" + desc.ServiceName + "/" + d.StreamName
 		s.methods[full] = &method{full: full, service: impl, stream: d}
 	}
+
 	s.services[desc.ServiceName] = true
 }
 
@@ -229,6 +250,7 @@ func (s *Server) unknownMethodText(path string) string {
 	if !found || at < 0 {
 		return fmt.Sprintf("malformed method name: %q", path)
 	}
+
 	service, method := name[:at], name[at+1:]
 	if !s.services[service] {
 		return fmt.Sprintf("unknown service %v", service)
@@ -236,14 +258,16 @@ func (s *Server) unknownMethodText(path string) string {
 	return fmt.Sprintf("unknown method %v for service %v", method, service)
 }
 
-// Serve serves the connections of a listener until Shutdown, and then returns ErrStopped, or until
-// the listener fails. It closes the listener. A TLS listener must return a *tls.Conn only after its
-// handshake. web serves requests that are not gRPC; if it is nil, they get the status 415.
+// Serve serves the connections of a listener until Shutdown is called or the listener fails. After
+// Shutdown it returns ErrStopped. It closes the listener. A TLS listener must return a *tls.Conn
+// only after its handshake. web serves requests that are not gRPC. If web is nil, they get the
+// status 415.
 func (s *Server) Serve(ln net.Listener, web http.Handler) error {
 	if !s.trackListener(ln) {
 		return errors.Join(ErrStopped, ln.Close())
 	}
 	defer s.untrackListener(ln)
+
 	for {
 		nc, err := ln.Accept()
 		if err != nil {
@@ -269,12 +293,14 @@ func (s *Server) serveConn(nc net.Conn, web http.Handler) {
 			return
 		}
 	}
+
 	c := newConn(s, nc, state, web)
 	if !s.trackConn(c) {
 		_ = nc.Close() // the server is stopping, and the client sees the connection end
 		return
 	}
 	defer s.untrackConn(c)
+
 	refused := ""
 	if s.cfg.CountConnection != nil {
 		var leave func()
@@ -288,11 +314,12 @@ func (s *Server) serveConn(nc net.Conn, web http.Handler) {
 			}
 		}
 	}
+
 	c.serve(refused)
 }
 
-// maxRefusing is the most refused connections that stay open at a time, for refusedFor each, to
-// tell their clients the reason.
+// maxRefusing is the maximum number of refused connections that are open at a time. Each stays open
+// for refusedFor, to tell its client the reason.
 const maxRefusing = 64
 
 // trackListener registers a listener, which Shutdown closes. It returns false if the server is
@@ -352,6 +379,7 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	}
 	s.mu.draining = true
 	defer close(s.stopped)
+
 	for ln := range s.mu.listeners {
 		_ = ln.Close() // Serve reports a failure of the listener
 	}
@@ -360,6 +388,7 @@ func (s *Server) Shutdown(ctx context.Context) error {
 		c.drain()
 	}
 	s.mu.Unlock()
+
 	if none {
 		return nil
 	}
@@ -368,6 +397,7 @@ func (s *Server) Shutdown(ctx context.Context) error {
 		return nil
 	case <-ctx.Done():
 	}
+
 	s.mu.Lock()
 	for c := range s.mu.conns {
 		c.fail(ErrStopped)
@@ -377,9 +407,10 @@ func (s *Server) Shutdown(ctx context.Context) error {
 }
 
 const (
-	// maxWorkerRequests is how many requests a worker runs before it ends, which frees a stack that
-	// one of the requests has made large.
+	// maxWorkerRequests is how many requests a worker runs before it ends. Ending frees a stack
+	// that one of the requests has made large.
 	maxWorkerRequests = 1 << 14
+
 	// workerIdleTimeout is how long an idle worker waits for the next request.
 	workerIdleTimeout = 5 * time.Second
 )
@@ -393,10 +424,11 @@ func (s *Server) runOnWorker(st *stream) {
 	}
 }
 
-// workerLoop runs requests one after the other. Reusing a goroutine saves growing its stack, which
-// costs more than a small request: the stacks of handlers are deep.
+// workerLoop runs requests one after the other. Handlers have deep stacks, and growing a stack
+// costs more than a small request. Reusing the goroutine saves that cost.
 func (s *Server) workerLoop(st *stream) {
 	st.serveRequest()
+
 	timer := time.NewTimer(workerIdleTimeout)
 	defer timer.Stop()
 	for range maxWorkerRequests {

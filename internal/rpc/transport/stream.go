@@ -15,45 +15,55 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// stream is one request and its response. The connection's lock guards the fields for which nothing
-// else is said.
+// stream is one request and its response. The connection's lock guards its fields, unless their
+// comments say otherwise.
+//
+// The reader sets the fields from c to begunAt when it opens the stream. A handler may read them
+// without the lock. They do not change afterwards, with one exception: closeStream replaces request
+// if no handler has begun.
 type stream struct {
 	c  *conn
 	id uint32
-	// The fields that come from the header do not change.
+
 	request *requestHeader
 	method  *method // nil if the request is not gRPC or its method is not registered
+
 	// compressor compresses the messages of both directions; nil for none.
 	compressor encoding.Compressor
-	web        bool // served by the connection's HTTP handler
-	deadline   time.Time
-	weight     int64 // the part of connShared.headerBytes that this stream takes
-	begunAt    int64 // value of socket.lastRead when the header arrived
+
+	web      bool      // served by the connection's HTTP handler
+	deadline time.Time // zero if the request has no timeout
+	weight   int64     // the part of connShared.headerBytes that this stream takes
+	begunAt  int64     // value of socket.lastRead when the header arrived
 
 	inbox   inbox
 	outbox  outbox
 	early   earlyStart
 	handler handlerRun
-	closed  error // the reason for which the stream was closed; nil while it is open
 
-	// meta has a lock of its own: gRPC allows SetHeader, SendHeader and SetTrailer on any
-	// goroutine.
+	// closed is the reason why the stream was closed, or nil while it is open. It is set only once.
+	closed error
+
+	// meta has a lock of its own, because gRPC allows SetHeader, SendHeader and SetTrailer on any
+	// goroutine. Lock order: the connection's lock comes first.
 	meta struct {
 		sync.Mutex
 		header, trailer metadata.MD
 	}
 }
 
-// handlerRun is the run of a request's handler.
+// handlerRun is the state of a request's handler.
 type handlerRun struct {
 	started bool // the handler has started, or is about to
-	// ctx is created when the handler starts. Without a handler nothing has to be cancelled when
-	// the stream closes.
+
+	// beginHandler sets ctx and cancel under the lock, and the handler then reads them without it.
+	// They are nil until then, so closing a stream without a handler cancels nothing.
 	ctx    context.Context
 	cancel context.CancelFunc
 }
 
-// inbox is the received part of a request that the handler has not taken yet.
+// inbox is the received part of a request that the handler has not taken yet. The connection's lock
+// guards it.
 type inbox struct {
 	window     int64 // bytes that the client may send
 	ended      bool  // the client has ended its side
@@ -65,12 +75,18 @@ type inbox struct {
 	largeGrant    int64  // the stream's part of largeMessages.granted
 	waitsForGrant bool   // the stream is in largeMessages.waiting
 
+	// messages has the complete messages, oldest first. For a request that is not gRPC, it has at
+	// most one element: the unread part of the body.
 	messages []message
-	first    [1]message // backing array of messages for calls with a single message
-	queued   int64      // bytes in messages, with their prefixes
-	discard  bool       // further data is dropped
-	err      error      // error to return in place of the next message
-	ready    chan struct{}
+
+	first   [1]message // backing array of messages for calls with a single message
+	queued  int64      // bytes in messages, with their prefixes
+	discard bool       // further data is dropped
+	err     error      // error to return in place of the next message
+
+	// ready wakes nextMessage when data arrives or the stream closes. It is nil until nextMessage
+	// first has to wait.
+	ready chan struct{}
 }
 
 // incomingMessage is a message that has not arrived completely.
@@ -90,11 +106,13 @@ type message struct {
 	data       []byte
 }
 
+// prefixSize is the size of the prefix of a gRPC message: one byte for the compressed flag, and
+// four for the length.
 const prefixSize = 5
 
-// receiveData processes a DATA frame of n bytes, padding included, with the payload data; last is
-// set if it ends the client's side. It reports whether the stream's handler can start. Called by
-// the reader, with the lock.
+// receiveData processes a DATA frame with the payload data. n is the frame's length, including
+// padding. last is true if the frame ends the client's side. receiveData reports whether the
+// stream's handler can start. Called by the reader, with the lock.
 func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err error) {
 	in := &st.inbox
 	if in.ended {
@@ -108,6 +126,7 @@ func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err er
 			return false, http2.StreamError{StreamID: st.id, Code: http2.ErrCodeProtocol}
 		}
 	}
+
 	switch {
 	case in.discard:
 		in.queued = 0
@@ -117,6 +136,7 @@ func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err er
 		st.assembleMessages(data)
 	}
 	st.returnPadding(n - len(data))
+
 	in.ended = last
 	if st.web && (last || in.bodyLeft == 0) {
 		st.releaseGrant() // the response may take any length of time
@@ -124,21 +144,26 @@ func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err er
 	if last && in.incoming.prefixLen > 0 && in.err == nil {
 		in.err = io.ErrUnexpectedEOF
 	}
+
 	st.extendWindow()
 	signal(in.ready) // the handler waits for it in nextMessage
+
+	// A unary handler starts once, as soon as it has a message, an error or the end of the request.
+	// Other handlers have started with the header.
 	unary := st.method != nil && st.method.unary != nil
 	start = unary && !st.handler.started && (len(in.messages) > 0 || in.err != nil || last)
 	st.handler.started = st.handler.started || start
 	return start, nil
 }
 
-// appendBody appends data to the part of the body that the handler has not taken yet. It is one
-// slice, so that a body that arrives byte by byte does not take a message for each.
+// appendBody appends data to the part of the body that the handler has not taken yet. That part is
+// one slice, so that a body that arrives byte by byte does not need a message for each byte.
 func (st *stream) appendBody(data []byte) {
 	in := &st.inbox
 	if len(data) == 0 {
 		return
 	}
+
 	if len(in.messages) == 0 {
 		in.messages = append(in.messages, message{})
 	}
@@ -161,12 +186,14 @@ func (st *stream) returnPadding(n int) {
 func (st *stream) assembleMessages(data []byte) {
 	in, m := &st.inbox, &st.inbox.incoming
 	for len(data) > 0 && in.err == nil {
+		// The prefix may be split across frames too.
 		if m.prefixLen < prefixSize {
 			n := copy(m.prefix[m.prefixLen:], data)
 			m.prefixLen, data = m.prefixLen+n, data[n:]
 			if m.prefixLen < prefixSize {
 				return
 			}
+
 			size := binary.BigEndian.Uint32(m.prefix[1:])
 			if limit := st.c.srv.cfg.MaxRecvBytes(); uint64(size) > uint64(limit) {
 				in.err = status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)",
@@ -176,6 +203,7 @@ func (st *stream) assembleMessages(data []byte) {
 			m.length = int(size)
 			st.allocateMessage(len(data))
 		}
+
 		n := min(m.missing(), len(data))
 		m.data = append(m.data, data[:n]...)
 		st.c.mu.large.partial += int64(n)
@@ -186,7 +214,8 @@ func (st *stream) assembleMessages(data []byte) {
 	}
 }
 
-// allocateMessage allocates the buffer of a message of which the given number of bytes has arrived.
+// allocateMessage allocates the buffer for the incoming message. here is the number of bytes that
+// the current frame has after the prefix.
 func (st *stream) allocateMessage(here int) {
 	in, length := &st.inbox, st.inbox.incoming.length
 	if m := st.method; m != nil && m.room.Headroom > 0 && here >= length {
@@ -195,8 +224,9 @@ func (st *stream) allocateMessage(here int) {
 		in.incoming.data = in.roomBuffer[m.room.Headroom:m.room.Headroom]
 		return
 	}
-	// The length is the client's claim. Allocate only in proportion to the data that has arrived: a
-	// message that is here in full is copied once.
+
+	// The client only claims the length, so allocate in proportion to the data that has arrived. A
+	// message that has arrived in full is still copied only once.
 	in.roomBuffer, in.incoming.data = nil, make([]byte, 0, min(length, max(2*here, firstPartial)))
 }
 
@@ -207,6 +237,7 @@ func (st *stream) completeMessage() {
 	if in.messages == nil {
 		in.messages = in.first[:0]
 	}
+
 	in.messages = append(in.messages, message{compressed: in.incoming.prefix[0], data: in.incoming.data})
 	in.queued += int64(in.incoming.length + prefixSize)
 	in.hasMessage, in.incoming = true, incomingMessage{}
@@ -222,6 +253,8 @@ func (st *stream) releaseGrant() {
 		l.bodies -= st.inbox.largeGrant
 	}
 	st.inbox.largeGrant = 0
+
+	// Grant in arrival order, and stop at the first stream whose message does not fit.
 	for len(l.waiting) > 0 {
 		next := l.waiting[0]
 		if next.closed != nil {
@@ -244,14 +277,15 @@ func (st *stream) extendWindow() {
 	if int64(in.incoming.missing()) <= in.window {
 		return
 	}
+
 	if l := &st.c.mu.large; len(l.waiting) > 0 || !st.tryExtendWindow() {
 		in.waitsForGrant = true
 		l.waiting = append(l.waiting, st)
 	}
 }
 
-// tryExtendWindow extends the window to the rest of the incomplete message, if maxLarge allows it.
-// One message is always allowed, however large it is.
+// tryExtendWindow extends the window to cover the rest of the incomplete message, if maxLarge
+// allows it. It always succeeds if no other message has a grant, however large this one is.
 func (st *stream) tryExtendWindow() bool {
 	in, l := &st.inbox, &st.c.mu.large
 	rest := int64(in.incoming.missing()) - in.window
@@ -261,6 +295,7 @@ func (st *stream) tryExtendWindow() bool {
 	if l.granted > l.bodies && l.granted+rest > maxLarge {
 		return false
 	}
+
 	l.granted += rest
 	in.largeGrant += rest
 	in.window += rest
@@ -276,6 +311,7 @@ func (st *stream) returnWindow() {
 	if in.ended || in.discard || st.closed != nil || in.bodyLeft >= 0 && in.window >= in.bodyLeft {
 		return
 	}
+
 	room := int64(streamWindow)
 	if st.web {
 		room += in.largeGrant
@@ -284,6 +320,7 @@ func (st *stream) returnWindow() {
 	if want < room/2 {
 		return
 	}
+
 	in.window += want
 	st.c.mu.out.appendWindowUpdate(st.id, want)
 	st.c.wakeWriter()
@@ -301,6 +338,7 @@ func (st *stream) openBodyWindow() {
 	if !st.web || in.ended || more <= 0 || l.bodies+more > maxBodies || l.granted+more > maxLarge {
 		return
 	}
+
 	l.granted += more
 	l.bodies += more
 	in.largeGrant += more
@@ -315,6 +353,8 @@ func (st *stream) nextMessage(ctx context.Context) (message, error) {
 	c, in := st.c, &st.inbox
 	for {
 		c.mu.Lock()
+
+		// Queued messages come before any error, and before the end of the request.
 		if len(in.messages) > 0 {
 			m := in.messages[0]
 			in.messages[0] = message{}
@@ -329,6 +369,7 @@ func (st *stream) nextMessage(ctx context.Context) (message, error) {
 			c.mu.Unlock()
 			return m, nil
 		}
+
 		err := in.err
 		if err == nil && in.ended {
 			err = io.EOF
@@ -340,9 +381,11 @@ func (st *stream) nextMessage(ctx context.Context) (message, error) {
 			in.ready = make(chan struct{}, 1)
 		}
 		c.mu.Unlock()
+
 		if err != nil {
 			return message{}, err
 		}
+
 		select {
 		case <-in.ready:
 		case <-ctx.Done():
@@ -356,6 +399,7 @@ func (c *conn) newStream(id uint32, r *requestHeader, last bool) *stream {
 	st := c.srv.streams.Acquire()
 	st.c, st.id, st.request, st.begunAt = c, id, r, c.nc.lastRead.Load()
 	st.inbox.window, st.inbox.ended, st.inbox.bodyLeft = streamWindow, last, r.contentLength
+
 	if r.timeout > 0 {
 		st.deadline = time.Now().Add(r.timeout)
 	}
@@ -374,13 +418,14 @@ type earlyResponse struct {
 	grpc *status.Status
 }
 
-// refuseRequest returns the error response to a request that is not served: because of its header,
-// with grpc-go's texts, or because its connection was refused. It returns nil for a request that is
-// served.
+// refuseRequest returns the error response to a request that is not served, and nil for any other
+// request. The reason is a refused connection or an invalid header. Errors about headers have
+// grpc-go's texts.
 func (c *conn) refuseRequest(r *requestHeader) *earlyResponse {
 	bad := func(http int, code codes.Code, format string, args ...any) *earlyResponse {
 		return &earlyResponse{http, status.Newf(code, format, args...)}
 	}
+
 	switch {
 	case c.refused != nil && r.grpc:
 		return &earlyResponse{http.StatusOK, c.refused}

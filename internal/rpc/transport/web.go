@@ -22,6 +22,7 @@ func (st *stream) serveWeb() {
 		w.finish()
 		return
 	}
+
 	defer func() {
 		if p := recover(); p != nil {
 			if p != http.ErrAbortHandler { //nolint:errorlint // net/http's own convention compares the value
@@ -51,12 +52,15 @@ func (st *stream) webRequest() (*http.Request, error) {
 		}
 		h.Add(f.Name, f.Value)
 	}
+
+	// As for gRPC, a host field takes the place of a missing :authority.
 	host := q.authority
 	for _, f := range q.fields {
 		if host == "" && f.Name == "host" {
 			host = f.Value
 		}
 	}
+
 	r := &http.Request{
 		Method: q.method, Proto: "HTTP/2.0", ProtoMajor: 2, Header: h, Host: host, RequestURI: q.path,
 		RemoteAddr: st.c.nc.RemoteAddr().String(), TLS: st.c.nc.tls, ContentLength: q.contentLength,
@@ -69,10 +73,12 @@ func (st *stream) webRequest() (*http.Request, error) {
 		}
 		r.URL = u
 	}
+
 	expects := httpguts.HeaderValuesContainsToken(h["Expect"], "100-continue")
 	if expects {
 		delete(h, "Expect")
 	}
+
 	if !st.hasNoBody() {
 		r.Body = &webBody{st: st, expectsContinue: expects}
 	} else {
@@ -90,9 +96,9 @@ func (st *stream) hasNoBody() bool {
 // webBody is the body of an *http.Request.
 type webBody struct {
 	st              *stream
-	expectsContinue bool // the client waits for "100 Continue"
-	rest            []byte
-	err             error
+	expectsContinue bool   // the client waits for "100 Continue"
+	rest            []byte // the unread part of the last message
+	err             error  // returned by all reads once rest is empty
 }
 
 // Read implements io.Reader. The first call tells a client that waits for "100 Continue" to send
@@ -102,6 +108,7 @@ func (b *webBody) Read(p []byte) (int, error) {
 		b.expectsContinue = false
 		b.st.sendContinue()
 	}
+
 	for len(b.rest) == 0 {
 		if b.err != nil {
 			return 0, b.err
@@ -113,6 +120,7 @@ func (b *webBody) Read(p []byte) (int, error) {
 		}
 		b.rest = m.data
 	}
+
 	n := copy(p, b.rest)
 	b.rest = b.rest[n:]
 	return n, nil
@@ -126,6 +134,7 @@ func (st *stream) sendContinue() {
 	if st.closed != nil || st.outbox.headers {
 		return
 	}
+
 	o := &st.c.mu.out
 	at := o.beginFrame(http2.FrameHeaders, st.id)
 	o.beginHeaderBlock()
@@ -141,14 +150,14 @@ func (b *webBody) Close() error {
 }
 
 // webWriter is the http.ResponseWriter of a request that is not gRPC. The response is the same as
-// net/http's, but without trailers.
+// net/http's, but without trailers. Only the handler uses the fields.
 type webWriter struct {
 	st          *stream
 	header      http.Header
 	code        int         // status code; 0 until the handler has set it
 	finalHeader http.Header // the header at the time of WriteHeader
-	headerSent  bool        // code and header
-	buf         []byte
+	headerSent  bool        // code and finalHeader were sent
+	buf         []byte      // the unsent part of the body, at most webBufferSize bytes
 }
 
 // webBufferSize is how many bytes of a response are buffered before they are sent. A response that
@@ -172,7 +181,7 @@ func (w *webWriter) hasBody() bool {
 
 func (w *webWriter) isHead() bool { return w.st.request.method == http.MethodHead }
 
-// completeHeader adds the header fields that the handler has not set. done is set if buf is the
+// completeHeader adds the header fields that the handler has not set. done is true if buf is the
 // whole body.
 func (w *webWriter) completeHeader(done bool) {
 	add := func(name, value string) {
@@ -180,6 +189,7 @@ func (w *webWriter) completeHeader(done bool) {
 			w.finalHeader.Set(name, value)
 		}
 	}
+
 	if w.hasBody() && len(w.buf) > 0 && w.finalHeader.Get("Content-Encoding") == "" {
 		add("Content-Type", http.DetectContentType(w.buf))
 	}
@@ -196,14 +206,17 @@ func (w *webWriter) sendHeader(done bool) {
 	if w.headerSent {
 		return
 	}
+
 	w.headerSent = true
 	w.completeHeader(done)
+
 	st := w.st
 	st.c.mu.Lock()
 	defer st.c.mu.Unlock()
 	if st.closed != nil {
 		return
 	}
+
 	o := &st.c.mu.out
 	at := o.beginFrame(http2.FrameHeaders, st.id)
 	o.beginHeaderBlock()
@@ -219,6 +232,7 @@ func (w *webWriter) sendHeader(done bool) {
 			}
 		}
 	}
+
 	flags := http2.Flags(0)
 	if st.outbox.endedByHeader = w.isHead() || done && len(w.buf) == 0; st.outbox.endedByHeader {
 		flags = http2.FlagHeadersEndStream
@@ -228,6 +242,7 @@ func (w *webWriter) sendHeader(done bool) {
 	st.c.responseReady()
 }
 
+// hopByHop has the connection-specific fields, which HTTP/2 forbids (RFC 9113, 8.2.2).
 var hopByHop = []string{"connection", "proxy-connection", "keep-alive", "transfer-encoding", "upgrade"}
 
 // Write implements io.Writer.
@@ -236,6 +251,7 @@ func (w *webWriter) Write(p []byte) (int, error) {
 	if !w.hasBody() {
 		return 0, http.ErrBodyNotAllowed
 	}
+
 	for rest := p; len(rest) > 0; {
 		if len(w.buf) == webBufferSize {
 			if err := w.flush(); err != nil {
