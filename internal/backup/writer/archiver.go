@@ -1,12 +1,12 @@
-// Package writer is the part of a running member that writes the continuous backup, called archive:
-// segments of applied entries every few seconds, full snapshots from time to time, and checksums to
-// compare restores with. Package archive describes these objects.
+// Package writer is the part of a running member that writes the continuous backup, called the
+// archive. It writes segments of applied entries every few seconds, full snapshots from time to
+// time, and checksums to compare restores with. Package archive describes these objects.
 //
 // Every member that has a target for backups runs an archiver. Usually the leader writes. Another
-// member takes over if the archive lacks entries for a minute, and it begins the archive if the
-// leader has no target, for example because the leader runs etcd. All other members look what is
-// archived, and drop these entries from their spools. Two writers at the same time do no harm:
-// object names contain the writer, and each writer continues where the archive ends.
+// member takes over if the archive lacks entries for a minute. Another member also begins the
+// archive if the leader has no target, for example because the leader runs etcd. All other members
+// list the archive, and drop the archived entries from their spools. Two writers at the same time
+// do no harm: object names contain the writer, and each writer continues where the archive ends.
 //
 // While the --backup-recipients of members differ, only members with those of the majority write.
 // After a change of these recipients, the archive gets a full snapshot. See electRecipients.
@@ -26,8 +26,8 @@
 // # Drills
 //
 // A drill restores the archive from time to time, as an operator would after an accident, and
-// compares the result with what members had. The restore runs in its own process, with limits on
-// memory and disk space, and with a lower priority than the member.
+// compares the result with the data that members had. The restore runs in its own process, with
+// limits on memory and disk space, and with a lower priority than the member.
 package writer
 
 import (
@@ -50,18 +50,24 @@ import (
 type Member interface {
 	// IsLeader reports whether the member leads.
 	IsLeader() bool
+
 	// IsAlone reports whether the cluster has no other member.
 	IsAlone() bool
+
 	// IsCorrupt reports whether the data of the member is suspected to differ from that of the
 	// others.
 	IsCorrupt() bool
-	// AwaitCommitted returns when the member has applied all that was committed before the call,
-	// and the spool has it.
+
+	// AwaitCommitted returns when the member has applied all entries that were committed before the
+	// call, and has passed them to the spool.
 	AwaitCommitted(ctx context.Context) error
+
 	// AppendEntry appends an entry without effect to the raft log.
 	AppendEntry(ctx context.Context) error
+
 	// Snapshot returns all data.
 	Snapshot(ctx context.Context) (*Snapshot, error)
+
 	// HashKV computes the checksum of the key space. Line and Member are empty in the result.
 	HashKV(ctx context.Context) (archive.Check, error)
 }
@@ -71,53 +77,82 @@ type ArchiverConfig struct {
 	Logger *zap.Logger
 	Member Member
 	Spool  *Spool
-	// Dir is a directory in Files for what the member knows of the archive. A restart needs it.
+
+	// Dir is a directory in Files. It holds the member's progress in the archive, which a restart
+	// needs.
 	Files files.System
 	Dir   string
+
 	// Clock tells the times that are archived. Intervals are measured with the clock of this
 	// machine.
 	Clock *archive.TrustedClock
+
 	// OpenTarget opens the target that the settings name.
 	OpenTarget func(*live.Backup) (archive.Target, error)
+
 	// CreateTarget creates the directory of a target in a file system. It is called only for a
 	// target that this member has never used.
 	CreateTarget func(*live.Backup) error
+
 	// Settings returns the current settings, which can change at run time.
 	Settings func() *live.Backup
-	// AskMembers returns what the other members know of the backup. The error names the members
+
+	// AskMembers returns the other members' reports about the backup. The error names the members
 	// that do not answer.
 	AskMembers func(context.Context) ([]DrillReport, error)
+
 	// OtherRecipients returns the recipients of the other members that have the same target, or
 	// that do not answer. asked is false until all members were asked. It must not block.
 	OtherRecipients func() (others []Recipients, asked bool)
+
 	// Members returns the members of the cluster.
 	Members func() []membership.Member
+
 	// WasRemoved reports whether the cluster has removed the member with an ID.
 	WasRemoved func(id uint64) bool
+
 	// Header has the fields that are equal in all segments of this member: its ID, its version and
 	// the raft cluster ID.
 	Header archive.SegmentHeader
+
 	// Random distinguishes timelines that begin in the same second.
 	Random func() uint32
 }
 
 // Archiver writes the archive of a member. Run does all the work, in rounds. The other exported
 // methods may be called from any goroutine.
+//
+// The goroutine of Run owns all fields unless their comments say otherwise. ArchiveRest takes them
+// over after Run has returned.
 type Archiver struct {
+	// ArchiverConfig does not change after NewArchiver, so any goroutine may read it.
 	ArchiverConfig
+
 	connection
-	known  knownArchive
-	line   *line // the timeline of the archive that this member's raft log continues, nil if there is none
+
+	// known is the progress that survives a restart.
+	known knownArchive
+
+	// line is the timeline of the archive that this member's raft log continues, nil if there is
+	// none.
+	line *line
+
 	survey survey
-	round  round
-	duty   duty
-	load   load
+
+	round round
+	duty  duty
+	load  load
+
 	memory segmentMemory
 	ends   endNotes
+
 	clocks clockWatch
 	fulls  fullSnapshots
+
+	// status has its own lock, because other goroutines read and update it.
 	status statusBoard
-	ended  chan struct{} // closed when Run returns
+
+	ended chan struct{} // closed when Run returns
 }
 
 // NewArchiver returns an archiver. The spool must be open.
@@ -133,22 +168,25 @@ func NewArchiver(c ArchiverConfig) *Archiver {
 const (
 	// stepInterval is how often the archiver checks whether a round is due.
 	stepInterval = time.Second
+
 	// minPause and maxPause limit the time between two attempts while rounds fail.
 	minPause = 5 * time.Second
 	maxPause = 30 * time.Second
 )
 
 // round has the times and the state of the archiver's rounds. There are two kinds. An ordinary
-// round archives all that the archive lacks. Under high load, the spool fills up between two
-// ordinary rounds: then a short round archives only one full segment.
+// round archives all entries that the archive lacks. Under high load, the spool fills up between
+// two ordinary rounds: then a short round archives only one full segment.
 type round struct {
-	began    time.Time     // when the current round began, by the clock of this machine
-	isShort  bool          // the current round is a short one
-	whole    time.Time     // when the last ordinary round began
-	examined uint64        // up to this index, all changes are archived
-	started  time.Time     // when the first round began
-	retryAt  time.Time     // after a failure, when the next round may begin
-	pause    time.Duration // how long to wait after the last failure, 0 if the last round succeeded
+	began   time.Time // when the current round began, by the clock of this machine
+	isShort bool      // the current round is a short one
+
+	whole    time.Time // when the last ordinary round began
+	examined uint64    // up to this index, all changes are archived
+	started  time.Time // when the first round began
+
+	retryAt time.Time     // after a failure, when the next round may begin
+	pause   time.Duration // how long to wait after the last failure, 0 if the last round succeeded
 }
 
 // Run archives until ctx ends. It may be called only once. It never fails: it logs errors of the
@@ -156,8 +194,10 @@ type round struct {
 func (a *Archiver) Run(ctx context.Context) error {
 	defer close(a.ended)
 	defer a.fulls.running.Wait()
+
 	ticker := time.NewTicker(stepInterval)
 	defer ticker.Stop()
+
 	for {
 		select {
 		case <-ctx.Done():
@@ -166,38 +206,47 @@ func (a *Archiver) Run(ctx context.Context) error {
 			}
 			return nil
 		case order := <-a.fulls.orders:
-			// an administrator does not wait for the end of a pause
+			// A requested full snapshot does not wait for the backoff after a failure.
 			a.fulls.waiting, a.round.retryAt = append(a.fulls.waiting, order), time.Time{}
 		case <-a.Spool.Ready():
 			a.round.isShort = true
 		case <-ticker.C:
 		}
+
 		a.step(ctx, time.Now())
 		a.round.isShort = false
 	}
 }
 
-// step makes a round if it is due and the pause after a failure is over. It records the result in
-// the status. If the round fails, the administrators that wait for a full snapshot get the error.
+// step runs a round if it is due and the pause after a failure is over. It records the result in
+// the status. If the round fails, the calls of TakeFull that wait for an upload to begin get the
+// error.
 func (a *Archiver) step(ctx context.Context, now time.Time) {
 	a.round.began = time.Now()
 	if a.round.started.IsZero() {
 		a.round.started = now
 	}
+
 	a.duty.led = a.Member.IsLeader()
+
+	// Collect a finished upload even during the backoff, so that TakeFull returns.
 	a.finishFull(now)
 	if now.Before(a.round.retryAt) {
 		return
 	}
+
 	err := a.archive(ctx, now)
 	if ctx.Err() != nil {
 		return
 	}
+
 	a.updateStatus(err)
 	if err == nil {
 		a.round.retryAt, a.round.pause = time.Time{}, 0
 		return
 	}
+
+	// Back off exponentially.
 	a.round.pause = min(max(2*a.round.pause, minPause), maxPause)
 	a.round.retryAt = now.Add(a.round.pause)
 	answerAll(a.fulls.waiting, fullResult{err: err})
@@ -208,8 +257,8 @@ func (a *Archiver) step(ctx context.Context, now time.Time) {
 var errCorrupt = errors.New(
 	"the alarm CORRUPT is raised for this member, which therefore archives nothing; see docs/troubleshooting.md")
 
-// archive makes a round. It lists what is new in the archive, and decides whether this member has
-// to write. If so, it archives the missing entries, and starts a full snapshot if one is due.
+// archive runs a round. It lists the new objects of the archive, and decides whether this member
+// has to write. If so, it archives the missing entries, and starts a full snapshot if one is due.
 func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	if a.Member.IsCorrupt() {
 		return errCorrupt
@@ -218,21 +267,27 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 		_, missingErr := a.findMissing(now) // the status shows how long changes are missing
 		return errors.Join(err, missingErr)
 	}
+
 	if !a.Clock.IsKnown() {
 		return nil
 	}
 	a.reportClock(now)
+
 	switch {
 	case a.isDue(now):
 		a.round.isShort = false // an ordinary round archives the full segment too
 	case !a.round.isShort || !a.leads():
 		return nil
 	}
+
+	// Find the missing changes and save the progress even if the survey fails. The status shows the
+	// lag during an outage, and saveProgress gives its own reason.
 	surveyErr := a.updateSurvey(ctx, now)
-	missing, err := a.findMissing(now) // also after an error, for the status
+	missing, err := a.findMissing(now)
 	if err = errors.Join(surveyErr, err, a.saveProgress(now)); err != nil {
 		return err
 	}
+
 	writes, err := a.isWriter(ctx, now, missing)
 	if err != nil {
 		return err
@@ -241,38 +296,48 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 		a.fulls.err = nil // full snapshots are the task of another member
 		return a.writeEndIfDue(ctx, now)
 	}
-	renewalErr := a.prepareRenewal(ctx) // without a majority it fails, which must not keep segments back
+
+	// The renewal fails without a quorum. That must not hold segments back, so its error is
+	// returned last.
+	renewalErr := a.prepareRenewal(ctx)
 	if err := a.writeSegments(ctx, now); err != nil {
 		if a.round.pause > 0 { // the last round failed too, perhaps because the target is full
 			a.makeRoom(ctx, a.line, now)
 		}
 		return err
 	}
+
 	a.startFull(ctx, now)
 	return errors.Join(renewalErr, a.writeEndIfDue(ctx, now))
 }
 
-// connection is the target that the settings name. Opening it, rounds, full snapshots and ReadClock
-// run beside each other, but each of them makes only one call at a time. So a target that hangs
-// leaves at most four goroutines behind.
+// connection is the target that the settings name. Four activities use it concurrently: opening it,
+// rounds, full snapshots and ReadClock. Each of them makes only one call at a time. So a target
+// that hangs leaves at most four goroutines behind.
 type connection struct {
-	settings live.Backup                          // the settings with which target was opened
-	target   archive.Target                       // for rounds
-	uploads  archive.Target                       // the same target for full snapshots
-	dated    atomic.Pointer[target.BoundedTarget] // the same target for ReadClock; nil until it is open
-	opening  *target.Calls                        // runs the calls that open the target
-	tried    live.Backup                          // the settings with which opening was created
+	settings live.Backup    // the settings with which target was opened
+	target   archive.Target // for rounds
+	uploads  archive.Target // the same target for full snapshots
+
+	// dated is the same target for ReadClock, which runs on another goroutine. It is nil until the
+	// target is open.
+	dated atomic.Pointer[target.BoundedTarget]
+
+	opening *target.Calls // runs the calls that open the target
+	tried   live.Backup   // the settings with which opening was created
 }
 
-// openTarget opens the target, unless it is open with the current settings. With other settings it
-// also drops what the archiver knows of the target before.
+// openTarget opens the target, unless it is open with the current settings. If the settings have
+// changed, it also resets the timeline and the survey.
 func (a *Archiver) openTarget(ctx context.Context) error {
 	settings := a.Settings()
 	if a.target != nil && *settings == a.settings {
 		return nil
 	}
+
 	if a.opening == nil || *settings != a.tried {
-		// a call that hangs does not block the target of new settings
+		// New settings get their own calls, so that a hanging call with the old ones does not block
+		// them.
 		a.opening, a.tried = target.NewCalls(1, a.reportSilence), *settings
 	}
 	var t archive.Target
@@ -284,22 +349,30 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 		return err
 	}
 	a.status.change(func(s *Status) { s.Target = t.String() })
+
 	known, err := readProgress(a.Files, a.Dir, t.String())
 	if err != nil {
 		return err
 	}
 	a.status.change(func(s *Status) { s.Cluster = known.Cluster }) // the first round adds the timeline
-	if known.Last == "" {                                          // this member has never seen an archive there
+
+	// Create the target only if this member has never seen an archive there. Otherwise a missing
+	// directory may only be unmounted.
+	if known.Last == "" {
 		if err := a.opening.Await(ctx, func(context.Context) error { return a.CreateTarget(settings) }); err != nil {
 			return err
 		}
 	}
+
 	if settings.To != a.settings.To || settings.S3 != a.settings.S3 {
 		a.dropFull(errMoved)
 	}
+
+	// Each activity gets its own limit of one call, see connection.
 	bound := func() *target.BoundedTarget { return target.NewBounded(t, target.NewCalls(1, a.reportSilence)) }
 	a.target, a.uploads = bound(), bound()
 	a.dated.Store(bound())
+
 	saved := known
 	if a.known.Target == known.Target { // the file may be a minute old
 		known.Recipients, known.RenewAfter = a.known.Recipients, a.known.RenewAfter
@@ -328,7 +401,8 @@ func (a *Archiver) isDue(now time.Time) bool {
 	if len(a.fulls.waiting) > 0 || hasFailed || since >= surveyInterval || a.duty.unfit == reasonUnknownRecipients {
 		return true
 	}
-	// A member that writes also makes a round soon after new entries.
+
+	// A member that writes also runs a round soon after new entries.
 	return now.Sub(a.round.whole) >= segmentInterval && (a.wroteLast() || a.leads()) &&
 		a.Spool.Extent().Last.Index > a.round.examined
 }

@@ -19,65 +19,82 @@ import (
 // DrillConfig configures a Driller.
 type DrillConfig struct {
 	Logger *zap.Logger
+
 	// Program is the path of a program with the command "backup verify", empty if there is none.
 	Program string
+
 	// Dir is a directory in Files for the last result, and for the temporary files of a restore.
 	Files files.System
 	Dir   string
+
 	// Settings returns the current settings, which can change at run time.
 	Settings func() *live.Backup
+
 	// Archive returns the URL of the archive without secrets, and the point ID of its newest state,
 	// see Archiver.Replayable. The ID is empty while a drill is not possible.
 	Archive func() (target, newest string)
+
 	// IsLeader reports whether the member leads.
 	IsLeader func() bool
+
 	// AskMembers returns the reports of the other members. The error names the members that do not
 	// answer.
 	AskMembers func(context.Context) ([]DrillReport, error)
+
 	// DataBytes returns the size of the member's data. FreeBytes returns how many bytes a restore
 	// may still write to the disk of Dir.
 	DataBytes, FreeBytes func() int64
+
 	// MemoryBytes limits the memory of a restore. FreeMemory returns how many bytes the member and
 	// the restore together can still allocate.
 	MemoryBytes int64
 	FreeMemory  func() int64
+
 	// Random returns a number from 0 to 1. It varies the pauses, so that members do not begin at
 	// the same moment.
 	Random func() float64
 }
 
-// DrillReport is what a member tells the other members about its backup and about drills.
+// DrillReport is a member's report to the other members about its backup and about drills.
 type DrillReport struct {
 	// Target is the URL of the archive without secrets, empty without a backup. Newest is the name
 	// of the newest segment that the member has seen there.
-	Target string      `json:"target,omitempty"`
-	Newest string      `json:"newest,omitempty"`
-	Drill  DrillStatus `json:"drill"`
+	Target string `json:"target,omitempty"`
+	Newest string `json:"newest,omitempty"`
+
+	Drill DrillStatus `json:"drill"`
+
 	// Member is the ID of the member, and Leads says whether it is the leader. The member that
 	// receives the report sets them.
 	Member uint64 `json:"-"`
 	Leads  bool   `json:"-"`
 }
 
-// DrillStatus is what a member knows of the drills in its cluster.
+// DrillStatus describes the drills in a cluster, as one member knows them.
 type DrillStatus struct {
 	DrillResult
+
 	// Running says that this member restores the archive at present.
 	Running bool `json:"running"`
+
 	// Skipped says why no drill takes place although one is due. It is empty if there is no
 	// obstacle.
 	Skipped string `json:"skipped,omitempty"`
 }
 
-// Driller makes drills: it restores the archive when a drill is due and no other member has to make
+// Driller runs drills: it restores the archive when a drill is due and no other member has to run
 // it. Run does all the work. Status may be called from any goroutine.
 type Driller struct {
 	DrillConfig
+
+	// pause postpones the next drill. Only the goroutine of Run uses it.
 	pause pause
-	// closed when the process of the last drill ends, if it was killed and did not end at once;
-	// otherwise nil
+
+	// leftover is set if the process of the last drill was killed and did not end at once. It is
+	// closed when that process ends. Only the goroutine of Run uses it.
 	leftover <-chan struct{}
 
+	// mu guards status.
 	mu     sync.Mutex
 	status DrillStatus
 }
@@ -101,12 +118,13 @@ const (
 	// is the interval between drills divided by checkShare.
 	checkInterval = 10 * time.Minute
 	checkShare    = 10
+
 	// retryInterval is how long to wait after a drill that has failed or was ended early, because
 	// it takes as much work as a successful one.
 	retryInterval = 24 * time.Hour
 )
 
-// Run makes a drill whenever one is due, until ctx ends.
+// Run runs a drill whenever one is due, until ctx ends.
 func (d *Driller) Run(ctx context.Context) error {
 	for {
 		timer := time.NewTimer(d.choosePause())
@@ -130,7 +148,7 @@ func (d *Driller) choosePause() time.Duration {
 	return time.Duration(float64(interval) * (0.5 + d.Random()))
 }
 
-// step makes a drill if one is due and this member has to make it. The leader leaves drills to a
+// step runs a drill if one is due and it is this member's task. The leader leaves drills to a
 // follower, if one has the same target. If there is an obstacle, step records it in the status.
 func (d *Driller) step(ctx context.Context, now time.Time) {
 	every := d.Settings().VerifyEvery
@@ -139,8 +157,11 @@ func (d *Driller) step(ctx context.Context, now time.Time) {
 		d.skip("")
 		return
 	}
+
+	// Adopt the other members' results first, because their drills postpone the next one too.
 	others, unreachable := d.AskMembers(ctx)
 	d.adoptResults(target, others)
+
 	follower := slices.IndexFunc(others, func(r DrillReport) bool { return r.Target == target })
 	obstacle, isTask := "", false
 	switch {
@@ -150,7 +171,7 @@ func (d *Driller) step(ctx context.Context, now time.Time) {
 	case follower >= 0 && d.IsLeader():
 		obstacle = others[follower].Drill.Skipped
 	case slices.ContainsFunc(others, func(r DrillReport) bool { return r.Drill.Running }):
-		// another member makes the drill
+		// Another member runs the drill.
 	default:
 		if obstacle = d.findObstacle(); obstacle == "" && unreachable != nil {
 			obstacle = "another member does not answer, and two must not restore at the same time: " +
@@ -159,6 +180,7 @@ func (d *Driller) step(ctx context.Context, now time.Time) {
 		isTask = obstacle == ""
 	}
 	d.skip(obstacle)
+
 	if isTask && d.claim(ctx) {
 		d.try(ctx, target, newest, now)
 	}
@@ -173,31 +195,35 @@ func (d *Driller) dueAt(every time.Duration) time.Time {
 	return last.Ended.Add(every)
 }
 
-// claim reports whether this member may make the drill now. It first sets its own status to
-// running, and then asks the other members whether one of them is running. So if two members begin
-// at the same moment, at least one of them sees the other and gives up.
+// claim reports whether this member may run the drill now. It first sets its own status to running,
+// and then asks the other members whether one of them is running. So if two members begin at the
+// same moment, at least one of them sees the other and gives up.
 func (d *Driller) claim(ctx context.Context) bool {
 	d.change(func(s *DrillStatus) { s.Running = true })
 	others, err := d.AskMembers(ctx)
 	if err == nil && !slices.ContainsFunc(others, func(r DrillReport) bool { return r.Drill.Running }) {
 		return true
 	}
+
 	d.change(func(s *DrillStatus) { s.Running = false })
 	return false
 }
 
-// try makes a drill and records its result. point is the point ID of the state to restore. claim
+// try runs a drill and records its result. point is the point ID of the state to restore. claim
 // must have succeeded before.
 func (d *Driller) try(ctx context.Context, target, point string, began time.Time) {
 	defer d.change(func(s *DrillStatus) { s.Running = false })
-	// If the member is killed during the drill, this pause is in its file. So the drill does not
-	// begin again after each restart.
+
+	// Save a pause before the restore begins. If the member is killed during the drill, the pause
+	// stays in the file, and the drill does not begin again after each restart.
 	d.pause = pause{began.Add(retryInterval), interrupted}
 	d.saveResult(d.Status().DrillResult)
+
 	start := time.Now()
 	restored, err := d.restore(ctx, target, point)
 	took := time.Since(start)
 	d.pause = pause{}
+
 	result := DrillResult{Target: target, Ended: began.Add(took), Verified: restored}
 	var skipped skipError
 	switch {
@@ -216,10 +242,11 @@ func (d *Driller) try(ctx context.Context, target, point string, began time.Time
 		d.Logger.Info("a drill has restored the backup, which is what members had", zap.String("target", target),
 			zap.Int64("revision", restored.Revision), zap.Duration("took", took))
 	}
+
 	d.saveResult(result)
 }
 
-// Status returns what this member knows of the drills in its cluster.
+// Status returns this member's view of the drills in its cluster.
 func (d *Driller) Status() DrillStatus {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -246,11 +273,14 @@ func (d *Driller) skip(reason string) {
 type DrillResult struct {
 	// Target is the URL of the archive, without secrets.
 	Target string `json:"target,omitempty"`
+
 	// Ended is zero if there was no drill.
 	Ended time.Time `json:"ended,omitzero"`
+
 	// Failure says why the archive could not be restored, or how it differed. It is empty after a
 	// success.
 	Failure string `json:"failure,omitempty"`
+
 	// Verified is the newest state that was restored and compared, nil if there is none.
 	Verified *Restored `json:"verified,omitempty"`
 }
@@ -297,6 +327,7 @@ func (d *Driller) adoptResults(target string, others []DrillReport) {
 	if known.Target != target {
 		known, d.pause = DrillResult{Target: target}, pause{}
 	}
+
 	newest := known
 	for _, o := range others {
 		r := o.Drill.DrillResult
@@ -310,6 +341,7 @@ func (d *Driller) adoptResults(target string, others []DrillReport) {
 			newest.Verified = r.Verified
 		}
 	}
+
 	if newest != d.Status().DrillResult {
 		d.saveResult(newest)
 	}

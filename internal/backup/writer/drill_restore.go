@@ -41,16 +41,17 @@ func (e skipError) Error() string { return string(e) }
 const elsewhere = "run 'dolmen backup verify' on another machine"
 
 // interrupted is the reason of a pause if the member was killed during the last drill.
-const interrupted = "the member was killed during the last drill, perhaps because there was too little memory for both; " + elsewhere
+const interrupted = "the member was killed during the last drill, perhaps because there was too little memory for both; " +
+	elsewhere
 
-// copies is how much disk space a restore needs: so many times the size of the data, rounded up.
+// copies is the disk space that a restore needs, as a multiple of the size of the data, rounded up.
 const copies = 3
 
 // memoryReserve returns how much memory must stay free during a restore. If a container runs out of
 // memory, the system may kill the member too.
 func (d *Driller) memoryReserve() int64 { return d.MemoryBytes / 4 }
 
-// findObstacle returns why this member cannot make a drill at present, "" if it can.
+// findObstacle returns why this member cannot run a drill at present, "" if it can.
 func (d *Driller) findObstacle() string {
 	switch need, free := copies*d.DataBytes(), d.FreeBytes(); {
 	case d.Program == "":
@@ -61,10 +62,12 @@ func (d *Driller) findObstacle() string {
 		return fmt.Sprintf("the disk has %d MiB left for it, and it takes %d MiB; make room, or %s", max(free, 0)>>20,
 			need>>20+1, elsewhere)
 	}
+
 	if need, free := d.MemoryBytes+d.memoryReserve(), d.FreeMemory(); free < need {
 		return fmt.Sprintf("%d MiB of memory are free, and it needs %d MiB beside the member; %s", max(free, 0)>>20,
 			need>>20, elsewhere)
 	}
+
 	if d.leftover != nil {
 		select {
 		case <-d.leftover:
@@ -92,12 +95,14 @@ func (d *Driller) restore(ctx context.Context, target, point string) (*Restored,
 				zap.Error(err))
 		}
 	}()
+
 	ctx, cancel := context.WithTimeoutCause(ctx, maxTime, skipError("the restore has not ended in a day; "+elsewhere))
 	defer cancel()
 	out, err := d.runProgram(ctx, makeArgs(target, point, scratch, &d.Settings().S3))
 	if err != nil {
 		return nil, err
 	}
+
 	var result struct {
 		Revision int64     `json:"revision"`
 		Time     time.Time `json:"time"`
@@ -126,43 +131,51 @@ func makeArgs(target, point, scratch string, s3 *live.S3) []string {
 const (
 	// maxTime ends a restore from a target that never answers.
 	maxTime = 24 * time.Hour
+
 	// watchInterval is how often the memory and the disk of a restore are measured.
 	watchInterval = time.Second
+
 	// leaveTimeout is how long to wait for a killed process to end. A process that waits for a file
 	// system does not end before the file system answers.
 	leaveTimeout = 5 * time.Second
+
 	// maxOutput is how much of the program's output is kept. The result has some hundred bytes, and
 	// the beginning of an error is enough.
 	maxOutput = 4 << 10
+
 	// heapShare is the part of the memory, in percent, that Go's heap may have. The rest is for
 	// memory outside of the heap.
 	heapShare = 75
 )
 
-// runProgram runs the program as a new process, and returns what it prints. The process is killed
-// if ctx ends, if it takes too much memory or disk space, or if this process ends. If it does not
-// end after that, d.leftover is set.
+// runProgram runs the program as a new process, and returns its standard output. The process is
+// killed if ctx ends, if it takes too much memory or disk space, or if this process ends. If it
+// does not end after that, d.leftover is set.
 func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error) {
 	ctx, kill := context.WithCancelCause(ctx)
 	defer kill(nil)
+
 	out, errs := &headWriter{}, &headWriter{}
 	cmd := exec.CommandContext(ctx, d.Program, args...)
 	cmd.Args[0] = "dolmen" // if the program is started under the name etcd, it does not have this command
 	cmd.Env = append(os.Environ(), "GOMAXPROCS=1", "GOMEMLIMIT="+strconv.FormatInt(d.MemoryBytes/100*heapShare, 10))
 	cmd.Stdout, cmd.Stderr, cmd.WaitDelay, cmd.SysProcAttr = out, errs, leaveTimeout, newAttributes()
-	// the system kills the process when the thread that started it ends, so this thread must stay
+
+	// Linux kills the process when the thread that started it ends, so this thread must stay.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	if err := cmd.Start(); err != nil {
 		return nil, skipError(fmt.Sprintf("start the program: %v", err))
 	}
 	lowerPriority(cmd.Process.Pid)
+
 	var exit error // valid when ended is closed
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
 		exit = cmd.Wait()
 	}()
+
 	watch := time.NewTicker(watchInterval)
 	defer watch.Stop()
 	for {
@@ -177,6 +190,8 @@ func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error)
 				kill(skipError(excess))
 			}
 		case <-ctx.Done():
+			// exec.CommandContext kills the process. Wait only for a limited time, see
+			// leaveTimeout.
 			patience := time.NewTimer(leaveTimeout)
 			defer patience.Stop()
 			select {
@@ -214,10 +229,11 @@ func explainExit(err error, printed string) error {
 	case !errors.As(err, &exit):
 		return skipError(fmt.Sprintf("run 'backup verify': %v", err))
 	case exit.Sys().(syscall.WaitStatus).Signaled():
-		return skipError(
-			fmt.Sprintf("the restore was ended by a signal (%v), perhaps because the machine has too little memory; %s",
-				exit, elsewhere))
+		return skipError(fmt.Sprintf(
+			"the restore was ended by a signal (%v), perhaps because the machine has too little memory; %s",
+			exit, elsewhere))
 	}
+
 	printed = strings.TrimPrefix(strings.TrimSpace(printed), "Error: ")
 	switch {
 	case printed == "":

@@ -10,46 +10,59 @@ import (
 )
 
 const (
-	// segmentInterval is how often a segment is written while there are changes. With the second
-	// that the spool takes and an upload the archive lags by less than 15 seconds.
+	// segmentInterval is how often a segment is written while there are changes. The spool adds a
+	// second, and the upload takes some time. In sum, the archive lags by less than 15 seconds.
 	segmentInterval = 5 * time.Second
+
 	// segmentBytes is the size of the entries at which a segment ends.
 	segmentBytes = 8 << 20
-	// storedRate is the number of entries a second above which segments are not compressed. The
-	// compression takes a fifteenth of the processor time of a small put, and a member with so many
-	// puts has no time left.
+
+	// storedRate is the number of entries per second above which segments are not compressed.
+	// Compression takes a fifteenth of the CPU time of a small put, and a member with so many puts
+	// has no CPU time to spare.
 	storedRate = 20_000
-	// surveyInterval is how often a member that does not write looks what is new in the archive.
+
+	// surveyInterval is how often a member that does not write lists the new objects of the
+	// archive.
 	surveyInterval = 15 * time.Second
+
 	// standInAfter is how long entries must be missing in the archive before the last writer
 	// archives them, if it no longer leads. Usually the new leader is faster.
 	standInAfter = 8 * time.Second
+
 	// takeoverAfter is how long entries must be missing in the archive before any other member
 	// archives them.
 	takeoverAfter = time.Minute
+
 	// yieldPeriod is how long a member that lacks entries waits for another member to archive them.
 	// The other one begins after takeoverAfter.
 	yieldPeriod = 2 * time.Minute
+
 	// futurePeriod is how long the end of a timeline must be in the future before a new timeline
 	// begins. Before that, the clock of this machine may be the wrong one: a machine that has just
 	// started may set its clock soon.
 	futurePeriod = 10 * time.Minute
-	// maxReplay limits the entries after the newest full snapshot to what a restore replays in five
-	// minutes. A small machine replays 100,000 small entries or 100 MiB a second. Each entry counts
-	// as one, and each KiB of it as one more.
+
+	// maxReplay limits the entries after the newest full snapshot, so that a restore replays them
+	// in five minutes. A small machine replays 100,000 small entries or 100 MiB per second. Each
+	// entry counts as one, and each KiB of it as one more.
 	maxReplay = 5 * 60 * 100_000
 )
 
-// duty has what this member must know from earlier rounds to decide whether it writes.
+// duty is the state that this member keeps between rounds to decide whether it writes.
 type duty struct {
-	led        bool      // this member was the leader in the last step
+	led bool // this member was the leader in the last step
+
 	lacks      condition // this member lacks entries that the archive needs next
 	leaderIdle condition // the leader has no target, and there is no timeline
 	wanted     condition // an administrator waits for a full snapshot, and there is no timeline
-	leaderless bool      // this member begins the timeline because no member leads, see lacksLeader
-	unfit      string    // why this member must not write with its recipients, "" if it may
-	standsIn   bool      // this member writes in place of a leader that lacks the recipients
-	waits      *Wait     // why this member leaves writing to others for a while, nil if it does not
+
+	leaderless bool // this member begins the timeline because no member leads, see lacksLeader
+
+	unfit    string // why this member must not write with its recipients, "" if it may
+	standsIn bool   // this member writes in place of a leader that lacks the recipients
+
+	waits *Wait // why this member leaves writing to others for a while, nil if it does not
 }
 
 // errYields is the answer to a request for a full snapshot at a member that lacks entries.
@@ -89,6 +102,7 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 	leads, isWanted := a.leads(), len(a.fulls.waiting) > 0
 	wanted := a.duty.wanted.update(isWanted && a.line == nil, now)
 	a.duty.leaderless = false
+
 	switch {
 	case a.duty.unfit != "":
 		a.duty.waits = &Wait{Reason: a.duty.unfit}
@@ -132,7 +146,7 @@ func (a *Archiver) lacksLeader(ctx context.Context) bool {
 // leader has no target. See decideBeginning. While this member waits for its turn, duty.waits says
 // so.
 func (a *Archiver) replacesLeader(ctx context.Context, now time.Time) bool {
-	// a member that does not answer is ignored, because it probably begins no timeline either
+	// A member that does not answer is ignored, because it probably begins no timeline either.
 	others, _ := a.AskMembers(ctx)
 	after, isIdle := decideBeginning(a.Header.Member, a.target.String(), others)
 	until := a.duty.leaderIdle.update(isIdle, now).Add(after)
@@ -160,6 +174,7 @@ func (a *Archiver) mustYield(now time.Time) bool {
 		lacks = !spooled.IsEmpty() && spooled.First > a.line.end.Index+1
 	}
 	lacks = lacks && !a.Member.IsAlone()
+
 	a.duty.waits = nil
 	if until := a.duty.lacks.update(lacks, now).Add(yieldPeriod); lacks && now.Before(until) {
 		a.duty.waits = &Wait{
@@ -177,10 +192,12 @@ func (a *Archiver) findMissing(now time.Time) (time.Duration, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	if oldest == nil {
 		a.recordMissing(time.Time{}, now)
 		return 0, nil
 	}
+
 	// The time before the first round of this member does not count, because it could not have
 	// archived the change then.
 	missing := min(a.Clock.Time(now).Sub(oldest.Time), now.Sub(a.round.started))
@@ -247,6 +264,7 @@ func mayWrite(leads, wroteLast bool, missing time.Duration) bool {
 // long this member waits. isIdle is false if the leader has a target, or if no leader is known:
 // then only the leader begins a timeline.
 func decideBeginning(member uint64, target string, others []DrillReport) (after time.Duration, isIdle bool) {
+
 	after = standInAfter // a leader that has just started may not have opened its target yet
 	for _, o := range others {
 		if o.Leads {
@@ -341,6 +359,8 @@ func alignTimes(entries []archive.Entry, after, now time.Time, limit time.Durati
 		}
 		e.Time, changed = at, true
 	}
+
+	// Move times in the future back.
 	next := now
 	for i := range slices.Backward(entries) {
 		if entries[i].Time.After(now) {
@@ -348,6 +368,9 @@ func alignTimes(entries []archive.Entry, after, now time.Time, limit time.Durati
 		}
 		next = entries[i].Time
 	}
+
+	// Then move times that run backwards forward. This comes last, so the order holds even if after
+	// is in the future.
 	for i := range entries {
 		if entries[i].Time.Before(after) {
 			set(&entries[i], after)

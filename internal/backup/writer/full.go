@@ -35,12 +35,18 @@ type fullResult struct {
 	err  error
 }
 
-// fullSnapshots has the state of the archiver's full snapshots. Only one is uploaded at a time.
+// fullSnapshots has the state of the archiver's full snapshots. Only one is uploaded at a time. The
+// goroutine of Archiver.Run owns it, and other goroutines only send to orders.
 type fullSnapshots struct {
 	orders  chan chan<- fullResult // passes the calls of TakeFull to Run
 	waiting []chan<- fullResult    // the calls of TakeFull for which no upload has begun yet
-	job     *fullJob               // the upload in progress, nil if there is none
+
+	job *fullJob // the upload in progress, nil if there is none
+
+	// running counts the goroutines of uploads. One may outlive its job, because it does more work
+	// after it has sent the result, and because dropFull does not wait for it.
 	running sync.WaitGroup
+
 	retryAt time.Time // after a failure, when the next upload may begin
 	err     error     // the error of the last upload, nil if it succeeded
 	roomAt  time.Time // when makeRoom last removed objects
@@ -68,6 +74,7 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	if a.line == nil || a.fulls.job != nil || now.Before(a.fulls.retryAt) && len(a.fulls.waiting) == 0 {
 		return
 	}
+
 	a.measureReplay()
 	reason := decideFull(a.line.first, a.line.end.Position, a.line.full, a.known.Size, a.settings.FullEvery,
 		a.Clock.Time(now))
@@ -80,11 +87,15 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	if reason == notDue {
 		return
 	}
+
 	a.Logger.Info("uploading a full snapshot to the backup", zap.Stringer("target", a.target),
 		zap.String("reason", string(reason)))
 	ctx, cancel := context.WithCancel(ctx)
 	job := &fullJob{done: make(chan fullResult, 1), cancel: cancel, waiting: a.fulls.waiting, size: a.known.Size}
 	a.fulls.job, a.fulls.waiting = job, nil
+
+	// An urgent snapshot is uploaded before expired objects are removed, and any other one
+	// afterwards.
 	u := a.newUploader(a.uploads, a.line, now)
 	isUrgent := reason == dueOnRequest || reason == dueAsBase
 	a.fulls.running.Go(func() {
@@ -92,8 +103,11 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 		if !isUrgent {
 			u.logFailure(ctx, u.removeExpired) // the upload may need the room
 		}
+
 		var r fullResult
 		r.err = u.recoverPanic(func() (err error) { r.full, err = u.uploadFull(ctx); return err })
+
+		// Send the result first, so that TakeFull does not wait for the remaining work.
 		job.done <- r
 		if r.err == nil {
 			u.logFailure(ctx, u.uploadCheck)
@@ -111,7 +125,7 @@ const roomInterval = 10 * time.Minute
 // Usually expired objects are removed together with a full snapshot, but none is uploaded while
 // segments fail.
 func (a *Archiver) makeRoom(ctx context.Context, l *line, now time.Time) {
-	// the clock may have been set back
+	// If the clock was set back, now is before roomAt, and the interval does not apply.
 	isTooEarly := now.Sub(a.fulls.roomAt) < roomInterval && !now.Before(a.fulls.roomAt)
 	if l == nil || isTooEarly {
 		return
@@ -127,6 +141,7 @@ func (a *Archiver) finishFull(now time.Time) {
 	if a.fulls.job == nil {
 		return
 	}
+
 	select {
 	case r := <-a.fulls.job.done:
 		a.fulls.err = r.err
@@ -141,6 +156,7 @@ func (a *Archiver) finishFull(now time.Time) {
 			}
 			a.recordMissing(time.Time{}, now) // nothing is missing now, unless the next round finds newer changes
 		}
+
 		a.status.setFull(r)
 		answerAll(a.fulls.job.waiting, r)
 		a.fulls.job = nil
@@ -178,10 +194,12 @@ func (a *Archiver) TakeFull(ctx context.Context) (archive.Full, error) {
 	}
 }
 
-// uploader uploads a full snapshot and removes expired objects. It has copies of what it needs,
-// because rounds change the archiver's fields meanwhile.
+// uploader uploads a full snapshot and removes expired objects. It has copies of the archiver's
+// state, because rounds change that state meanwhile. Of the embedded Archiver it may use only
+// ArchiverConfig and status.
 type uploader struct {
 	*Archiver
+
 	target   archive.Target
 	keep     time.Duration   // how long every state stays restorable, 0 for ever
 	end      archive.Segment // the newest segment of the timeline
@@ -206,7 +224,8 @@ func (u *uploader) recoverPanic(f func() error) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			u.Logger.Error(
-				"the upload of a full snapshot to the backup has panicked and will be retried; report this with its stack", zap.Any("panic", p), zap.Stack("stack"))
+				"the upload of a full snapshot to the backup has panicked and will be retried; report this with its stack",
+				zap.Any("panic", p), zap.Stack("stack"))
 			err = fmt.Errorf("panic: %v", p)
 		}
 	}()
@@ -221,6 +240,7 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 		return full, err
 	}
 	defer func() { err = errors.Join(err, data.Close()) }()
+
 	full = archive.Full{
 		Line: u.end.Line,
 		Position: archive.Position{
@@ -229,8 +249,10 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 			Revision: data.Revision,
 			Time:     u.Clock.Time(time.Now()),
 		},
-		Compacted: max(data.Compacted, 0), Member: u.Header.Member,
+		Compacted: max(data.Compacted, 0),
+		Member:    u.Header.Member,
 	}
+
 	// The spool has the time and the checksum of the snapshot's last entry, unless that was
 	// archived long ago.
 	u.Spool.Sync()
@@ -238,18 +260,21 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 	if err != nil {
 		return full, err
 	}
+
 	if len(entries) > 0 {
 		full.Time, full.Checksum = entries[0].Time, archive.EntryChecksum(&entries[0])
 	}
 	if full.Time.Before(u.end.Time) {
 		full.Time = u.end.Time
 	}
+
 	r, w := io.Pipe()
 	var size byteCount
 	compressed := make(chan struct{})
 	go func() {
 		defer close(compressed)
-		// it never fails
+
+		// CloseWithError never fails.
 		_ = w.CloseWithError(u.recoverPanic(func() error {
 			return archive.WriteFull(io.MultiWriter(w, &size), full.Name(), data)
 		}))
@@ -258,9 +283,14 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 		_ = r.Close()
 		<-compressed // also after a panic, because the goroutine reads data, which is closed next
 	}()
+
 	err = u.target.Create(ctx, full.Name(), r)
-	_ = r.CloseWithError(errors.Join(errors.New("the upload has ended"), err)) // it never fails
+
+	// Closing the pipe unblocks the goroutine if the upload ended early. size may be read only
+	// after the goroutine has ended. CloseWithError never fails.
+	_ = r.CloseWithError(errors.Join(errors.New("the upload has ended"), err))
 	<-compressed
+
 	if errors.Is(err, archive.ErrExists) {
 		err = nil // nothing has changed since it was written
 	}
@@ -271,7 +301,7 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 	return full, nil
 }
 
-// byteCount counts what is written to it.
+// byteCount counts the bytes that are written to it.
 type byteCount int64
 
 // Write implements io.Writer.
@@ -312,10 +342,12 @@ func (u *uploader) removeExpired(ctx context.Context) error {
 	if u.keep <= 0 || u.previous == nil || u.Clock.IsDisputed() {
 		return nil
 	}
+
 	until := u.previous.Time
 	if u.began.Before(until) {
 		until = u.began
 	}
+
 	catalog, err := archive.ReadCatalog(ctx, u.target)
 	if err != nil {
 		return err
@@ -324,6 +356,7 @@ func (u *uploader) removeExpired(ctx context.Context) error {
 	if cluster == nil {
 		return nil
 	}
+
 	names := cluster.Expired(u.keep, until, u.end.Line)
 	for i, name := range names {
 		err := u.target.Remove(ctx, name)
@@ -337,6 +370,7 @@ func (u *uploader) removeExpired(ctx context.Context) error {
 			return fmt.Errorf("remove %s: %w", name, err)
 		}
 	}
+
 	if len(names) > 0 {
 		u.Logger.Info("removed what has expired from the backup", zap.Int("objects", len(names)),
 			zap.Duration("keep", u.keep))

@@ -23,6 +23,7 @@ const (
 	// quietInterval while there are none.
 	endInterval   = time.Minute
 	quietInterval = 10 * time.Minute
+
 	// confirmTimeout limits how long a round waits for a majority of members to confirm which entry
 	// is the last committed one.
 	confirmTimeout = 5 * time.Second
@@ -71,12 +72,13 @@ func (a *Archiver) storeOrigin(ctx context.Context, o archive.Origin) error {
 // not see the timeline of the old one, and begins another.
 //
 // joinBeginnings gives the newer timeline a second origin, which says that it continues the older
-// one. The second origin counts, because the first name in the listing does, and that is the name
-// with the older cluster. found is the newest timeline that this member's log continues.
+// one. Readers use the first origin in the listing. That is the new one, because its name has the
+// older cluster. found is the newest timeline that this member's log continues.
 func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found *line) error {
 	if c.Lines[0].ID == found.end.Line {
 		return nil
 	}
+
 	var before *archive.Origin
 	for _, l := range c.Lines {
 		match, err := a.compareLine(ctx, l)
@@ -87,19 +89,19 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 		if !isOwn || l.Origin == nil {
 			continue
 		}
+
 		origin := *l.Origin
 		if before != nil && origin.Cluster == l.ID {
 			// Another member may still add objects to the timeline before, up to the last applied
 			// entry. So the newer timeline branches off only there.
 			a.Spool.Sync()
-			origin.Cluster, origin.From = before.Cluster, archive.PointID{
-				Line:  before.Line,
-				Index: a.Spool.Extent().Last.Index,
-			}
+			origin.Cluster, origin.From = before.Cluster,
+				archive.PointID{Line: before.Line, Index: a.Spool.Extent().Last.Index}
 			if err := a.storeOrigin(ctx, origin); err != nil {
 				return err
 			}
 		}
+
 		if before = &origin; l.ID == found.end.Line {
 			found.origin = origin
 			break
@@ -109,11 +111,14 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 }
 
 // findOrigin returns the origin of a new timeline: its cluster, and the point from which it
-// branches off. It is the first to know of: the timeline that this member's log continues, the last
-// segment that this member has seen, the last segment that another member has seen or a removed one
-// has written, and the note that a restore has left. If there is none, a new cluster begins. The
-// raft cluster ID would not tell the cluster, because clusters with the same URLs and token have
-// the same one.
+// branches off. The first of these sources that exists gives the point:
+//   - the timeline that this member's log continues
+//   - the last segment that this member has seen
+//   - the last segment that another member has seen, or that a removed member has written
+//   - the note that a restore has left
+//
+// If there is none, a new cluster begins. The raft cluster ID cannot identify the cluster, because
+// clusters with the same URLs and token have the same one.
 func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin, error) {
 	origin := archive.Origin{Line: line, Cluster: line, Raft: a.Header.Cluster}
 	last, isKnown := archive.ParseSegment(a.known.Last)
@@ -123,21 +128,24 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 		origin.From = a.line.point()
 	case isKnown:
 		origin.From = archive.PointID{Line: last.Line, Index: max(last.Index, a.survey.lostEnd)}
-		// the log does not continue the timeline, so the member's data was restored to an earlier
-		// state
+
+		// The log does not continue the timeline, so the member's data was restored to an earlier
+		// state.
 		origin.IsRestored = a.survey.lostEnd == 0
 	default:
 		cluster = ""
 		origin.From = a.survey.orphan
-		// a member that does not answer is no reason to wait: the others know the archive too
+
+		// Ignore members that do not answer, because the others know the archive too.
 		others, _ := a.AskMembers(ctx)
 		for _, o := range others {
-			if s, ok := archive.ParseSegment(o.Newest); ok && o.Target == a.target.String() &&
-				s.Line >= origin.From.Line {
+			if s, ok := archive.ParseSegment(o.Newest); ok &&
+				o.Target == a.target.String() && s.Line >= origin.From.Line {
 				origin.From = archive.PointID{Line: s.Line, Index: s.Index}
 			}
 		}
 	}
+
 	if origin.From.Line == "" {
 		note, err := files.ReadJSON[archive.RestoreNote](a.Files, filepath.Join(a.Dir, archive.RestoreNoteFile))
 		if err != nil || note.Point == "" {
@@ -148,8 +156,11 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 		}
 		cluster, origin.IsRestored = note.Cluster, true
 	}
+
 	found, err := archive.ReadCluster(ctx, a.target, origin.From.Line)
-	// this archive does not have the timeline, because the data was restored from another archive
+
+	// The archive lacks the timeline if the data was restored from another archive. Then a new
+	// cluster begins.
 	if found == "" && !isKnown {
 		return archive.Origin{Line: line, Cluster: line, Raft: a.Header.Cluster}, err
 	}
@@ -162,15 +173,18 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 // finds out. If the member has seen an older timeline before, l branches off from the end of that.
 func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Origin {
 	line, cluster := l.ID, cmp.Or(a.known.Cluster, l.ID)
-	// the catalog cannot read the cluster from encrypted segments
+
+	// The catalog cannot read the cluster from encrypted segments.
 	if a.known.Cluster == "" && a.settings.Recipients == "" {
 		cluster = c.ClusterOf(line).ID
 	}
+
 	origin := archive.Origin{Line: line, Cluster: cluster, Raft: a.Header.Cluster, From: l.Before()}
 	last, ok := archive.ParseSegment(a.known.Last)
 	if !ok || origin.From.Line != "" || a.known.Cluster == "" || last.Line >= line {
 		return origin
 	}
+
 	origin.From = archive.PointID{Line: last.Line, Index: last.Index}
 	for _, before := range c.Lines {
 		if n := len(before.Segments); n > 0 && before.ID == last.Line {
@@ -195,12 +209,15 @@ func (a *Archiver) writeEndIfDue(ctx context.Context, now time.Time) error {
 	if a.line == nil || a.duty.waits != nil || !a.Member.IsLeader() && !a.wroteLast() {
 		return nil
 	}
+
 	end := a.newEnd()
 	isNew, since := end.Line != a.ends.last.Line || end.Index != a.ends.last.Index, now.Sub(a.ends.at)
-	// since is negative if the clock was set back
+
+	// since is negative if the clock was set back.
 	if since >= 0 && (since < endInterval || !isNew && since < quietInterval) {
 		return nil
 	}
+
 	switch isComplete, err := a.confirmEnd(ctx); {
 	case err != nil:
 		return err
@@ -249,11 +266,13 @@ func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 	if a.load.isBusy {
 		return false, nil // there are always newer changes
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
 	defer cancel()
 	if a.Member.AwaitCommitted(ctx) != nil {
 		return false, nil // no majority of members has answered
 	}
+
 	a.Spool.Sync()
 	missing, err := a.findOldestMissing()
 	return missing == nil, err
@@ -268,17 +287,19 @@ func (a *Archiver) findHole(l *archive.Line, found *line) {
 	if len(ranges) == 0 || found.full == nil {
 		return // there is no full snapshot, or this member has not reached its entry yet
 	}
+
 	to := ranges[len(ranges)-1].To.Index
 	if to >= last.Index { // nothing is missing
 		found.first = min(found.first, found.full.Index+1)
 		return
 	}
+
 	found.first = last.First
 	if lacksBase(a.known.First, found.full) {
 		return // an earlier round has found and reported the hole
 	}
+
 	a.status.addGap()
-	a.Logger.Warn("objects of the backup are gone; a full snapshot follows", zap.Stringer("target", a.target),
-		zap.String("line", l.ID),
-		zap.Uint64("first-missing", to+1))
+	a.Logger.Warn("objects of the backup are gone; a full snapshot follows",
+		zap.Stringer("target", a.target), zap.String("line", l.ID), zap.Uint64("first-missing", to+1))
 }

@@ -9,12 +9,14 @@ import (
 	"unicode"
 )
 
-// Recipients is what another member with the same target has told about its --backup-recipients.
+// Recipients is the report of another member with the same target about its --backup-recipients.
 type Recipients struct {
 	Member uint64
 	Leads  bool
+
 	// Keys has the public keys in the order of SplitRecipients, separated by commas.
 	Keys string
+
 	// IsSilent says that the member does not answer. Its target and its keys are unknown then.
 	IsSilent bool
 }
@@ -92,6 +94,7 @@ func (a *Archiver) checkRecipients() {
 		return
 	}
 
+	// If the recipients change, all objects so far may be encrypted for the old ones.
 	elected := electRecipients(own, a.known.Recipients, others)
 	if a.known.Recipients != "" && a.known.Recipients != elected {
 		a.known.RenewAfter = max(a.Spool.Extent().Last.Index, a.known.Full)
@@ -105,6 +108,7 @@ func (a *Archiver) checkRecipients() {
 		return
 	}
 
+	// If the leader lacks the recipients, the member with the lowest ID that has them stands in.
 	isFirst := true
 	for _, o := range others {
 		switch {

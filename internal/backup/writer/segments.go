@@ -36,6 +36,7 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 	if spooled.IsEmpty() {
 		return a.appendEntry(ctx) // the next round archives this entry
 	}
+
 	if a.line == nil {
 		if err := a.checkEmpty(ctx); err != nil {
 			return err
@@ -45,10 +46,12 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 		}
 		a.reportGap(a.survey.lostEnd, spooled.Last.Index)
 	}
+
 	a.load.measure(spooled.Last.Index, now)
 	if err := errors.Join(a.storeMissingOrigin(ctx), a.extendLine(ctx, spooled, now)); err != nil {
 		return err
 	}
+
 	if !a.round.isShort && a.Member.IsLeader() && a.endsInFuture(now) {
 		a.Logger.Warn("the backup ends at a time in the future, because a clock was wrong; a new timeline follows",
 			zap.Stringer("target", a.target), zap.String("line", a.line.end.Line), zap.Time("end", a.line.end.Time))
@@ -56,6 +59,7 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 			return err
 		}
 	}
+
 	a.round.examined = spooled.Last.Index
 	if a.round.isShort {
 		a.round.examined = a.line.end.Index
@@ -85,6 +89,7 @@ func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time
 	if next > spooled.Last.Index && !a.load.isBusy {
 		a.memory = segmentMemory{} // nothing is written at present, so the memory can be freed
 	}
+
 	for ; next <= spooled.Last.Index; next = a.line.end.Index + 1 {
 		if err := a.writeSegment(ctx, next, now, false); err != nil {
 			return err
@@ -102,16 +107,19 @@ func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time
 func (a *Archiver) ArchiveRest(ctx context.Context) error {
 	spooled := a.Spool.Extent()
 	isWriter := a.duty.led || a.wroteLast()
-	// otherwise the last round archived nothing either
+
+	// If the archiver is not usable, the last round archived nothing either.
 	isUsable := a.line != nil && a.Clock.IsKnown() && a.round.pause == 0 && a.duty.waits == nil
 	if !isWriter || !isUsable || spooled.IsEmpty() || a.Member.IsCorrupt() {
 		return nil
 	}
+
 	now := time.Now()
 	a.round.began = now
 	if err := errors.Join(a.extendLine(ctx, spooled, now), a.writeProgress(now)); err != nil {
 		return err
 	}
+
 	end := a.newEnd()
 	if a.Member.IsAlone() {
 		end.Time = a.unchangedUntil(now)
@@ -136,7 +144,7 @@ func (a *Archiver) appendEntry(ctx context.Context) error {
 	return nil
 }
 
-// load measures how many entries a second the member applies.
+// load measures how many entries per second the member applies.
 type load struct {
 	applied uint64 // the last applied entry at the time at
 	at      time.Time
@@ -151,6 +159,7 @@ func (l *load) measure(applied uint64, now time.Time) {
 	if passed >= 0 && passed < stepInterval {
 		return // too early: the spool gets its entries only about once a second
 	}
+
 	if passed > 0 && !l.at.IsZero() {
 		l.isBusy = float64(applied)-float64(l.applied) > l.limit*passed.Seconds()
 	}
@@ -165,7 +174,8 @@ func (a *Archiver) checkEmpty(ctx context.Context) error {
 	if !a.survey.newestLine.IsZero() {
 		return nil // the target has an archive
 	}
-	// a member that does not answer is ignored: it continues its archive later, if it has one
+
+	// Ignore members that do not answer. If one has an archive, it continues that later.
 	others, _ := a.AskMembers(ctx)
 	for _, o := range others {
 		if o.Newest != "" && o.Target == a.target.String() {
@@ -188,16 +198,21 @@ func (a *Archiver) beginLine(ctx context.Context, entry uint64, now time.Time) e
 	if err != nil {
 		return err
 	}
+
+	// Members find a new timeline only if its name sorts after all others.
 	began := a.Clock.Time(now)
 	if !began.After(a.survey.newestLine) {
-		// members find new timelines only if their names are behind all others
 		began = a.survey.newestLine.Add(time.Second)
 	}
+
 	id := archive.NewLineID(began, a.Random())
 	origin, err := a.findOrigin(ctx, id)
 	if err != nil {
 		return err
 	}
+
+	// storeMissingOrigin and writeSegment work on a.line. So set it first, and reset it if they
+	// fail.
 	before := a.line
 	a.line = &line{end: archive.Segment{Line: id}, origin: origin}
 	a.Logger.Info("beginning a new timeline in the backup", zap.Stringer("target", a.target), zap.String("line", id),
@@ -222,12 +237,15 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	if len(run.Entries) == 0 {
 		return fmt.Errorf("the spool has lost entry %d", first)
 	}
-	settings, next := a.Spool.SettingsOf(first) // all entries of a segment were applied with the same settings
+
+	// All entries of a segment must have been applied with the settings in its header.
+	settings, next := a.Spool.SettingsOf(first)
 	run = run.Before(next).UpToUnique()
 	last := &run.Entries[len(run.Entries)-1]
 	if !always && firstChange(run.Entries) == nil && last.Index == a.Spool.Extent().Last.Index {
 		return nil
 	}
+
 	changed, err := a.dateEntries(ctx, run.Entries, now)
 	if err != nil {
 		return err
@@ -235,6 +253,7 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	if changed { // the records still have the old times
 		run.Records = archive.AppendRecords(nil, run.Entries)
 	}
+
 	s := archive.Segment{
 		Line: a.line.end.Line, First: first, Position: last.Position(),
 		Checksum: archive.EntryChecksum(last), Member: a.Header.Member,
@@ -242,6 +261,7 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	h := a.Header
 	h.Line, h.First, h.Last, h.Previous, h.Origin = s.Line, s.First, s.Index, a.line.last(), a.line.origin.String()
 	h.MinTTL, h.MaxLearners = settings.MinTTL, settings.MaxLearners
+
 	content := &a.memory.content
 	content.Reset()
 	if a.memory.writer.Stored = a.load.isBusy; a.load.isBusy {
@@ -251,18 +271,24 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 		return err
 	}
 	size := content.Len()
+
 	ctx, cancel := context.WithTimeoutCause(ctx, segmentTimeout, target.ErrStalled)
 	defer cancel()
+
 	// If the object exists, an earlier attempt has stored it without getting an answer. Its name
 	// says that it has the same entries.
-	if err := a.target.Create(ctx, s.Name(), bytes.NewReader(content.Bytes())); err != nil &&
-		!errors.Is(err, archive.ErrExists) {
+	if err := a.target.Create(
+		ctx, s.Name(), bytes.NewReader(content.Bytes()),
+	); err != nil && !errors.Is(err, archive.ErrExists) {
 		a.memory = segmentMemory{} // a call that hangs may still read the old memory
 		return err
 	}
+
 	if size < retainedBytes && !a.load.isBusy {
 		a.memory = segmentMemory{}
 	}
+
+	// The segment is stored. Only now may the timeline advance, because followLine trims the spool.
 	a.status.addUpload(int64(size))
 	a.reportGap(a.line.end.Index, first)
 	if a.line.first == 0 || first > a.line.end.Index+1 {
@@ -285,10 +311,10 @@ func (a *Archiver) reportGap(end, next uint64) {
 		zap.Stringer("target", a.target), zap.Uint64("first-missing", end+1), zap.Uint64("last-missing", next-1))
 }
 
-// clockReport is what reportClock has logged last.
+// clockReport is the state that reportClock has logged last.
 type clockReport struct{ isWrong, isDisputed bool }
 
-// clockWatch has what the archiver has reported about wrong clocks.
+// clockWatch has the archiver's last reports about wrong clocks.
 type clockWatch struct {
 	reported clockReport // in the log
 	noted    clockNoted  // in the archive
@@ -319,7 +345,9 @@ func (a *Archiver) reportClock(now time.Time) {
 type clockNoted struct {
 	line             string
 	earliest, latest time.Duration // differences from the archived time; both are zero if a majority of clocks agreed
-	// the lowest index that the next note may have, because notes are ordered by their indexes
+
+	// next is the lowest index that the next note may have, because notes are ordered by their
+	// indexes.
 	next uint64
 }
 
@@ -347,6 +375,7 @@ func (a *Archiver) readClockNote(ctx context.Context) error {
 	if a.clocks.noted.line == line && a.wroteLast() {
 		return nil
 	}
+
 	notes, err := archive.ReadClockNotes(ctx, a.target, line)
 	if err != nil {
 		return err
@@ -367,15 +396,19 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 	if err := a.readClockNote(ctx); err != nil {
 		return false, err
 	}
+
 	first, last := entries[0].Index, entries[len(entries)-1].Index
 	wasDisputed, limit := a.clocks.noted.isDisputed(), archive.ClockTolerance
 	if wasDisputed {
 		limit = 0
 	}
+
 	// The last entries may have been applied after the round began. uncertain is the index of the
 	// last entry with an uncertain time, or 0.
 	present := now.Add(time.Since(a.round.began))
 	changed, uncertain := alignTimes(entries, a.line.end.Time, a.Clock.Time(present), limit)
+
+	// Decide which entries have uncertain times, and whether they need a new note.
 	note := a.describeClocks(first-1, now)
 	isNew := !wasDisputed // the last note does not say it yet
 	switch end := a.line.end.Time; {
@@ -390,6 +423,7 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 	default:
 		uncertain = 0
 	}
+
 	if !wasDisputed && uncertain > 0 && uncertain < a.clocks.noted.next {
 		return changed, nil // an earlier attempt to write this segment has written the notes
 	}
@@ -398,6 +432,7 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 			return false, err
 		}
 	}
+
 	uncertain = max(uncertain, first-1)
 	if a.clocks.noted.isDisputed() && uncertain < last { // the times after this entry are certain
 		at := entries[uncertain+1-first].Time

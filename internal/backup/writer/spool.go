@@ -19,12 +19,14 @@ import (
 
 const (
 	// syncInterval is how often entries are written to files. An entry is written only if it was
-	// already there the last time, because many are archived before. Until then the raft log keeps
-	// it.
+	// already in memory at the previous interval, because many are archived sooner. Until then the
+	// raft log keeps it.
 	syncInterval = time.Second
+
 	// wakeBytes is the size of the queue at which Run takes the queued turns before the next
 	// syncInterval. 10,000 puts of 256 bytes have about this size.
 	wakeBytes = 4 << 20
+
 	// maxQueuedBytes limits the memory of the queue if the disk is too slow. The fastest disks
 	// write so much in a second.
 	maxQueuedBytes = 64 << 20
@@ -35,15 +37,19 @@ type SpoolOptions struct {
 	Files  files.System
 	Dir    string
 	Logger *zap.Logger
+
 	// Limit returns the largest size that the files may have now. If they are larger, the spool
 	// drops its oldest entries, but it always keeps the newest file.
 	Limit func() int64
+
 	// Clock tells the times at which entries were applied. If it is nil, the clock of this machine
 	// does.
 	Clock *archive.TrustedClock
+
 	// LogTime is when the raft log was last written before this start. It is the time of all
 	// entries that the log had then.
 	LogTime time.Time
+
 	// Settings are the member's settings since this start.
 	Settings SpoolSettings
 
@@ -54,8 +60,10 @@ type SpoolOptions struct {
 type Turn struct {
 	// Entries are entries of the raft log. They are shared and must not be changed.
 	Entries []*raftpb.Entry
+
 	// Revisions has the revision of the store after each entry.
 	Revisions []int64
+
 	// Time is when they were applied, by the clock of this machine.
 	Time time.Time
 
@@ -65,20 +73,26 @@ type Turn struct {
 // Spool keeps applied raft entries until they are archived, see the package comment. Its methods
 // may be called from any goroutine.
 type Spool struct {
-	queue struct { // turns that the store has not taken yet, so that Add never waits for the disk
+	// queue has the turns that the store has not taken yet. It has its own lock, so that Add never
+	// waits for the disk. If both locks are held, mu is taken first.
+	queue struct {
 		sync.Mutex
 		turns []Turn
 		bytes int
 	}
+
 	wake  chan struct{} // has a value when the queue has wakeBytes
 	ready chan struct{} // see Ready
 
-	mu      sync.Mutex // guards the following fields; it is held while the disk writes
+	// mu guards store, running and waiting. It is held during disk I/O. The store's options and
+	// periods do not change after OpenSpool, and are read without it.
+	mu      sync.Mutex
 	store   store
 	running bool          // Run is running
 	waiting []waitingCall // by ascending indexes
-	// extent is the extent of the store after its last change. Reading it needs no lock, so it
-	// never waits for the disk.
+
+	// extent is the extent of the store after its last change. It is written with mu held. Reading
+	// it needs no lock, so it never waits for the disk.
 	extent atomic.Pointer[Extent]
 }
 
@@ -98,6 +112,7 @@ func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
 	if err := errors.Join(s.store.load(), s.store.openSettings(applied)); err != nil {
 		s.store.discard(err)
 	}
+
 	if n := len(logged); n > 0 {
 		if s.store.last.Index+1 < logged[0].GetIndex() {
 			// Entries between the spool and the log are gone. They were archived, see isSafe, or
@@ -107,6 +122,9 @@ func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
 		}
 		s.store.logged = archive.Position{Index: logged[n-1].GetIndex(), Term: logged[n-1].GetTerm(), Time: o.LogTime}
 	}
+
+	// Entries from the log get revision 0, which means unknown. Sync also publishes the first
+	// extent.
 	logged = logged[:sort.Search(len(logged), func(i int) bool { return logged[i].GetIndex() > applied })]
 	s.Add(Turn{Entries: logged, Revisions: make([]int64, len(logged)), Time: o.LogTime})
 	s.Skip(applied)
@@ -124,6 +142,7 @@ func (s *Spool) Add(t Turn) {
 	for _, e := range t.Entries {
 		size += archive.RecordBytes + len(e.GetData())
 	}
+
 	s.queue.Lock()
 	if s.queue.bytes > 0 && s.queue.bytes+size > maxQueuedBytes {
 		s.queue.turns, s.queue.bytes = nil, 0 // the store notices the gap and logs it
@@ -132,6 +151,8 @@ func (s *Spool) Add(t Turn) {
 	s.queue.turns = append(s.queue.turns, t)
 	s.queue.bytes += size
 	s.queue.Unlock()
+
+	// Wake Run only when the queue crosses the threshold.
 	if before < wakeBytes && before+size >= wakeBytes {
 		select {
 		case s.wake <- struct{}{}:
@@ -154,9 +175,11 @@ func (s *Spool) Run(ctx context.Context) error {
 	s.setRunning(true)
 	defer s.Sync() // writes the last entries, and makes the calls of CallWhenDurable that wait for them
 	defer s.setRunning(false)
+
 	ticker, retire := time.NewTicker(syncInterval), time.NewTicker(retireInterval)
 	defer ticker.Stop()
 	defer retire.Stop()
+
 	for {
 		select {
 		case <-ctx.Done():
@@ -166,8 +189,8 @@ func (s *Spool) Run(ctx context.Context) error {
 		case <-s.wake:
 			s.write(noEntries)
 		case <-ticker.C:
-			// otherwise the entries would get the wrong time, so they stay in the queue while it
-			// has room
+			// Entries would get a wrong time while the clock is unknown. So they stay in the queue
+			// until it reaches wakeBytes.
 			if s.store.Clock.IsKnown() {
 				s.write(agedEntries)
 			}
@@ -183,13 +206,17 @@ func (s *Spool) Sync() { s.write(allEntries) }
 func (s *Spool) write(selected selection) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
+	// Take the queue with mu held, so that concurrent calls pass turns to the store in order.
 	s.queue.Lock()
 	turns := s.queue.turns
 	s.queue.turns, s.queue.bytes = nil, 0
 	s.queue.Unlock()
+
 	s.store.write(turns, selected)
 	s.publishExtent()
 	s.callWaiting()
+
 	if s.store.recent.bytes >= int(s.store.fileBytes)+s.store.recent.chunkBytes {
 		select {
 		case s.ready <- struct{}{}:
@@ -234,6 +261,7 @@ func (s *Spool) CallWhenDurable(index uint64, fn func()) {
 	if s.store.last.Index != 0 { // the entries may still be in the queue if the store is empty
 		s.callWaiting()
 	}
+
 	mustSync := !s.running && len(s.waiting) > 0
 	s.mu.Unlock()
 	if mustSync {
@@ -258,6 +286,7 @@ type Extent struct {
 	First uint64
 	Last  archive.Position
 	Bytes int64 // the size of the files
+
 	// Written is the size of all entries that the spool got since the start, including those that
 	// it no longer has.
 	Written int64
@@ -322,7 +351,7 @@ func (s *Spool) Clear() {
 	s.publishExtent()
 }
 
-// Close writes what is queued and closes the files.
+// Close writes the queued entries and closes the files.
 func (s *Spool) Close() error {
 	s.Sync()
 	s.mu.Lock()

@@ -22,6 +22,7 @@ const (
 	// defaultFileBytes is the size at which the next file begins. The spool frees disk space by
 	// whole files.
 	defaultFileBytes = 8 << 20
+
 	// fileSuffix follows the index of a file's first entry, in 16 hexadecimal digits.
 	fileSuffix = ".log"
 )
@@ -36,11 +37,14 @@ type store struct {
 	segments []segment        // the files
 	recent   recent           // the entries in memory
 	last     archive.Position // the position of the last entry, zero if there is none
-	logged   archive.Position // the position of the last entry that the raft log had at the start
-	resumed  resumed
-	retired  retiredFiles
-	periods  []period // in order; they do not change after the start
-	written  int64    // the size of all entries since the start
+
+	logged  archive.Position // the position of the last entry that the raft log had at the start
+	resumed resumed
+
+	retired retiredFiles
+	periods []period // in order; they do not change after the start
+
+	written int64 // the size of all entries since the start
 
 	file     files.File // the newest file, open for writing; nil if the next entry begins a new file
 	unsynced bool       // file has bytes that are not durable
@@ -76,9 +80,9 @@ func (s *store) bytes() (sum int64) {
 }
 
 // load finds the files at the start, and reads the newest one to find its last entry. A crash may
-// have damaged its end, where the next file then begins. The other files need not be read: each was
-// durable before the next one began, and ends where the next one begins. If one does not,
-// store.read notices it.
+// have damaged the end of that file. The next file then begins at the first lost entry. The other
+// files need not be read: each was durable before the next one began, and ends where the next one
+// begins. If one does not, store.read notices it.
 func (s *store) load() error {
 	if err := files.MkdirAllDurably(s.Files, s.Dir); err != nil {
 		return fmt.Errorf("open the spool of the backup: %w", err)
@@ -86,6 +90,7 @@ func (s *store) load() error {
 	if err := s.listSegments(); err != nil {
 		return fmt.Errorf("open the spool of the backup: %w", err)
 	}
+
 	for n := len(s.segments); n > 0; n-- {
 		newest := &s.segments[n-1]
 		content, err := files.ReadFile(s.Files, s.path(newest.first))
@@ -104,6 +109,7 @@ func (s *store) load() error {
 		s.remove(*newest) // it has no valid entry, so the file before is the newest
 		s.segments = s.segments[:n-1]
 	}
+
 	// An empty file is a retired one, see retireFiles. Those before it were retired too.
 	for i, g := range slices.Backward(s.segments) {
 		if g.bytes == 0 {
@@ -178,10 +184,11 @@ const (
 func (s *store) write(turns []Turn, selected selection) {
 	err := s.appendTurns(turns)
 	if s.failed {
-		// if the disk still fails, entries in memory would be lost soon, and some might be archived
-		// behind a gap before
+		// After a loss, write all entries at once. If the disk still fails, entries in memory would
+		// be lost soon, and some might be archived after a gap before that.
 		selected = allEntries
 	}
+
 	switch {
 	case err != nil:
 	case selected == agedEntries:
@@ -190,6 +197,7 @@ func (s *store) write(turns []Turn, selected selection) {
 	case selected == allEntries:
 		err = s.writeChunks(len(s.recent.chunks))
 	}
+
 	if err != nil {
 		s.discard(err)
 		return
@@ -205,6 +213,7 @@ func (s *store) appendTurns(turns []Turn) error {
 			s.discard(fmt.Errorf("entries %d to %d are missing: another member has sent its data in their place",
 				s.last.Index+1, t.skipped))
 		}
+
 		applied := s.Clock.Time(t.Time)
 		for i, e := range t.Entries {
 			index := e.GetIndex()
@@ -212,11 +221,11 @@ func (s *store) appendTurns(turns []Turn) error {
 				if !s.isReplaced(e) {
 					continue // a restart applies entries again
 				}
-				s.discard(
-					fmt.Errorf(
-						"entry %d is another one than before: the data of this member was put back to an earlier state",
-						index))
+				s.discard(fmt.Errorf(
+					"entry %d is another one than before: the data of this member was put back to an earlier state",
+					index))
 			}
+
 			if s.last.Index != 0 && index != s.last.Index+1 {
 				s.discard(fmt.Errorf("entries %d to %d are missing", s.last.Index+1, index-1))
 			}
@@ -299,8 +308,12 @@ func (s *store) writeChunks(count int) error {
 		return err
 	}
 	if count > 0 {
+
 		s.failed = false
 	}
+
+	// Drop the chunks only after the sync. isSafe lets the raft log drop entries that have left
+	// memory.
 	s.recent.drop(count)
 	return nil
 }
@@ -319,6 +332,7 @@ func (s *store) writeChunk(c *chunk) error {
 				return err
 			}
 		}
+
 		newest := &s.segments[len(s.segments)-1]
 		newest.addMark(index)
 		_, size := archive.SplitRecord(c.records[end:])
@@ -331,6 +345,7 @@ func (s *store) writeChunk(c *chunk) error {
 // beginFile makes the newest file durable and closes it, if there is one. Then it creates the next
 // file, for entries from the index first on.
 func (s *store) beginFile(first uint64) error {
+	// load reads only the newest file, so the old one must be durable before a newer one exists.
 	if err := errors.Join(s.sync(), s.closeFile()); err != nil {
 		return err
 	}
@@ -397,13 +412,14 @@ func (s *store) discard(reason error) {
 func (s *store) logLoss(reason error) {
 	if !s.failed {
 		s.Logger.Warn(
-			"the spool of the backup has lost entries; if no other member archives them, a full snapshot takes their place", zap.Error(reason))
+			"the spool of the backup has lost entries; if no other member archives them, a full snapshot takes their place",
+			zap.Error(reason))
 	}
 	s.failed = true
 }
 
-// dropDamaged drops the damaged file i with all entries in it and before it. The entries behind it
-// stay, because they have no gap.
+// dropDamaged drops the damaged file i with all entries in it and before it. Later entries stay,
+// because they have no gap.
 func (s *store) dropDamaged(i int, reason error) {
 	if i == len(s.segments)-1 && len(s.recent.chunks) == 0 {
 		s.discard(reason)
@@ -418,10 +434,12 @@ func (s *store) dropDamaged(i int, reason error) {
 func (s *store) clear() {
 	_ = s.closeFile() // the bytes that it may fail to write are not needed
 	for _, g := range s.segments {
+
 		s.remove(g)
 	}
 	s.removeRetired() // removes the old ones
 	s.removeRetired() // removes the recent ones, which the first call has made old
+
 	s.recent.drop(len(s.recent.chunks))
 	s.segments, s.last, s.unsynced = nil, archive.Position{}, false
 }
@@ -458,8 +476,8 @@ func (s *store) enforceLimit() {
 // files, and whole chunks of the entries in memory.
 //
 // If it drops chunks, it must drop all files too, because there must be no gap between files and
-// memory. The next write then has to create a file. So few archived entries are not dropped from
-// memory, and go to the newest file with the others.
+// memory. The next write then has to create a file. To avoid that, trim keeps archived entries in
+// memory if they are smaller than a chunk. They go to the newest file with the others.
 func (s *store) trim(archived uint64) {
 	if count, bytes := s.recent.countBefore(archived); bytes >= s.recent.chunkBytes {
 		s.recent.drop(count)
@@ -474,8 +492,8 @@ func (s *store) trim(archived uint64) {
 // a file no longer exists when it is copied. So a file that is not needed any more is only emptied.
 // It is removed an hour or two later.
 
-// retireInterval is how long an emptied file exists at least. The engine removes its files as
-// rarely.
+// retireInterval is the minimum time for which an emptied file exists. The engine removes its files
+// equally rarely.
 const retireInterval = time.Hour
 
 // retiredFiles has the emptied files that still exist. A file is represented by the index of its
@@ -495,6 +513,7 @@ func (s *store) retireFiles(count int) {
 		_ = s.closeFile() // the bytes that it may fail to write are not needed
 		s.unsynced = false
 	}
+
 	for i, g := range s.segments[:count] {
 		f, err := s.Files.OpenFile(s.path(g.first), os.O_WRONLY|os.O_TRUNC, 0)
 		if err == nil && i == newest {
@@ -509,6 +528,7 @@ func (s *store) retireFiles(count int) {
 		}
 		s.retired.recent = append(s.retired.recent, g.first)
 	}
+
 	s.segments = s.segments[count:]
 }
 

@@ -39,6 +39,7 @@ func (g *segment) selectPart(from uint64, maxBytes int) (begin, end mark) {
 	if next > 0 {
 		begin = g.marks[next-1]
 	}
+
 	if next < len(g.marks) {
 		limit := g.marks[next].offset + int64(maxBytes)
 		if i := sort.Search(len(g.marks), func(i int) bool { return g.marks[i].offset >= limit }); i < len(g.marks) {
@@ -102,9 +103,10 @@ func (b *Buffer) reset() { b.content, b.begin, b.entries, b.bytes = b.content[:0
 // next returns the index of the next entry to read. from is the index of the first wanted entry.
 func (b *Buffer) next(from uint64) uint64 { return from + uint64(len(b.entries)) }
 
-// decode decodes records, which are at the end of content, and should be those of all entries from
-// begin on and before end. It adds the entries from the index from on to the buffer. If an entry is
-// missing or damaged, decode stops there and returns the index of this entry, otherwise 0.
+// decode decodes records, which are at the end of content. They should hold the entries from the
+// index begin up to, but not including, end. decode adds those with an index of at least from to
+// the buffer. If an entry is missing or damaged, decode stops there and returns its index.
+// Otherwise it returns 0.
 func (b *Buffer) decode(
 	records []byte, begin, end, from uint64, decode func([]byte) (archive.Entry, int),
 ) (missing uint64) {
@@ -121,7 +123,8 @@ func (b *Buffer) decode(
 		}
 		records = records[size:]
 	}
-	// a crash may have left an incomplete record, which the next records replace
+
+	// A crash may have left an incomplete record, which the next records replace.
 	b.content = b.content[:len(b.content)-len(records)]
 	return 0
 }
@@ -156,6 +159,7 @@ func (s *store) read(b *Buffer, from uint64, maxBytes int) (Run, error) {
 			return b.run(maxBytes), nil
 		}
 	}
+
 	b.content = slices.Grow(b.content, min(s.recent.bytes, maxBytes-b.bytes+s.recent.chunkBytes))
 	for i := range s.recent.chunks {
 		c := &s.recent.chunks[i]
@@ -181,12 +185,14 @@ func (s *store) readSegment(b *Buffer, g *segment, from uint64, maxBytes int) er
 		clear(records[n:])
 		err = errors.Join(err, f.Close())
 	}
+
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		clear(records) // decode then finds that the entries are missing
 	case err != nil && !errors.Is(err, io.EOF):
 		return fmt.Errorf("read the spool of the backup: %w", err)
 	}
+
 	if missing := b.decode(records, begin.index, end.index, from, archive.DecodeRecord); missing > 0 {
 		return fmt.Errorf("%w: %s lacks entry %d", errDamaged, s.path(g.first), missing)
 	}
@@ -198,9 +204,10 @@ func (s *store) readSegment(b *Buffer, g *segment, from uint64, maxBytes int) er
 type recent struct {
 	chunkBytes int // the size at which the next chunk begins
 	chunks     []chunk
-	bytes      int      // the size of all chunks
-	spare      [][]byte // the memory of dropped chunks, for new ones
-	peak       int      // the largest number of chunks since the last call of age
+	bytes      int // the size of all chunks
+
+	spare [][]byte // the memory of dropped chunks, for new ones
+	peak  int      // the largest number of chunks since the last call of age
 }
 
 // chunk has the records of entries without a gap.
@@ -216,6 +223,7 @@ func (c *chunk) selectPart(from uint64, maxBytes int) (records []byte, end uint6
 	if from == c.first && len(c.records) <= maxBytes {
 		return c.records, c.end
 	}
+
 	begin, at := 0, 0
 	for end = c.first; end < c.end && (end <= from || at-begin < maxBytes); end++ {
 		if end == from {
@@ -238,12 +246,13 @@ func (r *recent) append(e *archive.Entry) (size int) {
 		if last := len(r.spare) - 1; last >= 0 {
 			next.records, r.spare = r.spare[last][:0], r.spare[:last]
 		} else if n > 0 && !r.chunks[n-1].aged {
-			// the last chunk has become full, so this one probably will too
+			// The last chunk has become full, so this one probably will too.
 			next.records = make([]byte, 0, r.chunkBytes+r.chunkBytes/8)
 		}
 		r.chunks, n = append(r.chunks, next), n+1
 		r.peak = max(r.peak, n)
 	}
+
 	c := &r.chunks[n-1]
 	before := len(c.records)
 	c.records, c.end = archive.AppendRecord(c.records, e), e.Index+1
@@ -259,6 +268,7 @@ func (r *recent) age() {
 	for i := range r.chunks {
 		r.chunks[i].aged = true
 	}
+
 	if unused := len(r.chunks) + len(r.spare) - r.peak; unused > 0 {
 		r.spare = slices.Clone(r.spare[:max(0, len(r.spare)-unused)])
 	}
@@ -309,6 +319,7 @@ const (
 	// settingsFile has the periods, as JSON. They must survive a restart, because the spool can
 	// have entries that were applied with other settings.
 	settingsFile = "settings.json"
+
 	// maxPeriods limits the number of periods. Each restart with other settings adds one.
 	maxPeriods = 16
 )
@@ -319,6 +330,7 @@ func (s *store) openSettings(applied uint64) error {
 	path := filepath.Join(s.Dir, settingsFile)
 	known, err := files.ReadJSON[[]period](s.Files, path)
 	s.periods = slices.DeleteFunc(slices.Clone(known), func(p period) bool { return p.First > applied })
+
 	switch n := len(s.periods); {
 	case n == 0:
 		s.periods = []period{{SpoolSettings: s.Settings}}
@@ -326,6 +338,7 @@ func (s *store) openSettings(applied uint64) error {
 		s.periods = append(s.periods, period{applied + 1, s.Settings})
 	}
 	s.periods = s.periods[max(0, len(s.periods)-maxPeriods):]
+
 	if !slices.Equal(known, s.periods) {
 		err = errors.Join(err, files.WriteJSON(s.Files, path, s.periods))
 	}

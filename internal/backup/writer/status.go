@@ -11,55 +11,69 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/target"
 )
 
-// Status describes the continuous backup as one member sees it. It is the answer of /backup/status.
+// Status describes the continuous backup as one member sees it. It is the response of
+// /backup/status.
 type Status struct {
 	// Enabled says that the member has a target.
 	Enabled bool   `json:"enabled"`
 	Target  string `json:"target,omitempty"` // without secrets
+
 	// Writer says that this member has archived the last entry. It is true on one member of a
 	// cluster.
 	Writer bool   `json:"writer"`
 	Line   string `json:"line,omitempty"` // the ID of the timeline
+
 	// Cluster is the ID of this cluster in the archive.
 	Cluster string `json:"cluster,omitempty"`
+
 	// Archived is the last archived entry that this member knows of, and LastFull its newest full
 	// snapshot.
 	Archived *Point `json:"archived,omitempty"`
 	LastFull *Point `json:"last-full,omitempty"`
+
 	// Oldest is the oldest state of the timeline that can be restored: its first full snapshot.
 	// Gaps may follow it, and earlier timelines may have older states. It may have expired since
 	// this member has listed it.
 	Oldest *Point `json:"oldest,omitempty"`
-	// UploadingFull says that a full snapshot is under way.
+
+	// UploadingFull says that the upload of a full snapshot is in progress.
 	UploadingFull bool `json:"uploading-full"`
+
 	// LagSeconds is how long the oldest change that cannot be restored from the archive has been
 	// missing there.
 	LagSeconds float64 `json:"lag-seconds"`
+
 	// BacklogBytes is the size of the entries that this member keeps on its disk until they are
 	// archived.
 	BacklogBytes int64 `json:"backlog-bytes"`
+
 	Counters
+
 	// Clock compares the clock of this member with the time of the archive.
 	Clock *ClockStatus `json:"clock,omitempty"`
+
 	// Waiting says why this member leaves writing to others for a while. It is nil if it has no
 	// such reason.
 	Waiting *Wait `json:"waiting,omitempty"`
+
 	// Drill has the results of drills, in which members restore the archive to test it.
 	Drill DrillStatus `json:"drill"`
+
 	Errors
 }
 
-// Counters count since the member has started.
+// Counters are totals since the start of the member.
 type Counters struct {
 	UploadedBytes int64 `json:"uploaded-bytes"`
 	Gaps          int64 `json:"gaps"`
 	Failures      int64 `json:"failures"`
 }
 
-// Errors say what fails at present.
+// Errors describes the current failures.
 type Errors struct {
 	// Error says why nothing is archived.
 	Error string `json:"error,omitempty"`
+
 	// FullError says why the last full snapshot has failed. Changes may be archived nevertheless.
 	FullError string `json:"full-error,omitempty"`
 }
@@ -68,6 +82,7 @@ type Errors struct {
 // agree.
 type ClockStatus struct {
 	AheadSeconds float64 `json:"ahead-seconds"`
+
 	// Disputed says that no majority of clocks agrees. Then the times in the archive may be wrong,
 	// and nothing expires.
 	Disputed bool `json:"disputed"`
@@ -90,20 +105,21 @@ func newPoint(p archive.Position) *Point {
 	return &Point{Index: p.Index, Revision: p.Revision, Time: p.Time.UTC()}
 }
 
-// TakenFull is a full snapshot in the archive. It is the answer of /backup/now.
+// TakenFull is a full snapshot in the archive. It is the response of /backup/now.
 type TakenFull struct {
 	Line string `json:"line"`
 	Point
 	Object string `json:"object"`
 }
 
-// DescribeFull returns the answer for a full snapshot.
+// DescribeFull returns the response of /backup/now for a full snapshot.
 func DescribeFull(f archive.Full) TakenFull {
 	return TakenFull{Line: f.Line, Point: *newPoint(f.Position), Object: f.Name()}
 }
 
 // statusBoard has the status, which the archiver's goroutines update and any goroutine may read.
 type statusBoard struct {
+	// mu guards all fields. Only rounds write missing, so they may read it without mu.
 	mu      sync.Mutex
 	current Status
 	newest  string    // the name of the newest segment that this member has seen
@@ -157,18 +173,21 @@ func (a *Archiver) updateStatus(err error) {
 		s.Errors, s.Waiting = Errors{}, a.duty.waits
 		a.status.newest, a.status.point = a.known.Last, ""
 		s.Writer, s.UploadingFull = a.wroteLast() && err == nil, a.fulls.job != nil
+
 		if a.line != nil {
 			s.Cluster, s.Line, s.Archived = a.line.origin.Cluster, a.line.end.Line, newPoint(a.line.end.Position)
 			s.Oldest = nil
 			if a.line.full != nil {
 				s.LastFull, s.Oldest = newPoint(a.line.full.Position), newPoint(a.oldestFull().Position)
 			}
+
 			// A drill passes the newest full snapshot on its way to the last entry. So it must wait
 			// if this snapshot is newer than the last segment.
 			if a.line.isReplayable && a.line.full.Index <= a.line.end.Index {
 				a.status.point = a.line.point().String()
 			}
 		}
+
 		if err != nil {
 			s.Failures++
 		}
@@ -189,6 +208,7 @@ func (a *Archiver) reportError(err error) {
 		}
 		before, a.status.failing = a.status.failing, err != nil
 	})
+
 	switch {
 	case err != nil && !before:
 		a.Logger.Warn("the backup does not go on; it is tried again until it does", zap.Error(err))
@@ -197,12 +217,13 @@ func (a *Archiver) reportError(err error) {
 	}
 }
 
-// reportSilence reports a target that does not answer, while the call goes on.
+// reportSilence reports a target that does not answer, while the call is still in flight.
 func (a *Archiver) reportSilence() { a.reportError(target.ErrSilent) }
 
 // Status returns the present status.
 func (a *Archiver) Status(now time.Time) Status {
 	backlog := a.Spool.Extent().Bytes
+
 	a.status.mu.Lock()
 	defer a.status.mu.Unlock()
 	s := a.status.current
@@ -216,18 +237,17 @@ func (a *Archiver) Status(now time.Time) Status {
 	return s
 }
 
-// Known returns what this member tells others of its archive: the URL of the target without
-// secrets, and the name of the newest segment that it has seen there. The URL is empty until the
-// target was opened.
+// Known returns this member's part of a DrillReport: the URL of the target without secrets, and the
+// name of the newest segment that it has seen there. The URL is empty until the target was opened.
 func (a *Archiver) Known() (target, newest string) {
 	a.status.mu.Lock()
 	defer a.status.mu.Unlock()
 	return a.status.current.Target, a.status.newest
 }
 
-// Replayable returns what a drill needs: the URL of the target without secrets, and the point ID of
-// the last archived entry. The ID is empty while fewer than two full snapshots precede this entry,
-// because a drill replays from one to the other.
+// Replayable returns the input of a drill: the URL of the target without secrets, and the point ID
+// of the last archived entry. The ID is empty while fewer than two full snapshots precede this
+// entry, because a drill replays from one to the other.
 func (a *Archiver) Replayable() (target, point string) {
 	a.status.mu.Lock()
 	defer a.status.mu.Unlock()
@@ -246,12 +266,14 @@ func NewMetrics(status func() Status) []prometheus.Collector {
 		return prometheus.NewCounterFunc(prometheus.CounterOpts{Name: "dolmen_backup_" + name, Help: help},
 			read(func(s *Status) float64 { return float64(value(s)) }))
 	}
+
 	flag := func(on bool) float64 {
 		if on {
 			return 1
 		}
 		return 0
 	}
+
 	return []prometheus.Collector{
 		gauge("enabled", "Whether this member has a target for its backup (--backup-to).", func(s *Status) float64 {
 			return flag(s.Enabled)

@@ -15,28 +15,34 @@ import (
 // progressFile is in ArchiverConfig.Dir.
 const progressFile = "state.json"
 
-// progress is what a member knows of its archive. It is stored in a file, because a restart needs
-// it: without it, the member would take an empty directory for a new target, although the archive
-// is only not mounted.
+// progress is a member's knowledge of its archive. It is stored in a file, because a restart needs
+// it. Without it, the member would mistake the empty directory of an unmounted archive for a new
+// target.
 type progress struct {
 	// Target is the URL of the target, without secrets.
 	Target string `json:"target"`
+
 	// Cluster is the ID of this cluster in that archive. Earlier versions do not write it.
 	Cluster string `json:"cluster,omitempty"`
-	Line    string `json:"line"`  // the timeline that this member's log continues
-	Last    string `json:"last"`  // the name of the newest segment of the timeline
-	First   uint64 `json:"first"` // the index from which on the segments up to Last have no gap
-	Full    uint64 `json:"full"`  // the index of the newest full snapshot
-	// the size in bytes of the entries that this member has applied since that full snapshot
+
+	Line  string `json:"line"`  // the timeline that this member's log continues
+	Last  string `json:"last"`  // the name of the newest segment of the timeline
+	First uint64 `json:"first"` // the index from which on the segments up to Last have no gap
+	Full  uint64 `json:"full"`  // the index of the newest full snapshot
+
+	// Size is the size in bytes of the entries that this member has applied since that full
+	// snapshot.
 	Size int64 `json:"size"`
+
 	// Recipients is the last result of electRecipients. Earlier versions do not write it.
 	Recipients string `json:"recipients,omitempty"`
+
 	// RenewAfter is the last index at which objects may have been written for other recipients.
 	RenewAfter uint64 `json:"renew-after,omitempty"`
 }
 
-// readProgress returns what the member knows of a target. If the file is about another target, it
-// is nothing.
+// readProgress returns the member's progress in a target. The progress is empty if the file is
+// about another target.
 func readProgress(fsys files.System, dir, target string) (progress, error) {
 	p, err := files.ReadJSON[progress](fsys, filepath.Join(dir, progressFile))
 	if err != nil {
@@ -118,19 +124,24 @@ type errLost struct{ target, object string }
 func (e *errLost) Error() string {
 	return fmt.Sprintf(
 		"%s does not have %s, which was there before: it is not mounted, it is not the directory that the members share, "+
-			"or it was emptied. Nothing is archived until the object is back; to begin a new archive, choose a target with another name", e.target, e.object)
+			"or it was emptied. Nothing is archived until the object is back; to begin a new archive, choose a target with another name",
+		e.target, e.object)
 }
 
-// survey is what the archiver found out when it last listed the archive, see updateSurvey.
+// survey is the result of the archiver's last listing of the archive, see updateSurvey.
 type survey struct {
-	at         time.Time
+	at time.Time
+
 	audited    time.Time     // when findHole last looked for missing segments
 	auditPause time.Duration // how long to wait until findHole looks again
-	// when the newest timeline of the archive began, also if it belongs to another cluster; zero if
-	// there is none
-	newestLine  time.Time
+
+	// newestLine is when the newest timeline of the archive began, even if it belongs to another
+	// cluster. It is zero if there is none.
+	newestLine time.Time
+
 	mayHaveLine bool   // a timeline may belong to this cluster, but this member cannot tell
 	lostEnd     uint64 // see doubts
+
 	// orphan is the end of the newest timeline if a removed member of this cluster has written it.
 	orphan archive.PointID
 
@@ -159,7 +170,7 @@ func (a *Archiver) oldestFull() archive.Full {
 // have to be listed, it waits so much longer.
 const auditInterval = 10 * time.Minute
 
-// listArchive lists what is new in the archive since the last survey. It lists everything if this
+// listArchive lists the objects that are new since the last survey. It lists everything if this
 // member has never seen the archive, or if the last segment that it has seen is gone. isAudit says
 // that the result has all segments since the newest full snapshot, so that findHole can look for
 // missing ones.
@@ -168,6 +179,7 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 		found, err = archive.ReadCatalog(ctx, a.target)
 		return found, true, err
 	}
+
 	ends, full := []string{a.known.Last}, (*archive.Full)(nil)
 	if a.line != nil && a.line.last() == a.known.Last {
 		ends, full = append(ends, a.line.later...), a.line.full
@@ -180,6 +192,8 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 	if err != nil {
 		return nil, false, err
 	}
+
+	// The partial listing is enough if it has the last known segment and the cluster is known.
 	hasLast := func(l *archive.Line) bool {
 		isLast := func(s archive.Segment) bool { return s.Name() == a.known.Last }
 		return l.ID == a.known.Line && (l.Origin != nil || a.line != nil) && slices.ContainsFunc(l.Segments, isLast)
@@ -187,6 +201,7 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 	if a.known.Cluster != "" && slices.ContainsFunc(found.Lines, hasLast) {
 		return found, isAudit, nil
 	}
+
 	// The last segment is lost, or retention has removed it while this member was down. Or the
 	// timeline has no origin, because an earlier version began it: then only the whole archive
 	// tells to which cluster it belongs.
@@ -200,18 +215,19 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 	return found, true, nil
 }
 
-// updateSurvey lists what is new in the archive, and sets a.line to the timeline that this member's
-// raft log continues, or to nil if there is none. It also lets the spool drop archived entries, and
-// looks for missing segments from time to time.
+// updateSurvey lists the new objects of the archive, and sets a.line to the timeline that this
+// member's raft log continues, or to nil if there is none. It also lets the spool drop archived
+// entries, and looks for missing segments from time to time.
 func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 	catalog, isAudit, err := a.listArchive(ctx, now)
 	if err != nil {
 		return err
 	}
+
 	found, doubts, err := a.findLine(ctx, catalog)
 	if err == nil && doubts.ahead {
 		// This member may only be behind. Archived entries are always committed. So if a timeline
-		// still ends later when this member has applied all that is committed, it belongs to
+		// still ends later after this member has applied all committed entries, it belongs to
 		// another cluster.
 		if err = a.Member.AwaitCommitted(ctx); err == nil {
 			a.Spool.Sync()
@@ -221,19 +237,22 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 	if err != nil {
 		return err
 	}
+
 	if found != nil {
 		if err := a.joinBeginnings(ctx, catalog, found); err != nil {
-			// the last round failed too, perhaps because the target is full
+			// The last round failed too, perhaps because the target is full.
 			if a.round.pause > 0 && a.Member.IsLeader() {
 				a.makeRoom(ctx, found, now)
 			}
 			return err
 		}
 	}
+
 	if before := a.line; before != nil && found != nil && before.end.Line == found.end.Line {
 		found.isReplayable = found.full != nil &&
 			(found.isReplayable || before.isReplayable || isNewerFull(found.full, before.full))
 	}
+
 	// mayHaveLine makes this member wait for another one that can tell. After a restore that would
 	// be useless: all timelines belong to other histories then.
 	a.survey.mayHaveLine = found == nil && (doubts.lost || doubts.ahead && a.Spool.Extent().IsEmpty())
@@ -241,17 +260,19 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 	if !a.round.isShort {
 		a.round.whole = now
 	}
+
 	a.survey.orphan = archive.PointID{}
 	if n := len(catalog.Lines); n > 0 {
 		a.survey.newestLine = catalog.Lines[n-1].Began()
 		a.survey.orphan = a.findOrphanedEnd(catalog.Lines[n-1])
 	}
+
 	if found != nil {
 		i := slices.IndexFunc(catalog.Lines, func(l *archive.Line) bool { return l.ID == found.end.Line })
 		if isAudit {
 			a.findHole(catalog.Lines[i], found)
-			a.survey.audited, a.survey.auditPause = now, auditInterval*time.Duration(1+
-				len(catalog.Lines[i].Segments)/10_000)
+			a.survey.audited, a.survey.auditPause = now,
+				auditInterval*time.Duration(1+len(catalog.Lines[i].Segments)/10_000)
 		}
 		if a.listsAllFulls(isAudit) && found.full != nil {
 			a.survey.oldest, a.survey.newestFull = catalog.Lines[i].Fulls[0], a.known.Full
@@ -269,8 +290,8 @@ func isNewerFull(f, before *archive.Full) bool {
 }
 
 // measureReplay updates the size of the entries after the newest full snapshot, which decideFull
-// needs. It adds what this member has applied since the last call, or begins anew if there is a
-// newer full snapshot.
+// needs. It adds the entries that this member has applied since the last call, or restarts at zero
+// if there is a newer full snapshot.
 func (a *Archiver) measureReplay() {
 	written := a.Spool.Extent().Written
 	if full := a.line.full; full != nil && full.Index != a.known.Full {
@@ -285,6 +306,7 @@ func (a *Archiver) measureReplay() {
 type doubts struct {
 	ahead bool // a timeline ends after the last entry that this member has applied
 	lost  bool // a timeline ends at an entry that this member no longer has
+
 	// lostEnd is the index of the entry that this member no longer has, if it knows that the
 	// timeline is its own. Otherwise it is 0.
 	lostEnd uint64
@@ -298,6 +320,7 @@ func (a *Archiver) findLine(ctx context.Context, c *archive.Catalog) (*line, dou
 		if len(l.Segments) == 0 {
 			continue // a timeline begins with a segment
 		}
+
 		found := a.describeLine(c, l)
 		match, err := a.compareLine(ctx, l)
 		if err != nil {
@@ -340,6 +363,7 @@ func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, 
 			return match, nil
 		}
 	}
+
 	if len(l.Segments) == 0 {
 		return matchLost, nil
 	}
@@ -403,7 +427,7 @@ func nameLaterEnds(c *archive.Catalog, line string) (names []string) {
 	return names
 }
 
-// describeLine returns what this member must know of the timeline l to continue it. l may have only
+// describeLine returns the state that this member needs to continue the timeline l. l may have only
 // the newest objects of the timeline.
 func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 	last := l.Segments[len(l.Segments)-1]
@@ -416,11 +440,13 @@ func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 	default:
 		found.origin = a.inferOrigin(c, l)
 	}
+
 	var known uint64
 	if l.ID == a.known.Line {
 		known = a.known.First
 	}
 	found.first = findRun(known, l.Segments)
+
 	n := len(l.Fulls)
 	for applied := a.Spool.Extent().Last.Index; n > 0 && l.Fulls[n-1].Index > max(last.Index, applied); {
 		n-- // a full snapshot that is ahead of the timeline was probably copied here from another one
