@@ -22,13 +22,16 @@ func (e *AmbiguousError) Error() string { return e.text }
 type Candidate struct {
 	// Choice selects the state if several histories have one.
 	Choice Choice
+
 	// Clock and Plan are set if clocks contradicted each other. Clock says by which clock the time
 	// means this state, as in "the clock that was most ahead". Plan leads to the state. The user
 	// selects it by its point ID, because no Choice can.
-	Clock   string
-	Plan    *Plan
+	Clock string
+	Plan  *Plan
+
 	Cluster *Cluster
 	Line    string
+
 	// Last is the last change up to the state. It comes from the names of objects, so it may be
 	// some seconds too early. It is zero if the archive does not go back that far.
 	Last Position
@@ -39,6 +42,7 @@ type MissingError struct {
 	// Reachable is the last earlier state that can be restored, zero if there is none.
 	// Choice.AllowMissing makes a plan for it.
 	Reachable Position
+
 	// Next is the first later state that can be restored, zero if there is none.
 	Next Position
 	text string
@@ -48,7 +52,7 @@ func (e *MissingError) Error() string { return e.text }
 
 // newAmbiguousError returns the error if several histories have the wanted state. Its text lists
 // them, each with the flag that selects it. found has the clusters that the user may mean, and w is
-// what the user asked for.
+// the user's request.
 func newAmbiguousError(found []finding, until Until, w when.When) *AmbiguousError {
 	e := &AmbiguousError{}
 	var b strings.Builder
@@ -57,6 +61,7 @@ func newAmbiguousError(found []finding, until Until, w when.When) *AmbiguousErro
 	} else {
 		fmt.Fprintf(&b, "%s is in several timelines; choose one, of which the last is the newest:", w)
 	}
+
 	for _, f := range found {
 		spans := f.spansToOffer()
 		for _, s := range spans {
@@ -72,6 +77,7 @@ func newAmbiguousError(found []finding, until Until, w when.When) *AmbiguousErro
 				Candidate{Choice: choice, Cluster: f.Cluster, Line: s.ID, Last: s.lastBefore(until)})
 		}
 	}
+
 	e.text = b.String()
 	return e
 }
@@ -87,6 +93,7 @@ func (f *finding) spansToOffer() []span {
 	case len(f.spans) > 0:
 		return f.spans[:1]
 	}
+
 	// The cluster has no full snapshot yet, or they are gone. So it has no spans.
 	newest := f.lines[len(f.lines)-1]
 	last, _ := newest.Last()
@@ -94,7 +101,7 @@ func (f *finding) spansToOffer() []span {
 }
 
 // explainMissing returns the error for a state that is in no restorable span. It names the nearest
-// states that can be restored instead. w is what the user asked for.
+// states that can be restored instead. w is the user's request.
 func explainMissing(found []finding, until Until, w when.When) *MissingError {
 	e := &MissingError{}
 	for _, f := range found {
@@ -105,6 +112,7 @@ func explainMissing(found []finding, until Until, w when.When) *MissingError {
 				describePosition(e.Reachable, w))
 			return e
 		}
+
 		for _, s := range f.spans {
 			if until.compare(s.To) < 0 && (e.Reachable.Index == 0 || until.comparePositions(s.To, e.Reachable) > 0) {
 				e.Reachable = s.To
@@ -114,6 +122,7 @@ func explainMissing(found []finding, until Until, w when.When) *MissingError {
 			}
 		}
 	}
+
 	switch {
 	case e.Reachable.Index == 0:
 		e.text = fmt.Sprintf("%s is before the first state in the archive; that is --at=%q", w,
@@ -150,6 +159,7 @@ func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, 
 	if until.Time.IsZero() {
 		return c.plan(until, choice, w) // a revision or an index does not depend on clocks
 	}
+
 	found := &AmbiguousError{}
 	var missing []error
 	for _, clock := range []struct {
@@ -159,27 +169,32 @@ func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, 
 		p, err := c.planBy(clock.chosen, until, choice, w)
 		if errors.As(err, new(*MissingError)) {
 			missing = append(missing, err)
-			// the state before it is a candidate in case that the state by the other clock is not
-			// missing
+
+			// The nearest earlier state is a candidate, in case the state by the other clock is not
+			// missing.
 			nearest := choice
 			nearest.AllowMissing = true
 			if p, err = c.planBy(clock.chosen, until, nearest, w); errors.As(err, new(*MissingError)) {
 				continue // by this clock, the archive began later
 			}
 		}
+
 		if err != nil {
 			return nil, err
 		}
 		found.Candidates = append(found.Candidates,
 			Candidate{Clock: clock.name, Plan: p, Cluster: p.Cluster, Line: p.Line, Last: p.lastBefore()})
 	}
+
 	if len(missing) == 2 {
 		return nil, missing[0] // by both clocks
 	}
+
 	last := found.Candidates[len(found.Candidates)-1].Plan
 	if first := found.Candidates[0].Plan; first != last && first.Line == last.Line && first.Until == last.Until {
 		return last, nil
 	}
+
 	found.text = c.explainClocks(found.Candidates, w)
 	return nil, found
 }
@@ -205,6 +220,7 @@ func (p *Plan) archivedUntil(l *Line, clock chosenClock) Until {
 	if p.Until.Time.IsZero() {
 		return p.Until
 	}
+
 	after := p.Full.Index
 	for _, s := range p.Segments {
 		if p.Until.IsBefore(s.Position) {
@@ -216,8 +232,8 @@ func (p *Plan) archivedUntil(l *Line, clock chosenClock) Until {
 }
 
 // limitEnd returns the end of a replay in archived times for the time at of a clock. By this clock,
-// the end is not before the entry after and not behind the entry before. The clock may have been
-// ahead by different times there, so limitEnd first finds the clock notes between which the end is.
+// the end lies between the entries with the indexes after and before. The clock's offset may have
+// changed between them, so limitEnd first finds the two clock notes that enclose the end.
 func (l *Line) limitEnd(at time.Time, clock chosenClock, after, before uint64) Until {
 	for _, n := range l.Clocks {
 		if n.Index <= after || n.Index >= before {
@@ -255,13 +271,16 @@ func (c *Catalog) explainClocks(candidates []Candidate, w when.When) string {
 			difference = max(difference, l.Clocks[i].Latest.Sub(l.Clocks[i].Earliest))
 		}
 	}
+
 	var b strings.Builder
 	what, choose := "may mean several states", "choose one"
-	// by one clock, the time is before the archive begins, so the only candidate is the state by
-	// the other clock
+
+	// By one clock, the time is before the archive begins, so the only candidate is the state by
+	// the other clock.
 	if len(candidates) == 1 {
 		what, choose = "may be before the first state in the archive", "by the other clock it is this one"
 	}
+
 	fmt.Fprintf(&b, "%s %s, because clocks contradicted each other by %v then, and no majority agreed; %s:", w, what,
 		difference.Round(time.Second), choose)
 	for _, candidate := range candidates {

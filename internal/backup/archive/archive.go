@@ -1,6 +1,6 @@
-// Package archive is the format of a continuous backup: the names and the content of its objects,
-// what can be restored from them, and which of them retention removes. docs/formats/archive.md
-// describes the format.
+// Package archive is the format of a continuous backup. It defines the names and the content of the
+// objects, the states that can be restored from them, and the objects that retention removes.
+// docs/formats/archive.md describes the format.
 //
 // An archive consists of timelines, which object names and identifiers call lines. A timeline is
 // one continuous history of a cluster: a restored cluster begins a new one. It consists of
@@ -24,27 +24,30 @@ import (
 	"unicode/utf8"
 )
 
-// ClockTolerance is by how much the clocks of a cluster's members may differ, and by how much a
-// clock may be set back without effect on the times in an archive. A larger difference means that a
-// clock is wrong.
+// ClockTolerance is the largest accepted difference between the clocks of a cluster's members. A
+// clock may also be set back by this much without effect on the times in an archive. A larger
+// difference means that a clock is wrong.
 const ClockTolerance = 5 * time.Minute
 
 // Errors of a [Target] wrap one of these where it applies.
 var (
 	// ErrExists says that an object of this name exists.
 	ErrExists = errors.New("the object exists")
+
 	// ErrNotFound says that there is no object of this name.
 	ErrNotFound = errors.New("the object does not exist")
+
 	// ErrForbidden says that the credentials, or the mode of a directory, do not permit the
 	// operation.
 	ErrForbidden = errors.New("permission denied")
+
 	// ErrUnavailable says that the target cannot be reached or used at present. A later attempt may
 	// succeed.
 	ErrUnavailable = errors.New("the backup target is not available")
 )
 
-// ErrDamaged says that an object is not what a member has written: it was truncated or altered, or
-// it is another file.
+// ErrDamaged says that an object differs from the one that a member has written: it was truncated
+// or altered, or it is another file.
 var ErrDamaged = errors.New("damaged")
 
 // Target stores objects. Names are relative, with slashes, and consist of a-z, 0-9, '.', '/' and
@@ -53,17 +56,22 @@ type Target interface {
 	// Create stores a new object, whole or not at all. If an object of this name exists, it stays,
 	// and the error is ErrExists. An earlier attempt may have stored it without getting an answer.
 	Create(ctx context.Context, name string, r io.Reader) error
+
 	// Open returns the content of an object. The error may be ErrNotFound.
 	Open(ctx context.Context, name string) (io.ReadCloser, error)
+
 	// List calls fn for each object whose name begins with prefix and is greater than after, in
 	// ascending order of names.
 	List(ctx context.Context, prefix, after string, fn func(Object) error) error
+
 	// Remove removes an object. The error is ErrForbidden without permission.
 	Remove(ctx context.Context, name string) error
+
 	// Clock returns the time of the server that stores the objects, exact to a few seconds. A
 	// directory on a disk of this machine has the machine's time. The error is
 	// errors.ErrUnsupported if the target has none.
 	Clock(ctx context.Context) (time.Time, error)
+
 	// String returns the URL without secrets.
 	String() string
 }
@@ -78,10 +86,12 @@ type Object struct {
 // last entry.
 type Position struct {
 	Index, Term uint64
+
 	// Revision is the revision of the store after the entry. It is 0 if it is unknown, because the
 	// entry was recovered from the raft log.
 	Revision int64
-	Time     time.Time // when the entry was applied
+
+	Time time.Time // when the entry was applied
 }
 
 // Extend returns the position to, which follows p. If its revision or its time is unknown, it gets
@@ -96,11 +106,13 @@ type Full struct {
 	Line string
 	Position
 	Compacted int64 // the revision up to which the store is compacted
+
 	// Checksum is the checksum of the entry at the snapshot's index, see EntryChecksum. It is 0 if
 	// the writer no longer had the entry.
 	Checksum uint32
-	Member   uint64 // the writer
-	Size     int64  // as it is stored; not in the name
+
+	Member uint64 // the writer
+	Size   int64  // as it is stored; not in the name
 }
 
 // Segment is a run of applied entries, as its name describes it. Its Position is that of the last
@@ -140,13 +152,17 @@ type End struct {
 // content of its object is a text for people.
 type Origin struct {
 	Line string
+
 	// Cluster is the ID of the timeline with which the cluster began. It is random, unlike the ID
 	// that raft uses.
 	Cluster string
-	Raft    uint64 // the ID that raft uses, which follows from URLs and token
+
+	Raft uint64 // the ID that raft uses, which follows from URLs and token
+
 	// From is the last state that the timeline shares with the one from which it branches off. It
 	// is zero if the cluster began with this timeline.
 	From PointID
+
 	// IsRestored says that a restore began the timeline. Otherwise the same members continue the
 	// raft log of the timeline before.
 	IsRestored bool
@@ -160,7 +176,7 @@ type Label struct {
 	Text    string // at most MaxLabel bytes of UTF-8
 }
 
-// MaxLabel is the length of a label in bytes. Names of files have at most 255 bytes.
+// MaxLabel is the maximum length of a label in bytes. File names have at most 255 bytes.
 const MaxLabel = 100
 
 // linesDir contains all objects of an archive, so that listings leave out other files in the same
@@ -178,9 +194,9 @@ const (
 
 // Name returns the name of the object.
 func (f Full) Name() string {
-	return linesDir + f.Line + "/" + fullDir + "/" + joinNumbers(f.Index, f.Term, uint64(f.Revision),
-		uint64(f.Compacted), milliseconds(f.Time),
-		uint64(f.Checksum), f.Member) + fullEnd
+	return linesDir + f.Line + "/" + fullDir + "/" + joinNumbers(
+		f.Index, f.Term, uint64(f.Revision), uint64(f.Compacted), milliseconds(f.Time), uint64(f.Checksum), f.Member,
+	) + fullEnd
 }
 
 // Name returns the name of the object.
@@ -192,8 +208,8 @@ func (s Segment) Name() string {
 
 // Name returns the name of the object.
 func (c Check) Name() string {
-	return linesDir + c.Line + "/" + checkDir + "/" + joinNumbers(c.Index, uint64(c.Revision), uint64(c.Compacted),
-		uint64(c.Hash), c.Member)
+	return linesDir + c.Line + "/" + checkDir + "/" +
+		joinNumbers(c.Index, uint64(c.Revision), uint64(c.Compacted), uint64(c.Hash), c.Member)
 }
 
 // Name returns the name of the object.
@@ -225,7 +241,7 @@ func (l Label) Name() string {
 	return fmt.Sprintf("%s%s/%s/%016x-%x", linesDir, l.Cluster, labelDir, milliseconds(l.Time), l.Text)
 }
 
-// groupBytes is the length of what groupSegments returns.
+// groupBytes is the length of the result of groupSegments.
 const groupBytes = len("0000000/000/000/")
 
 // groupSegments returns the directories of a segment: the first 13 digits of its last index in
@@ -251,13 +267,15 @@ func joinNumbers(numbers ...uint64) string {
 	return b.String()
 }
 
-// splitName is the reverse of joinNumbers: it reads the last part of a name, which must end with
-// end, into numbers. They must be zero before. It returns false for any other text.
+// splitName is the reverse of joinNumbers. It parses text, the last part of a name, into numbers,
+// which must be all zero. text must have the suffix end. splitName returns false for any other
+// text.
 func splitName(text, end string, numbers []uint64) bool {
 	text, found := strings.CutSuffix(text, end)
 	if !found || len(text) != 17*len(numbers)-1 {
 		return false
 	}
+
 	for i := range numbers {
 		for _, digit := range []byte(text[17*i : 17*i+16]) {
 			switch {
@@ -288,6 +306,7 @@ func parseFull(line, text string) (f Full, ok bool) {
 		n[5] > math.MaxUint32 {
 		return f, false
 	}
+
 	return Full{
 		Line:      line,
 		Position:  Position{Index: n[0], Term: n[1], Revision: int64(n[2]), Time: time.UnixMilli(int64(n[4])).UTC()},
@@ -307,6 +326,7 @@ func parseSegment(line, text string) (s Segment, ok bool) {
 		n[3] > math.MaxInt64 || n[4] > maxTime || n[5] > math.MaxUint32 {
 		return s, false
 	}
+
 	return Segment{
 		Line: line, First: n[1],
 		Position: Position{Index: n[0], Term: n[2], Revision: int64(n[3]), Time: time.UnixMilli(int64(n[4])).UTC()},
@@ -332,6 +352,7 @@ func parseCheck(line, text string) (c Check, ok bool) {
 	if !splitName(text, "", n[:]) || n[1] > math.MaxInt64 || n[2] > math.MaxInt64 || n[3] > math.MaxUint32 {
 		return c, false
 	}
+
 	return Check{
 		Line:      line,
 		Index:     n[0],
@@ -349,11 +370,16 @@ func parseEnd(line, text string) (e End, ok bool) {
 	if !splitName(text, "", n[:]) || n[1] > math.MaxInt64 || n[2] > maxTime {
 		return e, false
 	}
-	return End{Line: line, Index: n[0], Revision: int64(n[1]), Time: time.UnixMilli(int64(n[2])).UTC(),
-		Member: n[3]}, true
+	return End{
+		Line:     line,
+		Index:    n[0],
+		Revision: int64(n[1]),
+		Time:     time.UnixMilli(int64(n[2])).UTC(),
+		Member:   n[3],
+	}, true
 }
 
-// parseOrigin parses what Origin.String returns.
+// parseOrigin parses the result of Origin.String.
 func parseOrigin(line, text string) (o Origin, ok bool) {
 	cluster, rest, _ := strings.Cut(text, ".")
 	raft, from, isBranch := strings.Cut(rest, ".")
@@ -362,6 +388,7 @@ func parseOrigin(line, text string) (o Origin, ok bool) {
 	if !isLine || !splitName(raft, "", id[:]) {
 		return o, false
 	}
+
 	o = Origin{Line: line, Cluster: cluster, Raft: id[0]}
 	if isBranch {
 		o.IsRestored = strings.Count(from, ".") == 2
@@ -426,7 +453,7 @@ type PointID struct {
 // String returns the ID as LINE.INDEX.BUMP, which no shell and no URL changes.
 func (p PointID) String() string { return fmt.Sprintf("%s.%d.%d", p.Line, p.Index, p.Bump) }
 
-// ParsePointID parses what String returns.
+// ParsePointID parses the result of PointID.String.
 func ParsePointID(text string) (PointID, error) {
 	parts := strings.Split(text, ".")
 	if len(parts) == 3 {
@@ -438,8 +465,9 @@ func ParsePointID(text string) (PointID, error) {
 			return p, nil
 		}
 	}
-	return PointID{},
-		fmt.Errorf("%q is not a point ID; copy the whole ID that the restore of another member has printed, "+
+
+	return PointID{}, fmt.Errorf(
+		"%q is not a point ID; copy the whole ID that the restore of another member has printed, "+
 			"such as 20261220t143000z-9f3a1c02.48213.1000000000", text)
 }
 

@@ -19,6 +19,7 @@ type Line struct {
 	Checks   []Check
 	Ends     []End
 	Clocks   []ClockNote
+
 	// Origin is nil if the archive has none, because an early version began the timeline.
 	Origin *Origin
 
@@ -75,6 +76,7 @@ func (c *Catalog) add(o Object) {
 	if !isInside {
 		return
 	}
+
 	id, rest, _ := strings.Cut(name, "/")
 	var l *Line
 	if n := len(c.Lines); n > 0 && c.Lines[n-1].ID == id {
@@ -84,10 +86,13 @@ func (c *Catalog) add(o Object) {
 	} else {
 		return
 	}
+
 	if text, isLabel := strings.CutPrefix(rest, labelDir+"/"); isLabel {
 		c.addLabel(l.ID, text) // the ID of a cluster is that of its first timeline
 		return
 	}
+
+	// A timeline enters the catalog with its first valid object.
 	if l.add(rest, o.Size) && (len(c.Lines) == 0 || c.Lines[len(c.Lines)-1] != l) {
 		c.Lines = append(c.Lines, l)
 	}
@@ -131,7 +136,8 @@ func (l *Line) add(name string, size int64) (ok bool) {
 		return appendParsed(&l.Clocks, parseClockNote, l.ID, text)
 	case originDir:
 		var o Origin
-		// two members may have written one; the first counts
+
+		// Two members may have written an origin. The first one counts.
 		if o, ok = parseOrigin(l.ID, text); ok && l.Origin == nil {
 			l.Origin, l.raft = &o, o.Raft
 		}
@@ -217,6 +223,7 @@ func (l *Line) Ranges() []Range {
 		if n := len(all); n > 0 && f.Index <= all[n-1].To.Index {
 			continue // the full snapshot is within the last range
 		}
+
 		at := l.positionOf(f)
 		r := Range{From: at, To: at}
 		for {
@@ -233,7 +240,7 @@ func (l *Line) Ranges() []Range {
 
 // Gaps returns the parts of the timeline in which no state can be restored. From is the last
 // restorable state before a gap, and To the first one after it. A position is zero if there is no
-// such state: To is if the end of the timeline is missing.
+// such state. So To is zero if the end of the timeline is missing.
 func (l *Line) Gaps() []Range {
 	var gaps []Range
 	var before Position
@@ -243,14 +250,15 @@ func (l *Line) Gaps() []Range {
 		}
 		before = r.To
 	}
+
 	if last, _ := l.lastKnown(); last > before.Index {
 		gaps = append(gaps, Range{From: before})
 	}
 	return gaps
 }
 
-// follower finds the segments with which a replay goes on from a position, without a gap. Segments
-// can overlap, because two members may write at the same time.
+// follower finds the segments that continue a replay from a position, without a gap. Segments can
+// overlap, because two members may write at the same time.
 type follower struct{ rest []Segment } // in the order of their first entries
 
 // newFollower returns a follower for positions from an index on. segments must be in the order of
@@ -281,9 +289,9 @@ func (f *follower) next(from Position) (farthest Segment, found bool) {
 // errEnough is returned by the callback of a listing to end it early.
 var errEnough = errors.New("the listing has what is needed")
 
-// ReadEnds lists what is new in an archive, without listing everything. ends are the names of the
-// newest segments that the caller has seen, at most one of each timeline, in ascending order. The
-// result has:
+// ReadEnds lists the new objects of an archive, without listing everything. ends are the names of
+// the newest segments that the caller has seen, at most one of each timeline, in ascending order.
+// The result has:
 //   - of these timelines, the given segments and the later ones
 //   - all other timelines that began after the first of them
 //   - of the first one, the full snapshots from full on, or all of them if full is nil
@@ -291,14 +299,19 @@ var errEnough = errors.New("the listing has what is needed")
 //     caller can see whether one is missing
 func ReadEnds(ctx context.Context, t Target, full *Full, ends []string, audit bool) (*Catalog, error) {
 	c := &Catalog{}
+
+	// List the full snapshots first, because an audit begins at the newest one.
 	after := ""
 	if full != nil && lineDir(full.Name()) == lineDir(ends[0]) {
 		after = nameBefore(full.Name())
 	}
-	if err := t.List(ctx, lineDir(ends[0])+fullDir+"/", after,
-		func(o Object) error { c.add(o); return nil }); err != nil {
+	if err := t.List(ctx, lineDir(ends[0])+fullDir+"/", after, func(o Object) error {
+		c.add(o)
+		return nil
+	}); err != nil {
 		return nil, err
 	}
+
 	for i, end := range ends {
 		after = nameBefore(end)
 		if i == 0 && audit {
@@ -315,6 +328,7 @@ func ReadEnds(ctx context.Context, t Target, full *Full, ends []string, audit bo
 			return nil, err
 		}
 	}
+
 	c.dropEmptyLines()
 	return c, nil
 }
@@ -342,6 +356,7 @@ func ReadCluster(ctx context.Context, t Target, line string) (id string, err err
 		}
 		return errEnough
 	}
+
 	for _, prefix := range []string{dir + originDir + "/", dir} { // the origin, or else any object
 		if err := ignoreEnd(t.List(ctx, prefix, "", take)); id != "" || err != nil {
 			return id, err
@@ -371,6 +386,6 @@ func lineDir(name string) string {
 	return linesDir + id + "/"
 }
 
-// nameBefore returns a name for List, which lists only objects after a name: the listing then
-// begins with the object name itself, or shortly before it.
+// nameBefore returns a value for the argument after of Target.List. The listing then begins with
+// the object name itself, or shortly before it.
 func nameBefore(name string) string { return name[:len(name)-1] }

@@ -10,12 +10,14 @@ import (
 )
 
 const (
-	// tolerance is by how much clocks that agree may differ. Synchronized ones differ by
+	// tolerance is the largest difference between clocks that agree. Synchronized clocks differ by
 	// milliseconds.
 	tolerance = time.Second
+
 	// patience is for how long the time stays unknown after a start while no majority of clocks
 	// agrees. More members may answer soon.
 	patience = 10 * time.Second
+
 	// targetInterval is how often a cluster of one member reads the clock of the target to check
 	// its own.
 	targetInterval = time.Hour
@@ -29,16 +31,18 @@ func (r ClockReading) agreesWith(o ClockReading) bool {
 	return (r.Ahead - o.Ahead).Abs() <= tolerance+r.Doubt+o.Doubt
 }
 
-// TrustedClock tells the time for the archive: the one on which most clocks agree, those of the
-// members and that of the target. The clock of a single machine can be wrong by hours, and several
-// members write to the archive of a cluster.
+// TrustedClock tells the time for the archive. That is the time on which most clocks agree, among
+// those of the members and that of the target. The clock of a single machine can be wrong by hours,
+// and several members write to the archive of a cluster.
 //
 // The zero value does not know the time until Update has decided it. Only one goroutine may call
 // Update. The other methods may be called from any.
 type TrustedClock struct {
-	current    atomic.Pointer[decision] // the last decision, nil while the time is unknown
-	began      time.Time                // when Update was called first
-	targetRead time.Time                // when the clock of the target was read last
+	current atomic.Pointer[decision] // the last decision, nil while the time is unknown
+
+	// Only Update uses began and targetRead, so they need no lock.
+	began      time.Time // when Update was called first
+	targetRead time.Time // when the clock of the target was read last
 }
 
 // decision says what time it was at one moment. Times after it follow from the monotonic clock of
@@ -46,6 +50,7 @@ type TrustedClock struct {
 type decision struct {
 	at   time.Time // the moment, by the clock of this machine
 	time time.Time // the trusted time at that moment
+
 	// If no majority agreed, the clocks showed times between time+earliest and time+latest.
 	// Otherwise both are zero.
 	earliest, latest time.Duration
@@ -111,12 +116,14 @@ func (c *TrustedClock) Update(
 	if c.began.IsZero() {
 		c.began = at
 	}
+
 	before, own := c.current.Load(), readings[0]
 	chosen, isDecided := findMajority(readings)
 	if !isDecided && count == 1 && before != nil && !before.isDisputed() && at.Sub(c.targetRead) < targetInterval {
 		// The target has confirmed the clock of the only member, which was not set since then.
 		chosen, isDecided = own, own.agreesWith(ClockReading{Ahead: before.timeAt(at).Sub(at)})
 	}
+
 	var guess ClockReading
 	var targetErr error
 	if !isDecided {
@@ -131,6 +138,7 @@ func (c *TrustedClock) Update(
 			chosen, isDecided = findMajority(readings)
 		}
 	}
+
 	isOnlyClock := count == 1 && errors.Is(targetErr, errors.ErrUnsupported)
 	switch {
 	case isDecided:
@@ -145,7 +153,7 @@ func (c *TrustedClock) Update(
 // set decides that the clock of the reading r is right, and records how far the clocks of possible
 // are from it. These are the clocks that may be right.
 func (c *TrustedClock) set(at time.Time, r ClockReading, possible []ClockReading) {
-	// Round removes the monotonic part, which comparisons of times would use
+	// Round removes the monotonic reading, which comparisons of times would use.
 	d := &decision{at: at, time: at.Round(0).UTC().Add(r.Ahead)}
 	for _, o := range possible {
 		d.earliest, d.latest = min(d.earliest, o.Ahead-r.Ahead), max(d.latest, o.Ahead-r.Ahead)
@@ -188,8 +196,8 @@ const clockDir = "clock"
 
 // Name returns the name of the object.
 func (n ClockNote) Name() string {
-	return linesDir + n.Line + "/" + clockDir + "/" + joinNumbers(n.Index, milliseconds(n.Time),
-		milliseconds(n.Earliest), milliseconds(n.Latest), n.Member)
+	return linesDir + n.Line + "/" + clockDir + "/" +
+		joinNumbers(n.Index, milliseconds(n.Time), milliseconds(n.Earliest), milliseconds(n.Latest), n.Member)
 }
 
 // parseClockNote parses text, the name of a note without its timeline and directory. The numbers
@@ -249,6 +257,7 @@ func (l *Line) dateBy(clock chosenClock, p Position, in period) time.Time {
 	if i < 0 || !l.Clocks[i].IsDisputed() {
 		return p.Time
 	}
+
 	at := p.Time.Add(clock(l.Clocks[i]))
 	if i+1 < len(l.Clocks) {
 		at = earlier(at, l.Clocks[i+1].Latest)
@@ -262,7 +271,8 @@ func (l *Line) dateBy(clock chosenClock, p Position, in period) time.Time {
 // beganBy returns when the timeline began, by the given clock if no majority of clocks agreed then.
 func (l *Line) beganBy(clock chosenClock) time.Time {
 	began := l.start()
-	// a note from the beginning says it
+
+	// The first note applies to the beginning only if it was written at about that time.
 	wasDisputed := len(l.Clocks) > 0 && l.Clocks[0].IsDisputed() && l.Clocks[0].Time.Sub(began).Abs() <= silence
 	if wasDisputed {
 		return began.Add(clock(l.Clocks[0]))
@@ -271,7 +281,7 @@ func (l *Line) beganBy(clock chosenClock) time.Time {
 }
 
 // MayFollow reports whether a full snapshot may be later than a state. If clocks contradicted each
-// other, it is if one of them says so.
+// other, one clock that says so is enough.
 func (l *Line) MayFollow(f Full, state Until) bool {
 	at := l.positionOf(f)
 	at.Time = l.dateBy(mostAhead, at, period{from: at.Time})
@@ -285,9 +295,11 @@ func (l *Line) datedBy(clock chosenClock, in period) *Line {
 	if !slices.ContainsFunc(l.Clocks, ClockNote.IsDisputed) {
 		return l
 	}
+
 	dated := *l
 	dated.Fulls, dated.Segments, dated.Ends = slices.Clone(l.Fulls), slices.Clone(l.Segments), slices.Clone(l.Ends)
 	dated.began = later(l.beganBy(clock), in.from)
+
 	for i := range dated.Fulls {
 		dated.Fulls[i].Time = l.dateBy(clock, l.Fulls[i].Position, in)
 	}
@@ -317,12 +329,14 @@ func (c *Catalog) datedBy(clock chosenClock) *Catalog {
 				_, in.from = before.lastKnown()
 			}
 		}
+
 		for _, next := range c.Lines {
-			if began := next.beganBy(mostAhead); next.branchesOff(l) && !l.wentOnBeside(next) &&
-				(in.to.IsZero() || began.Before(in.to)) {
+			if began := next.beganBy(mostAhead); next.branchesOff(l) &&
+				!l.wentOnBeside(next) && (in.to.IsZero() || began.Before(in.to)) {
 				in.to = began
 			}
 		}
+
 		dated.Lines = append(dated.Lines, l.datedBy(clock, in))
 	}
 	return dated

@@ -10,13 +10,15 @@ import (
 	"time"
 )
 
-// Cluster is what an archive has of one cluster. A restored cluster is still the same one, with a
-// timeline that branches off.
+// Cluster is the part of an archive that belongs to one cluster. A restored cluster is still the
+// same one, with a timeline that branches off.
 type Cluster struct {
 	// ID is that of the timeline with which the cluster began.
 	ID string
+
 	// Label is its name for people, empty if it has none.
 	Label string
+
 	Lines []*Line // oldest first
 }
 
@@ -57,13 +59,17 @@ func (c *Catalog) identifyLines() []string {
 	for i, l := range c.Lines {
 		if l.Origin != nil {
 			ids[i] = l.Origin.Cluster
+
 			// The timeline from which this one branches off may have no origin.
-			if k := slices.IndexFunc(c.Lines[:i],
-				func(from *Line) bool { return from.ID == l.Origin.From.Line }); k >= 0 {
+			if k := slices.IndexFunc(c.Lines[:i], func(from *Line) bool {
+				return from.ID == l.Origin.From.Line
+			}); k >= 0 {
 				ids[k] = ids[i]
 			}
 		}
 	}
+
+	// Assign the remaining timelines by their raft cluster ID, or else by their revisions.
 	for i, l := range c.Lines {
 		if ids[i] != "" {
 			continue
@@ -96,13 +102,14 @@ func findNearest(i, n int, matches func(int) bool) int {
 	return -1
 }
 
-// readClusters finds out the clusters of the timelines that have no origin, because early versions
+// readClusters determines the clusters of the timelines that have no origin, because early versions
 // wrote none or the object is lost. The header of a segment has the raft cluster ID, and usually a
-// copy of the origin. If there is only one timeline, its cluster needs no distinction.
+// copy of the origin. If there is only one timeline, readClusters reads nothing.
 func (c *Catalog) readClusters(ctx context.Context, t Target) error {
 	if len(c.Lines) < 2 {
 		return nil
 	}
+
 	for _, l := range c.Lines {
 		if l.Origin != nil {
 			continue
@@ -115,6 +122,7 @@ func (c *Catalog) readClusters(ctx context.Context, t Target) error {
 			if err != nil {
 				continue // the segment is damaged, or encrypted and the caller has no key
 			}
+
 			l.raft = h.Cluster
 			if o, ok := parseOrigin(l.ID, h.Origin); ok {
 				l.Origin = &o
@@ -137,8 +145,8 @@ func findLine(lines []*Line, id string) *Line {
 }
 
 // history returns a timeline and the timelines that have led to it, oldest first. With onlyEnded it
-// goes back only as far as timelines had ended when the next one began. A timeline that went on can
-// be that of a cluster that still runs, and from which the other one was copied.
+// stops at the first timeline that had not ended when the next one began, and leaves it out. Such a
+// timeline can belong to a cluster that still runs, and from which the other one was copied.
 func (c *Cluster) history(line string, onlyEnded bool) []*Line {
 	var lines []*Line
 	for l := findLine(c.Lines, line); l != nil; {
@@ -164,6 +172,7 @@ func (c *Cluster) findBefore(l *Line) *Line {
 		}
 		return findLine(c.Lines, from.Line)
 	}
+
 	for _, before := range slices.Backward(c.Lines[:slices.Index(c.Lines, l)]) {
 		if !before.wentOnBeside(l) {
 			return before
@@ -197,11 +206,14 @@ func (l *Line) continues(before *Line) bool {
 type Choice struct {
 	// Cluster is the ID of a cluster, the beginning of such an ID, or a label.
 	Cluster string
+
 	// Line is the ID of a timeline. Other timelines are then ignored.
 	Line string
+
 	// Current is the ID of the timeline that a running cluster writes. States are then looked for
 	// in the history of this cluster: in this timeline, and in those that have led to it.
 	Current string
+
 	// AllowMissing permits a plan for an earlier state if the wanted one cannot be restored.
 	AllowMissing bool
 }
@@ -214,6 +226,7 @@ func (c *Catalog) selectLines(choice Choice, at time.Time) ([]finding, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	all := make([]finding, len(clusters))
 	for i, cluster := range clusters {
 		all[i] = finding{Cluster: cluster, lines: cluster.Lines}
@@ -254,6 +267,7 @@ func FindClusters(all []*Cluster, name string) ([]*Cluster, error) {
 	if name == "" {
 		return all, nil
 	}
+
 	found := slices.DeleteFunc(slices.Clone(all), func(c *Cluster) bool { return c.ID != name && c.Label != name })
 	if len(found) == 0 {
 		found = slices.DeleteFunc(slices.Clone(all), func(c *Cluster) bool { return !strings.HasPrefix(c.ID, name) })
@@ -261,6 +275,7 @@ func FindClusters(all []*Cluster, name string) ([]*Cluster, error) {
 	if len(found) == 1 {
 		return found, nil
 	}
+
 	names := make([]string, len(all))
 	for i, c := range all {
 		names[i] = c.ID
@@ -296,6 +311,7 @@ func (c *Catalog) findContinued() {
 		if l.Before().Line != "" || isFirst || len(l.Segments) == 0 {
 			continue
 		}
+
 		for _, before := range slices.Backward(c.Lines[:i]) {
 			if index := before.findShared(l.Segments[0]); index != 0 && before.raft == l.raft {
 				l.continued = PointID{Line: before.ID, Index: index}
@@ -317,10 +333,11 @@ func (l *Line) findShared(s Segment) uint64 {
 		}
 		return 0
 	}
-	// s may begin with the last entry of l and go on after it. Then no checksum tells it, but the
-	// raft cluster ID, which the caller compares, and the term.
-	if last := l.Segments[max(i-1, 0):]; l.raft != 0 && i > 0 && len(last) == 1 && last[0].Index >= s.First &&
-		last[0].Term == s.Term {
+
+	// s may begin with the last entry of l and continue after it. Then no checksum can prove the
+	// match. The term and the raft cluster ID decide, and the caller compares the ID.
+	if last := l.Segments[max(i-1, 0):]; l.raft != 0 && i > 0 && len(last) == 1 &&
+		last[0].Index >= s.First && last[0].Term == s.Term {
 		return last[0].Index
 	}
 	return 0
@@ -361,6 +378,7 @@ func (f *finding) joinSpans() {
 		if i+1 < len(f.spans) && f.spans[i+1].Line == s.Line {
 			continue // it is not the last range of its timeline
 		}
+
 		s.next = s.findNext(f.Lines)
 		segments := newFollower(s.next.beginning(), s.To.Index)
 		for next, found := segments.next(s.To); found; next, found = segments.next(s.To) {
@@ -391,10 +409,14 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 	if current != "" {
 		lines = c.history(current, true)
 	}
+
 	var newest time.Time
-	// when the first restorable state of each timeline was written, zero if there is none
+
+	// begins has the time of the first restorable state of each timeline, zero if there is none.
 	begins := make([]time.Time, len(lines))
-	dated := make([]*Line, len(lines)) // the same timelines with the times of the clock that was most ahead
+
+	// dated has the same timelines with the times of the clock that was most ahead.
+	dated := make([]*Line, len(lines))
 	for i, l := range lines {
 		dated[i] = l.datedBy(mostAhead, period{})
 		if len(l.Fulls) > 0 {
@@ -404,12 +426,16 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 			newest = later(newest, r.To.Time)
 		}
 	}
+
 	if keep <= 0 || newest.IsZero() {
 		return nil
 	}
+
 	limit := earlier(until, newest).Add(-keep) // states after it stay restorable
 	var names []string
 	for i, l := range lines {
+		// A timeline expires as a whole if it ended before the limit, and a later one was
+		// restorable before the limit.
 		isReplaced := slices.ContainsFunc(begins[i+1:], func(t time.Time) bool {
 			return !t.IsZero() && t.Before(limit)
 		})
@@ -417,6 +443,7 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 			names = l.appendAllNames(names)
 			continue
 		}
+
 		// The newest full snapshot from before the limit is needed to restore the states after the
 		// limit. Older objects are not.
 		for _, f := range slices.Backward(dated[i].Fulls) {
@@ -425,6 +452,8 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 				break
 			}
 		}
+
+		// The newest End always stays, because it tells how far the timeline reached.
 		for k, e := range l.Ends[:max(len(l.Ends)-1, 0)] {
 			if dated[i].Ends[k].Time.Before(limit) {
 				names = append(names, e.Name())
@@ -451,27 +480,30 @@ func (l *Line) appendAllNames(names []string) []string {
 	return names
 }
 
-// appendNames appends the names of the objects that are superfluous if there is a full snapshot at
-// an index: of the given segments, and of all checks, clock notes and full snapshots, those that
-// are older. Full snapshots are last: if the removal is interrupted, no segment is left without the
-// snapshot before it.
+// appendNames appends the names of the objects that a full snapshot at an index makes superfluous.
+// These are the older ones among the given segments, and among all checks, clock notes and full
+// snapshots. Full snapshots come last: if the removal is interrupted, no segment is left without
+// the snapshot before it.
 func (l *Line) appendNames(names []string, segments []Segment, index uint64) []string {
 	for _, s := range segments {
 		if s.Index <= index {
 			names = append(names, s.Name())
 		}
 	}
+
 	for _, check := range l.Checks {
 		if check.Index < index {
 			names = append(names, check.Name())
 		}
 	}
+
 	for i, n := range l.Clocks {
-		// the last note before the index still applies to later entries
+		// The last note before the index still applies to later entries.
 		if i+1 < len(l.Clocks) && l.Clocks[i+1].Index < index {
 			names = append(names, n.Name())
 		}
 	}
+
 	for _, f := range l.Fulls {
 		if f.Index < index {
 			names = append(names, f.Name())

@@ -36,14 +36,16 @@ type SegmentHeader struct {
 
 const (
 	segmentMagic = "DOLMENSG"
-	// maxDirectRead is how many bytes the length of a record may claim before they have been seen.
+
+	// maxDirectRead is the largest record whose memory is allocated before its bytes have been
+	// read.
 	maxDirectRead = 1 << 20
 )
 
 // SegmentWriter writes segments, one after the other, in the same memory. The zero value is ready.
 type SegmentWriter struct {
-	// Stored turns off the compression, which takes too much time under high load. Readers need not
-	// know it.
+	// Stored turns off the compression, which takes too much time under high load. Readers need no
+	// setting for it.
 	Stored bool
 
 	encoder *zstd.Encoder
@@ -73,13 +75,16 @@ func (s *SegmentWriter) Write(w io.Writer, h SegmentHeader, records []byte) erro
 	if err != nil {
 		return err
 	}
+
 	z, err := s.begin(w)
 	if err != nil {
 		return err
 	}
+
 	header := append([]byte(segmentMagic), make([]byte, prefixBytes)...)
 	header = append(header, text...)
 	sealRecord(header[len(segmentMagic):])
+
 	if _, err := z.Write(header); err != nil {
 		return err
 	}
@@ -99,6 +104,7 @@ func ReadSegment(r io.Reader, fn func(*SegmentHeader, *Entry) error) error {
 		return err
 	}
 	defer d.Close()
+
 	in := bufio.NewReaderSize(d.Decoder, 64<<10)
 	h, err := readHeader(in)
 	if err != nil {
@@ -108,6 +114,7 @@ func ReadSegment(r io.Reader, fn func(*SegmentHeader, *Entry) error) error {
 		return fmt.Errorf("the segment has format %d, and this program reads formats up to %d; use version %s",
 			h.Format, SegmentFormat, h.Program)
 	}
+
 	var e Entry
 	for index := h.First; ; index++ {
 		body, err := readRecord(in)
@@ -124,6 +131,7 @@ func ReadSegment(r io.Reader, fn func(*SegmentHeader, *Entry) error) error {
 			break
 		}
 	}
+
 	// The decoder verifies the checksum of the whole segment only when it reaches the end.
 	switch _, err := in.ReadByte(); {
 	case err == nil:
@@ -158,6 +166,7 @@ func readHeader(in *bufio.Reader) (*SegmentHeader, error) {
 	if string(magic) != segmentMagic {
 		return nil, errors.New("it is not a segment")
 	}
+
 	text, err := readRecord(in)
 	if err != nil {
 		return nil, err
@@ -166,9 +175,10 @@ func readHeader(in *bufio.Reader) (*SegmentHeader, error) {
 	if err := json.Unmarshal(text, h); err != nil {
 		return nil, err
 	}
+
 	if h.Format < 1 || h.First == 0 || h.First > h.Last {
-		return nil, fmt.Errorf("a segment of format %d cannot have the entries from %d to %d", h.Format,
-			h.First, h.Last)
+		return nil, fmt.Errorf("a segment of format %d cannot have the entries from %d to %d",
+			h.Format, h.First, h.Last)
 	}
 	return h, nil
 }
@@ -184,12 +194,13 @@ func readRecord(in *bufio.Reader) ([]byte, error) {
 	if _, err := in.Discard(prefixBytes); err != nil {
 		return nil, err
 	}
+
 	var body []byte
 	if length <= maxDirectRead {
 		body = make([]byte, length)
 		_, err = io.ReadFull(in, body)
 	} else {
-		// The length may be damaged. So the memory grows with the bytes that really come.
+		// The length may be damaged. So the buffer grows only as bytes arrive.
 		var grown bytes.Buffer
 		_, err = io.CopyN(&grown, in, int64(length))
 		body = grown.Bytes()
@@ -197,6 +208,7 @@ func readRecord(in *bufio.Reader) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if crc32.Checksum(body, castagnoli) != sum {
 		return nil, errors.New("a record does not match its checksum")
 	}
@@ -216,6 +228,7 @@ const (
 // reset begins a frame in w.
 func (s *storedWriter) reset(w io.Writer) error {
 	s.w = w
+
 	// The magic number, a header without any flags, and the window: 2 to the power of 10+7.
 	_, err := w.Write([]byte{0x28, 0xb5, 0x2f, 0xfd, 0, 7 << 3})
 	return err
@@ -252,6 +265,7 @@ const (
 	// twice as much memory.
 	segmentWindow = 1 << 20
 	fullWindow    = 4 << 20
+
 	// maxWindow is the largest window that a reader accepts. It is the limit of the zstd program
 	// too, up to its level 19.
 	maxWindow = 8 << 20
@@ -259,12 +273,15 @@ const (
 
 // newEncoder returns an encoder that works in the goroutine of its caller.
 func newEncoder(w io.Writer, window int) (*zstd.Encoder, error) {
-	return zstd.NewWriter(w, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithWindowSize(window),
+	return zstd.NewWriter(w,
+		zstd.WithEncoderLevel(zstd.SpeedFastest),
+		zstd.WithWindowSize(window),
 		zstd.WithEncoderConcurrency(1),
 		zstd.WithLowerEncoderMem(true))
 }
 
-// decoder decompresses an object. Its explain distinguishes damage from errors of the target.
+// decoder decompresses an object. Its method explain distinguishes damage from errors of the
+// target.
 type decoder struct {
 	*zstd.Decoder
 	source *SourceReader
@@ -293,8 +310,9 @@ func (d *decoder) explain(err error) error {
 	return fmt.Errorf("%w: %w", ErrDamaged, err)
 }
 
-// SourceReader keeps the error of a reader. A decoder that reads from it wraps or replaces errors,
-// and its caller can still find the original one. Reads fail when the context has ended.
+// SourceReader records the error of a reader. A decoder that reads from it may wrap or replace
+// errors, but its caller can still find the original one here. Reads fail when the context has
+// ended.
 type SourceReader struct {
 	io.Reader
 	Context context.Context
@@ -328,6 +346,7 @@ func WriteFull(w io.Writer, name string, db io.Reader) error {
 	if _, err := w.Write(append(frame, name...)); err != nil {
 		return err
 	}
+
 	z, err := newEncoder(w, fullWindow)
 	if err != nil {
 		return err
@@ -352,6 +371,7 @@ func checkName(r *bufio.Reader, name string) (isNamed bool, err error) {
 	if err != nil && !errors.Is(err, io.EOF) {
 		return false, err
 	}
+
 	if len(frame) < prefix || binary.LittleEndian.Uint32(frame) != nameMagic {
 		return false, nil
 	}
@@ -381,6 +401,7 @@ func decompress(r io.Reader, w io.Writer) error {
 		return err
 	}
 	defer d.Close()
+
 	to := &sinkWriter{Writer: w}
 	n, err := io.Copy(to, d.Decoder)
 	switch {

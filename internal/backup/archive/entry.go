@@ -18,9 +18,11 @@ type Entry struct {
 	Index, Term uint64
 	Type        raftpb.EntryType // EntryNormal or EntryConfChange
 	Data        []byte
+
 	// Revision is that of the store after this entry. It is 0 if it is not known: the entry was
 	// recovered from the raft log after a crash.
 	Revision int64
+
 	// Time is when the entry was applied, to the millisecond. It never runs backwards in a
 	// timeline. For an entry that is applied again after a crash, it can be the time at which the
 	// raft log was last written before the crash.
@@ -57,6 +59,7 @@ func Scrub(data []byte) []byte {
 	if !mayHoldSecret(data) {
 		return data
 	}
+
 	var request pb.InternalRaftRequest
 	if err := proto.Unmarshal(data, &request); err != nil {
 		return data // an entry of etcd 2, which has no users
@@ -64,6 +67,7 @@ func Scrub(data []byte) []byte {
 	if request.Authenticate != nil {
 		return nil
 	}
+
 	// Old versions of etcd wrote passwords into the log. The state machine uses only the hashes.
 	if request.GetAuthUserAdd().GetPassword() == "" && request.GetAuthUserChangePassword().GetPassword() == "" {
 		return data
@@ -74,6 +78,7 @@ func Scrub(data []byte) []byte {
 	if request.AuthUserChangePassword != nil {
 		request.AuthUserChangePassword.Password = ""
 	}
+
 	scrubbed, err := proto.Marshal(&request)
 	if err != nil {
 		return nil // this cannot happen, because the request was decoded before
@@ -93,6 +98,7 @@ func mayHoldSecret(data []byte) bool {
 		case fieldAuthenticate, fieldUserAdd, fieldChangePassword:
 			return true
 		}
+
 		value := protowire.ConsumeFieldValue(number, kind, data[n:])
 		if value < 0 {
 			return false
@@ -147,9 +153,10 @@ func (e *Entry) decode(b []byte) bool {
 }
 
 const (
-	// prefixBytes is the size of what precedes each record: its length and its CRC-32C, 4 bytes
+	// prefixBytes is the size of the prefix of each record: its length and its CRC-32C, 4 bytes
 	// each.
 	prefixBytes = 8
+
 	// RecordBytes is the size of an entry's record without the data of the entry.
 	RecordBytes = prefixBytes + fixedBytes
 )
@@ -186,7 +193,7 @@ func sealRecord(record []byte) {
 func (e *Entry) RecordSize() int { return RecordBytes + len(e.Data) }
 
 // DecodeRecord decodes the first record of b, whose memory the entry shares. size is 0 if there is
-// no sound record.
+// no valid record.
 func DecodeRecord(b []byte) (e Entry, size int) {
 	e, size = SplitRecord(b)
 	if size == 0 || crc32.Checksum(b[prefixBytes:size], castagnoli) != binary.LittleEndian.Uint32(b[4:]) {

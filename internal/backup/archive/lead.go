@@ -17,6 +17,7 @@ type MemberLog struct {
 type Lead struct {
 	Line string
 	Last Position // the last archived entry
+
 	// Shared is a revision that the member is known to have. It may have a few more.
 	Shared int64
 }
@@ -38,8 +39,8 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 		return Lead{}, errors.New("the target has no backup of this cluster")
 	}
 
-	// The cluster may have been restored since. A timeline that began while the member's own went
-	// on is that of a copy.
+	// The cluster may have been restored since. A timeline belongs to a copy if it began while the
+	// member's own timeline continued.
 	newest := own
 	for _, l := range c.Lines {
 		if l.branchesOff(newest) && !newest.wentOnBeside(l) {
@@ -67,9 +68,9 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 	return lead, nil
 }
 
-// FindAbandoned returns the newest timeline before the given one whose last changes of keys no
-// later timeline has, nil if there is none. A restore of an earlier state leaves such a timeline
-// behind, and so does --force-new-cluster on a member that lagged.
+// FindAbandoned returns the newest abandoned timeline before the given one, nil if there is none. A
+// timeline is abandoned if no later timeline has its last changes of keys. A restore of an earlier
+// state leaves such a timeline behind, and so does --force-new-cluster on a member that lagged.
 func (c *Cluster) FindAbandoned(line string) *Line {
 	for _, l := range slices.Backward(c.Lines) {
 		if l.ID >= line {

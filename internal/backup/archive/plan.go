@@ -19,12 +19,15 @@ type Plan struct {
 	Cluster *Cluster
 	Line    string
 	Full    Full
+
 	// IsOwn says that the names of other objects prove that the full snapshot belongs to this
 	// timeline. Snapshots of early versions do not contain their name.
-	IsOwn    bool
+	IsOwn bool
+
 	Segments []Segment
 	Checks   []Check // checksums to compare the data with during the replay
 	Until    Until
+
 	// End is the last archived change if later changes may be missing in the archive. Otherwise it
 	// is zero.
 	End Position
@@ -37,6 +40,7 @@ type Until struct {
 	Index    uint64
 	Revision int64
 	Time     time.Time
+
 	// After and Before are set together with Time if clocks contradicted each other. The replay
 	// then includes the entry After and all before it, and excludes all entries behind Before. Time
 	// decides only between the two.
@@ -81,7 +85,9 @@ type span struct {
 	Range
 	unchangedUntil time.Time // the state at the end of the range is known to have been the newest one until then
 	isCut          bool      // objects that followed the range are missing
-	// the timeline with whose first segments joinSpans has extended the range, nil if it has not
+
+	// next is the timeline with whose first segments joinSpans has extended the range, nil if there
+	// is none.
 	next *Line
 }
 
@@ -103,7 +109,7 @@ func listSpans(lines []*Line) (spans []span) {
 	return spans
 }
 
-// finding is what the archive has of one cluster for a wanted state.
+// finding is the result of the search for a wanted state in one cluster.
 type finding struct {
 	*Cluster
 	lines      []*Line   // the timelines in which the state is looked for
@@ -114,9 +120,9 @@ type finding struct {
 	seen       time.Time // the last time at which the cluster is known to have run
 }
 
-// abandonedAfter decides between clusters that may have a state: one that has written nothing for
-// so long before the wanted time is no candidate if another one has. Running clusters write at
-// least every few minutes, even without changes.
+// abandonedAfter decides between clusters that may have a state. A cluster that has written nothing
+// for this long before the wanted time is no candidate, if there are several. Running clusters
+// write at least every few minutes, even without changes.
 const abandonedAfter = 30 * 24 * time.Hour
 
 // Plan finds what to read to restore a state. A revision means the state just before the next
@@ -135,6 +141,7 @@ func (c *Catalog) Plan(w when.When, choice Choice) (*Plan, error) {
 		}
 		until, choice.Line, choice.Current = Until{Index: p.Index}, p.Line, ""
 	}
+
 	hasDisputedTimes := func(l *Line) bool { return slices.ContainsFunc(l.Clocks, ClockNote.IsDisputed) }
 	if slices.ContainsFunc(c.Lines, hasDisputedTimes) {
 		return c.planByClocks(until, choice, w)
@@ -142,12 +149,13 @@ func (c *Catalog) Plan(w when.When, choice Choice) (*Plan, error) {
 	return c.plan(until, choice, w)
 }
 
-// plan is Plan for archived times that are certain. w is what the user asked for, for errors.
+// plan is Plan for archived times that are certain. w is the user's request, which errors quote.
 func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 	findings, err := c.find(until, choice)
 	if err != nil {
 		return nil, err
 	}
+
 	possible := selectPossible(findings, until)
 	if len(possible) == 0 {
 		return nil, explainMissing(findings, until, w)
@@ -155,10 +163,12 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 	if len(possible) > 1 || len(possible[0].fitting) > 1 {
 		return nil, newAmbiguousError(possible, until, w)
 	}
+
 	f := possible[0]
 	if len(f.spans) == 0 {
 		return nil, c.explainNothing("")
 	}
+
 	nearest := f.before
 	if len(f.fitting) == 1 {
 		nearest = &f.fitting[0]
@@ -167,6 +177,7 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 			return f.plan(nearest, until), nil
 		}
 	}
+
 	if choice.AllowMissing && nearest != nil {
 		p := f.plan(nearest, Until{Index: nearest.To.Index})
 		p.End = nearest.To
@@ -182,12 +193,14 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var all []finding
 	isRestorable := false
 	for _, f := range chosen {
 		if len(f.lines) == 0 {
 			continue
 		}
+
 		if f.spans = listSpans(f.lines); len(f.spans) > 0 {
 			isRestorable = true
 			if until.Revision != 0 || until.Index != 0 {
@@ -198,6 +211,7 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 		if n := len(f.fitting); n > 1 && choice.Current != "" {
 			f.fitting = f.fitting[n-1:] // a running cluster means the newest timeline of its own history
 		}
+
 		f.addAbandoned(until)
 		for _, l := range f.lines {
 			_, seen := l.lastKnown()
@@ -205,6 +219,7 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 		}
 		all = append(all, f)
 	}
+
 	if isRestorable {
 		return all, nil
 	}
@@ -217,12 +232,14 @@ func (c *Catalog) explainNothing(line string) error {
 	if len(c.Lines) == 0 {
 		return errors.New("there is no archive at this place; check the address")
 	}
+
 	var names []string
 	for _, l := range c.Lines {
 		if len(l.Ranges()) > 0 {
 			names = append(names, l.ID)
 		}
 	}
+
 	if len(names) == 0 {
 		return errors.New(
 			"the archive has no full snapshot, or none that can be read, so nothing can be restored from it")
@@ -244,16 +261,19 @@ func selectPossible(all []finding, until Until) []finding {
 		if first := f.Lines[0]; first.ID == f.ID {
 			began = first.start()
 		}
+
 		existed := until.Time.IsZero() || !began.After(until.Time)
 		hasReached := until.Revision == 0 || until.compare(f.highest()) >= 0
 		hadState := existed && (len(all) == 1 || hasReached)
 		if len(f.fitting) > 0 || hadState {
 			possible = append(possible, f)
 		}
+
 		if until == (Until{}) && f.seen.After(at) {
 			at = f.seen
 		}
 	}
+
 	if len(possible) > 1 && !at.IsZero() {
 		possible = slices.DeleteFunc(possible, func(f finding) bool { return at.Sub(f.seen) > abandonedAfter })
 	}
@@ -276,14 +296,15 @@ func (f *finding) selectSpans(until Until) {
 		f.selectLatest()
 		return
 	}
-	// nearly has spans that ended so shortly before a time that they probably have its state
+
+	// nearly has spans that ended so shortly before a time that they probably have its state.
 	fitting, nearly := map[*Line]span{}, map[*Line]span{}
 	for i, s := range f.spans {
 		switch {
 		case until.compare(s.From) > 0: // the span begins after the state
 		case until.compare(s.To) >= 0, !until.Time.IsZero() && !until.Time.After(s.unchangedUntil):
-			// if two spans of a timeline have the revision, the later one is nearer to the next
-			// revision
+			// If two spans of a timeline have the revision, the later one wins, because it is
+			// nearer to the next revision.
 			fitting[s.Line] = s
 		default:
 			if f.before == nil || until.comparePositions(s.To, f.before.To) >= 0 {
@@ -294,14 +315,18 @@ func (f *finding) selectSpans(until Until) {
 			}
 		}
 	}
+
 	if len(fitting) == 0 {
 		fitting = nearly
+
 		// Of a timeline that had ended and the one that was restored from it, only the newer one
 		// counts.
 		for next := range maps.Clone(nearly) {
 			maps.DeleteFunc(fitting, func(l *Line, _ span) bool { return next.branchesOff(l) && !l.wentOnBeside(next) })
 		}
 	}
+
+	// Iterate over the spans and not the map, to keep their order.
 	for _, s := range f.spans {
 		if fitting[s.Line] == s && !f.isReplaced(s.Line, until, fitting) {
 			f.fitting = append(f.fitting, s)
@@ -321,6 +346,7 @@ func (f *finding) addAbandoned(until Until) {
 	if until.Time.IsZero() || own == nil || until.compare(own.To) >= 0 || !until.Time.After(own.unchangedUntil) {
 		return
 	}
+
 	other := finding{Cluster: f.Cluster, lines: f.otherLines, spans: listSpans(f.otherLines)}
 	other.selectSpans(until)
 	if len(other.fitting) > 0 {
@@ -344,6 +370,7 @@ func (f *finding) selectLatest() {
 	last := f.spans[len(f.spans)-1]
 	hasNewerLine := last.Line != f.lines[len(f.lines)-1] // without a full snapshot, so that it has no span
 	last.isCut = last.isCut || hasNewerLine
+
 	for i, s := range f.spans[:len(f.spans)-1] {
 		if f.spans[i+1].Line != s.Line && s.wentOnBeside(last.Line) && s.findNext(f.lines) == nil {
 			f.fitting = append(f.fitting, s)
@@ -352,25 +379,29 @@ func (f *finding) selectLatest() {
 	f.fitting = append(f.fitting, last)
 }
 
-// plan returns what to read for a state in a span: the last full snapshot that is not after the
-// state, and the segments from there.
+// plan returns the objects to read for a state in a span: the last full snapshot that is not after
+// the state, and the segments from there.
 func (f *finding) plan(s *span, until Until) *Plan {
 	p := &Plan{Cluster: f.Cluster, Line: s.ID, Until: until}
 	if until.Time.After(s.unchangedUntil) || s.isCut && until.Index == 0 && until.compare(s.To) == 0 {
-		// missing entries may belong to the state too: they can have an earlier time than the
-		// wanted one, or the same revision
+		// Missing entries may belong to the state too: they can have an earlier time than the
+		// wanted one, or the same revision.
 		p.End = s.To
 	}
+
 	for _, full := range s.Fulls {
 		if full.Index >= s.From.Index && full.Index <= s.To.Index && until.compare(s.positionOf(full)) <= 0 {
 			p.Full = full
 		}
 	}
+
 	// The first full snapshot belongs to the timeline in any case. Any other one does if a segment
 	// ends with the same entry.
 	p.IsOwn = p.Full == s.Fulls[0] || slices.ContainsFunc(s.Segments, func(s Segment) bool {
 		return s.Index == p.Full.Index && (s.Checksum == p.Full.Checksum || p.Full.Checksum == 0)
 	})
+
+	// Follow the segments up to the first one that passes the end. The replay stops inside it.
 	at, segments := p.Full.Position, newFollower(slices.Concat(s.Segments, s.next.beginning()), p.Full.Index)
 	for until.Index == 0 || at.Index < until.Index {
 		next, found := segments.next(at)
@@ -383,6 +414,7 @@ func (f *finding) plan(s *span, until Until) *Plan {
 			break
 		}
 	}
+
 	for _, check := range s.Checks {
 		if check.Index >= p.Full.Index && check.Index <= at.Index {
 			p.Checks = append(p.Checks, check)
