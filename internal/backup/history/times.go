@@ -22,13 +22,16 @@ const (
 	// MaxGap is the longest time between two samples with different revisions. If it is longer, the
 	// member was not running or not up to date, and the revision in between is unknown.
 	MaxGap = 3 * time.Second
+
 	// maxSpans bounds the memory to 3 MiB. A full index drops a quarter, so it has at least the
 	// last 27 hours if every second has a write, and much more if writes pause.
 	maxSpans = 1 << 17
-	// resetAfter is how many samples are dropped because their times are before the last one in the
-	// index. After that the clock counts as corrected. Then the index drops its later times,
-	// because they were wrong.
+
+	// resetAfter is the number of consecutive samples with times before the last one in the index
+	// after which the clock counts as corrected. The index drops the samples until then. Afterwards
+	// it drops its own later times, because they were wrong.
 	resetAfter = 600
+
 	// maxStep is how far the clock may be set back without effect: a sample then gets the time a
 	// millisecond after the last one.
 	maxStep = time.Second
@@ -40,8 +43,8 @@ var (
 	ErrFuture  = errors.New("this time is in the future")
 )
 
-// timeSpan is a time in which the revision did not change, from the first sample with this revision
-// to the last one.
+// timeSpan is a period in which the revision did not change, from the first sample with this
+// revision to the last one.
 type timeSpan struct {
 	from, to int64 // Unix milliseconds
 	revision int64
@@ -50,12 +53,19 @@ type timeSpan struct {
 // TimeIndex maps times to revisions and back, from samples of the current revision. Its methods may
 // be called from any goroutine.
 type TimeIndex struct {
+	// mu guards all fields.
 	mu    sync.Mutex
 	spans []timeSpan // by ascending times; revisions never decrease
-	// latest is what Refresh was told since the last Add, zero if nothing. Its revision is not
-	// lower than that of the last span. Lookups use it, but it is not recorded.
+
+	// latest is the newest revision that Refresh has reported since the last Add, zero if there is
+	// none. Its revision is not lower than that of the last span. Lookups use it, but it is not
+	// recorded.
 	latest timeSpan
-	behind int // consecutive samples that were dropped because their times were before the last one
+
+	// behind counts consecutive samples that were dropped because their times were before the last
+	// one.
+	behind int
+
 	// ended says that the last span must not be extended, because the member has restarted since.
 	// The same revision then does not prove that nothing was written meanwhile:
 	// --force-new-cluster, or an old copy of the data directory, takes the cluster back to it.
@@ -71,11 +81,13 @@ type TimeIndex struct {
 func (x *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
+
 	at := now.UnixMilli()
 	if at-x.latest.to <= MaxGap.Milliseconds() {
 		revision = max(revision, x.latest.revision)
 	}
 	x.latest = timeSpan{}
+
 	// The store may have returned to an earlier revision.
 	before := len(x.spans)
 	for len(x.spans) > 0 && x.spans[len(x.spans)-1].revision > revision {
@@ -83,6 +95,7 @@ func (x *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 	}
 	replaced = len(x.spans) < before
 	x.ended = x.ended || replaced
+
 	// The clock may have been set back: by a little, or by so much that the sample is dropped until
 	// the clock counts as corrected.
 	if n := len(x.spans); n > 0 && at <= x.spans[n-1].to && at > x.spans[n-1].to-maxStep.Milliseconds() {
@@ -93,6 +106,7 @@ func (x *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 		if x.behind < resetAfter {
 			return false, replaced
 		}
+
 		for len(x.spans) > 0 && x.spans[len(x.spans)-1].from >= at {
 			x.spans = x.spans[:len(x.spans)-1]
 		}
@@ -102,6 +116,9 @@ func (x *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 		replaced = true
 	}
 	x.behind = 0
+
+	// Extend the last span if it has the same revision and has not ended. Otherwise begin a new
+	// one.
 	ended := x.ended
 	x.ended = false
 	if n := len(x.spans); n > 0 && x.spans[n-1].revision == revision {
@@ -111,6 +128,7 @@ func (x *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 		}
 		replaced = true
 	}
+
 	if len(x.spans) >= maxSpans {
 		x.spans = slices.Delete(x.spans, 0, maxSpans/4)
 	}
@@ -123,6 +141,7 @@ func (x *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 func (x *TimeIndex) Refresh(now time.Time, revision int64) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
+
 	at := now.UnixMilli()
 	if n := len(x.spans); n > 0 {
 		last := x.spans[n-1]
@@ -131,6 +150,7 @@ func (x *TimeIndex) Refresh(now time.Time, revision int64) {
 		}
 		at = max(at, last.to)
 	}
+
 	switch {
 	case revision > x.latest.revision:
 		x.latest = timeSpan{at, at, revision}
@@ -153,7 +173,7 @@ func (x *TimeIndex) latestExtends() bool {
 	return len(x.spans) > 0 && !x.ended && x.spans[len(x.spans)-1].revision == x.latest.revision
 }
 
-// span returns a span as lookups see it. The one behind the recorded spans is latest.
+// span returns a span as lookups see it. The one after the recorded spans is latest.
 func (x *TimeIndex) span(i int) timeSpan {
 	if i == len(x.spans) {
 		return x.latest
@@ -182,9 +202,11 @@ func (x *TimeIndex) Last() (at time.Time, revision int64) {
 func (x *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
+
 	if t.After(now) {
 		return 0, fmt.Errorf("%w: %s", ErrFuture, formatTime(t))
 	}
+
 	at := t.UnixMilli()
 	next := sort.Search(x.length(), func(i int) bool { return x.span(i).from > at })
 	if next == 0 {
@@ -194,6 +216,7 @@ func (x *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
 		return 0, fmt.Errorf("%w: it knows those since %s", ErrUnknown,
 			formatTime(time.UnixMilli(x.span(0).from).In(t.Location())))
 	}
+
 	s, end := x.span(next-1), now.UnixMilli() // end is when the next revision was seen first, or now
 	if next < x.length() {
 		end = x.span(next).from
@@ -210,7 +233,8 @@ func (x *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
 func (x *TimeIndex) TimeOf(revision int64) (time.Time, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	// the span in which the revision was seen first
+
+	// Find the span in which the revision was seen first.
 	i := sort.Search(x.length(), func(i int) bool { return x.span(i).revision >= revision })
 	if i == 0 || i == x.length() || x.span(i).from-x.span(i-1).to > MaxGap.Milliseconds() {
 		return time.Time{}, fmt.Errorf("this member does not know when revision %d was written", revision)
@@ -228,8 +252,10 @@ func formatTime(t time.Time) string { return t.Format("2006-01-02 15:04:05 MST")
 const (
 	magic       = "DOLTIME1"
 	recordBytes = 20
+
 	// spareRecords is how many superfluous records a file may have before it is written anew.
 	spareRecords = 20_000
+
 	// extendInterval is how often a sample is written to the file while the revision does not
 	// change.
 	extendInterval = time.Minute
@@ -238,8 +264,10 @@ const (
 // TimeFile is a TimeIndex that is stored in a file. Only one goroutine may call Add and Close.
 type TimeFile struct {
 	TimeIndex
-	fsys    files.System
-	path    string
+	fsys files.System
+	path string
+
+	// The goroutine that calls Add and Close owns file, size and written. mu does not guard them.
 	file    files.File
 	size    int64    // of the magic and the valid records in the file
 	written timeSpan // the sample in the last record
@@ -260,7 +288,7 @@ func OpenTimes(fsys files.System, path string) (*TimeFile, error) {
 	return f, nil
 }
 
-// load reads the samples of the file and cuts off everything after the last sound record. A file
+// load reads the samples of the file and cuts off everything after the last valid record. A file
 // without the magic is written anew.
 func (f *TimeFile) load() error {
 	info, err := f.file.Stat()
@@ -271,9 +299,11 @@ func (f *TimeFile) load() error {
 	if err != nil {
 		return err
 	}
+
 	if len(content) < len(magic) || string(content[:len(magic)]) != magic {
 		return f.rewrite()
 	}
+
 	f.size = int64(len(magic))
 	for rest := content[len(magic):]; len(rest) >= recordBytes; rest = rest[recordBytes:] {
 		s, ok := decodeRecord(rest)
@@ -283,18 +313,20 @@ func (f *TimeFile) load() error {
 		f.size += recordBytes
 		f.replay(s)
 	}
+
 	if f.size == info.Size() {
 		return nil
 	}
-	// The cut must reach the disk before the next record is written. Otherwise a start could read
-	// the records behind the damaged one again.
+
+	// The truncation must be durable before the next record is written. Otherwise a start could
+	// read the old records after the damaged one again.
 	if err := f.file.Truncate(f.size); err != nil {
 		return err
 	}
 	return f.file.Sync()
 }
 
-// maxFileBytes is more than a file can reach.
+// maxFileBytes is an upper bound of the size of a file.
 const maxFileBytes = int64(len(magic)) + (2*maxSpans+spareRecords+2)*recordBytes
 
 // replay adds a record of the file to the index. A record with an earlier time than the last one
@@ -334,11 +366,13 @@ func (f *TimeFile) Add(now time.Time, revision int64) error {
 	if replaced || f.size >= f.sizeLimit() {
 		return f.rewrite()
 	}
+
 	at, revision := f.Last()
 	isRecent := revision == f.written.revision && at.UnixMilli()-f.written.to < extendInterval.Milliseconds()
 	if !added || isRecent {
 		return nil
 	}
+
 	// The last sample of the previous revision may not be written yet. It says how long that
 	// revision was current.
 	if revision != lastRevision && lastSeen.UnixMilli() > f.written.to && lastRevision != 0 {
@@ -377,6 +411,8 @@ func (f *TimeFile) rewrite() error {
 		if s.to > s.from {
 			content = encodeRecord(content, s.to, s.revision)
 		}
+
+		// A repeated record separates two spans of the same revision.
 		if i+1 < len(f.spans) && f.spans[i+1].revision == s.revision {
 			content = encodeRecord(content, s.to, s.revision)
 		}
@@ -385,6 +421,9 @@ func (f *TimeFile) rewrite() error {
 		f.written = f.spans[len(f.spans)-1]
 	}
 	f.mu.Unlock()
+
+	// Write without mu, so that lookups do not wait for the disk. Sync before the rename, so that a
+	// crash does not leave an incomplete file under the name.
 	next, err := files.NewPendingFile(f.fsys, f.path+".tmp")
 	if err != nil {
 		return fmt.Errorf("write the times of revisions: %w", err)
@@ -399,6 +438,7 @@ func (f *TimeFile) rewrite() error {
 	if err != nil {
 		return errors.Join(fmt.Errorf("write the times of revisions: %w", err), next.Discard())
 	}
+
 	old := f.file
 	f.file, f.size = next, int64(len(content))
 	return old.Close()

@@ -14,10 +14,11 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// Writer says what wrote a revision: a user, or the end of a lease.
+// Writer names the cause of a revision: a user, or the end of a lease.
 type Writer struct {
 	// User is the name of the auth user, empty if authentication was off.
 	User string `json:"user,omitempty"`
+
 	// LeaseEnded says that the revision deleted the keys of a lease. User is then empty, unless a
 	// user other than root has revoked the lease.
 	LeaseEnded bool `json:"lease_ended,omitempty"`
@@ -42,6 +43,7 @@ type WriterIndex struct {
 	// it is reached, the oldest half is dropped. 0 means no limit.
 	Limit int
 
+	// mu guards the following fields.
 	mu    sync.Mutex
 	spans []span // by ascending revisions
 	last  int64  // the newest revision of the index
@@ -61,8 +63,10 @@ type span struct {
 func (x *WriterIndex) Add(revision int64, w Writer) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
+
 	x.cut(revision - 1)
 	x.skip(revision - 1)
+
 	if n := len(x.spans); n == 0 || x.spans[n-1].Writer == nil || *x.spans[n-1].Writer != w {
 		added := w // a copy, so that Add allocates only for a new span
 		x.append(span{revision, &added})
@@ -156,9 +160,11 @@ func (x *WriterIndex) Save(fsys files.System, path string) error {
 	if unsaved == nil {
 		return nil
 	}
+
 	if err := files.WriteJSON(fsys, path, unsaved); err != nil {
 		return fmt.Errorf("write the users of revisions: %w", err)
 	}
+
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.saved = unsaved.Last
@@ -187,6 +193,7 @@ func (x *WriterIndex) Load(fsys files.System, path string) error {
 	if err != nil {
 		return fmt.Errorf("read the users of revisions: %s: %w", path, err)
 	}
+
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.spans, x.last, x.saved = f.Spans, f.Last, f.Last
