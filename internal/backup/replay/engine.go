@@ -28,10 +28,12 @@ import (
 type scratchEngine struct {
 	values    *valueLog
 	revisions []storedRevision // in order
+
 	// removedBytes is the size of the values in the log whose revisions were removed.
 	removedBytes int64
-	tables       map[string][]byte // all records except for revisions
-	open         int               // the number of open snapshots
+
+	tables map[string][]byte // all records except for revisions
+	open   int               // the number of open snapshots
 }
 
 // storedRevision says where the value of a revision is in the log.
@@ -46,6 +48,7 @@ const (
 	removedBit
 
 	subShift = 2
+
 	// removedShare limits the values of removed revisions to a quarter of the log, before
 	// reclaimSpace copies the others.
 	removedShare = 4
@@ -72,6 +75,7 @@ func (e *scratchEngine) Commit(b *engine.Batch) error {
 	if e.open > 0 {
 		return errors.New("commit to the engine of a replay while a snapshot is open")
 	}
+
 	for _, op := range b.Ops() {
 		isRevision := bytes.Compare(op.Key, engine.RevisionsEnd) < 0
 		var err error
@@ -103,12 +107,14 @@ func (e *scratchEngine) appendRevision(key, value []byte) error {
 		rev.Sub >= 1<<(32-subShift) {
 		return fmt.Errorf("revision %d.%d is out of order", rev.Main, rev.Sub)
 	}
+
 	s := storedRevision{main: rev.Main, sub: uint32(rev.Sub) << subShift, size: uint32(len(value))}
 	if tombstone {
 		s.sub |= tombstoneBit
 	}
+
 	if len(e.revisions) == cap(e.revisions) {
-		// this doubles the slice, while append would grow it by a quarter and copy it more often
+		// Double the slice. append would grow it by a quarter, and copy it more often.
 		e.revisions = slices.Grow(e.revisions, max(len(e.revisions), 4096))
 	}
 	s.offset, err = e.values.append(value)
@@ -131,15 +137,19 @@ func (e *scratchEngine) removeRevision(key []byte) error {
 // each old file as soon as its values are copied.
 func (e *scratchEngine) reclaimSpace(ctx context.Context) error {
 	e.revisions = slices.DeleteFunc(e.revisions, func(s storedRevision) bool { return s.sub&removedBit != 0 })
+
 	if removedShare*e.removedBytes <= e.values.size() {
 		return nil
 	}
+
+	// Copy into a new file, so that all old files can be removed.
 	if err := e.values.flush(); err != nil {
 		return err
 	}
 	if err := e.values.addFile(); err != nil {
 		return err
 	}
+
 	end := e.values.written // where the old files end
 	old := valueReader{log: e.values, ahead: writeBytes}
 	for i := range e.revisions {
@@ -158,6 +168,7 @@ func (e *scratchEngine) reclaimSpace(ctx context.Context) error {
 			return ctx.Err()
 		}
 	}
+
 	e.removedBytes = 0
 	return e.values.removeBefore(end)
 }
@@ -190,6 +201,7 @@ func (e *scratchEngine) seekRevision(rev mvcc.Revision) int {
 	if n == 0 {
 		return 0
 	}
+
 	isBelow := func(i int) bool { return compareRevisions(e.revisions[i].revision(), rev) < 0 }
 	guess := n - 1 - int(min(max(e.revisions[n-1].main-rev.Main, 0), int64(n-1)))
 	from, to, step := guess, guess, 1
@@ -202,6 +214,7 @@ func (e *scratchEngine) seekRevision(rev mvcc.Revision) int {
 			from, to, step = from-step, from-1, 2*step
 		}
 	}
+
 	from, to = max(from, 0), min(to, n)
 	return from + sort.Search(to-from, func(i int) bool { return !isBelow(from + i) })
 }
@@ -214,6 +227,7 @@ func (e *scratchEngine) Get(key []byte) ([]byte, error) {
 		}
 		return nil, engine.ErrNotFound
 	}
+
 	i, found, err := e.findRevision(key)
 	if err != nil || !found {
 		return nil, errors.Join(err, engine.ErrNotFound)
@@ -230,7 +244,7 @@ func (e *scratchEngine) GetDurable(key []byte) ([]byte, error) { return e.Get(ke
 // a replay needs to survive a crash.
 func (e *scratchEngine) Flush() error { return e.values.flush() }
 
-// size returns how much the engine has stored, including removed revisions whose space was not
+// size returns the amount of data in the engine, including removed revisions whose space was not
 // reclaimed yet.
 func (e *scratchEngine) size() growth {
 	return growth{revisions: len(e.revisions), bytes: e.values.size()}
@@ -273,12 +287,14 @@ func (s *scratchSnapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value [
 		return !isBelow(s.revisions[i].key(), lo)
 	}):]
 	names := s.names[sort.Search(len(s.names), func(i int) bool { return s.names[i] >= string(lo) }):]
+
 	if hi != nil {
 		revisions = revisions[:sort.Search(len(revisions), func(i int) bool {
 			return !isBelow(revisions[i].key(), hi)
 		})]
 		names = names[:sort.Search(len(names), func(i int) bool { return names[i] >= string(hi) })]
 	}
+
 	if !reverse {
 		more, err := s.scanRevisions(revisions, writeBytes, fn)
 		for i := 0; i < len(names) && more && err == nil; i++ {
@@ -286,6 +302,7 @@ func (s *scratchSnapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value [
 		}
 		return err
 	}
+
 	for _, name := range slices.Backward(names) {
 		if !fn([]byte(name), s.tables[name]) {
 			return nil
@@ -323,8 +340,9 @@ func (s *scratchSnapshot) scanRevisions(
 const (
 	// writeBytes is how much is written or read at a time.
 	writeBytes = 1 << 20
-	// logFileBytes is the size at which the next file of a log begins. It is also the disk space
-	// that reclaimSpace needs in addition.
+
+	// logFileBytes is the size at which the next file of a log begins. It is also the additional
+	// disk space that reclaimSpace needs.
 	logFileBytes = 128 << 20
 )
 
@@ -337,8 +355,9 @@ type valueLog struct {
 	fsys      files.System
 	dir       string
 	fileBytes int64
-	created   int       // how many files were created so far
-	files     []logFile // in the order of their offsets; the last one is written to
+
+	created int       // how many files were created so far
+	files   []logFile // in the order of their offsets; the last one is written to
 
 	written int64      // the size of the log without tail
 	tail    []byte     // the values at the end of the log for which no write has begun
@@ -390,15 +409,20 @@ func (l *valueLog) startWrite() error {
 	if err := l.awaitWrite(); err != nil || len(l.tail) == 0 {
 		return err
 	}
+
 	if l.written-l.files[len(l.files)-1].begin >= l.fileBytes {
 		if err := l.addFile(); err != nil {
 			return err
 		}
 	}
+
+	// Swap the two buffers. The goroutine owns data until its result is received, and the write
+	// that used spare has ended above.
 	last, data, result := l.files[len(l.files)-1], l.tail, make(chan error, 1)
 	at := l.written - last.begin
 	l.written += int64(len(data))
 	l.tail, l.spare, l.writing = l.spare[:0], data, result
+
 	go func() {
 		_, err := last.WriteAt(data, at)
 		result <- err
@@ -469,6 +493,7 @@ func (l *valueLog) close() error {
 // flushed after the last of them.
 type valueReader struct {
 	log *valueLog
+
 	// ahead is how many bytes are read at a time. Larger values are read as a whole.
 	ahead  int64
 	window []byte // what was read last

@@ -47,6 +47,7 @@ func (o *Options) openFull(ctx context.Context, full *archive.Full) (file *etcdf
 	if err != nil {
 		return nil, false, describeSpace(wrapObject(full.Name(), archive.Position{}, err), o.Dir)
 	}
+
 	if file, err = etcdfile.Open(ctx, path); err != nil {
 		return nil, false, wrapObject(full.Name(), archive.Position{}, err)
 	}
@@ -70,14 +71,18 @@ func (o *Options) importFull(ctx context.Context, eng engine.Engine) (isNamed bo
 		return false, err
 	}
 	defer func() { err = errors.Join(err, o.closeFull(file)) }()
+
 	if err := checkRoom(o.Files, o.Dir, file.Size()); err != nil {
 		return false, err
 	}
-	contents, err := file.Import(ctx, eng,
-		etcdfile.ImportOptions{Progress: func(done int64) { o.reportProgress("restoring", done, file.Size()) }})
+
+	contents, err := file.Import(ctx, eng, etcdfile.ImportOptions{
+		Progress: func(done int64) { o.reportProgress("restoring", done, file.Size()) },
+	})
 	if err != nil {
 		return false, wrapObject(full.Name(), archive.Position{}, err)
 	}
+
 	if contents.Index != full.Index || contents.Term != full.Term {
 		return false, wrapObject(full.Name(), archive.Position{},
 			fmt.Errorf("%w: it holds entry %d of term %d, its name says %d of term %d",
@@ -86,14 +91,15 @@ func (o *Options) importFull(ctx context.Context, eng engine.Engine) (isNamed bo
 	return isNamed, nil
 }
 
-// writeSnapshot writes the content of an engine to a new snapshot file, and the SHA-256 checksum
-// behind it. If the file exists, the error is fs.ErrExist.
+// writeSnapshot writes the content of an engine to a new snapshot file, followed by the SHA-256
+// checksum. If the file exists, the error is fs.ErrExist.
 func (o *Options) writeSnapshot(ctx context.Context, eng engine.Engine, path string) (err error) {
 	sn, err := eng.Snapshot()
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
+
 	data, err := etcdfile.NewDatabase(ctx, sn)
 	if err != nil {
 		return err
@@ -101,14 +107,18 @@ func (o *Options) writeSnapshot(ctx context.Context, eng engine.Engine, path str
 	if err := checkRoom(o.Files, filepath.Dir(path), data.Size()); err != nil {
 		return err
 	}
+
 	file, err := files.NewPendingFile(o.Files, path+".tmp")
 	if err != nil {
 		return fmt.Errorf("write %s: %w", path, err)
 	}
+
 	sum := sha256.New()
 	if _, err = io.Copy(io.MultiWriter(file, sum, o.newProgress("writing", data.Size())), data.Reader()); err == nil {
 		_, err = file.Write(sum.Sum(nil))
 	}
+
+	// Sync before the file gets its name, so that a crash leaves no incomplete snapshot at path.
 	if err = errors.Join(err, ctx.Err()); err == nil {
 		err = file.Sync()
 	}
@@ -121,6 +131,8 @@ func (o *Options) writeSnapshot(ctx context.Context, eng engine.Engine, path str
 	if err != nil {
 		return describeSpace(fmt.Errorf("write %s: %w", path, errors.Join(err, file.Discard())), filepath.Dir(path))
 	}
+
+	// The name is not durable until the directory is synced.
 	if err := errors.Join(file.Close(), o.Files.SyncDir(filepath.Dir(path))); err != nil {
 		return fmt.Errorf("write %s: %w", path, errors.Join(err, o.Files.Remove(path)))
 	}
@@ -150,8 +162,8 @@ func (p *progress) Write(b []byte) (int, error) {
 const readAttempts = 3
 
 // readObject calls read with the content of an object. If the download breaks off, it calls read
-// again with the content from the beginning. The target itself repeats only requests that got no
-// answer.
+// again with the content from the beginning. The target itself retries only requests that got no
+// response.
 func readObject(ctx context.Context, target archive.Target, name string, read func(io.Reader) error) error {
 	for attempt := 1; ; attempt++ {
 		object, err := target.Open(ctx, name)
@@ -178,10 +190,12 @@ type segment struct {
 	archive.Segment
 	header  archive.SegmentHeader
 	entries []archive.Entry
+
 	// requests has the decoded request of each entry. It is nil for rare kinds of requests, which
 	// the replay decodes itself.
 	requests []*pb.InternalRaftRequest
-	err      error
+
+	err error
 }
 
 // decodeRequests decodes the frequent kinds of requests in the goroutine that reads the segment, so
@@ -195,14 +209,16 @@ func (s *segment) decodeRequests() {
 
 // pendingSegment is a segment that a goroutine reads.
 type pendingSegment struct {
+	// result gets exactly one value. It is buffered, so the send never blocks.
 	result chan *segment
-	// isNext is closed when the segment is the next one to replay. Only then its requests are
-	// decoded, because they take much memory.
+
+	// isNext is closed when the segment is the next one to replay. Its requests are decoded only
+	// then, because they take much memory.
 	isNext chan struct{}
 }
 
 // segmentReader reads several segments ahead, and returns them in order. While the caller replays a
-// segment, the requests of the next one are decoded.
+// segment, the requests of the next one are decoded. Only one goroutine may call its methods.
 type segmentReader struct {
 	ctx       context.Context
 	cancel    context.CancelFunc
@@ -228,6 +244,7 @@ func (r *segmentReader) readAhead() {
 		if len(r.pending) == 1 {
 			close(p.isNext)
 		}
+
 		go func() {
 			read := readSegment(r.ctx, r.target, s)
 			select {
@@ -246,6 +263,7 @@ func (r *segmentReader) next() *segment {
 	if len(r.pending) == 0 {
 		return nil
 	}
+
 	s := <-r.pending[0].result
 	if r.pending = r.pending[1:]; len(r.pending) > 0 {
 		close(r.pending[0].isNext)
@@ -287,6 +305,7 @@ func eachEntry(
 				isLast && archive.EntryChecksum(e) != s.Checksum {
 				return fmt.Errorf("%w: it has the content of another object", archive.ErrDamaged)
 			}
+
 			if e.Index < next {
 				return nil // fn got it in an earlier attempt
 			}

@@ -50,11 +50,13 @@ func ReadKeys(ctx context.Context, o Options, r Range, fn func(*mvccpb.KeyValue)
 		}
 		v := s.AcquireView()
 		defer v.Release()
+
 		for page := (mvcc.RangeOptions{Key: r.Key, End: r.End, Limit: readKeys, MaxBytes: readBytes}); ; {
 			res, err := v.KV.Range(page)
 			if err != nil {
 				return err
 			}
+
 			for _, encoded := range res.KVs {
 				kv := &mvccpb.KeyValue{}
 				if err := proto.Unmarshal(encoded, kv); err != nil {
@@ -65,6 +67,7 @@ func ReadKeys(ctx context.Context, o Options, r Range, fn func(*mvccpb.KeyValue)
 				}
 				page.Key = append(bytes.Clone(kv.Key), 0) // the next page begins right after this key
 			}
+
 			if !res.More || len(r.End) == 0 {
 				return nil
 			}
@@ -91,10 +94,12 @@ func ReadVersions(ctx context.Context, o Options, r Range, previous bool, fn fun
 	plan := *o.Plan
 	plan.Checks = nil // if the data differs from that of a member, its versions are still wanted
 	o.Plan, o.Compare, o.history = &plan, nil, &replayedHistory{keys: r, fn: fn}
+
 	o.history.writers.Skip(plan.Full.Revision)
 	if previous {
 		o.history.latest = map[string][]byte{}
 	}
+
 	return o.run(ctx, func(context.Context, engine.Engine) error { return nil })
 }
 
@@ -103,9 +108,12 @@ func ReadVersions(ctx context.Context, o Options, r Range, previous bool, fn fun
 type replayedHistory struct {
 	keys Range
 	fn   func(Version) error
-	// for each key, the engine's key of its last version; nil if events need no previous version
+
+	// latest has, for each key, the engine's key of its last version. It is nil if events need no
+	// previous version.
 	latest map[string][]byte
-	next   int64 // the first revision for which fn was not called yet
+
+	next int64 // the first revision for which fn was not called yet
 	revisionTimes
 	writers history.WriterIndex // the writers of the revisions since the last call of passVersions
 }
@@ -113,18 +121,21 @@ type replayedHistory struct {
 // addEntry records which revision an entry has written, when, and by which user. request is the
 // decoded request of the entry, or nil if it was not decoded.
 func (h *replayedHistory) addEntry(e *archive.Entry, request *pb.InternalRaftRequest) {
-	// without the revisions of the entries before, one of these may have written the revision
+	// If the revisions of the preceding entries are unknown, one of those entries may have written
+	// this revision. Read the flag before revisionTimes.addEntry resets it.
 	isUncertain := h.isUnknown
 	h.revisionTimes.addEntry(e)
 	if e.Revision <= h.writers.Last() {
 		return // the entry has written nothing, or its revision is unknown
 	}
+
 	if request == nil {
 		request = &pb.InternalRaftRequest{}
 		if proto.Unmarshal(e.Data, request) != nil {
 			isUncertain = true // an entry of etcd 2, which had no users
 		}
 	}
+
 	if isUncertain {
 		h.writers.Skip(e.Revision)
 		return
@@ -140,8 +151,10 @@ func (h *replayedHistory) passVersions(ctx context.Context, eng engine.Engine) (
 		return err
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
+
 	var failed error
-	err = sn.Scan(mvcc.Revision{Main: h.next}.EngineKey(false), engine.RevisionsEnd, false,
+	err = sn.Scan(
+		mvcc.Revision{Main: h.next}.EngineKey(false), engine.RevisionsEnd, false,
 		func(key, value []byte) bool {
 			revision, tombstone, err := mvcc.ParseEngineKey(key)
 			if err == nil {
@@ -161,6 +174,7 @@ func (h *replayedHistory) passVersion(eng engine.Engine, key, value []byte, revi
 	if err != nil || !h.keys.contains(stored.Key) {
 		return err
 	}
+
 	e := &mvccpb.Event{
 		Type: mvccpb.Event_DELETE,
 		Kv:   &mvccpb.KeyValue{Key: bytes.Clone(stored.Key), ModRevision: revision},
@@ -171,6 +185,7 @@ func (h *replayedHistory) passVersion(eng engine.Engine, key, value []byte, revi
 			return err
 		}
 	}
+
 	if h.latest != nil {
 		if e.PrevKv, err = h.replaceLatest(eng, key, stored.Key, tombstone); err != nil {
 			return fmt.Errorf("read the version before revision %d: %w", revision, err)
@@ -191,6 +206,7 @@ func (h *replayedHistory) replaceLatest(eng engine.Engine, key, name []byte, tom
 	} else {
 		h.latest[string(name)] = bytes.Clone(key)
 	}
+
 	if before == nil {
 		return nil, nil
 	}

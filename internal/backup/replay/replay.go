@@ -19,25 +19,31 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// Options say what to restore, and where.
+// Options configures a restore.
 type Options struct {
 	// Target has the archive. Its calls must end when their context ends, even if the target no
 	// longer answers, as those of a target.BoundedTarget do.
 	Target archive.Target
-	Plan   *archive.Plan
-	Files  files.System
+
+	Plan  *archive.Plan
+	Files files.System
+
 	// Dir is a directory for temporary files. It may be missing, and is removed at the end.
 	Dir string
+
 	// Compare is a full snapshot between the one with which the replay begins and its end, or nil.
 	// When the replay has reached its entry, the replayed data must be equal to it.
 	Compare *archive.Full
+
 	// AcceptDifference is called for each archived checksum that the replayed data does not match,
 	// and the replay continues. If it is nil, the first difference ends the replay.
 	AcceptDifference func(*DifferenceError)
+
 	// Progress is called from time to time, and may be nil. done and total are in bytes.
 	Progress func(step string, done, total int64)
 
 	history *replayedHistory // set by ReadVersions only
+
 	// Tests set these. The zero values stand for defaultGrowth and logFileBytes.
 	removeEvery growth
 	logBytes    int64
@@ -46,13 +52,18 @@ type Options struct {
 // Point is a restored state.
 type Point struct {
 	Line string
+
 	// Position is that of the last applied entry.
 	archive.Position
+
 	// Compacted is the revision of the last compaction, or 0.
 	Compacted int64
-	Keys      int64 // the number of keys
+
+	Keys int64 // the number of keys
+
 	// Checksums is how many checksums of running members the replayed data has matched.
 	Checksums int
+
 	// Compared reports whether Options.Compare was reached and is equal.
 	Compared bool
 }
@@ -65,8 +76,10 @@ type DifferenceError struct {
 	// Equal is the position of the last comparison that found no difference. It is zero if there
 	// was none. Then the full snapshot with which the replay began may be wrong.
 	Equal archive.Position
+
 	// Revision is the revision at which the data was compared.
 	Revision int64
+
 	// Difference says what differs.
 	Difference string
 }
@@ -85,11 +98,14 @@ func (e *DifferenceError) Unwrap() error { return ErrDiffers }
 // ObjectError is the error for an object of the archive that is missing or damaged.
 type ObjectError struct {
 	Name string
+
 	// Full reports whether the object is a full snapshot. The caller can then try again with a plan
 	// that begins with an older one.
 	Full bool
+
 	// Before is the last position that can be restored without the object. It is zero for a full
 	// snapshot.
+
 	Before archive.Position
 	Err    error
 }
@@ -130,6 +146,7 @@ func (o *Options) run(ctx context.Context, use func(context.Context, engine.Engi
 			point = nil
 		}
 	}()
+
 	end, exact, err := o.locateEnd(ctx)
 	if err != nil {
 		return nil, err
@@ -141,6 +158,7 @@ func (o *Options) run(ctx context.Context, use func(context.Context, engine.Engi
 			return nil, err
 		}
 	}
+
 	return o.runOnce(ctx, end, use)
 }
 
@@ -174,16 +192,19 @@ func (o *Options) runOnce(
 	if err := checkRoom(o.Files, o.Dir, 2*o.Plan.Full.Size); err != nil {
 		return nil, err
 	}
+
 	path := filepath.Join(o.Dir, revisionsDir)
 	eng, err := newScratchEngine(o.Files, path, cmp.Or(o.logBytes, logFileBytes))
 	if err != nil {
 		return nil, describeSpace(err, o.Dir)
 	}
 	defer func() { err = describeSpace(errors.Join(err, eng.Close(), o.Files.RemoveAll(path)), o.Dir) }()
+
 	isNamed, err := o.importFull(ctx, eng)
 	if err != nil {
 		return nil, err
 	}
+
 	full := &o.Plan.Full
 	r := &replayer{
 		Options: o,
@@ -217,10 +238,12 @@ func Locate(ctx context.Context, o Options) (end archive.Position, err error) {
 	if err := o.checkFull(ctx); err != nil {
 		return end, err
 	}
+
 	end, exact, err := o.locateEnd(ctx)
 	if err != nil || exact {
 		return end, err
 	}
+
 	release, err := lockScratch(o.Files, o.Dir)
 	if err != nil {
 		return end, err
@@ -231,7 +254,8 @@ func Locate(ctx context.Context, o Options) (end archive.Position, err error) {
 
 // LocateCandidates reads the archive to find the exact position of each candidate that a time may
 // mean, because clocks contradicted each other. It sets Candidate.Last. If all candidates are the
-// same state, it returns a plan for it, otherwise nil. Of the options it uses Target and Files.
+// same state, it returns a plan for it, otherwise nil. It uses only Target and Files of the
+// options.
 func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError) (same *archive.Plan, err error) {
 	for i := range e.Candidates {
 		c := &e.Candidates[i]
@@ -239,11 +263,13 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 			return nil, nil // the error is not about clocks: several histories have the state
 		}
 		o.Plan = c.Plan
-		// the position is always exact if the state is given by a time
+
+		// The position is always exact if the state is given by a time.
 		if c.Last, _, err = o.locateEnd(ctx); err != nil {
 			return nil, err
 		}
 	}
+
 	first, last := e.Candidates[0], e.Candidates[len(e.Candidates)-1]
 	if len(e.Candidates) > 1 && first.Line == last.Line && first.Last.Index == last.Last.Index {
 		return last.Plan, nil
@@ -264,6 +290,7 @@ func (o *Options) locateEnd(ctx context.Context) (end archive.Position, exact bo
 			end = end.Extend(s.Position) // the plan includes the whole segment
 			continue
 		}
+
 		err := eachEntry(ctx, o.Target, s, func(_ *archive.SegmentHeader, e *archive.Entry) error {
 			at := e.Position()
 			switch {
@@ -302,6 +329,7 @@ func lockScratch(fsys files.System, dir string) (release func() error, err error
 	if err := fsys.MkdirAll(dir, files.DirMode); err != nil {
 		return nil, describeSpace(fmt.Errorf("make the directory for temporary files: %w", err), dir)
 	}
+
 	lock, err := fsys.Lock(filepath.Join(dir, lockFile), os.O_WRONLY|os.O_CREATE, files.FileMode)
 	if errors.Is(err, files.ErrLocked) {
 		return nil, fmt.Errorf("another restore uses %s; wait for it or stop it", dir)
@@ -309,6 +337,7 @@ func lockScratch(fsys files.System, dir string) (release func() error, err error
 	if err != nil {
 		return nil, describeSpace(fmt.Errorf("lock the directory for temporary files: %w", err), dir)
 	}
+
 	clean := func() error {
 		return errors.Join(fsys.RemoveAll(filepath.Join(dir, fullFile)),
 			fsys.RemoveAll(filepath.Join(dir, revisionsDir)))
@@ -316,6 +345,8 @@ func lockScratch(fsys files.System, dir string) (release func() error, err error
 	release = func() error {
 		return errors.Join(clean(), fsys.Remove(filepath.Join(dir, lockFile)), lock.Close(), fsys.Remove(dir))
 	}
+
+	// Remove the files that an interrupted restore has left.
 	if err := clean(); err != nil {
 		return nil, errors.Join(err, release())
 	}
@@ -339,9 +370,11 @@ const (
 	// less than 192 MiB are free, and a replay writes one file of its log (logFileBytes) and some
 	// MiB between two checks.
 	reservedBytes = 384 << 20
+
 	// reservedShare limits the reserve to a quarter of a small volume. Members refuse writes there
 	// when less than three sixteenths are free.
 	reservedShare = 4
+
 	// spaceCheckBytes is how much of a file is written between two checks.
 	spaceCheckBytes = 8 << 20
 )
@@ -378,6 +411,7 @@ func checkRoom(fsys files.System, dir string, bytes int64) error {
 	if err != nil {
 		return err
 	}
+
 	if need := bytes + min(reservedBytes, size/reservedShare); free < need {
 		return fmt.Errorf(
 			"%w: %s has %d MiB free, and the next step needs %d MiB; nothing was restored; make room there, or restore to another disk",

@@ -18,10 +18,13 @@ const (
 	// turnEntries is the number of entries that are applied and committed together. Larger turns
 	// are not faster.
 	turnEntries = 4096
+
 	// turnBytes ends a turn of large entries.
 	turnBytes = 4 << 20
+
 	// residentBytes limits the values that the state keeps in memory.
 	residentBytes = 64 << 20
+
 	// removalStep is the number of revisions that one batch removes.
 	removalStep = 10_000
 )
@@ -33,8 +36,8 @@ type growth struct {
 	bytes     int64
 }
 
-// defaultGrowth is the least growth between two removals. So many revisions take about 100 MB of
-// memory.
+// defaultGrowth is the minimum growth between two removals. This number of revisions takes about
+// 100 MB of memory.
 func defaultGrowth() growth { return growth{revisions: 1 << 20, bytes: 512 << 20} }
 
 // passedError says that the replay has applied an entry with a higher revision than the plan's,
@@ -46,16 +49,19 @@ func (e *passedError) Error() string {
 }
 
 // replayer applies the entries of a plan to the replicated state machine, in turns: several entries
-// are applied and committed together.
+// are applied and committed together. Only one goroutine uses it.
 type replayer struct {
 	*Options
 	eng *scratchEngine
 	end archive.Position // the last entry to apply; zero if it is not known, see Options.runOnce
+
 	// last is the position of the last entry that was applied or is in turn.
 	last archive.Position
-	// the checksum of the entry at which the last segment or the full snapshot ends, 0 if it is not
-	// known
-	sum    uint32
+
+	// sum is the checksum of the entry at which the last segment or the full snapshot ends, 0 if it
+	// is unknown.
+	sum uint32
+
 	checks []archive.Check // the archived checksums that the replay has not reached yet
 	isOwn  bool            // it is certain that the full snapshot belongs to the timeline
 
@@ -68,7 +74,8 @@ type replayer struct {
 
 	// equal is the position of the last comparison that found no difference, zero if there was
 	// none.
-	equal     archive.Position
+	equal archive.Position
+
 	checksums int  // see Point.Checksums
 	compared  bool // see Point.Compared
 }
@@ -80,6 +87,7 @@ func (r *replayer) replayAll(ctx context.Context) error {
 	for _, s := range all {
 		total += s.Size
 	}
+
 	segments := newSegmentReader(ctx, r.Target, all)
 	defer segments.close()
 	for finished := false; !finished; {
@@ -113,20 +121,22 @@ func (r *replayer) remainingSegments() (all []archive.Segment) {
 
 // replaySegment applies the entries of a segment that follow the last applied one. It reports
 // whether the end of the plan is reached. The error is an ObjectError if the segment does not
-// continue what was replayed.
+// continue the replayed entries.
 func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool, err error) {
 	if err := r.configure(ctx, s); err != nil {
 		return false, err
 	}
-	// before the first segment, this compares the full snapshot with checksums at its position
+
+	// Before the first segment, this compares the full snapshot with checksums at its position.
 	if err := r.compareHere(ctx); err != nil {
 		return false, err
 	}
-	if before, ok := archive.ParseSegment(s.header.Previous); ok && before.Index == r.last.Index &&
-		r.isOther(before.Checksum) {
+	if before, ok := archive.ParseSegment(s.header.Previous); ok &&
+		before.Index == r.last.Index && r.isOther(before.Checksum) {
 		return false, r.refuseHistory(s)
 	}
 	r.isOwn = true // the first segment continues the full snapshot
+
 	for i := range s.entries {
 		e := &s.entries[i]
 		switch {
@@ -147,6 +157,7 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 			return false, err
 		}
 	}
+
 	r.sum = s.Checksum
 	return false, ctx.Err()
 }
@@ -155,25 +166,31 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 // checksum of another entry.
 func (r *replayer) isOther(sum uint32) bool { return r.sum != 0 && sum != r.sum }
 
-// refuseHistory returns the error for a segment that does not continue what was replayed. This
+// refuseHistory returns the error for a segment that does not continue the replayed entries. This
 // happens if two copies of a member wrote to one timeline.
 func (r *replayer) refuseHistory(s *segment) error {
 	return wrapObject(s.Name(), r.last,
 		fmt.Errorf("%w: it continues another history, in which entry %d differs", archive.ErrDamaged, r.last.Index))
 }
 
-// addEntry adds an entry to the turn. It applies the turn at once if this is full, if the entry is
-// a membership change, which must be the last of a turn, or if the data after the entry is to be
-// compared. request is the decoded request of the entry, or nil if it was not decoded.
+// addEntry adds an entry to the turn. request is the decoded request of the entry, or nil if it was
+// not decoded. addEntry applies the turn at once in these cases:
+//   - The turn is full.
+//   - The entry is a membership change, which must be the last entry of a turn.
+//   - The data after the entry is to be compared.
+//   - The entry may exceed the wanted revision.
 func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, request *pb.InternalRaftRequest) error {
 	before := r.last
-	// only the state after the entry shows whether the entry exceeds the wanted revision
+
+	// If the entry's revision is unknown, only the state after it shows whether it exceeds the
+	// wanted revision. Such an entry gets a turn of its own.
 	isUncertain := r.end.Index == 0 && e.Revision == 0
 	if isUncertain {
 		if err := r.applyTurn(ctx); err != nil {
 			return err
 		}
 	}
+
 	entry := state.Entry{Index: e.Index, Term: e.Term, Data: e.Data, Request: request}
 	change, err := e.ConfChange()
 	if err != nil {
@@ -182,11 +199,13 @@ func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, r
 	if change != nil {
 		entry.Data, entry.Request, entry.ConfChange = nil, nil, change
 	}
+
 	r.turn, r.pendingBytes = append(r.turn, entry), r.pendingBytes+len(e.Data)
 	r.last = before.Extend(e.Position())
 	if r.history != nil {
 		r.history.addEntry(e, request)
 	}
+
 	isCompared := len(r.checks) > 0 && r.checks[0].Index <= e.Index || r.Compare != nil && r.Compare.Index == e.Index
 	if isUncertain || isCompared || entry.ConfChange != nil || len(r.turn) == turnEntries ||
 		r.pendingBytes >= turnBytes {
@@ -194,6 +213,7 @@ func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, r
 			return err
 		}
 	}
+
 	if isUncertain {
 		if now, _ := r.state.Revisions(); now > r.Plan.Until.Revision {
 			return &passedError{before}
@@ -217,6 +237,7 @@ func (r *replayer) applyTurn(ctx context.Context) error {
 	}
 	clear(r.turn)
 	r.turn, r.pendingBytes = r.turn[:0], 0
+
 	if r.isRemovalDue() {
 		if err := r.removeCompacted(ctx); err != nil {
 			return err
@@ -243,6 +264,8 @@ func (r *replayer) configure(ctx context.Context, s *segment) error {
 	if r.state != nil && r.cfg.MinTTL == s.header.MinTTL && r.cfg.MaxLearners == s.header.MaxLearners {
 		return nil
 	}
+
+	// The collected entries still belong to the old settings.
 	if r.state != nil {
 		if err := r.applyTurn(ctx); err != nil {
 			return err
@@ -251,13 +274,14 @@ func (r *replayer) configure(ctx context.Context, s *segment) error {
 	return r.openState(s.header.MinTTL, s.header.MaxLearners)
 }
 
-// openState opens the state machine on the engine, and closes the one before. When it is opened
-// first, it must have the revision that the full snapshot's name says.
+// openState opens the state machine on the engine, and closes the previous one. The first one must
+// have the revision in the full snapshot's name.
 func (r *replayer) openState(minTTL int64, maxLearners int) (err error) {
 	isFirst := r.state == nil
 	if !isFirst {
 		r.state.Close()
 	}
+
 	r.cfg = state.Config{
 		MinTTL: minTTL, MaxLearners: maxLearners, Unobserved: true,
 		LoadOptions: mvcc.LoadOptions{MaxValueBytes: residentBytes},
@@ -265,6 +289,7 @@ func (r *replayer) openState(minTTL int64, maxLearners int) (err error) {
 	if r.state, err = state.Open(r.eng, r.cfg); err != nil || !isFirst {
 		return err
 	}
+
 	full := &r.Plan.Full
 	if revision, _ := r.state.Revisions(); revision != full.Revision {
 		return wrapObject(full.Name(), archive.Position{},
@@ -284,6 +309,7 @@ func (r *replayer) finish(ctx context.Context) error {
 			return err
 		}
 	}
+
 	if err := r.applyTurn(ctx); err != nil {
 		return err
 	}
@@ -292,9 +318,11 @@ func (r *replayer) finish(ctx context.Context) error {
 			"the archive ends at entry %d, before entry %d; list what it holds with: dolmen backup list %s",
 			r.last.Index, r.end.Index, r.Target)
 	}
+
 	if err := r.removeCompacted(ctx); err != nil {
 		return err
 	}
+
 	r.last.Revision, _ = r.state.Revisions()
 	if !r.isOwn && r.checksums == 0 {
 		return r.handleDifference(r.newDifference(r.last.Revision,
@@ -304,13 +332,14 @@ func (r *replayer) finish(ctx context.Context) error {
 }
 
 // removeCompacted removes the revisions that compactions have made unreadable, and frees their
-// space. Before that, ReadVersions gets them.
+// space. It passes them to the callback of ReadVersions first.
 func (r *replayer) removeCompacted(ctx context.Context) error {
 	if r.history != nil {
 		if err := r.history.passVersions(ctx, r.eng); err != nil {
 			return err
 		}
 	}
+
 	for r.state.RemovalDue() {
 		if _, err := r.state.RemoveCompacted(removalStep, true); err != nil {
 			return err
@@ -319,6 +348,7 @@ func (r *replayer) removeCompacted(ctx context.Context) error {
 			return err
 		}
 	}
+
 	if err := r.eng.reclaimSpace(ctx); err != nil {
 		return err
 	}
@@ -351,6 +381,7 @@ func (r *replayer) compareHere(ctx context.Context) error {
 			}
 		}
 	}
+
 	isFull := r.Compare != nil && r.Compare.Index == r.last.Index && !r.compared
 	if isFull {
 		if err := r.compareFull(ctx); err != nil {
@@ -358,6 +389,7 @@ func (r *replayer) compareHere(ctx context.Context) error {
 		}
 		r.compared = true
 	}
+
 	if isFull || r.checksums > before {
 		r.equal = r.last
 		r.equal.Revision, _ = r.state.Revisions()
@@ -375,11 +407,12 @@ func (r *replayer) compareChecksum(c archive.Check) error {
 			"the keys are at revision %d, member %x had revision %d after the same change",
 			revision, c.Member, c.Revision))
 	}
+
 	sum, err := v.KV.HashByRev(c.Revision)
 	switch {
 	case err == nil && max(sum.Compacted, 0) != max(c.Compacted, 0):
-		// the checksum covers only revisions after the last compaction, and the member had
-		// compacted up to another one
+		// The checksums are not comparable. They cover only revisions after the last compaction,
+		// and the member had compacted up to another revision.
 		return nil
 	case err != nil:
 		return err
@@ -404,7 +437,7 @@ func (r *replayer) handleDifference(d *DifferenceError) error {
 		return nil
 	}
 	if d.Equal.Index == 0 {
-		// the full snapshot may be wrong, so the caller can try an older one
+		// The full snapshot may be wrong, so the caller can try an older one.
 		return &ObjectError{Name: r.Plan.Full.Name(), Full: true, Err: d}
 	}
 	return d
@@ -418,6 +451,7 @@ func (r *replayer) compareFull(ctx context.Context) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, r.closeFull(file)) }()
+
 	history, err := file.HashKV(0)
 	if err != nil {
 		return wrapObject(r.Compare.Name(), archive.Position{}, err)
@@ -426,6 +460,7 @@ func (r *replayer) compareFull(ctx context.Context) (err error) {
 	if err != nil {
 		return wrapObject(r.Compare.Name(), archive.Position{}, err)
 	}
+
 	v := r.state.AcquireView()
 	defer v.Release()
 	replayed, err := v.KV.HashByRev(0)
@@ -437,6 +472,7 @@ func (r *replayer) compareFull(ctx context.Context) (err error) {
 			"the keys have checksum %08x at revision %d, in %s they have %08x at revision %d",
 			replayed.Sum, replayed.Revision, r.Compare.Name(), history.Sum, history.Revision)
 	}
+
 	tables, err := r.hashTables(ctx)
 	if err != nil {
 		return err
