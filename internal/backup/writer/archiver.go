@@ -281,7 +281,7 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	}
 
 	// Find the missing changes and save the progress even if the survey fails. The status shows the
-	// lag during an outage, and saveProgress gives its own reason.
+	// lag during an outage, and the spool may then drop the last archived entry, see saveProgress.
 	surveyErr := a.updateSurvey(ctx, now)
 	missing, err := a.findMissing(now)
 	if err = errors.Join(surveyErr, err, a.saveProgress(now)); err != nil {

@@ -264,7 +264,6 @@ func mayWrite(leads, wroteLast bool, missing time.Duration) bool {
 // long this member waits. isIdle is false if the leader has a target, or if no leader is known:
 // then only the leader begins a timeline.
 func decideBeginning(member uint64, target string, others []DrillReport) (after time.Duration, isIdle bool) {
-
 	after = standInAfter // a leader that has just started may not have opened its target yet
 	for _, o := range others {
 		if o.Leads {
@@ -360,7 +359,7 @@ func alignTimes(entries []archive.Entry, after, now time.Time, limit time.Durati
 		e.Time, changed = at, true
 	}
 
-	// Move times in the future back.
+	// First correct the times that are in the future.
 	next := now
 	for i := range slices.Backward(entries) {
 		if entries[i].Time.After(now) {
@@ -369,8 +368,8 @@ func alignTimes(entries []archive.Entry, after, now time.Time, limit time.Durati
 		next = entries[i].Time
 	}
 
-	// Then move times that run backwards forward. This comes last, so the order holds even if after
-	// is in the future.
+	// Then raise each time to at least the one before it. This comes last, so the order holds even
+	// if the argument after is in the future.
 	for i := range entries {
 		if entries[i].Time.Before(after) {
 			set(&entries[i], after)

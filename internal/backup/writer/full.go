@@ -94,8 +94,8 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	job := &fullJob{done: make(chan fullResult, 1), cancel: cancel, waiting: a.fulls.waiting, size: a.known.Size}
 	a.fulls.job, a.fulls.waiting = job, nil
 
-	// An urgent snapshot is uploaded before expired objects are removed, and any other one
-	// afterwards.
+	// Expired objects are usually removed before the upload. An urgent snapshot does not wait for
+	// that.
 	u := a.newUploader(a.uploads, a.line, now)
 	isUrgent := reason == dueOnRequest || reason == dueAsBase
 	a.fulls.running.Go(func() {

@@ -140,12 +140,14 @@ func (s *store) listSegments() error {
 	if err != nil {
 		return err
 	}
+
 	for _, name := range names {
 		digits, isSegment := strings.CutSuffix(name.Name(), fileSuffix)
 		first, err := strconv.ParseUint(digits, 16, 64)
 		if !isSegment || err != nil || s.path(first) != filepath.Join(s.Dir, name.Name()) {
 			continue
 		}
+
 		info, err := name.Info()
 		if err != nil {
 			return err
