@@ -105,9 +105,9 @@ type ObjectError struct {
 
 	// Before is the last position that can be restored without the object. It is zero for a full
 	// snapshot.
-
 	Before archive.Position
-	Err    error
+
+	Err error
 }
 
 func (e *ObjectError) Error() string { return fmt.Sprintf("%s: %v", e.Name, e.Err) }

@@ -131,6 +131,9 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 	if err := r.compareHere(ctx); err != nil {
 		return false, err
 	}
+
+	// The header names the previous segment. If that ends at the last replayed entry, the checksums
+	// must match.
 	if before, ok := archive.ParseSegment(s.header.Previous); ok &&
 		before.Index == r.last.Index && r.isOther(before.Checksum) {
 		return false, r.refuseHistory(s)
