@@ -309,8 +309,8 @@ func (s *store) writeChunks(count int) error {
 	if err := s.sync(); err != nil {
 		return err
 	}
-	if count > 0 {
 
+	if count > 0 {
 		s.failed = false
 	}
 
@@ -436,7 +436,6 @@ func (s *store) dropDamaged(i int, reason error) {
 func (s *store) clear() {
 	_ = s.closeFile() // the bytes that it may fail to write are not needed
 	for _, g := range s.segments {
-
 		s.remove(g)
 	}
 	s.removeRetired() // removes the old ones
