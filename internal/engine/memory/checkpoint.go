@@ -12,8 +12,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// A checkpoint file holds one version of the tree, or what has changed since the version in another
-// file. Integers are little-endian, checksums CRC32C.
+// A checkpoint file holds one version of the tree, or the changes since the version in another
+// file. Integers are little-endian, and checksums are CRC32C.
 //
 //	header   +-----------------+-------------+-------------+-----------+-------------+------------+-----------+
 //	         | "DOLMENCP", 8 B | format, 4 B | number, 8 B | crc, 4 B  | parent, 8 B | total, 4 B | crc, 4 B  |
@@ -26,24 +26,25 @@ import (
 //	         | zero, 4 B   | count, 8 B | total, 4 B  |
 //	         +-------------+------------+-------------+
 //
-// number is the one in the file's name. parent is the number of the file whose version the entries
-// change, and is followed by that file's total, so that files of different engines do not fit
-// together; both are zero in a file that holds everything, and that has no removed keys.
+// number is the number in the file's name. parent is the number of the file that the entries
+// change. The parent's total follows it, so that files of different engines do not fit together.
+// Both fields are zero in a full checkpoint, which has no removed keys.
 //
-// Keys ascend strictly over the whole file. An entry never crosses blocks, so a large one makes a
-// block of its own. raw is the size of the entries if they are packed, as one block of S2, and zero
-// if they are not. Nothing follows the footer.
+// Keys ascend strictly over the whole file. An entry never crosses blocks, so a large entry ends
+// its block. If the entries are compressed (packed), they form one S2 block and raw is their
+// uncompressed size. Otherwise raw is zero. Nothing follows the footer.
 //
-// The first crc is of the 20 bytes before it: so much of the header all formats share. The second
-// is of the 36 bytes before it; a block's of its length, raw and content; the total of the header,
-// of the 12 bytes before each block's content, and of the zero and the count.
+// The first crc covers the 20 bytes before it. All formats share the header up to this crc. The
+// second crc covers the 36 bytes before it. A block's crc covers its length, raw and content. The
+// total covers the header, the 12 bytes before each block's content, and the footer's zero and
+// count.
 //
-// The block checksums say where damage is and keep the reader from believing a length. The total
-// says that no block is missing, doubled or from another file.
+// The block checksums locate damage and keep the reader from trusting a damaged length. The total
+// detects a block that is missing, duplicated or from another file.
 //
-// Format 1, which is still read, knows no parents and does not pack: its header ends at the first
-// crc, a block lacks raw, an entry has len(value) as it is, and the total is of all bytes before
-// it.
+// Format 1 can still be read. It has no parents and no compression. Its header ends at the first
+// crc, a block lacks raw, and an entry stores len(value) without adding 1. Its total covers all
+// bytes before it.
 const (
 	checkpointMagic = "DOLMENCP"
 	formatVersion   = 2
@@ -54,17 +55,18 @@ const (
 	// blockHeader is the size of a block's header, in bytes.
 	blockHeader = 12
 
-	// blockSize is the size of the entries after which a block is closed, in bytes: large enough
-	// for the disk, and all that writing a checkpoint holds in memory besides the tree.
+	// blockSize is the size of the entries after which a block is closed, in bytes. It is large
+	// enough for efficient disk writes. Besides the tree, the writer holds only one block in
+	// memory.
 	blockSize = 256 << 10
 
-	// maxEntrySize limits an entry, and thereby a block, in bytes. Commit refuses what is larger.
-	// Requests that large are refused long before; the limit keeps a damaged length from being
-	// believed.
+	// maxEntrySize limits an entry, and thereby a block, in bytes. Commit refuses larger entries,
+	// although requests of that size are refused much earlier. The limit lets the reader reject a
+	// damaged length.
 	maxEntrySize = 1 << 30
 
-	// minSaving is what packing a block must save, as a part of its size: otherwise reading it
-	// costs more than the disk.
+	// A block is stored compressed only if that saves 1/minSaving of its size. Otherwise
+	// decompressing it costs more than reading it from disk.
 	minSaving = 8
 )
 
@@ -77,23 +79,29 @@ var errUnknownFormat = errors.New("unknown checkpoint format")
 type checkpointFile struct {
 	number   uint64
 	checksum uint32
+
 	// size is that of the file, in bytes.
 	size int64
 }
 
 // checkpointWriter writes one checkpoint and computes its total checksum meanwhile.
 type checkpointWriter struct {
-	w          io.Writer
-	checksum   uint32
+	w io.Writer
+
+	// checksum is the total checksum so far.
+	checksum uint32
+
+	// block holds blockHeader bytes for the header, followed by the entries of the current block.
 	block      []byte
-	compressed []byte
-	count      uint64
+	compressed []byte // the output buffer of compressBlock
+	count      uint64 // the number of entries so far
 }
 
-// newCheckpointWriter writes the header of a checkpoint. The entries are changes of the checkpoint
-// parent. If parent is zero, they are all entries.
+// newCheckpointWriter writes the header of a checkpoint. The checkpoint holds the changes since
+// parent, or all entries if parent is zero.
 func newCheckpointWriter(w io.Writer, number uint64, parent checkpointFile) (*checkpointWriter, error) {
 	c := &checkpointWriter{w: w, block: make([]byte, blockHeader, blockSize+blockSize/8)}
+
 	h := make([]byte, 0, headerSize)
 	h = append(h, checkpointMagic...)
 	h = binary.LittleEndian.AppendUint32(h, formatVersion)
@@ -102,6 +110,7 @@ func newCheckpointWriter(w io.Writer, number uint64, parent checkpointFile) (*ch
 	h = binary.LittleEndian.AppendUint64(h, parent.number)
 	h = binary.LittleEndian.AppendUint32(h, parent.checksum)
 	h = binary.LittleEndian.AppendUint32(h, crc32.Checksum(h, castagnoli))
+
 	c.updateChecksum(h)
 	_, err := w.Write(h)
 	return c, err
@@ -121,6 +130,7 @@ func (c *checkpointWriter) add(key, value []byte, removed bool) error {
 		c.block = binary.AppendUvarint(c.block, uint64(len(value))+1)
 	}
 	c.block = append(c.block, key...)
+
 	if len(value) >= blockSize {
 		// The value is written without a copy, which would make the buffer as large as the value.
 		return c.closeBlock(value)
@@ -138,16 +148,19 @@ func (c *checkpointWriter) closeBlock(tail []byte) error {
 	if len(c.block) == blockHeader { // there are no entries
 		return nil
 	}
+
 	out, raw := c.block, 0
 	if tail == nil {
 		out, raw = c.compressBlock()
 	}
+
 	binary.LittleEndian.PutUint32(out, uint32(len(out)-blockHeader+len(tail)))
 	binary.LittleEndian.PutUint32(out[4:], uint32(raw))
 	crc := crc32.Checksum(out[:8], castagnoli)
 	crc = crc32.Update(crc, castagnoli, out[blockHeader:])
 	binary.LittleEndian.PutUint32(out[8:], crc32.Update(crc, castagnoli, tail))
 	c.updateChecksum(out[:blockHeader])
+
 	_, err := c.w.Write(out)
 	c.block = c.block[:blockHeader]
 	if cap(c.block) > 2*blockSize { // a large key has enlarged the buffer
@@ -169,6 +182,7 @@ func (c *checkpointWriter) compressBlock() (out []byte, raw int) {
 	} else if cap(c.compressed) < blockHeader+most {
 		c.compressed = make([]byte, blockHeader+most)
 	}
+
 	packed := s2.Encode(c.compressed[blockHeader:cap(c.compressed)], entries)
 	if len(packed) > len(entries)-len(entries)/minSaving {
 		return c.block, 0
@@ -181,6 +195,7 @@ func (c *checkpointWriter) writeFooter() error {
 	if err := c.closeBlock(nil); err != nil {
 		return err
 	}
+
 	f := make([]byte, 0, footerSize)
 	f = binary.LittleEndian.AppendUint32(f, 0)
 	f = binary.LittleEndian.AppendUint64(f, c.count)

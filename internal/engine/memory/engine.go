@@ -7,9 +7,9 @@
 // long as a snapshot or the last checkpoint refers to them. Besides its data, the engine therefore
 // holds in memory everything that was overwritten or deleted since the last Flush.
 //
-// A Flush writes the changes since the last one to a file of their own. It finds them by the nodes
-// that commits have made since. When such files have grown to half the size of the file with all
-// data, a new file with all data replaces them. While that is written, the disk holds both.
+// A Flush writes the changes since the last Flush to a new file. It finds them in the nodes that
+// commits have created since then. When such files have grown to half the size of the full
+// checkpoint, a new full checkpoint replaces them. While it is written, the disk holds both.
 package memory
 
 import (
@@ -25,7 +25,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// Options are those of all engines. Free keeps a checkpoint of everything from filling a disk that
+// Options are the options of all engines. Free keeps a full checkpoint from filling the disk, which
 // the raft log needs too.
 type Options = engine.Options
 
@@ -42,30 +42,41 @@ func withDefaults(o Options) Options {
 
 // Engine is an engine.Engine in memory.
 type Engine struct {
-	name    string
-	dir     *directory
-	log     *zap.Logger
-	free    func() (int64, error)
+	name string
+	dir  *directory
+	log  *zap.Logger
+	free func() (int64, error)
+
+	// current is the version of the last commit. After Open, only Commit replaces it.
 	current atomic.Pointer[version]
-	// durable is the version in the last complete checkpoint.
+
+	// durable is the version in the last complete checkpoint. After Open, only the holder of
+	// writeToken replaces it. Invariant: durable.seq <= current.seq.
 	durable atomic.Pointer[version]
-	closed  atomic.Bool
+
+	closed atomic.Bool
+
 	// readOnly refuses commits and flushes.
 	readOnly bool
-	copied   bool
+
+	// copied says that the directory is a copy of a running engine, see engine.Options.Copied. Open
+	// clears it after it has removed the obsolete files.
+	copied bool
 
 	// writeToken is a channel with one token. Only the goroutine that has taken the token may write
-	// a checkpoint and use the two fields below.
+	// a checkpoint, change dir, and use number and chain.
 	writeToken chan struct{}
+
 	// number is the number of the last checkpoint that was begun. A failed attempt uses up its
 	// number: its file may exist after a crash, and must not be overwritten.
 	number uint64
-	// chain is the files of the durable version.
+
+	// chain lists the files of the durable version.
 	chain chain
 
 	// chainBytes is the size of the chain's files. extraBytes is the size of the file being written
 	// and of files not yet removed. fullBytes is the size that a single file with all data would
-	// have.
+	// have. The holder of writeToken updates them; they are atomic because Stats reads them.
 	chainBytes atomic.Int64
 	extraBytes atomic.Int64
 	fullBytes  atomic.Int64
@@ -77,16 +88,17 @@ var (
 	_ engine.StableScanner = (*Engine)(nil)
 )
 
-// Open loads the newest checkpoint in dir, or begins empty if there is none. It creates dir if it
+// Open loads the newest checkpoint in dir, or starts empty if there is none. It creates dir if it
 // does not exist, locks it against other processes, and removes files that a crash left unfinished.
-// The error wraps engine.ErrCorrupt and names the file if a checkpoint, or one that it changes, is
-// damaged or missing; nothing is removed then.
+// If the checkpoint or one of its parents is damaged or missing, Open removes nothing. The error
+// then wraps engine.ErrCorrupt and names the file.
 func Open(dir string, opts Options) (*Engine, error) {
 	opts = withDefaults(opts)
 	d, err := openDirectory(dir, opts)
 	if err != nil {
 		return nil, fmt.Errorf("memory: open %s: %w", dir, err)
 	}
+
 	e := &Engine{
 		name:       dir,
 		dir:        d,
@@ -99,6 +111,7 @@ func Open(dir string, opts Options) (*Engine, error) {
 	if err != nil {
 		return nil, errors.Join(engine.WithAdvice(fmt.Errorf("memory: open %s: %w", dir, err)), e.dir.Close())
 	}
+
 	e.current.Store(v)
 	e.durable.Store(v)
 	e.writeToken <- struct{}{}
@@ -114,6 +127,7 @@ func (e *Engine) Commit(b *engine.Batch) error {
 	if e.readOnly {
 		return fmt.Errorf("memory: commit: %w", engine.ErrReadOnly)
 	}
+
 	for _, op := range b.Ops() {
 		switch {
 		case op.Kind > engine.OpDelete:
@@ -127,6 +141,7 @@ func (e *Engine) Commit(b *engine.Batch) error {
 				len(op.Key)+len(op.Value), maxEntrySize)
 		}
 	}
+
 	edit := e.current.Load().beginEdit()
 	for _, op := range b.Ops() {
 		switch op.Kind {
@@ -168,7 +183,8 @@ func (e *Engine) Stats() engine.Stats {
 		DiskBytes:     files + e.extraBytes.Load(),
 		RetainedBytes: e.dir.retainer.Bytes(),
 		LiveBytes:     min(files, e.fullBytes.Load()),
-		MemoryBytes:   v.memoryBytes(), GarbageBytes: v.garbageBytes - durable.garbageBytes,
+		MemoryBytes:   v.memoryBytes(),
+		GarbageBytes:  v.garbageBytes - durable.garbageBytes,
 	}
 }
 
@@ -184,6 +200,7 @@ func (e *Engine) Close() error {
 	if e.closed.Swap(true) {
 		return fmt.Errorf("memory: close: %w", engine.ErrClosed)
 	}
+
 	err := e.flushUpTo(e.current.Load().seq)
 	if cerr := e.dir.Close(); cerr != nil {
 		err = errors.Join(err, fmt.Errorf("memory: close %s: %w", e.name, cerr))
@@ -238,6 +255,7 @@ func (s *snapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) 
 	if err != nil {
 		return err
 	}
+
 	if hi != nil && bytes.Compare(lo, hi) >= 0 {
 		return nil
 	}
@@ -272,8 +290,15 @@ func Driver() engine.Driver {
 // wraps fs.ErrNotExist if there is no checkpoint, and engine.ErrCorrupt if one is damaged.
 func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 	opts = withDefaults(opts)
-	e := &Engine{name: dir, dir: &directory{fsys: opts.Files, path: dir}, log: opts.Logger, copied: opts.Copied,
-		writeToken: make(chan struct{}, 1), readOnly: true}
+	e := &Engine{
+		name:       dir,
+		dir:        &directory{fsys: opts.Files, path: dir},
+		log:        opts.Logger,
+		copied:     opts.Copied,
+		writeToken: make(chan struct{}, 1),
+		readOnly:   true,
+	}
+
 	v, err := e.loadNewest()
 	if err == nil && e.number == 0 {
 		err = fmt.Errorf("there is no checkpoint in it: %w", fs.ErrNotExist)
@@ -281,6 +306,7 @@ func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 	if err != nil {
 		return nil, fmt.Errorf("memory: open %s: %w", dir, err)
 	}
+
 	e.current.Store(v)
 	e.durable.Store(v)
 	e.writeToken <- struct{}{}

@@ -17,8 +17,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
-// A checkpoint has its final name only after its bytes are synced; until then it has the suffix
-// too.
+// A checkpoint gets its final name only after its bytes are synced. Until then it has no name, or a
+// name that ends in unfinishedSuffix.
 const (
 	checkpointPrefix = "checkpoint-"
 	unfinishedSuffix = ".tmp"
@@ -41,10 +41,13 @@ func parseCheckpointName(name string) (number uint64, ok bool) {
 // checkpoints with later changes, in order.
 type chain struct {
 	files []checkpointFile
+
 	// changedBytes is the size of all files but the first, in bytes.
 	changedBytes int64
+
 	// contentBytes is the size of the keys and values in the first file, without compression.
 	contentBytes int64
+
 	// oldFormat says that the first file has the old format. The next checkpoint must then be a
 	// full one, because a program that only knows the old format would ignore files with changes.
 	oldFormat bool
@@ -102,7 +105,8 @@ const maxFiles = 1000
 // there is no file to which changes can be added, if the changes have become large or many, or if
 // much of the first file's content was removed.
 func (c *chain) needsFullCheckpoint(v *version) bool {
-	return len(c.files) == 0 || c.oldFormat || c.changedBytes > c.files[0].size/changedShare ||
+	return len(c.files) == 0 || c.oldFormat ||
+		c.changedBytes > c.files[0].size/changedShare ||
 		len(c.files) >= maxFiles ||
 		v.size < c.contentBytes/changedShare
 }
@@ -116,14 +120,17 @@ func (e *Engine) loadAndClean() (*version, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	// If a crash followed the rename of the newest checkpoint, its name may not be durable. The
 	// name must be durable before older checkpoints are removed, and before GetDurable returns data
 	// of this checkpoint.
 	if err := e.dir.Sync(); err != nil {
 		return nil, fmt.Errorf("sync the directory: %w", err)
 	}
+
 	err = e.removeObsolete()
-	e.copied = false // from now on, obsolete files may stay for a while, so that other programs can copy the directory
+	// From now on, obsolete files may be retained, so that other programs can copy the directory.
+	e.copied = false
 	return v, err
 }
 
@@ -143,6 +150,7 @@ func (e *Engine) loadNewest() (*version, error) {
 	if len(complete) == 0 {
 		return &version{root: &node{}}, nil
 	}
+
 	slices.Sort(complete)
 	e.number = complete[len(complete)-1]
 	numbers, err := e.chainNumbers(e.number)
@@ -154,6 +162,7 @@ func (e *Engine) loadNewest() (*version, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	l := checkpointLoader{engine: e, begun: time.Now()}
 	l.reported = l.begun
 	for _, number := range numbers {
@@ -161,12 +170,16 @@ func (e *Engine) loadNewest() (*version, error) {
 			return nil, fmt.Errorf("checkpoint file %s: %w", checkpointName(number), err)
 		}
 	}
+
 	v := l.currentVersion()
 	e.chainBytes.Store(e.chain.totalBytes())
 	e.fullBytes.Store(e.chain.estimateFullBytes(v))
-	e.log.Info("loaded checkpoint", zap.String("directory", e.name), zap.Int("files", len(numbers)),
+	e.log.Info("loaded checkpoint",
+		zap.String("directory", e.name),
+		zap.Int("files", len(numbers)),
 		zap.Int("keys", v.count),
-		zap.Int64("file-bytes", e.chain.totalBytes()), zap.Int64("content-bytes", v.size),
+		zap.Int64("file-bytes", e.chain.totalBytes()),
+		zap.Int64("content-bytes", v.size),
 		zap.Duration("took", time.Since(l.begun)))
 	return v, nil
 }
@@ -187,6 +200,7 @@ func (e *Engine) chainNumbers(number uint64) ([]uint64, error) {
 		if err := closeFile(); err != nil {
 			return nil, fmt.Errorf("checkpoint file %s: %w", checkpointName(number), err)
 		}
+
 		if number = r.parent.number; number == 0 {
 			return numbers, nil
 		}
@@ -218,6 +232,7 @@ type checkpointLoader struct {
 	leaves []*node
 	count  int
 	size   int64
+
 	// edit is the tree to which the changes in later files are applied. It is nil until there are
 	// any.
 	edit *edit
@@ -229,24 +244,29 @@ func (l *checkpointLoader) loadFile(number uint64) error {
 	if err != nil {
 		return err
 	}
+
 	c := &l.engine.chain
 	if r.parent.number != c.lastFile().number || r.parent.checksum != c.lastFile().checksum {
 		return errors.Join(r.corruptError("it changes a checkpoint %d that is not the one in this directory",
 			r.parent.number), closeFile())
 	}
+
 	before := c.totalBytes()
 	err = r.readBlocks(func(d *decodedBlock) {
 		l.addBlock(d)
 		if time.Since(l.reported) >= progressInterval {
 			l.reported = time.Now()
-			l.engine.log.Info("loading checkpoint", zap.String("directory", l.engine.name),
+			l.engine.log.Info("loading checkpoint",
+				zap.String("directory", l.engine.name),
 				zap.String("file", checkpointName(number)),
-				zap.Int64("bytes", before+r.offset), zap.Duration("took", time.Since(l.begun)))
+				zap.Int64("bytes", before+r.offset),
+				zap.Duration("took", time.Since(l.begun)))
 		}
 	})
 	if err = errors.Join(err, closeFile()); err != nil {
 		return err
 	}
+
 	if len(c.files) == 0 { // this was the full checkpoint
 		c.files, c.contentBytes, c.oldFormat = []checkpointFile{r.fileRead(number)}, l.size, r.format < formatVersion
 		return nil
@@ -262,9 +282,11 @@ func (l *checkpointLoader) addBlock(d *decodedBlock) {
 		l.count, l.size = l.count+d.count, l.size+d.size
 		return
 	}
+
 	if l.edit == nil {
 		l.edit = &edit{version: *l.currentVersion(), gen: loadedGen}
 	}
+
 	for _, o := range d.operations {
 		if o.removed {
 			l.edit.delete(o.key)
@@ -274,7 +296,7 @@ func (l *checkpointLoader) addBlock(d *decodedBlock) {
 	}
 }
 
-// currentVersion returns the version that the files loaded so far make.
+// currentVersion returns the version that results from the files loaded so far.
 func (l *checkpointLoader) currentVersion() *version {
 	if l.edit != nil {
 		return l.edit.publish()
@@ -288,15 +310,17 @@ func (e *Engine) removeObsolete() error {
 	if err != nil {
 		return fmt.Errorf("list: %w", err)
 	}
+
 	for _, name := range names {
 		number, complete := parseCheckpointName(name)
 		_, ours := parseCheckpointName(strings.TrimSuffix(name, unfinishedSuffix))
 		if !ours || complete && e.chain.containsFile(number) {
 			continue
 		}
+
 		remove := e.dir.Remove
-		// at once, because the next start will not know that this was a copy, and would load a
-		// newer, incomplete checkpoint
+		// In a copy, remove at once. The next start does not know that this was a copy, and would
+		// load a newer, incomplete checkpoint.
 		if e.copied {
 			remove = e.dir.RemoveNow
 		}
@@ -304,6 +328,7 @@ func (e *Engine) removeObsolete() error {
 			return fmt.Errorf("remove %s: %w", name, err)
 		}
 	}
+
 	if e.copied {
 		return e.dir.Sync()
 	}
@@ -318,9 +343,12 @@ type directory struct {
 	fsys files.System
 	path string
 	lock files.File // nil if the directory is only read
+
 	// retainer removes files later; nil removes them at once.
 	retainer *files.Retainer
-	// retained are the names that the retainer has. List drops those of files that are gone.
+
+	// retained holds the names that were passed to the retainer. List drops those of files that are
+	// gone.
 	retained map[string]bool
 }
 
@@ -330,6 +358,7 @@ func openDirectory(path string, opts Options) (*directory, error) {
 	if err := files.MkdirAllDurably(fsys, path); err != nil {
 		return nil, engine.WithAdvice(fmt.Errorf("create: %w", err))
 	}
+
 	lock, err := fsys.Lock(filepath.Join(path, lockName), os.O_RDWR|os.O_CREATE, files.FileMode)
 	if errors.Is(err, files.ErrLocked) {
 		return nil, fmt.Errorf("in use by another process, stop it first: %w", err)
@@ -337,6 +366,7 @@ func openDirectory(path string, opts Options) (*directory, error) {
 	if err != nil {
 		return nil, engine.WithAdvice(fmt.Errorf("lock: %w", err))
 	}
+
 	d := &directory{fsys: fsys, path: path, lock: lock}
 	if opts.Retain {
 		d.retainer, d.retained = files.NewRetainer(opts.Logger, fsys.Remove, opts.Free), map[string]bool{}
@@ -372,6 +402,7 @@ func (d *directory) Remove(name string) error {
 	if d.retained[name] {
 		return nil
 	}
+
 	info, err := d.fsys.Stat(path)
 	if err != nil {
 		return err
@@ -388,6 +419,7 @@ func (d *directory) List() ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	names, retained := make([]string, 0, len(entries)), map[string]bool{}
 	for _, e := range entries {
 		names = append(names, e.Name())

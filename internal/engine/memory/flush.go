@@ -15,9 +15,12 @@ import (
 // callers share checkpoints: one that begins after a call also serves that call. A failed Flush
 // loses nothing and may be repeated.
 func (e *Engine) Flush() error {
+	// Read the target before waiting for the token. A checkpoint that another caller writes
+	// meanwhile may include it.
 	want := e.current.Load().seq
 	<-e.writeToken
 	defer func() { e.writeToken <- struct{}{} }()
+
 	if err := e.checkWritable("flush"); err != nil {
 		return err
 	}
@@ -32,6 +35,7 @@ func (e *Engine) Compact() error {
 	if err := e.checkWritable("compact"); err != nil {
 		return err
 	}
+
 	v := e.current.Load()
 	if v.seq == e.durable.Load().seq && len(e.chain.files) < 2 && !e.chain.oldFormat {
 		return nil // the only file is already a full checkpoint of v
@@ -61,6 +65,7 @@ func (e *Engine) flushUpTo(want uint64) error {
 	if e.durable.Load().seq >= want {
 		return nil
 	}
+
 	v := e.current.Load()
 	whole := e.chain.needsFullCheckpoint(v)
 	if whole && len(e.chain.files) > 0 && !e.chain.oldFormat && !e.hasSpace(e.chain.estimateFullBytes(v)) {
@@ -94,12 +99,16 @@ func (e *Engine) writeCheckpoint(v *version, whole bool) error {
 	if whole {
 		old = nil
 	}
+
 	e.number++
 	f, err := e.writeFile(v, old)
 	if err != nil {
 		return engine.WithAdvice(fmt.Errorf("memory: flush %s to %s: %w", e.name, checkpointName(e.number), err))
 	}
+
+	// The file and its name are durable, so GetDurable may return v and older files may be removed.
 	e.durable.Store(v)
+
 	if whole {
 		e.extraBytes.Add(e.chain.totalBytes())
 		e.chain = chain{files: []checkpointFile{f}, contentBytes: v.size}
@@ -108,6 +117,7 @@ func (e *Engine) writeCheckpoint(v *version, whole bool) error {
 	}
 	e.chainBytes.Store(e.chain.totalBytes())
 	e.fullBytes.Store(e.chain.estimateFullBytes(v))
+
 	if err := e.removeObsolete(); err != nil {
 		// The data is safe. The next flush tries again, and until then Stats includes the space.
 		e.log.Warn("cannot remove old checkpoints", zap.String("directory", e.name), zap.Error(err))
@@ -125,16 +135,22 @@ const syncIntervalBytes = 16 << 20
 // or all of v if old is nil. The file gets its final name only when it is complete and synced.
 func (e *Engine) writeFile(v, old *version) (_ checkpointFile, err error) {
 	name := checkpointName(e.number)
+
 	f, err := e.dir.Create(name + unfinishedSuffix)
 	if err != nil {
 		return checkpointFile{}, fmt.Errorf("create: %w", err)
 	}
+
 	out := &meteredFile{f: f, meter: &e.extraBytes}
 	defer out.subtractSize() // extraBytes has the size only while the file is written
+
 	total, err := e.encodeCheckpoint(out, v, old)
 	if err != nil {
 		return checkpointFile{}, errors.Join(err, f.Discard())
 	}
+
+	// encodeCheckpoint has synced the content, so a crash cannot leave a partial file under the
+	// final name. The name itself is durable only after the directory is synced.
 	if err := e.dir.Publish(f, name); err != nil {
 		return checkpointFile{}, errors.Join(fmt.Errorf("name: %w", err), f.Close())
 	}
@@ -154,22 +170,28 @@ func (e *Engine) encodeCheckpoint(out *meteredFile, v, old *version) (total uint
 	if old != nil {
 		parent = e.chain.lastFile()
 	}
+
 	c, err := newCheckpointWriter(out, e.number, parent)
 	if err != nil {
 		return 0, fmt.Errorf("write: %w", err)
 	}
+
 	begun := time.Now()
 	reported := begun
 	add := func(key, value []byte, removed bool) error {
 		if c.count%progressCheckEntries == 0 && time.Since(reported) >= progressInterval {
 			reported = time.Now()
-			e.log.Info("writing checkpoint", zap.String("directory", e.name),
+			e.log.Info("writing checkpoint",
+				zap.String("directory", e.name),
 				zap.String("file", checkpointName(e.number)),
-				zap.Uint64("keys", c.count), zap.Int("keys-in-all", v.count), zap.Int64("bytes", out.written),
+				zap.Uint64("keys", c.count),
+				zap.Int("keys-in-all", v.count),
+				zap.Int64("bytes", out.written),
 				zap.Duration("took", time.Since(begun)))
 		}
 		return c.add(key, value, removed)
 	}
+
 	if old != nil {
 		err = v.forEachChange(old, add)
 	} else {
@@ -184,13 +206,14 @@ func (e *Engine) encodeCheckpoint(out *meteredFile, v, old *version) (total uint
 	if err != nil {
 		return 0, fmt.Errorf("write: %w", err)
 	}
+
 	if err := out.f.Sync(); err != nil {
 		return 0, fmt.Errorf("sync: %w", err)
 	}
 	return c.checksum, nil
 }
 
-// progressCheckEntries is the number of entries between two looks at the clock.
+// progressCheckEntries is the number of entries between two readings of the clock.
 const progressCheckEntries = 1024
 
 // forEachChange calls fn, in ascending order, for every key that was changed or removed between old
@@ -212,8 +235,12 @@ func (v *version) forEachChange(old *version, fn func(key, value []byte, removed
 		_, is := shared[n]
 		return is
 	})}
+
 	now.skipEmptyLeaves()
 	before.skipEmptyLeaves()
+
+	// Merge both lists in key order. Values are immutable, so the same address and length mean that
+	// a value has not changed.
 	for !now.done() || !before.done() {
 		order := now.compare(&before)
 		var err error
@@ -226,6 +253,7 @@ func (v *version) forEachChange(old *version, fn func(key, value []byte, removed
 		if err != nil {
 			return err
 		}
+
 		if order <= 0 {
 			now.advance()
 		}

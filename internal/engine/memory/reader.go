@@ -32,7 +32,7 @@ type checkpointReader struct {
 	r        *bufio.Reader
 	format   uint32
 	parent   checkpointFile   // the file whose entries this one changes; zero if this one has all entries
-	checksum uint32           // of all that the total checksum covers, as far as it was read
+	checksum uint32           // the total checksum of the bytes read so far
 	offset   int64            // the number of bytes that were read
 	head     [headerSize]byte // the buffer of readFixed
 	round    []*block
@@ -40,10 +40,11 @@ type checkpointReader struct {
 	last     []byte // the last key so far
 }
 
-// block is one block that is being read and decoded.
+// block is one block that is being read and decoded. Its buffers are reused in each round. While
+// decodeBlocks runs, one of its goroutines owns the block.
 type block struct {
 	stored   bytes.Buffer
-	raw      uint32
+	raw      uint32 // the uncompressed size, 0 if the block is not compressed
 	want     uint32 // the checksum in the file
 	crc      uint32 // the computed checksum of the header, without the content
 	end      int64  // the offset behind the block
@@ -122,6 +123,7 @@ func (c *checkpointReader) readHeader(number uint64) error {
 	if binary.LittleEndian.Uint32(h[20:]) != crc32.Checksum(h[:20], castagnoli) {
 		return c.corruptError("header checksum does not match")
 	}
+
 	c.format = binary.LittleEndian.Uint32(h[8:])
 	if c.format != formatV1 && c.format != formatVersion {
 		return fmt.Errorf("%w %d, this program reads up to %d: start the version that wrote it", errUnknownFormat,
@@ -130,10 +132,13 @@ func (c *checkpointReader) readHeader(number uint64) error {
 	if n := binary.LittleEndian.Uint64(h[12:]); n != number {
 		return c.corruptError("it is checkpoint %d under the name of %d", n, number)
 	}
+
 	c.updateChecksum(h)
 	if c.format == formatV1 {
 		return nil
 	}
+
+	// The rest of the header names the parent.
 	if h, err = c.readFixed(headerSize - sharedHeader); err != nil {
 		return err
 	}
@@ -142,6 +147,7 @@ func (c *checkpointReader) readHeader(number uint64) error {
 		return c.corruptError("header checksum does not match")
 	}
 	c.updateChecksum(h[12:])
+
 	c.parent = checkpointFile{number: binary.LittleEndian.Uint64(h), checksum: binary.LittleEndian.Uint32(h[8:])}
 	if c.parent.number >= number {
 		return c.corruptError("it changes checkpoint %d, which is not before it", c.parent.number)
@@ -161,6 +167,7 @@ func (c *checkpointReader) readBlocks(take func(*decodedBlock)) error {
 	for range min(roundPerProcessor*runtime.GOMAXPROCS(0), maxRound) {
 		c.round = append(c.round, &block{})
 	}
+
 	for {
 		n, last, err := c.fillRound()
 		c.decodeBlocks(c.round[:n]) // also after an error, because an earlier block may be damaged as well
@@ -172,6 +179,7 @@ func (c *checkpointReader) readBlocks(take func(*decodedBlock)) error {
 				return err
 			}
 		}
+
 		if err != nil {
 			return err
 		}
@@ -200,6 +208,7 @@ func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 	if err != nil {
 		return false, err
 	}
+
 	c.updateChecksum(h)
 	length := binary.LittleEndian.Uint32(h)
 	if length == 0 {
@@ -209,6 +218,7 @@ func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 	if length > maxEntrySize+blockSize {
 		return false, c.corruptError("block of %d bytes", length)
 	}
+
 	if c.format > formatV1 {
 		if h, err = c.readFixed(4); err != nil {
 			return false, err
@@ -219,11 +229,13 @@ func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 			return false, c.corruptError("block of %d bytes, packed", b.raw)
 		}
 	}
+
 	if h, err = c.readFixed(4); err != nil {
 		return false, err
 	}
 	c.updateChecksum(h)
 	b.want = binary.LittleEndian.Uint32(h)
+
 	if err := c.readContent(&b.stored, int64(length)); err != nil {
 		return false, err
 	}
@@ -242,6 +254,7 @@ func (c *checkpointReader) decodeBlocks(blocks []*block) {
 			blocks[i].decode(c.format, c.parent.number == 0)
 		}
 	}
+
 	var others sync.WaitGroup
 	for range min(runtime.GOMAXPROCS(0), len(blocks)) - 1 {
 		others.Go(work)
@@ -259,6 +272,7 @@ func (b *block) decode(format uint32, whole bool) {
 		b.err = corruptBefore(b.end, "block checksum does not match")
 		return
 	}
+
 	if b.raw > 0 {
 		if n, err := s2.DecodedLen(content); err != nil || n != int(b.raw) {
 			b.err = corruptBefore(b.end, "packed block of %d bytes, not %d", n, b.raw)
@@ -271,6 +285,7 @@ func (b *block) decode(format uint32, whole bool) {
 		}
 		content = b.unpacked
 	}
+
 	if err := b.entries.decodeEntries(content, format, whole); err != nil {
 		b.err = corruptBefore(b.end, "%v", err)
 	}
@@ -295,6 +310,7 @@ func (c *checkpointReader) readFooter() error {
 	if err != nil {
 		return err
 	}
+
 	c.updateChecksum(f[:8])
 	if n := binary.LittleEndian.Uint64(f); n != c.count {
 		return c.corruptError("%d entries, the footer says %d", c.count, n)
@@ -302,6 +318,7 @@ func (c *checkpointReader) readFooter() error {
 	if binary.LittleEndian.Uint32(f[8:]) != c.checksum {
 		return c.corruptError("total checksum does not match")
 	}
+
 	switch _, err := c.r.ReadByte(); {
 	case err == nil:
 		return c.corruptError("bytes after the footer")
@@ -322,10 +339,12 @@ type operation struct {
 type decodedBlock struct {
 	leaves     []*node
 	operations []operation
-	// first and last are keys that may be parts of the block.
+
+	// first and last are the block's first and last key. They may point into the block's buffers.
 	first, last []byte
 	count       int
-	// size is the bytes of all keys and values.
+
+	// size is the total size of the keys and values, in bytes.
 	size int64
 }
 
@@ -350,12 +369,14 @@ func (d *decodedBlock) decodeEntries(b []byte, format uint32, whole bool) error 
 		if format > formatV1 && !removed {
 			vlen-- // the length is stored plus 1, because 0 stands for a removed key
 		}
+
 		b = b[n+m:]
 		if klen == 0 || klen > maxKeySize || klen > uint64(len(b)) || vlen > uint64(len(b))-klen {
 			return fmt.Errorf("entry of %d and %d bytes in %d", klen, vlen, len(b))
 		}
 		key, value := b[:klen:klen], bytes.Clone(b[klen:klen+vlen])
 		b = b[klen+vlen:]
+
 		switch {
 		case bytes.Compare(d.last, key) >= 0:
 			return errors.New("keys out of order")
@@ -366,6 +387,7 @@ func (d *decodedBlock) decodeEntries(b []byte, format uint32, whole bool) error 
 		default:
 			d.appendEntry(key, value)
 		}
+
 		if d.count == 0 {
 			d.first = key
 		}
@@ -390,6 +412,7 @@ func (d *decodedBlock) appendEntry(key, value []byte) {
 		}
 		d.leaves = append(d.leaves, n)
 	}
+
 	n.keys = append(n.keys, key...)
 	n.slots = append(n.slots,
 		slot{value: unsafe.SliceData(value), length: uint32(len(value)), end: uint32(len(n.keys))})
@@ -404,6 +427,7 @@ func buildVersion(leaves []*node, count int, size int64) *version {
 	for _, n := range leaves {
 		level = append(level, child{n, bytes.Clone(n.key(0))})
 	}
+
 	for len(level) > 1 {
 		var above []child
 		for len(level) > 0 {
@@ -415,6 +439,7 @@ func buildVersion(leaves []*node, count int, size int64) *version {
 		}
 		level = above
 	}
+
 	if len(level) == 1 {
 		v.root = level[0].node
 	}

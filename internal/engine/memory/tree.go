@@ -10,11 +10,14 @@ import (
 // A version is an immutable tree.
 type version struct {
 	root *node
+
 	// seq counts the commits since Open. It orders the versions of one engine.
 	seq uint64
+
 	// count is the number of entries, size the bytes of their keys and values.
 	count int
 	size  int64
+
 	// garbageBytes is the memory of all entries that commits since Open have removed or
 	// overwritten, in bytes.
 	garbageBytes int64
@@ -23,9 +26,11 @@ type version struct {
 // memoryBytes returns the approximate memory of the version, in bytes.
 func (v *version) memoryBytes() int64 { return v.size + int64(v.count)*entryOverhead }
 
-// An edit makes the next version from the present one. It copies each node that it changes, once.
+// An edit builds the next version from the current one. It copies each node that it changes, once.
 type edit struct {
 	version
+
+	// gen is the generation of the nodes that the edit owns and may change in place.
 	gen uint64
 }
 
@@ -50,11 +55,13 @@ func (e *edit) mutableNode(n *node, more bool) *node {
 	if n.gen == e.gen {
 		return n
 	}
+
 	c := &node{gen: e.gen, insertHint: n.insertHint}
 	if !n.leaf() {
 		c.children = append(make([]child, 0, maxEntries), n.children...)
 		return c
 	}
+
 	keys, slots := len(n.keys), len(n.slots)
 	if more {
 		keys, slots = keyCapacity(n), maxEntries
@@ -85,6 +92,7 @@ func (e *edit) put(key, value []byte) {
 	if right == nil {
 		return
 	}
+
 	root := &node{gen: e.gen, children: make([]child, 0, maxEntries)}
 	root.children = append(root.children, child{node: e.root}, child{right, bound})
 	e.root = root
@@ -115,12 +123,14 @@ func (e *edit) insertEntry(n *node, key, value []byte) (right *node, bound []byt
 		n.set(i, value)
 		return nil, nil
 	}
+
 	e.count++
 	e.size += int64(len(key) + len(value))
 	if len(n.slots) < maxEntries {
 		n.insert(i, key, value)
 		return nil, nil
 	}
+
 	at, left := n.splitAt(i)
 	right = &node{gen: e.gen, slots: make([]slot, 0, maxEntries), keys: make([]byte, 0, keyCapacity(n))}
 	right.appendFrom(n, at)
@@ -140,6 +150,7 @@ func (e *edit) insertChild(n *node, i int, c child) (right *node, bound []byte) 
 		n.insertHint = i + 1
 		return nil, nil
 	}
+
 	at, left := n.splitAt(i)
 	right = &node{gen: e.gen, children: make([]child, 0, maxEntries)}
 	right.children = append(right.children, n.children[at:]...)
@@ -189,6 +200,7 @@ func (e *edit) removeBelow(n *node, key []byte) {
 		n.remove(i)
 		return
 	}
+
 	i := n.childIndex(key)
 	n.children[i].node = e.mutableNode(n.children[i].node, false)
 	e.removeBelow(n.children[i].node, key)
@@ -208,6 +220,7 @@ func (e *edit) rebalanceChild(n *node, i int) {
 		n.children = slices.Delete(n.children, i, i+1)
 		return
 	}
+
 	for _, left := range []int{i - 1, i} {
 		if left < 0 || left+1 >= len(n.children) {
 			continue
@@ -238,6 +251,7 @@ func (e *edit) joinChildren(n *node, left int) {
 		a.children = append(a.children, b.node.children...)
 		a.children[at].bound = b.bound // it was the first child of its node, whose own bound is not used
 	}
+
 	n.children[left].node = a
 	n.children = slices.Delete(n.children, left+1, left+2)
 }
@@ -252,12 +266,12 @@ func (e *edit) collapseRoot() {
 	}
 }
 
-// maxEntries is the most entries of a leaf and the most children of an inner node. A commit copies
-// one node a level, so small nodes make small commits cheap and large ones make scans cheap and
-// waste less.
+// maxEntries is the maximum number of entries of a leaf, and of children of an inner node. A commit
+// copies one node per level, so small nodes make small commits cheap. Large nodes make scans cheap
+// and waste less memory.
 const maxEntries = 32
 
-// maxKeySize limits a key, in bytes: all keys of a leaf together must be counted by 32 bits.
+// maxKeySize limits a key, in bytes. The total size of a leaf's keys must fit into 32 bits.
 const maxKeySize = 1 << 26
 
 // A node belongs to the edit whose generation it carries. That edit may change the node; all other
@@ -270,15 +284,16 @@ const maxKeySize = 1 << 26
 //	        slots  [end of key0, value0] [end of key1, value1] [end of key2, value2]
 //	inner   children, at least one; slots and keys are nil
 //
-// Keys are copied into the leaf and a value is a bare pointer with a length: two slices would cost
-// 48 bytes an entry and an allocation for each key, and the collector would follow twice as many
-// pointers.
+// Keys are copied into the leaf, and a value is a bare pointer with a length. Two slices would cost
+// 48 bytes per entry and an allocation per key. The garbage collector would also follow twice as
+// many pointers.
 type node struct {
 	gen      uint64
 	keys     []byte
 	slots    []slot
 	children []child
-	// insertHint is the place after the last insertion, a hint for splitAt.
+
+	// insertHint is the index after the last insertion, a hint for splitAt.
 	insertHint int
 }
 
@@ -379,6 +394,7 @@ func (n *node) ascend(lo, hi []byte, fn func(key, value []byte) bool) bool {
 		}
 		return true
 	}
+
 	for i := n.childIndex(lo); i < len(n.children); i++ {
 		if i > 0 && hi != nil && bytes.Compare(n.children[i].bound, hi) >= 0 {
 			return true
@@ -408,6 +424,7 @@ func (n *node) descend(lo, hi []byte, fn func(key, value []byte) bool) bool {
 		}
 		return true
 	}
+
 	i := len(n.children) - 1
 	if hi != nil {
 		i = n.childIndex(hi)
