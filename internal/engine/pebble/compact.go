@@ -17,6 +17,7 @@ func (e *Engine) Compact() error {
 		return err
 	}
 	defer e.gate.Leave()
+
 	failing := e.events.compactionFailed()
 	c := e.startCompaction()
 	select {
@@ -38,7 +39,7 @@ func (e *Engine) Compact() error {
 type compaction struct {
 	cancel context.CancelFunc // must not be called before the scheduler is stopped
 	done   chan struct{}      // closed when it has ended
-	err    error
+	err    error              // may be read after done is closed
 }
 
 // startCompaction starts a compaction of all data and returns it without waiting. If one is
@@ -46,6 +47,7 @@ type compaction struct {
 func (e *Engine) startCompaction() *compaction {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	if c := e.mu.compact; c != nil {
 		select {
 		case <-c.done:
@@ -53,6 +55,7 @@ func (e *Engine) startCompaction() *compaction {
 			return c
 		}
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	c := &compaction{cancel: cancel, done: make(chan struct{})}
 	e.mu.compact = c
@@ -66,10 +69,11 @@ func (e *Engine) startCompaction() *compaction {
 	return c
 }
 
-// cancelCompaction prevents further compactions, and ends the one that startCompaction has begun.
-// Usually it waits for its end. But while commits are stalled, Pebble's Compact waits as well and
-// ignores its context (v2.1.7, db.go: maybeInduceWriteStall). If an error has stopped the engine,
-// this may last for ever. So cancelCompaction then waits only for failedCloseTimeout.
+// cancelCompaction prevents further compactions, and cancels the one that startCompaction has
+// begun. Usually it waits until that one has ended. But while commits are stalled, Pebble's Compact
+// waits as well and ignores its context (v2.1.7, db.go: maybeInduceWriteStall). If an error has
+// stopped the engine, this may last for ever. So cancelCompaction then waits only for
+// failedCloseTimeout.
 func (e *Engine) cancelCompaction() {
 	e.events.scheduler.stopCompactions()
 	e.mu.Lock()
@@ -78,6 +82,7 @@ func (e *Engine) cancelCompaction() {
 	if c == nil {
 		return
 	}
+
 	c.cancel()
 	select {
 	case <-c.done:
@@ -86,6 +91,7 @@ func (e *Engine) cancelCompaction() {
 		return
 	case <-e.events.failure.Failed():
 	}
+
 	select {
 	case <-c.done:
 	case <-time.After(failedCloseTimeout):
@@ -98,16 +104,26 @@ func (e *Engine) cancelCompaction() {
 // process ends with a panic that hides the reason. Apart from that, both schedulers run as many
 // compactions at a time as the database allows.
 type scheduler struct {
-	db           pebble.DBForCompaction
-	wake         chan struct{}
+	db pebble.DBForCompaction
+
+	// wake tells run that a compaction may be able to start. It buffers one signal.
+	wake chan struct{}
+
+	// Unregister closes closed to stop run. run closes done when it returns.
 	closed, done chan struct{}
+
 	// granting is held while grantCompactions starts compactions.
 	granting sync.Mutex
 
 	mu struct {
 		sync.Mutex
+
+		// allowed is true from allowCompactions until stopCompactions.
 		allowed bool
+
+		// running is the number of slots that are taken.
 		running int
+
 		// until is the end of the pause after a failed compaction: no compaction begins before.
 		// pause is the length of the last pause, 0 after a success.
 		until time.Time
@@ -158,9 +174,9 @@ func (s *scheduler) run() {
 	}
 }
 
-// stopCompactions prevents further compactions. The caller may then cancel a call of Pebble's
-// Compact that waits for its turn. Before, Pebble would panic if the scheduler started the
-// cancelled compaction.
+// stopCompactions prevents further compactions. Only afterwards may the caller cancel a call of
+// Pebble's Compact that waits for its turn. Pebble would panic if the scheduler started a cancelled
+// compaction.
 func (s *scheduler) stopCompactions() {
 	s.mu.Lock()
 	s.mu.allowed = false
@@ -235,17 +251,17 @@ func (s *scheduler) Unregister() {
 	<-s.done
 }
 
-// Done implements pebble.CompactionGrantHandle, as do those below.
+// Done implements pebble.CompactionGrantHandle.
 func (s *scheduler) Done() {
 	s.releaseSlot()
 	s.UpdateGetAllowedWithoutPermission()
 }
 
-// Started is of no interest.
+// Started implements pebble.CompactionGrantHandle. It does nothing.
 func (*scheduler) Started() {}
 
-// MeasureCPU is of no interest.
+// MeasureCPU implements pebble.CompactionGrantHandle. It does nothing.
 func (*scheduler) MeasureCPU(pebble.CompactionGoroutineKind) {}
 
-// CumulativeStats is of no interest.
+// CumulativeStats implements pebble.CompactionGrantHandle. It does nothing.
 func (*scheduler) CumulativeStats(pebble.CompactionGrantHandleStats) {}

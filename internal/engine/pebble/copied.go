@@ -29,8 +29,10 @@ import (
 type copiedFS struct {
 	vfs.FS
 	dir string
+
 	// hiddenMarkers are the markers of newer manifests.
 	hiddenMarkers []string
+
 	// manifest is the path of the manifest, of which only the first manifestBytes bytes are
 	// visible.
 	manifest      string
@@ -46,13 +48,14 @@ const maxCopyAttempts = 2000
 // manifest in use follow.
 const manifestMarker = markerPrefix + "manifest."
 
-// findCompleteState finds the newest state for which a copy has all files. It returns a directory
-// without a manifest unchanged.
+// findCompleteState finds the newest state for which a copy has all files. If the directory has no
+// manifest, the view shows it unchanged.
 func (o Options) findCompleteState(fs vfs.FS, dir string) (copiedFS, error) {
 	names, err := fs.List(dir)
 	if err != nil {
 		return copiedFS{}, err
 	}
+
 	markers := slices.DeleteFunc(names, func(name string) bool { return !strings.HasPrefix(name, manifestMarker) })
 	number := func(marker string) uint64 {
 		digits, _, _ := strings.Cut(strings.TrimPrefix(marker, manifestMarker), ".")
@@ -60,6 +63,9 @@ func (o Options) findCompleteState(fs vfs.FS, dir string) (copiedFS, error) {
 		return n
 	}
 	slices.SortFunc(markers, func(a, b string) int { return cmp.Compare(number(b), number(a)) })
+
+	// Try the manifests from the newest to the oldest, and within each the records from the last to
+	// the first.
 	var firstErr error // the reason why the newest state cannot be opened
 	for i, marker := range markers {
 		_, manifest, _ := strings.Cut(strings.TrimPrefix(marker, manifestMarker), ".")
@@ -74,6 +80,7 @@ func (o Options) findCompleteState(fs vfs.FS, dir string) (copiedFS, error) {
 		}
 		firstErr = cmp.Or(firstErr, err)
 	}
+
 	if firstErr != nil {
 		return copiedFS{}, fmt.Errorf("%w: a copy that was made while the engine was in use lacks files: %w",
 			engine.ErrCorrupt, firstErr)
@@ -89,6 +96,7 @@ func recordEnds(fs vfs.FS, name string) (ends []int64, err error) {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
+
 	for records := record.NewReader(f, 0); ; {
 		r, err := records.Next()
 		if err == nil {
@@ -122,6 +130,7 @@ func (c copiedFS) materialize() error {
 	if c.manifest == "" {
 		return nil
 	}
+
 	info, err := c.FS.Stat(c.manifest)
 	if err != nil {
 		return err
@@ -131,11 +140,13 @@ func (c copiedFS) materialize() error {
 			return fmt.Errorf("cut the manifest %s: %w", c.manifest, err)
 		}
 	}
+
 	for _, name := range c.hiddenMarkers {
 		if err := c.FS.Remove(c.PathJoin(c.dir, name)); err != nil {
 			return err
 		}
 	}
+
 	d, err := c.OpenDir(c.dir)
 	if err != nil {
 		return err
@@ -149,6 +160,7 @@ func (c copiedFS) truncateManifest() error {
 	if err != nil {
 		return err
 	}
+
 	short := c.manifest + ".tmp"
 	to, err := c.Create(short, vfs.WriteCategoryUnspecified)
 	if err == nil {
@@ -158,6 +170,7 @@ func (c copiedFS) truncateManifest() error {
 	if err = errors.Join(err, from.Close()); err != nil {
 		return err
 	}
+
 	return c.Rename(short, c.manifest)
 }
 
@@ -217,6 +230,7 @@ func checkMissingMarker(fs vfs.FS, dir string) error {
 	if err != nil {
 		return fmt.Errorf("list %s: %w", dir, err)
 	}
+
 	for _, name := range names {
 		if strings.HasSuffix(name, ".sst") {
 			return fmt.Errorf(
@@ -266,10 +280,12 @@ func checkManifest(fs vfs.FS, name string) error {
 	if err != nil {
 		return err
 	}
+
 	found, err := engine.FindManifestCorruption(f)
 	if err = errors.Join(err, f.Close()); err != nil {
 		return fmt.Errorf("read %s: %w", name, err)
 	}
+
 	if found.RecordsAfter > 0 {
 		return fmt.Errorf("%w: the manifest %s at offset %d", engine.ErrCorrupt, name, found.CorruptOffset)
 	}

@@ -1,4 +1,4 @@
-// Package pebble is the engine that keeps data on disk in a log-structured merge tree, by Pebble.
+// Package pebble is the engine that keeps data on disk in Pebble, a log-structured merge tree.
 //
 // Pebble's own log is off, because the raft log serves as one. A commit goes to the memtable, and
 // memtables become tables in the order in which they were filled. A flush writes the oldest ones,
@@ -31,18 +31,24 @@ type Engine struct {
 	name string
 	db   *pebble.DB
 	lock io.Closer
+
 	// retainer removes files later; nil removes them at once.
 	retainer *files.Retainer
-	events   *eventHandler
-	gate     *engine.Gate
+
+	events *eventHandler
+	gate   *engine.Gate
+
 	// ctx ends when Close begins. Calls of Compact that wait for a compaction then return.
 	ctx    context.Context
 	cancel context.CancelFunc
-	stats  engine.StatsCache
-	mu     struct {
+
+	stats engine.StatsCache
+
+	mu struct {
 		sync.Mutex
 		compact *compaction // the last one that startCompaction has begun
 	}
+
 	// readOnly says that OpenReadOnly has opened the engine, so nothing may be flushed.
 	readOnly bool
 }
@@ -76,10 +82,10 @@ func (e *Engine) wrapError(op string, err error) error {
 	}
 }
 
-// wrapOpenError is wrapError for errors of pebble.Open. Pebble does not report it as damage if a
-// file that the manifest names is missing or has the wrong length. wrapOpenError does. The
-// directory exists and is locked, so no other file can be missing. A wrong length is recognized by
-// the text of the error, which a test checks.
+// wrapOpenError is wrapError for errors of pebble.Open. It also reports corruption if a file that
+// the manifest names is missing or has the wrong length, which Pebble does not. The directory
+// exists and is locked, so no other file can be missing. A wrong length is recognized by the text
+// of the error, which a test checks.
 func (e *Engine) wrapOpenError(err error) error {
 	damaged := errors.Is(err, os.ErrNotExist) || strings.Contains(err.Error(), "object size mismatch")
 	if damaged && !pebble.IsCorruptionError(err) {
@@ -106,9 +112,11 @@ func (e *Engine) Commit(b *engine.Batch) error {
 		return err
 	}
 	defer e.gate.Leave()
+
 	if b.ByteSize() > maxBatchBytes {
 		return fmt.Errorf("pebble: commit: batch of %d bytes, the limit is %d", b.ByteSize(), maxBatchBytes)
 	}
+
 	batch := e.db.NewBatchWithSize(b.ByteSize())
 	err := fillBatch(batch, b.Ops())
 	if err == nil && !batch.Empty() {
@@ -139,8 +147,8 @@ func fillBatch(batch *pebble.Batch, ops []engine.Op) error {
 	return nil
 }
 
-// nonEmptyKey returns lo, or the lowest possible key if lo is empty. Pebble built for tests reads
-// the first byte of a key that it seeks.
+// nonEmptyKey returns lo, or the lowest possible key if lo is empty. In its test builds, Pebble
+// reads the first byte of a key that it seeks.
 func nonEmptyKey(lo []byte) []byte {
 	if len(lo) == 0 {
 		return []byte{0}
@@ -169,6 +177,7 @@ func (e *Engine) getValue(r pebble.Reader, key []byte) ([]byte, error) {
 	if err != nil {
 		return nil, e.wrapError("get", err)
 	}
+
 	value = bytes.Clone(value)
 	return value, e.wrapError("get", closer.Close())
 }
@@ -180,9 +189,11 @@ func (e *Engine) GetDurable(key []byte) ([]byte, error) {
 		return nil, err
 	}
 	defer e.gate.Leave()
+
 	if len(key) == 0 {
 		return nil, engine.ErrNotFound
 	}
+
 	it, err := e.db.NewIter(&pebble.IterOptions{
 		OnlyReadGuaranteedDurable: true,
 		LowerBound:                key,
@@ -191,6 +202,7 @@ func (e *Engine) GetDurable(key []byte) ([]byte, error) {
 	if err != nil {
 		return nil, e.wrapError("durable", err)
 	}
+
 	if !it.First() {
 		if err := it.Close(); err != nil {
 			return nil, e.wrapError("durable", err)
@@ -213,7 +225,7 @@ func (e *Engine) Flush() error {
 
 // flushMemtables flushes all memtables. It starts the flush on a separate goroutine, because
 // AsyncFlush blocks while too many memtables wait for a flush or too many tables for a compaction.
-// If that work fails, AsyncFlush may block for ever. So flushMemtables stops to wait for AsyncFlush
+// If that work fails, AsyncFlush may block for ever. So flushMemtables stops waiting for AsyncFlush
 // if the engine has failed, or when compactionFailed is closed. compactionFailed may be nil.
 func (e *Engine) flushMemtables(compactionFailed <-chan struct{}) error {
 	type result struct {
@@ -225,6 +237,7 @@ func (e *Engine) flushMemtables(compactionFailed <-chan struct{}) error {
 		flushed, err := e.db.AsyncFlush()
 		begun <- result{flushed, err}
 	}()
+
 	var flushed <-chan struct{}
 	select {
 	case r := <-begun:
@@ -239,6 +252,7 @@ func (e *Engine) flushMemtables(compactionFailed <-chan struct{}) error {
 		e.events.markStuck()
 		return fmt.Errorf("pebble: flush: the engine has stopped: %w", e.events.failure.Err())
 	}
+
 	select {
 	case <-flushed:
 		return nil
@@ -279,8 +293,10 @@ func (e *Engine) Snapshot() (engine.Snapshot, error) {
 // snapshot is an engine.Snapshot.
 type snapshot struct {
 	engine *Engine
-	// mu prevents that Close releases the snapshot during a Get, or at the beginning of a Scan.
-	// Later a Scan does not need it, because its iterator keeps the data that it reads.
+
+	// mu keeps Close from releasing the snapshot during a Get, or while a Scan creates its
+	// iterator. After that the Scan needs no lock, because the iterator pins the data that it
+	// reads.
 	mu struct {
 		sync.RWMutex
 		snap *pebble.Snapshot // nil when closed
@@ -317,16 +333,19 @@ func (s *snapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) 
 		return err
 	}
 	defer s.engine.gate.Leave()
+
 	lo = nonEmptyKey(lo)
 	if hi != nil && bytes.Compare(lo, hi) >= 0 {
 		// The range is empty. It is read all the same, because a closed snapshot must return an
 		// error.
 		hi = lo
 	}
+
 	it, err := s.newIterator(lo, hi)
 	if err != nil {
 		return s.engine.wrapError("scan", err)
 	}
+
 	first, next := it.First, it.Next
 	if reverse {
 		first, next = it.Last, it.Prev
@@ -341,6 +360,7 @@ func (s *snapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) 
 			break
 		}
 	}
+
 	return s.engine.wrapError("scan", errors.Join(err, it.Close()))
 }
 
@@ -350,6 +370,7 @@ func (s *snapshot) Close() error {
 		return fmt.Errorf("pebble: close snapshot: %w", engine.ErrClosed)
 	}
 	defer s.engine.gate.Leave()
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.mu.snap == nil {
@@ -368,6 +389,7 @@ func (e *Engine) Metrics() []engine.Metric {
 		return nil
 	}
 	defer e.gate.Leave()
+
 	m := e.db.Metrics()
 	var all []engine.Metric
 	gauge := func(name, help string, value float64) {
@@ -376,6 +398,7 @@ func (e *Engine) Metrics() []engine.Metric {
 	counter := func(name, help string, value float64) {
 		all = append(all, engine.Metric{Name: name, Help: help, Level: engine.NoLevel, Counter: true, Value: value})
 	}
+
 	for i := range m.Levels {
 		l := &m.Levels[i]
 		all = append(all,
@@ -387,6 +410,7 @@ func (e *Engine) Metrics() []engine.Metric {
 			},
 			engine.Metric{Name: "level_tables", Help: "Tables of a level.", Level: i, Value: float64(l.TablesCount)})
 	}
+
 	total := m.Total()
 	gauge("memtable_bytes", "Memory of what is not flushed, and of what is kept for reuse.",
 		float64(m.MemTable.Size+m.MemTable.ZombieSize))
@@ -403,6 +427,7 @@ func (e *Engine) Metrics() []engine.Metric {
 	gauge("garbage_bytes", "Bytes in tables that are deleted and not yet removed, an estimate.",
 		float64(m.Table.Garbage.PointDeletionsBytesEstimate+m.Table.Garbage.RangeDeletionsBytesEstimate))
 	gauge("read_runs", "Sorted runs that a scan merges.", float64(m.ReadAmp()))
+
 	stalls, stalled := e.events.stallStats()
 	counter("write_stalls_total", "How often commits have waited for flushes or compactions.", float64(stalls))
 	counter("write_stall_seconds_total", "How long commits have waited for flushes or compactions.", stalled.Seconds())

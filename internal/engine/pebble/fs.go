@@ -44,8 +44,8 @@ func (p privateFS) Unwrap() vfs.FS { return p.FS }
 
 // orderedFS makes the names of files, and the manifest, as durable as Pebble assumes.
 //
-// When names cannot be synced, Pebble panics on a goroutine of its own, which would end the process
-// without a message. orderedFS stops the engine instead.
+// If the sync of a directory fails, Pebble panics on one of its own goroutines, which would end the
+// process without a message. orderedFS stops the engine instead.
 //
 // Pebble creates a manifest, then the marker that names it, and syncs both names at once. On a file
 // system that does not keep names in the order of their creation, a power cut in between may leave
@@ -54,6 +54,7 @@ func (p privateFS) Unwrap() vfs.FS { return p.FS }
 type orderedFS struct {
 	vfs.FS
 	events *eventHandler
+
 	// retainer removes files later; nil removes them at once.
 	retainer *files.Retainer
 }
@@ -66,10 +67,12 @@ func (s orderedFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File
 	if err := s.syncBeforeMarker(name); err != nil {
 		return nil, err
 	}
+
 	f, err := s.FS.Create(name, category)
 	if err != nil {
 		return nil, err
 	}
+
 	switch base := s.PathBase(name); {
 	case strings.HasPrefix(base, "MANIFEST-"):
 		return &manifestFile{File: f}, nil
@@ -93,9 +96,11 @@ func (s orderedFS) syncBeforeMarker(name string) error {
 }
 
 // manifestFile refuses all writes after a write or a sync has failed. Pebble expects the process to
-// end then, but only the goroutine does, and it unlocks the manifest. Linux marks the pages of a
-// failed sync as clean, so they may be lost. An edit after a lost one would leave a damaged
-// manifest after the next start of the machine. Pebble calls one method at a time.
+// end then, but only the goroutine ends, and it unlocks the manifest. Linux marks the pages of a
+// failed sync as clean, so they may be lost. An edit that follows a lost one would leave a damaged
+// manifest after the next reboot.
+//
+// Pebble calls one method at a time, so failed needs no lock.
 type manifestFile struct {
 	vfs.File
 	failed error
@@ -130,6 +135,7 @@ func (s orderedFS) OpenDir(name string) (vfs.File, error) {
 	return stoppingDir{f, name, s.events}, nil
 }
 
+// stoppingDir is an open directory that stops the engine if its sync fails.
 type stoppingDir struct {
 	vfs.File
 	name   string
@@ -164,7 +170,7 @@ func (s orderedFS) Remove(name string) error {
 	return s.retainFile(name)
 }
 
-// retainFile has the retainer remove a file later.
+// retainFile passes a file to the retainer, which removes it later.
 func (s orderedFS) retainFile(name string) error {
 	info, err := s.Stat(name)
 	if err != nil {
@@ -194,9 +200,9 @@ const tableWriteBytes = 64 << 10
 // the file only after Close.
 type tableFile struct {
 	vfs.File
-	unwritten []byte
-	written   int64
-	failed    error
+	unwritten []byte // the buffer; at most tableWriteBytes
+	written   int64  // the number of bytes passed to File
+	failed    error  // the first write error; File is closed once it is set
 }
 
 func newTableFile(f vfs.File) *tableFile {

@@ -27,6 +27,7 @@ func Open(dir string, opts Options) (*Engine, error) {
 	if err := makeDirectory(fs, dir); err != nil {
 		return nil, engine.WithAdvice(fmt.Errorf("pebble: create %s: %w", dir, err))
 	}
+
 	lock, err := pebble.LockDirectory(dir, fs)
 	if advised := engine.WithAdvice(err); advised != err { //nolint:errorlint // whether there is advice
 		return nil, fmt.Errorf("pebble: lock %s: %w", dir, advised)
@@ -34,6 +35,7 @@ func Open(dir string, opts Options) (*Engine, error) {
 	if err != nil {
 		return nil, fmt.Errorf("pebble: lock %s: it is in use by another process, stop it first: %w", dir, err)
 	}
+
 	e := &Engine{name: dir, lock: lock, gate: engine.NewGate()}
 	e.ctx, e.cancel = context.WithCancel(context.Background())
 	e.events = newEventHandler(opts.Logger, opts.Fatal)
@@ -42,6 +44,7 @@ func Open(dir string, opts Options) (*Engine, error) {
 		e.cancel()
 		return nil, errors.Join(e.wrapOpenError(err), lock.Close())
 	}
+
 	if opts.Retain {
 		e.retainer = files.NewRetainer(e.events.log, fs.Remove, opts.Free)
 	}
@@ -53,6 +56,8 @@ func Open(dir string, opts Options) (*Engine, error) {
 		e.closeRetainer()
 		return nil, errors.Join(e.wrapOpenError(err), lock.Close())
 	}
+
+	// Compactions may start only now, see scheduler.
 	e.events.failure.MarkServing()
 	compactions.allowCompactions()
 	if err := e.events.failure.Err(); err != nil { // from before MarkServing, so that opts.Fatal was not called
@@ -93,6 +98,7 @@ func (e *Engine) openDB(opts *pebble.Options) (*pebble.DB, error) {
 		db, err := pebble.Open(e.name, opts)
 		opened <- result{db, err}
 	}()
+
 	select {
 	case r := <-opened:
 		return r.db, r.err
@@ -110,6 +116,7 @@ func makeDirectory(fs vfs.FS, dir string) error {
 	case err == nil || !errors.Is(err, os.ErrNotExist):
 		return err
 	}
+
 	parent := fs.PathDir(dir)
 	if parent != dir && parent != "." {
 		if err := makeDirectory(fs, parent); err != nil {
@@ -119,6 +126,7 @@ func makeDirectory(fs vfs.FS, dir string) error {
 	if err := fs.MkdirAll(dir, dirMode); err != nil {
 		return err
 	}
+
 	d, err := fs.OpenDir(parent)
 	if err != nil {
 		return err
@@ -140,32 +148,37 @@ func (e *Engine) Close() error {
 		return fmt.Errorf("pebble: close: %w", engine.ErrClosed)
 	}
 	defer e.closeRetainer()
+
 	e.cancel()
 	select {
 	case <-e.gate.Drained():
 	case <-e.events.failure.Failed():
 	}
+
 	var err error
 	if e.events.failure.Err() == nil && !e.readOnly {
-		// before cancelCompaction, because a flush may have to wait for compactions
+		// Flush before cancelCompaction, because a flush may have to wait for compactions.
 		err = e.flushMemtables(e.events.compactionFailed())
 	}
 	e.cancelCompaction()
+
 	if failure := e.events.failure.Err(); failure != nil {
 		err = fmt.Errorf("pebble: close: the engine has stopped: %w", failure)
 		select {
 		case <-e.gate.Drained():
 		case <-time.After(failedCloseTimeout):
-			// a call may wait for ever, such as a commit that waits for a flush; the database must
-			// stay open for it
+			// A call may block for ever, such as a commit that waits for a flush. The database must
+			// stay open for it.
 			return err
 		}
 	}
+
 	select {
 	case <-e.events.stuck: // closing the database could wait for ever
 		return err
 	default:
 	}
+
 	e.events.closing.Store(true)
 	return errors.Join(err, e.closeDB())
 }
@@ -201,9 +214,11 @@ func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 		inner = view
 	}
 	opts.FS = readOnlyFS{inner}
+
 	e := &Engine{name: dir, lock: noLock{}, gate: engine.NewGate(), readOnly: true}
 	e.ctx, e.cancel = context.WithCancel(context.Background())
 	e.events = newEventHandler(opts.Logger, nil)
+
 	switch desc, err := pebble.Peek(dir, opts.FS); {
 	case err != nil:
 		e.cancel()
@@ -216,6 +231,7 @@ func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 		e.cancel()
 		return nil, e.wrapOpenError(err)
 	}
+
 	popts := opts.pebbleOptions(e.events)
 	popts.FS, popts.ReadOnly = opts.FS, true
 	db, err := pebble.Open(dir, popts)
@@ -224,6 +240,7 @@ func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 		return nil, e.wrapOpenError(err)
 	}
 	e.db = db
+
 	e.events.failure.MarkServing()
 	if err := e.events.failure.Err(); err != nil {
 		return nil, errors.Join(err, e.Close())

@@ -27,20 +27,23 @@ import (
 // memtable becomes a table of its own (open.go: largeBatchThreshold).
 type Options struct {
 	engine.Options
+
 	// FS is the file system; nil means the operating system's.
 	FS vfs.FS
+
 	// manualOnly is for tests: only calls of Compact start compactions.
 	manualOnly bool
 }
 
 const (
 	// defaultCacheBytes holds the tables' indexes and the blocks around recent revisions. Only
-	// reads fill it: flushes and compactions go past it.
+	// reads fill the cache: flushes and compactions bypass it.
 	defaultCacheBytes = 16 << 20
 
-	// maxMemTableBytes is the largest and the default size of a memtable. Larger ones did not make
-	// BenchmarkLoad faster with values of 256 bytes, nor did it write fewer bytes. A member flushes
-	// every 10,000 entries or 64 MiB of log in any case. 10,000 such puts need just over 4 MiB.
+	// maxMemTableBytes is the largest and the default size of a memtable. With values of 256 bytes,
+	// larger memtables neither sped up BenchmarkLoad nor reduced the bytes written. A member
+	// flushes every 10,000 entries or 64 MiB of log in any case. 10,000 such puts need just over 4
+	// MiB.
 	maxMemTableBytes = 6 << 20
 
 	// formatVersion is the format that Pebble writes on disk. It is fixed so that a new Pebble does
@@ -51,20 +54,23 @@ const (
 	// garbage in them.
 	formatVersion = pebble.FormatTableFormatV6
 
-	// minMemTables is the smallest number of memtables that share Options.MemTables: one is filled,
-	// one is flushed, and one may wait before commits do. Pebble counts their bytes, those of large
-	// batches included (v2.1.7, db.go: maybeInduceWriteStall).
+	// minMemTables is the smallest number of memtables that share Options.MemTables: one is being
+	// filled, one is being flushed, and one more may wait for its flush before commits stall.
+	// Pebble counts their bytes, including those of large batches (v2.1.7, db.go:
+	// maybeInduceWriteStall).
 	minMemTables = 3
 
-	// Block sizes, in bytes. A value that is not resident is read by exact revision, which reads a
-	// block, allocates and clears memory for it, and decodes it: one of 4 KiB in 11.6 us of a
-	// processor where one of 8 KiB takes 14.2 and one of 32 KiB 28 (BenchmarkExactRead). The block
-	// cache holds the index blocks of about 15 GiB of tables. Beyond that a read often loads one:
-	// with 64 KiB it then takes 40 us of a processor, and with 256 KiB 94. A cached one costs the
-	// same with both.
+	// Block sizes, in bytes. A value that is not resident is read by exact revision. Such a read
+	// allocates and clears memory for a block, reads it and decodes it. That takes 11.6 us of CPU
+	// time with blocks of 4 KiB, 14.2 us with 8 KiB, and 28 us with 32 KiB (BenchmarkExactRead).
 	//
-	// Blocks are packed by Snappy, Pebble's default. Zstandard on the last level makes tables
-	// smaller by a third and more, but an exact read takes a third longer and a load a fifth.
+	// The block cache holds the index blocks of about 15 GiB of tables. With more data, a read
+	// often has to load an index block. It then takes 40 us with index blocks of 64 KiB, and 94 us
+	// with 256 KiB. A cached index block costs the same with both sizes.
+	//
+	// Blocks are compressed with Snappy, Pebble's default. Zstandard on the last level makes tables
+	// at least a third smaller. But an exact read then takes a third longer, and a load a fifth
+	// longer.
 	dataBlockBytes  = 4 << 10
 	indexBlockBytes = 64 << 10
 
@@ -72,18 +78,18 @@ const (
 	tableBytes = 64 << 20
 
 	// A flush adds two tables to L0: one with revisions and one with all other keys. L0 is
-	// compacted after four flushes. Commits are held up only at 24 runs, all of which a scan would
-	// have to merge.
+	// compacted after four flushes. Commits stall only at 24 runs, all of which a scan would have
+	// to merge.
 	l0CompactionTables = 8
 	l0CompactionRuns   = 4
 	l0StopRuns         = 24
 
-	// Data goes down a level once the first one below L0 has as much as a member of ordinary size
-	// holds.
+	// baseLevelBytes is the size of the first level below L0 at which data moves further down. It
+	// is about the data of a member of ordinary size.
 	baseLevelBytes = 512 << 20
 
-	// Compactions run one at a time, and two at a time when they fall behind: the machine is the
-	// raft log's and the clients' first.
+	// Compactions run one at a time, and two at a time when they fall behind. The raft log and the
+	// clients have priority.
 	minCompactions = 1
 	maxCompactions = 2
 
@@ -91,12 +97,12 @@ const (
 	// descriptors.
 	maxOpenFiles = 500
 
-	// syncBytes spreads the writing of a table, in bytes: the raft log's small syncs would wait
-	// behind the table's one.
+	// syncBytes is the number of bytes of a table between two syncs. The raft log's small syncs
+	// would wait behind one large sync.
 	syncBytes = 1 << 20
 
-	// deletionRate is how fast obsolete tables are removed, in bytes a second: some file systems
-	// stall the log's syncs on large removals.
+	// deletionRate limits the removal of obsolete tables, in bytes per second. Some file systems
+	// stall the log's syncs during large removals.
 	deletionRate = 512 << 20
 )
 
@@ -106,9 +112,10 @@ func (o Options) pebbleOptions(events *eventHandler) *pebble.Options {
 	memTables, cache := cmp.Or(o.MemTables, minMemTables*maxMemTableBytes), cmp.Or(o.BlockCache, defaultCacheBytes)
 	memTable := min(memTables/minMemTables, maxMemTableBytes)
 	listener := events.newListener()
+
 	p := &pebble.Options{
 		FS: o.FS,
-		// Memtables are accounted to the cache and would push the blocks out of it.
+		// Pebble charges memtables to the cache, so they would otherwise evict the blocks.
 		CacheSize:                   cache + memTables,
 		DisableWAL:                  true,
 		DisableAutomaticCompactions: o.manualOnly,
@@ -126,6 +133,7 @@ func (o Options) pebbleOptions(events *eventHandler) *pebble.Options {
 		EventListener:               &listener,
 		Logger:                      events,
 	}
+
 	p.Experimental.SpanPolicyFunc = splitAtRevisionsEnd
 	for i := range p.Levels {
 		p.Levels[i].Compression = func() *sstable.CompressionProfile { return sstable.SnappyCompression }
@@ -133,6 +141,7 @@ func (o Options) pebbleOptions(events *eventHandler) *pebble.Options {
 		p.Levels[i].IndexBlockSize = indexBlockBytes
 		p.TargetFileSizes[i] = tableBytes
 	}
+
 	// The output of a flush is soon rewritten by a compaction. Compressing it took 3 to 5 % of the
 	// time of puts.
 	p.Levels[0].Compression = func() *sstable.CompressionProfile { return sstable.NoCompression }
@@ -160,11 +169,13 @@ func splitAtRevisionsEnd(start []byte) (policy pebble.SpanPolicy, end []byte, er
 type eventHandler struct {
 	log     *zap.Logger
 	failure *engine.Failure
+
 	// stuck is closed by markStuck if a goroutine of Pebble was ended in the middle of its work, or
 	// may wait for ever. The database is then not closed, because that could wait for this
 	// goroutine.
 	stuck     chan struct{}
 	stuckOnce sync.Once
+
 	// closing is set while Engine.closeDB closes the database.
 	closing atomic.Bool
 
@@ -173,13 +184,15 @@ type eventHandler struct {
 
 	mu struct {
 		sync.Mutex
+
 		// failing is closed when a compaction fails, and then replaced by a new channel. failed is
 		// the error of the last failed compaction.
 		failing chan struct{}
 		failed  error
 	}
 
-	// lastFlush is the result of the last flush.
+	// lastFlush is the result of the last flush. backgroundError uses it to tell the errors of
+	// flushes from those of compactions.
 	lastFlush atomic.Pointer[error]
 
 	// stalled is the number of times that a commit had to wait for flushes or compactions, and
@@ -263,11 +276,13 @@ func (v *eventHandler) backgroundError(err error) {
 		v.failure.RecordError(err)
 		return
 	}
+
 	v.mu.Lock()
 	v.mu.failed = engine.WithAdvice(err)
 	close(v.mu.failing)
 	v.mu.failing = make(chan struct{})
 	v.mu.Unlock()
+
 	if v.failure.Err() == nil {
 		v.log.Error("background work failed and will be retried", zap.Error(err))
 	}
