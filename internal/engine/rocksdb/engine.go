@@ -40,30 +40,38 @@ type Engine struct {
 	name     string
 	log      *zap.Logger
 	readOnly bool
-	linkDir  string // the directory of links that openUntornReadOnly has created, empty if there is none
-	gate     *engine.Gate
-	failure  *engine.Failure
-	stats    engine.StatsCache
-	files    *retainedFiles // nil without Options.Retain
 
-	// The following objects belong to C. freeObjects frees them once no call is running. test is
-	// for checkStopped, and persisted for GetDurable.
+	// linkDir is the directory of links that openUntornReadOnly has created, or empty. Close
+	// removes it.
+	linkDir string
+
+	gate    *engine.Gate
+	failure *engine.Failure
+	stats   engine.StatsCache
+	files   *retainedFiles // nil without Options.Retain
+
+	// The following objects are allocated in C. freeObjects frees them once no call is running.
+	// test is for checkStopped, and persisted for GetDurable.
 	db          *C.rocksdb_t
 	write, test *C.rocksdb_writeoptions_t
 	read        *C.rocksdb_readoptions_t
 	persisted   *C.rocksdb_readoptions_t
 	flushing    *C.rocksdb_flushoptions_t
+
 	// batch is for Commit. emptyBatch is for checkStopped, and always stays empty.
 	batch, emptyBatch *C.rocksdb_writebatch_t
 
-	encodedOps []byte // a buffer for Commit
+	// encodedOps is a buffer for Commit, which has one caller at a time and so needs no lock.
+	encodedOps []byte
 
+	// snapshots holds the open snapshots, so that Close can release those that were leaked.
 	snapshots struct {
 		sync.Mutex
 		open map[*snapshot]struct{}
 	}
 
-	// closing is closed when Close begins, watched when the watching goroutine has ended.
+	// closing is closed when Close begins. watched is closed when watchFailures has returned, or at
+	// once in a read-only engine.
 	closing, watched chan struct{}
 }
 
@@ -75,17 +83,27 @@ var (
 // newEngine returns an engine around an open database.
 func newEngine(dir string, db *C.rocksdb_t, opts Options) *Engine {
 	e := &Engine{
-		name: dir, log: opts.Logger, gate: engine.NewGate(), failure: engine.NewFailure(opts.Fatal), db: db,
-		write: C.rocksdb_writeoptions_create(), test: C.rocksdb_writeoptions_create(),
-		read: C.rocksdb_readoptions_create(), persisted: C.rocksdb_readoptions_create(),
-		flushing: C.rocksdb_flushoptions_create(),
-		batch:    C.rocksdb_writebatch_create(), emptyBatch: C.rocksdb_writebatch_create(),
-		closing: make(chan struct{}), watched: make(chan struct{}),
+		name:       dir,
+		log:        opts.Logger,
+		gate:       engine.NewGate(),
+		failure:    engine.NewFailure(opts.Fatal),
+		db:         db,
+		write:      C.rocksdb_writeoptions_create(),
+		test:       C.rocksdb_writeoptions_create(),
+		read:       C.rocksdb_readoptions_create(),
+		persisted:  C.rocksdb_readoptions_create(),
+		flushing:   C.rocksdb_flushoptions_create(),
+		batch:      C.rocksdb_writebatch_create(),
+		emptyBatch: C.rocksdb_writebatch_create(),
+		closing:    make(chan struct{}),
+		watched:    make(chan struct{}),
 	}
 	if e.log == nil {
 		e.log = zap.NewNop()
 	}
+
 	e.snapshots.open = map[*snapshot]struct{}{}
+
 	C.rocksdb_writeoptions_disable_WAL(e.write, 1)
 	C.rocksdb_writeoptions_disable_WAL(e.test, 1)
 	C.rocksdb_writeoptions_set_no_slowdown(e.test, 1)
@@ -144,9 +162,11 @@ func (e *Engine) Commit(b *engine.Batch) error {
 		return err
 	}
 	defer e.gate.Leave()
+
 	if b.ByteSize() > maxBatchBytes {
 		return fmt.Errorf("rocksdb: commit: batch of %d bytes, the limit is %d", b.ByteSize(), maxBatchBytes)
 	}
+
 	packed, err := encodeOps(e.encodedOps[:0], b.Ops())
 	if err != nil {
 		return fmt.Errorf("rocksdb: commit: %w", err)
@@ -154,7 +174,9 @@ func (e *Engine) Commit(b *engine.Batch) error {
 	if len(packed) == 0 {
 		return nil
 	}
+
 	err = e.wrapWrite("commit", C.dolmen_write(e.db, e.write, e.batch, bytesPointer(packed), C.size_t(len(packed))))
+
 	e.encodedOps = packed
 	if len(packed) > maxKeptBytes { // free the memory after a large batch
 		e.encodedOps = nil
@@ -201,6 +223,7 @@ func (e *Engine) getValue(op string, options *C.rocksdb_readoptions_t, key []byt
 	if len(key) == 0 {
 		return nil, engine.ErrNotFound
 	}
+
 	found := C.dolmen_get(e.db, options, bytesPointer(key), C.size_t(len(key)))
 	if found.err != nil {
 		return nil, e.wrapRead(op, found.err)
@@ -208,6 +231,7 @@ func (e *Engine) getValue(op string, options *C.rocksdb_readoptions_t, key []byt
 	if found.slice == nil {
 		return nil, engine.ErrNotFound
 	}
+
 	value := bytes.Clone(bytesView(found.data, found.length))
 	C.rocksdb_pinnableslice_destroy(found.slice)
 	return value, nil
@@ -235,12 +259,14 @@ func (e *Engine) Compact() error {
 		return err
 	}
 	defer e.gate.Leave()
+
 	options := C.rocksdb_compactoptions_create()
 	defer C.rocksdb_compactoptions_destroy(options)
 	// Automatic compactions continue meanwhile. Otherwise commits would have to wait for this
 	// compaction.
 	C.rocksdb_compactoptions_set_exclusive_manual_compaction(options, 0)
 	C.rocksdb_compact_range_opt(e.db, options, nil, 0, nil, 0)
+
 	select {
 	case <-e.closing:
 		return fmt.Errorf("rocksdb: compact: %w", engine.ErrClosed)
@@ -256,16 +282,21 @@ func (e *Engine) Close() error {
 	if !e.gate.Close() {
 		return fmt.Errorf("rocksdb: close: %w", engine.ErrClosed)
 	}
+
+	// End a manual compaction first, because the gate does not drain while Compact runs. Running
+	// calls and watchFailures use the C objects, so both must end before freeObjects.
 	close(e.closing)
 	C.rocksdb_disable_manual_compaction(e.db)
 	<-e.gate.Drained()
 	<-e.watched
+
 	err := e.releaseSnapshots()
 	if e.failure.Err() == nil && !e.readOnly {
 		err = errors.Join(err, e.flushMemtables("close"))
 	} else if failure := e.failure.Err(); failure != nil {
 		err = errors.Join(err, fmt.Errorf("rocksdb: close: the engine has stopped: %w", failure))
 	}
+
 	e.freeObjects()
 	files.InheritOwners(e.name)
 	if e.linkDir != "" {
@@ -282,6 +313,7 @@ func (e *Engine) Checkpoint(dir string) error {
 		return err
 	}
 	defer e.gate.Leave()
+
 	op := "checkpoint to " + dir
 	var cerr *C.char
 	checkpoint := C.rocksdb_checkpoint_object_create(e.db, &cerr)
@@ -289,6 +321,7 @@ func (e *Engine) Checkpoint(dir string) error {
 		return e.wrapRead(op, cerr)
 	}
 	defer C.rocksdb_checkpoint_object_destroy(checkpoint)
+
 	name := C.CString(dir)
 	defer C.free(unsafe.Pointer(name))
 	// 0 means that memtables are always flushed first. This is necessary, because their data is in
@@ -304,6 +337,7 @@ func (e *Engine) Verify() error {
 		return err
 	}
 	defer e.gate.Leave()
+
 	options := C.rocksdb_readoptions_create()
 	C.rocksdb_readoptions_set_fill_cache(options, 0)
 	C.rocksdb_readoptions_set_ignore_range_deletions(options, 1)
@@ -316,9 +350,11 @@ func (e *Engine) Snapshot() (engine.Snapshot, error) {
 		return nil, err
 	}
 	defer e.gate.Leave()
+
 	s := &snapshot{engine: e, snap: C.rocksdb_create_snapshot(e.db), read: C.rocksdb_readoptions_create()}
 	s.users.Store(1)
 	C.rocksdb_readoptions_set_snapshot(s.read, s.snap)
+
 	e.snapshots.Lock()
 	defer e.snapshots.Unlock()
 	e.snapshots.open[s] = struct{}{}
@@ -332,11 +368,13 @@ func (e *Engine) releaseSnapshots() error {
 	leaked := e.snapshots.open
 	e.snapshots.open = map[*snapshot]struct{}{}
 	e.snapshots.Unlock()
+
 	for s := range leaked {
 		if !s.closed.Swap(true) {
 			s.release()
 		}
 	}
+
 	if len(leaked) > 0 {
 		return fmt.Errorf("rocksdb: close: leaked snapshots: %d", len(leaked))
 	}
@@ -347,12 +385,14 @@ func (e *Engine) releaseSnapshots() error {
 type snapshot struct {
 	engine *Engine
 	closed atomic.Bool
+
 	// users is the number of running calls, plus one until Close. snap and read are freed when it
 	// becomes 0, and not by Close itself: a function that Scan calls may close the snapshot that is
 	// being scanned.
 	users atomic.Int64
-	snap  *C.rocksdb_snapshot_t
-	read  *C.rocksdb_readoptions_t
+
+	snap *C.rocksdb_snapshot_t
+	read *C.rocksdb_readoptions_t
 }
 
 // enter begins a call. If it returns nil, the caller must call leave at its end.
@@ -360,11 +400,13 @@ func (s *snapshot) enter(op string) error {
 	if err := s.engine.enter(op); err != nil {
 		return err
 	}
+
 	for n := s.users.Load(); n > 0 && !s.closed.Load(); n = s.users.Load() {
 		if s.users.CompareAndSwap(n, n+1) {
 			return nil
 		}
 	}
+
 	s.engine.gate.Leave()
 	return fmt.Errorf("rocksdb: %s: %w", op, engine.ErrClosed)
 }
@@ -396,9 +438,11 @@ func (s *snapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) 
 		return err
 	}
 	defer s.leave()
+
 	if hi != nil && bytes.Compare(lo, hi) >= 0 {
 		return nil
 	}
+
 	options := C.rocksdb_readoptions_create()
 	C.rocksdb_readoptions_set_snapshot(options, s.snap)
 	return s.engine.scanRange("scan", options, lo, hi, reverse, fn)
@@ -414,6 +458,7 @@ func (e *Engine) scanRange(op string, options *C.rocksdb_readoptions_t, lo, hi [
 		return errors.New("rocksdb: " + op + ": out of memory")
 	}
 	defer C.dolmen_scan_free(scan)
+
 	backward := C.int(0)
 	if reverse {
 		backward = 1
@@ -423,6 +468,7 @@ func (e *Engine) scanRange(op string, options *C.rocksdb_readoptions_t, lo, hi [
 			return nil
 		}
 	}
+
 	return e.wrapRead(op, C.dolmen_scan_error(scan))
 }
 
@@ -432,9 +478,11 @@ func (s *snapshot) Close() error {
 		return fmt.Errorf("rocksdb: close snapshot: %w", engine.ErrClosed)
 	}
 	defer s.engine.gate.Leave()
+
 	if s.closed.Swap(true) {
 		return fmt.Errorf("rocksdb: close snapshot: %w", engine.ErrClosed)
 	}
+
 	s.engine.snapshots.Lock()
 	delete(s.engine.snapshots.open, s)
 	s.engine.snapshots.Unlock()
@@ -456,6 +504,7 @@ func encodeOps(b []byte, ops []engine.Op) ([]byte, error) {
 	if cap(b) < size {
 		b = make([]byte, 0, size)
 	}
+
 	for _, op := range ops {
 		switch op.Kind {
 		case engine.OpPut:
@@ -466,6 +515,7 @@ func encodeOps(b []byte, ops []engine.Op) ([]byte, error) {
 		default:
 			return nil, fmt.Errorf("unknown operation kind %d", op.Kind)
 		}
+
 		b = append(b, byte(op.Kind))
 		b = binary.NativeEndian.AppendUint32(b, uint32(len(op.Key)))
 		b = binary.NativeEndian.AppendUint32(b, uint32(len(op.Value)))

@@ -48,6 +48,7 @@ func (e *Engine) translateError(op, text string) error { return translateError(e
 // translateError is Engine.translateError for the database in dir.
 func translateError(dir, op, text string) error {
 	text = strings.Replace(text, "While fsync: a directory", "While fsync: the directory "+dir, 1)
+
 	if detail, damaged := strings.CutPrefix(text, corruption); damaged {
 		detail = strings.Replace(detail, currentFile+" file", filepath.Join(dir, currentFile), 1)
 		if !strings.Contains(op+detail, dir) {
@@ -55,6 +56,7 @@ func translateError(dir, op, text string) error {
 		}
 		return engine.WithAdvice(fmt.Errorf("rocksdb: %s: %w: %s", op, engine.ErrCorrupt, detail))
 	}
+
 	for suffix, errno := range systemErrors() {
 		if rest, found := strings.CutSuffix(text, suffix); found {
 			return engine.WithAdvice(fmt.Errorf("rocksdb: %s: %s%w", op, rest, errno))
@@ -88,9 +90,9 @@ func (e *Engine) wrapWrite(op string, cerr *C.char) error {
 	return err
 }
 
-// checkStopped checks whether an error in the background has stopped RocksDB, so that it refuses
-// commits. The C API does not tell this, so checkStopped commits an empty batch. It returns the
-// error of this commit, and records it.
+// checkStopped checks whether a background error has stopped RocksDB, which then refuses commits.
+// The C API does not report this, so checkStopped commits an empty batch. It records and returns
+// the error of this commit.
 func (e *Engine) checkStopped(op string) error {
 	var cerr *C.char
 	C.rocksdb_write(e.db, e.test, e.emptyBatch, &cerr)
@@ -114,6 +116,7 @@ func (e *Engine) watchFailures() {
 	defer ticker.Stop()
 	var seen uint64
 	waiting := false
+
 	for {
 		select {
 		case <-e.closing:
@@ -122,8 +125,10 @@ func (e *Engine) watchFailures() {
 			return
 		case <-ticker.C:
 		}
+
 		e.files.collectRemoved()
 		files.InheritOwners(e.name)
+
 		if n := e.intProperty(propErrors); n != seen {
 			seen = n
 			// A compaction that fails for lack of space loses nothing and is retried. Every other
@@ -133,6 +138,7 @@ func (e *Engine) watchFailures() {
 					zap.String("directory", e.name))
 			}
 		}
+
 		if now := e.intProperty(propStopped) != 0; now != waiting {
 			waiting = now
 			if waiting {

@@ -33,6 +33,7 @@ func Open(dir string, opts Options) (*Engine, error) {
 	if err := checkCurrent(dir); err != nil {
 		return nil, fmt.Errorf("rocksdb: open %s: %w", dir, err)
 	}
+
 	var retained *retainedFiles
 	if opts.Retain {
 		retained = newRetainedFiles(opts)
@@ -44,12 +45,14 @@ func Open(dir string, opts Options) (*Engine, error) {
 	}
 	e := newEngine(dir, db, opts)
 	e.files = retained
+
 	// An empty first commit tells RocksDB that memtables hold data that no log has. Without it, a
 	// GetDurable that overlaps the first real commit might return data that is not on disk.
 	if err := e.checkStopped("open " + dir); err != nil {
 		e.freeObjects()
 		return nil, err
 	}
+
 	files.InheritOwners(dir)
 	e.failure.MarkServing()
 	go e.watchFailures()
@@ -71,10 +74,12 @@ func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 	case err != nil:
 		return nil, fmt.Errorf("rocksdb: look at %s: %w", dir, err)
 	}
+
 	db, links, err := openUntornReadOnly(dir, opts)
 	if err != nil {
 		return nil, err
 	}
+
 	e := newEngine(dir, db, opts)
 	e.readOnly, e.linkDir = true, links
 	e.failure.MarkServing()
@@ -109,11 +114,13 @@ func openDB(dir, text string, readOnly bool, files *retainedFiles) (*C.rocksdb_t
 	name, settings := C.CString(dir), C.CString(text)
 	defer C.free(unsafe.Pointer(name))
 	defer C.free(unsafe.Pointer(settings))
+
 	var cerr *C.char
 	C.rocksdb_get_options_from_string(defaults, settings, options, &cerr)
 	if cerr != nil {
 		return nil, translateError(dir, "options", takeErrorText(cerr))
 	}
+
 	files.attachTo(options)
 	var db *C.rocksdb_t
 	if readOnly {
@@ -127,8 +134,8 @@ func openDB(dir, text string, readOnly bool, files *retainedFiles) (*C.rocksdb_t
 	return db, nil
 }
 
-// translateOpenError is translateError for errors of opening a database. RocksDB does not report it
-// as damage if the manifest is missing. translateOpenError does: the directory exists, so no other
+// translateOpenError is translateError for errors of opening a database. RocksDB does not report a
+// missing manifest as corruption, but translateOpenError does. The directory exists, so no other
 // file can be missing.
 func translateOpenError(dir, text string) error {
 	switch {
@@ -147,15 +154,16 @@ func translateOpenError(dir, text string) error {
 	return translateError(dir, "open "+dir, text)
 }
 
-// currentFile names the manifest, and is there from the moment that a new database is complete.
+// currentFile names the manifest. It exists as soon as a new database is complete.
 const currentFile = "CURRENT"
 
-// checkCurrent refuses a directory whose CURRENT file is missing, because RocksDB would create a
-// new database in it.
+// checkCurrent refuses a directory that has tables but no CURRENT file, because RocksDB would
+// create a new database in it.
 func checkCurrent(dir string) error {
 	if _, err := os.Stat(filepath.Join(dir, currentFile)); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	entries, err := os.ReadDir(dir)
 	if err != nil {
 		return err
@@ -178,10 +186,10 @@ func checkCurrent(dir string) error {
 // A flush writes two records, and RocksDB writes changes that wait for each other together.
 const maxTornRecords = 3
 
-// checkManifest returns the path of the manifest, and the offset at which a last change begins that
-// was torn by a power cut. The offset is -1 if there is none. If the manifest is damaged before its
-// last change, the error wraps engine.ErrCorrupt. RocksDB does not always notice this: it silently
-// skips the rest of a block after zeros, with the records in it.
+// checkManifest returns the path of the manifest, and the offset at which a power cut has torn its
+// last change. The offset is -1 if the change is not torn. If the manifest is damaged before its
+// last change, the error wraps engine.ErrCorrupt. RocksDB does not always notice such damage: after
+// zeros, it silently skips the remaining records of a block.
 func checkManifest(dir string) (path string, torn int64, err error) {
 	current, err := os.ReadFile(filepath.Join(dir, currentFile))
 	if err != nil {
@@ -191,6 +199,7 @@ func checkManifest(dir string) (path string, torn int64, err error) {
 	if !strings.HasPrefix(name, "MANIFEST-") || filepath.Base(name) != name {
 		return "", -1, nil // as above
 	}
+
 	path = filepath.Join(dir, name)
 	var found engine.ManifestResult
 	for range 2 { // another process may be writing the manifest; then the second attempt finds it complete
@@ -206,6 +215,7 @@ func checkManifest(dir string) (path string, torn int64, err error) {
 			return path, -1, nil
 		}
 	}
+
 	if found.RecordsAfter > maxTornRecords || found.RecordsAfter > 0 && !found.StartsWithZeros {
 		return path, -1, fmt.Errorf("%w: the manifest %s at offset %d", engine.ErrCorrupt, path, found.CorruptOffset)
 	}
@@ -218,10 +228,12 @@ func openUntorn(dir string, opts Options, files *retainedFiles) (*C.rocksdb_t, e
 	if _, _, err := checkManifest(dir); err != nil {
 		return nil, engine.WithAdvice(fmt.Errorf("rocksdb: open %s: %w", dir, err))
 	}
+
 	db, err := openWith(dir, opts, files, false, compressedTables, uncompressedTables)
 	if !errors.Is(err, engine.ErrCorrupt) {
 		return db, err
 	}
+
 	// RocksDB locks the directory before it reads the manifest, so no other process uses it.
 	path, torn, _ := checkManifest(dir)
 	if torn <= 0 {
@@ -231,10 +243,12 @@ func openUntorn(dir string, opts Options, files *retainedFiles) (*C.rocksdb_t, e
 	if terr != nil {
 		return nil, errors.Join(err, terr)
 	}
+
 	db, again := openWith(dir, opts, files, false, compressedTables, uncompressedTables)
 	if again != nil { // the torn change was not the only problem, so the manifest is restored
 		return nil, errors.Join(err, appendFile(path, tail))
 	}
+
 	if opts.Logger != nil {
 		opts.Logger.Warn("a power cut has torn the last change of the engine's manifest, which was not in use yet",
 			zap.String("file", path))
@@ -276,6 +290,7 @@ func openUntornReadOnly(dir string, opts Options) (db *C.rocksdb_t, links string
 	if err != nil {
 		return nil, "", engine.WithAdvice(fmt.Errorf("rocksdb: open %s: %w", dir, err))
 	}
+
 	db, err = openWith(dir, opts, nil, true, compressedTables, uncompressedTables)
 	if !errors.Is(err, engine.ErrCorrupt) {
 		return db, "", err
@@ -283,6 +298,7 @@ func openUntornReadOnly(dir string, opts Options) (db *C.rocksdb_t, links string
 	if torn <= 0 {
 		return nil, "", err
 	}
+
 	links, lerr := linkTruncated(dir, path, torn)
 	if lerr == nil {
 		if db, lerr = openWith(links, opts, nil, true, compressedTables, uncompressedTables); lerr == nil {
@@ -301,6 +317,7 @@ func linkTruncated(dir, path string, end int64) (links string, err error) {
 	if links, err = os.MkdirTemp("", "dolmen-rocksdb-"); err != nil {
 		return "", err
 	}
+
 	entries, err := os.ReadDir(dir)
 	for _, entry := range entries {
 		if name := entry.Name(); err == nil && name != filepath.Base(path) {
@@ -310,6 +327,7 @@ func linkTruncated(dir, path string, end int64) (links string, err error) {
 	if err != nil {
 		return links, err
 	}
+
 	from, err := os.Open(path)
 	if err != nil {
 		return links, err

@@ -21,7 +21,7 @@ import (
 */
 import "C"
 
-// Properties of RocksDB, with the zero byte that C wants.
+// Names of RocksDB's properties, as zero-terminated C strings.
 const (
 	propErrors    = "rocksdb.background-errors\x00"
 	propStopped   = "rocksdb.is-write-stopped\x00"
@@ -77,18 +77,20 @@ var _ engine.Monitored = (*Engine)(nil)
 // levels is how many levels RocksDB has by default.
 const levels = 7
 
-// Metrics implements engine.Monitored. RocksDB counts hits of its cache and stalls only with its
-// statistics on, which cost each read.
+// Metrics implements engine.Monitored. It omits cache hits and stalls: RocksDB counts them only
+// with statistics enabled, which slow down each read.
 func (e *Engine) Metrics() []engine.Metric {
 	if e.enter("metrics") != nil {
 		return nil
 	}
 	defer e.gate.Leave()
+
 	var all []engine.Metric
 	for level := range levels {
 		all = append(all, engine.Metric{Name: "level_tables", Help: "Tables of a level.", Level: level,
 			Value: e.floatProperty("rocksdb.num-files-at-level" + strconv.Itoa(level))})
 	}
+
 	for _, f := range []struct{ name, help, property string }{
 		{"memtable_bytes", "Memory of what is not flushed, and of what is kept for reuse.", propMemTables},
 		{"cache_bytes", "Memory of cached blocks.", propCache},
@@ -121,6 +123,7 @@ func (e *Engine) floatProperty(name string) float64 {
 		return 0
 	}
 	defer C.rocksdb_free(unsafe.Pointer(value))
+
 	n, err := strconv.ParseFloat(C.GoString(value), 64)
 	if err != nil {
 		return 0
