@@ -15,8 +15,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine/rocksdb"
 )
 
-// drivers returns all engines, the default first. A new engine is an entry here: flags, help texts
-// and the tests that run on each engine follow.
+// drivers returns all engines, the default first. To add an engine, add an entry here. Flags, help
+// texts and the tests that run on each engine are derived from this list.
 func drivers() []engine.Driver {
 	return []engine.Driver{pebble.Driver(), memory.Driver(), rocksdb.Driver()}
 }
@@ -24,8 +24,8 @@ func drivers() []engine.Driver {
 // ErrUnavailable says that this program cannot open an engine of that name.
 var ErrUnavailable = errors.New("the storage engine is not available")
 
-// DescribeAll describes the engines, the default first, and those that this program was built
-// without.
+// DescribeAll describes the engines, the default first. It includes those that this program was
+// built without.
 func DescribeAll() engine.Descriptions {
 	var all engine.Descriptions
 	for _, d := range drivers() {
@@ -49,8 +49,8 @@ func Open(name, path string, o engine.Options) (engine.Engine, error) {
 	return findDriver(name).Open(path, o)
 }
 
-// OpenReadOnly opens the engine in a directory to read it, and changes nothing there. copied says
-// that it is the copy of an engine that was in use meanwhile.
+// OpenReadOnly opens the engine in a directory for reading, and changes nothing there. copied says
+// that the directory was copied while its engine was running.
 func OpenReadOnly(name, path string, copied bool) (engine.Engine, error) {
 	d := findDriver(name)
 	switch {
@@ -79,11 +79,11 @@ type Opener struct {
 	Free                  func() (int64, error)
 }
 
-// Check returns why this program cannot run with an engine.
+// Check returns an error if the engine is unknown or is not part of this program.
 func (o Opener) Check(name string) error { return DescribeAll().CheckAvailable(name) }
 
 // Open opens or creates the engine in a directory. The engine calls fatal, from any goroutine, when
-// it cannot go on.
+// an error stops it.
 func (o Opener) Open(name, path string, fatal func(error)) (engine.Engine, error) {
 	return Open(name, path, o.engineOptions(false, fatal))
 }
@@ -106,6 +106,7 @@ func (o Opener) OpenCopy(name, path string, check func(engine.Engine) error, fat
 			return nil, err
 		}
 	}
+
 	return Open(name, path, o.engineOptions(true, fatal))
 }
 
