@@ -17,12 +17,13 @@ import (
 // function Driver that returns it; internal/engine/engines lists them.
 type Driver struct {
 	Description
-	// Open opens the engine in dir, which it creates if need be and locks against other processes.
-	// The error wraps ErrCorrupt if what it reads is damaged.
+
+	// Open opens the engine in dir. It creates dir if necessary, and locks it against other
+	// processes. The error wraps ErrCorrupt if the data that Open reads is damaged.
 	Open func(dir string, o Options) (Engine, error)
-	// OpenReadOnly opens the engine in dir to look at it: nothing is written and no lock is taken.
-	// Commit and Flush fail with ErrReadOnly. The error wraps fs.ErrNotExist if there is no engine
-	// in dir.
+
+	// OpenReadOnly opens the engine in dir for reading. It writes nothing and takes no lock. Commit
+	// and Flush fail with ErrReadOnly. The error wraps fs.ErrNotExist if there is no engine in dir.
 	OpenReadOnly func(dir string, o Options) (Engine, error)
 }
 
@@ -44,40 +45,50 @@ func NewDriver[E Engine](d Description, open, openReadOnly func(dir string, o Op
 type Options struct {
 	// Logger gets the messages of the engine; nil discards them.
 	Logger *zap.Logger
+
 	// BlockCache and MemTables bound the memory for blocks of files and for unflushed data, in
 	// bytes. 0 is the engine's default.
 	BlockCache, MemTables int64
-	// Files is the file system with the engine's directory; nil means that of the operating system,
-	// which libraries always use.
+
+	// Files is the file system that holds the engine's directory; nil means that of the operating
+	// system. Pebble and RocksDB ignore this field.
 	Files files.System
+
 	// Fatal is called once, from any goroutine, if the engine must stop because of an error, such
 	// as a failed flush or damaged data. From then on every call of the engine returns this error.
 	// Fatal must end the process soon, and must not call the engine. It may be nil.
 	Fatal func(error)
-	// Retain keeps each file for files.RetainFor after the engine has stopped needing it, for
-	// programs that copy the directory meanwhile. Free returns the free bytes under the directory;
-	// nil means that there is room.
+
+	// Retain keeps each obsolete file for files.RetainFor, for programs that copy the directory
+	// while the engine runs.
 	Retain bool
-	Free   func() (int64, error)
-	// Copied says that the directory is such a copy. It is opened at the newest state of which all
-	// files are there.
+
+	// Free returns the free space on the directory's volume, in bytes. If it is nil, the engine
+	// assumes that there is enough.
+	Free func() (int64, error)
+
+	// Copied says that the directory was copied while its engine was running. The engine opens in
+	// the newest state for which the copy has all files.
 	Copied bool
 }
 
 // Description describes an engine that is not open.
 type Description struct {
-	// Name chooses the engine with --storage-engine and stands in the FORMAT file of its data
-	// directories.
+	// Name is the value of --storage-engine that selects the engine. It is also recorded in the
+	// FORMAT file of a data directory.
 	Name string
+
 	// Storage says in the help text where the data is, as in "on disk".
 	Storage string
+
 	// BuildTag is the build tag that adds the engine to a program, empty if every program has it.
-	// Missing is set where the program was built without it, and says how to build one that has it.
 	BuildTag string
-	Missing  error
+
+	// Missing is set if the program was built without the engine. It says how to build one with it.
+	Missing error
+
 	// InMemory says that the engine holds all data in Go's heap. It has no block cache and no
-	// memtables, and as it reads everything when it opens, a file with the index of keys would save
-	// a start nothing.
+	// memtables. It reads all data when it opens, so a key index file would not speed up a start.
 	InMemory bool
 }
 
@@ -110,7 +121,7 @@ func (d Descriptions) BuildTags() []string {
 	return tags
 }
 
-// CheckAvailable returns why this program cannot run with an engine.
+// CheckAvailable returns an error if the engine is unknown or is not part of this program.
 func (d Descriptions) CheckAvailable(name string) error {
 	i := slices.Index(d.Names(), name)
 	switch {
@@ -122,13 +133,13 @@ func (d Descriptions) CheckAvailable(name string) error {
 	return nil
 }
 
-// advisedError is an error that says what its operator can do.
+// advisedError marks an error that already has advice for the operator.
 type advisedError struct{ error }
 
 func (a advisedError) Unwrap() error { return a.error }
 
-// WithAdvice adds to an error what the operator can do about it. It returns the error unchanged if
-// it has advice already, or if there is none for this kind of error.
+// WithAdvice adds advice for the operator to an error. It returns the error unchanged if it has
+// advice already, or if there is none for this kind of error.
 func WithAdvice(err error) error {
 	if errors.As(err, new(advisedError)) {
 		return err

@@ -3,9 +3,9 @@
 // the committed batches.
 //
 // An engine has no log of its own, because the raft log serves as one. Every batch carries the raft
-// index that it was made from. After a crash the engine lacks the last batches, and the member
-// replays exactly those from the raft log. The contract below therefore speaks of durable prefixes
-// and never of the durability of a single batch.
+// index that it was made from. After a crash the engine may lack the last batches, and the member
+// replays exactly those from the raft log. The contract below therefore guarantees a durable
+// prefix, and not the durability of a single batch.
 //
 // The suite in enginetest checks that each implementation keeps this contract. A program finds the
 // implementations through their [Driver].
@@ -51,11 +51,11 @@ type Engine interface {
 	// Get returns the value of key as of the last Commit, or ErrNotFound.
 	Get(key []byte) ([]byte, error)
 
-	// Snapshot returns a view of everything committed so far. It must be closed; it holds
-	// resources.
+	// Snapshot returns a view of everything committed so far. It holds resources, so the caller
+	// must close it.
 	Snapshot() (Snapshot, error)
 
-	// Flush makes every batch committed before the call durable. Commits go on meanwhile. Calls
+	// Flush makes every batch committed before the call durable. Commits continue meanwhile. Calls
 	// that overlap may share one flush.
 	Flush() error
 
@@ -66,9 +66,9 @@ type Engine interface {
 	// Stats returns sizes, cheaply enough to be called for every status request.
 	Stats() Stats
 
-	// Close flushes, then releases files and locks. Snapshots must have been closed before; using
-	// one afterwards is ErrClosed. It waits for calls under way, so it must not be called within a
-	// Scan.
+	// Close flushes, then releases files and locks. The caller must close all snapshots first; a
+	// snapshot that is used afterwards returns ErrClosed. Close waits for calls in flight, so it
+	// must not be called within a Scan.
 	Close() error
 }
 
@@ -111,15 +111,19 @@ type Stats struct {
 	// DiskBytes is the size of all files of the engine, obsolete ones included, but without
 	// RetainedBytes.
 	DiskBytes int64
+
 	// RetainedBytes is the size of the obsolete files that are only retained for copies, see
 	// Options.Retain. They take space on the disk, but do not count as the size of the database,
 	// which alerts compare with the quota.
 	RetainedBytes int64
-	// LiveBytes is DiskBytes less what is known to be reclaimable, an estimate. LiveBytes <=
-	// DiskBytes.
+
+	// LiveBytes is an estimate: DiskBytes minus the space that is known to be reclaimable. It never
+	// exceeds DiskBytes.
 	LiveBytes int64
-	// MemoryBytes is what the engine holds in memory for data not yet flushed and for caches.
+
+	// MemoryBytes is the memory that the engine uses for unflushed data and for caches.
 	MemoryBytes int64
+
 	// GarbageBytes is the memory of data that was removed or overwritten since the last Flush. The
 	// next Flush frees it.
 	GarbageBytes int64
@@ -150,7 +154,7 @@ const opOverhead = 56
 // given.
 type Batch struct {
 	ops   []Op
-	bytes int
+	bytes int // the sum of memorySize over ops
 }
 
 // Put stores value under key. The key must not be empty: Commit refuses the whole batch otherwise.
@@ -179,7 +183,8 @@ func (b *Batch) MoveTo(into *Batch, match func(i int, key []byte) bool) {
 		kept = append(kept, op)
 		b.bytes += op.memorySize()
 	}
-	clear(b.ops[len(kept):])
+
+	clear(b.ops[len(kept):]) // drop the references to keys and values
 	b.ops = kept
 }
 
@@ -212,17 +217,17 @@ func (b *Batch) Reset() {
 //	| main, 8 B BE | '_' | sub, 8 B BE | 't' or -- |
 //	+--------------+-----+-------------+-----------+
 //
-// and since a revision is a positive int64 their first byte is below 0x80. Everything else lives in
-// a table whose first byte is 0x80 or above, so the two never meet and an export of the revisions
-// is a plain copy.
+// and since a revision is a positive int64, their first byte is below 0x80. All other keys are in
+// tables whose first byte is 0x80 or above. The two ranges never overlap, so an export of the
+// revisions is a plain copy.
 const (
-	// TableMeta holds the applied index and what belongs to it.
+	// TableMeta holds the applied index and related metadata.
 	TableMeta byte = 0x80 + iota
 	// TableLease holds leases: 8 B big-endian ID -> leasepb.Lease.
 	TableLease
 	// TableMember holds members: hexadecimal ID -> JSON as in etcd's bucket of that name.
 	TableMember
-	// TableMemberRemoved holds IDs that may never come back.
+	// TableMemberRemoved holds the IDs of removed members, which must not be used again.
 	TableMemberRemoved
 	// TableAlarm holds raised alarms: AlarmMember -> nothing.
 	TableAlarm
@@ -250,21 +255,24 @@ func TableRange(table byte) (lo, hi []byte) { return []byte{table}, []byte{table
 
 // Monitored is implemented by engines that have metrics besides Stats.
 type Monitored interface {
-	// Metrics returns the present values, nothing once the engine is closed or has stopped. It may
-	// take the engine's locks for as long as Stats does.
+	// Metrics returns the current values, or nil once the engine is closed or has stopped. It may
+	// hold the engine's locks for as long as Stats does.
 	Metrics() []Metric
 }
 
 // Metric is a value that an engine exports.
 type Metric struct {
-	// Name is that of the exported metric without "dolmen_engine_", the same in each engine that
-	// has it. Bytes and seconds are its units.
+	// Name is the name of the exported metric without the prefix "dolmen_engine_". All engines that
+	// have the metric use the same name. Units are bytes and seconds.
 	Name, Help string
-	// Level is the level of the tree that the value is of, NoLevel if it is of the whole engine.
+
+	// Level is the level of the tree that the value describes, or NoLevel for the whole engine.
 	Level int
+
 	// Counter says that the value only grows while the engine is open.
 	Counter bool
-	Value   float64
+
+	Value float64
 }
 
 // NoLevel is the Level of metrics of the whole engine.

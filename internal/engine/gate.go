@@ -14,7 +14,11 @@ const closedBit = 1 << 62
 // Engines need it because their libraries crash if they are used after Close. An RWMutex would
 // cause a deadlock: a call within a scan would wait for Close, and Close for the scan.
 type Gate struct {
+	// state holds closedBit and the number of calls inside. A refused Enter counts briefly too.
 	state atomic.Int64
+
+	// empty is closed when the gate is closed and no call is inside. once guards the close, because
+	// each refused Enter can bring the count back to zero.
 	once  sync.Once
 	empty chan struct{}
 }
@@ -53,11 +57,12 @@ func (g *Gate) Close() bool {
 // Drained returns a channel that is closed when the gate is closed and all calls have left.
 func (g *Gate) Drained() <-chan struct{} { return g.empty }
 
-// Failure keeps the first error after which an engine must not go on.
+// Failure keeps the first error that stops an engine. It is safe for concurrent use.
 type Failure struct {
 	fatal   func(error)
 	serving atomic.Bool
 	once    sync.Once
+
 	// failed is closed after err is set; err does not change afterwards.
 	failed chan struct{}
 	err    error
@@ -69,7 +74,8 @@ func NewFailure(fatal func(error)) *Failure {
 	return &Failure{fatal: fatal, failed: make(chan struct{})}
 }
 
-// MarkServing records that the engine is open. Open itself returns any earlier error.
+// MarkServing records that the engine is open. An earlier error is not passed to fatal, so Open
+// must return it.
 func (f *Failure) MarkServing() { f.serving.Store(true) }
 
 // IsServing reports whether MarkServing was called.
@@ -115,8 +121,8 @@ func (g *Gate) EnterUnlessFailed(f *Failure, engineName, op string) error {
 	return nil
 }
 
-// statsAge is how old cached stats may be. To compute them engines take their main lock and look at
-// each level or file: some tens of microseconds.
+// statsAge is the maximum age of cached stats. To compute stats, an engine takes its main lock and
+// visits each level or file. That takes some tens of microseconds.
 const statsAge = 200 * time.Millisecond
 
 // StatsCache caches the stats of an engine, which many callers request. The zero value is empty.
@@ -135,6 +141,7 @@ func (c *StatsCache) Get(g *Gate, enter func(op string) error, measure func() St
 	if last != nil && time.Since(last.taken) < statsAge {
 		return last.Stats
 	}
+
 	if enter("stats") != nil {
 		if last == nil {
 			return Stats{}
@@ -142,6 +149,7 @@ func (c *StatsCache) Get(g *Gate, enter func(op string) error, measure func() St
 		return last.Stats
 	}
 	defer g.Leave()
+
 	s := measure()
 	c.newest.Store(&timedStats{s, time.Now()})
 	return s

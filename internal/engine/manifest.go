@@ -18,12 +18,13 @@ const (
 
 // ManifestResult describes the first corrupt chunk of a manifest and the data after it.
 type ManifestResult struct {
-	// CorruptOffset is the offset of the first chunk that is not as it was written, -1 if there is
-	// none.
+	// CorruptOffset is the offset of the first corrupt chunk, or -1 if there is none.
 	CorruptOffset int64
+
 	// StartsWithZeros says that the corrupt chunk begins with zeros, like data that a power cut has
 	// lost.
 	StartsWithZeros bool
+
 	// RecordsAfter is the number of records that begin after the corrupt chunk.
 	RecordsAfter int
 }
@@ -37,8 +38,10 @@ type ManifestResult struct {
 // blocks:
 //
 //	+-----------+-------------+----------+--------------+
-//	| crc, 4 B  | length, 2 B | type, 1 B| length bytes |    crc: CRC-32C of type and bytes, masked; integers little-endian
+//	| crc, 4 B  | length, 2 B | type, 1 B| length bytes |
 //	+-----------+-------------+----------+--------------+
+//
+// The crc is the masked CRC-32C of type and bytes. Integers are little-endian.
 //
 // A record begins wherever a header fits. If only the header fits, its first chunk is empty. Fewer
 // than 7 bytes at the end of a block are zeros. Checked in Pebble v2.1.7 (record/record.go:
@@ -53,6 +56,7 @@ type ManifestResult struct {
 func FindManifestCorruption(r io.Reader) (ManifestResult, error) {
 	buf := make([]byte, blockSize)
 	res := ManifestResult{CorruptOffset: -1}
+
 	for offset := 0; ; offset += blockSize {
 		n, err := io.ReadFull(r, buf)
 		if errors.Is(err, io.EOF) {
@@ -62,6 +66,8 @@ func FindManifestCorruption(r io.Reader) (ManifestResult, error) {
 			return res, err
 		}
 		block, at := buf[:n], 0
+
+		// Up to the first corrupt chunk, each chunk begins where the previous one ends.
 		if res.CorruptOffset < 0 {
 			if at = skipValidChunks(block); at == n {
 				continue
@@ -69,6 +75,7 @@ func FindManifestCorruption(r io.Reader) (ManifestResult, error) {
 			res.CorruptOffset = int64(offset + at)
 			res.StartsWithZeros = len(bytes.Trim(block[at:min(at+headerSize, n)], "\x00")) == 0
 		}
+
 		// After the corrupt chunk, the next valid chunk may begin at any offset.
 		for at < n {
 			size := chunkSize(block, at)
@@ -103,11 +110,13 @@ func chunkSize(block []byte, at int) int {
 	if len(c) < headerSize {
 		return 0
 	}
+
 	size := headerSize + int(binary.LittleEndian.Uint16(c[4:]))
 	emptyFirst := c[6] == firstChunkType && at+headerSize == blockSize // only such a chunk may be empty
 	if c[6] < fullChunkType || c[6] > lastChunkType || size > len(c) || size == headerSize && !emptyFirst {
 		return 0
 	}
+
 	sum := crc32.Checksum(c[6:size], castagnoli)
 	if sum = (sum>>15 | sum<<17) + 0xa282ead8; sum != binary.LittleEndian.Uint32(c) { // Snappy's mask
 		return 0

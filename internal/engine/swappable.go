@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// Observer receives the operations on an engine, for metrics.
+// Observer is notified of the operations on an engine, for metrics.
 type Observer interface {
 	// Committed is called after each commit.
 	Committed(took time.Duration)
@@ -23,7 +23,10 @@ type Observer interface {
 // stays open until its last user has ended.
 type Swappable struct {
 	observer Observer
-	current  atomic.Pointer[refCounted]
+
+	// current is never nil. It holds one reference to its engine, which Replace releases.
+	current atomic.Pointer[refCounted]
+
 	replaced sync.WaitGroup // the replaced engines that are not closed yet
 
 	mu struct {
@@ -36,8 +39,11 @@ type Swappable struct {
 type refCounted struct {
 	Engine
 	observer Observer
-	refs     atomic.Int64
-	unused   chan struct{} // closed with the last user
+
+	// refs is the number of users. It never rises again after it has reached 0, and unused is
+	// closed at that moment.
+	refs   atomic.Int64
+	unused chan struct{}
 }
 
 // NopObserver is an Observer that does nothing.
@@ -69,8 +75,8 @@ func newRefCounted(eng Engine, o Observer) *refCounted {
 	return h
 }
 
-// acquireCurrent returns the current engine, which stays open until release. If the engine is
-// replaced and unused before its users are counted, acquireCurrent tries again with the next one.
+// acquireCurrent returns the current engine, which stays open until release. If that engine is
+// replaced and loses its last user meanwhile, acquireCurrent retries with the new one.
 func (e *Swappable) acquireCurrent() *refCounted {
 	for {
 		h := e.current.Load()
@@ -95,6 +101,8 @@ func (e *Swappable) PinCurrent() (current Engine, release func()) {
 // Replace makes another engine the current one, and does not wait for the users of the previous
 // engine. closed is called when the previous engine was closed, with the error of Close.
 func (e *Swappable) Replace(next Engine, closed func(error)) {
+	// Publish the new engine before the old one is released. acquireCurrent spins while the current
+	// engine has no users.
 	old := e.current.Swap(newRefCounted(next, e.observer))
 	old.release()
 	e.replaced.Go(func() {
@@ -133,6 +141,7 @@ func (h *refCounted) Snapshot() (Snapshot, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	h.refs.Add(1)
 	h.observer.SnapshotOpened()
 	return &snapshot{Snapshot: sn, release: sync.OnceFunc(func() {
@@ -187,9 +196,11 @@ var errNoCompactor = errors.New("the engine reclaims space by itself")
 // Compact implements engine.Compactor.
 func (e *Swappable) Compact() error {
 	h := e.acquireCurrent()
-	// so that a long compaction does not keep a replaced engine open: closing the engine ends the
-	// compaction
+
+	// Release at once, so that a long compaction does not keep a replaced engine open. Closing the
+	// engine ends the compaction.
 	h.release()
+
 	c, ok := h.Engine.(Compactor)
 	if !ok {
 		return errNoCompactor
