@@ -30,7 +30,7 @@ import (
 // begins with the record's key: "key 00ff is 2 bytes long, want 8".
 type bucket struct {
 	name  string
-	table byte // 0 for the revisions, which have none
+	table byte // 0 for the revisions, which have no table
 	check func(key, value []byte) error
 }
 
@@ -88,20 +88,22 @@ const keptKeyBytes = bbolt.MaxKeySize - sha256.Size
 
 // fileSorter replaces the keys of an engine by those of a file, and passes the records to fn in the
 // order of the new keys. Keys that fileKey shortens can change places, but only among keys that
-// begin with the same keptKeyBytes. So fileSorter holds such records back until a key with another
-// beginning follows, and then sorts them.
+// share their first keptKeyBytes. So fileSorter buffers such records until a key with another
+// prefix follows, and then sorts them.
 type fileSorter struct {
 	fn   func(key, value []byte) error
-	held []record
+	held []record // the buffered records; all keys share their first keptKeyBytes
 }
 
-// add accepts the next record, in the order of the engine's keys. The caller ends with flush.
+// add accepts the next record, in the order of the engine's keys. The caller must call flush after
+// the last record.
 func (o *fileSorter) add(key, value []byte) error {
 	if len(o.held) > 0 && !bytes.HasPrefix(key, o.held[0].key[:keptKeyBytes]) {
 		if err := o.flush(); err != nil {
 			return err
 		}
 	}
+
 	if len(key) < keptKeyBytes {
 		return o.fn(key, value)
 	}
@@ -109,7 +111,7 @@ func (o *fileSorter) add(key, value []byte) error {
 	return nil
 }
 
-// flush sorts the records that were held back, and passes them on.
+// flush sorts the buffered records and passes them to fn.
 func (o *fileSorter) flush() error {
 	slices.SortFunc(o.held, func(a, b record) int { return bytes.Compare(a.key, b.key) })
 	for _, r := range o.held {
@@ -191,6 +193,7 @@ func checkRevision(key, value []byte) error {
 	if err != nil {
 		return err
 	}
+
 	kv, err := mvcc.DecodeKeyValue(value)
 	switch {
 	case err != nil:
@@ -215,6 +218,7 @@ func checkLease(key, value []byte) error {
 	if len(key) != 8 {
 		return fmt.Errorf("is %d bytes long, want 8", len(key))
 	}
+
 	id := int64(binary.BigEndian.Uint64(key))
 	var l leasepb.Lease
 	if err := proto.Unmarshal(value, &l); err != nil {
@@ -362,6 +366,7 @@ func checkFields(bucket string, key, value []byte) error {
 	default:
 		return nil
 	}
+
 	if err := proto.Unmarshal(value, m); err != nil {
 		return err
 	}

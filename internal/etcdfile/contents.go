@@ -23,33 +23,42 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// Contents is the result of a scan: what a file contains.
+// Contents describes a file. It is the result of a scan.
 type Contents struct {
 	Checksums
 	Inventory
+
 	// EtcdKeys is the number of keys as etcdutl counts them. A restore with --bump-revision adds a
 	// revision without a key, which etcdutl counts too.
 	EtcdKeys int
+
 	// Revision is the revision of the newest change. Scheduled is the revision of the last
 	// requested compaction, and Finished that of the last completed one. Each is 0 if there was
 	// none.
 	Revision, Scheduled, Finished int64
+
 	// Size is the size of the file in bytes, without unused pages at its end and without a trailer.
 	// Bytes is the size of all records.
 	Size, Bytes int64
+
 	// Version is the version of the file's format. It is empty before etcd 3.6, which was the first
 	// to write it.
 	Version string
+
 	// ClusterVersion is the version of the cluster, empty if the members had not agreed on one yet.
 	ClusterVersion string
+
 	// Index and Term are those of the last raft entry that is applied in the file, 0 if the file
 	// does not contain them.
 	Index, Term uint64
+
 	// Conf is the raft configuration, made from the list of members. Like etcd, Dolmen ignores the
 	// configuration in the file, because a restore leaves the old one there.
 	Conf *raftpb.ConfState
+
 	// MemberList has the members of the cluster in which the file was written.
 	MemberList []membership.Member
+
 	// RemovedIDs are the IDs of former members.
 	RemovedIDs []uint64
 }
@@ -58,9 +67,11 @@ type Contents struct {
 type Checksums struct {
 	// Hash is etcd's checksum over all buckets.
 	Hash uint32
+
 	// StateHash leaves out the position in the raft log and the version of the format. The function
 	// Hash returns the same checksum for an engine with the same data.
 	StateHash uint32
+
 	// TablesHash also leaves out the revisions of keys and the compaction marks. HashTables returns
 	// the same checksum for an engine with the same data.
 	TablesHash uint32
@@ -103,9 +114,11 @@ func (f *File) Scan(
 	ctx context.Context, progress func(bytes int64), fn func(table byte, key, value []byte) error,
 ) (_ *Contents, err error) {
 	defer func() { err = wrapPath(f.path, err) }()
+
 	if err := f.verifyPages(); err != nil {
 		return nil, err
 	}
+
 	s := &scanner{
 		ctx:       ctx,
 		fn:        fn,
@@ -113,10 +126,12 @@ func (f *File) Scan(
 		unchecked: checkEvery,
 		liveKeys:  map[string]struct{}{},
 		missing:   allBuckets(),
-		crc:       crc32.New(crc32.MakeTable(crc32.Castagnoli)), stateCRC: crc32.New(crc32.MakeTable(crc32.Castagnoli)),
+		crc:       crc32.New(crc32.MakeTable(crc32.Castagnoli)),
+		stateCRC:  crc32.New(crc32.MakeTable(crc32.Castagnoli)),
 		tablesCRC: crc32.New(crc32.MakeTable(crc32.Castagnoli)),
 		contents:  Contents{Size: f.used, Conf: &raftpb.ConfState{AutoLeave: new(bool)}},
 	}
+
 	if f.db == nil { // a packed file
 		err = s.scanPacked(f.f, f.length)
 	} else {
@@ -125,15 +140,18 @@ func (f *File) Scan(
 	if err != nil {
 		return nil, err
 	}
+
 	c := &s.contents
 	c.Checksums = Checksums{s.crc.Sum32(), s.stateCRC.Sum32(), s.tablesCRC.Sum32()}
 	c.EtcdKeys = len(s.liveKeys)
 	delete(s.liveKeys, "") // the revision without a key that EtcdKeys includes
 	c.Keys = len(s.liveKeys)
+
 	// The file has the members in the order of their IDs as text, without leading zeros. That is
 	// not the numerical order.
 	slices.Sort(c.Conf.Voters)
 	slices.Sort(c.Conf.Learners)
+
 	if err := c.checkFormatVersion(); err != nil {
 		return nil, err
 	}
@@ -153,6 +171,7 @@ func (c *Contents) checkFormatVersion() error {
 		}
 		return nil
 	}
+
 	v, err := semver.NewVersion(c.Version)
 	if err != nil {
 		return fmt.Errorf("%w: version %q: %w", ErrDamaged, c.Version, err)
@@ -176,8 +195,7 @@ func (c *Contents) CheckClusterVersion() error {
 		ErrVersion, c.ClusterVersion, newestVersion.Major, newestVersion.Minor)
 }
 
-// SetMembers replaces what the contents say about the members, the removed members and the cluster
-// version.
+// SetMembers replaces the members, the removed members and the cluster version in the contents.
 func (c *Contents) SetMembers(v *membership.View) {
 	c.Members, c.Removed, c.RemovedIDs, c.ClusterVersion = 0, len(v.RemovedIDs()), v.RemovedIDs(), v.ClusterVersion()
 	c.Conf.Voters, c.Conf.Learners = nil, nil
@@ -203,17 +221,22 @@ type scanner struct {
 	ctx      context.Context
 	fn       func(table byte, key, value []byte) error
 	progress func(int64)
+
 	// crc, stateCRC and tablesCRC become the three Checksums of the contents.
 	crc, stateCRC, tablesCRC hash.Hash32
-	liveKeys                 map[string]struct{} // the keys that exist at the revision reached
+
+	liveKeys map[string]struct{} // the keys that exist at the revision of the last record
+
 	// newer says that the file has a newer version than newestVersion, so that its records can have
 	// unknown fields.
 	newer bool
+
 	// unchecked is the number of bytes that were read since ctx was last checked and progress
 	// reported, see recordCost.
 	unchecked int
-	contents  Contents
-	missing   []bucket // the buckets that have not been found yet
+
+	contents Contents
+	missing  []bucket // the buckets that have not been found yet
 }
 
 // scanTx reads all buckets of a bbolt file.
@@ -221,6 +244,7 @@ func (s *scanner) scanTx(tx *bbolt.Tx) error {
 	if meta := tx.Bucket([]byte(bucketMeta)); meta != nil {
 		s.newer = isNewer(string(meta.Get([]byte(storageVersionKey))))
 	}
+
 	err := tx.ForEach(func(name []byte, b *bbolt.Bucket) error {
 		kind, err := s.beginBucket(name)
 		if err != nil {
@@ -240,14 +264,16 @@ func (s *scanner) scanTx(tx *bbolt.Tx) error {
 // checkComplete.
 func (s *scanner) beginBucket(name []byte) (bucket, error) {
 	if len(s.missing) == 0 || s.missing[0].name != string(name) {
-		// the expected bucket would have come before this one
+		// The expected bucket would have come before this one.
 		if len(s.missing) > 0 && s.missing[0].name < string(name) {
 			return bucket{}, missingBucketError(s.missing[0].name)
 		}
 		return bucket{}, fmt.Errorf("%w: bucket %q %w; use a newer version", ErrVersion, name, errUnknownRecord)
 	}
+
 	kind := s.missing[0]
 	s.missing = s.missing[1:]
+
 	_, _ = s.crc.Write(name)
 	_, _ = s.stateCRC.Write(name)
 	if isTable(kind.name) {
@@ -268,8 +294,8 @@ func missingBucketError(name string) error {
 	return fmt.Errorf("%w: bucket %q is missing; the file is not of an etcd member, or was cut", ErrDamaged, name)
 }
 
-// scanRecord checks a record, adds it to the checksums and the contents, and passes it to fn. Now
-// and then it also checks ctx and reports the progress.
+// scanRecord checks a record, adds it to the checksums and the contents, and passes it to fn. After
+// each checkEvery bytes it also checks ctx and reports the progress.
 func (s *scanner) scanRecord(kind bucket, key, value []byte) error {
 	if s.unchecked += recordCost + len(key) + len(value); s.unchecked >= checkEvery {
 		s.unchecked = 0
@@ -280,6 +306,7 @@ func (s *scanner) scanRecord(kind bucket, key, value []byte) error {
 			s.progress(s.contents.Bytes)
 		}
 	}
+
 	err := kind.check(key, value)
 	if err == nil && s.newer {
 		err = checkFields(kind.name, key, value)
@@ -291,6 +318,7 @@ func (s *scanner) scanRecord(kind bucket, key, value []byte) error {
 		}
 		return fmt.Errorf("%w: bucket %q: key %s %w", cause, kind.name, formatKey(key), err)
 	}
+
 	_, _ = s.crc.Write(key)
 	_, _ = s.crc.Write(value)
 	if !isPosition(kind.name, string(key)) {
@@ -301,6 +329,7 @@ func (s *scanner) scanRecord(kind bucket, key, value []byte) error {
 		_, _ = s.tablesCRC.Write(key)
 		_, _ = s.tablesCRC.Write(value)
 	}
+
 	s.contents.Bytes += int64(len(key) + len(value))
 	s.countRecord(kind.name, key, value)
 	if s.fn == nil {
@@ -410,23 +439,26 @@ func decodeConfState(value []byte) (*raftpb.ConfState, error) {
 // of the file system.
 func (f *File) HashKV(revision int64) (hash mvcc.Hash, err error) {
 	defer func() {
-		// these errors concern the revision, not the file
+		// These errors concern the revision, not the file.
 		if !errors.Is(err, mvcc.ErrCompacted) && !errors.Is(err, mvcc.ErrFuture) {
 			err = wrapPath(f.path, err)
 		}
 	}()
+
 	if f.db == nil {
 		return hash, errPacked
 	}
 	if err := f.verifyPages(); err != nil {
 		return hash, err
 	}
+
 	err = f.db.View(func(tx *bbolt.Tx) error {
 		for _, name := range []string{bucketKey, bucketMeta} {
 			if tx.Bucket([]byte(name)) == nil {
 				return missingBucketError(name)
 			}
 		}
+
 		// With the lowest limit, Load keeps no values in memory. HashByRev then reads them from the
 		// file.
 		store, err := mvcc.Load(history{tx: tx}, mvcc.LoadOptions{MaxValueBytes: 1})
@@ -475,6 +507,7 @@ func (s historySnapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []
 		}
 		return nil
 	}
+
 	first := c.Prev // hi is excluded, so the scan begins at the key before it
 	if key, _ := c.Seek(hi); key == nil {
 		first = c.Last // all keys are below hi

@@ -42,14 +42,18 @@ const (
 type exporter struct {
 	ctx context.Context
 	sn  engine.Snapshot
+
 	// unchecked is the number of bytes read since ctx was last checked.
 	unchecked int
-	// packed is for a packed file, which only members of Dolmen read. It includes records that etcd
-	// does not know.
+
+	// packed says that the output is a packed file, which only members of Dolmen read. Such a file
+	// includes records that etcd does not know.
 	packed bool
+
 	// shouldPause, if set, is called after each record. If it returns true, exportBucket returns
 	// early.
 	shouldPause func() bool
+
 	// resumeKey is the engine key at which the next call of exportBucket continues. It is nil
 	// unless exportBucket has paused.
 	resumeKey []byte
@@ -59,11 +63,13 @@ type exporter struct {
 // only within the call. complete is false if the exporter has paused, see shouldPause. The caller
 // then calls exportBucket again for the following records of the same bucket.
 func (e *exporter) exportBucket(b bucket, fn func(key, value []byte) error) (complete bool, err error) {
+	// The bucket meta is not a copy of its table: metaRecords makes all its records.
 	if b.name != bucketMeta {
 		if err := e.exportTable(b, fn); err != nil || e.resumeKey != nil {
 			return false, err
 		}
 	}
+
 	extra, err := e.extraRecords(b)
 	if err != nil {
 		return false, err
@@ -90,6 +96,7 @@ func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error
 			return err
 		}
 	}
+
 	var failed error
 	if e.resumeKey != nil {
 		lo, e.resumeKey = e.resumeKey, nil
@@ -99,6 +106,7 @@ func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error
 		if e.unchecked += recordCost + len(engineKey) + len(value); e.unchecked >= checkEvery {
 			e.unchecked, failed = 0, e.ctx.Err()
 		}
+
 		key := engineKey[prefix:]
 		switch {
 		case failed != nil:
@@ -110,11 +118,14 @@ func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error
 		default:
 			failed = ordered.add(key, value)
 		}
+
+		// Pause only while the sorter is empty, because it does not outlive this call.
 		if failed == nil && len(ordered.held) == 0 && e.shouldPause != nil && e.shouldPause() {
 			e.resumeKey = append(bytes.Clone(engineKey), 0) // the next possible key
 		}
 		return failed == nil && e.resumeKey == nil
 	})
+
 	if err = errors.Join(err, failed); err != nil {
 		return err
 	}
@@ -122,13 +133,14 @@ func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error
 }
 
 // withFullTTL returns an encoded lease without its remaining time to live. By default etcd does not
-// store remaining times, and so never updates or removes one that it finds. It would end the lease
-// that time after each renewal, instead of after the full time to live.
+// store remaining times, and so never updates or removes one that it finds. After each renewal,
+// etcd would let the lease expire after that time instead of after its full time to live.
 func withFullTTL(value []byte) []byte {
 	var l leasepb.Lease
 	if err := proto.Unmarshal(value, &l); err != nil || l.RemainingTTL == 0 {
 		return value // a damaged lease is copied unchanged, and reported when the file is read
 	}
+
 	l.RemainingTTL = 0
 	whole, err := proto.Marshal(&l)
 	if err != nil {
@@ -170,12 +182,14 @@ func (e *exporter) metaRecords() ([]record, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	out := []record{
 		{[]byte(confStateKey), conf},
 		{[]byte(indexKey), binary.BigEndian.AppendUint64(nil, at.Index)},
 		{[]byte(termKey), binary.BigEndian.AppendUint64(nil, at.Term)},
 		{[]byte(storageVersionKey), []byte(version)},
 	}
+
 	for _, key := range []string{finishedKey, scheduledKey} {
 		value, err := e.sn.Get(engine.TableKey(engine.TableMeta, []byte(key)))
 		if errors.Is(err, engine.ErrNotFound) {
@@ -186,6 +200,7 @@ func (e *exporter) metaRecords() ([]record, error) {
 		}
 		out = append(out, record{[]byte(key), value})
 	}
+
 	slices.SortFunc(out, func(a, b record) int { return bytes.Compare(a.key, b.key) })
 	return out, nil
 }
@@ -201,6 +216,7 @@ func StorageVersion(sn engine.Snapshot) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	v, err := semver.NewVersion(string(value))
 	if err != nil {
 		return "", fmt.Errorf("the cluster's version %q: %w: %w", value, engine.ErrCorrupt, err)
@@ -271,6 +287,7 @@ func Export(ctx context.Context, sn engine.Snapshot, path string) (size int64, e
 			size, err = 0, errors.Join(fmt.Errorf("write the database file %s: %w", path, err), os.Remove(path))
 		}
 	}()
+
 	d, err := NewDatabase(ctx, sn)
 	if err != nil {
 		return 0, err

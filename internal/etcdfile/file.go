@@ -1,6 +1,6 @@
-// Package etcdfile turns a member's engine into the file in which etcd keeps its data, and back:
-// for backups, for taking over an etcd member's directory, and for what members of both kinds send
-// each other.
+// Package etcdfile converts a member's engine to etcd's database file, and back. It is used for
+// backups, for taking over the directory of an etcd member, and for snapshots that members of
+// Dolmen and etcd send each other.
 //
 // The file is a bbolt database with ten buckets. An engine stores the same records in tables, byte
 // for byte. So the package copies records and converts few of them:
@@ -43,7 +43,7 @@ import (
 )
 
 var (
-	// ErrDamaged says that a file does not hold what etcd writes. The wrapping error says where.
+	// ErrDamaged says that a file is not a valid database of etcd. The wrapping error says where.
 	ErrDamaged = errors.New("the file is damaged, use another copy or snapshot")
 	// ErrLocked says that another process has the file open for writing.
 	ErrLocked = errors.New("the file is in use by another process, which may be an etcd member; stop it first")
@@ -71,9 +71,12 @@ type File struct {
 	f      *os.File
 	db     *bbolt.DB // nil for a packed file
 	length int64     // the length of the file in bytes, with the trailer
+
 	// size is the length without the trailer. For a packed file it is the size of all records.
-	size    int64
+	size int64
+
 	trailer int64 // the length of the trailer, 0 if there is none
+
 	// used is the number of bytes in pages that bbolt has in use. verifyPages sets it.
 	used int64
 }
@@ -99,6 +102,7 @@ func Open(ctx context.Context, path string) (_ *File, err error) {
 			err = errors.Join(err, f.Close())
 		}
 	}()
+
 	info, err := f.Stat()
 	if err != nil {
 		return nil, err
@@ -109,14 +113,17 @@ func Open(ctx context.Context, path string) (_ *File, err error) {
 	if info.Size() == 0 {
 		return nil, fmt.Errorf("%w: it is empty", ErrDamaged)
 	}
+
 	file := &File{path: path, f: f, length: info.Size()}
 	if size, packed := packedSize(f); packed {
 		file.size = size
 		return file, nil
 	}
+
 	if file.db, err = openDB(ctx, path, &bbolt.Options{ReadOnly: true}); err != nil {
 		return nil, err
 	}
+
 	// The file may have grown before bbolt had locked it. So its size is read again.
 	if info, err = f.Stat(); err != nil {
 		return nil, errors.Join(err, file.db.Close())
@@ -181,8 +188,8 @@ func (f *File) CheckLength() error {
 }
 
 // VerifyTrailer reads the whole file and compares it with the checksum at its end. It returns
-// ErrDamaged if they differ or if there is no checksum. It calls progress, which may be nil, now
-// and then with the number of bytes read.
+// ErrDamaged if they differ or if there is no checksum. After each read it calls progress, which
+// may be nil, with the number of bytes so far.
 func (f *File) VerifyTrailer(ctx context.Context, progress func(bytes int64)) error {
 	if f.trailer == 0 {
 		return wrapPath(f.path,
@@ -190,10 +197,12 @@ func (f *File) VerifyTrailer(ctx context.Context, progress func(bytes int64)) er
 				"or its end is missing; a copy of a member's own file has none and is read with --skip-hash-check",
 				ErrDamaged))
 	}
+
 	want := make([]byte, f.trailer)
 	if _, err := f.f.ReadAt(want, f.size); err != nil {
 		return wrapPath(f.path, err)
 	}
+
 	h := sha256.New()
 	src := &progressReader{ctx: ctx, r: io.NewSectionReader(f.f, 0, f.size), progress: progress}
 	if _, err := io.Copy(h, src); err != nil {
@@ -238,11 +247,13 @@ func (f *File) verifyPages() error {
 		f.used = f.size
 		return nil // a packed file has no pages, but a checksum that is verified when the file is read
 	}
+
 	used, err := checkPages(f.f, f.size, f.db.Info().PageSize)
 	if err != nil {
 		return err
 	}
 	f.used = used
+
 	return f.db.View(func(tx *bbolt.Tx) error {
 		var errs []error
 		more := 0
@@ -253,6 +264,7 @@ func (f *File) verifyPages() error {
 				more++
 			}
 		}
+
 		if more > 0 {
 			errs = append(errs, fmt.Errorf("and %d more findings", more))
 		}
@@ -272,6 +284,7 @@ func (f *File) IsEmpty() (bool, error) {
 	if f.db == nil {
 		return false, nil // members pack only databases that have records
 	}
+
 	err := f.viewUnchecked(func(tx *bbolt.Tx) error {
 		return tx.ForEach(func(_ []byte, b *bbolt.Bucket) error {
 			return b.ForEach(func(_, _ []byte) error { return errFoundRecord })
@@ -308,8 +321,8 @@ func (f *File) Position() (index, term uint64, err error) {
 	return c.Index, c.Term, err
 }
 
-// HasVersion reports whether the database of an etcd member says its storage version. Databases of
-// etcd 3.5 do not.
+// HasVersion reports whether the database of an etcd member records its storage version. Databases
+// of etcd 3.5 do not.
 func (f *File) HasVersion() (bool, error) {
 	c, err := f.readMeta()
 	return c.Version != "", err
@@ -321,6 +334,7 @@ func (f *File) readMeta() (c Contents, err error) {
 	if f.db == nil {
 		return c, nil // a packed file is no member's database
 	}
+
 	err = f.viewUnchecked(func(tx *bbolt.Tx) error {
 		meta := tx.Bucket([]byte(bucketMeta))
 		if meta == nil {
@@ -345,15 +359,18 @@ const defragmentBytes = 64 << 20
 // unchanged. Errors: ErrLocked, ErrDamaged, ErrVersion for a packed file, those of the file system.
 func Defragment(ctx context.Context, path string) (err error) {
 	defer func() { err = wrapPath(path, err) }()
+
 	if err := checkDatabase(ctx, path); err != nil {
 		return err
 	}
+
 	from, err := openDB(ctx, path, &bbolt.Options{})
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, from.Close()) }()
-	// if this process crashes, the next start of etcd removes files of this name
+
+	// If this process crashes, the next start of etcd removes files with this name.
 	f, err := os.CreateTemp(filepath.Dir(path), "db.tmp.*")
 	if err != nil {
 		return err
@@ -364,6 +381,8 @@ func Defragment(ctx context.Context, path string) (err error) {
 			_ = os.Remove(f.Name()) // the caller gets the first error
 		}
 	}()
+
+	// copyDatabase syncs the copy, so it is durable before it replaces the original.
 	if err := errors.Join(f.Close(), copyDatabase(f.Name(), from)); err != nil {
 		return err
 	}

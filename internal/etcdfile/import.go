@@ -23,17 +23,22 @@ type ImportOptions struct {
 	// Position, if set, replaces the position in the raft log that the file contains. It is for a
 	// restore, which begins a new log.
 	Position *state.Applied
+
 	// NewCluster leaves out the members, the removed members and the seal: the data begins a new
 	// cluster.
 	NewCluster bool
+
 	// Members, if set, replaces the members, the removed members and the cluster version of the
 	// file. It is for files of etcd 3.5, see DecodeMembers.
 	Members *membership.View
+
 	// BumpRevision raises the revision by this number and marks all earlier revisions as compacted.
 	// So clients never see a lower revision after a restore than before it. Watches that resume at
 	// an older revision are canceled.
 	BumpRevision int64
-	// Progress, which may be nil, is called now and then with the bytes of the records so far.
+
+	// Progress, which may be nil, is called about once per MiB with the bytes of the records so
+	// far.
 	Progress func(bytes int64)
 }
 
@@ -47,6 +52,7 @@ func (f *File) Import(ctx context.Context, eng engine.Engine, opts ImportOptions
 	if err := requireEmpty(eng); err != nil {
 		return nil, wrapPath(f.path, err)
 	}
+
 	in := &importer{eng: eng, newCluster: opts.NewCluster, members: opts.Members}
 	contents, err := f.Scan(ctx, opts.Progress, in.add)
 	if err != nil {
@@ -55,6 +61,7 @@ func (f *File) Import(ctx context.Context, eng engine.Engine, opts ImportOptions
 	if opts.Members != nil {
 		contents.SetMembers(opts.Members)
 	}
+
 	if err := in.finish(contents, opts); err != nil {
 		return nil, wrapPath(f.path, err)
 	}
@@ -71,6 +78,7 @@ func requireEmpty(eng engine.Engine) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
+
 	empty := true
 	if err := sn.Scan(nil, nil, false, func([]byte, []byte) bool {
 		empty = false
@@ -113,6 +121,7 @@ func (in *importer) add(table byte, key, value []byte) error {
 			return nil
 		}
 	}
+
 	in.batch.Put(bucket{table: table}.engineKey(key), bytes.Clone(value))
 	if in.batch.ByteSize() < importBatch {
 		return nil
@@ -141,6 +150,7 @@ func (in *importer) finish(c *Contents, opts ImportOptions) error {
 		}
 		at = &state.Applied{Index: c.Index, Term: c.Term, ConfState: c.Conf}
 	}
+
 	if opts.BumpRevision > 0 {
 		bumped := mvcc.Revision{Main: c.Revision + opts.BumpRevision}
 		if bumped.Main < c.Revision {
@@ -153,11 +163,13 @@ func (in *importer) finish(c *Contents, opts ImportOptions) error {
 		c.Revision, c.Scheduled = bumped.Main, bumped.Main
 		c.Revisions++
 	}
+
 	if opts.Members != nil {
 		if err := opts.Members.WriteToBatch(&in.batch); err != nil {
 			return err
 		}
 	}
+
 	if at.Index != 0 {
 		if err := at.WriteToBatch(&in.batch); err != nil {
 			return err

@@ -32,6 +32,7 @@ type v2Store struct {
 	Root           *storeNode
 	CurrentIndex   uint64
 	CurrentVersion int
+
 	// Dolmen has additional data that only Dolmen members write and read. Members of etcd ignore
 	// the field.
 	Dolmen *dolmenExtras `json:",omitempty"`
@@ -65,8 +66,13 @@ func (s *v2Store) set(key, value string) {
 		}
 		at = next
 	}
+
 	at.Children[parts[len(parts)-1]] = &storeNode{
-		Path: key, CreatedIndex: s.CurrentIndex, ModifiedIndex: s.CurrentIndex, ExpireTime: neverExpires, Value: value,
+		Path:          key,
+		CreatedIndex:  s.CurrentIndex,
+		ModifiedIndex: s.CurrentIndex,
+		ExpireTime:    neverExpires,
+		Value:         value,
 	}
 }
 
@@ -88,8 +94,10 @@ func encodeMembers(
 	if sum != [sha256.Size]byte{} {
 		s.Dolmen = &dolmenExtras{SHA256: hex.EncodeToString(sum[:])}
 	}
+
 	// Etcd stores the membership below /0. Its old v2 API stored the users' keys below /1.
 	s.Root.Children["0"], s.Root.Children["1"] = newDirectory("/0"), newDirectory("/1")
+
 	for _, m := range members {
 		at := path.Join("/0/members", types.ID(m.ID).String())
 		attributes, err := json.Marshal(struct {
@@ -100,6 +108,7 @@ func encodeMembers(
 			return nil, fmt.Errorf("encode the membership: %w", err)
 		}
 		s.set(path.Join(at, "raftAttributes"), string(attributes))
+
 		if m.ClientURLs == nil {
 			continue // the member has not started yet, and so has not published its name and client URLs
 		}
@@ -112,12 +121,14 @@ func encodeMembers(
 		}
 		s.set(path.Join(at, "attributes"), string(attributes))
 	}
+
 	for _, id := range removed {
 		s.set(path.Join("/0/removed_members", types.ID(id).String()), "")
 	}
 	if version != "" {
 		s.set("/0/version", version)
 	}
+
 	b, err := json.Marshal(s)
 	if err != nil {
 		return nil, fmt.Errorf("encode the membership: %w", err)
@@ -146,6 +157,7 @@ func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
 	if s.hasClientData() {
 		return nil, ErrV2Keys
 	}
+
 	var members []membership.Member
 	var removed []uint64
 	for name, node := range s.children("members") {
@@ -159,11 +171,13 @@ func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
 		if err != nil {
 			return nil, fmt.Errorf("%w: member %q: %w", ErrDamagedMessage, name, err)
 		}
+
 		// The store can be wrong here: before 3.5.36, "member update" made a voter of each learner
 		// in the store, but not in raft.
 		m.ID, m.IsLearner = uint64(id), slices.Contains(snapshot.GetMetadata().GetConfState().GetLearners(), uint64(id))
 		members = append(members, m)
 	}
+
 	for name := range s.children("removed_members") {
 		id, err := types.IDFromString(name)
 		if err != nil {
@@ -171,6 +185,7 @@ func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
 		}
 		removed = append(removed, uint64(id))
 	}
+
 	version := ""
 	if node := s.children("")["version"]; node != nil {
 		version = node.Value

@@ -26,7 +26,7 @@ import (
 //	bucket:  name's length, name, records, 0
 //	record:  key's length + 1, key, value's length, value
 //
-// Lengths are varints. After the last bucket comes a name of no length.
+// Lengths are varints. An empty name follows the last bucket.
 const (
 	packedMagic   = "DOLMEN\x00\x01"
 	packedHeader  = len(packedMagic) + 8
@@ -46,20 +46,26 @@ func Pack(ctx context.Context, sn engine.Snapshot, path string) (size int64, err
 			size, err = 0, errors.Join(fmt.Errorf("write the packed file %s: %w", path, err), os.Remove(path))
 		}
 	}()
-	// a placeholder, because the header contains the size of all records
+
+	// Write a placeholder for the header, which contains the size of all records.
 	if _, err := f.Write(make([]byte, packedHeader)); err != nil {
 		return 0, err
 	}
+
 	z, err := zstd.NewWriter(f, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1),
 		zstd.WithEncoderCRC(true))
 	if err != nil {
 		return 0, err
 	}
 	p := &packer{w: bufio.NewWriterSize(z, packedBuffer)}
-	if err := errors.Join(p.writeBuckets(&exporter{ctx: ctx, sn: sn, packed: true}), p.w.Flush(),
-		z.Close()); err != nil {
+	if err := errors.Join(
+		p.writeBuckets(&exporter{ctx: ctx, sn: sn, packed: true}),
+		p.w.Flush(),
+		z.Close(),
+	); err != nil {
 		return 0, err
 	}
+
 	if _, err := f.WriteAt(binary.BigEndian.AppendUint64([]byte(packedMagic), uint64(p.bytes)), 0); err != nil {
 		return 0, err
 	}
@@ -129,6 +135,7 @@ func (s *scanner) scanPacked(f io.ReaderAt, size int64) error {
 		return err
 	}
 	defer z.Close()
+
 	u := &unpacker{r: bufio.NewReaderSize(z, packedBuffer)}
 	for {
 		name, err := u.readPart(nil, 0)
@@ -146,6 +153,7 @@ func (s *scanner) scanPacked(f io.ReaderAt, size int64) error {
 			return err
 		}
 	}
+
 	if _, err := u.r.ReadByte(); !errors.Is(err, io.EOF) {
 		return fmt.Errorf("%w: something follows its end: %w", ErrDamaged, err)
 	}
@@ -167,10 +175,10 @@ func (u *unpacker) readRecords(fn func(key, value []byte) error) (err error) {
 	}
 }
 
-// readPart reads what writePart has written: a number and then bytes. added is the difference
-// between the number and the length of the bytes: 1 for a key, otherwise 0. With added 1, the
-// number 0 marks the end of a bucket, and readPart returns nil. The result reuses the memory of b
-// if that is large enough.
+// readPart reads the output of writePart: a number and then bytes. added is the difference between
+// the number and the length of the bytes: 1 for a key, otherwise 0. With added 1, the number 0
+// marks the end of a bucket, and readPart returns nil. The result reuses the memory of b if that is
+// large enough.
 func (u *unpacker) readPart(b []byte, added uint64) ([]byte, error) {
 	n, err := binary.ReadUvarint(u.r)
 	switch {
@@ -181,6 +189,7 @@ func (u *unpacker) readPart(b []byte, added uint64) ([]byte, error) {
 	case n-added > maxPackedPart:
 		return nil, fmt.Errorf("%w: a record of %d bytes", ErrDamaged, n)
 	}
+
 	n -= added
 	for b = b[:0]; uint64(len(b)) < n; { // read in portions, so that a damaged length cannot allocate much memory
 		begin := len(b)
@@ -189,6 +198,7 @@ func (u *unpacker) readPart(b []byte, added uint64) ([]byte, error) {
 			return nil, fmt.Errorf("%w: it ends too early: %w", ErrDamaged, err)
 		}
 	}
+
 	if b == nil {
 		b = []byte{}
 	}

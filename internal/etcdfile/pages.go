@@ -9,14 +9,15 @@ import (
 	"io"
 )
 
-// The layout of a bbolt file: pages, of which some span several. Numbers are in the machine's
+// A bbolt file consists of pages. A large page spans several. Numbers are in the machine's byte
 // order.
 //
 //	page    | id 8 B | flags 2 B | count 2 B | overflow 4 B | ... |
 //	meta    | page | magic 4 B | version 4 B | page size 4 B | flags 4 B | root 16 B | freelist 8 B |
-//	        | pages 8 B | transaction 8 B | FNV-1a of what is between page and here, 8 B |
+//	        | pages 8 B | transaction 8 B | FNV-1a of the fields from magic on, 8 B |
 //	branch  | page | count times: key's offset 4 B, key's length 4 B, page 8 B | keys |
-//	leaf    | page | count times: flags 4 B, key's offset 4 B, key's length 4 B, value's length 4 B | keys and values |
+//	leaf    | page | count times: flags 4 B, key's offset 4 B, key's length 4 B,
+//	        | value's length 4 B | keys and values |
 //	bucket  | root page 8 B, 0 if the bucket's only page follows | sequence 8 B | page |
 const (
 	pageHeader  = 16
@@ -51,9 +52,9 @@ const (
 // process.
 type pageChecker struct {
 	r        io.ReaderAt
-	size     int64 // of the file, in bytes
+	size     int64 // the size of the file, in bytes
 	pageSize int64
-	end      uint64   // the ID of the first page behind those in use
+	end      uint64   // the ID of the first page after those in use
 	seen     []uint64 // a bitmap with one bit for each page that was read, or that an earlier page spans
 	buf      []byte   // reused by readPage
 }
@@ -86,9 +87,11 @@ func checkPages(r io.ReaderAt, size int64, pageSize int) (int64, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	p.seen = make([]uint64, p.end/64+1)
 	p.markSeen(0) // the two meta pages, to which nothing refers
 	p.markSeen(1)
+
 	if freelist != noFreelist {
 		if err := p.checkFreelist(freelist); err != nil {
 			return 0, err
@@ -111,6 +114,7 @@ func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
 			}
 			return 0, 0, err
 		}
+
 		sum := fnv.New64a()
 		_, _ = sum.Write(b[:metaSize-8])
 		n := binary.NativeEndian
@@ -118,11 +122,13 @@ func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
 			int64(n.Uint32(b[8:])) != p.pageSize {
 			continue
 		}
+
 		if txid := n.Uint64(b[48:]); !found || txid > newest {
 			found, newest = true, txid
 			root, freelist, p.end = n.Uint64(b[16:]), n.Uint64(b[32:]), n.Uint64(b[40:])
 		}
 	}
+
 	switch {
 	case !found:
 		return 0, 0, fmt.Errorf("%w: neither of its two first pages is whole", ErrDamaged)
@@ -151,6 +157,7 @@ func (p *pageChecker) readPage(id uint64) ([]byte, error) {
 	if id < 2 || id >= p.end {
 		return nil, fmt.Errorf("%w: page %d is referred to, of %d pages", ErrDamaged, id, p.end)
 	}
+
 	var head [pageHeader]byte
 	if _, err := p.r.ReadAt(head[:], int64(id)*p.pageSize); err != nil {
 		return nil, err
@@ -158,6 +165,7 @@ func (p *pageChecker) readPage(id uint64) ([]byte, error) {
 	if got := binary.NativeEndian.Uint64(head[:]); got != id {
 		return nil, p.pageError(id, "it says that it is page %d", got)
 	}
+
 	span := uint64(binary.NativeEndian.Uint32(head[12:])) + 1 // the page itself and its overflow
 	if span > p.end-id || span*uint64(p.pageSize) > maxPageBytes {
 		return nil, p.pageError(id, "it claims to span %d pages", span)
@@ -167,6 +175,7 @@ func (p *pageChecker) readPage(id uint64) ([]byte, error) {
 			return nil, p.pageError(id+i, "it is referred to twice")
 		}
 	}
+
 	n := int(span) * int(p.pageSize)
 	if cap(p.buf) < n {
 		p.buf = make([]byte, n)
@@ -187,6 +196,7 @@ func (p *pageChecker) checkFreelist(id uint64) error {
 	if n.Uint16(b[8:]) != flagFreelist {
 		return p.pageError(id, "it is no list of free pages")
 	}
+
 	count, at := uint64(n.Uint16(b[10:])), pageHeader
 	if count == 0xFFFF { // the number is too large for the header and stands before the list
 		count, at = n.Uint64(b[at:]), at+8
@@ -194,6 +204,7 @@ func (p *pageChecker) checkFreelist(id uint64) error {
 	if count > uint64(len(b)-at)/8 {
 		return p.pageError(id, "it claims to list %d free pages", count)
 	}
+
 	for i := range int(count) {
 		if free := n.Uint64(b[at+8*i:]); free < 2 || free >= p.end {
 			return p.pageError(id, "it lists page %d as free, of %d pages", free, p.end)
@@ -213,6 +224,7 @@ func (p *pageChecker) checkTree(id uint64, depth int, top bool, last *[]byte) er
 	if err != nil {
 		return err
 	}
+
 	switch flags := binary.NativeEndian.Uint16(b[8:]); flags {
 	case flagBranch:
 		children, err := p.checkBranch(id, b)
@@ -248,6 +260,7 @@ func (p *pageChecker) checkBranch(id uint64, b []byte) ([]uint64, error) {
 	if count == 0 || pageHeader+count*elementSize > len(b) {
 		return nil, p.pageError(id, "it claims to have %d entries", count)
 	}
+
 	children := make([]uint64, count)
 	for i := range count {
 		at := pageHeader + i*elementSize
@@ -279,6 +292,7 @@ func (p *pageChecker) checkLeaf(id uint64, b []byte, top bool, last *[]byte) (ro
 	if pageHeader+count*elementSize > len(b) {
 		return nil, p.pageError(id, "it claims to have %d records", count)
 	}
+
 	for i := range count {
 		at := pageHeader + i*elementSize
 		keyLen := n.Uint32(b[at+8:])
@@ -290,10 +304,12 @@ func (p *pageChecker) checkLeaf(id uint64, b []byte, top bool, last *[]byte) (ro
 		if !ok {
 			return nil, p.pageError(id, "the value of record %d, key %q, lies outside of it", i, key)
 		}
+
 		if bytes.Compare(key, *last) <= 0 && *last != nil {
 			return nil, p.pageError(id, "record %d, key %q, is not in order", i, key)
 		}
 		*last = append((*last)[:0], key...)
+
 		if isBucket := n.Uint32(b[at:])&flagBucketLeaf != 0; isBucket != top {
 			return nil, p.pageError(id, "record %d, key %q, is a bucket where a record must be, or the other way round",
 				i, key)
@@ -301,6 +317,8 @@ func (p *pageChecker) checkLeaf(id uint64, b []byte, top bool, last *[]byte) (ro
 		if !top {
 			continue
 		}
+
+		// The value is a bucket: its header, followed by its only page if the root is 0.
 		if len(value) < bucketSize {
 			return nil, p.pageError(id, "bucket %q has a header of %d bytes", key, len(value))
 		}
