@@ -6,10 +6,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// DropCache removes a part of a file from the page cache. The path is one of the operating system.
+// DropCache evicts a part of a file from the page cache. path is in the file system of the
+// operating system. After an error, the file stays cached.
+//
 // It is for files that will probably not be read again. Their pages would count as memory of the
 // container. New files also get freed pages faster than unused ones, above all in virtual machines.
-// After an error, the file stays cached.
 func DropCache(path string, offset, size int64) {
 	f, err := os.Open(path)
 	if err != nil {

@@ -76,7 +76,7 @@ type File interface {
 	SyncData() error
 }
 
-// ToEnd is the size with which DropCache goes on to the end of a file.
+// ToEnd is the size that makes DropCache evict up to the end of a file.
 const ToEnd = 0
 
 // Exists reports whether a file exists. It also returns true if that cannot be determined.
@@ -113,6 +113,9 @@ func WriteAtomic(fsys System, path string, write func(io.Writer) error, ready fu
 	if err != nil {
 		return err
 	}
+
+	// The content must be durable before it replaces the old file. The new name is durable only
+	// after the directory is synced.
 	err = errors.Join(write(f), f.Sync())
 	if err == nil && ready != nil {
 		err = ready()
@@ -151,6 +154,8 @@ func writeNamed(fsys System, tmp, path string, write func(io.Writer) error, read
 			_ = fsys.Remove(tmp) // if this fails, the next call replaces the file
 		}
 	}()
+
+	// The content must be durable before the rename replaces the old file.
 	err = write(f)
 	if err = errors.Join(err, f.Sync(), f.Close()); err == nil && ready != nil {
 		err = ready()
@@ -170,9 +175,9 @@ func RenameDurably(fsys System, from, to string) error {
 	return fsys.SyncDir(parentDir(to))
 }
 
-// MkdirAllDurably makes a directory and its missing parents, and makes their names durable. If the
-// directory exists, it still syncs the name, because the process that has made the directory may
-// have ended before it could do so.
+// MkdirAllDurably makes a directory and its missing parents, and makes their names durable. It
+// syncs the name of an existing directory too, because the process that created it may have ended
+// before the sync.
 func MkdirAllDurably(fsys System, path string) error {
 	above := parentDir(path)
 	info, err := fsys.Stat(path)
@@ -189,6 +194,7 @@ func MkdirAllDurably(fsys System, path string) error {
 	case err != nil:
 		return err
 	}
+
 	return SyncParent(fsys, path)
 }
 
@@ -229,6 +235,7 @@ type unnamer interface {
 type PendingFile struct {
 	File
 	fsys System
+
 	// temporary is the temporary name. An unnamed file gets it only for a moment, see Replace.
 	temporary string
 	unnamed   unnamer // nil if the file has its temporary name
@@ -280,13 +287,14 @@ func (d *PendingFile) Replace(name string) error {
 	if d.unnamed == nil {
 		return d.fsys.Rename(d.temporary, name)
 	}
-	// A link cannot replace a file, but a renaming can. So the file gets its temporary name first.
+	// A link cannot replace a file, but a rename can. So the file gets its temporary name first.
 	if err := removeIfExists(d.fsys, d.temporary); err != nil {
 		return err
 	}
 	if err := d.unnamed.Link(d.File, d.temporary); err != nil {
 		return err
 	}
+
 	if err := d.fsys.Rename(d.temporary, name); err != nil {
 		return err
 	}

@@ -140,9 +140,9 @@ func OnSameDevice(a, b fs.FileInfo) bool {
 	return known && bothKnown && first.Dev == second.Dev
 }
 
-// InheritOwner gives a file or directory that root has created the owner and the group of its
-// parent directory. Otherwise a command that an operator runs as root would leave files that the
-// user of the service cannot read.
+// InheritOwner sets the owner and the group of a file or directory that root has created to those
+// of its parent directory. Otherwise a command that an operator runs as root would leave files that
+// the user of the service cannot read.
 //
 // InheritOwner does nothing if the process does not run as root, or if the parent directory belongs
 // to root. It reports no errors, because some file systems have no owners, and root may lack the
@@ -153,6 +153,7 @@ func InheritOwner(path string) {
 	if !other || unix.Lstat(path, &file) != nil || file.Uid != 0 {
 		return
 	}
+
 	if file.Mode&unix.S_IFMT != unix.S_IFDIR && file.Nlink > 1 {
 		return // the user of the directory may have made a hard link to a file of root, to become its owner
 	}
@@ -191,6 +192,7 @@ func MkdirAllOwned(path string, perm fs.FileMode) error {
 		}
 		missing = append(missing, dir)
 	}
+
 	err := os.MkdirAll(path, perm)
 	for _, dir := range slices.Backward(missing) {
 		InheritOwner(dir)
@@ -211,6 +213,7 @@ func ExplainAccess(err error) error {
 	if errors.As(err, new(explainedError)) || !errors.As(err, &refused) || !errors.Is(refused.Err, fs.ErrPermission) {
 		return err
 	}
+
 	for path := refused.Path; ; path = filepath.Dir(path) {
 		info, missing := os.Stat(path)
 		if missing != nil {
@@ -219,14 +222,17 @@ func ExplainAccess(err error) error {
 			}
 			continue // the file does not exist, or its directory cannot be read, so the owner of the directory matters
 		}
+
 		stat, known := info.Sys().(*syscall.Stat_t)
 		if !known || int(stat.Uid) == os.Geteuid() {
 			return err
 		}
+
 		owner, self := userName(int(stat.Uid)), userName(os.Geteuid())
 		return explainedError{
 			fmt.Errorf(
-				"%w; %s belongs to %s, and this process runs as %s: start it as %s, or give %s what it needs with chown", err, path, owner, self, owner, self),
+				"%w; %s belongs to %s, and this process runs as %s: start it as %s, or give %s what it needs with chown",
+				err, path, owner, self, owner, self),
 		}
 	}
 }

@@ -23,6 +23,7 @@ func (osSystem) CreateUnnamed(dir string) (File, error) {
 			return nil, errors.ErrUnsupported
 		}
 	}
+
 	if err != nil {
 		return nil, err
 	}

@@ -40,16 +40,23 @@ type Retainer struct {
 	lg     *zap.Logger
 	remove func(path string) error
 	free   func() (int64, error) // the free space in bytes; may be nil
+
 	// ordered says that files must be removed in the order in which they were added.
 	ordered bool
+
 	cancel  context.CancelFunc
 	running sync.WaitGroup // the goroutine that removes files
 
 	mu struct {
 		sync.Mutex
-		files []retainedFile // the oldest first
-		bytes int64          // the total size of files
+
+		// files is the queue, the oldest first. Only the goroutine takes files from it, so the
+		// first file stays the same between nextDue and dropOldest.
+		files []retainedFile
+
+		bytes int64 // the total size of files
 	}
+
 	// pausedUntil is the time until which nothing is removed, after an error. Only the goroutine
 	// uses it.
 	pausedUntil time.Time
@@ -134,11 +141,13 @@ func (r *Retainer) removeDue(now time.Time) {
 	if !now.After(r.pausedUntil) || !r.removalDue(now) {
 		return
 	}
+
 	for {
 		f, due := r.nextDue(now)
 		if !due {
 			return
 		}
+
 		if err := r.remove(f.path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			r.pausedUntil = now.Add(retryRemoval)
 			r.lg.Warn("cannot remove an obsolete file; check the permissions of its directory",
@@ -206,6 +215,7 @@ func RemoveLater(path string) error {
 	if err != nil {
 		return err
 	}
+
 	time.AfterFunc(RetainFor, func() {
 		// Another file may have got the name meanwhile. It can even have the same inode number, so
 		// the modification time is compared too.
