@@ -24,7 +24,7 @@ const (
 	// gcInterval is the shortest interval between two garbage collections that Budget.recordRefusal
 	// starts. With ten million keys a collection takes a second on one processor.
 	gcInterval = 10 * time.Second
-	// spareShare says which part of the budget the largest response and all streams leave to the
+	// spareShare is the part of the budget that the largest response and all streams leave to the
 	// other responses: a quarter.
 	spareShare = 4
 )
@@ -32,8 +32,8 @@ const (
 // Budget bounds the memory of responses in progress: those that are being built, and those that
 // have been built but not yet handed to their sockets. It counts the bytes of each message once.
 //
-// Single responses (those of unary calls) are refused if they do not fit, before they are built.
-// But one response at a time may have any size: it leaves a quarter of the budget to the others.
+// A single response (that of a unary call) is refused before it is built if it does not fit. But
+// one response at a time may have any size. It leaves a quarter of the budget to the others.
 //
 // Chunks of streams are never refused. They are small while half of the budget is in use. Together
 // they count as at most half of the budget, so clients that do not read their streams cannot cause
@@ -42,17 +42,24 @@ const (
 // While responses are refused, Run ends those that clients read too slowly. The methods may be
 // called from any goroutine.
 type Budget struct {
-	limit                   int64
-	unaryBytes, streamBytes atomic.Int64 // bytes reserved
+	limit int64
+
+	// unaryBytes and streamBytes are the bytes that single responses and chunks of streams have
+	// reserved. unaryBytes includes largest.
+	unaryBytes, streamBytes atomic.Int64
+
 	// largest is the single response that may have any size: the first one with more than a quarter
 	// of the budget, nil if there is none.
-	largest    atomic.Pointer[Reservation]
+	largest atomic.Pointer[Reservation]
+
 	deliveries deliveries
 	refused    atomic.Int64
-	begun      time.Time
-	lastGC     atomic.Int64 // nanoseconds since begun, 0 for never
-	gcRunning  atomic.Bool
-	runGC      func() // the garbage collector
+
+	// The following fields limit the garbage collections that recordRefusal starts.
+	begun     time.Time
+	lastGC    atomic.Int64 // nanoseconds since begun, 0 for never
+	gcRunning atomic.Bool
+	runGC     func() // the garbage collector
 }
 
 // NewBudget returns a budget of the given number of bytes; 0 or less means DefaultResponseBytes.
@@ -87,8 +94,9 @@ type Reservation struct {
 	budget  *Budget
 	isChunk bool // it counts in budget.streamBytes
 	size    atomic.Int64
-	// delivered is the reservation's position in the list of budget.deliveries, counted from 1; 0
-	// if it is not in the list.
+
+	// delivered is the reservation's position in the list of budget.deliveries, counted from 1. It
+	// is 0 if the reservation is not in the list. It changes only under deliveries.mu.
 	delivered atomic.Int64
 }
 
@@ -108,11 +116,13 @@ func (b *Budget) Grow(s *Reservation, n int64) (*Reservation, error) {
 	if s != nil && s.isChunk { // chunks of streams are never refused
 		return b.setSize(s, n), nil
 	}
+
 	grown := s
 	if s == nil {
 		grown = &Reservation{budget: b}
 	}
-	// reserved before the check, so that concurrent calls cannot exceed the budget together
+
+	// Reserve before the check, so that concurrent calls cannot exceed the budget together.
 	if b.setSize(grown, n); !b.fits() {
 		b.setSize(grown, before)
 		b.recordRefusal()
@@ -157,17 +167,18 @@ func (b *Budget) ResizeChunk(s *Reservation, n int64) *Reservation {
 }
 
 // GrowChunk reserves memory for the next chunk of a stream, before the chunk is built. The caller
-// would like to send want bytes. s is what it has already reserved for the chunk, nil if nothing.
+// would like to send want bytes. s is the chunk's reservation so far, nil if there is none.
 // GrowChunk returns the reservation and the number of bytes that the chunk may have.
 //
 // Chunks grow only while less than half of the budget is in use. Therefore the chunk may get fewer
-// than want bytes. But it always gets what it already has, and at least MinStreamChunk bytes if it
-// wants as many, so that every stream can continue.
+// than want bytes. But it keeps its reservation, and gets at least min(want, MinStreamChunk) bytes,
+// so that every stream can continue.
 func (b *Budget) GrowChunk(s *Reservation, want int64) (*Reservation, int64) {
 	left := b.limit/2 - b.Used() + s.Bytes() // how large the chunk can be without exceeding half of the budget
 	least := max(min(want, MinStreamChunk), s.Bytes())
 	n := max(min(want, left), least)
 	s = b.ResizeChunk(s, n)
+
 	if n > least && b.Used() > b.limit/2 { // other goroutines have reserved memory since the calculation
 		n = least
 		s = b.ResizeChunk(s, n)
@@ -195,7 +206,7 @@ func (s *Reservation) counter() *atomic.Int64 {
 	return &s.budget.unaryBytes
 }
 
-// recordRefusal counts a refused response, and has Run look for slow clients. It also starts a
+// recordRefusal counts a refused response, and wakes Run to look for slow clients. It also starts a
 // garbage collection, at most once in gcInterval.
 //
 // When a connection dies, grpc-go drops its queued messages without telling their owner. Only the
@@ -206,10 +217,12 @@ func (s *Reservation) counter() *atomic.Int64 {
 func (b *Budget) recordRefusal() {
 	b.refused.Add(1)
 	b.deliveries.requestChecks()
+
 	now, last := max(1, int64(time.Since(b.begun))), b.lastGC.Load()
 	if last != 0 && now-last < int64(gcInterval) || !b.gcRunning.CompareAndSwap(false, true) {
 		return
 	}
+
 	b.lastGC.Store(now)
 	go func() {
 		defer b.gcRunning.Store(false)
@@ -265,19 +278,24 @@ type Delivery interface {
 // Progress is how much of a response was sent, in bytes.
 type Progress struct {
 	Sent, Unsent int64
+
 	// ConnectionSent is how much the connection has sent, for all of its responses together.
 	ConnectionSent int64
+
 	// AwaitsConnection is set if the connection cannot send more data at the moment. Otherwise the
 	// response waits until the client reads its stream.
 	AwaitsConnection bool
 }
 
-// deliveries has the responses with a Reservation that are being sent to clients.
+// deliveries tracks the responses with a Reservation that are being sent to clients.
 type deliveries struct {
 	wanted chan struct{} // has an element if a response was refused
-	ended  atomic.Int64
-	mu     struct {
+	ended  atomic.Int64  // the number of responses that Run has aborted
+
+	mu struct {
 		sync.Mutex
+
+		// list is unordered. Invariant: list[i].delivered == i+1.
 		list []delivery
 	}
 }
@@ -293,6 +311,7 @@ func (s *Reservation) Deliver(d Delivery) {
 	if s == nil || s.delivered.Load() != 0 {
 		return
 	}
+
 	all := &s.budget.deliveries
 	all.mu.Lock()
 	defer all.mu.Unlock()
@@ -309,6 +328,7 @@ func (d *deliveries) remove(s *Reservation) {
 	if at == 0 {
 		return
 	}
+
 	last := len(d.mu.list) - 1
 	if moved := d.mu.list[last]; int(at-1) != last {
 		d.mu.list[at-1] = moved
@@ -326,7 +346,7 @@ func (s *Reservation) EndDelivery() {
 	}
 }
 
-// requestChecks has Run check for slow clients.
+// requestChecks wakes Run to check for slow clients. It does not block.
 func (d *deliveries) requestChecks() {
 	select {
 	case d.wanted <- struct{}{}:
@@ -355,6 +375,7 @@ func (b *Budget) Run(ctx context.Context, lg *zap.Logger) {
 func (d *deliveries) checkWhileRefused(ctx context.Context, lg *zap.Logger) {
 	ticker := time.NewTicker(deliveryCheckInterval)
 	defer ticker.Stop()
+
 	checked := map[*Reservation]*pace{} // how fast the clients read, as far as earlier checks have seen
 	for quiet := 0; quiet < quietDeliveryChecks; quiet++ {
 		select {
@@ -362,11 +383,13 @@ func (d *deliveries) checkWhileRefused(ctx context.Context, lg *zap.Logger) {
 			return
 		case <-ticker.C:
 		}
+
 		select {
 		case <-d.wanted:
 			quiet = 0
 		default:
 		}
+
 		if n := d.endSlow(checked); n > 0 {
 			d.ended.Add(n)
 			lg.Warn("ended responses that clients read too slowly, because others were refused for lack of memory",
@@ -378,9 +401,11 @@ func (d *deliveries) checkWhileRefused(ctx context.Context, lg *zap.Logger) {
 // endSlow checks each response once, and ends those that their clients read too slowly. checked has
 // the results of earlier checks, and is updated. ended is the number of responses that were ended.
 func (d *deliveries) endSlow(checked map[*Reservation]*pace) (ended int64) {
+	// Work on a copy, so that the transport is called without the lock.
 	d.mu.Lock()
 	list := append([]delivery(nil), d.mu.list...)
 	d.mu.Unlock()
+
 	present := make(map[*Reservation]bool, len(list))
 	for _, one := range list {
 		present[one.Reservation] = true
@@ -389,6 +414,7 @@ func (d *deliveries) endSlow(checked map[*Reservation]*pace) (ended int64) {
 			p = &pace{}
 			checked[one.Reservation] = p
 		}
+
 		if slow, stuck := p.check(one.Progress()); slow {
 			one.Abort(stuck)
 			if !p.ended { // with grpc-go, the response may stay in the list until the next garbage collection
@@ -397,6 +423,7 @@ func (d *deliveries) endSlow(checked map[*Reservation]*pace) (ended int64) {
 			}
 		}
 	}
+
 	for s := range checked {
 		if !present[s] {
 			delete(checked, s)
@@ -406,7 +433,7 @@ func (d *deliveries) endSlow(checked map[*Reservation]*pace) (ended int64) {
 }
 
 // pace records how fast a client reads a response. The speed is measured over periods of slowChecks
-// checks.
+// checks. Only Run's goroutine uses it.
 type pace struct {
 	size   int64    // the highest number of unsent bytes in any check
 	since  Progress // the progress at the beginning of the current period
@@ -415,8 +442,7 @@ type pace struct {
 }
 
 // check records the progress of a response. At the end of a period, slow reports whether the client
-// has read too little in it. stuck then reports whether the reason is that its whole connection
-// sends almost nothing.
+// has read too little in it. stuck then reports whether the whole connection sends almost nothing.
 func (p *pace) check(now Progress) (slow, stuck bool) {
 	p.size = max(p.size, now.Unsent)
 	if p.checks++; p.checks == 1 || now.Unsent == 0 { // a period begins, also if there is nothing to read
@@ -426,6 +452,7 @@ func (p *pace) check(now Progress) (slow, stuck bool) {
 	if p.checks <= slowChecks {
 		return false, false
 	}
+
 	least := max(MinDeliveryBytes, p.size/minDeliveryShare)
 	sent, byConnection := now.Sent-p.since.Sent, now.ConnectionSent-p.since.ConnectionSent
 	p.since, p.checks = now, 1

@@ -24,23 +24,28 @@ type ForwardedCall struct {
 	// Method is the full name of the gRPC method, and Message its encoded request.
 	Method  string `json:"method"`
 	Message []byte `json:"-"`
+
 	// MayWait says that the call has no timeout, like that of a lock.
 	MayWait bool `json:"-"`
+
 	// IsSecret says that the message must not cross a network in clear text.
 	IsSecret bool `json:"-"`
 
 	// Token is the client's token, nil without one. The executing member verifies it, because the
 	// users and tokens of the forwarding member may be out of date.
 	Token []byte `json:"token"`
+
 	// Certificate is the common name of the client's verified certificate. CertificateIsUser says
 	// that the forwarding member accepts it as the name of a user.
 	Certificate       string `json:"certificate,omitempty"`
 	CertificateIsUser bool   `json:"certificateIsUser,omitempty"`
+
 	// Address is the client's address, for the audit log and for limits.
 	Address string `json:"address,omitempty"`
 
 	// Audited says that the forwarding member would write an audit line for the call.
 	Audited bool `json:"audited,omitempty"`
+
 	// MinIndex is the log entry that must be applied before a serializable read is answered.
 	MinIndex uint64 `json:"minIndex,omitempty"`
 }
@@ -51,6 +56,7 @@ type ForwardedResult struct {
 	Code    uint32 `json:"code,omitempty"`
 	Error   string `json:"error,omitempty"`
 	Message []byte `json:"-"`
+
 	// Applied is the last log entry that the executing member had applied after the call.
 	Applied uint64 `json:"applied"`
 }

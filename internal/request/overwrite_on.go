@@ -10,10 +10,10 @@ import (
 // overwrites says that released memory is overwritten.
 const overwrites = true
 
-// released is what texts and buffers contain after their release.
+// released is the content of strings and buffers after their release.
 const released = "(released memory)"
 
-// releasedNumber is what numbers are after their release. It is negative in each signed type.
+// releasedNumber is the value of numbers after their release. It is negative in each signed type.
 const releasedNumber uint64 = 0xdeadbeefdeadbeef
 
 // OverwriteBuffer overwrites a buffer that was released, in a build with the tag overwrite; see
@@ -24,8 +24,8 @@ func OverwriteBuffer(b []byte) {
 	}
 }
 
-// overwriteObject overwrites what v points to. The memory that it refers to is not changed, because
-// it may have other owners.
+// overwriteObject overwrites the object that v points to. It does not follow the object's
+// references, because that memory may have other owners.
 func overwriteObject(v any) { overwriteValue(reflect.ValueOf(v).Elem()) }
 
 func overwriteValue(v reflect.Value) {
@@ -33,11 +33,12 @@ func overwriteValue(v reflect.Value) {
 	if v.Type().PkgPath() == "sync" {
 		return // a late reader of a lock would wait for ever
 	}
+
 	switch v.Kind() {
 	case reflect.Struct:
 		for i := range v.NumField() {
 			field := v.Field(i)
-			// also if it is not exported
+			// NewAt makes unexported fields settable too.
 			overwriteValue(reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Elem())
 		}
 	case reflect.Array:

@@ -2,9 +2,8 @@ package request
 
 import "sync"
 
-// Pool has objects that requests use one after the other. The zero value is empty. The garbage
-// collector frees objects that are not released, so an object that may still have a reader need not
-// be released.
+// Pool recycles objects between requests. The zero value is empty. The garbage collector frees
+// objects that are not released, so an object that may still have a reader need not be released.
 //
 // In a build with the tag overwrite, released memory is overwritten and not used again. A late
 // reader then finds impossible values or nil pointers, and the race detector reports it:
@@ -20,7 +19,7 @@ func (p *Pool[T]) Acquire() *T {
 	return new(T)
 }
 
-// Release takes an object back. Nothing may use it afterwards.
+// Release returns an object to the pool. The object must not be used afterwards.
 func (p *Pool[T]) Release(v *T) {
 	if overwrites {
 		overwriteObject(v)

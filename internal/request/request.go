@@ -1,6 +1,6 @@
-// Package request has what the transport, the services and the member share about a request: a
-// proposed write and its result, the errors, the time spent in each stage, and the sending and the
-// memory of responses.
+// Package request holds the definitions that the transport, the services and the member share about
+// a request: a proposed write and its result, the errors, the time spent in each stage, and the
+// batching and memory budget of responses.
 package request
 
 import (
@@ -51,17 +51,20 @@ type Proposal struct {
 	// Request is proposed in the name of the user in its header. The member sets its ID. After that
 	// it must not be changed.
 	Request *etcdserverpb.InternalRaftRequest
+
 	// Body is the request as the client encoded it. It may be zero.
 	Body Body
+
 	// Receiver receives the result.
 	Receiver ResultReceiver
+
 	// Deadline is the client's deadline, zero for none.
 	Deadline time.Time
 }
 
-// Body is the encoding of a request in the form that protobuf gives it: Buffer[From:To]. The space
-// around it is free, so that the body becomes an entry of the log without a copy; see
-// state.EncodeEntry. The zero value stands for no body.
+// Body is the protobuf encoding of a request, in Buffer[From:To]. The space around it is free, so
+// that the body becomes an entry of the log without a copy; see state.EncodeEntry. The zero value
+// stands for no body.
 type Body struct {
 	Buffer   []byte
 	From, To int
@@ -82,10 +85,13 @@ type ResultReceiver interface {
 type Result struct {
 	// Err is set if the request was rejected.
 	Err error
+
 	// Index is the index of the request's entry in the log.
 	Index uint64
+
 	// Revision is the revision of the store, for the response header.
 	Revision int64
+
 	Response any
 }
 
@@ -98,9 +104,9 @@ type WaitingRead interface {
 	Deadline() time.Time
 }
 
-// ResponseBatch batches the responses that one goroutine gives to calls of many connections, so
-// that each connection sends its responses in one write. The zero value is an empty batch. Only
-// that goroutine may use it.
+// ResponseBatch batches the responses that one goroutine produces for many connections, so that
+// each connection sends its responses in one write. The zero value is an empty batch. Only that
+// goroutine may use it.
 type ResponseBatch struct{ sends []func() }
 
 // Add adds a function that the next Send calls. The transport adds one for each connection.
@@ -128,6 +134,7 @@ type MemberStatus struct {
 	IsLearner               bool
 	DowngradeEnabled        bool
 	DowngradeTarget         string
+
 	// DiskProblems names the members whose disks are nearly full.
 	DiskProblems []string
 }
@@ -140,6 +147,7 @@ type Stages struct {
 	Raft  time.Duration // a write: until the entry was committed; a read: until the index that it must see was known
 	Apply time.Duration // until the entry was applied, together with the others of its batch
 	Read  time.Duration // reading the requested keys
+
 	// Compact is how long a physical compaction took to remove old revisions.
 	Compact time.Duration
 }
