@@ -29,7 +29,7 @@ const (
 	// directBytes is the threshold above which allocations come directly from the system. It is the
 	// size of Pebble's smallest memtable, and larger than any block.
 	directBytes = 256 << 10
-	// arenas is the number of arenas for smaller allocations. Two are enough: unpacking a block
+	// arenas is the number of arenas for smaller allocations. Two are enough: decompressing a block
 	// takes longer than allocating it, so readers seldom contend for an arena.
 	arenas = 2
 )

@@ -27,11 +27,11 @@ func ReadHeap() Heap {
 	return Heap{Collections: sample[0].Value.Uint64(), Live: sample[1].Value.Uint64(), Limit: sample[2].Value.Uint64()}
 }
 
-// SetMinGarbage makes Go's garbage collector wait until there are this number of bytes of garbage.
-// By default the collector starts when there is as much garbage as live memory. So with a small
-// store under load it would run many times a second, and take a third of the processor time of a
-// put. The soft limit of Go's memory still takes precedence. A process that spends little of its
-// time on collections can afford more of them, and keeps less garbage, down to half.
+// SetMinGarbage makes Go's garbage collector wait until there are this many bytes of garbage. By
+// default the collector starts when there is as much garbage as live memory. With a small store
+// under load, it would then run many times a second and take a third of the CPU time of a put. The
+// soft limit of Go's memory still takes precedence. If the process spends little of its time on
+// collections, the minimum falls to as little as half of bytes.
 //
 // With a large store, the collector starts earlier than by default, to save memory: when the
 // garbage is maxPercent of the live memory. The cost of a collection depends on the memory with
@@ -58,34 +58,34 @@ const (
 	// That costs a microsecond per put.
 	maxPercent   = 50
 	maxScanShare = 5
-	// gcShare is the part of its processor time that a process may spend on collections to save
+	// gcShare is the fraction of its CPU time that a process may spend on collections to save
 	// memory.
 	gcShare = 0.1
-	// minBusyShare is the lowest use of the processors that the tuner assumes. Otherwise the rare
+	// minBusyShare is the lowest CPU utilization that the tuner assumes. Otherwise the rare
 	// collections of an idle process would exceed gcShare.
 	minBusyShare = 0.05
 )
 
-// gcTuner sets the garbage collector's percentage (GOGC) anew after each collection, according to
-// the size of the live memory.
+// gcTuner adjusts the garbage collector's percentage (GOGC) to the live memory after each
+// collection. Calls of adjustPercent never overlap, so only stopped needs to be atomic.
 type gcTuner struct {
 	most    uint64   // the argument of SetMinGarbage
-	least   uint64   // the present minimum of garbage
+	least   uint64   // the current minimum of garbage, between most/2 and most
 	percent int      // the percentage that was set last
 	times   cpuTimes // up to the last collection
 	stopped atomic.Bool
 }
 
-// cpuTimes are seconds of processor time.
+// cpuTimes are seconds of CPU time.
 type cpuTimes struct {
 	collecting float64 // also on processors that had nothing else to do, because operators see this time as well
 	working    float64 // in the program's own code
 	available  float64 // of all processors that Go may use
 }
 
-// gcSentinel is an object to which nothing refers. So the next collection frees it, and the Go
-// runtime then calls its cleanup function. Its pointer field prevents Go from allocating it in one
-// block with other small objects.
+// gcSentinel is an unreferenced object. The next collection frees it, and the Go runtime then calls
+// its cleanup function. Its pointer field prevents Go from allocating it in one block with other
+// small objects.
 type gcSentinel struct{ _ *gcTuner }
 
 // adjustPercent sets the percentage if it has changed enough. The Go runtime calls it after each
@@ -107,6 +107,7 @@ func (g *gcTuner) tune(first bool) {
 		g.scaleGarbage(times)
 	}
 	g.times = times
+
 	percent := gcPercentFor(g.least, live, scanned)
 	if change := percent - g.percent; first || max(change, -change) > g.percent/minChangeShare {
 		g.percent = percent
@@ -118,8 +119,10 @@ func (g *gcTuner) tune(first bool) {
 // times of the process up to then.
 func readCollection() (live, scanned uint64, t cpuTimes) {
 	sample := []metrics.Sample{
-		{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/heap:bytes"},
-		{Name: "/cpu/classes/gc/total:cpu-seconds"}, {Name: "/cpu/classes/user:cpu-seconds"},
+		{Name: "/gc/heap/live:bytes"},
+		{Name: "/gc/scan/heap:bytes"},
+		{Name: "/cpu/classes/gc/total:cpu-seconds"},
+		{Name: "/cpu/classes/user:cpu-seconds"},
 		{Name: "/cpu/classes/total:cpu-seconds"},
 	}
 	metrics.Read(sample)
@@ -131,9 +134,9 @@ func readCollection() (live, scanned uint64, t cpuTimes) {
 	return sample[0].Value.Uint64(), sample[1].Value.Uint64(), t
 }
 
-// scaleGarbage sets the minimum of garbage after a collection, between half of most and most. It
-// goes half of the way to the minimum with which collections take gcShare, because single
-// collections vary much.
+// scaleGarbage sets the minimum of garbage after a collection, between most/2 and most. The target
+// is the minimum at which collections take gcShare of the CPU time. scaleGarbage moves only halfway
+// to the target, because single collections vary widely.
 func (g *gcTuner) scaleGarbage(now cpuTimes) {
 	collecting := now.collecting - g.times.collecting
 	busy := max(collecting+now.working-g.times.working, minBusyShare*(now.available-g.times.available))
@@ -148,7 +151,7 @@ func (g *gcTuner) scaleGarbage(now cpuTimes) {
 const minLiveHeap = 4 << 20
 
 // gcPercentFor returns how much garbage there should be before the next collection, in percent of
-// the live memory. It is at least the number of bytes in least. With more live memory, it is
+// the live memory. The garbage is at least least bytes. With more live memory, the result is
 // maxPercent, or less if only a small part of the live memory has pointers. scanned is the size of
 // that part.
 func gcPercentFor(least, live, scanned uint64) int {
@@ -166,6 +169,7 @@ type Trimmer struct {
 	readHeap   func() heapUse
 	freeMemory func()
 
+	// Only Run's goroutine uses the following fields.
 	allocated   uint64 // heapUse.allocated at the last check
 	trimmedAt   uint64 // heapUse.allocated when memory was last returned
 	quietChecks int    // the number of successive checks at which little had been allocated
@@ -217,20 +221,24 @@ func (t *Trimmer) check() {
 		t.quietChecks = 0
 		return
 	}
+
 	t.quietChecks++
 	least := max(minUnusedBytes, use.live/minUnusedShare)
 	if t.quietChecks < idleChecks || use.allocated-t.trimmedAt < least || use.resident < use.live+least {
 		return
 	}
+
 	t.trimmedAt, t.quietChecks = use.allocated, 0
 	t.freeMemory()
 }
 
-// readHeapUse returns the present state of Go's heap.
+// readHeapUse returns the current state of Go's heap.
 func readHeapUse() heapUse {
 	sample := []metrics.Sample{
-		{Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/heap/live:bytes"},
-		{Name: "/memory/classes/heap/objects:bytes"}, {Name: "/memory/classes/heap/unused:bytes"},
+		{Name: "/gc/heap/allocs:bytes"},
+		{Name: "/gc/heap/live:bytes"},
+		{Name: "/memory/classes/heap/objects:bytes"},
+		{Name: "/memory/classes/heap/unused:bytes"},
 		{Name: "/memory/classes/heap/free:bytes"},
 	}
 	metrics.Read(sample)

@@ -14,7 +14,7 @@ import (
 // every request that waits for the log waits too. With a spare slot the operating system divides
 // the processors, and prefers threads that have waited to threads that have just run.
 //
-// A number that the operator has set in the environment stays.
+// RaiseGOMAXPROCS does nothing if the operator has set GOMAXPROCS in the environment.
 //
 // RaiseGOMAXPROCS changes the whole process, so only the program's main function should call it.
 // Afterwards Go no longer follows changes of the control group's processor limit.
@@ -51,7 +51,9 @@ func CountOpenFiles() int {
 	if err != nil {
 		return 0
 	}
+
 	defer func() { _ = dir.Close() }()
+
 	names, _ := dir.Readdirnames(-1)
 	return max(len(names)-1, 0) // without the descriptor of the directory itself
 }
@@ -68,12 +70,14 @@ func MaxConnections(descriptors int) int {
 // entries of the log. The key index is not in the budget: its size depends on the keys alone.
 type Budget struct {
 	Total int64
-	// BlockCache is for blocks of the engine's files, MemTables for what the engine has not
-	// flushed.
+
+	// BlockCache is for blocks of the engine's files, and MemTables for its unflushed data.
 	BlockCache, MemTables int64
+
 	// Values is for the newest values of keys.
 	Values int64
-	// Responses is for responses that are being made and sent.
+
+	// Responses is for responses that are being built or sent.
 	Responses int64
 }
 

@@ -20,6 +20,7 @@ func LockMemory() error {
 	if err := unix.Getrlimit(unix.RLIMIT_MEMLOCK, &limit); err != nil {
 		return fmt.Errorf("lock memory: %w", err)
 	}
+
 	if limit.Cur != unix.RLIM_INFINITY && !hasLockCapability() {
 		return errLockLimit
 	}

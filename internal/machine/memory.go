@@ -22,6 +22,7 @@ import (
 type Memory struct {
 	// Total is the memory of the machine.
 	Total int64
+
 	// Limit is the lowest limit of the control groups of the process. It is 0 if no limit is below
 	// Total.
 	Limit int64
@@ -117,9 +118,12 @@ func cgroupMounts(root fs.FS) []cgroupMount {
 		if len(mount) < 5 || len(filesystem) < 3 || filesystem[0] != "cgroup" && filesystem[0] != "cgroup2" {
 			continue
 		}
+
 		all = append(all, cgroupMount{
-			kind: filesystem[0], root: unescape.Replace(mount[3]),
-			at: strings.TrimPrefix(unescape.Replace(mount[4]), "/"), options: filesystem[2],
+			kind:    filesystem[0],
+			root:    unescape.Replace(mount[3]),
+			at:      strings.TrimPrefix(unescape.Replace(mount[4]), "/"),
+			options: filesystem[2],
 		})
 	}
 	return all
@@ -192,6 +196,7 @@ func memoryGroups(root fs.FS) (all []memoryGroup) {
 		if !found {
 			continue
 		}
+
 		dir := path.Clean("/" + mount.relativePath(group))
 		for ; dir != "/"; dir = path.Dir(dir) {
 			all = append(all, memoryGroup{path.Join(mount.at, dir), files})
@@ -235,6 +240,7 @@ func (g *memoryGroup) readFree(root fs.FS) int64 {
 	if limit == math.MaxInt64 || usage == 0 {
 		return math.MaxInt64
 	}
+
 	for _, line := range readLines(root, path.Join(g.dir, "memory.stat")) {
 		name, value, _ := strings.Cut(line, " ")
 		if n, err := strconv.ParseInt(value, 10, 64); err == nil && (name == g.cached[0] || name == g.cached[1]) {
@@ -295,6 +301,7 @@ const (
 type collector struct {
 	run   func()
 	begun atomic.Uint64 // the number of collections that have begun
+
 	// lock is a semaphore of size 1 for running a collection. Only its holder uses next, the
 	// earliest time for another collection.
 	lock chan struct{}
@@ -316,11 +323,13 @@ func (c *collector) collect(ctx context.Context) error {
 	if c.begun.Load() > before { // while this call waited for the lock, another one has run a whole collection
 		return nil
 	}
+
 	select {
 	case <-time.After(time.Until(c.next)):
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+
 	c.begun.Add(1)
 	begin := time.Now()
 	c.run()
@@ -335,10 +344,14 @@ type goMemory struct {
 	unused int64 // free memory that the runtime has not returned to the operating system
 }
 
-// readGoMemory returns the present memory of the Go runtime.
+// readGoMemory returns the current memory of the Go runtime.
 func readGoMemory() goMemory {
-	sample := []metrics.Sample{{Name: "/memory/classes/total:bytes"}, {Name: "/memory/classes/heap/released:bytes"},
-		{Name: "/memory/classes/heap/unused:bytes"}, {Name: "/memory/classes/heap/free:bytes"}}
+	sample := []metrics.Sample{
+		{Name: "/memory/classes/total:bytes"},
+		{Name: "/memory/classes/heap/released:bytes"},
+		{Name: "/memory/classes/heap/unused:bytes"},
+		{Name: "/memory/classes/heap/free:bytes"},
+	}
 	metrics.Read(sample)
 	n := func(i int) int64 { return int64(sample[i].Value.Uint64()) }
 	return goMemory{used: n(0) - n(1) - n(2) - n(3), unused: n(2) + n(3)}

@@ -7,8 +7,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// NewExactTimer returns a timer that is late by some tens of microseconds at most, if the operating
-// system has one.
+// NewExactTimer returns a timer that is late by some tens of microseconds at most. If the kernel
+// does not provide one, it falls back to NewTimer.
 func NewExactTimer(f func()) Timer {
 	fd, err := unix.TimerfdCreate(unix.CLOCK_MONOTONIC, unix.TFD_NONBLOCK|unix.TFD_CLOEXEC)
 	if err != nil {
@@ -23,11 +23,11 @@ func NewExactTimer(f func()) Timer {
 // timer slack of threads does not apply to it.
 type kernelTimer struct {
 	fd    int
-	file  *os.File // owns fd
-	ended chan struct{}
+	file  *os.File      // owns fd
+	ended chan struct{} // closed when run has returned
 }
 
-// run calls f each time the timer ends, until the timer is closed.
+// run calls f each time the timer expires, until the timer is closed.
 func (t *kernelTimer) run(f func()) {
 	defer close(t.ended)
 	for count := make([]byte, 8); ; f() {

@@ -2,5 +2,5 @@
 
 package machine
 
-// NewExactTimer returns a timer of Go, because exact ones are supported only on Linux.
+// NewExactTimer falls back to NewTimer, because exact timers are supported only on Linux.
 func NewExactTimer(f func()) Timer { return NewTimer(f) }
