@@ -21,8 +21,8 @@ import (
 )
 
 // Some programs copy the data directory of a running member file by file: "kubeadm upgrade" uses
-// "cp -r". A member must be able to start on such a copy, although the copy has its files in the
-// states of different moments.
+// "cp -r". A member must be able to start on such a copy, although each file was copied at a
+// different time.
 //
 // The copy contains everything that was acknowledged before the copying began, because a running
 // member retains obsolete files for files.RetainFor. But the files need not fit together:
@@ -34,35 +34,44 @@ import (
 //     then missing in the log, or the log has other entries in their place, which were never
 //     committed. The log restarts after the last entry in the engine.
 //
-// In a directory that is no copy, all this is damage, and the member does not start. It does not
-// start on a copy either if the log ends before the index in PROGRESS, or if the copy was made
-// while a snapshot of another member replaced the engine.
+// In a directory that is not a copy, each of these is damage, and the member does not start. It
+// does not start on a copy either if the log ends before the index in PROGRESS, or if the copy was
+// made while a snapshot of another member replaced the engine.
 
 // startProgress records in PROGRESS that a member runs on the directory, and keeps the file up to
-// date. If the directory is a copy, the caller has repaired it before.
+// date. If the directory is a copy, the caller must have repaired it.
 func (d *Directory) startProgress(log *wal.Log) error {
 	if d.lock == nil || d.WAL.Inline {
 		return nil // the directory is being restored, or belongs to a simulation
 	}
+
 	if d.condition.Copied {
-		// The program that made the copy may not have synced it.
+		// The program that made the copy may not have synced it. It must be durable before PROGRESS
+		// stops marking it as a copy.
 		if err := errors.Join(d.Files.SyncVolume(d.memberDir), d.Files.SyncVolume(d.logDir)); err != nil {
 			return err
 		}
 	}
 	d.condition = Condition{}
+
 	w := &progressWriter{fsys: d.Files, logger: d.Logger, path: d.memberPath(progressFile), committed: log.Committed}
 	if d.WAL.UnsafeNoFsync {
 		w.committed = func() uint64 { return 0 } // a crash of the machine may lose any part of the log
 	}
-	// The member starts in spite of errors from here on: on a full volume, only a running member
-	// lets the operator delete keys.
+
+	// From here on, errors are only logged. On a full volume the member must still start, so that
+	// the operator can delete keys.
 	id := filepath.Join(d.logDir, idFile)
 	if !hasContentTime(d.Files, id) {
 		w.logFailure(d.writeLogID(d.format.Log))
 	}
-	w.start(hasContentTime(d.Files, id)) // still false if the file system does not store modification times
+
+	// hasContentTime is still false if the file system does not store modification times.
+	w.start(hasContentTime(d.Files, id))
 	d.progress = w
+
+	// FORMAT demands PROGRESS only once that file exists. Otherwise the next start would refuse the
+	// directory.
 	if f := d.format; !f.Progress && d.has(progressFile) {
 		f.Progress = true
 		w.logFailure(d.writeFormat(f))
@@ -70,8 +79,8 @@ func (d *Directory) startProgress(log *wal.Log) error {
 	return nil
 }
 
-// copyOpener is implemented by Engines that can open an engine that was copied while a member used
-// it.
+// copyOpener is an optional interface of Engines. It opens an engine that was copied while a member
+// used it.
 type copyOpener interface {
 	// OpenCopy opens the engine in the newest state of which all files exist. Before it changes
 	// anything, it calls check with the engine in that state, or with nil if there is no such
@@ -101,6 +110,7 @@ func (d *Directory) checkCopy(name string, eng engine.Engine) error {
 			return err
 		}
 	}
+
 	if err := CheckStaged(name, at.Index); err != nil || !d.HasLog() {
 		return err
 	}
@@ -132,27 +142,35 @@ func (d *Directory) repairCopiedLog(log *wal.Log, r *wal.Restored, at state.Appl
 			"%w: entry %d is of term %d in the raft log and of term %d in the engine, so they are of different members",
 			ErrMismatch, at.Index, term, at.Term)
 	}
+
 	if at.PartialRevision != 0 { // the rest of the request is only in the missing entry
 		return errors.New(
 			"the copy of the engine holds a part of a request that the copy of the raft log lacks; copy the directory again")
 	}
+
 	d.Logger.Info(
 		"the copied raft log ends before the last entry in the copied engine; the log restarts after that entry",
 		zap.Uint64("index", at.Index))
+
 	hs := &raftpb.HardState{
 		Term:   new(r.HardState.GetTerm()),
 		Vote:   new(r.HardState.GetVote()),
 		Commit: new(r.HardState.GetCommit()),
 	}
-	if at.Term > hs.GetTerm() { // the log must know the term of its last entry; the vote in the log is of an older term
+
+	// The hard state must not have a lower term than the last entry. The vote is cleared, because
+	// it belongs to the older term.
+	if at.Term > hs.GetTerm() {
 		hs.Term, hs.Vote = new(at.Term), new(uint64)
 		if err := log.Append(hs, nil); err != nil {
 			return err
 		}
 	}
+
 	if err := log.Install(at.Index, at.Term, at.ConfState); err != nil {
 		return err
 	}
+
 	hs.Commit = new(at.Index)
 	r.HardState, r.Checkpoint, r.Entries = hs, wal.Checkpoint{Index: at.Index, Term: at.Term}, nil
 	return nil
@@ -180,6 +198,7 @@ func (d *Directory) removeLater(name string) error {
 	if d.retainer == nil {
 		return d.Files.RemoveAll(path)
 	}
+
 	info, err := d.Files.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -187,30 +206,34 @@ func (d *Directory) removeLater(name string) error {
 	if err != nil {
 		return err
 	}
+
 	bytes := info.Size()
 	if info.IsDir() {
 		if bytes, err = d.dirSize(path); err != nil {
 			return err
 		}
 	}
+
 	d.retainer.RemoveLater(path, bytes)
 	return nil
 }
 
-// The file PROGRESS contains an index that the raft log has reached. With this index a start
-// notices that the end of the log is missing, which the log itself cannot show.
+// The file PROGRESS contains an index that the raft log has reached. A start uses this index to
+// detect that the end of the log is missing, which the log itself cannot show.
 //
 // PROGRESS also reveals a copy that was made while a member ran. A member sets the modification
 // time of the file to a value that it computes from the content (contentTime). "cp -r" does not
-// keep this time. The file ID of the raft log has such a time too, because the log can be copied
-// separately if it is outside the data directory.
+// keep this time. The file ID of the raft log has such a time too, because a log outside the data
+// directory can be copied separately.
 
 // progress is the content of PROGRESS.
 type progress struct {
 	// Running says that a member runs on the directory, or has crashed there.
 	Running bool `json:"running"`
+
 	// Committed is an index that the raft log had reached when the file was written.
 	Committed uint64 `json:"committed"`
+
 	// Before is the value that Committed had files.RetainFor ago, or when the member started. A
 	// copy takes at most that long, so the log of every copy reaches this index, even if the log
 	// was copied long before PROGRESS.
@@ -222,6 +245,7 @@ type Condition struct {
 	// Copied says that the directory was copied while a member ran on it. LogCopied says the same
 	// of the raft log, which can be elsewhere.
 	Copied, LogCopied bool
+
 	// Reached is an index that the raft log or the engine must reach. Otherwise writes are missing.
 	Reached uint64
 }
@@ -253,13 +277,14 @@ func hasContentTime(fsys files.System, path string) bool {
 }
 
 // ReadCondition reads the condition of the directory. It fails with ErrForeign if a part of the
-// directory is missing. To start the member all the same, and accept that writes are missing, the
-// operator replaces the content of PROGRESS by {}.
+// directory is missing. To start the member anyway and accept missing writes, the operator replaces
+// the content of PROGRESS with {}.
 func (l Layout) ReadCondition(fsys files.System) (c Condition, err error) {
 	format, err := ReadFormat(fsys, l.Format)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return c, err
 	}
+
 	path := filepath.Join(l.Member, progressFile)
 	content, err := files.ReadFile(fsys, path)
 	if errors.Is(err, fs.ErrNotExist) && !format.Progress {
@@ -268,6 +293,7 @@ func (l Layout) ReadCondition(fsys files.System) (c Condition, err error) {
 	if errors.Is(err, fs.ErrPermission) {
 		return c, err
 	}
+
 	var p progress
 	if err == nil {
 		err = json.Unmarshal(content, &p)
@@ -276,6 +302,7 @@ func (l Layout) ReadCondition(fsys files.System) (c Condition, err error) {
 		return c, fmt.Errorf("%w: %s cannot be read, so this is a copy that is not complete: copy it again, or %s: %w",
 			ErrForeign, path, files.ReplaceAdvice, err)
 	}
+
 	switch {
 	case !p.Running: // the member was stopped, or its file system does not store modification times
 		return Condition{Reached: p.Committed}, nil
@@ -284,8 +311,9 @@ func (l Layout) ReadCondition(fsys files.System) (c Condition, err error) {
 		// log may have been copied before PROGRESS.
 		return Condition{Reached: p.Before}, nil
 	}
-	return Condition{Copied: true, LogCopied: !hasContentTime(fsys, filepath.Join(l.WAL, idFile)),
-		Reached: p.Before}, nil
+	return Condition{
+		Copied: true, LogCopied: !hasContentTime(fsys, filepath.Join(l.WAL, idFile)), Reached: p.Before,
+	}, nil
 }
 
 // progressWriteInterval is the interval at which PROGRESS is written while the log grows. If the
@@ -296,18 +324,23 @@ const progressWriteInterval = 10 * time.Second
 // at least as old as files.RetainFor.
 const maxProgressHistory = int(files.RetainFor/progressWriteInterval) + 2
 
-// progressWriter keeps PROGRESS up to date while a member runs.
+// progressWriter keeps PROGRESS up to date while a member runs. Between start and stop, only its
+// own goroutine may use history, running, written and failed.
 type progressWriter struct {
 	fsys   files.System
 	logger *zap.Logger
 	path   string
+
 	// committed returns the index up to which the log is committed and durable.
 	committed func() uint64
+
 	// history has an index for each progressWriteInterval, the oldest first.
 	history []uint64
+
 	// running becomes progress.Running. It is also false if the file system does not store
 	// modification times: a start would otherwise take the directory for a copy.
 	running bool
+
 	written *progress // the content of PROGRESS, nil before the first write
 	failed  bool      // the last write has failed
 
@@ -316,8 +349,8 @@ type progressWriter struct {
 }
 
 // start writes PROGRESS and keeps it up to date until stop is called. keepsTimes says that the file
-// system of the raft log stores modification times. start checks itself whether that of PROGRESS
-// does.
+// system of the raft log stores modification times. start makes the same check for the file system
+// of PROGRESS.
 func (w *progressWriter) start(keepsTimes bool) {
 	w.running = keepsTimes
 	w.writeCurrent()
@@ -325,6 +358,7 @@ func (w *progressWriter) start(keepsTimes bool) {
 		w.running = false
 		w.writeCurrent()
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	w.cancel = cancel
 	w.loop.Go(func() {
@@ -347,6 +381,7 @@ func (w *progressWriter) writeCurrent() {
 	if w.history = append(w.history, w.committed()); len(w.history) > maxProgressHistory {
 		w.history = w.history[1:]
 	}
+
 	next := progress{Running: w.running, Committed: w.history[len(w.history)-1], Before: w.history[0]}
 	if w.written != nil && next == *w.written {
 		return
@@ -377,7 +412,8 @@ func (w *progressWriter) write(p progress) error {
 	return nil
 }
 
-// stop writes the last index of the log to PROGRESS, and that no member runs.
+// stop ends the goroutine. It then records in PROGRESS the last index of the log, and that no
+// member runs.
 func (w *progressWriter) stop() {
 	w.cancel()
 	w.loop.Wait()

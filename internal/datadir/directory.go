@@ -33,23 +33,27 @@ var (
 	ErrMismatch = errors.New("the data directory does not fit the configuration")
 	// ErrRunning says that a member has the data directory open.
 	ErrRunning = errors.New("a member is running on the data directory; stop it first")
-	// ErrSealed says that the directory cannot be given back to etcd after "dolmen ctl cluster
-	// seal".
+	// ErrSealed says that the directory cannot be given back to etcd after
+	// "dolmen ctl cluster seal".
 	ErrSealed = errors.New("the cluster is sealed")
 	// ErrNoRoom says that the disk is too full for a copy of the data.
 	ErrNoRoom = errors.New("the disk is too full for a copy of the data")
 )
 
-// Options name the directories of a member and its engine, and tell how to open them.
+// Options name the directories and the engine of a member, and say how to open them.
 type Options struct {
 	// Files is the file system that holds the directory.
-	Files  files.System
+	Files files.System
+
 	Logger *zap.Logger
+
 	// DataDir is the data directory. WALDir is empty unless the raft log is elsewhere.
 	DataDir, WALDir string
+
 	// Engine is the name of the storage engine, and Engines opens it.
 	Engine  string
 	Engines Engines
+
 	// WAL are the options of the raft log. WAL.Files is ignored; the log is on Files too.
 	WAL wal.Options
 }
@@ -67,20 +71,31 @@ type Engines interface {
 type Directory struct {
 	Options
 	memberDir, logDir string
-	lock              files.File
-	// condition is the state in which the last run has left the directory. progress writes the
-	// state of the current run.
+
+	// lock is the locked file. It is nil until the directory is locked.
+	lock files.File
+
+	// condition is the state in which the last run has left the directory. startProgress resets it,
+	// because a copy has been repaired by then.
 	condition Condition
-	progress  *progressWriter
+
+	// progress records the state of the current run in PROGRESS. startProgress sets it.
+	progress *progressWriter
+
 	// copiedApplied is the last entry that the engine has applied. It is set only if the directory
 	// is a copy, see copied.go.
 	copiedApplied state.Applied
+
 	// retainer removes replaced engines after files.RetainFor. If it is nil, they are removed at
 	// once.
 	retainer *files.Retainer
 
-	mu     sync.Mutex
-	format Format // the content of the FORMAT file
+	// mu guards format.
+	mu sync.Mutex
+
+	// format is the content of the FORMAT file. Only one goroutine at a time changes it, and that
+	// goroutine may read it without mu. After Open, writers and all other readers hold mu.
+	format Format
 }
 
 const (
@@ -107,15 +122,20 @@ func Open(ctx context.Context, o Options) (*Directory, error) {
 	if err := d.checkForeign(); err != nil {
 		return nil, err
 	}
+
 	for _, dir := range []string{o.DataDir, d.memberDir} {
 		if err := files.MkdirAllDurably(o.Files, dir); err != nil {
 			return nil, fmt.Errorf("make the data directory: %w", err)
 		}
 	}
 	d.warnIfReadable()
+
 	if err := d.waitForLock(ctx); err != nil {
 		return nil, err
 	}
+
+	// The condition is read under the lock, because the previous member writes PROGRESS when it
+	// stops.
 	var err error
 	if d.condition, err = NewLayout(o.Files, o.DataDir, o.WALDir).ReadCondition(o.Files); err != nil {
 		return nil, errors.Join(err, d.Close())
@@ -124,6 +144,7 @@ func Open(ctx context.Context, o Options) (*Directory, error) {
 		o.Logger.Info("the data directory is a copy that was made while a member ran on it",
 			zap.String("path", d.memberDir))
 	}
+
 	if !o.WAL.Inline {
 		d.retainer = files.NewRetainer(o.Logger, o.Files.RemoveAll, o.FreeBytes)
 	}
@@ -153,9 +174,12 @@ func (d *Directory) Close() error {
 	if d.retainer != nil {
 		d.retainer.Close()
 	}
+
+	// The last write of PROGRESS must happen while the directory is still locked.
 	if d.progress != nil {
 		d.progress.stop()
 	}
+
 	return d.lock.Close()
 }
 
@@ -165,6 +189,9 @@ func (d *Directory) prepare(ctx context.Context) error {
 	if err := d.finishConversion(); err != nil {
 		return err
 	}
+
+	// The log is checked before the takeover, which writes FORMAT and so claims the directory for
+	// Dolmen.
 	if err := d.checkLog(); err != nil {
 		return err
 	}
@@ -174,6 +201,7 @@ func (d *Directory) prepare(ctx context.Context) error {
 	if err := d.loadFormat(); err != nil {
 		return err
 	}
+
 	if d.condition.Copied {
 		// In a copy, the key index and the entries for the backup can be newer than the raft log. A
 		// member can do without both.
@@ -182,12 +210,14 @@ func (d *Directory) prepare(ctx context.Context) error {
 			return err
 		}
 	}
+
 	if err := d.finishTakeOver(ctx); err != nil {
 		return err
 	}
 	if err := d.stopEtcd35(ctx); err != nil {
 		return fmt.Errorf("protect the directory from a start of etcd 3.5: %w", err)
 	}
+
 	return d.removeExports()
 }
 
@@ -204,11 +234,12 @@ func (d *Directory) memberPath(name string) string { return filepath.Join(d.memb
 // has reports whether the member's directory has a file or directory.
 func (d *Directory) has(name string) bool { return files.Exists(d.Files, d.memberPath(name)) }
 
-// checkForeign returns ErrForeign for the directory of an etcd proxy, for one in which a restore
-// was interrupted, and for one that has lost its FORMAT file. This file is written before all
-// others, and removed after all others when a directory is given back to etcd. So Dolmen's files
-// without FORMAT are incomplete or of unknown origin. Only an etcd directory that is being taken
-// over has an engine before it has the file.
+// checkForeign returns ErrForeign for the directory of an etcd proxy, for a directory with an
+// interrupted restore, and for one that has lost its FORMAT file.
+//
+// FORMAT is written before all other files. When a directory is given back to etcd, it is removed
+// after all others. So Dolmen's files without FORMAT are incomplete or of unknown origin. Only an
+// etcd directory that is being taken over has an engine before it has FORMAT.
 func (d *Directory) checkForeign() error {
 	switch _, err := d.Files.Stat(filepath.Join(d.DataDir, "proxy")); {
 	case err == nil:
@@ -216,6 +247,7 @@ func (d *Directory) checkForeign() error {
 	case !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, syscall.ENOTDIR):
 		return fmt.Errorf("read the data directory: %w", err)
 	}
+
 	if d.has(formatFile) || d.has(convertedFile) {
 		return nil
 	}
@@ -224,6 +256,7 @@ func (d *Directory) checkForeign() error {
 			"%w: a restore into %s has not ended, or was interrupted: wait for it, call it again, or remove %s to begin without the data",
 			ErrForeign, d.DataDir, strings.Join(left, " and "))
 	}
+
 	if d.has(etcdDatabase) && !d.has(engineDir) {
 		return nil // the directory of an etcd member, which takeOver converts
 	}
@@ -280,10 +313,12 @@ func (d *Directory) waitForLock(ctx context.Context) error {
 	start, warned := time.Now(), false
 	ticker := time.NewTicker(lockPoll)
 	defer ticker.Stop()
+
 	for first := true; ; first = false {
 		if err := d.tryLock(); !errors.Is(err, files.ErrLocked) {
 			return err
 		}
+
 		if first {
 			d.Logger.Info("waiting for another process to release the data directory", path)
 		}
@@ -293,6 +328,7 @@ func (d *Directory) waitForLock(ctx context.Context) error {
 				"the data directory is still locked by another process; stop it, or start with another --data-dir",
 				path, zap.Duration("waited", waited))
 		}
+
 		select {
 		case <-ticker.C:
 		case <-ctx.Done():
@@ -319,7 +355,8 @@ func (d *Directory) openEngineIn(name string, fatal func(error)) (engine.Engine,
 	if err != nil {
 		return nil, fmt.Errorf("open the %s engine in %s: %w", d.Engine, d.memberPath(name), err)
 	}
-	// an engine syncs its own files, but not the name of its directory
+
+	// An engine syncs its own files, but not the name of its directory.
 	if err := d.Files.SyncDir(d.memberDir); err != nil {
 		return nil, errors.Join(err, eng.Close())
 	}
@@ -327,7 +364,7 @@ func (d *Directory) openEngineIn(name string, fatal func(error)) (engine.Engine,
 }
 
 // CheckAccess returns an error if this process may not read a part of the data, such as a file that
-// root has left in the directory of another user. The rest of the program would report such a part
+// root has left in the directory of another user. Without this check, such a part would be reported
 // as missing or damaged. log is the directory of the raft log if that is outside the data
 // directory, otherwise empty.
 func CheckAccess(fsys files.System, dataDir, log string) error {
@@ -347,6 +384,7 @@ func checkReadable(fsys files.System, dir string) error {
 	if errors.Is(err, fs.ErrPermission) {
 		return err
 	}
+
 	for _, e := range entries {
 		var err error
 		path := filepath.Join(dir, e.Name())

@@ -26,9 +26,10 @@ import (
 // database. It returns nil if the database has the right membership itself, as since etcd 3.6, or
 // if there is no raft log.
 //
-// The database of etcd 3.5 can have promoted learners as learners, and members that were removed
-// (etcd#19557). That version takes the membership from its v2 store. A file *.snap has this store
-// for each checkpoint of the raft log. EtcdMembers applies the later changes in the log to it.
+// The database of etcd 3.5 can list promoted learners as learners, and can still list removed
+// members (etcd#19557). That version takes the membership from its v2 store instead. A file *.snap
+// has this store for each checkpoint of the raft log. EtcdMembers applies the later changes in the
+// log to it.
 //
 // The error is etcdfile.ErrV2Keys if clients have stored data in the v2 store.
 func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.File) (*membership.View, error) {
@@ -36,6 +37,7 @@ func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.Fi
 	if err != nil || hasVersion || !wal.Exist(fsys, at.WAL) {
 		return nil, err
 	}
+
 	applied, _, err := file.Position()
 	if err == nil {
 		err = wal.VerifyWith(at.WAL, applied, wal.Options{Files: fsys})
@@ -43,6 +45,8 @@ func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.Fi
 	if err != nil {
 		return nil, err
 	}
+
+	// Start from the v2 store of the newest checkpoint that the database has applied.
 	checkpoints, err := wal.Checkpoints(at.WAL, wal.Options{Files: fsys})
 	if err != nil {
 		return nil, err
@@ -64,6 +68,7 @@ func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.Fi
 	if err != nil {
 		return nil, err
 	}
+
 	changes, err := readMemberChanges(fsys, at.WAL, base.Index, applied)
 	if err != nil {
 		return nil, err
@@ -87,19 +92,25 @@ func (d *Directory) stopEtcd35(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	var dir, newest string
 	for _, e := range entries {
 		if e.Name() != snapDir && !strings.HasPrefix(e.Name(), takenOverName) {
 			continue
 		}
-		snapshots, _ := d.Files.ReadDir(d.memberPath(e.Name())) // it may be the operator's archive of that directory
+
+		// The error is ignored, because the entry may be a file: the operator's archive of that
+		// directory.
+		snapshots, _ := d.Files.ReadDir(d.memberPath(e.Name()))
 		for _, s := range snapshots {
-			// The names begin with term and index. Of equal files, that in member/snap comes first.
+			// The names begin with term and index, so the greatest name is the newest file. If two
+			// directories have the same file, the one in member/snap is found first.
 			if strings.HasSuffix(s.Name(), ".snap") && s.Name() > newest {
 				dir, newest = e.Name(), s.Name()
 			}
 		}
 	}
+
 	if newest == "" || dir == snapDir || isAfter35(ctx, filepath.Join(d.memberPath(dir), filepath.Base(etcdDatabase))) {
 		return nil
 	}
@@ -137,18 +148,20 @@ type memberChange struct {
 	request *pb.InternalRaftRequest // sets the cluster version, or the name and client URLs of a member
 }
 
-// readMemberChanges returns the changes of the membership in the entries of a log after one index,
-// up to another one. The error is etcdfile.ErrV2Keys if any entry after the first index is a
-// client's request of the API v2.
+// readMemberChanges returns the membership changes in the log entries with an index above after and
+// at most last. The error is etcdfile.ErrV2Keys if any entry above after is a client's request of
+// the v2 API.
 func readMemberChanges(fsys files.System, dir string, after, last uint64) (changes []memberChange, err error) {
 	_, err = wal.Scan(dir, wal.Options{Files: fsys}, func(r wal.Record) error {
 		if r.Entry == nil || r.Entry.GetIndex() <= after {
 			return nil
 		}
+
 		// An entry replaces an earlier one with its index, and all entries after that.
 		for len(changes) > 0 && changes[len(changes)-1].index >= r.Entry.GetIndex() {
 			changes = changes[:len(changes)-1]
 		}
+
 		c, err := decodeMemberChange(r.Entry)
 		if err != nil {
 			return fmt.Errorf("%s: %w", r, err)
@@ -169,9 +182,11 @@ func decodeMemberChange(e *raftpb.Entry) (c memberChange, err error) {
 		c.conf = &raftpb.ConfChange{}
 		return c, proto.Unmarshal(e.GetData(), c.conf)
 	}
+
 	if len(e.GetData()) == 0 || state.DecodeFrequent(e.GetData()) != nil {
 		return c, nil
 	}
+
 	req, err := state.DecodeV2Request(e.GetData())
 	switch {
 	case errors.Is(err, state.ErrV2Client):
@@ -182,14 +197,15 @@ func decodeMemberChange(e *raftpb.Entry) (c memberChange, err error) {
 			return c, err
 		}
 	}
+
 	if req.ClusterVersionSet != nil || req.ClusterMemberAttrSet != nil {
 		c.request = req
 	}
 	return c, nil
 }
 
-// apply applies the change to a table. As in etcd, a change of the raft configuration that is
-// impossible has no effect.
+// apply applies the change to a table. As in etcd, an invalid change of the raft configuration has
+// no effect.
 func (c memberChange) apply(t *membership.Table) error {
 	var unused engine.Batch // the caller stores the whole table later
 	switch {
@@ -203,6 +219,7 @@ func (c memberChange) apply(t *membership.Table) error {
 	case c.request.ClusterVersionSet != nil:
 		return t.SetVersion(&unused, c.request.ClusterVersionSet.GetVer())
 	}
+
 	set := c.request.ClusterMemberAttrSet
 	return t.SetAttributes(&unused, set.GetMember_ID(), set.GetMemberAttributes().GetName(),
 		set.GetMemberAttributes().GetClientUrls())

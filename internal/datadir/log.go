@@ -20,8 +20,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// A raft log and the data in the engine belong together. With another log, a member would lose
-// newer writes, or repeat writes that a restore has undone. The IDs of member and cluster do not
+// A raft log and the data in the engine belong together. With the wrong log, a member would lose
+// newer writes, or repeat writes that a restore has undone. The member ID and the cluster ID do not
 // distinguish such logs. So FORMAT and the file ID in the log's directory contain the same random
 // identity, and a start compares them.
 //
@@ -45,6 +45,7 @@ func readLogID(fsys files.System, dir string) (string, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return "", nil
 	}
+
 	var id logID
 	if err == nil {
 		err = json.Unmarshal(b, &id)
@@ -102,16 +103,19 @@ func (d *Directory) checkLog() error {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	isDolmen := err == nil // a directory without FORMAT is new, or belongs to etcd
+	isDolmen := err == nil // without FORMAT, the directory is new or belongs to etcd
 	if _, err := engineDirOf(format); err != nil {
 		return err
 	}
+
 	staged, err := d.otherStaged()
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	if !d.HasLog() {
-		// only a member with a log receives snapshots
+		// Only a member with a log receives snapshots, so a staged engine shows that there was a
+		// log.
 		if format.Log != "" || format.Directory != "" || len(staged) > 0 {
 			return fmt.Errorf(
 				"%w: there is no raft log in %s, though this data has one: mount its disk, or give the --wal-dir that the member had",
@@ -119,6 +123,7 @@ func (d *Directory) checkLog() error {
 		}
 		return nil
 	}
+
 	id, err := readLogID(d.Files, d.logDir)
 	switch {
 	case err != nil:
@@ -142,18 +147,20 @@ func (d *Directory) logMismatchError() error {
 		"give the --wal-dir that this data had, or that it was restored with", ErrMismatch, d.logDir, d.memberDir)
 }
 
-// hasRestoredLog reports whether --wal-dir names another log than the one that a restore has
-// written into the member's directory. Restores by etcdutl and by older versions of Dolmen always
-// write the log there.
+// hasRestoredLog reports whether a restore has written a log into the member's directory, while
+// --wal-dir names a different log. Restores by etcdutl and by older versions of Dolmen always write
+// the log into the member's directory.
 //
-// The log of a restore has no entries but those that add the initial members. A log with other
-// entries in the member's directory is ignored: the operator has copied it to --wal-dir and left
-// the original behind.
+// The log of a restore has only the entries that add the initial members. A log with other entries
+// in the member's directory is ignored: the operator has copied it to --wal-dir and left the
+// original behind.
 func (d *Directory) hasRestoredLog() bool {
 	own := d.memberPath(walDir)
 	if d.sameFile(d.logDir, own) || !wal.Exist(d.Files, own) {
 		return false
 	}
+
+	// errFound ends the scan at the first entry that is not a membership change.
 	errFound := errors.New("an entry")
 	_, err := wal.Scan(own, wal.Options{Files: d.Files}, func(r wal.Record) error {
 		if r.Entry != nil && r.Entry.GetType() != raftpb.EntryConfChange {
@@ -175,10 +182,12 @@ func (d *Directory) checkLogOrigin(applied uint64, revision int64) error {
 	if revision <= 1 || uint64(revision-1) <= applied {
 		return nil
 	}
+
 	checkpoints, err := wal.Checkpoints(d.logDir, wal.Options{Files: d.Files, Copied: d.condition.LogCopied})
 	if err != nil {
 		return err
 	}
+
 	if slices.ContainsFunc(checkpoints, func(c wal.Checkpoint) bool { return c.Index > 0 && c.Index <= applied }) {
 		return nil
 	}
@@ -191,6 +200,7 @@ func (d *Directory) checkUnidentifiedLog(eng engine.Engine, applied uint64) erro
 	if d.format.Log != "" || !d.HasLog() {
 		return nil
 	}
+
 	revision, err := newestRevision(eng)
 	if err != nil {
 		return err
@@ -205,8 +215,9 @@ func newestRevision(eng engine.Engine) (revision int64, err error) {
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
+
 	var parseErr error
-	// in reverse order, so the first key is the newest revision
+	// The scan runs in reverse order, so its first key is the newest revision.
 	err = sn.Scan(nil, engine.RevisionsEnd, true, func(key, _ []byte) bool {
 		var r mvcc.Revision
 		r, _, parseErr = mvcc.ParseEngineKey(key)
@@ -223,11 +234,15 @@ func (d *Directory) assignLogID() error {
 	if format.Log != "" {
 		return nil
 	}
+
+	// The file ID is written before FORMAT. If it exists already, a crash has interrupted an
+	// earlier call between the two files.
 	id, err := readLogID(d.Files, d.logDir)
 	if err != nil {
 		return err
 	}
-	if id == "" { // otherwise a crash has interrupted an earlier call between the two files
+
+	if id == "" {
 		if id, err = newLogID(); err != nil {
 			return err
 		}
@@ -235,6 +250,7 @@ func (d *Directory) assignLogID() error {
 			return err
 		}
 	}
+
 	format.Log = id
 	return d.writeFormat(format)
 }
@@ -247,10 +263,12 @@ func (d *Directory) CreateLog(md wal.Metadata) (*wal.Log, error) {
 	if err := files.MkdirAllDurably(d.Files, d.logDir); err != nil {
 		return nil, fmt.Errorf("make the directory of the raft log: %w", err)
 	}
+
 	log, err := wal.Create(d.Logger, d.logDir, md, d.logOptions())
 	if err != nil {
 		return nil, err
 	}
+
 	if err := errors.Join(d.assignLogID(), d.startProgress(log)); err != nil {
 		return nil, errors.Join(err, log.Close())
 	}
@@ -276,6 +294,9 @@ func (d *Directory) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 	if err != nil {
 		return nil, nil, err
 	}
+
+	// The repair comes first: startProgress records in PROGRESS that the directory is no longer a
+	// copy.
 	if d.condition.LogCopied {
 		err = d.repairCopiedLog(log, restored, d.copiedApplied)
 	}

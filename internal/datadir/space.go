@@ -9,20 +9,23 @@ import (
 )
 
 // The reserve is the disk space that should stay free for the raft log and for flushes of the
-// engine. Usually it is 192 MB: two segments of the log, of 64 MB each, and as much as one segment
-// for flushes. A volume below one GiB has smaller segments and a smaller reserve.
+// engine. Usually it is 192 MB: two log segments of 64 MB each, and the size of one segment for
+// flushes. A volume below one GiB has smaller segments and a smaller reserve.
 const (
 	// segmentShare limits a segment to a sixteenth of its volume. A log usually has about seven
 	// segments.
 	segmentShare    = 16
 	minSegmentBytes = 1 << 20
+
 	// reservedSegments is the number of segments for which the volume of the raft log must have
-	// room: the next one, and one for what is written until the member refuses writes.
+	// room: the next one, and one for the entries that arrive before the member refuses writes.
 	reservedSegments = 2
+
 	// fullShare divides the reserve. A disk is full if less than half of the reserve is free,
 	// because the next segment and a flush may then not fit. A temporary copy of the data must also
 	// leave half of the reserve free.
 	fullShare = 2
+
 	// flushShare divides the size of a segment. A flush of the engine needs less than half a
 	// segment, because memtables are smaller.
 	flushShare = 2
@@ -34,19 +37,24 @@ type Space struct {
 	// log are on different volumes, both values are those of the volume that has less left above
 	// its reserve.
 	Free, Reserve int64
+
 	// DataFree and DataReserve are the values of the engine's volume if Free and Reserve are those
 	// of the raft log's volume. Otherwise they are 0.
 	DataFree, DataReserve int64
+
 	// DataLow says that IsLow is true for the volume of the engine, even if Free and Reserve are
 	// those of the raft log's volume.
 	DataLow bool
+
 	// DataFull says that the volume of the engine may have no room for a flush.
 	DataFull bool
+
 	// ExportBytes is the size of the temporary files that are being sent to members or clients.
 	// They will soon be removed.
 	ExportBytes int64
+
 	// FlushBytes is the size of a segment. The engine must be flushed each time the log has grown
-	// by so many bytes, because only a flush allows to delete old segments.
+	// by this many bytes, because old segments can be deleted only after a flush.
 	FlushBytes int64
 }
 
@@ -58,8 +66,8 @@ func (s Space) IsLow() bool { return s.Free+s.ExportBytes < s.Reserve || s.IsFul
 // accepts no more data.
 func (s Space) IsFull() bool { return s.Free < s.Reserve/fullShare }
 
-// FitsData reports whether so many bytes can be written to the data directory without filling a
-// volume. It is false if the volume of the raft log is full already.
+// FitsData reports whether the given number of bytes can be written to the data directory without
+// filling a volume. It is false if the volume of the raft log is full already.
 func (s Space) FitsData(bytes int64) bool {
 	data := Space{Free: s.Free - bytes, Reserve: s.Reserve}
 	if s.DataReserve > 0 {
@@ -85,6 +93,7 @@ func (o Options) Space() (Space, error) {
 	if err != nil {
 		return Space{}, err
 	}
+
 	flushBytes := min(segmentBytes(size), segmentBytes(logSize))
 	dataFull := free < segmentBytes(size)/flushShare
 	data := Space{
@@ -100,16 +109,20 @@ func (o Options) Space() (Space, error) {
 		FlushBytes: flushBytes,
 		DataFull:   dataFull,
 	}
-	// Both directories are on one volume if the sizes are equal, and also the free space or the
-	// device. The device can differ, because subvolumes of btrfs are different devices. The free
-	// space can differ, because something was written between the two measurements. Quotas can give
-	// directories of one device different sizes; they then count as two volumes.
+
+	// Both directories are on one volume if the sizes are equal, and either the free space or the
+	// device is equal too. The device can differ, because subvolumes of btrfs are different
+	// devices. The free space can differ, because something was written between the two
+	// measurements. Quotas can give directories of one device different sizes; they then count as
+	// two volumes.
 	if size == logSize && (free == logFree || o.onSameDevice(dataDir, logDir)) {
 		data.Free = min(free, logFree)
 		data.Reserve += log.Reserve
 		data.DataLow = data.IsLow()
 		return data, nil
 	}
+
+	// Of two volumes, report the one that has less left above its reserve.
 	data.DataLow = data.IsLow()
 	log.DataLow = data.DataLow
 	if log.Free-log.Reserve < data.Free+data.ExportBytes-data.Reserve {
@@ -151,6 +164,7 @@ func CheckRoom(fsys files.System, dir string, recordBytes int64) error {
 	if err != nil {
 		return err
 	}
+
 	// The file is a little larger than its records, because its pages are not completely filled.
 	if need := recordBytes + recordBytes/4 + (1+reservedSegments)*segmentBytes(size)/fullShare; free < need {
 		return fmt.Errorf(

@@ -16,7 +16,7 @@ import (
 )
 
 // A member that lags receives a snapshot: all data of another member at a raft index. It writes the
-// snapshot into a second engine, the staged engine, and then replaces the engine in use by it:
+// snapshot into a second engine, the staged engine, which then replaces the engine in use:
 //
 //  1. The snapshot is written to member/engine.<index> and synced.
 //  2. The raft log records that the snapshot replaces all entries up to index.
@@ -55,8 +55,8 @@ func (d *Directory) OpenStaged(index uint64, fatal func(error)) (engine.Engine, 
 	return d.openEngineIn(stagedName(index), fatal)
 }
 
-// SyncStaged makes the directory of a staged engine durable. The engine syncs its files, not the
-// names above them.
+// SyncStaged makes the directory of a staged engine durable. The engine syncs its files, but not
+// the directory entries above them.
 func (d *Directory) SyncStaged(index uint64) error {
 	return errors.Join(d.Files.SyncDir(d.memberPath(stagedName(index))), d.Files.SyncDir(d.memberDir))
 }
@@ -67,8 +67,8 @@ func (d *Directory) RemoveStaged(index uint64) error {
 }
 
 // SwitchToStaged records in FORMAT that the staged engine of an index is now the engine in use. The
-// next start opens it. The caller calls remove after it has closed the previous engine, to remove
-// its files.
+// next start opens it. remove deletes the files of the previous engine; the caller must close that
+// engine first.
 func (d *Directory) SwitchToStaged(index uint64) (remove func() error, err error) {
 	previous := d.engineDirName()
 	f := d.format
@@ -76,6 +76,7 @@ func (d *Directory) SwitchToStaged(index uint64) (remove func() error, err error
 	if err := d.writeFormat(f); err != nil {
 		return nil, err
 	}
+
 	return func() error {
 		return errors.Join(d.removeLater(previous), d.removeLater(previous+indexSuffix))
 	}, nil
@@ -90,6 +91,7 @@ func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	eng, err := d.openEngineIn(d.engineDirName(), fatal)
 	if err != nil {
 		return nil, err
@@ -101,6 +103,8 @@ func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
 	if err := d.checkUnidentifiedLog(eng, at.Index); err != nil {
 		return nil, errors.Join(err, eng.Close())
 	}
+
+	// Complete the installation of a snapshot that a crash has interrupted.
 	interrupted, found, err := d.recordedInstall(staged, at.Index)
 	if err == nil && found {
 		if err := eng.Close(); err != nil {
@@ -113,6 +117,9 @@ func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
 			return nil, err
 		}
 	}
+
+	// Other engines are removed only now, because until here one of them could still replace the
+	// engine in use.
 	if err == nil {
 		err = d.removeUnusedEngines()
 	}
@@ -132,14 +139,15 @@ var errStagedIncomplete = errors.New("the staged engine was not completed")
 // has not. It returns the staged engine, which is now in use.
 //
 // It fails with errStagedIncomplete if the staged engine is incomplete although the log has
-// recorded the snapshot. This can happen only after older versions of Dolmen, which could lose the
-// commit index of this record in a crash. The member then received the same snapshot again, and
+// recorded the snapshot. Only older versions of Dolmen can leave this state: they could lose the
+// commit index of the record in a crash. The member then received the same snapshot again, and
 // another crash interrupted that.
 func (d *Directory) finishInstall(index uint64, fatal func(error)) (engine.Engine, error) {
 	eng, err := d.openEngineIn(stagedName(index), fatal)
 	if err != nil {
 		return nil, err
 	}
+
 	at, err := state.DurableApplied(eng)
 	if err == nil && at.Index != index {
 		err = fmt.Errorf("%w: %s is at index %d", errStagedIncomplete, d.memberPath(stagedName(index)), at.Index)
@@ -150,6 +158,7 @@ func (d *Directory) finishInstall(index uint64, fatal func(error)) (engine.Engin
 	if err != nil {
 		return nil, errors.Join(err, eng.Close())
 	}
+
 	d.Logger.Info("installed a snapshot from another member, which the last stop had interrupted",
 		zap.Uint64("snapshot-index", index))
 	return eng, nil
@@ -169,16 +178,17 @@ func (d *Directory) otherStaged() (staged []uint64, err error) {
 	return staged, nil
 }
 
-// recordedInstall returns the index of a staged engine that must replace the engine in use: the
-// newest one whose snapshot the raft log has recorded. staged are the indexes of all staged
-// engines, and applied is the index that the engine in use has applied.
+// recordedInstall returns the index of the staged engine that must replace the engine in use: the
+// newest one whose snapshot the raft log has recorded. staged has the indexes of all staged
+// engines. applied is the index that the engine in use has applied.
 //
 // The log records installed snapshots and flushes of the engine in the same way, as checkpoints.
-// Those of flushes are not above applied.
+// The checkpoint of a flush is never above applied.
 func (d *Directory) recordedInstall(staged []uint64, applied uint64) (index uint64, found bool, err error) {
 	if !d.HasLog() || !slices.ContainsFunc(staged, func(i uint64) bool { return i > applied }) {
 		return 0, false, nil
 	}
+
 	checkpoints, err := wal.Checkpoints(d.logDir, wal.Options{Files: d.Files, Copied: d.condition.LogCopied})
 	if err != nil {
 		return 0, false, err
@@ -198,10 +208,12 @@ func (d *Directory) removeUnusedEngines() error {
 	if !d.HasLog() {
 		return nil
 	}
+
 	entries, err := d.Files.ReadDir(d.memberDir)
 	if err != nil {
 		return err
 	}
+
 	current := d.engineDirName()
 	for _, e := range entries {
 		_, isStaged := stagedIndex(e.Name())

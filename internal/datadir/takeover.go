@@ -25,8 +25,8 @@ import (
 //	<data-dir>/member/snap/*     other files of etcd, such as the membership, which db has too
 //	<data-dir>/member/wal/       the raft log, in the format that Dolmen uses too
 //
-// The first start of Dolmen on such a directory takes it over, which means that it converts the
-// directory. A crash may come after each step:
+// The first start of Dolmen on such a directory takes it over: it converts the directory in five
+// steps. A crash may come after each step:
 //
 //  1. db is copied into the new engine member/engine.import. As long as there is no FORMAT file,
 //     the next start repeats this step.
@@ -47,8 +47,8 @@ const (
 // ProgressLogInterval is the time between two log lines about an import.
 const ProgressLogInterval = 5 * time.Second
 
-// takeOver converts the data directory of an etcd member. It does steps 1 and 2 at the beginning of
-// this file; finishTakeOver does the others. In other directories it does nothing.
+// takeOver converts the data directory of an etcd member. It does steps 1 and 2 of the list at the
+// top of this file, and finishTakeOver does steps 3 and 4. In other directories it does nothing.
 func (d *Directory) takeOver(ctx context.Context) error {
 	if d.has(formatFile) || !d.has(etcdDatabase) {
 		return nil
@@ -69,6 +69,7 @@ func (d *Directory) finishTakeOver(ctx context.Context) error {
 			return fmt.Errorf("put the imported engine in its place: %w", err)
 		}
 	}
+
 	if !d.has(etcdDatabase) {
 		return nil
 	}
@@ -79,19 +80,20 @@ func (d *Directory) finishTakeOver(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("put etcd's files aside: %w", err)
 	}
+
 	d.Logger.Info("etcd's files were put aside; they are not needed any more and can be removed",
 		zap.String("path", aside))
 	return nil
 }
 
-// importNewerEtcd replaces the engine by etcd's database if the database is newer. That is so if an
-// etcd member has run on the directory after Dolmen had taken it over. It compares the last raft
-// entries that both have applied.
+// importNewerEtcd replaces the engine with etcd's database if the database has applied a later raft
+// entry. This happens if an etcd member has run on the directory after Dolmen took it over.
 func (d *Directory) importNewerEtcd(ctx context.Context) error {
 	at, err := d.enginePosition()
 	if err != nil {
 		return err
 	}
+
 	index, term, hasVersion, err := d.etcdPosition(ctx)
 	switch {
 	case err != nil:
@@ -108,9 +110,11 @@ func (d *Directory) importNewerEtcd(ctx context.Context) error {
 				"move the one away that is not this member's", ErrMismatch, d.memberPath(etcdDatabase), index, term,
 			at.Index, at.Term)
 	}
+
 	if err := d.importEtcd(ctx); err != nil {
 		return err
 	}
+
 	// The imported engine becomes the engine in use in the same way as a snapshot of another
 	// member, see staged.go.
 	if err := d.RemoveStaged(index); err != nil {
@@ -163,28 +167,32 @@ func (d *Directory) renameEtcdFiles() (string, error) {
 func (d *Directory) importEtcd(ctx context.Context) (err error) {
 	start := time.Now()
 	target := d.memberPath(importDir)
-	// an incomplete engine, if a crash has interrupted an earlier import
+
+	// An interrupted import may have left an incomplete engine.
 	if err := d.Files.RemoveAll(target); err != nil {
 		return err
 	}
+
 	file, err := d.openEtcd(ctx)
 	switch {
 	case err != nil:
 		return err
 	case file == nil && d.HasLog():
-		return wal.Verify(d.Files, d.logDir, 0) // all data is in the log, so the log must reach back to its first entry
+		// All data is in the log, so the log must reach back to its first entry.
+		return wal.Verify(d.Files, d.logDir, 0)
 	case file == nil:
 		return nil // etcd had neither founded nor joined a cluster
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
-	d.Logger.Info("taking over the directory of an etcd member", zap.String("path", file.Path()),
-		zap.Int64("bytes", file.Size()),
-		zap.String("engine", d.Engine))
+
+	d.Logger.Info("taking over the directory of an etcd member",
+		zap.String("path", file.Path()), zap.Int64("bytes", file.Size()), zap.String("engine", d.Engine))
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, d.Files.RemoveAll(target))
 		}
 	}()
+
 	members, err := EtcdMembers(d.Logger, d.Files, NewLayout(d.Files, d.DataDir, d.WALDir), file)
 	if err != nil {
 		return err
@@ -197,19 +205,21 @@ func (d *Directory) importEtcd(ctx context.Context) (err error) {
 	if err = errors.Join(err, eng.Close()); err != nil {
 		return err
 	}
+
 	if err := contents.CheckClusterVersion(); err != nil {
 		return fmt.Errorf("%s: %w", file.Path(), err)
 	}
 	if err := d.checkEtcdLog(contents); err != nil {
 		return err
 	}
+
 	// The engine has synced its files, but not the name of its directory.
 	if err := errors.Join(d.Files.SyncDir(target), d.Files.SyncDir(d.memberDir)); err != nil {
 		return err
 	}
+
 	d.Logger.Info("took over the directory of an etcd member",
-		append(ContentFields(contents), zap.String("path", file.Path()),
-			zap.Duration("took", time.Since(start)))...)
+		append(ContentFields(contents), zap.String("path", file.Path()), zap.Duration("took", time.Since(start)))...)
 	return nil
 }
 
@@ -218,9 +228,9 @@ func ContentFields(c *etcdfile.Contents) []zap.Field {
 	return []zap.Field{
 		zap.Int("keys", c.Keys), zap.Int("revisions", c.Revisions), zap.Int64("current-revision", c.Revision),
 		zap.Int("leases", c.Leases), zap.Int("users", c.Users), zap.Int("roles", c.Roles),
-		zap.Int("members", c.Members),
-		zap.Int("alarms", c.Alarms), zap.Int64("bytes", c.Bytes), zap.Uint64("applied-index", c.Index),
-		zap.Uint64("applied-term", c.Term), zap.String("storage-version", c.Version),
+		zap.Int("members", c.Members), zap.Int("alarms", c.Alarms), zap.Int64("bytes", c.Bytes),
+		zap.Uint64("applied-index", c.Index), zap.Uint64("applied-term", c.Term),
+		zap.String("storage-version", c.Version),
 	}
 }
 
@@ -231,6 +241,7 @@ func (d *Directory) openEtcd(ctx context.Context) (*etcdfile.File, error) {
 	if err != nil || info.Size() == 0 {
 		return nil, err
 	}
+
 	file, err := d.waitForEtcd(ctx)
 	if err != nil {
 		return nil, err
@@ -242,7 +253,7 @@ func (d *Directory) openEtcd(ctx context.Context) (*etcdfile.File, error) {
 }
 
 // waitForEtcd opens etcd's database. If an etcd member has the database open, waitForEtcd logs that
-// it waits, and after lockWarnAfter a warning.
+// it waits. After lockWarnAfter it logs a warning, and waits on until ctx ends.
 func (d *Directory) waitForEtcd(ctx context.Context) (*etcdfile.File, error) {
 	path := d.memberPath(etcdDatabase)
 	now, cancel := context.WithCancel(ctx)
@@ -251,6 +262,7 @@ func (d *Directory) waitForEtcd(ctx context.Context) (*etcdfile.File, error) {
 	if !errors.Is(err, etcdfile.ErrLocked) || ctx.Err() != nil {
 		return file, err
 	}
+
 	d.Logger.Info("waiting for an etcd member to release the data directory; stop it, or start with another --data-dir",
 		zap.String("path", path))
 	patient, cancel := context.WithTimeout(ctx, lockWarnAfter)
@@ -259,6 +271,7 @@ func (d *Directory) waitForEtcd(ctx context.Context) (*etcdfile.File, error) {
 	if !errors.Is(err, etcdfile.ErrLocked) || ctx.Err() != nil {
 		return file, err
 	}
+
 	d.Logger.Warn("the data directory is still in use by an etcd member; stop it, or start with another --data-dir",
 		zap.String("path", path))
 	return etcdfile.Open(ctx, path)
@@ -281,14 +294,15 @@ func (d *Directory) copyInto(
 	}})
 }
 
-// checkEtcdLog returns an error if the raft log does not fit the database c. Then etcd can still
-// start on the directory, because the takeover has not changed etcd's files yet.
+// checkEtcdLog returns an error if the raft log does not fit the database c. After such an error
+// etcd can still start on the directory, because the takeover has not changed etcd's files yet.
 func (d *Directory) checkEtcdLog(c *etcdfile.Contents) error {
 	if !d.HasLog() {
 		return fmt.Errorf("%w: there is no raft log in %s; give the --wal-dir that the etcd member had, "+
 			`or make a new member of %s alone with "dolmen snapshot restore --skip-hash-check"`, ErrMismatch, d.logDir,
 			d.memberPath(etcdDatabase))
 	}
+
 	received, err := d.receivedSnapshot()
 	if err != nil {
 		return err
@@ -298,6 +312,7 @@ func (d *Directory) checkEtcdLog(c *etcdfile.Contents) error {
 			"%w: etcd was stopped while it took over a snapshot of its leader: %s is at index %d, the snapshot at %d; "+
 				"start etcd once more and stop it", ErrMismatch, d.memberPath(etcdDatabase), c.Index, received)
 	}
+
 	if err := wal.Verify(d.Files, d.logDir, c.Index); err != nil {
 		return err
 	}
@@ -311,6 +326,7 @@ func (d *Directory) receivedSnapshot() (newest uint64, err error) {
 	if err != nil {
 		return 0, err
 	}
+
 	for _, e := range entries {
 		text, found := strings.CutSuffix(e.Name(), ".snap.db")
 		if index, err := strconv.ParseUint(text, 16, 64); found && err == nil {
