@@ -14,12 +14,13 @@ import (
 // Contact is a member to which an operator can send a command.
 type Contact struct {
 	Member membership.Member
+
 	// HasUsers says that the cluster requires authentication.
 	HasUsers bool
 }
 
-// Command returns a command of dolmen for the log, between backticks. It has the flags with which
-// it reaches the contact from the machine of the member that cfg describes.
+// Command returns a dolmen command line for the log, between backticks. It includes the flags that
+// are needed to reach the contact from the machine of the member that cfg describes.
 func (c Contact) Command(cfg *config.Config, words ...string) string {
 	words = slices.Concat([]string{"dolmen"}, words)
 	if len(c.Member.ClientURLs) > 0 {
@@ -35,8 +36,8 @@ func (c Contact) Command(cfg *config.Config, words ...string) string {
 	return "`" + telemetry.ShellLine(words...) + "`"
 }
 
-// clientTLSFlags returns the flags with which a tool uses the certificates of this member. It
-// assumes that the other members have the same authority, and the same rules for clients.
+// clientTLSFlags returns the flags that make a tool use the certificates of this member. It assumes
+// that the other members have the same CA, and the same rules for clients.
 func clientTLSFlags(cfg *config.Config) (flags []string) {
 	own := cfg.ClientTLS
 	switch authority := cmp.Or(own.TrustedCAFile, cfg.PeerTLS.TrustedCAFile); {
@@ -62,8 +63,9 @@ func absolute(path string) string {
 	return path
 }
 
-// contact returns the member that has told about the cluster. If the cluster knows it by another
-// URL, or if it is a learner, which accepts no commands, contact returns a voter other than absent.
+// contact returns the member that has answered. If the cluster knows that member by another URL, or
+// if it is a learner, contact returns a voter other than absent instead. A learner accepts no
+// commands.
 func (f runningCluster) contact(absent uint64) Contact {
 	m, found := memberAt(f.members, f.url)
 	if !found || m.IsLearner {

@@ -22,8 +22,8 @@ import (
 )
 
 // CheckAlone returns datadir.ErrMismatch if the data belongs to a cluster of one member, but the
-// flags show that the operator takes the member for a part of another cluster. The usual cause is
-// a first start without settings. Each such machine would serve a cluster of its own.
+// flags describe the member as part of another cluster. The usual cause is a first start without
+// settings. Each such machine would serve a cluster of its own.
 //
 // A cluster that ever had another member passes: it was shrunk or forced, and has kept its flags.
 func (n Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result) error {
@@ -31,10 +31,12 @@ func (n Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	if !from.Reopened || from.FirstRun != nil || len(n.Config.Join) == 0 && len(listed) < 2 {
 		return nil
 	}
+
 	self, alone, err := n.findLoneMember(eng, from)
 	if err != nil || !alone {
 		return err
 	}
+
 	origin, err := n.findOrigin()
 	if err != nil {
 		return err
@@ -49,6 +51,8 @@ func (n Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	if len(n.Config.Join) == 0 {
 		flag, override = "--initial-cluster", "start it without --initial-cluster"
 	}
+
+	// These conflicts show in the flags alone, without asking other machines.
 	switch {
 	case unplanned && n.Config.Expect > 1:
 		return n.explainAlone(fmt.Sprintf("--expect=%d asks for a larger one", n.Config.Expect),
@@ -134,11 +138,13 @@ func (n Starter) findOrigin() (loneOrigin, error) {
 	return otherOrigin, err
 }
 
-// findOtherCluster asks the machines at some addresses. It returns the address of one
-// that belongs to a cluster, "" if there is none, and whether this machine is among them.
+// findOtherCluster asks the machines at the given addresses. other is the address of another
+// machine that belongs to a cluster, "" if there is none. foundSelf says whether one of the
+// addresses leads to this machine.
 //
 // The IDs of two clusters of one member can be equal, so this machine recognizes itself by a random
-// number. It answers meanwhile, so that machines that start at the same time see each other.
+// number. It answers requests while it asks, so that machines that start at the same time see each
+// other.
 func (n Starter) findOtherCluster(
 	ctx context.Context, cluster uint64, addresses []string,
 ) (other string, foundSelf bool, err error) {
@@ -155,6 +161,7 @@ func (n Starter) findOtherCluster(
 			other = address
 		}
 	}
+
 	return other, foundSelf, errors.Join(ctx.Err(), stop())
 }
 

@@ -18,17 +18,19 @@ import (
 )
 
 // A cluster can outgrow the --join of its founders. If all machines of that list lose their disks,
-// they look like new ones to each other. Only the other members know better, and they call:
+// they look like new machines to each other. Only the other members still know the cluster, and
+// they call these machines:
 //
 //   - A member calls the other members of its cluster, to exchange raft messages.
-//   - A member calls the machines of its own --join that are no members, see CallAbsent.
+//   - A member calls the machines of its own --join that are not members, see CallAbsent.
 //
 // So a machine listens before it founds a cluster, and founds none while it has a caller. It joins
-// the caller's cluster only if that lists it already, because the address may have a new purpose.
+// the caller's cluster only if that cluster lists it already, because the address may have been
+// reused for another purpose.
 
 const (
-	// listenTime is how long a machine must have had no call before it founds a cluster. A caller
-	// whose last attempt has met a machine that was switched off tries again after two seconds.
+	// listenTime is how long a machine must have had no call before it founds a cluster. If a
+	// caller found the machine switched off, it tries again after two seconds.
 	listenTime = 3 * time.Second
 	// absentCallInterval is how often CallAbsent calls a machine.
 	absentCallInterval = 500 * time.Millisecond
@@ -42,10 +44,11 @@ type Caller struct {
 	Cluster uint64 `json:"cluster"`
 }
 
-// callLog collects the calls that a machine gets. Any goroutine may use it.
+// callLog collects the calls that a machine receives. It is safe for concurrent use.
 type callLog struct {
 	ignored uint64 // the cluster of --ignore-cluster
 
+	// mu guards the fields below.
 	mu         sync.Mutex
 	callers    []Caller  // since the last call of drain
 	quietSince time.Time // the last call, or when the machine began to listen
@@ -70,9 +73,9 @@ func (l *callLog) record(r *http.Request) {
 	}
 }
 
-// drain returns the known callers and those that have called since the last drain. It drops those
+// drain returns the known callers and those that have called since the last drain. It drops callers
 // that have answered without a cluster, because they have lost their data too. listening says that
-// the machine has not been without calls for listenTime yet.
+// less than listenTime has passed since quietSince.
 func (l *callLog) drain(known []Caller, answers map[string]Answer) (callers []Caller, listening bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -112,7 +115,7 @@ func explainForeignCaller(c Caller) string {
 		c.URL, types.ID(c.Cluster))
 }
 
-// CallAbsent calls the machines of --join that are no members of the cluster, until ctx ends. Such
+// CallAbsent calls the machines of --join that are not members of the cluster, until ctx ends. Such
 // a machine was removed, is being replaced, or was left out by a restore or by --force-new-cluster.
 // Without a call it could found a second cluster when it starts without data.
 func (n Starter) CallAbsent(ctx context.Context, cluster uint64, members func() []membership.Member) {

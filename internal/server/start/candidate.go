@@ -12,44 +12,55 @@ import (
 )
 
 // Candidate is the state of a machine without data that looks for its cluster by --join. The
-// machine has it on its disk, and reports it to the other machines. Machines change only their own
-// state, by Step, after reading those of the others. So lost, late or repeated messages do no harm.
+// machine stores it on disk, and reports it to the other machines. Each machine reads the states of
+// the others, and changes only its own, in Step. So lost, late or repeated messages do no harm.
 //
 // If the machines at all addresses of --join are candidates, the first N of them in alphabetical
 // order found a cluster. This is a two-phase commit:
 //
 //  1. The first machine proposes the cluster, with a random token.
-//  2. All others agree, also those that are no founders: they adopt the proposal. They drop it only
-//     if the proposer has withdrawn it.
-//  3. The proposer commits its proposal when all have agreed. Before, it withdraws it if it finds a
-//     reason against it.
-//  4. Each founder that reads of the commit starts as with --initial-cluster. So the members vote
+//  2. All others agree by adopting the proposal, even those that are not founders. Before the
+//     commit they drop it only if the proposer has withdrawn it or has lost its disk, or if there
+//     is a cluster to join.
+//  3. The proposer commits its proposal when all have agreed. Until then, it withdraws the proposal
+//     if it finds a reason against it.
+//  4. Each founder that learns of the commit starts as with --initial-cluster. So the members vote
 //     and serve only when a majority of them runs.
 //
 // Machines may have different --join flags for a while, because an operator changes them one after
-// the other. Two proposals cannot both be committed as long as their lists have a common machine.
+// the other. Two proposals cannot both be committed as long as their lists have a machine in
+// common.
 //
-// There is no second cluster: a member of the first one either says that it belongs to a cluster,
-// or does not answer. In both cases no other machine of --join founds one. Machines that have all
-// lost their disks look like new ones, so they first listen for calls of other members (see
-// callers.go), and look for a backup.
+// A second cluster cannot be founded: a member of the first one either says that it belongs to a
+// cluster, or does not answer. In both cases no other machine of --join founds one. Machines that
+// have all lost their disks look like new ones. So they first listen for calls of other members
+// (see callers.go), and look for a backup.
 type Candidate struct {
 	// ID is random. A machine that has lost its disk gets another one.
-	ID   uint64 `json:"id"`
+	ID uint64 `json:"id"`
+
 	Name string `json:"name"`
-	// Expect is N, or 0 if the machine only joins a cluster.
+
+	// Expect is N, the number of founders (--expect). It is 0 if the machine only joins a cluster.
 	Expect int `json:"expect,omitempty"`
+
 	// Round is the number of proposals that this machine has made.
 	Round uint64 `json:"round,omitempty"`
+
 	// Proposal is the proposal that this machine has made or adopted, nil for none.
-	Proposal  *Proposal `json:"proposal,omitempty"`
-	Committed bool      `json:"committed,omitempty"`
+	Proposal *Proposal `json:"proposal,omitempty"`
+
+	// Committed says that Proposal is committed, and that this machine is one of its founders.
+	Committed bool `json:"committed,omitempty"`
+
 	// Place has the name and the peer URL of this machine in its cluster. It is zero before the
 	// machine has found its cluster.
 	Place Place `json:"place,omitzero"`
+
 	// Joins says that this machine has asked a running cluster to add it. It then also asks for its
 	// vote.
 	Joins bool `json:"joins,omitempty"`
+
 	// Callers are the members that have called this machine. It founds no cluster while it has any.
 	Callers []Caller `json:"callers,omitempty"`
 }
@@ -60,6 +71,7 @@ type Proposal struct {
 	Round    uint64    `json:"round"`    // its Candidate.Round
 	Token    string    `json:"token"`    // the --initial-cluster-token of the cluster
 	Founders []Founder `json:"founders"`
+
 	// Others are the machines of --join that do not found the cluster, but have to agree.
 	Others []Founder `json:"others,omitempty"`
 }
@@ -70,29 +82,33 @@ type Founder struct {
 	Place
 }
 
-// Place is the place of a machine in a cluster.
+// Place identifies a machine in its cluster.
 type Place struct {
 	Name string `json:"name"` // differs from --name if another machine has the same one
 	URL  string `json:"url"`  // the peer URL
 }
 
-// Answer is the state of the machine at an address. Machines that do not answer have none.
+// Answer is the state that the machine at an address has reported.
 type Answer struct {
 	Candidate
+
 	// Cluster is the ID of the cluster to which the machine belongs, 0 for none. Members that were
 	// not started with --join have no Candidate.
 	Cluster uint64
 }
 
-// View is what a candidate sees of the other machines.
+// View is the information that a candidate has about the other machines.
 type View struct {
 	// Join has the sorted addresses of --join.
 	Join []string
+
 	// Varies says that a name in --join has several addresses. Then Join may lack some of them, and
 	// can be different on each machine.
 	Varies bool
-	// Answers has the present answers by address.
+
+	// Answers has the current answers by address. Machines that do not answer have no entry.
 	Answers map[string]Answer
+
 	// Listening says that a member of an existing cluster may still call, so that the candidate
 	// must not agree to a new one yet.
 	Listening bool
@@ -102,10 +118,12 @@ type View struct {
 type Outlook struct {
 	// Join is the address of a member whose cluster this machine has to join, "" for none.
 	Join string
+
 	// Founders has the machines that found a new cluster now, if there is no backup of an earlier
 	// one. It is empty while they cannot.
 	Founders []Founder
-	// Wait says for what the machine waits, and what an operator can do about it.
+
+	// Wait says what the machine is waiting for, and what an operator can do about it.
 	Wait string
 }
 
@@ -118,8 +136,8 @@ func (p *Proposal) clusterID() uint64 {
 	return membership.ClusterID(members)
 }
 
-// initialCluster returns what --initial-cluster and --initial-cluster-token would say to the
-// founder with a name.
+// initialCluster returns the proposal as the values of --initial-cluster and
+// --initial-cluster-token for the founder with the given name.
 func (p *Proposal) initialCluster(name string) (config.InitialCluster, error) {
 	urls := types.URLsMap{}
 	for _, f := range p.Founders {
@@ -163,8 +181,8 @@ func (c Candidate) callerURLs() (urls []string) {
 	return urls
 }
 
-// Step returns the next state of the machine. newToken returns a random text. The caller must make
-// the next state durable before it reports it to other machines or follows the outlook.
+// Step returns the next state of the machine. newToken returns a random string. The caller must
+// make the next state durable before it reports it to other machines or follows the outlook.
 func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook Outlook) {
 	join, answers := v.Join, v.Answers
 	if c.Proposal != nil && !c.Committed {
@@ -192,6 +210,9 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 	if v.Listening {
 		return c, Outlook{Wait: "a few seconds, in which members of an existing cluster can call it"}
 	}
+
+	// Only the first machine proposes. The others adopt its proposal if it lists the machines that
+	// they see.
 	first, founders := machines[0], machines[:c.Expect]
 	if first.ID != c.ID {
 		p := answers[first.URL].Proposal
@@ -204,11 +225,15 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 		c.Proposal = p
 		return c, Outlook{Founders: founders, Wait: c.explainOpenProposal(answers)}
 	}
+
+	// This machine is the proposer. The others can adopt a new proposal only after they have
+	// dropped the previous one.
 	for _, m := range machines {
 		if m.ID != c.ID && answers[m.URL].Proposal != nil {
 			return c, Outlook{Wait: m.URL + " to drop an earlier proposal"}
 		}
 	}
+
 	c.Round++
 	c.Proposal = &Proposal{
 		Proposer: c.ID,
@@ -247,18 +272,21 @@ func (c Candidate) learnOutcome(v View) Candidate {
 			return c.commit()
 		}
 	}
+
 	if p.Proposer == c.ID {
 		return c.decide(v)
 	}
+
 	for _, url := range slices.Concat(v.Join, c.callerURLs()) {
 		if v.Answers[url].Cluster != 0 {
 			c.Proposal = nil // this machine joins that cluster
 			return c
 		}
 	}
-	// If the disk of the proposer is lost and no other founder knows of a commit, there will be
-	// none. If a commit is on its way nevertheless, this machine finds that cluster later, unless
-	// other machines can be in --join then.
+
+	// If the proposer has lost its disk and no other founder knows of a commit, there will be no
+	// commit. If one is in flight nevertheless, this machine finds that cluster later. This does
+	// not hold if --join can resolve to other machines by then (View.Varies).
 	isLost, allAnswer := false, !v.Varies
 	for _, f := range p.Founders {
 		a, answered := v.Answers[f.URL]
@@ -270,15 +298,16 @@ func (c Candidate) learnOutcome(v View) Candidate {
 			return c
 		}
 	}
+
 	if isLost && allAnswer {
 		c.Proposal = nil
 	}
 	return c
 }
 
-// decide commits the proposal of c, which is its own, if all machines have agreed. It withdraws the
-// proposal if one of them cannot agree any more, or if there is a cluster to join. While other
-// machines do not answer, it does neither.
+// decide settles the proposal that c has made. It commits the proposal if all machines have agreed.
+// It withdraws the proposal if one of them can no longer agree, or if there is a cluster to join.
+// While other machines do not answer, it does neither.
 func (c Candidate) decide(v View) Candidate {
 	p, agreed := c.Proposal, 1
 	for _, a := range v.Answers {
@@ -287,6 +316,7 @@ func (c Candidate) decide(v View) Candidate {
 			return c
 		}
 	}
+
 	machines := p.machines()
 	for i, m := range machines {
 		a, answered := v.Answers[m.URL]
@@ -299,14 +329,15 @@ func (c Candidate) decide(v View) Candidate {
 			agreed++
 		}
 	}
+
 	if agreed == len(machines) {
 		return c.commit()
 	}
 	return c
 }
 
-// commit returns c after a commit of its proposal. If c is no founder, it has no proposal then, and
-// joins the cluster later.
+// commit returns the state of c after its proposal is committed. A machine that is not a founder
+// drops the proposal, and joins the cluster later.
 func (c Candidate) commit() Candidate {
 	i := slices.IndexFunc(c.Proposal.Founders, func(f Founder) bool { return f.ID == c.ID })
 	if i < 0 {
@@ -328,12 +359,14 @@ func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 	if len(join) < c.Expect {
 		return nil, fmt.Sprintf("%d addresses in --join: there are only %s", c.Expect, strings.Join(join, ", "))
 	}
-	// with fewer machines, any two groups of founders have a common one, which agrees only once
+	// With fewer than 2*Expect machines, any two groups of founders have a machine in common, and
+	// that machine agrees only once.
 	if v.Varies && len(join) >= 2*c.Expect {
 		return nil, fmt.Sprintf(
 			"a --join that lists %d machines: it has a name with several addresses, and of %d machines two groups could found clusters",
 			c.Expect, len(join))
 	}
+
 	var silent []string
 	names, found := map[string]bool{}, map[uint64]string{}
 	for _, url := range join {
@@ -346,13 +379,15 @@ func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 		case twice:
 			return nil, fmt.Sprintf("another --join: %s and %s are the same machine", other, url)
 		case a.Expect != c.Expect:
-			return nil, fmt.Sprintf("the same --expect on all machines: %s has %d, this one has %d", url,
-				a.Expect, c.Expect)
+			return nil, fmt.Sprintf("the same --expect on all machines: %s has %d, this one has %d",
+				url, a.Expect, c.Expect)
 		}
+
 		name := config.UniqueName(a.Name, names)
 		names[name], found[a.ID] = true, url
 		machines = append(machines, Founder{a.ID, Place{name, url}})
 	}
+
 	switch {
 	case len(silent) > 0:
 		advice := "; start each with the same --join and --expect, and open its port"

@@ -15,17 +15,20 @@ import (
 
 // A member that starts without data may be new, or it may have run before and lost its data. In the
 // second case it must not run, because the other members rely on votes that it has forgotten. Only
-// the other members know which case it is. This file decides what the member does about the answer
-// of each other member. The table in rules has all decisions.
+// the other members know which case it is. This file decides how the member reacts to the answer of
+// each other member. The table in rules has all decisions.
 
-// intent is what the flags of a member without data ask for.
+// intent describes the cluster that the flags of a member without data ask for.
 type intent struct {
 	config.InitialCluster
+
 	// id is the ID of the cluster that the member founds or joins.
 	id uint64
+
 	// joins says that the member joins an existing cluster (--initial-cluster-state=existing), and
 	// does not found a new one.
 	joins bool
+
 	// strangers has the members of other clusters for which checkNewCluster has logged a warning,
 	// so that FirstRun does not repeat it. It may be nil.
 	strangers map[uint64]bool
@@ -48,7 +51,7 @@ const (
 	refuse
 )
 
-// clusterRelation is how the cluster of another member is related to the cluster that the flags
+// clusterRelation says how the cluster of another member relates to the cluster that the flags
 // describe.
 type clusterRelation int
 
@@ -70,22 +73,27 @@ const (
 	unclear                     // the other member cannot tell yet, because it may not have applied its log
 	unlisted                    // this member does not belong to the other member's cluster
 	listed                      // this member belongs to the cluster and has not run
-	// as listed, but "member add" has added this member, so that it has another ID than the flags
-	// give it
+
+	// added is like listed, but "member add" has added this member. So its ID differs from the one
+	// that the flags give it.
 	added
-	ran // this member belongs to the cluster and has run, so it had data
-	// the other member tries to connect to this one, so this member belongs to its cluster; nothing
-	// else is known
+
+	// ran says that this member belongs to the cluster and has run, so it had data.
+	ran
+
+	// called says that the other member tries to connect to this one, so this member belongs to its
+	// cluster. Nothing else is known.
 	called
 )
 
-// rule is a row of the table in rules: for a value of intent.joins, a relation and a status, it has
-// the verdict.
+// rule is a row of the table in rules. It maps a value of intent.joins, a relation and a status to
+// a verdict.
 type rule struct {
 	joins    bool
 	relation clusterRelation
 	status   selfStatus
 	verdict  verdict
+
 	// explain returns the reason for the verdicts ignore and refuse. self is this member as the
 	// other one knows it.
 	explain func(t intent, running runningCluster, self membership.Member) error
@@ -109,6 +117,7 @@ func rules() []rule {
 		{false, sameToken, anyStatus, ignore, intent.explainOtherCluster},
 		{false, otherToken, unclear, askAgain, nil},
 		{false, otherToken, anyStatus, ignore, intent.explainOtherCluster},
+
 		// The flags ask to join an existing cluster.
 		{true, sameCluster, ran, refuse, intent.explainLostData},
 		{true, sameCluster, listed, takePart, nil},
@@ -119,8 +128,8 @@ func rules() []rule {
 	}
 }
 
-// decide returns the verdict about another member, by its answer or call. If the verdict is ignore
-// or refuse, the error has the reason.
+// decide returns the verdict about another member, based on its answer or call. If the verdict is
+// ignore or refuse, the error has the reason.
 func (t intent) decide(running runningCluster) (verdict, error) {
 	r, self := t.findRule(running)
 	if r.explain == nil {
@@ -151,6 +160,7 @@ func (t intent) relationOf(running runningCluster) clusterRelation {
 	if running.id == t.id {
 		return sameCluster
 	}
+
 	if t.joins || t.Token == config.Default().InitialClusterToken {
 		return sameToken // the operator has not chosen a token to tell clusters apart
 	}
@@ -174,8 +184,10 @@ func (t intent) findSelfIn(
 	if running.isCaller {
 		return self, called
 	}
+
 	self, found := running.member(t.Self.ID)
-	// a member that joins this cluster already has the ID from "member add"
+	// A member that joins this cluster already has the ID from "member add", so it is not looked up
+	// by its URLs.
 	if !found && (!t.joins || relation != sameCluster) {
 		i := slices.IndexFunc(running.members, func(m membership.Member) bool {
 			return slices.Equal(sortedURLs(m.PeerURLs), t.Self.PeerURLs)
@@ -184,6 +196,7 @@ func (t intent) findSelfIn(
 			self = running.members[i]
 		}
 	}
+
 	switch {
 	case found && self.HasRun():
 		return self, ran
@@ -192,7 +205,7 @@ func (t intent) findSelfIn(
 	case !found:
 		return self, unlisted
 	case self.ID != t.Self.ID && !self.Started():
-		// it has no name yet, while initial members have theirs from the beginning
+		// An added member has no name yet, while initial members have theirs from the beginning.
 		return self, added
 	}
 	return self, listed
@@ -267,6 +280,7 @@ func (t intent) explainOtherCluster(running runningCluster, _ membership.Member)
 		why = "the URLs are the same, so the tokens differ, or members were replaced since it began; " +
 			"give all members the same --initial-cluster-token, or join it with --initial-cluster-state=existing"
 	}
+
 	return fmt.Errorf(
 		"%w: %s is of cluster %s, but --initial-cluster=%s with --initial-cluster-token=%s makes cluster %s: %s",
 		errClusterIDMismatch, cmp.Or(running.url, "a member"), types.ID(running.id), t, t.Token, types.ID(t.id), why)

@@ -20,9 +20,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/datadir"
 )
 
-// initialCluster returns the initial members of the cluster. They come from --initial-cluster, or
-// from the discovery registry or the DNS records that the flags name. With a registry,
-// initialCluster waits until all members have registered.
+// initialCluster returns the initial members of the cluster. They come from --join, from the
+// discovery registry or the DNS records that the flags name, or else from --initial-cluster. With a
+// registry, initialCluster waits until all members have registered.
 func (n Starter) initialCluster(ctx context.Context) (config.InitialCluster, error) {
 	switch d := n.Config.Discovery; {
 	case len(n.Config.Join) > 0:
@@ -36,10 +36,11 @@ func (n Starter) initialCluster(ctx context.Context) (config.InitialCluster, err
 }
 
 // initialClusterOnRestart returns the initial members for a member that has a log. Such a member
-// normally does not need them any more, so they come from --initial-cluster, and the result is
-// empty if that flag is invalid by now. isTorn says that a crash has torn the first write of the
-// log. Only then the member needs the initial members again, and asks the registry or DNS if the
-// flags name one.
+// normally does not need them any more. So they come from the stored Candidate (with --join) or
+// from --initial-cluster, and the result is empty if that flag is invalid by now.
+//
+// isTorn says that a crash has torn the first write of the log. Only then does the member need the
+// initial members again, and it asks the registry or DNS if the flags name one.
 func (n Starter) initialClusterOnRestart(ctx context.Context, isTorn bool) (config.InitialCluster, error) {
 	if len(n.Config.Join) > 0 {
 		c, err := ReadCandidate(n.Disk.FileSystem(), n.memberDir())
@@ -48,12 +49,14 @@ func (n Starter) initialClusterOnRestart(ctx context.Context, isTorn bool) (conf
 		}
 		return n.resumeGathered(c)
 	}
+
 	d := n.Config.Discovery
 	discovers := len(d.Endpoints) > 0 || d.SRVDomain != ""
 	founds := n.Config.InitialClusterState == config.ClusterNew && !n.Config.ForceNewCluster
 	if discovers && isTorn && founds {
 		return n.initialCluster(ctx)
 	}
+
 	if len(d.Endpoints) > 0 {
 		n.Logger.Warn("discovery token is ignored since cluster already initialized; valid logs are found",
 			zap.String("wal-dir", datadir.WALDir(n.Config.DataDir, n.Config.WALDir)))
@@ -75,6 +78,7 @@ func (n Starter) discoverByDNS(ctx context.Context) (config.InitialCluster, erro
 		return config.InitialCluster{}, fmt.Errorf("error setting up initial cluster: %w", err)
 	}
 	n.Logger.Info("got bootstrap from DNS for etcd-server", zap.String("cluster", cluster))
+
 	urls, err := types.NewURLsMap(cluster)
 	if err != nil {
 		return config.InitialCluster{}, fmt.Errorf("read the members in the SRV records of %s, %s: %w",
@@ -92,16 +96,19 @@ func (n Starter) discoverByRegistry(ctx context.Context) (config.InitialCluster,
 			errors.New("discovery URL should not be set when joining existing initial cluster; " +
 				"give --initial-cluster with its members instead of --discovery-endpoints")
 	}
+
 	alone, err := config.NewInitialCluster(n.Config.Name, types.URLsMap{n.Config.Name: n.Config.AdvertisePeerURLs},
 		d.Token)
 	if err != nil {
 		return config.InitialCluster{}, err
 	}
+
 	n.Logger.Info("Bootstrapping cluster using v3 discovery.")
 	cluster, err := Registry{Token: d.Token, Client: registryClient(d)}.Join(ctx, n.Logger, alone)
 	if err != nil {
 		return config.InitialCluster{}, err
 	}
+
 	urls, err := types.NewURLsMap(cluster)
 	if err != nil {
 		return config.InitialCluster{}, fmt.Errorf("read the members that are registered, %s: %w", cluster, err)
@@ -135,9 +142,10 @@ var (
 
 // srvQuery describes the DNS records that list the members of a new cluster.
 type srvQuery struct {
-	// Domain has the SRV records. If Suffix is not empty, it follows the names of the services
+	// Domain has the SRV records. A Suffix that is not empty is appended to the service names,
 	// after a dash.
 	Domain, Suffix string
+
 	// Name is the name of this member, and Advertised has its peer URLs.
 	Name       string
 	Advertised []url.URL
@@ -147,10 +155,10 @@ type srvQuery struct {
 // service _etcd-server-ssl._tcp lists members with https URLs, and _etcd-server._tcp lists members
 // with http URLs.
 //
-// The records have no names. This member, which LookUp recognizes by its advertised addresses, gets
-// the name from the flags. The other members get numbers as names, in the order of their hosts and
-// ports. Each member may choose other names, because the IDs of members do not depend on their
-// names.
+// The records contain no member names. LookUp recognizes this member by its advertised addresses,
+// and gives it the name from the flags. The other members get numbers as names, in the order of
+// their hosts and ports. Members may choose different names for each other, because member IDs do
+// not depend on names.
 //
 // Errors: ErrNotListed, errUnresolved, those of the look-ups if neither service has a usable
 // record, and an error if the records lack an advertised URL.
@@ -176,8 +184,8 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 			s.service += "-" + q.Suffix
 		}
 		services[i], err = q.lookUpService(ctx, r, s.scheme, s.service, own)
-		lg.Info("get cluster for "+s.service+" SRV", zap.String("service-scheme", s.scheme),
-			zap.String("service-name", s.service),
+		lg.Info("get cluster for "+s.service+" SRV",
+			zap.String("service-scheme", s.scheme), zap.String("service-name", s.service),
 			zap.String("server-name", q.Name), zap.String("discovery-srv", q.Domain),
 			zap.Stringers("found-cluster", services[i]), zap.Error(err))
 		if errors.Is(err, errUnresolved) {
@@ -198,6 +206,7 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 			name = strconv.Itoa(number)
 			number++
 		}
+
 		for _, rec := range records {
 			if rec.isOwn() && !rec.isAdvertised() {
 				continue // lookUpService has reported the other scheme
@@ -214,19 +223,16 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 	case len(members) == 0:
 		return "", errors.Join(failures...)
 	case len(seen) == 0:
-		return "",
-			fmt.Errorf(
-				"%w %q in SRV records: %s has %s, and none of them is at the addresses of --initial-advertise-peer-urls=%s; "+
-					"correct the records or the URLs: %w", ErrNotListed, q.Name, q.Domain, cluster,
-				joinURLs(q.Advertised),
-				errors.Join(failures...))
+		return "", fmt.Errorf(
+			"%w %q in SRV records: %s has %s, and none of them is at the addresses of --initial-advertise-peer-urls=%s; "+
+				"correct the records or the URLs: %w",
+			ErrNotListed, q.Name, q.Domain, cluster, joinURLs(q.Advertised), errors.Join(failures...))
 	}
 	for _, u := range q.Advertised {
 		if !seen[u.String()] {
-			return "",
-				fmt.Errorf(
-					"--initial-advertise-peer-urls has %s but missing from --initial-cluster=%s, which the SRV records of %s make; "+
-						"correct the records or the URLs", u.String(), cluster, q.Domain)
+			return "", fmt.Errorf(
+				"--initial-advertise-peer-urls has %s but missing from --initial-cluster=%s, which the SRV records of %s make; "+
+					"correct the records or the URLs", u.String(), cluster, q.Domain)
 		}
 	}
 	return cluster, nil
@@ -265,12 +271,14 @@ func resolve(ctx context.Context, r config.SRVResolver, host, port string) (all 
 	if err != nil {
 		return nil, fmt.Errorf("port %q: %w", port, err)
 	}
+
 	addrs := make([]netip.Addr, 1)
 	if addrs[0], err = netip.ParseAddr(host); err != nil {
 		if addrs, err = r.LookupNetIP(ctx, "ip", host); err != nil {
 			return nil, err
 		}
 	}
+
 	for _, a := range addrs {
 		all = append(all, netip.AddrPortFrom(a.Unmap(), uint16(number)))
 	}
@@ -281,6 +289,7 @@ func resolve(ctx context.Context, r config.SRVResolver, host, port string) (all 
 type srvRecord struct {
 	scheme, hostPort string
 	addrs            []netip.AddrPort
+
 	// own is the advertised URL of this member with the same address and port, nil if there is
 	// none.
 	own *url.URL
@@ -317,6 +326,7 @@ func (q srvQuery) lookUpService(
 	if err != nil {
 		return nil, fmt.Errorf("error querying DNS SRV records for _%s %w", service, err)
 	}
+
 	// The resolver shuffles the records. They are sorted, so that the other members get the same
 	// numbers at each start.
 	answers = slices.Clone(answers)
@@ -332,6 +342,7 @@ func (q srvQuery) lookUpService(
 		if rec.addrs, err = resolve(ctx, r, host, port); err != nil {
 			return nil, fmt.Errorf("%w: _%s._tcp.%s lists %s:%s: %w", errUnresolved, service, q.Domain, host, port, err)
 		}
+
 		mine := slices.IndexFunc(own, func(a advertisedURL) bool { return rec.sharesPort(srvRecord{addrs: a.addrs}) })
 		if mine >= 0 {
 			rec.own = &own[mine].url
@@ -350,7 +361,7 @@ func (q srvQuery) lookUpService(
 // http. All members must come to the same result, because the IDs follow from the URLs.
 //
 // The records do not say whether a member that is in both services advertises both URLs. If this
-// member advertises only one of its two, the others are taken to do the same. One port never has
+// member advertises only one of its two, the others are assumed to do the same. One port never has
 // both schemes.
 func groupRecords(secure, plain []srvRecord) [][]srvRecord {
 	usesSecure := slices.ContainsFunc(secure, srvRecord.isAdvertised)
@@ -372,7 +383,7 @@ func groupRecords(secure, plain []srvRecord) [][]srvRecord {
 	return members
 }
 
-// pairRecords returns one record for each member, or its two records with that for https first.
+// pairRecords returns the records of each member: one record, or two with the https record first.
 // usesBoth says that this member advertises a URL of each service.
 func pairRecords(secure, plain []srvRecord, usesBoth bool) (members [][]srvRecord) {
 	for _, rec := range secure {
@@ -389,6 +400,7 @@ func pairRecords(secure, plain []srvRecord, usesBoth bool) (members [][]srvRecor
 		}
 	}
 
+	// The most reliable criteria come first. A record that is paired is not considered again.
 	pair(srvRecord.sharesPort)
 	pair(func(a, b srvRecord) bool { return a.isAdvertised() && b.isAdvertised() })
 

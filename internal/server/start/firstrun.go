@@ -45,19 +45,25 @@ import (
 type FirstRun struct {
 	starter Starter
 	intent  intent
+
 	// others has the other members that are known at the start. Their answers name the members that
 	// were added since.
 	others []membership.Member
+
 	// confirmed has the members with which consensus may exchange messages.
 	confirmed *consensus.ConfirmedPeers
-	// the members that have run, according to the answers; nil before the first answer
-	ran  atomic.Pointer[[]membership.Member]
-	over chan struct{} // closed by End
+
+	// ran has the members that have run, according to the answers. It is nil before the first
+	// answer. Only Run stores it, and any goroutine may load it.
+	ran atomic.Pointer[[]membership.Member]
+
+	// over is closed when End has ended the first run.
+	over chan struct{}
 }
 
-// settleTime is for members that do not report whether they have applied their log: members of etcd
-// and of older versions of Dolmen. Their list of members may be incomplete until they have applied
-// it. After they have answered for this time, their list counts as complete.
+// settleTime applies to members that do not report whether they have applied their log: members of
+// etcd and of older versions of Dolmen. Their list of members may be incomplete until they have
+// applied it. After they have answered for this long, their list counts as complete.
 const settleTime = time.Second
 
 func (n Starter) newFirstRun(t intent, others []membership.Member, confirmed *consensus.ConfirmedPeers) *FirstRun {
@@ -75,10 +81,13 @@ type answer struct {
 // this member must not run.
 func (f *FirstRun) Run(ctx context.Context) error {
 	defer f.starter.Client.CloseIdleConnections()
+
+	// Deferred calls run in reverse order: the askers are canceled, and then awaited.
 	ctx, cancel := context.WithCancel(ctx)
 	var askers sync.WaitGroup
 	defer askers.Wait()
 	defer cancel()
+
 	answers, asked := make(chan answer), map[uint64]bool{f.intent.Self.ID: true}
 	var confirmations membership.Confirmations
 	for members := f.others; ; {
@@ -88,6 +97,7 @@ func (f *FirstRun) Run(ctx context.Context) error {
 				askers.Go(func() { f.askRepeatedly(ctx, m, answers) })
 			}
 		}
+
 		select {
 		case a := <-answers:
 			if a.err != nil {
@@ -97,6 +107,7 @@ func (f *FirstRun) Run(ctx context.Context) error {
 				return fmt.Errorf("%w; then remove the data directory %s, which this member has made without that",
 					a.err, f.starter.Config.DataDir)
 			}
+
 			members = a.members
 			confirmed := confirmations.Add(a.from, members)
 			f.ran.Store(new(confirmations.Ran()))
@@ -135,6 +146,7 @@ func (f *FirstRun) askRepeatedly(ctx context.Context, m membership.Member, answe
 	ticker := time.NewTicker(askInterval)
 	defer ticker.Stop()
 	q := question{FirstRun: f, to: m, begun: time.Now(), warned: f.intent.strangers[m.ID]}
+
 	for {
 		if a, decided := q.ask(ctx); decided {
 			ticker.Reset(membersInterval)
@@ -151,21 +163,24 @@ func (f *FirstRun) askRepeatedly(ctx context.Context, m membership.Member, answe
 	}
 }
 
-// question is the question to one other member whether this one has run before. It has the state of
-// the repeated attempts.
+// question holds the state of the repeated attempts to ask one other member whether this one has
+// run before. It belongs to the goroutine of askRepeatedly.
 type question struct {
 	*FirstRun
 	to    membership.Member
 	begun time.Time // when the member was asked for the first time
-	// the first response since the last request that failed; zero if the last request has failed
+
+	// respondingSince is the time of the first response after the last failed request. It is zero
+	// if the last request has failed.
 	respondingSince time.Time
-	warned          bool // a warning was logged that the member belongs to another cluster
-	reported        bool // a warning was logged that the member does not respond
-	answered        bool // the member has confirmed that this one never ran
+
+	warned   bool // a warning was logged that the member belongs to another cluster
+	reported bool // a warning was logged that the member does not respond
+	answered bool // the member has confirmed that this one never ran
 }
 
-// ask asks the other member once. decided is true if a has a confirmation that this member never
-// ran, or the reason why it must not run. Otherwise the member has to be asked again.
+// ask asks the other member once. decided is true if the answer confirms that this member never
+// ran, or has the reason why it must not run. Otherwise the member has to be asked again.
 func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 	running, err := q.starter.askMember(ctx, q.to)
 	if err != nil {
@@ -173,11 +188,13 @@ func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 		q.reportSilence(err)
 		return a, false
 	}
+
 	if q.respondingSince.IsZero() {
 		q.respondingSince = time.Now()
 	}
 	hasApplied := running.logApplied || time.Since(q.respondingSince) >= settleTime
 	running.listComplete = running.listComplete || len(running.members) > 0 && hasApplied
+
 	v, err := q.intent.decide(running)
 	switch v {
 	case takePart:
@@ -195,7 +212,7 @@ func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 	return a, false
 }
 
-// silenceTime is how long a member may not respond until a warning is logged. If a majority of the
+// silenceTime is how long a member may stay silent before a warning is logged. If a majority of the
 // members runs, the first run has ended by then.
 const silenceTime = 10 * time.Second
 
@@ -217,6 +234,7 @@ func (f *FirstRun) End(self membership.Member) error {
 	if self.HasRun() {
 		return f.intent.explainLostData(runningCluster{url: "the cluster"}, self)
 	}
+
 	if err := datadir.RemoveFirstRun(f.starter.Disk.FileSystem(), f.starter.memberDir()); err != nil {
 		return err
 	}
@@ -251,6 +269,7 @@ func (n Starter) checkNewCluster(ctx context.Context, t intent) error {
 	if len(t.Members) == 1 {
 		return n.checkCallers(ctx, t)
 	}
+
 	for _, m := range t.Members {
 		if m.ID == t.Self.ID {
 			continue
@@ -275,7 +294,7 @@ const (
 	// checkCallers waits for other members in callerRounds rounds of callerRound each, so the first
 	// start takes 200 ms longer. This is enough, because the members of a running cluster try to
 	// connect ten times a second (rafthttp.Transport.DialRetryFrequency). There are several rounds
-	// because a busy machine delays each of them, and so waits longer in all.
+	// because a busy machine delays each of them, which makes the total wait longer.
 	callerRounds = 4
 	callerRound  = 50 * time.Millisecond
 	// callerReadTimeout is the timeout for reading the request of a caller.
@@ -303,6 +322,7 @@ func mayBeCalled(cfg *config.Config, self membership.Member) bool {
 	if slices.Equal(types.URLs(cfg.ListenPeerURLs).StringSlice(), types.URLs(defaults).StringSlice()) {
 		return false
 	}
+
 	listenPorts := map[string]bool{}
 	for _, u := range cfg.ListenPeerURLs {
 		listenPorts[u.Port()] = true
@@ -310,6 +330,7 @@ func mayBeCalled(cfg *config.Config, self membership.Member) bool {
 	if listenPorts["0"] {
 		return false
 	}
+
 	if cfg.InitialClusterOmitted {
 		return true // the peer URLs of self may be defaults, which do not say where other members reach it
 	}
@@ -319,13 +340,14 @@ func mayBeCalled(cfg *config.Config, self membership.Member) bool {
 	})
 }
 
-// checkCallers listens at the peer URLs for a moment, before this member founds a cluster of one
-// member. If members of another cluster try to connect, this member belongs to their cluster and
-// must not found its own. The error is ErrAlreadyMember then.
+// checkCallers listens briefly at the peer URLs, before this member founds a cluster of one member.
+// If members of another cluster try to connect, this member belongs to their cluster and must not
+// found its own. The error is then ErrAlreadyMember.
 func (n Starter) checkCallers(ctx context.Context, t intent) error {
 	if len(n.Config.Join) > 0 || !mayBeCalled(n.Config, t.Self) { // with --join, gather has listened
 		return nil
 	}
+
 	for range callerRounds {
 		for _, l := range n.PeerListeners {
 			if err := l.awaitCallers(ctx, callerRound/time.Duration(len(n.PeerListeners)), t); err != nil {
@@ -336,13 +358,15 @@ func (n Starter) checkCallers(ctx context.Context, t intent) error {
 	return ctx.Err()
 }
 
-// awaitCallers accepts connections for the duration d. It returns an error as soon as a member
-// connects to whose cluster this one belongs. Afterwards the listener has no deadline, as before.
+// awaitCallers accepts connections for the duration d. It returns an error as soon as a caller
+// shows that this member belongs to the caller's cluster. It clears the deadline of the listener
+// before it returns.
 func (l PeerListener) awaitCallers(ctx context.Context, d time.Duration, t intent) error {
 	withDeadline, able := l.Listener.(interface{ SetDeadline(time.Time) error })
 	if !able {
 		return nil
 	}
+
 	err := withDeadline.SetDeadline(time.Now().Add(d))
 	for err == nil && ctx.Err() == nil {
 		var conn net.Conn
@@ -352,6 +376,7 @@ func (l PeerListener) awaitCallers(ctx context.Context, d time.Duration, t inten
 		if l.TLS != nil {
 			conn = tls.Server(conn, l.TLS)
 		}
+
 		running, isMember := readCaller(conn)
 		if !isMember {
 			continue
@@ -360,6 +385,7 @@ func (l PeerListener) awaitCallers(ctx context.Context, d time.Duration, t inten
 			return errors.Join(reason, withDeadline.SetDeadline(time.Time{}))
 		}
 	}
+
 	if errors.Is(err, os.ErrDeadlineExceeded) {
 		err = nil
 	}
@@ -370,22 +396,25 @@ func (l PeerListener) awaitCallers(ctx context.Context, d time.Duration, t inten
 }
 
 // readCaller reads an HTTP request from a connection, and responds that the sender should try again
-// later. If the sender is a member of a cluster, its headers tell the cluster, and isMember is
-// true.
+// later. If the sender is a member of a cluster, isMember is true, and running describes the
+// cluster according to the request's headers.
 func readCaller(conn net.Conn) (running runningCluster, isMember bool) {
 	defer func() { _ = conn.Close() }()
 	if err := conn.SetDeadline(time.Now().Add(callerReadTimeout)); err != nil {
 		return running, false
 	}
+
 	r, err := http.ReadRequest(bufio.NewReader(io.LimitReader(conn, maxCallerBytes)))
 	if err != nil {
 		return running, false
 	}
 	_, _ = fmt.Fprint(conn, "HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
+
 	cluster, err := types.IDFromString(r.Header.Get(peers.ClusterHeader))
 	if err != nil {
 		return running, false
 	}
+
 	caller, _ := types.IDFromString(r.Header.Get("X-Server-From")) // 0 without such a header
 	calledAs, _ := types.IDFromString(r.Header.Get("X-Raft-To"))
 	from := membership.Member{ID: uint64(caller), PeerURLs: strings.Split(r.Header.Get(peers.URLsHeader), ",")}

@@ -32,11 +32,12 @@ const (
 
 // ForceOnce makes the member the only one of its cluster if --force-new-cluster is set. If an
 // earlier start has already obeyed or refused the flag, ForceOnce ignores it, because the flag may
-// have stayed in a unit file by mistake. A start without the flag allows the next forced start; a
-// record in the data directory remembers all this, see datadir.ForceRecord.
+// have stayed in a unit file by mistake. A start without the flag allows the next forced start. A
+// datadir.ForceRecord in the data directory keeps this state between starts.
 //
 // forced says whether this start has forced the member. In this case ForceOnce has changed *from,
-// which is the state from which the member starts. eng has the data of the member, at a revision.
+// the state from which the member starts. eng has the data of the member, and revision is its
+// current revision.
 func (n Starter) ForceOnce(
 	ctx context.Context, eng engine.Engine, revision int64, from *Result,
 ) (forced bool, err error) {
@@ -44,10 +45,12 @@ func (n Starter) ForceOnce(
 	if err != nil {
 		return false, err
 	}
+
 	interrupted := record.Interrupted()
 	switch {
 	case !n.Config.ForceNewCluster && interrupted:
-		// the next start with the flag tries again, even if an earlier one was refused
+		// Reset the record, so that the next start with the flag tries again even if an earlier one
+		// was refused.
 		if err := n.recordForce(datadir.ForceBegun); err != nil {
 			return false, err
 		}
@@ -57,37 +60,40 @@ func (n Starter) ForceOnce(
 	case !n.Config.ForceNewCluster:
 		return false, nil
 	case record == datadir.ForceSuspended: // an interrupted start was tried again, but another member was running
-		return false,
-			fmt.Errorf(
-				"%w, of which one was running; replace this member: remove it from the cluster, remove its data, and add it again; or %s",
-				ErrForceInterrupted, forceAgainAdvice)
+		return false, fmt.Errorf(
+			"%w, of which one was running; replace this member: remove it from the cluster, remove its data, and add it again; or %s",
+			ErrForceInterrupted, forceAgainAdvice)
 	case record != "" && !interrupted:
 		n.Logger.Warn("--force-new-cluster is ignored, because an earlier start had it; remove the flag. "+
 			"To force the member again, start it once without the flag and then with it",
 			zap.String("path", datadir.ForceRecordPath(n.memberDir())))
 		return false, nil
 	}
+
 	// There is no record, or a crash has interrupted the last forced start, which is repeated now.
 	if from.Reopened { // otherwise the log is new, and there is no old cluster
 		if err := n.requireOthersDown(ctx, eng, from, interrupted); err != nil {
 			return false, err
 		}
-		if !interrupted { // otherwise the first attempt has compared, and has changed the log since
+		if !interrupted { // otherwise the first attempt has compared already, and has changed the log since
 			if err := n.requireNotBehind(ctx, revision, from); err != nil {
 				return false, err
 			}
 		}
+
 		n.Logger.Warn("--force-new-cluster loses the writes that only other members had, and then hands out " +
 			"revisions again that clients may have seen; restart the clients, or their watches can miss events")
 		if from.Consensus, err = n.makeSole(eng, from); err != nil {
 			return false, err
 		}
-		// there are no other members to ask
+
+		// The first run is over, because there are no other members to ask.
 		from.InitialMembers, from.FirstRun, from.Consensus.ConfirmedPeers = nil, nil, nil
 		if err := datadir.RemoveFirstRun(n.Disk.FileSystem(), n.memberDir()); err != nil {
 			return false, err
 		}
 	}
+
 	return true, n.recordForce(datadir.ForceFollowed)
 }
 
@@ -107,7 +113,7 @@ func (n Starter) makeSole(eng engine.Engine, from *Result) (consensus.Config, er
 
 func (n Starter) memberDir() string { return datadir.MemberDir(n.Config.DataDir) }
 
-// recordForce records durably what became of --force-new-cluster.
+// recordForce durably records the outcome of --force-new-cluster.
 func (n Starter) recordForce(record datadir.ForceRecord) error {
 	return record.Write(n.Disk.FileSystem(), n.memberDir())
 }
@@ -123,6 +129,7 @@ func (n Starter) requireOthersDown(ctx context.Context, eng engine.Engine, from 
 	if err != nil {
 		return err
 	}
+
 	for _, other := range others {
 		for _, url := range other.PeerURLs {
 			err := n.requireDown(ctx, url, from.Cluster)
@@ -132,6 +139,7 @@ func (n Starter) requireOthersDown(ctx context.Context, eng engine.Engine, from 
 			case ctx.Err() != nil:
 				return fmt.Errorf("--force-new-cluster: ask the other members: %w", ctx.Err())
 			}
+
 			// requireDown has found a member that runs or may run.
 			record, advice := datadir.ForceRefused,
 				"the member was not changed, and later starts with the flag go on as without it; "+forceAgainAdvice
@@ -149,15 +157,20 @@ func (n Starter) requireOthersDown(ctx context.Context, eng engine.Engine, from 
 // its cluster.
 type Options struct {
 	Logger *zap.Logger
+
 	// ClusterID and MemberID are the IDs in the metadata of the log.
 	ClusterID, MemberID uint64
+
 	// PeerURLs are the peer URLs of this member. They are needed only if neither the state nor the
 	// log has the member.
 	PeerURLs []string
+
 	// Engine has the state, from which the membership is read.
 	Engine engine.Engine
+
 	// MaxLearners is the value of --max-learners.
 	MaxLearners int
+
 	// BeforeWrite is called before the log is changed. It makes [datadir.ForceBegun] durable.
 	BeforeWrite func() error
 }
@@ -165,8 +178,8 @@ type Options struct {
 // forcing is one call of MakeSoleMember.
 type forcing struct{ Options }
 
-// MakeSoleMember makes the member the only one of its cluster, by entries that it appends to the
-// raft log, see the package comment. c is the state from which the member would start otherwise.
+// MakeSoleMember makes the member the only one of its cluster by appending entries to the raft log;
+// see the package comment. c is the state from which the member would start otherwise.
 // MakeSoleMember returns the state from which consensus starts instead.
 func MakeSoleMember(o Options, c consensus.Config) (consensus.Config, error) {
 	return (&forcing{o}).makeSoleMember(c)
@@ -180,11 +193,14 @@ func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 	if err != nil {
 		return c, err
 	}
+
 	commit := max(c.HardState.GetCommit(), c.Applied)
 	if last := max(c.PrevEntry.Index, consensus.LastIndex(c.Entries)); last < commit {
 		return c, fmt.Errorf("%w: the raft log ends at index %d, but up to %d was committed: it has lost its end; "+
 			"restore the member from a backup", datadir.ErrMismatch, last, commit)
 	}
+
+	// Keep the longest possible prefix of the log as it is.
 	commitBefore := commit
 	kept, err := replayed.countKept(c.Entries, c.Applied, &commit)
 	if err != nil {
@@ -195,6 +211,8 @@ func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 	for _, e := range c.Entries {
 		term = max(term, e.GetTerm())
 	}
+
+	// The entries after the prefix get a new term, and the membership changes follow them.
 	forced, err := replayed.renumberEntries(c.Entries[kept:], last, term+1)
 	if err != nil {
 		return c, err
@@ -203,11 +221,14 @@ func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 		f.Logger.Info("discarding uncommitted WAL entries", zap.Uint64("entry-index", last+1),
 			zap.Uint64("commit-index-from-wal", commit), zap.Int("number-of-discarded-entries", discarded))
 	}
+
 	changes, dropped, err := f.confChangeEntries(replayed, last+uint64(len(forced)), term+1)
 	if err != nil {
 		return c, err
 	}
 	forced = append(forced, changes...)
+
+	// Commit the whole log. If it is committed already, there is nothing to write.
 	c.Bootstrap, c.Entries = nil, c.Entries[:kept:kept]
 	c.Entries = append(c.Entries, forced...)
 	if last = max(last, consensus.LastIndex(forced)); last > c.HardState.GetCommit() {
@@ -216,6 +237,7 @@ func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 			return c, err
 		}
 	}
+
 	f.Logger.Info("forcing restart member", zap.Stringer("cluster-id", types.ID(f.ClusterID)),
 		zap.Stringer("local-member-id", types.ID(f.MemberID)), zap.Uint64("wal-commit-index", commitBefore),
 		zap.Uint64("commit-index", c.HardState.GetCommit()), zap.Stringers("dropped-members", memberIDs(dropped)))
@@ -230,8 +252,8 @@ func memberIDs(ids []uint64) []types.ID {
 	return list
 }
 
-// writeForced writes the forced entries to the log, and then the hard state hs, by which the whole
-// log is committed. commit is the commit index before that.
+// writeForced writes the forced entries to the log, and then the hard state hs, which commits the
+// whole log. commit is the previous commit index.
 //
 // If there are forced entries, the term and the vote of hs are written before them. So if a crash
 // interrupts the second write, the log has no entries of a term above that of its hard state.
@@ -241,6 +263,7 @@ func (f *forcing) writeForced(
 	if err := f.BeforeWrite(); err != nil {
 		return nil, err
 	}
+
 	if len(forced) > 0 {
 		if err := log.Append(&raftpb.HardState{Term: hs.Term, Vote: hs.Vote, Commit: &commit}, nil); err != nil {
 			return nil, err
@@ -256,8 +279,8 @@ var errNotMember = errors.New("this member cannot be made the only one of its cl
 // IDs of the members that they remove. The first entry has the index after last. replayed is the
 // membership after the entry last.
 //
-// This member is first added or promoted if necessary, and the others are removed after that,
-// because the cluster must always have a voter.
+// This member is added or promoted first, if necessary. The others are removed after that, because
+// the cluster must always have a voter.
 func (f *forcing) confChangeEntries(
 	replayed *replayedMembership, last, term uint64,
 ) (forced []*raftpb.Entry, dropped []uint64, err error) {
@@ -277,12 +300,14 @@ func (f *forcing) confChangeEntries(
 	case self.IsLearner:
 		changes = append(changes, membership.Change{Kind: membership.AddNode, ID: id, Member: self, Promote: true})
 	}
+
 	for _, m := range view.Members() {
 		if m.ID != id {
 			dropped = append(dropped, m.ID)
 			changes = append(changes, membership.Change{Kind: membership.RemoveNode, ID: m.ID})
 		}
 	}
+
 	for i, change := range changes {
 		if err := replayed.table.Apply(&replayed.scratch, change); err != nil {
 			return nil, nil, fmt.Errorf("%w: member %s at %v: %w", errNotMember, types.ID(change.ID),
@@ -303,6 +328,7 @@ func confChangeEntry(change membership.Change, index, term uint64) (*raftpb.Entr
 	if err != nil {
 		return nil, err
 	}
+
 	data, err := proto.Marshal(&raftpb.ConfChange{
 		Type: raftpb.ConfChangeType(change.Kind).Enum(), NodeId: &change.ID, Context: context,
 	})
@@ -316,9 +342,9 @@ func confChangeEntry(change membership.Change, index, term uint64) (*raftpb.Entr
 // three seconds after which Linux reports that a machine on the same network is switched off.
 const downTimeout = 5 * time.Second
 
-// requireDown returns nil if no member of the cluster runs at a peer URL. Otherwise, or if it
-// cannot find that out, it returns an error whose text follows the name of the member, such as
-// "still answers".
+// requireDown returns nil if no member of the cluster runs at a peer URL. It returns an error if
+// one runs, or if that cannot be determined. The error's text, such as "still answers", is meant to
+// follow the name of the member.
 func (n Starter) requireDown(ctx context.Context, peerURL string, cluster uint64) error {
 	if err := n.Client.WithTimeout(downTimeout).Probe(ctx, peerURL); err != nil {
 		if isDownError(err) {
@@ -326,9 +352,11 @@ func (n Starter) requireDown(ctx context.Context, peerURL string, cluster uint64
 		}
 		return fmt.Errorf("may run, since this machine cannot reach its network: %w", err)
 	}
+
 	if id, err := n.Client.WithTimeout(downTimeout).Candidate(ctx, peerURL, &Candidate{}); err == nil && id == 0 {
 		return nil // the machine has lost its data, and waits for a cluster by --join
 	}
+
 	running, err := n.askCluster(ctx, peerURL, downTimeout)
 	switch {
 	case err != nil:
@@ -340,13 +368,14 @@ func (n Starter) requireDown(ctx context.Context, peerURL string, cluster uint64
 }
 
 // isDownError reports whether the error of a connection attempt means that the machine is down or
-// that nothing listens at the address. Other errors tell nothing about the member, because the
-// cause may be on this machine, for example a missing network, resolver or permission.
+// that nothing listens at the address. Other errors say nothing about the member, because the cause
+// may be on this machine, for example a missing network, resolver or permission.
 func isDownError(err error) bool {
 	var dnsErr *net.DNSError
 	if errors.As(err, &dnsErr) {
 		return dnsErr.IsNotFound
 	}
+
 	var dialErr *net.OpError
 	if !errors.As(err, &dialErr) {
 		return false

@@ -20,13 +20,14 @@ var ErrBehindBackup = errors.New("--force-new-cluster would lose writes that the
 // target may be lost together with the other members.
 const backupSilence = 10 * time.Second
 
-// requireNotBehind returns ErrBehindBackup if the archive has changes of keys that the member
-// lacks, unless --accept-data-loss is set. revision is that of the member's engine. The refusal is
+// requireNotBehind returns ErrBehindBackup if the archive has key changes that the member lacks,
+// unless --accept-data-loss is set. revision is the revision of the member's engine. The refusal is
 // not recorded, so the next start with the flag compares again.
 func (n Starter) requireNotBehind(ctx context.Context, revision int64, from *Result) error {
 	if n.Config.Backup.To == "" {
 		return nil
 	}
+
 	catalog, address, err := n.readBackup(ctx)
 	if ctx.Err() != nil {
 		return fmt.Errorf("--force-new-cluster: compare with the backup: %w", ctx.Err())

@@ -42,11 +42,13 @@ func (n Starter) findSelf(ctx context.Context, flags config.InitialCluster) (int
 	if err != nil {
 		return intent{}, nil, fmt.Errorf("cannot fetch cluster info from peer urls: %w", err)
 	}
-	if len(n.Config.Join) == 0 { // else the cluster itself has told its members
+
+	if len(n.Config.Join) == 0 { // with --join, the list of members has come from the cluster itself
 		if flags.Self, err = n.matchMembers(ctx, flags, running); err != nil {
 			return intent{}, nil, fmt.Errorf("error validating peerURLs %s: %w", running.formatMembers(), err)
 		}
 	}
+
 	t := intent{InitialCluster: flags, id: running.id, joins: true}
 	if v, reason := t.decide(running); v == refuse {
 		return intent{}, nil, reason
@@ -71,9 +73,9 @@ func otherURLs(c config.InitialCluster) (urls []string) {
 	return urls
 }
 
-// findCluster asks the other members of --initial-cluster for their cluster until one of them can
-// tell its members. Members that are starting cannot tell them before they have applied their raft
-// logs, so findCluster asks them again for up to startingTimeout.
+// findCluster asks the other members of --initial-cluster for their cluster until one of them
+// returns its members. A starting member cannot do so before it has applied its raft log, so
+// findCluster asks again for up to startingTimeout.
 func (n Starter) findCluster(ctx context.Context, flags config.InitialCluster) (runningCluster, error) {
 	const noAnswer = "could not retrieve cluster information from the given URLs"
 	urls := otherURLs(flags)
@@ -81,6 +83,7 @@ func (n Starter) findCluster(ctx context.Context, flags config.InitialCluster) (
 		return runningCluster{}, fmt.Errorf("%s: --initial-cluster=%s has this member alone; add one that runs",
 			noAnswer, flags)
 	}
+
 	for until := time.Now().Add(startingTimeout); ; {
 		running, reasons, starting := n.askAny(ctx, urls)
 		switch {
@@ -91,6 +94,7 @@ func (n Starter) findCluster(ctx context.Context, flags config.InitialCluster) (
 				"%s: no other member of --initial-cluster=%s has answered; start one, or correct the URLs: %w",
 				noAnswer, flags, errors.Join(reasons...))
 		}
+
 		if err := sleep(ctx, askInterval); err != nil || time.Now().After(until) {
 			return runningCluster{}, fmt.Errorf(
 				"failed to get raft cluster member(s) from the given URLs: the other members are starting, and none "+
@@ -123,7 +127,7 @@ func (n Starter) askAny(ctx context.Context, urls []string) (running runningClus
 // peer URLs. It returns this member as the running cluster knows it. Like etcd, it resolves host
 // names, so that different URLs can match.
 //
-// --initial-cluster may lack a member that is being replaced. So this member can start with the
+// --initial-cluster may lack a member that is being replaced. This lets a member start with the
 // flags of the one that it replaces.
 func (n Starter) matchMembers(
 	ctx context.Context, flags config.InitialCluster, running runningCluster,
@@ -131,13 +135,14 @@ func (n Starter) matchMembers(
 	flags.Members = slices.DeleteFunc(slices.Clone(flags.Members), membership.Member.IsBeingReplaced)
 	running.members = slices.DeleteFunc(slices.Clone(running.members), membership.Member.IsBeingReplaced)
 	if len(flags.Members) != len(running.members) {
-		return self,
-			fmt.Errorf("member count is unequal: %s says that the cluster has %d members, --initial-cluster has %d: %s",
-				running.url, len(running.members), len(flags.Members), running.describeDifference(flags))
+		return self, fmt.Errorf(
+			"member count is unequal: %s says that the cluster has %d members, --initial-cluster has %d: %s",
+			running.url, len(running.members), len(flags.Members), running.describeDifference(flags))
 	}
 
-	// Equal URLs are matched first, and leave both lists. So the name of a stopped member, which
-	// may be gone from DNS, is resolved only if the two lists have different URLs for that member.
+	// Equal URLs are matched first, and removed from both lists. So the name of a stopped member,
+	// which may be gone from DNS, is resolved only if the two lists have different URLs for that
+	// member.
 	unlisted, listed := slices.Clone(running.members), slices.Clone(flags.Members)
 	resolverErrs := map[uint64]error{} // by the ID of the running member
 	match := func(ctx context.Context) {
@@ -156,6 +161,7 @@ func (n Starter) matchMembers(
 			return true
 		})
 	}
+
 	literally, cancel := context.WithCancel(ctx)
 	cancel() // with an ended context, URLStringsEqual asks no resolver
 	match(literally)
@@ -194,6 +200,7 @@ func (n Starter) checkVersions(ctx context.Context, members []membership.Member,
 		if m.ID == self {
 			continue
 		}
+
 		server, cluster, err := n.Client.WithTimeout(newClusterTimeout).Versions(ctx, m.PeerURLs)
 		if err != nil {
 			n.Logger.Warn("failed to get version of a member", zap.Stringer("remote-member-id", types.ID(m.ID)),
@@ -201,6 +208,7 @@ func (n Starter) checkVersions(ctx context.Context, members []membership.Member,
 			reasons = append(reasons, fmt.Errorf("%s: %w", describeMember(m), err))
 			continue
 		}
+
 		if membership.WritesV2Requests(server, cluster) {
 			return fmt.Errorf(
 				"%s runs etcd %s in a cluster of version %s: before version 3.6 its log holds requests that this program cannot apply; "+
@@ -219,6 +227,7 @@ func (n Starter) checkVersions(ctx context.Context, members []membership.Member,
 		}
 		known = true
 	}
+
 	if known {
 		return nil
 	}
@@ -227,19 +236,23 @@ func (n Starter) checkVersions(ctx context.Context, members []membership.Member,
 			"try again when one runs: %w", version.Version, errors.Join(reasons...))
 }
 
-// runningCluster is what another member has told about its cluster, in an answer or, if isCaller is
-// set, in its own request to this member.
+// runningCluster describes the cluster of another member. It comes from an answer of that member
+// or, if isCaller is set, from its own request to this member.
 type runningCluster struct {
 	url     string // the URL at which the other member has answered
 	id      uint64 // the ID of the cluster
 	members []membership.Member
+
 	// logApplied says that the other member has reported that it has applied its log.
 	logApplied bool
+
 	// hasUsers says that the cluster is known to require authentication.
 	hasUsers bool
+
 	// listComplete says that members can be trusted, because the other member has probably applied
 	// its log.
 	listComplete bool
+
 	// isCaller says that the other member has tried to connect to this one, which it knows as the
 	// member calledAs. Then members has only the caller.
 	isCaller bool
@@ -303,6 +316,7 @@ func (f runningCluster) describeDifference(flags config.InitialCluster) string {
 			return slices.Equal(sortedURLs(o.PeerURLs), sortedURLs(m.PeerURLs))
 		})
 	}
+
 	var parts []string
 	for _, m := range f.members {
 		if !hasURLsOf(flags.Members, m) {
@@ -317,6 +331,7 @@ func (f runningCluster) describeDifference(flags config.InitialCluster) string {
 	if len(parts) == 0 {
 		parts = append(parts, "both have the same URLs")
 	}
+
 	return strings.Join(parts, ", ") +
 		`; give --initial-cluster as "member add" has printed it, after all members are added or removed`
 }
@@ -339,12 +354,13 @@ func (n Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 	if learners := (runningCluster{members: v.Members()}).learners(); learners > n.Config.MaxLearners {
 		return tooManyLearnersError(learners, n.Config.MaxLearners)
 	}
+
 	if founders := max(len(n.Config.Join), int(n.Config.Expect)); n.Config.Expect > 0 &&
-		2*founders < len(v.Members()) &&
-		n.Config.InitialClusterState == config.ClusterNew {
+		2*founders < len(v.Members()) && n.Config.InitialClusterState == config.ClusterNew {
 		n.Logger.Warn("the cluster has outgrown --join: if these machines lose their disks while no other member " +
 			"reaches them, they found a second cluster; list all members in --join, and remove --expect")
 	}
+
 	self, known := v.Member(id)
 	advertised := sortedURLs(types.URLs(n.Config.AdvertisePeerURLs).StringSlice())
 	if !known || slices.Equal(sortedURLs(self.PeerURLs), advertised) ||

@@ -62,6 +62,7 @@ type Registry struct {
 	// Client configures the connection to the registry. Its RequestTimeout is the timeout of each
 	// request.
 	Client clientv3.ConfigSpec
+
 	// Token names the new cluster. The operator must have written the size of the cluster to the
 	// registry, below this token.
 	Token string
@@ -90,6 +91,7 @@ func (r Registry) Join(ctx context.Context, lg *zap.Logger, self config.InitialC
 	if j.client != nil {
 		_ = j.client.Close()
 	}
+
 	if err != nil {
 		return "", &DiscoveryError{fmt.Errorf("%w (%w)", ErrRegistry, err)}
 	}
@@ -114,7 +116,8 @@ func (j *registryJoiner) join(ctx context.Context) (string, error) {
 	if err := j.retry(ctx, "connect", j.connect); err != nil {
 		return "", err
 	}
-	// before the registration, because a member must not register if the cluster is full
+
+	// The registrations are read first, because a member must not register if the cluster is full.
 	if _, err := j.readRegistrations(ctx); err != nil {
 		return "", err
 	}
@@ -123,6 +126,7 @@ func (j *registryJoiner) join(ctx context.Context) (string, error) {
 	}
 	j.lg.Info("register member itself successfully", zap.String("memberKey", j.key()),
 		zap.String("memberInfo", j.self.String()))
+
 	for {
 		r, err := j.readRegistrations(ctx)
 		if err != nil {
@@ -133,8 +137,9 @@ func (j *registryJoiner) join(ctx context.Context) (string, error) {
 				zap.Int("found-peers", len(r.members)))
 			return r.initialCluster()
 		}
-		j.lg.Info("waiting for peers from discovery service", zap.Int("clusterSize", r.size),
-			zap.Int("found-peers", len(r.members)),
+
+		j.lg.Info("waiting for peers from discovery service",
+			zap.Int("clusterSize", r.size), zap.Int("found-peers", len(r.members)),
 			zap.Strings("found", r.values()), zap.Duration("next-look-within", registryPoll))
 		if err := j.awaitChange(ctx, r.revision); err != nil {
 			return "", err
@@ -148,8 +153,9 @@ func (j *registryJoiner) connect(ctx context.Context) error {
 	if err != nil {
 		return permanentError{fmt.Errorf("read the certificates of --discovery-*: %w", err)}
 	}
-	cfg.Context, cfg.Logger, cfg.MaxCallRecvMsgSize = ctx, j.lg.WithOptions(telemetry.AtLeast(zap.WarnLevel)),
-		maxResponseBytes
+
+	cfg.Context, cfg.Logger, cfg.MaxCallRecvMsgSize =
+		ctx, j.lg.WithOptions(telemetry.AtLeast(zap.WarnLevel)), maxResponseBytes
 	j.client, err = clientv3.New(*cfg)
 	return err
 }
@@ -166,6 +172,7 @@ func isPermanent(err error) bool {
 	if errors.As(err, &p) {
 		return true
 	}
+
 	for _, known := range []error{
 		rpctypes.ErrAuthFailed, rpctypes.ErrPermissionDenied, rpctypes.ErrUserEmpty, rpctypes.ErrUserNotFound,
 		clientv3.ErrNoAvailableEndpoints,
@@ -191,6 +198,7 @@ func (j *registryJoiner) retry(ctx context.Context, what string, do func(context
 		case isPermanent(err):
 			return fmt.Errorf("%s: %w", what, err)
 		}
+
 		j.lg.Warn("retry connecting to discovery service", zap.String("reason", what),
 			zap.Duration("backoff", j.backoff), zap.Error(err))
 		if err := sleep(ctx, j.backoff); err != nil {
@@ -225,7 +233,7 @@ func (j *registryJoiner) registerSelf(ctx context.Context) error {
 	return err
 }
 
-// registeredCluster is what the registry has about the new cluster.
+// registeredCluster is the registry's content for the new cluster.
 type registeredCluster struct {
 	size     int            // the number of members that the cluster needs
 	members  []registration // the oldest first, at most maxRegistrations
@@ -243,6 +251,7 @@ func (j *registryJoiner) readRegistrations(ctx context.Context) (r registeredClu
 	if r.size, err = j.readSize(ctx); err != nil {
 		return r, err
 	}
+
 	var res *clientv3.GetResponse
 	err = j.retryRequest(ctx, "cluster status check", func(ctx context.Context) (err error) {
 		res, err = j.client.Get(ctx, j.membersPrefix(), clientv3.WithPrefix(), clientv3.WithLimit(maxRegistrations),
@@ -252,6 +261,7 @@ func (j *registryJoiner) readRegistrations(ctx context.Context) (r registeredClu
 	if err != nil {
 		return r, err
 	}
+
 	r.revision = res.Header.GetRevision()
 	for _, kv := range res.Kvs {
 		m := registration{key: strings.TrimSpace(string(kv.GetKey())), value: strings.TrimSpace(string(kv.GetValue()))}
@@ -262,7 +272,8 @@ func (j *registryJoiner) readRegistrations(ctx context.Context) (r registeredClu
 		}
 		r.members = append(r.members, m)
 	}
-	// -1 if this member is not registered
+
+	// place is -1 if this member is not registered.
 	place := slices.IndexFunc(r.members, func(m registration) bool { return m.key == j.key() })
 	if place >= r.size || place < 0 && len(r.members) >= r.size {
 		return r, fmt.Errorf(
@@ -285,6 +296,7 @@ func (j *registryJoiner) readSize(ctx context.Context) (int, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	if len(res.Kvs) == 0 {
 		return 0, fmt.Errorf("%w: write how many members the cluster is to have to %s", ErrSizeNotFound, j.sizeKey())
 	}
@@ -297,18 +309,20 @@ func (j *registryJoiner) readSize(ctx context.Context) (int, error) {
 }
 
 // awaitChange returns when the registrations have changed after the given revision, or after
-// registryPoll. The caller then reads them again, so if the watch fails, awaitChange only takes
+// registryPoll. The caller then reads them again, so a failed watch only makes awaitChange take
 // longer. The error is that of ctx.
 func (j *registryJoiner) awaitChange(ctx context.Context, revision int64) error {
-	// the timeout also ends a watch that the registry does not answer
+	// The timeout also ends a watch that the registry does not answer.
 	limited, cancel := context.WithTimeout(ctx, registryPoll)
 	defer cancel()
+
 	for res := range j.client.Watch(clientv3.WithRequireLeader(limited), j.membersPrefix(), clientv3.WithPrefix(),
 		clientv3.WithRev(revision+1)) {
 		if res.Err() == nil && len(res.Events) > 0 {
 			return nil
 		}
 	}
+
 	<-limited.Done() // after a failed watch, wait until the next read is due
 	return ctx.Err()
 }
@@ -335,15 +349,15 @@ func (r registeredCluster) initialCluster() (string, error) {
 		}
 		for name, list := range parsed {
 			if other, found := names[name]; found {
-				return "",
-					fmt.Errorf("%w: %s and %s are both called %q; give each its own --name, and begin with a new token",
-						ErrDuplicateMember, other, m.key, name)
+				return "", fmt.Errorf(
+					"%w: %s and %s are both called %q; give each its own --name, and begin with a new token",
+					ErrDuplicateMember, other, m.key, name)
 			}
 			names[name] = m.key
 			for _, u := range list {
 				if other, found := urls[u.String()]; found && other != m.key {
-					return "", fmt.Errorf("%w: %s and %s are both at %s; begin with a new token", ErrDuplicateMember,
-						other, m.key, u.String())
+					return "", fmt.Errorf("%w: %s and %s are both at %s; begin with a new token",
+						ErrDuplicateMember, other, m.key, u.String())
 				}
 				urls[u.String()] = m.key
 			}

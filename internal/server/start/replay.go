@@ -20,11 +20,11 @@ type replayedMembership struct {
 	table   *membership.Table
 	conf    *raftpb.ConfState
 	self    uint64       // the ID of this member
-	scratch engine.Batch // takes the writes of table, which are not needed
+	scratch engine.Batch // receives the writes of table; it is never committed
 }
 
-// loadMembership returns the membership that the engine of a starting member has, after the last
-// applied entry. c has the state from which it starts.
+// loadMembership returns the membership in the engine of a starting member, as of the last applied
+// entry. c is the state from which the member starts.
 func loadMembership(
 	eng engine.Engine, maxLearners int, self uint64, c consensus.Config,
 ) (p *replayedMembership, err error) {
@@ -33,6 +33,7 @@ func loadMembership(
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
+
 	table, err := membership.Load(sn, maxLearners)
 	if err != nil {
 		return nil, err
@@ -60,7 +61,7 @@ func (p *replayedMembership) replayRange(entries []*raftpb.Entry, after, last ui
 // that removes this member or has an unexpected type.
 //
 // commit points to the index of the last entry that is known to be committed. countKept advances it
-// over entries that the log got while this member was the only voter, because such entries are
+// over entries that were appended while this member was the only voter, because such entries are
 // committed as soon as they are written. It also applies the membership changes of the kept entries
 // to p.
 func (p *replayedMembership) countKept(entries []*raftpb.Entry, applied uint64, commit *uint64) (n int, err error) {
@@ -75,6 +76,7 @@ func (p *replayedMembership) countKept(entries []*raftpb.Entry, applied uint64, 
 				return n, nil
 			}
 		}
+
 		if e.GetIndex() > applied && e.GetType() == raftpb.EntryConfChange {
 			if err := p.replayChange(e); err != nil {
 				return 0, err
@@ -100,6 +102,7 @@ func (p *replayedMembership) renumberEntries(
 		default:
 			continue // left out
 		}
+
 		last++
 		renumbered = append(renumbered,
 			&raftpb.Entry{Type: e.GetType().Enum(), Term: &term, Index: new(last), Data: e.GetData()})
@@ -130,14 +133,15 @@ func (p *replayedMembership) replayChange(e *raftpb.Entry) error {
 	if err != nil {
 		return fmt.Errorf("entry %d: %w", e.GetIndex(), err)
 	}
+
 	rejected := p.table.Apply(&p.scratch, change)
 	p.conf, err = confchange.NextConfState(p.conf, confchange.Change{ConfChange: cc, Rejected: rejected != nil})
 	return err
 }
 
-// LoggedMembers returns the other members of the cluster of a starting member, by its state and by
-// the later entries of its raft log. The result can have more members than the cluster, because the
-// last entries may not be committed.
+// LoggedMembers returns the other members of a starting member's cluster, according to its state
+// and the later entries of its raft log. The result can have more members than the cluster, because
+// the last entries may not be committed.
 func LoggedMembers(
 	eng engine.Engine, maxLearners int, self uint64, c consensus.Config,
 ) (others []membership.Member, err error) {
@@ -145,8 +149,10 @@ func LoggedMembers(
 	if err != nil {
 		return nil, err
 	}
+
 	seen := map[uint64]bool{self: true}
 	after := c.Applied
+
 	// It is unknown whether the changes after the commit index have taken effect. So the members
 	// before and after these changes are returned.
 	for _, last := range []uint64{c.HardState.GetCommit(), consensus.LastIndex(c.Entries)} {
@@ -173,10 +179,12 @@ func CommittedRemovals(
 	if err != nil {
 		return nil, err
 	}
+
 	commit := c.HardState.GetCommit()
 	if err := p.replayRange(c.Entries, c.Applied, commit); err != nil {
 		return nil, err
 	}
+
 	for _, e := range c.Entries {
 		cc := &raftpb.ConfChange{}
 		if e.GetType() != raftpb.EntryConfChange || e.GetIndex() > commit || proto.Unmarshal(e.GetData(), cc) != nil {

@@ -54,18 +54,22 @@ type Identity struct{ Member, Cluster uint64 }
 // Result is the state from which a member starts.
 type Result struct {
 	Identity
+
 	// InitialMembers are the members that this one knows before it has applied the log entries that
 	// add them: the members of a new cluster, or those of the cluster that it joins.
 	InitialMembers []membership.Member
-	Consensus      consensus.Config
+
+	Consensus consensus.Config
+
 	// Reopened says that the log existed before this start.
 	Reopened bool
+
 	// FirstRun is the first run of a member that has begun without data. It is nil if the first run
 	// has ended, or if the cluster has no other member.
 	FirstRun *FirstRun
 }
 
-// Disk is where the log of a member is.
+// Disk stores the raft log of a member.
 type Disk interface {
 	// HasLog reports whether a raft log was created.
 	HasLog() bool
@@ -77,43 +81,48 @@ type Disk interface {
 	FileSystem() files.System
 }
 
-// Starter starts the log of a member.
+// Starter opens or creates the raft log of a starting member.
 type Starter struct {
 	Config *config.Config
 	Logger *zap.Logger
 	Disk   Disk
+
 	// Client asks other members, and Resolver looks up the DNS records of --discovery-srv.
 	Client   *peers.Client
 	Resolver config.SRVResolver
+
 	// PeerListeners are the listeners of this member's peer URLs, see checkCallers.
 	PeerListeners []PeerListener
+
 	// HasBackup reports whether the target of the continuous backup has data of a cluster.
 	HasBackup func(context.Context) (bool, error)
+
 	// OpenBackup returns the target of the continuous backup. It is called only if the flags name
 	// one.
 	OpenBackup func() (archive.Target, error)
 }
 
 // OpenLog opens the raft log. If there is none, it creates the log of a member that founds a
-// cluster or joins one, as the flags say. applied is what the engine has applied; it is 0 for a
-// member without data.
+// cluster or joins one, as the flags say. applied is the last entry in the engine; its index is 0
+// for a member without data.
 func (n Starter) OpenLog(ctx context.Context, applied state.Applied) (Result, error) {
 	if n.Disk.HasLog() {
 		return n.reopenLog(ctx, applied)
 	}
+
 	if applied.Index != 0 {
 		return Result{}, fmt.Errorf(
 			"%w: the engine has applied index %d but there is no raft log in %s; give the --wal-dir that the member had; if it is lost: %s",
 			datadir.ErrMismatch, applied.Index, datadir.WALDir(n.Config.DataDir, n.Config.WALDir), files.ReplaceAdvice)
 	}
+
 	if c, err := ReadCandidate(n.Disk.FileSystem(), n.memberDir()); err != nil ||
 		c.Proposal != nil && len(n.Config.Join) == 0 {
-		return Result{},
-			cmp.Or(err,
-				fmt.Errorf(
-					"this member has agreed to found a cluster with other machines; start it with --join again, or remove its "+
-						"data directory %s", n.Config.DataDir))
+		return Result{}, cmp.Or(err, fmt.Errorf(
+			"this member has agreed to found a cluster with other machines; start it with --join again, or remove its "+
+				"data directory %s", n.Config.DataDir))
 	}
+
 	flags, err := n.initialCluster(ctx)
 	if err != nil {
 		return Result{}, err
@@ -130,10 +139,12 @@ func (n Starter) joinCluster(ctx context.Context, flags config.InitialCluster) (
 	if err := flags.CheckDuplicates(); err != nil {
 		return Result{}, err
 	}
+
 	t, members, err := n.findSelf(ctx, flags)
 	if err != nil {
 		return Result{}, err
 	}
+
 	o := Result{InitialMembers: members}
 	err = n.createLog(&o, t)
 	return o, err
@@ -142,7 +153,7 @@ func (n Starter) joinCluster(ctx context.Context, flags config.InitialCluster) (
 // createCluster creates the log of an initial member of a new cluster. It refuses if members of a
 // running cluster know this member.
 func (n Starter) createCluster(ctx context.Context, flags config.InitialCluster) (o Result, err error) {
-	// else the member has found its own address there
+	// With DNS discovery or --join, the member has already found its own address in the list.
 	if n.Config.Discovery.SRVDomain == "" && len(n.Config.Join) == 0 {
 		err = flags.CheckAdvertised(ctx, n.Config, n.Logger)
 	}
@@ -152,10 +163,12 @@ func (n Starter) createCluster(ctx context.Context, flags config.InitialCluster)
 	if err != nil {
 		return Result{}, err
 	}
+
 	t := intent{InitialCluster: flags, id: membership.ClusterID(flags.Members), strangers: map[uint64]bool{}}
 	if err := n.checkNewCluster(ctx, t); err != nil {
 		return Result{}, err
 	}
+
 	o.InitialMembers = flags.Members
 	if o.Consensus.Bootstrap, err = bootstrapPeers(flags.Members); err != nil {
 		return Result{}, err
@@ -165,8 +178,8 @@ func (n Starter) createCluster(ctx context.Context, flags config.InitialCluster)
 }
 
 // createLog creates the log of a member without data, and completes o. If the cluster has other
-// members, it first records on the disk that the first run has begun: if the member is stopped
-// before the other members have confirmed that it is new, the next start must ask them again.
+// members, it first records on disk that the first run has begun. The member may be stopped before
+// the others have confirmed that it is new, and the next start must then ask them again.
 func (n Starter) createLog(o *Result, t intent) (err error) {
 	o.Identity = Identity{Member: t.Self.ID, Cluster: t.id}
 	if len(o.InitialMembers) > 1 {
@@ -174,16 +187,18 @@ func (n Starter) createLog(o *Result, t intent) (err error) {
 		o.FirstRun = n.newFirstRun(t, o.InitialMembers, o.Consensus.ConfirmedPeers)
 		err = datadir.FirstRun{Members: o.InitialMembers}.Write(n.Disk.FileSystem(), n.memberDir())
 	} else {
-		// an earlier start with other flags may have written it
+		// An earlier start with other flags may have written the record.
 		err = datadir.RemoveFirstRun(n.Disk.FileSystem(), n.memberDir())
 	}
 	if err != nil {
 		return err
 	}
+
 	o.Consensus.ID = o.Member
 	log, err := n.Disk.CreateLog(wal.Metadata{NodeID: o.Member, ClusterID: o.Cluster})
 	if err != nil {
-		return err // o.Consensus.Log stays nil: with the nil *wal.Log in it, the interface would not be nil
+		// o.Consensus.Log must stay nil. An interface that holds a nil *wal.Log is not nil.
+		return err
 	}
 	o.Consensus.Log = log
 	return nil
@@ -197,6 +212,7 @@ func (n Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 	if err != nil {
 		return Result{}, err
 	}
+
 	o := Result{
 		Reopened: true,
 		Identity: Identity{Member: restored.Metadata.NodeID, Cluster: restored.Metadata.ClusterID},
@@ -206,6 +222,7 @@ func (n Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 		PrevEntry: consensus.PrevEntry{Index: restored.Checkpoint.Index, Term: restored.Checkpoint.Term},
 		Applied:   applied.Index, ConfState: applied.ConfState,
 	}}
+
 	flags, err := n.initialClusterOnRestart(ctx, restored.HardState == nil)
 	if err == nil && n.Config.InitialClusterState == config.ClusterNew &&
 		membership.ClusterID(flags.Members) == o.Cluster {
@@ -214,6 +231,7 @@ func (n Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 		o.InitialMembers = flags.Members
 		o.Consensus.Bootstrap, err = bootstrapPeers(flags.Members)
 	}
+
 	if err == nil {
 		err = n.resumeFirstRun(&o, flags)
 	}
@@ -231,6 +249,7 @@ func (n Starter) resumeFirstRun(o *Result, flags config.InitialCluster) error {
 	if err != nil || len(record.Members) == 0 { // without members there is no record
 		return err
 	}
+
 	flags.Self = membership.Member{
 		ID:       o.Member,
 		Name:     n.Config.Name,
@@ -242,8 +261,8 @@ func (n Starter) resumeFirstRun(o *Result, flags config.InitialCluster) error {
 	return nil
 }
 
-// bootstrapPeers returns the initial members in the form in which raft takes them. Raft writes a
-// membership change for each of them to the beginning of the log.
+// bootstrapPeers converts the initial members to the form that raft needs. Raft writes a membership
+// change for each of them to the beginning of the log.
 func bootstrapPeers(members []membership.Member) ([]consensus.Peer, error) {
 	peers := make([]consensus.Peer, 0, len(members))
 	for _, m := range members {
