@@ -34,16 +34,17 @@ const contendedIdleTimeout = time.Minute
 // long enough for an operator to make a short backup before freeing space.
 const fullDiskTimeout = time.Minute
 
-// makeRoomPause is the shortest time between two transfers that makeRoom aborts. In this time the
-// engine frees the data that it has retained for the first one, so the second one may not have to
-// be aborted.
+// makeRoomPause is the shortest time between two aborts by makeRoom. In this time the engine frees
+// the data that it has retained for the first transfer, which may spare the second one.
 const makeRoomPause = 30 * time.Second
 
 // DatabaseFile is the data at one revision, in the form of etcd's database file.
 type DatabaseFile struct {
 	io.ReadCloser
+
 	// Size is the size of the file in bytes.
 	Size int64
+
 	// Version is the version of the file format.
 	Version string
 }
@@ -51,12 +52,23 @@ type DatabaseFile struct {
 // Backup makes copies and checksums of all data for clients, in etcd's format.
 type Backup struct {
 	Source
-	stopping     <-chan struct{}
-	slots        chan struct{} // has an element for each transfer to a client
-	transfers    transfers
-	opening      sync.RWMutex  // held for reading while a snapshot is opened
-	lastFile     atomic.Uint64 // number of the newest file on disk
-	lastMadeRoom time.Time     // when makeRoom last ended a transfer; only Run uses it
+	stopping <-chan struct{}
+
+	// slots holds one element for each transfer to a client. Its capacity is maxBackups.
+	slots chan struct{}
+
+	// transfers has the open transfers, including those for the continuous backup.
+	transfers transfers
+
+	// opening is held for reading while a snapshot is opened. Run locks it for writing to wait for
+	// these calls.
+	opening sync.RWMutex
+
+	// lastFile is the number of the newest file on disk. It makes the file names unique.
+	lastFile atomic.Uint64
+
+	// lastMadeRoom is when makeRoom last aborted a transfer. Only Run's goroutine uses it.
+	lastMadeRoom time.Time
 }
 
 // NewBackup returns a Backup that serves clients until stopping is closed. The caller must also
@@ -72,8 +84,9 @@ func (b *Backup) Run(ctx context.Context) error {
 		b.abortStale(&b.transfers, now, idleTimeout)
 		b.makeRoom(now)
 	})
-	// waits for the snapshots that are being opened; this is short, because the contexts of their
-	// requests have ended
+
+	// Wait for the snapshots that are being opened. This is short, because the contexts of their
+	// requests have ended.
 	b.opening.Lock()
 	defer b.opening.Unlock()
 	b.transfers.abortAll(consensus.ErrStopped)
@@ -93,6 +106,7 @@ func (b *Backup) makeRoom(now time.Time) {
 	if len(open) == 0 || now.Sub(open[0].began) < fullDiskTimeout || now.Sub(b.lastMadeRoom) < makeRoomPause {
 		return
 	}
+
 	diskErr := b.CheckSpace()
 	if diskErr != nil && b.tryAbort(open[0], fmt.Errorf("the snapshot was aborted: %w", diskErr), now, 0) {
 		b.lastMadeRoom = now
@@ -106,38 +120,45 @@ func (b *Backup) Snapshot(ctx context.Context) (*DatabaseFile, error) {
 	if err := b.acquireSlot(ctx); err != nil {
 		return nil, err
 	}
+
 	begun := time.Now()
 	snapshot, err := b.openSnapshot(ctx, func(engine.Snapshot) error { return nil }, func() { <-b.slots })
 	if err != nil {
 		<-b.slots
 		return nil, fmt.Errorf("make a snapshot of the data: %w", err)
 	}
-	b.Logger.Info("sending database snapshot to client", zap.Int64("total-bytes", snapshot.Size),
-		zap.String("storage-version", snapshot.Version),
+
+	b.Logger.Info("sending database snapshot to client",
+		zap.Int64("total-bytes", snapshot.Size), zap.String("storage-version", snapshot.Version),
 		zap.Duration("took", time.Since(begun)))
 	return snapshot, nil
 }
 
 // openSnapshot returns the current data as a database file of etcd. The file is made from a view of
-// the engine, which inspect sees first. If inspect returns an error, openSnapshot returns that
-// error. When the returned snapshot is closed, it calls onClose.
+// the engine. openSnapshot first calls inspect with this view, and fails if inspect does. Closing
+// the returned snapshot calls onClose.
 func (b *Backup) openSnapshot(
 	ctx context.Context, inspect func(engine.Snapshot) error, onClose func(),
 ) (_ *DatabaseFile, err error) {
 	b.opening.RLock()
 	defer b.opening.RUnlock()
+
 	eng, unpin := b.Engine.PinCurrent()
 	defer unpin()
 	view, err := eng.Snapshot()
 	if err != nil {
 		return nil, err
 	}
-	release := view.Close // releases what the data is read from: the view, or later a file
+
+	// release frees the source of the data: first the view, and after retain possibly a file. On
+	// success, the transfer takes over this duty.
+	release := view.Close
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, release())
 		}
 	}()
+
 	if err := inspect(view); err != nil {
 		return nil, err
 	}
@@ -145,6 +166,7 @@ func (b *Backup) openSnapshot(
 	if err != nil {
 		return nil, err
 	}
+
 	f, err := b.databaseFile(ctx, view)
 	if err != nil {
 		return nil, err
@@ -152,6 +174,7 @@ func (b *Backup) openSnapshot(
 	if release, err = f.retain(view); err != nil {
 		return nil, err
 	}
+
 	data := newTransfer(time.Now, eng, f.data, func() error {
 		onClose()
 		return release()
@@ -162,18 +185,20 @@ func (b *Backup) openSnapshot(
 	return &DatabaseFile{ReadCloser: data, Size: f.size, Version: version}, nil
 }
 
-// databaseFile returns etcd's database file for a view. The file is made while it is read. But if
-// the engine is in memory, databaseFile writes the file to the disk first. Otherwise the engine
-// would need memory for removed data for as long as a slow client reads.
+// databaseFile returns etcd's database file for a view. The file is generated while it is read. If
+// the engine is in memory, databaseFile writes the file to disk first instead. Otherwise the engine
+// would keep removed data in memory for as long as a slow client reads.
 func (b *Backup) databaseFile(ctx context.Context, view engine.Snapshot) (*snapshotFile, error) {
 	if b.InMemory {
 		if err := b.checkRoomForCopy(); err != nil {
 			return nil, err
 		}
-		// there may be other Backups of this directory
+
+		// The name includes the time, because other Backups may use the same directory.
 		name := fmt.Sprintf("client-%d-%d.db", time.Now().UnixNano(), b.lastFile.Add(1))
 		return b.writeFile(ctx, view, name, etcdfile.Export)
 	}
+
 	d, err := etcdfile.NewDatabase(ctx, view)
 	if err != nil {
 		return nil, err
@@ -187,6 +212,7 @@ func (b *Backup) acquireSlot(ctx context.Context) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+
 	stalled := time.NewTicker(contendedIdleTimeout)
 	defer stalled.Stop()
 	for {
@@ -225,7 +251,7 @@ type PositionedSnapshot struct {
 	Revision, Compacted int64
 }
 
-// errViewReplaced says that the engine and the published state were not at the same log entry when
+// errViewReplaced says that the engine and the published state were at different log entries when
 // they were read.
 var errViewReplaced = errors.New("the state has changed")
 
@@ -241,6 +267,7 @@ func (b *Backup) OpenPositioned(ctx context.Context) (*PositionedSnapshot, error
 		if err != nil {
 			return nil, err
 		}
+
 		s.ReadCloser = &checksumReader{ReadCloser: data, hash: sha256.New()}
 		return s, nil
 	}
@@ -253,6 +280,7 @@ func (s *PositionedSnapshot) locate(st *state.State, view engine.Snapshot) (err 
 	if s.Applied, err = state.SnapshotApplied(view); err != nil {
 		return err
 	}
+
 	v := st.AcquireView()
 	defer v.Release()
 	if v.Applied.Index != s.Applied.Index {
@@ -262,8 +290,8 @@ func (s *PositionedSnapshot) locate(st *state.State, view engine.Snapshot) (err 
 	return nil
 }
 
-// checksumReader reads a database file and then its SHA-256, by which a restore detects an
-// incomplete copy.
+// checksumReader reads a database file and then its SHA-256. A restore uses the checksum to detect
+// an incomplete copy.
 type checksumReader struct {
 	io.ReadCloser
 	hash     hash.Hash // of the data that was read so far
@@ -284,6 +312,7 @@ func (r *checksumReader) Read(p []byte) (int, error) {
 		}
 		r.checksum, r.fileRead = r.hash.Sum(nil), true
 	}
+
 	if len(r.checksum) == 0 {
 		return 0, io.EOF
 	}

@@ -58,9 +58,11 @@ type ReceiverConfig struct {
 	Engine    *engine.Swappable
 	Disk      Disk
 	Consensus Consensus
+
 	// AdmitSnapshot returns an error if writing more bytes of a snapshot would fill the disk. total
 	// is how many bytes the snapshot needs in all.
 	AdmitSnapshot func(more, total int64) error
+
 	// Fatal is called after an error from which an engine cannot recover.
 	Fatal func(error)
 }
@@ -70,19 +72,24 @@ type ReceiverConfig struct {
 // engine replaces the engine in use.
 type Receiver struct {
 	ReceiverConfig
-	// slot has room for one value. It is full while a snapshot is received, and for ever after
-	// Stop.
-	slot   chan struct{}
+
+	// slot is a semaphore with capacity 1, so snapshots are received one at a time. Stop takes it
+	// and never returns it.
+	slot chan struct{}
+
 	ctx    context.Context // ends when Stop is called
 	cancel context.CancelFunc
+
 	// refused counts snapshots that could not be staged.
 	refused atomic.Uint64
 
 	mu struct {
 		sync.Mutex
 		engines map[uint64]engine.Engine // the staged engines, by the index of their snapshot
+
 		// adopted is the index of the newest snapshot that was installed or is being installed. The
-		// applied index reaches it later.
+		// applied index reaches it only later. Until then, adopted keeps the same snapshot from
+		// being staged again.
 		adopted uint64
 	}
 }
@@ -111,8 +118,10 @@ func (r *Receiver) Run(ctx context.Context) error {
 // Stop ends the receiver for good. It waits until no snapshot is being received, and closes the
 // staged engines. The next start installs or removes them.
 func (r *Receiver) Stop() error {
+	// Canceling interrupts an import in progress, whose Receive then frees the slot.
 	r.cancel()
 	r.slot <- struct{}{}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var errs []error
@@ -175,6 +184,7 @@ func (r *Receiver) discardStale(applied uint64) {
 		}
 	}
 	r.mu.Unlock()
+
 	for _, index := range stale {
 		r.discardStaged(index)
 	}
@@ -202,6 +212,7 @@ func (r *Receiver) Receive(ctx context.Context, m *raftpb.Message, path string) 
 	if m.GetTo() != r.MemberID {
 		return fmt.Errorf("%w: it is for member %x", ErrRefused, m.GetTo())
 	}
+
 	select {
 	case r.slot <- struct{}{}:
 	case <-r.ctx.Done():
@@ -210,9 +221,12 @@ func (r *Receiver) Receive(ctx context.Context, m *raftpb.Message, path string) 
 		return ctx.Err()
 	}
 	defer func() { <-r.slot }()
+
+	// The select may have taken the slot although Stop has begun.
 	if r.ctx.Err() != nil {
 		return consensus.ErrStopped
 	}
+
 	applied := r.State.AppliedIndex()
 	r.discardStale(applied)
 	index := meta.GetIndex()
@@ -231,6 +245,8 @@ func (r *Receiver) Receive(ctx context.Context, m *raftpb.Message, path string) 
 		}
 		r.addStaged(index, eng)
 	}
+
+	// Raft gets the message only now, because the snapshot must be durable before raft accepts it.
 	if err := r.Consensus.Step(ctx, m); err != nil {
 		if isNew {
 			r.discardStaged(index)
@@ -242,8 +258,8 @@ func (r *Receiver) Receive(ctx context.Context, m *raftpb.Message, path string) 
 
 // discardIfRejected removes the staged engine of a snapshot that raft has rejected, for example
 // because its sender no longer leads. Raft does not report whether it has accepted a snapshot. But
-// if it has, its commit index reaches the snapshot's index within two turns of the consensus loop,
-// for which discardIfRejected waits.
+// if it has, its commit index reaches the snapshot's index within two turns of the consensus loop.
+// discardIfRejected waits for these turns.
 func (r *Receiver) discardIfRejected(ctx context.Context, index uint64) error {
 	for range 2 {
 		turned := make(chan error, 1)
@@ -258,14 +274,15 @@ func (r *Receiver) discardIfRejected(ctx context.Context, index uint64) error {
 			return ctx.Err()
 		}
 	}
+
 	if r.Consensus.Status().Commit < index {
 		r.discardStaged(index)
 	}
 	return nil
 }
 
-// stageSnapshot checks the file of a snapshot by the checksum in its message, and imports it into a
-// staged engine.
+// stageSnapshot verifies the file of a snapshot against the checksum in its message, and imports it
+// into a staged engine.
 func (r *Receiver) stageSnapshot(m *raftpb.Message, path string) (engine.Engine, error) {
 	if err := verifyChecksum(r.ctx, m.GetSnapshot().GetData(), path); err != nil {
 		return nil, err
@@ -300,9 +317,8 @@ func verifyContents(meta *raftpb.SnapshotMetadata, c *etcdfile.Contents) error {
 	case !sameIDs(meta.GetConfState().GetVoters(), c.Conf.GetVoters()),
 		!sameIDs(meta.GetConfState().GetLearners(), c.Conf.GetLearners()):
 		return fmt.Errorf("%w: its message says voters %x and learners %x, its database has voters %x and learners %x",
-			ErrRefused,
-			meta.GetConfState().GetVoters(), meta.GetConfState().GetLearners(), c.Conf.GetVoters(),
-			c.Conf.GetLearners())
+			ErrRefused, meta.GetConfState().GetVoters(), meta.GetConfState().GetLearners(),
+			c.Conf.GetVoters(), c.Conf.GetLearners())
 	}
 	return nil
 }
@@ -317,33 +333,37 @@ func sameIDs(a, b []uint64) bool {
 // engine.
 func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (_ engine.Engine, err error) {
 	begun, index := time.Now(), meta.GetIndex()
+
 	file, err := etcdfile.Open(r.ctx, path)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
-	// the snapshot needs its size twice: for the file, and now for the engine
+
+	// The snapshot needs its size twice: for the file, and now for the engine.
 	if err := r.AdmitSnapshot(file.Size(), 2*file.Size()); err != nil {
 		return nil, err
 	}
 	r.Logger.Info("applying snapshot of another member: reading it", zap.Uint64("snapshot-index", index),
 		zap.Int64("bytes", file.Size()))
+
 	eng, err := r.Disk.OpenStaged(index, r.Fatal)
 	if err != nil {
 		return nil, err
 	}
+
 	lastLog := begun
 	contents, err := file.Import(r.ctx, eng, etcdfile.ImportOptions{
 		Position: &state.Applied{Index: index, Term: meta.GetTerm(), ConfState: meta.GetConfState()},
 		Progress: func(bytes int64) {
 			if time.Since(lastLog) >= datadir.ProgressLogInterval {
 				lastLog = time.Now()
-				r.Logger.Info("reading a snapshot of another member", zap.Int64("bytes", bytes),
-					zap.Int64("of", file.Size()),
-					zap.Duration("took", lastLog.Sub(begun)))
+				r.Logger.Info("reading a snapshot of another member",
+					zap.Int64("bytes", bytes), zap.Int64("of", file.Size()), zap.Duration("took", lastLog.Sub(begun)))
 			}
 		},
 	})
+
 	if err == nil {
 		err = verifyContents(meta, contents)
 	}
@@ -353,19 +373,22 @@ func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (_
 	if err != nil {
 		return nil, errors.Join(err, eng.Close(), r.Disk.RemoveStaged(index))
 	}
+
 	r.Logger.Info("received a snapshot of another member",
 		append(datadir.ContentFields(contents), zap.Duration("took", time.Since(begun)))...)
 	return eng, nil
 }
 
-// Install replaces the engine in use by the staged engine of a snapshot. The applier calls it when
-// the log has recorded the snapshot, before it applies later entries.
+// Install replaces the engine in use with the staged engine of a snapshot. The applier calls it
+// when the log has recorded the snapshot, before it applies later entries.
 func (r *Receiver) Install(b consensus.Batch) error {
 	index := b.Snapshot.GetIndex()
 	eng := r.takeForInstall(index)
 	if eng == nil {
 		return fmt.Errorf("the log says that a snapshot at index %d takes the engine's place, but there is none", index)
 	}
+
+	// FORMAT must name the new engine before the files of the previous one are removed.
 	remove, err := r.Disk.SwitchToStaged(index)
 	if err != nil {
 		return errors.Join(err, eng.Close())

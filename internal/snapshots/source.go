@@ -34,15 +34,19 @@ type Source struct {
 	Logger *zap.Logger
 	State  *state.State
 	Engine *engine.Swappable
+
 	// DataDir is the data directory. Files that are being sent are in a directory below it.
 	DataDir string
+
 	// InMemory says that the engine has all data in Go's heap. A snapshot is then written to a file
 	// before it is sent. Otherwise a slow reader would make the engine retain removed data in
 	// memory.
 	InMemory bool
+
 	// CheckSpace returns an error while the disk of the data is nearly full. The raft log may be on
 	// another disk, which does not matter.
 	CheckSpace func() error
+
 	// CheckRoom returns an error if the disk of the data has no room for a copy of records with a
 	// total of recordBytes.
 	CheckRoom func(recordBytes int64) error
@@ -64,13 +68,13 @@ var (
 		"the snapshot was aborted: this member has received newer data from another one; repeat the request")
 )
 
-// abortStale aborts useless transfers, for which the engine would retain data: transfers from which
-// nothing was read for the duration of timeout, and transfers from an engine that a snapshot of
-// another member has replaced. It skips transfers from which data is being read at the moment. The
-// next call checks them again.
+// abortStale aborts transfers that only make the engine retain data. These are transfers that were
+// not read for the duration of timeout, and transfers from an engine that a snapshot of another
+// member has replaced. It skips a transfer during a read; the next call checks it again.
 func (s *Source) abortStale(t *transfers, now time.Time, timeout time.Duration) {
 	current, unpin := s.Engine.PinCurrent()
 	unpin()
+
 	for _, o := range t.list() {
 		if o.engine != current {
 			s.tryAbort(o, errReplaced, now, 0)
@@ -94,7 +98,7 @@ func (s *Source) tryAbort(o *transfer, reason error, now time.Time, timeout time
 type transfer struct {
 	engine  engine.Engine // the engine with the data
 	data    io.Reader
-	release func() error // closes the view or removes the file
+	release func() error // closes the view or removes the file; abortLocked calls it at most once
 	now     func() time.Time
 	began   time.Time
 
@@ -157,6 +161,9 @@ func (o *transfer) abortLocked(reason error) error {
 }
 
 // transfers is the set of open transfers. All of them must end before the engine is closed.
+//
+// Lock order: transfer.mu before transfers.mu, because a transfer leaves the set while it is
+// closed.
 type transfers struct {
 	mu struct {
 		sync.Mutex
@@ -173,6 +180,7 @@ func (t *transfers) add(o *transfer) error {
 	if t.mu.ended != nil {
 		return t.mu.ended
 	}
+
 	t.mu.open = append(t.mu.open, o)
 	release := o.release
 	o.release = func() error {
@@ -196,9 +204,11 @@ func (t *transfers) abortAll(reason error) {
 	t.mu.Lock()
 	t.mu.ended = reason
 	t.mu.Unlock()
+
+	// The transfers are aborted without t.mu, which each of them locks to leave the set.
 	for _, o := range t.list() {
-		// a view that could not be closed makes closing the engine fail, and the next start removes
-		// files that are left
+		// The error can be ignored. A view that could not be closed makes closing the engine fail,
+		// and the next start removes leftover files.
 		_ = o.abort(reason)
 	}
 }
@@ -209,13 +219,14 @@ type snapshotFile struct {
 	data io.Reader
 	size int64
 	path string // the file on the disk; empty without one
+
 	// remove closes and removes the file on the disk. It is nil without such a file. Then the view
 	// must stay open until the data is sent.
 	remove func() error
 }
 
-// retain returns the function that releases the source of the data: the file on the disk, or the
-// view. If the data is in a file, retain closes the view.
+// retain returns the function that releases the source of the data: the file on disk, or the view.
+// If the data is in a file, retain closes the view at once.
 func (f *snapshotFile) retain(view engine.Snapshot) (release func() error, err error) {
 	if f.remove == nil {
 		return view.Close, nil
@@ -236,11 +247,13 @@ func (s *Source) writeFile(
 	if err := files.OS().MkdirAll(dir, files.DirMode); err != nil {
 		return nil, err
 	}
+
 	path := filepath.Join(dir, name)
 	size, err := export(ctx, view, path)
 	if err != nil {
 		return nil, err
 	}
+
 	f, err := os.Open(path)
 	if err != nil {
 		return nil, errors.Join(err, os.Remove(path))
@@ -269,6 +282,7 @@ func fileSHA256(ctx context.Context, path string) (sum [sha256.Size]byte, err er
 		return sum, err
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
+
 	h := sha256.New()
 	if _, err := io.Copy(h, &contextReader{ctx: ctx, r: f}); err != nil {
 		return sum, fmt.Errorf("take the checksum of %s: %w", path, err)
