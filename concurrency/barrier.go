@@ -57,8 +57,8 @@ const MaxParticipants = 1024
 // Each participant owns a key. The participant that completes the number writes the door's key, and
 // the modification revision of that key is the end of a round. A round consists of the participants
 // that arrived after the end of the previous round. The door's value lists the ends of earlier
-// rounds for as long as participants of these remain. So a participant that reads the door late
-// still finds its own round, and a door left behind by participants that died admits no others.
+// rounds while any of their participants remain. So a participant that reads the door late still
+// finds its own round, and a door left behind by participants that died admits no others.
 type DoubleBarrier struct {
 	session                    *Session
 	participantPrefix, doorKey string
@@ -133,19 +133,21 @@ func (b *DoubleBarrier) awaitRound(ctx context.Context, t *ticket) (round, error
 		if !resp.Succeeded {
 			return round{}, ErrNotHeld
 		}
+
 		rounds := parseRounds(resp.Responses[0].GetResponseRange().Kvs)
 		if r, found := rounds.roundOf(t.Revision); found {
 			return r, nil
 		}
+
 		in, last := resp.Responses[1].GetResponseRange().Kvs, rounds.lastEnd()
 		if countWaiting(in, last, t.Revision) < b.n {
 			err = watches.AwaitEvent(ctx, b.doorKey, resp.Header.Revision+1, clientv3.WithFilterDelete())
 		} else {
-			// no other participant has opened the door meanwhile
+			// Open the door only if no other participant has opened it meanwhile.
 			isUnchanged := clientv3.Compare(clientv3.ModRevision(b.doorKey), "=", last)
 			_, err = lockqueue.Retry(ctx, func() (*clientv3.TxnResponse, error) {
-				return client.Txn(ctx).If(t.ExistsCmp(),
-					isUnchanged).Then(clientv3.OpPut(b.doorKey, rounds.pruneEnds(in).String())).Commit()
+				return client.Txn(ctx).If(t.ExistsCmp(), isUnchanged).
+					Then(clientv3.OpPut(b.doorKey, rounds.pruneEnds(in).String())).Commit()
 			})
 		}
 		if err != nil {
@@ -154,9 +156,9 @@ func (b *DoubleBarrier) awaitRound(ctx context.Context, t *ticket) (round, error
 	}
 }
 
-// countWaiting counts the participants that arrived after the revision at which the last round
-// ended, up to and including the revision last. So of the participants that complete the number,
-// the last to arrive counts all the others.
+// countWaiting counts the participants whose keys were created after the revision ended, up to and
+// including the revision last. So among the participants that complete the number, the last to
+// arrive counts all the others.
 func countWaiting(in []*mvccpb.KeyValue, ended, last int64) (n int) {
 	for _, kv := range in {
 		if kv.CreateRevision > ended && kv.CreateRevision <= last {
@@ -174,11 +176,14 @@ func (e *Entry) Leave(ctx context.Context) error {
 	err := b.session.runInSession(ctx, "", func(ctx context.Context) error {
 		e.hold.cancel(ErrReleased)
 		b.session.removeKey(ctx, "", e.hold.ticket.remove)
+
 		if err := lockqueue.AwaitDeletes(ctx, b.session.client, b.participantPrefix, e.round.after,
 			e.round.end); err != nil {
 			return err
 		}
-		b.session.removeKey(ctx, "", b.removeDoor) // the participant that would have removed the door may have died
+
+		// The participant that would have removed the door may have died.
+		b.session.removeKey(ctx, "", b.removeDoor)
 		return nil
 	})
 	return describe(err, "leave barrier %s", b.participantPrefix)
@@ -191,12 +196,13 @@ func (b *DoubleBarrier) removeDoor(ctx context.Context) (found bool, err error) 
 	return err == nil && resp.Succeeded, err
 }
 
-// round is one round of a DoubleBarrier. Its participants are those whose keys were created after
-// the revision after and before the revision end, at which the door opened for them.
+// round is one round of a DoubleBarrier. The keys of its participants were created between the
+// revisions after and end. The door opened for them at end.
 type round struct{ after, end int64 }
 
 // rounds lists the revisions at which rounds ended, in ascending order. The last element is the end
-// of the last round. Earlier ends are kept only if they limit a round that still has participants.
+// of the last round. Earlier ends are kept only if they delimit a round that still has
+// participants.
 type rounds []int64
 
 // parseRounds reads the rounds from the door's key, if it exists. The key's modification revision
@@ -236,7 +242,8 @@ func (r rounds) roundOf(created int64) (found round, ended bool) {
 	return found, true
 }
 
-// pruneEnds returns the last end and the ends that limit the rounds of the remaining participants.
+// pruneEnds returns the last end and the ends that delimit the rounds of the remaining
+// participants.
 func (r rounds) pruneEnds(in []*mvccpb.KeyValue) rounds {
 	needed := map[int64]bool{r.lastEnd(): true}
 	for _, kv := range in {
@@ -247,8 +254,8 @@ func (r rounds) pruneEnds(in []*mvccpb.KeyValue) rounds {
 	return slices.DeleteFunc(slices.Clone(r), func(end int64) bool { return !needed[end] })
 }
 
-// String encodes the rounds as the value of the door's key. The last end is included, because it is
-// an earlier one when the key is written.
+// String encodes the rounds as the value of the door's key. The last end is included, because
+// writing the key ends another round.
 func (r rounds) String() string {
 	fields := make([]string, len(r))
 	for i, end := range r {

@@ -25,7 +25,9 @@ func NewElection(s *Session, name string) *Election { return &Election{session: 
 // its Context ends with the term.
 type Term struct {
 	*Hold
-	modRevision atomic.Int64 // the last known modification revision of the leader's key, see tryProclaim
+
+	// modRevision is the last known modification revision of the leader's key, see tryProclaim.
+	modRevision atomic.Int64
 }
 
 // Campaign waits until the caller is elected, and publishes value as the leader's value. If ctx or
@@ -73,6 +75,7 @@ func (t *Term) tryProclaim(ctx context.Context, value string) (proclaimed bool, 
 	if err != nil {
 		return false, err
 	}
+
 	present := resp.Header.Revision
 	if !resp.Succeeded {
 		kvs := resp.Responses[0].GetResponseRange().Kvs
@@ -93,13 +96,15 @@ func (t *Term) Resign(ctx context.Context) error { return t.Release(ctx) }
 type Leader struct {
 	Key   string
 	Value string
+
 	// Token is the leader's fencing token, or 0 if there is no leader.
 	Token int64
+
 	// Revision is the revision of the leader's last proclamation.
 	Revision int64
 }
 
-// Leader returns the present leader. The error is ErrNoLeader if there is none.
+// Leader returns the current leader. The error is ErrNoLeader if there is none.
 func (e *Election) Leader(ctx context.Context) (Leader, error) {
 	leader, _, err := e.readLeader(ctx)
 	if err == nil && leader.Token == 0 {
@@ -108,8 +113,8 @@ func (e *Election) Leader(ctx context.Context) (Leader, error) {
 	return leader, describe(err, "leader of %s", e.prefix)
 }
 
-// readLeader returns the present leader, or the zero Leader if there is none, and the store
-// revision at which it was read.
+// readLeader returns the current leader, or the zero Leader if there is none. It also returns the
+// store revision at which it was read.
 func (e *Election) readLeader(ctx context.Context) (leader Leader, revision int64, err error) {
 	err = e.session.runInSession(ctx, e.prefix, func(ctx context.Context) error {
 		resp, err := lockqueue.Retry(ctx, func() (*clientv3.GetResponse, error) {
@@ -127,7 +132,7 @@ func (e *Election) readLeader(ctx context.Context) (leader Leader, revision int6
 	return leader, revision, err
 }
 
-// Observe sends the present leader and then each change: another leader, another value, or no
+// Observe sends the current leader and then each change: another leader, another value, or no
 // leader (the zero Leader). Changes are not queued: a slow receiver gets the newest state and
 // misses those in between. The channel is closed when ctx or the session ends, or when the store
 // can no longer be read. In the last case the caller may call Observe again.
@@ -136,6 +141,7 @@ func (e *Election) Observe(ctx context.Context) (<-chan Leader, error) {
 	if err != nil {
 		return nil, describe(err, "observe %s", e.prefix)
 	}
+
 	o := &observation{election: e, out: make(chan Leader), leader: leader, revision: revision, unsent: true}
 	ctx, done := e.session.joinContext(ctx)
 	go func() {
@@ -146,8 +152,8 @@ func (e *Election) Observe(ctx context.Context) (<-chan Leader, error) {
 	return o.out, nil
 }
 
-// observation is the state of one call to Observe. Its goroutine sends the leader to out whenever
-// it changes.
+// observation is the state of one call to Observe. One goroutine owns it, and sends the leader to
+// out whenever it changes.
 type observation struct {
 	election *Election
 	out      chan Leader
@@ -169,6 +175,7 @@ func (o *observation) run(ctx context.Context) {
 		if !errors.Is(err, lockqueue.ErrReread) {
 			return // ctx has ended, or the store can no longer be read
 		}
+
 		leader, revision, err := o.election.readLeader(ctx)
 		if err != nil {
 			return
@@ -185,7 +192,8 @@ func (o *observation) setLeader(leader Leader) {
 
 // watchLeader watches the leader's key, or all keys of the election if there is no leader, and
 // sends each change. It always returns an error: lockqueue.ErrReread if another leader may have
-// been elected. If a member without a leader caused the error, watchLeader can be called again.
+// been elected. After a temporary error, such as that of a cluster member without a raft leader,
+// watchLeader can be called again.
 func (o *observation) watchLeader(ctx context.Context, watches *lockqueue.Watches) error {
 	key, opts := o.leader.Key, []clientv3.OpOption(nil)
 	if key == "" {
@@ -196,6 +204,7 @@ func (o *observation) watchLeader(ctx context.Context, watches *lockqueue.Watche
 		return err
 	}
 	defer watch.Stop()
+
 	for {
 		var out chan<- Leader // nil if there is nothing to send, so that select ignores it
 		if o.unsent {

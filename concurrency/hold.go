@@ -43,6 +43,8 @@ func (h *Hold) Guard() clientv3.Cmp { return h.ticket.ExistsCmp() }
 // tries for one second. The error is ErrNotHeld if the hold was already over. After any other error
 // the session retries the release in the background until it succeeds or the session ends.
 func (h *Hold) Release(ctx context.Context) error {
+	// The context ends first, so that the protected work is told to stop before another client can
+	// acquire the hold.
 	h.cancel(ErrReleased)
 	return describe(h.ticket.release(ctx), "release %s", h.ticket.Key)
 }
@@ -53,10 +55,13 @@ func (t *ticket) release(ctx context.Context) error {
 	if s.lost() {
 		return fmt.Errorf("%w: %w", ErrNotHeld, ErrSessionLost)
 	}
+
 	remove := func(ctx context.Context) (bool, error) { return t.Remove(ctx, s.client) }
 	if s.ctx.Err() != nil { // if closing the session failed, its keys remain until the lease expires
 		return notFound(remove(ctx))
 	}
+
+	// If a failed request has deleted the key, its retry finds no key. That counts as success.
 	lasting, done := s.graceContext(ctx)
 	defer done()
 	unknown := false // whether an earlier request may have deleted the key
@@ -66,6 +71,7 @@ func (t *ticket) release(ctx context.Context) error {
 		unknown = err != nil
 		return found, err
 	})
+
 	switch {
 	case err != nil && s.ctx.Err() != nil:
 		return fmt.Errorf("%w: %w", ErrNotHeld, context.Cause(s.ctx))
@@ -123,7 +129,10 @@ func (s *Session) tryAcquire(ctx context.Context, prefix, ahead string) (h *Hold
 type ticket struct {
 	session *Session
 	lockqueue.QueueKey
-	cleanup removeFunc // removes what else may remain after the key is removed; nil if there is nothing else
+
+	// cleanup removes other keys that may remain after this one is removed. It is nil if there are
+	// none.
+	cleanup removeFunc
 }
 
 // newKey returns a key that was never used before: lease ids are not reused, and a session counts
@@ -134,8 +143,8 @@ func (s *Session) newKey(prefix string) string {
 
 // createTicket creates a key below prefix if the conditions are true. Otherwise the error is
 // ErrLocked. The same transaction executes read, and createTicket returns its response. If a
-// request is not answered, createTicket retries it with another key. cleanup is a field of the
-// ticket.
+// request is not answered, createTicket retries it with another key. cleanup becomes
+// ticket.cleanup.
 func (s *Session) createTicket(
 	ctx context.Context, prefix, value string, cleanup removeFunc, read clientv3.Op, conditions ...clientv3.Cmp,
 ) (*ticket, *clientv3.GetResponse, error) {
@@ -148,12 +157,14 @@ func (s *Session) createTicket(
 			return s.client.Txn(ctx).If(conditions...).Then(put, read)
 		}, t.remove)
 	})
+
 	if err != nil {
 		return nil, nil, err
 	}
 	if !resp.Succeeded {
 		return nil, nil, ErrLocked
 	}
+
 	created.Revision = resp.Header.Revision
 	return created, (*clientv3.GetResponse)(resp.Responses[1].GetResponseRange()), nil
 }

@@ -41,17 +41,24 @@ type removeFunc func(ctx context.Context) (found bool, err error)
 // be applied, and the session has to look for the key again.
 type leftover struct {
 	remove  removeFunc
-	lateKey string // the key, if the request that creates it may still be applied, else ""
-	since   time.Time
+	lateKey string    // the key, if the request that creates it may still be applied, else ""
+	since   time.Time // when the removal began
+
+	// nextTry is when to look for the key again. It is zero once the key is certainly gone. After
+	// removeLater, only the goroutine of removeLeftovers uses it.
 	nextTry time.Time
 }
 
-// leftovers are the keys that a session removes in the background. A goroutine runs while there are
-// any.
+// leftovers are the keys that a session removes in the background.
 type leftovers struct {
-	mu   sync.Mutex
+	mu sync.Mutex
+
+	// keys is guarded by mu. removeLater starts a goroutine when keys stops being empty. That
+	// goroutine ends when dueKeys has emptied keys, or with the session.
 	keys []*leftover
-	more chan struct{} // receives a value when keys are added; its capacity is 1
+
+	// more wakes the goroutine when keys are added. Its capacity is 1.
+	more chan struct{}
 }
 
 // createKey commits a transaction that creates a key bound to the session's lease. If ctx has ended
@@ -62,15 +69,20 @@ func (s *Session) createKey(
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
+
+	// The request outlives ctx by gracePeriod, so that its outcome is usually known.
 	lasting, done := s.graceContext(ctx)
 	resp, err := txn(lasting).Commit()
 	done()
+
 	switch {
 	case lockqueue.IsRefused(err), err == nil && !resp.Succeeded:
 		return resp, err
 	case err == nil && ctx.Err() == nil:
 		return resp, nil
 	}
+
+	// The key may exist, but the caller will not use it.
 	late := key
 	if lockqueue.IsFinal(err) {
 		late = ""
@@ -96,8 +108,8 @@ func (s *Session) graceContext(ctx context.Context) (context.Context, context.Ca
 
 // removeKey removes the key that a failed call has left. late is that key if the request that
 // creates it may still be applied, else "". removeKey returns when the key is removed, or
-// gracePeriod after ctx has ended. In the second case the session removes the key in the
-// background.
+// gracePeriod after ctx has ended. If the key may still exist or appear, the session continues to
+// remove it in the background.
 func (s *Session) removeKey(ctx context.Context, late string, remove removeFunc) {
 	since := time.Now()
 	lasting, done := s.graceContext(ctx)
@@ -114,9 +126,11 @@ func (s *Session) removeLater(l *leftover) {
 	if s.ctx.Err() != nil {
 		return
 	}
+
 	s.leftovers.mu.Lock()
 	defer s.leftovers.mu.Unlock()
 	s.leftovers.keys = append(s.leftovers.keys, l)
+
 	if len(s.leftovers.keys) == 1 {
 		go s.removeLeftovers()
 		return
@@ -134,12 +148,14 @@ func (s *Session) removeLeftovers() {
 		if next.IsZero() {
 			return
 		}
+
 		if len(due) > 0 {
 			next = time.Now() // removeDue has changed the times
 			if !s.removeDue(due) {
 				next = next.Add(unansweredPause)
 			}
 		}
+
 		timer := time.NewTimer(time.Until(next))
 		select {
 		case <-s.ctx.Done():
@@ -159,6 +175,7 @@ func (s *Session) removeLeftovers() {
 func (l *leftovers) dueKeys(now time.Time) (due []*leftover, next time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	kept := l.keys[:0]
 	for _, k := range l.keys {
 		if k.nextTry.IsZero() {
@@ -172,6 +189,7 @@ func (l *leftovers) dueKeys(now time.Time) (due []*leftover, next time.Time) {
 			next = k.nextTry
 		}
 	}
+
 	clear(l.keys[len(kept):])
 	l.keys = kept
 	return due, next
@@ -181,17 +199,20 @@ func (l *leftovers) dueKeys(now time.Time) (due []*leftover, next time.Time) {
 // may be created late is deleted only if it exists, because after an outage there can be thousands
 // that were never created. removeDue returns false if the servers do not answer.
 func (s *Session) removeDue(due []*leftover) (answered bool) {
-	var present map[string]bool // nil if they were not listed: no key needs it, or the server refuses
+	// present is nil if the keys were not listed: no key needs the list, or the server refuses it.
+	var present map[string]bool
 	if slices.ContainsFunc(due, func(l *leftover) bool { return l.lateKey != "" }) {
 		if present, answered = s.attachedKeys(); !answered {
 			return false
 		}
 	}
+
 	for _, l := range due {
 		if l.lateKey != "" && present != nil && !present[l.lateKey] {
 			l.scheduleNext(false, nil)
 			continue
 		}
+
 		ctx, cancel := context.WithTimeout(s.ctx, removalTimeout)
 		found, err := l.remove(ctx)
 		answered = err == nil || !lockqueue.IsTemporary(err) && ctx.Err() == nil
@@ -213,6 +234,7 @@ func (s *Session) attachedKeys() (keys map[string]bool, answered bool) {
 	if err != nil {
 		return nil, !lockqueue.IsTemporary(err) && ctx.Err() == nil
 	}
+
 	keys = make(map[string]bool, len(resp.Keys))
 	for _, key := range resp.Keys {
 		keys[string(key)] = true
@@ -228,6 +250,7 @@ func (l *leftover) scheduleNext(found bool, err error) {
 		l.nextTry = time.Time{}
 		return
 	}
+
 	// The pause grows with the age, so that a key costs few requests. A key that is created late
 	// exists for at most half of the time that it took to create.
 	l.nextTry = time.Now().Add(max(age/2, shortestPause))

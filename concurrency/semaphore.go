@@ -43,12 +43,13 @@ func NewSemaphore(s *Session, name string, n int) (*Semaphore, error) {
 // Acquire waits until it has acquired a slot. If ctx or the session ends first, Acquire leaves the
 // queue, and the error says which of the two ended.
 func (s *Semaphore) Acquire(ctx context.Context) (*Hold, error) {
-	// waits until the caller is the first in the queue
+	// Wait until the caller is the first in the queue.
 	first, err := s.session.acquire(ctx, s.queuePrefix, s.queuePrefix, "")
 	if err != nil {
 		return nil, describe(err, "acquire %s", s.slotPrefix)
 	}
 	defer first.cancel(ErrReleased)
+
 	t, slot, watches := first.ticket, &ticket{session: s.session}, lockqueue.NewWatches(s.session.client)
 	err = s.session.runInSession(ctx, "", func(ctx context.Context) error {
 		for slot.Revision == 0 {
@@ -70,7 +71,7 @@ func (s *Semaphore) Acquire(ctx context.Context) (*Hold, error) {
 
 // moveToSlot moves t, the first waiter of the queue, into a free slot, and sets slot to it. If no
 // slot is free, moveToSlot waits until one is released. It then leaves slot.Revision at 0, and the
-// caller tries again. It can also be repeated after an error: the waiter is then still in the
+// caller tries again. The caller may also retry after an error: the waiter is then still in the
 // queue, or already in its slot.
 func (s *Semaphore) moveToSlot(ctx context.Context, watches *lockqueue.Watches, t, slot *ticket) error {
 	client := s.session.client
@@ -78,6 +79,7 @@ func (s *Semaphore) moveToSlot(ctx context.Context, watches *lockqueue.Watches, 
 	if err != nil {
 		return err
 	}
+
 	slots := resp.Responses[0].GetResponseRange().Kvs
 	if !resp.Succeeded { // an earlier request without an answer may have moved the waiter
 		got, found := slotOf(t, slots)
@@ -87,11 +89,13 @@ func (s *Semaphore) moveToSlot(ctx context.Context, watches *lockqueue.Watches, 
 		slot.QueueKey = got
 		return nil
 	}
+
 	slot.Key = s.freeSlot(slots)
 	if slot.Key == "" {
 		return watches.AwaitEvent(ctx, s.slotPrefix, resp.Header.Revision+1, clientv3.WithPrefix(),
 			clientv3.WithFilterPut())
 	}
+
 	// slot.Revision is 0, so its condition is that the slot is still free.
 	moved, err := client.Txn(ctx).If(t.ExistsCmp(), slot.ExistsCmp()).
 		Then(clientv3.OpPut(slot.Key, t.Key, clientv3.WithLease(s.session.Lease())), clientv3.OpDelete(t.Key)).Commit()
@@ -120,6 +124,7 @@ func (s *Semaphore) leaveQueue(ctx context.Context, t *ticket) (found bool, err 
 	if err != nil || resp.Succeeded {
 		return err == nil, err
 	}
+
 	slot, found := slotOf(t, resp.Responses[0].GetResponseRange().Kvs)
 	if !found {
 		return false, nil
@@ -156,15 +161,17 @@ func (s *Semaphore) trySlot(ctx context.Context, slot *ticket) error {
 	if !resp.Succeeded {
 		return ErrLocked
 	}
+
 	slot.Key = s.freeSlot(resp.Responses[0].GetResponseRange().Kvs)
 	if slot.Key == "" {
 		return ErrLocked
 	}
-	// owner distinguishes this call's slot from the slots of other calls
+
+	// owner distinguishes this call's slot from the slots of other calls.
 	key, owner := slot.Key, s.session.newKey(s.queuePrefix)
 	taken, err := s.session.createKey(ctx, key, func(ctx context.Context) clientv3.Txn {
-		return s.session.client.Txn(ctx).If(idle,
-			slot.ExistsCmp()).Then(clientv3.OpPut(key, owner, clientv3.WithLease(s.session.Lease())))
+		return s.session.client.Txn(ctx).If(idle, slot.ExistsCmp()).
+			Then(clientv3.OpPut(key, owner, clientv3.WithLease(s.session.Lease())))
 	}, func(ctx context.Context) (bool, error) {
 		resp, err := s.session.client.Txn(ctx).If(clientv3.Compare(clientv3.Value(key), "=", owner)).
 			Then(clientv3.OpDelete(key)).Commit()

@@ -22,8 +22,8 @@
 //
 // A server refuses watches with an old token, for example after users or roles have changed. Etcd's
 // client (3.7.3) may then stop serving some of its watches. Waiters and observers notice that, and
-// go on with new ones. But the client's Close may block from then on, so a process that ends must
-// not wait for it.
+// continue with new watches. But the client's Close may block from then on, so a process that exits
+// must not wait for it.
 //
 // Mutex and Election share their queue with the types of go.etcd.io/etcd/client/v3/concurrency,
 // with "etcdctl lock" and "etcdctl elect", and with the Lock and Election services, if these use
@@ -47,10 +47,9 @@
 //     store then refuses the write if the hold is over.
 //   - Readers of an RWMutex overlap, and their tokens are not in the order of their reads. The
 //     resource must compare a reader's token only with the tokens of writers.
-//   - Tokens are revisions, and the restore of a backup sets these back, unless it raises them as
-//     with --bump-revision. Afterwards tokens are smaller than before, and holders from before the
-//     restore can have greater ones than new holders. The resource then refuses the new holders
-//     until its greatest token is reset.
+//   - Tokens are revisions. Restoring a backup sets revisions back, unless the restore raises them,
+//     as with --bump-revision. Holders from before the restore can then have greater tokens than
+//     new holders. The resource refuses the new holders until its greatest token is reset.
 //
 // # Errors
 //
@@ -99,18 +98,25 @@ var (
 const maxPrefix = 1 << 20
 
 // minTTL is the smallest ttl that NewSession takes as a duration. A smaller one is a number of
-// seconds. The limit is low, because the time that is left until a deadline may be any duration,
-// and high enough for 10,000 seconds (2.7 hours).
+// seconds. The limit is low, because the time that is left until a deadline may be any duration. It
+// is high enough for 10,000 seconds (2.7 hours).
 const minTTL = 10 * time.Microsecond
 
 // Session is a lease that is kept alive until Close is called or the client cannot keep it alive.
 type Session struct {
-	client    *lockqueue.Client
-	inner     *etcd.Session
-	ttl       time.Duration
-	ctx       context.Context
-	cancel    context.CancelCauseFunc
-	keyCount  atomic.Uint64 // number of keys named so far
+	client *lockqueue.Client
+	inner  *etcd.Session // keeps the lease alive
+	ttl    time.Duration // as the server has granted it
+
+	// ctx ends with the session. Its cause is ErrSessionClosed or ErrSessionLost, whichever came
+	// first.
+	ctx context.Context
+
+	cancel context.CancelCauseFunc
+
+	// keyCount is the number of keys that newKey has named so far.
+	keyCount atomic.Uint64
+
 	leftovers leftovers
 }
 
@@ -131,6 +137,7 @@ func NewSession(ctx context.Context, client *clientv3.Client, ttl time.Duration)
 	if ttl%time.Second != 0 {
 		seconds++
 	}
+
 	lease, err := client.Grant(ctx, seconds)
 	if err != nil {
 		return nil, fmt.Errorf("open session: grant lease: %w", err)
@@ -142,9 +149,11 @@ func NewSession(ctx context.Context, client *clientv3.Client, ttl time.Duration)
 	if err != nil {
 		return nil, fmt.Errorf("open session: keep lease alive: %w", err)
 	}
+
 	s := &Session{client: lockqueue.NewClient(client), inner: inner, ttl: time.Duration(lease.TTL) * time.Second}
 	s.leftovers.more = make(chan struct{}, 1)
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
+
 	context.AfterFunc(inner.Ctx(), func() {
 		s.cancel(ErrSessionLost)
 		if s.lost() { // after Close, the context has another cause
@@ -173,10 +182,12 @@ func (s *Session) TTL() time.Duration { return s.ttl }
 // clients can acquire it at once. After an error the lease may remain until it expires, and Close
 // may be called again. Close does nothing if the session is already lost or closed.
 func (s *Session) Close(ctx context.Context) error {
+	// The cause is set before the keep-alive stops. Otherwise the session would count as lost.
 	s.cancel(ErrSessionClosed)
 	if s.lost() {
 		return nil
 	}
+
 	s.inner.Orphan() // stops the keep-alive
 	_, err := s.client.Revoke(ctx, s.Lease())
 	if err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) {
@@ -222,12 +233,16 @@ func (s *Session) runInSession(ctx context.Context, prefix string, f func(contex
 	if err := checkPrefix(prefix); err != nil {
 		return err
 	}
+
 	if s.ctx.Err() != nil {
-		return context.Cause(s.ctx) // joinContext ends its context a moment later, when f may already have succeeded
+		// joinContext would end its context only a moment later, when f may already have succeeded.
+		return context.Cause(s.ctx)
 	}
+
 	both, done := s.joinContext(ctx)
 	defer done()
 	err := f(both)
+
 	switch {
 	case err == nil:
 		return nil
@@ -250,8 +265,8 @@ func checkPrefix(prefix string) error {
 	return nil
 }
 
-// describe wraps an error with text, which says what has failed and has a %s for the prefix. It
-// returns nil if err is nil.
+// describe wraps an error with text, a format that names the failed operation and has one %s for
+// the prefix. It returns nil if err is nil.
 func describe(err error, text, prefix string) error {
 	if err == nil {
 		return nil
