@@ -44,9 +44,11 @@ const (
 type Config struct {
 	// Name is the member's name.
 	Name string
+
 	// DataDir is the directory in which the member stores everything. It is created if it does not
 	// exist. A member that is started on an existing data directory continues from its content.
 	DataDir string
+
 	// StorageEngine is EnginePebble, EngineMemory or EngineRocksDB. EnginePebble keeps data on
 	// disk. EngineMemory keeps all data in memory and writes full copies to disk. EngineRocksDB
 	// keeps data on disk, and needs the RocksDB library and the build tag rocksdb. None of them
@@ -57,6 +59,7 @@ type Config struct {
 	// "http://127.0.0.1:2379". If the port is 0, the system chooses a port, and the advertised URL
 	// uses it too. Member.Endpoints returns the resulting client URLs.
 	ListenClientURLs, ListenPeerURLs []string
+
 	// AdvertiseClientURLs and AdvertisePeerURLs are the URLs that the member tells clients and
 	// other members. By default they are the URLs at which it listens.
 	AdvertiseClientURLs, AdvertisePeerURLs []string
@@ -91,16 +94,18 @@ type Member struct{ node *server.Member }
 
 // Start starts a member and returns when it serves clients. ctx limits only the start, which may
 // have to wait until another process releases the data directory. After an error no part of the
-// member is left running. The error is the error of an invalid setting, the error of ctx, or says
-// what is wrong with the data directory.
+// member is left running. The error names an invalid setting, is the error of ctx, or says what is
+// wrong with the data directory.
 func Start(ctx context.Context, cfg *Config) (*Member, error) {
 	if cfg.DataDir == "" {
 		return nil, ErrNoDataDir
 	}
+
 	lg := cfg.Logger
 	if lg == nil {
 		lg = zap.NewNop()
 	}
+
 	cfg = cfg.withDefaults()
 	settings, notices, err := config.Parse(cfg.args(), nil, engines.DescribeAll())
 	notices.Log(lg)
@@ -111,10 +116,12 @@ func Start(ctx context.Context, cfg *Config) (*Member, error) {
 		settings.InitialCluster = settings.InitialClusterFromName() // Flags may change the name or the URLs
 	}
 	settings.Complete(noHost).Log(lg)
+
 	m, err := server.Open(ctx, settings, lg)
 	if err != nil {
 		return nil, fmt.Errorf("embed: start: %w", err)
 	}
+
 	select {
 	case <-m.Ready():
 		return &Member{node: m}, nil
@@ -144,11 +151,12 @@ func (m *Member) Endpoints() []string {
 // --client-cert-file, or else that of --cert-file.
 func (m *Member) Client() (*clientv3.Client, error) {
 	cfg := clientv3.Config{Logger: zap.NewNop()}
-	// A client speaks TLS with all of its endpoints or with none.
+	// A client uses TLS with all of its endpoints or with none.
 	cfg.Endpoints = withoutTLS(m.Endpoints())
 	if len(cfg.Endpoints) == 0 {
 		cfg.Endpoints, cfg.TLS = m.Endpoints(), m.node.LoopbackTLS()
 	}
+
 	c, err := clientv3.New(cfg)
 	if err != nil {
 		return nil, fmt.Errorf("embed: make a client: %w", err)
@@ -180,12 +188,14 @@ func (c *Config) withDefaults() *Config {
 	full, def := *c, NewConfig()
 	full.Name = cmp.Or(c.Name, def.Name)
 	full.StorageEngine = cmp.Or(c.StorageEngine, def.StorageEngine)
+
 	if len(c.ListenClientURLs) == 0 {
 		full.ListenClientURLs = def.ListenClientURLs
 	}
 	if len(c.ListenPeerURLs) == 0 {
 		full.ListenPeerURLs = def.ListenPeerURLs
 	}
+
 	if len(c.AdvertiseClientURLs) == 0 {
 		full.AdvertiseClientURLs = full.ListenClientURLs
 	}
@@ -195,8 +205,8 @@ func (c *Config) withDefaults() *Config {
 	return &full
 }
 
-// args returns the configuration as a command line, so that it passes the same checks as one. No
-// field may be empty.
+// args returns the configuration as a command line, so that it passes the same checks as the flags
+// of dolmen. No field may be empty.
 func (c *Config) args() []string {
 	args := []string{
 		"--name=" + c.Name,
