@@ -45,6 +45,7 @@ func (p QueueKey) Remove(ctx context.Context, client *Client) (found bool, err e
 func (p QueueKey) AwaitFirst(ctx context.Context, client *Client, prefix string) (*pb.ResponseHeader, error) {
 	last := append(clientv3.WithLastCreate(), clientv3.WithMaxCreateRev(p.Revision-1), clientv3.WithKeysOnly())
 	watches := NewWatches(client)
+
 	for {
 		resp, err := Retry(ctx, func() (*clientv3.TxnResponse, error) {
 			return client.Txn(ctx).If(p.ExistsCmp()).Then(clientv3.OpGet(prefix, last...)).Commit()
@@ -55,10 +56,14 @@ func (p QueueKey) AwaitFirst(ctx context.Context, client *Client, prefix string)
 		if !resp.Succeeded {
 			return nil, ErrGone
 		}
+
 		older := resp.Responses[0].GetResponseRange().Kvs
 		if len(older) == 0 {
 			return resp.Header, nil
 		}
+
+		// Watch from the revision after the read, so that no deletion is missed. The loop then
+		// reads again, because the deleted key may have been a waiter and not the holder.
 		if err := watches.AwaitEvent(ctx, string(older[0].Key), resp.Header.Revision+1,
 			clientv3.WithFilterPut()); err != nil {
 			return nil, err
@@ -77,9 +82,12 @@ func AwaitDeletes(ctx context.Context, client *Client, prefix string, after, upT
 		if err != nil {
 			return err
 		}
+
 		if len(resp.Kvs) == 0 {
 			return nil
 		}
+
+		// Fix the limit at the first read, so that keys created later do not prolong the wait.
 		if upTo == 0 {
 			upTo = resp.Header.Revision
 		}
@@ -116,8 +124,8 @@ func Retry[T any](ctx context.Context, f func() (T, error)) (T, error) {
 	}
 }
 
-// sleep waits for a random part of a pause, at least half of it. If ctx ends first, sleep returns
-// its error.
+// sleep waits for a random time between half of pause and all of it. If ctx ends first, sleep
+// returns its error.
 func sleep(ctx context.Context, pause time.Duration) error {
 	timer := time.NewTimer(pause/2 + rand.N(pause/2))
 	defer timer.Stop()

@@ -22,19 +22,19 @@ import (
 // watchGRPCStream.run). From then on each Watch on it blocks, a watch that was to resume on it
 // stays silent, and closing the client blocks. So no waiter relies on a stream for long:
 //
-//   - Watches share a stream only with those that are opened in the same streamPeriod. So its token
-//     is fresh, too.
-//   - After a watch was refused, or not created in openTimeout, no other watch of the Client uses
-//     its stream, and the waiter has streams of its own.
-//   - After rereadInterval the waiter reads the store again.
+//   - Watches share a stream only with those that are opened in the same streamPeriod. This also
+//     keeps the stream's token fresh.
+//   - If a watch is refused, or not created within openTimeout, no further watch of the Client uses
+//     its stream. From then on, the waiter uses streams of its own.
+//   - After at most rereadInterval the waiter reads the store again.
 const (
 	streamPeriod = time.Minute
 	// openTimeout is much longer than a server takes to create a watch. It doubles with each
 	// failure, up to maxOpenTimeout, because the server may be overloaded.
 	openTimeout    = 2 * time.Second
 	maxOpenTimeout = time.Minute
-	// rereadInterval is how long a waiter waits for an event, at least half of it. 10,000 waiters
-	// read 110 keys a second.
+	// rereadInterval is the longest time that a waiter waits for an event. Each wait takes a random
+	// time of at least half of it. So 10,000 waiters read about 110 keys a second.
 	rereadInterval = 2 * time.Minute
 	// streamField is the metadata field that gives watches a stream of their own. Servers ignore
 	// it.
@@ -54,16 +54,17 @@ type Client struct {
 	*clientv3.Client
 
 	mu     sync.Mutex
-	shared *stream
+	shared *stream // the stream for new watches, nil before the first one; guarded by mu
 }
 
 // NewClient returns a Client that uses c.
 func NewClient(c *clientv3.Client) *Client { return &Client{Client: c} }
 
-// stream stands for a gRPC stream of etcd's client.
+// stream represents a gRPC stream of etcd's client.
 type stream struct {
 	name   string
 	period int64 // the streamPeriod in which watches may be opened on the stream
+
 	// failed ends when a watch on the stream has failed.
 	failed context.Context
 	fail   context.CancelFunc
@@ -77,11 +78,12 @@ func newStream(name, period int64) *stream {
 	return s
 }
 
-// sharedStream returns the stream for watches that are opened now. All clients of a process begin a
-// period with the same one.
+// sharedStream returns the stream for watches that are opened now. All Clients of a process begin a
+// period with the same stream name.
 func (c *Client) sharedStream() *stream {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	period := time.Now().Unix() / int64(streamPeriod/time.Second)
 	switch {
 	case c.shared == nil || c.shared.period != period:
@@ -95,8 +97,8 @@ func (c *Client) sharedStream() *stream {
 // Watches opens the watches of one waiter, one after the other. It is not safe for concurrent use.
 type Watches struct {
 	client     *Client
-	failures   int  // since the server has created a watch
-	ownStreams bool // whether a watch has failed
+	failures   int  // the number of failed watches since the server last created one
+	ownStreams bool // a watch has failed, so this waiter no longer shares streams
 }
 
 // NewWatches returns a Watches for one waiter.
@@ -105,9 +107,11 @@ func NewWatches(client *Client) *Watches { return &Watches{client: client} }
 // Watch is an open watch.
 type Watch struct {
 	Responses clientv3.WatchChan
+
 	// Stop ends the watch. The caller must call it.
 	Stop context.CancelFunc
-	ctx  context.Context
+
+	ctx context.Context
 }
 
 // Open opens a watch of the events from a revision on, and returns when the server has created it.
@@ -119,6 +123,7 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 	own, cancel := context.WithCancelCause(metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(ctx),
 		streamField, on.name))
 	reread := func() { cancel(ErrReread) }
+
 	// Until the watch is created, it ends after a timeout, or if another watch fails on the same
 	// stream.
 	timer := time.AfterFunc(min(openTimeout<<min(w.failures, 8), maxOpenTimeout), reread)
@@ -127,16 +132,21 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 		timer.Stop()
 		cancel(nil)
 	}}
+
 	o.Responses = w.client.Watch(own, key,
 		slices.Concat(opts, []clientv3.OpOption{clientv3.WithRev(revision), clientv3.WithCreatedNotify()})...)
 	first, ok := <-o.Responses
 	ignoreFailure()
+
+	// On success, the same timer limits the lifetime of the watch.
 	err := o.Check(first, ok)
 	if err == nil {
 		w.failures = 0
 		timer.Reset(rereadInterval/2 + rand.N(rereadInterval/2))
 		return o, nil
 	}
+
+	// After a refused token or a timeout, the stream may be stuck. Other watches must leave it.
 	o.Stop()
 	refused := tokenRefused(err)
 	if refused || errors.Is(err, ErrReread) {
@@ -160,9 +170,9 @@ func (w *Watches) nextStream() *stream {
 	return w.client.sharedStream()
 }
 
-// Check returns the reason for the end of the watch, nil if it goes on. response and ok are what
-// the caller has received from Responses. The error is ErrReread if the watch has lasted long
-// enough or its revision was compacted.
+// Check returns the reason why the watch has ended, or nil if it continues. response and ok are the
+// results of a receive from Responses. The error is ErrReread if the watch has lasted long enough
+// or its revision was compacted.
 func (o *Watch) Check(response clientv3.WatchResponse, ok bool) error {
 	switch err := response.Err(); {
 	case errors.Is(context.Cause(o.ctx), ErrReread), errors.Is(err, rpctypes.ErrCompacted):
@@ -193,6 +203,7 @@ func (w *Watches) awaitEvent(ctx context.Context, key string, revision int64, op
 		return err
 	}
 	defer o.Stop()
+
 	for {
 		response, ok := <-o.Responses
 		if err := o.Check(response, ok); err != nil || len(response.Events) > 0 {
