@@ -220,18 +220,18 @@ func newCuttableConn(t *testing.T) *cuttableConn {
 	return l
 }
 
-func (l *cuttableConn) serve() {
+func (cc *cuttableConn) serve() {
 	for {
-		in, err := l.listener.Accept()
+		in, err := cc.listener.Accept()
 		if err != nil {
 			return
 		}
-		out, err := net.Dial("tcp", l.target)
+		out, err := net.Dial("tcp", cc.target)
 		if err != nil {
 			in.Close()
 			continue
 		}
-		if !l.addConns(in, out) {
+		if !cc.addConns(in, out) {
 			return
 		}
 		go io.Copy(in, out)
@@ -240,24 +240,24 @@ func (l *cuttableConn) serve() {
 }
 
 // addConns notes connections that are open, unless the line is cut.
-func (l *cuttableConn) addConns(conns ...net.Conn) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.mu.conns = append(l.mu.conns, conns...)
-	if l.mu.cut {
+func (cc *cuttableConn) addConns(conns ...net.Conn) bool {
+	cc.mu.Lock()
+	defer cc.mu.Unlock()
+	cc.mu.conns = append(cc.mu.conns, conns...)
+	if cc.mu.cut {
 		for _, c := range conns {
 			c.Close()
 		}
 	}
-	return !l.mu.cut
+	return !cc.mu.cut
 }
 
-func (l *cuttableConn) cut() {
-	l.listener.Close()
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.mu.cut = true
-	for _, c := range l.mu.conns {
+func (cc *cuttableConn) cut() {
+	cc.listener.Close()
+	cc.mu.Lock()
+	defer cc.mu.Unlock()
+	cc.mu.cut = true
+	for _, c := range cc.mu.conns {
 		c.Close()
 	}
 }

@@ -41,44 +41,44 @@ func NewRWMutex(s *Session, name string) *RWMutex {
 
 // Lock waits until it has acquired the lock for writing. If ctx or the session ends first, Lock
 // leaves the queue, and the error says which of the two ended.
-func (m *RWMutex) Lock(ctx context.Context) (*Hold, error) {
-	h, err := m.acquire(ctx, m.writePrefix, m.prefix)
-	return h, describe(err, "lock %s for writing", m.prefix)
+func (r *RWMutex) Lock(ctx context.Context) (*Hold, error) {
+	h, err := r.acquire(ctx, r.writePrefix, r.prefix)
+	return h, describe(err, "lock %s for writing", r.prefix)
 }
 
 // RLock waits until it has acquired the lock for reading. If ctx or the session ends first, RLock
 // leaves the queue, and the error says which of the two ended.
-func (m *RWMutex) RLock(ctx context.Context) (*Hold, error) {
-	h, err := m.acquire(ctx, m.readPrefix, m.writePrefix)
-	return h, describe(err, "lock %s for reading", m.prefix)
+func (r *RWMutex) RLock(ctx context.Context) (*Hold, error) {
+	h, err := r.acquire(ctx, r.readPrefix, r.writePrefix)
+	return h, describe(err, "lock %s for reading", r.prefix)
 }
 
 // TryLock acquires the lock for writing if it is free and has no waiters. Otherwise the error is
 // ErrLocked.
-func (m *RWMutex) TryLock(ctx context.Context) (*Hold, error) {
-	h, err := m.tryAcquire(ctx, m.writePrefix, m.prefix)
-	return h, describe(err, "try to lock %s for writing", m.prefix)
+func (r *RWMutex) TryLock(ctx context.Context) (*Hold, error) {
+	h, err := r.tryAcquire(ctx, r.writePrefix, r.prefix)
+	return h, describe(err, "try to lock %s for writing", r.prefix)
 }
 
 // TryRLock acquires the lock for reading if no writer holds it or waits for it. Otherwise the error
 // is ErrLocked.
-func (m *RWMutex) TryRLock(ctx context.Context) (*Hold, error) {
-	h, err := m.tryAcquire(ctx, m.readPrefix, m.writePrefix)
-	return h, describe(err, "try to lock %s for reading", m.prefix)
+func (r *RWMutex) TryRLock(ctx context.Context) (*Hold, error) {
+	h, err := r.tryAcquire(ctx, r.readPrefix, r.writePrefix)
+	return h, describe(err, "try to lock %s for reading", r.prefix)
 }
 
 // acquire creates a key below prefix and waits until no key below ahead is older.
-func (m *RWMutex) acquire(ctx context.Context, prefix, ahead string) (*Hold, error) {
-	if err := checkPrefix(m.prefix); err != nil {
+func (r *RWMutex) acquire(ctx context.Context, prefix, ahead string) (*Hold, error) {
+	if err := checkPrefix(r.prefix); err != nil {
 		return nil, err
 	}
-	return m.session.acquire(ctx, prefix, ahead, "")
+	return r.session.acquire(ctx, prefix, ahead, "")
 }
 
 // tryAcquire creates a key below prefix if there is no key below ahead.
-func (m *RWMutex) tryAcquire(ctx context.Context, prefix, ahead string) (*Hold, error) {
-	if err := checkPrefix(m.prefix); err != nil {
+func (r *RWMutex) tryAcquire(ctx context.Context, prefix, ahead string) (*Hold, error) {
+	if err := checkPrefix(r.prefix); err != nil {
 		return nil, err
 	}
-	return m.session.tryAcquire(ctx, prefix, ahead)
+	return r.session.tryAcquire(ctx, prefix, ahead)
 }

@@ -115,16 +115,16 @@ type fixedCaller struct {
 	want string
 }
 
-func (w *fixedCaller) NextRequest(b []byte) (*Method, []byte) {
-	if w.left == 0 {
+func (c *fixedCaller) NextRequest(b []byte) (*Method, []byte) {
+	if c.left == 0 {
 		return nil, b
 	}
-	w.left--
+	c.left--
 	return put, append(b, "ask"...)
 }
 
-func (w *fixedCaller) CheckResponse(answer []byte) error {
-	if string(answer) != w.want {
+func (c *fixedCaller) CheckResponse(answer []byte) error {
+	if string(answer) != c.want {
 		return io.ErrUnexpectedEOF
 	}
 	return nil

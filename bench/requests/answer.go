@@ -74,12 +74,12 @@ type revisionCheck struct {
 	before uint64 // the newest revision when the request was sent
 }
 
-func (t *revisionCheck) beginRequest() { t.before = t.revision }
+func (c *revisionCheck) beginRequest() { c.before = c.revision }
 
 // checkHeader checks the header of a response. written is set if the request has written something;
 // then its revision must be newer than all before.
-func (t *revisionCheck) checkHeader(header []byte, written bool) error {
-	least := t.before
+func (c *revisionCheck) checkHeader(header []byte, written bool) error {
+	least := c.before
 	if written {
 		least++
 	}
@@ -87,7 +87,7 @@ func (t *revisionCheck) checkHeader(header []byte, written bool) error {
 	if !ok {
 		return errors.Join(f.checkValid(), errors.New("the answer has no revision"))
 	}
-	t.revision = max(t.revision, f.value)
+	c.revision = max(c.revision, f.value)
 	if f.value < least {
 		return fmt.Errorf("revision %d, want at least %d", f.value, least)
 	}
@@ -95,12 +95,12 @@ func (t *revisionCheck) checkHeader(header []byte, written bool) error {
 }
 
 // checkWrite checks a response to a write, of which only the header matters.
-func (t *revisionCheck) checkWrite(answer []byte) error {
+func (c *revisionCheck) checkWrite(answer []byte) error {
 	f, ok := findField(answer, 1)
 	if !ok {
 		return errors.Join(f.checkValid(), errNoHeader)
 	}
-	return t.checkHeader(f.bytes, true)
+	return c.checkHeader(f.bytes, true)
 }
 
 var errNoHeader = errors.New("the answer has no header")

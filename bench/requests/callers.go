@@ -33,7 +33,7 @@ type callerState struct {
 }
 
 // randomBelow returns a random number below n.
-func (p *callerState) randomBelow(n int) int { return int(p.random.Uint64() % uint64(n)) }
+func (s *callerState) randomBelow(n int) int { return int(s.random.Uint64() % uint64(n)) }
 
 // putter puts random existing keys.
 type putter struct {

@@ -58,10 +58,10 @@ func startClientv3(call clientCall) func(context.Context, *scenario, *options, *
 	}
 }
 
-func (o *clientv3Load) Prepare(time.Duration, float64) error { return nil }
+func (l *clientv3Load) Prepare(time.Duration, float64) error { return nil }
 
-func (o *clientv3Load) Close() (err error) {
-	for _, client := range o.clients {
+func (l *clientv3Load) Close() (err error) {
+	for _, client := range l.clients {
 		err = errors.Join(err, client.Close())
 	}
 	return err

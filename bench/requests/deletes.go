@@ -80,14 +80,14 @@ func startDeletes(ctx context.Context, s *scenario, o *options, t *target) (runn
 const maxDeleteRate = 100_000
 
 // Prepare creates the keys to be deleted.
-func (r *deleteLoad) Prepare(long time.Duration, rate float64) error {
+func (l *deleteLoad) Prepare(long time.Duration, rate float64) error {
 	if rate == 0 {
 		rate = maxDeleteRate
 	}
-	want := int(r.next.Load()) + int(rate*(long+time.Millisecond).Seconds()) + 1
-	if err := r.t.makeKeys(r.ctx, events, max(want, r.t.created[events])); err != nil {
+	want := int(l.next.Load()) + int(rate*(long+time.Millisecond).Seconds()) + 1
+	if err := l.t.makeKeys(l.ctx, events, max(want, l.t.created[events])); err != nil {
 		return err
 	}
-	r.end.Store(int64(r.t.created[events]))
+	l.end.Store(int64(l.t.created[events]))
 	return nil
 }

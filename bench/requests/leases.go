@@ -41,13 +41,13 @@ func (g *granter) CheckResponse(answer []byte) error {
 }
 
 // checkLease checks a response about a lease, and returns the lease's ID.
-func (t *revisionCheck) checkLease(answer []byte) (lease uint64, err error) {
+func (c *revisionCheck) checkLease(answer []byte) (lease uint64, err error) {
 	var left uint64
 	headed, f := false, fieldIterator{rest: answer}
 	for f.next() {
 		switch f.number {
 		case 1:
-			if err := t.checkHeader(f.bytes, false); err != nil {
+			if err := c.checkHeader(f.bytes, false); err != nil {
 				return 0, err
 			}
 			headed = true

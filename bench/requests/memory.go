@@ -37,23 +37,23 @@ func startLimited(ctx context.Context, s *scenario, o *options, t *target) (runn
 }
 
 // measureMemory makes the puts and reads the resident memory right after them.
-func (r *session) measureMemory() error {
+func (s *session) measureMemory() error {
 	const limit = 10 * time.Minute
-	result, err := r.Run(limit, 0)
+	result, err := s.Run(limit, 0)
 	if err != nil {
 		return err
 	}
-	if n := result.Latencies.Count(); n != r.memoryPuts {
-		return fmt.Errorf("%d puts in %v, want %d", n, limit, r.memoryPuts)
+	if n := result.Latencies.Count(); n != s.memoryPuts {
+		return fmt.Errorf("%d puts in %v, want %d", n, limit, s.memoryPuts)
 	}
-	memory, err := r.target.residentMemory()
+	memory, err := s.target.residentMemory()
 	if err != nil {
 		return err
 	}
-	r.logProgress("  %s: %.0f MiB", r.target.subject, memory/(1<<20))
-	r.report.Add(residentGroup, r.target.subject,
+	s.logProgress("  %s: %.0f MiB", s.target.subject, memory/(1<<20))
+	s.report.Add(residentGroup, s.target.subject,
 		measure.Figure{
-			Name:   fmt.Sprintf("after %d puts", r.memoryPuts),
+			Name:   fmt.Sprintf("after %d puts", s.memoryPuts),
 			Unit:   "MiB",
 			Value:  memory / (1 << 20),
 			Target: 1.3,

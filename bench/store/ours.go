@@ -99,84 +99,84 @@ func openDolmen(name, dir string) (store, error) {
 }
 
 // publish makes a committed turn readable and begins the next one.
-func (o *dolmenStore) publish() {
-	o.waiting = 0
-	o.batch.Reset()
-	o.view.Store(o.store.Publish())
-	o.store.BeginTurn(o.batch, 0)
+func (s *dolmenStore) publish() {
+	s.waiting = 0
+	s.batch.Reset()
+	s.view.Store(s.store.Publish())
+	s.store.BeginTurn(s.batch, 0)
 }
 
-func (o *dolmenStore) put(key, value []byte) error {
-	txn := o.store.BeginTxn()
+func (s *dolmenStore) put(key, value []byte) error {
+	txn := s.store.BeginTxn()
 	if _, err := txn.Put(key, value, 0); err != nil {
 		return err
 	}
-	return o.endTxn(txn)
+	return s.endTxn(txn)
 }
 
-func (o *dolmenStore) delete(key []byte) error {
-	txn := o.store.BeginTxn()
+func (s *dolmenStore) delete(key []byte) error {
+	txn := s.store.BeginTxn()
 	if err := txn.DeleteRange(key, nil, nil); err != nil {
 		return err
 	}
-	return o.endTxn(txn)
+	return s.endTxn(txn)
 }
 
-func (o *dolmenStore) endTxn(txn *mvcc.Txn) error {
+func (s *dolmenStore) endTxn(txn *mvcc.Txn) error {
 	txn.End()
-	if o.waiting++; o.waiting < turnSize {
+	if s.waiting++; s.waiting < turnSize {
 		return nil
 	}
-	return o.commit()
+	return s.commit()
 }
 
-func (o *dolmenStore) commit() error {
-	if err := o.eng.Commit(o.batch); err != nil {
+func (s *dolmenStore) commit() error {
+	if err := s.eng.Commit(s.batch); err != nil {
 		return err
 	}
-	o.publish()
+	s.publish()
 	return nil
 }
 
-func (o *dolmenStore) flush() error { return errors.Join(o.commit(), o.eng.Flush()) }
+func (s *dolmenStore) flush() error { return errors.Join(s.commit(), s.eng.Flush()) }
 
-func (o *dolmenStore) dropHistory() error {
+func (s *dolmenStore) dropHistory() error {
 	now := time.Unix(0, 0)
-	o.store.DropOldRoots(now)
-	o.store.DropOldRoots(now.Add(time.Hour))
-	return o.commit()
+	s.store.DropOldRoots(now)
+	s.store.DropOldRoots(now.Add(time.Hour))
+	return s.commit()
 }
 
-func (o *dolmenStore) revision() int64 { return o.store.CurrentRevision() }
+func (s *dolmenStore) revision() int64 { return s.store.CurrentRevision() }
 
-func (o *dolmenStore) count(in keyRange, revision int64) (int, error) {
-	res, err := o.rangeKeys(mvcc.RangeOptions{Key: in.from, End: in.to, Revision: revision, CountOnly: true})
+func (s *dolmenStore) count(in keyRange, revision int64) (int, error) {
+	res, err := s.rangeKeys(mvcc.RangeOptions{Key: in.from, End: in.to, Revision: revision, CountOnly: true})
 	return int(res.Count), err
 }
 
-func (o *dolmenStore) readRange(in keyRange, revision int64, limit int) (keys, count int, err error) {
-	res, err := o.rangeKeys(mvcc.RangeOptions{Key: in.from, End: in.to, Revision: revision, Limit: int64(limit)})
+func (s *dolmenStore) readRange(in keyRange, revision int64, limit int) (keys, count int, err error) {
+	res, err := s.rangeKeys(mvcc.RangeOptions{Key: in.from, End: in.to, Revision: revision, Limit: int64(limit)})
 	return len(res.KVs), int(res.Count), err
 }
 
-func (o *dolmenStore) rangeKeys(r mvcc.RangeOptions) (mvcc.RangeResult, error) {
-	o.begun.Add(1)
-	defer o.ended.Add(1)
-	return o.view.Load().Range(r)
+func (s *dolmenStore) rangeKeys(r mvcc.RangeOptions) (mvcc.RangeResult, error) {
+	s.begun.Add(1)
+	defer s.ended.Add(1)
+	return s.view.Load().Range(r)
 }
 
 // compact compacts as a member does: a goroutine computes the checksum of the compacted revisions,
 // and the store's owner removes some revisions at intervals between its turns.
-func (o *dolmenStore) compact() (step func() (bool, error), err error) {
-	if err := o.store.Compact(o.store.CurrentRevision()); err != nil {
+func (s *dolmenStore) compact() (step func() (bool, error), err error) {
+	if err := s.store.Compact(s.store.CurrentRevision()); err != nil {
 		return nil, err
 	}
-	if err := o.commit(); err != nil {
+	if err := s.commit(); err != nil {
 		return nil, err
 	}
-	before := o.begun.Load() // reads that began before may use a view from before the compaction
-	c, _ := o.store.BeginRemoval()
-	sum, err := o.view.Load().NewCompactionHash(c)
+	before := s.begun.Load() // reads that began before may use a view from before the compaction
+	c, _ := s.store.BeginRemoval()
+	sum, err := s.view.Load().NewCompactionHash(c)
 	if err != nil {
 		return nil, err
 	}
@@ -191,11 +191,11 @@ func (o *dolmenStore) compact() (step func() (bool, error), err error) {
 			}
 		default:
 		}
-		if time.Since(last) < removePause || o.ended.Load() < before {
+		if time.Since(last) < removePause || s.ended.Load() < before {
 			return false, nil
 		}
-		done := o.store.RemoveCompacted(removeBatch, summed)
-		err := o.commit()
+		done := s.store.RemoveCompacted(removeBatch, summed)
+		err := s.commit()
 		last = time.Now()
 		return done.Done, err
 	}, nil
@@ -213,21 +213,21 @@ func computeHash(sum *mvcc.CompactionHash) error {
 	}
 }
 
-func (o *dolmenStore) close() error {
-	err := o.commit()
-	st, ok := o.eng.(engine.StableScanner)
+func (s *dolmenStore) close() error {
+	err := s.commit()
+	st, ok := s.eng.(engine.StableScanner)
 	if inMemory := ok && st.StableScan(); err == nil && !inMemory {
-		err = o.writeIndex()
+		err = s.writeIndex()
 	}
-	return errors.Join(err, o.eng.Close())
+	return errors.Join(err, s.eng.Close())
 }
 
-func (o *dolmenStore) writeIndex() error {
-	v := o.view.Load()
+func (s *dolmenStore) writeIndex() error {
+	v := s.view.Load()
 	if v.FinishedCompaction() != v.CompactedRevision() {
 		return nil // the next start reads all revisions, as a member's does
 	}
-	file, err := os.Create(o.index)
+	file, err := os.Create(s.index)
 	if err != nil {
 		return err
 	}

@@ -104,28 +104,28 @@ func (o *jsonObject) appendOperations(operations []Operation, keyLimit, end int)
 }
 
 // appendJSON appends the operation as a JSON object.
-func (p *Operation) appendJSON(b []byte, keyLimit int) []byte {
+func (op *Operation) appendJSON(b []byte, keyLimit int) []byte {
 	o := jsonObject{b: append(b, '{')}
-	o.appendText("op", p.Kind)
-	o.appendKey("key", p.Key, keyLimit)
-	o.appendKey("end", p.End, keyLimit)
-	if p.InFailureBranch {
+	o.appendText("op", op.Kind)
+	o.appendKey("key", op.Key, keyLimit)
+	o.appendKey("end", op.End, keyLimit)
+	if op.InFailureBranch {
 		o.appendText("branch", "failure")
 	}
-	o.appendID("lease", uint64(p.Lease))
-	o.appendID("member", p.Member)
-	o.appendNumber("compact", p.Compact)
-	o.appendText("user", p.User)
-	o.appendText("role", p.Role)
+	o.appendID("lease", uint64(op.Lease))
+	o.appendID("member", op.Member)
+	o.appendNumber("compact", op.Compact)
+	o.appendText("user", op.User)
+	o.appendText("role", op.Role)
 
-	if len(p.URLs) > 0 {
+	if len(op.URLs) > 0 {
 		o.appendName("urls")
-		for i, u := range p.URLs[:min(len(p.URLs), maxURLs)] {
+		for i, u := range op.URLs[:min(len(op.URLs), maxURLs)] {
 			o.b = append(o.b, "[,"[min(i, 1)]) // a bracket before the first URL, a comma before the others
 			o.b = appendString(o.b, cutText(u))
 		}
 		o.b = append(o.b, ']')
-		o.appendNumber("urls_left_out", int64(max(len(p.URLs)-maxURLs, 0)))
+		o.appendNumber("urls_left_out", int64(max(len(op.URLs)-maxURLs, 0)))
 	}
 	return append(o.b, '}')
 }

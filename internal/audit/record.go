@@ -93,9 +93,9 @@ type Operation struct {
 }
 
 // AffectedRange returns the range of keys that the operation affects.
-func (p *Operation) AffectedRange() (key, end []byte) {
-	if p.From != nil {
-		return p.From, p.To
+func (op *Operation) AffectedRange() (key, end []byte) {
+	if op.From != nil {
+		return op.From, op.To
 	}
-	return p.Key, p.End
+	return op.Key, op.End
 }

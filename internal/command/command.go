@@ -299,7 +299,7 @@ func ShellQuote(args []string) string {
 type endpointList struct{ pflag.Value }
 
 // Set implements pflag.Value. It removes the spaces around endpoints, and empty endpoints.
-func (a endpointList) Set(text string) error {
+func (l endpointList) Set(text string) error {
 	var all []string
 	for one := range strings.SplitSeq(text, ",") {
 		if one = strings.TrimSpace(one); one != "" {
@@ -309,7 +309,7 @@ func (a endpointList) Set(text string) error {
 	if err := config.CheckSeparators(all, nil); err != nil {
 		return err
 	}
-	return a.Value.Set(strings.Join(all, ","))
+	return l.Value.Set(strings.Join(all, ","))
 }
 
 // AllowSpaces makes a flag that holds a list of endpoints accept spaces around each.

@@ -62,9 +62,9 @@ func NewInitialCluster(name string, urls types.URLsMap, token string) (f Initial
 }
 
 // String formats the members as --initial-cluster does, ordered by name.
-func (f InitialCluster) String() string {
+func (c InitialCluster) String() string {
 	var parts []string
-	for _, m := range f.Members {
+	for _, m := range c.Members {
 		for _, u := range m.PeerURLs {
 			parts = append(parts, m.Name+"="+u)
 		}
@@ -74,14 +74,14 @@ func (f InitialCluster) String() string {
 }
 
 // CheckDuplicates returns an error if two members have the same URL.
-func (f InitialCluster) CheckDuplicates() error {
+func (c InitialCluster) CheckDuplicates() error {
 	seen := map[string]string{}
-	for _, m := range f.Members {
+	for _, m := range c.Members {
 		for _, u := range m.PeerURLs {
 			if other, found := seen[u]; found {
 				return fmt.Errorf(
 					"initial cluster %s has duplicate url: %s is that of %q and of %q; each member needs one of its own",
-					f, u, other, m.Name)
+					c, u, other, m.Name)
 			}
 			seen[u] = m.Name
 		}
@@ -92,12 +92,12 @@ func (f InitialCluster) CheckDuplicates() error {
 // CheckAdvertised returns an error if the advertised peer URLs differ from this member's URLs in
 // the initial cluster, because the other members would then compute another ID for this one. Host
 // names are resolved before URLs are compared.
-func (f InitialCluster) CheckAdvertised(ctx context.Context, cfg *Config, lg *zap.Logger) error {
+func (c InitialCluster) CheckAdvertised(ctx context.Context, cfg *Config, lg *zap.Logger) error {
 	advertised := types.URLs(cfg.AdvertisePeerURLs).StringSlice()
 	slices.Sort(advertised)
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
-	same, reason := netutil.URLStringsEqual(ctx, lg, advertised, f.Self.PeerURLs)
+	same, reason := netutil.URLStringsEqual(ctx, lg, advertised, c.Self.PeerURLs)
 	if same {
 		return nil
 	}
@@ -109,16 +109,16 @@ func (f InitialCluster) CheckAdvertised(ctx context.Context, cfg *Config, lg *za
 		return strings.Join(list, ",")
 	}
 	const advice = "make the two the same, with the same --initial-cluster on all members"
-	if missing := missingURLs(f.Self.PeerURLs, advertised); len(missing) > 0 {
+	if missing := missingURLs(c.Self.PeerURLs, advertised); len(missing) > 0 {
 		return fmt.Errorf("--initial-cluster has %s but missing from --initial-advertise-peer-urls=%s (%w); %s",
 			named(missing), strings.Join(advertised, ","), reason, advice)
 	}
-	if missing := missingURLs(advertised, f.Self.PeerURLs); len(missing) > 0 {
+	if missing := missingURLs(advertised, c.Self.PeerURLs); len(missing) > 0 {
 		return fmt.Errorf("--initial-advertise-peer-urls has %s but missing from --initial-cluster=%s; %s",
-			strings.Join(missing, ","), named(f.Self.PeerURLs), advice)
+			strings.Join(missing, ","), named(c.Self.PeerURLs), advice)
 	}
 	return fmt.Errorf("failed to resolve %s to match --initial-cluster=%s (%w); %s", strings.Join(advertised, ","),
-		named(f.Self.PeerURLs), reason, advice)
+		named(c.Self.PeerURLs), reason, advice)
 }
 
 // missingURLs returns the strings of list that other lacks.
@@ -153,16 +153,16 @@ type SRVEndpoint struct {
 }
 
 // Address returns the host and port.
-func (e SRVEndpoint) Address() string {
-	return net.JoinHostPort(e.SRV.Target, strconv.Itoa(int(e.SRV.Port)))
+func (s SRVEndpoint) Address() string {
+	return net.JoinHostPort(s.SRV.Target, strconv.Itoa(int(s.SRV.Port)))
 }
 
 // URL returns the address with the scheme http or https, by Secure.
-func (e SRVEndpoint) URL() string {
-	if e.Secure {
-		return "https://" + e.Address()
+func (s SRVEndpoint) URL() string {
+	if s.Secure {
+		return "https://" + s.Address()
 	}
-	return "http://" + e.Address()
+	return "http://" + s.Address()
 }
 
 // SRVResolver looks up names in DNS. *net.Resolver implements it.

@@ -79,20 +79,20 @@ func parsePeer(text string) (u url.URL, err error) {
 type clusterIDValue struct{ p *uint64 }
 
 // Set implements flag.Value.
-func (v clusterIDValue) Set(text string) error {
+func (i clusterIDValue) Set(text string) error {
 	id, err := types.IDFromString(trimQuotes(text))
 	if err != nil {
 		return errors.New("give the ID of a cluster as the log shows it, such as cdf818194e3a8c32")
 	}
-	*v.p = uint64(id)
+	*i.p = uint64(id)
 	return nil
 }
 
-func (v clusterIDValue) String() string {
-	if v.p == nil {
+func (i clusterIDValue) String() string {
+	if i.p == nil {
 		return ""
 	}
-	return types.ID(*v.p).String()
+	return types.ID(*i.p).String()
 }
 
 // checkJoin checks the settings of a member that finds its cluster by --join.

@@ -13,17 +13,17 @@ const (
 )
 
 // stallApplier makes the applier of a member hang until it counts as stalled.
-func (h *steppedCluster) stallApplier(id uint64) {
-	h.t.Helper()
-	h.stuck[id] = true
-	h.propose(h.leader())
-	h.tick(applierStallTicks)
-	require.True(h.t, h.nodes[id].Status().ApplierStalled)
+func (c *steppedCluster) stallApplier(id uint64) {
+	c.t.Helper()
+	c.stuck[id] = true
+	c.propose(c.leader())
+	c.tick(applierStallTicks)
+	require.True(c.t, c.nodes[id].Status().ApplierStalled)
 }
 
-func (h *steppedCluster) reportCaughtUp(lead, voter uint64) {
-	h.nodes[lead].ReportCaughtUp(voter, h.nodes[lead].Status().Applied)
-	h.pump()
+func (c *steppedCluster) reportCaughtUp(lead, voter uint64) {
+	c.nodes[lead].ReportCaughtUp(voter, c.nodes[lead].Status().Applied)
+	c.pump()
 }
 
 // TestStalledApplierHandsOver: the transfer needs a current report, goes to the reported voter, and

@@ -31,7 +31,7 @@ type steppedCluster struct {
 }
 
 // Send implements Transport.
-func (h *steppedCluster) Send(msgs []*raftpb.Message) { h.sent = append(h.sent, msgs...) }
+func (c *steppedCluster) Send(msgs []*raftpb.Message) { c.sent = append(c.sent, msgs...) }
 
 func newSteppedCluster(t *testing.T, members int, change func(*Config)) *steppedCluster {
 	h := &steppedCluster{
@@ -74,73 +74,73 @@ func newSteppedCluster(t *testing.T, members int, change func(*Config)) *stepped
 }
 
 // pump processes everything that does not depend on time.
-func (h *steppedCluster) pump() {
-	h.t.Helper()
+func (c *steppedCluster) pump() {
+	c.t.Helper()
 	for busy := true; busy; {
 		busy = false
-		for _, m := range h.sent {
-			if !h.cut[m.GetFrom()] && !h.cut[m.GetTo()] && (!h.deaf || m.GetType() != raftpb.MsgTimeoutNow) {
-				require.NoError(h.t, h.nodes[m.GetTo()].Step(h.t.Context(), m))
+		for _, m := range c.sent {
+			if !c.cut[m.GetFrom()] && !c.cut[m.GetTo()] && (!c.deaf || m.GetType() != raftpb.MsgTimeoutNow) {
+				require.NoError(c.t, c.nodes[m.GetTo()].Step(c.t.Context(), m))
 			}
 		}
-		h.sent = nil
-		for id, hand := range h.steppers {
+		c.sent = nil
+		for id, hand := range c.steppers {
 			took, err := hand.RunTurn()
-			require.NoError(h.t, err)
+			require.NoError(c.t, err)
 			busy = busy || took
-			if !h.hangs[id] && hand.LogWritePending() {
-				require.NoError(h.t, hand.WriteLog())
+			if !c.hangs[id] && hand.LogWritePending() {
+				require.NoError(c.t, hand.WriteLog())
 				busy = true
 			}
-			busy = !h.stuck[id] && h.apply(h.nodes[id]) || busy
+			busy = !c.stuck[id] && c.apply(c.nodes[id]) || busy
 		}
-		busy = busy || len(h.sent) > 0
+		busy = busy || len(c.sent) > 0
 	}
 }
 
-func (h *steppedCluster) apply(n *Node) bool {
+func (c *steppedCluster) apply(n *Node) bool {
 	select {
 	case b := <-n.Committed():
-		n.BatchApplied(b, changesIn(h.t, b))
+		n.BatchApplied(b, changesIn(c.t, b))
 		return true
 	default:
 		return false
 	}
 }
 
-func (h *steppedCluster) tick(times int) {
-	h.t.Helper()
+func (c *steppedCluster) tick(times int) {
+	c.t.Helper()
 	for range times {
-		for _, hand := range h.steppers {
-			require.NoError(h.t, hand.Tick())
+		for _, hand := range c.steppers {
+			require.NoError(c.t, hand.Tick())
 		}
-		h.pump()
+		c.pump()
 	}
 }
 
 // leader waits until all members that are not cut off agree on a leader.
-func (h *steppedCluster) leader() uint64 {
-	h.t.Helper()
+func (c *steppedCluster) leader() uint64 {
+	c.t.Helper()
 	for range 100 * steppedElectionTicks {
 		var lead []uint64
-		for id, n := range h.nodes {
-			if !h.cut[id] {
+		for id, n := range c.nodes {
+			if !c.cut[id] {
 				lead = append(lead, n.Status().Lead)
 			}
 		}
-		if slices.Max(lead) == slices.Min(lead) && lead[0] != raft.None && !h.cut[lead[0]] {
+		if slices.Max(lead) == slices.Min(lead) && lead[0] != raft.None && !c.cut[lead[0]] {
 			return lead[0]
 		}
-		h.tick(1)
+		c.tick(1)
 	}
-	require.FailNow(h.t, "no leader")
+	require.FailNow(c.t, "no leader")
 	return 0
 }
 
-func (h *steppedCluster) propose(id uint64) {
-	h.t.Helper()
-	require.NoError(h.t, h.nodes[id].Propose(Proposal{Data: []byte("x")}))
-	h.pump()
+func (c *steppedCluster) propose(id uint64) {
+	c.t.Helper()
+	require.NoError(c.t, c.nodes[id].Propose(Proposal{Data: []byte("x")}))
+	c.pump()
 }
 
 func others(id uint64, members int) (ids []uint64) {
@@ -152,8 +152,8 @@ func others(id uint64, members int) (ids []uint64) {
 	return ids
 }
 
-func (h *steppedCluster) said(id uint64, text string) int {
-	return h.lines[id].FilterMessageSnippet(text).Len()
+func (c *steppedCluster) said(id uint64, text string) int {
+	return c.lines[id].FilterMessageSnippet(text).Len()
 }
 
 func TestLeaderWhoseDiskStallsHandsOver(t *testing.T) {

@@ -244,10 +244,10 @@ func (e endpoint) report(to uint64, failed bool) {
 	sender.ReportSnapshot(to, failed)
 }
 
-func (w *network) cut(id uint64, cut bool) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.mu.cut[id] = cut
+func (n *network) cut(id uint64, cut bool) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.mu.cut[id] = cut
 }
 
 func startThree(t *testing.T) (*network, map[uint64]*runningNode) { return startThreeAs(t, nil) }

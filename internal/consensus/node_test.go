@@ -294,14 +294,14 @@ func start(t testing.TB, change func(*Config)) *runningNode {
 	return m
 }
 
-func (m *runningNode) read(t testing.TB) (uint64, error) {
+func (n *runningNode) read(t testing.TB) (uint64, error) {
 	t.Helper()
 	type answer struct {
 		index uint64
 		err   error
 	}
 	c := make(chan answer, 1)
-	m.ReadIndex(func(index uint64, err error) { c <- answer{index, err} })
+	n.ReadIndex(func(index uint64, err error) { c <- answer{index, err} })
 	a := <-c
 	return a.index, a.err
 }
@@ -348,9 +348,9 @@ type matchesAnswer struct {
 	err     error
 }
 
-func (m *runningNode) matches() matchesAnswer {
+func (n *runningNode) matches() matchesAnswer {
 	c := make(chan matchesAnswer, 1)
-	m.Matches(func(matches map[uint64]uint64, err error) { c <- matchesAnswer{matches, err} })
+	n.Matches(func(matches map[uint64]uint64, err error) { c <- matchesAnswer{matches, err} })
 	return <-c
 }
 
@@ -589,10 +589,10 @@ type betweenAppends struct {
 	sync.Mutex
 }
 
-func (l *betweenAppends) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
-	l.Lock()
-	defer l.Unlock()
-	return l.Log.Append(hs, ents)
+func (a *betweenAppends) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
+	a.Lock()
+	defer a.Unlock()
+	return a.Log.Append(hs, ents)
 }
 
 func openOnLog(t *testing.T, dir string) (*Node, *betweenAppends) {

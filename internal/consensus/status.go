@@ -120,21 +120,21 @@ type indexTime struct {
 }
 
 // Record records that all entries up to index had reached the stage at this time.
-func (p *IndexTimes) Record(index uint64, at time.Time) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.mu.last = (p.mu.last + 1) % maxIndexTimes
-	p.mu.notes[p.mu.last] = indexTime{index, at}
+func (t *IndexTimes) Record(index uint64, at time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.mu.last = (t.mu.last + 1) % maxIndexTimes
+	t.mu.notes[t.mu.last] = indexTime{index, at}
 }
 
 // TimeOf returns when the entry at index reached the stage. known is false if it has not reached
 // the stage yet, or if its note was overwritten.
-func (p *IndexTimes) TimeOf(index uint64) (at time.Time, known bool) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
+func (t *IndexTimes) TimeOf(index uint64) (at time.Time, known bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 
 	for i := range maxIndexTimes { // from the newest note to the oldest
-		n := &p.mu.notes[(p.mu.last-i+maxIndexTimes)%maxIndexTimes]
+		n := &t.mu.notes[(t.mu.last-i+maxIndexTimes)%maxIndexTimes]
 		if n.index < index {
 			return at, !at.IsZero() // the entry belongs to the next newer note, if there is one
 		}
@@ -155,13 +155,13 @@ func (n *Node) EntryTimes() *EntryTimes { return &n.entryTimes }
 
 // recordLast records that the entries in MsgStorageAppend messages reach the stage now. Without
 // entries or without a clock it does nothing.
-func (p *IndexTimes) recordLast(msgs []*raftpb.Message, now func() time.Time) {
+func (t *IndexTimes) recordLast(msgs []*raftpb.Message, now func() time.Time) {
 	if now == nil {
 		return
 	}
 	for i := len(msgs) - 1; i >= 0; i-- {
 		if entries := msgs[i].GetEntries(); len(entries) > 0 {
-			p.Record(entries[len(entries)-1].GetIndex(), now())
+			t.Record(entries[len(entries)-1].GetIndex(), now())
 			return
 		}
 	}

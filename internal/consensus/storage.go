@@ -80,9 +80,9 @@ func newRaftStorage(hs *raftpb.HardState, cs *raftpb.ConfState, prev position, e
 }
 
 // markFlushed records that the engine is durable up to index.
-func (t *raftStorage) markFlushed(index uint64) {
-	for index = min(index, t.lastIndex()); t.flushed < index; t.flushed++ {
-		t.unflushed -= uint64(len(t.entries[t.flushed-t.prev.index].GetData()))
+func (s *raftStorage) markFlushed(index uint64) {
+	for index = min(index, s.lastIndex()); s.flushed < index; s.flushed++ {
+		s.unflushed -= uint64(len(s.entries[s.flushed-s.prev.index].GetData()))
 	}
 }
 
@@ -93,130 +93,130 @@ func entrySize(e *raftpb.Entry) uint64 { return uint64(len(e.GetData())) + entry
 // Entries.
 func encodedSize(e *raftpb.Entry) uint64 { return uint64(len(e.GetData())) + 30 }
 
-func (t *raftStorage) lastIndex() uint64 { return t.prev.index + uint64(len(t.entries)) }
+func (s *raftStorage) lastIndex() uint64 { return s.prev.index + uint64(len(s.entries)) }
 
 // append adds entries that have become durable. They replace the entries at and above the index of
 // the first one. append fails if they would leave a gap or replace an entry that was dropped.
-func (t *raftStorage) append(ents []*raftpb.Entry) error {
+func (s *raftStorage) append(ents []*raftpb.Entry) error {
 	if len(ents) == 0 {
 		return nil
 	}
 	from := ents[0].GetIndex()
-	if from <= t.prev.index || from > t.lastIndex()+1 {
-		return fmt.Errorf("append entry %d to a log of entries %d to %d: out of order", from, t.prev.index+1,
-			t.lastIndex())
+	if from <= s.prev.index || from > s.lastIndex()+1 {
+		return fmt.Errorf("append entry %d to a log of entries %d to %d: out of order", from, s.prev.index+1,
+			s.lastIndex())
 	}
 
-	keep := from - t.prev.index - 1
-	for _, e := range t.entries[keep:] {
-		t.bytes -= entrySize(e)
-		if e.GetIndex() > t.flushed {
-			t.unflushed -= uint64(len(e.GetData()))
+	keep := from - s.prev.index - 1
+	for _, e := range s.entries[keep:] {
+		s.bytes -= entrySize(e)
+		if e.GetIndex() > s.flushed {
+			s.unflushed -= uint64(len(e.GetData()))
 		}
 	}
-	if keep < uint64(len(t.entries)) {
+	if keep < uint64(len(s.entries)) {
 		// raft may still use the replaced entries. Without spare capacity, append copies the slice
 		// and leaves them intact.
-		t.entries = t.entries[:keep:keep]
+		s.entries = s.entries[:keep:keep]
 	}
 
-	t.entries = append(t.entries, ents...)
+	s.entries = append(s.entries, ents...)
 	for _, e := range ents {
-		t.bytes += entrySize(e)
-		if e.GetIndex() > t.flushed {
-			t.unflushed += uint64(len(e.GetData()))
+		s.bytes += entrySize(e)
+		if e.GetIndex() > s.flushed {
+			s.unflushed += uint64(len(e.GetData()))
 		}
 	}
 	return nil
 }
 
 // setSnapshotMeta records the applied position and its configuration, which Snapshot returns.
-func (t *raftStorage) setSnapshotMeta(applied uint64, conf *raftpb.ConfState) {
-	if !t.sendsSnapshots {
+func (s *raftStorage) setSnapshotMeta(applied uint64, conf *raftpb.ConfState) {
+	if !s.sendsSnapshots {
 		return
 	}
-	term, err := t.Term(applied)
+	term, err := s.Term(applied)
 	if err != nil {
 		return // the entry was dropped from memory, so its term is unknown: keep the previous metadata
 	}
-	t.snapshotMeta = &raftpb.SnapshotMetadata{Index: &applied, Term: &term, ConfState: conf}
+	s.snapshotMeta = &raftpb.SnapshotMetadata{Index: &applied, Term: &term, ConfState: conf}
 }
 
 // resetAfter drops all entries, because a snapshot replaces them. The next entry follows on the
 // snapshot's position.
-func (t *raftStorage) resetAfter(snapshot position) {
-	t.prev, t.entries, t.bytes = snapshot, nil, 0
-	t.flushed, t.unflushed = snapshot.index, 0
+func (s *raftStorage) resetAfter(snapshot position) {
+	s.prev, s.entries, s.bytes = snapshot, nil, 0
+	s.flushed, s.unflushed = snapshot.index, 0
 }
 
 // retainFor keeps the entries above index for a member until releaseFor.
-func (t *raftStorage) retainFor(member, index uint64) {
-	if t.retained == nil {
-		t.retained = map[uint64]uint64{}
+func (s *raftStorage) retainFor(member, index uint64) {
+	if s.retained == nil {
+		s.retained = map[uint64]uint64{}
 	}
-	t.retained[member] = index
+	s.retained[member] = index
 }
 
-func (t *raftStorage) releaseFor(member uint64) { delete(t.retained, member) }
+func (s *raftStorage) releaseFor(member uint64) { delete(s.retained, member) }
 
 // compact frees memory after a flush of the engine. It drops the entries up to index, except the
 // last keep ones, which lagging members may need. If these take more than maxCatchUpBytes, it keeps
 // fewer. Entries that are not flushed, and up to maxRetainedBytes for members that are being sent a
 // snapshot, stay.
-func (t *raftStorage) compact(index, keep uint64) {
-	index = min(index, t.flushed)
-	if t.bytes <= maxRetainedBytes {
-		for _, retained := range t.retained {
+func (s *raftStorage) compact(index, keep uint64) {
+	index = min(index, s.flushed)
+	if s.bytes <= maxRetainedBytes {
+		for _, retained := range s.retained {
 			index = min(index, retained)
 		}
 	}
-	if index <= t.prev.index {
+	if index <= s.prev.index {
 		return
 	}
 
-	to := t.prev.index // the last entry to drop
+	to := s.prev.index // the last entry to drop
 	if keep < index {
 		to = max(to, index-keep)
 	}
 	var kept uint64
 	for i := index; i > to; i-- {
-		kept += entrySize(t.entries[i-t.prev.index-1])
+		kept += entrySize(s.entries[i-s.prev.index-1])
 		if kept > maxCatchUpBytes {
 			to = i
 			break
 		}
 	}
 
-	n := to - t.prev.index
+	n := to - s.prev.index
 	if n == 0 {
 		return
 	}
-	for _, e := range t.entries[:n] {
-		t.bytes -= entrySize(e)
+	for _, e := range s.entries[:n] {
+		s.bytes -= entrySize(e)
 	}
-	t.prev = position{index: to, term: t.entries[n-1].GetTerm()}
+	s.prev = position{index: to, term: s.entries[n-1].GetTerm()}
 
 	// Copy the rest to a new array. The old one can then be freed, and is unchanged as long as raft
 	// uses it. The new one has room for as many entries as the old one had, because about as many
 	// arrive before the next flush.
-	t.entries = append(make([]*raftpb.Entry, 0, len(t.entries)), t.entries[n:]...)
+	s.entries = append(make([]*raftpb.Entry, 0, len(s.entries)), s.entries[n:]...)
 }
 
 // InitialState implements raft.Storage.
-func (t *raftStorage) InitialState() (*raftpb.HardState, *raftpb.ConfState, error) {
-	return t.hardState, t.conf, nil
+func (s *raftStorage) InitialState() (*raftpb.HardState, *raftpb.ConfState, error) {
+	return s.hardState, s.conf, nil
 }
 
 // Entries implements raft.Storage.
-func (t *raftStorage) Entries(lo, hi, maxSize uint64) ([]*raftpb.Entry, error) {
-	if lo <= t.prev.index {
+func (s *raftStorage) Entries(lo, hi, maxSize uint64) ([]*raftpb.Entry, error) {
+	if lo <= s.prev.index {
 		return nil, raft.ErrCompacted
 	}
-	if hi > t.lastIndex()+1 || lo >= hi {
+	if hi > s.lastIndex()+1 || lo >= hi {
 		return nil, raft.ErrUnavailable
 	}
 
-	ents := t.entries[lo-t.prev.index-1 : hi-t.prev.index-1]
+	ents := s.entries[lo-s.prev.index-1 : hi-s.prev.index-1]
 	var size uint64
 	for i, e := range ents {
 		size += encodedSize(e)
@@ -229,31 +229,31 @@ func (t *raftStorage) Entries(lo, hi, maxSize uint64) ([]*raftpb.Entry, error) {
 }
 
 // Term implements raft.Storage.
-func (t *raftStorage) Term(i uint64) (uint64, error) {
+func (s *raftStorage) Term(i uint64) (uint64, error) {
 	switch {
-	case i < t.prev.index:
+	case i < s.prev.index:
 		return 0, raft.ErrCompacted
-	case i == t.prev.index:
-		return t.prev.term, nil
-	case i > t.lastIndex():
+	case i == s.prev.index:
+		return s.prev.term, nil
+	case i > s.lastIndex():
 		return 0, raft.ErrUnavailable
 	}
-	return t.entries[i-t.prev.index-1].GetTerm(), nil
+	return s.entries[i-s.prev.index-1].GetTerm(), nil
 }
 
 // LastIndex implements raft.Storage.
-func (t *raftStorage) LastIndex() (uint64, error) { return t.lastIndex(), nil }
+func (s *raftStorage) LastIndex() (uint64, error) { return s.lastIndex(), nil }
 
 // FirstIndex implements raft.Storage.
-func (t *raftStorage) FirstIndex() (uint64, error) { return t.prev.index + 1, nil }
+func (s *raftStorage) FirstIndex() (uint64, error) { return s.prev.index + 1, nil }
 
 // Snapshot implements raft.Storage. raft calls it if another member lags behind the entries in
 // memory. It returns only metadata: the transport makes the snapshot when it gets the message.
 // After an error, raft asks again later. Metadata from before a snapshot that this member has
 // received is not used.
-func (t *raftStorage) Snapshot() (*raftpb.Snapshot, error) {
-	if t.snapshotMeta == nil || t.snapshotMeta.GetIndex() < t.prev.index {
+func (s *raftStorage) Snapshot() (*raftpb.Snapshot, error) {
+	if s.snapshotMeta == nil || s.snapshotMeta.GetIndex() < s.prev.index {
 		return nil, raft.ErrSnapshotTemporarilyUnavailable
 	}
-	return &raftpb.Snapshot{Metadata: t.snapshotMeta}, nil
+	return &raftpb.Snapshot{Metadata: s.snapshotMeta}, nil
 }

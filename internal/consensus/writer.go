@@ -158,11 +158,11 @@ func termVoteOf(hs *raftpb.HardState) termVote { return termVote{hs.GetTerm(), h
 
 // onlyMovesCommit updates r with a MsgStorageAppend and reports whether the message only moves the
 // commit index, so that neither raft nor another member waits for it.
-func (r *termVote) onlyMovesCommit(m *raftpb.Message) bool {
+func (v *termVote) onlyMovesCommit(m *raftpb.Message) bool {
 	idle := len(m.GetEntries()) == 0 && len(m.GetResponses()) == 0 && m.GetSnapshot() == nil &&
-		m.GetTerm() == r.term && m.GetVote() == r.vote
+		m.GetTerm() == v.term && m.GetVote() == v.vote
 	if m.GetTerm() != 0 {
-		r.term, r.vote = m.GetTerm(), m.GetVote()
+		v.term, v.vote = m.GetTerm(), m.GetVote()
 	}
 	return idle
 }

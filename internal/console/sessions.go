@@ -92,13 +92,13 @@ type sessions struct {
 }
 
 // find returns a session, nil if there is none. If isUsed is set, its idle time begins anew.
-func (t *sessions) find(key sessionKey, isUsed bool) *session {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	found := t.all[key]
+func (ss *sessions) find(key sessionKey, isUsed bool) *session {
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	found := ss.all[key]
 	if found != nil && isUsed {
-		t.uses++
-		found.used = t.uses
+		ss.uses++
+		found.used = ss.uses
 		found.idle.Reset(idleTimeout)
 	}
 	return found
@@ -106,28 +106,28 @@ func (t *sessions) find(key sessionKey, isUsed bool) *session {
 
 // add adds a new session and returns it. If there is one with the same key, add returns that
 // instead. After close, the new session has ended.
-func (t *sessions) add(s *session) *session {
-	t.mu.Lock()
-	if t.isClosed {
-		t.mu.Unlock()
+func (ss *sessions) add(s *session) *session {
+	ss.mu.Lock()
+	if ss.isClosed {
+		ss.mu.Unlock()
 		s.end()
 		return s
 	}
-	if found := t.all[s.key]; found != nil {
-		t.mu.Unlock()
+	if found := ss.all[s.key]; found != nil {
+		ss.mu.Unlock()
 		return found
 	}
-	if t.all == nil {
-		t.all = map[sessionKey]*session{}
+	if ss.all == nil {
+		ss.all = map[sessionKey]*session{}
 	}
-	t.uses++
-	t.all[s.key], s.used, s.idle = s, t.uses, time.AfterFunc(idleTimeout, func() { t.end(s) })
+	ss.uses++
+	ss.all[s.key], s.used, s.idle = s, ss.uses, time.AfterFunc(idleTimeout, func() { ss.end(s) })
 	var evicted *session
-	if len(t.all) > maxSessions {
-		evicted = t.chooseEvicted()
-		t.remove(evicted)
+	if len(ss.all) > maxSessions {
+		evicted = ss.chooseEvicted()
+		ss.remove(evicted)
 	}
-	t.mu.Unlock()
+	ss.mu.Unlock()
 	if evicted != nil {
 		evicted.end()
 	}
@@ -136,13 +136,13 @@ func (t *sessions) add(s *session) *session {
 
 // chooseEvicted returns the least recently used session of the owners that have the most. So a user
 // with many sessions ends only its own, and so do browsers without a user. The caller must hold
-// t.mu.
-func (t *sessions) chooseEvicted() (chosen *session) {
+// ss.mu.
+func (ss *sessions) chooseEvicted() (chosen *session) {
 	owned := map[string]int{}
-	for _, s := range t.all {
+	for _, s := range ss.all {
 		owned[s.owner]++
 	}
-	for _, s := range t.all {
+	for _, s := range ss.all {
 		if chosen == nil || owned[s.owner] > owned[chosen.owner] ||
 			owned[s.owner] == owned[chosen.owner] && s.used < chosen.used {
 			chosen = s
@@ -151,28 +151,28 @@ func (t *sessions) chooseEvicted() (chosen *session) {
 	return chosen
 }
 
-// remove removes a session if it is still there. The caller must hold t.mu.
-func (t *sessions) remove(s *session) {
-	if t.all[s.key] == s {
-		delete(t.all, s.key)
+// remove removes a session if it is still there. The caller must hold ss.mu.
+func (ss *sessions) remove(s *session) {
+	if ss.all[s.key] == s {
+		delete(ss.all, s.key)
 		s.idle.Stop()
 	}
 }
 
 // end ends a session.
-func (t *sessions) end(s *session) {
-	t.mu.Lock()
-	t.remove(s)
-	t.mu.Unlock()
+func (ss *sessions) end(s *session) {
+	ss.mu.Lock()
+	ss.remove(s)
+	ss.mu.Unlock()
 	s.end()
 }
 
 // close ends all sessions, and those that are added later.
-func (t *sessions) close() {
-	t.mu.Lock()
-	all := t.all
-	t.all, t.isClosed = nil, true
-	t.mu.Unlock()
+func (ss *sessions) close() {
+	ss.mu.Lock()
+	all := ss.all
+	ss.all, ss.isClosed = nil, true
+	ss.mu.Unlock()
 	for _, s := range all {
 		s.idle.Stop()
 		s.end()

@@ -46,8 +46,8 @@ func (v volumes) Stat(name string) (fs.FileInfo, error) {
 type onOtherDevice struct{ fs.FileInfo }
 
 // Sys implements fs.FileInfo.
-func (i onOtherDevice) Sys() any {
-	stat := *i.FileInfo.Sys().(*syscall.Stat_t)
+func (d onOtherDevice) Sys() any {
+	stat := *d.FileInfo.Sys().(*syscall.Stat_t)
 	stat.Dev++
 	return &stat
 }
@@ -59,9 +59,9 @@ type writtenTo struct {
 }
 
 // Space implements files.System.
-func (v *writtenTo) Space(string) (size, free int64, err error) {
-	v.free -= 4 << 10
-	return 1 << 40, v.free, nil
+func (w *writtenTo) Space(string) (size, free int64, err error) {
+	w.free -= 4 << 10
+	return 1 << 40, w.free, nil
 }
 
 const mib = 1 << 20

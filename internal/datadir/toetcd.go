@@ -213,12 +213,12 @@ type etcdConversion struct {
 
 // buildDir returns the directory in which etcd's files are built. If they are not completed, the
 // next start of Dolmen removes it.
-func (g *etcdConversion) buildDir() string { return filepath.Join(g.memberPath(exportDir), snapDir) }
+func (e *etcdConversion) buildDir() string { return filepath.Join(e.memberPath(exportDir), snapDir) }
 
 // buildFiles prepares the raft log and builds etcd's files (steps 1 and 2). The engine stays, and
 // the directory still belongs to Dolmen.
-func (g *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err error) {
-	eng, err := g.OpenEngine(nil)
+func (e *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err error) {
+	eng, err := e.OpenEngine(nil)
 	if err != nil {
 		return nil, err
 	}
@@ -228,7 +228,7 @@ func (g *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err er
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
-	if g.at, err = state.SnapshotApplied(sn); err != nil {
+	if e.at, err = state.SnapshotApplied(sn); err != nil {
 		return nil, err
 	}
 	table, err := membership.Load(sn, 0)
@@ -239,34 +239,34 @@ func (g *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err er
 		return nil, errStaysSealed
 	}
 	data = &EtcdData{}
-	if data.Ahead, err = g.markLog(); err != nil {
+	if data.Ahead, err = e.markLog(); err != nil {
 		return nil, err
 	}
-	data.Contents, err = g.exportDatabase(ctx, sn, eng.Stats().DiskBytes)
+	data.Contents, err = e.exportDatabase(ctx, sn, eng.Stats().DiskBytes)
 	return data, err
 }
 
 // markLog writes a snapshot record for the last entry that etcd's database will contain. Etcd reads
 // the log from this record on. markLog returns how many requests follow it. If no entry was ever
 // applied, etcd reads the log from its beginning and needs no record.
-func (g *etcdConversion) markLog() (ahead int, err error) {
-	if !g.HasLog() {
+func (e *etcdConversion) markLog() (ahead int, err error) {
+	if !e.HasLog() {
 		return 0, fmt.Errorf("%w: there is no raft log in %s; give the --wal-dir that the member had",
-			ErrMismatch, g.logDir)
+			ErrMismatch, e.logDir)
 	}
-	if err := wal.Verify(g.Files, g.logDir, g.at.Index); err != nil {
+	if err := wal.Verify(e.Files, e.logDir, e.at.Index); err != nil {
 		return 0, err
 	}
-	log, restored, err := wal.Open(g.Logger, g.logDir, g.at.Index, g.logOptions())
+	log, restored, err := wal.Open(e.Logger, e.logDir, e.at.Index, e.logOptions())
 	if err != nil {
 		return 0, err
 	}
-	ahead, sealed := requestsAfter(restored.Entries, g.at.Index)
+	ahead, sealed := requestsAfter(restored.Entries, e.at.Index)
 	switch {
 	case sealed:
 		err = errStaysSealed
-	case g.at.Index > 0:
-		err = log.Checkpoint(g.at.Index, g.at.Term, g.at.ConfState)
+	case e.at.Index > 0:
+		err = log.Checkpoint(e.at.Index, e.at.Term, e.at.ConfState)
 	}
 	return ahead, errors.Join(err, log.Close())
 }
@@ -289,45 +289,45 @@ func requestsAfter(entries []*raftpb.Entry, index uint64) (n int, sealed bool) {
 
 // exportDatabase writes etcd's files from a snapshot of the engine, reads the database back and
 // compares its checksum. estimate is the approximate size in bytes, for the progress.
-func (g *etcdConversion) exportDatabase(
+func (e *etcdConversion) exportDatabase(
 	ctx context.Context, sn engine.Snapshot, estimate int64,
 ) (*etcdfile.Contents, error) {
-	read := &countingSnapshot{Snapshot: sn, report: g.progressFunc("reading", estimate)}
+	read := &countingSnapshot{Snapshot: sn, report: e.progressFunc("reading", estimate)}
 	sum, err := etcdfile.Hash(ctx, read)
 	if err != nil {
 		return nil, err
 	}
-	if err := g.Files.MkdirAll(g.buildDir(), files.DirMode); err != nil {
+	if err := e.Files.MkdirAll(e.buildDir(), files.DirMode); err != nil {
 		return nil, err
 	}
-	if err := CheckRoom(g.Files, g.memberDir, read.bytes); err != nil {
+	if err := CheckRoom(e.Files, e.memberDir, read.bytes); err != nil {
 		return nil, err
 	}
-	path := filepath.Join(g.buildDir(), filepath.Base(etcdDatabase))
-	writing := g.progressFunc("writing", read.bytes)
+	path := filepath.Join(e.buildDir(), filepath.Base(etcdDatabase))
+	writing := e.progressFunc("writing", read.bytes)
 	halved := func(bytes int64) { writing(bytes / 2) } // Export reads all records twice
 	if _, err := etcdfile.Export(ctx, &countingSnapshot{Snapshot: sn, report: halved}, path); err != nil {
 		return nil, err
 	}
-	if err := g.saveMembers(sn); err != nil {
+	if err := e.saveMembers(sn); err != nil {
 		return nil, err
 	}
-	contents, err := g.verifyDatabase(ctx, path, sum, read.bytes)
-	return contents, errors.Join(err, g.syncFile(path), g.Files.SyncDir(g.buildDir()))
+	contents, err := e.verifyDatabase(ctx, path, sum, read.bytes)
+	return contents, errors.Join(err, e.syncFile(path), e.Files.SyncDir(e.buildDir()))
 }
 
 // progressFunc returns a function that reports the progress of one step.
-func (g *etcdConversion) progressFunc(name string, total int64) func(int64) {
-	if g.opts.Progress == nil {
+func (e *etcdConversion) progressFunc(name string, total int64) func(int64) {
+	if e.opts.Progress == nil {
 		return func(int64) {}
 	}
-	return func(done int64) { g.opts.Progress(name, done, max(done, total)) }
+	return func(done int64) { e.opts.Progress(name, done, max(done, total)) }
 }
 
 // saveMembers writes a raft snapshot file, which has the raft index of the database and the list of
 // members. Etcd 3.6 needs this file. Later versions read both from the database, but still write
 // such files.
-func (g *etcdConversion) saveMembers(sn engine.Snapshot) error {
+func (e *etcdConversion) saveMembers(sn engine.Snapshot) error {
 	table, err := membership.Load(sn, 0)
 	if err != nil {
 		return err
@@ -336,15 +336,15 @@ func (g *etcdConversion) saveMembers(sn engine.Snapshot) error {
 	if err != nil {
 		return err
 	}
-	return snap.New(g.Logger, g.buildDir()).SaveSnap(&raftpb.Snapshot{Data: data, Metadata: &raftpb.SnapshotMetadata{
-		Index: &g.at.Index, Term: &g.at.Term, ConfState: g.at.ConfState,
+	return snap.New(e.Logger, e.buildDir()).SaveSnap(&raftpb.Snapshot{Data: data, Metadata: &raftpb.SnapshotMetadata{
+		Index: &e.at.Index, Term: &e.at.Term, ConfState: e.at.ConfState,
 	}})
 }
 
 // verifyDatabase reads etcd's database back and checks that it has the same data as the engine,
 // because the engine will be removed. sum is the checksum of the engine's data. size is only for
 // the progress.
-func (g *etcdConversion) verifyDatabase(
+func (e *etcdConversion) verifyDatabase(
 	ctx context.Context, path string, sum uint32, size int64,
 ) (_ *etcdfile.Contents, err error) {
 	file, err := etcdfile.Open(ctx, path)
@@ -352,41 +352,41 @@ func (g *etcdConversion) verifyDatabase(
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
-	c, err := file.Scan(ctx, g.progressFunc("checking", size), nil)
+	c, err := file.Scan(ctx, e.progressFunc("checking", size), nil)
 	if err != nil {
 		return nil, err
 	}
-	if c.StateHash != sum || c.Index != g.at.Index || c.Term != g.at.Term {
+	if c.StateHash != sum || c.Index != e.at.Index || c.Term != e.at.Term {
 		return nil, fmt.Errorf(
 			"%w: it reads back with checksum %08x at index %d of term %d, the engine has %08x at %d of %d; "+
 				"the disk or the memory of this machine is at fault", etcdfile.ErrDamaged, c.StateHash, c.Index, c.Term,
-			sum, g.at.Index, g.at.Term)
+			sum, e.at.Index, e.at.Term)
 	}
 	return c, nil
 }
 
 // commit gives the directory to etcd (steps 3 to 5).
-func (g *etcdConversion) commit() error {
-	if err := g.placeFiles(); err != nil {
+func (e *etcdConversion) commit() error {
+	if err := e.placeFiles(); err != nil {
 		return err
 	}
-	if err := files.RenameDurably(g.Files, g.memberPath(formatFile), g.memberPath(convertedFile)); err != nil {
+	if err := files.RenameDurably(e.Files, e.memberPath(formatFile), e.memberPath(convertedFile)); err != nil {
 		return err
 	}
-	return g.finishConversion()
+	return e.finishConversion()
 }
 
 // placeFiles moves the files of buildFiles to member/snap (step 3).
-func (g *etcdConversion) placeFiles() error {
-	target := g.memberPath(snapDir)
-	if g.has(snapDir) {
+func (e *etcdConversion) placeFiles() error {
+	target := e.memberPath(snapDir)
+	if e.has(snapDir) {
 		// It is left from a takeover (stopEtcd35), or from an etcd that has tried to start. There
 		// is no database in it, because prepare renames member/snap if it has one.
-		if _, err := g.renameEtcdFiles(); err != nil {
+		if _, err := e.renameEtcdFiles(); err != nil {
 			return err
 		}
 	}
-	return files.RenameDurably(g.Files, g.buildDir(), target)
+	return files.RenameDurably(e.Files, e.buildDir(), target)
 }
 
 // countingSnapshot reports how many bytes were read from a snapshot. Only one goroutine may read.

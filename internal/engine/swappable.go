@@ -77,82 +77,82 @@ func newRefCounted(eng Engine, o Observer) *refCounted {
 
 // acquireCurrent returns the current engine, which stays open until release. If that engine is
 // replaced and loses its last user meanwhile, acquireCurrent retries with the new one.
-func (e *Swappable) acquireCurrent() *refCounted {
+func (s *Swappable) acquireCurrent() *refCounted {
 	for {
-		h := e.current.Load()
+		h := s.current.Load()
 		if n := h.refs.Load(); n > 0 && h.refs.CompareAndSwap(n, n+1) {
 			return h
 		}
 	}
 }
 
-func (h *refCounted) release() {
-	if h.refs.Add(-1) == 0 {
-		close(h.unused)
+func (c *refCounted) release() {
+	if c.refs.Add(-1) == 0 {
+		close(c.unused)
 	}
 }
 
 // PinCurrent implements engine.Replaceable.
-func (e *Swappable) PinCurrent() (current Engine, release func()) {
-	h := e.acquireCurrent()
+func (s *Swappable) PinCurrent() (current Engine, release func()) {
+	h := s.acquireCurrent()
 	return h, sync.OnceFunc(h.release)
 }
 
 // Replace makes another engine the current one, and does not wait for the users of the previous
 // engine. closed is called when the previous engine was closed, with the error of Close.
-func (e *Swappable) Replace(next Engine, closed func(error)) {
+func (s *Swappable) Replace(next Engine, closed func(error)) {
 	// Publish the new engine before the old one is released. acquireCurrent spins while the current
 	// engine has no users.
-	old := e.current.Swap(newRefCounted(next, e.observer))
+	old := s.current.Swap(newRefCounted(next, s.observer))
 	old.release()
-	e.replaced.Go(func() {
+	s.replaced.Go(func() {
 		<-old.unused
 		closed(old.Close())
 	})
 }
 
 // Commit implements engine.Engine. The caller must not replace the engine meanwhile.
-func (e *Swappable) Commit(b *Batch) error {
-	h, begun := e.acquireCurrent(), time.Now()
+func (s *Swappable) Commit(b *Batch) error {
+	h, begun := s.acquireCurrent(), time.Now()
 	defer h.release()
 	err := h.Commit(b)
-	e.observer.Committed(time.Since(begun))
+	s.observer.Committed(time.Since(begun))
 	return err
 }
 
 // Get implements engine.Engine.
-func (e *Swappable) Get(key []byte) ([]byte, error) {
-	h := e.acquireCurrent()
+func (s *Swappable) Get(key []byte) ([]byte, error) {
+	h := s.acquireCurrent()
 	defer h.release()
 	return h.Get(key)
 }
 
 // Snapshot implements engine.Engine.
-func (e *Swappable) Snapshot() (Snapshot, error) {
-	h := e.acquireCurrent()
+func (s *Swappable) Snapshot() (Snapshot, error) {
+	h := s.acquireCurrent()
 	defer h.release()
 	return h.Snapshot()
 }
 
 // Snapshot implements engine.Engine. The snapshot is a further user of the engine. The caller must
 // be a user too, so that the engine is not closed meanwhile.
-func (h *refCounted) Snapshot() (Snapshot, error) {
-	sn, err := h.Engine.Snapshot()
+func (c *refCounted) Snapshot() (Snapshot, error) {
+	sn, err := c.Engine.Snapshot()
 	if err != nil {
 		return nil, err
 	}
 
-	h.refs.Add(1)
-	h.observer.SnapshotOpened()
+	c.refs.Add(1)
+	c.observer.SnapshotOpened()
 	return &snapshot{Snapshot: sn, release: sync.OnceFunc(func() {
-		h.observer.SnapshotClosed()
-		h.release()
+		c.observer.SnapshotClosed()
+		c.release()
 	})}, nil
 }
 
 // StableScan implements engine.StableScanner.
-func (h *refCounted) StableScan() bool {
-	stable, able := h.Engine.(StableScanner)
+func (c *refCounted) StableScan() bool {
+	stable, able := c.Engine.(StableScanner)
 	return able && stable.StableScan()
 }
 
@@ -170,22 +170,22 @@ func (s *snapshot) Close() error {
 }
 
 // Flush implements engine.Engine.
-func (e *Swappable) Flush() error {
-	h := e.acquireCurrent()
+func (s *Swappable) Flush() error {
+	h := s.acquireCurrent()
 	defer h.release()
 	return h.Flush()
 }
 
 // GetDurable implements engine.Engine.
-func (e *Swappable) GetDurable(key []byte) ([]byte, error) {
-	h := e.acquireCurrent()
+func (s *Swappable) GetDurable(key []byte) ([]byte, error) {
+	h := s.acquireCurrent()
 	defer h.release()
 	return h.GetDurable(key)
 }
 
 // Stats implements engine.Engine.
-func (e *Swappable) Stats() Stats {
-	h := e.acquireCurrent()
+func (s *Swappable) Stats() Stats {
+	h := s.acquireCurrent()
 	defer h.release()
 	return h.Stats()
 }
@@ -194,8 +194,8 @@ func (e *Swappable) Stats() Stats {
 var errNoCompactor = errors.New("the engine reclaims space by itself")
 
 // Compact implements engine.Compactor.
-func (e *Swappable) Compact() error {
-	h := e.acquireCurrent()
+func (s *Swappable) Compact() error {
+	h := s.acquireCurrent()
 
 	// Release at once, so that a long compaction does not keep a replaced engine open. Closing the
 	// engine ends the compaction.
@@ -205,17 +205,17 @@ func (e *Swappable) Compact() error {
 	if !ok {
 		return errNoCompactor
 	}
-	defer e.observer.CompactionStarted()()
+	defer s.observer.CompactionStarted()()
 	return c.Compact()
 }
 
 // StableScan implements engine.StableScanner. The result does not change when the engine is
 // replaced, because a member has engines of one kind only.
-func (e *Swappable) StableScan() bool { return e.current.Load().StableScan() }
+func (s *Swappable) StableScan() bool { return s.current.Load().StableScan() }
 
 // Metrics implements engine.Monitored.
-func (e *Swappable) Metrics() []Metric {
-	h := e.acquireCurrent()
+func (s *Swappable) Metrics() []Metric {
+	h := s.acquireCurrent()
 	defer h.release()
 	if m, ok := h.Engine.(Monitored); ok {
 		return m.Metrics()
@@ -225,14 +225,14 @@ func (e *Swappable) Metrics() []Metric {
 
 // Close implements engine.Engine. It also waits until the engines that were replaced are unused and
 // closed.
-func (e *Swappable) Close() error {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	if e.mu.closed {
+func (s *Swappable) Close() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.mu.closed {
 		return ErrClosed
 	}
-	e.mu.closed = true
-	err := e.current.Load().Close()
-	e.replaced.Wait()
+	s.mu.closed = true
+	err := s.current.Load().Close()
+	s.replaced.Wait()
 	return err
 }

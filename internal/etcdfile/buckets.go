@@ -97,29 +97,29 @@ type fileSorter struct {
 
 // add accepts the next record, in the order of the engine's keys. The caller must call flush after
 // the last record.
-func (o *fileSorter) add(key, value []byte) error {
-	if len(o.held) > 0 && !bytes.HasPrefix(key, o.held[0].key[:keptKeyBytes]) {
-		if err := o.flush(); err != nil {
+func (s *fileSorter) add(key, value []byte) error {
+	if len(s.held) > 0 && !bytes.HasPrefix(key, s.held[0].key[:keptKeyBytes]) {
+		if err := s.flush(); err != nil {
 			return err
 		}
 	}
 
 	if len(key) < keptKeyBytes {
-		return o.fn(key, value)
+		return s.fn(key, value)
 	}
-	o.held = append(o.held, record{bytes.Clone(fileKey(key)), bytes.Clone(value)})
+	s.held = append(s.held, record{bytes.Clone(fileKey(key)), bytes.Clone(value)})
 	return nil
 }
 
 // flush sorts the buffered records and passes them to fn.
-func (o *fileSorter) flush() error {
-	slices.SortFunc(o.held, func(a, b record) int { return bytes.Compare(a.key, b.key) })
-	for _, r := range o.held {
-		if err := o.fn(r.key, r.value); err != nil {
+func (s *fileSorter) flush() error {
+	slices.SortFunc(s.held, func(a, b record) int { return bytes.Compare(a.key, b.key) })
+	for _, r := range s.held {
+		if err := s.fn(r.key, r.value); err != nil {
 			return err
 		}
 	}
-	o.held = nil
+	s.held = nil
 	return nil
 }
 

@@ -225,14 +225,14 @@ type progressReader struct {
 }
 
 // Read implements io.Reader.
-func (c *progressReader) Read(b []byte) (int, error) {
-	if err := c.ctx.Err(); err != nil {
+func (r *progressReader) Read(b []byte) (int, error) {
+	if err := r.ctx.Err(); err != nil {
 		return 0, err
 	}
-	n, err := c.r.Read(b)
-	c.n += int64(n)
-	if c.progress != nil {
-		c.progress(c.n)
+	n, err := r.r.Read(b)
+	r.n += int64(n)
+	if r.progress != nil {
+		r.progress(r.n)
 	}
 	return n, err
 }

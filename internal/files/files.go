@@ -271,47 +271,47 @@ func newUnnamed(fsys System, temporary string) (*PendingFile, error) {
 
 // Publish gives the file its final name, which no other file may have. The name is durable after
 // SyncDir.
-func (d *PendingFile) Publish(name string) error {
-	if d.unnamed == nil {
-		return d.fsys.Rename(d.temporary, name)
+func (f *PendingFile) Publish(name string) error {
+	if f.unnamed == nil {
+		return f.fsys.Rename(f.temporary, name)
 	}
-	if err := d.unnamed.Link(d.File, name); err != nil {
+	if err := f.unnamed.Link(f.File, name); err != nil {
 		return err
 	}
-	return d.syncNamed()
+	return f.syncNamed()
 }
 
 // Replace gives the file its final name, and replaces any other file with this name. The name is
 // durable after SyncDir.
-func (d *PendingFile) Replace(name string) error {
-	if d.unnamed == nil {
-		return d.fsys.Rename(d.temporary, name)
+func (f *PendingFile) Replace(name string) error {
+	if f.unnamed == nil {
+		return f.fsys.Rename(f.temporary, name)
 	}
 	// A link cannot replace a file, but a rename can. So the file gets its temporary name first.
-	if err := removeIfExists(d.fsys, d.temporary); err != nil {
+	if err := removeIfExists(f.fsys, f.temporary); err != nil {
 		return err
 	}
-	if err := d.unnamed.Link(d.File, d.temporary); err != nil {
+	if err := f.unnamed.Link(f.File, f.temporary); err != nil {
 		return err
 	}
 
-	if err := d.fsys.Rename(d.temporary, name); err != nil {
+	if err := f.fsys.Rename(f.temporary, name); err != nil {
 		return err
 	}
-	return d.syncNamed()
+	return f.syncNamed()
 }
 
 // syncNamed syncs a file again after it got its name. Btrfs needs this: if the file was synced only
 // before it had a name, it is empty after SyncDir and a power cut. On other file systems the
 // additional sync makes the following SyncDir faster.
-func (d *PendingFile) syncNamed() error { return d.Sync() }
+func (f *PendingFile) syncNamed() error { return f.Sync() }
 
 // Discard closes and removes a file that has no final name yet.
-func (d *PendingFile) Discard() error {
-	if d.unnamed != nil {
-		return d.Close()
+func (f *PendingFile) Discard() error {
+	if f.unnamed != nil {
+		return f.Close()
 	}
-	return errors.Join(d.fsys.Remove(d.temporary), d.Close())
+	return errors.Join(f.fsys.Remove(f.temporary), f.Close())
 }
 
 func removeIfExists(fsys System, name string) error {

@@ -85,11 +85,11 @@ type rootOnly struct {
 	root string
 }
 
-func (s rootOnly) SyncDir(name string) error {
-	if name == s.root {
+func (o rootOnly) SyncDir(name string) error {
+	if name == o.root {
 		return &os.PathError{Op: "sync", Path: name, Err: syscall.EINVAL}
 	}
-	return s.System.SyncDir(name)
+	return o.System.SyncDir(name)
 }
 
 func TestMkdirAllDurablyWithoutDirSync(t *testing.T) {

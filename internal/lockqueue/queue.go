@@ -30,25 +30,25 @@ type QueueKey struct {
 
 // ExistsCmp returns the condition that the key still exists. If Revision is 0, it is the condition
 // that there is no such key.
-func (p QueueKey) ExistsCmp() clientv3.Cmp {
-	return clientv3.Compare(clientv3.CreateRevision(p.Key), "=", p.Revision)
+func (k QueueKey) ExistsCmp() clientv3.Cmp {
+	return clientv3.Compare(clientv3.CreateRevision(k.Key), "=", k.Revision)
 }
 
 // Remove deletes the key and reports whether it existed.
-func (p QueueKey) Remove(ctx context.Context, client *Client) (found bool, err error) {
-	resp, err := client.Txn(ctx).If(p.ExistsCmp()).Then(clientv3.OpDelete(p.Key)).Commit()
+func (k QueueKey) Remove(ctx context.Context, client *Client) (found bool, err error) {
+	resp, err := client.Txn(ctx).If(k.ExistsCmp()).Then(clientv3.OpDelete(k.Key)).Commit()
 	return err == nil && resp.Succeeded, err
 }
 
 // AwaitFirst waits until no key below prefix is older than p. It returns the header of the response
 // that showed this. The error is ErrGone if p was deleted meanwhile.
-func (p QueueKey) AwaitFirst(ctx context.Context, client *Client, prefix string) (*pb.ResponseHeader, error) {
-	last := append(clientv3.WithLastCreate(), clientv3.WithMaxCreateRev(p.Revision-1), clientv3.WithKeysOnly())
+func (k QueueKey) AwaitFirst(ctx context.Context, client *Client, prefix string) (*pb.ResponseHeader, error) {
+	last := append(clientv3.WithLastCreate(), clientv3.WithMaxCreateRev(k.Revision-1), clientv3.WithKeysOnly())
 	watches := NewWatches(client)
 
 	for {
 		resp, err := Retry(ctx, func() (*clientv3.TxnResponse, error) {
-			return client.Txn(ctx).If(p.ExistsCmp()).Then(clientv3.OpGet(prefix, last...)).Commit()
+			return client.Txn(ctx).If(k.ExistsCmp()).Then(clientv3.OpGet(prefix, last...)).Commit()
 		})
 		if err != nil {
 			return nil, err

@@ -173,14 +173,14 @@ func (w *Watches) nextStream() *stream {
 // Check returns the reason why the watch has ended, or nil if it continues. response and ok are the
 // results of a receive from Responses. The error is ErrReread if the watch has lasted long enough
 // or its revision was compacted.
-func (o *Watch) Check(response clientv3.WatchResponse, ok bool) error {
+func (w *Watch) Check(response clientv3.WatchResponse, ok bool) error {
 	switch err := response.Err(); {
-	case errors.Is(context.Cause(o.ctx), ErrReread), errors.Is(err, rpctypes.ErrCompacted):
+	case errors.Is(context.Cause(w.ctx), ErrReread), errors.Is(err, rpctypes.ErrCompacted):
 		return ErrReread
 	case ok:
 		return err
-	case o.ctx.Err() != nil:
-		return o.ctx.Err()
+	case w.ctx.Err() != nil:
+		return w.ctx.Err()
 	}
 	return errClosed // only a closed client ends a watch without an error
 }

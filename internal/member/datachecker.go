@@ -262,16 +262,16 @@ type hashMismatch struct {
 	members map[uint32][]uint64 // sorted member IDs by checksum
 }
 
-func (f hashMismatch) equal(g hashMismatch) bool {
-	return f.hash == g.hash && maps.EqualFunc(f.members, g.members, slices.Equal[[]uint64])
+func (m hashMismatch) equal(g hashMismatch) bool {
+	return m.hash == g.hash && maps.EqualFunc(m.members, g.members, slices.Equal[[]uint64])
 }
 
 // suspectIDs returns the members whose checksum differs from that of the majority. If no checksum
 // has a majority of the cluster's members, the corrupt ones cannot be identified. suspectIDs then
 // returns only the ID 0.
-func (f hashMismatch) suspectIDs(clusterSize int) (ids []uint64) {
+func (m hashMismatch) suspectIDs(clusterSize int) (ids []uint64) {
 	majority, found := uint32(0), false
-	for sum, group := range f.members {
+	for sum, group := range m.members {
 		if len(group) >= clusterSize/2+1 {
 			majority, found = sum, true
 		}
@@ -280,7 +280,7 @@ func (f hashMismatch) suspectIDs(clusterSize int) (ids []uint64) {
 		return []uint64{0}
 	}
 
-	for sum, group := range f.members {
+	for sum, group := range m.members {
 		if sum != majority {
 			ids = append(ids, group...)
 		}

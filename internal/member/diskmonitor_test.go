@@ -35,36 +35,36 @@ type fullDisks struct {
 	lines    *observer.ObservedLogs
 }
 
-func (c *fullDisks) Status() consensus.Status {
-	c.Lock()
-	defer c.Unlock()
-	return c.status
+func (d *fullDisks) Status() consensus.Status {
+	d.Lock()
+	defer d.Unlock()
+	return d.status
 }
 
-func (c *fullDisks) SetDiskFull(full, _ bool) {
-	c.Lock()
-	defer c.Unlock()
-	c.halted = full
+func (d *fullDisks) SetDiskFull(full, _ bool) {
+	d.Lock()
+	defer d.Unlock()
+	d.halted = full
 }
 
 func (*fullDisks) SetFullVoters([]uint64) {}
 
-func (c *fullDisks) HandOver(to []uint64) {
-	c.Lock()
-	defer c.Unlock()
-	c.handedTo = append(c.handedTo, to)
+func (d *fullDisks) HandOver(to []uint64) {
+	d.Lock()
+	defer d.Unlock()
+	d.handedTo = append(d.handedTo, to)
 }
 
-func (c *fullDisks) readSpace() (datadir.Space, error) {
-	c.Lock()
-	defer c.Unlock()
-	return c.space, c.err
+func (d *fullDisks) readSpace() (datadir.Space, error) {
+	d.Lock()
+	defer d.Unlock()
+	return d.space, d.err
 }
 
-func (c *fullDisks) requestFlush() {
-	c.Lock()
-	defer c.Unlock()
-	c.flushes++
+func (d *fullDisks) requestFlush() {
+	d.Lock()
+	defer d.Unlock()
+	d.flushes++
 }
 
 func newFakeCluster() (*fullDisks, *DiskMonitor) {
@@ -93,7 +93,7 @@ func newFakeCluster() (*fullDisks, *DiskMonitor) {
 	})
 }
 
-func (c *fullDisks) said(text string) int { return c.lines.FilterMessageSnippet(text).Len() }
+func (d *fullDisks) said(text string) int { return d.lines.FilterMessageSnippet(text).Len() }
 
 func TestMonitor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

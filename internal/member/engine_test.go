@@ -91,8 +91,8 @@ type flushCounter struct {
 	flushes atomic.Int32
 }
 
-func (e *flushCounter) Flush() error                      { e.flushes.Add(1); return nil }
-func (e *flushCounter) GetDurable([]byte) ([]byte, error) { return nil, engine.ErrNotFound }
+func (c *flushCounter) Flush() error                      { c.flushes.Add(1); return nil }
+func (c *flushCounter) GetDurable([]byte) ([]byte, error) { return nil, engine.ErrNotFound }
 
 func TestFlushPolicy(t *testing.T) {
 	type note struct{ entries, bytes int }
@@ -212,22 +212,22 @@ func newIndexed(t *testing.T) *indexed {
 	return x
 }
 
-func (x *indexed) put(keys ...string) {
+func (i *indexed) put(keys ...string) {
 	var entries []state.Entry
 	for _, k := range keys {
 		entries = append(entries,
-			x.entry(&pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte(k), Value: make([]byte, 100)}}))
+			i.entry(&pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte(k), Value: make([]byte, 100)}}))
 	}
-	_, err := x.state.Apply(entries)
-	require.NoError(x.t, err)
+	_, err := i.state.Apply(entries)
+	require.NoError(i.t, err)
 }
 
-func (x *indexed) entry(r *pb.InternalRaftRequest) state.Entry {
-	x.index++
-	r.Header = &pb.RequestHeader{ID: x.index}
+func (i *indexed) entry(r *pb.InternalRaftRequest) state.Entry {
+	i.index++
+	r.Header = &pb.RequestHeader{ID: i.index}
 	b, err := proto.Marshal(r)
-	require.NoError(x.t, err)
-	return state.Entry{Index: x.index, Term: 1, Data: b}
+	require.NoError(i.t, err)
+	return state.Entry{Index: i.index, Term: 1, Data: b}
 }
 
 func TestKeyIndex(t *testing.T) {

@@ -64,15 +64,15 @@ func NewEvictor(s *state.State) *Evictor {
 }
 
 // Run evicts values until ctx ends.
-func (c *Evictor) Run(ctx context.Context) error {
-	Every(ctx, evictInterval, func(time.Time) { c.advance() })
+func (e *Evictor) Run(ctx context.Context) error {
+	Every(ctx, evictInterval, func(time.Time) { e.advance() })
 	return nil
 }
 
 // advance moves the hand by the number of keys that is due in an interval. If memory is low, it
 // evicts unused values until there is room, or until it has scanned maxScannedKeys.
-func (c *Evictor) advance() {
-	v := c.state.AcquireView()
+func (e *Evictor) advance() {
+	v := e.state.AcquireView()
 	defer v.Release()
 
 	resident, limit := v.KV.ResidentBytes()
@@ -80,30 +80,30 @@ func (c *Evictor) advance() {
 		return // the memory for values is not limited
 	}
 
-	bound := min(limit-limit/spareShare, c.boundByHeap(resident, limit))
+	bound := min(limit-limit/spareShare, e.boundByHeap(resident, limit))
 	switch {
 	case resident > bound:
 		for seen := 0; seen < maxScannedKeys && resident > bound; seen += lowMemoryKeys {
-			c.nextKey, _ = v.KV.EvictUnread(c.nextKey, lowMemoryKeys)
+			e.nextKey, _ = v.KV.EvictUnread(e.nextKey, lowMemoryKeys)
 			resident, _ = v.KV.ResidentBytes()
 		}
 	case resident > limit/restShare:
-		c.nextKey = v.KV.MarkUnread(c.nextKey, min(maxScannedKeys, int(v.KV.KeyCount()/roundSteps)+1))
+		e.nextKey = v.KV.MarkUnread(e.nextKey, min(maxScannedKeys, int(v.KV.KeyCount()/roundSteps)+1))
 	}
 }
 
 // boundByHeap returns how many bytes of values may stay in memory so that Go's memory limit leaves
 // room for garbage. resident is the size of the values in memory, and limit the memory for values.
 // The bound changes only after a garbage collection, which shows what earlier evictions have freed.
-func (c *Evictor) boundByHeap(resident, limit int64) int64 {
-	heap := c.readHeap()
-	if heap.Collections == c.collections {
-		return c.heapBound
+func (e *Evictor) boundByHeap(resident, limit int64) int64 {
+	heap := e.readHeap()
+	if heap.Collections == e.collections {
+		return e.heapBound
 	}
 
-	c.collections, c.heapBound = heap.Collections, math.MaxInt64
+	e.collections, e.heapBound = heap.Collections, math.MaxInt64
 	if heap.Live > heap.Limit-heap.Limit/garbageShare {
-		c.heapBound = max(resident-resident/heapStepShare, limit/minValuesShare)
+		e.heapBound = max(resident-resident/heapStepShare, limit/minValuesShare)
 	}
-	return c.heapBound
+	return e.heapBound
 }

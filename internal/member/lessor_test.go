@@ -27,10 +27,10 @@ type leaderOfLeases struct {
 	calls [][]int64
 }
 
-func (p *leaderOfLeases) Renew(ctx context.Context, _ membership.Member, ids []int64) ([]int64, error) {
-	p.mu.Lock()
-	p.calls = append(p.calls, slices.Clone(ids))
-	p.mu.Unlock()
+func (l *leaderOfLeases) Renew(ctx context.Context, _ membership.Member, ids []int64) ([]int64, error) {
+	l.mu.Lock()
+	l.calls = append(l.calls, slices.Clone(ids))
+	l.mu.Unlock()
 	select {
 	case <-time.After(100 * time.Millisecond):
 		return ids, nil

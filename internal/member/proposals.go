@@ -371,8 +371,8 @@ type callResult struct {
 }
 
 // Done implements request.ResultReceiver.
-func (p resultChan) Done(res request.Result, err error, _ *request.ResponseBatch) {
-	p <- callResult{res, err}
+func (c resultChan) Done(res request.Result, err error, _ *request.ResponseBatch) {
+	c <- callResult{res, err}
 }
 
 // pendingCalls holds the calls of this member by request ID. Consensus limits their number: each is

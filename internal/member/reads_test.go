@@ -24,20 +24,20 @@ type recordedRead struct {
 	deadline time.Time
 }
 
-func (h recordedRead) Deadline() time.Time { return h.deadline }
+func (r recordedRead) Deadline() time.Time { return r.deadline }
 
 type notes struct {
 	sync.Mutex
 	all []string
 }
 
-func (h recordedRead) Done(err error, _ *request.ResponseBatch) {
-	h.notes.Lock()
-	defer h.notes.Unlock()
+func (r recordedRead) Done(err error, _ *request.ResponseBatch) {
+	r.notes.Lock()
+	defer r.notes.Unlock()
 	if err != nil {
-		h.name += ": " + err.Error()
+		r.name += ": " + err.Error()
 	}
-	h.notes.all = append(h.notes.all, h.name)
+	r.notes.all = append(r.notes.all, r.name)
 }
 
 // neverHalted is DiskMonitor.Halted of a member whose disk has room.

@@ -87,47 +87,47 @@ func NewVersionMonitor(c VersionConfig) (*VersionMonitor, error) {
 
 // StorageVersion returns the version that etcd calls the storage version. It follows the cluster
 // version, and is empty at first.
-func (k *VersionMonitor) StorageVersion() string { return *k.storageVersion.Load() }
+func (vm *VersionMonitor) StorageVersion() string { return *vm.storageVersion.Load() }
 
 // Metric returns the metric of the cluster version.
-func (k *VersionMonitor) Metric() *prometheus.GaugeVec { return k.metric }
+func (vm *VersionMonitor) Metric() *prometheus.GaugeVec { return vm.metric }
 
 // MembersChanged makes Run check the members and the cluster version again. It does not block.
-func (k *VersionMonitor) MembersChanged() {
-	Wake(k.membersChanged)
+func (vm *VersionMonitor) MembersChanged() {
+	Wake(vm.membersChanged)
 }
 
 // checkDowngrade returns ErrDowngrade if this program is too old for the cluster version.
-func (k *VersionMonitor) checkDowngrade(cluster string) error {
-	if cluster != "" && !membership.VersionsCompatible(k.ServerVersion, cluster) {
+func (vm *VersionMonitor) checkDowngrade(cluster string) error {
+	if cluster != "" && !membership.VersionsCompatible(vm.ServerVersion, cluster) {
 		return fmt.Errorf("%w: this is %s, the cluster is %s; run a newer version, or downgrade the cluster first",
-			ErrDowngrade, k.ServerVersion, cluster)
+			ErrDowngrade, vm.ServerVersion, cluster)
 	}
 	return nil
 }
 
 // Run follows the cluster version until ctx ends, and decides it while this member leads. Error:
 // ErrDowngrade.
-func (k *VersionMonitor) Run(ctx context.Context) error {
+func (vm *VersionMonitor) Run(ctx context.Context) error {
 	ticker := time.NewTicker(VersionInterval)
 	defer ticker.Stop()
 
 	var downgrade <-chan time.Time
-	if k.DowngradeCheckInterval > 0 {
-		ticker := time.NewTicker(k.DowngradeCheckInterval)
+	if vm.DowngradeCheckInterval > 0 {
+		ticker := time.NewTicker(vm.DowngradeCheckInterval)
 		defer ticker.Stop()
 		downgrade = ticker.C
 	}
 
 	for {
-		changed := k.Consensus.LeaderChanged()
-		if err := k.applyClusterVersion(); err != nil {
+		changed := vm.Consensus.LeaderChanged()
+		if err := vm.applyClusterVersion(); err != nil {
 			return err
 		}
 
-		if k.Requests.IsLeader() {
-			k.proposeClusterVersion(ctx)
-			k.Lessor.UpdateAllDolmen(ctx, VersionInterval)
+		if vm.Requests.IsLeader() {
+			vm.proposeClusterVersion(ctx)
+			vm.Lessor.UpdateAllDolmen(ctx, VersionInterval)
 		}
 
 		select {
@@ -135,10 +135,10 @@ func (k *VersionMonitor) Run(ctx context.Context) error {
 			return nil
 		case <-changed:
 		case <-ticker.C:
-		case <-k.membersChanged:
+		case <-vm.membersChanged:
 		case <-downgrade:
-			if k.Requests.IsLeader() {
-				k.endDowngrade(ctx)
+			if vm.Requests.IsLeader() {
+				vm.endDowngrade(ctx)
 			}
 		}
 	}
@@ -147,42 +147,42 @@ func (k *VersionMonitor) Run(ctx context.Context) error {
 // applyClusterVersion adopts the cluster version in the state. It logs a change, and updates the
 // metric and etcd's storage version. It returns ErrDowngrade if this program is too old for the new
 // version.
-func (k *VersionMonitor) applyClusterVersion() error {
-	v := k.State.AcquireView()
+func (vm *VersionMonitor) applyClusterVersion() error {
+	v := vm.State.AcquireView()
 	defer v.Release()
 
-	if sealed := v.Members.Sealed(); sealed != k.sealed {
-		k.sealed = sealed
-		k.Logger.Info("the cluster is sealed: members of etcd can no longer join")
+	if sealed := v.Members.Sealed(); sealed != vm.sealed {
+		vm.sealed = sealed
+		vm.Logger.Info("the cluster is sealed: members of etcd can no longer join")
 	}
 
-	from, to := k.clusterVersion, v.Members.ClusterVersion()
+	from, to := vm.clusterVersion, v.Members.ClusterVersion()
 	if to == "" {
 		return nil
 	}
 	if from != to {
-		if err := k.checkDowngrade(to); err != nil {
+		if err := vm.checkDowngrade(to); err != nil {
 			return err
 		}
-		k.setClusterVersion(from, to)
+		vm.setClusterVersion(from, to)
 	}
 
-	storage := k.StorageVersion()
+	storage := vm.StorageVersion()
 	// MinVersion says nothing about the members, so it does not become the storage version.
 	if to == membership.MinVersion || storage == to {
 		return nil
 	}
 
 	if storage != "" {
-		k.Logger.Info("cluster version differs from storage version.", zap.String("cluster-version", to),
+		vm.Logger.Info("cluster version differs from storage version.", zap.String("cluster-version", to),
 			zap.String("storage-version", storage))
 	}
-	k.storageVersion.Store(&to)
-	k.Logger.Info("updated storage version", zap.String("new-storage-version", to))
+	vm.storageVersion.Store(&to)
+	vm.Logger.Info("updated storage version", zap.String("new-storage-version", to))
 
 	if d := v.Members.Downgrade(); d.Enabled {
-		k.Logger.Info("The server is ready to downgrade", zap.String("target-version", d.TargetVersion),
-			zap.String("server-version", k.ServerVersion))
+		vm.Logger.Info("The server is ready to downgrade", zap.String("target-version", d.TargetVersion),
+			zap.String("server-version", vm.ServerVersion))
 	}
 	return nil
 }
@@ -190,61 +190,62 @@ func (k *VersionMonitor) applyClusterVersion() error {
 // setClusterVersion logs a change of the cluster version and updates the metric, as etcd does.
 // After a downgrade it asks for a flush of the engine, in place of etcd's snapshot. from is empty
 // for the first version.
-func (k *VersionMonitor) setClusterVersion(from, to string) {
-	k.clusterVersion = to
+func (vm *VersionMonitor) setClusterVersion(from, to string) {
+	vm.clusterVersion = to
 	ids := []zap.Field{
-		zap.Stringer("cluster-id", types.ID(k.ClusterID)), zap.Stringer("local-member-id", types.ID(k.MemberID)),
+		zap.Stringer("cluster-id", types.ID(vm.ClusterID)), zap.Stringer("local-member-id", types.ID(vm.MemberID)),
 	}
 
 	if from == "" {
-		k.Logger.Info("set initial cluster version", append(ids, zap.String("cluster-version", version.Cluster(to)))...)
+		vm.Logger.Info("set initial cluster version",
+			append(ids, zap.String("cluster-version", version.Cluster(to)))...)
 	} else {
-		k.Logger.Info("updated cluster version",
+		vm.Logger.Info("updated cluster version",
 			append(ids, zap.String("from", version.Cluster(from)), zap.String("to", version.Cluster(to)))...)
-		k.metric.WithLabelValues(version.Cluster(from)).Set(0)
+		vm.metric.WithLabelValues(version.Cluster(from)).Set(0)
 	}
-	k.metric.WithLabelValues(version.Cluster(to)).Set(1)
+	vm.metric.WithLabelValues(version.Cluster(to)).Set(1)
 
 	if membership.VersionsCompatible(from, to) && from != "" { // to is older than from
-		k.Logger.Info("Cluster version downgrade detected, forcing snapshot",
+		vm.Logger.Info("Cluster version downgrade detected, forcing snapshot",
 			zap.String("prev-cluster-version", from), zap.String("new-cluster-version", to))
-		k.Flusher.RequestFlush()
+		vm.Flusher.RequestFlush()
 	}
 }
 
 // proposeClusterVersion proposes the newest version that all members support. If it fails, the next
 // tick retries it.
-func (k *VersionMonitor) proposeClusterVersion(ctx context.Context) {
-	members, err := k.readMembers(ctx)
+func (vm *VersionMonitor) proposeClusterVersion(ctx context.Context) {
+	members, err := vm.readMembers(ctx)
 	if err != nil {
 		return
 	}
 
-	next, err := members.NextVersion(k.serverVersions(ctx, members))
+	next, err := members.NextVersion(vm.serverVersions(ctx, members))
 	if err != nil {
-		k.Logger.Error("Failed to monitor cluster version", zap.Error(err))
+		vm.Logger.Error("Failed to monitor cluster version", zap.Error(err))
 	}
 	if next == "" {
 		return
 	}
 
 	if from := members.ClusterVersion(); from == "" {
-		k.Logger.Info("setting up initial cluster version using v3 API",
+		vm.Logger.Info("setting up initial cluster version using v3 API",
 			zap.String("cluster-version", version.Cluster(next)))
 	} else {
-		k.Logger.Info("updating cluster version using v3 API",
+		vm.Logger.Info("updating cluster version using v3 API",
 			zap.String("from", version.Cluster(from)), zap.String("to", version.Cluster(next)))
 	}
 
-	k.propose(ctx, "failed to update cluster version", &pb.InternalRaftRequest{
+	vm.propose(ctx, "failed to update cluster version", &pb.InternalRaftRequest{
 		ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: next},
 	})
 }
 
 // readMembers returns the current members. The read is linearizable, because a new leader may not
 // have applied the decisions of its predecessor yet.
-func (k *VersionMonitor) readMembers(ctx context.Context) (*membership.View, error) {
-	v, err := k.Requests.Read(ctx, true)
+func (vm *VersionMonitor) readMembers(ctx context.Context) (*membership.View, error) {
+	v, err := vm.Requests.Read(ctx, true)
 	if err != nil {
 		return nil, err
 	}
@@ -253,39 +254,40 @@ func (k *VersionMonitor) readMembers(ctx context.Context) (*membership.View, err
 }
 
 // endDowngrade ends a downgrade if all members run the older version.
-func (k *VersionMonitor) endDowngrade(ctx context.Context) {
-	members, err := k.readMembers(ctx)
-	if err != nil || !members.Downgrade().Enabled || !members.DowngradeComplete(k.serverVersions(ctx, members)) {
+func (vm *VersionMonitor) endDowngrade(ctx context.Context) {
+	members, err := vm.readMembers(ctx)
+	if err != nil || !members.Downgrade().Enabled || !members.DowngradeComplete(vm.serverVersions(ctx, members)) {
 		return
 	}
 
-	k.Logger.Info("the cluster has been downgraded", zap.String("cluster-version", members.Downgrade().TargetVersion))
-	k.propose(ctx, "failed to cancel downgrade", &pb.InternalRaftRequest{
+	vm.Logger.Info("the cluster has been downgraded", zap.String("cluster-version", members.Downgrade().TargetVersion))
+	vm.propose(ctx, "failed to cancel downgrade", &pb.InternalRaftRequest{
 		DowngradeInfoSet: &membershippb.DowngradeInfoSetRequest{},
 	})
 }
 
 // propose proposes a request and waits for it. If that fails, it logs the message failed, unless
 // the member is stopping.
-func (k *VersionMonitor) propose(ctx context.Context, failed string, req *pb.InternalRaftRequest) {
-	res, err := k.Requests.Propose(ctx, req)
+func (vm *VersionMonitor) propose(ctx context.Context, failed string, req *pb.InternalRaftRequest) {
+	res, err := vm.Requests.Propose(ctx, req)
 	if err := errors.Join(err, res.Err); err != nil && ctx.Err() == nil && !errors.Is(err, consensus.ErrStopped) {
-		k.Logger.Warn(failed, zap.Error(err))
+		vm.Logger.Warn(failed, zap.Error(err))
 	}
 }
 
 // serverVersions returns the server versions of all members, "" for a member that does not answer.
-func (k *VersionMonitor) serverVersions(ctx context.Context, members *membership.View) []string {
+func (vm *VersionMonitor) serverVersions(ctx context.Context, members *membership.View) []string {
 	ctx, cancel := context.WithTimeout(ctx, VersionInterval)
 	defer cancel()
 
 	var all []string
 	for _, m := range members.Members() {
-		server := k.ServerVersion
-		if m.ID != k.MemberID {
+		server := vm.ServerVersion
+		if m.ID != vm.MemberID {
 			var err error
-			if server, err = k.Peers.ServerVersion(ctx, m); err != nil {
-				k.Logger.Debug("a member does not report its version", zap.Stringer("remote-member-id", types.ID(m.ID)),
+			if server, err = vm.Peers.ServerVersion(ctx, m); err != nil {
+				vm.Logger.Debug("a member does not report its version",
+					zap.Stringer("remote-member-id", types.ID(m.ID)),
 					zap.Error(err))
 				server = ""
 			}

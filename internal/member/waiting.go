@@ -68,47 +68,47 @@ func newWatermark(reached uint64) *watermark {
 
 // Wait returns a channel that is closed once value is reached. cancel must be called when the
 // channel is not needed any more.
-func (p *watermark) Wait(value uint64) (reached <-chan struct{}, cancel func()) {
+func (wm *watermark) Wait(value uint64) (reached <-chan struct{}, cancel func()) {
 	w := &waiter{value: value, ch: make(chan struct{})}
 
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.mu.reached >= value {
+	wm.mu.Lock()
+	defer wm.mu.Unlock()
+	if wm.mu.reached >= value {
 		close(w.ch)
 		return w.ch, func() {}
 	}
 
-	heap.Push(&p.mu.waiting, w)
+	heap.Push(&wm.mu.waiting, w)
 	return w.ch, func() {
-		p.mu.Lock()
-		defer p.mu.Unlock()
+		wm.mu.Lock()
+		defer wm.mu.Unlock()
 		if w.heapIndex >= 0 {
-			heap.Remove(&p.mu.waiting, w.heapIndex)
+			heap.Remove(&wm.mu.waiting, w.heapIndex)
 		}
 	}
 }
 
 // Reached reports whether the number has reached a value.
-func (p *watermark) Reached(value uint64) bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.mu.reached >= value
+func (wm *watermark) Reached(value uint64) bool {
+	wm.mu.Lock()
+	defer wm.mu.Unlock()
+	return wm.mu.reached >= value
 }
 
 // Load returns the number.
-func (p *watermark) Load() uint64 {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.mu.reached
+func (wm *watermark) Load() uint64 {
+	wm.mu.Lock()
+	defer wm.mu.Unlock()
+	return wm.mu.reached
 }
 
 // Advance raises the number to value, if it is lower, and wakes the goroutines that waited for it.
-func (p *watermark) Advance(value uint64) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.mu.reached = max(p.mu.reached, value)
-	for len(p.mu.waiting) > 0 && p.mu.waiting[0].value <= p.mu.reached {
-		close(heap.Pop(&p.mu.waiting).(*waiter).ch)
+func (wm *watermark) Advance(value uint64) {
+	wm.mu.Lock()
+	defer wm.mu.Unlock()
+	wm.mu.reached = max(wm.mu.reached, value)
+	for len(wm.mu.waiting) > 0 && wm.mu.waiting[0].value <= wm.mu.reached {
+		close(heap.Pop(&wm.mu.waiting).(*waiter).ch)
 	}
 }
 
@@ -164,38 +164,38 @@ func withLazyTimeout(parent context.Context, d time.Duration) (ctx context.Conte
 }
 
 // end cancels the context, also if its timer is created later.
-func (p *lazyTimeout) end() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.mu.ended = true
-	if p.mu.cancel != nil {
-		p.mu.cancel()
+func (t *lazyTimeout) end() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.mu.ended = true
+	if t.mu.cancel != nil {
+		t.mu.cancel()
 	}
 }
 
 // startTimer returns the context with the timer. The first call creates it.
-func (p *lazyTimeout) startTimer() context.Context {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.mu.inner == nil {
-		p.mu.inner, p.mu.cancel = context.WithDeadline(p.Context, p.until)
-		if p.mu.ended {
-			p.mu.cancel()
+func (t *lazyTimeout) startTimer() context.Context {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.mu.inner == nil {
+		t.mu.inner, t.mu.cancel = context.WithDeadline(t.Context, t.until)
+		if t.mu.ended {
+			t.mu.cancel()
 		}
 	}
-	return p.mu.inner
+	return t.mu.inner
 }
 
 // Deadline implements context.Context.
-func (p *lazyTimeout) Deadline() (time.Time, bool) {
-	if d, ok := p.Context.Deadline(); ok && d.Before(p.until) {
+func (t *lazyTimeout) Deadline() (time.Time, bool) {
+	if d, ok := t.Context.Deadline(); ok && d.Before(t.until) {
 		return d, true
 	}
-	return p.until, true
+	return t.until, true
 }
 
 // Done implements context.Context.
-func (p *lazyTimeout) Done() <-chan struct{} { return p.startTimer().Done() }
+func (t *lazyTimeout) Done() <-chan struct{} { return t.startTimer().Done() }
 
 // Err implements context.Context.
-func (p *lazyTimeout) Err() error { return p.startTimer().Err() }
+func (t *lazyTimeout) Err() error { return t.startTimer().Err() }

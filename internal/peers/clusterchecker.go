@@ -53,22 +53,22 @@ func newClusterChecker(lg *zap.Logger, id, cluster uint64) *clusterChecker {
 // logDue reports whether the caller should log a request from or to a member of another cluster, or
 // should suppress the line because there was one shortly before. subject identifies the member and
 // the direction of the request.
-func (s *clusterChecker) logDue(subject string) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	now := s.now()
-	for other, at := range s.mu.logged {
+func (cc *clusterChecker) logDue(subject string) bool {
+	cc.mu.Lock()
+	defer cc.mu.Unlock()
+	now := cc.now()
+	for other, at := range cc.mu.logged {
 		if now.Sub(at) >= mismatchLogInterval {
-			delete(s.mu.logged, other)
+			delete(cc.mu.logged, other)
 		}
 	}
-	if _, found := s.mu.logged[subject]; !found && len(s.mu.logged) >= maxMismatchLogs {
+	if _, found := cc.mu.logged[subject]; !found && len(cc.mu.logged) >= maxMismatchLogs {
 		subject = "" // all further members share this one
 	}
-	if _, found := s.mu.logged[subject]; found {
+	if _, found := cc.mu.logged[subject]; found {
 		return false
 	}
-	s.mu.logged[subject] = now
+	cc.mu.logged[subject] = now
 	return true
 }
 
@@ -92,17 +92,17 @@ func isRaftRequest(r *http.Request) bool {
 // Otherwise the caller must serve the request. As in etcd, other requests are served for members of
 // all clusters. refuseMismatch only counts requests for checksums from another cluster, because
 // their handler refuses them itself.
-func (s *clusterChecker) refuseMismatch(w http.ResponseWriter, r *http.Request) (refused bool) {
+func (cc *clusterChecker) refuseMismatch(w http.ResponseWriter, r *http.Request) (refused bool) {
 	theirs, raft := r.Header.Get(ClusterHeader), isRaftRequest(r)
 	hash := r.URL.Path == hashPath && r.Method == http.MethodGet && theirs != ""
-	if theirs == s.cluster.String() || !raft && !hash {
+	if theirs == cc.cluster.String() || !raft && !hash {
 		return false
 	}
-	s.received.Add(1)
+	cc.received.Add(1)
 	from := r.Header.Get("X-Server-From")
-	if s.logDue("from " + from + theirs) {
-		s.lg.Warn("request cluster ID mismatch", zap.String("local-member-id", s.id.String()),
-			zap.String("local-member-cluster-id", s.cluster.String()), zap.String("remote-peer-server-name", from),
+	if cc.logDue("from " + from + theirs) {
+		cc.lg.Warn("request cluster ID mismatch", zap.String("local-member-id", cc.id.String()),
+			zap.String("local-member-cluster-id", cc.cluster.String()), zap.String("remote-peer-server-name", from),
 			zap.String("remote-peer-cluster-id", theirs), zap.String("remote-address", r.RemoteAddr),
 			zap.String("remote-peer-urls", r.Header.Get("X-PeerURLs")), zap.String("path", r.URL.Path),
 			zap.Duration("next-line-after", mismatchLogInterval), zap.String("advice", mismatchAdvice))
@@ -111,18 +111,18 @@ func (s *clusterChecker) refuseMismatch(w http.ResponseWriter, r *http.Request) 
 		return false
 	}
 	w.Header().Set("X-Server-Version", version.Version)
-	w.Header().Set(ClusterHeader, s.cluster.String())
+	w.Header().Set(ClusterHeader, cc.cluster.String())
 	http.Error(w, rafthttp.ErrClusterIDMismatch.Error(), http.StatusPreconditionFailed)
 	return true
 }
 
 // reportMismatch counts and logs that a member of the cluster theirs has answered a request of this
 // member, which belongs to another cluster.
-func (s *clusterChecker) reportMismatch(url, theirs string) {
-	s.sent.Add(1)
-	if s.logDue("at " + url + theirs) {
-		s.lg.Warn("refused a response from another cluster", zap.String("url", url),
-			zap.String("local-member-cluster-id", s.cluster.String()),
+func (cc *clusterChecker) reportMismatch(url, theirs string) {
+	cc.sent.Add(1)
+	if cc.logDue("at " + url + theirs) {
+		cc.lg.Warn("refused a response from another cluster", zap.String("url", url),
+			zap.String("local-member-cluster-id", cc.cluster.String()),
 			zap.String("remote-peer-cluster-id", theirs), zap.Duration("next-line-after", mismatchLogInterval),
 			zap.String("advice", mismatchAdvice))
 	}
@@ -136,8 +136,8 @@ const versionAdvice = "etcd 3.5 cannot be in one cluster with this program: stop
 // another cluster has refused, and reports these refusals in no other way. So the logger counts
 // these lines, and suppresses most of them. It also suppresses most lines about members of etcd
 // 3.5.
-func (s *clusterChecker) countingLogger() *zap.Logger {
-	return s.lg.WithOptions(zap.WrapCore(func(c zapcore.Core) zapcore.Core { return mismatchCore{c, s} }))
+func (cc *clusterChecker) countingLogger() *zap.Logger {
+	return cc.lg.WithOptions(zap.WrapCore(func(c zapcore.Core) zapcore.Core { return mismatchCore{c, cc} }))
 }
 
 // mismatchCore is the zapcore.Core of countingLogger.

@@ -160,13 +160,13 @@ type recentRefusals struct {
 }
 
 // add records a refusal, and reports whether it is new and must be logged.
-func (l *recentRefusals) add(refusal string, now time.Time) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if now.Sub(l.since) >= time.Minute || len(l.logged) >= maxRecentRefusals {
-		l.since, l.logged = now, map[string]bool{}
+func (r *recentRefusals) add(refusal string, now time.Time) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if now.Sub(r.since) >= time.Minute || len(r.logged) >= maxRecentRefusals {
+		r.since, r.logged = now, map[string]bool{}
 	}
-	isNew := !l.logged[refusal]
-	l.logged[refusal] = true
+	isNew := !r.logged[refusal]
+	r.logged[refusal] = true
 	return isNew
 }

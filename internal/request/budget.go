@@ -199,11 +199,11 @@ func (b *Budget) setSize(s *Reservation, n int64) *Reservation {
 	return s
 }
 
-func (s *Reservation) counter() *atomic.Int64 {
-	if s.isChunk {
-		return &s.budget.streamBytes
+func (r *Reservation) counter() *atomic.Int64 {
+	if r.isChunk {
+		return &r.budget.streamBytes
 	}
-	return &s.budget.unaryBytes
+	return &r.budget.unaryBytes
 }
 
 // recordRefusal counts a refused response, and wakes Run to look for slow clients. It also starts a
@@ -231,21 +231,21 @@ func (b *Budget) recordRefusal() {
 }
 
 // Bytes returns the size of the reservation.
-func (s *Reservation) Bytes() int64 {
-	if s == nil {
+func (r *Reservation) Bytes() int64 {
+	if r == nil {
 		return 0
 	}
-	return s.size.Load()
+	return r.size.Load()
 }
 
 // Release returns the reservation's bytes to the budget. Further calls do nothing.
-func (s *Reservation) Release() {
-	if s == nil {
+func (r *Reservation) Release() {
+	if r == nil {
 		return
 	}
-	s.budget.setSize(s, 0)
-	if s.delivered.Load() != 0 {
-		s.budget.deliveries.remove(s)
+	r.budget.setSize(r, 0)
+	if r.delivered.Load() != 0 {
+		r.budget.deliveries.remove(r)
 	}
 }
 
@@ -307,16 +307,16 @@ type delivery struct {
 
 // Deliver registers the response of a reservation when it is ready to be sent, so that Run can end
 // it if its client reads too slowly. Only the first call has an effect. It does not block.
-func (s *Reservation) Deliver(d Delivery) {
-	if s == nil || s.delivered.Load() != 0 {
+func (r *Reservation) Deliver(d Delivery) {
+	if r == nil || r.delivered.Load() != 0 {
 		return
 	}
 
-	all := &s.budget.deliveries
+	all := &r.budget.deliveries
 	all.mu.Lock()
 	defer all.mu.Unlock()
-	all.mu.list = append(all.mu.list, delivery{s, d})
-	s.delivered.Store(int64(len(all.mu.list)))
+	all.mu.list = append(all.mu.list, delivery{r, d})
+	r.delivered.Store(int64(len(all.mu.list)))
 }
 
 // remove removes the response of a reservation from the list, if it is there. The last response of
@@ -340,9 +340,9 @@ func (d *deliveries) remove(s *Reservation) {
 
 // EndDelivery undoes Deliver, because the response was sent. The memory stays reserved until
 // Release.
-func (s *Reservation) EndDelivery() {
-	if s != nil {
-		s.budget.deliveries.remove(s)
+func (r *Reservation) EndDelivery() {
+	if r != nil {
+		r.budget.deliveries.remove(r)
 	}
 }
 

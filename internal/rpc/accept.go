@@ -331,31 +331,31 @@ func NewTLSListener(
 	return l
 }
 
-func (l *TLSListener) run() {
-	defer close(l.ended)
-	l.err = l.acceptor.run(l.handshake)
+func (t *TLSListener) run() {
+	defer close(t.ended)
+	t.err = t.acceptor.run(t.handshake)
 }
 
-func (l *TLSListener) handshake(ctx context.Context, conn net.Conn) {
+func (t *TLSListener) handshake(ctx context.Context, conn net.Conn) {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
-	secure, err := l.certificates.Handshake(ctx, conn, tls.Server, l.cfg)
-	l.acceptor.untrackConn(conn)
+	secure, err := t.certificates.Handshake(ctx, conn, tls.Server, t.cfg)
+	t.acceptor.untrackConn(conn)
 	if err != nil {
-		l.reject(secure, err)
+		t.reject(secure, err)
 		return
 	}
-	if !l.ready.deliver(secure) {
+	if !t.ready.deliver(secure) {
 		_ = secure.NetConn().Close() // without TLS's close_notify, which could block until the client reads
 	}
 }
 
 // reject closes a connection whose handshake has failed and logs it with etcd's message.
-func (l *TLSListener) reject(conn *tls.Conn, err error) {
+func (t *TLSListener) reject(conn *tls.Conn, err error) {
 	defer func() { _ = conn.Close() }() // an error of closing has no consequence
-	log := l.lg.Warn
+	log := t.lg.Warn
 	if errors.Is(err, io.EOF) || errors.Is(err, net.ErrClosed) {
-		log = l.lg.Debug // the client has disconnected, or this server is stopping: not a certificate problem
+		log = t.lg.Debug // the client has disconnected, or this server is stopping: not a certificate problem
 	}
 	state := conn.ConnectionState()
 	fields := []zap.Field{
@@ -373,26 +373,26 @@ func (l *TLSListener) reject(conn *tls.Conn, err error) {
 		}
 		fields = append(fields, zap.Strings("ip-addresses", addresses), zap.Strings("dns-names", leaf.DNSNames))
 	}
-	log(l.rejectMessage, append(fields, certs.LogField(shown), zap.Error(err))...)
+	log(t.rejectMessage, append(fields, certs.LogField(shown), zap.Error(err))...)
 }
 
 // Accept implements net.Listener.
-func (l *TLSListener) Accept() (net.Conn, error) {
+func (t *TLSListener) Accept() (net.Conn, error) {
 	select {
-	case conn := <-l.ready.conns:
+	case conn := <-t.ready.conns:
 		return conn, nil
-	case <-l.ended:
-		return nil, l.err
+	case <-t.ended:
+		return nil, t.err
 	}
 }
 
 // Close implements net.Listener. Connections that have been accepted stay open.
-func (l *TLSListener) Close() error {
-	err := l.acceptor.close()
-	_ = l.ready.Close() // always nil
-	<-l.ended
+func (t *TLSListener) Close() error {
+	err := t.acceptor.close()
+	_ = t.ready.Close() // always nil
+	<-t.ended
 	return err
 }
 
 // Addr implements net.Listener.
-func (l *TLSListener) Addr() net.Addr { return l.ready.Addr() }
+func (t *TLSListener) Addr() net.Addr { return t.ready.Addr() }

@@ -115,15 +115,15 @@ type reservedBuffer struct {
 
 // Get implements mem.BufferPool. It allocates the buffer: another one of this size is seldom needed
 // soon.
-func (l *reservedBuffer) Get(size int) *[]byte {
+func (r *reservedBuffer) Get(size int) *[]byte {
 	b := make([]byte, size)
 	return &b
 }
 
 // Put implements mem.BufferPool.
-func (l *reservedBuffer) Put(*[]byte) {
-	l.cleanup.Stop()
-	l.reservation.Release()
+func (r *reservedBuffer) Put(*[]byte) {
+	r.cleanup.Stop()
+	r.reservation.Release()
 }
 
 func newReservedBuffer(r *request.Reservation) *reservedBuffer {
@@ -167,7 +167,7 @@ func (listenerCredentials) Info() credentials.ProtocolInfo {
 func (listenerCredentials) OverrideServerName(string) error { return nil }
 
 // Clone implements credentials.TransportCredentials.
-func (h listenerCredentials) Clone() credentials.TransportCredentials { return h }
+func (c listenerCredentials) Clone() credentials.TransportCredentials { return c }
 
 var errNoHTTP2 = errors.New("rpc: the client did not choose h2 in its TLS handshake")
 

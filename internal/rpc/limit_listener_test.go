@@ -28,7 +28,7 @@ type addressedConn struct {
 	addr string
 }
 
-func (f addressedConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP(f.addr), Port: 1} }
+func (c addressedConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP(c.addr), Port: 1} }
 
 // limitFixture is a LimitListener in a synctest bubble, with the connections that it accepts.
 type limitFixture struct {
@@ -38,16 +38,16 @@ type limitFixture struct {
 }
 
 // connect returns both ends of a new connection from an address.
-func (g limitFixture) connect(addr string) (client, server net.Conn) {
+func (f limitFixture) connect(addr string) (client, server net.Conn) {
 	client, server = net.Pipe()
-	go func() { g.pipes.conns <- addressedConn{server, addr} }()
-	server, err := g.Accept()
-	require.NoError(g.t, err)
+	go func() { f.pipes.conns <- addressedConn{server, addr} }()
+	server, err := f.Accept()
+	require.NoError(f.t, err)
 	return client, server
 }
 
 // open reports whether the client's end of a connection is still open.
-func (g limitFixture) open(client net.Conn) bool {
+func (f limitFixture) open(client net.Conn) bool {
 	if client.SetReadDeadline(time.Now().Add(time.Second)) != nil {
 		return false // the error of a pipe whose other end is closed
 	}

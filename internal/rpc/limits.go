@@ -215,42 +215,42 @@ func (s *Server) throttleStream(ss grpc.ServerStream, method string) grpc.Server
 	return &throttledStream{ServerStream: ss, srv: s}
 }
 
-func (p *throttledStream) trySender() func(Marshaler) bool { return TrySender(p.ServerStream) }
+func (s *throttledStream) trySender() func(Marshaler) bool { return TrySender(s.ServerStream) }
 
 // nextDelay counts a message and returns 0, or returns the time after which to try again.
-func (p *throttledStream) nextDelay(now time.Time) time.Duration {
-	most := p.srv.cfg.Live.Load().ClientLimits[limit.Requests]
-	if most == 0 || !p.opened {
-		p.opened = true
+func (s *throttledStream) nextDelay(now time.Time) time.Duration {
+	most := s.srv.cfg.Live.Load().ClientLimits[limit.Requests]
+	if most == 0 || !s.opened {
+		s.opened = true
 		return 0
 	}
-	if p.client == "" {
-		p.client = ClientID(CallMetadataOf(p.Context()), p.srv.cfg.User)
+	if s.client == "" {
+		s.client = ClientID(CallMetadataOf(s.Context()), s.srv.cfg.User)
 	}
-	return p.srv.cfg.Clients.Messages.AllowOrDelay(p.client, now, most)
+	return s.srv.cfg.Clients.Messages.AllowOrDelay(s.client, now, most)
 }
 
 // RecvMsg implements grpc.ServerStream. While the client is above its limit, it delays the message.
-func (p *throttledStream) RecvMsg(v any) error {
-	if err := p.ServerStream.RecvMsg(v); err != nil {
+func (s *throttledStream) RecvMsg(v any) error {
+	if err := s.ServerStream.RecvMsg(v); err != nil {
 		return err
 	}
 	slowed := false
 	for {
-		wait := p.nextDelay(time.Now())
+		wait := s.nextDelay(time.Now())
 		if wait == 0 {
 			return nil
 		}
 		if !slowed { // a delayed message counts as one refusal, however long it waits
 			slowed = true
-			p.srv.cfg.Clients.CountRefusal(limit.Requests, p.client)
+			s.srv.cfg.Clients.CountRefusal(limit.Requests, s.client)
 		}
 		timer := time.NewTimer(wait)
 		select {
 		case <-timer.C:
-		case <-p.Context().Done():
+		case <-s.Context().Done():
 			timer.Stop()
-			return status.FromContextError(p.Context().Err()).Err()
+			return status.FromContextError(s.Context().Err()).Err()
 		}
 	}
 }

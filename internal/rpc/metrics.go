@@ -172,18 +172,18 @@ func newCallMetrics(extensive bool) *callMetrics {
 	return t
 }
 
-func (t *callMetrics) collectors() []prometheus.Collector {
-	all := []prometheus.Collector{t.started, t.handled, t.received, t.sent}
-	if t.latency != nil {
-		all = append(all, t.latency)
+func (m *callMetrics) collectors() []prometheus.Collector {
+	all := []prometheus.Collector{m.started, m.handled, m.received, m.sent}
+	if m.latency != nil {
+		all = append(all, m.latency)
 	}
 	return all
 }
 
 // addService adds the counters of a service's methods.
-func (t *callMetrics) addService(desc *grpc.ServiceDesc) {
+func (m *callMetrics) addService(desc *grpc.ServiceDesc) {
 	for i := range desc.Methods {
-		t.addMethod(desc.ServiceName, desc.Methods[i].MethodName, "unary")
+		m.addMethod(desc.ServiceName, desc.Methods[i].MethodName, "unary")
 	}
 	for i := range desc.Streams {
 		kind := "server_stream"
@@ -193,19 +193,19 @@ func (t *callMetrics) addService(desc *grpc.ServiceDesc) {
 		case s.ClientStreams:
 			kind = "client_stream"
 		}
-		t.addMethod(desc.ServiceName, desc.Streams[i].StreamName, kind)
+		m.addMethod(desc.ServiceName, desc.Streams[i].StreamName, kind)
 	}
 }
 
-func (t *callMetrics) addMethod(service, method, kind string) {
+func (m *callMetrics) addMethod(service, method, kind string) {
 	name := "/" + service + "/" + method
-	t.methods[name] = &methodMetrics{name: name, kind: kind, service: service, method: method, parent: t}
+	m.methods[name] = &methodMetrics{name: name, kind: kind, service: service, method: method, parent: m}
 }
 
 // createSeries creates the series of every method with value 0, so that rates exist from the first
 // scrape. As in etcd, locks and elections have theirs from their first use on.
-func (t *callMetrics) createSeries() {
-	for name, one := range t.methods {
+func (m *callMetrics) createSeries() {
+	for name, one := range m.methods {
 		if !strings.HasPrefix(name, "/v3lockpb.") && !strings.HasPrefix(name, "/v3electionpb.") {
 			one.once.Do(one.createSeries)
 		}

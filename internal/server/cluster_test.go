@@ -39,36 +39,36 @@ type fakePeers struct {
 	refusals []error // of Promote, one after the other; then it agrees
 }
 
-func (c *fakePeers) ActiveSince(uint64) time.Time { return c.since }
+func (p *fakePeers) ActiveSince(uint64) time.Time { return p.since }
 
-func (c *fakePeers) ServerVersion(context.Context, membership.Member) (string, error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.mu.version == "" {
+func (p *fakePeers) ServerVersion(context.Context, membership.Member) (string, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.mu.version == "" {
 		return "", errNoPeers
 	}
-	return c.mu.version, nil
+	return p.mu.version, nil
 }
 
 // RunsDolmen returns true until the test gives the peers a version: then they are members of etcd.
-func (c *fakePeers) RunsDolmen(_ context.Context, m membership.Member) (bool, error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.mu.version == "", nil
+func (p *fakePeers) RunsDolmen(_ context.Context, m membership.Member) (bool, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.mu.version == "", nil
 }
 
-func (c *fakePeers) setVersion(version string) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.mu.version = version
+func (p *fakePeers) setVersion(version string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.mu.version = version
 }
 
-func (c *fakePeers) Promote(
+func (p *fakePeers) Promote(
 	_ context.Context, leader membership.Member, _ uint64, _ auth.ForwardedCaller,
 ) ([]membership.Member, error) {
-	if len(c.refusals) > 0 {
-		err := c.refusals[0]
-		c.refusals = c.refusals[1:]
+	if len(p.refusals) > 0 {
+		err := p.refusals[0]
+		p.refusals = p.refusals[1:]
 		return nil, err
 	}
 	return []membership.Member{leader}, nil
@@ -78,11 +78,11 @@ func (*fakePeers) ReportDisk(context.Context, membership.Member, member.DiskRepo
 	return member.DiskReport{}, errNoPeers
 }
 
-func (c *fakePeers) Renew(context.Context, membership.Member, []int64) ([]int64, error) {
+func (p *fakePeers) Renew(context.Context, membership.Member, []int64) ([]int64, error) {
 	return nil, errNoPeers
 }
 
-func (c *fakePeers) TimeToLive(context.Context, membership.Member, int64) (lease.TimeToLive, error) {
+func (p *fakePeers) TimeToLive(context.Context, membership.Member, int64) (lease.TimeToLive, error) {
 	return lease.TimeToLive{}, errNoPeers
 }
 

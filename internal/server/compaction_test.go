@@ -217,51 +217,51 @@ func (l *latencies) quantile(of []time.Duration, q float64) float64 {
 }
 
 // loadFor puts and reads for some time.
-func (m benched) loadFor(tb testing.TB, d time.Duration) latencies {
+func (b benched) loadFor(tb testing.TB, d time.Duration) latencies {
 	ctx, cancel := context.WithTimeout(tb.Context(), d)
 	defer cancel()
-	return m.load(tb, ctx)
+	return b.load(tb, ctx)
 }
 
 // loadWhileCompacting puts and reads until a compaction at the current revision has removed
 // everything, and says how many revisions that were.
-func (m benched) loadWhileCompacting(tb testing.TB) (latencies, int) {
-	before := m.state.AcquireView()
+func (b benched) loadWhileCompacting(tb testing.TB) (latencies, int) {
+	before := b.state.AcquireView()
 	revision := before.KV.CurrentRevision()
 	before.Release()
-	removed := m.removed(tb)
+	removed := b.removed(tb)
 	ctx, cancel := context.WithCancel(tb.Context())
 	defer cancel()
 	var compaction sync.WaitGroup
 	compaction.Go(func() {
 		defer cancel()
-		if err := m.Compact(tb.Context(), revision); err != nil {
+		if err := b.Compact(tb.Context(), revision); err != nil {
 			tb.Error(err)
 			return
 		}
-		if err := m.AwaitCompaction(tb.Context(), revision); err != nil {
+		if err := b.AwaitCompaction(tb.Context(), revision); err != nil {
 			tb.Error(err)
 		}
 	})
-	l := m.load(tb, ctx)
+	l := b.load(tb, ctx)
 	compaction.Wait()
-	return l, m.removed(tb) - removed
+	return l, b.removed(tb) - removed
 }
 
 // removed is how many revisions compactions have removed.
-func (m benched) removed(tb testing.TB) int {
-	return int(m.metric(tb, "etcd_debugging_mvcc_db_compaction_keys_total").GetCounter().GetValue())
+func (b benched) removed(tb testing.TB) int {
+	return int(b.metric(tb, "etcd_debugging_mvcc_db_compaction_keys_total").GetCounter().GetValue())
 }
 
-func (m benched) metric(tb testing.TB, name string) *dto.Metric {
-	families, err := m.Registry().Gather()
+func (b benched) metric(tb testing.TB, name string) *dto.Metric {
+	families, err := b.Registry().Gather()
 	require.NoError(tb, err)
 	i := slices.IndexFunc(families, func(f *dto.MetricFamily) bool { return f.GetName() == name })
 	require.NotEqual(tb, -1, i)
 	return families[i].GetMetric()[0]
 }
 
-func (m benched) load(tb testing.TB, ctx context.Context) latencies {
+func (b benched) load(tb testing.TB, ctx context.Context) latencies {
 	var (
 		parts [benchWriters + benchReaders]latencies
 		all   sync.WaitGroup
@@ -271,14 +271,14 @@ func (m benched) load(tb testing.TB, ctx context.Context) latencies {
 			for n := i * 17; n == i*17 || ctx.Err() == nil; n += 31 { // at least once, also on a busy machine
 				start := time.Now()
 				if i < benchWriters {
-					if _, err := m.Propose(tb.Context(), put(string(benchKey(n)), "value")); err != nil {
+					if _, err := b.Propose(tb.Context(), put(string(benchKey(n)), "value")); err != nil {
 						tb.Error(err)
 						return
 					}
 					parts[i].puts = append(parts[i].puts, time.Since(start))
 					continue
 				}
-				v := m.state.AcquireView()
+				v := b.state.AcquireView()
 				_, err := v.KV.Range(mvcc.RangeOptions{Key: benchKey(n), End: []byte{0}, Limit: benchPage})
 				v.Release()
 				if err != nil {

@@ -75,9 +75,9 @@ func newTestMonitor() *testMonitor {
 	return p
 }
 
-func (p *testMonitor) checkTimes(n int) {
+func (m *testMonitor) checkTimes(n int) {
 	for range n {
-		p.checkOnce()
+		m.checkOnce()
 	}
 }
 

@@ -136,7 +136,7 @@ func noGoroutines(t *testing.T) {
 // when the wait begins.
 type lateText struct{ atomic.Pointer[string] }
 
-func (s *lateText) String() string { return *s.Load() }
+func (l *lateText) String() string { return *l.Load() }
 
 func put(key, value string) *pb.InternalRaftRequest {
 	return &pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte(key), Value: []byte(value)}}

@@ -273,11 +273,11 @@ func writeNote(t *testing.T, log, dir string) {
 type keptNote struct{ files.System }
 
 // Remove implements files.System.
-func (f keptNote) Remove(name string) error {
+func (n keptNote) Remove(name string) error {
 	if filepath.Base(name) == restoreFile {
 		return errCutOff
 	}
-	return f.System.Remove(name)
+	return n.System.Remove(name)
 }
 
 // TestRestoreKeepsWholeMember: what fails once the member is in its place takes nothing away from

@@ -28,12 +28,12 @@ type manualContext struct {
 }
 
 // Done implements context.Context.
-func (d manualContext) Done() <-chan struct{} { return d.passed }
+func (c manualContext) Done() <-chan struct{} { return c.passed }
 
 // Err implements context.Context.
-func (d manualContext) Err() error {
+func (c manualContext) Err() error {
 	select {
-	case <-d.passed:
+	case <-c.passed:
 		return context.DeadlineExceeded
 	default:
 		return nil

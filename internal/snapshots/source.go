@@ -116,48 +116,48 @@ func newTransfer(now func() time.Time, eng engine.Engine, data io.Reader, releas
 }
 
 // Read implements io.Reader.
-func (o *transfer) Read(p []byte) (int, error) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if o.mu.closed != nil {
-		return 0, o.mu.closed
+func (t *transfer) Read(p []byte) (int, error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.mu.closed != nil {
+		return 0, t.mu.closed
 	}
-	n, err := o.data.Read(p)
-	o.mu.read = o.now()
+	n, err := t.data.Read(p)
+	t.mu.read = t.now()
 	return n, err
 }
 
 // Close implements io.Closer. Further calls do nothing.
-func (o *transfer) Close() error { return o.abort(os.ErrClosed) }
+func (t *transfer) Close() error { return t.abort(os.ErrClosed) }
 
 // abort closes the transfer. It waits for a read in progress. Later reads return reason.
-func (o *transfer) abort(reason error) error {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.abortLocked(reason)
+func (t *transfer) abort(reason error) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.abortLocked(reason)
 }
 
 // tryAbort aborts the transfer if nothing was read from it for the duration of timeout, and reports
 // whether it has aborted it. If timeout is 0, the last read does not matter. tryAbort does not
 // abort a transfer during a read. Such a read can take long, because it creates the data.
-func (o *transfer) tryAbort(reason error, now time.Time, timeout time.Duration) (aborted bool, err error) {
-	if !o.mu.TryLock() {
+func (t *transfer) tryAbort(reason error, now time.Time, timeout time.Duration) (aborted bool, err error) {
+	if !t.mu.TryLock() {
 		return false, nil
 	}
-	defer o.mu.Unlock()
-	if o.mu.closed != nil || timeout > 0 && now.Sub(o.mu.read) < timeout {
+	defer t.mu.Unlock()
+	if t.mu.closed != nil || timeout > 0 && now.Sub(t.mu.read) < timeout {
 		return false, nil
 	}
-	return true, o.abortLocked(reason)
+	return true, t.abortLocked(reason)
 }
 
-// abortLocked is abort for a caller that holds o.mu.
-func (o *transfer) abortLocked(reason error) error {
-	if o.mu.closed != nil {
+// abortLocked is abort for a caller that holds t.mu.
+func (t *transfer) abortLocked(reason error) error {
+	if t.mu.closed != nil {
 		return nil
 	}
-	o.mu.closed = reason
-	return o.release()
+	t.mu.closed = reason
+	return t.release()
 }
 
 // transfers is the set of open transfers. All of them must end before the engine is closed.
@@ -298,9 +298,9 @@ type contextReader struct {
 }
 
 // Read implements io.Reader.
-func (b *contextReader) Read(p []byte) (int, error) {
-	if err := b.ctx.Err(); err != nil {
+func (r *contextReader) Read(p []byte) (int, error) {
+	if err := r.ctx.Err(); err != nil {
 		return 0, err
 	}
-	return b.r.Read(p)
+	return r.r.Read(p)
 }

@@ -14,8 +14,8 @@ import (
 // slowReader is data of which each piece takes some work.
 type slowReader func()
 
-func (m slowReader) Read(p []byte) (int, error) {
-	m()
+func (r slowReader) Read(p []byte) (int, error) {
+	r()
 	return len(p), nil
 }
 

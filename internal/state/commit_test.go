@@ -21,11 +21,11 @@ type smallBatchEngine struct {
 	most int
 }
 
-func (n *smallBatchEngine) Commit(b *engine.Batch) error {
-	if b.ByteSize() > n.most {
+func (e *smallBatchEngine) Commit(b *engine.Batch) error {
+	if b.ByteSize() > e.most {
 		return fmt.Errorf("a batch of %d bytes", b.ByteSize())
 	}
-	return n.Engine.Commit(b)
+	return e.Engine.Commit(b)
 }
 
 // TestLargeTurns: entries that are small and store much are applied, however many come at once, and

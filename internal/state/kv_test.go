@@ -64,13 +64,13 @@ type recordingReader struct {
 	keys, bytes int
 }
 
-func (w *recordingReader) Range(o mvcc.RangeOptions) (mvcc.RangeResult, error) {
-	res, err := w.rangeReader.Range(o)
+func (r *recordingReader) Range(o mvcc.RangeOptions) (mvcc.RangeResult, error) {
+	res, err := r.rangeReader.Range(o)
 	bytes := 0
 	for _, kv := range res.KVs {
 		bytes += len(kv)
 	}
-	w.keys, w.bytes = max(w.keys, len(res.KVs)), max(w.bytes, bytes)
+	r.keys, r.bytes = max(r.keys, len(res.KVs)), max(r.bytes, bytes)
 	return res, err
 }
 

@@ -405,11 +405,11 @@ type views struct {
 // may publish another view between loading and pinning. It may then have seen no reader of the old
 // view, and not retired it. So acquire checks that the pinned view is still the newest, and retries
 // otherwise.
-func (l *views) acquire() *View {
+func (vs *views) acquire() *View {
 	for {
-		v := l.newest.Load()
+		v := vs.newest.Load()
 		v.pins.Add(1)
-		if l.newest.Load() == v {
+		if vs.newest.Load() == v {
 			return v
 		}
 		v.Release()
@@ -418,29 +418,29 @@ func (l *views) acquire() *View {
 
 // publish replaces the newest view. It adds the old one to retired if it has readers, and removes
 // those that have none any more.
-func (l *views) publish(v *View) {
+func (vs *views) publish(v *View) {
 	// Swap before reading pins. A reader that pins the old view later notices the swap and retries,
 	// see acquire.
-	old := l.newest.Swap(v)
-	l.retired = slices.DeleteFunc(l.retired, func(r *View) bool { return r.pins.Load() == 0 })
+	old := vs.newest.Swap(v)
+	vs.retired = slices.DeleteFunc(vs.retired, func(r *View) bool { return r.pins.Load() == 0 })
 	if old != nil && old.pins.Load() != 0 {
-		l.retired = append(l.retired, old)
+		vs.retired = append(vs.retired, old)
 	}
-	l.retiredCount.Store(int64(len(l.retired)))
+	vs.retiredCount.Store(int64(len(vs.retired)))
 }
 
-func (l *views) forgetRetired() {
-	clear(l.retired)
-	l.retired = l.retired[:0]
-	l.retiredCount.Store(0)
+func (vs *views) forgetRetired() {
+	clear(vs.retired)
+	vs.retired = vs.retired[:0]
+	vs.retiredCount.Store(0)
 }
 
 // oldestReadable returns the oldest revision that a reader of any view may still request.
 // Compactions must not remove data from there on. A view does not learn of compactions that follow
 // it, so its readers may request older revisions than those of the newest view.
-func (l *views) oldestReadable() int64 {
-	oldest := l.newest.Load().KV.CompactedRevision()
-	for _, v := range l.retired {
+func (vs *views) oldestReadable() int64 {
+	oldest := vs.newest.Load().KV.CompactedRevision()
+	for _, v := range vs.retired {
 		if v.pins.Load() != 0 {
 			oldest = min(oldest, v.KV.CompactedRevision())
 		}
@@ -478,27 +478,27 @@ func pinEngine(eng engine.Engine) *pinnedEngine {
 
 // markReplaced records that the engine was replaced. views are all views of this engine that are
 // still in use.
-func (c *pinnedEngine) markReplaced(views []*View) {
-	c.mu.Lock()
-	c.mu.views = append(c.mu.views, views...)
-	c.mu.Unlock()
+func (e *pinnedEngine) markReplaced(views []*View) {
+	e.mu.Lock()
+	e.mu.views = append(e.mu.views, views...)
+	e.mu.Unlock()
 
 	// Set replaced before checking the pins. Either this check sees that the last reader has left,
 	// or that reader sees replaced and checks again in View.Release.
-	c.replaced.Store(true)
-	c.releaseIfUnused()
+	e.replaced.Store(true)
+	e.releaseIfUnused()
 }
 
 // releaseIfUnused releases the engine if no view uses it any more.
-func (c *pinnedEngine) releaseIfUnused() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, v := range c.mu.views {
+func (e *pinnedEngine) releaseIfUnused() {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	for _, v := range e.mu.views {
 		if v.pins.Load() != 0 {
 			return
 		}
 	}
-	c.release()
+	e.release()
 }
 
 // Metrics counts the operations on keys since Open, as etcd's metrics do. etcd executes a
@@ -519,18 +519,18 @@ type stepCounts struct{ ranges, puts, deletes, putBytes int64 }
 
 // addStep adds the operations of a finished step to the metrics, and sets s to zero for the next
 // step. A transaction has two steps, see Metrics.
-func (w *Metrics) addStep(s *stepCounts) {
+func (m *Metrics) addStep(s *stepCounts) {
 	if s.ranges+s.puts+s.deletes > 1 {
-		w.Txns.Add(1)
+		m.Txns.Add(1)
 	}
 
-	w.Ranges.Add(s.ranges)
+	m.Ranges.Add(s.ranges)
 	if s.puts > 0 {
-		w.Puts.Add(s.puts)
-		w.PutBytes.Add(s.putBytes)
+		m.Puts.Add(s.puts)
+		m.PutBytes.Add(s.putBytes)
 	}
 	if s.deletes > 0 {
-		w.Deletes.Add(s.deletes)
+		m.Deletes.Add(s.deletes)
 	}
 
 	*s = stepCounts{}

@@ -47,9 +47,9 @@ func NewMetrics(values map[string]float64) Metrics {
 
 // Value returns the largest value of a metric among the series with these labels, given as names
 // and values. It is NaN if there is none.
-func (f Metrics) Value(name string, labels ...string) Number {
+func (m Metrics) Value(name string, labels ...string) Number {
 	largest := unknown
-	for _, series := range f[name].GetMetric() {
+	for _, series := range m[name].GetMetric() {
 		matches := true
 		for i := 0; i < len(labels); i += 2 {
 			matches = matches && labelOf(series, labels[i]) == labels[i+1]
@@ -264,19 +264,19 @@ func (c *Cluster) addListed(answers []Answer) {
 }
 
 // members returns the members that the metrics mention, without addresses. It returns nil for none.
-func (f Metrics) members() (list []*pb.Member) {
-	for _, series := range f["etcd_network_known_peers"].GetMetric() {
+func (m Metrics) members() (list []*pb.Member) {
+	for _, series := range m["etcd_network_known_peers"].GetMetric() {
 		text := labelOf(series, "Remote")
 		if id, err := types.IDFromString(text); err == nil && valueOf(series) > 0 {
-			list = append(list, &pb.Member{ID: uint64(id), Name: f.nameOf(text)})
+			list = append(list, &pb.Member{ID: uint64(id), Name: m.nameOf(text)})
 		}
 	}
 	return list
 }
 
 // nameOf returns the name that the metrics have for the member with an ID, "" if they have none.
-func (f Metrics) nameOf(id string) string {
-	for _, series := range f["dolmen_member_disk_level"].GetMetric() {
+func (m Metrics) nameOf(id string) string {
+	for _, series := range m["dolmen_member_disk_level"].GetMetric() {
 		if labelOf(series, "server_id") == id {
 			return labelOf(series, "name")
 		}

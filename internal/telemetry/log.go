@@ -128,17 +128,17 @@ type atLeast struct {
 	level zapcore.Level
 }
 
-func (c atLeast) Enabled(level zapcore.Level) bool { return level >= c.level && c.Core.Enabled(level) }
+func (l atLeast) Enabled(level zapcore.Level) bool { return level >= l.level && l.Core.Enabled(level) }
 
-func (c atLeast) With(fields []zapcore.Field) zapcore.Core {
-	return atLeast{c.Core.With(fields), c.level}
+func (l atLeast) With(fields []zapcore.Field) zapcore.Core {
+	return atLeast{l.Core.With(fields), l.level}
 }
 
-func (c atLeast) Check(entry zapcore.Entry, checked *zapcore.CheckedEntry) *zapcore.CheckedEntry {
-	if entry.Level < c.level {
+func (l atLeast) Check(entry zapcore.Entry, checked *zapcore.CheckedEntry) *zapcore.CheckedEntry {
+	if entry.Level < l.level {
 		return checked
 	}
-	return c.Core.Check(entry, checked)
+	return l.Core.Check(entry, checked)
 }
 
 // closeFiles closes the log files that were opened so far.

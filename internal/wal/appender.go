@@ -61,21 +61,21 @@ func newAppender(lg *zap.Logger, dir string, metadata []byte, last uint64, opts 
 // resume continues an existing log with the contents c. newest is its newest segment, which is
 // already locked. checkpoint is the index from which a restart reads the log. resume also locks all
 // other segments that a restart needs. It makes the log's end durable, see rewriteUnsynced.
-func (t *appender) resume(newest files.File, c *logContents, checkpoint uint64) error {
+func (a *appender) resume(newest files.File, c *logContents, checkpoint uint64) error {
 	all := c.walker.segments
-	t.segments, t.state = all[countReleasable(all, checkpoint+1):], c.state
-	for _, s := range t.segments[:len(t.segments)-1] {
-		f, err := lockSegment(t.fsys, filepath.Join(t.dir, s.name))
+	a.segments, a.state = all[countReleasable(all, checkpoint+1):], c.state
+	for _, s := range a.segments[:len(a.segments)-1] {
+		f, err := lockSegment(a.fsys, filepath.Join(a.dir, s.name))
 		if err != nil {
 			return errors.Join(err, newest.Close())
 		}
-		t.files = append(t.files, f)
+		a.files = append(a.files, f)
 	}
-	t.files = append(t.files, newest)
+	a.files = append(a.files, newest)
 
-	t.encoder.file, t.encoder.path, t.encoder.offset, t.encoder.crc = newest, c.end.path, c.end.offset, c.end.crc
-	t.encoder.size = c.end.size
-	return t.rewriteUnsynced(c.end)
+	a.encoder.file, a.encoder.path, a.encoder.offset, a.encoder.crc = newest, c.end.path, c.end.offset, c.end.crc
+	a.encoder.size = c.end.size
+	return a.rewriteUnsynced(c.end)
 }
 
 // rewriteUnsynced makes the records at the end of the log durable, before the member relies on
@@ -86,19 +86,19 @@ func (t *appender) resume(newest files.File, c *logContents, checkpoint uint64) 
 //
 // If a crash has left an incomplete record, rewriteUnsynced first cuts it off, and keeps a copy of
 // the segment.
-func (t *appender) rewriteUnsynced(e logEnd) error {
-	f := t.encoder.file
+func (a *appender) rewriteUnsynced(e logEnd) error {
+	f := a.encoder.file
 	if e.torn {
-		t.lg.Warn("cutting off the end of the raft log, which a crash has torn; nothing in it was acknowledged",
+		a.lg.Warn("cutting off the end of the raft log, which a crash has torn; nothing in it was acknowledged",
 			zap.String("path", e.path), zap.Int64("offset", e.offset), zap.String("copy", e.path+".broken"))
-		if err := t.ignoreNoSpace(t.copyTorn(e)); err != nil {
+		if err := a.ignoreNoSpace(a.copyTorn(e)); err != nil {
 			return fmt.Errorf("copy the torn end of the raft log: %w", err)
 		}
 		if err := f.Truncate(e.offset); err != nil {
-			return t.encoder.pathError("truncate", err)
+			return a.encoder.pathError("truncate", err)
 		}
-		if err := t.ignoreNoSpace(f.Preallocate(e.size)); err != nil {
-			return t.encoder.pathError("allocate", err)
+		if err := a.ignoreNoSpace(f.Preallocate(e.size)); err != nil {
+			return a.encoder.pathError("allocate", err)
 		}
 	}
 
@@ -106,31 +106,31 @@ func (t *appender) rewriteUnsynced(e logEnd) error {
 	for at := e.synced; at < e.offset; at += int64(len(buf)) {
 		buf = buf[:min(int64(len(buf)), e.offset-at)]
 		if _, err := f.ReadAt(buf, at); err != nil {
-			return t.encoder.pathError("read", err)
+			return a.encoder.pathError("read", err)
 		}
 		if _, err := f.WriteAt(buf, at); err != nil {
-			return t.encoder.pathError("write", err)
+			return a.encoder.pathError("write", err)
 		}
 	}
 
-	if t.noSync {
+	if a.noSync {
 		return nil
 	}
 	if err := f.Sync(); err != nil {
-		return t.encoder.pathError("fsync", err)
+		return a.encoder.pathError("fsync", err)
 	}
 
 	// The directory entries of the segment and of the log's directory may not be durable yet
 	// either.
-	return errors.Join(t.fsys.SyncDir(t.dir), files.SyncParent(t.fsys, t.dir))
+	return errors.Join(a.fsys.SyncDir(a.dir), files.SyncParent(a.fsys, a.dir))
 }
 
 // ignoreNoSpace logs an error that means a full volume, and returns nil for it. It returns other
 // errors unchanged. A member must start on a full volume, so that its operator can make room by
 // deleting keys.
-func (t *appender) ignoreNoSpace(err error) error {
+func (a *appender) ignoreNoSpace(err error) error {
 	if isNoSpace(err) {
-		t.lg.Warn("the disk has no room for a copy of the torn end of the raft log, or for the rest of the segment",
+		a.lg.Warn("the disk has no room for a copy of the torn end of the raft log, or for the rest of the segment",
 			zap.Error(err))
 		return nil
 	}
@@ -142,9 +142,9 @@ func isNoSpace(err error) bool {
 }
 
 // copyTorn copies the newest segment, with its torn end, to a file with the suffix ".broken".
-func (t *appender) copyTorn(e logEnd) error {
-	return files.WriteAtomic(t.fsys, e.path+".broken", func(w io.Writer) error {
-		_, err := io.Copy(w, io.NewSectionReader(t.encoder.file, 0, e.size))
+func (a *appender) copyTorn(e logEnd) error {
+	return files.WriteAtomic(a.fsys, e.path+".broken", func(w io.Writer) error {
+		_, err := io.Copy(w, io.NewSectionReader(a.encoder.file, 0, e.size))
 		return err
 	}, nil)
 }
@@ -152,68 +152,68 @@ func (t *appender) copyTorn(e logEnd) error {
 // appendEntries writes entries and a hard state, which may be nil or empty, and syncs them. If only
 // the commit index has changed, it does not sync but leaves the hard state in the buffer until the
 // next append. If the segment has reached its full size, appendEntries begins another one.
-func (t *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) error {
+func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 	hasState := hs.GetTerm() != 0 || hs.GetVote() != 0 || hs.GetCommit() != 0
 	if !hasState && len(ents) == 0 {
 		return nil
 	}
-	mustSync := len(ents) > 0 || hs.GetTerm() != t.state.GetTerm() || hs.GetVote() != t.state.GetVote()
+	mustSync := len(ents) > 0 || hs.GetTerm() != a.state.GetTerm() || hs.GetVote() != a.state.GetVote()
 
 	// The entries precede the hard state, so that a crash cannot leave a commit index without its
 	// entries. syncTracker relies on this order too.
-	newest, begin := &t.segments[len(t.segments)-1], t.encoder.offset
+	newest, begin := &a.segments[len(a.segments)-1], a.encoder.offset
 	for _, e := range ents {
-		if err := t.encoder.encodeEntry(e); err != nil {
+		if err := a.encoder.encodeEntry(e); err != nil {
 			return err
 		}
-		t.last = e.GetIndex()
-		newest.highest = max(newest.highest, t.last)
+		a.last = e.GetIndex()
+		newest.highest = max(newest.highest, a.last)
 	}
 	if hasState {
-		t.state = hs
-		if err := t.encoder.encodeMessage(stateType, hs); err != nil {
+		a.state = hs
+		if err := a.encoder.encodeMessage(stateType, hs); err != nil {
 			return err
 		}
 	}
 
 	switch {
-	case t.encoder.offset >= t.segmentBytes:
-		return t.cut(t.last+1, nil) // cut also syncs
+	case a.encoder.offset >= a.segmentBytes:
+		return a.cut(a.last+1, nil) // cut also syncs
 	case mustSync:
-		if err := t.encoder.flush(); err != nil {
+		if err := a.encoder.flush(); err != nil {
 			return err
 		}
-		if !t.noSync {
-			t.pipeline.noteGrowth(begin, t.encoder.offset, t.previous)
-			if err := t.encoder.writeZerosAhead(begin); err != nil {
+		if !a.noSync {
+			a.pipeline.noteGrowth(begin, a.encoder.offset, a.previous)
+			if err := a.encoder.writeZerosAhead(begin); err != nil {
 				return err
 			}
 		}
-		return t.sync()
+		return a.sync()
 	}
 	return nil
 }
 
 // writeCheckpoint writes and syncs a snapshot record for an entry that the log has. Before it,
 // writeCheckpoint writes the hard state hs if the log does not have its commit index yet.
-func (t *appender) writeCheckpoint(hs *raftpb.HardState, s *walpb.Snapshot) error {
-	if t.replacedAbove(s.GetIndex()) {
-		return t.installSnapshot(hs, s) // for etcd, the record must be in a new segment
+func (a *appender) writeCheckpoint(hs *raftpb.HardState, s *walpb.Snapshot) error {
+	if a.replacedAbove(s.GetIndex()) {
+		return a.installSnapshot(hs, s) // for etcd, the record must be in a new segment
 	}
 	if err := walpb.ValidateSnapshotForWrite(s); err != nil {
 		return err
 	}
 
 	// A reader ignores a checkpoint above the commit index, so the hard state comes first.
-	if hs.GetCommit() > t.state.GetCommit() {
-		if err := t.appendEntries(hs, nil); err != nil {
+	if hs.GetCommit() > a.state.GetCommit() {
+		if err := a.appendEntries(hs, nil); err != nil {
 			return err
 		}
 	}
-	if err := t.encoder.encodeMessage(snapshotType, s); err != nil {
+	if err := a.encoder.encodeMessage(snapshotType, s); err != nil {
 		return err
 	}
-	return t.sync()
+	return a.sync()
 }
 
 // replacedAbove reports whether etcd would read entries from the log that were replaced, if it
@@ -223,16 +223,16 @@ func (t *appender) writeCheckpoint(hs *raftpb.HardState, s *walpb.Snapshot) erro
 // storage/wal/util.go, v3.7.3). It ignores entries up to the snapshot's index, even if they have
 // replaced later ones. If the log has no entry after this index, the replaced entries would come
 // back.
-func (t *appender) replacedAbove(index uint64) bool {
-	if index < t.last { // the next entry replaces them for etcd too
+func (a *appender) replacedAbove(index uint64) bool {
+	if index < a.last { // the next entry replaces them for etcd too
 		return false
 	}
 
-	for i := len(t.segments) - 1; i >= 0; i-- {
-		if t.segments[i].highest > index {
+	for i := len(a.segments) - 1; i >= 0; i-- {
+		if a.segments[i].highest > index {
 			return true
 		}
-		if t.segments[i].first <= index {
+		if a.segments[i].first <= index {
 			return false
 		}
 	}
@@ -243,136 +243,136 @@ func (t *appender) replacedAbove(index uint64) bool {
 // must have the snapshot's index as committed. Etcd begins to read at this segment too, and so
 // ignores all earlier entries. If a crash comes before the segment has its name, the old log is
 // still valid.
-func (t *appender) installSnapshot(hs *raftpb.HardState, s *walpb.Snapshot) error {
+func (a *appender) installSnapshot(hs *raftpb.HardState, s *walpb.Snapshot) error {
 	if err := walpb.ValidateSnapshotForWrite(s); err != nil {
 		return err
 	}
-	t.state = hs
-	if err := t.cut(s.GetIndex(), s); err != nil {
+	a.state = hs
+	if err := a.cut(s.GetIndex(), s); err != nil {
 		return err
 	}
-	t.last = s.GetIndex()
+	a.last = s.GetIndex()
 	return nil
 }
 
 // sync writes the buffered records and makes them durable. It logs a warning if the disk is slow.
-func (t *appender) sync() error {
-	if err := t.encoder.flush(); err != nil {
+func (a *appender) sync() error {
+	if err := a.encoder.flush(); err != nil {
 		return err
 	}
-	if t.noSync {
+	if a.noSync {
 		return nil
 	}
 
 	start := time.Now()
-	err := t.encoder.file.SyncData()
+	err := a.encoder.file.SyncData()
 	took := time.Since(start)
-	t.encoder.metrics.syncSeconds.Observe(took.Seconds())
+	a.encoder.metrics.syncSeconds.Observe(took.Seconds())
 	if took > slowSync {
-		t.lg.Warn("slow fdatasync", zap.Duration("took", took), zap.Duration("expected-duration", slowSync))
+		a.lg.Warn("slow fdatasync", zap.Duration("took", took), zap.Duration("expected-duration", slowSync))
 	}
 	if err != nil {
-		return t.encoder.pathError("fdatasync", err)
+		return a.encoder.pathError("fdatasync", err)
 	}
 	return nil
 }
 
 // cut ends the current segment and begins the next one. first is the index in the name of the new
 // segment. If s is not nil, the new segment begins with this snapshot record.
-func (t *appender) cut(first uint64, s *walpb.Snapshot) error {
-	if err := t.encoder.flush(); err != nil {
+func (a *appender) cut(first uint64, s *walpb.Snapshot) error {
+	if err := a.encoder.flush(); err != nil {
 		return err
 	}
-	if err := t.encoder.file.Truncate(t.encoder.offset); err != nil {
-		return t.encoder.pathError("truncate", err)
+	if err := a.encoder.file.Truncate(a.encoder.offset); err != nil {
+		return a.encoder.pathError("truncate", err)
 	}
 
 	// Only the last segment may end in a torn record, so this one must be durable before a newer
 	// one exists.
-	if err := t.sync(); err != nil {
+	if err := a.sync(); err != nil {
 		return err
 	}
 
-	return t.beginSegment(t.segments[len(t.segments)-1].seq+1, first, s)
+	return a.beginSegment(a.segments[len(a.segments)-1].seq+1, first, s)
 }
 
 // beginSegment begins a segment with this sequence number and first index. The file gets its name
 // only after its first records are durable. So a crash leaves either a complete beginning of the
 // segment or no segment.
-func (t *appender) beginSegment(seq, first uint64, s *walpb.Snapshot) error {
-	spare := t.pipeline.nextSegment()
+func (a *appender) beginSegment(seq, first uint64, s *walpb.Snapshot) error {
+	spare := a.pipeline.nextSegment()
 	if spare.err != nil {
 		return spare.err
 	}
 
 	file := spare.file
 	next := segment{seq: seq, first: first, name: segmentName(seq, first)}
-	t.segments, t.files = append(t.segments, next), append(t.files, file)
-	t.previous = t.encoder.path
-	t.encoder.file, t.encoder.path, t.encoder.offset = file, filepath.Join(t.dir, next.name), 0
-	t.encoder.size, t.encoder.zeroed = t.segmentBytes, spare.zeroed
+	a.segments, a.files = append(a.segments, next), append(a.files, file)
+	a.previous = a.encoder.path
+	a.encoder.file, a.encoder.path, a.encoder.offset = file, filepath.Join(a.dir, next.name), 0
+	a.encoder.size, a.encoder.zeroed = a.segmentBytes, spare.zeroed
 
-	if err := t.writeHead(s); err != nil {
+	if err := a.writeHead(s); err != nil {
 		return err
 	}
-	if err := file.Publish(t.encoder.path); err != nil {
+	if err := file.Publish(a.encoder.path); err != nil {
 		return err
 	}
 
 	// The new name is not durable until the directory is synced.
-	if !t.noSync {
-		if err := t.fsys.SyncDir(t.dir); err != nil {
-			return fmt.Errorf("sync %s: %w", t.dir, err)
+	if !a.noSync {
+		if err := a.fsys.SyncDir(a.dir); err != nil {
+			return fmt.Errorf("sync %s: %w", a.dir, err)
 		}
 	}
-	t.lg.Info("created a new WAL segment", zap.String("path", t.encoder.path))
+	a.lg.Info("created a new WAL segment", zap.String("path", a.encoder.path))
 	return nil
 }
 
 // writeHead writes and syncs the first records of a segment: the checksum of the log so far, the
 // metadata, and the hard state and the snapshot record if there are any.
-func (t *appender) writeHead(s *walpb.Snapshot) error {
-	if err := t.encoder.encodeChecksum(); err != nil {
+func (a *appender) writeHead(s *walpb.Snapshot) error {
+	if err := a.encoder.encodeChecksum(); err != nil {
 		return err
 	}
-	if err := t.encoder.encodeRecord(metadataType, t.metadata, nil); err != nil {
+	if err := a.encoder.encodeRecord(metadataType, a.metadata, nil); err != nil {
 		return err
 	}
 
-	if t.state != nil {
-		if err := t.encoder.encodeMessage(stateType, t.state); err != nil {
+	if a.state != nil {
+		if err := a.encoder.encodeMessage(stateType, a.state); err != nil {
 			return err
 		}
 	}
 	if s != nil {
-		if err := t.encoder.encodeMessage(snapshotType, s); err != nil {
+		if err := a.encoder.encodeMessage(snapshotType, s); err != nil {
 			return err
 		}
 	}
 
-	return t.sync()
+	return a.sync()
 }
 
 // releaseSegments unlocks the segments that a restart does not need because there is a checkpoint
 // at index. Only then can they be deleted.
-func (t *appender) releaseSegments(index uint64) error {
-	n := countReleasable(t.segments, index)
+func (a *appender) releaseSegments(index uint64) error {
+	n := countReleasable(a.segments, index)
 	var err error
-	for _, f := range t.files[:n] {
+	for _, f := range a.files[:n] {
 		err = errors.Join(err, f.Close())
 	}
-	t.segments, t.files = t.segments[n:], t.files[n:]
+	a.segments, a.files = a.segments[n:], a.files[n:]
 	return err
 }
 
 // close unlocks all segments. If write is set, it first writes and syncs the buffered data.
-func (t *appender) close(write bool) error {
-	t.pipeline.stop()
+func (a *appender) close(write bool) error {
+	a.pipeline.stop()
 	var err error
 	if write {
-		err = t.sync()
+		err = a.sync()
 	}
-	for _, f := range t.files {
+	for _, f := range a.files {
 		err = errors.Join(err, f.Close())
 	}
 	return err

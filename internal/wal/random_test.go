@@ -27,22 +27,22 @@ type logical struct {
 	vote  uint64
 }
 
-func (m logical) last() uint64 { return m.base.Index + uint64(len(m.terms)) }
+func (l logical) last() uint64 { return l.base.Index + uint64(len(l.terms)) }
 
-func (m logical) termOf(index uint64) uint64 {
-	if index <= m.base.Index {
-		return m.base.Term
+func (l logical) termOf(index uint64) uint64 {
+	if index <= l.base.Index {
+		return l.base.Term
 	}
-	return m.terms[index-m.base.Index-1]
+	return l.terms[index-l.base.Index-1]
 }
 
 // with returns the log after entries of a term from an index on.
-func (m logical) with(first uint64, n int, term uint64) logical {
-	m.terms = slices.Clone(m.terms[:first-1-m.base.Index])
+func (l logical) with(first uint64, n int, term uint64) logical {
+	l.terms = slices.Clone(l.terms[:first-1-l.base.Index])
 	for range n {
-		m.terms = append(m.terms, term)
+		l.terms = append(l.terms, term)
 	}
-	return m
+	return l
 }
 
 // randomMember makes random calls, as raft may, on a log whose disk fails and whose process ends at

@@ -322,129 +322,129 @@ type entryPos struct {
 
 // AddRecord adds the next record, in the order of Scan. It returns an error if the log lacks
 // entries before this one.
-func (h *LogicalLog) AddRecord(r Record) error {
+func (l *LogicalLog) AddRecord(r Record) error {
 	switch {
 	case r.Checkpoint != nil:
-		h.addCheckpoint(*r.Checkpoint)
+		l.addCheckpoint(*r.Checkpoint)
 	case r.HardState != nil:
-		h.setCommit(r.HardState.GetCommit())
+		l.setCommit(r.HardState.GetCommit())
 	case r.Entry != nil:
-		return h.addEntry(r.Entry.GetIndex(), entryPos{term: r.Entry.GetTerm()})
+		return l.addEntry(r.Entry.GetIndex(), entryPos{term: r.Entry.GetTerm()})
 	}
 	return nil
 }
 
 // LastIndex returns the index of the newest entry. If no entry follows an installed snapshot, it
 // returns the index of the snapshot.
-func (h *LogicalLog) LastIndex() uint64 { return h.last }
+func (l *LogicalLog) LastIndex() uint64 { return l.last }
 
 // FirstIndex returns the index of the oldest entry. It is above LastIndex if there is none.
-func (h *LogicalLog) FirstIndex() uint64 { return max(h.first, 1) }
+func (l *LogicalLog) FirstIndex() uint64 { return max(l.first, 1) }
 
 // Term returns the term of the entry at an index, false if it is not known. It is also known for
 // the entry before FirstIndex if the log begins with a checkpoint.
-func (h *LogicalLog) Term(index uint64) (uint64, bool) {
+func (l *LogicalLog) Term(index uint64) (uint64, bool) {
 	switch {
-	case h.first == 0:
+	case l.first == 0:
 		return 0, false
-	case index+1 == h.first:
-		return h.baseTerm, h.baseKnown
-	case index < h.first, index > h.last:
+	case index+1 == l.first:
+		return l.baseTerm, l.baseKnown
+	case index < l.first, index > l.last:
 		return 0, false
 	}
-	return h.entries[index-h.first].term, true
+	return l.entries[index-l.first].term, true
 }
 
 // addEntry adds an entry, which replaces all earlier entries from its index on. It returns an error
 // if the log lacks entries before this one.
-func (h *LogicalLog) addEntry(index uint64, e entryPos) error {
-	if p := h.pendingInstall; p != nil {
-		h.pendingInstall = nil
+func (l *LogicalLog) addEntry(index uint64, e entryPos) error {
+	if p := l.pendingInstall; p != nil {
+		l.pendingInstall = nil
 		if index == p.Index+1 && e.term >= p.Term { // the entry follows the snapshot, so the snapshot was installed
-			h.installSnapshot(*p)
+			l.installSnapshot(*p)
 		}
 	}
 
 	// After a checkpoint for the last entry, an entry may continue replaced ones: see the exception
 	// at LogicalLog.
-	continuesReplaced := h.lastCheckpointed && index-h.first <= uint64(len(h.entries))
+	continuesReplaced := l.lastCheckpointed && index-l.first <= uint64(len(l.entries))
 	switch {
 	case index == 0:
 		return errors.New("there is no entry 0")
-	case h.first == 0, index < h.first, !h.begun && index != h.last+1: // the log begins with this entry
-		h.first, h.entries, h.baseTerm, h.baseKnown = index, nil, 0, false
-	case index > h.last+1 && !continuesReplaced:
-		return fmt.Errorf("entries %d to %d are missing before it", h.last+1, index-1)
+	case l.first == 0, index < l.first, !l.begun && index != l.last+1: // the log begins with this entry
+		l.first, l.entries, l.baseTerm, l.baseKnown = index, nil, 0, false
+	case index > l.last+1 && !continuesReplaced:
+		return fmt.Errorf("entries %d to %d are missing before it", l.last+1, index-1)
 	}
 
-	if at := index - h.first; at == uint64(len(h.entries)) {
-		h.entries = append(h.entries, e)
+	if at := index - l.first; at == uint64(len(l.entries)) {
+		l.entries = append(l.entries, e)
 	} else {
-		h.entries[at] = e
+		l.entries[at] = e
 	}
-	h.last, h.begun, h.lastCheckpointed = index, true, false
+	l.last, l.begun, l.lastCheckpointed = index, true, false
 	return nil
 }
 
 // setCommit adds a hard state with this commit index.
-func (h *LogicalLog) setCommit(commit uint64) {
-	h.commit = commit
-	if p := h.pendingInstall; p != nil {
-		h.pendingInstall = nil
+func (l *LogicalLog) setCommit(commit uint64) {
+	l.commit = commit
+	if p := l.pendingInstall; p != nil {
+		l.pendingInstall = nil
 		if commit >= p.Index { // the snapshot is committed, so it was installed
-			h.installSnapshot(*p)
+			l.installSnapshot(*p)
 		}
 	}
 }
 
 // addCheckpoint adds a snapshot record. By the rules at LogicalLog, it is a checkpoint or the
 // record of an installed snapshot. If that is not clear yet, the next record decides.
-func (h *LogicalLog) addCheckpoint(m Checkpoint) {
-	h.checkpoints = append(h.checkpoints, m)
+func (l *LogicalLog) addCheckpoint(m Checkpoint) {
+	l.checkpoints = append(l.checkpoints, m)
 	switch {
-	case m.Index+1 < h.first:
+	case m.Index+1 < l.first:
 		return // the log no longer has the entries around this checkpoint
-	case h.first == 0, m.Index+1 == h.first && !h.baseKnown: // the log begins with this checkpoint
-		h.dropUpTo(m)
+	case l.first == 0, m.Index+1 == l.first && !l.baseKnown: // the log begins with this checkpoint
+		l.dropUpTo(m)
 	}
 
-	h.pendingInstall = nil
-	term, found := h.Term(m.Index)
+	l.pendingInstall = nil
+	term, found := l.Term(m.Index)
 	switch {
 	case found && term == m.Term: // the log has the entry, so this is a checkpoint
-		h.lastCheckpointed = h.lastCheckpointed || m.Index == h.last
-		if m.Index <= min(h.applied, h.commit) { // the engine does not need these entries
-			h.dropUpTo(m)
+		l.lastCheckpointed = l.lastCheckpointed || m.Index == l.last
+		if m.Index <= min(l.applied, l.commit) { // the engine does not need these entries
+			l.dropUpTo(m)
 		}
-	case m.Index <= h.commit: // an installed snapshot
-		h.installSnapshot(m)
+	case m.Index <= l.commit: // an installed snapshot
+		l.installSnapshot(m)
 	default:
 		// If a crash has interrupted the installation here, the old log is still valid.
-		h.pendingInstall = &m
+		l.pendingInstall = &m
 	}
 }
 
 // installSnapshot replaces the whole log by a snapshot. The next entry is that after the snapshot's
 // index.
-func (h *LogicalLog) installSnapshot(m Checkpoint) {
-	h.dropUpTo(m)
-	h.last, h.lastCheckpointed = m.Index, true
+func (l *LogicalLog) installSnapshot(m Checkpoint) {
+	l.dropUpTo(m)
+	l.last, l.lastCheckpointed = m.Index, true
 }
 
 // dropUpTo drops the entries up to a checkpoint, so that the log begins after the checkpoint.
-// m.Index must be at least h.first-1.
-func (h *LogicalLog) dropUpTo(m Checkpoint) {
-	h.entries = h.entries[min(m.Index+1-h.first, uint64(len(h.entries))):]
-	h.first, h.last = m.Index+1, max(h.last, m.Index)
-	h.baseTerm, h.baseKnown = m.Term, true
+// m.Index must be at least l.first-1.
+func (l *LogicalLog) dropUpTo(m Checkpoint) {
+	l.entries = l.entries[min(m.Index+1-l.first, uint64(len(l.entries))):]
+	l.first, l.last = m.Index+1, max(l.last, m.Index)
+	l.baseTerm, l.baseKnown = m.Term, true
 }
 
 // Checkpoints returns the checkpoints from which the log can be read, oldest first. A checkpoint
 // counts only if it is committed and the log still has the entries after it.
-func (h *LogicalLog) Checkpoints() []Checkpoint {
+func (l *LogicalLog) Checkpoints() []Checkpoint {
 	var usable []Checkpoint
-	for _, m := range h.checkpoints {
-		if term, found := h.Term(m.Index); m.Index <= h.commit && found && term == m.Term {
+	for _, m := range l.checkpoints {
+		if term, found := l.Term(m.Index); m.Index <= l.commit && found && term == m.Term {
 			usable = append(usable, m)
 		}
 	}

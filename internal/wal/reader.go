@@ -253,16 +253,16 @@ type CorruptionError struct {
 }
 
 // Error describes the damage and names the last sound record before it.
-func (d *CorruptionError) Error() string {
+func (e *CorruptionError) Error() string {
 	before := "nothing sound precedes it"
-	if d.LastRecord != nil {
-		before = "the last sound record is " + d.LastRecord.String()
+	if e.LastRecord != nil {
+		before = "the last sound record is " + e.LastRecord.String()
 	}
-	return fmt.Sprintf("%v: %s at offset %d: %v; %s", ErrCorrupt, d.Path, d.Offset, d.Err, before)
+	return fmt.Sprintf("%v: %s at offset %d: %v; %s", ErrCorrupt, e.Path, e.Offset, e.Err, before)
 }
 
 // Unwrap returns ErrCorrupt and the reason.
-func (d *CorruptionError) Unwrap() []error { return []error{ErrCorrupt, d.Err} }
+func (e *CorruptionError) Unwrap() []error { return []error{ErrCorrupt, e.Err} }
 
 // recordPos is the position of a record in the log, with everything that is needed to read the
 // record again.

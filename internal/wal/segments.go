@@ -186,17 +186,17 @@ func (s *segmentPipeline) run(ctx context.Context) {
 
 // writeZeros fills the next part of the segment with zeros. After an error the segment must not be
 // used: on some file systems it then has old content of the disk, which may look like records.
-func (n *spareSegment) writeZeros(size int64) error {
-	if n.err != nil || n.zeroed >= size {
+func (s *spareSegment) writeZeros(size int64) error {
+	if s.err != nil || s.zeroed >= size {
 		return nil
 	}
 
-	part := zeros[:min(zeroBytes, size-n.zeroed)]
-	if _, err := n.file.WriteAt(part, n.zeroed); err != nil {
+	part := zeros[:min(zeroBytes, size-s.zeroed)]
+	if _, err := s.file.WriteAt(part, s.zeroed); err != nil {
 		return err
 	}
-	n.zeroed += int64(len(part))
-	return n.file.SyncData()
+	s.zeroed += int64(len(part))
+	return s.file.SyncData()
 }
 
 // replaceSegment makes another segment in place of one that cannot be used.

@@ -128,28 +128,28 @@ func (c *client) check(r Response) error {
 }
 
 // verify compares a watch with the model: it must have received exactly the matching events from
-// w.from on, in order; all of them if whole is set, otherwise a prefix of them.
-func (w *expectation) verify(all []Event, whole bool) error {
-	span, _ := newSpan(w.req.Key, w.req.End)
+// exp.from on, in order; all of them if whole is set, otherwise a prefix of them.
+func (exp *expectation) verify(all []Event, whole bool) error {
+	span, _ := newSpan(exp.req.Key, exp.req.End)
 	i := 0
 	for _, e := range all {
-		wanted := (e.Delete && !w.req.NoDelete) || (!e.Delete && !w.req.NoPut)
-		if e.Main < w.from || !wanted || !span.contains(e.Key) {
+		wanted := (e.Delete && !exp.req.NoDelete) || (!e.Delete && !exp.req.NoPut)
+		if e.Main < exp.from || !wanted || !span.contains(e.Key) {
 			continue
 		}
-		if i == len(w.got) {
+		if i == len(exp.got) {
 			if whole {
-				return fmt.Errorf("start %d: event %d/%d is missing after %d", w.from, e.Main, e.Sub, i)
+				return fmt.Errorf("start %d: event %d/%d is missing after %d", exp.from, e.Main, e.Sub, i)
 			}
 			return nil
 		}
-		if g := w.got[i]; g.Main != e.Main || g.Sub != e.Sub || string(g.KV) != string(e.KV) {
-			return fmt.Errorf("start %d: event %d is %d/%d, want %d/%d", w.from, i, g.Main, g.Sub, e.Main, e.Sub)
+		if g := exp.got[i]; g.Main != e.Main || g.Sub != e.Sub || string(g.KV) != string(e.KV) {
+			return fmt.Errorf("start %d: event %d is %d/%d, want %d/%d", exp.from, i, g.Main, g.Sub, e.Main, e.Sub)
 		}
 		i++
 	}
-	if i != len(w.got) {
-		return fmt.Errorf("start %d: %d events more than there are", w.from, len(w.got)-i)
+	if i != len(exp.got) {
+		return fmt.Errorf("start %d: %d events more than there are", exp.from, len(exp.got)-i)
 	}
 	return nil
 }

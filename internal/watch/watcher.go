@@ -206,15 +206,15 @@ type watcherSet struct {
 }
 
 // add adds a watcher to the set for its span, and creates the set if necessary.
-func (x *index) add(w *watcher) {
-	s := x.find(w.span)
+func (i *index) add(w *watcher) {
+	s := i.find(w.span)
 	if s == nil {
 		s = &watcherSet{span: w.span}
 		if w.span.single {
-			x.keys[w.span.lo] = s
+			i.keys[w.span.lo] = s
 		} else {
-			x.ranges[w.span] = s
-			x.tree.insert(s)
+			i.ranges[w.span] = s
+			i.tree.insert(s)
 		}
 	}
 
@@ -223,16 +223,16 @@ func (x *index) add(w *watcher) {
 	s.watchers = append(s.watchers, w)
 }
 
-func (x *index) find(s span) *watcherSet {
+func (i *index) find(s span) *watcherSet {
 	if s.single {
-		return x.keys[s.lo]
+		return i.keys[s.lo]
 	}
-	return x.ranges[s]
+	return i.ranges[s]
 }
 
 // remove removes a watcher from its set. The last watcher of the set takes its place. If the set is
 // empty then, it is removed from the index.
-func (x *index) remove(w *watcher) {
+func (i *index) remove(w *watcher) {
 	s, last := w.set, len(w.set.watchers)-1
 	s.watchers[w.setIndex] = s.watchers[last]
 	s.watchers[w.setIndex].setIndex = w.setIndex
@@ -244,19 +244,19 @@ func (x *index) remove(w *watcher) {
 		return
 	}
 	if s.span.single {
-		delete(x.keys, s.span.lo)
+		delete(i.keys, s.span.lo)
 	} else {
-		delete(x.ranges, s.span)
-		x.tree.remove(s)
+		delete(i.ranges, s.span)
+		i.tree.remove(s)
 	}
 }
 
 // visit calls fn for every set that covers the key.
-func (x *index) visit(key []byte, fn func(*watcherSet)) {
-	if s := x.keys[string(key)]; s != nil {
+func (i *index) visit(key []byte, fn func(*watcherSet)) {
+	if s := i.keys[string(key)]; s != nil {
 		fn(s)
 	}
-	x.tree.stab(x.tree.root, key, fn)
+	i.tree.stab(i.tree.root, key, fn)
 }
 
 // tree is a treap of spans ordered by their lower end, then by their upper end. Each node stores

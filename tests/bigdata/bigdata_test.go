@@ -117,81 +117,81 @@ func run(t *testing.T, engine, transport string) {
 	w.endMemoryWatch(watched)
 }
 
-func (w *memberTest) phaseTimeout() time.Duration {
-	return 2*time.Minute + slack*time.Duration(w.keys)/1_000_000
+func (mt *memberTest) phaseTimeout() time.Duration {
+	return 2*time.Minute + slack*time.Duration(mt.keys)/1_000_000
 }
 
 // requireDiskSpace fails the test where the disk has no room for three times the data, which a
 // compaction may need.
-func (w *memberTest) requireDiskSpace(dir string) {
+func (mt *memberTest) requireDiskSpace(dir string) {
 	var fs syscall.Statfs_t
 	if err := syscall.Statfs(dir, &fs); err != nil {
-		w.t.Fatal(err)
+		mt.t.Fatal(err)
 	}
-	need := 3*int64(w.keys)*(valueBytes+100) + 1<<30
+	need := 3*int64(mt.keys)*(valueBytes+100) + 1<<30
 	if free := int64(fs.Bavail) * fs.Bsize; free < need {
-		w.t.Fatalf("%d MiB are free in %s, and %d keys may need %d MiB: give fewer with -keys", free>>20, dir,
-			w.keys, need>>20)
+		mt.t.Fatalf("%d MiB are free in %s, and %d keys may need %d MiB: give fewer with -keys", free>>20, dir,
+			mt.keys, need>>20)
 	}
 }
 
 // runPhase runs one part, with a line of how long it took.
-func (w *memberTest) runPhase(name string, body func(context.Context) error) {
-	w.t.Helper()
-	ctx, cancel := context.WithTimeout(w.t.Context(), w.phaseTimeout())
+func (mt *memberTest) runPhase(name string, body func(context.Context) error) {
+	mt.t.Helper()
+	ctx, cancel := context.WithTimeout(mt.t.Context(), mt.phaseTimeout())
 	defer cancel()
 	begin := time.Now()
 	if err := body(ctx); err != nil {
-		w.t.Fatalf("%s: %v", name, err)
+		mt.t.Fatalf("%s: %v", name, err)
 	}
 	took := time.Since(begin)
-	rss, _ := anonymousMemory(w.pid)
+	rss, _ := anonymousMemory(mt.pid)
 	fmt.Printf("%-40s %10v   RssAnon %6d MiB\n", name, took.Round(time.Millisecond), rss>>20)
 }
 
 // endMemoryWatch ends the watching of a run of the member.
-func (w *memberTest) endMemoryWatch(m *memoryWatch) {
-	w.t.Helper()
+func (mt *memberTest) endMemoryWatch(m *memoryWatch) {
+	mt.t.Helper()
 	most, err := m.finish()
 	if err != nil {
-		w.t.Error(err)
+		mt.t.Error(err)
 	}
 	fmt.Printf("%-40s %10s   RssAnon %6d MiB of %d\n", "most memory", "", most>>20, m.limit>>20)
 }
 
-func (w *memberTest) connect() {
-	w.t.Helper()
-	for _, c := range w.clients {
+func (mt *memberTest) connect() {
+	mt.t.Helper()
+	for _, c := range mt.clients {
 		_ = c.Close()
 	}
-	w.clients, w.pid = w.clients[:0], w.server.Pid()
+	mt.clients, mt.pid = mt.clients[:0], mt.server.Pid()
 	for range connections {
 		c, err := clientv3.New(clientv3.Config{
-			Endpoints: []string{w.server.Endpoint()}, DialTimeout: time.Minute, Logger: zap.NewNop(),
+			Endpoints: []string{mt.server.Endpoint()}, DialTimeout: time.Minute, Logger: zap.NewNop(),
 			MaxCallSendMsgSize: math.MaxInt32, MaxCallRecvMsgSize: math.MaxInt32,
 		})
 		if err != nil {
-			w.t.Fatal(err)
+			mt.t.Fatal(err)
 		}
-		w.clients = append(w.clients, c)
+		mt.clients = append(mt.clients, c)
 	}
 }
 
 // rawKV is the KV service of a connection without the client's retries.
-func (w *memberTest) rawKV() pb.KVClient {
-	return pb.NewKVClient(w.server.Dial(grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32))))
+func (mt *memberTest) rawKV() pb.KVClient {
+	return pb.NewKVClient(mt.server.Dial(grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32))))
 }
 
 // putAllKeys puts all keys, each once.
-func (w *memberTest) putAllKeys(ctx context.Context) error {
-	for i := range w.keys {
-		w.want.addExpected(i)
+func (mt *memberTest) putAllKeys(ctx context.Context) error {
+	for i := range mt.keys {
+		mt.want.addExpected(i)
 	}
-	status, err := w.clients[0].Get(ctx, "none")
+	status, err := mt.clients[0].Get(ctx, "none")
 	if err != nil {
 		return err
 	}
-	w.first = status.Header.Revision + 1
+	mt.first = status.Header.Revision + 1
 	var next, done atomic.Int64
 	begin, tick := time.Now(), time.NewTicker(10*time.Second)
 	defer tick.Stop()
@@ -200,22 +200,22 @@ func (w *memberTest) putAllKeys(ctx context.Context) error {
 		group.Go(func() error {
 			for {
 				from := int(next.Add(perTxn)) - perTxn
-				if from >= w.keys {
+				if from >= mt.keys {
 					return nil
 				}
-				to := min(from+perTxn, w.keys)
+				to := min(from+perTxn, mt.keys)
 				puts := make([]clientv3.Op, 0, perTxn)
 				for k := from; k < to; k++ {
 					puts = append(puts, clientv3.OpPut(key(k), string(appendValue(nil, k))))
 				}
-				if err := w.put(ctx, w.clients[i%connections], key(from), puts); err != nil {
+				if err := mt.put(ctx, mt.clients[i%connections], key(from), puts); err != nil {
 					return err
 				}
 				done.Add(int64(to - from))
 				select {
 				case <-tick.C:
 					rate := float64(done.Load()) / time.Since(begin).Seconds()
-					fmt.Printf("  %d of %d keys, %.0f a second\n", done.Load(), w.keys, rate)
+					fmt.Printf("  %d of %d keys, %.0f a second\n", done.Load(), mt.keys, rate)
 				default:
 				}
 			}
@@ -226,7 +226,7 @@ func (w *memberTest) putAllKeys(ctx context.Context) error {
 
 // put puts keys, of which first is one, once: whether it has been done is asked by the first key of
 // those that are put together.
-func (w *memberTest) put(ctx context.Context, c *clientv3.Client, first string, puts []clientv3.Op) error {
+func (mt *memberTest) put(ctx context.Context, c *clientv3.Client, first string, puts []clientv3.Op) error {
 	for {
 		_, err := c.Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision(first), "=", 0)).Then(puts...).Commit()
 		if err == nil || ctx.Err() != nil {
@@ -240,13 +240,13 @@ func (w *memberTest) put(ctx context.Context, c *clientv3.Client, first string, 
 }
 
 // readKeys reads random keys, and says how long that takes.
-func (w *memberTest) readKeys(ctx context.Context) error {
+func (mt *memberTest) readKeys(ctx context.Context) error {
 	var value []byte
-	took := make([]time.Duration, min(w.keys/10, 10_000))
+	took := make([]time.Duration, min(mt.keys/10, 10_000))
 	for n := range took {
-		i := rand.IntN(w.keys)
+		i := rand.IntN(mt.keys)
 		begin := time.Now()
-		res, err := w.clients[n%connections].Get(ctx, key(i))
+		res, err := mt.clients[n%connections].Get(ctx, key(i))
 		if err != nil {
 			return err
 		}
@@ -261,15 +261,15 @@ func (w *memberTest) readKeys(ctx context.Context) error {
 }
 
 // readPages reads pages from random keys on.
-func (w *memberTest) readPages(ctx context.Context) error {
+func (mt *memberTest) readPages(ctx context.Context) error {
 	_, end := keyRange()
-	for range min(200, w.keys/500) {
-		from := rand.IntN(w.keys)
-		res, err := w.clients[0].Get(ctx, key(from), clientv3.WithRange(end), clientv3.WithLimit(500))
+	for range min(200, mt.keys/500) {
+		from := rand.IntN(mt.keys)
+		res, err := mt.clients[0].Get(ctx, key(from), clientv3.WithRange(end), clientv3.WithLimit(500))
 		if err != nil {
 			return err
 		}
-		if n := min(500, w.keys-from); len(res.Kvs) != n || res.Count != int64(w.keys-from) {
+		if n := min(500, mt.keys-from); len(res.Kvs) != n || res.Count != int64(mt.keys-from) {
 			return fmt.Errorf("a page from %d on has %d keys of %d", from, len(res.Kvs), res.Count)
 		}
 		for n, kv := range res.Kvs {
@@ -281,15 +281,15 @@ func (w *memberTest) readPages(ctx context.Context) error {
 	return nil
 }
 
-func (w *memberTest) countKeys(ctx context.Context) error {
+func (mt *memberTest) countKeys(ctx context.Context) error {
 	prefix, _ := keyRange()
 	for range 100 {
-		res, err := w.clients[0].Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
+		res, err := mt.clients[0].Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
 		if err != nil {
 			return err
 		}
-		if res.Count != int64(w.keys) {
-			return fmt.Errorf("%d keys, want %d", res.Count, w.keys)
+		if res.Count != int64(mt.keys) {
+			return fmt.Errorf("%d keys, want %d", res.Count, mt.keys)
 		}
 	}
 	return nil

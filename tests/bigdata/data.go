@@ -49,22 +49,22 @@ type checksum struct {
 }
 
 // addExpected adds the i-th key as it should be.
-func (s *checksum) addExpected(i int) {
-	s.scratch = appendValue(s.scratch[:0], i)
-	s.add([]byte(key(i)), s.scratch)
+func (c *checksum) addExpected(i int) {
+	c.scratch = appendValue(c.scratch[:0], i)
+	c.add([]byte(key(i)), c.scratch)
 }
 
 // addReceived adds a key-value as it was received.
-func (s *checksum) addReceived(kv *mvccpb.KeyValue) { s.add(kv.GetKey(), kv.GetValue()) }
+func (c *checksum) addReceived(kv *mvccpb.KeyValue) { c.add(kv.GetKey(), kv.GetValue()) }
 
-func (s *checksum) add(key, value []byte) {
-	s.keys++
-	s.sum += uint64(crc32.Update(crc32.Checksum(key, castagnoli), castagnoli, value))
+func (c *checksum) add(key, value []byte) {
+	c.keys++
+	c.sum += uint64(crc32.Update(crc32.Checksum(key, castagnoli), castagnoli, value))
 }
 
-func (s *checksum) compare(o *checksum) error {
-	if s.keys != o.keys || s.sum != o.sum {
-		return fmt.Errorf("%d keys with the checksum %x, want %d with %x", o.keys, o.sum, s.keys, s.sum)
+func (c *checksum) compare(o *checksum) error {
+	if c.keys != o.keys || c.sum != o.sum {
+		return fmt.Errorf("%d keys with the checksum %x, want %d with %x", o.keys, o.sum, c.keys, c.sum)
 	}
 	return nil
 }

@@ -17,12 +17,12 @@ import (
 )
 
 // watchHistory reads the whole history.
-func (w *memberTest) watchHistory(ctx context.Context) error {
+func (mt *memberTest) watchHistory(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	prefix, _ := keyRange()
 	var got checksum
-	for res := range w.clients[0].Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(w.first),
+	for res := range mt.clients[0].Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(mt.first),
 		clientv3.WithFragment()) {
 		if err := res.Err(); err != nil {
 			return err
@@ -30,17 +30,17 @@ func (w *memberTest) watchHistory(ctx context.Context) error {
 		for _, e := range res.Events {
 			got.addReceived(e.Kv)
 		}
-		if got.keys >= w.keys {
-			return w.want.compare(&got)
+		if got.keys >= mt.keys {
+			return mt.want.compare(&got)
 		}
 	}
 	return fmt.Errorf("the watch ended after %d keys: %w", got.keys, ctx.Err())
 }
 
 // streamAll reads everything in pieces.
-func (w *memberTest) streamAll(ctx context.Context) error {
+func (mt *memberTest) streamAll(ctx context.Context) error {
 	prefix, end := keyRange()
-	stream, err := w.rawKV().RangeStream(ctx, &pb.RangeRequest{Key: []byte(prefix), RangeEnd: []byte(end)})
+	stream, err := mt.rawKV().RangeStream(ctx, &pb.RangeRequest{Key: []byte(prefix), RangeEnd: []byte(end)})
 	if err != nil {
 		return err
 	}
@@ -48,7 +48,7 @@ func (w *memberTest) streamAll(ctx context.Context) error {
 	for {
 		res, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
-			return w.want.compare(&got)
+			return mt.want.compare(&got)
 		}
 		if err != nil {
 			return fmt.Errorf("after %d keys: %w", got.keys, err)
@@ -63,11 +63,11 @@ func (w *memberTest) streamAll(ctx context.Context) error {
 }
 
 // readAll asks for all at once, which is refused if it is more than a message can be.
-func (w *memberTest) readAll(ctx context.Context) error {
+func (mt *memberTest) readAll(ctx context.Context) error {
 	prefix, end := keyRange()
-	res, err := w.rawKV().Range(ctx, &pb.RangeRequest{Key: []byte(prefix), RangeEnd: []byte(end)})
-	if int64(w.keys)*valueBytes < math.MaxInt32 {
-		if err == nil && len(res.GetKvs()) != w.keys {
+	res, err := mt.rawKV().Range(ctx, &pb.RangeRequest{Key: []byte(prefix), RangeEnd: []byte(end)})
+	if int64(mt.keys)*valueBytes < math.MaxInt32 {
+		if err == nil && len(res.GetKvs()) != mt.keys {
 			err = fmt.Errorf("%d keys", len(res.GetKvs()))
 		}
 		return err
@@ -81,16 +81,16 @@ func (w *memberTest) readAll(ctx context.Context) error {
 
 // floodReads asks for more at once than answers may take together, while a client with small
 // requests is served.
-func (w *memberTest) floodReads(ctx context.Context) error {
+func (mt *memberTest) floodReads(ctx context.Context) error {
 	const clients, each = 32, 4
 	// Half of the limit is the memory budget and an eighth of that is for answers: three of these
 	// do not fit.
-	most := max(1, min(int64(w.keys), w.limit/2/8*2/5/valueBytes))
+	most := max(1, min(int64(mt.keys), mt.limit/2/8*2/5/valueBytes))
 	_, end := keyRange()
 	var answered, refused atomic.Int64
 	group, ctx := errgroup.WithContext(ctx)
 	for i := range clients {
-		kv := w.rawKV()
+		kv := mt.rawKV()
 		group.Go(func() error {
 			for range each {
 				res, err := kv.Range(ctx, &pb.RangeRequest{
@@ -109,7 +109,7 @@ func (w *memberTest) floodReads(ctx context.Context) error {
 			return nil
 		})
 	}
-	group.Go(func() error { return w.readKeys(ctx) })
+	group.Go(func() error { return mt.readKeys(ctx) })
 	if err := group.Wait(); err != nil {
 		return err
 	}

@@ -46,16 +46,16 @@ func compareFilled(t *testing.T, scenario func(*realm), args ...string) {
 
 // callWithRevision makes requests, each followed by the question for the revision of users and
 // roles.
-func (w *realm) callWithRevision(c caller, reqs ...proto.Message) {
+func (r *realm) callWithRevision(c caller, reqs ...proto.Message) {
 	for _, req := range reqs {
-		w.callAllAs(c, req)
-		w.callAllAs(nobody, authStatus)
+		r.callAllAs(c, req)
+		r.callAllAs(nobody, authStatus)
 	}
 }
 
 // loginAs requests a token with a password of the scenario's choice and returns a caller with it.
-func (w *realm) loginAs(user, password string) caller {
-	resp, _ := w.callAs(nobody, rpcByPath(pb.Auth_Authenticate_FullMethodName),
+func (r *realm) loginAs(user, password string) caller {
+	resp, _ := r.callAs(nobody, rpcByPath(pb.Auth_Authenticate_FullMethodName),
 		&pb.AuthenticateRequest{Name: user, Password: password}).(*pb.AuthenticateResponse)
 	return withMetadata("token of "+user, "token", resp.GetToken())
 }
@@ -70,10 +70,10 @@ func roleGet(name string) *pb.AuthRoleGetRequest       { return &pb.AuthRoleGetR
 func roleDelete(name string) *pb.AuthRoleDeleteRequest { return &pb.AuthRoleDeleteRequest{Role: name} }
 
 // allUsers asks for everything that is known of users and roles.
-func (w *realm) allUsers(c caller) {
-	w.callAllAs(c, authStatus, &pb.AuthUserListRequest{}, &pb.AuthRoleListRequest{})
+func (r *realm) allUsers(c caller) {
+	r.callAllAs(c, authStatus, &pb.AuthUserListRequest{}, &pb.AuthRoleListRequest{})
 	for _, name := range []string{"root", "a", "b", "reader", "joined", ""} {
-		w.callAllAs(c, userGet(name), roleGet(name))
+		r.callAllAs(c, userGet(name), roleGet(name))
 	}
 }
 
@@ -243,9 +243,9 @@ func TestTokensEnd(t *testing.T) {
 }
 
 // restart kills the server and starts it again on its data.
-func (w *realm) restart() {
-	w.notef("> kill and start again")
-	w.Recorder.restart(true)
+func (r *realm) restart() {
+	r.notef("> kill and start again")
+	r.Recorder.restart(true)
 }
 
 // TestUsersSurvive: users, roles and whether auth is on are there after a kill; signed tokens are

@@ -9,16 +9,16 @@ import (
 )
 
 // certified is a caller with a client certificate of a common name.
-func (w *realm) certified(secure *harness.TLSFiles, name string, pairs ...string) caller {
+func (r *realm) certified(secure *harness.TLSFiles, name string, pairs ...string) caller {
 	return caller{
 		name:     "certificate of " + name,
-		conn:     w.dialAs(secure, name),
+		conn:     r.dialAs(secure, name),
 		metadata: func(*realm) []string { return pairs },
 	}
 }
 
-func (w *realm) dialAs(secure *harness.TLSFiles, name string) *grpc.ClientConn {
-	return w.server.DialAs(secure.Authority.ClientConfig(secure.Authority.Issue(name, nil)))
+func (r *realm) dialAs(secure *harness.TLSFiles, name string) *grpc.ClientConn {
+	return r.server.DialAs(secure.Authority.ClientConfig(secure.Authority.Issue(name, nil)))
 }
 
 // TestCertificates: with --client-cert-auth the common name of a client's certificate is a user,

@@ -93,8 +93,8 @@ func (s *signer) flag(more ...string) string {
 }
 
 // claims are those of a token that holds.
-func (w *realm) claims(user string) jwt.MapClaims {
-	return jwt.MapClaims{"username": user, "revision": w.authRevision(), "exp": time.Now().Add(time.Hour).Unix()}
+func (r *realm) claims(user string) jwt.MapClaims {
+	return jwt.MapClaims{"username": user, "revision": r.authRevision(), "exp": time.Now().Add(time.Hour).Unix()}
 }
 
 // signed is a caller whose token the test makes itself for a user, changed by edit.

@@ -305,19 +305,19 @@ func TestMatrixIsComplete(t *testing.T) {
 }
 
 // tryAll lets a caller try every method.
-func (w *realm) tryAll(c caller) {
-	list := matrix(w.peerURL())
+func (r *realm) tryAll(c caller) {
+	list := matrix(r.peerURL())
 	for _, m := range etcdRPCs() {
 		for _, a := range list[m.path] {
-			if w.callAs(c, m, a.req) != nil {
-				w.callAsRoot(a.undo...)
+			if r.callAs(c, m, a.req) != nil {
+				r.callAsRoot(a.undo...)
 			}
 		}
 	}
 }
 
 // tryOne lets a caller try one request of every kind of check.
-func (w *realm) tryOne(c caller) {
+func (r *realm) tryOne(c caller) {
 	for _, one := range []struct {
 		path string
 		req  proto.Message
@@ -338,6 +338,6 @@ func (w *realm) tryOne(c caller) {
 		{pb.Auth_AuthStatus_FullMethodName, &pb.AuthStatusRequest{}},
 		{pb.Auth_Authenticate_FullMethodName, &pb.AuthenticateRequest{Name: "reader", Password: password("reader")}},
 	} {
-		w.callAs(c, rpcByPath(one.path), one.req)
+		r.callAs(c, rpcByPath(one.path), one.req)
 	}
 }

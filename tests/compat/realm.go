@@ -46,10 +46,10 @@ func withMetadata(name string, pairs ...string) caller {
 func password(user string) string { return "secret of " + user }
 
 // login returns a new token of a user.
-func (w *realm) login(user string) (string, error) {
-	ctx, cancel := context.WithTimeout(w.ctx, answerDeadline)
+func (r *realm) login(user string) (string, error) {
+	ctx, cancel := context.WithTimeout(r.ctx, answerDeadline)
 	defer cancel()
-	resp, err := pb.NewAuthClient(w.conn).Authenticate(ctx, &pb.AuthenticateRequest{
+	resp, err := pb.NewAuthClient(r.conn).Authenticate(ctx, &pb.AuthenticateRequest{
 		Name:     user,
 		Password: password(user),
 	})
@@ -57,55 +57,55 @@ func (w *realm) login(user string) (string, error) {
 }
 
 // token returns a token of a user that is valid for the present users and roles.
-func (w *realm) token(user string) string {
-	if t, ok := w.tokens[user]; ok {
+func (r *realm) token(user string) string {
+	if t, ok := r.tokens[user]; ok {
 		return t
 	}
-	t, err := w.login(user)
+	t, err := r.login(user)
 	if err != nil {
-		w.notef("! %s cannot log in: %s", user, renderError(err))
+		r.notef("! %s cannot log in: %s", user, renderError(err))
 		return "none"
 	}
-	w.tokens[user] = t
+	r.tokens[user] = t
 	return t
 }
 
 // authRevision returns the revision of users and roles. The request needs no permission.
-func (w *realm) authRevision() uint64 {
-	if w.revision == 0 {
-		resp, err := pb.NewAuthClient(w.conn).AuthStatus(w.ctx, &pb.AuthStatusRequest{})
+func (r *realm) authRevision() uint64 {
+	if r.revision == 0 {
+		resp, err := pb.NewAuthClient(r.conn).AuthStatus(r.ctx, &pb.AuthStatusRequest{})
 		if err != nil {
-			w.fatalf("ask for the auth revision: %v", err)
+			r.fatalf("ask for the auth revision: %v", err)
 		}
-		w.revision = resp.AuthRevision
+		r.revision = resp.AuthRevision
 	}
-	return w.revision
+	return r.revision
 }
 
 // clearCache removes the cached tokens and revision. It must be called after a change of users or
 // roles.
-func (w *realm) clearCache() { w.tokens, w.revision = map[string]string{}, 0 }
+func (r *realm) clearCache() { r.tokens, r.revision = map[string]string{}, 0 }
 
 // callAs sends a request as a caller and records the outcome. It returns the response, or nil after
 // an error. For a stream it returns the first response.
-func (w *realm) callAs(c caller, m rpc, req proto.Message) proto.Message {
-	w.notef("> %s: %s %s", c.name, m.name(), w.text.render(req))
-	ctx, cancel := context.WithTimeout(w.ctx, answerDeadline)
+func (r *realm) callAs(c caller, m rpc, req proto.Message) proto.Message {
+	r.notef("> %s: %s %s", c.name, m.name(), r.text.render(req))
+	ctx, cancel := context.WithTimeout(r.ctx, answerDeadline)
 	defer cancel()
 	if c.metadata != nil {
-		ctx = metadata.AppendToOutgoingContext(ctx, c.metadata(w)...)
+		ctx = metadata.AppendToOutgoingContext(ctx, c.metadata(r)...)
 	}
 	conn := c.conn
 	if conn == nil {
-		conn = w.conn
+		conn = r.conn
 	}
 	resp, err := callOnce(ctx, conn, m, req)
 	if err != nil {
-		w.notef("! %s", renderError(err))
+		r.notef("! %s", renderError(err))
 		return nil
 	}
 	if m.service() == "Auth" {
-		w.clearCache()
+		r.clearCache()
 	}
 	// etcd writes its storage version seconds after the start.
 	switch m := resp.(type) {
@@ -114,34 +114,34 @@ func (w *realm) callAs(c caller, m rpc, req proto.Message) proto.Message {
 	case *pb.SnapshotResponse:
 		m.Version = ""
 	}
-	w.notef("< %s", w.text.render(resp))
+	r.notef("< %s", r.text.render(resp))
 	return resp
 }
 
 // callAllAs sends unary requests as a caller.
-func (w *realm) callAllAs(c caller, reqs ...proto.Message) {
+func (r *realm) callAllAs(c caller, reqs ...proto.Message) {
 	for _, req := range reqs {
 		m, ok := rpcOf(req)
 		if !ok {
-			w.fatalf("no unary method takes a %T", req)
+			r.fatalf("no unary method takes a %T", req)
 		}
-		w.callAs(c, m, req)
+		r.callAs(c, m, req)
 	}
 }
 
 // callAsRoot sends unary requests as root, whether authentication is on or not. It records only
 // errors.
-func (w *realm) callAsRoot(reqs ...proto.Message) {
+func (r *realm) callAsRoot(reqs ...proto.Message) {
 	for _, req := range reqs {
-		ctx := w.ctx
-		if t, err := w.login("root"); err == nil {
+		ctx := r.ctx
+		if t, err := r.login("root"); err == nil {
 			ctx = metadata.AppendToOutgoingContext(ctx, "token", t)
 		}
-		if _, err := invoke(ctx, w.conn, req); err != nil {
-			w.notef("! root cannot %T: %s", req, renderError(err))
+		if _, err := invoke(ctx, r.conn, req); err != nil {
+			r.notef("! root cannot %T: %s", req, renderError(err))
 		}
 	}
-	w.clearCache()
+	r.clearCache()
 }
 
 func userAdd(name string) *pb.AuthUserAddRequest {
@@ -240,7 +240,7 @@ const (
 )
 
 // service is the method's service: KV.
-func (m rpc) service() string {
-	service, _, _ := strings.Cut(m.name(), "/")
+func (r rpc) service() string {
+	service, _, _ := strings.Cut(r.name(), "/")
 	return service
 }

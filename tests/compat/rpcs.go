@@ -27,9 +27,9 @@ type rpc struct {
 }
 
 // name is the method without its package: KV/Range.
-func (m rpc) name() string { return m.path[strings.LastIndex(m.path, ".")+1:] }
+func (r rpc) name() string { return r.path[strings.LastIndex(r.path, ".")+1:] }
 
-func (m rpc) unary() bool { return !m.clientStreams && !m.serverStreams }
+func (r rpc) unary() bool { return !r.clientStreams && !r.serverStreams }
 
 // etcdServices returns the services of etcd. Tests that must cover all methods take them from here.
 func etcdServices() []grpc.ServiceDesc {

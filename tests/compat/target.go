@@ -78,31 +78,31 @@ func startTarget(t *testing.T, kind harness.Kind, where role, opts harness.Optio
 }
 
 // Dial opens a connection to the member that receives the requests.
-func (g *target) Dial() *grpc.ClientConn { return g.server.Dial() }
+func (t *target) Dial() *grpc.ClientConn { return t.server.Dial() }
 
-func (g *target) dial() {
-	for _, c := range g.conns {
+func (t *target) dial() {
+	for _, c := range t.conns {
 		c.Close()
 	}
-	g.conns = nil
-	for _, m := range g.members {
-		g.conns = append(g.conns, m.Dial())
+	t.conns = nil
+	for _, m := range t.members {
+		t.conns = append(t.conns, m.Dial())
 	}
 }
 
 // statuses returns the status of every member, or nil if one does not answer.
-func (g *target) statuses(ctx context.Context) []*pb.StatusResponse {
+func (t *target) statuses(ctx context.Context) []*pb.StatusResponse {
 	ctx, cancel := context.WithTimeout(ctx, answerDeadline)
 	defer cancel()
-	if out := g.statusesAs(ctx); out != nil {
+	if out := t.statusesAs(ctx); out != nil {
 		return out
 	}
-	return g.statusesAs(g.rootContext(ctx))
+	return t.statusesAs(t.rootContext(ctx))
 }
 
-func (g *target) statusesAs(ctx context.Context) []*pb.StatusResponse {
+func (t *target) statusesAs(ctx context.Context) []*pb.StatusResponse {
 	var out []*pb.StatusResponse
-	for _, c := range g.conns {
+	for _, c := range t.conns {
 		st, err := pb.NewMaintenanceClient(c).Status(ctx, &pb.StatusRequest{})
 		if err != nil {
 			return nil
@@ -113,7 +113,7 @@ func (g *target) statusesAs(ctx context.Context) []*pb.StatusResponse {
 }
 
 // rootContext returns a context with a token of root for the first member, if there are users.
-func (g *target) rootContext(ctx context.Context) context.Context { return asRoot(ctx, g.conns[0]) }
+func (t *target) rootContext(ctx context.Context) context.Context { return asRoot(ctx, t.conns[0]) }
 
 // asRoot returns a context with a new token of root from the member at conn. Other members may not
 // know the token yet.
@@ -130,48 +130,48 @@ func asRoot(ctx context.Context, conn *grpc.ClientConn) context.Context {
 
 // agreeOnLeader waits until all members agree on the leader, and moves the leadership to wanted
 // unless wanted is nil. It returns the leader's index among the members.
-func (g *target) agreeOnLeader(wanted *uint64) (led int) {
-	g.t.Helper()
+func (t *target) agreeOnLeader(wanted *uint64) (led int) {
+	t.t.Helper()
 	deadline := time.Now().Add(startDeadline)
 	for time.Now().Before(deadline) {
-		all := g.statuses(g.t.Context())
+		all := t.statuses(t.t.Context())
 		led := slices.IndexFunc(all, func(st *pb.StatusResponse) bool { return st.Header.MemberId == all[0].Leader })
 		agreed := led >= 0 && !slices.ContainsFunc(all, func(st *pb.StatusResponse) bool {
 			return st.Leader != all[0].Leader || st.RaftTerm != all[0].RaftTerm
 		})
 		if agreed && (wanted == nil || *wanted == all[0].Leader) {
-			g.term = all[0].RaftTerm
+			t.term = all[0].RaftTerm
 			return led
 		}
 		if agreed {
-			ctx, cancel := context.WithTimeout(g.rootContext(g.t.Context()), answerDeadline)
-			_, err := pb.NewMaintenanceClient(g.conns[led]).MoveLeader(ctx, &pb.MoveLeaderRequest{TargetID: *wanted})
+			ctx, cancel := context.WithTimeout(t.rootContext(t.t.Context()), answerDeadline)
+			_, err := pb.NewMaintenanceClient(t.conns[led]).MoveLeader(ctx, &pb.MoveLeaderRequest{TargetID: *wanted})
 			cancel()
 			if err != nil {
-				g.t.Logf("%s: move leadership back: %v", g.cluster.Kind, err)
+				t.t.Logf("%s: move leadership back: %v", t.cluster.Kind, err)
 			}
 			continue
 		}
 		<-time.After(pollInterval)
 	}
-	g.t.Errorf("%s: the members did not agree on a leader within %v", g.cluster.Kind, startDeadline)
+	t.t.Errorf("%s: the members did not agree on a leader within %v", t.cluster.Kind, startDeadline)
 	return 0
 }
 
 const startDeadline = time.Minute
 
 // collectAliases collects the IDs, names and addresses that replaceAliases replaces.
-func (g *target) collectAliases() {
-	for i, st := range g.statuses(g.t.Context()) {
+func (t *target) collectAliases() {
+	for i, st := range t.statuses(t.t.Context()) {
 		name, id := memberNames[i], st.Header.MemberId
-		g.ids = append(g.ids, id)
+		t.ids = append(t.ids, id)
 		if i == 0 {
-			g.aliases = append(g.aliases, idAliases(st.Header.ClusterId, "cluster")...)
+			t.aliases = append(t.aliases, idAliases(st.Header.ClusterId, "cluster")...)
 		}
-		own := fmt.Sprintf("m%d", slices.Index(g.cluster.Members, g.members[i]))
-		g.aliases = append(append(g.aliases, idAliases(id, name)...), memberAliases(g.members[i], own, name)...)
+		own := fmt.Sprintf("m%d", slices.Index(t.cluster.Members, t.members[i]))
+		t.aliases = append(append(t.aliases, idAliases(id, name)...), memberAliases(t.members[i], own, name)...)
 	}
-	g.names = strings.NewReplacer(g.aliases...)
+	t.names = strings.NewReplacer(t.aliases...)
 }
 
 // idAliases returns the forms in which texts of the protocol show an ID, each with its replacement.
@@ -180,25 +180,25 @@ func idAliases(id uint64, name string) []string {
 }
 
 // isFollower reports whether a member of a cluster is not the one that leads.
-func (g *target) isFollower(id uint64) bool { return g != nil && g.cluster != nil && id != g.ids[0] }
+func (t *target) isFollower(id uint64) bool { return t != nil && t.cluster != nil && id != t.ids[0] }
 
 // leaseExtension returns by how many seconds a new leader extends leases.
-func (g *target) leaseExtension() int64 {
-	if g == nil || g.cluster == nil {
+func (t *target) leaseExtension() int64 {
+	if t == nil || t.cluster == nil {
 		return 0 // less than one
 	}
 	return int64(election / time.Second)
 }
 
 // memberID returns the ID of the member that receives the requests.
-func (g *target) memberID() uint64 { return g.ids[slices.Index(g.members, g.server)] }
+func (t *target) memberID() uint64 { return t.ids[slices.Index(t.members, t.server)] }
 
 // peerURL returns the advertised peer URL of the member that receives the requests.
-func (g *target) peerURL() string {
-	if g.cluster == nil {
+func (t *target) peerURL() string {
+	if t.cluster == nil {
 		return harness.AdvertisedPeer
 	}
-	return g.server.PeerURL()
+	return t.server.PeerURL()
 }
 
 var termText = regexp.MustCompile(`(raft_term:|raftTerm:|"raft_term":"|"raftTerm":")([0-9]+)`)
@@ -206,69 +206,69 @@ var termText = regexp.MustCompile(`(raft_term:|raftTerm:|"raft_term":"|"raftTerm
 // replaceAliases replaces the IDs, names and addresses of members in a text by their roles, because
 // they differ between runs. Terms become relative to the one at the beginning of the comparison.
 // The text of a single server stays the same, because both sides have the same IDs.
-func (g *target) replaceAliases(text string) string {
-	if g == nil || g.cluster == nil {
+func (t *target) replaceAliases(text string) string {
+	if t == nil || t.cluster == nil {
 		return text
 	}
-	text = g.names.Replace(text)
+	text = t.names.Replace(text)
 	return termText.ReplaceAllStringFunc(text, func(found string) string {
 		parts := termText.FindStringSubmatch(found)
 		term, err := strconv.ParseUint(parts[2], 10, 64)
 		if err != nil {
 			return found
 		}
-		return fmt.Sprintf("%sstart%+d", parts[1], int64(term-g.term))
+		return fmt.Sprintf("%sstart%+d", parts[1], int64(term-t.term))
 	})
 }
 
 // leaderMoved reports whether the leadership has moved since the comparison began, although the
 // scenario did not request it.
-func (g *target) leaderMoved() bool {
-	if g.cluster == nil || g.moves {
+func (t *target) leaderMoved() bool {
+	if t.cluster == nil || t.moves {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), answerDeadline)
 	defer cancel()
-	all := g.statuses(ctx)
+	all := t.statuses(ctx)
 	return len(all) == 0 || slices.ContainsFunc(all, func(st *pb.StatusResponse) bool {
-		return st.Leader != g.ids[0] || st.RaftTerm != g.term
+		return st.Leader != t.ids[0] || st.RaftTerm != t.term
 	})
 }
 
 // restart kills or stops all members and starts them again on their data. Then it makes the same
 // member the leader.
-func (g *target) restart(kill bool) {
+func (t *target) restart(kill bool) {
 	end := (*harness.Server).Stop
 	if kill {
 		end = (*harness.Server).Kill
 	}
-	if g.cluster == nil {
-		end(g.server)
-		g.server.Restart()
+	if t.cluster == nil {
+		end(t.server)
+		t.server.Restart()
 		return
 	}
-	for _, m := range g.members {
+	for _, m := range t.members {
 		end(m)
 	}
-	for i := range g.cluster.Members {
-		g.cluster.StartNoWait(i)
+	for i := range t.cluster.Members {
+		t.cluster.StartNoWait(i)
 	}
-	for i := range g.cluster.Members {
-		g.cluster.AwaitReady(i)
+	for i := range t.cluster.Members {
+		t.cluster.AwaitReady(i)
 	}
-	g.dial()
-	g.agreeOnLeader(&g.ids[0])
+	t.dial()
+	t.agreeOnLeader(&t.ids[0])
 }
 
 // checkHashes returns an error unless all members have the same HashKV at a revision.
-func (g *target) checkHashes(revision int64) error {
-	if g.cluster == nil {
+func (t *target) checkHashes(revision int64) error {
+	if t.cluster == nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(g.t.Context(), answerDeadline)
+	ctx, cancel := context.WithTimeout(t.t.Context(), answerDeadline)
 	defer cancel()
 	var hashes []uint32
-	for _, c := range g.conns {
+	for _, c := range t.conns {
 		ctx := asRoot(ctx, c)
 		// A member that answers a linearizable request has applied all entries that were committed
 		// before it.
@@ -282,14 +282,14 @@ func (g *target) checkHashes(revision int64) error {
 		hashes = append(hashes, resp.Hash)
 	}
 	if len(slices.Compact(slices.Clone(hashes))) > 1 {
-		return fmt.Errorf("%v have the hashes %d at revision %d", g.members, hashes, revision)
+		return fmt.Errorf("%v have the hashes %d at revision %d", t.members, hashes, revision)
 	}
 	return nil
 }
 
 // died returns the last lines of a member that ended by itself.
-func (g *target) died() (last string, died bool) {
-	for _, m := range append(slices.Clone(g.members), g.server) {
+func (t *target) died() (last string, died bool) {
+	for _, m := range append(slices.Clone(t.members), t.server) {
 		if last, died := m.Died(); died {
 			return fmt.Sprintf("%s died:\n%s", m, last), true
 		}
@@ -298,21 +298,21 @@ func (g *target) died() (last string, died bool) {
 }
 
 // discard ends all members and removes their data.
-func (g *target) discard() {
-	for _, c := range g.conns {
+func (t *target) discard() {
+	for _, c := range t.conns {
 		c.Close()
 	}
-	if g.cluster == nil {
-		g.server.Discard()
+	if t.cluster == nil {
+		t.server.Discard()
 		return
 	}
-	for _, m := range g.members {
+	for _, m := range t.members {
 		m.Discard()
 	}
 }
 
 // memberCount returns the number of members at the start.
-func (g *target) memberCount() int { return max(1, len(g.members)) }
+func (t *target) memberCount() int { return max(1, len(t.members)) }
 
 // addedMember is a member that a scenario has added.
 type addedMember struct {

@@ -151,23 +151,23 @@ const (
 
 // allocate returns n loopback addresses whose ports were free a moment ago. It returns no address
 // twice.
-func (k *portAllocator) allocate(n int) ([]string, error) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if k.allocated == nil {
-		k.allocated = map[int]bool{}
+func (a *portAllocator) allocate(n int) ([]string, error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.allocated == nil {
+		a.allocated = map[int]bool{}
 	}
 	var addrs []string
 	for range lastPort - firstPort {
 		port := firstPort + rand.IntN(lastPort-firstPort+1)
-		if k.allocated[port] {
+		if a.allocated[port] {
 			continue
 		}
 		l, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
 		if err != nil {
 			continue // the port is in use
 		}
-		k.allocated[port] = true
+		a.allocated[port] = true
 		addrs = append(addrs, l.Addr().String())
 		if err := l.Close(); err != nil {
 			return nil, fmt.Errorf("pick a free port: %w", err)

@@ -36,6 +36,6 @@ func NewTLSFiles(tb testing.TB) *TLSFiles {
 }
 
 // ArgsWithClients returns the flags of a server that requires client certificates.
-func (s *TLSFiles) ArgsWithClients() []string {
-	return append(s.Args[:len(s.Args):len(s.Args)], "--trusted-ca-file="+s.CAFile, "--client-cert-auth")
+func (t *TLSFiles) ArgsWithClients() []string {
+	return append(t.Args[:len(t.Args):len(t.Args)], "--trusted-ca-file="+t.CAFile, "--client-cert-auth")
 }

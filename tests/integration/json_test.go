@@ -104,8 +104,8 @@ func splitCommands(text string) (commands [][]string, err error) {
 // pageVariables is what later commands take from earlier answers.
 type pageVariables struct{ token, member string }
 
-func (m *pageVariables) fillArguments(args []string, endpoint string) []string {
-	replacer := strings.NewReplacer("localhost:2379", endpoint, "TOKEN", m.token, "MEMBER", m.member)
+func (v *pageVariables) fillArguments(args []string, endpoint string) []string {
+	replacer := strings.NewReplacer("localhost:2379", endpoint, "TOKEN", v.token, "MEMBER", v.member)
 	filled := make([]string, len(args))
 	for i, a := range args {
 		filled[i] = replacer.Replace(a)
@@ -113,13 +113,13 @@ func (m *pageVariables) fillArguments(args []string, endpoint string) []string {
 	return filled
 }
 
-func (m *pageVariables) keepAnswer(answer any) {
+func (v *pageVariables) keepAnswer(answer any) {
 	object, _ := answer.(map[string]any)
 	if token, ok := object["token"].(string); ok {
-		m.token = token
+		v.token = token
 	}
 	if member, ok := object["member"].(map[string]any); ok {
-		m.member, _ = member["ID"].(string)
+		v.member, _ = member["ID"].(string)
 	}
 }
 

@@ -57,21 +57,21 @@ var scalars = map[reflect.Type]string{
 type table map[string]string
 
 // describeType returns the type of a field in the table, and adds the messages that it needs.
-func (all table) describeType(t reflect.Type) string {
+func (tab table) describeType(t reflect.Type) string {
 	if name, found := scalars[t]; found {
 		return name
 	}
 	switch t.Kind() {
 	case reflect.Pointer:
-		return all.describeType(t.Elem())
+		return tab.describeType(t.Elem())
 	case reflect.String, reflect.Bool:
 		return t.Kind().String()
 	case reflect.Int32, reflect.Int64:
 		return "int"
 	case reflect.Map:
-		return "{}" + all.describeType(t.Elem())
+		return "{}" + tab.describeType(t.Elem())
 	case reflect.Struct:
-		return all.addMessage(t)
+		return tab.addMessage(t)
 	case reflect.Slice:
 		if t.Elem().Kind() == reflect.Uint8 {
 			return "bytes"
@@ -79,18 +79,18 @@ func (all table) describeType(t reflect.Type) string {
 		if _, isMessage := t.MethodByName("Marshal"); isMessage && t.Elem().Kind() == reflect.String {
 			return "strings"
 		}
-		return "[]" + all.describeType(t.Elem())
+		return "[]" + tab.describeType(t.Elem())
 	}
 	panic(fmt.Sprintf("the table has no type for %v", t))
 }
 
 // addMessage adds a struct, and returns its name in the table.
-func (all table) addMessage(t reflect.Type) string {
+func (tab table) addMessage(t reflect.Type) string {
 	name := path.Base(path.Dir(t.PkgPath())) + "/" + path.Base(t.PkgPath()) + "." + t.Name()
-	if _, found := all[name]; found {
+	if _, found := tab[name]; found {
 		return name
 	}
-	all[name] = "" // a message may contain itself
+	tab[name] = "" // a message may contain itself
 	line := "message " + name
 	for f := range t.Fields() {
 		tag := strings.Split(f.Tag.Get("protobuf"), ",")
@@ -101,14 +101,14 @@ func (all table) addMessage(t reflect.Type) string {
 		if inJSON == "" && !f.Anonymous {
 			inJSON = f.Name
 		}
-		kind := all.describeType(f.Type)
+		kind := tab.describeType(f.Type)
 		if strings.Contains(options, "omitempty") && f.Type.Kind() != reflect.Pointer &&
 			slices.Contains([]string{"string", "bool", "int", "bytes"}, kind) {
 			kind = "?" + kind
 		}
 		line += fmt.Sprintf(" %s:%s:%s", tag[1], inJSON, kind)
 	}
-	all[name] = line
+	tab[name] = line
 	return name
 }
 

@@ -163,23 +163,23 @@ func leader(s *site, w *writer, _ string) string {
 
 // onLine is called by site.migrate for each line. It kills the victim if the line is the right one,
 // and checks that the cluster still serves.
-func (b *scheduledKill) onLine(s *site, w *writer, line string) (goesOn bool) {
-	if b.struck != "" || !strings.HasPrefix(line, b.at) {
+func (k *scheduledKill) onLine(s *site, w *writer, line string) (goesOn bool) {
+	if k.struck != "" || !strings.HasPrefix(line, k.at) {
 		return true
 	}
 	words := strings.Fields(line)
 	name := words[slices.IndexFunc(words, func(word string) bool { return s.machine[word] != nil })]
-	if b.at == started {
+	if k.at == started {
 		s.awaitJoining(name)
 	}
-	if b.victim == nil {
-		b.struck, b.killed = "the command", true
+	if k.victim == nil {
+		k.struck, k.killed = "the command", true
 		return false
 	}
-	b.struck = b.victim(s, w, name)
-	b.killed = s.kill(b.struck)
-	s.t.Logf("%s was killed at %q: %v", b.struck, line, b.killed)
-	w.requireWrite(s.t, b.struck+" was killed at "+line)
+	k.struck = k.victim(s, w, name)
+	k.killed = s.kill(k.struck)
+	s.t.Logf("%s was killed at %q: %v", k.struck, line, k.killed)
+	w.requireWrite(s.t, k.struck+" was killed at "+line)
 	return true
 }
 

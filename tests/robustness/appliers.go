@@ -30,32 +30,32 @@ const (
 
 // lagAppliers makes the appliers of all members lag until endLag is called. Clients send
 // transactions that compare many keys many times, and change none.
-func (w *testCluster) lagAppliers() {
-	if w.stopLag != nil {
+func (t *testCluster) lagAppliers() {
+	if t.stopLag != nil {
 		return
 	}
-	ctx, cancel := context.WithCancel(w.loading)
+	ctx, cancel := context.WithCancel(t.loading)
 	var sending sync.WaitGroup
-	w.stopLag = func() {
+	t.stopLag = func() {
 		cancel()
 		sending.Wait()
 	}
 
 	sending.Go(func() {
-		w.putBallast(ctx)
+		t.putBallast(ctx)
 		for range expensiveClients {
-			sending.Go(func() { w.sendExpensive(ctx) })
+			sending.Go(func() { t.sendExpensive(ctx) })
 		}
 	})
 }
 
 // sendExpensive sends one expensive transaction after the other until ctx ends. It adapts their
 // cost to the speed of the machine.
-func (w *testCluster) sendExpensive(ctx context.Context) {
+func (t *testCluster) sendExpensive(ctx context.Context) {
 	compare := clientv3.Compare(clientv3.Value(ballastPrefix).WithPrefix(), "=", ownValue)
 	for n := 4; ctx.Err() == nil; {
 		// The put is never executed. Without it, the transaction would not enter the log.
-		txn := w.all.Txn(ctx).If(slices.Repeat([]clientv3.Cmp{compare}, n)...).
+		txn := t.all.Txn(ctx).If(slices.Repeat([]clientv3.Cmp{compare}, n)...).
 			Else(clientv3.OpPut(ballastPrefix, ownValue))
 		began := time.Now()
 		_, err := txn.Commit()
@@ -73,33 +73,33 @@ func (w *testCluster) sendExpensive(ctx context.Context) {
 }
 
 // putBallast puts those keys of lagAppliers that are still missing. It retries until ctx ends.
-func (w *testCluster) putBallast(ctx context.Context) {
-	for w.ballast < ballastKeys && ctx.Err() == nil {
+func (t *testCluster) putBallast(ctx context.Context) {
+	for t.ballast < ballastKeys && ctx.Err() == nil {
 		puts := make([]clientv3.Op, maxTxnOps)
 		for i := range puts {
-			puts[i] = clientv3.OpPut(fmt.Sprint(ballastPrefix, w.ballast+i), ownValue)
+			puts[i] = clientv3.OpPut(fmt.Sprint(ballastPrefix, t.ballast+i), ownValue)
 		}
-		if _, err := w.all.Txn(ctx).Then(puts...).Commit(); err != nil {
+		if _, err := t.all.Txn(ctx).Then(puts...).Commit(); err != nil {
 			sleepContext(ctx, 100*time.Millisecond)
 			continue
 		}
-		w.ballast += len(puts)
+		t.ballast += len(puts)
 	}
 }
 
 // endLag ends the transactions of lagAppliers.
-func (w *testCluster) endLag() {
-	if w.stopLag != nil {
-		w.stopLag()
-		w.stopLag = nil
+func (t *testCluster) endLag() {
+	if t.stopLag != nil {
+		t.stopLag()
+		t.stopLag = nil
 	}
 }
 
 // breakTable makes the newest table of a member's engine unreadable, if it has a table. The next
 // compaction needs that one.
-func (w *testCluster) breakTable(i int) {
+func (t *testCluster) breakTable(i int) {
 	newest := ""
-	_ = filepath.WalkDir(w.cluster.Members[i].DataDir, func(_ string, file fs.DirEntry, err error) error {
+	_ = filepath.WalkDir(t.cluster.Members[i].DataDir, func(_ string, file fs.DirEntry, err error) error {
 		if err != nil {
 			return nil //nolint:nilerr // the member has removed the file meanwhile
 		}
@@ -108,16 +108,16 @@ func (w *testCluster) breakTable(i int) {
 		}
 		return nil
 	})
-	w.journal.mayFailReads.Store(true)
-	w.disks.failReads(i, newest)
+	t.journal.mayFailReads.Store(true)
+	t.disks.failReads(i, newest)
 }
 
 // repairTables undoes breakTable, and restarts the members. A member may have stopped, or may be
 // about to stop, because it could not read its data.
-func (w *testCluster) repairTables(victims []int) {
-	w.endMembers(victims, (*harness.Server).Kill)
+func (t *testCluster) repairTables(victims []int) {
+	t.endMembers(victims, (*harness.Server).Kill)
 	for _, v := range victims {
-		w.disks.failReads(v, "")
+		t.disks.failReads(v, "")
 	}
-	w.restartMembers(victims)
+	t.restartMembers(victims)
 }

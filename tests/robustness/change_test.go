@@ -28,11 +28,11 @@ func underLoad(t *testing.T, act func(w *testCluster)) {
 }
 
 // awaitWrites returns when the load has got acknowledgements of so many more writes.
-func (w *testCluster) awaitWrites(more int) {
-	w.tb.Helper()
-	_, before := w.journal.counts()
-	w.eventually(fmt.Sprintf("%d more writes", more), func(context.Context) error {
-		if _, now := w.journal.counts(); now < before+more {
+func (t *testCluster) awaitWrites(more int) {
+	t.tb.Helper()
+	_, before := t.journal.counts()
+	t.eventually(fmt.Sprintf("%d more writes", more), func(context.Context) error {
+		if _, now := t.journal.counts(); now < before+more {
 			return fmt.Errorf("there are %d", now-before)
 		}
 		return nil
@@ -79,12 +79,12 @@ func TestRollingRestart(t *testing.T) {
 }
 
 // awaitEvents returns when the watcher that may ask all members has been told of what is known now.
-func (w *testCluster) awaitEvents() {
-	w.tb.Helper()
-	newest := w.journal.newest.Load()
-	w.eventually("events by another member", func(context.Context) error {
-		for _, watcher := range w.watchers {
-			if next := watcher.next.Load(); watcher.etcd == w.all && watcher.prefix == "" && next <= newest {
+func (t *testCluster) awaitEvents() {
+	t.tb.Helper()
+	newest := t.journal.newest.Load()
+	t.eventually("events by another member", func(context.Context) error {
+		for _, watcher := range t.watchers {
+			if next := watcher.next.Load(); watcher.etcd == t.all && watcher.prefix == "" && next <= newest {
 				return fmt.Errorf("%s has heard up to %d of %d", watcher.name, next-1, newest)
 			}
 		}
@@ -125,10 +125,10 @@ func TestReplacement(t *testing.T) {
 }
 
 // remove removes a member from the cluster.
-func (w *testCluster) remove(id uint64) {
-	w.tb.Helper()
-	w.eventually("the removal", func(ctx context.Context) error {
-		_, err := w.all.MemberRemove(ctx, id)
+func (t *testCluster) remove(id uint64) {
+	t.tb.Helper()
+	t.eventually("the removal", func(ctx context.Context) error {
+		_, err := t.all.MemberRemove(ctx, id)
 		if errors.Is(err, rpctypes.ErrMemberNotFound) {
 			return nil // an earlier try has removed it
 		}
@@ -139,27 +139,27 @@ func (w *testCluster) remove(id uint64) {
 // promote gives learner i its vote once it has caught up. Before that it takes no logins. The
 // leader is asked, since the others can do no more than ask it, and it need not know of a login at
 // another.
-func (w *testCluster) promote(i int, id uint64) {
-	w.tb.Helper()
-	w.eventually("the promotion", func(ctx context.Context) error {
-		leader := w.findLeader()
+func (t *testCluster) promote(i int, id uint64) {
+	t.tb.Helper()
+	t.eventually("the promotion", func(ctx context.Context) error {
+		leader := t.findLeader()
 		if leader < 0 {
 			return errors.New("nobody leads")
 		}
-		_, err := w.etcds[leader].MemberPromote(ctx, id)
+		_, err := t.etcds[leader].MemberPromote(ctx, id)
 		if errors.Is(err, rpctypes.ErrMemberNotLearner) {
 			return nil
 		}
 		return err
 	})
-	w.connectMember(i)
+	t.connectMember(i)
 }
 
 // awaitLeader returns the number of the leader.
-func (w *testCluster) awaitLeader() (leader int) {
-	w.tb.Helper()
-	w.eventually("a leader", func(context.Context) error {
-		if leader = w.findLeader(); leader < 0 {
+func (t *testCluster) awaitLeader() (leader int) {
+	t.tb.Helper()
+	t.eventually("a leader", func(context.Context) error {
+		if leader = t.findLeader(); leader < 0 {
 			return errors.New("nobody leads")
 		}
 		return nil
@@ -168,11 +168,11 @@ func (w *testCluster) awaitLeader() (leader int) {
 }
 
 // join adds a learner and starts it, and returns its number and its id.
-func (w *testCluster) join() (i int, id uint64) {
-	w.tb.Helper()
-	i, peer := w.cluster.PrepareMember()
-	w.eventually("the addition", func(ctx context.Context) error {
-		added, err := w.all.MemberAddAsLearner(ctx, []string{peer})
+func (t *testCluster) join() (i int, id uint64) {
+	t.tb.Helper()
+	i, peer := t.cluster.PrepareMember()
+	t.eventually("the addition", func(ctx context.Context) error {
+		added, err := t.all.MemberAddAsLearner(ctx, []string{peer})
 		if err == nil {
 			id = added.Member.ID
 			return nil
@@ -180,7 +180,7 @@ func (w *testCluster) join() (i int, id uint64) {
 		if !errors.Is(err, rpctypes.ErrPeerURLExist) {
 			return err
 		}
-		list, err := w.all.MemberList(ctx) // an earlier try has added it
+		list, err := t.all.MemberList(ctx) // an earlier try has added it
 		if err != nil {
 			return err
 		}
@@ -191,8 +191,8 @@ func (w *testCluster) join() (i int, id uint64) {
 		}
 		return nil
 	})
-	w.network.nameMember(id, memberName(i))
-	w.cluster.StartNoWait(i)
-	w.cluster.AwaitReady(i)
+	t.network.nameMember(id, memberName(i))
+	t.cluster.StartNoWait(i)
+	t.cluster.AwaitReady(i)
 	return i, id
 }

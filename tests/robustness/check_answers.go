@@ -12,16 +12,16 @@ const maxComplaints = 10
 // problems are the messages of a checker.
 type problems []string
 
-func (c *problems) addf(format string, args ...any) {
-	if len(*c) < maxComplaints {
-		*c = append(*c, fmt.Sprintf(format, args...))
+func (p *problems) addf(format string, args ...any) {
+	if len(*p) < maxComplaints {
+		*p = append(*p, fmt.Sprintf(format, args...))
 	}
 }
 
 // addViolation adds the text of a violation. v may be nil.
-func (c *problems) addViolation(v *clientcheck.Violation) {
+func (p *problems) addViolation(v *clientcheck.Violation) {
 	if v != nil {
-		c.addf("%s", v.Text)
+		p.addf("%s", v.Text)
 	}
 }
 
@@ -75,8 +75,8 @@ func checkLinear(operations []*clientcheck.Operation, p *storeHistory) (wrong pr
 }
 
 // matches reports whether a revision has exactly the changes of a write.
-func (t *revisionEvents) matches(op *clientcheck.Operation) bool {
-	rest := t.events
+func (r *revisionEvents) matches(op *clientcheck.Operation) bool {
+	rest := r.events
 	if op.Kind == clientcheck.Delete && len(rest) > 1 {
 		if !rest[0].deleted || rest[0].key != op.Key {
 			return false
@@ -94,11 +94,11 @@ func (t *revisionEvents) matches(op *clientcheck.Operation) bool {
 	return !e.deleted && e.key == key && e.value == op.Value && e.lease == op.Lease
 }
 
-func (t *revisionEvents) String() string {
-	if t == nil {
+func (r *revisionEvents) String() string {
+	if r == nil {
 		return "unknown"
 	}
-	return fmt.Sprintf("%v, told to %s at %v", t.events, t.by, t.at)
+	return fmt.Sprintf("%v, told to %s at %v", r.events, r.by, r.at)
 }
 
 // checkWrites checks that each revision is exactly one requested write, as a whole, and that no

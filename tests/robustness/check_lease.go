@@ -48,57 +48,57 @@ func newLeaseChecker() *leaseChecker {
 
 // recordExtension records the successful response to a grant or a renewal. asked is the time of the
 // request.
-func (p *leaseChecker) recordExtension(key string, asked time.Duration, ttl int64) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if _, granted := p.mu.revoked[key]; !granted {
-		p.mu.revoked[key] = false
+func (c *leaseChecker) recordExtension(key string, asked time.Duration, ttl int64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if _, granted := c.mu.revoked[key]; !granted {
+		c.mu.revoked[key] = false
 	}
-	p.mu.wrong.addViolation(p.mu.leases.RecordPromise(key, asked+time.Duration(ttl)*time.Second))
+	c.mu.wrong.addViolation(c.mu.leases.RecordPromise(key, asked+time.Duration(ttl)*time.Second))
 }
 
 // recordRevocation records that the holder of a lease is about to revoke it.
-func (p *leaseChecker) recordRevocation(key string, at time.Duration) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.mu.revoked[key] = true
-	p.mu.leases.RecordRevoke(key, at)
+func (c *leaseChecker) recordRevocation(key string, at time.Duration) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.mu.revoked[key] = true
+	c.mu.leases.RecordRevoke(key, at)
 }
 
 // recordMissing records that a member has responded, at a time, that a lease does not exist.
-func (p *leaseChecker) recordMissing(key string, at time.Duration) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.mu.wrong.addViolation(p.mu.leases.CheckMissing(key, at))
+func (c *leaseChecker) recordMissing(key string, at time.Duration) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.mu.wrong.addViolation(c.mu.leases.CheckMissing(key, at))
 }
 
 // check returns an error message for each lease that ended before its TTL was over, or that still
 // exists at the end of the run.
-func (p *leaseChecker) check(h *storeHistory) []string {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for key := range p.mu.revoked {
+func (c *leaseChecker) check(h *storeHistory) []string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for key := range c.mu.revoked {
 		for _, revision := range h.Deletions(key) {
-			p.mu.wrong.addViolation(p.mu.leases.RecordEnd(key, h.revisions[revision].at))
+			c.mu.wrong.addViolation(c.mu.leases.RecordEnd(key, h.revisions[revision].at))
 		}
 		if _, mod := h.ValueAt(key, h.last); mod != 0 {
-			p.mu.wrong.addf("%s is still there: its lease has not ended", key)
+			c.mu.wrong.addf("%s is still there: its lease has not ended", key)
 		}
 	}
-	return p.mu.wrong
+	return c.mu.wrong
 }
 
 // String returns the number of leases, for the report.
-func (p *leaseChecker) String() string {
-	p.mu.Lock()
-	defer p.mu.Unlock()
+func (c *leaseChecker) String() string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	revoked := 0
-	for _, asked := range p.mu.revoked {
+	for _, asked := range c.mu.revoked {
 		if asked {
 			revoked++
 		}
 	}
-	return fmt.Sprintf("%d leases, %d of them revoked", len(p.mu.revoked), revoked)
+	return fmt.Sprintf("%d leases, %d of them revoked", len(c.mu.revoked), revoked)
 }
 
 // maxLeaseDelay is the longest time for which a lease may outlive its TTL in a cluster that has a
@@ -108,27 +108,27 @@ const maxLeaseDelay = 30 * time.Second
 
 // awaitLeaseEnd repeats f until it reports with nil that leases have ended. It fails the test if
 // that takes longer than their TTL, in seconds, and maxLeaseDelay.
-func (w *testCluster) awaitLeaseEnd(what string, ttl int64, f func(context.Context) error) {
-	w.tb.Helper()
+func (t *testCluster) awaitLeaseEnd(what string, ttl int64, f func(context.Context) error) {
+	t.tb.Helper()
 	began := time.Now()
-	w.eventually(what, f)
+	t.eventually(what, f)
 	if took := time.Since(began); took > time.Duration(ttl)*time.Second+maxLeaseDelay {
-		w.tb.Errorf("leases: %s took %v, with a TTL of %d s", what, took, ttl)
+		t.tb.Errorf("leases: %s took %v, with a TTL of %d s", what, took, ttl)
 	}
 }
 
 // checkLeaseEnds grants a lease through member i, abandons it, and checks that it ends in time.
-func (w *testCluster) checkLeaseEnds(i int) {
-	w.tb.Helper()
+func (t *testCluster) checkLeaseEnds(i int) {
+	t.tb.Helper()
 	var granted *clientv3.LeaseGrantResponse
-	w.eventually("the grant of a lease", func(ctx context.Context) (err error) {
-		granted, err = w.etcds[i].Grant(ctx, 1)
+	t.eventually("the grant of a lease", func(ctx context.Context) (err error) {
+		granted, err = t.etcds[i].Grant(ctx, 1)
 		return err
 	})
 
 	// The member lists its leases without asking the leader, whose applier may lag.
-	w.awaitLeaseEnd("the end of an abandoned lease", granted.TTL, func(ctx context.Context) error {
-		resp, err := w.etcds[i].Leases(ctx)
+	t.awaitLeaseEnd("the end of an abandoned lease", granted.TTL, func(ctx context.Context) error {
+		resp, err := t.etcds[i].Leases(ctx)
 		if err == nil && slices.Contains(resp.Leases, clientv3.LeaseStatus{ID: granted.ID}) {
 			err = errors.New("it still exists")
 		}

@@ -59,45 +59,45 @@ func newEventLog() *eventLog {
 
 // add records the events of a revision that a watcher of all keys received, and compares them with
 // those of other watchers.
-func (c *eventLog) add(revision int64, events []event, at time.Duration, by string) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	known := c.mu.revisions[revision]
+func (l *eventLog) add(revision int64, events []event, at time.Duration, by string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	known := l.mu.revisions[revision]
 	if known == nil {
-		c.mu.revisions[revision] = &revisionEvents{events, at, by}
-		c.mu.newest = max(c.mu.newest, revision)
+		l.mu.revisions[revision] = &revisionEvents{events, at, by}
+		l.mu.newest = max(l.mu.newest, revision)
 		return
 	}
 	known.at = min(known.at, at)
 	if !slices.Equal(known.events, events) {
-		c.addProblemLocked("watchers disagree about revision %d: %s was told %v, %s %v", revision, known.by,
+		l.addProblemLocked("watchers disagree about revision %d: %s was told %v, %s %v", revision, known.by,
 			known.events, by, events)
 	}
 }
 
 // addProblemf records a contradiction between the events of watchers.
-func (c *eventLog) addProblemf(format string, args ...any) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.addProblemLocked(format, args...)
+func (l *eventLog) addProblemf(format string, args ...any) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.addProblemLocked(format, args...)
 }
 
 // addProblemLocked is addProblemf under the lock.
-func (c *eventLog) addProblemLocked(format string, args ...any) {
-	if len(c.mu.wrong) < 20 {
-		c.mu.wrong = append(c.mu.wrong, fmt.Sprintf(format, args...))
+func (l *eventLog) addProblemLocked(format string, args ...any) {
+	if len(l.mu.wrong) < 20 {
+		l.mu.wrong = append(l.mu.wrong, fmt.Sprintf(format, args...))
 	}
 }
 
 // historyUpTo returns the store's history up to a revision, and the revisions that are missing in
 // it.
-func (c *eventLog) historyUpTo(revision int64) (*storeHistory, problems) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	p := &storeHistory{History: clientcheck.NewHistory(), last: revision, revisions: c.mu.revisions}
+func (l *eventLog) historyUpTo(revision int64) (*storeHistory, problems) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	p := &storeHistory{History: clientcheck.NewHistory(), last: revision, revisions: l.mu.revisions}
 	var missing problems
 	for r := int64(2); r <= revision; r++ {
-		known := c.mu.revisions[r]
+		known := l.mu.revisions[r]
 		if known == nil {
 			missing.addf("no watcher was told of revision %d of %d", r, revision)
 			continue

@@ -147,63 +147,63 @@ const (
 )
 
 // fillDisk fills the disk of a member, if it has one of its own, until this many bytes are free.
-func (w *testCluster) fillDisk(i int, leave int64) {
-	if w.options.diskSize == 0 {
+func (t *testCluster) fillDisk(i int, leave int64) {
+	if t.options.diskSize == 0 {
 		return
 	}
-	w.journal.mayBeFull.Store(true)
-	if err := fillDisk(w.cluster.Members[i].DataDir, leave); err != nil {
-		w.tb.Errorf("fill the disk of %s: %v", memberName(i), err)
+	t.journal.mayBeFull.Store(true)
+	if err := fillDisk(t.cluster.Members[i].DataDir, leave); err != nil {
+		t.tb.Errorf("fill the disk of %s: %v", memberName(i), err)
 	}
 }
 
 // freeDisks makes space on the disks of some members again.
-func (w *testCluster) freeDisks(victims []int) {
+func (t *testCluster) freeDisks(victims []int) {
 	for _, v := range victims {
-		if err := freeDisk(w.cluster.Members[v].DataDir); err != nil {
-			w.tb.Errorf("free the disk of %s: %v", memberName(v), err)
+		if err := freeDisk(t.cluster.Members[v].DataDir); err != nil {
+			t.tb.Errorf("free the disk of %s: %v", memberName(v), err)
 		}
 	}
 }
 
 // stallDisk blocks each fsync of a member until clearDelays is called.
-func (w *testCluster) stallDisk(i int) { w.disks.setDelay(i, time.Hour) }
+func (t *testCluster) stallDisk(i int) { t.disks.setDelay(i, time.Hour) }
 
 // clearDelays removes the delay of the disks of some members.
-func (w *testCluster) clearDelays(victims []int) {
+func (t *testCluster) clearDelays(victims []int) {
 	for _, v := range victims {
-		w.disks.setDelay(v, 0)
+		t.disks.setDelay(v, 0)
 	}
 }
 
 // resumeMembers lets paused processes go on.
-func (w *testCluster) resumeMembers(victims []int) {
+func (t *testCluster) resumeMembers(victims []int) {
 	for _, v := range victims {
-		if !w.stopped[v] {
-			w.cluster.Resume(v)
+		if !t.stopped[v] {
+			t.cluster.Resume(v)
 		}
 	}
 }
 
 // endMembers stops or kills processes. It first heals the faults that would keep a process from
 // stopping.
-func (w *testCluster) endMembers(victims []int, how func(*harness.Server)) {
-	w.resumeMembers(victims)
-	w.clearDelays(victims)
+func (t *testCluster) endMembers(victims []int, how func(*harness.Server)) {
+	t.resumeMembers(victims)
+	t.clearDelays(victims)
 	for _, v := range victims {
-		if !w.stopped[v] {
-			how(w.cluster.Members[v])
-			w.stopped[v] = true
+		if !t.stopped[v] {
+			how(t.cluster.Members[v])
+			t.stopped[v] = true
 		}
 	}
 }
 
 // restartMembers restarts processes after endMembers. It does not wait until they are ready.
-func (w *testCluster) restartMembers(victims []int) {
+func (t *testCluster) restartMembers(victims []int) {
 	for _, v := range victims {
-		if w.stopped[v] {
-			w.cluster.StartNoWait(v)
-			w.stopped[v] = false
+		if t.stopped[v] {
+			t.cluster.StartNoWait(v)
+			t.stopped[v] = false
 		}
 	}
 }
@@ -215,10 +215,10 @@ func randomDuration(rng *rand.Rand, least, most time.Duration) time.Duration {
 }
 
 // otherMembers returns the members that are neither removed nor among some.
-func (w *testCluster) otherMembers(some []int) []int {
+func (t *testCluster) otherMembers(some []int) []int {
 	var all []int
-	for i := range w.cluster.Members {
-		if !w.removed[i] && !slices.Contains(some, i) {
+	for i := range t.cluster.Members {
+		if !t.removed[i] && !slices.Contains(some, i) {
 			all = append(all, i)
 		}
 	}
@@ -227,14 +227,14 @@ func (w *testCluster) otherMembers(some []int) []int {
 
 // findLeader returns the number of the member that leads, -1 if none says so within a moment. Of
 // two that say so, it is the one of the newer term.
-func (w *testCluster) findLeader() int {
+func (t *testCluster) findLeader() int {
 	leader, term := -1, uint64(0)
-	for _, i := range w.otherMembers(nil) {
-		if i == len(w.etcds) {
+	for _, i := range t.otherMembers(nil) {
+		if i == len(t.etcds) {
 			continue // a new member, without a client so far
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), 300*time.Millisecond)
-		status, err := w.etcds[i].Status(ctx, w.cluster.Members[i].Endpoint())
+		status, err := t.etcds[i].Status(ctx, t.cluster.Members[i].Endpoint())
 		cancel()
 		if err == nil && status.Leader == status.Header.MemberId && status.RaftTerm > term {
 			leader, term = i, status.RaftTerm
@@ -296,58 +296,58 @@ func drawStrike(rng *rand.Rand, n int) strike {
 
 // runStep runs one step of the schedule and logs it. Every fault is healed at the end of the step,
 // but a restarted member may not be ready yet.
-func (w *testCluster) runStep(s faultStep, rng *rand.Rand) {
-	w.tb.Helper()
+func (t *testCluster) runStep(s faultStep, rng *rand.Rand) {
+	t.tb.Helper()
 	var told []string
-	leader := w.findLeader()
+	leader := t.findLeader()
 	for i := range s.strikes {
 		hit := &s.strikes[i]
 		if hit.whom == theLeader && leader >= 0 {
 			hit.victims = []int{leader}
 		}
 		told = append(told, fmt.Sprintf("%s %s %v", hit.fault.name, hit.whom, hit.victims))
-		hit.fault.strike(w, hit.victims, rng)
+		hit.fault.strike(t, hit.victims, rng)
 	}
-	w.tb.Logf("%6.1f s, the leader is %d: %s for %v, then rest for %v", w.journal.now().Seconds(), leader,
+	t.tb.Logf("%6.1f s, the leader is %d: %s for %v, then rest for %v", t.journal.now().Seconds(), leader,
 		strings.Join(told, " and "),
 		s.lasts.Round(time.Millisecond), s.rest.Round(time.Millisecond))
 	sleepContext(context.Background(), s.lasts)
-	if i, ok := s.servingMember(len(w.cluster.Members)); ok {
-		w.checkLeaseEnds(i)
+	if i, ok := s.servingMember(len(t.cluster.Members)); ok {
+		t.checkLeaseEnds(i)
 	}
-	w.freeDisks(w.otherMembers(nil)) // first: what starts needs room
+	t.freeDisks(t.otherMembers(nil)) // first: what starts needs room
 	for _, hit := range s.strikes {
-		hit.fault.heal(w, hit.victims)
+		hit.fault.heal(t, hit.victims)
 	}
-	w.checkAlive()
+	t.checkAlive()
 	sleepContext(context.Background(), s.rest)
 	if s.compact {
-		w.compactKnown()
+		t.compactKnown()
 	}
-	w.checkAlive()
+	t.checkAlive()
 }
 
 // checkAlive fails the test if a member has ended by itself.
-func (w *testCluster) checkAlive() {
-	w.tb.Helper()
-	for i, m := range w.cluster.Members {
-		if last, died := m.Died(); died && !w.removed[i] {
-			w.tb.Fatalf("%s has ended by itself:\n%s", memberName(i), last)
+func (t *testCluster) checkAlive() {
+	t.tb.Helper()
+	for i, m := range t.cluster.Members {
+		if last, died := m.Died(); died && !t.removed[i] {
+			t.tb.Fatalf("%s has ended by itself:\n%s", memberName(i), last)
 		}
 	}
 }
 
 // compactKnown compacts revisions that every watcher has received.
-func (w *testCluster) compactKnown() {
+func (t *testCluster) compactKnown() {
 	// Watchers also receive the previous value of a key, which must not be compacted.
-	known, _ := w.watchedRevision()
+	known, _ := t.watchedRevision()
 	revision := known - 2
 	if revision < 2 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), requestTimeout)
 	defer cancel()
-	if _, err := w.all.Compact(ctx, revision); err != nil && !errors.Is(err, rpctypes.ErrCompacted) {
-		w.journal.recordError(err)
+	if _, err := t.all.Compact(ctx, revision); err != nil && !errors.Is(err, rpctypes.ErrCompacted) {
+		t.journal.recordError(err)
 	}
 }

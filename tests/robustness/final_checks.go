@@ -13,58 +13,58 @@ import (
 
 // runFinalChecks heals all faults, ends the load, and compares the data of the members with the
 // responses and events of the run. It returns the number of acknowledged writes.
-func (w *testCluster) runFinalChecks() (acknowledged int) {
-	w.tb.Helper()
-	w.healAll()
-	w.endLoad()
-	w.load.Wait()
-	w.awaitLeaseEnd("the end of all leases", 2*heldSeconds, func(ctx context.Context) error {
-		resp, err := w.all.Get(ctx, leasePrefix, clientv3.WithPrefix(), clientv3.WithKeysOnly())
+func (t *testCluster) runFinalChecks() (acknowledged int) {
+	t.tb.Helper()
+	t.healAll()
+	t.endLoad()
+	t.load.Wait()
+	t.awaitLeaseEnd("the end of all leases", 2*heldSeconds, func(ctx context.Context) error {
+		resp, err := t.all.Get(ctx, leasePrefix, clientv3.WithPrefix(), clientv3.WithKeysOnly())
 		if err == nil && resp.Count > 0 {
 			err = fmt.Errorf("there are still %v", resp.Kvs)
 		}
 		return err
 	})
-	end := w.writeLast()
-	w.eventually("every watcher hears of the end", func(context.Context) error {
-		for _, watcher := range w.watchers {
+	end := t.writeLast()
+	t.eventually("every watcher hears of the end", func(context.Context) error {
+		for _, watcher := range t.watchers {
 			if next := watcher.next.Load(); next <= end && (watcher.active == nil || watcher.active()) {
 				return fmt.Errorf("%s has heard up to %d of %d", watcher.name, next-1, end)
 			}
 		}
 		return nil
 	})
-	w.endWatches()
-	w.watches.Wait()
+	t.endWatches()
+	t.watches.Wait()
 
-	p, missing := w.eventLog.historyUpTo(end)
-	w.compareMembers(end, p)
-	w.reportProblems("the chronicle", missing)
-	w.reportProblems("watches", w.eventLog.mu.wrong)
-	for _, watcher := range w.watchers {
+	p, missing := t.eventLog.historyUpTo(end)
+	t.compareMembers(end, p)
+	t.reportProblems("the chronicle", missing)
+	t.reportProblems("watches", t.eventLog.mu.wrong)
+	for _, watcher := range t.watchers {
 		if watcher.prefix != "" {
-			w.reportProblems("watches", watcher.check(p))
+			t.reportProblems("watches", watcher.check(p))
 		}
 	}
-	operations := w.journal.mu.operations
-	w.reportProblems("answers", checkAnswers(operations, p))
-	w.reportProblems("writes", checkWrites(operations, p, func(_, value string) bool { return value == ownValue }))
-	w.reportProblems("leases", w.leaseChecker.check(p))
-	w.reportProblems("errors", w.journal.mu.forbidden)
+	operations := t.journal.mu.operations
+	t.reportProblems("answers", checkAnswers(operations, p))
+	t.reportProblems("writes", checkWrites(operations, p, func(_, value string) bool { return value == ownValue }))
+	t.reportProblems("leases", t.leaseChecker.check(p))
+	t.reportProblems("errors", t.journal.mu.forbidden)
 	wrong, givenUp := checkLinear(operations, p)
-	w.reportProblems("linearizability", wrong)
-	all, acknowledged := w.journal.counts()
-	w.tb.Logf(
+	t.reportProblems("linearizability", wrong)
+	all, acknowledged := t.journal.counts()
+	t.tb.Logf(
 		"%d operations, %d acknowledged writes, %d revisions, %v; %d keys could not be searched in time; errors: %s",
 		all, acknowledged,
-		end, w.leaseChecker, givenUp, w.journal.errorCounts())
+		end, t.leaseChecker, givenUp, t.journal.errorCounts())
 	return acknowledged
 }
 
-func (w *testCluster) reportProblems(what string, wrong []string) {
-	w.tb.Helper()
+func (t *testCluster) reportProblems(what string, wrong []string) {
+	t.tb.Helper()
 	for _, text := range wrong {
-		w.tb.Errorf("%s: %s", what, text)
+		t.tb.Errorf("%s: %s", what, text)
 	}
 }
 
@@ -73,12 +73,12 @@ const ownValue = "of the run"
 
 // writeLast writes the last revision of the run. It puts a key below each watched prefix, so that
 // every watcher receives the revision.
-func (w *testCluster) writeLast() (revision int64) {
-	w.tb.Helper()
-	w.eventually("the last write", func(ctx context.Context) error {
+func (t *testCluster) writeLast() (revision int64) {
+	t.tb.Helper()
+	t.eventually("the last write", func(ctx context.Context) error {
 		// The revision is that of the last try. An earlier try may have been applied without a
 		// response, at a lower revision.
-		resp, err := w.all.Txn(ctx).Then(clientv3.OpPut("data/end", ownValue),
+		resp, err := t.all.Txn(ctx).Then(clientv3.OpPut("data/end", ownValue),
 			clientv3.OpPut(leasePrefix+"end", ownValue)).Commit()
 		if err == nil {
 			revision = resp.Header.Revision
@@ -90,42 +90,42 @@ func (w *testCluster) writeLast() (revision int64) {
 
 // healAll heals the network and the disks and starts the members that do not run. It returns when
 // every member is ready.
-func (w *testCluster) healAll() {
-	w.tb.Helper()
-	w.network.heal()
-	w.freeDisks(w.otherMembers(nil))
-	for i := range w.cluster.Members {
-		if w.removed[i] {
+func (t *testCluster) healAll() {
+	t.tb.Helper()
+	t.network.heal()
+	t.freeDisks(t.otherMembers(nil))
+	for i := range t.cluster.Members {
+		if t.removed[i] {
 			continue
 		}
-		w.disks.setDelay(i, 0)
-		if w.stopped[i] {
-			w.cluster.StartNoWait(i)
+		t.disks.setDelay(i, 0)
+		if t.stopped[i] {
+			t.cluster.StartNoWait(i)
 		} else {
-			w.cluster.Resume(i)
+			t.cluster.Resume(i)
 		}
 	}
-	for i := range w.cluster.Members {
-		if !w.removed[i] {
-			w.cluster.AwaitReady(i)
-			w.stopped[i] = false
+	for i := range t.cluster.Members {
+		if !t.removed[i] {
+			t.cluster.AwaitReady(i)
+			t.stopped[i] = false
 		}
 	}
 }
 
 // compareMembers checks that every member has the same HashKV at a revision, and the same keys as
 // the store's history.
-func (w *testCluster) compareMembers(revision int64, p *storeHistory) {
-	w.tb.Helper()
+func (t *testCluster) compareMembers(revision int64, p *storeHistory) {
+	t.tb.Helper()
 	want := p.ListPrefix("", revision)
 	var first *clientv3.HashKVResponse
-	for i, m := range w.cluster.Members {
-		if w.removed[i] {
+	for i, m := range t.cluster.Members {
+		if t.removed[i] {
 			continue
 		}
 		var hash *clientv3.HashKVResponse
-		w.eventually("the hash of "+memberName(i), func(ctx context.Context) (err error) {
-			hash, err = w.etcds[i].HashKV(ctx, m.Endpoint(), revision)
+		t.eventually("the hash of "+memberName(i), func(ctx context.Context) (err error) {
+			hash, err = t.etcds[i].HashKV(ctx, m.Endpoint(), revision)
 			if err == nil && first != nil &&
 				(hash.Hash != first.Hash || hash.CompactRevision != first.CompactRevision) {
 				err = fmt.Errorf("it is %d of revisions %d to %d, that of the first member %d of %d to %d", hash.Hash,
@@ -137,8 +137,8 @@ func (w *testCluster) compareMembers(revision int64, p *storeHistory) {
 		if first == nil {
 			first = hash
 		}
-		w.eventually("all keys of "+memberName(i), func(ctx context.Context) error {
-			resp, err := w.etcds[i].Get(ctx, "\x00", clientv3.WithFromKey(), clientv3.WithSerializable(),
+		t.eventually("all keys of "+memberName(i), func(ctx context.Context) error {
+			resp, err := t.etcds[i].Get(ctx, "\x00", clientv3.WithFromKey(), clientv3.WithSerializable(),
 				clientv3.WithRev(revision))
 			if err != nil {
 				return err

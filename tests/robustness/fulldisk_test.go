@@ -108,24 +108,24 @@ func testFullDiskOfEtcd(w *testCluster) {
 	w.checkAlive()
 }
 
-func (w *testCluster) takesWrites(i int) func(context.Context) error {
+func (t *testCluster) takesWrites(i int) func(context.Context) error {
 	return func(ctx context.Context) error {
-		_, err := w.etcds[i].Put(ctx, probeKey, ownValue)
+		_, err := t.etcds[i].Put(ctx, probeKey, ownValue)
 		return err
 	}
 }
 
 // refusesForRoom holds that a member refuses a write because a majority has no room, and that the
 // cluster serves reads all the same.
-func (w *testCluster) refusesForRoom(i int) func(context.Context) error {
+func (t *testCluster) refusesForRoom(i int) func(context.Context) error {
 	return func(ctx context.Context) error {
-		switch _, err := w.etcds[i].Put(ctx, probeKey, ownValue); {
+		switch _, err := t.etcds[i].Put(ctx, probeKey, ownValue); {
 		case err == nil:
 			return errors.New("a write was taken")
 		case !errors.Is(err, rpctypes.ErrNoSpace):
 			return fmt.Errorf("a write ended with %w", err)
 		}
-		if _, err := w.all.Get(ctx, probeKey); err != nil {
+		if _, err := t.all.Get(ctx, probeKey); err != nil {
 			return fmt.Errorf("a read ended with %w", err)
 		}
 		return nil

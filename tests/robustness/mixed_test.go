@@ -65,38 +65,38 @@ func TestReplaceEtcd(t *testing.T) {
 // replace puts a new member of a kind in the place of one: as a learner first, which gets the data
 // from the newest member, and with a vote when it has caught up. It returns from which kind a
 // snapshot went to which.
-func (w *testCluster) replace(old int, kind harness.Kind) (sent string) {
-	w.tb.Helper()
-	members := w.otherMembers(nil)
+func (t *testCluster) replace(old int, kind harness.Kind) (sent string) {
+	t.tb.Helper()
+	members := t.otherMembers(nil)
 	sender := members[len(members)-1]
-	w.moveLeader(sender)
-	before := w.snapshotsSent()
-	w.cluster.Kind = kind
-	i, id := w.join()
-	w.promote(i, id)
-	w.eventually("a line about the snapshot", func(context.Context) error {
-		for from, n := range w.snapshotsSent() {
+	t.moveLeader(sender)
+	before := t.snapshotsSent()
+	t.cluster.Kind = kind
+	i, id := t.join()
+	t.promote(i, id)
+	t.eventually("a line about the snapshot", func(context.Context) error {
+		for from, n := range t.snapshotsSent() {
 			if n > before[from] {
-				sent = fmt.Sprintf("%v to %v", w.cluster.Members[from].Kind, kind)
+				sent = fmt.Sprintf("%v to %v", t.cluster.Members[from].Kind, kind)
 				return nil
 			}
 		}
 		return errors.New("no member says that it has sent one")
 	})
-	w.addClient(w.etcds[i])
-	w.watchMember(i)
-	w.awaitWrites(50)
-	w.compareHashes()
+	t.addClient(t.etcds[i])
+	t.watchMember(i)
+	t.awaitWrites(50)
+	t.compareHashes()
 
-	status, err := w.etcds[old].Status(w.tb.Context(), w.cluster.Members[old].Endpoint())
-	require.NoError(w.tb, err)
-	w.remove(status.Header.MemberId)
-	w.endMembers([]int{old}, (*harness.Server).Kill)
-	w.cluster.MarkRemoved(old)
-	w.removed[old] = true
-	w.all.SetEndpoints(w.endpoints()...)
-	w.awaitWrites(50)
-	w.compareHashes()
+	status, err := t.etcds[old].Status(t.tb.Context(), t.cluster.Members[old].Endpoint())
+	require.NoError(t.tb, err)
+	t.remove(status.Header.MemberId)
+	t.endMembers([]int{old}, (*harness.Server).Kill)
+	t.cluster.MarkRemoved(old)
+	t.removed[old] = true
+	t.all.SetEndpoints(t.endpoints()...)
+	t.awaitWrites(50)
+	t.compareHashes()
 	return sent
 }
 
@@ -104,33 +104,33 @@ func (w *testCluster) replace(old int, kind harness.Kind) (sent string) {
 const newestStorage = "3.7.0"
 
 // convertToEtcd makes member i, one of ours, etcd's on its own data directory.
-func (w *testCluster) convertToEtcd(i int) {
-	w.tb.Helper()
+func (t *testCluster) convertToEtcd(i int) {
+	t.tb.Helper()
 	dolmen, err := harness.DolmenPath()
-	require.NoError(w.tb, err)
-	m := w.cluster.Members[i]
-	w.endMembers([]int{i}, (*harness.Server).Stop)
-	out, err := exec.CommandContext(w.tb.Context(), dolmen, "migrate", "back", "--data-dir", m.DataDir).CombinedOutput()
-	require.NoError(w.tb, err, "%s", out)
+	require.NoError(t.tb, err)
+	m := t.cluster.Members[i]
+	t.endMembers([]int{i}, (*harness.Server).Stop)
+	out, err := exec.CommandContext(t.tb.Context(), dolmen, "migrate", "back", "--data-dir", m.DataDir).CombinedOutput()
+	require.NoError(t.tb, err, "%s", out)
 	m.Kind = harness.Etcd
-	w.restartMembers([]int{i})
-	w.cluster.AwaitReady(i)
-	w.awaitWrites(50)
-	w.compareHashes()
+	t.restartMembers([]int{i})
+	t.cluster.AwaitReady(i)
+	t.awaitWrites(50)
+	t.compareHashes()
 }
 
 // downgradeVersion makes the cluster of the version that members to come can read, if it is of a
 // newer one.
-func (w *testCluster) downgradeVersion(version string) {
-	w.tb.Helper()
-	for _, i := range w.otherMembers(nil) {
-		w.eventually("version "+version+" of "+memberName(i), func(ctx context.Context) error {
-			status, err := w.etcds[i].Status(ctx, w.cluster.Members[i].Endpoint())
+func (t *testCluster) downgradeVersion(version string) {
+	t.tb.Helper()
+	for _, i := range t.otherMembers(nil) {
+		t.eventually("version "+version+" of "+memberName(i), func(ctx context.Context) error {
+			status, err := t.etcds[i].Status(ctx, t.cluster.Members[i].Endpoint())
 			if err != nil || status.StorageVersion == version {
 				return err
 			}
 			if !status.DowngradeInfo.GetEnabled() {
-				if _, err := w.etcds[i].Downgrade(ctx, clientv3.DowngradeEnable, version); err != nil {
+				if _, err := t.etcds[i].Downgrade(ctx, clientv3.DowngradeEnable, version); err != nil {
 					return err
 				}
 			}
@@ -140,30 +140,30 @@ func (w *testCluster) downgradeVersion(version string) {
 }
 
 // snapshotsSent is how many snapshots each member has sent to others.
-func (w *testCluster) snapshotsSent() map[int]int {
+func (t *testCluster) snapshotsSent() map[int]int {
 	all := map[int]int{}
-	for _, i := range w.otherMembers(nil) {
-		all[i] = strings.Count(w.cluster.Members[i].Log(), "sent database snapshot to writer")
+	for _, i := range t.otherMembers(nil) {
+		all[i] = strings.Count(t.cluster.Members[i].Log(), "sent database snapshot to writer")
 	}
 	return all
 }
 
 // moveLeader makes a member the leader.
-func (w *testCluster) moveLeader(i int) {
-	w.tb.Helper()
-	w.eventually("leadership of "+memberName(i), func(ctx context.Context) error {
-		status, err := w.etcds[i].Status(ctx, w.cluster.Members[i].Endpoint())
+func (t *testCluster) moveLeader(i int) {
+	t.tb.Helper()
+	t.eventually("leadership of "+memberName(i), func(ctx context.Context) error {
+		status, err := t.etcds[i].Status(ctx, t.cluster.Members[i].Endpoint())
 		if err != nil {
 			return err
 		}
-		leader := w.findLeader()
+		leader := t.findLeader()
 		if leader == i {
 			return nil
 		}
 		if leader < 0 {
 			return fmt.Errorf("nobody leads")
 		}
-		_, err = w.etcds[leader].MoveLeader(ctx, status.Header.MemberId)
+		_, err = t.etcds[leader].MoveLeader(ctx, status.Header.MemberId)
 		if err == nil {
 			err = fmt.Errorf("%s led", memberName(leader))
 		}
@@ -172,13 +172,13 @@ func (w *testCluster) moveLeader(i int) {
 }
 
 // compareHashes holds that all members have the same data at a revision that they have all reached.
-func (w *testCluster) compareHashes() {
-	w.tb.Helper()
-	revision := w.journal.newest.Load()
+func (t *testCluster) compareHashes() {
+	t.tb.Helper()
+	revision := t.journal.newest.Load()
 	var first *clientv3.HashKVResponse
-	for _, i := range w.otherMembers(nil) {
-		w.eventually("the hash of "+memberName(i), func(ctx context.Context) error {
-			hash, err := w.etcds[i].HashKV(ctx, w.cluster.Members[i].Endpoint(), revision)
+	for _, i := range t.otherMembers(nil) {
+		t.eventually("the hash of "+memberName(i), func(ctx context.Context) error {
+			hash, err := t.etcds[i].HashKV(ctx, t.cluster.Members[i].Endpoint(), revision)
 			if err != nil {
 				return err
 			}

@@ -71,9 +71,9 @@ func testLostMembers(t *testing.T, w *testCluster) {
 }
 
 // put returns a write on member i.
-func (w *testCluster) put(i int, value string) func(ctx context.Context) error {
+func (t *testCluster) put(i int, value string) func(ctx context.Context) error {
 	return func(ctx context.Context) error {
-		_, err := w.etcds[i].Put(ctx, "k", value)
+		_, err := t.etcds[i].Put(ctx, "k", value)
 		return err
 	}
 }

@@ -105,30 +105,30 @@ func newTestCluster(tb testing.TB, options clusterOptions) *testCluster {
 	return w
 }
 
-func (w *testCluster) unmount() {
-	if w.cluster == nil {
+func (t *testCluster) unmount() {
+	if t.cluster == nil {
 		return
 	}
 	var dirs []string
-	for _, m := range w.cluster.Members {
+	for _, m := range t.cluster.Members {
 		dirs = append(dirs, m.DataDir)
 	}
 	if err := unmountAll(dirs); err != nil {
-		w.tb.Error(err)
+		t.tb.Error(err)
 	}
 }
 
 // startProxy puts a proxy before a member.
-func (w *testCluster) startProxy(i int, listens string) string {
+func (t *testCluster) startProxy(i int, listens string) string {
 	var secure *tls.Config
-	if w.certificates != nil {
-		secure = w.certificates.proxyConfig()
+	if t.certificates != nil {
+		secure = t.certificates.proxyConfig()
 	}
-	p, err := newProxy(w.network, memberName(i), listens, secure)
+	p, err := newProxy(t.network, memberName(i), listens, secure)
 	if err != nil {
-		w.tb.Fatal(err)
+		t.tb.Fatal(err)
 	}
-	w.proxies = append(w.proxies, p)
+	t.proxies = append(t.proxies, p)
 	return p.address()
 }
 
@@ -136,53 +136,53 @@ func (w *testCluster) startProxy(i int, listens string) string {
 func memberName(i int) string { return fmt.Sprintf("m%d", i) }
 
 // enableAuth adds the user root and turns authentication on, so that only root has access.
-func (w *testCluster) enableAuth() {
-	w.tb.Helper()
-	etcd, err := connect("", w.cluster.Endpoints()...)
+func (t *testCluster) enableAuth() {
+	t.tb.Helper()
+	etcd, err := connect("", t.cluster.Endpoints()...)
 	if err != nil {
-		w.tb.Fatal(err)
+		t.tb.Fatal(err)
 	}
 	defer etcd.Close()
-	w.user = "root"
+	t.user = "root"
 	ctx, cancel := context.WithTimeout(context.Background(), conditionTimeout)
 	defer cancel()
 	_, err = etcd.RoleAdd(ctx, "root")
 	if err == nil {
-		_, err = etcd.UserAdd(ctx, w.user, w.user)
+		_, err = etcd.UserAdd(ctx, t.user, t.user)
 	}
 	if err == nil {
-		_, err = etcd.UserGrantRole(ctx, w.user, "root")
+		_, err = etcd.UserGrantRole(ctx, t.user, "root")
 	}
 	if err == nil {
 		_, err = etcd.AuthEnable(ctx)
 	}
 	if err != nil {
-		w.tb.Fatalf("turn authentication on: %v", err)
+		t.tb.Fatalf("turn authentication on: %v", err)
 	}
 }
 
 // endpoints returns the endpoints of the members that were not removed.
-func (w *testCluster) endpoints() []string {
+func (t *testCluster) endpoints() []string {
 	var all []string
-	for _, i := range w.otherMembers(nil) {
-		all = append(all, w.cluster.Members[i].Endpoint())
+	for _, i := range t.otherMembers(nil) {
+		all = append(all, t.cluster.Members[i].Endpoint())
 	}
 	return all
 }
 
 // connectMember connects to member i, which must run, and tells the network its ID.
-func (w *testCluster) connectMember(i int) {
-	w.tb.Helper()
+func (t *testCluster) connectMember(i int) {
+	t.tb.Helper()
 	var etcd *clientv3.Client
-	w.eventually("a login at "+memberName(i), func(context.Context) (err error) {
-		etcd, err = connect(w.user, w.cluster.Members[i].Endpoint())
+	t.eventually("a login at "+memberName(i), func(context.Context) (err error) {
+		etcd, err = connect(t.user, t.cluster.Members[i].Endpoint())
 		return err
 	})
-	w.etcds = append(w.etcds, etcd)
-	w.eventually("status of "+memberName(i), func(ctx context.Context) error {
-		status, err := etcd.Status(ctx, w.cluster.Members[i].Endpoint())
+	t.etcds = append(t.etcds, etcd)
+	t.eventually("status of "+memberName(i), func(ctx context.Context) error {
+		status, err := etcd.Status(ctx, t.cluster.Members[i].Endpoint())
 		if err == nil {
-			w.network.nameMember(status.Header.MemberId, memberName(i))
+			t.network.nameMember(status.Header.MemberId, memberName(i))
 		}
 		return err
 	})
@@ -190,46 +190,46 @@ func (w *testCluster) connectMember(i int) {
 
 // startLoad starts the load: clients with one endpoint, clients with all endpoints, holders of
 // leases, and watchers.
-func (w *testCluster) startLoad() {
-	for i, etcd := range w.etcds {
-		w.addClient(etcd)
-		w.addClient(w.all)
-		w.watchMember(i)
+func (t *testCluster) startLoad() {
+	for i, etcd := range t.etcds {
+		t.addClient(etcd)
+		t.addClient(t.all)
+		t.watchMember(i)
 	}
-	w.addWatcher(newWatcher("the watcher of all", "", w.all, w.journal, w.eventLog))
-	w.addWatcher(newWatcher("the watcher of data", "data/", w.all, w.journal, w.eventLog))
-	w.addWatcher(newWatcher("the watcher of leases", leasePrefix, w.all, w.journal, w.eventLog))
+	t.addWatcher(newWatcher("the watcher of all", "", t.all, t.journal, t.eventLog))
+	t.addWatcher(newWatcher("the watcher of data", "data/", t.all, t.journal, t.eventLog))
+	t.addWatcher(newWatcher("the watcher of leases", leasePrefix, t.all, t.journal, t.eventLog))
 	for range 3 {
-		w.clients++
-		h := &holder{number: w.clients, rng: rand.New(rand.NewPCG(w.options.seed, uint64(w.clients))), etcd: w.all,
-			journal: w.journal, leaseChecker: w.leaseChecker}
-		w.load.Go(func() { h.run(w.loading) })
+		t.clients++
+		h := &holder{number: t.clients, rng: rand.New(rand.NewPCG(t.options.seed, uint64(t.clients))), etcd: t.all,
+			journal: t.journal, leaseChecker: t.leaseChecker}
+		t.load.Go(func() { h.run(t.loading) })
 	}
 }
 
-func (w *testCluster) addClient(etcd *clientv3.Client) {
-	w.clients++
-	c := newClient(w.clients, w.options.seed, etcd, w.journal, &w.started)
-	w.load.Go(func() { c.run(w.loading) })
+func (t *testCluster) addClient(etcd *clientv3.Client) {
+	t.clients++
+	c := newClient(t.clients, t.options.seed, etcd, t.journal, &t.started)
+	t.load.Go(func() { c.run(t.loading) })
 }
 
 // watchMember adds a watcher of all keys through member i.
-func (w *testCluster) watchMember(i int) {
-	watcher := newWatcher("the watcher of "+memberName(i), "", w.etcds[i], w.journal, w.eventLog)
-	watcher.active = func() bool { return !w.removed[i] }
-	w.addWatcher(watcher)
+func (t *testCluster) watchMember(i int) {
+	watcher := newWatcher("the watcher of "+memberName(i), "", t.etcds[i], t.journal, t.eventLog)
+	watcher.active = func() bool { return !t.removed[i] }
+	t.addWatcher(watcher)
 }
 
-func (w *testCluster) addWatcher(watcher *watcher) {
-	w.watchers = append(w.watchers, watcher)
-	w.watches.Go(func() { watcher.run(w.watching) })
+func (t *testCluster) addWatcher(watcher *watcher) {
+	t.watchers = append(t.watchers, watcher)
+	t.watches.Go(func() { watcher.run(t.watching) })
 }
 
 // watchedRevision returns the newest revision that every watcher has received, and the name of the
 // slowest watcher.
-func (w *testCluster) watchedRevision() (revision int64, slowest string) {
+func (t *testCluster) watchedRevision() (revision int64, slowest string) {
 	revision = math.MaxInt64
-	for _, watcher := range w.watchers {
+	for _, watcher := range t.watchers {
 		if known := watcher.next.Load() - 1; known < revision {
 			revision, slowest = known, watcher.name
 		}
@@ -238,20 +238,20 @@ func (w *testCluster) watchedRevision() (revision int64, slowest string) {
 }
 
 // close ends the load and closes the clients and proxies. The members have ended before.
-func (w *testCluster) close() {
-	if w.endLoad != nil {
-		w.endLoad()
-		w.endLag()
-		w.endWatches()
-		w.load.Wait()
-		w.watches.Wait()
+func (t *testCluster) close() {
+	if t.endLoad != nil {
+		t.endLoad()
+		t.endLag()
+		t.endWatches()
+		t.load.Wait()
+		t.watches.Wait()
 	}
-	for _, etcd := range append(w.etcds, w.all) {
+	for _, etcd := range append(t.etcds, t.all) {
 		if etcd != nil {
 			etcd.Close()
 		}
 	}
-	for _, p := range w.proxies {
+	for _, p := range t.proxies {
 		p.close()
 	}
 }
@@ -265,8 +265,8 @@ const (
 
 // eventually repeats f until it returns nil, and fails the test with its last error when that takes
 // too long.
-func (w *testCluster) eventually(what string, f func(context.Context) error) {
-	w.tb.Helper()
+func (t *testCluster) eventually(what string, f func(context.Context) error) {
+	t.tb.Helper()
 	began := time.Now()
 	var last error
 	for {
@@ -276,12 +276,12 @@ func (w *testCluster) eventually(what string, f func(context.Context) error) {
 		took := time.Since(began)
 		if err == nil {
 			if took > requestTimeout {
-				w.tb.Logf("%s: took %v; before that: %v", what, took.Round(time.Millisecond), last)
+				t.tb.Logf("%s: took %v; before that: %v", what, took.Round(time.Millisecond), last)
 			}
 			return
 		}
 		if took > conditionTimeout {
-			w.tb.Fatalf("%s: not within %v: %v", what, conditionTimeout, err)
+			t.tb.Fatalf("%s: not within %v: %v", what, conditionTimeout, err)
 		}
 		last = err
 		sleepContext(context.Background(), 20*time.Millisecond)
@@ -290,7 +290,7 @@ func (w *testCluster) eventually(what string, f func(context.Context) error) {
 
 // logProgress regularly logs a line about the state of the run, until the returned function is
 // called.
-func (w *testCluster) logProgress() (end func()) {
+func (t *testCluster) logProgress() (end func()) {
 	const every = 15 * time.Second
 	ctx, cancel := context.WithCancel(context.Background())
 	var reporting sync.WaitGroup
@@ -300,11 +300,11 @@ func (w *testCluster) logProgress() (end func()) {
 			if ctx.Err() != nil {
 				return
 			}
-			all, acknowledged := w.journal.counts()
-			known, slowest := w.watchedRevision()
-			w.tb.Logf("%4.0f s: %d operations, %d acknowledged writes, revision %d, all watchers have %d, %s no more",
-				w.journal.now().Seconds(), all,
-				acknowledged, w.journal.newest.Load(), known, slowest)
+			all, acknowledged := t.journal.counts()
+			known, slowest := t.watchedRevision()
+			t.tb.Logf("%4.0f s: %d operations, %d acknowledged writes, revision %d, all watchers have %d, %s no more",
+				t.journal.now().Seconds(), all,
+				acknowledged, t.journal.newest.Load(), known, slowest)
 		}
 	})
 	return func() {

@@ -271,13 +271,13 @@ func checkIsolated(t *testing.T, all, isolated *clientv3.Client) {
 }
 
 // isolate cuts a member off from all others.
-func (w *testCluster) isolate(i int) {
-	w.network.partition([]string{memberName(i)}, []string{memberName((i + 1) % 3), memberName((i + 2) % 3)})
+func (t *testCluster) isolate(i int) {
+	t.network.partition([]string{memberName(i)}, []string{memberName((i + 1) % 3), memberName((i + 2) % 3)})
 }
 
 // putThrough has member i acknowledge at least n puts of values with a size.
-func (w *testCluster) putThrough(i, n, size int) {
-	ctx, cancel := context.WithTimeout(w.tb.Context(), conditionTimeout)
+func (t *testCluster) putThrough(i, n, size int) {
+	ctx, cancel := context.WithTimeout(t.tb.Context(), conditionTimeout)
 	defer cancel()
 	value, writers := strings.Repeat("v", size), 1+n/50
 
@@ -286,7 +286,7 @@ func (w *testCluster) putThrough(i, n, size int) {
 		writing.Go(func() {
 			for done := 0; done*writers < n && ctx.Err() == nil; {
 				attempt, cancel := context.WithTimeout(ctx, 2*time.Second)
-				if _, err := w.etcds[i].Put(attempt, "load", value); err == nil {
+				if _, err := t.etcds[i].Put(attempt, "load", value); err == nil {
 					done++
 				}
 				cancel()
@@ -294,5 +294,5 @@ func (w *testCluster) putThrough(i, n, size int) {
 		})
 	}
 	writing.Wait()
-	require.NoError(w.tb, ctx.Err())
+	require.NoError(t.tb, ctx.Err())
 }

@@ -52,9 +52,9 @@ type txnAudit struct {
 // addTxn adds the operations of a transaction, which may be nested. res is its result, nil if it
 // was not executed. mark is the InFailureBranch of its comparisons. inFailure says that the
 // transaction is in a failure branch.
-func (d *txnAudit) addTxn(t *pb.TxnRequest, res *state.TxnResponse, mark, inFailure bool) {
+func (a *txnAudit) addTxn(t *pb.TxnRequest, res *state.TxnResponse, mark, inFailure bool) {
 	for _, c := range t.GetCompare() {
-		d.ops = append(d.ops, audit.Operation{
+		a.ops = append(a.ops, audit.Operation{
 			Level:           audit.All,
 			Kind:            "compare",
 			Key:             c.GetKey(),
@@ -62,16 +62,16 @@ func (d *txnAudit) addTxn(t *pb.TxnRequest, res *state.TxnResponse, mark, inFail
 			InFailureBranch: mark,
 		})
 	}
-	d.addBranch(t.GetSuccess(), res, res != nil && res.Succeeded, inFailure)
-	d.addBranch(t.GetFailure(), res, res != nil && !res.Succeeded, true)
+	a.addBranch(t.GetSuccess(), res, res != nil && res.Succeeded, inFailure)
+	a.addBranch(t.GetFailure(), res, res != nil && !res.Succeeded, true)
 }
 
 // addBranch adds the operations of a branch. res is the result of its transaction. executed says
 // whether the branch was executed, and inFailure whether it is a failure branch or in one.
-func (d *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, executed, inFailure bool) {
+func (a *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, executed, inFailure bool) {
 	mark := inFailure
-	if d.done != nil {
-		mark = executed != d.done.Succeeded // see txnOperations
+	if a.done != nil {
+		mark = executed != a.done.Succeeded // see txnOperations
 	}
 	for i, o := range ops {
 		var op audit.Operation
@@ -87,13 +87,13 @@ func (d *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, execut
 			if executed {
 				inner = res.Ops[i].Txn
 			}
-			d.addTxn(r.RequestTxn, inner, mark, inFailure)
+			a.addTxn(r.RequestTxn, inner, mark, inFailure)
 			continue
 		default:
 			continue
 		}
 		op.InFailureBranch = mark
-		d.ops = append(d.ops, op)
+		a.ops = append(a.ops, op)
 	}
 }
 

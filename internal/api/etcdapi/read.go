@@ -141,16 +141,16 @@ func (s *Services) respondRange(c rpc.NonBlockingCall, answer *rangeResponse, er
 }
 
 // Stages implements rpc.CallDescriber. A Range that is answered at once has no stages.
-func (a *rangeResponse) Stages(time.Time) request.Stages { return request.Stages{} }
+func (r *rangeResponse) Stages(time.Time) request.Stages { return request.Stages{} }
 
 // Describe implements rpc.CallDescriber. It may be called on nil, if the request has failed.
-func (a *rangeResponse) Describe(c rpc.NonBlockingCall) (req, resp any) {
+func (r *rangeResponse) Describe(c rpc.NonBlockingCall) (req, resp any) {
 	full := &pb.RangeRequest{}
 	_ = proto.Unmarshal(c.Message(), full) // the message was decoded successfully before
-	if a == nil {
+	if r == nil {
 		return full, nil
 	}
-	return full, a
+	return full, r
 }
 
 // waitingRange is a Range that waits, without occupying a goroutine, until it may be answered from
@@ -163,44 +163,44 @@ type waitingRange struct {
 }
 
 // Deadline implements request.WaitingRead.
-func (l *waitingRange) Deadline() time.Time {
-	at, _ := l.call.Deadline()
+func (w *waitingRange) Deadline() time.Time {
+	at, _ := w.call.Deadline()
 	return at
 }
 
 // Done implements request.WaitingRead. It is called when the read need not wait any more, and
 // answers it. If that would block, the gRPC handler answers it.
-func (l *waitingRange) Done(err error, in *request.ResponseBatch) {
-	c := l.call.WithBatch(in)
+func (w *waitingRange) Done(err error, in *request.ResponseBatch) {
+	c := w.call.WithBatch(in)
 	defer c.RecoverPanic()
-	l.readyAt = time.Now()
+	w.readyAt = time.Now()
 	if err == nil {
-		l.response, err = l.readNow(c)
+		w.response, err = w.readNow(c)
 	}
-	if !l.respondRange(c, l.response, err, l) {
+	if !w.respondRange(c, w.response, err, w) {
 		c.RunHandler()
 	}
 }
 
 // readNow returns the response, with the data of the newest view.
-func (l *waitingRange) readNow(c rpc.NonBlockingCall) (*rangeResponse, error) {
+func (w *waitingRange) readNow(c rpc.NonBlockingCall) (*rangeResponse, error) {
 	var r pb.RangeRequest
 	state.DecodeRange(c.Message(), &r) // succeeds, as in tryRange
-	v, err := l.member.Read(c.Call, false)
+	v, err := w.member.Read(c.Call, false)
 	if err != nil {
 		return nil, err
 	}
 	defer v.Release()
-	return l.readRange(c.Call, &r, v)
+	return w.readRange(c.Call, &r, v)
 }
 
 // Stages implements rpc.CallDescriber.
-func (l *waitingRange) Stages(begun time.Time) request.Stages {
-	return request.Stages{Raft: l.readyAt.Sub(begun)}
+func (w *waitingRange) Stages(begun time.Time) request.Stages {
+	return request.Stages{Raft: w.readyAt.Sub(begun)}
 }
 
 // Describe implements rpc.CallDescriber.
-func (l *waitingRange) Describe(c rpc.NonBlockingCall) (req, resp any) { return l.response.Describe(c) }
+func (w *waitingRange) Describe(c rpc.NonBlockingCall) (req, resp any) { return w.response.Describe(c) }
 
 // txn is the handler of Txn. A transaction that only reads does not go through the log, and is
 // answered from a view.

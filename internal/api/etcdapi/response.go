@@ -26,12 +26,12 @@ type encodedResponse struct {
 }
 
 // Size implements rpc.Marshaler.
-func (m *encodedResponse) Size() int { return m.size }
+func (r *encodedResponse) Size() int { return r.size }
 
 // AppendTo implements rpc.Marshaler.
-func (m *encodedResponse) AppendTo(b []byte) []byte { return m.appendTo(b) }
+func (r *encodedResponse) AppendTo(b []byte) []byte { return r.appendTo(b) }
 
-func (m *encodedResponse) headerRevision() int64 { return m.revision }
+func (r *encodedResponse) headerRevision() int64 { return r.revision }
 
 // rangeResponse is the response to a Range. It encodes itself into the buffer of its connection.
 type rangeResponse struct {
@@ -50,24 +50,24 @@ type rangeResponse struct {
 type encodedPart struct{ keys, kvOffset int }
 
 // Size implements rpc.Marshaler.
-func (a *rangeResponse) Size() int { return a.size }
+func (r *rangeResponse) Size() int { return r.size }
 
 // AppendTo implements rpc.Marshaler.
-func (a *rangeResponse) AppendTo(b []byte) []byte { return appendRange(b, &a.header, &a.result) }
+func (r *rangeResponse) AppendTo(b []byte) []byte { return appendRange(b, &r.header, &r.result) }
 
 // NextPart implements rpc.PartMarshaler. It appends as much of the response to b as fits the
 // capacity of b, and continues there in the next call.
-func (a *rangeResponse) NextPart(b []byte) []byte {
+func (r *rangeResponse) NextPart(b []byte) []byte {
 	// more than the size of a response header, of the tag and length of a key-value, or of the
 	// fields after the key-values
 	const headSize = 64
-	if a.encoded == nil {
-		a.encoded = &encodedPart{}
-		b = appendHeader(b, &a.header, a.result.Revision)
+	if r.encoded == nil {
+		r.encoded = &encodedPart{}
+		b = appendHeader(b, &r.header, r.result.Revision)
 	}
-	done := a.encoded
-	for done.keys < len(a.result.KVs) {
-		kv := a.result.KVs[done.keys]
+	done := r.encoded
+	for done.keys < len(r.result.KVs) {
+		kv := r.result.KVs[done.keys]
 		if done.kvOffset == 0 {
 			if cap(b)-len(b) < headSize {
 				return b
@@ -86,33 +86,33 @@ func (a *rangeResponse) NextPart(b []byte) []byte {
 	if cap(b)-len(b) < headSize {
 		return b
 	}
-	return appendRangeEnd(b, &a.result)
+	return appendRangeEnd(b, &r.result)
 }
 
-func (a *rangeResponse) headerRevision() int64 { return a.result.Revision }
+func (r *rangeResponse) headerRevision() int64 { return r.result.Revision }
 
 // GetCount returns the number of keys, for the log of slow requests.
-func (a *rangeResponse) GetCount() int64 { return a.result.Count }
+func (r *rangeResponse) GetCount() int64 { return r.result.Count }
 
 // readRange reads the range o from a view, and reserves memory for the response. After an error it
 // has released the reservation.
-func (a *rangeResponse) readRange(v *state.View, o mvcc.RangeOptions) (err error) {
-	o.Reserve = &a.reserver
-	defer a.releaseUnfinished()
-	if a.result, err = v.Range(o); err != nil {
+func (r *rangeResponse) readRange(v *state.View, o mvcc.RangeOptions) (err error) {
+	o.Reserve = &r.reserver
+	defer r.releaseUnfinished()
+	if r.result, err = v.Range(o); err != nil {
 		return err
 	}
-	size := rangeSize(&a.header, &a.result)
-	if err = a.resizeToMessage(size); err == nil {
-		a.size = size
+	size := rangeSize(&r.header, &r.result)
+	if err = r.resizeToMessage(size); err == nil {
+		r.size = size
 	}
 	return err
 }
 
 // releaseUnfinished releases the reservation if readRange has not succeeded, also after a panic.
-func (a *rangeResponse) releaseUnfinished() {
-	if a.size == 0 {
-		a.reservation.Release()
+func (r *rangeResponse) releaseUnfinished() {
+	if r.size == 0 {
+		r.reservation.Release()
 	}
 }
 
@@ -124,23 +124,23 @@ type grantResponse struct {
 }
 
 // Size implements rpc.Marshaler.
-func (a *grantResponse) Size() int {
-	return headerSize(&a.header, a.revision) + uintSize(uint64(a.lease.ID)) + uintSize(uint64(a.lease.TTL))
+func (r *grantResponse) Size() int {
+	return headerSize(&r.header, r.revision) + uintSize(uint64(r.lease.ID)) + uintSize(uint64(r.lease.TTL))
 }
 
 // AppendTo implements rpc.Marshaler.
-func (a *grantResponse) AppendTo(b []byte) []byte {
-	b = appendHeader(b, &a.header, a.revision)
-	b = appendUint(b, fieldGrantID, uint64(a.lease.ID))
-	return appendUint(b, fieldGrantTTL, uint64(a.lease.TTL))
+func (r *grantResponse) AppendTo(b []byte) []byte {
+	b = appendHeader(b, &r.header, r.revision)
+	b = appendUint(b, fieldGrantID, uint64(r.lease.ID))
+	return appendUint(b, fieldGrantTTL, uint64(r.lease.TTL))
 }
 
-func (a *grantResponse) headerRevision() int64 { return a.revision }
+func (r *grantResponse) headerRevision() int64 { return r.revision }
 
 // GetID and GetTTL are needed for the rate limit of keep-alives and for the audit log.
-func (a *grantResponse) GetID() int64 { return a.lease.ID }
+func (r *grantResponse) GetID() int64 { return r.lease.ID }
 
-func (a *grantResponse) GetTTL() int64 { return a.lease.TTL }
+func (r *grantResponse) GetTTL() int64 { return r.lease.TTL }
 
 // kvResponse is the response to a put, a delete or a transaction. It encodes itself into the buffer
 // of its connection.
@@ -175,26 +175,26 @@ func (s *Services) buildResponse(a *kvResponse, res request.Result, share *reque
 }
 
 // Size implements rpc.Marshaler.
-func (a *kvResponse) Size() int { return a.size }
+func (k *kvResponse) Size() int { return k.size }
 
 // AppendTo implements rpc.Marshaler.
-func (a *kvResponse) AppendTo(b []byte) []byte {
-	switch r := a.response.(type) {
+func (k *kvResponse) AppendTo(b []byte) []byte {
+	switch r := k.response.(type) {
 	case *state.PutResponse:
-		return appendPut(b, &a.header, a.revision, r)
+		return appendPut(b, &k.header, k.revision, r)
 	case *state.DeleteResponse:
-		return appendDelete(b, &a.header, a.revision, r)
+		return appendDelete(b, &k.header, k.revision, r)
 	case *state.TxnResponse:
-		return appendTxn(b, &a.header, a.revision, r)
+		return appendTxn(b, &k.header, k.revision, r)
 	}
 	return b
 }
 
-func (a *kvResponse) headerRevision() int64 { return a.revision }
+func (k *kvResponse) headerRevision() int64 { return k.revision }
 
 // GetDeleted returns the number of deleted keys, for the log of slow requests.
-func (a *kvResponse) GetDeleted() int64 {
-	if r, ok := a.response.(*state.DeleteResponse); ok {
+func (k *kvResponse) GetDeleted() int64 {
+	if r, ok := k.response.(*state.DeleteResponse); ok {
 		return r.Deleted
 	}
 	return 0
@@ -202,8 +202,8 @@ func (a *kvResponse) GetDeleted() int64 {
 
 // GetSucceeded reports whether the comparisons of a transaction have succeeded, for the log of slow
 // requests.
-func (a *kvResponse) GetSucceeded() bool {
-	r, ok := a.response.(*state.TxnResponse)
+func (k *kvResponse) GetSucceeded() bool {
+	r, ok := k.response.(*state.TxnResponse)
 	return ok && r.Succeeded
 }
 

@@ -596,8 +596,8 @@ type callbackStream struct {
 	sent func(any)
 }
 
-func (t *callbackStream) SendMsg(v any) error {
-	t.sent(v)
+func (s *callbackStream) SendMsg(v any) error {
+	s.sent(v)
 	return nil
 }
 

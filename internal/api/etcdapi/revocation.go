@@ -109,25 +109,25 @@ type watchGuards struct {
 	all map[*watchGuard]struct{}
 }
 
-func (s *watchGuards) add(g *watchGuard) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.all == nil {
-		s.all = map[*watchGuard]struct{}{}
+func (w *watchGuards) add(g *watchGuard) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.all == nil {
+		w.all = map[*watchGuard]struct{}{}
 	}
-	s.all[g] = struct{}{}
+	w.all[g] = struct{}{}
 }
 
-func (s *watchGuards) remove(g *watchGuard) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	delete(s.all, g)
+func (w *watchGuards) remove(g *watchGuard) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	delete(w.all, g)
 }
 
-func (s *watchGuards) list() []*watchGuard {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return slices.AppendSeq(make([]*watchGuard, 0, len(s.all)), maps.Keys(s.all))
+func (w *watchGuards) list() []*watchGuard {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return slices.AppendSeq(make([]*watchGuard, 0, len(w.all)), maps.Keys(w.all))
 }
 
 // EndRevokedWatches ends the watch streams of deleted users with rpc.ErrAccessLost. With

@@ -43,13 +43,13 @@ type mergedGatherer []prometheus.Gatherer
 
 // Gather returns the metrics ordered by name. After an error it also returns the metrics that could
 // be gathered.
-func (l mergedGatherer) Gather() ([]*dto.MetricFamily, error) {
+func (g mergedGatherer) Gather() ([]*dto.MetricFamily, error) {
 	var (
 		all  []*dto.MetricFamily
 		errs []error
 	)
 	seen := map[string]bool{}
-	for _, source := range l {
+	for _, source := range g {
 		families, err := source.Gather()
 		errs = append(errs, err)
 		for _, f := range families {

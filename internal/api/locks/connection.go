@@ -170,48 +170,48 @@ type pipe struct {
 // clientEnd is the caller's side of a pipe. It implements grpc.ClientStream.
 type clientEnd struct{ *pipe }
 
-func (p clientEnd) Header() (metadata.MD, error) { return nil, nil }
-func (p clientEnd) Trailer() metadata.MD         { return nil }
-func (p clientEnd) Context() context.Context     { return p.ctx }
+func (e clientEnd) Header() (metadata.MD, error) { return nil, nil }
+func (e clientEnd) Trailer() metadata.MD         { return nil }
+func (e clientEnd) Context() context.Context     { return e.ctx }
 
-func (p clientEnd) CloseSend() error {
-	p.closeOnce.Do(func() { close(p.sendClosed) })
+func (e clientEnd) CloseSend() error {
+	e.closeOnce.Do(func() { close(e.sendClosed) })
 	return nil
 }
 
 // SendMsg implements grpc.ClientStream.
-func (p clientEnd) SendMsg(m any) error {
+func (e clientEnd) SendMsg(m any) error {
 	b, err := encode(m)
 	if err != nil {
 		return err
 	}
 	select {
-	case p.up <- b:
+	case e.up <- b:
 		return nil
-	case <-p.done:
+	case <-e.done:
 		return io.EOF // RecvMsg returns the reason
-	case <-p.ctx.Done():
-		return status.FromContextError(p.ctx.Err()).Err()
+	case <-e.ctx.Done():
+		return status.FromContextError(e.ctx.Err()).Err()
 	}
 }
 
 // RecvMsg implements grpc.ClientStream. After the last message it returns the error of the handler,
 // io.EOF if there is none.
-func (p clientEnd) RecvMsg(m any) error {
+func (e clientEnd) RecvMsg(m any) error {
 	select {
-	case b := <-p.down:
+	case b := <-e.down:
 		return decode(b, m)
-	case <-p.done:
+	case <-e.done:
 	}
 	select {
-	case b := <-p.down: // sent before the handler returned
+	case b := <-e.down: // sent before the handler returned
 		return decode(b, m)
 	default:
 	}
-	if p.err == nil {
+	if e.err == nil {
 		return io.EOF
 	}
-	return toStatus(p.err)
+	return toStatus(e.err)
 }
 
 func toStatus(err error) error {
@@ -224,42 +224,42 @@ func toStatus(err error) error {
 // serverEnd is the handler's side of a pipe. It implements grpc.ServerStream.
 type serverEnd struct{ *pipe }
 
-func (p serverEnd) SetHeader(metadata.MD) error  { return nil }
-func (p serverEnd) SendHeader(metadata.MD) error { return nil }
-func (p serverEnd) SetTrailer(metadata.MD)       {}
-func (p serverEnd) Context() context.Context     { return p.ctx }
+func (e serverEnd) SetHeader(metadata.MD) error  { return nil }
+func (e serverEnd) SendHeader(metadata.MD) error { return nil }
+func (e serverEnd) SetTrailer(metadata.MD)       {}
+func (e serverEnd) Context() context.Context     { return e.ctx }
 
 // SendMsg implements grpc.ServerStream.
-func (p serverEnd) SendMsg(m any) error {
+func (e serverEnd) SendMsg(m any) error {
 	b, err := encode(m)
 	if err != nil {
 		return err
 	}
 	select {
-	case p.down <- b:
+	case e.down <- b:
 		return nil
-	case <-p.ctx.Done():
-		return p.goneError()
+	case <-e.ctx.Done():
+		return e.goneError()
 	}
 }
 
 // RecvMsg implements grpc.ServerStream. It returns io.EOF after the last message of the caller.
-func (p serverEnd) RecvMsg(m any) error {
+func (e serverEnd) RecvMsg(m any) error {
 	select {
-	case b := <-p.up:
+	case b := <-e.up:
 		return decode(b, m)
-	case <-p.ctx.Done():
-		return p.goneError()
-	case <-p.sendClosed:
+	case <-e.ctx.Done():
+		return e.goneError()
+	case <-e.sendClosed:
 	}
 	select {
-	case b := <-p.up: // sent before the client finished
+	case b := <-e.up: // sent before the client finished
 		return decode(b, m)
 	default:
 		return io.EOF
 	}
 }
 
-func (p serverEnd) goneError() error {
-	return fmt.Errorf("locks: the caller has gone: %w", p.ctx.Err())
+func (e serverEnd) goneError() error {
+	return fmt.Errorf("locks: the caller has gone: %w", e.ctx.Err())
 }

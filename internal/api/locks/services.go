@@ -161,10 +161,10 @@ type locks struct {
 
 // Lock implements v3lockpb.LockServer. It returns when the caller holds the lock. If the caller
 // gives up before, its key is removed.
-func (s locks) Lock(ctx context.Context, r *v3lockpb.LockRequest) (*v3lockpb.LockResponse, error) {
-	return runRecipe(ctx, s.Services, r.GetLease(),
+func (l locks) Lock(ctx context.Context, r *v3lockpb.LockRequest) (*v3lockpb.LockResponse, error) {
+	return runRecipe(ctx, l.Services, r.GetLease(),
 		func(ctx context.Context, session *concurrency.Session) (*v3lockpb.LockResponse, error) {
-			t, err := s.acquireKey(ctx, waitRequest{session: session, name: string(r.GetName())})
+			t, err := l.acquireKey(ctx, waitRequest{session: session, name: string(r.GetName())})
 			if errors.Is(err, lockqueue.ErrGone) {
 				err = concurrency.ErrSessionExpired
 			}
@@ -177,10 +177,10 @@ func (s locks) Lock(ctx context.Context, r *v3lockpb.LockRequest) (*v3lockpb.Loc
 
 // Unlock implements v3lockpb.LockServer. It only deletes the key in the request, and does not check
 // whether the caller holds the lock.
-func (s locks) Unlock(ctx context.Context, r *v3lockpb.UnlockRequest) (*v3lockpb.UnlockResponse, error) {
-	ctx, cancel := s.withStop(ctx)
+func (l locks) Unlock(ctx context.Context, r *v3lockpb.UnlockRequest) (*v3lockpb.UnlockResponse, error) {
+	ctx, cancel := l.withStop(ctx)
 	defer cancel(nil)
-	c, end := s.newClient(ctx, cancel)
+	c, end := l.newClient(ctx, cancel)
 	defer end()
 	res, err := c.Delete(ctx, string(r.GetKey()))
 	if err != nil {
@@ -201,13 +201,13 @@ type elections struct {
 // Campaign implements v3electionpb.ElectionServer. It returns when the caller is elected. If the
 // caller gives up before, its key is removed. If an earlier call with the same name and lease has
 // created the key already, Campaign replaces the value of the key.
-func (s elections) Campaign(
+func (es elections) Campaign(
 	ctx context.Context, r *v3electionpb.CampaignRequest,
 ) (*v3electionpb.CampaignResponse, error) {
-	return runRecipe(ctx, s.Services, r.GetLease(),
+	return runRecipe(ctx, es.Services, r.GetLease(),
 		func(ctx context.Context, session *concurrency.Session) (*v3electionpb.CampaignResponse, error) {
 			name, value := string(r.GetName()), string(r.GetValue())
-			t, err := s.acquireKey(ctx, waitRequest{
+			t, err := es.acquireKey(ctx, waitRequest{
 				session: session,
 				name:    name,
 				value:   value,
@@ -247,10 +247,10 @@ func resumeElection[T any](ctx context.Context, s *Services, leader *v3electionp
 }
 
 // Proclaim implements v3electionpb.ElectionServer. It replaces the value that the leader publishes.
-func (s elections) Proclaim(
+func (es elections) Proclaim(
 	ctx context.Context, r *v3electionpb.ProclaimRequest,
 ) (*v3electionpb.ProclaimResponse, error) {
-	return resumeElection(ctx, s.Services, r.GetLeader(),
+	return resumeElection(ctx, es.Services, r.GetLeader(),
 		func(ctx context.Context, e *concurrency.Election) (*v3electionpb.ProclaimResponse, error) {
 			if err := e.Proclaim(ctx, string(r.GetValue())); err != nil {
 				return nil, err
@@ -260,8 +260,8 @@ func (s elections) Proclaim(
 }
 
 // Resign implements v3electionpb.ElectionServer. It succeeds even if the caller is not the leader.
-func (s elections) Resign(ctx context.Context, r *v3electionpb.ResignRequest) (*v3electionpb.ResignResponse, error) {
-	return resumeElection(ctx, s.Services, r.GetLeader(),
+func (es elections) Resign(ctx context.Context, r *v3electionpb.ResignRequest) (*v3electionpb.ResignResponse, error) {
+	return resumeElection(ctx, es.Services, r.GetLeader(),
 		func(ctx context.Context, e *concurrency.Election) (*v3electionpb.ResignResponse, error) {
 			if err := e.Resign(ctx); err != nil {
 				return nil, err
@@ -272,8 +272,8 @@ func (s elections) Resign(ctx context.Context, r *v3electionpb.ResignRequest) (*
 
 // Leader implements v3electionpb.ElectionServer. It returns the key of the current leader, or an
 // error if there is no leader.
-func (s elections) Leader(ctx context.Context, r *v3electionpb.LeaderRequest) (*v3electionpb.LeaderResponse, error) {
-	return runRecipe(ctx, s.Services, noLease,
+func (es elections) Leader(ctx context.Context, r *v3electionpb.LeaderRequest) (*v3electionpb.LeaderResponse, error) {
+	return runRecipe(ctx, es.Services, noLease,
 		func(ctx context.Context, session *concurrency.Session) (*v3electionpb.LeaderResponse, error) {
 			res, err := concurrency.NewElection(session, string(r.GetName())).Leader(ctx)
 			if err != nil {
@@ -289,8 +289,8 @@ func leaderResponse(res *clientv3.GetResponse) *v3electionpb.LeaderResponse {
 
 // Observe implements v3electionpb.ElectionServer. It sends the current leader, and each later one.
 // As in etcd, the stream ends without an error if the leaders cannot be observed any more.
-func (s elections) Observe(r *v3electionpb.LeaderRequest, stream v3electionpb.Election_ObserveServer) error {
-	_, err := runRecipe(stream.Context(), s.Services, noLease,
+func (es elections) Observe(r *v3electionpb.LeaderRequest, stream v3electionpb.Election_ObserveServer) error {
+	_, err := runRecipe(stream.Context(), es.Services, noLease,
 		func(ctx context.Context, session *concurrency.Session) (struct{}, error) {
 			ctx, cancel := context.WithCancel(ctx)
 			leaders := concurrency.NewElection(session, string(r.GetName())).Observe(ctx)

@@ -58,19 +58,19 @@ type waitingKey struct {
 
 // addCall registers a call that waits for a key. If this member is just deleting the key from the
 // store, addCall first waits until that has ended.
-func (s *waitingKeys) addCall(ctx context.Context, key string) (*waitingKey, error) {
+func (k *waitingKeys) addCall(ctx context.Context, key string) (*waitingKey, error) {
 	for {
-		s.mu.Lock()
-		p := s.byKey[key]
+		k.mu.Lock()
+		p := k.byKey[key]
 		if p == nil {
 			p = &waitingKey{}
-			s.byKey[key] = p
+			k.byKey[key] = p
 		}
 		removed := p.removed
 		if removed == nil {
 			p.calls++
 		}
-		s.mu.Unlock()
+		k.mu.Unlock()
 		if removed == nil {
 			return p, nil
 		}
@@ -84,17 +84,17 @@ func (s *waitingKeys) addCall(ctx context.Context, key string) (*waitingKey, err
 
 // addTransaction counts a transaction of a call like a further call, because the transaction may
 // write the key after the call has ended. It is ended with endCall too.
-func (s *waitingKeys) addTransaction(p *waitingKey) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (k *waitingKeys) addTransaction(p *waitingKey) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
 	p.calls++
 }
 
 // recordWrite records that a call has written the key that has the given create revision. created
 // says whether the write has created the key. Calls may record their writes in any order.
-func (s *waitingKeys) recordWrite(p *waitingKey, revision int64, created bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (k *waitingKeys) recordWrite(p *waitingKey, revision int64, created bool) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
 	if revision > p.revision { // the key was removed and created again
 		p.revision, p.created, p.writes = revision, false, 0
 	}
@@ -106,10 +106,10 @@ func (s *waitingKeys) recordWrite(p *waitingKey, revision int64, created bool) {
 
 // isRetained reports whether no other member will remove the key with the given create revision:
 // either a call on this member has written the key, or a caller was told that it owns the key.
-func (s *waitingKeys) isRetained(p *waitingKey, revision int64) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	_, isOwned := s.owned[revision]
+func (k *waitingKeys) isRetained(p *waitingKey, revision int64) bool {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	_, isOwned := k.owned[revision]
 	return isOwned || p.revision == revision
 }
 
@@ -117,29 +117,29 @@ func (s *waitingKeys) isRetained(p *waitingKey, revision int64) bool {
 // ownedRevision is the create revision of the key if the caller owns it now, or 0 if the call has
 // failed. remove must delete the key from the store if it still has the given create revision and
 // number of writes.
-func (s *waitingKeys) endCall(key string, p *waitingKey, ownedRevision int64, remove func(revision, writes int64)) {
-	if !s.dropCall(key, p, ownedRevision) {
+func (k *waitingKeys) endCall(key string, p *waitingKey, ownedRevision int64, remove func(revision, writes int64)) {
+	if !k.dropCall(key, p, ownedRevision) {
 		return
 	}
 	defer func() {
-		s.mu.Lock()
-		defer s.mu.Unlock()
+		k.mu.Lock()
+		defer k.mu.Unlock()
 		close(p.removed)
-		delete(s.byKey, key)
+		delete(k.byKey, key)
 	}()
 	remove(p.revision, p.writes) // without the lock, because no call changes p any more: new calls wait in addCall
 }
 
 // dropCall ends a call and reports whether its key must be removed. In this case new calls for the
 // key wait until p.removed is closed. The arguments are those of endCall.
-func (s *waitingKeys) dropCall(key string, p *waitingKey, ownedRevision int64) (remove bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (k *waitingKeys) dropCall(key string, p *waitingKey, ownedRevision int64) (remove bool) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
 	if ownedRevision != 0 {
-		if len(s.owned) >= maxOwned {
-			clear(s.owned)
+		if len(k.owned) >= maxOwned {
+			clear(k.owned)
 		}
-		s.owned[ownedRevision] = struct{}{}
+		k.owned[ownedRevision] = struct{}{}
 	}
 	p.owned = max(p.owned, ownedRevision)
 	p.calls--
@@ -149,7 +149,7 @@ func (s *waitingKeys) dropCall(key string, p *waitingKey, ownedRevision int64) (
 		p.removed = make(chan struct{})
 		return true
 	default:
-		delete(s.byKey, key)
+		delete(k.byKey, key)
 	}
 	return false
 }

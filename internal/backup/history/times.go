@@ -78,73 +78,73 @@ type TimeIndex struct {
 // added is false if the sample was dropped, because the clock is behind the index. replaced is true
 // if later samples were removed for this one: the store has returned to an earlier revision, or the
 // clock was set back for good. It is also true if the sample begins a second span of a revision.
-func (x *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
+func (ti *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
+	ti.mu.Lock()
+	defer ti.mu.Unlock()
 
 	at := now.UnixMilli()
-	if at-x.latest.to <= MaxGap.Milliseconds() {
-		revision = max(revision, x.latest.revision)
+	if at-ti.latest.to <= MaxGap.Milliseconds() {
+		revision = max(revision, ti.latest.revision)
 	}
-	x.latest = timeSpan{}
+	ti.latest = timeSpan{}
 
 	// The store may have returned to an earlier revision.
-	before := len(x.spans)
-	for len(x.spans) > 0 && x.spans[len(x.spans)-1].revision > revision {
-		x.spans = x.spans[:len(x.spans)-1]
+	before := len(ti.spans)
+	for len(ti.spans) > 0 && ti.spans[len(ti.spans)-1].revision > revision {
+		ti.spans = ti.spans[:len(ti.spans)-1]
 	}
-	replaced = len(x.spans) < before
-	x.ended = x.ended || replaced
+	replaced = len(ti.spans) < before
+	ti.ended = ti.ended || replaced
 
 	// The clock may have been set back: by a little, or by so much that the sample is dropped until
 	// the clock counts as corrected.
-	if n := len(x.spans); n > 0 && at <= x.spans[n-1].to && at > x.spans[n-1].to-maxStep.Milliseconds() {
-		at = x.spans[n-1].to + 1
+	if n := len(ti.spans); n > 0 && at <= ti.spans[n-1].to && at > ti.spans[n-1].to-maxStep.Milliseconds() {
+		at = ti.spans[n-1].to + 1
 	}
-	if n := len(x.spans); n > 0 && at <= x.spans[n-1].to {
-		x.behind++
-		if x.behind < resetAfter {
+	if n := len(ti.spans); n > 0 && at <= ti.spans[n-1].to {
+		ti.behind++
+		if ti.behind < resetAfter {
 			return false, replaced
 		}
 
-		for len(x.spans) > 0 && x.spans[len(x.spans)-1].from >= at {
-			x.spans = x.spans[:len(x.spans)-1]
+		for len(ti.spans) > 0 && ti.spans[len(ti.spans)-1].from >= at {
+			ti.spans = ti.spans[:len(ti.spans)-1]
 		}
-		if n := len(x.spans); n > 0 {
-			x.spans[n-1].to = min(x.spans[n-1].to, at-1)
+		if n := len(ti.spans); n > 0 {
+			ti.spans[n-1].to = min(ti.spans[n-1].to, at-1)
 		}
 		replaced = true
 	}
-	x.behind = 0
+	ti.behind = 0
 
 	// Extend the last span if it has the same revision and has not ended. Otherwise begin a new
 	// one.
-	ended := x.ended
-	x.ended = false
-	if n := len(x.spans); n > 0 && x.spans[n-1].revision == revision {
+	ended := ti.ended
+	ti.ended = false
+	if n := len(ti.spans); n > 0 && ti.spans[n-1].revision == revision {
 		if !ended {
-			x.spans[n-1].to = at
+			ti.spans[n-1].to = at
 			return true, replaced
 		}
 		replaced = true
 	}
 
-	if len(x.spans) >= maxSpans {
-		x.spans = slices.Delete(x.spans, 0, maxSpans/4)
+	if len(ti.spans) >= maxSpans {
+		ti.spans = slices.Delete(ti.spans, 0, maxSpans/4)
 	}
-	x.spans = append(x.spans, timeSpan{at, at, revision})
+	ti.spans = append(ti.spans, timeSpan{at, at, revision})
 	return true, replaced
 }
 
 // Refresh tells the index that a revision is current, so that lookups know it before the next Add.
 // It records nothing, so it may be called any number of times.
-func (x *TimeIndex) Refresh(now time.Time, revision int64) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
+func (ti *TimeIndex) Refresh(now time.Time, revision int64) {
+	ti.mu.Lock()
+	defer ti.mu.Unlock()
 
 	at := now.UnixMilli()
-	if n := len(x.spans); n > 0 {
-		last := x.spans[n-1]
+	if n := len(ti.spans); n > 0 {
+		last := ti.spans[n-1]
 		if revision < last.revision || at <= last.to-maxStep.Milliseconds() {
 			return // the store or the clock was set back, which the next Add decides
 		}
@@ -152,74 +152,74 @@ func (x *TimeIndex) Refresh(now time.Time, revision int64) {
 	}
 
 	switch {
-	case revision > x.latest.revision:
-		x.latest = timeSpan{at, at, revision}
-	case revision == x.latest.revision:
-		x.latest.to = max(x.latest.to, at)
+	case revision > ti.latest.revision:
+		ti.latest = timeSpan{at, at, revision}
+	case revision == ti.latest.revision:
+		ti.latest.to = max(ti.latest.to, at)
 	}
 }
 
 // length returns the number of spans that lookups see: those that are recorded, and latest unless
 // it extends the last one.
-func (x *TimeIndex) length() int {
-	if x.latest.revision == 0 || x.latestExtends() {
-		return len(x.spans)
+func (ti *TimeIndex) length() int {
+	if ti.latest.revision == 0 || ti.latestExtends() {
+		return len(ti.spans)
 	}
-	return len(x.spans) + 1
+	return len(ti.spans) + 1
 }
 
 // latestExtends reports whether latest continues the last recorded span.
-func (x *TimeIndex) latestExtends() bool {
-	return len(x.spans) > 0 && !x.ended && x.spans[len(x.spans)-1].revision == x.latest.revision
+func (ti *TimeIndex) latestExtends() bool {
+	return len(ti.spans) > 0 && !ti.ended && ti.spans[len(ti.spans)-1].revision == ti.latest.revision
 }
 
 // span returns a span as lookups see it. The one after the recorded spans is latest.
-func (x *TimeIndex) span(i int) timeSpan {
-	if i == len(x.spans) {
-		return x.latest
+func (ti *TimeIndex) span(i int) timeSpan {
+	if i == len(ti.spans) {
+		return ti.latest
 	}
-	s := x.spans[i]
-	if i == len(x.spans)-1 && x.latestExtends() {
-		s.to = max(s.to, x.latest.to)
+	s := ti.spans[i]
+	if i == len(ti.spans)-1 && ti.latestExtends() {
+		s.to = max(s.to, ti.latest.to)
 	}
 	return s
 }
 
 // Last returns the last recorded sample, zero if there is none.
-func (x *TimeIndex) Last() (at time.Time, revision int64) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if len(x.spans) == 0 {
+func (ti *TimeIndex) Last() (at time.Time, revision int64) {
+	ti.mu.Lock()
+	defer ti.mu.Unlock()
+	if len(ti.spans) == 0 {
 		return time.Time{}, 0
 	}
-	last := x.spans[len(x.spans)-1]
+	last := ti.spans[len(ti.spans)-1]
 	return time.UnixMilli(last.to), last.revision
 }
 
 // RevisionAt returns the revision that was current at the time t, exact to the interval of the
 // samples. The error is ErrFuture if t is after now, and ErrUnknown if no sample from about that
 // time exists.
-func (x *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
+func (ti *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
+	ti.mu.Lock()
+	defer ti.mu.Unlock()
 
 	if t.After(now) {
 		return 0, fmt.Errorf("%w: %s", ErrFuture, formatTime(t))
 	}
 
 	at := t.UnixMilli()
-	next := sort.Search(x.length(), func(i int) bool { return x.span(i).from > at })
+	next := sort.Search(ti.length(), func(i int) bool { return ti.span(i).from > at })
 	if next == 0 {
-		if x.length() == 0 {
+		if ti.length() == 0 {
 			return 0, fmt.Errorf("%w: it has not been up to date since its start", ErrUnknown)
 		}
 		return 0, fmt.Errorf("%w: it knows those since %s", ErrUnknown,
-			formatTime(time.UnixMilli(x.span(0).from).In(t.Location())))
+			formatTime(time.UnixMilli(ti.span(0).from).In(t.Location())))
 	}
 
-	s, end := x.span(next-1), now.UnixMilli() // end is when the next revision was seen first, or now
-	if next < x.length() {
-		end = x.span(next).from
+	s, end := ti.span(next-1), now.UnixMilli() // end is when the next revision was seen first, or now
+	if next < ti.length() {
+		end = ti.span(next).from
 	}
 	if at > s.to && end-s.to > MaxGap.Milliseconds() {
 		return 0, fmt.Errorf("%w: it was not up to date between %s and %s", ErrUnknown,
@@ -230,16 +230,16 @@ func (x *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
 
 // TimeOf returns when a revision was written, exact to the interval of the samples. It returns an
 // error if the samples around that time are missing.
-func (x *TimeIndex) TimeOf(revision int64) (time.Time, error) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
+func (ti *TimeIndex) TimeOf(revision int64) (time.Time, error) {
+	ti.mu.Lock()
+	defer ti.mu.Unlock()
 
 	// Find the span in which the revision was seen first.
-	i := sort.Search(x.length(), func(i int) bool { return x.span(i).revision >= revision })
-	if i == 0 || i == x.length() || x.span(i).from-x.span(i-1).to > MaxGap.Milliseconds() {
+	i := sort.Search(ti.length(), func(i int) bool { return ti.span(i).revision >= revision })
+	if i == 0 || i == ti.length() || ti.span(i).from-ti.span(i-1).to > MaxGap.Milliseconds() {
 		return time.Time{}, fmt.Errorf("this member does not know when revision %d was written", revision)
 	}
-	return time.UnixMilli(x.span(i).from), nil
+	return time.UnixMilli(ti.span(i).from), nil
 }
 
 func formatTime(t time.Time) string { return t.Format("2006-01-02 15:04:05 MST") }

@@ -60,88 +60,88 @@ type span struct {
 // Add records the writer of a revision. If revisions between the last one and this one were not
 // added, their writers are unknown. If the revision is not after the last one, Add first drops it
 // and all later ones: after a crash, a member applies entries again.
-func (x *WriterIndex) Add(revision int64, w Writer) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
+func (wi *WriterIndex) Add(revision int64, w Writer) {
+	wi.mu.Lock()
+	defer wi.mu.Unlock()
 
-	x.cut(revision - 1)
-	x.skip(revision - 1)
+	wi.cut(revision - 1)
+	wi.skip(revision - 1)
 
-	if n := len(x.spans); n == 0 || x.spans[n-1].Writer == nil || *x.spans[n-1].Writer != w {
+	if n := len(wi.spans); n == 0 || wi.spans[n-1].Writer == nil || *wi.spans[n-1].Writer != w {
 		added := w // a copy, so that Add allocates only for a new span
-		x.append(span{revision, &added})
+		wi.append(span{revision, &added})
 	}
-	x.last = revision
+	wi.last = revision
 }
 
 // Last returns the newest revision.
-func (x *WriterIndex) Last() int64 {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	return x.last
+func (wi *WriterIndex) Last() int64 {
+	wi.mu.Lock()
+	defer wi.mu.Unlock()
+	return wi.last
 }
 
 // Skip records that the writers of all revisions after the last one, up to the given one, are
 // unknown.
-func (x *WriterIndex) Skip(revision int64) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.skip(revision)
+func (wi *WriterIndex) Skip(revision int64) {
+	wi.mu.Lock()
+	defer wi.mu.Unlock()
+	wi.skip(revision)
 }
 
 // skip is Skip with mu held.
-func (x *WriterIndex) skip(revision int64) {
-	if revision <= x.last {
+func (wi *WriterIndex) skip(revision int64) {
+	if revision <= wi.last {
 		return
 	}
-	if n := len(x.spans); n > 0 && x.spans[n-1].Writer != nil {
-		x.append(span{First: x.last + 1})
+	if n := len(wi.spans); n > 0 && wi.spans[n-1].Writer != nil {
+		wi.append(span{First: wi.last + 1})
 	}
-	x.last = revision
+	wi.last = revision
 }
 
 // append adds a span. If the limit is reached, it drops the oldest half before.
-func (x *WriterIndex) append(s span) {
-	if x.Limit > 0 && len(x.spans) >= x.Limit {
-		x.spans = slices.Delete(x.spans, 0, x.Limit/2)
+func (wi *WriterIndex) append(s span) {
+	if wi.Limit > 0 && len(wi.spans) >= wi.Limit {
+		wi.spans = slices.Delete(wi.spans, 0, wi.Limit/2)
 	}
-	x.spans = append(x.spans, s)
+	wi.spans = append(wi.spans, s)
 }
 
 // Cut removes the writers of all revisions after the given one.
-func (x *WriterIndex) Cut(revision int64) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.cut(revision)
+func (wi *WriterIndex) Cut(revision int64) {
+	wi.mu.Lock()
+	defer wi.mu.Unlock()
+	wi.cut(revision)
 }
 
 // cut is Cut with mu held.
-func (x *WriterIndex) cut(revision int64) {
-	if revision < x.last {
-		x.spans, x.last = x.spans[:x.find(revision)+1], revision
+func (wi *WriterIndex) cut(revision int64) {
+	if revision < wi.last {
+		wi.spans, wi.last = wi.spans[:wi.find(revision)+1], revision
 	}
 }
 
 // Forget removes the writers of all revisions that the index has, to free memory. Later revisions
 // can still be added.
-func (x *WriterIndex) Forget() {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.spans = nil
+func (wi *WriterIndex) Forget() {
+	wi.mu.Lock()
+	defer wi.mu.Unlock()
+	wi.spans = nil
 }
 
 // find returns the position of the span that contains a revision, -1 if the revision is before the
 // first span.
-func (x *WriterIndex) find(revision int64) int {
-	return sort.Search(len(x.spans), func(i int) bool { return x.spans[i].First > revision }) - 1
+func (wi *WriterIndex) find(revision int64) int {
+	return sort.Search(len(wi.spans), func(i int) bool { return wi.spans[i].First > revision }) - 1
 }
 
 // Find returns the writer of a revision, nil if it is unknown.
-func (x *WriterIndex) Find(revision int64) *Writer {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if i := x.find(revision); i >= 0 && revision <= x.last {
-		return x.spans[i].Writer
+func (wi *WriterIndex) Find(revision int64) *Writer {
+	wi.mu.Lock()
+	defer wi.mu.Unlock()
+	if i := wi.find(revision); i >= 0 && revision <= wi.last {
+		return wi.spans[i].Writer
 	}
 	return nil
 }
@@ -155,8 +155,8 @@ type file struct {
 // Save writes the index to a file, unless nothing was added since the last call. It writes nothing
 // as long as the index has no auth user: a cluster that never used authentication needs no such
 // file.
-func (x *WriterIndex) Save(fsys files.System, path string) error {
-	unsaved := x.copyUnsaved()
+func (wi *WriterIndex) Save(fsys files.System, path string) error {
+	unsaved := wi.copyUnsaved()
 	if unsaved == nil {
 		return nil
 	}
@@ -165,27 +165,27 @@ func (x *WriterIndex) Save(fsys files.System, path string) error {
 		return fmt.Errorf("write the users of revisions: %w", err)
 	}
 
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.saved = unsaved.Last
+	wi.mu.Lock()
+	defer wi.mu.Unlock()
+	wi.saved = unsaved.Last
 	return nil
 }
 
 // copyUnsaved returns the content for the file, nil if Save has nothing to write. It is a copy, so
 // that Add need not wait while Save encodes it.
-func (x *WriterIndex) copyUnsaved() *file {
-	x.mu.Lock()
-	defer x.mu.Unlock()
+func (wi *WriterIndex) copyUnsaved() *file {
+	wi.mu.Lock()
+	defer wi.mu.Unlock()
 	hasUser := func(s span) bool { return s.Writer != nil && s.Writer.User != "" }
-	if x.last == x.saved || !slices.ContainsFunc(x.spans, hasUser) {
+	if wi.last == wi.saved || !slices.ContainsFunc(wi.spans, hasUser) {
 		return nil
 	}
-	return &file{x.last, slices.Clone(x.spans)}
+	return &file{wi.last, slices.Clone(wi.spans)}
 }
 
 // Load reads the file that Save has written. If there is none, the index is empty. If the file is
 // damaged, the index stays empty and Load returns an error.
-func (x *WriterIndex) Load(fsys files.System, path string) error {
+func (wi *WriterIndex) Load(fsys files.System, path string) error {
 	f, err := files.ReadJSON[file](fsys, path)
 	if err == nil && !slices.IsSortedFunc(f.Spans, func(a, b span) int { return cmp.Compare(a.First, b.First) }) {
 		err = errors.New("the revisions are not in order")
@@ -194,8 +194,8 @@ func (x *WriterIndex) Load(fsys files.System, path string) error {
 		return fmt.Errorf("read the users of revisions: %s: %w", path, err)
 	}
 
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.spans, x.last, x.saved = f.Spans, f.Last, f.Last
+	wi.mu.Lock()
+	defer wi.mu.Unlock()
+	wi.spans, wi.last, wi.saved = f.Spans, f.Last, f.Last
 	return nil
 }

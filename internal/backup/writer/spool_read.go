@@ -25,25 +25,25 @@ type mark struct {
 const markBytes = 64 << 10
 
 // addMark adds a mark for the entry that is written next, if the last mark is far enough away.
-func (g *segment) addMark(index uint64) {
-	if n := len(g.marks); n == 0 && g.bytes == 0 || n > 0 && g.bytes-g.marks[n-1].offset >= markBytes {
-		g.marks = append(g.marks, mark{index, g.bytes})
+func (s *segment) addMark(index uint64) {
+	if n := len(s.marks); n == 0 && s.bytes == 0 || n > 0 && s.bytes-s.marks[n-1].offset >= markBytes {
+		s.marks = append(s.marks, mark{index, s.bytes})
 	}
 }
 
 // selectPart returns the marks between which a file must be read to get the entry from, and
 // maxBytes after it.
-func (g *segment) selectPart(from uint64, maxBytes int) (begin, end mark) {
-	begin, end = mark{index: g.first}, mark{g.end, g.bytes}
-	next := sort.Search(len(g.marks), func(i int) bool { return g.marks[i].index > from })
+func (s *segment) selectPart(from uint64, maxBytes int) (begin, end mark) {
+	begin, end = mark{index: s.first}, mark{s.end, s.bytes}
+	next := sort.Search(len(s.marks), func(i int) bool { return s.marks[i].index > from })
 	if next > 0 {
-		begin = g.marks[next-1]
+		begin = s.marks[next-1]
 	}
 
-	if next < len(g.marks) {
-		limit := g.marks[next].offset + int64(maxBytes)
-		if i := sort.Search(len(g.marks), func(i int) bool { return g.marks[i].offset >= limit }); i < len(g.marks) {
-			end = g.marks[i]
+	if next < len(s.marks) {
+		limit := s.marks[next].offset + int64(maxBytes)
+		if i := sort.Search(len(s.marks), func(i int) bool { return s.marks[i].offset >= limit }); i < len(s.marks) {
+			end = s.marks[i]
 		}
 	}
 	return begin, end

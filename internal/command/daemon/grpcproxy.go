@@ -289,40 +289,40 @@ type clientTLSFlags struct {
 }
 
 // addFlags defines the flags. Their names and defaults are those of etcd's grpc-proxy.
-func (f *clientTLSFlags) addFlags(flags *pflag.FlagSet) {
-	flags.StringVar(&f.certs.CertFile, "cert-file", "", "certificate to show to clients")
-	flags.StringVar(&f.certs.KeyFile, "key-file", "", "key of that certificate")
-	flags.StringVar(&f.certs.TrustedCAFile, "trusted-ca-file", "",
+func (t *clientTLSFlags) addFlags(flags *pflag.FlagSet) {
+	flags.StringVar(&t.certs.CertFile, "cert-file", "", "certificate to show to clients")
+	flags.StringVar(&t.certs.KeyFile, "key-file", "", "key of that certificate")
+	flags.StringVar(&t.certs.TrustedCAFile, "trusted-ca-file", "",
 		"authorities of which one must have signed the certificate of each client")
-	flags.StringVar(&f.certs.CRLFile, "client-crl-file", "", "list of revoked certificates of clients")
-	flags.StringSliceVar(&f.cipherSuites, "listen-cipher-suites", nil, "TLS cipher suites for clients (Go's if empty)")
-	flags.StringVar(&f.minVersion, "tls-min-version", "TLS1.2", "lowest TLS version for clients: TLS1.2 or TLS1.3")
-	flags.StringVar(&f.maxVersion, "tls-max-version", "",
+	flags.StringVar(&t.certs.CRLFile, "client-crl-file", "", "list of revoked certificates of clients")
+	flags.StringSliceVar(&t.cipherSuites, "listen-cipher-suites", nil, "TLS cipher suites for clients (Go's if empty)")
+	flags.StringVar(&t.minVersion, "tls-min-version", "TLS1.2", "lowest TLS version for clients: TLS1.2 or TLS1.3")
+	flags.StringVar(&t.maxVersion, "tls-max-version", "",
 		"highest TLS version for clients: TLS1.2 or TLS1.3 (Go's if empty)")
-	flags.BoolVar(&f.auto, "auto-tls", false, "serve clients with a generated certificate")
-	flags.UintVar(&f.selfSignedValidity, "self-signed-cert-validity", 1, "years for which it is valid")
-	flags.StringVar(&f.dataDir, "data-dir", "default.proxy", "directory for it; nothing else is written")
+	flags.BoolVar(&t.auto, "auto-tls", false, "serve clients with a generated certificate")
+	flags.UintVar(&t.selfSignedValidity, "self-signed-cert-validity", 1, "years for which it is valid")
+	flags.StringVar(&t.dataDir, "data-dir", "default.proxy", "directory for it; nothing else is written")
 }
 
 // validateFlags refuses flags that contradict each other. It also reads the TLS versions and cipher
-// suites into f.certs.
-func (f *clientTLSFlags) validateFlags() (err error) {
-	if f.auto && f.selfSignedValidity == 0 {
+// suites into t.certs.
+func (t *clientTLSFlags) validateFlags() (err error) {
+	if t.auto && t.selfSignedValidity == 0 {
 		return errors.New("--auto-tls needs a --self-signed-cert-validity of 1 or more years")
 	}
-	if f.certs.MinVersion, err = tlsutil.GetTLSVersion(f.minVersion); err != nil {
+	if t.certs.MinVersion, err = tlsutil.GetTLSVersion(t.minVersion); err != nil {
 		return fmt.Errorf("--tls-min-version: %w", err)
 	}
-	if f.certs.MaxVersion, err = tlsutil.GetTLSVersion(f.maxVersion); err != nil {
+	if t.certs.MaxVersion, err = tlsutil.GetTLSVersion(t.maxVersion); err != nil {
 		return fmt.Errorf("--tls-max-version: %w", err)
 	}
 	switch {
-	case f.certs.MaxVersion != 0 && f.certs.MinVersion > f.certs.MaxVersion:
-		return fmt.Errorf("--tls-min-version=%s is above --tls-max-version=%s", f.minVersion, f.maxVersion)
-	case len(f.cipherSuites) == 0:
+	case t.certs.MaxVersion != 0 && t.certs.MinVersion > t.certs.MaxVersion:
+		return fmt.Errorf("--tls-min-version=%s is above --tls-max-version=%s", t.minVersion, t.maxVersion)
+	case len(t.cipherSuites) == 0:
 		return nil
 	}
-	if f.certs.CipherSuites, err = tlsutil.GetCipherSuites(f.cipherSuites); err != nil {
+	if t.certs.CipherSuites, err = tlsutil.GetCipherSuites(t.cipherSuites); err != nil {
 		return fmt.Errorf("--listen-cipher-suites: %w", err)
 	}
 	return nil
@@ -331,15 +331,15 @@ func (f *clientTLSFlags) validateFlags() (err error) {
 // openCertificates returns the certificates for clients at an address, or nil if the proxy serves
 // without TLS. With --auto-tls, it generates a certificate for the address unless the flags name
 // one.
-func (f *clientTLSFlags) openCertificates(address string, lg *zap.Logger) (*certs.Store, error) {
-	c := f.certs
+func (t *clientTLSFlags) openCertificates(address string, lg *zap.Logger) (*certs.Store, error) {
+	c := t.certs
 	if c.CertFile == "" && c.KeyFile == "" && c.TrustedCAFile == "" {
-		if !f.auto {
+		if !t.auto {
 			return nil, nil
 		}
 		var err error
-		c.CertFile, c.KeyFile, err = certs.GenerateSelfSigned(filepath.Join(f.dataDir, "fixtures", "proxy"),
-			[]string{trimScheme(address)}, f.selfSignedValidity, time.Now(), lg)
+		c.CertFile, c.KeyFile, err = certs.GenerateSelfSigned(filepath.Join(t.dataDir, "fixtures", "proxy"),
+			[]string{trimScheme(address)}, t.selfSignedValidity, time.Now(), lg)
 		if err != nil {
 			return nil, fmt.Errorf("--auto-tls: %w", err)
 		}

@@ -78,9 +78,9 @@ func invoke(t *testing.T, name string, args ...string) *invocation {
 }
 
 // lines decodes stderr, each line of which must be a JSON object with etcd's four keys.
-func (v *invocation) lines(t *testing.T) []map[string]any {
+func (i *invocation) lines(t *testing.T) []map[string]any {
 	var all []map[string]any
-	for line := range strings.Lines(v.errs.String()) {
+	for line := range strings.Lines(i.errs.String()) {
 		var decoded map[string]any
 		require.NoError(t, json.Unmarshal([]byte(line), &decoded), line)
 		for _, key := range []string{"level", "ts", "caller", "msg"} {
@@ -91,9 +91,9 @@ func (v *invocation) lines(t *testing.T) []map[string]any {
 	return all
 }
 
-func (v *invocation) messages(t *testing.T) []string {
+func (i *invocation) messages(t *testing.T) []string {
 	var all []string
-	for _, line := range v.lines(t) {
+	for _, line := range i.lines(t) {
 		all = append(all, line["level"].(string)+" "+line["msg"].(string))
 	}
 	return all

@@ -92,11 +92,11 @@ type fakeResolver map[string][]*net.SRV
 
 var errNoRecord = errors.New("no such record")
 
-func (l fakeResolver) LookupSRV(_ context.Context, service, _, _ string) (string, []*net.SRV, error) {
-	if l[service] == nil {
+func (r fakeResolver) LookupSRV(_ context.Context, service, _, _ string) (string, []*net.SRV, error) {
+	if r[service] == nil {
 		return "", nil, errNoRecord
 	}
-	return service, l[service], nil
+	return service, r[service], nil
 }
 
 func (fakeResolver) LookupNetIP(_ context.Context, _, host string) ([]netip.Addr, error) {

@@ -69,38 +69,38 @@ func startWithFile(t *testing.T, open opener, text string) *runningProgram {
 	return f
 }
 
-func (f *runningProgram) write(text string) {
-	f.t.Helper()
-	require.NoError(f.t, os.WriteFile("conf.yml", []byte(text), 0o600))
+func (p *runningProgram) write(text string) {
+	p.t.Helper()
+	require.NoError(p.t, os.WriteFile("conf.yml", []byte(text), 0o600))
 }
 
 // awaitLine returns the next line with a message.
-func (f *runningProgram) awaitLine(message string) logLine {
-	f.t.Helper()
+func (p *runningProgram) awaitLine(message string) logLine {
+	p.t.Helper()
 	timeout := time.After(time.Minute)
 	for {
 		select {
-		case line := <-f.lines:
+		case line := <-p.lines:
 			if line.Msg == message {
 				return line
 			}
 		case <-timeout:
-			f.t.Fatalf("no line %q", message)
+			p.t.Fatalf("no line %q", message)
 		}
 	}
 }
 
 // tickClock has the member look at its file. The second tick is taken when the first look is over.
-func (f *runningProgram) tickClock(times int) {
+func (p *runningProgram) tickClock(times int) {
 	for range times {
-		f.clock <- time.Time{}
+		p.clock <- time.Time{}
 	}
 }
 
-func (f *runningProgram) stop() {
-	f.t.Helper()
-	f.signals <- syscall.SIGTERM
-	require.Equal(f.t, command.Outcome{Signal: syscall.SIGTERM}, <-f.ended)
+func (p *runningProgram) stop() {
+	p.t.Helper()
+	p.signals <- syscall.SIGTERM
+	require.Equal(p.t, command.Outcome{Signal: syscall.SIGTERM}, <-p.ended)
 }
 
 const (

@@ -189,20 +189,20 @@ type growingCluster struct {
 	more uint64
 }
 
-func (b *growingCluster) MemberList(
+func (c *growingCluster) MemberList(
 	ctx context.Context, opts ...clientv3.OpOption,
 ) (*clientv3.MemberListResponse, error) {
-	list, err := b.Cluster.MemberList(ctx, opts...)
+	list, err := c.Cluster.MemberList(ctx, opts...)
 	if err == nil {
 		list.Members = append(list.Members, list.Members[0])
 	}
 	return list, err
 }
 
-func (b *growingCluster) Status(ctx context.Context, u string) (*clientv3.StatusResponse, error) {
-	says, err := b.Maintenance.Status(ctx, u)
-	if b.more += 5000; err == nil {
-		says.RaftIndex, says.RaftAppliedIndex = says.RaftIndex+b.more, says.RaftAppliedIndex+b.more
+func (c *growingCluster) Status(ctx context.Context, u string) (*clientv3.StatusResponse, error) {
+	says, err := c.Maintenance.Status(ctx, u)
+	if c.more += 5000; err == nil {
+		says.RaftIndex, says.RaftAppliedIndex = says.RaftIndex+c.more, says.RaftAppliedIndex+c.more
 	}
 	return says, err
 }
@@ -247,9 +247,9 @@ type hookedHashKV struct {
 	do   func()
 }
 
-func (m *hookedHashKV) HashKV(ctx context.Context, u string, revision int64) (*clientv3.HashKVResponse, error) {
-	m.once.Do(m.do)
-	return m.Maintenance.HashKV(ctx, u, revision)
+func (k *hookedHashKV) HashKV(ctx context.Context, u string, revision int64) (*clientv3.HashKVResponse, error) {
+	k.once.Do(k.do)
+	return k.Maintenance.HashKV(ctx, u, revision)
 }
 
 // TestLookAgain: another run adds the member while this run compares data, which may take minutes.

@@ -58,7 +58,7 @@ type BlockedError struct {
 	final           bool // whether a retry cannot help
 }
 
-func (d *BlockedError) Error() string { return d.Problem + "; " + d.Remedy }
+func (e *BlockedError) Error() string { return e.Problem + "; " + e.Remedy }
 
 func blockedf(remedy, format string, args ...any) error {
 	return &BlockedError{Problem: fmt.Sprintf(format, args...), Remedy: remedy}

@@ -36,19 +36,19 @@ type watchBatch struct {
 
 // appendPending adds the batches that already wait in the channel, up to the number of revisions
 // that can be in flight together.
-func (n watchBatch) appendPending(more <-chan watchBatch) watchBatch {
-	for n.err == nil && len(n.revisions) < maxPipeline {
+func (b watchBatch) appendPending(more <-chan watchBatch) watchBatch {
+	for b.err == nil && len(b.revisions) < maxPipeline {
 		select {
 		case next, open := <-more:
 			if !open {
-				return n
+				return b
 			}
-			n.revisions, n.err = append(n.revisions, next.revisions...), next.err
+			b.revisions, b.err = append(b.revisions, next.revisions...), next.err
 		default:
-			return n
+			return b
 		}
 	}
-	return n
+	return b
 }
 
 // watchChanges sends all changes of the old cluster, from the gatherer's next revision on, until

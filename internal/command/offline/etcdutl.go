@@ -106,7 +106,7 @@ func requireOneFile(name string, args []string) error {
 }
 
 // restoreCommand returns the command "etcdutl snapshot restore".
-func (u *etcdutlCall) restoreCommand() *cobra.Command {
+func (e *etcdutlCall) restoreCommand() *cobra.Command {
 	var f restoreFlags
 	def := config.Default()
 	f.engine = def.StorageEngine
@@ -121,8 +121,8 @@ func (u *etcdutlCall) restoreCommand() *cobra.Command {
 				return command.NewExitError(statusBadArgs,
 					errors.New("--mark-compacted required if --revision-bump > 0"))
 			}
-			messages := *u.Process
-			messages.Stdout = u.Stderr // etcdutl's standard output is empty
+			messages := *e.Process
+			messages.Stdout = e.Stderr // etcdutl's standard output is empty
 			return f.run(ctx, &messages, args[0])
 		}),
 	}
@@ -148,7 +148,7 @@ func (u *etcdutlCall) restoreCommand() *cobra.Command {
 }
 
 // statusCommand returns the command "etcdutl snapshot status".
-func (u *etcdutlCall) statusCommand() *cobra.Command {
+func (e *etcdutlCall) statusCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "status <filename>",
 		Short: "Gets backend snapshot status of a given file",
@@ -162,38 +162,38 @@ The items in the lists are hash, revision, total keys, total size.
 			if err := CheckDatabase(args[0]); err != nil {
 				return err
 			}
-			if err := u.checkFormat(); err != nil {
+			if err := e.checkFormat(); err != nil {
 				return err
 			}
-			return u.RunInterruptible(ctx, func(ctx context.Context) error {
-				c, err := scanSnapshot(ctx, u.Process, args[0], false)
+			return e.RunInterruptible(ctx, func(ctx context.Context) error {
+				c, err := scanSnapshot(ctx, e.Process, args[0], false)
 				if err != nil {
 					return err
 				}
-				return u.printRecord(statusRecord(c))
+				return e.printRecord(statusRecord(c))
 			})
 		}),
 	}
 }
 
 // hashKVCommand returns the command "etcdutl hashkv".
-func (u *etcdutlCall) hashKVCommand() *cobra.Command {
+func (e *etcdutlCall) hashKVCommand() *cobra.Command {
 	var revision int64
 	cmd := &cobra.Command{
 		Use:   "hashkv <filename>",
 		Short: "Prints the KV history hash of a given file",
 		Args:  cobra.ExactArgs(1),
 		RunE: commandBody(func(ctx context.Context, args []string) error {
-			if err := u.checkFormat(); err != nil {
+			if err := e.checkFormat(); err != nil {
 				return err
 			}
-			ctx, cancel := u.lockContext(ctx)
+			ctx, cancel := e.lockContext(ctx)
 			defer cancel()
 			hash, err := HashKV(ctx, args[0], revision)
 			if err != nil {
 				return err
 			}
-			return u.printRecord(hashRecord(hash))
+			return e.printRecord(hashRecord(hash))
 		}),
 	}
 	cmd.Flags().Int64Var(&revision, "rev", 0, "maximum revision to hash (default: latest revision)")
@@ -201,16 +201,16 @@ func (u *etcdutlCall) hashKVCommand() *cobra.Command {
 }
 
 // lockContext returns a context for the wait for a file's lock, which --timeout bounds.
-func (u *etcdutlCall) lockContext(ctx context.Context) (context.Context, context.CancelFunc) {
-	if u.timeout > 0 {
-		return context.WithTimeout(ctx, u.timeout)
+func (e *etcdutlCall) lockContext(ctx context.Context) (context.Context, context.CancelFunc) {
+	if e.timeout > 0 {
+		return context.WithTimeout(ctx, e.timeout)
 	}
 	return context.WithCancel(ctx)
 }
 
 // checkFormat returns etcdutl's error if --write-out names no format.
-func (u *etcdutlCall) checkFormat() error {
-	switch u.format {
+func (e *etcdutlCall) checkFormat() error {
+	switch e.format {
 	case "fields", "json", "protobuf", "simple", "table":
 		return nil
 	}
@@ -219,20 +219,20 @@ func (u *etcdutlCall) checkFormat() error {
 
 // printRecord writes a record in the format of --write-out. As in etcdutl, protobuf is a valid
 // format that these commands do not support.
-func (u *etcdutlCall) printRecord(r record) error {
-	if u.format == "protobuf" {
+func (e *etcdutlCall) printRecord(r record) error {
+	if e.format == "protobuf" {
 		return command.NewExitError(statusBadFormat, errors.New("protobuf not supported as output format"))
 	}
-	return r.write(u.Stdout, u.format)
+	return r.write(e.Stdout, e.format)
 }
 
 // versionCommand returns the command "etcdutl version".
-func (u *etcdutlCall) versionCommand() *cobra.Command {
+func (e *etcdutlCall) versionCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "version",
 		Short: "Prints the version of etcdutl",
 		Run: func(*cobra.Command, []string) {
-			fmt.Fprintf(u.Stdout, "etcdutl version: %s\nAPI version: %s\n", version.Version, version.APIVersion)
+			fmt.Fprintf(e.Stdout, "etcdutl version: %s\nAPI version: %s\n", version.Version, version.APIVersion)
 		},
 	}
 }
@@ -249,13 +249,13 @@ func isDolmenDir(dir string) (ours bool, err error) {
 }
 
 // defragCommand returns the command "etcdutl defrag".
-func (u *etcdutlCall) defragCommand() *cobra.Command {
+func (e *etcdutlCall) defragCommand() *cobra.Command {
 	var dir string
 	cmd := &cobra.Command{
 		Use:   "defrag",
 		Short: "Defragments the storage of the etcd",
 		RunE: commandBody(func(ctx context.Context, _ []string) error {
-			if err := u.defragment(ctx, dir); err != nil {
+			if err := e.defragment(ctx, dir); err != nil {
 				return fmt.Errorf("Failed to defragment etcd data[%s] (%w)", dir,
 					err) //nolint:staticcheck // etcdutl's words
 			}
@@ -269,16 +269,16 @@ func (u *etcdutlCall) defragCommand() *cobra.Command {
 
 // defragment rewrites the database of an etcd member without free pages. It has nothing to do for a
 // Dolmen member.
-func (u *etcdutlCall) defragment(ctx context.Context, dir string) error {
+func (e *etcdutlCall) defragment(ctx context.Context, dir string) error {
 	ours, err := isDolmenDir(dir)
 	switch {
 	case err != nil:
 		return err
 	case ours:
-		_, err = fmt.Fprintf(u.Stderr, "Nothing to do: the Dolmen member of %s frees space while it runs.\n", dir)
+		_, err = fmt.Fprintf(e.Stderr, "Nothing to do: the Dolmen member of %s frees space while it runs.\n", dir)
 		return err
 	}
-	ctx, cancel := u.lockContext(ctx)
+	ctx, cancel := e.lockContext(ctx)
 	defer cancel()
 	return etcdfile.Defragment(ctx, datadir.NewLayout(files.OS(), dir, "").EtcdDatabase)
 }
@@ -286,7 +286,7 @@ func (u *etcdutlCall) defragment(ctx context.Context, dir string) error {
 // migrateCommand returns the command "etcdutl migrate". It changes no files: a Dolmen member's
 // directory is only compatible with one version of etcd, and the directory of an etcd member is
 // left to etcd's own etcdutl.
-func (u *etcdutlCall) migrateCommand() *cobra.Command {
+func (e *etcdutlCall) migrateCommand() *cobra.Command {
 	var (
 		dir, target string
 		force       bool
@@ -312,7 +312,7 @@ func (u *etcdutlCall) migrateCommand() *cobra.Command {
 					"%s is of a Dolmen member, and etcd %s does not start on it; make it etcd's first: dolmen migrate back --data-dir %s",
 					dir, target, dir)
 			}
-			_, err = fmt.Fprintf(u.Stderr,
+			_, err = fmt.Fprintf(e.Stderr,
 				"Nothing to do: %s is of a Dolmen member, which is compatible with etcd %s.\n", dir, target)
 			return err
 		}),
@@ -344,7 +344,7 @@ func parseTarget(target string) (*semver.Version, error) {
 
 // completionCommand returns etcdctl's command "completion", which prints the script of the program
 // that it belongs to.
-func (u *etcdutlCall) completionCommand() *cobra.Command {
+func (e *etcdutlCall) completionCommand() *cobra.Command {
 	cmd := etcdctl.NewCompletionCommand()
 	cmd.GroupID = "" // etcdctl has groups of commands, and etcdutl has none
 	cmd.Long = strings.ReplaceAll(cmd.Long, "etcdctl", EtcdutlName)

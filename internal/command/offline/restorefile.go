@@ -22,8 +22,8 @@ type filePoint struct {
 
 const filePointFormat = "file-%08x.%d.%d"
 
-func (id filePoint) String() string {
-	return fmt.Sprintf(filePointFormat, id.hash, id.revision, id.bump)
+func (p filePoint) String() string {
+	return fmt.Sprintf(filePointFormat, p.hash, p.revision, p.bump)
 }
 
 // isLatest reports whether the value of --at asks for a new point ID of a file.

@@ -202,88 +202,88 @@ type proxyMembership struct{}
 func (proxyMembership) HasLeader() bool { return true }
 func (proxyMembership) IsLearner() bool { return false }
 
-// newServer sets p.rpc to a server whose services forward each call to a member.
-func (p *GRPCProxy) newServer() (err error) {
-	p.registry.MustRegister(collectors.NewGoCollector(),
+// newServer sets g.rpc to a server whose services forward each call to a member.
+func (g *GRPCProxy) newServer() (err error) {
+	g.registry.MustRegister(collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	c := rpc.Config{
-		Live:                 live.New(live.Settings{MaxRequestBytes: p.cfg.RequestBytes, SlowRequest: math.MaxInt64}),
-		MaxConcurrentStreams: p.cfg.MaxConcurrentStreams,
-		KeepAlive:            p.cfg.KeepAlive,
+		Live:                 live.New(live.Settings{MaxRequestBytes: g.cfg.RequestBytes, SlowRequest: math.MaxInt64}),
+		MaxConcurrentStreams: g.cfg.MaxConcurrentStreams,
+		KeepAlive:            g.cfg.KeepAlive,
 		ElectionTimeout:      leaderInterval,
-		Certificates:         p.cfg.Certificates,
-		Logger:               p.cfg.Logger, Registry: p.registry, Membership: proxyMembership{},
+		Certificates:         g.cfg.Certificates,
+		Logger:               g.cfg.Logger, Registry: g.registry, Membership: proxyMembership{},
 	}
-	if p.cfg.LogCalls {
-		c.Unary, c.Stream = []grpc.UnaryServerInterceptor{p.logUnary}, []grpc.StreamServerInterceptor{p.logStream}
+	if g.cfg.LogCalls {
+		c.Unary, c.Stream = []grpc.UnaryServerInterceptor{g.logUnary}, []grpc.StreamServerInterceptor{g.logStream}
 	}
-	if p.rpc, err = rpc.New(c); err != nil {
+	if g.rpc, err = rpc.New(c); err != nil {
 		return err
 	}
 	f := &forwarder{
-		members:   p.client.ActiveConnection(),
-		longLived: newLongLivedConn(p.longLivedClient.ActiveConnection(), p.cfg.OpenTimeout, p.cfg.Logger),
+		members:   g.client.ActiveConnection(),
+		longLived: newLongLivedConn(g.longLivedClient.ActiveConnection(), g.cfg.OpenTimeout, g.cfg.Logger),
 		options: []grpc.CallOption{
-			grpc.MaxCallSendMsgSize(p.cfg.RequestBytes), grpc.MaxCallRecvMsgSize(p.cfg.ResponseBytes),
+			grpc.MaxCallSendMsgSize(g.cfg.RequestBytes), grpc.MaxCallRecvMsgSize(g.cfg.ResponseBytes),
 		},
-		decodeAll: p.cfg.LogCalls,
+		decodeAll: g.cfg.LogCalls,
 	}
-	if p.cfg.Namespace != "" || p.cfg.Ordered {
-		f.rewrites = namespace(p.cfg.Namespace).rewrites(p.cfg.Ordered)
+	if g.cfg.Namespace != "" || g.cfg.Ordered {
+		f.rewrites = namespace(g.cfg.Namespace).rewrites(g.cfg.Ordered)
 	}
-	if p.cfg.Ordered {
+	if g.cfg.Ordered {
 		f.order = &revisionOrder{}
 	}
-	if p.cfg.Registration.URL != "" {
-		f.listMembers = p.listProxies
+	if g.cfg.Registration.URL != "" {
+		f.listMembers = g.listProxies
 	}
 	for _, service := range forwardedServices() {
 		own, err := f.forwardingDesc(service)
 		if err != nil {
 			return err
 		}
-		p.rpc.RegisterService(own, f)
+		g.rpc.RegisterService(own, f)
 	}
 	return nil
 }
 
 // Serve serves clients on a listener until Shutdown, or until the listener fails. It closes the
 // listener. secure is the TLS configuration, nil for connections without TLS.
-func (p *GRPCProxy) Serve(ln net.Listener, secure *tls.Config) error {
-	return p.rpc.Serve(rpc.Endpoint{
+func (g *GRPCProxy) Serve(ln net.Listener, secure *tls.Config) error {
+	return g.rpc.Serve(rpc.Endpoint{
 		Listener: ln,
 		Plain:    secure == nil,
 		TLS:      secure,
 		GRPC:     true,
-		Handler:  p.httpHandler(p.cfg.Pprof),
+		Handler:  g.httpHandler(g.cfg.Pprof),
 	})
 }
 
 // ServeMetrics is Serve for an endpoint that has only metrics and health.
-func (p *GRPCProxy) ServeMetrics(ln net.Listener, secure *tls.Config) error {
-	return p.rpc.Serve(rpc.Endpoint{
+func (g *GRPCProxy) ServeMetrics(ln net.Listener, secure *tls.Config) error {
+	return g.rpc.Serve(rpc.Endpoint{
 		Listener:  ln,
 		Plain:     secure == nil,
 		TLS:       secure,
-		Handler:   p.httpHandler(false),
+		Handler:   g.httpHandler(false),
 		Unlimited: true,
 	})
 }
 
 // Shutdown removes the registration of the proxy, ends streams, waits for other calls until ctx
 // ends, and closes the connections to members.
-func (p *GRPCProxy) Shutdown(ctx context.Context) error {
+func (g *GRPCProxy) Shutdown(ctx context.Context) error {
 	// do not wait longer for a member that does not respond
-	defer context.AfterFunc(ctx, func() { _ = p.disconnect() })()
-	p.stop()
-	p.background.Wait()
-	err := p.rpc.Shutdown(ctx)
-	return errors.Join(err, p.disconnect())
+	defer context.AfterFunc(ctx, func() { _ = g.disconnect() })()
+	g.stop()
+	g.background.Wait()
+	err := g.rpc.Shutdown(ctx)
+	return errors.Join(err, g.disconnect())
 }
 
 // disconnect closes the connections to members.
-func (p *GRPCProxy) disconnect() (err error) {
-	for _, c := range p.openClients() {
+func (g *GRPCProxy) disconnect() (err error) {
+	for _, c := range g.openClients() {
 		if closing := c.Close(); !errors.Is(closing, context.Canceled) { // Canceled is what Close returns normally
 			err = errors.Join(err, closing)
 		}
@@ -296,8 +296,8 @@ type callLog struct{ *zap.Logger }
 
 // newCallLog returns the log for a call of a method. Its lines name the service, the method and the
 // address of the client.
-func (p *GRPCProxy) newCallLog(ctx context.Context, method string) callLog {
-	lg := p.cfg.Logger.With(zap.String("grpc.service", path.Dir(method)[1:]),
+func (g *GRPCProxy) newCallLog(ctx context.Context, method string) callLog {
+	lg := g.cfg.Logger.With(zap.String("grpc.service", path.Dir(method)[1:]),
 		zap.String("grpc.method", path.Base(method)))
 	if peer := rpc.CallMetadataOf(ctx).Peer(); peer != nil && peer.Addr != nil {
 		lg = lg.With(zap.Stringer("peer.address", peer.Addr))
@@ -341,20 +341,20 @@ func redactedJSON(m any, err error) string {
 }
 
 // logUnary is the server interceptor that logs unary calls.
-func (p *GRPCProxy) logUnary(
+func (g *GRPCProxy) logUnary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
-	lg := p.newCallLog(ctx, info.FullMethod)
+	lg := g.newCallLog(ctx, info.FullMethod)
 	lg.logRequest(req, nil)
 	resp, err := handler(ctx, req)
 	lg.logResponse(resp, err)
 	return resp, err
 }
 
-func (p *GRPCProxy) logStream(
+func (g *GRPCProxy) logStream(
 	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {
-	return handler(srv, &loggedStream{ServerStream: ss, log: p.newCallLog(ss.Context(), info.FullMethod)})
+	return handler(srv, &loggedStream{ServerStream: ss, log: g.newCallLog(ss.Context(), info.FullMethod)})
 }
 
 type loggedStream struct {

@@ -52,13 +52,13 @@ type restarting struct {
 	first sync.Once
 }
 
-func (l *restarting) Accept() (net.Conn, error) {
-	l.first.Do(func() {
-		if conn, err := l.Listener.Accept(); err == nil {
+func (r *restarting) Accept() (net.Conn, error) {
+	r.first.Do(func() {
+		if conn, err := r.Listener.Accept(); err == nil {
 			_ = conn.Close() // the first connection is refused
 		}
 	})
-	return l.Listener.Accept()
+	return r.Listener.Accept()
 }
 
 func serveMember(t *testing.T, ln net.Listener, opts ...grpc.ServerOption) *fakeMember {

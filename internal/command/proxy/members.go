@@ -45,10 +45,10 @@ func useNamespace(client *clientv3.Client, prefix string) {
 
 // clientForItself returns the client for the requests of the proxy itself. If GRPCConfig has a
 // user, the first call logs in, which fails if no member answers.
-func (p *GRPCProxy) clientForItself(ctx context.Context) (*clientv3.Client, error) {
-	o := &p.own
+func (g *GRPCProxy) clientForItself(ctx context.Context) (*clientv3.Client, error) {
+	o := &g.own
 	if o.cfg.Username == "" {
-		return p.client, nil
+		return g.client, nil
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -66,27 +66,27 @@ func (p *GRPCProxy) clientForItself(ctx context.Context) (*clientv3.Client, erro
 		cancel()
 		return nil, errors.Join(err, ctx.Err())
 	}
-	useNamespace(client, p.cfg.Namespace)
-	client.SetEndpoints(p.client.Endpoints()...)
+	useNamespace(client, g.cfg.Namespace)
+	client.SetEndpoints(g.client.Endpoints()...)
 	o.client = client
 	return client, nil
 }
 
 // openClients returns the clients with connections to members.
-func (p *GRPCProxy) openClients() []*clientv3.Client {
-	p.own.mu.Lock()
-	defer p.own.mu.Unlock()
-	all := []*clientv3.Client{p.client, p.longLivedClient}
-	if p.own.client != nil {
-		all = append(all, p.own.client)
+func (g *GRPCProxy) openClients() []*clientv3.Client {
+	g.own.mu.Lock()
+	defer g.own.mu.Unlock()
+	all := []*clientv3.Client{g.client, g.longLivedClient}
+	if g.own.client != nil {
+		all = append(all, g.own.client)
 	}
 	return all
 }
 
 // followMembers updates the endpoints from the member list until ctx ends. It logs an error only
 // once while it lasts.
-func (p *GRPCProxy) followMembers(ctx context.Context) {
-	ticker := time.NewTicker(p.cfg.SyncInterval)
+func (g *GRPCProxy) followMembers(ctx context.Context) {
+	ticker := time.NewTicker(g.cfg.SyncInterval)
 	defer ticker.Stop()
 	reported := "" // the last error, if the last update has failed
 	for {
@@ -95,30 +95,30 @@ func (p *GRPCProxy) followMembers(ctx context.Context) {
 			return
 		case <-ticker.C:
 		}
-		err := p.updateEndpoints(ctx)
+		err := g.updateEndpoints(ctx)
 		switch {
 		case err == nil:
 			reported = ""
 		case ctx.Err() != nil || err.Error() == reported:
 		case errors.Is(err, rpctypes.ErrUserEmpty):
 			reported = err.Error()
-			p.cfg.Logger.Warn(
+			g.cfg.Logger.Warn(
 				"cannot update the endpoints from the member list, because authentication is on; name a user for the proxy with --user",
 				zap.Error(err))
 		default:
 			reported = err.Error()
-			p.cfg.Logger.Warn("cannot update the endpoints from the member list; trying again",
-				zap.Duration("interval", p.cfg.SyncInterval), zap.Error(err))
+			g.cfg.Logger.Warn("cannot update the endpoints from the member list; trying again",
+				zap.Duration("interval", g.cfg.SyncInterval), zap.Error(err))
 		}
 	}
 }
 
 // updateEndpoints replaces the endpoints by the client URLs of the members. As in etcd's client, it
 // leaves out learners, and members without a name, which have not started yet.
-func (p *GRPCProxy) updateEndpoints(ctx context.Context) error {
+func (g *GRPCProxy) updateEndpoints(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, ownTimeout)
 	defer cancel()
-	client, err := p.clientForItself(ctx)
+	client, err := g.clientForItself(ctx)
 	if err != nil {
 		return err
 	}
@@ -133,14 +133,14 @@ func (p *GRPCProxy) updateEndpoints(ctx context.Context) error {
 		}
 	}
 	level := zap.InfoLevel
-	if slices.Equal(endpoints, p.client.Endpoints()) { // nothing new
+	if slices.Equal(endpoints, g.client.Endpoints()) { // nothing new
 		level = zap.DebugLevel
 	}
 	if len(endpoints) > 0 {
-		for _, c := range p.openClients() {
+		for _, c := range g.openClients() {
 			c.SetEndpoints(endpoints...)
 		}
-		p.cfg.Logger.Log(level, "set etcd endpoints by autoSync", zap.Strings("endpoints", endpoints))
+		g.cfg.Logger.Log(level, "set etcd endpoints by autoSync", zap.Strings("endpoints", endpoints))
 	}
 	return nil
 }
@@ -165,29 +165,29 @@ func hostname() string {
 
 // listProxies returns the response to a request for the member list. It has proxies instead of
 // members, so that clients that update their endpoints stay with the proxies.
-func (p *GRPCProxy) listProxies(ctx context.Context) *pb.MemberListResponse {
-	members := p.registeredProxies(ctx)
+func (g *GRPCProxy) listProxies(ctx context.Context) *pb.MemberListResponse {
+	members := g.registeredProxies(ctx)
 	if len(members) == 0 {
-		members = []*pb.Member{{Name: hostname(), ClientURLs: []string{p.cfg.Registration.URL}}}
+		members = []*pb.Member{{Name: hostname(), ClientURLs: []string{g.cfg.Registration.URL}}}
 	}
 	return &pb.MemberListResponse{Header: &pb.ResponseHeader{}, Members: members}
 }
 
 // registeredProxies returns the registered proxies that the caller has permission to read, in the
 // form of members. It returns nil if proxies do not register or the list cannot be read.
-func (p *GRPCProxy) registeredProxies(ctx context.Context) []*pb.Member {
-	if p.cfg.Registration.Prefix == "" {
+func (g *GRPCProxy) registeredProxies(ctx context.Context) []*pb.Member {
+	if g.cfg.Registration.Prefix == "" {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
-	manager, err := endpoints.NewManager(p.client, p.cfg.Registration.Prefix)
+	manager, err := endpoints.NewManager(g.client, g.cfg.Registration.Prefix)
 	if err != nil {
 		return nil // NewManager only fails without a client or a prefix
 	}
 	all, err := manager.List(ctx)
 	if err != nil {
-		p.cfg.Logger.Warn("cannot list the registered proxies; the member list contains only this one", zap.Error(err))
+		g.cfg.Logger.Warn("cannot list the registered proxies; the member list contains only this one", zap.Error(err))
 		return nil
 	}
 	members := make([]*pb.Member, 0, len(all))
@@ -203,28 +203,28 @@ func (p *GRPCProxy) registeredProxies(ctx context.Context) []*pb.Member {
 }
 
 // keepRegistered keeps this proxy registered until ctx ends, and then removes the registration.
-func (p *GRPCProxy) keepRegistered(ctx context.Context) {
+func (g *GRPCProxy) keepRegistered(ctx context.Context) {
 	for {
-		session, err := p.registerOnce(ctx)
+		session, err := g.registerOnce(ctx)
 		if err != nil {
 			if ctx.Err() == nil {
-				p.cfg.Logger.Warn("cannot register this proxy; retrying",
-					zap.String("prefix", p.cfg.Registration.Prefix), zap.Error(err))
+				g.cfg.Logger.Warn("cannot register this proxy; retrying",
+					zap.String("prefix", g.cfg.Registration.Prefix), zap.Error(err))
 			}
 			if command.Sleep(ctx, registerInterval) {
 				continue
 			}
 			return
 		}
-		p.cfg.Logger.Info("registered this proxy", zap.String("prefix", p.cfg.Registration.Prefix),
-			zap.String("url", p.cfg.Registration.URL))
+		g.cfg.Logger.Info("registered this proxy", zap.String("prefix", g.cfg.Registration.Prefix),
+			zap.String("url", g.cfg.Registration.URL))
 		select {
 		case <-session.Done():
-			p.cfg.Logger.Warn("the registration of this proxy has expired; registering it again")
+			g.cfg.Logger.Warn("the registration of this proxy has expired; registering it again")
 		case <-ctx.Done():
 			if err := session.Close(); err != nil {
-				p.cfg.Logger.Warn("cannot remove the registration of this proxy; it expires",
-					zap.Int("ttl", p.cfg.Registration.TTL), zap.Error(err))
+				g.cfg.Logger.Warn("cannot remove the registration of this proxy; it expires",
+					zap.Int("ttl", g.cfg.Registration.TTL), zap.Error(err))
 			}
 			return
 		}
@@ -233,17 +233,17 @@ func (p *GRPCProxy) keepRegistered(ctx context.Context) {
 
 // registerOnce writes the URL of this proxy below the prefix, with a lease. The session that it
 // returns keeps the lease alive.
-func (p *GRPCProxy) registerOnce(ctx context.Context) (*concurrency.Session, error) {
-	client, err := p.clientForItself(ctx)
+func (g *GRPCProxy) registerOnce(ctx context.Context) (*concurrency.Session, error) {
+	client, err := g.clientForItself(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("log in: %w", err)
 	}
-	lease, err := client.Grant(ctx, int64(p.cfg.Registration.TTL))
+	lease, err := client.Grant(ctx, int64(g.cfg.Registration.TTL))
 	if err != nil {
 		return nil, fmt.Errorf("grant a lease: %w", err)
 	}
 	session, err := concurrency.NewSession(client, concurrency.WithLease(lease.ID),
-		concurrency.WithTTL(p.cfg.Registration.TTL))
+		concurrency.WithTTL(g.cfg.Registration.TTL))
 	if err != nil {
 		return nil, fmt.Errorf("keep the lease alive: %w", err)
 	}
@@ -251,12 +251,12 @@ func (p *GRPCProxy) registerOnce(ctx context.Context) (*concurrency.Session, err
 	if err != nil {
 		return nil, err
 	}
-	manager, err := endpoints.NewManager(client, p.cfg.Registration.Prefix)
+	manager, err := endpoints.NewManager(client, g.cfg.Registration.Prefix)
 	if err != nil {
 		return nil, err
 	}
-	entry := endpoints.Endpoint{Addr: p.cfg.Registration.URL, Metadata: string(about)}
-	if err := manager.AddEndpoint(ctx, p.cfg.Registration.Prefix+"/"+p.cfg.Registration.URL, entry,
+	entry := endpoints.Endpoint{Addr: g.cfg.Registration.URL, Metadata: string(about)}
+	if err := manager.AddEndpoint(ctx, g.cfg.Registration.Prefix+"/"+g.cfg.Registration.URL, entry,
 		clientv3.WithLease(lease.ID)); err != nil {
 		_ = session.Close() // if this fails, the lease expires
 		return nil, fmt.Errorf("write the entry: %w", err)

@@ -80,13 +80,13 @@ func NewTCP(cfg TCPConfig) *TCPProxy {
 
 // Serve forwards the connections of a listener until ctx ends, or until the listener fails. When
 // ctx ends, it closes the listener and all connections and returns nil.
-func (p *TCPProxy) Serve(ctx context.Context, ln net.Listener) error {
+func (t *TCPProxy) Serve(ctx context.Context, ln net.Listener) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var forwarding sync.WaitGroup
 	defer forwarding.Wait()
 	defer cancel()
 	defer context.AfterFunc(ctx, func() { _ = ln.Close() })()
-	forwarding.Go(func() { p.retryDown(ctx) })
+	forwarding.Go(func() { t.retryDown(ctx) })
 	pause := minAcceptBackoff
 	for {
 		client, err := ln.Accept()
@@ -94,7 +94,7 @@ func (p *TCPProxy) Serve(ctx context.Context, ln net.Listener) error {
 		switch {
 		case err == nil:
 			pause = minAcceptBackoff
-			forwarding.Go(func() { p.forwardConn(ctx, client) })
+			forwarding.Go(func() { t.forwardConn(ctx, client) })
 		case ctx.Err() != nil:
 			return nil
 		case errors.As(err, &temporary) && temporary.Temporary():
@@ -108,9 +108,9 @@ func (p *TCPProxy) Serve(ctx context.Context, ln net.Listener) error {
 
 // forwardConn copies data between a client and a member until both have closed their sides or one
 // of them fails.
-func (p *TCPProxy) forwardConn(ctx context.Context, client net.Conn) {
+func (t *TCPProxy) forwardConn(ctx context.Context, client net.Conn) {
 	defer func() { _ = client.Close() }()
-	member := p.connectMember(ctx)
+	member := t.connectMember(ctx)
 	if member == nil {
 		return
 	}
@@ -147,43 +147,43 @@ func copyAndClose(to, from net.Conn) {
 }
 
 // connectMember returns a connection to a member, nil if no member can be reached.
-func (p *TCPProxy) connectMember(ctx context.Context) net.Conn {
-	for _, e := range p.orderEndpoints() {
-		conn, err := p.dialEndpoint(ctx, e)
+func (t *TCPProxy) connectMember(ctx context.Context) net.Conn {
+	for _, e := range t.orderEndpoints() {
+		conn, err := t.dialEndpoint(ctx, e)
 		if ctx.Err() != nil { // the proxy ends: a failure says nothing about the endpoint, and the caller closes conn
 			return conn
 		}
-		p.recordResult(e, err)
+		t.recordResult(e, err)
 		if err == nil {
 			return conn
 		}
 	}
-	p.cfg.Logger.Warn("no endpoint can be reached; closing a client's connection")
+	t.cfg.Logger.Warn("no endpoint can be reached; closing a client's connection")
 	return nil
 }
 
-func (p *TCPProxy) dialEndpoint(ctx context.Context, e *endpoint) (net.Conn, error) {
+func (t *TCPProxy) dialEndpoint(ctx context.Context, e *endpoint) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
-	return p.cfg.Dial(ctx, "tcp", e.address)
+	return t.cfg.Dial(ctx, "tcp", e.address)
 }
 
 // recordResult records whether an endpoint could be reached, and logs it.
-func (p *TCPProxy) recordResult(e *endpoint, err error) {
-	p.mu.Lock()
+func (t *TCPProxy) recordResult(e *endpoint, err error) {
+	t.mu.Lock()
 	was := e.down
 	e.down = err != nil
-	p.mu.Unlock()
+	t.mu.Unlock()
 	switch {
 	case err != nil && !was:
-		p.cfg.Logger.Warn("deactivated endpoint", zap.String("address", e.address),
-			zap.Duration("interval", p.cfg.RetryDelay), zap.Error(err))
+		t.cfg.Logger.Warn("deactivated endpoint", zap.String("address", e.address),
+			zap.Duration("interval", t.cfg.RetryDelay), zap.Error(err))
 	case err != nil:
-		p.cfg.Logger.Warn("failed to activate endpoint (stay inactive for another interval)",
+		t.cfg.Logger.Warn("failed to activate endpoint (stay inactive for another interval)",
 			zap.String("address", e.address),
-			zap.Duration("interval", p.cfg.RetryDelay), zap.Error(err))
+			zap.Duration("interval", t.cfg.RetryDelay), zap.Error(err))
 	case was:
-		p.cfg.Logger.Info("activated", zap.String("address", e.address))
+		t.cfg.Logger.Info("activated", zap.String("address", e.address))
 	}
 }
 
@@ -194,10 +194,10 @@ const zeroWeight = 0.01
 // orderEndpoints returns the endpoints in the order in which a new connection tries them. Endpoints
 // that are down come last. If all are down they are tried before their RetryDelay is over, so that
 // the next client finds a cluster that has restarted.
-func (p *TCPProxy) orderEndpoints() []*endpoint {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	all := slices.Clone(p.mu.endpoints)
+func (t *TCPProxy) orderEndpoints() []*endpoint {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	all := slices.Clone(t.mu.endpoints)
 	weighted := map[uint16]bool{} // by priority: whether an endpoint has a weight
 	for _, e := range all {
 		weighted[e.priority] = weighted[e.priority] || e.weight > 0
@@ -207,12 +207,12 @@ func (p *TCPProxy) orderEndpoints() []*endpoint {
 	// smallest key is proportional to the rate.
 	keys := make(map[*endpoint]float64, len(all))
 	for i, e := range all {
-		keys[e] = float64((i + p.mu.turn) % len(all))
+		keys[e] = float64((i + t.mu.turn) % len(all))
 		if weighted[e.priority] {
 			keys[e] = rand.ExpFloat64() / max(float64(e.weight), zeroWeight)
 		}
 	}
-	p.mu.turn = (p.mu.turn + len(all) - 1) % len(all) // the next call begins one endpoint further on
+	t.mu.turn = (t.mu.turn + len(all) - 1) % len(all) // the next call begins one endpoint further on
 	slices.SortFunc(all, func(a, b *endpoint) int {
 		switch {
 		case a.down != b.down && a.down:
@@ -226,17 +226,17 @@ func (p *TCPProxy) orderEndpoints() []*endpoint {
 }
 
 // retryDown tries the endpoints that are down, once per RetryDelay, until ctx ends.
-func (p *TCPProxy) retryDown(ctx context.Context) {
-	for command.Sleep(ctx, p.cfg.RetryDelay) {
+func (t *TCPProxy) retryDown(ctx context.Context) {
+	for command.Sleep(ctx, t.cfg.RetryDelay) {
 		var trying sync.WaitGroup
-		for _, e := range p.downEndpoints() {
+		for _, e := range t.downEndpoints() {
 			trying.Go(func() {
-				conn, err := p.dialEndpoint(ctx, e)
+				conn, err := t.dialEndpoint(ctx, e)
 				if err == nil {
 					_ = conn.Close() // the connection was only a test
 				}
 				if ctx.Err() == nil {
-					p.recordResult(e, err)
+					t.recordResult(e, err)
 				}
 			})
 		}
@@ -245,10 +245,10 @@ func (p *TCPProxy) retryDown(ctx context.Context) {
 }
 
 // downEndpoints returns the endpoints that could not be reached at the last attempt.
-func (p *TCPProxy) downEndpoints() (all []*endpoint) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for _, e := range p.mu.endpoints {
+func (t *TCPProxy) downEndpoints() (all []*endpoint) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, e := range t.mu.endpoints {
 		if e.down {
 			all = append(all, e)
 		}

@@ -27,13 +27,13 @@ const (
 )
 
 // httpHandler returns the handler of HTTP requests, which has the paths of etcd's proxy.
-func (p *GRPCProxy) httpHandler(withPprof bool) http.Handler {
+func (g *GRPCProxy) httpHandler(withPprof bool) http.Handler {
 	mux := http.NewServeMux()
-	mux.HandleFunc("/metrics", p.memberMetrics)
-	mux.Handle("/proxy/metrics", promhttp.HandlerFor(p.registry, promhttp.HandlerOpts{}))
-	mux.HandleFunc("/health", serveHealth(p.checkReadable))
+	mux.HandleFunc("/metrics", g.memberMetrics)
+	mux.Handle("/proxy/metrics", promhttp.HandlerFor(g.registry, promhttp.HandlerOpts{}))
+	mux.HandleFunc("/health", serveHealth(g.checkReadable))
 	mux.HandleFunc("/proxy/health", serveHealth(func(ctx context.Context) error {
-		return errors.Join(p.checkReadable(ctx), p.checkWatchable(ctx))
+		return errors.Join(g.checkReadable(ctx), g.checkWatchable(ctx))
 	}))
 	if withPprof {
 		for path, h := range debugutil.PProfHandlers() {
@@ -70,10 +70,10 @@ func serveHealth(check func(context.Context) error) http.HandlerFunc {
 
 // checkReadable returns an error unless a member responds to a linearizable read. A refusal for
 // lack of a user counts as a response, since health checks do not log in.
-func (p *GRPCProxy) checkReadable(ctx context.Context) error {
+func (g *GRPCProxy) checkReadable(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, healthTimeout)
 	defer cancel()
-	_, err := p.client.Get(ctx, healthKey)
+	_, err := g.client.Get(ctx, healthKey)
 	if err == nil || errors.Is(err, rpctypes.ErrPermissionDenied) || errors.Is(err, rpctypes.ErrUserEmpty) {
 		return nil
 	}
@@ -83,14 +83,14 @@ func (p *GRPCProxy) checkReadable(ctx context.Context) error {
 // checkWatchable returns an error unless a member responds to a watch request, if only with a
 // refusal. Each check has a stream of its own, because etcd's client may stop serving a stream on
 // which several watches were refused.
-func (p *GRPCProxy) checkWatchable(ctx context.Context) error {
+func (g *GRPCProxy) checkWatchable(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, watchTimeout)
 	defer cancel()
-	stream, err := pb.NewWatchClient(p.client.ActiveConnection()).Watch(ctx)
+	stream, err := pb.NewWatchClient(g.client.ActiveConnection()).Watch(ctx)
 	if err == nil {
 		err = stream.Send(&pb.WatchRequest{
 			RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
-				Key: []byte(p.cfg.Namespace + healthKey)}},
+				Key: []byte(g.cfg.Namespace + healthKey)}},
 		})
 	}
 	if err == nil {
@@ -106,11 +106,11 @@ func (p *GRPCProxy) checkWatchable(ctx context.Context) error {
 }
 
 // memberMetrics responds with the metrics of the first member that returns them.
-func (p *GRPCProxy) memberMetrics(w http.ResponseWriter, r *http.Request) {
+func (g *GRPCProxy) memberMetrics(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithTimeout(r.Context(), metricsTimeout)
 	defer cancel()
-	for _, endpoint := range p.client.Endpoints() {
-		body, err := p.fetchURL(ctx, p.webURL(endpoint)+"/metrics")
+	for _, endpoint := range g.client.Endpoints() {
+		body, err := g.fetchURL(ctx, g.webURL(endpoint)+"/metrics")
 		if err != nil {
 			continue
 		}
@@ -123,23 +123,23 @@ func (p *GRPCProxy) memberMetrics(w http.ResponseWriter, r *http.Request) {
 
 // webURL returns the URL of a member for HTTP requests. An endpoint without a scheme uses TLS if
 // gRPC calls do.
-func (p *GRPCProxy) webURL(endpoint string) string {
+func (g *GRPCProxy) webURL(endpoint string) string {
 	switch {
 	case strings.Contains(endpoint, "://"):
 		return strings.TrimSuffix(endpoint, "/")
-	case p.cfg.Members.TLS != nil:
+	case g.cfg.Members.TLS != nil:
 		return "https://" + endpoint
 	}
 	return "http://" + endpoint
 }
 
 // fetchURL requests a URL and returns the body of the response. Any status but 200 is an error.
-func (p *GRPCProxy) fetchURL(ctx context.Context, url string) ([]byte, error) {
+func (g *GRPCProxy) fetchURL(ctx context.Context, url string) ([]byte, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, http.NoBody)
 	if err != nil {
 		return nil, err
 	}
-	resp, err := p.web.Do(req)
+	resp, err := g.web.Do(req)
 	if err != nil {
 		return nil, err
 	}

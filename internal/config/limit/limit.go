@@ -95,30 +95,30 @@ const (
 
 // acquire counts one more thing of a client, unless a limit is reached. all is the limit for all
 // clients together, and each the limit for one client. 0 is no limit.
-func (h *Slots) acquire(client string, all, each int) acquireResult {
-	h.mu.Lock()
-	defer h.mu.Unlock()
+func (s *Slots) acquire(client string, all, each int) acquireResult {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	switch {
-	case all > 0 && h.mu.all >= all:
+	case all > 0 && s.mu.all >= all:
 		return tooManyOfAll
-	case each > 0 && h.mu.by[client] >= each:
+	case each > 0 && s.mu.by[client] >= each:
 		return tooManyOfClient
 	}
-	if h.mu.by == nil {
-		h.mu.by = map[string]int{}
+	if s.mu.by == nil {
+		s.mu.by = map[string]int{}
 	}
-	h.mu.all++
-	h.mu.by[client]++
+	s.mu.all++
+	s.mu.by[client]++
 	return granted
 }
 
 // Release subtracts one from the count of a client.
-func (h *Slots) Release(client string) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.mu.all--
-	if h.mu.by[client]--; h.mu.by[client] == 0 {
-		delete(h.mu.by, client)
+func (s *Slots) Release(client string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.mu.all--
+	if s.mu.by[client]--; s.mu.by[client] == 0 {
+		delete(s.mu.by, client)
 	}
 }
 

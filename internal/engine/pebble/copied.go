@@ -199,7 +199,7 @@ type prefixFile struct {
 }
 
 // Read implements vfs.File.
-func (b prefixFile) Read(p []byte) (int, error) { return b.prefix.Read(p) }
+func (f prefixFile) Read(p []byte) (int, error) { return f.prefix.Read(p) }
 
 // checkFiles looks for damage that Pebble does not detect, or for which Pebble's error does not
 // name the file.

@@ -63,17 +63,17 @@ type orderedFS struct {
 const markerPrefix = "marker."
 
 // Create implements vfs.FS.
-func (s orderedFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	if err := s.syncBeforeMarker(name); err != nil {
+func (o orderedFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
+	if err := o.syncBeforeMarker(name); err != nil {
 		return nil, err
 	}
 
-	f, err := s.FS.Create(name, category)
+	f, err := o.FS.Create(name, category)
 	if err != nil {
 		return nil, err
 	}
 
-	switch base := s.PathBase(name); {
+	switch base := o.PathBase(name); {
 	case strings.HasPrefix(base, "MANIFEST-"):
 		return &manifestFile{File: f}, nil
 	case strings.HasSuffix(base, ".sst"):
@@ -84,11 +84,11 @@ func (s orderedFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File
 
 // syncBeforeMarker makes the names in the directory of a marker durable. It does nothing for other
 // files.
-func (s orderedFS) syncBeforeMarker(name string) error {
-	if !strings.HasPrefix(s.PathBase(name), markerPrefix) {
+func (o orderedFS) syncBeforeMarker(name string) error {
+	if !strings.HasPrefix(o.PathBase(name), markerPrefix) {
 		return nil
 	}
-	dir, err := s.FS.OpenDir(s.PathDir(name))
+	dir, err := o.FS.OpenDir(o.PathDir(name))
 	if err != nil {
 		return err
 	}
@@ -124,15 +124,15 @@ func (f *manifestFile) Sync() error {
 }
 
 // Unwrap implements vfs.FS.
-func (s orderedFS) Unwrap() vfs.FS { return s.FS }
+func (o orderedFS) Unwrap() vfs.FS { return o.FS }
 
 // OpenDir implements vfs.FS. The engine stops if a sync of the directory fails.
-func (s orderedFS) OpenDir(name string) (vfs.File, error) {
-	f, err := s.FS.OpenDir(name)
+func (o orderedFS) OpenDir(name string) (vfs.File, error) {
+	f, err := o.FS.OpenDir(name)
 	if err != nil {
 		return nil, err
 	}
-	return stoppingDir{f, name, s.events}, nil
+	return stoppingDir{f, name, o.events}, nil
 }
 
 // stoppingDir is an open directory that stops the engine if its sync fails.
@@ -159,35 +159,35 @@ func (d stoppingDir) Sync() error {
 //
 // With a retainer, the file is removed only after some time. Pebble does not use a name twice, and
 // its next start removes files that are left.
-func (s orderedFS) Remove(name string) error {
-	if err := s.syncBeforeMarker(name); err != nil {
+func (o orderedFS) Remove(name string) error {
+	if err := o.syncBeforeMarker(name); err != nil {
 		return err
 	}
-	if s.retainer == nil {
-		return s.FS.Remove(name)
+	if o.retainer == nil {
+		return o.FS.Remove(name)
 	}
 	files.DropCache(name, 0, files.ToEnd)
-	return s.retainFile(name)
+	return o.retainFile(name)
 }
 
 // retainFile passes a file to the retainer, which removes it later.
-func (s orderedFS) retainFile(name string) error {
-	info, err := s.Stat(name)
+func (o orderedFS) retainFile(name string) error {
+	info, err := o.Stat(name)
 	if err != nil {
 		return err
 	}
-	s.retainer.RemoveLater(name, info.Size())
+	o.retainer.RemoveLater(name, info.Size())
 	return nil
 }
 
 // Rename implements vfs.FS. Pebble renames files when they are complete, to names that are not in
 // use. With a retainer, a file keeps its old name as well for some time, because a program that
 // copies the directory may have listed it.
-func (s orderedFS) Rename(from, to string) error {
-	if s.retainer == nil || s.FS.Link(from, to) != nil {
-		return s.FS.Rename(from, to)
+func (o orderedFS) Rename(from, to string) error {
+	if o.retainer == nil || o.FS.Link(from, to) != nil {
+		return o.FS.Rename(from, to)
 	}
-	return s.retainFile(from)
+	return o.retainFile(from)
 }
 
 var _ vfs.FS = orderedFS{}

@@ -203,9 +203,9 @@ type eventHandler struct {
 
 // stallStats returns how often commits have waited for flushes or compactions, and for how long,
 // including the current wait.
-func (v *eventHandler) stallStats() (n int64, waited time.Duration) {
-	n, waited = v.stalled.Load(), time.Duration(v.waited.Load())
-	if began := v.stallBegan.Load(); began > 0 {
+func (h *eventHandler) stallStats() (n int64, waited time.Duration) {
+	n, waited = h.stalled.Load(), time.Duration(h.waited.Load())
+	if began := h.stallBegan.Load(); began > 0 {
 		waited += time.Duration(time.Now().UnixNano() - began)
 	}
 	return n, waited
@@ -228,37 +228,37 @@ func newEventHandler(log *zap.Logger, fatal func(error)) *eventHandler {
 
 // newListener returns the functions with which Pebble reports events. Pebble calls most of them
 // while it holds its locks, so they must not call the database.
-func (v *eventHandler) newListener() pebble.EventListener {
+func (h *eventHandler) newListener() pebble.EventListener {
 	return pebble.EventListener{
-		BackgroundError: v.backgroundError,
+		BackgroundError: h.backgroundError,
 		DataCorruption: func(info pebble.DataCorruptionInfo) {
-			v.failure.RecordError(fmt.Errorf("pebble: %w: file %s: %w", engine.ErrCorrupt, info.Path, info.Details))
+			h.failure.RecordError(fmt.Errorf("pebble: %w: file %s: %w", engine.ErrCorrupt, info.Path, info.Details))
 		},
 		FlushEnd: func(info pebble.FlushInfo) {
-			v.lastFlush.Store(&info.Err)
-			v.log.Debug("flushed", zap.Stringer("flush", info))
+			h.lastFlush.Store(&info.Err)
+			h.log.Debug("flushed", zap.Stringer("flush", info))
 		},
 		CompactionEnd: func(info pebble.CompactionInfo) {
-			v.scheduler.compactionEnded(info.Err)
-			v.log.Debug("compacted", zap.Stringer("compaction", info))
+			h.scheduler.compactionEnded(info.Err)
+			h.log.Debug("compacted", zap.Stringer("compaction", info))
 		},
 		DiskSlow: func(info pebble.DiskSlowInfo) {
-			v.log.Warn("the disk is slow", zap.Stringer("operation", info))
+			h.log.Warn("the disk is slow", zap.Stringer("operation", info))
 		},
 		LowDiskSpace: func(info pebble.LowDiskSpaceInfo) {
-			v.log.Warn("the disk fills up", zap.Stringer("space", info))
+			h.log.Warn("the disk fills up", zap.Stringer("space", info))
 		},
 		WriteStallBegin: func(info pebble.WriteStallBeginInfo) {
-			v.stalled.Add(1)
-			v.stallBegan.Store(time.Now().UnixNano())
-			v.log.Warn("commits wait for flushes or compactions", zap.String("reason", info.Reason))
+			h.stalled.Add(1)
+			h.stallBegan.Store(time.Now().UnixNano())
+			h.log.Warn("commits wait for flushes or compactions", zap.String("reason", info.Reason))
 		},
 		WriteStallEnd: func() {
-			v.waited.Add(time.Now().UnixNano() - v.stallBegan.Swap(0))
-			v.log.Info("commits go on")
+			h.waited.Add(time.Now().UnixNano() - h.stallBegan.Swap(0))
+			h.log.Info("commits go on")
 		},
 		PossibleAPIMisuse: func(info pebble.PossibleAPIMisuseInfo) {
-			v.log.Warn("possible misuse of pebble", zap.Stringer("what", info))
+			h.log.Warn("possible misuse of pebble", zap.Stringer("what", info))
 		},
 	}
 }
@@ -266,63 +266,63 @@ func (v *eventHandler) newListener() pebble.EventListener {
 // backgroundError handles the error of a flush or a compaction. A failed compaction loses no data
 // and is retried. A failed flush stops the engine: the disk does not accept data that must be
 // written, and Pebble would retry without a pause for as long as the process runs.
-func (v *eventHandler) backgroundError(err error) {
+func (h *eventHandler) backgroundError(err error) {
 	// The error is that of a flush if the last flush has ended with it.
-	if last := v.lastFlush.Load(); last != nil && errors.Is(err, *last) && *last != nil {
+	if last := h.lastFlush.Load(); last != nil && errors.Is(err, *last) && *last != nil {
 		err = fmt.Errorf("pebble: flush: %w", err)
-		if !v.failure.IsServing() { // pebble.Open waits for this flush, and would never return
-			v.giveUp(err)
+		if !h.failure.IsServing() { // pebble.Open waits for this flush, and would never return
+			h.giveUp(err)
 		}
-		v.failure.RecordError(err)
+		h.failure.RecordError(err)
 		return
 	}
 
-	v.mu.Lock()
-	v.mu.failed = engine.WithAdvice(err)
-	close(v.mu.failing)
-	v.mu.failing = make(chan struct{})
-	v.mu.Unlock()
+	h.mu.Lock()
+	h.mu.failed = engine.WithAdvice(err)
+	close(h.mu.failing)
+	h.mu.failing = make(chan struct{})
+	h.mu.Unlock()
 
-	if v.failure.Err() == nil {
-		v.log.Error("background work failed and will be retried", zap.Error(err))
+	if h.failure.Err() == nil {
+		h.log.Error("background work failed and will be retried", zap.Error(err))
 	}
 }
 
 // compactionFailed returns a channel that is closed when the next compaction fails.
-func (v *eventHandler) compactionFailed() <-chan struct{} {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	return v.mu.failing
+func (h *eventHandler) compactionFailed() <-chan struct{} {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.mu.failing
 }
 
 // lastCompactionError returns the error of the last compaction that failed.
-func (v *eventHandler) lastCompactionError() error {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	return v.mu.failed
+func (h *eventHandler) lastCompactionError() error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.mu.failed
 }
 
 // Infof implements pebble.Logger.
-func (v *eventHandler) Infof(format string, args ...any) {
-	if v.log.Core().Enabled(zap.DebugLevel) {
-		v.log.Debug(fmt.Sprintf(format, args...))
+func (h *eventHandler) Infof(format string, args ...any) {
+	if h.log.Core().Enabled(zap.DebugLevel) {
+		h.log.Debug(fmt.Sprintf(format, args...))
 	}
 }
 
 // Errorf implements pebble.Logger.
-func (v *eventHandler) Errorf(format string, args ...any) { v.log.Error(fmt.Sprintf(format, args...)) }
+func (h *eventHandler) Errorf(format string, args ...any) { h.log.Error(fmt.Sprintf(format, args...)) }
 
 // Fatalf implements pebble.Logger. Pebble calls it when it cannot continue, for example because the
 // manifest could not be written, and expects that it does not return. So Fatalf ends the calling
 // goroutine.
-func (v *eventHandler) Fatalf(format string, args ...any) {
+func (h *eventHandler) Fatalf(format string, args ...any) {
 	err := fmt.Errorf("pebble: "+format, args...)
 	for _, arg := range args {
 		if cause, ok := arg.(error); ok {
 			err = &fatalError{err.Error(), cause}
 		}
 	}
-	v.giveUp(err)
+	h.giveUp(err)
 }
 
 // fatalError is a fatal message of Pebble with the error that caused it.
@@ -337,10 +337,10 @@ func (e *fatalError) Unwrap() error { return e.cause }
 
 // giveUp records the error that stops the engine, and ends the calling goroutine, which is one of
 // Pebble's.
-func (v *eventHandler) giveUp(err error) {
-	v.failure.RecordError(err)
-	v.markStuck()
+func (h *eventHandler) giveUp(err error) {
+	h.failure.RecordError(err)
+	h.markStuck()
 	runtime.Goexit()
 }
 
-func (v *eventHandler) markStuck() { v.stuckOnce.Do(func() { close(v.stuck) }) }
+func (h *eventHandler) markStuck() { h.stuckOnce.Do(func() { close(h.stuck) }) }

@@ -135,15 +135,15 @@ type interrupted struct {
 	deadlines atomic.Int32 // number of calls of SetReadDeadline
 }
 
-func (c *interrupted) SetReadDeadline(t time.Time) error {
-	defer c.deadlines.Add(1)
-	return c.Conn.SetReadDeadline(t)
+func (i *interrupted) SetReadDeadline(t time.Time) error {
+	defer i.deadlines.Add(1)
+	return i.Conn.SetReadDeadline(t)
 }
 
-func (c *interrupted) Read(p []byte) (int, error) {
-	n, err := c.Conn.Read(p)
-	if !c.read.Swap(true) {
-		c.by()
+func (i *interrupted) Read(p []byte) (int, error) {
+	n, err := i.Conn.Read(p)
+	if !i.read.Swap(true) {
+		i.by()
 	}
 	return n, err
 }

@@ -148,9 +148,9 @@ func onlyIndexed(block []byte) bool {
 
 // lookup fills in h from the cache, and reports whether block was found. h keeps the fields that
 // headerDecoder.begin has set.
-func (k *headerCache) lookup(block []byte, h *headerBlock) bool {
-	for i := range k.all {
-		if known := &k.all[i]; len(block) > 0 && bytes.Equal(block, known.bytes) {
+func (c *headerCache) lookup(block []byte, h *headerBlock) bool {
+	for i := range c.all {
+		if known := &c.all[i]; len(block) > 0 && bytes.Equal(block, known.bytes) {
 			id, endStream, dependsOnSelf := h.id, h.endStream, h.dependsOnSelf
 			*h = known.header
 			h.id, h.endStream, h.dependsOnSelf = id, endStream, dependsOnSelf
@@ -162,13 +162,13 @@ func (k *headerCache) lookup(block []byte, h *headerBlock) bool {
 
 // store adds a decoded header to the cache, or clears the cache if the block may have changed the
 // HPACK table. last is the last fragment of the block.
-func (k *headerCache) store(last []byte, h *headerBlock) {
+func (c *headerCache) store(last []byte, h *headerBlock) {
 	switch {
 	case len(last) != h.bytes || !onlyIndexed(last):
-		*k = headerCache{} // the table may have changed
+		*c = headerCache{} // the table may have changed
 	case h.size <= maxCachedHeader:
-		k.all[k.next] = cachedHeader{bytes.Clone(last), *h}
-		k.next = (k.next + 1) % len(k.all)
+		c.all[c.next] = cachedHeader{bytes.Clone(last), *h}
+		c.next = (c.next + 1) % len(c.all)
 	}
 }
 

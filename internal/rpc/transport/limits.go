@@ -150,30 +150,30 @@ func newFloodLimiter(clock func() time.Time, pings pingPolicy) floodLimiter {
 
 // charge takes a unit for a frame that belongs to no request: one of the replies if there are any,
 // otherwise one of the allowance. It returns errFlood if both are used up.
-func (b *floodLimiter) charge() error {
-	if b.replies == 0 {
-		b.replies = min(b.earned.Swap(0), maxReplies)
+func (l *floodLimiter) charge() error {
+	if l.replies == 0 {
+		l.replies = min(l.earned.Swap(0), maxReplies)
 	}
-	if b.replies > 0 {
-		b.replies--
+	if l.replies > 0 {
+		l.replies--
 		return nil
 	}
-	return b.chargeCancellation()
+	return l.chargeCancellation()
 }
 
 // chargeCancellation takes a unit of the allowance, even if replies are left. It is called for a
 // request that the client has cancelled at once, or that the server has reset because of a client
 // error. It returns errFlood if the allowance is used up.
-func (b *floodLimiter) chargeCancellation() error {
-	if b.allowance == 0 { // refill it for the time since the last refill
-		now := b.clock()
-		b.allowance = int(min(now.Sub(b.refilledAt).Seconds()*allowanceRate, maxAllowance))
-		if b.allowance == 0 {
+func (l *floodLimiter) chargeCancellation() error {
+	if l.allowance == 0 { // refill it for the time since the last refill
+		now := l.clock()
+		l.allowance = int(min(now.Sub(l.refilledAt).Seconds()*allowanceRate, maxAllowance))
+		if l.allowance == 0 {
 			return errFlood
 		}
-		b.refilledAt = now
+		l.refilledAt = now
 	}
-	b.allowance--
+	l.allowance--
 	return nil
 }
 

@@ -68,7 +68,7 @@ type lastDataFrame struct {
 }
 
 // endsBuffer reports whether a buffer of this size ends with DATA of the stream id.
-func (t lastDataFrame) endsBuffer(id uint32, size int) bool { return t.id == id && t.end == size }
+func (f lastDataFrame) endsBuffer(id uint32, size int) bool { return f.id == id && f.end == size }
 
 const (
 	// firstBuffer is the size of a connection's first buffer, in bytes.
@@ -261,10 +261,10 @@ const (
 )
 
 // setSize applies the client's SETTINGS_HEADER_TABLE_SIZE.
-func (f *hpackTable) setSize(n uint32) {
-	if n < 4096 && !f.disabled {
-		f.disabled, f.clearPending = true, true
-		f.contentType, f.statusOK = 0, 0
+func (t *hpackTable) setSize(n uint32) {
+	if n < 4096 && !t.disabled {
+		t.disabled, t.clearPending = true, true
+		t.contentType, t.statusOK = 0, 0
 	}
 }
 

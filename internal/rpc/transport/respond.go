@@ -316,8 +316,8 @@ const (
 )
 
 // encodeNextPart makes the next part of the message pending. Called with the lock.
-func (s *outbox) encodeNextPart() {
-	s.pending = append(s.pending[:0], s.parts.NextPart(s.pooled[:0]))
+func (box *outbox) encodeNextPart() {
+	box.pending = append(box.pending[:0], box.parts.NextPart(box.pooled[:0]))
 }
 
 // EncodesInParts reports whether a PartMarshaler is encoded in parts on this stream. Compressed

@@ -141,21 +141,21 @@ func (st *stream) sendFrame() (more, sent bool) {
 
 // moveTo moves n bytes from pending to the output buffer. When pending is empty, it encodes the
 // next part of the message. It reports whether the last piece that it touched was moved entirely.
-func (s *outbox) moveTo(o *output, n int) (whole bool) {
+func (box *outbox) moveTo(o *output, n int) (whole bool) {
 	for n > 0 {
-		if len(s.pending) == 0 {
-			s.encodeNextPart()
+		if len(box.pending) == 0 {
+			box.encodeNextPart()
 		}
 
-		b := s.pending[0]
+		b := box.pending[0]
 		part := b[:min(n, len(b))]
 		o.buf = append(o.buf, part...)
 		n -= len(part)
-		if s.pending[0] = b[len(part):]; len(s.pending[0]) > 0 {
+		if box.pending[0] = b[len(part):]; len(box.pending[0]) > 0 {
 			return false
 		}
-		s.pending[0] = nil
-		s.pending = s.pending[1:]
+		box.pending[0] = nil
+		box.pending = box.pending[1:]
 	}
 	return true
 }

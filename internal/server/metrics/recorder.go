@@ -84,25 +84,25 @@ func newEngineRecorder(f *metricSet) engineRecorder {
 }
 
 // Committed implements engine.Observer.
-func (m *engineRecorder) Committed(took time.Duration) {
-	m.commit.Observe(took.Seconds())
-	m.write.Observe(took.Seconds())
+func (r *engineRecorder) Committed(took time.Duration) {
+	r.commit.Observe(took.Seconds())
+	r.write.Observe(took.Seconds())
 }
 
 // SnapshotOpened implements engine.Observer.
-func (m *engineRecorder) SnapshotOpened() { m.snapshots.Inc() }
+func (r *engineRecorder) SnapshotOpened() { r.snapshots.Inc() }
 
 // SnapshotClosed implements engine.Observer.
-func (m *engineRecorder) SnapshotClosed() { m.snapshots.Dec() }
+func (r *engineRecorder) SnapshotClosed() { r.snapshots.Dec() }
 
 // CompactionStarted implements engine.Observer. The engine calls done when the compaction for a
 // Defragment request has ended.
-func (m *engineRecorder) CompactionStarted() (done func()) {
-	m.defragmenting.Inc()
+func (r *engineRecorder) CompactionStarted() (done func()) {
+	r.defragmenting.Inc()
 	begun := time.Now()
 	return func() {
-		m.defragmenting.Dec()
-		m.defragment.Observe(time.Since(begun).Seconds())
+		r.defragmenting.Dec()
+		r.defragment.Observe(time.Since(begun).Seconds())
 	}
 }
 
@@ -128,18 +128,18 @@ func newLeaseRecorder(f *metricSet) leaseRecorder {
 }
 
 // Renewed records that this member has renewed a lease while it led.
-func (m *leaseRecorder) Renewed() { m.renewed.Inc() }
+func (r *leaseRecorder) Renewed() { r.renewed.Inc() }
 
 // Expired records that a lease has expired while this member led.
-func (m *leaseRecorder) Expired() { m.expired.Inc() }
+func (r *leaseRecorder) Expired() { r.expired.Inc() }
 
 // RecordTurn records a turn of the applier, which has applied a number of entries together in the
 // time took. If took is longer than slow, all entries of the turn count as slow. outcomes has the
 // results of those entries that have a request ID. Only the applier calls RecordTurn.
-func (m *Recorder) RecordTurn(outcomes []state.Outcome, entries int, took, slow time.Duration) {
-	m.turns.Observe(float64(entries))
+func (rec *Recorder) RecordTurn(outcomes []state.Outcome, entries int, took, slow time.Duration) {
+	rec.turns.Observe(float64(entries))
 	if took > slow {
-		m.slowApplies.Add(float64(entries))
+		rec.slowApplies.Add(float64(entries))
 	}
 	for i := range outcomes {
 		o := &outcomes[i]
@@ -147,42 +147,42 @@ func (m *Recorder) RecordTurn(outcomes []state.Outcome, entries int, took, slow 
 			continue
 		}
 		err := o.Result.Err
-		m.applied.observe(state.RequestKind(o.Request), err == nil || errors.Is(err, mvcc.ErrCompacted), took)
+		rec.applied.observe(state.RequestKind(o.Request), err == nil || errors.Is(err, mvcc.ErrCompacted), took)
 		if err != nil {
 			continue
 		}
 		if grant, ok := o.Result.Response.(state.LeaseResponse); ok {
-			m.Leases.granted.Inc()
-			m.Leases.ttl.Observe(float64(grant.TTL))
+			rec.Leases.granted.Inc()
+			rec.Leases.ttl.Observe(float64(grant.TTL))
 		} else if o.Request.LeaseRevoke != nil {
-			m.Leases.revoked.Inc()
+			rec.Leases.revoked.Inc()
 		}
 	}
 }
 
 // RecordProposal records that a proposed request has ended. known is false if its outcome is
 // unknown, for example after a timeout.
-func (m *Recorder) RecordProposal(r *pb.InternalRaftRequest, known bool, took time.Duration) {
-	m.requests.observe(state.RequestKind(r), known, took)
+func (rec *Recorder) RecordProposal(r *pb.InternalRaftRequest, known bool, took time.Duration) {
+	rec.requests.observe(state.RequestKind(r), known, took)
 }
 
 // RecordRPC records the end of a gRPC request that does not go through the log. It ignores the
 // others, because RecordProposal records them.
-func (m *Recorder) RecordRPC(e rpc.FinishedRequest) {
+func (rec *Recorder) RecordRPC(e rpc.FinishedRequest) {
 	switch ok := !e.Failed; e.Method {
 	case pb.KV_Range_FullMethodName:
-		m.requests.observe("Range", ok, e.Took)
-		m.ranges.observe("", ok, e.Took)
+		rec.requests.observe("Range", ok, e.Took)
+		rec.ranges.observe("", ok, e.Took)
 	case pb.KV_Txn_FullMethodName:
 		if r, _ := e.Request.(*pb.TxnRequest); r != nil && etcdapi.IsReadOnly(r) {
-			m.requests.observe("ReadonlyTxn", ok, e.Took)
+			rec.requests.observe("ReadonlyTxn", ok, e.Took)
 		}
 	case pb.Maintenance_Hash_FullMethodName:
-		m.hash.Observe(e.Took.Seconds())
+		rec.hash.Observe(e.Took.Seconds())
 	case pb.Maintenance_HashKV_FullMethodName:
-		m.hashKV.Observe(e.Took.Seconds())
+		rec.hashKV.Observe(e.Took.Seconds())
 	case pb.Maintenance_Snapshot_FullMethodName:
-		m.backup.Observe(e.Took.Seconds())
+		rec.backup.Observe(e.Took.Seconds())
 	}
 }
 
@@ -233,12 +233,12 @@ func (d *durations) observe(kind string, ok bool, took time.Duration) {
 // it.
 type metricSet []prometheus.Collector
 
-func (f *metricSet) add(all ...prometheus.Collector) { *f = append(*f, all...) }
+func (m *metricSet) add(all ...prometheus.Collector) { *m = append(*m, all...) }
 
 // register registers all metrics of the set.
-func (f *metricSet) register(r prometheus.Registerer) error {
+func (m *metricSet) register(r prometheus.Registerer) error {
 	var errs []error
-	for _, c := range *f {
+	for _, c := range *m {
 		errs = append(errs, r.Register(c))
 	}
 	if err := errors.Join(errs...); err != nil {
@@ -247,48 +247,48 @@ func (f *metricSet) register(r prometheus.Registerer) error {
 	return nil
 }
 
-func (f *metricSet) newCounter(name, help string) prometheus.Counter {
+func (m *metricSet) newCounter(name, help string) prometheus.Counter {
 	c := prometheus.NewCounter(prometheus.CounterOpts{Name: name, Help: help})
-	f.add(c)
+	m.add(c)
 	return c
 }
 
-func (f *metricSet) newGauge(name, help string) prometheus.Gauge {
+func (m *metricSet) newGauge(name, help string) prometheus.Gauge {
 	g := prometheus.NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
-	f.add(g)
+	m.add(g)
 	return g
 }
 
 // addCounterFunc and addGaugeFunc add metrics that read their value when metrics are gathered.
-func (f *metricSet) addCounterFunc(name, help string, value func() float64) {
-	f.add(prometheus.NewCounterFunc(prometheus.CounterOpts{Name: name, Help: help}, value))
+func (m *metricSet) addCounterFunc(name, help string, value func() float64) {
+	m.add(prometheus.NewCounterFunc(prometheus.CounterOpts{Name: name, Help: help}, value))
 }
 
-func (f *metricSet) addGaugeFunc(name, help string, value func() float64) {
-	f.add(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, value))
+func (m *metricSet) addGaugeFunc(name, help string, value func() float64) {
+	m.add(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, value))
 }
 
 // addInfoMetric adds a gauge that is always 1. Its information is in a label, for example a
 // version.
-func (f *metricSet) addInfoMetric(metric, label, value string) {
-	f.add(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+func (m *metricSet) addInfoMetric(metric, label, value string) {
+	m.add(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: metric, Help: "Always 1; the label has the value.", ConstLabels: prometheus.Labels{label: value},
 	}, func() float64 { return 1 }))
 }
 
 // newHistogram adds a histogram. The upper bound of its first bucket is start, and each further
 // bucket has twice the bound of the previous one.
-func (f *metricSet) newHistogram(name, help string, start float64, buckets int) prometheus.Histogram {
+func (m *metricSet) newHistogram(name, help string, start float64, buckets int) prometheus.Histogram {
 	h := prometheus.NewHistogram(histogramOpts(name, help, start, buckets))
-	f.add(h)
+	m.add(h)
 	return h
 }
 
-func (f *metricSet) newHistogramVec(
+func (m *metricSet) newHistogramVec(
 	name, help string, start float64, buckets int, labels ...string,
 ) *prometheus.HistogramVec {
 	h := prometheus.NewHistogramVec(histogramOpts(name, help, start, buckets), labels)
-	f.add(h)
+	m.add(h)
 	return h
 }
 

@@ -49,8 +49,8 @@ type Sources struct {
 
 // Register registers all metrics of a member: those that m records, and those that are read from
 // its parts in s.
-func (m *Recorder) Register(r prometheus.Registerer, s Sources) error {
-	f := slices.Clone(m.all)
+func (rec *Recorder) Register(r prometheus.Registerer, s Sources) error {
+	f := slices.Clone(rec.all)
 	f.addRaft(&s)
 	f.addStore(&s)
 	f.addWatches(s.Hub)
@@ -80,76 +80,76 @@ func (m *Recorder) Register(r prometheus.Registerer, s Sources) error {
 }
 
 // addRaft adds the metrics about leadership, proposals and reads.
-func (f *metricSet) addRaft(s *Sources) {
+func (m *metricSet) addRaft(s *Sources) {
 	c := s.Consensus.Counters()
-	f.addGaugeFunc("etcd_server_has_leader", "Whether a leader is known.", func() float64 {
+	m.addGaugeFunc("etcd_server_has_leader", "Whether a leader is known.", func() float64 {
 		return boolValue(s.Requests.KnowsLeader())
 	})
-	f.addGaugeFunc("etcd_server_is_leader", "Whether this member leads.", func() float64 {
+	m.addGaugeFunc("etcd_server_is_leader", "Whether this member leads.", func() float64 {
 		return boolValue(s.Requests.IsLeader())
 	})
-	f.addGaugeFunc("etcd_server_is_learner", "Whether this member has no vote.", func() float64 {
+	m.addGaugeFunc("etcd_server_is_learner", "Whether this member has no vote.", func() float64 {
 		return boolValue(s.Requests.IsLearner())
 	})
-	f.addGaugeFunc("etcd_server_proposals_committed_total", "The committed index of the raft log.",
+	m.addGaugeFunc("etcd_server_proposals_committed_total", "The committed index of the raft log.",
 		func() float64 { return float64(s.Consensus.Status().Commit) })
-	f.addGaugeFunc("etcd_server_proposals_applied_total", "The applied index of the raft log.",
+	m.addGaugeFunc("etcd_server_proposals_applied_total", "The applied index of the raft log.",
 		viewFunc(s.State, func(v *state.View) float64 { return float64(v.Applied.Index) }))
-	f.addGaugeFunc("etcd_server_proposals_pending", "Requests of this member on their way through the log.",
+	m.addGaugeFunc("etcd_server_proposals_pending", "Requests of this member on their way through the log.",
 		func() float64 { return float64(s.Requests.PendingRequests()) })
-	f.addCounterFunc("etcd_server_leader_changes_seen_total", "Changes of the leader.",
+	m.addCounterFunc("etcd_server_leader_changes_seen_total", "Changes of the leader.",
 		func() float64 { return float64(c.LeaderChanges.Load()) })
-	f.addCounterFunc("etcd_server_proposals_failed_total", "Proposals that were refused or dropped.",
+	m.addCounterFunc("etcd_server_proposals_failed_total", "Proposals that were refused or dropped.",
 		func() float64 { return float64(c.ProposalsDropped.Load() + c.ProposalsRefused.Load()) })
-	f.addCounterFunc("etcd_server_heartbeat_send_failures_total",
+	m.addCounterFunc("etcd_server_heartbeat_send_failures_total",
 		"Heartbeats that this member, as the leader, sent more than an interval late. The cause is a lack of processor time, not the disk.",
 		func() float64 { return float64(c.LateHeartbeats.Load()) })
-	f.addCounterFunc("etcd_server_slow_read_indexes_total",
+	m.addCounterFunc("etcd_server_slow_read_indexes_total",
 		"Read-index requests that were repeated because no response came.",
 		func() float64 { return float64(c.SlowReadRounds.Load()) })
-	f.addCounterFunc("etcd_server_read_indexes_failed_total", "Reads that got no read index.",
+	m.addCounterFunc("etcd_server_read_indexes_failed_total", "Reads that got no read index.",
 		func() float64 { return float64(c.ReadsFailed.Load()) })
 }
 
 // addStore adds the metrics about the stored data: its size, its keys and revisions, and the memory
 // of the key index.
-func (f *metricSet) addStore(s *Sources) {
+func (m *metricSet) addStore(s *Sources) {
 	view := func(get func(*state.View) float64) func() float64 { return viewFunc(s.State, get) }
-	f.addGaugeFunc("etcd_server_quota_backend_bytes", "The quota in bytes.", func() float64 {
+	m.addGaugeFunc("etcd_server_quota_backend_bytes", "The quota in bytes.", func() float64 {
 		return float64(s.Requests.QuotaBytes())
 	})
-	f.addGaugeFunc("etcd_mvcc_db_total_size_in_bytes",
+	m.addGaugeFunc("etcd_mvcc_db_total_size_in_bytes",
 		"Bytes of the engine on disk, or the bytes in use if these are more.",
 		func() float64 { total, _ := s.DatabaseSizes(); return float64(total) })
-	f.addGaugeFunc("etcd_mvcc_db_total_size_in_use_in_bytes", "Live bytes, which the quota counts.",
+	m.addGaugeFunc("etcd_mvcc_db_total_size_in_use_in_bytes", "Live bytes, which the quota counts.",
 		func() float64 { _, inUse := s.DatabaseSizes(); return float64(inUse) })
-	f.addGaugeFunc("etcd_debugging_mvcc_keys_total", "Keys that exist.",
+	m.addGaugeFunc("etcd_debugging_mvcc_keys_total", "Keys that exist.",
 		view(func(v *state.View) float64 { return float64(v.KV.KeyCount()) }))
-	f.addGaugeFunc("etcd_debugging_mvcc_current_revision", "The current revision.",
+	m.addGaugeFunc("etcd_debugging_mvcc_current_revision", "The current revision.",
 		view(func(v *state.View) float64 { return float64(v.KV.CurrentRevision()) }))
-	f.addGaugeFunc("etcd_debugging_mvcc_compact_revision", "The revision of the last compaction, -1 before any.",
+	m.addGaugeFunc("etcd_debugging_mvcc_compact_revision", "The revision of the last compaction, -1 before any.",
 		view(func(v *state.View) float64 { return float64(v.KV.CompactedRevision()) }))
-	f.addGaugeFunc("etcd_debugging_auth_revision", "The revision of users and roles.",
+	m.addGaugeFunc("etcd_debugging_auth_revision", "The revision of users and roles.",
 		func() float64 { return float64(s.State.Users().Revision()) })
-	f.addGaugeFunc("etcd_server_snapshot_apply_in_progress_total",
+	m.addGaugeFunc("etcd_server_snapshot_apply_in_progress_total",
 		"1 while a snapshot from another member is installed.",
 		func() float64 { return boolValue(s.Applier.InstallingSnapshot()) })
-	f.addGaugeFunc("dolmen_mvcc_revisions", "Revisions of keys that are stored.",
+	m.addGaugeFunc("dolmen_mvcc_revisions", "Revisions of keys that are stored.",
 		view(func(v *state.View) float64 { return float64(v.KV.RevisionCount()) }))
-	f.addGaugeFunc("dolmen_mvcc_index_bytes",
+	m.addGaugeFunc("dolmen_mvcc_index_bytes",
 		"Memory of the key index without keys and values, reckoned at 80 bytes a key and 15 for each older revision.",
 		view(func(v *state.View) float64 {
 			keys := v.KV.KeyCount()
 			return float64(indexBytesPerKey*keys + indexBytesPerOldRevision*(v.KV.RevisionCount()-keys))
 		}))
-	f.addGaugeFunc("dolmen_mvcc_held_views", "Older views of the data that requests still read. They delay compaction.",
+	m.addGaugeFunc("dolmen_mvcc_held_views", "Older views of the data that requests still read. They delay compaction.",
 		func() float64 { return float64(s.State.RetiredViewCount()) })
-	f.addGaugeFunc("dolmen_mvcc_resident_bytes", "Newest values that are in memory, in bytes.",
+	m.addGaugeFunc("dolmen_mvcc_resident_bytes", "Newest values that are in memory, in bytes.",
 		view(func(v *state.View) float64 { bytes, _ := v.KV.ResidentBytes(); return float64(bytes) }))
-	f.addGaugeFunc("dolmen_mvcc_recent_roots",
+	m.addGaugeFunc("dolmen_mvcc_recent_roots",
 		"Roots of the key index that are retained for reads at revisions of the last minute.",
 		view(func(v *state.View) float64 { roots, _ := v.KV.RetainedRoots(); return float64(roots) }))
-	f.addGaugeFunc("dolmen_mvcc_recent_bytes", "Memory that only the retained roots of the key index use.",
+	m.addGaugeFunc("dolmen_mvcc_recent_bytes", "Memory that only the retained roots of the key index use.",
 		view(func(v *state.View) float64 { _, bytes := v.KV.RetainedRoots(); return float64(bytes) }))
 }
 
@@ -170,70 +170,70 @@ func viewFunc(st *state.State, get func(*state.View) float64) func() float64 {
 }
 
 // addOperations adds the counters of reads and writes.
-func (f *metricSet) addOperations(w *state.Metrics) {
+func (m *metricSet) addOperations(w *state.Metrics) {
 	counter := func(name, help string, n *atomic.Int64) {
-		f.addCounterFunc(name, help, func() float64 { return float64(n.Load()) })
+		m.addCounterFunc(name, help, func() float64 { return float64(n.Load()) })
 	}
 	counter("etcd_mvcc_range_total", "Ranges that were read, also for compares and previous values.", &w.Ranges)
 	counter("etcd_mvcc_put_total", "Keys that were put.", &w.Puts)
 	counter("etcd_mvcc_delete_total", "Ranges that were deleted, one for each key of a lease.", &w.Deletes)
 	counter("etcd_mvcc_txn_total", "Transactions with more than one of these operations.", &w.Txns)
-	f.addGaugeFunc("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of the keys and values that were put.",
+	m.addGaugeFunc("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of the keys and values that were put.",
 		func() float64 { return float64(w.PutBytes.Load()) })
 }
 
 // addDisk adds the metrics about slow and full disks, and about open files.
-func (f *metricSet) addDisk(s *Sources) {
+func (m *metricSet) addDisk(s *Sources) {
 	c := s.Consensus.Counters()
-	f.addGaugeFunc("dolmen_disk_stalled",
+	m.addGaugeFunc("dolmen_disk_stalled",
 		"Whether the raft log has been waiting for the disk for an election timeout or longer.",
 		func() float64 { return boolValue(s.Consensus.Status().DiskStalled) })
-	f.addCounterFunc("dolmen_disk_stalls_total",
+	m.addCounterFunc("dolmen_disk_stalls_total",
 		"How often the raft log has waited for the disk for an election timeout or longer.", func() float64 {
 			return float64(c.DiskStalls.Load())
 		})
-	f.addCounterFunc("dolmen_disk_stall_handovers_total",
+	m.addCounterFunc("dolmen_disk_stall_handovers_total",
 		"Leadership transfers that this member started because its disk stalled.",
 		func() float64 { return float64(c.StallTransfers.Load()) })
-	f.addGaugeFunc("dolmen_disk_slowest_write_seconds",
+	m.addGaugeFunc("dolmen_disk_slowest_write_seconds",
 		"How long the slowest write of the raft log took in the last ten seconds, its sync included.",
 		func() float64 { return c.SlowestWrite.Add(time.Now(), 0).Seconds() })
-	f.addGaugeFunc("dolmen_disk_full", "Whether less than dolmen_disk_reserve_bytes is free on the disk.",
+	m.addGaugeFunc("dolmen_disk_full", "Whether less than dolmen_disk_reserve_bytes is free on the disk.",
 		func() float64 { return boolValue(s.Disks.Usage().Low) })
-	f.addGaugeFunc("dolmen_disk_free_bytes",
+	m.addGaugeFunc("dolmen_disk_free_bytes",
 		"How much can still be written where the data or the raft log is, whichever has less left.",
 		func() float64 { return float64(s.Disks.Usage().Free) })
-	f.addGaugeFunc("dolmen_disk_reserve_bytes",
+	m.addGaugeFunc("dolmen_disk_reserve_bytes",
 		"How much should stay free on that disk. Below half of it the member takes no more writes.",
 		func() float64 { return float64(s.Disks.Usage().Reserve) })
-	f.addGaugeFunc("os_fd_limit", "How many files and connections the process may have open.", func() float64 {
+	m.addGaugeFunc("os_fd_limit", "How many files and connections the process may have open.", func() float64 {
 		return float64(machine.OpenFileLimit())
 	})
-	f.addGaugeFunc("os_fd_used", "How many files and connections the process has open.", func() float64 {
+	m.addGaugeFunc("os_fd_used", "How many files and connections the process has open.", func() float64 {
 		return float64(machine.CountOpenFiles())
 	})
 }
 
 // addWatches adds the metrics about watches and their events.
-func (f *metricSet) addWatches(hub *watch.Hub) {
-	f.addGaugeFunc("etcd_debugging_mvcc_watch_stream_total", "Open watch streams.",
+func (m *metricSet) addWatches(hub *watch.Hub) {
+	m.addGaugeFunc("etcd_debugging_mvcc_watch_stream_total", "Open watch streams.",
 		func() float64 { return float64(hub.Stats().Streams) })
-	f.addGaugeFunc("etcd_debugging_mvcc_watcher_total", "Watches.",
+	m.addGaugeFunc("etcd_debugging_mvcc_watcher_total", "Watches.",
 		func() float64 { return float64(hub.Stats().Watchers) })
-	f.addGaugeFunc("etcd_debugging_mvcc_slow_watcher_total", "Watches that are behind and catch up.",
+	m.addGaugeFunc("etcd_debugging_mvcc_slow_watcher_total", "Watches that are behind and catch up.",
 		func() float64 { return float64(hub.Stats().Slow) })
-	f.addGaugeFunc("dolmen_watch_behind_revisions", "Revisions that no watch has been given yet.",
+	m.addGaugeFunc("dolmen_watch_behind_revisions", "Revisions that no watch has been given yet.",
 		func() float64 { return float64(hub.Stats().Behind) })
-	f.addGaugeFunc("etcd_debugging_mvcc_pending_events_total", "Events that wait to be sent.",
+	m.addGaugeFunc("etcd_debugging_mvcc_pending_events_total", "Events that wait to be sent.",
 		func() float64 { return float64(hub.Stats().Pending) })
-	f.addCounterFunc("etcd_debugging_mvcc_events_total", "Events that were given to watches.",
+	m.addCounterFunc("etcd_debugging_mvcc_events_total", "Events that were given to watches.",
 		func() float64 { return float64(hub.Stats().Events) })
 }
 
 // addLimits adds a counter of refused requests for each client limit.
-func (f *metricSet) addLimits(c *limit.Clients) {
+func (m *metricSet) addLimits(c *limit.Clients) {
 	for k := range limit.NumKinds {
-		f.add(prometheus.NewCounterFunc(prometheus.CounterOpts{
+		m.add(prometheus.NewCounterFunc(prometheus.CounterOpts{
 			Name:        "dolmen_limited_total",
 			Help:        "Requests and connections refused because a client limit was reached.",
 			ConstLabels: prometheus.Labels{"limit": k.String()},
@@ -242,12 +242,12 @@ func (f *metricSet) addLimits(c *limit.Clients) {
 }
 
 // addNetwork adds the metrics of connections to other members.
-func (f *metricSet) addNetwork(t *peers.Transport, received *snapshots.Receiver) {
-	f.addCounterFunc("dolmen_snapshots_refused_total",
+func (m *metricSet) addNetwork(t *peers.Transport, received *snapshots.Receiver) {
+	m.addCounterFunc("dolmen_snapshots_refused_total",
 		"Snapshots of other members that were damaged or not what their message says.",
 		func() float64 { return float64(received.Refused()) })
 	addMismatches := func(direction string, value func(received, sent uint64) uint64) {
-		f.add(prometheus.NewCounterFunc(prometheus.CounterOpts{
+		m.add(prometheus.NewCounterFunc(prometheus.CounterOpts{
 			Name:        "dolmen_network_cluster_id_mismatches_total",
 			Help:        "Requests between members that were refused because of the cluster's ID: received from another cluster, or sent to one.",
 			ConstLabels: prometheus.Labels{"direction": direction},
@@ -259,44 +259,44 @@ func (f *metricSet) addNetwork(t *peers.Transport, received *snapshots.Receiver)
 
 // addEtcdOnly adds metrics for things that only etcd has. They are always 0, and exist because
 // dashboards may query them.
-func (f *metricSet) addEtcdOnly() {
+func (m *metricSet) addEtcdOnly() {
 	const help = "Always 0: only etcd has this."
 	zero := func() float64 { return 0 }
 	for _, part := range []string{"rebalance", "spill"} {
-		f.newHistogram("etcd_debugging_disk_backend_commit_"+part+"_duration_seconds", help, 0.001, 14)
+		m.newHistogram("etcd_debugging_disk_backend_commit_"+part+"_duration_seconds", help, 0.001, 14)
 	}
 	for _, name := range []string{
 		"etcd_debugging_store_expires_total", "etcd_debugging_store_watch_requests_total",
 		"etcd_grpc_proxy_events_coalescing_total",
 	} {
-		f.addCounterFunc(name, help, zero)
+		m.addCounterFunc(name, help, zero)
 	}
 	for _, name := range []string{
 		"etcd_debugging_store_watchers", "etcd_grpc_proxy_cache_hits_total", "etcd_grpc_proxy_cache_keys_total",
 		"etcd_grpc_proxy_cache_misses_total", "etcd_grpc_proxy_watchers_coalescing_total",
 	} {
-		f.addGaugeFunc(name, help, zero)
+		m.addGaugeFunc(name, help, zero)
 	}
 }
 
 // addResponseBudget adds the metrics of the memory budget of responses.
-func (f *metricSet) addResponseBudget(b *request.Budget) {
-	f.addGaugeFunc("dolmen_answers_bytes", "Bytes of answers that are being made and sent.", func() float64 {
+func (m *metricSet) addResponseBudget(b *request.Budget) {
+	m.addGaugeFunc("dolmen_answers_bytes", "Bytes of answers that are being made and sent.", func() float64 {
 		return float64(b.Used())
 	})
-	f.addGaugeFunc("dolmen_answers_limit_bytes", "Bytes that answers under way may have; one of them may have more.",
+	m.addGaugeFunc("dolmen_answers_limit_bytes", "Bytes that answers under way may have; one of them may have more.",
 		func() float64 { return float64(b.Limit()) })
-	f.addCounterFunc("dolmen_answers_refused_total", "Answers refused because those under way left no room.",
+	m.addCounterFunc("dolmen_answers_refused_total", "Answers refused because those under way left no room.",
 		func() float64 { return float64(b.Refused()) })
-	f.addCounterFunc("dolmen_answers_cut_total",
+	m.addCounterFunc("dolmen_answers_cut_total",
 		"Answers that were ended because their clients read them too slowly while others were refused.",
 		func() float64 { return float64(b.EndedDeliveries()) })
 }
 
 // addMemoryBudget adds a gauge for the memory budget and one for each part of it.
-func (f *metricSet) addMemoryBudget(b machine.Budget) {
+func (m *metricSet) addMemoryBudget(b machine.Budget) {
 	for _, p := range append(b.Parts(), machine.BudgetPart{Name: "total", Bytes: b.Total}) {
-		f.add(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		m.add(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name:        "dolmen_memory_budget_bytes",
 			Help:        "The memory budget (part total) and how it is divided; --memory-budget.",
 			ConstLabels: prometheus.Labels{"part": p.Name},

@@ -66,13 +66,13 @@ func absolute(path string) string {
 // contact returns the member that has answered. If the cluster knows that member by another URL, or
 // if it is a learner, contact returns a voter other than absent instead. A learner accepts no
 // commands.
-func (f runningCluster) contact(absent uint64) Contact {
-	m, found := memberAt(f.members, f.url)
+func (c runningCluster) contact(absent uint64) Contact {
+	m, found := memberAt(c.members, c.url)
 	if !found || m.IsLearner {
 		isUsable := func(m membership.Member) bool { return m.ID != absent && !m.IsLearner && m.HasRun() }
-		if i := slices.IndexFunc(f.members, isUsable); i >= 0 {
-			m = f.members[i]
+		if i := slices.IndexFunc(c.members, isUsable); i >= 0 {
+			m = c.members[i]
 		}
 	}
-	return Contact{Member: m, HasUsers: f.hasUsers}
+	return Contact{Member: m, HasUsers: c.hasUsers}
 }

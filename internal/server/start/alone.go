@@ -26,64 +26,64 @@ import (
 // settings. Each such machine would serve a cluster of its own.
 //
 // A cluster that ever had another member passes: it was shrunk or forced, and has kept its flags.
-func (n Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result) error {
-	listed := n.listedMembers()
-	if !from.Reopened || from.FirstRun != nil || len(n.Config.Join) == 0 && len(listed) < 2 {
+func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result) error {
+	listed := s.listedMembers()
+	if !from.Reopened || from.FirstRun != nil || len(s.Config.Join) == 0 && len(listed) < 2 {
 		return nil
 	}
 
-	self, alone, err := n.findLoneMember(eng, from)
+	self, alone, err := s.findLoneMember(eng, from)
 	if err != nil || !alone {
 		return err
 	}
 
-	origin, err := n.findOrigin()
+	origin, err := s.findOrigin()
 	if err != nil {
 		return err
 	}
 	unplanned := origin == plainStart
 
-	join, _ := n.Config.JoinAddresses(ctx, n.Resolver)
+	join, _ := s.Config.JoinAddresses(ctx, s.Resolver)
 	isListed := slices.ContainsFunc(self.PeerURLs, func(u string) bool {
-		return slices.Contains(slices.Concat(listed, join, types.URLs(n.Config.Join).StringSlice()), u)
+		return slices.Contains(slices.Concat(listed, join, types.URLs(s.Config.Join).StringSlice()), u)
 	})
 	flag, override := "--join", "start it without --join and --expect"
-	if len(n.Config.Join) == 0 {
+	if len(s.Config.Join) == 0 {
 		flag, override = "--initial-cluster", "start it without --initial-cluster"
 	}
 
 	// These conflicts show in the flags alone, without asking other machines.
 	switch {
-	case unplanned && n.Config.Expect > 1:
-		return n.explainAlone(fmt.Sprintf("--expect=%d asks for a larger one", n.Config.Expect),
+	case unplanned && s.Config.Expect > 1:
+		return s.explainAlone(fmt.Sprintf("--expect=%d asks for a larger one", s.Config.Expect),
 			"start it with --expect=1")
-	case origin == plainRestore && n.Config.Expect > 1 && !isListed:
+	case origin == plainRestore && s.Config.Expect > 1 && !isListed:
 		return fmt.Errorf("%w: %s was restored as a cluster of only this member, at %s, but --join lacks that address "+
 			"and --expect=%d asks for a larger cluster. On each machine, move the data directory away and restore again "+
 			"with the member's --join and --expect. To keep it as a cluster of its own, start it with --expect=1",
-			datadir.ErrMismatch, n.Config.DataDir, strings.Join(self.PeerURLs, ","), n.Config.Expect)
-	case unplanned && len(n.Config.Join) == 0 && !isListed:
-		return n.explainAlone("--initial-cluster describes another one", override)
+			datadir.ErrMismatch, s.Config.DataDir, strings.Join(self.PeerURLs, ","), s.Config.Expect)
+	case unplanned && len(s.Config.Join) == 0 && !isListed:
+		return s.explainAlone("--initial-cluster describes another one", override)
 	}
 
-	other, foundSelf, err := n.findOtherCluster(ctx, from.Cluster, slices.Concat(join, listed))
+	other, foundSelf, err := s.findOtherCluster(ctx, from.Cluster, slices.Concat(join, listed))
 	switch {
 	case err != nil:
 		return err
 	case other != "" && unplanned:
-		return n.explainAlone(other+" of "+flag+" belongs to another one", override)
+		return s.explainAlone(other+" of "+flag+" belongs to another one", override)
 	case other != "": // as after a restore, while a member of the old cluster still runs
-		n.Logger.Warn("this member is a cluster of its own, but a machine in its flags belongs to another cluster; "+
+		s.Logger.Warn("this member is a cluster of its own, but a machine in its flags belongs to another cluster; "+
 			"if that is the old one, stop the member there", zap.String("peer-url", other), zap.String("flag", flag))
-	case unplanned && n.Config.Expect == 0 && !isListed && !foundSelf:
-		return n.explainAlone("--join has only other machines", override)
+	case unplanned && s.Config.Expect == 0 && !isListed && !foundSelf:
+		return s.explainAlone("--join has only other machines", override)
 	}
 	return nil
 }
 
 // listedMembers returns the peer URLs in --initial-cluster if that flag names several members.
-func (n Starter) listedMembers() []string {
-	flags, err := config.ReadInitialCluster(n.Config)
+func (s Starter) listedMembers() []string {
+	flags, err := config.ReadInitialCluster(s.Config)
 	if err != nil || len(flags.Members) < 2 { // a member with data may have outdated flags
 		return nil
 	}
@@ -91,9 +91,9 @@ func (n Starter) listedMembers() []string {
 }
 
 // findLoneMember returns this member, and whether its cluster has never had another one.
-func (n Starter) findLoneMember(eng engine.Engine, from Result) (self membership.Member, alone bool, err error) {
+func (s Starter) findLoneMember(eng engine.Engine, from Result) (self membership.Member, alone bool, err error) {
 	c := from.Consensus
-	replayed, err := loadMembership(eng, n.Config.MaxLearners, from.Member, c)
+	replayed, err := loadMembership(eng, s.Config.MaxLearners, from.Member, c)
 	if err != nil {
 		return self, false, err
 	}
@@ -116,16 +116,16 @@ const (
 )
 
 // findOrigin returns the origin of this member's cluster, which has never had another member.
-func (n Starter) findOrigin() (loneOrigin, error) {
-	fsys := n.Disk.FileSystem()
-	c, err := ReadCandidate(fsys, n.memberDir())
+func (s Starter) findOrigin() (loneOrigin, error) {
+	fsys := s.Disk.FileSystem()
+	c, err := ReadCandidate(fsys, s.memberDir())
 	if err != nil || c.Committed {
 		return otherOrigin, err
 	}
 
 	// A restore of one member, also by etcdutl, puts a checkpoint at the first entry. If the log no
 	// longer has its beginning, the origin is unknown.
-	checkpoints, err := wal.Checkpoints(datadir.WALDir(n.Config.DataDir, n.Config.WALDir), wal.Options{Files: fsys})
+	checkpoints, err := wal.Checkpoints(datadir.WALDir(s.Config.DataDir, s.Config.WALDir), wal.Options{Files: fsys})
 	hasIndex := func(index uint64) bool {
 		return slices.ContainsFunc(checkpoints, func(c wal.Checkpoint) bool { return c.Index == index })
 	}
@@ -145,13 +145,13 @@ func (n Starter) findOrigin() (loneOrigin, error) {
 // The IDs of two clusters of one member can be equal, so this machine recognizes itself by a random
 // number. It answers requests while it asks, so that machines that start at the same time see each
 // other.
-func (n Starter) findOtherCluster(
+func (s Starter) findOtherCluster(
 	ctx context.Context, cluster uint64, addresses []string,
 ) (other string, foundSelf bool, err error) {
-	g := &gathering{Starter: n, candidate: Candidate{ID: rand.Uint64()}, cluster: cluster}
+	g := &gathering{Starter: s, candidate: Candidate{ID: rand.Uint64()}, cluster: cluster}
 	g.shown.Store(&g.candidate)
 	stop := g.serve()
-	answers, _ := n.askMachines(ctx, addresses)
+	answers, _ := s.askMachines(ctx, addresses)
 
 	for _, address := range slices.Sorted(maps.Keys(answers)) {
 		switch a := answers[address]; {
@@ -167,15 +167,15 @@ func (n Starter) findOtherCluster(
 
 // explainAlone returns the error of CheckAlone. conflict says what contradicts the data, and
 // override how the member starts nevertheless.
-func (n Starter) explainAlone(conflict, override string) error {
+func (s Starter) explainAlone(conflict, override string) error {
 	// The data directory itself may be a mount point, which cannot be renamed.
-	dir := absolute(n.memberDir())
+	dir := absolute(s.memberDir())
 	move := telemetry.ShellLine("mv", dir, dir+".alone")
-	if n.Config.WALDir != "" {
-		log := absolute(n.Config.WALDir)
+	if s.Config.WALDir != "" {
+		log := absolute(s.Config.WALDir)
 		move = telemetry.ShellLine("mv", log, log+".alone") + " && " + move
 	}
 	return fmt.Errorf("%w: %s has a cluster of only this member, but %s. If you do not need its data, as after a "+
 		"first start without settings, run `%s` and start the member again. To keep it as a cluster of its own, %s",
-		datadir.ErrMismatch, n.Config.DataDir, conflict, move, override)
+		datadir.ErrMismatch, s.Config.DataDir, conflict, move, override)
 }

@@ -118,13 +118,13 @@ func explainForeignCaller(c Caller) string {
 // CallAbsent calls the machines of --join that are not members of the cluster, until ctx ends. Such
 // a machine was removed, is being replaced, or was left out by a restore or by --force-new-cluster.
 // Without a call it could found a second cluster when it starts without data.
-func (n Starter) CallAbsent(ctx context.Context, cluster uint64, members func() []membership.Member) {
-	client := n.Client.WithTimeout(newClusterTimeout)
+func (s Starter) CallAbsent(ctx context.Context, cluster uint64, members func() []membership.Member) {
+	client := s.Client.WithTimeout(newClusterTimeout)
 	defer client.CloseIdleConnections()
-	own := types.URLs(n.Config.AdvertisePeerURLs).StringSlice()
+	own := types.URLs(s.Config.AdvertisePeerURLs).StringSlice()
 
 	member.Every(ctx, absentCallInterval, func(time.Time) {
-		addresses, _ := n.Config.JoinAddresses(ctx, n.Resolver)
+		addresses, _ := s.Config.JoinAddresses(ctx, s.Resolver)
 		var calls sync.WaitGroup
 		for _, address := range addresses {
 			if _, isMember := memberAt(members(), address); !isMember {

@@ -130,22 +130,22 @@ func rules() []rule {
 
 // decide returns the verdict about another member, based on its answer or call. If the verdict is
 // ignore or refuse, the error has the reason.
-func (t intent) decide(running runningCluster) (verdict, error) {
-	r, self := t.findRule(running)
+func (in intent) decide(running runningCluster) (verdict, error) {
+	r, self := in.findRule(running)
 	if r.explain == nil {
 		return r.verdict, nil
 	}
-	return r.verdict, r.explain(t, running, self)
+	return r.verdict, r.explain(in, running, self)
 }
 
 // findRule returns the first rule that fits the answer of another member, and this member as the
 // other one knows it.
-func (t intent) findRule(running runningCluster) (r rule, self membership.Member) {
-	relation := t.relationOf(running)
-	self, status := t.findSelfIn(running, relation)
+func (in intent) findRule(running runningCluster) (r rule, self membership.Member) {
+	relation := in.relationOf(running)
+	self, status := in.findSelfIn(running, relation)
 	all := rules()
 	i := slices.IndexFunc(all, func(r rule) bool {
-		return r.joins == t.joins && r.relation == relation && (r.status == anyStatus || r.status == status)
+		return r.joins == in.joins && r.relation == relation && (r.status == anyStatus || r.status == status)
 	})
 	return all[i], self
 }
@@ -156,19 +156,19 @@ func (t intent) findRule(running runningCluster) (r rule, self membership.Member
 // derived from its peer URLs and the token. So the tokens are equal if the token in the flags
 // results in the ID of one of the members. If it does not, relationOf assumes that the tokens
 // differ.
-func (t intent) relationOf(running runningCluster) clusterRelation {
-	if running.id == t.id {
+func (in intent) relationOf(running runningCluster) clusterRelation {
+	if running.id == in.id {
 		return sameCluster
 	}
 
-	if t.joins || t.Token == config.Default().InitialClusterToken {
+	if in.joins || in.Token == config.Default().InitialClusterToken {
 		return sameToken // the operator has not chosen a token to tell clusters apart
 	}
-	if running.isCaller && running.calledAs == t.Self.ID {
+	if running.isCaller && running.calledAs == in.Self.ID {
 		return sameToken // a caller tells only the ID of this member, which is derived from the token too
 	}
 	if slices.ContainsFunc(running.members, func(m membership.Member) bool {
-		return membership.NewMember("", m.PeerURLs, t.Token, false, nil).ID == m.ID
+		return membership.NewMember("", m.PeerURLs, in.Token, false, nil).ID == m.ID
 	}) {
 		return sameToken
 	}
@@ -178,19 +178,19 @@ func (t intent) relationOf(running runningCluster) clusterRelation {
 // findSelfIn returns this member as another member knows it, and its status. It looks for the ID
 // that the flags give this member, and then for its peer URLs, because "member add" gives a member
 // another ID. relation is the result of relationOf.
-func (t intent) findSelfIn(
+func (in intent) findSelfIn(
 	running runningCluster, relation clusterRelation,
 ) (self membership.Member, status selfStatus) {
 	if running.isCaller {
 		return self, called
 	}
 
-	self, found := running.member(t.Self.ID)
+	self, found := running.member(in.Self.ID)
 	// A member that joins this cluster already has the ID from "member add", so it is not looked up
 	// by its URLs.
-	if !found && (!t.joins || relation != sameCluster) {
+	if !found && (!in.joins || relation != sameCluster) {
 		i := slices.IndexFunc(running.members, func(m membership.Member) bool {
-			return slices.Equal(sortedURLs(m.PeerURLs), t.Self.PeerURLs)
+			return slices.Equal(sortedURLs(m.PeerURLs), in.Self.PeerURLs)
 		})
 		if found = i >= 0; found {
 			self = running.members[i]
@@ -204,7 +204,7 @@ func (t intent) findSelfIn(
 		return self, unclear
 	case !found:
 		return self, unlisted
-	case self.ID != t.Self.ID && !self.Started():
+	case self.ID != in.Self.ID && !self.Started():
 		// An added member has no name yet, while initial members have theirs from the beginning.
 		return self, added
 	}
@@ -217,10 +217,10 @@ const replaceAdvice = "give the --data-dir and --wal-dir that it had, or if they
 const otherTokenAdvice = "to found a new cluster in the place of that one, give all its members an --initial-cluster-token of its own"
 
 // explainLostData returns the error for a member that has run before and has no data now.
-func (t intent) explainLostData(running runningCluster, self membership.Member) error {
+func (in intent) explainLostData(running runningCluster, self membership.Member) error {
 	text := fmt.Sprintf("member %s has already been bootstrapped: %s knows it as %q with data of its own; %s",
 		types.ID(self.ID), running.url, self.Name, replaceAdvice)
-	if !t.joins {
+	if !in.joins {
 		text += "; " + otherTokenAdvice
 	}
 	return errors.New(text)
@@ -228,7 +228,7 @@ func (t intent) explainLostData(running runningCluster, self membership.Member) 
 
 // explainAdded returns the error for a member that was added to a running cluster, but whose flags
 // ask for a new one.
-func (t intent) explainAdded(running runningCluster, self membership.Member) error {
+func (in intent) explainAdded(running runningCluster, self membership.Member) error {
 	return fmt.Errorf(
 		"this member was added to the cluster of %s as %s; start it with --initial-cluster-state=existing and the --initial-cluster "+
 			`that "member add" has printed; %s`, running.url, describeMember(self), otherTokenAdvice)
@@ -236,18 +236,18 @@ func (t intent) explainAdded(running runningCluster, self membership.Member) err
 
 // explainFoundedBefore returns the error for a member whose log belongs to another cluster than the
 // one that has added it.
-func (t intent) explainFoundedBefore(running runningCluster, self membership.Member) error {
+func (in intent) explainFoundedBefore(running runningCluster, self membership.Member) error {
 	return fmt.Errorf(
 		"the raft log is of cluster %s, which an earlier start of this member has begun to found, but the member was added to cluster %s "+
-			"of %s, as %s", types.ID(t.id), types.ID(running.id), running.url, describeMember(self))
+			"of %s, as %s", types.ID(in.id), types.ID(running.id), running.url, describeMember(self))
 }
 
 // explainRemoved returns the error for an initial member that its cluster has removed.
-func (t intent) explainRemoved(running runningCluster, _ membership.Member) error {
+func (in intent) explainRemoved(running runningCluster, _ membership.Member) error {
 	return fmt.Errorf(
 		"member %s=%s with ID %s is no member of the cluster any more, as %s says: it was removed, and its ID never comes back; "+
 			"add it again and start it with --initial-cluster-state=existing and an empty data directory",
-		t.Self.Name, strings.Join(t.Self.PeerURLs, ","), types.ID(t.Self.ID), running.url)
+		in.Self.Name, strings.Join(in.Self.PeerURLs, ","), types.ID(in.Self.ID), running.url)
 }
 
 // ErrAlreadyMember says that this member must not found a cluster, because members of another
@@ -256,7 +256,7 @@ var ErrAlreadyMember = errors.New("this member belongs to a cluster already")
 
 // explainCalled returns the error for a member without data to which members of a running cluster
 // try to connect.
-func (t intent) explainCalled(running runningCluster, _ membership.Member) error {
+func (in intent) explainCalled(running runningCluster, _ membership.Member) error {
 	return fmt.Errorf(
 		`%w: %s of cluster %s calls it here as member %s, but there is no data; if "member add" has just added it, start it with the `+
 			"--initial-cluster that was printed and --initial-cluster-state=existing; if it had data, %s; %s",
@@ -268,14 +268,14 @@ var errClusterIDMismatch = errors.New("cluster ID mismatch")
 
 // explainOtherCluster returns the error for a member of --initial-cluster that belongs to another
 // cluster. The probable cause depends on whether both clusters have the same peer URLs.
-func (t intent) explainOtherCluster(running runningCluster, _ membership.Member) error {
-	sameURLs := len(running.members) == len(t.Members) &&
+func (in intent) explainOtherCluster(running runningCluster, _ membership.Member) error {
+	sameURLs := len(running.members) == len(in.Members) &&
 		!slices.ContainsFunc(running.members, func(m membership.Member) bool {
-			return !slices.ContainsFunc(t.Members, func(own membership.Member) bool {
+			return !slices.ContainsFunc(in.Members, func(own membership.Member) bool {
 				return slices.Equal(sortedURLs(m.PeerURLs), own.PeerURLs)
 			})
 		})
-	why := "its members are others: " + running.describeDifference(t.InitialCluster)
+	why := "its members are others: " + running.describeDifference(in.InitialCluster)
 	if sameURLs {
 		why = "the URLs are the same, so the tokens differ, or members were replaced since it began; " +
 			"give all members the same --initial-cluster-token, or join it with --initial-cluster-state=existing"
@@ -283,5 +283,5 @@ func (t intent) explainOtherCluster(running runningCluster, _ membership.Member)
 
 	return fmt.Errorf(
 		"%w: %s is of cluster %s, but --initial-cluster=%s with --initial-cluster-token=%s makes cluster %s: %s",
-		errClusterIDMismatch, cmp.Or(running.url, "a member"), types.ID(running.id), t, t.Token, types.ID(t.id), why)
+		errClusterIDMismatch, cmp.Or(running.url, "a member"), types.ID(running.id), in, in.Token, types.ID(in.id), why)
 }

@@ -23,16 +23,16 @@ import (
 // initialCluster returns the initial members of the cluster. They come from --join, from the
 // discovery registry or the DNS records that the flags name, or else from --initial-cluster. With a
 // registry, initialCluster waits until all members have registered.
-func (n Starter) initialCluster(ctx context.Context) (config.InitialCluster, error) {
-	switch d := n.Config.Discovery; {
-	case len(n.Config.Join) > 0:
-		return n.gather(ctx)
+func (s Starter) initialCluster(ctx context.Context) (config.InitialCluster, error) {
+	switch d := s.Config.Discovery; {
+	case len(s.Config.Join) > 0:
+		return s.gather(ctx)
 	case len(d.Endpoints) > 0:
-		return n.discoverByRegistry(ctx)
+		return s.discoverByRegistry(ctx)
 	case d.SRVDomain != "":
-		return n.discoverByDNS(ctx)
+		return s.discoverByDNS(ctx)
 	}
-	return config.ReadInitialCluster(n.Config)
+	return config.ReadInitialCluster(s.Config)
 }
 
 // initialClusterOnRestart returns the initial members for a member that has a log. Such a member
@@ -41,27 +41,27 @@ func (n Starter) initialCluster(ctx context.Context) (config.InitialCluster, err
 //
 // isTorn says that a crash has torn the first write of the log. Only then does the member need the
 // initial members again, and it asks the registry or DNS if the flags name one.
-func (n Starter) initialClusterOnRestart(ctx context.Context, isTorn bool) (config.InitialCluster, error) {
-	if len(n.Config.Join) > 0 {
-		c, err := ReadCandidate(n.Disk.FileSystem(), n.memberDir())
+func (s Starter) initialClusterOnRestart(ctx context.Context, isTorn bool) (config.InitialCluster, error) {
+	if len(s.Config.Join) > 0 {
+		c, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir())
 		if err != nil {
 			return config.InitialCluster{}, err
 		}
-		return n.resumeGathered(c)
+		return s.resumeGathered(c)
 	}
 
-	d := n.Config.Discovery
+	d := s.Config.Discovery
 	discovers := len(d.Endpoints) > 0 || d.SRVDomain != ""
-	founds := n.Config.InitialClusterState == config.ClusterNew && !n.Config.ForceNewCluster
+	founds := s.Config.InitialClusterState == config.ClusterNew && !s.Config.ForceNewCluster
 	if discovers && isTorn && founds {
-		return n.initialCluster(ctx)
+		return s.initialCluster(ctx)
 	}
 
 	if len(d.Endpoints) > 0 {
-		n.Logger.Warn("discovery token is ignored since cluster already initialized; valid logs are found",
-			zap.String("wal-dir", datadir.WALDir(n.Config.DataDir, n.Config.WALDir)))
+		s.Logger.Warn("discovery token is ignored since cluster already initialized; valid logs are found",
+			zap.String("wal-dir", datadir.WALDir(s.Config.DataDir, s.Config.WALDir)))
 	}
-	flags, err := config.ReadInitialCluster(n.Config)
+	flags, err := config.ReadInitialCluster(s.Config)
 	if err != nil {
 		return config.InitialCluster{}, nil //nolint:nilerr // the flags may be outdated
 	}
@@ -69,42 +69,42 @@ func (n Starter) initialClusterOnRestart(ctx context.Context, isTorn bool) (conf
 }
 
 // discoverByDNS returns the initial members that the SRV records of --discovery-srv list.
-func (n Starter) discoverByDNS(ctx context.Context) (config.InitialCluster, error) {
+func (s Starter) discoverByDNS(ctx context.Context) (config.InitialCluster, error) {
 	cluster, err := srvQuery{
-		Domain: n.Config.Discovery.SRVDomain, Suffix: n.Config.Discovery.SRVServiceName,
-		Name: n.Config.Name, Advertised: n.Config.AdvertisePeerURLs,
-	}.LookUp(ctx, n.Resolver, n.Logger)
+		Domain: s.Config.Discovery.SRVDomain, Suffix: s.Config.Discovery.SRVServiceName,
+		Name: s.Config.Name, Advertised: s.Config.AdvertisePeerURLs,
+	}.LookUp(ctx, s.Resolver, s.Logger)
 	if err != nil {
 		return config.InitialCluster{}, fmt.Errorf("error setting up initial cluster: %w", err)
 	}
-	n.Logger.Info("got bootstrap from DNS for etcd-server", zap.String("cluster", cluster))
+	s.Logger.Info("got bootstrap from DNS for etcd-server", zap.String("cluster", cluster))
 
 	urls, err := types.NewURLsMap(cluster)
 	if err != nil {
 		return config.InitialCluster{}, fmt.Errorf("read the members in the SRV records of %s, %s: %w",
-			n.Config.Discovery.SRVDomain, cluster, err)
+			s.Config.Discovery.SRVDomain, cluster, err)
 	}
-	return config.NewInitialCluster(n.Config.Name, urls, n.Config.InitialClusterToken)
+	return config.NewInitialCluster(s.Config.Name, urls, s.Config.InitialClusterToken)
 }
 
 // discoverByRegistry registers this member in the discovery registry, waits until all members of
 // the new cluster have registered, and returns them.
-func (n Starter) discoverByRegistry(ctx context.Context) (config.InitialCluster, error) {
-	d := n.Config.Discovery
-	if n.Config.InitialClusterState == config.ClusterExisting {
+func (s Starter) discoverByRegistry(ctx context.Context) (config.InitialCluster, error) {
+	d := s.Config.Discovery
+	if s.Config.InitialClusterState == config.ClusterExisting {
 		return config.InitialCluster{},
 			errors.New("discovery URL should not be set when joining existing initial cluster; " +
 				"give --initial-cluster with its members instead of --discovery-endpoints")
 	}
 
-	alone, err := config.NewInitialCluster(n.Config.Name, types.URLsMap{n.Config.Name: n.Config.AdvertisePeerURLs},
+	alone, err := config.NewInitialCluster(s.Config.Name, types.URLsMap{s.Config.Name: s.Config.AdvertisePeerURLs},
 		d.Token)
 	if err != nil {
 		return config.InitialCluster{}, err
 	}
 
-	n.Logger.Info("Bootstrapping cluster using v3 discovery.")
-	cluster, err := Registry{Token: d.Token, Client: registryClient(d)}.Join(ctx, n.Logger, alone)
+	s.Logger.Info("Bootstrapping cluster using v3 discovery.")
+	cluster, err := Registry{Token: d.Token, Client: registryClient(d)}.Join(ctx, s.Logger, alone)
 	if err != nil {
 		return config.InitialCluster{}, err
 	}
@@ -113,7 +113,7 @@ func (n Starter) discoverByRegistry(ctx context.Context) (config.InitialCluster,
 	if err != nil {
 		return config.InitialCluster{}, fmt.Errorf("read the members that are registered, %s: %w", cluster, err)
 	}
-	return config.NewInitialCluster(n.Config.Name, urls, d.Token)
+	return config.NewInitialCluster(s.Config.Name, urls, d.Token)
 }
 
 // registryClient returns the client configuration for the registry that the flags name.

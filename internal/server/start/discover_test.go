@@ -44,16 +44,16 @@ type fakeResolver struct {
 
 var errNoSuchHost = errors.New("no such host")
 
-func (n fakeResolver) LookupSRV(_ context.Context, service, proto, name string) (string, []*net.SRV, error) {
+func (f fakeResolver) LookupSRV(_ context.Context, service, proto, name string) (string, []*net.SRV, error) {
 	full := "_" + service + "._" + proto + "." + name
-	if n.records[full] == nil {
+	if f.records[full] == nil {
 		return "", nil, errNoSuchHost
 	}
-	return full, n.records[full], nil
+	return full, f.records[full], nil
 }
 
-func (n fakeResolver) LookupNetIP(_ context.Context, _, host string) ([]netip.Addr, error) {
-	text, found := n.hosts[strings.TrimSuffix(host, ".")]
+func (f fakeResolver) LookupNetIP(_ context.Context, _, host string) ([]netip.Addr, error) {
+	text, found := f.hosts[strings.TrimSuffix(host, ".")]
 	if !found {
 		return nil, errNoSuchHost
 	}
@@ -224,7 +224,7 @@ func nameServer(t *testing.T, n fakeResolver) *net.Resolver {
 }
 
 // answer answers one question.
-func (n fakeResolver) answer(packet []byte) ([]byte, error) {
+func (f fakeResolver) answer(packet []byte) ([]byte, error) {
 	var m dnsmessage.Message
 	if err := m.Unpack(packet); err != nil {
 		return nil, err
@@ -233,14 +233,14 @@ func (n fakeResolver) answer(packet []byte) ([]byte, error) {
 	q := m.Questions[0]
 	name := strings.TrimSuffix(q.Name.String(), ".")
 	header := dnsmessage.ResourceHeader{Name: q.Name, Type: q.Type, Class: q.Class, TTL: 1}
-	known := n.records[name] != nil || n.hosts[name] != ""
+	known := f.records[name] != nil || f.hosts[name] != ""
 	if q.Type == dnsmessage.TypeSRV {
-		for _, r := range n.records[name] {
+		for _, r := range f.records[name] {
 			m.Answers = append(m.Answers, dnsmessage.Resource{Header: header,
 				Body: &dnsmessage.SRVResource{Port: r.Port, Target: dnsmessage.MustNewName(r.Target)}})
 		}
 	}
-	if text := n.hosts[name]; q.Type == dnsmessage.TypeA && text != "" {
+	if text := f.hosts[name]; q.Type == dnsmessage.TypeA && text != "" {
 		m.Answers = append(m.Answers,
 			dnsmessage.Resource{Header: header, Body: &dnsmessage.AResource{A: netip.MustParseAddr(text).As4()}})
 	}

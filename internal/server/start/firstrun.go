@@ -66,8 +66,8 @@ type FirstRun struct {
 // applied it. After they have answered for this long, their list counts as complete.
 const settleTime = time.Second
 
-func (n Starter) newFirstRun(t intent, others []membership.Member, confirmed *consensus.ConfirmedPeers) *FirstRun {
-	return &FirstRun{starter: n, intent: t, others: others, confirmed: confirmed, over: make(chan struct{})}
+func (s Starter) newFirstRun(t intent, others []membership.Member, confirmed *consensus.ConfirmedPeers) *FirstRun {
+	return &FirstRun{starter: s, intent: t, others: others, confirmed: confirmed, over: make(chan struct{})}
 }
 
 // answer is the answer of another member to the question whether this one has run before.
@@ -245,9 +245,9 @@ func (f *FirstRun) End(self membership.Member) error {
 
 // askMember asks another member for its cluster. It tries the URLs of the member one after the
 // other until one responds.
-func (n Starter) askMember(ctx context.Context, m membership.Member) (running runningCluster, err error) {
+func (s Starter) askMember(ctx context.Context, m membership.Member) (running runningCluster, err error) {
 	for _, url := range m.PeerURLs {
-		if running, err = n.askCluster(ctx, url, newClusterTimeout); err == nil {
+		if running, err = s.askCluster(ctx, url, newClusterTimeout); err == nil {
 			break
 		}
 	}
@@ -256,8 +256,8 @@ func (n Starter) askMember(ctx context.Context, m membership.Member) (running ru
 
 // warnOtherCluster logs that a member of --initial-cluster belongs to another cluster. err says to
 // which.
-func (n Starter) warnOtherCluster(err error) {
-	n.Logger.Warn(
+func (s Starter) warnOtherCluster(err error) {
+	s.Logger.Warn(
 		"a member of --initial-cluster is of another cluster; none is founded with it until it is started anew",
 		zap.Error(err))
 }
@@ -265,16 +265,16 @@ func (n Starter) warnOtherCluster(err error) {
 // checkNewCluster returns an error if this member must not found the cluster that the flags
 // describe, because it belongs to a running one. It ignores members that do not answer. They may
 // not run yet, and FirstRun asks them again.
-func (n Starter) checkNewCluster(ctx context.Context, t intent) error {
+func (s Starter) checkNewCluster(ctx context.Context, t intent) error {
 	if len(t.Members) == 1 {
-		return n.checkCallers(ctx, t)
+		return s.checkCallers(ctx, t)
 	}
 
 	for _, m := range t.Members {
 		if m.ID == t.Self.ID {
 			continue
 		}
-		running, err := n.askMember(ctx, m)
+		running, err := s.askMember(ctx, m)
 		if err != nil {
 			continue
 		}
@@ -283,7 +283,7 @@ func (n Starter) checkNewCluster(ctx context.Context, t intent) error {
 			return reason
 		case ignore:
 			t.strangers[m.ID] = true
-			n.warnOtherCluster(reason)
+			s.warnOtherCluster(reason)
 		case takePart, askAgain:
 		}
 	}
@@ -343,14 +343,14 @@ func mayBeCalled(cfg *config.Config, self membership.Member) bool {
 // checkCallers listens briefly at the peer URLs, before this member founds a cluster of one member.
 // If members of another cluster try to connect, this member belongs to their cluster and must not
 // found its own. The error is then ErrAlreadyMember.
-func (n Starter) checkCallers(ctx context.Context, t intent) error {
-	if len(n.Config.Join) > 0 || !mayBeCalled(n.Config, t.Self) { // with --join, gather has listened
+func (s Starter) checkCallers(ctx context.Context, t intent) error {
+	if len(s.Config.Join) > 0 || !mayBeCalled(s.Config, t.Self) { // with --join, gather has listened
 		return nil
 	}
 
 	for range callerRounds {
-		for _, l := range n.PeerListeners {
-			if err := l.awaitCallers(ctx, callerRound/time.Duration(len(n.PeerListeners)), t); err != nil {
+		for _, l := range s.PeerListeners {
+			if err := l.awaitCallers(ctx, callerRound/time.Duration(len(s.PeerListeners)), t); err != nil {
 				return err
 			}
 		}

@@ -38,72 +38,72 @@ const (
 // forced says whether this start has forced the member. In this case ForceOnce has changed *from,
 // the state from which the member starts. eng has the data of the member, and revision is its
 // current revision.
-func (n Starter) ForceOnce(
+func (s Starter) ForceOnce(
 	ctx context.Context, eng engine.Engine, revision int64, from *Result,
 ) (forced bool, err error) {
-	record, err := datadir.ReadForceRecord(n.Disk.FileSystem(), n.memberDir())
+	record, err := datadir.ReadForceRecord(s.Disk.FileSystem(), s.memberDir())
 	if err != nil {
 		return false, err
 	}
 
 	interrupted := record.Interrupted()
 	switch {
-	case !n.Config.ForceNewCluster && interrupted:
+	case !s.Config.ForceNewCluster && interrupted:
 		// Reset the record, so that the next start with the flag tries again even if an earlier one
 		// was refused.
-		if err := n.recordForce(datadir.ForceBegun); err != nil {
+		if err := s.recordForce(datadir.ForceBegun); err != nil {
 			return false, err
 		}
 		return false, fmt.Errorf("%w; %s", ErrForceInterrupted, finishForceAdvice)
-	case !n.Config.ForceNewCluster && record != "":
-		return false, datadir.RemoveForceRecord(n.Disk.FileSystem(), n.memberDir())
-	case !n.Config.ForceNewCluster:
+	case !s.Config.ForceNewCluster && record != "":
+		return false, datadir.RemoveForceRecord(s.Disk.FileSystem(), s.memberDir())
+	case !s.Config.ForceNewCluster:
 		return false, nil
 	case record == datadir.ForceSuspended: // an interrupted start was tried again, but another member was running
 		return false, fmt.Errorf(
 			"%w, of which one was running; replace this member: remove it from the cluster, remove its data, and add it again; or %s",
 			ErrForceInterrupted, forceAgainAdvice)
 	case record != "" && !interrupted:
-		n.Logger.Warn("--force-new-cluster is ignored, because an earlier start had it; remove the flag. "+
+		s.Logger.Warn("--force-new-cluster is ignored, because an earlier start had it; remove the flag. "+
 			"To force the member again, start it once without the flag and then with it",
-			zap.String("path", datadir.ForceRecordPath(n.memberDir())))
+			zap.String("path", datadir.ForceRecordPath(s.memberDir())))
 		return false, nil
 	}
 
 	// There is no record, or a crash has interrupted the last forced start, which is repeated now.
 	if from.Reopened { // otherwise the log is new, and there is no old cluster
-		if err := n.requireOthersDown(ctx, eng, from, interrupted); err != nil {
+		if err := s.requireOthersDown(ctx, eng, from, interrupted); err != nil {
 			return false, err
 		}
 		if !interrupted { // otherwise the first attempt has compared already, and has changed the log since
-			if err := n.requireNotBehind(ctx, revision, from); err != nil {
+			if err := s.requireNotBehind(ctx, revision, from); err != nil {
 				return false, err
 			}
 		}
 
-		n.Logger.Warn("--force-new-cluster loses the writes that only other members had, and then hands out " +
+		s.Logger.Warn("--force-new-cluster loses the writes that only other members had, and then hands out " +
 			"revisions again that clients may have seen; restart the clients, or their watches can miss events")
-		if from.Consensus, err = n.makeSole(eng, from); err != nil {
+		if from.Consensus, err = s.makeSole(eng, from); err != nil {
 			return false, err
 		}
 
 		// The first run is over, because there are no other members to ask.
 		from.InitialMembers, from.FirstRun, from.Consensus.ConfirmedPeers = nil, nil, nil
-		if err := datadir.RemoveFirstRun(n.Disk.FileSystem(), n.memberDir()); err != nil {
+		if err := datadir.RemoveFirstRun(s.Disk.FileSystem(), s.memberDir()); err != nil {
 			return false, err
 		}
 	}
 
-	return true, n.recordForce(datadir.ForceFollowed)
+	return true, s.recordForce(datadir.ForceFollowed)
 }
 
 // makeSole calls MakeSoleMember for this member. It returns the state from which consensus starts.
-func (n Starter) makeSole(eng engine.Engine, from *Result) (consensus.Config, error) {
+func (s Starter) makeSole(eng engine.Engine, from *Result) (consensus.Config, error) {
 	c, err := MakeSoleMember(Options{
-		Logger: n.Logger, ClusterID: from.Cluster, MemberID: from.Member,
-		PeerURLs: types.URLs(n.Config.AdvertisePeerURLs).StringSlice(),
-		Engine:   eng, MaxLearners: n.Config.MaxLearners,
-		BeforeWrite: func() error { return n.recordForce(datadir.ForceBegun) },
+		Logger: s.Logger, ClusterID: from.Cluster, MemberID: from.Member,
+		PeerURLs: types.URLs(s.Config.AdvertisePeerURLs).StringSlice(),
+		Engine:   eng, MaxLearners: s.Config.MaxLearners,
+		BeforeWrite: func() error { return s.recordForce(datadir.ForceBegun) },
 	}, from.Consensus)
 	if err != nil {
 		return c, fmt.Errorf("--force-new-cluster: %w", err)
@@ -111,11 +111,11 @@ func (n Starter) makeSole(eng engine.Engine, from *Result) (consensus.Config, er
 	return c, nil
 }
 
-func (n Starter) memberDir() string { return datadir.MemberDir(n.Config.DataDir) }
+func (s Starter) memberDir() string { return datadir.MemberDir(s.Config.DataDir) }
 
 // recordForce durably records the outcome of --force-new-cluster.
-func (n Starter) recordForce(record datadir.ForceRecord) error {
-	return record.Write(n.Disk.FileSystem(), n.memberDir())
+func (s Starter) recordForce(record datadir.ForceRecord) error {
+	return record.Write(s.Disk.FileSystem(), s.memberDir())
 }
 
 // requireOthersDown returns an error unless all other members of the cluster are down. If they were
@@ -124,15 +124,15 @@ func (n Starter) recordForce(record datadir.ForceRecord) error {
 // requireOthersDown also records the refusal, so that later starts do not obey the flag. Otherwise
 // the next restart could come while the other members run but cannot be reached. interrupted says
 // that an earlier forced start was interrupted by a crash.
-func (n Starter) requireOthersDown(ctx context.Context, eng engine.Engine, from *Result, interrupted bool) error {
-	others, err := LoggedMembers(eng, n.Config.MaxLearners, from.Member, from.Consensus)
+func (s Starter) requireOthersDown(ctx context.Context, eng engine.Engine, from *Result, interrupted bool) error {
+	others, err := LoggedMembers(eng, s.Config.MaxLearners, from.Member, from.Consensus)
 	if err != nil {
 		return err
 	}
 
 	for _, other := range others {
 		for _, url := range other.PeerURLs {
-			err := n.requireDown(ctx, url, from.Cluster)
+			err := s.requireDown(ctx, url, from.Cluster)
 			switch {
 			case err == nil:
 				continue
@@ -147,7 +147,7 @@ func (n Starter) requireOthersDown(ctx context.Context, eng engine.Engine, from 
 				record, advice = datadir.ForceSuspended, ErrForceInterrupted.Error()+"; "+finishForceAdvice
 			}
 			return errors.Join(fmt.Errorf("--force-new-cluster: %s %w; %s", describeMember(other), err, advice),
-				n.recordForce(record))
+				s.recordForce(record))
 		}
 	}
 	return nil
@@ -345,19 +345,19 @@ const downTimeout = 5 * time.Second
 // requireDown returns nil if no member of the cluster runs at a peer URL. It returns an error if
 // one runs, or if that cannot be determined. The error's text, such as "still answers", is meant to
 // follow the name of the member.
-func (n Starter) requireDown(ctx context.Context, peerURL string, cluster uint64) error {
-	if err := n.Client.WithTimeout(downTimeout).Probe(ctx, peerURL); err != nil {
+func (s Starter) requireDown(ctx context.Context, peerURL string, cluster uint64) error {
+	if err := s.Client.WithTimeout(downTimeout).Probe(ctx, peerURL); err != nil {
 		if isDownError(err) {
 			return nil
 		}
 		return fmt.Errorf("may run, since this machine cannot reach its network: %w", err)
 	}
 
-	if id, err := n.Client.WithTimeout(downTimeout).Candidate(ctx, peerURL, &Candidate{}); err == nil && id == 0 {
+	if id, err := s.Client.WithTimeout(downTimeout).Candidate(ctx, peerURL, &Candidate{}); err == nil && id == 0 {
 		return nil // the machine has lost its data, and waits for a cluster by --join
 	}
 
-	running, err := n.askCluster(ctx, peerURL, downTimeout)
+	running, err := s.askCluster(ctx, peerURL, downTimeout)
 	switch {
 	case err != nil:
 		return fmt.Errorf("may run, since %s accepts connections: %w", peerURL, err)

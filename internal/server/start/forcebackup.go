@@ -23,12 +23,12 @@ const backupSilence = 10 * time.Second
 // requireNotBehind returns ErrBehindBackup if the archive has key changes that the member lacks,
 // unless --accept-data-loss is set. revision is the revision of the member's engine. The refusal is
 // not recorded, so the next start with the flag compares again.
-func (n Starter) requireNotBehind(ctx context.Context, revision int64, from *Result) error {
-	if n.Config.Backup.To == "" {
+func (s Starter) requireNotBehind(ctx context.Context, revision int64, from *Result) error {
+	if s.Config.Backup.To == "" {
 		return nil
 	}
 
-	catalog, address, err := n.readBackup(ctx)
+	catalog, address, err := s.readBackup(ctx)
 	if ctx.Err() != nil {
 		return fmt.Errorf("--force-new-cluster: compare with the backup: %w", ctx.Err())
 	}
@@ -39,22 +39,22 @@ func (n Starter) requireNotBehind(ctx context.Context, revision int64, from *Res
 	}
 	switch {
 	case err != nil:
-		n.Logger.Warn("--force-new-cluster cannot compare this member with the backup, and goes on; the backup may "+
+		s.Logger.Warn("--force-new-cluster cannot compare this member with the backup, and goes on; the backup may "+
 			"have newer writes",
 			zap.String("target", address), zap.Error(err))
 		return nil
 	case lead.Line == "":
 		return nil
 	case !lead.ChangesKeys():
-		n.Logger.Warn("--force-new-cluster loses the last entries of the backup; they change no keys, but can "+
+		s.Logger.Warn("--force-new-cluster loses the last entries of the backup; they change no keys, but can "+
 			"change users, roles or leases",
 			zap.String("target", address), zap.String("line", lead.Line), zap.Time("until", lead.Last.Time))
 		return nil
 	}
 
 	lost := describeLead(lead)
-	if n.Config.AcceptDataLoss {
-		n.Logger.Warn("--force-new-cluster loses writes that the backup has, because of --accept-data-loss",
+	if s.Config.AcceptDataLoss {
+		s.Logger.Warn("--force-new-cluster loses writes that the backup has, because of --accept-data-loss",
 			zap.String("target", address), zap.String("lost", lost))
 		return nil
 	}
@@ -89,8 +89,8 @@ func describeLead(lead archive.Lead) string {
 
 // readBackup lists the archive, and returns its address without secrets. A large archive takes long
 // to list, so readBackup gives up only if the target is silent for backupSilence.
-func (n Starter) readBackup(ctx context.Context) (_ *archive.Catalog, address string, err error) {
-	t, err := n.OpenBackup()
+func (s Starter) readBackup(ctx context.Context) (_ *archive.Catalog, address string, err error) {
+	t, err := s.OpenBackup()
 	if err != nil {
 		return nil, "", err
 	}

@@ -60,29 +60,29 @@ func ReadCandidate(fsys files.System, memberDir string) (Candidate, error) {
 }
 
 // gather finds the cluster of a member without data by --join. It blocks until the machines have
-// founded one, or until one of them belongs to one. Then it sets the settings in n.Config that the
+// founded one, or until one of them belongs to one. Then it sets the settings in s.Config that the
 // flags have left open.
-func (n Starter) gather(ctx context.Context) (config.InitialCluster, error) {
-	g := &gathering{Starter: n}
+func (s Starter) gather(ctx context.Context) (config.InitialCluster, error) {
+	g := &gathering{Starter: s}
 	var err error
-	if g.candidate, err = ReadCandidate(n.Disk.FileSystem(), n.memberDir()); err != nil {
+	if g.candidate, err = ReadCandidate(s.Disk.FileSystem(), s.memberDir()); err != nil {
 		return config.InitialCluster{}, err
 	}
 	if g.candidate.Committed {
-		return n.resumeGathered(g.candidate)
+		return s.resumeGathered(g.candidate)
 	}
 	next := g.candidate
 	if next.ID == 0 {
 		next.ID = rand.Uint64()
 	}
-	next.Name, next.Expect = n.Config.Name, int(n.Config.Expect)
-	if n.Config.InitialClusterState == config.ClusterExisting {
+	next.Name, next.Expect = s.Config.Name, int(s.Config.Expect)
+	if s.Config.InitialClusterState == config.ClusterExisting {
 		next.Expect = 0
 	}
 	if err := g.save(next); err != nil {
 		return config.InitialCluster{}, err
 	}
-	g.calls.ignored, g.calls.quietSince = n.Config.IgnoreCluster, time.Now()
+	g.calls.ignored, g.calls.quietSince = s.Config.IgnoreCluster, time.Now()
 	stop := g.serve()
 	found, err := g.run(ctx)
 	return found, errors.Join(err, stop())
@@ -156,26 +156,26 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 }
 
 // resumeGathered returns the initial members of the cluster that c has found, if c has founded it.
-// It sets the name and the advertised URLs in n.Config as far as the flags leave them open.
-func (n Starter) resumeGathered(c Candidate) (found config.InitialCluster, err error) {
-	host := n.localHost()
+// It sets the name and the advertised URLs in s.Config as far as the flags leave them open.
+func (s Starter) resumeGathered(c Candidate) (found config.InitialCluster, err error) {
+	host := s.localHost()
 	if c.Place.URL != "" {
 		own, err := url.Parse(c.Place.URL)
 		if err != nil {
 			return found, err
 		}
-		n.Config.AdvertisePeerURLs, host = []url.URL{*own}, own.Hostname()
-		if n.Config.Name == c.Name { // --name has not changed since
-			n.Config.Name = c.Place.Name
+		s.Config.AdvertisePeerURLs, host = []url.URL{*own}, own.Hostname()
+		if s.Config.Name == c.Name { // --name has not changed since
+			s.Config.Name = c.Place.Name
 		}
 	}
-	n.Config.AdvertisePeerURLs = replaceAnyHost(n.Config.AdvertisePeerURLs, host)
-	n.Config.AdvertiseClientURLs = replaceAnyHost(n.Config.AdvertiseClientURLs, host)
+	s.Config.AdvertisePeerURLs = replaceAnyHost(s.Config.AdvertisePeerURLs, host)
+	s.Config.AdvertiseClientURLs = replaceAnyHost(s.Config.AdvertiseClientURLs, host)
 	if c.Committed {
 		return c.Proposal.initialCluster(c.Place.Name)
 	}
 	if c.Place.URL != "" {
-		n.Config.InitialClusterState = config.ClusterExisting
+		s.Config.InitialClusterState = config.ClusterExisting
 	}
 	return found, nil
 }
@@ -193,8 +193,8 @@ func (g *gathering) ownURL(v View) string {
 
 // localHost returns the address of this machine from which it reaches the machines of --join, or
 // "localhost" if it has no route to any of them.
-func (n Starter) localHost() string {
-	for _, u := range n.Config.Join {
+func (s Starter) localHost() string {
+	for _, u := range s.Config.Join {
 		if conn, err := net.Dial("udp", u.Host); err == nil { // this sends nothing
 			defer func() { _ = conn.Close() }()
 			return conn.LocalAddr().(*net.UDPAddr).IP.String()
@@ -416,11 +416,11 @@ func (g *gathering) explainBackup(founders []Founder) string {
 }
 
 // askMachines asks machines for their states. Each address is in one of the two results.
-func (n Starter) askMachines(
+func (s Starter) askMachines(
 	ctx context.Context, addresses []string,
 ) (answers map[string]Answer, failures map[string]error) {
 	answers, failures = map[string]Answer{}, map[string]error{}
-	client := n.Client.WithTimeout(newClusterTimeout)
+	client := s.Client.WithTimeout(newClusterTimeout)
 	var mu sync.Mutex
 	var asked sync.WaitGroup
 	for _, address := range addresses {
@@ -432,7 +432,7 @@ func (n Starter) askMachines(
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {
-				n.Logger.Debug("a machine of --join does not answer", zap.String("address", address), zap.Error(err))
+				s.Logger.Debug("a machine of --join does not answer", zap.String("address", address), zap.Error(err))
 				failures[address] = err
 				return
 			}

@@ -37,14 +37,14 @@ const (
 // findSelf asks the running cluster that this member joins for its members. It returns an intent in
 // which Self is this member as the cluster knows it, and all members. The cluster must have added
 // this member before. findSelf also checks that this program can join the cluster.
-func (n Starter) findSelf(ctx context.Context, flags config.InitialCluster) (intent, []membership.Member, error) {
-	running, err := n.findCluster(ctx, flags)
+func (s Starter) findSelf(ctx context.Context, flags config.InitialCluster) (intent, []membership.Member, error) {
+	running, err := s.findCluster(ctx, flags)
 	if err != nil {
 		return intent{}, nil, fmt.Errorf("cannot fetch cluster info from peer urls: %w", err)
 	}
 
-	if len(n.Config.Join) == 0 { // with --join, the list of members has come from the cluster itself
-		if flags.Self, err = n.matchMembers(ctx, flags, running); err != nil {
+	if len(s.Config.Join) == 0 { // with --join, the list of members has come from the cluster itself
+		if flags.Self, err = s.matchMembers(ctx, flags, running); err != nil {
 			return intent{}, nil, fmt.Errorf("error validating peerURLs %s: %w", running.formatMembers(), err)
 		}
 	}
@@ -53,10 +53,10 @@ func (n Starter) findSelf(ctx context.Context, flags config.InitialCluster) (int
 	if v, reason := t.decide(running); v == refuse {
 		return intent{}, nil, reason
 	}
-	if learners := running.learners(); learners > n.Config.MaxLearners {
-		return intent{}, nil, tooManyLearnersError(learners, n.Config.MaxLearners)
+	if learners := running.learners(); learners > s.Config.MaxLearners {
+		return intent{}, nil, tooManyLearnersError(learners, s.Config.MaxLearners)
 	}
-	if err := n.checkVersions(ctx, running.members, flags.Self.ID); err != nil {
+	if err := s.checkVersions(ctx, running.members, flags.Self.ID); err != nil {
 		return intent{}, nil, fmt.Errorf("incompatible with current running cluster: %w", err)
 	}
 	return t, running.members, nil
@@ -76,7 +76,7 @@ func otherURLs(c config.InitialCluster) (urls []string) {
 // findCluster asks the other members of --initial-cluster for their cluster until one of them
 // returns its members. A starting member cannot do so before it has applied its raft log, so
 // findCluster asks again for up to startingTimeout.
-func (n Starter) findCluster(ctx context.Context, flags config.InitialCluster) (runningCluster, error) {
+func (s Starter) findCluster(ctx context.Context, flags config.InitialCluster) (runningCluster, error) {
 	const noAnswer = "could not retrieve cluster information from the given URLs"
 	urls := otherURLs(flags)
 	if len(urls) == 0 {
@@ -85,7 +85,7 @@ func (n Starter) findCluster(ctx context.Context, flags config.InitialCluster) (
 	}
 
 	for until := time.Now().Add(startingTimeout); ; {
-		running, reasons, starting := n.askAny(ctx, urls)
+		running, reasons, starting := s.askAny(ctx, urls)
 		switch {
 		case len(running.members) > 0:
 			return running, nil
@@ -106,16 +106,16 @@ func (n Starter) findCluster(ctx context.Context, flags config.InitialCluster) (
 // askAny asks the members at the URLs one after the other, and returns the first response with a
 // list of members. If there is none, reasons has an error for each URL, and starting says whether
 // one of the members is starting and can probably answer soon.
-func (n Starter) askAny(ctx context.Context, urls []string) (running runningCluster, reasons []error, starting bool) {
+func (s Starter) askAny(ctx context.Context, urls []string) (running runningCluster, reasons []error, starting bool) {
 	for _, url := range urls {
-		running, err := n.askCluster(ctx, url, joinTimeout)
+		running, err := s.askCluster(ctx, url, joinTimeout)
 		switch {
 		case err == nil && len(running.members) > 0:
 			return running, nil, false
 		case err == nil: // older versions answer with an empty list while they start
 			err = fmt.Errorf("%w: %s knows no member yet", peers.ErrStarting, url)
 		case ctx.Err() == nil && !errors.Is(err, peers.ErrStarting):
-			n.Logger.Warn("failed to get cluster response", zap.String("address", url+"/members"), zap.Error(err))
+			s.Logger.Warn("failed to get cluster response", zap.String("address", url+"/members"), zap.Error(err))
 		}
 		starting = starting || errors.Is(err, peers.ErrStarting)
 		reasons = append(reasons, err)
@@ -129,7 +129,7 @@ func (n Starter) askAny(ctx context.Context, urls []string) (running runningClus
 //
 // --initial-cluster may lack a member that is being replaced. This lets a member start with the
 // flags of the one that it replaces.
-func (n Starter) matchMembers(
+func (s Starter) matchMembers(
 	ctx context.Context, flags config.InitialCluster, running runningCluster,
 ) (self membership.Member, err error) {
 	flags.Members = slices.DeleteFunc(slices.Clone(flags.Members), membership.Member.IsBeingReplaced)
@@ -148,7 +148,7 @@ func (n Starter) matchMembers(
 	match := func(ctx context.Context) {
 		unlisted = slices.DeleteFunc(unlisted, func(m membership.Member) bool {
 			at := slices.IndexFunc(listed, func(l membership.Member) (same bool) {
-				same, resolverErrs[m.ID] = netutil.URLStringsEqual(ctx, n.Logger, sortedURLs(m.PeerURLs), l.PeerURLs)
+				same, resolverErrs[m.ID] = netutil.URLStringsEqual(ctx, s.Logger, sortedURLs(m.PeerURLs), l.PeerURLs)
 				return same
 			})
 			if at < 0 {
@@ -193,7 +193,7 @@ func sortedURLs(urls []string) []string {
 // checkVersions returns an error if this program cannot join a cluster because of its version. It
 // asks all members except self. At least one of them must report a version of the cluster, and all
 // reported versions must be supported.
-func (n Starter) checkVersions(ctx context.Context, members []membership.Member, self uint64) error {
+func (s Starter) checkVersions(ctx context.Context, members []membership.Member, self uint64) error {
 	var reasons []error
 	known := false
 	for _, m := range members {
@@ -201,9 +201,9 @@ func (n Starter) checkVersions(ctx context.Context, members []membership.Member,
 			continue
 		}
 
-		server, cluster, err := n.Client.WithTimeout(newClusterTimeout).Versions(ctx, m.PeerURLs)
+		server, cluster, err := s.Client.WithTimeout(newClusterTimeout).Versions(ctx, m.PeerURLs)
 		if err != nil {
-			n.Logger.Warn("failed to get version of a member", zap.Stringer("remote-member-id", types.ID(m.ID)),
+			s.Logger.Warn("failed to get version of a member", zap.Stringer("remote-member-id", types.ID(m.ID)),
 				zap.Error(err))
 			reasons = append(reasons, fmt.Errorf("%s: %w", describeMember(m), err))
 			continue
@@ -260,8 +260,8 @@ type runningCluster struct {
 }
 
 // askCluster asks the member at a peer URL for its cluster.
-func (n Starter) askCluster(ctx context.Context, url string, timeout time.Duration) (runningCluster, error) {
-	c, err := n.Client.WithTimeout(timeout).Members(ctx, url)
+func (s Starter) askCluster(ctx context.Context, url string, timeout time.Duration) (runningCluster, error) {
+	c, err := s.Client.WithTimeout(timeout).Members(ctx, url)
 	// A member that knows of a member that has run has applied enough of its log.
 	listComplete := c.LogApplied || slices.ContainsFunc(c.Members, membership.Member.HasRun)
 	return runningCluster{
@@ -284,17 +284,17 @@ func describeMember(m membership.Member) string {
 }
 
 // formatMembers returns the IDs and peer URLs of the members for an error.
-func (f runningCluster) formatMembers() string {
-	texts := make([]string, 0, len(f.members))
-	for _, m := range f.members {
+func (c runningCluster) formatMembers() string {
+	texts := make([]string, 0, len(c.members))
+	for _, m := range c.members {
 		texts = append(texts, types.ID(m.ID).String()+"="+strings.Join(m.PeerURLs, ","))
 	}
 	return "[" + strings.Join(texts, " ") + "]"
 }
 
 // learners returns the number of learners.
-func (f runningCluster) learners() (n int) {
-	for _, m := range f.members {
+func (c runningCluster) learners() (n int) {
+	for _, m := range c.members {
 		if m.IsLearner {
 			n++
 		}
@@ -310,7 +310,7 @@ func tooManyLearnersError(learners, most int) error {
 
 // describeDifference returns a text for errors. It lists the members that only the running cluster
 // or only --initial-cluster has, and says how to correct the flag.
-func (f runningCluster) describeDifference(flags config.InitialCluster) string {
+func (c runningCluster) describeDifference(flags config.InitialCluster) string {
 	hasURLsOf := func(list []membership.Member, m membership.Member) bool {
 		return slices.ContainsFunc(list, func(o membership.Member) bool {
 			return slices.Equal(sortedURLs(o.PeerURLs), sortedURLs(m.PeerURLs))
@@ -318,13 +318,13 @@ func (f runningCluster) describeDifference(flags config.InitialCluster) string {
 	}
 
 	var parts []string
-	for _, m := range f.members {
+	for _, m := range c.members {
 		if !hasURLsOf(flags.Members, m) {
 			parts = append(parts, "--initial-cluster lacks "+describeMember(m))
 		}
 	}
 	for _, m := range flags.Members {
-		if !hasURLsOf(f.members, m) {
+		if !hasURLsOf(c.members, m) {
 			parts = append(parts, "the cluster lacks "+m.Name+"="+strings.Join(m.PeerURLs, ","))
 		}
 	}
@@ -337,8 +337,8 @@ func (f runningCluster) describeDifference(flags config.InitialCluster) string {
 }
 
 // member returns the member with an ID, and whether there is one.
-func (f runningCluster) member(id uint64) (membership.Member, bool) {
-	for _, m := range f.members {
+func (c runningCluster) member(id uint64) (membership.Member, bool) {
+	for _, m := range c.members {
 		if m.ID == id {
 			return m, true
 		}
@@ -350,24 +350,24 @@ func (f runningCluster) member(id uint64) (membership.Member, bool) {
 // id is the ID of the member. It returns an error if the cluster has more learners than
 // --max-learners allows. It only logs a warning if the peer URLs differ, because
 // --initial-advertise-peer-urls has no effect on a member that has a log.
-func (n Starter) CheckRestartFlags(id uint64, v *membership.View) error {
-	if learners := (runningCluster{members: v.Members()}).learners(); learners > n.Config.MaxLearners {
-		return tooManyLearnersError(learners, n.Config.MaxLearners)
+func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
+	if learners := (runningCluster{members: v.Members()}).learners(); learners > s.Config.MaxLearners {
+		return tooManyLearnersError(learners, s.Config.MaxLearners)
 	}
 
-	if founders := max(len(n.Config.Join), int(n.Config.Expect)); n.Config.Expect > 0 &&
-		2*founders < len(v.Members()) && n.Config.InitialClusterState == config.ClusterNew {
-		n.Logger.Warn("the cluster has outgrown --join: if these machines lose their disks while no other member " +
+	if founders := max(len(s.Config.Join), int(s.Config.Expect)); s.Config.Expect > 0 &&
+		2*founders < len(v.Members()) && s.Config.InitialClusterState == config.ClusterNew {
+		s.Logger.Warn("the cluster has outgrown --join: if these machines lose their disks while no other member " +
 			"reaches them, they found a second cluster; list all members in --join, and remove --expect")
 	}
 
 	self, known := v.Member(id)
-	advertised := sortedURLs(types.URLs(n.Config.AdvertisePeerURLs).StringSlice())
+	advertised := sortedURLs(types.URLs(s.Config.AdvertisePeerURLs).StringSlice())
 	if !known || slices.Equal(sortedURLs(self.PeerURLs), advertised) ||
 		slices.Equal(advertised, types.URLs(config.Default().AdvertisePeerURLs).StringSlice()) {
 		return nil
 	}
-	n.Logger.Warn(
+	s.Logger.Warn(
 		"other members know this one by other URLs than --initial-advertise-peer-urls, which applies only to a new member; "+
 			`change them with "member update", or give the --data-dir of this member`,
 		zap.Stringer("local-member-id", types.ID(self.ID)), zap.String("known-as", self.Name),

@@ -56,28 +56,28 @@ func startRegistry(t *testing.T, change ...func(*embed.Config)) *registry {
 	return &registry{t: t, Client: c, endpoints: m.Endpoints()}
 }
 
-func (s *registry) put(key, value string) {
-	s.t.Helper()
-	_, err := s.Put(testContext(s.t), key, value)
-	require.NoError(s.t, err)
+func (r *registry) put(key, value string) {
+	r.t.Helper()
+	_, err := r.Put(testContext(r.t), key, value)
+	require.NoError(r.t, err)
 }
 
-func (s *registry) size(token, size string) { s.put("/_etcd/registry/"+token+"/_config/size", size) }
+func (r *registry) size(token, size string) { r.put("/_etcd/registry/"+token+"/_config/size", size) }
 
 // registered returns the keys of members below a token.
-func (s *registry) registered(token string) (keys []string) {
-	s.t.Helper()
-	res, err := s.Get(testContext(s.t), "/_etcd/registry/"+token+"/members/", clientv3.WithPrefix())
-	require.NoError(s.t, err)
+func (r *registry) registered(token string) (keys []string) {
+	r.t.Helper()
+	res, err := r.Get(testContext(r.t), "/_etcd/registry/"+token+"/members/", clientv3.WithPrefix())
+	require.NoError(r.t, err)
 	for _, kv := range res.Kvs {
 		keys = append(keys, string(kv.Key))
 	}
 	return keys
 }
 
-func (s *registry) config(token string) start.Registry {
+func (r *registry) config(token string) start.Registry {
 	return start.Registry{Token: token, Client: clientv3.ConfigSpec{
-		Endpoints: s.endpoints, RequestTimeout: 5 * time.Second, DialTimeout: 2 * time.Second,
+		Endpoints: r.endpoints, RequestTimeout: 5 * time.Second, DialTimeout: 2 * time.Second,
 		KeepAliveTime: 10 * time.Second, KeepAliveTimeout: 6 * time.Second,
 		Secure: &clientv3.SecureConfig{InsecureTransport: true},
 	}}

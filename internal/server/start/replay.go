@@ -43,12 +43,12 @@ func loadMembership(
 
 // replayRange applies the membership changes in the entries with an index above after and at most
 // last.
-func (p *replayedMembership) replayRange(entries []*raftpb.Entry, after, last uint64) error {
+func (m *replayedMembership) replayRange(entries []*raftpb.Entry, after, last uint64) error {
 	for _, e := range entries {
 		if i := e.GetIndex(); i <= after || i > last || e.GetType() != raftpb.EntryConfChange {
 			continue
 		}
-		if err := p.replayChange(e); err != nil {
+		if err := m.replayChange(e); err != nil {
 			return err
 		}
 	}
@@ -64,21 +64,21 @@ func (p *replayedMembership) replayRange(entries []*raftpb.Entry, after, last ui
 // over entries that were appended while this member was the only voter, because such entries are
 // committed as soon as they are written. It also applies the membership changes of the kept entries
 // to p.
-func (p *replayedMembership) countKept(entries []*raftpb.Entry, applied uint64, commit *uint64) (n int, err error) {
+func (m *replayedMembership) countKept(entries []*raftpb.Entry, applied uint64, commit *uint64) (n int, err error) {
 	for n = 0; n < len(entries); n++ {
 		e := entries[n]
 		if e.GetIndex() > *commit {
 			switch {
-			case p.isSoleVoter() && e.GetIndex() == *commit+1:
+			case m.isSoleVoter() && e.GetIndex() == *commit+1:
 				*commit = e.GetIndex()
 			case e.GetType() == raftpb.EntryNormal: // kept
-			case e.GetType() != raftpb.EntryConfChange || p.removesSelf(e):
+			case e.GetType() != raftpb.EntryConfChange || m.removesSelf(e):
 				return n, nil
 			}
 		}
 
 		if e.GetIndex() > applied && e.GetType() == raftpb.EntryConfChange {
-			if err := p.replayChange(e); err != nil {
+			if err := m.replayChange(e); err != nil {
 				return 0, err
 			}
 		}
@@ -89,14 +89,14 @@ func (p *replayedMembership) countKept(entries []*raftpb.Entry, applied uint64, 
 // renumberEntries returns copies of the entries that countKept has not counted, with a new term and
 // with indexes after last. It leaves out removals of this member and entries without content. The
 // remaining entries close the gaps.
-func (p *replayedMembership) renumberEntries(
+func (m *replayedMembership) renumberEntries(
 	entries []*raftpb.Entry, last, term uint64,
 ) (renumbered []*raftpb.Entry, err error) {
 	for _, e := range entries {
 		switch {
 		case e.GetType() == raftpb.EntryNormal && len(e.GetData()) > 0:
-		case e.GetType() == raftpb.EntryConfChange && !p.removesSelf(e):
-			if err := p.replayChange(e); err != nil {
+		case e.GetType() == raftpb.EntryConfChange && !m.removesSelf(e):
+			if err := m.replayChange(e); err != nil {
 				return nil, err
 			}
 		default:
@@ -111,20 +111,20 @@ func (p *replayedMembership) renumberEntries(
 }
 
 // removesSelf reports whether a membership change removes this member.
-func (p *replayedMembership) removesSelf(e *raftpb.Entry) bool {
+func (m *replayedMembership) removesSelf(e *raftpb.Entry) bool {
 	cc := &raftpb.ConfChange{}
 	return proto.Unmarshal(e.GetData(), cc) == nil && cc.GetType() == raftpb.ConfChangeRemoveNode &&
-		cc.GetNodeId() == p.self
+		cc.GetNodeId() == m.self
 }
 
 // isSoleVoter reports whether this member is the only voter.
-func (p *replayedMembership) isSoleVoter() bool {
-	return slices.Equal(p.conf.GetVoters(), []uint64{p.self}) && len(p.conf.GetVotersOutgoing()) == 0
+func (m *replayedMembership) isSoleVoter() bool {
+	return slices.Equal(m.conf.GetVoters(), []uint64{m.self}) && len(m.conf.GetVotersOutgoing()) == 0
 }
 
 // replayChange applies the membership change of an entry to p. If the change is invalid, it has no
 // effect, as when the member applies the entry later.
-func (p *replayedMembership) replayChange(e *raftpb.Entry) error {
+func (m *replayedMembership) replayChange(e *raftpb.Entry) error {
 	cc := &raftpb.ConfChange{}
 	if err := proto.Unmarshal(e.GetData(), cc); err != nil {
 		return fmt.Errorf("entry %d is no membership change: %w", e.GetIndex(), err)
@@ -134,8 +134,8 @@ func (p *replayedMembership) replayChange(e *raftpb.Entry) error {
 		return fmt.Errorf("entry %d: %w", e.GetIndex(), err)
 	}
 
-	rejected := p.table.Apply(&p.scratch, change)
-	p.conf, err = confchange.NextConfState(p.conf, confchange.Change{ConfChange: cc, Rejected: rejected != nil})
+	rejected := m.table.Apply(&m.scratch, change)
+	m.conf, err = confchange.NextConfState(m.conf, confchange.Change{ConfChange: cc, Rejected: rejected != nil})
 	return err
 }
 

@@ -105,57 +105,57 @@ type Starter struct {
 // OpenLog opens the raft log. If there is none, it creates the log of a member that founds a
 // cluster or joins one, as the flags say. applied is the last entry in the engine; its index is 0
 // for a member without data.
-func (n Starter) OpenLog(ctx context.Context, applied state.Applied) (Result, error) {
-	if n.Disk.HasLog() {
-		return n.reopenLog(ctx, applied)
+func (s Starter) OpenLog(ctx context.Context, applied state.Applied) (Result, error) {
+	if s.Disk.HasLog() {
+		return s.reopenLog(ctx, applied)
 	}
 
 	if applied.Index != 0 {
 		return Result{}, fmt.Errorf(
 			"%w: the engine has applied index %d but there is no raft log in %s; give the --wal-dir that the member had; if it is lost: %s",
-			datadir.ErrMismatch, applied.Index, datadir.WALDir(n.Config.DataDir, n.Config.WALDir), files.ReplaceAdvice)
+			datadir.ErrMismatch, applied.Index, datadir.WALDir(s.Config.DataDir, s.Config.WALDir), files.ReplaceAdvice)
 	}
 
-	if c, err := ReadCandidate(n.Disk.FileSystem(), n.memberDir()); err != nil ||
-		c.Proposal != nil && len(n.Config.Join) == 0 {
+	if c, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir()); err != nil ||
+		c.Proposal != nil && len(s.Config.Join) == 0 {
 		return Result{}, cmp.Or(err, fmt.Errorf(
 			"this member has agreed to found a cluster with other machines; start it with --join again, or remove its "+
-				"data directory %s", n.Config.DataDir))
+				"data directory %s", s.Config.DataDir))
 	}
 
-	flags, err := n.initialCluster(ctx)
+	flags, err := s.initialCluster(ctx)
 	if err != nil {
 		return Result{}, err
 	}
-	if n.Config.InitialClusterState == config.ClusterExisting {
-		return n.joinCluster(ctx, flags)
+	if s.Config.InitialClusterState == config.ClusterExisting {
+		return s.joinCluster(ctx, flags)
 	}
-	return n.createCluster(ctx, flags)
+	return s.createCluster(ctx, flags)
 }
 
 // joinCluster creates the log of a member that joins an existing cluster. That cluster must have
 // added the member before.
-func (n Starter) joinCluster(ctx context.Context, flags config.InitialCluster) (Result, error) {
+func (s Starter) joinCluster(ctx context.Context, flags config.InitialCluster) (Result, error) {
 	if err := flags.CheckDuplicates(); err != nil {
 		return Result{}, err
 	}
 
-	t, members, err := n.findSelf(ctx, flags)
+	t, members, err := s.findSelf(ctx, flags)
 	if err != nil {
 		return Result{}, err
 	}
 
 	o := Result{InitialMembers: members}
-	err = n.createLog(&o, t)
+	err = s.createLog(&o, t)
 	return o, err
 }
 
 // createCluster creates the log of an initial member of a new cluster. It refuses if members of a
 // running cluster know this member.
-func (n Starter) createCluster(ctx context.Context, flags config.InitialCluster) (o Result, err error) {
+func (s Starter) createCluster(ctx context.Context, flags config.InitialCluster) (o Result, err error) {
 	// With DNS discovery or --join, the member has already found its own address in the list.
-	if n.Config.Discovery.SRVDomain == "" && len(n.Config.Join) == 0 {
-		err = flags.CheckAdvertised(ctx, n.Config, n.Logger)
+	if s.Config.Discovery.SRVDomain == "" && len(s.Config.Join) == 0 {
+		err = flags.CheckAdvertised(ctx, s.Config, s.Logger)
 	}
 	if err == nil {
 		err = flags.CheckDuplicates()
@@ -165,7 +165,7 @@ func (n Starter) createCluster(ctx context.Context, flags config.InitialCluster)
 	}
 
 	t := intent{InitialCluster: flags, id: membership.ClusterID(flags.Members), strangers: map[uint64]bool{}}
-	if err := n.checkNewCluster(ctx, t); err != nil {
+	if err := s.checkNewCluster(ctx, t); err != nil {
 		return Result{}, err
 	}
 
@@ -173,29 +173,29 @@ func (n Starter) createCluster(ctx context.Context, flags config.InitialCluster)
 	if o.Consensus.Bootstrap, err = bootstrapPeers(flags.Members); err != nil {
 		return Result{}, err
 	}
-	err = n.createLog(&o, t)
+	err = s.createLog(&o, t)
 	return o, err
 }
 
 // createLog creates the log of a member without data, and completes o. If the cluster has other
 // members, it first records on disk that the first run has begun. The member may be stopped before
 // the others have confirmed that it is new, and the next start must then ask them again.
-func (n Starter) createLog(o *Result, t intent) (err error) {
+func (s Starter) createLog(o *Result, t intent) (err error) {
 	o.Identity = Identity{Member: t.Self.ID, Cluster: t.id}
 	if len(o.InitialMembers) > 1 {
 		o.Consensus.ConfirmedPeers = &consensus.ConfirmedPeers{}
-		o.FirstRun = n.newFirstRun(t, o.InitialMembers, o.Consensus.ConfirmedPeers)
-		err = datadir.FirstRun{Members: o.InitialMembers}.Write(n.Disk.FileSystem(), n.memberDir())
+		o.FirstRun = s.newFirstRun(t, o.InitialMembers, o.Consensus.ConfirmedPeers)
+		err = datadir.FirstRun{Members: o.InitialMembers}.Write(s.Disk.FileSystem(), s.memberDir())
 	} else {
 		// An earlier start with other flags may have written the record.
-		err = datadir.RemoveFirstRun(n.Disk.FileSystem(), n.memberDir())
+		err = datadir.RemoveFirstRun(s.Disk.FileSystem(), s.memberDir())
 	}
 	if err != nil {
 		return err
 	}
 
 	o.Consensus.ID = o.Member
-	log, err := n.Disk.CreateLog(wal.Metadata{NodeID: o.Member, ClusterID: o.Cluster})
+	log, err := s.Disk.CreateLog(wal.Metadata{NodeID: o.Member, ClusterID: o.Cluster})
 	if err != nil {
 		// o.Consensus.Log must stay nil. An interface that holds a nil *wal.Log is not nil.
 		return err
@@ -207,8 +207,8 @@ func (n Starter) createLog(o *Result, t intent) (err error) {
 // reopenLog opens the existing log and returns the state from which consensus continues. The
 // --initial-* flags matter only in two cases: a crash has interrupted the creation of the log, or
 // the first run has not ended.
-func (n Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, error) {
-	log, restored, err := n.Disk.OpenLog(applied.Index)
+func (s Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, error) {
+	log, restored, err := s.Disk.OpenLog(applied.Index)
 	if err != nil {
 		return Result{}, err
 	}
@@ -223,8 +223,8 @@ func (n Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 		Applied:   applied.Index, ConfState: applied.ConfState,
 	}}
 
-	flags, err := n.initialClusterOnRestart(ctx, restored.HardState == nil)
-	if err == nil && n.Config.InitialClusterState == config.ClusterNew &&
+	flags, err := s.initialClusterOnRestart(ctx, restored.HardState == nil)
+	if err == nil && s.Config.InitialClusterState == config.ClusterNew &&
 		membership.ClusterID(flags.Members) == o.Cluster {
 		// Consensus uses Bootstrap only if a crash has torn the very first write of the log. The
 		// member then writes the initial members again.
@@ -233,7 +233,7 @@ func (n Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 	}
 
 	if err == nil {
-		err = n.resumeFirstRun(&o, flags)
+		err = s.resumeFirstRun(&o, flags)
 	}
 	if err != nil {
 		return Result{}, errors.Join(err, log.Close())
@@ -244,20 +244,20 @@ func (n Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 // resumeFirstRun begins the first run again if the member was stopped before its end, see FirstRun.
 // The flags may have changed since. So the IDs of the member and its cluster come from the log, and
 // the other members come from the record of the first run.
-func (n Starter) resumeFirstRun(o *Result, flags config.InitialCluster) error {
-	record, err := datadir.ReadFirstRun(n.Disk.FileSystem(), n.memberDir())
+func (s Starter) resumeFirstRun(o *Result, flags config.InitialCluster) error {
+	record, err := datadir.ReadFirstRun(s.Disk.FileSystem(), s.memberDir())
 	if err != nil || len(record.Members) == 0 { // without members there is no record
 		return err
 	}
 
 	flags.Self = membership.Member{
 		ID:       o.Member,
-		Name:     n.Config.Name,
-		PeerURLs: sortedURLs(types.URLs(n.Config.AdvertisePeerURLs).StringSlice()),
+		Name:     s.Config.Name,
+		PeerURLs: sortedURLs(types.URLs(s.Config.AdvertisePeerURLs).StringSlice()),
 	}
-	t := intent{InitialCluster: flags, id: o.Cluster, joins: n.Config.InitialClusterState == config.ClusterExisting}
+	t := intent{InitialCluster: flags, id: o.Cluster, joins: s.Config.InitialClusterState == config.ClusterExisting}
 	o.InitialMembers, o.Consensus.ConfirmedPeers = record.Members, &consensus.ConfirmedPeers{}
-	o.FirstRun = n.newFirstRun(t, record.Members, o.Consensus.ConfirmedPeers)
+	o.FirstRun = s.newFirstRun(t, record.Members, o.Consensus.ConfirmedPeers)
 	return nil
 }
 

@@ -351,11 +351,11 @@ func (t *Table) RoleGrantPermission(b *engine.Batch, name string, p *Permission)
 // byKey is sorted by sort.Sort as in etcd: other sort functions may order equal keys differently.
 type byKey []Permission
 
-func (p byKey) Len() int { return len(p) }
+func (k byKey) Len() int { return len(k) }
 
-func (p byKey) Less(i, j int) bool { return bytes.Compare(p[i].Key, p[j].Key) < 0 }
+func (k byKey) Less(i, j int) bool { return bytes.Compare(k[i].Key, k[j].Key) < 0 }
 
-func (p byKey) Swap(i, j int) { p[i], p[j] = p[j], p[i] }
+func (k byKey) Swap(i, j int) { k[i], k[j] = k[j], k[i] }
 
 // RoleRevokePermission revokes the permissions with exactly this key and end from a role.
 //

@@ -48,9 +48,9 @@ func dump(v *View) string {
 	return b.String()
 }
 
-func (all spans) String() string {
+func (ss spans) String() string {
 	var b strings.Builder
-	for _, s := range all {
+	for _, s := range ss {
 		if s.open {
 			fmt.Fprintf(&b, "[%q ...)", s.lo)
 		} else {

@@ -381,12 +381,12 @@ func merge(all []span) spans {
 // covers reports whether every key of a request's range is in the set. A range that is empty or
 // ends before its key is treated as its first key; see intervalTrees for the further check of such
 // a range.
-func (all spans) covers(key, end []byte) bool {
+func (ss spans) covers(key, end []byte) bool {
 	// Only the last span that begins at or before key can contain it.
-	lo, hi := 0, len(all)
+	lo, hi := 0, len(ss)
 	for lo < hi {
 		mid := int(uint(lo+hi) >> 1)
-		if bytes.Compare(all[mid].lo, key) <= 0 {
+		if bytes.Compare(ss[mid].lo, key) <= 0 {
 			lo = mid + 1
 		} else {
 			hi = mid
@@ -395,7 +395,7 @@ func (all spans) covers(key, end []byte) bool {
 	if lo == 0 {
 		return false
 	}
-	s := &all[lo-1]
+	s := &ss[lo-1]
 	switch {
 	case s.open:
 		return true
@@ -424,9 +424,9 @@ func isInverted(key, end []byte) bool {
 
 // buildTrees adds the permissions to the trees in the same order as etcd, so that the trees have
 // the same shape.
-func (s *intervalTrees) buildTrees() {
-	s.read, s.write = adt.NewIntervalTree(), adt.NewIntervalTree()
-	for _, r := range s.roles {
+func (t *intervalTrees) buildTrees() {
+	t.read, t.write = adt.NewIntervalTree(), adt.NewIntervalTree()
+	for _, r := range t.roles {
 		for _, p := range r.permissions {
 			end := p.End
 			if request.IsOpenEnd(end) {
@@ -437,19 +437,19 @@ func (s *intervalTrees) buildTrees() {
 				i = adt.NewBytesAffinePoint(p.Key)
 			}
 			if p.Access == Read || p.Access == ReadWrite {
-				s.read.Insert(i, nil)
+				t.read.Insert(i, nil)
 			}
 			if p.Access == Write || p.Access == ReadWrite {
-				s.write.Insert(i, nil)
+				t.write.Insert(i, nil)
 			}
 		}
 	}
 }
 
 // allows reports whether etcd would allow the access to an inverted range.
-func (s *intervalTrees) allows(key, end []byte, access Access) bool {
-	s.once.Do(s.buildTrees)
+func (t *intervalTrees) allows(key, end []byte, access Access) bool {
+	t.once.Do(t.buildTrees)
 	// cloned only here, so that CheckAccess does not allocate for other ranges
 	i := adt.NewBytesAffineInterval(bytes.Clone(key), bytes.Clone(end))
-	return (access == Write || s.read.Contains(i)) && (access == Read || s.write.Contains(i))
+	return (access == Write || t.read.Contains(i)) && (access == Read || t.write.Contains(i))
 }

@@ -62,47 +62,47 @@ type streamLease struct {
 
 // Add queues a keep-alive. It returns true if the queue is full. The caller should then call Take
 // until it has returned a lease, before it adds more.
-func (q *KeepAlives) Add(id int64, now time.Time) (full bool) {
-	l := q.leaseEntry(id, now)
+func (a *KeepAlives) Add(id int64, now time.Time) (full bool) {
+	l := a.leaseEntry(id, now)
 	if l.queued++; l.queued == 1 {
 		l.retryAt = time.Time{}
-		q.insert(l, now.Add(max(l.expires.Sub(now), 0)/2))
+		a.insert(l, now.Add(max(l.expires.Sub(now), 0)/2))
 	}
 
 	// A repeated keep-alive takes no memory, so it does not make the queue full, even if many
 	// leases wait. The next keep-alive on the stream may be for a lease that is about to expire.
-	q.full = l.queued == 1 && len(q.waiting) >= maxWaitingKeepAlives || l.queued >= maxWaitingKeepAlives
-	return q.full
+	a.full = l.queued == 1 && len(a.waiting) >= maxWaitingKeepAlives || l.queued >= maxWaitingKeepAlives
+	return a.full
 }
 
 // insert adds a lease to the waiting ones.
-func (q *KeepAlives) insert(l *streamLease, due time.Time) {
+func (a *KeepAlives) insert(l *streamLease, due time.Time) {
 	l.due = due
-	at := sort.Search(len(q.waiting), func(i int) bool { return q.waiting[i].due.After(due) })
-	q.waiting = slices.Insert(q.waiting, at, l)
+	at := sort.Search(len(a.waiting), func(i int) bool { return a.waiting[i].due.After(due) })
+	a.waiting = slices.Insert(a.waiting, at, l)
 }
 
 // leaseEntry returns the entry of a lease, and creates it if there is none. It removes expired
 // leases before the map becomes too large.
-func (q *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
-	if l := q.leases[id]; l != nil {
+func (a *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
+	if l := a.leases[id]; l != nil {
 		return l
 	}
 
-	if q.leases == nil {
-		q.leases = map[int64]*streamLease{}
+	if a.leases == nil {
+		a.leases = map[int64]*streamLease{}
 	}
-	if len(q.leases) >= max(q.sweepAt, maxWaitingKeepAlives) {
-		for id, l := range q.leases {
+	if len(a.leases) >= max(a.sweepAt, maxWaitingKeepAlives) {
+		for id, l := range a.leases {
 			if l.queued == 0 && l.expires.Before(now) {
-				delete(q.leases, id)
+				delete(a.leases, id)
 			}
 		}
-		q.sweepAt = 2 * len(q.leases)
+		a.sweepAt = 2 * len(a.leases)
 	}
 
 	l := &streamLease{id: id}
-	q.leases[id] = l
+	a.leases[id] = l
 	return l
 }
 
@@ -115,13 +115,13 @@ func (q *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
 // keep-alive is allowed. If the queue is full, Take returns one lease without regard to the rate,
 // so that the caller can read the next keep-alive of the stream. It may be for a lease that is
 // about to expire.
-func (q *KeepAlives) Take(now time.Time, delay func() time.Duration) (due []KeepAlive, wait time.Duration) {
+func (a *KeepAlives) Take(now time.Time, delay func() time.Duration) (due []KeepAlive, wait time.Duration) {
 	wait = NothingWaits
 	rateDelay := time.Duration(0)
-	kept := q.waiting[:0]
-	for _, l := range q.waiting {
+	kept := a.waiting[:0]
+	for _, l := range a.waiting {
 		left := l.retryAt.Sub(now) // the time for which this lease has to wait
-		if left <= 0 && !q.full {
+		if left <= 0 && !a.full {
 			if left = l.due.Sub(now); left > 0 {
 				if rateDelay == 0 { // otherwise the rate is exhausted, and the other leases have to wait as well
 					rateDelay = delay()
@@ -139,20 +139,20 @@ func (q *KeepAlives) Take(now time.Time, delay func() time.Duration) (due []Keep
 		}
 
 		due = append(due, KeepAlive{ID: l.id, Requests: l.queued})
-		l.queued, q.full = 0, false
+		l.queued, a.full = 0, false
 	}
 
-	clear(q.waiting[len(kept):])
-	q.waiting = kept
+	clear(a.waiting[len(kept):])
+	a.waiting = kept
 	return due, wait
 }
 
 // Retry queues the keep-alives of a lease that could not be renewed yet. Take does not return the
 // lease before the time at.
-func (q *KeepAlives) Retry(k KeepAlive, at, now time.Time) {
-	l := q.leaseEntry(k.ID, now)
+func (a *KeepAlives) Retry(k KeepAlive, at, now time.Time) {
+	l := a.leaseEntry(k.ID, now)
 	if l.queued == 0 {
-		q.insert(l, at)
+		a.insert(l, at)
 	}
 	l.queued += k.Requests
 	l.retryAt = at
@@ -161,12 +161,12 @@ func (q *KeepAlives) Retry(k KeepAlive, at, now time.Time) {
 // Renewed records that a lease was renewed for ttl. If the lease does not exist, ttl is 0. limited
 // says that the client's rate of requests is limited. Keep-alives wait for the rate only in that
 // case, so only then does the queue need the expiry of the lease.
-func (q *KeepAlives) Renewed(id int64, ttl time.Duration, now time.Time, limited bool) {
-	l := q.leaseEntry(id, now)
+func (a *KeepAlives) Renewed(id int64, ttl time.Duration, now time.Time, limited bool) {
+	l := a.leaseEntry(id, now)
 	l.expires = time.Time{} // unknown
 	if limited {
 		l.expires = now.Add(ttl)
-	} else if l.queued == 0 && len(q.leases) > keptLeases {
-		delete(q.leases, id)
+	} else if l.queued == 0 && len(a.leases) > keptLeases {
+		delete(a.leases, id)
 	}
 }

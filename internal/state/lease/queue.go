@@ -62,29 +62,29 @@ type itemArena struct {
 // chunkItems is how many items are allocated together: 64 KiB.
 const chunkItems = 1024
 
-func (s *itemArena) itemAt(p itemIndex) *item { return &s.chunks[p/chunkItems][p%chunkItems] }
+func (a *itemArena) itemAt(p itemIndex) *item { return &a.chunks[p/chunkItems][p%chunkItems] }
 
 // add stores an item and returns its index. It uses the place of a removed item if there is one.
-func (s *itemArena) add(it item) itemIndex {
+func (a *itemArena) add(it item) itemIndex {
 	var p itemIndex
-	if last := len(s.free) - 1; last >= 0 {
-		p, s.free = s.free[last], s.free[:last]
+	if last := len(a.free) - 1; last >= 0 {
+		p, a.free = a.free[last], a.free[:last]
 	} else {
-		p = s.next
-		s.next++
-		if int(p/chunkItems) == len(s.chunks) {
-			s.chunks = append(s.chunks, new([chunkItems]item))
+		p = a.next
+		a.next++
+		if int(p/chunkItems) == len(a.chunks) {
+			a.chunks = append(a.chunks, new([chunkItems]item))
 		}
 	}
 
-	*s.itemAt(p) = it
+	*a.itemAt(p) = it
 	return p
 }
 
 // remove removes an item that is in no queue.
-func (s *itemArena) remove(p itemIndex) {
-	*s.itemAt(p) = item{}
-	s.free = append(s.free, p)
+func (a *itemArena) remove(p itemIndex) {
+	*a.itemAt(p) = item{}
+	a.free = append(a.free, p)
 }
 
 // queue is a binary heap of items, ordered by the time at which they are due in this queue, then by

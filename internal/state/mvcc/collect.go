@@ -75,79 +75,79 @@ func newRangeCollector(o *RangeOptions) rangeCollector {
 	}
 }
 
-func (g *rangeCollector) full() bool { return g.maxKeys > 0 && int64(len(g.list)) >= g.maxKeys }
+func (c *rangeCollector) full() bool { return c.maxKeys > 0 && int64(len(c.list)) >= c.maxKeys }
 
 // grow makes room for more keys.
-func (g *rangeCollector) grow(more int) error {
-	if err := g.o.reserve(int64(more)*keyOverhead, 0); err != nil {
+func (c *rangeCollector) grow(more int) error {
+	if err := c.o.reserve(int64(more)*keyOverhead, 0); err != nil {
 		return err
 	}
-	g.list = append(make([]foundKey, 0, len(g.list)+more), g.list...)
+	c.list = append(make([]foundKey, 0, len(c.list)+more), c.list...)
 	return nil
 }
 
 // add adds a key to the list, and counts the memory that the range will need for it. It reserves
 // this memory once for keysPerReserve keys.
-func (g *rangeCollector) add(f foundKey) error {
-	if len(g.list) == cap(g.list) {
-		if err := g.grow(max(16, len(g.list))); err != nil {
+func (c *rangeCollector) add(f foundKey) error {
+	if len(c.list) == cap(c.list) {
+		if err := c.grow(max(16, len(c.list))); err != nil {
 			return err
 		}
 	}
-	g.list = append(g.list, f)
+	c.list = append(c.list, f)
 
-	if g.o.Reserve == nil {
+	if c.o.Reserve == nil {
 		return nil
 	}
-	if g.o.sortsValues() {
-		g.memory += f.v.size() + keyOverhead // reader.sort loads all values into a map
+	if c.o.sortsValues() {
+		c.memory += f.v.size() + keyOverhead // reader.sort loads all values into a map
 	}
-	if g.returnsAll && (g.o.Limit <= 0 || int64(len(g.list)) <= g.o.Limit) {
-		g.countReturned(g.o.responseSize(&f))
+	if c.returnsAll && (c.o.Limit <= 0 || int64(len(c.list)) <= c.o.Limit) {
+		c.countReturned(c.o.responseSize(&f))
 	}
-	if len(g.list)%keysPerReserve == 0 {
-		return g.reserve()
+	if len(c.list)%keysPerReserve == 0 {
+		return c.reserve()
 	}
 	return nil
 }
 
 // countReturned counts the size of a key-value that will be returned.
-func (g *rangeCollector) countReturned(size int64) {
-	g.returned += size
-	if !g.o.sortsValues() { // otherwise add has counted this memory
-		g.memory += size
+func (c *rangeCollector) countReturned(size int64) {
+	c.returned += size
+	if !c.o.sortsValues() { // otherwise add has counted this memory
+		c.memory += size
 	}
 }
 
 // reserve reserves the memory that was counted.
-func (g *rangeCollector) reserve() error {
-	memory, returned := g.memory, g.returned
-	g.memory, g.returned = 0, 0
+func (c *rangeCollector) reserve() error {
+	memory, returned := c.memory, c.returned
+	c.memory, c.returned = 0, 0
 	if memory == 0 && returned == 0 {
 		return nil
 	}
-	return g.o.reserve(memory, returned)
+	return c.o.reserve(memory, returned)
 }
 
 // truncateList cuts the sorted keys so that their key-values do not exceed o.MaxBytes, and reserves
 // memory for the response.
-func (g *rangeCollector) truncateList(list []foundKey) ([]foundKey, error) {
-	if g.returnsAll {
+func (c *rangeCollector) truncateList(list []foundKey) ([]foundKey, error) {
+	if c.returnsAll {
 		return list, nil // add has reserved the memory
 	}
 
 	bytes := int64(0)
 	for i := range list {
-		size := g.o.responseSize(&list[i])
-		if g.o.MaxBytes > 0 && i > 0 && bytes+size > g.o.MaxBytes {
+		size := c.o.responseSize(&list[i])
+		if c.o.MaxBytes > 0 && i > 0 && bytes+size > c.o.MaxBytes {
 			list = list[:i]
 			break
 		}
 		bytes += size
 	}
 
-	g.countReturned(bytes)
-	return list, g.reserve()
+	c.countReturned(bytes)
+	return list, c.reserve()
 }
 
 // byTarget sorts the result of a range. sort.Sort decides the order of equal elements. etcd sorts
@@ -157,11 +157,11 @@ type byTarget struct {
 	less func(a, b *foundKey) bool
 }
 
-func (s byTarget) Len() int { return len(s.list) }
+func (t byTarget) Len() int { return len(t.list) }
 
-func (s byTarget) Swap(i, j int) { s.list[i], s.list[j] = s.list[j], s.list[i] }
+func (t byTarget) Swap(i, j int) { t.list[i], t.list[j] = t.list[j], t.list[i] }
 
-func (s byTarget) Less(i, j int) bool { return s.less(&s.list[i], &s.list[j]) }
+func (t byTarget) Less(i, j int) bool { return t.less(&t.list[i], &t.list[j]) }
 
 // sort sorts list by the requested target and order. If a target other than the key has no order,
 // it sorts in ascending order.

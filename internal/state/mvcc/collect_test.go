@@ -32,9 +32,9 @@ type recordingReserver struct {
 
 var errRefused = errors.New("refused")
 
-func (a *recordingReserver) Reserve(memory, returned int64) error {
-	a.memory, a.returned, a.times = a.memory+memory, a.returned+returned, a.times+1
-	if a.limit > 0 && a.memory > a.limit {
+func (r *recordingReserver) Reserve(memory, returned int64) error {
+	r.memory, r.returned, r.times = r.memory+memory, r.returned+returned, r.times+1
+	if r.limit > 0 && r.memory > r.limit {
 		return errRefused
 	}
 	return nil

@@ -138,22 +138,22 @@ func (m *model) compactionSum(c Compaction) uint32 {
 }
 
 // write is a turn of one transaction that compacts nothing.
-func (w *modelTest) write() {
-	w.commit(func() {
-		txn, used := w.store.BeginTxn(), map[string]bool{}
-		for range 1 + w.rng.IntN(3) {
-			w.change(txn, used)
+func (m *modelTest) write() {
+	m.commit(func() {
+		txn, used := m.store.BeginTxn(), map[string]bool{}
+		for range 1 + m.rng.IntN(3) {
+			m.change(txn, used)
 		}
-		w.model.current = txn.End()
+		m.model.current = txn.End()
 	})
 }
 
-func (w *modelTest) commit(change func()) {
+func (m *modelTest) commit(change func()) {
 	batch := &engine.Batch{}
-	w.store.BeginTurn(batch, 0)
+	m.store.BeginTurn(batch, 0)
 	change()
-	require.NoError(w.t, w.eng.Commit(batch))
-	w.views = []*View{w.store.Publish()}
+	require.NoError(m.t, m.eng.Commit(batch))
+	m.views = []*View{m.store.Publish()}
 }
 
 // TestCompactionHash takes the checksums of compactions in steps of random sizes, with steps of the

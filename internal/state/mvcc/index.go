@@ -104,14 +104,14 @@ type historyFingerprint struct {
 }
 
 // appendTo appends the fingerprint as the check fields of the footer.
-func (c historyFingerprint) appendTo(b []byte) []byte {
-	b = binary.AppendUvarint(b, uint64(c.rev.Main))
-	b = binary.AppendUvarint(b, uint64(c.rev.Sub))
+func (f historyFingerprint) appendTo(b []byte) []byte {
+	b = binary.AppendUvarint(b, uint64(f.rev.Main))
+	b = binary.AppendUvarint(b, uint64(f.rev.Sub))
 	mark := byte(0)
-	if c.tombstone {
+	if f.tombstone {
 		mark = 1
 	}
-	return binary.BigEndian.AppendUint32(append(b, mark), c.sum)
+	return binary.BigEndian.AppendUint32(append(b, mark), f.sum)
 }
 
 // engineFingerprint returns the fingerprint of the engine's history up to the revision main. An
@@ -149,7 +149,7 @@ type indexWriter struct {
 
 // add adds a key with its versions up to revision main to the current block. It writes the block
 // when it is large enough.
-func (x *indexWriter) add(it *item, main int64) {
+func (w *indexWriter) add(it *item, main int64) {
 	// The applier may have added versions after main, because it shares the item with the view.
 	versions := 0
 	for v := range it.versions {
@@ -162,11 +162,11 @@ func (x *indexWriter) add(it *item, main int64) {
 	}
 
 	key := it.key()
-	shared := commonPrefixLen(x.lastKey, key)
-	if len(x.block) == 0 {
+	shared := commonPrefixLen(w.lastKey, key)
+	if len(w.block) == 0 {
 		shared = 0 // each block can be decoded on its own
 	}
-	b := binary.AppendUvarint(x.block, uint64(shared))
+	b := binary.AppendUvarint(w.block, uint64(shared))
 	b = binary.AppendUvarint(b, uint64(len(key)-shared))
 	b = append(b, key[shared:]...)
 
@@ -194,26 +194,26 @@ func (x *indexWriter) add(it *item, main int64) {
 		b = v.summary().appendTo(b)
 	}
 
-	x.block = b
-	if x.lastKey = append(x.lastKey[:0], key...); len(x.block) >= indexBlockBytes {
-		x.flush()
+	w.block = b
+	if w.lastKey = append(w.lastKey[:0], key...); len(w.block) >= indexBlockBytes {
+		w.flush()
 	}
 }
 
 // flush writes the current block with its checksum, and begins the next one.
-func (x *indexWriter) flush() {
-	if len(x.block) == 0 {
+func (w *indexWriter) flush() {
+	if len(w.block) == 0 {
 		return
 	}
-	x.block = binary.BigEndian.AppendUint32(x.block, crc32.Checksum(x.block, castagnoli))
-	x.blockLengths = append(x.blockLengths, len(x.block))
-	x.write(x.block)
-	x.block = x.block[:0]
+	w.block = binary.BigEndian.AppendUint32(w.block, crc32.Checksum(w.block, castagnoli))
+	w.blockLengths = append(w.blockLengths, len(w.block))
+	w.write(w.block)
+	w.block = w.block[:0]
 }
 
-func (x *indexWriter) write(b []byte) {
-	if x.err == nil {
-		_, x.err = x.w.Write(b)
+func (w *indexWriter) write(b []byte) {
+	if w.err == nil {
+		_, w.err = w.w.Write(b)
 	}
 }
 

@@ -85,186 +85,186 @@ func newWorld(t *testing.T, seed uint64) *modelTest {
 	return w
 }
 
-func (w *modelTest) load() {
+func (m *modelTest) load() {
 	var err error
 	few := []int{1, 2, 5, 30}
-	o := LoadOptions{Parts: w.rng.IntN(6), Run: runParallel}
-	o.MaxValueBytes = int64(few[w.rng.IntN(4)]-1) * 200
-	if w.index != nil && w.rng.IntN(4) > 0 {
-		o.IndexFile = io.NewSectionReader(bytes.NewReader(w.index), 0, int64(len(w.index)))
-		w.indexed++
+	o := LoadOptions{Parts: m.rng.IntN(6), Run: runParallel}
+	o.MaxValueBytes = int64(few[m.rng.IntN(4)]-1) * 200
+	if m.index != nil && m.rng.IntN(4) > 0 {
+		o.IndexFile = io.NewSectionReader(bytes.NewReader(m.index), 0, int64(len(m.index)))
+		m.indexed++
 		o.IndexRefused = func(err error) {
-			require.ErrorContains(w.t, err, "compaction")
-			w.indexed--
-			w.refused++
+			require.ErrorContains(m.t, err, "compaction")
+			m.indexed--
+			m.refused++
 		}
 	}
-	w.store, err = Load(w.eng, o)
-	require.NoError(w.t, err)
-	w.checkResident()
-	checkInvariants(w.t, w.store.tree.root, nil, nil, w.store.tree.gen)
-	require.EqualValues(w.t, w.store.tree.root.live, w.store.keys)
-	w.views, w.cooledTo = nil, nil
-	w.store.retained.limits = rootLimits{
-		changesPerRoot: few[w.rng.IntN(4)], maxRoots: 1 + 5*few[w.rng.IntN(4)], maxChanges: 1 + 5*few[w.rng.IntN(4)],
-		maxBytes: 1 << (10 + w.rng.IntN(12)),
+	m.store, err = Load(m.eng, o)
+	require.NoError(m.t, err)
+	m.checkResident()
+	checkInvariants(m.t, m.store.tree.root, nil, nil, m.store.tree.gen)
+	require.EqualValues(m.t, m.store.tree.root.live, m.store.keys)
+	m.views, m.cooledTo = nil, nil
+	m.store.retained.limits = rootLimits{
+		changesPerRoot: few[m.rng.IntN(4)], maxRoots: 1 + 5*few[m.rng.IntN(4)], maxChanges: 1 + 5*few[m.rng.IntN(4)],
+		maxBytes: 1 << (10 + m.rng.IntN(12)),
 	}
 }
 
-func (w *modelTest) key() []byte {
-	if w.soon != nil {
-		return w.soon
+func (m *modelTest) key() []byte {
+	if m.soon != nil {
+		return m.soon
 	}
-	return []byte(fmt.Sprintf("%c%03d", 'a'+rune(w.rng.IntN(3)), w.rng.IntN(120)))
+	return []byte(fmt.Sprintf("%c%03d", 'a'+rune(m.rng.IntN(3)), m.rng.IntN(120)))
 }
 
-func (w *modelTest) end() []byte {
-	switch w.rng.IntN(4) {
+func (m *modelTest) end() []byte {
+	switch m.rng.IntN(4) {
 	case 0:
 		return nil
 	case 1:
 		return []byte{0}
 	default:
-		return w.key()
+		return m.key()
 	}
 }
 
 // turn runs some transactions, commits and publishes. Removal has turns of its own.
-func (w *modelTest) turn() {
+func (m *modelTest) turn() {
 	batch := &engine.Batch{}
-	w.store.BeginTurn(batch, 0)
-	if _, due := w.store.RemovalDue(); due && len(w.views) == 0 {
-		w.store.RemoveCompacted(1+w.rng.IntN(200), true)
-		require.NoError(w.t, w.eng.Commit(batch))
-		w.store.Publish()
+	m.store.BeginTurn(batch, 0)
+	if _, due := m.store.RemovalDue(); due && len(m.views) == 0 {
+		m.store.RemoveCompacted(1+m.rng.IntN(200), true)
+		require.NoError(m.t, m.eng.Commit(batch))
+		m.store.Publish()
 		batch.Reset()
-		w.store.BeginTurn(batch, 0)
+		m.store.BeginTurn(batch, 0)
 	}
-	transactions := 1 + w.rng.IntN(4)
-	expected := make([][]byte, w.rng.IntN(1+transactions))
+	transactions := 1 + m.rng.IntN(4)
+	expected := make([][]byte, m.rng.IntN(1+transactions))
 	for i := range expected { // rightly or not
-		expected[i] = w.key()
+		expected[i] = m.key()
 	}
-	w.store.Prefetch(expected)
+	m.store.Prefetch(expected)
 	for i := range transactions {
-		if i < len(expected) && w.rng.IntN(4) > 0 {
-			w.soon = expected[i]
+		if i < len(expected) && m.rng.IntN(4) > 0 {
+			m.soon = expected[i]
 		}
-		txn := w.store.BeginTxn()
+		txn := m.store.BeginTxn()
 		used := map[string]bool{}
-		for range w.rng.IntN(4) {
-			w.change(txn, used)
+		for range m.rng.IntN(4) {
+			m.change(txn, used)
 		}
-		w.model.current = txn.End()
-		w.store.AdvancePrefetch()
-		w.soon = nil
-		w.checkWorking()
+		m.model.current = txn.End()
+		m.store.AdvancePrefetch()
+		m.soon = nil
+		m.checkWorking()
 	}
-	if w.rng.IntN(12) == 0 {
-		w.compact()
+	if m.rng.IntN(12) == 0 {
+		m.compact()
 	}
-	require.NoError(w.t, w.eng.Commit(batch))
-	w.publish()
+	require.NoError(m.t, m.eng.Commit(batch))
+	m.publish()
 }
 
-func (w *modelTest) publish() {
-	if w.now = w.now.Add(time.Duration(w.rng.IntN(2000)) * time.Millisecond); w.rng.IntN(5) == 0 {
-		w.store.DropOldRoots(w.now)
+func (m *modelTest) publish() {
+	if m.now = m.now.Add(time.Duration(m.rng.IntN(2000)) * time.Millisecond); m.rng.IntN(5) == 0 {
+		m.store.DropOldRoots(m.now)
 	}
-	v := w.store.Publish()
-	w.views = append(w.views, v)
-	if w.rng.IntN(3) == 0 {
+	v := m.store.Publish()
+	m.views = append(m.views, v)
+	if m.rng.IntN(3) == 0 {
 		var n int64
-		w.cooledTo, n = v.EvictUnread(w.cooledTo, w.rng.IntN(100))
-		w.cooled += n
+		m.cooledTo, n = v.EvictUnread(m.cooledTo, m.rng.IntN(100))
+		m.cooled += n
 	}
-	if w.rng.IntN(4) == 0 {
-		w.writeIndex(v)
+	if m.rng.IntN(4) == 0 {
+		m.writeIndex(v)
 	}
-	if w.rng.IntN(8) == 0 {
-		w.store.retained.check(w.t, w.store.tree.root)
-		w.checkResident()
+	if m.rng.IntN(8) == 0 {
+		m.store.retained.check(m.t, m.store.tree.root)
+		m.checkResident()
 	}
 }
 
-func (w *modelTest) writeIndex(v *View) {
+func (m *modelTest) writeIndex(v *View) {
 	var b bytes.Buffer
 	err := v.WriteIndex(&b)
 	if v.FinishedCompaction() != v.CompactedRevision() {
-		require.ErrorIs(w.t, err, ErrCompacting)
+		require.ErrorIs(m.t, err, ErrCompacting)
 		return
 	}
-	require.NoError(w.t, err)
-	w.index = b.Bytes()
+	require.NoError(m.t, err)
+	m.index = b.Bytes()
 }
 
 // checkResident counts the bytes in memory, and checks that they are not more than may be.
-func (w *modelTest) checkResident() {
+func (m *modelTest) checkResident() {
 	n := int64(0)
-	w.store.tree.root.ascend(span{open: true}, false, func(it *item) bool {
+	m.store.tree.root.ascend(span{open: true}, false, func(it *item) bool {
 		for v := range it.versions {
 			if kv, ok := v.residentKV(); ok {
 				n += int64(len(kv))
-				require.Equal(w.t, it.head.Load(), v, "the value of an older version is in memory")
+				require.Equal(m.t, it.head.Load(), v, "the value of an older version is in memory")
 			}
 		}
 		return true
 	})
-	require.Equal(w.t, n, w.store.values.bytes.Load())
-	if most := w.store.values.maxBytes; most > 0 {
-		require.LessOrEqual(w.t, n, most)
+	require.Equal(m.t, n, m.store.values.bytes.Load())
+	if most := m.store.values.maxBytes; most > 0 {
+		require.LessOrEqual(m.t, n, most)
 	}
 }
 
-func (w *modelTest) change(txn *Txn, used map[string]bool) {
-	key := w.key()
-	if w.rng.IntN(3) > 0 {
+func (m *modelTest) change(txn *Txn, used map[string]bool) {
+	key := m.key()
+	if m.rng.IntN(3) > 0 {
 		if used[string(key)] {
 			return
 		}
 		used[string(key)] = true
-		value := []byte(fmt.Sprint(w.rng.Uint32()))
-		w.model.put(txn.rev, key, value, int64(w.rng.IntN(3)))
-		last := w.model.changes[len(w.model.changes)-1].kv
+		value := []byte(fmt.Sprint(m.rng.Uint32()))
+		m.model.put(txn.rev, key, value, int64(m.rng.IntN(3)))
+		last := m.model.changes[len(m.model.changes)-1].kv
 		_, err := txn.Put(key, value, last.LeaseID)
-		require.NoError(w.t, err)
+		require.NoError(m.t, err)
 		return
 	}
-	end := w.end()
-	if len(end) == 1 && w.rng.IntN(10) > 0 {
+	end := m.end()
+	if len(end) == 1 && m.rng.IntN(10) > 0 {
 		end = nil
 	}
-	want := w.model.at(newSpan(key, end), txn.rev.Main)
+	want := m.model.at(newSpan(key, end), txn.rev.Main)
 	rev := txn.rev
 	got, err := deleteRange(txn, key, end)
-	require.NoError(w.t, err)
-	require.Len(w.t, got, len(want))
+	require.NoError(m.t, err)
+	require.Len(m.t, got, len(want))
 	for i, kv := range want {
 		stored, err := got[i].KV()
-		require.NoError(w.t, err)
-		require.Equal(w.t, kv.Encode(), stored)
-		w.model.changes = append(w.model.changes, modelChange{rev: rev, kv: KeyValue{Key: kv.Key}, del: true})
+		require.NoError(m.t, err)
+		require.Equal(m.t, kv.Encode(), stored)
+		m.model.changes = append(m.model.changes, modelChange{rev: rev, kv: KeyValue{Key: kv.Key}, del: true})
 		rev.Sub++
 	}
 }
 
-func (w *modelTest) compact() {
-	main := w.model.compacted + w.rng.Int64N(w.model.current-w.model.compacted+1)
-	err := w.store.Compact(main)
-	if main <= w.model.compacted {
-		require.ErrorIs(w.t, err, ErrCompacted)
+func (m *modelTest) compact() {
+	main := m.model.compacted + m.rng.Int64N(m.model.current-m.model.compacted+1)
+	err := m.store.Compact(main)
+	if main <= m.model.compacted {
+		require.ErrorIs(m.t, err, ErrCompacted)
 		return
 	}
-	require.NoError(w.t, err)
-	w.model.compacted = main
+	require.NoError(m.t, err)
+	m.model.compacted = main
 }
 
 // checkWorking compares what a transaction would see now with the model.
-func (w *modelTest) checkWorking() {
-	key, end := w.key(), w.end()
-	res, err := w.store.BeginTxn().Range(RangeOptions{Key: key, End: end})
-	require.NoError(w.t, err)
-	require.Equal(w.t, encodeAll(w.model.at(newSpan(key, end), w.model.current)), res.KVs)
+func (m *modelTest) checkWorking() {
+	key, end := m.key(), m.end()
+	res, err := m.store.BeginTxn().Range(RangeOptions{Key: key, End: end})
+	require.NoError(m.t, err)
+	require.Equal(m.t, encodeAll(m.model.at(newSpan(key, end), m.model.current)), res.KVs)
 }
 
 func encodeAll(kvs []KeyValue) (b [][]byte) {
@@ -275,92 +275,92 @@ func encodeAll(kvs []KeyValue) (b [][]byte) {
 }
 
 // checkView compares a view, however old, with the model at a random revision that it knows.
-func (w *modelTest) checkView(v *View) {
-	key, end := w.key(), w.end()
-	o := RangeOptions{Key: key, End: end, Limit: w.rng.Int64N(5)}
+func (m *modelTest) checkView(v *View) {
+	key, end := m.key(), m.end()
+	o := RangeOptions{Key: key, End: end, Limit: m.rng.Int64N(5)}
 	at := v.CurrentRevision()
-	if w.rng.IntN(2) == 0 {
-		o.Revision = 1 + w.rng.Int64N(at+1)
+	if m.rng.IntN(2) == 0 {
+		o.Revision = 1 + m.rng.Int64N(at+1)
 		at = o.Revision
 	}
 	res, err := v.Range(o)
 	switch {
 	case o.Revision > v.CurrentRevision():
-		require.ErrorIs(w.t, err, ErrFuture)
+		require.ErrorIs(m.t, err, ErrFuture)
 		return
 	case o.Revision > 0 && o.Revision < v.CompactedRevision():
-		require.ErrorIs(w.t, err, ErrCompacted)
+		require.ErrorIs(m.t, err, ErrCompacted)
 		return
 	}
-	require.NoError(w.t, err)
-	w.countRead(v, o)
-	want := encodeAll(w.model.at(newSpan(key, end), at))
-	require.EqualValues(w.t, len(want), res.Count)
+	require.NoError(m.t, err)
+	m.countRead(v, o)
+	want := encodeAll(m.model.at(newSpan(key, end), at))
+	require.EqualValues(m.t, len(want), res.Count)
 	more := o.Limit > 0 && int64(len(want)) > o.Limit
 	if more {
 		want = want[:o.Limit]
 	}
-	require.Equal(w.t, want, res.KVs, "range %q %q at %d of view %d", key, end, at, v.CurrentRevision())
-	require.Equal(w.t, more, res.More)
+	require.Equal(m.t, want, res.KVs, "range %q %q at %d of view %d", key, end, at, v.CurrentRevision())
+	require.Equal(m.t, more, res.More)
 	o.CountOnly = true
 	count, err := v.Range(o)
-	require.NoError(w.t, err)
-	require.Equal(w.t, res.Count, count.Count)
-	require.Empty(w.t, count.KVs)
+	require.NoError(m.t, err)
+	require.Equal(m.t, res.Count, count.Count)
+	require.Empty(m.t, count.KVs)
 }
 
-func (w *modelTest) countRead(v *View, o RangeOptions) {
+func (m *modelTest) countRead(v *View, o RangeOptions) {
 	if len(o.End) == 0 || o.Revision == 0 {
 		return
 	}
 	switch e, counted := v.rootAt(o.Revision); {
 	case !counted:
-		w.reads.walked++
+		m.reads.walked++
 	case e.undo:
-		w.reads.undone++
+		m.reads.undone++
 	default:
-		w.reads.forward++
+		m.reads.forward++
 	}
 }
 
 // checkHistory compares the events of a random stretch of history.
-func (w *modelTest) checkHistory(v *View) {
-	from := max(v.CompactedRevision(), 0) + w.rng.Int64N(v.CurrentRevision()-max(v.CompactedRevision(), 0)+1)
-	key, end := w.key(), w.end()
+func (m *modelTest) checkHistory(v *View) {
+	from := max(v.CompactedRevision(), 0) + m.rng.Int64N(v.CurrentRevision()-max(v.CompactedRevision(), 0)+1)
+	key, end := m.key(), m.end()
 	sp := newSpan(key, end)
 	var want, got []Revision
-	for _, c := range w.model.changes {
+	for _, c := range m.model.changes {
 		if c.rev.Main >= from && c.rev.Main <= v.CurrentRevision() && sp.contains(c.kv.Key) {
 			want = append(want, c.rev)
 		}
 	}
-	require.NoError(w.t, v.ReadEvents(from, v.CurrentRevision(), key, end, func(e watch.Event) bool {
+	require.NoError(m.t, v.ReadEvents(from, v.CurrentRevision(), key, end, func(e watch.Event) bool {
 		got = append(got, Revision{e.Main, e.Sub})
-		w.checkPrev(v, e)
+		m.checkPrev(v, e)
 		return true
 	}))
 	if v.CompactedRevision() <= from && from > v.CompactedRevision() {
-		require.Equal(w.t, want, got)
+		require.Equal(m.t, want, got)
 	}
 }
 
-func (w *modelTest) checkPrev(v *View, e watch.Event) {
-	old := w.model.at(newSpan(e.Key, nil), e.Main-1)
+func (m *modelTest) checkPrev(v *View, e watch.Event) {
+	old := m.model.at(newSpan(e.Key, nil), e.Main-1)
 	kv, err := DecodeKeyValue(e.KV)
-	require.NoError(w.t, err)
+	require.NoError(m.t, err)
 	create := !e.Delete && kv.CreateRevision == kv.ModRevision // even over a key deleted in the same transaction
 	if len(old) == 0 || create || e.Main-1 < v.CompactedRevision() {
-		require.Nil(w.t, e.Prev)
-		require.Zero(w.t, e.PrevRef)
+		require.Nil(m.t, e.Prev)
+		require.Zero(m.t, e.PrevRef)
 		return
 	}
 	if e.PrevRef.Main != 0 {
-		require.Nil(w.t, e.Prev)
+		require.Nil(m.t, e.Prev)
 		e.Prev, err = v.ReadKV(Revision{Main: e.PrevRef.Main, Sub: e.PrevRef.Sub})
-		require.NoError(w.t, err)
-		require.Len(w.t, e.Prev, int(e.PrevRef.Size))
+		require.NoError(m.t, err)
+		require.Len(m.t, e.Prev, int(e.PrevRef.Size))
 	}
-	require.Equal(w.t, old[0].Encode(), e.Prev)
+	require.Equal(m.t, old[0].Encode(), e.Prev)
 }
 
 func TestStoreAgainstModel(t *testing.T) {
@@ -408,45 +408,45 @@ func TestStoreAgainstModel(t *testing.T) {
 }
 
 // drain finishes all compaction and checks that the engine holds exactly what may still be read.
-func (w *modelTest) drain() {
-	w.finish()
-	w.checkEngine()
+func (m *modelTest) drain() {
+	m.finish()
+	m.checkEngine()
 }
 
 // finish finishes all compaction.
-func (w *modelTest) finish() {
+func (m *modelTest) finish() {
 	for {
-		w.views = w.views[:0]
-		if _, due := w.store.RemovalDue(); !due {
+		m.views = m.views[:0]
+		if _, due := m.store.RemovalDue(); !due {
 			break
 		}
 		batch := &engine.Batch{}
-		w.store.BeginTurn(batch, 0)
-		w.store.RemoveCompacted(50, true)
-		require.NoError(w.t, w.eng.Commit(batch))
-		w.publish()
+		m.store.BeginTurn(batch, 0)
+		m.store.RemoveCompacted(50, true)
+		require.NoError(m.t, m.eng.Commit(batch))
+		m.publish()
 	}
-	w.publish()
+	m.publish()
 }
 
-func (w *modelTest) checkEngine() {
+func (m *modelTest) checkEngine() {
 	var want, got [][]byte
-	for i, c := range w.model.changes {
-		if w.model.keeps(i, w.model.compacted) {
+	for i, c := range m.model.changes {
+		if m.model.keeps(i, m.model.compacted) {
 			want = append(want, c.rev.EngineKey(c.del))
 		}
 	}
-	sn, err := w.eng.Snapshot()
-	require.NoError(w.t, err)
+	sn, err := m.eng.Snapshot()
+	require.NoError(m.t, err)
 	defer sn.Close()
 	size := int64(0)
-	require.NoError(w.t, sn.Scan(nil, engine.RevisionsEnd, false, func(k, v []byte) bool {
+	require.NoError(m.t, sn.Scan(nil, engine.RevisionsEnd, false, func(k, v []byte) bool {
 		got = append(got, bytes.Clone(k))
 		size += int64(len(k) + len(v))
 		return true
 	}))
-	require.Equal(w.t, want, got)
-	require.Equal(w.t, size, w.store.StoredBytes())
+	require.Equal(m.t, want, got)
+	require.Equal(m.t, size, m.store.StoredBytes())
 }
 
 // keeps reports whether change i survives a compaction by the protocol's rule.

@@ -315,13 +315,13 @@ func (v *View) rootAt(main int64) (e adjustedRoot, ok bool) {
 }
 
 // count returns the number of keys in the span.
-func (e *adjustedRoot) count(sp span) int {
-	n := e.root.count(sp)
-	for _, c := range e.changes {
+func (r *adjustedRoot) count(sp span) int {
+	n := r.root.count(sp)
+	for _, c := range r.changes {
 		if !sp.contains(c.it.key()) {
 			continue
 		}
-		if c.appeared() != e.undo {
+		if c.appeared() != r.undo {
 			n++
 		} else {
 			n--
@@ -333,10 +333,10 @@ func (e *adjustedRoot) count(sp span) int {
 // ascend calls fn for the keys of the span that exist at revision main, in order, until fn returns
 // false. For this it merges the keys of the root with the keys that exist at main but may be
 // missing at the root.
-func (e *adjustedRoot) ascend(sp span, main int64, fn func(*item, *version) bool) {
-	missing := e.missing(sp, main)
+func (r *adjustedRoot) ascend(sp span, main int64, fn func(*item, *version) bool) {
+	missing := r.missing(sp, main)
 	more := true
-	e.root.ascend(sp, true, func(it *item) bool {
+	r.root.ascend(sp, true, func(it *item) bool {
 		for len(missing) > 0 && bytes.Compare(missing[0].key(), it.key()) < 0 {
 			if more = fn(missing[0], missing[0].liveAt(main)); !more {
 				return false
@@ -361,9 +361,9 @@ func (e *adjustedRoot) ascend(sp span, main int64, fn func(*item, *version) bool
 
 // missing returns the keys of the span that exist at revision main and may be missing at the root,
 // in order.
-func (e *adjustedRoot) missing(sp span, main int64) (items []*item) {
-	for _, c := range e.changes {
-		if c.appeared() != e.undo && sp.contains(c.it.key()) && c.it.liveAt(main) != nil {
+func (r *adjustedRoot) missing(sp span, main int64) (items []*item) {
+	for _, c := range r.changes {
+		if c.appeared() != r.undo && sp.contains(c.it.key()) && c.it.liveAt(main) != nil {
 			items = append(items, c.it)
 		}
 	}

@@ -22,24 +22,24 @@ type valueCache struct {
 }
 
 // overLimit reports whether the limit is exceeded.
-func (r *valueCache) overLimit() bool { return r.maxBytes > 0 && r.bytes.Load() > r.maxBytes }
+func (c *valueCache) overLimit() bool { return c.maxBytes > 0 && c.bytes.Load() > c.maxBytes }
 
 // tryReserve reserves n bytes and reports whether there was room for them.
-func (r *valueCache) tryReserve(n int64) bool {
-	if r.maxBytes <= 0 {
-		r.bytes.Add(n)
+func (c *valueCache) tryReserve(n int64) bool {
+	if c.maxBytes <= 0 {
+		c.bytes.Add(n)
 		return true
 	}
-	if r.bytes.Add(n) <= r.maxBytes {
+	if c.bytes.Add(n) <= c.maxBytes {
 		return true
 	}
-	r.bytes.Add(-n)
+	c.bytes.Add(-n)
 	return false
 }
 
 // evictNewest evicts the value of a key's newest version, and keeps the key and the metadata. The
 // engine must have the value. It returns the number of bytes that it evicted.
-func (r *valueCache) evictNewest(v *version) int64 {
+func (c *valueCache) evictNewest(v *version) int64 {
 	data := v.data.Load()
 	kv, ok := v.residentBytes(data)
 	if !ok || len(kv) == 0 || v.tombstone() {
@@ -51,22 +51,22 @@ func (r *valueCache) evictNewest(v *version) int64 {
 	if !v.data.CompareAndSwap(data, encodeCold(keyFromKV(kv), v.summaryOf(data))) {
 		return 0
 	}
-	r.bytes.Add(-v.size())
+	c.bytes.Add(-v.size())
 	return v.size()
 }
 
 // makeResident keeps the value of a cold version in memory from now on, if there is room, and marks
 // the version as used. kv is the encoded KeyValue, which the caller has read from the engine.
-func (r *valueCache) makeResident(v *version, kv []byte) {
+func (c *valueCache) makeResident(v *version, kv []byte) {
 	data := v.data.Load()
-	if v.form(data) != formCold || int64(len(kv)) != v.size() || !r.tryReserve(v.size()) {
+	if v.form(data) != formCold || int64(len(kv)) != v.size() || !c.tryReserve(v.size()) {
 		return
 	}
 
 	v.markUsed() // first, so that the evictor does not find it unused
 	if !v.data.CompareAndSwap(data, unsafe.SliceData(kv)) {
 		// Another reader was first, or the version was overwritten.
-		r.bytes.Add(-v.size())
+		c.bytes.Add(-v.size())
 	}
 }
 

@@ -357,56 +357,56 @@ const never time.Duration = math.MaxInt64
 // NewLeases returns a checker that knows no leases.
 func NewLeases() *Leases { return &Leases{byName: map[string]*lease{}} }
 
-func (c *Leases) get(name string) *lease {
-	l := c.byName[name]
+func (ls *Leases) get(name string) *lease {
+	l := ls.byName[name]
 	if l == nil {
 		l = &lease{released: never, ended: never}
-		c.byName[name] = l
+		ls.byName[name] = l
 	}
 	return l
 }
 
 // RecordPromise records that a member has answered a grant or a renewal, which promises that the
 // lease lives until a time.
-func (c *Leases) RecordPromise(name string, until time.Duration) *Violation {
-	l := c.get(name)
+func (ls *Leases) RecordPromise(name string, until time.Duration) *Violation {
+	l := ls.get(name)
 	l.until = max(l.until, until)
-	return c.checkEnd(name)
+	return ls.checkEnd(name)
 }
 
 // RecordRevoke records that the client is about to revoke the lease.
-func (c *Leases) RecordRevoke(name string, at time.Duration) {
-	l := c.get(name)
+func (ls *Leases) RecordRevoke(name string, at time.Duration) {
+	l := ls.get(name)
 	l.released = min(l.released, at)
 }
 
 // RecordEnd records that the lease, or a key on it, was deleted.
-func (c *Leases) RecordEnd(name string, at time.Duration) *Violation {
-	l := c.get(name)
+func (ls *Leases) RecordEnd(name string, at time.Duration) *Violation {
+	l := ls.get(name)
 	l.ended = min(l.ended, at)
-	return c.checkEnd(name)
+	return ls.checkEnd(name)
 }
 
-func (c *Leases) checkEnd(name string) *Violation {
-	l := c.get(name)
-	if !c.MustLive(name, l.ended) {
+func (ls *Leases) checkEnd(name string) *Violation {
+	l := ls.get(name)
+	if !ls.MustLive(name, l.ended) {
 		return nil
 	}
 	return newViolation(RuleLeases, "the lease of %s ended at %v, it was promised until %v", name, l.ended, l.until)
 }
 
 // CheckMissing records the response of a member to a client that there is no such lease.
-func (c *Leases) CheckMissing(name string, at time.Duration) *Violation {
-	if !c.MustLive(name, at) {
+func (ls *Leases) CheckMissing(name string, at time.Duration) *Violation {
+	if !ls.MustLive(name, at) {
 		return nil
 	}
 	return newViolation(RuleLeases, "the lease of %s is said to be gone at %v, it was promised until %v", name, at,
-		c.get(name).until)
+		ls.get(name).until)
 }
 
 // MustLive reports whether the lease was promised to live at a time and its client had not released
 // it by then.
-func (c *Leases) MustLive(name string, at time.Duration) bool {
-	l := c.get(name)
+func (ls *Leases) MustLive(name string, at time.Duration) bool {
+	l := ls.get(name)
 	return at < min(l.until, l.released)
 }

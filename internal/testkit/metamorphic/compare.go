@@ -172,17 +172,17 @@ type limitedEngine struct {
 	commitsLeft int
 }
 
-func (c *limitedEngine) Commit(b *engine.Batch) error {
-	if c.commitsLeft == 0 {
+func (e *limitedEngine) Commit(b *engine.Batch) error {
+	if e.commitsLeft == 0 {
 		return errCut
 	}
-	c.commitsLeft--
-	return c.Engine.Commit(b)
+	e.commitsLeft--
+	return e.Engine.Commit(b)
 }
 
 // StableScan implements engine.StableScanner.
-func (c *limitedEngine) StableScan() bool {
-	s, ok := c.Engine.(engine.StableScanner)
+func (e *limitedEngine) StableScan() bool {
+	s, ok := e.Engine.(engine.StableScanner)
 	return ok && s.StableScan()
 }
 

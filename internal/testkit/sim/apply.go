@@ -306,38 +306,38 @@ func (m *simMember) closeReplaced() error {
 
 // sendSnapshot makes the snapshot that a message speaks of from what is applied now, and sends it,
 // as internal/server does with internal/peers.
-func (c memberTransport) sendSnapshot(promise *raftpb.Message) {
-	w := c.world
-	content, err := readContent(c.eng)
+func (t memberTransport) sendSnapshot(promise *raftpb.Message) {
+	w := t.world
+	content, err := readContent(t.eng)
 	if err != nil {
-		c.reportFailure("make a snapshot", err)
+		t.reportFailure("make a snapshot", err)
 		return
 	}
-	applied := c.state.Applied()
+	applied := t.state.Applied()
 	m := proto.CloneOf(promise)
 	m.Snapshot = &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{
 		Index: &applied.Index, Term: &applied.Term, ConfState: proto.CloneOf(applied.ConfState)}}
-	c.node.RetainEntries(m.GetTo(), applied.Index)
+	t.node.RetainEntries(m.GetTo(), applied.Index)
 	to := w.memberByID(m.GetTo())
-	w.tracef("%s sends a snapshot at %d to %x", c.name, applied.Index, m.GetTo())
-	lost := to == nil || w.net.isLost(c.id, to.id)
+	w.tracef("%s sends a snapshot at %d to %x", t.name, applied.Index, m.GetTo())
+	lost := to == nil || w.net.isLost(t.id, to.id)
 	took := w.net.messageDelay() + w.randomDuration(10*time.Millisecond, 400*time.Millisecond)
 	report := func(failed bool) {
-		c.afterFunc(w.net.messageDelay(), func() {
-			c.node.ReleaseEntries(m.GetTo())
-			c.node.ReportSnapshot(m.GetTo(), failed)
+		t.afterFunc(w.net.messageDelay(), func() {
+			t.node.ReleaseEntries(m.GetTo())
+			t.node.ReportSnapshot(m.GetTo(), failed)
 		})
 	}
-	if c.disks.levels.Of(m.GetTo(), c.now()) == member.DiskFull {
-		c.afterFunc(time.Second, func() { report(true) }) // it has no room for the snapshot
+	if t.disks.levels.Of(m.GetTo(), t.now()) == member.DiskFull {
+		t.afterFunc(time.Second, func() { report(true) }) // it has no room for the snapshot
 		return
 	}
 	if lost {
-		c.afterFunc(took, func() { report(true) })
+		t.afterFunc(took, func() { report(true) })
 		return
 	}
 	w.afterFunc(took, func() {
-		if !to.up || w.net.isLost(c.id, to.id) {
+		if !to.up || w.net.isLost(t.id, to.id) {
 			report(true)
 			return
 		}

@@ -189,106 +189,106 @@ func (w *world) startWatchers() {
 }
 
 // dropStream forgets the stream, because the member is gone.
-func (x *watcher) dropStream() { x.stream, x.at = nil, nil }
+func (w *watcher) dropStream() { w.stream, w.at = nil, nil }
 
 // poll reads the events that have arrived, and now and then moves to another member.
-func (x *watcher) poll() {
-	x.afterFunc(x.randomDuration(time.Millisecond, 50*time.Millisecond), x.poll)
-	if x.stream != nil && x.chance(1) && !x.quiescing {
-		x.closeStream()
+func (w *watcher) poll() {
+	w.afterFunc(w.randomDuration(time.Millisecond, 50*time.Millisecond), w.poll)
+	if w.stream != nil && w.chance(1) && !w.quiescing {
+		w.closeStream()
 	}
-	if x.stream == nil {
-		x.resumeWatch()
+	if w.stream == nil {
+		w.resumeWatch()
 		return
 	}
-	if x.now < x.at.paused {
+	if w.now < w.at.paused {
 		return
 	}
-	for x.failure == nil && x.stream != nil {
-		r, err := x.stream.Next(&oneRound{reads: true})
+	for w.failure == nil && w.stream != nil {
+		r, err := w.stream.Next(&oneRound{reads: true})
 		switch {
 		case errors.Is(err, context.Canceled):
 			return
 		case err != nil:
-			x.reportViolation("failure", "%s ends a watch: %v", x.at.name, err)
+			w.reportViolation("failure", "%s ends a watch: %v", w.at.name, err)
 			return
 		}
-		x.checkWatchResponse(r)
+		w.checkWatchResponse(r)
 	}
 }
 
-func (x *watcher) closeStream() {
-	delete(x.at.streams, x)
-	x.stream.Close()
-	x.dropStream()
+func (w *watcher) closeStream() {
+	delete(w.at.streams, w)
+	w.stream.Close()
+	w.dropStream()
 }
 
 // resumeWatch watches from the next revision on, at any member.
-func (x *watcher) resumeWatch() {
-	m := x.pickRunning()
-	if !m.up || m.gone || x.now < m.paused {
+func (w *watcher) resumeWatch() {
+	m := w.pickRunning()
+	if !m.up || m.gone || w.now < m.paused {
 		return
 	}
-	x.at, x.stream = m, m.hub.NewStream()
-	m.streams[x] = true
-	req := watch.CreateRequest{Key: []byte(x.prefix), End: []byte{0}, StartRevision: x.next}
-	if x.prefix != "" {
-		end := []byte(x.prefix)
+	w.at, w.stream = m, m.hub.NewStream()
+	m.streams[w] = true
+	req := watch.CreateRequest{Key: []byte(w.prefix), End: []byte{0}, StartRevision: w.next}
+	if w.prefix != "" {
+		end := []byte(w.prefix)
 		end[len(end)-1]++
 		req.End = end
 	}
-	if err := x.stream.Create(context.Background(), req); err != nil {
-		x.reportViolation("failure", "%s refuses a watch: %v", m.name, err)
+	if err := w.stream.Create(context.Background(), req); err != nil {
+		w.reportViolation("failure", "%s refuses a watch: %v", m.name, err)
 	}
 }
 
 // checkWatchResponse checks a response.
-func (x *watcher) checkWatchResponse(r watch.Response) {
+func (w *watcher) checkWatchResponse(r watch.Response) {
 	switch {
 	case r.CompactRevision > 0:
 		// Compacted events are lost to the watcher. It continues after them.
-		if r.CompactRevision <= x.next {
-			x.reportViolation("watch", "watcher %d wants revision %d and is told that %d was compacted", x.number,
-				x.next, r.CompactRevision)
+		if r.CompactRevision <= w.next {
+			w.reportViolation("watch", "watcher %d wants revision %d and is told that %d was compacted", w.number,
+				w.next, r.CompactRevision)
 		}
-		x.tracef("watcher %d misses revisions %d to %d", x.number, x.next, r.CompactRevision-1)
-		x.next = r.CompactRevision
-		x.closeStream()
+		w.tracef("watcher %d misses revisions %d to %d", w.number, w.next, r.CompactRevision-1)
+		w.next = r.CompactRevision
+		w.closeStream()
 	case r.Canceled:
-		x.reportViolation("watch", "watcher %d is refused: %s", x.number, r.Reason)
+		w.reportViolation("watch", "watcher %d is refused: %s", w.number, r.Reason)
 	}
 	for i := range r.Events {
-		x.checkEvent(&r.Events[i])
+		w.checkEvent(&r.Events[i])
 	}
 	if n := len(r.Events); n > 0 {
-		x.tracef("watcher %d is given %d events up to %d by %s", x.number, n, r.Events[n-1].Main, x.at.name)
-		x.next = r.Events[n-1].Main + 1
+		w.tracef("watcher %d is given %d events up to %d by %s", w.number, n, r.Events[n-1].Main, w.at.name)
+		w.next = r.Events[n-1].Main + 1
 	}
 }
 
 // checkEvent checks that e is the next one of the range.
-func (x *watcher) checkEvent(e *watch.Event) {
-	want := x.nextExpected()
-	x.result.Watched++
+func (w *watcher) checkEvent(e *watch.Event) {
+	want := w.nextExpected()
+	w.result.Watched++
 	switch {
 	case want == nil:
-		x.reportViolation("watch", "watcher %d is given %s of revision %d, there is nothing from %d on", x.number,
-			e.Key, e.Main, x.next)
+		w.reportViolation("watch", "watcher %d is given %s of revision %d, there is nothing from %d on", w.number,
+			e.Key, e.Main, w.next)
 	case want.Main != e.Main || want.Sub != e.Sub || want.Delete != e.Delete || !bytes.Equal(want.Key, e.Key) ||
 		!bytes.Equal(want.KV, e.KV):
-		x.reportViolation("watch", "watcher %d is given %s of revision %d.%d, the next is %s of revision %d.%d",
-			x.number, e.Key, e.Main, e.Sub,
+		w.reportViolation("watch", "watcher %d is given %s of revision %d.%d, the next is %s of revision %d.%d",
+			w.number, e.Key, e.Main, e.Sub,
 			want.Key, want.Main, want.Sub)
 	}
-	x.checked++
+	w.checked++
 }
 
 // nextExpected moves on to the next event of the range in the history, nil if there is none.
-func (x *watcher) nextExpected() *watch.Event {
-	all := x.revisions.Events()
-	for ; x.checked < len(all); x.checked++ {
-		e := &all[x.checked]
-		if e.Main >= x.next && strings.HasPrefix(string(e.Key), x.prefix) {
+func (w *watcher) nextExpected() *watch.Event {
+	all := w.revisions.Events()
+	for ; w.checked < len(all); w.checked++ {
+		e := &all[w.checked]
+		if e.Main >= w.next && strings.HasPrefix(string(e.Key), w.prefix) {
 			return e
 		}
 	}
@@ -296,12 +296,12 @@ func (x *watcher) nextExpected() *watch.Event {
 }
 
 // isComplete reports whether the watcher was given everything.
-func (x *watcher) isComplete() bool { return x.nextExpected() == nil }
+func (w *watcher) isComplete() bool { return w.nextExpected() == nil }
 
 // checkComplete holds that nothing is missing.
-func (x *watcher) checkComplete() {
-	if e := x.nextExpected(); e != nil {
-		x.reportViolation("watch", "watcher %d was never given %s of revision %d", x.number, e.Key, e.Main)
+func (w *watcher) checkComplete() {
+	if e := w.nextExpected(); e != nil {
+		w.reportViolation("watch", "watcher %d was never given %s of revision %d", w.number, e.Key, e.Main)
 	}
 }
 
@@ -315,20 +315,20 @@ type oneRound struct {
 }
 
 // Done implements context.Context.
-func (c *oneRound) Done() <-chan struct{} {
-	if c.asked || c.reads {
-		c.ended = true
+func (r *oneRound) Done() <-chan struct{} {
+	if r.asked || r.reads {
+		r.ended = true
 		ended := make(chan struct{})
 		close(ended)
 		return ended
 	}
-	c.asked = true
+	r.asked = true
 	return nil
 }
 
 // Err implements context.Context.
-func (c *oneRound) Err() error {
-	if c.ended {
+func (r *oneRound) Err() error {
+	if r.ended {
 		return context.Canceled
 	}
 	return nil

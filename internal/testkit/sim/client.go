@@ -313,61 +313,61 @@ type operation struct {
 }
 
 // recordCall records an operation before it is sent.
-func (a *responseChecker) recordCall(op *operation) {
-	op.Called, op.Seen = a.now, a.seen
+func (c *responseChecker) recordCall(op *operation) {
+	op.Called, op.Seen = c.now, c.seen
 	if op.Kind == clientcheck.Put || op.Kind == clientcheck.Swap {
-		a.written[op.Key] = append(a.written[op.Key], op.Value)
+		c.written[op.Key] = append(c.written[op.Key], op.Value)
 	}
 }
 
 // likelyValue returns a value that a key may have: mostly the newest that was applied anywhere, so
 // that swaps succeed, else one of the last few that were written.
-func (a *responseChecker) likelyValue(rng *prng.Rand, key string) string {
-	value, _ := a.revisions.ValueAt(key, a.revisions.NewestRevision())
-	if all := a.written[key]; len(all) > 0 && rng.IntN(4) == 0 {
+func (c *responseChecker) likelyValue(rng *prng.Rand, key string) string {
+	value, _ := c.revisions.ValueAt(key, c.revisions.NewestRevision())
+	if all := c.written[key]; len(all) > 0 && rng.IntN(4) == 0 {
 		return all[len(all)-1-rng.IntN(min(3, len(all)))]
 	}
 	return value
 }
 
 // recordLost records an operation whose outcome is unknown.
-func (a *responseChecker) recordLost(op *operation) {
+func (c *responseChecker) recordLost(op *operation) {
 	if op.Writes() {
-		a.operations = append(a.operations, op)
+		c.operations = append(c.operations, op)
 	}
 }
 
 // checkResponse checks an answer.
-func (a *responseChecker) checkResponse(op *operation) {
-	op.Answered, op.Returned = true, a.now
-	a.operations = append(a.operations, op)
-	a.reportIfAny(a.revisions.CheckResponse(&op.Operation))
-	a.seen = max(a.seen, op.Revision)
+func (c *responseChecker) checkResponse(op *operation) {
+	op.Answered, op.Returned = true, c.now
+	c.operations = append(c.operations, op)
+	c.reportIfAny(c.revisions.CheckResponse(&op.Operation))
+	c.seen = max(c.seen, op.Revision)
 }
 
 // checkAllAgain looks at all answers again: the history must still hold them, and so must the end
 // of it on every member. And there must be an order of all operations that explains them.
-func (a *responseChecker) checkAllAgain() {
+func (c *responseChecker) checkAllAgain() {
 	var applied []*clientcheck.Operation
-	for _, op := range a.operations {
+	for _, op := range c.operations {
 		if !op.Answered {
-			at, done := a.log.AppliedAt(op.request)
+			at, done := c.log.AppliedAt(op.request)
 			if !done {
 				continue
 			}
 			op.Returned = max(op.Called, at)
 		}
-		a.reportIfAny(a.revisions.CheckResponse(&op.Operation))
+		c.reportIfAny(c.revisions.CheckResponse(&op.Operation))
 		applied = append(applied, &op.Operation)
 	}
-	for _, m := range a.presentMembers() {
-		if current, _ := m.state.Revisions(); current != a.revisions.NewestRevision() {
-			a.reportViolation(clientcheck.RuleLostWrite, "%s ends at revision %d, %d was made", m.name, current,
-				a.revisions.NewestRevision())
+	for _, m := range c.presentMembers() {
+		if current, _ := m.state.Revisions(); current != c.revisions.NewestRevision() {
+			c.reportViolation(clientcheck.RuleLostWrite, "%s ends at revision %d, %d was made", m.name, current,
+				c.revisions.NewestRevision())
 		}
 	}
 	violations, _ := clientcheck.CheckLinearizable(applied)
 	for _, v := range violations {
-		a.reportIfAny(v)
+		c.reportIfAny(v)
 	}
 }

@@ -248,26 +248,26 @@ func (n *network) isLost(from, to uint64) bool {
 type memberTransport struct{ *simMember }
 
 // Send implements consensus.Transport.
-func (c memberTransport) Send(msgs []*raftpb.Message) {
-	if c.volume.ProcessEnded() {
+func (t memberTransport) Send(msgs []*raftpb.Message) {
+	if t.volume.ProcessEnded() {
 		return
 	}
 	for _, m := range msgs {
-		c.world.checkSent(c.simMember, m)
+		t.world.checkSent(t.simMember, m)
 		if m.GetType() == raftpb.MsgSnap {
-			c.sendSnapshot(m)
+			t.sendSnapshot(m)
 			continue
 		}
-		c.sendMessage(m)
+		t.sendMessage(m)
 	}
 }
 
-func (c memberTransport) sendMessage(m *raftpb.Message) {
-	w := c.world
+func (t memberTransport) sendMessage(m *raftpb.Message) {
+	w := t.world
 	to := w.memberByID(m.GetTo())
-	if to == nil || !to.up || w.net.isLost(c.id, to.id) {
-		c.afterFunc(w.randomDuration(time.Millisecond, 100*time.Millisecond), func() {
-			c.node.ReportUnreachable(m.GetTo())
+	if to == nil || !to.up || w.net.isLost(t.id, to.id) {
+		t.afterFunc(w.randomDuration(time.Millisecond, 100*time.Millisecond), func() {
+			t.node.ReportUnreachable(m.GetTo())
 		})
 		return
 	}

@@ -41,69 +41,69 @@ func NewLeases(report Report) *Leases {
 	return &Leases{report: report, promises: clientcheck.NewLeases(), leases: map[int64]*leaseFacts{}}
 }
 
-func (c *Leases) get(id int64) *leaseFacts {
-	if c.leases[id] == nil {
-		c.leases[id] = &leaseFacts{}
+func (ls *Leases) get(id int64) *leaseFacts {
+	if ls.leases[id] == nil {
+		ls.leases[id] = &leaseFacts{}
 	}
-	return c.leases[id]
+	return ls.leases[id]
 }
 
-func (c *Leases) reportIfAny(v *clientcheck.Violation) {
+func (ls *Leases) reportIfAny(v *clientcheck.Violation) {
 	if v != nil {
-		c.report(v.Rule, "%s", v.Text)
+		ls.report(v.Rule, "%s", v.Text)
 	}
 }
 
 // RecordPromise records that a client was promised its lease until a time.
-func (c *Leases) RecordPromise(id int64, until time.Duration) {
-	c.get(id).refusedBy = ""
-	c.reportIfAny(c.promises.RecordPromise(LeaseKey(id), until))
+func (ls *Leases) RecordPromise(id int64, until time.Duration) {
+	ls.get(id).refusedBy = ""
+	ls.reportIfAny(ls.promises.RecordPromise(LeaseKey(id), until))
 }
 
 // CheckMissing checks a client's news that its lease does not exist.
-func (c *Leases) CheckMissing(id int64, now time.Duration) {
-	c.reportIfAny(c.promises.CheckMissing(LeaseKey(id), now))
+func (ls *Leases) CheckMissing(id int64, now time.Duration) {
+	ls.reportIfAny(ls.promises.CheckMissing(LeaseKey(id), now))
 }
 
 // RecordRevoke records that a client is about to revoke its lease.
-func (c *Leases) RecordRevoke(id int64, now time.Duration) {
-	c.get(id).released = true
-	c.promises.RecordRevoke(LeaseKey(id), now)
+func (ls *Leases) RecordRevoke(id int64, now time.Duration) {
+	ls.get(id).released = true
+	ls.promises.RecordRevoke(LeaseKey(id), now)
 }
 
 // RecordRenewed records that a client renews its lease in time, and that nothing is wrong until the
 // client releases it.
-func (c *Leases) RecordRenewed(id int64) { c.get(id).renewed = true }
+func (ls *Leases) RecordRenewed(id int64) { ls.get(id).renewed = true }
 
 // RecordRefusal records that a leader has refused to renew a lease.
-func (c *Leases) RecordRefusal(m *membership.Member, id int64, now time.Duration) {
-	if c.promises.MustLive(LeaseKey(id), now) {
-		c.get(id).refusedBy = m.Name
+func (ls *Leases) RecordRefusal(m *membership.Member, id int64, now time.Duration) {
+	if ls.promises.MustLive(LeaseKey(id), now) {
+		ls.get(id).refusedBy = m.Name
 	}
 }
 
 // ReportDeposedRenewal reports a member that has renewed leases although another member had taken
 // over before the request arrived. The other member does not know the promised times.
-func (c *Leases) ReportDeposedRenewal(m, successor *membership.Member) {
-	c.report(clientcheck.RuleLeases, "%s renews leases, although %s leads in a later term", m.Name, successor.Name)
+func (ls *Leases) ReportDeposedRenewal(m, successor *membership.Member) {
+	ls.report(clientcheck.RuleLeases, "%s renews leases, although %s leads in a later term", m.Name, successor.Name)
 }
 
 // CheckExpiry checks a leader that has found that a lease has expired.
-func (c *Leases) CheckExpiry(m *membership.Member, id int64) {
-	if l := c.get(id); l.refusedBy == m.Name && !l.released {
-		c.report(clientcheck.RuleLeases, "%s revokes lease %d, which it has refused to renew in time", m.Name, id)
+func (ls *Leases) CheckExpiry(m *membership.Member, id int64) {
+	if l := ls.get(id); l.refusedBy == m.Name && !l.released {
+		ls.report(clientcheck.RuleLeases, "%s revokes lease %d, which it has refused to renew in time", m.Name, id)
 	}
 }
 
 // CheckApplied checks a turn, if no member has applied as much before. It returns how many leases
 // have expired in it.
-func (c *Leases) CheckApplied(turn *state.ApplyResult, now time.Duration) (expired int) {
-	if turn.View.Applied.Index <= c.newest {
+func (ls *Leases) CheckApplied(turn *state.ApplyResult, now time.Duration) (expired int) {
+	if turn.View.Applied.Index <= ls.newest {
 		return 0
 	}
-	c.newest = turn.View.Applied.Index
+	ls.newest = turn.View.Applied.Index
 	for _, change := range turn.LeaseChanges {
-		l := c.get(change.Lease.ID)
+		l := ls.get(change.Lease.ID)
 		if change.Kind != lease.Revoked || l.revoked {
 			continue
 		}
@@ -111,15 +111,15 @@ func (c *Leases) CheckApplied(turn *state.ApplyResult, now time.Duration) (expir
 		if !l.released {
 			expired++
 			if l.renewed {
-				c.report(clientcheck.RuleLeases,
+				ls.report(clientcheck.RuleLeases,
 					"lease %d has expired, although its client renews it in time and nothing is wrong", change.Lease.ID)
 			}
 		}
-		c.reportIfAny(c.promises.RecordEnd(LeaseKey(change.Lease.ID), now))
+		ls.reportIfAny(ls.promises.RecordEnd(LeaseKey(change.Lease.ID), now))
 	}
 	for _, e := range turn.Events {
 		if key := string(e.Key); e.Delete && strings.HasPrefix(key, leasePrefix) {
-			c.reportIfAny(c.promises.RecordEnd(key, now))
+			ls.reportIfAny(ls.promises.RecordEnd(key, now))
 		}
 	}
 	return expired

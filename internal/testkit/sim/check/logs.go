@@ -242,31 +242,31 @@ func (l *memberLog) possibleLogs() [][]uint64 {
 	return all
 }
 
-func (c *MemberLogs) get(id uint64) *memberLog {
-	if c.logs[id] == nil {
-		c.logs[id] = &memberLog{terms: make([]uint64, 1)}
+func (ml *MemberLogs) get(id uint64) *memberLog {
+	if ml.logs[id] == nil {
+		ml.logs[id] = &memberLog{terms: make([]uint64, 1)}
 	}
-	return c.logs[id]
+	return ml.logs[id]
 }
 
 // ForgetMember forgets the log of a member, because it has lost its data.
-func (c *MemberLogs) ForgetMember(id uint64) { delete(c.logs, id) }
+func (ml *MemberLogs) ForgetMember(id uint64) { delete(ml.logs, id) }
 
 // HasEntry reports whether the log of a member has an entry, or an installed snapshot that stands
 // for it.
-func (c *MemberLogs) HasEntry(id, index, term uint64) bool {
-	terms := c.get(id).terms
+func (ml *MemberLogs) HasEntry(id, index, term uint64) bool {
+	terms := ml.get(id).terms
 	return index < uint64(len(terms)) && (terms[index] == 0 || terms[index] == term)
 }
 
 // CheckStart checks that the log that a member has read at its start is one that it may have. It
 // returns the member's log, wrapped so that the checker sees all writes.
-func (c *MemberLogs) CheckStart(m *membership.Member, cfg *consensus.Config) consensus.Log {
-	l := c.get(m.ID)
+func (ml *MemberLogs) CheckStart(m *membership.Member, cfg *consensus.Config) consensus.Log {
+	l := ml.get(m.ID)
 	possible := l.possibleLogs()
 	at := slices.IndexFunc(possible, func(terms []uint64) bool { return isLog(terms, cfg) })
 	if at < 0 {
-		c.report("entries", "%s comes back with a log up to index %d that is not the one it had, which was up to %d",
+		ml.report("entries", "%s comes back with a log up to index %d that is not the one it had, which was up to %d",
 			m.Name,
 			cfg.PrevEntry.Index+uint64(len(cfg.Entries)), len(l.terms)-1)
 	} else {

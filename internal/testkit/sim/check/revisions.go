@@ -30,18 +30,18 @@ func NewRevisions(report Report) *Revisions {
 }
 
 // Events returns the events of all revisions, in order. The caller does not change them.
-func (c *Revisions) Events() []watch.Event { return c.events }
+func (r *Revisions) Events() []watch.Event { return r.events }
 
 // CheckApplied checks what a turn has made of a member that was at revision from before. It fails
 // if the member cannot read events.
-func (c *Revisions) CheckApplied(m *membership.Member, st *state.State, from int64, turn *state.ApplyResult) error {
+func (r *Revisions) CheckApplied(m *membership.Member, st *state.State, from int64, turn *state.ApplyResult) error {
 	index, current := turn.View.Applied.Index, turn.View.KV.CurrentRevision()
-	events, from := turn.Events, min(from, c.NewestRevision())
+	events, from := turn.Events, min(from, r.NewestRevision())
 	if countRevisions(events) < current-from {
 		// The turn has no events of an entry that changes much, nor of what this member had applied
 		// when it crashed. Watchers read them too. Compacted events are left out if another member
 		// has shown them.
-		if compacted := turn.View.KV.CompactedRevision(); compacted <= c.NewestRevision() {
+		if compacted := turn.View.KV.CompactedRevision(); compacted <= r.NewestRevision() {
 			from = max(from, compacted)
 		}
 		events = nil
@@ -58,12 +58,12 @@ func (c *Revisions) CheckApplied(m *membership.Member, st *state.State, from int
 		for n < len(events) && events[n].Main == events[0].Main {
 			n++
 		}
-		c.checkRevision(m, index, events[:n])
+		r.checkRevision(m, index, events[:n])
 		events = events[n:]
 	}
-	if current > c.NewestRevision() {
-		c.report("revisions", "%s is at revision %d at index %d, nothing has led there from %d", m.Name, current, index,
-			c.NewestRevision())
+	if current > r.NewestRevision() {
+		r.report("revisions", "%s is at revision %d at index %d, nothing has led there from %d", m.Name, current, index,
+			r.NewestRevision())
 	}
 	return nil
 }
@@ -79,51 +79,51 @@ func countRevisions(events []watch.Event) (n int64) {
 }
 
 // checkRevision compares all events of a revision with those of other members, or records them.
-func (c *Revisions) checkRevision(m *membership.Member, index uint64, events []watch.Event) {
-	main, newest := events[0].Main, c.NewestRevision()
+func (r *Revisions) checkRevision(m *membership.Member, index uint64, events []watch.Event) {
+	main, newest := events[0].Main, r.NewestRevision()
 	if main == newest+1 {
-		c.starts = append(c.starts, len(c.events))
-		c.events = append(c.events, events...)
+		r.starts = append(r.starts, len(r.events))
+		r.events = append(r.events, events...)
 		for i := range events {
-			c.recordEvent(m, &events[i])
+			r.recordEvent(m, &events[i])
 		}
 		return
 	}
 	if main > newest+1 {
-		c.report("revisions", "%s makes revision %d at index %d after %d", m.Name, main, index, newest)
+		r.report("revisions", "%s makes revision %d at index %d after %d", m.Name, main, index, newest)
 		return
 	}
-	known := c.eventsOf(main)
+	known := r.eventsOf(main)
 	same := slices.EqualFunc(known, events, func(a, b watch.Event) bool {
 		return a.Main == b.Main && a.Sub == b.Sub && a.Delete == b.Delete && bytes.Equal(a.Key, b.Key) &&
 			bytes.Equal(a.KV, b.KV)
 	})
 	if !same {
-		c.report("revisions", "%s makes revision %d at index %d out of %s, another member has made it out of %s",
+		r.report("revisions", "%s makes revision %d at index %d out of %s, another member has made it out of %s",
 			m.Name, main, index, keysOf(events), keysOf(known))
 	}
 }
 
-func (c *Revisions) recordEvent(m *membership.Member, e *watch.Event) {
+func (r *Revisions) recordEvent(m *membership.Member, e *watch.Event) {
 	if e.Delete {
-		c.Delete(e.Main, string(e.Key))
+		r.Delete(e.Main, string(e.Key))
 		return
 	}
 	kv, err := mvcc.DecodeKeyValue(e.KV)
 	if err != nil {
-		c.report("failure", "%s makes an event that cannot be read: %v", m.Name, err)
+		r.report("failure", "%s makes an event that cannot be read: %v", m.Name, err)
 		return
 	}
-	c.Put(e.Main, string(e.Key), string(kv.Value))
+	r.Put(e.Main, string(e.Key), string(kv.Value))
 }
 
 // eventsOf returns the events of a revision that is known.
-func (c *Revisions) eventsOf(main int64) []watch.Event {
-	end := len(c.events)
-	if main < c.NewestRevision() {
-		end = c.starts[main+1]
+func (r *Revisions) eventsOf(main int64) []watch.Event {
+	end := len(r.events)
+	if main < r.NewestRevision() {
+		end = r.starts[main+1]
 	}
-	return c.events[c.starts[main]:end]
+	return r.events[r.starts[main]:end]
 }
 
 func keysOf(events []watch.Event) string {
