@@ -9,6 +9,7 @@ linters:
     - depguard
     - errorlint
     - gochecknoinits
+    - lll
     - misspell
     - nakedret
     - nolintlint
@@ -50,6 +51,9 @@ linters:
         - fmt.Fprint
         - fmt.Fprintf
         - fmt.Fprintln
+    lll:
+      line-length: 120
+      tab-width: 4
     nolintlint:
       require-explanation: true
       require-specific: true
@@ -61,6 +65,9 @@ linters:
       # A test that cannot clean up fails where it matters.
       - path: (_test\.go|^tests/)
         linters: [errcheck]
+      # A long message stays in one piece, so that a search finds it. Tables in comments keep their columns.
+      - source: '["`].{70,}|^\s*//\t'
+        linters: [lll]
 
 formatters:
   enable: [gofmt]

@@ -16,37 +16,44 @@ import (
 // The flags of etcd 3.5.36 and 3.6.17, from their sources.
 const (
 	flagsOf35And36 = `
-		advertise-client-urls auth-token auth-token-ttl auto-compaction-mode auto-compaction-retention auto-tls backend-batch-interval
-		backend-batch-limit backend-bbolt-freelist-type bcrypt-cost cert-file cipher-suites client-cert-allowed-hostname client-cert-auth
-		client-cert-file client-crl-file client-key-file cluster-active-size cluster-remove-delay cluster-sync-interval config config-file cors
-		data-dir discovery discovery-fallback discovery-proxy discovery-srv discovery-srv-name election-timeout enable-grpc-gateway
-		enable-log-rotation enable-pprof experimental-bootstrap-defrag-threshold-megabytes experimental-compact-hash-check-enabled
-		experimental-compact-hash-check-time experimental-compaction-batch-limit experimental-compaction-sleep-interval
-		experimental-corrupt-check-time experimental-distributed-tracing-address experimental-distributed-tracing-instance-id
-		experimental-distributed-tracing-sampling-rate experimental-distributed-tracing-service-name experimental-downgrade-check-time
-		experimental-enable-distributed-tracing experimental-enable-lease-checkpoint experimental-enable-lease-checkpoint-persist
+		advertise-client-urls auth-token auth-token-ttl auto-compaction-mode auto-compaction-retention auto-tls
+		backend-batch-interval backend-batch-limit backend-bbolt-freelist-type bcrypt-cost cert-file cipher-suites
+		client-cert-allowed-hostname client-cert-auth client-cert-file client-crl-file client-key-file
+		cluster-active-size cluster-remove-delay cluster-sync-interval config config-file cors data-dir discovery
+		discovery-fallback discovery-proxy discovery-srv discovery-srv-name election-timeout enable-grpc-gateway
+		enable-log-rotation enable-pprof experimental-bootstrap-defrag-threshold-megabytes
+		experimental-compact-hash-check-enabled experimental-compact-hash-check-time
+		experimental-compaction-batch-limit experimental-compaction-sleep-interval experimental-corrupt-check-time
+		experimental-distributed-tracing-address experimental-distributed-tracing-instance-id
+		experimental-distributed-tracing-sampling-rate experimental-distributed-tracing-service-name
+		experimental-downgrade-check-time experimental-enable-distributed-tracing
+		experimental-enable-lease-checkpoint experimental-enable-lease-checkpoint-persist
 		experimental-initial-corrupt-check experimental-memory-mlock experimental-peer-skip-client-san-verification
-		experimental-snapshot-catchup-entries experimental-stop-grpc-service-on-defrag experimental-txn-mode-write-with-shared-buffer
-		experimental-warning-apply-duration experimental-watch-progress-notify-interval force force-new-cluster grpc-keepalive-interval
-		grpc-keepalive-min-time grpc-keepalive-timeout heartbeat-interval host-whitelist initial-advertise-peer-urls initial-cluster
-		initial-cluster-state initial-cluster-token initial-election-tick-advance key-file listen-client-http-urls listen-client-urls
-		listen-metrics-urls listen-peer-urls log-level log-outputs log-rotation-config-json logger max-concurrent-streams max-request-bytes
-		max-result-buffer max-retry-attempts max-snapshots max-txn-ops max-wals metrics name peer-auto-tls peer-cert-allowed-cn
-		peer-cert-allowed-hostname peer-cert-file peer-client-cert-auth peer-client-cert-file peer-client-key-file peer-crl-file
-		peer-election-timeout peer-heartbeat-interval peer-key-file peer-trusted-ca-file pre-vote quota-backend-bytes raft-read-timeout
-		raft-write-timeout retry-interval self-signed-cert-validity snapshot snapshot-count socket-reuse-address socket-reuse-port
-		strict-reconfig-check test.coverprofile test.outputdir tls-max-version tls-min-version trusted-ca-file unsafe-no-fsync v v2-deprecation
-		version vv wal-dir`
+		experimental-snapshot-catchup-entries experimental-stop-grpc-service-on-defrag
+		experimental-txn-mode-write-with-shared-buffer experimental-warning-apply-duration
+		experimental-watch-progress-notify-interval force force-new-cluster grpc-keepalive-interval
+		grpc-keepalive-min-time grpc-keepalive-timeout heartbeat-interval host-whitelist initial-advertise-peer-urls
+		initial-cluster initial-cluster-state initial-cluster-token initial-election-tick-advance key-file
+		listen-client-http-urls listen-client-urls listen-metrics-urls listen-peer-urls log-level log-outputs
+		log-rotation-config-json logger max-concurrent-streams max-request-bytes max-result-buffer
+		max-retry-attempts max-snapshots max-txn-ops max-wals metrics name peer-auto-tls peer-cert-allowed-cn
+		peer-cert-allowed-hostname peer-cert-file peer-client-cert-auth peer-client-cert-file peer-client-key-file
+		peer-crl-file peer-election-timeout peer-heartbeat-interval peer-key-file peer-trusted-ca-file pre-vote
+		quota-backend-bytes raft-read-timeout raft-write-timeout retry-interval self-signed-cert-validity snapshot
+		snapshot-count socket-reuse-address socket-reuse-port strict-reconfig-check test.coverprofile test.outputdir
+		tls-max-version tls-min-version trusted-ca-file unsafe-no-fsync v v2-deprecation version vv wal-dir`
 	flagsOf35 = `
-		enable-v2 experimental-enable-v2v3 proxy proxy-dial-timeout proxy-failure-wait proxy-read-timeout proxy-refresh-interval
-		proxy-write-timeout`
+		enable-v2 experimental-enable-v2v3 proxy proxy-dial-timeout proxy-failure-wait proxy-read-timeout
+		proxy-refresh-interval proxy-write-timeout`
 	flagsOf36 = `
-		bootstrap-defrag-threshold-megabytes compact-hash-check-time compaction-batch-limit compaction-sleep-interval corrupt-check-time
-		discovery-cacert discovery-cert discovery-dial-timeout discovery-endpoints discovery-insecure-skip-tls-verify discovery-insecure-transport
-		discovery-keepalive-time discovery-keepalive-timeout discovery-key discovery-password discovery-request-timeout discovery-token
+		bootstrap-defrag-threshold-megabytes compact-hash-check-time compaction-batch-limit
+		compaction-sleep-interval corrupt-check-time discovery-cacert discovery-cert discovery-dial-timeout
+		discovery-endpoints discovery-insecure-skip-tls-verify discovery-insecure-transport discovery-keepalive-time
+		discovery-keepalive-timeout discovery-key discovery-password discovery-request-timeout discovery-token
 		discovery-user distributed-tracing-address distributed-tracing-instance-id distributed-tracing-sampling-rate
-		distributed-tracing-service-name downgrade-check-time enable-distributed-tracing experimental-warning-unary-request-duration feature-gates
-		log-format max-learners memory-mlock peer-skip-client-san-verification snapshot-catchup-entries warning-apply-duration
+		distributed-tracing-service-name downgrade-check-time enable-distributed-tracing
+		experimental-warning-unary-request-duration feature-gates log-format max-learners memory-mlock
+		peer-skip-client-san-verification snapshot-catchup-entries warning-apply-duration
 		warning-unary-request-duration watch-progress-notify-interval`
 )
 

@@ -230,6 +230,7 @@ func kindCell(o *option) string {
 	}[o.form]
 }
 
+//nolint:lll // the text of the sample file
 const sampleHead = `# A configuration file with every setting and its default: dolmen --config-file dolmen.yaml
 #
 # To change a setting, take away the # before its name. With such a file all other flags, and the environment, are ignored.

@@ -451,6 +451,7 @@ func TestRestorePageAfterGrowth(t *testing.T) {
 	steps, _, found := strings.Cut(steps, "\n## ")
 	require.True(t, found)
 
+	//nolint:lll // a directive has one line
 	followPage(t, `
 <!-- machines a b c d DOLMEN_JOIN=localhost:2380 DOLMEN_EXPECT=1 DOLMEN_PEER_AUTO_TLS=true DOLMEN_BACKUP_TO=/mnt/backups/prod -->
 <!-- on a b c d -->

@@ -228,8 +228,8 @@ const planTemplate = `# A plan for "dolmen migrate". Fill in what is empty, and 
 #
 # start   gets the settings of the member that joins in its environment, and again on its standard input, a line each:
 #         ETCD_NAME, ETCD_INITIAL_CLUSTER, ETCD_INITIAL_CLUSTER_STATE, ETCD_INITIAL_ADVERTISE_PEER_URLS,
-#         ETCD_LISTEN_PEER_URLS, ETCD_ADVERTISE_CLIENT_URLS and ETCD_LISTEN_CLIENT_URLS. dolmen and etcd read them there,
-#         and refuse to start if one is given as a flag too. It should not wait until the member serves:
+#         ETCD_LISTEN_PEER_URLS, ETCD_ADVERTISE_CLIENT_URLS and ETCD_LISTEN_CLIENT_URLS. dolmen and etcd read them
+#         there, so do not give them as flags too. It should not wait until the member serves:
 #             ssh HOST 'cat > /etc/dolmen/dolmen.env && systemctl enable dolmen && systemctl start --no-block dolmen'
 # stop    stops the member for good, after it was removed from the cluster:
 #             ssh HOST systemctl disable --now dolmen

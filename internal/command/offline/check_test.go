@@ -387,6 +387,7 @@ func TestCheckEtcd(t *testing.T) {
 	before := enginetest.DirectoryState(t, dir)
 	r := checkSound(t, dir)
 	require.Equal(t, before, enginetest.DirectoryState(t, dir), "nothing is written")
+	//nolint:lll // the output as it is printed
 	require.Equal(t, `data directory  DIR, written by etcd
 member          ID of cluster ID
 version         3.7.0

@@ -29,13 +29,13 @@ func removeCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "remove MEMBER...",
 		Short: "Remove members if all others answer",
-		Long: `Removes members, one after the other. If one of the other members does not answer, nothing is removed, because the cluster
-would then survive fewer losses or none.
+		Long: `Removes members, one after the other. If one of the other members does not answer, nothing is removed,
+because the cluster would then survive fewer losses or none.
 
 MEMBER is the name, the ID or an address of a member. You can repeat the command: it ignores members that do not exist.
 
-With --if-needed or ETCDCTL_IF_NEEDED=true, the command needs a healthy cluster and a user only if there is a member to remove. It
-also succeeds if no member answers, but only if each MEMBER is a URL whose host name does not exist.`,
+With --if-needed or ETCDCTL_IF_NEEDED=true, the command needs a healthy cluster and a user only if there is a member to
+remove. It also succeeds if no member answers, but only if each MEMBER is a URL whose host name does not exist.`,
 		Example: "  dolmen cluster remove d e\n  dolmen cluster remove 10.0.0.4",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, names []string) error {
